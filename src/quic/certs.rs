@@ -8,6 +8,7 @@ mod files;
 mod inspect;
 mod revoke;
 mod rotate;
+mod secret;
 
 use std::fmt;
 use std::net::IpAddr;
@@ -24,6 +25,7 @@ pub use inspect::{CertificateInfo, show};
 use revoke::first_crl;
 pub use revoke::{Revoke, RevokeReport, revoke};
 pub use rotate::{Rotation, RotationStep, rotate, rotation};
+pub use secret::{Secret, SecretError};
 
 use super::credentials::{Credentials, CredentialsError};
 use super::identity::{ClientRole, Identity, Role, is_name, peer_dns_name};
@@ -158,6 +160,8 @@ struct Authority {
     pair: PemPair,
     crl: String,
     issuer: Issuer<'static, KeyPair>,
+    /// How long before their issue its certificates are valid.
+    backdate: Duration,
 }
 
 /// Both CAs of a cluster, with their keys.
@@ -289,6 +293,15 @@ impl ClusterCa {
         self.client.issue(name, vec![uri], &client, self.life)
     }
 
+    fn credentials(&self, peer: &PemPair) -> Result<Credentials, CredentialsError> {
+        Credentials::from_pem(
+            self.peer_ca().cert.as_bytes(),
+            peer.cert.as_bytes(),
+            peer.key.as_bytes(),
+            self.peer_crl().as_bytes(),
+        )
+    }
+
     fn identity(&self, role: Role) -> Result<SanType, CertsError> {
         let cluster = self.cluster;
         let uri = Identity { cluster, role }.to_string();
@@ -298,8 +311,14 @@ impl ClusterCa {
 
 impl Authority {
     fn generate(name: &str) -> Result<Self, CertsError> {
-        let key = KeyPair::generate()?;
-        let mut params = dated(CA_LIFE)?;
+        Self::self_signed(name, dated(BACKDATE, CA_LIFE)?, KeyPair::generate()?)
+    }
+
+    fn self_signed(
+        name: &str,
+        mut params: CertificateParams,
+        key: KeyPair,
+    ) -> Result<Self, CertsError> {
         params.distinguished_name.push(DnType::CommonName, name);
         params.is_ca = IsCa::Ca(BasicConstraints::Constrained(0));
         params.key_usages = vec![
@@ -314,12 +333,22 @@ impl Authority {
         };
         let issuer = Issuer::new(params, key);
         let crl = first_crl(&issuer)?;
-        Ok(Self { pair, crl, issuer })
+        Ok(Self {
+            pair,
+            crl,
+            issuer,
+            backdate: BACKDATE,
+        })
     }
 
     fn load(pair: PemPair, crl: String) -> Result<Self, CertsError> {
         let issuer = pair.issuer()?;
-        Ok(Self { pair, crl, issuer })
+        Ok(Self {
+            pair,
+            crl,
+            issuer,
+            backdate: BACKDATE,
+        })
     }
 
     fn issue(
@@ -330,7 +359,7 @@ impl Authority {
         life: Duration,
     ) -> Result<PemPair, CertsError> {
         let key = KeyPair::generate()?;
-        let mut params = dated(life)?;
+        let mut params = dated(self.backdate, life)?;
         params.distinguished_name.push(DnType::CommonName, name);
         params.subject_alt_names = names;
         params.key_usages = vec![KeyUsagePurpose::DigitalSignature];
@@ -343,10 +372,10 @@ impl Authority {
 }
 
 /// Parameters with dates and a random serial number, which revocation needs.
-fn dated(life: Duration) -> Result<CertificateParams, CertsError> {
+fn dated(backdate: Duration, life: Duration) -> Result<CertificateParams, CertsError> {
     let mut params = CertificateParams::default();
     params.distinguished_name = rcgen::DistinguishedName::new();
-    params.not_before = date_time_ymd(1970, 1, 1) + since_epoch().saturating_sub(BACKDATE);
+    params.not_before = date_time_ymd(1970, 1, 1) + since_epoch().saturating_sub(backdate);
     params.not_after = date_time_ymd(1970, 1, 1) + since_epoch() + life;
     params.serial_number = Some(random_serial()?);
     Ok(params)
@@ -451,11 +480,6 @@ impl GeneratedCerts {
     pub fn credentials(&self, node: NodeId) -> Result<Credentials, CredentialsError> {
         let found = self.nodes.iter().find(|certs| certs.node == node);
         let certs = found.ok_or(super::identity::IdentityError::OtherNode(node))?;
-        Credentials::from_pem(
-            self.ca.peer_ca().cert.as_bytes(),
-            certs.peer.cert.as_bytes(),
-            certs.peer.key.as_bytes(),
-            self.ca.peer_crl().as_bytes(),
-        )
+        self.ca.credentials(&certs.peer)
     }
 }

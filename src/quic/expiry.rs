@@ -94,14 +94,14 @@ impl ExpiryMonitor {
             if near == Nearness::Expired {
                 tracing::error!(
                     cert,
-                    "certificate expired: new connections fail; issue another (docs/operations.md)"
+                    "certificate expired: new connections fail; issue another (docs/certificates.md)"
                 );
             } else {
                 let days = left / DAY;
                 tracing::warn!(
                     cert,
                     days,
-                    "certificate expires soon: issue another (docs/operations.md)"
+                    "certificate expires soon: issue another (docs/certificates.md)"
                 );
             }
         }

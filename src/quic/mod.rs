@@ -46,6 +46,7 @@ mod transport;
 use crate::concurrency as sync;
 
 pub use accept::RaftTransportService;
+pub use certs::{Secret, SecretError};
 pub use credentials::{CredentialFiles, Credentials, CredentialsError, check_key_file};
 pub use identity::{ClientRole, Identity, IdentityError, Role};
 pub use reload::{ReloadError, ReloadReport};

@@ -17,6 +17,7 @@ mod peers;
 mod reload;
 mod restart;
 mod rotation;
+mod secret;
 mod slow_links;
 mod snapshots;
 mod support;

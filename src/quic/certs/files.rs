@@ -72,11 +72,7 @@ pub fn add_nodes(
     let dir = dir.as_ref();
     check_ids(nodes)?;
     let ca = load(dir)?.days(days)?;
-    let mut plan = Plan::new();
-    for node in nodes {
-        node_pairs(&mut plan, &ca.issue_node(*node, hosts)?);
-    }
-    write_all(dir, ca.cluster(), &plan)
+    write_all(dir, ca.cluster(), &ca.node_files(nodes, hosts)?)
 }
 
 /// Issues the certificate of a client, valid for `days`: `clients/<name>.pem` and `.key`.
@@ -91,10 +87,66 @@ pub fn add_client(
 ) -> Result<CertsReport, CertsError> {
     let dir = dir.as_ref();
     let ca = load(dir)?.days(days)?;
-    let mut plan = Plan::new();
-    let made = ca.issue_client(role, name)?;
-    pair(&mut plan, &format!("clients/{name}"), &made);
-    write_all(dir, ca.cluster(), &plan)
+    write_all(dir, ca.cluster(), &ca.client_files(role, name)?)
+}
+
+impl ClusterCa {
+    /// Issues certificates of nodes into `dir`, laid out as by [`init`], with the certificates and revocation lists
+    /// of both CAs but not their keys.
+    ///
+    /// # Errors
+    /// As for [`init`], and if the directory has other CAs.
+    pub fn export_nodes(
+        &self,
+        dir: impl AsRef<Path>,
+        nodes: &[NodeId],
+        hosts: &[String],
+    ) -> Result<CertsReport, CertsError> {
+        check_ids(nodes)?;
+        self.export(dir.as_ref(), self.node_files(nodes, hosts)?)
+    }
+
+    /// As [`export_nodes`](Self::export_nodes), for a client.
+    ///
+    /// # Errors
+    /// As for [`init`], and if the directory has other CAs.
+    pub fn export_client(
+        &self,
+        dir: impl AsRef<Path>,
+        role: ClientRole,
+        name: &str,
+    ) -> Result<CertsReport, CertsError> {
+        self.export(dir.as_ref(), self.client_files(role, name)?)
+    }
+
+    fn export(&self, dir: &Path, mut plan: Plan) -> Result<CertsReport, CertsError> {
+        for (stem, ca) in [("peer-ca", &self.peer), ("client-ca", &self.client)] {
+            let bundle = PathBuf::from(format!("{stem}.pem"));
+            if !fs::read_to_string(dir.join(&bundle)).is_ok_and(|text| text == ca.pair.cert) {
+                plan.push((bundle, ca.pair.cert.clone(), false));
+                plan.push((format!("{stem}.crl").into(), ca.crl.clone(), false));
+            }
+        }
+        write_all(dir, self.cluster, &plan)
+    }
+
+    fn node_files(&self, nodes: &[NodeId], hosts: &[String]) -> Result<Plan, CertsError> {
+        let mut plan = Plan::new();
+        for node in nodes {
+            node_pairs(&mut plan, &self.issue_node(*node, hosts)?);
+        }
+        Ok(plan)
+    }
+
+    fn client_files(&self, role: ClientRole, name: &str) -> Result<Plan, CertsError> {
+        let mut plan = Plan::new();
+        pair(
+            &mut plan,
+            &format!("clients/{name}"),
+            &self.issue_client(role, name)?,
+        );
+        Ok(plan)
+    }
 }
 
 /// Renews the certificates of these nodes and clients with new keys for the same names. The old keys
@@ -308,7 +360,7 @@ pub(super) fn make_dir(path: &Path) -> Result<(), CertsError> {
     made.map_err(|error| CertsError::write(path, error))
 }
 
-fn write_new(path: &Path, text: &str, secret: bool) -> io::Result<()> {
+pub(super) fn write_new(path: &Path, text: &str, secret: bool) -> io::Result<()> {
     let mode = if secret { 0o600 } else { 0o644 };
     let mut file = OpenOptions::new()
         .write(true)

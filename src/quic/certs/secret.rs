@@ -1,0 +1,240 @@
+//! Both CAs of a cluster, derived from one secret.
+
+use std::fmt;
+use std::path::Path;
+use std::str::FromStr;
+
+use base64::Engine;
+use base64::engine::general_purpose::URL_SAFE_NO_PAD;
+use rcgen::{CertificateParams, DistinguishedName, KeyPair};
+use ring::digest::{SHA256, digest};
+use ring::hkdf::{HKDF_SHA256, Salt};
+
+use super::files::{sync_dir, write_new};
+use super::{Authority, CA_LIFE, CertsError, ClusterCa, DAY};
+use crate::quic::credentials::{Credentials, CredentialsError, check_key_file};
+use crate::quic::identity::is_name;
+use crate::types::{ClusterId, NodeId};
+
+const KEY_LEN: usize = 32;
+/// The start of an Ed25519 key in PKCS #8 (RFC 8410, section 7). Any 32 bytes after it are a valid key.
+const ED25519_PKCS8: &[u8] = b"\x30\x2e\x02\x01\x00\x30\x05\x06\x03\x2b\x65\x70\x04\x22\x04\x20";
+
+type Key = [u8; KEY_LEN];
+
+/// Why a secret cannot be used. The text never contains the secret.
+#[derive(Debug, thiserror::Error)]
+#[non_exhaustive]
+pub enum SecretError {
+    /// The text is empty.
+    #[error("the secret is empty; generate one with `conveyor-raft certs secret`")]
+    Empty,
+    /// The secret at this position, counted from 1, was not generated or was copied wrongly.
+    #[error(
+        "secret number {0} is incomplete or not from `conveyor-raft certs secret`; passphrases are not accepted"
+    )]
+    Malformed(usize),
+    /// A secret was given in place of the name of its file.
+    #[error("expected the name of a file, got a secret")]
+    NotAPath,
+    /// The file cannot be read.
+    #[error("cannot read {}: {source}; `conveyor-raft certs secret --out FILE` makes one", path.display())]
+    Read {
+        /// The file.
+        path: std::path::PathBuf,
+        /// The error.
+        source: std::io::Error,
+    },
+    /// A name or node id is invalid, or a file cannot be written.
+    #[error(transparent)]
+    Certs(#[from] CertsError),
+    /// Others have access to the file, or the certificates cannot be used.
+    #[error(transparent)]
+    Credentials(#[from] CredentialsError),
+}
+
+/// The secret from which the nodes of a cluster derive their certificates, or several during a rotation: the
+/// first issues, all are trusted.
+///
+/// Its holder can act as any node and any client, so clients get [certificates](ClusterCa::issue_client) instead.
+/// It is parsed from secrets separated by commas or white space. Debug output omits it.
+#[derive(Clone)]
+pub struct Secret {
+    issuing: Key,
+    also_trusted: Vec<Key>,
+}
+
+impl Secret {
+    /// The start of every secret's text, by which scanners can find a misplaced one.
+    pub const PREFIX: &str = "crsecret1_";
+
+    /// Generates a secret of 256 random bits.
+    ///
+    /// # Errors
+    /// If the operating system's random numbers fail.
+    pub fn generate() -> Result<Self, SecretError> {
+        let mut issuing = [0; KEY_LEN];
+        getrandom::fill(&mut issuing)
+            .map_err(|error| CertsError::Random(std::io::Error::other(error)))?;
+        Ok(Self {
+            issuing,
+            also_trusted: Vec::new(),
+        })
+    }
+
+    /// Reads a file of secrets.
+    ///
+    /// # Errors
+    /// If it is unreadable, holds anything else, or others than its owner have access.
+    pub fn load(path: impl AsRef<Path>) -> Result<Self, SecretError> {
+        let path = path.as_ref();
+        if path.to_string_lossy().contains(Self::PREFIX) {
+            return Err(SecretError::NotAPath);
+        }
+        let text = std::fs::read_to_string(path).map_err(|source| SecretError::Read {
+            path: path.to_owned(),
+            source,
+        })?;
+        check_key_file(path)?;
+        text.trim_start_matches('\u{feff}').parse()
+    }
+
+    /// Writes a new file with mode 0600.
+    ///
+    /// # Errors
+    /// If the file exists or cannot be written.
+    pub fn save(&self, path: impl AsRef<Path>) -> Result<(), SecretError> {
+        let path = path.as_ref();
+        let written = write_new(path, &(self.expose() + "\n"), true);
+        written.map_err(|error| CertsError::write(path, error))?;
+        Ok(sync_dir(&path.with_file_name("."))?)
+    }
+
+    /// The secret as text, one line for each.
+    pub fn expose(&self) -> String {
+        let keys = std::iter::once(&self.issuing).chain(&self.also_trusted);
+        keys.map(encode).collect::<Vec<_>>().join("\n")
+    }
+
+    /// The first secret's CA, with the certificates and revocation lists of the others after its own.
+    fn authority(&self, cluster: &str, purpose: &str) -> Result<Authority, CertsError> {
+        let mut first = derive(&self.issuing, cluster, purpose)?;
+        for key in &self.also_trusted {
+            let other = derive(key, cluster, purpose)?;
+            first.pair.cert += &other.pair.cert;
+            first.crl += &other.crl;
+        }
+        Ok(first)
+    }
+}
+
+impl FromStr for Secret {
+    type Err = SecretError;
+
+    fn from_str(text: &str) -> Result<Self, SecretError> {
+        let words = text.split(',').flat_map(str::split_whitespace).zip(1..);
+        let mut keys = words.map(|(word, nth)| decode(word).ok_or(SecretError::Malformed(nth)));
+        Ok(Self {
+            issuing: keys.next().ok_or(SecretError::Empty)??,
+            also_trusted: keys.collect::<Result<_, _>>()?,
+        })
+    }
+}
+
+impl fmt::Debug for Secret {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("Secret").finish_non_exhaustive()
+    }
+}
+
+/// The checksum keeps out passphrases, which could be guessed offline from any certificate.
+fn encode(key: &Key) -> String {
+    let checked = [&key[..], &crc32fast::hash(key).to_le_bytes()].concat();
+    format!("{}{}", Secret::PREFIX, URL_SAFE_NO_PAD.encode(checked))
+}
+
+fn decode(word: &str) -> Option<Key> {
+    let bytes = URL_SAFE_NO_PAD.decode(word.strip_prefix(Secret::PREFIX)?);
+    let key = *bytes.ok()?.first_chunk()?;
+    (encode(&key) == word).then_some(key)
+}
+
+/// Every node derives the same certificate, byte for byte: Ed25519 signs deterministically, and rcgen's default
+/// dates and serial number depend on no clock.
+fn derive(secret: &Key, cluster: &str, purpose: &str) -> Result<Authority, CertsError> {
+    let extracted = Salt::new(HKDF_SHA256, b"conveyor-raft secret 1").extract(secret);
+    let expand = |part: &str| {
+        let (info, mut bytes) = (format!("{cluster}/{purpose}/{part}"), [0; KEY_LEN]);
+        extracted
+            .expand(&[info.as_bytes()], HKDF_SHA256)
+            .and_then(|material| material.fill(&mut bytes))
+            .map(|()| bytes)
+            .map_err(|_| rcgen::Error::RingUnspecified)
+    };
+    let key = KeyPair::try_from([ED25519_PKCS8, &expand("key")?].concat())?;
+    // A revocation list is matched to its CA by name, so the CAs of two secrets need different names.
+    let [a, b, c, d, ..] = expand("name")?;
+    let name = format!(
+        "{cluster} {purpose} CA {:08x}",
+        u32::from_be_bytes([a, b, c, d])
+    );
+    let mut params = CertificateParams::default();
+    params.distinguished_name = DistinguishedName::new();
+    Ok(Authority {
+        // A node presents its certificate at once, also to peers whose clocks are behind.
+        backdate: DAY,
+        ..Authority::self_signed(&name, params, key)?
+    })
+}
+
+impl ClusterCa {
+    /// Derives the CAs of the cluster named `cluster`. Its id depends on the name alone, so it outlasts the secret.
+    /// With several secrets, CA certificates and revocation lists are bundles.
+    ///
+    /// Certificates last ten years unless [`days`](Self::days) is set: a node's key is no more exposed than the
+    /// secret beside it.
+    ///
+    /// # Errors
+    /// If `cluster` is not a valid name.
+    pub fn from_secret(secret: &Secret, cluster: &str) -> Result<Self, CertsError> {
+        if !is_name(cluster) {
+            return Err(CertsError::Name(cluster.to_owned()));
+        }
+        let hash = digest(
+            &SHA256,
+            format!("conveyor-raft cluster {cluster}").as_bytes(),
+        );
+        let mut id = [0; 16];
+        id.iter_mut()
+            .zip(hash.as_ref())
+            .for_each(|(to, from)| *to = *from);
+        Ok(Self {
+            cluster: ClusterId(id),
+            label: cluster.to_owned(),
+            peer: secret.authority(cluster, "peer")?,
+            client: secret.authority(cluster, "client")?,
+            life: CA_LIFE,
+        })
+    }
+}
+
+impl Credentials {
+    /// Issues the credentials of `node` in the cluster named `cluster`, with a new random key.
+    ///
+    /// ```
+    /// use conveyor_raft::quic::{Credentials, Secret};
+    ///
+    /// let secret = Secret::generate()?;
+    /// let credentials = Credentials::from_secret(&secret, "shop", 2)?;
+    /// assert_eq!(credentials.node(), 2);
+    /// # Ok::<(), Box<dyn std::error::Error>>(())
+    /// ```
+    ///
+    /// # Errors
+    /// If `node` is 0, or `cluster` is not 1 to 63 lower-case letters, digits and hyphens.
+    pub fn from_secret(secret: &Secret, cluster: &str, node: NodeId) -> Result<Self, SecretError> {
+        super::check_ids(&[node])?;
+        let ca = ClusterCa::from_secret(secret, cluster)?;
+        Ok(ca.credentials(&ca.issue_peer(node)?)?)
+    }
+}
