@@ -5,6 +5,7 @@ use std::net::TcpListener;
 use std::process::Command;
 use std::time::{Duration, Instant};
 
+use crate::common;
 use crate::common::processes::{BINARY, Site, certs_init, run, stderr, stdout};
 
 #[test]
@@ -20,15 +21,21 @@ fn every_shell_gets_completions() {
 
 #[test]
 fn bash_accepts_its_completions() {
+    if !common::needs("bash", common::has_program("bash")) {
+        return;
+    }
     let text = stdout(&run(&["completions", "bash"]));
     let script = format!(
         "{text}\nCOMP_WORDS=(conveyor-raft backup cl); COMP_CWORD=2\n\
          _conveyor__raft conveyor-raft cl backup\necho \"${{COMPREPLY[@]}}\""
     );
-    let Ok(output) = Command::new("bash").args(["-c", &script]).output() else {
-        println!("skipped: needs bash");
-        return;
-    };
+    // The script is longer than an argument may be.
+    let file = tempfile::NamedTempFile::new().expect("a file");
+    fs::write(&file, script).expect("written");
+    let output = Command::new("bash")
+        .arg(file.path())
+        .output()
+        .expect("runs");
     assert_eq!(stdout(&output).trim(), "cleanup", "{}", stderr(&output));
 }
 
@@ -92,7 +99,7 @@ fn silent_nodes_delay_a_command_by_its_timeout_only() {
     let dir = tempfile::tempdir().expect("directory");
     certs_init(dir.path(), &[1]);
     let certs = dir.path().to_str().expect("UTF-8");
-    let silent = [(); 10].map(|()| TcpListener::bind("127.0.0.1:0").expect("a port"));
+    let silent = [(); 40].map(|()| TcpListener::bind("127.0.0.1:0").expect("a port"));
     let endpoints = silent.each_ref().map(|listener| {
         let address = listener.local_addr().expect("bound");
         format!("https://{address}")
@@ -106,11 +113,11 @@ fn silent_nodes_delay_a_command_by_its_timeout_only() {
     };
     let said = ask(&["status"], &endpoints[..1]);
     assert!(said.contains("does not answer in time"), "{said}");
-    // One after the other, they would take ten seconds.
+    // One after the other, they would take forty seconds.
     let begun = Instant::now();
     ask(&["members", "show"], &endpoints);
     let took = begun.elapsed();
-    assert!(took < Duration::from_secs(8), "{took:?}");
+    assert!(took < Duration::from_secs(35), "{took:?}");
 }
 
 #[test]

@@ -242,6 +242,11 @@ fn repair_names_lost_entries_asks_and_keeps_a_copy() {
             stdout(&plan)
         );
     }
+    let plan = crate::node::json(&wal("repair", dir.path(), &["--dry-run", "-o", "json"]));
+    assert_eq!(plan["lost"], serde_json::json!([5, 10]));
+    assert_eq!(plan["repaired"], false);
+    let undecided = wal("repair", dir.path(), &["-o", "json"]);
+    assert_eq!(undecided.status.code(), Some(2));
     let unasked = wal("repair", dir.path(), &[]);
     assert_eq!(unasked.status.code(), Some(1));
     assert!(stderr(&unasked).contains("--yes"), "{}", stderr(&unasked));

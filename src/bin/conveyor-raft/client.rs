@@ -13,7 +13,7 @@ use tonic::transport::Channel;
 use tonic::{Code, Request, Response, Status};
 
 use crate::failure::{Context, Exit, Failure};
-use crate::output::{self, note, say};
+use crate::output::{self, FormatArgs, note, say};
 
 /// Endpoints and credentials.
 #[derive(Debug, Args)]
@@ -21,6 +21,7 @@ pub(crate) struct ClientArgs {
     /// Client address of a node: https://HOST:PORT, http://HOST:PORT for a listener without TLS (such as those of
     /// `dev`), or unix:PATH. Several, separated by commas, are tried in order
     #[arg(
+        short,
         long = "endpoint",
         value_name = "URL",
         value_delimiter = ',',
@@ -47,7 +48,7 @@ pub(crate) struct ClientArgs {
 
     /// Client settings (TOML) for what the flags leave out: endpoints (a list), ca, cert, key. Paths are relative
     /// to the file
-    #[arg(long, value_name = "FILE", env = "CONVEYOR_RAFT_CLIENT_CONFIG")]
+    #[arg(short, long, value_name = "FILE", env = "CONVEYOR_RAFT_CLIENT_CONFIG")]
     config: Option<PathBuf>,
 
     /// Timeout of a call in seconds
@@ -55,9 +56,8 @@ pub(crate) struct ClientArgs {
           value_parser = clap::value_parser!(u64).range(1..=60))]
     timeout: u64,
 
-    /// Print JSON, one object per line
-    #[arg(long)]
-    json: bool,
+    #[command(flatten)]
+    format: FormatArgs,
 }
 
 /// Endpoints and credentials.
@@ -121,7 +121,7 @@ impl Client {
             endpoints,
             identity,
             timeout,
-            json: args.json,
+            json: args.format.json(),
         })
     }
 
@@ -130,7 +130,15 @@ impl Client {
     }
 
     pub(crate) async fn channel(&self, endpoint: &str) -> Result<Channel, Failure> {
-        let connecting = connect(endpoint, self.identity.as_ref());
+        self.channel_as(endpoint, self.identity.as_ref()).await
+    }
+
+    pub(crate) async fn channel_as(
+        &self,
+        endpoint: &str,
+        identity: Option<&EdgeIdentity>,
+    ) -> Result<Channel, Failure> {
+        let connecting = connect(endpoint, identity);
         let connected = tokio::time::timeout(self.timeout, connecting).await;
         let connected = connected.map_err(|_| {
             let why = format!("cannot reach {endpoint}: it does not answer in time");
@@ -228,8 +236,7 @@ struct Settings {
 
 impl Settings {
     fn read(path: &Path) -> Result<Self, Failure> {
-        let text = std::fs::read_to_string(path);
-        let text = text.context(format!("cannot read {}", path.display()))?;
+        let text = crate::input::read_text(path)?;
         let mut settings: Self = toml::from_str(&text).context(path.display())?;
         let base = path.parent().unwrap_or(Path::new(""));
         let paths = [&mut settings.ca, &mut settings.cert, &mut settings.key];

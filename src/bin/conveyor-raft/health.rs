@@ -6,18 +6,20 @@ use tonic_health::pb::HealthCheckRequest;
 use tonic_health::pb::health_check_response::ServingStatus;
 use tonic_health::pb::health_client::HealthClient;
 
-use crate::client::{Client, ClientArgs, read};
+use crate::client::{Client, ClientArgs, unread};
 use crate::failure::{Exit, Failure};
 use crate::output::say;
 
 const LIVE: &str = "conveyor.raft.v1.Live";
 const READY: &str = "conveyor.raft.v1.Router";
+/// The header in which a node says why the check fails; older releases send none.
+const REASON: &str = "conveyor-raft-reason";
 
 /// Check whether a node is ready, or live, for probes.
 ///
 /// Ready: a leader is known, committed commands are being applied, and neither a full disk nor an expired certificate
 /// stops the node from working. Live: the node answers and its replica has not failed; other nodes do not matter. The
-/// exit code is 3 if the check fails. A reader certificate is sufficient.
+/// exit code is 3 if the check fails, and the error gives the reason. A reader certificate is sufficient.
 #[derive(Debug, Args)]
 #[command(after_help = "Example:\n  \
         conveyor-raft health --live --endpoint https://localhost:50051 --certs certs")]
@@ -39,9 +41,16 @@ pub(crate) async fn run(args: HealthArgs) -> Result<(), Failure> {
     let request = client.request(HealthCheckRequest {
         service: service.to_owned(),
     });
-    let answer = read(HealthClient::new(client.any().await?).check(request).await)?;
-    if answer.status() != ServingStatus::Serving {
-        return Err(Failure::new(format!("not {word}")).with(Exit::Unavailable));
+    let answer = HealthClient::new(client.any().await?).check(request).await;
+    let answer = answer.map_err(|status| unread(&status))?;
+    if answer.get_ref().status() == ServingStatus::Serving {
+        return client.print(&json!({ word: true }), |_| say!("{word}"));
     }
-    client.print(&json!({ word: true }), |_| say!("{word}"))
+    let reason = answer
+        .metadata()
+        .get(REASON)
+        .and_then(|it| it.to_str().ok());
+    client.print(&json!({ word: false, "reason": reason }), |_| ())?;
+    let reason = reason.unwrap_or("see `status`");
+    Err(Failure::new(format!("not {word}: {reason}")).with(Exit::Unavailable))
 }

@@ -19,12 +19,16 @@ const POLL: Duration = Duration::from_millis(50);
 /// and none is lost. Needs an operator certificate. A leader that is stopped with SIGTERM does this by itself.
 #[derive(Debug, Args)]
 #[command(after_help = "Example:\n  \
-        conveyor-raft transfer-leadership --to 2 --endpoint https://10.0.0.1:50051 --certs certs")]
+        conveyor-raft transfer-leadership 2 --endpoint https://10.0.0.1:50051 --certs certs")]
 pub(crate) struct TransferArgs {
     #[command(flatten)]
     client: ClientArgs,
 
     /// Id of the new leader; by default the voter with the longest log
+    #[arg(value_parser = clap::value_parser!(u64).range(1..), conflicts_with = "to")]
+    node: Option<u64>,
+
+    /// The same as NODE
     #[arg(long, value_name = "NODE", value_parser = clap::value_parser!(u64).range(1..))]
     to: Option<u64>,
 }
@@ -48,7 +52,7 @@ pub(crate) struct LeaveArgs {
 
 pub(crate) async fn transfer(args: TransferArgs) -> Result<(), Failure> {
     let client = Client::new(args.client)?;
-    let to = args.to.unwrap_or_default();
+    let to = args.node.or(args.to).unwrap_or_default();
     let transferred = client.cluster.at_leader(async |channel| {
         let request = client.request(TransferLeadershipRequest { to });
         ClusterClient::new(channel)

@@ -8,6 +8,7 @@ mod config;
 mod dev;
 mod failure;
 mod health;
+mod import;
 mod input;
 mod leadership;
 mod logging;
@@ -43,7 +44,8 @@ use logging::Format;
     arg_required_else_help = true,
     after_help = "Exit codes: 0 done; 1 failed; 2 invalid command line; 3 unavailable, retry later (nothing \
                   was done); 4 not allowed; 5 outcome unknown\n\n\
-                  Quick start: conveyor-raft dev --input examples/conveyor-day.ndjson\n\
+                  Quick start:\n  \
+                  echo '{\"CreatePipeline\":{\"pipeline_id\":\"a\"}}' | conveyor-raft dev --input -\n\n\
                   Help for a command: conveyor-raft help COMMAND"
 )]
 struct Cli {
@@ -73,6 +75,7 @@ enum Command {
     Leave(leadership::LeaveArgs),
     Snapshot(snapshot::SnapshotArgs),
     Backup(backup::BackupArgs),
+    Import(import::ImportArgs),
     Wal(wal::WalArgs),
     Recover(recover::RecoverArgs),
     Config(config::ConfigArgs),
@@ -123,6 +126,7 @@ async fn run(Cli { command, log }: Cli) -> Result<(), Failure> {
         Command::Leave(args) => leadership::leave(args).await,
         Command::Snapshot(args) => snapshot::run(args).await,
         Command::Backup(args) => backup::run(args).await,
+        Command::Import(args) => import::run(args).await,
         Command::Wal(args) => wal::run(args),
         Command::Recover(args) => recover::run(args),
         Command::Config(args) => config::run(args).await,

@@ -15,7 +15,7 @@ use tokio::task::JoinSet;
 
 use crate::client::{Client, ClientArgs, failure, read};
 use crate::failure::{Context, Failure};
-use crate::output::{self, say};
+use crate::output::{self, note, say};
 
 /// Interval of requests while a change is in progress.
 const POLL: Duration = Duration::from_millis(100);
@@ -39,6 +39,7 @@ enum MembersCommand {
     /// is asked.
     #[command(after_help = "Example:\n  \
             conveyor-raft members show --endpoint https://10.0.0.1:50051 --certs certs")]
+    #[command(visible_alias = "list")]
     Show(ClientArgs),
     /// Add a node to the cluster.
     ///
@@ -188,7 +189,7 @@ struct NewMemberArgs {
     #[arg(long, value_name = "URL")]
     client_endpoint: Option<String>,
 
-    /// Wait until the new node is a voter, at most --timeout
+    /// Wait until the new node appears, then until it is a voter; at most --timeout for each
     #[arg(long)]
     wait: bool,
 }
@@ -240,8 +241,9 @@ async fn add(
     change: ChangeArgs,
 ) -> Result<(), Failure> {
     let client = Client::new(change.client)?;
-    let view = look(&client).await?;
-    if let Some(member) = known_member(&view, node, &new) {
+    let added = async |view: &MembershipResponse| known_member(view, node, &new);
+    let (view, added) = look_for(&client, node, &new, added).await?;
+    if let Some(member) = added {
         if member.standing() == Standing::Learner && !learner {
             let why = format!("node {node} is a learner: use `members promote`");
             return Err(Failure::new(why));
@@ -265,10 +267,14 @@ async fn replace(
     change: ChangeArgs,
 ) -> Result<(), Failure> {
     let client = Client::new(change.client)?;
-    let view = look(&client).await?;
-    if let Some(member) = known_member(&view, with, &new)
-        && replaces(&client, &view, &member, old).await
-    {
+    let added = async |view: &MembershipResponse| {
+        let member = known_member(view, with, &new)?;
+        replaces(&client, view, &member, old)
+            .await
+            .then_some(member)
+    };
+    let (view, added) = look_for(&client, with, &new, added).await?;
+    if let Some(member) = added {
         return already_done(&client, &view, member, new.wait).await;
     }
     let wait = new.wait;
@@ -348,6 +354,30 @@ async fn look(client: &Client) -> Result<MembershipResponse, Failure> {
     }
     view.waiting.sort_by_key(|waiting| waiting.node_id);
     Ok(view)
+}
+
+/// The members, and the new one if an earlier call has `added` it. With `--wait`, gives the node time to appear.
+async fn look_for(
+    client: &Client,
+    node: u64,
+    new: &NewMemberArgs,
+    added: impl AsyncFn(&MembershipResponse) -> Option<Member>,
+) -> Result<(MembershipResponse, Option<Member>), Failure> {
+    let give_up = Instant::now() + client.timeout();
+    let mut said = false;
+    loop {
+        let view = look(client).await?;
+        let added = added(&view).await;
+        let waits = view.waiting.iter().any(|it| it.node_id == node);
+        let found = waits || added.is_some() || new.incarnation.is_some();
+        if found || !new.wait || Instant::now() >= give_up {
+            return Ok((view, added));
+        }
+        if !std::mem::replace(&mut said, true) {
+            note!("waiting for node {node} to connect");
+        }
+        tokio::time::sleep(POLL).await;
+    }
 }
 
 /// Whether the replica is listed as a member or as waiting.

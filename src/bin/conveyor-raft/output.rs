@@ -4,11 +4,52 @@ use std::fmt::Write as _;
 use std::io::{self, IsTerminal as _, Write as _};
 use std::sync::OnceLock;
 
+use clap::{Args, ValueEnum};
 use indicatif::{ProgressBar, ProgressStyle};
 use serde::Serialize;
 use serde_json::Value;
 
 use crate::failure::Failure;
+
+// The flags of every command that reports. A doc comment here would become the help of commands.
+#[derive(Debug, Args)]
+pub(crate) struct FormatArgs {
+    /// Output format
+    #[arg(
+        short,
+        long,
+        global = true,
+        value_name = "FORMAT",
+        default_value = "text"
+    )]
+    output: Format,
+
+    /// The same as -o json
+    #[arg(long, global = true)]
+    json: bool,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
+enum Format {
+    Text,
+    Json,
+}
+
+impl FormatArgs {
+    pub(crate) fn json(&self) -> bool {
+        self.json || self.output == Format::Json
+    }
+}
+
+/// For commands that ask before they act: a program cannot answer, so JSON needs a flag of the group `decided`.
+pub(crate) fn json_needs_decision(arg: clap::Arg) -> clap::Arg {
+    match arg.get_id().as_str() {
+        "json" => arg.requires("decided"),
+        "output" => (arg.requires_if("json", "decided"))
+            .help("Output format; json needs --yes or --dry-run"),
+        _ => arg,
+    }
+}
 
 /// Why standard output takes no more; empty if its reader closed the pipe.
 static CLOSED: OnceLock<String> = OnceLock::new();
@@ -143,6 +184,14 @@ pub(crate) fn table<const N: usize>(titles: [&str; N], rows: &[[String; N]]) -> 
         text.push('\n');
     }
     text
+}
+
+/// At most `limit` characters, the last of them dots if some are left out.
+pub(crate) fn shortened(text: &str, limit: usize) -> String {
+    match text.chars().nth(limit) {
+        Some(_) => text.chars().take(limit - 3).chain(['.'; 3]).collect(),
+        None => text.to_owned(),
+    }
 }
 
 /// Unix time in milliseconds as an RFC 3339 timestamp.

@@ -1,6 +1,5 @@
 //! `conveyor-raft propose`.
 
-use std::collections::VecDeque;
 use std::path::PathBuf;
 use std::time::{Duration, Instant};
 
@@ -14,8 +13,8 @@ use serde::Serialize;
 use tokio::sync::mpsc;
 
 use crate::client::{Client, ClientArgs, failure};
-use crate::failure::{Context, Exit, Failure};
-use crate::input::{Item, Source};
+use crate::failure::{Exit, Failure};
+use crate::input::{Item, Place, Problems, Source};
 use crate::output::{self, note, say};
 use crate::pace::Pace;
 
@@ -25,11 +24,13 @@ const BATCH_BYTES: usize = 1 << 20;
 
 /// Propose commands to a cluster.
 ///
-/// Commands are JSON objects, given as arguments or in a file with one per line. They are proposed in order and in a
-/// session: a command whose outcome was lost is sent again until the outcome is known, and applied exactly once. The
-/// outcome of each command is printed. A command that the state machine rejects has no effect. The exit code is 1 if
-/// a line is not a command, 3 if no leader accepted a command within the timeout, and 5 if an outcome is still
-/// unknown after the timeout.
+/// Commands are JSON objects, given as arguments or in a file. They are proposed in order and in a session: a command
+/// whose outcome was lost is sent again until the outcome is known, and applied exactly once. The outcome of each
+/// command is printed, and at the end the first ten that the state machine rejected; these have no effect.
+///
+/// The exit code is 1 if a line is not a command or was rejected, 3 if no leader accepted a command within the timeout,
+/// and 5 if an outcome is still unknown after the timeout. With -o json a rejection is a result, not a failure: read
+/// the `outcome` of each line.
 #[derive(Debug, Args)]
 #[command(after_help = "Examples:\n  \
         conveyor-raft propose --endpoint http://127.0.0.1:50051 \
@@ -48,7 +49,8 @@ pub(crate) struct ProposeArgs {
     )]
     commands: Vec<String>,
 
-    /// File with one command per line; - reads standard input
+    /// File of commands: one per line, pretty-printed or in an array; UTF-8 or UTF-16, also gzip; - reads
+    /// standard input
     #[arg(long, visible_alias = "file", value_name = "FILE|-")]
     input: Option<PathBuf>,
 
@@ -71,48 +73,51 @@ pub(crate) struct ProposeArgs {
 }
 
 struct Command {
-    number: u64,
-    /// Offset of its end in the input.
+    place: Place,
     position: u64,
-    at_ms: Option<u64>,
     command: RouterCommand,
 }
 
-type Input = mpsc::Receiver<std::io::Result<Item>>;
+type Input = mpsc::Receiver<Item>;
 
 pub(crate) async fn run(args: ProposeArgs) -> Result<(), Failure> {
     let source = match args.input {
         Some(path) => Source::open(&path)?,
-        None => Source::of_lines(args.commands),
+        None => Source::of_arguments(args.commands),
     };
     let bar = output::progress_bar(source.size, "{bar:30} {percent}%  {elapsed}, {eta} left");
     let client = Client::forwarding(args.client, args.forward)?;
     let mut run = Run {
         client: &client,
         session: None,
-        waiting: VecDeque::new(),
-        ended: false,
+        next: None,
         pace: args.pace.map(Pace::new),
-        failed: 0,
+        invalid: Problems::default(),
+        rejected: Problems::default(),
         unknown: 0,
         bar,
     };
     let result = run.all(source.spawn()?).await;
     run.bar.finish_and_clear();
+    if run.rejected.count > 0 {
+        note!("rejected: {}", run.rejected);
+    }
     result.map_err(|failure| cut_short(failure, run.unknown))?;
     if let Some((session, _)) = run.session.take() {
         // It would expire anyway.
         let _ = session.close().await;
     }
-    if run.failed == 0 {
+    let wrong = [
+        (run.invalid.count > 0).then(|| format!("not proposed: {}", run.invalid.total())),
+        (run.rejected.count > 0)
+            .then(|| format!("rejected: {}", output::count(run.rejected.count))),
+        (run.unknown > 0).then(|| format!("outcome unknown: {}", run.unknown)),
+    ];
+    let wrong: Vec<_> = wrong.into_iter().flatten().collect();
+    if wrong.is_empty() {
         return Ok(());
     }
-    let text = match (run.failed - run.unknown, run.unknown) {
-        (refused, 0) => format!("not proposed: {refused}, see above"),
-        (0, unknown) => format!("outcome unknown: {unknown}"),
-        (refused, unknown) => format!("not proposed: {refused}; outcome unknown: {unknown}"),
-    };
-    Err(Failure::new(text).with(match run.unknown {
+    Err(Failure::new(wrong.join("; ")).with(match run.unknown {
         0 => Exit::Failed,
         _ => Exit::Unknown,
     }))
@@ -132,12 +137,12 @@ struct Run<'a> {
     client: &'a Client,
     /// The session, and when it was last used.
     session: Option<(Session, Instant)>,
-    /// Read and not sent, in order.
-    waiting: VecDeque<Command>,
-    ended: bool,
+    /// Read, and left for the next batch.
+    next: Option<Item>,
     pace: Option<Pace>,
-    failed: u64,
-    /// Those of `failed` with an unknown outcome.
+    invalid: Problems,
+    /// Empty with JSON, where a rejection is no failure.
+    rejected: Problems,
     unknown: u64,
     bar: ProgressBar,
 }
@@ -146,87 +151,60 @@ impl Run<'_> {
     async fn all(&mut self, mut input: Input) -> Result<(), Failure> {
         loop {
             let batch = self.next_batch(&mut input).await?;
-            if batch.is_empty() && self.ended {
+            if batch.is_empty() {
                 return Ok(());
             }
-            if !batch.is_empty() {
-                self.send(batch).await?;
-            }
+            self.send(batch).await?;
         }
     }
 
-    /// The available commands, at most a batch. Waits for the first one only.
+    /// The available commands, at most a batch; none at the end. Waits for the first one only.
     async fn next_batch(&mut self, input: &mut Input) -> Result<Vec<Command>, Failure> {
         let (mut batch, mut bytes) = (Vec::new(), 0);
         while batch.len() < BATCH {
-            let command = match self.waiting.pop_front() {
-                Some(command) => command,
-                None => match self.read(input, batch.is_empty()).await? {
-                    Some(command) => command,
-                    None => break,
-                },
+            let item = match self.next.take() {
+                None if batch.is_empty() => input.recv().await,
+                next => next.or_else(|| input.try_recv().ok()),
             };
-            let now = Instant::now();
-            let wait = (self.pace.as_mut()).map(|pace| pace.wait(command.at_ms, now));
-            if let Some(wait) = wait.filter(|wait| !wait.is_zero()) {
-                if !batch.is_empty() {
-                    self.waiting.push_front(command);
-                    break;
+            let Some(item) = item else { break };
+            let mut wait = Duration::ZERO;
+            if let Ok(line) = &item.value {
+                bytes += encoded_len(&line.command);
+                if let Some(pace) = &mut self.pace {
+                    wait = pace.wait(line.at_ms, Instant::now());
                 }
-                tokio::time::sleep(wait).await;
             }
-            bytes += encoded_len(&command.command);
-            if bytes > BATCH_BYTES && !batch.is_empty() {
-                self.waiting.push_front(command);
+            // An invalid line also ends the batch, so that outcomes are printed in order.
+            let fits = item.value.is_ok() && wait.is_zero() && bytes <= BATCH_BYTES;
+            if !fits && !batch.is_empty() {
+                self.next = Some(item);
                 break;
             }
-            batch.push(command);
-        }
-        Ok(batch)
-    }
-
-    async fn read(&mut self, input: &mut Input, wait: bool) -> Result<Option<Command>, Failure> {
-        loop {
-            let item = match (input.try_recv(), wait) {
-                (Ok(item), _) => item,
-                (Err(mpsc::error::TryRecvError::Empty), false) => return Ok(None),
-                (Err(_), _) => match input.recv().await {
-                    Some(item) => item,
-                    None => {
-                        self.ended = true;
-                        return Ok(None);
-                    }
-                },
-            };
-            let item = item.context("cannot read the input")?;
-            match item.command {
-                Ok(command) => {
-                    return Ok(Some(Command {
-                        number: item.number,
-                        position: item.position,
-                        at_ms: item.at_ms,
-                        command,
-                    }));
-                }
-                Err(why) => {
-                    self.failed += 1;
-                    self.bar.suspend(|| note!("line {}: {why}", item.number));
-                }
+            if !wait.is_zero() {
+                tokio::time::sleep(wait).await;
+            }
+            match item.value {
+                Ok(line) => batch.push(Command {
+                    place: item.place,
+                    position: item.position,
+                    command: line.command,
+                }),
+                Err(why) => self.print(item.place, &CommandOutcome::Invalid { why })?,
             }
         }
+        Ok(batch)
     }
 
     /// Sends a batch in order, and retries until the outcomes are known.
     async fn send(&mut self, batch: Vec<Command>) -> Result<(), Failure> {
         let session = self.session().await?;
         let each = batch.into_iter();
-        let (places, commands): (Vec<_>, Vec<_>) = each
-            .map(|it| ((it.number, it.position), it.command))
-            .unzip();
+        let (places, commands): (Vec<_>, Vec<_>) =
+            each.map(|it| ((it.place, it.position), it.command)).unzip();
         let results = session.propose_batch(commands).await;
         let results = results.map_err(failure)?;
-        for ((number, position), result) in places.into_iter().zip(results) {
-            self.print(number, &CommandOutcome::of(result)?)?;
+        for ((place, position), result) in places.into_iter().zip(results) {
+            self.print(place, &CommandOutcome::of(result)?)?;
             self.bar.set_position(position);
         }
         Ok(())
@@ -243,24 +221,28 @@ impl Run<'_> {
         Ok(&self.session.insert((session, now)).0)
     }
 
-    fn print(&mut self, number: u64, outcome: &CommandOutcome) -> Result<(), Failure> {
-        if matches!(
-            outcome,
-            CommandOutcome::Unknown { .. } | CommandOutcome::Invalid { .. }
-        ) {
-            self.failed += 1;
+    fn print(&mut self, place: Place, outcome: &CommandOutcome) -> Result<(), Failure> {
+        let json = self.client.json;
+        match outcome {
+            CommandOutcome::Unknown { .. } => self.unknown += 1,
+            CommandOutcome::Rejected(it) if !json => {
+                self.rejected
+                    .add(place, format_args!("{}: {}", it.reason, it.message));
+            }
+            CommandOutcome::Invalid { why } => {
+                if let Some(problem) = self.invalid.add(place, why) {
+                    self.bar.suspend(|| note!("{problem}"));
+                }
+            }
+            _ => {}
         }
-        if matches!(outcome, CommandOutcome::Unknown { .. }) {
-            self.unknown += 1;
-        }
-        let line = match self.client.json {
-            true => output::json(&Line {
-                line: number,
-                outcome,
-            })?,
-            false => format!("line {number}: {}", outcome.text()),
+        let line = match json {
+            true => Some(output::json(&Line { place, outcome })?),
+            false => outcome.text().map(|text| format!("{place}: {text}")),
         };
-        self.bar.suspend(|| say!("{line}"));
+        if let Some(line) = line {
+            self.bar.suspend(|| say!("{line}"));
+        }
         Ok(())
     }
 }
@@ -271,7 +253,8 @@ fn encoded_len(command: &RouterCommand) -> usize {
 
 #[derive(Serialize)]
 struct Line<'a> {
-    line: u64,
+    #[serde(flatten)]
+    place: Place,
     #[serde(flatten)]
     outcome: &'a CommandOutcome,
 }
@@ -317,8 +300,9 @@ impl CommandOutcome {
         }
     }
 
-    fn text(&self) -> String {
-        match self {
+    /// None for an invalid line, which goes to standard error.
+    fn text(&self) -> Option<String> {
+        Some(match self {
             Self::Applied(response) => format!("applied at index {}", response.index),
             Self::Unchanged(response) => {
                 format!("unchanged, at index {}", response.index)
@@ -329,8 +313,8 @@ impl CommandOutcome {
                 refusal.index, refusal.reason, refusal.message
             ),
             Self::Unknown { why } => format!("outcome unknown: {why}"),
-            Self::Invalid { why } => format!("not proposed: {why}"),
-        }
+            Self::Invalid { .. } => return None,
+        })
     }
 }
 
@@ -371,7 +355,7 @@ mod tests {
             message: "lower".into(),
         });
         let line = output::json(&Line {
-            line: 3,
+            place: Place::line(3),
             outcome: &outcome,
         });
         let line: serde_json::Value = serde_json::from_str(&line.expect("json")).expect("json");

@@ -9,7 +9,7 @@ use conveyor_raft::{Credentials, LogId, RouterStateMachine};
 use serde_json::{Value, json};
 
 use crate::failure::Failure;
-use crate::output::{self, count, say};
+use crate::output::{self, FormatArgs, count, say};
 
 const QUESTION: &str = "Is a majority of the old cluster lost for good? Type yes to recover: ";
 
@@ -25,6 +25,7 @@ const QUESTION: &str = "Is a majority of the old cluster lost for good? Type yes
 /// old cluster cannot connect to it. Other nodes join with new certificates and empty directories (`members add`).
 #[derive(Debug, Args)]
 #[command(group = ArgGroup::new("decided").args(["yes", "dry_run"]).multiple(false))]
+#[command(mut_args = output::json_needs_decision)]
 #[command(after_help = "Examples:\n  \
         conveyor-raft recover /var/lib/conveyor-raft --dry-run\n  \
         conveyor-raft certs init --dir new-certs --cluster shop-2 --node 1 --node 2 --node 3\n  \
@@ -63,9 +64,8 @@ pub(crate) struct RecoverArgs {
     #[arg(long)]
     yes: bool,
 
-    /// Print one JSON object; asks nothing, so --yes or --dry-run is required
-    #[arg(long, requires = "decided")]
-    json: bool,
+    #[command(flatten)]
+    format: FormatArgs,
 }
 
 pub(crate) fn run(args: RecoverArgs) -> Result<(), Failure> {
@@ -74,7 +74,7 @@ pub(crate) fn run(args: RecoverArgs) -> Result<(), Failure> {
     if let Some((into, new)) = &target {
         survivor.check(into, new)?;
     }
-    if args.json {
+    if args.format.json() {
         return run_for_programs(&args, survivor, target);
     }
     print_plan(survivor.plan());

@@ -1,7 +1,6 @@
 //! `conveyor-raft top`.
 
-use std::collections::BTreeMap;
-use std::fmt::Write as _;
+use std::collections::{BTreeMap, BTreeSet};
 use std::io::IsTerminal as _;
 use std::time::{Duration, Instant};
 
@@ -17,15 +16,17 @@ use crate::output::{self, say};
 
 /// Clears the terminal.
 const CLEAR: &str = "\x1b[H\x1b[2J";
+const COLUMNS: usize = 80;
 
 /// Show the progress of all nodes, refreshed until Ctrl-C.
 ///
-/// One line per endpoint: role, term, log and apply positions, how far both lag the leader, entries applied per
-/// second, and time since the leader last heard from the node. A terminal is redrawn; other outputs get one table
-/// after another or, with --json, one array per line. With --once the exit code is 3 if a node did not answer.
+/// One line per member, found through the endpoints: role, term, applied index, committed entries that it has not
+/// applied, entries applied per second, and time since the leader last heard from it. A terminal is redrawn; other
+/// outputs get one table after another or, with -o json, one array per line. With --once the exit code is 3 if one of
+/// the given endpoints did not answer.
 #[derive(Debug, Args)]
 #[command(after_help = "Examples:\n  \
-        conveyor-raft top --endpoint http://127.0.0.1:50051,http://127.0.0.1:50061\n  \
+        conveyor-raft top --endpoint http://127.0.0.1:50051\n  \
         conveyor-raft top --config client.toml --once")]
 pub(crate) struct TopArgs {
     #[command(flatten)]
@@ -39,6 +40,10 @@ pub(crate) struct TopArgs {
     /// Sample twice to measure rates, print once and exit
     #[arg(long)]
     once: bool,
+
+    /// Also show log and snapshot positions, and cut nothing to 80 columns
+    #[arg(long)]
+    wide: bool,
 }
 
 pub(crate) async fn run(args: TopArgs) -> Result<(), Failure> {
@@ -49,7 +54,7 @@ pub(crate) async fn run(args: TopArgs) -> Result<(), Failure> {
     let live = !args.once && !client.json && std::io::stdout().is_terminal();
     loop {
         if live {
-            say!("{CLEAR}{}", view.table());
+            say!("{CLEAR}{}", view.table(args.wide));
         }
         if output::is_closed() {
             return Ok(());
@@ -59,9 +64,9 @@ pub(crate) async fn run(args: TopArgs) -> Result<(), Failure> {
         if live {
             continue;
         }
-        client.print(&view.rows(), |_| say!("{}", view.table()))?;
+        client.print(&view.rows(), |_| say!("{}", view.table(args.wide)))?;
         if args.once {
-            return view.complete();
+            return view.complete(client.endpoints());
         }
     }
 }
@@ -82,7 +87,7 @@ struct Node {
     silent: Option<String>,
 }
 
-/// All endpoints.
+/// The given endpoints, and those of the other members.
 #[derive(Default)]
 struct View(BTreeMap<String, Node>);
 
@@ -109,10 +114,44 @@ struct Row {
 }
 
 impl View {
-    /// Asks all endpoints at once.
+    /// Asks all known endpoints, then those of members that are new.
     async fn look(&mut self, client: &Client) {
+        let given = client.endpoints();
+        let known = given.iter().chain(self.0.keys()).cloned().collect();
+        self.ask_all(client, known).await;
+        if let Some(mut others) = self.other_members(given) {
+            self.0
+                .retain(|endpoint, _| others.remove(endpoint) || given.contains(endpoint));
+            self.ask_all(client, others).await;
+        }
+    }
+
+    /// The endpoints of the members that answer at none of those `given`, by the node with the newest log.
+    fn other_members(&self, given: &[String]) -> Option<BTreeSet<String>> {
+        let answers = self
+            .0
+            .iter()
+            .filter_map(|(at, node)| Some((at, &node.now.as_ref()?.status)));
+        let (at, newest) = answers
+            .clone()
+            .max_by_key(|(_, it)| (it.last_term, it.last_index))?;
+        let is_given = |id| {
+            answers
+                .clone()
+                .any(|(at, it)| it.node_id == id && given.contains(at))
+        };
+        let peers = newest
+            .peers
+            .iter()
+            .map(|peer| (peer.node_id, &peer.client_endpoint));
+        let members = peers.chain([(newest.node_id, at)]);
+        let others = members.filter(|(id, at)| !at.is_empty() && !is_given(*id));
+        Some(others.map(|(_, at)| at.clone()).collect())
+    }
+
+    async fn ask_all(&mut self, client: &Client, endpoints: BTreeSet<String>) {
         let mut asking = JoinSet::new();
-        for endpoint in client.endpoints() {
+        for endpoint in &endpoints {
             let channel = self.0.get(endpoint).and_then(|node| node.channel.clone());
             asking.spawn(ask(client.clone(), endpoint.clone(), channel));
         }
@@ -153,7 +192,7 @@ impl View {
         rows
     }
 
-    fn table(&self) -> String {
+    fn table(&self, wide: bool) -> String {
         let mut text = match self.leader() {
             Some(leader) => format!(
                 "cluster {}, node {} leads in term {}\n\n",
@@ -161,34 +200,22 @@ impl View {
             ),
             None => "none of these nodes is the leader\n\n".to_owned(),
         };
-        let titles = [
-            "NODE",
-            "ROLE",
-            "TERM",
-            "LAST",
-            "COMMITTED",
-            "APPLIED",
-            "LOG BEHIND",
-            "NOT APPLIED",
-            "APPLIED/S",
-            "SNAPSHOT",
-            "HEARD MS",
-            "ENDPOINT",
-        ];
         let rows = self.rows();
-        let cells: Vec<_> = rows.iter().map(Row::cells).collect();
-        text += &output::table(titles, &cells);
+        text += &table(&rows, wide);
         for row in &rows {
             if let Some(note) = &row.note {
-                let _ = writeln!(text, "{}: {note}", row.endpoint);
+                text += &wrapped(&format!("{}: {note}", row.endpoint));
             }
         }
         text
     }
 
-    /// Fails if an endpoint did not answer.
-    fn complete(&self) -> Result<(), Failure> {
-        let silent = self.0.iter().filter(|(_, node)| node.silent.is_some());
+    /// Fails if a given endpoint did not answer. Other members may be out of this client's reach.
+    fn complete(&self, given: &[String]) -> Result<(), Failure> {
+        let silent = self
+            .0
+            .iter()
+            .filter(|(at, node)| node.silent.is_some() && given.contains(at));
         let silent: Vec<_> = silent.map(|(endpoint, _)| endpoint.as_str()).collect();
         match silent.is_empty() {
             true => Ok(()),
@@ -198,6 +225,51 @@ impl View {
             ),
         }
     }
+}
+
+fn table(rows: &[Row], wide: bool) -> String {
+    let cells = rows.iter().map(Row::cells);
+    if wide {
+        let titles = [
+            "NODE",
+            "ROLE",
+            "TERM",
+            "APPLIED",
+            "BEHIND",
+            "PER S",
+            "HEARD",
+            "LAST",
+            "COMMITTED",
+            "LOG BEHIND",
+            "SNAPSHOT",
+            "ENDPOINT",
+        ];
+        return output::table(titles, &cells.collect::<Vec<_>>());
+    }
+    let titles = [
+        "NODE", "ROLE", "TERM", "APPLIED", "BEHIND", "PER S", "HEARD", "ENDPOINT",
+    ];
+    let cells = cells.map(|[node, role, term, applied, behind, rate, heard, .., at]| {
+        [node, role, term, applied, behind, rate, heard, at]
+    });
+    let table = output::table(titles, &cells.collect::<Vec<_>>());
+    let lines = table
+        .lines()
+        .map(|line| output::shortened(line, COLUMNS) + "\n");
+    lines.collect()
+}
+
+/// Breaks a note into lines between its words.
+fn wrapped(note: &str) -> String {
+    let mut lines: Vec<String> = Vec::new();
+    for word in note.split_whitespace() {
+        match lines.last_mut() {
+            Some(line) if line.len() + word.len() < COLUMNS => *line += &format!(" {word}"),
+            Some(_) => lines.push(format!("  {word}")),
+            None => lines.push(word.to_owned()),
+        }
+    }
+    lines.join("\n") + "\n"
 }
 
 async fn ask(
@@ -272,15 +344,34 @@ impl Row {
             number(self.node),
             self.role.clone(),
             number(self.term),
-            number(self.last_index),
-            number(self.commit_index),
             number(self.applied_index),
-            some(self.log_behind),
             number(self.not_applied),
             some(self.applied_per_second.map(|rate| rate.round() as u64)),
+            self.heard_ms
+                .map_or_else(|| some(None), |ms| format!("{ms}ms")),
+            number(self.last_index),
+            number(self.commit_index),
+            some(self.log_behind),
             number(self.snapshot_index),
-            some(self.heard_ms),
             self.endpoint.clone(),
         ]
     }
+}
+
+#[cfg(test)]
+#[test]
+fn large_figures_and_long_names_fit_the_columns() {
+    let endpoint = "https://router-0.router-headless.production.svc.cluster.local:50051";
+    let rows = [Row {
+        node: 1,
+        role: "follower".to_owned(),
+        applied_index: 123_456_789_012,
+        applied_per_second: Some(165_000.0),
+        endpoint: endpoint.to_owned(),
+        ..Row::default()
+    }];
+    let text = table(&rows, false) + &wrapped(&format!("{endpoint}: cannot reach {endpoint}"));
+    assert!(text.lines().all(|line| line.len() <= COLUMNS), "{text}");
+    assert!(text.contains("123,456,789,012") && text.contains("165,000"));
+    assert!(table(&rows, true).contains(endpoint));
 }

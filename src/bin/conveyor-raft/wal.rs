@@ -5,7 +5,7 @@ use std::ops::ControlFlow;
 use std::path::PathBuf;
 use std::sync::Arc;
 
-use clap::{Args, Subcommand, ValueEnum};
+use clap::{ArgGroup, Args, Subcommand, ValueEnum};
 use conveyor_raft::wal::{
     BatchItem, DirReader, EntryItem, HeaderItem, Item, LogEnd, LogOptions, MappedDir, Medium,
     MetaItem, OpenError, RepairPlan, StopItem, Verified, inspect, plan_repair, repair, verify,
@@ -13,7 +13,7 @@ use conveyor_raft::wal::{
 use jiff::Timestamp;
 
 use crate::failure::Failure;
-use crate::output::{self, count, note, say};
+use crate::output::{self, FormatArgs, count, note, say};
 
 /// Inspect, verify and repair a node's log on disk.
 ///
@@ -66,9 +66,8 @@ struct WalDumpArgs {
     #[arg(long, value_name = "BYTES", default_value_t = 64)]
     preview: usize,
 
-    /// Print JSON, one object per line
-    #[arg(long)]
-    json: bool,
+    #[command(flatten)]
+    format: FormatArgs,
 }
 
 /// How payloads are shown.
@@ -93,9 +92,8 @@ struct WalVerifyArgs {
     /// Data directory of a node, or a copy of it
     dir: PathBuf,
 
-    /// Print one JSON object
-    #[arg(long)]
-    json: bool,
+    #[command(flatten)]
+    format: FormatArgs,
 }
 
 /// Repair a log that is refused as corrupt, by keeping its intact part.
@@ -105,6 +103,8 @@ struct WalVerifyArgs {
 /// therefore marks the log as under repair. The node can be started: it catches up from the leader, and votes and
 /// counts towards quorums only after that. A majority of the other voters must be healthy.
 #[derive(Debug, Args)]
+#[command(group = ArgGroup::new("decided").args(["yes", "dry_run"]))]
+#[command(mut_args = output::json_needs_decision)]
 #[command(after_help = "Examples:\n  \
         conveyor-raft wal repair /var/lib/conveyor-raft --dry-run\n  \
         conveyor-raft wal repair /var/lib/conveyor-raft --yes")]
@@ -119,6 +119,9 @@ struct WalRepairArgs {
     /// Do not ask for confirmation
     #[arg(long)]
     yes: bool,
+
+    #[command(flatten)]
+    format: FormatArgs,
 }
 
 pub(crate) fn run(args: WalArgs) -> Result<(), Failure> {
@@ -134,7 +137,7 @@ fn dump(args: &WalDumpArgs) -> Result<(), Failure> {
     note_use(&files);
     let mut out = std::io::BufWriter::new(std::io::stdout().lock());
     let mut each = |item: Item<'_>| {
-        let line = match args.json {
+        let line = match args.format.json() {
             true => json_line(&item, args),
             false => text_line(&item, args),
         };
@@ -324,11 +327,11 @@ fn check(args: &WalVerifyArgs) -> Result<(), Failure> {
     let files = DirReader::open(&args.dir)?;
     let live = note_use(&files);
     let verified = verify(&files, false);
-    if args.json {
+    if args.format.json() {
         say!("{}", verdict_json(&verified, live));
     }
     let verified = verified?;
-    if !args.json {
+    if !args.format.json() {
         print_verified(&verified, live);
     }
     Ok(())
@@ -405,8 +408,13 @@ fn mend(args: &WalRepairArgs) -> Result<(), Failure> {
     // Opened for reading first, so that a wrong path does not create a directory.
     let reader = DirReader::open(&args.dir)?;
     if args.dry_run {
-        print_plan(&plan_repair(&reader)?);
-        say!("Nothing was changed.");
+        let plan = plan_repair(&reader)?;
+        if args.format.json() {
+            say!("{}", plan_json(&plan, None));
+        } else {
+            print_plan(&plan);
+            say!("Nothing was changed.");
+        }
         return Ok(());
     }
     let options = LogOptions {
@@ -418,18 +426,34 @@ fn mend(args: &WalRepairArgs) -> Result<(), Failure> {
     inspect(&reader, 0..=0, &mut |_| ControlFlow::Break(()))?;
     let medium = MappedDir::open(&args.dir, Arc::new(drop), &options)?;
     let plan = plan_repair(&**medium.files())?;
-    print_plan(&plan);
+    if !args.format.json() {
+        print_plan(&plan);
+    }
     if !args.yes && !output::confirm("Type yes to repair: ")? {
         return Err(Failure::new("not repaired; nothing was changed"));
     }
     let stamp = Timestamp::now().strftime("%Y%m%dT%H%M%SZ").to_string();
     repair(&**medium.files(), &plan, &stamp)?;
+    if args.format.json() {
+        say!("{}", plan_json(&plan, Some(&stamp)));
+        return Ok(());
+    }
     say!("Repaired. The old files and copies are in the same directory, as repair-{stamp}-*.");
     say!(
         "The replica may lack entries that it acknowledged. Start its node as before: it catches up with the leader, \
          and votes and counts again after that."
     );
     Ok(())
+}
+
+/// `stamp`: that of the repair, if it was made.
+fn plan_json(plan: &RepairPlan, stamp: Option<&str>) -> serde_json::Value {
+    serde_json::json!({
+        "damage": plan.damage.to_string(), "kept_index": plan.kept.index, "kept_term": plan.kept.term,
+        "lost": plan.lost(), "loses_committed": plan.loses_committed(), "moved": plan.set_aside,
+        "copied": plan.copied, "repaired": stamp.is_some(),
+        "prefix": stamp.map(|stamp| format!("repair-{stamp}-")),
+    })
 }
 
 fn print_plan(plan: &RepairPlan) {

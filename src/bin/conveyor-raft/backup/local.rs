@@ -10,7 +10,7 @@ use conveyor_raft::{Credentials, RouterStateMachine, StateMachine};
 use serde_json::{Value, json};
 
 use crate::failure::{Context, Failure};
-use crate::output::{self, count, say};
+use crate::output::{self, FormatArgs, count, say};
 
 type Backup = Verified<RouterStateMachine>;
 
@@ -27,9 +27,8 @@ pub(super) struct FileArgs {
     #[arg(long, value_name = "BYTES", default_value_t = 4 << 30)]
     max_bytes: u64,
 
-    /// Print one JSON object
-    #[arg(long)]
-    json: bool,
+    #[command(flatten)]
+    format: FormatArgs,
 }
 
 /// Create the data directory of a new cluster from a backup file.
@@ -75,7 +74,7 @@ pub(super) struct RestoreArgs {
 
 pub(super) fn verify(args: &FileArgs) -> Result<(), Failure> {
     let backup = args.read()?;
-    match args.json {
+    match args.format.json() {
         true => say!("{}", output::json(&fields(&backup))?),
         false => {
             args.print(&backup);
@@ -95,7 +94,7 @@ pub(super) fn restore(args: &RestoreArgs) -> Result<(), Failure> {
     };
     backup.check(&args.data_dir, &new)?;
     let mut fields = fields(&backup);
-    if !args.file.json {
+    if !args.file.format.json() {
         args.file.print(&backup);
     }
     let me = match args.dry_run {
@@ -103,7 +102,7 @@ pub(super) fn restore(args: &RestoreArgs) -> Result<(), Failure> {
         false => Some(backup.found(&args.data_dir, &new)?),
     };
     match me {
-        _ if args.file.json => {
+        _ if args.file.format.json() => {
             fields["restored"] = me.map(|me| me.to_string()).into();
             say!("{}", output::json(&fields)?);
         }

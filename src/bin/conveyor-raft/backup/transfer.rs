@@ -52,7 +52,7 @@ pub(super) struct FetchArgs {
 }
 
 pub(super) async fn fetch(args: FetchArgs) -> Result<(), Failure> {
-    let (_, backup) = open(args.client).await?;
+    let (client, backup) = open(args.client).await?;
     let out = args
         .out
         .unwrap_or_else(|| format!("{}.snapshot", args.id).into());
@@ -99,8 +99,11 @@ pub(super) async fn fetch(args: FetchArgs) -> Result<(), Failure> {
     // Unlike a rename, a link never replaces a file that was created meanwhile.
     fs::hard_link(&part, &out).context(out.display())?;
     fs::remove_file(&part).context(part.display())?;
-    say!("{}: {} bytes of {}", out.display(), count(size), args.id);
-    Ok(())
+    let file = out.to_string_lossy();
+    let fetched = serde_json::json!({ "snapshot_id": args.id, "file": file, "size_bytes": size });
+    client.print(&fetched, |_| {
+        say!("{file}: {} bytes of {}", count(size), args.id)
+    })
 }
 
 /// A download in progress.

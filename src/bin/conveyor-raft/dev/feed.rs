@@ -1,7 +1,6 @@
 //! Proposes the commands of an input to the leader, pipelined and in order.
 
 use std::collections::VecDeque;
-use std::io;
 use std::time::{Duration, Instant};
 
 use conveyor_raft::node::Proposal;
@@ -11,8 +10,8 @@ use hdrhistogram::Histogram;
 use indicatif::ProgressBar;
 use tokio::sync::mpsc;
 
-use crate::failure::{Context, Failure};
-use crate::input::Item;
+use crate::failure::Failure;
+use crate::input::{Item, Place, Problems};
 use crate::output::{self, note};
 
 use super::PATIENCE;
@@ -30,10 +29,9 @@ const MAX_LATENCY_US: u64 = 60_000_000;
 pub(super) struct Tally {
     pub(super) applied: u64,
     pub(super) unchanged: u64,
-    pub(super) rejected: u64,
+    pub(super) rejected: Problems,
     pub(super) unknown: u64,
-    /// Invalid lines.
-    pub(super) bad_lines: u64,
+    pub(super) invalid: Problems,
     pub(super) last_index: u64,
     /// Time from the first proposal to the last outcome.
     pub(super) elapsed: Duration,
@@ -42,13 +40,13 @@ pub(super) struct Tally {
 
 impl Tally {
     pub(super) fn commands(&self) -> u64 {
-        self.applied + self.unchanged + self.rejected + self.unknown
+        self.applied + self.unchanged + self.rejected.count + self.unknown
     }
 }
 
 /// A command from the input.
 struct Command {
-    number: u64,
+    place: Place,
     position: u64,
     command: RouterCommand,
 }
@@ -59,7 +57,7 @@ struct Pending {
     proposal: Proposal,
 }
 
-type Input = mpsc::Receiver<io::Result<Item>>;
+type Input = mpsc::Receiver<Item>;
 
 pub(super) struct Feeder<'a> {
     cluster: &'a DevCluster,
@@ -81,8 +79,10 @@ pub(super) struct Feeder<'a> {
 }
 
 impl<'a> Feeder<'a> {
-    /// `size`: bytes of the input, if known.
-    pub(super) fn new(cluster: &'a DevCluster, size: Option<u64>) -> Self {
+    /// `size`: bytes of the input, if known. `list_all`: keep every invalid and rejected line.
+    pub(super) fn new(cluster: &'a DevCluster, size: Option<u64>, list_all: bool) -> Self {
+        let mut tally = Tally::default();
+        (tally.invalid.keep_all, tally.rejected.keep_all) = (list_all, list_all);
         Self {
             cluster,
             leader: None,
@@ -90,7 +90,7 @@ impl<'a> Feeder<'a> {
             waiting: VecDeque::new(),
             refused: 0,
             ended: false,
-            tally: Tally::default(),
+            tally,
             bar: output::progress_bar(size, "{bar:40} {percent:>3} %  {msg}  {eta} left"),
             drawn: Instant::now(),
             progress: Instant::now(),
@@ -120,7 +120,7 @@ impl<'a> Feeder<'a> {
     /// Submits until the window is full, the input pauses or ends, or the leader refuses.
     async fn fill(&mut self, input: &mut Input) -> Result<(), Failure> {
         while self.under_way.len() < WINDOW && self.refused == 0 {
-            let Some(command) = self.next_command(input).await? else {
+            let Some(command) = self.next_command(input).await else {
                 return Ok(());
             };
             let Some(leader) = self.find_leader().await? else {
@@ -135,7 +135,7 @@ impl<'a> Feeder<'a> {
                     proposal,
                 }),
                 Err(ProposeError::Invalid(error)) => {
-                    self.bad_line(command.number, &error.to_string());
+                    self.bad_line(command.place, &error.to_string());
                 }
                 Err(error) => {
                     self.waiting.push_front(command);
@@ -147,10 +147,10 @@ impl<'a> Feeder<'a> {
     }
 
     /// The next command. `None`: the input has ended, or pauses while commands are in flight.
-    async fn next_command(&mut self, input: &mut Input) -> Result<Option<Command>, Failure> {
+    async fn next_command(&mut self, input: &mut Input) -> Option<Command> {
         loop {
             if let Some(command) = self.waiting.pop_front() {
-                return Ok(Some(command));
+                return Some(command);
             }
             let item = match input.try_recv() {
                 Ok(item) => Some(item),
@@ -161,18 +161,14 @@ impl<'a> Feeder<'a> {
                     self.ended = item.is_none();
                     item
                 }
-            };
-            let Some(item) = item else {
-                return Ok(None);
-            };
-            let item = item.context("cannot read the input")?;
-            match item.command {
-                Ok(command) => self.waiting.push_back(Command {
-                    number: item.number,
+            }?;
+            match item.value {
+                Ok(line) => self.waiting.push_back(Command {
+                    place: item.place,
                     position: item.position,
-                    command,
+                    command: line.command,
                 }),
-                Err(why) => self.bad_line(item.number, &why),
+                Err(why) => self.bad_line(item.place, &why),
             }
         }
     }
@@ -229,7 +225,10 @@ impl<'a> Feeder<'a> {
                 match response.outcome {
                     Outcome::Applied(_) => self.tally.applied += 1,
                     Outcome::Unchanged(_) => self.tally.unchanged += 1,
-                    Outcome::Rejected(_) => self.tally.rejected += 1,
+                    Outcome::Rejected(why) => {
+                        let why = format!("{}: {why}", why.reason());
+                        self.tally.rejected.add(command.place, why);
+                    }
                 }
                 if let Some(latency) = &mut self.tally.latency_us {
                     latency.saturating_record(since.elapsed().as_micros() as u64);
@@ -250,9 +249,10 @@ impl<'a> Feeder<'a> {
         self.draw(command.position);
     }
 
-    fn bad_line(&mut self, number: u64, why: &str) {
-        self.tally.bad_lines += 1;
-        self.bar.suspend(|| note!("line {number}: {why}"));
+    fn bad_line(&mut self, place: Place, why: &str) {
+        if let Some(problem) = self.tally.invalid.add(place, why) {
+            self.bar.suspend(|| note!("{problem}"));
+        }
     }
 
     fn draw(&mut self, position: u64) {

@@ -13,7 +13,7 @@ use tokio::signal::unix::{Signal, SignalKind, signal};
 
 use crate::failure::{Context, Failure};
 use crate::input::Source;
-use crate::output::{self, note, say};
+use crate::output::{self, FormatArgs, note, say};
 
 use cluster::DevCluster;
 use feed::{Feeder, Tally};
@@ -30,16 +30,13 @@ const PATIENCE: Duration = Duration::from_secs(30);
 /// have applied the last one, throughput, latency and each node's state digest are printed; different digests are a
 /// failure.
 ///
-/// The input has one JSON command per line. Blank lines and lines that start with # are skipped. An invalid line is
-/// reported with its number, the others are still proposed, and the exit code is 1. A command that the state machine
-/// rejects is not an error. A command with an unknown outcome, because the leader was lost, is counted and not sent
-/// again.
+/// Blank lines and lines that start with # are skipped. After an invalid line the others are still proposed, and the
+/// exit code is 1. A command that the state machine rejects is not an error. Of both kinds the first ten are listed,
+/// all with -o json. A command with an unknown outcome, because the leader was lost, is counted and not sent again.
 #[derive(Debug, Args)]
 #[command(after_help = "Examples:\n  \
-        conveyor-raft dev --input examples/conveyor-day.ndjson\n  \
-        conveyor-raft dev --dir /tmp/demo --input day.ndjson --exit\n  \
-        echo '{\"RegisterSidecar\":{\"sidecar_id\":\"shop/a\",\"endpoint\":\"10.0.0.1:50053\"}}' \
-        | conveyor-raft dev --input - --exit")]
+        echo '{\"CreatePipeline\":{\"pipeline_id\":\"a\"}}' | conveyor-raft dev --input -\n  \
+        conveyor-raft dev --nodes 1 --dir demo")]
 pub(crate) struct DevArgs {
     /// Number of nodes
     #[arg(long, default_value_t = 3, value_parser = clap::value_parser!(u64).range(1..=9))]
@@ -50,7 +47,8 @@ pub(crate) struct DevArgs {
     #[arg(long)]
     dir: Option<PathBuf>,
 
-    /// Commands to propose, one JSON object per line; - reads standard input
+    /// File of JSON commands: one per line, pretty-printed or in an array; UTF-8 or UTF-16, also gzip; - reads
+    /// standard input
     #[arg(long, value_name = "FILE|-")]
     input: Option<PathBuf>,
 
@@ -58,16 +56,15 @@ pub(crate) struct DevArgs {
     #[arg(long)]
     exit: bool,
 
-    /// Print the results as one JSON object
-    #[arg(long)]
-    json: bool,
+    #[command(flatten)]
+    format: FormatArgs,
 }
 
 pub(crate) async fn run(args: DevArgs) -> Result<(), Failure> {
-    // Installed first, so that an early Ctrl-C removes the temporary directory too.
-    let mut interrupt = signal(SignalKind::interrupt()).context("cannot wait for Ctrl-C")?;
-    // A wrong file name should fail before nodes are started.
+    // An unreadable file should fail before nodes are started.
     let source = args.input.as_deref().map(Source::open).transpose()?;
+    // Installed before the temporary directory is made, so that an early Ctrl-C removes it too.
+    let mut interrupt = signal(SignalKind::interrupt()).context("cannot wait for Ctrl-C")?;
     let folder = Folder::open(args.dir.as_deref(), args.nodes)?;
     let cluster = DevCluster::start(&folder).await?;
     let worked = tokio::select! {
@@ -93,14 +90,16 @@ async fn work(
     let tally = match source {
         Some(source) => {
             let size = source.size;
-            Feeder::new(cluster, size).run(source.spawn()?).await?
+            Feeder::new(cluster, size, args.format.json())
+                .run(source.spawn()?)
+                .await?
         }
         None => Tally::default(),
     };
     let last = tally.last_index.max(cluster.commit_index());
     let nodes = cluster.agree(last, PATIENCE).await?;
-    let report = Report::new(cluster, &tally, &nodes);
-    match args.json {
+    let report = Report::new(cluster, tally, &nodes);
+    match args.format.json() {
         true => say!("{}", output::json(&report)?),
         false => report.print(args.input.is_some()),
     }
@@ -108,7 +107,7 @@ async fn work(
 }
 
 async fn stay(args: &DevArgs, report: &Report, interrupt: &mut Signal) {
-    if !args.json {
+    if !args.format.json() {
         if let Err(failure) = report.verdict() {
             note!("error: {failure}");
         }

@@ -6,6 +6,7 @@ use conveyor_raft::router::Summary;
 use serde::Serialize;
 
 use crate::failure::Failure;
+use crate::input::Problems;
 use crate::output::{count, say};
 
 use super::cluster::{DevCluster, State};
@@ -23,6 +24,8 @@ pub(super) struct Report {
     rejected: u64,
     unknown: u64,
     bad_lines: u64,
+    invalid_lines: Problems,
+    rejected_lines: Problems,
     leader: Option<u64>,
     term: u64,
     nodes: Vec<Node>,
@@ -40,7 +43,7 @@ struct Node {
 
 impl Report {
     /// `states`: the nodes' states in order, all at one index.
-    pub(super) fn new(cluster: &DevCluster, tally: &Tally, states: &[State]) -> Self {
+    pub(super) fn new(cluster: &DevCluster, tally: Tally, states: &[State]) -> Self {
         let endpoints = cluster.endpoints();
         let nodes = cluster.nodes().iter().zip(states).zip(endpoints);
         let nodes = nodes.map(|((node, state), endpoint)| Node {
@@ -72,9 +75,11 @@ impl Report {
             p99_ms: quantile(0.99),
             applied: tally.applied,
             unchanged: tally.unchanged,
-            rejected: tally.rejected,
+            rejected: tally.rejected.count,
             unknown: tally.unknown,
-            bad_lines: tally.bad_lines,
+            bad_lines: tally.invalid.count,
+            invalid_lines: tally.invalid,
+            rejected_lines: tally.rejected,
             leader: cluster.leader().map(|leader| leader.id()),
             term: cluster
                 .nodes()
@@ -105,6 +110,9 @@ impl Report {
                 count(self.rejected),
                 count(self.unknown)
             );
+            if self.rejected > 0 {
+                say!("rejected: {}", self.rejected_lines);
+            }
             if self.bad_lines > 0 {
                 say!("invalid lines: {}", count(self.bad_lines));
             }
@@ -157,7 +165,10 @@ impl Report {
             );
         }
         if self.bad_lines > 0 {
-            wrong.push(format!("invalid lines in the input: {}", self.bad_lines));
+            wrong.push(format!(
+                "invalid lines in the input: {}",
+                self.invalid_lines.total()
+            ));
         }
         match wrong.is_empty() {
             true => Ok(()),

@@ -1,22 +1,25 @@
 use conveyor_raft::RouterCommand;
+use conveyor_raft::router::json::Line;
 use tokio::sync::mpsc;
 
 use super::*;
-use crate::input::Item;
+use crate::input::{Item, Place};
 
 const COMMANDS: u64 = 3000;
 
 /// Offsets must rise: a command out of order would be rejected, and a repeated one would change nothing.
 fn item(number: u64) -> Item {
     Item {
-        number,
+        place: Place::line(number),
         position: number,
-        at_ms: None,
-        command: Ok(RouterCommand::CommitSourceOffset {
-            source_id: "orders".into(),
-            partition: 0,
-            offset: number,
-            rewind: false,
+        value: Ok(Line {
+            at_ms: None,
+            command: RouterCommand::CommitSourceOffset {
+                source_id: "orders".into(),
+                partition: 0,
+                offset: number,
+                rewind: false,
+            },
         }),
     }
 }
@@ -32,18 +35,21 @@ async fn a_lost_leader_changes_no_order_and_repeats_nothing() {
     let lost = leader.id();
     let input = tokio::spawn(async move {
         for number in 1..=COMMANDS {
-            send.send(Ok(item(number))).await.expect("taken");
+            send.send(item(number)).await.expect("taken");
             if number == COMMANDS / 2 {
                 let leader = leader.clone();
                 tokio::spawn(async move { leader.shutdown().await });
             }
         }
     });
-    let tally = Feeder::new(&cluster, None).run(receive).await.expect("fed");
+    let tally = Feeder::new(&cluster, None, false)
+        .run(receive)
+        .await
+        .expect("fed");
     input.await.expect("input");
     let counts = (
         tally.unchanged,
-        tally.rejected,
+        tally.rejected.count,
         tally.applied + tally.unknown,
     );
     assert_eq!(counts, (0, 0, COMMANDS), "unknown: {}", tally.unknown);

@@ -1,0 +1,200 @@
+//! The one reader of what people hand to the program: commands, lists for `import`, settings.
+
+mod problems;
+mod text;
+mod values;
+
+use std::fs::File;
+use std::io::{self, Read, Seek, SeekFrom};
+use std::os::fd::AsFd;
+use std::path::Path;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::{fmt, iter};
+
+use conveyor_raft::router::json::{self, Line};
+use serde::Serialize;
+use serde_json::Value;
+use tokio::sync::mpsc;
+
+use crate::failure::{Context, Failure};
+
+pub(crate) use problems::Problems;
+pub(crate) use text::read_text;
+use text::{Bytes, NOT_UTF8};
+use values::Values;
+
+/// Commands parsed ahead.
+const AHEAD: usize = 1024;
+/// Longest value. No valid command is longer, even with escapes and base64.
+const MAX_VALUE: u64 = 16 << 20;
+
+/// Where a value begins, counted from 1.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize)]
+pub(crate) struct Place {
+    line: u64,
+    /// Its number in an array, which may be all in one line.
+    item: Option<u64>,
+}
+
+impl Place {
+    pub(crate) fn line(line: u64) -> Self {
+        Self { line, item: None }
+    }
+}
+
+impl fmt::Display for Place {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "line {}", self.line)?;
+        self.item.map_or(Ok(()), |item| write!(f, ", item {item}"))
+    }
+}
+
+/// A value of the input.
+#[derive(Debug)]
+pub(crate) struct Item<T = Line> {
+    pub(crate) place: Place,
+    /// Bytes of the file that were read so far.
+    pub(crate) position: u64,
+    /// The value, or why it is invalid.
+    pub(crate) value: Result<T, String>,
+}
+
+/// An input, with the size of its file.
+pub(crate) struct Source {
+    pub(crate) items: Box<dyn Iterator<Item = Item<Value>> + Send>,
+    pub(crate) size: Option<u64>,
+}
+
+impl Source {
+    /// Opens a file, or standard input for `-`. A regular file is read through first, so that nothing of an unreadable
+    /// one is applied; a pipe is taken as it comes.
+    pub(crate) fn open(path: &Path) -> Result<Self, Failure> {
+        if path == Path::new("-") {
+            let file = io::stdin().as_fd().try_clone_to_owned().map(File::from);
+            return (file.and_then(Self::of_file)).context("cannot read standard input");
+        }
+        let opened = File::open(path).and_then(Self::of_file);
+        opened.context(format!("cannot read {}", path.display()))
+    }
+
+    fn of_file(mut file: File) -> io::Result<Self> {
+        let metadata = file.metadata()?;
+        if metadata.is_dir() {
+            return Err(io::ErrorKind::IsADirectory.into());
+        }
+        if metadata.is_file() {
+            let start = file.stream_position()?;
+            check(Box::new(file.try_clone()?))?;
+            file.seek(SeekFrom::Start(start))?;
+        }
+        Ok(Self {
+            items: Box::new(items(Box::new(file))),
+            size: metadata.is_file().then_some(metadata.len()),
+        })
+    }
+
+    /// Commands from the command line; each argument counts as a line.
+    pub(crate) fn of_arguments(arguments: Vec<String>) -> Self {
+        let each = (1..).zip(arguments).flat_map(|(line, text)| {
+            items(Box::new(io::Cursor::new(text.replace(['\n', '\r'], " ")))).map(
+                move |mut item| {
+                    item.place.line = line;
+                    item
+                },
+            )
+        });
+        Self {
+            items: Box::new(each),
+            size: None,
+        }
+    }
+
+    /// Reads commands on a separate thread, since a pipe may block for ever.
+    pub(crate) fn spawn(self) -> Result<mpsc::Receiver<Item>, Failure> {
+        let (send, receive) = mpsc::channel(AHEAD);
+        let mut commands = self.items.map(|item| Item {
+            place: item.place,
+            position: item.position,
+            value: item.value.and_then(command),
+        });
+        std::thread::Builder::new()
+            .name("input".to_owned())
+            .spawn(move || commands.all(|item| send.blocking_send(item).is_ok()))
+            .context("cannot start a thread")?;
+        Ok(receive)
+    }
+}
+
+fn command(value: Value) -> Result<Line, String> {
+    json::parse(value).map_err(|error| error.to_string())
+}
+
+/// Finds what is wrong with a file as a whole, rather than with one of its lines.
+fn check(bytes: Bytes) -> io::Result<()> {
+    let mut values = Values::new(text::decode(bytes)?);
+    let (mut first_error, mut has_json) = (None, false);
+    loop {
+        match values.next_value() {
+            Err(error) => return Err(unreadable(format!("line {}: {error}", values.line))),
+            Ok(Some((place, Err(why)))) if why == NOT_UTF8 => {
+                return Err(unreadable(format!("{place}: {why}")));
+            }
+            Ok(Some((place, Err(why)))) => _ = first_error.get_or_insert((place, why)),
+            Ok(Some((_, Ok(_)))) => has_json = true,
+            Ok(None) => break,
+        }
+    }
+    match first_error.filter(|_| !has_json) {
+        Some((place, why)) => Err(unreadable(format!(
+            "no line of it is JSON ({place}: {why}): write JSON objects, as in the examples of --help"
+        ))),
+        None => Ok(()),
+    }
+}
+
+/// Reads nothing before it is asked. An error that ends the input is its last item.
+fn items(bytes: Bytes) -> impl Iterator<Item = Item<Value>> + Send {
+    let position = Arc::new(AtomicU64::new(0));
+    let counted = Box::new(Counted(bytes, Arc::clone(&position)));
+    let last = |line, error| {
+        let why = format!("{error} (the rest of the input is not read)");
+        (Place::line(line), Err(why))
+    };
+    let parsed = iter::once_with(|| text::decode(counted)).flat_map(move |text| {
+        let mut rest = Some(text.map(Values::new));
+        iter::from_fn(move || match rest.take()? {
+            Err(error) => Some(last(1, error)),
+            Ok(mut values) => match values.next_value() {
+                Err(error) => Some(last(values.line, error)),
+                Ok(next) => {
+                    rest = Some(Ok(values));
+                    next
+                }
+            },
+        })
+    });
+    parsed.map(move |(place, value)| Item {
+        place,
+        position: position.load(Ordering::Relaxed),
+        value,
+    })
+}
+
+/// Counts bytes before they are decoded, for a progress bar.
+struct Counted(Bytes, Arc<AtomicU64>);
+
+impl Read for Counted {
+    fn read(&mut self, out: &mut [u8]) -> io::Result<usize> {
+        let read = self.0.read(out)?;
+        self.1.fetch_add(read as u64, Ordering::Relaxed);
+        Ok(read)
+    }
+}
+
+fn unreadable(why: impl Into<String>) -> io::Error {
+    io::Error::new(io::ErrorKind::InvalidData, why.into())
+}
+
+#[cfg(test)]
+mod tests;

@@ -1,0 +1,150 @@
+use std::io::{Cursor, Write};
+
+use serde_json::json;
+
+use super::*;
+
+fn gzip(bytes: &[u8]) -> Vec<u8> {
+    let mut encoder = flate2::write::GzEncoder::new(Vec::new(), flate2::Compression::fast());
+    encoder.write_all(bytes).expect("memory");
+    encoder.finish().expect("memory")
+}
+
+fn utf16(text: &str, unit: fn(u16) -> [u8; 2]) -> Vec<u8> {
+    text.encode_utf16().flat_map(unit).collect()
+}
+
+/// The text with every line end, encoding and compression.
+fn saved(text: &str) -> Vec<Vec<u8>> {
+    let mut all = Vec::new();
+    for end in ["\n", "\r\n", "\r"] {
+        for mark in ["", "\u{feff}"] {
+            let text = format!("{mark}{}", text.replace('\n', end));
+            let [little, big] = [u16::to_le_bytes, u16::to_be_bytes].map(|it| utf16(&text, it));
+            for bytes in [text.into_bytes(), little, big] {
+                all.extend([gzip(&bytes), bytes]);
+            }
+        }
+    }
+    all
+}
+
+/// A pipe that delivers a byte at a time, and must not be asked for more than it has.
+struct Pipe(Cursor<Vec<u8>>);
+
+impl Read for Pipe {
+    fn read(&mut self, out: &mut [u8]) -> io::Result<usize> {
+        assert_eq!(self.0.read(&mut out[..1])?, 1, "it would block");
+        Ok(1)
+    }
+}
+
+fn file(bytes: &[u8]) -> tempfile::NamedTempFile {
+    let mut file = tempfile::NamedTempFile::new().expect("a file");
+    file.write_all(bytes).expect("written");
+    file
+}
+
+fn lines(bytes: &[u8]) -> Vec<(u64, bool)> {
+    let items = items(Box::new(Cursor::new(bytes.to_vec())));
+    items.map(|it| (it.place.line, it.value.is_ok())).collect()
+}
+
+#[test]
+fn every_form_gives_the_same_values_from_files_and_without_delay_from_pipes() {
+    let a = json!({ "A": { "name": "é 🚚 ]}\",#" } });
+    let b = json!({ "B": [{ "Noop": {} }] });
+    let both = json!([a, b]);
+    for (text, lines) in [
+        (format!("# two\n{a}\n\n  {b}\n"), [2, 4]),
+        (format!("{a},\n\u{feff}{b}\n\x1a"), [1, 2]),
+        (format!("{a:#}\n{b:#}"), [1, 6]),
+        (format!("{a:#},{b:#}").replace("  ", ""), [1, 5]),
+        (format!("{a}\n{{\"B\":\n [{{\"Noop\":{{}}}}]}}"), [1, 2]),
+        (format!("{both}"), [1, 1]),
+        (format!("{both:#}"), [2, 7]),
+        (format!("[{a},]\n[]\n[\n# more\n{b}]"), [1, 5]),
+    ] {
+        let expected = [(lines[0], Ok(a.clone())), (lines[1], Ok(b.clone()))];
+        let found = |item: Item<Value>| (item.place.line, item.value);
+        for bytes in saved(&text) {
+            let source = Source::open(file(&bytes).path()).expect(&text);
+            let all: Vec<_> = source.items.map(found).collect();
+            assert_eq!(all, expected, "{text}");
+            let piped = items(Box::new(Pipe(Cursor::new(bytes)))).take(2);
+            assert_eq!(piped.map(found).collect::<Vec<_>>(), expected, "{text}");
+        }
+    }
+}
+
+#[test]
+fn settings_take_the_same_encodings() {
+    let text = "[node]\ndata_dir = \"données\"\n";
+    for bytes in saved(text) {
+        assert_eq!(read_text(file(&bytes).path()).expect("readable"), text);
+    }
+    let refused = read_text(file(b"[node]\n# donn\xe9es\n").path()).expect_err("Latin-1");
+    assert!(refused.to_string().contains("line 2: not UTF-8"));
+}
+
+#[test]
+fn an_invalid_line_costs_no_other_line() {
+    for invalid in [
+        &b"{\"A\":"[..],
+        b"{\"A\":{\"b\":1}",
+        b"{\"A\":\"b",
+        b"{} {}",
+        b"[INFO] done",
+        b"\xff",
+    ] {
+        let text = [b"{}\n", invalid, b"\n{}\n", invalid, b"\n\"Noop\"\n{"].concat();
+        let expected: Vec<_> = (1..=6).map(|line| (line, line % 2 == 1)).collect();
+        assert_eq!(lines(&text), expected, "{}", invalid.escape_ascii());
+    }
+}
+
+#[test]
+fn an_unreadable_file_is_refused_whole_with_its_cause() {
+    let (packed, wide) = (gzip(b"{}\n{}\n"), utf16("{}\n{}\n", u16::to_le_bytes));
+    for (bytes, cause) in [
+        (&packed[..packed.len() - 3], "gzip data is damaged"),
+        (&wide[..wide.len() - 1], "UTF-16 is damaged"),
+        (&[b"{}\n", &wide[..]].concat(), "line 2: not UTF-8"),
+        (b"{}\n{\"caf\xe9\":1}\n", "line 2: not UTF-8"),
+        (b"[{},\n{\"caf\xe9\":1}]", "line 2: not UTF-8"),
+        (b"[{},\n{}", "lacks its ]"),
+        (b"[1]", "expected a JSON object"),
+        (b"{}\n{\n \"a\": {\n", "begins in line 2 has no end"),
+        (b"{}\n{\n \"a\": 1\n \"b\": 2}", "line 4: expected `,`"),
+        (b"command;id\nNoop;1\n", "no line of it is JSON"),
+        ("{\u{201c}a\u{201d}:1}".as_bytes(), "curly quotes"),
+        (b"PK\x03\x04...", "zip archive"),
+        (b"\x28\xb5\x2f\xfd...", "zstd"),
+        (b"\xff\xfe\0\0{\0\0\0", "UTF-32"),
+    ] {
+        let refused = Source::open(file(bytes).path()).err().expect(cause);
+        assert!(refused.to_string().contains(cause), "{cause}: {refused}");
+        assert!(lines(bytes).iter().any(|(_, valid)| !valid), "{cause}");
+    }
+}
+
+#[test]
+fn nothing_is_guessed_behind_an_error_in_a_value_of_several_lines() {
+    let text = b"{}\n{\n \"a\" [\n{\"Noop\":{}}\n]}\n{}\n";
+    assert_eq!(lines(text), [(1, true), (3, false)]);
+}
+
+#[test]
+fn a_very_long_line_takes_bounded_memory() {
+    let mut text = vec![b'x'; MAX_VALUE as usize + 100];
+    text.extend_from_slice(b"\n\"Noop\"\n");
+    assert_eq!(lines(&text), [(1, false), (2, true)]);
+}
+
+#[test]
+fn an_argument_counts_as_a_line() {
+    let arguments = vec!["{\"Noop\":\n{}}".into(), "[\"Noop\", \"Noop\"]".into()];
+    let items = Source::of_arguments(arguments).items;
+    let places: Vec<_> = items.map(|it| it.place.to_string()).collect();
+    assert_eq!(places, ["line 1", "line 2, item 1", "line 2, item 2"]);
+}

@@ -1,0 +1,167 @@
+//! Turns files as editors and shells save them into UTF-8 with `\n` line ends.
+
+use std::fs::File;
+use std::io::{self, BufRead, BufReader, Cursor, Read};
+use std::path::Path;
+
+use flate2::read::MultiGzDecoder;
+
+use super::{MAX_VALUE, unreadable};
+use crate::failure::{Context, Failure};
+
+pub(super) const NOT_UTF8: &str = "not UTF-8: save the whole file as UTF-8";
+
+pub(super) type Bytes = Box<dyn Read + Send>;
+
+/// The text of a small file, such as settings.
+pub(crate) fn read_text(path: &Path) -> Result<String, Failure> {
+    let read = || {
+        let mut bytes = Vec::new();
+        let text = decode(Box::new(File::open(path)?))?;
+        if text.take(MAX_VALUE).read_to_end(&mut bytes)? as u64 == MAX_VALUE {
+            return Err(unreadable(format!("it is longer than {MAX_VALUE} bytes")));
+        }
+        let mut lines = bytes.split(|byte| *byte == b'\n');
+        match lines.position(|line| as_text(line).is_none()) {
+            Some(at) => Err(unreadable(format!("line {}: {NOT_UTF8}", at + 1))),
+            None => String::from_utf8(bytes).map_err(io::Error::other),
+        }
+    };
+    read().context(format!("cannot read {}", path.display()))
+}
+
+/// Zero bytes are valid UTF-8, but come from UTF-16 that was appended, as by PowerShell's `>>`.
+pub(super) fn as_text(line: &[u8]) -> Option<&str> {
+    str::from_utf8(line).ok().filter(|_| !line.contains(&0))
+}
+
+/// Recognises compression and encoding by the first bytes, and waits for no more than these.
+pub(super) fn decode(bytes: Bytes) -> io::Result<Bytes> {
+    let (start, bytes) = peek(bytes)?;
+    let (start, mut bytes) = match start[..] {
+        [0x1f, 0x8b, ..] => peek(Box::new(Gzip(MultiGzDecoder::new(bytes))))?,
+        _ => (start, bytes),
+    };
+    if let Some(why) = other_format(&start) {
+        return Err(unreadable(why));
+    }
+    let (mark, unit): (usize, Option<Unit>) = match start[..] {
+        [0xef, 0xbb, 0xbf, ..] => (3, None),
+        [0xff, 0xfe, ..] => (2, Some(u16::from_le_bytes)),
+        [0xfe, 0xff, ..] => (2, Some(u16::from_be_bytes)),
+        [1..=255, 0, ..] => (0, Some(u16::from_le_bytes)),
+        [0, 1..=255, ..] => (0, Some(u16::from_be_bytes)),
+        _ => (0, None),
+    };
+    bytes.read_exact(&mut [0; 3][..mark])?;
+    if let Some(unit) = unit {
+        bytes = Box::new(Utf16 {
+            bytes: BufReader::new(bytes),
+            unit,
+            decoded: Cursor::default(),
+        });
+    }
+    let after_cr = false;
+    Ok(Box::new(LineEnds { bytes, after_cr }))
+}
+
+fn peek(mut bytes: Bytes) -> io::Result<(Vec<u8>, Bytes)> {
+    let mut start = Vec::new();
+    bytes.by_ref().take(4).read_to_end(&mut start)?;
+    Ok((start.clone(), Box::new(Cursor::new(start).chain(bytes))))
+}
+
+fn other_format(start: &[u8]) -> Option<&'static str> {
+    Some(match start {
+        [0x1f, 0x8b, ..] => "it is compressed with gzip twice: decompress it first",
+        b"\x28\xb5\x2f\xfd" => "it is compressed with zstd: decompress it first",
+        b"\xfd7zX" => "it is compressed with xz: decompress it first",
+        [b'B', b'Z', b'h', b'1'..=b'9'] => "it is compressed with bzip2: decompress it first",
+        b"PK\x03\x04" => "it is a zip archive or an office file: unpack it, or save it as text",
+        b"{\\rt" => "it is rich text (RTF): save it as plain text",
+        [1..=255, _, 0, 0] | [0, 0, _, 1..=255] => "it is UTF-32 or binary: save it as UTF-8",
+        _ => return None,
+    })
+}
+
+/// Names gzip in the decoder's errors, which do not.
+struct Gzip(MultiGzDecoder<Bytes>);
+
+impl Read for Gzip {
+    fn read(&mut self, out: &mut [u8]) -> io::Result<usize> {
+        self.0
+            .read(out)
+            .map_err(|error| match error.raw_os_error() {
+                Some(_) => error,
+                None => unreadable(format!(
+                    "its gzip data is damaged or cut off ({error}): copy it again"
+                )),
+            })
+    }
+}
+
+type Unit = fn([u8; 2]) -> u16;
+
+struct Utf16 {
+    bytes: BufReader<Bytes>,
+    unit: Unit,
+    decoded: Cursor<String>,
+}
+
+impl Utf16 {
+    fn next_char(&mut self) -> Option<char> {
+        let units = std::iter::from_fn(|| {
+            let mut pair = [0; 2];
+            self.bytes.read_exact(&mut pair).ok()?;
+            Some((self.unit)(pair))
+        });
+        char::decode_utf16(units).next()?.ok()
+    }
+}
+
+impl Read for Utf16 {
+    fn read(&mut self, out: &mut [u8]) -> io::Result<usize> {
+        if self.decoded.fill_buf()?.is_empty() {
+            let damaged = || unreadable("its UTF-16 is damaged or cut off: save it again as UTF-8");
+            // Only what has arrived, since a pipe may pause.
+            let mut arrived = self.bytes.fill_buf()?.len();
+            let mut text = String::with_capacity(arrived);
+            while arrived > 0 {
+                let char = self.next_char().ok_or_else(damaged)?;
+                arrived = arrived.saturating_sub(2 * char.len_utf16());
+                text.push(char);
+            }
+            self.decoded = Cursor::new(text);
+        }
+        self.decoded.read(out)
+    }
+}
+
+/// Replaces `\r\n` and `\r` by `\n`.
+struct LineEnds {
+    bytes: Bytes,
+    after_cr: bool,
+}
+
+impl Read for LineEnds {
+    fn read(&mut self, out: &mut [u8]) -> io::Result<usize> {
+        loop {
+            let read = self.bytes.read(out)?;
+            if read == 0 || !(self.after_cr || out[..read].contains(&b'\r')) {
+                return Ok(read);
+            }
+            let mut kept = 0;
+            for at in 0..read {
+                let byte = out[at];
+                if !(self.after_cr && byte == b'\n') {
+                    out[kept] = if byte == b'\r' { b'\n' } else { byte };
+                    kept += 1;
+                }
+                self.after_cr = byte == b'\r';
+            }
+            if kept > 0 {
+                return Ok(kept);
+            }
+        }
+    }
+}

@@ -1,0 +1,167 @@
+//! Splits text into JSON values: one a line, over several lines each, or in an array.
+//!
+//! A syntax error in a value of one line costs that line. Elsewhere it ends the input: the start of the next value
+//! would be a guess, and a part of a command could be taken for a command.
+
+use std::io::{self, BufRead, BufReader, Read};
+
+use serde::Deserialize;
+use serde_json::Value;
+
+use super::text::{Bytes, NOT_UTF8, as_text};
+use super::{MAX_VALUE, Place, unreadable};
+
+/// A value, or why its line has none.
+type Parsed = Result<Value, String>;
+
+pub(super) struct Values {
+    text: BufReader<Bytes>,
+    /// The line of the next byte.
+    pub(super) line: u64,
+    /// Blanks that were skipped since the last line end.
+    indent: usize,
+    /// Inside an array: its items so far.
+    items: Option<u64>,
+    /// Whether there was a value outside of arrays. From then on `[` begins an invalid line, as of a log message.
+    has_lines: bool,
+}
+
+impl Values {
+    pub(super) fn new(text: Bytes) -> Self {
+        Self {
+            text: BufReader::new(text),
+            line: 1,
+            indent: 0,
+            items: None,
+            has_lines: false,
+        }
+    }
+
+    /// Returns a value as soon as it is complete.
+    ///
+    /// # Errors
+    /// If the text cannot be read beyond [`line`](Self::line).
+    pub(super) fn next_value(&mut self) -> io::Result<Option<(Place, Parsed)>> {
+        loop {
+            let next = self.skip_blanks()?;
+            let (line, item) = (self.line, self.items.map(|items| items + 1));
+            let place = Place { line, item };
+            match (next, item) {
+                (None, None) => return Ok(None),
+                (None, Some(_)) => {
+                    return Err(unreadable("the array lacks its ]: is the file cut off?"));
+                }
+                (Some(b'['), None) if !self.has_lines => self.items = Some(0),
+                (Some(b']'), Some(_)) => self.items = None,
+                (Some(b','), _) => {}
+                (Some(b'{' | b'"'), Some(_)) => {
+                    self.items = item;
+                    return Ok(Some((place, Ok(self.rest_of_value("", line)?))));
+                }
+                (Some(_), Some(_)) => {
+                    return Err(unreadable("expected a JSON object or ] in the array"));
+                }
+                (Some(_), None) => match self.next_line()? {
+                    Some(parsed) => {
+                        self.has_lines = true;
+                        return Ok(Some((place, parsed)));
+                    }
+                    None => continue,
+                },
+            }
+            self.text.consume(1);
+        }
+    }
+
+    /// Skips white space and comments, and shows the byte behind them.
+    fn skip_blanks(&mut self) -> io::Result<Option<u8>> {
+        loop {
+            match self.text.fill_buf()?.first().copied() {
+                Some(b'\n' | b'#') => {
+                    self.text.skip_until(b'\n')?;
+                    (self.line, self.indent) = (self.line + 1, 0);
+                }
+                Some(b' ' | b'\t') => {
+                    self.text.consume(1);
+                    self.indent += 1;
+                }
+                next => return Ok(next),
+            }
+        }
+    }
+
+    /// The value that begins in this line, if any.
+    fn next_line(&mut self) -> io::Result<Option<Parsed>> {
+        let mut bytes = Vec::new();
+        let mut limited = self.text.by_ref().take(MAX_VALUE);
+        let read = limited.read_until(b'\n', &mut bytes)? as u64;
+        let (line, indent) = (self.line, self.indent);
+        (self.line, self.indent) = (line + 1, 0);
+        if read == MAX_VALUE && bytes.last() != Some(&b'\n') {
+            self.text.skip_until(b'\n')?;
+            let why = format!("the line is longer than {MAX_VALUE} bytes");
+            return Ok(Some(Err(why)));
+        }
+        let Some(text) = as_text(&bytes) else {
+            return Ok(Some(Err(NOT_UTF8.to_owned())));
+        };
+        // Files that were joined have byte-order marks inside, and by Windows' `copy` a Ctrl-Z at the end.
+        let text = text.trim_matches(|it: char| it.is_whitespace() || "\u{feff}\x1a".contains(it));
+        if text.is_empty() || text.starts_with('#') {
+            return Ok(None);
+        }
+        let error = match serde_json::from_str(text.trim_end_matches(',')) {
+            Ok(value) => return Ok(Some(Ok(value))),
+            Err(error) => error,
+        };
+        // Unlike a line that was cut off, an object that continues does so further in, or after a brace alone.
+        if error.is_eof()
+            && text.starts_with('{')
+            && let Some(next) = self.skip_blanks()?
+            && (self.indent > indent || next == b'}' || (text == "{" && next == b'"'))
+        {
+            return Ok(Some(Ok(self.rest_of_value(&format!("{text}\n"), line)?)));
+        }
+        let (why, column) = (cause(&error), indent + error.column());
+        let cure = match text.contains(['\u{201c}', '\u{201d}']) {
+            true => ": replace curly quotes by \"",
+            false => "",
+        };
+        let why = format!("not a JSON value: {why} at column {column}{cure}");
+        Ok(Some(Err(why)))
+    }
+
+    /// Reads the object or string that begins with `start` in line `first`, and nothing behind it.
+    fn rest_of_value(&mut self, start: &str, first: u64) -> io::Result<Value> {
+        let mut text = start.as_bytes().chain(self).take(MAX_VALUE);
+        let value = Value::deserialize(&mut serde_json::Deserializer::from_reader(&mut text));
+        value.map_err(|error| {
+            let value = format!("the JSON value that begins in line {first}");
+            unreadable(match cause(&error).as_str() {
+                _ if error.is_io() => return error.into(),
+                _ if text.limit() == 0 => format!("{value} is longer than {MAX_VALUE} bytes"),
+                _ if error.is_eof() => format!("{value} has no end: is the file cut off?"),
+                "invalid unicode code point" => NOT_UTF8.to_owned(),
+                why => format!("{why}: correct {value}"),
+            })
+        })
+    }
+}
+
+/// Counts the lines that the JSON parser takes.
+impl Read for Values {
+    fn read(&mut self, out: &mut [u8]) -> io::Result<usize> {
+        let read = self.text.read(out)?;
+        for byte in &out[..read] {
+            self.line += u64::from(*byte == b'\n');
+        }
+        Ok(read)
+    }
+}
+
+/// The parser's error without its position, which counts from the value's start.
+fn cause(error: &serde_json::Error) -> String {
+    let mut text = error.to_string();
+    text.truncate(text.rfind(" at line ").unwrap_or(text.len()));
+    text
+}

@@ -1,0 +1,75 @@
+//! An operator's first steps.
+
+use std::io::{BufRead, BufReader};
+use std::path::Path;
+use std::process::{Command, Stdio};
+
+use crate::common::processes::{BINARY, Site, run, stderr, stdout};
+use crate::node::{command, exits, json, patient, until};
+
+#[test]
+fn a_cluster_of_one_grows_to_three_by_members_add_alone() {
+    let _turn = crate::common::real_time_turn();
+    let site = patient(Site::growing(1, 3));
+    let port = site.ports[0].0;
+    let list = format!("list = [{{ id = 1, addr = \"127.0.0.1:{port}\" }}]");
+    let advertised = format!("localhost:{port}");
+    site.reset(
+        1,
+        &list,
+        &format!("single = true\nadvertise = {advertised:?}"),
+    );
+    let mut nodes = vec![site.start(1)];
+    until(&site, "health", |output| output.status.success());
+    for node in [2, 3] {
+        let args = format!("members add {node} --wait");
+        let mut add = command(&site, &args);
+        let mut add = add
+            .stdout(Stdio::null())
+            .stderr(Stdio::piped())
+            .spawn()
+            .expect("runs");
+        let mut said = BufReader::new(add.stderr.take().expect("stderr")).lines();
+        let first = said.next().expect("a line").expect("text");
+        assert_eq!(first, format!("waiting for node {node} to connect"));
+        nodes.push(site.start(node));
+        assert!(add.wait().expect("ends").success(), "{:?}", said.next());
+        assert!(stdout(&exits(&site, &args, 0)).contains("votes already"));
+    }
+    let members = stdout(&exits(&site, "members list", 0));
+    assert_eq!(members.matches(" voter ").count(), 3, "{members}");
+    assert!(members.contains(&advertised), "{members}");
+    let moved = until(&site, "transfer-leadership 3 -o json", |it| {
+        it.status.success()
+    });
+    assert_eq!(json(&moved)["leader_id"], 3);
+
+    // Node 1 is the only endpoint.
+    nodes.remove(1).kill();
+    let top = stdout(&exits(&site, "top --once", 0));
+    assert!(top.lines().all(|line| line.len() <= 80), "{top}");
+    for (node, start) in [(1, "1 "), (2, "- "), (3, "3 ")] {
+        let is_row = |line: &&str| line.starts_with(start) && line.ends_with(&site.endpoint(node));
+        assert_eq!(top.lines().filter(is_row).count(), 1, "{top}");
+    }
+}
+
+#[test]
+fn the_first_examples_of_the_help_need_no_files() {
+    let dir = tempfile::tempdir().expect("directory");
+    for args in [&["--help"][..], &["dev", "--help"]] {
+        let help = stdout(&run(args));
+        let example = help
+            .lines()
+            .find(|line| line.contains("conveyor-raft dev -"));
+        let mut shell = Command::new("/bin/sh");
+        shell.args(["-c", &format!("{} --exit --nodes 1", example.expect(&help))]);
+        shell.env("PATH", Path::new(BINARY).parent().expect("a directory"));
+        let output = shell.current_dir(&dir).output().expect("runs");
+        assert!(
+            stdout(&output).contains("1 pipelines"),
+            "{}",
+            stderr(&output)
+        );
+    }
+}
