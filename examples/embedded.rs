@@ -7,7 +7,7 @@ use std::net::{SocketAddr, UdpSocket};
 use std::time::{Duration, Instant};
 
 use conveyor_raft::{
-    Cluster, ProposeError, RaftConfig, RaftNode, RouterCommand, RouterStateMachine,
+    Cluster, ProposeOptions, RaftConfig, RaftNode, RouterCommand, RouterStateMachine,
 };
 
 const NODES: [u64; 3] = [1, 2, 3];
@@ -33,7 +33,7 @@ async fn main() -> Result<(), Box<dyn Error>> {
         nodes.push(RaftNode::new(config, RouterStateMachine::new(), cluster).await?);
     }
 
-    let index = register(&nodes, "mask-0").await?;
+    let index = register(&nodes[0], "mask-0").await?;
     for node in &nodes {
         // Any node can be read once it has applied the index.
         let state = node.wait_applied(index, PATIENCE).await?;
@@ -41,14 +41,11 @@ async fn main() -> Result<(), Box<dyn Error>> {
         println!("node {} has it at index {}", node.id(), state.id.index);
     }
 
-    let leader = nodes
-        .iter()
-        .position(RaftNode::is_leader)
-        .ok_or("no leader")?;
-    let stopped = nodes.remove(leader);
+    let leader = nodes[0].wait_for_leader().await?;
+    let stopped = nodes.remove(leader as usize - 1);
     println!("node {} leads and is stopped", stopped.id());
     stopped.shutdown().await;
-    let index = register(&nodes, "mask-1").await?;
+    let index = register(&nodes[0], "mask-1").await?;
     for node in &nodes {
         node.wait_applied(index, PATIENCE).await?;
     }
@@ -60,22 +57,23 @@ async fn main() -> Result<(), Box<dyn Error>> {
     Ok(())
 }
 
-/// Registers a service at the leader, and returns an index that includes it. Registering is idempotent, so it is
-/// repeated after an unknown outcome.
-async fn register(nodes: &[RaftNode], service: &str) -> Result<u64, Box<dyn Error>> {
+/// Registers a service through any node, and returns the index of its entry. Registering is idempotent, so it is
+/// repeated if the leader changes meanwhile.
+async fn register(node: &RaftNode, service: &str) -> Result<u64, Box<dyn Error>> {
+    let options = ProposeOptions {
+        forward: true,
+        ..ProposeOptions::default()
+    };
     let give_up = Instant::now() + PATIENCE;
-    while Instant::now() < give_up {
-        if let Some(leader) = nodes.iter().find(|node| node.is_leader()) {
-            let command = RouterCommand::register_service(service, "transform", "10.0.1.5:8081");
-            match leader.propose(command).await {
-                Ok(_) => return Ok(leader.applied_index()),
-                Err(ProposeError::Invalid(error)) => return Err(error.into()),
-                Err(_) => {}
-            }
+    loop {
+        tokio::time::timeout(PATIENCE, node.wait_for_leader()).await??;
+        let command = RouterCommand::register_service(service, "transform", "10.0.1.5:8081");
+        match node.propose_with(command, options).await {
+            Ok(response) => return Ok(response.index),
+            Err(error) if Instant::now() > give_up => return Err(error.into()),
+            Err(_) => tokio::time::sleep(Duration::from_millis(20)).await,
         }
-        tokio::time::sleep(Duration::from_millis(20)).await;
     }
-    Err("no leader accepted the command".into())
 }
 
 /// Free ports. All are held until the last one is found, so that none is returned twice.

@@ -80,9 +80,7 @@ async fn main() -> Result<(), Box<dyn Error>> {
     let certs = conveyor_raft::quic::certs::generate("kv", &[1], &[])?;
     let cluster = Cluster::single(dir.path(), certs.credentials(1)?);
     let node = RaftNode::new(RaftConfig::default(), Map::default(), cluster).await?;
-    while !node.is_leader() {
-        tokio::time::sleep(std::time::Duration::from_millis(5)).await;
-    }
+    node.wait_for_leader().await?;
     let put = |value: &str| Command::Put("colour".into(), value.into());
     assert_eq!(node.propose(put("red")).await?, None);
     assert_eq!(node.propose(put("blue")).await?.as_deref(), Some("red"));

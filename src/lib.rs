@@ -22,7 +22,7 @@
 //! };
 //! let state_machine = RouterStateMachine::new();
 //! let node = RaftNode::new(config, state_machine, peers).await?;
-//! # while !node.is_leader() { tokio::time::sleep(std::time::Duration::from_millis(5)).await }
+//! node.wait_for_leader().await?;
 //! // Resolves once applied on the leader.
 //! node.propose(RouterCommand::register_service("mask-0", "transform", "10.0.1.5:8081")).await?;
 //! let state = node.state().await; // any node
@@ -52,6 +52,9 @@
 //! alone. `sim` adds the simulator
 //! of whole clusters, for tests of state machines.
 #![deny(unsafe_code)]
+
+#[cfg(not(target_os = "linux"))]
+compile_error!("conveyor-raft supports Linux only");
 
 #[cfg(feature = "backup")]
 pub mod backup;
@@ -89,11 +92,11 @@ pub use error::{
 };
 pub use network::RaftNetwork;
 pub use node::{
-    Change, ChangeOptions, EventsError, InSession, NodeEvent, NodeEvents, NodeStatus, NodeView,
-    NodeWatch, ProposeOptions, RaftNode, ReadConsistency, ReadOptions, Session, SessionError,
-    StateWatch, WatchFrom, WatchOptions,
+    Change, ChangeOptions, EventsError, InSession, Leadership, NodeEvent, NodeEvents, NodeStatus,
+    NodeView, NodeWatch, ProposeOptions, RaftNode, ReadConsistency, ReadOptions, Session,
+    SessionError, StateWatch, WatchFrom, WatchOptions,
 };
-pub use quic::{Credentials, RaftTransport, RaftTransportService};
+pub use quic::{Credentials, RaftTransport, RaftTransportService, Secret};
 #[doc(hidden)]
 pub use released::error::*;
 pub use router::{RouterCommand, RouterState, RouterStateMachine};
@@ -103,8 +106,3 @@ pub use wal::LogStorage;
 
 #[cfg(feature = "grpc")]
 pub use grpc::BackupServiceImpl;
-
-/// The page is compiled as documentation tests.
-#[cfg(doctest)]
-#[doc = include_str!("../docs/embedding.md")]
-pub struct EmbeddingPage;

@@ -127,6 +127,9 @@ impl<S: StateMachine> Applier<S> {
             if self.first_pending.is_some() && trace::is_enabled() {
                 self.shared.pending.trace(0, last, Trace::applying);
             }
+            if self.shared.forwarded.any() {
+                self.first_pending = Some(0);
+            }
         }
         // A snapshot is still taken: the leader may have dropped the entries that this replica lacks, and a restart
         // then continues after the entry that stopped the state machine.
@@ -155,15 +158,22 @@ impl<S: StateMachine> Applier<S> {
     /// Answers the proposals up to entry `last`; "unknown" if their entry was not applied, or is another one.
     fn answer_through(&mut self, last: LogIndex) {
         self.shared.pending.take_through(last, &mut self.answered);
+        let mut others = Vec::new();
         let mut outcomes = self.outcomes.drain(..).peekable();
         for proposal in self.answered.drain(..) {
             let at = proposal.id;
-            // Proposals that expired meanwhile are gone.
-            while outcomes.next_if(|(id, _)| id.index < at.index).is_some() {}
+            // Their proposals have expired, or were forwarded.
+            while let Some(other) = outcomes.next_if(|(id, _)| id.index < at.index) {
+                others.push(other);
+            }
             match outcomes.next_if(|(id, _)| *id == at) {
                 Some((_, outcome)) => proposal.answer(outcome),
                 None => proposal.abandon(),
             }
+        }
+        let forwarded = &self.shared.forwarded;
+        if forwarded.any() {
+            forwarded.applied(last, others.into_iter().chain(outcomes));
         }
     }
 

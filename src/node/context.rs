@@ -10,6 +10,7 @@ use super::clock::Clock;
 use super::digests::StateDigests;
 use super::envelope::encode;
 use super::events::EventSink;
+use super::forwarded::ForwardedProposals;
 use super::inbox::{Inbox, Request};
 use super::metrics::leases::LeaseMetrics;
 use super::metrics::proposals::{ProposalMetrics, ProposalTimer};
@@ -25,7 +26,7 @@ use crate::core::RaftRole;
 use crate::in_use::InUse;
 use crate::quic::TransportObserver;
 use crate::state_machine::StateMachine;
-use crate::types::{ClusterId, EntryKind, LogId, LogIndex, Micros, ReplicaId};
+use crate::types::{ClusterId, EntryKind, LogId, LogIndex, Micros, ReplicaId, Term};
 
 /// Shared by the driver, the applier and every handle.
 pub(crate) struct NodeContext<S: StateMachine> {
@@ -36,6 +37,7 @@ pub(crate) struct NodeContext<S: StateMachine> {
     pub(crate) inbox: Arc<Inbox<S::Response>>,
     /// Appended proposals.
     pub(crate) pending: PendingProposals<S::Response>,
+    pub(super) forwarded: Arc<ForwardedProposals<S::Response>>,
     /// What pipelines may have on the way to the leader while this node does not lead.
     pub(super) forward_room: Arc<Semaphore>,
     pub(crate) in_use: InUse,
@@ -61,6 +63,8 @@ pub(crate) struct NodeContext<S: StateMachine> {
     /// The highest index known committed. Raised before any peer hears of it.
     commit: AtomicU64,
     pub(crate) stopped: watch::Sender<bool>,
+    /// The term, while this node leads and has applied its first entry.
+    pub(super) leading: watch::Sender<Option<Term>>,
     pub(crate) events: EventSink,
     pub(super) views: watch::Sender<NodeView>,
     /// Changes of the state, for watchers.
@@ -91,6 +95,7 @@ impl<S: StateMachine> NodeContext<S> {
             clock,
             inbox,
             pending: PendingProposals::default(),
+            forwarded: Arc::default(),
             forward_room: in_use.semaphore(
                 "pipelined proposals on their way to the leader",
                 limits::MAX_FORWARDS,
@@ -109,6 +114,7 @@ impl<S: StateMachine> NodeContext<S> {
             stopped_at: AtomicU64::new(0),
             commit: AtomicU64::new(id.index),
             stopped: watch::Sender::new(false),
+            leading: watch::Sender::new(None),
             events: EventSink::default(),
             views: watch::Sender::default(),
             feed: Feed::with_limits(
@@ -129,6 +135,7 @@ impl<S: StateMachine> NodeContext<S> {
         let declare = |what, used: fn(&Self) -> usize| self.in_use.declare(what, self, used);
         declare("what waits for the driver", |it| it.inbox.len());
         declare("proposals that wait to be applied", |it| it.pending.len());
+        declare("forwarded proposals", |it| it.forwarded.any().into());
         declare("readers that wait for the applier", |it| it.view.waiting());
         declare("watchers and their topics", |it| it.feed.held());
     }
@@ -158,6 +165,8 @@ impl<S: StateMachine> NodeContext<S> {
             published.leader = None;
             published.stopping = true;
         }
+        self.leading.send_replace(None);
+        self.forwarded.applied(LogIndex::MAX, []);
         self.refresh_views();
     }
 

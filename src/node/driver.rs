@@ -11,6 +11,7 @@ mod forwarding;
 mod membership;
 mod network;
 mod proposals;
+mod readiness;
 mod reads;
 mod repair;
 mod resources;
@@ -41,6 +42,7 @@ use crate::types::{LogId, LogIndex, Micros, NodeId, WriteId};
 use crate::wal::{LogStorage, Medium, NewEntry};
 use apply::Skips;
 use auto_join::AutoJoin;
+use readiness::Readiness;
 use reads::Reads;
 use snapshots::Snapshots;
 pub(crate) use snapshots::{SnapshotParts, SnapshotSink};
@@ -83,6 +85,7 @@ pub(crate) struct Driver<S: StateMachine, M: Medium, N: RaftNetwork> {
     /// For its capacity.
     entries: Vec<NewEntry>,
     reads: Reads,
+    readiness: Readiness,
     snapshots: Snapshots,
     skips: Skips,
     log_time: LogTime,
@@ -192,6 +195,7 @@ impl<S: StateMachine, M: Medium, N: RaftNetwork> Driver<S, M, N> {
             peer_streams: PeerStreams::default(),
             entries: Vec::new(),
             reads,
+            readiness: Readiness::default(),
             snapshots: Snapshots::new(snapshots),
             skips: Skips::default(),
             log_time: LogTime::default(),
@@ -252,6 +256,7 @@ impl<S: StateMachine, M: Medium, N: RaftNetwork> Driver<S, M, N> {
             .for_each(|event| self.snapshot_event(now, event));
         self.propose(now, &mut queues.proposals);
         self.read(now, &mut queues.reads);
+        self.request_confirmation(now);
         let index = self.shared.applied_index();
         self.step(now, Input::Applied { index }, Cause::Other);
         for (index, digest) in self.shared.digests.take() {
@@ -270,9 +275,11 @@ impl<S: StateMachine, M: Medium, N: RaftNetwork> Driver<S, M, N> {
         self.check_disk_stall(now);
         // The status is published before any caller hears of it.
         self.publish(now);
+        self.publish_readiness();
         self.complete_transfer();
         self.complete_change();
-        self.next_deadline(now.mono)
+        let forwarded = self.shared.forwarded.expire(now.mono);
+        self.next_deadline(now.mono).min(forwarded)
     }
 
     /// Includes callers' deadlines: they are to be answered in time, and the next heartbeat may be seconds away (hazard
@@ -341,8 +348,8 @@ impl<S: StateMachine, M: Medium, N: RaftNetwork> Driver<S, M, N> {
         self.shared.publish_stop();
         self.shared.events.close();
         drop(self.network);
-        // A state that was not confirmed must not look complete at the next start. The client edge confirms it.
-        match !cfg!(feature = "grpc") || self.shared.confirmed.load(Ordering::Relaxed) {
+        // A state that was not confirmed must not look complete at the next start.
+        match self.shared.confirmed.load(Ordering::Relaxed) {
             true => self.log.close(),
             false => self.log.close_unmarked(),
         }
@@ -389,7 +396,10 @@ impl<S: StateMachine, M: Medium, N: RaftNetwork> Driver<S, M, N> {
                 Err(error) => self.fail(now, error.to_string()),
             },
             Output::Commit { index } => self.committed(now, index),
-            Output::ReadReady { id, index } => self.reads.ready(id, index),
+            Output::ReadReady { id, index } => {
+                self.readiness.read_ready(id, index);
+                self.reads.ready(id, index);
+            }
             Output::Event(event) => self.event(now, event),
             Output::OfferSnapshot { to, mark } => self.offer_snapshot(to, mark),
             Output::SendChunks { to, id, offset } => self.send_chunks(now, to, id, offset),

@@ -73,6 +73,14 @@ pub(crate) fn open(payload: &[u8]) -> Result<(Option<InSession>, &[u8]), Command
     })
 }
 
+/// The command in the payload of a command entry, for tools that read a log.
+///
+/// # Errors
+/// If this release or the state machine cannot read it.
+pub fn decode_command<S: StateMachine>(payload: &[u8]) -> Result<S::Command, CommandError> {
+    S::decode(open(payload)?.1)
+}
+
 fn in_session(rest: &[u8]) -> Option<(Option<InSession>, &[u8])> {
     let (words, command) = rest.split_first_chunk::<SESSION_LEN>()?;
     let (words, _) = words.as_chunks::<8>();

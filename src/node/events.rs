@@ -22,6 +22,12 @@ pub enum NodeEvent {
         /// The term.
         term: Term,
     },
+    /// This leader has applied the first entry of its term, and so all entries of earlier leaders. See
+    /// [`RaftNode::wait_until_leading`](super::RaftNode::wait_until_leading).
+    Leading {
+        /// The term.
+        term: Term,
+    },
     /// This node stopped leading.
     SteppedDown {
         /// The term it led.
@@ -114,6 +120,7 @@ impl NodeEvent {
     pub(super) fn log(&self, node: NodeId) {
         match self {
             Self::BecameLeader { term } => tracing::info!(node, term, "became leader"),
+            Self::Leading { term } => tracing::debug!(node, term, "the leader has caught up"),
             Self::SteppedDown { term, why } => tracing::info!(node, term, why, "stepped down"),
             Self::HandedOver { to } => tracing::info!(node, to, "leadership transferred"),
             // Ordinary at a stop: it does not lead any more, or is the last one.

@@ -48,10 +48,12 @@ pub struct ProposeOptions {
     /// Stop waiting after this long; 5 s if absent. The answer arrives within a heartbeat of it.
     pub deadline: Option<Duration>,
     /// On a follower: forward the proposal to the leader, once. If the connection breaks meanwhile, the outcome
-    /// is unknown; a node that turns out not to lead refuses the proposal. A response that the state machine
-    /// does not encode ([`StateMachine::response_to_peer`]) cannot be returned:
-    /// [`AnswerNotKept`](crate::SessionRefusal::AnswerNotKept). A [`Pipeline`](super::Pipeline) keeps its order
-    /// on the way.
+    /// is unknown; a node that turns out not to lead refuses the proposal. A [`Pipeline`](super::Pipeline) keeps
+    /// its order on the way.
+    ///
+    /// If the state machine does not encode the response ([`StateMachine::response_to_peer`]), the call returns once
+    /// this node has applied the command too. If the deadline, a snapshot or a shutdown comes before that, the error
+    /// is [`AnswerNotKept`](crate::SessionRefusal::AnswerNotKept).
     pub forward: bool,
 }
 

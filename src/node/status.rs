@@ -51,7 +51,7 @@ pub struct NodeStatus {
     pub applied_index: LogIndex,
     /// Log time of that entry, microseconds since the Unix epoch.
     pub log_time_us: Micros,
-    /// The other members.
+    /// The other members; while the node has no configuration, the other nodes of its settings.
     pub peers: Vec<PeerStatus>,
     /// What an operator has to do, if anything.
     pub advice: Option<String>,
@@ -141,6 +141,8 @@ pub(crate) struct PublishedStatus {
     /// The newest configuration known to be committed, and its index.
     pub(crate) committed: Option<(LogIndex, Arc<Configuration>)>,
     pub(crate) peers: Vec<(NodeId, PeerProgress)>,
+    /// While there is no configuration, the nodes that are dialled.
+    pub(crate) awaited: Vec<PeerStatus>,
     pub(crate) advice: Option<String>,
     pub(crate) failure: Option<String>,
     pub(crate) stopping: bool,

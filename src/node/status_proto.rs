@@ -75,13 +75,14 @@ impl<S: StateMachine> NodeContext<S> {
         let configuration = published.configuration.iter();
         let members = configuration.flat_map(|configuration| configuration.members());
         let (leading, now) = (published.role == RaftRole::Leader, self.clock.now());
+        let transport = self.transport.as_ref();
+        let links = |node| transport.map_or_else(Default::default, |it| it.peer(node));
         members
             .filter(|member| member.replica != self.me)
             .map(|member| {
                 let node = member.replica.node;
                 let seen = published.peers.iter().find(|(id, _)| *id == node);
                 let seen = seen.map(|(_, progress)| *progress).unwrap_or_default();
-                let transport = self.transport.as_ref();
                 PeerStatus {
                     node,
                     address: member.peer_address.clone(),
@@ -90,9 +91,13 @@ impl<S: StateMachine> NodeContext<S> {
                     match_index: if leading { seen.match_index } else { 0 },
                     receives_snapshot: seen.snapshot.filter(|_| leading),
                     last_contact_ms: leading.then(|| now.saturating_sub(seen.last_contact) / 1000),
-                    transport: transport.map_or_else(Default::default, |it| it.peer(node)),
+                    transport: links(node),
                 }
             })
+            .chain(published.awaited.iter().map(|peer| PeerStatus {
+                transport: links(peer.node),
+                ..peer.clone()
+            }))
             .collect()
     }
 }

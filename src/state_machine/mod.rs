@@ -157,7 +157,7 @@ pub trait StateMachine: Send + 'static {
     }
 
     /// Encodes a response for the node that forwarded the command to the leader. With `None`, that node
-    /// only learns that the command was applied.
+    /// answers later, when it has applied the command itself.
     fn response_to_peer(response: &Self::Response) -> Option<Vec<u8>> {
         Self::encode_response(response)
     }

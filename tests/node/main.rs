@@ -7,6 +7,7 @@ mod driver;
 #[cfg(feature = "grpc")]
 mod forward;
 mod full_disk;
+mod leadership;
 mod lifecycle;
 #[cfg(feature = "grpc")]
 mod probes;

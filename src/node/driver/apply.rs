@@ -73,7 +73,7 @@ impl<S: StateMachine, M: Medium, N: RaftNetwork> Driver<S, M, N> {
                 }
             }
         }
-        let behind = self.dispatched < self.core.commit();
+        let behind = self.dispatched < self.core.commit() || self.is_catching_up();
         self.shared.set_apply_is_behind(behind, applied);
     }
 

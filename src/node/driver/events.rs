@@ -8,6 +8,7 @@ use crate::error::TransferError;
 use crate::network::RaftNetwork;
 use crate::node::events::NodeEvent;
 use crate::node::inbox::Request;
+use crate::node::status::PeerStatus;
 use crate::state_machine::StateMachine;
 use crate::types::{LogIndex, NodeId};
 use crate::wal::Medium;
@@ -151,6 +152,19 @@ impl<S: StateMachine, M: Medium, N: RaftNetwork> Driver<S, M, N> {
         self.shared.refresh_views();
     }
 
+    /// The nodes of the settings, while there is no configuration.
+    fn awaited(&self) -> Vec<PeerStatus> {
+        let blank = self.core.configuration().is_none();
+        let listed = self.listed.iter().filter(|_| blank);
+        let awaited = listed.map(|peer| PeerStatus {
+            node: peer.node,
+            address: peer.address.clone(),
+            connected: self.core.peer(peer.node).is_some_and(|it| it.connected),
+            ..PeerStatus::default()
+        });
+        awaited.collect()
+    }
+
     fn publish_status(&mut self, now: Now) {
         self.publish_lease();
         let mut published = self.shared.published();
@@ -193,6 +207,7 @@ impl<S: StateMachine, M: Medium, N: RaftNetwork> Driver<S, M, N> {
             let peers = nodes.filter_map(|node| Some((node, self.core.peer(node)?)));
             published.peers.clear();
             published.peers.extend(peers);
+            published.awaited = self.awaited();
             let indexes = (self.core.commit(), self.core.applied());
             let node = &self.shared.metrics;
             node.show(&published, &self.shared.budgets, indexes);

@@ -10,7 +10,7 @@ use bytes::Bytes;
 use super::addresses::ADDRESS_QUERY;
 use super::{Driver, Now};
 use crate::config::limits;
-use crate::error::{ProposeError, SessionRefusal};
+use crate::error::ProposeError;
 use crate::network::{Forward, ForwardOutcome, ForwardReply, Forwarded, RaftNetwork, Unsent};
 use crate::node::envelope;
 use crate::node::pending::{PendingProposal, Reply};
@@ -61,7 +61,11 @@ impl<S: StateMachine, M: Medium, N: RaftNetwork> Driver<S, M, N> {
             patience: Duration::from_micros(left),
             reply: {
                 let error = Arc::clone(error);
-                ForwardReply::new(move |answer| answer_forwarded::<S>(proposal, &error, answer))
+                let forwarded = Arc::clone(&self.shared.forwarded);
+                let ticket = forwarded.sending();
+                ForwardReply::new(move |answer| {
+                    forwarded.answered(ticket, answer_forwarded::<S>(proposal, &error, answer));
+                })
             },
         };
         self.network.forward(leader, forward);
@@ -103,7 +107,7 @@ impl<S: StateMachine, M: Medium, N: RaftNetwork> Driver<S, M, N> {
         let valid = check::<S>(kind, &payload);
         let patience = Micros::try_from(patience.as_micros()).unwrap_or(Micros::MAX);
         let deadline = now.mono.saturating_add(patience);
-        let reply = Reply::Peer(reply, S::response_to_peer);
+        let reply = Reply::Peer(reply, response_to_peer::<S>);
         let mut proposal = PendingProposal::new(kind, payload, reply, deadline);
         proposal.position = position;
         if let Err(error) = valid {
@@ -146,12 +150,21 @@ fn check<S: StateMachine>(kind: EntryKind, payload: &Bytes) -> Result<(), Comman
     }
 }
 
-/// Answers a proposal with the leader's outcome. `not_leader` names the leader that it was forwarded to.
+/// A response without an encoding is sent as no bytes, unless the peer would take those for another response.
+fn response_to_peer<S: StateMachine>(response: &S::Response) -> Option<Vec<u8>> {
+    S::response_to_peer(response).or_else(|| {
+        let decoded = catch_unwind(|| S::response_from_peer(&[]));
+        matches!(decoded, Ok(None)).then(Vec::new)
+    })
+}
+
+/// Answers a proposal with the leader's outcome, or returns it if it was applied and the response is missing.
+/// `not_leader` names the leader that it was forwarded to.
 fn answer_forwarded<S: StateMachine>(
     mut proposal: PendingProposal<S::Response>,
     not_leader: &ProposeError,
     answer: Forwarded,
-) {
+) -> Option<PendingProposal<S::Response>> {
     let outcome = match answer {
         Ok(ForwardOutcome::Applied {
             index,
@@ -160,9 +173,10 @@ fn answer_forwarded<S: StateMachine>(
         }) => {
             proposal.id = LogId::new(term, index);
             match proposal.kind {
-                EntryKind::Command => S::response_from_peer(&response)
-                    .map(Some)
-                    .ok_or(ProposeError::Session(SessionRefusal::AnswerNotKept)),
+                EntryKind::Command => match S::response_from_peer(&response) {
+                    None => return Some(proposal),
+                    response => Ok(response),
+                },
                 _ => Ok(None),
             }
         }
@@ -171,4 +185,5 @@ fn answer_forwarded<S: StateMachine>(
         Err(Unsent) => Err(not_leader.clone()),
     };
     proposal.answer(outcome);
+    None
 }

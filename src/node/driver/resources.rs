@@ -28,6 +28,7 @@ impl<S: StateMachine, M: Medium, N: RaftNetwork> Driver<S, M, N> {
             peer_streams,
             entries,
             reads,
+            readiness: _,
             snapshots,
             skips: _,
             log_time: _,

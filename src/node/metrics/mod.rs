@@ -185,6 +185,7 @@ impl NodeMetrics {
             NodeEvent::SnapshotTaken { .. }
             | NodeEvent::SnapshotInstalled { .. }
             | NodeEvent::StateMachineStopped { .. }
+            | NodeEvent::Leading { .. }
             | NodeEvent::Failed(_) => {}
         }
     }

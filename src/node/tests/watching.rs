@@ -131,7 +131,10 @@ fn a_transfer_event_names_the_new_leader() {
     );
     let heard = drain(&mut elsewhere);
     assert!(
-        matches!(heard[..], [NodeEvent::BecameLeader { .. }]),
+        matches!(
+            heard[..],
+            [NodeEvent::BecameLeader { .. }, NodeEvent::Leading { .. }]
+        ),
         "{heard:?}"
     );
 }

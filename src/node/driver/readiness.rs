@@ -1,0 +1,76 @@
+//! When the state has caught up: a new leader's with earlier terms, and after a crash any node's with what it had
+//! answered before.
+
+use std::sync::atomic::Ordering;
+
+use super::{Cause, Driver, Now};
+use crate::core::Input;
+use crate::network::RaftNetwork;
+use crate::node::events::NodeEvent;
+use crate::state_machine::StateMachine;
+use crate::types::{LogIndex, Micros, Term};
+use crate::wal::Medium;
+
+/// See the module.
+#[derive(Debug, Default)]
+pub(super) struct Readiness {
+    /// The term that was announced as [`NodeEvent::Leading`], while it lasts.
+    leading: Option<Term>,
+    /// The first read that was requested to confirm the state. Answers to earlier ones may be of another process.
+    first_read: Option<u64>,
+    next_read: Micros,
+    /// The state is confirmed once this entry is applied.
+    confirmed_at: Option<LogIndex>,
+}
+
+impl Readiness {
+    /// All answers before the crash came from committed entries, which a linearizable read reflects.
+    pub(super) fn read_ready(&mut self, id: u64, index: LogIndex) {
+        if self.first_read.take_if(|first| *first <= id).is_some() {
+            self.confirmed_at = Some(index);
+        }
+    }
+}
+
+impl<S: StateMachine, M: Medium, N: RaftNetwork> Driver<S, M, N> {
+    /// Whether the applier's progress has to be announced.
+    pub(super) fn is_catching_up(&self) -> bool {
+        let readiness = &self.readiness;
+        readiness.confirmed_at.is_some() || self.core.is_leader() && readiness.leading.is_none()
+    }
+
+    /// Asks the leader for the index that confirms the state, until that is known.
+    pub(super) fn request_confirmation(&mut self, now: Now) {
+        let readiness = &mut self.readiness;
+        if self.shared.confirmed.load(Ordering::Relaxed)
+            || readiness.confirmed_at.is_some()
+            || now.mono < readiness.next_read
+            || self.core.leader().is_none()
+        {
+            return;
+        }
+        let id = self.reads.next_attempt();
+        readiness.first_read.get_or_insert(id);
+        readiness.next_read = now.mono + 2 * self.core.heartbeat_interval();
+        self.step(now, Input::Read { id }, Cause::Other);
+    }
+
+    pub(super) fn publish_readiness(&mut self) {
+        let applied = self.shared.applied_index();
+        let confirmed_at = &mut self.readiness.confirmed_at;
+        if confirmed_at.take_if(|index| *index <= applied).is_some() {
+            self.shared.confirmed.store(true, Ordering::Relaxed);
+        }
+        let term = Some(self.core.term());
+        let leads = self.core.is_leader() && self.failure.is_none() && !self.stopping;
+        let caught_up = || self.readiness.leading == term || self.core.term_at(applied) == term;
+        let leading = term.filter(|_| leads && caught_up());
+        if leading != self.readiness.leading {
+            self.readiness.leading = leading;
+            self.shared.leading.send_replace(leading);
+            if let Some(term) = leading {
+                self.emit(NodeEvent::Leading { term });
+            }
+        }
+    }
+}
