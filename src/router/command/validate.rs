@@ -1,5 +1,7 @@
 //! Validation of a command without the state: before it is encoded, and again before it is applied.
 
+mod names;
+
 use std::collections::BTreeMap;
 
 use super::{
@@ -33,13 +35,17 @@ fn at_most(which: &str, count: usize, limit: usize) -> Check {
     })
 }
 
+#[inline]
+fn is_printable_ascii(text: &str) -> bool {
+    // Without an early exit the compiler checks many bytes at once: this runs for every id of a command.
+    let odd = |byte: u8| !matches!(byte, 0x20..0x7f);
+    text.bytes().fold(true, |plain, byte| plain & !odd(byte))
+}
+
 /// Text without control characters, bounded.
 fn text(field: &str, text: &str, limit: usize) -> Check {
     at_most(field, text.len(), limit)?;
-    // Without an early exit the compiler checks many bytes at once: this runs for every id of a command.
-    let odd = |byte: u8| !matches!(byte, 0x20..0x7f);
-    let plain = text.bytes().fold(true, |plain, byte| plain & !odd(byte));
-    if !plain && text.chars().any(char::is_control) {
+    if !is_printable_ascii(text) && text.chars().any(char::is_control) {
         return invalid(field, "must have no control characters");
     }
     Ok(())
