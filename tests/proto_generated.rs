@@ -61,12 +61,20 @@ fn generate(descriptors: FileDescriptorSet, builder: Builder) -> BTreeMap<String
     };
     let files = fs::read_dir(out.path()).expect("generated files").map(read);
 
-    let mut stripped = descriptors;
-    for file in &mut stripped.file {
+    // A node has either the service `Machine` or `Router`, and reflection lists what it has.
+    let mut sets = BTreeMap::<_, FileDescriptorSet>::new();
+    for mut file in descriptors.file {
         file.source_code_info = None;
+        let set = match file.name().ends_with("/machine.proto") {
+            true => "machine.bin",
+            false => "descriptors.bin",
+        };
+        sets.entry(set.to_owned()).or_default().file.push(file);
     }
-    let descriptors = [("descriptors.bin".to_owned(), stripped.encode_to_vec())];
-    files.chain(descriptors).collect()
+    let sets = sets
+        .into_iter()
+        .map(|(name, set)| (name, set.encode_to_vec()));
+    files.chain(sets).collect()
 }
 
 /// Compares the files with those in a directory, or replaces these.

@@ -15,6 +15,7 @@ use crate::proto::{
     TransferLeadershipRequest, TransferLeadershipResponse, TriggerSnapshotRequest,
     TriggerSnapshotResponse,
 };
+use crate::state_machine::StateMachine;
 
 use super::authorize::Roles;
 use super::deadline::Deadline;
@@ -28,15 +29,15 @@ const ASKING: Duration = Duration::from_secs(1);
 /// How long a status waits for the state machine; after that it has no digest.
 const PATIENCE: Duration = Duration::from_millis(250);
 
-pub(super) struct ClusterService {
-    pub(super) node: RaftNode,
+pub(super) struct ClusterService<S: StateMachine> {
+    pub(super) node: RaftNode<S>,
     pub(super) roles: Roles,
     /// Limits how often all members are asked within [`ASKING`].
     pub(super) questions: Arc<Semaphore>,
 }
 
 #[tonic::async_trait]
-impl Cluster for ClusterService {
+impl<S: StateMachine> Cluster for ClusterService<S> {
     async fn status(
         &self,
         request: Request<StatusRequest>,

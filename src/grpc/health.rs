@@ -14,6 +14,7 @@ use tokio::sync::watch;
 use tokio::task::AbortHandle;
 use tokio_stream::wrappers::WatchStream;
 use tokio_stream::{Stream, StreamExt};
+use tonic::metadata::MetadataValue;
 use tonic::{Request, Response, Status};
 use tonic_health::pb::health_check_response::ServingStatus;
 use tonic_health::pb::health_server::{Health, HealthServer};
@@ -23,15 +24,21 @@ use super::trust::Trust;
 use crate::node::{NodeStatus, RaftNode};
 use crate::state_machine::StateMachine;
 
+/// The metadata key under which a health check that answers `NOT_SERVING` has [the reason](Probe::why_not).
+pub const HEALTH_REASON: &str = "conveyor-raft-reason";
+const SHUTTING_DOWN: &str = "the node is shutting down";
+
 /// The service name for liveness.
 const LIVE: &str = "conveyor.raft.v1.Live";
-/// The service names for readiness. Some probes ask for the health service itself.
+/// The service names for readiness, the same for every state machine.
 const READY: [&str; 4] = [
     "",
     "conveyor.raft.v1.Router",
+    "conveyor.raft.v1.Machine",
     "conveyor.raft.v1.Cluster",
-    "grpc.health.v1.Health",
 ];
+/// Some probes ask for the health service itself.
+const ITSELF: &str = "grpc.health.v1.Health";
 /// Also for readiness, if backups are served.
 const BACKUP: &str = "conveyor.raft.v1.Backup";
 
@@ -46,30 +53,42 @@ const MAX_SILENCE_PER_LOOK: Duration = Duration::from_secs(1);
 
 /// The service `grpc.health.v1.Health`.
 pub(super) struct HealthService {
-    /// Whether the node is live, and ready.
-    health: watch::Receiver<(bool, bool)>,
-    backup: bool,
+    health: watch::Receiver<Verdict>,
+    names: Names,
+}
+
+/// Whether the node is live, and why it is not ready.
+type Verdict = (bool, Option<&'static str>);
+
+/// The service names whose meaning depends on the settings.
+#[derive(Clone, Copy, Debug, Default)]
+pub(super) struct Names {
+    pub(super) backup: bool,
+    pub(super) itself_is_liveness: bool,
 }
 
 /// The service, and the task that updates it until the edge closes.
-pub(super) fn start(
-    node: &RaftNode,
+pub(super) fn start<S: StateMachine>(
+    node: &RaftNode<S>,
     trust: Option<Arc<Trust>>,
-    backup: bool,
+    names: Names,
     closing: &watch::Sender<bool>,
 ) -> (HealthServer<HealthService>, AbortHandle) {
     let mut probe = Probe::new(trust);
-    let (sender, health) = watch::channel(probe.look(node, Instant::now()));
+    let (sender, health) = watch::channel(probe.verdict(node));
     let reporting = tokio::spawn(report(node.clone(), probe, sender, closing.subscribe()));
-    let service = HealthServer::new(HealthService { health, backup });
+    let service = HealthServer::new(HealthService { health, names });
     (service, reporting.abort_handle())
 }
 
 /// The status of a service; none if it is unknown.
-fn serving(service: &str, backup: bool, (live, ready): (bool, bool)) -> Option<ServingStatus> {
+fn serving(service: &str, names: Names, (live, why_not): Verdict) -> Option<ServingStatus> {
+    let ready = why_not.is_none();
     let healthy = match service {
         LIVE => live,
-        BACKUP if backup => ready,
+        ITSELF if names.itself_is_liveness => live,
+        ITSELF => ready,
+        BACKUP if names.backup => ready,
         service if READY.contains(&service) => ready,
         _ => return None,
     };
@@ -92,9 +111,15 @@ impl Health for HealthService {
         request: Request<HealthCheckRequest>,
     ) -> Result<Response<HealthCheckResponse>, Status> {
         let service = request.into_inner().service;
-        let status = serving(&service, self.backup, *self.health.borrow());
+        let verdict = *self.health.borrow();
+        let status = serving(&service, self.names, verdict);
         let status = status.ok_or_else(|| Status::not_found("unknown service"))?;
-        Ok(Response::new(response(status)))
+        let mut response = Response::new(response(status));
+        if let (ServingStatus::NotServing, (_, Some(why))) = (status, verdict) {
+            let why = MetadataValue::from_static(why);
+            response.metadata_mut().insert(HEALTH_REASON, why);
+        }
+        Ok(response)
     }
 
     type WatchStream = Pin<Box<dyn Stream<Item = Result<HealthCheckResponse, Status>> + Send>>;
@@ -103,10 +128,10 @@ impl Health for HealthService {
         &self,
         request: Request<HealthCheckRequest>,
     ) -> Result<Response<Self::WatchStream>, Status> {
-        let (service, backup) = (request.into_inner().service, self.backup);
+        let (service, names) = (request.into_inner().service, self.names);
         let mut last = None;
         let changes = WatchStream::new(self.health.clone()).filter_map(move |health| {
-            let status = serving(&service, backup, health);
+            let status = serving(&service, names, health);
             let status = status.unwrap_or(ServingStatus::ServiceUnknown);
             (last.replace(status) != Some(status)).then(|| Ok(response(status)))
         });
@@ -115,14 +140,14 @@ impl Health for HealthService {
 }
 
 /// Updates `health` until the edge closes, which also ends all watches.
-async fn report(
-    node: RaftNode,
+async fn report<S: StateMachine>(
+    node: RaftNode<S>,
     mut probe: Probe,
-    health: watch::Sender<(bool, bool)>,
+    health: watch::Sender<Verdict>,
     mut closing: watch::Receiver<bool>,
 ) {
     while !*closing.borrow_and_update() {
-        let now = probe.look(&node, Instant::now());
+        let now = probe.verdict(&node);
         health.send_if_modified(|last| std::mem::replace(last, now) != now);
         let waited = tokio::time::timeout(INTERVAL, closing.changed()).await;
         if matches!(waited, Ok(Err(_))) {
@@ -130,7 +155,7 @@ async fn report(
             break;
         }
     }
-    health.send_modify(|(_, ready)| *ready = false);
+    health.send_modify(|(_, why_not)| *why_not = why_not.or(Some(SHUTTING_DOWN)));
 }
 
 /// Judges the health of a node; call [`look`](Self::look) a few times a second. A probe from
@@ -168,6 +193,10 @@ impl Probe {
         self.why_not
     }
 
+    fn verdict<S: StateMachine>(&mut self, node: &RaftNode<S>) -> Verdict {
+        (self.look(node, Instant::now()).0, self.why_not)
+    }
+
     pub(super) fn new(edge: Option<Arc<Trust>>) -> Self {
         Self {
             edge,
@@ -199,10 +228,7 @@ impl Probe {
         let peer = status.certificates.iter().find(|(name, _)| name == "peer");
         let mut own = peer.map(|(_, end)| *end).into_iter().chain(edge);
         let unready = first(&[
-            (
-                status.stopping || status.leaving,
-                "the node is shutting down",
-            ),
+            (status.stopping || status.leaving, SHUTTING_DOWN),
             (
                 stopped,
                 "the state machine has stopped at a command: see the status",
@@ -450,24 +476,32 @@ mod tests {
             "conveyor.raft.v1.Cluster",
             BACKUP,
         ];
+        let with_backup = Names {
+            backup: true,
+            ..Names::default()
+        };
         for name in names {
-            let status = |ready| serving(name, true, (true, ready));
-            assert_eq!(status(true), Some(ServingStatus::Serving), "{name}");
-            assert_eq!(status(false), Some(ServingStatus::NotServing), "{name}");
+            let status = |why_not| serving(name, with_backup, (true, why_not));
+            assert_eq!(status(None), Some(ServingStatus::Serving), "{name}");
+            assert_eq!(
+                status(Some("busy")),
+                Some(ServingStatus::NotServing),
+                "{name}"
+            );
         }
         assert_eq!(
-            serving(LIVE, false, (true, false)),
+            serving(LIVE, Names::default(), (true, Some("busy"))),
             Some(ServingStatus::Serving)
         );
-        assert_eq!(serving(BACKUP, false, (true, true)), None);
+        assert_eq!(serving(BACKUP, Names::default(), (true, None)), None);
     }
 
     #[tokio::test]
     async fn a_watch_of_an_unknown_service_stays_open_until_the_edge_closes() {
-        let (sender, health) = watch::channel((true, false));
+        let (sender, health) = watch::channel((true, Some("busy")));
         let service = HealthService {
             health,
-            backup: false,
+            names: Names::default(),
         };
         let watch = async |name: &str| {
             let service_name = name.to_owned();
@@ -485,7 +519,7 @@ mod tests {
             Some(ServingStatus::ServiceUnknown)
         );
         assert_eq!(status(ready.next().await), Some(ServingStatus::NotServing));
-        sender.send_replace((true, true));
+        sender.send_replace((true, None));
         assert_eq!(status(ready.next().await), Some(ServingStatus::Serving));
         let next = tokio::time::timeout(Duration::from_millis(20), unknown.next());
         assert!(next.await.is_err(), "it stays open");

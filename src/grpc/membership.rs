@@ -12,13 +12,14 @@ use crate::proto::{
     self, Certainty, ChangeRefused, HandOverRefused, Member, MemberChange, MembershipResponse,
     OutcomeUnknown, Standing,
 };
+use crate::state_machine::StateMachine;
 use crate::types::{LogIndex, NodeId, ReplicaId};
 
 use super::details::with_detail;
 use super::status::{self, invalid};
 
 /// The members as the node knows them.
-pub(super) fn membership(node: &RaftNode) -> MembershipResponse {
+pub(super) fn membership<S: StateMachine>(node: &RaftNode<S>) -> MembershipResponse {
     let leader = node.leader();
     let described = |(index, it): (LogIndex, Arc<Configuration>)| describe(index, &it);
     let waiting = node.waiting_nodes();

@@ -1,5 +1,6 @@
 //! Metrics of calls, as a layer around all services.
 
+use std::collections::HashMap;
 use std::convert::Infallible;
 use std::pin::Pin;
 use std::sync::{Arc, OnceLock};
@@ -19,6 +20,7 @@ use crate::types::NodeId;
 
 const REQUESTS: &str = "conveyor_raft_grpc_requests_total";
 const DURATION: &str = "conveyor_raft_grpc_request_duration_seconds";
+const OTHER: &str = "other";
 
 /// The services, whose methods have series of their own. Calls to other paths are counted together, since callers
 /// choose the path.
@@ -26,6 +28,13 @@ const SERVICES: [&[u8]; 3] = [
     crate::proto::FILE_DESCRIPTOR_SET,
     tonic_health::pb::FILE_DESCRIPTOR_SET,
     tonic_reflection::pb::v1::FILE_DESCRIPTOR_SET,
+];
+
+/// Services that many deployments never call: their series begin with the first call.
+const OPTIONAL: &[&[u8]] = &[
+    crate::proto::MACHINE_DESCRIPTOR_SET,
+    #[cfg(feature = "conveyor")]
+    crate::proto::conveyor_etl::FILE_DESCRIPTOR_SET,
 ];
 
 /// The part of `google.protobuf.FileDescriptorSet` with the names of services and methods.
@@ -59,9 +68,9 @@ struct Method {
 }
 
 /// The paths of all methods.
-fn paths() -> Vec<String> {
+fn paths(sets: &[&[u8]]) -> Vec<String> {
     let mut paths = Vec::new();
-    for set in SERVICES {
+    for &set in sets {
         let files = Files::decode(set).unwrap_or_default().files;
         for File { package, services } in files {
             for Named { name, methods } in services {
@@ -133,27 +142,40 @@ impl MethodMetrics {
 
 /// Counts every call by method and code.
 #[derive(Clone)]
-pub(super) struct CallMetrics(Arc<Vec<(String, Arc<MethodMetrics>)>>);
+pub(super) struct CallMetrics {
+    node: NodeId,
+    methods: Arc<HashMap<String, OnceLock<Arc<MethodMetrics>>>>,
+}
+
+/// `Service/Method`: without the package, of which Conveyor's services have two.
+fn label(path: &str) -> &str {
+    path.rsplit('.').next().unwrap_or(path)
+}
 
 impl CallMetrics {
     pub(super) fn new(node: NodeId) -> Self {
         describe_counter!(REQUESTS, "calls that have ended, by method and code");
         describe_histogram!(DURATION, "seconds until the answer of a call began");
-        let all = paths().into_iter().map(|path| {
-            // The service without its package.
-            let short = path.rsplit('.').next().unwrap_or(&path).to_owned();
-            (path, Arc::new(MethodMetrics::new(node, short)))
-        });
-        let other = (
-            String::new(),
-            Arc::new(MethodMetrics::new(node, "other".into())),
-        );
-        Self(Arc::new(all.chain([other]).collect()))
+        let mut methods = HashMap::new();
+        for path in paths(OPTIONAL) {
+            methods.insert(label(&path).to_owned(), OnceLock::new());
+        }
+        for name in paths(&SERVICES)
+            .iter()
+            .map(|path| label(path))
+            .chain([OTHER])
+        {
+            let method = Arc::new(MethodMetrics::new(node, name.to_owned()));
+            methods.insert(name.to_owned(), method.into());
+        }
+        let methods = Arc::new(methods);
+        Self { node, methods }
     }
 
     fn begin(&self, path: &str) -> Option<Call> {
-        let named = self.0.iter().find(|(known, _)| known == path);
-        let (_, method) = named.or(self.0.last())?;
+        let named = self.methods.get_key_value(label(path));
+        let (name, method) = named.or_else(|| self.methods.get_key_value(OTHER))?;
+        let method = method.get_or_init(|| Arc::new(MethodMetrics::new(self.node, name.clone())));
         Some(Call {
             method: Arc::clone(method),
             begun: Instant::now(),
@@ -283,7 +305,7 @@ mod tests {
             include_str!("../../proto/conveyor/raft/v1/cluster.proto"),
             include_str!("../../proto/conveyor/raft/v1/backup.proto"),
         ];
-        let paths = paths();
+        let paths = paths(&SERVICES);
         let lines = protos.iter().flat_map(|proto| proto.lines());
         let methods = lines.filter_map(|line| line.trim().strip_prefix("rpc "));
         let mut count = 0;

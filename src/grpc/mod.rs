@@ -4,6 +4,7 @@
 //! |---|---|---|
 //! | `conveyor.raft.v1.Router` | proposals (single, batch, stream), sessions | writer |
 //! | | reads, lists, watches | reader |
+//! | `conveyor.raft.v1.Machine` | in its place [for other state machines](EdgeBuilder::serve_machine): commands and queries as bytes | writer, reader |
 //! | `conveyor.raft.v1.Cluster` | status, members | reader |
 //! | | membership changes, leadership transfer, snapshots | operator |
 //! | `conveyor.raft.v1.Backup` | backups of the state | operator |
@@ -25,6 +26,8 @@ mod backup;
 #[cfg(feature = "grpc")]
 mod cluster;
 mod connect;
+#[cfg(feature = "grpc")]
+mod consistency;
 #[cfg(feature = "conveyor")]
 pub mod conveyor;
 #[cfg(feature = "grpc")]
@@ -39,9 +42,13 @@ mod identity;
 #[cfg(feature = "grpc")]
 mod listener;
 #[cfg(feature = "grpc")]
+mod machine;
+#[cfg(feature = "grpc")]
 mod membership;
 #[cfg(feature = "grpc")]
 mod metrics;
+#[cfg(feature = "grpc")]
+mod options;
 #[cfg(feature = "grpc")]
 mod pagination;
 #[cfg(feature = "grpc")]
@@ -75,12 +82,14 @@ pub(crate) use connect::check;
 pub use connect::{ConnectError, connect};
 pub use details::{certainty, detail};
 #[cfg(feature = "grpc")]
-pub use health::Probe;
+pub use health::{HEALTH_REASON, Probe};
 pub use identity::{ParseRoleError, Role};
 #[cfg(feature = "grpc")]
 pub use listener::{EdgeAddress, EdgeListener, UnixSocket};
 #[cfg(feature = "grpc")]
-pub use serve::{Edge, EdgeError, EdgeLimits, EdgeOptions, EdgeSecurity, serve};
+pub use options::{EdgeError, EdgeLimits, EdgeOptions, EdgeSecurity};
+#[cfg(feature = "grpc")]
+pub use serve::{Edge, EdgeBuilder, serve};
 pub use tls::{EdgeFiles, EdgeIdentity, EdgeReload, EdgeTlsError};
 
 /// The method that client and server encode without prost.

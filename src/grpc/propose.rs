@@ -34,6 +34,13 @@ impl Command<'_> {
         }
     }
 
+    pub(super) fn validate_names(&self) -> Result<(), ShapeError> {
+        match self {
+            Self::Frequent(command) => command.validate_names(),
+            Self::Other(command) => command.validate_names(),
+        }
+    }
+
     /// Encodes it for the log. Also returns its [kind](StateMachine::command_kind).
     pub(super) fn encode(&self, session: Option<InSession>) -> (usize, Result<Bytes, ShapeError>) {
         match self {
@@ -56,6 +63,7 @@ pub(super) fn command(
 ) -> Result<RouterCommand, CommandError> {
     let command = read(command)?;
     allow(role, command.frequent())?;
+    command.validate_names()?;
     Ok(command)
 }
 

@@ -206,6 +206,7 @@ impl ProposalStream {
         let read = in_session(item.session).and_then(|session| {
             let command = item.command?;
             allow(self.role, command.frequent())?;
+            command.validate_names()?;
             Ok((session, command))
         });
         let (session, command) = read.inspect_err(|_| {

@@ -73,7 +73,7 @@ pub(super) fn state_parts(
 }
 
 /// The position of the state in the log.
-pub(super) fn at(state: &Applied<RouterState>) -> ReadAt {
+pub(super) fn at<V>(state: &Applied<V>) -> ReadAt {
     ReadAt {
         index: state.id.index,
         term: state.id.term,

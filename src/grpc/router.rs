@@ -12,26 +12,25 @@ use tonic::{Request, Response, Status, Streaming};
 
 use crate::config::limits;
 use crate::error::{ProposeError, ReadError};
-use crate::node::{
-    PipelineTicket, ProposeOptions, RaftNode, ReadConsistency, ReadOptions, WatchFrom,
-};
+use crate::node::{PipelineTicket, ProposeOptions, RaftNode, WatchFrom};
 use crate::proto::router_server::Router;
 use crate::proto::{
-    self, CloseSessionRequest, CloseSessionResponse, Consistency, GetStateRequest,
-    KeepAliveRequest, KeepAliveResponse, ListAnswer, OpenSessionRequest, OpenSessionResponse,
-    ProposeBatchRequest, ProposeBatchResponse, ProposeOutcome, ProposeRequest, ProposeResponse,
-    ProposeStreamRequest, ProposeStreamResponse, ReadAnswer, ReadOptions as ReadOptionsMessage,
-    ReadRequest, StatePart, SummaryRequest, SummaryResponse, WatchRequest, WatchResponse,
+    self, CloseSessionRequest, CloseSessionResponse, GetStateRequest, KeepAliveRequest,
+    KeepAliveResponse, ListAnswer, OpenSessionRequest, OpenSessionResponse, ProposeBatchRequest,
+    ProposeBatchResponse, ProposeOutcome, ProposeRequest, ProposeResponse, ProposeStreamRequest,
+    ProposeStreamResponse, ReadAnswer, ReadRequest, StatePart, SummaryRequest, SummaryResponse,
+    WatchRequest, WatchResponse,
 };
 
 use super::authorize::Roles;
+use super::consistency::{check_confirmed, read, read_as};
 use super::deadline::Deadline;
 use super::identity::Role;
 use super::pagination::{self, AppliedState, Page, PinnedStates};
 use super::propose::{self, CommandError, MAX_BATCH, answer, command, in_session};
 use super::propose_stream::{AHEAD, LeakedRoom, ProposalStream};
 use super::reads::{self, List, Single};
-use super::status::{failure_at, invalid, overloaded, rejected, status, unconfirmed, unread};
+use super::status::{failure_at, invalid, overloaded, rejected, status, unread};
 use super::watch as watching;
 
 /// A stream of encoded messages.
@@ -64,42 +63,6 @@ impl RouterService {
         status(failure_at(&self.node, error), deadline.passed())
     }
 
-    async fn read(
-        &self,
-        consistency: Consistency,
-        index: u64,
-        deadline: Deadline,
-    ) -> Result<AppliedState, Status> {
-        let consistency = wanted(consistency, index)?;
-        if consistency == ReadConsistency::Local {
-            self.check_confirmed()?;
-        }
-        let options = ReadOptions {
-            consistency,
-            deadline: Some(deadline.left()),
-        };
-        let read = self.node.read_with(options).await;
-        read.map_err(|error| unread(&error, &self.node))
-    }
-
-    async fn read_as(
-        &self,
-        read: Option<ReadOptionsMessage>,
-        deadline: Deadline,
-    ) -> Result<AppliedState, Status> {
-        let read = read.unwrap_or_default();
-        self.read(read.consistency(), read.at_least_index, deadline)
-            .await
-    }
-
-    /// After a crash the applied state may lack what this node answered before, until a leader confirms it.
-    fn check_confirmed(&self) -> Result<(), Status> {
-        match self.node.is_confirmed() {
-            true => Ok(()),
-            false => Err(unconfirmed(self.node.leader())),
-        }
-    }
-
     /// The applied state. Waits for a state machine that hangs without blocking a thread.
     async fn newest(&self, deadline: Deadline) -> Result<AppliedState, Status> {
         let newest = self.node.applied_within(deadline.left()).await;
@@ -110,7 +73,7 @@ impl RouterService {
         self.roles.require(&request, Role::Reader)?;
         let deadline = Deadline::of(&request);
         let mut request = request.into_inner();
-        let state = self.read_as(*request.read(), deadline).await?;
+        let state = read_as(&self.node, *request.read(), deadline).await?;
         let mut answer = request.answer(&state.view);
         *answer.at() = Some(reads::at(&state));
         Ok(Response::new(answer))
@@ -122,7 +85,7 @@ impl RouterService {
         let mut request = request.into_inner();
         let token = pagination::token(&mut request)?;
         let state = match &token {
-            None => self.read_as(*request.read(), deadline).await?,
+            None => read_as(&self.node, *request.read(), deadline).await?,
             Some(token) => {
                 let newest = self.newest(deadline).await?;
                 self.pinned.state(token.index, newest)?
@@ -172,7 +135,7 @@ impl RouterService {
         let request = request.map_err(|error| invalid("message", error.to_string()))?;
         let options = watching::options(request);
         if options.from == WatchFrom::State {
-            self.check_confirmed()?;
+            check_confirmed(&self.node)?;
         }
         let watch = self.node.watch_with(options);
         let watch = watch.map_err(|error| watching::refused(&error))?;
@@ -226,21 +189,6 @@ fn options(deadline: Deadline, forward: bool) -> ProposeOptions {
     ProposeOptions {
         deadline: Some(deadline.left()),
         forward,
-    }
-}
-
-fn wanted(consistency: Consistency, index: u64) -> Result<ReadConsistency, Status> {
-    match (consistency, index) {
-        (Consistency::Unspecified, 0) | (Consistency::Local, 0) => Ok(ReadConsistency::Local),
-        (Consistency::Unspecified | Consistency::AtLeastIndex, index) => {
-            Ok(ReadConsistency::AtLeast(index))
-        }
-        (Consistency::Lease, 0) => Ok(ReadConsistency::Lease),
-        (Consistency::Linearizable, 0) => Ok(ReadConsistency::Linearizable),
-        _ => {
-            let why = "goes with CONSISTENCY_AT_LEAST_INDEX only";
-            Err(invalid("at_least_index", why))
-        }
     }
 }
 
@@ -361,7 +309,7 @@ impl Router for RouterService {
         let Ok(permit) = Arc::clone(&self.states).try_acquire_owned() else {
             return Err(overloaded("the count of states being sent", 1000));
         };
-        let state = self.read(consistency, index, deadline).await?;
+        let state = read(&self.node, consistency, index, deadline).await?;
         let (send, receive) = mpsc::channel(AHEAD);
         // Converting a large state would block other calls.
         tokio::task::spawn_blocking(move || {
@@ -379,7 +327,7 @@ impl Router for RouterService {
         let deadline = Deadline::of(&request);
         let request = request.into_inner();
         let (consistency, index) = (request.consistency(), request.at_least_index);
-        let state = self.read(consistency, index, deadline).await?;
+        let state = read(&self.node, consistency, index, deadline).await?;
         Ok(Response::new(reads::summary(&state)))
     }
 

@@ -1,36 +1,40 @@
 //! The server of the client edge.
 
-use std::collections::BTreeMap;
 use std::io;
 use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
 use rustix::process::{Resource, getrlimit};
-use tokio::sync::{Semaphore, oneshot, watch};
+use tokio::sync::{Semaphore, watch};
 use tokio::task::{AbortHandle, JoinHandle};
 use tokio_stream::wrappers::ReceiverStream;
-use tonic::service::Routes;
 use tonic::service::interceptor::InterceptedService;
+use tonic::service::{Interceptor, Routes};
 use tonic::transport::Server;
-use tonic_reflection::server::v1::{ServerReflection, ServerReflectionServer};
+use tonic::{Request, Status};
+use tonic_reflection::server::Builder as Reflection;
 
-use crate::backup::BackupError;
 use crate::config::limits::MAX_QUESTIONS;
 use crate::node::RaftNode;
-use crate::proto::FILE_DESCRIPTOR_SET;
-use crate::proto::backup_server::BackupServer;
-use crate::proto::cluster_server::ClusterServer;
-use crate::types::ReplicaId;
+use crate::proto::backup_server::{self, BackupServer};
+use crate::proto::cluster_server::{self, ClusterServer};
+use crate::proto::machine_server::{self, MachineServer};
+use crate::proto::{FILE_DESCRIPTOR_SET, MACHINE_DESCRIPTOR_SET};
+use crate::router::RouterStateMachine;
+use crate::state_machine::StateMachine;
+use crate::types::{NodeId, ReplicaId};
 
 use super::accept::{self, Connections, Security};
 use super::authorize::Roles;
-use super::backup::{BackupOptions, BackupServiceImpl};
+use super::backup::BackupServiceImpl;
 use super::cluster::ClusterService;
 use super::health::{self, Probe};
 use super::identity::Role;
-use super::listener::{EdgeAddress, EdgeListener};
+use super::listener::{EdgeAddress, EdgeListener, UnixSocket};
+use super::machine::{MachineService, QUERIES};
 use super::metrics::CallMetrics;
+use super::options::{EdgeError, EdgeLimits, EdgeOptions, EdgeSecurity};
 use super::propose_stream::LeakedRoom;
 use super::router::{RouterService, STATES};
 use super::router_server::RouterWithCodec;
@@ -47,133 +51,23 @@ const MAX_PENDING_RESETS: usize = 32;
 const CONNECTIONS: &str = "connections of clients";
 /// Open files that clients leave to the log, snapshots, backups and peers; at most half of the limit.
 const RESERVED_FILES: u64 = 128;
+/// Connections of a listener for operators on this machine, whom other clients must not crowd out.
+const LOCAL_CONNECTIONS: usize = 16;
 /// How long calls in progress may take once the edge is closing.
 const DRAIN: Duration = Duration::from_secs(3);
-
-/// Security of the client edge.
-#[derive(Clone, Debug)]
-pub enum EdgeSecurity {
-    /// TLS 1.3; the client certificate has the caller's name and role.
-    Tls(EdgeIdentity),
-    /// No TLS, on a loopback address only. Every program on this machine has the role `role`, at most
-    /// [`Role::Writer`].
-    PlainLoopback {
-        /// The role of every caller.
-        role: Role,
-    },
-    /// No TLS, on a unix socket only. Programs of this process's user and of root have the role `role`.
-    PlainUnix {
-        /// The role of every caller.
-        role: Role,
-    },
-    /// No TLS, on any address: **everyone who reaches the address has the role `role`**, at most
-    /// [`Role::Writer`], and the traffic can be read on the way. Logs a warning at each start. Needs the feature
-    /// `insecure-edge`.
-    #[cfg(feature = "insecure-edge")]
-    PlainAnywhere {
-        /// The role of every caller.
-        role: Role,
-    },
-}
-
-/// Limits of the client edge.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct EdgeLimits {
-    /// Largest request message, bytes. Default 4 MiB.
-    pub max_message_bytes: usize,
-    /// Concurrent connections. Default 10,000; fewer if the process may not open enough files.
-    pub max_connections: usize,
-    /// Concurrent calls on one connection. Default 1,024.
-    pub max_streams: u32,
-    /// Concurrent proposal streams on all connections. Default 4,096.
-    pub max_propose_streams: usize,
-    /// Concurrent watches on all connections. Default 20,000.
-    pub max_watches: usize,
-}
-
-impl Default for EdgeLimits {
-    fn default() -> Self {
-        Self {
-            max_message_bytes: 4 << 20,
-            max_connections: 10_000,
-            max_streams: 1024,
-            max_propose_streams: 4096,
-            max_watches: 20_000,
-        }
-    }
-}
-
-/// Settings of the client edge.
-#[derive(Clone, Debug)]
-pub struct EdgeOptions {
-    /// Security of the listener.
-    pub security: EdgeSecurity,
-    /// Limits.
-    pub limits: EdgeLimits,
-    /// Roles by client name that are lower than those in the certificates.
-    pub roles: BTreeMap<String, Role>,
-    /// Settings of the service `Backup`; without them it is not served.
-    pub backup: Option<BackupOptions>,
-}
-
-impl EdgeOptions {
-    /// The default settings with this security.
-    pub fn new(security: EdgeSecurity) -> Self {
-        Self {
-            security,
-            limits: EdgeLimits::default(),
-            roles: BTreeMap::new(),
-            backup: None,
-        }
-    }
-}
-
-/// Why the client edge did not start.
-#[derive(Debug, thiserror::Error)]
-pub enum EdgeError {
-    /// The certificates cannot be used.
-    #[error(transparent)]
-    Tls(#[from] EdgeTlsError),
-    /// A listener without TLS on an address that other machines could reach.
-    #[error(
-        "{0} is not a loopback address: without TLS the client edge listens on loopback only; \
-         give it certificates or another address"
-    )]
-    PlainElsewhere(EdgeAddress),
-    /// A role that is not available without TLS.
-    #[error("without TLS the highest role is writer, not {0}")]
-    PlainRole(Role),
-    /// TLS or loopback settings for a unix socket.
-    #[error("{0} is a unix socket, which is served without TLS and for this user only")]
-    UnixElsewhere(EdgeAddress),
-    /// The settings of a unix socket for another listener.
-    #[error(
-        "{0} is not a unix socket, which these settings need: choose other settings or another listener"
-    )]
-    NoUnix(EdgeAddress),
-    /// The backup directory cannot be used.
-    #[error("the backup directory cannot be used: {0}")]
-    Backup(#[from] BackupError),
-    /// The listener cannot be used.
-    #[error("the listener of the client edge: {0}")]
-    Listener(io::Error),
-    /// The reflection service cannot be built.
-    #[error("reflection: {0}")]
-    Reflection(String),
-}
 
 /// A running client edge. Dropping it closes it at once.
 pub struct Edge {
     address: EdgeAddress,
     /// None without TLS.
     trust: Option<Arc<Trust>>,
-    stop: Option<oneshot::Sender<()>>,
-    server: JoinHandle<()>,
-    /// Owns the listener.
-    accepting: JoinHandle<()>,
+    /// One for each listener.
+    servers: Vec<JoinHandle<()>>,
+    /// They own the listeners.
+    accepting: Vec<JoinHandle<()>>,
     connections: Arc<Connections>,
     helpers: Vec<AbortHandle>,
-    /// Ends streams when the edge closes.
+    /// Ends servers and streams when the edge closes.
     closing: watch::Sender<bool>,
     /// The replica that the node becomes after a restore. None without backups.
     restored: Option<watch::Receiver<Option<ReplicaId>>>,
@@ -235,23 +129,70 @@ impl Edge {
     /// Refuses new calls, waits up to 3 s for calls in progress, and closes.
     pub async fn shutdown(mut self) {
         self.closing.send_replace(true);
-        if let Some(stop) = self.stop.take() {
-            // An error means that the server has ended already.
-            let _ = stop.send(());
-        }
-        if tokio::time::timeout(DRAIN, &mut self.server).await.is_err() {
-            tracing::info!("calls still in progress are cut off");
+        let drained = tokio::time::Instant::now() + DRAIN;
+        for server in &mut self.servers {
+            if tokio::time::timeout_at(drained, server).await.is_err() {
+                tracing::info!("calls still in progress are cut off");
+            }
         }
         // Frees the address, and removes the file of a unix socket.
-        self.accepting.abort();
-        let _ = (&mut self.accepting).await;
+        for accepting in &mut self.accepting {
+            accepting.abort();
+            let _ = accepting.await;
+        }
+    }
+
+    fn listen(&mut self, node: NodeId, limits: EdgeLimits, port: Port, routes: Routes) {
+        let (ready, incoming) = accept::channel();
+        let connections = Arc::clone(&self.connections);
+        let accepting = accept::accept(
+            port.listener,
+            port.security,
+            port.permits,
+            ready,
+            connections,
+        );
+        self.accepting.push(tokio::spawn(accepting));
+        let routes = builder(limits)
+            .layer(CallMetrics::new(node))
+            .layer(tonic_errors::layer())
+            .add_routes(routes);
+        let mut closing = self.closing.subscribe();
+        self.servers.push(tokio::spawn(async move {
+            // An error means that the edge was dropped, which also stops the server.
+            let stopped = async { drop(closing.wait_for(|closing| *closing).await) };
+            let incoming = ReceiverStream::new(incoming);
+            if let Err(error) = routes.serve_with_incoming_shutdown(incoming, stopped).await {
+                tracing::error!(%error, "the client edge ended");
+            }
+        }));
+    }
+}
+
+/// A listener, and which connections it accepts.
+struct Port {
+    listener: EdgeListener,
+    security: Security,
+    permits: Arc<Semaphore>,
+}
+
+impl Port {
+    fn for_operators(listener: impl Into<EdgeListener>) -> Self {
+        Self {
+            listener: listener.into(),
+            security: Security::Plain {
+                role: Role::Operator,
+            },
+            permits: Arc::new(Semaphore::new(LOCAL_CONNECTIONS)),
+        }
     }
 }
 
 impl Drop for Edge {
     fn drop(&mut self) {
-        self.server.abort();
-        self.accepting.abort();
+        for task in self.servers.iter().chain(&self.accepting) {
+            task.abort();
+        }
         self.connections.end();
         for helper in &self.helpers {
             helper.abort();
@@ -262,7 +203,8 @@ impl Drop for Edge {
 /// Serves the client edge of `node` on `listener`, until the returned edge is shut down or dropped.
 ///
 /// Runs on the caller's tokio runtime. The endpoint for clients, with its names and port mappings, is set with
-/// [`Cluster::client_endpoint`](crate::Cluster::client_endpoint).
+/// [`Cluster::client_endpoint`](crate::Cluster::client_endpoint). [`EdgeBuilder`] has more settings, and serves
+/// other state machines.
 ///
 /// # Errors
 /// See [`EdgeError`]; the listener is then closed.
@@ -271,75 +213,291 @@ pub async fn serve(
     options: EdgeOptions,
     listener: impl Into<EdgeListener>,
 ) -> Result<Edge, EdgeError> {
-    let listener = listener.into();
-    let address = listener.address().map_err(EdgeError::Listener)?;
-    let connections = Arc::<Connections>::default();
-    let security = secure(&node, &options.security, &address, &connections)?;
-    let trust = security.trust();
-    let roles = Roles::new(options.roles);
-    let limits = options.limits;
+    EdgeBuilder::new(options).serve(node, listener)
+}
 
-    let (ready, incoming) = accept::channel();
-    let reflection = reflection().map_err(|error| EdgeError::Reflection(error.to_string()))?;
-    let readers = roles.clone();
-    let reflection = InterceptedService::new(reflection, move |request: tonic::Request<()>| {
-        readers.require(&request, Role::Reader).map(|_| request)
-    });
-    let backup = backup(&node, options.backup, &roles)?;
-    let restored = backup.as_ref().map(BackupServiceImpl::restored);
-    let cluster = ClusterService {
-        node: node.clone(),
-        roles: roles.clone(),
-        questions: (node.budgets_in_use()).semaphore("questions to all members", MAX_QUESTIONS),
-    };
-    let (router, closing) = router(node.clone(), roles.clone(), limits);
-    let conveyor = conveyor(&node, backup.clone(), &roles, limits, &closing);
-    let (health, reporting) = health::start(&node, trust.clone(), backup.is_some(), &closing);
-    let mut server = builder(limits)
-        .layer(CallMetrics::new(node.id()))
-        .layer(tonic_errors::layer());
-    let routes = server
-        .add_routes(conveyor)
-        .add_service(health)
-        .add_service(reflection)
-        .add_service(RouterWithCodec::new(router, limits.max_message_bytes))
-        .add_service(
-            ClusterServer::new(cluster).max_decoding_message_size(limits.max_message_bytes),
-        )
-        .add_optional_service(backup.clone().map(|service| {
-            BackupServer::new(service).max_decoding_message_size(limits.max_message_bytes)
-        }));
+/// Starts a client edge, for the router or for any other state machine.
+#[derive(Debug)]
+#[must_use]
+pub struct EdgeBuilder {
+    options: EdgeOptions,
+    plaintext_anywhere: bool,
+    operator_pods: bool,
+    operator_socket: Option<UnixSocket>,
+    #[cfg(feature = "conveyor")]
+    plaintext_backups: Option<EdgeListener>,
+}
 
-    let permits = connection_permits(&node, limits, &connections);
-    let accepting = accept::accept(listener, security, permits, ready, Arc::clone(&connections));
-    let accepting = tokio::spawn(accepting);
-    let mut helpers = background(node, trust.clone(), backup);
-    helpers.push(reporting);
-    let (stop, stopped) = oneshot::channel();
-    let server = tokio::spawn(async move {
-        // An error means that the handle was dropped, which also stops the server.
-        let stopped = async { drop(stopped.await) };
-        let incoming = ReceiverStream::new(incoming);
-        if let Err(error) = routes.serve_with_incoming_shutdown(incoming, stopped).await {
-            tracing::error!(%error, "the client edge ended");
+/// An edge that does not listen yet.
+struct Prepared<S: StateMachine> {
+    edge: Edge,
+    ports: Vec<Port>,
+    /// The services that every state machine has.
+    routes: Routes,
+    roles: Roles,
+    #[cfg_attr(
+        not(feature = "conveyor"),
+        allow(dead_code, reason = "Conveyor's services use it")
+    )]
+    backup: Option<BackupServiceImpl<S>>,
+}
+
+impl EdgeBuilder {
+    /// An edge with these settings.
+    pub fn new(options: EdgeOptions) -> Self {
+        Self {
+            options,
+            plaintext_anywhere: false,
+            operator_pods: false,
+            operator_socket: None,
+            #[cfg(feature = "conveyor")]
+            plaintext_backups: None,
         }
-    });
-    Ok(Edge {
-        address,
-        trust,
-        stop: Some(stop),
-        server,
-        accepting,
-        connections,
-        helpers,
-        closing,
-        restored,
-    })
+    }
+
+    /// Allows [`EdgeSecurity::PlainLoopback`] on any address: **everyone who reaches it has the role**, at most
+    /// [`Role::Writer`], and the traffic can be read on the way. Logs a warning at each start. Off by default.
+    pub fn plaintext_anywhere(mut self, allowed: bool) -> Self {
+        self.plaintext_anywhere = allowed;
+        self
+    }
+
+    /// Whether the node runs in a pod of Conveyor's operator. Off by default.
+    ///
+    /// The health name `grpc.health.v1.Health` then answers liveness instead of readiness: both probes of these pods
+    /// ask for it, and each pod waits for the one before. `GetClusterStatus` reports the ordinals of the pods, which
+    /// are the node ids minus one.
+    pub fn operator_pods(mut self, operator_pods: bool) -> Self {
+        self.operator_pods = operator_pods;
+        self
+    }
+
+    /// Serves everything on this unix socket too, where programs of this process's user and of root are operators. An
+    /// edge without TLS has no other operator.
+    pub fn operator_socket(mut self, socket: Option<UnixSocket>) -> Self {
+        self.operator_socket = socket;
+        self
+    }
+
+    /// Has [`serve`](Self::serve) answer Conveyor's `BackupService`, and nothing else, without TLS on this loopback
+    /// listener, for a port-forward. **Every program on this machine can then read the state and delete backups.**
+    /// Needs [`EdgeOptions::backup`].
+    #[cfg(feature = "conveyor")]
+    pub fn plaintext_backups(mut self, listener: Option<tokio::net::TcpListener>) -> Self {
+        self.plaintext_backups = listener.map(Into::into);
+        self
+    }
+
+    /// Serves a node of the router, as [`serve`] does. Needs a tokio runtime.
+    ///
+    /// # Errors
+    /// See [`EdgeError`]; the listeners are then closed.
+    pub fn serve(
+        self,
+        node: RaftNode,
+        listener: impl Into<EdgeListener>,
+    ) -> Result<Edge, EdgeError> {
+        self.serve_router(node, listener.into())
+    }
+
+    /// Not generic, so that the services are compiled once.
+    fn serve_router(mut self, node: RaftNode, listener: EdgeListener) -> Result<Edge, EdgeError> {
+        let reflection = Reflection::configure();
+        #[cfg(feature = "conveyor")]
+        let reflection = reflection
+            .register_encoded_file_descriptor_set(crate::proto::conveyor_etl::FILE_DESCRIPTOR_SET);
+        let empty = || Ok(RouterStateMachine::new());
+        let mut prepared = self.prepare(&node, listener, reflection, empty)?;
+        let (id, limits) = (node.id(), self.options.limits);
+        #[cfg(feature = "conveyor")]
+        self.add_conveyor(&node, &mut prepared)?;
+        let router = router(
+            node,
+            prepared.roles,
+            limits,
+            prepared.edge.closing.subscribe(),
+        );
+        let router = RouterWithCodec::new(router, limits.max_message_bytes);
+        let routes = prepared.routes.add_service(router);
+        for port in prepared.ports {
+            prepared.edge.listen(id, limits, port, routes.clone());
+        }
+        Ok(prepared.edge)
+    }
+
+    /// Serves a node of any state machine: `Cluster`, `Backup` and health, which the program's commands for operators
+    /// call, and `conveyor.raft.v1.Machine` with commands and queries as bytes. Needs a tokio runtime.
+    ///
+    /// `empty` makes a new state machine that shares nothing with the node's: each backup is checked by restoring it
+    /// into one. `answer` answers the query of a `Read`. Both may block.
+    ///
+    /// # Errors
+    /// See [`EdgeError`]; the listener is then closed.
+    pub fn serve_machine<S: StateMachine>(
+        mut self,
+        node: RaftNode<S>,
+        listener: impl Into<EdgeListener>,
+        empty: impl Fn() -> io::Result<S> + Send + Sync + 'static,
+        answer: impl Fn(&S::View, &[u8]) -> Result<Vec<u8>, Status> + Send + Sync + 'static,
+    ) -> Result<Edge, EdgeError> {
+        // By name, since the descriptors have `Router` too.
+        let reflection = Reflection::configure()
+            .register_encoded_file_descriptor_set(MACHINE_DESCRIPTOR_SET)
+            .with_service_name(machine_server::SERVICE_NAME)
+            .with_service_name(cluster_server::SERVICE_NAME)
+            .with_service_name(backup_server::SERVICE_NAME)
+            .with_service_name(tonic_health::pb::health_server::SERVICE_NAME);
+        let mut prepared = self.prepare(&node, listener.into(), reflection, empty)?;
+        let (id, limits) = (node.id(), self.options.limits);
+        let machine = MachineServer::new(MachineService {
+            queries: node.budgets_in_use().semaphore("queries", QUERIES),
+            node,
+            roles: prepared.roles,
+            answer: Arc::new(answer),
+        });
+        let machine = machine.max_decoding_message_size(limits.max_message_bytes);
+        let routes = prepared.routes.add_service(machine);
+        for port in prepared.ports {
+            prepared.edge.listen(id, limits, port, routes.clone());
+        }
+        Ok(prepared.edge)
+    }
+
+    fn prepare<S: StateMachine>(
+        &mut self,
+        node: &RaftNode<S>,
+        listener: EdgeListener,
+        reflection: Reflection<'static>,
+        empty: impl Fn() -> io::Result<S> + Send + Sync + 'static,
+    ) -> Result<Prepared<S>, EdgeError> {
+        let address = listener.address().map_err(EdgeError::Listener)?;
+        let connections = Arc::<Connections>::default();
+        let security = self.secure(node, &address, &connections)?;
+        let (trust, limits) = (security.trust(), self.options.limits);
+        let roles = Roles::new(self.options.roles.clone());
+        let mut routes = reflect(reflection, &roles)?;
+
+        let backup =
+            |options| BackupServiceImpl::of_machine(node.clone(), options, roles.clone(), empty);
+        let backup = self.options.backup.clone().map(backup).transpose()?;
+        if let Some(server) = backup.clone().map(BackupServer::new) {
+            routes = routes.add_service(server.max_decoding_message_size(limits.max_message_bytes));
+        }
+        let cluster = ClusterServer::new(ClusterService {
+            node: node.clone(),
+            roles: roles.clone(),
+            questions: (node.budgets_in_use()).semaphore("questions to all members", MAX_QUESTIONS),
+        });
+        let cluster = cluster.max_decoding_message_size(limits.max_message_bytes);
+        let names = health::Names {
+            backup: backup.is_some(),
+            itself_is_liveness: self.operator_pods,
+        };
+        let closing = watch::Sender::new(false);
+        let (health, reporting) = health::start(node, trust.clone(), names, &closing);
+        let mut helpers = background(node.clone(), trust.clone(), backup.clone());
+        helpers.push(reporting);
+        let mut ports = vec![Port {
+            listener,
+            security,
+            permits: connection_permits(node, limits, &connections),
+        }];
+        ports.extend(self.operator_socket.take().map(Port::for_operators));
+        Ok(Prepared {
+            ports,
+            edge: Edge {
+                address,
+                trust,
+                servers: Vec::new(),
+                accepting: Vec::new(),
+                connections,
+                helpers,
+                closing,
+                restored: backup.as_ref().map(BackupServiceImpl::restored),
+            },
+            routes: routes.add_service(cluster).add_service(health),
+            roles,
+            backup,
+        })
+    }
+
+    /// Adds what Conveyor's own programs call.
+    #[cfg(feature = "conveyor")]
+    fn add_conveyor(
+        self,
+        node: &RaftNode,
+        to: &mut Prepared<RouterStateMachine>,
+    ) -> Result<(), EdgeError> {
+        let limits = self.options.limits;
+        let services = super::conveyor::Services::new(node.clone())
+            .max_message_bytes(limits.max_message_bytes)
+            .max_watches(limits.max_watches)
+            .pod_ordinals(self.operator_pods);
+        let operator = require(&to.roles, Role::Operator);
+        if let Some(listener) = self.plaintext_backups {
+            let Some(backup) = to.backup.clone() else {
+                let why = "backups without TLS need a directory for backups";
+                return Err(EdgeError::Listener(io::Error::other(why)));
+            };
+            let routes = services.add_backups(Routes::default(), backup, operator.clone());
+            to.edge
+                .listen(node.id(), limits, backup_port(listener)?, routes);
+        }
+        let mut routes = std::mem::take(&mut to.routes);
+        if let Some(backup) = to.backup.clone() {
+            routes = services.add_backups(routes, backup, operator);
+        }
+        let closing = Some(to.edge.closing.subscribe());
+        to.routes = services.add_to(routes, closing, require(&to.roles, Role::Writer));
+        Ok(())
+    }
+
+    fn secure<S: StateMachine>(
+        &self,
+        node: &RaftNode<S>,
+        address: &EdgeAddress,
+        connections: &Arc<Connections>,
+    ) -> Result<Security, EdgeError> {
+        let elsewhere = || address.clone();
+        match (&self.options.security, address) {
+            (EdgeSecurity::Tls(identity), EdgeAddress::Tcp(_)) => {
+                let connections = Arc::clone(connections);
+                let trust = Trust::new(node.status().cluster, node.id(), identity, connections)?;
+                Ok(Security::Tls(Arc::new(trust)))
+            }
+            (EdgeSecurity::PlainUnix { role }, EdgeAddress::Unix(_)) => {
+                Ok(Security::Plain { role: *role })
+            }
+            (EdgeSecurity::PlainUnix { .. }, _) => Err(EdgeError::NoUnix(elsewhere())),
+            (_, EdgeAddress::Unix(_)) => Err(EdgeError::UnixElsewhere(elsewhere())),
+            (EdgeSecurity::PlainLoopback { role }, EdgeAddress::Tcp(to)) => {
+                plain(*role, *to, self.plaintext_anywhere)
+            }
+            #[cfg(feature = "insecure-edge")]
+            (EdgeSecurity::PlainAnywhere { role }, EdgeAddress::Tcp(to)) => plain(*role, *to, true),
+        }
+    }
+}
+
+#[cfg(feature = "conveyor")]
+fn backup_port(listener: EdgeListener) -> Result<Port, EdgeError> {
+    let address = listener.address().map_err(EdgeError::Listener)?;
+    if !matches!(address, EdgeAddress::Tcp(to) if to.ip().is_loopback()) {
+        return Err(EdgeError::PlainElsewhere(address));
+    }
+    tracing::info!(%address, "backups are served without TLS to every program on this machine");
+    Ok(Port::for_operators(listener))
+}
+
+/// Refuses all calls of a service to callers below this role.
+fn require(roles: &Roles, role: Role) -> impl Interceptor + Clone + Send + Sync + use<> {
+    let roles = roles.clone();
+    move |request: Request<()>| roles.require(&request, role).map(|_| request)
 }
 
 /// The budget of connections.
-fn connection_permits(
-    node: &RaftNode,
+fn connection_permits<S: StateMachine>(
+    node: &RaftNode<S>,
     limits: EdgeLimits,
     connections: &Arc<Connections>,
 ) -> Arc<Semaphore> {
@@ -367,24 +525,22 @@ fn affordable(max_connections: usize, open_files: Option<u64>) -> usize {
     free.map_or(max_connections, |free| free.min(max_connections))
 }
 
-/// The reflection service for all services.
-fn reflection()
--> Result<ServerReflectionServer<impl ServerReflection>, tonic_reflection::server::Error> {
-    let builder = tonic_reflection::server::Builder::configure();
-    #[cfg(feature = "conveyor")]
-    let builder = builder
-        .register_encoded_file_descriptor_set(crate::proto::conveyor_etl::FILE_DESCRIPTOR_SET);
-    builder
+/// The reflection service, for `others` and the services that every edge has.
+fn reflect(others: Reflection<'static>, roles: &Roles) -> Result<Routes, EdgeError> {
+    let service = others
         .register_encoded_file_descriptor_set(FILE_DESCRIPTOR_SET)
         .register_encoded_file_descriptor_set(tonic_health::pb::FILE_DESCRIPTOR_SET)
         .build_v1()
+        .map_err(|error| EdgeError::Reflection(error.to_string()))?;
+    let readers = require(roles, Role::Reader);
+    Ok(Routes::new(InterceptedService::new(service, readers)))
 }
 
 /// Starts the background tasks.
-fn background(
-    node: RaftNode,
+fn background<S: StateMachine>(
+    node: RaftNode<S>,
     trust: Option<Arc<Trust>>,
-    backup: Option<BackupServiceImpl>,
+    backup: Option<BackupServiceImpl<S>>,
 ) -> Vec<AbortHandle> {
     let confirm = tokio::spawn(async move { node.confirm().await });
     let trust = trust.map(|trust| tokio::spawn(async move { trust.watch_expiry().await }));
@@ -393,60 +549,16 @@ fn background(
     running.map(|task| task.abort_handle()).collect()
 }
 
-fn backup(
-    node: &RaftNode,
-    options: Option<BackupOptions>,
-    roles: &Roles,
-) -> Result<Option<BackupServiceImpl>, EdgeError> {
-    let Some(options) = options else {
-        return Ok(None);
-    };
-    let service = BackupServiceImpl::new(node.clone(), options)?;
-    Ok(Some(service.with_roles(roles.clone())))
-}
-
-/// Nothing without the feature.
-#[cfg(not(feature = "conveyor"))]
-fn conveyor(
-    _: &RaftNode,
-    _: Option<BackupServiceImpl>,
-    _: &Roles,
-    _: EdgeLimits,
-    _: &watch::Sender<bool>,
-) -> Routes {
-    Routes::builder().routes()
-}
-
-/// What Conveyor's own programs call.
-#[cfg(feature = "conveyor")]
-fn conveyor(
-    node: &RaftNode,
-    backup: Option<BackupServiceImpl>,
-    roles: &Roles,
-    limits: EdgeLimits,
-    closing: &watch::Sender<bool>,
-) -> Routes {
-    let check = |role| {
-        let roles = roles.clone();
-        move |request: tonic::Request<()>| roles.require(&request, role).map(|_| request)
-    };
-    let (writer, operator) = (check(Role::Writer), check(Role::Operator));
-    super::conveyor::Services::new(node.clone())
-        .max_message_bytes(limits.max_message_bytes)
-        .routes_with(backup, Some(closing.subscribe()), writer, operator)
-}
-
-/// The service, and the sender that ends its streams.
 fn router(
     node: RaftNode,
     roles: Roles,
     limits: EdgeLimits,
-) -> (RouterService, watch::Sender<bool>) {
-    let (closing, close) = watch::channel(false);
+    closing: watch::Receiver<bool>,
+) -> RouterService {
     let streams = limits.max_propose_streams.min(Semaphore::MAX_PERMITS);
     let watches = limits.max_watches.min(Semaphore::MAX_PERMITS);
     let in_use = node.budgets_in_use();
-    let router = RouterService {
+    RouterService {
         streams: in_use.semaphore("streams of proposals", streams),
         watches: in_use.semaphore("watches of clients", watches),
         states: in_use.semaphore("states being sent", STATES),
@@ -454,9 +566,8 @@ fn router(
         node,
         roles,
         pinned: Arc::default(),
-        closing: close,
-    };
-    (router, closing)
+        closing,
+    }
 }
 
 fn builder(limits: EdgeLimits) -> Server {
@@ -468,49 +579,21 @@ fn builder(limits: EdgeLimits) -> Server {
         .http2_max_pending_accept_reset_streams(Some(MAX_PENDING_RESETS))
 }
 
-fn secure(
-    node: &RaftNode,
-    security: &EdgeSecurity,
-    address: &EdgeAddress,
-    connections: &Arc<Connections>,
-) -> Result<Security, EdgeError> {
-    let elsewhere = || address.clone();
-    match (security, address) {
-        (EdgeSecurity::Tls(identity), EdgeAddress::Tcp(_)) => {
-            let connections = Arc::clone(connections);
-            let trust = Trust::new(node.status().cluster, node.id(), identity, connections)?;
-            Ok(Security::Tls(Arc::new(trust)))
-        }
-        (EdgeSecurity::PlainUnix { role }, EdgeAddress::Unix(_)) => {
-            Ok(Security::Plain { role: *role })
-        }
-        (EdgeSecurity::PlainUnix { .. }, _) => Err(EdgeError::NoUnix(elsewhere())),
-        (_, EdgeAddress::Unix(_)) => Err(EdgeError::UnixElsewhere(elsewhere())),
-        (EdgeSecurity::PlainLoopback { role }, EdgeAddress::Tcp(to)) => {
-            let role = at_most_writer(*role)?;
-            match to.ip().is_loopback() {
-                true => Ok(Security::Plain { role }),
-                false => Err(EdgeError::PlainElsewhere(elsewhere())),
-            }
-        }
-        #[cfg(feature = "insecure-edge")]
-        (EdgeSecurity::PlainAnywhere { role }, EdgeAddress::Tcp(to)) => {
-            let role = at_most_writer(*role)?;
-            tracing::warn!(
-                address = %to,
-                %role,
-                "the client edge has no TLS: everyone who reaches it has this role, and the traffic can be read on the way"
-            );
-            Ok(Security::Plain { role })
-        }
+/// TCP without TLS.
+fn plain(role: Role, address: SocketAddr, anywhere: bool) -> Result<Security, EdgeError> {
+    if role > Role::Writer {
+        return Err(EdgeError::PlainRole(role));
     }
-}
-
-fn at_most_writer(role: Role) -> Result<Role, EdgeError> {
-    match role > Role::Writer {
-        true => Err(EdgeError::PlainRole(role)),
-        false => Ok(role),
+    if anywhere {
+        tracing::warn!(
+            %address,
+            %role,
+            "the client edge has no TLS: everyone who reaches it has this role, and the traffic can be read on the way"
+        );
+    } else if !address.ip().is_loopback() {
+        return Err(EdgeError::PlainElsewhere(EdgeAddress::Tcp(address)));
     }
+    Ok(Security::Plain { role })
 }
 
 #[cfg(test)]

@@ -11,6 +11,7 @@ use crate::proto::{
     Certainty, DeadlinePassed, Invalid, NotAppended, NotLeader, OutcomeUnknown, Overloaded,
     Rejected, ReplicaFailed, RoleRequired, SessionRefused, Unsupported,
 };
+use crate::state_machine::StateMachine;
 
 use super::details::{RetryDelay, RetryInfo, any, with_detail, with_details};
 use super::identity::Role;
@@ -71,7 +72,7 @@ pub(super) fn failure(error: ProposeError, leader: impl FnOnce() -> LeaderHint) 
 }
 
 /// The same, with the leader and the failure that `node` knows.
-pub(super) fn failure_at(node: &RaftNode, error: ProposeError) -> Outcome {
+pub(super) fn failure_at<S: StateMachine>(node: &RaftNode<S>, error: ProposeError) -> Outcome {
     let error = match error {
         ProposeError::ShuttingDown => {
             let failure = node.status().failure;
@@ -83,7 +84,7 @@ pub(super) fn failure_at(node: &RaftNode, error: ProposeError) -> Outcome {
 }
 
 /// The node has failed or was closed.
-pub(super) fn gone(node: &RaftNode) -> Status {
+pub(super) fn gone<S: StateMachine>(node: &RaftNode<S>) -> Status {
     status(failure_at(node, ProposeError::ShuttingDown), false)
 }
 
@@ -283,7 +284,7 @@ fn role_required(code: Code, text: String, needed: Role, has: &str) -> Status {
 }
 
 /// A read failed.
-pub(super) fn unread(error: &ReadError, node: &RaftNode) -> Status {
+pub(super) fn unread<S: StateMachine>(error: &ReadError, node: &RaftNode<S>) -> Status {
     match error {
         ReadError::Deadline => deadline_passed(error.to_string(), Certainty::NotApplied),
         ReadError::Overloaded { retry_after_ms } => overloaded(READS, *retry_after_ms),

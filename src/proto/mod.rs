@@ -111,6 +111,10 @@ impl Standing {
     }
 }
 
-/// The compiled descriptors of all protos, for reflection.
+/// The compiled descriptors of all protos but `machine.proto`, for reflection.
 #[cfg(feature = "grpc")]
 pub const FILE_DESCRIPTOR_SET: &[u8] = include_bytes!("descriptors.bin");
+
+/// The compiled descriptor of `machine.proto`.
+#[cfg(feature = "grpc")]
+pub(crate) const MACHINE_DESCRIPTOR_SET: &[u8] = include_bytes!("machine.bin");

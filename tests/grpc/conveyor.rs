@@ -17,6 +17,7 @@ use conveyor_raft::proto::conveyor_etl::checkpoint::{
 use conveyor_raft::proto::conveyor_etl::common::{
     Endpoint, ServiceIdentity, ServiceType, Watermark,
 };
+use conveyor_raft::proto::conveyor_etl::registry::router_command::Command as Partitions;
 use conveyor_raft::proto::conveyor_etl::registry::service_registry_client::ServiceRegistryClient;
 use conveyor_raft::proto::conveyor_etl::registry::{
     HeartbeatRequest, JoinGroupRequest, ListServicesRequest, RegisterRequest, WatchServicesRequest,
@@ -41,9 +42,9 @@ use tonic::Code;
 use tonic::transport::{Channel, Endpoint as Address, Server};
 
 use crate::common::bed::until;
-use crate::support::One;
+use crate::support::{One, certificates, single_node};
 
-fn sidecar(id: &str, services: &[&str]) -> RegisterSidecarRequest {
+pub(crate) fn sidecar(id: &str, services: &[&str]) -> RegisterSidecarRequest {
     let services = services.iter().map(|name| LocalService {
         service_name: (*name).to_owned(),
         service_type: 2,
@@ -59,7 +60,7 @@ fn sidecar(id: &str, services: &[&str]) -> RegisterSidecarRequest {
 }
 
 /// An enabled pipeline whose stages are named like their services.
-fn pipeline(id: &str, stages: &[&str]) -> CreatePipelineRequest {
+pub(crate) fn pipeline(id: &str, stages: &[&str]) -> CreatePipelineRequest {
     let stages = stages.iter().map(|name| Stage {
         id: (*name).to_owned(),
         parallelism: 6,
@@ -91,7 +92,7 @@ async fn heartbeat(
 }
 
 /// The stages of an assignment that the sidecar runs itself.
-fn local(assignment: &PipelineAssignment) -> Vec<&str> {
+pub(crate) fn local(assignment: &PipelineAssignment) -> Vec<&str> {
     let stages = assignment.stages.iter();
     let own = stages.filter(|it| matches!(it.target, Some(Target::LocalEndpoint(_))));
     own.map(|stage| stage.stage_id.as_str()).collect()
@@ -131,13 +132,18 @@ async fn sidecars_get_the_stages_that_they_can_run() {
     let second = sidecars
         .register_sidecar(sidecar("b", &["mask", "read"]))
         .await;
-    let second = second.expect("registered").into_inner();
+    assert!(second.expect("registered").get_ref().success);
+    let event = watched.message().await.expect("an event").expect("more");
+    let runs = || one.node.applied().view.assignments("b").count() == 1;
+    until("an assignment", runs).await;
+    // Again, as after a restart: the first answer waits only a moment for the leader.
+    let second = sidecars.register_sidecar(sidecar("b", &["mask", "read"]));
+    let second = second.await.expect("registered").into_inner();
     let [assigned] = &second.initial_assignments[..] else {
         panic!("{second:?}");
     };
     // The stage that runs stays where it is.
     assert_eq!(local(assigned), ["mask"]);
-    let event = watched.message().await.expect("an event").expect("more");
     assert_eq!(event.event_type(), EventType::Updated);
     let targets = event.assignment.expect("an assignment").stages;
     assert!(
@@ -175,11 +181,12 @@ async fn sidecars_get_the_stages_that_they_can_run() {
 
 /// The services on a tonic server of one's own, with sidecars that are soon lost.
 #[tokio::test]
-async fn the_stages_of_a_silent_sidecar_go_to_another_and_stay_there() {
-    let one = One::start().await;
+async fn the_stages_of_a_silent_sidecar_go_to_another() {
+    let dir = tempfile::tempdir().expect("directory");
+    let node = single_node(&certificates(), &dir).await;
     let listener = TcpListener::bind("127.0.0.1:0").await.expect("listener");
     let address = format!("http://{}", listener.local_addr().expect("bound"));
-    let services = Services::new(one.node.clone()).lost_after(Duration::from_secs(2));
+    let services = Services::new(node.clone()).lost_after(Duration::from_secs(1));
     let server = Server::builder().add_routes(services.routes());
     let server = tokio::spawn(server.serve_with_incoming(TcpListenerStream::new(listener)));
     let channel = Address::from_shared(address)
@@ -190,31 +197,26 @@ async fn the_stages_of_a_silent_sidecar_go_to_another_and_stay_there() {
 
     let created = pipelines.create_pipeline(pipeline("flow", &["mask"])).await;
     assert!(created.expect("created").get_ref().success);
-    let first = sidecars.register_sidecar(sidecar("a", &["mask"])).await;
-    assert!(first.expect("registered").get_ref().success);
-    let runs = |id: &str| one.node.applied().view.assignments(id).count() == 1;
-    until("an assignment", || runs("a")).await;
-    tokio::time::sleep(Duration::from_secs(4)).await;
-    assert!(runs("a"), "no other can run it");
-    let second = sidecars.register_sidecar(sidecar("b", &["mask"])).await;
-    assert!(second.expect("registered").get_ref().success);
-    // Only the other one is heard of from now on.
-    while !runs("b") {
-        heartbeat(&mut sidecars, "b").await;
-        tokio::time::sleep(Duration::from_millis(200)).await;
+    let runs = |id: &str| node.applied().view.assignments(id).count() == 1;
+    for id in ["a", "b"] {
+        let registered = sidecars.register_sidecar(sidecar(id, &["mask"])).await;
+        assert!(registered.expect("registered").get_ref().success);
     }
-    assert!(!runs("a"));
-    let answer = heartbeat(&mut sidecars, "a").await;
-    assert!(answer.acknowledged, "it is still known");
-    assert!(
-        matches!(&answer.commands[..], [one] if matches!(one.command, Some(Command::Revoke(_))))
-    );
-    heartbeat(&mut sidecars, "b").await;
-    tokio::time::sleep(Duration::from_secs(1)).await;
-    assert!(runs("b") && !runs("a"), "it stays");
+    // One is heard of at a time, and each comes back without a registration.
+    for (heard, silent) in [("a", "b"), ("b", "a"), ("a", "b")] {
+        let moved = async {
+            while !runs(heard) || runs(silent) {
+                assert!(heartbeat(&mut sidecars, heard).await.acknowledged);
+                tokio::time::sleep(Duration::from_millis(50)).await;
+            }
+        };
+        tokio::time::timeout(Duration::from_secs(60), moved)
+            .await
+            .expect("moved");
+    }
     drop((sidecars, pipelines));
     server.abort();
-    one.stop().await;
+    node.shutdown().await;
 }
 
 async fn register(registry: &mut ServiceRegistryClient<Channel>, id: &str) {
@@ -302,7 +304,7 @@ async fn members_of_a_group_share_its_partitions_and_commit() {
     assert_eq!(second.assigned_partitions, [3, 4, 5]);
     assert!(second.generation > first.generation);
 
-    // The first learns by its heartbeats.
+    // The first learns by its heartbeats, also on a stream that never told it of the partitions.
     let beat = HeartbeatRequest {
         service_id: "m1".to_owned(),
         ..HeartbeatRequest::default()
@@ -310,7 +312,16 @@ async fn members_of_a_group_share_its_partitions_and_commit() {
     let beats = registry.heartbeat(tokio_stream::iter([beat])).await;
     let answer = beats.expect("answered").into_inner().message().await;
     let answer = answer.expect("an answer").expect("one");
-    assert!(answer.acknowledged && answer.commands.len() == 1);
+    let told: Vec<_> = answer.commands.into_iter().map(|it| it.command).collect();
+    let [
+        Some(Partitions::Revoke(lost)),
+        Some(Partitions::Assign(own)),
+    ] = &told[..]
+    else {
+        panic!("{told:?}");
+    };
+    assert_eq!(lost.partitions, [3, 4, 5]);
+    assert_eq!(own.partitions, [0, 1, 2]);
 
     // Callers say neither who they are nor what generation they know; 9 is a partition that no member has yet.
     let mut commit = async |partition, offset| {
@@ -368,6 +379,65 @@ async fn members_of_a_group_share_its_partitions_and_commit() {
         assert_eq!(event.event_type, 1);
     }
     drop(watched);
+    one.stop().await;
+}
+
+#[tokio::test]
+async fn look_alike_ids_and_commits_without_a_group_fail_with_a_status() {
+    let one = One::start().await;
+    let channel = one.channel(ClientRole::Writer).await;
+    let mut sidecars = SidecarCoordinatorClient::new(channel.clone());
+    let mut admin = RouterAdminClient::new(channel.clone());
+    let odd = "a\u{a0}b";
+    for refused in [
+        sidecars.register_sidecar(sidecar(odd, &[])).await.err(),
+        admin.create_pipeline(pipeline(odd, &["mask"])).await.err(),
+        admin.create_pipeline(pipeline("flow", &[odd])).await.err(),
+    ] {
+        assert!(refused.expect("refused").message().contains("U+00A0"));
+    }
+    let commit = CommitGroupOffsetRequest {
+        group_id: "g".to_owned(),
+        source_id: "orders".to_owned(),
+        ..CommitGroupOffsetRequest::default()
+    };
+    let refused = CheckpointServiceClient::new(channel)
+        .commit_group_offset(commit)
+        .await;
+    assert_eq!(refused.expect_err("no group").code(), Code::NotFound);
+    one.stop().await;
+}
+
+#[tokio::test]
+async fn many_first_commits_of_a_group_at_once_all_succeed() {
+    let one = One::start().await;
+    let channel = one.channel(ClientRole::Writer).await;
+    let mut registry = ServiceRegistryClient::new(channel.clone());
+    for member in ["m1", "m2"] {
+        register(&mut registry, member).await;
+        registry.join_group(join(member)).await.expect("joined");
+    }
+    let mut commits = tokio::task::JoinSet::new();
+    for partition in 0..200 {
+        let mut commit = tonic::Request::new(CommitGroupOffsetRequest {
+            group_id: "g".to_owned(),
+            source_id: "orders".to_owned(),
+            partition,
+            ..CommitGroupOffsetRequest::default()
+        });
+        commit.set_timeout(Duration::from_secs(60));
+        let mut client = CheckpointServiceClient::new(channel.clone());
+        commits.spawn(async move { client.commit_group_offset(commit).await.expect("committed") });
+    }
+    commits.join_all().await;
+    let state = one.node.state().await;
+    assert_eq!(state.group_offsets("g", None).count(), 200);
+    assert!(
+        state.groups["g"]
+            .members
+            .values()
+            .all(|own| own.len() == 100)
+    );
     one.stop().await;
 }
 
@@ -511,8 +581,8 @@ async fn lower_offsets_and_watermarks_are_no_errors() {
 }
 
 #[tokio::test]
-async fn watches_end_with_the_edge() {
-    let one = One::start().await;
+async fn watches_are_limited_and_end_with_the_edge() {
+    let one = One::start_with(|options| options.limits.max_watches = 2).await;
     let channel = one.channel(ClientRole::Writer).await;
     let watch = WatchAssignmentsRequest {
         sidecar_id: "a".to_owned(),
@@ -520,9 +590,14 @@ async fn watches_end_with_the_edge() {
     let assignments = SidecarCoordinatorClient::new(channel.clone())
         .watch_pipeline_assignments(watch)
         .await;
-    let services = ServiceRegistryClient::new(channel)
+    let mut registry = ServiceRegistryClient::new(channel);
+    let services = registry
         .watch_services(WatchServicesRequest::default())
         .await;
+    let third = registry
+        .watch_services(WatchServicesRequest::default())
+        .await;
+    assert_eq!(third.expect_err("too many").code(), Code::ResourceExhausted);
     let mut assignments = assignments.expect("watched").into_inner();
     let mut services = services.expect("watched").into_inner();
     one.stop().await;

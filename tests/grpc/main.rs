@@ -9,11 +9,18 @@ mod cluster;
 mod common;
 #[cfg(feature = "conveyor")]
 mod conveyor;
+#[cfg(feature = "cli")]
+mod conveyor_failover;
 #[path = "../common/heap.rs"]
 mod heap;
 mod limits;
 mod lost_quorum;
+#[cfg(feature = "cli")]
+mod machine;
+mod names;
 mod permissions;
+#[cfg(feature = "conveyor")]
+mod pods;
 mod reads;
 mod reflection;
 mod refusals;

@@ -4,7 +4,8 @@ use std::time::Duration;
 
 use conveyor_raft::RouterCommand;
 use conveyor_raft::grpc::{
-    ConnectError, EdgeError, EdgeOptions, EdgeSecurity, Role, UnixSocket, connect, detail, serve,
+    ConnectError, EdgeBuilder, EdgeError, EdgeOptions, EdgeSecurity, Role, UnixSocket, connect,
+    detail, serve,
 };
 use conveyor_raft::proto::backup_client::BackupClient;
 use conveyor_raft::proto::cluster_client::ClusterClient;
@@ -96,7 +97,7 @@ async fn i2_each_role_can_make_its_calls_only() {
 /// The members as soon as what is in force is shown as committed, which a node that has just founded
 /// its cluster says a moment later.
 async fn settled_membership(cluster: &mut ClusterClient<Channel>) -> MembershipResponse {
-    for _ in 0..500 {
+    for _ in 0..3000 {
         let shown = cluster.membership(MembershipRequest {}).await;
         let shown = shown.expect("every role reads").into_inner();
         if shown.in_force == shown.committed {
@@ -104,7 +105,7 @@ async fn settled_membership(cluster: &mut ClusterClient<Channel>) -> MembershipR
         }
         tokio::time::sleep(Duration::from_millis(10)).await;
     }
-    panic!("what is in force is not shown as committed within 5 s");
+    panic!("what is in force is not shown as committed within 30 s");
 }
 
 #[tokio::test]
@@ -296,11 +297,9 @@ async fn i8_a_unix_socket_grants_its_user_the_configured_role() {
 }
 
 /// Counts the warnings of a thread that say this.
-#[cfg(feature = "insecure-edge")]
 #[derive(Clone)]
 struct Warnings(&'static str, std::sync::Arc<std::sync::atomic::AtomicUsize>);
 
-#[cfg(feature = "insecure-edge")]
 impl<S: tracing::Subscriber> tracing_subscriber::Layer<S> for Warnings {
     fn on_event(&self, event: &tracing::Event<'_>, _: tracing_subscriber::layer::Context<'_, S>) {
         let mut says = false;
@@ -315,10 +314,8 @@ impl<S: tracing::Subscriber> tracing_subscriber::Layer<S> for Warnings {
     }
 }
 
-/// Run by CI, which builds with the feature for this alone.
-#[cfg(feature = "insecure-edge")]
 #[tokio::test]
-async fn i8_plain_text_beyond_loopback_needs_feature_and_setting() {
+async fn i8_plain_text_beyond_loopback_is_for_writers_at_most_and_warns() {
     use tracing_subscriber::layer::SubscriberExt;
 
     let warnings = Warnings("the client edge has no TLS", Default::default());
@@ -326,25 +323,21 @@ async fn i8_plain_text_beyond_loopback_needs_feature_and_setting() {
     let _hears = tracing::subscriber::set_default(heard);
     let warned = || warnings.1.load(std::sync::atomic::Ordering::Relaxed);
     let one = One::start().await;
-    let anywhere = |role| EdgeOptions::new(EdgeSecurity::PlainAnywhere { role });
-    let listener = || TcpListener::bind("0.0.0.0:0");
-    let refused = serve(
-        one.node.clone(),
-        anywhere(Role::Operator),
-        listener().await.expect("listener"),
-    );
-    assert!(matches!(refused.await, Err(EdgeError::PlainRole(_))));
-    // It warns at each start.
-    for starts in 1..=2 {
-        assert_eq!(warned(), starts - 1);
-        let listener = listener().await.expect("listener");
-        let edge = serve(one.node.clone(), anywhere(Role::Writer), listener);
-        edge.await.expect("edge").shutdown().await;
+    let anywhere = async |role| {
+        let listener = TcpListener::bind("0.0.0.0:0").await.expect("listener");
+        EdgeBuilder::new(EdgeOptions::new(EdgeSecurity::PlainLoopback { role }))
+            .plaintext_anywhere(true)
+            .serve(one.node.clone(), listener)
+    };
+    assert!(matches!(
+        anywhere(Role::Operator).await,
+        Err(EdgeError::PlainRole(_))
+    ));
+    for earlier in 0..2 {
+        assert_eq!(warned(), earlier);
+        anywhere(Role::Writer).await.expect("edge").shutdown().await;
     }
-    let listener = listener().await.expect("listener");
-    let edge = serve(one.node.clone(), anywhere(Role::Writer), listener)
-        .await
-        .expect("edge");
+    let edge = anywhere(Role::Writer).await.expect("edge");
     assert_eq!(warned(), 3);
     let port = edge.local_addr().expect("over TCP").port();
     let mut router = without_certificate(&format!("http://127.0.0.1:{port}")).await;

@@ -12,6 +12,7 @@ mod streaming;
 #[cfg(feature = "conveyor")]
 mod unannounced;
 
+use std::any::Any;
 use std::io;
 use std::path::PathBuf;
 use std::sync::Arc;
@@ -82,9 +83,9 @@ impl BackupOptions {
 /// The service `conveyor.raft.v1.Backup`: backups of a node's state, one file each in a directory of the node.
 ///
 /// Every call needs the role operator.
-#[derive(Clone)]
-pub struct BackupServiceImpl {
-    node: RaftNode,
+pub struct BackupServiceImpl<S: StateMachine = RouterStateMachine> {
+    node: RaftNode<S>,
+    empty: Arc<dyn Fn() -> io::Result<S> + Send + Sync>,
     store: Arc<BackupStore>,
     roles: Roles,
     /// Parent of all jobs, which share its rate limit.
@@ -99,7 +100,26 @@ pub struct BackupServiceImpl {
     restored: watch::Sender<Option<ReplicaId>>,
 }
 
-impl std::fmt::Debug for BackupServiceImpl {
+// Derived, it would need `S: Clone`.
+impl<S: StateMachine> Clone for BackupServiceImpl<S> {
+    fn clone(&self) -> Self {
+        Self {
+            node: self.node.clone(),
+            empty: self.empty.clone(),
+            store: self.store.clone(),
+            roles: self.roles.clone(),
+            job: self.job.clone(),
+            jobs: self.jobs.clone(),
+            sendings: self.sendings.clone(),
+            founding: self.founding.clone(),
+            waiting: self.waiting.clone(),
+            restored: self.restored.clone(),
+            ..*self
+        }
+    }
+}
+
+impl<S: StateMachine> std::fmt::Debug for BackupServiceImpl<S> {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         f.debug_struct("BackupServiceImpl")
             .field("store", &self.store)
@@ -113,6 +133,20 @@ impl BackupServiceImpl {
     /// # Errors
     /// If the directory cannot be created or read.
     pub fn new(node: RaftNode, options: BackupOptions) -> Result<Self, BackupError> {
+        Self::of_machine(node, options, Roles::default(), || {
+            Ok(RouterStateMachine::new())
+        })
+    }
+}
+
+impl<S: StateMachine> BackupServiceImpl<S> {
+    /// `empty` makes the state machines that backups are checked in.
+    pub(super) fn of_machine(
+        node: RaftNode<S>,
+        options: BackupOptions,
+        roles: Roles,
+        empty: impl Fn() -> io::Result<S> + Send + Sync + 'static,
+    ) -> Result<Self, BackupError> {
         let store = Arc::new(BackupStore::open(options.dir, options.limits)?);
         let in_use = node.budgets_in_use();
         in_use.declare(
@@ -122,7 +156,8 @@ impl BackupServiceImpl {
         );
         Ok(Self {
             store,
-            roles: Roles::default(),
+            roles,
+            empty: Arc::new(empty),
             job: Job::at_rate(options.limits.bytes_per_second),
             jobs: in_use.semaphore("backup jobs", JOBS),
             sendings: in_use.semaphore("backups being sent", SENDINGS),
@@ -135,8 +170,11 @@ impl BackupServiceImpl {
         })
     }
 
-    pub(super) fn with_roles(self, roles: Roles) -> Self {
-        Self { roles, ..self }
+    /// An empty state machine. Making one may write to a disk.
+    async fn scratch(&self) -> Result<S, Status> {
+        let empty = Arc::clone(&self.empty);
+        let made = blocking(move || Ok(empty())).await?;
+        made.map_err(|error| errors::internal(&error))
     }
 
     /// The replica that this node becomes after a restore.
@@ -178,15 +216,16 @@ impl BackupServiceImpl {
         };
         let (store, cluster) = (self.store.clone(), self.node.status().cluster);
         let (applied, time_us, digest) = (cut.id, cut.time_us, cut.digest);
+        let scratch = self.scratch().await?;
         let check = move |written: &mut dyn io::Read| {
-            let view = read_back(written, digest)?;
+            let counts = read_back(scratch, written, digest)?;
             Ok(BackupInfo {
                 cluster,
                 applied,
                 time_us,
                 digest,
-                sidecars: view.sidecars.len() as u64,
-                groups: view.groups.len() as u64,
+                sidecars: counts.sidecars,
+                groups: counts.groups,
                 feature_level,
             })
         };
@@ -215,14 +254,38 @@ impl BackupServiceImpl {
     }
 }
 
+/// The records that the metadata of a backup counts; all 0 unless the state is the router's.
+#[derive(Default)]
+struct Counts {
+    sidecars: u64,
+    groups: u64,
+    services: u64,
+    pipelines: u64,
+}
+
+impl Counts {
+    fn of(view: &dyn Any) -> Self {
+        let router = view.downcast_ref::<RouterState>();
+        router.map_or_else(Self::default, |state| Self {
+            sidecars: state.sidecars.len() as u64,
+            groups: state.groups.len() as u64,
+            services: state.services.len() as u64,
+            pipelines: state.pipelines.len() as u64,
+        })
+    }
+}
+
 /// Restores a written backup and compares its digest.
-fn read_back(written: &mut dyn io::Read, digest: u128) -> Result<Arc<RouterState>, String> {
-    let mut scratch = RouterStateMachine::new();
+fn read_back(
+    mut scratch: impl StateMachine,
+    written: &mut dyn io::Read,
+    digest: u128,
+) -> Result<Counts, String> {
     scratch
         .restore(written)
         .map_err(|error| error.to_string())?;
     match scratch.digest() == digest {
-        true => Ok(scratch.view()),
+        true => Ok(Counts::of(&*scratch.view())),
         false => Err("the written state differs from the frozen one".to_owned()),
     }
 }
@@ -233,7 +296,7 @@ fn permit(slots: &Arc<Semaphore>, budget: &str) -> Result<OwnedSemaphorePermit, 
 }
 
 #[tonic::async_trait]
-impl Backup for BackupServiceImpl {
+impl<S: StateMachine> Backup for BackupServiceImpl<S> {
     async fn get_state_metadata(
         &self,
         request: Request<GetStateMetadataRequest>,
@@ -243,12 +306,13 @@ impl Backup for BackupServiceImpl {
         let left = Deadline::of(&request).left();
         let now = self.node.applied_within(left).await;
         let now = now.ok_or_else(|| unread(&ReadError::Deadline, &self.node))?;
+        let counts = Counts::of(&*now.view);
         Ok(Response::new(StateMetadata {
             commit_index: now.id.index,
             term: now.id.term,
             timestamp: now.time_us / 1000,
-            sidecar_count: now.view.sidecars.len() as u64,
-            group_count: now.view.groups.len() as u64,
+            sidecar_count: counts.sidecars,
+            group_count: counts.groups,
             state_format: FORMAT_VERSION,
             feature_level: self.node.status().feature_level,
             digest: format!("{:032x}", now.state_digest),

@@ -11,15 +11,14 @@ use crate::backup::{
 };
 use crate::node::recover::{NewCluster, RecoverError};
 use crate::proto::{RestoreSnapshotRequest, RestoreSnapshotResponse};
-use crate::router::RouterStateMachine;
 use crate::state_machine::StateMachine;
 use crate::types::ReplicaId;
 
 use super::errors::{ErrorBuilder, explain, full};
 use super::job::JobCall;
-use super::{BackupServiceImpl, invalid, metadata, parse_id};
+use super::{BackupServiceImpl, Counts, invalid, metadata, parse_id};
 
-impl BackupServiceImpl {
+impl<S: StateMachine> BackupServiceImpl<S> {
     pub(super) async fn restore(
         &self,
         request: RestoreSnapshotRequest,
@@ -34,9 +33,9 @@ impl BackupServiceImpl {
         if target.is_some() {
             tracing::info!(caller, snapshot = %id, "audit: RestoreSnapshot");
         }
-        let store = self.store.clone();
+        let (store, machine) = (self.store.clone(), self.scratch().await?);
         let restore = move |job: &Job| {
-            let verified = store.verify(&id, job, RouterStateMachine::new());
+            let verified = store.verify(&id, job, machine);
             let verified = verified.map_err(|error| explain(&error))?;
             let mut answer = counted(&id, &verified);
             if let Some(target) = target {
@@ -87,21 +86,21 @@ impl BackupServiceImpl {
 }
 
 /// The response, with the record counts of the restored state.
-fn counted(id: &BackupId, verified: &Verified<RouterStateMachine>) -> RestoreSnapshotResponse {
-    let view = verified.machine.view();
+fn counted<S: StateMachine>(id: &BackupId, verified: &Verified<S>) -> RestoreSnapshotResponse {
+    let counts = Counts::of(&*verified.machine.view());
     RestoreSnapshotResponse {
         snapshot: Some(metadata(Listed {
             id: id.clone(),
             size: verified.size,
             info: BackupInfo {
-                sidecars: view.sidecars.len() as u64,
-                groups: view.groups.len() as u64,
+                sidecars: counts.sidecars,
+                groups: counts.groups,
                 ..verified.info.clone()
             },
             compression: verified.compression,
         })),
-        service_count: view.services.len() as u64,
-        pipeline_count: view.pipelines.len() as u64,
+        service_count: counts.services,
+        pipeline_count: counts.pipelines,
         restored: false,
         incarnation: String::new(),
     }
@@ -117,10 +116,10 @@ struct Target {
 
 impl Target {
     /// Creates the restored directory and makes the node restart with it, even if the caller is gone.
-    fn found(
+    fn found<S: StateMachine>(
         self,
         id: &BackupId,
-        verified: Verified<RouterStateMachine>,
+        verified: Verified<S>,
         job: &Job,
     ) -> Result<ReplicaId, Status> {
         let into = restored_directory(&self.waiting.data_dir);

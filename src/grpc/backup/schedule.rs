@@ -6,6 +6,7 @@ use metrics::{counter, gauge};
 use tonic::{Code, Status};
 
 use crate::backup::{Automatic, Compression};
+use crate::state_machine::StateMachine;
 
 use super::errors::internal;
 use super::{BackupServiceImpl, blocking};
@@ -19,7 +20,7 @@ const LAST_SUCCESS: &str = "conveyor_raft_backup_last_success_timestamp_seconds"
 const DUE: &str = "conveyor_raft_backup_due_timestamp_seconds";
 const FAILURES: &str = "conveyor_raft_backup_failures_total";
 
-impl BackupServiceImpl {
+impl<S: StateMachine> BackupServiceImpl<S> {
     /// Runs the background tasks of the service, for ever.
     pub(in crate::grpc) async fn run(self) {
         tokio::join!(self.forget_uploads(), self.make_by_itself());

@@ -11,7 +11,7 @@ use tonic::{Code, Status, Streaming};
 
 use crate::backup::{BackupError, BackupId, BackupReader, Job, Listed, Sum};
 use crate::proto::SnapshotChunk;
-use crate::router::RouterStateMachine;
+use crate::state_machine::StateMachine;
 
 use super::errors::{ErrorBuilder, damaged};
 use super::job::silent;
@@ -114,7 +114,7 @@ pub(super) async fn send(
     }
 }
 
-impl BackupServiceImpl {
+impl<S: StateMachine> BackupServiceImpl<S> {
     /// Receives an upload.
     pub(super) async fn take(
         &self,
@@ -133,19 +133,13 @@ impl BackupServiceImpl {
             sha256,
         };
         tracing::info!(caller, snapshot = %id, size = expected.len, "audit: UploadSnapshot");
-        let from = first.offset;
+        let (from, machine) = (first.offset, self.scratch().await?);
         let (send, chunks) = mpsc::channel(AHEAD);
         let (store, job) = (self.store.clone(), self.job.another());
         let _waits = job.cancel_on_drop();
         let mut work = std::pin::pin!(blocking(move || {
             let mut arriving = Arriving::new(&id, from, chunks);
-            let taken = store.receive(
-                &id,
-                (from, &mut arriving),
-                expected,
-                &job,
-                RouterStateMachine::new(),
-            );
+            let taken = store.receive(&id, (from, &mut arriving), expected, &job, machine);
             // The permit is held until the check has ended, also if the caller is gone.
             drop(place);
             Ok(match arriving.wrong {

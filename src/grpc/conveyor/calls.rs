@@ -1,17 +1,27 @@
 //! What all services do with the node: propose a command, read the state.
 
 use std::sync::Arc;
+use std::time::Duration;
 
-use tokio::sync::watch;
+use tokio::sync::{Semaphore, mpsc, watch};
+use tokio_stream::wrappers::ReceiverStream;
 use tonic::{Request, Status};
 
+use crate::error::ProposeError;
 use crate::grpc::deadline::Deadline;
-use crate::grpc::status::{failure_at, rejected, status, unread};
+use crate::grpc::status::{failure_at, gone, invalid, overloaded, rejected, status, unread};
+use crate::grpc::watch::refused as watch_refused;
 use crate::node::{Applied, ProposeOptions, RaftNode, ReadConsistency, ReadOptions};
 use crate::router::{CommandOutput, Rejection, RouterCommand, RouterResponse, RouterState};
 use crate::types::LogIndex;
 
 use super::Background;
+use super::watched::Watched;
+
+/// Messages of a stream that may wait for a slow caller.
+pub(super) const AHEAD: usize = 16;
+/// Time until a command that found no leader is proposed again.
+const RETRY: Duration = Duration::from_millis(100);
 
 /// A node, as the services use it.
 #[derive(Clone, Debug)]
@@ -19,6 +29,8 @@ pub(super) struct Calls {
     pub(super) node: RaftNode,
     /// Whether the edge is closing; `None` on a server of the caller's own, which does not tell.
     pub(super) closing: Option<watch::Receiver<bool>>,
+    /// The budget of watches.
+    pub(super) watches: Arc<Semaphore>,
     pub(super) _background: Arc<Background>,
 }
 
@@ -34,19 +46,63 @@ impl Calls {
         }
     }
 
-    /// Proposes a command, at the leader if need be.
+    /// Proposes a command, at the leader if need be. Waits for an election, since Conveyor's programs repeat no call: a
+    /// sidecar exits if its registration fails.
     pub(super) async fn respond(
         &self,
         command: RouterCommand,
         deadline: Deadline,
     ) -> Result<RouterResponse, Status> {
-        let options = ProposeOptions {
-            deadline: Some(deadline.left()),
-            forward: true,
-        };
-        let proposed = self.node.propose_with(command, options).await;
-        let failed = |error| status(failure_at(&self.node, error), deadline.passed());
-        proposed.map_err(failed)
+        let valid = command.validate_names();
+        valid.map_err(|error| invalid(&error.field, error.why))?;
+        loop {
+            let options = ProposeOptions {
+                deadline: Some(deadline.left()),
+                forward: true,
+            };
+            let error = match self.node.propose_with(command.clone(), options).await {
+                Ok(response) => return Ok(response),
+                Err(error) => error,
+            };
+            let is_closing = self.closing.as_ref().is_some_and(|it| *it.borrow());
+            if !may_repeat(&command, &error) || is_closing || deadline.left() < 2 * RETRY {
+                return Err(status(failure_at(&self.node, error), deadline.passed()));
+            }
+            tokio::time::sleep(RETRY).await;
+        }
+    }
+
+    /// Streams what `events` makes of the state and the keys under `prefixes` that changed. Its first call has no keys.
+    pub(super) fn watch<E: Send + 'static>(
+        &self,
+        prefixes: Vec<String>,
+        mut events: impl FnMut(&RouterState, &[String]) -> Vec<E> + Send + 'static,
+    ) -> Result<ReceiverStream<Result<E, Status>>, Status> {
+        let permit = Arc::clone(&self.watches).try_acquire_owned();
+        let permit = permit.map_err(|_| overloaded("the count of watches", 1000))?;
+        let watched = Watched::new(self.node.clone(), prefixes);
+        let mut watched = watched.map_err(|error| watch_refused(&error))?;
+        let (calls, (send, receive)) = (self.clone(), mpsc::channel(AHEAD));
+        tokio::spawn(async move {
+            let (_permit, mut changed) = (permit, Some(Vec::new()));
+            while let Some(keys) = changed {
+                // A slow caller must not hold the state.
+                let events = events(&*calls.node.state().await, &keys);
+                for event in events {
+                    if send.send(Ok(event)).await.is_err() {
+                        return;
+                    }
+                }
+                changed = tokio::select! {
+                    () = send.closed() => return,
+                    () = calls.closed() => None,
+                    changed = watched.next() => changed,
+                };
+            }
+            // An error means that the caller is gone.
+            let _ = send.send(Err(gone(&calls.node))).await;
+        });
+        Ok(ReceiverStream::new(receive))
     }
 
     /// [`respond`](Self::respond) for calls that need only the result of the state machine, which is the inner one.
@@ -107,6 +163,21 @@ impl Calls {
         };
         let read = self.node.read_with(options).await;
         read.map_err(|error| unread(&error, &self.node))
+    }
+}
+
+/// Whether the command did not enter the log, or does no harm if it is applied twice.
+fn may_repeat(command: &RouterCommand, error: &ProposeError) -> bool {
+    use RouterCommand::{RegisterService, RegisterSidecar, UpdateSidecarHeartbeat};
+    match (error, command) {
+        (ProposeError::NotLeader(_) | ProposeError::Overloaded { .. }, _) => true,
+        (
+            ProposeError::Unknown { .. },
+            RegisterSidecar { .. } | RegisterService { .. } | UpdateSidecarHeartbeat { .. },
+        ) => true,
+        // Renewals, and offsets and watermarks, which only rise here.
+        (ProposeError::Unknown { .. }, _) => command.frequent().is_some(),
+        _ => false,
     }
 }
 

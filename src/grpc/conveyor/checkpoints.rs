@@ -1,12 +1,14 @@
 //! The service `CheckpointService`.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet, HashMap};
+use std::sync::{Arc, Mutex};
 
 use tonic::{Request, Response, Status};
 
+use crate::concurrency::lock;
 use crate::grpc::deadline::Deadline;
 use crate::grpc::status::invalid;
-use crate::router::{CommandOutput, Rejection, RouterCommand, RouterState};
+use crate::router::{CommandOutput, Id, Rejection, RouterCommand};
 
 use super::calls::{Calls, refused};
 use super::convert::{event_time, timestamp, watermark};
@@ -21,13 +23,20 @@ use crate::proto::conveyor_etl::checkpoint::{
     WatermarkResponse,
 };
 
-/// Attempts to commit an offset while the group's assignment changes.
-const ATTEMPTS: usize = 20;
-
 #[derive(Debug)]
 pub(super) struct Checkpoints {
     pub(super) calls: Calls,
     pub(super) assign_partitions: bool,
+    /// By group. The state limits their number, and removes none.
+    pub(super) unowned: Mutex<HashMap<Id, Arc<Unowned>>>,
+}
+
+/// The partitions of a group that commits wait to have assigned. Assignments exclude each other by their generation,
+/// so one call at a time proposes one for all.
+#[derive(Debug, Default)]
+pub(super) struct Unowned {
+    partitions: Mutex<BTreeSet<u32>>,
+    turn: tokio::sync::Mutex<()>,
 }
 
 type ByPartition = BTreeMap<u32, u64>;
@@ -49,72 +58,79 @@ impl Checkpoints {
         request: &CommitGroupOffsetRequest,
         deadline: Deadline,
     ) -> Result<(), Status> {
-        let mut last: Option<(RouterCommand, Rejection)> = None;
-        for _ in 0..ATTEMPTS {
+        let (id, partition) = (request.group_id.as_str(), request.partition);
+        while !deadline.passed() {
             let state = self.calls.node.state().await;
-            let (command, is_commit) = group_command(&state, request, self.assign_partitions);
-            if let Some((same, rejection)) = &last
-                && *same == command
+            let group = state.groups.get(id);
+            let owner = group.and_then(|group| group.owners.get(&partition));
+            if let Some(group) = group
+                && group.assigned_generation > 0
+                && owner.is_none()
+                && self.assign_partitions
+                && is_ours(&state, group)
             {
-                // The newest state leads to it again, so that it would be rejected again.
-                return Err(refused(rejection));
+                self.assign(&group.group_id, partition, deadline).await?;
+                continue;
             }
-            match self.calls.propose(command.clone(), deadline).await? {
-                Ok(_) if is_commit => return Ok(()),
-                Ok(_) => {}
-                Err(Rejection::Behind { .. }) => return Ok(()),
-                Err(
-                    rejection @ (Rejection::StaleGeneration { .. }
-                    | Rejection::FenceRequired { .. }
-                    | Rejection::NotMember { .. }
-                    | Rejection::NotOwner { .. }),
-                ) => last = Some((command, rejection)),
-                Err(rejection) => return Err(refused(&rejection)),
+            let commit = RouterCommand::CommitGroupOffset {
+                group_id: request.group_id.clone(),
+                source_id: request.source_id.clone(),
+                partition,
+                offset: request.offset,
+                service_id: owner.map(Into::into),
+                // The caller knows no generation, so none is too new for it.
+                generation: owner.map(|_| u64::MAX),
+                rewind: false,
+            };
+            let seen = group.map(|group| group.generation);
+            drop(state);
+            let response = self.calls.respond(commit, deadline).await?;
+            let index = response.index;
+            let rejection = match response.into_result() {
+                Ok(_) | Err(Rejection::Behind { .. }) => return Ok(()),
+                Err(rejection) => rejection,
+            };
+            let state = self.calls.read_at(index, deadline).await?;
+            if state.view.groups.get(id).map(|group| group.generation) == seen {
+                return Err(refused(&rejection));
             }
-            // The state here may be behind the leader's, which decided.
-            let read = self.calls.node.read(Default::default()).await;
-            read.map_err(|error| crate::grpc::status::unread(&error, &self.calls.node))?;
         }
-        let changes = || Status::aborted("the group's assignment keeps changing: try again");
-        Err(last.map_or_else(changes, |(_, rejection)| refused(&rejection)))
+        Err(Status::aborted(
+            "the group's assignment keeps changing: try again",
+        ))
     }
-}
 
-/// The commit and true, or the assignment that has to come before it.
-fn group_command(
-    state: &RouterState,
-    request: &CommitGroupOffsetRequest,
-    assign_partitions: bool,
-) -> (RouterCommand, bool) {
-    let (group, partition) = (
-        state.groups.get(request.group_id.as_str()),
-        request.partition,
-    );
-    let group = group.filter(|group| group.assigned_generation > 0);
-    let owner = group.and_then(|group| group.owners.get(&partition));
-    if let Some(group) = group
-        && owner.is_none()
-        && assign_partitions
-        && is_ours(state, group)
-    {
-        let partitions = group.owners.keys().copied().chain([partition]).collect();
+    /// Tries once to give a partition an owner; the local state then shows the result.
+    async fn assign(&self, id: &Id, partition: u32, deadline: Deadline) -> Result<(), Status> {
+        let unowned = Arc::clone(lock(&self.unowned).entry(id.clone()).or_default());
+        lock(&unowned.partitions).insert(partition);
+        let _turn = unowned.turn.lock().await;
+        let group = self.calls.node.state().await.groups.get(&**id).cloned();
+        let Some(group) = group.filter(|group| !group.owners.contains_key(&partition)) else {
+            return Ok(());
+        };
+        let wanted = std::mem::take(&mut *lock(&unowned.partitions));
+        let all = group
+            .owners
+            .keys()
+            .chain(&wanted)
+            .copied()
+            .chain([partition])
+            .collect();
         let assign = RouterCommand::AssignPartitions {
-            group_id: request.group_id.clone(),
-            assignments: spread(group, &partitions),
+            group_id: id.into(),
+            assignments: spread(&group, &all),
             generation: group.generation + 1,
         };
-        return (assign, false);
+        let response = self.calls.respond(assign, deadline).await?;
+        self.calls.read_at(response.index, deadline).await?;
+        match response.into_result() {
+            Ok(_) => {}
+            Err(Rejection::StaleGeneration { .. }) => lock(&unowned.partitions).extend(wanted),
+            Err(rejection) => return Err(refused(&rejection)),
+        }
+        Ok(())
     }
-    let commit = RouterCommand::CommitGroupOffset {
-        group_id: request.group_id.clone(),
-        source_id: request.source_id.clone(),
-        partition,
-        offset: request.offset,
-        service_id: owner.map(Into::into),
-        generation: owner.and(group).map(|group| group.generation),
-        rewind: false,
-    };
-    (commit, true)
 }
 
 #[tonic::async_trait]
@@ -168,12 +184,14 @@ impl CheckpointService for Checkpoints {
             position: given.position,
             event_time: event_time(given.timestamp),
         };
-        let global = match self.calls.propose(command, deadline).await? {
+        let response = self.calls.respond(command, deadline).await?;
+        let index = response.index;
+        let global = match response.into_result() {
             Ok(CommandOutput::Watermark { global, .. }) => Some(global),
             Ok(_) => None,
             Err(Rejection::Behind { .. }) => {
-                let state = self.calls.node.state().await;
-                state.global_watermark(&given.source_id)
+                let state = self.calls.read_at(index, deadline).await?;
+                state.view.global_watermark(&given.source_id)
             }
             Err(rejection) => return Err(refused(&rejection)),
         };

@@ -28,6 +28,9 @@ const TLS: &str = "conveyor-etl/tls";
 const DEFAULT_WEIGHT: u32 = 100;
 /// Of services that state none.
 const DEFAULT_REQUESTS: u32 = 100;
+/// Conveyor's sidecars register once, so one that is silent stays known for a day, and a heartbeat brings it back. A
+/// sidecar's record has no labels: the odd milliseconds mark it as registered here.
+pub(super) const SIDECAR_LEASE_MS: u32 = 24 * 60 * 60 * 1000 + 53;
 
 pub(super) fn timestamp(ms: u64) -> Timestamp {
     Timestamp {

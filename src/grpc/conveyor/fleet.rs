@@ -7,7 +7,7 @@ use crate::router::{Health, Id, SidecarState, StageAssignment, StageTarget};
 
 use crate::proto::conveyor_etl::router::{PipelineConfig, Stage};
 
-/// The sidecars that are alive, what they offer, and how many pipelines each has.
+/// The sidecars, what they offer, and how many pipelines each has.
 #[derive(Debug, Default)]
 pub(super) struct Fleet {
     sidecars: HashMap<Id, Member>,
@@ -21,7 +21,9 @@ pub(super) struct Fleet {
 struct Member {
     endpoint: Id,
     /// Local endpoints by service.
-    offers: BTreeMap<Id, Id>,
+    services: BTreeMap<Id, Id>,
+    /// The services that are not unhealthy; none while the sidecar is lost.
+    offers: BTreeSet<Id>,
     pipelines: BTreeSet<Id>,
 }
 
@@ -45,24 +47,34 @@ impl Fleet {
     }
 
     /// Takes in a sidecar as it is now. Returns the services that it did not offer until now.
-    pub(super) fn put(&mut self, sidecar: &SidecarState) -> Vec<Id> {
-        let healthy = (sidecar.services.iter()).filter(|it| it.health != Health::Unhealthy);
-        let offers = healthy.map(|it| (it.service_name.clone(), it.local_endpoint.clone()));
-        let offers: BTreeMap<_, _> = offers.collect();
-        let old = self.remove(&sidecar.sidecar_id);
-        let pipelines = old.as_ref().map(|old| old.pipelines.clone());
-        let pipelines = pipelines.unwrap_or_default();
-        for service in offers.keys() {
+    pub(super) fn put(&mut self, sidecar: &SidecarState, is_alive: bool) -> Vec<Id> {
+        let services = sidecar.services.iter();
+        let usable = services
+            .clone()
+            .filter(|it| is_alive && it.health != Health::Unhealthy);
+        let offers: BTreeSet<_> = usable.map(|it| it.service_name.clone()).collect();
+        let services = services.map(|it| (it.service_name.clone(), it.local_endpoint.clone()));
+        let (offered, pipelines) = match self.remove(&sidecar.sidecar_id) {
+            Some(old) => (old.offers, old.pipelines),
+            None => {
+                for pipeline in sidecar.assignments.keys() {
+                    let placed = self.placed.entry(pipeline.clone()).or_default();
+                    placed.push(sidecar.sidecar_id.clone());
+                }
+                (
+                    BTreeSet::new(),
+                    sidecar.assignments.keys().cloned().collect(),
+                )
+            }
+        };
+        for service in &offers {
             let all = self.by_service.entry(service.clone()).or_default();
             all.insert((pipelines.len(), sidecar.sidecar_id.clone()));
         }
-        let is_new = |service: &&Id| {
-            let old = old.as_ref();
-            old.is_none_or(|old| !old.offers.contains_key(*service))
-        };
-        let new = offers.keys().filter(is_new).cloned().collect();
+        let new = offers.difference(&offered).cloned().collect();
         let member = Member {
             endpoint: sidecar.endpoint.clone(),
+            services: services.collect(),
             offers,
             pipelines,
         };
@@ -78,7 +90,7 @@ impl Fleet {
 
     fn remove(&mut self, sidecar: &str) -> Option<Member> {
         let (id, member) = self.sidecars.remove_entry(sidecar)?;
-        for service in member.offers.keys() {
+        for service in &member.offers {
             if let Some(all) = self.by_service.get_mut(service) {
                 all.remove(&(member.pipelines.len(), id.clone()));
             }
@@ -92,15 +104,14 @@ impl Fleet {
         member.flat_map(|member| &member.pipelines)
     }
 
-    /// Whether a pipeline has sidecars.
-    pub(super) fn has_placed(&self, pipeline: &str) -> bool {
-        self.placed.contains_key(pipeline)
-    }
-
-    /// Notes which sidecars have a pipeline from now on.
-    pub(super) fn set_placement(&mut self, pipeline: &Id, placement: &Placement) {
+    /// Notes which sidecars have a pipeline from now on. Returns the services of full sidecars that have room again.
+    pub(super) fn set_placement(&mut self, pipeline: &Id, placement: &Placement) -> Vec<Id> {
+        let mut freed = Vec::new();
         for sidecar in self.placed.remove(pipeline).unwrap_or_default() {
             if !placement.contains_key(&sidecar) {
+                let member = self.sidecars.get(&sidecar).into_iter();
+                let full = member.filter(|it| it.pipelines.len() >= MAX_ASSIGNMENTS);
+                freed.extend(full.flat_map(|it| &it.offers).cloned());
                 self.set_pipeline(&sidecar, pipeline, false);
             }
         }
@@ -111,6 +122,7 @@ impl Fleet {
             let sidecars = placement.keys().cloned().collect();
             self.placed.insert(pipeline.clone(), sidecars);
         }
+        freed
     }
 
     fn set_pipeline(&mut self, sidecar: &str, pipeline: &Id, has: bool) {
@@ -130,7 +142,7 @@ impl Fleet {
         if now == before {
             return;
         }
-        for service in member.offers.keys() {
+        for service in &member.offers {
             if let Some(all) = self.by_service.get_mut(service) {
                 all.remove(&(before, id.clone()));
                 all.insert((now, id.clone()));
@@ -138,16 +150,17 @@ impl Fleet {
         }
     }
 
-    fn offers(&self, sidecar: &Id, service: &str) -> bool {
+    /// Whether a sidecar is alive, and has this service in health.
+    pub(super) fn offers(&self, sidecar: &Id, service: &str) -> bool {
         let member = self.sidecars.get(sidecar);
-        member.is_some_and(|member| member.offers.contains_key(service))
+        member.is_some_and(|member| member.offers.contains(service))
     }
 
     /// Who runs the stages of a pipeline. `current`: the sidecars that run them now, by stage.
     ///
     /// A stage stays where it runs; else it joins another stage of the pipeline whose sidecar offers its service; else
-    /// it goes to the sidecar with the fewest pipelines, then the lowest id. A stage that no sidecar can run is left
-    /// out.
+    /// it goes to the sidecar with the fewest pipelines, then the lowest id. A lost or unhealthy sidecar keeps a
+    /// stage that no other can run, since records would pass by a stage that is left out.
     pub(super) fn place(&self, config: &PipelineConfig, current: &HashMap<&str, Id>) -> Placement {
         let stages = || config.stages.iter().map(|stage| (stage, service_of(stage)));
         let mut runners: BTreeMap<&str, Id> = stages()
@@ -166,7 +179,12 @@ impl Fleet {
                 let (count, id) = self.by_service.get(service)?.first()?;
                 (*count < MAX_ASSIGNMENTS).then_some(id)
             };
-            if let Some(runner) = beside.or_else(idlest).cloned() {
+            let keeps = || {
+                let runner = current.get(stage.id.as_str())?;
+                let member = self.sidecars.get(runner)?;
+                member.services.contains_key(service).then_some(runner)
+            };
+            if let Some(runner) = beside.or_else(idlest).or_else(keeps).cloned() {
                 runners.insert(&stage.id, runner);
             }
         }
@@ -178,7 +196,7 @@ impl Fleet {
                 let target = match runner == own {
                     true => StageTarget::Local {
                         endpoint: member
-                            .offers
+                            .services
                             .get(service)
                             .map(Into::into)
                             .unwrap_or_default(),
@@ -220,7 +238,7 @@ mod tests {
     fn fleet(members: &[(&str, &[&str])]) -> Fleet {
         let mut fleet = Fleet::default();
         for (id, services) in members {
-            fleet.put(&sidecar(id, services));
+            fleet.put(&sidecar(id, services), true);
         }
         fleet
     }
@@ -253,7 +271,7 @@ mod tests {
         let mut fleet = fleet(&[("b", &["mask"])]);
         let config = pipeline("p", &["mask"]);
         let current = HashMap::from([("mask", Id::from("b"))]);
-        fleet.put(&sidecar("a", &["mask"]));
+        fleet.put(&sidecar("a", &["mask"]), true);
         assert_eq!(runners(&fleet.place(&config, &current)), [("mask", "b")]);
         fleet.take("b");
         assert_eq!(runners(&fleet.place(&config, &current)), [("mask", "a")]);
@@ -298,22 +316,23 @@ mod tests {
             fleet.set_placement(&format!("p{nth}").into(), &placement);
         }
         assert!(fleet.place(&config, &HashMap::new()).is_empty());
-        fleet.put(&sidecar("b", &["mask"]));
+        fleet.put(&sidecar("b", &["mask"]), true);
         let next = fleet.place(&config, &HashMap::new());
         assert_eq!(runners(&next), [("mask", "b")]);
+        assert_eq!(fleet.set_placement(&"p0".into(), &next), [Id::from("mask")]);
     }
 
     #[test]
     fn an_unhealthy_service_runs_no_new_stage() {
         let mut fleet = Fleet::default();
         let mut one = sidecar("a", &["mask"]);
-        assert_eq!(fleet.put(&one), [Id::from("mask")]);
+        assert_eq!(fleet.put(&one, true), [Id::from("mask")]);
         let services = one.services.iter().cloned().map(|mut service| {
             service.health = Health::Unhealthy;
             service
         });
         one.services = services.collect();
-        assert!(fleet.put(&one).is_empty());
+        assert!(fleet.put(&one, true).is_empty());
         assert!(
             fleet
                 .place(&pipeline("p", &["mask"]), &HashMap::new())

@@ -28,6 +28,7 @@ mod checkpoints;
 mod convert;
 mod earlier_names;
 mod fleet;
+mod leader;
 mod partitions;
 mod pipelines;
 mod planner;
@@ -41,12 +42,12 @@ mod watched;
 use std::sync::Arc;
 use std::time::Duration;
 
-use tokio::sync::watch;
+use tokio::sync::{Semaphore, watch};
 use tokio::task::AbortHandle;
 use tonic::service::interceptor::InterceptedService;
 use tonic::service::{Interceptor, Routes};
 
-use crate::grpc::BackupServiceImpl;
+use crate::grpc::{BackupServiceImpl, EdgeLimits};
 use crate::node::RaftNode;
 
 use crate::proto::conveyor_etl::backup::backup_service_server::BackupServiceServer;
@@ -67,8 +68,10 @@ use sidecars::Sidecars;
 #[derive(Debug)]
 pub struct Services {
     node: RaftNode,
-    planner: planner::Options,
+    planner: leader::Options,
     max_message_bytes: usize,
+    max_watches: usize,
+    pod_ordinals: bool,
 }
 
 /// Tasks that end with the services.
@@ -81,16 +84,29 @@ impl Drop for Background {
     }
 }
 
+/// Adds a server under both of its names. The generated servers share no trait for the limit.
+macro_rules! add {
+    ($routes:expr, $server:expr, $max:expr, $check:expr) => {{
+        let server = $server.max_decoding_message_size($max);
+        let checked = InterceptedService::new(server, $check.clone());
+        let routes = $routes.add_service(EarlierName(checked.clone()));
+        routes.add_service(checked)
+    }};
+}
+
 impl Services {
     /// The services over this node.
     pub fn new(node: RaftNode) -> Self {
+        let limits = EdgeLimits::default();
         Self {
             node,
-            planner: planner::Options {
+            planner: leader::Options {
                 assign_partitions: true,
                 lost_after: Duration::from_secs(30),
             },
-            max_message_bytes: 4 << 20,
+            max_message_bytes: limits.max_message_bytes,
+            max_watches: limits.max_watches,
+            pod_ordinals: false,
         }
     }
 
@@ -115,26 +131,52 @@ impl Services {
         }
     }
 
+    /// Concurrent watches of assignments and services. Default 20,000.
+    pub fn max_watches(mut self, max_watches: usize) -> Self {
+        self.max_watches = max_watches.min(Semaphore::MAX_PERMITS);
+        self
+    }
+
+    /// See [`EdgeBuilder::operator_pods`](crate::grpc::EdgeBuilder::operator_pods).
+    pub(super) fn pod_ordinals(mut self, pod_ordinals: bool) -> Self {
+        self.pod_ordinals = pod_ordinals;
+        self
+    }
+
     /// The services for a tonic server. They check no identities: every program that reaches the server may call them. Needs a tokio
     /// runtime; the leader's assignments end once the routes are dropped.
     pub fn routes(self) -> Routes {
-        self.routes_with(None, None, Ok, Ok)
+        self.add_to(Routes::default(), None, Ok)
     }
 
-    /// The services, each behind a check of its callers: `writer` for all but backups, which need `operator`. Streams
-    /// end once `closing` is true.
-    pub(crate) fn routes_with(
+    /// Adds `BackupService` behind a check of its callers.
+    pub(super) fn add_backups(
+        &self,
+        routes: Routes,
+        service: BackupServiceImpl,
+        check: impl Interceptor + Clone + Send + Sync + 'static,
+    ) -> Routes {
+        add!(
+            routes,
+            BackupServiceServer::new(Backups(service)),
+            self.max_message_bytes,
+            check
+        )
+    }
+
+    /// Adds the other services behind a check of their callers. Streams end once `closing` is true.
+    pub(super) fn add_to(
         self,
-        backups: Option<BackupServiceImpl>,
+        routes: Routes,
         closing: Option<watch::Receiver<bool>>,
-        writer: impl Interceptor + Clone + Send + Sync + 'static,
-        operator: impl Interceptor + Clone + Send + Sync + 'static,
+        check: impl Interceptor + Clone + Send + Sync + 'static,
     ) -> Routes {
         let recent = Arc::<RecentChanges>::default();
-        let planner = planner::run(self.node.clone(), self.planner);
+        let planner = leader::run(self.node.clone(), self.planner);
         let noted = recent::note(self.node.clone(), Arc::clone(&recent));
         let background = [tokio::spawn(planner), tokio::spawn(noted)];
         let calls = Calls {
+            watches: Arc::new(Semaphore::new(self.max_watches)),
             node: self.node,
             closing,
             _background: Arc::new(Background(background.map(|it| it.abort_handle()).into())),
@@ -148,26 +190,23 @@ impl Services {
             assign_partitions: self.planner.assign_partitions,
         };
         let checkpoints = Checkpoints {
+            unowned: Default::default(),
             calls: calls.clone(),
             assign_partitions: self.planner.assign_partitions,
         };
+        let pipelines = Pipelines {
+            calls,
+            pod_ordinals: self.pod_ordinals,
+        };
         let max = self.max_message_bytes;
-        let mut routes = Routes::builder();
-        macro_rules! add {
-            ($server:ident, $service:expr, $check:expr) => {
-                let server = $server::new($service).max_decoding_message_size(max);
-                let checked = InterceptedService::new(server, $check.clone());
-                routes.add_service(EarlierName(checked.clone()));
-                routes.add_service(checked);
-            };
-        }
-        add!(SidecarCoordinatorServer, sidecars, writer);
-        add!(ServiceRegistryServer, registry, writer);
-        add!(CheckpointServiceServer, checkpoints, writer);
-        add!(RouterAdminServer, Pipelines(calls), writer);
-        if let Some(service) = backups {
-            add!(BackupServiceServer, Backups(service), operator);
-        }
-        routes.routes()
+        let routes = add!(routes, SidecarCoordinatorServer::new(sidecars), max, check);
+        let routes = add!(routes, ServiceRegistryServer::new(registry), max, check);
+        let routes = add!(
+            routes,
+            CheckpointServiceServer::new(checkpoints),
+            max,
+            check
+        );
+        add!(routes, RouterAdminServer::new(pipelines), max, check)
     }
 }

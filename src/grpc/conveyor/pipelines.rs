@@ -15,6 +15,7 @@ use crate::types::NodeId;
 
 use super::calls::Calls;
 use super::convert::timestamp;
+use super::fleet::service_of;
 use super::planner::described;
 use crate::proto::conveyor_etl::router::router_admin_server::RouterAdmin;
 use crate::proto::conveyor_etl::router::{
@@ -30,7 +31,11 @@ use crate::proto::conveyor_etl::router::{
 const ASKING: Duration = Duration::from_secs(1);
 
 #[derive(Debug)]
-pub(super) struct Pipelines(pub(super) Calls);
+pub(super) struct Pipelines {
+    pub(super) calls: Calls,
+    /// Whether nodes are reported by the ordinals of their pods.
+    pub(super) pod_ordinals: bool,
+}
 
 /// The bytes that are kept of a description. Whether it is enabled is a field of its own there.
 fn encoded(config: PipelineConfig) -> Vec<u8> {
@@ -66,6 +71,14 @@ fn check(stages: &[Stage]) -> Result<(), Status> {
         if stage.id.is_empty() {
             return Err(invalid("stages", "one has no id"));
         }
+        for name in [&stage.id, service_of(stage)] {
+            // What the assignment could not carry would leave the pipeline without sidecars.
+            let assign = RouterCommand::assign_pipeline("pipeline", "sidecar", [name]);
+            let valid = assign.validate_names().and_then(|()| assign.validate());
+            valid.map_err(|error| {
+                invalid("stages", format!("an id or service name: {}", error.why))
+            })?;
+        }
         if !seen.insert(&stage.id) {
             return Err(invalid("stages", format!("two have the id {:?}", stage.id)));
         }
@@ -87,7 +100,7 @@ impl Pipelines {
     ) -> Result<Result<u64, String>, Status> {
         let mut last = 0;
         for command in commands {
-            match self.0.propose(command, deadline).await? {
+            match self.calls.propose(command, deadline).await? {
                 Ok(CommandOutput::Pipeline { version }) => last = version,
                 Ok(_) => {}
                 Err(rejection) => return Ok(Err(rejection.to_string())),
@@ -167,7 +180,7 @@ impl RouterAdmin for Pipelines {
         request: Request<DeletePipelineRequest>,
     ) -> Result<Response<DeletePipelineResponse>, Status> {
         let deadline = Deadline::of(&request);
-        let state = self.0.read(&request).await?;
+        let state = self.calls.read(&request).await?;
         let DeletePipelineRequest { pipeline_id, force } = request.into_inner();
         let pipeline = state.view.pipelines.get(pipeline_id.as_str());
         let done = match pipeline {
@@ -189,7 +202,7 @@ impl RouterAdmin for Pipelines {
         &self,
         request: Request<GetPipelineRequest>,
     ) -> Result<Response<GetPipelineResponse>, Status> {
-        let state = self.0.read(&request).await?;
+        let state = self.calls.read(&request).await?;
         let pipeline = state
             .view
             .pipelines
@@ -212,7 +225,7 @@ impl RouterAdmin for Pipelines {
         &self,
         request: Request<ListPipelinesRequest>,
     ) -> Result<Response<ListPipelinesResponse>, Status> {
-        let state = self.0.read(&request).await?;
+        let state = self.calls.read(&request).await?;
         let filter = PipelineFilter {
             enabled_only: !request.get_ref().include_disabled,
             after: None,
@@ -255,7 +268,7 @@ impl RouterAdmin for Pipelines {
         request: Request<GetClusterStatusRequest>,
     ) -> Result<Response<GetClusterStatusResponse>, Status> {
         let patience = Deadline::of(&request).left().min(ASKING);
-        let node = &self.0.node;
+        let node = &self.calls.node;
         let (members, status) = (node.status_of_all(patience).await, node.status());
         let leader = status.leader.node.unwrap_or_default();
         let configuration = node.membership().map(|(_, configuration)| configuration);
@@ -264,12 +277,16 @@ impl RouterAdmin for Pipelines {
         let addresses: BTreeMap<NodeId, &str> = addresses.collect();
         let learners = configuration.iter().flat_map(|it| &it.learners);
         let learners: Vec<NodeId> = learners.map(|it| it.replica.node).collect();
+        let shown = |id: NodeId| id.saturating_sub(self.pod_ordinals.into());
         let nodes: Vec<_> = members
             .into_iter()
             .map(|member| {
                 let id = member.node_id;
                 let address = addresses.get(&id).copied().unwrap_or_default();
-                described_node(member, address, learners.contains(&id))
+                NodeStatus {
+                    node_id: shown(id),
+                    ..described_node(member, address, learners.contains(&id))
+                }
             })
             .collect();
         let health = match (leader, nodes.iter().all(|node| node.healthy)) {
@@ -278,8 +295,8 @@ impl RouterAdmin for Pipelines {
             (_, false) => ClusterHealth::Degraded,
         };
         Ok(Response::new(GetClusterStatusResponse {
-            node_id: status.id.node,
-            leader_id: leader,
+            node_id: shown(status.id.node),
+            leader_id: shown(leader),
             term: status.term,
             commit_index: status.commit_index,
             applied_index: status.applied_index,
@@ -293,8 +310,8 @@ impl RouterAdmin for Pipelines {
         request: Request<GetMetricsRequest>,
     ) -> Result<Response<GetMetricsResponse>, Status> {
         let names = request.into_inner().metric_names;
-        let state = self.0.node.state().await;
-        let status = self.0.node.status();
+        let state = self.calls.node.state().await;
+        let status = self.calls.node.status();
         let counts = state.summary().counts.into_iter();
         let counts = counts.map(|(name, count)| (name, count as f64));
         let of_node = [

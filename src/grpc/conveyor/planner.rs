@@ -1,32 +1,24 @@
-//! What the leader does by itself: it assigns the stages of pipelines to sidecars, and partitions to members of groups.
+//! The commands that assign the stages of pipelines to sidecars, and partitions to members of groups. They follow from
+//! the state alone: the planner has no clock and no node.
 //!
 //! One full pass follows an election; from then on each change concerns only the pipelines and groups that it touches. The
 //! [fleet](super::fleet) says who runs a stage.
 
 use std::collections::{BTreeMap, BTreeSet, HashMap, HashSet};
-use std::sync::Arc;
-use std::time::{Duration, Instant};
 
 use prost::Message;
 
-use crate::error::ProposeError;
-use crate::node::{Applied, NodeView, Proposal, ProposeOptions, RaftNode, RaftRole};
 use crate::router::limits::MAX_PARTITIONS;
 use crate::router::{
     GroupState, Id, PipelineState, RouterCommand, RouterState, StageAssignment, StageTarget,
     StateKey,
 };
-use crate::types::{LogIndex, Micros};
+use crate::types::Micros;
 
+use super::convert::SIDECAR_LEASE_MS;
 use super::fleet::{Fleet, Placement, service_of};
 use super::partitions::{is_ours, spread};
-use super::watched::{Happened, Watched};
 use crate::proto::conveyor_etl::router::PipelineConfig;
-
-/// Time between searches for lost sidecars.
-const TICK: Duration = Duration::from_millis(500);
-/// Time until a refused command is tried again.
-const RETRY: Duration = Duration::from_millis(100);
 
 /// Conveyor's description of a pipeline; `None` if the pipeline's config is something else.
 pub(super) fn described(pipeline: &PipelineState) -> Option<PipelineConfig> {
@@ -34,56 +26,9 @@ pub(super) fn described(pipeline: &PipelineState) -> Option<PipelineConfig> {
     (*config.id == *pipeline.pipeline_id).then_some(config)
 }
 
-/// What the leader does.
-#[derive(Clone, Copy, Debug)]
-pub(super) struct Options {
-    pub(super) assign_partitions: bool,
+#[derive(Default)]
+pub(super) struct Planner {
     /// A sidecar without a heartbeat for so long is lost.
-    pub(super) lost_after: Duration,
-}
-
-/// Assigns whenever this node leads, until it stops.
-pub(super) async fn run(node: RaftNode, options: Options) {
-    let mut status = node.watch_status();
-    while let Ok(view) = status.wait_for(|view| view.role == RaftRole::Leader).await {
-        let is_over = |now: &NodeView| now.role != RaftRole::Leader || now.term != view.term;
-        tokio::select! {
-            _ = lead(node.clone(), options) => {
-                // The last status of a node that stopped as the leader remains.
-                if node.status().stopping {
-                    return;
-                }
-                tokio::time::sleep(RETRY).await;
-            }
-            _ = status.wait_for(is_over) => {}
-        }
-    }
-}
-
-async fn lead(node: RaftNode, options: Options) -> Option<()> {
-    // Everything that earlier leaders decided is applied then.
-    node.read(Default::default()).await.ok()?;
-    let mut prefixes = vec!["/sidecars/".to_owned(), "/pipelines/".to_owned()];
-    if options.assign_partitions {
-        prefixes.push("/groups/".to_owned());
-    }
-    let mut watched = Watched::new(node.clone(), prefixes).ok()?;
-    // After the watch, and dropped before it: a caller's watch is never taken for this one.
-    let _own = node.own_watch();
-    let mut planner = Planner::new(node, options.lost_after);
-    let mut tick = tokio::time::interval(TICK);
-    loop {
-        tokio::select! {
-            changes = watched.next() => planner.note(&changes?),
-            _ = tick.tick() => planner.check_heartbeats(),
-        }
-        planner.act().await;
-    }
-}
-
-struct Planner {
-    node: RaftNode,
-    /// As [`Options::lost_after`].
     lost_us: Micros,
     fleet: Fleet,
     /// The moment of active time after which a sidecar is lost, unless a heartbeat came since.
@@ -99,8 +44,6 @@ struct Planner {
     pipelines: BTreeSet<Id>,
     /// To be considered anew.
     groups: BTreeSet<Id>,
-    /// The newest entry that was seen, and when.
-    seen: (LogIndex, Instant),
 }
 
 /// Who has to do with a stage.
@@ -112,35 +55,28 @@ struct StageUse {
 }
 
 impl Planner {
-    fn new(node: RaftNode, lost_after: Duration) -> Self {
-        Self {
-            node,
-            lost_us: lost_after.as_micros() as Micros,
-            fleet: Fleet::default(),
-            deadlines: BTreeSet::new(),
-            lost: HashSet::new(),
-            waiting: HashMap::new(),
-            stages: HashMap::new(),
-            names: HashMap::new(),
-            pipelines: BTreeSet::new(),
-            groups: BTreeSet::new(),
-            seen: (0, Instant::now()),
+    /// Knows the whole fleet before it plans: with a part of it, stages would be taken from the rest.
+    pub(super) fn new(state: &RouterState, lost_us: Micros) -> Self {
+        let mut planner = Self {
+            lost_us,
+            pipelines: state.pipelines.keys().cloned().collect(),
+            ..Self::default()
+        };
+        for id in state.sidecars.keys() {
+            planner.sidecar(state, id);
         }
+        planner
     }
 
-    fn state(&self) -> Arc<Applied<RouterState>> {
-        self.node.applied()
-    }
-
-    fn note(&mut self, changes: &[(String, Happened)]) {
-        let state = self.state();
-        for (key, _) in changes {
+    /// Takes in the keys of records that changed.
+    pub(super) fn note(&mut self, state: &RouterState, keys: &[String]) {
+        for key in keys {
             match StateKey::parse(key) {
-                Some(StateKey::Sidecar(id)) => self.sidecar(&state.view, &id),
+                Some(StateKey::Sidecar(id)) => self.sidecar(state, &id),
                 Some(StateKey::Pipeline(id)) => {
                     self.pipelines.insert(Id::from(&*id));
                 }
-                Some(StateKey::Group(id)) => self.group(&state.view, &id),
+                Some(StateKey::Group(id)) => self.group(state, &id),
                 _ => {}
             }
         }
@@ -148,27 +84,33 @@ impl Planner {
 
     /// Takes in a sidecar that changed: its pipelines, and those that wait for what it offers, are placed anew.
     fn sidecar(&mut self, state: &RouterState, id: &str) {
-        self.pipelines.extend(self.fleet.pipelines_of(id).cloned());
+        let was_alive = !self.lost.remove(id) && self.fleet.contains(id);
         let Some(sidecar) = state.sidecars.get(id) else {
-            self.fleet.take(id);
-            self.lost.remove(id);
+            self.pipelines.extend(self.fleet.take(id));
             return;
         };
         let id = &sidecar.sidecar_id;
-        let last = sidecar.lease.renewed_us + self.lost_us;
-        if last < state.active_us() {
-            self.lose(id.clone());
-            return;
+        let until = self.alive_until(state, id);
+        match until {
+            None => drop(self.lost.insert(id.clone())),
+            Some(until) if !was_alive => drop(self.deadlines.insert((until, id.clone()))),
+            Some(_) => {}
         }
-        if !self.fleet.contains(id) {
-            self.deadlines.insert((last, id.clone()));
-            self.pipelines.extend(sidecar.assignments.keys().cloned());
-        }
-        self.lost.remove(id);
-        for service in self.fleet.put(sidecar) {
-            self.pipelines
-                .extend(self.waiting.remove(&service).unwrap_or_default());
-        }
+        let offered = self.fleet.put(sidecar, until.is_some());
+        self.wake(offered);
+        self.pipelines.extend(self.fleet.pipelines_of(id).cloned());
+    }
+
+    /// The active time until which a sidecar needs no heartbeat; none if it is lost or gone.
+    fn alive_until(&self, state: &RouterState, id: &str) -> Option<Micros> {
+        let renewed = state.sidecars.get(id)?.lease.renewed_us;
+        Some(renewed.saturating_add(self.lost_us)).filter(|until| *until >= state.active_us())
+    }
+
+    /// Considers anew the pipelines that wait for these services.
+    fn wake(&mut self, services: Vec<Id>) {
+        let waiting = services.iter().filter_map(|it| self.waiting.remove(it));
+        self.pipelines.extend(waiting.flatten());
     }
 
     fn group(&mut self, state: &RouterState, id: &str) {
@@ -179,81 +121,47 @@ impl Planner {
         }
     }
 
-    fn lose(&mut self, id: Id) {
-        self.pipelines.extend(self.fleet.take(&id));
-        self.lost.insert(id);
-    }
-
     /// Finds sidecars whose heartbeats ended or came back.
-    fn check_heartbeats(&mut self) {
-        let state = self.state();
-        let now = state.view.active_us();
-        if self.seen.0 != state.id.index {
-            self.seen = (state.id.index, Instant::now());
-        }
-        let revived = self.lost.iter().filter(|id| {
-            let sidecar = state.view.sidecars.get(&***id);
-            sidecar.is_none_or(|sidecar| sidecar.lease.renewed_us + self.lost_us >= now)
-        });
+    pub(super) fn check_heartbeats(&mut self, state: &RouterState) {
+        let revived = self
+            .lost
+            .iter()
+            .filter(|id| self.alive_until(state, id).is_some());
         for id in revived.cloned().collect::<Vec<_>>() {
-            self.sidecar(&state.view, &id);
+            self.sidecar(state, &id);
         }
-        while self.deadlines.first().is_some_and(|(last, _)| *last < now) {
-            let Some((_, id)) = self.deadlines.pop_first() else {
-                break;
-            };
-            let renewed = state.view.sidecars.get(&*id).map(|it| it.lease.renewed_us);
-            match renewed {
-                Some(renewed) if renewed + self.lost_us >= now => {
-                    self.deadlines.insert((renewed + self.lost_us, id));
-                }
-                _ => self.lose(id),
+        while self.next_loss().is_some_and(|at| at < state.active_us())
+            && let Some((_, id)) = self.deadlines.pop_first()
+        {
+            match self.alive_until(state, &id) {
+                Some(until) => drop(self.deadlines.insert((until, id))),
+                None => self.sidecar(state, &id),
             }
         }
-        // Log time stands still without entries: one more tells whether the next sidecar is lost.
-        let idle = self.seen.1.elapsed().as_micros() as Micros;
-        if self
-            .deadlines
-            .first()
-            .is_some_and(|(last, _)| now + idle > *last)
-        {
-            drop(
-                self.node
-                    .submit(RouterCommand::Noop, ProposeOptions::default()),
-            );
-        }
     }
 
-    /// Proposes what has to change, and waits for it.
-    async fn act(&mut self) {
-        let state = self.state();
+    /// The active time before which no sidecar is lost.
+    pub(super) fn next_loss(&self) -> Option<Micros> {
+        self.deadlines.first().map(|(until, _)| *until)
+    }
+
+    /// The commands for what has changed. They have to be applied, or to have [failed](Self::failed), before the next
+    /// call.
+    pub(super) fn plan(&mut self, state: &RouterState) -> Vec<RouterCommand> {
         let mut commands = Vec::new();
         for id in std::mem::take(&mut self.pipelines) {
-            self.place(&state.view, &id, &mut commands);
+            self.place(state, &id, &mut commands);
         }
         for id in std::mem::take(&mut self.groups) {
-            let group = state.view.groups.get(&*id);
-            commands.extend(group.and_then(|group| self.assign(&state.view, group)));
+            let group = state.groups.get(&*id);
+            commands.extend(group.and_then(|group| self.assign(state, group)));
         }
-        let mut waiting = Vec::new();
-        for command in commands {
-            match submit(&self.node, &command).await {
-                Ok(proposal) => waiting.push((command, proposal)),
-                Err(error) => self.failed(command, &error),
-            }
-        }
-        for (command, proposal) in waiting {
-            if let Err(error) = proposal.await {
-                self.failed(command, &error);
-            }
-        }
+        commands
     }
 
     /// Considers anew what a command was about that failed.
-    fn failed(&mut self, command: RouterCommand, error: &ProposeError) {
-        tracing::debug!(%error, ?command, "not assigned");
+    pub(super) fn failed(&mut self, command: RouterCommand) {
         match command {
-            _ if matches!(error, ProposeError::Invalid(_)) => {}
             RouterCommand::AssignPipeline { pipeline_id, .. }
             | RouterCommand::RevokePipeline { pipeline_id, .. } => {
                 self.pipelines.insert(pipeline_id.into());
@@ -267,12 +175,7 @@ impl Planner {
 
     /// The commands that give a pipeline to the sidecars that are to have it.
     fn place(&mut self, state: &RouterState, id: &Id, commands: &mut Vec<RouterCommand>) {
-        for name in self.names.remove(id).unwrap_or_default() {
-            if let Some(stage) = self.stages.get_mut(&name) {
-                stage.parallelism.remove(id);
-                self.groups.extend(stage.groups.iter().cloned());
-            }
-        }
+        self.forget_stages(id);
         let pipeline = state.pipelines.get(&**id);
         let config = pipeline.and_then(|pipeline| described(pipeline));
         let placement = match (pipeline, config) {
@@ -283,30 +186,37 @@ impl Planner {
                     .map(|(stage, it)| (stage.as_str(), it.clone()));
                 let placement = self.fleet.place(&config, &current.collect());
                 self.note_stages(id, &config, &placement);
-                let is_lost = |sidecar: &Id| self.lost.contains(sidecar);
-                if placement.is_empty() && state.sidecars_of(id).all(is_lost) {
-                    // No other sidecar can run it: the silent one goes on when it comes back.
-                    return self.fleet.set_placement(id, &placement);
-                }
                 placement
             }
             // Only what Conveyor described is assigned here.
             (Some(_), None) => return,
-            // Other programs assign pipelines that have no record.
-            (None, _) if !self.fleet.has_placed(id) => return,
             _ => Placement::new(),
         };
         self.keep(state, id, &placement, commands);
     }
 
+    fn forget_stages(&mut self, id: &Id) {
+        for name in self.names.remove(id).unwrap_or_default() {
+            if let Some(waiting) = self.waiting.get_mut(name.as_str())
+                && waiting.remove(id)
+                && waiting.is_empty()
+            {
+                self.waiting.remove(name.as_str());
+            }
+            if let Some(stage) = self.stages.get_mut(&name) {
+                stage.parallelism.remove(id);
+                if stage.parallelism.is_empty() && stage.groups.is_empty() {
+                    self.stages.remove(&name);
+                }
+            }
+        }
+    }
+
     /// Notes what a pipeline's stages wait for, and how many partitions they ask for.
     fn note_stages(&mut self, id: &Id, config: &PipelineConfig, placement: &Placement) {
-        let placed = placement.values().next();
-        let is_placed =
-            |stage: &str| placed.is_some_and(|all| all.iter().any(|it| it.stage_id == stage));
         for stage in &config.stages {
             let service = service_of(stage);
-            if !is_placed(&stage.id) {
+            if !placement.keys().any(|it| self.fleet.offers(it, service)) {
                 self.waiting
                     .entry(service.into())
                     .or_default()
@@ -332,9 +242,14 @@ impl Planner {
         placement: &Placement,
         commands: &mut Vec<RouterCommand>,
     ) {
-        // The state has lost the assignments of a deleted pipeline already, so that it does not tell who had it.
-        self.fleet.set_placement(id, placement);
-        let before = state.sidecars_of(id);
+        let freed = self.fleet.set_placement(id, placement);
+        self.wake(freed);
+        // An assignment that was on its way when the pipeline was deleted has no record. Other programs make such
+        // assignments on purpose, to sidecars of their own.
+        let before = state.sidecars_of(id).filter(|sidecar| {
+            let lease = state.sidecars.get(&***sidecar).map(|it| it.lease.lease_ms);
+            lease == Some(SIDECAR_LEASE_MS) || state.pipelines.contains_key(&**id)
+        });
         for sidecar in before.filter(|sidecar| !placement.contains_key(*sidecar)) {
             commands.push(RouterCommand::revoke_pipeline(id, sidecar));
         }
@@ -393,12 +308,6 @@ fn runners(state: &RouterState, pipeline: &str) -> HashMap<String, Id> {
     runners
 }
 
-/// Submits a command, and waits while the queue is full.
-async fn submit(node: &RaftNode, command: &RouterCommand) -> Result<Proposal, ProposeError> {
-    loop {
-        match node.submit(command.clone(), ProposeOptions::default()) {
-            Err(ProposeError::Overloaded { .. }) => tokio::time::sleep(RETRY).await,
-            submitted => return submitted,
-        }
-    }
-}
+#[cfg(test)]
+#[path = "planner_tests.rs"]
+mod tests;

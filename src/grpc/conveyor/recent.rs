@@ -5,13 +5,16 @@ use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
 use crate::concurrency::lock;
-use crate::node::RaftNode;
+use crate::node::{RaftNode, WatchError, WatchEvent, WatchFrom};
 use crate::router::StateKey;
 
 use super::watched::Watched;
 
 /// A heartbeat's answer can be lost, so each change is repeated for so long after its first answer.
 const REPEATED: Duration = Duration::from_secs(60);
+/// And in so many answers at least: the first may be the last one before a long silence.
+const ANSWERS: u32 = 3;
+const ASSIGNMENTS: &str = "/assignments/";
 /// A sidecar that has not asked for so long has to register again.
 const KEPT: Duration = Duration::from_secs(24 * 60 * 60);
 /// Time between searches for changes that are too old.
@@ -25,26 +28,30 @@ pub(super) struct RecentChanges(Mutex<HashMap<String, HashMap<String, Change>>>)
 struct Change {
     at: Instant,
     answered: Option<Instant>,
+    answers: u32,
 }
 
 impl Change {
     fn is_over(&self, now: Instant) -> bool {
         let since = |then| now.saturating_duration_since(then);
-        since(self.at) > KEPT || self.answered.is_some_and(|first| since(first) > REPEATED)
+        let is_repeated = self.answered.is_some_and(|first| since(first) > REPEATED);
+        since(self.at) > KEPT || (is_repeated && self.answers >= ANSWERS)
     }
 }
 
 impl RecentChanges {
-    fn note(&self, sidecar: &str, pipeline: String, now: Instant) {
+    fn note(&self, key: &str, now: Instant) {
+        let Some(StateKey::Assignment(sidecar, pipeline)) = StateKey::parse(key) else {
+            return;
+        };
         let change = Change {
             at: now,
             answered: None,
+            answers: 0,
         };
         let mut changes = lock(&self.0);
-        match changes.get_mut(sidecar) {
-            Some(own) => drop(own.insert(pipeline, change)),
-            None => drop(changes.insert(sidecar.to_owned(), HashMap::from([(pipeline, change)]))),
-        }
+        let own = changes.entry(sidecar.into_owned()).or_default();
+        own.insert(pipeline.into_owned(), change);
     }
 
     /// The pipelines to tell a sidecar of, in order.
@@ -56,6 +63,7 @@ impl RecentChanges {
         own.retain(|_, change| !change.is_over(now));
         for change in own.values_mut() {
             change.answered.get_or_insert(now);
+            change.answers += 1;
         }
         let mut pipelines: Vec<_> = own.keys().cloned().collect();
         pipelines.sort_unstable();
@@ -75,22 +83,40 @@ impl RecentChanges {
 
 /// Notes changed assignments until the node stops.
 pub(super) async fn note(node: RaftNode, recent: Arc<RecentChanges>) {
-    let Ok(mut watched) = Watched::new(node.clone(), vec!["/assignments/".to_owned()]) else {
+    let Ok(mut watched) = Watched::new(node.clone(), vec![ASSIGNMENTS.to_owned()]) else {
         return;
     };
     // After the watch, and dropped before it: a caller's watch is never taken for this one.
     let _own = node.own_watch();
+    note_history(&node, &recent).await;
     let mut tidied = Instant::now();
     while let Some(changes) = watched.next().await {
         let now = Instant::now();
-        for (key, _) in changes {
-            if let Some(StateKey::Assignment(sidecar, pipeline)) = StateKey::parse(&key) {
-                recent.note(&sidecar, pipeline.into_owned(), now);
-            }
+        for key in changes {
+            recent.note(&key, now);
         }
         if now.saturating_duration_since(tidied) > TIDIED {
             recent.tidy(now);
             tidied = now;
+        }
+    }
+}
+
+/// Notes what the node applied at its start: the state does not show revocations that a sidecar has yet to hear of.
+async fn note_history(node: &RaftNode, recent: &RecentChanges) {
+    let mut after = 0;
+    let mut watch = loop {
+        match node.watch([ASSIGNMENTS], WatchFrom::After(after)) {
+            Ok(watch) => break watch,
+            Err(WatchError::Compacted { oldest }) => after = oldest,
+            Err(_) => return,
+        }
+    };
+    let _own = node.own_watch();
+    // A progress event marks the end of the history.
+    while let Ok(WatchEvent::Changes(entry)) = watch.next().await {
+        for change in entry.changes() {
+            recent.note(&change.key, Instant::now());
         }
     }
 }
@@ -103,18 +129,28 @@ mod tests {
     fn a_change_is_repeated_for_a_minute_after_the_first_answer() {
         let (recent, start) = (RecentChanges::default(), Instant::now());
         let at = |secs| start + Duration::from_secs(secs);
-        recent.note("a", "flow".to_owned(), at(0));
+        recent.note("/assignments/a/flow", at(0));
         assert_eq!(recent.of("b", at(1)), [""; 0]);
         assert_eq!(recent.of("a", at(3000)), ["flow"]);
-        assert_eq!(recent.of("a", at(3060)), ["flow"]);
+        for secs in [3010, 3020, 3060] {
+            assert_eq!(recent.of("a", at(secs)), ["flow"]);
+        }
         assert_eq!(recent.of("a", at(3061)), [""; 0]);
         assert!(lock(&recent.0).is_empty());
     }
 
     #[test]
+    fn a_change_is_repeated_after_a_silence_that_began_with_its_first_answer() {
+        let (recent, start) = (RecentChanges::default(), Instant::now());
+        recent.note("/assignments/a/flow", start);
+        assert_eq!(recent.of("a", start), ["flow"]);
+        assert_eq!(recent.of("a", start + 10 * REPEATED), ["flow"]);
+    }
+
+    #[test]
     fn changes_that_are_never_asked_for_are_dropped_after_a_day() {
         let (recent, start) = (RecentChanges::default(), Instant::now());
-        recent.note("a", "flow".to_owned(), start);
+        recent.note("/assignments/a/flow", start);
         recent.tidy(start + KEPT);
         assert_eq!(lock(&recent.0).len(), 1);
         recent.tidy(start + KEPT + Duration::from_secs(1));

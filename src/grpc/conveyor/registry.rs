@@ -1,7 +1,6 @@
 //! The service `ServiceRegistry`.
 
 use std::collections::{BTreeSet, HashMap};
-use std::time::Duration;
 
 use tokio::sync::mpsc;
 use tokio_stream::wrappers::ReceiverStream;
@@ -9,7 +8,6 @@ use tonic::{Request, Response, Status, Streaming};
 
 use crate::grpc::deadline::Deadline;
 use crate::grpc::status::{gone, invalid};
-use crate::grpc::watch::refused as watch_refused;
 use crate::node::RaftNode;
 use crate::router::limits::{DEFAULT_LEASE_MS, MAX_LEASE_MS};
 use crate::router::{
@@ -17,11 +15,12 @@ use crate::router::{
     StateKey,
 };
 
-use super::calls::{Calls, refused};
+use super::calls::{AHEAD, Calls, refused};
 use super::convert::{
     address, duration, health, health_status, labels, milliseconds, partitions, registered,
     type_word, weight,
 };
+use super::partitions::is_ours;
 use super::watched::Watched;
 use crate::proto::conveyor_etl::common::{ServiceIdentity, ServiceType};
 use crate::proto::conveyor_etl::registry::router_command::Command;
@@ -37,10 +36,6 @@ use crate::proto::conveyor_etl::registry::{
 
 /// Records that a service may send before the first answer; it is told at its registration.
 const CREDITS: u64 = 10_000;
-/// How long a join waits for the leader to spread the partitions.
-const SPREAD: Duration = Duration::from_secs(1);
-/// Messages that may wait for a slow caller.
-const AHEAD: usize = 16;
 
 #[derive(Debug)]
 pub(super) struct Registry {
@@ -182,35 +177,12 @@ impl ServiceRegistry for Registry {
         self.calls.confirmed(&request).await?;
         let request = request.into_inner();
         let filter = filter(request.type_filter(), request.label_selector);
-        let calls = self.calls.clone();
         let prefixes = vec!["/services/".to_owned(), "/groups/".to_owned()];
-        let watched = Watched::new(calls.node.clone(), prefixes);
-        let mut watched = watched.map_err(|error| watch_refused(&error))?;
-        let (send, receive) = mpsc::channel(AHEAD);
-        tokio::spawn(async move {
-            let mut known = Known::default();
-            loop {
-                let changes = tokio::select! {
-                    () = send.closed() => return,
-                    () = calls.closed() => None,
-                    changes = watched.next() => changes,
-                };
-                let Some(changes) = changes else {
-                    // The caller watches another node then; so an error that there is no room for is no loss.
-                    let _ = send.send(Err(gone(&calls.node))).await;
-                    return;
-                };
-                let state = calls.node.state().await;
-                for event in
-                    known.events(&state, &filter, changes.iter().map(|(key, _)| key.as_str()))
-                {
-                    if send.send(Ok(event)).await.is_err() {
-                        return;
-                    }
-                }
-            }
+        let mut known = Known::default();
+        let events = self.calls.watch(prefixes, move |state, keys| {
+            known.events(state, &filter, keys.iter().map(String::as_str))
         });
-        Ok(Response::new(ReceiverStream::new(receive)))
+        events.map(Response::new)
     }
 
     async fn get_service_endpoints(
@@ -265,7 +237,10 @@ impl ServiceRegistry for Registry {
             true => {
                 let (service, group) = (&request.service_id, &request.group_id);
                 let assigned = assigned(&self.calls.node, service, group, generation);
-                tokio::time::timeout(SPREAD, assigned).await.ok().flatten()
+                tokio::time::timeout(deadline.left(), assigned)
+                    .await
+                    .ok()
+                    .flatten()
             }
             false => None,
         };
@@ -292,7 +267,8 @@ impl ServiceRegistry for Registry {
     }
 }
 
-/// Waits for the first assignment that knows of a join; returns its generation and the service's partitions.
+/// Waits for the first assignment that knows of a join, if the leader makes one; returns the generation and the
+/// service's partitions.
 async fn assigned(
     node: &RaftNode,
     service: &str,
@@ -305,7 +281,8 @@ async fn assigned(
         watched.next().await?;
         let state = node.state().await;
         if let Some(group) = state.groups.get(group)
-            && group.assigned_generation >= joined
+            && group.generation >= joined
+            && (group.assigned_generation >= joined || !is_ours(&state, group))
         {
             let own = group.members.get(service)?;
             return Some((group.generation, own.to_vec()));
@@ -313,8 +290,8 @@ async fn assigned(
     }
 }
 
-/// The partitions that a service was told of, by group, on one stream of heartbeats.
-type Told = HashMap<String, (u64, Vec<u32>)>;
+/// The partitions that one stream of heartbeats was told of, by service and group.
+type Told = HashMap<String, HashMap<Id, Vec<u32>>>;
 
 async fn heartbeat(
     calls: &Calls,
@@ -327,14 +304,19 @@ async fn heartbeat(
         service_id: service_id.clone(),
     };
     let response = calls.respond(renew, deadline).await?;
-    let index = response.index;
+    let state = calls.read_at(response.index, deadline).await?;
+    let commands = changed_partitions(&state.view, &service_id, told);
     let lease_ms = match response.into_result() {
         Ok(CommandOutput::LeaseRenewed { lease_ms, .. }) => lease_ms,
         Ok(_) => DEFAULT_LEASE_MS,
-        Err(Rejection::NotFound { .. }) => return Ok(HeartbeatResponse::default()),
+        Err(Rejection::NotFound { .. }) => {
+            return Ok(HeartbeatResponse {
+                commands,
+                ..HeartbeatResponse::default()
+            });
+        }
         Err(rejection) => return Err(refused(&rejection)),
     };
-    let state = calls.read_at(index, deadline).await?;
     let said = request.health.map(|said| health(said.status()));
     let known = state
         .view
@@ -352,43 +334,46 @@ async fn heartbeat(
     Ok(HeartbeatResponse {
         acknowledged: true,
         next_heartbeat_deadline: Some(duration(lease_ms)),
-        commands: changed_partitions(&state.view, &service_id, told),
+        commands,
     })
 }
 
-/// The commands for what has changed since the last heartbeat.
+/// The commands for what has changed since the last heartbeat: what the service has lost, then all that it has.
 fn changed_partitions(state: &RouterState, service: &str, told: &mut Told) -> Vec<ServiceCommand> {
-    let mut before = std::mem::take(told);
+    let revoke = |group: &Id, partitions: Vec<u32>| {
+        let generation = state.groups.get(&**group).map_or(0, |it| it.generation);
+        (!partitions.is_empty()).then(|| {
+            Command::Revoke(RevokePartitions {
+                group_id: group.into(),
+                partitions,
+                generation,
+            })
+        })
+    };
+    let mut before = told.remove(service).unwrap_or_default();
     let mut commands = Vec::new();
     for group in state.groups_of(service) {
-        let own = group
-            .members
-            .get(service)
-            .map(|own| own.to_vec())
-            .unwrap_or_default();
-        let group_id = String::from(&group.group_id);
-        let known = before
-            .remove(&group_id)
-            .map_or_else(Vec::new, |(_, known)| known);
-        if known != own {
+        let own = group.members.get(service).map_or(&[][..], |own| own);
+        let known = before.remove(&group.group_id);
+        if known.as_deref() != Some(own) {
+            // On a new stream the service may still hold any partition.
+            let mut lost = known.unwrap_or_else(|| group.owners.keys().copied().collect());
+            lost.retain(|partition| own.binary_search(partition).is_err());
+            commands.extend(revoke(&group.group_id, lost));
             commands.push(Command::Assign(AssignPartitions {
-                group_id: group_id.clone(),
-                partitions: own.clone(),
+                group_id: (&group.group_id).into(),
+                partitions: own.to_vec(),
                 generation: group.generation,
             }));
         }
-        told.insert(group_id, (group.generation, own));
+        let now = told.entry(service.to_owned()).or_default();
+        now.insert(group.group_id.clone(), own.to_vec());
     }
-    let left = before
-        .into_iter()
-        .filter(|(_, (_, known))| !known.is_empty());
-    commands.extend(left.map(|(group_id, (generation, partitions))| {
-        Command::Revoke(RevokePartitions {
-            group_id,
-            partitions,
-            generation,
-        })
-    }));
+    commands.extend(
+        before
+            .into_iter()
+            .filter_map(|(left, known)| revoke(&left, known)),
+    );
     let commands = commands.into_iter();
     commands
         .map(|command| ServiceCommand {
@@ -400,8 +385,8 @@ fn changed_partitions(state: &RouterState, service: &str, told: &mut Told) -> Ve
 /// What a watcher was told of.
 #[derive(Debug, Default)]
 struct Known {
-    /// Health and partitions by service.
-    services: HashMap<String, (Health, Vec<u32>)>,
+    /// Revision, health and partitions by service.
+    services: HashMap<String, (u64, Health, Vec<u32>)>,
     /// Members by group.
     groups: HashMap<String, Vec<Id>>,
 }
@@ -456,20 +441,24 @@ impl Known {
             };
             return Some(event(EventType::Removed, gone));
         };
-        let own = partitions(state, id);
-        let known = (service.health, own);
-        let before = self.services.insert(id.to_owned(), known);
-        let happened = match before {
-            None => EventType::Added,
-            Some((health, _)) if health != service.health => EventType::HealthChanged,
-            Some(_) => EventType::Modified,
+        let Some((revision, health, _)) = self.services.get_mut(id) else {
+            let known = (service.revision, service.health, partitions(state, id));
+            self.services.insert(id.to_owned(), known);
+            return Some(event(EventType::Added, registered(state, service)));
         };
+        let happened = match (*health != service.health, *revision != service.revision) {
+            (true, _) => EventType::HealthChanged,
+            (false, true) => EventType::Modified,
+            // The state was ahead of the keys, so that this change was told before.
+            (false, false) => return None,
+        };
+        (*revision, *health) = (service.revision, service.health);
         Some(event(happened, registered(state, service)))
     }
 
     fn partitions(&mut self, state: &RouterState, id: &str) -> Option<ServiceEvent> {
         let service: &ServiceState = state.services.get(id)?;
-        let (_, known) = self.services.get_mut(id)?;
+        let (_, _, known) = self.services.get_mut(id)?;
         let now = partitions(state, id);
         if *known == now {
             return None;
@@ -494,21 +483,14 @@ fn event(event_type: EventType, service: RegisteredService) -> ServiceEvent {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::router::RouterStateMachine;
-    use crate::state_machine::{ApplyContext, StateMachine};
+    use crate::grpc::conveyor::tests::Replica;
 
     #[test]
-    fn watchers_are_told_of_members_that_leave_a_group() {
-        let (mut machine, mut index) = (RouterStateMachine::new(), 0);
+    fn watchers_are_told_once_of_members_that_leave_a_group() {
+        let mut replica = Replica::default();
         let mut apply = |command| {
-            index += 1;
-            let at = ApplyContext {
-                index,
-                term: 1,
-                time_us: 0,
-            };
-            machine.apply(&at, command);
-            machine.state().clone()
+            replica.apply(command);
+            replica.state().clone()
         };
         let (service, group) = (|| "s".to_owned(), || "g".to_owned());
         apply(RouterCommand::register_service("s", "sink", "e"));
@@ -536,6 +518,6 @@ mod tests {
             [EventType::Added]
         );
         assert_eq!(told(&left, &["/groups/g"]), [EventType::PartitionsRevoked]);
-        assert!(told(&left, &["/groups/g"]).is_empty());
+        assert!(told(&left, &["/groups/g", "/services/s"]).is_empty());
     }
 }

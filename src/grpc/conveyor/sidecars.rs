@@ -1,21 +1,20 @@
 //! The service `SidecarCoordinator`.
 
+use std::collections::{BTreeSet, HashMap};
 use std::sync::Arc;
 use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 
-use tokio::sync::mpsc;
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::{Request, Response, Status};
 
 use crate::grpc::deadline::Deadline;
-use crate::grpc::status::gone;
 use crate::grpc::watch::refused as watch_refused;
-use crate::router::{CommandOutput, Health, LocalService, RouterCommand, StateKey};
+use crate::router::{CommandOutput, Health, LocalService, RouterCommand, RouterState, StateKey};
 
 use super::calls::Calls;
-use super::convert::assignment;
+use super::convert::{SIDECAR_LEASE_MS, assignment};
 use super::recent::RecentChanges;
-use super::watched::{Happened, Watched};
+use super::watched::Watched;
 use crate::proto::conveyor_etl::sidecar::sidecar_command::Command;
 use crate::proto::conveyor_etl::sidecar::sidecar_coordinator_server::SidecarCoordinator;
 use crate::proto::conveyor_etl::sidecar::{
@@ -24,12 +23,8 @@ use crate::proto::conveyor_etl::sidecar::{
     SidecarHeartbeatRequest, WatchAssignmentsRequest,
 };
 
-/// Conveyor's sidecars register once, so one that is silent stays known for a day, and a heartbeat brings it back.
-const KEPT_MS: u32 = 24 * 60 * 60 * 1000;
 /// How long a registration waits for the leader's first assignments.
 const FIRST: Duration = Duration::from_millis(250);
-/// Events that may wait for a slow caller.
-const AHEAD: usize = 16;
 
 #[derive(Debug)]
 pub(super) struct Sidecars {
@@ -38,16 +33,11 @@ pub(super) struct Sidecars {
 }
 
 impl Sidecars {
-    fn watch(&self, sidecar: &str) -> Result<Watched, Status> {
-        let prefix = StateKey::Assignment(sidecar.into(), "".into()).to_string();
-        let watched = Watched::new(self.calls.node.clone(), vec![prefix]);
-        watched.map_err(|error| watch_refused(&error))
-    }
-
     /// What a sidecar has to do. The leader assigns soon after a registration, so this waits for a moment if there is
     /// nothing yet.
     async fn first_assignments(&self, sidecar: &str) -> Result<Vec<PipelineAssignment>, Status> {
-        let mut watched = self.watch(sidecar)?;
+        let watched = Watched::new(self.calls.node.clone(), assignments_of(sidecar));
+        let mut watched = watched.map_err(|error| watch_refused(&error))?;
         // Without any in time the heartbeats bring them.
         let _ = tokio::time::timeout(FIRST, watched.next()).await;
         let state = self.calls.node.state().await;
@@ -55,6 +45,10 @@ impl Sidecars {
         let own = own.filter_map(|it| assignment(&state, sidecar, &it.pipeline_id));
         Ok(own.collect())
     }
+}
+
+fn assignments_of(sidecar: &str) -> Vec<String> {
+    vec![StateKey::Assignment(sidecar.into(), "".into()).to_string()]
 }
 
 fn service_type(service_type: ServiceType) -> String {
@@ -86,7 +80,7 @@ impl SidecarCoordinator for Sidecars {
             services: services.collect(),
             pod_name: request.pod_name,
             namespace: request.namespace,
-            lease_ms: KEPT_MS,
+            lease_ms: SIDECAR_LEASE_MS,
         };
         let response = self.calls.respond(command, deadline).await?;
         let index = response.index;
@@ -116,18 +110,17 @@ impl SidecarCoordinator for Sidecars {
         let deadline = Deadline::of(&request);
         let request = request.into_inner();
         let sidecar_id = request.sidecar_id;
-        let state = self.calls.node.state().await;
-        let known = state.sidecars.get(sidecar_id.as_str());
-        let known = known.map_or(&[][..], |sidecar| &sidecar.services);
-        // Only changes of health enter the log.
-        let health = request.service_health.into_iter().filter_map(|said| {
+        // Comparing with the state first would make the applier copy parts of it for each heartbeat.
+        let named = request
+            .service_health
+            .into_iter()
+            .filter(|said| !said.service_name.is_empty());
+        let health = named.map(|said| {
             let now = match said.healthy {
                 true => Health::Healthy,
                 false => Health::Unhealthy,
             };
-            let name = said.service_name;
-            let service = known.iter().find(|it| it.service_name == name.as_str())?;
-            (service.health != now).then(|| (name, now.as_str().to_owned()))
+            (said.service_name, now.as_str().to_owned())
         });
         let clock = SystemTime::now().duration_since(UNIX_EPOCH);
         let command = RouterCommand::UpdateSidecarHeartbeat {
@@ -140,13 +133,18 @@ impl SidecarCoordinator for Sidecars {
         if response.into_result().is_err() {
             return Ok(Response::new(HeartbeatResponse::default()));
         }
+        let changed = self.recent.of(&sidecar_id, Instant::now());
+        if changed.is_empty() {
+            return Ok(Response::new(HeartbeatResponse {
+                acknowledged: true,
+                commands: Vec::new(),
+            }));
+        }
         // An assignment that is not here yet would look revoked. So the state has to have this heartbeat, and is taken
         // after the changes that were noted.
-        self.calls.read_at(index, deadline).await?;
-        let changed = self.recent.of(&sidecar_id, Instant::now());
-        let state = self.calls.node.state().await;
+        let state = self.calls.read_at(index, deadline).await?;
         let commands = changed.into_iter().map(|pipeline_id| SidecarCommand {
-            command: Some(match assignment(&state, &sidecar_id, &pipeline_id) {
+            command: Some(match assignment(&state.view, &sidecar_id, &pipeline_id) {
                 Some(assigned) => Command::Assign(assigned),
                 None => Command::Revoke(PipelineRevocation {
                     pipeline_id,
@@ -166,47 +164,104 @@ impl SidecarCoordinator for Sidecars {
         &self,
         request: Request<WatchAssignmentsRequest>,
     ) -> Result<Response<Self::WatchPipelineAssignmentsStream>, Status> {
-        self.calls.confirmed(&request).await?;
+        // A node that lags would take back what the sidecar has heard from another.
+        let state = self.calls.read(&request).await?;
         let sidecar = request.into_inner().sidecar_id;
-        let (mut watched, calls) = (self.watch(&sidecar)?, self.calls.clone());
-        let (send, receive) = mpsc::channel(AHEAD);
-        tokio::spawn(async move {
-            loop {
-                let changes = tokio::select! {
-                    () = send.closed() => return,
-                    () = calls.closed() => None,
-                    changes = watched.next() => changes,
-                };
-                let Some(changes) = changes else {
-                    // The caller watches another node then; so an error that there is no room for is no loss.
-                    let _ = send.send(Err(gone(&calls.node))).await;
-                    return;
-                };
-                let state = calls.node.state().await;
-                for (key, happened) in changes {
-                    let Some(StateKey::Assignment(_, pipeline)) = StateKey::parse(&key) else {
-                        continue;
-                    };
-                    let assigned = assignment(&state, &sidecar, &pipeline);
-                    let event_type = match (&assigned, happened) {
-                        (None, _) => EventType::Revoked,
-                        (_, Happened::Added) => EventType::Assigned,
-                        _ => EventType::Updated,
-                    };
-                    let revoked = || PipelineAssignment {
-                        pipeline_id: pipeline.to_string(),
-                        ..PipelineAssignment::default()
-                    };
-                    let event = PipelineAssignmentEvent {
-                        event_type: event_type as i32,
-                        assignment: Some(assigned.unwrap_or_else(revoked)),
-                    };
-                    if send.send(Ok(event)).await.is_err() {
-                        return;
-                    }
-                }
-            }
+        let prefixes = assignments_of(&sidecar);
+        let mut earlier = BTreeSet::from_iter(self.recent.of(&sidecar, Instant::now()));
+        earlier.extend(
+            state
+                .view
+                .assignments(&sidecar)
+                .map(|it| String::from(&it.pipeline_id)),
+        );
+        let mut watcher = Watcher {
+            earlier,
+            told: HashMap::new(),
+            sidecar,
+        };
+        let events = self
+            .calls
+            .watch(prefixes, move |state, keys| watcher.events(state, keys));
+        events.map(Response::new)
+    }
+}
+
+/// A sidecar that watches its assignments.
+struct Watcher {
+    sidecar: String,
+    /// Pipelines that the sidecar may know from before this watch.
+    earlier: BTreeSet<String>,
+    told: HashMap<String, PipelineAssignment>,
+}
+
+impl Watcher {
+    /// The state may be ahead of the keys, so only what differs from the last event is told.
+    fn events(&mut self, state: &RouterState, keys: &[String]) -> Vec<PipelineAssignmentEvent> {
+        let event = |event_type: EventType, assignment| PipelineAssignmentEvent {
+            event_type: event_type as i32,
+            assignment: Some(assignment),
+        };
+        let revoked = |pipeline_id| {
+            let empty = PipelineAssignment {
+                pipeline_id,
+                ..PipelineAssignment::default()
+            };
+            event(EventType::Revoked, empty)
+        };
+        let earlier = std::mem::take(&mut self.earlier).into_iter();
+        let changed = keys.iter().filter_map(|key| match StateKey::parse(key)? {
+            StateKey::Assignment(_, id) => Some((id.into_owned(), false)),
+            _ => None,
         });
-        Ok(Response::new(ReceiverStream::new(receive)))
+        let mut events = Vec::new();
+        for (id, is_earlier) in earlier.map(|id| (id, true)).chain(changed) {
+            let Some(now) = assignment(state, &self.sidecar, &id) else {
+                if self.told.remove(&id).is_some() || is_earlier {
+                    events.push(revoked(id));
+                }
+                continue;
+            };
+            match self.told.insert(id, now.clone()) {
+                None => events.push(event(EventType::Assigned, now)),
+                Some(before) if before != now => events.push(event(EventType::Updated, now)),
+                Some(_) => {}
+            }
+        }
+        events
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::grpc::conveyor::tests::Replica;
+
+    #[test]
+    fn a_watcher_hears_each_change_once_and_the_revocations_that_it_missed() {
+        let mut replica = Replica::default();
+        replica.apply(RouterCommand::register_sidecar("a", "a:1", ["mask"]));
+        let mut watcher = Watcher {
+            sidecar: "a".into(),
+            earlier: ["old".into(), "p".into()].into(),
+            told: HashMap::new(),
+        };
+        let mut told = |command| -> Vec<_> {
+            replica.apply(command);
+            let twice = ["/assignments/a/p"; 2].map(String::from);
+            let events = watcher.events(replica.state(), &twice);
+            events.iter().map(|event| event.event_type()).collect()
+        };
+        let assign = |stage| RouterCommand::assign_pipeline("p", "a", [stage]);
+        assert_eq!(
+            told(assign("mask")),
+            [EventType::Revoked, EventType::Assigned]
+        );
+        assert_eq!(told(assign("sort")), [EventType::Updated]);
+        assert_eq!(told(RouterCommand::Noop), []);
+        assert_eq!(
+            told(RouterCommand::revoke_pipeline("p", "a")),
+            [EventType::Revoked]
+        );
     }
 }

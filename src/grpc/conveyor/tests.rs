@@ -2,9 +2,36 @@
 
 use std::sync::Arc;
 
-use crate::router::{Lease, ServiceState, SidecarService, SidecarState};
+use crate::router::{
+    Lease, RouterCommand, RouterState, RouterStateMachine, ServiceState, SidecarService,
+    SidecarState,
+};
+use crate::state_machine::{ApplyContext, StateMachine};
 
 use crate::proto::conveyor_etl::router::{PipelineConfig, Stage};
+
+/// A state machine without a node.
+#[derive(Default)]
+pub(super) struct Replica {
+    machine: RouterStateMachine,
+    pub(super) seconds: u64,
+}
+
+impl Replica {
+    pub(super) fn apply(&mut self, command: RouterCommand) {
+        let at = ApplyContext {
+            index: self.state().index() + 1,
+            term: 1,
+            time_us: (1 + self.seconds) * 1_000_000,
+        };
+        let response = self.machine.apply(&at, command);
+        response.into_result().expect("accepted");
+    }
+
+    pub(super) fn state(&self) -> &RouterState {
+        self.machine.state()
+    }
+}
 
 pub(super) fn sidecar(id: &str, services: &[&str]) -> SidecarState {
     let services = services.iter().map(|name| SidecarService {

@@ -4,14 +4,6 @@ use std::collections::HashSet;
 
 use crate::node::{RaftNode, StateWatch, WatchEnded, WatchError, WatchEvent, WatchFrom};
 
-/// What happened to a record.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Happened {
-    Added,
-    Changed,
-    Removed,
-}
-
 /// Watches records by the prefixes of their [keys](crate::router::StateKey), beginning with those that are there.
 #[derive(Debug)]
 pub(super) struct Watched {
@@ -34,8 +26,9 @@ impl Watched {
         })
     }
 
-    /// Waits for changes and returns all that are known by then; `None` once the node has stopped. Cancel-safe.
-    pub(super) async fn next(&mut self) -> Option<Vec<(String, Happened)>> {
+    /// Waits for changes and returns the keys of all that are known by then; a key may come without a change. `None`
+    /// once the node has stopped. Cancel-safe.
+    pub(super) async fn next(&mut self) -> Option<Vec<String>> {
         let mut found = Vec::new();
         while found.is_empty() {
             let event = self.watch.next().await;
@@ -50,42 +43,27 @@ impl Watched {
     fn take(
         &mut self,
         event: Result<WatchEvent, WatchEnded>,
-        found: &mut Vec<(String, Happened)>,
+        found: &mut Vec<String>,
     ) -> Option<()> {
         match event {
             Ok(WatchEvent::State(part)) => {
                 for (key, _) in part.records() {
-                    let known = self.before.remove(key);
+                    self.before.remove(key);
                     self.present.insert(key.to_owned());
-                    let happened = if known {
-                        Happened::Changed
-                    } else {
-                        Happened::Added
-                    };
-                    found.push((key.to_owned(), happened));
+                    found.push(key.to_owned());
                 }
                 if part.complete {
-                    let gone = self.before.drain();
-                    found.extend(gone.map(|key| (key, Happened::Removed)));
+                    found.extend(self.before.drain());
                 }
             }
             Ok(WatchEvent::Changes(entry)) => {
                 for change in entry.changes() {
                     let key = change.key.into_owned();
-                    let is_new = match change.value {
+                    match change.value {
                         Some(_) => self.present.insert(key.clone()),
-                        None if self.present.remove(&key) => {
-                            found.push((key, Happened::Removed));
-                            continue;
-                        }
-                        None => continue,
+                        None => self.present.remove(&key),
                     };
-                    let happened = if is_new {
-                        Happened::Added
-                    } else {
-                        Happened::Changed
-                    };
-                    found.push((key, happened));
+                    found.push(key);
                 }
             }
             Ok(WatchEvent::Progress { .. }) => {}

@@ -1,0 +1,75 @@
+//! The service `Machine`: commands and queries of any state machine, as bytes.
+
+use std::sync::Arc;
+
+use tokio::sync::Semaphore;
+use tonic::{Request, Response, Status};
+
+use crate::node::{ProposeOptions, RaftNode};
+use crate::proto::machine_server::Machine;
+use crate::proto::{
+    MachineProposeRequest, MachineProposeResponse, MachineReadRequest, MachineReadResponse,
+};
+use crate::state_machine::StateMachine;
+
+use super::authorize::Roles;
+use super::consistency;
+use super::deadline::Deadline;
+use super::identity::Role;
+use super::reads::at;
+use super::status::{failure_at, invalid, status};
+
+/// Queries answered at a time; each has a thread.
+pub(super) const QUERIES: usize = 64;
+
+type Answer<V> = dyn Fn(&V, &[u8]) -> Result<Vec<u8>, Status> + Send + Sync;
+
+pub(super) struct MachineService<S: StateMachine> {
+    pub(super) node: RaftNode<S>,
+    pub(super) roles: Roles,
+    pub(super) answer: Arc<Answer<S::View>>,
+    /// The budget of queries.
+    pub(super) queries: Arc<Semaphore>,
+}
+
+#[tonic::async_trait]
+impl<S: StateMachine> Machine for MachineService<S> {
+    async fn propose(
+        &self,
+        request: Request<MachineProposeRequest>,
+    ) -> Result<Response<MachineProposeResponse>, Status> {
+        self.roles.require(&request, Role::Writer)?;
+        let deadline = Deadline::of(&request);
+        let MachineProposeRequest { command, forward } = request.into_inner();
+        // Bytes that cannot be decoded would stop every replica once they are in the log.
+        let command = S::decode(&command).map_err(|error| invalid(&error.field, error.why))?;
+        let options = ProposeOptions {
+            deadline: Some(deadline.left()),
+            forward,
+        };
+        let proposed = self.node.propose_with(command, options).await;
+        let failed = |error| status(failure_at(&self.node, error), deadline.passed());
+        let response = S::encode_response(&proposed.map_err(failed)?);
+        Ok(Response::new(MachineProposeResponse { response }))
+    }
+
+    async fn read(
+        &self,
+        request: Request<MachineReadRequest>,
+    ) -> Result<Response<MachineReadResponse>, Status> {
+        self.roles.require(&request, Role::Reader)?;
+        let deadline = Deadline::of(&request);
+        let MachineReadRequest { query, read } = request.into_inner();
+        let state = consistency::read_as(&self.node, read, deadline).await?;
+        let permit = Arc::clone(&self.queries).acquire_owned().await;
+        let (answer, at) = (Arc::clone(&self.answer), Some(at(&state)));
+        // A view may read from a disk.
+        let answered = tokio::task::spawn_blocking(move || {
+            let _permit = permit;
+            answer(&state.view, &query)
+        });
+        let panicked = |_| Status::internal("the query panicked; see the log of the node");
+        let answer = answered.await.map_err(panicked)??;
+        Ok(Response::new(MachineReadResponse { answer, at }))
+    }
+}

@@ -1,0 +1,122 @@
+//! Settings of the client edge, and why it may not start.
+
+use std::collections::BTreeMap;
+use std::io;
+
+use crate::backup::BackupError;
+
+use super::backup::BackupOptions;
+use super::identity::Role;
+use super::listener::EdgeAddress;
+use super::tls::{EdgeIdentity, EdgeTlsError};
+
+/// Security of the client edge.
+#[derive(Clone, Debug)]
+pub enum EdgeSecurity {
+    /// TLS 1.3; the client certificate has the caller's name and role.
+    Tls(EdgeIdentity),
+    /// No TLS, on a loopback address only. Every program on this machine has the role `role`, at most
+    /// [`Role::Writer`].
+    PlainLoopback {
+        /// The role of every caller.
+        role: Role,
+    },
+    /// No TLS, on a unix socket only. Programs of this process's user and of root have the role `role`.
+    PlainUnix {
+        /// The role of every caller.
+        role: Role,
+    },
+    /// The same as [`PlainLoopback`](Self::PlainLoopback) with
+    /// [`plaintext_anywhere`](super::EdgeBuilder::plaintext_anywhere), which needs no feature.
+    #[cfg(feature = "insecure-edge")]
+    PlainAnywhere {
+        /// The role of every caller.
+        role: Role,
+    },
+}
+
+/// Limits of the client edge.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct EdgeLimits {
+    /// Largest request message, bytes. Default 4 MiB.
+    pub max_message_bytes: usize,
+    /// Concurrent connections. Default 10,000; fewer if the process may not open enough files.
+    pub max_connections: usize,
+    /// Concurrent calls on one connection. Default 1,024.
+    pub max_streams: u32,
+    /// Concurrent proposal streams on all connections. Default 4,096.
+    pub max_propose_streams: usize,
+    /// Concurrent watches on all connections. Default 20,000.
+    pub max_watches: usize,
+}
+
+impl Default for EdgeLimits {
+    fn default() -> Self {
+        Self {
+            max_message_bytes: 4 << 20,
+            max_connections: 10_000,
+            max_streams: 1024,
+            max_propose_streams: 4096,
+            max_watches: 20_000,
+        }
+    }
+}
+
+/// Settings of the client edge.
+#[derive(Clone, Debug)]
+pub struct EdgeOptions {
+    /// Security of the listener.
+    pub security: EdgeSecurity,
+    /// Limits.
+    pub limits: EdgeLimits,
+    /// Roles by client name that are lower than those in the certificates.
+    pub roles: BTreeMap<String, Role>,
+    /// Settings of the service `Backup`; without them it is not served.
+    pub backup: Option<BackupOptions>,
+}
+
+impl EdgeOptions {
+    /// The default settings with this security.
+    pub fn new(security: EdgeSecurity) -> Self {
+        Self {
+            security,
+            limits: EdgeLimits::default(),
+            roles: BTreeMap::new(),
+            backup: None,
+        }
+    }
+}
+
+/// Why the client edge did not start.
+#[derive(Debug, thiserror::Error)]
+pub enum EdgeError {
+    /// The certificates cannot be used.
+    #[error(transparent)]
+    Tls(#[from] EdgeTlsError),
+    /// A listener without TLS on an address that other machines could reach.
+    #[error(
+        "{0} is not a loopback address: without TLS the client edge listens on loopback only; \
+         give it certificates or another address"
+    )]
+    PlainElsewhere(EdgeAddress),
+    /// A role that is not available without TLS.
+    #[error("without TLS the highest role is writer, not {0}")]
+    PlainRole(Role),
+    /// TLS or loopback settings for a unix socket.
+    #[error("{0} is a unix socket, which is served without TLS and for this user only")]
+    UnixElsewhere(EdgeAddress),
+    /// The settings of a unix socket for another listener.
+    #[error(
+        "{0} is not a unix socket, which these settings need: choose other settings or another listener"
+    )]
+    NoUnix(EdgeAddress),
+    /// The backup directory cannot be used.
+    #[error("the backup directory cannot be used: {0}")]
+    Backup(#[from] BackupError),
+    /// The listener cannot be used.
+    #[error("the listener of the client edge: {0}")]
+    Listener(io::Error),
+    /// The reflection service cannot be built.
+    #[error("reflection: {0}")]
+    Reflection(String),
+}

@@ -1,0 +1,257 @@
+//! The client edge of a state machine that is not the router's, and the program's commands against it.
+
+use std::io::{self, Read, Write};
+use std::path::Path;
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use conveyor_raft::backup::{BackupLimits, verify_file};
+use conveyor_raft::grpc::{
+    BackupOptions, Edge, EdgeBuilder, EdgeOptions, EdgeSecurity, Role, UnixSocket, connect,
+};
+use conveyor_raft::proto::machine_client::MachineClient;
+use conveyor_raft::proto::{Consistency, MachineProposeRequest, MachineReadRequest, ReadOptions};
+use conveyor_raft::state_machine::{ApplyContext, CommandError, Frozen, RestoreError};
+use conveyor_raft::{NodeId, RaftNode, StateMachine};
+use tokio::net::TcpListener;
+use tonic::{Code, Status};
+
+use crate::common::bed::{Places, config, leader, patient};
+use crate::common::processes::{BINARY, PATIENCE, stderr, stdout};
+use crate::support::reflection::{learnt, services};
+use crate::support::{identity, tls_client};
+
+/// The highest byte that was proposed.
+#[derive(Clone, Copy)]
+struct Highest(u8);
+
+impl StateMachine for Highest {
+    type Command = u8;
+    type Response = u8;
+    type View = u8;
+
+    fn encode(command: &u8, out: &mut Vec<u8>) -> Result<(), CommandError> {
+        out.push(*command);
+        Ok(())
+    }
+
+    fn decode(payload: &[u8]) -> Result<u8, CommandError> {
+        match payload {
+            [byte] => Ok(*byte),
+            _ => Err(CommandError {
+                field: "command".into(),
+                why: "must be one byte".into(),
+            }),
+        }
+    }
+
+    fn apply(&mut self, _: &ApplyContext, command: u8) -> u8 {
+        self.0 = self.0.max(command);
+        self.0
+    }
+
+    fn encode_response(response: &u8) -> Option<Vec<u8>> {
+        Some(vec![*response])
+    }
+
+    fn decode_response(bytes: &[u8]) -> Option<u8> {
+        bytes.first().copied()
+    }
+
+    fn view(&self) -> Arc<u8> {
+        Arc::new(self.0)
+    }
+
+    fn freeze(&self) -> Box<dyn Frozen> {
+        Box::new(*self)
+    }
+
+    fn restore(&mut self, reader: &mut dyn Read) -> Result<(), RestoreError> {
+        Ok(reader.read_exact(std::slice::from_mut(&mut self.0))?)
+    }
+
+    fn digest(&self) -> u128 {
+        self.0.into()
+    }
+}
+
+impl Frozen for Highest {
+    fn write(self: Box<Self>, out: &mut dyn Write) -> io::Result<()> {
+        out.write_all(&[self.0])
+    }
+}
+
+fn empty() -> io::Result<Highest> {
+    Ok(Highest(0))
+}
+
+fn answer(highest: &u8, query: &[u8]) -> Result<Vec<u8>, Status> {
+    match query {
+        b"highest" => Ok(vec![*highest]),
+        _ => Err(Status::not_found("unknown query")),
+    }
+}
+
+fn command(bytes: &[u8]) -> MachineProposeRequest {
+    MachineProposeRequest {
+        command: bytes.to_vec(),
+        forward: true,
+    }
+}
+
+fn query(text: &str) -> MachineReadRequest {
+    let read = ReadOptions {
+        consistency: Consistency::Linearizable as i32,
+        at_least_index: 0,
+    };
+    MachineReadRequest {
+        query: text.into(),
+        read: Some(read),
+    }
+}
+
+#[tokio::test]
+async fn i2_writers_propose_bytes_and_readers_query() {
+    use conveyor_raft::quic::ClientRole::{Reader, Writer};
+    let places = Places::new(1);
+    let node = RaftNode::new(config(1), Highest(0), places.cluster(1)).await;
+    let (node, certs) = (leader(&[node.expect("starts")]).await, &places.certs);
+    let options = EdgeOptions::new(EdgeSecurity::Tls(identity(certs, &certs.nodes[0].edge)));
+    let listener = TcpListener::bind("127.0.0.1:0").await.expect("listener");
+    let edge = EdgeBuilder::new(options).serve_machine(node.clone(), listener, empty, answer);
+    let edge = edge.expect("edge");
+    let channel = async |role: Option<_>| {
+        let pair = role.map(|role| certs.ca.issue_client(role, "caller").expect("client"));
+        let address = edge.local_addr().expect("over TCP");
+        tls_client::channel(certs, pair.as_ref(), address)
+            .await
+            .expect("TLS")
+    };
+    let mut writer = MachineClient::new(channel(Some(Writer)).await);
+    let mut reader = MachineClient::new(channel(Some(Reader)).await);
+    let mut stranger = MachineClient::new(channel(None).await);
+    for (refused, code) in [
+        (
+            writer.propose(command(&[9, 9])).await.err(),
+            Code::InvalidArgument,
+        ),
+        (
+            reader.propose(command(&[9])).await.err(),
+            Code::PermissionDenied,
+        ),
+        (reader.read(query("lowest")).await.err(), Code::NotFound),
+        (
+            stranger.read(query("highest")).await.err(),
+            Code::Unauthenticated,
+        ),
+    ] {
+        assert_eq!(refused.map(|status| status.code()), Some(code));
+    }
+    for byte in [7, 3] {
+        let applied = writer.propose(command(&[byte])).await.expect("applied");
+        assert_eq!(applied.get_ref().response(), [7]);
+    }
+    let index = node.applied_index();
+    let read = reader
+        .read(query("highest"))
+        .await
+        .expect("read")
+        .into_inner();
+    assert!(read.answer == [7] && read.at.expect("an index").index >= index);
+
+    let channel = channel(Some(Reader)).await;
+    let (listed, name) = (services(&channel).await, "conveyor.raft.v1.Machine");
+    assert!(listed.contains(&name.into()) && !listed.concat().contains("Router"));
+    assert!(
+        learnt(&channel, &[name])
+            .await
+            .get_service_by_name(name)
+            .is_some()
+    );
+    drop(edge);
+    node.shutdown().await;
+}
+
+async fn start(places: &Places, dir: &Path, id: NodeId) -> (RaftNode<Highest>, Edge) {
+    let socket = dir.join(format!("{id}.sock"));
+    let cluster = places
+        .cluster(id)
+        .client_endpoint(format!("unix:{}", socket.display()));
+    let node = RaftNode::new(patient(id), Highest(0), cluster)
+        .await
+        .expect("starts");
+    let mut options = EdgeOptions::new(EdgeSecurity::PlainUnix {
+        role: Role::Operator,
+    });
+    options.backup = Some(BackupOptions::new(dir.join(format!("backups-{id}"))));
+    let socket = UnixSocket::bind(socket).expect("bound");
+    let edge = EdgeBuilder::new(options).serve_machine(node.clone(), socket, empty, answer);
+    (node, edge.expect("edge"))
+}
+
+/// Runs the program until it succeeds and prints `words`, which an election may delay.
+async fn program(edge: &Edge, args: &[&str], words: &str) {
+    let begun = Instant::now();
+    loop {
+        let mut program = tokio::process::Command::new(BINARY);
+        program
+            .args(args)
+            .arg(format!("--endpoint={}", edge.address()));
+        let output = program.output().await.expect("runs");
+        if output.status.success() && stdout(&output).contains(words) {
+            return;
+        }
+        assert!(
+            begun.elapsed() < PATIENCE,
+            "{args:?}: {}{}",
+            stdout(&output),
+            stderr(&output)
+        );
+        tokio::time::sleep(Duration::from_millis(200)).await;
+    }
+}
+
+#[tokio::test]
+async fn the_commands_for_operators_work_against_any_state_machine() {
+    let (places, dir) = (Places::new(3), tempfile::tempdir().expect("directory"));
+    let (mut nodes, mut edges) = (Vec::new(), Vec::new());
+    for id in 1..=3 {
+        let (node, edge) = start(&places, dir.path(), id).await;
+        nodes.push(node);
+        edges.push(edge);
+    }
+    let led = leader(&nodes).await;
+    let (first, other) = (&edges[led.id() as usize - 1], &edges[led.id() as usize % 3]);
+    let channel = connect(&other.address().to_string(), None).await;
+    let (mut client, begun) = (
+        MachineClient::new(channel.expect("channel")),
+        Instant::now(),
+    );
+    while client.propose(command(&[7])).await.is_err()
+        || client.read(query("highest")).await.is_err()
+    {
+        assert!(begun.elapsed() < PATIENCE, "not applied");
+        tokio::time::sleep(Duration::from_millis(50)).await;
+    }
+    program(other, &["health"], "").await;
+    program(other, &["members", "show"], &places.address(3).to_string()).await;
+    program(other, &["status", "--all"], "follower").await;
+    program(other, &["top", "--once"], "").await;
+
+    let file = dir.path().join("fetched");
+    let path = file.to_str().expect("UTF-8");
+    program(other, &["backup", "create", "nightly"], "").await;
+    program(other, &["backup", "fetch", "nightly", "--out", path], "").await;
+    let verified = verify_file(&file, Highest(0), BackupLimits::default());
+    assert_eq!(verified.expect("whole").machine.0, 7);
+    program(first, &["backup", "upload", path, "--id", "copied"], "").await;
+    program(first, &["backup", "list"], "copied").await;
+
+    let term = led.current_term();
+    program(first, &["leave", "--wait"], "").await;
+    assert!(!led.is_leader() || led.current_term() > term);
+    drop(edges);
+    for node in nodes {
+        node.shutdown().await;
+    }
+}
