@@ -1,6 +1,6 @@
 //! Clusters of nodes in this process: their directories, ports and certificates, and which of them leads.
 
-use std::net::{SocketAddr, UdpSocket};
+use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
@@ -57,14 +57,11 @@ impl Places {
     /// The first `founders` nodes form the cluster, the others up to `all` wait to be added.
     pub(crate) fn growing(founders: u64, all: u64) -> Self {
         let ids: Vec<_> = (1..=all).collect();
-        // Held until all ports are known, so that none is given out twice.
-        let socket = |_: &NodeId| UdpSocket::bind("127.0.0.1:0").expect("a port");
-        let sockets: Vec<_> = ids.iter().map(socket).collect();
-        let bound = sockets.iter().map(|it| it.local_addr().expect("bound"));
+        let address = |_| SocketAddr::from(([127, 0, 0, 1], super::ports::reserve()));
         Self {
             certs: generate("test", &ids, &[]).expect("certificates"),
             founders,
-            addresses: bound.collect(),
+            addresses: ids.iter().map(address).collect(),
             dir: folder(),
         }
     }

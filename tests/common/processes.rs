@@ -1,17 +1,24 @@
 //! Clusters of `conveyor-raft` processes: a directory of certificates and settings, and nodes started from it.
 
 use std::fs::{self, File};
-use std::net::{TcpListener, UdpSocket};
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command, ExitStatus, Output, Stdio};
 use std::time::{Duration, Instant};
 
 use rustix::process::{Pid, Signal, kill_process};
 
+use super::ports::reserve;
+
 pub(crate) const BINARY: &str = env!("CARGO_BIN_EXE_conveyor-raft");
 
 /// Enough for a loaded machine; a healthy one needs a fraction.
 pub(crate) const PATIENCE: Duration = Duration::from_secs(30);
+
+/// For clusters without `[raft]` settings: with the default timeouts a busy machine changes leaders.
+const PATIENT_ELECTIONS: [(&str, &str); 2] = [
+    ("CONVEYOR_RAFT__RAFT__ELECTION_TIMEOUT_MIN_MS", "900"),
+    ("CONVEYOR_RAFT__RAFT__ELECTION_TIMEOUT_MAX_MS", "1300"),
+];
 
 pub(crate) fn run(args: &[&str]) -> Output {
     Command::new(BINARY)
@@ -50,30 +57,12 @@ pub(crate) struct Site {
 }
 
 impl Site {
-    /// On the RAM disk where there is one: elections then do not wait for a busy disk.
     pub(crate) fn new(nodes: u64) -> Self {
-        let ram = Path::new("/dev/shm");
-        let dir = match ram.is_dir() {
-            true => tempfile::tempdir_in(ram),
-            false => tempfile::tempdir(),
-        };
-        let dir = dir.expect("directory");
+        let dir = super::bed::folder();
         let all: Vec<u64> = (1..=nodes).collect();
         certs_init(&dir.path().join("certs"), &all);
-        // All are held until the last is found, so that none comes twice.
-        let held: Vec<_> = all
-            .iter()
-            .map(|_| {
-                let peers = UdpSocket::bind("127.0.0.1:0").expect("port");
-                (peers, TcpListener::bind("127.0.0.1:0").expect("port"))
-            })
-            .collect();
-        let port = |held: &(UdpSocket, TcpListener)| {
-            let peers = held.0.local_addr().expect("address").port();
-            (peers, held.1.local_addr().expect("address").port())
-        };
         let site = Self {
-            ports: held.iter().map(port).collect(),
+            ports: all.iter().map(|_| (reserve(), reserve())).collect(),
             fronts: Vec::new(),
             dir,
         };
@@ -206,7 +195,10 @@ impl Site {
             .append(true)
             .open(self.path(&format!("log-{node}")))
             .expect("log");
+        let settings = fs::read_to_string(self.config(node)).unwrap_or_default();
+        let patient = self.ports.len() > 1 && !settings.contains("[raft]");
         let child = Command::new(program)
+            .envs(PATIENT_ELECTIONS.into_iter().filter(|_| patient))
             .arg("serve")
             .arg("--config")
             .arg(self.config(node))

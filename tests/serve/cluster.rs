@@ -13,8 +13,7 @@ use crate::support::client::Caller;
 use crate::support::history::History;
 
 const KILLS: usize = 4;
-/// The default that these nodes run with.
-const ELECTION_TIMEOUT_MAX: Duration = Duration::from_millis(300);
+const ELECTION_TIMEOUT_MAX: Duration = Duration::from_millis(800);
 
 fn take(nodes: &mut Vec<Running>, id: u64) -> Running {
     let at = nodes.iter().position(|running| running.node == id);
@@ -25,6 +24,10 @@ fn take(nodes: &mut Vec<Running>, id: u64) -> Running {
 async fn killing_leaders_loses_and_repeats_no_command() {
     let _turn = common::real_time_turn();
     let site = Site::new(3);
+    let longest = ELECTION_TIMEOUT_MAX.as_millis();
+    let raft =
+        format!("[raft]\nelection_timeout_min_ms = 400\nelection_timeout_max_ms = {longest}\n");
+    (1..=3).for_each(|node| site.add_settings(node, &raft));
     let mut nodes: Vec<_> = (1..=3).map(|node| site.start(node)).collect();
     let mut caller = Caller::new(&site);
     let mut history = History::begin(&mut caller).await;

@@ -283,8 +283,12 @@ impl Hanging {
         (code("GET /live"), code("GET /ready"))
     }
 
-    fn why(&self) -> String {
-        get(self.port, "GET /ready").expect("an answer").1
+    /// Another reason may come first: commands wait before their disk counts as stalled.
+    fn wait_for(&self, codes: (u16, u16), reason: &str) {
+        until(reason, || {
+            let (_, why) = get(self.port, "GET /ready")?;
+            (self.codes() == codes && why.contains(reason)).then_some(())
+        });
     }
 
     /// Holds the thread of this name with `how`, at a moment at which the others can go on: one that hangs
@@ -333,20 +337,15 @@ async fn a_hanging_disk_or_state_machine_makes_a_node_unready_and_a_hanging_driv
     ) {
         return;
     }
-    until("the driver is given up", || {
-        (stuck.codes() == (503, 503)).then_some(())
-    });
-    assert!(stuck.why().contains("driver"), "{}", stuck.why());
+    stuck.wait_for((503, 503), "driver");
     for (one, reason) in [
         (&slow, "the disk does not answer"),
         (&busy, "commands wait"),
     ] {
         // Holding the last one may have taken longer than the driver was given.
-        until(reason, || (one.codes() == (200, 503)).then_some(()));
-        assert!(one.why().contains(reason), "{}", one.why());
-        let caller = Caller::new(&one.site);
-        let status = caller.status(&one.site.endpoint(1)).await;
-        assert!(status.is_some_and(|status| status.failure.is_none()));
+        one.wait_for((200, 503), reason);
+        let status = Caller::new(&one.site).agree(0).await;
+        assert_eq!(status.failure, None);
     }
     drop((frozen, driver));
     for one in [&slow, &stuck] {

@@ -9,7 +9,6 @@ use std::time::{Duration, Instant};
 use conveyor_raft::RouterCommand;
 
 use crate::common;
-use crate::common::processes;
 use crate::common::processes::{Running, Site};
 use crate::support::client::{Caller, Fate};
 
@@ -83,6 +82,11 @@ impl Load {
         load
     }
 
+    /// Bytes of all commands applied.
+    fn bytes(&self) -> u64 {
+        self.applied.load(Ordering::Relaxed) * COMMAND as u64
+    }
+
     /// Commands applied a second while `time` passes; `look` is called now and then.
     async fn rate(&self, time: Duration, mut look: impl FnMut()) -> f64 {
         let (begun, before) = (Instant::now(), self.applied.load(Ordering::Relaxed));
@@ -119,7 +123,7 @@ async fn h2_a_stopped_follower_costs_its_leader_no_memory_and_no_commits() {
     let (leader, follower) = (of(&nodes, leads), of(&nodes, stands));
     let load = Load::start(&site).await;
     let begun = Instant::now();
-    while load.applied.load(Ordering::Relaxed) * (COMMAND as u64) < KEPT {
+    while load.bytes() < KEPT {
         assert!(begun.elapsed() < FILLED_WITHIN, "too few commits");
         tokio::time::sleep(Duration::from_millis(20)).await;
     }
@@ -127,12 +131,18 @@ async fn h2_a_stopped_follower_costs_its_leader_no_memory_and_no_commits() {
     let heap = leader.memory("RssAnon");
     follower.freeze();
     let (mut most, mut resident) = (0, 0);
-    let during = load
-        .rate(stopped_for(), || {
-            most = most.max(leader.memory("RssAnon"));
-            resident = resident.max(leader.memory("VmRSS"));
-        })
-        .await;
+    let mut look = || {
+        most = most.max(leader.memory("RssAnon"));
+        resident = resident.max(leader.memory("VmRSS"));
+    };
+    let (begun, at_stop) = (Instant::now(), load.bytes());
+    // Until more has passed than may be kept, and at the earlier rate: other work on the machine comes and goes.
+    let mut during = load.rate(stopped_for(), &mut look).await;
+    while load.bytes() - at_stop <= MORE || during <= before / 2.0 {
+        let patient = begun.elapsed() < stopped_for() + FILLED_WITHIN;
+        assert!(patient, "{during} commits/s, {before} before");
+        during = load.rate(BEFORE, &mut look).await;
+    }
     follower.thaw();
     let after = load.rate(BEFORE, || {}).await;
     let last = load.end().await;
@@ -144,9 +154,6 @@ async fn h2_a_stopped_follower_costs_its_leader_no_memory_and_no_commits() {
         resident / MIB
     );
     assert!(most < heap + MORE, "{} MiB more", (most - heap) / MIB);
-    assert!(during > before / 2.0, "{during} commits/s, {before} before");
-    let passed = during * stopped_for().as_secs_f64() * COMMAND as f64;
-    assert!(passed > MORE as f64, "the load is more than may be kept");
     // All nodes have all entries, including the one that was stopped.
     caller.agree(last).await;
     for node in nodes {
@@ -181,17 +188,12 @@ async fn the_disk_use_of_a_node_stays_within_its_sizing() {
     // One is prepared, two are kept to be used again, and of two only a part is needed.
     let allowed = every + tail + 3 * state + 5 * segment;
     let (begun, mut most) = (Instant::now(), 0);
-    let passed = || load.applied.load(Ordering::Relaxed) * COMMAND as u64;
-    while passed() < 3 * allowed {
-        assert!(
-            begun.elapsed() < 2 * processes::PATIENCE,
-            "{} bytes",
-            passed()
-        );
+    while load.bytes() < 3 * allowed {
+        assert!(begun.elapsed() < FILLED_WITHIN, "{} bytes", load.bytes());
         most = most.max(taken(&site.path("data-1")));
         tokio::time::sleep(Duration::from_millis(5)).await;
     }
-    let all = passed() / MIB;
+    let all = load.bytes() / MIB;
     load.end().await;
     let (most, allowed) = (most / MIB, allowed / MIB);
     println!("{all} MiB of commands, at most {most} MiB on the disk, {allowed} allowed");

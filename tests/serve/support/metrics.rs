@@ -1,10 +1,10 @@
 //! Scrapes metrics and probes of a node.
 
-use std::fs::OpenOptions;
 use std::io::{Read, Write};
-use std::net::{TcpListener, TcpStream};
+use std::net::TcpStream;
 use std::time::{Duration, Instant};
 
+use crate::common::ports;
 use crate::common::processes::{PATIENCE, Site};
 
 /// Status and body.
@@ -33,13 +33,8 @@ pub(crate) fn until<T>(what: &str, mut look: impl FnMut() -> Option<T>) -> T {
 
 /// With a listener for figures; returns its port.
 pub(crate) fn scraped(site: &Site, node: u64) -> u16 {
-    let free = TcpListener::bind("127.0.0.1:0").expect("a port");
-    let port = free.local_addr().expect("bound").port();
-    let file = OpenOptions::new().append(true).open(site.config(node));
-    let text = format!("[metrics]\nlisten = \"127.0.0.1:{port}\"\n");
-    file.expect("settings")
-        .write_all(text.as_bytes())
-        .expect("settings");
+    let port = ports::reserve();
+    site.add_settings(node, &format!("[metrics]\nlisten = \"127.0.0.1:{port}\"\n"));
     port
 }
 
