@@ -339,7 +339,12 @@ impl<'a, F: Files> Replayer<'a, F> {
         let shape = (live.seq, live.size, live.header.unit.get());
         let secret = &self.meta.secret;
         let ahead = scan::look_ahead(self.files, &live.name, shape, at, secret)?;
-        let Some(evidence) = self.evidence(place, &ahead) else {
+        // A start after a crash syncs the batches that it copies before it writes this header.
+        let copied = Lsn(live.header.synced_upto.get());
+        let by_header = (copied > place).then(|| {
+            format!("the segment's header records that everything up to {copied} was durable")
+        });
+        let Some(evidence) = by_header.or_else(|| self.evidence(place, &ahead)) else {
             let torn = ahead.valid.is_some() || ahead.closed_here;
             return Ok(Ok(torn.then(|| TornTail {
                 bytes: ahead.until.saturating_sub(at),

@@ -290,3 +290,24 @@ fn c5_a_tail_that_vanished_below_hint_is_refused() {
     hintless.get_mut(&segment).expect("there")[8192 + 4096..].fill(0);
     assert_eq!(open(&hintless).expect("opens"), 2);
 }
+
+/// Nothing read what the header of a new tail records, so damage in acknowledged entries was taken for a torn end.
+#[test]
+fn c4_damage_in_entries_that_an_earlier_start_copied_is_refused() {
+    let (image, all) = image(false);
+    let disk = MemoryDisk::from_image(&image);
+    drop(try_open(&disk, tiny()).expect("opens"));
+    disk.crash(Crash::PowerCut);
+    let mut copied = disk.image();
+    copied.remove("HINT");
+    assert!(matches!(outcome(&copied, &all, true), Outcome::Exact));
+    let tail = copied.values_mut().rfind(|it| it.starts_with(b"cnvrSEGM"));
+    let tail = tail.expect("a live segment");
+    let at = last_batch(tail);
+    tail[at + 64 + 40] ^= 4;
+    let Outcome::Refused(OpenError::Corrupt(damage)) = outcome(&copied, &all, true) else {
+        panic!("acknowledged entries were dropped");
+    };
+    assert_eq!(damage.first, 6);
+    assert!(damage.evidence.contains("segment's header"), "{damage}");
+}
