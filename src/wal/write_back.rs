@@ -1,7 +1,7 @@
 //! Writes batches from a private mapping to its file.
 //!
-//! After a kill, the page cache must show which batches are complete. So they are written in order, each body
-//! before its header, and the segment header last. A batch header lies within one page, and such a write is
+//! After a kill, the page cache must show which batches are complete. So they are written in order, the page with a
+//! batch's header after its other pages, and the segment header last. A write within one page is
 //! never cut short; so a header in the file proves that its body is there. Older bytes in its place name another
 //! segment. A full disk cannot fail these writes, since the blocks of a segment hold zeros already.
 
@@ -10,7 +10,7 @@ use std::ops::Range;
 
 use zerocopy::FromBytes;
 
-use super::layout::{BATCH_HEADER, BatchHeader};
+use super::layout::{BATCH_HEADER, BatchHeader, MIN_UNIT};
 use super::mapping::Mapping;
 
 /// Calls `put` for each piece of `range`, which begins at a batch or the segment header and ends with a batch.
@@ -29,8 +29,11 @@ pub(super) fn write_back(
         if end > range.end {
             return Err(not_closed());
         }
-        put(at + BATCH_HEADER, closed(map, at + BATCH_HEADER..end)?)?;
-        put(at, closed(map, at..at + BATCH_HEADER)?)?;
+        let rest = at + MIN_UNIT as usize;
+        if rest < end {
+            put(rest, closed(map, rest..end)?)?;
+        }
+        put(at, closed(map, at..rest.min(end))?)?;
         at = end;
     }
     if range.start < data {
