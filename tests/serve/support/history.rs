@@ -5,7 +5,6 @@ use std::collections::BTreeMap;
 use conveyor_raft::RouterCommand;
 use conveyor_raft::proto::state_record::Record;
 use conveyor_raft::proto::{GetStateRequest, ProposeResponse};
-use conveyor_raft::router::LocalService;
 
 use super::client::{Caller, Fate};
 use crate::common::processes::Site;
@@ -15,11 +14,15 @@ const PIPELINE: &str = "counter";
 /// version counts how often they did.
 fn command(n: u64) -> RouterCommand {
     match n % 2 {
-        0 => RouterCommand::register_sidecar(
-            format!("sidecar-{n:05}"),
-            "10.0.0.1:50053",
-            Vec::<LocalService>::new(),
-        ),
+        0 => RouterCommand::RegisterSidecar {
+            sidecar_id: format!("sidecar-{n:05}"),
+            endpoint: "10.0.0.1:50053".into(),
+            services: Vec::new(),
+            pod_name: String::new(),
+            namespace: String::new(),
+            // It must outlast the test.
+            lease_ms: 0,
+        },
         _ => RouterCommand::UpdatePipeline {
             pipeline_id: PIPELINE.into(),
             config: n.to_le_bytes().into(),
