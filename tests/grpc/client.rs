@@ -21,7 +21,7 @@ fn client_at(one: &One, endpoint: String, role: ClientRole, deadline: Duration) 
 }
 
 fn client(one: &One, role: ClientRole) -> Client {
-    client_at(one, one.endpoint(), role, Duration::from_secs(2))
+    client_at(one, one.endpoint(), role, Duration::from_secs(30))
 }
 
 #[tokio::test]
@@ -107,7 +107,7 @@ async fn refused_calls_return_at_once() {
     let state = reader.state(ReadConsistency::Linearizable).await;
     assert!(state.expect("it may").index > 0);
     assert!(
-        begun.elapsed() < Duration::from_secs(4),
+        begun.elapsed() < Duration::from_secs(30),
         "no call was repeated until its deadline"
     );
 

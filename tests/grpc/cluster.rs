@@ -79,7 +79,7 @@ fn names_the_leader(call: &str, status: &Status, leader: &RaftNode) {
 #[tokio::test]
 async fn a_follower_answers_membership_changes_and_transfers_with_the_leader() {
     let _turn = common::real_time_turn();
-    let three = Three::start().await;
+    let three = Three::start_with(bed::patient(1)).await;
     let (leader, follower) = (three.settle().await, three.followers().await[0]);
     let (edge, channel) = three.edge_of(follower, ClientRole::Operator).await;
     let mut cluster = ClusterClient::new(channel);
@@ -497,7 +497,7 @@ impl Mixed {
         let places = bed::Places::new(3);
         let start = async |id| {
             let cluster = three::cluster(&places, id);
-            let node = RaftNode::new(bed::config(id), RouterStateMachine::new(), cluster).await;
+            let node = RaftNode::new(bed::patient(id), RouterStateMachine::new(), cluster).await;
             common::rest::watched(node.expect("starts"))
         };
         let nodes = [start(1).await, start(2).await];
@@ -506,7 +506,7 @@ impl Mixed {
             inner: RouterStateMachine::new(),
             hangs: Arc::clone(&hangs),
         };
-        let third = RaftNode::new(bed::config(3), machine, three::cluster(&places, 3)).await;
+        let third = RaftNode::new(bed::patient(3), machine, three::cluster(&places, 3)).await;
         let (edge, channel) = edge_of(&places.certs, &nodes[0], ClientRole::Reader).await;
         Self {
             nodes,
@@ -534,6 +534,19 @@ impl Mixed {
             None => panic!("{node:?}"),
         });
         nodes.collect()
+    }
+
+    /// The same once these nodes have answered in time, which a busy machine may prevent.
+    async fn all_with(&mut self, nodes: &[u64]) -> BTreeMap<u64, Result<StatusResponse, String>> {
+        let begun = Instant::now();
+        loop {
+            let told = self.all().await;
+            if nodes.iter().all(|node| told[node].is_ok()) {
+                return told;
+            }
+            assert!(begun.elapsed() < Duration::from_secs(30), "{told:?}");
+            tokio::time::sleep(Duration::from_millis(50)).await;
+        }
     }
 
     /// Which of the first two leads, once all say so.
@@ -580,20 +593,19 @@ async fn status_of_all_includes_a_hanging_and_a_stopped_node() {
     }
     // Committed, and soon in the state machine's hands.
     tokio::time::sleep(Duration::from_millis(100)).await;
-    let told = mixed.all().await;
+    let told = mixed.all_with(&[3]).await;
     let status = told[&3].as_ref().expect("it hangs, and answers");
     assert!(status.applied_index < index, "{status:?}");
     assert!(status.commit_index >= index, "{status:?}");
     mixed.hangs.store(false, Ordering::Relaxed);
 
     mixed.nodes[1].shutdown().await;
-    let told = mixed.all().await;
+    let told = mixed.all_with(&[1, 3]).await;
     let why = told[&2].as_ref().expect_err("it is gone");
     assert!(
         why.contains("connection") || why.contains("in time"),
         "{why}"
     );
-    assert!(told[&1].is_ok() && told[&3].is_ok(), "{told:?}");
     mixed.edge.shutdown().await;
     mixed.nodes[0].shutdown().await;
     mixed.third.shutdown().await;

@@ -18,6 +18,8 @@ use tonic::{Code, Status};
 
 use crate::common::bed::{Places, config, leader, patient};
 use crate::common::processes::{BINARY, PATIENCE, stderr, stdout};
+use crate::common::rest::watched;
+use crate::common::waiting_turn;
 use crate::support::reflection::{learnt, services};
 use crate::support::{identity, tls_client};
 
@@ -113,9 +115,13 @@ fn query(text: &str) -> MachineReadRequest {
 #[tokio::test]
 async fn i2_writers_propose_bytes_and_readers_query() {
     use conveyor_raft::quic::ClientRole::{Reader, Writer};
+    let _turn = waiting_turn();
     let places = Places::new(1);
     let node = RaftNode::new(config(1), Highest(0), places.cluster(1)).await;
-    let (node, certs) = (leader(&[node.expect("starts")]).await, &places.certs);
+    let (node, certs) = (
+        leader(&[watched(node.expect("starts"))]).await,
+        &places.certs,
+    );
     let options = EdgeOptions::new(EdgeSecurity::Tls(identity(certs, &certs.nodes[0].edge)));
     let listener = TcpListener::bind("127.0.0.1:0").await.expect("listener");
     let edge = EdgeBuilder::new(options).serve_machine(node.clone(), listener, empty, answer);
@@ -168,7 +174,7 @@ async fn i2_writers_propose_bytes_and_readers_query() {
             .get_service_by_name(name)
             .is_some()
     );
-    drop(edge);
+    edge.shutdown().await;
     node.shutdown().await;
 }
 
@@ -186,7 +192,7 @@ async fn start(places: &Places, dir: &Path, id: NodeId) -> (RaftNode<Highest>, E
     options.backup = Some(BackupOptions::new(dir.join(format!("backups-{id}"))));
     let socket = UnixSocket::bind(socket).expect("bound");
     let edge = EdgeBuilder::new(options).serve_machine(node.clone(), socket, empty, answer);
-    (node, edge.expect("edge"))
+    (watched(node), edge.expect("edge"))
 }
 
 /// Runs the program until it succeeds and prints `words`, which an election may delay.
@@ -213,6 +219,7 @@ async fn program(edge: &Edge, args: &[&str], words: &str) {
 
 #[tokio::test]
 async fn the_commands_for_operators_work_against_any_state_machine() {
+    let _turn = waiting_turn();
     let (places, dir) = (Places::new(3), tempfile::tempdir().expect("directory"));
     let (mut nodes, mut edges) = (Vec::new(), Vec::new());
     for id in 1..=3 {
@@ -250,7 +257,9 @@ async fn the_commands_for_operators_work_against_any_state_machine() {
     let term = led.current_term();
     program(first, &["leave", "--wait"], "").await;
     assert!(!led.is_leader() || led.current_term() > term);
-    drop(edges);
+    for edge in edges {
+        edge.shutdown().await;
+    }
     for node in nodes {
         node.shutdown().await;
     }
