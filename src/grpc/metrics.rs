@@ -325,6 +325,22 @@ mod tests {
     }
 
     #[test]
+    fn only_known_methods_have_series_of_their_own() {
+        let metrics = CallMetrics::new(1);
+        for (path, name) in [
+            ("/conveyor.raft.v1.Machine/Read", "Machine/Read"),
+            ("/conveyor.raft.v1.Machine/Forget", OTHER),
+            #[cfg(feature = "conveyor")]
+            (
+                "/conveyor.router.RouterAdmin/GetMetrics",
+                "RouterAdmin/GetMetrics",
+            ),
+        ] {
+            assert_eq!(metrics.begin(path).expect("a call").method.name, name);
+        }
+    }
+
+    #[test]
     fn names_match_the_codes() {
         for (number, word) in (0..).zip(CODES) {
             let code = format!("{:?}", Code::from_i32(number)).to_uppercase();

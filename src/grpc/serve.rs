@@ -395,7 +395,7 @@ impl EdgeBuilder {
         };
         let closing = watch::Sender::new(false);
         let (health, reporting) = health::start(node, trust.clone(), names, &closing);
-        let mut helpers = background(node.clone(), trust.clone(), backup.clone());
+        let mut helpers = background(trust.clone(), backup.clone());
         helpers.push(reporting);
         let mut ports = vec![Port {
             listener,
@@ -538,14 +538,12 @@ fn reflect(others: Reflection<'static>, roles: &Roles) -> Result<Routes, EdgeErr
 
 /// Starts the background tasks.
 fn background<S: StateMachine>(
-    node: RaftNode<S>,
     trust: Option<Arc<Trust>>,
     backup: Option<BackupServiceImpl<S>>,
 ) -> Vec<AbortHandle> {
-    let confirm = tokio::spawn(async move { node.confirm().await });
     let trust = trust.map(|trust| tokio::spawn(async move { trust.watch_expiry().await }));
     let backup = backup.map(|backup| tokio::spawn(backup.run()));
-    let running = [confirm].into_iter().chain(trust).chain(backup);
+    let running = trust.into_iter().chain(backup);
     running.map(|task| task.abort_handle()).collect()
 }
 

@@ -14,10 +14,6 @@ use crate::error::{ReadError, WaitError};
 use crate::state_machine::StateMachine;
 use crate::types::LogIndex;
 
-/// Pause between two attempts to confirm the state.
-#[cfg(feature = "grpc")]
-const CONFIRM_AGAIN: Duration = Duration::from_millis(50);
-
 /// What a read reflects. Every result has the index that it reflects ([`Applied::id`](super::Applied)).
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum ReadConsistency {
@@ -110,23 +106,10 @@ impl<S: StateMachine> RaftNode<S> {
     }
 
     /// Whether the state has everything that this node answered before its last start. After a crash
-    /// [`confirm`](Self::confirm) finds out.
+    /// a leader has to confirm that.
     #[cfg(feature = "grpc")]
     pub(crate) fn is_confirmed(&self) -> bool {
         self.shared().confirmed.load(Ordering::Relaxed)
-    }
-
-    /// Waits until the state has everything that this node answered before its last start, or the node stops.
-    #[cfg(feature = "grpc")]
-    pub(crate) async fn confirm(&self) {
-        while !self.is_confirmed() {
-            // All answers came from committed entries, which a linearizable read reflects.
-            match self.read(ReadConsistency::Linearizable).await {
-                Ok(_) => self.shared().confirmed.store(true, Ordering::Relaxed),
-                Err(ReadError::Stopped) => return,
-                Err(_) => tokio::time::sleep(CONFIRM_AGAIN).await,
-            }
-        }
     }
 
     /// The index that a linearizable read has to reflect, and the time that is left by then.
