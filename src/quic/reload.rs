@@ -20,6 +20,9 @@ use crate::concurrency::lock;
 use crate::types::{ClusterId, NodeId};
 use crate::wire::CloseCode;
 
+/// Pause between closing two connections of a retired CA: time for a handshake.
+const RECONNECT_PAUSE: Duration = Duration::from_millis(100);
+
 /// Why a transport refused new credentials; the old ones stay in force.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum ReloadError {
@@ -50,7 +53,7 @@ pub struct ReloadReport {
     pub kept: usize,
     /// Connections closed because a revocation list names the peer's certificate.
     pub revoked: usize,
-    /// Connections closed because the new bundle does not trust the certificate that they began with.
+    /// Connections being closed because the new bundle does not trust the certificate that they began with.
     /// The dialer reconnects at once, with its current certificate.
     pub untrusted: usize,
 }
@@ -113,10 +116,29 @@ impl Shared {
 
     fn reverify_all(&self, report: &mut ReloadReport) {
         for link in self.open_links() {
-            match self.reverify(&link) {
+            match self.judge(&link, self.strict_expiry) {
                 Ok(()) => report.kept += 1,
-                Err(TrustError::Revoked) => report.revoked += 1,
+                Err(TrustError::Revoked) => {
+                    report.revoked += 1;
+                    self.disconnect(&link, &TrustError::Revoked);
+                }
                 Err(TrustError::Untrusted(_)) => report.untrusted += 1,
+            }
+        }
+        if report.untrusted > 0 {
+            self.untrusted.notify_one();
+        }
+    }
+
+    /// Closes connections of a retired CA one by one: all at once would cut a leader off from its quorum for longer
+    /// than an election timeout. Never returns.
+    pub(super) async fn close_untrusted(&self) {
+        loop {
+            self.untrusted.notified().await;
+            for link in self.open_links() {
+                if link.is_open() && self.reverify(&link).is_err() {
+                    tokio::time::sleep(RECONNECT_PAUSE).await;
+                }
             }
         }
     }
@@ -127,7 +149,14 @@ impl Shared {
         if !self.strict_expiry {
             return None;
         }
-        self.reverify_all(&mut ReloadReport::default());
+        for link in self.open_links() {
+            // Those of a retired CA wait for their turn.
+            if let Err(expired) = self.judge(&link, true)
+                && self.judge(&link, false).is_ok()
+            {
+                self.disconnect(&link, &expired);
+            }
+        }
         let links = self.open_links();
         let chains = links.iter().map(|link| chain_of(&link.connection));
         let ends = chains.filter_map(|chain| Some(validity(chain.first()?)?.1.as_secs()));
@@ -141,12 +170,17 @@ impl Shared {
 
     /// Judges a live connection by the credentials in force, and closes it if it falls.
     pub(super) fn reverify(&self, link: &Link) -> Result<(), TrustError> {
+        self.judge(link, self.strict_expiry)
+            .inspect_err(|error| self.disconnect(link, error))
+    }
+
+    fn judge(&self, link: &Link, with_dates: bool) -> Result<(), TrustError> {
         let credentials = lock(&self.current).credentials.clone();
-        let (chain, strict) = (chain_of(&link.connection), self.strict_expiry);
-        let verified = credentials.reverify(&chain, link.peer.node, link.dialled, strict);
-        let Err(error) = &verified else {
-            return verified;
-        };
+        let chain = chain_of(&link.connection);
+        credentials.reverify(&chain, link.peer.node, link.dialled, with_dates)
+    }
+
+    fn disconnect(&self, link: &Link, error: &TrustError) {
         let (code, why) = match error {
             TrustError::Revoked => (CloseCode::Revoked, "its certificate was revoked"),
             // The peer may have a newer certificate, which a new handshake shows.
@@ -164,6 +198,5 @@ impl Shared {
         } else {
             tracing::info!(%who, %at, %reason, "connection closed to reconnect with current certificates");
         }
-        verified
     }
 }

@@ -32,6 +32,8 @@ pub(super) struct Shared {
     pub(super) strict_expiry: bool,
     /// The credentials changed, or a connection was added whose certificate will expire.
     pub(super) reloaded: Notify,
+    /// A reload found connections whose CA is no longer trusted.
+    pub(super) untrusted: Notify,
     pub(super) facts: Mutex<LocalFacts>,
     pub(super) sink: EventSink,
     pub(super) peers: Mutex<BTreeMap<NodeId, Arc<Peer>>>,
@@ -75,6 +77,7 @@ impl Shared {
             endpoint: Mutex::default(),
             strict_expiry: options.strict_expiry,
             reloaded: Notify::new(),
+            untrusted: Notify::new(),
             facts: Mutex::new(options.facts.clone()),
             sink,
             peers: Mutex::default(),

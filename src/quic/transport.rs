@@ -224,8 +224,8 @@ impl RaftTransport {
     /// Later handshakes use the new credentials. Established connections are verified again, except for
     /// dates: a connection stays open if the new bundle trusts the peer's certificate, even if this
     /// node's own certificate changed. A connection whose certificate is now revoked is closed with the
-    /// code `revoked`. One whose certificate leads to no CA of the new bundle is closed, and its dialer
-    /// reconnects at once.
+    /// code `revoked`. Those whose certificate leads to no CA of the new bundle are closed one by one, ten a
+    /// second, and their dialers reconnect at once.
     ///
     /// # Errors
     /// If they belong to another node or cluster, or the transport has ended; the old credentials then
@@ -554,6 +554,7 @@ fn run(
         tokio::spawn(RaftTransportService::new(Arc::clone(&shared), endpoint.clone()).run());
         tokio::select! {
             () = watch_expiry(&shared) => {}
+            () = shared.close_untrusted() => {}
             () = export_metrics(&shared) => {}
             _ = stopped => {}
         }

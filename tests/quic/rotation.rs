@@ -9,7 +9,7 @@ use conveyor_raft::quic::{Credentials, ReloadReport};
 use conveyor_raft::{NodeId, RaftConfig, RaftNode, RouterCommand};
 
 use crate::common;
-use crate::common::bed::{Places, leader, patient};
+use crate::common::bed::{Places, leader, patient, until};
 use crate::common::certs::{Ca, Leaf, ca_of, crl};
 
 /// The serial number of no certificate.
@@ -89,6 +89,31 @@ async fn step(
     reports
 }
 
+/// Reloads without the old CA, after the nodes with lower ids: the connections to the others end, not all at once.
+async fn retire(node: &RaftNode, credentials: Credentials) {
+    let links = || {
+        let later = node
+            .transport_stats()
+            .into_iter()
+            .filter(|link| link.peer.node > node.id());
+        later.map(|link| link.epoch)
+    };
+    let (old, begun): (Vec<_>, _) = (links().collect(), Instant::now());
+    let report = node.reload_credentials(credentials).expect("reloaded");
+    assert!(
+        report.untrusted >= old.len() && report.revoked == 0,
+        "{report:?}"
+    );
+    until("old connections end", || {
+        links().all(|link| !old.contains(&link))
+    })
+    .await;
+    assert!(
+        begun.elapsed() >= Duration::from_millis(50) * old.len() as u32,
+        "all at once"
+    );
+}
+
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn j3_certificates_keys_cas_and_crls_are_rotated_under_load() {
     let _turn = common::real_time_turn();
@@ -140,9 +165,10 @@ async fn j3_certificates_keys_cas_and_crls_are_rotated_under_load() {
     let pair = |node: NodeId| &pairs[node as usize - 1];
     untouched(&step(&|id| bed.credentials(&[old, new], pair(id), UNUSED)).await);
     // Without the old CA: connections that began under it begin anew.
-    let reports = step(&|id| bed.credentials(&[new], pair(id), UNUSED)).await;
-    assert!(reports[0].untrusted >= LINKS, "{reports:?}");
-    assert!(reports.iter().all(|report| report.revoked == 0));
+    for node in &nodes {
+        retire(node, bed.credentials(&[new], pair(node.id()), UNUSED)).await;
+        settled(&nodes, &applied).await;
+    }
     stop.store(true, Ordering::Relaxed);
     load.await.expect("no proposal failed");
     let applied = applied.load(Ordering::Relaxed);
