@@ -1,5 +1,5 @@
 # syntax=docker/dockerfile:1
-# An image with only the program, which runs as the user nobody.
+# An image with only the program, which runs as an unprivileged user.
 #
 #   docker build -f examples/deploy/Dockerfile -t conveyor-raft .
 #
@@ -15,7 +15,9 @@ RUN --mount=type=cache,target=/usr/local/cargo/registry \
 FROM debian:bookworm-slim
 COPY --from=build /conveyor-raft /usr/local/bin/conveyor-raft
 RUN useradd --system --uid 10001 --home-dir /var/lib/conveyor-raft --create-home conveyor-raft
-USER 10001:10001
+# Under Conveyor's operator, see conveyor-cluster.yaml.
+ARG RUN_AS=10001:10001
+USER $RUN_AS
 VOLUME /var/lib/conveyor-raft
 EXPOSE 50051/tcp 50052/udp 9090/tcp
 # SIGTERM transfers leadership and closes the log.

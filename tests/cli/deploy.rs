@@ -340,6 +340,20 @@ fn a_pod_needs_no_arguments_and_names_missing_variables() {
     }
 }
 
+#[test]
+fn the_variables_for_conveyors_operator_are_settings() {
+    let given = yaml("conveyor-cluster.yaml")[0]["spec"]["env"].take();
+    let given = given.as_object().expect("variables").iter();
+    let output = Command::new(BINARY)
+        .args(["config", "check", "-c"])
+        .arg(Site::new(1).config(1))
+        .envs(given.map(|(name, value)| (name, value.as_str().expect("text"))))
+        .env("CONVEYOR_RAFT__BACKUP__DIR", "backups")
+        .output()
+        .expect("runs");
+    assert!(output.status.success(), "{}", stderr(&output));
+}
+
 /// The instructions of the image, with lines that go on put together.
 fn image() -> Vec<(String, String)> {
     let text = file("Dockerfile").replace("\\\n", " ");
@@ -391,9 +405,13 @@ fn the_image_has_the_program_at_the_path_that_the_others_use() {
     let pod = pod();
     let node = &pod["containers"][0];
     let user = &pod["securityContext"];
+    assert_eq!(of("USER"), ["$RUN_AS"]);
     assert_eq!(
-        of("USER"),
-        [format!("{}:{}", user["runAsUser"], user["runAsGroup"])]
+        of("ARG"),
+        [format!(
+            "RUN_AS={}:{}",
+            user["runAsUser"], user["runAsGroup"]
+        )]
     );
     assert!(of("RUN")[1].contains(&format!("--uid {} ", user["runAsUser"])));
     let mounts = node["volumeMounts"].as_array().expect("mounts").iter();

@@ -1,6 +1,7 @@
 //! Certificates that running processes reload by themselves and on SIGHUP.
 
 use std::fs;
+use std::os::unix::fs::PermissionsExt;
 use std::path::Path;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -13,6 +14,7 @@ use crate::common;
 use crate::common::processes::{PATIENCE, Running, Site, run, stderr, stdout};
 use crate::support::client::Caller;
 use crate::support::history::History;
+use crate::support::metrics::until;
 
 const PEERS: &str = "credentials for peers taken up";
 const CLIENTS: &str = "certificates of the client edge taken up";
@@ -94,7 +96,7 @@ async fn j3_a_ca_is_rotated_across_three_processes_under_load() {
         copy_leaves(&site, node);
         site.write_config(node, &format!("certs-{node}"));
         // An election would be the rotation's fault, not a busy machine's.
-        let raft = "[raft]\nelection_timeout_min_ms = 1000\nelection_timeout_max_ms = 1500\n";
+        let raft = "[raft]\nelection_timeout_min_ms = 10000\nelection_timeout_max_ms = 15000\n";
         site.add_settings(node, raft);
     }
     let nodes: Vec<_> = (1..=3).map(|node| site.start(node)).collect();
@@ -218,4 +220,74 @@ async fn j3_invalid_files_are_ignored_and_a_revoked_client_is_refused() {
     assert!(status("operator"));
     assert_eq!(count(&site, 1, REFUSED), 2, "{}", site.log(1));
     assert!(node.terminate().success());
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_secret_is_rotated_without_a_restart_and_the_old_one_is_refused() {
+    let _turn = common::real_time_turn();
+    // With two nodes, a command needs both.
+    let site = Site::new(2);
+    let path = |name: &str| site.path(name).display().to_string();
+    let [old, new] = ["old", "new"].map(|name| {
+        let file = path(&format!("{name}.secret"));
+        certs(&site, &["secret", "--out", &file]);
+        let client = ["certs", "client", "operator", "--role=operator", "-ojson"];
+        let from = [
+            "--cluster=shop",
+            "--secret-file",
+            &file,
+            "--dir",
+            &path(name),
+        ];
+        let output = run(&[client, from].concat());
+        assert!(stdout(&output).starts_with('{'), "{}", stderr(&output));
+        fs::read_to_string(file).expect("a secret")
+    });
+    let give = |node, secrets: &str| {
+        fs::write(path("next"), secrets).expect("written");
+        fs::set_permissions(path("next"), fs::Permissions::from_mode(0o600)).expect("mode");
+        fs::rename(path("next"), path(&format!("secret-{node}"))).expect("renamed");
+    };
+    let nodes = [1, 2].map(|node| {
+        let settings = fs::read_to_string(site.config(node)).expect("settings");
+        let kept = settings
+            .split_inclusive('\n')
+            .filter(|line| !line.contains("certs/"));
+        fs::write(site.config(node), kept.collect::<String>()).expect("settings");
+        let keys = format!("[peers]\ncluster = \"shop\"\nsecret_file = \"secret-{node}\"");
+        site.reset(node, "[peers]", &keys);
+        give(node, &old);
+        site.start(node)
+    });
+    let until_exit = |node, client: &str, command: &[&str], code| {
+        let at = ["--endpoint", &site.endpoint(node), "--certs", &path(client)];
+        let exit = || run(&[command, &at].concat()).status.code();
+        until(
+            &format!("{command:?} by {client} at {node}: {code}"),
+            || exit().filter(|exit| *exit == code),
+        );
+    };
+    let propose = ["propose", r#"{"Noop":{}}"#];
+    until_exit(1, "old", &propose, 0);
+    until_exit(1, "new", &["status"], 4);
+    for (secrets, step) in [format!("{old}{new}"), format!("{new}{old}"), new]
+        .iter()
+        .zip(1..)
+    {
+        for node in &nodes {
+            give(node.node, secrets);
+            // The last change is noticed without a signal.
+            if (step, node.node) != (3, 2) {
+                node.hang_up();
+            }
+            wait_for(&site, node.node, CLIENTS, step).await;
+        }
+    }
+    until_exit(1, "new", &propose, 0);
+    // It trusts the new CA, so the refusal is the node's.
+    copy(&site.path("new"), &site.path("old"), &BUNDLES);
+    for node in [1, 2] {
+        until_exit(node, "old", &["status"], 4);
+        assert!(!site.log(node).contains(conveyor_raft::quic::Secret::PREFIX));
+    }
 }

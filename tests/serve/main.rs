@@ -11,6 +11,7 @@ mod common;
 mod lost_quorum;
 mod members;
 mod metrics;
+mod pods;
 mod refusals;
 mod repair;
 mod resources;

@@ -20,6 +20,17 @@ async fn wait_for(what: &str, mut is_so: impl AsyncFnMut() -> bool) {
     }
 }
 
+/// Proposes until a command is applied, also across elections; returns its index.
+async fn noop(caller: &mut Caller) -> u64 {
+    let give_up = Instant::now() + PATIENCE;
+    loop {
+        if let Fate::Applied(response) = caller.propose(RouterCommand::Noop).await {
+            return response.index;
+        }
+        assert!(Instant::now() < give_up, "no command was applied");
+    }
+}
+
 #[tokio::test]
 async fn c12_errors_name_ports_and_directories_in_use() {
     let _turn = common::real_time_turn();
@@ -42,8 +53,8 @@ async fn c12_errors_name_ports_and_directories_in_use() {
     // The same directory, other ports.
     let text = fs::read_to_string(site.config(1)).expect("settings");
     let text = text
-        .replace(&clients.to_string(), "0")
-        .replace(&peers.to_string(), "0");
+        .replace(&format!(":{clients}"), ":0")
+        .replace(&format!(":{peers}"), ":0");
     fs::write(site.config(1), text).expect("settings");
     let said = site.refused(1);
     assert!(said.contains("data-1") && said.contains("in use"), "{said}");
@@ -97,10 +108,7 @@ async fn c12_directories_of_another_node_or_cluster_or_damaged_are_refused() {
     let site = Site::new(1);
     let node = site.start(1);
     let mut caller = Caller::new(&site);
-    assert!(matches!(
-        caller.propose(RouterCommand::Noop).await,
-        Fate::Applied(_)
-    ));
+    noop(&mut caller).await;
     assert!(node.terminate().success(), "{}", site.log(1));
 
     // The certificates of another cluster over this one's data.
@@ -127,10 +135,7 @@ async fn c12_directories_of_another_node_or_cluster_or_damaged_are_refused() {
     let node = site.start(1);
     // A new one: the connection of the old one is gone with the process.
     let mut caller = Caller::new(&site);
-    let index = match caller.propose(RouterCommand::Noop).await {
-        Fate::Applied(response) => response.index,
-        Fate::Unknown => panic!("unknown outcome: {}", site.log(1)),
-    };
+    let index = noop(&mut caller).await;
     assert!(index > 2, "the log goes on where it was");
     assert!(node.terminate().success());
 }
@@ -206,10 +211,7 @@ async fn e8_a_wiped_directory_does_not_vote_or_count() {
     let site = Site::new(3);
     let mut nodes: Vec<_> = (1..=3).map(|node| site.start(node)).collect();
     let mut caller = Caller::new(&site);
-    assert!(matches!(
-        caller.propose(RouterCommand::Noop).await,
-        Fate::Applied(_)
-    ));
+    noop(&mut caller).await;
     caller.agree(1).await;
     let leader = caller.leader().await;
     let wiped = (1..=3).find(|node| *node != leader).expect("a follower");
@@ -226,10 +228,7 @@ async fn e8_a_wiped_directory_does_not_vote_or_count() {
     })
     .await;
     // The other two go on; with one of them gone, the wiped one is no help.
-    assert!(matches!(
-        caller.propose(RouterCommand::Noop).await,
-        Fate::Applied(_)
-    ));
+    noop(&mut caller).await;
     let at = nodes
         .iter()
         .position(|running| running.node == leader)
@@ -260,10 +259,7 @@ async fn i2_a_node_of_another_ca_is_refused_with_a_log_line() {
     let site = Site::new(3);
     let mut nodes: Vec<_> = (1..=3).map(|node| site.start(node)).collect();
     let mut caller = Caller::new(&site);
-    assert!(matches!(
-        caller.propose(RouterCommand::Noop).await,
-        Fate::Applied(_)
-    ));
+    noop(&mut caller).await;
     caller.agree(1).await;
     let at = nodes
         .iter()
@@ -280,10 +276,7 @@ async fn i2_a_node_of_another_ca_is_refused_with_a_log_line() {
         (told(1) || told(2)) && told(3)
     })
     .await;
-    assert!(matches!(
-        caller.propose(RouterCommand::Noop).await,
-        Fate::Applied(_)
-    ));
+    noop(&mut caller).await;
     assert!(!stranger.has_ended());
 }
 
@@ -380,8 +373,9 @@ async fn i8_plain_text_on_a_reachable_address_is_refused_with_advice() {
             "drop it",
         ),
         (
-            "listen = \"0.0.0.0:0\"\nplaintext = \"loopback\"\nallow_plaintext_anywhere = true",
-            "feature insecure-edge",
+            "listen = \"0.0.0.0:0\"\nplaintext = \"loopback\"\nallow_plaintext_anywhere = true\n\
+             plaintext_role = \"operator\"",
+            "writer",
         ),
     ] {
         without_tls(&site, edge);

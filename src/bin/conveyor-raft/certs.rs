@@ -1,16 +1,20 @@
 //! `conveyor-raft certs`.
 
+use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
 use std::time::{SystemTime, UNIX_EPOCH};
 
 use clap::{ArgGroup, Args, Subcommand, ValueEnum};
+use conveyor_raft::quic::Secret;
 use conveyor_raft::quic::certs::{
-    self, CertificateInfo, InitOptions, LEAF_DAYS, Revoke, Rotation, RotationStep,
+    self, CertificateInfo, CertsReport, ClusterCa, InitOptions, LEAF_DAYS, Revoke, Rotation,
+    RotationStep,
 };
 use serde_json::json;
 
-use crate::failure::Failure;
-use crate::output::{self, say};
+use crate::config::SECRET_VARIABLE;
+use crate::failure::{Context, Failure};
+use crate::output::{self, FormatArgs, say};
 
 /// Names of every node on its own machine.
 const LOCAL: [&str; 3] = ["localhost", "127.0.0.1", "::1"];
@@ -28,13 +32,22 @@ pub(crate) struct CertsArgs {
     #[arg(long, global = true, default_value = "certs")]
     dir: PathBuf,
 
-    /// Print JSON; `show` prints one object per line
-    #[arg(long, global = true)]
-    json: bool,
+    #[command(flatten)]
+    format: FormatArgs,
 }
 
 #[derive(Debug, Subcommand)]
 enum CertsCommand {
+    /// Generate a secret from which nodes derive their own certificates.
+    ///
+    /// Give it to every node, as [peers] secret_file or CONVEYOR_RAFT_SECRET. Its holder can act as any node, so
+    /// clients get certificates instead (`certs client --cluster`).
+    #[command(after_help = "Example:\n  conveyor-raft certs secret --out cluster.secret")]
+    Secret {
+        /// Write a new file with mode 0600 instead of printing the secret
+        #[arg(long, value_name = "FILE")]
+        out: Option<PathBuf>,
+    },
     /// Create a cluster id, two CAs, and certificates for the nodes and an operator.
     ///
     /// Peers and clients have separate CAs, so a client certificate is not accepted on a peer port. Copy node-N/,
@@ -55,16 +68,23 @@ enum CertsCommand {
     /// Create certificates for further nodes of a cluster.
     ///
     /// For nodes that are about to be added (see `members add`). Needs the directory that `certs init` wrote,
-    /// including both CA keys. Existing files are never overwritten.
+    /// including both CA keys, or a secret. Existing files are never overwritten.
     #[command(after_help = "Example:\n  \
             conveyor-raft certs add --dir certs --node 4 --node 5 --host 10.0.0.4 --host 10.0.0.5")]
-    Add(NewNodes),
+    Add {
+        #[command(flatten)]
+        new: NewNodes,
+
+        #[command(flatten)]
+        secret: FromSecret,
+    },
     /// Create a certificate for another client.
     ///
-    /// Writes clients/NAME.pem and .key in the directory that `certs init` wrote; needs its CA keys. A reader may
-    /// read and ask for the status, a writer may also propose commands, an operator may do everything. Existing
-    /// files are never overwritten.
-    #[command(after_help = "Example:\n  \
+    /// Writes clients/NAME.pem and .key; needs the CA keys that `certs init` wrote to the directory, or a secret.
+    /// A reader may read and ask for the status, a writer may also propose commands, an operator may do everything.
+    /// Existing files are never overwritten.
+    #[command(after_help = "Examples:\n  \
+            conveyor-raft certs client operator --role operator --cluster shop --secret-file cluster.secret\n  \
             conveyor-raft certs client shop-frontend --role writer --days 90 --dir certs")]
     Client {
         /// Client name: 1 to 63 lower-case letters, digits and hyphens
@@ -73,6 +93,9 @@ enum CertsCommand {
         /// reader, writer or operator
         #[arg(long)]
         role: String,
+
+        #[command(flatten)]
+        secret: FromSecret,
 
         #[command(flatten)]
         validity: Validity,
@@ -161,6 +184,18 @@ struct NewNodes {
     validity: Validity,
 }
 
+/// CAs from a secret, in place of those in the directory.
+#[derive(Debug, Args)]
+struct FromSecret {
+    /// Issue from the secret of the cluster with this name: that in --secret-file, or else CONVEYOR_RAFT_SECRET
+    #[arg(long, value_name = "NAME")]
+    cluster: Option<String>,
+
+    /// File with the cluster's secret
+    #[arg(long, value_name = "FILE", requires = "cluster")]
+    secret_file: Option<PathBuf>,
+}
+
 /// Validity of new certificates.
 #[derive(Debug, Args)]
 struct Validity {
@@ -182,15 +217,41 @@ enum RotateStep {
 
 impl NewNodes {
     fn hosts(&self) -> Vec<String> {
-        let others = self.hosts.iter().map(String::as_str);
-        let others = others.filter(|host| !LOCAL.contains(host));
-        LOCAL.into_iter().chain(others).map(str::to_owned).collect()
+        edge_hosts(self.hosts.iter().map(String::as_str))
+    }
+}
+
+/// The names in an edge certificate: the local ones and `others`, each once.
+pub(crate) fn edge_hosts<'a>(others: impl Iterator<Item = &'a str>) -> Vec<String> {
+    let mut seen = BTreeSet::new();
+    let all = LOCAL.into_iter().chain(others);
+    all.filter(|host| seen.insert(*host))
+        .map(str::to_owned)
+        .collect()
+}
+
+impl FromSecret {
+    fn ca(&self, days: u32) -> Result<Option<ClusterCa>, Failure> {
+        let Some(cluster) = &self.cluster else {
+            return Ok(None);
+        };
+        let secret = match (&self.secret_file, std::env::var(SECRET_VARIABLE)) {
+            (Some(path), _) => Secret::load(path)?,
+            (None, Ok(text)) => text.parse::<Secret>().context(SECRET_VARIABLE)?,
+            (None, Err(_)) => {
+                return Err(Failure::new(
+                    "--cluster needs --secret-file or CONVEYOR_RAFT_SECRET",
+                ));
+            }
+        };
+        Ok(Some(ClusterCa::from_secret(&secret, cluster)?.days(days)?))
     }
 }
 
 pub(crate) fn run(args: CertsArgs) -> Result<(), Failure> {
-    let CertsArgs { command, dir, json } = args;
+    let (command, dir, json) = (args.command, args.dir, args.format.json());
     let (report, next) = match command {
+        CertsCommand::Secret { out } => return secret(out.as_deref(), json),
         CertsCommand::Init { cluster, new } => {
             let options = InitOptions {
                 label: cluster,
@@ -201,14 +262,18 @@ pub(crate) fn run(args: CertsArgs) -> Result<(), Failure> {
             let next = format!("{COPY}\nKeep peer-ca.key and client-ca.key off the nodes.");
             (certs::init(&dir, &options)?, next)
         }
-        CertsCommand::Add(new) => {
+        CertsCommand::Add { new, secret } => {
             let days = new.validity.days;
-            let report = certs::add_nodes(&dir, &new.nodes, &new.hosts(), days)?;
+            let report = match secret.ca(days)? {
+                Some(ca) => ca.export_nodes(&dir, &new.nodes, &new.hosts())?,
+                None => certs::add_nodes(&dir, &new.nodes, &new.hosts(), days)?,
+            };
             (report, COPY.to_owned())
         }
         CertsCommand::Client {
             name,
             role,
+            secret,
             validity,
         } => {
             let role = role.parse().map_err(|_| {
@@ -217,7 +282,10 @@ pub(crate) fn run(args: CertsArgs) -> Result<(), Failure> {
                 ))
             })?;
             let next = "Give the client both files, and client-ca.pem and client-ca.crl.";
-            let report = certs::add_client(&dir, role, &name, validity.days)?;
+            let report = match secret.ca(validity.days)? {
+                Some(ca) => ca.export_client(&dir, role, &name)?,
+                None => certs::add_client(&dir, role, &name, validity.days)?,
+            };
             (report, next.to_owned())
         }
         CertsCommand::Renew {
@@ -244,17 +312,35 @@ pub(crate) fn run(args: CertsArgs) -> Result<(), Failure> {
         }
         CertsCommand::Rotate { step, validity } => return rotate(&dir, step, validity.days, json),
     };
+    print_report(&report, &next, json);
+    Ok(())
+}
+
+fn secret(out: Option<&Path>, json: bool) -> Result<(), Failure> {
+    let secret = Secret::generate()?;
+    if let Some(path) = out {
+        secret.save(path)?;
+    }
+    match (out.map(Path::display), json) {
+        (Some(path), true) => say!("{}", json!({ "files": [path.to_string()] })),
+        (Some(path), false) => say!("Give {path} to every node, and to no client."),
+        (None, true) => say!("{}", json!({ "secret": secret.expose() })),
+        (None, false) => say!("{}", secret.expose()),
+    }
+    Ok(())
+}
+
+fn print_report(report: &CertsReport, next: &str, json: bool) {
     let (cluster, files) = (report.cluster.to_string(), names(&report.files));
     if json {
         say!("{}", json!({ "cluster_id": cluster, "files": files }));
-        return Ok(());
+        return;
     }
     say!("cluster {cluster}");
     for file in files {
         say!("  {file}");
     }
     say!("{next}");
-    Ok(())
 }
 
 fn names(files: &[PathBuf]) -> Vec<String> {

@@ -19,6 +19,9 @@ pub(super) fn check(config: &Config) -> Result<(), String> {
     if let Some(address) = &config.metrics.listen {
         host_port("[metrics] listen", address, 0)?;
     }
+    if let Some(address) = &config.backup.plaintext_listen {
+        host_port("[backup] plaintext_listen", address, 0)?;
+    }
     match edge.listen.strip_prefix(UNIX) {
         Some(path) => path_text("[edge] listen", Path::new(path))?,
         None => host_port("[edge] listen", &edge.listen, 0)?,

@@ -7,6 +7,7 @@ use std::time::Duration;
 use conveyor_raft::Budgets;
 use conveyor_raft::backup::{Automatic, BackupLimits};
 use conveyor_raft::grpc::{BackupOptions, EdgeLimits};
+use conveyor_raft::quic::Secret;
 use conveyor_raft::snapshot::SnapshotOptions;
 use serde::{Deserialize, Serialize};
 
@@ -101,17 +102,31 @@ pub(crate) struct Peers {
     /// Closes the connections to a peer when its certificate expires.
     #[serde(default)]
     pub(crate) strict_expiry: bool,
-    pub(crate) ca: PathBuf,
-    pub(crate) cert: PathBuf,
-    pub(crate) key: PathBuf,
-    pub(crate) crl: PathBuf,
+    /// The name from which, with a secret, the cluster's id and CAs are derived.
+    pub(crate) cluster: Option<String>,
+    pub(crate) secret_file: Option<PathBuf>,
+    /// From the environment. Not a key, so that it is never shown with the settings.
+    #[serde(skip)]
+    pub(crate) secret: Option<Secret>,
+    pub(crate) ca: Option<PathBuf>,
+    pub(crate) cert: Option<PathBuf>,
+    pub(crate) key: Option<PathBuf>,
+    pub(crate) crl: Option<PathBuf>,
+}
+
+impl Peers {
+    pub(crate) fn in_operator_pod(&self) -> bool {
+        self.from == Some(From::ConveyorOperator)
+    }
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Deserialize, Serialize)]
-#[serde(rename_all = "lowercase")]
+#[serde(rename_all = "kebab-case")]
 pub(crate) enum From {
     /// The variables of a stateful set's pod.
     Kubernetes,
+    /// The same, with the volume and config map that Conveyor's operator gives.
+    ConveyorOperator,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq, Deserialize, Serialize)]
@@ -126,6 +141,8 @@ pub(crate) struct PeerEntry {
 pub(crate) struct Edge {
     pub(crate) listen: String,
     pub(crate) advertise: Option<String>,
+    /// Further names in a certificate from a secret.
+    pub(crate) hosts: Vec<String>,
     pub(crate) client_ca: Option<PathBuf>,
     pub(crate) cert: Option<PathBuf>,
     pub(crate) key: Option<PathBuf>,
@@ -133,6 +150,8 @@ pub(crate) struct Edge {
     pub(crate) plaintext: Plaintext,
     pub(crate) plaintext_role: String,
     pub(crate) allow_plaintext_anywhere: bool,
+    /// A unix socket beside `listen`, whose clients are operators.
+    pub(crate) operator_socket: Option<PathBuf>,
     pub(crate) roles: BTreeMap<String, String>,
     pub(crate) max_message_bytes: usize,
     pub(crate) max_connections: usize,
@@ -157,6 +176,7 @@ impl Default for Edge {
         Self {
             listen: "0.0.0.0:50051".to_owned(),
             advertise: None,
+            hosts: Vec::new(),
             client_ca: None,
             cert: None,
             key: None,
@@ -164,6 +184,7 @@ impl Default for Edge {
             plaintext: Plaintext::Off,
             plaintext_role: "writer".to_owned(),
             allow_plaintext_anywhere: false,
+            operator_socket: None,
             roles: BTreeMap::new(),
             max_message_bytes: limits.max_message_bytes,
             max_connections: limits.max_connections,
@@ -241,6 +262,8 @@ impl Limits {
 #[serde(deny_unknown_fields, default)]
 pub(crate) struct Backup {
     pub(crate) dir: Option<PathBuf>,
+    /// A loopback address for Conveyor's `BackupService` without TLS.
+    pub(crate) plaintext_listen: Option<String>,
     /// Interval of automatic backups.
     pub(crate) every_s: Option<u64>,
     /// Number of automatic backups kept.
@@ -257,6 +280,7 @@ impl Default for Backup {
         let limits = BackupLimits::default();
         Self {
             dir: None,
+            plaintext_listen: None,
             every_s: None,
             keep: 24,
             max_bytes: limits.max_bytes,
@@ -295,6 +319,9 @@ impl Backup {
                 ..BackupOptions::new(dir)
             })),
             None if every.is_some() => Err("[backup] every_s needs dir".to_owned()),
+            None if self.plaintext_listen.is_some() => {
+                Err("[backup] plaintext_listen needs dir".to_owned())
+            }
             None => Ok(None),
         }
     }
@@ -337,18 +364,18 @@ impl Config {
     /// Resolves relative paths against `base`, the directory of the settings file, so that the working
     /// directory does not matter.
     pub(super) fn rebase(&mut self, base: &Path) {
-        let required = [
-            &mut self.node.data_dir,
+        let required = [&mut self.node.data_dir];
+        let optional = [
+            &mut self.peers.secret_file,
             &mut self.peers.ca,
             &mut self.peers.cert,
             &mut self.peers.key,
             &mut self.peers.crl,
-        ];
-        let optional = [
             &mut self.edge.client_ca,
             &mut self.edge.cert,
             &mut self.edge.key,
             &mut self.edge.crl,
+            &mut self.edge.operator_socket,
             &mut self.backup.dir,
         ];
         for path in required.into_iter().chain(optional.into_iter().flatten()) {
@@ -366,7 +393,7 @@ impl Config {
         let edge: (&[&str], _) = match self.edge.plaintext {
             Plaintext::Off => (&["plaintext_role"], "clients use TLS"),
             _ => (
-                &["client_ca", "cert", "key", "crl", "roles"],
+                &["client_ca", "cert", "key", "crl", "roles", "hosts"],
                 "clients connect without TLS",
             ),
         };
@@ -384,8 +411,22 @@ impl Config {
             (_, None) => (&["keep"], "[backup] every_s is not set"),
             _ => (&[], ""),
         };
+        let peers: (&[&str], _) = match (&self.peers.cert, &self.peers.secret_file) {
+            (Some(_), _) => (&["cluster", "secret_file", "secret"], "[peers] cert is set"),
+            (_, Some(_)) => (&["secret"], "[peers] secret_file is set"),
+            _ => (&[], ""),
+        };
+        let hosts: (&[&str], _) = match (&self.edge.cert, self.edge.plaintext) {
+            (Some(_), Plaintext::Off) => (&["hosts"], "[edge] cert is set"),
+            _ => (&[], ""),
+        };
         let mut found = Vec::new();
-        for (section, (keys, why)) in [("edge", edge), ("backup", backup)] {
+        for (section, (keys, why)) in [
+            ("peers", peers),
+            ("edge", edge),
+            ("edge", hosts),
+            ("backup", backup),
+        ] {
             for key in keys {
                 let origin = origins.get(&(section.to_owned(), (*key).to_owned()));
                 if origin.is_some_and(|origin| origin != FROM_KUBERNETES) {

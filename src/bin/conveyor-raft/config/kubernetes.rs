@@ -3,9 +3,11 @@
 //! Uses no Kubernetes API: the DNS names of the members follow from the variables, and are resolved at each dial.
 
 use std::collections::BTreeMap;
+use std::path::Path;
 
 use toml::{Table, Value};
 
+use super::operator::{self, CONFIG_MAP, OPERATOR};
 use super::sources::{FROM_KUBERNETES, Settings};
 
 /// The value of `[peers] from`.
@@ -20,8 +22,13 @@ const VARIABLES: [&str; 5] = [
 /// Largest number of founding members.
 const MAX_REPLICAS: u64 = 99;
 /// Paths and addresses of the example manifest.
-const DEFAULTS: [(&str, &str, &str); 10] = [
+const DEFAULTS: [(&str, &str, &str); 2] = [
     ("node", "data_dir", "/var/lib/conveyor-raft/data"),
+    // A pod has its own network namespace, and probes have no certificates.
+    ("metrics", "listen", "0.0.0.0:9090"),
+];
+/// Its certificates.
+const CERTIFICATES: [(&str, &str, &str); 8] = [
     ("peers", "ca", "/run/certs/peer-ca.pem"),
     ("peers", "crl", "/run/certs/peer-ca.crl"),
     ("peers", "cert", "/run/certs/peer.pem"),
@@ -30,8 +37,6 @@ const DEFAULTS: [(&str, &str, &str); 10] = [
     ("edge", "crl", "/run/certs/client-ca.crl"),
     ("edge", "cert", "/run/certs/edge.pem"),
     ("edge", "key", "/run/certs/edge.key"),
-    // A pod has its own network namespace, and probes have no certificates.
-    ("metrics", "listen", "0.0.0.0:9090"),
 ];
 
 /// Whether this module reads the variable.
@@ -39,22 +44,41 @@ pub(super) fn is_pod_variable(name: &str) -> bool {
     VARIABLES.contains(&name)
 }
 
-/// Fills in unset keys, if `[peers] from` is `kubernetes`, or if neither `[node]` nor `[peers]` is set and all
-/// variables are present.
+/// The default of `[peers] from` where all variables are present.
+fn detect(settings: &Settings, has_file: bool) -> Option<&'static str> {
+    // A pod with its own settings or certificates must not turn to plain text and another directory by itself.
+    let is_set_up =
+        has_file || settings.get("peers", "cert").is_some() || Path::new("/run/certs").exists();
+    if !is_set_up && Path::new(CONFIG_MAP).exists() {
+        return Some(OPERATOR);
+    }
+    let is_set = |section| settings.table.contains_key(section);
+    (!is_set("node") && !is_set("peers")).then_some(KUBERNETES)
+}
+
+/// Fills in unset keys, if `[peers] from` is set or detected.
 ///
 /// # Errors
 /// If a variable is missing or invalid.
-pub(super) fn fill(settings: &mut Settings, env: &BTreeMap<String, String>) -> Result<(), String> {
-    let unset = ["node", "peers"]
-        .iter()
-        .all(|section| !settings.table.contains_key(*section));
-    if unset && VARIABLES.iter().all(|name| env.contains_key(*name)) {
-        settings.set("peers", "from", KUBERNETES, "POD_NAME and the others")?;
+pub(super) fn fill(
+    settings: &mut Settings,
+    env: &BTreeMap<String, String>,
+    has_file: bool,
+) -> Result<(), String> {
+    if VARIABLES.iter().all(|name| env.contains_key(*name))
+        && let Some(from) = detect(settings, has_file)
+    {
+        settings.set_default("peers", "from", from, "POD_NAME and the others")?;
     }
-    // Other values are refused when the settings are parsed.
-    if settings.get("peers", "from").and_then(Value::as_str) != Some(KUBERNETES) {
-        return Ok(());
-    }
+    let uses_secret = match settings.get("peers", "from").and_then(Value::as_str) {
+        Some(KUBERNETES) => settings.has_secret(),
+        Some(OPERATOR) => {
+            operator::fill(settings)?;
+            true
+        }
+        // Other values are refused when the settings are parsed.
+        _ => return Ok(()),
+    };
     let pod = Pod::of(env)?;
     let id = i64::try_from(pod.ordinal + 1).map_err(|error| error.to_string())?;
     settings.set_default("node", "id", id, "POD_NAME")?;
@@ -69,7 +93,19 @@ pub(super) fn fill(settings: &mut Settings, env: &BTreeMap<String, String>) -> R
     settings.set_default("peers", "advertise", format!("{own}:{peers}"), from)?;
     settings.set_default("edge", "advertise", format!("{own}:{clients}"), from)?;
     members(settings, &pod, &peers)?;
-    for (section, key, value) in DEFAULTS {
+    if uses_secret {
+        let Pod { set, namespace, .. } = pod;
+        // The names of a service that is called like the stateful set.
+        let hosts = vec![
+            format!("{set}.{namespace}.svc"),
+            format!("{set}.{namespace}"),
+            set.clone(),
+        ];
+        settings.set_default("edge", "hosts", hosts, FROM_KUBERNETES)?;
+        settings.set_default("peers", "cluster", set, FROM_KUBERNETES)?;
+    }
+    let files = CERTIFICATES.into_iter().filter(|_| !uses_secret);
+    for (section, key, value) in files.chain(DEFAULTS) {
         settings.set_default(section, key, value, FROM_KUBERNETES)?;
     }
     Ok(())
@@ -106,6 +142,7 @@ struct Pod {
     ordinal: u64,
     replicas: u64,
     set: String,
+    namespace: String,
     /// `HEADLESS_SERVICE.NAMESPACE.svc`.
     domain: String,
 }
@@ -149,6 +186,7 @@ impl Pod {
             replicas,
             set,
             domain: format!("{service}.{namespace}.svc"),
+            namespace,
         })
     }
 

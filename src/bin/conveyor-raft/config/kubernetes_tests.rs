@@ -1,4 +1,4 @@
-use super::super::file::{Config, NodeId};
+use super::super::file::{Config, NodeId, Plaintext};
 use super::super::sources::{Origins, load};
 
 type Variables = Vec<(&'static str, &'static str)>;
@@ -49,7 +49,7 @@ fn five_variables_are_all_that_a_pod_needs() {
         config.node.data_dir.to_str(),
         Some("/var/lib/conveyor-raft/data")
     );
-    assert_eq!(config.peers.key.to_str(), Some("/run/certs/peer.key"));
+    assert_eq!(config.peers.key, Some("/run/certs/peer.key".into()));
     assert_eq!(config.metrics.listen.as_deref(), Some("0.0.0.0:9090"));
     assert_eq!(origin(&origins, "node", "id"), "POD_NAME");
     assert!(origin(&origins, "peers", "list").contains("REPLICAS"));
@@ -96,7 +96,7 @@ fn what_is_set_otherwise_stays() {
         config.edge.advertise.as_deref(),
         Some("https://outside:443")
     );
-    assert_eq!(config.peers.key.to_str(), Some("/elsewhere/key"));
+    assert_eq!(config.peers.key, Some("/elsewhere/key".into()));
     assert_eq!(config.node.data_dir.to_str(), Some("/data"));
     assert_eq!(
         origin(&origins, "node", "data_dir"),
@@ -165,4 +165,16 @@ fn each_variable_that_is_missing_or_makes_no_sense_is_named() {
     ]);
     let (config, _) = from(&single).expect("the word was said");
     assert!(config.peers.single && config.peers.list.is_empty());
+}
+
+#[test]
+fn a_secret_replaces_the_files_and_keeps_tls() {
+    let secret = conveyor_raft::quic::Secret::generate().expect("random");
+    let mut variables = pod("conveyor-raft-0");
+    variables.push(("CONVEYOR_RAFT_SECRET", secret.expose().leak()));
+    let (config, _) = from(&variables).expect("settings");
+    assert_eq!(config.peers.cluster.as_deref(), Some("conveyor-raft"));
+    assert_eq!((config.peers.cert, config.edge.cert), (None, None));
+    assert_eq!(config.edge.hosts[0], "conveyor-raft.shop.svc");
+    assert_eq!(config.edge.plaintext, Plaintext::Off);
 }

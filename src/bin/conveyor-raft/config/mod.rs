@@ -4,6 +4,7 @@ mod address;
 mod aliases;
 mod file;
 mod kubernetes;
+mod operator;
 mod sources;
 #[cfg(test)]
 mod tests;
@@ -15,11 +16,12 @@ use serde_json::json;
 use toml::{Table, Value};
 
 use crate::failure::{Context, Failure};
-use crate::output::{self, note, say};
+use crate::output::{self, FormatArgs, note, say};
 use crate::serve;
 
 pub(crate) use file::{Config, Plaintext, UNIX};
 use sources::Origins;
+pub(crate) use sources::SECRET_VARIABLE;
 
 /// Run one node of a cluster.
 ///
@@ -37,11 +39,12 @@ cert = \"certs/node-1/peer.pem\"\n  key = \"certs/node-1/peer.key\"\n\n  \
 [edge]\n  listen = \"0.0.0.0:50051\"\n  advertise = \"10.0.0.1:50051\"\n  \
 client_ca = \"certs/client-ca.pem\"\n  crl = \"certs/client-ca.crl\"\n  \
 cert = \"certs/node-1/edge.pem\"\n  key = \"certs/node-1/edge.key\"\n\n\
+    With a secret from `certs secret`, two keys of [peers] replace the eight files: cluster and secret_file.\n\
     Paths in the file are relative to it. All keys: docs/configuration.md"
 )]
 pub(crate) struct ServeArgs {
     /// Settings file (TOML)
-    #[arg(long, value_name = "FILE", env = "CONVEYOR_RAFT_CONFIG")]
+    #[arg(short, long, value_name = "FILE", env = "CONVEYOR_RAFT_CONFIG")]
     config: Option<PathBuf>,
 
     /// [node] id; also RAFT_NODE_ID
@@ -85,9 +88,8 @@ enum ConfigCommand {
         #[command(flatten)]
         settings: ServeArgs,
 
-        /// Print JSON, one object per line
-        #[arg(long)]
-        json: bool,
+        #[command(flatten)]
+        format: FormatArgs,
     },
 }
 
@@ -113,14 +115,17 @@ impl ServeArgs {
 }
 
 pub(crate) async fn run(args: ConfigArgs) -> Result<(), Failure> {
-    let ConfigCommand::Check { settings, json } = args.command;
+    let ConfigCommand::Check { settings, format } = args.command;
     let (config, origins) = settings.load()?;
-    let all = Table::try_from(&config).context("the settings")?;
+    let mut all = Table::try_from(&config).context("the settings")?;
+    if let (Some(_), Some(Value::Table(peers))) = (&config.peers.secret, all.get_mut("peers")) {
+        peers.insert("secret".to_owned(), "<redacted>".into());
+    }
     for (section, keys) in &all {
         for (key, value) in keys.as_table().into_iter().flatten() {
             let at = (section.clone(), key.clone());
             let from = origins.get(&at).map_or("default", String::as_str);
-            if json {
+            if format.json() {
                 let line = json!({ "section": section, "key": key, "value": value, "from": from });
                 say!("{}", output::json(&line)?);
             } else {

@@ -4,14 +4,20 @@ use std::collections::BTreeMap;
 use std::ffi::OsString;
 use std::path::Path;
 
+use conveyor_raft::quic::Secret;
 use toml::{Table, Value};
 
 use crate::failure::{Context, Failure};
+use crate::input::read_text;
 
 use super::file::Config;
 use super::{address, aliases, kubernetes};
 
 const PREFIX: &str = "CONVEYOR_RAFT__";
+pub(crate) const SECRET_VARIABLE: &str = "CONVEYOR_RAFT_SECRET";
+/// Settings appear in output and errors, so none may hold a secret.
+const MISPLACED_SECRET: &str =
+    "a secret belongs in CONVEYOR_RAFT_SECRET or in the file that [peers] secret_file names";
 /// The origin of keys that `[peers] from = "kubernetes"` fills in.
 pub(super) const FROM_KUBERNETES: &str = "from = \"kubernetes\"";
 
@@ -29,7 +35,7 @@ pub(super) fn load(
         None => (Table::new(), "the settings".to_owned()),
     };
     let mut settings = Settings::new(table, &source);
-    let mut pod = BTreeMap::new();
+    let (mut pod, mut secret) = (BTreeMap::new(), None);
     // Aliases first, so that a key's own variable wins.
     let (env, others): (Vec<_>, Vec<_>) = env.into_iter().partition(|(name, _)| is_own(name));
     for (name, value) in others {
@@ -40,6 +46,10 @@ pub(super) fn load(
         let value = unquoted(&value);
         if kubernetes::is_pod_variable(name) {
             pod.insert(name.to_owned(), value.to_owned());
+        }
+        if name == SECRET_VARIABLE && !value.is_empty() {
+            secret = Some(value.parse::<Secret>().context(name)?);
+            settings.origins.insert(secret_key(), name.to_owned());
         }
         let alias = aliases::setting(name, value);
         let wrong = |why| Failure::new(format!("environment: {name}: {why}"));
@@ -57,16 +67,8 @@ pub(super) fn load(
             .set(section, key, value, "a flag")
             .map_err(Failure::new)?;
     }
-    // An empty address means none: templates often set the variable in any case.
-    for section in ["peers", "edge"] {
-        let keys = settings.table.get_mut(section);
-        if let Some(keys) = keys.and_then(Value::as_table_mut)
-            && keys.get("advertise").and_then(Value::as_str) == Some("")
-        {
-            keys.remove("advertise");
-        }
-    }
-    kubernetes::fill(&mut settings, &pod).map_err(Failure::new)?;
+    settings.drop_empty_addresses();
+    kubernetes::fill(&mut settings, &pod, file.is_some()).map_err(Failure::new)?;
     if settings.is_true("peers", "single") && settings.get("peers", "advertise").is_none() {
         // A cluster of one has no peers until it gets an address for them.
         let set = settings.set_default("peers", "listen", "127.0.0.1:0", "default with single");
@@ -83,6 +85,7 @@ pub(super) fn load(
         let at = origin_of(&settings.origins, &error).unwrap_or(&source);
         Failure::new(format!("{at}: {error}"))
     })?;
+    config.peers.secret = secret;
     address::check(&config).map_err(Failure::new)?;
     if let Some(base) = file.and_then(Path::parent) {
         config.rebase(base);
@@ -91,8 +94,16 @@ pub(super) fn load(
 }
 
 fn read(path: &Path) -> Result<Table, Failure> {
-    let text = std::fs::read_to_string(path).context(format!("cannot read {}", path.display()))?;
+    let text = read_text(path)?;
+    if text.contains(Secret::PREFIX) {
+        return Err(Failure::new(MISPLACED_SECRET)).context(path.display());
+    }
     text.parse().context(path.display())
+}
+
+/// Where [`Origins`] has the secret of the environment.
+fn secret_key() -> (String, String) {
+    ("peers".to_owned(), "secret".to_owned())
 }
 
 fn is_own(name: &OsString) -> bool {
@@ -137,6 +148,21 @@ impl Settings {
         self.table.get(section)?.get(key)
     }
 
+    pub(super) fn has_secret(&self) -> bool {
+        self.origins.contains_key(&secret_key()) || self.get("peers", "secret_file").is_some()
+    }
+
+    /// An empty address means none: templates often set the variable in any case.
+    fn drop_empty_addresses(&mut self) {
+        for section in ["peers", "edge"] {
+            if let Some(keys) = self.table.get_mut(section).and_then(Value::as_table_mut)
+                && keys.get("advertise").and_then(Value::as_str) == Some("")
+            {
+                keys.remove("advertise");
+            }
+        }
+    }
+
     pub(super) fn is_true(&self, section: &str, key: &str) -> bool {
         self.get(section, key).and_then(Value::as_bool) == Some(true)
     }
@@ -160,6 +186,9 @@ impl Settings {
         // Variables are converted with replacement characters.
         if text.contains(char::REPLACEMENT_CHARACTER) {
             return Err("the value is not UTF-8".to_owned());
+        }
+        if value.to_string().contains(Secret::PREFIX) {
+            return Err(MISPLACED_SECRET.to_owned());
         }
         keys.insert(key.to_owned(), value);
         self.origins
@@ -201,9 +230,10 @@ fn is_text(section: &str, key: &str) -> bool {
         ("node", "id" | "auto_join" | "separate_driver")
             | ("raft" | "wal" | "snapshots" | "limits", _)
             | ("peers", "list" | "single" | "join" | "strict_expiry")
+            | ("edge", "hosts")
             | (
                 "edge",
                 "roles" | "max_message_bytes" | "max_connections" | "allow_plaintext_anywhere"
             )
-    ) && (section != "backup" || key == "dir")
+    ) && (section != "backup" || matches!(key, "dir" | "plaintext_listen"))
 }

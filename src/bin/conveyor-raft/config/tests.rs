@@ -49,7 +49,7 @@ fn defaults_fill_what_the_file_leaves_out_and_paths_follow_the_file() {
     assert_eq!(config.edge.listen, "0.0.0.0:50051");
     assert_eq!(config.edge.plaintext, Plaintext::Off);
     assert!(config.node.data_dir.is_absolute());
-    assert_eq!(config.peers.key, Path::new("/keys/peer.key"));
+    assert_eq!(config.peers.key, Some("/keys/peer.key".into()));
 }
 
 #[test]
@@ -115,6 +115,8 @@ list = [{ id = 3, addr = "c:1" }, { id = 4, addr = "d:1" }]
 single = true
 join = true
 strict_expiry = true
+cluster = "2026"
+secret_file = "/0"
 ca = "/1"
 cert = "/2"
 key = "/3"
@@ -122,6 +124,8 @@ crl = "/4"
 [edge]
 listen = "0.0.0.0:2"
 advertise = "a:2"
+operator_socket = "/10"
+hosts = ["a", "b"]
 client_ca = "/5"
 cert = "/6"
 key = "/7"
@@ -154,6 +158,7 @@ max_propose_streams = 6
 max_watches = 7
 [backup]
 dir = "/9"
+plaintext_listen = "127.0.0.1:4"
 every_s = 1
 keep = 2
 max_bytes = 3
@@ -365,4 +370,44 @@ fn the_longest_backup_interval_is_in_the_range_of_the_clock() {
         .expect("a directory");
     let every = options.automatic.expect("it is set").every;
     assert!(std::time::SystemTime::now().checked_add(every).is_some());
+}
+
+#[test]
+fn settings_are_read_as_windows_saves_them() {
+    let text = format!("\u{feff}{}", FILE.replace('\n', "\r\n"));
+    let utf16 = |order: fn(u16) -> [u8; 2]| text.encode_utf16().flat_map(order).collect();
+    for bytes in [
+        text.clone().into_bytes(),
+        utf16(u16::to_le_bytes),
+        utf16(u16::to_be_bytes),
+    ] {
+        let mut file = tempfile::NamedTempFile::new().expect("file");
+        file.write_all(&bytes).expect("write");
+        let (config, _) = load(Some(file.path()), [], vec![]).expect("config");
+        assert_eq!(config.peers.list[0].addr, "b:50052");
+    }
+}
+
+#[test]
+fn a_misplaced_or_damaged_secret_is_refused_and_not_shown() {
+    let secret = conveyor_raft::quic::Secret::generate()
+        .expect("random")
+        .expose();
+    let part = &secret[..secret.len() - 1];
+    for refused in [
+        from(&secret, &[], vec![]),
+        from(&format!("{FILE}secret = {secret}\n"), &[], vec![]),
+        from(
+            FILE,
+            &[("CONVEYOR_RAFT__PEERS__SECRET_FILE", &secret)],
+            vec![],
+        ),
+        from(FILE, &[(SECRET_VARIABLE, part)], vec![]),
+    ] {
+        let why = refused.expect_err("refused");
+        assert!(
+            why.contains(SECRET_VARIABLE) && !why.contains(part),
+            "{why}"
+        );
+    }
 }

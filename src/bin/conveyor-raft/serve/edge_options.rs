@@ -1,6 +1,7 @@
 //! The client edge of a node, from its settings.
 
 use std::collections::BTreeMap;
+use std::net::SocketAddr;
 
 use conveyor_raft::grpc::{
     EdgeAddress, EdgeIdentity, EdgeLimits, EdgeListener, EdgeOptions, EdgeSecurity, Role,
@@ -11,7 +12,6 @@ use tokio::net::TcpListener;
 use crate::config::{Config, Plaintext, UNIX};
 use crate::failure::{Context, Failure};
 
-use super::reload::Files;
 use super::resolve;
 
 /// Listens at `HOST:PORT` or `unix:PATH`.
@@ -22,6 +22,40 @@ pub(super) async fn listen(at: &str) -> Result<EdgeListener, Failure> {
     }
     let address = resolve("[edge] listen", at).await?;
     Ok(TcpListener::bind(address).await.context(refused)?.into())
+}
+
+/// The unix socket for operators, if one is set.
+pub(super) fn operator_socket(config: &Config) -> Result<Option<UnixSocket>, Failure> {
+    let Some(path) = &config.edge.operator_socket else {
+        return Ok(None);
+    };
+    let refused = format!(
+        "[edge] operator_socket: cannot listen on {}",
+        path.display()
+    );
+    UnixSocket::bind(path).map(Some).context(refused)
+}
+
+/// The listener for backups in plain text, if one is set.
+pub(super) async fn backup_listener(config: &Config) -> Result<Option<TcpListener>, Failure> {
+    let Some(address) = backup_address(config).await? else {
+        return Ok(None);
+    };
+    let refused = format!("[backup] plaintext_listen: cannot listen on {address}");
+    TcpListener::bind(address).await.map(Some).context(refused)
+}
+
+async fn backup_address(config: &Config) -> Result<Option<SocketAddr>, Failure> {
+    let Some(at) = &config.backup.plaintext_listen else {
+        return Ok(None);
+    };
+    let address = resolve("[backup] plaintext_listen", at).await?;
+    match address.ip().is_loopback() {
+        true => Ok(Some(address)),
+        false => Err(Failure::new(format!(
+            "[backup] plaintext_listen: {address} is not a loopback address; use one and a port-forward"
+        ))),
+    }
 }
 
 /// The endpoint that followers give to clients; empty if it is not known.
@@ -52,18 +86,22 @@ pub(super) fn endpoint(config: &Config, listening: &EdgeAddress) -> String {
 }
 
 /// Checks the settings of the edge.
-pub(super) async fn options(config: &Config, files: &Files) -> Result<EdgeOptions, Failure> {
+pub(super) async fn options(
+    config: &Config,
+    identity: Option<EdgeIdentity>,
+) -> Result<EdgeOptions, Failure> {
     let edge = &config.edge;
     if !edge.listen.starts_with(UNIX) {
         resolve("[edge] listen", &edge.listen).await?;
     }
+    backup_address(config).await?;
     let roles = edge.roles.iter();
     let roles = roles.map(|(name, text)| Ok((name.clone(), role(text)?)));
     Ok(EdgeOptions {
         limits: limits(config)?,
         roles: roles.collect::<Result<BTreeMap<_, _>, Failure>>()?,
         backup: config.backup.options().map_err(Failure::new)?,
-        ..EdgeOptions::new(security(config, files)?)
+        ..EdgeOptions::new(security(config, identity)?)
     })
 }
 
@@ -94,7 +132,7 @@ fn role(text: &str) -> Result<Role, Failure> {
     text.parse().context("[edge]")
 }
 
-fn security(config: &Config, files: &Files) -> Result<EdgeSecurity, Failure> {
+fn security(config: &Config, identity: Option<EdgeIdentity>) -> Result<EdgeSecurity, Failure> {
     let edge = &config.edge;
     if edge.listen.starts_with(UNIX) != (edge.plaintext == Plaintext::Unix) {
         return Err(Failure::new(
@@ -108,33 +146,17 @@ fn security(config: &Config, files: &Files) -> Result<EdgeSecurity, Failure> {
              drop it",
         ));
     }
-    match (edge.plaintext, &files.edge) {
-        (Plaintext::Loopback, _) if edge.allow_plaintext_anywhere => {
-            anywhere(role(&edge.plaintext_role)?)
-        }
+    match (edge.plaintext, identity) {
         (Plaintext::Loopback, _) => Ok(EdgeSecurity::PlainLoopback {
             role: role(&edge.plaintext_role)?,
         }),
         (Plaintext::Unix, _) => Ok(EdgeSecurity::PlainUnix {
             role: role(&edge.plaintext_role)?,
         }),
-        (Plaintext::Off, Some(files)) => Ok(EdgeSecurity::Tls(EdgeIdentity::load(files)?)),
+        (Plaintext::Off, Some(identity)) => Ok(EdgeSecurity::Tls(identity)),
         (Plaintext::Off, None) => Err(Failure::new(
             "[edge] needs client_ca, cert and key; without TLS, set plaintext = \"loopback\" on a loopback \
              address, or plaintext = \"unix\" and listen = \"unix:PATH\"",
         )),
     }
-}
-
-#[cfg(feature = "insecure-edge")]
-fn anywhere(role: Role) -> Result<EdgeSecurity, Failure> {
-    Ok(EdgeSecurity::PlainAnywhere { role })
-}
-
-#[cfg(not(feature = "insecure-edge"))]
-fn anywhere(_: Role) -> Result<EdgeSecurity, Failure> {
-    Err(Failure::new(
-        "[edge] allow_plaintext_anywhere: this program was built without the feature insecure-edge, and has \
-         no TLS-less listener beyond this machine; give the edge certificates instead",
-    ))
 }

@@ -1,5 +1,6 @@
 //! `conveyor-raft serve`: one node as a process.
 
+mod certificates;
 mod edge_options;
 mod metrics;
 mod reload;
@@ -9,8 +10,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use conveyor_raft::backup::{Waiting, take_up};
-use conveyor_raft::grpc::{Edge, EdgeFiles, EdgeOptions, serve};
-use conveyor_raft::quic::CredentialFiles;
+use conveyor_raft::grpc::{Edge, EdgeBuilder, EdgeOptions};
 use conveyor_raft::wal::LogOptions;
 use conveyor_raft::{Cluster, Credentials, RaftConfig, RaftNode, RouterStateMachine};
 use metrics_exporter_prometheus::PrometheusHandle;
@@ -18,14 +18,17 @@ use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 use tokio::net::TcpListener;
 use tokio::signal::unix::{Signal, SignalKind, signal};
 
-use crate::config::{Config, Plaintext, ServeArgs};
+use crate::config::{Config, ServeArgs};
 use crate::failure::{Context, Failure};
 use crate::logging;
 
-use reload::Files;
+use certificates::Certificates;
+use reload::Seen;
 
 /// How often the status of the node is checked for a failure.
 const STATUS_INTERVAL: Duration = Duration::from_millis(200);
+/// How often a leaving leader checks whether any peer is left.
+const PEERS_INTERVAL: Duration = Duration::from_millis(20);
 /// Closing waits for the disk and the state machine, for this long at most.
 const CLOSE_TIMEOUT: Duration = Duration::from_secs(5);
 const CLOSE_TIMED_OUT: &str = "the node did not close within 5 s, since its disk or its state machine hangs; \
@@ -52,13 +55,13 @@ pub(crate) async fn run(args: ServeArgs, filter: Option<String>) -> Result<(), F
     let mut terminate = signal(SignalKind::terminate()).context("cannot wait for SIGTERM")?;
     let mut hangup = signal(SignalKind::hangup()).context("cannot wait for SIGHUP")?;
     let metrics = metrics_listener(&config).await?;
-    let files = files(&config);
+    let certificates = Certificates::new(&config, node_id(&config)?)?;
     loop {
         if take_up(&config.node.data_dir, RouterStateMachine::new())? {
             tracing::info!("the data directory was replaced by the restored one");
         }
         // Read before use: a change in between is then noticed by the reload.
-        let seen = files.look();
+        let seen = Seen::now(&certificates);
         let (node, edge) = tokio::select! {
             started = start(&config) => started?,
             // Applying the log may take long. What is durable stays so.
@@ -75,7 +78,7 @@ pub(crate) async fn run(args: ServeArgs, filter: Option<String>) -> Result<(), F
             signal = signalled(&mut terminate) => signal.map(End::Signal),
             ended = ended(&node) => ended,
             _ = edge.restored() => Ok(End::Restored),
-            never = reload::run(&files, seen, &mut hangup, &node, &edge) => match never {},
+            never = reload::run(&certificates, seen, &mut hangup, &node, &edge) => match never {},
         };
         if let Ok(End::Signal(signal)) = &ended {
             tracing::info!(signal, "closing");
@@ -120,7 +123,18 @@ fn raise_open_files() {
 
 /// Transfers leadership, so that clients find a leader when this node is gone.
 async fn leave(node: &RaftNode) {
-    match node.leave().await {
+    // If all nodes stop together, the successor ends before it is elected.
+    let alone = async {
+        while !node.transport_stats().is_empty() {
+            tokio::time::sleep(PEERS_INTERVAL).await;
+        }
+    };
+    let left = tokio::select! {
+        biased;
+        left = node.leave() => left,
+        () = alone => return tracing::info!("no peer is connected to take over leadership"),
+    };
+    match left {
         Ok(Some(to)) => tracing::info!(to, "another leads"),
         Ok(None) => {}
         Err(error) => tracing::info!(%error, "no other node took over leadership"),
@@ -149,12 +163,9 @@ pub(crate) struct Checked {
 
 /// Checks everything that can be checked before anything is opened.
 pub(crate) async fn check(config: &Config) -> Result<Checked, Failure> {
-    let host = rustix::system::uname();
-    let id = config.node.id.resolve(&host.nodename().to_string_lossy());
-    let id = id.map_err(Failure::new)?;
-    let files = files(config);
-    let credentials = Credentials::load(&files.peers)?;
-    let cluster = cluster(config, id, credentials).await?;
+    let id = node_id(config)?;
+    let certificates = Certificates::new(config, id)?;
+    let cluster = cluster(config, id, certificates.peers()?).await?;
     cluster.validate(id)?;
     let raft = RaftConfig {
         node_id: id,
@@ -173,7 +184,7 @@ pub(crate) async fn check(config: &Config) -> Result<Checked, Failure> {
     Ok(Checked {
         raft,
         cluster,
-        edge: edge_options::options(config, &files).await?,
+        edge: edge_options::options(config, certificates.edge()?).await?,
     })
 }
 
@@ -185,6 +196,8 @@ async fn start(config: &Config) -> Result<(RaftNode, Edge), Failure> {
     } = check(config).await?;
     let id = raft.node_id;
     let listener = edge_options::listen(&config.edge.listen).await?;
+    let operators = edge_options::operator_socket(config)?;
+    let backups = edge_options::backup_listener(config).await?;
     let endpoint = edge_options::endpoint(config, &listener.address()?);
     if endpoint.is_empty() {
         tracing::warn!(
@@ -214,7 +227,12 @@ async fn start(config: &Config) -> Result<(RaftNode, Edge), Failure> {
             client_endpoint: endpoint.clone(),
         });
     }
-    let edge = serve(node.clone(), options, listener).await?;
+    let edge = EdgeBuilder::new(options)
+        .plaintext_anywhere(config.edge.allow_plaintext_anywhere)
+        .operator_pods(config.peers.in_operator_pod())
+        .operator_socket(operators)
+        .plaintext_backups(backups)
+        .serve(node.clone(), listener)?;
     tracing::info!(
         node_id = id,
         cluster = %node.status().cluster,
@@ -264,27 +282,10 @@ async fn cluster(config: &Config, id: u64, credentials: Credentials) -> Result<C
     })
 }
 
-/// The certificate files. Those of the edge only if it has all that TLS needs.
-fn files(config: &Config) -> Files {
-    let (peers, edge) = (&config.peers, &config.edge);
-    let tls = match (edge.plaintext, &edge.client_ca, &edge.cert, &edge.key) {
-        (Plaintext::Off, Some(ca), Some(cert), Some(key)) => Some(EdgeFiles {
-            ca: ca.clone(),
-            cert: cert.clone(),
-            key: key.clone(),
-            crl: edge.crl.clone(),
-        }),
-        _ => None,
-    };
-    Files {
-        peers: CredentialFiles {
-            ca: peers.ca.clone(),
-            cert: peers.cert.clone(),
-            key: peers.key.clone(),
-            crl: peers.crl.clone(),
-        },
-        edge: tls,
-    }
+fn node_id(config: &Config) -> Result<u64, Failure> {
+    let host = rustix::system::uname();
+    let id = config.node.id.resolve(&host.nodename().to_string_lossy());
+    id.map_err(Failure::new)
 }
 
 /// The socket address of a listener's `HOST:PORT`.

@@ -1,28 +1,21 @@
-//! Reloads certificates, keys, CA bundles and revocation lists of a running node.
+//! Reloads secrets, certificates, keys, CA bundles and revocation lists of a running node.
 
 use std::convert::Infallible;
 use std::fmt::Display;
 use std::os::unix::fs::MetadataExt;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-use conveyor_raft::grpc::{Edge, EdgeFiles, EdgeIdentity};
-use conveyor_raft::quic::CredentialFiles;
-use conveyor_raft::{Credentials, RaftNode};
+use conveyor_raft::RaftNode;
+use conveyor_raft::grpc::Edge;
 use ring::digest::{SHA256, digest};
 use tokio::signal::unix::Signal;
 
+use super::certificates::Certificates;
 use crate::failure::Failure;
 
 /// Interval at which the files are checked.
 const INTERVAL: Duration = Duration::from_secs(2);
-
-/// The certificate files of a node.
-pub(super) struct Files {
-    pub(super) peers: CredentialFiles,
-    /// None without TLS.
-    pub(super) edge: Option<EdgeFiles>,
-}
 
 /// Fingerprints of the files. Contents are compared, as modification times may be misleading; no key is kept.
 #[derive(Clone, PartialEq, Eq)]
@@ -34,17 +27,12 @@ pub(super) struct Seen {
 /// Mode, owner and SHA-256; none if the file cannot be read.
 type Content = Option<(u32, u32, Vec<u8>)>;
 
-impl Files {
-    pub(super) fn look(&self) -> Seen {
-        let peers = &self.peers;
-        let peers = [&peers.ca, &peers.cert, &peers.key, &peers.crl];
-        let edge = self.edge.iter().flat_map(|edge| {
-            let crl = edge.crl.as_ref();
-            [&edge.ca, &edge.cert, &edge.key].into_iter().chain(crl)
-        });
-        Seen {
-            peers: peers.map(|path| content(path)).into(),
-            edge: edge.map(|path| content(path)).collect(),
+impl Seen {
+    pub(super) fn now(certificates: &Certificates) -> Self {
+        let contents = |files: Vec<&PathBuf>| files.iter().map(|path| content(path)).collect();
+        Self {
+            peers: contents(certificates.peer_files()),
+            edge: contents(certificates.edge_files()),
         }
     }
 }
@@ -59,7 +47,7 @@ fn content(path: &Path) -> Content {
 /// Checks the files every two seconds. Changed files are loaded once they have been stable for that long, so that a
 /// certificate is not loaded without its key. SIGHUP loads all files at once.
 pub(super) async fn run(
-    files: &Files,
+    certificates: &Certificates,
     started_with: Seen,
     hangup: &mut Signal,
     node: &RaftNode,
@@ -73,14 +61,14 @@ pub(super) async fn run(
             () = tokio::time::sleep(INTERVAL) => false,
             _ = hangup.recv() => true,
         };
-        let now = files.look();
+        let now = Seen::now(certificates);
         let settled = now == before;
         before = now.clone();
         if !at_once && !settled {
             continue;
         }
-        peers.reload(now.peers, at_once, || reload_peers(files, node));
-        clients.reload(now.edge, at_once, || reload_edge(files, edge));
+        peers.reload(now.peers, at_once, || reload_peers(certificates, node));
+        clients.reload(now.edge, at_once, || reload_edge(certificates, edge));
     }
 }
 
@@ -120,14 +108,14 @@ impl Watched {
     }
 }
 
-fn reload_peers(files: &Files, node: &RaftNode) -> Result<(), Failure> {
-    node.reload_credentials(Credentials::load(&files.peers)?)?;
+fn reload_peers(certificates: &Certificates, node: &RaftNode) -> Result<(), Failure> {
+    node.reload_credentials(certificates.peers()?)?;
     Ok(())
 }
 
-fn reload_edge(files: &Files, edge: &Edge) -> Result<(), Failure> {
-    if let Some(files) = &files.edge {
-        edge.reload(&EdgeIdentity::load(files)?)?;
+fn reload_edge(certificates: &Certificates, edge: &Edge) -> Result<(), Failure> {
+    if let Some(identity) = certificates.edge()? {
+        edge.reload(&identity)?;
     }
     Ok(())
 }

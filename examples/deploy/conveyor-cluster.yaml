@@ -1,0 +1,26 @@
+# A cluster under Conveyor's operator, with this program in place of the router.
+#
+# The operator sets no fsGroup, so on most storage classes only root can write to the volume:
+#
+#   docker build -f examples/deploy/Dockerfile --build-arg RUN_AS=0:0 -t conveyor-raft:0.1.0-root .
+#
+# Port 50051 is plain text, as the operator's probes and the sidecars require: restrict it by a network policy, which
+# must allow UDP on port 50052 between the pods.
+apiVersion: conveyor.etl/v1
+kind: ConveyorCluster
+metadata:
+  name: shop
+spec:
+  # Pods added later join as learners. In the leader's pod, for shop-3:
+  #   conveyor-raft members promote 4 --endpoint unix:/data/operator.sock
+  replicas: 3
+  image: conveyor-raft:0.1.0-root
+  storage:
+    storageClass: standard
+    size: 10Gi
+  env:
+    # The output of `conveyor-raft certs secret`. The operator passes literal values only: restrict who may read this
+    # resource, its stateful set and its pods.
+    CONVEYOR_RAFT_SECRET: ""
+    # For Conveyor's `backup` commands, through `kubectl port-forward shop-0 9090:9091`.
+    CONVEYOR_RAFT__BACKUP__PLAINTEXT_LISTEN: 127.0.0.1:9091
