@@ -51,10 +51,10 @@ fn written(device: &str) -> Option<[u64; 3]> {
 /// All counters, as they were when it was made.
 pub(crate) struct Counters {
     device: Option<String>,
-    then: Vec<(&'static str, u64)>,
+    then: Figures,
 }
 
-fn now(nodes: &[RaftNode], device: Option<&str>) -> Vec<(&'static str, u64)> {
+fn now(nodes: &[RaftNode], device: Option<&str>) -> Figures {
     let heap = ALLOCATOR.stats();
     let links = nodes.iter().flat_map(RaftNode::transport_stats);
     let (bytes, datagrams) = links.fold((0, 0), |(bytes, datagrams), link| {
@@ -78,7 +78,9 @@ fn now(nodes: &[RaftNode], device: Option<&str>) -> Vec<(&'static str, u64)> {
             ("disk-flushes", flushes),
         ]);
     }
-    all
+    let mut figures = crate::threads::processor_time(nodes);
+    figures.extend(all.into_iter().map(|(name, count)| (name, count as f64)));
+    figures
 }
 
 impl Counters {
@@ -95,7 +97,7 @@ impl Counters {
     pub(crate) fn end(self, nodes: &[RaftNode], commands: u64) -> Figures {
         let now = now(nodes, self.device.as_deref());
         let pairs = self.then.iter().zip(now);
-        let each = |before: u64, after: u64| (after - before) as f64 / commands as f64;
+        let each = |before: f64, after: f64| (after - before) / commands as f64;
         let figures = pairs.map(|((name, before), (_, after))| (*name, each(*before, after)));
         figures.collect()
     }

@@ -1,6 +1,6 @@
 //! What one committed command costs a real three-node cluster in one process, all three nodes and
 //! the clients together: heap allocations, context switches, system calls, what the disk is told to write
-//! and what goes between the nodes.
+//! and what goes between the nodes. Processor time is by node and thread.
 //!
 //! `cargo bench --bench cost` prints it by medium and number of clients, and how many times as much each
 //! figure is as the one kept, in `cost.txt` of `docs/benchmarks`; `-- write` keeps it there.
@@ -9,7 +9,9 @@
 mod common;
 mod counters;
 mod kept;
+mod mixture;
 mod system_calls;
+mod threads;
 
 use std::alloc::System;
 
@@ -57,6 +59,12 @@ fn main() {
             columns.push((format!("{}/{clients}", medium.name), figures));
         }
         medium.print_floor();
+    }
+    let [ram, _] = media();
+    for (name, registrations) in mixture::MIXTURES {
+        let commands = if short { 100 } else { 1_000_000 };
+        let figures = runtime.block_on(mixture::measure(&ram, registrations, commands));
+        columns.push((format!("ram/{name}"), figures));
     }
     let kept = kept::read().unwrap_or_default();
     println!("{}", kept::table(&columns, &kept));
