@@ -19,53 +19,60 @@ mod words;
 use source::{Source, code_only, repository};
 
 #[track_caller]
-fn assert_none(problems: Vec<String>) {
-    assert!(problems.is_empty(), "\n{}\n", problems.join("\n"));
+fn assert_none(check: fn(&[Source]) -> Vec<String>) {
+    let Some(sources) = repository() else {
+        return println!("skipped: needs a git checkout");
+    };
+    let problems = check(&sources).join("\n");
+    assert!(
+        problems.is_empty(),
+        "tracked files break a rule for contributions:\n{problems}\n"
+    );
 }
 
 #[test]
 fn arrows_point_down_only() {
-    assert_none(layers::problems(&repository()));
+    assert_none(layers::problems);
 }
 
 #[test]
 fn files_and_functions_are_short() {
-    assert_none(sizes::problems(&repository()));
+    assert_none(sizes::problems);
 }
 
 #[test]
 fn tests_that_start_nodes_see_that_nothing_stays_in_use() {
-    assert_none(rest::problems(&repository()));
+    assert_none(rest::problems);
 }
 
 #[test]
 fn unsafe_is_in_one_file() {
-    assert_none(words::unsafe_problems(&repository()));
+    assert_none(words::unsafe_problems);
 }
 
 #[test]
 fn nothing_unfinished_or_banned_is_written() {
-    assert_none(words::code_problems(&repository()));
+    assert_none(words::code_problems);
 }
 
 #[test]
 fn no_key_is_committed() {
-    assert_none(words::secret_problems(&repository()));
+    assert_none(words::secret_problems);
 }
 
 #[test]
 fn no_path_of_one_machine_is_named() {
-    assert_none(words::path_problems(&repository()));
+    assert_none(words::path_problems);
 }
 
 #[test]
 fn documents_name_what_exists() {
-    assert_none(links::problems(&repository()));
+    assert_none(links::problems);
 }
 
 #[test]
 fn hazards_have_tests_and_tests_their_hazard() {
-    assert_none(links::hazard_problems(&repository()));
+    assert_none(links::hazard_problems);
 }
 
 #[test]

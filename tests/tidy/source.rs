@@ -54,16 +54,12 @@ pub(crate) fn line_of(text: &str, offset: usize) -> usize {
     1 + before.filter(|byte| **byte == b'\n').count()
 }
 
-/// All files that belong to the repository.
-pub(crate) fn repository() -> Vec<Source> {
+/// The tracked files: a user's own files in the tree are not checked.
+pub(crate) fn repository() -> Option<Vec<Source>> {
     // As the runner says it; as it was when compiled, if the binary is started by hand.
     let root = std::env::var_os("CARGO_MANIFEST_DIR");
     let root = root.map_or_else(|| env!("CARGO_MANIFEST_DIR").into(), PathBuf::from);
-    let listed = git_files(&root).unwrap_or_else(|| {
-        let mut found = Vec::new();
-        walk(&root, &root, &mut found);
-        found
-    });
+    let listed = git_files(&root)?;
     let mut sources = Vec::new();
     for path in listed {
         // A file that was deleted and not yet committed is listed and not there.
@@ -76,14 +72,13 @@ pub(crate) fn repository() -> Vec<Source> {
         sources.iter().any(|source| source.path == "src/lib.rs"),
         "the repository's files were not found"
     );
-    sources
+    Some(sources)
 }
 
-/// What git tracks or would track; none where there is no git or no working tree.
+/// What git tracks; none where there is no git or no working tree.
 fn git_files(root: &Path) -> Option<Vec<String>> {
     let output = Command::new("git")
-        .args(["ls-files", "-z", "--cached", "--others"])
-        .arg("--exclude-standard")
+        .args(["ls-files", "-z"])
         .current_dir(root)
         .output()
         .ok()?;
@@ -94,25 +89,6 @@ fn git_files(root: &Path) -> Option<Vec<String>> {
         .map(str::to_owned)
         .collect();
     (output.status.success() && !files.is_empty()).then_some(files)
-}
-
-fn walk(root: &Path, dir: &Path, found: &mut Vec<String>) {
-    let entries = std::fs::read_dir(dir).expect("the repository can be read");
-    let mut paths: Vec<PathBuf> = entries.flatten().map(|entry| entry.path()).collect();
-    paths.sort();
-    for path in paths {
-        let relative = path.strip_prefix(root).expect("below the root");
-        let relative = relative.to_string_lossy().replace('\\', "/");
-        // What git would leave out as well: builds, and certificates that were made here.
-        let made_here = relative.starts_with("certs/") && relative != "certs/README.md";
-        if made_here || ["target", ".git"].contains(&relative.as_str()) {
-            continue;
-        }
-        match path.is_dir() {
-            true => walk(root, &path, found),
-            false => found.push(relative),
-        }
-    }
 }
 
 /// Files that are only compiled for tests (`#[cfg(test)] mod name;`) have no live code.

@@ -109,7 +109,7 @@ pub(crate) fn code_problems(sources: &[Source]) -> Vec<String> {
 pub(crate) fn secret_problems(sources: &[Source]) -> Vec<String> {
     let mut found = Vec::new();
     for source in sources {
-        let name = [".key", ".p12", ".pfx"];
+        let name = [".key", ".p12", ".pfx", ".secret"];
         if name.iter().any(|end| source.path.ends_with(end)) {
             found.push(format!("{}: named like a key", source.path));
         }
