@@ -4,19 +4,18 @@
 //!
 //! `cargo bench --bench watchers`; prints a table.
 
-#[allow(dead_code, reason = "the tests use the rest")]
-#[path = "../tests/common/processes.rs"]
-mod processes;
+#[path = "../tests/common/mod.rs"]
+mod common;
 
 use std::time::{Duration, Instant};
 
+use common::processes::{PATIENCE, Running, Site};
 use conveyor_raft::RouterCommand;
 use conveyor_raft::client::{Client, ClientOptions, WatchNews, Watcher};
 use conveyor_raft::grpc::{EdgeFiles, EdgeIdentity, connect};
 use conveyor_raft::node::{ReadConsistency, WatchOptions};
 use conveyor_raft::proto::SummaryRequest;
 use conveyor_raft::proto::router_client::RouterClient;
-use processes::{PATIENCE, Running, Site};
 use rustix::process::{Resource, getrlimit, setrlimit};
 use tokio::task::JoinSet;
 use tonic::transport::Channel;
