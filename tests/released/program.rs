@@ -46,7 +46,7 @@ fn a_cluster_answers_every_command_as_released() {
     for node in 1..=4 {
         let settings = format!(
             "[backup]\ndir = \"backups-{node}\"\n\
-             [raft]\nelection_timeout_min_ms = 500\nelection_timeout_max_ms = 1000\n"
+             [raft]\nelection_timeout_min_ms = 1500\nelection_timeout_max_ms = 2000\n"
         );
         site.add_settings(node, &settings);
     }

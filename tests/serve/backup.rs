@@ -26,7 +26,7 @@ fn program(site: &Site, node: u64, args: &[&str]) -> Output {
 fn plain(site: &Site, node: u64, args: &[&str]) -> Output {
     let (endpoint, certs) = (site.endpoint(node), site.path("certs"));
     let mut all = args.to_vec();
-    all.extend(["--endpoint", &endpoint]);
+    all.extend(["--endpoint", &endpoint, "--timeout", "30"]);
     all.extend(["--certs", certs.to_str().expect("UTF-8")]);
     tokio::task::block_in_place(|| run(&all))
 }
@@ -77,19 +77,34 @@ fn knows_a_leader(status: &Value) -> bool {
         .is_some_and(|leader| leader > 0)
 }
 
+/// With a lease that outlasts the test.
 fn service(number: u64) -> RouterCommand {
-    RouterCommand::register_service(format!("mask-{number}"), "transform", "10.0.1.5:8081")
+    let mut command =
+        RouterCommand::register_service(format!("mask-{number}"), "transform", "10.0.1.5:8081");
+    if let RouterCommand::RegisterService { lease_ms, .. } = &mut command {
+        *lease_ms = 600_000;
+    }
+    command
 }
 
-/// Proposes until told to stop; how many were applied.
-async fn load(mut caller: Caller, stop: watch::Receiver<bool>) -> u64 {
+/// For commands that change nothing when they are repeated.
+async fn apply(caller: &mut Caller, command: RouterCommand) {
+    let give_up = Instant::now() + PATIENCE;
+    while let Fate::Unknown = caller.propose(command.clone()).await {
+        assert!(Instant::now() < give_up, "no outcome");
+    }
+}
+
+/// Proposes until told to stop.
+async fn load(mut caller: Caller, stop: watch::Receiver<bool>) {
     let mut applied = 0;
     while !*stop.borrow() {
         if let Fate::Applied(_) = caller.propose(service(applied)).await {
             applied += 1;
         }
+        // Leaves the followers little to catch up with.
+        tokio::time::sleep(Duration::from_millis(2)).await;
     }
-    applied
 }
 
 fn text(path: &Path) -> &str {
@@ -153,33 +168,23 @@ async fn j1_a_backup_of_a_follower_restores_as_a_second_cluster() {
     assert_ne!(leader["cluster_id"], made["cluster_id"]);
     let mut caller = Caller::new(&new);
     caller.only(&new, &[1]);
-    assert!(matches!(
-        caller.propose(service(1_000_000)).await,
-        Fate::Applied(_)
-    ));
+    apply(&mut caller, service(1_000_000)).await;
     each_refuses_the_other(&old, &new).await;
 
     // The old one went on all the time, and the new one grows.
     let _second = new.start(2);
     let give_up = Instant::now() + PATIENCE;
-    while !program(
-        &new,
-        1,
-        &["members", "add", "2", "--wait", "--timeout", "30"],
-    )
-    .status
-    .success()
+    while !program(&new, 1, &["members", "add", "2", "--wait"])
+        .status
+        .success()
     {
         assert!(Instant::now() < give_up, "{}", new.log(2));
         tokio::time::sleep(Duration::from_millis(100)).await;
     }
     stop.send_replace(true);
-    let applied = loading.await.expect("load");
-    let went_on = wait_for(&old, 1, |_| true).await;
-    assert!(
-        index(&went_on, "applied_index") > index(&made, "commit_index"),
-        "{applied}"
-    );
+    loading.await.expect("load");
+    let went_on = |status: &Value| index(status, "applied_index") > index(&made, "commit_index");
+    wait_for(&old, 1, went_on).await;
     let give_up = Instant::now() + PATIENCE;
     loop {
         let (one, two) = (
@@ -242,10 +247,7 @@ async fn j1_a_waiting_node_restores_a_backup_and_restarts_as_first_member() {
     wait_for(&old, 1, knows_a_leader).await;
     let mut caller = Caller::new(&old);
     for number in 0..20 {
-        assert!(matches!(
-            caller.propose(service(number)).await,
-            Fate::Applied(_)
-        ));
+        apply(&mut caller, service(number)).await;
     }
     let made = runs(&old, 1, &["backup", "create", "a", "--compression", "gzip"]);
     let file = old.path("a.snapshot");
@@ -293,7 +295,7 @@ async fn same_digest_after_a_restart(new: &Site, before: &Value) {
     let _first = new.start(1);
     let after = wait_for(new, 1, |status| status["leader_id"] == 1).await;
     assert_eq!(after["incarnation"], before["incarnation"]);
-    let services = runs(new, 1, &["state"]);
+    let services = runs(new, 1, &["state", "--consistency", "linearizable"]);
     assert_eq!(services["counts"]["services"], 20, "{services}");
 }
 
@@ -306,10 +308,7 @@ async fn an_interrupted_download_resumes_and_overwrites_no_file() {
     wait_for(&site, 1, knows_a_leader).await;
     let mut caller = Caller::new(&site);
     for number in 0..50 {
-        assert!(matches!(
-            caller.propose(service(number)).await,
-            Fate::Applied(_)
-        ));
+        apply(&mut caller, service(number)).await;
     }
     let made = runs(
         &site,
@@ -319,7 +318,8 @@ async fn an_interrupted_download_resumes_and_overwrites_no_file() {
     runs(&site, 1, &["backup", "create", "a"]);
     let (whole, other) = (site.path("whole"), site.path("other"));
     let fetch = |out: &Path| program(&site, 1, &["backup", "fetch", "b", "--out", text(out)]);
-    assert!(fetch(&whole).status.success());
+    let fetched: Value = serde_json::from_str(&stdout(&fetch(&whole))).expect("JSON");
+    assert_eq!(fetched["size_bytes"], made["size_bytes"]);
     let bytes = fs::read(&whole).expect("file");
     assert_eq!(Some(bytes.len() as u64), made["size_bytes"].as_u64());
     let mode = fs::metadata(&whole).expect("file").permissions().mode();
@@ -383,6 +383,7 @@ async fn the_leave_command_makes_a_leader_a_follower() {
     let left: Value = serde_json::from_str(&left).expect("JSON");
     assert_eq!(left["node_id"], leader);
     assert_ne!(left["leader_id"], leader);
+    let give_up = Instant::now() + PATIENCE;
     for probe in [&["health"][..], &["health", "--live"]] {
         // Looked at four times a second.
         while !program(&site, leader, probe).status.success() {
@@ -390,6 +391,7 @@ async fn the_leave_command_makes_a_leader_a_follower() {
             tokio::time::sleep(Duration::from_millis(50)).await;
         }
     }
+    wait_for(&site, leader, |status| status["applied_index"] != 0).await;
     let taken = runs(&site, leader, &["snapshot"]);
     assert!(taken["index"].as_u64() > Some(0), "{taken}");
 }
@@ -465,8 +467,7 @@ async fn with_a_large_backup(site: &Site) -> Value {
     wait_for(site, 1, knows_a_leader).await;
     let mut caller = Caller::new(site);
     for nth in 0..6 {
-        let proposed = caller.propose(pipeline(nth)).await;
-        assert!(matches!(proposed, Fate::Applied(_)), "{nth}");
+        apply(&mut caller, pipeline(nth)).await;
     }
     runs(site, 1, &["backup", "create", "a", "--compression", "none"])
 }

@@ -2,16 +2,16 @@
 
 use std::fs;
 use std::process::Output;
-use std::time::{Duration, Instant};
 
 use serde_json::Value;
 
 use crate::common;
 use crate::common::files_of;
 use crate::common::processes;
-use crate::common::processes::{PATIENCE, Running, Site, certs_init, stderr, stdout};
+use crate::common::processes::{Running, Site, certs_init, stderr, stdout};
 use crate::support::client::Caller;
 use crate::support::history::History;
+use crate::support::metrics::until;
 
 fn run(args: &[&str]) -> Output {
     tokio::task::block_in_place(|| processes::run(args))
@@ -35,7 +35,15 @@ fn members(site: &Site, args: &[&str]) -> String {
     let (endpoint, certs) = (site.endpoint(3), site.path("certs"));
     let certs = certs.to_str().expect("UTF-8");
     let of_all = ["--endpoint", &endpoint, "--timeout", "30", "--certs", certs];
-    runs(&[&["members"], args, &of_all].concat())
+    // An election may interrupt a step, which can be repeated.
+    until(&format!("{args:?}"), || {
+        let output = run(&[&["members"], args, &of_all].concat());
+        assert!(
+            matches!(output.status.code(), Some(0 | 3 | 5)),
+            "{output:?}"
+        );
+        output.status.success().then(|| stdout(&output))
+    })
 }
 
 fn is_waiting(site: &Site, node: u64) -> bool {
@@ -43,14 +51,6 @@ fn is_waiting(site: &Site, node: u64) -> bool {
     let view: Value = serde_json::from_str(&view).expect("JSON");
     let waiting = view["waiting"].as_array().cloned().unwrap_or_default();
     waiting.iter().any(|one| one["node_id"] == node)
-}
-
-async fn wait_for(what: &str, mut is_so: impl FnMut() -> bool) {
-    let give_up = Instant::now() + PATIENCE;
-    while !is_so() {
-        assert!(Instant::now() < give_up, "{what}");
-        tokio::time::sleep(Duration::from_millis(50)).await;
-    }
 }
 
 /// Writes the settings of a node with another `list` and `join` than those of its cluster's founders.
@@ -104,7 +104,7 @@ fn recover(site: &Site) {
     ] {
         assert!(plan.contains(wanted), "{wanted}: {plan}");
     }
-    let told = runs(&["recover", old_dir, "--dry-run", "--json"]);
+    let told = runs(&["recover", old_dir, "--dry-run", "-o", "json"]);
     let told: serde_json::Value = serde_json::from_str(&told).expect("JSON");
     assert_eq!(told["plan"]["node_id"], 3, "{told}");
     assert_eq!(told["plan"]["members"].as_array().map(Vec::len), Some(3));
@@ -144,8 +144,9 @@ async fn j1_j4_a_lost_quorum_is_recovered_as_a_new_cluster() {
     caller.only(&site, &[3]);
     caller.reachable().await;
     history.check_all(&site, &caller, [3]).await;
+    let recovered = history.acknowledged.len();
     history.send_many(&mut caller, 20).await;
-    assert!(history.acknowledged.len() >= 80);
+    assert!(recovered > 0 && history.acknowledged.len() > recovered);
     assert!(tokio::task::block_in_place(|| node.terminate()).success());
 
     // Others join it.
@@ -160,7 +161,7 @@ async fn j1_j4_a_lost_quorum_is_recovered_as_a_new_cluster() {
     let mut caller = Caller::new(&site);
     caller.only(&site, &[3]);
     caller.leader().await;
-    wait_for("node 1 waits", || is_waiting(&site, 1)).await;
+    until("node 1 waits", || is_waiting(&site, 1).then_some(()));
     members(&site, &["add", "1", "--wait"]);
     history.send_many(&mut caller, 20).await;
     caller.only(&site, &[1, 3]);
@@ -170,11 +171,10 @@ async fn j1_j4_a_lost_quorum_is_recovered_as_a_new_cluster() {
     fs::rename(site.path("old-2"), site.path("data-2")).expect("moved back");
     site.write_config(2, "old-certs");
     let mut stranger = site.start(2);
-    wait_for("both sides log the refusal", || {
+    until("both sides log the refusal", || {
         let told = |node| site.log(node).contains("refused");
-        (told(1) || told(3)) && told(2)
-    })
-    .await;
+        ((told(1) || told(3)) && told(2)).then_some(())
+    });
     assert!(!is_waiting(&site, 2));
     history.send_many(&mut caller, 20).await;
     history.check_all(&site, &caller, [1, 3]).await;

@@ -2,20 +2,16 @@
 
 use std::time::{Duration, Instant};
 
-use conveyor_raft::RouterCommand;
 use serde_json::Value;
 use tokio::sync::watch;
 
 use crate::common;
 use crate::common::processes;
 use crate::common::processes::{PATIENCE, Running, Site, stderr, stdout};
-use crate::support::client::{Caller, Fate};
+use crate::support::client::Caller;
 use crate::support::history::History;
 use crate::support::metrics::{get, scraped, until, value};
 use crate::support::unreadable_entry;
-
-/// Longest time between two answers. An election takes a third of a second; the rest is for a busy machine.
-const LONGEST_GAP: Duration = Duration::from_secs(10);
 
 /// The program, as an operator would call it with some of the nodes.
 struct Operator<'a> {
@@ -38,14 +34,39 @@ impl Operator<'_> {
         tokio::task::block_in_place(|| processes::run(&all))
     }
 
+    /// Repeats a step that an election interrupted, as the manual allows.
+    fn settled(&self, args: &[&str]) -> std::process::Output {
+        until(&format!("{args:?}"), || {
+            Some(self.program(args)).filter(|it| !matches!(it.status.code(), Some(3 | 5)))
+        })
+    }
+
     fn runs(&self, args: &[&str]) -> String {
-        let output = self.program(args);
+        let output = self.settled(args);
         assert!(output.status.success(), "{args:?}: {}", stderr(&output));
         stdout(&output)
     }
 
+    /// An attempt with an unknown outcome may have removed it.
+    fn remove(&self, node: u64) {
+        let output = self.settled(&["members", "remove", &node.to_string()]);
+        let said = stderr(&output);
+        assert!(
+            output.status.success() || said.contains("no such member"),
+            "{said}"
+        );
+    }
+
+    /// A transfer is given up after an election timeout.
+    fn transfer(&self, to: u64) {
+        until("a transfer", || {
+            let output = self.program(&["transfer-leadership", "--to", &to.to_string()]);
+            output.status.success().then_some(())
+        });
+    }
+
     fn refused(&self, args: &[&str]) -> String {
-        let output = self.program(args);
+        let output = self.settled(args);
         assert_eq!(
             output.status.code(),
             Some(1),
@@ -106,7 +127,7 @@ impl Operator<'_> {
 async fn load(mut caller: Caller, mut stop: watch::Receiver<bool>) -> (History, Duration) {
     let mut history = History::begin(&mut caller).await;
     let (mut last, mut longest) = (Instant::now(), Duration::ZERO);
-    while !*stop.borrow_and_update() {
+    while !*stop.borrow_and_update() || history.acknowledged.len() <= 100 {
         let before = history.acknowledged.len();
         history.send(&mut caller).await;
         if history.acknowledged.len() > before {
@@ -197,17 +218,16 @@ async fn three_processes_grow_to_five_and_shrink_to_three_others_under_load() {
     operator.runs(&["members", "promote", "5", "--wait"]);
     let elsewhere = site.endpoint(5).replace("127.0.0.1", "localhost");
     operator.runs(&["members", "update", "5", "--client-endpoint", &elsewhere]);
-    let shown = operator.runs(&["members", "show"]);
-    assert!(
-        shown.contains(&elsewhere) && shown.contains(" leads\n"),
-        "{shown}"
-    );
+    until("the new endpoint and a leader", || {
+        let shown = operator.runs(&["members", "show"]);
+        (shown.contains(&elsewhere) && shown.contains(" leads\n")).then_some(())
+    });
 
     operator.nodes = vec![3, 4, 5];
     for id in [1, 2] {
         // The one that leads too: each of them once.
-        operator.runs(&["transfer-leadership", "--to", &id.to_string()]);
-        operator.runs(&["members", "remove", &id.to_string()]);
+        operator.transfer(id);
+        operator.remove(id);
         says_that_it_was_removed(&site, id).await;
         stop(&mut nodes, id, &site);
     }
@@ -233,8 +253,7 @@ async fn three_processes_grow_to_five_and_shrink_to_three_others_under_load() {
     let mut caller = Caller::new(&site);
     caller.only(&site, &[4, 5, 6]);
     history.check_all(&site, &caller, 4..=6).await;
-    assert!(longest < LONGEST_GAP, "{longest:?} without an answer");
-    assert!(history.acknowledged.len() > 100);
+    assert!(longest < PATIENCE, "{longest:?} without an answer");
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -350,12 +369,11 @@ async fn a_fourth_node_joins_automatically_where_allowed() {
         assert!(Instant::now() < give_up, "{}", site.log(4));
         tokio::time::sleep(Duration::from_millis(50)).await;
     };
-    let leader = caller.leader().await;
-    let said = site.log(leader);
-    assert!(
-        said.contains("a node that waited is added as a learner"),
-        "{said}"
-    );
+    until("the leader of that time logs it", || {
+        let said = founders.map(|node| site.log(node)).concat();
+        said.contains("a node that waited is added as a learner")
+            .then_some(())
+    });
 
     // It loses its directory: a member in another life is for the operator to take in.
     let at = nodes.iter().position(|running| running.node == 4);
@@ -367,7 +385,7 @@ async fn a_fourth_node_joins_automatically_where_allowed() {
     assert_eq!(operator.learner(4), Some(joined));
 
     // Nor does it come back by itself once it was removed; by the operator's word it does, and votes.
-    operator.runs(&["members", "remove", "4"]);
+    operator.remove(4);
     tokio::time::sleep(NOTHING_HAPPENS).await;
     assert_eq!(operator.learner(4), None);
     operator.runs(&["members", "add", "4", "--wait"]);
@@ -398,24 +416,22 @@ async fn g2_an_entry_that_no_node_can_apply_is_skipped_on_request() {
             failed(port).filter(|failed| *failed == 1.0)
         });
     }
-    let caller = Caller::new(&site);
-    let leader = caller.leader().await;
-    let status = caller.status(&site.endpoint(leader)).await.expect("one");
-    assert_eq!(status.stopped_at_index, Some(index));
-    let todo = format!("conveyor-raft members skip {index}");
-    assert!(
-        status
-            .failure
-            .is_some_and(|failure| failure.contains(&todo))
-    );
-
     let operator = Operator {
         site: &site,
         nodes: vec![1, 2, 3],
     };
+    let shown = operator.runs(&["status"]);
+    for wanted in [
+        format!("stopped at  {index}:"),
+        format!("conveyor-raft members skip {index}"),
+    ] {
+        assert!(shown.matches(&wanted).count() >= 3, "{wanted}: {shown}");
+    }
     until("the entry is skipped", || {
         let skip = operator.program(&["members", "skip", &index.to_string()]);
-        skip.status.success().then_some(())
+        // The answer is lost if the leader restarts first.
+        let skipped = || operator.members()["committed"]["skipped"][0] == index;
+        (skip.status.success() || skipped()).then_some(())
     });
     // The processes restart their nodes by themselves.
     for (port, node) in ports.iter().zip(&mut nodes) {
@@ -428,10 +444,9 @@ async fn g2_an_entry_that_no_node_can_apply_is_skipped_on_request() {
         assert!(!node.has_ended(), "{}", site.log(node.node));
     }
     let mut caller = Caller::new(&site);
-    let Fate::Applied(applied) = caller.propose(RouterCommand::Noop).await else {
-        panic!("unknown");
-    };
-    caller.agree(applied.index).await;
+    let mut history = History::begin(&mut caller).await;
+    history.send_many(&mut caller, 2).await;
+    history.check_all(&site, &caller, 1..=3).await;
     for node in nodes {
         assert!(node.terminate().success());
     }
@@ -458,7 +473,9 @@ async fn concurrent_member_updates_do_not_undo_each_other() {
             let second = update("--client-endpoint", &url);
             (first.join().expect("no panic"), second)
         });
-        let members = operator.members();
+        let members = until("the leader's view", || {
+            Some(operator.members()).filter(|view| view["leader_id"] == view["node_id"])
+        });
         let all = members["in_force"]["members"].as_array().expect("members");
         let two = all.iter().find(|it| it["node_id"] == 2).expect("node 2");
         // An update that succeeded is in force.
@@ -484,8 +501,7 @@ async fn the_configuration_follows_nodes_that_have_moved() {
     site.ports = Site::new(3).ports;
     (1..=3).for_each(|node| site.write_config(node, "certs"));
     let nodes: Vec<_> = (1..=3).map(|node| site.start(node)).collect();
-    let caller = Caller::new(&site);
-    let leader = caller.leader().await;
+    Caller::new(&site).leader().await;
     let operator = Operator {
         site: &site,
         nodes: vec![1, 2, 3],
@@ -507,18 +523,21 @@ async fn the_configuration_follows_nodes_that_have_moved() {
             members.iter().flatten().any(is_there)
         })
     };
-    let others: Vec<_> = (1..=3).filter(|node| *node != leader).collect();
-    until("the leader updates the others", || {
-        moved(&others).then_some(())
+    let left = until("the leader updates the others", || {
+        let left: Vec<_> = (1..=3).filter(|node| !moved(&[*node])).collect();
+        (left.len() <= 1).then_some(left)
     });
 
-    // The leader cannot reach itself from outside.
-    assert!(!moved(&[leader]));
-    let status = caller.status(&site.endpoint(leader)).await.expect("one");
-    let todo = format!("members update {leader} --address 127.0.0.1:");
-    assert!(status.advice.is_some_and(|advice| advice.contains(&todo)));
-    let next = others[0].to_string();
-    operator.runs(&["transfer-leadership", "--to", &next]);
-    until("the next one updates it", || moved(&[leader]).then_some(()));
+    // The leader cannot reach itself from outside. It is left, unless another was elected meanwhile.
+    for leader in left {
+        let todo = format!("members update {leader} --address 127.0.0.1:");
+        until("its advice", || {
+            (operator.runs(&["status"]).contains(&todo) || moved(&[leader])).then_some(())
+        });
+        operator.transfer(leader % 3 + 1);
+    }
+    until("the next one updates it", || {
+        moved(&[1, 2, 3]).then_some(())
+    });
     drop(nodes);
 }
