@@ -151,7 +151,13 @@ fn it_prints_how_to_connect_and_cleans_up_on_ctrl_c() {
     let status = seen
         .iter()
         .find_map(|line| line.trim().strip_prefix("conveyor-raft status "));
-    let args: Vec<_> = status.expect(&text).split(' ').collect();
+    let mut args: Vec<_> = status.expect(&text).split(' ').collect();
+    let folder = fs::read_dir(temporary.path())
+        .expect("list")
+        .flatten()
+        .next();
+    let certs = folder.expect("its directory").path().join("certs");
+    args.extend(["--certs", certs.to_str().expect("UTF-8"), "--timeout", "30"]);
     let output = run(&[&["status"], args.as_slice()].concat());
     assert!(
         output.status.success() && stdout(&output).contains("leader"),

@@ -6,10 +6,9 @@ use std::time::{Duration, Instant};
 
 use conveyor_raft::grpc::{Edge, EdgeOptions, EdgeSecurity, Role, serve};
 use conveyor_raft::node::Applied;
-use conveyor_raft::quic::CredentialFiles;
 use conveyor_raft::router::RouterState;
 use conveyor_raft::wal::LogOptions;
-use conveyor_raft::{Cluster, Credentials, RaftConfig, RaftNode, RouterStateMachine};
+use conveyor_raft::{Cluster, RaftConfig, RaftNode, RouterStateMachine};
 use tokio::net::TcpListener;
 
 use crate::failure::{Context, Failure};
@@ -154,7 +153,7 @@ impl DevCluster {
 }
 
 async fn start_node(folder: &Folder, id: u64, ports: Ports) -> Result<(RaftNode, Edge), Failure> {
-    let credentials = Credentials::load(&CredentialFiles::in_dir(folder.certs(), id))?;
+    let credentials = folder.credentials(id)?;
     let listener = TcpListener::bind((Ipv4Addr::LOCALHOST, ports.clients)).await;
     let listener = listener.context(format!("port {} for clients", ports.clients))?;
     let endpoint = format!("http://{}", listener.local_addr()?);

@@ -1,15 +1,20 @@
-//! The directory of a trial cluster, with its certificates and logs.
+//! The directory of a trial cluster, with its secret and logs.
 
 use std::fs;
 use std::net::{Ipv4Addr, TcpListener, UdpSocket};
 use std::path::{Path, PathBuf};
 
-use conveyor_raft::quic::certs::{InitOptions, LEAF_DAYS, init};
+use conveyor_raft::Credentials;
+use conveyor_raft::quic::certs::ClusterCa;
+use conveyor_raft::quic::{ClientRole, CredentialFiles, Secret};
 use serde::{Deserialize, Serialize};
 
 use crate::failure::{Context, Failure};
 
 const NOTE: &str = "dev.toml";
+const SECRET: &str = "secret";
+const CERTS: &str = "certs";
+const CLUSTER: &str = "dev";
 
 /// A directory, removed on drop if it is temporary.
 pub(super) struct Folder {
@@ -59,8 +64,17 @@ impl Folder {
         })
     }
 
-    pub(super) fn certs(&self) -> PathBuf {
-        self.path.join("certs")
+    pub(super) fn credentials(&self, node: u64) -> Result<Credentials, Failure> {
+        let (secret, certs) = (self.path.join(SECRET), self.path.join(CERTS));
+        // The logs of an earlier release belong to the cluster id in its certificates.
+        if !secret.exists() && certs.join("node-1").exists() {
+            return Ok(Credentials::load(&CredentialFiles::in_dir(certs, node))?);
+        }
+        Ok(Credentials::from_secret(
+            &Secret::load(secret)?,
+            CLUSTER,
+            node,
+        )?)
     }
 
     pub(super) fn data(&self, node: u64) -> PathBuf {
@@ -90,13 +104,11 @@ fn make(dir: &Path, nodes: u64) -> Result<Vec<Ports>, Failure> {
             dir.display()
         )));
     }
-    let options = InitOptions {
-        label: "dev".to_owned(),
-        nodes: (1..=nodes).collect(),
-        hosts: ["localhost", "127.0.0.1", "::1"].map(str::to_owned).into(),
-        days: LEAF_DAYS,
-    };
-    init(dir.join("certs"), &options)?;
+    let secret = Secret::generate()?;
+    secret.save(dir.join(SECRET))?;
+    // For scripts that give `--certs` to every cluster.
+    let ca = ClusterCa::from_secret(&secret, CLUSTER)?;
+    ca.export_client(dir.join(CERTS), ClientRole::Operator, "operator")?;
     let note = Note {
         nodes: free_ports(nodes).context("cannot find free ports")?,
     };
@@ -133,6 +145,25 @@ mod tests {
         assert_eq!(first, again);
         let other = Folder::open(Some(&path), 5).err().expect("refused");
         assert!(other.to_string().contains("--nodes 3"), "{other}");
+    }
+
+    #[test]
+    fn a_directory_without_a_secret_keeps_its_certificates() {
+        use conveyor_raft::quic::certs::{InitOptions, init};
+        let folder = Folder::open(None, 1).expect("folder");
+        fs::remove_file(folder.path.join(SECRET)).expect("a secret");
+        fs::remove_dir_all(folder.path.join(CERTS)).expect("certificates");
+        let options = InitOptions {
+            label: CLUSTER.to_owned(),
+            nodes: vec![1],
+            hosts: Vec::new(),
+            days: 1,
+        };
+        let made = init(folder.path.join(CERTS), &options).expect("certificates");
+        assert_eq!(
+            folder.credentials(1).expect("loaded").cluster(),
+            made.cluster
+        );
     }
 
     #[test]

@@ -42,7 +42,7 @@ pub(crate) struct DevArgs {
     #[arg(long, default_value_t = 3, value_parser = clap::value_parser!(u64).range(1..=9))]
     nodes: u64,
 
-    /// Directory for certificates and logs; an existing one is continued. Default: a temporary directory that is
+    /// Directory for the secret and the logs; an existing one is continued. Default: a temporary directory that is
     /// removed at exit
     #[arg(long)]
     dir: Option<PathBuf>,
