@@ -60,7 +60,7 @@ fn propose_lists_ten_lines_of_each_kind_and_all_as_json() {
         assert_eq!(line["outcome"], ["rejected", "invalid"][nth % 2]);
     }
     exits(&site, &format!("propose {REJECTED}"), 1);
-    exits(&site, &format!("propose --json {REJECTED}"), 0);
+    exits(&site, &format!("propose --json {REJECTED}"), 1);
 }
 
 #[test]
@@ -118,4 +118,28 @@ fn a_command_from_a_pipe_is_answered_before_the_next_arrives() {
     }
     drop(input);
     assert!(child.wait().expect("ends").success());
+}
+
+#[test]
+fn a_look_alike_id_costs_its_line_and_its_character_is_named() {
+    let (site, _node) = single();
+    let lines = ["a", "a\u{a0}", "b"].map(|id| json!({ "CreatePipeline": { "pipeline_id": id } }));
+    let path = site.path("day");
+    fs::write(&path, json!(lines).to_string()).expect("written");
+    let dev = run(&[
+        "dev",
+        "--nodes=1",
+        "--exit",
+        "--input",
+        path.to_str().expect("UTF-8"),
+    ]);
+    let propose = exits(&site, "propose --file day", 1);
+    for said in [stderr(&dev), stderr(&propose)] {
+        assert!(
+            said.contains("line 1, item 2: ") && said.contains("U+00A0"),
+            "{said}"
+        );
+    }
+    assert!(stdout(&dev).contains("2 pipelines"), "{dev:?}");
+    assert_eq!(stdout(&propose).matches("applied").count(), 2);
 }

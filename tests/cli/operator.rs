@@ -5,7 +5,7 @@ use std::path::Path;
 use std::process::{Command, Stdio};
 
 use crate::common::processes::{BINARY, Site, run, stderr, stdout};
-use crate::node::{command, exits, json, patient, until};
+use crate::node::{command, exits, json, patient, single, until};
 
 #[test]
 fn a_cluster_of_one_grows_to_three_by_members_add_alone() {
@@ -72,4 +72,38 @@ fn the_first_examples_of_the_help_need_no_files() {
             stderr(&output)
         );
     }
+}
+
+#[test]
+fn before_the_cluster_exists_status_names_the_missing_node_and_health_the_reason() {
+    let site = Site::new(3);
+    let _nodes = [site.start(1), site.start(2)];
+    let third = format!("waits for   node 3 at 127.0.0.1:{}", site.ports[2].0);
+    until(&site, "status --all", |output| {
+        let text = stdout(output);
+        text.contains(&third) && text.matches("waits for").count() == 1
+    });
+    let output = exits(&site, "health -o json", 3);
+    assert_eq!(stderr(&output), "error: not ready: no leader is known\n");
+    assert_eq!(json(&output)["reason"], "no leader is known");
+}
+
+#[test]
+fn a_dump_shows_commands_as_propose_takes_them() {
+    let (site, node) = single();
+    let create = r#"{"CreatePipeline":{"pipeline_id":"a","name":"b","config":"c"}}"#;
+    exits(&site, &format!("propose {create}"), 0);
+    node.kill();
+    let dir = site.path("data-1");
+    let dump = |format| {
+        stdout(&run(&[
+            "wal",
+            "dump",
+            dir.to_str().expect("UTF-8"),
+            "-o",
+            format,
+        ]))
+    };
+    assert!(dump("text").contains(create), "{}", dump("text"));
+    assert!(dump("json").contains(r#""command":{"CreatePipeline":"#));
 }

@@ -69,7 +69,8 @@ pub(crate) fn follow(
             out.push(lines.join("\n"));
             continue;
         }
-        let lost = lost(before, &now);
+        let before = corrected(line, before);
+        let lost = lost(&before, &now);
         if !lost.is_empty() {
             missing.push(format!("{line}\n{}\n{stderr}", lost.join("\n")));
         }
@@ -82,6 +83,14 @@ pub(crate) fn follow(
         "missing or changed since the release:\n\n{}",
         missing.join("\n")
     );
+}
+
+/// The one exception: the release's `propose` exited with 0 after a rejection, though its manual said 1.
+fn corrected(call: &str, answer: &str) -> String {
+    match call.starts_with("> propose ") && answer.contains("\n.reason ") {
+        true => answer.replacen("exit 0", "exit 1", 1),
+        false => answer.to_owned(),
+    }
 }
 
 /// Exit code, and each JSON line or its shape.

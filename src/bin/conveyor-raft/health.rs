@@ -1,6 +1,7 @@
 //! `conveyor-raft health`.
 
 use clap::Args;
+use conveyor_raft::grpc::HEALTH_REASON;
 use serde_json::json;
 use tonic_health::pb::HealthCheckRequest;
 use tonic_health::pb::health_check_response::ServingStatus;
@@ -12,8 +13,6 @@ use crate::output::say;
 
 const LIVE: &str = "conveyor.raft.v1.Live";
 const READY: &str = "conveyor.raft.v1.Router";
-/// The header in which a node says why the check fails; older releases send none.
-const REASON: &str = "conveyor-raft-reason";
 
 /// Check whether a node is ready, or live, for probes.
 ///
@@ -48,9 +47,10 @@ pub(crate) async fn run(args: HealthArgs) -> Result<(), Failure> {
     }
     let reason = answer
         .metadata()
-        .get(REASON)
+        .get(HEALTH_REASON)
         .and_then(|it| it.to_str().ok());
     client.print(&json!({ word: false, "reason": reason }), |_| ())?;
+    // Nodes of older releases give none.
     let reason = reason.unwrap_or("see `status`");
     Err(Failure::new(format!("not {word}: {reason}")).with(Exit::Unavailable))
 }

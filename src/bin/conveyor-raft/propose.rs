@@ -29,8 +29,7 @@ const BATCH_BYTES: usize = 1 << 20;
 /// command is printed, and at the end the first ten that the state machine rejected; these have no effect.
 ///
 /// The exit code is 1 if a line is not a command or was rejected, 3 if no leader accepted a command within the timeout,
-/// and 5 if an outcome is still unknown after the timeout. With -o json a rejection is a result, not a failure: read
-/// the `outcome` of each line.
+/// and 5 if an outcome is still unknown after the timeout.
 #[derive(Debug, Args)]
 #[command(after_help = "Examples:\n  \
         conveyor-raft propose --endpoint http://127.0.0.1:50051 \
@@ -99,7 +98,7 @@ pub(crate) async fn run(args: ProposeArgs) -> Result<(), Failure> {
     };
     let result = run.all(source.spawn()?).await;
     run.bar.finish_and_clear();
-    if run.rejected.count > 0 {
+    if run.rejected.count > 0 && !client.json {
         note!("rejected: {}", run.rejected);
     }
     result.map_err(|failure| cut_short(failure, run.unknown))?;
@@ -141,7 +140,6 @@ struct Run<'a> {
     next: Option<Item>,
     pace: Option<Pace>,
     invalid: Problems,
-    /// Empty with JSON, where a rejection is no failure.
     rejected: Problems,
     unknown: u64,
     bar: ProgressBar,
@@ -222,10 +220,9 @@ impl Run<'_> {
     }
 
     fn print(&mut self, place: Place, outcome: &CommandOutcome) -> Result<(), Failure> {
-        let json = self.client.json;
         match outcome {
             CommandOutcome::Unknown { .. } => self.unknown += 1,
-            CommandOutcome::Rejected(it) if !json => {
+            CommandOutcome::Rejected(it) => {
                 self.rejected
                     .add(place, format_args!("{}: {}", it.reason, it.message));
             }
@@ -236,7 +233,7 @@ impl Run<'_> {
             }
             _ => {}
         }
-        let line = match json {
+        let line = match self.client.json {
             true => Some(output::json(&Line { place, outcome })?),
             false => outcome.text().map(|text| format!("{place}: {text}")),
         };

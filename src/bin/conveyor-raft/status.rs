@@ -132,6 +132,9 @@ fn print(endpoint: &str, status: &StatusResponse, links: bool) {
     say!("  cluster     {}", status.cluster_id);
     say!("  incarnation {}", status.incarnation);
     for peer in &status.peers {
+        if status.last_index == 0 && !peer.connected {
+            say!("  waits for   node {} at {}", peer.node_id, peer.address);
+        }
         print_peer(peer, links);
     }
     if !status.refusals.is_empty() {

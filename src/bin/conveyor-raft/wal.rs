@@ -6,14 +6,19 @@ use std::path::PathBuf;
 use std::sync::Arc;
 
 use clap::{ArgGroup, Args, Subcommand, ValueEnum};
+use conveyor_raft::node::decode_command;
 use conveyor_raft::wal::{
     BatchItem, DirReader, EntryItem, HeaderItem, Item, LogEnd, LogOptions, MappedDir, Medium,
     MetaItem, OpenError, RepairPlan, StopItem, Verified, inspect, plan_repair, repair, verify,
 };
+use conveyor_raft::{RouterCommand, RouterStateMachine};
 use jiff::Timestamp;
 
 use crate::failure::Failure;
 use crate::output::{self, FormatArgs, count, note, say};
+
+/// Characters of a command in a line of text.
+const COMMAND_CHARS: usize = 400;
 
 /// Inspect, verify and repair a node's log on disk.
 ///
@@ -35,8 +40,8 @@ enum WalCommand {
 /// Print the contents of the log files, as far as they can be read.
 ///
 /// Prints term, vote and log start (never the directory's secrets), HINT, each segment header, and each batch with
-/// its entries. Damage is reported, and reading continues with the next intact batch. Use `verify` to find out
-/// whether the log would open.
+/// its entries. Commands are shown as `propose` takes them; long ones in full with -o json only. Damage is reported,
+/// and reading continues with the next intact batch. Use `verify` to find out whether the log would open.
 #[derive(Debug, Args)]
 #[command(after_help = "Examples:\n  \
         conveyor-raft wal dump /var/lib/conveyor-raft\n  \
@@ -161,13 +166,36 @@ fn note_use(files: &DirReader) -> bool {
 
 fn json_line(item: &Item<'_>, args: &WalDumpArgs) -> String {
     let mut value = serde_json::to_value(item).unwrap_or_default();
-    if let (Item::Entry(entry), Some(form)) = (item, args.payloads)
-        && let Some(fields) = value.as_object_mut()
-    {
-        let shown = preview(entry.payload, form, args.preview);
-        fields.insert("payload".to_owned(), shown.into());
+    if let Item::Entry(entry) = item {
+        if let Some(form) = args.payloads {
+            value["payload"] = preview(entry.payload, form, args.preview).into();
+        }
+        if let Some(command) = command(entry) {
+            value["command"] = serde_json::to_value(command).unwrap_or_default();
+        }
     }
     value.to_string()
+}
+
+/// None for other entries, and for commands of another state machine or a newer release.
+fn command(entry: &EntryItem<'_>) -> Option<RouterCommand> {
+    let payload = (entry.kind == "command").then_some(entry.payload)?;
+    decode_command::<RouterStateMachine>(payload).ok()
+}
+
+fn command_text(entry: &EntryItem<'_>) -> Option<String> {
+    let text = serde_json::to_string(&command(entry)?).ok()?;
+    // JSON leaves some control characters as they are, which a terminal would interpret.
+    let escaped = |char: char| match char.is_control() {
+        true => format!("\\u{:04x}", u32::from(char)),
+        false => char.to_string(),
+    };
+    Some(
+        output::shortened(&text, COMMAND_CHARS)
+            .chars()
+            .map(escaped)
+            .collect(),
+    )
 }
 
 fn text_line(item: &Item<'_>, args: &WalDumpArgs) -> String {
@@ -270,9 +298,11 @@ fn entry_text(entry: &EntryItem<'_>, args: &WalDumpArgs) -> String {
         Ok(Ok(time)) => time.to_string(),
         _ => format!("{} us", entry.time_us),
     };
-    let payload = args.payloads.map_or(String::new(), |form| {
-        format!("  {}", preview(entry.payload, form, args.preview))
-    });
+    let payload = match args.payloads {
+        Some(form) => Some(preview(entry.payload, form, args.preview)),
+        None => command_text(entry),
+    };
+    let payload = payload.map_or(String::new(), |text| format!("  {text}"));
     format!(
         "  {:>10}    {}.{} {} {} bytes  {time}{payload}",
         entry.offset,

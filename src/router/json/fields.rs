@@ -10,10 +10,14 @@ use serde_json::{Map, Value};
 use crate::proto::BASE64_PREFIX;
 use crate::router::EventTime;
 
-/// A number that may be written as a string.
+/// A number that may be written as a string, or with a point, as spreadsheets do. Beyond 15 digits those may have
+/// rounded it.
 pub(super) fn unsigned(value: &Value) -> Option<u64> {
     match value {
-        Value::Number(number) => number.as_u64(),
+        Value::Number(number) => number.as_u64().or_else(|| {
+            let float = number.as_f64()?;
+            (float.fract() == 0.0 && (0.0..1e15).contains(&float)).then_some(float as u64)
+        }),
         Value::String(text) => text.parse().ok(),
         _ => None,
     }

@@ -162,7 +162,14 @@ impl<'a> Feeder<'a> {
                     item
                 }
             }?;
-            match item.value {
+            // The check of the client edge, which these commands do not pass.
+            let checked = item
+                .value
+                .and_then(|line| match line.command.validate_names() {
+                    Ok(()) => Ok(line),
+                    Err(error) => Err(error.to_string()),
+                });
+            match checked {
                 Ok(line) => self.waiting.push_back(Command {
                     place: item.place,
                     position: item.position,

@@ -133,3 +133,19 @@ impl Resource {
         }
     }
 }
+
+#[cfg(test)]
+#[test]
+fn a_resource_gets_the_ids_that_the_operator_gives_it() {
+    let mut list = List::default();
+    let resource = serde_json::json!({
+        "kind": "Pipeline", "metadata": { "name": "p" },
+        "spec": { "source": "a", "steps": ["b"], "sink": "c", "enabled": false },
+    });
+    list.add(&resource).expect("a pipeline");
+    let config = &list.pipelines[0];
+    assert_eq!((&*config.id, config.enabled), ("default/p", false));
+    assert!(config.stages.iter().map(|it| &it.name).eq(["a", "b", "c"]));
+    let edges = config.edges.iter().map(|it| [&it.from_stage, &it.to_stage]);
+    assert!(edges.eq([["p-source", "p-transform-0"], ["p-transform-0", "p-sink"]]));
+}

@@ -18,6 +18,7 @@ use serde_json::Value;
 use tokio::sync::mpsc;
 
 use crate::failure::{Context, Failure};
+use crate::output::note;
 
 pub(crate) use problems::Problems;
 pub(crate) use text::read_text;
@@ -147,9 +148,13 @@ fn check(bytes: Bytes) -> io::Result<()> {
     }
     match first_error.filter(|_| !has_json) {
         Some((place, why)) => Err(unreadable(format!(
-            "no line of it is JSON ({place}: {why}): write JSON objects, as in the examples of --help"
+            "no line of it is valid ({place}: {why}): write JSON objects, as in the examples of --help"
         ))),
-        None => Ok(()),
+        None if has_json => Ok(()),
+        None => {
+            note!("note: the input is empty");
+            Ok(())
+        }
     }
 }
 

@@ -62,6 +62,7 @@ fn every_form_gives_the_same_values_from_files_and_without_delay_from_pipes() {
         (format!("{a:#},{b:#}").replace("  ", ""), [1, 5]),
         (format!("{a}\n{{\"B\":\n [{{\"Noop\":{{}}}}]}}"), [1, 2]),
         (format!("{both}"), [1, 1]),
+        (format!("```json\n// two\n{both}\n```"), [3, 3]),
         (format!("{both:#}"), [2, 7]),
         (format!("[{a},]\n[]\n[\n# more\n{b}]"), [1, 5]),
     ] {
@@ -94,6 +95,7 @@ fn an_invalid_line_costs_no_other_line() {
         b"{\"A\":{\"b\":1}",
         b"{\"A\":\"b",
         b"{} {}",
+        b"{\"A\":1,\"A\":2}",
         b"[INFO] done",
         b"\xff",
     ] {
@@ -113,10 +115,11 @@ fn an_unreadable_file_is_refused_whole_with_its_cause() {
         (b"{}\n{\"caf\xe9\":1}\n", "line 2: not UTF-8"),
         (b"[{},\n{\"caf\xe9\":1}]", "line 2: not UTF-8"),
         (b"[{},\n{}", "lacks its ]"),
+        (b"{\n \"A\": 1,\n \"A\": 2}", "in one object twice"),
         (b"[1]", "expected a JSON object"),
         (b"{}\n{\n \"a\": {\n", "begins in line 2 has no end"),
         (b"{}\n{\n \"a\": 1\n \"b\": 2}", "line 4: expected `,`"),
-        (b"command;id\nNoop;1\n", "no line of it is JSON"),
+        (b"command;id\nNoop;1\n", "no line of it is valid"),
         ("{\u{201c}a\u{201d}:1}".as_bytes(), "curly quotes"),
         (b"PK\x03\x04...", "zip archive"),
         (b"\x28\xb5\x2f\xfd...", "zstd"),
@@ -147,4 +150,13 @@ fn an_argument_counts_as_a_line() {
     let items = Source::of_arguments(arguments).items;
     let places: Vec<_> = items.map(|it| it.place.to_string()).collect();
     assert_eq!(places, ["line 1", "line 2, item 1", "line 2, item 2"]);
+}
+
+#[test]
+fn a_whole_number_may_have_a_point_unless_it_may_be_rounded() {
+    let read = |number: f64| command(json!({ "Noop": {}, "at_ms": number })).ok()?.at_ms;
+    assert_eq!(
+        [88120.0, 1.5, -1.0, 1e15].map(read),
+        [Some(88120), None, None, None]
+    );
 }

@@ -3,10 +3,11 @@
 //! A syntax error in a value of one line costs that line. Elsewhere it ends the input: the start of the next value
 //! would be a guess, and a part of a command could be taken for a command.
 
+use std::fmt;
 use std::io::{self, BufRead, BufReader, Read};
 
-use serde::Deserialize;
-use serde_json::Value;
+use serde::de::{self, Deserialize, Deserializer, MapAccess, Visitor};
+use serde_json::{Map, Value};
 
 use super::text::{Bytes, NOT_UTF8, as_text};
 use super::{MAX_VALUE, Place, unreadable};
@@ -63,7 +64,7 @@ impl Values {
                 }
                 (Some(_), None) => match self.next_line()? {
                     Some(parsed) => {
-                        self.has_lines = true;
+                        self.has_lines |= parsed.is_ok();
                         return Ok(Some((place, parsed)));
                     }
                     None => continue,
@@ -107,11 +108,14 @@ impl Values {
         };
         // Files that were joined have byte-order marks inside, and by Windows' `copy` a Ctrl-Z at the end.
         let text = text.trim_matches(|it: char| it.is_whitespace() || "\u{feff}\x1a".contains(it));
-        if text.is_empty() || text.starts_with('#') {
+        if text.is_empty() || ["#", "//", "```"].iter().any(|it| text.starts_with(it)) {
             return Ok(None);
         }
         let error = match serde_json::from_str(text.trim_end_matches(',')) {
-            Ok(value) => return Ok(Some(Ok(value))),
+            Ok(Outermost(value)) => return Ok(Some(Ok(value))),
+            Err(error) if error.is_data() && text.starts_with('{') => {
+                return Ok(Some(Err(cause(&error))));
+            }
             Err(error) => error,
         };
         // Unlike a line that was cut off, an object that continues does so further in, or after a brace alone.
@@ -127,15 +131,15 @@ impl Values {
             true => ": replace curly quotes by \"",
             false => "",
         };
-        let why = format!("not a JSON value: {why} at column {column}{cure}");
+        let why = format!("not a JSON object: {why} at column {column}{cure}");
         Ok(Some(Err(why)))
     }
 
     /// Reads the object or string that begins with `start` in line `first`, and nothing behind it.
     fn rest_of_value(&mut self, start: &str, first: u64) -> io::Result<Value> {
         let mut text = start.as_bytes().chain(self).take(MAX_VALUE);
-        let value = Value::deserialize(&mut serde_json::Deserializer::from_reader(&mut text));
-        value.map_err(|error| {
+        let value = Outermost::deserialize(&mut serde_json::Deserializer::from_reader(&mut text));
+        value.map(|it| it.0).map_err(|error| {
             let value = format!("the JSON value that begins in line {first}");
             unreadable(match cause(&error).as_str() {
                 _ if error.is_io() => return error.into(),
@@ -156,6 +160,40 @@ impl Read for Values {
             self.line += u64::from(*byte == b'\n');
         }
         Ok(read)
+    }
+}
+
+/// An object or a string. A plain [`Value`] would keep only the last of two commands with one name.
+struct Outermost(Value);
+
+impl<'de> Deserialize<'de> for Outermost {
+    fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
+        deserializer.deserialize_any(UniqueKeys).map(Self)
+    }
+}
+
+struct UniqueKeys;
+
+impl<'de> Visitor<'de> for UniqueKeys {
+    type Value = Value;
+
+    fn expecting(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str("`{`")
+    }
+
+    fn visit_str<E>(self, text: &str) -> Result<Value, E> {
+        Ok(text.into())
+    }
+
+    fn visit_map<A: MapAccess<'de>>(self, mut entries: A) -> Result<Value, A::Error> {
+        let mut object = Map::new();
+        while let Some(key) = entries.next_key::<String>()? {
+            if object.contains_key(&key) {
+                return Err(de::Error::custom(format!("{key:?} is in one object twice")));
+            }
+            object.insert(key, entries.next_value()?);
+        }
+        Ok(object.into())
     }
 }
 
