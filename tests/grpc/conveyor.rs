@@ -730,7 +730,8 @@ async fn backups_are_made_sent_and_checked() {
         .into_inner();
     assert!(restored.success && restored.state.is_some());
     let cut = tokio_stream::iter(chunks.into_iter().take(1));
-    backups.upload_snapshot(cut).await.expect_err("only a part");
+    let refused = backups.upload_snapshot(cut).await.expect_err("only a part");
+    assert!(refused.details().is_empty() && !refused.message().is_empty());
     let listed = backups
         .list_snapshots(ListSnapshotsRequest {})
         .await

@@ -31,7 +31,9 @@ impl BackupService for Backups {
             snapshot_id: request.snapshot_id,
             compression: String::new(),
         });
-        let made = Backup::create_snapshot(&self.0, request).await?;
+        let made = Backup::create_snapshot(&self.0, request)
+            .await
+            .map_err(in_words)?;
         Ok(made.map(|made| CreateSnapshotResponse {
             snapshot_id: made.snapshot_id,
             size_bytes: made.size_bytes,
@@ -51,7 +53,9 @@ impl BackupService for Backups {
             snapshot_id: request.snapshot_id,
             offset: 0,
         });
-        let chunks = Backup::stream_snapshot(&self.0, request).await?;
+        let chunks = Backup::stream_snapshot(&self.0, request)
+            .await
+            .map_err(in_words)?;
         let chunk = |chunk: own::SnapshotChunk| DataChunk {
             data: chunk.data,
             offset: chunk.offset,
@@ -68,7 +72,7 @@ impl BackupService for Backups {
             snapshot_id: request.snapshot_id,
         });
         match Backup::delete_snapshot(&self.0, request).await {
-            Err(error) if error.code() != Code::NotFound => Err(error),
+            Err(error) if error.code() != Code::NotFound => Err(in_words(error)),
             _ => Ok(Response::new(DeleteSnapshotResponse { success: true })),
         }
     }
@@ -90,7 +94,7 @@ impl BackupService for Backups {
             Ok(chunk.data)
         });
         // A file that was cut off fails its own checks: the mark of the last chunk says nothing more.
-        let taken = self.0.take_unannounced(pieces).await?;
+        let taken = self.0.take_unannounced(pieces).await.map_err(in_words)?;
         Ok(Response::new(UploadSnapshotResponse {
             success: true,
             snapshot_id: taken.id.to_string(),
@@ -108,7 +112,8 @@ impl BackupService for Backups {
             target_cluster_id: cluster,
         });
         let restored = Backup::restore_snapshot(&self.0, request)
-            .await?
+            .await
+            .map_err(in_words)?
             .into_inner();
         let of = restored.snapshot.unwrap_or_default();
         let message = match restored.restored {
@@ -148,7 +153,9 @@ impl BackupService for Backups {
         request: Request<ListSnapshotsRequest>,
     ) -> Result<Response<ListSnapshotsResponse>, Status> {
         let request = request.map(|_| own::ListSnapshotsRequest {});
-        let listed = Backup::list_snapshots(&self.0, request).await?;
+        let listed = Backup::list_snapshots(&self.0, request)
+            .await
+            .map_err(in_words)?;
         let mut snapshots = listed.into_inner().snapshots;
         snapshots.sort_by_key(|snapshot| std::cmp::Reverse(snapshot.timestamp));
         let info = |snapshot: SnapshotMetadata| SnapshotInfo {
@@ -162,6 +169,11 @@ impl BackupService for Backups {
             snapshots: snapshots.into_iter().map(info).collect(),
         }))
     }
+}
+
+/// Without the details, which Conveyor's command line prints as a list of bytes.
+fn in_words(status: Status) -> Status {
+    Status::new(status.code(), status.message())
 }
 
 fn count(count: u64) -> u32 {
