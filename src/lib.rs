@@ -37,12 +37,12 @@
 //! * [`core`]: the protocol as a pure state machine, without clock, file or socket.
 //! * [`wal`]: the log. [`entry`] has the frame that is the same on disk and on the wire.
 //! * [`network`]: the seam to the peers; [`quic`] is the transport behind it.
-//! * [`state_machine`]: the trait to implement for your own state; [`router`]: Conveyor's, an application of it.
+//! * [`state_machine`]: the traits to implement for your own state; [`router`]: Conveyor's, an application of it.
 //! * [`snapshot`]: when a replica's snapshots are taken; `backup` (feature `backup`): files that hold a
 //!   state; `grpc` (feature `grpc`): the client edge; `client` (feature `client`): its Rust client.
 //!
 //! # What it is not
-//! It is no database and no message broker: it keeps a state that fits in memory. It does not
+//! It is no database and no message broker: the state is in memory, or in a store of yours. It does not
 //! shard: one cluster is one log. It does not tolerate nodes that lie (Byzantine faults): whoever
 //! holds a peer certificate is trusted to follow the protocol.
 //!
@@ -100,7 +100,7 @@ pub use quic::{Credentials, RaftTransport, RaftTransportService, Secret};
 #[doc(hidden)]
 pub use released::error::*;
 pub use router::{RouterCommand, RouterState, RouterStateMachine};
-pub use state_machine::StateMachine;
+pub use state_machine::{DiskStateMachine, OnDisk, StateMachine};
 pub use types::{LogId, LogIndex, NodeId, Term};
 pub use wal::LogStorage;
 

@@ -10,8 +10,9 @@ pub(crate) mod ratios;
 pub(crate) mod router;
 pub(crate) mod tuning;
 
+use std::io::Write;
 use std::net::{SocketAddr, UdpSocket};
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
 use conveyor_raft::quic::certs::{self, GeneratedCerts};
@@ -37,6 +38,26 @@ pub(crate) fn free_addresses(count: usize) -> Vec<SocketAddr> {
     let sockets: Vec<UdpSocket> = (0..count).map(bind).collect();
     let address = |socket: &UdpSocket| socket.local_addr().expect("its address");
     sockets.iter().map(address).collect()
+}
+
+/// The peers' certificates as files, for nodes in other processes.
+pub(crate) fn write_certs(folder: &Path, made: &GeneratedCerts) -> std::io::Result<()> {
+    use std::os::unix::fs::OpenOptionsExt;
+    let write = |path: PathBuf, text: &str| {
+        let mut options = std::fs::OpenOptions::new();
+        let file = options.write(true).create_new(true).mode(0o600).open(path);
+        file.and_then(|mut file| file.write_all(text.as_bytes()))
+    };
+    std::fs::create_dir(folder)?;
+    write(folder.join("peer-ca.pem"), &made.ca.peer_ca().cert)?;
+    write(folder.join("peer-ca.crl"), made.ca.peer_crl())?;
+    for node in &made.nodes {
+        let of_node = folder.join(format!("node-{}", node.node));
+        std::fs::create_dir(&of_node)?;
+        write(of_node.join("peer.pem"), &node.peer.cert)?;
+        write(of_node.join("peer.key"), &node.peer.key)?;
+    }
+    Ok(())
 }
 
 /// A node's figures are published now and then, not with every write. Those of a healthy follower never

@@ -1,13 +1,13 @@
 //! The processes, and whoever kills them.
 
 use std::io::{BufRead, BufReader, Write};
-use std::path::{Path, PathBuf};
+use std::path::Path;
 use std::process::{Child, Command, Stdio};
 use std::sync::mpsc::{Receiver, RecvTimeoutError, Sender, channel};
 use std::time::{Duration, Instant};
 
 use conveyor_raft::NodeId;
-use conveyor_raft::quic::certs::{self, GeneratedCerts};
+use conveyor_raft::quic::certs;
 use rustix::process::{Pid, Signal, kill_process};
 use rustix::time::{ClockId, clock_gettime};
 use tempfile::TempDir;
@@ -46,30 +46,12 @@ pub(crate) struct Processes {
     heard: Sender<(NodeId, String)>,
 }
 
-fn write_certs(folder: &Path, made: &GeneratedCerts) -> std::io::Result<()> {
-    use std::os::unix::fs::OpenOptionsExt;
-    let write = |path: PathBuf, text: &str| {
-        let mut options = std::fs::OpenOptions::new();
-        let file = options.write(true).create_new(true).mode(0o600).open(path);
-        file.and_then(|mut file| file.write_all(text.as_bytes()))
-    };
-    std::fs::create_dir(folder)?;
-    write(folder.join("peer-ca.pem"), &made.ca.peer_ca().cert)?;
-    write(folder.join("peer-ca.crl"), made.ca.peer_crl())?;
-    for node in &made.nodes {
-        let of_node = folder.join(format!("node-{}", node.node));
-        std::fs::create_dir(&of_node)?;
-        write(of_node.join("peer.pem"), &node.peer.cert)?;
-        write(of_node.join("peer.key"), &node.peer.key)?;
-    }
-    Ok(())
-}
-
 impl Processes {
     pub(crate) fn start(folder: &Path) -> Self {
         let folder = tempfile::tempdir_in(folder).expect("a folder");
         let made = certs::generate("failover", &NODES, &[]).expect("certificates");
-        write_certs(&folder.path().join("certs"), &made).expect("certificates are written");
+        crate::common::write_certs(&folder.path().join("certs"), &made)
+            .expect("certificates are written");
         let addresses = crate::common::free_addresses(NODES.len());
         let (heard, lines) = channel();
         let mut processes = Self {

@@ -211,6 +211,12 @@ impl RaftCore {
             .and_then(Peer::snapshot_sent)
     }
 
+    /// Whether the next entry for a peer of this leader was compacted away.
+    pub(crate) fn needs_snapshot(&self, node: NodeId) -> bool {
+        let behind = |peer: &Peer| peer.next <= self.log_start().index;
+        self.role == RaftRole::Leader && self.peers.get(&node).is_some_and(behind)
+    }
+
     // ---- receiving ----
 
     pub(super) fn on_snapshot_offer(

@@ -12,7 +12,9 @@ use super::context::NodeContext;
 use super::pending::{Outcome, PendingProposal};
 use super::recovery_point::RecoveryPoint;
 use super::replica_state::{FrozenState, ReplicaState, panic_text};
+use super::snapshotter::SnapshotEvent;
 use super::state_view::{self, CurrentState};
+use super::store::Aborted;
 use super::trace::{self, Trace};
 use crate::entry::{EntryRef, entries_in};
 use crate::state_machine::{Changes, StateMachine};
@@ -37,6 +39,10 @@ pub(crate) enum ApplyJob<S: StateMachine> {
     Freeze(Box<dyn FnOnce(FrozenState) + Send>),
     /// Replace the state by that of a snapshot.
     Restore(Restoring<S>),
+    /// Make the store on disk durable.
+    Sync,
+    /// Pass a view of the store on disk to the driver, for a peer.
+    Cut,
     /// Never apply this entry.
     Skip(LogIndex),
     /// Show the restored state to readers.
@@ -132,8 +138,9 @@ impl<S: StateMachine> Applier<S> {
             }
         }
         // A snapshot is still taken: the leader may have dropped the entries that this replica lacks, and a restart
-        // then continues after the entry that stopped the state machine.
-        let done = if self.quarantined && !matches!(job, ApplyJob::Restore(_)) {
+        // then continues after the entry that stopped the state machine. A store has rolled that entry back, and is
+        // sent to peers, which a skip may need.
+        let done = if self.quarantined && !matches!(job, ApplyJob::Restore(_) | ApplyJob::Cut) {
             Ok(())
         } else {
             let shared = Arc::clone(&self.shared);
@@ -184,9 +191,13 @@ impl<S: StateMachine> Applier<S> {
                 if S::TELLS_CHANGES {
                     self.changes.record(self.shared.feed.hears_renewals());
                 }
-                self.prepare_recovery(current);
-                runs.into_iter()
-                    .try_for_each(|run| self.apply_run(current, run))?;
+                if S::ON_DISK {
+                    self.apply_to_store(current, &runs)?;
+                } else {
+                    self.prepare_recovery(current);
+                    runs.into_iter()
+                        .try_for_each(|run| self.apply_run(current, run))?;
+                }
                 let (count, took) = (current.at.index - before, begun.elapsed());
                 if self.slow.is_some_and(|slow| took >= slow * count as u32) {
                     self.shared.view.update(current);
@@ -208,7 +219,18 @@ impl<S: StateMachine> Applier<S> {
                 };
                 reply(frozen);
             }
+            ApplyJob::Sync => {
+                let begun = Instant::now();
+                current.state.sync_store()?;
+                let took = begun.elapsed().as_secs_f64();
+                self.shared.metrics.snapshots_took.record(took);
+                self.report(SnapshotEvent::Synced(current.at, current.time_us));
+            }
+            // After a failed import the state is incomplete.
+            ApplyJob::Cut if current.hidden => {}
+            ApplyJob::Cut => self.report(SnapshotEvent::Cut(Box::new(current.state.cut()?))),
             ApplyJob::Restore(restoring) => self.restore(current, restoring)?,
+            ApplyJob::Skip(index) if current.state.progress.skipped.contains(&index) => {}
             ApplyJob::Skip(index) => self.skip(current.at.index, index)?,
             ApplyJob::Show => {
                 current.hidden = false;
@@ -224,6 +246,26 @@ impl<S: StateMachine> Applier<S> {
             ApplyJob::Stop => {}
         }
         Ok(())
+    }
+
+    fn report(&self, event: SnapshotEvent) {
+        self.shared.inbox.put(|queues| queues.snapshots.push(event));
+    }
+
+    /// Syncs and releases a store on disk, so that the next start has nothing to replay.
+    pub(crate) fn close(self) {
+        if !S::ON_DISK {
+            return;
+        }
+        let closed = self.shared.view.current().state.close_store();
+        self.shared.view.release();
+        if let (Err(why), false) = (closed, self.quarantined) {
+            tracing::error!(
+                node = self.shared.me.node,
+                why,
+                "the store did not close cleanly"
+            );
+        }
     }
 
     /// A replica that has applied the entry has another state than those that skip it.
@@ -278,30 +320,59 @@ impl<S: StateMachine> Applier<S> {
         restored
     }
 
+    /// Applies entries in one transaction, or in more where a digest is due between them.
+    fn apply_to_store(
+        &mut self,
+        current: &mut CurrentState<S>,
+        runs: &[Bytes],
+    ) -> Result<(), String> {
+        let entries = runs.iter().flat_map(|run| entries_in(run));
+        let entries = (current.at.index..)
+            .zip(entries)
+            .map(|(at, it)| following(at, it));
+        let entries = entries.collect::<Result<Vec<_>, _>>()?;
+        let digests = &self.shared.digests;
+        for batch in entries.split_inclusive(|entry| digests.wants(entry.id.index)) {
+            let done = current.state.transact(batch, &self.skips, |id, outcome| {
+                if self.first_pending.is_some_and(|first| first <= id.index) {
+                    self.outcomes.push((id, outcome));
+                }
+            });
+            done.map_err(|aborted| match aborted {
+                Aborted::At(index, why) => self.stop_at(index, &why),
+                Aborted::Failed(why) => why,
+            })?;
+            let progress = &current.state.progress;
+            (current.at, current.time_us) = (progress.last, progress.time_us);
+            if digests.wants(current.at.index) {
+                digests.note(current.at.index, current.state.digest());
+            }
+        }
+        // Not on demand: readers would wait for a transaction, and an old view keeps the store from reusing space.
+        self.shared.view.update(current);
+        Ok(())
+    }
+
+    /// Notes that the state machine has stopped at an entry, and returns the reason.
+    fn stop_at(&self, index: LogIndex, why: &str) -> String {
+        self.shared.set_stopped_at(index);
+        format!("the state machine cannot apply entry {index}: {why}")
+    }
+
     fn apply_run(&mut self, current: &mut CurrentState<S>, run: Bytes) -> Result<(), String> {
         if let Some(recovery) = &mut self.recovery {
             recovery.add(run.clone());
         }
         for entry in entries_in(&run) {
-            let entry =
-                entry.map_err(|error| format!("after index {}: {error}", current.at.index))?;
+            let entry = following(current.at.index, entry)?;
             let (id, time_us) = (entry.id, entry.time_us);
-            if id.index != current.at.index + 1 {
-                return Err(format!(
-                    "entry {} came after {}",
-                    id.index, current.at.index
-                ));
-            }
             if !self.skips.contains(&id.index) {
                 let applied = catch_unwind(AssertUnwindSafe(|| self.apply(current, entry)));
                 let applied = applied.unwrap_or_else(|panic| {
                     self.rebuild(current);
                     Err(panic_text(&panic))
                 });
-                applied.map_err(|why| {
-                    self.shared.set_stopped_at(id.index);
-                    format!("the state machine cannot apply entry {}: {why}", id.index)
-                })?;
+                applied.map_err(|why| self.stop_at(id.index, &why))?;
             }
             (current.at, current.time_us) = (id, time_us);
             if self.shared.digests.wants(id.index) {
@@ -370,4 +441,17 @@ impl<S: StateMachine> Applier<S> {
             }
         }
     }
+}
+
+/// The entry, if it is intact and the next after `applied`.
+#[inline]
+fn following(
+    applied: LogIndex,
+    entry: Result<EntryRef<'_>, impl std::fmt::Display>,
+) -> Result<EntryRef<'_>, String> {
+    let entry = entry.map_err(|error| format!("after index {applied}: {error}"))?;
+    if entry.id.index != applied + 1 {
+        return Err(format!("entry {} came after {applied}", entry.id.index));
+    }
+    Ok(entry)
 }

@@ -201,10 +201,13 @@ fn start_blocking<S: StateMachine, N: RaftNetwork>(
         election_timeout_min_ms: config.election_timeout_min_ms as u32,
         ..builder.log.clone()
     };
-    let log = open_log(config, &cluster, options, Arc::clone(&inbox))?;
+    let identity = LogIdentity {
+        cluster: cluster.credentials.cluster(),
+        node: config.node_id,
+    };
+    let log = open_log(identity, &cluster, options, Arc::clone(&inbox))?;
     let mut state = ReplicaState::new(machine);
-    let cluster_id = cluster.credentials.cluster();
-    let restored = restore_replica(&log, &mut state, cluster_id, FEATURES.1);
+    let restored = restore_replica(&log, &mut state, identity, FEATURES.1);
     let restored = restored.map_err(StartError::Storage)?;
     let transport = TransportOptions {
         listen: cluster.listen,
@@ -235,7 +238,7 @@ fn idle_timeout(config: &RaftConfig) -> Duration {
 }
 
 fn open_log<R: Send + 'static>(
-    config: &RaftConfig,
+    identity: LogIdentity,
     cluster: &Cluster,
     options: LogOptions,
     inbox: Arc<Inbox<R>>,
@@ -243,10 +246,6 @@ fn open_log<R: Send + 'static>(
     let storage = |error: crate::wal::OpenError| StartError::Storage(error.to_string());
     let sink = Arc::new(move |event| inbox.put(|queues| queues.log.push(event)));
     let medium = MappedDir::open(&cluster.data_dir, sink, &options).map_err(storage)?;
-    let identity = LogIdentity {
-        cluster: cluster.credentials.cluster(),
-        node: config.node_id,
-    };
     LogStorage::open(medium, identity, options).map_err(storage)
 }
 

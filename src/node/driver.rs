@@ -218,6 +218,7 @@ impl<S: StateMachine, M: Medium, N: RaftNetwork> Driver<S, M, N> {
             failure: None,
             stopping: false,
         };
+        driver.note_opened_store();
         driver.restore_skips();
         driver.entry_at_start = driver.own_entry().cloned();
         driver.check_own_address();

@@ -37,6 +37,8 @@ pub(crate) mod snapshotter;
 mod state_view;
 mod status;
 mod status_proto;
+mod store;
+mod store_records;
 pub(crate) mod system_entry;
 #[cfg(test)]
 mod tests;

@@ -65,7 +65,7 @@ impl<S: StateMachine, M: Medium, N: RaftNetwork> OneThread<S, M, N> {
     ) -> Result<Self, String> {
         let me = ReplicaId::new(node, log.incarnation());
         let mut state = ReplicaState::new(machine);
-        let restored = restore_replica(&log, &mut state, CLUSTER, FEATURES.1)?;
+        let restored = restore_replica(&log, &mut state, identity(node), FEATURES.1)?;
         let facts = restored.facts(0, address(node), String::new());
         let sink: EventSink = {
             let inbox = Arc::clone(&inbox);

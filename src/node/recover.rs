@@ -117,6 +117,10 @@ impl<S: StateMachine> Survivor<S> {
     /// # Errors
     /// If it is in use, damaged, blank, or holds a state that cannot be rebuilt by this release.
     pub fn read(dir: impl AsRef<Path>, machine: S) -> Result<Self, RecoverError> {
+        if S::ON_DISK {
+            let why = "a state machine on disk is recovered from its store, with `SavedState`";
+            return Err(RecoverError::State(why.to_owned()));
+        }
         let files = Arc::new(DirReader::open(dir.as_ref()).map_err(RecoverError::of)?);
         let lock = files.lock().map_err(RecoverError::of)?;
         let log = OfflineLog::read(&*files, false).map_err(RecoverError::of)?;

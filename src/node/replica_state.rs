@@ -8,6 +8,7 @@ use bytes::Bytes;
 use super::envelope;
 use super::pending::Outcome;
 use super::sessions::{SessionLimits, Sessions, Verdict};
+use super::store_records::Progress;
 use super::system_entry::SystemEntry;
 use crate::entry::EntryRef;
 use crate::error::{ProposeError, SessionRefusal};
@@ -26,6 +27,8 @@ const TOO_MANY_SESSIONS: ProposeError = ProposeError::Overloaded {
 pub(crate) struct ReplicaState<S> {
     pub(crate) machine: S,
     pub(crate) sessions: Sessions,
+    /// Of a state machine on disk.
+    pub(super) progress: Progress,
 }
 
 impl<S: StateMachine> ReplicaState<S> {
@@ -39,6 +42,7 @@ impl<S: StateMachine> ReplicaState<S> {
         Self {
             machine,
             sessions: Sessions::new(limits),
+            progress: Progress::default(),
         }
     }
 
@@ -58,82 +62,15 @@ impl<S: StateMachine> ReplicaState<S> {
         before_us: Micros,
         changes: &mut Changes,
     ) -> Result<Outcome<S::Response>, String> {
-        let context = ApplyContext {
-            index: entry.id.index,
-            term: entry.id.term,
-            time_us: entry.time_us,
-        };
-        match entry.kind {
-            EntryKind::Noop => {
-                self.sessions
-                    .begin_term(entry.time_us.saturating_sub(before_us));
-                self.machine.begin_term(&context);
-                Ok(Ok(None))
-            }
-            EntryKind::Command => self.command(&context, entry.payload, changes),
-            EntryKind::System => self.system(&context, entry.payload),
-            // The core applies configurations.
-            EntryKind::Configuration => Ok(Ok(None)),
+        if entry.kind == EntryKind::Noop {
+            self.machine.begin_term(&context_of(&entry));
         }
-    }
-
-    fn system(
-        &mut self,
-        context: &ApplyContext,
-        payload: &[u8],
-    ) -> Result<Outcome<S::Response>, String> {
-        let sessions = &mut self.sessions;
-        let expired = ProposeError::Session(SessionRefusal::Expired);
-        let (done, refusal) = match SystemEntry::decode(payload)? {
-            SystemEntry::OpenSession => {
-                let opened = sessions.open(context.index, context.time_us);
-                (opened, TOO_MANY_SESSIONS)
-            }
-            SystemEntry::CloseSession(session) => {
-                (sessions.close(session, context.time_us), expired)
-            }
-            SystemEntry::KeepAlive(session) => (sessions.keep(session, context.time_us), expired),
-        };
-        Ok(if done { Ok(None) } else { Err(refusal) })
-    }
-
-    fn command(
-        &mut self,
-        context: &ApplyContext,
-        payload: &[u8],
-        changes: &mut Changes,
-    ) -> Result<Outcome<S::Response>, String> {
-        let (session, command) = envelope::open(payload).map_err(|error| error.to_string())?;
-        let Some(at) = session else {
-            let response = self.apply_command(context, command, changes)?;
-            return Ok(Ok(Some(response)));
-        };
-        match self.sessions.check(context.time_us, at) {
-            Verdict::Apply => {
-                let response = self.apply_command(context, command, changes)?;
-                let answer = S::encode_response(&response).map(Bytes::from);
-                self.sessions.remember(at, answer);
-                Ok(Ok(Some(response)))
-            }
-            Verdict::Repeat(answer) => {
-                let response = answer.and_then(|answer| S::decode_response(&answer));
-                let not_kept = ProposeError::Session(SessionRefusal::AnswerNotKept);
-                Ok(response.map(Some).ok_or(not_kept))
-            }
-            Verdict::Refuse(why) => Ok(Err(why.into())),
-        }
-    }
-
-    fn apply_command(
-        &mut self,
-        context: &ApplyContext,
-        command: &[u8],
-        changes: &mut Changes,
-    ) -> Result<S::Response, String> {
-        changes.begin(context.index, context.time_us);
-        let response = self.machine.apply_payload(context, command, changes);
-        changes.end();
-        response.map_err(|error| error.to_string())
+        apply_entry::<S>(&mut self.sessions, entry, before_us, |context, command| {
+            changes.begin(context.index, context.time_us);
+            let response = self.machine.apply_payload(context, command, changes);
+            changes.end();
+            response.map_err(|error| error.to_string())
+        })
     }
 
     /// Replaces the state by that of a snapshot.
@@ -165,10 +102,85 @@ impl<S: StateMachine> ReplicaState<S> {
         if rest > 0 || !file.is_read() {
             return Err("bytes are left over after its state".to_owned());
         }
-        if self.digest() != digest {
+        // On disk, digests are optional.
+        if self.digest() != digest && !(S::ON_DISK && self.machine.digest() == 0) {
             return Err("its state has another digest than it says".to_owned());
         }
         Ok(Ok(()))
+    }
+}
+
+fn context_of(entry: &EntryRef<'_>) -> ApplyContext {
+    ApplyContext {
+        index: entry.id.index,
+        term: entry.id.term,
+        time_us: entry.time_us,
+    }
+}
+
+/// Applies an entry to the sessions, and passes its command to `apply` if it is to take effect. Otherwise as
+/// [`ReplicaState::apply`].
+#[inline]
+pub(super) fn apply_entry<S: StateMachine>(
+    sessions: &mut Sessions,
+    entry: EntryRef<'_>,
+    before_us: Micros,
+    apply: impl FnOnce(&ApplyContext, &[u8]) -> Result<S::Response, String>,
+) -> Result<Outcome<S::Response>, String> {
+    let context = context_of(&entry);
+    match entry.kind {
+        EntryKind::Noop => {
+            sessions.begin_term(entry.time_us.saturating_sub(before_us));
+            Ok(Ok(None))
+        }
+        EntryKind::Command => command::<S>(sessions, &context, entry.payload, apply),
+        EntryKind::System => system(sessions, &context, entry.payload),
+        // The core applies configurations.
+        EntryKind::Configuration => Ok(Ok(None)),
+    }
+}
+
+fn system<R>(
+    sessions: &mut Sessions,
+    context: &ApplyContext,
+    payload: &[u8],
+) -> Result<Outcome<R>, String> {
+    let expired = ProposeError::Session(SessionRefusal::Expired);
+    let (done, refusal) = match SystemEntry::decode(payload)? {
+        SystemEntry::OpenSession => {
+            let opened = sessions.open(context.index, context.time_us);
+            (opened, TOO_MANY_SESSIONS)
+        }
+        SystemEntry::CloseSession(session) => (sessions.close(session, context.time_us), expired),
+        SystemEntry::KeepAlive(session) => (sessions.keep(session, context.time_us), expired),
+    };
+    Ok(if done { Ok(None) } else { Err(refusal) })
+}
+
+fn command<S: StateMachine>(
+    sessions: &mut Sessions,
+    context: &ApplyContext,
+    payload: &[u8],
+    apply: impl FnOnce(&ApplyContext, &[u8]) -> Result<S::Response, String>,
+) -> Result<Outcome<S::Response>, String> {
+    let (session, command) = envelope::open(payload).map_err(|error| error.to_string())?;
+    let Some(at) = session else {
+        let response = apply(context, command)?;
+        return Ok(Ok(Some(response)));
+    };
+    match sessions.check(context.time_us, at) {
+        Verdict::Apply => {
+            let response = apply(context, command)?;
+            let answer = S::encode_response(&response).map(Bytes::from);
+            sessions.remember(at, answer);
+            Ok(Ok(Some(response)))
+        }
+        Verdict::Repeat(answer) => {
+            let response = answer.and_then(|answer| S::decode_response(&answer));
+            let not_kept = ProposeError::Session(SessionRefusal::AnswerNotKept);
+            Ok(response.map(Some).ok_or(not_kept))
+        }
+        Verdict::Refuse(why) => Ok(Err(why.into())),
     }
 }
 

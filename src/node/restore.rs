@@ -4,13 +4,14 @@ use std::sync::Arc;
 
 use super::replica_state::ReplicaState;
 use crate::core::{
-    BootstrapMembers, Configuration, RaftCore, Recovered, Settings, SnapshotMark, is_beyond,
+    BootstrapMembers, Configuration, Input, RaftCore, Recovered, Settings, SnapshotInput,
+    SnapshotMark, is_beyond,
 };
 use crate::network::LocalFacts;
 use crate::snapshot::{SnapshotFile, SnapshotFolder, SnapshotHead, StoredSnapshot};
 use crate::state_machine::StateMachine;
 use crate::types::{ClusterId, Incarnation, LogId, LogIndex, Micros, ReplicaId};
-use crate::wal::{Files, LogStorage, Medium};
+use crate::wal::{Files, LogIdentity, LogStorage, Medium};
 
 /// What a node starts from.
 #[derive(Debug, Default)]
@@ -27,23 +28,28 @@ pub(crate) struct Restored {
     knows_level: u32,
 }
 
-/// Restores `state`, which is new, from the newest snapshot that the log continues. `knows_level`: the highest feature
-/// level that this release knows.
+/// Restores `state`, which is new, from the newest snapshot that the log continues, or from its store. `knows_level`:
+/// the highest feature level that this release knows.
 ///
 /// # Errors
 /// If no usable snapshot covers the entries before the log's start, or this release cannot read a configuration.
 pub(crate) fn restore_replica<S: StateMachine, M: Medium>(
     log: &LogStorage<M>,
     state: &mut ReplicaState<S>,
-    cluster: ClusterId,
+    LogIdentity { cluster, node }: LogIdentity,
     knows_level: u32,
 ) -> Result<Restored, String> {
     let folder = SnapshotFolder::new(log.files());
     let fits = |last: LogId| log.term(last.index) == Some(last.term);
     let owner = (cluster, log.genesis());
-    let (stored, head) = restore_snapshot(state, owner, &log.files().place(), |take| {
-        folder.choose(log.snapshot(), fits, take)
-    })?;
+    let (stored, head) = if S::ON_DISK {
+        let me = ReplicaId::new(node, log.incarnation());
+        (None, state.open_store(log, (cluster, me))?)
+    } else {
+        restore_snapshot(state, owner, &log.files().place(), |take| {
+            folder.choose(log.snapshot(), fits, take)
+        })?
+    };
     Ok(Restored {
         recovered: recovered(log, stored, &head, knows_level)?,
         stored,
@@ -102,6 +108,12 @@ fn recovered<M: Medium>(
     };
     let mut configurations = Vec::new();
     let (known, payload) = &head.configuration;
+    // A store is as a snapshot that cannot be sent.
+    let in_store = (head.last.index > 0).then_some(SnapshotMark {
+        last: head.last,
+        id: 0,
+    });
+    let stored = stored.map(|stored| stored.mark()).or(in_store);
     if stored.is_some() {
         configurations.push(read(*known, payload)?);
     }
@@ -128,7 +140,7 @@ fn recovered<M: Medium>(
         terms: log.term_runs(),
         configurations,
         repairing: log.repairing(),
-        stored: stored.map(|stored| stored.mark()),
+        stored,
     })
 }
 
@@ -143,6 +155,13 @@ impl Restored {
     ) -> RaftCore {
         let mut core = RaftCore::new(me, settings, self.recovered.clone(), founding, now);
         core.recover_commit(self.commit);
+        if self.stored.is_none() {
+            core.step(
+                now,
+                Input::Snapshot(SnapshotInput::Stored(None)),
+                &mut Vec::new(),
+            );
+        }
         core
     }
 

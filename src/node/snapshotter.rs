@@ -4,21 +4,26 @@
 
 use std::collections::VecDeque;
 use std::io;
+use std::sync::Arc;
 
 use bytes::Bytes;
 
 use super::replica_state::{FrozenReplica, FrozenState};
+use super::store::StoreCut;
 use crate::core::{SnapshotChunk, SnapshotOffer, SnapshotStatus};
 use crate::snapshot::{
-    Offered, Pace, Receiver, SnapshotFolder, SnapshotHead, SnapshotSum, StoredSnapshot, Taken,
+    Export, Offered, Pace, Receiver, SnapshotFolder, SnapshotHead, SnapshotSum, StoredSnapshot,
+    Taken,
 };
-use crate::types::{LogId, NodeId, ReplicaId};
+use crate::types::{LogId, Micros, NodeId, ReplicaId};
 use crate::wal::Files;
 
 /// A job of the [`Snapshotter`].
 pub(crate) enum SnapshotJob {
     /// Write a snapshot.
     Write(Box<(FrozenState, SnapshotHead)>),
+    /// Prepare the state of a store for peers.
+    Export(Box<StoreCut>),
     /// Remove all older snapshots, which an earlier process left. A newer one may have been received before a slow disk does
     /// this.
     RemoveOlder(LogId),
@@ -28,6 +33,8 @@ pub(crate) enum SnapshotJob {
     Read {
         to: NodeId,
         stored: StoredSnapshot,
+        /// Where it is, if not in a file.
+        export: Option<Arc<Export>>,
         offset: u64,
         len: usize,
     },
@@ -50,7 +57,7 @@ impl SnapshotJob {
     /// Whether it belongs on the thread for transfers, where it does not wait until a whole state is written. Removals are
     /// done there in order, since a refused snapshot may be received again under the same name.
     pub(crate) fn is_transfer(&self) -> bool {
-        !matches!(self, Self::Write(_))
+        !matches!(self, Self::Write(_) | Self::Export(_))
     }
 }
 
@@ -58,6 +65,14 @@ impl SnapshotJob {
 pub(crate) enum SnapshotEvent {
     /// The applier has frozen the state.
     Frozen(FrozenState),
+    /// The applier has synced the store at this entry and log time.
+    Synced(LogId, Micros),
+    /// The applier has taken a view of the store.
+    Cut(Box<StoreCut>),
+    /// That view can be sent.
+    Exported(Arc<Export>),
+    /// That view cannot be read.
+    ExportFailed(String),
     /// A snapshot is durable, or could not be written.
     Written(Result<StoredSnapshot, String>),
     /// A snapshot was removed, or could not be.
@@ -187,6 +202,7 @@ impl<F: Files> Snapshotter<F> {
     fn job(&mut self, job: SnapshotJob) -> Option<SnapshotEvent> {
         match job {
             SnapshotJob::Write(work) => self.write(*work),
+            SnapshotJob::Export(cut) => Some(self.export(*cut)),
             SnapshotJob::RemoveOlder(than) => {
                 note_removal(self.folder.remove_older(than));
                 None
@@ -198,10 +214,17 @@ impl<F: Files> Snapshotter<F> {
             SnapshotJob::Read {
                 to,
                 stored,
+                export,
                 offset,
                 len,
             } => {
-                let bytes = self.folder.read(stored.last, offset, len);
+                let bytes = match export.map(|export| export.read(offset, len)) {
+                    Some(Ok(bytes)) => Ok(bytes),
+                    Some(Err(error)) => {
+                        return Some(SnapshotEvent::ExportFailed(error.to_string()));
+                    }
+                    None => self.folder.read(stored.last, offset, len),
+                };
                 Some(SnapshotEvent::Read {
                     to,
                     id: stored.sum.id(),
@@ -237,6 +260,13 @@ impl<F: Files> Snapshotter<F> {
                     .chunk(chunk.id, chunk.offset, chunk.crc, &bytes);
                 self.took(from, chunk.id, taken)
             }
+        }
+    }
+
+    fn export(&mut self, cut: StoreCut) -> SnapshotEvent {
+        match Export::new(&cut.head, &cut.sessions.encode(), cut.parts, &mut self.pace) {
+            Ok(export) => SnapshotEvent::Exported(Arc::new(export)),
+            Err(error) => SnapshotEvent::ExportFailed(error.to_string()),
         }
     }
 
@@ -350,8 +380,6 @@ fn note_removal(removed: io::Result<()>) {
 
 #[cfg(test)]
 mod tests {
-    use std::sync::Arc;
-
     use super::*;
     use crate::wal::MemoryDisk;
 

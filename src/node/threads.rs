@@ -32,7 +32,7 @@ pub(super) fn start_applier<S: StateMachine>(
             }
         }
         // It may hold parts of the log.
-        drop(applier);
+        applier.close();
         shared.stopped.send_replace(true);
     })?;
     Ok(())

@@ -98,6 +98,7 @@ pub(crate) struct Seen {
     pub(crate) commit: LogIndex,
     pub(crate) applied: LogIndex,
     pub(crate) led: Term,
+    pub(crate) log_start: LogId,
     pub(crate) snapshots: SnapshotCounters,
 }
 
@@ -105,6 +106,8 @@ pub(crate) struct Seen {
 pub(crate) struct Host<S: StateMachine> {
     pub(crate) node: NodeId,
     pub(crate) disk: MemoryDisk,
+    /// The files of a state machine on disk.
+    pub(crate) store: MemoryDisk,
     pub(crate) random: Random,
     /// Counts the processes that ran on it.
     pub(crate) life: u64,
@@ -161,6 +164,7 @@ impl<S: StateMachine> Host<S> {
         Self {
             node,
             disk: MemoryDisk::seeded(random.next()),
+            store: MemoryDisk::new(),
             life: 0,
             incarnation: None,
             process: None,
@@ -197,7 +201,7 @@ impl<S: StateMachine> Host<S> {
         let log = LogStorage::open_checked(medium, identity(id), log_options());
         let log = log.map_err(StartFailure::Log)?;
         let mut state = ReplicaState::with_limits(machine, SESSION_LIMITS);
-        let restored = restore_replica(&log, &mut state, CLUSTER, self.knows_level);
+        let restored = restore_replica(&log, &mut state, identity(id), self.knows_level);
         let restored = restored.map_err(|why| match why.contains(TOO_OLD) {
             true => StartFailure::TooOld(why),
             false => StartFailure::State(why),
@@ -258,6 +262,7 @@ impl<S: StateMachine> Host<S> {
         self.process = None;
         network.detach(self.node);
         self.disk.crash(crash);
+        self.store.crash(crash);
         self.image = None;
     }
 
@@ -272,7 +277,7 @@ impl<S: StateMachine> Host<S> {
         {
             return Ok((Arc::clone(image), false));
         }
-        let image = Arc::new(read_disk(&self.disk, self.node, invariants)?);
+        let image = Arc::new(read_disk::<S>(&self.disk, self.node, invariants)?);
         self.image = Some((syncs, Arc::clone(&image)));
         Ok((image, true))
     }
@@ -486,7 +491,12 @@ impl<S: StateMachine> Process<S> {
     pub(crate) fn has_large_work(&self) -> bool {
         let jobs = lock(&self.jobs);
         let next = jobs.front();
-        next.is_some_and(|job| matches!(job, ApplyJob::Freeze(_) | ApplyJob::Restore(_)))
+        next.is_some_and(|job| {
+            matches!(
+                job,
+                ApplyJob::Freeze(_) | ApplyJob::Sync | ApplyJob::Restore(_)
+            )
+        })
     }
 
     /// Queued snapshots to write and to remove.

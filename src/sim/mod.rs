@@ -32,6 +32,7 @@
 
 mod checker;
 mod clients;
+mod disk_ledger;
 mod faults;
 mod host;
 pub(crate) mod invariants;
@@ -53,6 +54,7 @@ mod tests;
 #[doc(hidden)]
 pub use crate::released::sim::Fault;
 pub use checker::{Action, Answer, Observation};
+pub use disk_ledger::{DiskLedger, DiskLedgerWorkload};
 pub use faults::{FaultCounts, FaultKind, NodeState};
 pub use plan::{Plan, ScriptError};
 pub use random::Random;

@@ -10,6 +10,7 @@ use super::workload::Workload;
 use super::world::{Event, World, process_on};
 use crate::core::Class;
 use crate::node::inbox::Request;
+use crate::state_machine::StateMachine;
 use crate::types::{Micros, NodeId};
 use crate::wal::{Crash, Files, MemoryDisk, SyncFault};
 
@@ -228,7 +229,11 @@ impl<W: Workload> World<W> {
         let Some(host) = self.running(node) else {
             return false;
         };
-        host.disk.fail_sync(draw % 3, fault);
+        match W::Machine::ON_DISK && !lie && draw & 1 << 20 != 0 {
+            // A transaction, a sync or a step of an import.
+            true => host.store.fail_after(draw % 8),
+            false => host.disk.fail_sync(draw % 3, fault),
+        }
         host.disk_faults = true;
         if lie {
             host.damage = Damage::LostSync(None);
@@ -283,6 +288,7 @@ impl<W: Workload> World<W> {
         host.configured = 0;
         host.incarnation = None;
         host.disk = MemoryDisk::seeded(draw);
+        host.store = MemoryDisk::new();
         if let Some(replica) = replica {
             self.invariants.mark_lost(replica, image);
         }

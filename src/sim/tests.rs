@@ -5,8 +5,9 @@ use std::cell::Cell;
 use super::plan::{Strike, Target};
 use super::world::World;
 use super::{
-    FaultCounts, FaultKind, Ledger, LedgerWorkload, NodeState, Plan, Random, RegisterWorkload,
-    Report, RouterWorkload, SimOptions, Workload, shrink, simulate, simulate_plan,
+    DiskLedgerWorkload, FaultCounts, FaultKind, Ledger, LedgerWorkload, NodeState, Plan, Random,
+    RegisterWorkload, Report, RouterWorkload, SimOptions, Workload, shrink, simulate,
+    simulate_plan,
 };
 use crate::state_machine::{ApplyContext, CommandError, Frozen, RestoreError, StateMachine};
 
@@ -72,6 +73,19 @@ fn s22_a_command_without_room_ends_at_its_deadline() {
 fn the_router_breaks_no_invariant() {
     let report = run(RouterWorkload, &options(2_000));
     assert!(report.acked > 0, "{report:?}");
+}
+
+#[test]
+fn d8_a_store_on_disk_breaks_no_invariant() {
+    let (mut syncs, mut installs) = (0, 0);
+    for seed in 0..3 {
+        let mut plan = Plan::draw(&options(seed));
+        plan.rates.snapshot_every = 64;
+        let report = simulate_plan(DiskLedgerWorkload, &plan).unwrap_or_else(|why| panic!("{why}"));
+        syncs += report.snapshots;
+        installs += report.installs;
+    }
+    assert!(syncs > 0 && installs > 0, "{syncs} and {installs}");
 }
 
 #[test]

@@ -7,7 +7,10 @@ use imbl::{OrdMap, Vector};
 use super::checker::{Action, Answer, Observation};
 use super::random::Random;
 use crate::router::{RouterCommand, RouterStateMachine};
-use crate::state_machine::{ApplyContext, CommandError, Frozen, RestoreError, StateMachine};
+use crate::state_machine::{
+    ApplyContext, CommandError, Frozen, RestoreError, StateMachine, StoreError,
+};
+use crate::wal::MemoryDisk;
 
 /// The commands of a simulation. Implement it to simulate your own state machine.
 pub trait Workload {
@@ -16,6 +19,15 @@ pub trait Workload {
 
     /// A new state machine, for a node that starts.
     fn machine(&self) -> Self::Machine;
+
+    /// For a state machine on disk: opens its store on `disk`, through [`Files`](crate::wal::Files). Each node has one
+    /// for its store alone. It outlives the process, loses unsynced writes in a power cut, and fails at times.
+    ///
+    /// # Errors
+    /// If the store does not open; the run fails.
+    fn machine_on(&self, _disk: &MemoryDisk) -> Result<Self::Machine, StoreError> {
+        Ok(self.machine())
+    }
 
     /// Command number `id`. Its encoding must differ from that of every other id, so that the simulator
     /// can find it in the log.

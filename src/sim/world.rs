@@ -206,15 +206,15 @@ impl<W: Workload> World<W> {
 
     pub(crate) fn start(&mut self, node: NodeId) -> Result<(), String> {
         let (now, nodes) = (self.now, self.plan.nodes);
-        if self.kept_down.contains(&node) {
+        if self.kept_down.contains(&node) || self.running(node).is_some() {
             return Ok(());
         }
-        let machine = self.workload.machine();
+        let machine = self
+            .workload
+            .machine_on(&self.hosts[node as usize - 1].store);
+        let machine = machine.map_err(|why| format!("D8: the store of node {node}: {why}"))?;
         let (network, rates) = (self.network.clone(), self.rates.clone());
         let host = self.host(node);
-        if host.process.is_some() {
-            return Ok(());
-        }
         let fault = host.damage.is_some() || host.disk_faults || host.full_until > now;
         match host.start(now, nodes, machine, &network, &rates) {
             Ok(()) => self.started(node),

@@ -37,7 +37,7 @@ pub(crate) const REPLICA_FORMAT: u32 = 1;
 const MAGIC: [u8; 8] = *b"cnvyreps";
 const FIXED: usize = 104;
 const CRC_AT: usize = 100;
-const CHUNK: usize = 64 << 10;
+pub(super) const CHUNK: usize = 64 << 10;
 const CHUNK_HEAD: usize = 8;
 /// Enough for a configuration of a thousand members with the longest addresses.
 const MAX_HEAD: usize = 4 << 20;
@@ -81,7 +81,7 @@ struct Fixed {
 const _: () = assert!(size_of::<Fixed>() == FIXED && FIXED.is_multiple_of(8));
 
 impl SnapshotHead {
-    fn encode(&self) -> Vec<u8> {
+    pub(super) fn encode(&self) -> Vec<u8> {
         let (configuration_index, payload) = &self.configuration;
         let mut head = vec![0; FIXED];
         put_section(&mut head, CONFIGURATION, payload);
@@ -241,8 +241,7 @@ impl<F: Files> ChunkWriter<'_, F> {
         let mut chunk = std::mem::take(&mut self.chunk);
         let (head, body) = chunk.split_at_mut(CHUNK_HEAD);
         self.all.update(body);
-        head[..4].copy_from_slice(&(body.len() as u32).to_le_bytes());
-        head[4..].copy_from_slice(&crc32fast::hash(body).to_le_bytes());
+        head.copy_from_slice(&chunk_head(body));
         let result = self.put(&chunk);
         chunk.truncate(CHUNK_HEAD);
         self.chunk = chunk;
@@ -253,10 +252,8 @@ impl<F: Files> ChunkWriter<'_, F> {
         if self.chunk.len() > CHUNK_HEAD {
             self.put_chunk()?;
         }
-        let mut end = [0; CHUNK_HEAD];
         let all = std::mem::take(&mut self.all).finalize();
-        end[4..].copy_from_slice(&all.to_le_bytes());
-        self.put(&end)?;
+        self.put(&end_mark(all))?;
         Ok(SnapshotSum {
             len: self.at,
             hash: finished(self.whole),
@@ -280,7 +277,16 @@ impl<F: Files> Write for ChunkWriter<'_, F> {
     }
 }
 
-fn finished(whole: Context) -> [u8; 32] {
+pub(super) fn chunk_head(body: &[u8]) -> [u8; CHUNK_HEAD] {
+    zerocopy::transmute!([body.len() as u32, crc32fast::hash(body)].map(U32::new))
+}
+
+/// `all`: the checksum of all chunks' bytes.
+pub(super) fn end_mark(all: u32) -> [u8; CHUNK_HEAD] {
+    zerocopy::transmute!([0, all].map(U32::new))
+}
+
+pub(super) fn finished(whole: Context) -> [u8; 32] {
     let mut hash = [0; 32];
     hash.copy_from_slice(whole.finish().as_ref());
     hash

@@ -3,11 +3,13 @@
 //! They are kept in the log's directory and written through its [`Files`](crate::wal::Files), so that a simulation can
 //! crash them too.
 
+mod export;
 mod file;
 mod folder;
 mod options;
 mod receive;
 
+pub(crate) use export::Export;
 pub(crate) use file::{Pace, REPLICA_FORMAT, SnapshotFile, SnapshotHead, SnapshotSum};
 pub(crate) use folder::{SnapshotFolder, StoredSnapshot};
 pub use options::SnapshotOptions;

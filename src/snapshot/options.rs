@@ -4,7 +4,7 @@ use crate::config::{ConfigError, limits};
 
 const MIB: u64 = 1 << 20;
 
-/// Settings of a replica's snapshots.
+/// Settings of a replica's snapshots. For a state machine on disk, to take one is to sync its store.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct SnapshotOptions {
     /// Takes a snapshot after so many applied entries. 0: not by entries. Default 100,000.

@@ -1,8 +1,11 @@
-//! The [`StateMachine`] trait, and the feed of changes that a state machine may report.
+//! The [`StateMachine`] and [`DiskStateMachine`] traits, and the feed of changes that a state machine may report.
 
 mod change_feed;
+mod disk;
 
 pub use change_feed::{Cause, Change, Changes, RecordEncoder};
+pub(crate) use disk::{Apply, ExportParts, PROGRESS, Store};
+pub use disk::{Batch, DiskStateMachine, OnDisk, RecordChange, StoreError};
 
 use std::io;
 use std::sync::Arc;
@@ -213,4 +216,14 @@ pub trait StateMachine: Send + 'static {
 
     /// A digest of the state: equal on two nodes exactly if, but for chance, their states are equal.
     fn digest(&self) -> u128;
+
+    /// Whether this is an [`OnDisk`].
+    #[doc(hidden)]
+    const ON_DISK: bool = false;
+
+    /// The store of an [`OnDisk`].
+    #[doc(hidden)]
+    fn disk_store(&mut self) -> Option<&mut dyn Store<Self::Command, Self::Response>> {
+        None
+    }
 }

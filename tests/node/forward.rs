@@ -46,7 +46,7 @@ fn taken(id: &str) -> RouterCommand {
 #[tokio::test]
 async fn a_follower_forwards_proposals_on_request() {
     let _turn = common::real_time_turn();
-    let three = Three::start().await;
+    let three = Three::start_with(common::bed::patient(1)).await;
     let followers = three.followers().await;
     let leader = three.settle().await;
     for (nth, node) in followers.iter().enumerate() {
@@ -98,7 +98,7 @@ async fn a_follower_forwards_proposals_on_request() {
 #[tokio::test]
 async fn f4_a_session_continues_at_any_node() {
     let _turn = common::real_time_turn();
-    let three = Three::start().await;
+    let three = Three::start_with(common::bed::patient(1)).await;
     let followers = three.followers().await;
     let id = followers[0].open_session(PASS_ON).await.expect("opened");
     let mut session = followers[0].resume_session(id, 1);
@@ -211,7 +211,7 @@ async fn f3_forwarded_commands_are_applied_once_across_leader_changes() {
 #[tokio::test]
 async fn a_client_call_at_a_follower_is_forwarded_to_the_leader() {
     let _turn = common::real_time_turn();
-    let three = Three::start().await;
+    let three = Three::start_with(common::bed::patient(1)).await;
     let follower = three.followers().await[0];
     let (edge, channel) = three.edge_of(follower, ClientRole::Writer).await;
     let mut router = RouterClient::new(channel);
@@ -271,7 +271,7 @@ fn item(id: u64, command: RouterCommand) -> ProposeItem {
 async fn f3_a_stream_to_a_follower_is_forwarded_in_order_and_once() {
     const ITEMS: u64 = 3000;
     let _turn = common::real_time_turn();
-    let three = Three::start().await;
+    let three = Three::start_with(common::bed::patient(1)).await;
     let follower = three.followers().await[0];
     let (edge, channel) = three.edge_of(follower, ClientRole::Writer).await;
     let mut router = RouterClient::new(channel);
@@ -337,7 +337,7 @@ async fn f3_a_stream_to_a_follower_is_forwarded_in_order_and_once() {
 #[tokio::test]
 async fn f3_batches_and_the_client_work_through_a_follower() {
     let _turn = common::real_time_turn();
-    let three = Three::start().await;
+    let three = Three::start_with(common::bed::patient(1)).await;
     let follower = three.followers().await[0];
     let (edge, channel) = three.edge_of(follower, ClientRole::Writer).await;
     let mut router = RouterClient::new(channel);

@@ -70,7 +70,7 @@ impl Frozen for Echo {
 
 async fn pair(places: &Places, machine: &Echo) -> [RaftNode<Echo>; 2] {
     let start = |id| RaftNode::new(config(id), machine.clone(), places.cluster(id));
-    [start(1).await, start(2).await].map(|node| node.expect("starts"))
+    [start(1).await, start(2).await].map(|node| common::rest::watched(node.expect("starts")))
 }
 
 #[tokio::test]

@@ -3,6 +3,7 @@
 #[path = "../common/mod.rs"]
 mod common;
 mod dependencies;
+mod disk;
 mod driver;
 #[cfg(feature = "grpc")]
 mod forward;

@@ -2,8 +2,8 @@
 
 use clap::ValueEnum;
 use conveyor_raft::sim::{
-    Failure, FaultKind, LedgerWorkload, Plan, RegisterWorkload, Report, RouterWorkload, shrink,
-    simulate_plan,
+    DiskLedgerWorkload, Failure, FaultKind, LedgerWorkload, Plan, RegisterWorkload, Report,
+    RouterWorkload, shrink, simulate_plan,
 };
 
 /// A replicated state machine.
@@ -15,6 +15,8 @@ pub(crate) enum Machine {
     Registers,
     /// Conveyor's router.
     Router,
+    /// The ledger in a store on disk.
+    Disk,
 }
 
 impl Machine {
@@ -23,6 +25,7 @@ impl Machine {
             Self::Ledger => "ledger",
             Self::Registers => "registers",
             Self::Router => "router",
+            Self::Disk => "disk",
         }
     }
 
@@ -36,6 +39,7 @@ impl Machine {
             Self::Ledger => simulate_plan(LedgerWorkload, plan),
             Self::Registers => simulate_plan(RegisterWorkload, plan),
             Self::Router => simulate_plan(RouterWorkload, plan),
+            Self::Disk => simulate_plan(DiskLedgerWorkload, plan),
         }
     }
 
@@ -45,6 +49,7 @@ impl Machine {
             Self::Ledger => shrink(&LedgerWorkload, failure, runs),
             Self::Registers => shrink(&RegisterWorkload, failure, runs),
             Self::Router => shrink(&RouterWorkload, failure, runs),
+            Self::Disk => shrink(&DiskLedgerWorkload, failure, runs),
         }
     }
 }

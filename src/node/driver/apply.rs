@@ -51,8 +51,14 @@ impl<S: StateMachine, M: Medium, N: RaftNetwork> Driver<S, M, N> {
         {}
         let mut bytes: usize = self.backlog.iter().map(|(_, bytes)| bytes).sum();
         let end = self.core.last_applicable(&self.skips.known);
+        // A store is never ahead of the durable log (hazard D8). It gets one job at a time, so that all that is
+        // committed meanwhile shares a transaction.
+        let (end, room) = match S::ON_DISK {
+            true => (end.min(self.core.durable()), 1),
+            false => (end, APPLY_BACKLOG),
+        };
         while self.dispatched < end
-            && bytes < APPLY_BACKLOG
+            && bytes < room
             && self.failure.is_none()
             && !self.core.is_installing()
         {
@@ -99,6 +105,12 @@ impl<S: StateMachine, M: Medium, N: RaftNetwork> Driver<S, M, N> {
         if let Some((_, known)) = newest_first.find(|(index, _)| *index <= applied) {
             self.skips.known.clone_from(&known.skipped);
         }
+    }
+
+    /// Whether the configuration at `applied` lists all entries that a store has skipped, also before this start.
+    pub(super) fn skips_are_listed_at(&self, applied: LogIndex) -> bool {
+        self.skips.allow_snapshot(applied)
+            && applied <= self.core.last_applicable(&self.skips.known)
     }
 
     /// Hands newly committed skips to the applier, before any entry.

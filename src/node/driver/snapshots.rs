@@ -4,6 +4,7 @@
 mod compaction;
 mod receiving;
 mod sending;
+mod store;
 
 use super::{Driver, Now};
 use crate::core::{Input, SnapshotInput, SnapshotStatus};
@@ -22,6 +23,7 @@ use crate::wal::Medium;
 use compaction::Tail;
 use receiving::Receiving;
 use sending::Sending;
+use store::StoreSnapshots;
 
 /// Pause after a snapshot that could not be written.
 const RETRY: Micros = 1_000_000;
@@ -43,6 +45,8 @@ pub(super) struct Snapshots {
     jobs: SnapshotSink,
     /// The newest durable snapshot.
     stored: Option<StoredSnapshot>,
+    /// In its place, for a state machine on disk.
+    store: StoreSnapshots,
     taking: Taking,
     /// Snapshots that are being removed. One that was taken and one that was received at the same entry have the same
     /// file name.
@@ -62,7 +66,7 @@ pub(super) struct Snapshots {
 enum Taking {
     /// None is being taken, and none will be before this time.
     Not(Micros),
-    /// The applier was asked for a frozen state.
+    /// The applier was asked for a frozen state, or to sync its store.
     Cutting,
     /// The frozen state has entries that are not durable on this node. After a power cut the log would not continue from
     /// its snapshot.
@@ -85,6 +89,7 @@ impl Snapshots {
             options,
             jobs,
             stored,
+            store: StoreSnapshots::default(),
             taking: Taking::Not(0),
             removing: Vec::new(),
             cut_at: stored.map_or(0, |stored| stored.last.index),
@@ -101,16 +106,25 @@ impl Snapshots {
     pub(super) fn note_applying(&mut self, last: LogIndex, bytes: usize) {
         self.tail.add(last, bytes as u64);
         self.bytes_since += bytes as u64;
+        if let Some(exporting) = &mut self.store.exporting {
+            exporting.bytes_since += bytes as u64;
+        }
+    }
+
+    /// The entry up to which a start needs no log, and its log time.
+    fn covered(&self) -> Option<(LogId, Micros)> {
+        let in_file = self.stored.map(|stored| (stored.last, stored.time_us));
+        in_file.or(self.store.durable)
     }
 
     /// Log time at the newest snapshot's last entry; 0 if there is none.
     pub(super) fn covered_us(&self) -> Micros {
-        self.stored.map_or(0, |stored| stored.time_us)
+        self.covered().map_or(0, |(_, time_us)| time_us)
     }
 
     /// The last entry of the newest durable snapshot.
     pub(super) fn newest(&self) -> Option<LogId> {
-        self.stored.map(|stored| stored.last)
+        self.covered().map(|(last, _)| last)
     }
 
     /// The size of the newest durable snapshot.
@@ -141,6 +155,9 @@ impl<S: StateMachine, M: Medium, N: RaftNetwork> Driver<S, M, N> {
         self.send_waiting_chunks(now);
         if now.mono >= self.next_status {
             self.end_transfers();
+            if S::ON_DISK {
+                self.drive_export(now);
+            }
             self.compact(now);
         }
     }
@@ -151,6 +168,10 @@ impl<S: StateMachine, M: Medium, N: RaftNetwork> Driver<S, M, N> {
                 self.snapshots.bytes_since = 0;
                 self.snapshots.taking = Taking::WaitsForTheLog(frozen);
             }
+            SnapshotEvent::Synced(last, time_us) => self.synced(now, last, time_us),
+            SnapshotEvent::Cut(cut) => self.export(cut),
+            SnapshotEvent::Exported(export) => self.exported(now, export),
+            SnapshotEvent::ExportFailed(why) => self.fail_store(now, &why),
             SnapshotEvent::Written(written) => self.written(now, written),
             SnapshotEvent::Removed(last) => self.snapshots.removing.retain(|one| *one != last),
             SnapshotEvent::Read {
@@ -180,6 +201,9 @@ impl<S: StateMachine, M: Medium, N: RaftNetwork> Driver<S, M, N> {
             SnapshotEvent::Received { from, stored, head } => {
                 self.received(now, from, stored, &head);
             }
+            SnapshotEvent::Restored { last, result } if S::ON_DISK => {
+                self.imported(now, last, result)
+            }
             SnapshotEvent::Restored { last, result } => self.restored(now, last, result),
         }
     }
@@ -190,6 +214,9 @@ impl<S: StateMachine, M: Medium, N: RaftNetwork> Driver<S, M, N> {
         }
         match std::mem::replace(&mut self.snapshots.taking, Taking::Cutting) {
             Taking::Not(not_before) if now.mono >= not_before && self.snapshot_is_due() => {
+                if S::ON_DISK {
+                    return (self.apply)(ApplyJob::Sync);
+                }
                 let inbox = std::sync::Arc::clone(&self.shared.inbox);
                 let cut = move |frozen| {
                     let event = SnapshotEvent::Frozen(frozen);
@@ -226,7 +253,8 @@ impl<S: StateMachine, M: Medium, N: RaftNetwork> Driver<S, M, N> {
             || options.every_bytes > 0 && snapshots.bytes_since >= options.every_bytes;
         let last = snapshots.stored.map_or(0, |stored| stored.sum.len);
         let worth_it = snapshots.bytes_since >= last.saturating_mul(options.times_last.into());
-        let due = many && worth_it;
+        // During an export a sync frees no log, and makes a copy-on-write store slower.
+        let due = many && worth_it && snapshots.store.exporting.is_none();
         applied > 0 && self.skips.allow_snapshot(applied) && (snapshots.wanted || new > 0 && due)
     }
 

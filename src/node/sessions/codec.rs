@@ -11,9 +11,11 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use bytes::{Buf, Bytes};
+use imbl::ordmap::DiffItem;
 use xxhash_rust::xxh3::xxh3_128;
 
 use super::{Client, SessionLimits, Sessions};
+use crate::state_machine::RecordChange;
 use crate::types::{LogIndex, Micros};
 
 const VERSION: u8 = 1;
@@ -81,6 +83,41 @@ impl Sessions {
             return Err("bytes are left over after its sessions".to_owned());
         }
         Ok(table)
+    }
+
+    pub(crate) fn leaderless_us(&self) -> Micros {
+        self.leaderless_us
+    }
+
+    /// The changes for a store that has a record for each session of `before`.
+    pub(crate) fn changes_since(&self, before: &Self) -> impl Iterator<Item = RecordChange> {
+        before.open.diff(&self.open).map(|change| match change {
+            DiffItem::Remove(session, _) => (*session, None),
+            DiffItem::Add(session, client)
+            | DiffItem::Update {
+                new: (session, client),
+                ..
+            } => {
+                let mut record = Vec::new();
+                client.encode(*session, &mut record);
+                (*session, Some(record))
+            }
+        })
+    }
+
+    /// The table that a store has these records of; `None` if one is cut off.
+    pub(crate) fn from_records(
+        limits: SessionLimits,
+        leaderless_us: Micros,
+        records: BTreeMap<LogIndex, Vec<u8>>,
+    ) -> Option<Self> {
+        let mut table = Self::new(limits);
+        table.leaderless_us = leaderless_us;
+        for (session, record) in records {
+            let mut after_id = record.get(size_of::<LogIndex>()..)?;
+            table.put(session, Arc::new(Client::decode(&mut after_id)?));
+        }
+        Some(table)
     }
 }
 

@@ -19,7 +19,7 @@ use crate::node::clock::Now;
 use crate::node::driver::SnapshotSink;
 use crate::node::envelope::{InSession, encode};
 use crate::node::inbox::{Inbox, Queues, Request};
-use crate::node::one_thread::{CLUSTER, OneThread, identity, log_sink};
+use crate::node::one_thread::{OneThread, identity, log_sink};
 use crate::node::pending::{PendingProposal, Reply};
 use crate::node::replica_state::ReplicaState;
 use crate::node::restore::restore_replica;
@@ -415,7 +415,7 @@ impl Bed {
         restore_replica(
             &log,
             &mut ReplicaState::new(Journal::default()),
-            CLUSTER,
+            identity(id),
             FEATURES.1,
         )
         .map(|_| ())

@@ -312,7 +312,8 @@ fn a_query_waits_neither_for_the_state_machine_nor_for_a_configuration() {
     let new = bed.start_another();
     let told = status_of(&mut bed, new);
     assert_eq!((told.node_id, told.feature_level), (new, 0));
-    assert!(told.peers.is_empty());
+    let awaited: Vec<_> = told.peers.iter().map(|peer| peer.node_id).collect();
+    assert_eq!(awaited, [1, 2, 3]);
 }
 
 type Outcomes = BTreeMap<u64, Result<usize, ProposeError>>;

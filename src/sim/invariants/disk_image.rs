@@ -7,7 +7,10 @@ use super::Invariants;
 use super::sessions::{SessionEffect, session_effect};
 use crate::entry::entries;
 use crate::node::one_thread::identity;
+use crate::node::replica_state::ReplicaState;
+use crate::node::restore::restore_replica;
 use crate::snapshot::SnapshotFolder;
+use crate::state_machine::StateMachine;
 use crate::types::{HardState, LogId, LogIndex, Micros, NodeId, Term};
 use crate::wal::{LogOptions, LogStorage, Medium, Memory, MemoryDisk};
 
@@ -153,7 +156,7 @@ fn after_power_cut(disk: &MemoryDisk, node: NodeId) -> Result<LogStorage<Memory>
 }
 
 /// Reads what is durable on `disk`, which may be in use.
-pub(crate) fn read_disk(
+pub(crate) fn read_disk<S: StateMachine>(
     disk: &MemoryDisk,
     node: NodeId,
     invariants: &Invariants,
@@ -169,8 +172,36 @@ pub(crate) fn read_disk(
         image.chain.0 = invariants.prefix(start)?;
     }
     image.chain.follow(&log)?;
-    check_snapshot(&log, invariants)?;
+    if !S::ON_DISK {
+        check_snapshot(&log, invariants)?;
+    }
     Ok(image)
+}
+
+/// The same as [`after_power_cut`], once these snapshots are removed.
+fn without(
+    disk: &MemoryDisk,
+    node: NodeId,
+    removed: &[LogId],
+) -> Result<LogStorage<Memory>, String> {
+    let log = after_power_cut(disk, node)?;
+    for last in removed {
+        // It may be gone already.
+        let _ = SnapshotFolder::new(log.files()).remove(*last);
+    }
+    Ok(log)
+}
+
+/// The index and digest of the state that a node starts with from `store` and what is durable on `disk`.
+pub(crate) fn start_with_store<S: StateMachine>(
+    store: S,
+    disk: &MemoryDisk,
+    node: NodeId,
+    removed: &[LogId],
+) -> Result<(LogIndex, u128), String> {
+    let (log, mut state) = (without(disk, node, removed)?, ReplicaState::new(store));
+    let restored = restore_replica(&log, &mut state, identity(node), u32::MAX)?;
+    Ok((restored.applied.0.index, state.digest()))
 }
 
 /// S18: a node can start from what is durable on `disk` without these snapshots.
@@ -179,12 +210,8 @@ pub(crate) fn starts_without(
     node: NodeId,
     removed: &[LogId],
 ) -> Result<(), String> {
-    let log = after_power_cut(disk, node)?;
+    let log = without(disk, node, removed)?;
     let folder = SnapshotFolder::new(log.files());
-    for last in removed {
-        // It may be gone already.
-        let _ = folder.remove(*last);
-    }
     let fits = |last: LogId| log.term(last.index) == Some(last.term);
     let chosen = folder.choose(log.snapshot(), fits, |_| Ok(()));
     chosen.map(|_| ()).map_err(|why| format!("S18: {why}"))

@@ -2,14 +2,15 @@
 
 use std::sync::Arc;
 
-use super::disk_image::{Image, starts_without};
+use super::disk_image::{Image, start_with_store, starts_without};
 use super::{Durable, is_promise};
 use crate::config::limits;
 use crate::core::Message;
 use crate::sim::host::{NEW, OLD, SESSION_LIMITS, TOO_OLD};
 use crate::sim::workload::Workload;
 use crate::sim::world::{At, Event, World};
-use crate::types::{LogIndex, NodeId};
+use crate::state_machine::StateMachine;
+use crate::types::{LogId, LogIndex, NodeId};
 use crate::wal::Crash;
 
 /// Parts of failure reasons that no disk fault excuses.
@@ -59,18 +60,48 @@ impl<W: Workload> World<W> {
         }
         let core = process.driver.core();
         let members = core.configuration().into_iter().flat_map(|c| c.members());
-        let mut sent = members.filter_map(|member| core.snapshot_for(member.replica.node));
-        if let Some(mark) = sent.find(|mark| removed.contains(&mark.last)) {
+        let sent = members
+            .filter_map(|member| core.snapshot_for(member.replica.node))
+            .find(|mark| removed.contains(&mark.last));
+        if let Some(mark) = sent {
             return Err(format!(
                 "S18: node {} removes the snapshot of {}, which it is sending",
                 at.node, mark.last
             ));
+        }
+        let compacted = core.log_start() != process.seen.log_start;
+        if W::Machine::ON_DISK && (compacted || !removed.is_empty()) {
+            return self.check_store(at, &removed);
         }
         if removed.is_empty() || host.disk_faults || host.damage.is_some() {
             return Ok(());
         }
         starts_without(&host.disk, at.node, &removed)
             .map_err(|why| format!("node {} removes a snapshot: {why}", at.node))
+    }
+
+    /// D8: after a power cut the node would start with the cluster's state, also without the `removed` snapshots and
+    /// the entries that its log is about to drop.
+    fn check_store(&mut self, at: At, removed: &[LogId]) -> Result<(), String> {
+        let process = self.live(at);
+        let (me, core) = (process.me, process.driver.core());
+        let (start, installs) = (core.log_start(), core.log_start().index > core.durable());
+        process.seen.log_start = start;
+        let host = &self.hosts[at.node as usize - 1];
+        if host.disk_faults || host.damage.is_some() {
+            return Ok(());
+        }
+        let store = self.workload.machine_on(&host.store.after_power_cut());
+        let started = store
+            .map_err(|error| error.to_string())
+            .and_then(|store| start_with_store(store, &host.disk, at.node, removed));
+        let (index, digest) = started.map_err(|why| format!("D8: {me} would not start: {why}"))?;
+        if index < start.index && !installs {
+            return Err(format!(
+                "D8: {me} drops its log up to {start}, its store is durable up to {index}"
+            ));
+        }
+        self.invariants.check_applied(me, index, digest)
     }
 
     /// Restarts a replica that has failed, if an injected fault excuses the failure.
@@ -301,6 +332,11 @@ impl<W: Workload> World<W> {
             return Err(format!(
                 "S9: {me} has applied {index}, before {:?}",
                 process.seen
+            ));
+        }
+        if W::Machine::ON_DISK && index > process.driver.core().durable() {
+            return Err(format!(
+                "D8: the store of {me} is ahead of its durable log, at {index}"
             ));
         }
         if process.sessions() > SESSION_LIMITS.most {

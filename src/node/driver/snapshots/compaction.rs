@@ -2,11 +2,11 @@
 
 use std::collections::VecDeque;
 
-use crate::core::{Input, SnapshotInput};
+use crate::core::{Input, PeerProgress, SnapshotInput};
 use crate::network::RaftNetwork;
 use crate::node::driver::{Cause, Driver, Now};
 use crate::state_machine::StateMachine;
-use crate::types::{LogId, LogIndex, Micros};
+use crate::types::{LogId, LogIndex, Micros, NodeId};
 use crate::wal::Medium;
 
 /// Bytes of entries that are counted together.
@@ -54,20 +54,26 @@ impl<S: StateMachine, M: Medium, N: RaftNetwork> Driver<S, M, N> {
     /// Raises the log's start. The tail behind the newest snapshot is for peers that lag a little, or have just received a
     /// snapshot (hazard D6).
     pub(super) fn compact(&mut self, now: Now) {
-        let Some(stored) = self.snapshots.stored else {
+        let Some(covered) = self.snapshots.newest() else {
             return;
         };
         if self.failure.is_some() || self.core.is_installing() {
             return;
         }
         let options = &self.snapshots.options;
-        let newest = stored.last.index;
+        let newest = covered.index;
         let by_bytes = self.snapshots.tail.begins(newest, options.keep_tail_bytes);
         let wanted = newest
             .saturating_sub(options.keep_tail_entries)
             .max(by_bytes);
-        let least = newest.saturating_sub(options.keep_for_peers_entries);
-        let wanted = wanted.min(self.needed_by_peers(now.mono).max(least));
+        let (needed, store) = (self.needed_by_peers(now.mono), &self.snapshots.store);
+        let mut least = newest.saturating_sub(options.keep_for_peers_entries);
+        if needed < least && store.export_bytes > 0 {
+            // Many entries come while a large store is sent. They are kept until they outgrow it.
+            least = least.min(self.snapshots.tail.begins(newest, store.export_bytes));
+        }
+        let exported = store.exporting.as_ref().map_or(newest, |it| it.after);
+        let wanted = wanted.min(needed.max(least)).min(exported);
         let start = self.core.log_start().index;
         // Each step updates META.
         if wanted < start + (options.keep_tail_entries / 8).max(1) {
@@ -90,15 +96,24 @@ impl<S: StateMachine, M: Medium, N: RaftNetwork> Driver<S, M, N> {
         if !self.core.is_leader() {
             return LogIndex::MAX;
         }
-        let patience = SILENCE * self.core.stall_limit();
+        let alive = self.live_peers(now);
+        let needs = alive.map(|(_, peer)| peer.snapshot.unwrap_or(peer.match_index));
+        needs.min().unwrap_or(LogIndex::MAX)
+    }
+
+    /// The other members.
+    pub(super) fn peers(&self) -> impl Iterator<Item = (NodeId, PeerProgress)> {
         let members = self.core.configuration().into_iter();
         let nodes = members
             .flat_map(|c| c.members())
             .map(|member| member.replica.node);
-        let peers = nodes.filter_map(|node| self.core.peer(node));
-        let alive = peers.filter(|peer| peer.last_contact + patience > now);
-        let needs = alive.map(|peer| peer.snapshot.unwrap_or(peer.match_index));
-        needs.min().unwrap_or(LogIndex::MAX)
+        nodes.filter_map(|node| Some((node, self.core.peer(node)?)))
+    }
+
+    pub(super) fn live_peers(&self, now: Micros) -> impl Iterator<Item = (NodeId, PeerProgress)> {
+        let patience = SILENCE * self.core.stall_limit();
+        self.peers()
+            .filter(move |(_, peer)| peer.last_contact + patience > now)
     }
 }
 

@@ -2,6 +2,9 @@
 //!
 //! First the file is durable under its name, then the state machine restores it, then the log starts after it. A crash
 //! before the last step leaves the replica as it was (hazard D7).
+//!
+//! A store on disk cannot go back, so it comes last: it imports the file once the log starts after it, durably. After a
+//! crash the start does that (hazard D8).
 
 use std::sync::Arc;
 
@@ -32,6 +35,8 @@ pub(super) struct Receiving {
     restored: bool,
     /// Snapshots that the old log needs until these writes are durable.
     old: Vec<(WriteId, StoredSnapshot)>,
+    /// Snapshots that a store has yet to import, each with the write of the log that it still waits for.
+    imports: Vec<(Option<WriteId>, StoredSnapshot)>,
 }
 
 impl<S: StateMachine, M: Medium, N: RaftNetwork> Driver<S, M, N> {
@@ -108,10 +113,18 @@ impl<S: StateMachine, M: Medium, N: RaftNetwork> Driver<S, M, N> {
         let Some(stored) = whole.filter(|stored| stored.mark() == mark) else {
             return self.refuse(now, mark);
         };
-        let last = mark.last;
+        match S::ON_DISK {
+            true => self.snapshots.receiving.restored = true,
+            false => self.request_restore(stored),
+        }
+    }
+
+    fn request_restore(&mut self, stored: StoredSnapshot) {
+        let last = stored.last;
         let folder = SnapshotFolder::new(self.log.files());
         let inbox = Arc::clone(&self.shared.inbox);
         let put = move |state: &mut ReplicaState<S>| match folder.open(last) {
+            file if S::ON_DISK => state.import(&mut file?).map(Ok),
             Ok(mut file) => state.restore(&mut file),
             Err(why) => Ok(Err(why)),
         };
@@ -164,7 +177,7 @@ impl<S: StateMachine, M: Medium, N: RaftNetwork> Driver<S, M, N> {
         (receiving.whole, receiving.restored) = (None, false);
     }
 
-    /// Starts the log after the snapshot, which the state machine has restored.
+    /// Starts the log after the snapshot.
     pub(in crate::node::driver) fn install(&mut self, now: Now, id: WriteId, last: LogId) {
         if let Err(error) = self.log.install_snapshot(id, now.mono, last) {
             return self.fail(now, error.to_string());
@@ -180,12 +193,41 @@ impl<S: StateMachine, M: Medium, N: RaftNetwork> Driver<S, M, N> {
         snapshots.counters.installed += 1;
         snapshots.tail.begin_anew();
         let whole = snapshots.receiving.whole;
+        if let Some(whole) = whole.filter(|_| S::ON_DISK) {
+            snapshots.store.durable = Some((last, whole.time_us));
+            snapshots.receiving.imports.push((Some(id), whole));
+            // The file is not kept for peers.
+            return self.feed(now, Input::Snapshot(SnapshotInput::Stored(None)));
+        }
         if let Some(before) = std::mem::replace(&mut snapshots.stored, whole) {
             // After a power cut now, the log would continue from the old one.
             snapshots.receiving.old.push((id, before));
         }
         self.emit(NodeEvent::SnapshotInstalled { last });
         (self.apply)(ApplyJob::Show);
+    }
+
+    /// Has the store import the snapshots that the durable log starts after.
+    pub(in crate::node::driver) fn import_installed(&mut self, durable: WriteId) {
+        let due = |(write, stored): &mut (Option<WriteId>, _)| {
+            write.take_if(|write| *write <= durable).map(|_| *stored)
+        };
+        while let Some(stored) = self.snapshots.receiving.imports.iter_mut().find_map(due) {
+            self.request_restore(stored);
+            (self.apply)(ApplyJob::Show);
+        }
+    }
+
+    pub(super) fn imported(&mut self, now: Now, last: LogId, result: Result<(), String>) {
+        if let Err(why) = result {
+            return self.fail_store(now, &format!("importing the snapshot of {last}: {why}"));
+        }
+        let imports = &mut self.snapshots.receiving.imports;
+        if let Some(nth) = imports.iter().position(|(_, stored)| stored.last == last) {
+            let (_, stored) = imports.remove(nth);
+            self.snapshots.drop_unless_needed(stored);
+            self.emit(NodeEvent::SnapshotInstalled { last });
+        }
     }
 
     pub(in crate::node::driver) fn forget_old_snapshots(&mut self, durable: WriteId) {
@@ -201,11 +243,12 @@ impl<S: StateMachine, M: Medium, N: RaftNetwork> Driver<S, M, N> {
 
 impl Receiving {
     pub(super) fn len(&self) -> usize {
-        usize::from(self.whole.is_some()) + self.old.len()
+        usize::from(self.whole.is_some()) + self.old.len() + self.imports.len()
     }
 
     pub(super) fn needs(&self, stored: StoredSnapshot) -> bool {
         let whole = self.whole.is_some_and(|whole| whole.last == stored.last);
-        whole || self.old.iter().any(|(_, old)| old.last == stored.last)
+        let imported = self.imports.iter().any(|(_, it)| it.last == stored.last);
+        whole || imported || self.old.iter().any(|(_, old)| old.last == stored.last)
     }
 }

@@ -47,13 +47,14 @@ impl<S: StateMachine, M: Medium, N: RaftNetwork> Driver<S, M, N> {
     /// Offers a snapshot. If the bulk connection has to be dialled first, the offer is repeated once it is open.
     pub(in crate::node::driver) fn offer_snapshot(&mut self, to: NodeId, mark: SnapshotMark) {
         let sent = self.snapshots.sending.to.get(&to).copied();
-        let known = sent.into_iter().chain(self.snapshots.stored);
+        let export = self.snapshots.store.export().map(|export| export.snapshot);
+        let known = sent.into_iter().chain(self.snapshots.stored).chain(export);
         let Some(stored) = known.into_iter().find(|stored| stored.mark() == mark) else {
             return;
         };
         if let Some(before) = self.snapshots.sending.to.insert(to, stored) {
             // This offer replaces that of an older one.
-            self.snapshots.drop_unless_needed(before);
+            self.release_sent(before);
         }
         self.network.want_bulk(to, true);
         let offer = SnapshotOffer {
@@ -98,6 +99,10 @@ impl<S: StateMachine, M: Medium, N: RaftNetwork> Driver<S, M, N> {
             let Some(stored) = stored.copied().filter(|it| offset < it.sum.len) else {
                 continue;
             };
+            let export = snapshots.store.export().filter(|it| it.snapshot == stored);
+            if S::ON_DISK && export.is_none() {
+                continue;
+            }
             let rest = stored.sum.len - offset;
             let len = rest.min(u64::from(snapshots.options.chunk_bytes)) as usize;
             let time = len as u64 * 1_000_000 / snapshots.options.send_bytes_per_second.max(1);
@@ -105,6 +110,7 @@ impl<S: StateMachine, M: Medium, N: RaftNetwork> Driver<S, M, N> {
             (snapshots.jobs)(SnapshotJob::Read {
                 to,
                 stored,
+                export: export.cloned(),
                 offset,
                 len,
             });
@@ -140,9 +146,11 @@ impl<S: StateMachine, M: Medium, N: RaftNetwork> Driver<S, M, N> {
         }
     }
 
-    /// A peer reports that it received damaged data: checks this node's file.
+    /// A peer reports that it received damaged data: checks this node's file. An export is checked as it is read.
     pub(in crate::node::driver) fn check_snapshot(&mut self, mark: SnapshotMark) {
-        (self.snapshots.jobs)(SnapshotJob::Check(mark.last));
+        if !S::ON_DISK {
+            (self.snapshots.jobs)(SnapshotJob::Check(mark.last));
+        }
     }
 
     /// If the file is damaged, takes another snapshot and offers this one no more.
@@ -153,6 +161,13 @@ impl<S: StateMachine, M: Medium, N: RaftNetwork> Driver<S, M, N> {
             self.snapshots.wanted = true;
             let none = SnapshotInput::Stored(None);
             self.step(now, Input::Snapshot(none), Cause::Other);
+        }
+    }
+
+    fn release_sent(&mut self, sent: StoredSnapshot) {
+        // An export has no file.
+        if !S::ON_DISK {
+            self.snapshots.drop_unless_needed(sent);
         }
     }
 
@@ -174,7 +189,7 @@ impl<S: StateMachine, M: Medium, N: RaftNetwork> Driver<S, M, N> {
             });
             self.snapshots.sending.to.remove(&to);
             self.network.want_bulk(to, false);
-            self.snapshots.drop_unless_needed(stored);
+            self.release_sent(stored);
         }
     }
 }

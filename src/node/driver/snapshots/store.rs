@@ -1,0 +1,126 @@
+//! Snapshots of a state machine on disk. It writes no files: a sync of its store lets the log be compacted, and a peer
+//! that needs a snapshot gets an [`Export`] of a view.
+
+use std::sync::Arc;
+
+use super::Taking;
+use crate::core::{Input, SnapshotInput};
+use crate::network::RaftNetwork;
+use crate::node::applier::ApplyJob;
+use crate::node::driver::{Cause, Driver, Now};
+use crate::node::events::NodeEvent;
+use crate::node::snapshotter::SnapshotJob;
+use crate::node::store::{StoreCut, store_failed};
+use crate::snapshot::Export;
+use crate::state_machine::StateMachine;
+use crate::types::{LogId, LogIndex, Micros};
+use crate::wal::Medium;
+
+/// How long an export is kept for a peer that is silent, or while another node leads, so that its transfer can resume.
+const LINGER: Micros = 60_000_000;
+
+/// See the module.
+#[derive(Default)]
+pub(super) struct StoreSnapshots {
+    /// A start finds the state of this entry at least; with its log time.
+    pub(super) durable: Option<(LogId, Micros)>,
+    pub(super) exporting: Option<Exporting>,
+    /// The size of the latest export.
+    pub(super) export_bytes: u64,
+}
+
+/// An export, from its request on.
+pub(super) struct Exporting {
+    /// Its receivers need no entries up to here.
+    pub(super) after: LogIndex,
+    /// Bytes of the entries since.
+    pub(super) bytes_since: u64,
+    /// When a peer last needed it.
+    needed: Micros,
+    ready: Option<Arc<Export>>,
+}
+
+impl StoreSnapshots {
+    pub(super) fn export(&self) -> Option<&Arc<Export>> {
+        self.exporting.as_ref()?.ready.as_ref()
+    }
+}
+
+impl<S: StateMachine, M: Medium, N: RaftNetwork> Driver<S, M, N> {
+    /// A store is synced when it is opened.
+    pub(in crate::node::driver) fn note_opened_store(&mut self) {
+        let at = self.shared.applied();
+        if S::ON_DISK && at.id.index > 0 {
+            self.snapshots.store.durable = Some((at.id, at.time_us));
+            self.snapshots.cut_at = at.id.index;
+        }
+    }
+
+    pub(super) fn synced(&mut self, now: Now, last: LogId, time_us: Micros) {
+        let snapshots = &mut self.snapshots;
+        (snapshots.taking, snapshots.wanted) = (Taking::Not(now.mono), false);
+        // A received snapshot may have been installed meanwhile.
+        if last.index > snapshots.cut_at {
+            (snapshots.cut_at, snapshots.bytes_since) = (last.index, 0);
+            snapshots.store.durable = Some((last, time_us));
+            snapshots.counters.taken += 1;
+            self.emit(NodeEvent::SnapshotTaken { last });
+            self.compact(now);
+        }
+    }
+
+    /// Begins an export when a peer needs one, and ends it when none does.
+    pub(super) fn drive_export(&mut self, now: Now) {
+        let (applied, start) = (self.shared.applied_index(), self.core.log_start().index);
+        let needed = (self.live_peers(now.mono)).any(|(node, _)| self.core.needs_snapshot(node));
+        let all_served = self.core.is_leader() && self.peers().all(|it| it.1.match_index >= start);
+        let Some(exporting) = &mut self.snapshots.store.exporting else {
+            if needed && applied >= start && self.skips_are_listed_at(applied) {
+                self.snapshots.store.exporting = Some(Exporting {
+                    after: applied,
+                    bytes_since: 0,
+                    needed: now.mono,
+                    ready: None,
+                });
+                (self.apply)(ApplyJob::Cut);
+            }
+            return;
+        };
+        if needed {
+            exporting.needed = now.mono;
+        }
+        let Some(export) = &exporting.ready else {
+            return;
+        };
+        let outgrown = exporting.bytes_since > export.snapshot.sum.len
+            && applied - exporting.after > self.snapshots.options.keep_for_peers_entries;
+        let unneeded = !needed && all_served || now.mono > exporting.needed + LINGER;
+        if outgrown || unneeded || exporting.after < start {
+            self.snapshots.store.exporting = None;
+            let none = SnapshotInput::Stored(None);
+            self.step(now, Input::Snapshot(none), Cause::Other);
+        }
+    }
+
+    pub(super) fn export(&mut self, mut cut: Box<StoreCut>) {
+        cut.head.genesis = self.core.genesis();
+        let (node, last) = (self.shared.me.node, cut.head.last);
+        tracing::info!(node, %last, "reading the store for a peer that needs a snapshot");
+        (self.snapshots.jobs)(SnapshotJob::Export(cut));
+    }
+
+    pub(super) fn exported(&mut self, now: Now, export: Arc<Export>) {
+        let store = &mut self.snapshots.store;
+        if let Some(exporting) = &mut store.exporting {
+            store.export_bytes = export.snapshot.sum.len;
+            let mark = SnapshotInput::Stored(Some(export.snapshot.mark()));
+            exporting.ready = Some(export);
+            self.step(now, Input::Snapshot(mark), Cause::Other);
+        }
+    }
+
+    pub(super) fn fail_store(&mut self, now: Now, why: &str) {
+        self.fail(now, store_failed(why));
+        self.execute_all(now, &mut Cause::Other);
+    }
+}

@@ -1,0 +1,186 @@
+//! A view of a store, presented as a snapshot file that is never written.
+//!
+//! An offer names length and hash, so the view is read once in advance. That pass notes where each part begins, and a
+//! transfer can then start or resume at any offset.
+
+use std::panic::{AssertUnwindSafe, catch_unwind};
+use std::sync::Mutex;
+
+use bytes::Bytes;
+use ring::digest::{Context, SHA256};
+
+use super::file::{CHUNK, Pace, SnapshotHead, SnapshotSum, chunk_head, end_mark, finished};
+use super::folder::StoredSnapshot;
+use crate::concurrency::lock;
+use crate::state_machine::{ExportParts, StoreError};
+
+/// See the module.
+pub(crate) struct Export {
+    pub(crate) snapshot: StoredSnapshot,
+    parts: ExportParts,
+    /// Each with its offset in the file.
+    pieces: Vec<(u64, Piece)>,
+    /// The part that was read last, and its offset: the next chunk begins in it.
+    cached: Mutex<Option<(u64, Bytes)>>,
+}
+
+enum Piece {
+    Held(Bytes),
+    Part { from: Vec<u8>, crc: u32 },
+}
+
+impl Export {
+    /// Reads the whole state once. `sessions` precede it.
+    ///
+    /// # Errors
+    /// Those of the store and of `pace`.
+    pub(crate) fn new(
+        head: &SnapshotHead,
+        sessions: &[u8],
+        parts: ExportParts,
+        pace: &mut Pace,
+    ) -> Result<Self, StoreError> {
+        let (mut pieces, mut len, mut whole) = (Vec::new(), 0, Context::new(&SHA256));
+        let mut add = |bytes: Bytes, part: Option<Piece>| {
+            if bytes.is_empty() {
+                return;
+            }
+            let at = len;
+            len += bytes.len() as u64;
+            whole.update(&bytes);
+            pieces.push((at, part.unwrap_or(Piece::Held(bytes))));
+        };
+        add(head.encode().into(), None);
+        add(in_chunks(sessions), None);
+        let mut all = crc32fast::Hasher::new();
+        all.update(sessions);
+        let mut next = Some(Vec::new());
+        while let Some(from) = next {
+            let mut part = Vec::new();
+            next = read_part(&parts, &from, &mut part)?;
+            all.update(&part);
+            let crc = crc32fast::hash(&part);
+            add(in_chunks(&part), Some(Piece::Part { from, crc }));
+            pace(part.len())?;
+        }
+        add(Bytes::copy_from_slice(&end_mark(all.finalize())), None);
+        let hash = finished(whole);
+        Ok(Self {
+            snapshot: StoredSnapshot {
+                last: head.last,
+                time_us: head.time_us,
+                sum: SnapshotSum { len, hash },
+            },
+            parts,
+            pieces,
+            cached: Mutex::default(),
+        })
+    }
+
+    /// Up to `len` bytes of the file.
+    ///
+    /// # Errors
+    /// If the store fails, or gives other bytes than before.
+    pub(crate) fn read(&self, offset: u64, len: usize) -> Result<Vec<u8>, StoreError> {
+        let mut out = Vec::with_capacity(len);
+        let first = self.pieces.partition_point(|(at, _)| *at <= offset) - 1;
+        for (at, piece) in self.pieces.iter().skip(first) {
+            if out.len() == len {
+                break;
+            }
+            let bytes = match piece {
+                Piece::Held(bytes) => bytes.clone(),
+                Piece::Part { from, crc } => self.part(*at, from, *crc)?,
+            };
+            let rest = bytes.get(offset.saturating_sub(*at) as usize..);
+            let rest = rest.unwrap_or_default();
+            out.extend_from_slice(&rest[..rest.len().min(len - out.len())]);
+        }
+        Ok(out)
+    }
+
+    fn part(&self, at: u64, from: &[u8], crc: u32) -> Result<Bytes, StoreError> {
+        let mut cached = lock(&self.cached);
+        if let Some((_, bytes)) = cached.as_ref().filter(|(of, _)| *of == at) {
+            return Ok(bytes.clone());
+        }
+        let mut part = Vec::new();
+        read_part(&self.parts, from, &mut part)?;
+        if crc32fast::hash(&part) != crc {
+            return Err("its `export` gave other bytes for the same view and position".into());
+        }
+        Ok(cached.insert((at, in_chunks(&part))).1.clone())
+    }
+}
+
+fn read_part(
+    parts: &ExportParts,
+    from: &[u8],
+    out: &mut Vec<u8>,
+) -> Result<Option<Vec<u8>>, StoreError> {
+    let next = catch_unwind(AssertUnwindSafe(|| parts(from, out)));
+    match next.map_err(|_| "its `export` panicked")?? {
+        Some(next) if next == from => Err("its `export` does not advance".into()),
+        next => Ok(next),
+    }
+}
+
+fn in_chunks(bytes: &[u8]) -> Bytes {
+    let mut out = Vec::with_capacity(bytes.len() + bytes.len().div_ceil(CHUNK) * 8);
+    for body in bytes.chunks(CHUNK) {
+        out.extend_from_slice(&chunk_head(body));
+        out.extend_from_slice(body);
+    }
+    out.into()
+}
+
+#[cfg(test)]
+mod tests {
+    use std::io::Read;
+    use std::sync::Arc;
+    use std::sync::atomic::{AtomicU8, Ordering};
+
+    use super::super::file::{SnapshotFile, sum};
+    use super::*;
+    use crate::wal::{Files, MemoryDisk};
+
+    fn export(parts: ExportParts) -> Result<Export, StoreError> {
+        Export::new(
+            &SnapshotHead::default(),
+            b"sessions",
+            parts,
+            &mut |_| Ok(()),
+        )
+    }
+
+    #[test]
+    fn chunks_read_in_any_order_make_a_snapshot_file() {
+        let part = |nth: usize| vec![nth as u8; [5, 0, 2 * CHUNK + 1, 0, 700][nth]];
+        let export = export(Box::new(move |from, out| {
+            out.extend(part(from.len()));
+            Ok((from.len() < 4).then(|| vec![0; from.len() + 1]))
+        }));
+        let (export, disk) = (export.expect("read"), Arc::new(MemoryDisk::new()));
+        for nth in (0..export.snapshot.sum.len.div_ceil(999)).rev() {
+            let bytes = export.read(nth * 999, 999).expect("read");
+            disk.write("file", nth * 999, &bytes).expect("written");
+        }
+        assert_eq!(sum(&*disk, "file").ok(), Some(export.snapshot.sum));
+        let mut file = SnapshotFile::open(&disk, "file").expect("valid");
+        let mut state = Vec::new();
+        file.read_to_end(&mut state).expect("valid");
+        assert!(file.is_read());
+        assert!(state == [b"sessions".into(), part(0), part(2), part(4)].concat());
+    }
+
+    #[test]
+    fn an_export_that_changes_or_never_ends_is_an_error() {
+        let calls = AtomicU8::new(0);
+        let changing = export(Box::new(move |_, out| {
+            out.push(calls.fetch_add(1, Ordering::Relaxed));
+            Ok(None)
+        }));
+        assert!(changing.expect("read once").read(0, 999).is_err());
+        assert!(export(Box::new(|_, _| Ok(Some(vec![1])))).is_err());
+    }
+}

@@ -1,0 +1,403 @@
+//! The map of `examples/disk.rs`: restarts, stores that are refused or fail, and a member that is killed at each step
+//! of installing a snapshot.
+
+#[path = "../../examples/disk.rs"]
+#[allow(dead_code, reason = "its `main`")]
+mod example;
+
+use std::io::Read;
+use std::os::unix::fs::PermissionsExt;
+use std::os::unix::process::ExitStatusExt;
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering::SeqCst};
+use std::time::Duration;
+
+use conveyor_raft::node::recover::{NewCluster, SavedState};
+use conveyor_raft::quic::CredentialFiles;
+use conveyor_raft::snapshot::SnapshotOptions;
+use conveyor_raft::state_machine::{ApplyContext, Batch, CommandError, StoreError};
+use conveyor_raft::{
+    Certainty, Cluster, Credentials, DiskStateMachine, InSession, LogId, OnDisk, ProposeOptions,
+    RaftNode, StartError, StateMachine,
+};
+use example::{Map, Put};
+use redb::ReadableTable;
+use rustix::process::{Signal, getpid, kill_process};
+
+use crate::common;
+use crate::common::bed::{Places, config, until};
+use crate::common::rest::watched;
+
+const PATIENCE: Duration = Duration::from_secs(60);
+const PATIENT: ProposeOptions = ProposeOptions {
+    deadline: Some(PATIENCE),
+    forward: false,
+};
+
+type Result<T, E = StoreError> = std::result::Result<T, E>;
+type Node = RaftNode<OnDisk<Hooked>>;
+type Hook = Box<dyn Fn(&str) -> Result<()> + Send>;
+
+/// The map, with a call after each of its steps.
+struct Hooked(Map, Hook);
+
+impl DiskStateMachine for Hooked {
+    type Command = Put;
+    type Response = bool;
+    type View = <Map as DiskStateMachine>::View;
+
+    fn encode(command: &Put, out: &mut Vec<u8>) -> Result<(), CommandError> {
+        Map::encode(command, out)
+    }
+
+    fn decode(payload: &[u8]) -> Result<Put, CommandError> {
+        Map::decode(payload).inspect(|put| assert_ne!(put.0, b"poison"))
+    }
+
+    fn encode_response(new: &bool) -> Option<Vec<u8>> {
+        Map::encode_response(new)
+    }
+
+    fn decode_response(bytes: &[u8]) -> Option<bool> {
+        Map::decode_response(bytes)
+    }
+
+    fn records(&self) -> Result<Vec<(u64, Vec<u8>)>> {
+        self.1("records").and_then(|()| self.0.records())
+    }
+
+    fn apply(&mut self, batch: Batch<'_, Put, bool>) -> Result<()> {
+        self.0.apply(batch).and_then(|()| self.1("apply"))
+    }
+
+    fn sync(&mut self) -> Result<()> {
+        self.0.sync().and_then(|()| self.1("sync"))
+    }
+
+    fn view(&self) -> Result<Self::View> {
+        self.0.view()
+    }
+
+    fn export(view: &Self::View, from: &[u8], out: &mut Vec<u8>) -> Result<Option<Vec<u8>>> {
+        Map::export(view, from, out)
+    }
+
+    /// As a store that cannot do it atomically.
+    fn import(&mut self, parts: &mut dyn Read) -> Result<()> {
+        self.0.import(&mut std::io::empty())?;
+        self.0.sync().and_then(|()| self.1("emptied"))?;
+        self.0.import(parts).and_then(|()| self.1("import"))
+    }
+}
+
+fn store_of(dir: &Path) -> PathBuf {
+    dir.with_extension("redb")
+}
+
+async fn start_hooked(
+    dir: &Path,
+    id: u64,
+    cluster: Cluster,
+    hook: Hook,
+) -> Result<Node, StartError> {
+    let map = Map::open(&store_of(dir)).expect("opens");
+    let snapshots = SnapshotOptions {
+        keep_tail_entries: 0,
+        keep_for_peers_entries: 0,
+        chunk_bytes: 16 << 10,
+        ..SnapshotOptions::default()
+    };
+    let builder = RaftNode::builder(config(id)).snapshots(snapshots);
+    let machine = OnDisk::new(Hooked(map, hook)).expect("a view");
+    builder.auto_join(true).start(machine, cluster).await
+}
+
+fn no_hook() -> Hook {
+    Box::new(|_| Ok(()))
+}
+
+async fn single(places: &Places, hook: Hook) -> Result<Node, StartError> {
+    start_hooked(&places.dir(1), 1, places.cluster(1), hook)
+        .await
+        .map(watched)
+}
+
+/// Even a single voter steps down on a busy machine.
+async fn retry<T, E: std::fmt::Debug>(call: impl AsyncFn() -> Result<T, E>) -> T {
+    let begun = std::time::Instant::now();
+    loop {
+        match call().await {
+            Ok(result) => return result,
+            Err(error) => assert!(begun.elapsed() < PATIENCE, "{error:?}"),
+        }
+        tokio::time::sleep(Duration::from_millis(10)).await;
+    }
+}
+
+async fn put(node: &Node, key: &[u8], value: &[u8]) {
+    retry(async || node.propose(Put(key.into(), value.into())).await).await;
+}
+
+fn pairs(node: &Node) -> Vec<[Vec<u8>; 2]> {
+    let applied = node.applied();
+    let pairs = applied.view.iter().expect("readable");
+    let pairs = pairs.map(|pair| pair.expect("readable"));
+    pairs
+        .map(|(key, value)| [key, value].map(|it| it.value().to_vec()))
+        .collect()
+}
+
+async fn compact(node: &Node) {
+    let last = node.take_snapshot(PATIENCE).await.expect("synced");
+    until("the log is compacted", || {
+        node.status().log_start.index >= last.index
+    })
+    .await;
+}
+
+fn has_file(dir: &Path, prefix: &str) -> bool {
+    let mut files = std::fs::read_dir(dir).into_iter().flatten().flatten();
+    files.any(|file| file.file_name().to_string_lossy().starts_with(prefix))
+}
+
+#[tokio::test]
+async fn d8_a_restart_continues_from_the_store_with_its_sessions() {
+    let _turn = common::real_time_turn();
+    let places = Places::new(1);
+    let mut session = None;
+    for value in ["first", "repeated"] {
+        let node = single(&places, no_hook()).await.expect("starts");
+        if session.is_none() {
+            session = Some(retry(async || node.open_session(PATIENT).await).await);
+        }
+        let at = InSession {
+            session: session.expect("opened"),
+            seq: 1,
+            floor: 1,
+        };
+        let command = || Put("key".into(), value.into());
+        assert!(retry(async || node.propose_in(at, command(), PATIENT).await).await);
+        assert_eq!(pairs(&node), [["key", "first"].map(Vec::from)]);
+        compact(&node).await;
+        assert!(!has_file(&places.dir(1), "snap-"));
+        node.shutdown().await;
+    }
+}
+
+#[tokio::test]
+async fn d8_a_store_that_does_not_belong_to_the_log_is_refused() {
+    let _turn = common::real_time_turn();
+    let places = Places::new(1);
+    let (dir, old) = (places.dir(1), places.dir(2));
+    let refusal = async |store: &Path, log: &Path| {
+        let started = start_hooked(store, 1, places.cluster_in(log.into(), 1), no_hook());
+        started.await.expect_err("refused").to_string()
+    };
+    let node = single(&places, no_hook()).await.expect("starts");
+    put(&node, b"a", b"").await;
+    node.shutdown().await;
+    let copied = std::process::Command::new("cp")
+        .arg("-a")
+        .args([&dir, &old])
+        .status();
+    assert!(copied.expect("cp runs").success());
+    let node = single(&places, no_hook()).await.expect("starts");
+    put(&node, b"b", b"").await;
+    compact(&node).await;
+    node.shutdown().await;
+    for (store, log, why) in [
+        (&dir, &old, "it is ahead of the log"),
+        (&dir, &places.dir(3), "it belongs to replica 1"),
+        (&places.dir(3), &dir, "store is at entry 0"),
+    ] {
+        let refusal = refusal(store, log).await;
+        assert!(refusal.contains(why), "{refusal}");
+    }
+}
+
+#[tokio::test]
+async fn an_error_of_the_store_ends_the_replica_and_a_panic_can_be_skipped() {
+    let _turn = common::real_time_turn();
+    let (places, fails) = (Places::new(1), Arc::new(AtomicBool::new(false)));
+    let failing = Arc::clone(&fails);
+    let hook = move |_: &str| match failing.load(SeqCst) {
+        true => Err("no space".into()),
+        false => Ok(()),
+    };
+    let stops = async |node: &Node, key: &str| {
+        retry(async || {
+            let proposed = node.propose_with(Put(key.into(), Vec::new()), PATIENT);
+            let error = proposed.await.expect_err("not applied");
+            let over = error.certainty() == Certainty::Unknown || node.status().failure.is_some();
+            over.then_some(()).ok_or(error)
+        })
+        .await;
+        until("it fails", || node.status().failure.is_some()).await;
+        node.status()
+    };
+    let node = single(&places, Box::new(hook)).await.expect("starts");
+    put(&node, b"a", b"").await;
+    fails.store(true, SeqCst);
+    let status = stops(&node, "a").await;
+    assert!(status.failure.is_some_and(|why| why.contains("no space")));
+    assert_eq!(status.stopped_at, None);
+    node.shutdown().await;
+
+    let node = single(&places, no_hook()).await.expect("starts");
+    let index = stops(&node, "poison").await.stopped_at.expect("an entry");
+    retry(async || {
+        let skipped = node.skip_entry(index).await;
+        node.status().to_restart.then_some(()).ok_or(skipped)
+    })
+    .await;
+    node.shutdown().await;
+
+    let node = single(&places, no_hook()).await.expect("starts");
+    put(&node, b"c", b"").await;
+    assert_eq!(pairs(&node).concat().concat(), b"ac");
+    node.shutdown().await;
+}
+
+#[tokio::test]
+async fn a_cluster_is_seeded_from_an_exported_state() {
+    let _turn = common::real_time_turn();
+    let places = Places::new(1);
+    let map = Map::open(&store_of(&places.dir(2))).expect("opens");
+    let mut machine = OnDisk::new(map).expect("a view");
+    let context = ApplyContext {
+        index: 1,
+        term: 1,
+        time_us: 0,
+    };
+    machine.apply(&context, Put("key".into(), "old".into()));
+    let saved = SavedState {
+        machine,
+        cluster: Default::default(),
+        last: LogId::new(1, 1),
+        time_us: 0,
+        feature_level: 1,
+    };
+    let new = NewCluster::new(places.certs.ca.cluster(), 1);
+    saved.found(places.dir(1), &new).expect("founded");
+    let node = single(&places, no_hook()).await.expect("starts");
+    put(&node, b"new", b"").await;
+    assert_eq!(pairs(&node).concat().concat(), b"keyoldnew");
+    node.shutdown().await;
+    let dir = places.dir(2);
+    let unseeded = start_hooked(&dir, 1, places.cluster_in(dir.clone(), 1), no_hook());
+    let refusal = unseeded
+        .await
+        .expect_err("only this node would have the state");
+    assert!(refusal.to_string().contains("belongs to no replica"));
+}
+
+/// The files that appear while a snapshot is installed, then the calls of the store.
+const STEPS: [&str; 10] = [
+    "snap-receiving",
+    "snap-0",
+    "records",
+    "apply",
+    "sync",
+    "emptied",
+    "import",
+    "sync",
+    "apply",
+    "sync",
+];
+const FIRST_CALL: usize = 2;
+/// Makes the test's process the member: its step, its address, the leader's, and its directory.
+const MEMBER: &str = "CONVEYOR_TEST_MEMBER";
+
+async fn member(place: &str, hook: Hook) -> Node {
+    let [listen, leader, dir] = place.splitn(3, ' ').collect::<Vec<_>>()[..] else {
+        panic!("{place}");
+    };
+    let files = CredentialFiles::in_dir(Path::new(dir).with_extension("certs"), 2);
+    let credentials = Credentials::load(&files).expect("credentials");
+    let listen = listen.parse().expect("an address");
+    let cluster = Cluster::joining(dir, credentials, listen, [(1, leader.to_owned())]);
+    let node = start_hooked(Path::new(dir), 2, cluster, hook).await;
+    node.expect("starts")
+}
+
+async fn be_killed(step: usize, place: &str) {
+    let kill = || kill_process(getpid(), Signal::KILL).expect("its own process");
+    let (opened, next) = (AtomicBool::new(false), AtomicUsize::new(FIRST_CALL));
+    let hook = move |call: &str| {
+        // The start reads the records, and an import begins with that.
+        if call == "records" && opened.swap(true, SeqCst) || next.load(SeqCst) > FIRST_CALL {
+            let nth = next.fetch_add(1, SeqCst);
+            assert_eq!(call, STEPS[nth]);
+            if nth >= step {
+                kill();
+            }
+        }
+        Ok(())
+    };
+    let _node = member(place, Box::new(hook)).await;
+    let dir = Path::new(place.splitn(3, ' ').last().expect("a directory"));
+    let begun = std::time::Instant::now();
+    while !has_file(dir, STEPS[step]) {
+        assert!(begun.elapsed() < PATIENCE, "no snapshot is installed");
+        std::thread::sleep(Duration::from_micros(100));
+    }
+    kill();
+}
+
+fn write_credentials(places: &Places) {
+    let (dir, certs) = (places.dir(2).with_extension("certs"), &places.certs);
+    std::fs::create_dir_all(dir.join("node-2")).expect("made");
+    let write = |name: &str, text: &str| {
+        std::fs::write(dir.join(name), text).expect("written");
+        std::fs::set_permissions(dir.join(name), PermissionsExt::from_mode(0o600)).expect("set");
+    };
+    write("peer-ca.pem", &certs.ca.peer_ca().cert);
+    write("peer-ca.crl", certs.ca.peer_crl());
+    write("node-2/peer.pem", &certs.nodes[1].peer.cert);
+    write("node-2/peer.key", &certs.nodes[1].peer.key);
+}
+
+#[tokio::test]
+async fn d8_a_member_is_killed_at_each_step_of_installing() {
+    if let Ok(task) = std::env::var(MEMBER) {
+        let (step, place) = task.split_once(' ').expect("a task");
+        return be_killed(step.parse().expect("a step"), place).await;
+    }
+    let _turn = common::real_time_turn();
+    let places = Places::growing(1, 2);
+    write_credentials(&places);
+    let leader = single(&places, no_hook()).await.expect("starts");
+    let (listen, dir) = (places.address(2), places.dir(2));
+    let place = format!("{listen} {} {}", leader.peer_address(), dir.display());
+    for step in 0..STEPS.len() {
+        // Entries of several times the size of the state, so that they are not kept for the member.
+        retry(async || leader.open_session(PATIENT).await).await;
+        let lacking = leader.applied_index();
+        for key in (0..5).cycle().take(15) {
+            put(&leader, &[key], &vec![step as u8; 70_000]).await;
+        }
+        leader.take_snapshot(PATIENCE).await.expect("synced");
+        until("compaction", || leader.status().log_start.index > lacking).await;
+        let killed = std::process::Command::new(std::env::current_exe().expect("this program"))
+            .args(["--exact", std::thread::current().name().expect("the test")])
+            .env(MEMBER, format!("{step} {place}"))
+            .output()
+            .expect("this program runs");
+        assert_eq!(killed.status.signal(), Some(9), "step {step}: {killed:?}");
+
+        let node = watched(member(&place, no_hook()).await);
+        if step >= FIRST_CALL {
+            assert!(pairs(&node) == pairs(&leader), "at the start, step {step}");
+        }
+        put(&leader, b"after", &[step as u8]).await;
+        let reached = node.wait_applied(leader.applied_index(), PATIENCE).await;
+        reached.expect("it catches up");
+        assert!(pairs(&node) == pairs(&leader), "step {step}");
+        assert_eq!(node.sessions(), leader.sessions());
+        until("its file is removed", || !has_file(&dir, "snap-0")).await;
+        node.shutdown().await;
+    }
+    assert!(!has_file(&places.dir(1), "snap-"));
+    leader.shutdown().await;
+}
