@@ -34,10 +34,14 @@ impl Command<'_> {
         }
     }
 
-    pub(super) fn validate_names(&self) -> Result<(), ShapeError> {
+    /// [`check_names`].
+    pub(super) async fn check_names(&self, node: &RaftNode) -> Result<(), ShapeError> {
         match self {
-            Self::Frequent(command) => command.validate_names(),
-            Self::Other(command) => command.validate_names(),
+            Self::Frequent(command) => match command.validate_names() {
+                Err(_) if node.state().await.has_source_of(*command) => Ok(()),
+                checked => checked,
+            },
+            Self::Other(command) => check_names(node, command).await,
         }
     }
 
@@ -56,14 +60,26 @@ impl Command<'_> {
     }
 }
 
+/// Refuses look-alike names, except for records that exist.
+pub(super) async fn check_names(
+    node: &RaftNode,
+    command: &RouterCommand,
+) -> Result<(), ShapeError> {
+    match command.validate_names() {
+        Err(_) if node.state().await.has_record_of(command) => Ok(()),
+        checked => checked,
+    }
+}
+
 /// Decodes a command, if the caller may propose it.
-pub(super) fn command(
+pub(super) async fn command(
+    node: &RaftNode,
     role: Role,
     command: Option<proto::RouterCommand>,
 ) -> Result<RouterCommand, CommandError> {
     let command = read(command)?;
     allow(role, command.frequent())?;
-    command.validate_names()?;
+    check_names(node, &command).await?;
     Ok(command)
 }
 

@@ -203,13 +203,14 @@ impl ProposalStream {
         let Some(pipeline) = &self.pipeline else {
             return Ok(());
         };
-        let read = in_session(item.session).and_then(|session| {
+        let read = async {
+            let session = in_session(item.session)?;
             let command = item.command?;
             allow(self.role, command.frequent())?;
-            command.validate_names()?;
-            Ok((session, command))
-        });
-        let (session, command) = read.inspect_err(|_| {
+            command.check_names(&self.node).await?;
+            Ok::<_, CommandError>((session, command))
+        };
+        let (session, command) = read.await.inspect_err(|_| {
             if !item.unordered {
                 pipeline.break_off();
             }

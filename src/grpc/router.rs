@@ -157,7 +157,7 @@ impl RouterService {
         let mut outcomes = vec![ProposeOutcome::default(); count];
         let (pipeline, mut results) = self.node.pipeline();
         for (item, message) in (0u32..).zip(request.commands) {
-            match command(role, Some(message)) {
+            match command(&self.node, role, Some(message)).await {
                 Ok(command) => {
                     let place = PipelineTicket {
                         ticket: item.into(),
@@ -218,7 +218,8 @@ impl Router for RouterService {
         let deadline = Deadline::of(&request);
         let request = request.into_inner();
         let at = in_session(request.session).map_err(CommandError::status)?;
-        let command = command(role, request.command).map_err(CommandError::status)?;
+        let command = command(&self.node, role, request.command).await;
+        let command = command.map_err(CommandError::status)?;
         let options = options(deadline, request.forward);
         let proposed = match at {
             Some(at) => self.node.propose_in(at, command, options).await,

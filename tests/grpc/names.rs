@@ -64,9 +64,17 @@ async fn every_way_to_propose_refuses_them_and_old_records_can_be_removed() {
         offset: 1,
         rewind: false,
     };
-    for command in [sidecar("a "), frequent] {
+    let odd = [sidecar("a "), frequent];
+    for (command, exists) in odd
+        .into_iter()
+        .flat_map(|it| [(it.clone(), false), (it, true)])
+    {
+        if exists {
+            one.node.propose(command.clone()).await.expect("applied");
+        }
         let single = propose(&mut router, command.clone()).await;
-        assert_eq!(single.expect_err("refused").code(), Code::InvalidArgument);
+        let refusal = single.err().map(|status| status.code());
+        assert_eq!(refusal, (!exists).then_some(Code::InvalidArgument));
         let batch = router.propose_batch(ProposeBatchRequest {
             commands: vec![command.clone().into()],
             ..ProposeBatchRequest::default()
@@ -85,10 +93,10 @@ async fn every_way_to_propose_refuses_them_and_old_records_can_be_removed() {
         let answer = stream.await.expect("open").into_inner().message().await;
         let streamed = answer.expect("answered").expect("one").outcomes.remove(0);
         for it in [batch, streamed.outcome.expect("an outcome")] {
-            assert!(matches!(it.outcome, Some(Outcome::Invalid(_))), "{it:?}");
+            let invalid = matches!(it.outcome, Some(Outcome::Invalid(_)));
+            assert_eq!(invalid, !exists, "{it:?}");
         }
     }
-    one.node.propose(sidecar("a ")).await.expect("applied");
     assert!(one.node.state().await.sidecars.contains_key("a "));
     let removed = propose(&mut router, RouterCommand::deregister_sidecar("a "));
     removed.await.expect("applied");

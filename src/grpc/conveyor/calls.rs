@@ -9,6 +9,7 @@ use tonic::{Request, Status};
 
 use crate::error::ProposeError;
 use crate::grpc::deadline::Deadline;
+use crate::grpc::propose::check_names;
 use crate::grpc::status::{failure_at, gone, invalid, overloaded, rejected, status, unread};
 use crate::grpc::watch::refused as watch_refused;
 use crate::node::{Applied, ProposeOptions, RaftNode, ReadConsistency, ReadOptions};
@@ -53,7 +54,7 @@ impl Calls {
         command: RouterCommand,
         deadline: Deadline,
     ) -> Result<RouterResponse, Status> {
-        let valid = command.validate_names();
+        let valid = check_names(&self.node, &command).await;
         valid.map_err(|error| invalid(&error.field, error.why))?;
         loop {
             let options = ProposeOptions {

@@ -9,7 +9,7 @@ type Check = Result<(), CommandError>;
 
 impl RouterCommand {
     /// Refuses ids with a space at an end or with a character that cannot be seen, and endpoints that are no address.
-    /// The client edge calls this; a node does not. Ids that only refer to a record are not checked, so that one
+    /// The client edge calls this for new records. Ids that only refer to a record are not checked, so that one
     /// that exists can be renewed and removed.
     ///
     /// # Errors
@@ -86,6 +86,66 @@ impl FrequentCommand<'_> {
             | Self::AdvanceWatermark { source_id, .. }
             | Self::CommitGroupOffset { source_id, .. } => id("source_id", source_id),
         }
+    }
+}
+
+/// Whether a command concerns a record that exists: its writer must be able to go on under the name that it has.
+#[cfg(feature = "grpc")]
+impl crate::router::RouterState {
+    pub(crate) fn has_record_of(&self, command: &RouterCommand) -> bool {
+        use RouterCommand as C;
+        match command {
+            C::RegisterService {
+                service_id,
+                endpoint,
+                ..
+            } => {
+                let known = self.services.get(service_id.as_str());
+                known.is_some_and(|known| *known.endpoint == **endpoint)
+            }
+            C::RegisterSidecar {
+                sidecar_id,
+                endpoint,
+                ..
+            } => {
+                let known = self.sidecars.get(sidecar_id.as_str());
+                known.is_some_and(|known| *known.endpoint == **endpoint)
+            }
+            C::JoinGroup { group_id, .. } => self.groups.contains_key(group_id.as_str()),
+            C::SaveServiceCheckpoint { service_id, .. } => self
+                .checkpoints
+                .service_checkpoints
+                .contains_key(service_id.as_str()),
+            C::CommitGroupOffsets {
+                group_id, offsets, ..
+            } => {
+                let mut odd = offsets.keys().filter(|source| id("", source).is_err());
+                odd.all(|source| self.has_source(source, Some(group_id)))
+            }
+            C::ReportSource { source_id, .. } => self.has_source(source_id, None),
+            _ => command.frequent().is_some_and(|it| self.has_source_of(it)),
+        }
+    }
+
+    pub(crate) fn has_source_of(&self, command: FrequentCommand<'_>) -> bool {
+        use FrequentCommand as C;
+        match command {
+            C::RenewLease { .. } => false,
+            C::CommitSourceOffset { source_id, .. } | C::AdvanceWatermark { source_id, .. } => {
+                self.has_source(source_id, None)
+            }
+            C::CommitGroupOffset {
+                group_id,
+                source_id,
+                ..
+            } => self.has_source(source_id, Some(group_id)),
+        }
+    }
+
+    fn has_source(&self, source: &str, group: Option<&str>) -> bool {
+        self.source_offsets(source, None).next().is_some()
+            || self.global_watermark(source).is_some()
+            || group.is_some_and(|group| self.group_offsets(group, Some(source)).next().is_some())
     }
 }
 
