@@ -13,6 +13,7 @@ use tonic::transport::Channel;
 use tonic::{Code, Request, Response, Status};
 
 use crate::failure::{Context, Exit, Failure};
+use crate::input::{parse_toml, read_text};
 use crate::output::{self, FormatArgs, note, say};
 
 /// Endpoints and credentials.
@@ -236,8 +237,7 @@ struct Settings {
 
 impl Settings {
     fn read(path: &Path) -> Result<Self, Failure> {
-        let text = crate::input::read_text(path)?;
-        let mut settings: Self = toml::from_str(&text).context(path.display())?;
+        let mut settings: Self = parse_toml(&read_text(path)?).context(path.display())?;
         let base = path.parent().unwrap_or(Path::new(""));
         let paths = [&mut settings.ca, &mut settings.cert, &mut settings.key];
         for path in paths.into_iter().flatten() {

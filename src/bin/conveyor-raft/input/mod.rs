@@ -21,8 +21,8 @@ use crate::failure::{Context, Failure};
 use crate::output::note;
 
 pub(crate) use problems::Problems;
-pub(crate) use text::read_text;
 use text::{Bytes, NOT_UTF8};
+pub(crate) use text::{parse_toml, read_text};
 use values::Values;
 
 /// Commands parsed ahead.

@@ -5,6 +5,7 @@ use std::io::{self, BufRead, BufReader, Cursor, Read};
 use std::path::Path;
 
 use flate2::read::MultiGzDecoder;
+use serde::de::DeserializeOwned;
 
 use super::{MAX_VALUE, unreadable};
 use crate::failure::{Context, Failure};
@@ -28,6 +29,26 @@ pub(crate) fn read_text(path: &Path) -> Result<String, Failure> {
         }
     };
     read().context(format!("cannot read {}", path.display()))
+}
+
+/// Parses settings. An error names characters of its line that come with pasting and look like valid ones.
+pub(crate) fn parse_toml<T: DeserializeOwned>(text: &str) -> Result<T, Failure> {
+    toml::from_str(text).map_err(|error| {
+        let before = error.span().and_then(|span| text.get(..span.start));
+        let line = before.and_then(|before| text.lines().nth(before.matches('\n').count()));
+        let is_odd = |it: &char| {
+            matches!(
+                it,
+                '\u{a0}' | '\u{2000}'..='\u{202f}' | '\u{3000}' | '\u{feff}'
+            )
+        };
+        let odd = line
+            .and_then(|line| line.chars().find(is_odd))
+            .map(u32::from);
+        let cure =
+            odd.map(|it| format!("(the line has U+{it:04X}: type its spaces and quotes again)"));
+        Failure::new(format!("{error} {}", cure.unwrap_or_default()))
+    })
 }
 
 /// Zero bytes are valid UTF-8, but come from UTF-16 that was appended, as by PowerShell's `>>`.
