@@ -98,7 +98,7 @@ fn read(path: &Path) -> Result<Table, Failure> {
     if text.contains(Secret::PREFIX) {
         return Err(Failure::new(MISPLACED_SECRET)).context(path.display());
     }
-    text.parse().context(path.display())
+    crate::input::parse_toml(&text).context(path.display())
 }
 
 /// Where [`Origins`] has the secret of the environment.
