@@ -10,6 +10,13 @@ use std::sync::Mutex;
 const PORTS: Range<u16> = 2_048..9_000;
 const BLOCK: u16 = 64;
 
+static CLAIMS: Mutex<Vec<UnixDatagram>> = Mutex::new(Vec::new());
+
+/// Descriptors that this module keeps open.
+pub(crate) fn open_files() -> usize {
+    CLAIMS.lock().expect("no panic").len()
+}
+
 /// A free TCP and UDP port that no other test gets while this process lives.
 pub(crate) fn reserve() -> u16 {
     static UNUSED: Mutex<Range<u16>> = Mutex::new(0..0);
@@ -31,7 +38,8 @@ fn claim_block() -> Range<u16> {
     let claim = |first: &u16| {
         let name = SocketAddr::from_abstract_name(format!("conveyor-raft-test-ports-{first}"));
         let socket = name.and_then(|name| UnixDatagram::bind_addr(&name));
-        socket.map(std::mem::forget).is_ok()
+        let keep = |socket| CLAIMS.lock().expect("no panic").push(socket);
+        socket.map(keep).is_ok()
     };
     let first = PORTS.step_by(BLOCK.into()).find(claim).expect("free ports");
     first..first + BLOCK

@@ -77,7 +77,7 @@ impl Resources {
         let count = |folder| std::fs::read_dir(folder).expect("Linux").count();
         Self {
             threads: count("/proc/self/task"),
-            files: count("/proc/self/fd"),
+            files: count("/proc/self/fd") - common::ports::open_files(),
         }
     }
 
