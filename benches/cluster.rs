@@ -39,6 +39,16 @@ const TASKS: usize = 64;
 const ROUNDS: usize = 7;
 const SPAN: Duration = Duration::from_millis(500);
 
+/// A run that only shows that the bench works takes the largest size: each starts a cluster.
+fn sizes<T: Copy>(all: &[T]) -> impl Iterator<Item = T> {
+    let skipped = if common::log::short() {
+        all.len() - 1
+    } else {
+        0
+    };
+    all.iter().copied().skip(skipped)
+}
+
 fn cluster_commit(criterion: &mut Criterion) {
     let runtime = Runtime::new().expect("a runtime");
     let mut group = criterion.benchmark_group("cluster_commit");
@@ -48,7 +58,7 @@ fn cluster_commit(criterion: &mut Criterion) {
     group.sample_size(20).sampling_mode(SamplingMode::Flat);
     group.throughput(Throughput::Elements(1));
     for medium in media() {
-        for clients in CLIENTS {
+        for clients in sizes(&CLIENTS) {
             // Started by the first sample, so that a list or a filter starts nothing.
             let mut bed = None;
             let id = BenchmarkId::new(medium.name, clients);
@@ -83,7 +93,7 @@ fn cluster_payload(criterion: &mut Criterion) {
     let runtime = Runtime::new().expect("a runtime");
     let mut group = sweep(criterion, "cluster_payload");
     for medium in media() {
-        for bytes in PAYLOADS {
+        for bytes in sizes(&PAYLOADS) {
             // 64 MiB under way is as much as a leader takes.
             let tasks = if bytes < 1 << 20 { TASKS } else { 8 };
             let (elements, bytes) = (1, bytes as u64);
@@ -109,7 +119,7 @@ fn cluster_nodes(criterion: &mut Criterion) {
     let [ram, _] = media();
     let mut group = sweep(criterion, "cluster_nodes");
     group.throughput(Throughput::Elements(1));
-    for nodes in NODES {
+    for nodes in sizes(&NODES) {
         let mut bed = None;
         group.bench_function(BenchmarkId::new(ram.name, nodes), |bencher| {
             let bed = bed.get_or_insert_with(|| runtime.block_on(Bed::start(&ram, nodes, TASKS)));
@@ -124,7 +134,7 @@ fn cluster_batch(criterion: &mut Criterion) {
     let runtime = Runtime::new().expect("a runtime");
     let [ram, _] = media();
     let mut group = sweep(criterion, "cluster_batch");
-    for batch in BATCHES {
+    for batch in sizes(&BATCHES) {
         group.throughput(Throughput::Elements(batch));
         let mut bed = None;
         group.bench_function(BenchmarkId::new(ram.name, batch), |bencher| {
@@ -140,7 +150,7 @@ fn cluster_batch(criterion: &mut Criterion) {
 async fn print_mtus() {
     let [ram, _] = media();
     let rounds = ratios::rounds(ROUNDS);
-    for clients in CLIENTS {
+    for clients in sizes(&CLIENTS) {
         let start = async |mtu| {
             let tuning = Tuning {
                 mtu,
