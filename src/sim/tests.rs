@@ -137,6 +137,7 @@ fn scripts_of_bugs_that_were_found_break_no_invariant() {
         let ran = match machine {
             Some("registers") => simulate_plan(RegisterWorkload, &plan),
             Some("router") => simulate_plan(RouterWorkload, &plan),
+            Some("disk") => simulate_plan(DiskLedgerWorkload, &plan),
             _ => simulate_plan(LedgerWorkload, &plan),
         };
         if let Err(failure) = ran {

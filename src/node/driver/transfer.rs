@@ -38,13 +38,25 @@ impl<S: StateMachine, M: Medium, N: RaftNetwork> Driver<S, M, N> {
             .leader()
             .filter(|leader| *leader != self.shared.me.node);
         self.transferring |= self.core.is_transferring();
-        let Some(to) = successor else { return };
+        let Some(to) = successor else {
+            // No leader contacts a removed node, so its callers must not wait for one.
+            if self.transferring && !self.core.is_leader() && self.is_removed() {
+                self.transferring = false;
+                self.fail_transfer(TransferError::NotLeader);
+            }
+            return;
+        };
         if std::mem::take(&mut self.transferring) {
             self.emit(NodeEvent::HandedOver { to });
         }
         if let Some(reply) = self.transfer.take() {
             let _ = reply.send(Ok(to));
         }
+    }
+
+    fn is_removed(&self) -> bool {
+        let members = self.core.configuration();
+        members.is_some_and(|members| members.member(self.shared.me.node).is_none())
     }
 
     /// Transfers leadership first, so that the others need not wait for their election timeouts.
