@@ -98,6 +98,8 @@ pub(crate) struct Seen {
     pub(crate) commit: LogIndex,
     pub(crate) applied: LogIndex,
     pub(crate) led: Term,
+    /// Index of its newest configuration when it was last seen leading.
+    pub(crate) configured_at: LogIndex,
     pub(crate) log_start: LogId,
     pub(crate) snapshots: SnapshotCounters,
 }

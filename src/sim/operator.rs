@@ -225,10 +225,16 @@ impl<W: Workload> World<W> {
         }
     }
 
-    /// The first entry at which some state machine has stopped.
+    /// The first entry at which a member's state machine has stopped. A removed node hears of no skip.
     pub(crate) fn stopped_at(&self) -> Option<LogIndex> {
         let processes = self.hosts.iter().filter_map(|host| host.process.as_deref());
+        let committed = self.invariants.committed_configuration();
+        let is_member = |who| {
+            let committed = committed.as_ref();
+            committed.is_none_or(|(_, all)| all.members().any(|member| member.replica == who))
+        };
         processes
+            .filter(|process| is_member(process.me))
             .filter_map(|process| process.driver.core().quarantined())
             .min()
     }

@@ -282,6 +282,8 @@ impl<W: Workload> World<W> {
         let configurations = core.configurations().to_vec();
         let first_seen = process.seen.led != term;
         process.seen.led = term;
+        let newest = core.configured_at();
+        let just_configured = std::mem::replace(&mut process.seen.configured_at, newest) != newest;
         let Some(configuration) = configuration else {
             return Err(format!("{me} leads without a configuration"));
         };
@@ -303,8 +305,15 @@ impl<W: Workload> World<W> {
         }
         if commits && self.disk_check_is_due() {
             let durable = self.disk_images()?;
-            self.invariants
-                .check_commit_durable(me, commit, &configuration, &durable)?;
+            let check = |by| {
+                self.invariants
+                    .check_commit_durable(me, commit, by, &durable)
+            };
+            check(&configuration).or_else(|broken| match &configurations[..] {
+                // The turn that commits may go on to append the next configuration.
+                [.., (_, before), _] if just_configured && newest > commit => check(before),
+                _ => Err(broken),
+            })?;
         }
         Ok(())
     }
