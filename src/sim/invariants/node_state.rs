@@ -205,8 +205,10 @@ impl<W: Workload> World<W> {
                 .hosts
                 .iter()
                 .filter_map(|host| host.process.as_deref());
-            // A failed process keeps its state for the operator.
-            let sound = processes.filter(|process| process.failure().is_none());
+            // A failed process keeps its state for the operator, as does a removed one whose state machine has stopped.
+            let sound = processes.filter(|process| {
+                process.failure().is_none() && process.driver.core().quarantined().is_none()
+            });
             let looked = sound.map(|process| {
                 let resting = nodes.entry(process.me.node).or_default();
                 resting.look(process.in_use())
