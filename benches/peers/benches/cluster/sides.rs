@@ -67,6 +67,13 @@ impl Propose for Openraft {
     }
 }
 
+/// The version that was built, from the lock file.
+pub(crate) fn openraft_version() -> &'static str {
+    let found = include_str!("../../Cargo.lock").split_once("name = \"openraft\"\nversion = \"");
+    let version = found.and_then(|(_, rest)| rest.split('"').next());
+    version.expect("openraft is in the lock file")
+}
+
 /// The others that are on this machine, or why not.
 pub(crate) struct Others {
     pub(crate) hashicorp: Result<OsString, &'static str>,
@@ -99,7 +106,8 @@ impl Others {
         let etcd = self.etcd.as_ref().map_or("left out", String::as_str);
         let hashicorp = hashicorp::versions();
         format!(
-            "openraft 0.10.0-alpha.37; etcd {etcd}; hashicorp/raft {}",
+            "openraft {}; etcd {etcd}; hashicorp/raft {}",
+            openraft_version(),
             hashicorp.as_deref().unwrap_or("left out")
         )
     }
