@@ -19,14 +19,14 @@ use openraft::raft::{
 use openraft::storage::RaftLogStorage;
 use openraft::{Config, Raft, RaftNetworkFactory};
 use tempfile::TempDir;
-use tokio::net::TcpListener;
+use tokio::net::{TcpListener, TcpSocket};
 
 use super::openraft_serve::serve;
 use super::openraft_store::{Command, Log, Machine, Types};
 use super::openraft_synced::SyncedLog;
 use super::openraft_tcp::Tcp;
 
-pub(super) type Node = Raft<Types, Machine>;
+type Node = Raft<Types, Machine>;
 
 /// All nodes by id: the network.
 #[derive(Clone, Default)]
@@ -123,7 +123,15 @@ impl OpenraftCluster {
             *known.0.lock().unwrap_or_else(PoisonError::into_inner) = nodes.clone();
         };
         let log = |_| Log::default();
-        Self::start(payload, config(false), network, log, ready, None).await
+        Self::start(
+            payload,
+            config(false),
+            |_| network.clone(),
+            log,
+            ready,
+            None,
+        )
+        .await
     }
 
     /// Over TCP, with logs in the folder that sync.
@@ -140,30 +148,30 @@ impl OpenraftCluster {
         let log = |id| SyncedLog::create(&path, id).expect("a log");
         let ready = |nodes: &BTreeMap<u64, Node>| {
             for (listener, node) in listeners.into_iter().zip(nodes.values()) {
-                tokio::spawn(serve(listener, node.clone()));
+                tokio::spawn(serve(listener, node.clone(), ()));
             }
         };
-        let network = Tcp(Arc::new(addresses));
+        let network = |_| Tcp::new(addresses.clone(), TcpSocket::new_v4);
         Self::start(payload, config(true), network, log, ready, Some(folder)).await
     }
 
     async fn start<N, L>(
         payload: Bytes,
         config: Arc<Config>,
-        network: N,
+        network: impl Fn(u64) -> N,
         log: impl Fn(u64) -> L,
         ready: impl FnOnce(&BTreeMap<u64, Node>),
         folder: Option<TempDir>,
     ) -> Self
     where
-        N: RaftNetworkFactory<Types, Network: NetSnapshot<Types, SnapshotData = u64>> + Clone,
+        N: RaftNetworkFactory<Types, Network: NetSnapshot<Types, SnapshotData = u64>>,
         L: RaftLogStorage<Types>,
     {
         let (mut nodes, mut machines) = (BTreeMap::new(), Vec::new());
         for id in 0..NODES {
             let machine = Machine::default();
             machines.push(machine.clone());
-            let node = Node::new(id, config.clone(), network.clone(), log(id), machine).await;
+            let node = Node::new(id, config.clone(), network(id), log(id), machine).await;
             nodes.insert(id, node.expect("the node starts"));
         }
         ready(&nodes);

@@ -4,6 +4,7 @@
 use std::collections::BTreeMap;
 use std::future::Future;
 use std::io;
+use std::marker::PhantomData;
 use std::net::SocketAddr;
 use std::sync::Arc;
 
@@ -22,11 +23,11 @@ use openraft::raft::{
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 use tokio::io::{AsyncReadExt, AsyncWriteExt, BufReader};
-use tokio::net::TcpStream;
 use tokio::net::tcp::{OwnedReadHalf, OwnedWriteHalf};
+use tokio::net::{TcpSocket, TcpStream};
 use tokio::task::JoinHandle;
 
-use super::openraft_store::Types;
+use super::openraft_store::{Command, Types};
 
 #[derive(Serialize, Deserialize)]
 pub(super) enum Ask {
@@ -35,7 +36,16 @@ pub(super) enum Ask {
     Next(AppendEntriesRequest<Types>),
     End,
     Vote(VoteRequest<Types>),
-    Snapshot(VoteOf<Types>, SnapshotMetaOf<Types>, u64),
+    /// Its data follows, see [`Transfer`].
+    Snapshot(VoteOf<Types>, SnapshotMetaOf<Types>),
+    /// A client's call to the leader, which may come from another node.
+    Call(Call),
+}
+
+#[derive(Serialize, Deserialize)]
+pub(super) enum Call {
+    Write(Command),
+    ReadIndex,
 }
 
 #[derive(Serialize, Deserialize)]
@@ -45,6 +55,33 @@ pub(super) enum Answer {
     End,
     Vote(VoteResponse<Types>),
     Snapshot(SnapshotResponse<Types>),
+    /// The index of the write, or that a read has to wait for. None if the call failed.
+    Call(Option<u64>),
+}
+
+/// A snapshot's data on a connection.
+pub(crate) trait Transfer: Sized + Send + 'static {
+    /// Where a receiver keeps the data until it is installed.
+    type Spool: Clone + Send + Sync;
+
+    fn send(self, to: &mut OwnedWriteHalf) -> impl Future<Output = io::Result<()>> + Send;
+
+    fn receive(
+        from: &mut BufReader<OwnedReadHalf>,
+        spool: &Self::Spool,
+    ) -> impl Future<Output = io::Result<Self>> + Send;
+}
+
+impl Transfer for u64 {
+    type Spool = ();
+
+    async fn send(self, to: &mut OwnedWriteHalf) -> io::Result<()> {
+        send(to, &self).await
+    }
+
+    async fn receive(from: &mut BufReader<OwnedReadHalf>, (): &()) -> io::Result<Self> {
+        receive(from).await
+    }
 }
 
 pub(super) async fn send<M: Serialize>(to: &mut OwnedWriteHalf, message: &M) -> io::Result<()> {
@@ -69,41 +106,75 @@ pub(super) fn split(stream: TcpStream) -> io::Result<(BufReader<OwnedReadHalf>, 
     Ok((BufReader::with_capacity(1 << 16, read), write))
 }
 
-/// Where the nodes listen.
-#[derive(Clone)]
-pub(crate) struct Tcp(pub(super) Arc<BTreeMap<u64, SocketAddr>>);
+/// Makes a node's sockets, which may belong to a network namespace.
+type NewSocket = Arc<dyn Fn() -> io::Result<TcpSocket> + Send + Sync>;
 
-impl RaftNetworkFactory<Types> for Tcp {
-    type Network = Link;
+/// A node's network, for snapshots with the data `D`.
+pub(crate) struct Tcp<D> {
+    addresses: BTreeMap<u64, SocketAddr>,
+    socket: NewSocket,
+    data: PhantomData<fn(D)>,
+}
 
-    async fn new_client(&mut self, target: u64, _: &EmptyNode) -> Link {
-        Link {
-            address: self.0[&target],
-            connection: None,
+impl<D> Tcp<D> {
+    pub(super) fn new(
+        addresses: BTreeMap<u64, SocketAddr>,
+        socket: impl Fn() -> io::Result<TcpSocket> + Send + Sync + 'static,
+    ) -> Self {
+        Self {
+            addresses,
+            socket: Arc::new(socket),
+            data: PhantomData,
         }
+    }
+
+    pub(super) fn link(&self, target: u64) -> Link<D> {
+        Link {
+            address: self.addresses[&target],
+            socket: Arc::clone(&self.socket),
+            connection: None,
+            data: PhantomData,
+        }
+    }
+}
+
+impl<D: Transfer> RaftNetworkFactory<Types> for Tcp<D> {
+    type Network = Link<D>;
+
+    async fn new_client(&mut self, target: u64, _: &EmptyNode) -> Link<D> {
+        self.link(target)
     }
 }
 
 type Connection = (BufReader<OwnedReadHalf>, OwnedWriteHalf);
 
 /// The way to one node; connected when it is needed.
-pub(crate) struct Link {
+pub(crate) struct Link<D> {
     address: SocketAddr,
+    socket: NewSocket,
     connection: Option<Connection>,
+    data: PhantomData<fn(D)>,
 }
 
-impl Link {
+impl<D: Transfer> Link<D> {
     /// The connection, for as long as the caller needs it; put back when all is well.
     async fn take(&mut self) -> io::Result<Connection> {
         match self.connection.take() {
             Some(connection) => Ok(connection),
-            None => split(TcpStream::connect(self.address).await?),
+            None => split((self.socket)()?.connect(self.address).await?),
         }
     }
 
-    async fn ask(&mut self, ask: Ask) -> io::Result<Answer> {
+    pub(super) async fn ask(&mut self, ask: Ask) -> io::Result<Answer> {
+        self.ask_with(ask, None).await
+    }
+
+    async fn ask_with(&mut self, ask: Ask, data: Option<D>) -> io::Result<Answer> {
         let (mut read, mut write) = self.take().await?;
         send(&mut write, &ask).await?;
+        if let Some(data) = data {
+            data.send(&mut write).await?;
+        }
         let answer = receive(&mut read).await?;
         self.connection = Some((read, write));
         Ok(answer)
@@ -138,11 +209,11 @@ where
     Ok(write)
 }
 
-type Row<'s> = Option<(&'s mut Link, BufReader<OwnedReadHalf>, Writer)>;
+type Row<'s, D> = Option<(&'s mut Link<D>, BufReader<OwnedReadHalf>, Writer)>;
 type RowAnswer = Result<StreamAppendResult<Types>, RPCError<Types>>;
 
 /// The next answer of a row.
-async fn next_answer(row: Row<'_>) -> Option<(RowAnswer, Row<'_>)> {
+async fn next_answer<D>(row: Row<'_, D>) -> Option<(RowAnswer, Row<'_, D>)> {
     let (link, mut read, mut writer) = row?;
     match receive(&mut read).await {
         Ok(Answer::Next(answer)) => Some((Ok(answer), Some((link, read, writer)))),
@@ -157,8 +228,8 @@ async fn next_answer(row: Row<'_>) -> Option<(RowAnswer, Row<'_>)> {
     }
 }
 
-impl RaftNetworkV2<Types> for Link {
-    type SnapshotData = u64;
+impl<D: Transfer> RaftNetworkV2<Types> for Link<D> {
+    type SnapshotData = D;
 
     async fn append_entries(
         &mut self,
@@ -201,12 +272,16 @@ impl RaftNetworkV2<Types> for Link {
     async fn full_snapshot(
         &mut self,
         vote: VoteOf<Types>,
-        snapshot: SnapshotOf<Types, u64>,
-        _: impl Future<Output = ReplicationClosed> + Send + 'static,
+        snapshot: SnapshotOf<Types, D>,
+        cancel: impl Future<Output = ReplicationClosed> + Send + 'static,
         _: RPCOption,
     ) -> Result<SnapshotResponse<Types>, StreamingError<Types>> {
-        let ask = Ask::Snapshot(vote, snapshot.meta, snapshot.snapshot);
-        match self.ask(ask).await.map_err(unreachable)? {
+        let ask = Ask::Snapshot(vote, snapshot.meta);
+        let answer = tokio::select! {
+            answer = self.ask_with(ask, Some(snapshot.snapshot)) => answer,
+            closed = cancel => return Err(closed.into()),
+        };
+        match answer.map_err(unreachable)? {
             Answer::Snapshot(answer) => Ok(answer),
             _ => Err(unexpected().into()),
         }
