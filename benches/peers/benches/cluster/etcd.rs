@@ -1,22 +1,18 @@
 //! etcd: three processes with its defaults, and clients that put over gRPC, each a key of its own.
 
 use std::ffi::OsStr;
-use std::net::{SocketAddr, TcpListener};
 use std::path::Path;
-use std::process::{Child, Command, Stdio};
+use std::process::{Command, Stdio};
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 
 use tempfile::TempDir;
-use tonic::transport::Channel;
 
 use crate::closed::Propose;
 use crate::common::medium::Medium;
-use crate::etcd_client::{Client, PutRequest};
+use crate::etcd_client::PutRequest;
+use crate::grpc::{Client, PATIENCE, Process, free_addresses};
 
-/// Connections that the clients share.
-const CONNECTIONS: usize = 16;
-const PATIENCE: Duration = Duration::from_secs(30);
 /// A key and its value are so long together.
 const PAYLOAD: usize = 128;
 
@@ -30,17 +26,6 @@ pub(crate) fn version() -> Result<String, &'static str> {
     version.map(|it| it.trim().to_owned()).ok_or(missing)
 }
 
-/// A process that ends with this value.
-struct Node(Child);
-
-impl Drop for Node {
-    fn drop(&mut self) {
-        // It may have ended by itself.
-        let _ = self.0.kill();
-        let _ = self.0.wait();
-    }
-}
-
 /// Where a node listens, for clients and for the other nodes.
 #[derive(Clone)]
 struct Place {
@@ -49,24 +34,19 @@ struct Place {
     peers: String,
 }
 
-/// Ports that were free a moment ago; held until the last is found, so that they differ.
 fn places() -> Vec<Place> {
-    let bind = |_| TcpListener::bind(("127.0.0.1", 0)).expect("a TCP port");
-    let held: Vec<TcpListener> = (0..6).map(bind).collect();
-    let url = |it: &TcpListener| {
-        let address: SocketAddr = it.local_addr().expect("its address");
-        format!("http://{address}")
-    };
-    let pairs = held.chunks_exact(2).enumerate();
+    let addresses = free_addresses(6);
+    let url = |address| format!("http://{address}");
+    let pairs = addresses.chunks_exact(2).enumerate();
     let places = pairs.map(|(nth, pair)| Place {
         name: format!("node-{nth}"),
-        clients: url(&pair[0]),
-        peers: url(&pair[1]),
+        clients: url(pair[0]),
+        peers: url(pair[1]),
     });
     places.collect()
 }
 
-fn start_node(folder: &Path, place: &Place, members: &str) -> Node {
+fn start_node(folder: &Path, place: &Place, members: &str) -> Process {
     let arguments = [
         ("--name", place.name.as_str()),
         ("--listen-client-urls", &place.clients),
@@ -88,7 +68,7 @@ fn start_node(folder: &Path, place: &Place, members: &str) -> Node {
         command.env_remove(name);
     }
     command.stdin(Stdio::null()).stdout(Stdio::null());
-    Node(command.stderr(Stdio::null()).spawn().expect("etcd starts"))
+    Process(command.stderr(Stdio::null()).spawn().expect("etcd starts"))
 }
 
 fn is_etcds(name: &OsStr) -> bool {
@@ -102,7 +82,7 @@ pub(crate) struct Etcd {
     connections: Vec<Client>,
     answered: AtomicU64,
     // Processes end before their folder goes.
-    _nodes: Vec<Node>,
+    _nodes: Vec<Process>,
     _folder: TempDir,
 }
 
@@ -123,13 +103,9 @@ impl Etcd {
             leader = leader.or_else(|| leads.then(|| place.clients.clone()));
         }
         let leader = leader.expect("one of the nodes leads");
-        let mut connections = Vec::new();
-        for _ in 0..CONNECTIONS {
-            connections.push(connect(&leader).await.expect("the leader listens"));
-        }
         Self {
             members,
-            connections,
+            connections: Client::pool(&leader).await,
             answered: AtomicU64::new(0),
             _nodes: nodes,
             _folder: folder,
@@ -153,16 +129,11 @@ impl Etcd {
     }
 }
 
-async fn connect(url: &str) -> Result<Client, tonic::transport::Error> {
-    let endpoint = Channel::from_shared(url.to_owned()).expect("a URL");
-    Ok(Client::new(endpoint.tcp_nodelay(true).connect().await?))
-}
-
 /// A connection once the node knows a leader, and whether it is that one.
 async fn connect_when_led(url: &str) -> (Client, bool) {
     let start = Instant::now();
     while start.elapsed() < PATIENCE {
-        if let Ok(client) = connect(url).await
+        if let Ok(client) = Client::connect(url).await
             && let Ok(status) = client.status().await
             && status.leader != 0
         {

@@ -1,10 +1,8 @@
 //! As much of etcd's gRPC interface as is called: the messages by hand, with the fields that are read.
 
-use tonic::client::Grpc;
-use tonic::codegen::http::uri::PathAndQuery;
-use tonic::transport::Channel;
-use tonic::{Request, Status};
-use tonic_prost::ProstCodec;
+use tonic::Status;
+
+use crate::grpc::Client;
 
 /// `etcdserverpb.PutRequest`.
 #[derive(Clone, PartialEq, prost::Message)]
@@ -45,31 +43,7 @@ pub(crate) struct Header {
     pub(crate) revision: i64,
 }
 
-/// A connection.
-#[derive(Clone)]
-pub(crate) struct Client(Channel);
-
 impl Client {
-    pub(crate) fn new(channel: Channel) -> Self {
-        Self(channel)
-    }
-
-    async fn call<A, B>(&self, path: &'static str, request: A) -> Result<B, Status>
-    where
-        A: prost::Message + 'static,
-        B: prost::Message + Default + 'static,
-    {
-        let mut grpc = Grpc::new(self.0.clone());
-        let ready = grpc.ready().await;
-        ready.map_err(|error| Status::unavailable(error.to_string()))?;
-        let (path, codec) = (
-            PathAndQuery::from_static(path),
-            ProstCodec::<A, B>::default(),
-        );
-        let answer = grpc.unary(Request::new(request), path, codec).await?;
-        Ok(answer.into_inner())
-    }
-
     pub(crate) async fn put(&self, request: PutRequest) -> Result<PutResponse, Status> {
         self.call("/etcdserverpb.KV/Put", request).await
     }

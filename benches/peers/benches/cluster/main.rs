@@ -1,9 +1,9 @@
 //! Whole clusters beside each other: conveyor-raft with everything real (mapped logs with sync,
 //! QUIC with mutual TLS), on the RAM file system and on the disk, at Ethernet's MTU, and once more with a
-//! state machine that only counts; openraft in memory with a call in place of a network, and over TCP with
-//! logs that sync; hashicorp/raft and etcd where they are installed. The sides take turns in one run; ratios
-//! within each round are what counts. raft-rs is left out because it is the protocol alone, hiqlite because it
-//! replicates by openraft.
+//! state machine that only counts, and as three processes behind gRPC; openraft in memory with a call in place of a
+//! network, and over TCP with logs that sync; hashicorp/raft and etcd where they are installed. The sides take turns
+//! in one run; ratios within each round are what counts. raft-rs is left out because it is the protocol alone,
+//! hiqlite because it replicates by openraft.
 //!
 //! Numbers among the arguments are numbers of clients; without any, all. `PEERS_ROUNDS` says how many turns
 //! each side has. What was measured goes to `cluster.ndjson` in `docs/benchmarks`, a line for each number of
@@ -18,6 +18,7 @@ mod closed;
 mod counting;
 mod etcd;
 mod etcd_client;
+mod grpc;
 mod hashicorp;
 mod kept;
 mod openraft_cluster;
@@ -26,6 +27,7 @@ mod openraft_store;
 mod openraft_synced;
 mod openraft_tcp;
 mod plot;
+mod served;
 mod sides;
 mod sweeps;
 mod table;

@@ -1,6 +1,7 @@
 //! What is measured: each side under the name that it has in the results.
 
 use std::ffi::OsString;
+use std::path::PathBuf;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
@@ -16,18 +17,22 @@ use crate::counting::Counting;
 use crate::etcd::{self, Etcd};
 use crate::hashicorp::{self, Hashicorp};
 use crate::openraft_cluster::OpenraftCluster;
+use crate::served::{self, Served};
 
 /// Bytes of a command.
 const PAYLOAD: usize = 128;
 
 // Names that the results are asked for.
 pub(crate) const OURS_RAM: &str = "conveyor-raft, RAM file system";
-pub(crate) const OURS_ETHERNET: &str = "conveyor-raft, RAM file system, MTU 1452";
+const OURS_ETHERNET: &str = "conveyor-raft, RAM file system, MTU 1452";
 pub(crate) const OURS_DISK: &str = "conveyor-raft, disk";
+pub(crate) const OURS_GRPC: &str = "conveyor-raft, gRPC, disk";
 pub(crate) const COUNTING_RAM: &str = "conveyor-raft counting, RAM file system";
 pub(crate) const COUNTING_DISK: &str = "conveyor-raft counting, disk";
 pub(crate) const OPENRAFT_MEMORY: &str = "openraft, in memory, by calls";
+pub(crate) const OPENRAFT_RAM: &str = "openraft, TCP, RAM file system";
 pub(crate) const OPENRAFT_DISK: &str = "openraft, TCP, disk";
+pub(crate) const HASHICORP_MEMORY: &str = "hashicorp/raft, TCP, in memory";
 pub(crate) const HASHICORP_DISK: &str = "hashicorp/raft, TCP, BoltDB on disk";
 pub(crate) const ETCD_DISK: &str = "etcd, disk";
 
@@ -76,6 +81,7 @@ pub(crate) fn openraft_version() -> &'static str {
 
 /// The others that are on this machine, or why not.
 pub(crate) struct Others {
+    conveyor: Result<PathBuf, &'static str>,
     pub(crate) hashicorp: Result<OsString, &'static str>,
     /// Its version.
     pub(crate) etcd: Result<String, &'static str>,
@@ -84,6 +90,7 @@ pub(crate) struct Others {
 impl Others {
     pub(crate) fn look() -> Self {
         Self {
+            conveyor: served::program(),
             hashicorp: hashicorp::program(),
             etcd: etcd::version(),
         }
@@ -91,15 +98,13 @@ impl Others {
 
     /// A line for each that is left out.
     pub(crate) fn skipped(&self) -> Vec<String> {
-        let hashicorp = self
-            .hashicorp
-            .as_ref()
-            .err()
-            .map(|it| ("hashicorp/raft", it));
-        let etcd = self.etcd.as_ref().err().map(|it| ("etcd", it));
-        let all = [hashicorp, etcd].into_iter().flatten();
-        all.map(|(name, why)| format!("{name} skipped: {why}"))
-            .collect()
+        let all = [
+            (OURS_GRPC, self.conveyor.as_ref().err()),
+            ("hashicorp/raft", self.hashicorp.as_ref().err()),
+            ("etcd", self.etcd.as_ref().err()),
+        ];
+        let line = |(name, why): (_, Option<_>)| Some(format!("{name} skipped: {}", why?));
+        all.into_iter().filter_map(line).collect()
     }
 
     pub(crate) fn versions(&self) -> String {
@@ -117,6 +122,7 @@ impl Others {
 enum Cluster {
     Ours(Box<Bed>),
     Counting(Arc<Counting>),
+    Served(Arc<Served>),
     Openraft(Arc<Openraft>),
     Hashicorp(Hashicorp),
     Etcd(Arc<Etcd>),
@@ -135,6 +141,7 @@ impl Side {
         match &mut self.cluster {
             Cluster::Ours(bed) => run(&bed.load, clients).await,
             Cluster::Counting(cluster) => run(cluster, clients).await,
+            Cluster::Served(cluster) => run(cluster, clients).await,
             Cluster::Openraft(cluster) => run(cluster, clients).await,
             Cluster::Hashicorp(cluster) => cluster.run(),
             Cluster::Etcd(cluster) => run(cluster, clients).await,
@@ -147,6 +154,7 @@ impl Side {
         match self.cluster {
             Cluster::Ours(bed) => bed.finish().await,
             Cluster::Counting(it) => Arc::into_inner(it).expect(ENDED).finish().await,
+            Cluster::Served(it) => Arc::into_inner(it).expect(ENDED).finish().await,
             Cluster::Openraft(it) => {
                 let it = Arc::into_inner(it).expect(ENDED);
                 it.cluster.verify_and_stop(it.answered.into_inner()).await;
@@ -186,17 +194,20 @@ pub(crate) async fn start(
     add(OURS_RAM, false, ours(ram).await);
     add(OURS_DISK, true, ours(disk).await);
     add(OURS_ETHERNET, false, at_ethernets_mtu(ram, clients).await);
+    if let Ok(program) = &others.conveyor {
+        let served = Served::start(program, disk, clients).await;
+        add(OURS_GRPC, true, Cluster::Served(Arc::new(served)));
+    }
     let counting = async |medium| Cluster::Counting(Arc::new(Counting::start(medium).await));
     add(COUNTING_RAM, false, counting(ram).await);
     add(COUNTING_DISK, true, counting(disk).await);
     let openraft = async |medium| Cluster::Openraft(Openraft::start(servers, medium).await);
     add(OPENRAFT_MEMORY, false, openraft(None).await);
-    let name = "openraft, TCP, RAM file system";
-    add(name, false, openraft(Some(ram)).await);
+    add(OPENRAFT_RAM, false, openraft(Some(ram)).await);
     add(OPENRAFT_DISK, true, openraft(Some(disk)).await);
     if let Ok(program) = &others.hashicorp {
         let hashicorp = |medium| Cluster::Hashicorp(Hashicorp::start(program, medium, clients));
-        add("hashicorp/raft, TCP, in memory", false, hashicorp(None));
+        add(HASHICORP_MEMORY, false, hashicorp(None));
         add(HASHICORP_DISK, true, hashicorp(Some(disk)));
     }
     if others.etcd.is_ok() {

@@ -5,8 +5,8 @@ use std::fmt::Write as _;
 use crate::common::medium::{Medium, file_system, raw_sync};
 use crate::kept::{Measured, OfSide};
 use crate::sides::{
-    COUNTING_DISK, COUNTING_RAM, ETCD_DISK, HASHICORP_DISK, OPENRAFT_DISK, OPENRAFT_MEMORY,
-    OURS_DISK, OURS_ETHERNET, OURS_RAM,
+    COUNTING_DISK, COUNTING_RAM, ETCD_DISK, HASHICORP_DISK, HASHICORP_MEMORY, OPENRAFT_DISK,
+    OPENRAFT_MEMORY, OPENRAFT_RAM, OURS_DISK, OURS_GRPC, OURS_RAM,
 };
 
 /// The machine, as it says itself.
@@ -84,7 +84,8 @@ const SETUP: &str = "
 | | peers | log | state machine | clients | settings beside defaults |
 |---|---|---|---|---|---|
 | conveyor-raft | QUIC, mutual TLS 1.3, loopback MTU (65,500) unless stated | mapped, synced | router; `counting`: a counter | tasks in the nodes' process | election timeout 1–2 s, heartbeat 100 ms |
-| openraft, by calls | function calls, as in its own benchmark | map in memory | counter | the same | as in its benchmark: 16 threads, 1024 entries an append, election timeout 0.2–2 s |
+| conveyor-raft, gRPC | the same, three `conveyor-raft serve` processes | the same | router, a source a client | another process, unary gRPC without TLS to the leader, 16 connections | the same |
+| openraft, by calls | function calls, as in its own benchmark | map in memory | counter | tasks in the nodes' process | as in its benchmark: 16 threads, 1024 entries an append, election timeout 0.2–2 s |
 | openraft, TCP | plain TCP, pipelined by `stream_append` | a preallocated file a node, group sync, entries also in memory; cannot restart | counter | the same | the same; election timeout from 1 s, leader sends while it syncs |
 | hashicorp/raft | plain TCP | in memory, or synced BoltDB with a cache of 512 entries | counter, by batch | goroutines in the nodes' process | 1024 entries an append |
 | etcd | plain TCP, three processes | its own, synced | key-value store, a key a client | another process, gRPC without TLS to the leader, 16 connections | election timeout 2 s |
@@ -96,35 +97,44 @@ const SETUP: &str = "
 
 /// What is compared round by round: what to call it, ours, the other.
 const RATIOS: [(&str, &str, &str); 9] = [
-    ("openraft in memory", OURS_RAM, OPENRAFT_MEMORY),
     (
-        "openraft in memory, ours at MTU 1452",
-        OURS_ETHERNET,
-        OPENRAFT_MEMORY,
-    ),
-    (
-        "openraft in memory, both counting",
+        "openraft over TCP, RAM file system, both counting",
         COUNTING_RAM,
-        OPENRAFT_MEMORY,
+        OPENRAFT_RAM,
     ),
     (
         "openraft over TCP, disk, both counting",
         COUNTING_DISK,
         OPENRAFT_DISK,
     ),
-    ("hashicorp/raft, BoltDB", OURS_DISK, HASHICORP_DISK),
     (
-        "hashicorp/raft, BoltDB, both counting",
-        COUNTING_DISK,
+        "openraft over TCP, disk, ours with the router's state",
+        OURS_DISK,
+        OPENRAFT_DISK,
+    ),
+    (
+        "hashicorp/raft over TCP in memory, ours on the RAM file system, both counting",
+        COUNTING_RAM,
+        HASHICORP_MEMORY,
+    ),
+    ("etcd, disk, both through gRPC", OURS_GRPC, ETCD_DISK),
+    (
+        "openraft in memory by calls, both counting",
+        COUNTING_RAM,
+        OPENRAFT_MEMORY,
+    ),
+    // For the goals P1 and P2 of docs/benchmarks.md.
+    (
+        "openraft in memory by calls, ours with the router's state",
+        OURS_RAM,
+        OPENRAFT_MEMORY,
+    ),
+    (
+        "hashicorp/raft, BoltDB, ours with the router's state",
+        OURS_DISK,
         HASHICORP_DISK,
     ),
-    ("etcd, disk", OURS_DISK, ETCD_DISK),
-    ("etcd, disk, ours counting", COUNTING_DISK, ETCD_DISK),
-    (
-        "ours at the loopback's MTU, ours at 1452",
-        OURS_ETHERNET,
-        OURS_RAM,
-    ),
+    ("etcd, disk, ours without gRPC", OURS_DISK, ETCD_DISK),
 ];
 
 /// A table with a column for each number of clients.
