@@ -6,12 +6,17 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
 use bytes::Bytes;
+use conveyor_raft::quic::{RaftTransport, certs};
 use conveyor_raft::state_machine::{ApplyContext, CommandError, Frozen, RestoreError};
-use conveyor_raft::{RaftNode, StateMachine};
+use conveyor_raft::{Cluster, NodeId, RaftConfig, RaftNode, StateMachine};
+use tempfile::TempDir;
 
 use crate::closed::Propose;
 use crate::common::BenchCluster;
 use crate::common::medium::Medium;
+use crate::grpc::PATIENCE;
+use crate::namespace::Host;
+use crate::sides::PAYLOAD;
 
 /// How many commands were applied.
 #[derive(Clone, Default)]
@@ -63,23 +68,71 @@ impl Frozen for Count {
     }
 }
 
+enum Nodes {
+    Loopback(Box<BenchCluster<Count>>),
+    OnHosts {
+        nodes: Vec<RaftNode<Count>>,
+        _folder: TempDir,
+    },
+}
+
 /// The cluster, and how many proposals it answered.
 pub(crate) struct Counting {
-    cluster: BenchCluster<Count>,
+    nodes: Nodes,
     leader: RaftNode<Count>,
     command: Bytes,
     answered: AtomicU64,
 }
 
 impl Counting {
-    pub(crate) async fn start(medium: &Medium) -> Self {
-        let cluster = BenchCluster::start_with(&medium.folder(), 3, Count::default).await;
+    fn new(leader: RaftNode<Count>, nodes: Nodes) -> Self {
         Self {
-            leader: cluster.leader().await,
-            cluster,
-            command: Bytes::from(vec![0x5a; 128]),
+            nodes,
+            leader,
+            command: Bytes::from(vec![0x5a; PAYLOAD]),
             answered: AtomicU64::new(0),
         }
+    }
+
+    pub(crate) async fn start(medium: &Medium) -> Self {
+        let cluster = BenchCluster::start_with(&medium.folder(), 3, Count::default).await;
+        Self::new(cluster.leader().await, Nodes::Loopback(Box::new(cluster)))
+    }
+
+    /// With a node on each host, and the timeouts of [`BenchCluster`].
+    pub(crate) async fn start_on(medium: &Medium, hosts: &[Host]) -> Self {
+        let folder = tempfile::tempdir_in(medium.folder()).expect("a folder");
+        let ids: Vec<NodeId> = (1..=hosts.len() as u64).collect();
+        let certificates = certs::generate("bench", &ids, &[]).expect("certificates");
+        let address = |host: &Host| host.address(50052);
+        let mut nodes = Vec::new();
+        for (id, host) in (1..).zip(hosts.iter().cloned()) {
+            let members = (1..).zip(hosts.iter().map(|it| address(it).to_string()));
+            let credentials = certificates.credentials(id).expect("credentials");
+            let data = folder.path().join(format!("node-{id}"));
+            let cluster = Cluster::new(data, credentials, address(&host), members);
+            let builder = RaftNode::builder(RaftConfig {
+                node_id: id,
+                election_timeout_min_ms: 1000,
+                election_timeout_max_ms: 2000,
+                heartbeat_interval_ms: 100,
+            });
+            let node = builder.start_over(Count::default(), cluster, move |options, sink| {
+                let transport = host.inside(|| RaftTransport::bind(options, sink))?;
+                let (address, observer) = (transport.local_addr(), transport.observer());
+                Ok((transport, address, observer))
+            });
+            nodes.push(node.await.expect("the node starts"));
+        }
+        let leader = nodes[0].wait_for_leader().await.expect("it runs");
+        let leader = nodes[leader as usize - 1].clone();
+        Self::new(
+            leader,
+            Nodes::OnHosts {
+                nodes,
+                _folder: folder,
+            },
+        )
     }
 
     /// Fails unless every node has counted every answer.
@@ -87,7 +140,18 @@ impl Counting {
         let answered = self.answered.into_inner();
         let last = self.leader.applied_index();
         let check = |count: &u64| assert_eq!(*count, answered);
-        self.cluster.verify_with_and_stop(last, check).await;
+        match self.nodes {
+            Nodes::Loopback(cluster) => cluster.verify_with_and_stop(last, check).await,
+            Nodes::OnHosts { ref nodes, .. } => {
+                for node in nodes {
+                    let applied = node.wait_applied(last, PATIENCE).await;
+                    check(&applied.expect("every node applies everything").view);
+                }
+                for node in nodes {
+                    node.shutdown().await;
+                }
+            }
+        }
     }
 }
 

@@ -39,6 +39,13 @@ impl OfSide {
         let [_, median, _] = quartiles(self.rounds.iter().map(of).collect());
         median
     }
+
+    /// How many times as many commands it committed as `other`, round by round: quartiles.
+    pub(crate) fn ratio(&self, other: &Self) -> [f64; 3] {
+        let rounds = self.rounds.iter().zip(&other.rounds);
+        let ratios = rounds.map(|(one, other)| one.per_second / other.per_second);
+        quartiles(ratios.collect())
+    }
 }
 
 impl Measured {
@@ -46,11 +53,8 @@ impl Measured {
         self.sides.iter().find(|side| side.name == name)
     }
 
-    /// How many times as many commands `one` committed as `other`, round by round: quartiles.
     pub(crate) fn ratio(&self, one: &str, other: &str) -> Option<[f64; 3]> {
-        let rounds = self.side(one)?.rounds.iter().zip(&self.side(other)?.rounds);
-        let ratios = rounds.map(|(one, other)| one.per_second / other.per_second);
-        Some(quartiles(ratios.collect()))
+        Some(self.side(one)?.ratio(self.side(other)?))
     }
 }
 

@@ -9,6 +9,8 @@
 //! each side has. What was measured goes to `cluster.ndjson` in `docs/benchmarks`, a line for each number of
 //! clients, and all lines there make `cluster.md` and its plots, unless told to run once (`--test`).
 //!
+//! `delayed`: two of the sides on a network with a delay instead; it only prints.
+//!
 //! `sweeps FOLDER`: criterion's results there of payloads, nodes and batches, as a page and plots.
 
 #[path = "../../../common/mod.rs"]
@@ -16,11 +18,14 @@ mod common;
 
 mod closed;
 mod counting;
+mod delayed;
 mod etcd;
 mod etcd_client;
+mod forwarder;
 mod grpc;
 mod hashicorp;
 mod kept;
+mod namespace;
 mod openraft_cluster;
 mod openraft_serve;
 mod openraft_store;
@@ -119,8 +124,17 @@ fn main() {
     let set = set.map_or(ROUNDS, |text| text.parse().expect("a number of rounds"));
     let (media, rounds) = (media(), if short { 1 } else { set.max(1) });
     let mut counts: Vec<usize> = args.iter().filter_map(|it| it.parse().ok()).collect();
+    let delayed = args.first().is_some_and(|mode| mode == "delayed");
     if counts.is_empty() {
-        counts = CLIENTS.to_vec();
+        counts.extend(if delayed {
+            &delayed::CLIENTS[..]
+        } else {
+            &CLIENTS
+        });
+    }
+    if delayed {
+        let [_, disk] = &media;
+        return clients.block_on(delayed::measure(&servers, disk, &counts, rounds));
     }
     let others = Others::look();
     others.skipped().iter().for_each(|line| eprintln!("{line}"));

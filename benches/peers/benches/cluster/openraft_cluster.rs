@@ -3,7 +3,7 @@
 
 use std::collections::BTreeMap;
 use std::future::Future;
-use std::net::SocketAddr;
+use std::net::Ipv4Addr;
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
@@ -19,8 +19,9 @@ use openraft::raft::{
 use openraft::storage::RaftLogStorage;
 use openraft::{Config, Raft, RaftNetworkFactory};
 use tempfile::TempDir;
-use tokio::net::{TcpListener, TcpSocket};
+use tokio::net::TcpSocket;
 
+use super::namespace::Host;
 use super::openraft_serve::serve;
 use super::openraft_store::{Command, Log, Machine, Types};
 use super::openraft_synced::SyncedLog;
@@ -134,15 +135,24 @@ impl OpenraftCluster {
         .await
     }
 
-    /// Over TCP, with logs in the folder that sync.
-    pub(crate) async fn over_tcp(payload: Bytes, folder: TempDir) -> Self {
+    /// Over TCP, with logs in the folder that sync. Each node is on its host, or without hosts on loopback.
+    pub(crate) async fn over_tcp(payload: Bytes, folder: TempDir, hosts: &[Host]) -> Self {
+        let sockets = |id: u64| {
+            let host = hosts.get(id as usize).cloned();
+            move || match &host {
+                Some(host) => host.inside(TcpSocket::new_v4),
+                None => TcpSocket::new_v4(),
+            }
+        };
         let (mut listeners, mut addresses) = (Vec::new(), BTreeMap::new());
         for id in 0..NODES {
-            let listener = TcpListener::bind(("127.0.0.1", 0)).await;
-            let listener = listener.expect("a TCP port");
-            let address: SocketAddr = listener.local_addr().expect("its address");
-            addresses.insert(id, address);
-            listeners.push(listener);
+            let ip = hosts
+                .get(id as usize)
+                .map_or(Ipv4Addr::LOCALHOST, |it| it.ip);
+            let socket = sockets(id)().expect("a socket");
+            socket.bind((ip, 0).into()).expect("a TCP port");
+            addresses.insert(id, socket.local_addr().expect("its address"));
+            listeners.push(socket.listen(128).expect("it listens"));
         }
         let path = folder.path().to_owned();
         let log = |id| SyncedLog::create(&path, id).expect("a log");
@@ -151,7 +161,7 @@ impl OpenraftCluster {
                 tokio::spawn(serve(listener, node.clone(), ()));
             }
         };
-        let network = |_| Tcp::new(addresses.clone(), TcpSocket::new_v4);
+        let network = |id| Tcp::new(addresses.clone(), sockets(id));
         Self::start(payload, config(true), network, log, ready, Some(folder)).await
     }
 

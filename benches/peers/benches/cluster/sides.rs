@@ -16,11 +16,12 @@ use crate::common::tuning::{ETHERNET_MTU, Tuning};
 use crate::counting::Counting;
 use crate::etcd::{self, Etcd};
 use crate::hashicorp::{self, Hashicorp};
+use crate::namespace::Host;
 use crate::openraft_cluster::OpenraftCluster;
 use crate::served::{self, Served};
 
 /// Bytes of a command.
-const PAYLOAD: usize = 128;
+pub(crate) const PAYLOAD: usize = 128;
 
 // Names that the results are asked for.
 pub(crate) const OURS_RAM: &str = "conveyor-raft, RAM file system";
@@ -50,12 +51,13 @@ pub(crate) struct Openraft {
 
 impl Openraft {
     /// Over TCP with its logs on that medium, or in memory.
-    async fn start(servers: &Runtime, medium: Option<&Medium>) -> Arc<Self> {
+    async fn start(servers: &Runtime, medium: Option<&Medium>, hosts: &[Host]) -> Arc<Self> {
         let payload = Bytes::from(vec![0x5a; PAYLOAD]);
         let folder = medium.map(|it| tempfile::tempdir_in(it.folder()).expect("a folder"));
-        let started = servers.spawn(async {
+        let hosts = hosts.to_vec();
+        let started = servers.spawn(async move {
             match folder {
-                Some(folder) => OpenraftCluster::over_tcp(payload, folder).await,
+                Some(folder) => OpenraftCluster::over_tcp(payload, folder, &hosts).await,
                 None => OpenraftCluster::in_memory(payload).await,
             }
         });
@@ -175,6 +177,17 @@ async fn at_ethernets_mtu(medium: &Medium, clients: usize) -> Cluster {
     Cluster::Ours(Box::new(bed))
 }
 
+/// Ours counting and openraft over TCP, a node of each on every host.
+pub(crate) async fn start_on(servers: &Runtime, disk: &Medium, hosts: &[Host]) -> [Side; 2] {
+    let ours = Cluster::Counting(Arc::new(Counting::start_on(disk, hosts).await));
+    let openraft = Cluster::Openraft(Openraft::start(servers, Some(disk), hosts).await);
+    [(COUNTING_DISK, ours), (OPENRAFT_DISK, openraft)].map(|(name, cluster)| Side {
+        name,
+        disk: true,
+        cluster,
+    })
+}
+
 /// All sides that are here.
 pub(crate) async fn start(
     servers: &Runtime,
@@ -201,7 +214,7 @@ pub(crate) async fn start(
     let counting = async |medium| Cluster::Counting(Arc::new(Counting::start(medium).await));
     add(COUNTING_RAM, false, counting(ram).await);
     add(COUNTING_DISK, true, counting(disk).await);
-    let openraft = async |medium| Cluster::Openraft(Openraft::start(servers, medium).await);
+    let openraft = async |medium| Cluster::Openraft(Openraft::start(servers, medium, &[]).await);
     add(OPENRAFT_MEMORY, false, openraft(None).await);
     add(OPENRAFT_RAM, false, openraft(Some(ram)).await);
     add(OPENRAFT_DISK, true, openraft(Some(disk)).await);

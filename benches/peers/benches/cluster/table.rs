@@ -38,7 +38,7 @@ pub(crate) fn surroundings(media: &[Medium; 2]) -> String {
     all
 }
 
-fn ratio(quartiles: Option<[f64; 3]>) -> String {
+pub(crate) fn ratio(quartiles: Option<[f64; 3]>) -> String {
     quartiles.map_or_else(
         || "not measured".to_owned(),
         |[low, middle, high]| format!("{middle:.2} ({low:.2}–{high:.2})"),
@@ -50,7 +50,7 @@ fn thousands(side: &OfSide) -> String {
 }
 
 /// Median and 99th percentile, milliseconds.
-fn latency(side: &OfSide) -> String {
+pub(crate) fn latency(side: &OfSide) -> String {
     let [p50, p99] = [side.median(|it| it.p50), side.median(|it| it.p99)];
     format!("{:.2}/{:.1}", p50 / 1e3, p99 / 1e3)
 }
