@@ -167,20 +167,27 @@ impl Store<'_> {
         rewind: bool,
     ) -> Applied {
         let GroupKey(group_id, _, partition) = key;
-        let entry = self.hash_indexes.group_offsets.get(&key).copied();
+        let indexes = &mut *self.hash_indexes;
+        let known = indexes.group_offsets.find(&key);
+        let known = known.map(|number| &mut indexes.group_offsets[number]);
+        let entry = known.as_ref().map(|known| known.entry);
         // An offset's entry has the number of its group, which saves a look-up.
         let number = match entry {
             Some(entry) => Some(entry.owner),
-            None => self.hash_indexes.groups.find(group_id),
+            None => indexes.groups.find(group_id),
         };
         let Some(number) = number else {
             return Err(not_found("group", group_id));
         };
-        let group = &self.hash_indexes.groups[number];
+        let group = &indexes.groups[number];
         match fence {
             Some((service, generation)) => {
                 fence_generation(group, generation)?;
-                fence_owner(group, service, partition)?;
+                let owner = match known {
+                    Some(known) => known.owner(group, partition),
+                    None => group.owners.get(&partition),
+                };
+                fence_owner(owner, service, partition)?;
             }
             None if group.assigned_generation == 0 => {}
             None => {
@@ -212,14 +219,14 @@ impl Store<'_> {
             sources.flat_map(|(source, list)| list.iter().map(move |each| (source, each)))
         };
         for (_, (partition, _)) in all() {
-            fence_owner(group, service, *partition)?;
+            fence_owner(group.owners.get(partition), service, *partition)?;
         }
         let keys = all().map(|(source, (partition, _))| GroupKey(group_id, source, *partition));
         self.room_for_group_offsets(keys)?;
         let (mut behind, mut changed) = (Vec::new(), false);
         for (source, (&partition, &offset)) in all() {
             let key = GroupKey(group_id, source, partition);
-            let entry = self.hash_indexes.group_offsets.get(&key).copied();
+            let entry = self.hash_indexes.group_offsets.get(&key).map(|it| it.entry);
             match self.raise_group_offset(&key, entry, number, offset, false) {
                 Ok(raised) => changed |= raised,
                 Err(current) => behind.push(Behind {
@@ -280,8 +287,7 @@ fn fence_generation(group: &GroupState, generation: u64) -> Result<(), Rejection
     })
 }
 
-fn fence_owner(group: &GroupState, service: &str, partition: u32) -> Result<(), Rejection> {
-    let owner = group.owners.get(&partition);
+fn fence_owner(owner: Option<&Id>, service: &str, partition: u32) -> Result<(), Rejection> {
     if owner.is_some_and(|owner| **owner == *service) {
         return Ok(());
     }

@@ -24,6 +24,25 @@ pub(super) struct Entry {
     pub(super) feed_number: u32,
 }
 
+/// A group's offset.
+#[derive(Debug)]
+pub(super) struct GroupEntry {
+    pub(super) entry: Entry,
+    /// The owner of its partition at a generation of the group, which saves a search for each commit.
+    owner: Option<(u64, Id)>,
+}
+
+impl GroupEntry {
+    /// The owner of its `partition` in its `group`.
+    pub(super) fn owner(&mut self, group: &GroupState, partition: u32) -> Option<&Id> {
+        if (self.owner.as_ref()).is_none_or(|(generation, _)| *generation != group.generation) {
+            let owner = group.owners.get(&partition);
+            self.owner = owner.map(|owner| (group.generation, owner.clone()));
+        }
+        self.owner.as_ref().map(|(_, owner)| owner)
+    }
+}
+
 /// The watermarks of a source's partitions, slowest first. Readers need no more than the number of the
 /// slowest partition, which the state holds.
 #[derive(Debug, Default, PartialEq)]
@@ -55,7 +74,7 @@ impl SourceWatermarks {
 pub(crate) struct HashIndexes {
     pub(super) source_offsets: HashIndex<SourcePartition, Entry>,
     pub(super) watermarks: HashIndex<SourcePartition, Entry>,
-    pub(super) group_offsets: HashIndex<GroupPartition, Entry>,
+    pub(super) group_offsets: HashIndex<GroupPartition, GroupEntry>,
     pub(super) groups: HashIndex<Id, Arc<GroupState>>,
     sources: HashIndex<Id, SourceWatermarks>,
     pub(super) progress_keys: Arc<ProgressKeys>,
@@ -165,7 +184,8 @@ impl HashIndexes {
             owner: group,
             feed_number: (self.progress_keys).add(ProgressKey::GroupOffset(key.clone())),
         };
-        self.group_offsets.add(key, entry);
+        let owner = None;
+        self.group_offsets.add(key, GroupEntry { entry, owner });
         entry
     }
 
@@ -207,15 +227,15 @@ impl HashIndexes {
         let Ok(anew) = Self::rebuild(state) else {
             return false;
         };
-        type Progress<K> = HashIndex<K, Entry>;
-        fn same<K: std::hash::Hash + Eq, O: PartialEq>(
-            (one, one_owners): (&Progress<K>, &HashIndex<Id, O>),
-            (other, other_owners): (&Progress<K>, &HashIndex<Id, O>),
+        fn same<K: std::hash::Hash + Eq, T, O: PartialEq>(
+            (one, one_owners): (&HashIndex<K, T>, &HashIndex<Id, O>),
+            (other, other_owners): (&HashIndex<K, T>, &HashIndex<Id, O>),
+            entry: fn(&T) -> Entry,
         ) -> bool {
             one.all().len() == other.all().len()
                 && other.all().iter().all(|(key, new)| {
                     one.find(key).is_some_and(|number| {
-                        let own = one[number];
+                        let (own, new) = (entry(&one[number]), entry(new));
                         (own.slot, own.key_digest) == (new.slot, new.key_digest)
                             && one_owners.key(own.owner) == other_owners.key(new.owner)
                     })
@@ -225,12 +245,15 @@ impl HashIndexes {
         same(
             (&self.source_offsets, sources),
             (&anew.source_offsets, &anew.sources),
+            |it| *it,
         ) && same(
             (&self.watermarks, sources),
             (&anew.watermarks, &anew.sources),
+            |it| *it,
         ) && same(
             (&self.group_offsets, groups),
             (&anew.group_offsets, &anew.groups),
+            |it| it.entry,
         ) && groups.all().len() == anew.groups.all().len()
             && anew.groups.all().iter().all(|(id, group)| {
                 let own = groups.find(id);

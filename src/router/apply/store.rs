@@ -33,32 +33,26 @@ impl Store<'_> {
     }
 
     pub(super) fn put_service(&mut self, service: ServiceState) {
-        let old = self.withdraw_service(&service.service_id);
-        let changed = old.is_none_or(|old| old.revision != service.revision);
-        match changed {
-            true => self.changes.put(&service),
-            false => self.changes.renew(&service),
+        let (id, new) = (service.service_id.clone(), Arc::new(service));
+        self.note_lease(new.deadline_us(), true, &id);
+        let old = self.state.services.insert(id, Arc::clone(&new));
+        let old = old.as_deref();
+        match old.is_none_or(|old| old.revision != new.revision) {
+            true => self.changes.put(&*new),
+            false => self.changes.renew(&*new),
         }
-        let new = self.hasher.service(&service);
-        self.exchange(0, new);
-        let indexes = &mut self.state.indexes;
-        indexes.service(&service, Pairs::add);
-        let id = service.service_id.clone();
-        self.note_lease(service.deadline_us(), true, &id);
-        self.state.services.insert(id, Arc::new(service));
+        let gone = old.map_or(0, |old| self.hasher.service(old));
+        let added = self.hasher.service(&new);
+        self.exchange(gone, added);
+        self.state.indexes.replace_service(old, &new);
     }
 
     pub(super) fn take_service(&mut self, id: &str) -> Option<Arc<ServiceState>> {
-        let service = self.withdraw_service(id)?;
-        self.changes.delete(StateKey::Service(id.into()));
-        Some(service)
-    }
-
-    fn withdraw_service(&mut self, id: &str) -> Option<Arc<ServiceState>> {
         let service = self.state.services.remove(id)?;
         let gone = self.hasher.service(&service);
         self.exchange(gone, 0);
         self.state.indexes.service(&service, Pairs::take);
+        self.changes.delete(StateKey::Service(id.into()));
         Some(service)
     }
 

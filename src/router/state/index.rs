@@ -97,6 +97,25 @@ impl Indexes {
         }
     }
 
+    /// Most changes of a service, such as its endpoint or health, touch no index.
+    pub(crate) fn replace_service(&mut self, old: Option<&ServiceState>, new: &ServiceState) {
+        fn indexed(it: &ServiceState) -> impl PartialEq {
+            let ids = (
+                &it.service_name,
+                &it.service_type,
+                &it.group_id,
+                &it.sidecar_id,
+            );
+            (ids, &it.labels)
+        }
+        match old {
+            Some(old) if indexed(old) == indexed(new) => return,
+            Some(old) => self.service(old, Pairs::take),
+            None => {}
+        }
+        self.service(new, Pairs::add);
+    }
+
     pub(crate) fn assignment(
         &mut self,
         sidecar: &Id,
