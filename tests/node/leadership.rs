@@ -1,4 +1,4 @@
-//! Waiting for leaders, and proposing on followers, with a state machine that does not encode its responses.
+//! Waiting for leaders, and proposing on followers, with a state machine whose responses cannot be sent.
 
 use std::io::{Read, Write};
 use std::sync::Arc;
@@ -14,6 +14,9 @@ use crate::common::bed::{Places, config};
 
 const PATIENCE: Duration = Duration::from_secs(60);
 const MOMENT: Duration = Duration::from_millis(100);
+
+/// The only response with an encoding, which fits no frame.
+const HUGE: u8 = 1;
 
 /// Responds with the command. A term does not begin while `held` is set.
 #[derive(Clone, Default)]
@@ -37,6 +40,10 @@ impl StateMachine for Echo {
 
     fn apply(&mut self, _: &ApplyContext, command: u8) -> u8 {
         command
+    }
+
+    fn encode_response(response: &u8) -> Option<Vec<u8>> {
+        (*response == HUGE).then(|| vec![0; conveyor_raft::config::limits::MAX_FRAME_BODY + 1])
     }
 
     fn begin_term(&mut self, _: &ApplyContext) {
@@ -106,7 +113,7 @@ async fn leadership_begins_once_the_term_is_applied_and_ends_without_a_quorum() 
 }
 
 #[tokio::test]
-async fn a_forwarded_command_gets_its_response_without_a_codec() {
+async fn a_forwarded_command_gets_its_response_if_the_leader_cannot_send_it() {
     let _turn = common::real_time_turn();
     let places = Places::new(2);
     let nodes = pair(&places, &Echo::default()).await;
@@ -115,8 +122,8 @@ async fn a_forwarded_command_gets_its_response_without_a_codec() {
         forward: true,
     };
     let mut callers = tokio::task::JoinSet::new();
-    for command in 0..100 {
-        let node = nodes[usize::from(command % 2)].clone();
+    for nth in 0..100 {
+        let (node, command) = (nodes[usize::from(nth % 2)].clone(), nth / 2);
         callers.spawn(async move {
             loop {
                 match node.propose_with(command, options).await {

@@ -150,9 +150,12 @@ fn check<S: StateMachine>(kind: EntryKind, payload: &Bytes) -> Result<(), Comman
     }
 }
 
-/// A response without an encoding is sent as no bytes, unless the peer would take those for another response.
+/// A response that has no encoding, or fits no frame, is sent as no bytes: the peer then takes its own, unless it would
+/// decode those as another response.
 fn response_to_peer<S: StateMachine>(response: &S::Response) -> Option<Vec<u8>> {
-    S::response_to_peer(response).or_else(|| {
+    let encoded = S::response_to_peer(response);
+    let sent = encoded.filter(|bytes| bytes.len() <= limits::MAX_FRAME_BODY);
+    sent.or_else(|| {
         let decoded = catch_unwind(|| S::response_from_peer(&[]));
         matches!(decoded, Ok(None)).then(Vec::new)
     })
