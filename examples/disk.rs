@@ -112,13 +112,23 @@ impl DiskStateMachine for Map {
     fn import(&mut self, parts: &mut dyn Read) -> Result<()> {
         let transaction = self.begin()?;
         transaction.delete_table(PAIRS)?;
-        let (mut pairs, mut parts) = (transaction.open_table(PAIRS)?, BufReader::new(parts));
+        transaction.open_table(PAIRS)?;
+        transaction.commit()?;
+        let mut parts = BufReader::new(parts);
+        // In pieces: a sync of the whole state would hold up the log on the same disk.
         while !parts.fill_buf()?.is_empty() {
-            let Put(key, value) = read_pair(&mut parts)?;
-            pairs.insert(&*key, &*value)?;
+            let (transaction, mut bytes) = (self.begin()?, 0);
+            let mut pairs = transaction.open_table(PAIRS)?;
+            while bytes < 8 << 20 && !parts.fill_buf()?.is_empty() {
+                let Put(key, value) = read_pair(&mut parts)?;
+                pairs.insert(&*key, &*value)?;
+                bytes += key.len() + value.len();
+            }
+            drop(pairs);
+            transaction.commit()?;
+            self.sync()?;
         }
-        drop(pairs);
-        Ok(transaction.commit()?)
+        Ok(())
     }
 }
 

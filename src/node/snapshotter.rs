@@ -174,10 +174,6 @@ impl<F: Files> Snapshotter<F> {
             Step::CheckReceived(from, id) => self.check_received(from, id),
             Step::SyncReceived(inbound) => {
                 let done = self.receiver.sync();
-                if done.is_err() {
-                    // After a failed sync the data may be lost, and a second sync would not report that.
-                    note_removal(self.receiver.discard());
-                }
                 self.inbound(done, inbound, Step::NameReceived)
             }
             Step::NameReceived(inbound) => {

@@ -8,6 +8,9 @@ use super::folder::{SnapshotFolder, StoredSnapshot, name_of, partial_of};
 use crate::types::LogId;
 use crate::wal::Files;
 
+/// Bytes after which the file is synced: a single sync of a large one would delay the log's for seconds.
+const SYNC_EVERY: u64 = 8 << 20;
+
 /// A snapshot offered by a peer.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct Offered {
@@ -131,6 +134,9 @@ impl<F: Files> Receiver<F> {
             self.files().write(&partial_of(id), offset, bytes)?;
             it.len = end;
             self.current = Some(it);
+            if offset / SYNC_EVERY < end / SYNC_EVERY {
+                self.sync()?;
+            }
             if self.other.is_some_and(|other| other.len <= it.len) {
                 self.other = None;
                 self.forget_others()?;
@@ -172,19 +178,21 @@ impl<F: Files> Receiver<F> {
         }
     }
 
-    /// Step 2: syncs the file.
-    pub(crate) fn sync(&self) -> io::Result<()> {
-        match self.current {
-            Some(it) => self.files().sync(&partial_of(it.offered.sum.id())),
-            None => Ok(()),
-        }
+    /// Step 2: syncs the file, or discards it: after a failed sync the data may be lost, and a second sync would not
+    /// report that.
+    pub(crate) fn sync(&mut self) -> io::Result<()> {
+        let Some(it) = self.current else {
+            return Ok(());
+        };
+        let synced = self.files().sync(&partial_of(it.offered.sum.id()));
+        synced.or_else(|error| self.discard().and(Err(error)))
     }
 
     /// Discards what was received of the current snapshot.
     ///
     /// # Errors
     /// Those of the files.
-    pub(crate) fn discard(&mut self) -> io::Result<()> {
+    fn discard(&mut self) -> io::Result<()> {
         match self.current.take() {
             Some(it) => self.files().remove(&partial_of(it.offered.sum.id())),
             None => Ok(()),

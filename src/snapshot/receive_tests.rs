@@ -202,3 +202,19 @@ fn d3_what_a_power_cut_tore_is_noticed_and_begun_anew() {
     take_whole(&mut to, &from, &disk);
     assert_eq!(disk.list().expect("names"), [name_of(from.0.last)]);
 }
+
+/// A single sync of gigabytes at the end stalled the logs on the same disk for seconds.
+#[test]
+fn a_large_snapshot_is_synced_while_it_arrives_and_dropped_if_that_fails() {
+    let bytes = vec![7; SYNC_EVERY as usize / 2];
+    let (len, crc) = (bytes.len() as u64, crc32fast::hash(&bytes));
+    let mut offered = sent(1).0;
+    (offered.sum.len, offered.chunk) = (10 * len, len as u32);
+    let (id, disk) = (offered.sum.id(), MemoryDisk::new());
+    let mut to = receiver(&disk);
+    to.offer(offered).expect("the disk works");
+    disk.fail_sync(1, crate::wal::SyncFault::Keep);
+    let stored = [0, 1, 2, 3].map(|nth| to.chunk(id, nth * len, crc, &bytes).is_ok());
+    assert_eq!(stored, [true, true, true, false], "the second sync fails");
+    assert_eq!(to.offer(offered).ok(), Some(Taken::Next(0)));
+}

@@ -292,6 +292,48 @@ async fn a_cluster_is_seeded_from_an_exported_state() {
     assert!(refusal.to_string().contains("belongs to no replica"));
 }
 
+/// The store was not synced during an export: it reused no space, and its next sync held commands up for seconds.
+#[tokio::test]
+async fn a_store_is_synced_while_it_is_sent() {
+    const EVERY: u64 = 20;
+    let _turn = common::real_time_turn();
+    let places = Places::growing(1, 2);
+    let start = async |id, cluster| {
+        let snapshots = SnapshotOptions {
+            every_entries: EVERY,
+            keep_tail_entries: 0,
+            send_bytes_per_second: 1 << 20,
+            ..SnapshotOptions::default()
+        };
+        let map = Map::open(&store_of(&places.dir(id))).expect("opens");
+        let machine = OnDisk::new(Hooked(map, no_hook())).expect("a view");
+        let builder = RaftNode::builder(config(id)).snapshots(snapshots);
+        let node = builder.auto_join(true).start(machine, cluster);
+        watched(node.await.expect("starts"))
+    };
+    let leader = start(1, places.cluster(1)).await;
+    // A minute of transfer.
+    for key in 0..60 {
+        put(&leader, &[key], &vec![key; 1 << 20]).await;
+    }
+    compact(&leader).await;
+    let credentials = places.certs.credentials(2).expect("credentials");
+    let founders = [(1, leader.peer_address().to_string())];
+    let joining = Cluster::joining(places.dir(2), credentials, places.address(2), founders);
+    let (before, member) = (leader.applied_index(), start(2, joining).await);
+    until("the transfer", || leader.status().snapshots.chunks_sent > 0).await;
+    let synced = || leader.status().snapshot.map_or(0, |last| last.index);
+    until("the exported view is synced", || synced() > before).await;
+    let exported = synced();
+    for _ in 0..EVERY {
+        put(&leader, b"key", b"value").await;
+    }
+    until("the next sync", || synced() > exported).await;
+    assert_eq!(member.applied_index(), 0, "the transfer goes on");
+    member.shutdown().await;
+    leader.shutdown().await;
+}
+
 /// The files that appear while a snapshot is installed, then the calls of the store.
 const STEPS: [&str; 10] = [
     "snap-receiving",

@@ -253,8 +253,7 @@ impl<S: StateMachine, M: Medium, N: RaftNetwork> Driver<S, M, N> {
             || options.every_bytes > 0 && snapshots.bytes_since >= options.every_bytes;
         let last = snapshots.stored.map_or(0, |stored| stored.sum.len);
         let worth_it = snapshots.bytes_since >= last.saturating_mul(options.times_last.into());
-        // During an export a sync frees no log, and makes a copy-on-write store slower.
-        let due = many && worth_it && snapshots.store.exporting.is_none();
+        let due = many && worth_it;
         applied > 0 && self.skips.allow_snapshot(applied) && (snapshots.wanted || new > 0 && due)
     }
 

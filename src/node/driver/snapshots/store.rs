@@ -83,6 +83,8 @@ impl<S: StateMachine, M: Medium, N: RaftNetwork> Driver<S, M, N> {
                     ready: None,
                 });
                 (self.apply)(ApplyJob::Cut);
+                // While a view of an unsynced transaction is held, redb reuses no page at all.
+                self.snapshots.wanted = true;
             }
             return;
         };
