@@ -65,6 +65,7 @@ pub mod entry;
 pub mod error;
 #[doc(hidden)]
 pub mod in_use;
+mod labels;
 pub mod network;
 pub mod node;
 pub mod proto;
@@ -90,6 +91,7 @@ pub use error::{
     Certainty, ChangeError, LeaderHint, ProposeError, ReadError, SessionRefusal, StartError,
     TransferError, WaitError,
 };
+pub use labels::label_cluster;
 pub use network::RaftNetwork;
 pub use node::{
     Change, ChangeOptions, EventsError, InSession, Leadership, NodeEvent, NodeEvents, NodeStatus,

@@ -16,7 +16,7 @@ use tonic::codegen::{Service, http};
 use tonic::{Code, Status};
 use tower::Layer;
 
-use crate::types::NodeId;
+use crate::labels::NodeLabels;
 
 const REQUESTS: &str = "conveyor_raft_grpc_requests_total";
 const DURATION: &str = "conveyor_raft_grpc_request_duration_seconds";
@@ -106,16 +106,15 @@ const CODES: [&str; 17] = [
 /// The metrics of a method. Counters are registered with their first call, as most codes never occur.
 struct MethodMetrics {
     name: String,
-    node: String,
+    node: NodeLabels,
     duration: Histogram,
     codes: [OnceLock<Counter>; CODES.len()],
 }
 
 impl MethodMetrics {
-    fn new(node: NodeId, name: String) -> Self {
-        let node = node.to_string();
+    fn new(node: NodeLabels, name: String) -> Self {
         let method = Self {
-            duration: histogram!(DURATION, "node" => node.clone(), "method" => name.clone()),
+            duration: histogram!(DURATION, &node.with(&[("method", &name)])),
             codes: std::array::from_fn(|_| OnceLock::new()),
             name,
             node,
@@ -133,8 +132,8 @@ impl MethodMetrics {
             return;
         };
         let make = || {
-            let (node, name) = (self.node.clone(), self.name.clone());
-            counter!(REQUESTS, "node" => node, "method" => name, "code" => *word)
+            let labels = self.node.with(&[("method", &self.name), ("code", word)]);
+            counter!(REQUESTS, &labels)
         };
         counter.get_or_init(make).increment(calls);
     }
@@ -143,7 +142,7 @@ impl MethodMetrics {
 /// Counts every call by method and code.
 #[derive(Clone)]
 pub(super) struct CallMetrics {
-    node: NodeId,
+    node: NodeLabels,
     methods: Arc<HashMap<String, OnceLock<Arc<MethodMetrics>>>>,
 }
 
@@ -153,7 +152,7 @@ fn label(path: &str) -> &str {
 }
 
 impl CallMetrics {
-    pub(super) fn new(node: NodeId) -> Self {
+    pub(super) fn new(node: NodeLabels) -> Self {
         describe_counter!(REQUESTS, "calls that have ended, by method and code");
         describe_histogram!(DURATION, "seconds until the answer of a call began");
         let mut methods = HashMap::new();
@@ -326,7 +325,7 @@ mod tests {
 
     #[test]
     fn only_known_methods_have_series_of_their_own() {
-        let metrics = CallMetrics::new(1);
+        let metrics = CallMetrics::new(NodeLabels::new(Default::default(), 1));
         for (path, name) in [
             ("/conveyor.raft.v1.Machine/Read", "Machine/Read"),
             ("/conveyor.raft.v1.Machine/Forget", OTHER),

@@ -16,6 +16,7 @@ use tonic::{Request, Status};
 use tonic_reflection::server::Builder as Reflection;
 
 use crate::config::limits::MAX_QUESTIONS;
+use crate::labels::NodeLabels;
 use crate::node::RaftNode;
 use crate::proto::backup_server::{self, BackupServer};
 use crate::proto::cluster_server::{self, ClusterServer};
@@ -23,7 +24,7 @@ use crate::proto::machine_server::{self, MachineServer};
 use crate::proto::{FILE_DESCRIPTOR_SET, MACHINE_DESCRIPTOR_SET};
 use crate::router::RouterStateMachine;
 use crate::state_machine::StateMachine;
-use crate::types::{NodeId, ReplicaId};
+use crate::types::ReplicaId;
 
 use super::accept::{self, Connections, Security};
 use super::authorize::Roles;
@@ -142,7 +143,7 @@ impl Edge {
         }
     }
 
-    fn listen(&mut self, node: NodeId, limits: EdgeLimits, port: Port, routes: Routes) {
+    fn listen(&mut self, node: NodeLabels, limits: EdgeLimits, port: Port, routes: Routes) {
         let (ready, incoming) = accept::channel();
         let connections = Arc::clone(&self.connections);
         let accepting = accept::accept(
@@ -308,7 +309,7 @@ impl EdgeBuilder {
             .register_encoded_file_descriptor_set(crate::proto::conveyor_etl::FILE_DESCRIPTOR_SET);
         let empty = || Ok(RouterStateMachine::new());
         let mut prepared = self.prepare(&node, listener, reflection, empty)?;
-        let (id, limits) = (node.id(), self.options.limits);
+        let (labels, limits) = (node.labels(), self.options.limits);
         #[cfg(feature = "conveyor")]
         self.add_conveyor(&node, &mut prepared)?;
         let router = router(
@@ -320,7 +321,7 @@ impl EdgeBuilder {
         let router = RouterWithCodec::new(router, limits.max_message_bytes);
         let routes = prepared.routes.add_service(router);
         for port in prepared.ports {
-            prepared.edge.listen(id, limits, port, routes.clone());
+            prepared.edge.listen(labels, limits, port, routes.clone());
         }
         Ok(prepared.edge)
     }
@@ -348,7 +349,7 @@ impl EdgeBuilder {
             .with_service_name(backup_server::SERVICE_NAME)
             .with_service_name(tonic_health::pb::health_server::SERVICE_NAME);
         let mut prepared = self.prepare(&node, listener.into(), reflection, empty)?;
-        let (id, limits) = (node.id(), self.options.limits);
+        let (labels, limits) = (node.labels(), self.options.limits);
         let machine = MachineServer::new(MachineService {
             queries: node.budgets_in_use().semaphore("queries", QUERIES),
             node,
@@ -358,7 +359,7 @@ impl EdgeBuilder {
         let machine = machine.max_decoding_message_size(limits.max_message_bytes);
         let routes = prepared.routes.add_service(machine);
         for port in prepared.ports {
-            prepared.edge.listen(id, limits, port, routes.clone());
+            prepared.edge.listen(labels, limits, port, routes.clone());
         }
         Ok(prepared.edge)
     }
@@ -441,7 +442,7 @@ impl EdgeBuilder {
             };
             let routes = services.add_backups(Routes::default(), backup, operator.clone());
             to.edge
-                .listen(node.id(), limits, backup_port(listener)?, routes);
+                .listen(node.labels(), limits, backup_port(listener)?, routes);
         }
         let mut routes = std::mem::take(&mut to.routes);
         if let Some(backup) = to.backup.clone() {

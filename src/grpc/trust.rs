@@ -9,6 +9,7 @@ use tokio::sync::Notify;
 use tokio_rustls::TlsAcceptor;
 
 use crate::concurrency::lock;
+use crate::labels::NodeLabels;
 use crate::quic::expiry::{self, ExpiryMonitor, LOOK};
 use crate::quic::tls::{TrustError, verify_without_dates};
 use crate::types::{ClusterId, NodeId};
@@ -112,8 +113,9 @@ impl Trust {
                 let state = self.state();
                 (state.ends.clone(), state.lists.clone())
             };
-            expiry.look(self.node, &ends, UnixTime::now());
-            expiry.look_at_lists(self.node, &lists, UnixTime::now());
+            let node = NodeLabels::new(self.cluster, self.node);
+            expiry.look(node, &ends, UnixTime::now());
+            expiry.look_at_lists(node, &lists, UnixTime::now());
             wait(LOOK, &self.reloaded).await;
         }
     }

@@ -24,6 +24,7 @@ use crate::concurrency::lock;
 use crate::config::{Budgets, limits};
 use crate::core::RaftRole;
 use crate::in_use::InUse;
+use crate::labels::NodeLabels;
 use crate::quic::TransportObserver;
 use crate::state_machine::StateMachine;
 use crate::types::{ClusterId, EntryKind, LogId, LogIndex, Micros, ReplicaId, Term};
@@ -87,7 +88,7 @@ impl<S: StateMachine> NodeContext<S> {
         applied: (LogId, Micros),
     ) -> Self {
         let (id, time_us) = applied;
-        let in_use = InUse::default();
+        let (in_use, labels) = (InUse::default(), NodeLabels::new(cluster, me.node));
         Self {
             me,
             cluster,
@@ -123,11 +124,15 @@ impl<S: StateMachine> NodeContext<S> {
                 limits::WATCH_HISTORY,
                 limits::WATCH_BEHIND,
             ),
-            metrics: NodeMetrics::new(me.node),
-            read_metrics: ReadMetrics::new(me.node),
-            proposal_metrics: ProposalMetrics::new(me.node, clock, S::COMMANDS),
-            lease_metrics: Arc::new(LeaseMetrics::new(me.node, S::LEASES)),
+            metrics: NodeMetrics::new(labels),
+            read_metrics: ReadMetrics::new(labels),
+            proposal_metrics: ProposalMetrics::new(labels, clock, S::COMMANDS),
+            lease_metrics: Arc::new(LeaseMetrics::new(labels, S::LEASES)),
         }
+    }
+
+    pub(crate) fn labels(&self) -> NodeLabels {
+        NodeLabels::new(self.cluster, self.me.node)
     }
 
     /// Declares the budgets that are kept here, for tests of what is given back.

@@ -182,7 +182,7 @@ impl<S: StateMachine, M: Medium, N: RaftNetwork> Driver<S, M, N> {
             log,
             network,
             apply,
-            metrics: DriverMetrics::new(shared.me.node),
+            metrics: DriverMetrics::new(shared.labels()),
             most_queued: 0,
             shared,
             facts,

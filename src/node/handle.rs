@@ -115,6 +115,11 @@ impl<S: StateMachine> RaftNode<S> {
         &self.shared().in_use
     }
 
+    #[cfg(feature = "grpc")]
+    pub(crate) fn labels(&self) -> crate::labels::NodeLabels {
+        self.shared().labels()
+    }
+
     pub(super) fn transport(&self) -> &TransportObserver {
         &self.inner.transport
     }

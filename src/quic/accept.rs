@@ -92,7 +92,7 @@ async fn receive(shared: Arc<Shared>, incoming: Incoming, room: OwnedSemaphorePe
     drop(room);
     match accepted {
         Ok(accepted) => {
-            record_handshake(shared.me.node, &accepted.0, begun.elapsed());
+            record_handshake(shared.labels(), &accepted.0, begun.elapsed());
             serve(&shared, accepted).await;
         }
         Err(reason) => {

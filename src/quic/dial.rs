@@ -295,7 +295,7 @@ impl Dialer {
         })
         .await;
         match (&result, &known) {
-            (Ok((link, ..)), _) => record_handshake(self.shared.me.node, link, begun.elapsed()),
+            (Ok((link, ..)), _) => record_handshake(self.shared.labels(), link, begun.elapsed()),
             (Err(reason), Some(connection)) => refuse(connection, reason),
             (Err(_), None) => {}
         }

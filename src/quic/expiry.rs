@@ -8,7 +8,7 @@ use metrics::{describe_gauge, gauge};
 use rustls_pki_types::{CertificateDer, CertificateRevocationListDer, UnixTime};
 
 use super::tls::{issued, validity};
-use crate::types::NodeId;
+use crate::labels::NodeLabels;
 
 const DAY: u64 = 24 * 60 * 60;
 const GAUGE: &str = "conveyor_raft_cert_not_after_timestamp_seconds";
@@ -65,14 +65,13 @@ pub(crate) struct ExpiryMonitor {
 /// Sets a gauge for each of `values`. Gauges of certificates no longer in force become NaN: they cannot
 /// be removed, and their last value would keep an alert firing.
 fn show(
-    node: NodeId,
+    node: NodeLabels,
     (gauge, label): (&'static str, &'static str),
     values: impl Iterator<Item = (String, u64)>,
     shown: &mut BTreeSet<String>,
 ) {
     let set = |name: &String, value: f64| {
-        let labels = [("node", node.to_string()), (label, name.clone())];
-        gauge!(gauge, &labels).set(value);
+        gauge!(gauge, &node.with(&[(label, name)])).set(value);
     };
     let mut gone = std::mem::take(shown);
     for (name, value) in values {
@@ -85,7 +84,7 @@ fn show(
 
 impl ExpiryMonitor {
     /// Sets the gauges, and warns of each certificate that passed another threshold.
-    pub(crate) fn look(&mut self, node: NodeId, ends: &[(String, UnixTime)], now: UnixTime) {
+    pub(crate) fn look(&mut self, node: NodeLabels, ends: &[(String, UnixTime)], now: UnixTime) {
         describe_gauge!(GAUGE, "when a certificate expires, in Unix time");
         let values = ends.iter().map(|(cert, end)| (cert.clone(), end.as_secs()));
         let [shown, _] = &mut self.shown;
@@ -110,7 +109,7 @@ impl ExpiryMonitor {
     /// Sets the gauges for the age of revocation lists.
     pub(crate) fn look_at_lists(
         &mut self,
-        node: NodeId,
+        node: NodeLabels,
         lists: &[(String, UnixTime)],
         now: UnixTime,
     ) {
@@ -255,7 +254,8 @@ mod tests {
                 &[("peer", 365), ("peer-ca", old), ("peer-ca-2", new)],
                 &[("peer", 365), ("peer-ca", new)],
             ] {
-                let look = || expiry.look(7, &dates(ends), at(1));
+                let look =
+                    || expiry.look(NodeLabels::new(Default::default(), 7), &dates(ends), at(1));
                 metrics::with_local_recorder(&gauges, look);
                 assert_eq!(gauges.days(), days(ends));
             }
@@ -274,7 +274,13 @@ mod tests {
                 ),
                 (&[("peer-ca", 4)], &[("peer-ca", today - 4)]),
             ] {
-                let look = || expiry.look_at_lists(7, &dates(issued), at(today));
+                let look = || {
+                    expiry.look_at_lists(
+                        NodeLabels::new(Default::default(), 7),
+                        &dates(issued),
+                        at(today),
+                    )
+                };
                 metrics::with_local_recorder(&gauges, look);
                 assert_eq!(gauges.days(), days(ages));
             }

@@ -11,6 +11,7 @@ use super::peer::Peer;
 use super::state::Shared;
 use super::stats::PeerTransportStats;
 use crate::concurrency::lock;
+use crate::labels::{Labels, NodeLabels};
 use crate::network::LinkClass;
 use crate::types::NodeId;
 
@@ -89,20 +90,14 @@ impl Totals {
     }
 }
 
-type Labels = Vec<(&'static str, String)>;
-
-fn labels(node: NodeId, (peer, class, dialled): LinkId) -> Labels {
+fn labels(node: NodeLabels, (peer, class, dialled): LinkId) -> Labels {
     let side = if dialled { "dialled" } else { "accepted" };
-    vec![
-        ("node", node.to_string()),
-        ("peer", peer.to_string()),
-        ("class", class.name().to_owned()),
-        ("side", side.to_owned()),
-    ]
+    let peer = peer.to_string();
+    node.with(&[("peer", &peer), ("class", class.name()), ("side", side)])
 }
 
 /// Records how long the handshake and hellos of a connection took.
-pub(super) fn record_handshake(node: NodeId, link: &Link, took: Duration) {
+pub(super) fn record_handshake(node: NodeLabels, link: &Link, took: Duration) {
     histogram!(HANDSHAKE, &labels(node, link.id())).record(took.as_secs_f64());
 }
 
@@ -125,7 +120,7 @@ impl Exporter {
     /// Exports the current values.
     pub(super) fn show(&mut self, shared: &Shared) {
         describe();
-        let node = shared.me.node;
+        let node = shared.labels();
         let (links, mut totals) = (lock(&shared.links).clone(), lock(&shared.ended).clone());
         for &id in totals.keys() {
             if !links.iter().any(|link| link.id() == id) {
@@ -149,17 +144,13 @@ impl Exporter {
             self.show_peer(node, &peer);
         }
         for (reason, total) in shared.refusals.counts() {
-            let labels = vec![("node", node.to_string()), ("reason", reason.to_owned())];
-            self.count(REFUSALS, labels, total);
+            self.count(REFUSALS, node.with(&[("reason", reason)]), total);
         }
     }
 
-    fn show_peer(&mut self, node: NodeId, peer: &Peer) {
-        let with = |more: &[(&'static str, &str)]| {
-            let of_peer = [("node", node.to_string()), ("peer", peer.node.to_string())];
-            let more = more.iter().map(|&(key, value)| (key, value.to_owned()));
-            of_peer.into_iter().chain(more).collect::<Labels>()
-        };
+    fn show_peer(&mut self, node: NodeLabels, peer: &Peer) {
+        let id = peer.node.to_string();
+        let with = |more: &[(&'static str, &str)]| node.with(&[&[("peer", &*id)], more].concat());
         for frames in peer.counters.frames() {
             for (direction, total) in [("out", frames.sent), ("in", frames.received)] {
                 let labels = with(&[("dir", direction), ("kind", frames.kind)]);

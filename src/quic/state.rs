@@ -18,6 +18,7 @@ use super::send_queue::SendQueue;
 use super::transport::{TransportOptions, tuning};
 use crate::concurrency::lock;
 use crate::in_use::InUse;
+use crate::labels::NodeLabels;
 use crate::network::{EventSink, LinkClass, LocalFacts, NetworkEvent};
 use crate::types::{ClusterId, NodeId, ReplicaId};
 use crate::wire::FrameLimits;
@@ -63,6 +64,10 @@ impl fmt::Debug for Shared {
 }
 
 impl Shared {
+    pub(super) fn labels(&self) -> NodeLabels {
+        NodeLabels::new(self.cluster, self.me.node)
+    }
+
     pub(super) fn new(options: &TransportOptions, sink: EventSink) -> Arc<Self> {
         let in_use = InUse::default();
         let handshakes = [MAX_HANDSHAKES, MEMBER_HANDSHAKES]

@@ -510,8 +510,8 @@ async fn watch_expiry(shared: &Shared) {
     loop {
         let credentials = lock(&shared.current).credentials.clone();
         let now = credentials.clock().now();
-        expiry.look(shared.me.node, credentials.ends(), now);
-        expiry.look_at_lists(shared.me.node, credentials.lists(), now);
+        expiry.look(shared.labels(), credentials.ends(), now);
+        expiry.look_at_lists(shared.labels(), credentials.lists(), now);
         let next = shared.cut_expired(now).unwrap_or(LOOK).min(LOOK);
         let reloaded = shared.reloaded.notified();
         // Earlier if the credentials change.

@@ -33,6 +33,11 @@ impl Counters {
         fitting.map(|(_, cell)| cell.load(Ordering::Relaxed)).sum()
     }
 
+    /// Every series, gauges too.
+    pub(crate) fn series(&self) -> Vec<String> {
+        self.0.lock().expect("counters").keys().cloned().collect()
+    }
+
     fn cell(&self, key: &Key) -> Arc<AtomicU64> {
         let name = key.name().trim_start_matches("conveyor_raft_");
         let values = key.labels().map(|label| label.value());
@@ -60,7 +65,8 @@ impl Recorder for Counters {
         Counter::from_arc(self.cell(key))
     }
 
-    fn register_gauge(&self, _: &Key, _: &Metadata<'_>) -> Gauge {
+    fn register_gauge(&self, key: &Key, _: &Metadata<'_>) -> Gauge {
+        self.cell(key);
         Gauge::noop()
     }
 

@@ -10,6 +10,7 @@ mod forward;
 mod full_disk;
 mod leadership;
 mod lifecycle;
+mod metrics;
 #[cfg(feature = "grpc")]
 mod probes;
 mod reads;

@@ -7,7 +7,7 @@ use super::source::{Source, is_word, words};
 /// and understood, without the others.
 const LAYERS: &[&[&str]] = &[
     &["types", "concurrency", "in_use"],
-    &["entry", "proto"],
+    &["entry", "proto", "labels"],
     &["core", "state_machine"],
     &["network"],
     &["wire"],

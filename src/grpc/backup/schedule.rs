@@ -45,9 +45,8 @@ impl<S: StateMachine> BackupServiceImpl<S> {
         let Some(automatic) = self.automatic else {
             return;
         };
-        let node = self.node.id().to_string();
         // An alert on an increase needs the value before the first failure.
-        let failures = counter!(FAILURES, "node" => node);
+        let failures = counter!(FAILURES, &self.node.labels().with(&[]));
         failures.increment(0);
         let look = automatic.every.clamp(REST, LOOK);
         let (mut rest, mut since) = (REST, None);
@@ -118,7 +117,7 @@ impl<S: StateMachine> BackupServiceImpl<S> {
     /// Sets a timestamp gauge; the Unix epoch is 0.
     fn set_timestamp(&self, name: &'static str, when: SystemTime) {
         if let Ok(when) = when.duration_since(SystemTime::UNIX_EPOCH) {
-            gauge!(name, "node" => self.node.id().to_string()).set(when.as_secs() as f64);
+            gauge!(name, &self.node.labels().with(&[])).set(when.as_secs() as f64);
         }
     }
 }

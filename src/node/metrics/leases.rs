@@ -2,20 +2,19 @@
 
 use metrics::{Counter, counter, describe_counter};
 
-use crate::types::NodeId;
+use crate::labels::NodeLabels;
 
 pub(crate) const LEASES_NAME: &str = "conveyor_raft_leases_expired_total";
 
 pub(crate) struct LeaseMetrics {
-    node: NodeId,
+    node: NodeLabels,
     kinds: Vec<(&'static str, Counter)>,
 }
 
 impl LeaseMetrics {
-    pub(crate) fn new(node: NodeId, kinds: &[&'static str]) -> Self {
+    pub(crate) fn new(node: NodeLabels, kinds: &[&'static str]) -> Self {
         describe_counter!(LEASES_NAME, "leases that expired while this node led");
-        let label = node.to_string();
-        let counter = |kind| counter!(LEASES_NAME, "node" => label.clone(), "kind" => kind);
+        let counter = |kind| counter!(LEASES_NAME, &node.with(&[("kind", kind)]));
         Self {
             node,
             kinds: kinds.iter().map(|kind| (*kind, counter(*kind))).collect(),
@@ -31,7 +30,7 @@ impl LeaseMetrics {
             listed.push(format!("{kind} {count}"));
         }
         if !listed.is_empty() {
-            let (node, expired) = (self.node, listed.join(", "));
+            let (node, expired) = (self.node.node, listed.join(", "));
             tracing::info!(node, expired, "leases ran out");
         }
     }

@@ -18,7 +18,8 @@ use super::events::NodeEvent;
 use super::status::PublishedStatus;
 use crate::config::Budgets;
 use crate::core::RaftRole;
-use crate::types::{LogIndex, Micros, NodeId};
+use crate::labels::NodeLabels;
+use crate::types::{LogIndex, Micros};
 use crate::wal::{DiskRoom, LogStorage, Medium};
 
 macro_rules! figures {
@@ -28,10 +29,10 @@ macro_rules! figures {
         pub(crate) struct NodeMetrics { $(pub(crate) $field: $kind,)* }
 
         impl NodeMetrics {
-            pub(crate) fn new(node: NodeId) -> Self {
-                let node = node.to_string();
+            pub(crate) fn new(node: NodeLabels) -> Self {
+                let labels = node.with(&[]);
                 $(figures!(@describe $make, concat!("conveyor_raft_", $name), $about);)*
-                Self { $($field: $make!(concat!("conveyor_raft_", $name), "node" => node.clone()),)* }
+                Self { $($field: $make!(concat!("conveyor_raft_", $name), &labels),)* }
             }
 
             /// All names.
@@ -110,7 +111,7 @@ pub(crate) struct DriverMetrics {
 }
 
 impl DriverMetrics {
-    pub(crate) fn new(node: NodeId) -> Self {
+    pub(crate) fn new(node: NodeLabels) -> Self {
         Self {
             disk_room: OnceLock::new(),
             peers: PeerMetrics::new(node),
@@ -123,7 +124,7 @@ impl DriverMetrics {
             let [free, size] = ROOM_NAMES;
             describe_gauge!(free, "bytes free on the log's file system");
             describe_gauge!(size, "size of the log's file system");
-            ROOM_NAMES.map(|name| gauge!(name, "node" => self.peers.node.to_string()))
+            ROOM_NAMES.map(|name| gauge!(name, &self.peers.node.with(&[])))
         };
         let [free, size] = self.disk_room.get_or_init(make);
         free.set(room.free as f64);
@@ -145,10 +146,9 @@ pub(crate) const READS_NAME: &str = "conveyor_raft_reads_total";
 const READ_CONSISTENCIES: [&str; 4] = ["local", "at_least", "lease", "linearizable"];
 
 impl ReadMetrics {
-    pub(crate) fn new(node: NodeId) -> Self {
+    pub(crate) fn new(node: NodeLabels) -> Self {
         describe_counter!(READS_NAME, "reads with a stated consistency");
-        let node = node.to_string();
-        let make = |label| counter!(READS_NAME, "node" => node.clone(), "consistency" => label);
+        let make = |label| counter!(READS_NAME, &node.with(&[("consistency", label)]));
         Self(READ_CONSISTENCIES.map(make))
     }
 

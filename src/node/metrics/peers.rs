@@ -5,6 +5,7 @@ use std::collections::BTreeMap;
 use metrics::{Gauge, describe_gauge, gauge};
 
 use crate::core::PeerProgress;
+use crate::labels::NodeLabels;
 use crate::types::{Micros, NodeId};
 
 pub(crate) const PEER_NAMES: [&str; 3] = [
@@ -14,12 +15,12 @@ pub(crate) const PEER_NAMES: [&str; 3] = [
 ];
 
 pub(crate) struct PeerMetrics {
-    pub(super) node: NodeId,
+    pub(super) node: NodeLabels,
     peers: BTreeMap<NodeId, [Gauge; 3]>,
 }
 
 impl PeerMetrics {
-    pub(crate) fn new(node: NodeId) -> Self {
+    pub(crate) fn new(node: NodeLabels) -> Self {
         let [matched, inflight, contact] = PEER_NAMES;
         describe_gauge!(matched, "a member's log equals the leader's up to here");
         describe_gauge!(inflight, "bytes on their way to a member");
@@ -34,9 +35,8 @@ impl PeerMetrics {
         for (peer, progress) in members {
             let node = self.node;
             let gauges = self.peers.entry(*peer).or_insert_with(|| {
-                PEER_NAMES.map(
-                    |name| gauge!(name, "node" => node.to_string(), "peer" => peer.to_string()),
-                )
+                let labels = node.with(&[("peer", &peer.to_string())]);
+                PEER_NAMES.map(|name| gauge!(name, &labels))
             });
             let contact = now.saturating_sub(progress.last_contact) as f64 / 1e6;
             let values = [

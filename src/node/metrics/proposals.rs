@@ -8,11 +8,12 @@ use metrics::{Counter, Histogram, counter, describe_counter, describe_histogram,
 use tracing::Span;
 
 use crate::error::ProposeError;
+use crate::labels::NodeLabels;
 use crate::node::clock::Clock;
 use crate::node::system_entry::SystemEntry;
 use crate::node::trace::{self, Trace};
 use crate::state_machine::ResponseKind;
-use crate::types::{Micros, NodeId};
+use crate::types::Micros;
 
 /// Their names.
 pub(crate) const PROPOSE_NAMES: [&str; 2] = [
@@ -62,7 +63,7 @@ const SYSTEM: [&str; 3] = ["OpenSession", "CloseSession", "KeepAlive"];
 /// The metrics of one node.
 #[derive(Debug)]
 pub(crate) struct ProposalMetrics {
-    node: NodeId,
+    node: NodeLabels,
     clock: Clock,
     commands: &'static [&'static str],
     /// By command, then by outcome. A series begins with its first count, since most combinations never occur.
@@ -71,13 +72,17 @@ pub(crate) struct ProposalMetrics {
 }
 
 impl ProposalMetrics {
-    pub(crate) fn new(node: NodeId, clock: Clock, commands: &'static [&'static str]) -> Arc<Self> {
+    pub(crate) fn new(
+        node: NodeLabels,
+        clock: Clock,
+        commands: &'static [&'static str],
+    ) -> Arc<Self> {
         let [total, duration] = PROPOSE_NAMES;
         describe_counter!(total, "tries to propose, by command and outcome");
         describe_histogram!(duration, "seconds until a try to propose was answered");
         let count = (commands.len() + SYSTEM.len()) * OUTCOMES.len();
         Arc::new(Self {
-            duration: histogram!(duration, "node" => node.to_string()),
+            duration: histogram!(duration, &node.with(&[])),
             counts: std::iter::repeat_with(OnceLock::new).take(count).collect(),
             commands,
             node,
@@ -95,7 +100,7 @@ impl ProposalMetrics {
             started: self.clock.now(),
             command,
             kind,
-            span: trace::command(self.node, || self.name(command)),
+            span: trace::command(self.node.node, || self.name(command)),
         }
     }
 
@@ -127,9 +132,11 @@ impl ProposalMetrics {
             return;
         };
         let make = || {
-            let (node, command) = (self.node.to_string(), self.name(command));
-            let outcome = OUTCOMES[outcome];
-            counter!(PROPOSE_NAMES[0], "node" => node, "command" => command, "outcome" => outcome)
+            let more = [
+                ("command", self.name(command)),
+                ("outcome", OUTCOMES[outcome]),
+            ];
+            counter!(PROPOSE_NAMES[0], &self.node.with(&more))
         };
         counter.get_or_init(make).increment(1);
     }

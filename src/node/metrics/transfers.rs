@@ -2,7 +2,7 @@
 
 use metrics::{Counter, counter, describe_counter};
 
-use crate::types::NodeId;
+use crate::labels::NodeLabels;
 
 pub(crate) const TRANSFERS_NAME: &str = "conveyor_raft_snapshot_transfers_total";
 
@@ -26,13 +26,9 @@ const RESULTS: [&str; 5] = ["sent", "given_up", "received", "damaged", "refused"
 pub(crate) struct TransferMetrics([Counter; RESULTS.len()]);
 
 impl TransferMetrics {
-    pub(crate) fn new(node: NodeId) -> Self {
+    pub(crate) fn new(node: NodeLabels) -> Self {
         describe_counter!(TRANSFERS_NAME, "transfers of snapshots that ended");
-        let node = node.to_string();
-        Self(
-            RESULTS
-                .map(|result| counter!(TRANSFERS_NAME, "node" => node.clone(), "result" => result)),
-        )
+        Self(RESULTS.map(|result| counter!(TRANSFERS_NAME, &node.with(&[("result", result)]))))
     }
 
     pub(crate) fn ended(&self, how: Transfer) {

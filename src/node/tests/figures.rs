@@ -8,6 +8,7 @@ use super::failures::Alone;
 use super::members::change;
 use super::watching::{Figures, drain};
 use crate::core::Change;
+use crate::labels::NodeLabels;
 use crate::node::event_loop;
 use crate::node::events::NodeEvent;
 use crate::node::metrics::leases::LeaseMetrics;
@@ -121,7 +122,10 @@ fn a_new_leader_reports_a_clock_far_from_log_time() {
 fn leases_that_ran_out_are_counted_by_kind() {
     let figures = Figures::default();
     metrics::with_local_recorder(&figures, || {
-        let leases = LeaseMetrics::new(4, &["sidecar", "service"]);
+        let leases = LeaseMetrics::new(
+            NodeLabels::new(Default::default(), 4),
+            &["sidecar", "service"],
+        );
         leases.count(&[2, 0]);
         leases.count(&[1, 5]);
         leases.count(&[]);
