@@ -12,6 +12,8 @@
 //! After all, or alone with `-- mtu`: clusters at Ethernet's MTU and at the loopback's in turns, and their
 //! ratio.
 //!
+//! With `-- shards`, alone: 1, 4 and 16 clusters in this process, which share 1024 tasks, on the disk.
+//!
 //! With `-- turns ram 64`, alone: a cluster for so many tasks. For each line of standard input it works for half
 //! a second and prints commands per second: `benches/turns` has two builds take turns that way.
 
@@ -29,6 +31,7 @@ use criterion::{
     BenchmarkGroup, BenchmarkId, Criterion, SamplingMode, Throughput, criterion_group,
 };
 use tokio::runtime::Runtime;
+use tokio::task::JoinSet;
 
 const CLIENTS: [usize; 4] = [1, 64, 1024, 4096];
 const PAYLOADS: [usize; 5] = [16, 128, 1024, 16_384, 1 << 20];
@@ -175,6 +178,43 @@ async fn print_mtus() {
     }
 }
 
+/// A number in the status of this process.
+fn of_process(figure: &str) -> u64 {
+    let status = std::fs::read_to_string("/proc/self/status").expect("the status");
+    let line = status.lines().find_map(|line| line.strip_prefix(figure));
+    let number = line.and_then(|line| line.split_whitespace().next()?.parse().ok());
+    number.expect(figure)
+}
+
+async fn print_shards() {
+    let [_, disk] = media();
+    let threads_before = of_process("Threads:");
+    for count in [1, 4, 16] {
+        let mut beds = Vec::new();
+        for _ in 0..count {
+            beds.push(Bed::start(&disk, 3, 1024 / count).await);
+        }
+        let (nodes, mut rates) = (3 * count as u64, Vec::new());
+        let commands = 200_000 / count as u64;
+        for _ in 0..ROUNDS {
+            let loads = beds.iter().map(|bed| bed.load.clone());
+            let runs = loads.map(|load| async move { run(&load, commands).await });
+            let took = runs.collect::<JoinSet<_>>().join_all().await;
+            let took = took.into_iter().max().unwrap_or_default();
+            rates.push((commands * count as u64) as f64 / took.as_secs_f64());
+        }
+        let [low, rate, high] = quartiles(rates);
+        let mib = (of_process("RssAnon:") >> 10) / nodes;
+        let threads = (of_process("Threads:") - threads_before) / nodes;
+        for bed in beds {
+            bed.finish().await;
+        }
+        println!(
+            "{count:>2} clusters: {rate:.0} commits/s ({low:.0} to {high:.0}); a node has {mib} MiB and {threads} threads"
+        );
+    }
+}
+
 /// Answers each line with a rate, so that another build can have its turn in between.
 async fn take_turns(medium: &str, clients: usize) {
     let medium = media().into_iter().find(|known| known.name == medium);
@@ -200,6 +240,7 @@ fn main() {
     let args: Vec<String> = std::env::args().skip(1).collect();
     match args.iter().map(String::as_str).collect::<Vec<_>>()[..] {
         ["mtu", ..] => return runtime.block_on(print_mtus()),
+        ["shards", ..] => return runtime.block_on(print_shards()),
         ["turns", medium, clients, ..] => {
             let clients = clients.parse().expect("how many tasks");
             return runtime.block_on(take_turns(medium, clients));

@@ -3,7 +3,8 @@
 //! and what goes between the nodes. Processor time is by node and thread.
 //!
 //! `cargo bench --bench cost` prints it by medium and number of clients, and how many times as much each
-//! figure is as the one kept, in `cost.txt` of `docs/benchmarks`; `-- write` keeps it there.
+//! figure is as the one kept, in `cost.txt` of `docs/benchmarks`; `-- write` keeps it there. `-- mixtures` measures
+//! only the commands of a fleet.
 
 #[path = "../common/mod.rs"]
 mod common;
@@ -52,7 +53,8 @@ fn main() {
     let short = common::log::short();
     let runtime = Runtime::new().expect("a runtime");
     let mut columns = Vec::new();
-    for medium in media() {
+    let has = |word| std::env::args().any(|arg| arg == word);
+    for medium in media().into_iter().filter(|_| !has("mixtures")) {
         for (clients, commands) in LOADS {
             let commands = if short { 10 * clients as u64 } else { commands };
             let figures = runtime.block_on(measure(&medium, clients, commands));
@@ -68,7 +70,7 @@ fn main() {
     }
     let kept = kept::read().unwrap_or_default();
     println!("{}", kept::table(&columns, &kept));
-    if std::env::args().any(|arg| arg == "write") {
+    if has("write") && !has("mixtures") {
         kept::write(&columns).expect("kept");
     }
 }

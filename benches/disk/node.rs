@@ -5,13 +5,14 @@ use std::time::Duration;
 
 use conveyor_raft::quic::CredentialFiles;
 use conveyor_raft::snapshot::SnapshotOptions;
+use conveyor_raft::wal::LogOptions;
 use conveyor_raft::{
     Change, ChangeOptions, Cluster, Credentials, OnDisk, ProposeOptions, RaftConfig, RaftNode,
     ReadConsistency,
 };
 
 use crate::example::{Map, Put};
-use crate::orders::{FOUNDERS, PAUSE, Progress, Replica, Setup, View};
+use crate::orders::{FOUNDERS, PAUSE, Progress, Replica, SYNC_EVERY, Setup, View};
 
 pub(crate) type Node = RaftNode<OnDisk<Map>>;
 
@@ -42,8 +43,15 @@ impl Replica for Node {
         // However small the state, a new member needs a snapshot.
         let mut snapshots = SnapshotOptions::default();
         snapshots.keep_tail_entries = snapshots.keep_tail_entries.min(setup.keys / 2);
+        snapshots.every_entries = SYNC_EVERY;
         let map = Map::open(&setup.data.join("map.redb")).and_then(OnDisk::new);
-        let builder = RaftNode::builder(config).snapshots(snapshots);
+        // The log's newest segments take memory that the store needs more.
+        let log = LogOptions {
+            segment_bytes: 16 << 20,
+            hot_bytes: 16 << 20,
+            ..LogOptions::default()
+        };
+        let builder = RaftNode::builder(config).snapshots(snapshots).log(log);
         let node = builder.start(map.expect("the store opens"), cluster).await;
         node.expect("the node starts")
     }

@@ -17,6 +17,8 @@ pub(crate) const FOUNDERS: u64 = 3;
 pub(crate) const PAIR: u64 = 1000;
 /// Tasks that write, and as many that read, each one call at a time.
 pub(crate) const CALLERS: u64 = 32;
+/// Entries between two syncs of the store. Commands wait for a sync, so it must be short.
+pub(crate) const SYNC_EVERY: u64 = 1000;
 const LOADERS: u64 = 1024;
 /// Before a call is repeated.
 pub(crate) const PAUSE: Duration = Duration::from_millis(10);

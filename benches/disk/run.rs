@@ -15,7 +15,7 @@ const KINDS: [&str; 2] = ["writes", "reads"];
 /// up only by what they leave unused.
 const RATE: u32 = 500;
 /// Windows of each load that is measured.
-const WINDOWS: u32 = 12;
+const WINDOWS: u32 = 6;
 
 /// A cgroup with a memory limit, of version 1 or 2.
 struct MemoryLimit(PathBuf);
@@ -59,6 +59,8 @@ impl Process {
         let mut command = Command::new(std::env::current_exe().expect("this program"));
         command.args([AS_NODE, &id.to_string(), &keys.to_string()]);
         command.args([certs, data.path()]).args(addresses);
+        // Otherwise glibc keeps up to the size of the store's cache for each thread that reads.
+        command.env("MALLOC_ARENA_MAX", "1");
         command.stdin(Stdio::piped()).stdout(Stdio::piped());
         let mut process = Self {
             limit: MemoryLimit::new(id),

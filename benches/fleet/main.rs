@@ -83,8 +83,7 @@ fn main() {
 }
 
 fn start(site: &Site, data: &Path, node: u64) -> Running {
-    site.reset(node, "\"data-", &format!("\"{}/", data.display()));
-    site.reset(node, "segment_bytes = 8388608\n", "");
+    site.put_data_in(node, data);
     site.reset(
         node,
         "[edge]\n",

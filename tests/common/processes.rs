@@ -183,6 +183,12 @@ impl Site {
         fs::write(self.config(node), text.replace(from, to)).expect("settings");
     }
 
+    /// Keeps a node's data below `dir`, in segments of the default size.
+    pub(crate) fn put_data_in(&self, node: u64, dir: &Path) {
+        self.reset(node, "\"data-", &format!("\"{}/", dir.display()));
+        self.reset(node, "segment_bytes = 8388608\n", "");
+    }
+
     /// Starts a node; its output is appended to the node's log.
     pub(crate) fn start(&self, node: u64) -> Running {
         self.start_program(BINARY, node)

@@ -17,7 +17,7 @@ use crate::machine::Machine;
 use crate::openraft_serve::{call, serve};
 use crate::openraft_store::Types;
 use crate::openraft_tcp::{Answer, Ask, Call, Link, Tcp};
-use crate::orders::{FOUNDERS, PAIR, PAUSE, Progress, Replica, Setup, View};
+use crate::orders::{FOUNDERS, PAUSE, Progress, Replica, SYNC_EVERY, Setup, View};
 use crate::snapshot::Snapshot;
 use crate::store::command;
 
@@ -37,14 +37,14 @@ struct Parts {
     idle: Mutex<BTreeMap<u64, Vec<Link<Snapshot>>>>,
 }
 
-fn config(ours: &SnapshotOptions) -> Arc<Config> {
+fn config() -> Arc<Config> {
     let config = Config {
         election_timeout_min: 1500,
         election_timeout_max: 3000,
         heartbeat_interval: 100,
         max_payload_entries: 1024,
         broadcast_submitted_on_append: Some(true),
-        snapshot_policy: SnapshotPolicy::LogsSinceLast(ours.every_bytes / PAIR),
+        snapshot_policy: SnapshotPolicy::LogsSinceLast(SYNC_EVERY),
         // openraft would also purge what the receiver of a snapshot needs next, so `Node::purge` decides.
         max_in_snapshot_log_to_keep: u64::MAX,
         ..Config::default()
@@ -109,7 +109,7 @@ impl Replica for Node {
         let network = || Tcp::new(addresses.clone(), TcpSocket::new_v4);
         let log = Log::open(&setup.data.join("log")).expect("the log opens");
         let machine = Machine::open(&setup.data.join("map.redb")).expect("the store opens");
-        let raft = Raft::new(id, config(&ours), network(), log, machine.clone()).await;
+        let raft = Raft::new(id, config(), network(), log, machine.clone()).await;
         let raft = raft.expect("the node starts");
         let listener = TcpListener::bind(addresses[&id]).await.expect("a TCP port");
         tokio::spawn(serve(listener, raft.clone(), setup.data));
