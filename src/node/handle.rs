@@ -51,9 +51,9 @@ pub struct ProposeOptions {
     /// is unknown; a node that turns out not to lead refuses the proposal. A [`Pipeline`](super::Pipeline) keeps
     /// its order on the way.
     ///
-    /// If the state machine does not encode the response ([`StateMachine::response_to_peer`]), the call returns once
-    /// this node has applied the command too. If the deadline, a snapshot or a shutdown comes before that, the error
-    /// is [`AnswerNotKept`](crate::SessionRefusal::AnswerNotKept).
+    /// If the state machine does not encode the response ([`StateMachine::response_to_peer`]), or it fits no frame, the
+    /// call returns once this node has applied the command too. If the deadline, a snapshot or a shutdown comes before
+    /// that, the error is [`AnswerNotKept`](crate::SessionRefusal::AnswerNotKept).
     pub forward: bool,
 }
 
