@@ -338,14 +338,18 @@ impl MappedDir {
 }
 
 fn take_lock(path: &Path, place: &str) -> Result<File, OpenError> {
-    let what = format!("locking {place}");
     let file = OpenOptions::new()
         .write(true)
         .create(true)
         .truncate(false)
         .mode(0o600)
         .open(path.join(LOCK_FILE))
-        .map_err(OpenError::io(what.clone()))?;
+        .map_err(OpenError::io(format!("locking {place}")))?;
+    lock_file(file, place)
+}
+
+/// Locks the lock file of the directory `place`.
+pub(super) fn lock_file(file: File, place: &str) -> Result<File, OpenError> {
     let give_up = Instant::now() + LOCK_TIMEOUT;
     loop {
         match rustix::fs::flock(&file, FlockOperation::NonBlockingLockExclusive) {
@@ -358,7 +362,7 @@ fn take_lock(path: &Path, place: &str) -> Result<File, OpenError> {
                     directory: place.to_owned(),
                 });
             }
-            Err(error) => return Err(OpenError::io(what)(error.into())),
+            Err(error) => return Err(OpenError::io(format!("locking {place}"))(error.into())),
         }
     }
 }

@@ -10,10 +10,8 @@ use std::os::unix::fs::{FileExt, MetadataExt};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
-use rustix::fs::FlockOperation;
-
 use super::OpenError;
-use super::directory::{boot_id, names_in, unit_of};
+use super::directory::{boot_id, lock_file, names_in, unit_of};
 use super::io::Files;
 use super::layout::{LOCK_FILE, MetaSlot};
 use super::log::Segment;
@@ -58,15 +56,9 @@ impl DirReader {
     /// If a process has the log open, or there is no lock file, which every log has.
     pub(crate) fn lock(&self) -> Result<File, OpenError> {
         let path = self.path.join(LOCK_FILE);
-        let failed = || OpenError::io(format!("locking {}", path.display()));
-        let file = File::open(&path).map_err(failed())?;
-        match rustix::fs::flock(&file, FlockOperation::NonBlockingLockExclusive) {
-            Ok(()) => Ok(file),
-            Err(rustix::io::Errno::WOULDBLOCK) => Err(OpenError::Locked {
-                directory: self.place(),
-            }),
-            Err(error) => Err(failed()(error.into())),
-        }
+        let failed = OpenError::io(format!("locking {}", path.display()));
+        let file = File::open(&path).map_err(failed)?;
+        lock_file(file, &self.place())
     }
 
     /// The process that has the log open, if the kernel's list of locks shows it: those of other containers
@@ -263,6 +255,18 @@ impl<'a, F: Files> OfflineLog<'a, F> {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    /// A child process held a copy of a closed log's lock for a moment, and reading that log was refused.
+    #[test]
+    fn a_held_lock_is_waited_for_before_it_is_refused() {
+        let dir = tempfile::tempdir().expect("directory");
+        File::create(dir.path().join(LOCK_FILE)).expect("a file");
+        let files = DirReader::open(dir.path()).expect("opens");
+        let _held = files.lock().expect("free");
+        let begun = std::time::Instant::now();
+        assert!(matches!(files.lock(), Err(OpenError::Locked { .. })));
+        assert!(begun.elapsed().as_millis() >= 100);
+    }
 
     #[test]
     fn the_holder_of_a_lock_is_found_by_device_and_inode() {
