@@ -208,6 +208,26 @@ fn c8_a_configuration_that_the_reserve_cannot_take_is_refused() {
 }
 
 #[test]
+fn c8_the_largest_configuration_leaves_room_to_become_joint() {
+    let long = |node: NodeId| MemberInfo {
+        client_endpoint: "x".repeat(512),
+        ..info(replica(node))
+    };
+    let updates = [1, 2, 3].map(|node| Change::Update(long(node)));
+    let mut largest = voters(3).after(&updates).expect("valid");
+    for node in 4.. {
+        match largest.after(&[Change::AddLearner(long(node))]) {
+            Ok(next) => largest = next,
+            Err(_) => break,
+        }
+    }
+    let removed = largest.after(&[Change::Remove(3)]).expect("it fits");
+    let joint = largest.towards(removed);
+    assert!(!joint.outgoing.is_empty());
+    assert!(joint.encode().len() <= crate::types::MAX_CONFIGURATION);
+}
+
+#[test]
 fn e1_a_change_that_leaves_the_voters_alone_is_not_joint() {
     let mut one = leading();
     let moved = MemberInfo {

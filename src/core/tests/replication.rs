@@ -520,6 +520,19 @@ fn b9_an_append_slower_than_every_timeout_is_not_sent_again_and_counts_when_it_a
 }
 
 #[test]
+fn b9_after_a_late_answer_the_next_probe_follows_its_entries() {
+    let mut one = leading(&[1, 2]);
+    ack(&mut one, 2, 3);
+    one.feed(Input::Propose { count: 1 });
+    one.settle();
+    let (slow, last) = *offers(&one).last().expect("entry 4");
+    silence(&mut one, 2 * T_MAX);
+    one.tell(2, Message::AppendAck(matched(2, slow, last)));
+    let probes = silence(&mut one, 2 * T_MAX);
+    assert_eq!(probes.last().map(|probe| probe.prev.index), Some(last));
+}
+
+#[test]
 fn b9_lost_entries_are_sent_again_after_an_answered_probe() {
     let mut one = leading(&[1, 2]);
     ack(&mut one, 2, 3);

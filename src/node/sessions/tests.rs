@@ -38,6 +38,11 @@ fn assert_sound(table: &Sessions) {
     assert_eq!(anew.encode(), bytes);
     assert_eq!(anew.quiet, table.quiet);
     assert_eq!(anew.bytes, table.bytes);
+    let none = Sessions::new(table.limits);
+    let records = table.changes_since(&none);
+    let records = records.map(|(session, record)| (session, record.expect("none is removed")));
+    let stored = Sessions::from_records(table.limits, table.leaderless_us(), records.collect());
+    assert_eq!(stored.expect("its own records").encode(), bytes);
 }
 
 #[test]
@@ -59,6 +64,14 @@ fn f4_a_command_that_is_sent_again_is_answered_and_not_applied_again() {
     let mut table = Sessions::decode(LIMITS, &table.encode()).expect("its own bytes");
     assert_eq!(send(&mut table, 17, at(5, 2, 2), "seven"), repeat("two"));
     assert_eq!(send(&mut table, 17, at(5, 1, 1), "seven"), stale);
+}
+
+#[test]
+fn f4_numbers_of_a_session_begin_at_one() {
+    let mut table = Sessions::new(LIMITS);
+    assert!(table.open(7, 0));
+    let stale = Verdict::Refuse(SessionRefusal::Stale { floor: 1 });
+    assert_eq!(send(&mut table, 0, at(7, 0, 0), "a"), stale);
 }
 
 #[test]
