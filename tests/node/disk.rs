@@ -293,12 +293,25 @@ async fn a_cluster_is_seeded_from_an_exported_state() {
 }
 
 /// The store was not synced during an export: it reused no space, and its next sync held commands up for seconds.
+/// Here the export begins during a sync, which does not cover its view.
 #[tokio::test]
 async fn a_store_is_synced_while_it_is_sent() {
     const EVERY: u64 = 20;
     let _turn = common::real_time_turn();
     let places = Places::growing(1, 2);
-    let start = async |id, cluster| {
+    let (hold, holds) = std::sync::mpsc::channel::<std::sync::mpsc::Receiver<()>>();
+    let syncs = Arc::new(AtomicBool::new(false));
+    let is_held = Arc::clone(&syncs);
+    let hook: Hook = Box::new(move |call| {
+        if call == "sync"
+            && let Ok(released) = holds.try_recv()
+        {
+            is_held.store(true, SeqCst);
+            released.recv().expect_err("only dropped");
+        }
+        Ok(())
+    });
+    let start = async |id, cluster, hook| {
         let snapshots = SnapshotOptions {
             every_entries: EVERY,
             keep_tail_entries: 0,
@@ -306,12 +319,12 @@ async fn a_store_is_synced_while_it_is_sent() {
             ..SnapshotOptions::default()
         };
         let map = Map::open(&store_of(&places.dir(id))).expect("opens");
-        let machine = OnDisk::new(Hooked(map, no_hook())).expect("a view");
+        let machine = OnDisk::new(Hooked(map, hook)).expect("a view");
         let builder = RaftNode::builder(config(id)).snapshots(snapshots);
         let node = builder.auto_join(true).start(machine, cluster);
         watched(node.await.expect("starts"))
     };
-    let leader = start(1, places.cluster(1)).await;
+    let leader = start(1, places.cluster(1), hook).await;
     // A minute of transfer.
     for key in 0..60 {
         put(&leader, &[key], &vec![key; 1 << 20]).await;
@@ -320,7 +333,20 @@ async fn a_store_is_synced_while_it_is_sent() {
     let credentials = places.certs.credentials(2).expect("credentials");
     let founders = [(1, leader.peer_address().to_string())];
     let joining = Cluster::joining(places.dir(2), credentials, places.address(2), founders);
-    let (before, member) = (leader.applied_index(), start(2, joining).await);
+    let (release, released) = std::sync::mpsc::channel();
+    put(&leader, b"key", b"value").await;
+    hold.send(released).expect("the store is open");
+    let asked = leader.take_snapshot(Duration::from_millis(50)).await;
+    asked.expect_err("the sync is held");
+    until("the sync", || syncs.load(SeqCst)).await;
+    let (before, member) = (leader.applied_index(), start(2, joining, no_hook()).await);
+    until("the leader has heard the member", || {
+        (leader.status().peers.iter()).any(|peer| peer.last_contact_ms.is_some())
+    })
+    .await;
+    // Nothing shows that the driver has asked for the export.
+    tokio::time::sleep(Duration::from_millis(500)).await;
+    drop(release);
     until("the transfer", || leader.status().snapshots.chunks_sent > 0).await;
     let synced = || leader.status().snapshot.map_or(0, |last| last.index);
     until("the exported view is synced", || synced() > before).await;

@@ -215,6 +215,8 @@ impl<S: StateMachine, M: Medium, N: RaftNetwork> Driver<S, M, N> {
         match std::mem::replace(&mut self.snapshots.taking, Taking::Cutting) {
             Taking::Not(not_before) if now.mono >= not_before && self.snapshot_is_due() => {
                 if S::ON_DISK {
+                    // A request that comes during this sync is for the next one.
+                    self.snapshots.wanted = false;
                     return (self.apply)(ApplyJob::Sync);
                 }
                 let inbox = std::sync::Arc::clone(&self.shared.inbox);

@@ -58,7 +58,7 @@ impl<S: StateMachine, M: Medium, N: RaftNetwork> Driver<S, M, N> {
 
     pub(super) fn synced(&mut self, now: Now, last: LogId, time_us: Micros) {
         let snapshots = &mut self.snapshots;
-        (snapshots.taking, snapshots.wanted) = (Taking::Not(now.mono), false);
+        snapshots.taking = Taking::Not(now.mono);
         // A received snapshot may have been installed meanwhile.
         if last.index > snapshots.cut_at {
             (snapshots.cut_at, snapshots.bytes_since) = (last.index, 0);
