@@ -1,8 +1,8 @@
 //! The labels that tell the metrics of one node from those of another.
 
 use std::collections::BTreeMap;
-use std::sync::{Mutex, PoisonError};
 
+use crate::concurrency::{Mutex, lock};
 use crate::types::{ClusterId, NodeId};
 
 /// One for the process, as its metrics recorder.
@@ -13,8 +13,7 @@ static NAMES: Mutex<BTreeMap<ClusterId, String>> = Mutex::new(BTreeMap::new());
 ///
 /// Call it before the first of these nodes starts. [`Credentials::cluster`](crate::Credentials::cluster) has the ID.
 pub fn label_cluster(cluster: ClusterId, name: impl Into<String>) {
-    let mut names = NAMES.lock().unwrap_or_else(PoisonError::into_inner);
-    names.insert(cluster, name.into());
+    lock(&NAMES).insert(cluster, name.into());
 }
 
 pub(crate) type Labels = Vec<(&'static str, String)>;
@@ -33,7 +32,7 @@ impl NodeLabels {
 
     /// The node's labels, followed by `more`.
     pub(crate) fn with(self, more: &[(&'static str, &str)]) -> Labels {
-        let names = NAMES.lock().unwrap_or_else(PoisonError::into_inner);
+        let names = lock(&NAMES);
         let mut labels = Labels::new();
         labels.extend(names.get(&self.cluster).map(|it| ("cluster", it.clone())));
         labels.push(("node", self.node.to_string()));

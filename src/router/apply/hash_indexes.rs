@@ -254,7 +254,12 @@ impl HashIndexes {
             (&self.group_offsets, groups),
             (&anew.group_offsets, &anew.groups),
             |it| it.entry,
-        ) && groups.all().len() == anew.groups.all().len()
+        ) && self.group_offsets.all().iter().all(|(key, offset)| {
+            let group = &groups[offset.entry.owner];
+            offset.owner.as_ref().is_none_or(|(generation, owner)| {
+                *generation < group.generation || group.owners.get(&key.partition) == Some(owner)
+            })
+        }) && groups.all().len() == anew.groups.all().len()
             && anew.groups.all().iter().all(|(id, group)| {
                 let own = groups.find(id);
                 own.is_some_and(|number| Arc::ptr_eq(&groups[number], group))
