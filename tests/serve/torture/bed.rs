@@ -1,10 +1,11 @@
 //! The processes of a cluster, and its directory, which outlives the test.
 
 use std::fs::{self, File};
+use std::io::Write;
 use std::net::{TcpListener, UdpSocket};
 use std::os::unix::process::ExitStatusExt;
 use std::path::{Path, PathBuf};
-use std::process::{Child, Command, Output, Stdio};
+use std::process::{Child, Command, ExitStatus, Output, Stdio};
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 
@@ -27,6 +28,8 @@ pub(crate) const NODES: u64 = 5;
 /// From SIGTERM to the end of the process.
 const ENDS_WITHIN: Duration = Duration::from_secs(30);
 const CLOSES_LATE: &str = "error: the node did not close within 5 s";
+/// The line in a node's log before those of each process.
+const STARTED: &str = "-- started";
 /// From the start of a process until it takes SIGTERM as a wish to leave.
 const LISTENS_WITHIN: Duration = Duration::from_secs(10);
 
@@ -322,12 +325,14 @@ impl Node {
             .create(true)
             .append(true)
             .open(bed.log(self.id));
+        let mut log = log.expect("a log");
+        writeln!(log, "{STARTED}").expect("written");
         let child = program()
             .args(["serve", "--config"])
             .arg(bed.settings(self.id))
             .stdin(Stdio::null())
             .stdout(Stdio::null())
-            .stderr(log.expect("a log"))
+            .stderr(log)
             .spawn()
             .expect("the program runs");
         fs::write(bed.pid_file(self.id), child.id().to_string()).expect("a file");
@@ -340,21 +345,30 @@ impl Node {
         kill_process(Pid::from_child(child), signal).expect("signal");
     }
 
-    /// No process ends before it is told to.
-    pub(crate) fn assert_runs(&mut self) {
-        if let Some(child) = &mut self.child {
-            let ended = child.try_wait().expect("wait");
-            assert!(
-                ended.is_none(),
-                "node {} ended by itself: {ended:?}",
-                self.id
-            );
+    /// No process ends before it is told to, unless it found no room to start: then another one tries.
+    pub(crate) fn supervise(&mut self, bed: &Bed) {
+        let ended = (self.child.as_mut()).and_then(|child| child.try_wait().expect("wait"));
+        if let Some(status) = ended {
+            let refused = self.found_no_room(bed, status);
+            assert!(refused, "node {} ended by itself: {status}", self.id);
+            self.child = None;
+            self.start(bed);
         }
     }
 
+    /// Whether the process ended before it was up, since its disk was full.
+    fn found_no_room(&self, bed: &Bed, status: ExitStatus) -> bool {
+        let log = text(&fs::read(bed.log(self.id)).unwrap_or_default());
+        let refused = |(_, own): (&str, &str)| {
+            let last = own.lines().last().unwrap_or_default();
+            !own.contains("node is up") && last.contains("No space left on device")
+        };
+        status.code() == Some(1) && log.rsplit_once(STARTED).is_some_and(refused)
+    }
+
     /// As a crash: no handler runs, nothing is closed.
-    pub(crate) fn kill(&mut self) {
-        self.assert_runs();
+    pub(crate) fn kill(&mut self, bed: &Bed) {
+        self.supervise(bed);
         if let Some(mut child) = self.child.take() {
             child.kill().expect("kill");
             child.wait().expect("wait");
@@ -363,7 +377,7 @@ impl Node {
 
     /// As an operator or a supervisor does.
     pub(crate) async fn terminate(&mut self, bed: &Bed) {
-        self.assert_runs();
+        self.supervise(bed);
         if self.child.is_none() {
             return;
         }
@@ -378,7 +392,7 @@ impl Node {
                 // Where the machine is too busy it says so, and ends all the same.
                 let log = fs::read(bed.log(self.id)).unwrap_or_default();
                 let late = status.code() == Some(1) && text(&log).contains(CLOSES_LATE);
-                let ended = status.success() || early || late;
+                let ended = status.success() || early || late || self.found_no_room(bed, status);
                 assert!(ended, "node {} at SIGTERM: {status}", self.id);
                 self.child = None;
                 return;

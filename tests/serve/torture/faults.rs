@@ -201,6 +201,16 @@ impl World {
         held
     }
 
+    /// Looks after the processes that no strike holds, for ever.
+    pub(crate) async fn supervise(&self) {
+        loop {
+            tokio::time::sleep(Duration::from_millis(500)).await;
+            for mut node in self.nodes.iter().filter_map(|node| node.try_lock().ok()) {
+                node.supervise(&self.bed);
+            }
+        }
+    }
+
     /// All nodes end as an operator ends them.
     pub(crate) async fn stop(&self) {
         for node in &self.nodes {
@@ -239,7 +249,7 @@ impl World {
 
     async fn kill(&self, nodes: &[u64], down: Duration) {
         let mut held = self.running(nodes).await;
-        held.iter_mut().for_each(|node| node.kill());
+        held.iter_mut().for_each(|node| node.kill(&self.bed));
         tokio::time::sleep(down / 2).await;
         held.iter_mut().for_each(|node| node.start(&self.bed));
     }
@@ -346,7 +356,7 @@ impl World {
             return;
         }
         for mut node in self.running(&[id]).await {
-            node.kill();
+            node.kill(&self.bed);
             std::fs::remove_dir_all(self.bed.disk(id).data()).expect("its directory");
             node.start(&self.bed);
         }

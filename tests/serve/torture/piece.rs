@@ -129,7 +129,10 @@ async fn strike(world: &Arc<World>, plan: &Plan, round: u64) {
         (2, 2) if grown => drop(strikes.spawn(async move { turn.shrink().await })),
         _ => {}
     }
-    strikes.join_all().await;
+    tokio::select! {
+        _ = strikes.join_all() => {}
+        () = world.supervise() => {}
+    }
 }
 
 /// What is to be done in `time` may take longer where more wants to run than the machine has processors for.
@@ -145,7 +148,7 @@ async fn serves_again(world: &World) -> Duration {
     let (begun, most) = (Instant::now(), patience(SERVES_WITHIN));
     for (node, client) in world.pinned(Duration::from_secs(1)) {
         loop {
-            world.node(node).await.assert_runs();
+            world.node(node).await.supervise(&world.bed);
             let read = client.summary(ReadConsistency::Linearizable).await;
             let Err(why) = read else { break };
             let waited = begun.elapsed();
@@ -167,7 +170,7 @@ impl World {
         let mut usage = Vec::new();
         for node in self.members() {
             let mut node = self.node(node).await;
-            node.assert_runs();
+            node.supervise(&self.bed);
             usage.push(node.usage());
         }
         usage
