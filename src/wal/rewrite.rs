@@ -132,13 +132,16 @@ impl<F: Files> Recovery<'_, F> {
     ///
     /// After a failed sync nothing counts as proven: the kernel may report an error after the sync that lost
     /// the pages has succeeded (hazard C2), and then only the page cache holds them.
+    ///
+    /// A segment that is less than half full is copied whole too. Otherwise a node that crashes again and again
+    /// would leave an almost empty one behind each time, until its disk is full.
     fn move_unproven(
         &mut self,
         old: &LiveSegment,
         recovered: &mut Recovered,
     ) -> Result<(), OpenError> {
         let batches = std::mem::take(&mut recovered.pending);
-        let proven = match recovered.poisoned {
+        let proven = match recovered.poisoned || recovered.end < old.size / 2 {
             true => Lsn::default(),
             false => recovered.cursor.synced_upto,
         };

@@ -194,7 +194,10 @@ impl<'a, F: Files> Reader<'a, F> {
         let held = self.at..self.at + self.window.len();
         if range.start < held.start || range.end > held.end {
             let len = range.len().max(WINDOW).min(self.size - range.start);
-            self.window.resize(len, 0);
+            if self.window.len() != len {
+                // Unlike `resize`, this is quick in unoptimised builds too.
+                self.window = vec![0; len];
+            }
             self.at = range.start;
             let read = self
                 .files

@@ -344,7 +344,10 @@ fn configurations_come_back_without_those_truncated() {
 fn a_mark_narrows_what_is_in_doubt() {
     let disk = MemoryDisk::new();
     let mut rig = open(&disk);
-    rig.append_durably(1, &[10, 20]);
+    // Over half of the segment, which is copied whole otherwise.
+    for _ in 0..16 {
+        rig.append_durably(1, &[200]);
+    }
     let batches = rig.log.counters().batches;
     rig.log.tick(500_000);
     rig.settle();
@@ -358,6 +361,9 @@ fn a_mark_narrows_what_is_in_doubt() {
     disk.crash(Crash::PowerCut);
     // The entries are proven now: nothing but the mark is copied, the segment stays.
     assert_eq!(open(&disk).log.extent().0, 2);
+    let (image, last) = (disk.image(), payload(16, 200));
+    let has_it = |file: &&Vec<u8>| file.windows(last.len()).any(|bytes| bytes == last);
+    assert_eq!(image.values().filter(has_it).count(), 1);
 }
 
 #[test]

@@ -341,6 +341,27 @@ fn a_disk_too_full_to_open_is_refused_and_nothing_is_damaged() {
     assert_eq!(open(&disk).read_all(), before);
 }
 
+/// Each start left a segment of a few entries behind, until the disk was too full to open the log.
+#[test]
+fn c8_a_log_that_crashes_again_and_again_does_not_fill_its_disk() {
+    let disk = MemoryDisk::new();
+    let mut written = Vec::new();
+    for term in 1..=40 {
+        let mut rig = open(&disk);
+        assert_eq!(rig.read_all(), written);
+        for _ in 0..2 {
+            rig.append_durably(term, &[100]);
+        }
+        written = rig.read_all();
+        let filled = written.len() as u64 * 4096;
+        let most = 2 * filled / small().segment_bytes + 3;
+        let count = segments(&disk.image()).len() as u64;
+        assert!(count <= most, "{count} segments after {term} starts");
+        drop(rig);
+        disk.crash([Crash::Kill, Crash::PowerCut][term as usize % 2]);
+    }
+}
+
 #[test]
 fn a3_an_entry_of_a_newer_term_holds_that_term() {
     let disk = MemoryDisk::new();
