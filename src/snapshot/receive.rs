@@ -199,8 +199,11 @@ impl<F: Files> Receiver<F> {
         }
     }
 
-    /// Step 3: gives it its name. [`SnapshotFolder::sync_names`] is the last step.
+    /// Step 3: gives it its name, and drops the other transfer. [`SnapshotFolder::sync_names`] is the last step.
     pub(crate) fn name(&mut self) -> io::Result<()> {
+        if self.other.take().is_some() {
+            self.forget_others()?;
+        }
         let Some(it) = self.current.take() else {
             return Ok(());
         };

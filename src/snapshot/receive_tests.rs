@@ -20,6 +20,12 @@ impl Frozen for Text {
 
 /// A snapshot as its sender has it: six chunks, the last one short.
 fn sent(fill: u8) -> (Offered, Vec<u8>) {
+    let sent = sent_of(fill, 2_600);
+    assert_eq!(sent.1.chunks(CHUNK).count(), 6);
+    sent
+}
+
+fn sent_of(fill: u8, state_bytes: usize) -> (Offered, Vec<u8>) {
     let disk = Arc::new(MemoryDisk::new());
     let folder = SnapshotFolder::new(&disk);
     let head = SnapshotHead {
@@ -27,7 +33,7 @@ fn sent(fill: u8) -> (Offered, Vec<u8>) {
         configuration: (1, vec![9; 5]),
         ..SnapshotHead::default()
     };
-    let state = Box::new(Text(vec![fill; 2_600]));
+    let state = Box::new(Text(vec![fill; state_bytes]));
     let sum = folder
         .write(&head, state, &mut |_| Ok(()))
         .expect("written");
@@ -38,7 +44,6 @@ fn sent(fill: u8) -> (Offered, Vec<u8>) {
         sum,
         chunk: CHUNK as u32,
     };
-    assert_eq!(bytes.chunks(CHUNK).count(), 6);
     (offered, bytes)
 }
 
@@ -217,4 +222,22 @@ fn a_large_snapshot_is_synced_while_it_arrives_and_dropped_if_that_fails() {
     let stored = [0, 1, 2, 3].map(|nth| to.chunk(id, nth * len, crc, &bytes).is_ok());
     assert_eq!(stored, [true, true, true, false], "the second sync fails");
     assert_eq!(to.offer(offered).ok(), Some(Taken::Next(0)));
+}
+
+#[test]
+fn d2_no_part_of_another_snapshot_stays_beside_a_received_one() {
+    let (large, small) = (sent(1), sent_of(2, 100));
+    for restarts in [false, true] {
+        let disk = MemoryDisk::new();
+        let mut to = receiver(&disk);
+        to.offer(large.0).expect("offered");
+        give_all(&mut to, &large, 0..4);
+        if restarts {
+            to = receiver(&disk);
+        }
+        to.offer(small.0).expect("offered");
+        assert_eq!(give(&mut to, &small, 0), Some(Taken::Whole));
+        take_whole(&mut to, &small, &disk);
+        assert_eq!(disk.list().expect("names"), [name_of(small.0.last)]);
+    }
 }
