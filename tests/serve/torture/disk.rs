@@ -41,7 +41,10 @@ impl Disk {
             false => Self::ram(&at),
             true => Self::image(&at, &image),
         };
-        Self { kind, at }
+        let disk = Self { kind, at };
+        // A run may have been killed while this disk was full.
+        disk.make_room();
+        disk
     }
 
     fn ram(at: &Path) -> Kind {

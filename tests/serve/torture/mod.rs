@@ -198,4 +198,6 @@ async fn short() {
         let kept = dir.keep();
         panic!("{}\nkept in {}", line.verdict, kept.display());
     }
+    // As the next call of a long run asks.
+    assert_eq!(piece::finished(&run.world).await, Some(0));
 }

@@ -7,7 +7,7 @@ use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
 
 use conveyor_raft::RouterCommand;
-use conveyor_raft::client::{BATCH, Client, Session};
+use conveyor_raft::client::{BATCH, Client, ClientError, Session};
 use conveyor_raft::node::ReadConsistency;
 use conveyor_raft::proto::PipelineRecord;
 use conveyor_raft::proto::state_record::Record;
@@ -343,9 +343,10 @@ pub(crate) fn complaints(world: &World) -> Vec<String> {
 pub(crate) async fn finished(world: &World) -> Option<u64> {
     let client = world.bed.client(&world.members(), patience(STARTS_WITHIN));
     let session = client.open_session().await.expect("a session");
-    // Made twice it is one.
-    let created = session.propose(create(FINISHED.into())).await;
-    created.expect("created");
+    match session.propose(create(FINISHED.into())).await {
+        Err(ClientError::Rejected(why)) if why.reason == "AlreadyExists" => {}
+        created => drop(created.expect("created")),
+    }
     session.close().await.expect("closed");
     let (_, mut pipelines) = pipelines(&client, ReadConsistency::Linearizable).await;
     let config = pipelines.remove(FINISHED).expect("created before").config;
