@@ -22,7 +22,14 @@ use tokio::net::TcpListener;
 use tonic::Status;
 use tonic::transport::Channel;
 
+use crate::common::bed::until;
 use crate::common::rest::{CONNECTIONS, Rest, at_rest};
+
+/// Budgets that vanish with the edge, and a leak with them: they are checked before it closes.
+const OF_THE_EDGE: [&str; 2] = [
+    "room that answered proposals take up",
+    "uploads that come in",
+];
 
 pub(crate) struct One {
     _rest: Rest,
@@ -129,6 +136,11 @@ impl One {
     }
 
     pub(crate) async fn stop(self) {
+        let in_use = self.node.in_use();
+        for budget in OF_THE_EDGE {
+            let is_free = |(what, used): &(&str, usize)| *what != budget || *used == 0;
+            until(&format!("{budget}: 0"), || in_use().iter().all(is_free)).await;
+        }
         self.edge.shutdown().await;
         // One that has failed keeps what it had, for its operator to see.
         if self.node.status().failure.is_none() {
