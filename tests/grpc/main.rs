@@ -4,6 +4,8 @@
 mod backup;
 mod client;
 mod client_load;
+mod client_retries;
+mod client_watches;
 mod cluster;
 #[path = "../common/mod.rs"]
 mod common;

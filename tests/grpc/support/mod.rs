@@ -4,6 +4,7 @@ pub(crate) mod dynamic;
 pub(crate) mod failing_nodes;
 pub(crate) mod long_calls;
 pub(crate) mod reflection;
+pub(crate) mod scripted;
 pub(crate) mod tls_client;
 
 use std::time::{Duration, Instant};

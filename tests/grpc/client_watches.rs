@@ -1,0 +1,170 @@
+//! Watches of the Rust client against scripted nodes: streams that break, and nodes that lack changes.
+
+use std::time::Duration;
+
+use conveyor_raft::client::{WatchFailure, WatchNews, Watcher};
+use conveyor_raft::node::{WatchFrom, WatchOptions};
+use conveyor_raft::proto::watch_response::Told;
+use conveyor_raft::proto::{
+    Compacted, WatchChanges, WatchEnd, WatchProgress, WatchRequest, WatchReset, WatchResponse,
+    WatchState, WatchedEntry,
+};
+use prost::{Message, Name};
+use tokio::time::Instant;
+use tonic::{Code, Status};
+
+use crate::support::scripted::{Call, Scripted, in_time};
+
+/// The index of the progress that ends a script.
+const LAST: u64 = 99;
+
+fn tell(call: &mut Call, told: Told) {
+    call.send(&WatchResponse { told: Some(told) });
+}
+
+fn state(index: u64, complete: bool) -> Told {
+    Told::State(WatchState {
+        index,
+        complete,
+        ..WatchState::default()
+    })
+}
+
+fn changes(indexes: &[u64]) -> Told {
+    let entries = indexes.iter().map(|&index| WatchedEntry {
+        index,
+        ..WatchedEntry::default()
+    });
+    let entries = entries.collect();
+    Told::Changes(WatchChanges { entries })
+}
+
+fn progress(index: u64) -> Told {
+    Told::Progress(WatchProgress { index, time_ms: 0 })
+}
+
+/// The events before [`LAST`], in words.
+async fn news(watcher: &mut Watcher) -> Vec<String> {
+    let mut all = Vec::new();
+    loop {
+        let news = in_time("an event", watcher.next()).await;
+        all.push(match news.expect("it goes on") {
+            WatchNews::Progress { index: LAST } => return all,
+            WatchNews::Progress { index } => format!("progress {index}"),
+            WatchNews::State { index, .. } => format!("state {index}"),
+            WatchNews::Changes(entry) => format!("change {}", entry.index),
+            WatchNews::Reset { index } => format!("reset {index}"),
+        });
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_watch_that_breaks_after_any_message_misses_and_repeats_nothing() {
+    // Each message, its events, and the index to resume from after it.
+    let messages: [(Told, &[&str], Option<u64>); 8] = [
+        (state(5, false), &["state 5"], None),
+        (state(5, true), &["state 5"], Some(5)),
+        (changes(&[6, 7]), &["change 6", "change 7"], Some(7)),
+        (progress(9), &["progress 9"], Some(9)),
+        (Told::Reset(WatchReset { index: 20 }), &["reset 20"], None),
+        (state(20, false), &["state 20"], None),
+        (state(20, true), &["state 20"], Some(20)),
+        (changes(&[21]), &["change 21"], Some(21)),
+    ];
+    let ends: [fn(Call); 3] = [Call::cut, drop, |mut call| {
+        tell(&mut call, Told::End(WatchEnd::default()));
+    }];
+    let mut nodes = Scripted::start(2);
+    for (count, end) in (1..=messages.len()).flat_map(|count| ends.map(|end| (count, end))) {
+        let sent = &messages[..count];
+        let mut watcher = nodes.client().watch(WatchOptions::default());
+        let (news, from) = tokio::join!(news(&mut watcher), async {
+            let mut first = nodes.call("Watch").await;
+            for (told, ..) in sent {
+                tell(&mut first, told.clone());
+            }
+            end(first);
+            // What the watcher remembers must outlast a node that refuses.
+            nodes.call("Watch").await.cut();
+            let mut next = nodes.call("Watch").await;
+            let request: WatchRequest = next.read().await;
+            tell(&mut next, progress(LAST));
+            request.from
+        });
+        assert_eq!(from, sent[count - 1].2, "after {count} messages");
+        let mut expected: Vec<_> = sent.iter().flat_map(|it| it.1).copied().collect();
+        // A state that came in part is void.
+        expected.extend(from.is_none().then_some("reset 0"));
+        assert_eq!(news, expected, "after {count} messages");
+    }
+}
+
+/// `google.rpc.Status` with only its details.
+#[derive(Message)]
+struct Details {
+    #[prost(message, repeated, tag = "3")]
+    details: Vec<prost_reflect::prost_types::Any>,
+}
+
+fn compacted(oldest: u64) -> Status {
+    let compacted = Compacted {
+        oldest,
+        ..Compacted::default()
+    };
+    let details = vec![prost_reflect::prost_types::Any {
+        type_url: format!("type.googleapis.com/{}", Compacted::full_name()),
+        value: compacted.encode_to_vec(),
+    }];
+    let details = Details { details }.encode_to_vec();
+    Status::with_details(Code::OutOfRange, "compacted", details.into())
+}
+
+fn after(index: u64) -> WatchOptions {
+    WatchOptions {
+        from: WatchFrom::After(index),
+        ..WatchOptions::default()
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_watch_fails_as_compacted_only_when_all_nodes_in_a_row_lack_its_changes() {
+    let mut nodes = Scripted::start(2);
+    let mut watcher = nodes.client().watch(after(3));
+    for (each, lowest) in [([7, 5], 5), ([8, 9], 8)] {
+        let (failed, ()) = tokio::join!(in_time("a failure", watcher.next()), async {
+            for oldest in each {
+                nodes.call("Watch").await.fail(compacted(oldest));
+            }
+        });
+        assert!(
+            matches!(failed, Err(WatchFailure::Compacted { oldest }) if oldest == lowest),
+            "{failed:?}"
+        );
+    }
+    for _ in 0..2 {
+        tokio::join!(news(&mut watcher), async {
+            nodes.call("Watch").await.fail(compacted(200));
+            tell(&mut nodes.call("Watch").await, progress(LAST));
+        });
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn the_pauses_of_a_watch_begin_short_in_every_outage() {
+    let mut nodes = Scripted::start(1);
+    let mut watcher = nodes.client().watch(after(3));
+    for _ in 0..2 {
+        tokio::join!(news(&mut watcher), async {
+            let (mut call, mut pauses) = (nodes.call("Watch").await, Vec::new());
+            for _ in 0..7 {
+                call.cut();
+                let begun = Instant::now();
+                call = nodes.call("Watch").await;
+                pauses.push(begun.elapsed());
+            }
+            assert!(pauses[0] < Duration::from_millis(100), "{pauses:?}");
+            assert!(pauses[6] > Duration::from_millis(500), "{pauses:?}");
+            tell(&mut call, progress(LAST));
+        });
+    }
+}

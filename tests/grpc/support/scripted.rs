@@ -1,0 +1,175 @@
+//! Nodes that the test plays call by call, so that the Rust client meets a failure at an exact point.
+//!
+//! Tests run with `start_paused`: the clock then only moves while the test's thread has nothing to do, so timeouts
+//! and pauses are the same on a busy machine. Unix sockets deliver at once, which TCP need not.
+
+use std::convert::Infallible;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicUsize, Ordering};
+use std::time::Duration;
+
+use bytes::Bytes;
+use conveyor_raft::client::{Client, ClientOptions};
+use prost::Message;
+use tokio::net::UnixListener;
+use tokio::sync::{mpsc, oneshot};
+use tokio::task::JoinSet;
+use tokio_stream::StreamExt;
+use tokio_stream::wrappers::{UnboundedReceiverStream, UnixListenerStream};
+use tonic::body::Body;
+use tonic::codegen::http;
+use tonic::server::Grpc;
+use tonic::transport::Server;
+use tonic::{Request, Response, Status, Streaming};
+use tower::service_fn;
+
+use super::dynamic::Raw;
+
+/// Longer than the client waits for anything.
+const PATIENCE: Duration = Duration::from_secs(30);
+
+pub(crate) struct Scripted {
+    pub(crate) endpoints: Vec<String>,
+    pub(crate) dir: tempfile::TempDir,
+    calls: mpsc::UnboundedReceiver<Call>,
+    _tasks: JoinSet<()>,
+}
+
+/// A call that waits for the test. Dropping it ends it without an error.
+pub(crate) struct Call {
+    /// The position of the called node in [`Scripted::endpoints`].
+    pub(crate) node: usize,
+    /// Connections that this node had accepted when the call came.
+    pub(crate) connections: usize,
+    path: String,
+    requests: Streaming<Bytes>,
+    /// Until the response has begun.
+    refusal: Option<oneshot::Sender<Status>>,
+    answers: mpsc::UnboundedSender<Result<Bytes, Status>>,
+}
+
+impl Scripted {
+    pub(crate) fn start(nodes: usize) -> Self {
+        let dir = tempfile::tempdir().expect("directory");
+        let (send, calls) = mpsc::unbounded_channel();
+        let (mut tasks, mut endpoints) = (JoinSet::new(), Vec::new());
+        for node in 0..nodes {
+            let path = dir.path().join(node.to_string());
+            let listener = UnixListener::bind(&path).expect("listener");
+            tasks.spawn(serve(node, listener, send.clone()));
+            endpoints.push(format!("unix:{}", path.display()));
+        }
+        // A paused clock jumps to the next timer also while sockets are ready. This keeps the jumps short.
+        tasks.spawn(async {
+            loop {
+                tokio::time::sleep(Duration::from_millis(1)).await;
+            }
+        });
+        Self {
+            endpoints,
+            dir,
+            calls,
+            _tasks: tasks,
+        }
+    }
+
+    pub(crate) fn options(&self) -> ClientOptions {
+        ClientOptions::new(&self.endpoints, None)
+    }
+
+    pub(crate) fn client(&self) -> Client {
+        Client::new(self.options()).expect("a client")
+    }
+
+    /// The next call at any node, which must be of `method`.
+    pub(crate) async fn call(&mut self, method: &str) -> Call {
+        let call = in_time(method, self.calls.recv()).await;
+        let call = call.expect("the nodes run");
+        assert_eq!(call.path.rsplit('/').next(), Some(method));
+        call
+    }
+}
+
+impl Call {
+    pub(crate) async fn read<M: Message + Default>(&mut self) -> M {
+        let message = in_time("a message", self.requests.message()).await;
+        M::decode(message.expect("no error").expect("no end")).expect("its type")
+    }
+
+    /// Begins the response.
+    pub(crate) fn accept(&mut self) {
+        self.refusal = None;
+    }
+
+    pub(crate) fn send(&mut self, message: &impl Message) {
+        self.accept();
+        let sent = self.answers.send(Ok(message.encode_to_vec().into()));
+        sent.expect("the caller is there");
+    }
+
+    /// Refuses the call, or ends it with an error after what was sent.
+    pub(crate) fn fail(self, status: Status) {
+        // An error means that the caller has given up.
+        match self.refusal {
+            Some(refusal) => drop(refusal.send(status)),
+            None => drop(self.answers.send(Err(status))),
+        }
+    }
+
+    /// Ends the call as a broken connection does.
+    pub(crate) fn cut(self) {
+        self.fail(Status::unavailable("cut"));
+    }
+}
+
+pub(crate) async fn in_time<T>(what: &str, future: impl Future<Output = T>) -> T {
+    let ended = tokio::time::timeout(PATIENCE, future).await;
+    ended.unwrap_or_else(|_| panic!("not in time: {what}"))
+}
+
+async fn serve(node: usize, listener: UnixListener, calls: mpsc::UnboundedSender<Call>) {
+    let accepted = Arc::new(AtomicUsize::new(0));
+    let counted = Arc::clone(&accepted);
+    let incoming = UnixListenerStream::new(listener).map(move |connection| {
+        counted.fetch_add(1, Ordering::Relaxed);
+        connection
+    });
+    let service = service_fn(move |request: http::Request<Body>| {
+        let (calls, connections) = (calls.clone(), accepted.load(Ordering::Relaxed));
+        let path = request.uri().path().to_owned();
+        let hand_over = service_fn(move |request: Request<Streaming<Bytes>>| {
+            let (refusal, refused) = oneshot::channel();
+            let (answers, sent) = mpsc::unbounded_channel();
+            // An error means that the test has ended.
+            let _ = calls.send(Call {
+                node,
+                connections,
+                path: path.clone(),
+                requests: request.into_inner(),
+                refusal: Some(refusal),
+                answers,
+            });
+            async move {
+                match refused.await {
+                    Ok(status) => Err(status),
+                    Err(_) => Ok(Response::new(UnboundedReceiverStream::new(sent))),
+                }
+            }
+        });
+        let answer: Answer = Box::pin(async move {
+            let mut grpc = Grpc::new(Raw);
+            Ok(grpc.streaming(hand_over, request).await)
+        });
+        answer
+    });
+    let served = Server::builder().serve_with_incoming(service, incoming);
+    served.await.expect("it serves");
+}
+
+type Answer = tonic::codegen::BoxFuture<http::Response<Body>, Infallible>;
+
+/// Nothing of the client's budgets is in use.
+pub(crate) fn assert_idle(client: &Client) {
+    let in_use = client.in_use();
+    assert!(in_use.iter().all(|(_, used)| *used == 0), "{in_use:?}");
+}
