@@ -13,6 +13,8 @@ mod common;
 mod conveyor;
 #[cfg(feature = "cli")]
 mod conveyor_failover;
+#[cfg(feature = "conveyor")]
+mod conveyor_watches;
 #[path = "../common/heap.rs"]
 mod heap;
 mod limits;
