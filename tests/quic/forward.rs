@@ -1,77 +1,29 @@
 //! Forwarded proposals between transports.
 
 use std::net::UdpSocket;
-use std::sync::mpsc::{Receiver, RecvTimeoutError, channel};
+use std::sync::mpsc::{RecvTimeoutError, channel};
 use std::time::{Duration, Instant};
 
-use bytes::Bytes;
 use conveyor_raft::core::Class;
 use conveyor_raft::network::{
-    Forward, ForwardOutcome, ForwardReply, Forwarded, InLine, LinkClass, NetworkEvent, PeerAddress,
-    RaftNetwork, Unsent,
+    Forward, ForwardOutcome, ForwardReply, Forwarded, InLine, LinkClass, PeerAddress, RaftNetwork,
+    Unsent,
 };
 use conveyor_raft::quic::Credentials;
 use conveyor_raft::types::EntryKind;
 
 use crate::common::certs::{Leaf, ca_of, crl};
 use crate::support;
+use crate::support::forwards::{applied, asked, pass_on, proposal, send, told};
 use crate::support::{Node, WAIT, certs, loopback, mesh, options};
 
 const SECOND: Duration = Duration::from_secs(1);
 
-type Told = Receiver<Forwarded>;
-
-/// Passes `payload` on from one transport to another node.
-fn pass_on(from: &mut Node, to: u64, payload: impl Into<Bytes>, patience: Duration) -> Told {
-    send(from, to, EntryKind::Command, payload, patience)
-}
-
-fn send(
-    from: &mut Node,
-    to: u64,
-    kind: EntryKind,
-    payload: impl Into<Bytes>,
-    patience: Duration,
-) -> Told {
-    let (told, answer) = channel();
-    let forward = Forward {
-        term: 3,
-        kind,
-        payload: payload.into(),
-        patience,
-        line: None,
-        waits: false,
-        reply: ForwardReply::new(move |answer| drop(told.send(answer))),
-    };
-    from.transport.forward(to, forward);
-    answer
-}
-
-fn told(answer: &Told) -> Forwarded {
-    answer.recv_timeout(WAIT).expect("it is answered in time")
-}
-
-/// The next proposal that was passed on to this node.
-fn asked(node: &Node) -> (u64, Forward) {
-    node.wait(|event| match event {
-        NetworkEvent::Forward { from, forward } => Some((from.node, forward)),
-        _ => None,
-    })
-}
-
-fn applied(index: u64, response: &'static [u8]) -> ForwardOutcome {
-    ForwardOutcome::Applied {
-        index,
-        term: 3,
-        response: Bytes::from_static(response),
-    }
-}
-
 fn pair() -> (Node, Node) {
     let certs = certs(&[1, 2]);
-    let mut nodes = mesh(&certs, &[1, 2]);
-    let two = nodes.pop().expect("two");
-    let one = nodes.pop().expect("one");
+    let [mut one, mut two] = [1, 2].map(|id| Node::patient(&certs, id));
+    one.transport.set_peers(&[two.peer()]);
+    two.transport.set_peers(&[one.peer()]);
     one.up(2, Class::Control);
     (one, two)
 }
@@ -227,6 +179,32 @@ fn f5_every_proposal_is_answered_by_its_deadline() {
     assert_eq!(forward_links(&one), 1);
 }
 
+/// Two proposals wait for room that never comes. A third would fit, but must not overtake them.
+#[test]
+fn f5_queued_proposals_end_at_their_deadlines_and_the_next_one_leaves() {
+    let (mut one, two) = pair();
+    for _ in 0..2 {
+        let mut queue = |len, patience| {
+            let (mut forward, answer) = proposal(EntryKind::Command, vec![1; len], patience);
+            forward.waits = true;
+            one.transport.forward(2, forward);
+            answer
+        };
+        let mut answers = vec![queue(2 << 20, 60 * SECOND), queue(1, 60 * SECOND)];
+        let mut held = vec![asked(&two).1, asked(&two).1];
+        let late = [SECOND / 4, SECOND / 2].map(|patience| queue(2 << 20, patience));
+        answers.push(queue(1, 60 * SECOND));
+        for answer in &late {
+            assert_eq!(told(answer), Ok(ForwardOutcome::Deadline));
+        }
+        held.push(asked(&two).1);
+        for (forward, answer) in held.into_iter().zip(&answers) {
+            forward.reply.answer(Ok(applied(1, b"")));
+            assert_eq!(told(answer), Ok(applied(1, b"")));
+        }
+    }
+}
+
 #[test]
 fn a_proposal_that_cannot_be_sent_is_reported_as_not_sent() {
     let certs = certs(&[1, 2, 3]);
@@ -335,6 +313,23 @@ fn an_idle_connection_is_closed_and_reopened_on_demand() {
     }
     let stats = one.transport.stats();
     assert_eq!(stats.len(), 4, "the other connections stay: {stats:?}");
+    // The next end is a loss, which is told at once and not at the deadline.
+    let answer = pass_on(&mut one, 2, &b"a"[..], 60 * SECOND);
+    let _held = asked(&two);
+    two.drop_but(&["proposals that peers passed on"]);
+    let unknown = ForwardOutcome::Unknown { index: 0, term: 0 };
+    assert_eq!(told(&answer), Ok(unknown));
+}
+
+#[test]
+fn a_connection_that_waits_for_an_answer_is_not_idle() {
+    let (mut one, two) = pair();
+    let answer = pass_on(&mut one, 2, &b"a"[..], 60 * SECOND);
+    let (_, forward) = asked(&two);
+    // Longer than an idle connection stays.
+    std::thread::sleep(6 * SECOND);
+    forward.reply.answer(Ok(applied(1, b"")));
+    assert_eq!(told(&answer), Ok(applied(1, b"")));
 }
 
 #[test]
@@ -379,7 +374,7 @@ fn h2_queued_proposals_leave_in_order_and_once() {
     }
 }
 
-/// It was refused, and waits half a minute before it tries again; with a better certificate it need not.
+/// After a refusal both ends wait half a minute before they try again; with a better certificate neither need.
 #[test]
 fn j3_proposals_continue_at_once_after_a_valid_certificate_is_loaded() {
     let certs = certs(&[1, 2]);
@@ -399,17 +394,22 @@ fn j3_proposals_continue_at_once_after_a_valid_certificate_is_loaded() {
         Node::with(options)
     };
     let mut one = start(1, credentials(1, 11, 99));
-    let two = start(2, credentials(2, 12, 11));
+    let mut two = start(2, credentials(2, 12, 11));
     one.transport.set_peers(&[two.peer()]);
-    assert_eq!(
-        told(&pass_on(&mut one, 2, &b"a"[..], 20 * SECOND)),
-        Err(Unsent)
-    );
+    two.transport.set_peers(&[one.peer()]);
+    for (from, to) in [(&mut one, 2), (&mut two, 1)] {
+        let answer = pass_on(from, to, &b"a"[..], 20 * SECOND);
+        assert_eq!(told(&answer), Err(Unsent));
+    }
     let better = one.transport.reload(credentials(1, 13, 99));
     better.expect("taken up");
     one.up(2, Class::Control);
-    let answer = pass_on(&mut one, 2, &b"b"[..], 5 * SECOND);
-    let (_, asked) = asked(&two);
-    asked.reply.answer(Ok(applied(1, b"")));
-    assert_eq!(told(&answer), Ok(applied(1, b"")));
+    let goes = |from: &mut Node, to: &Node| {
+        let answer = pass_on(from, to.id, &b"b"[..], 20 * SECOND);
+        asked(to).1.reply.answer(Ok(applied(1, b"")));
+        assert_eq!(told(&answer), Ok(applied(1, b"")));
+    };
+    // Node 2 first: it has only the control and data connections of node 1 to learn it from.
+    goes(&mut two, &one);
+    goes(&mut one, &two);
 }

@@ -468,18 +468,28 @@ fn peers_are_reached_by_host_name() {
     one.both_up(2);
 }
 
+/// New addresses at once, anything else with the next connection.
 #[test]
 fn new_node_facts_reach_connected_peers() {
-    let (one, mut two) = pair();
+    let (mut one, mut two) = pair();
     one.up(2, Class::Control);
-    for port in [7000, 7001] {
-        let facts = LocalFacts {
-            client_endpoint: format!("https://two.example:{port}"),
-            genesis: Incarnation([9; 16]),
-            meta_seq: 4,
-            ..LocalFacts::default()
-        };
+    let mut facts = LocalFacts {
+        genesis: Incarnation([9; 16]),
+        ..LocalFacts::default()
+    };
+    for step in 0..6 {
+        facts.meta_seq += 1;
+        match step % 3 {
+            0 => facts.client_endpoint = format!("https://two.example:700{step}"),
+            1 if facts.peer_address.is_empty() => facts.peer_address = two.address.to_string(),
+            1 => facts.peer_address.clear(),
+            _ => {
+                one.transport.set_peers(&[]);
+                one.down(2, Class::Control);
+            }
+        }
         two.transport.set_local(&facts);
+        one.transport.set_peers(&[two.peer()]);
         let got = one.wait(|event| match event {
             NetworkEvent::Up {
                 class: Class::Control,

@@ -14,6 +14,7 @@ mod malformed;
 mod memnet;
 mod metrics;
 mod peers;
+mod reconnects;
 mod reload;
 mod restart;
 mod rotation;

@@ -2,18 +2,15 @@
 
 use std::time::{Duration, Instant};
 
-use bytes::Bytes;
 use conveyor_raft::config::limits::MAX_SNAPSHOT_CHUNK;
-use conveyor_raft::core::{
-    Class, Heartbeat, HeartbeatReply, Message, ReplicaState, SnapshotAck, SnapshotChunk,
-    SnapshotStatus,
-};
+use conveyor_raft::core::{Class, Message, SnapshotAck, SnapshotStatus};
 use conveyor_raft::network::{LinkClass, NetworkEvent, RaftNetwork, SendOutcome};
 use conveyor_raft::types::LogId;
 
 use crate::support::cluster::place;
 use crate::support::memnet::{Link, MemNet};
-use crate::support::{Node, WAIT, ack, append, certs, options, run_of};
+use crate::support::messages::{beat, beat_reply, chunk};
+use crate::support::{Node, WAIT, ack, append, certs, options, run_of, until};
 
 /// Nodes 1 and 2 that dial each other over `net`.
 fn pair(net: &MemNet, mtu: u16) -> (Node, Node) {
@@ -95,47 +92,6 @@ fn appends_arrive_in_order_and_at_most_once_per_epoch() {
     // A single seed may lose none of its few dozen datagrams.
     let lost: u64 = seeds().map(appends_arrive_in_order).sum();
     assert!(lost > 0, "no datagram was lost in {:?}", seeds());
-}
-
-fn beat(epoch: u64, seq: u64) -> Message {
-    Message::Heartbeat(Heartbeat {
-        term: 1,
-        epoch,
-        seq,
-        commit: 0,
-        sent_at: seq,
-        read_id: 0,
-        digest_index: 0,
-        digest: 0,
-    })
-}
-
-fn beat_reply(to: &Heartbeat, from: &Node) -> Message {
-    Message::HeartbeatReply(HeartbeatReply {
-        term: 1,
-        incarnation: from.incarnation,
-        epoch: to.epoch,
-        seq: to.seq,
-        sent_at: to.sent_at,
-        read_id: 0,
-        applied: 0,
-        digest_index: 0,
-        digest: 0,
-        election_timeout_min_ms: 150,
-        state: ReplicaState::Member,
-    })
-}
-
-/// A chunk that lies at `offset`, and its bytes.
-fn chunk(offset: u64, len: usize) -> (Message, Bytes) {
-    let bytes = Bytes::from(vec![offset as u8; len]);
-    let message = SnapshotChunk {
-        term: 1,
-        id: 9,
-        offset,
-        crc: crc32fast::hash(&bytes),
-    };
-    (Message::SnapshotChunk(message), bytes)
 }
 
 /// What one direction of a class brought: numbers, in the order in which they came.
@@ -420,4 +376,36 @@ fn a_one_way_cut_is_detected_and_the_link_restored() {
     net.set(place(1), place(2), Link::default());
     one.both_up(2);
     two.both_up(1);
+}
+
+/// The core takes these events for signs of life of a peer that owes an answer.
+#[test]
+fn b12_progress_is_reported_on_every_stream_and_only_while_bytes_get_through() {
+    let net = MemNet::new(1, Link::default());
+    let (mut one, two) = pair(&net, 1452);
+    let slow = Link {
+        rate: 64 << 10,
+        queue: Duration::from_millis(200),
+        ..Link::default()
+    };
+    let progress = |event| match event {
+        NetworkEvent::GetsThrough { node: 2, epoch } => Some(epoch),
+        _ => None,
+    };
+    for _ in 0..2 {
+        let (epoch, prev) = (one.up(2, Class::Data), LogId::new(1, 0));
+        net.set_all(slow);
+        one.send(2, &append(epoch, 1, prev, 1), &[run_of(prev, 1, 1 << 20)]);
+        for _ in 0..2 {
+            assert_eq!(one.wait(progress), epoch);
+        }
+        net.set_all(Link::default());
+        two.wait(|event| matches!(event, NetworkEvent::Message { .. }).then_some(()));
+        // The answer is still owed, but only keep-alives are sent.
+        until("the reports end", || {
+            let quiet = Duration::from_millis(1500);
+            one.wait_for(quiet, progress).is_none()
+        });
+        one.transport.reopen(2);
+    }
 }

@@ -5,7 +5,8 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
-use conveyor_raft::network::{LinkClass, RaftNetwork, SendOutcome};
+use conveyor_raft::core::Class;
+use conveyor_raft::network::{LinkClass, NetworkEvent, RaftNetwork, SendOutcome};
 use conveyor_raft::quic::{DialledClass, LinkState, PeerTransport, PeerTransportStats};
 use conveyor_raft::types::LogId;
 use metrics::{
@@ -14,7 +15,7 @@ use metrics::{
 };
 
 use crate::common::own_process::in_own_process;
-use crate::support::{Node, append, certs, mesh, options, run_of};
+use crate::support::{Node, append, certs, mesh, options, run_of, until};
 
 /// Figures by name and labels, as `name{label=value,...}` without the prefix.
 #[derive(Clone, Default)]
@@ -213,4 +214,32 @@ fn metrics_of_peers_and_connections_are_recorded() {
     let ends = one.transport.observer().certificate_ends();
     let names: Vec<_> = ends.iter().map(|(name, _)| name.as_str()).collect();
     assert_eq!(names, ["peer", "peer-ca"]);
+}
+
+/// Also those that began and ended between two exports.
+#[test]
+fn ended_connections_stay_in_the_counters_and_leave_the_gauges() {
+    if !in_own_process() {
+        return;
+    }
+    let seen = Seen::default();
+    set_global_recorder(seen.clone()).expect("the only one");
+    let certs = certs(&[1, 2]);
+    let [mut one, two] = [1, 2].map(|id| Node::patient(&certs, id));
+    let (prev, mut sent) = (LogId::new(1, 0), 0);
+    for _ in 0..4 {
+        one.transport.set_peers(&[two.peer()]);
+        let epoch = one.up(2, Class::Data);
+        one.send(2, &append(epoch, 1, prev, 1), &[run_of(prev, 1, 1 << 20)]);
+        two.wait(|event| matches!(event, NetworkEvent::Message { .. }).then_some(()));
+        sent += 1 << 20;
+        one.transport.set_peers(&[]);
+        one.down(2, Class::Data);
+    }
+    for (side, dir) in [("side=dialled", "dir=out"), ("side=accepted", "dir=in")] {
+        seen.wait(&["bytes_total", "class=data", side, dir], sent);
+        for name in ["rtt_seconds", "cwnd_bytes", "mtu_bytes", "epoch{"] {
+            until(name, || seen.gauge(&[name, "class=data", side]).is_nan());
+        }
+    }
 }

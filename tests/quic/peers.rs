@@ -255,6 +255,26 @@ fn a_newer_connection_replaces_the_former_one() {
     }
 }
 
+/// The end of a replaced connection must not make the node forget the one that replaced it.
+#[test]
+fn c12_every_new_connection_of_a_class_is_guarded_like_the_first() {
+    for class in LinkClass::ALL {
+        let bed = Bed::new();
+        let (mut hello, mut before) = (bed.hello(), None);
+        hello.class = class as u8;
+        for _ in 0..3 {
+            hello.epoch += 1000;
+            if let Some(former) = before.replace(bed.greet(&hello).expect("let in")) {
+                let closed = bed.runtime.block_on(former.connection.closed());
+                assert_eq!(close_code(&closed), Some(0x01), "{class:?} is replaced");
+            }
+            let mut other_life = hello.clone();
+            other_life.incarnation = Incarnation([0x55; 16]);
+            assert_eq!(bed.refused(&other_life), Some(0x1a), "{class:?}");
+        }
+    }
+}
+
 /// Handshakes without a hello: as many as may be, one over, and once they are gone the same again.
 #[test]
 fn i6_the_number_of_concurrent_handshakes_is_bounded() {
@@ -433,6 +453,22 @@ fn i6_streams_beyond_the_limit_are_not_granted() {
             .expect_err("no unidirectional streams");
         assert_eq!(peer.connection.max_datagram_size(), None, "no datagrams");
     });
+}
+
+/// No more than a window is sent in a round trip, so a class that kept the small one of the handshake would be
+/// slow between distant nodes only.
+#[test]
+fn every_class_gets_its_window_with_the_hello() {
+    let bed = Bed::new();
+    let bytes = vec![0; 8 << 20];
+    for (class, kib) in LinkClass::ALL.into_iter().zip([160, 4096, 1024, 4096]) {
+        let mut hello = bed.hello();
+        hello.class = class as u8;
+        let mut peer = bed.greet(&hello).expect("let in");
+        // One write takes what the windows allow.
+        let taken = bed.runtime.block_on(peer.send.write(&bytes));
+        assert_eq!(taken.expect("written").div_ceil(1024), kib, "{class:?}");
+    }
 }
 
 #[test]

@@ -17,13 +17,24 @@ use quinn::AsyncUdpSocket;
 use crate::common::rest::Rest;
 
 pub(crate) mod cluster;
+pub(crate) mod forwards;
 pub(crate) mod logs;
 pub(crate) mod memnet;
+pub(crate) mod messages;
 pub(crate) mod raw;
 
 pub(crate) use raw::{ack, loopback};
 
 pub(crate) const WAIT: Duration = Duration::from_secs(10);
+
+#[track_caller]
+pub(crate) fn until(what: &str, mut holds: impl FnMut() -> bool) {
+    let end = Instant::now() + WAIT;
+    while !holds() {
+        assert!(Instant::now() < end, "not in time: {what}");
+        std::thread::sleep(Duration::from_millis(5));
+    }
+}
 
 pub(crate) fn certs(nodes: &[NodeId]) -> GeneratedCerts {
     generate("test", nodes, &[]).expect("certificates")
@@ -53,6 +64,14 @@ pub(crate) fn options(certs: &GeneratedCerts, id: NodeId) -> TransportOptions {
 impl Node {
     pub(crate) fn start(certs: &GeneratedCerts, id: NodeId) -> Self {
         Self::with(options(certs, id))
+    }
+
+    /// For tests in which a busy machine must not end a connection.
+    pub(crate) fn patient(certs: &GeneratedCerts, id: NodeId) -> Self {
+        Self::with(TransportOptions {
+            idle_timeout: WAIT / 2,
+            ..options(certs, id)
+        })
     }
 
     pub(crate) fn with(options: TransportOptions) -> Self {
