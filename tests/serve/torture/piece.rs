@@ -71,8 +71,11 @@ impl Plan {
         let draw = |_| Strike::draw(&mut random, &kinds, &members, self.longest);
         let mut strikes: Vec<_> = (0..count).map(draw).collect();
         // What one lost directory held is on a majority of the others only until the next one is lost.
-        let mut lost = false;
-        strikes.retain(|it| it.fault != Fault::Replace || !std::mem::replace(&mut lost, true));
+        // And the SIGHUP of one renewal could meet the half-written files of the next, which is logged as an error.
+        for once in [Fault::Replace, Fault::Renew] {
+            let mut had = false;
+            strikes.retain(|it| it.fault != once || !std::mem::replace(&mut had, true));
+        }
         strikes
     }
 }
