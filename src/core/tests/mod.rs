@@ -16,6 +16,7 @@ mod membership_changes;
 mod net;
 mod priority;
 mod quarantine;
+mod quorums;
 mod reads;
 mod repair;
 mod replication;
