@@ -143,3 +143,17 @@ fn g1_only_members_of_this_term_count() {
     one.reports(2, 64, 5);
     assert!(one.core.failed());
 }
+
+#[test]
+fn g1_equal_digests_of_a_minority_are_no_difference() {
+    let mut one = leading(5);
+    one.has(64, 5);
+    one.reports(2, 64, 5);
+    let end = one.now + 3 * T_MAX;
+    while one.now <= end {
+        (2..=3).for_each(|node| one.reports(node, 0, 0));
+        one.agreed(2);
+    }
+    assert!(one.core.is_leader());
+    assert_eq!(one.told_of_a_difference(), 0);
+}

@@ -77,3 +77,12 @@ fn g2_a_quarantined_follower_campaigns_later() {
     three.tell(1, Message::Heartbeat(heartbeat(3, 0)));
     assert!(three.core.deadline() > three.now + 4 * T_MAX);
 }
+
+#[test]
+fn g2_nothing_is_applied_from_a_skipped_entry_on_until_the_applier_knows_the_skip() {
+    let mut one = stopped();
+    one.is(2, ReplicaState::Quarantined);
+    assert_eq!(one.skip(2), None);
+    assert_eq!(one.core.last_applicable(&[]), 1);
+    assert_eq!(one.core.last_applicable(&[2]), 3);
+}

@@ -1,6 +1,7 @@
 //! The window of unacknowledged appends.
 
 use super::bed;
+use super::script::Script;
 use crate::core::interface::Settings;
 use crate::core::window::{Inflight, Window};
 use crate::types::Micros;
@@ -128,4 +129,22 @@ fn the_limits_hold_however_long_answers_take() {
     window.clear();
     assert_eq!((window.bytes(), window.unanswered_since()), (0, None));
     assert_eq!(window.room(&settings), Some(250));
+}
+
+/// The checks for leaks rest on this list.
+#[test]
+fn what_a_leader_has_under_way_is_in_use_until_it_is_answered() {
+    let used = |one: &Script| {
+        let all = one.core.in_use().into_iter();
+        all.filter(|(_, count)| *count > 0).collect::<Vec<_>>()
+    };
+    let mut one = Script::leading();
+    one.acked(2);
+    let waiting = [
+        ("unacknowledged appends", 1),
+        ("unacknowledged entry bytes", 100),
+    ];
+    assert_eq!(used(&one), waiting);
+    one.acked(3);
+    assert_eq!(used(&one), []);
 }

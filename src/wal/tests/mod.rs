@@ -3,6 +3,7 @@
 mod basics;
 mod crashes;
 mod damage;
+mod directory;
 mod faults;
 mod front;
 mod fuzz;
