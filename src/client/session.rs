@@ -464,6 +464,26 @@ mod tests {
         assert_eq!(numbers.floor(), 201);
     }
 
+    /// Another thread releases the numbers while the caller checks them, a little later each time.
+    #[tokio::test]
+    async fn no_release_is_missed() {
+        let numbers = Arc::new(SequenceNumbers::default());
+        let (give, given) = std::sync::mpsc::channel::<(Reservation, u32)>();
+        let releaser = std::thread::spawn(move || {
+            for (reserved, spins) in given {
+                (0..spins).for_each(|_| std::hint::spin_loop());
+                drop(reserved);
+            }
+        });
+        for round in 0..5_000 {
+            let until = Instant::now() + Duration::from_secs(30);
+            let all = numbers.take(BATCH as u64, until).await.expect("woken");
+            give.send((all, round % 200)).expect("it runs");
+        }
+        drop(give);
+        releaser.join().expect("no panic");
+    }
+
     #[test]
     fn an_idle_session_is_kept_alive_before_it_expires() {
         for minutes in 1..=60 {

@@ -206,6 +206,9 @@ pub(super) struct Node {
     pub(super) disk_stalls: bool,
     /// Nor is new room prepared while this is.
     pub(super) room_stalls: bool,
+    /// Nor is a snapshot of its own written, which waits in `stalled`.
+    pub(super) writing_stalls: bool,
+    stalled: Option<SnapshotJob>,
     /// It looks at what came in, and its disk syncs, once in so long.
     pub(super) pace: Micros,
     pub(super) next_turn: Micros,
@@ -250,6 +253,14 @@ impl Node {
     /// Writes, reads and receives snapshots.
     fn work_on_snapshots(&mut self) {
         while let Ok(job) = self.snapshot_jobs.try_recv() {
+            match job {
+                SnapshotJob::Write(_) => self.stalled = Some(job),
+                _ => self.snapshotter.push(job),
+            }
+        }
+        if !self.writing_stalls
+            && let Some(job) = self.stalled.take()
+        {
             self.snapshotter.push(job);
         }
         while !self.snapshotter.is_idle() {
@@ -285,6 +296,8 @@ pub(super) struct Bed {
     /// Nodes 1 to this one found the cluster; each knows the others from its settings.
     founders: NodeId,
     options: LogOptions,
+    /// For nodes that start from now on.
+    pub(super) snapshots: SnapshotOptions,
 }
 
 /// Each test ends so: with nothing in the way, nodes have nothing in use any more.
@@ -352,6 +365,11 @@ impl Bed {
             disks: (0..nodes).map(|_| MemoryDisk::new()).collect(),
             founders: nodes as NodeId,
             options,
+            snapshots: SnapshotOptions {
+                keep_tail_entries: 0,
+                keep_for_peers_entries: 0,
+                ..SnapshotOptions::default()
+            },
         };
         (1..=nodes as NodeId).for_each(|node| bed.start(node));
         bed
@@ -374,12 +392,7 @@ impl Bed {
         let (jobs, snapshot_jobs) = mpsc::channel();
         let folder = SnapshotFolder::new(log.files());
         let sink = Box::new(move |job| drop(jobs.send(job)));
-        let options = SnapshotOptions {
-            keep_tail_entries: 0,
-            keep_for_peers_entries: 0,
-            ..SnapshotOptions::default()
-        };
-        let snapshots = (options, sink as SnapshotSink);
+        let snapshots = (self.snapshots.clone(), sink as SnapshotSink);
         let node = OneThread::start(log, Journal::default(), inbox, place, snapshots, plug_in);
         self.nodes[id as usize - 1] = Some(Node {
             node: node.expect("a state"),
@@ -393,6 +406,8 @@ impl Bed {
             deadline: self.now,
             disk_stalls: false,
             room_stalls: false,
+            writing_stalls: false,
+            stalled: None,
             pace: 0,
             next_turn: 0,
             apply_pace: 0,

@@ -4,7 +4,9 @@
 use tokio::sync::oneshot;
 
 use super::bed::{Bed, led, with_leader};
+use super::members::change;
 use super::quarantine::{commit, equal, failure, poison, restart, skip};
+use crate::core::{Change, MemberInfo};
 use crate::node::inbox::Request;
 use crate::types::NodeId;
 
@@ -40,6 +42,61 @@ impl Bed {
         let installed = self.node(away).driver.snapshot_counters().installed;
         assert_eq!(installed, 1);
     }
+}
+
+#[test]
+fn d6_the_log_is_kept_for_a_member_that_lags_until_it_is_too_far_behind() {
+    const KEPT: u64 = 5;
+    let (mut bed, _) = led();
+    bed.snapshots.keep_for_peers_entries = KEPT;
+    restart(&mut bed, &ALL);
+    let (mut bed, leader) = with_leader(bed);
+    let learner = bed.start_another();
+    let member = MemberInfo {
+        replica: bed.node(learner).shared.me,
+        peer_address: "learner".into(),
+        ..MemberInfo::default()
+    };
+    let added = change(&mut bed, leader, Change::AddLearner(member));
+    assert!(matches!(added, Some(Ok(_))), "{added:?}");
+    for lagging in [leader % 3 + 1, learner] {
+        for behind in [KEPT, KEPT + 1] {
+            bed.run(SECOND, |_| false);
+            bed.node_mut(lagging).disk_stalls = true;
+            (0..behind).for_each(|_| commit(&mut bed, leader, "a"));
+            let shared = &bed.node(leader).shared;
+            let last = shared.applied_index();
+            shared.inbox.request(Request::Snapshot(last));
+            bed.run(SECOND, |_| false);
+            let start = bed.node(leader).driver.core().log_start().index;
+            let kept = start <= last - behind;
+            assert_eq!(kept, behind <= KEPT, "node {lagging} is {behind} behind");
+            bed.node_mut(lagging).disk_stalls = false;
+            assert!(bed.run(5 * SECOND, |bed| bed.is_compacted(leader)));
+        }
+    }
+}
+
+/// Its log cannot be opened without the newer one.
+#[test]
+fn d7_an_own_snapshot_that_ends_after_an_install_is_dropped() {
+    let (mut bed, leader) = led();
+    let away = leader % 3 + 1;
+    commit(&mut bed, leader, "a");
+    assert!(bed.run(SECOND, |bed| equal(bed, &ALL, &["a"])));
+    bed.hub.isolate(away, true);
+    commit(&mut bed, leader, "b");
+    bed.compact(&others_than(away));
+    bed.node_mut(away).writing_stalls = true;
+    let shared = &bed.node(away).shared;
+    let request = Request::Snapshot(shared.applied_index());
+    shared.inbox.request(request);
+    bed.run(SECOND, |_| false);
+    bed.come_back(away, &["a", "b"]);
+    bed.node_mut(away).writing_stalls = false;
+    bed.run(SECOND, |_| false);
+    restart(&mut bed, &[away]);
+    assert!(bed.run(5 * SECOND, |bed| equal(bed, &ALL, &["a", "b"])));
 }
 
 /// The applier keeps an earlier state in case of a panic: not one from before the snapshot.

@@ -428,3 +428,22 @@ async fn a_watcher_sleeps_until_a_change_or_the_next_progress_report() {
     let resume_from = Some(2);
     assert_eq!(ended, WatchEnded::Stopped { resume_from });
 }
+
+/// An entry that is applied between the two would be in neither the state nor the changes.
+#[test]
+fn a_watch_joins_the_feed_before_it_reads_the_state() {
+    let shared = &Alone::new().shared;
+    std::thread::scope(|scope| {
+        // A reader now has to wait for the state.
+        let applying = shared.view.current();
+        let _driver_waits = shared.view.reached.raise(1, 1);
+        let joins = scope.spawn(|| StateWatch::new(Arc::clone(shared), &WatchOptions::default()));
+        while !shared.view.is_wanted() && !joins.is_finished() {
+            std::thread::yield_now();
+        }
+        let watchers = shared.feed.watchers();
+        drop(applying);
+        shared.view.release();
+        assert_eq!(watchers, 1);
+    });
+}
