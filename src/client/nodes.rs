@@ -44,7 +44,16 @@ impl Nodes {
 
     /// The next endpoint, round-robin.
     pub(super) fn next(&self) -> String {
-        let nth = self.next.fetch_add(1, Ordering::Relaxed);
+        self.nth(self.turn())
+    }
+
+    /// The next number for [`nth`](Self::nth).
+    pub(super) fn turn(&self) -> usize {
+        self.next.fetch_add(1, Ordering::Relaxed)
+    }
+
+    /// An endpoint, counted round and round.
+    pub(super) fn nth(&self, nth: usize) -> String {
         let endpoint = self.endpoints.get(nth % self.endpoints.len().max(1));
         endpoint.cloned().unwrap_or_default()
     }

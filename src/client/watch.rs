@@ -2,6 +2,8 @@
 
 use std::time::Duration;
 
+use tokio::task::JoinSet;
+use tokio::time::Instant;
 use tonic::{Code, Status, Streaming};
 
 use super::Client;
@@ -74,6 +76,12 @@ pub struct Watcher {
     options: WatchOptions,
     stream: Option<Streaming<WatchResponse>>,
     endpoint: String,
+    /// The next node to ask. Its own count, so that it asks each one whatever other watchers do.
+    turn: usize,
+    /// The attempt to connect, and since when a message is awaited. Both outlast a cancelled [`next`](Self::next):
+    /// a caller with a short timeout would otherwise never reconnect.
+    attempt: JoinSet<Result<Streaming<WatchResponse>, Status>>,
+    waits_since: Option<Instant>,
     /// Received changes that were not returned yet, in reverse order.
     received: Vec<WatchedEntry>,
     /// The index up to which everything was returned; none before the first complete state.
@@ -99,6 +107,9 @@ impl Client {
             options,
             stream: None,
             endpoint: String::new(),
+            turn: self.inner.watched.turn(),
+            attempt: JoinSet::new(),
+            waits_since: None,
             received: Vec::new(),
             seen,
             incomplete_state: false,
@@ -124,7 +135,10 @@ impl Watcher {
                 }
                 continue;
             };
-            match tokio::time::timeout(SILENCE, stream.message()).await {
+            let since = *self.waits_since.get_or_insert_with(Instant::now);
+            let message = tokio::time::timeout_at(since + SILENCE, stream.message()).await;
+            self.waits_since = None;
+            match message {
                 Ok(Ok(Some(message))) => {
                     if let Some(news) = self.take(message) {
                         return Ok(news);
@@ -157,26 +171,43 @@ impl Watcher {
         Some(WatchNews::Changes(entry))
     }
 
-    /// Connects to the next node. Returns an event if earlier events are void.
-    async fn open(&mut self) -> Result<Option<WatchNews>, WatchFailure> {
-        let rounds = self.failures / self.nodes().count();
-        if rounds > 0 && self.failures.is_multiple_of(self.nodes().count()) {
-            tokio::time::sleep(PAUSE * (1 << (rounds - 1).min(DOUBLINGS))).await;
-        }
-        self.endpoint = self.nodes().next();
+    /// Starts to connect to the next node, after a pause if all have failed.
+    fn start_attempt(&mut self) {
+        let (failures, count) = (self.failures, self.nodes().count());
+        let pause = (failures > 0 && failures.is_multiple_of(count))
+            .then(|| PAUSE * (1 << (failures / count - 1).min(DOUBLINGS)));
+        self.endpoint = self.nodes().nth(self.turn);
+        self.turn = self.turn.wrapping_add(1);
         let request = WatchRequest {
             prefixes: self.options.prefixes.clone(),
             from: self.seen,
             renewals: self.options.renewals,
         };
-        let asked = async {
-            let channel = self.nodes().channel(&self.endpoint).await;
+        let (client, endpoint) = (self.client.clone(), self.endpoint.clone());
+        let asked = async move {
+            let channel = client.inner.watched.channel(&endpoint).await;
             let channel = channel.map_err(Status::unavailable)?;
             let mut router = RouterClient::new(channel).max_decoding_message_size(MAX_MESSAGE);
             Ok(router.watch(request).await?.into_inner())
         };
-        let asked = tokio::time::timeout(SILENCE, asked).await;
-        let asked = asked.unwrap_or_else(|_| Err(Status::unavailable("the node does not answer")));
+        self.attempt.spawn(async move {
+            if let Some(pause) = pause {
+                tokio::time::sleep(pause).await;
+            }
+            let asked = tokio::time::timeout(SILENCE, asked).await;
+            asked.unwrap_or_else(|_| Err(Status::unavailable("the node does not answer")))
+        });
+    }
+
+    /// Connects to the next node. Returns an event if earlier events are void.
+    async fn open(&mut self) -> Result<Option<WatchNews>, WatchFailure> {
+        let asked = loop {
+            match self.attempt.join_next().await {
+                Some(Ok(asked)) => break asked,
+                Some(Err(error)) => break Err(Status::unavailable(error.to_string())),
+                None => self.start_attempt(),
+            }
+        };
         match asked {
             Ok(stream) => self.stream = Some(stream),
             Err(status) => self.lost(&status)?,

@@ -168,3 +168,45 @@ async fn the_pauses_of_a_watch_begin_short_in_every_outage() {
         });
     }
 }
+
+/// Watchers took their nodes from one count, and one of them failed without having asked every node.
+#[tokio::test(start_paused = true)]
+async fn a_watcher_asks_every_node_whatever_other_watchers_do() {
+    let mut nodes = Scripted::start(2);
+    let client = nodes.client();
+    let [mut one, mut other] = [3, 4].map(|index| client.watch(after(index)));
+    let _one = tokio::spawn(async move { one.next().await });
+    let first = nodes.call("Watch").await;
+    let _other = tokio::spawn(async move { other.next().await });
+    let others = nodes.call("Watch").await;
+    let asked = first.node;
+    assert_ne!(others.node, asked, "watchers spread over the nodes");
+    first.fail(compacted(7));
+    assert_ne!(nodes.call("Watch").await.node, asked);
+}
+
+/// Each cancelled call began the pause, the connection and the wait for a silent node anew.
+#[tokio::test(start_paused = true)]
+async fn a_watcher_whose_calls_are_cancelled_still_reconnects() {
+    let mut nodes = Scripted::start(1);
+    let mut watcher = nodes.client().watch(after(3));
+    let polled = async {
+        loop {
+            let news = tokio::time::timeout(Duration::from_millis(250), watcher.next());
+            if let Ok(news) = news.await {
+                return news.expect("it goes on");
+            }
+        }
+    };
+    let (news, ()) = tokio::join!(polled, async {
+        for _ in 0..8 {
+            nodes.call("Watch").await.cut();
+        }
+        let mut silent = nodes.call("Watch").await;
+        silent.accept();
+        let mut slow = nodes.call("Watch").await;
+        tokio::time::sleep(Duration::from_secs(1)).await;
+        tell(&mut slow, progress(LAST));
+    });
+    assert_eq!(news, WatchNews::Progress { index: LAST });
+}
