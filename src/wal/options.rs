@@ -217,4 +217,18 @@ mod tests {
         };
         assert_eq!(key(window), "ready_window_bytes");
     }
+
+    #[test]
+    fn a_window_without_the_reserve_is_told_what_it_must_leave() {
+        let mut options = LogOptions {
+            ready_window_bytes: 0,
+            ..LogOptions::default()
+        };
+        while options.validate_sizes().is_err() {
+            options.ready_window_bytes += 4096;
+        }
+        let least = 2 * (frame_len(options.max_entry_bytes) + RESERVE);
+        let said = options.validate().expect_err("refused").to_string();
+        assert!(said.contains(&format!("leave {least} bytes")), "{said}");
+    }
 }

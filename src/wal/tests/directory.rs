@@ -8,7 +8,9 @@ use std::time::Duration;
 
 use super::harness::{self, IDENTITY, small};
 use crate::wal::io::Event;
-use crate::wal::{Lane, LogStorage, MappedDir, Medium, MediumEvent, MemoryDisk, OpenError};
+use crate::wal::{
+    DirReader, Lane, LogStorage, MappedDir, Medium, MediumEvent, MemoryDisk, OpenError,
+};
 
 const SECOND: u64 = 1_000_000;
 
@@ -65,6 +67,19 @@ fn a_moved_directory_is_named_as_the_cause_of_any_failure() {
     let said = log.fail("no luck".into()).to_string();
     let named = format!("{} was deleted, moved", here.display());
     assert!(said.contains(&named), "{said}");
+}
+
+#[test]
+fn each_new_directory_has_an_identity_of_its_own_and_names_its_user() {
+    let dirs = [(); 2].map(|()| tempfile::tempdir().expect("directory"));
+    let [one, other] = dirs
+        .each_ref()
+        .map(|dir| open(dir.path()).expect("opens").0);
+    assert_ne!(one.incarnation(), other.incarnation());
+    let reader = DirReader::open(dirs[0].path()).expect("opens");
+    // The kernel's list is read in pieces, and skips a lock while others come and go.
+    let user = (0..100).find_map(|_| reader.in_use_by());
+    assert_eq!(user, Some(std::process::id()));
 }
 
 #[test]

@@ -445,3 +445,23 @@ fn cold_segments_are_unmapped_on_a_lane() {
     }
     assert!(handed_over >= 2);
 }
+
+#[test]
+fn no_more_free_segments_are_kept_than_the_pool_holds() {
+    for pool_segments in [0, 2] {
+        let disk = MemoryDisk::new();
+        let options = LogOptions {
+            pool_segments,
+            ..tiny()
+        };
+        let mut rig = try_open(&disk, options).expect("opens");
+        for _ in 0..80 {
+            rig.append_durably(1, &[100]);
+        }
+        rig.compact(1, 80);
+        rig.settle();
+        let names = disk.image().into_keys();
+        let free = names.filter(|name| name.starts_with("pool-"));
+        assert_eq!(free.count(), pool_segments);
+    }
+}

@@ -5,7 +5,7 @@ use std::ops::ControlFlow;
 use super::harness::*;
 use crate::wal::Files;
 use crate::wal::memory::Random;
-use crate::wal::{Crash, Item, MemoryDisk, OpenError, inspect};
+use crate::wal::{Crash, Item, MemoryDisk, OfflineLog, OpenError, inspect};
 
 fn image() -> Image {
     let disk = MemoryDisk::new();
@@ -158,4 +158,35 @@ fn a_dump_of_arbitrary_bytes_never_panics() {
         }
     }
     assert!(whole > 10 && stopped > 10, "{whole} {stopped}");
+}
+
+#[test]
+fn a_range_shows_only_the_batches_that_hold_its_entries() {
+    let disk = MemoryDisk::from_image(&image());
+    let (mut batches, mut indexes) = (0, Vec::new());
+    let shown = inspect(&disk, 4..=5, &mut |item| {
+        match item {
+            Item::Batch(_) => batches += 1,
+            Item::Entry(entry) => indexes.push(entry.index),
+            _ => {}
+        }
+        ControlFlow::Continue(())
+    });
+    shown.expect("readable");
+    assert_eq!((batches, indexes), (2, vec![4, 5]));
+}
+
+#[test]
+fn a_log_that_is_not_opened_is_read_from_any_entry_on() {
+    let disk = MemoryDisk::from_image(&image());
+    let log = OfflineLog::read(&disk, false).expect("readable");
+    for after in [0, 1, 41, 80] {
+        let mut indexes = Vec::new();
+        let read = log.entries_after(after, |entry| {
+            indexes.push(entry.id.index);
+            Ok(())
+        });
+        read.expect("readable");
+        assert!(indexes.into_iter().eq(after + 1..=80), "after {after}");
+    }
 }

@@ -241,3 +241,21 @@ fn c5_a_repair_ends_only_when_everything_up_to_its_floor_is_durable() {
         .set_repair_floor(1, 1, floor)
         .expect_err("none any more");
 }
+
+/// Of two slots with one number, the one without the flag could be taken for the newer.
+#[test]
+fn a_repair_is_a_new_update_of_meta() {
+    let (_, damaged) = damages(&image().0).remove(0);
+    let disk = MemoryDisk::from_image(&damaged);
+    let seq = || {
+        crate::wal::meta::read_valid(&disk)
+            .expect("META")
+            .0
+            .seq
+            .get()
+    };
+    let before = seq();
+    let plan = plan_repair(&disk).expect("damaged");
+    repair(&disk, &plan, "now").expect("repaired");
+    assert_eq!(seq(), before + 1);
+}

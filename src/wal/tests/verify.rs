@@ -1,9 +1,14 @@
 //! `verify` says what opening would do, and changes nothing.
 
+use std::io;
+use std::ops::Range;
+use std::sync::{Arc, Mutex};
+
 use super::harness::*;
 use crate::entry::frame_len;
+use crate::wal::layout::segment_name;
 use crate::wal::memory::Random;
-use crate::wal::{Crash, LogEnd, MemoryDisk, OpenError, verify};
+use crate::wal::{Crash, Files, LogEnd, Mapping, MemoryDisk, OfflineLog, OpenError, verify};
 
 /// A log over several segments.
 fn image(rounds: usize, clean: bool) -> Image {
@@ -161,4 +166,64 @@ fn a_log_that_was_never_completely_created_is_none() {
     let said = verify(&MemoryDisk::from_image(&image), false).expect_err("no log");
     assert!(matches!(said, OpenError::NoLog { .. }), "{said}");
     assert!(!same_as_opening(&image, "META alone"));
+}
+
+/// A disk whose first listing is out of date, as beside a running node.
+struct ListedEarly(MemoryDisk, Mutex<Option<Vec<String>>>);
+
+macro_rules! of_the_disk {
+    ($($name:ident($($arg:ident: $type:ty),*) -> $result:ty;)*) => {
+        $(fn $name(&self, $($arg: $type),*) -> $result { self.0.$name($($arg),*) })*
+    };
+}
+
+impl Files for ListedEarly {
+    fn list(&self) -> io::Result<Vec<String>> {
+        let early = self.1.lock().expect("no panic").take();
+        early.map_or_else(|| self.0.list(), Ok)
+    }
+
+    of_the_disk! {
+        place() -> String;
+        unit() -> u32;
+        boot_id() -> Option<[u8; 16]>;
+        size(name: &str) -> io::Result<u64>;
+        read(name: &str, offset: u64, buf: &mut [u8]) -> io::Result<()>;
+        write(name: &str, offset: u64, bytes: &[u8]) -> io::Result<()>;
+        sync(name: &str) -> io::Result<()>;
+        allocate(name: &str, len: u64) -> io::Result<()>;
+        rename(from: &str, to: &str) -> io::Result<()>;
+        remove(name: &str) -> io::Result<()>;
+        sync_dir() -> io::Result<()>;
+        map(name: &str) -> io::Result<Arc<Mapping>>;
+        write_map(name: &str, mapping: &Mapping, range: Range<usize>) -> io::Result<()>;
+        sync_map(name: &str, mapping: &Mapping, range: Range<usize>) -> io::Result<()>;
+        warm(mapping: &Mapping, range: Range<usize>) -> io::Result<()>;
+    }
+}
+
+#[test]
+fn segments_that_come_or_go_meanwhile_are_no_damage() {
+    let image = image(60, true);
+    let names = segments(&image);
+    let without_the_newest = names[..2].to_vec();
+    let with_a_removed_one = [&names[..], &[segment_name(99)]].concat();
+    for early in [without_the_newest, with_a_removed_one] {
+        let files = || ListedEarly(MemoryDisk::from_image(&image), Some(early.clone()).into());
+        assert!(OfflineLog::read(&files(), false).is_err(), "{early:?}");
+        assert_eq!(verify(&files(), false).expect("read again").last.index, 120);
+    }
+}
+
+#[test]
+fn c4_a_last_segment_that_is_all_zeros_is_refused_after_a_clean_close() {
+    let mut image = image(20, true);
+    let has_header = |name: &String| image[name][..8] != [0; 8];
+    let last = segments(&image).into_iter().rfind(has_header);
+    image
+        .get_mut(&last.expect("in use"))
+        .expect("there")
+        .fill(0);
+    let said = refused(&image).to_string();
+    assert!(said.contains("neither copy of its header"), "{said}");
 }
