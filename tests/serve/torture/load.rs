@@ -196,7 +196,9 @@ impl Load {
             Err(ClientError::Rejected(why)) => {
                 assert_eq!(why.reason, "VersionMismatch", "{why:?}");
                 add(&self.outcomes.acknowledged);
-                self.story.refused_at(&begun, why.index);
+                let version = why.current.expect("the version");
+                assert!(version > version_read, "{why:?} after {version_read}");
+                self.story.refused_at(&begun, why.index, version);
             }
             Err(error) => self.missed(&begun, &error),
         }

@@ -112,10 +112,15 @@ impl Story {
         told.took_effect(begun, answer, At { index, read: false });
     }
 
-    /// A write on a condition was refused by the state at `index`.
-    pub(crate) fn refused_at(&self, begun: &Begun, index: u64) {
-        let at = At { index, read: false };
-        self.told().took_effect(begun, Answer::Set(false), at);
+    /// A write on a condition was refused by the state at `index`, in which the register had `version`.
+    pub(crate) fn refused_at(&self, begun: &Begun, index: u64, version: u64) {
+        let mut told = self.told();
+        let mut before = told.versions.range((begun.key, 0)..(begun.key, index));
+        // The write of that version may never become known, and the log's judge would then miss the reason.
+        if before.next_back().is_none_or(|(_, made)| *made < version) {
+            return told.history.refuse(begun.nth);
+        }
+        told.took_effect(begun, Answer::Set(false), At { index, read: false });
     }
 
     /// Nothing entered a log.
