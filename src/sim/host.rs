@@ -70,6 +70,8 @@ pub(crate) struct Process<S: StateMachine> {
     pub(crate) diverged: bool,
     jobs: Jobs<S>,
     snapshots: Queue<SnapshotJob>,
+    /// The snapshots on the disk at its start.
+    pub(crate) inherited: Vec<LogId>,
     /// One writes states, one transfers them.
     snapshotters: [Snapshotter<<Memory as Medium>::Files>; 2],
     stepper: Stepper,
@@ -236,6 +238,7 @@ impl<S: StateMachine> Host<S> {
             diverged: false,
             jobs,
             snapshots,
+            inherited: folder.list().unwrap_or_default(),
             snapshotters: [(); 2].map(|()| Snapshotter::new(folder.clone(), Box::new(|_| Ok(())))),
             stepper,
             chain: HashChain::default(),

@@ -2,6 +2,7 @@
 //! process may be left. Checked after every burst of a driver.
 
 use std::collections::BTreeMap;
+use std::sync::Arc;
 
 use crate::core::invariants::PeerView;
 use crate::core::{Configuration, RaftCore};
@@ -10,6 +11,7 @@ use crate::network::{LocalFacts, PeerAddress};
 use crate::sim::host::{ELECTION_MAX, Host, Process};
 use crate::sim::workload::Workload;
 use crate::sim::world::{At, World};
+use crate::snapshot::SnapshotFolder;
 use crate::state_machine::StateMachine;
 use crate::types::{Micros, NodeId, ReplicaId};
 
@@ -201,17 +203,20 @@ impl<W: Workload> World<W> {
     pub(crate) fn check_resources_returned(&mut self) -> Result<(), String> {
         let mut nodes: BTreeMap<NodeId, Resting> = BTreeMap::new();
         let rested = self.run(self.now + PATIENCE, |world| {
-            let processes = world
-                .hosts
-                .iter()
-                .filter_map(|host| host.process.as_deref());
+            let hosts = world.hosts.iter();
+            let processes = hosts.filter_map(|host| Some((host, host.process.as_deref()?)));
             // A failed process keeps its state for the operator, as does a removed one whose state machine has stopped.
-            let sound = processes.filter(|process| {
+            let sound = processes.filter(|(_, process)| {
                 process.failure().is_none() && process.driver.core().quarantined().is_none()
             });
-            let looked = sound.map(|process| {
+            let looked = sound.map(|(host, process)| {
                 let resting = nodes.entry(process.me.node).or_default();
-                resting.look(process.in_use())
+                resting.look(
+                    process
+                        .in_use()
+                        .into_iter()
+                        .chain([host.old_snapshots(process)]),
+                )
             });
             // No short cut: each process has to be looked at.
             looked.filter(|rests| !rests).count() == 0
@@ -220,6 +225,17 @@ impl<W: Workload> World<W> {
             true => Ok(()),
             false => Err(format!("S30: resources are still in use: {nodes:?}")),
         }
+    }
+}
+
+impl<S: StateMachine> Host<S> {
+    /// Those that the process wrote or received. One whose install a crash cut off stays until a later start.
+    fn old_snapshots(&self, process: &Process<S>) -> Used {
+        let files = SnapshotFolder::new(&Arc::new(self.disk.clone())).list();
+        // A disk that fails may not remove them.
+        let files = files.ok().filter(|_| !self.disk_faults).unwrap_or_default();
+        let own = files.iter().filter(|it| !process.inherited.contains(it));
+        ("snapshots besides the newest", own.skip(1).count())
     }
 }
 
