@@ -135,7 +135,7 @@ fn every_class_ends_for_every_reason_and_works_again() {
             links == 0 && shown_up(&one).is_empty()
         });
         for reply in &replies {
-            until("replies are not queued for nobody", || {
+            until("a reply without a connection is refused", || {
                 two.transport.send(1, reply, &[]) == SendOutcome::Down
             });
         }
