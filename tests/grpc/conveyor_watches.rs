@@ -39,6 +39,7 @@ async fn catch_up(one: &One, events: &mut Streaming<ServiceEvent>, copy: &mut BT
         let removed = event.event_type() == EventType::Removed;
         let identity = event.service.and_then(|service| service.identity);
         let id = identity.expect("an identity").service_id;
+        assert_ne!(id, "brief", "the watch has not fallen behind");
         match removed {
             true => copy.remove(&id),
             false => copy.insert(id),
@@ -62,8 +63,12 @@ async fn a_watch_of_services_tells_of_removals_each_time_that_it_falls_behind() 
         for nth in 0..200 {
             register(&one, &format!("large-{round}-{nth}"), 60).await;
         }
-        let remove = RouterCommand::DeregisterService { service_id };
-        one.node.propose(remove).await.expect("applied");
+        // Only a watch that keeps up hears of this one.
+        register(&one, "brief", 0).await;
+        for service_id in ["brief".to_owned(), service_id] {
+            let remove = RouterCommand::DeregisterService { service_id };
+            one.node.propose(remove).await.expect("applied");
+        }
         catch_up(&one, &mut events, &mut copy).await;
     }
     one.stop().await;

@@ -100,6 +100,8 @@ fn committed(shape: Shape) -> Script {
     acknowledge(&mut one, &PEERS, AppendStatus::Matched);
     one.settle();
     assert_eq!(one.core.commit(), one.core.last().index);
+    let in_force = one.core.configuration().expect("a configuration");
+    assert_eq!(in_force.outgoing.len(), shape[1].len());
     one
 }
 
