@@ -303,6 +303,7 @@ fn launch<S: StateMachine, M: Medium, N: RaftNetwork>(
         snapshots: SnapshotParts {
             options: builder.snapshots,
             stored: restored.stored,
+            unused: restored.unused,
             jobs: snapshot_jobs,
         },
         auto_join: builder.auto_join,

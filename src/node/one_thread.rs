@@ -101,6 +101,7 @@ impl<S: StateMachine, M: Medium, N: RaftNetwork> OneThread<S, M, N> {
             snapshots: SnapshotParts {
                 options,
                 stored: restored.stored,
+                unused: restored.unused,
                 jobs: snapshot_jobs,
             },
             auto_join: false,

@@ -20,6 +20,8 @@ pub(crate) struct Restored {
     pub(crate) recovered: Recovered,
     /// The snapshot that the state was restored from.
     pub(crate) stored: Option<StoredSnapshot>,
+    /// The other snapshots on the disk, newest first.
+    pub(crate) unused: Vec<LogId>,
     /// The highest index that the log proves committed.
     commit: LogIndex,
     /// The entry that the state reflects, and log time there.
@@ -50,9 +52,12 @@ pub(crate) fn restore_replica<S: StateMachine, M: Medium>(
             folder.choose(log.snapshot(), fits, take)
         })?
     };
+    let mut unused = (folder.list()).map_err(|error| format!("reading the snapshots: {error}"))?;
+    unused.retain(|last| stored.is_none_or(|stored| stored.last != *last));
     Ok(Restored {
         recovered: recovered(log, stored, &head, knows_level)?,
         stored,
+        unused,
         commit: log.commit(),
         applied: (head.last, head.time_us),
         knows_level,

@@ -24,9 +24,6 @@ pub(crate) enum SnapshotJob {
     Write(Box<(FrozenState, SnapshotHead)>),
     /// Prepare the state of a store for peers.
     Export(Box<StoreCut>),
-    /// Remove all older snapshots, which an earlier process left. A newer one may have been received before a slow disk does
-    /// this.
-    RemoveOlder(LogId),
     /// Remove a snapshot.
     Remove(LogId),
     /// Read a chunk for a peer.
@@ -199,12 +196,11 @@ impl<F: Files> Snapshotter<F> {
         match job {
             SnapshotJob::Write(work) => self.write(*work),
             SnapshotJob::Export(cut) => Some(self.export(*cut)),
-            SnapshotJob::RemoveOlder(than) => {
-                note_removal(self.folder.remove_older(than));
-                None
-            }
             SnapshotJob::Remove(last) => {
-                note_removal(self.folder.remove(last));
+                // A snapshot that is left over only takes disk space.
+                if let Err(error) = self.folder.remove(last) {
+                    tracing::warn!(%error, "an old snapshot was not removed");
+                }
                 Some(SnapshotEvent::Removed(last))
             }
             SnapshotJob::Read {
@@ -367,13 +363,6 @@ fn not_taken(from: ReplicaId, id: u128, status: SnapshotStatus) -> SnapshotEvent
     }
 }
 
-/// A snapshot that is left over only takes disk space.
-fn note_removal(removed: io::Result<()>) {
-    if let Err(error) = removed {
-        tracing::warn!(%error, "an old snapshot was not removed");
-    }
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -418,7 +407,6 @@ mod tests {
     fn removals_are_ordered_with_transfers() {
         let last = LogId::new(1, 2);
         assert!(SnapshotJob::Remove(last).is_transfer());
-        assert!(SnapshotJob::RemoveOlder(last).is_transfer());
         assert!(SnapshotJob::Check(last).is_transfer());
     }
 }

@@ -99,7 +99,9 @@ impl<S: StateMachine> ReplicaState<S> {
             let why = format!("it is ahead of the log, which lacks entry {last}");
             return Err(refused(&why));
         }
-        let removed = folder.remove_older(LogId::new(0, LogIndex::MAX));
+        // The store needs none of them, and each is as large as it.
+        let all = folder.list();
+        let removed = all.and_then(|all| all.into_iter().try_for_each(|last| folder.remove(last)));
         removed.map_err(|error| format!("removing a snapshot: {error}"))?;
         Ok(self.head())
     }

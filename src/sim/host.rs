@@ -70,8 +70,6 @@ pub(crate) struct Process<S: StateMachine> {
     pub(crate) diverged: bool,
     jobs: Jobs<S>,
     snapshots: Queue<SnapshotJob>,
-    /// The snapshots on the disk at its start.
-    pub(crate) inherited: Vec<LogId>,
     /// One writes states, one transfers them.
     snapshotters: [Snapshotter<<Memory as Medium>::Files>; 2],
     stepper: Stepper,
@@ -238,7 +236,6 @@ impl<S: StateMachine> Host<S> {
             diverged: false,
             jobs,
             snapshots,
-            inherited: folder.list().unwrap_or_default(),
             snapshotters: [(); 2].map(|()| Snapshotter::new(folder.clone(), Box::new(|_| Ok(())))),
             stepper,
             chain: HashChain::default(),
@@ -387,6 +384,7 @@ impl NodeParts {
             snapshots: SnapshotParts {
                 options: snapshot_options(rates),
                 stored: self.restored.stored,
+                unused: self.restored.unused,
                 jobs,
             },
             auto_join: false,

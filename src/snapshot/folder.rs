@@ -114,13 +114,6 @@ impl<F: Files> SnapshotFolder<F> {
         self.files.sync_dir()
     }
 
-    /// Removes all snapshots older than this one.
-    pub(crate) fn remove_older(&self, than: LogId) -> io::Result<()> {
-        let mut gone = self.list()?;
-        gone.retain(|last| last.index < than.index);
-        gone.iter().try_for_each(|last| self.remove(*last))
-    }
-
     /// Removes a snapshot.
     pub(crate) fn remove(&self, last: LogId) -> io::Result<()> {
         self.files.remove(&name_of(last))

@@ -88,26 +88,6 @@ fn the_newest_that_the_log_goes_on_from_is_chosen() {
         why.contains("begins after entry 15") && why.contains("does not continue"),
         "{why}"
     );
-    folder(&disk)
-        .remove_older(LogId::new(1, 20))
-        .expect("removed");
-    let left = folder(&disk).list().expect("names");
-    assert_eq!(left, [LogId::new(1, 30), LogId::new(1, 20)]);
-}
-
-/// Old snapshots are removed in the background. On a stalled disk that also removed a newer one, received
-/// meanwhile, and the next start was refused.
-#[test]
-fn d7_what_comes_in_while_old_ones_are_removed_stays() {
-    let disk = MemoryDisk::new();
-    take(&disk, LogId::new(4, 35), "old", 4);
-    take(&disk, LogId::new(4, 44), "stored", 4);
-    take(&disk, LogId::new(4, 61), "received", 4);
-    folder(&disk)
-        .remove_older(LogId::new(4, 44))
-        .expect("removed");
-    let left = folder(&disk).list().expect("names");
-    assert_eq!(left, [LogId::new(4, 61), LogId::new(4, 44)]);
 }
 
 #[test]

@@ -36,6 +36,8 @@ pub(crate) struct SnapshotParts {
     pub(crate) options: SnapshotOptions,
     /// The snapshot that the state was restored from.
     pub(crate) stored: Option<StoredSnapshot>,
+    /// The other snapshots on the disk, newest first.
+    pub(crate) unused: Vec<LogId>,
     pub(crate) jobs: SnapshotSink,
 }
 
@@ -47,6 +49,9 @@ pub(super) struct Snapshots {
     stored: Option<StoredSnapshot>,
     /// In its place, for a state machine on disk.
     store: StoreSnapshots,
+    /// The newest snapshot that the start could not use, as after a crash during its install. It stays until the state has
+    /// passed it: after a loss of quorum it may be the best copy.
+    unused: Option<LogId>,
     taking: Taking,
     /// Snapshots that are being removed. One that was taken and one that was received at the same entry have the same
     /// file name.
@@ -80,16 +85,16 @@ impl Snapshots {
         let SnapshotParts {
             options,
             stored,
-            mut jobs,
+            unused,
+            jobs,
         } = parts;
-        if let Some(stored) = stored {
-            jobs(SnapshotJob::RemoveOlder(stored.last));
-        }
-        Self {
+        let mut unused = unused.into_iter();
+        let mut snapshots = Self {
             options,
             jobs,
             stored,
             store: StoreSnapshots::default(),
+            unused: unused.next(),
             taking: Taking::Not(0),
             removing: Vec::new(),
             cut_at: stored.map_or(0, |stored| stored.last.index),
@@ -99,7 +104,9 @@ impl Snapshots {
             sending: Sending::default(),
             receiving: Receiving::default(),
             counters: SnapshotCounters::default(),
-        }
+        };
+        unused.for_each(|last| snapshots.drop_unless_needed(last));
+        snapshots
     }
 
     /// Counts `bytes` of entries, up to `last`, that went to the applier.
@@ -155,6 +162,10 @@ impl<S: StateMachine, M: Medium, N: RaftNetwork> Driver<S, M, N> {
         self.send_waiting_chunks(now);
         if now.mono >= self.next_status {
             self.end_transfers();
+            let applied = self.shared.applied_index();
+            if let Some(passed) = self.snapshots.unused.take_if(|it| it.index <= applied) {
+                self.snapshots.drop_unless_needed(passed);
+            }
             if S::ON_DISK {
                 self.drive_export(now);
             }
@@ -292,7 +303,7 @@ impl<S: StateMachine, M: Medium, N: RaftNetwork> Driver<S, M, N> {
                 let older = |newer: StoredSnapshot| newer.last.index > stored.last.index;
                 if self.snapshots.stored.is_some_and(older) {
                     // A newer one was received and installed meanwhile.
-                    return self.snapshots.drop_unless_needed(stored);
+                    return self.snapshots.drop_unless_needed(stored.last);
                 }
                 self.emit(NodeEvent::SnapshotTaken { last: stored.last });
                 self.snapshots.wanted = false;
@@ -313,7 +324,7 @@ impl<S: StateMachine, M: Medium, N: RaftNetwork> Driver<S, M, N> {
         let mark = SnapshotInput::Stored(Some(stored.mark()));
         self.step(now, Input::Snapshot(mark), Cause::Other);
         if let Some(before) = before {
-            self.snapshots.drop_unless_needed(before);
+            self.snapshots.drop_unless_needed(before.last);
         }
         self.compact(now);
     }
@@ -321,11 +332,10 @@ impl<S: StateMachine, M: Medium, N: RaftNetwork> Driver<S, M, N> {
 
 impl Snapshots {
     /// Removes a snapshot unless it is the newest, or is being written, sent or installed.
-    fn drop_unless_needed(&mut self, old: StoredSnapshot) {
-        let last = old.last;
+    fn drop_unless_needed(&mut self, last: LogId) {
         let newest = self.stored.is_some_and(|stored| stored.last == last);
         let written = matches!(self.taking, Taking::Writing(at, _) if at == last);
-        if !newest && !written && !self.sending.is_sent(old) && !self.receiving.needs(old) {
+        if !newest && !written && !self.sending.is_sent(last) && !self.receiving.needs(last) {
             self.removing.push(last);
             (self.jobs)(SnapshotJob::Remove(last));
         }

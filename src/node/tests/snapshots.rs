@@ -17,8 +17,8 @@ use crate::wal::{
 
 const SECOND: u64 = 1_000_000;
 
-/// Puts a snapshot on the disk and lets the log begin behind it, as installing one does.
-fn install(disk: &MemoryDisk, head: &SnapshotHead) {
+/// Puts a snapshot on the disk, as receiving one does.
+fn receive(disk: &MemoryDisk, head: &SnapshotHead) -> SnapshotFolder<MemoryDisk> {
     let folder = SnapshotFolder::new(&Arc::new(disk.clone()));
     let frozen = FrozenReplica {
         sessions: Sessions::default(),
@@ -28,6 +28,12 @@ fn install(disk: &MemoryDisk, head: &SnapshotHead) {
     written.expect("written");
     folder.name_written(head.last).expect("named");
     folder.sync_names().expect("synced");
+    folder
+}
+
+/// Puts a snapshot on the disk and lets the log begin behind it, as installing one does.
+fn install(disk: &MemoryDisk, head: &SnapshotHead) {
+    receive(disk, head);
     let events: Arc<Mutex<VecDeque<MediumEvent>>> = Arc::default();
     let sink = Arc::clone(&events);
     let medium = Memory::new(
@@ -116,4 +122,24 @@ fn g2_a_skip_before_the_snapshot_is_known_although_a_later_configuration_is_comm
     bed.start(1);
     bed.run(SECOND, |_| false);
     assert_eq!(bed.node(1).shared.published().failure, None);
+}
+
+/// A node that crashes at each install, as for lack of memory, would fill its disk with snapshots.
+#[test]
+fn d7_of_the_snapshots_whose_install_was_cut_off_one_stays_until_the_state_passes_it() {
+    let mut bed = Bed::new(1, SyncPolicy::Sync);
+    assert!(bed.run(5 * SECOND, |bed| bed.node(1).shared.applied_index() >= 2));
+    bed.crash(1, Crash::PowerCut);
+    let heads = [20, 30].map(|index| SnapshotHead {
+        last: LogId::new(1, index),
+        ..SnapshotHead::default()
+    });
+    receive(&bed.disks[0], &heads[0]);
+    let folder = receive(&bed.disks[0], &heads[1]);
+    bed.start(1);
+    bed.run(5 * SECOND, |_| false);
+    assert_eq!(folder.list().expect("names"), [heads[1].last]);
+    let _answers: Vec<_> = (0..30).map(|_| bed.propose(1, "more")).collect();
+    bed.run(5 * SECOND, |_| false);
+    assert_eq!(folder.list().expect("names"), []);
 }

@@ -211,12 +211,7 @@ impl<W: Workload> World<W> {
             });
             let looked = sound.map(|(host, process)| {
                 let resting = nodes.entry(process.me.node).or_default();
-                resting.look(
-                    process
-                        .in_use()
-                        .into_iter()
-                        .chain([host.old_snapshots(process)]),
-                )
+                resting.look(process.in_use().into_iter().chain([host.old_snapshots()]))
             });
             // No short cut: each process has to be looked at.
             looked.filter(|rests| !rests).count() == 0
@@ -229,13 +224,13 @@ impl<W: Workload> World<W> {
 }
 
 impl<S: StateMachine> Host<S> {
-    /// Those that the process wrote or received. One whose install a crash cut off stays until a later start.
-    fn old_snapshots(&self, process: &Process<S>) -> Used {
+    fn old_snapshots(&self) -> Used {
         let files = SnapshotFolder::new(&Arc::new(self.disk.clone())).list();
         // A disk that fails may not remove them.
         let files = files.ok().filter(|_| !self.disk_faults).unwrap_or_default();
-        let own = files.iter().filter(|it| !process.inherited.contains(it));
-        ("snapshots besides the newest", own.skip(1).count())
+        // A store needs none.
+        let needed = usize::from(!S::ON_DISK);
+        ("unused snapshots", files.len().saturating_sub(needed))
     }
 }
 

@@ -104,7 +104,7 @@ impl<S: StateMachine, M: Medium, N: RaftNetwork> Driver<S, M, N> {
             // The core does not want it any more.
             self.snapshots.receiving.whole = None;
         }
-        self.snapshots.drop_unless_needed(stored);
+        self.snapshots.drop_unless_needed(stored.last);
     }
 
     /// Restores the state machine. Nothing is applied until it has answered.
@@ -156,7 +156,7 @@ impl<S: StateMachine, M: Medium, N: RaftNetwork> Driver<S, M, N> {
         };
         tracing::error!(node = self.shared.me.node, %last, why, "a snapshot is refused");
         self.snapshots.receiving.whole = None;
-        self.snapshots.drop_unless_needed(stored);
+        self.snapshots.drop_unless_needed(stored.last);
         self.refuse(now, stored.mark());
         self.execute_all(now, &mut Cause::Other);
     }
@@ -225,7 +225,7 @@ impl<S: StateMachine, M: Medium, N: RaftNetwork> Driver<S, M, N> {
         let imports = &mut self.snapshots.receiving.imports;
         if let Some(nth) = imports.iter().position(|(_, stored)| stored.last == last) {
             let (_, stored) = imports.remove(nth);
-            self.snapshots.drop_unless_needed(stored);
+            self.snapshots.drop_unless_needed(stored.last);
             self.emit(NodeEvent::SnapshotInstalled { last });
         }
     }
@@ -236,7 +236,7 @@ impl<S: StateMachine, M: Medium, N: RaftNetwork> Driver<S, M, N> {
         self.snapshots.receiving.old = kept;
         let gone: Vec<_> = gone;
         for (_, stored) in gone {
-            self.snapshots.drop_unless_needed(stored);
+            self.snapshots.drop_unless_needed(stored.last);
         }
     }
 }
@@ -246,9 +246,9 @@ impl Receiving {
         usize::from(self.whole.is_some()) + self.old.len() + self.imports.len()
     }
 
-    pub(super) fn needs(&self, stored: StoredSnapshot) -> bool {
-        let whole = self.whole.is_some_and(|whole| whole.last == stored.last);
-        let imported = self.imports.iter().any(|(_, it)| it.last == stored.last);
-        whole || imported || self.old.iter().any(|(_, old)| old.last == stored.last)
+    pub(super) fn needs(&self, last: LogId) -> bool {
+        let whole = self.whole.is_some_and(|whole| whole.last == last);
+        let imported = self.imports.iter().any(|(_, it)| it.last == last);
+        whole || imported || self.old.iter().any(|(_, old)| old.last == last)
     }
 }

@@ -31,8 +31,8 @@ impl Sending {
         self.to.len() + self.waiting.len()
     }
 
-    pub(super) fn is_sent(&self, stored: StoredSnapshot) -> bool {
-        self.to.values().any(|sent| sent.last == stored.last)
+    pub(super) fn is_sent(&self, last: LogId) -> bool {
+        self.to.values().any(|sent| sent.last == last)
     }
 
     pub(super) fn deadline(&self) -> Micros {
@@ -167,7 +167,7 @@ impl<S: StateMachine, M: Medium, N: RaftNetwork> Driver<S, M, N> {
     fn release_sent(&mut self, sent: StoredSnapshot) {
         // An export has no file.
         if !S::ON_DISK {
-            self.snapshots.drop_unless_needed(sent);
+            self.snapshots.drop_unless_needed(sent.last);
         }
     }
 
