@@ -228,6 +228,10 @@ impl State {
         cursor.restored = self.restored;
         // Changes from before the snapshot were dropped.
         cursor.at = cursor.at.max(self.topics.begin(cursor.topic));
+        if self.topics.has_dropped_since_clear(cursor.topic) {
+            // So were later ones, which even a watcher that is ahead of the snapshot may lack.
+            return Some(Next::Restored(self.index));
+        }
         Some(Next::Restored(self.history.start()))
     }
 }

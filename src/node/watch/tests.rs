@@ -1,5 +1,6 @@
 //! Watchers over an applier of their own, without a node.
 
+use std::collections::BTreeSet;
 use std::future::Future;
 use std::pin::pin;
 use std::sync::Arc;
@@ -350,6 +351,21 @@ fn after_a_snapshot_a_watcher_gets_one_reset_and_the_state() {
     assert_eq!(words(&mut ahead), ["up to 100"]);
 }
 
+/// It had resumed ahead of this node, so the snapshot was no reason for a reset, and it skipped the dropped changes.
+#[test]
+fn a_slow_watcher_ahead_of_a_snapshot_is_reset_if_later_changes_were_dropped() {
+    let mut alone = Alone::with_limits(64 << 20, 1);
+    let mut ahead = alone.watch(&["/sidecars/"], WatchFrom::After(5));
+    assert_eq!(words(&mut ahead), ["up to 5"]);
+    alone.restore(&Alone::new(), 5);
+    alone.apply([sidecar("a")]);
+    alone.apply([sidecar("b")]);
+    assert_eq!(
+        words(&mut ahead),
+        ["reset 7", "7 has /sidecars/a /sidecars/b"]
+    );
+}
+
 fn words_of_reset() -> [&'static str; 2] {
     ["reset 13", "14 has /sidecars/a /sidecars/b /sidecars/c"]
 }
@@ -446,4 +462,106 @@ fn a_watch_joins_the_feed_before_it_reads_the_state() {
         shared.view.release();
         assert_eq!(watchers, 1);
     });
+}
+
+/// A watcher, and the index up to which it has everything, or is about to read the state.
+struct Checked {
+    watch: StateWatch<Router>,
+    prefix: &'static str,
+    known: LogIndex,
+    reads: bool,
+}
+
+impl Checked {
+    /// Compares the next event with `log`, the key that each entry changed. Returns whether the watch goes on.
+    fn step(&mut self, log: &[String], snapshot: LogIndex, dropped: bool) -> bool {
+        let (last, prefix) = (log.len() as LogIndex, self.prefix);
+        let key = |index: LogIndex| log[index as usize - 1].as_str();
+        let watched = |index: &LogIndex| key(*index).starts_with(prefix);
+        let next = (self.known + 1..=last).find(watched);
+        let event = self.watch.try_next();
+        match &event {
+            Ok(Some(WatchEvent::State(part))) => {
+                assert!(std::mem::take(&mut self.reads) && part.complete);
+                assert_eq!((part.index, part.time_us), (self.known, self.known * 1000));
+                let keys: BTreeSet<_> = (1..=self.known).filter(watched).map(key).collect();
+                assert!(part.records().map(|(key, _)| key).eq(keys));
+            }
+            Ok(Some(told @ WatchEvent::Changes(entry))) => {
+                self.known = next.expect("a change");
+                assert_eq!(word(told), format!("{}: +{}", self.known, key(self.known)));
+                assert_eq!(entry.time_us, self.known * 1000);
+            }
+            Ok(Some(WatchEvent::Reset { index })) => {
+                assert!(*index == snapshot || dropped && (snapshot..=last).contains(index));
+                assert!(self.known < *index);
+                (self.known, self.reads) = (last, true);
+            }
+            Ok(Some(WatchEvent::Progress { index, time_us })) => {
+                self.known = self.known.max(last);
+                assert_eq!((next, *index, *time_us), (None, self.known, last * 1000));
+            }
+            Ok(None) => {
+                assert_eq!(next, None);
+                self.known = self.known.max(last);
+            }
+            Err(ended) => {
+                let resume_from = (!self.reads).then_some(self.known);
+                assert_eq!(
+                    (dropped, *ended),
+                    (true, WatchEnded::Behind { resume_from })
+                );
+            }
+        }
+        assert_eq!(
+            self.watch.resume_from(),
+            (!self.reads).then_some(self.known)
+        );
+        event.is_ok()
+    }
+}
+
+#[test]
+fn watchers_of_any_pace_miss_and_repeat_nothing_across_snapshots() {
+    for seed in 0..24 {
+        let mut random = crate::sim::Random::named(seed, "watchers", 0);
+        let (history, behind) =
+            [(1 << 20, 1 << 20), (2000, 1 << 20), (1 << 20, 200)][seed as usize % 3];
+        let (mut alone, mut leader) = (Alone::with_limits(history, behind), Alone::new());
+        let (mut log, mut all, mut snapshot) = (Vec::new(), Vec::<Checked>::new(), 0);
+        for _ in 0..250 {
+            let (nth, start) = (random.below(4) as usize, alone.shared.feed.start());
+            if random.chance(200) {
+                let mut commands = Vec::new();
+                for _ in 0..=random.below(3) {
+                    let source = random.pick(&["a", "ab", "c"]).expect("one");
+                    log.push(format!("/offsets/source/{source}/0"));
+                    commands.push(offset(source, log.len() as u64));
+                }
+                leader.apply(commands.clone());
+                match random.chance(100) {
+                    true => snapshot = alone.restore(&leader, 0),
+                    false => _ = alone.apply(commands),
+                }
+            } else if nth >= all.len() {
+                let prefixes = ["/", "/offsets/source/a", "/offsets/source/c/"];
+                let (prefix, reads) = (random.pick(&prefixes).expect("one"), random.chance(300));
+                let after = random.within(&(start..alone.last + 9));
+                let (from, known) = match reads {
+                    true => (WatchFrom::State, alone.last),
+                    false => (WatchFrom::After(after), after),
+                };
+                let watch = alone.watch(&[prefix], from);
+                all.push(Checked {
+                    watch,
+                    prefix,
+                    known,
+                    reads,
+                });
+            } else if random.chance(100) || !all[nth].step(&log, snapshot, seed % 3 > 0) {
+                all.remove(nth);
+            }
+            assert_eq!(alone.shared.feed.watchers(), all.len());
+        }
+    }
 }

@@ -23,6 +23,8 @@ pub(super) struct Topic {
     waiting: VecDeque<Waiting>,
     /// The position of the first segment that waits.
     base: u64,
+    /// The position of the first segment after the last snapshot.
+    cleared: u64,
     /// Bytes that wait.
     bytes: usize,
     /// Bytes for this topic in the segment that is being published.
@@ -115,6 +117,7 @@ impl Topics {
             watchers: 0,
             waiting: VecDeque::new(),
             base: 0,
+            cleared: 0,
             bytes: 0,
             fresh: 0,
         };
@@ -216,6 +219,7 @@ impl Topics {
         let each = self.topics.values_mut();
         each.map(|topic| {
             topic.base += topic.waiting.len() as u64;
+            topic.cleared = topic.base;
             topic.waiting.clear();
             topic.bytes = 0;
             Arc::clone(&topic.news)
@@ -236,6 +240,12 @@ impl Topics {
             topic.skip(*position);
             *position = topic.base + topic.waiting.len() as u64;
         }
+    }
+
+    /// Whether the first segment after the last snapshot waits no more.
+    pub(super) fn has_dropped_since_clear(&self, id: TopicId) -> bool {
+        let topic = self.topics.get(&id);
+        topic.is_some_and(|topic| topic.cleared < topic.base)
     }
 
     /// The position of the first segment that waits.
