@@ -186,7 +186,10 @@ impl Configuration {
 
     /// The replaced voter is gone: the learner that was to replace it stays a learner.
     fn drop_promotions_replacing(&mut self, place: ReplicaId) {
-        self.promotions.retain(|other| other.replaces != place);
+        // Node 0 stands for no voter: all promotions that only add a voter name it.
+        if place.node != 0 {
+            self.promotions.retain(|other| other.replaces != place);
+        }
     }
 
     fn skip(&mut self, index: LogIndex) -> Result<(), &'static str> {

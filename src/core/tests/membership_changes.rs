@@ -4,7 +4,7 @@ use std::sync::Arc;
 
 use super::super::{
     AppendSource, Change, Class, Configuration, Event, Input, MemberInfo, Message, Output,
-    PeerHello, RaftRole, TimeoutNowReply, VoteReason,
+    PeerHello, RaftRole, ReplicaState, TimeoutNowReply, VoteReason,
 };
 use super::bed::{T_MAX, T_MIN, incarnation};
 use super::disk::Image;
@@ -499,6 +499,58 @@ fn e7_a_learner_votes_once_it_has_caught_up() {
     one.settle();
     assert_eq!(one.voters(), (vec![1, 2, 3, 4], vec![1, 2, 3]));
     assert!(one.current().promotions.is_empty() && one.current().learners.is_empty());
+}
+
+/// Voters, learners and removed nodes once all promotions are made. The promotion of one learner cancelled
+/// those of the others, which stayed learners.
+#[test]
+fn e7_every_promotion_is_made_unless_its_learner_or_its_voter_is_gone() {
+    use Change::{Demote, Promote, Remove};
+    let add = |node| Change::AddVoter(info(replica(node)));
+    let replace = |old, node| Change::Replace {
+        old,
+        new: info(replica(node)),
+    };
+    let cases: [(_, [&[NodeId]; 3]); 8] = [
+        ([add(5), add(4)], [&[1, 2, 3, 4, 5], &[], &[]]),
+        ([add(4), replace(2, 5)], [&[1, 3, 4, 5], &[], &[2]]),
+        ([add(4), Remove(4)], [&[1, 2, 3], &[], &[4]]),
+        ([Demote(1), Promote(1)], [&[1, 2, 3], &[], &[]]),
+        ([replace(2, 4), Promote(4)], [&[1, 2, 3, 4], &[], &[]]),
+        ([replace(2, 4), Demote(2)], [&[1, 3], &[4, 2], &[]]),
+        ([replace(2, 4), Remove(2)], [&[1, 3], &[4], &[2]]),
+        ([replace(2, 4), replace(2, 5)], [&[1, 3, 4], &[5], &[2]]),
+    ];
+    for (changes, expected) in cases {
+        let mut end = voters(3).after(&changes).expect("valid");
+        for _ in 0..2 {
+            if let Some(promotion) = end.promotions.first() {
+                end = end.promoted(promotion);
+            }
+        }
+        let removed = end.tombstones.iter().map(|who| who.node).collect();
+        let all = [nodes(&end.incoming), nodes(&end.learners), removed];
+        assert_eq!(all, expected, "{changes:?}");
+        assert_eq!(end.promotions, [], "{changes:?}");
+    }
+}
+
+#[test]
+fn e7_a_learner_is_not_promoted_under_repair_or_for_the_answers_of_the_voter_it_replaces() {
+    let mut one = leading();
+    let new = info(reborn(3));
+    one.change(vec![
+        Change::Replace { old: 3, new },
+        Change::AddVoter(info(replica(4))),
+    ]);
+    one.connect(4, 7);
+    one.finish(&[2, 3]);
+    let append = *one.appends_to(4).last().expect("a probe");
+    let mut ack = matched(4, append, one.core.last().index);
+    ack.state = ReplicaState::Repairing;
+    one.tell(4, Message::AppendAck(ack));
+    one.finish(&[2, 3]);
+    assert_eq!(nodes(&one.current().learners), [3, 4]);
 }
 
 /// It counts exactly while it is a voter.
