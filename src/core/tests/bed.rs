@@ -59,6 +59,7 @@ pub(super) enum What {
     Down(NodeId, u64, NodeId, Class, u64),
     Writable(NodeId, u64, NodeId, u64),
     Settle(NodeId, u64),
+    Restored(u64, Envelope),
 }
 
 /// N cores, their logs, links and time.
@@ -73,12 +74,15 @@ pub(super) struct Bed {
     /// Folds what happened, to compare runs.
     pub(super) trace: u64,
     pub(super) events: u64,
+    pub(super) installs: u64,
     /// Messages that were sent, the newest ones, for replays.
     pub(super) archive: VecDeque<Envelope>,
     queue: BTreeMap<(Micros, u64), What>,
     next_event: u64,
     pub(super) next_payload: u64,
     pub(super) verbose: bool,
+    /// Whether every step is audited, which doubles the time of a run.
+    pub(super) audited: bool,
 }
 
 pub(super) fn incarnation(node: NodeId, number: u64) -> Incarnation {
@@ -138,10 +142,12 @@ impl Bed {
             faults: Faults::NONE,
             trace: 0,
             events: 0,
+            installs: 0,
             archive: VecDeque::new(),
             queue: BTreeMap::new(),
             next_event: 0,
             next_payload: 1,
+            audited: seed.is_multiple_of(16),
             verbose: std::env::var_os("CONVEYOR_SIM_TRACE").is_some(),
         }
     }
@@ -377,7 +383,8 @@ impl Bed {
                 self.feed_life(node, life, Input::Writable { node: to, epoch });
             }
             What::Settle(node, life) if self.lives(node, life) => self.settle(node),
-            What::Settle(..) => {}
+            What::Restored(life, offer) if self.lives(offer.to, life) => self.restored(&offer),
+            What::Settle(..) | What::Restored(..) => {}
         }
     }
 

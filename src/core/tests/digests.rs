@@ -157,3 +157,35 @@ fn g1_equal_digests_of_a_minority_are_no_difference() {
     assert!(one.core.is_leader());
     assert_eq!(one.told_of_a_difference(), 0);
 }
+
+/// The own digest comes last each time, and the state moves on with every heartbeat.
+#[test]
+fn g1_digests_are_compared_under_load_in_bounded_memory() {
+    for (theirs, differences) in [(5, 0), (6, 1)] {
+        let mut one = leading(3);
+        let mut sizes = Vec::new();
+        for index in 100..240 {
+            one.reports(2, index, theirs);
+            one.has(index, 5);
+            assert_eq!(one.agreed(2) == (index, 5), theirs == 5);
+            if index % 70 == 29 {
+                sizes.push(format!("{:?}", one.core.digests).len());
+            }
+        }
+        assert_eq!(one.told_of_a_difference(), differences);
+        assert_eq!(sizes[0], sizes[1]);
+    }
+}
+
+#[test]
+fn g1_a_leader_forgets_the_digests_of_its_earlier_term() {
+    let mut one = leading(3);
+    one.has(64, 5);
+    one.reports(2, 64, 6);
+    one.tell(3, Message::Heartbeat(heartbeat(4, 0)));
+    one.now += T_MAX;
+    one.lead(3);
+    assert_eq!(one.told_of_a_difference(), 0);
+    one.reports(3, 64, 6);
+    assert!(!one.core.failed());
+}

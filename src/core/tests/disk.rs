@@ -3,7 +3,7 @@
 use std::collections::VecDeque;
 use std::sync::Arc;
 
-use super::super::{Configuration, Recovered};
+use super::super::{Configuration, Recovered, SnapshotMark};
 use crate::types::{HardState, Incarnation, LogId, LogIndex, Term, WriteId};
 
 /// One entry as the bed knows it.
@@ -42,6 +42,9 @@ pub(super) struct Image {
     pub(super) genesis: Incarnation,
     pub(super) items: Vec<Item>,
     pub(super) configurations: Vec<(LogIndex, Arc<Configuration>)>,
+    /// For the core, the log begins after this entry. The observer still sees all.
+    pub(super) start: LogId,
+    pub(super) stored: Option<SnapshotMark>,
 }
 
 impl Image {
@@ -80,6 +83,9 @@ impl Image {
             self.items.truncate(from as usize - 1);
             self.configurations.retain(|(index, _)| *index < from);
         }
+        if let Some(mark) = write.snapshot {
+            (self.start, self.stored) = (mark.last, Some(mark));
+        }
         self.items.extend(write.items);
         self.configurations.extend(write.configurations);
     }
@@ -87,7 +93,7 @@ impl Image {
     /// What a node that opens this log tells its core.
     pub(super) fn recovered(&self) -> Recovered {
         let mut terms: Vec<LogId> = Vec::new();
-        for (item, index) in self.items.iter().zip(1..) {
+        for (item, index) in self.items.iter().zip(1..).skip(self.start.index as usize) {
             if terms.last().is_none_or(|run| run.term != item.term) {
                 terms.push(LogId::new(item.term, index));
             }
@@ -95,16 +101,18 @@ impl Image {
         let last = self.items.last().map_or(LogId::default(), |item| {
             LogId::new(item.term, self.items.len() as LogIndex)
         });
+        let mut all = self.configurations.iter();
+        let in_force = all.rposition(|(index, _)| *index <= self.start.index);
         Recovered {
             hard_state: self.hard,
             told_election_timeout: 0,
             genesis: self.genesis,
-            snapshot: LogId::default(),
+            snapshot: self.start,
             last,
             terms,
-            configurations: self.configurations.clone(),
+            configurations: self.configurations[in_force.unwrap_or(0)..].to_vec(),
             repairing: None,
-            stored: None,
+            stored: self.stored,
         }
     }
 }
@@ -117,6 +125,7 @@ pub(super) struct Write {
     pub(super) truncate_from: Option<LogIndex>,
     pub(super) items: Vec<Item>,
     pub(super) configurations: Vec<(LogIndex, Arc<Configuration>)>,
+    pub(super) snapshot: Option<SnapshotMark>,
 }
 
 /// A log over a disk that loses what was not synced.

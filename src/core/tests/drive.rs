@@ -4,9 +4,10 @@
 use std::collections::VecDeque;
 
 use super::super::{
-    AppendEntries, AppendSource, AppendStatus, Event, FoundStatus, Input, Message, Output, Persist,
-    RaftRole,
+    AppendEntries, AppendSource, AppendStatus, Class, Event, FoundStatus, Input, Message, Output,
+    Persist, RaftRole,
 };
+use super::audit;
 use super::bed::{Bed, Deferred, MS, What};
 use super::disk::{Item, Write, mix};
 use super::net::Envelope;
@@ -44,15 +45,23 @@ impl Bed {
         let term = core.term();
         state.deferred.retain(|one| one.term == term);
         self.ghost.observe(core, state.life, &state.disk.live);
+        let [durable, live] =
+            [&state.disk.durable, &state.disk.live].map(|image| image.hash_at(core.durable()));
+        assert!(
+            durable.is_some() && durable == live,
+            "B6: node {node} takes too much for durable"
+        );
         let seen = [now, node, term, core.commit(), core.last().index];
         self.trace = seen.into_iter().fold(self.trace, mix);
     }
 
     fn step(&mut self, node: NodeId, input: Input, outputs: &mut VecDeque<Output>) {
-        let now = self.now;
+        let (now, audited) = (self.now, self.audited);
         let mut out = Vec::new();
-        if let Some(core) = &mut self.node_mut(node).core {
-            core.step(now, input, &mut out);
+        match &mut self.node_mut(node).core {
+            Some(core) if audited => audit::step(core, now, input, &mut out),
+            Some(core) => core.step(now, input, &mut out),
+            None => {}
         }
         outputs.extend(out);
     }
@@ -64,6 +73,7 @@ impl Bed {
         beside: Option<&Envelope>,
         outputs: &mut VecDeque<Output>,
     ) {
+        let offer = || beside.expect("only an offer brings a snapshot");
         match output {
             Output::Persist(persist) => self.persist(node, persist, beside),
             Output::Send { to, message, after } => self.send(node, to, message, after),
@@ -83,14 +93,14 @@ impl Bed {
                 self.nodes[node as usize - 1].reads.push((id, index))
             }
             Output::Event(event) => self.event(node, event),
-            Output::OfferSnapshot { .. }
-            | Output::SendChunks { .. }
+            Output::OfferSnapshot { to, mark } => self.offer_snapshot(node, to, mark),
+            Output::TakeOffer { .. } => self.step(node, Self::received(offer()), outputs),
+            Output::Restore { .. } => self.restore(node, offer()),
+            Output::Install { id, .. } => self.install(id, offer()),
+            Output::SendChunks { .. }
             | Output::CheckSnapshot { .. }
-            | Output::TakeOffer { .. }
             | Output::TakeChunk { .. }
-            | Output::Restore { .. }
-            | Output::Install { .. }
-            | Output::Repair { .. } => panic!("{node} has no snapshots: {output:?}"),
+            | Output::Repair { .. } => panic!("{node} has no chunks or repairs: {output:?}"),
         }
     }
 
@@ -138,12 +148,16 @@ impl Bed {
             }
             _ => {}
         }
+        self.write(node, persist.id, write);
+    }
+
+    pub(super) fn write(&mut self, node: NodeId, id: WriteId, write: Write) {
         let (min, max) = self.faults.disk;
         let lag = self.node(node).disk_lag;
         let at = self.now + lag + self.rng.between(min, max);
         let state = self.node_mut(node);
-        state.disk.write(persist.id, write);
-        let what = What::Durable(node, state.life, persist.id);
+        state.disk.write(id, write);
+        let what = What::Durable(node, state.life, id);
         self.schedule(at, what);
     }
 
@@ -271,7 +285,9 @@ impl Bed {
     /// A message leaves its node: its promises must be durable (S2, S19, A3).
     pub(super) fn transmit(&mut self, envelope: Envelope, vouches: Option<u64>) {
         self.check_promises(&envelope, vouches);
-        let (from, to, class) = (envelope.from.node, envelope.to, envelope.message.class());
+        let (from, to) = (envelope.from.node, envelope.to);
+        // Snapshots share the data connection.
+        let class = envelope.message.class().min(Class::Data);
         let stale = match envelope.message {
             Message::Append(append) => self.net.epoch(from, to, class) != Some(append.epoch),
             Message::Heartbeat(beat) => self.net.epoch(from, to, class) != Some(beat.epoch),

@@ -1,7 +1,9 @@
 //! Tests of the core on simulated logs, links and time. Invariants are checked on all disks after every
 //! event, and a seed replays a whole run.
 
+mod audit;
 mod bed;
+mod bed_snapshots;
 mod bootstrap;
 mod contract;
 mod digests;

@@ -2,9 +2,9 @@
 
 use std::sync::Arc;
 
-use super::super::{Change, Configuration, Event, Input, Message, TimeoutNow};
+use super::super::{Change, Class, Configuration, Event, Input, Message, ReplicaState, TimeoutNow};
 use super::bed::T_MAX;
-use super::script::{Script, beat_reply, image, voters};
+use super::script::{Script, beat_reply, image, matched, voters};
 use crate::core::TransferError;
 use crate::types::{Micros, NodeId};
 
@@ -12,10 +12,16 @@ const NONE: [NodeId; 0] = [];
 
 /// Node 1 of three leads term 3 with these priorities, and all have its log.
 fn leading(priorities: [u32; 3]) -> Script {
+    leading_voters(3, priorities)
+}
+
+/// The same with this many voters; the other nodes are learners.
+fn leading_voters(count: usize, priorities: [u32; 3]) -> Script {
     let mut configuration = Configuration::clone(&voters(3));
     for (voter, priority) in configuration.incoming.iter_mut().zip(priorities) {
         voter.priority = priority;
     }
+    configuration.learners = configuration.incoming.split_off(count);
     let mut image = image(3, &[1, 2], 2);
     image.configurations = vec![(1, Arc::new(configuration))];
     let mut one = Script::open(1, &image);
@@ -85,6 +91,69 @@ fn voters_that_are_not_preferred_or_not_ready_are_no_targets() {
     assert!(!tried(&behind), "it lacks what is committed");
 }
 
+/// Node 3 has the highest priority, and node 2 the next.
+#[test]
+fn a_member_that_cannot_lead_does_not_hide_the_next_best_voter() {
+    type Trouble = fn(&mut Script);
+    let disconnected: Trouble = |one| {
+        let (node, class, epoch) = (3, Class::Data, 7);
+        one.feed(Input::PeerDown { node, class, epoch });
+    };
+    let lags: Trouble = |one| {
+        one.feed(Input::Propose { count: 1 });
+        one.sync();
+        let append = *one.appends_to(3).last().expect("an append");
+        one.tell(3, Message::AppendAck(matched(3, append, append.prev.index)));
+        one.acked(2);
+    };
+    let repairs: Trouble = |one| {
+        let mut reply = beat_reply(3, 3, 7);
+        reply.state = ReplicaState::Repairing;
+        one.tell(3, Message::HeartbeatReply(reply));
+    };
+    let cases: [(&str, usize, Trouble, &[NodeId], NodeId); 6] = [
+        ("ready", 3, |_| (), &[2, 3], 3),
+        ("a learner", 2, |_| (), &[2, 3], 2),
+        ("silent", 3, |_| (), &[2], 2),
+        ("disconnected", 3, disconnected, &[2, 3], 2),
+        ("behind", 3, lags, &[2, 3], 2),
+        ("under repair", 3, repairs, &[2], 2),
+    ];
+    for (what, count, trouble, answering, target) in cases {
+        let mut one = leading_voters(count, [0, 1, 2]);
+        let end = one.now + 12 * T_MAX;
+        while one.now < end && !one.core.is_transferring() {
+            trouble(&mut one);
+            go_on(&mut one, 1, answering);
+        }
+        assert_eq!(urged(&one).first(), Some(&target), "{what}");
+    }
+}
+
+#[test]
+fn a_quarantined_leader_does_not_choose_a_learner() {
+    let mut one = leading_voters(2, [0; 3]);
+    one.feed(Input::Quarantine { index: 2 });
+    let mut reply = beat_reply(2, 3, 7);
+    reply.state = ReplicaState::Quarantined;
+    one.tell(2, Message::HeartbeatReply(reply));
+    go_on(&mut one, 1, &[3]);
+    assert!(!tried(&one) && !one.core.is_transferring());
+}
+
+#[test]
+fn the_wait_begins_anew_after_a_silence_or_another_transfer() {
+    let mut one = leading([0, 0, 1]);
+    go_on(&mut one, 9 * T_MAX, &[2, 3]);
+    go_on(&mut one, T_MAX, &[2]);
+    go_on(&mut one, 9 * T_MAX + T_MAX / 2, &[2, 3]);
+    one.feed(Input::HandOver { to: Some(2) });
+    go_on(&mut one, 9 * T_MAX, &[2, 3]);
+    assert!(!urged(&one).contains(&3));
+    go_on(&mut one, 3 * T_MAX, &[2, 3]);
+    assert!(urged(&one).contains(&3));
+}
+
 #[test]
 fn a_newly_preferred_voter_must_be_ready_for_as_long() {
     let mut one = leading([0, 1, 2]);
@@ -103,6 +172,7 @@ fn priorities_are_ignored_during_a_change_of_members() {
         changes: vec![Change::Demote(2)],
     });
     one.settle();
+    one.acked(3);
     go_on(&mut one, 30 * T_MAX, &[2, 3]);
     assert!(!tried(&one) && !one.core.is_transferring() && urged(&one) == NONE);
 }

@@ -307,3 +307,13 @@ fn a9_leases_are_off_by_default_and_need_an_entry_of_the_term() {
     alone.read(1);
     assert_eq!(alone.reads(), [(1, 3)], "a single voter needs no quorum");
 }
+
+#[test]
+fn pending_reads_are_bounded_and_end_with_leadership() {
+    for mut one in [Script::leading(), settled()] {
+        (0..5_000).for_each(|id| one.feed(Input::Read { id }));
+        assert_eq!(one.core.reads.len(), 4_096);
+        one.tell(3, Message::Heartbeat(super::script::heartbeat(4, 0)));
+        assert_eq!(one.core.reads.len(), 0);
+    }
+}

@@ -315,6 +315,18 @@ fn c5_a_restart_goes_on_from_the_floor_that_was_kept() {
     short.settle();
     assert_eq!(short.repairs(), []);
     assert!(!short.core.needs_repair_floor());
+    let mut other = damaged(LogId::new(3, 2));
+    other.settle();
+    assert_eq!(other.repairs(), [], "its entry 2 is of another term");
+    let recovered = Recovered {
+        repairing: Some(LogId::new(1, 1)),
+        snapshot: LogId::new(2, 2),
+        terms: Vec::new(),
+        ..image(3, &[1, 2], 3).recovered()
+    };
+    let mut beyond = Script::start(2, recovered, BootstrapMembers::default());
+    beyond.settle();
+    assert_eq!(beyond.repairs().len(), 1, "a snapshot covers the floor");
     let mut whole = damaged(LogId::new(2, 2));
     whole.settle();
     assert_eq!(whole.repairs().len(), 1, "all that it lacked is there");

@@ -7,6 +7,7 @@ use super::super::{
     Event, Heartbeat, HeartbeatReply, Input, MemberInfo, Message, Output, PeerHello, Persist,
     RaftCore, Recovered, ReplicaState, Settings, VoteReason, VoteReply, VoteRequest,
 };
+use super::audit;
 use super::bed::{T_MAX, incarnation, settings};
 use super::disk::Image;
 use crate::types::{HardState, LogId, LogIndex, Micros, NodeId, ReplicaId, Term, WriteId};
@@ -119,7 +120,7 @@ impl Script {
     /// Feeds one input. Every append that follows is sent whole.
     pub(super) fn feed(&mut self, input: Input) {
         let mut at = self.out.len();
-        self.core.step(self.now, input, &mut self.out);
+        audit::step(&mut self.core, self.now, input, &mut self.out);
         while at < self.out.len() {
             if let Output::Replicate {
                 to, append, last, ..
@@ -129,7 +130,7 @@ impl Script {
                 let (to, seq) = (*to, append.seq);
                 let sent = Some((append.prev.index + u64::from(append.count), 100));
                 let input = Input::Replicated { to, seq, sent };
-                self.core.step(self.now, input, &mut self.out);
+                audit::step(&mut self.core, self.now, input, &mut self.out);
             }
             at += 1;
         }

@@ -3,7 +3,7 @@
 //! `CONVEYOR_SIM_SEEDS=n` runs n times as many seeds, `CONVEYOR_SIM_SEED=s` only that one, and
 //! `CONVEYOR_SIM_TRACE=1` prints every event.
 
-use super::super::Class;
+use super::super::{Change, Class, Input};
 use super::bed::{Bed, MS, T_MAX};
 use super::net::Faults;
 use crate::types::{Micros, NodeId};
@@ -124,9 +124,9 @@ impl Nemesis {
     }
 }
 
-fn chaos(bed: &mut Bed, time: Micros) {
+/// Proposals and faults for some time, with `operate` between them.
+fn chaos(bed: &mut Bed, time: Micros, wipes_left: usize, operate: fn(&mut Bed)) {
     let end = bed.now + time;
-    let wipes_left = bed.rng.between(0, (bed.nodes.len() as u64).div_ceil(2)) as usize;
     let mut nemesis = Nemesis { wipes_left };
     let pace = [60, 150, 400][bed.rng.between(0, 3) as usize] * MS;
     let mut strike_at = bed.now;
@@ -137,6 +137,7 @@ fn chaos(bed: &mut Bed, time: Micros) {
             let count = bed.rng.between(1, 8) as u32;
             bed.propose(node, count);
         }
+        operate(bed);
         if bed.now >= strike_at {
             strike_at = bed.now + bed.rng.between(0, 2 * pace);
             nemesis.strike(bed);
@@ -225,7 +226,8 @@ pub(super) fn recovers(bed: &mut Bed) {
 fn run(seed: u64) -> Bed {
     let mut bed = Bed::blank(seed, [3, 3, 3, 5, 1][(seed % 5) as usize]);
     bed.faults = faults(&mut bed);
-    chaos(&mut bed, 3_000 * MS);
+    let wipes = bed.rng.between(0, (bed.nodes.len() as u64).div_ceil(2)) as usize;
+    chaos(&mut bed, 3_000 * MS, wipes, |_| ());
     recovers(&mut bed);
     bed
 }
@@ -240,6 +242,86 @@ fn s_invariants_hold_and_the_cluster_recovers_on_every_seed() {
         elections += bed.ghost.elections();
     });
     eprintln!("{events} events, {committed} committed, {elections} elections");
+}
+
+/// Something that an operator, a client or a driver tells a node, mostly the leader.
+fn operate(bed: &mut Bed) {
+    let [any, other] = [(); 2].map(|()| bed.rng.between(1, bed.nodes.len() as u64 + 1));
+    let node = leader(bed).filter(|_| bed.chance(700)).unwrap_or(any);
+    let core = bed.node(node).core.as_ref();
+    let Some(members) = core.and_then(|core| core.configuration()).cloned() else {
+        return;
+    };
+    let change = |change| Input::Change {
+        expected: None,
+        changes: vec![change],
+    };
+    let input = match bed.rng.between(0, 16) {
+        0..=2 => {
+            let mut member = members.member(other).expect("none is removed").clone();
+            member.priority = bed.rng.between(0, 4) as u32;
+            change(Change::Update(member))
+        }
+        3 | 4 if members.incoming.len() > 2 => change(Change::Demote(other)),
+        5 => change(Change::Promote(other)),
+        6 | 7 => Input::HandOver {
+            to: bed.chance(700).then_some(other),
+        },
+        8 | 9 => Input::Read { id: bed.now },
+        10 => Input::DiskStalls(bed.chance(300)),
+        11 => Input::NoRoom(bed.chance(200)),
+        12 if bed.chance(300) => Input::Quarantine { index: 1 },
+        _ => return bed.take_snapshot(node),
+    };
+    bed.feed(node, input, None);
+    bed.settle_or_burst(node);
+    bed.check_against_restart(node);
+}
+
+/// All logs are equal, a voter of the highest priority leads, and no work is pending.
+fn at_rest(bed: &Bed) -> bool {
+    let idle = |node| bed.core(node).in_use().iter().all(|(_, count)| *count == 0);
+    let Some(core) = leader(bed).map(|node| bed.core(node)) else {
+        return false;
+    };
+    let members = core.configuration().expect("a leader has one");
+    let highest = members.incoming.iter().map(|voter| voter.priority).max();
+    let own = members.incoming.iter().find(|it| it.replica == core.me());
+    let settled = members.promotions.is_empty() && members.outgoing.is_empty();
+    settled && own.map(|own| own.priority) == highest && converged(bed) && bed.ids().all(idle)
+}
+
+#[test]
+fn s_the_cluster_comes_to_rest_after_snapshots_transfers_and_changes_of_members() {
+    let mut installs = 0;
+    for_seeds(15_000, 18, |seed| {
+        let mut bed = Bed::blank(seed, [3, 4, 5][(seed % 3) as usize]);
+        bed.audited = true;
+        bed.run_for(T_MAX);
+        bed.faults = faults(&mut bed);
+        chaos(&mut bed, 3_000 * MS, 0, operate);
+        for node in bed.ids() {
+            if bed.is_up(node) && bed.core(node).quarantined().is_some() {
+                bed.crash(node);
+            }
+        }
+        heal(&mut bed);
+        for node in bed.ids() {
+            bed.feed(node, Input::DiskStalls(false), None);
+            bed.feed(node, Input::NoRoom(false), None);
+        }
+        bed.run_for(2 * T_MAX);
+        assert!(bed.run_while(60 * T_MAX, at_rest), "it never rests");
+        recovers(&mut bed);
+        for node in bed.ids() {
+            let (id, index) = (bed.now, bed.ghost.committed());
+            bed.feed(node, Input::Read { id }, None);
+            let served = |bed: &Bed| bed.node(node).reads.contains(&(id, index));
+            assert!(bed.run_while(T_MAX, served), "node {node} serves no read");
+        }
+        installs += bed.installs;
+    });
+    assert!(installs > 0 || number("CONVEYOR_SIM_SEED").is_some());
 }
 
 /// One fixed run, with a power cut of one node after each of its events.

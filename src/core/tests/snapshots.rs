@@ -78,9 +78,12 @@ fn follower() -> Script {
 #[test]
 fn d1_nothing_else_changes_the_log_during_an_installation() {
     let mut one = follower();
+    let (index, digest) = (1, 5);
+    one.feed(Input::Digest { index, digest });
     one.feed(received(mark(3, 9)));
     let restores = count(&one, |output| matches!(output, Output::Restore { .. }));
     assert_eq!(restores, 1);
+    assert_eq!(acks(&one), [(SnapshotStatus::Installing, None)]);
     one.out.clear();
     one.append(2, 3, LogId::new(1, 1), &[3, 3], 3);
     one.feed(received(SnapshotMark {
@@ -421,6 +424,7 @@ fn d6_no_more_than_two_are_sent_at_a_time() {
     let mut one = leader();
     (2..=4).for_each(|peer| lacks(&mut one, peer, 1));
     assert_eq!(offers(&one), [2, 3]);
+    assert_eq!(one.core.peers[&4].unanswered_since, None, "it only waits");
     ack(&mut one, 2, SnapshotStatus::Installed, 0);
     one.settle();
     let until = one.now + 4 * T_MAX;
@@ -454,22 +458,51 @@ fn d6_a_peer_that_accepts_no_snapshot_does_not_block_others() {
 }
 
 #[test]
-fn d6_a_peer_that_holds_the_start_of_the_log_gets_entries() {
+fn d6_only_a_peer_that_holds_the_start_of_the_log_gets_entries() {
+    for (term, index, holds) in [
+        (2, 4, false),
+        (1, 5, false),
+        (1, 7, false),
+        (2, 5, true),
+        (2, 6, true),
+    ] {
+        let mut one = leader();
+        let append = *one.appends_to(2).last().expect("a probe");
+        let conflict = LogId::new(term, index);
+        let ack = AppendAck {
+            status: AppendStatus::Conflict,
+            conflict,
+            ..matched(2, append, 0)
+        };
+        one.out.clear();
+        one.tell(2, Message::AppendAck(ack));
+        one.settle();
+        assert_eq!(offers(&one).is_empty(), holds, "{conflict}");
+        let next = one.appends_to(2).last().map(|append| append.prev);
+        assert_eq!(next, holds.then_some(conflict));
+    }
+}
+
+#[test]
+fn d6_every_answer_shows_that_the_peer_lives_and_extends_the_transfer() {
+    use SnapshotStatus::{Busy, Damaged, Installing, Receiving, Refused};
     let mut one = leader();
-    let append = *one.appends_to(2).last().expect("a probe");
-    let conflict = AppendAck {
-        status: AppendStatus::Conflict,
-        conflict: LogId::new(2, 5),
-        match_index: 0,
-        ..matched(2, append, 3)
-    };
-    one.tell(2, Message::AppendAck(conflict));
-    one.settle();
-    assert!(offers(&one).is_empty());
-    assert_eq!(
-        one.appends_to(2).last().expect("entries").prev,
-        LogId::new(2, 5)
-    );
+    lacks(&mut one, 2, 1);
+    for (status, timeouts) in [
+        (Receiving, 2),
+        (Busy, 2),
+        (Refused, 22),
+        (Damaged, 2),
+        (Installing, 2),
+    ] {
+        one.settle();
+        one.now += 1;
+        ack(&mut one, 2, status, 0);
+        let peer = &one.core.peers[&2];
+        let until = Some(one.now + timeouts * T_MAX);
+        assert_eq!(peer.answer_deadline(T_MAX), until, "{status:?}");
+        assert_eq!((peer.last_contact, peer.unanswered_since), (one.now, None));
+    }
 }
 
 #[test]
