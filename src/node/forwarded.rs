@@ -150,4 +150,27 @@ mod tests {
         assert_eq!(late.try_recv(), Ok(Err(NO_RESPONSE)));
         assert!(!all.any() && lock(&all.inner).outcomes.is_empty());
     }
+
+    #[test]
+    fn h3_outcomes_are_kept_from_the_oldest_open_ticket_on_and_up_to_a_limit() {
+        let all = ForwardedProposals::<u64>::default();
+        let apply = |first, last| {
+            let outcomes = (first..=last).map(|index| (LogId::new(1, index), Ok(None)));
+            all.applied(last, outcomes);
+        };
+        let kept = || {
+            let outcomes = &lock(&all.inner).outcomes;
+            (outcomes.keys().next().copied(), outcomes.len())
+        };
+        let older = all.sending();
+        apply(1, 3);
+        let newer = all.sending();
+        apply(4, 5);
+        assert_eq!(kept(), (Some(1), 5));
+        all.answered(older, None);
+        assert_eq!(kept(), (Some(4), 2));
+        apply(6, 4 + KEPT as u64);
+        assert_eq!(kept(), (Some(5), KEPT));
+        assert!(newer == 3 && all.any());
+    }
 }

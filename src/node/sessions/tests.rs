@@ -136,6 +136,7 @@ fn f4_a_session_that_is_kept_outlives_its_quiet_time_and_one_that_is_not_does_no
     assert_eq!(table.len(), 1);
     assert!(table.keep(1, 400) && !table.keep(1, 501));
     assert!(!table.keep(99, 502));
+    assert!(table.open(3, 600) && !table.close(3, 701), "it has expired");
 }
 
 #[test]
@@ -199,4 +200,8 @@ fn damaged_tables_are_refused() {
     assert!(why.contains("version 2"), "{why}");
     let longer = [bytes.as_slice(), &[0]].concat();
     Sessions::decode(LIMITS, &longer).expect_err("something follows");
+    let mut twice = [&bytes[..], &bytes[13..]].concat();
+    twice[9] = 2;
+    let why = Sessions::decode(LIMITS, &twice).expect_err("one ID twice");
+    assert!(why.contains("twice"), "{why}");
 }

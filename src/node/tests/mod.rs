@@ -1,11 +1,13 @@
 //! The driver, three at a time in virtual time.
 
+mod answers;
 mod auto_join;
 mod bed;
 mod durability;
 mod failures;
 mod figures;
 mod forwarding;
+mod handle;
 mod installs;
 mod interleavings;
 mod members;
@@ -13,6 +15,7 @@ mod ordering;
 mod pending;
 mod pipelines;
 mod quarantine;
+mod reporting;
 mod sessions;
 mod slow;
 mod smoke;

@@ -67,6 +67,31 @@ fn f3_a_stream_changes_its_route_only_between_answers() {
     assert_eq!(StreamPosition::next_of(&line).forward_to(2), None);
 }
 
+#[test]
+fn f3_a_stream_does_not_follow_to_another_leader_while_a_proposal_is_under_way() {
+    let stream = Arc::<OrderedStream>::default();
+    let [first, second, third] = [(); 3].map(|()| StreamPosition::next_of(&stream));
+    assert!(first.forward_to(2).is_some());
+    assert_eq!([second.forward_to(3), third.forward_to(2)], [None, None]);
+    // Nor back to its former leader, from the log of this node.
+    let stream = Arc::<OrderedStream>::default();
+    let [there, here, back] = [(); 3].map(|()| StreamPosition::next_of(&stream));
+    assert!(there.forward_to(2).is_some());
+    there.settle(true);
+    assert!(here.may_append());
+    assert_eq!(back.forward_to(2), None);
+}
+
+#[test]
+fn f3_idle_streams_continue_while_there_is_room() {
+    let mut streams = PeerStreams::default();
+    for place in 0..2 {
+        for number in 1..=REMEMBERED as u64 {
+            assert!(streams.enter(1, at(number, place)).is_some(), "{number}");
+        }
+    }
+}
+
 /// A thread took its position before another, and reached the driver after it: the difference underflowed.
 #[test]
 fn f3_a_position_that_arrives_late_is_refused() {

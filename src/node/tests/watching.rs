@@ -21,7 +21,7 @@ use crate::node::{NodeView, NodeWatch};
 const SECOND: u64 = 1_000_000;
 
 /// What a future has at once, if anything.
-fn at_once<T>(future: impl Future<Output = T>) -> Option<T> {
+pub(super) fn at_once<T>(future: impl Future<Output = T>) -> Option<T> {
     let mut context = Context::from_waker(Waker::noop());
     match pin!(future).poll(&mut context) {
         Poll::Ready(value) => Some(value),
@@ -255,7 +255,17 @@ fn metrics_equal_the_status() {
         assert_eq!(figures.of("commit_duration_seconds", node), batches);
         assert_eq!(batches > 0, leads);
         assert_eq!(figures.of("digest_mismatches_total", node), 0);
+        let applies = figures.of("apply_duration_seconds", node);
+        assert!(applies > 0 && applies == figures.of("apply_batch_entries", node));
+        let synced = figures.of("log_synced_bytes_total", node);
+        assert!(synced > figures.of("log_entry_bytes_total", node));
+        assert!((1..20).contains(&figures.of("log_meta_updates_total", node)));
     }
+    bed.node_mut(leader).disk_stalls = true;
+    drop(bed.propose(leader, "d"));
+    bed.run(SECOND, |_| false);
+    let waited = figures.gauge("log_oldest_unsynced_seconds", leader);
+    assert!((0.5..=1.0).contains(&waited), "{waited}");
 }
 
 #[test]
