@@ -8,6 +8,8 @@ mod apply;
 mod auto_join;
 mod events;
 mod forwarding;
+#[cfg(any(test, feature = "sim"))]
+pub(crate) mod invariants;
 mod membership;
 mod network;
 mod proposals;

@@ -19,6 +19,7 @@ use crate::node::applier::{Applier, ApplyJob};
 use crate::node::builder::settings;
 use crate::node::clock::{Clock, Now};
 use crate::node::context::NodeContext;
+use crate::node::driver::invariants::DriverObserver;
 use crate::node::driver::{ApplySink, Driver, Parts, SnapshotParts, SnapshotSink};
 use crate::node::inbox::{Inbox, Queues, Request};
 use crate::node::one_thread::{CLUSTER, identity, log_sink};
@@ -65,6 +66,7 @@ pub(crate) struct Process<S: StateMachine> {
     pub(crate) me: ReplicaId,
     pub(crate) shared: Arc<NodeContext<S>>,
     pub(crate) driver: Driver<S, Memory, Endpoint>,
+    observer: DriverObserver,
     applier: Applier<S>,
     /// Its state was corrupted on purpose.
     pub(crate) diverged: bool,
@@ -231,6 +233,7 @@ impl<S: StateMachine> Host<S> {
         self.process = Some(Box::new(Process {
             me,
             applier: Applier::alone(Arc::clone(&shared)),
+            observer: DriverObserver::new(&driver),
             driver,
             shared,
             diverged: false,
@@ -425,6 +428,12 @@ impl<S: StateMachine> Process<S> {
         self.last_burst = mono;
         let wall = EPOCH + now + skew;
         self.deadline = self.driver.turn(Now { mono, wall }, &mut queues);
+    }
+
+    /// S31: the status, the events, the log and the driver's memory agree with the core after the last burst.
+    pub(crate) fn check_driver(&mut self) -> Result<(), String> {
+        let checked = (self.observer).check(&self.driver, self.last_burst, self.deadline);
+        checked.map_err(|what| format!("S31: {} {what}", self.me))
     }
 
     /// Runs a background task.

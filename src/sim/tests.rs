@@ -328,3 +328,20 @@ fn commands_are_answered_while_a_snapshot_takes_seconds() {
         assert!(acked > 5, "{acked} commands are answered until {end}");
     }
 }
+
+/// The monotonic clock may have missed a pause of the machine.
+#[test]
+fn a9_a_step_of_the_wall_clock_ends_a_lease_until_the_next_heartbeats() {
+    let mut world = World::new(LedgerWorkload, quiet(8, &[]));
+    let leased = |world: &World<LedgerWorkload>| {
+        let mut processes = world.hosts.iter().filter_map(|it| it.process.as_deref());
+        processes.any(|it| it.shared.lease_index(|| it.last_burst).is_some())
+    };
+    for _ in 0..2 {
+        assert_eq!(world.run(world.now + 2_000_000, leased), Ok(true));
+        let leader = world.leader().expect("a leader");
+        world.host(leader).skew += 1_000_000;
+        let ended = world.run(world.now + 60_000, |world| !leased(world));
+        assert_eq!(ended, Ok(true));
+    }
+}

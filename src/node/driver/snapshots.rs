@@ -2,6 +2,8 @@
 //! everything that waits for a disk.
 
 mod compaction;
+#[cfg(any(test, feature = "sim"))]
+mod invariants;
 mod receiving;
 mod sending;
 mod store;
@@ -21,6 +23,8 @@ use crate::state_machine::StateMachine;
 use crate::types::{LogId, LogIndex, Micros};
 use crate::wal::Medium;
 use compaction::Tail;
+#[cfg(any(test, feature = "sim"))]
+pub(super) use invariants::SnapshotObserver;
 use receiving::Receiving;
 use sending::Sending;
 use store::StoreSnapshots;

@@ -118,12 +118,17 @@ fn a_removed_node_is_not_added_and_reported_once() {
     wipe(&mut bed, node);
     bed.run(20 * SECOND, |_| false);
     assert!(committed(&bed, leader).learners.is_empty());
-    let told = told(&mut events);
+    let first = told(&mut events);
     let wiped = me(&bed, node);
     assert!(
-        matches!(&told[..], [NodeEvent::LeftOut { who, .. }] if *who == wiped),
-        "{told:?}"
+        matches!(&first[..], [NodeEvent::LeftOut { who, .. }] if *who == wiped),
+        "{first:?}"
     );
+    for isolated in [true, false] {
+        bed.hub.isolate(node, isolated);
+        bed.run(3 * SECOND, |_| false);
+    }
+    assert_eq!(told(&mut events), first, "once more after it was away");
 }
 
 #[test]

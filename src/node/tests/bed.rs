@@ -17,17 +17,18 @@ use crate::network::{
 };
 use crate::node::clock::Now;
 use crate::node::driver::SnapshotSink;
+use crate::node::driver::invariants::DriverObserver;
 use crate::node::envelope::{InSession, encode};
 use crate::node::inbox::{Inbox, Queues, Request};
 use crate::node::one_thread::{OneThread, identity, log_sink};
 use crate::node::pending::{PendingProposal, Reply};
 use crate::node::replica_state::ReplicaState;
 use crate::node::restore::restore_replica;
-use crate::node::snapshotter::{SnapshotJob, Snapshotter};
+use crate::node::snapshotter::{SnapshotEvent, SnapshotJob, Snapshotter};
 use crate::node::system_entry::SystemEntry;
 use crate::snapshot::{SnapshotFolder, SnapshotOptions};
 use crate::state_machine::{ApplyContext, CommandError, Frozen, RestoreError, StateMachine};
-use crate::types::{EntryKind, LogIndex, Micros, NodeId, ReplicaId};
+use crate::types::{EntryKind, LogId, LogIndex, Micros, NodeId, ReplicaId};
 use crate::wal::{
     Crash, Lane, LogOptions, LogStorage, Medium, Memory, MemoryDisk, Stepper, SyncPolicy,
 };
@@ -37,7 +38,7 @@ pub(super) static BEGUN: AtomicBool = AtomicBool::new(false);
 pub(super) static LET_GO: AtomicBool = AtomicBool::new(false);
 
 /// Remembers every command, for "nap N" only after N milliseconds. Refuses none; panics at "panic", having changed nothing, at "half" half
-/// way, and at "blind" only when it is looked at.
+/// way, and at "blind" only when it is looked at. After "due" another such command is always due.
 #[derive(Clone, Default)]
 pub(super) struct Journal(Vec<String>);
 
@@ -91,6 +92,11 @@ impl StateMachine for Journal {
         Arc::new(self.0.clone())
     }
 
+    fn due(&self, time_us: Micros) -> Option<String> {
+        let last = self.0.last()?;
+        last.starts_with("due").then(|| format!("due {time_us}"))
+    }
+
     fn freeze(&self) -> Box<dyn Frozen> {
         Box::new(self.clone())
     }
@@ -139,6 +145,7 @@ pub(super) struct Recording {
     told: Told,
     bulk: Bulk,
     dialled: Dialled,
+    alternatives: Dialled,
 }
 
 impl RaftNetwork for Recording {
@@ -160,6 +167,10 @@ impl RaftNetwork for Recording {
         assert_eq!(nodes.len(), peers.len(), "one address for each node");
         *self.dialled.lock().expect("dialled") = peers.to_vec();
         self.inner.set_peers(peers);
+    }
+
+    fn set_other_addresses(&mut self, others: &[PeerAddress]) {
+        *self.alternatives.lock().expect("alternatives") = others.to_vec();
     }
 
     fn set_local(&mut self, facts: &LocalFacts) {
@@ -198,6 +209,9 @@ pub(super) struct Node {
     pub(super) told: Told,
     bulk: Bulk,
     pub(super) dialled: Dialled,
+    /// Other addresses at which it tries them.
+    pub(super) alternatives: Dialled,
+    observer: DriverObserver,
     stepper: Stepper,
     snapshotter: Snapshotter<<Memory as Medium>::Files>,
     snapshot_jobs: mpsc::Receiver<SnapshotJob>,
@@ -209,6 +223,8 @@ pub(super) struct Node {
     /// Nor is a snapshot of its own written, which waits in `stalled`.
     pub(super) writing_stalls: bool,
     stalled: Option<SnapshotJob>,
+    /// Writing one fails while this is set.
+    pub(super) writing_fails: bool,
     /// It looks at what came in, and its disk syncs, once in so long.
     pub(super) pace: Micros,
     pub(super) next_turn: Micros,
@@ -250,10 +266,25 @@ impl Node {
         self.deadline.max(self.next_turn).min(work).min(turn)
     }
 
+    /// Files of snapshots that the state has reached, other than the newest.
+    fn replaced_snapshots(&self) -> usize {
+        let files = SnapshotFolder::new(self.driver.log().files()).list();
+        let (newest, applied) = (
+            self.shared.published().snapshot,
+            self.shared.applied_index(),
+        );
+        let replaced = |last: &LogId| last.index <= applied && Some(*last) != newest;
+        files.into_iter().flatten().filter(replaced).count()
+    }
+
     /// Writes, reads and receives snapshots.
     fn work_on_snapshots(&mut self) {
         while let Ok(job) = self.snapshot_jobs.try_recv() {
             match job {
+                SnapshotJob::Write(_) if self.writing_fails => {
+                    let event = SnapshotEvent::Written(Err("told to".to_owned()));
+                    self.shared.inbox.put(|queues| queues.snapshots.push(event));
+                }
                 SnapshotJob::Write(_) => self.stalled = Some(job),
                 _ => self.snapshotter.push(job),
             }
@@ -273,13 +304,17 @@ impl Node {
 
     /// Does the work that is due. Whether there was any.
     fn work_at(&mut self, now: Micros) -> bool {
-        let mut busy = false;
+        let (mut busy, before) = (false, self.shared.applied_index());
         while now >= self.next_work && self.work() {
             busy = true;
             self.next_work = now + self.apply_pace;
             if self.apply_pace > 0 {
                 self.deadline = now; // as the wake-up of a driver that holds entries back
             }
+        }
+        if self.shared.applied_index() > before && self.driver.awaits_applier() {
+            let woken = self.shared.inbox.put(|queues| queues.turn);
+            assert!(woken, "the driver waits for the applier and sleeps on");
         }
         busy
     }
@@ -323,6 +358,7 @@ impl Drop for Bed {
                 let bulk = node.bulk.lock().expect("bulk").len();
                 let mut in_use = node.driver.in_use();
                 in_use.push(("bulk connections that are wanted", bulk));
+                in_use.push(("replaced snapshots", node.replaced_snapshots()));
                 resting.look(in_use)
             });
             // Each has to be looked at.
@@ -379,7 +415,7 @@ impl Bed {
         let inbox: Arc<Inbox<usize>> = Arc::default();
         let (log, stepper) = self.open_log(id, &inbox);
         let (sent, told, bulk) = (Sent::default(), Told::default(), Bulk::default());
-        let dialled = Dialled::default();
+        let (dialled, alternatives) = (Dialled::default(), Dialled::default());
         let plug_in = |me, facts: &LocalFacts, sink| Recording {
             inner: self.hub.attach(me, facts.clone(), sink),
             moved: Arc::clone(&self.moved),
@@ -387,6 +423,7 @@ impl Bed {
             told: Arc::clone(&told),
             bulk: Arc::clone(&bulk),
             dialled: Arc::clone(&dialled),
+            alternatives: Arc::clone(&alternatives),
         };
         let place = (id, self.founders, self.now);
         let (jobs, snapshot_jobs) = mpsc::channel();
@@ -394,12 +431,15 @@ impl Bed {
         let sink = Box::new(move |job| drop(jobs.send(job)));
         let snapshots = (self.snapshots.clone(), sink as SnapshotSink);
         let node = OneThread::start(log, Journal::default(), inbox, place, snapshots, plug_in);
+        let node = node.expect("a state");
         self.nodes[id as usize - 1] = Some(Node {
-            node: node.expect("a state"),
+            observer: DriverObserver::new(&node.driver),
+            node,
             sent,
             told,
             bulk,
             dialled,
+            alternatives,
             stepper,
             snapshotter: Snapshotter::new(folder, Box::new(|_| Ok(()))),
             snapshot_jobs,
@@ -408,6 +448,7 @@ impl Bed {
             room_stalls: false,
             writing_stalls: false,
             stalled: None,
+            writing_fails: false,
             pace: 0,
             next_turn: 0,
             apply_pace: 0,
@@ -594,6 +635,8 @@ impl Bed {
             }
             busy = true;
             node.deadline = node.driver.turn(now, &mut queues);
+            let checked = (node.observer).check(&node.node.driver, self.now, node.deadline);
+            assert_eq!(checked, Ok(()), "node {}", node.shared.me.node);
             node.next_turn = self.now + node.pace;
             node.work_at(self.now);
         }

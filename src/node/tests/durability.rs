@@ -3,6 +3,7 @@
 use tokio::sync::oneshot;
 
 use super::bed::{Answer, Bed, led};
+use super::quarantine::restart;
 use crate::config::limits;
 use crate::core::{AppendStatus, Heartbeat, Message, ReadIndexReply};
 use crate::entry::EntryBatch;
@@ -149,7 +150,11 @@ fn f5_a_late_answer_to_a_read_counts() {
     };
     let sent = bed.node(node).sent.lock().expect("sent").clone();
     let asked: Vec<_> = sent.iter().filter_map(asked).collect();
-    assert!(asked.len() > 1, "the answer could be lost");
+    assert_eq!(
+        asked.len(),
+        3,
+        "again after two heartbeats without an answer"
+    );
     let (id, index) = (asked[0], Some(1));
     hears(
         &mut bed,
@@ -464,4 +469,7 @@ fn e11_the_first_configuration_is_announced_once_durable() {
     );
     bed.node_mut(1).disk_stalls = false;
     assert!(bed.run(SECOND, |bed| members(bed) > 0));
+    restart(&mut bed, &[1]);
+    let facts = bed.node(1).told.lock().expect("told").pop().expect("facts");
+    assert_eq!(facts.meta_seq, bed.node(1).driver.log().meta_seq());
 }

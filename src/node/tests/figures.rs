@@ -8,6 +8,7 @@ use super::failures::Alone;
 use super::members::change;
 use super::watching::{Figures, drain};
 use crate::core::Change;
+use crate::error::ChangeError;
 use crate::labels::NodeLabels;
 use crate::node::event_loop;
 use crate::node::events::NodeEvent;
@@ -132,4 +133,60 @@ fn leases_that_ran_out_are_counted_by_kind() {
     });
     assert_eq!(figures.of("leases_expired_total", "4/sidecar"), 3);
     assert_eq!(figures.of("leases_expired_total", "4/service"), 5);
+}
+
+#[test]
+fn gauges_of_waiting_proposals_rise_and_fall_each_time() {
+    let figures = Figures::default();
+    let (mut bed, leader) = metrics::with_local_recorder(&figures, led);
+    let gauges = || ["proposals_queued", "uncommitted_bytes"].map(|it| figures.gauge(it, leader));
+    for count in [3, 2] {
+        let written = |bed: &Bed| bed.node(leader).driver.log().counters().entry_bytes;
+        let before = written(&bed);
+        (1..=3).for_each(|node| bed.node_mut(node).disk_stalls = true);
+        (0..count).for_each(|_| drop(bed.propose(leader, "a")));
+        assert!(bed.run(SECOND / 5, |_| gauges() != [0.0; 2]));
+        let bytes = written(&bed) - before;
+        assert_eq!(gauges(), [f64::from(count), bytes as f64]);
+        (1..=3).for_each(|node| bed.node_mut(node).disk_stalls = false);
+        bed.run(SECOND, |_| false);
+        assert_eq!(gauges(), [0.0; 2]);
+    }
+}
+
+#[test]
+fn elections_and_refusals_are_counted_where_they_happen() {
+    let figures = Figures::default();
+    let (mut bed, leader) = metrics::with_local_recorder(&figures, led);
+    let (next, voter) = (leader % 3 + 1, (leader + 1) % 3 + 1);
+    let names = [
+        "elections_started_total",
+        "hand_overs_total",
+        "hand_overs_failed_total",
+        "changes_refused_total",
+    ];
+    let counted = |node| names.map(|name| figures.of(name, node));
+    let before = [leader, next, voter].map(counted);
+    next_leader(&mut bed, leader);
+    bed.hand_over(voter, None);
+    let refused = change(&mut bed, voter, Change::Remove(next));
+    assert_eq!(refused, Some(Err(ChangeError::NotLeader)));
+    let after = [leader, next, voter].map(counted);
+    let rise = [0, 1, 2].map(|node| [0, 1, 2, 3].map(|nth| after[node][nth] - before[node][nth]));
+    assert_eq!(rise, [[0, 1, 0, 0], [1, 0, 0, 0], [0, 0, 1, 1]]);
+}
+
+#[test]
+fn g1_states_without_a_majority_are_reported_by_the_leader_and_stop_no_node() {
+    let figures = Figures::default();
+    let (mut bed, leader) = metrics::with_local_recorder(&figures, led);
+    let index = bed.node(leader).shared.commit_index();
+    (1..=3).for_each(|node| bed.node(node).shared.digests.note(index, node.into()));
+    bed.run(2 * SECOND, |_| false);
+    for node in 1..=3 {
+        let (shown, leads) = (bed.node(node).shared.published(), node == leader);
+        let mismatches = figures.of("digest_mismatches_total", node);
+        assert_eq!(mismatches, u64::from(leads));
+        assert_eq!((shown.advice.is_some(), &shown.failure), (leads, &None));
+    }
 }

@@ -250,8 +250,19 @@ fn the_configuration_follows_a_member_that_is_found_at_its_new_address_only() {
     let moved = |bed: &Bed| entry(bed, leader, member).peer_address == format!("node-{member}:1");
     assert!(!bed.run(20 * SECOND, moved), "not before it is found there");
     assert!(advice(&bed).is_some_and(|advice| advice.contains(&command)));
+    let alternatives = |bed: &Bed| {
+        let all = bed.node(leader).alternatives.lock().expect("alternatives");
+        all.iter().map(|it| it.address.clone()).collect::<Vec<_>>()
+    };
+    assert_eq!(alternatives(&bed), [format!("node-{member}:1")]);
+    find_moved(&bed, member);
+    bed.moved.lock().expect("moved")[0].1.peer_address = "other:1".to_owned();
+    bed.run(10 * SECOND, |_| false);
+    let address = entry(&bed, leader, member).peer_address;
+    assert_eq!(address, "old:1", "the member does not offer that one");
     find_moved(&bed, member);
     assert!(bed.run(10 * SECOND, moved));
+    assert!(alternatives(&bed).is_empty());
     assert_eq!(entry(&bed, leader, member).client_endpoint, "https://new:2");
     assert!(bed.run(SECOND, |bed| advice(bed).is_none()));
     for id in 1..=3 {

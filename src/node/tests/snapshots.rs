@@ -18,7 +18,7 @@ use crate::wal::{
 const SECOND: u64 = 1_000_000;
 
 /// Puts a snapshot on the disk, as receiving one does.
-fn receive(disk: &MemoryDisk, head: &SnapshotHead) -> SnapshotFolder<MemoryDisk> {
+pub(super) fn receive(disk: &MemoryDisk, head: &SnapshotHead) -> SnapshotFolder<MemoryDisk> {
     let folder = SnapshotFolder::new(&Arc::new(disk.clone()));
     let frozen = FrozenReplica {
         sessions: Sessions::default(),
@@ -26,6 +26,7 @@ fn receive(disk: &MemoryDisk, head: &SnapshotHead) -> SnapshotFolder<MemoryDisk>
     };
     let written = folder.write(head, Box::new(frozen), &mut |_| Ok(()));
     written.expect("written");
+    folder.sync_written().expect("synced");
     folder.name_written(head.last).expect("named");
     folder.sync_names().expect("synced");
     folder

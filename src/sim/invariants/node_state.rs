@@ -242,6 +242,7 @@ impl<S: StateMachine> Process<S> {
             "sessions that are miscounted",
             counted.abs_diff(self.sessions()),
         ));
+        all.push(("unused exports", self.driver.has_unused_export().into()));
         all
     }
 }

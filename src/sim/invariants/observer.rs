@@ -40,6 +40,7 @@ impl<W: Workload> World<W> {
         self.check_network_settings(at)?;
         self.check_memory(at)?;
         self.check_promises(at, sent)?;
+        self.live(at).check_driver()?;
         self.poll(at)
     }
 

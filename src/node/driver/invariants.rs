@@ -1,0 +1,285 @@
+//! What has to be true after every turn: the status, the events, the log and the driver's own memory agree with the
+//! core. The simulator and the tests in virtual time check it.
+
+use std::pin::pin;
+use std::task::{Context, Poll, Waker};
+
+use super::snapshots::SnapshotObserver;
+use super::{Driver, STATUS_INTERVAL};
+use crate::network::RaftNetwork;
+use crate::node::events::{EventsError, NodeEvent, NodeEvents};
+use crate::node::status::SnapshotCounters;
+use crate::state_machine::StateMachine;
+use crate::types::{LogId, LogIndex, Micros, Term};
+use crate::wal::Medium;
+
+/// Follows one driver from turn to turn.
+pub(crate) struct DriverObserver {
+    events: NodeEvents,
+    heard: Heard,
+    /// The log's last entry and the counters after the previous turn.
+    before: (LogId, SnapshotCounters),
+    /// When the whole status was last up to date.
+    current_at: Micros,
+    repairing: bool,
+    snapshots: SnapshotObserver,
+}
+
+/// What a listener knows from the events alone.
+#[derive(Debug, Default)]
+struct Heard {
+    leads: Option<Term>,
+    leading: Option<Term>,
+    configured: LogIndex,
+    disk_stalls: bool,
+    failed: bool,
+    advice: Option<String>,
+    taken: u64,
+    installed: u64,
+    /// The lowest index that was dropped in this turn.
+    truncated: Option<LogIndex>,
+}
+
+/// The first of these statements that is false.
+pub(super) fn first_false<const N: usize>(all: [(&'static str, bool); N]) -> Option<&'static str> {
+    all.into_iter().find(|(_, holds)| !holds).map(|it| it.0)
+}
+
+impl Heard {
+    /// Returns whether the event may follow the earlier ones.
+    fn add(&mut self, event: &NodeEvent) -> bool {
+        match *event {
+            NodeEvent::BecameLeader { term } => return self.leads.replace(term).is_none(),
+            NodeEvent::SteppedDown { term, .. } => return self.leads.take() == Some(term),
+            NodeEvent::Leading { term } => {
+                return self.leading.replace(term) < Some(term) && self.leads == Some(term);
+            }
+            NodeEvent::DiskStalls => return !std::mem::replace(&mut self.disk_stalls, true),
+            NodeEvent::DiskAnswers => return std::mem::take(&mut self.disk_stalls),
+            NodeEvent::Configured { index, .. } => self.configured = index,
+            NodeEvent::Truncated { from } => {
+                self.truncated = Some(self.truncated.map_or(from, |other| other.min(from)));
+            }
+            NodeEvent::SnapshotTaken { .. } => self.taken += 1,
+            NodeEvent::SnapshotInstalled { .. } => self.installed += 1,
+            NodeEvent::StateMachineStopped { .. } => {
+                return !std::mem::replace(&mut self.failed, true);
+            }
+            NodeEvent::Advice(ref text) => self.advice = Some(text.clone()),
+            NodeEvent::Failed(_) => self.failed = true,
+            _ => {}
+        }
+        true
+    }
+}
+
+impl DriverObserver {
+    /// To be called before the driver's first turn.
+    pub(crate) fn new<S: StateMachine, M: Medium, N: RaftNetwork>(
+        driver: &Driver<S, M, N>,
+    ) -> Self {
+        Self {
+            events: driver.shared.events.listen(),
+            heard: Heard {
+                configured: driver.core.configured_at(),
+                advice: driver.advice.clone(),
+                ..Heard::default()
+            },
+            before: (driver.core.last(), SnapshotCounters::default()),
+            current_at: 0,
+            repairing: driver.core.is_repairing(),
+            snapshots: SnapshotObserver::default(),
+        }
+    }
+
+    /// Checks the turn at `now`, which returned `deadline`, before anything else has run.
+    pub(crate) fn check<S: StateMachine, M: Medium, N: RaftNetwork>(
+        &mut self,
+        driver: &Driver<S, M, N>,
+        now: Micros,
+        deadline: Micros,
+    ) -> Result<(), String> {
+        if driver.core.failed() && !driver.outputs.is_empty() {
+            // It failed at the end of this turn, and reports that in the next.
+            return Ok(());
+        }
+        self.listen()?;
+        let stale = driver.stale_status();
+        if stale.is_none() {
+            self.current_at = now;
+        }
+        let stale = stale.filter(|_| now >= self.current_at + STATUS_INTERVAL);
+        let wrong = driver.wrong_status().or(stale);
+        let mut wrong = wrong.or_else(|| self.wrong_events(driver));
+        if !driver.core.failed() {
+            let wrong_snapshots = self.snapshots.check(driver, now);
+            wrong = (wrong.or(wrong_snapshots)).or_else(|| driver.wrong_memory(now, deadline));
+        }
+        self.repairing = driver.core.is_repairing();
+        self.before = (driver.core.last(), driver.snapshots.counters());
+        wrong.map_or(Ok(()), |what| Err(format!("is wrong about {what}")))
+    }
+
+    fn listen(&mut self) -> Result<(), String> {
+        self.heard.truncated = None;
+        while let Some(event) = self.next_event() {
+            let event = event.map_err(|why| format!("has too many events in a turn: {why}"))?;
+            if !self.heard.add(&event) {
+                return Err(format!("reports {event:?} out of order"));
+            }
+        }
+        Ok(())
+    }
+
+    fn next_event(&mut self) -> Option<Result<NodeEvent, EventsError>> {
+        // A simulation may run inside a task, whose budget must not hold events back.
+        let next = pin!(tokio::task::coop::unconstrained(self.events.next()));
+        match next.poll(&mut Context::from_waker(Waker::noop())) {
+            Poll::Ready(event) => Some(event),
+            Poll::Pending => None,
+        }
+    }
+
+    fn wrong_events<S: StateMachine, M: Medium, N: RaftNetwork>(
+        &self,
+        driver: &Driver<S, M, N>,
+    ) -> Option<&'static str> {
+        let (heard, core) = (&self.heard, &driver.core);
+        let (counters, (last, before)) = (driver.snapshots.counters(), self.before);
+        let leads = core.is_leader().then(|| core.term());
+        let leading = *driver.shared.leading.borrow();
+        let configured = core.is_blank() || heard.configured == core.configured_at();
+        // A store reports an install once it has imported the snapshot.
+        let imports = S::ON_DISK && driver.snapshots.under_way() > 0;
+        let installed = imports || heard.installed == counters.installed;
+        let kept = last.index <= core.log_start().index
+            || core.term_at(last.index) == Some(last.term)
+            || counters.installed > before.installed;
+        let truncated = heard.truncated.is_some_and(|from| from <= last.index);
+        // Advice ends with a repair. That about states that differ has no event.
+        let advised = driver.advice.as_ref().is_none_or(|text| {
+            let repaired = self.repairing && !core.is_repairing();
+            !repaired && (heard.advice.as_ref() == Some(text) || text.starts_with("the states"))
+        });
+        first_false([
+            ("its advice", advised),
+            ("events of elections", heard.leads == leads),
+            ("leading", leading.is_none() || heard.leading == leading),
+            ("events of configurations", configured),
+            ("events of stalls", heard.disk_stalls == driver.disk_stalls),
+            (
+                "events of failures",
+                heard.failed == driver.failure.is_some(),
+            ),
+            ("events of own snapshots", heard.taken == counters.taken),
+            ("events of installs", installed),
+            ("events of truncations", kept || truncated),
+        ])
+    }
+}
+
+impl<S: StateMachine, M: Medium, N: RaftNetwork> Driver<S, M, N> {
+    /// Whether the driver has something to do once more entries are applied.
+    #[cfg(test)]
+    pub(crate) fn awaits_applier(&self) -> bool {
+        let runs = self.failure.is_none() && !self.stopping && !self.core.failed();
+        let begins = self.core.is_leader() && self.shared.leading.borrow().is_none();
+        runs && (begins || self.dispatched < self.core.commit())
+    }
+
+    /// The part of the status that every turn publishes.
+    fn wrong_status(&self) -> Option<&'static str> {
+        let (core, shared) = (&self.core, &self.shared);
+        let shown = shared.published();
+        let committed = core.committed_configuration().map(|it| it.0);
+        let serves = self.failure.is_none();
+        let lease = core.lease().filter(|_| serves).unwrap_or(0);
+        let holds = |at: Micros| shared.lease_index(|| at).is_some();
+        let applied_term = core.term_at(shared.applied_index());
+        let leading = applied_term.filter(|term| *term == core.term());
+        let leading = leading.filter(|_| core.is_leader() && serves && !self.stopping);
+        let members = shown.configuration.as_ref() == core.configuration();
+        let configured = core.is_blank() || shown.configured == core.configured_at();
+        first_false([
+            ("its role", shown.role == core.role()),
+            ("its term", shown.term == core.term()),
+            ("its leader", shown.leader == core.leader()),
+            ("its last entry", shown.last == core.last()),
+            ("its durable index", shown.durable == core.durable()),
+            ("its commit index", shared.commit_index() == core.commit()),
+            ("its configuration", members && configured),
+            (
+                "its committed configuration",
+                shown.committed.as_ref().map(|it| it.0) == committed,
+            ),
+            ("its failure", shown.failure == self.failure),
+            ("its shutdown", shown.stopping == self.stopping),
+            (
+                "its lease",
+                !holds(lease) && (lease == 0 || holds(lease - 1)),
+            ),
+            ("having caught up", *shared.leading.borrow() == leading),
+        ])
+    }
+
+    /// The part of the status that may lag by [`STATUS_INTERVAL`].
+    fn stale_status(&self) -> Option<&'static str> {
+        let (core, shown) = (&self.core, self.shared.published());
+        let members = core.configuration().into_iter().flat_map(|c| c.members());
+        let nodes = members.map(|member| member.replica.node);
+        let peers = nodes.filter_map(|node| Some((node, core.peer(node)?)));
+        let listed = (self.listed.iter()).filter(|_| core.configuration().is_none());
+        let connected = |node| core.peer(node).is_some_and(|peer| peer.connected);
+        let listed = listed.map(|it| (it.node, &it.address, connected(it.node)));
+        let awaited = (shown.awaited.iter()).map(|it| (it.node, &it.address, it.connected));
+        let stopped_at = core.quarantined().filter(|_| !core.failed());
+        first_false([
+            ("its peers", peers.eq(shown.peers.iter().copied())),
+            ("the nodes that it awaits", listed.eq(awaited)),
+            ("its syncs", shown.syncs == self.log.counters().syncs),
+            ("its log's start", shown.log_start == core.log_start()),
+            ("its repair", shown.repairing == core.is_repairing()),
+            ("where it stopped", shown.stopped_at == stopped_at),
+            ("its snapshot", shown.snapshot == self.snapshots.newest()),
+            ("its counters", shown.snapshots == self.snapshots.counters()),
+            ("a full disk", shown.disk_full == self.log.refuses_entries()),
+            ("a stalled disk", shown.disk_stalls == self.disk_stalls),
+            ("its advice", shown.advice == self.advice),
+        ])
+    }
+
+    fn wrong_memory(&self, now: Micros, deadline: Micros) -> Option<&'static str> {
+        let (core, log) = (&self.core, &self.log);
+        let in_log = (log.snapshot(), log.last(), log.hard_state());
+        let in_core = (core.log_start(), core.last(), core.hard_state());
+        let open = core.commit() + 1..=core.last().index;
+        let batches = || self.uncommitted.iter();
+        let uncommitted = batches().all(|it| it.bytes > 0 && open.contains(&it.last))
+            && batches().map(|it| it.bytes).sum::<usize>() == self.uncommitted_bytes;
+        let dispatched = self.dispatched <= core.commit()
+            && (self.backlog.back()).is_none_or(|(last, _)| *last == self.dispatched);
+        let awaited = self.transferring || self.transfer.is_some();
+        let transfer = !core.is_leader() || !awaited || core.is_transferring();
+        let queued = self.queued.iter().map(|proposal| proposal.deadline);
+        let timers = [
+            core.deadline(),
+            self.reads.deadline(),
+            self.snapshots.deadline(),
+        ];
+        let reads = self.reads.len() == 0 || self.reads.deadline() < Micros::MAX;
+        let wakes = reads && queued.chain(timers).all(|due| deadline <= due.max(now));
+        first_false([
+            ("its log", in_log == in_core),
+            ("its log's commit index", log.commit() >= core.commit()),
+            (
+                "what is applied",
+                core.applied() >= self.shared.applied_index(),
+            ),
+            ("what is uncommitted", uncommitted),
+            ("what the applier has", dispatched),
+            ("a change", self.change.is_none() || core.is_leader()),
+            ("a transfer", transfer),
+            ("its next turn", wakes),
+        ])
+    }
+}

@@ -1,0 +1,218 @@
+//! What callers are told when a leader stops, fails or loses its quorum, and when a node counts as caught up.
+
+use std::fmt::Debug;
+use std::sync::atomic::Ordering;
+
+use tokio::sync::oneshot;
+
+use super::bed::{Bed, led};
+use super::quarantine::{commit, restart};
+use crate::core::{Change, Message};
+use crate::error::{ProposeError, ReadError};
+use crate::node::inbox::{ReadWaiter, Request};
+use crate::types::{LogIndex, Micros, NodeId};
+
+const MILLI: Micros = 1_000;
+const SECOND: Micros = 1_000_000;
+
+/// Returns the name of a caller's outcome.
+type Caller = Box<dyn FnMut() -> String>;
+
+fn caller<T: 'static, E: Debug + 'static>(mut answer: oneshot::Receiver<Result<T, E>>) -> Caller {
+    Box::new(move || {
+        let text = match answer.try_recv() {
+            Ok(Ok(_)) => "Ok".to_owned(),
+            Ok(Err(why)) => format!("{why:?}"),
+            Err(none) => format!("{none:?}"),
+        };
+        text.chars().take_while(|it| it.is_alphabetic()).collect()
+    })
+}
+
+fn outcomes(callers: &mut [Caller]) -> String {
+    let all: Vec<_> = callers.iter_mut().map(|caller| caller()).collect();
+    all.join(" ")
+}
+
+impl Bed {
+    fn ask_to_read(
+        &self,
+        at: NodeId,
+        patience: Micros,
+    ) -> oneshot::Receiver<Result<LogIndex, ReadError>> {
+        let (reply, answer) = oneshot::channel();
+        let deadline = self.now + patience;
+        let inbox = &self.node(at).shared.inbox;
+        inbox.put(|queues| queues.reads.push(ReadWaiter { reply, deadline }));
+        answer
+    }
+
+    fn ask_to_remove(&self, at: NodeId, member: NodeId) -> Caller {
+        let (reply, answer) = oneshot::channel();
+        self.node(at).shared.inbox.request(Request::Change {
+            expected: None,
+            changes: vec![Change::Remove(member)],
+            reply,
+        });
+        caller(answer)
+    }
+
+    /// A proposal, a change, a transfer, another proposal and a read, each in a turn of its own.
+    fn ask_for_everything(&mut self, at: NodeId) -> [Caller; 5] {
+        [0, 1, 2, 3, 4].map(|nth| {
+            let asked = match nth {
+                0 | 3 => caller(self.propose(at, "a")),
+                1 => self.ask_to_remove(at, at % 3 + 1),
+                2 => {
+                    let (reply, answer) = oneshot::channel();
+                    let request = Request::HandOver { to: None, reply };
+                    self.node(at).shared.inbox.request(request);
+                    caller(answer)
+                }
+                _ => caller(self.ask_to_read(at, SECOND)),
+            };
+            self.run(MILLI, |_| false);
+            asked
+        })
+    }
+
+    /// The IDs of a follower's requests for a read index since the last call.
+    fn requested_reads(&self, at: NodeId) -> Vec<u64> {
+        let sent = std::mem::take(&mut *self.node(at).sent.lock().expect("sent"));
+        let id = |(_, message)| match message {
+            Message::ReadIndex(request) => Some(request.id),
+            _ => None,
+        };
+        sent.into_iter().filter_map(id).collect()
+    }
+}
+
+/// `Empty`: the caller still waits. The second list is for callers that come afterwards.
+#[test]
+fn f5_each_caller_is_told_how_its_leader_ended() {
+    let fail = Request::Fail("told to".to_owned());
+    for (end, waiting, later) in [
+        (None, "Unknown Stopped Stopped ShuttingDown Stopped", ""),
+        (
+            Some(Request::Shutdown),
+            "Empty Empty Empty ShuttingDown Stopped",
+            "ShuttingDown Stopped UnderWay ShuttingDown Stopped",
+        ),
+        (
+            Some(fail),
+            "Unknown Unknown Stopped Failed Failed",
+            "Failed Stopped Stopped Failed Failed",
+        ),
+    ] {
+        let (mut bed, leader) = led();
+        for other in (1..=3).filter(|node| *node != leader) {
+            bed.node_mut(other).next_turn = bed.now + 100 * MILLI;
+        }
+        let mut callers = bed.ask_for_everything(leader);
+        assert_eq!(outcomes(&mut callers), "Empty Empty Empty Empty Empty");
+        let shared = std::sync::Arc::clone(&bed.node(leader).shared);
+        let Some(request) = end else {
+            bed.stop(leader);
+            assert_eq!(outcomes(&mut callers), waiting);
+            assert!(shared.published().stopping && shared.leading.borrow().is_none());
+            continue;
+        };
+        shared.inbox.request(request);
+        bed.run(MILLI, |_| false);
+        assert_eq!(outcomes(&mut callers), waiting);
+        assert_eq!(outcomes(&mut bed.ask_for_everything(leader)), later);
+    }
+}
+
+/// No successor contacts it, so its callers must not wait for one.
+#[test]
+fn e5_a_leader_that_is_removed_under_load_lets_no_proposal_expire() {
+    let (mut bed, leader) = led();
+    for other in (1..=3).filter(|node| *node != leader) {
+        bed.node_mut(other).pace = 5 * MILLI;
+    }
+    let mut removal = bed.ask_to_remove(leader, leader);
+    let mut answers = Vec::new();
+    for _ in 0..60 {
+        answers.push(bed.propose(leader, "a"));
+        bed.run(MILLI, |_| false);
+    }
+    bed.run(100 * MILLI, |_| false);
+    assert_eq!(removal(), "Ok");
+    let all = answers
+        .iter_mut()
+        .map(|it| it.try_recv().expect("answered"));
+    let last = all.collect::<Vec<_>>().pop();
+    assert!(matches!(last, Some(Err(ProposeError::NotLeader(_)))));
+}
+
+#[test]
+fn f5_reads_share_few_requests_and_expire_while_the_leader_is_slow() {
+    let (mut bed, leader) = led();
+    let follower = leader % 3 + 1;
+    let mut earlier = 0;
+    for _ in 0..2 {
+        bed.node_mut(leader).next_turn = bed.now + 80 * MILLI;
+        let mut callers = [1, 900, 900, 900, 1, 900].map(|patience| {
+            let asked = caller(bed.ask_to_read(follower, patience * MILLI));
+            bed.run(MILLI, |_| false);
+            asked
+        });
+        let ids = bed.requested_reads(follower);
+        assert!(ids.len() == 4 && ids[0] > earlier, "{ids:?}");
+        assert!(ids.is_sorted_by(|one, next| one < next), "{ids:?}");
+        bed.run(60 * MILLI, |_| false);
+        let expired = "Deadline Empty Empty Empty Deadline Empty";
+        assert_eq!(outcomes(&mut callers), expired);
+        let last = bed.requested_reads(follower);
+        assert_eq!(last.len(), 1, "in place of the expired one: {last:?}");
+        bed.run(SECOND, |_| false);
+        assert_eq!(outcomes(&mut callers), "Closed Ok Ok Ok Closed Ok");
+        earlier = last[0];
+    }
+}
+
+#[test]
+fn c11_a_state_is_confirmed_as_soon_as_the_committed_entries_are_applied() {
+    let (mut bed, leader) = led();
+    let node = leader % 3 + 1;
+    commit(&mut bed, leader, "a");
+    let committed = bed.node(leader).shared.commit_index();
+    let confirmed = |bed: &Bed| bed.node(node).shared.confirmed.load(Ordering::Relaxed);
+    for applies in [false, true] {
+        restart(&mut bed, &[node]);
+        (bed.node(node).shared.confirmed).store(false, Ordering::Relaxed);
+        bed.node_mut(node).next_work = bed.now + SECOND + 7;
+        assert!(!bed.run(SECOND, confirmed), "nothing is applied");
+        assert_eq!(bed.requested_reads(node).len(), 1);
+        if applies {
+            let applied = |bed: &Bed| bed.node(node).shared.applied_index() >= committed;
+            assert!(bed.run(SECOND, applied) && confirmed(&bed));
+            bed.run(SECOND, |_| false);
+            assert_eq!(bed.requested_reads(node), [0; 0]);
+        }
+        bed.stop(node);
+        bed.start(node);
+        assert_eq!(bed.node(node).driver.log().closed_cleanly(), applies);
+    }
+}
+
+#[test]
+fn each_leader_proposes_what_is_due_once_a_second() {
+    let (mut bed, first) = led();
+    commit(&mut bed, first, "due");
+    for leader in [first % 3 + 1, first] {
+        let former = bed.leader().expect("a leader");
+        let before = bed.applied(former).len();
+        bed.hand_over(former, Some(leader));
+        for seconds in 0..3 {
+            bed.run(SECOND / 2, |_| false);
+            assert_eq!(bed.applied(leader).len(), before + seconds);
+            bed.run(SECOND / 2, |_| false);
+        }
+        bed.run(SECOND / 2, |_| false);
+        let due = bed.applied(leader).pop().expect("a command");
+        let log_time = bed.node(leader).shared.applied().time_us;
+        assert_eq!(due, format!("due {log_time}"));
+    }
+}

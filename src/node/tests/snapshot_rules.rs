@@ -1,0 +1,253 @@
+//! When snapshots are taken, what the log keeps, and how transfers go.
+
+use super::bed::{Bed, led, with_leader};
+use super::quarantine::{commit, equal, restart};
+use super::snapshots::receive;
+use super::watching::{Figures, drain};
+use crate::core::{Configuration, FEATURES, Message, SnapshotStatus};
+use crate::node::events::NodeEvent;
+use crate::node::inbox::Request;
+use crate::node::one_thread::CLUSTER;
+use crate::node::snapshotter::SnapshotEvent;
+use crate::snapshot::{SnapshotHead, SnapshotOptions, StoredSnapshot};
+use crate::types::{ClusterId, Incarnation, LogId, LogIndex, Micros, NodeId};
+use crate::wal::{Files, SyncPolicy};
+
+const MILLI: Micros = 1_000;
+const SECOND: Micros = 1_000_000;
+const ALL: [NodeId; 3] = [1, 2, 3];
+
+fn led_with(nodes: &[NodeId], edit: impl FnOnce(&mut SnapshotOptions)) -> (Bed, NodeId) {
+    let mut bed = Bed::new(nodes.len(), SyncPolicy::Sync);
+    edit(&mut bed.snapshots);
+    restart(&mut bed, nodes);
+    with_leader(bed)
+}
+
+impl Bed {
+    fn request_snapshot(&mut self, node: NodeId) {
+        let shared = &self.node(node).shared;
+        (shared.inbox).request(Request::Snapshot(shared.applied_index()));
+        self.run(200 * MILLI, |_| false);
+    }
+
+    fn log_start(&self, node: NodeId) -> LogIndex {
+        self.node(node).driver.core().log_start().index
+    }
+
+    /// The name of a node's only snapshot.
+    fn snapshot_file(&self, node: NodeId) -> String {
+        let mut names = self.disks[node as usize - 1].list().expect("names");
+        names.retain(|name| name.starts_with("snap-"));
+        assert_eq!(names.len(), 1, "{names:?}");
+        names.remove(0)
+    }
+
+    /// Commits commands one by one. Returns where `node` took snapshots.
+    fn snapshots_during(&mut self, node: NodeId, count: usize, bytes: usize) -> Vec<LogIndex> {
+        let mut events = self.node(node).shared.events.listen();
+        for _ in 0..count {
+            let leader = self.leader().expect("a leader");
+            commit(self, leader, &"x".repeat(bytes));
+            self.run(150 * MILLI, |_| false);
+        }
+        let taken = |event| match event {
+            NodeEvent::SnapshotTaken { last } => Some(last.index),
+            _ => None,
+        };
+        drain(&mut events).into_iter().filter_map(taken).collect()
+    }
+}
+
+/// Commands of 10,000 bytes are at indexes 3 to 16.
+#[test]
+fn snapshots_follow_the_thresholds_and_leave_a_tail() {
+    for (entries, bytes, times_last, expected) in [
+        (0, 0, 0, &[][..]),
+        (5, 0, 0, &[5, 10, 15]),
+        (0, 35_000, 0, &[6, 10, 14]),
+        (3, 35_000, 0, &[3, 6, 9, 12, 15]),
+        (9, 35_000, 0, &[6, 10, 14]),
+        (3, 0, 2, &[3, 6, 15]),
+    ] {
+        let (mut bed, node) = led_with(&[1], |it| {
+            (it.every_entries, it.every_bytes) = (entries, bytes);
+            (it.times_last, it.keep_tail_entries) = (times_last, 2);
+        });
+        assert_eq!(bed.snapshots_during(node, 14, 10_000), expected);
+        let start = expected.last().map_or(0, |last| last - 2);
+        assert_eq!(bed.log_start(node), start);
+    }
+    let (mut bed, node) = led_with(&[1], |it| {
+        (it.every_entries, it.times_last) = (6, 0);
+        (it.keep_tail_entries, it.keep_tail_bytes) = (5, 150_000);
+    });
+    assert_eq!(bed.snapshots_during(node, 4, 70_000), [6]);
+    assert_eq!(bed.log_start(node), 4, "two commands fit the tail");
+    restart(&mut bed, &[node]);
+    let (mut bed, node) = with_leader(bed);
+    assert_eq!(bed.snapshots_during(node, 6, 1), [12]);
+}
+
+#[test]
+fn a_snapshot_that_cannot_be_written_is_tried_again_each_second() {
+    let (mut bed, node) = led_with(&[1], |it| it.every_entries = 3);
+    let mut events = bed.node(node).shared.events.listen();
+    for requested in [false, true] {
+        bed.node_mut(node).writing_fails = true;
+        assert_eq!(bed.snapshots_during(node, 1, 1), [0; 0]);
+        if requested {
+            bed.request_snapshot(node);
+        }
+        bed.run(2 * SECOND + 200 * MILLI, |_| false);
+        let failed = |event: &NodeEvent| matches!(event, NodeEvent::SnapshotFailed { .. });
+        let heard = drain(&mut events);
+        assert!(heard.len() == 3 && heard.iter().all(failed), "{heard:?}");
+        bed.node_mut(node).writing_fails = false;
+        bed.run(3 * SECOND, |_| false);
+        let last = bed.node(node).shared.applied().id;
+        // The state has that snapshot already.
+        bed.request_snapshot(node);
+        assert_eq!(drain(&mut events), [NodeEvent::SnapshotTaken { last }]);
+    }
+}
+
+#[test]
+fn d6_only_a_leader_keeps_entries_for_a_silent_peer_and_not_for_long() {
+    let (mut bed, leader) = led_with(&ALL, |it| it.keep_for_peers_entries = 100);
+    let (away, follower) = (leader % 3 + 1, (leader + 1) % 3 + 1);
+    let held = bed.node(away).shared.applied_index();
+    bed.hub.isolate(away, true);
+    bed.snapshots_during(leader, 2, 1);
+    bed.request_snapshot(follower);
+    assert_eq!(bed.log_start(follower), held + 2);
+    bed.request_snapshot(leader);
+    bed.run(2 * SECOND, |_| false);
+    assert_eq!(bed.log_start(leader), held);
+    bed.run(SECOND, |_| false);
+    assert_eq!(bed.log_start(leader), held + 2);
+}
+
+#[derive(Clone, Copy, Debug, PartialEq)]
+enum Trouble {
+    Nothing,
+    Reconnect,
+    FileDamaged,
+    FileLost,
+}
+
+/// One node comes back by a snapshot again and again, at 20 ms for a chunk.
+#[test]
+fn d2_transfers_keep_their_rate_get_over_trouble_and_are_counted() {
+    use Trouble::{FileDamaged, FileLost, Nothing, Reconnect};
+    let figures = Figures::default();
+    let (mut bed, leader) = metrics::with_local_recorder(&figures, || {
+        led_with(&ALL, |it| {
+            (it.chunk_bytes, it.send_bytes_per_second) = (512, 512 * 50);
+            (it.every_entries, it.every_bytes, it.times_last) = (2, 0, 0);
+        })
+    });
+    let away = leader % 3 + 1;
+    let ended = |node, how| figures.of("snapshot_transfers_total", format!("{node}/{how}"));
+    for (nth, trouble) in (1..).zip([Nothing, Reconnect, FileDamaged, FileLost]) {
+        bed.hub.isolate(away, true);
+        let before = bed.node(away).driver.snapshot_counters();
+        bed.snapshots_during(leader, 2, 1_000);
+        let (name, disk) = (bed.snapshot_file(leader), &bed.disks[leader as usize - 1]);
+        let len = disk.size(&name).expect("a file");
+        match trouble {
+            FileDamaged => assert!(disk.rot(&name, len / 2, 1)),
+            FileLost => disk.remove(&name).expect("a file"),
+            Nothing | Reconnect => {}
+        }
+        let chunks = |bed: &Bed| bed.node(leader).driver.snapshot_counters().chunks_sent;
+        let first = chunks(&bed);
+        bed.hub.isolate(away, false);
+        assert!(
+            bed.run(5 * SECOND, |bed| chunks(bed) > first),
+            "{trouble:?}"
+        );
+        let begun = bed.now;
+        if trouble == Reconnect {
+            bed.run(30 * MILLI, |_| false);
+            bed.hub.isolate(away, true);
+            bed.hub.isolate(away, false);
+        }
+        let installed = |bed: &Bed| bed.node(away).driver.snapshot_counters().installed == nth;
+        assert!(bed.run(5 * SECOND, installed), "{trouble:?}");
+        if trouble != FileDamaged {
+            let count = len.div_ceil(512);
+            assert_eq!(chunks(&bed) - first, count, "{trouble:?}");
+            assert_eq!(bed.now - begun, (count - 1) * 20 * MILLI, "{trouble:?}");
+        }
+        bed.run(SECOND, |_| false);
+        assert_eq!(bed.snapshot_file(away), name);
+        let after = bed.node(away).driver.snapshot_counters();
+        assert_eq!(
+            after.taken, before.taken,
+            "thresholds count from the install"
+        );
+        assert_eq!((ended(leader, "sent"), ended(away, "received")), (nth, nth));
+        assert!(nth > 2 || ended(leader, "given_up") == 0);
+        assert_eq!(figures.gauge("snapshot_bytes", away), len as f64);
+    }
+    assert_eq!(ended(away, "damaged"), 1);
+    let taken = bed.node(leader).driver.snapshot_counters().taken;
+    assert_eq!(figures.of("snapshot_duration_seconds", leader), taken);
+}
+
+#[test]
+fn d4_a_received_snapshot_that_is_not_installed_is_answered_and_removed() {
+    use SnapshotStatus::{Installed, Refused};
+    let (mut bed, leader) = led();
+    let (from, node) = (bed.node(leader).shared.me, leader % 3 + 1);
+    let core = bed.node(node).driver.core();
+    let (held, current) = (core.last(), core.configuration().expect("one"));
+    let newer = Configuration {
+        feature_level: FEATURES.1 + 1,
+        ..Configuration::clone(current)
+    };
+    let sound = SnapshotHead {
+        cluster: CLUSTER,
+        genesis: core.genesis(),
+        last: LogId::new(held.term, 50),
+        configuration: (core.configured_at(), current.encode()),
+        ..SnapshotHead::default()
+    };
+    for (case, expected) in [
+        ("cluster", Refused),
+        ("genesis", Refused),
+        ("level", Refused),
+        ("configuration", Refused),
+        ("file", Refused),
+        ("file", Refused),
+        ("held", Installed),
+    ] {
+        let mut head = Box::new(sound.clone());
+        match case {
+            "cluster" => head.cluster = ClusterId([8; 16]),
+            "genesis" => head.genesis = Incarnation([8; 16]),
+            "level" => head.configuration.1 = newer.encode(),
+            "configuration" => head.configuration.1 = vec![0xff],
+            "held" => head.last = held,
+            _ => {}
+        }
+        let disk = bed.disks[node as usize - 1].clone();
+        let (folder, last, time_us) = (receive(&disk, &head), head.last, 0);
+        let sum = folder.sum(last).expect("a file");
+        assert!(case != "file" || disk.rot(&bed.snapshot_file(node), 0, 1));
+        let stored = StoredSnapshot { last, time_us, sum };
+        let event = SnapshotEvent::Received { from, stored, head };
+        (bed.node(node).shared.inbox).put(|queues| queues.snapshots.push(event));
+        bed.run(MILLI, |_| false);
+        let sent = std::mem::take(&mut *bed.node(node).sent.lock().expect("sent"));
+        let answer = sent.iter().rev().find_map(|(_, message)| match message {
+            Message::SnapshotAck(ack) => Some((ack.id, ack.status)),
+            _ => None,
+        });
+        assert_eq!(answer, Some((sum.id(), expected)), "{case}");
+        assert_eq!(folder.list().expect("names"), [], "{case}");
+    }
+    commit(&mut bed, leader, "a");
+    assert!(bed.run(SECOND, |bed| equal(bed, &ALL, &["a"])));
+}
