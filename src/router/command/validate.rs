@@ -122,8 +122,8 @@ impl Valid for String {
             }
             "health" => parse_health(self).map(drop),
             "service_type" => {
-                id(field, self)?;
-                kind(field, self)
+                kind(field, self)?;
+                id(field, self)
             }
             _ => id(field, self),
         }
