@@ -64,14 +64,15 @@ fn an_error_that_the_state_ignores_fails_the_snapshot() {
             io::BufWriter::with_capacity(2 * CHUNK, out).write_all(&vec![7; CHUNK + 1])
         }
     }
-    for (quota, whole) in [(u64::MAX, true), (1, false)] {
-        let mut left = quota;
-        let mut pace = move |_: usize| match left.checked_sub(1) {
-            Some(now) => {
-                left = now;
-                Ok(())
+    // Only one write fails: of the head, the full chunk, the rest or the end.
+    for (failing, whole) in (1..=5).map(|nth| (nth, nth == 5)) {
+        let mut writes = 0;
+        let mut pace = move |_: usize| {
+            writes += 1;
+            match writes == failing {
+                true => Err(io::Error::from(io::ErrorKind::StorageFull)),
+                false => Ok(()),
             }
-            None => Err(io::Error::from(io::ErrorKind::StorageFull)),
         };
         let disk = MemoryDisk::new();
         let written = write(&disk, "a", &head(), Box::new(Careless), &mut pace);

@@ -118,3 +118,24 @@ fn without_snapshots_a_log_that_begins_at_its_first_entry_needs_none() {
         "{why}"
     );
 }
+
+#[test]
+fn an_attempt_that_was_given_up_or_failed_leaves_nothing_behind() {
+    let (disk, last) = (MemoryDisk::new(), LogId::new(1, 20));
+    take(&disk, LogId::new(1, 10), "longer than the next one", 1);
+    let (folder, time_us) = (folder(&disk), 7);
+    let head = SnapshotHead {
+        last,
+        time_us,
+        ..SnapshotHead::default()
+    };
+    let sum = folder.write(&head, Box::new(Text("new")), &mut |_| Ok(()));
+    let sum = sum.expect("written");
+    folder.name_written(last).expect("named");
+    let mut stop = |_| Err(io::Error::other("the node stops"));
+    let stopped = folder.write(&head, Box::new(Text("newer")), &mut stop);
+    stopped.expect_err("stopped");
+    assert_eq!(disk.list().expect("names"), [name_of(last)]);
+    let chosen = folder.choose(last, |_| true, |_| Ok(()));
+    assert_eq!(chosen, Ok(Some(StoredSnapshot { last, time_us, sum })));
+}

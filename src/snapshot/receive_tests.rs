@@ -241,3 +241,28 @@ fn d2_no_part_of_another_snapshot_stays_beside_a_received_one() {
         assert_eq!(disk.list().expect("names"), [name_of(small.0.last)]);
     }
 }
+
+#[test]
+fn a_transfer_resumes_after_the_last_whole_chunk_on_disk() {
+    let (offered, _) = sent(1);
+    let (id, len, chunk) = (offered.sum.id(), offered.sum.len, CHUNK as u64);
+    for (on_disk, next) in [
+        (chunk - 1, 0),
+        (chunk + 1, chunk),
+        (len - 1, 5 * chunk),
+        (len + 1, 0),
+    ] {
+        let disk = MemoryDisk::new();
+        let written = disk.write(&partial_of(id), 0, &vec![9; on_disk as usize]);
+        written.expect("written");
+        let mut to = receiver(&disk);
+        assert_eq!(to.offer(offered).ok(), Some(Taken::Next(next)));
+        assert!(to.holds(id, next) && !to.holds(id, next + 1) && !to.holds(id + 1, 0));
+        let beyond = vec![9; (len - next) as usize + 1];
+        let taken = to.chunk(id, next, crc32fast::hash(&beyond), &beyond);
+        assert_eq!(taken.ok(), Some(Some(Taken::Next(next))), "beyond the end");
+        give_all(&mut to, &sent(1), 0..6);
+        let whole = to.check().expect("the disk works").is_some();
+        assert_eq!(whole, next == 0, "only what was on disk is wrong");
+    }
+}

@@ -20,7 +20,7 @@ use tonic::Status;
 
 use crate::support::scripted::{Call, Scripted, assert_idle, in_time};
 
-async fn session(nodes: &mut Scripted, client: &Client) -> Session {
+pub(crate) async fn session(nodes: &mut Scripted, client: &Client) -> Session {
     let (session, ()) = join!(client.open_session(), async {
         let opened = OpenSessionResponse { session: 1 };
         nodes.call("OpenSession").await.send(&opened);
@@ -29,7 +29,7 @@ async fn session(nodes: &mut Scripted, client: &Client) -> Session {
 }
 
 /// The ids of the next `count` commands of a stream.
-async fn commands(stream: &mut Call, count: usize) -> Vec<u64> {
+pub(crate) async fn commands(stream: &mut Call, count: usize) -> Vec<u64> {
     stream.accept();
     let mut ids = Vec::new();
     while ids.len() < count {
@@ -47,16 +47,16 @@ fn settle(stream: &mut Call, id: u64, outcome: Outcome) {
     stream.send(&ProposeStreamResponse { outcomes });
 }
 
-async fn settle_next(stream: &mut Call, outcome: Outcome) {
+pub(crate) async fn settle_next(stream: &mut Call, outcome: Outcome) {
     let id = commands(stream, 1).await[0];
     settle(stream, id, outcome);
 }
 
-fn applied() -> Outcome {
+pub(crate) fn applied() -> Outcome {
     Outcome::Response(Default::default())
 }
 
-fn leader_is(endpoint: &str) -> Outcome {
+pub(crate) fn leader_is(endpoint: &str) -> Outcome {
     Outcome::NotLeader(NotLeader {
         leader_endpoint: endpoint.to_owned(),
         ..NotLeader::default()

@@ -9,11 +9,10 @@ use conveyor_raft::proto::{
     Compacted, WatchChanges, WatchEnd, WatchProgress, WatchRequest, WatchReset, WatchResponse,
     WatchState, WatchedEntry,
 };
-use prost::{Message, Name};
 use tokio::time::Instant;
 use tonic::{Code, Status};
 
-use crate::support::scripted::{Call, Scripted, in_time};
+use crate::support::scripted::{Call, Scripted, in_time, with_detail};
 
 /// The index of the progress that ends a script.
 const LAST: u64 = 99;
@@ -99,24 +98,12 @@ async fn a_watch_that_breaks_after_any_message_misses_and_repeats_nothing() {
     }
 }
 
-/// `google.rpc.Status` with only its details.
-#[derive(Message)]
-struct Details {
-    #[prost(message, repeated, tag = "3")]
-    details: Vec<prost_reflect::prost_types::Any>,
-}
-
 fn compacted(oldest: u64) -> Status {
     let compacted = Compacted {
         oldest,
         ..Compacted::default()
     };
-    let details = vec![prost_reflect::prost_types::Any {
-        type_url: format!("type.googleapis.com/{}", Compacted::full_name()),
-        value: compacted.encode_to_vec(),
-    }];
-    let details = Details { details }.encode_to_vec();
-    Status::with_details(Code::OutOfRange, "compacted", details.into())
+    with_detail(Code::OutOfRange, &compacted)
 }
 
 fn after(index: u64) -> WatchOptions {
@@ -209,4 +196,39 @@ async fn a_watcher_whose_calls_are_cancelled_still_reconnects() {
         tell(&mut slow, progress(LAST));
     });
     assert_eq!(news, WatchNews::Progress { index: LAST });
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_watch_stays_at_a_node_that_reports_progress_until_it_says_that_it_ends() {
+    let mut nodes = Scripted::start(2);
+    let (prefixes, renewals) = (vec!["groups/".to_owned()], true);
+    let options = WatchOptions {
+        prefixes: prefixes.clone(),
+        renewals,
+        ..after(3)
+    };
+    let mut watcher = nodes.client().watch(options);
+    tokio::join!(news(&mut watcher), async {
+        let mut first = nodes.call("Watch").await;
+        for index in 4..8 {
+            tell(&mut first, progress(index));
+            nodes.assert_quiet(Duration::from_secs(5)).await;
+        }
+        tell(&mut first, Told::End(WatchEnd::default()));
+        let begun = Instant::now();
+        let mut next = nodes.call("Watch").await;
+        assert!(begun.elapsed() < Duration::from_secs(1));
+        let from = Some(7);
+        assert_eq!(
+            WatchRequest {
+                prefixes,
+                from,
+                renewals
+            },
+            next.read().await
+        );
+        tell(&mut next, progress(LAST));
+    });
+    assert_eq!(watcher.resume_from(), Some(LAST));
+    assert_eq!(watcher.endpoint(), Some(&*nodes.endpoints[1]));
 }

@@ -3,6 +3,7 @@
 
 mod backup;
 mod client;
+mod client_calls;
 mod client_load;
 mod client_retries;
 mod client_watches;

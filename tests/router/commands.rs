@@ -656,6 +656,12 @@ fn state_and_responses_print_as_json() {
         router.line(line);
     }
     let json = serde_json::to_value(router.state()).expect("prints");
+    let numbers = ["index", "term", "time_ms", "rejections"].map(|name| json[name].as_u64());
+    assert_eq!(numbers, [19, 1, 1_767_225_600_000, 0].map(Some));
+    assert_eq!(json["pipelines"]["shop/orders"]["version"], 2);
+    assert_eq!(json["groups"]["mask"]["members"]["shop/mask-0"][3], 3);
+    let offsets = &json["checkpoints"]["source_offsets"];
+    assert_eq!(offsets["orders"]["3"]["offset"], 88_121);
     assert_eq!(
         json["sidecars"]["shop/orders-0"]["assignments"]["shop/orders"]["stages"][0]["stage_id"],
         "orders"

@@ -15,7 +15,9 @@ pub(crate) use hash_indexes::HashIndexes;
 pub(crate) use leases::ExpirySearch;
 pub(crate) use store::Store;
 
-use super::command::{FrequentCommand, RouterCommand, limits};
+#[cfg(not(test))]
+use super::command::limits;
+use super::command::{FrequentCommand, RouterCommand};
 use super::response::{CommandOutput, Outcome, Rejection};
 use super::state::GroupKey;
 
@@ -117,4 +119,13 @@ impl Store<'_> {
             }
         }
     }
+}
+
+/// The limits in unit tests: the two that would take seconds to reach are lower.
+#[cfg(test)]
+pub(super) mod limits {
+    pub(crate) use crate::router::limits::*;
+
+    pub(crate) const MAX_SERVICES: usize = 30_000;
+    pub(crate) const MAX_OFFSETS: usize = 10_000;
 }

@@ -209,6 +209,7 @@ mod tests {
         assert_eq!(*map.at(499), 500);
         *map.at_mut(499) = 7;
         *map.at_mut(498) = 8;
+        assert_ne!(map, before);
         map.insert("1000".into(), 9);
         assert_eq!(
             (before.len(), before["0500"], before["0501"]),

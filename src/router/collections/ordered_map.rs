@@ -175,6 +175,7 @@ mod tests {
             .collect();
         let before = map.clone();
         map.insert("0500".into(), 7);
+        assert_ne!(map, before);
         map.remove("0501");
         assert_eq!(before["0500"], 500);
         assert_eq!(before.len(), 1000);

@@ -150,3 +150,5 @@ const SHAPE: &str = "must be one command, as in {\"RenewLease\":{\"service_id\":
 
 #[cfg(test)]
 mod tests;
+#[cfg(test)]
+pub(super) use tests::unchecked;

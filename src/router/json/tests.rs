@@ -10,6 +10,13 @@ fn command(line: &str) -> RouterCommand {
         .command
 }
 
+/// The command in a JSON value, even if it is invalid.
+pub(in crate::router) fn unchecked(value: Value) -> RouterCommand {
+    let command: BTreeMap<String, _> = serde_json::from_value(value).expect("an object");
+    let (name, fields) = command.into_iter().next().expect("a command");
+    RouterCommand::from_fields(&name, &mut Fields::new(fields))
+}
+
 fn error(line: &str) -> String {
     parse_line(line).expect_err("refused").to_string()
 }

@@ -1,6 +1,7 @@
 //! Tests of the router as a whole.
 
 mod change_feed;
+mod full;
 mod model;
 
 use std::sync::Arc;
@@ -8,6 +9,30 @@ use std::sync::Arc;
 use super::*;
 use crate::state_machine::{ApplyContext, Changes, Frozen, StateMachine};
 use model::commands;
+
+/// One command of each kind with all its fields, in an order in which none is rejected.
+fn samples() -> Vec<RouterCommand> {
+    let lines = include_str!("../../../tests/router/lines.ndjson").lines();
+    let parsed = lines.map(|line| json::parse_line(line).expect("parses").expect("one"));
+    parsed.map(|line| line.command).collect()
+}
+
+fn apply(machine: &mut RouterStateMachine, command: RouterCommand) -> RouterResponse {
+    let at = ApplyContext {
+        index: machine.state().index() + 1,
+        term: 1,
+        time_us: 1_000_000,
+    };
+    machine.apply(&at, command)
+}
+
+fn machine_after(commands: &[RouterCommand]) -> RouterStateMachine {
+    let mut machine = RouterStateMachine::new();
+    for command in commands {
+        apply(&mut machine, command.clone());
+    }
+    machine
+}
 
 fn snapshot_of(machine: &RouterStateMachine) -> Vec<u8> {
     let mut bytes = Vec::new();

@@ -10,7 +10,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use conveyor_raft::client::{Client, ClientOptions};
-use prost::Message;
+use prost::{Message, Name};
 use tokio::net::UnixListener;
 use tokio::sync::{mpsc, oneshot};
 use tokio::task::JoinSet;
@@ -20,7 +20,7 @@ use tonic::body::Body;
 use tonic::codegen::http;
 use tonic::server::Grpc;
 use tonic::transport::Server;
-use tonic::{Request, Response, Status, Streaming};
+use tonic::{Code, Request, Response, Status, Streaming};
 use tower::service_fn;
 
 use super::dynamic::Raw;
@@ -41,6 +41,8 @@ pub(crate) struct Call {
     pub(crate) node: usize,
     /// Connections that this node had accepted when the call came.
     pub(crate) connections: usize,
+    /// The header `grpc-timeout`.
+    pub(crate) timeout: Option<http::HeaderValue>,
     path: String,
     requests: Streaming<Bytes>,
     /// Until the response has begun.
@@ -81,6 +83,12 @@ impl Scripted {
         Client::new(self.options()).expect("a client")
     }
 
+    /// No call comes for so long.
+    pub(crate) async fn assert_quiet(&mut self, time: Duration) {
+        let call = tokio::time::timeout(time, self.calls.recv()).await;
+        assert_eq!(call.ok().flatten().map(|call| call.path), None);
+    }
+
     /// The next call at any node, which must be of `method`.
     pub(crate) async fn call(&mut self, method: &str) -> Call {
         let call = in_time(method, self.calls.recv()).await;
@@ -94,6 +102,12 @@ impl Call {
     pub(crate) async fn read<M: Message + Default>(&mut self) -> M {
         let message = in_time("a message", self.requests.message()).await;
         M::decode(message.expect("no error").expect("no end")).expect("its type")
+    }
+
+    /// Waits until the caller has ended its messages.
+    pub(crate) async fn ended(&mut self) {
+        let message = in_time("the end", self.requests.message()).await;
+        assert!(!matches!(message, Ok(Some(_))), "{message:?}");
     }
 
     /// Begins the response.
@@ -137,6 +151,7 @@ async fn serve(node: usize, listener: UnixListener, calls: mpsc::UnboundedSender
     let service = service_fn(move |request: http::Request<Body>| {
         let (calls, connections) = (calls.clone(), accepted.load(Ordering::Relaxed));
         let path = request.uri().path().to_owned();
+        let timeout = request.headers().get("grpc-timeout").cloned();
         let hand_over = service_fn(move |request: Request<Streaming<Bytes>>| {
             let (refusal, refused) = oneshot::channel();
             let (answers, sent) = mpsc::unbounded_channel();
@@ -144,6 +159,7 @@ async fn serve(node: usize, listener: UnixListener, calls: mpsc::UnboundedSender
             let _ = calls.send(Call {
                 node,
                 connections,
+                timeout: timeout.clone(),
                 path: path.clone(),
                 requests: request.into_inner(),
                 refusal: Some(refusal),
@@ -172,4 +188,21 @@ type Answer = tonic::codegen::BoxFuture<http::Response<Body>, Infallible>;
 pub(crate) fn assert_idle(client: &Client) {
     let in_use = client.in_use();
     assert!(in_use.iter().all(|(_, used)| *used == 0), "{in_use:?}");
+}
+
+/// `google.rpc.Status` with only its details.
+#[derive(Message)]
+struct Details {
+    #[prost(message, repeated, tag = "3")]
+    details: Vec<prost_reflect::prost_types::Any>,
+}
+
+/// An error as nodes send it.
+pub(crate) fn with_detail<M: Name>(code: Code, detail: &M) -> Status {
+    let details = vec![prost_reflect::prost_types::Any {
+        type_url: format!("type.googleapis.com/{}", M::full_name()),
+        value: detail.encode_to_vec(),
+    }];
+    let details = Details { details }.encode_to_vec();
+    Status::with_details(code, M::NAME, details.into())
 }

@@ -6,6 +6,7 @@
 
 mod digests;
 mod draw;
+mod fields;
 mod progress;
 mod reads;
 mod records;

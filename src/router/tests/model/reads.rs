@@ -283,6 +283,11 @@ fn source(model: &Model, state: &RouterState, id: &str) -> Check {
 }
 
 fn group(model: &Model, state: &RouterState, id: &str) -> Check {
+    let groups = model.records.groups.values();
+    let joined = groups.filter(|group| group.members.iter().any(|it| it.service_id == id));
+    let joined: Vec<_> = joined.map(|group| group.group_id.as_str()).collect();
+    let found = state.groups_of(id).map(|group| group.group_id.as_str());
+    same("groups of a service", found.collect(), joined)?;
     for partition in PARTITIONS {
         same(
             "an owner",

@@ -51,7 +51,18 @@ struct Run {
 }
 
 pub(super) fn check(steps: &[Step]) -> Check {
+    check_after(&[], steps)
+}
+
+/// The commands `before` only build the state.
+pub(super) fn check_after(before: &[RouterCommand], steps: &[Step]) -> Check {
     let mut run = Run::new();
+    (run.one, run.two) = (machine_after(before), machine_after(before));
+    for command in before {
+        run.at.index += 1;
+        run.model.apply(&run.at, command);
+    }
+    run.watched = run.model.records.watched();
     for (nth, step) in steps.iter().enumerate() {
         run.step(step).map_err(|why| format!("step {nth}: {why}"))?;
     }
