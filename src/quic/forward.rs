@@ -369,9 +369,13 @@ async fn read(link: &Link, limits: FrameLimits, recv: &mut RecvStream) -> End {
 
 #[cfg(test)]
 mod tests {
-    use std::sync::mpsc::{Receiver, channel};
+    use std::collections::BTreeMap;
+    use std::pin::pin;
+    use std::sync::mpsc::{Receiver, Sender, channel};
+    use std::task::{Context, Waker};
 
     use super::*;
+    use crate::quic::state::SplitMix;
     use crate::types::EntryKind;
 
     /// Pushes a proposal. Returns whether it needs a connection, and its answer.
@@ -448,5 +452,179 @@ mod tests {
             assert_eq!(answer.try_recv(), Ok(Ok(unknown.clone())));
         }
         assert_eq!(forwards.held(), 0);
+    }
+
+    const UNKNOWN: Forwarded = Ok(ForwardOutcome::Unknown { index: 0, term: 0 });
+    type Told = (u64, Forwarded);
+
+    struct Proposal {
+        number: u64,
+        len: usize,
+        asks: bool,
+        deadline: Instant,
+    }
+
+    /// A queue, and beside it what it must hold and answer. The model keeps no counts: they are recomputed.
+    #[derive(Default)]
+    struct Model {
+        real: Forwards,
+        waiting: VecDeque<Proposal>,
+        sent: BTreeMap<u64, Proposal>,
+        due: Vec<Told>,
+        numbers: u64,
+        ids: u64,
+        wanted: bool,
+        refuses: bool,
+        used: bool,
+    }
+
+    fn is_full<'a>(held: impl Iterator<Item = &'a Proposal>, len: usize) -> bool {
+        let (count, bytes) = held.fold((0, len), |(count, sum), it| (count + 1, sum + it.len));
+        count >= FORWARDS || (count > 0 && bytes > FORWARD_BYTES)
+    }
+
+    impl Model {
+        fn all(&self) -> impl Iterator<Item = &Proposal> {
+            self.waiting.iter().chain(self.sent.values())
+        }
+
+        /// A payload of zeros is a question if its kind is `System`.
+        fn push(&mut self, payload: Bytes, random: &mut SplitMix, told: Sender<Told>) {
+            self.numbers += 1;
+            let (number, len) = (self.numbers, payload.len());
+            let (asks, waits) = (random.up_to(9) == 0, random.up_to(3) == 0);
+            let dials = self.real.push(Forward {
+                term: number,
+                kind: [EntryKind::Command, EntryKind::System][usize::from(asks)],
+                payload,
+                patience: Duration::from_secs(random.up_to(1000)),
+                line: None,
+                waits,
+                reply: ForwardReply::new(move |answer| drop(told.send((number, answer)))),
+            });
+            if self.refuses || (!asks && !waits && is_full(self.all(), len)) {
+                let full = ForwardOutcome::Overloaded { retry_after_ms: 10 };
+                let refusal = if self.refuses { Err(Unsent) } else { Ok(full) };
+                assert!(!dials);
+                return self.due.push((number, refusal));
+            }
+            assert_eq!(dials, !self.wanted);
+            (self.wanted, self.used) = (true, true);
+            let place = if asks { 0 } else { self.waiting.len() };
+            let deadline = lock(&self.real.state).waiting[place].1;
+            self.waiting.insert(
+                place,
+                Proposal {
+                    number,
+                    len,
+                    asks,
+                    deadline,
+                },
+            );
+        }
+
+        fn take(&mut self) {
+            while let Some(next) = self.waiting.front()
+                && (next.asks || !is_full(self.sent.values(), next.len))
+            {
+                let mut next = self.waiting.pop_front().expect("the first");
+                next.deadline += FORWARD_GRACE;
+                self.sent.insert(self.ids, next);
+                self.ids += 1;
+            }
+            lock(&self.real.state).take(&mut Vec::new(), Instant::now());
+        }
+
+        fn answer(&mut self, id: u64) {
+            let outcome = ForwardOutcome::SessionStale { floor: id };
+            let taken = self.real.answered(id, outcome.clone()).is_ok();
+            assert_eq!(taken, id < self.ids, "only what was sent has an answer");
+            self.used |= taken;
+            let sent = self.sent.remove(&id);
+            self.due.extend(sent.map(|it| (it.number, Ok(outcome))));
+        }
+
+        /// Removes the proposals that end, and notes their answers.
+        fn end(&mut self, ends: impl Fn(&Proposal) -> bool, unsent: &Forwarded) {
+            let waiting = self.waiting.iter().map(|it| (it, unsent.clone()));
+            let all = waiting.chain(self.sent.values().map(|it| (it, UNKNOWN)));
+            let ended = all.filter(|(it, _)| ends(it));
+            self.due.extend(ended.map(|(it, told)| (it.number, told)));
+            self.waiting.retain(|it| !ends(it));
+            self.sent.retain(|_, it| !ends(it));
+        }
+
+        fn expire(&mut self, now: Instant) {
+            self.end(|it| it.deadline <= now, &Ok(ForwardOutcome::Deadline));
+            let mut state = lock(&self.real.state);
+            tell(state.expire(now));
+            assert_eq!(state.next_deadline, self.all().map(|it| it.deadline).min());
+        }
+
+        /// Whether the connection closes as idle.
+        fn idles(&mut self) -> bool {
+            let mut context = Context::from_waker(Waker::noop());
+            let idle = pin!(self.real.idle()).poll(&mut context).is_ready();
+            assert_eq!(idle, !self.used && self.all().count() == 0);
+            self.wanted &= !idle;
+            idle
+        }
+    }
+
+    #[tokio::test]
+    async fn answers_and_counts_follow_a_model_after_random_operations() {
+        let (mut model, mut random) = (Model::default(), SplitMix(1));
+        let (zeros, (told, answers)) = (Bytes::from(vec![0; FORWARD_BYTES + 1]), channel());
+        for step in 0..3000 {
+            let lengths = [1, 1, FORWARD_BYTES / 2, FORWARD_BYTES / 2, zeros.len()];
+            let payload = zeros.slice(..lengths[random.up_to(4) as usize]);
+            match random.up_to(99) {
+                0 => (0..2 * FORWARDS)
+                    .for_each(|_| model.push(zeros.slice(..1), &mut random, told.clone())),
+                1..=20 => model.push(payload, &mut random, told.clone()),
+                21..=40 => model.take(),
+                41..=55 => model.answer(model.ids.saturating_sub(random.up_to(3))),
+                56..=62 => {
+                    let one = model.all().nth(random.up_to(2) as usize);
+                    let at = one.map_or_else(Instant::now, |it| it.deadline);
+                    model.expire(at - FORWARD_GRACE * random.up_to(1) as u32);
+                }
+                63..=67 => {
+                    model.refuses = random.up_to(2) == 0;
+                    model
+                        .real
+                        .down(Duration::from_secs(3600) * model.refuses.into());
+                    model.end(|_| true, &Err(Unsent));
+                    model.wanted = false;
+                }
+                68..=73 => {
+                    model.real.try_again();
+                    model.refuses = false;
+                }
+                74..=85 => {
+                    lock(&model.real.state).used = Instant::now().checked_sub(FORWARD_IDLE);
+                    model.used = false;
+                }
+                // What is pushed while an idle connection closes waits for the next one.
+                _ if model.idles() => {
+                    model.push(payload, &mut random, told.clone());
+                    model.real.down(Duration::ZERO);
+                }
+                _ => {}
+            }
+            let got: BTreeMap<_, _> = answers.try_iter().collect();
+            assert_eq!(got, model.due.drain(..).collect(), "step {step}");
+            let bytes: usize = model.all().map(|it| it.len).sum();
+            let sent: usize = model.sent.values().map(|it| it.len).sum();
+            let recount = (bytes, model.all().count() + bytes + sent, model.wanted);
+            let real = &model.real;
+            assert_eq!((real.queued(), real.held(), real.wanted()), recount);
+            let wakes = lock(&real.state).next_deadline;
+            let in_time = |it: &Proposal| wakes.is_some_and(|at| at <= it.deadline);
+            assert!(model.all().all(in_time), "step {step}");
+        }
+        model.real.end();
+        model.real.try_again();
+        assert_eq!(push(&model.real).1.try_recv(), Ok(Err(Unsent)), "ended");
     }
 }

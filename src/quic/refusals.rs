@@ -285,7 +285,9 @@ mod tests {
         assert_eq!(refusals.count(Remote::Node(4), "role", start), Some(0));
         assert_eq!(refusals.count(who, "revoked", start), Some(0));
         assert_eq!(refusals.count(who, "role", start + QUIET), Some(7));
-        assert_eq!(refusals.counts(), [("revoked", 1), ("role", 10)]);
+        assert_eq!(refusals.count(who, "role", start + QUIET), None);
+        assert_eq!(refusals.count(who, "role", start + 2 * QUIET), Some(1));
+        assert_eq!(refusals.counts(), [("revoked", 1), ("role", 12)]);
     }
 
     #[test]

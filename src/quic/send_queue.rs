@@ -288,9 +288,12 @@ pub(super) fn splice(run: &Bytes, chunks: &mut Vec<Bytes>, tail: &mut BytesMut) 
 
 #[cfg(test)]
 mod tests {
+    use std::task::{Context, Poll, Waker};
+
     use super::*;
     use crate::config::limits::MAX_FRAME_BODY;
     use crate::core::{AppendAck, AppendEntries, AppendStatus, Heartbeat, VoteRequest};
+    use crate::quic::state::SplitMix;
     use crate::types::{Incarnation, LogId};
 
     fn append(epoch: u64) -> Message {
@@ -521,5 +524,144 @@ mod tests {
         let mut newest = BytesMut::new();
         encode_into(&reply(2 * QUEUE_CONTROL as u64 - 1), 0, &mut newest);
         assert_eq!(burst.last(), Some(&newest.freeze()));
+    }
+
+    /// What a queue must hold. It keeps no counts: they are recomputed.
+    #[derive(Default)]
+    struct Model {
+        epoch: Option<u64>,
+        reopen: bool,
+        refused: bool,
+        frames: Vec<(Kind, Vec<Bytes>)>,
+        /// Bytes that were taken and are not written yet.
+        writing: usize,
+        unanswered: Vec<u64>,
+    }
+
+    impl Model {
+        fn bytes(&self) -> usize {
+            let runs = self.frames.iter().flat_map(|(_, runs)| runs);
+            self.writing + runs.map(Bytes::len).sum::<usize>()
+        }
+
+        fn push(&mut self, queue: &SendQueue, message: &Message, body: &Bytes) -> SendOutcome {
+            let (kind, numbers) = (Kind::of(message), numbers(message));
+            let stale = numbers.is_some_and(|(epoch, _)| Some(epoch) != self.epoch);
+            if self.epoch.is_none() || self.reopen || stale {
+                return SendOutcome::Down;
+            }
+            let (bytes, count) = (self.bytes(), self.frames.len());
+            match (queue.class, queue.replies) {
+                (Class::Control, false) => self.frames.retain(|(of, _)| *of != kind),
+                (Class::Control, true) if count == QUEUE_CONTROL => drop(self.frames.remove(0)),
+                (Class::Control, true) => {}
+                _ if count == QUEUE_FRAMES || (bytes > 0 && bytes + body.len() > QUEUE_BYTES) => {
+                    self.refused = true;
+                    return SendOutcome::Full;
+                }
+                _ => {}
+            }
+            let mut head = BytesMut::new();
+            encode_into(message, body.len(), &mut head);
+            self.frames.push((kind, vec![head.freeze(), body.clone()]));
+            let asks = numbers.filter(|_| !queue.replies);
+            self.unanswered.extend(asks.map(|(_, seq)| seq));
+            if self.unanswered.len() > UNANSWERED {
+                self.unanswered.remove(1);
+            }
+            SendOutcome::Sent
+        }
+
+        fn take(&mut self, epoch: u64) -> Poll<(Dequeued, Vec<u8>)> {
+            match self.frames.len() {
+                _ if self.epoch != Some(epoch) => Poll::Ready((Dequeued::Closed, vec![])),
+                _ if self.reopen => Poll::Ready((Dequeued::Reopen, vec![])),
+                0 => Poll::Pending,
+                count => {
+                    self.writing = self.bytes();
+                    let runs: Vec<_> = self.frames.drain(..).flat_map(|(_, runs)| runs).collect();
+                    Poll::Ready((Dequeued::Frames(count), runs.concat()))
+                }
+            }
+        }
+
+        fn written(&mut self, bytes: usize) -> bool {
+            self.writing -= bytes;
+            let room = self.bytes() <= QUEUE_BYTES / 2 && self.frames.len() <= QUEUE_FRAMES / 2;
+            room && std::mem::take(&mut self.refused)
+        }
+    }
+
+    fn follow_the_model(queue: &SendQueue, lengths: &[usize]) {
+        let (mut model, mut random) = (Model::default(), SplitMix(1));
+        let (mut newest, mut seq, mut writer) = (1, 0, None);
+        let zeros = Bytes::from(vec![0; QUEUE_BYTES + 1]);
+        for step in 0..1500 {
+            let mut draw = |count: usize| random.up_to(count as u64 - 1) as usize;
+            let epoch = newest - u64::from(draw(6) == 0);
+            let current = model.epoch == Some(epoch);
+            match draw(40) {
+                0..=2 => {
+                    newest += 1;
+                    queue.open(newest);
+                    (model, model.epoch) = (Model::default(), Some(newest));
+                }
+                3 => {
+                    queue.close(epoch);
+                    model = if current { Model::default() } else { model };
+                }
+                4 => {
+                    queue.reopen();
+                    model.reopen = true;
+                }
+                5..=7 => {
+                    let upto = seq - (draw(3) as u64).min(seq);
+                    queue.answered(&reply(epoch, upto));
+                    model.unanswered.retain(|asked| !current || *asked > upto);
+                }
+                8..=15 => {
+                    let bytes = model.writing / (1 + draw(2));
+                    let room = current && model.written(bytes);
+                    assert_eq!(queue.written(epoch, bytes), room, "step {step}");
+                }
+                // A writer that has begun to wait continues only if the queue wakes it.
+                16..=25 => {
+                    let take = async move {
+                        let mut burst = Vec::new();
+                        (queue.take(epoch, &mut burst).await, burst.concat())
+                    };
+                    let (epoch, mut take) = writer.take().unwrap_or((epoch, Box::pin(take)));
+                    let taken = take.as_mut().poll(&mut Context::from_waker(Waker::noop()));
+                    assert!(taken == model.take(epoch), "step {step}");
+                    writer = taken.is_pending().then_some((epoch, take));
+                }
+                other => {
+                    let (count, len) = match other {
+                        26..=28 => (QUEUE_FRAMES + 1, 0),
+                        _ => (1, lengths[draw(lengths.len())]),
+                    };
+                    for _ in 0..count {
+                        seq += 1;
+                        let message = [reply(epoch, seq), vote()][draw(2)];
+                        let outcome = queue.push(&message, &[zeros.slice(..len)]);
+                        let expected = model.push(queue, &message, &zeros.slice(..len));
+                        assert_eq!(outcome, expected, "step {step}");
+                    }
+                }
+            }
+            let counts = (queue.queued(), queue.held() > 0, queue.unanswered());
+            let recount = (model.bytes(), model.bytes() > 0, model.unanswered.len());
+            assert_eq!(counts, recount, "step {step}");
+        }
+    }
+
+    #[test]
+    fn counts_equal_a_recount_after_random_operations() {
+        let (half, over) = (QUEUE_BYTES / 2, QUEUE_BYTES + 1);
+        let lengths = [0, 0, 1, 100, COPY_BELOW, CHUNK + 1, half, over];
+        follow_the_model(&SendQueue::new(Class::Data, false), &lengths);
+        for replies in [false, true] {
+            follow_the_model(&SendQueue::new(Class::Control, replies), &[0, 1, 100]);
+        }
     }
 }

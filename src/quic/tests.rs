@@ -23,6 +23,8 @@ use crate::network::{
 use crate::types::{Incarnation, LogId, NodeId, ReplicaId};
 use crate::wire::Hello;
 
+mod paused;
+
 /// Enough for a loaded machine.
 const PATIENCE: Duration = Duration::from_secs(30);
 
@@ -32,7 +34,7 @@ struct Node {
     events: Receiver<NetworkEvent>,
 }
 
-fn options(certs: &GeneratedCerts, id: NodeId) -> TransportOptions {
+pub(super) fn options(certs: &GeneratedCerts, id: NodeId) -> TransportOptions {
     let credentials = certs.credentials(id).expect("credentials");
     let listen = SocketAddr::from(([127, 0, 0, 1], 0));
     TransportOptions {

@@ -585,4 +585,29 @@ mod tests {
         let started = RaftTransport::start(options, Arc::new(|_| ()), socket);
         assert!(matches!(started, Err(TransportError::Setup(_))));
     }
+
+    #[test]
+    fn other_addresses_replace_those_set_before() {
+        let certs = generate("test", &[1], &[]).expect("certificates");
+        let options = crate::quic::tests::options(&certs, 1);
+        let mut transport = RaftTransport::bind(options, Arc::new(|_| ())).expect("bound");
+        // Without a target they are not dialled.
+        let peers = [2, 3].map(|node| transport.shared.peer(node));
+        let at = |&(node, address): &(NodeId, &str)| PeerAddress {
+            node,
+            incarnation: None,
+            address: address.to_owned(),
+        };
+        for (others, expected) in [
+            (&[(2, "a"), (3, "b"), (2, "c")][..], ["a c", "b"]),
+            (&[(2, "d")], ["d", ""]),
+            (&[], ["", ""]),
+        ] {
+            transport.set_other_addresses(&others.iter().map(at).collect::<Vec<_>>());
+            let known = peers
+                .each_ref()
+                .map(|it| lock(&it.other_addresses).join(" "));
+            assert_eq!(known, expected);
+        }
+    }
 }

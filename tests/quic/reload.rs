@@ -334,6 +334,7 @@ fn j3_after_two_rotations_no_former_ca_is_trusted() {
         let (old, new) = (pair[0], pair[1]);
         for (signer, trusted, kept) in [(old, pair, 4), (new, pair, 4), (new, &pair[1..], 0)] {
             for node in &nodes {
+                let begun = std::time::Instant::now();
                 let report = node.transport.reload(of(node.id, signer, trusted));
                 let report = report.expect("taken up");
                 // The first one to let the old CA go has all begun anew, so that the other need not.
@@ -341,6 +342,8 @@ fn j3_after_two_rotations_no_former_ca_is_trusted() {
                 assert_eq!((report.kept, report.revoked), (expected, 0));
                 if kept == 0 && node.id == 1 {
                     all_up(&nodes);
+                    let took = begun.elapsed();
+                    assert!(took >= Duration::from_millis(300), "one by one: {took:?}");
                 }
             }
         }

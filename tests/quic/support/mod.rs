@@ -1,8 +1,9 @@
 //! Transports on loopback with certificates in memory.
 
+use std::cell::RefCell;
 use std::net::SocketAddr;
 use std::sync::mpsc::{Receiver, RecvTimeoutError, channel};
-use std::sync::{Arc, Mutex};
+use std::sync::{Arc, Mutex, Weak};
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
@@ -10,7 +11,7 @@ use conveyor_raft::core::{AppendEntries, Class, Message};
 use conveyor_raft::entry::frame;
 use conveyor_raft::network::{EventSink, NetworkEvent, PeerAddress, RaftNetwork, SendOutcome};
 use conveyor_raft::quic::certs::{GeneratedCerts, generate};
-use conveyor_raft::quic::{RaftTransport, TransportError, TransportOptions};
+use conveyor_raft::quic::{RaftTransport, TransportError, TransportObserver, TransportOptions};
 use conveyor_raft::types::{EntryKind, Incarnation, LogId, NodeId};
 use quinn::AsyncUdpSocket;
 
@@ -38,6 +39,22 @@ pub(crate) fn until(what: &str, mut holds: impl FnMut() -> bool) {
 
 pub(crate) fn certs(nodes: &[NodeId]) -> GeneratedCerts {
     generate("test", nodes, &[]).expect("certificates")
+}
+
+thread_local! {
+    /// The nodes of the test that this thread runs.
+    static NODES: RefCell<Vec<Weak<TransportObserver>>> = const { RefCell::new(Vec::new()) };
+}
+
+/// The end of a connection resets its queues, so those of all nodes are checked before any node goes.
+fn queued_by_all() -> (&'static str, usize) {
+    let nodes: Vec<_> = NODES.with_borrow(|all| all.iter().filter_map(Weak::upgrade).collect());
+    let queued = nodes.iter().map(|node| {
+        let mut in_use = node.in_use().into_iter();
+        let queued = in_use.find(|(what, _)| *what == "frames and bytes queued for peers");
+        queued.expect("declared").1
+    });
+    ("frames and bytes queued by any node", queued.sum())
 }
 
 pub(crate) struct Node {
@@ -99,8 +116,9 @@ impl Node {
             }
         };
         let transport = bind(options, Arc::new(sink)).expect("bound");
-        let observer = transport.observer();
-        let mut rest = Rest::by(move || observer.in_use());
+        let observer = Arc::new(transport.observer());
+        NODES.with_borrow_mut(|all| all.push(Arc::downgrade(&observer)));
+        let mut rest = Rest::by(move || [observer.in_use(), vec![queued_by_all()]].concat());
         // There is no core here that answers.
         rest.but(&["messages without an answer"]);
         Self {

@@ -1,0 +1,334 @@
+//! The dialer of node 1 against a scripted node 2, over sockets in memory and under a paused clock.
+
+use std::collections::{HashMap, HashSet};
+use std::io::{self, IoSliceMut};
+use std::net::SocketAddr;
+use std::pin::Pin;
+use std::sync::atomic::Ordering;
+use std::sync::{Arc, Mutex};
+use std::task::{Context, Poll, ready};
+use std::time::Duration;
+
+use bytes::Bytes;
+use quinn::udp::{RecvMeta, Transmit};
+use quinn::{AsyncUdpSocket, Connection, Endpoint, RecvStream, SendStream, UdpPoller};
+use tokio::sync::mpsc::{UnboundedReceiver, UnboundedSender, unbounded_channel};
+use tokio::time::{Instant, sleep, timeout};
+
+use super::{hello, options};
+use crate::concurrency::lock;
+use crate::core::{Message, SnapshotChunk};
+use crate::network::{LinkClass, NetworkEvent, PeerAddress, SendOutcome};
+use crate::quic::LinkState;
+use crate::quic::backoff::Backoff;
+use crate::quic::certs::{GeneratedCerts, generate};
+use crate::quic::dial::Dialer;
+use crate::quic::handshake::{read_hello, send_hello};
+use crate::quic::limits::{QUICK, STALL};
+use crate::quic::link::close;
+use crate::quic::peer::Peer;
+use crate::quic::raw::RawEnd;
+use crate::quic::refusals::Reason;
+use crate::quic::state::{Shared, SplitMix};
+use crate::quic::transport::new_endpoint;
+use crate::types::{ClusterId, Incarnation};
+use crate::wire::{CloseCode, Hello, SLOW_RETRY};
+
+/// Longer than a round trip, with quinn's pacing.
+const MOMENT: Duration = Duration::from_millis(40);
+const MINUTE: Duration = Duration::from_secs(60);
+
+type Datagram = (SocketAddr, Vec<u8>);
+
+#[derive(Debug, Default)]
+struct Net {
+    inboxes: Mutex<HashMap<SocketAddr, UnboundedSender<Datagram>>>,
+}
+
+#[derive(Debug)]
+struct Socket(Arc<Net>, SocketAddr, Mutex<UnboundedReceiver<Datagram>>);
+
+fn at(port: u16) -> SocketAddr {
+    SocketAddr::from(([127, 0, 0, 1], port))
+}
+
+fn socket(net: &Arc<Net>, port: u16) -> Arc<Socket> {
+    let (sender, inbox) = unbounded_channel();
+    lock(&net.inboxes).insert(at(port), sender);
+    Arc::new(Socket(Arc::clone(net), at(port), Mutex::new(inbox)))
+}
+
+#[derive(Debug)]
+struct Writable;
+
+impl UdpPoller for Writable {
+    fn poll_writable(self: Pin<&mut Self>, _: &mut Context<'_>) -> Poll<io::Result<()>> {
+        Poll::Ready(Ok(()))
+    }
+}
+
+impl AsyncUdpSocket for Socket {
+    fn create_io_poller(self: Arc<Self>) -> Pin<Box<dyn UdpPoller>> {
+        Box::pin(Writable)
+    }
+
+    fn try_send(&self, transmit: &Transmit<'_>) -> io::Result<()> {
+        if let Some(inbox) = lock(&self.0.inboxes).get(&transmit.destination) {
+            let _ = inbox.send((self.1, transmit.contents.to_vec()));
+        }
+        Ok(())
+    }
+
+    fn poll_recv(
+        &self,
+        cx: &mut Context<'_>,
+        bufs: &mut [IoSliceMut<'_>],
+        meta: &mut [RecvMeta],
+    ) -> Poll<io::Result<usize>> {
+        let (from, bytes) = ready!(lock(&self.2).poll_recv(cx)).ok_or(io::ErrorKind::BrokenPipe)?;
+        bufs[0][..bytes.len()].copy_from_slice(&bytes);
+        (meta[0].addr, meta[0].len, meta[0].stride) = (from, bytes.len(), bytes.len());
+        Poll::Ready(Ok(1))
+    }
+
+    fn local_addr(&self) -> io::Result<SocketAddr> {
+        Ok(self.1)
+    }
+}
+
+/// Node 1, at port 1.
+struct Bed {
+    certs: GeneratedCerts,
+    net: Arc<Net>,
+    shared: Arc<Shared>,
+    endpoint: Endpoint,
+    peer: Arc<Peer>,
+    events: UnboundedReceiver<NetworkEvent>,
+}
+
+/// A connection that node 1 has dialled, with its hello.
+struct Call {
+    connection: Connection,
+    streams: (SendStream, RecvStream),
+    hello: Hello,
+}
+
+impl Bed {
+    fn new() -> Self {
+        let certs = generate("test", &[1, 2], &[]).expect("certificates");
+        let (net, mut options) = (Arc::default(), options(&certs, 1));
+        options.facts.genesis = Incarnation([7; 16]);
+        let (sender, events) = unbounded_channel();
+        let sink = move |batch: &mut Vec<NetworkEvent>| {
+            batch.drain(..).for_each(|it| drop(sender.send(it)))
+        };
+        let shared = Shared::new(&options, Arc::new(sink));
+        let endpoint = new_endpoint(&options, socket(&net, 1)).expect("an endpoint");
+        let peer = shared.peer(2);
+        Self {
+            certs,
+            net,
+            shared,
+            endpoint,
+            peer,
+            events,
+        }
+    }
+
+    /// Node 2, with a window that a frame of 64 KiB fills.
+    fn listen(&self, port: u16) -> RawEnd {
+        let end = RawEnd::over(options(&self.certs, 2), socket(&self.net, port));
+        end.expect("an endpoint").adjusted(|config| {
+            config.stream_receive_window(16_384_u32.into());
+        })
+    }
+
+    fn configure(&self, port: u16) {
+        *lock(&self.peer.target) = Some(PeerAddress {
+            node: 2,
+            incarnation: Some(Incarnation([2; 16])),
+            address: at(port).to_string(),
+        });
+        self.peer.wake();
+    }
+
+    fn dial(&self, class: LinkClass, port: u16) {
+        self.configure(port);
+        self.peer.bulk.store(true, Ordering::Relaxed);
+        let (shared, peer) = (Arc::clone(&self.shared), Arc::clone(&self.peer));
+        tokio::spawn(Dialer::new(shared, self.endpoint.clone(), peer, class, 100).run());
+    }
+
+    async fn answer(&self, call: &mut Call, change: impl Fn(&mut Hello)) {
+        let mut hello = hello(&self.certs, 2, 1, call.hello.epoch);
+        (hello.class, hello.facts.meta_seq) = (call.hello.class, 5);
+        change(&mut hello);
+        send_hello(&mut call.streams.0, &hello).await.expect("sent");
+        sleep(MOMENT).await;
+    }
+
+    /// The next stream that begins, or that ends for a reason.
+    async fn next(&mut self) -> (u64, String) {
+        loop {
+            match timeout(MINUTE, self.events.recv()).await.expect("in time") {
+                Some(NetworkEvent::Up { epoch, .. }) => return (epoch, "up".to_owned()),
+                Some(NetworkEvent::Down { epoch, reason, .. }) => return (epoch, reason),
+                _ => {}
+            }
+        }
+    }
+}
+
+impl Call {
+    async fn next(end: &RawEnd) -> Self {
+        let accepted = timeout(MINUTE, end.accept(LinkClass::Data)).await;
+        let connection = accepted.expect("dialled in time").expect("accepted");
+        let mut streams = connection.accept_bi().await.expect("a stream");
+        let hello = read_hello(&mut streams.1).await.expect("a hello");
+        Self {
+            connection,
+            streams,
+            hello,
+        }
+    }
+
+    /// The code with which node 1 has closed it.
+    fn code(&self) -> Option<CloseCode> {
+        self.connection
+            .close_reason()
+            .map(|error| match error.into() {
+                Reason::Theirs(code) => code,
+                other => panic!("{other}"),
+            })
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_dialer_checks_every_field_of_the_answering_hello() {
+    type Change = fn(&mut Hello);
+    const OTHER: Incarnation = Incarnation([9; 16]);
+    let cases: [(Change, CloseCode); 12] = [
+        (|it| it.facts.meta_seq -= 1, CloseCode::RolledBack),
+        (|it| it.proto_min -= 1, CloseCode::BadHello),
+        (|it| it.proto_max += 1, CloseCode::BadHello),
+        (
+            |it| (it.proto_min, it.proto_max) = (8, 9),
+            CloseCode::NoCommonVersion,
+        ),
+        (|it| it.class = LinkClass::Bulk, CloseCode::BadHello),
+        (
+            |it| it.cluster = ClusterId([9; 16]),
+            CloseCode::WrongCluster,
+        ),
+        (|it| it.facts.genesis = OTHER, CloseCode::WrongCluster),
+        (|it| it.node = 3, CloseCode::HelloMismatch),
+        (|it| it.incarnation = OTHER, CloseCode::WrongDestination),
+        (|it| it.to_node = 3, CloseCode::WrongDestination),
+        (|it| it.to_incarnation = OTHER, CloseCode::WrongDestination),
+        (|it| it.facts.needs_level = 99, CloseCode::FeatureLevel),
+    ];
+    let bed = Bed::new();
+    let (two, class) = (bed.listen(2), LinkClass::Control);
+    let shown = || bed.peer.counters.class(class).clone();
+    bed.dial(class, 2);
+    sleep(MOMENT).await;
+    assert_eq!(shown().state, LinkState::Dialling);
+    let mut call = Call::next(&two).await;
+    assert_eq!(shown().state, LinkState::Hello);
+    bed.answer(&mut call, |_| ()).await;
+    assert_eq!((shown().state, call.code()), (LinkState::Up, None));
+    let mut epochs = HashSet::from([call.hello.epoch]);
+    drop(call);
+    for (nth, (change, code)) in cases.into_iter().enumerate() {
+        let since = Instant::now();
+        let mut call = Call::next(&two).await;
+        assert_eq!(since.elapsed() > SLOW_RETRY / 2, nth > 0, "after a refusal");
+        assert!(epochs.insert(call.hello.epoch), "an epoch is used once");
+        bed.answer(&mut call, change).await;
+        assert_eq!(call.code(), Some(code), "case {nth}");
+        assert_eq!((shown().state, shown().connects), (LinkState::Down, 1));
+    }
+    let mut refusals = shown().downs;
+    refusals.retain(|down| *down != ("shutdown", 1));
+    assert_eq!(refusals, bed.shared.refusals.counts());
+    assert_eq!(refusals.iter().map(|(_, count)| count).sum::<u64>(), 12);
+}
+
+#[tokio::test(start_paused = true)]
+async fn the_backoff_grows_at_one_address_and_begins_anew_at_the_next() {
+    let bed = Bed::new();
+    bed.dial(LinkClass::Control, 2);
+    for port in 2..5 {
+        let two = bed.listen(port);
+        bed.configure(port);
+        let (mut call, mut backoff) = (Call::next(&two).await, Backoff::default());
+        for failure in 0..7 {
+            // Neither a short connection nor a hello that a newer one has overtaken resets it.
+            let mut code = CloseCode::Overloaded;
+            match failure {
+                3 => bed.answer(&mut call, |_| ()).await,
+                5 => {
+                    lock(&bed.shared.facts).meta_seq += 1;
+                    code = CloseCode::RolledBack;
+                }
+                _ => {}
+            }
+            let mut random = SplitMix(lock(&bed.shared.random).0);
+            let wait = backoff.after(&Reason::Timeout, |limit| random.up_to(limit));
+            close(&call.connection, code);
+            let since = Instant::now();
+            call = Call::next(&two).await;
+            let waited = since.elapsed();
+            assert!(waited.abs_diff(wait) < MOMENT, "{waited:?}, not {wait:?}");
+        }
+    }
+}
+
+/// `s`: the stream stalls. `r`: the core asks for the next one.
+#[tokio::test(start_paused = true)]
+async fn only_consecutive_stalls_close_a_data_connection_and_any_stall_the_others() {
+    let chunk = Message::SnapshotChunk(SnapshotChunk {
+        term: 1,
+        id: 1,
+        offset: 0,
+        crc: 0,
+    });
+    for (class, ends, code) in [
+        (LinkClass::Data, "ssrsss", CloseCode::Stalled),
+        (LinkClass::Control, "s", CloseCode::Shutdown),
+        (LinkClass::Bulk, "s", CloseCode::Shutdown),
+    ] {
+        let mut bed = Bed::new();
+        let (two, peer) = (bed.listen(2), Arc::clone(&bed.peer));
+        let queue = peer.send_queue(class.messages().expect("of the core"), false);
+        bed.dial(class, 2);
+        for round in 1..=2 {
+            let mut call = Call::next(&two).await;
+            bed.answer(&mut call, |_| ()).await;
+            for (epoch, end) in (call.hello.epoch..).zip(ends.chars()) {
+                assert_eq!(bed.next().await, (epoch, "up".to_owned()));
+                let (since, stalls) = (Instant::now(), end == 's');
+                let body = Bytes::from(vec![0; usize::from(stalls) << 16]);
+                assert_eq!(queue.push(&chunk, &[body]), SendOutcome::Sent);
+                if epoch != call.hello.epoch {
+                    let reset = timeout(MOMENT, call.streams.1.received_reset()).await;
+                    assert!(matches!(reset, Ok(Ok(Some(_)))), "{reset:?}");
+                    call.streams = call.connection.accept_bi().await.expect("a stream");
+                }
+                if !stalls {
+                    queue.reopen();
+                }
+                let reason = if stalls { "stalled" } else { "reopened" };
+                assert_eq!(bed.next().await, (epoch, reason.to_owned()));
+                let patience = (QUICK + STALL) * stalls.into();
+                assert!(since.elapsed().abs_diff(patience) < MOMENT);
+            }
+            sleep(MOMENT).await;
+            assert_eq!((call.code(), queue.held()), (Some(code), 0));
+            let shown = peer.counters.class(class).clone();
+            let stalls = round * ends.matches('s').count() as u64;
+            let expected = (round, stalls, vec![("stalled", round)]);
+            assert_eq!((shown.connects, shown.stalls, shown.downs), expected);
+        }
+    }
+}
