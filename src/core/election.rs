@@ -48,7 +48,7 @@ impl RaftCore {
     /// `campaign_if_all_stored`.
     pub(super) fn may_campaign(&self) -> bool {
         let able = !self.disk_stalls && !self.no_room;
-        self.is_voter() && !self.is_repairing() && !self.bootstrap_is_incomplete() && able
+        self.is_electable() && !self.is_repairing() && !self.bootstrap_is_incomplete() && able
     }
 
     fn pre_campaign(&mut self, now: Micros, out: &mut Vec<Output>) {

@@ -134,6 +134,14 @@ impl RaftCore {
         }
     }
 
+    /// Whether this node is a voter, or was one before a change that is not known to be committed. If only its log has
+    /// that change, the others may need its vote and cannot get it (thesis, section 4.2.2; hazard E5).
+    pub(super) fn is_electable(&self) -> bool {
+        self.is_voter()
+            || matches!(&self.configurations[..], [.., (_, before), (index, _)]
+                if *index > self.commit && before.is_voter(self.me))
+    }
+
     /// The newest committed configuration, with its index.
     pub fn committed_configuration(&self) -> Option<&(LogIndex, Arc<Configuration>)> {
         let mut newest_first = self.configurations.iter().rev();

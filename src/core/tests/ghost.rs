@@ -101,7 +101,9 @@ impl Ghost {
         let (me, term) = (core.me(), core.term());
         let leader = *self.leaders.entry(term).or_insert(me);
         assert_eq!(leader, me, "S1: two leaders in term {term}");
-        assert!(configuration.is_voter(me), "{me} leads and is no voter");
+        let mut newest = core.configurations().iter().rev().take(2);
+        let votes = newest.any(|(_, configuration)| configuration.is_voter(me));
+        assert!(votes, "{me} leads and is no voter");
         let genesis = *self.genesis.get_or_insert(core.genesis());
         assert_eq!(genesis, core.genesis(), "E10: {me} leads another history");
         let hard = disk.durable.hard;

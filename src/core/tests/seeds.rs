@@ -347,3 +347,29 @@ fn s2_a_crash_after_every_event_breaks_no_promise() {
 fn s23_a_seed_replays_exactly() {
     for_seeds(7, 3, |seed| assert_eq!(run(seed).trace, run(seed).trace));
 }
+
+/// Only the old leader has the final configuration, so it refuses the other voter, whose joint one needs its vote.
+#[test]
+fn e5_a_leader_that_is_cut_off_while_it_leaves_is_elected_to_finish_that() {
+    for leave in [Change::Demote, Change::Remove] {
+        let mut bed = Bed::blank(1, 2);
+        bed.run_for(3 * T_MAX);
+        let first = leader(&bed).expect("a leader");
+        let (other, joint) = (3 - first, bed.core(first).last().index + 1);
+        let change = Input::Change {
+            expected: None,
+            changes: vec![leave(first)],
+        };
+        bed.feed(first, change, None);
+        assert!(bed.run_while(T_MAX, |bed| bed.node(other).disk.live.last() == joint));
+        bed.net.cut(first, other);
+        bed.run_for(3 * T_MAX);
+        assert_eq!(bed.core(first).last().index, joint + 1);
+        heal(&mut bed);
+        assert!(bed.run_while(100 * T_MAX, |bed| leader(bed) == Some(other)));
+        // It knows now that it has left.
+        bed.net.cut(first, other);
+        bed.run_for(3 * T_MAX);
+        assert!(!bed.core(first).may_campaign());
+    }
+}

@@ -200,9 +200,6 @@ impl Invariants {
             Some(None) => true,
             None => false,
         };
-        check(configuration.is_voter(who), || {
-            format!("{who} leads and is no voter")
-        })?;
         check(configuration.is_quorum(voted), || {
             format!("S2: {who} leads term {term} without a durable quorum of votes")
         })

@@ -290,6 +290,10 @@ impl<W: Workload> World<W> {
         };
         if first_seen {
             self.record(|| format!("node {} leads term {term}", at.node));
+            let mut last_two = configurations.iter().rev().take(2);
+            if !last_two.any(|(_, configuration)| configuration.is_voter(me)) {
+                return Err(format!("{me} leads and is no voter"));
+            }
             let process = self.hosts[at.node as usize - 1].process.as_deref();
             let hash_at = |index| process.and_then(|process| process.chain.hash_at(index));
             if self.invariants.check_leader(me, term, hash_at)? {
