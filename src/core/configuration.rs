@@ -442,6 +442,10 @@ mod tests {
             [1, 3, 0, 0, 0],
             "the version, and three voters"
         );
+        let (newer, longer) = ([&[2], &bytes[1..]].concat(), [&bytes[..], &[0]].concat());
+        for (wrong, why) in [(newer, "unknown version"), (longer, "bytes left over")] {
+            assert_eq!(Configuration::decode(&wrong), Err(ConfigurationError(why)));
+        }
         let text = "host-1:50052".len();
         let features = 5 + 24 + 4 + text + 4;
         assert_eq!(
@@ -536,6 +540,27 @@ mod tests {
             let mut configuration = sets(0b1110, 0);
             configuration.incoming[0].peer_address = "a".repeat(len);
             assert_eq!(refusal(&configuration), why, "{len}");
+        }
+        type Damage = fn(&mut Configuration);
+        let damages: [(Damage, &str); 6] = [
+            (|c| c.incoming.push(member(1)), "a member is named twice"),
+            (
+                |c| c.incoming[2].client_endpoint = "a".repeat(513),
+                TOO_LONG,
+            ),
+            (|c| c.learners.push(member(3)), "a learner that is a voter"),
+            (|c| c.skipped = vec![4, 4], "skipped entries out of order"),
+            (|c| c.skipped = vec![0, 4], "skipped entries out of order"),
+            (
+                |c| c.promotions.push(Promotion::default()),
+                "a promotion without its learner",
+            ),
+        ];
+        for (damage, why) in damages {
+            let mut configuration = sets(0b1110, 0);
+            damage(&mut configuration);
+            assert_eq!(configuration.check(), Err(ConfigurationError(why)));
+            assert_eq!(refusal(&configuration), Some(why));
         }
         let mut replaced = sets(0b1110, 0b1110);
         replaced.incoming[1] = in_life(2, 9);

@@ -301,4 +301,48 @@ mod tests {
         events.dedup();
         assert_eq!(events, [(1, "up", 2), (1, "up", 3), (1, "down", 2)]);
     }
+
+    #[test]
+    fn every_stream_has_a_new_epoch_and_the_current_facts_of_its_peer() {
+        let (hub, (sender, events)) = (InProcessHub::default(), std::sync::mpsc::channel());
+        let sink: EventSink =
+            Arc::new(move |new| new.drain(..).for_each(|it| drop(sender.send(it))));
+        let seen = || -> Vec<_> {
+            let told = events.try_iter().map(|event| match event {
+                NetworkEvent::Up { epoch, facts, .. } => (epoch, Some(facts.facts.blank)),
+                NetworkEvent::Down { epoch, .. } => (epoch, None),
+                other => panic!("{other:?}"),
+            });
+            told.step_by(CLASSES.len()).collect()
+        };
+        let facts = |blank| LocalFacts {
+            blank,
+            ..LocalFacts::default()
+        };
+        let plug = |node, life, blank| {
+            let replica = ReplicaId::new(node, Incarnation([life; 16]));
+            hub.attach(replica, facts(blank), Arc::clone(&sink))
+        };
+        let peer = |node| PeerAddress {
+            node,
+            incarnation: None,
+            address: String::new(),
+        };
+        let mut one = plug(1, 1, false);
+        one.set_peers(&[peer(2)]);
+        let mut two = plug(2, 1, false);
+        assert_eq!(seen(), [(1, Some(false))]);
+        two.set_local(&facts(true));
+        one.reopen(2);
+        assert_eq!(seen(), [(2, Some(true))]);
+        let mut again = plug(2, 2, true);
+        drop(two);
+        assert_eq!(seen(), [(2, None), (3, Some(true))]);
+        assert_eq!(one.blank_nodes(), [], "it has not dialled");
+        again.set_peers(&[peer(1)]);
+        assert_eq!(one.blank_nodes(), [(again.me, facts(true))]);
+        drop(again);
+        one.set_peers(&[peer(2)]);
+        assert_eq!(seen(), [(4, Some(false)), (3, None), (4, None)]);
+    }
 }

@@ -431,4 +431,49 @@ mod tests {
         core.recover_commit(9);
         assert_eq!(replay_end(&core), 9);
     }
+
+    #[tokio::test]
+    async fn options_are_checked_and_reach_the_node() {
+        let certs = crate::quic::certs::generate("test", &[1], &[]).expect("certificates");
+        let dir = tempfile::tempdir().expect("a directory");
+        let cluster = Cluster::single(dir.path(), certs.credentials(1).expect("credentials"));
+        let mut valid = RaftNode::builder(RaftConfig::default());
+        let mut wrong = [valid.clone(), valid.clone(), valid.clone()];
+        wrong[0].config.heartbeat_interval_ms = 0;
+        wrong[1].snapshots.chunk_bytes = 0;
+        wrong[2].config.node_id = 2;
+        for builder in wrong {
+            let refused = builder.start(DefaultStateMachine::new(), cluster.clone());
+            assert!(matches!(refused.await, Err(StartError::Config(_))));
+        }
+        for (listen, advertised) in [
+            ("127.0.0.1:0", ""),
+            ("0.0.0.0:7", ""),
+            ("127.0.0.1:7", "127.0.0.1:7"),
+        ] {
+            let cluster = cluster.clone().listen(listen.parse().expect("an address"));
+            assert_eq!(cluster.advertised(), advertised);
+            assert_eq!(cluster.advertise("a:1").advertised(), "a:1");
+        }
+        valid = valid.log(LogOptions {
+            segment_bytes: 9 << 20,
+            allow_unsupported_fs: true,
+            ..LogOptions::default()
+        });
+        let builder = valid.digest_every(0).lease_reads(1000);
+        let node = builder.start(DefaultStateMachine::new(), cluster).await;
+        let node = node.expect("starts");
+        let leased = async {
+            while node.shared().lease_index(|| 0).is_none() {
+                tokio::time::sleep(REPLAY_POLL).await;
+            }
+        };
+        let leased = tokio::time::timeout(Duration::from_secs(30), leased).await;
+        leased.expect("it leads, with a lease");
+        assert_eq!(node.shared().digests.every, 1);
+        assert!(!node.status().certificates.is_empty());
+        node.shutdown().await;
+        let segment = dir.path().join("seg-0000000000000001.wal").metadata();
+        assert_eq!(segment.expect("a segment").len(), 9 << 20);
+    }
 }

@@ -99,3 +99,20 @@ fn pace(bytes_per_second: u64, stop: &Arc<AtomicBool>) -> Box<Pace> {
         Ok(())
     })
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_writer_keeps_its_rate_after_a_pause_and_ends_at_a_stop() {
+        let stop = Arc::default();
+        let mut pace = pace(1_000_000, &stop);
+        std::thread::sleep(Duration::from_millis(30));
+        let begun = Instant::now();
+        (0..4).for_each(|_| pace(10_000).expect("it goes on"));
+        assert!(begun.elapsed() >= Duration::from_millis(30));
+        stop.store(true, Ordering::Relaxed);
+        pace(1).expect_err("the node stops");
+    }
+}

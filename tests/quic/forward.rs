@@ -4,10 +4,11 @@ use std::net::UdpSocket;
 use std::sync::mpsc::{RecvTimeoutError, channel};
 use std::time::{Duration, Instant};
 
+use conveyor_raft::config::limits::MAX_QUESTIONS;
 use conveyor_raft::core::Class;
 use conveyor_raft::network::{
-    Forward, ForwardOutcome, ForwardReply, Forwarded, InLine, LinkClass, PeerAddress, RaftNetwork,
-    Unsent,
+    Forward, ForwardOutcome, ForwardReply, Forwarded, InLine, LinkClass, NetworkEvent, PeerAddress,
+    RaftNetwork, Unsent,
 };
 use conveyor_raft::quic::Credentials;
 use conveyor_raft::types::EntryKind;
@@ -15,7 +16,7 @@ use conveyor_raft::types::EntryKind;
 use crate::common::certs::{Leaf, ca_of, crl};
 use crate::support;
 use crate::support::forwards::{applied, asked, pass_on, proposal, send, told};
-use crate::support::{Node, WAIT, certs, loopback, mesh, options};
+use crate::support::{Node, WAIT, certs, loopback, mesh, options, until};
 
 const SECOND: Duration = Duration::from_secs(1);
 
@@ -47,6 +48,13 @@ fn a_forwarded_proposal_returns_its_answer() {
     assert!(first.patience <= patience && first.patience > patience / 4);
     let (_, second) = asked(&two);
     assert_eq!(second.payload, vec![7; 2 << 20]);
+    for (node, budget) in [
+        (&one, "proposals and questions passed on"),
+        (&two, "proposals that peers passed on"),
+    ] {
+        let in_use = node.transport.observer().in_use();
+        assert!(in_use.iter().any(|it| it.0 == budget && it.1 > 2 << 20));
+    }
     // In any order.
     second.reply.answer(Ok(applied(9, b"b")));
     assert_eq!(told(&large), Ok(applied(9, b"b")));
@@ -59,6 +67,34 @@ fn a_forwarded_proposal_returns_its_answer() {
     assert!(link.dialled && link.mutual_tls13);
     assert_eq!((link.frames_sent, link.frames_received), (2, 2));
     assert_eq!(link.queued_bytes, 0);
+    for (node, peer, out) in [(&one, 2, [2, 0]), (&two, 1, [0, 2])] {
+        until("both ends count frames by kind and by connection", || {
+            let shown = node.transport.observer().peer(peer);
+            let kinds = shown.frames.iter().map(|it| (it.sent, it.received));
+            let last = shown
+                .links
+                .last()
+                .map(|it| (it.frames_sent, it.frames_received));
+            kinds.eq(out.map(|sent| (sent, 2 - sent))) && last == Some((2, 2))
+        });
+    }
+}
+
+/// They arrive together, since they wait for the connection.
+#[test]
+fn questions_beyond_the_limit_are_read_as_earlier_ones_are_answered() {
+    let (mut one, two) = pair();
+    let ask = |_| send(&mut one, 2, EntryKind::System, &[0, 1][..], 60 * SECOND);
+    let answers: Vec<_> = (0..2 * MAX_QUESTIONS).map(ask).collect();
+    for _ in 0..2 {
+        let held: Vec<_> = (0..MAX_QUESTIONS).map(|_| asked(&two).1).collect();
+        let more = |event| matches!(event, NetworkEvent::Forward { .. }).then_some(());
+        assert_eq!(two.wait_for(SECOND / 20, more), None);
+        for question in held {
+            question.reply.answer(Ok(applied(1, b"")));
+        }
+    }
+    assert!(answers.iter().all(|it| told(it) == Ok(applied(1, b""))));
 }
 
 /// Before it is one and after it was one.

@@ -7,13 +7,16 @@ use std::time::{Duration, Instant};
 
 use conveyor_raft::core::Class;
 use conveyor_raft::network::{LinkClass, NetworkEvent, RaftNetwork, SendOutcome};
-use conveyor_raft::quic::{DialledClass, LinkState, PeerTransport, PeerTransportStats};
-use conveyor_raft::types::LogId;
+use conveyor_raft::quic::{
+    Credentials, DialledClass, LinkState, PeerTransport, PeerTransportStats,
+};
+use conveyor_raft::types::{Incarnation, LogId};
 use metrics::{
     Counter, Gauge, Histogram, HistogramFn, Key, KeyName, Metadata, Recorder, SharedString, Unit,
     set_global_recorder,
 };
 
+use crate::common::certs::{ca_of, crl};
 use crate::common::own_process::in_own_process;
 use crate::support::{Node, append, certs, mesh, options, run_of, until};
 
@@ -242,4 +245,35 @@ fn ended_connections_stay_in_the_counters_and_leave_the_gauges() {
             until(name, || seen.gauge(&[name, "class=data", side]).is_nan());
         }
     }
+}
+
+#[test]
+fn refusals_queues_and_the_dates_of_reloaded_credentials_are_exported() {
+    if !in_own_process() {
+        return;
+    }
+    let seen = Seen::default();
+    set_global_recorder(seen.clone()).expect("the only one");
+    let certs = certs(&[1, 2]);
+    let [mut one, two] = [1, 2].map(|id| Node::patient(&certs, id));
+    let (ca, own) = (certs.ca.peer_ca(), &certs.nodes[0].peer);
+    let (_, end) = one.transport.observer().certificate_ends()[0];
+    let shown = || seen.gauge(&["cert_not_after", "cert=peer,", "node=1"]);
+    until("the end of the certificate", || shown() == end as f64);
+    let list = crl(&ca_of(ca), 9999);
+    let [ca, cert, key, list] = [&ca.cert, &own.cert, &own.key, &list].map(|pem| pem.as_bytes());
+    let listed = Credentials::from_pem(ca, cert, key, list).expect("credentials");
+    one.transport.reload(listed).expect("reloaded");
+    until("the age of the list", || {
+        seen.gauge(&["crl_age", "node=1"]) > 1e8
+    });
+    let mut other_life = two.peer();
+    other_life.incarnation = Some(Incarnation([9; 16]));
+    one.transport.set_peers(&[other_life]);
+    seen.wait(&["refusals_total", "node=1", "wrong destination"], 2);
+    one.transport.set_peers(&[two.peer()]);
+    // Control and data at both ends, of which only the dialler waits for answers.
+    until("a gauge for each connection", || {
+        [seen.names("queue_bytes"), seen.names("oldest_unacked")] == [4, 2]
+    });
 }

@@ -1,6 +1,7 @@
 //! Connections of every class end for each reason, leave nothing behind, and work again.
 
 use std::net::UdpSocket;
+use std::sync::Arc;
 use std::time::Duration;
 
 use conveyor_raft::core::{Class, Message, SnapshotAck, SnapshotStatus};
@@ -8,13 +9,13 @@ use conveyor_raft::network::{
     Forward, ForwardOutcome, LinkClass, LocalFacts, NetworkEvent, PeerAddress, RaftNetwork,
     SendOutcome, Unsent,
 };
-use conveyor_raft::quic::LinkState;
+use conveyor_raft::quic::{LinkState, RaftTransport, TransportError};
 use conveyor_raft::types::{Incarnation, LogId};
 
 use crate::support::forwards::{Told, applied, asked, pass_on, told};
 use crate::support::logs::logs;
 use crate::support::messages::{beat, beat_reply, chunk};
-use crate::support::{Node, WAIT, ack, append, certs, loopback, until};
+use crate::support::{Node, WAIT, ack, append, certs, loopback, options, until};
 
 const UNKNOWN: ForwardOutcome = ForwardOutcome::Unknown { index: 0, term: 0 };
 
@@ -174,4 +175,37 @@ fn a_connection_that_lasted_is_dialled_again_without_a_pause() {
         let loss = &losses()[before];
         assert!(!lasts || loss.contains("wait=0ns"), "{loss}");
     }
+}
+
+#[test]
+fn only_new_addresses_that_fit_end_a_connection_and_only_the_accepted_control_one() {
+    let certs = certs(&[1, 2]);
+    let [mut one, mut two] = [1, 2].map(|id| Node::patient(&certs, id));
+    one.transport.set_peers(&[two.peer()]);
+    two.transport.set_peers(&[one.peer()]);
+    let links = |node: &Node| -> Vec<_> {
+        let links = node.transport.observer().peer(2).links.into_iter();
+        links.map(|it| (it.class, it.dialled, it.epoch)).collect()
+    };
+    for (meta_seq, (len, ends)) in (1..).zip([(0, false), (350, true), (400, false), (350, false)])
+    {
+        until("both have dialled", || links(&one).len() == 4);
+        let mut ended = links(&one);
+        one.transport.set_local(&LocalFacts {
+            meta_seq,
+            client_endpoint: "a".repeat(len),
+            ..LocalFacts::default()
+        });
+        let left = links(&one);
+        ended.retain(|link| !left.contains(link));
+        let ended = ended.iter().map(|link| (link.0, link.1));
+        assert!(
+            ended.eq(ends.then_some((LinkClass::Control, false))),
+            "{len}"
+        );
+    }
+    let mut long = options(&certs, 1);
+    long.facts.client_endpoint = "a".repeat(400);
+    let refused = RaftTransport::bind(long, Arc::new(|_| ()));
+    assert!(matches!(refused, Err(TransportError::Addresses)));
 }

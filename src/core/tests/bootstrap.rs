@@ -238,6 +238,27 @@ fn e10_a_first_entry_of_another_founder_or_term_is_refused() {
 }
 
 #[test]
+fn e10_a_first_entry_is_refused_without_room_under_repair_or_in_a_later_term() {
+    for (fits, repairing, term, stored) in [
+        (true, false, 1, true),
+        (false, false, 0, false),
+        (true, true, 0, false),
+        (true, false, 2, false),
+    ] {
+        let mut recovered = Recovered::default();
+        recovered.hard_state.term = term;
+        recovered.repairing = repairing.then(LogId::default);
+        let mut two = Script::start(2, recovered, BootstrapMembers::default());
+        let mut entries = summary(1, &[1]);
+        (entries.configurations, entries.fits) = (vec![(1, voters(3))], fits);
+        let founder = replica(1).incarnation;
+        let found = Message::Found(Found { term: 1, founder });
+        two.tell_with(replica(1), found, entries);
+        assert_eq!(!two.core.is_blank(), stored, "{fits} {repairing} {term}");
+    }
+}
+
+#[test]
 fn e10_a_blank_founder_that_has_heard_of_term_1_only_founds() {
     let mut one = blank(1);
     one.tell(2, Message::Vote(request(2, 1, LogId::new(1, 1))));

@@ -553,6 +553,15 @@ fn e7_a_learner_is_not_promoted_under_repair_or_for_the_answers_of_the_voter_it_
     assert_eq!(nodes(&one.current().learners), [3, 4]);
 }
 
+#[test]
+fn e6_only_the_newest_removed_replicas_are_kept() {
+    let mut full = Configuration::clone(&voters(3));
+    full.tombstones = (10..10 + 512).map(replica).collect();
+    let next = full.after(&[Change::Remove(3)]).expect("valid");
+    let kept = [&full.tombstones[1..], &[replica(3)]].concat();
+    assert_eq!(next.tombstones, kept);
+}
+
 /// It counts exactly while it is a voter.
 #[test]
 fn e7_a_voter_is_demoted_and_promoted_again_twice() {

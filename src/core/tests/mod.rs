@@ -28,5 +28,6 @@ mod seeds;
 mod small;
 mod snapshots;
 mod stalled_leader;
+mod strays;
 mod transfer;
 mod window;

@@ -196,6 +196,26 @@ fn c5_acknowledgements_before_a_repair_are_void() {
     assert_eq!(one.core.commit(), 3);
 }
 
+#[test]
+fn c5_a_hello_or_any_reply_that_tells_of_a_repair_voids_all_promises() {
+    let ways: [fn(&mut Script); 3] = [
+        |one| one.connect_damaged(2, Class::Control, 8),
+        |one| one.beat_as(2, 7, ReplicaState::Repairing),
+        |one| one.acked_as(2, ReplicaState::Repairing),
+    ];
+    for (nth, tell) in ways.into_iter().enumerate() {
+        let mut one = Script::leading();
+        one.acked(2);
+        one.beat_as(2, 7, ReplicaState::Member);
+        one.feed(Input::Propose { count: 1 });
+        one.sync();
+        tell(&mut one);
+        let peer = &one.core.peers[&2];
+        let left = (peer.repairing, peer.lease_until, one.core.commit());
+        assert_eq!(left, (true, 0, 3), "way {nth}");
+    }
+}
+
 /// A replica damaged again during its repair received nothing more: the leader continued from what it had
 /// acknowledged before.
 #[test]

@@ -2,7 +2,7 @@
 
 use super::super::{
     AppendAck, AppendStatus, BootstrapMembers, Event, Input, Message, Output, Recovered,
-    SnapshotAck, SnapshotInput, SnapshotMark, SnapshotOffer, SnapshotStatus,
+    ReplicaState, SnapshotAck, SnapshotInput, SnapshotMark, SnapshotOffer, SnapshotStatus,
 };
 use super::bed::{T_MAX, incarnation};
 use super::script::{Script, image, matched, replica, voters};
@@ -17,7 +17,7 @@ fn mark(term: u64, index: LogIndex) -> SnapshotMark {
     }
 }
 
-fn offer(term: u64, last: LogId) -> Message {
+pub(super) fn offer(term: u64, last: LogId) -> Message {
     Message::SnapshotOffer(SnapshotOffer {
         term,
         id: ID,
@@ -503,6 +503,21 @@ fn d6_every_answer_shows_that_the_peer_lives_and_extends_the_transfer() {
         assert_eq!(peer.answer_deadline(T_MAX), until, "{status:?}");
         assert_eq!((peer.last_contact, peer.unanswered_since), (one.now, None));
     }
+}
+
+#[test]
+fn c5_a_peer_under_repair_gets_an_append_after_a_snapshot_of_the_whole_log() {
+    let mut one = leader();
+    one.feed(Input::Snapshot(SnapshotInput::Stored(Some(mark(3, 9)))));
+    lacks(&mut one, 2, 1);
+    let mut reply = super::script::beat_reply(2, 3, 7);
+    reply.state = ReplicaState::Repairing;
+    one.tell(2, Message::HeartbeatReply(reply));
+    one.settle();
+    ack(&mut one, 2, SnapshotStatus::Installed, 0);
+    one.settle();
+    let next = one.appends_to(2).last().map(|append| append.prev);
+    assert_eq!(next, Some(LogId::new(3, 9)));
 }
 
 #[test]

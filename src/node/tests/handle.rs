@@ -7,20 +7,25 @@ use std::time::Duration;
 use tokio::time::{Instant, sleep};
 
 use super::watching::{Figures, at_once};
+use crate::config::limits;
 use crate::core::RaftRole;
+use crate::entry::frame;
 use crate::error::{Certainty, ChangeError, LeaderHint, ProposeError, SessionRefusal};
-use crate::error::{TransferError, WaitError};
+use crate::error::{ReadError, TransferError, WaitError};
 use crate::network::{Forward, ForwardOutcome, NetworkEvent, Unsent};
+use crate::node::applier::{Applier, ApplyJob};
 use crate::node::clock::Clock;
 use crate::node::context::NodeContext;
-use crate::node::envelope::{InSession, encode};
+use crate::node::envelope::{self, InSession, encode};
 use crate::node::inbox::{Queues, Request};
 use crate::node::one_thread::CLUSTER;
 use crate::node::replica_state::ReplicaState;
-use crate::node::{PipelineTicket, ProposeOptions, RaftNode};
+use crate::node::system_entry::SystemEntry;
+use crate::node::{ChangeOptions, PeerStatus, PipelineTicket, ProposeOptions, RaftNode};
+use crate::node::{ReadConsistency, ReadOptions};
 use crate::quic::{RaftTransport, TransportOptions, certs};
 use crate::router::{RouterCommand, RouterResponse, RouterStateMachine as Router};
-use crate::types::{Incarnation, LogId, NodeId, ReplicaId};
+use crate::types::{EntryKind, Incarnation, LogId, NodeId, ReplicaId};
 
 const MINUTE: Duration = Duration::from_secs(60);
 const NOOP: RouterCommand = RouterCommand::Noop;
@@ -174,6 +179,111 @@ async fn f4_a_session_repeats_a_command_while_that_can_help() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn h3_a_pipeline_at_a_follower_waits_for_room_by_bytes_until_its_deadline() {
+    let node = undriven();
+    follow(&node, Some(1));
+    let ((pipeline, _outcomes), at) = (node.pipeline(), PipelineTicket::default());
+    let submit = |len, forward| {
+        let payload = Ok(vec![0; len].into());
+        pipeline.submit_encoded(at, 0, payload, for_a_minute(forward))
+    };
+    let used = || limits::MAX_FORWARDS - node.shared().forward_room.available_permits();
+    let mut held = Vec::new();
+    for (len, total) in [(0, 1), (16 << 10, 2), ((16 << 10) + 1, 4), (252 << 14, 256)] {
+        submit(len, true).await;
+        held.extend(take(&node).proposals);
+        assert_eq!(used(), total);
+    }
+    let mut waits = pin!(submit(1, true));
+    assert_eq!(at_once(&mut waits), None);
+    held.remove(0).answer(Ok(None));
+    assert_eq!((at_once(waits), used()), (Some(()), 256));
+    let begun = Instant::now();
+    submit(1, true).await;
+    let late = take(&node).proposals;
+    assert_eq!((begun.elapsed(), late.len()), (MINUTE, 2));
+    assert!(late[1].deadline <= node.shared().clock.now() && !late[1].waits_for_room());
+    assert_eq!(at_once(submit(1, false)), Some(()), "it is not forwarded");
+    drop((held, late));
+    assert_eq!(used(), 0);
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_read_waits_for_the_index_of_its_consistency() {
+    use ReadConsistency::{AtLeast, Lease, Linearizable, Local};
+    let figures = Figures::default();
+    let node = metrics::with_local_recorder(&figures, undriven);
+    let (shared, deadline) = (node.shared(), Some(MINUTE));
+    let read = async |consistency| {
+        let read = node.read_with(ReadOptions {
+            consistency,
+            deadline,
+        });
+        read.await.map(|applied| applied.id.index)
+    };
+    let mut applier = Applier::alone(node.shared_handle());
+    for (consistency, lease, asks, last) in [
+        (AtLeast(1), None, false, 1),
+        (Lease, Some(u64::MAX), false, 2),
+        (Linearizable, Some(u64::MAX), true, 3),
+        (Lease, Some(shared.clock.now()), true, 4),
+        (Lease, None, true, 5),
+    ] {
+        shared.set_lease(lease);
+        shared.set_commit(if asks { last - 1 } else { last });
+        let mut call = pin!(read(consistency));
+        assert_eq!(at_once(&mut call), None);
+        let readers = take(&node).reads;
+        assert_eq!(readers.len(), usize::from(asks), "{last}");
+        readers.into_iter().for_each(|it| it.answer(Ok(last)));
+        assert_eq!(at_once(&mut call), None, "{last} is not applied");
+        shared.set_apply_is_behind(asks, last - 1);
+        let runs = vec![frame(LogId::new(1, last), EntryKind::Noop, last, &[])];
+        assert_eq!(applier.run(ApplyJob::Entries { runs, last }), Ok(()));
+        assert_eq!(take(&node).turn, asks, "a driver that waits is woken");
+        // The reader has to wait for the applier's next job too.
+        let busy = shared.view.current();
+        assert_eq!(at_once(&mut call), None);
+        drop(busy);
+        shared.view.release();
+        assert_eq!(at_once(call), Some(Ok(last)));
+    }
+    shared.set_apply_is_behind(true, 4);
+    assert!(take(&node).turn, "the applier went on meanwhile");
+    assert_eq!([read(Local).await, read(Local).await], [Ok(5), Ok(5)]);
+    let full = Some(Err(ReadError::Overloaded { retry_after_ms: 10 }));
+    let three = [(); 3].map(|()| at_once(read(Linearizable)));
+    assert_eq!(three, [None, None, full]);
+    let labels = ["2/at_least", "2/local", "2/lease", "2/linearizable"];
+    assert_eq!(labels.map(|it| figures.of("reads_total", it)), [1, 2, 3, 4]);
+}
+
+#[tokio::test(start_paused = true)]
+async fn f5_calls_end_at_their_deadline_if_the_driver_is_silent() {
+    let (node, begun) = (undriven(), Instant::now());
+    let (expected, deadline) = (None, Some(MINUTE));
+    let changed = node.change_members(Vec::new(), ChangeOptions { expected, deadline });
+    assert_eq!(changed.await, Err(ChangeError::Unknown));
+    let late = |wanted| Some(WaitError::Deadline { wanted, applied: 0 });
+    assert_eq!(node.wait_applied(7, MINUTE).await.err(), late(7));
+    let peer = |node| PeerStatus {
+        node,
+        ..PeerStatus::default()
+    };
+    node.shared().published().awaited = [3, 1, 3].map(peer).into();
+    let all = node.status_of_all(MINUTE).await;
+    assert!(all.iter().map(|it| it.node_id).eq([1, 2, 3]), "{all:?}");
+    assert_eq!(begun.elapsed(), 3 * MINUTE);
+    assert_eq!(node.take_snapshot(MINUTE / 600).await.err(), late(1));
+    assert_eq!(
+        (node.leave().await, node.status().leaving),
+        (Ok(None), true)
+    );
+    follow(&node, Some(2));
+    assert_eq!(node.leave().await, Err(TransferError::TimedOut));
+}
+
+#[tokio::test(start_paused = true)]
 async fn f5_a_stop_ends_leadership_and_every_wait() {
     let node = undriven();
     let (shared, (heard, answers)) = (node.shared(), mpsc::channel());
@@ -211,4 +321,44 @@ async fn f5_a_stop_ends_leadership_and_every_wait() {
         node.hand_over(None, MINUTE).await,
         Err(TransferError::Stopped)
     );
+}
+
+#[test]
+fn a_command_that_is_due_is_proposed_and_its_leases_are_counted() {
+    let figures = Figures::default();
+    let node = metrics::with_local_recorder(&figures, undriven);
+    let (shared, mut applier) = (node.shared_handle(), Applier::alone(node.shared_handle()));
+    let mut run = |job| assert_eq!(applier.run(job), Ok(()));
+    let entry = |last, kind, time_us, payload: &[u8]| {
+        let runs = vec![frame(LogId::new(1, last), kind, time_us, payload)];
+        ApplyJob::Entries { runs, last }
+    };
+    let service = RouterCommand::register_service("a", "t", "10.0.0.1:1");
+    let service = encode::<Router>(None, &service).expect("a command");
+    run(entry(1, EntryKind::Command, 1, &service));
+    let (time_us, found) = (1 << 40, Box::new(move |it| shared.propose_due(&it)));
+    run(ApplyJob::Due { time_us, found });
+    let mut due = take(&node).proposals.pop().expect("it is proposed");
+    due.id = LogId::new(1, 2);
+    let job = entry(2, due.kind, time_us, &due.payload);
+    node.shared().pending.add(std::iter::once(due));
+    run(job);
+    assert_eq!(figures.of("leases_expired_total", "2/service"), 1);
+    let open = SystemEntry::OpenSession.encode();
+    run(entry(3, EntryKind::System, time_us, &open));
+    assert_eq!(node.sessions(), 1);
+}
+
+#[test]
+fn the_largest_command_is_the_same_in_a_session() {
+    for at in [None, Some(numbered(1))] {
+        let fits = |len: usize| {
+            let write = |out: &mut Vec<u8>| {
+                out.append(&mut vec![0; len - envelope::LEN]);
+                Ok(())
+            };
+            envelope::encode_with(at, write).is_ok()
+        };
+        assert!(fits(limits::MAX_COMMAND) && !fits(limits::MAX_COMMAND + 1));
+    }
 }

@@ -1,11 +1,15 @@
-//! Every value of the status reaches its own field and metric.
+//! Every value of the status and every event reaches its own field and metric.
+
+use std::sync::Arc;
 
 use super::failures::Alone;
 use super::watching::Figures;
 use crate::config::Budgets;
-use crate::node::SnapshotCounters;
+use crate::error::{ChangeError, TransferError};
 use crate::node::metrics::DriverMetrics;
+use crate::node::metrics::transfers::Transfer;
 use crate::node::status::PublishedStatus;
+use crate::node::{NodeEvent, SnapshotCounters};
 use crate::types::LogId;
 use crate::wal::DiskRoom;
 
@@ -59,4 +63,49 @@ fn each_published_value_has_its_own_metric_and_field() {
     ];
     assert_eq!(indexes, [90, 80, 70, 60]);
     assert_eq!([it.log_start_index, it.snapshot_index], [20, 30]);
+}
+
+#[test]
+fn each_event_and_transfer_has_its_own_counter() {
+    use NodeEvent as Of;
+    let figures = Figures::default();
+    let _recorder = metrics::set_default_local_recorder(&figures);
+    let shared = Alone::new().shared;
+    let (who, why, index, configuration) = (shared.me, "", 1, Arc::default());
+    let (address, refused, busy) = (String::new(), TransferError::Refused, ChangeError::Busy);
+    let configured = Of::Configured {
+        index,
+        configuration,
+    };
+    for (event, name) in [
+        (Of::BecameLeader { term: 1 }, "elections_won"),
+        (Of::SteppedDown { term: 1, why }, "step_downs"),
+        (Of::HandedOver { to: 2 }, "hand_overs"),
+        (Of::HandOverFailed { why: refused }, "hand_overs_failed"),
+        (configured, "configurations"),
+        (Of::ChangeRefused { why: busy }, "changes_refused"),
+        (Of::AddedByItself { who, address }, "joins"),
+        (Of::LeftOut { who, why }, "joins_left_out"),
+        (Of::Truncated { from: 1 }, "truncations"),
+        (Of::SnapshotFailed { why: why.into() }, "snapshots_failed"),
+        (Of::Advice(why.into()), "advice"),
+        (Of::DiskStalls, "disk_stalls"),
+    ] {
+        (0..2).for_each(|_| shared.metrics.count(&event));
+        assert_eq!(figures.of(&format!("{name}_total"), 1), 2, "{name}");
+    }
+    assert_eq!(figures.gauge("disk_stalls", 1), 1.0);
+    shared.metrics.count(&Of::DiskAnswers);
+    assert_eq!(figures.gauge("disk_stalls", 1), 0.0);
+    let transfers = DriverMetrics::new(shared.labels()).transfers;
+    for (how, labels) in [
+        (Transfer::Sent, "1/sent"),
+        (Transfer::GivenUp, "1/given_up"),
+        (Transfer::Received, "1/received"),
+        (Transfer::Damaged, "1/damaged"),
+        (Transfer::Refused, "1/refused"),
+    ] {
+        transfers.ended(how);
+        assert_eq!(figures.of("snapshot_transfers_total", labels), 1);
+    }
 }

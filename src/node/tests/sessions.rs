@@ -11,11 +11,12 @@ use crate::node::envelope::InSession;
 use crate::node::envelope::encode;
 use crate::node::pending::Outcome;
 use crate::node::replica_state::{FrozenReplica, ReplicaState};
+use crate::node::restore::restore_snapshot;
 use crate::node::system_entry::SystemEntry;
 use crate::router::{RouterCommand, RouterStateMachine};
 use crate::snapshot::{SnapshotFolder, SnapshotHead};
 use crate::state_machine::{Changes, StateMachine};
-use crate::types::{Entry, EntryKind, LogId, LogIndex, NodeId};
+use crate::types::{ClusterId, Entry, EntryKind, LogId, LogIndex, NodeId};
 use crate::wal::{Crash, MemoryDisk, SyncPolicy};
 
 const SECOND: u64 = 1_000_000;
@@ -213,5 +214,61 @@ fn j2_a_system_entry_of_a_newer_release_stops_the_replica_there() {
         let why = one.apply(EntryKind::System, payload).err();
         let why = why.expect("it is unknown");
         assert!(why.contains("written by a newer release"), "{why}");
+    }
+}
+
+#[test]
+fn f4_time_without_a_leader_ends_no_session_and_no_lease() {
+    let mut one = Replica::new(RouterStateMachine::new());
+    let session = one.open();
+    let service = RouterCommand::register_service("a", "t", "10.0.0.1:1");
+    assert!(one.command(at(session, 1), &service).is_some());
+    let later = 2 * limits::SESSION_IDLE_US;
+    let noop = Entry {
+        id: LogId::new(2, 3),
+        kind: EntryKind::Noop,
+        time_us: later,
+        payload: Bytes::new(),
+    };
+    let changes = &mut Changes::disabled();
+    let begun = one.state.apply((&noop).into(), one.time_us, changes);
+    assert_eq!(begun, Ok(Ok(None)));
+    (one.index, one.time_us) = (3, later);
+    assert!(one.state.machine.due(later).is_none());
+    assert!(one.state.machine.due(2 * later).is_some());
+    assert!(one.command(at(session, 2), &service).is_some());
+}
+
+#[test]
+fn a_start_takes_no_snapshot_of_another_cluster_or_with_a_wrong_digest() {
+    // Snapshots of an empty state at entries 1, 2, ..., each with its cluster and digest; the index that is restored.
+    for (snapshots, expected) in [
+        (&[(0, 0), (0, 0)][..], Ok(2)),
+        (&[(0, 0), (1, 0)], Ok(1)),
+        (&[(0, 0), (0, 5)], Ok(1)),
+        (&[(1, 0)], Ok(0)),
+        (&[(1, 0), (0, 5)], Err(true)),
+    ] {
+        let folder = SnapshotFolder::new(&Arc::new(MemoryDisk::new()));
+        for (&(cluster, digest), index) in snapshots.iter().zip(1..) {
+            let head = SnapshotHead {
+                cluster: ClusterId([cluster; 16]),
+                last: LogId::new(1, index),
+                digest,
+                configuration: (1, vec![1]),
+                ..SnapshotHead::default()
+            };
+            let written = folder.write(&head, Journal::default().freeze(), &mut |_| Ok(()));
+            written
+                .and_then(|_| folder.name_written(head.last))
+                .expect("written");
+        }
+        let mut state = ReplicaState::new(Journal::default());
+        let restored = restore_snapshot(&mut state, Default::default(), "", |take| {
+            folder.choose(LogId::default(), |_| true, take)
+        });
+        let restored = restored.map(|(_, head)| head.last.index);
+        let restored = restored.map_err(|why| why.contains("another digest"));
+        assert_eq!(restored, expected, "{snapshots:?}");
     }
 }

@@ -565,3 +565,26 @@ fn watchers_of_any_pace_miss_and_repeat_nothing_across_snapshots() {
         }
     }
 }
+
+#[tokio::test(start_paused = true)]
+async fn a_snapshot_wakes_a_watcher_and_each_event_delays_the_progress_report() {
+    let (mut alone, other) = (Alone::new(), Alone::new());
+    let mut watch = alone.watch(&["/sidecars/"], WatchFrom::State);
+    let begun = tokio::time::Instant::now();
+    let watches = tokio::spawn(async move {
+        tokio::time::sleep(Duration::from_secs(1)).await;
+        let mut told = Vec::new();
+        for _ in 0..7 {
+            let event = word(&watch.next().await.expect("it goes on"));
+            told.push(format!("{} s {event}", begun.elapsed().as_secs()));
+        }
+        told.join(", ")
+    });
+    tokio::time::sleep(Duration::from_secs(8)).await;
+    alone.apply([sidecar("a")]);
+    tokio::time::sleep(Duration::from_secs(6)).await;
+    alone.restore(&other, 9);
+    let expected = "1 s 0 has , 6 s up to 0, 8 s 1: +/sidecars/a, 13 s up to 1, 14 s reset 9, 14 s 9 has , \
+        19 s up to 9";
+    assert_eq!(watches.await.expect("it ends"), expected);
+}

@@ -433,4 +433,87 @@ mod tests {
         );
         assert_eq!(take(&mut topics, &mut quick), Some(10));
     }
+
+    /// Each watcher has a plain queue of its own, of segments and their bytes; none once it is behind.
+    #[test]
+    fn h3_watchers_that_come_and_go_are_served_as_by_queues_of_their_own() {
+        const MOST: usize = 450;
+        const FILTERS: [&[&str]; 4] = [&["/a"], &["/b"], &["/a1", "/b"], &["/"]];
+        let (mut random, mut topics) =
+            (crate::sim::Random::named(1, "topics", 0), Topics::default());
+        let mut all = Vec::new();
+        for number in 0..5000 {
+            let nth = random.below(7) as usize;
+            match (random.below(20), all.get_mut(nth)) {
+                (0..=5, _) => {
+                    let keys = ["/a1", "/a2", "/b1"].into_iter();
+                    let keys: Vec<_> = keys.filter(|_| random.chance(400)).collect();
+                    topics.publish(number, &changes(&keys), MOST);
+                    all.iter_mut()
+                        .for_each(|it: &mut Watcher| it.add(number, &keys, MOST));
+                }
+                (_, None) => {
+                    let prefixes = random.pick(&FILTERS).expect("one");
+                    all.push(Watcher(
+                        join(&mut topics, prefixes, false),
+                        prefixes,
+                        Some([].into()),
+                    ));
+                }
+                (6 | 7, Some(_)) => {
+                    let Watcher((id, position), ..) = all.remove(nth);
+                    topics.leave(id, position);
+                }
+                (8, Some(Watcher((id, position), _, queue))) => {
+                    topics.catch_up(*id, position);
+                    *queue = Some([].into());
+                }
+                (9, _) if nth == 0 => {
+                    assert_eq!(topics.clear().len(), topics.topics.len());
+                    for Watcher((id, position), _, queue) in &mut all {
+                        assert!(*position <= topics.begin(*id));
+                        (*position, *queue) = (topics.begin(*id), Some([].into()));
+                    }
+                }
+                (_, Some(Watcher(at, _, Some(queue)))) => {
+                    assert_eq!(take(&mut topics, at), queue.pop_front().map(|it| it.0));
+                }
+                _ => {}
+            }
+            assert_eq!(topics.watchers(), all.len());
+            for Watcher((id, position), _, queue) in &all {
+                assert_eq!(topics.is_behind(*id, *position), queue.is_none());
+            }
+            for (id, topic) in &topics.topics {
+                assert_eq!(
+                    topic.bytes,
+                    topic.waiting.iter().map(|it| it.bytes).sum::<usize>()
+                );
+                for (waiting, position) in topic.waiting.iter().zip(topic.base..) {
+                    let lacking = all.iter().filter(|it| it.0.0 == *id && it.0.1 <= position);
+                    assert!(waiting.watchers > 0 && waiting.watchers == lacking.count());
+                }
+            }
+        }
+        all.iter().for_each(|it| topics.leave(it.0.0, it.0.1));
+        assert_eq!(topics.held(), 0);
+    }
+
+    struct Watcher(
+        (TopicId, u64),
+        &'static [&'static str],
+        Option<VecDeque<(u64, usize)>>,
+    );
+
+    impl Watcher {
+        fn add(&mut self, segment: u64, keys: &[&str], most: usize) {
+            let watched = |key: &&&str| self.1.iter().any(|prefix| key.starts_with(prefix));
+            let bytes = 104 * keys.iter().filter(watched).count();
+            if let Some(queue) = self.2.as_mut().filter(|_| bytes > 0) {
+                queue.push_back((segment, bytes));
+            }
+            self.2
+                .take_if(|queue| queue.iter().map(|it| it.1).sum::<usize>() > most);
+        }
+    }
 }

@@ -1,10 +1,10 @@
-//! The dialer of node 1 against a scripted node 2, over sockets in memory and under a paused clock.
+//! The dialer and the acceptor of node 1 against a scripted node 2, over sockets in memory and under a paused clock.
 
 use std::collections::{HashMap, HashSet};
 use std::io::{self, IoSliceMut};
 use std::net::SocketAddr;
 use std::pin::Pin;
-use std::sync::atomic::Ordering;
+use std::sync::atomic::{AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex};
 use std::task::{Context, Poll, ready};
 use std::time::Duration;
@@ -19,18 +19,18 @@ use super::{hello, options};
 use crate::concurrency::lock;
 use crate::core::{Message, SnapshotChunk};
 use crate::network::{LinkClass, NetworkEvent, PeerAddress, SendOutcome};
-use crate::quic::LinkState;
 use crate::quic::backoff::Backoff;
 use crate::quic::certs::{GeneratedCerts, generate};
 use crate::quic::dial::Dialer;
 use crate::quic::handshake::{read_hello, send_hello};
-use crate::quic::limits::{QUICK, STALL};
+use crate::quic::limits::{HELLO_TIMEOUT, MAX_HANDSHAKES, QUICK, RETRY_FROM, STALL};
 use crate::quic::link::close;
 use crate::quic::peer::Peer;
 use crate::quic::raw::RawEnd;
 use crate::quic::refusals::Reason;
 use crate::quic::state::{Shared, SplitMix};
 use crate::quic::transport::new_endpoint;
+use crate::quic::{LinkState, RaftTransportService};
 use crate::types::{ClusterId, Incarnation};
 use crate::wire::{CloseCode, Hello, SLOW_RETRY};
 
@@ -43,6 +43,8 @@ type Datagram = (SocketAddr, Vec<u8>);
 #[derive(Debug, Default)]
 struct Net {
     inboxes: Mutex<HashMap<SocketAddr, UnboundedSender<Datagram>>>,
+    /// QUIC's Retry packets, by which an acceptor validates an address.
+    retries: AtomicUsize,
 }
 
 #[derive(Debug)]
@@ -73,6 +75,8 @@ impl AsyncUdpSocket for Socket {
     }
 
     fn try_send(&self, transmit: &Transmit<'_>) -> io::Result<()> {
+        let is_retry = transmit.contents[0] & 0xb0 == 0xb0;
+        self.0.retries.fetch_add(is_retry.into(), Ordering::Relaxed);
         if let Some(inbox) = lock(&self.0.inboxes).get(&transmit.destination) {
             let _ = inbox.send((self.1, transmit.contents.to_vec()));
         }
@@ -331,4 +335,54 @@ async fn only_consecutive_stalls_close_a_data_connection_and_any_stall_the_other
             assert_eq!((shown.connects, shown.stalls, shown.downs), expected);
         }
     }
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_peer_has_moved_if_it_advertises_the_address_and_until_it_answers_at_the_old_one() {
+    for advertised in [3, 4] {
+        let bed = Bed::new();
+        let moved = || bed.shared.open_links()[0].moved.load(Ordering::Relaxed);
+        *lock(&bed.peer.other_addresses) = vec![at(3).to_string()];
+        let new = bed.listen(3);
+        bed.dial(LinkClass::Control, 2);
+        let mut call = Call::next(&new).await;
+        let advertise = |it: &mut Hello| it.facts.peer_address = at(advertised).to_string();
+        bed.answer(&mut call, advertise).await;
+        assert!(!moved(), "the old address is still being asked");
+        sleep(HELLO_TIMEOUT).await;
+        assert_eq!(moved(), advertised == 3);
+        let (old, since) = (bed.listen(2), Instant::now());
+        // The end of the first question may still arrive.
+        let asked = || timeout(MINUTE, old.accept(LinkClass::Control));
+        while asked().await.expect("asked again").is_err() {}
+        assert!(since.elapsed() > HELLO_TIMEOUT, "after a pause");
+        sleep(MOMENT).await;
+        assert!(!moved());
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_busy_acceptor_validates_addresses_and_a_full_one_admits_only_members() {
+    let bed = Bed::new();
+    let service = RaftTransportService::new(Arc::clone(&bed.shared), bed.endpoint.clone());
+    tokio::spawn(service.run());
+    bed.configure(2);
+    bed.peer.accepted_from(LinkClass::Control, at(2), "");
+    let (member, stranger) = (bed.listen(2), bed.listen(3));
+    for (pending, from, admitted, retries) in [
+        (RETRY_FROM - 1, &stranger, true, 0),
+        (RETRY_FROM, &stranger, true, 1),
+        (MAX_HANDSHAKES - 1, &stranger, true, 1),
+        (MAX_HANDSHAKES, &stranger, false, 0),
+        (MAX_HANDSHAKES, &member, true, 1),
+    ] {
+        let room = bed.shared.handshakes[0].try_acquire_many(pending as u32);
+        let _taken = room.expect("every handshake has returned its permit");
+        let dialled = from.dial(at(1), 1, LinkClass::Control).await;
+        let retried = bed.net.retries.swap(0, Ordering::Relaxed);
+        assert_eq!((dialled.is_ok(), retried), (admitted, retries), "{pending}");
+        sleep(HELLO_TIMEOUT + MOMENT).await;
+    }
+    let refusals = bed.shared.refusals.counts();
+    assert_eq!(refusals, [("overloaded", 1), ("timeout", 4)]);
 }
