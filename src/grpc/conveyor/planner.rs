@@ -224,7 +224,9 @@ impl Planner {
             }
             for name in [&stage.id, service] {
                 let noted = self.stages.entry(name.to_owned()).or_default();
-                noted.parallelism.insert(id.clone(), stage.parallelism);
+                // Several stages of a pipeline may go by one name.
+                let asked = noted.parallelism.entry(id.clone()).or_default();
+                *asked = stage.parallelism.max(*asked);
                 self.groups.extend(noted.groups.iter().cloned());
                 self.names
                     .entry(id.clone())
@@ -311,3 +313,6 @@ fn runners(state: &RouterState, pipeline: &str) -> HashMap<String, Id> {
 #[cfg(test)]
 #[path = "planner_tests.rs"]
 mod tests;
+
+#[cfg(test)]
+mod seeds;

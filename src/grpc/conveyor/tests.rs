@@ -3,10 +3,10 @@
 use std::sync::Arc;
 
 use crate::router::{
-    Lease, RouterCommand, RouterState, RouterStateMachine, ServiceState, SidecarService,
+    Lease, Rejection, RouterCommand, RouterState, RouterStateMachine, ServiceState, SidecarService,
     SidecarState,
 };
-use crate::state_machine::{ApplyContext, StateMachine};
+use crate::state_machine::{ApplyContext, Changes, StateMachine};
 
 use crate::proto::conveyor_etl::router::{PipelineConfig, Stage};
 
@@ -19,13 +19,22 @@ pub(super) struct Replica {
 
 impl Replica {
     pub(super) fn apply(&mut self, command: RouterCommand) {
+        self.try_apply(command).expect("accepted");
+    }
+
+    /// Returns the keys of the records that changed.
+    pub(super) fn try_apply(&mut self, command: RouterCommand) -> Result<Vec<String>, Rejection> {
         let at = ApplyContext {
             index: self.state().index() + 1,
             term: 1,
             time_us: (1 + self.seconds) * 1_000_000,
         };
-        let response = self.machine.apply(&at, command);
-        response.into_result().expect("accepted");
+        let mut changes = Changes::recording(false);
+        changes.begin(at.index, at.time_us);
+        let response = self.machine.apply_and_tell(&at, command, &mut changes);
+        changes.end();
+        response.into_result()?;
+        Ok(changes.iter().map(|it| it.key.into_owned()).collect())
     }
 
     pub(super) fn state(&self) -> &RouterState {
