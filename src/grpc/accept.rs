@@ -385,5 +385,6 @@ mod tests {
             refusals.admit(Some(IpAddr::from(n.to_be_bytes())), start);
         }
         assert_eq!(refusals.logged.lock().expect("lock").len(), REFUSAL_SOURCES);
+        assert_eq!(refusals.admit(None, start + REFUSAL_INTERVAL), Some(0));
     }
 }

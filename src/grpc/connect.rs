@@ -323,6 +323,7 @@ mod tests {
             "node-1",
             "ftp://a:1",
             "https://a:1/path",
+            "https://a:1/?query",
             "https://:1",
             "a b:1",
         ] {

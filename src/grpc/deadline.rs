@@ -92,13 +92,29 @@ mod tests {
 
     #[test]
     fn timeouts_are_parsed_as_in_the_grpc_protocol() {
-        assert_eq!(parse("2S"), Some(Duration::from_secs(2)));
+        for hour in ["1H", "60M", "3600S", "3600000m"] {
+            assert_eq!(parse(hour), Some(Duration::from_secs(3600)), "{hour}");
+        }
+        for milli in ["1000u", "01000000n"] {
+            assert_eq!(parse(milli), Some(Duration::from_millis(1)), "{milli}");
+        }
         assert_eq!(parse("1500m"), Some(Duration::from_millis(1500)));
         assert_eq!(
             parse("99999999H").map(|d| budget(Some(d)) <= MAX),
             Some(true)
         );
-        for wrong in ["", "S", "1", "1s", "-1S", "123456789S", "1.5S", "ä", "1ä"] {
+        for wrong in [
+            "",
+            "S",
+            "1",
+            "1s",
+            "-1S",
+            "+1S",
+            "123456789S",
+            "1.5S",
+            "ä",
+            "1ä",
+        ] {
             assert_eq!(parse(wrong), None, "{wrong}");
         }
     }

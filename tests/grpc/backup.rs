@@ -372,6 +372,8 @@ fn failed<T>(result: Result<Response<T>, Status>) -> (Code, String, bool) {
         status.message().contains("; "),
         "what to do next: {status:?}"
     );
+    let is_about_one = ["NotFound", "Exists", "Damaged", "TooLarge"].contains(&&*detail.reason);
+    assert_eq!(!detail.snapshot_id.is_empty(), is_about_one, "{detail:?}");
     (status.code(), detail.reason, detail.retryable)
 }
 

@@ -214,6 +214,9 @@ async fn the_stages_of_a_silent_sidecar_go_to_another() {
             .await
             .expect("moved");
     }
+    // Log time stands still without entries, so the leader adds one to see that the last sidecar is lost.
+    let lost_at = node.applied().view.sidecars["a"].lease.renewed_us + 1_000_000;
+    until("a loss", || node.applied().view.active_us() > lost_at).await;
     drop((sidecars, pipelines));
     server.abort();
     node.shutdown().await;

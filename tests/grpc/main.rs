@@ -12,6 +12,8 @@ mod cluster;
 mod common;
 #[cfg(feature = "conveyor")]
 mod conveyor;
+#[cfg(feature = "conveyor")]
+mod conveyor_answers;
 #[cfg(feature = "cli")]
 mod conveyor_failover;
 #[cfg(feature = "conveyor")]

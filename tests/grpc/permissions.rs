@@ -99,6 +99,26 @@ fn needed() -> BTreeMap<String, Option<Role>> {
     rows.collect()
 }
 
+/// A call of each of Conveyor's services, under both of its names. One check guards all calls of a service.
+#[cfg(feature = "conveyor")]
+fn needed_by_conveyor() -> Vec<(String, Option<Role>)> {
+    let mut rows = Vec::new();
+    for service in dynamic::conveyor_services() {
+        let role = match service.name() {
+            "BackupService" => Role::Operator,
+            _ => Role::Writer,
+        };
+        let method = service
+            .methods()
+            .filter(|it| !it.is_server_streaming())
+            .last();
+        let path = dynamic::path(&method.expect("a method"));
+        rows.push((path.replace("conveyor_etl.", "conveyor."), Some(role)));
+        rows.push((path, Some(role)));
+    }
+    rows
+}
+
 /// Everything that the edge serves, in the order of the names.
 fn served() -> BTreeSet<String> {
     let mut pool = DescriptorPool::new();
@@ -156,6 +176,8 @@ async fn i2_every_method_requires_the_role_in_the_table() {
         served(),
         "a method without a row, or a row without one"
     );
+    #[cfg(feature = "conveyor")]
+    let needed: BTreeMap<_, _> = needed.into_iter().chain(needed_by_conveyor()).collect();
     let one = One::start().await;
     let address = one.edge.local_addr().expect("over TCP");
     let anonymous = tls_client::channel(&one.certs, None, address)

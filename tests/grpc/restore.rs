@@ -230,6 +230,7 @@ async fn an_upload_that_is_no_backup_is_refused_and_deleted() {
                 let more = all[1].data.clone();
                 all[0].data.extend(more);
                 all[0].crc32 = crc32fast::hash(&all[0].data);
+                all.remove(1);
             }),
         ),
         (Code::DataLoss, changed(&|all| all[1].data[7] ^= 1)),
@@ -261,7 +262,8 @@ async fn an_upload_that_is_no_backup_is_refused_and_deleted() {
     let early = send(&mut client, changed(&|all| all[1].data[7] ^= 1)).await;
     let why = early.expect_err("damaged").message().to_owned();
     assert!(why.contains("the chunk at 262144"), "{why}");
-    assert_eq!(code(send(&mut client, good()).await), Code::Ok);
+    let named_once = changed(&|all| all[1].snapshot_id.clear());
+    assert_eq!(code(send(&mut client, named_once).await), Code::Ok);
     one.stop().await;
 }
 
@@ -531,6 +533,7 @@ async fn j1_a_concurrent_restore_is_refused_without_effect_on_the_first() {
     let [restored] = &restored[..] else {
         panic!("{restored:?}");
     };
+    assert!(restored.restored);
     assert_eq!(
         edge.restored().await.incarnation.to_string(),
         restored.incarnation

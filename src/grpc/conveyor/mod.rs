@@ -175,8 +175,9 @@ impl Services {
         let planner = leader::run(self.node.clone(), self.planner);
         let noted = recent::note(self.node.clone(), Arc::clone(&recent));
         let background = [tokio::spawn(planner), tokio::spawn(noted)];
+        let in_use = self.node.budgets_in_use();
         let calls = Calls {
-            watches: Arc::new(Semaphore::new(self.max_watches)),
+            watches: in_use.semaphore("watches of Conveyor's programs", self.max_watches),
             node: self.node,
             closing,
             _background: Arc::new(Background(background.map(|it| it.abort_handle()).into())),

@@ -493,7 +493,7 @@ mod tests {
             replica.state().clone()
         };
         let (service, group) = (|| "s".to_owned(), || "g".to_owned());
-        apply(RouterCommand::register_service("s", "sink", "e"));
+        let alone = apply(RouterCommand::register_service("s", "sink", "e"));
         apply(RouterCommand::JoinGroup {
             service_id: service(),
             group_id: group(),
@@ -513,9 +513,10 @@ mod tests {
             let events = known.events(state, &filter, keys.iter().copied());
             events.iter().map(ServiceEvent::event_type).collect()
         };
+        assert_eq!(told(&alone, &["/services/s"]), [EventType::Added]);
         assert_eq!(
             told(&joined, &["/groups/g", "/services/s"]),
-            [EventType::Added]
+            [EventType::PartitionsAssigned]
         );
         assert_eq!(told(&left, &["/groups/g"]), [EventType::PartitionsRevoked]);
         assert!(told(&left, &["/groups/g", "/services/s"]).is_empty());

@@ -4,13 +4,14 @@ use std::time::Duration;
 
 use bytes::{Buf, BufMut, Bytes};
 use prost_reflect::MethodDescriptor;
+use tokio_stream::Stream;
 use tonic::client::Grpc;
 use tonic::codec::{Codec, DecodeBuf, Decoder, EncodeBuf, Encoder};
 use tonic::transport::Channel;
-use tonic::{Request, Status};
+use tonic::{Request, Status, Streaming};
 
 /// No call that is made here takes so long.
-const PATIENCE: Duration = Duration::from_secs(20);
+pub(crate) const PATIENCE: Duration = Duration::from_secs(20);
 
 /// Messages as they are on the wire.
 #[derive(Clone, Copy, Debug, Default)]
@@ -61,15 +62,10 @@ pub(crate) async fn call(
     path: &str,
     message: Bytes,
 ) -> Result<Option<Bytes>, Status> {
-    let mut grpc = Grpc::new(channel.clone());
-    let ready = grpc.ready().await;
-    ready.map_err(|error| Status::unavailable(error.to_string()))?;
-    let path = path.parse().expect("a path");
-    // On the wire a single message is a stream of one.
-    let request = Request::new(tokio_stream::once(message));
     let first = async {
-        let answers = grpc.streaming(request, path, Raw).await?;
-        answers.into_inner().message().await
+        // On the wire a single message is a stream of one.
+        let mut answers = open(channel, path, tokio_stream::once(message)).await?;
+        answers.message().await
     };
     match tokio::time::timeout(PATIENCE, first).await {
         Ok(first) => first,
@@ -77,7 +73,30 @@ pub(crate) async fn call(
     }
 }
 
+/// Begins a call of any kind.
+pub(crate) async fn open(
+    channel: &Channel,
+    path: &str,
+    messages: impl Stream<Item = Bytes> + Send + 'static,
+) -> Result<Streaming<Bytes>, Status> {
+    let mut grpc = Grpc::new(channel.clone());
+    let ready = grpc.ready().await;
+    ready.map_err(|error| Status::unavailable(error.to_string()))?;
+    let path = path.parse().expect("a path");
+    let answers = grpc.streaming(Request::new(messages), path, Raw).await?;
+    Ok(answers.into_inner())
+}
+
 /// Where calls of `method` go.
 pub(crate) fn path(method: &MethodDescriptor) -> String {
     format!("/{}/{}", method.parent_service().full_name(), method.name())
+}
+
+/// The services that Conveyor's own programs call.
+#[cfg(feature = "conveyor")]
+pub(crate) fn conveyor_services() -> Vec<prost_reflect::ServiceDescriptor> {
+    let mut pool = prost_reflect::DescriptorPool::global();
+    let set = conveyor_raft::proto::conveyor_etl::FILE_DESCRIPTOR_SET;
+    pool.decode_file_descriptor_set(set).expect("descriptors");
+    pool.services().collect()
 }

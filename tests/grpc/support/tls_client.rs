@@ -88,6 +88,8 @@ impl Service<Uri> for Connector {
             let stream = TcpStream::connect(to).await?;
             let name = ServerName::IpAddress(to.ip().into());
             let stream = TlsConnector::from(config).connect(name, stream).await?;
+            // Clients in other languages insist on it.
+            assert_eq!(stream.get_ref().1.alpn_protocol(), Some(&b"h2"[..]));
             Ok(TokioIo::new(stream))
         })
     }
