@@ -305,4 +305,20 @@ mod tests {
         assert!(!gone.is_open(), "it is not used again");
         search.abort();
     }
+
+    #[test]
+    fn only_refusals_of_the_caller_or_the_request_are_final() {
+        use Code::{InvalidArgument, PermissionDenied, Unauthenticated, Unimplemented};
+        let codes = (0..=16).map(Code::from_i32);
+        let found: Vec<_> = codes.filter(|it| is_final(&Status::new(*it, ""))).collect();
+        assert_eq!(
+            found,
+            [
+                InvalidArgument,
+                PermissionDenied,
+                Unimplemented,
+                Unauthenticated
+            ]
+        );
+    }
 }

@@ -183,4 +183,16 @@ mod tests {
         assert!(changing.expect("read once").read(0, 999).is_err());
         assert!(export(Box::new(|_, _| Ok(Some(vec![1])))).is_err());
     }
+
+    #[test]
+    fn an_export_is_paced_by_the_length_of_its_parts() {
+        let parts: ExportParts = Box::new(|_, out| {
+            out.extend([7; 5]);
+            Ok(None)
+        });
+        let mut stop = |len| Err(std::io::Error::other(format!("stopped after {len}")));
+        let stopped = Export::new(&SnapshotHead::default(), b"", parts, &mut stop);
+        let why = stopped.map(drop).expect_err("stopped").to_string();
+        assert!(why.contains("stopped after 5"), "{why}");
+    }
 }

@@ -221,3 +221,38 @@ fn a_writer_that_is_stopped_leaves_an_error() {
     });
     assert_eq!(stopped.expect_err("stopped").to_string(), "the node stops");
 }
+
+#[test]
+fn a_file_is_read_only_after_a_valid_end() {
+    let disk = Arc::new(MemoryDisk::new());
+    let len = written(&disk, b"state").len;
+    for damaged in [false, true] {
+        if damaged {
+            disk.write("a", len - 4, &[0; 4]).expect("written");
+        }
+        let mut file = SnapshotFile::open(&disk, "a").expect("its head is whole");
+        file.read_exact(&mut [0; 5]).expect("the state");
+        assert!(!file.is_read());
+        assert_eq!(file.read(&mut [0]).ok(), (!damaged).then_some(0));
+        assert_eq!(file.is_read(), !damaged);
+    }
+}
+
+#[test]
+fn wrong_lengths_and_other_files_are_refused_before_they_are_read() {
+    for (at, number, why) in [
+        (0, 0, "it is no snapshot"),
+        (12, 8, "the length of its head is wrong"),
+        (12, 1000, "the length of its head is wrong"),
+        (
+            128,
+            CHUNK as u32 + 1,
+            "the checksum of a snapshot's chunk does not match",
+        ),
+    ] {
+        let disk = Arc::new(MemoryDisk::new());
+        written(&disk, b"state");
+        disk.write("a", at, &number.to_le_bytes()).expect("written");
+        assert_eq!(read(&disk).expect_err("refused"), why);
+    }
+}

@@ -139,3 +139,19 @@ fn an_attempt_that_was_given_up_or_failed_leaves_nothing_behind() {
     let chosen = folder.choose(last, |_| true, |_| Ok(()));
     assert_eq!(chosen, Ok(Some(StoredSnapshot { last, time_us, sum })));
 }
+
+#[test]
+fn a_snapshot_under_another_name_is_not_used() {
+    let last = LogId::new(1, 10);
+    for (name, why) in [
+        (name_of(LogId::new(1, 20)), "its head names entry"),
+        (name_of(LogId::new(2, 10)), "its head names entry"),
+        ("snap-a-1".to_owned(), "there is none"),
+    ] {
+        let disk = MemoryDisk::new();
+        take(&disk, last, "ten", 4);
+        disk.rename(&name_of(last), &name).expect("renamed");
+        let error = chosen(&disk, last, 30).expect_err("refused");
+        assert!(error.contains(why), "{error}");
+    }
+}

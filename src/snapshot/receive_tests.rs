@@ -266,3 +266,30 @@ fn a_transfer_resumes_after_the_last_whole_chunk_on_disk() {
         assert_eq!(whole, next == 0, "only what was on disk is wrong");
     }
 }
+
+#[test]
+fn of_two_interrupted_transfers_the_longer_one_is_kept() {
+    let all = [sent(1), sent(2), sent(3)];
+    for (chunks, kept) in [([3, 1], 0), ([1, 3], 1), ([0, 1], 1), ([1, 0], 0)] {
+        let disk = MemoryDisk::new();
+        let mut to = receiver(&disk);
+        for (from, count) in all.iter().zip(chunks) {
+            to.offer(from.0).expect("offered");
+            give_all(&mut to, from, 0..count);
+            to.offer(from.0).expect("offered again");
+        }
+        to.offer(all[2].0).expect("offered");
+        let name = partial_of(all[kept].0.sum.id());
+        assert_eq!(disk.list().expect("names"), [name], "{chunks:?}");
+    }
+}
+
+#[test]
+fn a_snapshot_of_another_entry_than_offered_is_thrown_away() {
+    let (mut from, disk) = (sent(1), MemoryDisk::new());
+    from.0.last.term += 1;
+    let mut to = receiver(&disk);
+    to.offer(from.0).expect("offered");
+    give_all(&mut to, &from, 0..6);
+    assert!(to.check().expect("the disk works").is_none());
+}

@@ -1,5 +1,6 @@
 //! The Rust client against scripted nodes: what its requests say, and what it does after each kind of answer.
 
+use std::path::PathBuf;
 use std::time::Duration;
 
 use conveyor_raft::RouterCommand::Noop;
@@ -11,9 +12,9 @@ use conveyor_raft::proto::propose_outcome::Outcome;
 use conveyor_raft::proto::{self, Certainty, Consistency};
 use tokio::join;
 use tokio::time::{Instant, sleep};
-use tonic::Code;
+use tonic::{Code, Status};
 
-use crate::client_retries::{applied, commands, leader_is, session, settle_next};
+use crate::client_retries::{applied, commands, leader_is, session, settle, settle_next};
 use crate::support::scripted::{Call, Scripted, assert_idle, in_time, with_detail};
 
 const fn ms(millis: u64) -> Duration {
@@ -77,6 +78,73 @@ async fn every_read_states_its_consistency() {
             assert_eq!(stated, [(consistency, index); 4]);
         });
         read.expect("answered");
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_session_states_its_numbers_and_is_kept_alive_only_while_idle() {
+    for forward in [false, true] {
+        let mut nodes = Scripted::start(1);
+        let keep_sessions = Some(ms(1000));
+        let client = Client::new(ClientOptions {
+            forward,
+            keep_sessions,
+            ..nodes.options()
+        });
+        let client = client.expect("a client");
+        let (opened, open) = join!(client.open_session(), asked(&mut nodes, "OpenSession"));
+        assert_eq!(proto::OpenSessionRequest { forward }, open);
+        let opened = opened.expect("a session");
+        let (session, mut first) = (opened.id(), opened.number(Noop).await.expect("a number"));
+        let at = |seq| {
+            Some(proto::InSession {
+                session,
+                seq,
+                floor: 1,
+            })
+        };
+        for seq in [2, 4, 6, 8] {
+            let (batch, ()) = join!(opened.propose_batch(vec![Noop; 2]), async {
+                let again = Outcome::NotAppended(Default::default());
+                for (seq, outcomes) in [(seq, &[applied(), again][..]), (seq + 1, &[applied()])] {
+                    let mut call = nodes.call("ProposeBatch").await;
+                    let (commands, session) = (vec![Noop.into(); outcomes.len()], at(seq));
+                    let expected = proto::ProposeBatchRequest {
+                        commands,
+                        session,
+                        forward,
+                    };
+                    assert_eq!(expected, call.read().await);
+                    answer_batch(call, outcomes);
+                }
+            });
+            assert!(matches!(batch.as_deref(), Ok([Ok(_), Ok(_)])), "{batch:?}");
+            nodes.assert_quiet(ms(300)).await;
+        }
+        let (sent, ()) = join!(first.send(), async {
+            let mut stream = nodes.call("ProposeStream").await;
+            stream.accept();
+            let item = stream
+                .read::<proto::ProposeStreamRequest>()
+                .await
+                .items
+                .remove(0);
+            assert_eq!(
+                (item.session, item.timeout_ms, item.forward),
+                (at(1), 2000, forward)
+            );
+            let used: Vec<_> = client.in_use().iter().map(|it| it.1).collect();
+            assert_eq!(used, [1; 3], "a permit, a waiting command and a number");
+            settle(&mut stream, item.id, applied());
+        });
+        sent.expect("applied");
+        drop(first);
+        let keep = proto::KeepAliveRequest { session, forward };
+        assert_eq!(keep, asked(&mut nodes, "KeepAlive").await);
+        let (closed, close) = join!(opened.close(), asked(&mut nodes, "CloseSession"));
+        assert_eq!(proto::CloseSessionRequest { session, forward }, close);
+        closed.expect("closed");
+        nodes.assert_quiet(ms(2000)).await;
     }
 }
 
@@ -146,6 +214,35 @@ async fn every_call_follows_each_new_leader_at_once() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn a_call_with_an_unknown_outcome_is_not_repeated_and_a_broken_connection_not_reused() {
+    let failed = proto::ReplicaFailed {
+        certainty: Certainty::Unknown.into(),
+        ..Default::default()
+    };
+    let mut nodes = Scripted::start(1);
+    let (client, mut connections) = (nodes.client(), 1);
+    // Without a status the node is silent.
+    for (status, broken) in [
+        (Some(Status::unavailable("cut")), true),
+        (None, true),
+        (Some(with_detail(Code::Unavailable, &failed)), false),
+        (Some(Status::unavailable("cut")), true),
+    ] {
+        let (ended, _silent) = join!(status_at_leader(&client), async {
+            let call = nodes.call("Status").await;
+            assert_eq!(call.connections, connections);
+            let Some(status) = status else {
+                return Some(call);
+            };
+            call.fail(status);
+            None
+        });
+        assert_eq!(ended.expect_err("failed").certainty(), Certainty::Unknown);
+        connections += usize::from(broken);
+    }
+}
+
+#[tokio::test(start_paused = true)]
 async fn a_command_without_a_session_is_repeated_only_while_it_entered_no_log() {
     let mut nodes = Scripted::start(3);
     let client = Client::new(ClientOptions {
@@ -195,17 +292,84 @@ async fn a_command_without_a_session_is_repeated_only_while_it_entered_no_log() 
     assert_idle(&client);
 }
 
+#[tokio::test(start_paused = true)]
+async fn the_error_at_the_deadline_names_the_last_failure() {
+    let nodes = Scripted::start(1);
+    let down = format!("{}-down", nodes.endpoints[0]);
+    let client = Client::new(ClientOptions {
+        deadline: ms(300),
+        ..ClientOptions::new([&down], None)
+    });
+    let client = client.expect("a client");
+    for late in [
+        client.propose(Noop).await.map(drop),
+        client.summary(ReadConsistency::Local).await.map(drop),
+    ] {
+        let named = matches!(&late, Err(ClientError::Deadline { why }) if why.contains(&down));
+        assert!(named, "{late:?}");
+    }
+    assert!(Client::new(ClientOptions::new([&down, "nowhere"], None)).is_err());
+}
+
+#[tokio::test(start_paused = true)]
+async fn the_status_of_all_has_each_member_in_order_and_waits_half_the_deadline() {
+    let mut nodes = Scripted::start(2);
+    let client = Client::new(ClientOptions::new([&nodes.endpoints[0]], None)).expect("a client");
+    let members = [(3, &*nodes.endpoints[0]), (1, &nodes.endpoints[1]), (2, "")];
+    let members = members.map(|(node_id, endpoint)| proto::Member {
+        node_id,
+        client_endpoint: endpoint.to_owned(),
+        ..Default::default()
+    });
+    let in_force = Some(proto::Configuration {
+        members: members.into(),
+        ..Default::default()
+    });
+    let membership = proto::MembershipResponse {
+        in_force,
+        ..Default::default()
+    };
+    for round in 1..=2 {
+        let begun = Instant::now();
+        let (all, _silent) = join!(client.status_of_all(), async {
+            nodes.call("Membership").await.send(&membership);
+            let mut calls = [nodes.call("Status").await, nodes.call("Status").await];
+            calls.sort_by_key(|call| call.node);
+            let [mut answering, silent] = calls;
+            assert_eq!((answering.connections, silent.connections), (1, round));
+            answering.send(&());
+            silent
+        });
+        assert!((ms(2500)..ms(2700)).contains(&begun.elapsed()));
+        let all = all.expect("the members").nodes;
+        let answered: Vec<_> = all
+            .iter()
+            .map(|it| (it.node_id, it.status.is_ok()))
+            .collect();
+        assert_eq!(answered, [(1, false), (2, false), (3, true)]);
+        assert_eq!(
+            all[1].status,
+            Err("its client endpoint is not known".into())
+        );
+    }
+}
+
 const BACKUP: [u8; 1000] = [7; 1000];
 
-/// Begins to upload [`BACKUP`].
-fn upload(nodes: &Scripted) -> impl Future<Output = Result<(), ClientError>> + use<> {
+/// Begins to upload [`BACKUP`]. Returns its file, and the upload.
+fn upload(
+    nodes: &Scripted,
+) -> (
+    PathBuf,
+    impl Future<Output = Result<(), ClientError>> + use<>,
+) {
     let (file, endpoint) = (nodes.dir.path().join("backup"), nodes.endpoints[0].clone());
     std::fs::write(&file, BACKUP).expect("written");
-    async move {
+    (file.clone(), async move {
         let channel = connect(&endpoint, None).await.expect("channel");
         let upload = upload_backup(channel, file, "a", Default::default());
         in_time("the upload", upload).await.map(drop)
-    }
+    })
 }
 
 #[tokio::test(start_paused = true)]
@@ -237,7 +401,7 @@ async fn an_upload_resumes_only_its_own_file_and_pauses_longer_without_progress(
         sha256,
         ..Default::default()
     };
-    let (taken, ()) = join!(upload(&nodes), async {
+    let (taken, ()) = join!(upload(&nodes).1, async {
         let mut asking = nodes.call("GetUpload").await;
         for (change, from, pause) in attempts {
             let mut known = same.clone();
@@ -262,4 +426,44 @@ async fn an_upload_resumes_only_its_own_file_and_pauses_longer_without_progress(
         asking.send(&same);
     });
     taken.expect("an earlier attempt has arrived");
+}
+
+#[tokio::test(start_paused = true)]
+async fn an_upload_is_repeated_only_after_failures_that_may_pass() {
+    let overloaded = proto::Overloaded {
+        retry_after_ms: 300,
+        ..Default::default()
+    };
+    let mut nodes = Scripted::start(1);
+    for (status, pause) in [
+        (Status::cancelled(""), Some(100)),
+        (Status::unknown(""), Some(100)),
+        (Status::deadline_exceeded(""), Some(100)),
+        (Status::internal(""), Some(100)),
+        (with_detail(Code::ResourceExhausted, &overloaded), Some(300)),
+        (
+            with_detail(Code::Internal, &proto::BackupFailed::default()),
+            None,
+        ),
+        (Status::resource_exhausted(""), None),
+        (Status::invalid_argument(""), None),
+    ] {
+        let (file, upload) = upload(&nodes);
+        let (ended, ()) = join!(upload, async {
+            let older = Status::unimplemented("an older release");
+            nodes.call("GetUpload").await.fail(older);
+            nodes.call("UploadSnapshot").await.fail(status.clone());
+            if let Some(pause) = pause {
+                nodes.assert_quiet(ms(pause - 1)).await;
+                // The next attempt ends because the file has become shorter.
+                std::fs::write(file, []).expect("written");
+                nodes.call("GetUpload").await.send(&());
+                nodes.call("UploadSnapshot").await.cut();
+            }
+        });
+        match (ended, pause) {
+            (Err(ClientError::Invalid { .. }), Some(_)) | (Err(ClientError::Refused(_)), None) => {}
+            other => panic!("{status:?}: {other:?}"),
+        }
+    }
 }

@@ -40,7 +40,7 @@ pub(crate) async fn commands(stream: &mut Call, count: usize) -> Vec<u64> {
     ids
 }
 
-fn settle(stream: &mut Call, id: u64, outcome: Outcome) {
+pub(crate) fn settle(stream: &mut Call, id: u64, outcome: Outcome) {
     let outcome = Some(outcome);
     let outcome = Some(ProposeOutcome { outcome });
     let outcomes = vec![ItemOutcome { id, outcome }];

@@ -7,18 +7,23 @@
 use std::collections::HashMap;
 
 use bytes::Bytes;
+use conveyor_raft::grpc::conveyor::Services;
 use conveyor_raft::quic::ClientRole;
 use prost::Message;
 use prost_reflect::{DynamicMessage, MessageDescriptor, MethodDescriptor, Value};
+use tokio::net::TcpListener;
 use tokio::sync::mpsc;
 use tokio::time::timeout;
 use tokio_stream::StreamExt;
-use tokio_stream::wrappers::ReceiverStream;
-use tonic::transport::Channel;
+use tokio_stream::wrappers::{ReceiverStream, TcpListenerStream};
+use tonic::transport::{Channel, Endpoint, Server};
 use tonic::{Status, Streaming};
 
-use crate::support::One;
+use crate::common::bed::{patient, until};
+use crate::common::three::Three;
+use crate::common::waiting_turn;
 use crate::support::dynamic::{self, PATIENCE};
+use crate::support::{One, certificates, single_node};
 
 /// Fields that differ between runs. If one is set, the script has it as `1`, `"1"` or `{}`.
 const VARYING: &str = "address applied_index commit_index created_at last_heartbeat lease_id match_index \
@@ -138,4 +143,77 @@ async fn every_call_is_answered_as_in_the_script() {
     let script = include_str!("conveyor_answers.txt");
     follow(&one.channel(ClientRole::Operator).await, script).await;
     one.stop().await;
+}
+
+const MEMBER: &str = r#"Registry/Register identity{service_id:"m"} endpoint{host:"h"}
+  -> success:true registration_id:"m" lease_id:"1" lease_ttl{seconds:30} initial_credits:10000"#;
+
+#[tokio::test]
+async fn partitions_can_be_left_to_an_assigner_of_ones_own() {
+    let dir = tempfile::tempdir().expect("directory");
+    let node = single_node(&certificates(), &dir).await;
+    let listener = TcpListener::bind("127.0.0.1:0").await.expect("listener");
+    let address = format!("http://{}", listener.local_addr().expect("bound"));
+    let channel = Endpoint::from_shared(address)
+        .expect("an address")
+        .connect_lazy();
+    let server = Server::builder().add_routes(
+        Services::new(node.clone())
+            .assign_partitions(false)
+            .routes(),
+    );
+    let server = tokio::spawn(server.serve_with_incoming(TcpListenerStream::new(listener)));
+    follow(&channel, MEMBER).await;
+    follow(
+        &channel,
+        r#"/JoinGroup service_id:"m" group_id:"g" stage_id:"s" -> success:true generation:1"#,
+    )
+    .await;
+    let assign = conveyor_raft::RouterCommand::AssignPartitions {
+        group_id: "g".to_owned(),
+        assignments: [("m".to_owned(), vec![3])].into(),
+        generation: 2,
+    };
+    let response = node.propose(assign).await.expect("applied");
+    response.into_result().expect("accepted");
+    follow(
+        &channel,
+        r#"/CommitGroupOffset group_id:"g" source_id:"o" -> !FailedPrecondition"#,
+    )
+    .await;
+    assert_eq!(node.state().await.groups["g"].generation, 2);
+    server.abort();
+    node.shutdown().await;
+}
+
+/// Only one node has an edge. What it changes as a follower is assigned once it leads.
+#[tokio::test]
+async fn a_node_assigns_each_time_that_it_leads_and_only_then() {
+    let _turn = waiting_turn();
+    let three = Three::start_with(patient(1)).await;
+    let (node, other) = (three.followers().await[0], three.settle().await);
+    let (edge, channel) = three.edge_of(node, ClientRole::Writer).await;
+    let register = r#"/RegisterSidecar sidecar_id:"a" sidecar_endpoint:"a:1" local_services{service_name:"mask"}
+  -> success:true registration_id:"1""#;
+    follow(&channel, register).await;
+    for round in 0..2 {
+        let create = format!(
+            r#"/CreatePipeline config{{id:"p{round}" enabled:true stages{{id:"mask"}}}} -> success:true pipeline_id:"p{round}"
+/DeletePipeline pipeline_id:"p{round}" -> error:"the pipeline is enabled: disable it first, or set force""#
+        );
+        follow(&channel, &create).await;
+        let assigned = || node.applied().view.assignments("a").count();
+        assert_eq!(assigned(), round);
+        other
+            .transfer_leadership(Some(node.id()))
+            .await
+            .expect("transferred");
+        until("an assignment", || assigned() == round + 1).await;
+        node.transfer_leadership(Some(other.id()))
+            .await
+            .expect("transferred");
+        three.settle().await;
+    }
+    edge.shutdown().await;
+    three.stop().await;
 }

@@ -20,6 +20,7 @@ mod conveyor_failover;
 mod conveyor_watches;
 #[path = "../common/heap.rs"]
 mod heap;
+mod lifetime;
 mod limits;
 mod lost_quorum;
 #[cfg(feature = "cli")]

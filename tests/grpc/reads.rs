@@ -5,18 +5,20 @@ use std::time::Duration;
 use conveyor_raft::RouterCommand;
 use conveyor_raft::client::{Client, ClientError, ClientOptions};
 use conveyor_raft::grpc::detail;
-use conveyor_raft::node::ReadConsistency;
+use conveyor_raft::node::{ReadConsistency, WatchEvent, WatchFrom, WatchOptions};
 use conveyor_raft::proto::router_client::RouterClient;
+use conveyor_raft::proto::watch_response::Told;
 use conveyor_raft::proto::{
     Compacted, Consistency, GetServiceRequest, Invalid, ListGroupsRequest, ListSidecarsRequest,
-    PageRequest, ReadAt, ReadOptions, ReplicaFailed, WatermarkRecord,
+    PageRequest, ReadAt, ReadOptions, ReplicaFailed, WatchRequest, WatchState, WatermarkRecord,
 };
 use conveyor_raft::quic::ClientRole;
 use conveyor_raft::router::{PipelineFilter, ServiceFilter, SidecarFilter, json};
+use prost::Message;
 use tonic::transport::Channel;
 use tonic::{Code, Request, Status};
 
-use crate::support::{One, identity, sidecar};
+use crate::support::{One, identity, propose, sidecar};
 
 /// Two sidecars and a service bound to one of them, two pipelines, a group, and how far they are.
 const STATE: &str = r#"
@@ -561,4 +563,93 @@ async fn invalid_reads_are_refused_with_the_reason() {
     assert_eq!(closed.code(), Code::Unavailable);
     detail::<ReplicaFailed>(&closed).expect("detail");
     one.edge.shutdown().await;
+}
+
+#[tokio::test]
+async fn a_watch_carries_the_records_and_changes_of_the_nodes_own_feed() {
+    let one = One::start().await;
+    let mut router = one.router(ClientRole::Writer).await;
+    let join = RouterCommand::JoinGroup {
+        service_id: "s".into(),
+        group_id: "g".into(),
+        stage_id: "mask".into(),
+    };
+    let register = RouterCommand::register_service("s", "sink", "e:1");
+    let first = propose(&mut router, register).await.expect("applied");
+    let (prefixes, renewals) = (vec!["/services/".to_owned(), "/groups/".to_owned()], true);
+    let request = WatchRequest {
+        prefixes: prefixes.clone(),
+        from: None,
+        renewals,
+    };
+    let mut sent = router.watch(request).await.expect("a watch").into_inner();
+    let mut next = async || {
+        sent.message()
+            .await
+            .expect("no error")
+            .expect("no end")
+            .told
+    };
+    let (mut keys, mut state) = (Vec::new(), WatchState::default());
+    while !state.complete {
+        let Some(Told::State(part)) = next().await else {
+            panic!("no state")
+        };
+        keys.extend(
+            part.records
+                .iter()
+                .map(|it| (it.key.clone(), it.value.is_some())),
+        );
+        state = part;
+    }
+    assert_eq!(keys, [("/services/s".to_owned(), true)]);
+    assert!(
+        state.index >= first.index
+            && (first.time_ms..first.time_ms + 60_000).contains(&state.time_ms)
+    );
+    let from = WatchFrom::After(state.index);
+    let mut own = one
+        .node
+        .watch_with(WatchOptions {
+            prefixes,
+            from,
+            renewals,
+        })
+        .expect("a watch");
+    let renew = RouterCommand::RenewLease {
+        service_id: "s".into(),
+    };
+    for command in [join, renew, RouterCommand::deregister_service("s")] {
+        propose(&mut router, command).await.expect("applied");
+        let expected = loop {
+            if let WatchEvent::Changes(entry) = own.next().await.expect("no end") {
+                break entry;
+            }
+        };
+        let entries = loop {
+            if let Some(Told::Changes(changes)) = next().await {
+                break changes.entries;
+            }
+        };
+        let [entry] = &entries[..] else {
+            panic!("{entries:?}")
+        };
+        assert_eq!(
+            (entry.index, entry.time_ms),
+            (expected.index, expected.time_us / 1000)
+        );
+        let got = entry
+            .changes
+            .iter()
+            .map(|it| (format!("{:?} {}", it.cause(), it.key), it.value.clone()));
+        let expected = expected.changes().map(|it| {
+            let value = it
+                .value
+                .map(|bytes| Message::decode(&bytes[..]).expect("a record"));
+            (format!("{:?} {}", it.cause, it.key), value)
+        });
+        assert_eq!(got.collect::<Vec<_>>(), expected.collect::<Vec<_>>());
+    }
+    drop((own, sent));
+    one.stop().await;
 }

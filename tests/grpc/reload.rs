@@ -1,10 +1,15 @@
 //! Reloading the certificates of the client edge.
 
+use std::fs;
 use std::future::Future;
+use std::os::unix::fs::PermissionsExt;
 use std::time::{Duration, Instant};
 
 use conveyor_raft::client::{Client, ClientError, ClientOptions, WatchFailure};
-use conveyor_raft::grpc::{ConnectError, EdgeIdentity, certainty, connect};
+use conveyor_raft::grpc::{
+    ConnectError, EdgeFiles, EdgeIdentity, EdgeOptions, EdgeSecurity, EdgeTlsError, certainty,
+    connect, serve,
+};
 use conveyor_raft::node::{ReadConsistency, WatchOptions};
 use conveyor_raft::proto::router_client::RouterClient;
 use conveyor_raft::proto::{
@@ -19,9 +24,12 @@ use tokio_stream::wrappers::ReceiverStream;
 use tonic::transport::Channel;
 use tonic::{Status, Streaming};
 
+use crate::common::bed::until;
 use crate::common::certs::{Ca, ClientAuth, Leaf, ServerAuth, ca_of, crl};
+use crate::common::counters::counters;
+use crate::common::own_process::in_own_process;
 use crate::common::rest::CONNECTIONS;
-use crate::support::{One, identity, propose, sidecar};
+use crate::support::{One, certificates, identity, propose, sidecar};
 
 const REVOKED: u64 = 4242;
 
@@ -370,6 +378,86 @@ async fn j3_two_client_cas_can_overlap() {
         assert!(is_cut(&mut before).await);
         assert!(router(&one, &old_client).await.is_none());
         propose(&mut after, sidecar("new")).await.expect("goes on");
+    }
+    one.stop().await;
+}
+
+/// Clients have certificates of the same CA as the edge.
+#[tokio::test]
+async fn i2_a_client_accepts_only_an_edge_of_its_own_cluster() {
+    let one = One::start().await;
+    let (certs, ca) = (&one.certs, ca_of(one.certs.ca.client_ca()));
+    let caller = identity(certs, &certs.operator);
+    let (own, other) = (certs.ca.cluster(), certificates().ca.cluster());
+    for (cluster, rest, is_accepted) in [
+        (own, "edge/1", true),
+        (other, "edge/1", false),
+        (own, "peer/1", false),
+        (own, "client/operator/mallory", false),
+    ] {
+        let mut leaf = edge_leaf(certs, 1);
+        leaf.uris = vec![format!("conveyor-raft://{cluster}/{rest}")];
+        let options = EdgeOptions::new(EdgeSecurity::Tls(identity(certs, &leaf.signed_by(&ca))));
+        let listener = TcpListener::bind("127.0.0.1:0").await.expect("listener");
+        let port = listener.local_addr().expect("bound").port();
+        let edge = serve(one.node.clone(), options, listener)
+            .await
+            .expect("edge");
+        match connect(&format!("https://localhost:{port}"), Some(&caller)).await {
+            Ok(_) => assert!(is_accepted, "{rest} of {cluster}"),
+            Err(ConnectError::Certificate { why, .. }) => assert!(!is_accepted, "{why}"),
+            Err(error) => panic!("{error}"),
+        }
+        edge.shutdown().await;
+    }
+    one.stop().await;
+}
+
+#[test]
+fn a_key_file_that_others_can_read_is_refused() {
+    let (certs, dir) = (certificates(), tempfile::tempdir().expect("directory"));
+    let write = |name, text: &str| {
+        fs::write(dir.path().join(name), text).expect("written");
+        dir.path().join(name)
+    };
+    let files = EdgeFiles {
+        ca: write("ca", &certs.ca.client_ca().cert),
+        cert: write("cert", &certs.operator.cert),
+        key: write("key", &certs.operator.key),
+        crl: None,
+    };
+    let load = |mode| {
+        fs::set_permissions(&files.key, fs::Permissions::from_mode(mode)).expect("set");
+        EdgeIdentity::load(&files)
+    };
+    assert!(matches!(
+        load(0o644),
+        Err(EdgeTlsError::KeyMode { mode: 0o644, .. })
+    ));
+    load(0o600).expect("only its owner reads it");
+}
+
+#[tokio::test]
+async fn each_reload_shows_its_cas_and_revocation_lists_in_the_metrics_at_once() {
+    if !in_own_process() {
+        return;
+    }
+    let counted = counters();
+    let one = One::start().await;
+    let mut cas = vec![one.certs.ca.client_ca().clone()];
+    for label in ["/client-ca", "/client-ca-2", "/client-ca-3"] {
+        let shows = |name| {
+            counted
+                .series()
+                .iter()
+                .any(|it| it.starts_with(name) && it.ends_with(label))
+        };
+        until(label, || shows("cert_not_after") && shows("crl_age")).await;
+        cas.push(certificates().ca.client_ca().clone());
+        let crls: Vec<_> = cas.iter().map(|ca| crl(&ca_of(ca), 1)).collect();
+        let bundle: Vec<_> = cas.iter().map(|ca| ca.cert.as_str()).collect();
+        let more = with(&bundle, &crls, &one.certs.nodes[0].edge);
+        one.edge.reload(&more).expect("taken up");
     }
     one.stop().await;
 }

@@ -192,3 +192,37 @@ pub(super) fn refused(rejection: &Rejection) -> Status {
         message: rejection.to_string(),
     })
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_command_that_may_be_in_the_log_is_repeated_only_if_that_does_no_harm() {
+        let (service_id, pipeline_id) = ("s".to_owned(), "p".to_owned());
+        let overloaded = ProposeError::Overloaded {
+            budget: "queue",
+            retry_after_ms: 1,
+        };
+        for (command, is_harmless) in [
+            (RouterCommand::register_sidecar("a", "a:1", ["mask"]), true),
+            (RouterCommand::register_service("s", "sink", "e"), true),
+            (RouterCommand::RenewLease { service_id }, true),
+            (RouterCommand::deregister_service("s"), false),
+            (RouterCommand::DeletePipeline { pipeline_id }, false),
+        ] {
+            for (error, expected) in [
+                (ProposeError::NotLeader(Default::default()), true),
+                (overloaded.clone(), true),
+                (ProposeError::Unknown { index: 7, term: 1 }, is_harmless),
+                (ProposeError::ShuttingDown, false),
+            ] {
+                assert_eq!(
+                    may_repeat(&command, &error),
+                    expected,
+                    "{command:?}: {error}"
+                );
+            }
+        }
+    }
+}

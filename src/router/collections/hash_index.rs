@@ -138,4 +138,18 @@ mod tests {
         index.add(Id::from("a"), ());
         assert_eq!((index.find("a"), index.find("")), (Some(0), None));
     }
+
+    #[test]
+    fn keys_with_the_same_hash_are_told_apart() {
+        #[derive(PartialEq, Eq)]
+        struct Colliding(u32);
+        impl Hash for Colliding {
+            fn hash<H: std::hash::Hasher>(&self, _: &mut H) {}
+        }
+        let mut index = HashIndex::default();
+        index.add(Colliding(0), ());
+        index.add(Colliding(1), ());
+        let found = [0, 1, 2].map(|key| index.find(&Colliding(key)));
+        assert_eq!(found, [Some(0), Some(1), None]);
+    }
 }

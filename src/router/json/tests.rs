@@ -257,3 +257,35 @@ fn printing_round_trips() {
         assert_eq!(parse_line(&printed), Ok(Some(line)), "{printed}");
     }
 }
+
+#[test]
+fn a_value_of_a_wrong_form_is_an_error_and_no_default() {
+    let stages = r#"{"AssignPipeline":{"pipeline_id":"p","sidecar_id":"s","stages":@}}"#;
+    let target = &*stages.replace('@', r#"[{"stage_id":"a","target":@}]"#);
+    let offset = r#"{"CommitSourceOffset":{"source_id":"s","partition":0,"offset":@}}"#;
+    let mark = r#"{"ReportSource":{"source_id":"s","watermarks":{"0":@}}}"#;
+    let time = &*mark.replace('@', r#"{"position":1,"event_time":@}"#);
+    let members = r#"{"AssignPartitions":{"group_id":"g","generation":1,"assignments":@}}"#;
+    for (line, good, wrong) in [
+        (stages, "null", r#""a" [1]"#),
+        (
+            target,
+            r#"{"Local":{}}"#,
+            r#"1 {"Far":{}} {"Local":{"a":1}} {"Local":{},"Remote":{}}"#,
+        ),
+        (offset, "999999999999999.0", r#"1.5 -1.0 1e15 "a" null"#),
+        (mark, r#"{"position":1}"#, r#"1 {} {"position":1,"a":1}"#),
+        (
+            time,
+            r#"{"seconds":"-1"}"#,
+            r#"1 "noon" {"nanos":1} {"seconds":1,"a":1}"#,
+        ),
+        (members, "null", r#"[] {"a":1} {"a":[4294967296]}"#),
+    ] {
+        command(&line.replace('@', good));
+        for value in wrong.split(' ') {
+            let why = error(&line.replace('@', value));
+            assert!(why.contains("must be") || why.contains(" field "), "{why}");
+        }
+    }
+}

@@ -3,6 +3,7 @@
 mod change_feed;
 mod full;
 mod model;
+mod snapshots;
 
 use std::sync::Arc;
 

@@ -80,6 +80,30 @@ fn every_text_of_every_command_is_checked_up_to_its_limit() {
 }
 
 #[test]
+fn lists_are_valid_up_to_their_limits() {
+    for (name, field, limit, value) in [
+        ("RegisterService", "labels", 64, json!("")),
+        ("RegisterSidecar", "services", 256, Value::Null),
+        ("UpdateSidecarHeartbeat", "health", 256, json!("healthy")),
+        ("AssignPipeline", "stages", 256, Value::Null),
+        ("AssignPartitions", "assignments", 4096, json!([])),
+        ("ExpireLeases", "sidecars", 1000, Value::Null),
+    ] {
+        let sample = samples().into_iter().find(|it| it.name() == name);
+        let mut whole = printed(&sample.expect("one of each kind"));
+        for count in [limit, limit + 1] {
+            let ids = (0..count).map(|nth| nth.to_string());
+            whole[name][field] = match &value {
+                Value::Null => ids.collect(),
+                value => ids.map(|id| (id, value.clone())).collect(),
+            };
+            let valid = json::unchecked(whole.clone()).check().is_ok();
+            assert_eq!(valid, count == limit, "{count} {field}");
+        }
+    }
+}
+
+#[test]
 fn look_alikes_are_refused_in_all_names_of_new_records_and_in_no_others() {
     let spaced = |old: &Value| Some(json!(format!("{} ", old.as_str()?)));
     let mut refused = Vec::new();
@@ -106,4 +130,23 @@ fn look_alikes_are_refused_in_all_names_of_new_records_and_in_no_others() {
         "SaveServiceCheckpoint checkpoint_id service_id source_offsets",
     ];
     assert_eq!(refused, expected);
+}
+
+#[cfg(feature = "grpc")]
+#[test]
+fn a_look_alike_may_be_used_once_it_has_a_record_of_any_kind() {
+    let odd = |sample: &RouterCommand| {
+        let line = printed(sample)
+            .to_string()
+            .replace("\"orders\"", "\"orders \"");
+        json::unchecked(serde_json::from_str(&line).expect("JSON"))
+    };
+    let samples = samples();
+    // The registrations, the join, and all commands on progress, which only need the records before them.
+    for nth in [1, 2, 10, 12, 13, 14, 15, 16, 17] {
+        let (mut machine, command) = (machine_after(&samples[..nth.min(12)]), odd(&samples[nth]));
+        assert!(!machine.state().has_record_of(&command), "{command:?}");
+        apply(&mut machine, command.clone());
+        assert!(machine.state().has_record_of(&command), "{command:?}");
+    }
 }
