@@ -44,8 +44,11 @@
 //! connects with its first call.
 
 mod error;
+#[cfg(test)]
+mod interleavings;
 mod leader;
 mod nodes;
+mod numbers;
 mod pages;
 mod propose;
 mod propose_codec;
@@ -71,6 +74,7 @@ pub use status::{ClusterStatus, MemberStatus};
 pub use upload::{UploadOptions, upload_backup};
 pub use watch::{WatchFailure, WatchNews, Watcher};
 
+use crate::concurrency as sync;
 use crate::grpc::{ConnectError, EdgeIdentity, check};
 use crate::in_use::InUse;
 use leader::Leader;

@@ -1,18 +1,16 @@
 //! Sessions: commands that are applied exactly once.
 
-use std::collections::BTreeSet;
-use std::sync::{Arc, Mutex, MutexGuard};
+use std::sync::Arc;
 use std::time::Duration;
 
-use tokio::sync::Notify;
 use tokio::task::AbortHandle;
 use tokio::time::Instant;
 
 use super::Client;
 use super::error::ClientError;
 use super::leader::is_final;
+use super::numbers::{Reservation, SequenceNumbers};
 use super::propose::{GRACE, decided, late, patience, pause, refused, request};
-use crate::concurrency::lock;
 use crate::config::limits;
 use crate::proto::propose_outcome::Outcome;
 use crate::proto::router_client::RouterClient;
@@ -70,7 +68,7 @@ impl Client {
         };
         let id = self.repeat_at_leader(self.until(), open).await?;
         let numbers: Arc<SequenceNumbers> = Arc::default();
-        let open = |numbers: &SequenceNumbers| numbers.state().open.len();
+        let open = SequenceNumbers::open;
         (self.inner.in_use).declare("numbers of sessions' commands", &numbers, open);
         let keep_alive = self.inner.keep_sessions.map(|every| {
             let task = self.clone().keep(id, every, Arc::clone(&numbers));
@@ -134,7 +132,7 @@ impl Session {
     /// If too many commands of the session are in flight until the deadline.
     pub async fn number(&self, command: RouterCommand) -> Result<Numbered<'_>, ClientError> {
         let until = self.client.until();
-        let reserved = self.numbers.take(1, until).await?;
+        let reserved = self.reserve(1, until).await?;
         Ok(Numbered {
             session: self,
             command,
@@ -160,7 +158,7 @@ impl Session {
                 why: format!("are {count}, but a batch has at most {BATCH}"),
             });
         }
-        let reserved = self.numbers.take(count as u64, until).await?;
+        let reserved = self.reserve(count as u64, until).await?;
         let mut batch = Batch {
             commands: commands.into_iter().map(Into::into).collect(),
             results: (0..count).map(|_| None).collect(),
@@ -230,6 +228,13 @@ impl Session {
         };
         let until = self.client.until();
         self.client.repeat_at_leader(until, close).await
+    }
+
+    async fn reserve(&self, count: u64, until: Instant) -> Result<Reservation, ClientError> {
+        let reserved = tokio::time::timeout_at(until, self.numbers.take(count)).await;
+        reserved.map_err(|_| ClientError::Deadline {
+            why: "too many commands of the session are in flight".to_owned(),
+        })
     }
 
     fn at(&self, seq: u64) -> InSession {
@@ -325,110 +330,6 @@ impl Batch {
     }
 }
 
-/// The sequence numbers of a session.
-#[derive(Debug)]
-struct SequenceNumbers {
-    state: Mutex<SequenceState>,
-    /// Wakes those who wait for a number when the floor rises: nothing else makes room.
-    freed: Notify,
-}
-
-#[derive(Debug)]
-struct SequenceState {
-    next: u64,
-    /// Numbers of commands that may still be sent.
-    open: BTreeSet<u64>,
-}
-
-impl Default for SequenceNumbers {
-    fn default() -> Self {
-        let open = BTreeSet::new();
-        Self {
-            state: Mutex::new(SequenceState { next: 1, open }),
-            freed: Notify::new(),
-        }
-    }
-}
-
-impl SequenceState {
-    /// The lowest number that may still be sent.
-    fn floor(&self) -> u64 {
-        self.open.first().copied().unwrap_or(self.next)
-    }
-}
-
-impl SequenceNumbers {
-    fn state(&self) -> MutexGuard<'_, SequenceState> {
-        lock(&self.state)
-    }
-
-    fn floor(&self) -> u64 {
-        self.state().floor()
-    }
-
-    /// The next free number.
-    fn next(&self) -> u64 {
-        self.state().next
-    }
-
-    /// Reserves `count` consecutive numbers, as soon as they are close enough to the floor.
-    async fn take(
-        self: &Arc<Self>,
-        count: u64,
-        until: Instant,
-    ) -> Result<Reservation, ClientError> {
-        loop {
-            // Subscribed before the check, so that no release is missed.
-            let freed = self.freed.notified();
-            if let Some(first) = self.try_take(count) {
-                return Ok(Reservation {
-                    numbers: Arc::clone(self),
-                    first,
-                    count,
-                });
-            }
-            let waited = tokio::time::timeout_at(until, freed).await;
-            waited.map_err(|_| ClientError::Deadline {
-                why: "too many commands of the session are in flight".to_owned(),
-            })?;
-        }
-    }
-
-    fn try_take(&self, count: u64) -> Option<u64> {
-        let mut state = self.state();
-        let first = state.next;
-        if first + count > state.floor() + BATCH as u64 {
-            return None;
-        }
-        state.next += count;
-        state.open.extend(first..first + count);
-        Some(first)
-    }
-}
-
-/// Reserved numbers; their commands may be sent until this is dropped.
-#[derive(Debug)]
-struct Reservation {
-    numbers: Arc<SequenceNumbers>,
-    first: u64,
-    count: u64,
-}
-
-impl Drop for Reservation {
-    fn drop(&mut self) {
-        let mut state = self.numbers.state();
-        let before = state.floor();
-        for number in self.first..self.first + self.count {
-            state.open.remove(&number);
-        }
-        let raised = state.floor() > before;
-        drop(state);
-        if raised {
-            self.numbers.freed.notify_waiters();
-        }
-    }
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -436,52 +337,22 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn numbers_wait_for_the_lowest_open_one() {
         let numbers = Arc::new(SequenceNumbers::default());
-        let until = Instant::now() + Duration::from_secs(1);
+        let take = |count| tokio::time::timeout(Duration::from_secs(1), numbers.take(count));
         let mut reserved = Vec::new();
         for number in 1..=BATCH as u64 {
-            let one = numbers.take(1, until).await.expect("room");
+            let one = take(1).await.expect("room");
             assert_eq!((one.first, numbers.floor()), (number, 1));
             reserved.push(one);
         }
         // Releasing others does not raise the floor.
         reserved.truncate(1);
-        let full = numbers.take(1, until).await.map(drop);
-        assert!(
-            matches!(full, Err(ClientError::Deadline { .. })),
-            "{full:?}"
-        );
-        let until = Instant::now() + Duration::from_secs(1);
-        let next = tokio::spawn({
-            let numbers = Arc::clone(&numbers);
-            async move { numbers.take(BATCH as u64, until).await }
-        });
-        tokio::task::yield_now().await;
+        assert!(take(1).await.is_err());
         drop(reserved);
-        let next = next.await.expect("no panic").expect("room");
+        let next = take(BATCH as u64).await.expect("room");
         assert_eq!((next.first, numbers.floor()), (101, 101));
-        assert!(numbers.try_take(1).is_none());
+        assert!(take(1).await.is_err());
         drop(next);
         assert_eq!(numbers.floor(), 201);
-    }
-
-    /// Another thread releases the numbers while the caller checks them, a little later each time.
-    #[tokio::test]
-    async fn no_release_is_missed() {
-        let numbers = Arc::new(SequenceNumbers::default());
-        let (give, given) = std::sync::mpsc::channel::<(Reservation, u32)>();
-        let releaser = std::thread::spawn(move || {
-            for (reserved, spins) in given {
-                (0..spins).for_each(|_| std::hint::spin_loop());
-                drop(reserved);
-            }
-        });
-        for round in 0..5_000 {
-            let until = Instant::now() + Duration::from_secs(30);
-            let all = numbers.take(BATCH as u64, until).await.expect("woken");
-            give.send((all, round % 200)).expect("it runs");
-        }
-        drop(give);
-        releaser.join().expect("no panic");
     }
 
     #[test]
