@@ -197,6 +197,30 @@ fn d2_transfers_keep_their_rate_get_over_trouble_and_are_counted() {
 }
 
 #[test]
+fn d2_transfers_to_two_peers_share_the_rate() {
+    let (mut bed, leader) = led_with(&[1, 2, 3, 4, 5], |it| {
+        (it.chunk_bytes, it.send_bytes_per_second) = (512, 512 * 50);
+        (it.every_entries, it.every_bytes, it.times_last) = (2, 0, 0);
+    });
+    let away = [leader % 5 + 1, (leader + 1) % 5 + 1];
+    away.iter().for_each(|node| bed.hub.isolate(*node, true));
+    bed.snapshots_during(leader, 4, 1_000);
+    let name = bed.snapshot_file(leader);
+    let len = bed.disks[leader as usize - 1].size(&name).expect("a file");
+    let counters = |bed: &Bed, node| bed.node(node).driver.snapshot_counters();
+    away.iter().for_each(|node| bed.hub.isolate(*node, false));
+    assert!(bed.run(5 * SECOND, |bed| counters(bed, leader).chunks_sent > 0));
+    let begun = bed.now;
+    let installed = |bed: &Bed| away.iter().all(|node| counters(bed, *node).installed == 1);
+    assert!(bed.run(5 * SECOND, installed));
+    let count = 2 * len.div_ceil(512);
+    assert_eq!(counters(&bed, leader).chunks_sent, count);
+    // The last chunk of each is shorter.
+    let at_the_rate = (count - 2) * 20 * MILLI..=(count - 1) * 20 * MILLI;
+    assert!(at_the_rate.contains(&(bed.now - begun)));
+}
+
+#[test]
 fn d4_a_received_snapshot_that_is_not_installed_is_answered_and_removed() {
     use SnapshotStatus::{Installed, Refused};
     let (mut bed, leader) = led();
