@@ -100,6 +100,11 @@ fn check_output(before: &RaftCore, core: &RaftCore, input: &Input, output: &Outp
     match output {
         Output::Replicate { to, .. } => assert!(!core.needs_snapshot(*to)),
         Output::OfferSnapshot { to, .. } => assert!(core.needs_snapshot(*to)),
+        Output::Restore { mark } => {
+            let held = core.term_at(mark.last.index) == Some(mark.last.term);
+            assert!(!held, "D4: acknowledged entries after it would be dropped");
+            assert!(mark.last.index > core.commit);
+        }
         Output::Install { last, .. } => {
             assert_eq!([core.commit, core.applied], [last.index; 2]);
             assert!(core.durable <= before.commit, "the rest is replaced");

@@ -150,13 +150,14 @@ fn e10_a_recreated_member_ends_the_founding_with_advice() {
     one.durable(1);
     greet(&mut one, other_life(3), true);
     assert!(advised(&one));
+    let at_the_hello = one.events().pop();
     let mut one = founder();
     one.durable(1);
     one.tell_as(
         other_life(3),
         found_reply(other_life(3), FoundStatus::Refused),
     );
-    assert!(advised(&one));
+    assert_eq!(one.events().pop(), at_the_hello, "the founder is certain");
 }
 
 fn offer(one: &mut Script, from: ReplicaId, voters_of: usize) -> FoundStatus {
@@ -474,6 +475,11 @@ fn e8_a_wiped_node_waits_and_gives_advice() {
     greet(&mut one, replica(2), true);
     one.time_out();
     assert!(!advised(&one), "a founding may be going on");
+    greet(&mut one, replica(1), false);
+    let (node, class, epoch) = (1, Class::Control, 7);
+    one.feed(Input::PeerDown { node, class, epoch });
+    one.time_out();
+    assert!(!advised(&one), "that hello may be out of date");
     greet(&mut one, replica(1), false);
     one.time_out();
     one.time_out();

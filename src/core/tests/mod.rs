@@ -29,5 +29,6 @@ mod small;
 mod snapshots;
 mod stalled_leader;
 mod strays;
+mod timeouts;
 mod transfer;
 mod window;

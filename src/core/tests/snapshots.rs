@@ -1,12 +1,13 @@
 //! Sending and installing snapshots (section 7).
 
 use super::super::{
-    AppendAck, AppendStatus, BootstrapMembers, Event, Input, Message, Output, Recovered,
-    ReplicaState, SnapshotAck, SnapshotInput, SnapshotMark, SnapshotOffer, SnapshotStatus,
+    AppendAck, AppendStatus, BootstrapMembers, Class, Event, Input, Message, Output, PeerHello,
+    Recovered, ReplicaState, SnapshotAck, SnapshotInput, SnapshotMark, SnapshotOffer,
+    SnapshotStatus,
 };
 use super::bed::{T_MAX, incarnation};
 use super::script::{Script, image, matched, replica, voters};
-use crate::types::{LogId, LogIndex, NodeId, WriteId};
+use crate::types::{LogId, LogIndex, NodeId, ReplicaId, WriteId};
 
 const ID: u128 = 77;
 
@@ -161,13 +162,22 @@ fn d4_what_the_log_covers_is_not_installed() {
     }
 }
 
+/// While the snapshot is checked, the next leader sends entries up to `last`.
 #[test]
 fn d4_a_received_snapshot_that_the_log_covers_by_now_is_not_installed() {
-    let mut one = follower();
-    one.append(2, 3, LogId::new(1, 1), &[3; 8], 9);
-    one.feed(received(mark(3, 9)));
-    assert_eq!(count(&one, |out| matches!(out, Output::Restore { .. })), 0);
-    assert_eq!(one.core.last().index, 9);
+    for (last, commit) in [(8, 8), (9, 0), (9, 9), (11, 0), (11, 8), (11, 10)] {
+        let mut one = follower();
+        let terms = &[3, 3, 3, 3, 3, 3, 3, 3, 4, 4][..last as usize - 1];
+        one.append(3, 4, LogId::new(1, 1), terms, commit);
+        let write = one.writes().last().map(|write| write.id);
+        one.feed(received(mark(3, 9)));
+        assert_eq!(one.core.is_installing(), last < 9, "{last}, {commit}");
+        if last >= 9 {
+            assert_eq!(acks(&one), [(SnapshotStatus::Installed, write)]);
+            assert_eq!(one.core.commit(), commit.max(9));
+            assert_eq!(one.terms()[1..], *terms);
+        }
+    }
 }
 
 #[test]
@@ -393,6 +403,44 @@ fn d6_an_unanswered_offer_is_repeated_with_growing_pauses() {
     one.settle();
     let again = unanswered_offers(&mut one);
     assert!(again.abs_diff(tries) <= 1, "{tries}, then {again}");
+}
+
+#[test]
+fn d6_the_wait_for_an_answer_doubles_up_to_a_limit_and_anew_for_another_directory() {
+    let mut one = leader();
+    lacks(&mut one, 2, 1);
+    for epoch in [10, 20] {
+        for (timeouts, epoch) in [2, 4, 8, 16, 32, 64, 64].into_iter().zip(epoch..) {
+            let until = one.core.peers[&2].answer_deadline(T_MAX);
+            assert_eq!(until, Some(one.now + timeouts * T_MAX));
+            one.connect(2, epoch);
+            one.settle();
+        }
+        for (directory, repairing) in [(2, true), (1, false)] {
+            one.feed(Input::PeerUp {
+                peer: ReplicaId::new(2, incarnation(2, directory)),
+                class: Class::Data,
+                epoch: epoch + 9 - directory,
+                hello: PeerHello {
+                    repairing,
+                    ..PeerHello::default()
+                },
+            });
+            one.settle();
+        }
+    }
+}
+
+/// A snapshot would hide the loss, which may have cost committed entries after it.
+#[test]
+fn c5_a_peer_that_lost_acknowledged_entries_gets_no_snapshot() {
+    let mut one = leader();
+    one.acked(2);
+    one.feed(Input::Propose { count: 1 });
+    one.settle();
+    lacks(&mut one, 2, 1);
+    assert!(offers(&one).is_empty());
+    assert_eq!(one.core.peers[&2].next, 10);
 }
 
 /// Each chunk takes longer than an election timeout.
