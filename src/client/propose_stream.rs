@@ -368,4 +368,23 @@ mod tests {
         assert_eq!(take(&shared).await, Some(vec![ITEMS]));
         drop(waiting);
     }
+
+    /// Nodes refuse larger messages, which would break the stream.
+    #[tokio::test]
+    async fn a_message_takes_no_more_items_after_one_mebibyte() {
+        let shared = Shared::default();
+        let service_id = "a".repeat(256 << 10);
+        let item = Item {
+            command: &RouterCommand::RenewLease { service_id },
+            session: None,
+            timeout_ms: 1,
+            forward: false,
+        };
+        for id in 0..9 {
+            assert_eq!(shared.state().write(item), id);
+        }
+        for ids in [0..4, 4..8, 8..9] {
+            assert_eq!(take(&shared).await, Some(ids.collect()));
+        }
+    }
 }

@@ -15,7 +15,7 @@ use crate::config::limits;
 use crate::proto::propose_outcome::Outcome;
 use crate::proto::router_client::RouterClient;
 use crate::proto::{
-    self, CloseSessionRequest, InSession, KeepAliveRequest, OpenSessionRequest,
+    self, Certainty, CloseSessionRequest, InSession, KeepAliveRequest, OpenSessionRequest,
     ProposeBatchRequest, ProposeResponse,
 };
 use crate::router::RouterCommand;
@@ -138,6 +138,7 @@ impl Session {
             command,
             reserved,
             unknown: None,
+            maybe_applied: false,
         })
     }
 
@@ -255,6 +256,8 @@ pub struct Numbered<'a> {
     reserved: Reservation,
     /// The error of an earlier attempt that may have been applied.
     unknown: Option<String>,
+    /// An earlier call was cancelled, or did not end with the command certainly not applied.
+    maybe_applied: bool,
 }
 
 impl Numbered<'_> {
@@ -271,9 +274,15 @@ impl Numbered<'_> {
     pub async fn send(&mut self) -> Result<ProposeResponse, ClientError> {
         let client = &self.session.client;
         let at = || Some(self.session.at(self.reserved.first));
-        client
+        // Set before the first await, because a cancelled call may leave its command in flight.
+        if std::mem::replace(&mut self.maybe_applied, true) && self.unknown.is_none() {
+            self.unknown = Some("an earlier call may have applied the command".to_owned());
+        }
+        let result = client
             .settle(&self.command, at, client.until(), &mut self.unknown)
-            .await
+            .await;
+        self.maybe_applied = !matches!(&result, Err(it) if it.certainty() == Certainty::NotApplied);
+        result
     }
 }
 
@@ -312,7 +321,12 @@ impl Batch {
                 Some(outcome) if self.results[at].is_none() => {
                     self.results[at] = Some(decided(outcome, self.unknown[at].is_some()));
                 }
-                _ => {}
+                Some(_) => {}
+                // A kind of outcome that this release does not know.
+                None => {
+                    self.unknown[at] = Some("the node returned no outcome".to_owned());
+                    again.get_or_insert(Outcome::Unknown(proto::OutcomeUnknown::default()));
+                }
             }
         }
         again

@@ -3,19 +3,22 @@
 use std::time::Duration;
 
 use conveyor_raft::RouterCommand::Noop;
-use conveyor_raft::client::{Client, Session, UploadOptions, upload_backup};
+use conveyor_raft::client::{
+    BATCH, Client, ClientError, ClientOptions, Session, UploadOptions, upload_backup,
+};
 use conveyor_raft::grpc::connect;
 use conveyor_raft::node::ReadConsistency::Local;
 use conveyor_raft::node::WatchOptions;
 use conveyor_raft::proto::propose_outcome::Outcome;
 use conveyor_raft::proto::{
     Certainty, GetUploadResponse, GroupRecord, ItemOutcome, KeepAliveResponse, ListGroupsRequest,
-    ListGroupsResponse, NotLeader, OpenSessionResponse, ProposeBatchResponse, ProposeOutcome,
-    ProposeStreamRequest, ProposeStreamResponse, SessionRefused, SnapshotChunk, SnapshotMetadata,
-    StatePart, StateRecord,
+    ListGroupsResponse, Member, MembershipResponse, NotLeader, OpenSessionResponse,
+    ProposeBatchResponse, ProposeOutcome, ProposeStreamRequest, ProposeStreamResponse,
+    SessionRefused, SnapshotChunk, SnapshotMetadata, StatePart, StateRecord,
 };
+use conveyor_raft::quic::certs::generate;
 use tokio::join;
-use tokio::time::Instant;
+use tokio::time::{Instant, advance, sleep};
 use tonic::Status;
 
 use crate::support::scripted::{Call, Scripted, assert_idle, in_time};
@@ -179,6 +182,288 @@ async fn a_command_whose_outcome_was_unknown_is_never_reported_as_not_applied() 
     }
 }
 
+const DEADLINE: Duration = Duration::from_secs(1);
+
+/// What a node does with one attempt.
+#[derive(Clone, Copy, Debug, PartialEq)]
+enum Step {
+    Cut,
+    Unknown,
+    /// An outcome that the client cannot read.
+    Empty,
+    NotLeader,
+    Failed,
+    Overloaded,
+    NotAppended,
+    Expired,
+    Applied,
+}
+
+impl Step {
+    fn is_unknown(self) -> bool {
+        matches!(self, Self::Cut | Self::Unknown | Self::Empty)
+    }
+
+    fn outcome(self) -> Option<Outcome> {
+        Some(match self {
+            Self::Cut | Self::Empty => return None,
+            Self::Unknown => Outcome::Unknown(Default::default()),
+            Self::NotLeader => Outcome::NotLeader(Default::default()),
+            Self::Failed => Outcome::ReplicaFailed(Default::default()),
+            Self::Overloaded => Outcome::Overloaded(Default::default()),
+            Self::NotAppended => Outcome::NotAppended(Default::default()),
+            Self::Expired => Outcome::SessionRefused(Default::default()),
+            Self::Applied => applied(),
+        })
+    }
+}
+
+/// Every sequence of up to three common steps, of which the last may be an expiry, and the rarer steps in each order
+/// with an unknown outcome.
+fn scripts() -> Vec<Vec<Step>> {
+    let common = [Step::Cut, Step::Unknown, Step::NotLeader, Step::Overloaded];
+    let (mut all, mut beginnings) = (Vec::new(), vec![Vec::new()]);
+    for _ in 0..3 {
+        for beginning in std::mem::take(&mut beginnings) {
+            let then = |step| [&beginning[..], &[step]].concat();
+            all.push(then(Step::Expired));
+            all.extend(common.map(then));
+            beginnings.extend(common.map(then));
+        }
+    }
+    for rare in [Step::Empty, Step::Failed, Step::NotAppended] {
+        all.extend([
+            vec![rare],
+            vec![rare, Step::Unknown],
+            vec![Step::Unknown, rare],
+        ]);
+    }
+    all
+}
+
+/// The rule: a command is certainly not applied only if no attempt may have entered a log.
+fn certainty(unknown: bool) -> Certainty {
+    match unknown {
+        true => Certainty::Unknown,
+        false => Certainty::NotApplied,
+    }
+}
+
+/// A node that answers attempts by a script.
+struct Player {
+    nodes: Scripted,
+    method: &'static str,
+    stream: Option<Call>,
+}
+
+impl Player {
+    async fn start(method: &'static str) -> (Self, Client, Session) {
+        let mut nodes = Scripted::start(1);
+        let mut options = nodes.options();
+        (options.deadline, options.keep_sessions) = (DEADLINE, None);
+        let client = Client::new(options).expect("a client");
+        let (session, stream) = (session(&mut nodes, &client).await, None);
+        (
+            Self {
+                nodes,
+                method,
+                stream,
+            },
+            client,
+            session,
+        )
+    }
+
+    /// The second command of a batch enters no log until the first one has its result.
+    async fn answer(&mut self, step: Step) {
+        let mut call = match self.stream.take() {
+            Some(stream) => stream,
+            None => self.nodes.call(self.method).await,
+        };
+        let outcome = ProposeOutcome {
+            outcome: step.outcome(),
+        };
+        if self.method == "ProposeBatch" {
+            let second = match step {
+                Step::Cut => return call.cut(),
+                Step::Expired | Step::Applied => step.outcome(),
+                _ => Step::NotAppended.outcome(),
+            };
+            let outcomes = vec![outcome, ProposeOutcome { outcome: second }];
+            return call.send(&ProposeBatchResponse { outcomes });
+        }
+        let (id, outcome) = (commands(&mut call, 1).await[0], Some(outcome));
+        if step == Step::Cut {
+            return call.cut();
+        }
+        let outcomes = vec![ItemOutcome { id, outcome }];
+        call.send(&ProposeStreamResponse { outcomes });
+        let is_left = matches!(step, Step::Empty | Step::NotLeader | Step::Failed);
+        self.stream = (!is_left).then_some(call);
+    }
+
+    /// Answers the attempts of `call`. Its caller gets to the last answer only after the deadline.
+    async fn play<T>(&mut self, script: &[Step], call: impl Future<Output = T>) -> T {
+        let mut call = std::pin::pin!(call);
+        for step in script {
+            tokio::select! {
+                _ = &mut call => panic!("ended before {step:?} of {script:?}"),
+                () = self.answer(*step) => {}
+            }
+        }
+        sleep(Duration::from_millis(10)).await;
+        advance(DEADLINE).await;
+        in_time("the result", call).await
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_command_is_not_applied_only_if_none_of_its_attempts_had_an_unknown_outcome() {
+    let (mut node, client, session) = Player::start("ProposeStream").await;
+    for script in scripts() {
+        let unknown = script.iter().position(|step| step.is_unknown());
+        let mut results = vec![node.play(&script, session.propose(Noop)).await];
+        // Without a session, an unknown outcome is the last one.
+        if unknown.is_none_or(|at| at + 1 == script.len()) {
+            results.push(node.play(&script, client.propose(Noop)).await);
+        }
+        for result in results {
+            let told = result.expect_err("no response").certainty();
+            assert_eq!(told, certainty(unknown.is_some()), "{script:?}");
+        }
+        let next = node.play(&[Step::Applied], client.propose(Noop)).await;
+        next.expect("applied");
+        assert_idle(&client);
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn each_command_of_a_batch_remembers_its_own_unknown_outcomes() {
+    let (mut node, client, session) = Player::start("ProposeBatch").await;
+    let batch = || session.propose_batch(vec![Noop; 2]);
+    for script in scripts() {
+        let results = node.play(&script, batch()).await.expect("sent").into_iter();
+        let told = results.map(|result| result.expect_err("no response").certainty());
+        let first = script.iter().any(|step| step.is_unknown());
+        let expected = [first, script.contains(&Step::Cut)].map(certainty);
+        assert_eq!(told.collect::<Vec<_>>(), expected, "{script:?}");
+        let next = node.play(&[Step::Applied], batch()).await;
+        assert!(matches!(next.as_deref(), Ok([Ok(_), Ok(_)])), "{next:?}");
+        assert_idle(&client);
+    }
+}
+
+/// A command was reported as not applied after a call that had been cancelled, or had returned its response.
+#[tokio::test(start_paused = true)]
+async fn a_command_that_is_sent_again_remembers_its_earlier_calls() {
+    let (mut node, _client, session) = Player::start("ProposeStream").await;
+    for first in [Step::Applied, Step::Unknown, Step::Overloaded] {
+        for cancelled in [false, true] {
+            let mut numbered = session.number(Noop).await.expect("a number");
+            if cancelled {
+                tokio::select! {
+                    ended = numbered.send() => panic!("{ended:?}"),
+                    () = node.answer(first) => {}
+                }
+            } else {
+                let ended = node.play(&[first], numbered.send()).await;
+                assert_eq!(ended.is_ok(), first == Step::Applied);
+            }
+            let expected = certainty(cancelled || first != Step::Overloaded);
+            for step in [Step::Overloaded, Step::Expired] {
+                let again = node.play(&[step], numbered.send()).await;
+                let told = again.expect_err("no response").certainty();
+                assert_eq!(told, expected, "{first:?}, {cancelled}, {step:?}");
+            }
+        }
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_full_session_sends_nothing_and_uses_up_no_number() {
+    let (mut node, client, session) = Player::start("ProposeStream").await;
+    let mut numbered = Vec::new();
+    for _ in 0..BATCH {
+        numbered.push(session.number(Noop).await.expect("a number"));
+    }
+    let begun = Instant::now();
+    let all = async {
+        join!(
+            session.number(Noop),
+            session.propose(Noop),
+            session.propose_batch(vec![Noop])
+        )
+    };
+    let (number, one, batch) = in_time("the deadline", all).await;
+    assert!((DEADLINE..DEADLINE * 11 / 10).contains(&begun.elapsed()));
+    for late in [number.map(drop), one.map(drop), batch.map(drop)] {
+        assert!(
+            matches!(late, Err(ClientError::Deadline { .. })),
+            "{late:?}"
+        );
+    }
+    node.nodes.assert_quiet(Duration::from_millis(10)).await;
+    let (next, ()) = join!(session.number(Noop), async {
+        sleep(DEADLINE / 2).await;
+        numbered.clear();
+    });
+    assert_eq!(next.expect("a number").seq(), BATCH as u64 + 1);
+    assert_idle(&client);
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_stream_ends_at_once_when_the_client_leaves_its_node_or_is_dropped() {
+    let mut nodes = Scripted::start(1);
+    let client = nodes.client();
+    let ends = async |stream: &mut Call| {
+        let ended = tokio::time::timeout(DEADLINE / 5, stream.ended()).await;
+        ended.expect("the stream ends");
+    };
+    let (answer, mut stream) = join!(client.propose(Noop), async {
+        let mut old = nodes.call("ProposeStream").await;
+        settle_next(&mut old, leader_is("")).await;
+        ends(&mut old).await;
+        let mut new = nodes.call("ProposeStream").await;
+        settle_next(&mut new, applied()).await;
+        new
+    });
+    answer.expect("applied");
+    drop(client);
+    ends(&mut stream).await;
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_client_with_a_certificate_calls_no_plain_listener_that_a_node_names() {
+    let certs = generate("test", &[1], &[]).expect("certificates");
+    let identity = crate::support::identity(&certs, &certs.nodes[0].edge);
+    let mut nodes = Scripted::start(2);
+    let options = ClientOptions::new([&nodes.endpoints[0]], Some(identity));
+    let (client, plain) = (
+        Client::new(options).expect("a client"),
+        nodes.endpoints[1].clone(),
+    );
+    let (answer, ()) = join!(client.propose(Noop), async {
+        for outcome in [leader_is(&plain), applied()] {
+            let mut stream = nodes.call("ProposeStream").await;
+            assert_eq!(stream.node, 0);
+            settle_next(&mut stream, outcome).await;
+        }
+    });
+    answer.expect("applied");
+    let mut membership = MembershipResponse::default();
+    let members = &mut membership.in_force.get_or_insert_default().members;
+    members.push(Member {
+        client_endpoint: plain,
+        ..Member::default()
+    });
+    let (all, ()) = join!(client.status_of_all(), async {
+        nodes.call("Membership").await.send(&membership);
+        nodes.assert_quiet(DEADLINE / 10).await;
+    });
+    let status = all.expect("the members").nodes.remove(0).status;
+    assert!(status.expect_err("not asked").contains("no TLS"));
+}
+
 #[tokio::test(start_paused = true)]
 async fn a_session_is_kept_alive_again_after_every_outage() {
     let mut nodes = Scripted::start(1);
@@ -277,7 +562,7 @@ async fn an_upload_goes_on_while_it_makes_progress_and_after_the_node_lost_its_p
             assert_eq!((first.offset, first.total_size), (received, 3 * CHUNK));
             (known.total_size, known.sha256) = (first.total_size, first.sha256);
             // Two attempts together outlast the patience.
-            tokio::time::sleep(patience * 3 / 5).await;
+            sleep(patience * 3 / 5).await;
             match end {
                 Some(status) => call.fail(status),
                 None => call.send(&SnapshotMetadata::default()),
