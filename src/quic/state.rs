@@ -224,6 +224,13 @@ mod tests {
     }
 
     #[test]
+    fn jitter_follows_the_published_sequence_of_splitmix64() {
+        let mut random = SplitMix(0);
+        let first = [random.next(), random.next()];
+        assert_eq!(first, [0xe220_a839_7b1d_cdaf, 0x6e78_9e6a_a1b9_65f4]);
+    }
+
+    #[test]
     fn i6_room_is_kept_for_members_of_now_where_they_came_from_last() {
         let certs = generate("test", &[1], &[]).expect("certificates");
         let credentials = certs.credentials(1).expect("credentials");

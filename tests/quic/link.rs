@@ -5,7 +5,7 @@ use std::net::UdpSocket;
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
-use conveyor_raft::config::limits::{MAX_ENTRY, MAX_INFLIGHT, MAX_SNAPSHOT_CHUNK};
+use conveyor_raft::config::limits::{MAX_ENTRY, MAX_FRAME_BODY, MAX_INFLIGHT, MAX_SNAPSHOT_CHUNK};
 use conveyor_raft::core::{
     Class, Heartbeat, Message, SnapshotAck, SnapshotChunk, SnapshotStatus, VoteRequest,
 };
@@ -84,6 +84,9 @@ fn the_bulk_class_is_connected_only_during_a_snapshot_transfer() {
         assert_eq!(early, SendOutcome::Down);
         one.transport.want_bulk(2, true);
         one.up(2, Class::Bulk);
+        // The peer would close the connection.
+        let too_large = vec![bytes.clone(); MAX_FRAME_BODY / bytes.len() + 1];
+        assert_eq!(one.transport.send(2, &chunk, &too_large), SendOutcome::Down);
         one.send(2, &chunk, std::slice::from_ref(&bytes));
         two.wait(|event| match event {
             NetworkEvent::Message {

@@ -4,33 +4,38 @@ use std::collections::{HashMap, HashSet};
 use std::io::{self, IoSliceMut};
 use std::net::SocketAddr;
 use std::pin::Pin;
-use std::sync::atomic::{AtomicUsize, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex};
 use std::task::{Context, Poll, ready};
-use std::time::Duration;
+use std::time::{Duration, SystemTime};
 
 use bytes::Bytes;
+use quinn::crypto::rustls::HandshakeData;
 use quinn::udp::{RecvMeta, Transmit};
 use quinn::{AsyncUdpSocket, Connection, Endpoint, RecvStream, SendStream, UdpPoller};
+use rustls::pki_types::UnixTime;
 use tokio::sync::mpsc::{UnboundedReceiver, UnboundedSender, unbounded_channel};
 use tokio::time::{Instant, sleep, timeout};
 
 use super::{hello, options};
 use crate::concurrency::lock;
-use crate::core::{Message, SnapshotChunk};
+use crate::core::{Class, Message, SnapshotChunk};
 use crate::network::{LinkClass, NetworkEvent, PeerAddress, SendOutcome};
 use crate::quic::backoff::Backoff;
 use crate::quic::certs::{GeneratedCerts, generate};
-use crate::quic::dial::Dialer;
+use crate::quic::dial::{Dialer, client_config};
 use crate::quic::handshake::{read_hello, send_hello};
-use crate::quic::limits::{HELLO_TIMEOUT, MAX_HANDSHAKES, QUICK, RETRY_FROM, STALL};
+use crate::quic::limits::{
+    CONNECTIONS_OVER, CONNECTIONS_PER_PEER, HELLO_TIMEOUT, MAX_HANDSHAKES, QUICK, RETRY_FROM, STALL,
+};
 use crate::quic::link::close;
 use crate::quic::peer::Peer;
 use crate::quic::raw::RawEnd;
 use crate::quic::refusals::Reason;
+use crate::quic::reload::server_config;
 use crate::quic::state::{Shared, SplitMix};
 use crate::quic::transport::new_endpoint;
-use crate::quic::{LinkState, RaftTransportService};
+use crate::quic::{Credentials, LinkState, RaftTransportService};
 use crate::types::{ClusterId, Incarnation};
 use crate::wire::{CloseCode, Hello, SLOW_RETRY};
 
@@ -110,7 +115,7 @@ struct Bed {
     events: UnboundedReceiver<NetworkEvent>,
 }
 
-/// A connection that node 1 has dialled, with its hello.
+/// A connection with node 1, with that node's hello.
 struct Call {
     connection: Connection,
     streams: (SendStream, RecvStream),
@@ -122,6 +127,7 @@ impl Bed {
         let certs = generate("test", &[1, 2], &[]).expect("certificates");
         let (net, mut options) = (Arc::default(), options(&certs, 1));
         options.facts.genesis = Incarnation([7; 16]);
+        options.strict_expiry = true;
         let (sender, events) = unbounded_channel();
         let sink = move |batch: &mut Vec<NetworkEvent>| {
             batch.drain(..).for_each(|it| drop(sender.send(it)))
@@ -171,6 +177,50 @@ impl Bed {
         sleep(MOMENT).await;
     }
 
+    fn accept(&self) {
+        let service = RaftTransportService::new(Arc::clone(&self.shared), self.endpoint.clone());
+        tokio::spawn(service.run());
+    }
+
+    /// Sends the hello of this incarnation of node 2, which node 1 must answer.
+    async fn greet(&self, connection: Connection, life: u8) -> Call {
+        let mut streams = connection.open_bi().await.expect("a stream");
+        let mut mine = hello(&self.certs, 2, 1, 7);
+        (mine.incarnation, mine.facts.meta_seq) = (Incarnation([life; 16]), 5);
+        send_hello(&mut streams.0, &mine).await.expect("sent");
+        let hello = read_hello(&mut streams.1).await.expect("an answer");
+        sleep(MOMENT).await;
+        Call {
+            connection,
+            streams,
+            hello,
+        }
+    }
+
+    /// Changes the credentials in force, as a reload does before it verifies the registered connections.
+    fn trust(&self, credentials: Credentials) {
+        let mut current = lock(&self.shared.current);
+        current.number += 1;
+        current.credentials = credentials;
+    }
+
+    /// Credentials of node 1 by whose clock all certificates have expired.
+    fn in_a_century(&self) -> Credentials {
+        let (ca, pair) = (&self.certs.ca, &self.certs.nodes[0].peer);
+        let loaded = Arc::new(AtomicBool::new(false));
+        let late = Arc::clone(&loaded);
+        let century = move || MINUTE * 52_560_000 * late.load(Ordering::Relaxed).into();
+        let credentials = Credentials::from_pem_with_clock(
+            ca.peer_ca().cert.as_bytes(),
+            pair.cert.as_bytes(),
+            pair.key.as_bytes(),
+            ca.peer_crl().as_bytes(),
+            Arc::new(move || SystemTime::now() + century()),
+        );
+        loaded.store(true, Ordering::Relaxed);
+        credentials.expect("credentials")
+    }
+
     /// The next stream that begins, or that ends for a reason.
     async fn next(&mut self) -> (u64, String) {
         loop {
@@ -187,6 +237,9 @@ impl Call {
     async fn next(end: &RawEnd) -> Self {
         let accepted = timeout(MINUTE, end.accept(LinkClass::Data)).await;
         let connection = accepted.expect("dialled in time").expect("accepted");
+        let tls = connection.handshake_data().expect("a handshake");
+        let tls = tls.downcast::<HandshakeData>().expect("of rustls");
+        assert_eq!(tls.server_name, None, "it would travel unencrypted");
         let mut streams = connection.accept_bi().await.expect("a stream");
         let hello = read_hello(&mut streams.1).await.expect("a hello");
         Self {
@@ -364,8 +417,7 @@ async fn a_peer_has_moved_if_it_advertises_the_address_and_until_it_answers_at_t
 #[tokio::test(start_paused = true)]
 async fn a_busy_acceptor_validates_addresses_and_a_full_one_admits_only_members() {
     let bed = Bed::new();
-    let service = RaftTransportService::new(Arc::clone(&bed.shared), bed.endpoint.clone());
-    tokio::spawn(service.run());
+    bed.accept();
     bed.configure(2);
     bed.peer.accepted_from(LinkClass::Control, at(2), "");
     let (member, stranger) = (bed.listen(2), bed.listen(3));
@@ -385,4 +437,140 @@ async fn a_busy_acceptor_validates_addresses_and_a_full_one_admits_only_members(
     }
     let refusals = bed.shared.refusals.counts();
     assert_eq!(refusals, [("overloaded", 1), ("timeout", 4)]);
+}
+
+async fn connect(end: &RawEnd) -> Connection {
+    let dialled = end.dial(at(1), 1, LinkClass::Data).await;
+    dialled.expect("connected")
+}
+
+fn of_another_ca() -> Credentials {
+    let certs = generate("test", &[1], &[]).expect("certificates");
+    certs.credentials(1).expect("credentials")
+}
+
+#[tokio::test(start_paused = true)]
+async fn with_too_many_connections_only_a_member_is_admitted_until_its_certificate_is_refused() {
+    let bed = Bed::new();
+    bed.accept();
+    bed.configure(2);
+    bed.peer.accepted_from(LinkClass::Control, at(2), "");
+    let (member, stranger) = (bed.listen(2), bed.listen(3));
+    // Attempts that get no answer fill all places but one.
+    let credentials = bed.certs.credentials(1).expect("credentials");
+    let config = client_config(credentials.client(), Default::default());
+    let attempt = |_| bed.endpoint.connect_with(config.clone(), at(9), "nowhere");
+    let places = 2 * (2 * CONNECTIONS_PER_PEER + CONNECTIONS_OVER);
+    let attempts: Result<Vec<_>, _> = (1..places).map(attempt).collect();
+    let (_attempts, mut open) = (attempts.expect("begun"), Vec::new());
+    for (from, admitted, retries) in [
+        (&stranger, true, 0),
+        (&stranger, false, 0),
+        (&member, true, 1),
+    ] {
+        let dialled = from.dial(at(1), 1, LinkClass::Control).await;
+        let retried = bed.net.retries.swap(0, Ordering::Relaxed);
+        assert_eq!((dialled.is_ok(), retried), (admitted, retries));
+        open.push(dialled);
+    }
+    let server = server_config(&bed.in_a_century(), Default::default());
+    bed.endpoint.set_server_config(Some(server));
+    connect(&member).await.closed().await;
+    sleep(MOMENT).await;
+    assert!(member.dial(at(1), 1, LinkClass::Control).await.is_err());
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_connection_whose_hello_spans_a_reload_is_verified_by_the_new_credentials() {
+    for trusted in [true, false] {
+        let bed = Bed::new();
+        let two = bed.listen(2);
+        bed.accept();
+        bed.dial(LinkClass::Control, 2);
+        let (mut dialled, accepted) = (Call::next(&two).await, connect(&two).await);
+        bed.trust(match trusted {
+            true => bed.certs.credentials(1).expect("credentials"),
+            false => of_another_ca(),
+        });
+        bed.answer(&mut dialled, |_| ()).await;
+        let mut streams = accepted.open_bi().await.expect("a stream");
+        let mut hello = hello(&bed.certs, 2, 1, 7);
+        hello.facts.meta_seq = 5;
+        send_hello(&mut streams.0, &hello).await.expect("sent");
+        sleep(MOMENT).await;
+        let accepted = Call {
+            connection: accepted,
+            streams,
+            hello,
+        };
+        let code = (!trusted).then_some(CloseCode::Rotating);
+        assert_eq!([dialled.code(), accepted.code()], [code; 2]);
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn an_expired_certificate_is_cut_at_once_and_one_of_a_retired_ca_is_not() {
+    let bed = Bed::new();
+    let two = bed.listen(2);
+    bed.accept();
+    let call = bed.greet(connect(&two).await, 2).await;
+    for (credentials, code) in [
+        (of_another_ca(), None),
+        (bed.in_a_century(), Some(CloseCode::Rotating)),
+    ] {
+        bed.trust(credentials);
+        bed.shared.cut_expired(UnixTime::now());
+        sleep(MOMENT).await;
+        assert_eq!(call.code(), code);
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_closed_connection_that_is_still_registered_does_not_keep_out_another_incarnation() {
+    let bed = Bed::new();
+    let two = bed.listen(2);
+    bed.accept();
+    let _old = bed.greet(connect(&two).await, 2).await;
+    let link = bed.shared.open_links().remove(0);
+    link.close(CloseCode::Shutdown);
+    sleep(MOMENT).await;
+    lock(&bed.shared.accepted).insert((2, link.class), link);
+    assert_eq!(bed.greet(connect(&two).await, 3).await.code(), None);
+}
+
+#[tokio::test(start_paused = true)]
+async fn connections_are_listed_in_order_and_a_dialer_says_why_it_closes_one() {
+    let bed = Bed::new();
+    let two = bed.listen(2);
+    bed.accept();
+    let _accepted = bed.greet(connect(&two).await, 2).await;
+    let mut calls = Vec::new();
+    for class in [LinkClass::Data, LinkClass::Control] {
+        bed.dial(class, 2);
+        let mut call = Call::next(&two).await;
+        bed.answer(&mut call, |_| ()).await;
+        calls.push(call);
+    }
+    let links = bed.shared.peer_transport(2).links;
+    let listed: Vec<_> = links.iter().map(|it| (it.class, it.dialled)).collect();
+    let (control, data) = (LinkClass::Control, LinkClass::Data);
+    assert_eq!(listed, [(control, true), (data, true), (data, false)]);
+    calls[1]
+        .streams
+        .0
+        .write_all(&[0xff; 64])
+        .await
+        .expect("sent");
+    // Node 2 ends no stream, so that node 1 cannot open a third one.
+    for _ in 0..2 {
+        bed.peer.send_queue(Class::Data, false).reopen();
+        sleep(MOMENT).await;
+    }
+    sleep(HELLO_TIMEOUT).await;
+    assert_eq!(calls[0].code(), Some(CloseCode::Stalled));
+    assert!(
+        calls[1]
+            .code()
+            .is_some_and(|code| code != CloseCode::Shutdown)
+    );
 }
