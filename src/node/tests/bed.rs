@@ -4,7 +4,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::{Deref, DerefMut};
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, Mutex, mpsc};
+use std::sync::{Arc, Mutex, Weak, mpsc};
 
 use bytes::Bytes;
 use tokio::sync::oneshot;
@@ -26,7 +26,7 @@ use crate::node::replica_state::ReplicaState;
 use crate::node::restore::restore_replica;
 use crate::node::snapshotter::{SnapshotEvent, SnapshotJob, Snapshotter};
 use crate::node::system_entry::SystemEntry;
-use crate::snapshot::{SnapshotFolder, SnapshotOptions};
+use crate::snapshot::{Export, SnapshotFolder, SnapshotOptions};
 use crate::state_machine::{ApplyContext, CommandError, Frozen, RestoreError, StateMachine};
 use crate::types::{EntryKind, LogId, LogIndex, Micros, NodeId, ReplicaId};
 use crate::wal::{
@@ -203,8 +203,8 @@ const REST: Micros = 60_000_000;
 
 pub(super) type Answer = oneshot::Receiver<Result<usize, ProposeError>>;
 
-pub(super) struct Node {
-    node: OneThread<Journal, Memory, Recording>,
+pub(super) struct Node<S: StateMachine = Journal> {
+    node: OneThread<S, Memory, Recording>,
     pub(super) sent: Sent,
     pub(super) told: Told,
     bulk: Bulk,
@@ -215,6 +215,8 @@ pub(super) struct Node {
     stepper: Stepper,
     snapshotter: Snapshotter<<Memory as Medium>::Files>,
     snapshot_jobs: mpsc::Receiver<SnapshotJob>,
+    /// The exports of its store, in order.
+    pub(super) exports: Vec<Weak<Export>>,
     deadline: Micros,
     /// Syncs do not happen while set.
     pub(super) disk_stalls: bool,
@@ -234,21 +236,21 @@ pub(super) struct Node {
     pub(super) next_work: Micros,
 }
 
-impl Deref for Node {
-    type Target = OneThread<Journal, Memory, Recording>;
+impl<S: StateMachine> Deref for Node<S> {
+    type Target = OneThread<S, Memory, Recording>;
 
     fn deref(&self) -> &Self::Target {
         &self.node
     }
 }
 
-impl DerefMut for Node {
+impl<S: StateMachine> DerefMut for Node<S> {
     fn deref_mut(&mut self) -> &mut Self::Target {
         &mut self.node
     }
 }
 
-impl Node {
+impl<S: StateMachine> Node<S> {
     /// It is of a release that knows these feature levels from now on.
     pub(super) fn upgrade(&mut self, features: (u32, u32)) {
         self.driver.core_mut().set_features(features);
@@ -296,6 +298,9 @@ impl Node {
         }
         while !self.snapshotter.is_idle() {
             if let Some(event) = self.snapshotter.step() {
+                if let SnapshotEvent::Exported(export) = &event {
+                    self.exports.push(Arc::downgrade(export));
+                }
                 let inbox = &self.shared.inbox;
                 inbox.put(|queues| queues.snapshots.push(event));
             }
@@ -320,29 +325,30 @@ impl Node {
     }
 }
 
-pub(super) struct Bed {
+pub(super) struct Bed<S: StateMachine = Journal> {
     pub(super) now: Micros,
     /// The clock on the wall when `now` was 0.
     pub(super) wall: Micros,
     pub(super) hub: InProcessHub,
     pub(super) moved: Moved,
-    pub(super) nodes: Vec<Option<Node>>,
+    pub(super) nodes: Vec<Option<Node<S>>>,
     pub(super) disks: Vec<MemoryDisk>,
     /// Nodes 1 to this one found the cluster; each knows the others from its settings.
     founders: NodeId,
     options: LogOptions,
+    machine: fn() -> S,
     /// For nodes that start from now on.
     pub(super) snapshots: SnapshotOptions,
 }
 
 /// Each test ends so: with nothing in the way, nodes have nothing in use any more.
-impl Drop for Bed {
+impl<S: StateMachine> Drop for Bed<S> {
     fn drop(&mut self) {
         if std::thread::panicking() {
             return;
         }
         // One that has failed keeps what it had, for its operator to see, and answers no peer: it is taken down.
-        let failed = |node: &mut Node| node.shared.published().failure.is_some();
+        let failed = |node: &mut Node<S>| node.shared.published().failure.is_some();
         for node in &mut self.nodes {
             drop(node.take_if(failed));
         }
@@ -392,77 +398,7 @@ impl Bed {
     }
 
     pub(super) fn with_options(nodes: usize, options: LogOptions) -> Self {
-        let mut bed = Self {
-            now: 1,
-            wall: 1_000_000_000,
-            hub: InProcessHub::default(),
-            moved: Moved::default(),
-            nodes: (0..nodes).map(|_| None).collect(),
-            disks: (0..nodes).map(|_| MemoryDisk::new()).collect(),
-            founders: nodes as NodeId,
-            options,
-            snapshots: SnapshotOptions {
-                keep_tail_entries: 0,
-                keep_for_peers_entries: 0,
-                ..SnapshotOptions::default()
-            },
-        };
-        (1..=nodes as NodeId).for_each(|node| bed.start(node));
-        bed
-    }
-
-    pub(super) fn start(&mut self, id: NodeId) {
-        let inbox: Arc<Inbox<usize>> = Arc::default();
-        let (log, stepper) = self.open_log(id, &inbox);
-        let (sent, told, bulk) = (Sent::default(), Told::default(), Bulk::default());
-        let (dialled, alternatives) = (Dialled::default(), Dialled::default());
-        let plug_in = |me, facts: &LocalFacts, sink| Recording {
-            inner: self.hub.attach(me, facts.clone(), sink),
-            moved: Arc::clone(&self.moved),
-            sent: Arc::clone(&sent),
-            told: Arc::clone(&told),
-            bulk: Arc::clone(&bulk),
-            dialled: Arc::clone(&dialled),
-            alternatives: Arc::clone(&alternatives),
-        };
-        let place = (id, self.founders, self.now);
-        let (jobs, snapshot_jobs) = mpsc::channel();
-        let folder = SnapshotFolder::new(log.files());
-        let sink = Box::new(move |job| drop(jobs.send(job)));
-        let snapshots = (self.snapshots.clone(), sink as SnapshotSink);
-        let node = OneThread::start(log, Journal::default(), inbox, place, snapshots, plug_in);
-        let node = node.expect("a state");
-        self.nodes[id as usize - 1] = Some(Node {
-            observer: DriverObserver::new(&node.driver),
-            node,
-            sent,
-            told,
-            bulk,
-            dialled,
-            alternatives,
-            stepper,
-            snapshotter: Snapshotter::new(folder, Box::new(|_| Ok(()))),
-            snapshot_jobs,
-            deadline: self.now,
-            disk_stalls: false,
-            room_stalls: false,
-            writing_stalls: false,
-            stalled: None,
-            writing_fails: false,
-            pace: 0,
-            next_turn: 0,
-            apply_pace: 0,
-            next_work: 0,
-        });
-    }
-
-    /// Starts one more node, which founds nothing.
-    pub(super) fn start_another(&mut self) -> NodeId {
-        self.nodes.push(None);
-        self.disks.push(MemoryDisk::new());
-        let id = self.nodes.len() as NodeId;
-        self.start(id);
-        id
+        Self::of(Journal::default, nodes, options, |_| ())
     }
 
     /// Whether this release can start with what is on a disk.
@@ -475,47 +411,6 @@ impl Bed {
             FEATURES.1,
         )
         .map(|_| ())
-    }
-
-    fn open_log(&self, id: NodeId, inbox: &Arc<Inbox<usize>>) -> (LogStorage<Memory>, Stepper) {
-        let medium = Memory::stepped(&self.disks[id as usize - 1], log_sink(inbox));
-        let stepper = medium.stepper();
-        let log = LogStorage::open(medium, identity(id), self.options.clone());
-        (log.expect("the log opens"), stepper)
-    }
-
-    /// One node shuts down cleanly.
-    pub(super) fn stop(&mut self, id: NodeId) {
-        let node = self.nodes[id as usize - 1].take().expect("running");
-        node.node.close().expect("the log closes");
-    }
-
-    /// The power goes at one node.
-    pub(super) fn crash(&mut self, id: NodeId, crash: Crash) {
-        self.nodes[id as usize - 1] = None;
-        self.disks[id as usize - 1].crash(crash);
-    }
-
-    pub(super) fn node(&self, id: NodeId) -> &Node {
-        self.nodes[id as usize - 1].as_ref().expect("running")
-    }
-
-    pub(super) fn node_mut(&mut self, id: NodeId) -> &mut Node {
-        self.nodes[id as usize - 1].as_mut().expect("running")
-    }
-
-    pub(super) fn leader(&self) -> Option<NodeId> {
-        let leads = |node: &&Node| node.shared.published().role == RaftRole::Leader;
-        let leaders = self.nodes.iter().flatten().filter(leads);
-        leaders
-            .max_by_key(|node| node.shared.published().term)
-            .map(|node| node.shared.me.node)
-    }
-
-    /// Cuts all but the leader of three off, or lets them back.
-    pub(super) fn isolate_others(&mut self, leader: NodeId, isolated: bool) {
-        let others = (1..=3).filter(|node| *node != leader);
-        others.for_each(|node| self.hub.isolate(node, isolated));
     }
 
     pub(super) fn propose(&self, to: NodeId, command: &str) -> Answer {
@@ -579,7 +474,141 @@ impl Bed {
         self.submit(to, proposal);
     }
 
-    pub(super) fn submit(&self, to: NodeId, proposal: PendingProposal<usize>) {
+    pub(super) fn applied(&self, id: NodeId) -> Vec<String> {
+        self.node(id).shared.applied().view.to_vec()
+    }
+}
+
+impl<S: StateMachine> Bed<S> {
+    /// Each start of a node takes a new `machine`. `edit` changes the options for snapshots.
+    pub(super) fn of(
+        machine: fn() -> S,
+        nodes: usize,
+        options: LogOptions,
+        edit: impl FnOnce(&mut SnapshotOptions),
+    ) -> Self {
+        let mut bed = Self {
+            now: 1,
+            wall: 1_000_000_000,
+            hub: InProcessHub::default(),
+            moved: Moved::default(),
+            nodes: (0..nodes).map(|_| None).collect(),
+            disks: (0..nodes).map(|_| MemoryDisk::new()).collect(),
+            founders: nodes as NodeId,
+            options,
+            machine,
+            snapshots: SnapshotOptions {
+                keep_tail_entries: 0,
+                keep_for_peers_entries: 0,
+                ..SnapshotOptions::default()
+            },
+        };
+        edit(&mut bed.snapshots);
+        (1..=nodes as NodeId).for_each(|node| bed.start(node));
+        bed
+    }
+
+    pub(super) fn start(&mut self, id: NodeId) {
+        let inbox: Arc<Inbox<S::Response>> = Arc::default();
+        let (log, stepper) = self.open_log(id, &inbox);
+        let (sent, told, bulk) = (Sent::default(), Told::default(), Bulk::default());
+        let (dialled, alternatives) = (Dialled::default(), Dialled::default());
+        let plug_in = |me, facts: &LocalFacts, sink| Recording {
+            inner: self.hub.attach(me, facts.clone(), sink),
+            moved: Arc::clone(&self.moved),
+            sent: Arc::clone(&sent),
+            told: Arc::clone(&told),
+            bulk: Arc::clone(&bulk),
+            dialled: Arc::clone(&dialled),
+            alternatives: Arc::clone(&alternatives),
+        };
+        let place = (id, self.founders, self.now);
+        let (jobs, snapshot_jobs) = mpsc::channel();
+        let folder = SnapshotFolder::new(log.files());
+        let sink = Box::new(move |job| drop(jobs.send(job)));
+        let snapshots = (self.snapshots.clone(), sink as SnapshotSink);
+        let node = OneThread::start(log, (self.machine)(), inbox, place, snapshots, plug_in);
+        let node = node.expect("a state");
+        self.nodes[id as usize - 1] = Some(Node {
+            observer: DriverObserver::new(&node.driver),
+            node,
+            sent,
+            told,
+            bulk,
+            dialled,
+            alternatives,
+            stepper,
+            snapshotter: Snapshotter::new(folder, Box::new(|_| Ok(()))),
+            snapshot_jobs,
+            exports: Vec::new(),
+            deadline: self.now,
+            disk_stalls: false,
+            room_stalls: false,
+            writing_stalls: false,
+            stalled: None,
+            writing_fails: false,
+            pace: 0,
+            next_turn: 0,
+            apply_pace: 0,
+            next_work: 0,
+        });
+    }
+
+    /// Starts one more node, which founds nothing.
+    pub(super) fn start_another(&mut self) -> NodeId {
+        self.nodes.push(None);
+        self.disks.push(MemoryDisk::new());
+        let id = self.nodes.len() as NodeId;
+        self.start(id);
+        id
+    }
+
+    fn open_log(
+        &self,
+        id: NodeId,
+        inbox: &Arc<Inbox<S::Response>>,
+    ) -> (LogStorage<Memory>, Stepper) {
+        let medium = Memory::stepped(&self.disks[id as usize - 1], log_sink(inbox));
+        let stepper = medium.stepper();
+        let log = LogStorage::open(medium, identity(id), self.options.clone());
+        (log.expect("the log opens"), stepper)
+    }
+
+    /// One node shuts down cleanly.
+    pub(super) fn stop(&mut self, id: NodeId) {
+        let node = self.nodes[id as usize - 1].take().expect("running");
+        node.node.close().expect("the log closes");
+    }
+
+    /// The power goes at one node.
+    pub(super) fn crash(&mut self, id: NodeId, crash: Crash) {
+        self.nodes[id as usize - 1] = None;
+        self.disks[id as usize - 1].crash(crash);
+    }
+
+    pub(super) fn node(&self, id: NodeId) -> &Node<S> {
+        self.nodes[id as usize - 1].as_ref().expect("running")
+    }
+
+    pub(super) fn node_mut(&mut self, id: NodeId) -> &mut Node<S> {
+        self.nodes[id as usize - 1].as_mut().expect("running")
+    }
+
+    pub(super) fn leader(&self) -> Option<NodeId> {
+        let leads = |node: &&Node<S>| node.shared.published().role == RaftRole::Leader;
+        let leaders = self.nodes.iter().flatten().filter(leads);
+        leaders
+            .max_by_key(|node| node.shared.published().term)
+            .map(|node| node.shared.me.node)
+    }
+
+    /// Cuts all but the leader of three off, or lets them back.
+    pub(super) fn isolate_others(&mut self, leader: NodeId, isolated: bool) {
+        let others = (1..=3).filter(|node| *node != leader);
+        others.for_each(|node| self.hub.isolate(node, isolated));
+    }
+
+    pub(super) fn submit(&self, to: NodeId, proposal: PendingProposal<S::Response>) {
         self.node(to).shared.inbox.propose(proposal);
     }
 
@@ -641,9 +670,5 @@ impl Bed {
             node.work_at(self.now);
         }
         busy
-    }
-
-    pub(super) fn applied(&self, id: NodeId) -> Vec<String> {
-        self.node(id).shared.applied().view.to_vec()
     }
 }

@@ -6,11 +6,12 @@ use std::sync::atomic::Ordering;
 use tokio::sync::oneshot;
 
 use super::bed::{Bed, led};
-use super::quarantine::{commit, restart};
+use super::quarantine::{commit, equal, failure, restart};
 use crate::core::{Change, Message};
 use crate::error::{ProposeError, ReadError};
 use crate::node::inbox::{ReadWaiter, Request};
 use crate::types::{LogIndex, Micros, NodeId};
+use crate::wal::SyncFault;
 
 const MILLI: Micros = 1_000;
 const SECOND: Micros = 1_000_000;
@@ -197,6 +198,25 @@ fn c11_a_state_is_confirmed_as_soon_as_the_committed_entries_are_applied() {
     }
 }
 
+/// The request or its answer may be lost.
+#[test]
+fn c11_a_request_to_confirm_a_state_is_repeated_every_other_heartbeat() {
+    let (mut bed, leader) = led();
+    let node = leader % 3 + 1;
+    let confirmed = |bed: &Bed| bed.node(node).shared.confirmed.load(Ordering::Relaxed);
+    let turn = |bed: &mut Bed, millis| {
+        bed.node(node).shared.inbox.request_turn();
+        bed.run(millis * MILLI, |_| false);
+        bed.requested_reads(node).len()
+    };
+    commit(&mut bed, leader, "a");
+    bed.node_mut(leader).next_turn = bed.now + 130 * MILLI;
+    (bed.node(node).shared.confirmed).store(false, Ordering::Relaxed);
+    let requests = [99, 1, 10].map(|millis| turn(&mut bed, millis));
+    assert_eq!(requests, [1, 0, 1]);
+    assert!(!confirmed(&bed) && bed.run(100 * MILLI, confirmed));
+}
+
 #[test]
 fn each_leader_proposes_what_is_due_once_a_second() {
     let (mut bed, first) = led();
@@ -214,5 +234,60 @@ fn each_leader_proposes_what_is_due_once_a_second() {
         let due = bed.applied(leader).pop().expect("a command");
         let log_time = bed.node(leader).shared.applied().time_us;
         assert_eq!(due, format!("due {log_time}"));
+    }
+}
+
+#[test]
+fn h1_proposals_that_wait_for_a_transfer_are_limited() {
+    let (mut bed, leader) = led();
+    for other in (1..=3).filter(|node| *node != leader) {
+        bed.node_mut(other).next_turn = bed.now + 100 * MILLI;
+    }
+    bed.hand_over(leader, None);
+    let most = bed.node(leader).shared.budgets.queued;
+    let ask = |bed: &Bed| {
+        let (reply, answer) = oneshot::channel();
+        bed.propose_with(leader, "", reply, 10 * MILLI);
+        answer
+    };
+    let mut answers: Vec<_> = (0..most + 2).map(|_| ask(&bed)).collect();
+    bed.run(20 * MILLI, |_| false);
+    let mut beyond: Vec<_> = answers.drain(most..).map(caller).collect();
+    assert_eq!(outcomes(&mut beyond), "Overloaded Overloaded");
+    let expired = Ok(Err(ProposeError::Deadline));
+    assert!(answers.iter_mut().all(|it| it.try_recv() == expired));
+    let mut next = caller(ask(&bed));
+    bed.run(20 * MILLI, |_| false);
+    assert_eq!(next(), "Deadline", "there is room again");
+}
+
+/// The write that fails is an entry or a vote, at a follower or at the leader.
+#[test]
+fn a_node_whose_log_write_fails_acknowledges_nothing_more_until_its_restart() {
+    for (leads, election) in [(false, false), (false, true), (true, false), (true, true)] {
+        let (mut bed, first) = led();
+        let broken = if leads { first } else { first % 3 + 1 };
+        commit(&mut bed, first, "a");
+        bed.run(3 * SECOND, |_| false);
+        let durable = bed.node(broken).driver.core().durable();
+        bed.disks[broken as usize - 1].fail_sync(0, SyncFault::Revert);
+        match election {
+            true => bed.hand_over(first, Some((first + 1) % 3 + 1)),
+            false => drop(bed.propose(first, "b")),
+        }
+        bed.run(2 * SECOND, |_| false);
+        let case = format!("leads: {leads}, election: {election}");
+        assert!(failure(&bed, broken).is_some(), "{case}");
+        let leader = bed.leader().expect("a leader");
+        assert_ne!(leader, broken, "{case}");
+        commit(&mut bed, leader, "c");
+        bed.run(SECOND, |_| false);
+        let peer = bed.node(leader).driver.core().peer(broken);
+        assert!(peer.expect("a member").match_index <= durable, "{case}");
+        restart(&mut bed, &[broken]);
+        let applied = bed.applied(leader);
+        let applied: Vec<_> = applied.iter().map(String::as_str).collect();
+        let caught_up = |bed: &Bed| equal(bed, &[1, 2, 3], &applied);
+        assert!(bed.run(5 * SECOND, caught_up), "{case}");
     }
 }

@@ -223,6 +223,36 @@ fn f5_a_proposal_is_answered_when_the_leader_cannot_be_reached() {
     );
 }
 
+#[test]
+fn f5_a_forwarded_proposal_takes_the_rest_of_its_deadline_to_the_leader() {
+    let (mut bed, leader, follower) = started();
+    bed.run(SECOND, |_| false);
+    let ask = |bed: &Bed, command: &str, patience| {
+        let (reply, answer) = oneshot::channel();
+        let payload = encode::<Journal>(None, &command.to_owned()).expect("a command");
+        let mut proposal = bed.proposal(EntryKind::Command, payload, reply);
+        (proposal.forward, proposal.deadline) = (true, bed.now + patience);
+        bed.submit(follower, proposal);
+        answer
+    };
+    let mut answer = ask(&bed, "expired", 0);
+    assert_eq!(bed.settle(&mut answer), Err(ProposeError::Deadline));
+    (1..=3).for_each(|node| bed.node_mut(node).disk_stalls = true);
+    // A part of its time passes before the follower sees it.
+    let begun = bed.now;
+    bed.node_mut(follower).next_turn = begun + 20_000;
+    let mut answer = ask(&bed, "slow", 70_000);
+    let told = bed.settle(&mut answer);
+    assert!(
+        matches!(told, Err(ProposeError::Unknown { .. })),
+        "{told:?}"
+    );
+    assert_eq!(bed.now - begun, 70_000);
+    (1..=3).for_each(|node| bed.node_mut(node).disk_stalls = false);
+    bed.run(SECOND, |_| false);
+    assert_eq!(bed.applied(leader), ["slow"]);
+}
+
 fn told_status(told: Forwarded) -> StatusResponse {
     match told {
         Ok(ForwardOutcome::Applied {

@@ -284,6 +284,24 @@ fn a_later_update_by_an_operator_stands() {
     assert_eq!(entry(&bed, leader, member).peer_address, "planned:1");
 }
 
+/// Both are found again and again, and the first offers nothing.
+#[test]
+fn a_member_that_stays_does_not_keep_another_from_moving() {
+    let (mut bed, leader, member) = with_moved_member();
+    let stays = 2;
+    update(&mut bed, leader, stays, |it| {
+        it.peer_address = "planned:1".to_owned();
+    });
+    for _ in 0..12 {
+        bed.moved.lock().expect("moved").clear();
+        find_moved(&bed, stays);
+        find_moved(&bed, member);
+        bed.run(SECOND, |_| false);
+    }
+    let addresses = [stays, member].map(|node| entry(&bed, leader, node).peer_address);
+    assert_eq!(addresses, ["planned:1", "node-1:1"]);
+}
+
 /// The member has offered its address before it knows of the change.
 #[test]
 fn e3_an_update_during_the_query_stands() {

@@ -5,6 +5,7 @@ mod auto_join;
 mod bed;
 mod durability;
 mod ends;
+mod exports;
 mod failures;
 mod figures;
 mod forwarding;

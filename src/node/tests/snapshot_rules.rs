@@ -4,12 +4,14 @@ use super::bed::{Bed, led, with_leader};
 use super::quarantine::{commit, equal, restart};
 use super::snapshots::receive;
 use super::watching::{Figures, drain};
-use crate::core::{Configuration, FEATURES, Message, SnapshotStatus};
+use crate::core::{Class, Configuration, FEATURES, Message, SnapshotOffer, SnapshotStatus};
+use crate::entry::EntryBatch;
+use crate::network::{Held, LocalFacts, NetworkEvent, PeerFacts};
 use crate::node::events::NodeEvent;
 use crate::node::inbox::Request;
 use crate::node::one_thread::CLUSTER;
 use crate::node::snapshotter::SnapshotEvent;
-use crate::snapshot::{SnapshotHead, SnapshotOptions, StoredSnapshot};
+use crate::snapshot::{REPLICA_FORMAT, SnapshotHead, SnapshotOptions, StoredSnapshot};
 use crate::types::{ClusterId, Incarnation, LogId, LogIndex, Micros, NodeId};
 use crate::wal::{Files, SyncPolicy};
 
@@ -41,6 +43,14 @@ impl Bed {
         names.retain(|name| name.starts_with("snap-"));
         assert_eq!(names.len(), 1, "{names:?}");
         names.remove(0)
+    }
+
+    /// Delivers an event to a node. Returns what the node sends in the next millisecond.
+    fn reaction(&mut self, node: NodeId, event: NetworkEvent) -> Vec<(NodeId, Message)> {
+        self.node(node).sent.lock().expect("sent").clear();
+        self.node(node).shared.inbox.deliver(&mut vec![event]);
+        self.run(MILLI, |_| false);
+        self.node(node).sent.lock().expect("sent").clone()
     }
 
     /// Commits commands one by one. Returns where `node` took snapshots.
@@ -220,6 +230,40 @@ fn d2_transfers_to_two_peers_share_the_rate() {
     assert!(at_the_rate.contains(&(bed.now - begun)));
 }
 
+/// The second receiver begins later, so the file is still needed when the first has it.
+#[test]
+fn d6_a_replaced_snapshot_stays_until_its_last_receiver_has_it() {
+    let (mut bed, leader) = led_with(&[1, 2, 3, 4, 5], |it| {
+        (it.chunk_bytes, it.send_bytes_per_second) = (512, 512 * 10);
+        it.keep_for_peers_entries = 2;
+    });
+    let away = [leader % 5 + 1, (leader + 1) % 5 + 1];
+    away.iter().for_each(|node| bed.hub.isolate(*node, true));
+    bed.snapshots_during(leader, 8, 1_000);
+    bed.request_snapshot(leader);
+    let name = bed.snapshot_file(leader);
+    let len = bed.disks[leader as usize - 1].size(&name).expect("a file");
+    for node in away {
+        bed.hub.isolate(node, false);
+        bed.run(600 * MILLI, |_| false);
+    }
+    bed.snapshots_during(leader, 2, 1);
+    bed.request_snapshot(leader);
+    let counters = |bed: &Bed, node| bed.node(node).driver.snapshot_counters();
+    assert_eq!(counters(&bed, leader).taken, 2);
+    for node in away {
+        assert_eq!(counters(&bed, node).installed, 0);
+        assert!(bed.run(5 * SECOND, |bed| counters(bed, node).installed == 1));
+    }
+    bed.run(SECOND, |_| false);
+    assert_eq!(counters(&bed, leader).chunks_sent, 2 * len.div_ceil(512));
+    assert_ne!(bed.snapshot_file(leader), name);
+    for node in away {
+        assert_eq!(bed.snapshot_file(node), name);
+        assert_eq!(bed.applied(node), bed.applied(leader));
+    }
+}
+
 #[test]
 fn d4_a_received_snapshot_that_is_not_installed_is_answered_and_removed() {
     use SnapshotStatus::{Installed, Refused};
@@ -274,4 +318,76 @@ fn d4_a_received_snapshot_that_is_not_installed_is_answered_and_removed() {
     }
     commit(&mut bed, leader, "a");
     assert!(bed.run(SECOND, |bed| equal(bed, &ALL, &["a"])));
+}
+
+/// The first offer is lost if that connection has to be dialled.
+#[test]
+fn an_offer_is_repeated_whenever_the_bulk_connection_of_its_receiver_opens() {
+    let (mut bed, leader) = led_with(&ALL, |it| (it.every_entries, it.times_last) = (2, 0));
+    let (away, other) = (leader % 3 + 1, (leader + 1) % 3 + 1);
+    bed.hub.isolate(away, true);
+    bed.snapshots_during(leader, 2, 1);
+    bed.node_mut(away).disk_stalls = true;
+    bed.hub.isolate(away, false);
+    let offered = |bed: &Bed| bed.node(leader).driver.core().snapshot_for(away);
+    assert!(bed.run(5 * SECOND, |bed| offered(bed).is_some()));
+    let id = offered(&bed).expect("just seen").id;
+    for (node, expected) in [
+        (away, &[(away, id)][..]),
+        (other, &[]),
+        (away, &[(away, id)]),
+    ] {
+        let told = bed.node(node).told.lock().expect("told").last().cloned();
+        let facts: LocalFacts = told.expect("its facts");
+        let up = NetworkEvent::Up {
+            peer: bed.node(node).shared.me,
+            class: Class::Bulk,
+            epoch: 1,
+            facts: PeerFacts {
+                facts,
+                remote: None,
+            },
+        };
+        let offer = |(to, message)| match message {
+            Message::SnapshotOffer(offer) => Some((to, offer.id)),
+            _ => None,
+        };
+        let sent = bed.reaction(leader, up).into_iter();
+        assert_eq!(sent.filter_map(offer).collect::<Vec<_>>(), expected);
+    }
+}
+
+#[test]
+fn j2_an_offer_in_a_newer_format_is_refused_and_counted() {
+    let figures = Figures::default();
+    let (mut bed, leader) = metrics::with_local_recorder(&figures, led);
+    let node = leader % 3 + 1;
+    let term = bed.node(leader).driver.core().term();
+    for (id, newer) in [(1, 1), (2, 9)] {
+        let offer = SnapshotOffer {
+            term,
+            id,
+            last: LogId::new(term, 50),
+            len: 1_000,
+            hash: Default::default(),
+            chunk: 512,
+            format: REPLICA_FORMAT + newer,
+        };
+        let event = NetworkEvent::Message {
+            from: bed.node(leader).shared.me,
+            message: Message::SnapshotOffer(offer),
+            entries: EntryBatch::default(),
+            chunk: Vec::new(),
+            held: Held::default(),
+        };
+        let answer = |(to, message)| match message {
+            Message::SnapshotAck(ack) => Some((to, ack.id, ack.status)),
+            _ => None,
+        };
+        let sent = bed.reaction(node, event).into_iter();
+        let answers: Vec<_> = sent.filter_map(answer).collect();
+        assert_eq!(answers, [(leader, id, SnapshotStatus::Refused)]);
+    }
+    let refused = figures.of("snapshot_transfers_total", format!("{node}/refused"));
+    assert_eq!(refused, 2);
 }

@@ -1,0 +1,190 @@
+//! How long a leader keeps the export of a state machine on disk.
+
+use tokio::sync::oneshot;
+
+use super::bed::Bed;
+use crate::core::{Change, MemberInfo};
+use crate::node::envelope::encode;
+use crate::node::inbox::Request;
+use crate::node::pending::PendingProposal;
+use crate::sim::{DiskLedger, DiskLedgerWorkload, Workload};
+use crate::state_machine::OnDisk;
+use crate::types::{EntryKind, Micros, NodeId};
+use crate::wal::{Crash, LogOptions};
+
+const SECOND: Micros = 1_000_000;
+/// Commands whose entries have about 50 and 600 bytes. An export has a little over 1,000.
+const SMALL: u64 = 0;
+const LARGE: u64 = 6;
+
+type Store = OnDisk<DiskLedger>;
+
+/// A learner receives an export, which takes more than a minute.
+struct Transfer {
+    bed: Bed<Store>,
+    leader: NodeId,
+    learner: NodeId,
+}
+
+impl Transfer {
+    fn begin(voters: usize, keep_for_peers_entries: u64) -> Self {
+        let options = LogOptions {
+            segment_bytes: 8 << 20,
+            ..LogOptions::default()
+        };
+        let machine = || DiskLedgerWorkload.machine();
+        let mut bed = Bed::of(machine, voters, options, |it| {
+            (it.chunk_bytes, it.send_bytes_per_second) = (64, 12);
+            it.keep_for_peers_entries = keep_for_peers_entries;
+        });
+        bed.run(2 * SECOND, |_| false);
+        let leader = bed.leader().expect("a leader");
+        let learner = bed.start_another();
+        let mut transfer = Self {
+            bed,
+            leader,
+            learner,
+        };
+        transfer.commit(100, SMALL);
+        transfer.compact();
+        let member = MemberInfo {
+            replica: transfer.bed.node(learner).shared.me,
+            peer_address: "learner".into(),
+            ..MemberInfo::default()
+        };
+        transfer
+            .bed
+            .node(leader)
+            .shared
+            .inbox
+            .request(Request::Change {
+                expected: None,
+                changes: vec![Change::AddLearner(member)],
+                reply: oneshot::channel().0,
+            });
+        assert_eq!(transfer.exports_after(2), [true]);
+        let counters = transfer.bed.node(leader).driver.snapshot_counters();
+        assert!(counters.chunks_sent > 0);
+        assert_eq!(counters.taken, 2, "the store is synced for an export");
+        transfer
+    }
+
+    fn commit(&mut self, count: u64, command: u64) {
+        let last = self.bed.node(self.leader).shared.applied_index() + count;
+        for _ in 0..count {
+            let payload = encode::<Store>(None, &command).expect("a command");
+            let (reply, deadline) = (oneshot::channel().0, self.bed.now + SECOND);
+            let reply: oneshot::Sender<Result<u64, _>> = reply;
+            let proposal = PendingProposal::new(EntryKind::Command, payload, reply, deadline);
+            self.bed.submit(self.leader, proposal);
+        }
+        self.bed.run(SECOND / 2, |_| false);
+        assert_eq!(self.bed.node(self.leader).shared.applied_index(), last);
+    }
+
+    /// The leader syncs its store and drops the entries that no peer needs.
+    fn compact(&mut self) {
+        let shared = &self.bed.node(self.leader).shared;
+        (shared.inbox).request(Request::Snapshot(shared.applied_index()));
+        self.bed.run(SECOND / 2, |_| false);
+    }
+
+    /// For each export that the first leader has made, whether it still holds it after that time.
+    fn exports_after(&mut self, seconds: u64) -> Vec<bool> {
+        self.bed.run(seconds * SECOND, |_| false);
+        let exports = self.bed.node(self.leader).exports.iter();
+        exports.map(|export| export.strong_count() > 0).collect()
+    }
+
+    /// Takes all nodes down, since they would not come to rest in time.
+    fn abandon(mut self) {
+        self.bed.nodes.clear();
+    }
+}
+
+#[test]
+fn d6_one_export_serves_a_long_transfer_and_the_log_continues_from_it() {
+    let mut transfer = Transfer::begin(1, 0);
+    let (leader, learner) = (transfer.leader, transfer.learner);
+    let installed = |bed: &Bed<Store>| bed.node(learner).driver.snapshot_counters().installed;
+    for _ in 0..3 {
+        transfer.commit(1, SMALL);
+        transfer.compact();
+        assert_eq!(transfer.exports_after(20), [true]);
+    }
+    assert_eq!(installed(&transfer.bed), 0, "it is still under way");
+    assert!(transfer.bed.run(60 * SECOND, |bed| installed(bed) > 0));
+    assert_eq!(transfer.exports_after(1), [false]);
+    let state = |node| {
+        let applied = transfer.bed.node(node).shared.applied();
+        (applied.id, applied.digest)
+    };
+    assert_eq!(
+        (state(learner), installed(&transfer.bed)),
+        (state(leader), 1)
+    );
+}
+
+#[test]
+fn an_export_is_kept_for_a_minute_after_its_receiver_was_last_heard() {
+    let mut transfer = Transfer::begin(1, 0);
+    for (silent, seconds, kept) in [
+        (true, 15, true),
+        (false, 2, true),
+        (true, 59, true),
+        (true, 6, false),
+    ] {
+        transfer.bed.hub.isolate(transfer.learner, silent);
+        assert_eq!(transfer.exports_after(seconds), [kept], "{seconds} s");
+    }
+    transfer.bed.hub.isolate(transfer.learner, false);
+    assert_eq!(transfer.exports_after(2), [false, true]);
+    transfer.abandon();
+}
+
+#[test]
+fn an_export_is_kept_for_a_minute_while_another_node_leads() {
+    let mut transfer = Transfer::begin(2, 0);
+    transfer.bed.hand_over(transfer.leader, None);
+    assert_eq!(transfer.exports_after(59), [true]);
+    assert_eq!(transfer.bed.leader(), Some(3 - transfer.leader));
+    assert_eq!(transfer.exports_after(2), [false]);
+    transfer.abandon();
+}
+
+#[test]
+fn d6_an_export_is_replaced_once_the_entries_since_outgrow_it_in_number_and_bytes() {
+    let mut transfer = Transfer::begin(1, 5);
+    transfer.commit(5, LARGE);
+    assert_eq!(transfer.exports_after(1), [true], "few entries");
+    transfer.commit(1, SMALL);
+    assert_eq!(transfer.exports_after(1), [false, true]);
+    transfer.commit(10, SMALL);
+    assert_eq!(transfer.exports_after(1), [false, true], "few bytes");
+    transfer.commit(3, LARGE);
+    assert_eq!(transfer.exports_after(1), [false, false, true]);
+    transfer.abandon();
+}
+
+/// The log does not continue from it, so it would be of no use if this node led again.
+#[test]
+fn an_export_is_dropped_when_its_node_installs_a_newer_snapshot() {
+    let mut transfer = Transfer::begin(3, 0);
+    let (bed, first) = (&mut transfer.bed, transfer.leader);
+    bed.hub.isolate(first, true);
+    bed.snapshots.send_bytes_per_second = 1 << 20;
+    for other in (1..=3).filter(|node| *node != first) {
+        bed.crash(other, Crash::Kill);
+        bed.start(other);
+    }
+    bed.run(2 * SECOND, |_| false);
+    transfer.leader = bed.leader().expect("a leader");
+    transfer.commit(1, SMALL);
+    transfer.compact();
+    transfer.leader = first;
+    assert_eq!(transfer.exports_after(1), [true]);
+    transfer.bed.hub.isolate(first, false);
+    assert_eq!(transfer.exports_after(2), [false]);
+    let counters = transfer.bed.node(first).driver.snapshot_counters();
+    assert_eq!(counters.installed, 1);
+}
