@@ -467,3 +467,31 @@ async fn an_upload_is_repeated_only_after_failures_that_may_pass() {
         }
     }
 }
+
+#[tokio::test(start_paused = true)]
+async fn an_upload_asks_a_silent_node_again() {
+    let mut nodes = Scripted::start(1);
+    let (taken, ()) = join!(upload(&nodes).1, async {
+        let _silent = nodes.call("GetUpload").await;
+        nodes.call("GetUpload").await.send(&());
+        nodes.call("UploadSnapshot").await.send(&());
+    });
+    taken.expect("taken");
+}
+
+#[tokio::test(start_paused = true)]
+async fn an_expired_session_is_no_longer_kept_alive_and_closes_without_an_error() {
+    let expired = with_detail(Code::FailedPrecondition, &proto::SessionRefused::default());
+    let mut nodes = Scripted::start(1);
+    let mut options = nodes.options();
+    options.keep_sessions = Some(ms(200));
+    let client = Client::new(options).expect("a client");
+    let session = session(&mut nodes, &client).await;
+    nodes.call("KeepAlive").await.fail(expired.clone());
+    nodes.assert_quiet(ms(400)).await;
+    let (closed, ()) = join!(session.close(), async {
+        nodes.call("CloseSession").await.cut();
+        nodes.call("CloseSession").await.fail(expired);
+    });
+    closed.expect("closed");
+}

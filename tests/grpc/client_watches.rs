@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use conveyor_raft::client::{WatchFailure, WatchNews, Watcher};
-use conveyor_raft::node::{WatchFrom, WatchOptions};
+use conveyor_raft::node::{ReadConsistency, WatchFrom, WatchOptions};
 use conveyor_raft::proto::watch_response::Told;
 use conveyor_raft::proto::{
     Compacted, WatchChanges, WatchEnd, WatchProgress, WatchRequest, WatchReset, WatchResponse,
@@ -231,4 +231,29 @@ async fn a_watch_stays_at_a_node_that_reports_progress_until_it_says_that_it_end
     });
     assert_eq!(watcher.resume_from(), Some(LAST));
     assert_eq!(watcher.endpoint(), Some(&*nodes.endpoints[1]));
+}
+
+/// A field that the client does not know, of more than the 4 MiB that gRPC allows by default.
+#[derive(prost::Message)]
+struct Large {
+    #[prost(bytes, tag = "1000")]
+    padding: Vec<u8>,
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_watch_leaves_a_node_that_never_begins_to_answer_and_states_may_have_large_parts() {
+    let mut nodes = Scripted::start(2);
+    let (client, padding) = (nodes.client(), vec![0; 5 << 20]);
+    let (mut watcher, large) = (client.watch(after(3)), Large { padding });
+    tokio::join!(news(&mut watcher), async {
+        let silent = nodes.call("Watch").await;
+        let mut next = nodes.call("Watch").await;
+        assert_ne!(next.node, silent.node);
+        next.send(&large);
+        tell(&mut next, progress(LAST));
+    });
+    let (state, ()) = tokio::join!(client.state(ReadConsistency::Local), async {
+        nodes.call("GetState").await.send(&large);
+    });
+    state.expect("a state");
 }
