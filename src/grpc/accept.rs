@@ -13,6 +13,7 @@ use std::time::{Duration, Instant};
 use rustls_pki_types::CertificateDer;
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, mpsc, oneshot};
+use tokio::time::Sleep;
 use tonic::transport::server::Connected;
 
 use crate::concurrency::lock;
@@ -23,6 +24,7 @@ use super::identity::{Caller, Role};
 use super::listener::{Accepted, EdgeListener, is_own_user};
 use super::trust::Trust;
 
+/// For the TLS handshake, and again for the HTTP/2 preface.
 const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(5);
 /// Connections that wait for the server after their handshake.
 const BACKLOG: usize = 64;
@@ -125,6 +127,8 @@ pub(super) struct EdgeIo {
     caller: Arc<Caller>,
     /// Cuts the connection if it floods the server with control frames.
     frames: FrameLimiter,
+    /// Until the client has begun HTTP/2: the server sends no keep-alives before that, and would wait for ever.
+    preface_timeout: Option<Pin<Box<Sleep>>>,
     from: Option<SocketAddr>,
     refusals: Arc<RefusalLog>,
     registration: Registration,
@@ -191,6 +195,7 @@ pub(super) async fn accept(
                         stream,
                         caller: Arc::new(caller),
                         frames: FrameLimiter::new(Instant::now()),
+                        preface_timeout: Some(Box::pin(tokio::time::sleep(HANDSHAKE_TIMEOUT))),
                         from,
                         refusals,
                         registration,
@@ -322,6 +327,16 @@ impl AsyncRead for EdgeIo {
             let why = "connection cut: too many HTTP/2 control frames";
             self.refusals.log(self.from, why);
             return Poll::Ready(Err(io::ErrorKind::ConnectionAborted.into()));
+        }
+        if self.frames.has_begun() {
+            self.preface_timeout = None;
+        } else if polled.is_pending()
+            && let Some(timeout) = &mut self.preface_timeout
+            && timeout.as_mut().poll(cx).is_ready()
+        {
+            self.refusals
+                .log(self.from, "the HTTP/2 preface took too long");
+            return Poll::Ready(Err(io::ErrorKind::TimedOut.into()));
         }
         polled
     }

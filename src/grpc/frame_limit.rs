@@ -34,6 +34,7 @@ pub(super) struct FrameLimiter {
     since: Instant,
     /// Bytes of acknowledgements that are still to be written.
     owed: usize,
+    has_begun: bool,
 }
 
 impl FrameLimiter {
@@ -45,7 +46,13 @@ impl FrameLimiter {
             left: BURST,
             since: now,
             owed: 0,
+            has_begun: false,
         }
+    }
+
+    /// Whether the preface and the header of the first frame were received.
+    pub(super) fn has_begun(&self) -> bool {
+        self.has_begun
     }
 
     /// Counts received frames. Returns whether the connection may continue.
@@ -67,6 +74,7 @@ impl FrameLimiter {
             let [a, b, c, kind, ..] = self.head;
             self.rest = u32::from_be_bytes([0, a, b, c]) as usize;
             self.have = 0;
+            self.has_begun = true;
             if !OF_CALLS.contains(&kind) && !self.count(&now) {
                 return false;
             }

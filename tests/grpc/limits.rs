@@ -16,7 +16,7 @@ use tonic::{Request, Status};
 use crate::common::noise::noise;
 use crate::common::rest::{CONNECTIONS, at_rest};
 use crate::support::long_calls::Call;
-use crate::support::{One, identity};
+use crate::support::{One, certificates, identity};
 
 const PATIENCE: Duration = Duration::from_secs(20);
 
@@ -105,6 +105,7 @@ const SETTINGS: u8 = 4;
 const PING: u8 = 6;
 const GOAWAY: u8 = 7;
 const CONTINUATION: u8 = 9;
+const END_STREAM: u8 = 1;
 const END_HEADERS: u8 = 4;
 const REFUSED_STREAM: u32 = 7;
 const ENHANCE_YOUR_CALM: u32 = 11;
@@ -172,6 +173,12 @@ impl Rude {
         };
         let next = tokio::time::timeout(PATIENCE, next).await;
         next.expect("a word in time")
+    }
+
+    /// Returns once the edge has read all that was sent before.
+    async fn ping(&mut self) {
+        self.send(PING, 0, 0, &[7; 8]).await.expect("sent");
+        while self.receive().await.expect("it goes on").kind != PING {}
     }
 }
 
@@ -375,6 +382,107 @@ async fn occasional_pings_are_answered() {
     drop(rude);
     edge.shutdown().await;
     one.stop().await;
+}
+
+/// Clients that measure the bandwidth do so.
+#[tokio::test]
+async fn a_ping_for_each_response_is_no_flood() {
+    let one = One::start().await;
+    let edge = plain(&one, 8).await;
+    let mut rude = Rude::connect(&edge).await;
+    // Most of what a connection may send at once.
+    for _ in 0..950 {
+        rude.ping().await;
+    }
+    let call = headers("Unknown");
+    for stream in (1..800).step_by(2) {
+        let sent = rude.send(HEADERS, END_HEADERS | END_STREAM, stream, &call);
+        sent.await.expect("sent");
+        while rude.receive().await.expect("it goes on").kind != HEADERS {}
+        rude.ping().await;
+    }
+    drop(rude);
+    edge.shutdown().await;
+    one.stop().await;
+}
+
+/// Lets time pass at once for the edges, which run on the test's runtime.
+async fn skip(secs: u64) {
+    tokio::time::pause();
+    tokio::time::sleep(Duration::from_secs(secs)).await;
+    tokio::time::resume();
+}
+
+async fn is_closed(mut stream: TcpStream) -> bool {
+    let mut rest = Vec::new();
+    let read = tokio::time::timeout(Duration::from_secs(5), stream.read_to_end(&mut rest));
+    read.await.is_ok()
+}
+
+/// A client that never sent the HTTP/2 preface kept its slot for ever.
+#[tokio::test]
+async fn i6_a_client_that_falls_silent_at_any_step_is_disconnected() {
+    let one = One::start().await;
+    let edge = plain(&one, 8).await;
+    let mut silent = Vec::new();
+    for (step, edge, sent) in [
+        ("before TLS", &one.edge, &b""[..]),
+        ("in the TLS handshake", &one.edge, b"\x16\x03\x01"),
+        ("before the preface", &edge, b""),
+        ("in the preface", &edge, b"PRI * HTTP/2.0"),
+    ] {
+        let to = edge.local_addr().expect("over TCP");
+        let mut stream = TcpStream::connect(to).await.expect("connected");
+        stream.write_all(sent).await.expect("sent");
+        silent.push((step, stream));
+    }
+    // Each edge accepts in order.
+    drop(one.channel(ClientRole::Reader).await);
+    let mut rude = Rude::connect(&edge).await;
+    rude.ping().await;
+    skip(6).await;
+    rude.ping().await;
+    for (step, stream) in silent {
+        assert!(is_closed(stream).await, "{step}");
+    }
+    skip(60).await;
+    assert!(is_closed(rude.0).await, "it answers no keep-alive");
+    edge.shutdown().await;
+    one.stop().await;
+}
+
+#[tokio::test]
+async fn a_shutdown_waits_3_s_for_a_call_that_does_not_end() {
+    let one = One::start().await;
+    let edge = plain(&one, 8).await;
+    let mut rude = Rude::connect(&edge).await;
+    let sent = rude
+        .send(HEADERS, END_HEADERS, 1, &headers("Summary"))
+        .await;
+    sent.expect("sent");
+    rude.ping().await;
+    tokio::time::pause();
+    let begun = tokio::time::Instant::now();
+    edge.shutdown().await;
+    assert_eq!(begun.elapsed().as_secs(), 3);
+    tokio::time::resume();
+    assert!(is_closed(rude.0).await);
+    one.stop().await;
+}
+
+#[tokio::test(start_paused = true)]
+async fn connecting_to_a_silent_server_fails_after_5_s() {
+    let certs = certificates();
+    let listener = TcpListener::bind("127.0.0.1:0").await.expect("listener");
+    let endpoint = listener.local_addr().expect("bound").to_string();
+    let caller = identity(&certs, &certs.operator);
+    let begun = tokio::time::Instant::now();
+    let failed = tokio::time::timeout(PATIENCE, connect(&endpoint, Some(&caller))).await;
+    assert!(
+        matches!(failed, Ok(Err(ConnectError::Unreachable { .. }))),
+        "{failed:?}"
+    );
+    assert_eq!(begun.elapsed().as_secs(), 5);
 }
 
 /// How a call that holds something ends.
