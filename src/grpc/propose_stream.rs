@@ -266,7 +266,11 @@ fn patience(timeout_ms: u32) -> Duration {
 
 #[cfg(test)]
 mod tests {
+    use prost::Message;
+
     use super::*;
+    use crate::proto::ProposeStreamResponse;
+    use crate::{Cluster, RaftConfig, RouterStateMachine};
 
     #[test]
     fn h3_what_is_under_way_is_bounded_in_number_and_bytes() {
@@ -293,5 +297,37 @@ mod tests {
         assert_eq!(patience(0), Duration::from_secs(5));
         assert_eq!(patience(20), Duration::from_millis(20));
         assert_eq!(patience(u32::MAX), Duration::from_secs(60));
+    }
+
+    #[tokio::test]
+    async fn large_outcomes_are_sent_once_each_in_messages_of_a_limited_size() {
+        let dir = tempfile::tempdir().expect("directory");
+        let certs = crate::quic::certs::generate("test", &[1], &[]).expect("certificates");
+        let cluster = Cluster::single(
+            dir.path().join("data"),
+            certs.credentials(1).expect("node 1"),
+        );
+        let node = RaftNode::new(RaftConfig::default(), RouterStateMachine::new(), cluster).await;
+        let node = node.expect("starts");
+        let (send, mut messages) = mpsc::channel(100);
+        let leaked = LeakedRoom(Arc::default());
+        let mut stream = ProposalStream::new(node.clone(), Role::Writer, send, leaked);
+        let large = ProposeError::Overloaded {
+            budget: "x".repeat(10_000).leak(),
+            retry_after_ms: 1,
+        };
+        let settled = (0..100).map(|id| (stream.in_flight.add(id, 1), Err(large.clone())));
+        let mut settled: Vec<_> = settled.collect();
+        assert!(stream.send_outcomes(&mut settled).await.is_ok());
+        let mut ids = Vec::new();
+        while let Ok(message) = messages.try_recv() {
+            let message = message.expect("no error");
+            assert!(message.len() < MESSAGE_BYTES + 30_000, "{}", message.len());
+            let message = ProposeStreamResponse::decode(&*message).expect("a response");
+            ids.extend(message.outcomes.iter().map(|outcome| outcome.id));
+        }
+        assert_eq!(ids, Vec::from_iter(0..100));
+        drop(stream);
+        node.shutdown().await;
     }
 }

@@ -20,6 +20,7 @@ use tonic::transport::Channel;
 use tonic::{Code, Response, Status};
 
 use crate::common;
+use crate::common::bed::until;
 use crate::common::small_disk::SmallDisk;
 use crate::support::{One, propose, sidecar};
 
@@ -126,6 +127,35 @@ async fn a_backup_restores_the_same_state() {
         .stream_snapshot(fetch("nightly-1", file.len() as u64 + 1))
         .await;
     assert_eq!(beyond.expect_err("beyond").code(), Code::InvalidArgument);
+    one.stop().await;
+}
+
+#[tokio::test]
+async fn a_slow_backup_claims_no_later_command_and_is_sent_at_the_same_rate() {
+    let one = One::start_with(|options| {
+        let backup = options.backup.as_mut().expect("backups");
+        backup.limits.bytes_per_second = 1 << 20;
+    })
+    .await;
+    fill(&one).await;
+    let mut client = client(&one).await;
+    let before = one.node.applied_index();
+    let (made, later) = tokio::join!(client.create_snapshot(create("a")), async {
+        until("its file", || !one.backups().is_empty()).await;
+        tokio::time::sleep(Duration::from_millis(2)).await;
+        one.node.propose(sidecar("shop/b")).await.expect("applied")
+    });
+    let made = made.expect("made").into_inner();
+    assert!(
+        (before..later.index).contains(&made.commit_index),
+        "{made:?}"
+    );
+    assert!(made.timestamp < one.node.applied().time_us / 1000);
+    assert_eq!(made.sidecar_count, 1);
+    let begun = Instant::now();
+    // The first of the three goes at once.
+    assert_eq!(chunks(&mut client, fetch("a", 0)).await.len(), 3);
+    assert!(begun.elapsed() > Duration::from_millis(450));
     one.stop().await;
 }
 

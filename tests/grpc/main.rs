@@ -1,6 +1,8 @@
 //! The client edge and the Rust client, against nodes in the same process.
 #![cfg(feature = "grpc")]
 
+#[cfg(feature = "cli")]
+mod automatic_backups;
 mod backup;
 mod client;
 mod client_calls;
@@ -16,6 +18,8 @@ mod conveyor;
 mod conveyor_answers;
 #[cfg(feature = "cli")]
 mod conveyor_failover;
+#[cfg(feature = "conveyor")]
+mod conveyor_waits;
 #[cfg(feature = "conveyor")]
 mod conveyor_watches;
 #[path = "../common/heap.rs"]

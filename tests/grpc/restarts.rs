@@ -39,6 +39,17 @@ async fn local(channel: &Channel) -> Vec<Result<bool, Status>> {
     vec![single, list, summary, watch]
 }
 
+/// A watch of Conveyor's services begins with what the node has applied too.
+#[cfg(feature = "conveyor")]
+async fn refuses_watches_of_services(channel: &Channel) {
+    use conveyor_raft::proto::conveyor_etl::registry::WatchServicesRequest;
+    use conveyor_raft::proto::conveyor_etl::registry::service_registry_client::ServiceRegistryClient;
+    let mut request = tonic::Request::new(WatchServicesRequest::default());
+    request.set_timeout(std::time::Duration::from_millis(300));
+    let mut registry = ServiceRegistryClient::new(channel.clone());
+    assert!(registry.watch_services(request).await.is_err());
+}
+
 /// As a process leaves it that is killed.
 fn copy(from: &Path, to: &Path) {
     std::fs::create_dir(to).expect("a folder");
@@ -85,6 +96,8 @@ async fn c11_after_a_crash_local_reads_wait_for_a_leader() {
         assert_eq!(told.certainty(), Certainty::NotApplied);
         assert!(refused.message().contains("try again in a moment"));
     }
+    #[cfg(feature = "conveyor")]
+    refuses_watches_of_services(&channel).await;
     let mut operator = ClusterClient::new(channel.clone());
     let status = operator.status(StatusRequest {}).await.expect("a status");
     assert_eq!(status.into_inner().leader_id, 0);

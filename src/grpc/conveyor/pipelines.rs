@@ -355,3 +355,23 @@ fn described_node(member: MemberStatus, address: &str, learns: bool) -> NodeStat
         last_contact: None,
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn stages_and_their_parallelism_are_accepted_up_to_their_limits() {
+        let is_accepted = |count: usize, parallelism: usize| {
+            let stages = (0..count).map(|nth| Stage {
+                id: format!("stage-{nth}"),
+                parallelism: parallelism as u32,
+                ..Stage::default()
+            });
+            check(&stages.collect::<Vec<_>>()).is_ok()
+        };
+        assert!(is_accepted(limits::MAX_STAGES, limits::MAX_PARTITIONS));
+        assert!(!is_accepted(limits::MAX_STAGES + 1, 1));
+        assert!(!is_accepted(1, limits::MAX_PARTITIONS + 1));
+    }
+}

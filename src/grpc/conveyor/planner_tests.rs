@@ -136,3 +136,22 @@ fn an_assignment_that_came_after_the_deletion_is_revoked_also_by_the_next_leader
     assert_eq!(leader.plan(&[]), [revoke()]);
     assert_eq!(Leader::new(leader.replica).plan(&[]), [revoke()]);
 }
+
+#[test]
+fn a_waiting_pipeline_gets_the_room_that_another_leaves_on_a_full_sidecar() {
+    let mut leader = Leader::new(Replica::default());
+    leader.register("a", &["mask"]);
+    let most = crate::router::limits::MAX_ASSIGNMENTS;
+    let keys = (0..most + 2).flat_map(|nth| leader.create(&format!("p{nth:04}"), &["mask"]));
+    let keys: Vec<_> = keys.collect();
+    assert_eq!(leader.act(&keys), most);
+    for nth in 0..2 {
+        let pipeline_id = format!("p{nth:04}");
+        leader
+            .replica
+            .apply(RouterCommand::DisablePipeline { pipeline_id });
+        leader.act(&keys[nth..=nth]);
+        leader.act(&[]);
+        assert_eq!(leader.runners(&format!("p{:04}", most + nth)), "mask:a");
+    }
+}

@@ -156,4 +156,40 @@ mod tests {
         recent.tidy(start + KEPT + Duration::from_secs(1));
         assert!(lock(&recent.0).is_empty());
     }
+
+    #[test]
+    fn a_second_change_is_told_like_the_first() {
+        for answers in 0..=ANSWERS {
+            for later in [Duration::ZERO, REPEATED, 2 * REPEATED, KEPT] {
+                let (recent, start) = (RecentChanges::default(), Instant::now());
+                recent.note("/assignments/a/flow", start);
+                for _ in 0..answers {
+                    recent.of("a", start);
+                }
+                let again = start + later;
+                recent.note("/assignments/a/flow", again);
+                recent.note("/assignments/b/flow", again);
+                let told = |sidecar, pause| {
+                    let is_told = |nth: &u32| !recent.of(sidecar, again + pause * *nth).is_empty();
+                    (1..100).take_while(is_told).count()
+                };
+                assert_eq!(told("a", REPEATED / 10), 11, "{answers}, {later:?}");
+                recent.note("/assignments/a/flow", again);
+                assert_eq!([told("a", 2 * REPEATED), told("b", 2 * REPEATED)], [3, 3]);
+            }
+        }
+    }
+
+    #[test]
+    fn each_change_of_a_sidecar_is_repeated_for_its_own_time() {
+        let (recent, start) = (RecentChanges::default(), Instant::now());
+        recent.note("/assignments/a/old", start);
+        assert_eq!(recent.of("a", start), ["old"]);
+        recent.note("/assignments/a/new", start + REPEATED);
+        for _ in 0..ANSWERS {
+            assert_eq!(recent.of("a", start + REPEATED), ["new", "old"]);
+        }
+        recent.tidy(start + 2 * REPEATED);
+        assert_eq!(recent.of("a", start + 2 * REPEATED), ["new"]);
+    }
 }

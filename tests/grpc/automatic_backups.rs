@@ -1,0 +1,103 @@
+//! What the metrics say of automatic backups. Edges run on the test's thread, which has its own recorder.
+
+use std::fs::{self, File};
+use std::time::{Duration, SystemTime, UNIX_EPOCH};
+
+use conveyor_raft::RouterCommand;
+use conveyor_raft::backup::Automatic;
+use conveyor_raft::grpc::{BackupOptions, Edge, EdgeOptions, EdgeSecurity, Role, serve};
+use metrics_exporter_prometheus::{PrometheusBuilder, PrometheusRecorder};
+use tokio::net::TcpListener;
+
+use crate::common::bed::until;
+use crate::support::{One, settled};
+
+const LAST_SUCCESS: &str = "conveyor_raft_backup_last_success_timestamp_seconds";
+const DUE: &str = "conveyor_raft_backup_due_timestamp_seconds";
+const FAILURES: &str = "conveyor_raft_backup_failures_total";
+
+fn figure(recorder: &PrometheusRecorder, name: &str) -> Option<u64> {
+    let all = recorder.handle().render();
+    let line = all.lines().find(|line| line.starts_with(name))?;
+    line.rsplit(' ').next()?.parse().ok()
+}
+
+/// Another edge of the node, which makes a backup an hour in the same directory.
+async fn hourly(one: &One, change: impl FnOnce(&mut BackupOptions)) -> Edge {
+    let mut backup = BackupOptions::new(one.dir.path().join("backups"));
+    backup.automatic = Some(Automatic {
+        every: Duration::from_secs(3600),
+        keep: 2,
+    });
+    change(&mut backup);
+    let mut options = EdgeOptions::new(EdgeSecurity::PlainLoopback { role: Role::Reader });
+    options.backup = Some(backup);
+    let listener = TcpListener::bind("127.0.0.1:0").await.expect("listener");
+    serve(one.node.clone(), options, listener)
+        .await
+        .expect("edge")
+}
+
+#[tokio::test]
+async fn the_last_success_is_told_at_once_and_after_a_restart() {
+    let one = One::start().await;
+    let recorder = PrometheusBuilder::new().build_recorder();
+    let _recording = metrics::set_default_local_recorder(&recorder);
+    let now = SystemTime::now().duration_since(UNIX_EPOCH);
+    let now = now.expect("a clock").as_secs();
+    let edge = hourly(&one, |_| {}).await;
+    until("a backup", || figure(&recorder, DUE) == Some(0)).await;
+    assert!(figure(&recorder, LAST_SUCCESS) >= Some(now));
+    edge.shutdown().await;
+
+    let (made, written) = (one.backups(), now - 600);
+    let file = File::open(one.dir.path().join("backups").join(&made[0])).expect("file");
+    file.set_modified(UNIX_EPOCH + Duration::from_secs(written))
+        .expect("set");
+    one.node
+        .propose(RouterCommand::Noop)
+        .await
+        .expect("applied");
+    let edge = hourly(&one, |_| {}).await;
+    until("the next", || {
+        figure(&recorder, DUE) == Some(written + 3600)
+    })
+    .await;
+    assert_eq!(figure(&recorder, LAST_SUCCESS), Some(written));
+    assert_eq!(one.backups(), made);
+    edge.shutdown().await;
+    one.stop().await;
+}
+
+#[tokio::test]
+async fn a_backup_that_is_not_made_is_a_failure_unless_another_member_makes_it() {
+    let one = One::start().await;
+    settled(&one.node).await;
+    let recorder = PrometheusBuilder::new().build_recorder();
+    let _recording = metrics::set_default_local_recorder(&recorder);
+    let edge = hourly(&one, |backup| backup.limits.max_bytes = 1).await;
+    until("too large", || figure(&recorder, FAILURES) == Some(1)).await;
+    edge.shutdown().await;
+
+    let status = one.node.status();
+    let name = Automatic::name(status.applied_index, status.log_time_us).expect("a name");
+    let path = one.dir.path().join(format!("backups/{name}.snapshot"));
+    fs::write(&path, "damaged").expect("written");
+    let edge = hourly(&one, |_| {}).await;
+    until("its name is taken", || {
+        figure(&recorder, FAILURES) == Some(2)
+    })
+    .await;
+    edge.shutdown().await;
+    assert_eq!(figure(&recorder, LAST_SUCCESS), None);
+
+    fs::remove_file(&path).expect("removed");
+    let both = [hourly(&one, |_| {}).await, hourly(&one, |_| {}).await];
+    until("a backup", || figure(&recorder, LAST_SUCCESS).is_some()).await;
+    tokio::time::sleep(Duration::from_millis(200)).await;
+    assert_eq!(figure(&recorder, FAILURES), Some(2));
+    for edge in both {
+        edge.shutdown().await;
+    }
+    one.stop().await;
+}
