@@ -144,3 +144,87 @@ impl<S: StateMachine, M: Medium, N: RaftNetwork> EventLoop<S, M, N> {
         Some(Duration::from_micros(left.min(LONGEST_SLEEP)))
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::core::RaftRole;
+    use crate::network::{InProcessHub, InProcessNetwork};
+    use crate::node::driver::SnapshotSink;
+    use crate::node::inbox::Request;
+    use crate::node::one_thread::{OneThread, identity, log_sink};
+    use crate::node::pending::{PendingProposal, Reply};
+    use crate::router::RouterStateMachine as Router;
+    use crate::types::{EntryKind, NodeId};
+    use crate::wal::{LogOptions, LogStorage, Memory, MemoryDisk};
+
+    type Looping = EventLoop<Router, Memory, InProcessNetwork>;
+
+    /// One of two nodes, whose applier does nothing.
+    fn node(hub: &InProcessHub, id: NodeId) -> Looping {
+        let inbox = Arc::default();
+        let medium = Memory::new(&MemoryDisk::new(), log_sink(&inbox));
+        let options = LogOptions {
+            segment_bytes: 8 << 20,
+            ..LogOptions::default()
+        };
+        let log = LogStorage::open(medium, identity(id), options).expect("the log opens");
+        let snapshots = (Default::default(), Box::new(drop) as SnapshotSink);
+        let node = OneThread::start(
+            log,
+            Router::new(),
+            inbox,
+            (id, 2, 0),
+            snapshots,
+            |me, facts, sink| hub.attach(me, facts.clone(), sink),
+        );
+        let OneThread { driver, shared, .. } = node.expect("a state");
+        EventLoop {
+            driver,
+            shared,
+            queues: Queues::default(),
+            stop_at: Micros::MAX,
+        }
+    }
+
+    #[test]
+    fn f5_a_shutdown_waits_for_pending_proposals_only_and_for_a_second_at_most() {
+        for answered in [true, false] {
+            let mut node = node(&InProcessHub::default(), 1);
+            let (shared, reply) = (Arc::clone(&node.shared), Reply::Callback(Box::new(drop)));
+            let mut proposal =
+                PendingProposal::new(EntryKind::Command, "".into(), reply, Micros::MAX);
+            proposal.id.index = 1;
+            assert!(node.turn().is_some());
+            shared.pending.add(std::iter::once(proposal));
+            shared.inbox.request(Request::Shutdown);
+            let earliest = shared.clock.now() + 1_000_000;
+            assert!(node.turn().is_some());
+            assert!((earliest..=shared.clock.now() + 1_000_000).contains(&node.stop_at));
+            match answered {
+                true => shared.pending.abandon_after(0),
+                false => node.stop_at = shared.clock.now(),
+            }
+            assert_eq!(node.turn(), None, "{answered}");
+        }
+    }
+
+    #[test]
+    fn a_shutdown_waits_for_the_transfer_of_leadership() {
+        let hub = InProcessHub::default();
+        let mut nodes = [1, 2].map(|id| node(&hub, id));
+        let leads = |node: &Looping| {
+            let role = node.shared.published().role;
+            role == RaftRole::Leader && node.shared.commit_index() > 1
+        };
+        while !nodes.iter().any(leads) {
+            assert!(nodes[0].shared.clock.now() < 60_000_000, "no leader");
+            std::thread::sleep(Duration::from_millis(1));
+            assert!(nodes.iter_mut().all(|node| node.turn().is_some()));
+        }
+        let leader = nodes.iter_mut().find(|node| leads(node)).expect("found");
+        leader.shared.inbox.request(Request::Shutdown);
+        // On a busy machine it may have stepped down meanwhile.
+        assert_eq!(leader.turn().is_some(), leader.driver.is_transferring());
+    }
+}

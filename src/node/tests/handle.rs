@@ -8,16 +8,17 @@ use tokio::time::{Instant, sleep};
 
 use super::watching::{Figures, at_once};
 use crate::config::limits;
-use crate::core::RaftRole;
+use crate::core::{Configuration, RaftRole};
 use crate::entry::frame;
 use crate::error::{Certainty, ChangeError, LeaderHint, ProposeError, SessionRefusal};
 use crate::error::{ReadError, TransferError, WaitError};
-use crate::network::{Forward, ForwardOutcome, NetworkEvent, Unsent};
+use crate::network::{Forward, ForwardOutcome, NetworkEvent, PeerAddress, RaftNetwork, Unsent};
 use crate::node::applier::{Applier, ApplyJob};
 use crate::node::clock::Clock;
 use crate::node::context::NodeContext;
 use crate::node::envelope::{self, InSession, encode};
 use crate::node::inbox::{Queues, Request};
+use crate::node::members::member_info;
 use crate::node::one_thread::CLUSTER;
 use crate::node::replica_state::ReplicaState;
 use crate::node::system_entry::SystemEntry;
@@ -33,10 +34,20 @@ const NOOP: RouterCommand = RouterCommand::Noop;
 /// Node 2, whose queues take two.
 fn undriven() -> RaftNode {
     let certs = certs::generate("test", &[2], &[]).expect("certificates");
-    let credentials = certs.credentials(2).expect("credentials");
+    undriven_over(&bind(&certs, 2))
+}
+
+/// The transport of a node that belongs to no cluster yet.
+fn bind(certs: &certs::GeneratedCerts, node: NodeId) -> RaftTransport {
+    let credentials = certs.credentials(node).expect("credentials");
+    let (at, incarnation) = (([127, 0, 0, 1], 0), Incarnation([node as u8; 16]));
+    let mut options = TransportOptions::new(at.into(), credentials, incarnation);
+    (options.facts.blank, options.idle_timeout) = (true, Duration::from_secs(10));
+    RaftTransport::bind(options, Arc::new(|_| {})).expect("bound")
+}
+
+fn undriven_over(transport: &RaftTransport) -> RaftNode {
     let (me, at) = (ReplicaId::new(2, Incarnation([2; 16])), ([127, 0, 0, 1], 0));
-    let options = TransportOptions::new(at.into(), credentials, me.incarnation);
-    let transport = RaftTransport::bind(options, Arc::new(|_| {})).expect("bound");
     let (clock, inbox, start) = (Clock::start(), Arc::default(), Default::default());
     let state = ReplicaState::new(Router::new());
     let mut shared = NodeContext::new(me, CLUSTER, at.into(), clock, inbox, state, start);
@@ -360,5 +371,162 @@ fn the_largest_command_is_the_same_in_a_session() {
             envelope::encode_with(at, write).is_ok()
         };
         assert!(fits(limits::MAX_COMMAND) && !fits(limits::MAX_COMMAND + 1));
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn f5_a_call_without_options_has_five_seconds() {
+    let (node, five) = (undriven(), Duration::from_secs(5));
+    let (shared, begun) = (node.shared(), Instant::now());
+    follow(&node, Some(2));
+    let earliest = shared.clock.after(five);
+    at_once(node.read(ReadConsistency::Linearizable));
+    at_once(node.propose(NOOP));
+    at_once(node.session());
+    let Queues {
+        proposals, reads, ..
+    } = take(&node);
+    for deadline in [
+        reads[0].deadline,
+        proposals[0].deadline,
+        proposals[1].deadline,
+    ] {
+        assert!((earliest..=shared.clock.after(five)).contains(&deadline));
+    }
+    assert!(proposals.iter().all(|proposal| !proposal.forward));
+    assert_eq!(node.skip_entry(7).await, Err(ChangeError::Unknown));
+    assert_eq!(
+        node.transfer_leadership(Some(3)).await,
+        Err(TransferError::TimedOut)
+    );
+    // The applier hangs in a command, and there is no view of the one before.
+    shared.publish_applied(1, 1);
+    let handle = node.shared_handle();
+    let ((held, holds), (end, ends)) = (mpsc::channel(), mpsc::channel::<()>());
+    let applier = std::thread::spawn(move || {
+        let _current = handle.view.current();
+        held.send(()).expect("the test waits");
+        ends.recv().expect_err("the test ends");
+    });
+    holds.recv().expect("it holds the state");
+    for consistency in [
+        ReadConsistency::Local,
+        ReadConsistency::AtLeast(1),
+        ReadConsistency::AtLeast(2),
+    ] {
+        assert_eq!(
+            node.read(consistency).await.err(),
+            Some(ReadError::Deadline)
+        );
+    }
+    assert_eq!(begun.elapsed(), 5 * five);
+    drop(end);
+    applier.join().expect("it ends");
+}
+
+#[tokio::test(start_paused = true)]
+async fn f5_later_steps_of_a_call_get_only_the_time_that_is_left() {
+    let (node, delay) = (undriven(), Duration::from_millis(20));
+    let clock = node.shared().clock;
+    follow(&node, Some(2));
+    let (consistency, deadline) = (ReadConsistency::Linearizable, Some(MINUTE));
+    let mut read = pin!(node.read_with(ReadOptions {
+        consistency,
+        deadline
+    }));
+    let mut session = node.resume_session(9, 1);
+    let mut proposes = pin!(session.propose_with(NOOP, for_a_minute(false)));
+    assert!(at_once(&mut read).is_none() && at_once(&mut proposes).is_none());
+    let (end, mut queues) = (clock.after(MINUTE), take(&node));
+    std::thread::sleep(delay);
+    queues.proposals.remove(0).abandon();
+    assert!(at_once(&mut proposes).is_none());
+    sleep(delay).await;
+    let before = clock.now();
+    assert!(at_once(proposes).is_none());
+    let latest = end + (clock.now() - before) + 1000;
+    assert!(take(&node).proposals[0].deadline <= latest);
+    queues.reads.remove(0).answer(Ok(1));
+    let begun = Instant::now();
+    assert_eq!(read.await.err(), Some(ReadError::Deadline));
+    assert!((MINUTE / 2..MINUTE - delay / 2).contains(&begun.elapsed()));
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_wait_ends_with_what_it_waits_for_or_with_the_node() {
+    let node = undriven();
+    let shared = node.shared();
+    shared.leading.send_replace(Some(1));
+    let first = node.wait_until_leading().await.expect("it leads");
+    assert_eq!((first.term(), at_once(first.ended())), (1, None));
+    shared.leading.send_replace(Some(3));
+    assert_eq!(at_once(first.ended()), Some(()), "it leads in another term");
+    shared.leading.send_replace(None);
+
+    shared.publish_applied(5, 5);
+    let mut taken = pin!(node.take_snapshot(MINUTE));
+    for older in [None, Some(LogId::new(1, 4))] {
+        shared.published().snapshot = older;
+        assert_eq!(at_once(&mut taken), None);
+        assert!(matches!(take(&node).requests[..], [Request::Snapshot(5)]));
+        shared.publish_applied(6, 6);
+        sleep(Duration::from_millis(10)).await;
+    }
+    shared.published().snapshot = Some(LogId::new(1, 5));
+    assert_eq!(at_once(taken), Some(Ok(LogId::new(1, 5))));
+    shared.published().failure = Some("it panicked".into());
+    assert_eq!(node.take_snapshot(MINUTE).await, Err(WaitError::Stopped));
+    // Only the state before the failure is left.
+    shared.view.current().hidden = true;
+    assert_eq!(
+        node.wait_applied(6, MINUTE).await.err(),
+        Some(WaitError::Stopped)
+    );
+    let read = node.read(ReadConsistency::AtLeast(6)).await;
+    assert!(matches!(read, Err(ReadError::Failed(_))));
+
+    let mut all = pin!(async {
+        let (leader, leads) = (node.wait_for_leader(), node.wait_until_leading());
+        let read = node.read(ReadConsistency::AtLeast(7));
+        let (leader, leads, read, ()) = tokio::join!(leader, leads, read, node.shutdown());
+        (leader.err(), leads.err(), read.err())
+    });
+    assert_eq!(at_once(&mut all), None);
+    shared.stopped.send_replace(true);
+    let stopped = || Some(WaitError::Stopped);
+    assert_eq!(
+        at_once(all),
+        Some((stopped(), stopped(), Some(ReadError::Stopped)))
+    );
+}
+
+#[test]
+fn a_connected_node_waits_unless_its_own_directory_is_a_member_or_was_removed() {
+    let certs = certs::generate("test", &[2, 3], &[]).expect("certificates");
+    let (own, mut other) = (bind(&certs, 2), bind(&certs, 3));
+    let (node, begun) = (undriven_over(&own), Instant::now());
+    other.set_peers(&[PeerAddress {
+        node: 2,
+        incarnation: None,
+        address: own.local_addr().to_string(),
+    }]);
+    while node.waiting_nodes().is_empty() {
+        assert!(begun.elapsed() < MINUTE / 2, "node 3 does not connect");
+        std::thread::sleep(Duration::from_millis(5));
+    }
+    for (incarnation, waits) in [(3, 0), (4, 1)] {
+        let who = ReplicaId::new(3, Incarnation([incarnation; 16]));
+        let mut known = [(); 3].map(|()| Configuration::default());
+        known[0]
+            .incoming
+            .push(member_info(who, &Default::default()));
+        known[1]
+            .learners
+            .push(member_info(who, &Default::default()));
+        known[2].tombstones.push(who);
+        for configuration in known {
+            node.shared().published().configuration = Some(Arc::new(configuration));
+            assert_eq!(node.waiting_nodes().len(), waits, "{:?}", node.membership());
+        }
     }
 }

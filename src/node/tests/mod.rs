@@ -1,6 +1,7 @@
 //! The driver, three at a time in virtual time.
 
 mod answers;
+mod applying;
 mod auto_join;
 mod bed;
 mod durability;
@@ -23,6 +24,7 @@ mod slow;
 mod smoke;
 mod snapshot_rules;
 mod snapshots;
+mod starting;
 mod transfer;
 mod versions;
 mod watching;

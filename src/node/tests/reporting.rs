@@ -2,6 +2,7 @@
 
 use std::sync::Arc;
 
+use super::bed::Bed;
 use super::failures::Alone;
 use super::watching::Figures;
 use crate::config::Budgets;
@@ -11,7 +12,7 @@ use crate::node::metrics::transfers::Transfer;
 use crate::node::status::PublishedStatus;
 use crate::node::{NodeEvent, SnapshotCounters};
 use crate::types::LogId;
-use crate::wal::DiskRoom;
+use crate::wal::{DiskRoom, SyncPolicy};
 
 #[test]
 fn each_published_value_has_its_own_metric_and_field() {
@@ -108,4 +109,16 @@ fn each_event_and_transfer_has_its_own_counter() {
         transfers.ended(how);
         assert_eq!(figures.of("snapshot_transfers_total", labels), 1);
     }
+}
+
+#[test]
+fn a_segment_that_finds_no_room_is_counted() {
+    let figures = Figures::default();
+    let mut bed = metrics::with_local_recorder(&figures, || Bed::new(1, SyncPolicy::Sync));
+    bed.disks[0].set_quota(Some(12 << 20));
+    let failed = |bed: &Bed| bed.node(1).driver.log().counters().disk_full;
+    assert!(bed.run(1_000_000, |bed| failed(bed) > 0));
+    bed.disks[0].set_quota(None);
+    bed.run(2_000_000, |_| false);
+    assert_eq!(figures.of("log_disk_full_total", 1), failed(&bed));
 }

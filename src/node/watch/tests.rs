@@ -2,13 +2,14 @@
 
 use std::collections::BTreeSet;
 use std::future::Future;
-use std::pin::pin;
-use std::sync::Arc;
+use std::pin::{Pin, pin};
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::task::{Context, Poll, Waker};
+use std::sync::{Arc, mpsc};
+use std::task::{Context, Poll, Wake, Waker};
 use std::time::Duration;
 
 use bytes::Bytes;
+use tokio::sync::oneshot;
 
 use super::*;
 use crate::entry::frame;
@@ -17,6 +18,7 @@ use crate::node::clock::Clock;
 use crate::node::context::NodeContext;
 use crate::node::envelope::encode;
 use crate::node::inbox::Inbox;
+use crate::node::pending::PendingProposal;
 use crate::node::replica_state::ReplicaState;
 use crate::router::{RouterCommand, RouterStateMachine};
 use crate::state_machine::{Cause, StateMachine};
@@ -587,4 +589,104 @@ async fn a_snapshot_wakes_a_watcher_and_each_event_delays_the_progress_report() 
     let expected = "1 s 0 has , 6 s up to 0, 8 s 1: +/sidecars/a, 13 s up to 1, 14 s reset 9, 14 s 9 has , \
         19 s up to 9";
     assert_eq!(watches.await.expect("it ends"), expected);
+}
+
+#[test]
+fn changes_that_were_taken_from_the_history_do_not_leave_a_watcher_behind() {
+    let mut alone = Alone::with_limits(64 << 20, 1);
+    let mut watch = alone.watch(&[], WatchFrom::After(0));
+    for n in 1..=3 {
+        alone.apply([offset("s", n)]);
+    }
+    assert_eq!(
+        words(&mut watch)[2..],
+        ["3: +/offsets/source/s/0", "up to 3"]
+    );
+}
+
+/// What another thread finds: the applied index, its log time, the state's index unless it would have to wait for it,
+/// and the feed's index.
+type Found = (LogIndex, u64, Option<LogIndex>, LogIndex);
+
+type Task<'a> = Pin<Box<dyn Future<Output = ()> + 'a>>;
+
+/// Looks at the node at the moment of a wake-up, before the applier's next step.
+struct Witness(Arc<NodeContext<Router>>, mpsc::Sender<Found>);
+
+impl Wake for Witness {
+    fn wake(self: Arc<Self>) {
+        let Self(shared, found) = &*self;
+        let mut cursor = shared.feed.join(&topics::filter(&[], false));
+        let feed::Next::Nothing(in_feed, _) = shared.feed.take(&mut cursor) else {
+            panic!("a new watcher has nothing to take");
+        };
+        shared.feed.leave(&cursor);
+        let state = match pin!(shared.applied_async()).poll(&mut Context::from_waker(Waker::noop()))
+        {
+            Poll::Ready(state) => Some(state.id.index),
+            Poll::Pending => None,
+        };
+        let time_us = shared.view.reached.time_us();
+        let _ = found.send((shared.applied_index(), time_us, state, in_feed));
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn c11_each_task_that_the_applier_wakes_finds_what_it_waited_for() {
+    let (mut alone, other) = (Alone::new(), Alone::new());
+    let shared = Arc::clone(&alone.shared);
+    for (last, restores) in [(2, false), (4, false), (9, true), (11, false)] {
+        let mut watch = alone.watch(&[], WatchFrom::State);
+        assert_eq!(words(&mut watch).len(), 1);
+        let mut status = shared.watch_status();
+        status.current();
+        let mut tasks: Vec<(_, Task<'_>)> = vec![
+            ("reader", Box::pin(shared.view.reached.reach(last))),
+            ("status", Box::pin(async { drop(status.changed().await) })),
+            ("watcher", Box::pin(async { drop(watch.next().await) })),
+        ];
+        for (who, index) in [("proposer", last - 1), ("forwarding proposer", last)] {
+            if restores {
+                break;
+            }
+            let (reply, answer) = oneshot::channel();
+            let mut proposal = PendingProposal::new(EntryKind::Command, Bytes::new(), reply, 1);
+            proposal.id = LogId::new(1, index);
+            match who {
+                "proposer" => shared.pending.add(std::iter::once(proposal)),
+                _ => (shared.forwarded).answered(shared.forwarded.sending(), Some(proposal)),
+            }
+            tasks.push((who, Box::pin(async { drop(answer.await) })));
+        }
+        let mut woken = Vec::new();
+        for (who, task) in &mut tasks {
+            let (found, finds) = mpsc::channel();
+            let waker = Waker::from(Arc::new(Witness(Arc::clone(&shared), found)));
+            assert!(
+                task.as_mut()
+                    .poll(&mut Context::from_waker(&waker))
+                    .is_pending()
+            );
+            woken.push((*who, finds));
+        }
+        match restores {
+            true => alone.restore(&other, last),
+            false => alone.apply([offset("s", last), offset("t", last)]),
+        };
+        for (who, finds) in woken {
+            let (applied, time_us, state, in_feed) = finds.try_recv().expect(who);
+            assert_eq!((applied, time_us), (last, last * 1000), "{who}");
+            assert!(state.is_none_or(|state| state == last), "{who}: {state:?}");
+            // The feed comes last, so that a watch that starts in between misses nothing.
+            assert_eq!(
+                in_feed == last,
+                !matches!(who, "reader" | "status"),
+                "{who}"
+            );
+            assert!(
+                state.is_some() || !who.ends_with("proposer"),
+                "{who} has to wait"
+            );
+        }
+    }
 }

@@ -1,0 +1,63 @@
+//! What a real node says of itself at its start.
+
+use std::sync::atomic::Ordering;
+use std::sync::{Arc, mpsc};
+
+use super::bed::Journal;
+use crate::config::{Cluster, RaftConfig};
+use crate::node::RaftNode;
+use crate::quic::{RaftTransport, certs};
+use crate::wal::{DirReader, LogOptions, MappedDir, Medium, plan_repair, repair};
+
+/// If it passed for new, it could found another cluster, or serve reads that lack what it has answered.
+#[tokio::test]
+async fn c5_a_node_that_a_repair_left_without_entries_is_neither_blank_nor_confirmed() {
+    let dir = tempfile::tempdir().expect("a folder");
+    let certs = certs::generate("test", &[1], &[]).expect("certificates");
+    let options = LogOptions {
+        segment_bytes: 8 << 20,
+        ..LogOptions::default()
+    };
+    let start = async || {
+        let config = RaftConfig {
+            node_id: 1,
+            ..RaftConfig::default()
+        };
+        let cluster = Cluster::single(dir.path(), certs.credentials(1).expect("credentials"));
+        let (hello, hears) = mpsc::channel();
+        let builder = RaftNode::builder(config).log(options.clone());
+        let node = builder.start_over(Journal::default(), cluster, move |options, sink| {
+            hello.send(options.facts.clone()).expect("the test waits");
+            let transport = RaftTransport::bind(options, sink)?;
+            let (address, observer) = (transport.local_addr(), transport.observer());
+            Ok((transport, address, observer))
+        });
+        let node = node.await.expect("starts");
+        let (facts, confirmed) = (hears.recv().expect("facts"), &node.shared().confirmed);
+        let said = [
+            facts.blank,
+            facts.repairing,
+            confirmed.load(Ordering::Relaxed),
+        ];
+        (node, said, facts.genesis)
+    };
+    let (node, said, _) = start().await;
+    assert_eq!(said, [true, false, true]);
+    node.wait_until_leading().await.expect("it leads");
+    node.shutdown().await;
+    let founder = node.shared().me.incarnation;
+
+    let segment = dir.path().join("seg-0000000000000001.wal");
+    let mut bytes = std::fs::read(&segment).expect("the first segment");
+    // Behind two copies of the segment's header, in the first batch.
+    bytes[2 * 4096 + 70] ^= 1;
+    std::fs::write(&segment, bytes).expect("damaged");
+    let plan = plan_repair(&DirReader::open(dir.path()).expect("there")).expect("a plan");
+    assert_eq!(plan.kept.index, 0);
+    let medium = MappedDir::open(dir.path(), Arc::new(drop), &options).expect("not in use");
+    repair(&**medium.files(), &plan, "test").expect("repaired");
+    drop(medium);
+    let (node, said, genesis) = start().await;
+    assert_eq!((said, genesis), ([false, true, false], founder));
+    node.shutdown().await;
+}
