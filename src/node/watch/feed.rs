@@ -5,7 +5,7 @@ use std::sync::Arc;
 use tokio::sync::Notify;
 
 use super::segment::{History, Segment};
-use super::sync::{AtomicBool, Mutex, MutexGuard, Ordering, PoisonError};
+use super::sync::{Mutex, MutexGuard, PoisonError};
 use super::topics::{Filter, NextSegment, TopicId, Topics};
 use crate::state_machine::Changes;
 use crate::types::{LogIndex, Micros};
@@ -13,8 +13,6 @@ use crate::types::{LogIndex, Micros};
 /// See the module. Its lock is held briefly, never while anything is sent.
 pub(crate) struct Feed {
     state: Mutex<State>,
-    /// Whether the applier records renewals.
-    renewals: AtomicBool,
     /// Bytes that may wait for a slow watcher.
     most_behind: usize,
 }
@@ -68,7 +66,6 @@ impl Feed {
                 restored: 0,
                 own: 0,
             }),
-            renewals: AtomicBool::new(false),
             most_behind: behind,
         }
     }
@@ -79,7 +76,7 @@ impl Feed {
 
     /// Whether the applier has to record renewals.
     pub(crate) fn hears_renewals(&self) -> bool {
-        self.renewals.load(Ordering::Relaxed)
+        self.state().topics.hears_renewals()
     }
 
     /// Publishes the changes up to `index`.
@@ -145,8 +142,6 @@ impl Feed {
     pub(super) fn join(&self, filter: &Filter) -> Cursor {
         let mut state = self.state();
         let (topic, at) = state.topics.join(filter);
-        self.renewals
-            .store(state.topics.hears_renewals(), Ordering::Relaxed);
         Cursor {
             topic,
             at,
@@ -156,10 +151,7 @@ impl Feed {
     }
 
     pub(super) fn leave(&self, cursor: &Cursor) {
-        let mut state = self.state();
-        state.topics.leave(cursor.topic, cursor.at);
-        self.renewals
-            .store(state.topics.hears_renewals(), Ordering::Relaxed);
+        self.state().topics.leave(cursor.topic, cursor.at);
     }
 
     /// Takes what comes next.
