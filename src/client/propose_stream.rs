@@ -313,6 +313,19 @@ mod tests {
         Some(items.ids())
     }
 
+    /// On another thread, the task for deadlines has found nothing and does not wait yet.
+    #[tokio::test(start_paused = true)]
+    async fn a_wake_up_is_kept_for_the_task_that_checks_deadlines() {
+        let shared = Shared::default();
+        let is_woken = async || tokio::time::timeout(LOOK, shared.waited.notified()).await;
+        shared.state().sweeper_sleeps = true;
+        assert!(is_woken().await.is_err());
+        let _fate = send(&shared, Instant::now());
+        assert!(is_woken().await.is_ok());
+        shared.break_off("cut");
+        assert!(is_woken().await.is_ok());
+    }
+
     #[tokio::test]
     async fn f3_only_commands_that_were_not_taken_are_certainly_unsent() {
         let (shared, later) = (Shared::default(), Instant::now() + LOOK);

@@ -553,6 +553,32 @@ fn d6_every_answer_shows_that_the_peer_lives_and_extends_the_transfer() {
     }
 }
 
+/// A long install may end after the leader has offered a newer snapshot.
+#[test]
+fn d6_an_answer_about_another_snapshot_does_not_count() {
+    use SnapshotStatus::{Busy, Damaged, Installed, Installing, Receiving, Refused};
+    let mut one = leader();
+    let newer = SnapshotMark {
+        id: ID + 1,
+        ..mark(2, 8)
+    };
+    one.feed(Input::Snapshot(SnapshotInput::Stored(Some(newer))));
+    lacks(&mut one, 2, 1);
+    let progress = |one: &Script| {
+        let peer = &one.core.peers[&2];
+        let deadline = peer.answer_deadline(T_MAX);
+        (peer.snapshot_sent(), peer.match_index, deadline)
+    };
+    let (before, outputs) = (progress(&one), one.out.len());
+    assert_eq!(before.0, Some(newer));
+    for status in [Receiving, Busy, Refused, Damaged, Installing, Installed] {
+        one.now += 1;
+        ack(&mut one, 2, status, 0);
+        assert_eq!(progress(&one), before, "{status:?}");
+        assert_eq!(one.out.len(), outputs, "{status:?}");
+    }
+}
+
 #[test]
 fn c5_a_peer_under_repair_gets_an_append_after_a_snapshot_of_the_whole_log() {
     let mut one = leader();

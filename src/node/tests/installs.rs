@@ -95,6 +95,9 @@ fn d7_an_own_snapshot_that_ends_after_an_install_is_dropped() {
     bed.come_back(away, &["a", "b"]);
     bed.node_mut(away).writing_stalls = false;
     bed.run(SECOND, |_| false);
+    let in_use = bed.node(away).driver.in_use();
+    let busy = |(what, used): &(&str, usize)| what.contains("snapshot") && *used > 0;
+    assert!(!in_use.iter().any(busy), "{in_use:?}");
     restart(&mut bed, &[away]);
     assert!(bed.run(5 * SECOND, |bed| equal(bed, &ALL, &["a", "b"])));
 }
