@@ -211,6 +211,11 @@ mod tests {
 
     #[test]
     fn a_shutdown_waits_for_the_transfer_of_leadership() {
+        // On a busy machine a leader may step down just before.
+        assert!((0..20).any(|_| shutdown_begins_a_transfer()));
+    }
+
+    fn shutdown_begins_a_transfer() -> bool {
         let hub = InProcessHub::default();
         let mut nodes = [1, 2].map(|id| node(&hub, id));
         let leads = |node: &Looping| {
@@ -224,7 +229,8 @@ mod tests {
         }
         let leader = nodes.iter_mut().find(|node| leads(node)).expect("found");
         leader.shared.inbox.request(Request::Shutdown);
-        // On a busy machine it may have stepped down meanwhile.
-        assert_eq!(leader.turn().is_some(), leader.driver.is_transferring());
+        let waits = leader.turn().is_some();
+        assert_eq!(waits, leader.driver.is_transferring());
+        waits
     }
 }
