@@ -14,8 +14,10 @@ const KINDS: [&str; 2] = ["writes", "reads"];
 /// Writes, and as many reads, a second. Below saturation: a new member applies no faster than the others, so it catches
 /// up only by what they leave unused.
 const RATE: u32 = 500;
-/// Windows of each load that is measured.
-const WINDOWS: u32 = 6;
+/// Windows of the load without pauses.
+const FULL_WINDOWS: u32 = 6;
+/// Windows of the steady load, which is the measure for the minutes that a member takes to join.
+const STEADY_WINDOWS: u32 = 36;
 
 /// A cgroup with a memory limit, of version 1 or 2.
 struct MemoryLimit(PathBuf);
@@ -99,6 +101,8 @@ impl Drop for Process {
 }
 
 /// Reports the calls until `done`, which is asked after each `window`. Returns the p99 of writes and reads, ms.
+///
+/// One stall of the disk can decide a p99, so the median of the windows' stands beside it.
 fn observe(
     what: &str,
     caller: &mut Process,
@@ -112,12 +116,15 @@ fn observe(
     };
     // Earlier calls do not count.
     drop(KINDS.map(|kind| caller.ask(kind)));
-    let (begun, mut all) = (Instant::now(), KINDS.map(|kind| (kind, Vec::new(), 0.0)));
+    let (begun, mut all) = (
+        Instant::now(),
+        KINDS.map(|kind| (kind, Vec::new(), Vec::new())),
+    );
     loop {
         std::thread::sleep(window);
-        for (kind, times, worst) in &mut all {
+        for (kind, times, windows) in &mut all {
             let mut new = caller.ask(kind);
-            *worst = quantile(&mut new, 99).max(*worst);
+            windows.push(quantile(&mut new, 99));
             times.append(&mut new);
         }
         if done(caller) {
@@ -125,10 +132,12 @@ fn observe(
         }
     }
     let seconds = begun.elapsed().as_secs_f64();
-    all.map(|(kind, mut times, worst)| {
+    all.map(|(kind, mut times, mut windows)| {
+        windows.sort_by(f64::total_cmp);
+        let (median, worst) = (windows[windows.len() / 2], windows[windows.len() - 1]);
         let [p50, p99] = [50, 99].map(|share| quantile(&mut times, share));
         let rate = times.len() as f64 / seconds;
-        println!("{what}: {rate:.0} {kind}/s, p50 {p50:.1} ms, p99 {p99:.1} ms, in the worst {window:?} {worst:.1} ms");
+        println!("{what}: {rate:.0} {kind}/s, p50 {p50:.1} ms, p99 {p99:.1} ms, in the median {window:?} {median:.1} ms, in the worst {worst:.1} ms");
         p99
     })
 }
@@ -172,15 +181,16 @@ fn measure(mib: u64, window: Duration) {
 
     let rate = std::env::var("CONVEYOR_DISK_RATE").map_or(RATE, |it| it.parse().expect("a rate"));
     let caller = leader(&mut nodes);
-    let mut serve = |what: &str, rate: u32| {
+    let mut serve = |what: &str, rate: u32, windows: u32| {
         nodes[caller].ask(&format!("call {rate}"));
-        let mut windows = 1..WINDOWS;
+        let mut windows = 1..windows;
         observe(what, &mut nodes[caller], window, |_| {
             windows.next().is_none()
         })
     };
-    serve(&format!("{CALLERS} writers and {CALLERS} readers"), 0);
-    let usual = serve("steady load", rate);
+    let full = format!("{CALLERS} writers and {CALLERS} readers");
+    serve(&full, 0, FULL_WINDOWS);
+    let usual = serve("steady load", rate, STEADY_WINDOWS);
     restart(&mut nodes[(caller + 1) % FOUNDERS as usize]);
 
     let folder = std::env::var_os("CONVEYOR_DISK_NEW_MEMBER").map_or(folder, PathBuf::from);
