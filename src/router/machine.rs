@@ -108,6 +108,8 @@ impl StateMachine for RouterStateMachine {
 
     const TELLS_CHANGES: bool = true;
 
+    const DEFERRED_PREFIXES: &'static [&'static str] = &["/offsets/", "/watermarks/"];
+
     fn apply_and_tell(
         &mut self,
         context: &ApplyContext,

@@ -171,7 +171,7 @@ impl Changes {
     }
 
     /// Records that `encoder`'s record `number` changed; `write` writes what the encoder needs to tell its
-    /// value.
+    /// value. Its key starts with one of [`DEFERRED_PREFIXES`](super::StateMachine::DEFERRED_PREFIXES).
     pub fn put_deferred<E: RecordEncoder + 'static>(
         &mut self,
         cause: Cause,
@@ -265,6 +265,17 @@ impl Changes {
         self.recorded.iter().map(|record| self.change(record))
     }
 
+    /// All changes but those that are still deferred.
+    pub(crate) fn encoded(&self) -> impl Iterator<Item = Change<'_>> {
+        let encoded = self.recorded.iter().filter(|record| !record.is_deferred());
+        encoded.map(|record| self.change(record))
+    }
+
+    /// Whether there is a change at position `nth` that is still deferred.
+    pub(crate) fn is_deferred(&self, nth: usize) -> bool {
+        self.recorded.get(nth).is_some_and(Recorded::is_deferred)
+    }
+
     /// Index of the last entry that changed anything.
     pub(crate) fn last_index(&self) -> Option<LogIndex> {
         self.recorded.last().map(|record| record.at.0)
@@ -304,6 +315,10 @@ impl Changes {
 }
 
 impl Recorded {
+    fn is_deferred(&self) -> bool {
+        matches!(self.kind, Kind::Deferred(_))
+    }
+
     fn key(&self) -> Range<usize> {
         self.key..self.key + self.key_len as usize
     }

@@ -111,6 +111,10 @@ pub trait StateMachine: Send + 'static {
     /// cannot be watched.
     const TELLS_CHANGES: bool = false;
 
+    /// Every key that is reported by [`Changes::put_deferred`] starts with one of these. Such records are not
+    /// encoded for watchers of other keys.
+    const DEFERRED_PREFIXES: &'static [&'static str] = &["/"];
+
     /// As [`apply`](Self::apply), and reports the changed records. State and response must not depend on
     /// whether `changes` records anything.
     fn apply_and_tell(

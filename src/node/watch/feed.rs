@@ -86,10 +86,6 @@ impl Feed {
     pub(crate) fn publish(&self, changes: &mut Changes, index: LogIndex, time_us: Micros) {
         let woken = {
             let mut state = self.state();
-            // The node itself watches no offsets and watermarks, which are what is deferred.
-            if state.topics.watchers() > state.own {
-                changes.encode_deferred();
-            }
             (state.index, state.time_us) = (index, time_us);
             if changes.is_empty() {
                 return;

@@ -86,7 +86,7 @@ fn a_watcher_that_joins_misses_nothing_after_the_state_that_it_read() {
         let node = Node::new();
         let theirs = Arc::clone(&node);
         let applier = thread::spawn(move || theirs.apply());
-        let cursor = node.feed.join(&topics::filter(&[], false));
+        let cursor = node.feed.join(&topics::Filter::new(&[], false, &["/"]));
         let seen = node.state.load(Ordering::Acquire);
         block_on(node.follow(cursor, seen, false));
         applier.join().expect("no panic");
@@ -100,7 +100,7 @@ fn a_watcher_that_resumes_gets_each_change_once() {
         let node = Node::new();
         let theirs = Arc::clone(&node);
         let applier = thread::spawn(move || theirs.apply());
-        let cursor = node.feed.join(&topics::filter(&[], false));
+        let cursor = node.feed.join(&topics::Filter::new(&[], false, &["/"]));
         block_on(node.follow(cursor, 0, true));
         applier.join().expect("no panic");
     });

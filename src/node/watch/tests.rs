@@ -203,6 +203,43 @@ fn the_state_comes_before_its_changes() {
 }
 
 #[test]
+fn offsets_and_watermarks_are_encoded_only_while_somebody_watches_them() {
+    let watermark = |position| RouterCommand::AdvanceWatermark {
+        source_id: "s".into(),
+        partition: 0,
+        position,
+        event_time: None,
+    };
+    let (of_offset, of_watermark) = ("1: +/offsets/source/s/0", "2: +/watermarks/s/0");
+    for (prefix, expected) in [
+        ("/sidecars/", &["3: +/sidecars/a"][..]),
+        ("/off", &[of_offset]),
+        ("/offsets/source/s/0", &[of_offset]),
+        ("/watermarks/", &[of_watermark]),
+    ] {
+        let mut alone = Alone::new();
+        let mut watch = alone.watch(&[prefix], WatchFrom::After(0));
+        assert_eq!(words(&mut watch), ["up to 0"]);
+        alone.apply([offset("s", 1), watermark(1), sidecar("a")]);
+        assert_eq!(words(&mut watch), expected, "{prefix}");
+        drop(watch);
+        let _other = alone.watch(&["/pipelines/"], WatchFrom::State);
+        alone.apply([offset("s", 2)]);
+        let feed = &alone.shared.feed;
+        let mut cursor = feed.join(&topics::Filter::new(&[], false, &[]));
+        let deferred = [0, 3].map(|after| match feed.replay(&mut cursor, &mut None, after) {
+            feed::Next::Segment(segment) => segment.is_deferred(0),
+            _ => panic!("no segment after {after}"),
+        });
+        assert_eq!(deferred, [prefix == "/sidecars/", true], "{prefix}");
+        // A later watcher gets them all the same.
+        let mut late = alone.watch(&["/offsets/"], WatchFrom::After(0));
+        let second = "4: +/offsets/source/s/0";
+        assert_eq!(words(&mut late), [of_offset, second, "up to 4"]);
+    }
+}
+
+#[test]
 fn all_that_an_entry_changed_comes_together_and_each_entry_by_itself() {
     let mut alone = Alone::new();
     let mut watch = alone.watch(&[], WatchFrom::After(0));
@@ -616,7 +653,7 @@ struct Witness(Arc<NodeContext<Router>>, mpsc::Sender<Found>);
 impl Wake for Witness {
     fn wake(self: Arc<Self>) {
         let Self(shared, found) = &*self;
-        let mut cursor = shared.feed.join(&topics::filter(&[], false));
+        let mut cursor = shared.feed.join(&topics::Filter::new(&[], false, &["/"]));
         let feed::Next::Nothing(in_feed, _) = shared.feed.take(&mut cursor) else {
             panic!("a new watcher has nothing to take");
         };

@@ -8,10 +8,48 @@ use std::sync::Arc;
 
 use tokio::sync::Notify;
 
-use crate::state_machine::{Cause, Changes};
+use crate::state_machine::{Cause, Change, Changes};
 
-/// Sorted prefixes, none of which starts with another, and whether renewals are watched.
-pub(super) type Filter = (Arc<[Box<str>]>, bool);
+/// What a watcher receives.
+#[derive(Clone, PartialEq, Eq, Hash, Debug)]
+pub(super) struct Filter {
+    /// Sorted; none starts with another.
+    pub(super) prefixes: Arc<[Box<str>]>,
+    renewals: bool,
+    /// Whether a prefix can match a record that is [deferred](Changes::put_deferred).
+    pub(super) deferred: bool,
+}
+
+impl Filter {
+    /// A filter for these prefixes, or for everything without any. `deferred`: the prefixes of deferred records.
+    pub(super) fn new(prefixes: &[String], renewals: bool, deferred: &[&str]) -> Self {
+        let mut prefixes: Vec<&str> = prefixes.iter().map(String::as_str).collect();
+        if prefixes.is_empty() {
+            prefixes.push("/");
+        }
+        prefixes.sort_unstable();
+        // After sorting, the strings that start with a prefix follow it directly.
+        prefixes.dedup_by(|next, kept| next.starts_with(*kept));
+        let overlaps = |own: &&str| {
+            (deferred.iter()).any(|other| own.starts_with(other) || other.starts_with(own))
+        };
+        Self {
+            deferred: prefixes.iter().any(overlaps),
+            prefixes: prefixes.into_iter().map(Box::from).collect(),
+            renewals,
+        }
+    }
+
+    pub(super) fn matches(&self, change: &Change<'_>) -> bool {
+        if change.cause == Cause::Renewal && !self.renewals {
+            return false;
+        }
+        // Only the last prefix that is not above the key can match.
+        let nth = (self.prefixes).partition_point(|prefix| **prefix <= *change.key);
+        let before = nth.checked_sub(1).and_then(|nth| self.prefixes.get(nth));
+        before.is_some_and(|prefix| change.key.starts_with(&**prefix))
+    }
+}
 
 pub(super) type TopicId = u64;
 
@@ -57,6 +95,7 @@ pub(super) struct Topics {
     /// Topics with changes in the segment that is being published.
     touched: Vec<TopicId>,
     with_renewals: usize,
+    with_deferred: usize,
     watchers: usize,
 }
 
@@ -75,10 +114,11 @@ impl Topics {
             last: _,
             touched,
             with_renewals,
+            with_deferred,
             watchers,
         } = self;
         let found = by_filter.len() + by_prefix.len() + lengths.len();
-        topics.len() + found + touched.len() + with_renewals + watchers
+        topics.len() + found + touched.len() + with_renewals + with_deferred + watchers
     }
 
     /// Whether any watcher wants renewals.
@@ -93,7 +133,8 @@ impl Topics {
             None => self.open(filter),
         };
         self.watchers += 1;
-        self.with_renewals += usize::from(filter.1);
+        self.with_renewals += usize::from(filter.renewals);
+        self.with_deferred += usize::from(filter.deferred);
         let end = self.topics.get_mut(&id).map_or(0, |topic| {
             topic.watchers += 1;
             topic.base + topic.waiting.len() as u64
@@ -104,7 +145,7 @@ impl Topics {
     fn open(&mut self, filter: &Filter) -> TopicId {
         self.last += 1;
         let id = self.last;
-        for prefix in filter.0.iter() {
+        for prefix in filter.prefixes.iter() {
             let topics = self.by_prefix.entry(prefix.as_bytes().into()).or_default();
             if topics.is_empty() {
                 *self.lengths.entry(prefix.len()).or_default() += 1;
@@ -132,7 +173,8 @@ impl Topics {
             return;
         };
         self.watchers -= 1;
-        self.with_renewals -= usize::from(topic.filter.1);
+        self.with_renewals -= usize::from(topic.filter.renewals);
+        self.with_deferred -= usize::from(topic.filter.deferred);
         topic.watchers -= 1;
         if topic.watchers > 0 {
             topic.skip(position);
@@ -143,7 +185,7 @@ impl Topics {
 
     fn close(&mut self, id: TopicId, topic: &Topic) {
         self.by_filter.remove(&topic.filter);
-        for prefix in topic.filter.0.iter() {
+        for prefix in topic.filter.prefixes.iter() {
             let Some(topics) = self.by_prefix.get_mut(prefix.as_bytes()) else {
                 continue;
             };
@@ -165,13 +207,16 @@ impl Topics {
     pub(super) fn publish(
         &mut self,
         segment: u64,
-        changes: &Changes,
+        changes: &mut Changes,
         most: usize,
     ) -> Vec<Arc<Notify>> {
         if self.topics.is_empty() {
             return Vec::new();
         }
-        for change in changes.iter() {
+        if self.with_deferred > 0 {
+            changes.encode_deferred();
+        }
+        for change in changes.encoded() {
             let key = change.key.as_bytes();
             let size = 1 + key.len() + change.value.map_or(0, |value| value.len());
             for &length in self.lengths.range(..=key.len()).map(|(length, _)| length) {
@@ -182,7 +227,7 @@ impl Topics {
                     let Some(topic) = self.topics.get_mut(id) else {
                         continue;
                     };
-                    if change.cause == Cause::Renewal && !topic.filter.1 {
+                    if change.cause == Cause::Renewal && !topic.filter.renewals {
                         continue;
                     }
                     if topic.fresh == 0 {
@@ -310,18 +355,6 @@ impl Topic {
     }
 }
 
-/// A filter for these prefixes, or for everything without any.
-pub(super) fn filter(prefixes: &[String], renewals: bool) -> Filter {
-    let mut prefixes: Vec<&str> = prefixes.iter().map(String::as_str).collect();
-    if prefixes.is_empty() {
-        prefixes.push("/");
-    }
-    prefixes.sort_unstable();
-    // After sorting, the strings that start with a prefix follow it directly.
-    prefixes.dedup_by(|next, kept| next.starts_with(*kept));
-    (prefixes.into_iter().map(Box::from).collect(), renewals)
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -342,7 +375,7 @@ mod tests {
 
     fn join(topics: &mut Topics, prefixes: &[&str], renewals: bool) -> (TopicId, u64) {
         let prefixes: Vec<String> = prefixes.iter().map(ToString::to_string).collect();
-        topics.join(&filter(&prefixes, renewals))
+        topics.join(&Filter::new(&prefixes, renewals, &["/d/"]))
     }
 
     fn take(topics: &mut Topics, (id, position): &mut (TopicId, u64)) -> Option<u64> {
@@ -357,7 +390,7 @@ mod tests {
     fn redundant_prefixes_are_dropped() {
         let of = |prefixes: &[&str]| {
             let prefixes: Vec<String> = prefixes.iter().map(ToString::to_string).collect();
-            filter(&prefixes, false).0.join(" ")
+            Filter::new(&prefixes, false, &[]).prefixes.join(" ")
         };
         assert_eq!(of(&[]), "/");
         assert_eq!(of(&["/b", "/a/c", "/a/", "/b"]), "/a/ /b");
@@ -372,16 +405,32 @@ mod tests {
         let mut one = join(&mut topics, &["/a/1", "/b"], false);
         let mut other = join(&mut topics, &["/a/2"], false);
         let mut renewals = join(&mut topics, &["/r"], true);
-        let woken = topics.publish(7, &changes(&["/a/1", "/a/11", "/b"]), 1000);
+        let woken = topics.publish(7, &mut changes(&["/a/1", "/a/11", "/b"]), 1000);
         assert_eq!(woken.len(), 2);
         assert_eq!(take(&mut topics, &mut all), Some(7));
         assert_eq!(take(&mut topics, &mut one), Some(7));
         assert_eq!(take(&mut topics, &mut one), None);
         assert_eq!(take(&mut topics, &mut other), None);
         // `/` watches `/r/1` too, but no renewals.
-        let woken = topics.publish(8, &changes(&["/r/1"]), 1000);
+        let woken = topics.publish(8, &mut changes(&["/r/1"]), 1000);
         assert_eq!((woken.len(), take(&mut topics, &mut all)), (1, None));
         assert_eq!(take(&mut topics, &mut renewals), Some(8));
+    }
+
+    #[test]
+    fn watchers_of_other_keys_never_call_the_encoder() {
+        #[derive(Debug)]
+        struct Unused;
+        impl crate::state_machine::RecordEncoder for Unused {
+            fn encode(&self, _: u32, _: &[u8], _: &mut String, _: &mut Vec<u8>) {
+                panic!("encoded");
+            }
+        }
+        let (mut topics, mut changes) = (Topics::default(), changes(&["/a"]));
+        changes.put_deferred(Cause::Command, &Arc::new(Unused), 0, |_| {});
+        let mut watcher = join(&mut topics, &["/a", "/dd"], false);
+        topics.publish(7, &mut changes, 1000);
+        assert_eq!(take(&mut topics, &mut watcher), Some(7));
     }
 
     #[test]
@@ -391,8 +440,8 @@ mod tests {
         let mut other = join(&mut topics, &["/a"], true);
         let mut third = join(&mut topics, &["/a"], false);
         assert_eq!(one.0, third.0);
-        topics.publish(1, &changes(&["/a"]), 1000);
-        topics.publish(2, &changes(&["/a"]), 1000);
+        topics.publish(1, &mut changes(&["/a"]), 1000);
+        topics.publish(2, &mut changes(&["/a"]), 1000);
         assert_eq!(take(&mut topics, &mut one), Some(1));
         assert_eq!(topics.topics[&one.0].waiting.len(), 2);
         assert_eq!(take(&mut topics, &mut third), Some(1));
@@ -418,7 +467,7 @@ mod tests {
         let mut quick = join(&mut topics, &["/a"], false);
         let (id, mut slow) = join(&mut topics, &["/a"], false);
         for number in 0..10 {
-            topics.publish(number, &changes(&["/a"]), 500);
+            topics.publish(number, &mut changes(&["/a"]), 500);
             assert_eq!(take(&mut topics, &mut quick), Some(number));
             assert!(topics.topics[&id].bytes <= 500);
         }
@@ -428,7 +477,7 @@ mod tests {
         // One large change is not.
         topics.publish(
             10,
-            &changes(&["/a1", "/a2", "/a3", "/a4", "/a5", "/a6"]),
+            &mut changes(&["/a1", "/a2", "/a3", "/a4", "/a5", "/a6"]),
             500,
         );
         assert_eq!(take(&mut topics, &mut quick), Some(10));
@@ -448,7 +497,7 @@ mod tests {
                 (0..=5, _) => {
                     let keys = ["/a1", "/a2", "/b1"].into_iter();
                     let keys: Vec<_> = keys.filter(|_| random.chance(400)).collect();
-                    topics.publish(number, &changes(&keys), MOST);
+                    topics.publish(number, &mut changes(&keys), MOST);
                     all.iter_mut()
                         .for_each(|it: &mut Watcher| it.add(number, &keys, MOST));
                 }

@@ -9,7 +9,7 @@ use tokio::time::{Instant, sleep_until};
 
 use super::feed::{Cursor, Next};
 use super::segment::Segment;
-use super::topics::{self, Filter};
+use super::topics::Filter;
 use crate::config::limits;
 use crate::node::context::NodeContext;
 use crate::node::handle::RaftNode;
@@ -236,7 +236,7 @@ impl<S: StateMachine> RaftNode<S> {
     }
 
     /// Leaves one watch out of [`watchers`](Self::watchers) until this is dropped, which has to live while the watch
-    /// does. The watch must not include offsets and watermarks.
+    /// does.
     #[cfg(feature = "conveyor")]
     pub(crate) fn own_watch(&self) -> OwnWatch<S> {
         let shared = self.shared_handle();
@@ -265,7 +265,7 @@ impl<S: StateMachine> StateWatch<S> {
             return Err(WatchError::NotTold);
         }
         check(&options.prefixes)?;
-        let filter = topics::filter(&options.prefixes, options.renewals);
+        let filter = Filter::new(&options.prefixes, options.renewals, S::DEFERRED_PREFIXES);
         // Joins first and then reads the state, so that no change in between is missed.
         let cursor = shared.feed.join(&filter);
         let state = shared.applied();
@@ -432,11 +432,17 @@ impl<S: StateMachine> StateWatch<S> {
         let (segment, nth) = self.segment.as_mut()?;
         let mut which = Vec::new();
         let mut at = None;
-        while let Some(change) = segment.get(*nth) {
+        loop {
+            while !self.filter.deferred && segment.is_deferred(*nth) {
+                *nth += 1;
+            }
+            let Some(change) = segment.get(*nth) else {
+                break;
+            };
             if at.is_some_and(|(index, _)| index != change.index) {
                 break;
             }
-            if change.index > self.seen && is_watched(&self.filter, &change) {
+            if change.index > self.seen && self.filter.matches(&change) {
                 at = Some((change.index, change.time_us));
                 which.push(*nth as u32);
             }
@@ -469,7 +475,7 @@ impl<S: StateMachine> StateWatch<S> {
         records.begin(index, time_us);
         let mut bytes = 0;
         while bytes < PART
-            && let Some(below) = self.filter.0.get(*prefix)
+            && let Some(below) = self.filter.prefixes.get(*prefix)
         {
             let from = after.take();
             let mut last = None;
@@ -490,7 +496,7 @@ impl<S: StateMachine> StateWatch<S> {
                 None => *prefix += 1,
             }
         }
-        let complete = *prefix == self.filter.0.len();
+        let complete = *prefix == self.filter.prefixes.len();
         if complete {
             (self.seen, self.time_us) = (index, time_us);
             self.phase = Phase::Following;
@@ -503,16 +509,6 @@ impl<S: StateMachine> StateWatch<S> {
             records,
         }))
     }
-}
-
-fn is_watched((prefixes, renewals): &Filter, change: &Change<'_>) -> bool {
-    if change.cause == Cause::Renewal && !renewals {
-        return false;
-    }
-    // The prefixes are sorted and none starts with another, so that only the last one not above the key can match.
-    let nth = prefixes.partition_point(|prefix| **prefix <= *change.key);
-    let before = nth.checked_sub(1).and_then(|nth| prefixes.get(nth));
-    before.is_some_and(|prefix| change.key.starts_with(&**prefix))
 }
 
 fn check(prefixes: &[String]) -> Result<(), WatchError> {
