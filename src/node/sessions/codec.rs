@@ -8,7 +8,6 @@
 //! Integers are little-endian, times in microseconds.
 
 use std::collections::BTreeMap;
-use std::sync::Arc;
 
 use bytes::{Buf, Bytes};
 use imbl::ordmap::DiffItem;
@@ -48,8 +47,8 @@ impl Sessions {
         out.push(VERSION);
         out.extend_from_slice(&self.leaderless_us.to_le_bytes());
         out.extend_from_slice(&(self.open.len() as u32).to_le_bytes());
-        for (session, client) in &self.open {
-            client.encode(*session, &mut out);
+        for (session, open) in &self.open {
+            open.client.encode(*session, &mut out);
         }
         out
     }
@@ -77,7 +76,7 @@ impl Sessions {
             if table.open.contains_key(&session) {
                 return Err("a session is in it twice".to_owned());
             }
-            table.put(session, Arc::new(client));
+            table.put(session, client);
         }
         if !rest.is_empty() {
             return Err("bytes are left over after its sessions".to_owned());
@@ -93,13 +92,13 @@ impl Sessions {
     pub(crate) fn changes_since(&self, before: &Self) -> impl Iterator<Item = RecordChange> {
         before.open.diff(&self.open).map(|change| match change {
             DiffItem::Remove(session, _) => (*session, None),
-            DiffItem::Add(session, client)
+            DiffItem::Add(session, open)
             | DiffItem::Update {
-                new: (session, client),
+                new: (session, open),
                 ..
             } => {
                 let mut record = Vec::new();
-                client.encode(*session, &mut record);
+                open.client.encode(*session, &mut record);
                 (*session, Some(record))
             }
         })
@@ -115,7 +114,7 @@ impl Sessions {
         table.leaderless_us = leaderless_us;
         for (session, record) in records {
             let mut after_id = record.get(size_of::<LogIndex>()..)?;
-            table.put(session, Arc::new(Client::decode(&mut after_id)?));
+            table.put(session, Client::decode(&mut after_id)?);
         }
         Some(table)
     }

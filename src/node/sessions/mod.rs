@@ -61,13 +61,33 @@ pub(crate) struct Sessions {
     pub(super) limits: SessionLimits,
     /// Log time without a leader since the first session was opened.
     leaderless_us: Micros,
-    open: OrdMap<LogIndex, Arc<Client>>,
-    /// The sessions ordered by their last use, in active time.
+    open: OrdMap<LogIndex, Open>,
+    /// The sessions ordered by [`Open::noted_us`].
     quiet: OrdSet<(Micros, LogIndex)>,
-    /// The sum of the hashes of all records, modulo 2^128.
+    /// The session that was used last. A record has up to 19 KiB and commands come in runs, so it is hashed only
+    /// when another session is used, or for a digest.
+    current: Option<LogIndex>,
+    /// The sum of the hashes of all other records, modulo 2^128.
     records: u128,
     /// Bytes of all records in a snapshot.
     bytes: u64,
+}
+
+/// A session, and what is derived from it.
+#[derive(Clone, Debug)]
+struct Open {
+    client: Arc<Client>,
+    /// Its share of [`Sessions::records`].
+    hash: u128,
+    /// Its last use or an earlier one: a use only puts its expiry off, so it need not move the session in
+    /// [`Sessions::quiet`].
+    noted_us: Micros,
+}
+
+impl PartialEq for Open {
+    fn eq(&self, other: &Self) -> bool {
+        self.client == other.client
+    }
 }
 
 /// One session.
@@ -99,8 +119,10 @@ impl Sessions {
         if self.open.is_empty() {
             return 0;
         }
-        self.records
-            .wrapping_add(codec::hash_clock(self.leaderless_us))
+        let current = self.current.and_then(|it| self.open.get_key_value(&it));
+        let current = current.map_or(0, |(session, open)| open.client.hash(*session));
+        let clock = codec::hash_clock(self.leaderless_us);
+        self.records.wrapping_add(current).wrapping_add(clock)
     }
 
     /// A new leader's first entry came `gap` after the previous entry: there was no leader in between.
@@ -127,7 +149,7 @@ impl Sessions {
             floor: 1,
             ..Client::default()
         };
-        self.put(index, Arc::new(client));
+        self.put(index, client);
         true
     }
 
@@ -143,94 +165,110 @@ impl Sessions {
     pub(crate) fn keep(&mut self, session: LogIndex, time_us: Micros) -> bool {
         self.expire(time_us);
         let active = self.active(time_us);
-        let Some(mut shared) = self.take(session) else {
-            return false;
-        };
-        Arc::make_mut(&mut shared).used_us = active;
-        self.put(session, shared);
-        true
+        let kept = self.change(session, |client| client.used_us = active);
+        kept.is_some()
     }
 
     /// Decides about a command. Counts as a use of the session in any case.
     pub(crate) fn check(&mut self, time_us: Micros, at: InSession) -> Verdict {
         self.expire(time_us);
-        let active = self.active(time_us);
-        let window = self.limits.window;
-        let Some(mut shared) = self.take(at.session) else {
-            return Verdict::Refuse(SessionRefusal::Expired);
-        };
-        let client = Arc::make_mut(&mut shared);
-        client.used_us = active;
-        client.raise_floor(at.floor);
-        let floor = client.floor;
-        let verdict = match client.answers.get(&at.seq) {
-            Some(answer) => Verdict::Repeat(answer.clone()),
-            None if at.seq < floor => Verdict::Refuse(SessionRefusal::Stale { floor }),
-            None if at.seq - floor >= window => {
-                Verdict::Refuse(SessionRefusal::TooFarAhead { floor, window })
-            }
-            None => Verdict::Apply,
-        };
-        self.put(at.session, shared);
-        verdict
+        let (active, window) = (self.active(time_us), self.limits.window);
+        let verdict = self.change(at.session, |client| {
+            client.used_us = active;
+            client.check(at, window)
+        });
+        verdict.unwrap_or(Verdict::Refuse(SessionRefusal::Expired))
     }
 
     /// Records that a command was applied, with its response.
     pub(crate) fn remember(&mut self, at: InSession, answer: Option<Bytes>) {
         let room = self.limits.answer_bytes;
-        let Some(mut shared) = self.take(at.session) else {
-            return;
-        };
-        let client = Arc::make_mut(&mut shared);
-        // The response is kept only if there is room.
-        let fits = |answer: &Bytes| client.answer_bytes + answer.len() <= room;
-        let answer = answer.filter(fits);
-        client.answer_bytes += answer.as_ref().map_or(0, Bytes::len);
-        client.answers.insert(at.seq, answer);
-        self.put(at.session, shared);
+        self.change(at.session, |client| {
+            // The response is kept only if there is room.
+            let fits = |answer: &Bytes| client.answer_bytes + answer.len() <= room;
+            let answer = answer.filter(fits);
+            client.answer_bytes += answer.as_ref().map_or(0, Bytes::len);
+            client.answers.insert(at.seq, answer);
+        });
+    }
+
+    /// Changes a session, which becomes the current one; `None` if it does not exist.
+    fn change<T>(&mut self, session: LogIndex, change: impl FnOnce(&mut Client) -> T) -> Option<T> {
+        if let Some(last) = self.current.take().filter(|last| *last != session)
+            && let Some(open) = self.open.get_mut(&last)
+        {
+            open.hash = open.client.hash(last);
+            self.records = self.records.wrapping_add(open.hash);
+        }
+        let open = self.open.get_mut(&session)?;
+        self.current = Some(session);
+        self.records = self.records.wrapping_sub(std::mem::take(&mut open.hash));
+        let client = Arc::make_mut(&mut open.client);
+        self.bytes -= client.encoded_len();
+        let result = change(client);
+        self.bytes += client.encoded_len();
+        Some(result)
     }
 
     fn expire(&mut self, time_us: Micros) {
-        let active = self.active(time_us);
-        while let Some((used_us, session)) = self.quiet.get_min().copied()
-            && active.saturating_sub(used_us) > self.limits.idle_us
+        let (active, idle_us) = (self.active(time_us), self.limits.idle_us);
+        let is_over = |used_us: Micros| active.saturating_sub(used_us) > idle_us;
+        while let Some((noted_us, session)) = self.quiet.get_min().copied()
+            && is_over(noted_us)
         {
-            self.remove(session);
+            self.quiet.remove_min();
+            match self.open.get_mut(&session) {
+                Some(open) if !is_over(open.client.used_us) => {
+                    open.noted_us = open.client.used_us;
+                    self.quiet.insert((open.noted_us, session));
+                }
+                _ => self.remove(session),
+            }
         }
     }
 
     fn remove(&mut self, session: LogIndex) {
-        self.take(session);
+        if let Some(open) = self.open.remove(&session) {
+            self.quiet.remove(&(open.noted_us, session));
+            self.records = self.records.wrapping_sub(open.hash);
+            self.bytes -= open.client.encoded_len();
+            self.current.take_if(|current| *current == session);
+        }
         if self.open.is_empty() {
             // The table is as if there had never been a session.
             self.leaderless_us = 0;
         }
     }
 
-    fn take(&mut self, session: LogIndex) -> Option<Arc<Client>> {
-        let client = self.open.remove(&session)?;
-        self.quiet.remove(&(client.used_us, session));
-        self.records = self.records.wrapping_sub(client.hash(session));
-        self.bytes -= client.encoded_len();
-        Some(client)
-    }
-
-    fn put(&mut self, session: LogIndex, client: Arc<Client>) {
-        self.quiet.insert((client.used_us, session));
-        self.records = self.records.wrapping_add(client.hash(session));
-        self.bytes += client.encoded_len();
-        self.open.insert(session, client);
+    /// Adds a session.
+    fn put(&mut self, session: LogIndex, client: Client) {
+        let open = Open {
+            hash: client.hash(session),
+            noted_us: client.used_us,
+            client: Arc::new(client),
+        };
+        self.quiet.insert((open.noted_us, session));
+        self.records = self.records.wrapping_add(open.hash);
+        self.bytes += open.client.encoded_len();
+        self.open.insert(session, open);
     }
 }
 
 impl Client {
-    fn raise_floor(&mut self, floor: u64) {
-        if floor > self.floor {
-            self.floor = floor;
-            let kept = self.answers.split_off(&floor);
-            let gone = std::mem::replace(&mut self.answers, kept);
-            let bytes = gone.values().flatten().map(Bytes::len);
-            self.answer_bytes -= bytes.sum::<usize>();
+    /// Raises the floor, and decides about a command.
+    fn check(&mut self, at: InSession, window: u64) -> Verdict {
+        self.floor = self.floor.max(at.floor);
+        let floor = self.floor;
+        while let Some(oldest) = self.answers.first_entry().filter(|it| *it.key() < floor) {
+            self.answer_bytes -= oldest.remove().map_or(0, |answer| answer.len());
+        }
+        match self.answers.get(&at.seq) {
+            Some(answer) => Verdict::Repeat(answer.clone()),
+            None if at.seq < floor => Verdict::Refuse(SessionRefusal::Stale { floor }),
+            None if at.seq - floor >= window => {
+                Verdict::Refuse(SessionRefusal::TooFarAhead { floor, window })
+            }
+            None => Verdict::Apply,
         }
     }
 

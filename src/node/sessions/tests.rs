@@ -36,7 +36,11 @@ fn assert_sound(table: &Sessions) {
     let anew = Sessions::decode(table.limits, &bytes).expect("its own bytes");
     assert_eq!(anew.digest(), table.digest());
     assert_eq!(anew.encode(), bytes);
-    assert_eq!(anew.quiet, table.quiet);
+    assert_eq!(table.quiet.len(), table.len());
+    for (noted_us, session) in &table.quiet {
+        let open = &table.open[session];
+        assert!(*noted_us == open.noted_us && *noted_us <= open.client.used_us);
+    }
     assert_eq!(anew.bytes, table.bytes);
     let none = Sessions::new(table.limits);
     let records = table.changes_since(&none);
@@ -204,4 +208,46 @@ fn damaged_tables_are_refused() {
     twice[9] = 2;
     let why = Sessions::decode(LIMITS, &twice).expect_err("one ID twice");
     assert!(why.contains("twice"), "{why}");
+}
+
+/// A table that was just decoded has hashed every record and noted every last use.
+#[test]
+fn f4_a_table_that_runs_decides_as_one_that_is_restored_before_each_entry() {
+    let (mut running, mut time_us) = (Sessions::new(LIMITS), 0);
+    let (mut opened, mut applied, mut expired) = (Vec::new(), 0, 0);
+    for index in 1..5000_u64 {
+        let random = xxh3_128(&index.to_le_bytes()).to_le_bytes().map(u64::from);
+        let mut restored = Sessions::decode(LIMITS, &running.encode()).expect("its own bytes");
+        let recent = opened.iter().rev().nth(random[0] as usize % 4);
+        let (session, open) = (recent.copied().unwrap_or(0), running.len());
+        time_us += random[1] % 20;
+        let floor = index / 4;
+        let [one, other] = [&mut running, &mut restored].map(|table| match random[2] % 32 {
+            0..4 => (table.open(index, time_us), None),
+            4 => (table.close(session, time_us), None),
+            5..8 => (table.keep(session, time_us), None),
+            _ => {
+                let at = at(session, floor + random[3] % 5, floor);
+                (false, Some(send(table, time_us, at, "abc")))
+            }
+        });
+        assert_eq!(one, other, "{index}");
+        assert_eq!(running.encode(), restored.encode(), "{index}");
+        assert_eq!(running.digest(), restored.digest(), "{index}");
+        opened.extend(running.open.contains_key(&index).then_some(index));
+        applied += usize::from(one.1 == Some(Verdict::Apply));
+        expired += usize::from(one.1.is_some() && running.len() < open);
+    }
+    assert!(applied > 500 && expired > 20, "{applied}, {expired}");
+}
+
+#[test]
+fn a_store_gets_only_the_sessions_that_changed() {
+    let mut table = Sessions::new(LIMITS);
+    assert!(table.open(1, 0) && table.open(2, 50) && table.keep(1, 60));
+    let before = table.clone();
+    // This hashes session 1 and notes its last use.
+    assert!(table.keep(2, 110));
+    let changed = table.changes_since(&before).map(|(session, _)| session);
+    assert_eq!(changed.collect::<Vec<_>>(), [2]);
 }
