@@ -14,6 +14,7 @@ use super::{
     ServiceCheckpoint, ServiceState, SidecarState, Watermark,
 };
 use crate::proto;
+use crate::proto::fields::FieldWriter;
 
 impl RouterState {
     /// 128 bits that are equal for equal states.
@@ -179,7 +180,9 @@ impl RecordHasher {
 
     pub(crate) fn service(&mut self, service: &ServiceState) -> u128 {
         let id = &service.service_id;
-        let record = self.record(Section::Service, id, &proto::ServiceRecord::from(service));
+        self.start(Section::Service).text(id);
+        service.write_fields(&mut FieldWriter(&mut self.0));
+        let record = self.hash();
         record.wrapping_add(self.service_lease(id).lease(&service.lease))
     }
 

@@ -8,6 +8,7 @@ use super::limits::DEFAULT_LEASE_MS;
 use super::state::ParseHealthError;
 use super::*;
 use crate::proto;
+use crate::proto::fields::FieldWriter;
 use crate::proto::stage_target::{Local, Remote, Target};
 
 /// A value with a protobuf form.
@@ -241,6 +242,23 @@ impl FromProto<proto::GroupRecord> for GroupState {
             group.members.insert(id, member.partitions.into());
         }
         Ok(group)
+    }
+}
+
+impl ServiceState {
+    /// Writes the fields of its `ServiceRecord` but the lease, without the copies that prost needs: each
+    /// registration encodes two records for the digest and one for watchers.
+    pub(super) fn write_fields(&self, record: &mut FieldWriter<'_>) {
+        record.text(1, &self.service_id).text(2, &self.service_type);
+        record.text(3, &self.endpoint).text(4, &self.service_name);
+        for (key, value) in self.labels.iter() {
+            record.message(5, |label| _ = label.text(1, key).text(2, value));
+        }
+        record.given_text(6, self.group_id.as_deref());
+        record.given_text(7, self.sidecar_id.as_deref());
+        record.text(8, self.health.as_str());
+        record.number(9, self.registered_at_ms);
+        record.number(10, self.revision);
     }
 }
 

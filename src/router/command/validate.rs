@@ -39,7 +39,13 @@ fn at_most(which: &str, count: usize, limit: usize) -> Check {
 fn is_printable_ascii(text: &str) -> bool {
     // Without an early exit the compiler checks many bytes at once: this runs for every id of a command.
     let odd = |byte: u8| !matches!(byte, 0x20..0x7f);
-    text.bytes().fold(true, |plain, byte| plain & !odd(byte))
+    let plain = |bytes: &[u8]| bytes.iter().fold(true, |plain, &byte| plain & !odd(byte));
+    let bytes = text.as_bytes();
+    match bytes.last_chunk::<16>() {
+        // The last chunk overlaps the others, which saves a loop over single bytes.
+        Some(last) => plain(last) && bytes.as_chunks::<16>().0.iter().all(|it| plain(it)),
+        None => plain(bytes),
+    }
 }
 
 /// Text without control characters, bounded.
@@ -308,6 +314,24 @@ impl FrequentCommand<'_> {
                     (None, Some(_)) => invalid("service_id", "must be stated with generation"),
                     _ => Ok(()),
                 }
+            }
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn an_odd_character_is_found_at_every_place_of_a_text_of_any_length() {
+        for len in 0..70 {
+            let plain: String = " ~".chars().cycle().take(len).collect();
+            assert!(is_printable_ascii(&plain), "{len}");
+            for (at, odd) in (0..=len).flat_map(|at| ['\x1f', '\x7f', 'é'].map(|it| (at, it))) {
+                let mut text = plain.clone();
+                text.insert(at, odd);
+                assert!(!is_printable_ascii(&text), "{text:?}");
             }
         }
     }

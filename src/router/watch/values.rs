@@ -30,11 +30,12 @@ impl WatchedRecord for ServiceState {
     }
 
     fn write(&self, out: &mut Vec<u8>) {
-        let record = proto::ServiceRecord {
-            lease: Some(self.lease.into()),
-            ..self.into()
-        };
-        write(Value::Service(record), out);
+        FieldWriter(out).message(SERVICE, |record| {
+            self.write_fields(record);
+            record.message(11, |lease| {
+                proto::Lease::from(self.lease).encode_raw(lease.0)
+            });
+        });
     }
 }
 
@@ -116,6 +117,7 @@ impl WatchedRecord for ServiceCheckpoint {
 }
 
 /// Tags of `WatchedValue`.
+const SERVICE: u32 = 1;
 const SOURCE_OFFSET: u32 = 3;
 const WATERMARK: u32 = 4;
 const GROUP_OFFSET: u32 = 6;
@@ -176,7 +178,7 @@ impl WatchedRecord for (&GroupPartition, &Offset) {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::router::EventTime;
+    use crate::router::{EventTime, Health, Lease};
 
     const NUMBERS: [u64; 6] = [0, 1, 127, 128, 1 << 32, u64::MAX];
 
@@ -221,6 +223,37 @@ mod tests {
                 };
                 same((&key, &value), Value::GroupOffset(record));
             }
+        }
+    }
+
+    #[test]
+    fn services_are_written_as_prost_writes_them() {
+        let ids = ids();
+        for nth in 0..30 {
+            let (text, number) = (|at: usize| &*ids[(nth + at) % 5], NUMBERS[nth % 6]);
+            let labels = (0..nth % 4).map(|at| (text(at).into(), text(at + nth / 5).into()));
+            let service = ServiceState {
+                service_id: text(0).into(),
+                service_type: text(1).into(),
+                endpoint: text(2).into(),
+                service_name: text(3).into(),
+                labels: std::sync::Arc::new(labels.collect()),
+                group_id: (nth % 2 == 0).then(|| text(4).into()),
+                sidecar_id: (nth % 3 == 0).then(|| text(2).into()),
+                health: [Health::Healthy, Health::Unknown][nth % 2],
+                registered_at_ms: number,
+                revision: number / 2,
+                lease: Lease {
+                    lease_ms: number as u32,
+                    last_heartbeat_ms: number / 3,
+                    renewed_us: number / 4,
+                },
+            };
+            let record = proto::ServiceRecord {
+                lease: Some(service.lease.into()),
+                ..(&service).into()
+            };
+            same(service, Value::Service(record));
         }
     }
 
