@@ -63,10 +63,10 @@ fn main() {
         medium.print_floor();
     }
     let [ram, _] = media();
-    for (name, registrations) in mixture::MIXTURES {
+    for mixture in &mixture::MIXTURES {
         let commands = if short { 100 } else { 1_000_000 };
-        let figures = runtime.block_on(mixture::measure(&ram, registrations, commands));
-        columns.push((format!("ram/{name}"), figures));
+        let figures = runtime.block_on(mixture::measure(&ram, mixture, commands));
+        columns.push((format!("ram/{}", mixture.name), figures));
     }
     let kept = kept::read().unwrap_or_default();
     println!("{}", kept::table(&columns, &kept));
