@@ -21,7 +21,7 @@ use crate::node::inbox::Inbox;
 use crate::node::pending::PendingProposal;
 use crate::node::replica_state::ReplicaState;
 use crate::router::{RouterCommand, RouterStateMachine};
-use crate::state_machine::{Cause, StateMachine};
+use crate::state_machine::{Cause, Changes, RecordEncoder, StateMachine};
 use crate::types::{ClusterId, EntryKind, Incarnation, LogId, LogIndex, ReplicaId};
 
 type Router = RouterStateMachine;
@@ -237,6 +237,29 @@ fn offsets_and_watermarks_are_encoded_only_while_somebody_watches_them() {
         let second = "4: +/offsets/source/s/0";
         assert_eq!(words(&mut late), [of_offset, second, "up to 4"]);
     }
+}
+
+#[test]
+fn watchers_of_other_keys_never_call_the_encoder() {
+    #[derive(Debug)]
+    struct Unused;
+    impl RecordEncoder for Unused {
+        fn encode(&self, _: u32, _: &[u8], _: &mut String, _: &mut Vec<u8>) {
+            panic!("encoded");
+        }
+    }
+    let alone = Alone::new();
+    let mut watch = alone.watch(&["/a", "/offsetss"], WatchFrom::After(0));
+    assert_eq!(words(&mut watch), ["up to 0"]);
+    let (mut changes, encoder) = (Changes::recording(false), Arc::new(Unused));
+    changes.begin(1, 1);
+    for number in [0, 1] {
+        changes.put_deferred(Cause::Command, &encoder, number, |_| {});
+        changes.put(Cause::Command, format!("/a{number}"), |_| {});
+    }
+    changes.end();
+    alone.shared.feed.publish(&mut changes, 1, 1);
+    assert_eq!(words(&mut watch), ["1: +/a0 +/a1"]);
 }
 
 #[test]

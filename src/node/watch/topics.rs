@@ -375,7 +375,7 @@ mod tests {
 
     fn join(topics: &mut Topics, prefixes: &[&str], renewals: bool) -> (TopicId, u64) {
         let prefixes: Vec<String> = prefixes.iter().map(ToString::to_string).collect();
-        topics.join(&Filter::new(&prefixes, renewals, &["/d/"]))
+        topics.join(&Filter::new(&prefixes, renewals, &[]))
     }
 
     fn take(topics: &mut Topics, (id, position): &mut (TopicId, u64)) -> Option<u64> {
@@ -415,22 +415,6 @@ mod tests {
         let woken = topics.publish(8, &mut changes(&["/r/1"]), 1000);
         assert_eq!((woken.len(), take(&mut topics, &mut all)), (1, None));
         assert_eq!(take(&mut topics, &mut renewals), Some(8));
-    }
-
-    #[test]
-    fn watchers_of_other_keys_never_call_the_encoder() {
-        #[derive(Debug)]
-        struct Unused;
-        impl crate::state_machine::RecordEncoder for Unused {
-            fn encode(&self, _: u32, _: &[u8], _: &mut String, _: &mut Vec<u8>) {
-                panic!("encoded");
-            }
-        }
-        let (mut topics, mut changes) = (Topics::default(), changes(&["/a"]));
-        changes.put_deferred(Cause::Command, &Arc::new(Unused), 0, |_| {});
-        let mut watcher = join(&mut topics, &["/a", "/dd"], false);
-        topics.publish(7, &mut changes, 1000);
-        assert_eq!(take(&mut topics, &mut watcher), Some(7));
     }
 
     #[test]
