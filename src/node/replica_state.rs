@@ -3,8 +3,6 @@
 use std::any::Any;
 use std::io::{self, Read, Write};
 
-use bytes::Bytes;
-
 use super::envelope;
 use super::pending::Outcome;
 use super::sessions::{SessionLimits, Sessions, Verdict};
@@ -171,8 +169,7 @@ fn command<S: StateMachine>(
     match sessions.check(context.time_us, at) {
         Verdict::Apply => {
             let response = apply(context, command)?;
-            let answer = S::encode_response(&response).map(Bytes::from);
-            sessions.remember(at, answer);
+            sessions.remember(at, S::encode_response(&response).as_deref());
             Ok(Ok(Some(response)))
         }
         Verdict::Repeat(answer) => {

@@ -9,19 +9,17 @@
 
 use std::collections::BTreeMap;
 
-use bytes::{Buf, Bytes};
+use bytes::Buf;
 use imbl::ordmap::DiffItem;
 use xxhash_rust::xxh3::xxh3_128;
 
-use super::{Client, SessionLimits, Sessions};
+use super::{Client, Responses, SessionLimits, Sessions};
 use crate::state_machine::RecordChange;
 use crate::types::{LogIndex, Micros};
 
 const VERSION: u8 = 1;
 const HEAD: u64 = 13;
 const CLIENT_HEAD: u64 = 28;
-const ANSWER_HEAD: u64 = 12;
-const NOT_KEPT: u32 = u32::MAX;
 const CUT_OFF: &str = "its sessions are cut off";
 
 pub(super) fn hash_clock(leaderless_us: Micros) -> u128 {
@@ -122,46 +120,26 @@ impl Sessions {
 
 impl Client {
     pub(super) fn encoded_len(&self) -> u64 {
-        CLIENT_HEAD + ANSWER_HEAD * self.answers.len() as u64 + self.answer_bytes as u64
+        CLIENT_HEAD + self.responses.stored().len() as u64
     }
 
     pub(super) fn encode(&self, session: LogIndex, out: &mut Vec<u8>) {
         for word in [session, self.used_us, self.floor] {
             out.extend_from_slice(&word.to_le_bytes());
         }
-        out.extend_from_slice(&(self.answers.len() as u32).to_le_bytes());
-        for (seq, answer) in &self.answers {
-            let len = answer
-                .as_ref()
-                .map_or(NOT_KEPT, |answer| answer.len() as u32);
-            out.extend_from_slice(&seq.to_le_bytes());
-            out.extend_from_slice(&len.to_le_bytes());
-            out.extend_from_slice(answer.as_deref().unwrap_or_default());
-        }
+        out.extend_from_slice(&(self.responses.count() as u32).to_le_bytes());
+        out.extend_from_slice(self.responses.stored());
     }
 
     /// `None` if it is cut off.
     fn decode(rest: &mut &[u8]) -> Option<Self> {
         let used_us = rest.try_get_u64_le().ok()?;
         let floor = rest.try_get_u64_le().ok()?;
-        let mut answers = BTreeMap::new();
-        for _ in 0..rest.try_get_u32_le().ok()? {
-            let seq = rest.try_get_u64_le().ok()?;
-            let answer = match rest.try_get_u32_le().ok()? {
-                NOT_KEPT => None,
-                len => {
-                    let answer = rest.split_off(..len as usize)?;
-                    Some(Bytes::copy_from_slice(answer))
-                }
-            };
-            answers.insert(seq, answer);
-        }
-        let kept = answers.values().flatten();
+        let count = rest.try_get_u32_le().ok()?;
         Some(Self {
             used_us,
             floor,
-            answer_bytes: kept.map(Bytes::len).sum(),
-            answers,
+            responses: Responses::decode(rest, count)?,
         })
     }
 }

@@ -5,16 +5,17 @@
 //! time. Idle sessions expire. Time without a leader does not count, since no client can reach its session then.
 
 mod codec;
+mod responses;
 #[cfg(test)]
 mod tests;
 
-use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use bytes::Bytes;
 use imbl::{OrdMap, OrdSet};
 use xxhash_rust::xxh3::xxh3_128;
 
+use self::responses::Responses;
 use super::envelope::InSession;
 use crate::config::limits;
 use crate::error::SessionRefusal;
@@ -96,10 +97,8 @@ struct Client {
     /// Its last use, in active time.
     used_us: Micros,
     floor: u64,
-    /// Responses by sequence number, from `floor` on; `None` if a response was not kept.
-    answers: BTreeMap<u64, Option<Bytes>>,
-    /// Bytes of all responses.
-    answer_bytes: usize,
+    /// From `floor` on.
+    responses: Responses,
 }
 
 impl Sessions {
@@ -181,14 +180,12 @@ impl Sessions {
     }
 
     /// Records that a command was applied, with its response.
-    pub(crate) fn remember(&mut self, at: InSession, answer: Option<Bytes>) {
+    pub(crate) fn remember(&mut self, at: InSession, answer: Option<&[u8]>) {
         let room = self.limits.answer_bytes;
-        self.change(at.session, |client| {
+        self.change(at.session, |Client { responses, .. }| {
             // The response is kept only if there is room.
-            let fits = |answer: &Bytes| client.answer_bytes + answer.len() <= room;
-            let answer = answer.filter(fits);
-            client.answer_bytes += answer.as_ref().map_or(0, Bytes::len);
-            client.answers.insert(at.seq, answer);
+            let answer = answer.filter(|answer| responses.kept_bytes() + answer.len() <= room);
+            responses.insert(at.seq, answer);
         });
     }
 
@@ -259,11 +256,9 @@ impl Client {
     fn check(&mut self, at: InSession, window: u64) -> Verdict {
         self.floor = self.floor.max(at.floor);
         let floor = self.floor;
-        while let Some(oldest) = self.answers.first_entry().filter(|it| *it.key() < floor) {
-            self.answer_bytes -= oldest.remove().map_or(0, |answer| answer.len());
-        }
-        match self.answers.get(&at.seq) {
-            Some(answer) => Verdict::Repeat(answer.clone()),
+        self.responses.remove_below(floor);
+        match self.responses.get(at.seq) {
+            Some((_, answer)) => Verdict::Repeat(answer.map(Bytes::copy_from_slice)),
             None if at.seq < floor => Verdict::Refuse(SessionRefusal::Stale { floor }),
             None if at.seq - floor >= window => {
                 Verdict::Refuse(SessionRefusal::TooFarAhead { floor, window })

@@ -1,3 +1,5 @@
+use std::collections::btree_map::{BTreeMap, Entry};
+
 use super::*;
 
 const LIMITS: SessionLimits = SessionLimits {
@@ -19,7 +21,7 @@ fn at(session: LogIndex, seq: u64, floor: u64) -> InSession {
 fn send(table: &mut Sessions, time_us: Micros, at: InSession, answer: &'static str) -> Verdict {
     let verdict = table.check(time_us, at);
     if verdict == Verdict::Apply {
-        table.remember(at, Some(Bytes::from_static(answer.as_bytes())));
+        table.remember(at, Some(answer.as_bytes()));
     }
     assert_sound(table);
     verdict
@@ -183,7 +185,7 @@ fn f4_the_digest_covers_all_of_a_session() {
         assert_ne!(other.digest(), base);
     }
     let mut kept = one.clone();
-    kept.remember(at(1, 2, 1), Some(Bytes::new()));
+    kept.remember(at(1, 2, 1), Some(&[]));
     one.remember(at(1, 2, 1), None);
     assert_ne!(kept.digest(), one.digest(), "an empty answer is an answer");
 }
@@ -250,4 +252,42 @@ fn a_store_gets_only_the_sessions_that_changed() {
     assert!(table.keep(2, 110));
     let changed = table.changes_since(&before).map(|(session, _)| session);
     assert_eq!(changed.collect::<Vec<_>>(), [2]);
+}
+
+#[test]
+fn f4_responses_in_any_order_are_found_and_stored_by_number() {
+    let (mut responses, mut model) = (Responses::default(), BTreeMap::new());
+    let (mut floor, mut overtaken) = (1, 0);
+    for step in 0..5000_u64 {
+        let random = xxh3_128(&step.to_le_bytes()).to_le_bytes();
+        floor += u64::from(random[0].saturating_sub(240));
+        responses.remove_below(floor);
+        model = model.split_off(&floor);
+        let seq = floor + u64::from(random[1] % 16);
+        if let Entry::Vacant(place) = model.entry(seq) {
+            let response = random.get(..usize::from(random[2] % 20));
+            place.insert(response.map(<[u8]>::to_vec));
+            responses.insert(seq, response);
+            overtaken += usize::from(model.range(seq..).count() > 1);
+        }
+        let mut stored = Vec::new();
+        for seq in floor - 1..floor + 17 {
+            let expected = model.get(&seq).map(|response| (seq, response.as_deref()));
+            assert_eq!(responses.get(seq), expected, "{step}");
+            if let Some((_, response)) = expected {
+                stored.extend(seq.to_le_bytes());
+                stored.extend(
+                    response
+                        .map_or(u32::MAX, |it| it.len() as u32)
+                        .to_le_bytes(),
+                );
+                stored.extend(response.unwrap_or_default());
+            }
+        }
+        assert_eq!(responses.stored(), stored, "{step}");
+        assert_eq!(responses.count(), model.len());
+        let kept: usize = model.values().flatten().map(Vec::len).sum();
+        assert_eq!(responses.kept_bytes(), kept);
+    }
+    assert!(overtaken > 500, "{overtaken}");
 }

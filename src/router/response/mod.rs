@@ -2,6 +2,8 @@
 
 mod proto;
 
+use std::borrow::Cow;
+
 use super::state::{GlobalWatermark, Health, Id};
 use crate::types::{LogIndex, Term};
 use serde::de::Error;
@@ -43,11 +45,14 @@ fn known_kind<'de, D: Deserializer<'de>>(deserializer: D) -> Result<Kind, D::Err
 impl RouterResponse {
     /// Encodes it for a client that repeats its command.
     pub(crate) fn to_stored(&self) -> Option<Vec<u8>> {
-        let first = Self {
-            duplicate: false,
-            ..self.clone()
-        };
-        serde_json::to_vec(&first).ok()
+        let mut first = Cow::Borrowed(self);
+        if self.duplicate {
+            first.to_mut().duplicate = false;
+        }
+        // Room for the response to any frequent command.
+        let mut stored = Vec::with_capacity(384);
+        serde_json::to_writer(&mut stored, &first).ok()?;
+        Some(stored)
     }
 
     /// Decodes a stored response, and marks it as a duplicate.
