@@ -168,6 +168,10 @@ impl Plan {
             strikes.extend(role_partitions(&mut random, all, chaos));
         }
         strikes.extend(aimed(seed, chaos));
+        let mut random = Random::named(seed, "unsynced", 0);
+        if random.chance(300) {
+            strikes.extend(stalled_power_cuts(&mut random, nodes as u64, chaos));
+        }
         let mut random = Random::named(seed, "releases", 0);
         if random.chance(300) {
             strikes.extend(releases(&mut random, all, chaos));
@@ -298,6 +302,24 @@ fn role_partitions(random: &mut Random, nodes: u64, chaos: Micros) -> Vec<Strike
             )
         });
         strikes.push(change);
+    }
+    strikes
+}
+
+/// Power cuts at the end of a stall of the disk: otherwise one rarely meets several batches that are not synced.
+fn stalled_power_cuts(random: &mut Random, nodes: u64, chaos: Micros) -> Vec<Strike> {
+    let mut strikes = Vec::new();
+    for _ in 0..1 + random.below(4) {
+        let node = Target::Node(1 + random.below(nodes));
+        let cut = once(FaultKind::Subset, node, random, chaos);
+        let long = 20_000 + random.below(200_000);
+        strikes.push(Strike {
+            at: cut.at.saturating_sub(long).max(1),
+            fault: FaultKind::Stall,
+            long: long + 1,
+            ..cut
+        });
+        strikes.push(cut);
     }
     strikes
 }
