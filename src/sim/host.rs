@@ -318,6 +318,12 @@ impl<S: StateMachine> Host<S> {
             .is_some_and(|process| process.diverged)
     }
 
+    pub(crate) fn is_installing(&self) -> bool {
+        self.process
+            .as_deref()
+            .is_some_and(|process| process.driver.core().is_installing())
+    }
+
     pub(crate) fn leads(&self) -> Option<Term> {
         let core = self.process.as_ref()?.driver.core();
         core.is_leader().then(|| core.term())

@@ -22,16 +22,9 @@ impl<W: Workload> World<W> {
     /// Injects a fault.
     pub(crate) fn strike(&mut self, strike: &Strike) -> Result<(), String> {
         let nodes = self.hosts.len() as u64;
-        let node = match strike.target {
-            Target::Node(node) => 1 + (node.max(1) - 1) % nodes,
-            Target::Leader => self.leader().unwrap_or(1),
-            Target::In(state) => {
-                let Some(host) = self.hosts.iter().find(|host| host.state() == state) else {
-                    self.waiting_strikes.push(*strike);
-                    return Ok(());
-                };
-                host.node
-            }
+        let Some(node) = self.node_of(strike.target) else {
+            self.waiting_strikes.push(*strike);
+            return Ok(());
         };
         let other = 1 + (node - 1 + strike.other) % nodes;
         let state = self.host(node).state();
@@ -79,12 +72,23 @@ impl<W: Workload> World<W> {
         Ok(())
     }
 
+    /// The node that a target stands for now, if any.
+    fn node_of(&self, target: Target) -> Option<NodeId> {
+        let mut hosts = self.hosts.iter();
+        match target {
+            Target::Node(node) => Some(1 + (node.max(1) - 1) % self.hosts.len() as u64),
+            Target::Leader => Some(self.leader().unwrap_or(1)),
+            Target::In(state) => Some(hosts.find(|host| host.state() == state)?.node),
+            Target::Installing => Some(hosts.find(|host| host.is_installing())?.node),
+        }
+    }
+
     /// Schedules waiting faults whose condition holds now.
     pub(crate) fn strike_waiting(&mut self) {
         let awaited = std::mem::take(&mut self.waiting_strikes);
         for strike in awaited {
             let comes = match strike.target {
-                Target::In(state) => self.hosts.iter().any(|host| host.state() == state),
+                Target::In(_) | Target::Installing => self.node_of(strike.target).is_some(),
                 Target::Node(_) | Target::Leader => self.is_joint(),
             };
             match comes {

@@ -56,6 +56,8 @@ pub(crate) enum Target {
     Leader,
     /// The first node that is in this state, then or later.
     In(NodeState),
+    /// The first node that restores a snapshot from a peer, then or later.
+    Installing,
 }
 
 /// One fault that is injected at a given time.
@@ -122,6 +124,17 @@ const AIMED: &[FaultKind] = &[
     FaultKind::DiskFull,
     FaultKind::SlowApply,
 ];
+/// Faults that wait for an install: it loses its leader, its process or its disk.
+const AT_INSTALLS: [FaultKind; 8] = [
+    FaultKind::Isolate,
+    FaultKind::Deaf,
+    FaultKind::Pause,
+    FaultKind::Kill,
+    FaultKind::PowerCut,
+    FaultKind::Subset,
+    FaultKind::Stall,
+    FaultKind::DiskFull,
+];
 /// States that a fault can wait for.
 const STATES: [NodeState; 5] = [
     NodeState::Blank,
@@ -171,6 +184,10 @@ impl Plan {
         let mut random = Random::named(seed, "unsynced", 0);
         if random.chance(300) {
             strikes.extend(stalled_power_cuts(&mut random, nodes as u64, chaos));
+        }
+        let mut random = Random::named(seed, "installs", 0);
+        if rates.snapshot_every > 0 {
+            strikes.extend((0..random.below(4)).map(|_| at_install(&mut random, chaos)));
         }
         let mut random = Random::named(seed, "releases", 0);
         if random.chance(300) {
@@ -324,6 +341,15 @@ fn stalled_power_cuts(random: &mut Random, nodes: u64, chaos: Micros) -> Vec<Str
     strikes
 }
 
+/// A fault of a node in the middle of an install, which a fault at a random time rarely meets.
+fn at_install(random: &mut Random, chaos: Micros) -> Strike {
+    let fault = random.pick(&AT_INSTALLS).unwrap_or(FaultKind::Isolate);
+    Strike {
+        long: random.below(LONGEST),
+        ..once(fault, Target::Installing, random, chaos)
+    }
+}
+
 /// Pairs of a fault and a state. Consecutive seeds go through all pairs: drawn at random, a fault rarely
 /// meets a state that lasts for milliseconds.
 fn aimed(seed: u64, chaos: Micros) -> impl Iterator<Item = Strike> {
@@ -437,6 +463,7 @@ impl fmt::Display for Strike {
             Target::Node(node) => write!(f, "{node}")?,
             Target::Leader => f.write_str("leader")?,
             Target::In(state) => write!(f, "next-{}", state.name())?,
+            Target::Installing => f.write_str("next-installing")?,
         }
         let (other, long, draw) = (self.other, self.long, self.draw);
         write!(f, " other {other} for {long} draw {draw}")
@@ -552,6 +579,7 @@ fn read_strike(words: &[&str]) -> Result<Strike, String> {
         fault: FaultKind::named(fault).ok_or_else(|| format!("unknown fault `{fault}`"))?,
         target: match *target {
             "leader" => Target::Leader,
+            "next-installing" => Target::Installing,
             node => match node.strip_prefix("next-") {
                 Some(state) => Target::In(
                     NodeState::named(state).ok_or_else(|| format!("unknown state `{state}`"))?,

@@ -49,9 +49,11 @@ impl SnapshotObserver {
         let kept = snapshots.options.keep_for_peers_entries;
         let usable = |after| after >= before.start && driver.shared.applied_index() <= after + kept;
         let cut_off = receives && self.exported.is_none() && before.exported.is_some_and(usable);
+        let installs = snapshots.receiving.whole.is_some();
         first_false([
             ("its newest snapshot", covers),
             ("the snapshots that it offers", offers),
+            ("an install's end", installs == core.is_installing()),
             ("an export's begin", !begins || wanted || !core.is_leader()),
             ("an export's end", !cut_off),
         ])

@@ -30,7 +30,7 @@ use crate::wal::Medium;
 #[derive(Debug, Default)]
 pub(super) struct Receiving {
     /// The complete snapshot that is being installed.
-    whole: Option<StoredSnapshot>,
+    pub(super) whole: Option<StoredSnapshot>,
     /// The state machine has restored it; the log is next.
     restored: bool,
     /// Snapshots that the old log needs until these writes are durable.
