@@ -27,7 +27,7 @@ fn run<W: Workload>(workload: W, options: &SimOptions) -> Report {
 fn everyday_seeds_break_no_invariant() {
     let mut faults = FaultCounts::default();
     let (mut acked, mut elections) = (0, 0);
-    for seed in 0..8 {
+    for seed in 0..12 {
         let report = run(LedgerWorkload, &options(seed));
         faults.add(&report.faults);
         acked += report.acked;

@@ -13,7 +13,7 @@ use crate::sim::workload::Workload;
 use crate::sim::world::{At, World};
 use crate::snapshot::SnapshotFolder;
 use crate::state_machine::StateMachine;
-use crate::types::{Micros, NodeId, ReplicaId};
+use crate::types::{LogIndex, Micros, NodeId, ReplicaId};
 
 /// Two clocks are compared, each in whole microseconds.
 const ROUNDING: Micros = 4;
@@ -211,7 +211,8 @@ impl<W: Workload> World<W> {
             });
             let looked = sound.map(|(host, process)| {
                 let resting = nodes.entry(process.me.node).or_default();
-                resting.look(process.in_use().into_iter().chain([host.old_snapshots()]))
+                let old = host.old_snapshots(process.shared.applied_index());
+                resting.look(process.in_use().into_iter().chain([old]))
             });
             // No short cut: each process has to be looked at.
             looked.filter(|rests| !rests).count() == 0
@@ -224,12 +225,14 @@ impl<W: Workload> World<W> {
 }
 
 impl<S: StateMachine> Host<S> {
-    fn old_snapshots(&self) -> Used {
+    fn old_snapshots(&self, applied: LogIndex) -> Used {
         let files = SnapshotFolder::new(&Arc::new(self.disk.clone())).list();
         // A disk that fails may not remove them.
         let files = files.ok().filter(|_| !self.disk_faults).unwrap_or_default();
-        // A store needs none.
-        let needed = usize::from(!S::ON_DISK);
+        // One whose install was cut off stays until the state passes it, which that of a removed node never does.
+        let ahead = files.iter().any(|last| last.index > applied);
+        // A store needs no other.
+        let needed = usize::from(!S::ON_DISK) + usize::from(ahead);
         ("unused snapshots", files.len().saturating_sub(needed))
     }
 }
