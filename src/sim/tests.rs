@@ -264,6 +264,22 @@ fn quiet(seed: u64, strikes: &[(FaultKind, Target)]) -> Plan {
     plan
 }
 
+#[test]
+fn a_fault_that_waits_for_an_install_comes_only_with_one() {
+    let strikes = [
+        (FaultKind::Isolate, Target::Node(1)),
+        (FaultKind::Kill, Target::Installing),
+    ];
+    for (snapshot_every, kills) in [(0, 0), (8, 1)] {
+        let mut plan = quiet(8, &strikes);
+        plan.rates.snapshot_every = snapshot_every;
+        plan.rates.proposals = 3_000..4_000;
+        plan.strikes[0].long = 2_000_000;
+        let report = simulate_plan(LedgerWorkload, &plan).unwrap_or_else(|why| panic!("{why}"));
+        assert_eq!(report.faults.of(FaultKind::Kill), kills, "{plan}");
+    }
+}
+
 /// The checks fail a run in which a replica with a correct state stops, and one in which the diverged
 /// replica does not.
 #[test]

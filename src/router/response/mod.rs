@@ -49,7 +49,7 @@ impl RouterResponse {
         if self.duplicate {
             first.to_mut().duplicate = false;
         }
-        // Room for the response to any frequent command.
+        // Most responses fit, so the buffer rarely grows.
         let mut stored = Vec::with_capacity(384);
         serde_json::to_writer(&mut stored, &first).ok()?;
         Some(stored)
