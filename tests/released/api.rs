@@ -33,6 +33,7 @@ const ELSEWHERE: &[(&str, &str)] = &[
     ("tokio::runtime::handle::", "tokio::runtime::"),
     ("tonic::request::", "tonic::"),
     ("tonic::response::", "tonic::"),
+    ("tonic::service::router::", "tonic::service::"),
     ("tonic::status::", "tonic::"),
     ("alloc::", "std::"),
     ("core::", "std::"),
@@ -389,6 +390,7 @@ impl<'a> Api<'a> {
         let inputs = inputs.map(|(nth, one)| Some(format!("a{nth}: {}", self.ty(&one[1])?)));
         let inputs = inputs.collect::<Option<Vec<_>>>()?;
         let names = joined((0..inputs.len()).map(|nth| format!("a{nth}")), ", ");
+        let types = turbofish(&own.0, &inputs);
         let wait = if function["header"]["is_async"] == true {
             ".await"
         } else {
@@ -413,7 +415,7 @@ impl<'a> Api<'a> {
         self.add(
             (params, wheres),
             &signature,
-            &format!("{callee}({names}){end}{wait}"),
+            &format!("{callee}{types}({names}){end}{wait}"),
         );
         Some(())
     }
@@ -623,6 +625,17 @@ impl<'a> Api<'a> {
             let _ = writeln!(out, "{feature}{waits}fn f{nth}{line}");
         }
         out
+    }
+}
+
+/// The type parameters of a call, if no argument names any of them, so that the compiler may not infer them.
+fn turbofish(params: &[String], inputs: &[String]) -> String {
+    let names = params.iter().filter_map(|param| param.split_once(':'));
+    let names: Vec<_> = names.map(|(name, _)| name).collect();
+    let mut words = inputs.iter().flat_map(|input| input.split(|c: char| !c.is_alphanumeric()));
+    match names.is_empty() || words.any(|word| names.contains(&word)) {
+        true => String::new(),
+        false => format!("::<{}>", names.join(", ")),
     }
 }
 

@@ -6,10 +6,15 @@ use conveyor_raft::state_machine::{ApplyContext, Changes};
 use conveyor_raft::{RouterStateMachine, StateMachine};
 
 use crate::data::unpacked;
+use crate::told::{Release, releases};
 
 #[test]
 fn released_commands_have_their_answers_and_digests() {
-    let answers = String::from_utf8(unpacked("answers.gz")).expect("text");
+    releases().for_each(|release| replay(&release));
+}
+
+fn replay(release: &Release) {
+    let answers = String::from_utf8(unpacked(&release.kept("answers.gz"))).expect("text");
     let mut machine = RouterStateMachine::new();
     for (nth, line) in answers.lines().enumerate() {
         if line == "new" {

@@ -20,22 +20,23 @@ use tempfile::TempDir;
 
 use crate::common::bed::leader;
 use crate::common::certs::{Leaf, ca_of};
+use crate::told::{Release, releases};
 use crate::{common, told, write};
 
 /// A file that is kept compressed.
-pub(crate) fn unpacked(name: &str) -> Vec<u8> {
+pub(crate) fn unpacked(path: &Path) -> Vec<u8> {
     let mut bytes = Vec::new();
-    let file = File::open(told::kept(name)).expect("it is kept");
+    let file = File::open(path).expect("it is kept");
     GzDecoder::new(file).read_to_end(&mut bytes).expect("whole");
     bytes
 }
 
-/// What the release's cluster left.
-fn cluster() -> TempDir {
+/// The files of an archive that is kept.
+pub(crate) fn extracted(archive: &Path) -> TempDir {
     let dir = tempfile::tempdir().expect("a directory");
     let tar = Command::new("tar")
         .arg("-xzf")
-        .arg(told::kept("cluster.tar.gz"))
+        .arg(archive)
         .arg("-C")
         .arg(dir.path())
         .status();
@@ -95,16 +96,27 @@ fn assert_same(now: &BTreeSet<String>, before: &BTreeSet<String>) {
 
 #[test]
 fn the_program_reads_released_directories_and_backups() {
-    let dir = cluster();
-    told::follow("data.txt", dir.path(), &str::to_owned, &mut |line| {
-        panic!("{line}")
-    });
+    for release in releases() {
+        let dir = extracted(&release.kept("cluster.tar.gz"));
+        told::follow(
+            &release.kept("data.txt"),
+            dir.path(),
+            &str::to_owned,
+            &mut |line| panic!("{line}"),
+        );
+    }
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_killed_leader_goes_on_with_its_state_and_sessions() {
     let _turn = common::real_time_turn();
-    let dir = cluster();
+    for release in releases() {
+        go_on(&release).await;
+    }
+}
+
+async fn go_on(release: &Release) {
+    let dir = extracted(&release.kept("cluster.tar.gz"));
     let killed = dir.path().join("killed");
     let read = || {
         let survivor = Survivor::read(&killed, RouterStateMachine::new()).expect("it is whole");
@@ -142,7 +154,13 @@ async fn a_killed_leader_goes_on_with_its_state_and_sessions() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn another_cluster_begins_with_a_released_backup() {
     let _turn = common::real_time_turn();
-    let dir = cluster();
+    for release in releases() {
+        begin_with_backups(&release).await;
+    }
+}
+
+async fn begin_with_backups(release: &Release) {
+    let dir = extracted(&release.kept("cluster.tar.gz"));
     for name in ["plain", "gzip", "zstd"] {
         let file = dir.path().join(format!("backups/{name}.snapshot"));
         let backup = verify_file(&file, RouterStateMachine::new(), BackupLimits::default());

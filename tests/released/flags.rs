@@ -7,7 +7,7 @@ use std::collections::BTreeSet;
 use std::fs;
 use std::path::Path;
 
-use crate::told::{kept, recording, run};
+use crate::told::{recording, releases, run};
 
 /// Tried one after the other for what takes a value.
 const VALUES: &[&str] = &["1", "a", "a:1", "1:a:1", "none", "trust", "bash", "2"];
@@ -112,15 +112,20 @@ fn value(before: &str, between: &str, entry: &str) -> Vec<String> {
 
 #[test]
 fn released_commands_flags_and_variables_are_taken() {
-    let file = kept("flags.txt");
-    if recording() {
-        let mut found = BTreeSet::new();
-        explore("", &mut found);
-        let lines: Vec<_> = found.into_iter().map(|line| line + "\n").collect();
-        fs::write(&file, lines.concat()).expect("written");
+    // Most lines are the same in all releases, and each starts the program.
+    let mut lines = BTreeSet::new();
+    for release in releases() {
+        let file = release.kept("flags.txt");
+        if recording() {
+            let mut found = BTreeSet::new();
+            explore("", &mut found);
+            let lines: Vec<_> = found.into_iter().map(|line| line + "\n").collect();
+            fs::write(&file, lines.concat()).expect("written");
+        }
+        let text = fs::read_to_string(&file).expect("it is kept");
+        assert!(text.lines().count() > 100);
+        lines.extend(text.lines().map(str::to_owned));
     }
-    let text = fs::read_to_string(&file).expect("it is kept");
-    let gone: Vec<_> = text.lines().filter(|line| !is_taken(line)).collect();
+    let gone: Vec<_> = lines.into_iter().filter(|line| !is_taken(line)).collect();
     assert!(gone.is_empty(), "not taken any more:\n{}", gone.join("\n"));
-    assert!(text.lines().count() > 100);
 }

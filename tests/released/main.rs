@@ -5,6 +5,7 @@
 
 mod a817cce;
 mod apply;
+mod c6da588;
 #[path = "../common/mod.rs"]
 mod common;
 mod data;
@@ -14,6 +15,11 @@ mod figures;
 mod flags;
 mod program;
 mod proto;
+mod store;
 mod told;
 #[allow(dead_code, reason = "a program of its own, run by `make`")]
 mod write;
+#[allow(dead_code, reason = "a program of its own, run by `make`")]
+mod write_store;
+
+use c6da588::disk;

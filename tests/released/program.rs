@@ -6,7 +6,7 @@ use std::fs;
 use crate::common;
 use crate::common::processes::{Running, Site};
 use crate::figures::{get, scraped, until};
-use crate::told::{self, follow, run};
+use crate::told::{self, Release, follow, releases, run};
 
 /// The figures by name, each with its labels and kind.
 fn figures(text: &str) -> String {
@@ -40,6 +40,10 @@ fn figures(text: &str) -> String {
 #[test]
 fn a_cluster_answers_every_command_as_released() {
     let _turn = common::real_time_turn();
+    releases().for_each(|release| call_a_cluster(&release));
+}
+
+fn call_a_cluster(release: &Release) {
     // The fourth is to be added.
     let site = Site::growing(3, 4);
     let port = scraped(&site, 1);
@@ -101,25 +105,35 @@ fn a_cluster_answers_every_command_as_released() {
         }),
         line => panic!("{line}"),
     };
-    follow("cluster.txt", site.dir.path(), &fill, &mut other);
+    follow(
+        &release.kept("cluster.txt"),
+        site.dir.path(),
+        &fill,
+        &mut other,
+    );
 }
 
 #[test]
 fn commands_without_a_cluster_answer_as_released() {
-    let dir = tempfile::tempdir().expect("a directory");
-    let day = "{\"RenewLease\":{\"service_id\":\"a\"}}\n";
-    fs::write(dir.path().join("day.ndjson"), day).expect("written");
-    follow("alone.txt", dir.path(), &str::to_owned, &mut |line| {
-        panic!("{line}")
-    });
+    for release in releases() {
+        let dir = tempfile::tempdir().expect("a directory");
+        let day = "{\"RenewLease\":{\"service_id\":\"a\"}}\n";
+        fs::write(dir.path().join("day.ndjson"), day).expect("written");
+        follow(
+            &release.kept("alone.txt"),
+            dir.path(),
+            &str::to_owned,
+            &mut |line| panic!("{line}"),
+        );
+    }
 }
 
 /// Each key that a release knew, with a value, and the defaults of the others.
 #[test]
 fn settings_are_taken_as_released() {
     let site = Site::new(3);
-    let every = told::kept("settings.toml");
-    fs::copy(every, site.path("every.toml")).expect("copied");
+    let secret = crate::write_store::secret().expect("a secret");
+    secret.save(site.path("cluster.secret")).expect("written");
     let few = "[node]\nid = 1\ndata_dir = \"data\"\n[peers]\nlist = [{ id = 2, addr = \"127.0.0.1:50062\" }]\n\
                ca = \"certs/peer-ca.pem\"\ncrl = \"certs/peer-ca.crl\"\n\
                cert = \"certs/node-1/peer.pem\"\nkey = \"certs/node-1/peer.key\"\n\
@@ -127,7 +141,16 @@ fn settings_are_taken_as_released() {
                cert = \"certs/node-1/edge.pem\"\nkey = \"certs/node-1/edge.key\"\n";
     fs::write(site.path("few.toml"), few).expect("written");
     let fill = &str::to_owned;
-    follow("settings.txt", site.dir.path(), fill, &mut |line| {
-        panic!("{line}")
-    });
+    for release in releases() {
+        fs::copy(release.kept("settings.toml"), site.path("every.toml")).expect("copied");
+        if release.has("secret.toml") {
+            fs::copy(release.kept("secret.toml"), site.path("secret.toml")).expect("copied");
+        }
+        follow(
+            &release.kept("settings.txt"),
+            site.dir.path(),
+            fill,
+            &mut |line| panic!("{line}"),
+        );
+    }
 }

@@ -1,10 +1,18 @@
 //! Services, methods and messages have what they had as released, under the same numbers.
 
 use std::fs;
+use std::path::Path;
 
 use prost_reflect::{DescriptorPool, FieldDescriptor, MessageDescriptor, MethodDescriptor};
 
-use crate::told::kept;
+use crate::told::releases;
+
+/// The files of descriptors: as a release keeps them, and as they are below `src/proto`.
+const DESCRIPTORS: [(&str, &str); 3] = [
+    ("descriptors.bin", "descriptors.bin"),
+    ("machine.bin", "machine.bin"),
+    ("conveyor_etl.bin", "conveyor_etl/descriptors.bin"),
+];
 
 fn method(of: &MethodDescriptor) -> [String; 4] {
     [
@@ -42,10 +50,22 @@ fn missing_fields(old: &MessageDescriptor, new: &DescriptorPool, missing: &mut V
 
 #[test]
 fn released_calls_and_messages_are_there() {
-    let read =
-        |path| DescriptorPool::decode(&*fs::read(path).expect("a file")).expect("descriptors");
-    let today = concat!(env!("CARGO_MANIFEST_DIR"), "/src/proto/descriptors.bin");
-    let (old, new) = (read(kept("descriptors.bin")), read(today.into()));
+    let today = Path::new(env!("CARGO_MANIFEST_DIR")).join("src/proto");
+    for release in releases() {
+        let (mut old, mut new) = (DescriptorPool::new(), DescriptorPool::new());
+        for (kept, now) in DESCRIPTORS.iter().filter(|(kept, _)| release.has(kept)) {
+            for (pool, path) in [(&mut old, release.kept(kept)), (&mut new, today.join(now))] {
+                let bytes = fs::read(path).expect("a file");
+                pool.decode_file_descriptor_set(&*bytes)
+                    .expect("descriptors");
+            }
+        }
+        assert!(old.services().count() > 0);
+        compare(&old, &new);
+    }
+}
+
+fn compare(old: &DescriptorPool, new: &DescriptorPool) {
     let mut missing = Vec::new();
     for service in old.services() {
         let now = new.get_service_by_name(service.full_name());
@@ -58,7 +78,7 @@ fn released_calls_and_messages_are_there() {
         }
     }
     old.all_messages()
-        .for_each(|message| missing_fields(&message, &new, &mut missing));
+        .for_each(|message| missing_fields(&message, new, &mut missing));
     for old in old.all_enums() {
         let now = new.get_enum_by_name(old.full_name());
         for value in old.values() {

@@ -24,11 +24,32 @@ pub(crate) fn program() -> String {
     std::env::var(RECORD).unwrap_or_else(|_| BINARY.to_owned())
 }
 
-pub(crate) fn kept(name: &str) -> PathBuf {
-    let release = std::env::var("CONVEYOR_RECORD_TO");
-    let release = release.unwrap_or_else(|_| "a817cce".to_owned());
+/// The oldest first.
+const RELEASES: &[&str] = &["a817cce", "c6da588"];
+
+/// The directory of a release.
+pub(crate) struct Release(PathBuf);
+
+impl Release {
+    pub(crate) fn kept(&self, name: &str) -> PathBuf {
+        self.0.join(name)
+    }
+
+    /// Older releases lack the files of later features.
+    pub(crate) fn has(&self, name: &str) -> bool {
+        self.kept(name).exists()
+    }
+}
+
+/// All releases, or the one that is recorded. Each is printed in its turn, so that a failed test names it.
+pub(crate) fn releases() -> impl Iterator<Item = Release> {
+    let names = match std::env::var("CONVEYOR_RECORD_TO") {
+        Ok(name) => vec![name],
+        Err(_) => RELEASES.iter().copied().map(str::to_owned).collect(),
+    };
     let tests = Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/released");
-    tests.join(release).join(name)
+    let names = names.into_iter().inspect(|name| println!("release {name}"));
+    names.map(move |name| Release(tests.join(name)))
 }
 
 pub(crate) fn run<'a>(dir: &Path, args: impl IntoIterator<Item = &'a str>) -> Output {
@@ -40,13 +61,12 @@ pub(crate) fn run<'a>(dir: &Path, args: impl IntoIterator<Item = &'a str>) -> Ou
 /// Makes the calls of a file in `dir`, with arguments as `fill` completes them. Lines that are no calls are for
 /// `other`, which returns what comes of them.
 pub(crate) fn follow(
-    name: &str,
+    path: &Path,
     dir: &Path,
     fill: &dyn Fn(&str) -> String,
     other: &mut dyn FnMut(&str) -> String,
 ) {
-    let path = kept(name);
-    let text = fs::read_to_string(&path).expect("it is kept");
+    let text = fs::read_to_string(path).expect("it is kept");
     let (mut out, mut missing) = (Vec::new(), Vec::new());
     for block in text.trim_end().split("\n\n") {
         let (line, before) = block.split_once('\n').unwrap_or((block, ""));
@@ -85,7 +105,7 @@ pub(crate) fn follow(
     );
 }
 
-/// The one exception: the release's `propose` exited with 0 after a rejection, though its manual said 1.
+/// The one exception: the first release's `propose` exited with 0 after a rejection, though its manual said 1.
 fn corrected(call: &str, answer: &str) -> String {
     match call.starts_with("> propose ") && answer.contains("\n.reason ") {
         true => answer.replacen("exit 0", "exit 1", 1),

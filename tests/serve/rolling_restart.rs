@@ -55,9 +55,11 @@ async fn a_rolling_restart_loses_and_repeats_no_command() {
     Caller::new(&site).leader().await;
     let (told, stopped) = watch::channel(false);
     let commands = tokio::spawn(load(Caller::new(&site), stopped));
-    let upgrade = (1..=3).map(|node| (node, BINARY));
-    let rollback = (1..=3).map(|node| (node, before));
-    for (node, program) in upgrade.chain(rollback.filter(|_| before != BINARY)) {
+    // The feature level rises once all members run the new program, so a rollback has to come before that.
+    let rollback = [(1, BINARY), (2, BINARY), (1, before)];
+    let rollback = rollback.into_iter().filter(|_| before != BINARY);
+    let upgrade = [3, 2, 1].map(|node| (node, BINARY));
+    for (node, program) in rollback.chain(upgrade) {
         for step in [&["snapshot"][..], &["leave", "--wait"]] {
             until(&site, node, step).await;
         }

@@ -17,8 +17,9 @@ const ELSEWHERE: &[&str] = &[
     "tests/grpc/support/failing_nodes.rs",
     "tests/grpc/restore.rs",
     "tests/node/threads/site.rs",
-    // Not a test: it makes what tests read.
+    // Not tests: they make what tests read.
     "tests/released/write.rs",
+    "tests/released/write_store.rs",
 ];
 
 /// Every file of tests that starts nodes and looks at none.

@@ -1,0 +1,88 @@
+//! Three nodes in one program: they form a cluster, and elect another leader when the first one stops.
+//!
+//! In production each node has its own process, with certificates from files and its own data directory.
+
+use std::error::Error;
+use std::net::{SocketAddr, UdpSocket};
+use std::time::{Duration, Instant};
+
+use conveyor_raft::{
+    Cluster, ProposeOptions, RaftConfig, RaftNode, RouterCommand, RouterStateMachine,
+};
+
+const NODES: [u64; 3] = [1, 2, 3];
+const PATIENCE: Duration = Duration::from_secs(60);
+
+#[tokio::main]
+async fn main() -> Result<(), Box<dyn Error>> {
+    let dir = tempfile::tempdir()?;
+    let certs = conveyor_raft::quic::certs::generate("embedded", &NODES, &[])?;
+    let addresses = free_addresses()?;
+
+    let mut nodes = Vec::new();
+    for (node_id, listen) in NODES.into_iter().zip(addresses) {
+        let others = NODES
+            .into_iter()
+            .zip(addresses.map(|address| address.to_string()));
+        let data = dir.path().join(format!("node-{node_id}"));
+        let cluster = Cluster::new(data, certs.credentials(node_id)?, listen, others);
+        let config = RaftConfig {
+            node_id,
+            ..RaftConfig::default()
+        };
+        nodes.push(RaftNode::new(config, RouterStateMachine::new(), cluster).await?);
+    }
+
+    let index = register(&nodes[0], "mask-0").await?;
+    for node in &nodes {
+        // Any node can be read once it has applied the index.
+        let state = node.wait_applied(index, PATIENCE).await?;
+        assert!(state.view.services.contains_key("mask-0"));
+        println!("node {} has it at index {}", node.id(), state.id.index);
+    }
+
+    let leader = nodes[0].wait_for_leader().await?;
+    let stopped = nodes.remove(leader as usize - 1);
+    println!("node {} leads and is stopped", stopped.id());
+    stopped.shutdown().await;
+    let index = register(&nodes[0], "mask-1").await?;
+    for node in &nodes {
+        node.wait_applied(index, PATIENCE).await?;
+    }
+    let digests = [nodes[0].digest().await, nodes[1].digest().await];
+    println!("the others continue: {digests:?}");
+    for node in &nodes {
+        node.shutdown().await;
+    }
+    Ok(())
+}
+
+/// Registers a service through any node, and returns the index of its entry. Registering is idempotent, so it is
+/// repeated if the leader changes meanwhile.
+async fn register(node: &RaftNode, service: &str) -> Result<u64, Box<dyn Error>> {
+    let options = ProposeOptions {
+        forward: true,
+        ..ProposeOptions::default()
+    };
+    let give_up = Instant::now() + PATIENCE;
+    loop {
+        tokio::time::timeout(PATIENCE, node.wait_for_leader()).await??;
+        let command = RouterCommand::register_service(service, "transform", "10.0.1.5:8081");
+        match node.propose_with(command, options).await {
+            Ok(response) => return Ok(response.index),
+            Err(error) if Instant::now() > give_up => return Err(error.into()),
+            Err(_) => tokio::time::sleep(Duration::from_millis(20)).await,
+        }
+    }
+}
+
+/// Free ports. All are held until the last one is found, so that none is returned twice.
+fn free_addresses() -> std::io::Result<[SocketAddr; 3]> {
+    let bind = || UdpSocket::bind("127.0.0.1:0");
+    let held = [bind()?, bind()?, bind()?];
+    Ok([
+        held[0].local_addr()?,
+        held[1].local_addr()?,
+        held[2].local_addr()?,
+    ])
+}

@@ -1,0 +1,43 @@
+//! A store that a release wrote continues, and a secret gives the certificates that it gave.
+
+use std::fs;
+
+use conveyor_raft::ReadConsistency;
+use redb::ReadableTable;
+
+use crate::common;
+use crate::data::extracted;
+use crate::told::releases;
+use crate::write_store::{COMMANDS, derived, put, start};
+
+#[test]
+fn a_secret_gives_the_released_cluster_id_and_cas() {
+    for release in releases().filter(|release| release.has("derived.txt")) {
+        let before = fs::read_to_string(release.kept("derived.txt")).expect("it is kept");
+        assert_eq!(derived().expect("the secret is taken"), before);
+    }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_released_store_goes_on_with_its_state_and_sessions() {
+    let _turn = common::real_time_turn();
+    for release in releases().filter(|release| release.has("store.tar.gz")) {
+        let dir = extracted(&release.kept("store.tar.gz"));
+        let session = fs::read_to_string(dir.path().join("session")).expect("it is there");
+        let session = session.parse().expect("a number");
+        let node = common::rest::watched(start(dir.path()).await.expect("it opens"));
+        let state = node.read(ReadConsistency::Linearizable).await;
+        let state = state.expect("it leads");
+        for seq in 1..=COMMANDS {
+            let value = state.view.get(format!("key-{seq}").as_bytes());
+            let value = value.expect("it is read").expect("the key is there");
+            assert_eq!(value.value(), format!("value-{seq}").as_bytes());
+        }
+        // A command that was applied a second time would find its key.
+        for seq in [1, COMMANDS / 2, COMMANDS, COMMANDS + 1] {
+            assert!(put(&node, session, seq).await.expect("an answer"), "{seq}");
+        }
+        drop(state);
+        node.shutdown().await;
+    }
+}
