@@ -14,7 +14,10 @@ groups:
           description: Check that a majority of the nodes is running and that they reach each other over UDP.
       - alert: ConveyorRaftNodeDown
         # A failed replica ends its process within seconds, mostly before a scrape.
-        expr: last_over_time(conveyor_raft_term[15m]) unless conveyor_raft_term
+        # A restarted pod has a new address, and so new series: nodes are compared without `instance` and `pod`.
+        expr: >-
+          max by (job, namespace, cluster, node) (last_over_time(conveyor_raft_term[15m]))
+          unless on (job, namespace, cluster, node) conveyor_raft_term
         for: 1m
         labels:
           severity: page

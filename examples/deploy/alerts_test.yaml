@@ -37,6 +37,20 @@ tests:
             exp_annotations:
               summary: Node 1 no longer reports metrics.
               description: Its log has the reason if its replica has failed. The cluster tolerates one failure less.
+  - name: a pod returns at a new address, and a node of the same id in another namespace does not
+    interval: 15s
+    input_series:
+      - {series: 'conveyor_raft_term{node="1",namespace="shop",instance="10.0.0.1:9090"}', values: 3x8 stale}
+      - {series: 'conveyor_raft_term{node="1",namespace="shop",instance="10.0.0.7:9090"}', values: _x10 3x30}
+      - {series: 'conveyor_raft_term{node="1",namespace="bank",instance="10.0.0.2:9090"}', values: 3x8 stale}
+    alert_rule_test:
+      - eval_time: 6m
+        alertname: ConveyorRaftNodeDown
+        exp_alerts:
+          - exp_labels: {severity: page, node: "1", namespace: bank}
+            exp_annotations:
+              summary: Node 1 no longer reports metrics.
+              description: Its log has the reason if its replica has failed. The cluster tolerates one failure less.
   - name: one follower is far behind, and a first internal error occurs
     interval: 15s
     input_series:

@@ -6,6 +6,10 @@
 #
 # Port 50051 is plain text, as the operator's probes and the sidecars require: restrict it by a network policy, which
 # must allow UDP on port 50052 between the pods.
+#
+# The definitions in the operator's deploy/crds have the kind EtlRouterCluster only. Install those that
+# `conveyor-etl-operator --crd` prints instead, and allow `conveyorclusters` in the operator's role. Kubernetes 1.34
+# accepts the definitions of Source, Transform and Sink only after their field `config` has been given `type: object`.
 apiVersion: conveyor.etl/v1
 kind: ConveyorCluster
 metadata:
@@ -18,9 +22,12 @@ spec:
   storage:
     storageClass: standard
     size: 10Gi
+  # Keep to one entry. The operator writes several in random order, and each change of order restarts all pods. Put
+  # other settings into an image of your own. For Conveyor's `backup` commands, through
+  # `kubectl port-forward shop-0 9090:9091`, that is:
+  #   FROM conveyor-raft:0.1.0-root
+  #   ENV CONVEYOR_RAFT__BACKUP__PLAINTEXT_LISTEN=127.0.0.1:9091
   env:
     # The output of `conveyor-raft certs secret`. The operator passes literal values only: restrict who may read this
     # resource, its stateful set and its pods.
     CONVEYOR_RAFT_SECRET: ""
-    # For Conveyor's `backup` commands, through `kubectl port-forward shop-0 9090:9091`.
-    CONVEYOR_RAFT__BACKUP__PLAINTEXT_LISTEN: 127.0.0.1:9091

@@ -6,6 +6,7 @@ use std::path::Path;
 use std::process::{Command, Stdio};
 use std::time::{Duration, Instant};
 
+use conveyor_raft::quic::Secret;
 use rustix::process::{Pid, Signal, kill_process};
 use serde::Deserialize;
 use serde_json::{Value, json};
@@ -344,6 +345,8 @@ fn a_pod_needs_no_arguments_and_names_missing_variables() {
 fn the_variables_for_conveyors_operator_are_settings() {
     let given = yaml("conveyor-cluster.yaml")[0]["spec"]["env"].take();
     let given = given.as_object().expect("variables").iter();
+    // The operator writes several in random order, and each change of order restarts the pods.
+    assert_eq!(given.len(), 1);
     let output = Command::new(BINARY)
         .args(["config", "check", "-c"])
         .arg(Site::new(1).config(1))
@@ -352,6 +355,51 @@ fn the_variables_for_conveyors_operator_are_settings() {
         .output()
         .expect("runs");
     assert!(output.status.success(), "{}", stderr(&output));
+}
+
+#[test]
+fn the_nodes_of_the_compose_file_have_valid_settings_and_their_own_ports() {
+    let mut compose: serde_yaml_ng::Value =
+        serde_yaml_ng::from_str(&file("compose.yaml")).expect("YAML");
+    compose.apply_merge().expect("valid merge keys");
+    let compose = serde_json::to_value(compose).expect("JSON");
+    let secret = Secret::generate().expect("a secret").expose();
+    for node in 1..=3 {
+        let (dir, service) = (
+            common::bed::folder(),
+            &compose["services"][format!("node-{node}")],
+        );
+        let volume = dir.path().to_str().expect("UTF-8");
+        let given = service["environment"]
+            .as_object()
+            .expect("variables")
+            .iter();
+        let given = given.map(|(name, value)| {
+            let value = value.as_str().expect("text");
+            (name, value.replace("/var/lib/conveyor-raft", volume))
+        });
+        let output = Command::new(BINARY)
+            .args(["config", "check"])
+            .envs(given)
+            .env("CONVEYOR_RAFT_SECRET", &secret)
+            .env("CONVEYOR_RAFT__WAL__ALLOW_UNSUPPORTED_FS", "true")
+            .output()
+            .expect("runs");
+        assert!(output.status.success(), "{}", stderr(&output));
+        let said = String::from_utf8_lossy(&output.stdout);
+        let published = service["ports"][0].as_str().expect("a port");
+        let published = published.split(':').nth(1).expect("the host's port");
+        for line in [
+            format!("[node] id = {node} "),
+            format!("[edge] advertise = \"https://localhost:{published}\""),
+        ] {
+            assert!(said.contains(&line), "{line} in {said}");
+        }
+        assert_eq!(
+            service["volumes"],
+            json!([format!("node-{node}:/var/lib/conveyor-raft")])
+        );
+    }
 }
 
 /// The instructions of the image, with lines that go on put together.
@@ -440,9 +488,21 @@ fn the_image_is_built_with_the_minimum_compiler_from_committed_files() {
     assert_eq!(image[0].1, from);
     // Build output and private keys are not part of it.
     let ignored = file("Dockerfile.dockerignore");
-    for name in ["target", ".git", "certs"] {
-        assert!(ignored.lines().any(|line| line == name), "{name}");
-    }
+    let at = |name: &str| ignored.lines().position(|line| line == name).expect(name);
+    // The last pattern that matches decides.
+    let source = at("!src/quic/certs");
+    assert!(
+        ["target", ".git", "**/*certs"]
+            .map(at)
+            .iter()
+            .all(|it| *it < source)
+    );
+    assert!(
+        ["**/*.key", "**/*.secret"]
+            .map(at)
+            .iter()
+            .all(|it| *it > source)
+    );
 }
 
 /// The first of the ports that three nodes take, each two and ten behind the one before; all are free now.
