@@ -16,6 +16,9 @@ use super::{
 };
 use crate::types::{HardState, LogId, Micros, NodeId, ReplicaId};
 
+/// The advice of a node that knows that it was removed.
+pub(crate) const REMOVED: &str = "this node was removed from its cluster: stop it; to add it again, start it with an empty data directory";
+
 /// The term of entry 1. The founder's first campaign is for the next term.
 const BOOTSTRAP_TERM: u64 = 1;
 
@@ -176,9 +179,7 @@ impl RaftCore {
     }
 
     pub(super) fn advise_removed(&mut self, out: &mut Vec<Output>) {
-        let text = "this node was removed from its cluster: stop it; to add it again, start it with an \
-                    empty data directory";
-        self.advise(text.to_owned(), out);
+        self.advise(REMOVED.to_owned(), out);
     }
 
     pub(super) fn advise(&mut self, text: String, out: &mut Vec<Output>) {

@@ -124,6 +124,8 @@ use crate::types::{
     HardState, Incarnation, LogId, LogIndex, Micros, NodeId, ReplicaId, Term, TermRuns, WriteId,
 };
 use bootstrap::Bootstrap;
+#[cfg(feature = "grpc")]
+pub(crate) use bootstrap::REMOVED;
 use digests::Digests;
 use election::Campaign;
 pub(crate) use features::{FEATURES, is_beyond};

@@ -21,6 +21,7 @@ use tonic_health::pb::health_server::{Health, HealthServer};
 use tonic_health::pb::{HealthCheckRequest, HealthCheckResponse};
 
 use super::trust::Trust;
+use crate::core::REMOVED;
 use crate::node::{NodeStatus, RaftNode};
 use crate::state_machine::StateMachine;
 
@@ -229,6 +230,7 @@ impl Probe {
         let mut own = peer.map(|(_, end)| *end).into_iter().chain(edge);
         let unready = first(&[
             (status.stopping || status.leaving, SHUTTING_DOWN),
+            (status.advice.as_deref() == Some(REMOVED), REMOVED),
             (
                 stopped,
                 "the state machine has stopped at a command: see the status",

@@ -383,6 +383,8 @@ impl EdgeBuilder {
         let backup = self.options.backup.clone().map(backup).transpose()?;
         if let Some(server) = backup.clone().map(BackupServer::new) {
             routes = routes.add_service(server.max_decoding_message_size(limits.max_message_bytes));
+        } else {
+            routes = routes.add_service(tonic_errors::NoBackups);
         }
         let cluster = ClusterServer::new(ClusterService {
             node: node.clone(),

@@ -35,7 +35,9 @@ const ALPN: &[u8] = b"h2";
 #[derive(Debug, thiserror::Error)]
 pub enum EdgeTlsError {
     /// A file cannot be read.
-    #[error("cannot read {path}: {source}; make certificates with `conveyor-raft certs init`")]
+    #[error(
+        "cannot read {path}: {source}; make certificates with `conveyor-raft certs init`, or with `certs client` or `certs add` from a secret"
+    )]
     Read {
         /// Which file.
         path: PathBuf,

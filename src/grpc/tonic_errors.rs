@@ -1,11 +1,18 @@
 //! Adds typed details to errors that tonic returns before or while a service reads the request.
 
+use std::convert::Infallible;
+use std::future::{Ready, ready};
+use std::task::{Context, Poll};
+
 use tonic::body::Body;
-use tonic::codegen::http::Response;
+use tonic::codegen::http::{Request, Response};
+use tonic::server::NamedService;
 use tonic::{Code, Status};
+use tower::Service;
 use tower::util::MapResponseLayer;
 
 use super::status::{invalid, unsupported};
+use crate::proto::backup_server;
 
 /// Prefixes of tonic's INTERNAL errors for malformed requests.
 const MALFORMED: [&str; 3] = [
@@ -50,6 +57,30 @@ pub(super) fn with_details(status: Status) -> Status {
     // Such as the supported compressions.
     *typed.metadata_mut() = status.metadata().clone();
     typed
+}
+
+/// Stands in for the service `Backup` of a node without a directory for backups, so that its refusal names the cure.
+#[derive(Clone)]
+pub(super) struct NoBackups;
+
+impl NamedService for NoBackups {
+    const NAME: &str = backup_server::SERVICE_NAME;
+}
+
+impl Service<Request<Body>> for NoBackups {
+    type Response = Response<Body>;
+    type Error = Infallible;
+    type Future = Ready<Result<Response<Body>, Infallible>>;
+
+    fn poll_ready(&mut self, _: &mut Context<'_>) -> Poll<Result<(), Infallible>> {
+        Poll::Ready(Ok(()))
+    }
+
+    fn call(&mut self, _: Request<Body>) -> Self::Future {
+        let why = "this node has no directory for backups: set [backup] dir (in a program, EdgeOptions::backup) and \
+                   restart it, or ask a node that has one";
+        ready(Ok(unsupported(why).into_http()))
+    }
 }
 
 #[cfg(test)]

@@ -120,7 +120,10 @@ fn recover(site: &Site) {
     let old_certs = old_certs.to_str().expect("UTF-8");
     let same = [&args[..5], &[old_certs, "--yes"]].concat();
     let said = refused(&same);
-    assert!(said.contains("certs init"), "{said}");
+    assert!(
+        said.contains("certs init") && said.contains("certs add --cluster"),
+        "{said}"
+    );
     assert!(!new.exists(), "nothing was made");
     let made = runs(&[&args[..], &["--yes", "--json"]].concat());
     let made: serde_json::Value = serde_json::from_str(&made).expect("JSON");

@@ -541,3 +541,33 @@ async fn the_configuration_follows_nodes_that_have_moved() {
     });
     drop(nodes);
 }
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_removed_node_says_so_and_its_series_go() {
+    let _turn = common::real_time_turn();
+    let site = Site::new(2);
+    let port = scraped(&site, 1);
+    let _nodes = [1, 2].map(|node| site.start(node));
+    let at = |node| Operator {
+        site: &site,
+        nodes: vec![node],
+    };
+    let has_series = |wanted: bool| {
+        let (_, figures) = get(port, "GET /metrics")?;
+        assert!(figures.contains("conveyor_raft_term{"), "{figures}");
+        (figures.contains("peer=\"2\"") == wanted).then_some(())
+    };
+    at(1).wait_for_voters(&[1, 2]);
+    until("series of node 2", || has_series(true));
+    let said = at(1).refused(&["backup", "create", "nightly"]);
+    assert!(said.contains("set [backup] dir"), "{said}");
+
+    at(1).transfer(1);
+    at(1).remove(2);
+    until("no series of node 2", || has_series(false));
+    until("the reason of node 2", || {
+        let said = stderr(&at(2).program(&["health"]));
+        said.contains("not ready: this node was removed")
+            .then_some(())
+    });
+}

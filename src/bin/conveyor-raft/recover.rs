@@ -29,6 +29,7 @@ const QUESTION: &str = "Is a majority of the old cluster lost for good? Type yes
 #[command(after_help = "Examples:\n  \
         conveyor-raft recover /var/lib/conveyor-raft --dry-run\n  \
         conveyor-raft certs init --dir new-certs --cluster shop-2 --node 1 --node 2 --node 3\n  \
+        conveyor-raft certs add --dir new-certs --cluster shop-2 --node 1 --secret-file secret   # instead, with a secret\n  \
         conveyor-raft recover /var/lib/conveyor-raft --into /var/lib/conveyor-raft-2 \
         --certs new-certs\n\
         All steps: docs/operations.md")]
@@ -40,7 +41,8 @@ pub(crate) struct RecoverArgs {
     #[arg(long, value_name = "NEWDIR", required_unless_present = "dry_run")]
     into: Option<PathBuf>,
 
-    /// Certificates of the new cluster, as written by `certs init`: node-N/, peer-ca.pem, peer-ca.crl
+    /// Certificates of the new cluster, as written by `certs init`, or by `certs add` from a secret: node-N/,
+    /// peer-ca.pem, peer-ca.crl
     #[arg(long, required_unless_present = "dry_run")]
     certs: Option<PathBuf>,
 

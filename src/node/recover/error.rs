@@ -33,7 +33,8 @@ pub enum RecoverError {
     /// The new cluster has the ID of the old one.
     #[error(
         "the new cluster has the ID of the old one, {0}, so that old members could connect to it: make \
-         new certificates with `conveyor-raft certs init`"
+         new certificates with `conveyor-raft certs init`, or, if the cluster uses a secret, with `conveyor-raft certs \
+         add --cluster NEW-NAME --secret-file FILE --node ID`: there the name alone decides the ID"
     )]
     SameCluster(ClusterId),
     /// Node IDs start at 1.

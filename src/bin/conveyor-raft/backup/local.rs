@@ -39,6 +39,7 @@ pub(super) struct FileArgs {
 #[derive(Debug, Args)]
 #[command(after_help = "Examples:\n  \
         conveyor-raft certs init --dir new-certs --cluster shop-2 --node 1 --node 2 --node 3\n  \
+        conveyor-raft certs add --dir new-certs --cluster shop-2 --node 1 --secret-file secret   # instead, with a secret\n  \
         conveyor-raft backup restore nightly-1.snapshot --data-dir /var/lib/conveyor-raft \
         --certs new-certs --node 1 --address 10.0.0.1:50052 \
         --client-endpoint https://10.0.0.1:50051\n\
@@ -51,7 +52,8 @@ pub(super) struct RestoreArgs {
     #[arg(long, value_name = "DIR")]
     data_dir: PathBuf,
 
-    /// Certificates of the new cluster, as written by `certs init`: node-N/, peer-ca.pem, peer-ca.crl
+    /// Certificates of the new cluster, as written by `certs init`, or by `certs add` from a secret: node-N/,
+    /// peer-ca.pem, peer-ca.crl
     #[arg(long)]
     certs: PathBuf,
 

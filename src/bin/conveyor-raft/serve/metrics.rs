@@ -136,7 +136,7 @@ async fn accept(
                 async move {
                     let render = async || {
                         update_state_metrics(node).await;
-                        recorder.render()
+                        without_former_peers(recorder.render(), node)
                     };
                     let path = request.uri().path();
                     Ok::<_, Infallible>(answer(request.method(), path, render, health).await)
@@ -152,6 +152,25 @@ async fn accept(
             drop(permit);
         });
     }
+}
+
+/// Leaves out the series of nodes that are neither members nor waiting, since the recorder cannot remove a series.
+fn without_former_peers(text: String, node: &RaftNode) -> String {
+    let Some((_, members)) = node.membership() else {
+        return text;
+    };
+    let waiting = node.waiting_nodes();
+    let is_peer =
+        |id| members.member(id).is_some() || waiting.iter().any(|it| it.replica.node == id);
+    let lines = text.split_inclusive('\n').filter(|line| {
+        let label = line
+            .split_once(",peer=\"")
+            .and_then(|(_, rest)| rest.split_once('"'));
+        label
+            .and_then(|(id, _)| id.parse().ok())
+            .is_none_or(is_peer)
+    });
+    lines.collect()
 }
 
 /// Updates the gauges that are computed on request only.
