@@ -115,6 +115,8 @@ const DATA_STREAMS: u32 = 2;
 pub(super) struct Tuning {
     pub(super) idle_timeout: Duration,
     pub(super) mtu: u16,
+    /// Whether the path is known to be the loopback interface, whose MTU one probe confirms.
+    pub(super) loopback: bool,
 }
 
 /// quinn's settings for one side of a connection.
@@ -135,6 +137,11 @@ pub(super) fn transport_config(side: Side, tuning: Tuning) -> TransportConfig {
     config.congestion_controller_factory(Arc::new(congestion));
     let mut discovery = MtuDiscoveryConfig::default();
     discovery.upper_bound(tuning.mtu);
+    if tuning.loopback {
+        // With a least step of more than half the range, quinn probes only the upper bound. A search would send a dozen
+        // probes full of padding, which the receiver parses byte by byte: a second's work in a debug build.
+        discovery.minimum_change(LOOPBACK_MTU / 3 * 2);
+    }
     config.mtu_discovery_config(Some(discovery));
     let (streams, stream, connection, send) = match side {
         Side::Dial(class) => {

@@ -457,6 +457,7 @@ pub(super) fn tuning(options: &TransportOptions) -> Tuning {
             .idle_timeout
             .clamp(IDLE_TIMEOUT_MIN, IDLE_TIMEOUT_MAX),
         mtu: options.mtu(),
+        loopback: options.mtu.is_none() && options.listen.ip().is_loopback(),
     }
 }
 
