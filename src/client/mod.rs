@@ -31,6 +31,8 @@
 //! # }
 //! ```
 //!
+//! For a cluster of your own state machine, use [`Client::propose_to`] and [`Client::query`].
+//!
 //! # Retries
 //! | call | retried |
 //! |---|---|
@@ -47,6 +49,7 @@ mod error;
 #[cfg(test)]
 mod interleavings;
 mod leader;
+mod machine;
 mod nodes;
 mod numbers;
 mod pages;

@@ -81,7 +81,11 @@ impl Client {
     }
 
     /// Gives up the connection if the node refuses such calls. Returns whether the call certainly had no effect.
-    async fn went_elsewhere(&self, connection: &Arc<Connection>, status: &Status) -> bool {
+    pub(super) async fn went_elsewhere(
+        &self,
+        connection: &Arc<Connection>,
+        status: &Status,
+    ) -> bool {
         let leader = &self.inner.leader;
         if let Some(hint) = detail::<NotLeader>(status) {
             let endpoint = &hint.leader_endpoint;

@@ -91,6 +91,8 @@ pub use options::{EdgeError, EdgeLimits, EdgeOptions, EdgeSecurity};
 #[cfg(feature = "grpc")]
 pub use serve::{Edge, EdgeBuilder, serve};
 pub use tls::{EdgeFiles, EdgeIdentity, EdgeReload, EdgeTlsError};
+/// tonic's error of a call and its code, so that a program needs no dependency on tonic to return or to read one.
+pub use tonic::{Code, Status};
 
 /// The method that client and server encode without prost.
 pub(crate) const PROPOSE_STREAM: &str = "/conveyor.raft.v1.Router/ProposeStream";

@@ -6,15 +6,16 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use conveyor_raft::backup::{BackupLimits, verify_file};
+use conveyor_raft::client::{Client, ClientError, ClientOptions};
 use conveyor_raft::grpc::{
-    BackupOptions, Edge, EdgeBuilder, EdgeOptions, EdgeSecurity, Role, UnixSocket, connect,
+    BackupOptions, Code, Edge, EdgeBuilder, EdgeOptions, EdgeSecurity, Role, Status, UnixSocket,
+    connect,
 };
 use conveyor_raft::proto::machine_client::MachineClient;
 use conveyor_raft::proto::{Consistency, MachineProposeRequest, MachineReadRequest, ReadOptions};
 use conveyor_raft::state_machine::{ApplyContext, CommandError, Frozen, RestoreError};
-use conveyor_raft::{NodeId, RaftNode, StateMachine};
+use conveyor_raft::{NodeId, RaftNode, ReadConsistency, StateMachine};
 use tokio::net::TcpListener;
-use tonic::{Code, Status};
 
 use crate::common::bed::{Places, config, leader, patient};
 use crate::common::processes::{BINARY, PATIENCE, stderr, stdout};
@@ -205,6 +206,7 @@ async fn program(edge: &Edge, args: &[&str], words: &str) {
             .arg(format!("--endpoint={}", edge.address()));
         let output = program.output().await.expect("runs");
         if output.status.success() && stdout(&output).contains(words) {
+            assert!(!stdout(&output).contains("sidecars"), "{}", stdout(&output));
             return;
         }
         assert!(
@@ -261,6 +263,39 @@ async fn the_commands_for_operators_work_against_any_state_machine() {
         edge.shutdown().await;
     }
     for node in nodes {
+        node.shutdown().await;
+    }
+}
+
+#[tokio::test]
+async fn the_rust_client_finds_the_leader_and_returns_the_errors_of_the_machine() {
+    let _turn = waiting_turn();
+    let (places, dir) = (Places::new(3), tempfile::tempdir().expect("directory"));
+    let (mut nodes, mut edges) = (Vec::new(), Vec::new());
+    for id in 1..=3 {
+        let (node, edge) = start(&places, dir.path(), id).await;
+        nodes.push(node);
+        edges.push(edge);
+    }
+    let led = leader(&nodes).await;
+    let follower = edges[led.id() as usize % 3].address().to_string();
+    let mut options = ClientOptions::new([follower], None);
+    options.deadline = PATIENCE;
+    let client = Client::new(options).expect("a client");
+    assert_eq!(client.propose_to::<Highest>(&7).await.expect("applied"), 7);
+    let invalid = client.propose_bytes([1, 2]).await;
+    assert!(matches!(invalid, Err(ClientError::Invalid { field, .. }) if field == "command"));
+
+    led.shutdown().await;
+    let response = client.propose_bytes([3]).await;
+    assert_eq!(response.expect("applied by the next leader"), Some(vec![7]));
+    let read = client.query("highest", ReadConsistency::Linearizable).await;
+    assert_eq!(read.expect("read").answer, [7]);
+    let unknown = client.query("lowest", ReadConsistency::Local).await;
+    assert!(matches!(unknown, Err(ClientError::Refused(it)) if it.code() == Code::NotFound));
+    drop(client);
+    for (edge, node) in edges.into_iter().zip(nodes) {
+        edge.shutdown().await;
         node.shutdown().await;
     }
 }

@@ -188,13 +188,20 @@ fn show(snapshot: &SnapshotMetadata) {
     say!("  log time    {}", output::time(snapshot.timestamp));
     say!("  digest      {}", snapshot.digest);
     say!("  cluster     {}", snapshot.cluster_id);
-    say!("  sidecars    {}", count(snapshot.sidecar_count));
-    say!("  groups      {}", count(snapshot.group_count));
+    show_count("sidecars", snapshot.sidecar_count);
+    show_count("groups", snapshot.group_count);
     say!(
         "  format      {}, feature level {}",
         snapshot.state_format,
         snapshot.feature_level
     );
+}
+
+/// Only the router's records are counted. A line with 0 would make the state of any other machine look empty.
+fn show_count(records: &str, number: u64) {
+    if number > 0 {
+        say!("  {records:<11} {}", count(number));
+    }
 }
 
 async fn list(args: ClientArgs) -> Result<(), Failure> {
@@ -266,8 +273,8 @@ async fn restore_node(args: ClientArgs, request: RestoreSnapshotRequest) -> Resu
     let done = answer(backup.restore_snapshot(request).await)?;
     client.print(&done, |done| {
         done.snapshot.iter().for_each(show);
-        say!("  services    {}", count(done.service_count));
-        say!("  pipelines   {}", count(done.pipeline_count));
+        show_count("services", done.service_count);
+        show_count("pipelines", done.pipeline_count);
         match done.restored {
             true => say!(
                 "Restored. The node restarts as the first member, incarnation {}; then add other nodes \
