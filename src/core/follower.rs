@@ -190,7 +190,7 @@ impl RaftCore {
             seq: heartbeat.seq,
             sent_at: heartbeat.sent_at,
             read_id: heartbeat.read_id,
-            applied: self.applied,
+            applied: self.applied_for_leader(),
             digest_index,
             digest,
             election_timeout_min_ms: (self.settings.election_timeout_min / 1000) as u32,

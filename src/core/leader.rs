@@ -150,6 +150,7 @@ impl RaftCore {
             if !peer.record_state(reply.state) {
                 return;
             }
+            peer.applied = Some((reply.applied, reply.state));
             peer.read_round = peer.read_round.max(reply.read_id.min(round));
             peer.lease_until = peer.lease_until.max(lease_until);
             self.confirm_reads(out);

@@ -40,11 +40,12 @@ impl RaftCore {
     /// Appends the next configuration, if the current one is at index `expected`.
     pub(super) fn change(
         &mut self,
+        now: Micros,
         expected: Option<LogIndex>,
         changes: &[Change],
         out: &mut Vec<Output>,
     ) {
-        match self.next_configuration(expected, changes) {
+        match self.next_configuration(now, expected, changes) {
             Ok(next) => self.append_configuration(next, out),
             Err(why) => out.push(Output::Event(Event::ChangeRefused { why })),
         }
@@ -52,6 +53,7 @@ impl RaftCore {
 
     fn next_configuration(
         &self,
+        now: Micros,
         expected: Option<LogIndex>,
         changes: &[Change],
     ) -> Result<Configuration, ChangeError> {
@@ -68,7 +70,10 @@ impl RaftCore {
         if !self.may_change() {
             return Err(ChangeError::Busy);
         }
-        if let Some(why) = changes.iter().find_map(|change| self.skip_refusal(change)) {
+        if let Some(why) = changes
+            .iter()
+            .find_map(|change| self.skip_refusal(now, change))
+        {
             return Err(ChangeError::Invalid(why));
         }
         let next = current.after(changes).map_err(ChangeError::Invalid)?;

@@ -161,7 +161,7 @@ pub struct HeartbeatReply {
     pub sent_at: Micros,
     /// `read_id` of the heartbeat.
     pub read_id: u64,
-    /// The follower's applied index.
+    /// The follower's applied index. If its state machine has stopped at an entry, the index before that one.
     pub applied: LogIndex,
     /// Index of the follower's newest state digest; 0 if none.
     pub digest_index: LogIndex,

@@ -331,7 +331,7 @@ impl RaftCore {
             Input::Durable { id } => self.on_durable(now, id, out),
             Input::Read { id } => self.read(id, out),
             Input::HandOver { to } => self.begin_transfer(now, to, out),
-            Input::Change { expected, changes } => self.change(expected, &changes, out),
+            Input::Change { expected, changes } => self.change(now, expected, &changes, out),
             Input::DiskStalls(stalls) => {
                 self.disk_stalls = stalls;
                 self.step_down_if_disk_stalls(now, out);

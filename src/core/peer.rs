@@ -58,6 +58,8 @@ pub(super) struct Peer {
     pub(super) last_contact: Micros,
     /// Its state as of the last reply in this term.
     pub(super) state: Option<ReplicaState>,
+    /// Its applied index, and its state at that time, from the last answer to a heartbeat in this term.
+    pub(super) applied: Option<(LogIndex, ReplicaState)>,
     /// Since when it has lacked entries and answered only heartbeats (hazard B12).
     pub(super) unanswered_since: Option<Micros>,
     /// Snapshot offers since it last accepted entries.
@@ -86,6 +88,7 @@ impl Default for Peer {
             catch_up_began: 0,
             last_contact: 0,
             state: None,
+            applied: None,
             unanswered_since: None,
             snapshot_offers: 0,
         }
@@ -138,6 +141,7 @@ impl Peer {
         self.match_index = 0;
         self.last_contact = now;
         self.state = None;
+        self.applied = None;
         self.unanswered_since = None;
         self.snapshot_offers = 0;
         self.refused = false;

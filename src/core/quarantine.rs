@@ -12,6 +12,9 @@ use crate::types::{LogIndex, Micros};
 /// Additional election timeouts before it campaigns.
 const PATIENCE: Micros = 4;
 
+/// The feature level from which on every member tells where it has stopped. Earlier releases tell some index before.
+const TELLS_STOP: u32 = 2;
+
 impl RaftCore {
     pub(super) fn quarantine(&mut self, now: Micros, index: LogIndex) {
         self.quarantined = Some(index);
@@ -59,16 +62,38 @@ impl RaftCore {
         self.commit.min(first)
     }
 
-    /// Why an entry must not be skipped, if so. If a majority has applied it, skipping it would make those
-    /// replicas diverge.
-    pub(super) fn skip_refusal(&self, change: &Change) -> Option<&'static str> {
+    /// The applied index for answers to heartbeats. A state machine that stops has undone the earlier entries of its
+    /// batch too, so its true index would not tell the leader where it stopped.
+    pub(super) fn applied_for_leader(&self) -> LogIndex {
+        let before_stop = self.quarantined.map_or(0, |index| index.saturating_sub(1));
+        self.applied.max(before_stop)
+    }
+
+    /// Why an entry must not be skipped, if so. A replica that has applied it would diverge.
+    pub(super) fn skip_refusal(&self, now: Micros, change: &Change) -> Option<&'static str> {
         let Change::Skip(index) = change else {
             return None;
         };
         if self.quarantined != Some(*index) {
             return Some("the leader's state machine has not stopped at that entry");
         }
-        let quorum = self.is_quorum_with(|peer| peer.state == Some(ReplicaState::Quarantined));
+        let mut reachable = self
+            .others
+            .iter()
+            .filter_map(|who| self.active_peer(now, *who));
+        if reachable.any(|peer| peer.applied.is_some_and(|(applied, _)| applied >= *index)) {
+            return Some(
+                "a member has applied that entry, so the others can too: mend them, or remove that member first",
+            );
+        }
+        let exact = self.feature_level() >= TELLS_STOP;
+        let quorum = self.is_quorum_with(|peer| match peer.applied {
+            Some((applied, ReplicaState::Quarantined)) if exact => {
+                applied == index.saturating_sub(1)
+            }
+            Some((applied, ReplicaState::Quarantined)) => applied < *index,
+            _ => false,
+        });
         (!quorum).then_some("no majority is known to have stopped at it; try again in a moment")
     }
 }

@@ -18,8 +18,12 @@ fn stopped() -> Script {
 
 impl Script {
     fn is(&mut self, node: NodeId, state: ReplicaState) {
+        self.has_applied(node, state, 1);
+    }
+
+    fn has_applied(&mut self, node: NodeId, state: ReplicaState, applied: u64) {
         let mut reply = beat_reply(node, self.core.term(), 7);
-        reply.state = state;
+        (reply.state, reply.applied) = (state, applied);
         self.tell(node, Message::HeartbeatReply(reply));
     }
 
@@ -65,6 +69,41 @@ fn g2_an_entry_is_skipped_only_if_a_majority_stopped_at_it() {
     one.is(2, ReplicaState::Quarantined);
     assert!(matches!(one.skip(3), Some(ChangeError::Invalid(_))));
     assert_eq!(one.skip(2), None);
+}
+
+#[test]
+fn members_that_stopped_at_an_earlier_entry_count_only_while_older_releases_may_be_among_them() {
+    for (level, counts) in [(1, true), (2, false)] {
+        let mut one = stopped();
+        let (_, configuration) = one.core.configurations.last_mut().expect("one");
+        std::sync::Arc::make_mut(configuration).feature_level = level;
+        one.has_applied(2, ReplicaState::Quarantined, 0);
+        let refusal = one.core.skip_refusal(one.now, &Change::Skip(2));
+        assert_eq!(refusal.is_none(), counts, "level {level}");
+    }
+}
+
+#[test]
+fn an_entry_that_a_reachable_member_has_applied_is_not_skipped() {
+    for state in [ReplicaState::Member, ReplicaState::Quarantined] {
+        let mut one = stopped();
+        one.is(2, ReplicaState::Quarantined);
+        one.has_applied(3, state, 2);
+        let refusal = |now| one.core.skip_refusal(now, &Change::Skip(2));
+        assert!(refusal(one.now).is_some_and(|why| why.contains("has applied")));
+        assert_eq!(refusal(one.now + T_MAX), None, "it is silent");
+    }
+}
+
+#[test]
+fn a_stopped_follower_reports_the_entry_before_its_stop() {
+    let mut three = Script::new(3, 3, &[1, 2], 2);
+    three.feed(Input::Quarantine { index: 2 });
+    three.tell(1, Message::Heartbeat(heartbeat(3, 0)));
+    let mut sent = three.sends().into_iter();
+    assert!(
+        sent.any(|(_, sent, _)| matches!(sent, Message::HeartbeatReply(it) if it.applied == 1))
+    );
 }
 
 #[test]

@@ -250,10 +250,10 @@ fn g2_a_skip_needs_a_quorum_that_has_stopped() {
         one.feed(Input::Quarantine { index: 2 });
         for &node in answering {
             let mut reply = beat_reply(node, TERM, 7);
-            reply.state = ReplicaState::Quarantined;
+            (reply.state, reply.applied) = (ReplicaState::Quarantined, 1);
             one.tell(node, Message::HeartbeatReply(reply));
         }
-        one.core.skip_refusal(&Change::Skip(2)).is_none()
+        one.core.skip_refusal(one.now, &Change::Skip(2)).is_none()
     });
 }
 
