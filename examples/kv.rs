@@ -9,15 +9,15 @@ use conveyor_raft::{Cluster, RaftConfig, RaftNode, StateMachine};
 use serde::{Deserialize, Serialize};
 
 /// The command type.
-#[derive(Serialize, Deserialize)]
-enum Command {
+#[derive(Clone, Serialize, Deserialize)]
+pub(crate) enum Command {
     Put(String, String),
     Remove(String),
 }
 
 /// The state. A clone of the `Arc` is a frozen copy: the next command copies the map if a clone still exists.
 #[derive(Clone, Default)]
-struct Map(Arc<BTreeMap<String, String>>);
+pub(crate) struct Map(pub(crate) Arc<BTreeMap<String, String>>);
 
 impl StateMachine for Map {
     type Command = Command;

@@ -47,10 +47,9 @@
 //! holds a peer certificate is trusted to follow the protocol.
 //!
 //! # Features
-//! `grpc` and `cli` are on by default, for the program. Who embeds takes
-//! `default-features = false`, and has neither tonic nor clap in the tree. `client` is the Rust client
-//! alone. `sim` adds the simulator
-//! of whole clusters, for tests of state machines.
+//! `grpc`, `cli` and `testing` are on by default. With `default-features = false`, neither tonic nor clap is in
+//! the tree. `client` is the Rust client alone. For the tests of your state machine, `testing` adds a cluster in one
+//! process and a conformance test, and `sim` adds the simulator.
 #![deny(unsafe_code)]
 
 #[cfg(not(target_os = "linux"))]
@@ -76,6 +75,8 @@ pub mod router;
 pub mod sim;
 pub mod snapshot;
 pub mod state_machine;
+#[cfg(feature = "testing")]
+pub mod testing;
 pub mod types;
 pub mod wal;
 pub mod wire;

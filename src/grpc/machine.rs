@@ -60,8 +60,16 @@ impl<S: StateMachine> Machine for MachineService<S> {
         self.roles.require(&request, Role::Reader)?;
         let deadline = Deadline::of(&request);
         let MachineReadRequest { query, read } = request.into_inner();
-        let state = consistency::read_as(&self.node, read, deadline).await?;
-        let permit = Arc::clone(&self.queries).acquire_owned().await;
+        let state = consistency::read_as(&self.node, read, deadline);
+        let permit = Arc::clone(&self.queries).acquire_owned();
+        // Where each query has a view of its own, the budget also limits the views that are open.
+        let (state, permit) = match S::SHARES_VIEWS {
+            true => (state.await?, permit.await),
+            false => {
+                let permit = permit.await;
+                (state.await?, permit)
+            }
+        };
         let (answer, at) = (Arc::clone(&self.answer), Some(at(&state)));
         // A view may read from a disk.
         let answered = tokio::task::spawn_blocking(move || {

@@ -330,7 +330,7 @@ impl EdgeBuilder {
     /// call, and `conveyor.raft.v1.Machine` with commands and queries as bytes. Needs a tokio runtime.
     ///
     /// `empty` makes a new state machine that shares nothing with the node's: each backup is checked by restoring it
-    /// into one. `answer` answers the query of a `Read`. Both may block.
+    /// into one. For a store on disk, use [`OnDisk::scratch`](crate::OnDisk::scratch). `answer` answers the query of a `Read`. Both may block.
     ///
     /// # Errors
     /// See [`EdgeError`]; the listener is then closed.

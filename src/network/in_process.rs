@@ -25,6 +25,8 @@ pub struct InProcessHub(Arc<Mutex<Hub>>);
 struct Hub {
     ports: BTreeMap<NodeId, Port>,
     isolated: BTreeSet<NodeId>,
+    /// The side of each node that is partitioned from the rest.
+    sides: BTreeMap<NodeId, u64>,
     next_epoch: u64,
 }
 
@@ -77,16 +79,54 @@ impl InProcessHub {
             hub.connect();
         }
     }
+
+    /// Partitions these nodes from all others until [`heal`](Self::heal).
+    pub fn partition(&self, side: &[NodeId]) {
+        let hub = &mut *self.hub();
+        let number = hub.sides.values().max().map_or(0, |last| last + 1);
+        hub.sides.extend(side.iter().map(|node| (*node, number)));
+        for (node, port) in &mut hub.ports {
+            port.hang_up(|peer| hub.sides.get(node) != hub.sides.get(&peer));
+        }
+        hub.connect();
+    }
+
+    /// Ends what [`partition`](Self::partition) began.
+    pub fn heal(&self) {
+        let mut hub = self.hub();
+        hub.sides.clear();
+        hub.connect();
+    }
+
+    /// Whether no partition separates two nodes.
+    pub fn reaches(&self, from: NodeId, to: NodeId) -> bool {
+        self.hub().reaches(from, to)
+    }
+
+    /// The nodes without a configuration that are connected to `node`.
+    pub(crate) fn blank_nodes(&self, node: NodeId) -> Vec<(ReplicaId, LocalFacts)> {
+        let hub = self.hub();
+        let connected = |port: &&Port| port.facts.blank && port.up.contains_key(&node);
+        let blank = hub.ports.values().filter(connected);
+        blank
+            .map(|port| (port.replica, port.facts.clone()))
+            .collect()
+    }
 }
 
 impl Hub {
+    fn reaches(&self, from: NodeId, to: NodeId) -> bool {
+        !self.isolated.contains(&from)
+            && !self.isolated.contains(&to)
+            && self.sides.get(&from) == self.sides.get(&to)
+    }
+
     /// Opens every stream that a node dials and can reach.
     fn connect(&mut self) {
         let mut wanted = Vec::new();
         for (node, port) in &self.ports {
             let reachable = |peer: &&NodeId| {
-                !self.isolated.contains(node)
-                    && !self.isolated.contains(peer)
+                self.reaches(*node, **peer)
                     && self.ports.contains_key(peer)
                     && !port.up.contains_key(peer)
             };
@@ -203,12 +243,7 @@ impl RaftNetwork for InProcessNetwork {
     }
 
     fn blank_nodes(&self) -> Vec<(ReplicaId, LocalFacts)> {
-        let hub = self.hub.hub();
-        let connected = |port: &&Port| port.facts.blank && port.up.contains_key(&self.me.node);
-        let blank = hub.ports.values().filter(connected);
-        blank
-            .map(|port| (port.replica, port.facts.clone()))
-            .collect()
+        self.hub.blank_nodes(self.me.node)
     }
 
     // Bulk streams always exist here.

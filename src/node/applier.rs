@@ -4,6 +4,7 @@
 use std::collections::{BTreeSet, VecDeque};
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
@@ -140,7 +141,8 @@ impl<S: StateMachine> Applier<S> {
         // A snapshot is still taken: the leader may have dropped the entries that this replica lacks, and a restart
         // then continues after the entry that stopped the state machine. A store has rolled that entry back, and is
         // sent to peers, which a skip may need.
-        let done = if self.quarantined && !matches!(job, ApplyJob::Restore(_) | ApplyJob::Cut) {
+        let stopped = self.quarantined && !matches!(job, ApplyJob::Restore(_) | ApplyJob::Cut);
+        let done = if stopped || self.shared.is_halted() {
             Ok(())
         } else {
             let shared = Arc::clone(&self.shared);
@@ -257,7 +259,8 @@ impl<S: StateMachine> Applier<S> {
         if !S::ON_DISK {
             return;
         }
-        let closed = self.shared.view.current().state.close_store();
+        let sync = !self.shared.killed.load(Ordering::Relaxed);
+        let closed = self.shared.view.current().state.close_store(sync);
         self.shared.view.release();
         if let (Err(why), false) = (closed, self.quarantined) {
             tracing::error!(
@@ -294,13 +297,14 @@ impl<S: StateMachine> Applier<S> {
             put,
             done,
         } = restoring;
-        let hidden = std::mem::replace(&mut current.hidden, true);
+        let hidden = current.hidden;
         let put = catch_unwind(AssertUnwindSafe(|| {
             if !hidden {
-                self.shared.view.update(current);
+                self.shared.view.keep(current);
             }
             put(&mut current.state)
         }));
+        current.hidden = true;
         let put = put.unwrap_or_else(|panic| Err(panic_text(&panic)));
         let restored = match &put {
             Ok(Ok(())) => {
@@ -333,11 +337,14 @@ impl<S: StateMachine> Applier<S> {
         let entries = entries.collect::<Result<Vec<_>, _>>()?;
         let digests = &self.shared.digests;
         for batch in entries.split_inclusive(|entry| digests.wants(entry.id.index)) {
-            let done = current.state.transact(batch, &self.skips, |id, outcome| {
-                if self.first_pending.is_some_and(|first| first <= id.index) {
-                    self.outcomes.push((id, outcome));
-                }
-            });
+            let halted = || self.shared.is_halted();
+            let done = current
+                .state
+                .transact(batch, &self.skips, halted, |id, outcome| {
+                    if self.first_pending.is_some_and(|first| first <= id.index) {
+                        self.outcomes.push((id, outcome));
+                    }
+                });
             done.map_err(|aborted| match aborted {
                 Aborted::At(index, why) => self.stop_at(index, &why),
                 Aborted::Failed(why) => why,
@@ -347,8 +354,10 @@ impl<S: StateMachine> Applier<S> {
             if digests.wants(current.at.index) {
                 digests.note(current.at.index, current.state.digest());
             }
+            if halted() {
+                break;
+            }
         }
-        // Not on demand: readers would wait for a transaction, and an old view keeps the store from reusing space.
         self.shared.view.update(current);
         Ok(())
     }
@@ -364,6 +373,9 @@ impl<S: StateMachine> Applier<S> {
             recovery.add(run.clone());
         }
         for entry in entries_in(&run) {
+            if self.shared.is_halted() {
+                break;
+            }
             let entry = following(current.at.index, entry)?;
             let (id, time_us) = (entry.id, entry.time_us);
             if !self.skips.contains(&id.index) {

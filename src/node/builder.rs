@@ -18,16 +18,24 @@ use super::threads::{start_applier, start_snapshotters};
 use crate::config::{Budgets, Cluster, RaftConfig, limits};
 use crate::core::{BootstrapMembers, FEATURES, RaftCore, Settings};
 use crate::error::StartError;
-use crate::network::{EventSink, LocalFacts, NetworkEvent, PeerAddress, RaftNetwork};
+use crate::network::{EventSink, InProcessHub, LocalFacts, NetworkEvent, PeerAddress, RaftNetwork};
 use crate::quic::{RaftTransport, TransportError, TransportObserver, TransportOptions};
 use crate::released::DefaultStateMachine;
 use crate::snapshot::{SnapshotFolder, SnapshotOptions};
 use crate::state_machine::StateMachine;
 use crate::types::{Incarnation, LogIndex, ReplicaId};
-use crate::wal::{LogIdentity, LogOptions, LogStorage, MappedDir, Medium};
+use crate::wal::{self, LogIdentity, LogOptions, LogStorage, MappedDir, Medium, OpenError};
 
 /// A network, its listening address, and the observer of its statistics.
 type Bound<N> = (N, SocketAddr, TransportObserver);
+
+/// A node's network, and what handles may ask about its connections.
+pub(super) struct Attached<N> {
+    pub(super) network: N,
+    pub(super) listening: SocketAddr,
+    pub(super) transport: Option<TransportObserver>,
+    pub(super) hub: Option<InProcessHub>,
+}
 
 /// How often a start checks whether the log is applied.
 const REPLAY_POLL: Duration = Duration::from_millis(1);
@@ -138,13 +146,37 @@ impl NodeBuilder {
         + Send
         + 'static,
     ) -> Result<RaftNode<S>, StartError> {
+        let attach = |options, sink| {
+            let (network, listening, observer) = bind(options, sink)?;
+            Ok(Attached {
+                network,
+                listening,
+                transport: Some(observer),
+                hub: None,
+            })
+        };
+        let dir = cluster.data_dir.clone();
+        let open = move |sink, options: &LogOptions| MappedDir::open(&dir, sink, options);
+        self.start_on(state_machine, cluster, open, attach).await
+    }
+
+    /// Starts a node with its log on the medium that `open` returns, and on the network that `attach` returns.
+    pub(super) async fn start_on<S: StateMachine, M: Medium, N: RaftNetwork>(
+        self,
+        state_machine: S,
+        cluster: Cluster,
+        open: impl FnOnce(wal::EventSink, &LogOptions) -> Result<M, OpenError> + Send + 'static,
+        attach: impl FnOnce(TransportOptions, EventSink) -> Result<Attached<N>, TransportError>
+        + Send
+        + 'static,
+    ) -> Result<RaftNode<S>, StartError> {
         self.config.validate()?;
         self.snapshots.validate()?;
         self.budgets.validate()?;
         cluster.validate(self.config.node_id)?;
         let (done, result) = tokio::sync::oneshot::channel();
         let start = move || {
-            let _ = done.send(start_blocking(self, state_machine, cluster, bind));
+            let _ = done.send(start_blocking(self, state_machine, cluster, open, attach));
         };
         let name = "raft-start".to_owned();
         std::thread::Builder::new()
@@ -189,11 +221,12 @@ impl<S: StateMachine> RaftNode<S> {
     }
 }
 
-fn start_blocking<S: StateMachine, N: RaftNetwork>(
+fn start_blocking<S: StateMachine, M: Medium, N: RaftNetwork>(
     builder: NodeBuilder,
     machine: S,
     cluster: Cluster,
-    bind: impl FnOnce(TransportOptions, EventSink) -> Result<Bound<N>, TransportError>,
+    open: impl FnOnce(wal::EventSink, &LogOptions) -> Result<M, OpenError>,
+    attach: impl FnOnce(TransportOptions, EventSink) -> Result<Attached<N>, TransportError>,
 ) -> Result<RaftNode<S>, StartError> {
     let config = &builder.config;
     let inbox = Arc::new(Inbox::default());
@@ -205,7 +238,7 @@ fn start_blocking<S: StateMachine, N: RaftNetwork>(
         cluster: cluster.credentials.cluster(),
         node: config.node_id,
     };
-    let log = open_log(identity, &cluster, options, Arc::clone(&inbox))?;
+    let log = open_log(identity, open, options, Arc::clone(&inbox))?;
     let mut state = ReplicaState::new(machine);
     let restored = restore_replica(&log, &mut state, identity, FEATURES.1);
     let restored = restored.map_err(StartError::Storage)?;
@@ -227,7 +260,7 @@ fn start_blocking<S: StateMachine, N: RaftNetwork>(
         Arc::new(move |events: &mut Vec<NetworkEvent>| inbox.deliver(events))
     };
     let network =
-        bind(transport, sink).map_err(|error| StartError::Transport(error.to_string()))?;
+        attach(transport, sink).map_err(|error| StartError::Transport(error.to_string()))?;
     launch(builder, &cluster, restored, state, log, network, inbox)
 }
 
@@ -237,15 +270,15 @@ fn idle_timeout(config: &RaftConfig) -> Duration {
     timeout.clamp(Duration::from_millis(500), Duration::from_secs(10))
 }
 
-fn open_log<R: Send + 'static>(
+fn open_log<R: Send + 'static, M: Medium>(
     identity: LogIdentity,
-    cluster: &Cluster,
+    open: impl FnOnce(wal::EventSink, &LogOptions) -> Result<M, OpenError>,
     options: LogOptions,
     inbox: Arc<Inbox<R>>,
-) -> Result<LogStorage<MappedDir>, StartError> {
-    let storage = |error: crate::wal::OpenError| StartError::Storage(error.to_string());
+) -> Result<LogStorage<M>, StartError> {
+    let storage = |error: OpenError| StartError::Storage(error.to_string());
     let sink = Arc::new(move |event| inbox.put(|queues| queues.log.push(event)));
-    let medium = MappedDir::open(&cluster.data_dir, sink, &options).map_err(storage)?;
+    let medium = open(sink, &options).map_err(storage)?;
     LogStorage::open(medium, identity, options).map_err(storage)
 }
 
@@ -256,9 +289,10 @@ fn launch<S: StateMachine, M: Medium, N: RaftNetwork>(
     restored: Restored,
     state: ReplicaState<S>,
     log: LogStorage<M>,
-    (network, listening, observer): Bound<N>,
+    attached: Attached<N>,
     inbox: Arc<Inbox<S::Response>>,
 ) -> Result<RaftNode<S>, StartError> {
+    let (network, listening) = (attached.network, attached.listening);
     let mut facts = cluster.facts(&log, &restored);
     if facts.peer_address.is_empty() {
         facts.peer_address = listening.to_string();
@@ -269,7 +303,7 @@ fn launch<S: StateMachine, M: Medium, N: RaftNetwork>(
     let mut shared = NodeContext::new(me, cluster_id, listening, clock, inbox, state, applied);
     shared.digests.every = builder.digest_every;
     shared.limit(builder.budgets, applied);
-    shared.transport = Some(observer.clone());
+    (shared.transport, shared.hub) = (attached.transport, attached.hub);
     // After a crash or a repair the log may not prove all that was committed and answered.
     let complete = log.closed_cleanly() || log.last().index == 0;
     shared.confirmed = AtomicBool::new(complete && log.repairing().is_none());
@@ -308,17 +342,11 @@ fn launch<S: StateMachine, M: Medium, N: RaftNetwork>(
         },
         auto_join: builder.auto_join,
     };
-    let driver = move || Driver::new(parts);
-    let started = event_loop::start(
-        driver,
-        Arc::clone(&shared),
-        jobs.clone(),
-        snapshotters,
-        runtime,
-    );
+    let (driver, context) = (move || Driver::new(parts), Arc::clone(&shared));
+    let started = event_loop::start(driver, context, jobs.clone(), snapshotters, runtime);
     started.map_err(StartError::Thread)?;
     replay(&shared, replayed);
-    Ok(RaftNode::from_parts(shared, jobs, observer))
+    Ok(RaftNode::from_parts(shared, jobs))
 }
 
 /// The last entry that can be applied without a leader. One whose skip is not known to be committed has to wait, and

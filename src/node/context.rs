@@ -3,6 +3,7 @@
 use std::net::SocketAddr;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard};
+use std::time::Duration;
 
 use tokio::sync::{Semaphore, watch};
 
@@ -17,7 +18,7 @@ use super::metrics::proposals::{ProposalMetrics, ProposalTimer};
 use super::metrics::{NodeMetrics, ReadMetrics};
 use super::pending::{PendingProposal, PendingProposals, Reply};
 use super::replica_state::ReplicaState;
-use super::state_view::{Applied, StateView};
+use super::state_view::{Applied, StateView, Summary, ViewResult};
 use super::status::{NodeView, PublishedStatus};
 use super::watch::Feed;
 use crate::concurrency::lock;
@@ -25,6 +26,7 @@ use crate::config::{Budgets, limits};
 use crate::core::RaftRole;
 use crate::in_use::InUse;
 use crate::labels::NodeLabels;
+use crate::network::InProcessHub;
 use crate::quic::TransportObserver;
 use crate::state_machine::StateMachine;
 use crate::types::{ClusterId, EntryKind, LogId, LogIndex, Micros, ReplicaId, Term};
@@ -46,6 +48,8 @@ pub(crate) struct NodeContext<S: StateMachine> {
     pub(super) budgets: Budgets,
     /// Statistics of the connections; none over a network without them.
     pub(crate) transport: Option<TransportObserver>,
+    /// The network of a test cluster.
+    pub(super) hub: Option<InProcessHub>,
     published: Mutex<PublishedStatus>,
     pub(crate) view: StateView<S>,
     /// Sessions that are open in the applied state.
@@ -55,6 +59,10 @@ pub(crate) struct NodeContext<S: StateMachine> {
     turns: AtomicU64,
     /// The node is about to be shut down.
     pub(super) leaving: AtomicBool,
+    /// When the applier of a node that stops gives up, by `clock`; 0 while the node runs.
+    halt_at: AtomicU64,
+    /// A test has killed the node: it stops at once, and leaves log and store as a crash does.
+    pub(super) killed: AtomicBool,
     /// The state has everything that this node answered before its last start.
     pub(super) confirmed: AtomicBool,
     /// No other leader can have been elected before, by `clock`; 0: there is no lease.
@@ -105,11 +113,14 @@ impl<S: StateMachine> NodeContext<S> {
             digests: StateDigests::default(),
             budgets: Budgets::default(),
             transport: None,
+            hub: None,
             published: Mutex::default(),
             sessions: AtomicU64::new(state.sessions.len() as u64),
             turns: AtomicU64::new(0),
             view: StateView::new(state, applied),
             leaving: AtomicBool::new(false),
+            halt_at: AtomicU64::new(0),
+            killed: AtomicBool::new(false),
             confirmed: AtomicBool::new(true),
             lease: AtomicU64::new(0),
             stopped_at: AtomicU64::new(0),
@@ -256,21 +267,47 @@ impl<S: StateMachine> NodeContext<S> {
         }
     }
 
-    /// The applied state. See [`StateView::applied`].
+    /// The applied state. See [`StateView::applied`]. Panics if a store on disk opens no view.
     pub(crate) fn applied(&self) -> Arc<Applied<S::View>> {
-        let applied = self.view.applied();
-        applied.unwrap_or_else(|(older, why)| self.view_failed(older, why))
+        let applied = self.or_older(self.view.applied());
+        applied.unwrap_or_else(|why| panic!("{why}"))
     }
 
-    /// The same without blocking a thread.
-    pub(crate) async fn applied_async(&self) -> Arc<Applied<S::View>> {
-        let applied = self.view.applied_async().await;
-        applied.unwrap_or_else(|(older, why)| self.view_failed(older, why))
+    /// The same without blocking a thread, and with an error in place of the panic.
+    pub(crate) async fn applied_async(&self) -> Result<Arc<Applied<S::View>>, String> {
+        self.or_older(self.view.applied_async().await)
     }
 
-    fn view_failed(&self, older: Arc<Applied<S::View>>, why: String) -> Arc<Applied<S::View>> {
-        self.inbox.request(Request::Fail(why));
-        older
+    /// The index and digest of the applied state. It opens no view of a store.
+    pub(crate) async fn summary(&self) -> Summary {
+        if let Some(summary) = self.view.latest() {
+            return summary;
+        }
+        let applied = self.applied_async().await;
+        applied.expect("a state in memory has a view").summary()
+    }
+
+    fn or_older(&self, view: ViewResult<S>) -> Result<Arc<Applied<S::View>>, String> {
+        view.or_else(|(older, why)| match older {
+            Some(older) => {
+                self.inbox.request(Request::Fail(why));
+                Ok(older)
+            }
+            None => Err(why),
+        })
+    }
+
+    /// Makes the applier give up what it has not finished after `grace`, because the node stops.
+    pub(super) fn halt_after(&self, grace: Duration) {
+        let at = self.clock.after(grace).max(1);
+        self.halt_at.store(at, Ordering::Relaxed);
+    }
+
+    /// Whether that time has come. The next start does the rest of the work.
+    #[inline]
+    pub(crate) fn is_halted(&self) -> bool {
+        let at = self.halt_at.load(Ordering::Relaxed);
+        at != 0 && self.clock.now() >= at
     }
 
     pub(crate) fn applied_index(&self) -> LogIndex {

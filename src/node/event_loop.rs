@@ -25,6 +25,8 @@ use crate::wal::Medium;
 
 /// How long a clean shutdown waits for pending proposals.
 const DRAIN: Micros = 1_000_000;
+/// How long the applier may then go on with committed entries, or with a snapshot.
+const APPLY_GRACE: Duration = Duration::from_millis(300);
 /// The longest time between two turns.
 const LONGEST_SLEEP: Micros = 1_000_000;
 
@@ -86,6 +88,10 @@ pub(super) fn stop<S: StateMachine, M: Medium, N: RaftNetwork>(
     // Closing the log takes a while; callers must not wait for it (hazard F5).
     shared.inbox.close().refuse();
     snapshotters.stop.store(true, Ordering::Relaxed);
+    shared.halt_after(match shared.killed.load(Ordering::Relaxed) {
+        true => Duration::ZERO,
+        false => APPLY_GRACE,
+    });
     if let Some(Err(error)) = driver.map(Driver::close) {
         tracing::error!(node = shared.me.node, %error, "the log did not close cleanly");
     }
@@ -128,6 +134,11 @@ impl<S: StateMachine, M: Medium, N: RaftNetwork> EventLoop<S, M, N> {
 
     /// Lets the driver take one turn. Returns how long it may sleep; `None` once the node is to stop.
     fn turn(&mut self) -> Option<Duration> {
+        if self.shared.killed.load(Ordering::Relaxed) {
+            // The log of an unconfirmed state is not marked as closed.
+            self.shared.confirmed.store(false, Ordering::Relaxed);
+            return None;
+        }
         self.shared.inbox.take(&mut self.queues);
         let now = Now::read(&self.shared.clock);
         let deadline = self.driver.turn(now, &mut self.queues);

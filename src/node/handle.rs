@@ -69,7 +69,6 @@ pub struct RaftNode<S: StateMachine = DefaultStateMachine> {
 struct Inner<S: StateMachine> {
     shared: Arc<NodeContext<S>>,
     jobs: mpsc::Sender<ApplyJob<S>>,
-    transport: TransportObserver,
 }
 
 impl<S: StateMachine> Drop for Inner<S> {
@@ -95,17 +94,9 @@ impl<S: StateMachine> std::fmt::Debug for RaftNode<S> {
 }
 
 impl<S: StateMachine> RaftNode<S> {
-    pub(super) fn from_parts(
-        shared: Arc<NodeContext<S>>,
-        jobs: mpsc::Sender<ApplyJob<S>>,
-        transport: TransportObserver,
-    ) -> Self {
+    pub(super) fn from_parts(shared: Arc<NodeContext<S>>, jobs: mpsc::Sender<ApplyJob<S>>) -> Self {
         Self {
-            inner: Arc::new(Inner {
-                shared,
-                jobs,
-                transport,
-            }),
+            inner: Arc::new(Inner { shared, jobs }),
         }
     }
 
@@ -120,8 +111,8 @@ impl<S: StateMachine> RaftNode<S> {
         self.shared().labels()
     }
 
-    pub(super) fn transport(&self) -> &TransportObserver {
-        &self.inner.transport
+    pub(super) fn transport(&self) -> Option<&TransportObserver> {
+        self.shared().transport.as_ref()
     }
 
     pub(super) fn shared(&self) -> &NodeContext<S> {
@@ -176,7 +167,8 @@ impl<S: StateMachine> RaftNode<S> {
         &self,
         credentials: Credentials,
     ) -> Result<ReloadReport, ReloadError> {
-        self.transport().reload(credentials)
+        let reload = |transport: &TransportObserver| transport.reload(credentials);
+        self.transport().map_or(Ok(ReloadReport::default()), reload)
     }
 
     /// The number of open client sessions in the state that this node has applied.
@@ -191,7 +183,9 @@ impl<S: StateMachine> RaftNode<S> {
 
     /// Statistics of the open connections to and from the peers.
     pub fn transport_stats(&self) -> Vec<PeerTransportStats> {
-        self.inner.transport.stats()
+        self.transport()
+            .map(TransportObserver::stats)
+            .unwrap_or_default()
     }
 
     /// What this node knows of itself and its peers. Peers, advice and failure are up to 100 ms old. Never waits,
@@ -205,7 +199,7 @@ impl<S: StateMachine> RaftNode<S> {
     /// node open.
     #[doc(hidden)]
     pub fn in_use(&self) -> impl Fn() -> Vec<(&'static str, usize)> + Send + Sync + use<S> {
-        let (shared, transport) = (self.shared_handle(), self.transport().clone());
+        let (shared, transport) = (self.shared_handle(), self.transport().cloned());
         move || {
             let (reply, answer) = mpsc::channel();
             shared.inbox.request(Request::InUse(reply));
@@ -215,7 +209,7 @@ impl<S: StateMachine> RaftNode<S> {
                 // The driver has stopped and holds nothing any more.
                 Err(RecvTimeoutError::Disconnected) => shared.in_use.all(),
             };
-            all.extend(transport.in_use());
+            all.extend(transport.iter().flat_map(TransportObserver::in_use));
             all
         }
     }
@@ -224,9 +218,8 @@ impl<S: StateMachine> RaftNode<S> {
     /// longer than `patience`.
     #[cfg(feature = "grpc")]
     pub(crate) async fn status_proto(&self, patience: Duration) -> StatusResponse {
-        let applied = self.applied_within(patience).await;
-        self.shared()
-            .status_proto(applied.map(|applied| applied.summary()))
+        let summary = within(patience, self.shared().summary()).await;
+        self.shared().status_proto(summary)
     }
 
     /// Proposes a command and waits, 5 s at most, until the leader has applied it.
@@ -362,35 +355,37 @@ impl<S: StateMachine> RaftNode<S> {
 
     /// The state that this node has applied. It reflects everything that this node has answered, also before a clean
     /// restart, and may be stale without a bound on a node that is cut off. After a crash, the last entries are applied
-    /// once a leader confirms them. Never fails, and never delays `apply`.
+    /// once a leader confirms them. Holding the state never delays `apply`.
     ///
     /// Costs an `Arc` clone, and a new view of the state machine if this is the first read since the last
-    /// change. Waits for the one command that is being applied, at most.
+    /// change. Waits for the one command that is being applied, at most. With a store on disk it waits for the
+    /// running transaction or sync, and opens a view unless it can share that of another reader.
+    ///
+    /// # Panics
+    /// If a store on disk cannot open a view. [`read`](Self::read) returns an error instead.
     pub async fn state(&self) -> Arc<S::View> {
-        Arc::clone(&self.shared().applied_async().await.view)
+        let applied = self.shared().applied_async().await;
+        Arc::clone(&applied.unwrap_or_else(|why| panic!("{why}")).view)
     }
 
     /// The state with its index, log time and digest. Blocks the thread while the state machine applies one
     /// command; [`applied_within`](Self::applied_within) does not.
+    ///
+    /// # Panics
+    /// As [`state`](Self::state).
     pub fn applied(&self) -> Arc<Applied<S::View>> {
         self.shared().applied()
     }
 
     /// [`applied`](Self::applied) without blocking, or `None` if the command that is being applied takes longer than
-    /// `patience`.
+    /// `patience`, or a store on disk cannot open a view.
     pub async fn applied_within(&self, patience: Duration) -> Option<Arc<Applied<S::View>>> {
-        let mut applied = pin!(self.shared().applied_async());
-        // Usually the state is available at once, without a timer.
-        let at_once = poll_fn(|context| Poll::Ready(applied.as_mut().poll(context)));
-        if let Poll::Ready(applied) = at_once.await {
-            return Some(applied);
-        }
-        tokio::time::timeout(patience, applied).await.ok()
+        within(patience, self.shared().applied_async()).await?.ok()
     }
 
     /// The state's digest and its index; equal on all nodes at the same index.
     pub async fn digest(&self) -> (LogIndex, u128) {
-        let applied = self.shared().applied_async().await;
+        let applied = self.shared().summary().await;
         (applied.id.index, applied.digest)
     }
 
@@ -413,7 +408,7 @@ impl<S: StateMachine> RaftNode<S> {
                 _ = stopped.wait_for(|stopped| *stopped) => return Err(WaitError::Stopped),
             }
             // After a panic of the state machine only an older state may be available.
-            let applied = Some(shared.applied_async().await);
+            let applied = shared.applied_async().await.ok();
             let applied = applied.filter(|applied| applied.id.index >= index);
             applied.ok_or(WaitError::Stopped)
         };
@@ -517,7 +512,8 @@ impl<S: StateMachine> RaftNode<S> {
     }
 
     /// Shuts down cleanly: transfers leadership, refuses new proposals, gives pending ones a second to finish,
-    /// answers the rest with "unknown", then syncs and closes the log. Returns when all threads have ended. Later
+    /// answers the rest with "unknown", then syncs and closes the log. Returns when all threads have ended. A backlog
+    /// of commands or the import of a snapshot is left to the next start. Later
     /// calls get [`ProposeError::ShuttingDown`]; reads return the last state.
     pub async fn shutdown(&self) {
         let shared = self.shared();
@@ -525,6 +521,16 @@ impl<S: StateMachine> RaftNode<S> {
         shared.inbox.request(Request::Shutdown);
         let _ = stopped.wait_for(|stopped| *stopped).await;
     }
+}
+
+/// The output of `state`, or `None` after `timeout`. Usually it is available at once, and then no timer is set.
+pub(super) async fn within<T>(timeout: Duration, state: impl Future<Output = T>) -> Option<T> {
+    let mut state = pin!(state);
+    let at_once = poll_fn(|context| Poll::Ready(state.as_mut().poll(context)));
+    if let Poll::Ready(state) = at_once.await {
+        return Some(state);
+    }
+    tokio::time::timeout(timeout, state).await.ok()
 }
 
 /// Receives a command's response. Its sender is dropped only if the node goes down without answering.

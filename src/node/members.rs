@@ -58,7 +58,9 @@ impl<S: StateMachine> RaftNode<S> {
                 members.any(|one| one == who) || current.tombstones.contains(&who)
             })
         };
-        let blank = self.transport().blank_nodes().into_iter();
+        let over_quic = self.transport().into_iter().flat_map(|it| it.blank_nodes());
+        let in_process = self.shared().hub.iter();
+        let blank = over_quic.chain(in_process.flat_map(|hub| hub.blank_nodes(self.id())));
         let waiting = blank.filter(|(replica, _)| !known(*replica));
         waiting
             .map(|(who, facts)| member_info(who, &facts))
@@ -67,7 +69,8 @@ impl<S: StateMachine> RaftNode<S> {
 
     /// Makes every state machine skip the committed entry `index`: a command that the state machines of a majority,
     /// including the leader's, cannot apply, so that they stopped there
-    /// ([`NodeStatus::failure`](super::NodeStatus::failure) names it). Call it on the leader, then restart the
+    /// ([`NodeStatus::failure`](super::NodeStatus::failure) names it). It is refused if a reachable member has applied
+    /// the entry. Call it on the leader, then restart the
     /// stopped nodes: their state is that without the command, whose proposer got an unknown outcome.
     ///
     /// # Errors

@@ -16,6 +16,8 @@ mod event_loop;
 mod events;
 mod forwarded;
 mod handle;
+#[cfg(feature = "testing")]
+mod in_memory;
 pub(crate) mod inbox;
 mod leadership;
 mod members;
@@ -39,6 +41,7 @@ mod status;
 mod status_proto;
 mod store;
 mod store_records;
+mod store_views;
 pub(crate) mod system_entry;
 #[cfg(test)]
 mod tests;

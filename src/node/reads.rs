@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use tokio::sync::oneshot;
 
-use super::handle::{DEFAULT_DEADLINE, RaftNode};
+use super::handle::{DEFAULT_DEADLINE, RaftNode, within};
 use super::inbox::ReadWaiter;
 use super::state_view::Applied;
 use crate::error::{ReadError, WaitError};
@@ -80,10 +80,7 @@ impl<S: StateMachine> RaftNode<S> {
         let shared = self.shared();
         shared.read_metrics.count(options.consistency.metric());
         let (index, left) = match options.consistency {
-            ReadConsistency::Local => {
-                let applied = self.applied_within(patience).await;
-                return applied.ok_or(ReadError::Deadline);
-            }
+            ReadConsistency::Local => (0, patience),
             ReadConsistency::AtLeast(index) => (index, patience),
             ReadConsistency::Lease => match shared.lease_index(|| shared.clock.now()) {
                 Some(index) => (index, patience),
@@ -93,7 +90,10 @@ impl<S: StateMachine> RaftNode<S> {
         };
         if shared.applied_index() >= index {
             // After a panic of the state machine only an older state may be available.
-            let applied = self.applied_within(left).await.ok_or(ReadError::Deadline)?;
+            let applied = within(left, shared.applied_async()).await;
+            let applied = applied
+                .ok_or(ReadError::Deadline)?
+                .map_err(ReadError::Failed)?;
             let failed = || ReadError::Failed("its state machine panicked".to_owned());
             let applied = Some(applied).filter(|applied| applied.id.index >= index);
             return applied.ok_or_else(failed);

@@ -43,7 +43,7 @@ use crate::wal::{DirReader, Files, OfflineLog, Verified};
 pub use error::RecoverError;
 #[cfg(feature = "backup")]
 pub(crate) use new_cluster::aside;
-pub use new_cluster::{NewCluster, SavedState};
+pub use new_cluster::{NewCluster, SavedState, seed};
 
 /// The contents of a surviving directory, and the state that a recovery would start with.
 #[derive(Clone, Debug)]

@@ -15,6 +15,7 @@ use crate::snapshot::{
     Export, Offered, Pace, Receiver, SnapshotFolder, SnapshotHead, SnapshotSum, StoredSnapshot,
     Taken,
 };
+use crate::state_machine::Exported;
 use crate::types::{LogId, Micros, NodeId, ReplicaId};
 use crate::wal::Files;
 
@@ -24,6 +25,8 @@ pub(crate) enum SnapshotJob {
     Write(Box<(FrozenState, SnapshotHead)>),
     /// Prepare the state of a store for peers.
     Export(Box<StoreCut>),
+    /// Drop an export, and so remove its file.
+    Discard(Arc<Export>),
     /// Remove a snapshot.
     Remove(LogId),
     /// Read a chunk for a peer.
@@ -54,7 +57,7 @@ impl SnapshotJob {
     /// Whether it belongs on the thread for transfers, where it does not wait until a whole state is written. Removals are
     /// done there in order, since a refused snapshot may be received again under the same name.
     pub(crate) fn is_transfer(&self) -> bool {
-        !matches!(self, Self::Write(_) | Self::Export(_))
+        !matches!(self, Self::Write(_) | Self::Export(_) | Self::Discard(_))
     }
 }
 
@@ -70,6 +73,8 @@ pub(crate) enum SnapshotEvent {
     Exported(Arc<Export>),
     /// That view cannot be read.
     ExportFailed(String),
+    /// The stream of that view was not written, for example because the disk has no room for a copy of the store.
+    StreamFailed(String),
     /// A snapshot is durable, or could not be written.
     Written(Result<StoredSnapshot, String>),
     /// A snapshot was removed, or could not be.
@@ -130,6 +135,8 @@ pub(crate) struct Snapshotter<F> {
     receiver: Receiver<F>,
     steps: VecDeque<Step>,
     pace: Box<Pace>,
+    /// The number of streams that were exported.
+    streams: u64,
 }
 
 impl<F: Files> Snapshotter<F> {
@@ -139,6 +146,7 @@ impl<F: Files> Snapshotter<F> {
             folder,
             steps: VecDeque::new(),
             pace,
+            streams: 0,
         }
     }
 
@@ -196,6 +204,10 @@ impl<F: Files> Snapshotter<F> {
         match job {
             SnapshotJob::Write(work) => self.write(*work),
             SnapshotJob::Export(cut) => Some(self.export(*cut)),
+            SnapshotJob::Discard(export) => {
+                drop(export);
+                None
+            }
             SnapshotJob::Remove(last) => {
                 // A snapshot that is left over only takes disk space.
                 if let Err(error) = self.folder.remove(last) {
@@ -225,7 +237,7 @@ impl<F: Files> Snapshotter<F> {
                 })
             }
             SnapshotJob::Check(last) => {
-                let sum = self.folder.sum(last).ok();
+                let sum = self.folder.paced_sum(last, &mut self.pace).ok();
                 Some(SnapshotEvent::Checked { last, sum })
             }
             SnapshotJob::Offer { from, offer } => {
@@ -256,7 +268,19 @@ impl<F: Files> Snapshotter<F> {
     }
 
     fn export(&mut self, cut: StoreCut) -> SnapshotEvent {
-        match Export::new(&cut.head, &cut.sessions.encode(), cut.parts, &mut self.pace) {
+        let (head, sessions, pace) = (&cut.head, cut.sessions, &mut self.pace);
+        let export = match cut.state {
+            Exported::Parts(parts) => Export::new(head, &sessions.encode(), parts, pace),
+            Exported::Stream(machine) => {
+                self.streams += 1;
+                let state = Box::new(FrozenReplica { sessions, machine });
+                match Export::of_stream(head, state, (self.folder.files(), self.streams), pace) {
+                    Err(error) => return SnapshotEvent::StreamFailed(error.to_string()),
+                    written => written,
+                }
+            }
+        };
+        match export {
             Ok(export) => SnapshotEvent::Exported(Arc::new(export)),
             Err(error) => SnapshotEvent::ExportFailed(error.to_string()),
         }
@@ -318,7 +342,7 @@ impl<F: Files> Snapshotter<F> {
     }
 
     fn check_received(&mut self, from: ReplicaId, id: u128) -> Option<SnapshotEvent> {
-        match self.receiver.check() {
+        match self.receiver.check(&mut self.pace) {
             Ok(Some((stored, head))) => {
                 let inbound = Inbound { from, stored, head };
                 self.steps.push_front(Step::SyncReceived(Box::new(inbound)));

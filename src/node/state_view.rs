@@ -1,14 +1,18 @@
 //! The state as the applier changes it, and as readers see it.
 //!
 //! A view shares its nodes with the state; the applier copies each node that it changes while a view holds it, which
-//! costs more than the change. So views are made on demand and not after every batch.
+//! costs more than the change. So views are made on demand and not after every batch. A store on disk has its own
+//! [reasons and rules](super::store_views).
 
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::pin::pin;
-use std::sync::Arc;
+use std::sync::{Arc, mpsc};
+
+use tokio::sync::oneshot;
 
 use super::applied_index::{AppliedIndex, Waiting};
 use super::replica_state::{ReplicaState, panic_text};
+use super::store_views::{Opened, Reader, StoreViews};
 use super::sync::{
     AtomicUsize, Condvar, Mutex, MutexGuard, Notify, Ordering, PoisonError, TryLockError, fence,
 };
@@ -49,9 +53,13 @@ impl<V> Applied<V> {
 }
 
 type View<S> = Arc<Applied<<S as StateMachine>::View>>;
+type Views<S> = StoreViews<Applied<<S as StateMachine>::View>>;
 
-/// A view, or the previous one and the reason if the state machine panicked while it made one.
-type ViewResult<S> = Result<View<S>, (View<S>, String)>;
+/// A view, or the reason why there is none. If a state machine in memory panicked while it made one, the error also
+/// has the previous view.
+pub(super) type ViewResult<S> = Result<View<S>, (Option<View<S>>, String)>;
+
+const UNANSWERED: &str = "the node has ended";
 
 /// The state and the entry that it reflects.
 pub(crate) struct CurrentState<S: StateMachine> {
@@ -65,13 +73,38 @@ pub(crate) struct CurrentState<S: StateMachine> {
 }
 
 impl<S: StateMachine> CurrentState<S> {
+    fn summary(&self) -> Summary {
+        Summary {
+            id: self.at,
+            time_us: self.time_us,
+            digest: self.state.digest(),
+        }
+    }
+
     fn view(&self) -> View<S> {
+        self.with_index(self.state.machine.view())
+    }
+
+    /// Opens a view of a store. If that fails, only this reader is refused: a shortage of file descriptors, for
+    /// example, must not end the replica.
+    fn open_view(&self) -> Opened<Applied<S::View>> {
+        let opened = match self.hidden {
+            true => Ok(Err("its state is incomplete".into())),
+            false => catch_unwind(AssertUnwindSafe(|| self.state.machine.open_view())),
+        };
+        match opened.unwrap_or_else(|panic| Err(panic_text(&panic).into())) {
+            Ok(view) => Ok(self.with_index(view)),
+            Err(why) => Err(format!("the state machine's store opens no view: {why}")),
+        }
+    }
+
+    fn with_index(&self, view: Arc<S::View>) -> View<S> {
         Arc::new(Applied {
             id: self.at,
             time_us: self.time_us,
             digest: self.state.digest(),
             state_digest: self.state.machine.digest(),
-            view: self.state.machine.view(),
+            view,
         })
     }
 }
@@ -80,7 +113,10 @@ impl<S: StateMachine> CurrentState<S> {
 pub(crate) struct StateView<S: StateMachine> {
     /// Locked by the applier during a piece of work.
     current: Mutex<CurrentState<S>>,
-    latest: Mutex<View<S>>,
+    /// The newest view of a state in memory.
+    latest: Mutex<Option<View<S>>>,
+    /// The readers of a store, and the summary of its state after the last transaction.
+    store: Option<(Views<S>, Mutex<Summary>)>,
     /// There is a newer view, or the state is free to make one.
     changed: Condvar,
     /// The same for readers that are tasks.
@@ -104,8 +140,15 @@ impl<S: StateMachine> StateView<S> {
             time_us,
             hidden: false,
         };
+        let store = || {
+            (
+                StoreViews::new(S::SHARES_VIEWS),
+                Mutex::new(current.summary()),
+            )
+        };
         Self {
-            latest: Mutex::new(current.view()),
+            latest: Mutex::new((!S::ON_DISK).then(|| current.view())),
+            store: S::ON_DISK.then(store),
             current: Mutex::new(current),
             changed: Condvar::new(),
             changed_for_tasks: Notify::new(),
@@ -120,20 +163,37 @@ impl<S: StateMachine> StateView<S> {
     }
 
     pub(crate) fn waiting(&self) -> usize {
-        self.waiting.load(Ordering::Relaxed)
+        let for_store = self.store.as_ref().map_or(0, |(views, _)| views.waiting());
+        self.waiting.load(Ordering::Relaxed) + for_store
     }
 
     /// Whether a reader waits for a view, of whichever entry.
     pub(crate) fn is_wanted(&self) -> bool {
-        self.waiting() > 0
+        self.waiting.load(Ordering::Relaxed) > 0
     }
 
-    /// Publishes a view of the state. Panics if the state machine does.
+    /// Publishes a view of a state in memory, or opens views of a store for the readers that wait. Panics if a state
+    /// machine in memory does.
     pub(crate) fn update(&self, current: &CurrentState<S>) {
-        *lock(&self.latest) = current.view();
+        if let Some((views, summary)) = &self.store {
+            *lock(summary) = current.summary();
+            views.keep(None);
+            return views.serve(|| current.open_view());
+        }
+        *lock(&self.latest) = Some(current.view());
         if self.is_wanted() {
             self.wake();
         }
+    }
+
+    /// Makes readers see this state until the next [`update`](Self::update), while a snapshot replaces it.
+    pub(crate) fn keep(&self, current: &CurrentState<S>) {
+        let Some((views, _)) = &self.store else {
+            return self.update(current);
+        };
+        let opened = current.open_view();
+        views.keep(opened.clone().ok());
+        views.serve(|| opened.clone());
     }
 
     fn wake(&self) {
@@ -143,6 +203,9 @@ impl<S: StateMachine> StateView<S> {
 
     /// The applier has unlocked the state: a reader that found it locked may make a view.
     pub(crate) fn release(&self) {
+        if let Some((views, _)) = &self.store {
+            return views.serve(|| self.current().open_view());
+        }
         // Either this sees the reader, or the reader sees that the state is unlocked.
         fence(Ordering::SeqCst);
         if self.is_wanted() {
@@ -159,17 +222,26 @@ impl<S: StateMachine> StateView<S> {
     /// The summary of the latest view if no entry was applied since. Never waits, not even for a state machine that
     /// hangs.
     pub(crate) fn latest(&self) -> Option<Summary> {
+        if let Some((_, summary)) = &self.store {
+            return Some(*lock(summary));
+        }
         let wanted = self.index();
-        let latest = self.latest.try_lock().ok()?;
-        Some(latest.summary()).filter(|latest| latest.id.index >= wanted)
+        let latest = self.latest.try_lock().ok()?.as_ref()?.summary();
+        Some(latest).filter(|latest| latest.id.index >= wanted)
     }
 
     /// The state at the last entry applied, or a later one. If there is no view of it yet, waits for the command that is
-    /// being applied at most.
+    /// being applied at most, or for the transaction or sync of a store.
     ///
     /// # Errors
-    /// With the previous view, if the state machine panicked while it made this one.
+    /// See [`ViewResult`].
     pub(crate) fn applied(&self) -> ViewResult<S> {
+        if let Some((views, _)) = &self.store {
+            let (reply, answer) = mpsc::channel();
+            self.request(views, Reader::Thread(reply));
+            let opened = answer.recv().unwrap_or_else(|_| Err(UNANSWERED.into()));
+            return opened.map_err(|why| (None, why));
+        }
         let wanted = self.index();
         let mut latest = lock(&self.latest);
         if let Some(view) = self.try_view(&mut latest, wanted) {
@@ -190,6 +262,12 @@ impl<S: StateMachine> StateView<S> {
     /// # Errors
     /// As there.
     pub(crate) async fn applied_async(&self) -> ViewResult<S> {
+        if let Some((views, _)) = &self.store {
+            let (reply, answer) = oneshot::channel();
+            self.request(views, Reader::Task(reply));
+            let opened = answer.await.unwrap_or_else(|_| Err(UNANSWERED.into()));
+            return opened.map_err(|why| (None, why));
+        }
         let wanted = self.index();
         if let Some(view) = self.try_view(&mut lock(&self.latest), wanted) {
             return view;
@@ -205,21 +283,33 @@ impl<S: StateMachine> StateView<S> {
         }
     }
 
+    fn request(&self, views: &Views<S>, reader: Reader<Applied<S::View>>) {
+        let wanted = self.index();
+        let open = || Some(self.try_current()?.open_view());
+        views.request(reader, |view| view.id.index >= wanted, open);
+    }
+
+    /// The state, unless the applier holds it.
+    fn try_current(&self) -> Option<MutexGuard<'_, CurrentState<S>>> {
+        match self.current.try_lock() {
+            Ok(current) => Some(current),
+            Err(TryLockError::Poisoned(current)) => Some(current.into_inner()),
+            Err(TryLockError::WouldBlock) => None,
+        }
+    }
+
     /// A view of entry `wanted` at least; `None` if it has to be made and the applier holds the state.
-    fn try_view(&self, latest: &mut View<S>, wanted: LogIndex) -> Option<ViewResult<S>> {
+    fn try_view(&self, latest: &mut Option<View<S>>, wanted: LogIndex) -> Option<ViewResult<S>> {
+        let latest = latest.as_mut().expect("a state in memory has a view");
         if latest.id.index < wanted {
-            let mut current = match self.current.try_lock() {
-                Ok(current) => current,
-                Err(TryLockError::Poisoned(current)) => current.into_inner(),
-                Err(TryLockError::WouldBlock) => return None,
-            };
+            let mut current = self.try_current()?;
             if !current.hidden {
                 match catch_unwind(AssertUnwindSafe(|| current.view())) {
                     Ok(view) => *latest = view,
                     Err(panic) => {
                         current.hidden = true;
                         let why = failed_after(current.at.index, &panic);
-                        return Some(Err((Arc::clone(latest), why)));
+                        return Some(Err((Some(Arc::clone(latest)), why)));
                     }
                 }
             }

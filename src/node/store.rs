@@ -12,7 +12,7 @@ use super::sessions::Sessions;
 use super::store_records::Progress;
 use crate::entry::EntryRef;
 use crate::snapshot::{SnapshotFile, SnapshotFolder, SnapshotHead};
-use crate::state_machine::{Apply, ExportParts, StateMachine, Store, StoreError};
+use crate::state_machine::{Apply, Exported, StateMachine, Store, StoreError};
 use crate::types::{ClusterId, EntryKind, LogId, LogIndex, ReplicaId};
 use crate::wal::{Files, LogStorage, Medium};
 
@@ -29,7 +29,7 @@ pub(crate) struct StoreCut {
     /// Without the genesis, which the driver adds.
     pub(super) head: SnapshotHead,
     pub(super) sessions: Sessions,
-    pub(super) parts: ExportParts,
+    pub(super) state: Exported,
 }
 
 /// The reason for a replica whose store has failed.
@@ -70,11 +70,25 @@ impl<S: StateMachine> ReplicaState<S> {
         let records = with_store(&mut self.machine, |store| store.records())?;
         let start = log.snapshot();
         self.progress.owner = owner;
-        if !records.is_empty() {
+        // A log that starts after a snapshot has the whole state, which replaces that of the store.
+        let unseeded = || {
+            format!(
+                "the state machine's store has data, but it belongs to no replica, so only this node \
+                 would have that data. To start a new cluster with it, remove {} and call \
+                 `conveyor_raft::node::recover::seed` before the start. To join a cluster, start with \
+                 an empty store",
+                log.files().place()
+            )
+        };
+        if records.is_empty() {
+            if start.index == 0 && !with_store(&mut self.machine, |store| store.is_empty())? {
+                return Err(unseeded());
+            }
+        } else {
             let found = Progress::decode(records.into_iter().collect(), self.sessions.limits);
             match found.map_err(refused)? {
                 Some(found) => (self.progress, self.sessions) = found,
-                None if start.index == 0 => return Err(refused("it belongs to no replica")),
+                None if start.index == 0 => return Err(unseeded()),
                 None => {}
             }
         }
@@ -102,6 +116,7 @@ impl<S: StateMachine> ReplicaState<S> {
         // The store needs none of them, and each is as large as it.
         let all = folder.list();
         let removed = all.and_then(|all| all.into_iter().try_for_each(|last| folder.remove(last)));
+        let removed = removed.and_then(|()| folder.sweep_exports());
         removed.map_err(|error| format!("removing a snapshot: {error}"))?;
         Ok(self.head())
     }
@@ -118,11 +133,13 @@ impl<S: StateMachine> ReplicaState<S> {
         }
     }
 
-    /// Applies `entries` but the `skips` in one transaction. The outcomes count only if it succeeds.
+    /// Applies `entries` but the `skips` in one transaction, which ends early once `enough` returns true. The outcomes
+    /// count only if it succeeds.
     pub(super) fn transact(
         &mut self,
         entries: &[EntryRef<'_>],
         skips: &BTreeSet<LogIndex>,
+        enough: impl Fn() -> bool,
         mut outcome: impl FnMut(LogId, Outcome<S::Response>),
     ) -> Result<(), Aborted> {
         let (mut progress, mut sessions) = (self.progress.clone(), self.sessions.clone());
@@ -134,7 +151,7 @@ impl<S: StateMachine> ReplicaState<S> {
                     if skips.contains(&index) {
                         progress.skipped.push(index);
                     } else {
-                        let applied = apply_one::<S>(&mut sessions, &progress, *entry, apply)?;
+                        let applied = apply_one::<S>(&mut sessions, &progress, *entry, apply);
                         let stop = |why: &String| stopped = Some(Aborted::At(index, why.clone()));
                         outcome(entry.id, applied.inspect_err(stop)?);
                     }
@@ -142,6 +159,9 @@ impl<S: StateMachine> ReplicaState<S> {
                         progress.configuration = (index, entry.payload.to_vec());
                     }
                     (progress.last, progress.time_us) = (entry.id, entry.time_us);
+                    if enough() {
+                        break;
+                    }
                 }
                 Ok(progress.changes(&sessions, (&self.progress, &self.sessions)))
             });
@@ -159,16 +179,20 @@ impl<S: StateMachine> ReplicaState<S> {
         with_store(&mut self.machine, |store| store.sync())
     }
 
-    /// Syncs the store and drops it.
-    pub(super) fn close_store(&mut self) -> Result<(), String> {
+    /// Drops the store.
+    pub(super) fn close_store(&mut self, sync: bool) -> Result<(), String> {
         with_store(&mut self.machine, |store| {
-            store.sync().map(|()| store.close())
+            if sync {
+                store.sync()?;
+            }
+            store.close();
+            Ok(())
         })
     }
 
     pub(super) fn cut(&mut self) -> Result<StoreCut, String> {
         Ok(StoreCut {
-            parts: with_store(&mut self.machine, |store| Ok(store.export()))?,
+            state: with_store(&mut self.machine, |store| store.export())?,
             head: self.head(),
             sessions: self.sessions.clone(),
         })
@@ -193,22 +217,18 @@ impl<S: StateMachine> ReplicaState<S> {
     }
 }
 
-/// The outer error is the store's; the inner one says that the state machine cannot apply the entry.
+/// An error says that the state machine cannot apply the entry: its command cannot be decoded, fails or panics.
 fn apply_one<S: StateMachine>(
     sessions: &mut Sessions,
     before: &Progress,
     entry: EntryRef<'_>,
     apply: &mut Apply<'_, S::Command, S::Response>,
-) -> Result<Result<Outcome<S::Response>, String>, StoreError> {
-    let mut failure = None;
+) -> Result<Outcome<S::Response>, String> {
     let applied = catch_unwind(AssertUnwindSafe(|| {
         apply_entry::<S>(sessions, entry, before.time_us, |context, payload| {
             let command = S::decode(payload).map_err(|error| error.to_string())?;
-            apply(context, command).map_err(|error| failure.insert(error).to_string())
+            apply(context, command).map_err(|error| error.to_string())
         })
     }));
-    match failure {
-        Some(error) => Err(error),
-        None => Ok(applied.unwrap_or_else(|panic| Err(panic_text(&panic)))),
-    }
+    applied.unwrap_or_else(|panic| Err(panic_text(&panic)))
 }

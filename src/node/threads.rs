@@ -72,7 +72,7 @@ pub(super) fn start_snapshotters<S: StateMachine, F: Files>(
         Ok::<_, std::io::Error>(jobs)
     };
     let writing = start("snapshot", pace(options.write_bytes_per_second, &stop))?;
-    let transfer = start("transfer", Box::new(|_| Ok(())))?;
+    let transfer = start("transfer", pace(u64::MAX, &stop))?;
     let sink = Box::new(move |job: SnapshotJob| {
         let to = if job.is_transfer() {
             &transfer

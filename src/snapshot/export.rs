@@ -1,22 +1,58 @@
-//! A view of a store, presented as a snapshot file that is never written.
+//! A view of a store, presented as a snapshot file.
 //!
-//! An offer names length and hash, so the view is read once in advance. That pass notes where each part begins, and a
-//! transfer can then start or resume at any offset.
+//! An offer names length and hash, so the view is read once in advance. If the store exports parts, that pass notes
+//! where each begins, and no file is written. If it exports a stream, that pass writes the file, and the view is closed.
+//! Either way a transfer can then start or resume at any offset.
 
+use std::io;
 use std::panic::{AssertUnwindSafe, catch_unwind};
-use std::sync::Mutex;
+use std::sync::{Arc, Mutex};
 
 use bytes::Bytes;
 use ring::digest::{Context, SHA256};
 
-use super::file::{CHUNK, Pace, SnapshotHead, SnapshotSum, chunk_head, end_mark, finished};
-use super::folder::StoredSnapshot;
+use super::file::{self, CHUNK, Pace, SnapshotHead, SnapshotSum, chunk_head, end_mark, finished};
+use super::folder::{EXPORTED, StoredSnapshot};
 use crate::concurrency::lock;
-use crate::state_machine::{ExportParts, StoreError};
+use crate::state_machine::{ExportParts, Frozen, StoreError};
+use crate::wal::Files;
 
-/// See the module.
+/// The state of a store at one entry, which can be read as a snapshot file.
 pub(crate) struct Export {
     pub(crate) snapshot: StoredSnapshot,
+    source: Source,
+}
+
+enum Source {
+    View(IndexedView),
+    File(Box<dyn ReadAt>),
+}
+
+trait ReadAt: Send + Sync {
+    fn read_at(&self, offset: u64, out: &mut [u8]) -> io::Result<()>;
+}
+
+/// The file of a stream, which is removed when this is dropped.
+struct StreamFile<F: Files> {
+    files: Arc<F>,
+    name: String,
+}
+
+impl<F: Files> ReadAt for StreamFile<F> {
+    fn read_at(&self, offset: u64, out: &mut [u8]) -> io::Result<()> {
+        self.files.read(&self.name, offset, out)
+    }
+}
+
+impl<F: Files> Drop for StreamFile<F> {
+    fn drop(&mut self) {
+        // If this fails, the next start removes it.
+        let _ = self.files.remove(&self.name);
+    }
+}
+
+/// A view, and where each of its parts belongs in the file.
+struct IndexedView {
     parts: ExportParts,
     /// Each with its offset in the file.
     pieces: Vec<(u64, Piece)>,
@@ -65,16 +101,50 @@ impl Export {
         }
         add(Bytes::copy_from_slice(&end_mark(all.finalize())), None);
         let hash = finished(whole);
-        Ok(Self {
-            snapshot: StoredSnapshot {
-                last: head.last,
-                time_us: head.time_us,
-                sum: SnapshotSum { len, hash },
-            },
+        let view = IndexedView {
             parts,
             pieces,
             cached: Mutex::default(),
-        })
+        };
+        Ok(Self::of(
+            head,
+            SnapshotSum { len, hash },
+            Source::View(view),
+        ))
+    }
+
+    /// Writes `state` to a file. `number` tells it from the files of earlier exports, which may still be read.
+    ///
+    /// # Errors
+    /// Those of the store, of the files and of `pace`.
+    pub(crate) fn of_stream<F: Files>(
+        head: &SnapshotHead,
+        state: Box<dyn Frozen>,
+        (files, number): (&Arc<F>, u64),
+        pace: &mut Pace,
+    ) -> Result<Self, StoreError> {
+        let file = StreamFile {
+            files: Arc::clone(files),
+            name: format!("{EXPORTED}{number}"),
+        };
+        let write = || file::write(&**files, &file.name, head, state, pace);
+        let written = catch_unwind(AssertUnwindSafe(write));
+        let sum = written.map_err(|_| "its `export_stream` panicked")??;
+        Ok(Self::of(head, sum, Source::File(Box::new(file))))
+    }
+
+    fn of(head: &SnapshotHead, sum: SnapshotSum, source: Source) -> Self {
+        let snapshot = StoredSnapshot {
+            last: head.last,
+            time_us: head.time_us,
+            sum,
+        };
+        Self { snapshot, source }
+    }
+
+    /// Whether dropping it removes a file, which may take long.
+    pub(crate) fn is_file(&self) -> bool {
+        matches!(self.source, Source::File(_))
     }
 
     /// Up to `len` bytes of the file.
@@ -82,6 +152,20 @@ impl Export {
     /// # Errors
     /// If the store fails, or gives other bytes than before.
     pub(crate) fn read(&self, offset: u64, len: usize) -> Result<Vec<u8>, StoreError> {
+        match &self.source {
+            Source::View(view) => view.read(offset, len),
+            Source::File(file) => {
+                let left = self.snapshot.sum.len.saturating_sub(offset);
+                let mut out = vec![0; left.min(len as u64) as usize];
+                file.read_at(offset, &mut out)?;
+                Ok(out)
+            }
+        }
+    }
+}
+
+impl IndexedView {
+    fn read(&self, offset: u64, len: usize) -> Result<Vec<u8>, StoreError> {
         let mut out = Vec::with_capacity(len);
         let first = self.pieces.partition_point(|(at, _)| *at <= offset) - 1;
         for (at, piece) in self.pieces.iter().skip(first) {
@@ -137,12 +221,11 @@ fn in_chunks(bytes: &[u8]) -> Bytes {
 #[cfg(test)]
 mod tests {
     use std::io::Read;
-    use std::sync::Arc;
     use std::sync::atomic::{AtomicU8, Ordering};
 
     use super::super::file::{SnapshotFile, sum};
     use super::*;
-    use crate::wal::{Files, MemoryDisk};
+    use crate::wal::MemoryDisk;
 
     fn export(parts: ExportParts) -> Result<Export, StoreError> {
         Export::new(

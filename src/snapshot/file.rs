@@ -272,8 +272,9 @@ impl<F: Files> Write for ChunkWriter<'_, F> {
         Ok(fits)
     }
 
+    /// Lets a writer that has nothing to write yet learn that it is cancelled.
     fn flush(&mut self) -> io::Result<()> {
-        Ok(())
+        (self.pace)(0)
     }
 }
 
@@ -297,6 +298,15 @@ pub(super) fn finished(whole: Context) -> [u8; 32] {
 /// # Errors
 /// Those of the files.
 pub(crate) fn sum<F: Files>(files: &F, name: &str) -> io::Result<SnapshotSum> {
+    paced_sum(files, name, &mut |_| Ok(()))
+}
+
+/// As [`sum`], unless `pace` cancels it.
+pub(super) fn paced_sum<F: Files>(
+    files: &F,
+    name: &str,
+    pace: &mut Pace,
+) -> io::Result<SnapshotSum> {
     let len = files.size(name)?;
     let mut whole = Context::new(&SHA256);
     let mut buffer = vec![0; STRIDE];
@@ -307,6 +317,7 @@ pub(crate) fn sum<F: Files>(files: &F, name: &str) -> io::Result<SnapshotSum> {
         files.read(name, at, buffer)?;
         whole.update(buffer);
         at += piece as u64;
+        pace(piece)?;
     }
     let hash = finished(whole);
     Ok(SnapshotSum { len, hash })
@@ -324,6 +335,7 @@ pub(crate) struct SnapshotFile<F> {
     all: crc32fast::Hasher,
     ended: bool,
     failed: bool,
+    cancelled: Box<dyn Fn() -> bool + Send>,
 }
 
 impl<F: Files> SnapshotFile<F> {
@@ -366,7 +378,14 @@ impl<F: Files> SnapshotFile<F> {
             all: crc32fast::Hasher::new(),
             ended: false,
             failed: false,
+            cancelled: Box::new(|| false),
         })
+    }
+
+    /// Makes reads fail once `cancelled` returns true.
+    pub(crate) fn until(mut self, cancelled: impl Fn() -> bool + Send + 'static) -> Self {
+        self.cancelled = Box::new(cancelled);
+        self
     }
 
     /// Whether all of it was read, and no bytes follow.
@@ -412,6 +431,9 @@ impl<F: Files> Read for SnapshotFile<F> {
         if self.failed {
             // A reader that ignores an error must not get the damaged chunk, or skip it.
             return Err(damaged());
+        }
+        if (self.cancelled)() {
+            return Err(io::Error::other("the node stops"));
         }
         if self.given == self.body.len() && !self.ended {
             self.fill().inspect_err(|_| self.failed = true)?;

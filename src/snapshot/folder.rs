@@ -15,6 +15,8 @@ const PREFIX: &str = "snap-";
 /// The snapshot that this node is writing.
 const WRITING: &str = "snap-writing.partial";
 pub(super) const RECEIVING: &str = "snap-receiving-";
+/// The stream that a store has exported for peers.
+pub(super) const EXPORTED: &str = "snap-export-";
 const PARTIAL: &str = ".partial";
 
 /// The file name of the snapshot at this entry.
@@ -82,6 +84,13 @@ impl<F: Files> SnapshotFolder<F> {
         }
     }
 
+    /// Removes the exports of an earlier process. They were never synced.
+    pub(crate) fn sweep_exports(&self) -> io::Result<()> {
+        let names = self.files.list()?;
+        let mut exports = names.iter().filter(|name| name.starts_with(EXPORTED));
+        exports.try_for_each(|name| self.files.remove(name))
+    }
+
     /// Step 1 of a new snapshot: writes the file.
     ///
     /// # Errors
@@ -141,6 +150,11 @@ impl<F: Files> SnapshotFolder<F> {
     /// The length and hash of a snapshot's file.
     pub(crate) fn sum(&self, last: LogId) -> io::Result<SnapshotSum> {
         file::sum(&*self.files, &name_of(last))
+    }
+
+    /// As [`sum`](Self::sum), unless `pace` cancels it.
+    pub(crate) fn paced_sum(&self, last: LogId, pace: &mut Pace) -> io::Result<SnapshotSum> {
+        file::paced_sum(&*self.files, &name_of(last), pace)
     }
 
     /// Restores the newest snapshot that covers the log start `start`, from which the log continues (`fits`), and that

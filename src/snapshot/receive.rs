@@ -3,7 +3,7 @@
 
 use std::io;
 
-use super::file::{self, SnapshotFile, SnapshotHead, SnapshotSum};
+use super::file::{self, Pace, SnapshotFile, SnapshotHead, SnapshotSum};
 use super::folder::{SnapshotFolder, StoredSnapshot, name_of, partial_of};
 use crate::types::LogId;
 use crate::wal::Files;
@@ -155,12 +155,15 @@ impl<F: Files> Receiver<F> {
     ///
     /// # Errors
     /// Those of the files.
-    pub(crate) fn check(&mut self) -> io::Result<Option<(StoredSnapshot, SnapshotHead)>> {
+    pub(crate) fn check(
+        &mut self,
+        pace: &mut Pace,
+    ) -> io::Result<Option<(StoredSnapshot, SnapshotHead)>> {
         let Some(it) = self.current else {
             return Ok(None);
         };
         let name = partial_of(it.offered.sum.id());
-        let sum = file::sum(self.files(), &name)?;
+        let sum = file::paced_sum(self.files(), &name, pace)?;
         let opened = SnapshotFile::open(self.folder.files(), &name);
         match opened {
             Ok(file) if sum == it.offered.sum && file.head.last == it.offered.last => {

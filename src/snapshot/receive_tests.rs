@@ -65,7 +65,10 @@ fn give_all(to: &mut Receiver<MemoryDisk>, from: &(Offered, Vec<u8>), which: Ran
 }
 
 fn take_whole(to: &mut Receiver<MemoryDisk>, from: &(Offered, Vec<u8>), disk: &MemoryDisk) {
-    let (stored, head) = to.check().expect("the disk works").expect("whole");
+    let (stored, head) = to
+        .check(&mut |_| Ok(()))
+        .expect("the disk works")
+        .expect("whole");
     assert_eq!(
         (stored.last, stored.sum, head.last),
         (from.0.last, from.0.sum, from.0.last)
@@ -179,7 +182,7 @@ fn d3_a_snapshot_with_another_hash_is_thrown_away_and_begun_anew() {
     };
     to.offer(offered).expect("offered");
     give_all(&mut to, &from, 0..6);
-    assert!(to.check().expect("the disk works").is_none());
+    assert!(to.check(&mut |_| Ok(())).expect("the disk works").is_none());
     assert_eq!(to.offer(offered).expect("offered"), Taken::Next(0));
     assert!(
         disk.list().expect("names").is_empty(),
@@ -201,7 +204,7 @@ fn d3_what_a_power_cut_tore_is_noticed_and_begun_anew() {
     let disk = MemoryDisk::from_image(&image);
     let mut to = receiver(&disk);
     assert_eq!(to.offer(from.0).expect("offered"), Taken::Whole);
-    assert!(to.check().expect("the disk works").is_none());
+    assert!(to.check(&mut |_| Ok(())).expect("the disk works").is_none());
     assert_eq!(to.offer(from.0).expect("offered"), Taken::Next(0));
     give_all(&mut to, &from, 0..6);
     take_whole(&mut to, &from, &disk);
@@ -262,7 +265,7 @@ fn a_transfer_resumes_after_the_last_whole_chunk_on_disk() {
         let taken = to.chunk(id, next, crc32fast::hash(&beyond), &beyond);
         assert_eq!(taken.ok(), Some(Some(Taken::Next(next))), "beyond the end");
         give_all(&mut to, &sent(1), 0..6);
-        let whole = to.check().expect("the disk works").is_some();
+        let whole = to.check(&mut |_| Ok(())).expect("the disk works").is_some();
         assert_eq!(whole, next == 0, "only what was on disk is wrong");
     }
 }
@@ -291,5 +294,5 @@ fn a_snapshot_of_another_entry_than_offered_is_thrown_away() {
     let mut to = receiver(&disk);
     to.offer(from.0).expect("offered");
     give_all(&mut to, &from, 0..6);
-    assert!(to.check().expect("the disk works").is_none());
+    assert!(to.check(&mut |_| Ok(())).expect("the disk works").is_none());
 }

@@ -2,8 +2,11 @@
 
 use std::fmt;
 use std::io::{self, Read, Write};
+use std::panic::{AssertUnwindSafe, catch_unwind};
+use std::path::Path;
 use std::sync::Arc;
 
+use super::scratch::ScratchDir;
 use super::{ApplyContext, CommandError, Frozen, RestoreError, StateMachine};
 
 /// A failure of a store. It ends the replica, as a failure of its log does.
@@ -28,6 +31,13 @@ pub trait DiskStateMachine: Sized + Send + 'static {
     /// A read transaction or snapshot of the store: later changes must not show in it.
     type View: Send + Sync + 'static;
 
+    /// Whether readers of the same state share one view. Set it to `false` if a view serves one thread at a time, as
+    /// a SQLite connection does: each read then gets a view of its own.
+    const SHARES_VIEWS: bool = true;
+
+    /// Whether the store implements [`export_stream`](Self::export_stream) in place of [`export`](Self::export).
+    const EXPORTS_STREAM: bool = false;
+
     /// As [`StateMachine::encode`].
     fn encode(command: &Self::Command, out: &mut Vec<u8>) -> Result<(), CommandError>;
 
@@ -47,6 +57,12 @@ pub trait DiskStateMachine: Sized + Send + 'static {
     /// All records of the node; none in a new store.
     fn records(&self) -> Result<Vec<(u64, Vec<u8>)>, StoreError>;
 
+    /// Whether the state is that of a new store. A node refuses to start with a store that has data but no records,
+    /// because no other node would have that data. The default returns `true`, which turns this check off.
+    fn is_empty(&self) -> Result<bool, StoreError> {
+        Ok(true)
+    }
+
     /// In one transaction: calls [`Batch::run`], and makes the changes of records that it returns. After an error
     /// nothing may be committed.
     ///
@@ -56,7 +72,8 @@ pub trait DiskStateMachine: Sized + Send + 'static {
     /// Makes everything in the store durable, including what an earlier process left unsynced.
     fn sync(&mut self) -> Result<(), StoreError>;
 
-    /// The current state. Called after each transaction.
+    /// Opens a view of the current state. It is called between transactions, on any thread, when a reader or an
+    /// export needs a view. The view is dropped when they are done with it.
     fn view(&self) -> Result<Self::View, StoreError>;
 
     /// Appends a part of the state, without the records, to `out`; 64 KiB to 1 MiB are a good size. Returns the
@@ -65,13 +82,32 @@ pub trait DiskStateMachine: Sized + Send + 'static {
     ///
     /// Parts are read more than once: the same view and position must give the same bytes.
     fn export(
-        view: &Self::View,
-        from: &[u8],
-        out: &mut Vec<u8>,
-    ) -> Result<Option<Vec<u8>>, StoreError>;
+        _view: &Self::View,
+        _from: &[u8],
+        _out: &mut Vec<u8>,
+    ) -> Result<Option<Vec<u8>>, StoreError> {
+        Err("it has to implement `export`, or `export_stream` and set `EXPORTS_STREAM`".into())
+    }
+
+    /// Writes the whole state, without the records, to `out`. Implement it, and set
+    /// [`EXPORTS_STREAM`](Self::EXPORTS_STREAM), if the store copies itself in one piece, as with SQLite's backup API.
+    ///
+    /// It is called once for an export, and the bytes may differ between calls. The node keeps them in a file of its
+    /// data directory, from which transfers resume. Writing to `out` or flushing it fails once the node shuts down.
+    fn export_stream(view: &Self::View, out: &mut dyn Write) -> Result<(), StoreError> {
+        let (mut next, mut part) = (Some(Vec::new()), Vec::new());
+        while let Some(from) = next {
+            part.clear();
+            next = Self::export(view, &from, &mut part)?;
+            out.write_all(&part)?;
+        }
+        Ok(())
+    }
 
     /// Replaces the state, but not the records, by all parts of an export. It need be neither atomic nor synced:
-    /// after a crash the node repeats it before anything is read.
+    /// after a crash the node repeats it before anything is read. Reading from `parts` fails once the node shuts down.
+    ///
+    /// A store that exports a stream may lose the records here, as it does when it replaces its whole file.
     fn import(&mut self, parts: &mut dyn Read) -> Result<(), StoreError>;
 
     /// As [`StateMachine::digest`], called after each transaction. Without it, states are not compared.
@@ -90,6 +126,14 @@ type Run<'a, C, R> = dyn FnMut(&mut Apply<'_, C, R>) -> Result<Vec<RecordChange>
 pub(crate) type ExportParts =
     Box<dyn Fn(&[u8], &mut Vec<u8>) -> Result<Option<Vec<u8>>, StoreError> + Send + Sync>;
 
+/// A view of a store, in the form in which the store exports it.
+pub enum Exported {
+    /// Parts that can be read in any order.
+    Parts(ExportParts),
+    /// A stream that can be written once.
+    Stream(Box<dyn Frozen>),
+}
+
 /// The committed commands `C` of one transaction, with responses `R`; there may be none.
 pub struct Batch<'a, C, R>(&'a mut Run<'a, C, R>);
 
@@ -98,7 +142,8 @@ impl<C, R> Batch<'_, C, R> {
     /// node's records, which belong in the same transaction.
     ///
     /// # Errors
-    /// If `apply` fails or panics, or a command cannot be decoded. The transaction has to be rolled back.
+    /// If `apply` fails or panics, or a command cannot be decoded. The transaction has to be rolled back. The state
+    /// machine stops at that command, which the cluster can [skip](crate::RaftNode::skip_entry).
     pub fn run(
         self,
         mut apply: impl FnMut(&ApplyContext, C) -> Result<R, StoreError>,
@@ -110,12 +155,15 @@ impl<C, R> Batch<'_, C, R> {
 /// A [`DiskStateMachine`] as the [`StateMachine`] of a node, which drops the store when it stops.
 ///
 /// Without a node, `apply` and `restore` prepare a state that a [new cluster](crate::node::recover::SavedState) starts
-/// with; the store then belongs to no replica. There `apply` panics if the store fails, and a `restore` that fails
-/// closes it, maybe with a part of the state.
+/// with; the store then belongs to no replica. There `apply` and `view` panic if the store fails, and a `restore` that
+/// fails closes it, maybe with a part of the state.
 pub struct OnDisk<D: DiskStateMachine> {
     store: Option<D>,
-    view: Arc<D::View>,
+    /// The state when the store was closed, for readers of a node that has stopped.
+    last: Option<Arc<D::View>>,
     digest: u128,
+    /// Last, so that it is removed after the store is closed.
+    _scratch: Option<ScratchDir>,
 }
 
 impl<D: DiskStateMachine> fmt::Debug for OnDisk<D> {
@@ -130,10 +178,29 @@ impl<D: DiskStateMachine> OnDisk<D> {
     /// # Errors
     /// Those of [`DiskStateMachine::view`].
     pub fn new(store: D) -> Result<Self, StoreError> {
+        store.view()?;
         Ok(Self {
-            view: Arc::new(store.view()?),
+            last: None,
             digest: store.digest(),
             store: Some(store),
+            _scratch: None,
+        })
+    }
+
+    /// A store in which a backup is checked. `open` creates it in the empty directory that it is given, which lies
+    /// within `parent`. That directory is removed when the result is dropped, or after a crash by the next call.
+    ///
+    /// # Errors
+    /// Those of the file system and of `open`.
+    pub fn scratch(
+        parent: impl AsRef<Path>,
+        open: impl FnOnce(&Path) -> Result<D, StoreError>,
+    ) -> io::Result<Self> {
+        let dir = ScratchDir::new(parent.as_ref())?;
+        let opened = open(&dir.path).and_then(Self::new);
+        Ok(Self {
+            _scratch: Some(dir),
+            ..opened.map_err(io::Error::other)?
         })
     }
 
@@ -142,9 +209,16 @@ impl<D: DiskStateMachine> OnDisk<D> {
     }
 
     fn refresh(&mut self) -> Result<(), StoreError> {
-        let store = self.store()?;
-        (self.view, self.digest) = (Arc::new(store.view()?), store.digest());
+        self.digest = self.store()?.digest();
         Ok(())
+    }
+
+    /// Replaces the records by the one that says that the state belongs to no replica.
+    fn disown(&mut self) -> Result<(), StoreError> {
+        let keys = self.records()?.into_iter().map(|(key, _)| key);
+        let removed = keys.filter(|key| *key != PROGRESS).map(|key| (key, None));
+        let mut changes: Vec<_> = removed.chain([(PROGRESS, Some(Vec::new()))]).collect();
+        self.transact(&mut |_| Ok(std::mem::take(&mut changes)))
     }
 }
 
@@ -152,12 +226,14 @@ impl<D: DiskStateMachine> OnDisk<D> {
 pub trait Store<C, R> {
     /// See [`DiskStateMachine::records`].
     fn records(&mut self) -> Result<Vec<(u64, Vec<u8>)>, StoreError>;
+    /// See [`DiskStateMachine::is_empty`].
+    fn is_empty(&mut self) -> Result<bool, StoreError>;
     /// Calls `run` once, in a transaction.
     fn transact(&mut self, run: &mut Run<'_, C, R>) -> Result<(), StoreError>;
     /// See [`DiskStateMachine::sync`].
     fn sync(&mut self) -> Result<(), StoreError>;
     /// The current state.
-    fn export(&self) -> ExportParts;
+    fn export(&self) -> Result<Exported, StoreError>;
     /// Replaces the state durably. From its first change on, the store belongs to no replica.
     fn import(&mut self, parts: &mut dyn Read) -> Result<(), StoreError>;
     /// Drops the store; later calls fail.
@@ -167,6 +243,10 @@ pub trait Store<C, R> {
 impl<D: DiskStateMachine> Store<D::Command, D::Response> for OnDisk<D> {
     fn records(&mut self) -> Result<Vec<(u64, Vec<u8>)>, StoreError> {
         self.store()?.records()
+    }
+
+    fn is_empty(&mut self) -> Result<bool, StoreError> {
+        self.store()?.is_empty()
     }
 
     fn transact(&mut self, run: &mut Run<'_, D::Command, D::Response>) -> Result<(), StoreError> {
@@ -183,24 +263,31 @@ impl<D: DiskStateMachine> Store<D::Command, D::Response> for OnDisk<D> {
         self.store()?.sync()
     }
 
-    fn export(&self) -> ExportParts {
-        let view = Arc::clone(&self.view);
-        Box::new(move |from, out| D::export(&view, from, out))
+    fn export(&self) -> Result<Exported, StoreError> {
+        let view = self.open_view()?;
+        Ok(match D::EXPORTS_STREAM {
+            true => Exported::Stream(Box::new(FrozenView::<D>(Ok(view)))),
+            false => Exported::Parts(Box::new(move |from, out| D::export(&view, from, out))),
+        })
     }
 
     fn import(&mut self, parts: &mut dyn Read) -> Result<(), StoreError> {
-        let keys = self.records()?.into_iter().map(|(key, _)| key);
-        let removed = keys.filter(|key| *key != PROGRESS).map(|key| (key, None));
-        let mut changes: Vec<_> = removed.chain([(PROGRESS, Some(Vec::new()))]).collect();
-        self.transact(&mut |_| Ok(std::mem::take(&mut changes)))?;
+        self.disown()?;
         self.sync()?;
         self.store()?.import(parts)?;
+        if D::EXPORTS_STREAM {
+            // A copy of a whole store has replaced the records, by none or even by the sender's.
+            self.disown()?;
+        }
         self.sync()?;
         self.refresh()
     }
 
     fn close(&mut self) {
-        self.store = None;
+        if let Some(store) = self.store.take() {
+            let last = catch_unwind(AssertUnwindSafe(|| store.view()));
+            self.last = last.ok().and_then(Result::ok).map(Arc::new);
+        }
     }
 }
 
@@ -210,6 +297,7 @@ impl<D: DiskStateMachine> StateMachine for OnDisk<D> {
     type View = D::View;
 
     const ON_DISK: bool = true;
+    const SHARES_VIEWS: bool = D::SHARES_VIEWS;
 
     fn disk_store(&mut self) -> Option<&mut dyn Store<D::Command, D::Response>> {
         Some(self)
@@ -242,11 +330,18 @@ impl<D: DiskStateMachine> StateMachine for OnDisk<D> {
     }
 
     fn view(&self) -> Arc<D::View> {
-        Arc::clone(&self.view)
+        self.open_view().expect("the store works")
+    }
+
+    fn open_view(&self) -> Result<Arc<D::View>, StoreError> {
+        match &self.store {
+            Some(store) => store.view().map(Arc::new),
+            None => Ok(self.last.clone().ok_or("it is closed")?),
+        }
     }
 
     fn freeze(&self) -> Box<dyn Frozen> {
-        Box::new(FrozenView(self.export()))
+        Box::new(FrozenView::<D>(self.open_view()))
     }
 
     fn restore(&mut self, reader: &mut dyn Read) -> Result<(), RestoreError> {
@@ -259,16 +354,13 @@ impl<D: DiskStateMachine> StateMachine for OnDisk<D> {
     }
 }
 
-struct FrozenView(ExportParts);
+/// A view, or the error of opening it, which [`StateMachine::freeze`] cannot return.
+struct FrozenView<D: DiskStateMachine>(Result<Arc<D::View>, StoreError>);
 
-impl Frozen for FrozenView {
+impl<D: DiskStateMachine> Frozen for FrozenView<D> {
     fn write(self: Box<Self>, out: &mut dyn Write) -> io::Result<()> {
-        let (mut next, mut part) = (Some(Vec::new()), Vec::new());
-        while let Some(from) = next {
-            part.clear();
-            next = (self.0)(&from, &mut part).map_err(io::Error::other)?;
-            out.write_all(&part)?;
-        }
-        Ok(())
+        let written = self.0.and_then(|view| D::export_stream(&view, out));
+        // The error of `out` keeps its kind, so that a full disk is reported as one.
+        written.map_err(|error| error.downcast().map_or_else(io::Error::other, |io| *io))
     }
 }

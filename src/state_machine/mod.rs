@@ -2,10 +2,13 @@
 
 mod change_feed;
 mod disk;
+mod scratch;
 
 pub use change_feed::{Cause, Change, Changes, RecordEncoder};
-pub(crate) use disk::{Apply, ExportParts, PROGRESS, Store};
+pub(crate) use disk::{Apply, ExportParts, Exported, PROGRESS, Store};
 pub use disk::{Batch, DiskStateMachine, OnDisk, RecordChange, StoreError};
+#[cfg(feature = "testing")]
+pub(crate) use scratch::ScratchDir;
 
 use std::io;
 use std::sync::Arc;
@@ -229,5 +232,15 @@ pub trait StateMachine: Send + 'static {
     #[doc(hidden)]
     fn disk_store(&mut self) -> Option<&mut dyn Store<Self::Command, Self::Response>> {
         None
+    }
+
+    /// As [`DiskStateMachine::SHARES_VIEWS`].
+    #[doc(hidden)]
+    const SHARES_VIEWS: bool = true;
+
+    /// As [`view`](Self::view), with the error of an [`OnDisk`] whose store cannot open one.
+    #[doc(hidden)]
+    fn open_view(&self) -> Result<Arc<Self::View>, StoreError> {
+        Ok(self.view())
     }
 }

@@ -587,7 +587,10 @@ impl Files for MemoryDisk {
         if disk.quota.is_some_and(|quota| used + len > quota) {
             return Err(io::ErrorKind::StorageFull.into());
         }
-        *disk.create(name) = Inode::durable(&Arc::new(vec![0; len as usize]));
+        // Two images of zeros take no memory until they are written, whereas a copy of one would.
+        let (inode, zeros) = (disk.create(name), || Arc::new(vec![0; len as usize]));
+        *inode = Inode::durable(&zeros());
+        inode.cache = zeros();
         Ok(())
     }
 

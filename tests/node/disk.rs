@@ -3,7 +3,7 @@
 
 #[path = "../../examples/disk.rs"]
 #[allow(dead_code, reason = "its `main`")]
-mod example;
+pub(crate) mod example;
 
 use std::io::Read;
 use std::os::unix::fs::PermissionsExt;
@@ -156,7 +156,7 @@ async fn compact(node: &Node) {
     .await;
 }
 
-fn has_file(dir: &Path, prefix: &str) -> bool {
+pub(crate) fn has_file(dir: &Path, prefix: &str) -> bool {
     let mut files = std::fs::read_dir(dir).into_iter().flatten().flatten();
     files.any(|file| file.file_name().to_string_lossy().starts_with(prefix))
 }

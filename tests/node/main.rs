@@ -2,6 +2,8 @@
 
 #[path = "../common/mod.rs"]
 mod common;
+#[cfg(feature = "testing")]
+mod conformance;
 mod dependencies;
 mod disk;
 mod driver;
@@ -17,7 +19,15 @@ mod reads;
 mod repair;
 mod sessions;
 mod snapshots;
+#[cfg(feature = "testing")]
+mod sqlite;
+#[cfg(feature = "testing")]
+mod stores;
+#[cfg(feature = "testing")]
+mod test_cluster;
 mod threads;
+#[cfg(feature = "testing")]
+mod toy_store;
 #[cfg(feature = "grpc")]
 mod traces;
 mod turns;

@@ -18,7 +18,7 @@ const LAYERS: &[&[&str]] = &[
     &["node"],
     &["router"],
     &["backup"],
-    &["grpc", "sim"],
+    &["grpc", "sim", "testing"],
     &["client"],
     &["released"],
 ];

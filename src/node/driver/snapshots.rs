@@ -187,6 +187,7 @@ impl<S: StateMachine, M: Medium, N: RaftNetwork> Driver<S, M, N> {
             SnapshotEvent::Cut(cut) => self.export(cut),
             SnapshotEvent::Exported(export) => self.exported(now, export),
             SnapshotEvent::ExportFailed(why) => self.fail_store(now, &why),
+            SnapshotEvent::StreamFailed(why) => self.postpone_export(now, &why),
             SnapshotEvent::Written(written) => self.written(now, written),
             SnapshotEvent::Removed(last) => self.snapshots.removing.retain(|one| *one != last),
             SnapshotEvent::Read {

@@ -10,7 +10,9 @@ use std::sync::Arc;
 use std::sync::mpsc::{Receiver, channel};
 
 use super::{RecoverError, Survivor};
+use crate::config::Cluster;
 use crate::core::{Configuration, FEATURES, MemberInfo};
+use crate::network::can_be_dialled;
 use crate::node::replica_state::{FrozenReplica, ReplicaState};
 use crate::snapshot::{Pace, SnapshotFolder, SnapshotHead};
 use crate::state_machine::StateMachine;
@@ -157,6 +159,52 @@ impl<S: StateMachine> SavedState<S> {
         };
         origin.make(into, new, pace)
     }
+}
+
+/// Creates the data directory of a new cluster whose state is that of `machine`, in memory or on disk.
+///
+/// `cluster` is the [`Cluster::single`] that the first node then starts with, with an address that other nodes can
+/// reach. The directory gets a snapshot of the state. At its first start the node restores its state machine from that,
+/// or imports it into its store, which may be a new one or the one that `machine` had. Nodes that join get the state
+/// from the leader.
+///
+/// ```
+/// # use conveyor_raft::{Cluster, Credentials, RouterStateMachine as Machine, Secret};
+/// # let (dir, loaded) = (tempfile::tempdir()?, Machine::new());
+/// # let data_dir = dir.path().join("data");
+/// # let credentials = Credentials::from_secret(&Secret::generate()?, "shop", 1)?;
+/// let cluster = Cluster::single(data_dir, credentials).listen("10.0.1.5:17001".parse()?);
+/// conveyor_raft::node::recover::seed(loaded, &cluster)?;
+/// # Ok::<(), Box<dyn std::error::Error>>(())
+/// ```
+///
+/// # Errors
+/// If `cluster` is not a cluster of one or has no such address, or if its directory exists or cannot be written.
+pub fn seed<S: StateMachine>(machine: S, cluster: &Cluster) -> Result<ReplicaId, RecoverError> {
+    let address = cluster.advertise.clone();
+    let address = address.unwrap_or_else(|| cluster.listen.to_string());
+    if !cluster.single {
+        let why = "seed one node, with `Cluster::single`, and let the others join it";
+        return Err(RecoverError::Member(why.to_owned()));
+    }
+    if !can_be_dialled(&address) {
+        return Err(RecoverError::Member(format!(
+            "other nodes cannot dial {address}: set `Cluster::listen` or `Cluster::advertise`"
+        )));
+    }
+    let new = NewCluster {
+        peer_address: Some(address),
+        client_endpoint: Some(cluster.client_endpoint.clone()),
+        ..NewCluster::new(cluster.credentials.cluster(), cluster.credentials.node())
+    };
+    let saved = SavedState {
+        machine,
+        cluster: ClusterId::default(),
+        last: LogId::new(1, 1),
+        time_us: 0,
+        feature_level: FEATURES.0,
+    };
+    saved.found(&cluster.data_dir, &new)
 }
 
 /// The state that a new cluster starts with.

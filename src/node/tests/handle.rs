@@ -52,7 +52,8 @@ fn undriven_over(transport: &RaftTransport) -> RaftNode {
     let state = ReplicaState::new(Router::new());
     let mut shared = NodeContext::new(me, CLUSTER, at.into(), clock, inbox, state, start);
     shared.budgets.queued = 2;
-    RaftNode::from_parts(Arc::new(shared), mpsc::channel().0, transport.observer())
+    shared.transport = Some(transport.observer());
+    RaftNode::from_parts(Arc::new(shared), mpsc::channel().0)
 }
 
 fn follow(node: &RaftNode, leader: Option<NodeId>) {

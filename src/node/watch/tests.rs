@@ -683,7 +683,7 @@ impl Wake for Witness {
         shared.feed.leave(&cursor);
         let state = match pin!(shared.applied_async()).poll(&mut Context::from_waker(Waker::noop()))
         {
-            Poll::Ready(state) => Some(state.id.index),
+            Poll::Ready(state) => Some(state.expect("a view").id.index),
             Poll::Pending => None,
         };
         let time_us = shared.view.reached.time_us();

@@ -123,7 +123,9 @@ impl<S: StateMachine, M: Medium, N: RaftNetwork> Driver<S, M, N> {
         let last = stored.last;
         let folder = SnapshotFolder::new(self.log.files());
         let inbox = Arc::clone(&self.shared.inbox);
-        let put = move |state: &mut ReplicaState<S>| match folder.open(last) {
+        let shared = Arc::clone(&self.shared);
+        let open = move || Ok::<_, String>(folder.open(last)?.until(move || shared.is_halted()));
+        let put = move |state: &mut ReplicaState<S>| match open() {
             file if S::ON_DISK => state.import(&mut file?).map(Ok),
             Ok(mut file) => state.restore(&mut file),
             Err(why) => Ok(Err(why)),

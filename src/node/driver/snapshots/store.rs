@@ -1,5 +1,5 @@
-//! Snapshots of a state machine on disk. It writes no files: a sync of its store lets the log be compacted, and a peer
-//! that needs a snapshot gets an [`Export`] of a view.
+//! Snapshots of a state machine on disk. A sync of its store lets the log be compacted, and a peer that needs a
+//! snapshot gets an [`Export`] of a view.
 
 use std::sync::Arc;
 
@@ -19,6 +19,9 @@ use crate::wal::Medium;
 /// How long an export is kept for a peer that is silent, or while another node leads, so that its transfer can resume.
 const LINGER: Micros = 60_000_000;
 
+/// How long after a failed export of a stream the next one may begin.
+const RETRY: Micros = 10_000_000;
+
 /// See the module.
 #[derive(Default)]
 pub(super) struct StoreSnapshots {
@@ -27,6 +30,8 @@ pub(super) struct StoreSnapshots {
     pub(super) exporting: Option<Exporting>,
     /// The size of the latest export.
     pub(super) export_bytes: u64,
+    /// No export begins before this time.
+    retry_at: Micros,
 }
 
 /// An export, from its request on.
@@ -49,8 +54,8 @@ impl StoreSnapshots {
 impl<S: StateMachine, M: Medium, N: RaftNetwork> Driver<S, M, N> {
     /// A store is synced when it is opened.
     pub(in crate::node::driver) fn note_opened_store(&mut self) {
-        let at = self.shared.applied();
-        if S::ON_DISK && at.id.index > 0 {
+        let opened = self.shared.view.latest();
+        if let Some(at) = opened.filter(|at| S::ON_DISK && at.id.index > 0) {
             self.snapshots.store.durable = Some((at.id, at.time_us));
             self.snapshots.cut_at = at.id.index;
         }
@@ -75,7 +80,8 @@ impl<S: StateMachine, M: Medium, N: RaftNetwork> Driver<S, M, N> {
         let needed = (self.live_peers(now.mono)).any(|(node, _)| self.core.needs_snapshot(node));
         let all_served = self.core.is_leader() && self.peers().all(|it| it.1.match_index >= start);
         let Some(exporting) = &mut self.snapshots.store.exporting else {
-            if needed && applied >= start && self.skips_are_listed_at(applied) {
+            let may_begin = now.mono >= self.snapshots.store.retry_at;
+            if needed && may_begin && applied >= start && self.skips_are_listed_at(applied) {
                 self.snapshots.store.exporting = Some(Exporting {
                     after: applied,
                     bytes_since: 0,
@@ -98,7 +104,10 @@ impl<S: StateMachine, M: Medium, N: RaftNetwork> Driver<S, M, N> {
             && applied - exporting.after > self.snapshots.options.keep_for_peers_entries;
         let unneeded = !needed && all_served || now.mono > exporting.needed + LINGER;
         if outgrown || unneeded || exporting.after < start {
-            self.snapshots.store.exporting = None;
+            let ended = self.snapshots.store.exporting.take();
+            if let Some(export) = ended.and_then(|it| it.ready).filter(|it| it.is_file()) {
+                (self.snapshots.jobs)(SnapshotJob::Discard(export));
+            }
             let none = SnapshotInput::Stored(None);
             self.step(now, Input::Snapshot(none), Cause::Other);
         }
@@ -119,6 +128,18 @@ impl<S: StateMachine, M: Medium, N: RaftNetwork> Driver<S, M, N> {
             exporting.ready = Some(export);
             self.step(now, Input::Snapshot(mark), Cause::Other);
         }
+    }
+
+    /// The store itself still works. To fail here would let one joining node stop each leader in turn.
+    pub(super) fn postpone_export(&mut self, now: Now, why: &str) {
+        let node = self.shared.me.node;
+        tracing::error!(
+            node,
+            why,
+            "the store cannot be exported for a peer; trying again in 10 s"
+        );
+        let store = &mut self.snapshots.store;
+        (store.exporting, store.retry_at) = (None, now.mono + RETRY);
     }
 
     pub(super) fn fail_store(&mut self, now: Now, why: &str) {

@@ -5,8 +5,8 @@ use std::sync::Arc;
 use std::task::{Context, Poll, Waker};
 
 use crate::concurrency::modelled as sync;
-use crate::node::replica_state;
 use crate::node::tests::bed::Journal;
+use crate::node::{replica_state, store_views};
 use crate::state_machine::{ApplyContext, StateMachine};
 use crate::types::{LogId, LogIndex};
 use replica_state::ReplicaState;

@@ -1,0 +1,419 @@
+//! [`TestCluster`]: nodes in one process, with their logs in memory.
+
+use std::collections::BTreeMap;
+use std::fmt::{self, Debug};
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use xxhash_rust::xxh3::Xxh3;
+
+use crate::config::{Cluster, RaftConfig};
+use crate::core::Change;
+use crate::error::{Certainty, ProposeError};
+use crate::network::InProcessHub;
+use crate::node::{Applied, ChangeOptions, NodeBuilder, ProposeOptions, RaftNode};
+use crate::quic::{Credentials, Secret};
+use crate::state_machine::StateMachine;
+use crate::types::{LogIndex, NodeId};
+use crate::wal::{Crash, MemoryDisk};
+
+/// How long a call waits before it panics. A busy machine needs a fraction of it.
+const TIMEOUT: Duration = Duration::from_secs(30);
+const POLL: Duration = Duration::from_millis(2);
+
+/// A cluster for tests. Its nodes are real [`RaftNode`]s with their own threads, numbered from 1. Their logs and
+/// snapshots are in memory and their network is in the process, so the cluster opens no port and writes no file.
+/// Dropping it stops all nodes.
+///
+/// Methods that wait panic after 30 seconds, with the status of each node. They wait in real time, so do not pause
+/// tokio's clock.
+///
+/// ```
+/// use conveyor_raft::testing::TestCluster;
+/// # use conveyor_raft::{RouterCommand, RouterStateMachine as Machine};
+/// # #[tokio::main(flavor = "current_thread")]
+/// # async fn main() -> Result<(), Box<dyn std::error::Error>> {
+/// # let command = RouterCommand::register_service("mask-0", "transform", "10.0.1.5:8081");
+///
+/// let mut cluster = TestCluster::start(3, |_id| Machine::new()).await;
+/// let first = cluster.leader().await.id();
+/// cluster.kill(first).await;
+/// cluster.propose(command).await?;
+/// cluster.restart(first).await;
+/// cluster.assert_converged().await;
+/// # Ok(())
+/// # }
+/// ```
+pub struct TestCluster<S: StateMachine> {
+    founders: NodeId,
+    hosts: BTreeMap<NodeId, Host<S>>,
+    hub: InProcessHub,
+    secret: Secret,
+    builder: Box<dyn Fn(RaftConfig) -> NodeBuilder + Send + Sync>,
+    machine: Box<dyn Fn(NodeId) -> S + Send + Sync>,
+}
+
+/// The log of a node, which outlives it, and the node unless it was killed.
+struct Host<S: StateMachine> {
+    disk: MemoryDisk,
+    node: Option<RaftNode<S>>,
+}
+
+impl<S: StateMachine> TestCluster<S> {
+    /// Starts `nodes` voters and waits until each has applied the first leader's first entry.
+    ///
+    /// `machine` makes the state machine of a node at each of its starts. Return an empty state machine, or for an
+    /// [`OnDisk`](crate::OnDisk) open the store that belongs to this ID.
+    ///
+    /// # Panics
+    /// If `nodes` is 0, or a node refuses to start.
+    pub async fn start(nodes: u64, machine: impl Fn(NodeId) -> S + Send + Sync + 'static) -> Self {
+        Self::start_with(nodes, RaftNode::builder, machine).await
+    }
+
+    /// As [`start`](Self::start), with options such as those of snapshots. `builder` gets the ID and the cluster's
+    /// timing, with election timeouts of 500 to 1,000 ms, and passes them to [`RaftNode::builder`]. The options of the
+    /// log are ignored.
+    ///
+    /// # Panics
+    /// As `start`.
+    pub async fn start_with(
+        nodes: u64,
+        builder: impl Fn(RaftConfig) -> NodeBuilder + Send + Sync + 'static,
+        machine: impl Fn(NodeId) -> S + Send + Sync + 'static,
+    ) -> Self {
+        assert!(nodes > 0, "a cluster needs at least one node");
+        let mut cluster = Self {
+            founders: nodes,
+            hosts: BTreeMap::new(),
+            hub: InProcessHub::default(),
+            secret: Secret::generate().expect("the system has random numbers"),
+            builder: Box::new(builder),
+            machine: Box::new(machine),
+        };
+        for id in 1..=nodes {
+            cluster.launch(id).await;
+        }
+        cluster.settled().await;
+        cluster
+    }
+
+    /// A handle to a node. After a [`restart`](Self::restart), ask for a new one.
+    ///
+    /// # Panics
+    /// If there is no such node, or it was killed and not restarted.
+    #[track_caller]
+    pub fn node(&self, id: NodeId) -> RaftNode<S> {
+        match &self.host(id).node {
+            Some(node) => node.clone(),
+            None => panic!("node {id} was killed; restart it first"),
+        }
+    }
+
+    /// The nodes that are running, ordered by ID.
+    pub fn nodes(&self) -> Vec<RaftNode<S>> {
+        let started = self.hosts.values().filter_map(|host| host.node.clone());
+        started.filter(|node| !node.status().stopping).collect()
+    }
+
+    /// Waits for a leader that a quorum can reach and follows. A former leader that is cut off is never returned,
+    /// even if it has not noticed yet.
+    pub async fn leader(&self) -> RaftNode<S> {
+        self.wait("a leader", || self.find_leader()).await
+    }
+
+    /// Proposes a command at the leader. While it is refused without entering the log, as during an election, it
+    /// is proposed again.
+    ///
+    /// # Errors
+    /// Any other error of [`RaftNode::propose`].
+    pub async fn propose(&self, command: S::Command) -> Result<S::Response, ProposeError>
+    where
+        S::Command: Clone,
+    {
+        let options = ProposeOptions {
+            deadline: Some(TIMEOUT),
+            forward: false,
+        };
+        let begun = Instant::now();
+        loop {
+            let leader = self.leader().await;
+            match leader.propose_with(command.clone(), options).await {
+                Err(error) if is_transient(&error) && begun.elapsed() < TIMEOUT => {}
+                outcome => return outcome,
+            }
+            tokio::time::sleep(POLL).await;
+        }
+    }
+
+    /// Cuts a node off from all others until [`heal`](Self::heal).
+    #[track_caller]
+    pub fn isolate(&self, id: NodeId) {
+        self.partition(&[id]);
+    }
+
+    /// Cuts these nodes off from all others until [`heal`](Self::heal). They still reach each other. Each call makes
+    /// another side.
+    #[track_caller]
+    pub fn partition(&self, side: &[NodeId]) {
+        for id in side {
+            self.host(*id);
+        }
+        self.hub.partition(side);
+    }
+
+    /// Ends all partitions.
+    pub fn heal(&self) {
+        self.hub.heal();
+    }
+
+    /// Stops a node as `kill -9` does: it sends nothing more, transfers no leadership, and leaves its log as after
+    /// a crash. A store on disk is dropped without a sync, so it keeps whatever it keeps when it is dropped.
+    pub async fn kill(&mut self, id: NodeId) {
+        let node = self.node(id);
+        self.hub.isolate(id, true);
+        node.kill();
+        node.shutdown().await;
+        self.hosts.entry(id).and_modify(|host| host.node = None);
+    }
+
+    /// Starts a node again from its log, with a new state machine. A node that is still running is shut down
+    /// cleanly first.
+    ///
+    /// # Panics
+    /// If there is no such node, or it refuses to start.
+    pub async fn restart(&mut self, id: NodeId) {
+        if let Some(node) = &self.host(id).node {
+            node.shutdown().await;
+        }
+        self.launch(id).await;
+    }
+
+    /// Starts a node with the next ID and an empty log, has the leader add it, and waits until it is a voter.
+    pub async fn add(&mut self) -> RaftNode<S> {
+        let id = self.hosts.len() as NodeId + 1;
+        let node = self.launch(id).await;
+        let (me, begun) = (node.status().id, Instant::now());
+        let mut refusal = None;
+        loop {
+            let leader = self.leader().await;
+            let committed = leader.committed_membership();
+            if committed.is_some_and(|(_, it)| it.is_voter(me) && it.outgoing.is_empty()) {
+                return node;
+            }
+            let mut waiting = leader.waiting_nodes().into_iter();
+            if let Some(member) = waiting.find(|member| member.replica == me) {
+                let changes = vec![Change::AddVoter(member)];
+                let changed = leader.change_members(changes, ChangeOptions::default());
+                refusal = changed.await.err();
+            }
+            assert!(
+                begun.elapsed() < TIMEOUT,
+                "node {id} has not become a voter (last error: {refusal:?}): {self:#?}"
+            );
+            tokio::time::sleep(POLL).await;
+        }
+    }
+
+    /// Waits until all running members have applied the leader's whole log, and compares their states by their
+    /// digests. If the state machine has none (its digest is 0), it compares the bytes of their snapshots. Where those
+    /// can differ for equal states, use [`assert_converged_by`](Self::assert_converged_by).
+    ///
+    /// # Panics
+    /// If the states differ, or a member does not catch up, for example because it is still cut off.
+    pub async fn assert_converged(&self) {
+        let states = self.states().await;
+        let digests = states.iter().map(|(id, it)| (*id, it.digest));
+        assert_equal("digests", digests.collect());
+        if states.iter().any(|(_, state)| state.state_digest != 0) {
+            return;
+        }
+        drop(states);
+        let begun = Instant::now();
+        loop {
+            let (mut indexes, mut hashes) = (Vec::new(), Vec::new());
+            for node in self.settled().await {
+                let cut = node.freeze().await.expect("the state machine runs");
+                let mut hash = Xxh3::new();
+                let written = cut.frozen.write(&mut hash);
+                written.expect("the snapshot can be written");
+                indexes.push(cut.id.index);
+                hashes.push((node.id(), hash.digest128()));
+            }
+            if indexes.iter().all(|index| *index == indexes[0]) {
+                return assert_equal("hashes of their snapshots", hashes);
+            }
+            assert!(begun.elapsed() < TIMEOUT, "commands keep coming: {self:#?}");
+        }
+    }
+
+    /// As [`assert_converged`](Self::assert_converged), but compares what `read` finds in each state, and returns it.
+    ///
+    /// # Panics
+    /// As `assert_converged`.
+    pub async fn assert_converged_by<T: PartialEq + Debug>(
+        &self,
+        read: impl Fn(&S::View) -> T,
+    ) -> T {
+        let states = self.states().await;
+        let found = states.iter().map(|(id, it)| (*id, read(&it.view)));
+        assert_equal("states", found.collect());
+        read(&states[0].1.view)
+    }
+
+    #[track_caller]
+    fn host(&self, id: NodeId) -> &Host<S> {
+        let host = self.hosts.get(&id);
+        host.unwrap_or_else(|| panic!("the cluster has no node {id}"))
+    }
+
+    async fn launch(&mut self, id: NodeId) -> RaftNode<S> {
+        let settings = self.settings(id);
+        let host = self.hosts.entry(id).or_insert_with(|| Host {
+            disk: MemoryDisk::new(),
+            node: None,
+        });
+        // The old node's last view may keep its store open.
+        host.node = None;
+        host.disk.crash(Crash::Kill);
+        self.hub.isolate(id, false);
+        let builder = (self.builder)(RaftConfig {
+            node_id: id,
+            election_timeout_min_ms: 500,
+            election_timeout_max_ms: 1_000,
+            heartbeat_interval_ms: 50,
+        });
+        let (disk, hub) = (host.disk.clone(), self.hub.clone());
+        let started = builder.start_in_memory((self.machine)(id), settings, disk, hub);
+        match started.await {
+            Ok(node) => host.node.insert(node).clone(),
+            Err(error) => panic!("node {id} does not start: {error}"),
+        }
+    }
+
+    /// The directory, the credentials and the addresses are never used.
+    fn settings(&self, id: NodeId) -> Cluster {
+        let credentials = Credentials::from_secret(&self.secret, "test", id);
+        let credentials = credentials.expect("the name and the ID are valid");
+        let (listen, address) = (([127, 0, 0, 1], 0).into(), |id| format!("node-{id}:1"));
+        let others = (1..id.max(self.founders + 1)).map(|id| (id, address(id)));
+        let settings = match self.founders {
+            founders if id > founders => Cluster::joining("memory", credentials, listen, others),
+            1 => Cluster::single("memory", credentials),
+            _ => Cluster::new("memory", credentials, listen, others),
+        };
+        settings.advertise(address(id))
+    }
+
+    fn find_leader(&self) -> Option<RaftNode<S>> {
+        let nodes = self.nodes();
+        let has_quorum = |leader: &RaftNode<S>| {
+            let follows = |node: &RaftNode<S>| {
+                (node.leader_id(), node.current_term())
+                    == (Some(leader.id()), leader.current_term())
+                    && self.hub.reaches(node.id(), leader.id())
+            };
+            let has = |id| nodes.iter().any(|node| node.id() == id && follows(node));
+            let members = leader.membership();
+            members.is_some_and(|(_, members)| members.is_quorum(|who| has(who.node)))
+        };
+        let mut leaders = nodes.iter().filter(|node| node.is_leader());
+        leaders.find(|leader| has_quorum(leader)).cloned()
+    }
+
+    /// Waits until the running members have applied everything in the leader's log, and returns them.
+    async fn settled(&self) -> Vec<RaftNode<S>> {
+        self.wait("all members to catch up", || {
+            let leader = self.find_leader()?;
+            let (status, (_, members)) = (leader.status(), leader.membership()?);
+            let mut nodes = self.nodes();
+            nodes.retain(|node| members.member(node.id()).is_some());
+            for node in &nodes {
+                if let Some(why) = node.status().failure {
+                    panic!("node {} has failed: {why}", node.id());
+                }
+            }
+            let has_all = |node: &RaftNode<S>| node.applied_index() >= status.last.index;
+            (status.last.term == status.term && nodes.iter().all(has_all)).then_some(nodes)
+        })
+        .await
+    }
+
+    /// The states of the running members, all at one index.
+    async fn states(&self) -> Vec<(NodeId, Arc<Applied<S::View>>)> {
+        let begun = Instant::now();
+        loop {
+            let mut states = Vec::new();
+            for node in self.settled().await {
+                let state = node.applied_within(TIMEOUT).await;
+                states.push((node.id(), state.expect("the state machine runs")));
+            }
+            let index = |nth: usize| -> LogIndex { states[nth].1.id.index };
+            if (1..states.len()).all(|nth| index(nth) == index(0)) {
+                return states;
+            }
+            assert!(begun.elapsed() < TIMEOUT, "commands keep coming: {self:#?}");
+        }
+    }
+
+    async fn wait<T>(&self, what: &str, mut found: impl FnMut() -> Option<T>) -> T {
+        let begun = Instant::now();
+        loop {
+            if let Some(found) = found() {
+                return found;
+            }
+            assert!(
+                begun.elapsed() < TIMEOUT,
+                "timed out waiting for {what}: {self:#?}"
+            );
+            tokio::time::sleep(POLL).await;
+        }
+    }
+}
+
+fn is_transient(error: &ProposeError) -> bool {
+    let lasts = matches!(error, ProposeError::Invalid(_) | ProposeError::Failed(_));
+    error.certainty() == Certainty::NotApplied && !lasts
+}
+
+fn assert_equal<T: PartialEq + Debug>(what: &str, found: Vec<(NodeId, T)>) {
+    let equal = found.iter().all(|(_, it)| *it == found[0].1);
+    assert!(
+        equal,
+        "the nodes have diverged; {what} by node: {:#?}",
+        BTreeMap::from_iter(found)
+    );
+}
+
+impl<S: StateMachine> Debug for TestCluster<S> {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let describe = |node: &RaftNode<S>| {
+            let status = node.status();
+            let failure = status.failure.map(|why| format!(", failed: {why}"));
+            format!(
+                "{:?} in term {}, last entry {}, applied {}{}",
+                status.role,
+                status.term,
+                status.last.index,
+                status.applied_index,
+                failure.unwrap_or_default()
+            )
+        };
+        let hosts = self.hosts.iter();
+        let nodes =
+            hosts.map(|(id, host)| (id, host.node.as_ref().map_or("killed".into(), describe)));
+        f.debug_map().entries(nodes).finish()
+    }
+}
+
+impl<S: StateMachine> Drop for TestCluster<S> {
+    /// Waits for the nodes' threads, so that the test can remove the files of their stores.
+    fn drop(&mut self) {
+        let nodes = self.hosts.values().filter_map(|host| host.node.as_ref());
+        nodes.clone().for_each(RaftNode::kill);
+        let begun = Instant::now();
+        while !nodes.clone().all(RaftNode::has_stopped) && begun.elapsed() < TIMEOUT {
+            std::thread::sleep(POLL);
+        }
+    }
+}

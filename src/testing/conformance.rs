@@ -1,0 +1,254 @@
+//! The conformance test of the rules that both kinds of state machine share.
+
+use std::fmt::Debug;
+use std::io::{self, Read};
+use std::time::Duration;
+
+use super::rules::{Checked, Rule, Violation};
+use crate::config::limits::MAX_COMMAND;
+use crate::state_machine::{ApplyContext, Changes, StateMachine};
+
+/// Views and snapshots are checked at about this many places among the commands.
+const PLACES: usize = 6;
+/// Two runs are this far apart, so that a state machine that reads a clock gets another time.
+const PAUSE: Duration = Duration::from_millis(10);
+
+/// Checks a state machine against the rules of [`StateMachine`]: determinism, the encoding of commands and responses,
+/// views, snapshots and digests. It needs no node and no runtime.
+///
+/// `new` makes an empty state machine. `commands` are valid commands, which are applied in this order; include each
+/// kind, and some that the state machine rejects. `read` returns the whole state in a form that can be compared.
+///
+/// ```
+/// use conveyor_raft::testing::check_state_machine;
+/// use conveyor_raft::{RouterCommand, RouterStateMachine};
+///
+/// let commands = ["a", "b", "a"].map(|id| RouterCommand::register_service(id, "sink", "10.0.1.5:8081"));
+/// check_state_machine(RouterStateMachine::new, commands, |state| state.services.len())?;
+/// # Ok::<(), conveyor_raft::testing::Violation>(())
+/// ```
+///
+/// # Errors
+/// The first rule that is broken, with the command or the step that shows it.
+///
+/// # Panics
+/// If `read` finds the same state before and after every command, since the check would then show nothing.
+pub fn check_state_machine<S, T>(
+    new: impl Fn() -> S,
+    commands: impl IntoIterator<Item = S::Command>,
+    read: impl Fn(&S::View) -> T,
+) -> Result<(), Violation>
+where
+    S: StateMachine<Response: PartialEq + Debug>,
+    T: PartialEq + Debug,
+{
+    Reference::check(&|| Ok(new()), commands.into_iter().collect(), &read).map(drop)
+}
+
+/// One run of the sample commands, with which all other ways to the same state are compared.
+pub(super) struct Reference<'a, S: StateMachine, T> {
+    new: &'a dyn Fn() -> Checked<S>,
+    pub(super) read: &'a dyn Fn(&S::View) -> T,
+    pub(super) payloads: Vec<Vec<u8>>,
+    pub(super) responses: Vec<S::Response>,
+    /// The state and its digest after each number of commands, from none on.
+    pub(super) states: Vec<(T, u128)>,
+}
+
+/// The entry of the command at position `nth`, counted from 0. Log time advances by a second for each.
+pub(super) fn context(nth: usize) -> ApplyContext {
+    let index = nth as u64 + 2;
+    ApplyContext {
+        index,
+        term: 1,
+        time_us: (1_700_000_000 + index) * 1_000_000,
+    }
+}
+
+impl<'a, S, T> Reference<'a, S, T>
+where
+    S: StateMachine<Response: PartialEq + Debug>,
+    T: PartialEq + Debug,
+{
+    /// Makes the reference run, and checks all shared rules against it.
+    pub(super) fn check(
+        new: &'a dyn Fn() -> Checked<S>,
+        commands: Vec<S::Command>,
+        read: &'a dyn Fn(&S::View) -> T,
+    ) -> Checked<Self> {
+        let payloads = commands.iter().enumerate().map(encode::<S>);
+        let mut this = Self {
+            new,
+            read,
+            payloads: payloads.collect::<Checked<_>>()?,
+            responses: Vec::new(),
+            states: Vec::new(),
+        };
+        Rule::Determinism.guard("while it applied the commands", || this.record())?;
+        assert!(
+            this.states.iter().any(|state| state.0 != this.states[0].0),
+            "give commands that change the state, and a function that reads it"
+        );
+        std::thread::sleep(PAUSE);
+        Rule::Determinism.guard("in a second run", || {
+            this.replay(&mut new()?, 0, Rule::Determinism, "in a second run")
+        })?;
+        Rule::Encoding.guard("with the original commands", || this.originals(commands))?;
+        Rule::Encoding.guard("with a response", || this.encoded_responses())?;
+        this.digests()?;
+        let last = this.payloads.len();
+        for count in (0..last).step_by(last.div_ceil(PLACES)).chain([last]) {
+            let when = format!("with the snapshot after {count} commands");
+            Rule::Snapshot.guard(&when, || this.view_and_snapshot(count))?;
+        }
+        Ok(this)
+    }
+
+    fn record(&mut self) -> Checked {
+        let mut machine = (self.new)()?;
+        self.states.push(self.state(&machine));
+        for nth in 0..self.payloads.len() {
+            self.responses.push(self.apply(&mut machine, nth)?);
+            self.states.push(self.state(&machine));
+        }
+        Ok(())
+    }
+
+    fn state(&self, machine: &S) -> (T, u128) {
+        ((self.read)(&machine.view()), machine.digest())
+    }
+
+    /// Applies a command from its bytes, as a node does.
+    fn apply(&self, machine: &mut S, nth: usize) -> Checked<S::Response> {
+        let (payload, changes) = (&self.payloads[nth], &mut Changes::disabled());
+        let applied = machine.apply_payload(&context(nth), payload, changes);
+        Rule::Encoding.works("decode", applied)
+    }
+
+    /// Requires the state after `count` commands.
+    pub(super) fn expect(&self, machine: &S, count: usize, rule: Rule, when: &str) -> Checked {
+        let ((state, digest), expected) = (self.state(machine), &self.states[count]);
+        let what = |it| format!("{when}, {it} after {count} commands");
+        rule.equal(&what("the state"), &state, &expected.0)?;
+        Rule::Digest.equal(&what("the digest"), &digest, &expected.1)
+    }
+
+    /// Applies the commands from position `from` on, and requires the responses and states of the reference.
+    pub(super) fn replay(&self, machine: &mut S, from: usize, rule: Rule, when: &str) -> Checked {
+        self.expect(machine, from, rule, when)?;
+        for (nth, expected) in self.responses.iter().enumerate().skip(from) {
+            let response = self.apply(machine, nth)?;
+            let what = format!("{when}, the response to command {}", nth + 1);
+            rule.equal(&what, &response, expected)?;
+            // Sessions store these bytes, so they are part of the replicated state.
+            let [got, expected] = [&response, expected].map(S::encode_response);
+            rule.equal(&format!("{what}, encoded,"), &got, &expected)?;
+            self.expect(machine, nth + 1, rule, when)?;
+        }
+        Ok(())
+    }
+
+    fn originals(&self, commands: Vec<S::Command>) -> Checked {
+        let (mut machine, when) = ((self.new)()?, "with commands that were never encoded");
+        for (nth, command) in commands.into_iter().enumerate() {
+            let response = machine.apply(&context(nth), command);
+            let what = format!("{when}, the response to command {}", nth + 1);
+            Rule::Encoding.equal(&what, &response, &self.responses[nth])?;
+            self.expect(&machine, nth + 1, Rule::Encoding, when)?;
+        }
+        Ok(())
+    }
+
+    /// Bytes are compared, since a decoded response may say that it is a repetition.
+    fn encoded_responses(&self) -> Checked {
+        for (response, number) in self.responses.iter().zip(1..) {
+            let Some(bytes) = S::encode_response(response) else {
+                continue;
+            };
+            let again = S::decode_response(&bytes).and_then(|it| S::encode_response(&it));
+            let what = format!("the response to command {number}, decoded and encoded again,");
+            Rule::Encoding.equal(&what, &again, &Some(bytes))?;
+        }
+        Ok(())
+    }
+
+    /// A constant digest is allowed: it turns the comparison of replicas off.
+    fn digests(&self) -> Checked {
+        if self.states.iter().all(|state| state.1 == self.states[0].1) {
+            return Ok(());
+        }
+        for (pair, number) in self.states.windows(2).zip(1..) {
+            let found = format!("command {number} changed the state and not its digest");
+            Rule::Digest.require(pair[0].0 == pair[1].0 || pair[0].1 != pair[1].1, found)?;
+        }
+        Ok(())
+    }
+
+    /// Takes a view and a snapshot after `count` commands, and uses them after all the others, as a node does.
+    fn view_and_snapshot(&self, count: usize) -> Checked {
+        let (mut machine, last) = ((self.new)()?, self.payloads.len());
+        (0..count).try_for_each(|nth| self.apply(&mut machine, nth).map(drop))?;
+        let (view, frozen) = (machine.view(), machine.freeze());
+        (count..last).try_for_each(|nth| self.apply(&mut machine, nth).map(drop))?;
+        let what = format!("after later commands, the view of the state after {count} commands");
+        Rule::View.equal(&what, &(self.read)(&view), &self.states[count].0)?;
+        drop(view);
+        let mut bytes = Vec::new();
+        Rule::Snapshot.works("write", frozen.write(&mut bytes))?;
+
+        // A store may be left incomplete: the node imports again.
+        if !S::ON_DISK && !bytes.is_empty() {
+            let restored = machine.restore(&mut bytes[..bytes.len() / 2].chain(Failing));
+            Rule::Snapshot.require(
+                restored.is_err(),
+                "`restore` ignored an error of its reader",
+            )?;
+            self.expect(
+                &machine,
+                last,
+                Rule::Snapshot,
+                "after a `restore` that failed",
+            )?;
+        }
+        for (mut machine, when) in [
+            ((self.new)()?, "restored into a new state machine"),
+            (machine, "restored over a later state"),
+        ] {
+            let mut unread = bytes.as_slice();
+            Rule::Snapshot.works("restore", machine.restore(&mut unread))?;
+            Rule::Snapshot.require(unread.is_empty(), "`restore` left bytes unread")?;
+            self.replay(&mut machine, count, Rule::Snapshot, when)?;
+        }
+        Ok(())
+    }
+}
+
+fn encode<S: StateMachine>((nth, command): (usize, &S::Command)) -> Checked<Vec<u8>> {
+    const BEFORE: &[u8] = b"envelope";
+    let (rule, number, mut out) = (Rule::Encoding, nth + 1, BEFORE.to_vec());
+    rule.guard(&format!("with command {number}"), || {
+        rule.works("encode", S::encode(command, &mut out))
+    })?;
+    let overwritten = || rule.broken("`encode` changed what its buffer held, instead of appending");
+    let payload = out.strip_prefix(BEFORE).ok_or_else(overwritten)?;
+    let found = format!("command {number} takes more than {MAX_COMMAND} bytes");
+    rule.require(payload.len() <= MAX_COMMAND, found)?;
+    rule.guard(&format!("with command {number}"), || {
+        rule.works("decode", S::decode(payload).map(drop))
+    })?;
+    // The client edge decodes whatever a client sends.
+    for len in [0, payload.len() / 2, payload.len().saturating_sub(1)] {
+        let when = format!("when `decode` got the first {len} bytes of command {number}");
+        rule.guard(&when, || Ok(S::decode(&payload[..len]).is_ok()))?;
+    }
+    Ok(payload.to_vec())
+}
+
+/// The rest of a snapshot on a disk that fails.
+struct Failing;
+
+impl Read for Failing {
+    fn read(&mut self, _: &mut [u8]) -> io::Result<usize> {
+        Err(io::Error::other("the check makes this read fail"))
+    }
+}

@@ -1,0 +1,14 @@
+//! Tools for the tests of your own state machine and of the service around it (feature `testing`).
+//!
+//! [`TestCluster`] runs real nodes in the test's process, and stops, restarts and partitions them.
+//! [`check_state_machine`] and [`check_store`] test a state machine alone against the rules of its trait.
+
+mod cluster;
+mod conformance;
+mod rules;
+mod store_conformance;
+
+pub use cluster::TestCluster;
+pub use conformance::check_state_machine;
+pub use rules::{Rule, Violation};
+pub use store_conformance::check_store;
