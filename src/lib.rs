@@ -52,8 +52,8 @@
 //! process and a conformance test, and `sim` adds the simulator.
 #![deny(unsafe_code)]
 
-#[cfg(not(target_os = "linux"))]
-compile_error!("conveyor-raft supports Linux only");
+#[cfg(not(unix))]
+compile_error!("conveyor-raft needs Linux, or for development another Unix system");
 
 #[cfg(feature = "backup")]
 pub mod backup;
@@ -67,6 +67,7 @@ pub mod in_use;
 mod labels;
 pub mod network;
 pub mod node;
+mod os;
 pub mod proto;
 pub mod quic;
 mod released;

@@ -9,8 +9,6 @@ use std::io;
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 
-use rustix::fs::{AtFlags, CWD, StatxAttributes, StatxFlags, statx};
-
 use super::job::Job;
 use super::verify::Verified;
 use crate::node::recover::{NewCluster, RecoverError, SavedState, Survivor, aside};
@@ -118,9 +116,7 @@ fn is_mounted(path: &Path) -> bool {
     let Ok(path) = path.canonicalize() else {
         return false;
     };
-    let found = statx(CWD, &path, AtFlags::empty(), StatxFlags::empty());
-    let root = StatxAttributes::MOUNT_ROOT;
-    if found.is_ok_and(|found| found.stx_attributes.contains(root)) {
+    if crate::os::is_mount_root(&path) {
         return true;
     }
     let device = |path: &Path| fs::metadata(path).map(|metadata| metadata.dev()).ok();

@@ -26,7 +26,7 @@ impl Clock {
 }
 
 fn since_boot() -> Micros {
-    let time = rustix::time::clock_gettime(rustix::time::ClockId::Boottime);
+    let time = crate::os::monotonic_time();
     time.tv_sec.unsigned_abs() * 1_000_000 + time.tv_nsec.unsigned_abs() / 1_000
 }
 

@@ -20,6 +20,7 @@ use super::mapping::Mapping;
 use super::worker::{Worker, lock};
 use super::write_back::write_back;
 use super::{LogOptions, OpenError};
+use crate::os;
 
 const EXT4: u64 = 0xef53;
 const XFS: u64 = 0x5846_5342;
@@ -128,7 +129,7 @@ impl Files for DirFiles {
     }
 
     fn boot_id(&self) -> Option<[u8; 16]> {
-        boot_id()
+        os::boot_id()
     }
 
     fn list(&self) -> io::Result<Vec<String>> {
@@ -205,7 +206,12 @@ impl Files for DirFiles {
         if self.through {
             return self.sync(name);
         }
-        mapping.flush(range)
+        mapping.flush(range)?;
+        if os::PORTABLE {
+            // Elsewhere `msync` may leave the data in the drive's cache.
+            self.sync(name)?;
+        }
+        Ok(())
     }
 
     const TELLS_ROOM: bool = true;
@@ -236,13 +242,6 @@ impl Files for DirFiles {
         }
         mapping.populate(range)
     }
-}
-
-pub(super) fn boot_id() -> Option<[u8; 16]> {
-    let text = fs::read_to_string("/proc/sys/kernel/random/boot_id").ok()?;
-    let digits: String = text.trim().chars().filter(|&c| c != '-').collect();
-    let id: crate::types::Incarnation = digits.parse().ok()?;
-    Some(id.0)
 }
 
 pub(super) fn names_in(directory: &Path) -> io::Result<Vec<String>> {
@@ -302,9 +301,10 @@ impl MappedDir {
             .create(path)
             .map_err(io("making the directory"))?;
         let dir = File::open(path).map_err(io("opening the directory"))?;
-        let kind = file_system(&dir).map_err(io("statfs of"))?;
+        let kind = os::file_system(&dir).map_err(io("statfs of"))?;
         check_file_system(kind, &place, options)?;
-        if kind == TMPFS {
+        let ram = kind == Some(TMPFS);
+        if ram {
             tracing::warn!(
                 place,
                 "the log is on a RAM file system: it is lost when the machine restarts"
@@ -317,8 +317,8 @@ impl MappedDir {
             dir,
             open: Mutex::default(),
             stopping: AtomicBool::new(false),
-            ram: kind == TMPFS,
-            through: options.write_mode.is_through(kind == TMPFS, options.sync),
+            ram,
+            through: options.write_mode.is_through(ram, options.sync),
             _lock: lock,
         });
         let spawn = |name, finish| {
@@ -367,12 +367,18 @@ pub(super) fn lock_file(file: File, place: &str) -> Result<File, OpenError> {
     }
 }
 
-fn file_system(dir: &File) -> io::Result<u64> {
-    // The field's type differs between platforms; the magic numbers are 32 bits wide.
-    Ok(rustix::fs::fstatfs(dir)?.f_type as u64 & 0xffff_ffff)
-}
-
-fn check_file_system(kind: u64, place: &str, options: &LogOptions) -> Result<(), OpenError> {
+fn check_file_system(
+    kind: Option<u64>,
+    place: &str,
+    options: &LogOptions,
+) -> Result<(), OpenError> {
+    let Some(kind) = kind else {
+        tracing::warn!(
+            place,
+            "this portable build is for development; use Linux in production"
+        );
+        return Ok(());
+    };
     if [EXT4, XFS, TMPFS].contains(&kind) {
         return Ok(());
     }
@@ -390,20 +396,9 @@ fn check_file_system(kind: u64, place: &str, options: &LogOptions) -> Result<(),
 /// The unit of writing: the largest of 4096, the page size and the device's physical block.
 pub(super) fn unit_of(dir: &File) -> u32 {
     let page = rustix::param::page_size() as u32;
-    let block = physical_block(dir).unwrap_or(MIN_UNIT);
+    let block = os::physical_block(dir).unwrap_or(MIN_UNIT);
     let unit = MIN_UNIT.max(page).max(block).next_power_of_two();
     unit.min(MAX_UNIT)
-}
-
-fn physical_block(dir: &File) -> Option<u32> {
-    let device = dir.metadata().ok()?.dev();
-    let (major, minor) = (rustix::fs::major(device), rustix::fs::minor(device));
-    let device = PathBuf::from(format!("/sys/dev/block/{major}:{minor}"));
-    // A partition has no queue of its own; that of its disk is in the directory above.
-    let found = ["queue", "../queue"]
-        .iter()
-        .find_map(|queue| fs::read_to_string(device.join(queue).join("physical_block_size")).ok());
-    found?.trim().parse().ok()
 }
 
 impl Medium for MappedDir {

@@ -16,13 +16,12 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering};
 
 use bytes::Bytes;
-use memmap2::{Advice, MmapMut, MmapOptions, MmapRaw};
-
-use rustix::io::Errno;
+use memmap2::{MmapMut, MmapOptions, MmapRaw};
 
 use super::layout::BATCH_HEADER;
 use super::published::Published;
 use crate::entry::{FRAME_HEADER, frame_len};
+use crate::os;
 
 /// A mapped file, or memory in place of one. Only the log writes to it; readers get published bytes through the
 /// log.
@@ -187,9 +186,12 @@ impl Mapping {
     /// If a store into the range would kill the process. Otherwise a store into a page that is not present
     /// is only slower.
     pub(crate) fn populate(&self, range: Range<usize>) -> io::Result<()> {
-        let advice = Advice::PopulateWrite;
-        if let Err(error) = self.raw.advise_range(advice, range.start, range.len()) {
-            return if is_fatal(&error) { Err(error) } else { Ok(()) };
+        if let Err(error) = os::populate(&self.raw, &range) {
+            return if os::is_fatal(&error) {
+                Err(error)
+            } else {
+                Ok(())
+            };
         }
         if range.start <= self.touched.load(Ordering::Relaxed) {
             self.touched.fetch_max(range.end, Ordering::Relaxed);
@@ -202,14 +204,6 @@ impl Mapping {
     pub(crate) fn was_populated(&self, end: usize) -> bool {
         end <= self.touched.load(Ordering::Relaxed)
     }
-}
-
-/// Whether an error of preparing pages means that a store into them would kill the process.
-pub(super) fn is_fatal(error: &io::Error) -> bool {
-    let fatal = [Errno::FAULT, Errno::HWPOISON].map(Errno::raw_os_error);
-    error
-        .raw_os_error()
-        .is_some_and(|number| fatal.contains(&number))
 }
 
 /// A run of published bytes.
@@ -370,7 +364,7 @@ mod tests {
         file.set_len(4 << 12).expect("truncated");
         for map in maps {
             let map = map.expect("mapped");
-            assert!(map.populate(0..16 << 12).is_err());
+            assert_eq!(map.populate(0..16 << 12).is_err(), !os::PORTABLE);
             assert!(map.populate(0..4 << 12).is_ok(), "the rest can be used");
         }
     }

@@ -6,12 +6,12 @@ use std::collections::VecDeque;
 use std::fs::{self, File};
 use std::io;
 use std::ops::Range;
-use std::os::unix::fs::{FileExt, MetadataExt};
+use std::os::unix::fs::FileExt;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use super::OpenError;
-use super::directory::{boot_id, lock_file, names_in, unit_of};
+use super::directory::{lock_file, names_in, unit_of};
 use super::io::Files;
 use super::layout::{LOCK_FILE, MetaSlot};
 use super::log::Segment;
@@ -20,6 +20,7 @@ use super::read::{frame_bytes, read};
 use super::scan::LogContents;
 use super::verify::{Verified, VerifiedSegment, end_of, survey};
 use crate::entry::entries;
+use crate::os;
 use crate::types::{ClusterId, Entry, Incarnation, LogIndex, Term};
 
 /// Bytes of entries that are read at once.
@@ -65,22 +66,8 @@ impl DirReader {
     /// and machines are missing there.
     pub fn in_use_by(&self) -> Option<u32> {
         let lock = fs::metadata(self.path.join(LOCK_FILE)).ok()?;
-        let locks = fs::read_to_string("/proc/locks").ok()?;
-        holder(&locks, lock.dev(), lock.ino())
+        os::lock_holder(&lock)
     }
-}
-
-/// The process with a `flock` of this file in `/proc/locks`, which has lines such as
-/// `1: FLOCK  ADVISORY  WRITE 4711 08:01:131 0 EOF`.
-fn holder(locks: &str, device: u64, inode: u64) -> Option<u32> {
-    let (major, minor) = (rustix::fs::major(device), rustix::fs::minor(device));
-    let place = format!("{major:02x}:{minor:02x}:{inode}");
-    locks.lines().find_map(|line| {
-        let mut words = line.split_whitespace().skip(1);
-        let is_flock = words.next() == Some("FLOCK");
-        let process = words.nth(2)?.parse().ok()?;
-        (is_flock && words.next() == Some(&place)).then_some(process)
-    })
 }
 
 fn refused<T>() -> io::Result<T> {
@@ -98,7 +85,7 @@ impl Files for DirReader {
     }
 
     fn boot_id(&self) -> Option<[u8; 16]> {
-        boot_id()
+        os::boot_id()
     }
 
     fn list(&self) -> io::Result<Vec<String>> {
@@ -266,19 +253,5 @@ mod tests {
         let begun = std::time::Instant::now();
         assert!(matches!(files.lock(), Err(OpenError::Locked { .. })));
         assert!(begun.elapsed().as_millis() >= 100);
-    }
-
-    #[test]
-    fn the_holder_of_a_lock_is_found_by_device_and_inode() {
-        let locks = "1: POSIX  ADVISORY  WRITE 11 08:01:131 0 EOF\n\
-                     2: FLOCK  ADVISORY  WRITE 4711 08:01:131 0 EOF\n\
-                     3: FLOCK  ADVISORY  WRITE 12 08:02:131 0 EOF\n\
-                     3: -> FLOCK  ADVISORY  WRITE 13 08:03:131 0 EOF\n";
-        let device = rustix::fs::makedev(8, 1);
-        assert_eq!(holder(locks, device, 131), Some(4711));
-        assert_eq!(holder(locks, device, 132), None);
-        assert_eq!(holder(locks, rustix::fs::makedev(8, 2), 131), Some(12));
-        assert_eq!(holder(locks, rustix::fs::makedev(8, 3), 131), None);
-        assert_eq!(holder("garbage\n\n1:", device, 131), None);
     }
 }

@@ -14,7 +14,8 @@ use super::LogFailure;
 use super::io::{Event, Files, FreeSegment, Lane, Medium, MediumEvent, PreparedSegment};
 use super::layout::{pool_name, segment_name};
 use super::log::{LogStorage, PrepareRequest};
-use super::mapping::{Mapping, is_fatal};
+use super::mapping::Mapping;
+use crate::os::is_fatal;
 
 /// Time until the next attempt after a shortage.
 const RETRY: Duration = Duration::from_millis(500);

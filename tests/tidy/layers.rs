@@ -7,7 +7,7 @@ use super::source::{Source, is_word, words};
 /// and understood, without the others.
 const LAYERS: &[&[&str]] = &[
     &["types", "concurrency", "in_use"],
-    &["entry", "proto", "labels"],
+    &["entry", "proto", "labels", "os"],
     &["core", "state_machine"],
     &["network"],
     &["wire"],

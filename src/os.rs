@@ -1,0 +1,161 @@
+//! The calls that only Linux has, each with a portable form for other Unix systems.
+//!
+//! The portable form is for development: it lacks the checks of the file system and the evidence that recovery takes
+//! from the kernel. Syncs need no form of their own, since the standard library uses `F_FULLFSYNC` where that exists.
+
+use std::fs::{File, Metadata};
+use std::io;
+use std::ops::Range;
+
+use memmap2::MmapRaw;
+use rustix::io::Errno;
+use rustix::time::{ClockId, Timespec, clock_gettime};
+
+/// Whether the portable form is in use. To test it on Linux, build with the variable `CONVEYOR_PORTABLE` set.
+pub(crate) const PORTABLE: bool =
+    !cfg!(target_os = "linux") || option_env!("CONVEYOR_PORTABLE").is_some();
+
+/// Evaluates the Linux form, which other systems do not compile, or the portable one.
+macro_rules! either {
+    (linux: $linux:expr, portable: $portable:expr $(,)?) => {{
+        #[cfg(target_os = "linux")]
+        if !PORTABLE {
+            return $linux;
+        }
+        $portable
+    }};
+}
+
+/// A monotonic clock. On Linux it includes the time that the machine is suspended.
+#[inline]
+pub(crate) fn monotonic_time() -> Timespec {
+    either! {
+        linux: clock_gettime(ClockId::Boottime),
+        portable: clock_gettime(ClockId::Monotonic),
+    }
+}
+
+/// The kernel's ID of this boot, if it has one.
+pub(crate) fn boot_id() -> Option<[u8; 16]> {
+    either! { linux: linux::boot_id(), portable: None }
+}
+
+/// The magic number of the file system that holds `dir`, if the system has such numbers.
+#[cfg_attr(not(target_os = "linux"), allow(unused_variables))]
+pub(crate) fn file_system(dir: &File) -> io::Result<Option<u64>> {
+    either! {
+        // The field's type differs between platforms; the magic numbers are 32 bits wide.
+        linux: Ok(Some(rustix::fs::fstatfs(dir)?.f_type as u64 & 0xffff_ffff)),
+        portable: Ok(None),
+    }
+}
+
+/// The size of a physical block of the device that holds `dir`, if it is known.
+#[cfg_attr(not(target_os = "linux"), allow(unused_variables))]
+pub(crate) fn physical_block(dir: &File) -> Option<u32> {
+    either! { linux: linux::physical_block(dir), portable: None }
+}
+
+/// The process that holds a `flock` of this file, if the system tells.
+#[cfg_attr(not(target_os = "linux"), allow(unused_variables))]
+pub(crate) fn lock_holder(file: &Metadata) -> Option<u32> {
+    either! { linux: linux::lock_holder(file), portable: None }
+}
+
+/// Whether the kernel says that a path is the root of a mount. Linux 5.8 and later know that of bind mounts too.
+#[cfg(feature = "backup")]
+#[cfg_attr(not(target_os = "linux"), allow(unused_variables))]
+pub(crate) fn is_mount_root(path: &std::path::Path) -> bool {
+    either! { linux: linux::is_mount_root(path), portable: false }
+}
+
+/// Makes the pages of a range present and writable. In the portable form the first store into each page does that.
+#[cfg_attr(not(target_os = "linux"), allow(unused_variables))]
+pub(crate) fn populate(map: &MmapRaw, range: &Range<usize>) -> io::Result<()> {
+    either! {
+        linux: map.advise_range(memmap2::Advice::PopulateWrite, range.start, range.len()),
+        portable: Ok(()),
+    }
+}
+
+/// Whether an error of [`populate`] means that a store into those pages would kill the process.
+pub(crate) fn is_fatal(error: &io::Error) -> bool {
+    let number = error.raw_os_error().map(Errno::from_raw_os_error);
+    either! {
+        linux: matches!(number, Some(Errno::FAULT | Errno::HWPOISON)),
+        portable: number == Some(Errno::FAULT),
+    }
+}
+
+#[cfg(target_os = "linux")]
+mod linux {
+    use std::fs::{self, File, Metadata};
+    use std::os::unix::fs::MetadataExt;
+    use std::path::PathBuf;
+
+    use rustix::fs::{major, minor};
+
+    pub(super) fn boot_id() -> Option<[u8; 16]> {
+        let text = fs::read_to_string("/proc/sys/kernel/random/boot_id").ok()?;
+        let digits: String = text.trim().chars().filter(|&c| c != '-').collect();
+        let id: crate::types::Incarnation = digits.parse().ok()?;
+        Some(id.0)
+    }
+
+    pub(super) fn physical_block(dir: &File) -> Option<u32> {
+        let device = dir.metadata().ok()?.dev();
+        let device = PathBuf::from(format!(
+            "/sys/dev/block/{}:{}",
+            major(device),
+            minor(device)
+        ));
+        let size = |queue| fs::read_to_string(device.join(queue).join("physical_block_size")).ok();
+        // A partition has no queue of its own; that of its disk is in the directory above.
+        let found = ["queue", "../queue"].into_iter().find_map(size);
+        found?.trim().parse().ok()
+    }
+
+    #[cfg(feature = "backup")]
+    pub(super) fn is_mount_root(path: &std::path::Path) -> bool {
+        use rustix::fs::{AtFlags, CWD, StatxAttributes, StatxFlags, statx};
+        let found = statx(CWD, path, AtFlags::empty(), StatxFlags::empty());
+        found.is_ok_and(|found| found.stx_attributes.contains(StatxAttributes::MOUNT_ROOT))
+    }
+
+    pub(super) fn lock_holder(file: &Metadata) -> Option<u32> {
+        let locks = fs::read_to_string("/proc/locks").ok()?;
+        holder(&locks, file.dev(), file.ino())
+    }
+
+    /// The process with a `flock` of this file in `/proc/locks`, which has lines such as
+    /// `1: FLOCK  ADVISORY  WRITE 4711 08:01:131 0 EOF`.
+    fn holder(locks: &str, device: u64, inode: u64) -> Option<u32> {
+        let (major, minor) = (major(device), minor(device));
+        let place = format!("{major:02x}:{minor:02x}:{inode}");
+        locks.lines().find_map(|line| {
+            let mut words = line.split_whitespace().skip(1);
+            let is_flock = words.next() == Some("FLOCK");
+            let process = words.nth(2)?.parse().ok()?;
+            (is_flock && words.next() == Some(&place)).then_some(process)
+        })
+    }
+
+    #[cfg(test)]
+    mod tests {
+        use super::*;
+
+        #[test]
+        fn the_holder_of_a_lock_is_found_by_device_and_inode() {
+            let locks = "1: POSIX  ADVISORY  WRITE 11 08:01:131 0 EOF\n\
+                     2: FLOCK  ADVISORY  WRITE 4711 08:01:131 0 EOF\n\
+                     3: FLOCK  ADVISORY  WRITE 12 08:02:131 0 EOF\n\
+                     3: -> FLOCK  ADVISORY  WRITE 13 08:03:131 0 EOF\n";
+            let device = rustix::fs::makedev(8, 1);
+            assert_eq!(holder(locks, device, 131), Some(4711));
+            assert_eq!(holder(locks, device, 132), None);
+            assert_eq!(holder(locks, rustix::fs::makedev(8, 2), 131), Some(12));
+            assert_eq!(holder(locks, rustix::fs::makedev(8, 3), 131), None);
+            assert_eq!(holder("garbage\n\n1:", device, 131), None);
+        }
+    }
+}
