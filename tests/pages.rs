@@ -55,12 +55,17 @@ fn build(dir: &Path) {
     ] {
         fs::write(dir.join(name), text).expect("written");
     }
+    cargo(dir, &["build"]);
+}
+
+fn cargo(dir: &Path, args: &[&str]) -> String {
     output_of(
         Command::new(env!("CARGO"))
-            .args(["build", "--offline", "--target-dir", TARGET])
+            .args(args)
+            .args(["--offline", "--target-dir", TARGET])
             .envs([("CARGO_PROFILE_DEV_DEBUG", "0"), ("CARGO_INCREMENTAL", "0")])
             .current_dir(dir),
-    );
+    )
 }
 
 struct KilledOnDrop(Child);
@@ -76,6 +81,8 @@ impl Drop for KilledOnDrop {
 fn the_pasted_blocks_run_a_node_and_then_a_cluster() {
     let dir = common::bed::folder();
     build(dir.path());
+    let tested = cargo(dir.path(), &["test", "--bin", "shop"]);
+    assert!(tested.contains("ok. 1 passed"), "{tested}");
     let command = |program: &str, args: &str| {
         let mut command = Command::new(Path::new(TARGET).join("debug").join(program));
         command.args(args.split_whitespace()).current_dir(&dir);
