@@ -61,13 +61,14 @@ fn generate(descriptors: FileDescriptorSet, builder: Builder) -> BTreeMap<String
     };
     let files = fs::read_dir(out.path()).expect("generated files").map(read);
 
-    // A node has either the service `Machine` or `Router`, and reflection lists what it has.
+    // A node has either the service `Machine` or `Router`, `Fleet` only with Conveyor's services, and reflection lists what it has.
     let mut sets = BTreeMap::<_, FileDescriptorSet>::new();
     for mut file in descriptors.file {
         file.source_code_info = None;
-        let set = match file.name().ends_with("/machine.proto") {
-            true => "machine.bin",
-            false => "descriptors.bin",
+        let set = match file.name().rsplit('/').next() {
+            Some("machine.proto") => "machine.bin",
+            Some("fleet.proto") => "fleet.bin",
+            _ => "descriptors.bin",
         };
         sets.entry(set.to_owned()).or_default().file.push(file);
     }
@@ -129,7 +130,8 @@ fn conveyors_names_and_numbers_are_kept() {
     let mut lines = BTreeSet::new();
     for message in pool.all_messages().filter(|it| ours(it.full_name())) {
         let (name, fields) = (message.full_name(), message.fields());
-        lines.extend(fields.map(|field| {
+        // Fields from 100 on are ours, and Conveyor's programs skip them.
+        lines.extend(fields.filter(|field| field.number() < 100).map(|field| {
             let (number, kind) = (field.number(), field.kind());
             let oneof = field
                 .containing_oneof()

@@ -35,6 +35,8 @@ const OPTIONAL: &[&[u8]] = &[
     crate::proto::MACHINE_DESCRIPTOR_SET,
     #[cfg(feature = "conveyor")]
     crate::proto::conveyor_etl::FILE_DESCRIPTOR_SET,
+    #[cfg(feature = "conveyor")]
+    crate::proto::FLEET_DESCRIPTOR_SET,
 ];
 
 /// The part of `google.protobuf.FileDescriptorSet` with the names of services and methods.

@@ -27,6 +27,7 @@ pub(super) enum Command<'a> {
 }
 
 impl Command<'_> {
+    #[cfg(test)]
     pub(super) fn frequent(&self) -> Option<FrequentCommand<'_>> {
         match self {
             Self::Frequent(command) => Some(*command),
@@ -34,14 +35,28 @@ impl Command<'_> {
         }
     }
 
-    /// [`check_names`].
+    pub(super) fn needs_operator(&self) -> bool {
+        use FrequentCommand::{CommitGroupOffset, CommitSourceOffset};
+        match self {
+            Self::Frequent(
+                CommitSourceOffset { rewind, .. } | CommitGroupOffset { rewind, .. },
+            ) => *rewind,
+            Self::Frequent(_) => false,
+            Self::Other(command) => command.needs_operator(),
+        }
+    }
+
+    /// [`check_names`], and the feature level that [`encode`](Self::encode) does not check.
     pub(super) async fn check_names(&self, node: &RaftNode) -> Result<(), ShapeError> {
         match self {
             Self::Frequent(command) => match command.validate_names() {
                 Err(_) if node.state().await.has_source_of(*command) => Ok(()),
                 checked => checked,
             },
-            Self::Other(command) => check_names(node, command).await,
+            Self::Other(command) => {
+                node.check_level(command)?;
+                check_names(node, command).await
+            }
         }
     }
 
@@ -78,7 +93,7 @@ pub(super) async fn command(
     command: Option<proto::RouterCommand>,
 ) -> Result<RouterCommand, CommandError> {
     let command = read(command)?;
-    allow(role, command.frequent())?;
+    allow(role, command.needs_operator())?;
     check_names(node, &command).await?;
     Ok(command)
 }
@@ -88,16 +103,11 @@ pub(super) fn read(command: Option<proto::RouterCommand>) -> Result<RouterComman
     Ok(RouterCommand::try_from(command)?)
 }
 
-/// Only operators may rewind offsets.
-pub(super) fn allow(role: Role, command: Option<FrequentCommand<'_>>) -> Result<(), CommandError> {
-    use FrequentCommand::{CommitGroupOffset, CommitSourceOffset};
-    match command {
-        Some(CommitSourceOffset { rewind: true, .. } | CommitGroupOffset { rewind: true, .. })
-            if role < Role::Operator =>
-        {
-            Err(CommandError::Role(role))
-        }
-        _ => Ok(()),
+/// Only operators may set progress back, delete it, or drain a sidecar.
+pub(super) fn allow(role: Role, needs_operator: bool) -> Result<(), CommandError> {
+    match needs_operator && role < Role::Operator {
+        true => Err(CommandError::Role(role)),
+        false => Ok(()),
     }
 }
 

@@ -206,7 +206,7 @@ impl ProposalStream {
         let read = async {
             let session = in_session(item.session)?;
             let command = item.command?;
-            allow(self.role, command.frequent())?;
+            allow(self.role, command.needs_operator())?;
             command.check_names(&self.node).await?;
             Ok::<_, CommandError>((session, command))
         };

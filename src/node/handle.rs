@@ -14,7 +14,6 @@ use tokio::sync::oneshot;
 
 use super::applier::ApplyJob;
 use super::context::NodeContext;
-use super::envelope::encode;
 use super::events::NodeEvents;
 use super::inbox::Request;
 use super::metrics::proposals::{ProposalMetrics, ProposalTimer};
@@ -241,7 +240,7 @@ impl<S: StateMachine> RaftNode<S> {
         options: ProposeOptions,
     ) -> Result<S::Response, ProposeError> {
         let timer = self.shared().time_proposal(S::command_kind(&command));
-        let payload = encode::<S>(None, &command);
+        let payload = self.encode(None, &command);
         drop(command);
         self.propose_encoded(timer, payload, options).await
     }
@@ -259,7 +258,7 @@ impl<S: StateMachine> RaftNode<S> {
         options: ProposeOptions,
     ) -> Result<Proposal<S>, ProposeError> {
         let timer = self.shared().time_proposal(S::command_kind(&command));
-        match self.queue_command(&timer, encode::<S>(None, &command), options) {
+        match self.queue_command(&timer, self.encode(None, &command), options) {
             Ok(answer) => Ok(Proposal {
                 answer,
                 metrics: Arc::clone(&self.shared().proposal_metrics),

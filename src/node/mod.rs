@@ -14,6 +14,7 @@ pub(crate) mod driver;
 pub(crate) mod envelope;
 mod event_loop;
 mod events;
+mod feature_level;
 mod forwarded;
 mod handle;
 #[cfg(feature = "testing")]

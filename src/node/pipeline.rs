@@ -6,7 +6,7 @@ use bytes::Bytes;
 use tokio::sync::{OwnedSemaphorePermit, mpsc};
 use tokio::time::Instant;
 
-use super::envelope::{InSession, encode};
+use super::envelope::InSession;
 use super::handle::{DEFAULT_DEADLINE, FOREVER, ProposeOptions, RaftNode};
 use super::ordering::{OrderedStream, StreamPosition};
 use super::pending::{PendingProposal, PipelineReply, Reply};
@@ -69,7 +69,7 @@ impl<S: StateMachine> Pipeline<S> {
     /// this pipeline after a command that did not arrive. If leadership changes while earlier commands are on their
     /// way to the old leader, later ones are refused.
     pub fn submit(&self, at: PipelineTicket, command: &S::Command, options: ProposeOptions) {
-        let payload = encode::<S>(at.session, command);
+        let payload = self.node.encode(at.session, command);
         self.propose(at, S::command_kind(command), payload, options, None);
     }
 
@@ -81,7 +81,7 @@ impl<S: StateMachine> Pipeline<S> {
         command: &S::Command,
         options: ProposeOptions,
     ) {
-        let payload = encode::<S>(at.session, command);
+        let payload = self.node.encode(at.session, command);
         let kind = S::command_kind(command);
         self.submit_encoded(at, kind, payload, options).await;
     }

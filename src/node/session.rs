@@ -5,7 +5,7 @@ use std::time::{Duration, Instant};
 use bytes::Bytes;
 use tokio::sync::oneshot;
 
-use super::envelope::{InSession, encode};
+use super::envelope::InSession;
 use super::handle::{DEFAULT_DEADLINE, FOREVER, ProposeOptions, RaftNode};
 use super::pending::{PendingProposal, Reply, UNANSWERED};
 use super::system_entry::SystemEntry;
@@ -91,7 +91,7 @@ impl<S: StateMachine> RaftNode<S> {
         options: ProposeOptions,
     ) -> Result<S::Response, ProposeError> {
         let timer = self.shared().time_proposal(S::command_kind(&command));
-        let payload = encode::<S>(Some(at), &command);
+        let payload = self.encode(Some(at), &command);
         drop(command);
         self.propose_encoded(timer, payload, options).await
     }
@@ -178,7 +178,7 @@ impl<S: StateMachine> Session<S> {
             floor: seq,
         };
         let mut unknown = false;
-        let result = match encode::<S>(Some(at), &command) {
+        let result = match self.node.encode(Some(at), &command) {
             Ok(payload) => {
                 let kind = S::command_kind(&command);
                 self.retry(kind, &payload, options, &mut unknown).await

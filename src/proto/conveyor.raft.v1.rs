@@ -2610,7 +2610,7 @@ pub mod cluster_server {
 pub struct RouterCommand {
     #[prost(
         oneof = "router_command::Command",
-        tags = "1, 2, 3, 4, 5, 6, 7, 8, 9, 10, 11, 12, 13, 14, 15, 16, 17, 18, 19, 20, 21, 22, 23, 24, 25"
+        tags = "1, 2, 3, 4, 5, 6, 7, 8, 9, 10, 11, 12, 13, 14, 15, 16, 17, 18, 19, 20, 21, 22, 23, 24, 25, 26, 27, 28, 29, 30, 31, 32, 33, 34, 35, 36, 37, 38, 39, 40"
     )]
     pub command: ::core::option::Option<router_command::Command>,
 }
@@ -2669,6 +2669,37 @@ pub mod router_command {
         ReportSource(super::ReportSource),
         #[prost(message, tag = "25")]
         ExpireLeases(super::ExpireLeases),
+        /// These need feature level 2.
+        #[prost(message, tag = "26")]
+        UseLevel2(super::UseLevel2),
+        #[prost(message, tag = "27")]
+        PlacePipeline(super::PlacePipeline),
+        #[prost(message, tag = "28")]
+        UpdatePool(super::UpdatePool),
+        #[prost(message, tag = "29")]
+        DrainSidecar(super::DrainSidecar),
+        #[prost(message, tag = "30")]
+        EndRegistration(super::EndRegistration),
+        #[prost(message, tag = "31")]
+        EnterGroup(super::EnterGroup),
+        #[prost(message, tag = "32")]
+        SpreadPartitions(super::SpreadPartitions),
+        #[prost(message, tag = "33")]
+        DeleteGroup(super::DeleteGroup),
+        #[prost(message, tag = "34")]
+        DeleteUnusedGroups(super::DeleteUnusedGroups),
+        #[prost(message, tag = "35")]
+        ResetGroupOffsets(super::ResetGroupOffsets),
+        #[prost(message, tag = "36")]
+        DeleteGroupOffsets(super::DeleteGroupOffsets),
+        #[prost(message, tag = "37")]
+        DeleteSourceOffsets(super::DeleteSourceOffsets),
+        #[prost(message, tag = "38")]
+        ResetWatermark(super::ResetWatermark),
+        #[prost(message, tag = "39")]
+        DeleteWatermarks(super::DeleteWatermarks),
+        #[prost(message, tag = "40")]
+        DeleteServiceCheckpoint(super::DeleteServiceCheckpoint),
     }
 }
 impl ::prost::Name for RouterCommand {
@@ -3396,6 +3427,454 @@ impl ::prost::Name for ExpireLeases {
     }
     fn type_url() -> ::prost::alloc::string::String {
         "/conveyor.raft.v1.ExpireLeases".into()
+    }
+}
+/// Starts the bookkeeping of feature level 2, as every other command of that level does.
+#[derive(serde::Serialize)]
+#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct UseLevel2 {}
+impl ::prost::Name for UseLevel2 {
+    const NAME: &'static str = "UseLevel2";
+    const PACKAGE: &'static str = "conveyor.raft.v1";
+    fn full_name() -> ::prost::alloc::string::String {
+        "conveyor.raft.v1.UseLevel2".into()
+    }
+    fn type_url() -> ::prost::alloc::string::String {
+        "/conveyor.raft.v1.UseLevel2".into()
+    }
+}
+/// Where a pipeline runs. The tables of its sidecars are derived from this.
+#[derive(serde::Serialize)]
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct Placement {
+    /// The version of the pipeline that the stages belong to.
+    #[prost(uint64, tag = "1")]
+    pub version: u64,
+    #[prost(message, repeated, tag = "2")]
+    pub stages: ::prost::alloc::vec::Vec<PlacedStage>,
+    #[prost(message, repeated, tag = "3")]
+    pub sources: ::prost::alloc::vec::Vec<PlacedSource>,
+    #[prost(message, repeated, tag = "4")]
+    pub runners: ::prost::alloc::vec::Vec<Runner>,
+    /// Why the pipeline's current version is not placed.
+    #[prost(message, repeated, tag = "5")]
+    pub waits: ::prost::alloc::vec::Vec<Wait>,
+}
+impl ::prost::Name for Placement {
+    const NAME: &'static str = "Placement";
+    const PACKAGE: &'static str = "conveyor.raft.v1";
+    fn full_name() -> ::prost::alloc::string::String {
+        "conveyor.raft.v1.Placement".into()
+    }
+    fn type_url() -> ::prost::alloc::string::String {
+        "/conveyor.raft.v1.Placement".into()
+    }
+}
+#[derive(serde::Serialize)]
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct PlacedStage {
+    #[prost(string, tag = "1")]
+    pub stage_id: ::prost::alloc::string::String,
+    #[prost(string, tag = "2")]
+    pub service: ::prost::alloc::string::String,
+    /// source, transform or sink; empty if the pipeline does not say.
+    #[prost(string, tag = "3")]
+    pub service_type: ::prost::alloc::string::String,
+    /// The most sidecars that share the stage, unless it is a source.
+    #[prost(uint32, tag = "4")]
+    pub replicas: u32,
+    /// The source stages whose records reach it. Empty: all.
+    #[prost(string, repeated, tag = "5")]
+    pub fed_by: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
+}
+impl ::prost::Name for PlacedStage {
+    const NAME: &'static str = "PlacedStage";
+    const PACKAGE: &'static str = "conveyor.raft.v1";
+    fn full_name() -> ::prost::alloc::string::String {
+        "conveyor.raft.v1.PlacedStage".into()
+    }
+    fn type_url() -> ::prost::alloc::string::String {
+        "/conveyor.raft.v1.PlacedStage".into()
+    }
+}
+/// Every member of the pool takes records, and runs these stages itself.
+#[derive(serde::Serialize)]
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct PlacedSource {
+    #[prost(string, tag = "1")]
+    pub pool_id: ::prost::alloc::string::String,
+    #[prost(string, repeated, tag = "2")]
+    pub stages: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
+}
+impl ::prost::Name for PlacedSource {
+    const NAME: &'static str = "PlacedSource";
+    const PACKAGE: &'static str = "conveyor.raft.v1";
+    fn full_name() -> ::prost::alloc::string::String {
+        "conveyor.raft.v1.PlacedSource".into()
+    }
+    fn type_url() -> ::prost::alloc::string::String {
+        "/conveyor.raft.v1.PlacedSource".into()
+    }
+}
+/// A sidecar that runs stages, other than as a member of a pool.
+#[derive(serde::Serialize)]
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct Runner {
+    #[prost(string, tag = "1")]
+    pub sidecar_id: ::prost::alloc::string::String,
+    /// Where other sidecars reach it.
+    #[prost(string, tag = "2")]
+    pub endpoint: ::prost::alloc::string::String,
+    /// Whether it takes the records of a pipeline without a source stage.
+    #[prost(bool, tag = "3")]
+    pub entry: bool,
+    /// joining, active, replaced, leaving or revoked.
+    #[prost(string, tag = "4")]
+    pub state: ::prost::alloc::string::String,
+    #[prost(string, repeated, tag = "5")]
+    pub stages: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
+    /// One for each stage.
+    #[prost(string, repeated, tag = "6")]
+    pub local_endpoints: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
+}
+impl ::prost::Name for Runner {
+    const NAME: &'static str = "Runner";
+    const PACKAGE: &'static str = "conveyor.raft.v1";
+    fn full_name() -> ::prost::alloc::string::String {
+        "conveyor.raft.v1.Runner".into()
+    }
+    fn type_url() -> ::prost::alloc::string::String {
+        "/conveyor.raft.v1.Runner".into()
+    }
+}
+#[derive(serde::Serialize)]
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct Wait {
+    #[prost(string, tag = "1")]
+    pub stage_id: ::prost::alloc::string::String,
+    #[prost(string, tag = "2")]
+    pub service: ::prost::alloc::string::String,
+    /// What it waits for, in words.
+    #[prost(string, tag = "3")]
+    pub reason: ::prost::alloc::string::String,
+}
+impl ::prost::Name for Wait {
+    const NAME: &'static str = "Wait";
+    const PACKAGE: &'static str = "conveyor.raft.v1";
+    fn full_name() -> ::prost::alloc::string::String {
+        "conveyor.raft.v1.Wait".into()
+    }
+    fn type_url() -> ::prost::alloc::string::String {
+        "/conveyor.raft.v1.Wait".into()
+    }
+}
+/// Replaces the placement of a pipeline, and with it all its assignments. An empty one is removed.
+#[derive(serde::Serialize)]
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct PlacePipeline {
+    #[prost(string, tag = "1")]
+    pub pipeline_id: ::prost::alloc::string::String,
+    #[prost(message, optional, tag = "2")]
+    pub placement: ::core::option::Option<Placement>,
+    /// The command is rejected unless the placement that it replaces has this revision, or 0 if there is none.
+    #[prost(uint64, tag = "3")]
+    pub revision: u64,
+}
+impl ::prost::Name for PlacePipeline {
+    const NAME: &'static str = "PlacePipeline";
+    const PACKAGE: &'static str = "conveyor.raft.v1";
+    fn full_name() -> ::prost::alloc::string::String {
+        "conveyor.raft.v1.PlacePipeline".into()
+    }
+    fn type_url() -> ::prost::alloc::string::String {
+        "/conveyor.raft.v1.PlacePipeline".into()
+    }
+}
+#[derive(serde::Serialize)]
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct Replica {
+    #[prost(string, tag = "1")]
+    pub sidecar_id: ::prost::alloc::string::String,
+    /// One for each stage that the members of the pool run.
+    #[prost(string, repeated, tag = "2")]
+    pub local_endpoints: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
+}
+impl ::prost::Name for Replica {
+    const NAME: &'static str = "Replica";
+    const PACKAGE: &'static str = "conveyor.raft.v1";
+    fn full_name() -> ::prost::alloc::string::String {
+        "conveyor.raft.v1.Replica".into()
+    }
+    fn type_url() -> ::prost::alloc::string::String {
+        "/conveyor.raft.v1.Replica".into()
+    }
+}
+/// Adds and removes members of a pool: the replicas of a source, which all pipelines of that source share.
+#[derive(serde::Serialize)]
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct UpdatePool {
+    #[prost(string, tag = "1")]
+    pub pool_id: ::prost::alloc::string::String,
+    #[prost(message, repeated, tag = "2")]
+    pub joined: ::prost::alloc::vec::Vec<Replica>,
+    #[prost(string, repeated, tag = "3")]
+    pub left: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
+}
+impl ::prost::Name for UpdatePool {
+    const NAME: &'static str = "UpdatePool";
+    const PACKAGE: &'static str = "conveyor.raft.v1";
+    fn full_name() -> ::prost::alloc::string::String {
+        "conveyor.raft.v1.UpdatePool".into()
+    }
+    fn type_url() -> ::prost::alloc::string::String {
+        "/conveyor.raft.v1.UpdatePool".into()
+    }
+}
+/// Asks the leader to move the stages of a sidecar to others. Needs the role operator.
+#[derive(serde::Serialize)]
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct DrainSidecar {
+    #[prost(string, tag = "1")]
+    pub sidecar_id: ::prost::alloc::string::String,
+    /// Lets it have stages again.
+    #[prost(bool, tag = "2")]
+    pub undo: bool,
+}
+impl ::prost::Name for DrainSidecar {
+    const NAME: &'static str = "DrainSidecar";
+    const PACKAGE: &'static str = "conveyor.raft.v1";
+    fn full_name() -> ::prost::alloc::string::String {
+        "conveyor.raft.v1.DrainSidecar".into()
+    }
+    fn type_url() -> ::prost::alloc::string::String {
+        "/conveyor.raft.v1.DrainSidecar".into()
+    }
+}
+/// As DeregisterService, but without effect if the service has been registered again since.
+#[derive(serde::Serialize)]
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct EndRegistration {
+    #[prost(string, tag = "1")]
+    pub service_id: ::prost::alloc::string::String,
+    #[prost(string, tag = "2")]
+    pub registration_id: ::prost::alloc::string::String,
+}
+impl ::prost::Name for EndRegistration {
+    const NAME: &'static str = "EndRegistration";
+    const PACKAGE: &'static str = "conveyor.raft.v1";
+    fn full_name() -> ::prost::alloc::string::String {
+        "conveyor.raft.v1.EndRegistration".into()
+    }
+    fn type_url() -> ::prost::alloc::string::String {
+        "/conveyor.raft.v1.EndRegistration".into()
+    }
+}
+/// As JoinGroup, but a group without members takes the new stage, and at the limit of groups one without
+/// members and offsets makes room.
+#[derive(serde::Serialize)]
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct EnterGroup {
+    #[prost(string, tag = "1")]
+    pub service_id: ::prost::alloc::string::String,
+    #[prost(string, tag = "2")]
+    pub group_id: ::prost::alloc::string::String,
+    #[prost(string, tag = "3")]
+    pub stage_id: ::prost::alloc::string::String,
+}
+impl ::prost::Name for EnterGroup {
+    const NAME: &'static str = "EnterGroup";
+    const PACKAGE: &'static str = "conveyor.raft.v1";
+    fn full_name() -> ::prost::alloc::string::String {
+        "conveyor.raft.v1.EnterGroup".into()
+    }
+    fn type_url() -> ::prost::alloc::string::String {
+        "/conveyor.raft.v1.EnterGroup".into()
+    }
+}
+/// As AssignPartitions, but a partition that another member owns is revoked first. It moves with a later such
+/// command, once its owner has renewed its lease.
+#[derive(serde::Serialize)]
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct SpreadPartitions {
+    #[prost(string, tag = "1")]
+    pub group_id: ::prost::alloc::string::String,
+    /// By service.
+    #[prost(btree_map = "string, message", tag = "2")]
+    pub assignments: ::prost::alloc::collections::BTreeMap<
+        ::prost::alloc::string::String,
+        Partitions,
+    >,
+    /// The group's generation, plus one.
+    #[prost(uint64, tag = "3")]
+    pub generation: u64,
+}
+impl ::prost::Name for SpreadPartitions {
+    const NAME: &'static str = "SpreadPartitions";
+    const PACKAGE: &'static str = "conveyor.raft.v1";
+    fn full_name() -> ::prost::alloc::string::String {
+        "conveyor.raft.v1.SpreadPartitions".into()
+    }
+    fn type_url() -> ::prost::alloc::string::String {
+        "/conveyor.raft.v1.SpreadPartitions".into()
+    }
+}
+/// Removes a group with its offsets, unless it has members. Needs the role operator.
+#[derive(serde::Serialize)]
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct DeleteGroup {
+    #[prost(string, tag = "1")]
+    pub group_id: ::prost::alloc::string::String,
+}
+impl ::prost::Name for DeleteGroup {
+    const NAME: &'static str = "DeleteGroup";
+    const PACKAGE: &'static str = "conveyor.raft.v1";
+    fn full_name() -> ::prost::alloc::string::String {
+        "conveyor.raft.v1.DeleteGroup".into()
+    }
+    fn type_url() -> ::prost::alloc::string::String {
+        "/conveyor.raft.v1.DeleteGroup".into()
+    }
+}
+/// Removes those of the named groups that have neither members nor offsets.
+#[derive(serde::Serialize)]
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct DeleteUnusedGroups {
+    #[prost(string, repeated, tag = "1")]
+    pub groups: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
+}
+impl ::prost::Name for DeleteUnusedGroups {
+    const NAME: &'static str = "DeleteUnusedGroups";
+    const PACKAGE: &'static str = "conveyor.raft.v1";
+    fn full_name() -> ::prost::alloc::string::String {
+        "conveyor.raft.v1.DeleteUnusedGroups".into()
+    }
+    fn type_url() -> ::prost::alloc::string::String {
+        "/conveyor.raft.v1.DeleteUnusedGroups".into()
+    }
+}
+/// Sets offsets of a group, higher or lower, unless it has members. Needs the role operator.
+#[derive(serde::Serialize)]
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct ResetGroupOffsets {
+    #[prost(string, tag = "1")]
+    pub group_id: ::prost::alloc::string::String,
+    /// By source.
+    #[prost(btree_map = "string, message", tag = "2")]
+    pub offsets: ::prost::alloc::collections::BTreeMap<
+        ::prost::alloc::string::String,
+        PartitionOffsets,
+    >,
+}
+impl ::prost::Name for ResetGroupOffsets {
+    const NAME: &'static str = "ResetGroupOffsets";
+    const PACKAGE: &'static str = "conveyor.raft.v1";
+    fn full_name() -> ::prost::alloc::string::String {
+        "conveyor.raft.v1.ResetGroupOffsets".into()
+    }
+    fn type_url() -> ::prost::alloc::string::String {
+        "/conveyor.raft.v1.ResetGroupOffsets".into()
+    }
+}
+/// Removes a group's offsets of a source, unless the group has members. Needs the role operator.
+#[derive(serde::Serialize)]
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct DeleteGroupOffsets {
+    #[prost(string, tag = "1")]
+    pub group_id: ::prost::alloc::string::String,
+    #[prost(string, tag = "2")]
+    pub source_id: ::prost::alloc::string::String,
+    /// Absent: all partitions.
+    #[prost(uint32, optional, tag = "3")]
+    pub partition: ::core::option::Option<u32>,
+}
+impl ::prost::Name for DeleteGroupOffsets {
+    const NAME: &'static str = "DeleteGroupOffsets";
+    const PACKAGE: &'static str = "conveyor.raft.v1";
+    fn full_name() -> ::prost::alloc::string::String {
+        "conveyor.raft.v1.DeleteGroupOffsets".into()
+    }
+    fn type_url() -> ::prost::alloc::string::String {
+        "/conveyor.raft.v1.DeleteGroupOffsets".into()
+    }
+}
+/// Needs the role operator.
+#[derive(serde::Serialize)]
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct DeleteSourceOffsets {
+    #[prost(string, tag = "1")]
+    pub source_id: ::prost::alloc::string::String,
+    /// Absent: all partitions.
+    #[prost(uint32, optional, tag = "2")]
+    pub partition: ::core::option::Option<u32>,
+}
+impl ::prost::Name for DeleteSourceOffsets {
+    const NAME: &'static str = "DeleteSourceOffsets";
+    const PACKAGE: &'static str = "conveyor.raft.v1";
+    fn full_name() -> ::prost::alloc::string::String {
+        "conveyor.raft.v1.DeleteSourceOffsets".into()
+    }
+    fn type_url() -> ::prost::alloc::string::String {
+        "/conveyor.raft.v1.DeleteSourceOffsets".into()
+    }
+}
+/// Sets position and event time of a partition, higher or lower. Needs the role operator.
+#[derive(serde::Serialize)]
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct ResetWatermark {
+    #[prost(string, tag = "1")]
+    pub source_id: ::prost::alloc::string::String,
+    #[prost(uint32, tag = "2")]
+    pub partition: u32,
+    #[prost(uint64, tag = "3")]
+    pub position: u64,
+    #[prost(message, optional, tag = "4")]
+    pub event_time: ::core::option::Option<EventTime>,
+}
+impl ::prost::Name for ResetWatermark {
+    const NAME: &'static str = "ResetWatermark";
+    const PACKAGE: &'static str = "conveyor.raft.v1";
+    fn full_name() -> ::prost::alloc::string::String {
+        "conveyor.raft.v1.ResetWatermark".into()
+    }
+    fn type_url() -> ::prost::alloc::string::String {
+        "/conveyor.raft.v1.ResetWatermark".into()
+    }
+}
+/// Needs the role operator.
+#[derive(serde::Serialize)]
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct DeleteWatermarks {
+    #[prost(string, tag = "1")]
+    pub source_id: ::prost::alloc::string::String,
+    /// Absent: all partitions.
+    #[prost(uint32, optional, tag = "2")]
+    pub partition: ::core::option::Option<u32>,
+}
+impl ::prost::Name for DeleteWatermarks {
+    const NAME: &'static str = "DeleteWatermarks";
+    const PACKAGE: &'static str = "conveyor.raft.v1";
+    fn full_name() -> ::prost::alloc::string::String {
+        "conveyor.raft.v1.DeleteWatermarks".into()
+    }
+    fn type_url() -> ::prost::alloc::string::String {
+        "/conveyor.raft.v1.DeleteWatermarks".into()
+    }
+}
+/// Needs the role operator.
+#[derive(serde::Serialize)]
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct DeleteServiceCheckpoint {
+    #[prost(string, tag = "1")]
+    pub service_id: ::prost::alloc::string::String,
+}
+impl ::prost::Name for DeleteServiceCheckpoint {
+    const NAME: &'static str = "DeleteServiceCheckpoint";
+    const PACKAGE: &'static str = "conveyor.raft.v1";
+    fn full_name() -> ::prost::alloc::string::String {
+        "conveyor.raft.v1.DeleteServiceCheckpoint".into()
+    }
+    fn type_url() -> ::prost::alloc::string::String {
+        "/conveyor.raft.v1.DeleteServiceCheckpoint".into()
     }
 }
 /// The output of a command, which decides the fields that are set.
@@ -4316,6 +4795,673 @@ impl ::prost::Name for SidecarRecord {
     }
     fn type_url() -> ::prost::alloc::string::String {
         "/conveyor.raft.v1.SidecarRecord".into()
+    }
+}
+/// A record of feature level 2. Snapshots of that level hold them in a ninth section.
+#[derive(serde::Serialize)]
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct Level2Record {
+    #[prost(oneof = "level2_record::Record", tags = "1, 2, 3, 4, 5, 6, 7")]
+    pub record: ::core::option::Option<level2_record::Record>,
+}
+/// Nested message and enum types in `Level2Record`.
+pub mod level2_record {
+    #[derive(serde::Serialize)]
+    #[derive(Clone, PartialEq, ::prost::Message)]
+    pub struct Placed {
+        #[prost(string, tag = "1")]
+        pub pipeline_id: ::prost::alloc::string::String,
+        #[prost(message, optional, tag = "2")]
+        pub placement: ::core::option::Option<super::Placement>,
+        #[prost(uint64, tag = "3")]
+        pub revision: u64,
+    }
+    impl ::prost::Name for Placed {
+        const NAME: &'static str = "Placed";
+        const PACKAGE: &'static str = "conveyor.raft.v1";
+        fn full_name() -> ::prost::alloc::string::String {
+            "conveyor.raft.v1.Level2Record.Placed".into()
+        }
+        fn type_url() -> ::prost::alloc::string::String {
+            "/conveyor.raft.v1.Level2Record.Placed".into()
+        }
+    }
+    #[derive(serde::Serialize)]
+    #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+    pub struct PoolMember {
+        #[prost(string, tag = "1")]
+        pub pool_id: ::prost::alloc::string::String,
+        #[prost(string, tag = "2")]
+        pub sidecar_id: ::prost::alloc::string::String,
+        #[prost(uint32, tag = "3")]
+        pub slot: u32,
+        #[prost(string, repeated, tag = "4")]
+        pub local_endpoints: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
+    }
+    impl ::prost::Name for PoolMember {
+        const NAME: &'static str = "PoolMember";
+        const PACKAGE: &'static str = "conveyor.raft.v1";
+        fn full_name() -> ::prost::alloc::string::String {
+            "conveyor.raft.v1.Level2Record.PoolMember".into()
+        }
+        fn type_url() -> ::prost::alloc::string::String {
+            "/conveyor.raft.v1.Level2Record.PoolMember".into()
+        }
+    }
+    /// The changes that each of these sidecars is still told of. The replicas of a source have the same.
+    #[derive(serde::Serialize)]
+    #[derive(Clone, PartialEq, ::prost::Message)]
+    pub struct Deliveries {
+        #[prost(string, repeated, tag = "1")]
+        pub sidecars: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
+        /// The term of the last heartbeat.
+        #[prost(uint64, tag = "2")]
+        pub term: u64,
+        /// The number of heartbeats since the change, by pipeline.
+        #[prost(btree_map = "string, uint32", tag = "3")]
+        pub pipelines: ::prost::alloc::collections::BTreeMap<
+            ::prost::alloc::string::String,
+            u32,
+        >,
+    }
+    impl ::prost::Name for Deliveries {
+        const NAME: &'static str = "Deliveries";
+        const PACKAGE: &'static str = "conveyor.raft.v1";
+        fn full_name() -> ::prost::alloc::string::String {
+            "conveyor.raft.v1.Level2Record.Deliveries".into()
+        }
+        fn type_url() -> ::prost::alloc::string::String {
+            "/conveyor.raft.v1.Level2Record.Deliveries".into()
+        }
+    }
+    #[derive(serde::Serialize)]
+    #[derive(Clone, PartialEq, ::prost::Message)]
+    pub struct Revocations {
+        #[prost(string, tag = "1")]
+        pub group_id: ::prost::alloc::string::String,
+        /// The active time of the revocation in microseconds, by partition.
+        #[prost(btree_map = "uint32, uint64", tag = "2")]
+        pub partitions: ::prost::alloc::collections::BTreeMap<u32, u64>,
+    }
+    impl ::prost::Name for Revocations {
+        const NAME: &'static str = "Revocations";
+        const PACKAGE: &'static str = "conveyor.raft.v1";
+        fn full_name() -> ::prost::alloc::string::String {
+            "conveyor.raft.v1.Level2Record.Revocations".into()
+        }
+        fn type_url() -> ::prost::alloc::string::String {
+            "/conveyor.raft.v1.Level2Record.Revocations".into()
+        }
+    }
+    #[derive(serde::Serialize)]
+    #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+    pub struct CheckpointName {
+        #[prost(string, tag = "1")]
+        pub service_id: ::prost::alloc::string::String,
+        #[prost(string, tag = "2")]
+        pub service_name: ::prost::alloc::string::String,
+    }
+    impl ::prost::Name for CheckpointName {
+        const NAME: &'static str = "CheckpointName";
+        const PACKAGE: &'static str = "conveyor.raft.v1";
+        fn full_name() -> ::prost::alloc::string::String {
+            "conveyor.raft.v1.Level2Record.CheckpointName".into()
+        }
+        fn type_url() -> ::prost::alloc::string::String {
+            "/conveyor.raft.v1.Level2Record.CheckpointName".into()
+        }
+    }
+    #[derive(serde::Serialize)]
+    #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+    pub struct RetiredGeneration {
+        #[prost(uint32, tag = "1")]
+        pub bucket: u32,
+        #[prost(uint64, tag = "2")]
+        pub generation: u64,
+    }
+    impl ::prost::Name for RetiredGeneration {
+        const NAME: &'static str = "RetiredGeneration";
+        const PACKAGE: &'static str = "conveyor.raft.v1";
+        fn full_name() -> ::prost::alloc::string::String {
+            "conveyor.raft.v1.Level2Record.RetiredGeneration".into()
+        }
+        fn type_url() -> ::prost::alloc::string::String {
+            "/conveyor.raft.v1.Level2Record.RetiredGeneration".into()
+        }
+    }
+    #[derive(serde::Serialize)]
+    #[derive(Clone, PartialEq, ::prost::Oneof)]
+    pub enum Record {
+        #[prost(message, tag = "1")]
+        Placed(Placed),
+        #[prost(message, tag = "2")]
+        PoolMember(PoolMember),
+        #[prost(message, tag = "3")]
+        Deliveries(Deliveries),
+        /// The id of a sidecar.
+        #[prost(string, tag = "4")]
+        Draining(::prost::alloc::string::String),
+        #[prost(message, tag = "5")]
+        Revocations(Revocations),
+        #[prost(message, tag = "6")]
+        CheckpointName(CheckpointName),
+        #[prost(message, tag = "7")]
+        RetiredGeneration(RetiredGeneration),
+    }
+}
+impl ::prost::Name for Level2Record {
+    const NAME: &'static str = "Level2Record";
+    const PACKAGE: &'static str = "conveyor.raft.v1";
+    fn full_name() -> ::prost::alloc::string::String {
+        "conveyor.raft.v1.Level2Record".into()
+    }
+    fn type_url() -> ::prost::alloc::string::String {
+        "/conveyor.raft.v1.Level2Record".into()
+    }
+}
+#[derive(serde::Serialize)]
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct DescribeRequest {
+    /// Only the record with this id, if it exists. Empty: all.
+    #[prost(string, tag = "1")]
+    pub id: ::prost::alloc::string::String,
+}
+impl ::prost::Name for DescribeRequest {
+    const NAME: &'static str = "DescribeRequest";
+    const PACKAGE: &'static str = "conveyor.raft.v1";
+    fn full_name() -> ::prost::alloc::string::String {
+        "conveyor.raft.v1.DescribeRequest".into()
+    }
+    fn type_url() -> ::prost::alloc::string::String {
+        "/conveyor.raft.v1.DescribeRequest".into()
+    }
+}
+#[derive(serde::Serialize)]
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct PipelineDescription {
+    #[prost(message, optional, tag = "1")]
+    pub pipeline: ::core::option::Option<PipelineRecord>,
+    /// The version that takes records; 0 if none does. It is lower than the pipeline's while an update waits.
+    #[prost(uint64, tag = "2")]
+    pub running_version: u64,
+    /// The stages of the version that was placed last, in order.
+    #[prost(message, repeated, tag = "3")]
+    pub stages: ::prost::alloc::vec::Vec<StageDescription>,
+    /// Why the pipeline's current version is not placed.
+    #[prost(message, repeated, tag = "4")]
+    pub waits: ::prost::alloc::vec::Vec<Wait>,
+}
+impl ::prost::Name for PipelineDescription {
+    const NAME: &'static str = "PipelineDescription";
+    const PACKAGE: &'static str = "conveyor.raft.v1";
+    fn full_name() -> ::prost::alloc::string::String {
+        "conveyor.raft.v1.PipelineDescription".into()
+    }
+    fn type_url() -> ::prost::alloc::string::String {
+        "/conveyor.raft.v1.PipelineDescription".into()
+    }
+}
+#[derive(serde::Serialize)]
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct StageDescription {
+    #[prost(string, tag = "1")]
+    pub stage_id: ::prost::alloc::string::String,
+    #[prost(string, tag = "2")]
+    pub service: ::prost::alloc::string::String,
+    /// source, transform or sink; empty if the pipeline does not say.
+    #[prost(string, tag = "3")]
+    pub service_type: ::prost::alloc::string::String,
+    #[prost(message, repeated, tag = "4")]
+    pub sidecars: ::prost::alloc::vec::Vec<StageSidecar>,
+}
+impl ::prost::Name for StageDescription {
+    const NAME: &'static str = "StageDescription";
+    const PACKAGE: &'static str = "conveyor.raft.v1";
+    fn full_name() -> ::prost::alloc::string::String {
+        "conveyor.raft.v1.StageDescription".into()
+    }
+    fn type_url() -> ::prost::alloc::string::String {
+        "/conveyor.raft.v1.StageDescription".into()
+    }
+}
+#[derive(serde::Serialize)]
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct StageSidecar {
+    #[prost(string, tag = "1")]
+    pub sidecar_id: ::prost::alloc::string::String,
+    /// active: records pass it. joining: it is about to take over. leaving: it is being replaced.
+    #[prost(string, tag = "2")]
+    pub state: ::prost::alloc::string::String,
+}
+impl ::prost::Name for StageSidecar {
+    const NAME: &'static str = "StageSidecar";
+    const PACKAGE: &'static str = "conveyor.raft.v1";
+    fn full_name() -> ::prost::alloc::string::String {
+        "conveyor.raft.v1.StageSidecar".into()
+    }
+    fn type_url() -> ::prost::alloc::string::String {
+        "/conveyor.raft.v1.StageSidecar".into()
+    }
+}
+#[derive(serde::Serialize)]
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct SidecarDescription {
+    /// Without its assignments.
+    #[prost(message, optional, tag = "1")]
+    pub sidecar: ::core::option::Option<SidecarRecord>,
+    /// The name of its pod without the suffix that Kubernetes adds.
+    #[prost(string, tag = "2")]
+    pub workload: ::prost::alloc::string::String,
+    /// Time since its last heartbeat or registration, not counting time without a leader.
+    #[prost(uint64, tag = "3")]
+    pub silent_ms: u64,
+    /// Whether it has been silent for so long that its stages go to other sidecars.
+    #[prost(bool, tag = "4")]
+    pub lost: bool,
+    /// Whether an operator has asked to move its stages away.
+    #[prost(bool, tag = "5")]
+    pub draining: bool,
+    /// The pipelines that it has a table for.
+    #[prost(string, repeated, tag = "6")]
+    pub pipelines: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
+    /// The pipelines whose changed or revoked table it may not have received yet.
+    #[prost(string, repeated, tag = "7")]
+    pub unconfirmed: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
+}
+impl ::prost::Name for SidecarDescription {
+    const NAME: &'static str = "SidecarDescription";
+    const PACKAGE: &'static str = "conveyor.raft.v1";
+    fn full_name() -> ::prost::alloc::string::String {
+        "conveyor.raft.v1.SidecarDescription".into()
+    }
+    fn type_url() -> ::prost::alloc::string::String {
+        "/conveyor.raft.v1.SidecarDescription".into()
+    }
+}
+/// Generated client implementations.
+#[cfg(feature = "client")]
+pub mod fleet_client {
+    #![allow(
+        unused_variables,
+        dead_code,
+        missing_docs,
+        clippy::wildcard_imports,
+        clippy::let_unit_value,
+    )]
+    use tonic::codegen::*;
+    use tonic::codegen::http::Uri;
+    /// Each call is a linearizable read on any node, and needs the role reader.
+    #[derive(Debug, Clone)]
+    pub struct FleetClient<T> {
+        inner: tonic::client::Grpc<T>,
+    }
+    impl<T> FleetClient<T>
+    where
+        T: tonic::client::GrpcService<tonic::body::Body>,
+        T::Error: Into<StdError>,
+        T::ResponseBody: Body<Data = Bytes> + std::marker::Send + 'static,
+        <T::ResponseBody as Body>::Error: Into<StdError> + std::marker::Send,
+    {
+        pub fn new(inner: T) -> Self {
+            let inner = tonic::client::Grpc::new(inner);
+            Self { inner }
+        }
+        pub fn with_origin(inner: T, origin: Uri) -> Self {
+            let inner = tonic::client::Grpc::with_origin(inner, origin);
+            Self { inner }
+        }
+        pub fn with_interceptor<F>(
+            inner: T,
+            interceptor: F,
+        ) -> FleetClient<InterceptedService<T, F>>
+        where
+            F: tonic::service::Interceptor,
+            T::ResponseBody: Default,
+            T: tonic::codegen::Service<
+                http::Request<tonic::body::Body>,
+                Response = http::Response<
+                    <T as tonic::client::GrpcService<tonic::body::Body>>::ResponseBody,
+                >,
+            >,
+            <T as tonic::codegen::Service<
+                http::Request<tonic::body::Body>,
+            >>::Error: Into<StdError> + std::marker::Send + std::marker::Sync,
+        {
+            FleetClient::new(InterceptedService::new(inner, interceptor))
+        }
+        /// Compress requests with the given encoding.
+        ///
+        /// This requires the server to support it otherwise it might respond with an
+        /// error.
+        #[must_use]
+        pub fn send_compressed(mut self, encoding: CompressionEncoding) -> Self {
+            self.inner = self.inner.send_compressed(encoding);
+            self
+        }
+        /// Enable decompressing responses.
+        #[must_use]
+        pub fn accept_compressed(mut self, encoding: CompressionEncoding) -> Self {
+            self.inner = self.inner.accept_compressed(encoding);
+            self
+        }
+        /// Limits the maximum size of a decoded message.
+        ///
+        /// Default: `4MB`
+        #[must_use]
+        pub fn max_decoding_message_size(mut self, limit: usize) -> Self {
+            self.inner = self.inner.max_decoding_message_size(limit);
+            self
+        }
+        /// Limits the maximum size of an encoded message.
+        ///
+        /// Default: `usize::MAX`
+        #[must_use]
+        pub fn max_encoding_message_size(mut self, limit: usize) -> Self {
+            self.inner = self.inner.max_encoding_message_size(limit);
+            self
+        }
+        /// Pipelines with their sidecars, in the order of their ids.
+        pub async fn describe_pipelines(
+            &mut self,
+            request: impl tonic::IntoRequest<super::DescribeRequest>,
+        ) -> std::result::Result<
+            tonic::Response<tonic::codec::Streaming<super::PipelineDescription>>,
+            tonic::Status,
+        > {
+            self.inner
+                .ready()
+                .await
+                .map_err(|e| {
+                    tonic::Status::unknown(
+                        format!("Service was not ready: {}", e.into()),
+                    )
+                })?;
+            let codec = tonic_prost::ProstCodec::default();
+            let path = http::uri::PathAndQuery::from_static(
+                "/conveyor.raft.v1.Fleet/DescribePipelines",
+            );
+            let mut req = request.into_request();
+            req.extensions_mut()
+                .insert(GrpcMethod::new("conveyor.raft.v1.Fleet", "DescribePipelines"));
+            self.inner.server_streaming(req, path, codec).await
+        }
+        /// Sidecars with their pipelines, in the order of their ids.
+        pub async fn describe_sidecars(
+            &mut self,
+            request: impl tonic::IntoRequest<super::DescribeRequest>,
+        ) -> std::result::Result<
+            tonic::Response<tonic::codec::Streaming<super::SidecarDescription>>,
+            tonic::Status,
+        > {
+            self.inner
+                .ready()
+                .await
+                .map_err(|e| {
+                    tonic::Status::unknown(
+                        format!("Service was not ready: {}", e.into()),
+                    )
+                })?;
+            let codec = tonic_prost::ProstCodec::default();
+            let path = http::uri::PathAndQuery::from_static(
+                "/conveyor.raft.v1.Fleet/DescribeSidecars",
+            );
+            let mut req = request.into_request();
+            req.extensions_mut()
+                .insert(GrpcMethod::new("conveyor.raft.v1.Fleet", "DescribeSidecars"));
+            self.inner.server_streaming(req, path, codec).await
+        }
+    }
+}
+/// Generated server implementations.
+#[cfg(feature = "grpc")]
+pub mod fleet_server {
+    #![allow(
+        unused_variables,
+        dead_code,
+        missing_docs,
+        clippy::wildcard_imports,
+        clippy::let_unit_value,
+    )]
+    use tonic::codegen::*;
+    /// Generated trait containing gRPC methods that should be implemented for use with FleetServer.
+    #[async_trait]
+    pub trait Fleet: std::marker::Send + std::marker::Sync + 'static {
+        /// Server streaming response type for the DescribePipelines method.
+        type DescribePipelinesStream: tonic::codegen::tokio_stream::Stream<
+                Item = std::result::Result<super::PipelineDescription, tonic::Status>,
+            >
+            + std::marker::Send
+            + 'static;
+        /// Pipelines with their sidecars, in the order of their ids.
+        async fn describe_pipelines(
+            &self,
+            request: tonic::Request<super::DescribeRequest>,
+        ) -> std::result::Result<
+            tonic::Response<Self::DescribePipelinesStream>,
+            tonic::Status,
+        >;
+        /// Server streaming response type for the DescribeSidecars method.
+        type DescribeSidecarsStream: tonic::codegen::tokio_stream::Stream<
+                Item = std::result::Result<super::SidecarDescription, tonic::Status>,
+            >
+            + std::marker::Send
+            + 'static;
+        /// Sidecars with their pipelines, in the order of their ids.
+        async fn describe_sidecars(
+            &self,
+            request: tonic::Request<super::DescribeRequest>,
+        ) -> std::result::Result<
+            tonic::Response<Self::DescribeSidecarsStream>,
+            tonic::Status,
+        >;
+    }
+    /// Each call is a linearizable read on any node, and needs the role reader.
+    #[derive(Debug)]
+    pub struct FleetServer<T> {
+        inner: Arc<T>,
+        accept_compression_encodings: EnabledCompressionEncodings,
+        send_compression_encodings: EnabledCompressionEncodings,
+        max_decoding_message_size: Option<usize>,
+        max_encoding_message_size: Option<usize>,
+    }
+    impl<T> FleetServer<T> {
+        pub fn new(inner: T) -> Self {
+            Self::from_arc(Arc::new(inner))
+        }
+        pub fn from_arc(inner: Arc<T>) -> Self {
+            Self {
+                inner,
+                accept_compression_encodings: Default::default(),
+                send_compression_encodings: Default::default(),
+                max_decoding_message_size: None,
+                max_encoding_message_size: None,
+            }
+        }
+        pub fn with_interceptor<F>(
+            inner: T,
+            interceptor: F,
+        ) -> InterceptedService<Self, F>
+        where
+            F: tonic::service::Interceptor,
+        {
+            InterceptedService::new(Self::new(inner), interceptor)
+        }
+        /// Enable decompressing requests with the given encoding.
+        #[must_use]
+        pub fn accept_compressed(mut self, encoding: CompressionEncoding) -> Self {
+            self.accept_compression_encodings.enable(encoding);
+            self
+        }
+        /// Compress responses with the given encoding, if the client supports it.
+        #[must_use]
+        pub fn send_compressed(mut self, encoding: CompressionEncoding) -> Self {
+            self.send_compression_encodings.enable(encoding);
+            self
+        }
+        /// Limits the maximum size of a decoded message.
+        ///
+        /// Default: `4MB`
+        #[must_use]
+        pub fn max_decoding_message_size(mut self, limit: usize) -> Self {
+            self.max_decoding_message_size = Some(limit);
+            self
+        }
+        /// Limits the maximum size of an encoded message.
+        ///
+        /// Default: `usize::MAX`
+        #[must_use]
+        pub fn max_encoding_message_size(mut self, limit: usize) -> Self {
+            self.max_encoding_message_size = Some(limit);
+            self
+        }
+    }
+    impl<T, B> tonic::codegen::Service<http::Request<B>> for FleetServer<T>
+    where
+        T: Fleet,
+        B: Body + std::marker::Send + 'static,
+        B::Error: Into<StdError> + std::marker::Send + 'static,
+    {
+        type Response = http::Response<tonic::body::Body>;
+        type Error = std::convert::Infallible;
+        type Future = BoxFuture<Self::Response, Self::Error>;
+        fn poll_ready(
+            &mut self,
+            _cx: &mut Context<'_>,
+        ) -> Poll<std::result::Result<(), Self::Error>> {
+            Poll::Ready(Ok(()))
+        }
+        fn call(&mut self, req: http::Request<B>) -> Self::Future {
+            match req.uri().path() {
+                "/conveyor.raft.v1.Fleet/DescribePipelines" => {
+                    #[allow(non_camel_case_types)]
+                    struct DescribePipelinesSvc<T: Fleet>(pub Arc<T>);
+                    impl<
+                        T: Fleet,
+                    > tonic::server::ServerStreamingService<super::DescribeRequest>
+                    for DescribePipelinesSvc<T> {
+                        type Response = super::PipelineDescription;
+                        type ResponseStream = T::DescribePipelinesStream;
+                        type Future = BoxFuture<
+                            tonic::Response<Self::ResponseStream>,
+                            tonic::Status,
+                        >;
+                        fn call(
+                            &mut self,
+                            request: tonic::Request<super::DescribeRequest>,
+                        ) -> Self::Future {
+                            let inner = Arc::clone(&self.0);
+                            let fut = async move {
+                                <T as Fleet>::describe_pipelines(&inner, request).await
+                            };
+                            Box::pin(fut)
+                        }
+                    }
+                    let accept_compression_encodings = self.accept_compression_encodings;
+                    let send_compression_encodings = self.send_compression_encodings;
+                    let max_decoding_message_size = self.max_decoding_message_size;
+                    let max_encoding_message_size = self.max_encoding_message_size;
+                    let inner = self.inner.clone();
+                    let fut = async move {
+                        let method = DescribePipelinesSvc(inner);
+                        let codec = tonic_prost::ProstCodec::default();
+                        let mut grpc = tonic::server::Grpc::new(codec)
+                            .apply_compression_config(
+                                accept_compression_encodings,
+                                send_compression_encodings,
+                            )
+                            .apply_max_message_size_config(
+                                max_decoding_message_size,
+                                max_encoding_message_size,
+                            );
+                        let res = grpc.server_streaming(method, req).await;
+                        Ok(res)
+                    };
+                    Box::pin(fut)
+                }
+                "/conveyor.raft.v1.Fleet/DescribeSidecars" => {
+                    #[allow(non_camel_case_types)]
+                    struct DescribeSidecarsSvc<T: Fleet>(pub Arc<T>);
+                    impl<
+                        T: Fleet,
+                    > tonic::server::ServerStreamingService<super::DescribeRequest>
+                    for DescribeSidecarsSvc<T> {
+                        type Response = super::SidecarDescription;
+                        type ResponseStream = T::DescribeSidecarsStream;
+                        type Future = BoxFuture<
+                            tonic::Response<Self::ResponseStream>,
+                            tonic::Status,
+                        >;
+                        fn call(
+                            &mut self,
+                            request: tonic::Request<super::DescribeRequest>,
+                        ) -> Self::Future {
+                            let inner = Arc::clone(&self.0);
+                            let fut = async move {
+                                <T as Fleet>::describe_sidecars(&inner, request).await
+                            };
+                            Box::pin(fut)
+                        }
+                    }
+                    let accept_compression_encodings = self.accept_compression_encodings;
+                    let send_compression_encodings = self.send_compression_encodings;
+                    let max_decoding_message_size = self.max_decoding_message_size;
+                    let max_encoding_message_size = self.max_encoding_message_size;
+                    let inner = self.inner.clone();
+                    let fut = async move {
+                        let method = DescribeSidecarsSvc(inner);
+                        let codec = tonic_prost::ProstCodec::default();
+                        let mut grpc = tonic::server::Grpc::new(codec)
+                            .apply_compression_config(
+                                accept_compression_encodings,
+                                send_compression_encodings,
+                            )
+                            .apply_max_message_size_config(
+                                max_decoding_message_size,
+                                max_encoding_message_size,
+                            );
+                        let res = grpc.server_streaming(method, req).await;
+                        Ok(res)
+                    };
+                    Box::pin(fut)
+                }
+                _ => {
+                    Box::pin(async move {
+                        let mut response = http::Response::new(
+                            tonic::body::Body::default(),
+                        );
+                        let headers = response.headers_mut();
+                        headers
+                            .insert(
+                                tonic::Status::GRPC_STATUS,
+                                (tonic::Code::Unimplemented as i32).into(),
+                            );
+                        headers
+                            .insert(
+                                http::header::CONTENT_TYPE,
+                                tonic::metadata::GRPC_CONTENT_TYPE,
+                            );
+                        Ok(response)
+                    })
+                }
+            }
+        }
+    }
+    impl<T> Clone for FleetServer<T> {
+        fn clone(&self) -> Self {
+            let inner = self.inner.clone();
+            Self {
+                inner,
+                accept_compression_encodings: self.accept_compression_encodings,
+                send_compression_encodings: self.send_compression_encodings,
+                max_decoding_message_size: self.max_decoding_message_size,
+                max_encoding_message_size: self.max_encoding_message_size,
+            }
+        }
+    }
+    /// Generated gRPC service name
+    pub const SERVICE_NAME: &str = "conveyor.raft.v1.Fleet";
+    impl<T> tonic::server::NamedService for FleetServer<T> {
+        const NAME: &'static str = SERVICE_NAME;
     }
 }
 #[derive(serde::Serialize)]

@@ -111,10 +111,14 @@ impl Standing {
     }
 }
 
-/// The compiled descriptors of all protos but `machine.proto`, for reflection.
+/// The compiled descriptors of all protos but `machine.proto` and `fleet.proto`, for reflection.
 #[cfg(feature = "grpc")]
 pub const FILE_DESCRIPTOR_SET: &[u8] = include_bytes!("descriptors.bin");
 
 /// The compiled descriptor of `machine.proto`.
 #[cfg(feature = "grpc")]
 pub(crate) const MACHINE_DESCRIPTOR_SET: &[u8] = include_bytes!("machine.bin");
+
+/// The compiled descriptor of `fleet.proto`.
+#[cfg(feature = "conveyor")]
+pub(crate) const FLEET_DESCRIPTOR_SET: &[u8] = include_bytes!("fleet.bin");

@@ -5,10 +5,12 @@
 //! key, which can be kept. The hash is XXH3 with 128 bits: it finds replicas that diverged, and does not
 //! resist deliberate collisions.
 
+use std::collections::BTreeMap;
+
 use prost::Message;
 use xxhash_rust::xxh3::xxh3_128;
 
-use super::state::{Clock, GroupKey};
+use super::state::{Clock, GroupKey, Level2, Placed, PoolMember};
 use super::{
     Assignment, EventTime, GroupState, Lease, Offset, PipelineState, Rejection, RouterState,
     ServiceCheckpoint, ServiceState, SidecarState, Watermark,
@@ -65,7 +67,42 @@ impl RouterState {
         for checkpoint in self.checkpoints.service_checkpoints.values() {
             add(hasher.checkpoint(checkpoint));
         }
+        self.level2.hash_records(hasher, add);
         sum
+    }
+}
+
+impl Level2 {
+    fn hash_records(&self, hasher: &mut RecordHasher, mut add: impl FnMut(u128)) {
+        if self.in_use {
+            add(hasher.level2());
+        }
+        for (pipeline, placed) in &self.placements {
+            add(hasher.placement(pipeline, placed));
+        }
+        for (pool, members) in &self.pools {
+            for (sidecar, member) in members {
+                add(hasher.pool_member(pool, sidecar, member));
+            }
+        }
+        for (sidecar, delivery) in &self.deliveries {
+            add(hasher.delivery_term(sidecar, delivery.term));
+            for (pipeline, heartbeats) in &delivery.pipelines {
+                add(hasher.delivery(sidecar, pipeline, *heartbeats));
+            }
+        }
+        for sidecar in self.draining.keys() {
+            add(hasher.draining(sidecar));
+        }
+        for (group, partitions) in &self.revocations {
+            add(hasher.revocations(group, partitions));
+        }
+        for (service, name) in &self.checkpoint_names {
+            add(hasher.checkpoint_name(service, name));
+        }
+        for (bucket, generation) in &self.retired {
+            add(hasher.retired(*bucket, *generation));
+        }
     }
 }
 
@@ -88,6 +125,15 @@ enum Section {
     Location = 13,
     Clock = 14,
     Rejection = 15,
+    Level2 = 16,
+    Placement = 17,
+    PoolMember = 18,
+    DeliveryTerm = 19,
+    Delivery = 20,
+    Draining = 21,
+    Revocations = 22,
+    CheckpointName = 23,
+    Retired = 24,
 }
 
 /// Hashes a record's canonical bytes: its section, then its fields; integers little-endian, texts behind
@@ -222,6 +268,66 @@ impl RecordHasher {
         self.0
             .extend_from_slice(&clock.rejection_digest.to_le_bytes());
         self.hash()
+    }
+}
+
+/// The records of feature level 2.
+impl RecordHasher {
+    pub(crate) fn level2(&mut self) -> u128 {
+        self.start(Section::Level2).hash()
+    }
+
+    pub(crate) fn placement(&mut self, pipeline: &str, placed: &Placed) -> u128 {
+        self.start(Section::Placement)
+            .text(pipeline)
+            .int(placed.revision);
+        proto::Placement::from(&placed.placement).encode_raw(&mut self.0);
+        self.hash()
+    }
+
+    pub(crate) fn pool_member(&mut self, pool: &str, sidecar: &str, member: &PoolMember) -> u128 {
+        self.start(Section::PoolMember).text(pool).text(sidecar);
+        for endpoint in member.local_endpoints.iter() {
+            self.text(endpoint);
+        }
+        self.int(member.slot.into()).hash()
+    }
+
+    pub(crate) fn delivery_term(&mut self, sidecar: &str, term: u64) -> u128 {
+        self.start(Section::DeliveryTerm)
+            .text(sidecar)
+            .int(term)
+            .hash()
+    }
+
+    pub(crate) fn delivery(&mut self, sidecar: &str, pipeline: &str, heartbeats: u8) -> u128 {
+        self.start(Section::Delivery).text(sidecar).text(pipeline);
+        self.int(heartbeats.into()).hash()
+    }
+
+    pub(crate) fn draining(&mut self, sidecar: &str) -> u128 {
+        self.start(Section::Draining).text(sidecar).hash()
+    }
+
+    pub(crate) fn revocations(&mut self, group: &str, partitions: &BTreeMap<u32, u64>) -> u128 {
+        self.start(Section::Revocations).text(group);
+        for (&partition, &since_us) in partitions {
+            self.ints([partition.into(), since_us]);
+        }
+        self.hash()
+    }
+
+    pub(crate) fn checkpoint_name(&mut self, service: &str, name: &str) -> u128 {
+        self.start(Section::CheckpointName)
+            .text(service)
+            .text(name)
+            .hash()
+    }
+
+    pub(crate) fn retired(&mut self, bucket: u32, generation: u64) -> u128 {
+        self.start(Section::Retired)
+            .ints([bucket.into(), generation])
+            .hash()
     }
 }
 

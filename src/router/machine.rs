@@ -164,6 +164,10 @@ impl StateMachine for RouterStateMachine {
         command.kind()
     }
 
+    fn feature_level(command: &RouterCommand) -> u32 {
+        command.feature_level()
+    }
+
     fn response_kind(response: &RouterResponse) -> ResponseKind {
         match response.outcome {
             Outcome::Applied(_) => ResponseKind::Applied,

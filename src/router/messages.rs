@@ -60,6 +60,12 @@ values! {
     Health, Option<String>: |health| Some(health.to_string());
     Lease, Option<proto::Lease>: |lease| Some((*lease).into()),
         |lease| lease.ok_or("a record without its lease")?.into();
+    RunnerState, String: |state| state.as_str().to_owned(), |word| {
+        let known = RunnerState::ALL.into_iter().find(|state| state.as_str() == word);
+        known.ok_or("a runner in an unknown state")?
+    };
+    Box<Placement>, Option<proto::Placement>: |placement| Some((&**placement).into()),
+        |placement| Box::new(Placement::from_proto(placement.unwrap_or_default())?);
     EventTime, proto::EventTime: |time| (*time).into(), |time| time.into();
     GlobalWatermark, proto::PartitionWatermark: |watermark| (*watermark).into();
     GlobalWatermark, Option<proto::PartitionWatermark>: |watermark| Some((*watermark).into());
@@ -173,6 +179,12 @@ messages! {
     SidecarState, SidecarRecord {
         sidecar_id endpoint pod_name namespace services registered_at_ms revision assignments_revision
     } { assignments timestamp lease }
+    Placement, Placement { version stages sources runners waits } {}
+    PlacedStage, PlacedStage { stage_id service service_type replicas fed_by } {}
+    PlacedSource, PlacedSource { pool_id stages } {}
+    Runner, Runner { sidecar_id endpoint entry state stages local_endpoints } {}
+    Replica, Replica { sidecar_id local_endpoints } {}
+    Wait, Wait { stage_id service reason } {}
     Behind, Behind { source_id partition watermark current } {}
     SidecarPipeline, SidecarPipeline { sidecar_id pipeline_id } {}
 }

@@ -20,7 +20,8 @@ mod watch;
 
 pub use collections::{GrowOnlyMap, OrderedMap};
 pub use command::{
-    EventTime, LocalService, RouterCommand, SourceWatermark, StageAssignment, StageTarget, limits,
+    EventTime, LocalService, PlacedSource, PlacedStage, Placement, Replica, RouterCommand, Runner,
+    RunnerState, SourceWatermark, StageAssignment, StageTarget, Wait, limits,
 };
 #[cfg(feature = "grpc")]
 pub(crate) use command::{FrequentCommand, encode_frequent};

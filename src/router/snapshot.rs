@@ -6,8 +6,11 @@
 //! end:     crc-32 u32 over all bodies
 //! ```
 //! The bodies together are length-prefixed protobuf: a `SnapshotHeader`; then each section as its
-//! number (u8), its count of records (u64), and its records, in key order, as `StateRecord`s.
+//! number (u8), its count of records (u64), and its records, in key order, as `StateRecord`s. At feature
+//! level 2 a ninth section of `Level2Record`s follows.
 //! Integers are little-endian. No byte is used before its checksum is verified.
+
+mod level2;
 
 use std::io::{self, Read, Write};
 use std::sync::Arc;
@@ -26,6 +29,7 @@ use crate::proto::state_record::Record as Proto;
 use crate::state_machine::{Frozen, RestoreError};
 
 const MAGIC: [u8; 8] = *b"CNVRTST\x02";
+const LEVEL2_SECTION: u8 = 9;
 const CHUNK: usize = 256 << 10;
 /// The largest record is a sidecar with all its assignments.
 const MAX_RECORD: usize = 1 << 30;
@@ -40,12 +44,12 @@ impl Frozen for FrozenState {
         let state = &*self.0;
         let mut chunks = ChunkWriter::new(out)?;
         chunks.message(&header(state))?;
-        for (number, (_, count, records)) in (1_u8..).zip(state.sections()) {
-            chunks.write(&[number])?;
-            chunks.write(&(count as u64).to_le_bytes())?;
-            for record in records {
-                chunks.message(&record)?;
-            }
+        for (number, (_, count, records)) in (1_u8..).zip(state.stored_sections()) {
+            chunks.section(number, count, records)?;
+        }
+        if state.level2.in_use {
+            let records = level2::records(&state.level2);
+            chunks.section(LEVEL2_SECTION, records.len(), records)?;
         }
         chunks.finish()
     }
@@ -54,7 +58,7 @@ impl Frozen for FrozenState {
 fn header(state: &RouterState) -> proto::SnapshotHeader {
     let clock = &state.clock;
     proto::SnapshotHeader {
-        feature_level: FEATURE_LEVEL,
+        feature_level: if state.level2.in_use { 2 } else { 1 },
         index: clock.index,
         term: clock.term,
         time_us: clock.time_us,
@@ -95,6 +99,17 @@ impl<'a> ChunkWriter<'a> {
 
     fn message(&mut self, message: &impl Message) -> io::Result<()> {
         self.write(&message.encode_length_delimited_to_vec())
+    }
+
+    fn section(
+        &mut self,
+        number: u8,
+        count: usize,
+        records: impl IntoIterator<Item = impl Message>,
+    ) -> io::Result<()> {
+        self.write(&[number])?;
+        self.write(&(count as u64).to_le_bytes())?;
+        records.into_iter().try_for_each(|it| self.message(&it))
     }
 
     fn flush(&mut self) -> io::Result<()> {
@@ -175,6 +190,16 @@ impl ChunkReader<'_> {
         Ok(byte[0])
     }
 
+    /// The head of section `number`; returns its count of records.
+    fn section(&mut self, number: u8) -> Result<u64, RestoreError> {
+        if self.byte()? != number {
+            return Err(invalid("its sections are not in order"));
+        }
+        let mut count = [0; 8];
+        self.read(&mut count)?;
+        Ok(u64::from_le_bytes(count))
+    }
+
     /// A length-prefixed message. Memory is allocated as its bytes arrive, so a wrong length costs none.
     fn message<M: Message + Default>(&mut self) -> Result<M, RestoreError> {
         let mut len = 0_usize;
@@ -244,18 +269,19 @@ pub(super) fn read(input: &mut dyn Read) -> Result<(RouterState, u128), RestoreE
     let sections = state.sections().len();
     let mut reader = RecordReader::default();
     for section in 0..sections {
-        if usize::from(chunks.byte()?) != section + 1 {
-            return Err(invalid("its sections are not in order"));
-        }
-        let mut count = [0; 8];
-        chunks.read(&mut count)?;
-        let count = u64::from_le_bytes(count);
+        let count = chunks.section(section as u8 + 1)?;
         for _ in 0..count {
             let message: proto::StateRecord = chunks.message()?;
             reader.add(&mut state, message).map_err(invalid)?;
         }
         if state.sections()[section].1 as u64 != count {
             return Err(invalid("a record is in the wrong section"));
+        }
+    }
+    if state.level2.in_use {
+        let records = Arc::make_mut(&mut state.level2);
+        for _ in 0..chunks.section(LEVEL2_SECTION)? {
+            level2::add(records, chunks.message()?).map_err(invalid)?;
         }
     }
     chunks.finish()?;
@@ -266,9 +292,9 @@ fn read_header(
     state: &mut RouterState,
     header: proto::SnapshotHeader,
 ) -> Result<u128, RestoreError> {
-    if header.feature_level != FEATURE_LEVEL {
+    if !(1..=FEATURE_LEVEL).contains(&header.feature_level) {
         return Err(invalid(format!(
-            "it has feature level {}, and this release reads {FEATURE_LEVEL}: upgrade this node",
+            "it has feature level {}, and this release reads up to {FEATURE_LEVEL}: upgrade this node",
             header.feature_level
         )));
     }
@@ -277,6 +303,7 @@ fn read_header(
         let bytes = bytes.map_err(|_| invalid("its header has a digest of another length"))?;
         Ok(u128::from_le_bytes(bytes))
     };
+    Arc::make_mut(&mut state.level2).in_use = header.feature_level >= 2;
     state.clock = Clock {
         index: header.index,
         term: header.term,

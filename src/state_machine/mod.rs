@@ -224,6 +224,12 @@ pub trait StateMachine: Send + 'static {
     /// A digest of the state: equal on two nodes exactly if, but for chance, their states are equal.
     fn digest(&self) -> u128;
 
+    /// The feature level of the cluster from which on every member can apply `command`.
+    #[doc(hidden)]
+    fn feature_level(_command: &Self::Command) -> u32 {
+        1
+    }
+
     /// Whether this is an [`OnDisk`].
     #[doc(hidden)]
     const ON_DISK: bool = false;

@@ -215,7 +215,7 @@ impl RouterAdmin for Pipelines {
                 version: pipeline.version,
                 created_at: Some(timestamp(pipeline.created_at_ms)),
                 updated_at: Some(timestamp(pipeline.updated_at_ms)),
-                stage_statuses: BTreeMap::new(),
+                ..PipelineStatus::default()
             }),
         });
         Ok(Response::new(found.unwrap_or_default()))

@@ -206,7 +206,10 @@ mod tests {
 
     #[test]
     fn commands_have_the_same_names_in_metrics_and_json() {
-        let lines = include_str!("../../../tests/router/lines.ndjson");
+        let lines = concat!(
+            include_str!("../../../tests/router/lines.ndjson"),
+            include_str!("../../../tests/router/level2.ndjson"),
+        );
         let mut seen = std::collections::BTreeSet::new();
         for line in lines.lines() {
             let line = crate::router::json::parse_line(line).expect("a command");

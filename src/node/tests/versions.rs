@@ -66,5 +66,5 @@ fn j2_a_configuration_of_an_unknown_level_stops_a_node() {
     bed.run(SECOND, |_| false);
     let why = bed.node(node).shared.published().failure.clone();
     let why = why.expect("it stopped");
-    assert!(why.contains("feature level 2"), "{why}");
+    assert!(why.contains("feature level 3"), "{why}");
 }

@@ -10,7 +10,7 @@ pub struct RegisterRequest {
     /// The lease is three times as long, at least 30 s.
     #[prost(message, optional, tag = "4")]
     pub heartbeat_interval: ::core::option::Option<::prost_types::Duration>,
-    /// Accepted, and not kept: the service lives by its own heartbeats.
+    /// The sidecar that runs stages of this name by this service. The service lives by its own heartbeats.
     #[prost(string, tag = "10")]
     pub sidecar_id: ::prost::alloc::string::String,
 }
@@ -75,6 +75,7 @@ impl ::prost::Name for RegisterResponse {
 pub struct DeregisterRequest {
     #[prost(string, tag = "1")]
     pub service_id: ::prost::alloc::string::String,
+    /// With the id of an earlier registration the call has no effect. Empty or the service_id: any registration.
     #[prost(string, tag = "2")]
     pub registration_id: ::prost::alloc::string::String,
     #[prost(bool, tag = "3")]
@@ -740,7 +741,7 @@ pub mod service_registry_client {
                 );
             self.inner.unary(req, path, codec).await
         }
-        /// Renews the lease of a service with each message.
+        /// Renews the lease of a service with each message. A revocation of partitions also comes between the answers.
         pub async fn heartbeat(
             &mut self,
             request: impl tonic::IntoStreamingRequest<Message = super::HeartbeatRequest>,
@@ -946,7 +947,7 @@ pub mod service_registry_server {
             >
             + std::marker::Send
             + 'static;
-        /// Renews the lease of a service with each message.
+        /// Renews the lease of a service with each message. A revocation of partitions also comes between the answers.
         async fn heartbeat(
             &self,
             request: tonic::Request<tonic::Streaming<super::HeartbeatRequest>>,

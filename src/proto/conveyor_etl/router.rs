@@ -365,12 +365,15 @@ pub struct PipelineStatus {
     pub created_at: ::core::option::Option<::prost_types::Timestamp>,
     #[prost(message, optional, tag = "4")]
     pub updated_at: ::core::option::Option<::prost_types::Timestamp>,
-    /// Records flow between sidecars, so that the router has no figures of them: empty.
+    /// By the id of the stage.
     #[prost(btree_map = "string, message", tag = "5")]
     pub stage_statuses: ::prost::alloc::collections::BTreeMap<
         ::prost::alloc::string::String,
         StageStatus,
     >,
+    /// Not one of Conveyor's fields. The version that takes records; 0 if none does.
+    #[prost(uint64, tag = "100")]
+    pub running_version: u64,
 }
 impl ::prost::Name for PipelineStatus {
     const NAME: &'static str = "PipelineStatus";
@@ -382,16 +385,24 @@ impl ::prost::Name for PipelineStatus {
         "/conveyor_etl.router.PipelineStatus".into()
     }
 }
-#[derive(Clone, Copy, PartialEq, ::prost::Message)]
+/// Records flow between sidecars, so the router has no figures of them.
+#[derive(Clone, PartialEq, ::prost::Message)]
 pub struct StageStatus {
     #[prost(uint64, tag = "1")]
     pub records_processed: u64,
     #[prost(uint64, tag = "2")]
     pub records_buffered: u64,
+    /// 1 while the stage waits for a sidecar.
     #[prost(uint64, tag = "3")]
     pub errors: u64,
     #[prost(float, tag = "4")]
     pub avg_latency_ms: f32,
+    /// Not one of Conveyor's fields. What the stage waits for, in words.
+    #[prost(string, tag = "100")]
+    pub waits_for: ::prost::alloc::string::String,
+    /// Not one of Conveyor's fields. The number of sidecars that run the stage.
+    #[prost(uint32, tag = "101")]
+    pub sidecars: u32,
 }
 impl ::prost::Name for StageStatus {
     const NAME: &'static str = "StageStatus";
@@ -816,7 +827,7 @@ pub mod router_admin_client {
             self.inner = self.inner.max_encoding_message_size(limit);
             self
         }
-        /// Creates a pipeline, or changes nothing if there is an equal one.
+        /// Creates or replaces a pipeline. A call that changes nothing writes nothing to the log.
         pub async fn create_pipeline(
             &mut self,
             request: impl tonic::IntoRequest<super::CreatePipelineRequest>,
@@ -843,6 +854,7 @@ pub mod router_admin_client {
                 );
             self.inner.unary(req, path, codec).await
         }
+        /// As CreatePipeline.
         pub async fn update_pipeline(
             &mut self,
             request: impl tonic::IntoRequest<super::UpdatePipelineRequest>,
@@ -1071,7 +1083,7 @@ pub mod router_admin_server {
     /// Generated trait containing gRPC methods that should be implemented for use with RouterAdminServer.
     #[async_trait]
     pub trait RouterAdmin: std::marker::Send + std::marker::Sync + 'static {
-        /// Creates a pipeline, or changes nothing if there is an equal one.
+        /// Creates or replaces a pipeline. A call that changes nothing writes nothing to the log.
         async fn create_pipeline(
             &self,
             request: tonic::Request<super::CreatePipelineRequest>,
@@ -1079,6 +1091,7 @@ pub mod router_admin_server {
             tonic::Response<super::CreatePipelineResponse>,
             tonic::Status,
         >;
+        /// As CreatePipeline.
         async fn update_pipeline(
             &self,
             request: tonic::Request<super::UpdatePipelineRequest>,

@@ -472,7 +472,7 @@ pub mod sidecar_coordinator_client {
                 );
             self.inner.unary(req, path, codec).await
         }
-        /// Keeps a sidecar alive, or revives it. The answer repeats its changed assignments for a minute.
+        /// Keeps a sidecar alive, or revives it. The answer has its changed assignments; six answers repeat each.
         pub async fn heartbeat(
             &mut self,
             request: impl tonic::IntoRequest<super::SidecarHeartbeatRequest>,
@@ -555,7 +555,7 @@ pub mod sidecar_coordinator_server {
             tonic::Response<super::RegisterSidecarResponse>,
             tonic::Status,
         >;
-        /// Keeps a sidecar alive, or revives it. The answer repeats its changed assignments for a minute.
+        /// Keeps a sidecar alive, or revives it. The answer has its changed assignments; six answers repeat each.
         async fn heartbeat(
             &self,
             request: tonic::Request<super::SidecarHeartbeatRequest>,

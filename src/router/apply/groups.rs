@@ -9,7 +9,7 @@ use super::store::Store;
 use super::{
     Applied, CommandOutput, Rejection, applied, limits, not_found, outcome, unchanged, within,
 };
-use crate::router::state::GroupKey;
+use crate::router::state::{GroupKey, bucket};
 use crate::router::{Behind, GroupState, Id, Offset, OrderedMap, RouterCommand};
 
 impl Store<'_> {
@@ -20,6 +20,16 @@ impl Store<'_> {
                 group_id,
                 stage_id,
             } => self.join(&service_id, &group_id, &stage_id),
+            RouterCommand::EnterGroup {
+                service_id,
+                group_id,
+                stage_id,
+            } => self.enter(&service_id, &group_id, &stage_id),
+            RouterCommand::SpreadPartitions {
+                group_id,
+                assignments,
+                generation,
+            } => self.spread_partitions(&group_id, assignments, generation),
             RouterCommand::LeaveGroup {
                 service_id,
                 group_id,
@@ -46,6 +56,31 @@ impl Store<'_> {
         }
     }
 
+    /// Joins a group, with what earlier members have left behind out of the way.
+    fn enter(&mut self, service: &str, group_id: &str, stage: &str) -> Applied {
+        if !self.state.services.contains_key(service) {
+            return Err(not_found("service", service));
+        }
+        let groups = &self.state.groups;
+        match groups.get(group_id) {
+            Some(old) if old.members.is_empty() && *old.stage_id != *stage => {
+                self.put_group(GroupState {
+                    stage_id: stage.into(),
+                    ..GroupState::clone(old)
+                });
+            }
+            None if groups.len() >= limits::MAX_GROUPS => {
+                let unused = groups.values().find(|it| self.state.is_unused(it));
+                if let Some(unused) = unused.cloned() {
+                    self.delete_group(&unused);
+                    self.hash_indexes.compact(self.state);
+                }
+            }
+            _ => {}
+        }
+        self.join(service, group_id, stage)
+    }
+
     fn join(&mut self, service: &str, group_id: &str, stage: &str) -> Applied {
         let Some((service, _)) = self.state.services.get_key_value(service) else {
             return Err(not_found("service", service));
@@ -63,10 +98,11 @@ impl Store<'_> {
         } else {
             within("groups", self.state.groups.len() + 1, limits::MAX_GROUPS)?;
         }
+        let retired = self.state.level2.retired.get(&bucket(group_id));
         let empty = || GroupState {
             group_id: group_id.into(),
             stage_id: stage.into(),
-            generation: 0,
+            generation: retired.copied().unwrap_or(0),
             assigned_generation: 0,
             members: OrderedMap::new(),
             owners: OrderedMap::new(),
@@ -100,7 +136,7 @@ impl Store<'_> {
         true
     }
 
-    fn assign_partitions(
+    pub(super) fn assign_partitions(
         &mut self,
         group_id: &str,
         mut assignments: BTreeMap<String, Vec<u32>>,
@@ -241,7 +277,7 @@ impl Store<'_> {
         outcome(changed, output)
     }
 
-    fn room_for_group_offsets<'a>(
+    pub(super) fn room_for_group_offsets<'a>(
         &self,
         keys: impl Iterator<Item = GroupKey<'a>> + Clone,
     ) -> Result<(), Rejection> {
@@ -259,7 +295,7 @@ impl Store<'_> {
 
     /// As [`raise`](Self::raise), or adds a new offset. `entry`: the offset's, if it is not new. `group`: the
     /// number of its group.
-    fn raise_group_offset(
+    pub(super) fn raise_group_offset(
         &mut self,
         key: &GroupKey<'_>,
         entry: Option<Entry>,

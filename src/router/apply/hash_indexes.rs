@@ -69,7 +69,7 @@ impl SourceWatermarks {
     }
 }
 
-/// All indexes. Offsets, watermarks and groups are never removed.
+/// All indexes.
 #[derive(Debug, Default)]
 pub(crate) struct HashIndexes {
     pub(super) source_offsets: HashIndex<SourcePartition, Entry>,
@@ -109,6 +109,43 @@ impl HashIndexes {
             indexes.add_group_offset(key.clone(), slot, group, hasher);
         }
         Ok(indexes)
+    }
+
+    /// Frees what removed records have left behind, once that is more than the rest. Watchers may still hold the
+    /// numbers of their keys, so these are not given to other records.
+    pub(super) fn compact(&mut self, state: &RouterState) {
+        let counts = [
+            self.source_offsets.known_and_forgotten(),
+            self.watermarks.known_and_forgotten(),
+            self.group_offsets.known_and_forgotten(),
+            self.groups.known_and_forgotten(),
+        ];
+        let known: usize = counts.iter().map(|it| it.0).sum();
+        let forgotten: usize = counts.iter().map(|it| it.1).sum();
+        if forgotten > known
+            && let Ok(anew) = Self::rebuild(state)
+        {
+            *self = anew;
+        }
+    }
+
+    /// Takes over the removal of a watermark of source `number`, and keeps `slowest` in step.
+    pub(super) fn remove_watermark(
+        &mut self,
+        number: u32,
+        partition: u32,
+        old: &Watermark,
+        slowest: &mut GrowOnlyMap<Id, u32>,
+    ) {
+        let source = &mut self.sources[number];
+        source.partitions.remove(&(old.event_time, partition));
+        match source.slot.zip(source.slowest()) {
+            Some((slot, now)) => *slowest.at_mut(slot) = now.partition,
+            None => {
+                source.slot = None;
+                slowest.remove(self.sources.key(number));
+            }
+        }
     }
 
     /// The number of a source, which is added if it is new.

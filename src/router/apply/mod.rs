@@ -1,11 +1,15 @@
 //! What each command does to the state.
 
 mod change_feed;
+mod deliveries;
 mod groups;
 mod hash_indexes;
 mod leases;
 mod offsets;
 mod pipelines;
+mod placements;
+mod removals;
+mod revocations;
 mod services;
 mod sidecars;
 mod store;
@@ -61,9 +65,15 @@ impl Store<'_> {
         if let Some(command) = command.frequent() {
             return self.apply_frequent(&command);
         }
+        if command.feature_level() == 2 && !self.state.level2.in_use {
+            self.level2().in_use = true;
+            let hash = self.hasher.level2();
+            self.exchange(0, hash);
+        }
         match command {
             C::RegisterService { .. }
             | C::DeregisterService { .. }
+            | C::EndRegistration { .. }
             | C::UpdateServiceHealth { .. } => self.apply_service(command),
             C::CreatePipeline { .. }
             | C::UpdatePipeline { .. }
@@ -72,6 +82,8 @@ impl Store<'_> {
             | C::DisablePipeline { .. } => self.apply_pipeline(command),
             C::SaveServiceCheckpoint { .. } | C::ReportSource { .. } => self.apply_source(command),
             C::JoinGroup { .. }
+            | C::EnterGroup { .. }
+            | C::SpreadPartitions { .. }
             | C::LeaveGroup { .. }
             | C::AssignPartitions { .. }
             | C::CommitGroupOffsets { .. } => self.apply_group(command),
@@ -81,8 +93,20 @@ impl Store<'_> {
             | C::AssignPipeline { .. }
             | C::RevokePipeline { .. } => self.apply_sidecar(command),
             C::ExpireLeases { sidecars, services } => self.expire(&sidecars, &services),
+            C::PlacePipeline { .. } | C::UpdatePool { .. } | C::DrainSidecar { .. } => {
+                self.apply_placement(command)
+            }
+            C::DeleteGroup { .. }
+            | C::DeleteUnusedGroups { .. }
+            | C::ResetGroupOffsets { .. }
+            | C::DeleteGroupOffsets { .. }
+            | C::DeleteSourceOffsets { .. }
+            | C::ResetWatermark { .. }
+            | C::DeleteWatermarks { .. }
+            | C::DeleteServiceCheckpoint { .. } => self.apply_removal(command),
             // Frequent commands were applied above.
             C::Noop
+            | C::UseLevel2 {}
             | C::RenewLease { .. }
             | C::CommitSourceOffset { .. }
             | C::AdvanceWatermark { .. }

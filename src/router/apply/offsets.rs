@@ -223,7 +223,7 @@ impl Store<'_> {
 }
 
 /// Refuses new partitions of a source beyond the limit of `map`.
-fn room<'a, V>(
+pub(super) fn room<'a, V>(
     which: &str,
     map: &GrowOnlyMap<SourcePartition, V>,
     source: &str,

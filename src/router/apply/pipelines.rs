@@ -6,7 +6,7 @@ use super::store::Store;
 use super::{
     Applied, CommandOutput, Rejection, applied, limits, not_found, outcome, unchanged, within,
 };
-use crate::router::{Id, PipelineState, RouterCommand, SidecarState};
+use crate::router::{Id, PipelineState, Placement, RouterCommand, SidecarState};
 use crate::state_machine::Cause;
 
 impl Store<'_> {
@@ -108,6 +108,13 @@ impl Store<'_> {
         let runs = &self.state.indexes.sidecars_by_pipeline;
         let sidecars: Vec<Id> = runs.of(id).cloned().collect();
         self.changes.set_cause(Cause::Cascade);
+        self.change_placement(id, |placement| {
+            placement.revoke_all();
+            *placement = Placement {
+                runners: std::mem::take(&mut placement.runners),
+                ..Placement::default()
+            };
+        });
         for sidecar in &sidecars {
             self.drop_assignment(sidecar, id);
         }

@@ -5,8 +5,18 @@ use std::sync::Arc;
 use super::store::Store;
 use super::{Applied, CommandOutput, applied, limits, not_found, outcome, unchanged, within};
 use crate::router::command::parse_health;
-use crate::router::{Health, Id, RouterCommand, ServiceState};
+use crate::router::state::REGISTRATION_LABEL;
+use crate::router::{Health, Id, RouterCommand, RouterState, ServiceState};
 use crate::state_machine::Cause;
+
+impl RouterState {
+    /// Whether this is the current registration of a service.
+    pub(crate) fn has_registration(&self, service: &str, registration: &str) -> bool {
+        let service = self.services.get(service);
+        let current = service.and_then(|service| service.labels.get(REGISTRATION_LABEL));
+        current.is_some_and(|current| current == registration)
+    }
+}
 
 impl Store<'_> {
     pub(super) fn apply_service(&mut self, command: RouterCommand) -> Applied {
@@ -45,7 +55,14 @@ impl Store<'_> {
                     lease: self.lease(lease_ms),
                 })
             }
-            RouterCommand::DeregisterService { service_id } => {
+            RouterCommand::EndRegistration {
+                service_id,
+                registration_id,
+            } if !self.state.has_registration(&service_id, &registration_id) => {
+                unchanged(CommandOutput::ServiceDeregistered { groups: Vec::new() })
+            }
+            RouterCommand::DeregisterService { service_id }
+            | RouterCommand::EndRegistration { service_id, .. } => {
                 match self.remove_service(&service_id) {
                     Some((_, groups)) => applied(CommandOutput::ServiceDeregistered { groups }),
                     None => unchanged(CommandOutput::ServiceDeregistered { groups: Vec::new() }),

@@ -75,6 +75,10 @@ impl Store<'_> {
             self.renew_sidecar(&new.sidecar_id, None);
             return unchanged(registered(&old, Vec::new()));
         }
+        if !has_same_services(&old, &new) {
+            self.withdraw(&new.sidecar_id);
+        }
+        let old = self.sidecar(&new.sidecar_id).unwrap_or(old);
         let (assignments, dropped) = keep_assignments(&old, &new.services);
         let revision = match dropped.is_empty() {
             true => old.assignments_revision,
@@ -105,7 +109,9 @@ impl Store<'_> {
     /// Removes a sidecar with its locations, its assignments and the services bound to it. Returns its id and
     /// what was removed, if it existed.
     pub(super) fn remove_sidecar(&mut self, id: &str) -> Option<(Id, Deregistered)> {
-        let sidecar = self.take_sidecar(id)?;
+        let sidecar = self.sidecar(id)?;
+        self.withdraw(id);
+        self.take_sidecar(id);
         let why = self.changes.set_cause(Cause::Cascade);
         let bound = &self.state.indexes.services_by_sidecar;
         let services: Vec<Id> = bound.of(id).cloned().collect();
@@ -159,6 +165,7 @@ impl Store<'_> {
         let Some((lease, assignments_revision)) = self.renew_sidecar(&id, Some(timestamp)) else {
             return Err(not_found("sidecar", id));
         };
+        self.count_heartbeat(&id);
         let bound = self.state.indexes.services_by_sidecar.of(&id);
         let bound: Vec<Id> = bound.cloned().collect();
         for service in &bound {
@@ -241,13 +248,15 @@ impl Store<'_> {
             stages,
             revision,
         };
-        new.assignments.insert(pipeline_id, Arc::new(assignment));
+        new.assignments
+            .insert(pipeline_id.clone(), Arc::new(assignment));
         within(
             "assignments",
             new.assignments.len(),
             limits::MAX_ASSIGNMENTS,
         )?;
         new.assignments_revision = revision;
+        self.take_placement(&pipeline_id);
         self.put_sidecar(new);
         applied(CommandOutput::PipelineAssigned {
             revision,
@@ -267,6 +276,7 @@ impl Store<'_> {
 
     fn revoke_pipeline(&mut self, pipeline_id: &str, sidecar_id: &str) -> Applied {
         if self.drop_assignment(sidecar_id, pipeline_id) {
+            self.take_placement(pipeline_id);
             return applied(CommandOutput::PipelineRevoked {
                 revision: self.state.clock.index,
             });
@@ -292,18 +302,21 @@ fn offered(service: LocalService) -> SidecarService {
 
 /// Whether a registration changes nothing. Health does not count: it comes with heartbeats.
 fn is_same(old: &SidecarState, new: &SidecarState) -> bool {
+    old.endpoint == new.endpoint
+        && old.pod_name == new.pod_name
+        && old.namespace == new.namespace
+        && old.lease.lease_ms == new.lease.lease_ms
+        && has_same_services(old, new)
+}
+
+fn has_same_services(old: &SidecarState, new: &SidecarState) -> bool {
     let offers = |one: &SidecarService, other: &SidecarService| {
         one.service_name == other.service_name
             && one.service_type == other.service_type
             && one.local_endpoint == other.local_endpoint
     };
     let mut pairs = old.services.iter().zip(new.services.iter());
-    old.endpoint == new.endpoint
-        && old.pod_name == new.pod_name
-        && old.namespace == new.namespace
-        && old.lease.lease_ms == new.lease.lease_ms
-        && old.services.len() == new.services.len()
-        && pairs.all(|(one, other)| offers(one, other))
+    old.services.len() == new.services.len() && pairs.all(|(one, other)| offers(one, other))
 }
 
 /// The assignments that stay when a sidecar offers `services` from now on, and the pipelines of the dropped

@@ -1,5 +1,4 @@
-//! The only place where records change: each change keeps digest and indexes in step, and is reported to
-//! the change feed.
+//! Changes of records: each keeps digest and indexes in step, and is reported to the change feed.
 
 use std::collections::BTreeSet;
 use std::sync::{Arc, Mutex};
@@ -8,11 +7,11 @@ use super::change_feed::ChangeReporter;
 use super::hash_indexes::{Entry, HashIndexes};
 use super::leases::ExpirySearch;
 use crate::router::digest::RecordHasher;
-use crate::router::state::{GroupKey, Pairs, add_location};
+use crate::router::state::{GroupKey, Level2, Pairs, add_location};
 use crate::router::{
-    GlobalWatermark, GroupPartition, GroupState, Id, Lease, Offset, OrderedMap, PipelineState,
-    RouterState, ServiceCheckpoint, ServiceState, SidecarState, SourcePartition, StateKey,
-    Watermark,
+    Assignment, GlobalWatermark, GroupPartition, GroupState, Id, Lease, Offset, OrderedMap,
+    PipelineState, RouterState, ServiceCheckpoint, ServiceState, SidecarState, SourcePartition,
+    StateKey, Watermark,
 };
 use crate::state_machine::Cause;
 
@@ -30,6 +29,10 @@ impl Store<'_> {
     pub(super) fn exchange(&mut self, gone: u128, new: u128) {
         let records = &mut self.state.records;
         *records = records.wrapping_sub(gone).wrapping_add(new);
+    }
+
+    pub(super) fn level2(&mut self) -> &mut Level2 {
+        Arc::make_mut(&mut self.state.level2)
     }
 
     pub(super) fn put_service(&mut self, service: ServiceState) {
@@ -53,6 +56,9 @@ impl Store<'_> {
         self.exchange(gone, 0);
         self.state.indexes.service(&service, Pairs::take);
         self.changes.delete(StateKey::Service(id.into()));
+        if self.state.level2.in_use && self.state.checkpoints.service_checkpoints.contains_key(id) {
+            self.set_checkpoint_name(&service.service_id, Some(&service.service_name));
+        }
         Some(service)
     }
 
@@ -114,6 +120,8 @@ impl Store<'_> {
     pub(super) fn take_sidecar(&mut self, id: &str) -> Option<Arc<SidecarState>> {
         let old = self.state.sidecars.remove(id)?;
         self.exchange_sidecar(&old.sidecar_id, Some(&old), None);
+        self.end_deliveries(&old.sidecar_id);
+        self.set_draining(&old.sidecar_id, false);
         Some(old)
     }
 
@@ -164,20 +172,60 @@ impl Store<'_> {
         let none = OrderedMap::new();
         let before = old.map_or(&none, |sidecar| &sidecar.assignments);
         let after = new.map_or(&none, |sidecar| &sidecar.assignments);
-        for (pipeline, assignment) in changed(before, after) {
-            let gone = self.hasher.assignment(id, assignment);
-            self.exchange(gone, 0);
+        for (pipeline, gone) in changed(before, after) {
             if !after.contains_key(pipeline) {
-                let key = StateKey::Assignment((&**id).into(), (&**pipeline).into());
-                self.changes.delete(key);
+                self.exchange_assignment(id, pipeline, Some(gone), None);
             }
-            self.state.indexes.assignment(id, assignment, Pairs::take);
         }
-        for (_, assignment) in changed(after, before) {
-            let new = self.hasher.assignment(id, assignment);
-            self.exchange(0, new);
-            self.changes.put(&(id, &**assignment));
-            self.state.indexes.assignment(id, assignment, Pairs::add);
+        for (pipeline, new) in changed(after, before) {
+            let old = before.get(pipeline).map(Arc::as_ref);
+            self.exchange_assignment(id, pipeline, old, Some(new));
+        }
+    }
+
+    /// Sets or removes one assignment, in a time that does not depend on the sidecar's others.
+    pub(super) fn set_assignment(&mut self, id: &Id, pipeline: &Id, new: Option<Arc<Assignment>>) {
+        let known = self.state.sidecars.get(id);
+        if known.is_none_or(|sidecar| sidecar.assignments.get(pipeline) == new.as_ref()) {
+            return;
+        }
+        let Some(sidecar) = self.state.sidecars.get_mut(id).map(Arc::make_mut) else {
+            return;
+        };
+        let gone = self.hasher.sidecar(sidecar);
+        sidecar.assignments_revision = self.state.clock.index;
+        let old = match new.clone() {
+            Some(new) => sidecar.assignments.insert(pipeline.clone(), new),
+            None => sidecar.assignments.remove(pipeline),
+        };
+        let added = self.hasher.sidecar(sidecar);
+        self.exchange(gone, added);
+        self.exchange_assignment(id, pipeline, old.as_deref(), new.as_deref());
+    }
+
+    fn exchange_assignment(
+        &mut self,
+        id: &Id,
+        pipeline: &Id,
+        old: Option<&Assignment>,
+        new: Option<&Assignment>,
+    ) {
+        if let Some(old) = old {
+            let gone = self.hasher.assignment(id, old);
+            self.exchange(gone, 0);
+            self.state.indexes.assignment(id, old, Pairs::take);
+        }
+        if let Some(new) = new {
+            let added = self.hasher.assignment(id, new);
+            self.exchange(0, added);
+            self.changes.put(&(id, new));
+            self.state.indexes.assignment(id, new, Pairs::add);
+        } else {
+            let key = StateKey::Assignment((&**id).into(), (&**pipeline).into());
+            self.changes.delete(key);
+        }
+        if self.state.level2.in_use && old.map(|it| &it.stages) != new.map(|it| &it.stages) {
+            self.set_delivery(id, pipeline, Some(0));
         }
     }
 
@@ -252,6 +300,9 @@ impl Store<'_> {
             let added = self.hasher.member(&id, member, partitions);
             self.exchange(0, added);
             self.state.indexes.memberships.add(member, &id);
+        }
+        if let Some(old) = &old {
+            self.end_revocations(old, &new);
         }
     }
 

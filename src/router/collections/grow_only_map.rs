@@ -1,4 +1,4 @@
-//! A persistent ordered map for small values that change often, under keys that are never removed.
+//! A persistent ordered map for small values that change often, under keys that are rarely removed.
 
 use std::fmt;
 use std::ops::{Index, RangeBounds};
@@ -10,10 +10,11 @@ use super::OrderedMap;
 
 /// Reads like an [`OrderedMap`] and shares structure with its clones in the same way. Values are stored in
 /// slots apart from their keys, so that a change after a clone copies some neighbouring values and no
-/// keys. Nothing can be removed.
+/// keys. The slots never shrink: that of a removed key goes to the next new one.
 pub struct GrowOnlyMap<K, V> {
     slots: OrderedMap<K, u32>,
     values: PersistentVec<V>,
+    free: OrderedMap<u32, ()>,
 }
 
 impl<K, V> GrowOnlyMap<K, V> {
@@ -70,9 +71,23 @@ impl<K: Ord, V> GrowOnlyMap<K, V> {
 impl<K: Ord + Clone, V: Copy + Default> GrowOnlyMap<K, V> {
     /// Adds a key; returns the slot of its value. The slot of a key that existed is lost.
     pub(crate) fn insert(&mut self, key: K, value: V) -> u32 {
-        let slot = self.values.push(value);
+        let free = self.free.keys().next().copied();
+        let slot = match free {
+            Some(slot) => {
+                self.free.remove(&slot);
+                *self.values.at_mut(slot) = value;
+                slot
+            }
+            None => self.values.push(value),
+        };
         self.slots.insert(key, slot);
         slot
+    }
+
+    pub(crate) fn remove<Q: Comparable<K> + ?Sized>(&mut self, key: &Q) -> Option<V> {
+        let slot = self.slots.remove(key)?;
+        self.free.insert(slot, ());
+        Some(self.values[slot])
     }
 }
 
@@ -89,6 +104,7 @@ impl<K, V: Clone> Clone for GrowOnlyMap<K, V> {
         Self {
             slots: self.slots.clone(),
             values: self.values.clone(),
+            free: self.free.clone(),
         }
     }
 }
@@ -98,6 +114,7 @@ impl<K, V> Default for GrowOnlyMap<K, V> {
         Self {
             slots: OrderedMap::new(),
             values: PersistentVec::default(),
+            free: OrderedMap::new(),
         }
     }
 }

@@ -7,7 +7,7 @@ use equivalent::Equivalent;
 use hashbrown::{DefaultHashBuilder, HashTable};
 
 /// Entries that are found by the hash of their key, or by a number. Numbers are given in the order of
-/// insertion, and nothing is ever removed.
+/// insertion, and never twice.
 ///
 /// Hashes differ from node to node, so nothing here iterates in their order.
 #[derive(Debug)]
@@ -56,6 +56,15 @@ impl<K: Hash, T> HashIndex<K, T> {
         self.entries.push((key, entry));
         number
     }
+
+    /// Makes a key unknown, and returns its entry, which keeps its number and its memory.
+    pub(crate) fn forget<Q: Hash + Equivalent<K> + ?Sized>(&mut self, key: &Q) -> Option<&T> {
+        let number = self.find(key)?;
+        let hash = whole(self.half(key));
+        let found = self.numbers.find_entry(hash, |(_, other)| *other == number);
+        found.ok()?.remove();
+        Some(&self[number])
+    }
 }
 
 impl<K, T> HashIndex<K, T> {
@@ -64,10 +73,16 @@ impl<K, T> HashIndex<K, T> {
         &self.entries[number as usize].0
     }
 
-    /// All entries by number.
+    /// The number of entries whose keys are known, and of the others.
+    pub(crate) fn known_and_forgotten(&self) -> (usize, usize) {
+        (self.numbers.len(), self.entries.len() - self.numbers.len())
+    }
+
+    /// All known entries, in any order.
     #[cfg(test)]
-    pub(crate) fn all(&self) -> &[(K, T)] {
-        &self.entries
+    pub(crate) fn all(&self) -> Vec<&(K, T)> {
+        let numbers = self.numbers.iter();
+        numbers.map(|(_, it)| &self.entries[*it as usize]).collect()
     }
 }
 

@@ -3,6 +3,7 @@
 mod codec;
 mod frequent;
 pub mod limits;
+mod placement;
 mod table;
 mod validate;
 
@@ -10,6 +11,7 @@ mod validate;
 pub(crate) use codec::encode_frequent;
 pub(crate) use codec::{decode, encode, frequent};
 pub(crate) use frequent::FrequentCommand;
+pub use placement::{PlacedSource, PlacedStage, Placement, Replica, Runner, RunnerState, Wait};
 pub(crate) use table::NAMES;
 pub(crate) use validate::parse_health;
 
@@ -270,6 +272,122 @@ pub enum RouterCommand {
         /// Services that are not bound to a sidecar.
         services: Vec<String>,
     },
+    /// Starts the bookkeeping of feature level 2, as each of the following commands does. A node refuses all of
+    /// them until its cluster is at that level.
+    UseLevel2 {},
+    /// Replaces the placement of a pipeline, and with it all its assignments. An empty one is removed.
+    PlacePipeline {
+        /// The pipeline.
+        pipeline_id: String,
+        /// Where it runs.
+        placement: Box<Placement>,
+        /// The revision of the placement that this one replaces; 0 if there is none.
+        revision: u64,
+    },
+    /// Adds and removes members of a pool: the replicas of a source, which all pipelines of that source share.
+    UpdatePool {
+        /// The pool.
+        pool_id: String,
+        /// Sidecars that join it or have other endpoints. Unknown ones are left out.
+        joined: Vec<Replica>,
+        /// Sidecars that leave it.
+        left: Vec<String>,
+    },
+    /// Asks the leader to move the stages of a sidecar to others.
+    DrainSidecar {
+        /// The sidecar.
+        sidecar_id: String,
+        /// Lets it have stages again.
+        #[serde(skip_serializing_if = "is_false")]
+        undo: bool,
+    },
+    /// As `DeregisterService`, but without effect if the service has been registered again since.
+    EndRegistration {
+        /// The service.
+        service_id: String,
+        /// What Conveyor's registry answered to the registration.
+        registration_id: String,
+    },
+    /// As `JoinGroup`, but a group without members takes the new stage, and at the limit of groups one without
+    /// members and offsets makes room.
+    EnterGroup {
+        /// The service.
+        service_id: String,
+        /// The group.
+        group_id: String,
+        /// The stage that the group runs.
+        stage_id: String,
+    },
+    /// As `AssignPartitions`, but a partition that another member owns is revoked first. It moves with a later such
+    /// command, once its owner has renewed its lease.
+    SpreadPartitions {
+        /// The group.
+        group_id: String,
+        /// Partitions by service.
+        assignments: BTreeMap<String, Vec<u32>>,
+        /// The group's generation plus one.
+        generation: u64,
+    },
+    /// Removes a group with its offsets, unless it has members.
+    DeleteGroup {
+        /// The group.
+        group_id: String,
+    },
+    /// Removes those of the named groups that have neither members nor offsets.
+    DeleteUnusedGroups {
+        /// The groups.
+        groups: Vec<String>,
+    },
+    /// Sets offsets of a group, higher or lower, unless it has members.
+    ResetGroupOffsets {
+        /// The group.
+        group_id: String,
+        /// Offsets by source and partition.
+        offsets: BTreeMap<String, BTreeMap<u32, u64>>,
+    },
+    /// Removes a group's offsets of a source, unless the group has members.
+    DeleteGroupOffsets {
+        /// The group.
+        group_id: String,
+        /// The source.
+        source_id: String,
+        /// One partition, or all.
+        #[serde(skip_serializing_if = "Option::is_none")]
+        partition: Option<u32>,
+    },
+    /// Removes offsets of a source.
+    DeleteSourceOffsets {
+        /// The source.
+        source_id: String,
+        /// One partition, or all.
+        #[serde(skip_serializing_if = "Option::is_none")]
+        partition: Option<u32>,
+    },
+    /// Sets a partition's position and event time, higher or lower.
+    ResetWatermark {
+        /// The source.
+        source_id: String,
+        /// Its partition.
+        partition: u32,
+        /// The position.
+        position: u64,
+        /// The event time there.
+        #[serde(skip_serializing_if = "Option::is_none")]
+        event_time: Option<EventTime>,
+    },
+    /// Removes watermarks of a source.
+    DeleteWatermarks {
+        /// The source.
+        source_id: String,
+        /// One partition, or all.
+        #[serde(skip_serializing_if = "Option::is_none")]
+        partition: Option<u32>,
+    },
+    /// Removes the checkpoint of a service.
+    DeleteServiceCheckpoint {
+        /// The service.
+        service_id: String,
+    },
 }
 
 fn is_false(flag: &bool) -> bool {
@@ -466,12 +584,28 @@ impl RouterCommand {
         }
     }
 
-    /// Whether the command may lower an offset, which needs the role operator.
+    /// Whether the command may lower an offset or a watermark, which needs the role operator.
     pub fn is_rewind(&self) -> bool {
         matches!(
             self,
             Self::CommitSourceOffset { rewind: true, .. }
                 | Self::CommitGroupOffset { rewind: true, .. }
+                | Self::ResetGroupOffsets { .. }
+                | Self::ResetWatermark { .. }
         )
+    }
+
+    /// Whether the client edge takes the command from operators only.
+    pub fn needs_operator(&self) -> bool {
+        self.is_rewind()
+            || matches!(
+                self,
+                Self::DrainSidecar { .. }
+                    | Self::DeleteGroup { .. }
+                    | Self::DeleteGroupOffsets { .. }
+                    | Self::DeleteSourceOffsets { .. }
+                    | Self::DeleteWatermarks { .. }
+                    | Self::DeleteServiceCheckpoint { .. }
+            )
     }
 }

@@ -92,12 +92,35 @@ commands! {
     CommitGroupOffsets { group_id service_id generation offsets }
     ReportSource { source_id offsets watermarks }
     ExpireLeases { sidecars services }
+    UseLevel2 {}
+    PlacePipeline { pipeline_id placement revision }
+    UpdatePool { pool_id joined left }
+    DrainSidecar { sidecar_id undo }
+    EndRegistration { service_id registration_id }
+    EnterGroup { service_id group_id stage_id }
+    SpreadPartitions { group_id assignments generation }
+    DeleteGroup { group_id }
+    DeleteUnusedGroups { groups }
+    ResetGroupOffsets { group_id offsets }
+    DeleteGroupOffsets { group_id source_id partition }
+    DeleteSourceOffsets { source_id partition }
+    ResetWatermark { source_id partition position event_time }
+    DeleteWatermarks { source_id partition }
+    DeleteServiceCheckpoint { service_id }
 }
 
 impl RouterCommand {
     /// The command's name, as in its JSON form.
     pub fn name(&self) -> &'static str {
         NAMES[self.kind()]
+    }
+
+    /// The feature level that the command belongs to.
+    pub(crate) fn feature_level(&self) -> u32 {
+        match self.kind() < Nth::UseLevel2 as usize {
+            true => 1,
+            false => 2,
+        }
     }
 }
 

@@ -2,11 +2,11 @@
 
 mod names;
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use super::{
-    EventTime, FrequentCommand, LocalService, RouterCommand, SourceWatermark, StageAssignment,
-    StageTarget, limits,
+    EventTime, FrequentCommand, LocalService, Placement, Replica, RouterCommand, SourceWatermark,
+    StageAssignment, StageTarget, limits,
 };
 use crate::router::{Health, Rejection};
 use crate::state_machine::CommandError;
@@ -108,7 +108,7 @@ macro_rules! any {
     )*};
 }
 
-any! { bool u64 Option<u64> BTreeMap<u32, u64> }
+any! { bool u64 Option<u32> Option<u64> BTreeMap<u32, u64> }
 
 impl Valid for u32 {
     fn check(&self, field: &str) -> Check {
@@ -241,6 +241,37 @@ impl Valid for Vec<StageAssignment> {
                     endpoint.check("endpoint")
                 }
             }
+        })
+    }
+}
+
+impl Valid for Box<Placement> {
+    fn check(&self, field: &str) -> Check {
+        at_most("stages", self.stages.len(), limits::MAX_STAGES)?;
+        at_most("sources", self.sources.len(), limits::MAX_STAGES)?;
+        let mut seen = BTreeSet::new();
+        for runner in &self.runners {
+            id("sidecar_id", &runner.sidecar_id)?;
+            if !seen.insert(&runner.sidecar_id) {
+                return invalid(field, "names a sidecar twice");
+            }
+            if runner.stages.len() != runner.local_endpoints.len() {
+                return invalid(field, "a runner needs one local endpoint for each stage");
+            }
+        }
+        Ok(())
+    }
+}
+
+impl Valid for Vec<Replica> {
+    fn check(&self, _field: &str) -> Check {
+        self.iter().try_for_each(|it| {
+            id("sidecar_id", &it.sidecar_id)?;
+            at_most(
+                "local_endpoints",
+                it.local_endpoints.len(),
+                limits::MAX_STAGES,
+            )
         })
     }
 }

@@ -7,7 +7,9 @@ use serde_json::Value;
 use super::fields::{Fields, event_time, partitions, string, unsigned};
 use crate::router::command::NAMES;
 use crate::router::limits::DEFAULT_LEASE_MS;
-use crate::router::{EventTime, LocalService, SourceWatermark, StageAssignment, StageTarget};
+use crate::router::{
+    EventTime, LocalService, Placement, Replica, SourceWatermark, StageAssignment, StageTarget,
+};
 
 /// The name of the command with this name or alias.
 pub(super) fn canonical(name: &str) -> Option<&'static str> {
@@ -50,6 +52,9 @@ parse! {
     bool: |f, name| f.flag(name);
     Vec<u8>: |f, name| f.bytes_or_empty(name);
     Option<String>: |f, name| f.optional_string(name);
+    Box<Placement>: |f, name| f.nested(name);
+    Vec<Replica>: |f, name| f.nested(name);
+    Option<u32>: |f, name| f.optional_u32(name);
     Option<u64>: |f, name| f.optional_u64(name);
     Option<EventTime>: |f, name| f.event_time(name);
     Vec<String>: |f, name| f.strings(name);

@@ -5,6 +5,7 @@ use std::collections::BTreeMap;
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 use jiff::Timestamp;
+use serde::de::DeserializeOwned;
 use serde_json::{Map, Value};
 
 use crate::proto::BASE64_PREFIX;
@@ -201,6 +202,13 @@ impl Fields {
     ) -> BTreeMap<u32, T> {
         let map = self.optional(&[name], what, |value| partitions(value, read));
         map.unwrap_or_default()
+    }
+
+    /// A value in the form that serde prints; the default if it is missing.
+    pub(super) fn nested<T: DeserializeOwned + Default>(&mut self, name: &'static str) -> T {
+        let read = self.take(&[name]).map(serde_json::from_value).transpose();
+        let read = read.inspect_err(|error| self.note(format!("{name}: {error}")));
+        read.ok().flatten().unwrap_or_default()
     }
 
     /// A list of strings.

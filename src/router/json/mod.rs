@@ -9,6 +9,7 @@
 //!   numbers; or an object, taken as its compact JSON text with its keys in order.
 //! - A 64-bit number may be a string, for writers without integers above 2^53.
 //! - A time may be in RFC 3339.
+//! - `AdvanceWatermark` with `"rewind": true` is `ResetWatermark`, since offsets are set back in that way.
 
 mod commands;
 mod fields;
@@ -138,6 +139,10 @@ pub fn parse(value: Value) -> Result<Line, LineError> {
     if name == "UpdatePipeline" {
         fields.require("config", false);
     }
+    let name = match name == "AdvanceWatermark" && fields.flag("rewind") {
+        true => "ResetWatermark",
+        false => name,
+    };
     let command = RouterCommand::from_fields(name, &mut fields);
     fields.finish().map_err(named)?;
     command

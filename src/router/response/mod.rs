@@ -343,6 +343,14 @@ pub enum Rejection {
         /// The group's generation.
         current: u64,
     },
+    /// The group has members, whose commits would undo the command.
+    #[error(
+        "the group has {members} members: stop them first, or wait until their leases have expired"
+    )]
+    GroupInUse {
+        /// Their number.
+        members: u64,
+    },
 }
 
 impl Rejection {
@@ -361,6 +369,7 @@ impl Rejection {
             Self::Duplicate { .. } => "Duplicate",
             Self::NotOwner { .. } => "NotOwner",
             Self::FenceRequired { .. } => "FenceRequired",
+            Self::GroupInUse { .. } => "GroupInUse",
         }
     }
 

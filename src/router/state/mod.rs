@@ -2,16 +2,22 @@
 
 mod index;
 mod keys;
+mod level2;
 mod lists;
 mod reads;
 mod records;
+mod tables;
 
 pub(crate) use index::{Indexes, Pairs, add_location};
 pub(crate) use keys::{GroupKey, SourceKey};
 pub use keys::{GroupPartition, Id, SourcePartition};
+pub(crate) use level2::{
+    CONFIRMED, Delivery, Level2, Placed, PoolMember, REGISTRATION_LABEL, REPEATED, bucket,
+};
 pub(crate) use lists::entries_after;
 pub use lists::{LocationKey, PipelineCheckpoints, PipelineFilter, SidecarFilter};
 pub use reads::{GlobalWatermark, Location, ServiceFilter, Summary};
+pub(crate) use tables::Tables;
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -37,7 +43,7 @@ pub struct RouterState {
     pub pipelines: OrderedMap<Id, Arc<PipelineState>>,
     /// Offsets, watermarks and checkpoints.
     pub checkpoints: Checkpoints,
-    /// Consumer groups by id. Empty groups stay, so that generations never repeat.
+    /// Consumer groups by id. One that is made again starts above its earlier generations.
     pub groups: OrderedMap<Id, Arc<GroupState>>,
     /// Sidecars by id.
     pub sidecars: OrderedMap<Id, Arc<SidecarState>>,
@@ -49,6 +55,8 @@ pub struct RouterState {
     /// Bytes of all checkpoints.
     pub(crate) checkpoint_bytes: u64,
     pub(crate) indexes: Indexes,
+    /// Behind one pointer, so that the commands that never touch it do not pay for its clones.
+    pub(crate) level2: Arc<Level2>,
 }
 
 /// The progress of stream processing.

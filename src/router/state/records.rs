@@ -14,9 +14,12 @@ fn full_service(service: &ServiceState) -> Proto {
     })
 }
 
-fn full_sidecar(sidecar: &SidecarState) -> Proto {
+/// With the assignments of the pipelines that `has` accepts.
+fn full_sidecar(sidecar: &SidecarState, has: impl Fn(&str) -> bool) -> Proto {
+    let assignments = sidecar.assignments.values();
+    let assignments = assignments.filter(|it| has(&it.pipeline_id));
     Proto::Sidecar(proto::SidecarRecord {
-        assignments: sidecar.assignments.to_proto(),
+        assignments: assignments.map(|it| it.to_proto()).collect(),
         timestamp: sidecar.timestamp,
         lease: Some(sidecar.lease.into()),
         ..sidecar.into()
@@ -46,8 +49,8 @@ const SAMPLE: usize = 64;
 const SAMPLE_BYTES: usize = 1 << 20;
 
 impl RouterState {
-    /// The state's records by section: name, number of records, and the records in key order. Snapshots hold
-    /// them, and clients that request the whole state get them.
+    /// The state's records by section: name, number of records, and the records in key order. Clients that
+    /// request the whole state get them.
     pub fn sections(
         &self,
     ) -> [(
@@ -60,7 +63,9 @@ impl RouterState {
         let (group_offsets, newest) =
             (&checkpoints.group_offsets, &checkpoints.service_checkpoints);
         [
-            section("sidecars", self.sidecars.iter(), |(_, it)| full_sidecar(it)),
+            section("sidecars", self.sidecars.iter(), |(_, it)| {
+                full_sidecar(it, |_| true)
+            }),
             section("services", self.services.iter(), |(_, it)| full_service(it)),
             section("pipelines", self.pipelines.iter(), |(_, it)| {
                 Proto::Pipeline(it.to_proto())
@@ -83,10 +88,20 @@ impl RouterState {
         ]
     }
 
+    /// The sections as a snapshot holds them: without the tables that follow from placements.
+    pub(in crate::router) fn stored_sections(&self) -> [Section<'_>; 8] {
+        let mut sections = self.sections();
+        let is_stored = |pipeline: &str| !self.level2.placements.contains_key(pipeline);
+        sections[0] = section("sidecars", self.sidecars.iter(), move |(_, it)| {
+            full_sidecar(it, is_stored)
+        });
+        sections
+    }
+
     /// An estimate of the records' size in a snapshot, bytes, in constant time: from the first records of each
     /// section, and exact for checkpoints.
     pub fn approximate_bytes(&self) -> u64 {
-        let sections = self.sections().into_iter();
+        let sections = self.stored_sections().into_iter();
         let others = sections.filter(|(name, ..)| *name != "service_checkpoints");
         let estimates = others.map(|(_, count, records)| {
             let (mut seen, mut bytes) = (0, 0);

@@ -2,6 +2,7 @@
 
 mod change_feed;
 mod full;
+mod level2;
 mod model;
 mod snapshots;
 

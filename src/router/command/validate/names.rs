@@ -59,6 +59,9 @@ impl RouterCommand {
             }
             Self::JoinGroup {
                 group_id, stage_id, ..
+            }
+            | Self::EnterGroup {
+                group_id, stage_id, ..
             } => id("group_id", group_id).and(id("stage_id", stage_id)),
             Self::SaveServiceCheckpoint {
                 service_id,
@@ -70,8 +73,12 @@ impl RouterCommand {
                 id("checkpoint_id", checkpoint_id)?;
                 ids("source_offsets", source_offsets.keys())
             }
-            Self::CommitGroupOffsets { offsets, .. } => ids("offsets", offsets.keys()),
-            Self::ReportSource { source_id, .. } => id("source_id", source_id),
+            Self::CommitGroupOffsets { offsets, .. } | Self::ResetGroupOffsets { offsets, .. } => {
+                ids("offsets", offsets.keys())
+            }
+            Self::ReportSource { source_id, .. } | Self::ResetWatermark { source_id, .. } => {
+                id("source_id", source_id)
+            }
             _ => self.frequent().map_or(Ok(()), |it| it.validate_names()),
         }
     }
@@ -111,18 +118,23 @@ impl crate::router::RouterState {
                 let known = self.sidecars.get(sidecar_id.as_str());
                 known.is_some_and(|known| *known.endpoint == **endpoint)
             }
-            C::JoinGroup { group_id, .. } => self.groups.contains_key(group_id.as_str()),
+            C::JoinGroup { group_id, .. } | C::EnterGroup { group_id, .. } => {
+                self.groups.contains_key(group_id.as_str())
+            }
             C::SaveServiceCheckpoint { service_id, .. } => self
                 .checkpoints
                 .service_checkpoints
                 .contains_key(service_id.as_str()),
             C::CommitGroupOffsets {
                 group_id, offsets, ..
-            } => {
+            }
+            | C::ResetGroupOffsets { group_id, offsets } => {
                 let mut odd = offsets.keys().filter(|source| id("", source).is_err());
                 odd.all(|source| self.has_source(source, Some(group_id)))
             }
-            C::ReportSource { source_id, .. } => self.has_source(source_id, None),
+            C::ReportSource { source_id, .. } | C::ResetWatermark { source_id, .. } => {
+                self.has_source(source_id, None)
+            }
             _ => command.frequent().is_some_and(|it| self.has_source_of(it)),
         }
     }

@@ -172,6 +172,7 @@ impl Model {
             | C::AssignPipeline { .. }
             | C::RevokePipeline { .. }
             | C::ExpireLeases { .. } => self.sidecar(command),
+            _ => unreachable!("the model has the commands of feature level 1"),
         }
     }
 }

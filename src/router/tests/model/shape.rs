@@ -143,6 +143,7 @@ pub(super) fn check(command: &RouterCommand) -> Check {
             each("sidecars", sidecars)?;
             each("services", services)
         }
+        _ => unreachable!("the model has the commands of feature level 1"),
     }
 }
 

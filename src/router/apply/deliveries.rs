@@ -1,0 +1,76 @@
+//! Which changed tables a sidecar is still told of.
+//!
+//! Conveyor's sidecars learn their tables from the answers to their heartbeats, and acknowledge nothing. So the state
+//! counts the heartbeats since each change: any node knows what to repeat, and the scheduler what has arrived.
+
+use super::store::Store;
+use crate::router::Id;
+use crate::router::state::{CONFIRMED, Delivery, REPEATED};
+
+impl Store<'_> {
+    /// Sets the number of heartbeats since a table changed; `None` ends its delivery.
+    pub(super) fn set_delivery(&mut self, sidecar: &Id, pipeline: &Id, heartbeats: Option<u8>) {
+        let old = self.state.level2.heartbeats_since(sidecar, pipeline);
+        if old == heartbeats {
+            return;
+        }
+        let mut hash = |it| self.hasher.delivery(sidecar, pipeline, it);
+        let (gone, new) = (old.map_or(0, &mut hash), heartbeats.map_or(0, &mut hash));
+        self.exchange(gone, new);
+
+        let mut delivery = self.take_delivery(sidecar).unwrap_or_default();
+        match heartbeats {
+            Some(count) => delivery.pipelines.insert(pipeline.clone(), count),
+            None => delivery.pipelines.remove(pipeline),
+        };
+        self.put_delivery(sidecar, delivery);
+
+        let is_open = |count: Option<u8>| count.is_some_and(|count| count < CONFIRMED);
+        let unconfirmed = &mut self.level2().indexes.unconfirmed;
+        match (is_open(old), is_open(heartbeats)) {
+            (false, true) => unconfirmed.add(pipeline, sidecar),
+            (true, false) => unconfirmed.take(pipeline, sidecar),
+            _ => {}
+        }
+    }
+
+    /// Counts a heartbeat for each change that the sidecar is told of.
+    pub(super) fn count_heartbeat(&mut self, sidecar: &str) {
+        let Some((sidecar, delivery)) = self.state.level2.deliveries.get_key_value(sidecar) else {
+            return;
+        };
+        let (sidecar, delivery, term) = (sidecar.clone(), delivery.clone(), self.state.clock.term);
+        for (pipeline, &count) in &delivery.pipelines {
+            // The last answer may have been lost with its leader, or this is the same heartbeat once more.
+            let is_first = count < CONFIRMED && delivery.term != term;
+            let count = if is_first { 1 } else { count.saturating_add(1) };
+            self.set_delivery(&sidecar, pipeline, (count <= REPEATED).then_some(count));
+        }
+        if let Some(delivery) = self.take_delivery(&sidecar) {
+            self.put_delivery(&sidecar, Delivery { term, ..delivery });
+        }
+    }
+
+    /// Forgets the deliveries to a sidecar that was removed.
+    pub(super) fn end_deliveries(&mut self, sidecar: &Id) {
+        let delivery = self.state.level2.deliveries.get(sidecar).cloned();
+        for pipeline in delivery.iter().flat_map(|it| it.pipelines.keys()) {
+            self.set_delivery(sidecar, pipeline, None);
+        }
+    }
+
+    fn take_delivery(&mut self, sidecar: &str) -> Option<Delivery> {
+        let delivery = self.level2().deliveries.remove(sidecar)?;
+        let gone = self.hasher.delivery_term(sidecar, delivery.term);
+        self.exchange(gone, 0);
+        Some(delivery)
+    }
+
+    fn put_delivery(&mut self, sidecar: &Id, delivery: Delivery) {
+        if !delivery.pipelines.is_empty() {
+            let new = self.hasher.delivery_term(sidecar, delivery.term);
+            self.exchange(0, new);
+            self.level2().deliveries.insert(sidecar.clone(), delivery);
+        }
+    }
+}

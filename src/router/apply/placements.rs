@@ -1,0 +1,251 @@
+//! Placements, pools and drained sidecars. Each change here derives anew the tables that depend on it.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+
+use super::store::Store;
+use super::{Applied, CommandOutput, Rejection, limits, not_found, outcome, unchanged, within};
+use crate::router::state::{Pairs, Placed, PoolMember, Tables};
+use crate::router::{Id, Placement, Replica, RouterCommand, RunnerState, SidecarState};
+use crate::state_machine::Cause;
+
+impl Store<'_> {
+    pub(super) fn apply_placement(&mut self, command: RouterCommand) -> Applied {
+        match command {
+            RouterCommand::PlacePipeline {
+                pipeline_id,
+                placement,
+                revision,
+            } => self.place(&pipeline_id.into(), *placement, revision),
+            RouterCommand::UpdatePool {
+                pool_id,
+                joined,
+                left,
+            } => {
+                let pools = &self.state.level2.pools;
+                if !pools.contains_key(pool_id.as_str()) {
+                    within("pools", pools.len() + 1, limits::MAX_SERVICES)?;
+                }
+                let left = left.iter().map(String::as_str);
+                let changed = self.update_pool(&pool_id.into(), joined, left);
+                outcome(changed, CommandOutput::None)
+            }
+            RouterCommand::DrainSidecar { sidecar_id, undo } => {
+                let Some(sidecar) = self.sidecar(&sidecar_id) else {
+                    return Err(not_found("sidecar", sidecar_id));
+                };
+                let changed = self.set_draining(&sidecar.sidecar_id, !undo);
+                if changed {
+                    // Watchers of the sidecar, the scheduler among them, hear of it by its revision.
+                    self.put_sidecar(SidecarState {
+                        revision: self.state.clock.index,
+                        ..SidecarState::clone(&sidecar)
+                    });
+                }
+                outcome(changed, CommandOutput::None)
+            }
+            _ => unchanged(CommandOutput::None),
+        }
+    }
+
+    fn place(&mut self, pipeline: &Id, placement: Placement, revision: u64) -> Applied {
+        let placements = &self.state.level2.placements;
+        let old = placements.get(pipeline);
+        let current = old.map_or(0, |old| old.revision);
+        if current != revision {
+            return Err(Rejection::VersionMismatch { current });
+        }
+        if old.is_some_and(|old| old.placement == placement) {
+            return unchanged(CommandOutput::None);
+        }
+        if old.is_none() {
+            // The placement of a deleted pipeline stays until its sidecars have heard of that.
+            within(
+                "placements",
+                placements.len() + 1,
+                2 * limits::MAX_PIPELINES,
+            )?;
+        }
+        for runner in &placement.runners {
+            let id = &runner.sidecar_id;
+            if runner.state != RunnerState::Revoked && !self.state.sidecars.contains_key(id) {
+                return Err(not_found("sidecar", id));
+            }
+        }
+        self.put_placement(pipeline, placement);
+        outcome(true, CommandOutput::None)
+    }
+
+    fn put_placement(&mut self, pipeline: &Id, placement: Placement) {
+        self.take_placement(pipeline);
+        let mut holders: BTreeSet<Id> = self.state.sidecars_of(pipeline).cloned().collect();
+        holders.extend(self.state.level2.holders(&placement).cloned());
+        let placed = Arc::new(Placed {
+            placement,
+            revision: self.state.clock.index,
+        });
+        if placed.placement != Placement::default() {
+            let new = self.hasher.placement(pipeline, &placed);
+            self.exchange(0, new);
+            let records = self.level2();
+            (records.indexes).placement(pipeline, &placed.placement, Pairs::add);
+            (records.placements).insert(pipeline.clone(), Arc::clone(&placed));
+        }
+        self.derive_tables(pipeline, &placed, &holders);
+    }
+
+    /// Removes a placement and leaves its tables, which are ordinary assignments from then on.
+    pub(super) fn take_placement(&mut self, pipeline: &str) {
+        let Some((pipeline, placed)) = self.placed(pipeline) else {
+            return;
+        };
+        let gone = self.hasher.placement(&pipeline, &placed);
+        self.exchange(gone, 0);
+        let records = self.level2();
+        records.placements.remove(&pipeline);
+        (records.indexes).placement(&pipeline, &placed.placement, Pairs::take);
+    }
+
+    /// Changes the placement of a pipeline, if it has one.
+    pub(super) fn change_placement(&mut self, pipeline: &str, change: impl FnOnce(&mut Placement)) {
+        let Some((pipeline, placed)) = self.placed(pipeline) else {
+            return;
+        };
+        let mut placement = placed.placement.clone();
+        change(&mut placement);
+        if placement != placed.placement {
+            self.put_placement(&pipeline, placement);
+        }
+    }
+
+    fn placed(&self, pipeline: &str) -> Option<(Id, Arc<Placed>)> {
+        let (id, placed) = self.state.level2.placements.get_key_value(pipeline)?;
+        Some((id.clone(), Arc::clone(placed)))
+    }
+
+    fn derive_tables(&mut self, pipeline: &Id, placed: &Placed, sidecars: &BTreeSet<Id>) {
+        let mut tables = Tables::new(pipeline, placed);
+        for sidecar in sidecars {
+            let table = tables.of(&self.state.level2, sidecar);
+            self.set_assignment(sidecar, pipeline, table);
+        }
+    }
+
+    /// Returns whether anything changed.
+    fn update_pool<'a>(
+        &mut self,
+        pool: &Id,
+        joined: Vec<Replica>,
+        left: impl IntoIterator<Item = &'a str>,
+    ) -> bool {
+        let mut changed = self.leave_pool(pool, left);
+        for replica in joined {
+            let Some((sidecar, _)) = self.state.sidecars.get_key_value(&replica.sidecar_id) else {
+                continue;
+            };
+            let (sidecar, members) = (sidecar.clone(), self.state.level2.pools.get(pool));
+            let old = members.and_then(|members| members.get(&sidecar));
+            let next = members.map_or(0, |members| members.len() as u32);
+            let new = PoolMember {
+                slot: old.map_or(next, |old| old.slot),
+                local_endpoints: replica.local_endpoints.into(),
+            };
+            if old != Some(&new) {
+                self.set_member(pool, &sidecar, Some(new));
+                changed.insert(sidecar);
+            }
+        }
+        let users = self.state.level2.indexes.pool_users.of(pool);
+        let users: Vec<_> = users.filter_map(|it| self.placed(it)).collect();
+        for (pipeline, placed) in users {
+            self.derive_tables(&pipeline, &placed, &changed);
+        }
+        !changed.is_empty()
+    }
+
+    /// Removes members, and moves the last ones into their slots. Returns both.
+    fn leave_pool<'a>(
+        &mut self,
+        pool: &Id,
+        left: impl IntoIterator<Item = &'a str>,
+    ) -> BTreeSet<Id> {
+        let before = self.state.level2.pools.get(pool).cloned();
+        let before = before.unwrap_or_default();
+        let left = left.into_iter().filter_map(|id| before.get_key_value(id));
+        let left: BTreeMap<&Id, &PoolMember> = left.collect();
+        let mut changed = BTreeSet::new();
+        let len = (before.len() - left.len()) as u32;
+        let mut last = (before.iter()).filter(|(id, it)| it.slot >= len && !left.contains_key(id));
+        for (&sidecar, &&PoolMember { slot, .. }) in &left {
+            self.set_member(pool, sidecar, None);
+            changed.insert(sidecar.clone());
+            if slot < len
+                && let Some((other, member)) = last.next()
+            {
+                let moved = PoolMember {
+                    slot,
+                    ..member.clone()
+                };
+                self.set_member(pool, other, Some(moved));
+                changed.insert(other.clone());
+            }
+        }
+        changed
+    }
+
+    fn set_member(&mut self, pool: &Id, sidecar: &Id, new: Option<PoolMember>) {
+        let records = self.level2();
+        let mut members = records.pools.remove(pool).unwrap_or_default();
+        let old = match new.clone() {
+            Some(new) => members.insert(sidecar.clone(), new),
+            None => members.remove(sidecar),
+        };
+        if !members.is_empty() {
+            records.pools.insert(pool.clone(), members);
+        }
+        match (&old, &new) {
+            (None, Some(_)) => records.indexes.pools_of.add(sidecar, pool),
+            (Some(_), None) => records.indexes.pools_of.take(sidecar, pool),
+            _ => {}
+        }
+        let mut hash = |member| self.hasher.pool_member(pool, sidecar, &member);
+        let (gone, new) = (old.map_or(0, &mut hash), new.map_or(0, &mut hash));
+        self.exchange(gone, new);
+    }
+
+    /// Takes a sidecar out of all placements and pools: it is gone, or what they say of its services is outdated.
+    pub(super) fn withdraw(&mut self, sidecar: &str) {
+        let indexes = &self.state.level2.indexes;
+        let pipelines: Vec<Id> = indexes.runs.of(sidecar).cloned().collect();
+        let pools: Vec<Id> = indexes.pools_of.of(sidecar).cloned().collect();
+        let why = self.changes.set_cause(Cause::Cascade);
+        for pool in &pools {
+            self.update_pool(pool, Vec::new(), [sidecar]);
+        }
+        for pipeline in &pipelines {
+            self.change_placement(pipeline, |placement| {
+                let runners = placement.runners.iter_mut();
+                for runner in runners.filter(|it| it.sidecar_id == sidecar) {
+                    runner.state = RunnerState::Revoked;
+                }
+            });
+        }
+        self.changes.set_cause(why);
+    }
+
+    /// Returns whether that is a change.
+    pub(super) fn set_draining(&mut self, sidecar: &Id, is_draining: bool) -> bool {
+        if self.state.level2.draining.contains_key(sidecar) == is_draining {
+            return false;
+        }
+        let hash = self.hasher.draining(sidecar);
+        if is_draining {
+            self.level2().draining.insert(sidecar.clone(), ());
+            self.exchange(0, hash);
+        } else {
+            self.level2().draining.remove(sidecar);
+            self.exchange(hash, 0);
+        }
+        true
+    }
+}
