@@ -59,6 +59,8 @@ compile_error!("conveyor-raft needs Linux, or for development another Unix syste
 pub mod backup;
 mod concurrency;
 pub mod config;
+#[cfg(feature = "grpc")]
+pub mod conveyor;
 pub mod core;
 pub mod entry;
 pub mod error;

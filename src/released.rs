@@ -27,6 +27,19 @@ pub(crate) mod core {
     }
 }
 
+/// What [`crate::grpc`] has of Conveyor's control plane.
+#[cfg(feature = "grpc")]
+pub(crate) mod grpc {
+    pub use crate::conveyor::edge::serve;
+
+    /// Moved to [`crate::conveyor`].
+    #[cfg(feature = "conveyor")]
+    #[doc(hidden)]
+    pub mod conveyor {
+        pub use crate::conveyor::Services;
+    }
+}
+
 pub(crate) mod error {
     pub use crate::core::TransferError as HandOverError;
 }

@@ -10,12 +10,12 @@ use super::status::{permission_denied, unauthenticated};
 
 /// Roles by client name that are lower than those in the certificates.
 #[derive(Clone, Debug, Default)]
-pub(super) struct Roles {
+pub(crate) struct Roles {
     lowered: BTreeMap<String, Role>,
 }
 
 impl Roles {
-    pub(super) fn new(lowered: BTreeMap<String, Role>) -> Self {
+    pub(crate) fn new(lowered: BTreeMap<String, Role>) -> Self {
         Self { lowered }
     }
 
@@ -23,7 +23,7 @@ impl Roles {
     ///
     /// # Errors
     /// If it is below `needed`.
-    pub(super) fn require<T>(&self, request: &Request<T>, needed: Role) -> Result<Role, Status> {
+    pub(crate) fn require<T>(&self, request: &Request<T>, needed: Role) -> Result<Role, Status> {
         match request.extensions().get::<ConnectInfo>() {
             Some(info) => self.check(&info.caller, needed),
             None => Err(unauthenticated(needed, "the connection is unknown")),
@@ -50,7 +50,7 @@ impl Roles {
 }
 
 /// The caller's name, for the log.
-pub(super) fn name_of<T>(request: &Request<T>) -> String {
+pub(crate) fn name_of<T>(request: &Request<T>) -> String {
     let info = request.extensions().get::<ConnectInfo>();
     match info.map(|info| &*info.caller) {
         Some(Caller::Client { name, .. }) => name.clone(),

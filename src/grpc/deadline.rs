@@ -4,8 +4,8 @@ use std::time::{Duration, Instant};
 
 use tonic::Request;
 
-pub(super) const DEFAULT: Duration = Duration::from_secs(5);
-pub(super) const MAX: Duration = Duration::from_secs(60);
+pub(crate) const DEFAULT: Duration = Duration::from_secs(5);
+pub(crate) const MAX: Duration = Duration::from_secs(60);
 /// Reserved from the caller's deadline, so that the response, which may be "outcome unknown", arrives before the
 /// caller and tonic give up.
 const MARGIN: Duration = Duration::from_millis(50);
@@ -15,14 +15,14 @@ const LONG_MARGIN: Duration = Duration::from_secs(1);
 
 /// The deadline of a long call: that of the `grpc-timeout` header without an upper limit, or none. A tenth is
 /// reserved, at most a second.
-pub(super) fn asked<T>(request: &Request<T>) -> Option<Instant> {
+pub(crate) fn asked<T>(request: &Request<T>) -> Option<Instant> {
     let asked = header(request)?;
     Instant::now().checked_add(asked - LONG_MARGIN.min(asked / 10))
 }
 
 /// The deadline of one call.
 #[derive(Clone, Copy, Debug)]
-pub(super) struct Deadline {
+pub(crate) struct Deadline {
     at: Instant,
 }
 
@@ -37,17 +37,17 @@ impl Default for Deadline {
 
 impl Deadline {
     /// From the header `grpc-timeout`: 5 s without one, 60 s at most.
-    pub(super) fn of<T>(request: &Request<T>) -> Self {
+    pub(crate) fn of<T>(request: &Request<T>) -> Self {
         Self {
             at: Instant::now() + budget(header(request)),
         }
     }
 
-    pub(super) fn left(self) -> Duration {
+    pub(crate) fn left(self) -> Duration {
         self.at.saturating_duration_since(Instant::now())
     }
 
-    pub(super) fn passed(self) -> bool {
+    pub(crate) fn passed(self) -> bool {
         self.left().is_zero()
     }
 }

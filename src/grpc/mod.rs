@@ -8,7 +8,7 @@
 //! | `conveyor.raft.v1.Cluster` | status, members | reader |
 //! | | membership changes, leadership transfer, snapshots | operator |
 //! | `conveyor.raft.v1.Backup` | backups of the state | operator |
-//! | [`conveyor_etl.*`](conveyor) | the control plane of Conveyor's own programs | writer, backups operator |
+//! | [`conveyor_etl.*`](crate::conveyor), `conveyor.raft.v1.Fleet` | the control plane of Conveyor's own programs | writer, backups operator |
 //! | `grpc.health.v1.Health` | liveness and readiness | none |
 //! | `grpc.reflection.v1` | descriptions of the services, for grpcurl | reader |
 //!
@@ -18,9 +18,9 @@
 //! The feature `client` alone includes only what clients need.
 
 #[cfg(feature = "grpc")]
-mod accept;
+pub(crate) mod accept;
 #[cfg(feature = "grpc")]
-mod authorize;
+pub(crate) mod authorize;
 #[cfg(feature = "grpc")]
 mod backup;
 #[cfg(feature = "grpc")]
@@ -28,10 +28,8 @@ mod cluster;
 mod connect;
 #[cfg(feature = "grpc")]
 mod consistency;
-#[cfg(feature = "conveyor")]
-pub mod conveyor;
 #[cfg(feature = "grpc")]
-mod deadline;
+pub(crate) mod deadline;
 mod details;
 #[cfg(feature = "grpc")]
 mod frame_limit;
@@ -52,21 +50,21 @@ mod options;
 #[cfg(feature = "grpc")]
 mod pagination;
 #[cfg(feature = "grpc")]
-mod propose;
+pub(crate) mod propose;
 #[cfg(feature = "grpc")]
 mod propose_codec;
 #[cfg(feature = "grpc")]
-mod propose_stream;
+pub(crate) mod propose_stream;
 #[cfg(feature = "grpc")]
 mod reads;
 #[cfg(feature = "grpc")]
-mod router;
+pub(crate) mod router;
 #[cfg(feature = "grpc")]
-mod router_server;
+pub(crate) mod router_server;
 #[cfg(feature = "grpc")]
-mod serve;
+pub(crate) mod serve;
 #[cfg(feature = "grpc")]
-mod status;
+pub(crate) mod status;
 #[cfg_attr(not(feature = "grpc"), allow(dead_code, reason = "servers use it"))]
 mod tls;
 #[cfg(feature = "grpc")]
@@ -74,8 +72,10 @@ mod tonic_errors;
 #[cfg(feature = "grpc")]
 mod trust;
 #[cfg(feature = "grpc")]
-mod watch;
+pub(crate) mod watch;
 
+#[cfg(feature = "grpc")]
+pub use crate::released::grpc::*;
 #[cfg(feature = "grpc")]
 pub use backup::{BackupOptions, BackupServiceImpl};
 pub(crate) use connect::check;
@@ -89,7 +89,7 @@ pub use listener::{EdgeAddress, EdgeListener, UnixSocket};
 #[cfg(feature = "grpc")]
 pub use options::{EdgeError, EdgeLimits, EdgeOptions, EdgeSecurity};
 #[cfg(feature = "grpc")]
-pub use serve::{Edge, EdgeBuilder, serve};
+pub use serve::{Edge, EdgeBuilder};
 pub use tls::{EdgeFiles, EdgeIdentity, EdgeReload, EdgeTlsError};
 /// tonic's error of a call and its code, so that a program needs no dependency on tonic to return or to read one.
 pub use tonic::{Code, Status};

@@ -76,7 +76,7 @@ impl Command<'_> {
 }
 
 /// Refuses look-alike names, except for records that exist.
-pub(super) async fn check_names(
+pub(crate) async fn check_names(
     node: &RaftNode,
     command: &RouterCommand,
 ) -> Result<(), ShapeError> {

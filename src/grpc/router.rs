@@ -26,6 +26,7 @@ use super::authorize::Roles;
 use super::consistency::{check_confirmed, read, read_as};
 use super::deadline::Deadline;
 use super::identity::Role;
+use super::options::EdgeLimits;
 use super::pagination::{self, AppliedState, Page, PinnedStates};
 use super::propose::{self, CommandError, MAX_BATCH, answer, command, in_session};
 use super::propose_stream::{AHEAD, LeakedRoom, ProposalStream};
@@ -39,26 +40,47 @@ pub(super) type Encoded = ReceiverStream<Result<Vec<u8>, Status>>;
 type ReadResult<Q> = Result<Response<<Q as ReadRequest>::Answer>, Status>;
 
 /// Whole states sent at a time; each holds the state and a thread that waits for its caller.
-pub(super) const STATES: usize = 64;
+const STATES: usize = 64;
 
-pub(super) struct RouterService {
-    pub(super) node: RaftNode,
-    pub(super) roles: Roles,
+pub(crate) struct RouterService {
+    node: RaftNode,
+    roles: Roles,
     /// The budget of proposal streams.
-    pub(super) streams: Arc<Semaphore>,
+    streams: Arc<Semaphore>,
     /// The budget of watches.
-    pub(super) watches: Arc<Semaphore>,
+    watches: Arc<Semaphore>,
     /// The budget of states being sent.
-    pub(super) states: Arc<Semaphore>,
+    states: Arc<Semaphore>,
     /// Room that proposal streams did not give back.
-    pub(super) leaked_room: LeakedRoom,
+    leaked_room: LeakedRoom,
     /// States that are kept for lists in progress.
-    pub(super) pinned: Arc<PinnedStates>,
+    pinned: Arc<PinnedStates>,
     /// Whether the edge is closing.
-    pub(super) closing: watch::Receiver<bool>,
+    closing: watch::Receiver<bool>,
 }
 
 impl RouterService {
+    pub(crate) fn new(
+        node: RaftNode,
+        roles: Roles,
+        limits: EdgeLimits,
+        closing: watch::Receiver<bool>,
+    ) -> Self {
+        let streams = limits.max_propose_streams.min(Semaphore::MAX_PERMITS);
+        let watches = limits.max_watches.min(Semaphore::MAX_PERMITS);
+        let in_use = node.budgets_in_use();
+        Self {
+            streams: in_use.semaphore("streams of proposals", streams),
+            watches: in_use.semaphore("watches of clients", watches),
+            states: in_use.semaphore("states being sent", STATES),
+            leaked_room: LeakedRoom::declared(in_use),
+            node,
+            roles,
+            pinned: Arc::default(),
+            closing,
+        }
+    }
+
     fn failure(&self, error: ProposeError, deadline: Deadline) -> Status {
         status(failure_at(&self.node, error), deadline.passed())
     }
@@ -102,7 +124,7 @@ impl RouterService {
     }
 
     /// Handles a call of `ProposeStream`.
-    pub(super) fn proposals(
+    pub(crate) fn proposals(
         &self,
         request: Request<Streaming<Bytes>>,
     ) -> Result<Response<Encoded>, Status> {
@@ -121,7 +143,7 @@ impl RouterService {
     }
 
     /// Handles a call of `Watch`.
-    pub(super) async fn changes(
+    pub(crate) async fn changes(
         &self,
         request: Request<Bytes>,
     ) -> Result<Response<Encoded>, Status> {

@@ -23,7 +23,7 @@ type Generated = RouterServer<RouterService>;
 const WATCH: &str = "/conveyor.raft.v1.Router/Watch";
 
 #[derive(Clone)]
-pub(super) struct RouterWithCodec {
+pub(crate) struct RouterWithCodec {
     service: Arc<RouterService>,
     others: Generated,
     max_message: usize,
@@ -31,7 +31,7 @@ pub(super) struct RouterWithCodec {
 
 impl RouterWithCodec {
     /// `max_message`: largest request message, bytes.
-    pub(super) fn new(service: RouterService, max_message: usize) -> Self {
+    pub(crate) fn new(service: RouterService, max_message: usize) -> Self {
         let service = Arc::new(service);
         let others = Generated::from_arc(Arc::clone(&service));
         Self {

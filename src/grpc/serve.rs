@@ -22,7 +22,6 @@ use crate::proto::backup_server::{self, BackupServer};
 use crate::proto::cluster_server::{self, ClusterServer};
 use crate::proto::machine_server::{self, MachineServer};
 use crate::proto::{FILE_DESCRIPTOR_SET, MACHINE_DESCRIPTOR_SET};
-use crate::router::RouterStateMachine;
 use crate::state_machine::StateMachine;
 use crate::types::ReplicaId;
 
@@ -36,9 +35,6 @@ use super::listener::{EdgeAddress, EdgeListener, UnixSocket};
 use super::machine::{MachineService, QUERIES};
 use super::metrics::CallMetrics;
 use super::options::{EdgeError, EdgeLimits, EdgeOptions, EdgeSecurity};
-use super::propose_stream::LeakedRoom;
-use super::router::{RouterService, STATES};
-use super::router_server::RouterWithCodec;
 use super::tls::{EdgeIdentity, EdgeReload, EdgeTlsError};
 use super::tonic_errors;
 use super::trust::Trust;
@@ -69,7 +65,7 @@ pub struct Edge {
     connections: Arc<Connections>,
     helpers: Vec<AbortHandle>,
     /// Ends servers and streams when the edge closes.
-    closing: watch::Sender<bool>,
+    pub(crate) closing: watch::Sender<bool>,
     /// The replica that the node becomes after a restore. None without backups.
     restored: Option<watch::Receiver<Option<ReplicaId>>>,
 }
@@ -143,7 +139,13 @@ impl Edge {
         }
     }
 
-    fn listen(&mut self, node: NodeLabels, limits: EdgeLimits, port: Port, routes: Routes) {
+    pub(crate) fn listen(
+        &mut self,
+        node: NodeLabels,
+        limits: EdgeLimits,
+        port: Port,
+        routes: Routes,
+    ) {
         let (ready, incoming) = accept::channel();
         let connections = Arc::clone(&self.connections);
         let accepting = accept::accept(
@@ -171,14 +173,14 @@ impl Edge {
 }
 
 /// A listener, and which connections it accepts.
-struct Port {
+pub(crate) struct Port {
     listener: EdgeListener,
     security: Security,
     permits: Arc<Semaphore>,
 }
 
 impl Port {
-    fn for_operators(listener: impl Into<EdgeListener>) -> Self {
+    pub(crate) fn for_operators(listener: impl Into<EdgeListener>) -> Self {
         Self {
             listener: listener.into(),
             security: Security::Plain {
@@ -201,46 +203,30 @@ impl Drop for Edge {
     }
 }
 
-/// Serves the client edge of `node` on `listener`, until the returned edge is shut down or dropped.
-///
-/// Runs on the caller's tokio runtime. The endpoint for clients, with its names and port mappings, is set with
-/// [`Cluster::client_endpoint`](crate::Cluster::client_endpoint). [`EdgeBuilder`] has more settings, and serves
-/// other state machines.
-///
-/// # Errors
-/// See [`EdgeError`]; the listener is then closed.
-pub async fn serve(
-    node: RaftNode,
-    options: EdgeOptions,
-    listener: impl Into<EdgeListener>,
-) -> Result<Edge, EdgeError> {
-    EdgeBuilder::new(options).serve(node, listener)
-}
-
 /// Starts a client edge, for the router or for any other state machine.
 #[derive(Debug)]
 #[must_use]
 pub struct EdgeBuilder {
-    options: EdgeOptions,
+    pub(crate) options: EdgeOptions,
     plaintext_anywhere: bool,
-    operator_pods: bool,
+    pub(crate) operator_pods: bool,
     operator_socket: Option<UnixSocket>,
     #[cfg(feature = "conveyor")]
-    plaintext_backups: Option<EdgeListener>,
+    pub(crate) plaintext_backups: Option<EdgeListener>,
 }
 
 /// An edge that does not listen yet.
-struct Prepared<S: StateMachine> {
-    edge: Edge,
-    ports: Vec<Port>,
+pub(crate) struct Prepared<S: StateMachine> {
+    pub(crate) edge: Edge,
+    pub(crate) ports: Vec<Port>,
     /// The services that every state machine has.
-    routes: Routes,
-    roles: Roles,
+    pub(crate) routes: Routes,
+    pub(crate) roles: Roles,
     #[cfg_attr(
         not(feature = "conveyor"),
         allow(dead_code, reason = "Conveyor's services use it")
     )]
-    backup: Option<BackupServiceImpl<S>>,
+    pub(crate) backup: Option<BackupServiceImpl<S>>,
 }
 
 impl EdgeBuilder {
@@ -289,43 +275,6 @@ impl EdgeBuilder {
         self
     }
 
-    /// Serves a node of the router, as [`serve`] does. Needs a tokio runtime.
-    ///
-    /// # Errors
-    /// See [`EdgeError`]; the listeners are then closed.
-    pub fn serve(
-        self,
-        node: RaftNode,
-        listener: impl Into<EdgeListener>,
-    ) -> Result<Edge, EdgeError> {
-        self.serve_router(node, listener.into())
-    }
-
-    /// Not generic, so that the services are compiled once.
-    fn serve_router(mut self, node: RaftNode, listener: EdgeListener) -> Result<Edge, EdgeError> {
-        let reflection = Reflection::configure();
-        #[cfg(feature = "conveyor")]
-        let reflection = reflection
-            .register_encoded_file_descriptor_set(crate::proto::conveyor_etl::FILE_DESCRIPTOR_SET);
-        let empty = || Ok(RouterStateMachine::new());
-        let mut prepared = self.prepare(&node, listener, reflection, empty)?;
-        let (labels, limits) = (node.labels(), self.options.limits);
-        #[cfg(feature = "conveyor")]
-        self.add_conveyor(&node, &mut prepared)?;
-        let router = router(
-            node,
-            prepared.roles,
-            limits,
-            prepared.edge.closing.subscribe(),
-        );
-        let router = RouterWithCodec::new(router, limits.max_message_bytes);
-        let routes = prepared.routes.add_service(router);
-        for port in prepared.ports {
-            prepared.edge.listen(labels, limits, port, routes.clone());
-        }
-        Ok(prepared.edge)
-    }
-
     /// Serves a node of any state machine: `Cluster`, `Backup` and health, which the program's commands for operators
     /// call, and `conveyor.raft.v1.Machine` with commands and queries as bytes. Needs a tokio runtime.
     ///
@@ -364,7 +313,7 @@ impl EdgeBuilder {
         Ok(prepared.edge)
     }
 
-    fn prepare<S: StateMachine>(
+    pub(crate) fn prepare<S: StateMachine>(
         &mut self,
         node: &RaftNode<S>,
         listener: EdgeListener,
@@ -424,37 +373,6 @@ impl EdgeBuilder {
         })
     }
 
-    /// Adds what Conveyor's own programs call.
-    #[cfg(feature = "conveyor")]
-    fn add_conveyor(
-        self,
-        node: &RaftNode,
-        to: &mut Prepared<RouterStateMachine>,
-    ) -> Result<(), EdgeError> {
-        let limits = self.options.limits;
-        let services = super::conveyor::Services::new(node.clone())
-            .max_message_bytes(limits.max_message_bytes)
-            .max_watches(limits.max_watches)
-            .pod_ordinals(self.operator_pods);
-        let operator = require(&to.roles, Role::Operator);
-        if let Some(listener) = self.plaintext_backups {
-            let Some(backup) = to.backup.clone() else {
-                let why = "backups without TLS need a directory for backups";
-                return Err(EdgeError::Listener(io::Error::other(why)));
-            };
-            let routes = services.add_backups(Routes::default(), backup, operator.clone());
-            to.edge
-                .listen(node.labels(), limits, backup_port(listener)?, routes);
-        }
-        let mut routes = std::mem::take(&mut to.routes);
-        if let Some(backup) = to.backup.clone() {
-            routes = services.add_backups(routes, backup, operator);
-        }
-        let closing = Some(to.edge.closing.subscribe());
-        to.routes = services.add_to(routes, closing, require(&to.roles, Role::Writer));
-        Ok(())
-    }
-
     fn secure<S: StateMachine>(
         &self,
         node: &RaftNode<S>,
@@ -482,18 +400,8 @@ impl EdgeBuilder {
     }
 }
 
-#[cfg(feature = "conveyor")]
-fn backup_port(listener: EdgeListener) -> Result<Port, EdgeError> {
-    let address = listener.address().map_err(EdgeError::Listener)?;
-    if !matches!(address, EdgeAddress::Tcp(to) if to.ip().is_loopback()) {
-        return Err(EdgeError::PlainElsewhere(address));
-    }
-    tracing::info!(%address, "backups are served without TLS to every program on this machine");
-    Ok(Port::for_operators(listener))
-}
-
 /// Refuses all calls of a service to callers below this role.
-fn require(roles: &Roles, role: Role) -> impl Interceptor + Clone + Send + Sync + use<> {
+pub(crate) fn require(roles: &Roles, role: Role) -> impl Interceptor + Clone + Send + Sync + use<> {
     let roles = roles.clone();
     move |request: Request<()>| roles.require(&request, role).map(|_| request)
 }
@@ -548,27 +456,6 @@ fn background<S: StateMachine>(
     let backup = backup.map(|backup| tokio::spawn(backup.run()));
     let running = trust.into_iter().chain(backup);
     running.map(|task| task.abort_handle()).collect()
-}
-
-fn router(
-    node: RaftNode,
-    roles: Roles,
-    limits: EdgeLimits,
-    closing: watch::Receiver<bool>,
-) -> RouterService {
-    let streams = limits.max_propose_streams.min(Semaphore::MAX_PERMITS);
-    let watches = limits.max_watches.min(Semaphore::MAX_PERMITS);
-    let in_use = node.budgets_in_use();
-    RouterService {
-        streams: in_use.semaphore("streams of proposals", streams),
-        watches: in_use.semaphore("watches of clients", watches),
-        states: in_use.semaphore("states being sent", STATES),
-        leaked_room: LeakedRoom::declared(in_use),
-        node,
-        roles,
-        pinned: Arc::default(),
-        closing,
-    }
 }
 
 fn builder(limits: EdgeLimits) -> Server {

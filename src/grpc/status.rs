@@ -25,7 +25,7 @@ impl From<ProposeError> for Status {
 }
 
 /// The outcome of a command that has no response.
-pub(super) fn failure(error: ProposeError, leader: impl FnOnce() -> LeaderHint) -> Outcome {
+pub(crate) fn failure(error: ProposeError, leader: impl FnOnce() -> LeaderHint) -> Outcome {
     let not_applied = Certainty::NotApplied as i32;
     let replica_failed = |what_to_do| {
         let leader = leader();
@@ -72,7 +72,7 @@ pub(super) fn failure(error: ProposeError, leader: impl FnOnce() -> LeaderHint) 
 }
 
 /// The same, with the leader and the failure that `node` knows.
-pub(super) fn failure_at<S: StateMachine>(node: &RaftNode<S>, error: ProposeError) -> Outcome {
+pub(crate) fn failure_at<S: StateMachine>(node: &RaftNode<S>, error: ProposeError) -> Outcome {
     let error = match error {
         ProposeError::ShuttingDown => {
             let failure = node.status().failure;
@@ -84,18 +84,18 @@ pub(super) fn failure_at<S: StateMachine>(node: &RaftNode<S>, error: ProposeErro
 }
 
 /// The node has failed or was closed.
-pub(super) fn gone<S: StateMachine>(node: &RaftNode<S>) -> Status {
+pub(crate) fn gone<S: StateMachine>(node: &RaftNode<S>) -> Status {
     status(failure_at(node, ProposeError::ShuttingDown), false)
 }
 
 /// The node is shutting down.
-pub(super) fn stopping(leader: LeaderHint) -> Status {
+pub(crate) fn stopping(leader: LeaderHint) -> Status {
     status(failure(ProposeError::ShuttingDown, || leader), false)
 }
 
 /// The status of a call with this outcome. `late`: whether the caller's deadline has passed, which is then the reason for
 /// an unknown outcome.
-pub(super) fn status(outcome: Outcome, late: bool) -> Status {
+pub(crate) fn status(outcome: Outcome, late: bool) -> Status {
     match outcome {
         Outcome::Response(_) => Status::ok(""),
         Outcome::Rejected(detail) => rejected(&detail),
@@ -189,12 +189,12 @@ fn not_leader_status(detail: &NotLeader) -> Status {
 }
 
 /// The node is not the leader, so it can neither change members nor transfer leadership.
-pub(super) fn not_leader_now(hint: LeaderHint) -> Status {
+pub(crate) fn not_leader_now(hint: LeaderHint) -> Status {
     not_leader_status(&not_leader(hint))
 }
 
 /// A local read after a crash, before a leader has confirmed the state.
-pub(super) fn unconfirmed(hint: LeaderHint) -> Status {
+pub(crate) fn unconfirmed(hint: LeaderHint) -> Status {
     not_leader_status(&NotLeader {
         why: "this node was not shut down cleanly and waits for a leader to confirm its state"
             .to_owned(),
@@ -203,7 +203,7 @@ pub(super) fn unconfirmed(hint: LeaderHint) -> Status {
 }
 
 /// The outcome is unknown because the caller's deadline has passed, or because leadership was lost.
-pub(super) fn unknown(late: bool, detail: &OutcomeUnknown, what: &str) -> Status {
+pub(crate) fn unknown(late: bool, detail: &OutcomeUnknown, what: &str) -> Status {
     let (code, why) = match late {
         true => (Code::DeadlineExceeded, "the deadline passed"),
         false => (Code::Unknown, "leadership was lost"),
@@ -242,7 +242,7 @@ fn invalid_status(detail: &Invalid) -> Status {
 }
 
 /// The state machine rejected the command: it was committed and had no effect.
-pub(super) fn rejected(detail: &Rejected) -> Status {
+pub(crate) fn rejected(detail: &Rejected) -> Status {
     let code = match detail.reason.as_str() {
         "NotFound" => Code::NotFound,
         "AlreadyExists" => Code::AlreadyExists,
@@ -253,7 +253,7 @@ pub(super) fn rejected(detail: &Rejected) -> Status {
 }
 
 /// An invalid request.
-pub(super) fn invalid(field: &str, why: impl Into<String>) -> Status {
+pub(crate) fn invalid(field: &str, why: impl Into<String>) -> Status {
     invalid_status(&Invalid {
         field: field.to_owned(),
         why: why.into(),
@@ -263,13 +263,13 @@ pub(super) fn invalid(field: &str, why: impl Into<String>) -> Status {
 }
 
 /// The caller has no valid certificate.
-pub(super) fn unauthenticated(needed: Role, why: &str) -> Status {
+pub(crate) fn unauthenticated(needed: Role, why: &str) -> Status {
     let text = format!("this call needs a client certificate with the role {needed}: {why}");
     role_required(Code::Unauthenticated, text, needed, "")
 }
 
 /// The caller's role is too low.
-pub(super) fn permission_denied(needed: Role, has: Role) -> Status {
+pub(crate) fn permission_denied(needed: Role, has: Role) -> Status {
     let text = format!("this call needs the role {needed}, the caller has {has}");
     role_required(Code::PermissionDenied, text, needed, has.name())
 }
@@ -284,7 +284,7 @@ fn role_required(code: Code, text: String, needed: Role, has: &str) -> Status {
 }
 
 /// A read failed.
-pub(super) fn unread<S: StateMachine>(error: &ReadError, node: &RaftNode<S>) -> Status {
+pub(crate) fn unread<S: StateMachine>(error: &ReadError, node: &RaftNode<S>) -> Status {
     match error {
         ReadError::Deadline => deadline_passed(error.to_string(), Certainty::NotApplied),
         ReadError::Overloaded { retry_after_ms } => overloaded(READS, *retry_after_ms),
@@ -299,7 +299,7 @@ pub(super) fn unread<S: StateMachine>(error: &ReadError, node: &RaftNode<S>) -> 
 const READS: &str = "the queue of reads";
 
 /// A budget for calls is exhausted.
-pub(super) fn overloaded(budget: &str, retry_after_ms: u64) -> Status {
+pub(crate) fn overloaded(budget: &str, retry_after_ms: u64) -> Status {
     overloaded_status(&Overloaded {
         budget: budget.to_owned(),
         retry_after_ms,
@@ -308,7 +308,7 @@ pub(super) fn overloaded(budget: &str, retry_after_ms: u64) -> Status {
 }
 
 /// The caller's deadline has passed. `certainty` is that of the request.
-pub(super) fn deadline_passed(why: impl Into<String>, certainty: Certainty) -> Status {
+pub(crate) fn deadline_passed(why: impl Into<String>, certainty: Certainty) -> Status {
     let detail = DeadlinePassed {
         why: why.into(),
         certainty: certainty as i32,
@@ -317,7 +317,7 @@ pub(super) fn deadline_passed(why: impl Into<String>, certainty: Certainty) -> S
 }
 
 /// This release does not support the request.
-pub(super) fn unsupported(what: impl Into<String>) -> Status {
+pub(crate) fn unsupported(what: impl Into<String>) -> Status {
     let detail = Unsupported {
         what: what.into(),
         feature_level: FEATURES.1,
@@ -327,7 +327,7 @@ pub(super) fn unsupported(what: impl Into<String>) -> Status {
 }
 
 /// Waiting for an index failed.
-pub(super) fn wait(error: &WaitError) -> Status {
+pub(crate) fn wait(error: &WaitError) -> Status {
     match error {
         WaitError::Deadline { .. } => deadline_passed(error.to_string(), Certainty::NotApplied),
         WaitError::Stopped => stopping(LeaderHint::default()),

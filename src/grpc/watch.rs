@@ -38,7 +38,7 @@ pub(super) fn options(request: WatchRequest) -> WatchOptions {
 }
 
 /// The status of a refused watch.
-pub(super) fn refused(error: &WatchError) -> Status {
+pub(crate) fn refused(error: &WatchError) -> Status {
     match error {
         WatchError::Compacted { oldest } => {
             let detail = Compacted {

@@ -73,3 +73,5 @@ pub use watch::{
 
 #[doc(hidden)]
 pub use crate::released::node::*;
+#[cfg(feature = "conveyor")]
+pub(crate) use watch::OwnWatch;

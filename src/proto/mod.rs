@@ -121,4 +121,4 @@ pub(crate) const MACHINE_DESCRIPTOR_SET: &[u8] = include_bytes!("machine.bin");
 
 /// The compiled descriptor of `fleet.proto`.
 #[cfg(feature = "conveyor")]
-pub(crate) const FLEET_DESCRIPTOR_SET: &[u8] = include_bytes!("fleet.bin");
+pub const FLEET_DESCRIPTOR_SET: &[u8] = include_bytes!("fleet.bin");

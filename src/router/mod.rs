@@ -35,4 +35,6 @@ pub use state::{
     ServiceCheckpoint, ServiceFilter, ServiceState, SidecarFilter, SidecarService, SidecarState,
     SourcePartition, Summary, Watermark,
 };
+#[cfg(feature = "conveyor")]
+pub(crate) use state::{CONFIRMED, REGISTRATION_LABEL};
 pub use watch::StateKey;

@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use conveyor_raft::RouterCommand;
-use conveyor_raft::grpc::conveyor::Services;
+use conveyor_raft::conveyor::Services;
 use conveyor_raft::proto::conveyor_etl::backup::backup_service_client::BackupServiceClient;
 use conveyor_raft::proto::conveyor_etl::backup::{
     CreateSnapshotRequest, DataChunk, ListSnapshotsRequest, RestoreSnapshotRequest,
@@ -76,7 +76,7 @@ pub(crate) fn pipeline(id: &str, stages: &[&str]) -> CreatePipelineRequest {
     }
 }
 
-async fn heartbeat(
+pub(crate) async fn heartbeat(
     sidecars: &mut SidecarCoordinatorClient<Channel>,
     id: &str,
 ) -> HeartbeatResponse {
@@ -121,6 +121,15 @@ async fn sidecars_get_the_stages_that_they_can_run() {
         .create_pipeline(pipeline("flow", &["read", "mask"]))
         .await;
     assert!(created.expect("created").get_ref().success);
+    // Without a sidecar for each stage the pipeline takes no records.
+    let waits = || one.node.applied().view.placement("flow").is_some();
+    until("a placement", waits).await;
+    assert_eq!(one.node.applied().view.sidecars_of("flow").count(), 0);
+
+    let second = sidecars
+        .register_sidecar(sidecar("b", &["mask", "read"]))
+        .await;
+    assert!(second.expect("registered").get_ref().success);
     let event = watched.message().await.expect("an event").expect("more");
     assert_eq!(event.event_type(), EventType::Assigned);
     let assigned = event.assignment.expect("an assignment");
@@ -128,27 +137,16 @@ async fn sidecars_get_the_stages_that_they_can_run() {
         (local(&assigned), assigned.is_local_complete),
         (vec!["read"], false)
     );
-
-    let second = sidecars
-        .register_sidecar(sidecar("b", &["mask", "read"]))
-        .await;
-    assert!(second.expect("registered").get_ref().success);
-    let event = watched.message().await.expect("an event").expect("more");
-    let runs = || one.node.applied().view.assignments("b").count() == 1;
-    until("an assignment", runs).await;
+    let target = &assigned.stages[1].target;
+    assert!(matches!(target, Some(Target::RemoteSidecar(to)) if to.endpoint == "b:50053"));
     // Again, as after a restart: the first answer waits only a moment for the leader.
     let second = sidecars.register_sidecar(sidecar("b", &["mask", "read"]));
     let second = second.await.expect("registered").into_inner();
     let [assigned] = &second.initial_assignments[..] else {
         panic!("{second:?}");
     };
-    // The stage that runs stays where it is.
-    assert_eq!(local(assigned), ["mask"]);
-    assert_eq!(event.event_type(), EventType::Updated);
-    let targets = event.assignment.expect("an assignment").stages;
-    assert!(
-        matches!(&targets[1].target, Some(Target::RemoteSidecar(to)) if to.endpoint == "b:50053")
-    );
+    // A target has no route back to the entry.
+    assert_eq!((local(assigned), assigned.stages.len()), (vec!["mask"], 1));
 
     // Heartbeats repeat what has changed.
     let answer = heartbeat(&mut sidecars, "b").await;
@@ -222,7 +220,7 @@ async fn the_stages_of_a_silent_sidecar_go_to_another() {
     node.shutdown().await;
 }
 
-async fn register(registry: &mut ServiceRegistryClient<Channel>, id: &str) {
+pub(crate) async fn register(registry: &mut ServiceRegistryClient<Channel>, id: &str) {
     let request = RegisterRequest {
         identity: Some(ServiceIdentity {
             service_id: id.to_owned(),
@@ -250,7 +248,7 @@ async fn register(registry: &mut ServiceRegistryClient<Channel>, id: &str) {
     );
 }
 
-fn join(service: &str) -> JoinGroupRequest {
+pub(crate) fn join(service: &str) -> JoinGroupRequest {
     JoinGroupRequest {
         service_id: service.to_owned(),
         group_id: "g".to_owned(),
@@ -304,7 +302,7 @@ async fn members_of_a_group_share_its_partitions_and_commit() {
         .await
         .expect("joined")
         .into_inner();
-    assert_eq!(second.assigned_partitions, [3, 4, 5]);
+    assert!(second.assigned_partitions.is_empty(), "none is free yet");
     assert!(second.generation > first.generation);
 
     // The first learns by its heartbeats, also on a stream that never told it of the partitions.
@@ -325,6 +323,8 @@ async fn members_of_a_group_share_its_partitions_and_commit() {
     };
     assert_eq!(lost.partitions, [3, 4, 5]);
     assert_eq!(own.partitions, [0, 1, 2]);
+    let moved = || one.node.applied().view.groups["g"].members["m2"][..] == [3, 4, 5];
+    until("the move", moved).await;
 
     // Callers say neither who they are nor what generation they know; 9 is a partition that no member has yet.
     let mut commit = async |partition, offset| {

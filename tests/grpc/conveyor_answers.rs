@@ -146,7 +146,7 @@ async fn every_call_is_answered_as_in_the_script() {
 }
 
 const MEMBER: &str = r#"Registry/Register identity{service_id:"m"} endpoint{host:"h"}
-  -> success:true registration_id:"m" lease_id:"1" lease_ttl{seconds:30} initial_credits:10000"#;
+  -> success:true registration_id:"1" lease_id:"1" lease_ttl{seconds:30} initial_credits:10000"#;
 
 #[tokio::test]
 async fn partitions_can_be_left_to_an_assigner_of_ones_own() {

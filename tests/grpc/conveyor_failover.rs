@@ -102,6 +102,12 @@ impl Deployment {
                 sidecar_id: "a".to_owned(),
                 ..SidecarHeartbeatRequest::default()
             };
+            // Routes lead to the other sidecar once its heartbeats show that it has its table.
+            let other = SidecarHeartbeatRequest {
+                sidecar_id: "b".to_owned(),
+                ..beat.clone()
+            };
+            client.heartbeat(other).await?;
             let answer = client.heartbeat(beat).await?.into_inner();
             assert!(answer.acknowledged);
             for command in answer.commands {

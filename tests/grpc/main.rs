@@ -19,6 +19,8 @@ mod conveyor_answers;
 #[cfg(feature = "cli")]
 mod conveyor_failover;
 #[cfg(feature = "conveyor")]
+mod conveyor_operator;
+#[cfg(feature = "conveyor")]
 mod conveyor_waits;
 #[cfg(feature = "conveyor")]
 mod conveyor_watches;

@@ -85,6 +85,7 @@ async fn reflection_describes_every_service_as_compiled() {
     let mut compiled = DescriptorPool::new();
     for set in [
         conveyor_raft::proto::FILE_DESCRIPTOR_SET,
+        conveyor_raft::proto::FLEET_DESCRIPTOR_SET,
         conveyor_raft::proto::conveyor_etl::FILE_DESCRIPTOR_SET,
         tonic_health::pb::FILE_DESCRIPTOR_SET,
         tonic_reflection::pb::v1::FILE_DESCRIPTOR_SET,

@@ -19,7 +19,7 @@ const LAYERS: &[&[&str]] = &[
     &["router"],
     &["backup"],
     &["grpc", "sim", "testing"],
-    &["client"],
+    &["client", "conveyor"],
     &["released"],
 ];
 

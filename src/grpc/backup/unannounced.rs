@@ -19,18 +19,18 @@ use super::{BackupServiceImpl, errors, explain, invalid, parse_id};
 
 impl BackupServiceImpl {
     /// The cluster of this node, 32 hexadecimal digits.
-    pub(in crate::grpc) fn cluster(&self) -> String {
+    pub(crate) fn cluster(&self) -> String {
         self.node.status().cluster.to_string()
     }
 
     /// The state that this node has applied.
-    pub(in crate::grpc) async fn state(&self) -> Arc<RouterState> {
+    pub(crate) async fn state(&self) -> Arc<RouterState> {
         self.node.state().await
     }
 
     /// Receives a backup file in pieces and stores it under a name made of its hash; the same file again is no error.
     /// The size is not known before the end, so the pieces go to an unnamed file first.
-    pub(in crate::grpc) async fn take_unannounced(
+    pub(crate) async fn take_unannounced(
         &self,
         mut pieces: impl Stream<Item = Result<Vec<u8>, Status>> + Send + Unpin,
     ) -> Result<Listed, Status> {

@@ -18,6 +18,8 @@ use crate::concurrency as sync;
 
 pub(crate) use feed::Feed;
 pub use status::NodeWatch;
+#[cfg(feature = "conveyor")]
+pub(crate) use watcher::OwnWatch;
 pub use watcher::{
     ChangedEntry, StateRecords, StateWatch, WatchEnded, WatchError, WatchEvent, WatchFrom,
     WatchOptions,

@@ -203,11 +203,23 @@ impl RouterState {
     /// watermarks of their sources. Its stages are those that are assigned to sidecars, since its config is
     /// opaque; a stage belongs to the services that have its id or name.
     pub fn pipeline_checkpoints<'a>(&'a self, pipeline: &'a str) -> PipelineCheckpoints<'a> {
+        self.checkpoints_of(pipeline, [])
+    }
+
+    /// The same for a caller that knows `more` names of the pipeline's stages.
+    pub(crate) fn checkpoints_of<'a>(
+        &'a self,
+        pipeline: &'a str,
+        more: impl IntoIterator<Item = &'a str>,
+    ) -> PipelineCheckpoints<'a> {
         let sidecars = self.sidecars_of(pipeline);
         let sidecars = sidecars.filter_map(|id| self.sidecars.get(&**id));
         let assignments = sidecars.filter_map(|sidecar| sidecar.assignments.get(pipeline));
         let stages = assignments.flat_map(|assignment| &assignment.stages);
-        let stages: BTreeSet<&str> = stages.map(|stage| stage.stage_id.as_str()).collect();
+        let stages: BTreeSet<&str> = stages
+            .map(|stage| stage.stage_id.as_str())
+            .chain(more)
+            .collect();
         let newest = &self.checkpoints.service_checkpoints;
         // A checkpoint outlives its service.
         let is_service = |id: &str| self.services.contains_key(id) || newest.contains_key(id);
@@ -215,7 +227,9 @@ impl RouterState {
             (stages.iter().copied().filter(|id| is_service(id))).collect();
         for stage in &stages {
             let named = self.indexes.services_by_name.of(stage);
-            services.extend(named.map(Id::as_str));
+            let removed = self.level2.indexes.checkpoints_by_name.of(stage);
+            let removed = removed.filter(|id| !self.services.contains_key(*id));
+            services.extend(named.chain(removed).map(Id::as_str));
         }
         let checkpoints = services.iter().filter_map(|service| newest.get(*service));
         let checkpoints: Vec<_> = checkpoints.collect();

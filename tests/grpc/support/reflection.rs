@@ -255,6 +255,8 @@ const CALLS: [(&str, &str); 79] = [
         "pipeline_id=flow",
     ),
     ("conveyor_etl.router.RouterAdmin/ListPipelines", ""),
+    ("conveyor.raft.v1.Fleet/DescribePipelines", ""),
+    ("conveyor.raft.v1.Fleet/DescribeSidecars", ""),
     (
         "conveyor_etl.router.RouterAdmin/UpdatePipeline",
         "pipeline_id=flow config.stages.id=mask",

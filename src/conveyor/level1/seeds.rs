@@ -1,8 +1,10 @@
 //! The planner under random commands, elections and failed proposals, compared with the rules in their plain form.
 
+use prost::Message;
+
 use super::*;
-use crate::grpc::conveyor::convert::labels;
-use crate::grpc::conveyor::tests::{Replica, pipeline};
+use crate::conveyor::services::convert::labels;
+use crate::conveyor::tests::{Replica, pipeline};
 use crate::proto::conveyor_etl::router::Stage;
 use crate::router::{Health, LocalService};
 use crate::sim::Random;

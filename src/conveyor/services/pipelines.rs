@@ -1,6 +1,7 @@
 //! The service `RouterAdmin`.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
 use std::time::Duration;
 
 use prost::Message;
@@ -10,13 +11,16 @@ use crate::grpc::deadline::Deadline;
 use crate::grpc::status::invalid;
 use crate::proto::member_status::Answer;
 use crate::proto::{MemberStatus, Role, StatusResponse};
-use crate::router::{CommandOutput, PipelineFilter, PipelineState, RouterCommand, limits};
+use crate::router::{
+    CommandOutput, PipelineFilter, PipelineState, Rejection, RouterCommand, RouterState, limits,
+};
 use crate::types::NodeId;
 
 use super::calls::Calls;
 use super::convert::timestamp;
-use super::fleet::service_of;
-use super::planner::described;
+use super::fleet::describe_pipeline;
+use crate::conveyor::description::{described, service_of};
+use crate::node::ReadConsistency;
 use crate::proto::conveyor_etl::router::router_admin_server::RouterAdmin;
 use crate::proto::conveyor_etl::router::{
     ClusterHealth, CreatePipelineRequest, CreatePipelineResponse, DeletePipelineRequest,
@@ -24,7 +28,7 @@ use crate::proto::conveyor_etl::router::{
     EnablePipelineResponse, GetClusterStatusRequest, GetClusterStatusResponse, GetMetricsRequest,
     GetMetricsResponse, GetPipelineRequest, GetPipelineResponse, ListPipelinesRequest,
     ListPipelinesResponse, NodeRole, NodeStatus, PipelineConfig, PipelineStatus, Stage,
-    UpdatePipelineRequest, UpdatePipelineResponse,
+    StageStatus, UpdatePipelineRequest, UpdatePipelineResponse,
 };
 
 /// How long other members have to answer.
@@ -59,8 +63,11 @@ fn config(pipeline: &PipelineState) -> PipelineConfig {
     }
 }
 
-/// Refuses stages that could not be assigned.
-fn check(stages: &[Stage]) -> Result<(), Status> {
+/// Refuses stages that could not be assigned, as `CreatePipeline` and `UpdatePipeline` do.
+///
+/// # Errors
+/// `INVALID_ARGUMENT`, with the first stage that is over a limit or has an invalid name.
+pub fn check_stages(stages: &[Stage]) -> Result<(), Status> {
     let (count, most) = (stages.len(), limits::MAX_STAGES);
     if count > most {
         let why = format!("are {count}, at most {most} fit in a pipeline");
@@ -92,21 +99,124 @@ fn check(stages: &[Stage]) -> Result<(), Status> {
 }
 
 impl Pipelines {
-    /// Proposes commands in order; the error is the text of the first that was rejected.
+    /// Proposes commands in order, up to the first that is rejected. Returns the last version that they state.
     async fn all(
         &self,
         commands: impl IntoIterator<Item = RouterCommand>,
         deadline: Deadline,
-    ) -> Result<Result<u64, String>, Status> {
-        let mut last = 0;
+    ) -> Result<Result<Option<u64>, Rejection>, Status> {
+        let mut last = None;
         for command in commands {
             match self.calls.propose(command, deadline).await? {
-                Ok(CommandOutput::Pipeline { version }) => last = version,
+                Ok(CommandOutput::Pipeline { version }) => last = Some(version),
                 Ok(_) => {}
-                Err(rejection) => return Ok(Err(rejection.to_string())),
+                Err(rejection) => return Ok(Err(rejection)),
             }
         }
         Ok(Ok(last))
+    }
+
+    /// The record of a pipeline, by a linearizable read. Conveyor's operator repeats its calls three times a second,
+    /// so only those that would change this record reach the log.
+    async fn current(
+        &self,
+        id: &str,
+        deadline: Deadline,
+    ) -> Result<Option<Arc<PipelineState>>, Status> {
+        let valid = switch(id.to_owned(), true).validate();
+        valid.map_err(|error| invalid(&error.field, error.why))?;
+        let state = self
+            .calls
+            .read_as(ReadConsistency::Linearizable, deadline)
+            .await?;
+        Ok(state.view.pipelines.get(id).cloned())
+    }
+
+    /// Creates or replaces a pipeline, and returns its version.
+    async fn put(
+        &self,
+        config: PipelineConfig,
+        deadline: Deadline,
+    ) -> Result<Result<u64, Rejection>, Status> {
+        check_stages(&config.stages)?;
+        let (id, name, enabled) = (config.id.clone(), config.name.clone(), config.enabled);
+        let config = encoded(config);
+        loop {
+            let old = self.current(&id, deadline).await?;
+            let change = match &old {
+                None => Some(RouterCommand::CreatePipeline {
+                    pipeline_id: id.clone(),
+                    name: name.clone(),
+                    config: config.clone(),
+                }),
+                Some(old) => (*old.config != *config).then(|| RouterCommand::UpdatePipeline {
+                    pipeline_id: id.clone(),
+                    config: config.clone(),
+                    expected_version: None,
+                }),
+            };
+            let was_enabled = old.as_ref().is_some_and(|old| old.enabled);
+            let switched = (enabled != was_enabled).then(|| switch(id.clone(), enabled));
+            // A version that is to be disabled never runs, not even between two commands.
+            let commands = if enabled {
+                [change, switched]
+            } else {
+                [switched, change]
+            };
+            match self.all(commands.into_iter().flatten(), deadline).await? {
+                // Another caller came between the read and the command.
+                Err(Rejection::AlreadyExists { .. } | Rejection::NotFound { .. })
+                    if !deadline.passed() => {}
+                done => return Ok(done.map(|new| new.or(old.map(|it| it.version)).unwrap_or(0))),
+            }
+        }
+    }
+
+    /// Enables or disables a pipeline. Returns why not, or an empty text.
+    async fn set_enabled(
+        &self,
+        id: String,
+        enabled: bool,
+        deadline: Deadline,
+    ) -> Result<String, Status> {
+        let rejection = match self.current(&id, deadline).await? {
+            None => Some(Rejection::NotFound {
+                kind: "pipeline",
+                id,
+            }),
+            Some(old) if old.enabled == enabled => None,
+            Some(_) => self
+                .calls
+                .propose(switch(id, enabled), deadline)
+                .await?
+                .err(),
+        };
+        Ok(text(rejection))
+    }
+}
+
+fn text(rejection: Option<Rejection>) -> String {
+    rejection.map(|it| it.to_string()).unwrap_or_default()
+}
+
+/// Whether a pipeline runs, and which of its stages wait for what.
+fn status(state: &RouterState, pipeline: &PipelineState) -> PipelineStatus {
+    let description = describe_pipeline(state, pipeline);
+    let mut stage_statuses = BTreeMap::<String, StageStatus>::new();
+    for stage in description.stages {
+        stage_statuses.entry(stage.stage_id).or_default().sidecars = stage.sidecars.len() as u32;
+    }
+    for wait in description.waits {
+        let status = stage_statuses.entry(wait.stage_id).or_default();
+        (status.errors, status.waits_for) = (1, wait.reason);
+    }
+    PipelineStatus {
+        enabled: pipeline.enabled,
+        version: pipeline.version,
+        created_at: Some(timestamp(pipeline.created_at_ms)),
+        updated_at: Some(timestamp(pipeline.updated_at_ms)),
+        stage_statuses,
+        running_version: description.running_version,
     }
 }
 
@@ -126,21 +236,12 @@ impl RouterAdmin for Pipelines {
         let deadline = Deadline::of(&request);
         let config = request.into_inner().config;
         let config = config.ok_or_else(|| invalid("config", "is missing"))?;
-        check(&config.stages)?;
-        let (pipeline_id, enabled) = (config.id.clone(), config.enabled);
-        let create = RouterCommand::CreatePipeline {
-            pipeline_id: pipeline_id.clone(),
-            name: config.name.clone(),
-            config: encoded(config),
-        };
-        let enable = enabled.then(|| switch(pipeline_id.clone(), true));
-        let done = self
-            .all([create].into_iter().chain(enable), deadline)
-            .await?;
+        let pipeline_id = config.id.clone();
+        let done = self.put(config, deadline).await?;
         Ok(Response::new(CreatePipelineResponse {
             success: done.is_ok(),
             pipeline_id,
-            error: done.err().unwrap_or_default(),
+            error: text(done.err()),
         }))
     }
 
@@ -154,24 +255,15 @@ impl RouterAdmin for Pipelines {
             config,
         } = request.into_inner();
         let config = config.ok_or_else(|| invalid("config", "is missing"))?;
-        check(&config.stages)?;
-        let enabled = config.enabled;
         let config = PipelineConfig {
-            id: pipeline_id.clone(),
+            id: pipeline_id,
             ..config
         };
-        let update = RouterCommand::UpdatePipeline {
-            pipeline_id: pipeline_id.clone(),
-            config: encoded(config),
-            expected_version: None,
-        };
-        let done = self
-            .all([update, switch(pipeline_id, enabled)], deadline)
-            .await?;
+        let done = self.put(config, deadline).await?;
         Ok(Response::new(UpdatePipelineResponse {
             success: done.is_ok(),
             version: *done.as_ref().unwrap_or(&0),
-            error: done.err().unwrap_or_default(),
+            error: text(done.err()),
         }))
     }
 
@@ -183,18 +275,23 @@ impl RouterAdmin for Pipelines {
         let state = self.calls.read(&request).await?;
         let DeletePipelineRequest { pipeline_id, force } = request.into_inner();
         let pipeline = state.view.pipelines.get(pipeline_id.as_str());
-        let done = match pipeline {
+        let error = match pipeline {
             Some(pipeline) if pipeline.enabled && !force => {
-                Err("the pipeline is enabled: disable it first, or set force".to_owned())
+                "the pipeline is enabled: disable it first, or set force".to_owned()
+            }
+            None if !pipeline_id.is_empty()
+                && state.view.sidecars_of(&pipeline_id).next().is_none() =>
+            {
+                String::new()
             }
             _ => {
                 let delete = RouterCommand::DeletePipeline { pipeline_id };
-                self.all([delete], deadline).await?
+                text(self.calls.propose(delete, deadline).await?.err())
             }
         };
         Ok(Response::new(DeletePipelineResponse {
-            success: done.is_ok(),
-            error: done.err().unwrap_or_default(),
+            success: error.is_empty(),
+            error,
         }))
     }
 
@@ -210,13 +307,7 @@ impl RouterAdmin for Pipelines {
         let found = pipeline.map(|pipeline| GetPipelineResponse {
             found: true,
             config: Some(config(pipeline)),
-            status: Some(PipelineStatus {
-                enabled: pipeline.enabled,
-                version: pipeline.version,
-                created_at: Some(timestamp(pipeline.created_at_ms)),
-                updated_at: Some(timestamp(pipeline.updated_at_ms)),
-                ..PipelineStatus::default()
-            }),
+            status: Some(status(&state.view, pipeline)),
         });
         Ok(Response::new(found.unwrap_or_default()))
     }
@@ -241,11 +332,12 @@ impl RouterAdmin for Pipelines {
         request: Request<EnablePipelineRequest>,
     ) -> Result<Response<EnablePipelineResponse>, Status> {
         let deadline = Deadline::of(&request);
-        let enable = switch(request.into_inner().pipeline_id, true);
-        let done = self.all([enable], deadline).await?;
+        let error = self
+            .set_enabled(request.into_inner().pipeline_id, true, deadline)
+            .await?;
         Ok(Response::new(EnablePipelineResponse {
-            success: done.is_ok(),
-            error: done.err().unwrap_or_default(),
+            success: error.is_empty(),
+            error,
         }))
     }
 
@@ -254,12 +346,13 @@ impl RouterAdmin for Pipelines {
         request: Request<DisablePipelineRequest>,
     ) -> Result<Response<DisablePipelineResponse>, Status> {
         let deadline = Deadline::of(&request);
-        let disable = switch(request.into_inner().pipeline_id, false);
-        let done = self.all([disable], deadline).await?;
+        let error = self
+            .set_enabled(request.into_inner().pipeline_id, false, deadline)
+            .await?;
         Ok(Response::new(DisablePipelineResponse {
-            success: done.is_ok(),
+            success: error.is_empty(),
             pending_records: 0,
-            error: done.err().unwrap_or_default(),
+            error,
         }))
     }
 
@@ -368,7 +461,7 @@ mod tests {
                 parallelism: parallelism as u32,
                 ..Stage::default()
             });
-            check(&stages.collect::<Vec<_>>()).is_ok()
+            check_stages(&stages.collect::<Vec<_>>()).is_ok()
         };
         assert!(is_accepted(limits::MAX_STAGES, limits::MAX_PARTITIONS));
         assert!(!is_accepted(limits::MAX_STAGES + 1, 1));

@@ -1,30 +1,24 @@
-//! The commands that assign the stages of pipelines to sidecars, and partitions to members of groups. They follow from
-//! the state alone: the planner has no clock and no node.
+//! Assigns stages and partitions while the cluster is at feature level 1, as the release before did: its nodes could
+//! not apply the commands of the [scheduler](super::scheduler), and may lead again at any time.
 //!
 //! One full pass follows an election; from then on each change concerns only the pipelines and groups that it touches. The
-//! [fleet](super::fleet) says who runs a stage.
+//! [fleet] says who runs a stage.
+
+mod fleet;
+pub(super) mod recent;
 
 use std::collections::{BTreeMap, BTreeSet, HashMap, HashSet};
 
-use prost::Message;
-
 use crate::router::limits::MAX_PARTITIONS;
 use crate::router::{
-    GroupState, Id, PipelineState, RouterCommand, RouterState, StageAssignment, StageTarget,
-    StateKey,
+    GroupState, Id, RouterCommand, RouterState, StageAssignment, StageTarget, StateKey,
 };
 use crate::types::Micros;
 
-use super::convert::SIDECAR_LEASE_MS;
-use super::fleet::{Fleet, Placement, service_of};
+use super::description::{SIDECAR_LEASE_MS, described, service_of};
 use super::partitions::{is_ours, spread};
 use crate::proto::conveyor_etl::router::PipelineConfig;
-
-/// Conveyor's description of a pipeline; `None` if the pipeline's config is something else.
-pub(super) fn described(pipeline: &PipelineState) -> Option<PipelineConfig> {
-    let config = PipelineConfig::decode(&*pipeline.config).ok()?;
-    (*config.id == *pipeline.pipeline_id).then_some(config)
-}
+use fleet::{Fleet, Placement};
 
 #[derive(Default)]
 pub(super) struct Planner {
@@ -282,7 +276,7 @@ impl Planner {
         }
         Some(RouterCommand::AssignPartitions {
             group_id: (&group.group_id).into(),
-            assignments: spread(group, &partitions),
+            assignments: spread(group, &partitions, |_| false),
             generation: group.generation + 1,
         })
     }
@@ -311,7 +305,6 @@ fn runners(state: &RouterState, pipeline: &str) -> HashMap<String, Id> {
 }
 
 #[cfg(test)]
-#[path = "planner_tests.rs"]
 mod tests;
 
 #[cfg(test)]

@@ -1,7 +1,7 @@
 //! The service `SidecarCoordinator`.
 
 use std::collections::{BTreeSet, HashMap};
-use std::sync::Arc;
+use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 
 use tokio_stream::wrappers::ReceiverStream;
@@ -12,9 +12,11 @@ use crate::grpc::watch::refused as watch_refused;
 use crate::router::{CommandOutput, Health, LocalService, RouterCommand, RouterState, StateKey};
 
 use super::calls::Calls;
-use super::convert::{SIDECAR_LEASE_MS, assignment};
-use super::recent::RecentChanges;
-use super::watched::Watched;
+use super::convert::assignment;
+use crate::concurrency::lock;
+use crate::conveyor::description::SIDECAR_LEASE_MS;
+use crate::conveyor::level1::recent::RecentChanges;
+use crate::conveyor::watched::Watched;
 use crate::proto::conveyor_etl::sidecar::sidecar_command::Command;
 use crate::proto::conveyor_etl::sidecar::sidecar_coordinator_server::SidecarCoordinator;
 use crate::proto::conveyor_etl::sidecar::{
@@ -22,6 +24,8 @@ use crate::proto::conveyor_etl::sidecar::{
     RegisterSidecarRequest, RegisterSidecarResponse, ServiceType, SidecarCommand,
     SidecarHeartbeatRequest, WatchAssignmentsRequest,
 };
+use crate::router::limits::MAX_SIDECARS;
+use crate::types::LogIndex;
 
 /// How long a registration waits for the leader's first assignments.
 const FIRST: Duration = Duration::from_millis(250);
@@ -30,6 +34,9 @@ const FIRST: Duration = Duration::from_millis(250);
 pub(super) struct Sidecars {
     pub(super) calls: Calls,
     pub(super) recent: Arc<RecentChanges>,
+    /// The revision of a sidecar's assignments at which it had nothing left to hear. While that stays, its heartbeats
+    /// are answered without a view of the state, which would make the applier copy.
+    pub(super) delivered: Mutex<HashMap<String, LogIndex>>,
 }
 
 impl Sidecars {
@@ -45,6 +52,52 @@ impl Sidecars {
         let own = own.filter_map(|it| assignment(&state, sidecar, &it.pipeline_id));
         Ok(own.collect())
     }
+
+    /// The answer to the heartbeat at `index`, which found the sidecar's assignments at `revision`.
+    async fn changes(
+        &self,
+        sidecar: &str,
+        index: LogIndex,
+        revision: LogIndex,
+        deadline: Deadline,
+    ) -> Result<Vec<SidecarCommand>, Status> {
+        let mut changed = BTreeSet::from_iter(self.recent.of(sidecar, Instant::now()));
+        let delivered = lock(&self.delivered).get(sidecar).copied().unwrap_or(0);
+        if changed.is_empty() && delivered == revision {
+            return Ok(Vec::new());
+        }
+        // An assignment that is not here yet would look revoked. So the state has to have this heartbeat, and is taken
+        // after the changes that were noted.
+        let state = &self.calls.read_at(index, deadline).await?.view;
+        changed.extend(undelivered(state, sidecar));
+        if changed.is_empty() {
+            let mut delivered = lock(&self.delivered);
+            if delivered.len() >= MAX_SIDECARS {
+                // It has those that were removed too.
+                delivered.clear();
+            }
+            delivered.insert(sidecar.to_owned(), revision);
+        }
+        let commands = changed.into_iter().map(|pipeline_id| SidecarCommand {
+            command: Some(match assignment(state, sidecar, &pipeline_id) {
+                Some(assigned) => Command::Assign(assigned),
+                None => Command::Revoke(PipelineRevocation {
+                    pipeline_id,
+                    drain_first: true,
+                }),
+            }),
+        });
+        Ok(commands.collect())
+    }
+}
+
+/// The pipelines whose changed or revoked table a sidecar is still told of.
+fn undelivered<'a>(
+    state: &'a RouterState,
+    sidecar: &str,
+) -> impl Iterator<Item = String> + use<'a> {
+    let delivery = state.level2.deliveries.get(sidecar).into_iter();
+    delivery.flat_map(|it| it.pipelines.keys().map(String::from))
 }
 
 fn assignments_of(sidecar: &str) -> Vec<String> {
@@ -69,6 +122,7 @@ impl SidecarCoordinator for Sidecars {
     ) -> Result<Response<RegisterSidecarResponse>, Status> {
         let deadline = Deadline::of(&request);
         let request = request.into_inner();
+        self.calls.level2(deadline).await?;
         let services = request.local_services.into_iter().map(|it| LocalService {
             service_type: service_type(it.service_type()),
             service_name: it.service_name,
@@ -109,6 +163,7 @@ impl SidecarCoordinator for Sidecars {
     ) -> Result<Response<HeartbeatResponse>, Status> {
         let deadline = Deadline::of(&request);
         let request = request.into_inner();
+        self.calls.level2(deadline).await?;
         let sidecar_id = request.sidecar_id;
         // Comparing with the state first would make the applier copy parts of it for each heartbeat.
         let named = request
@@ -130,31 +185,18 @@ impl SidecarCoordinator for Sidecars {
         };
         let response = self.calls.respond(command, deadline).await?;
         let index = response.index;
-        if response.into_result().is_err() {
+        let Ok(CommandOutput::Heartbeat {
+            assignments_revision,
+            ..
+        }) = response.into_result()
+        else {
             return Ok(Response::new(HeartbeatResponse::default()));
-        }
-        let changed = self.recent.of(&sidecar_id, Instant::now());
-        if changed.is_empty() {
-            return Ok(Response::new(HeartbeatResponse {
-                acknowledged: true,
-                commands: Vec::new(),
-            }));
-        }
-        // An assignment that is not here yet would look revoked. So the state has to have this heartbeat, and is taken
-        // after the changes that were noted.
-        let state = self.calls.read_at(index, deadline).await?;
-        let commands = changed.into_iter().map(|pipeline_id| SidecarCommand {
-            command: Some(match assignment(&state.view, &sidecar_id, &pipeline_id) {
-                Some(assigned) => Command::Assign(assigned),
-                None => Command::Revoke(PipelineRevocation {
-                    pipeline_id,
-                    drain_first: true,
-                }),
-            }),
-        });
+        };
         Ok(Response::new(HeartbeatResponse {
             acknowledged: true,
-            commands: commands.collect(),
+            commands: self
+                .changes(&sidecar_id, index, assignments_revision, deadline)
+                .await?,
         }))
     }
 
@@ -169,6 +211,7 @@ impl SidecarCoordinator for Sidecars {
         let sidecar = request.into_inner().sidecar_id;
         let prefixes = assignments_of(&sidecar);
         let mut earlier = BTreeSet::from_iter(self.recent.of(&sidecar, Instant::now()));
+        earlier.extend(undelivered(&state.view, &sidecar));
         earlier.extend(
             state
                 .view
@@ -235,7 +278,7 @@ impl Watcher {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::grpc::conveyor::tests::Replica;
+    use crate::conveyor::tests::Replica;
 
     #[test]
     fn a_watcher_hears_each_change_once_and_the_revocations_that_it_missed() {

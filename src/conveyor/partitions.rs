@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
 use crate::router::{GroupState, Id, RouterState};
 
-use super::convert::is_conveyors;
+use super::description::is_conveyors;
 
 /// Whether a group has members, all of them registered through Conveyor's registry. The partitions of other groups are
 /// assigned by other programs, or not at all.
@@ -16,8 +16,25 @@ pub(super) fn is_ours(state: &RouterState, group: &GroupState) -> bool {
     !group.members.is_empty() && group.members.keys().all(is_registered)
 }
 
+/// The partitions that a member is to read: its own, without those that are being taken from it.
+pub(super) fn held(state: &RouterState, group: &GroupState, service: &str) -> Vec<u32> {
+    let revoked = state.level2.revocations.get(&group.group_id);
+    let own = group
+        .members
+        .get(service)
+        .into_iter()
+        .flat_map(|own| own.iter().copied());
+    own.filter(|it| revoked.is_none_or(|revoked| !revoked.contains_key(it)))
+        .collect()
+}
+
 /// Partitions by member: each member keeps its own up to a fair share, and the others go to those with the fewest.
-pub(super) fn spread(group: &GroupState, partitions: &BTreeSet<u32>) -> BTreeMap<String, Vec<u32>> {
+/// A partition that was revoked already is free.
+pub(super) fn spread(
+    group: &GroupState,
+    partitions: &BTreeSet<u32>,
+    is_revoked: impl Fn(u32) -> bool,
+) -> BTreeMap<String, Vec<u32>> {
     let members = group.members.len();
     if members == 0 {
         return BTreeMap::new();
@@ -26,7 +43,10 @@ pub(super) fn spread(group: &GroupState, partitions: &BTreeSet<u32>) -> BTreeMap
     let mut assigned = BTreeMap::new();
     let mut free = partitions.clone();
     for (member, own) in &group.members {
-        let wanted = own.iter().copied().filter(|own| partitions.contains(own));
+        let wanted = own
+            .iter()
+            .copied()
+            .filter(|own| partitions.contains(own) && !is_revoked(*own));
         let mut kept: Vec<u32> = wanted.take(share + 1).collect();
         match kept.len() > share && larger > 0 {
             true => larger -= 1,
@@ -84,7 +104,7 @@ mod tests {
                     .map(|(nth, id)| (id.as_str(), had(*nth)))
                     .collect();
                 let partitions: BTreeSet<u32> = (0..count).collect();
-                let assigned = spread(&group(&all), &partitions);
+                let assigned = spread(&group(&all), &partitions, |_| false);
                 let owned: Vec<u32> = assigned.values().flatten().copied().collect();
                 assert_eq!(owned.len(), partitions.len());
                 assert_eq!(owned.into_iter().collect::<BTreeSet<_>>(), partitions);
@@ -98,7 +118,7 @@ mod tests {
     #[test]
     fn members_keep_their_partitions_when_another_joins() {
         let before = group(&[("a", &[0, 1, 2]), ("b", &[3, 4, 5]), ("c", &[])]);
-        let assigned = spread(&before, &(0..6).collect());
+        let assigned = spread(&before, &(0..6).collect(), |_| false);
         assert_eq!(assigned["a"], [0, 1]);
         assert_eq!(assigned["b"], [3, 4]);
         assert_eq!(assigned["c"], [2, 5]);

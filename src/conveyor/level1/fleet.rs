@@ -5,7 +5,8 @@ use std::collections::{BTreeMap, BTreeSet, HashMap};
 use crate::router::limits::MAX_ASSIGNMENTS;
 use crate::router::{Health, Id, SidecarState, StageAssignment, StageTarget};
 
-use crate::proto::conveyor_etl::router::{PipelineConfig, Stage};
+use crate::conveyor::description::service_of;
+use crate::proto::conveyor_etl::router::PipelineConfig;
 
 /// The sidecars, what they offer, and how many pipelines each has.
 #[derive(Debug, Default)]
@@ -29,17 +30,6 @@ struct Member {
 
 /// The stages of a pipeline that each sidecar is told of, by sidecar.
 pub(super) type Placement = BTreeMap<Id, Vec<StageAssignment>>;
-
-/// The service that runs a stage.
-pub(super) fn service_of(stage: &Stage) -> &str {
-    let selector = stage.service_selector.as_ref();
-    let selected = selector.map_or("", |selector| &selector.service_name);
-    let names = [selected, &stage.name, &stage.id];
-    names
-        .into_iter()
-        .find(|name| !name.is_empty())
-        .unwrap_or("")
-}
 
 impl Fleet {
     pub(super) fn contains(&self, sidecar: &str) -> bool {
@@ -220,7 +210,7 @@ impl Fleet {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::grpc::conveyor::tests::{pipeline, sidecar};
+    use crate::conveyor::tests::{pipeline, sidecar};
 
     /// The runner of each stage.
     fn runners(placement: &Placement) -> Vec<(&str, &str)> {

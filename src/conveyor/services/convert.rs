@@ -5,6 +5,7 @@ use std::time::Duration;
 
 use prost_types::Timestamp;
 
+use crate::conveyor::description::{WEIGHT_LABEL, described};
 use crate::router::{
     EventTime, GlobalWatermark, Health, RouterState, ServiceState, StageAssignment, StageTarget,
 };
@@ -22,15 +23,11 @@ const VERSION: &str = "conveyor-etl/version";
 const CAPABILITIES: &str = "conveyor-etl/capabilities";
 const RECORD_TYPES: &str = "conveyor-etl/record-types";
 const MAX_REQUESTS: &str = "conveyor-etl/max-concurrent-requests";
-const WEIGHT: &str = "conveyor-etl/weight";
 const TLS: &str = "conveyor-etl/tls";
 /// Of services that state none.
 const DEFAULT_WEIGHT: u32 = 100;
 /// Of services that state none.
 const DEFAULT_REQUESTS: u32 = 100;
-/// Conveyor's sidecars register once, so one that is silent stays known for a day, and a heartbeat brings it back. A
-/// sidecar's record has no labels: the odd milliseconds mark it as registered here.
-pub(super) const SIDECAR_LEASE_MS: u32 = 24 * 60 * 60 * 1000 + 53;
 
 pub(super) fn timestamp(ms: u64) -> Timestamp {
     Timestamp {
@@ -136,7 +133,7 @@ fn endpoint(service: &ServiceState) -> Endpoint {
 }
 
 /// The labels of a service, with those for what its record has no field for.
-pub(super) fn labels(
+pub(in crate::conveyor) fn labels(
     identity: &ServiceIdentity,
     endpoint: &Endpoint,
     metadata: ServiceMetadata,
@@ -150,7 +147,7 @@ pub(super) fn labels(
             MAX_REQUESTS,
             or(metadata.max_concurrent_requests, DEFAULT_REQUESTS),
         ),
-        (WEIGHT, or(metadata.weight, DEFAULT_WEIGHT)),
+        (WEIGHT_LABEL, or(metadata.weight, DEFAULT_WEIGHT)),
         (
             TLS,
             if endpoint.use_tls {
@@ -166,11 +163,6 @@ pub(super) fn labels(
     labels
 }
 
-/// Whether a service was registered through Conveyor's own registry.
-pub(super) fn is_conveyors(service: &ServiceState) -> bool {
-    service.labels.contains_key(WEIGHT)
-}
-
 fn list(service: &ServiceState, label: &str) -> Vec<String> {
     let all = service.labels.get(label).into_iter();
     all.flat_map(|all| all.split(','))
@@ -183,7 +175,7 @@ fn number(service: &ServiceState, label: &str) -> Option<u32> {
 }
 
 pub(super) fn weight(service: &ServiceState) -> u32 {
-    number(service, WEIGHT).unwrap_or(DEFAULT_WEIGHT)
+    number(service, WEIGHT_LABEL).unwrap_or(DEFAULT_WEIGHT)
 }
 
 pub(super) fn registered(state: &RouterState, service: &ServiceState) -> RegisteredService {
@@ -243,9 +235,16 @@ pub(super) fn assignment(
     let assignment = state.sidecars.get(sidecar)?.assignments.get(pipeline)?;
     let stages = &assignment.stages;
     let is_local = |stage: &StageAssignment| matches!(stage.target, StageTarget::Local { .. });
-    let described = state.pipelines.get(pipeline);
-    let described = described.and_then(|pipeline| super::planner::described(pipeline));
-    let is_whole = described.is_none_or(|config| config.stages.len() == stages.len());
+    let count = match state.placement(pipeline) {
+        // A target never has all stages, although it may have as many as the version that it is to replace.
+        Some(placement) if placement.runner(sidecar).is_some_and(|it| !it.entry) => Some(0),
+        Some(placement) => Some(placement.stages.len()),
+        None => {
+            let config = state.pipelines.get(pipeline).and_then(|it| described(it));
+            config.map(|config| config.stages.len())
+        }
+    };
+    let is_whole = count.is_none_or(|count| count == stages.len());
     Some(sidecar::PipelineAssignment {
         pipeline_id: pipeline.to_owned(),
         is_local_complete: is_whole && stages.iter().all(is_local),
@@ -287,7 +286,7 @@ mod tests {
                 use_tls: true,
             };
             assert_eq!(address(&given), text);
-            let mut service = crate::grpc::conveyor::tests::service("s", text);
+            let mut service = crate::conveyor::tests::service("s", text);
             let labels = labels(
                 &ServiceIdentity::default(),
                 &given,

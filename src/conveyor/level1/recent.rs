@@ -1,4 +1,4 @@
-//! Assignments that changed lately, for the answers to heartbeats.
+//! Assignments that changed lately, for the answers to heartbeats. At feature level 2 the state keeps them.
 
 use std::collections::HashMap;
 use std::sync::{Arc, Mutex};
@@ -8,7 +8,7 @@ use crate::concurrency::lock;
 use crate::node::{RaftNode, WatchError, WatchEvent, WatchFrom};
 use crate::router::StateKey;
 
-use super::watched::Watched;
+use crate::conveyor::watched::Watched;
 
 /// A heartbeat's answer can be lost, so each change is repeated for so long after its first answer.
 const REPEATED: Duration = Duration::from_secs(60);
@@ -22,7 +22,7 @@ const TIDIED: Duration = Duration::from_secs(60);
 
 /// The pipelines whose assignment to a sidecar has changed, by sidecar.
 #[derive(Debug, Default)]
-pub(super) struct RecentChanges(Mutex<HashMap<String, HashMap<String, Change>>>);
+pub(in crate::conveyor) struct RecentChanges(Mutex<HashMap<String, HashMap<String, Change>>>);
 
 #[derive(Debug)]
 struct Change {
@@ -55,7 +55,7 @@ impl RecentChanges {
     }
 
     /// The pipelines to tell a sidecar of, in order.
-    pub(super) fn of(&self, sidecar: &str, now: Instant) -> Vec<String> {
+    pub(in crate::conveyor) fn of(&self, sidecar: &str, now: Instant) -> Vec<String> {
         let mut changes = lock(&self.0);
         let Some(own) = changes.get_mut(sidecar) else {
             return Vec::new();
@@ -81,19 +81,36 @@ impl RecentChanges {
     }
 }
 
-/// Notes changed assignments until the node stops.
-pub(super) async fn note(node: RaftNode, recent: Arc<RecentChanges>) {
+/// Notes changed assignments until the node stops, or the state does that itself.
+pub(in crate::conveyor) async fn note(node: RaftNode, recent: Arc<RecentChanges>) {
     let Ok(mut watched) = Watched::new(node.clone(), vec![ASSIGNMENTS.to_owned()]) else {
         return;
     };
     // After the watch, and dropped before it: a caller's watch is never taken for this one.
     let _own = node.own_watch();
+    if node.state().await.level2.in_use {
+        return;
+    }
     note_history(&node, &recent).await;
     let mut tidied = Instant::now();
     while let Some(changes) = watched.next().await {
+        let state = match node.committed_level() {
+            0 | 1 => None,
+            _ => Some(node.state().await).filter(|state| state.level2.in_use),
+        };
         let now = Instant::now();
-        for key in changes {
-            recent.note(&key, now);
+        // Some of these changes may be from before the state began to keep them.
+        let is_kept = |key: &String| match (&state, StateKey::parse(key)) {
+            (Some(state), Some(StateKey::Assignment(sidecar, pipeline))) => {
+                state.level2.heartbeats_since(&sidecar, &pipeline).is_some()
+            }
+            _ => false,
+        };
+        for key in changes.iter().filter(|key| !is_kept(key)) {
+            recent.note(key, now);
+        }
+        if state.is_some() {
+            return;
         }
         if now.saturating_duration_since(tidied) > TIDIED {
             recent.tidy(now);

@@ -6,13 +6,15 @@ use std::sync::{Arc, Mutex};
 use tonic::{Request, Response, Status};
 
 use crate::concurrency::lock;
+use crate::conveyor::description::{described, namespace_of, service_of, workload};
+use crate::conveyor::scheduler::spread_command;
 use crate::grpc::deadline::Deadline;
 use crate::grpc::status::invalid;
-use crate::router::{CommandOutput, Id, Rejection, RouterCommand};
+use crate::router::{CommandOutput, Id, Rejection, RouterCommand, RouterState};
 
 use super::calls::{Calls, refused};
 use super::convert::{event_time, timestamp, watermark};
-use super::partitions::{is_ours, spread};
+use crate::conveyor::partitions::{is_ours, spread};
 use crate::proto::conveyor_etl::checkpoint::checkpoint_service_server::CheckpointService;
 use crate::proto::conveyor_etl::checkpoint::{
     CommitGroupOffsetRequest, CommitGroupOffsetResponse, CommitOffsetRequest, CommitOffsetResponse,
@@ -27,7 +29,7 @@ use crate::proto::conveyor_etl::checkpoint::{
 pub(super) struct Checkpoints {
     pub(super) calls: Calls,
     pub(super) assign_partitions: bool,
-    /// By group. The state limits their number, and removes none.
+    /// By group, while calls wait.
     pub(super) unowned: Mutex<HashMap<Id, Arc<Unowned>>>,
 }
 
@@ -48,6 +50,40 @@ fn to_proto(
     offsets
         .map(|(source, offsets)| (source, PartitionOffsets { offsets }))
         .collect()
+}
+
+/// The ids of a pipeline's stages and the names of their services, in its current and its running version.
+fn names_of_stages(state: &RouterState, pipeline: &str) -> BTreeSet<String> {
+    let config = state.pipelines.get(pipeline).and_then(|it| described(it));
+    let current = config.iter().flat_map(|config| &config.stages);
+    let current = current.flat_map(|stage| [&stage.id, service_of(stage)]);
+    let running = state
+        .placement(pipeline)
+        .into_iter()
+        .flat_map(|it| &it.stages);
+    let running = running.flat_map(|stage| [&*stage.stage_id, &stage.service]);
+    current.chain(running).map(str::to_owned).collect()
+}
+
+/// The services with a checkpoint whose names are not known, and whose ids are those of pods of this workload.
+fn unregistered<'a>(state: &'a RouterState, namespace: &str, name: &str) -> Vec<&'a str> {
+    let mut found = Vec::new();
+    for scope in [String::new(), format!("{namespace}/")] {
+        let prefix = Id::from(format!("{scope}{name}"));
+        let ids = state
+            .checkpoints
+            .service_checkpoints
+            .range(prefix.clone()..);
+        let ids = ids
+            .map(|(id, _)| id.as_str())
+            .take_while(|id| id.starts_with(&*prefix));
+        found.extend(ids.filter(|id| {
+            let is_named =
+                state.services.contains_key(*id) || state.level2.checkpoint_names.contains_key(*id);
+            !is_named && workload(&id[scope.len()..]) == name
+        }));
+    }
+    found
 }
 
 impl Checkpoints {
@@ -103,25 +139,40 @@ impl Checkpoints {
     /// Tries once to give a partition an owner; the local state then shows the result.
     async fn assign(&self, id: &Id, partition: u32, deadline: Deadline) -> Result<(), Status> {
         let unowned = Arc::clone(lock(&self.unowned).entry(id.clone()).or_default());
+        let assigned = self.assign_in_turn(id, partition, &unowned, deadline).await;
+        let mut all = lock(&self.unowned);
+        drop(unowned);
+        all.retain(|_, it| Arc::strong_count(it) > 1);
+        assigned
+    }
+
+    async fn assign_in_turn(
+        &self,
+        id: &Id,
+        partition: u32,
+        unowned: &Unowned,
+        deadline: Deadline,
+    ) -> Result<(), Status> {
         lock(&unowned.partitions).insert(partition);
         let _turn = unowned.turn.lock().await;
-        let group = self.calls.node.state().await.groups.get(&**id).cloned();
+        let is_level2 = self.calls.level2(deadline).await?;
+        let state = self.calls.node.state().await;
+        let group = state.groups.get(id);
         let Some(group) = group.filter(|group| !group.owners.contains_key(&partition)) else {
             return Ok(());
         };
         let wanted = std::mem::take(&mut *lock(&unowned.partitions));
-        let all = group
-            .owners
-            .keys()
-            .chain(&wanted)
-            .copied()
-            .chain([partition])
-            .collect();
-        let assign = RouterCommand::AssignPartitions {
-            group_id: id.into(),
-            assignments: spread(&group, &all),
-            generation: group.generation + 1,
+        let all = group.owners.keys().chain(&wanted).copied();
+        let all = all.chain([partition]).collect();
+        let assign = match is_level2 {
+            true => spread_command(&state, group, &all),
+            false => RouterCommand::AssignPartitions {
+                group_id: id.into(),
+                assignments: spread(group, &all, |_| false),
+                generation: group.generation + 1,
+            },
         };
+        drop(state);
         let response = self.calls.respond(assign, deadline).await?;
         self.calls.read_at(response.index, deadline).await?;
         match response.into_result() {
@@ -290,9 +341,12 @@ impl CheckpointService for Checkpoints {
         request: Request<GetPipelineCheckpointsRequest>,
     ) -> Result<Response<GetPipelineCheckpointsResponse>, Status> {
         let state = self.calls.read(&request).await?;
-        let found = state
-            .view
-            .pipeline_checkpoints(&request.get_ref().pipeline_id);
+        let id = &request.get_ref().pipeline_id;
+        let names = names_of_stages(&state.view, id);
+        let pods = names
+            .iter()
+            .flat_map(|name| unregistered(&state.view, namespace_of(id), name));
+        let found = (state.view).checkpoints_of(id, names.iter().map(String::as_str).chain(pods));
         let mut offsets = BTreeMap::<String, ByPartition>::new();
         for (key, offset) in found.offsets() {
             let own = offsets.entry((&key.source_id).into()).or_default();

@@ -1,7 +1,9 @@
 //! The planner over a state machine, with log time that the tests set.
 
+use prost::Message;
+
 use super::*;
-use crate::grpc::conveyor::tests::{Replica, pipeline};
+use crate::conveyor::tests::{Replica, pipeline};
 
 const LOST_US: Micros = 30_000_000;
 

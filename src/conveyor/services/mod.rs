@@ -1,54 +1,28 @@
-//! Conveyor's own control plane: what its sidecars, services, operator and command line call.
-//!
-//! | service | calls |
-//! |---|---|
-//! | `conveyor_etl.sidecar.SidecarCoordinator` | registration, heartbeats and assignments of sidecars |
-//! | `conveyor_etl.registry.ServiceRegistry` | stage services, consumer groups |
-//! | `conveyor_etl.checkpoint.CheckpointService` | offsets, watermarks, checkpoints |
-//! | `conveyor_etl.router.RouterAdmin` | pipelines, the state of the cluster |
-//! | `conveyor_etl.backup.BackupService` | backups; by [`serve`](crate::grpc::serve) only |
-//!
-//! Each is served under its earlier name too, which begins with `conveyor.`. Every node answers all calls and forwards
-//! commands to the leader, which also assigns pipelines to sidecars and partitions to members of groups.
-//!
-//! [`serve`](crate::grpc::serve) has them beside `conveyor.raft.v1`. On a tonic server of your own:
-//!
-//! ```no_run
-//! # async fn example(node: conveyor_raft::RaftNode) -> Result<(), tonic::transport::Error> {
-//! tonic::transport::Server::builder()
-//!     .add_routes(conveyor_raft::grpc::conveyor::Services::new(node).routes())
-//!     .serve("127.0.0.1:50051".parse().expect("an address"))
-//!     .await
-//! # }
-//! ```
+//! The gRPC services of Conveyor's programs. They translate calls into commands and reads, and decide nothing.
 
 mod backups;
 mod calls;
 mod checkpoints;
-mod convert;
+pub(super) mod convert;
 mod earlier_names;
 mod fleet;
-mod leader;
-mod partitions;
+mod heartbeats;
 mod pipelines;
-mod planner;
-mod recent;
 mod registry;
 mod sidecars;
-#[cfg(test)]
-mod tests;
-mod watched;
 
 use std::sync::Arc;
 use std::time::Duration;
 
 use tokio::sync::{Semaphore, watch};
-use tokio::task::AbortHandle;
 use tonic::service::interceptor::InterceptedService;
 use tonic::service::{Interceptor, Routes};
 
+use super::leader;
+use super::level1::recent::{self, RecentChanges};
 use crate::grpc::{BackupServiceImpl, EdgeLimits};
 use crate::node::RaftNode;
+use crate::proto::fleet_server::FleetServer;
 
 use crate::proto::conveyor_etl::backup::backup_service_server::BackupServiceServer;
 use crate::proto::conveyor_etl::checkpoint::checkpoint_service_server::CheckpointServiceServer;
@@ -56,15 +30,17 @@ use crate::proto::conveyor_etl::registry::service_registry_server::ServiceRegist
 use crate::proto::conveyor_etl::router::router_admin_server::RouterAdminServer;
 use crate::proto::conveyor_etl::sidecar::sidecar_coordinator_server::SidecarCoordinatorServer;
 use backups::Backups;
-use calls::Calls;
+use calls::{Background, Calls};
 use checkpoints::Checkpoints;
 use earlier_names::EarlierName;
+use fleet::FleetService;
+use heartbeats::Listeners;
 use pipelines::Pipelines;
-use recent::RecentChanges;
+pub use pipelines::check_stages;
 use registry::Registry;
 use sidecars::Sidecars;
 
-/// Conveyor's control plane on a node. See the [module](self).
+/// Conveyor's control plane on a node. The [module](crate::conveyor) lists its services.
 #[derive(Debug)]
 pub struct Services {
     node: RaftNode,
@@ -72,16 +48,6 @@ pub struct Services {
     max_message_bytes: usize,
     max_watches: usize,
     pod_ordinals: bool,
-}
-
-/// Tasks that end with the services.
-#[derive(Debug)]
-struct Background(Vec<AbortHandle>);
-
-impl Drop for Background {
-    fn drop(&mut self) {
-        self.0.iter().for_each(AbortHandle::abort);
-    }
 }
 
 /// Adds a server under both of its names. The generated servers share no trait for the limit.
@@ -164,6 +130,17 @@ impl Services {
         )
     }
 
+    /// Adds `Fleet` behind a check of its callers.
+    pub(super) fn add_fleet(
+        &self,
+        routes: Routes,
+        check: impl Interceptor + Clone + Send + Sync + 'static,
+    ) -> Routes {
+        let server = FleetServer::new(FleetService::new(self.node.clone(), self.planner.lost_us()));
+        let server = server.max_decoding_message_size(self.max_message_bytes);
+        routes.add_service(InterceptedService::new(server, check))
+    }
+
     /// Adds the other services behind a check of their callers. Streams end once `closing` is true.
     pub(super) fn add_to(
         self,
@@ -174,19 +151,28 @@ impl Services {
         let recent = Arc::<RecentChanges>::default();
         let planner = leader::run(self.node.clone(), self.planner);
         let noted = recent::note(self.node.clone(), Arc::clone(&recent));
-        let background = [tokio::spawn(planner), tokio::spawn(noted)];
+        let listeners = Arc::<Listeners>::default();
+        let woken = heartbeats::wake_owners(self.node.clone(), Arc::clone(&listeners));
+        let background = [
+            tokio::spawn(planner),
+            tokio::spawn(noted),
+            tokio::spawn(woken),
+        ];
         let in_use = self.node.budgets_in_use();
         let calls = Calls {
             watches: in_use.semaphore("watches of Conveyor's programs", self.max_watches),
             node: self.node,
             closing,
+            uses_level2: Arc::default(),
             _background: Arc::new(Background(background.map(|it| it.abort_handle()).into())),
         };
         let sidecars = Sidecars {
             calls: calls.clone(),
             recent,
+            delivered: Default::default(),
         };
         let registry = Registry {
+            listeners,
             calls: calls.clone(),
             assign_partitions: self.planner.assign_partitions,
         };

@@ -1,37 +1,36 @@
 //! The service `ServiceRegistry`.
 
 use std::collections::{BTreeSet, HashMap};
+use std::sync::Arc;
 
-use tokio::sync::mpsc;
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::{Request, Response, Status, Streaming};
 
-use crate::grpc::deadline::Deadline;
-use crate::grpc::status::{gone, invalid};
-use crate::node::RaftNode;
-use crate::router::limits::{DEFAULT_LEASE_MS, MAX_LEASE_MS};
-use crate::router::{
-    CommandOutput, Health, Id, Rejection, RouterCommand, RouterState, ServiceFilter, ServiceState,
-    StateKey,
-};
-
-use super::calls::{AHEAD, Calls, refused};
+use super::calls::Calls;
 use super::convert::{
-    address, duration, health, health_status, labels, milliseconds, partitions, registered,
-    type_word, weight,
+    address, duration, health_status, labels, milliseconds, partitions, registered, type_word,
+    weight,
 };
-use super::partitions::is_ours;
-use super::watched::Watched;
+use super::heartbeats::{HeartbeatStream, Listeners};
+use crate::conveyor::description::SIDECAR_LABEL;
+use crate::conveyor::partitions::{held, is_ours};
+use crate::conveyor::watched::Watched;
+use crate::grpc::deadline::Deadline;
+use crate::grpc::status::invalid;
+use crate::node::RaftNode;
 use crate::proto::conveyor_etl::common::{ServiceIdentity, ServiceType};
-use crate::proto::conveyor_etl::registry::router_command::Command;
 use crate::proto::conveyor_etl::registry::service_registry_server::ServiceRegistry;
 use crate::proto::conveyor_etl::registry::{
-    AssignPartitions, DeregisterRequest, DeregisterResponse, EndpointInfo, EventType,
-    GetServiceEndpointsRequest, GetServiceEndpointsResponse, HeartbeatRequest, HeartbeatResponse,
-    JoinGroupRequest, JoinGroupResponse, LeaveGroupRequest, LeaveGroupResponse,
-    ListServicesRequest, ListServicesResponse, RegisterRequest, RegisterResponse,
-    RegisteredService, RevokePartitions, RouterCommand as ServiceCommand, ServiceEvent,
+    DeregisterRequest, DeregisterResponse, EndpointInfo, EventType, GetServiceEndpointsRequest,
+    GetServiceEndpointsResponse, HeartbeatRequest, HeartbeatResponse, JoinGroupRequest,
+    JoinGroupResponse, LeaveGroupRequest, LeaveGroupResponse, ListServicesRequest,
+    ListServicesResponse, RegisterRequest, RegisterResponse, RegisteredService, ServiceEvent,
     WatchServicesRequest,
+};
+use crate::router::limits::{DEFAULT_LEASE_MS, MAX_LEASE_MS};
+use crate::router::{
+    CommandOutput, Health, Id, REGISTRATION_LABEL, RouterCommand, RouterState, ServiceFilter,
+    ServiceState, StateKey,
 };
 
 /// Records that a service may send before the first answer; it is told at its registration.
@@ -40,6 +39,7 @@ const CREDITS: u64 = 10_000;
 #[derive(Debug)]
 pub(super) struct Registry {
     pub(super) calls: Calls,
+    pub(super) listeners: Arc<Listeners>,
     pub(super) assign_partitions: bool,
 }
 
@@ -78,16 +78,25 @@ impl ServiceRegistry for Registry {
             .unwrap_or(0)
             .saturating_mul(3);
         let lease = lease.clamp(DEFAULT_LEASE_MS.into(), MAX_LEASE_MS.into());
+        self.calls.level2(deadline).await?;
+        // A pod's successor has the same id, and may have the same address.
+        let registration_id =
+            getrandom::u64().map_err(|error| Status::internal(error.to_string()))?;
+        let mut labels = labels(&identity, &endpoint, request.metadata.unwrap_or_default());
+        labels.insert(REGISTRATION_LABEL.to_owned(), registration_id.to_string());
+        if !request.sidecar_id.is_empty() {
+            labels.insert(SIDECAR_LABEL.to_owned(), request.sidecar_id);
+        }
         let command = RouterCommand::RegisterService {
             service_type: type_word(identity.service_type()).to_owned(),
             endpoint: address(&endpoint),
             service_name: identity.name.clone(),
-            labels: labels(&identity, &endpoint, request.metadata.unwrap_or_default()),
+            labels,
             group_id: Some(identity.group_id).filter(|id| !id.is_empty()),
             // A silent sidecar stays known for a day, and a service bound to it would keep its partitions as long.
             sidecar_id: None,
             lease_ms: lease as u32,
-            service_id: identity.service_id.clone(),
+            service_id: identity.service_id,
         };
         let output = self.calls.apply(command, deadline).await?;
         let (lease_ms, revision) = match output {
@@ -98,7 +107,7 @@ impl ServiceRegistry for Registry {
         };
         Ok(Response::new(RegisterResponse {
             success: true,
-            registration_id: identity.service_id,
+            registration_id: registration_id.to_string(),
             lease_id: revision.to_string(),
             lease_ttl: Some(duration(lease_ms)),
             initial_credits: CREDITS,
@@ -110,8 +119,24 @@ impl ServiceRegistry for Registry {
         request: Request<DeregisterRequest>,
     ) -> Result<Response<DeregisterResponse>, Status> {
         let deadline = Deadline::of(&request);
-        let command = RouterCommand::deregister_service(request.into_inner().service_id);
-        self.calls.apply(command, deadline).await?;
+        let service_id = request.get_ref().service_id.clone();
+        let registration_id = request.get_ref().registration_id.clone();
+        // Earlier releases answered a registration with the id of the service.
+        let command = if registration_id.is_empty() || registration_id == service_id {
+            Some(RouterCommand::DeregisterService { service_id })
+        } else if self.calls.level2(deadline).await? {
+            Some(RouterCommand::EndRegistration {
+                service_id,
+                registration_id,
+            })
+        } else {
+            let state = self.calls.read(&request).await?;
+            let is_current = state.view.has_registration(&service_id, &registration_id);
+            is_current.then_some(RouterCommand::DeregisterService { service_id })
+        };
+        if let Some(command) = command {
+            self.calls.apply(command, deadline).await?;
+        }
         Ok(Response::new(DeregisterResponse {
             success: true,
             pending_records: 0,
@@ -124,31 +149,8 @@ impl ServiceRegistry for Registry {
         &self,
         request: Request<Streaming<HeartbeatRequest>>,
     ) -> Result<Response<Self::HeartbeatStream>, Status> {
-        let (mut requests, calls) = (request.into_inner(), self.calls.clone());
-        let (send, receive) = mpsc::channel(AHEAD);
-        tokio::spawn(async move {
-            let mut told = Told::default();
-            loop {
-                let request = tokio::select! {
-                    () = calls.closed() => {
-                        // The caller goes on at another node.
-                        let _ = send.send(Err(gone(&calls.node))).await;
-                        return;
-                    }
-                    request = requests.message() => request,
-                };
-                // An error means that the caller is gone.
-                let Ok(Some(request)) = request else {
-                    return;
-                };
-                let answer = heartbeat(&calls, request, &mut told).await;
-                let failed = answer.is_err();
-                if send.send(answer).await.is_err() || failed {
-                    return;
-                }
-            }
-        });
-        Ok(Response::new(ReceiverStream::new(receive)))
+        let stream = HeartbeatStream::new(self.calls.clone(), Arc::clone(&self.listeners));
+        stream.start(request.into_inner()).map(Response::new)
     }
 
     async fn list_services(
@@ -218,10 +220,19 @@ impl ServiceRegistry for Registry {
     ) -> Result<Response<JoinGroupResponse>, Status> {
         let deadline = Deadline::of(&request);
         let request = request.into_inner();
-        let command = RouterCommand::JoinGroup {
-            service_id: request.service_id.clone(),
-            group_id: request.group_id.clone(),
-            stage_id: request.stage_id,
+        let (service_id, group_id) = (request.service_id.clone(), request.group_id.clone());
+        let stage_id = request.stage_id;
+        let command = match self.calls.level2(deadline).await? {
+            true => RouterCommand::EnterGroup {
+                service_id,
+                group_id,
+                stage_id,
+            },
+            false => RouterCommand::JoinGroup {
+                service_id,
+                group_id,
+                stage_id,
+            },
         };
         let joined = self.calls.apply(command, deadline).await?;
         let CommandOutput::GroupJoined {
@@ -268,7 +279,7 @@ impl ServiceRegistry for Registry {
 }
 
 /// Waits for the first assignment that knows of a join, if the leader makes one; returns the generation and the
-/// service's partitions.
+/// service's partitions. That assignment gives it those that are free, and does not wait for other members.
 async fn assigned(
     node: &RaftNode,
     service: &str,
@@ -284,102 +295,10 @@ async fn assigned(
             && group.generation >= joined
             && (group.assigned_generation >= joined || !is_ours(&state, group))
         {
-            let own = group.members.get(service)?;
-            return Some((group.generation, own.to_vec()));
+            group.members.get(service)?;
+            return Some((group.generation, held(&state, group, service)));
         }
     }
-}
-
-/// The partitions that one stream of heartbeats was told of, by service and group.
-type Told = HashMap<String, HashMap<Id, Vec<u32>>>;
-
-async fn heartbeat(
-    calls: &Calls,
-    request: HeartbeatRequest,
-    told: &mut Told,
-) -> Result<HeartbeatResponse, Status> {
-    let deadline = Deadline::default();
-    let service_id = request.service_id;
-    let renew = RouterCommand::RenewLease {
-        service_id: service_id.clone(),
-    };
-    let response = calls.respond(renew, deadline).await?;
-    let state = calls.read_at(response.index, deadline).await?;
-    let commands = changed_partitions(&state.view, &service_id, told);
-    let lease_ms = match response.into_result() {
-        Ok(CommandOutput::LeaseRenewed { lease_ms, .. }) => lease_ms,
-        Ok(_) => DEFAULT_LEASE_MS,
-        Err(Rejection::NotFound { .. }) => {
-            return Ok(HeartbeatResponse {
-                commands,
-                ..HeartbeatResponse::default()
-            });
-        }
-        Err(rejection) => return Err(refused(&rejection)),
-    };
-    let said = request.health.map(|said| health(said.status()));
-    let known = state
-        .view
-        .services
-        .get(service_id.as_str())
-        .map(|service| service.health);
-    if let Some(said) = said.filter(|said| *said != Health::Unknown && Some(*said) != known) {
-        let update = RouterCommand::UpdateServiceHealth {
-            service_id: service_id.clone(),
-            health: said.as_str().to_owned(),
-        };
-        // It may have been removed since; the next heartbeat tells.
-        let _ = calls.propose(update, deadline).await?;
-    }
-    Ok(HeartbeatResponse {
-        acknowledged: true,
-        next_heartbeat_deadline: Some(duration(lease_ms)),
-        commands,
-    })
-}
-
-/// The commands for what has changed since the last heartbeat: what the service has lost, then all that it has.
-fn changed_partitions(state: &RouterState, service: &str, told: &mut Told) -> Vec<ServiceCommand> {
-    let revoke = |group: &Id, partitions: Vec<u32>| {
-        let generation = state.groups.get(&**group).map_or(0, |it| it.generation);
-        (!partitions.is_empty()).then(|| {
-            Command::Revoke(RevokePartitions {
-                group_id: group.into(),
-                partitions,
-                generation,
-            })
-        })
-    };
-    let mut before = told.remove(service).unwrap_or_default();
-    let mut commands = Vec::new();
-    for group in state.groups_of(service) {
-        let own = group.members.get(service).map_or(&[][..], |own| own);
-        let known = before.remove(&group.group_id);
-        if known.as_deref() != Some(own) {
-            // On a new stream the service may still hold any partition.
-            let mut lost = known.unwrap_or_else(|| group.owners.keys().copied().collect());
-            lost.retain(|partition| own.binary_search(partition).is_err());
-            commands.extend(revoke(&group.group_id, lost));
-            commands.push(Command::Assign(AssignPartitions {
-                group_id: (&group.group_id).into(),
-                partitions: own.to_vec(),
-                generation: group.generation,
-            }));
-        }
-        let now = told.entry(service.to_owned()).or_default();
-        now.insert(group.group_id.clone(), own.to_vec());
-    }
-    commands.extend(
-        before
-            .into_iter()
-            .filter_map(|(left, known)| revoke(&left, known)),
-    );
-    let commands = commands.into_iter();
-    commands
-        .map(|command| ServiceCommand {
-            command: Some(command),
-        })
-        .collect()
 }
 
 /// What a watcher was told of.
@@ -483,7 +402,7 @@ fn event(event_type: EventType, service: RegisteredService) -> ServiceEvent {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::grpc::conveyor::tests::Replica;
+    use crate::conveyor::tests::Replica;
 
     #[test]
     fn watchers_are_told_once_of_members_that_leave_a_group() {

@@ -1,9 +1,11 @@
 //! What all services do with the node: propose a command, read the state.
 
 use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use tokio::sync::{Semaphore, mpsc, watch};
+use tokio::task::AbortHandle;
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::{Request, Status};
 
@@ -16,13 +18,22 @@ use crate::node::{Applied, ProposeOptions, RaftNode, ReadConsistency, ReadOption
 use crate::router::{CommandOutput, Rejection, RouterCommand, RouterResponse, RouterState};
 use crate::types::LogIndex;
 
-use super::Background;
-use super::watched::Watched;
+use crate::conveyor::watched::Watched;
 
 /// Messages of a stream that may wait for a slow caller.
 pub(super) const AHEAD: usize = 16;
 /// Time until a command that found no leader is proposed again.
 const RETRY: Duration = Duration::from_millis(100);
+
+/// Tasks that end with the services.
+#[derive(Debug)]
+pub(super) struct Background(pub(super) Vec<AbortHandle>);
+
+impl Drop for Background {
+    fn drop(&mut self) {
+        self.0.iter().for_each(AbortHandle::abort);
+    }
+}
 
 /// A node, as the services use it.
 #[derive(Clone, Debug)]
@@ -32,6 +43,8 @@ pub(super) struct Calls {
     pub(super) closing: Option<watch::Receiver<bool>>,
     /// The budget of watches.
     pub(super) watches: Arc<Semaphore>,
+    /// Whether the state is known to keep the records of feature level 2.
+    pub(super) uses_level2: Arc<AtomicBool>,
     pub(super) _background: Arc<Background>,
 }
 
@@ -71,6 +84,22 @@ impl Calls {
             }
             tokio::time::sleep(RETRY).await;
         }
+    }
+
+    /// Whether commands of feature level 2 may be proposed. If so, the state keeps the records of that level from here
+    /// on, such as which tables a sidecar has yet to hear of.
+    pub(super) async fn level2(&self, deadline: Deadline) -> Result<bool, Status> {
+        if self.uses_level2.load(Ordering::Relaxed) {
+            return Ok(true);
+        }
+        if self.node.committed_level() < 2 {
+            return Ok(false);
+        }
+        if !self.node.state().await.level2.in_use {
+            self.respond(RouterCommand::UseLevel2 {}, deadline).await?;
+        }
+        self.uses_level2.store(true, Ordering::Relaxed);
+        Ok(true)
     }
 
     /// Streams what `events` makes of the state and the keys under `prefixes` that changed. Its first call has no keys.
@@ -153,7 +182,7 @@ impl Calls {
         }
     }
 
-    async fn read_as(
+    pub(super) async fn read_as(
         &self,
         consistency: ReadConsistency,
         deadline: Deadline,
@@ -169,12 +198,15 @@ impl Calls {
 
 /// Whether the command did not enter the log, or does no harm if it is applied twice.
 fn may_repeat(command: &RouterCommand, error: &ProposeError) -> bool {
-    use RouterCommand::{RegisterService, RegisterSidecar, UpdateSidecarHeartbeat};
+    use RouterCommand::{RegisterService, RegisterSidecar, UpdateSidecarHeartbeat, UseLevel2};
     match (error, command) {
         (ProposeError::NotLeader(_) | ProposeError::Overloaded { .. }, _) => true,
         (
             ProposeError::Unknown { .. },
-            RegisterSidecar { .. } | RegisterService { .. } | UpdateSidecarHeartbeat { .. },
+            RegisterSidecar { .. }
+            | RegisterService { .. }
+            | UpdateSidecarHeartbeat { .. }
+            | UseLevel2 {},
         ) => true,
         // Renewals, and offsets and watermarks, which only rise here.
         (ProposeError::Unknown { .. }, _) => command.frequent().is_some(),

@@ -1,0 +1,116 @@
+//! Puts Conveyor's services on a client edge.
+
+#[cfg(feature = "conveyor")]
+use std::io;
+
+#[cfg(feature = "conveyor")]
+use tonic::service::Routes;
+use tonic_reflection::server::Builder as Reflection;
+
+use crate::grpc::router::RouterService;
+use crate::grpc::router_server::RouterWithCodec;
+#[cfg(feature = "conveyor")]
+use crate::grpc::serve::{Port, Prepared, require};
+use crate::grpc::{Edge, EdgeBuilder, EdgeError, EdgeListener, EdgeOptions};
+#[cfg(feature = "conveyor")]
+use crate::grpc::{EdgeAddress, Role};
+use crate::node::RaftNode;
+use crate::router::RouterStateMachine;
+
+/// Serves the client edge of `node` on `listener`, until the returned edge is shut down or dropped.
+///
+/// Runs on the caller's tokio runtime. The endpoint for clients, with its names and port mappings, is set with
+/// [`Cluster::client_endpoint`](crate::Cluster::client_endpoint). [`EdgeBuilder`] has more settings, and serves
+/// other state machines.
+///
+/// # Errors
+/// See [`EdgeError`]; the listener is then closed.
+pub async fn serve(
+    node: RaftNode,
+    options: EdgeOptions,
+    listener: impl Into<EdgeListener>,
+) -> Result<Edge, EdgeError> {
+    EdgeBuilder::new(options).serve(node, listener)
+}
+
+impl EdgeBuilder {
+    /// Serves a node of the router, as [`serve`] does. Needs a tokio runtime.
+    ///
+    /// # Errors
+    /// See [`EdgeError`]; the listeners are then closed.
+    pub fn serve(
+        self,
+        node: RaftNode,
+        listener: impl Into<EdgeListener>,
+    ) -> Result<Edge, EdgeError> {
+        self.serve_router(node, listener.into())
+    }
+
+    /// Not generic, so that the services are compiled once.
+    fn serve_router(mut self, node: RaftNode, listener: EdgeListener) -> Result<Edge, EdgeError> {
+        let reflection = Reflection::configure();
+        #[cfg(feature = "conveyor")]
+        let reflection = reflection
+            .register_encoded_file_descriptor_set(crate::proto::conveyor_etl::FILE_DESCRIPTOR_SET)
+            .register_encoded_file_descriptor_set(crate::proto::FLEET_DESCRIPTOR_SET);
+        let empty = || Ok(RouterStateMachine::new());
+        let mut prepared = self.prepare(&node, listener, reflection, empty)?;
+        let (labels, limits) = (node.labels(), self.options.limits);
+        #[cfg(feature = "conveyor")]
+        self.add_conveyor(&node, &mut prepared)?;
+        let router = RouterService::new(
+            node,
+            prepared.roles,
+            limits,
+            prepared.edge.closing.subscribe(),
+        );
+        let router = RouterWithCodec::new(router, limits.max_message_bytes);
+        let routes = prepared.routes.add_service(router);
+        for port in prepared.ports {
+            prepared.edge.listen(labels, limits, port, routes.clone());
+        }
+        Ok(prepared.edge)
+    }
+
+    /// Adds what Conveyor's own programs call.
+    #[cfg(feature = "conveyor")]
+    fn add_conveyor(
+        self,
+        node: &RaftNode,
+        to: &mut Prepared<RouterStateMachine>,
+    ) -> Result<(), EdgeError> {
+        let limits = self.options.limits;
+        let services = super::Services::new(node.clone())
+            .max_message_bytes(limits.max_message_bytes)
+            .max_watches(limits.max_watches)
+            .pod_ordinals(self.operator_pods);
+        let operator = require(&to.roles, Role::Operator);
+        if let Some(listener) = self.plaintext_backups {
+            let Some(backup) = to.backup.clone() else {
+                let why = "backups without TLS need a directory for backups";
+                return Err(EdgeError::Listener(io::Error::other(why)));
+            };
+            let routes = services.add_backups(Routes::default(), backup, operator.clone());
+            to.edge
+                .listen(node.labels(), limits, backup_port(listener)?, routes);
+        }
+        let mut routes = std::mem::take(&mut to.routes);
+        if let Some(backup) = to.backup.clone() {
+            routes = services.add_backups(routes, backup, operator);
+        }
+        let closing = Some(to.edge.closing.subscribe());
+        let routes = services.add_fleet(routes, require(&to.roles, Role::Reader));
+        to.routes = services.add_to(routes, closing, require(&to.roles, Role::Writer));
+        Ok(())
+    }
+}
+
+#[cfg(feature = "conveyor")]
+fn backup_port(listener: EdgeListener) -> Result<Port, EdgeError> {
+    let address = listener.address().map_err(EdgeError::Listener)?;
+    if !matches!(address, EdgeAddress::Tcp(to) if to.ip().is_loopback()) {
+        return Err(EdgeError::PlainElsewhere(address));
+    }
+    tracing::info!(%address, "backups are served without TLS to every program on this machine");
+    Ok(Port::for_operators(listener))
+}

@@ -1,0 +1,203 @@
+//! Runs the [scheduler](super::scheduler) while this node leads, and proposes its commands.
+
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use crate::error::ProposeError;
+use crate::node::OwnWatch;
+use crate::node::{NodeView, Proposal, ProposeOptions, RaftNode, RaftRole};
+use crate::router::RouterStateMachine;
+use crate::router::{Outcome, RouterCommand, RouterState};
+use crate::types::Micros;
+
+use super::level1::Planner;
+use super::report::Report;
+use super::scheduler::{Scheduler, TICK};
+use super::watched::Watched;
+
+/// Time until a refused command is tried again.
+const RETRY: Duration = Duration::from_millis(100);
+
+/// What the leader does.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct Options {
+    pub(super) assign_partitions: bool,
+    /// A sidecar without a heartbeat for so long is lost.
+    pub(super) lost_after: Duration,
+}
+
+impl Options {
+    pub(super) fn lost_us(self) -> Micros {
+        self.lost_after
+            .as_micros()
+            .try_into()
+            .unwrap_or(Micros::MAX)
+    }
+}
+
+/// Assigns whenever this node leads, until it stops.
+pub(super) async fn run(node: RaftNode, options: Options) {
+    // The series exist on every node, so that an alert sees 0 where another node leads.
+    drop(Report::new(node.labels()));
+    let mut status = node.watch_status();
+    while let Ok(view) = status.wait_for(|view| view.role == RaftRole::Leader).await {
+        let is_over = |now: &NodeView| now.role != RaftRole::Leader || now.term != view.term;
+        tokio::select! {
+            _ = lead(&node, options) => {
+                // The last status of a node that stopped as the leader remains.
+                if node.status().stopping {
+                    return;
+                }
+                tokio::time::sleep(RETRY).await;
+            }
+            _ = status.wait_for(is_over) => {}
+        }
+    }
+}
+
+async fn lead(node: &RaftNode, options: Options) -> Option<()> {
+    // Everything that earlier leaders decided is applied then.
+    node.read(Default::default()).await.ok()?;
+    if node.committed_level() < 2 {
+        plan_at_level1(node, options).await?;
+    }
+    let mut input = Input::new(
+        node,
+        &["/sidecars/", "/services/", "/pipelines/", "/groups/"],
+    )?;
+    let mut scheduler = Scheduler::new(
+        &*node.state().await,
+        options.lost_us(),
+        options.assign_partitions,
+    );
+    let mut report = Report::new(node.labels());
+    loop {
+        let (state, changed) = input.next().await?;
+        match changed {
+            Some(keys) => scheduler.note(&state, &keys),
+            None => {
+                scheduler.tick(&state);
+                report.lost_sidecars(scheduler.lost());
+            }
+        }
+        let mut plan = scheduler.plan(&state);
+        plan.commands
+            .extend(input.noop(&state, scheduler.next_loss()));
+        drop(state);
+        let failed = propose(node, std::mem::take(&mut plan.commands)).await;
+        if !failed.is_empty() || !plan.pipelines.is_empty() {
+            let state = node.state().await;
+            failed
+                .into_iter()
+                .for_each(|it| scheduler.failed(&state, it));
+            report.update(&state, &plan);
+        }
+    }
+}
+
+/// Returns once feature level 2 is committed.
+async fn plan_at_level1(node: &RaftNode, options: Options) -> Option<()> {
+    let prefixes = ["/sidecars/", "/pipelines/", "/groups/"];
+    let mut input = Input::new(
+        node,
+        &prefixes[..2 + usize::from(options.assign_partitions)],
+    )?;
+    let mut planner = Planner::new(&*node.state().await, options.lost_us());
+    while node.committed_level() < 2 {
+        let (state, changed) = input.next().await?;
+        match changed {
+            Some(keys) => planner.note(&state, &keys),
+            None => planner.check_heartbeats(&state),
+        }
+        let mut commands = planner.plan(&state);
+        commands.extend(input.noop(&state, planner.next_loss()));
+        drop(state);
+        let failed = propose(node, commands).await;
+        failed.into_iter().for_each(|it| planner.failed(it));
+    }
+    Some(())
+}
+
+/// The changes and ticks that the leader acts on.
+struct Input<'a> {
+    node: &'a RaftNode,
+    /// Made after the watch, and dropped before it: a caller's watch is never taken for this one.
+    _own: OwnWatch<RouterStateMachine>,
+    watched: Watched,
+    tick: tokio::time::Interval,
+    /// The newest entry that was seen, and when.
+    seen: (u64, Instant),
+}
+
+impl<'a> Input<'a> {
+    fn new(node: &'a RaftNode, prefixes: &[&str]) -> Option<Self> {
+        let prefixes = prefixes.iter().map(|it| (*it).to_owned()).collect();
+        let watched = Watched::new(node.clone(), prefixes).ok()?;
+        let mut tick = tokio::time::interval(TICK);
+        tick.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
+        Some(Self {
+            node,
+            _own: node.own_watch(),
+            watched,
+            tick,
+            seen: (0, Instant::now()),
+        })
+    }
+
+    /// The state, with the keys that have changed, or without at a tick. `None` once the node has stopped.
+    async fn next(&mut self) -> Option<(Arc<RouterState>, Option<Vec<String>>)> {
+        let changed = tokio::select! {
+            changed = self.watched.next() => Some(changed?),
+            _ = self.tick.tick() => None,
+        };
+        let state = self.node.state().await;
+        if self.seen.0 != state.index() {
+            self.seen = (state.index(), Instant::now());
+        }
+        Some((state, changed))
+    }
+
+    /// Log time stands still without entries: one more tells whether the next sidecar is lost.
+    fn noop(&self, state: &RouterState, next_loss: Option<Micros>) -> Option<RouterCommand> {
+        let idle =
+            state.active_us()..state.active_us() + self.seen.1.elapsed().as_micros() as Micros;
+        next_loss
+            .filter(|at| idle.contains(at))
+            .map(|_| RouterCommand::Noop)
+    }
+}
+
+/// Proposes commands in order, and waits for all. Returns those that are worth another attempt.
+async fn propose(node: &RaftNode, commands: Vec<RouterCommand>) -> Vec<RouterCommand> {
+    let (mut waiting, mut failed) = (Vec::new(), Vec::new());
+    for command in commands {
+        waiting.push((submit(node, &command).await, command));
+    }
+    for (submitted, command) in waiting {
+        let why = match async { submitted?.await }.await.map(|it| it.outcome) {
+            // The planner of level 1 hears of what made its commands obsolete.
+            Ok(Outcome::Rejected(rejection)) if command.feature_level() > 1 => {
+                rejection.to_string()
+            }
+            Ok(_) => continue,
+            Err(ProposeError::Invalid(error)) => {
+                tracing::warn!(%error, command = command.name(), "an assignment is invalid");
+                continue;
+            }
+            Err(error) => error.to_string(),
+        };
+        tracing::debug!(why, ?command, "not assigned");
+        failed.push(command);
+    }
+    failed
+}
+
+/// Submits a command, and waits while the queue is full.
+async fn submit(node: &RaftNode, command: &RouterCommand) -> Result<Proposal, ProposeError> {
+    loop {
+        match node.submit(command.clone(), ProposeOptions::default()) {
+            Err(ProposeError::Overloaded { .. }) => tokio::time::sleep(RETRY).await,
+            submitted => return submitted,
+        }
+    }
+}

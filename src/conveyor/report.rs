@@ -1,0 +1,136 @@
+//! Log and metrics of the leader's placements.
+
+use std::collections::{HashMap, HashSet};
+
+use metrics::{Counter, Gauge, counter, describe_counter, describe_gauge, gauge};
+
+use super::scheduler::{Plan, running_version};
+use crate::labels::NodeLabels;
+use crate::router::{Id, RouterState, Wait};
+
+const UNPLACED: &str = "conveyor_raft_pipelines_unplaced";
+const OUTDATED: &str = "conveyor_raft_pipelines_outdated";
+const WAITING: &str = "conveyor_raft_stage_waiting";
+const LOST: &str = "conveyor_raft_sidecars_lost";
+const MOVES: &str = "conveyor_raft_stage_moves_total";
+/// Clients choose the labels of a waiting stage, and a series cannot be removed, so a leader makes no more than these.
+const WAITING_SERIES: usize = 1000;
+
+/// What was last reported. Its gauges return to 0 when it is dropped.
+pub(super) struct Report {
+    node: NodeLabels,
+    /// The enabled pipelines that do not run their current version.
+    behind: HashMap<Id, Behind>,
+    series: HashSet<[Id; 3]>,
+    unplaced: Gauge,
+    outdated: Gauge,
+    lost: Gauge,
+    /// From lost and from live sidecars.
+    moves: [Counter; 2],
+}
+
+#[derive(PartialEq)]
+struct Behind {
+    running_version: u64,
+    waits: Vec<Wait>,
+}
+
+impl Report {
+    pub(super) fn new(node: NodeLabels) -> Self {
+        describe_gauge!(UNPLACED, "enabled pipelines that take no records");
+        describe_gauge!(OUTDATED, "pipelines that run an earlier version");
+        describe_gauge!(WAITING, "1 while a stage waits for a sidecar");
+        describe_gauge!(LOST, "registered sidecars whose heartbeats have ended");
+        describe_counter!(MOVES, "times that stages moved to another sidecar");
+        let [unplaced, outdated, lost] =
+            [UNPLACED, OUTDATED, LOST].map(|it| gauge!(it, &node.with(&[])));
+        Self {
+            node,
+            behind: HashMap::new(),
+            series: HashSet::new(),
+            unplaced,
+            outdated,
+            lost,
+            moves: ["lost", "planned"].map(|it| counter!(MOVES, &node.with(&[("reason", it)]))),
+        }
+    }
+
+    pub(super) fn lost_sidecars(&self, count: usize) {
+        self.lost.set(count as f64);
+    }
+
+    /// Reports the pipelines of a plan that was applied.
+    pub(super) fn update(&mut self, state: &RouterState, plan: &Plan) {
+        self.moves[0].increment(plan.lost_moves);
+        self.moves[1].increment(plan.planned_moves);
+        for id in &plan.pipelines {
+            let enabled = state.pipelines.get(id).filter(|it| it.enabled);
+            let behind = enabled.and_then(|pipeline| {
+                let running_version = running_version(state, pipeline);
+                let waits = state.placement(id).map(|it| it.waits.clone());
+                (running_version != pipeline.version).then(|| Behind {
+                    running_version,
+                    waits: waits.unwrap_or_default(),
+                })
+            });
+            if self.behind.get(id) == behind.as_ref() {
+                continue;
+            }
+            if let Some(before) = self.behind.remove(id) {
+                self.count(id, &before, -1.0);
+            }
+            let node = self.node.node;
+            match (behind, enabled) {
+                (Some(behind), _) => {
+                    let running_version = behind.running_version;
+                    for Wait {
+                        stage_id,
+                        service,
+                        reason,
+                    } in &behind.waits
+                    {
+                        tracing::warn!(node, pipeline = ?id, stage = ?stage_id, ?service, running_version, "a stage waits for {reason}");
+                    }
+                    self.count(id, &behind, 1.0);
+                    self.behind.insert(id.clone(), behind);
+                }
+                (None, Some(pipeline)) => {
+                    tracing::info!(node, pipeline = ?id, version = pipeline.version, "the pipeline is placed");
+                }
+                (None, None) => {}
+            }
+        }
+    }
+
+    /// Adds a pipeline to the gauges, or takes it out of them.
+    fn count(&mut self, pipeline: &Id, behind: &Behind, change: f64) {
+        match behind.running_version {
+            0 => self.unplaced.increment(change),
+            _ => self.outdated.increment(change),
+        }
+        for Wait {
+            stage_id, service, ..
+        } in &behind.waits
+        {
+            let series = [pipeline, stage_id, service].map(Id::clone);
+            if self.series.len() < WAITING_SERIES || self.series.contains(&series) {
+                let labels = [
+                    ("pipeline", &**pipeline),
+                    ("stage", stage_id),
+                    ("service", service),
+                ];
+                gauge!(WAITING, &self.node.with(&labels)).set(change.max(0.0));
+                self.series.insert(series);
+            }
+        }
+    }
+}
+
+impl Drop for Report {
+    fn drop(&mut self) {
+        for (id, behind) in std::mem::take(&mut self.behind) {
+            self.count(&id, &behind, -1.0);
+        }
+        self.lost.set(0.0);
+    }
+}

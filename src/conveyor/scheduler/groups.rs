@@ -1,0 +1,149 @@
+//! Spreads the partitions of consumer groups, and deletes the groups that hold nothing.
+
+use std::collections::{BTreeMap, BTreeSet, HashMap};
+
+use crate::conveyor::description::service_of;
+use crate::conveyor::partitions::{is_ours, spread};
+use crate::proto::conveyor_etl::router::PipelineConfig;
+use crate::router::limits::{MAX_EXPIRED, MAX_GROUPS, MAX_PARTITIONS};
+use crate::router::{GroupState, Id, RouterCommand, RouterState};
+
+/// A group without members and offsets stays for so many ticks, 30 s, unless groups are about to run out.
+const KEPT_TICKS: u64 = 120;
+
+#[derive(Debug, Default)]
+pub(super) struct Groups {
+    /// Whether partitions are assigned here.
+    assigns: bool,
+    /// The partitions that pipelines ask for, by the id of a stage and by the name of its service: a group may go by
+    /// either.
+    asked: HashMap<Id, HashMap<Id, u32>>,
+    /// The keys of `asked` that each pipeline has.
+    names: HashMap<Id, Vec<Id>>,
+    /// Pairs of stage and group.
+    by_stage: BTreeSet<(Id, Id)>,
+    stages: HashMap<Id, Id>,
+    /// The tick since which a group is unused.
+    unused: BTreeMap<Id, u64>,
+    /// The groups to consider anew.
+    dirty: BTreeSet<Id>,
+    due: Vec<String>,
+}
+
+impl Groups {
+    pub(super) fn new(assigns: bool) -> Self {
+        Self {
+            assigns,
+            ..Self::default()
+        }
+    }
+
+    pub(super) fn note_group(&mut self, state: &RouterState, id: Id, tick: u64) {
+        if let Some(stage) = self.stages.remove(&id) {
+            self.by_stage.remove(&(stage, id.clone()));
+        }
+        let group = state.groups.get(&id);
+        if group.is_some_and(|group| state.is_unused(group)) {
+            self.unused.insert(id, tick);
+            return;
+        }
+        self.unused.remove(&id);
+        if let Some(group) = group {
+            self.stages.insert(id.clone(), group.stage_id.clone());
+            self.by_stage.insert((group.stage_id.clone(), id.clone()));
+            self.dirty.insert(id);
+        }
+    }
+
+    /// `config`: that of the pipeline, if it is enabled.
+    pub(super) fn note_pipeline(&mut self, id: &Id, config: Option<&PipelineConfig>) {
+        for name in self.names.remove(id).unwrap_or_default() {
+            if let Some(asked) = self.asked.get_mut(&name)
+                && asked.remove(id).is_some()
+                && asked.is_empty()
+            {
+                self.asked.remove(&name);
+            }
+        }
+        for stage in config.iter().flat_map(|config| &config.stages) {
+            for name in [&stage.id, service_of(stage)].map(Id::from) {
+                let asked = self.asked.entry(name.clone()).or_default();
+                // Several stages of a pipeline may go by one name.
+                let asked = asked.entry(id.clone()).or_default();
+                *asked = stage.parallelism.max(*asked);
+                let groups = self.by_stage.range((name.clone(), Id::from(""))..);
+                let groups = groups.take_while(|(stage, _)| *stage == name);
+                self.dirty.extend(groups.map(|(_, group)| group.clone()));
+                self.names.entry(id.clone()).or_default().push(name);
+            }
+        }
+    }
+
+    /// Finds what is due without a change of a group: renewals of leases are not watched.
+    pub(super) fn tick(&mut self, state: &RouterState, tick: u64) {
+        let revoking = state.level2.revocations.keys();
+        let revoking = revoking.filter_map(|id| state.groups.get(id));
+        let released = revoking.filter(|group| has_released(state, group));
+        self.dirty
+            .extend(released.map(|group| group.group_id.clone()));
+        let is_crowded = state.groups.len() > MAX_GROUPS / 2;
+        let due = self.unused.iter();
+        let due = due.filter(|(_, since)| is_crowded || tick >= **since + KEPT_TICKS);
+        self.due = due.map(|(id, _)| id.into()).collect();
+    }
+
+    pub(super) fn failed(&mut self, id: Id) {
+        self.dirty.insert(id);
+    }
+
+    pub(super) fn plan(&mut self, state: &RouterState, commands: &mut Vec<RouterCommand>) {
+        for id in std::mem::take(&mut self.dirty) {
+            let group = state.groups.get(&id);
+            let group = group.filter(|group| self.assigns && is_ours(state, group));
+            commands.extend(group.and_then(|group| self.assign(state, group)));
+        }
+        for groups in std::mem::take(&mut self.due).chunks(MAX_EXPIRED) {
+            // One that has got offsets meanwhile changes no record of a group, and would be named for ever.
+            groups
+                .iter()
+                .for_each(|id| _ = self.unused.remove(id.as_str()));
+            let groups = groups.to_vec();
+            commands.push(RouterCommand::DeleteUnusedGroups { groups });
+        }
+    }
+
+    /// The command that spreads the partitions of a group, if there is anything to move.
+    fn assign(&self, state: &RouterState, group: &GroupState) -> Option<RouterCommand> {
+        let asked = self.asked.get(&group.stage_id);
+        let asked = asked.and_then(|asked| asked.values().max()).copied();
+        let asked = asked.unwrap_or(1).clamp(1, MAX_PARTITIONS as u32);
+        let known = state.group_offsets(&group.group_id, None);
+        let known = known.map(|(_, partition, _)| partition);
+        let partitions = (0..asked).chain(known).chain(group.owners.keys().copied());
+        let partitions: BTreeSet<u32> = partitions.collect();
+        let is_spread = group.assigned_generation == group.generation
+            && group.owners.len() == partitions.len()
+            && !has_released(state, group);
+        (!is_spread).then(|| spread_command(state, group, &partitions))
+    }
+}
+
+fn has_released(state: &RouterState, group: &GroupState) -> bool {
+    let revoked = state.level2.revocations.get(&group.group_id);
+    revoked.is_some_and(|all| all.keys().any(|it| state.is_released(group, *it)))
+}
+
+/// The command that spreads these partitions over the members of a group.
+pub(crate) fn spread_command(
+    state: &RouterState,
+    group: &GroupState,
+    partitions: &BTreeSet<u32>,
+) -> RouterCommand {
+    let revoked = state.level2.revocations.get(&group.group_id);
+    let is_revoked = |partition| revoked.is_some_and(|all| all.contains_key(&partition));
+    RouterCommand::SpreadPartitions {
+        group_id: (&group.group_id).into(),
+        assignments: spread(group, partitions, is_revoked),
+        generation: group.generation + 1,
+    }
+}

@@ -1,0 +1,111 @@
+//! Which sidecars have been heard from lately, without a look at each heartbeat.
+
+use std::collections::{BTreeMap, BTreeSet, HashSet};
+
+use crate::router::{Id, RouterState, SidecarState};
+use crate::types::Micros;
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Heard {
+    Lately,
+    /// It has missed a heartbeat. It keeps its work, and gets more only if no other sidecar can take it.
+    Overdue,
+    Lost,
+}
+
+impl Heard {
+    /// `lost_us`: a sidecar that is silent for longer is lost.
+    pub(crate) fn of(state: &RouterState, sidecar: &SidecarState, lost_us: Micros) -> Self {
+        match state.active_us().saturating_sub(sidecar.lease.renewed_us) {
+            silent_us if silent_us > lost_us => Self::Lost,
+            silent_us if silent_us > overdue_us(lost_us) => Self::Overdue,
+            _ => Self::Lately,
+        }
+    }
+}
+
+/// A sidecar is lost after three heartbeats, so this is one heartbeat and a fifth.
+fn overdue_us(lost_us: Micros) -> Micros {
+    lost_us / 5 * 2
+}
+
+#[derive(Debug, Default)]
+pub(super) struct Heartbeats {
+    lost_us: Micros,
+    /// The sidecars that were heard from lately, by a time at or before their last heartbeat.
+    queue: BTreeSet<(Micros, Id)>,
+    queued: HashSet<Id>,
+    /// The others.
+    silent: BTreeMap<Id, Heard>,
+    /// The earliest last heartbeat of an overdue sidecar, or an earlier time.
+    longest_overdue: Option<Micros>,
+}
+
+impl Heartbeats {
+    pub(super) fn new(lost_us: Micros) -> Self {
+        Self {
+            lost_us,
+            ..Self::default()
+        }
+    }
+
+    /// Takes in a sidecar as it is now. One that is gone counts as lost, and is forgotten.
+    pub(super) fn note(&mut self, state: &RouterState, id: &Id) -> Heard {
+        self.silent.remove(id);
+        let Some(sidecar) = state.sidecars.get(id) else {
+            return Heard::Lost;
+        };
+        let (heard, at_us) = (
+            Heard::of(state, sidecar, self.lost_us),
+            sidecar.lease.renewed_us,
+        );
+        if heard != Heard::Lately {
+            self.silent.insert(id.clone(), heard);
+        } else if self.queued.insert(id.clone()) {
+            self.queue.insert((at_us, id.clone()));
+        }
+        if heard == Heard::Overdue {
+            self.longest_overdue = Some(at_us.min(self.longest_overdue.unwrap_or(at_us)));
+        }
+        heard
+    }
+
+    /// The sidecars that have fallen silent or come back since they were noted.
+    pub(super) fn changed(&mut self, state: &RouterState) -> Vec<Id> {
+        let mut changed = Vec::new();
+        self.longest_overdue = None;
+        for (id, before) in &self.silent {
+            let Some(sidecar) = state.sidecars.get(id) else {
+                continue;
+            };
+            let at_us = sidecar.lease.renewed_us;
+            if Heard::of(state, sidecar, self.lost_us) != *before {
+                changed.push(id.clone());
+            } else if *before == Heard::Overdue {
+                self.longest_overdue = Some(at_us.min(self.longest_overdue.unwrap_or(at_us)));
+            }
+        }
+        let due_us = state.active_us().saturating_sub(overdue_us(self.lost_us));
+        while self.queue.first().is_some_and(|(at_us, _)| *at_us < due_us)
+            && let Some((_, id)) = self.queue.pop_first()
+        {
+            self.queued.remove(&id);
+            if self.note(state, &id) != Heard::Lately {
+                changed.push(id);
+            }
+        }
+        changed
+    }
+
+    /// The active time before which no sidecar is lost.
+    pub(super) fn next_loss(&self) -> Option<Micros> {
+        let first = self.queue.first().map(|(at_us, _)| *at_us);
+        let first = first.into_iter().chain(self.longest_overdue).min()?;
+        Some(first.saturating_add(self.lost_us))
+    }
+
+    pub(super) fn lost(&self) -> usize {
+        let silent = self.silent.values();
+        silent.filter(|heard| **heard == Heard::Lost).count()
+    }
+}

@@ -1,0 +1,108 @@
+//! The tables of one pipeline that sidecars have, or may still have.
+
+use std::borrow::Cow;
+
+use super::fleet::Fleet;
+use crate::router::{
+    CONFIRMED, Id, PipelineState, Placement, RouterState, Runner, RunnerState, StageTarget,
+};
+use crate::types::LogIndex;
+
+pub(super) struct Known<'a> {
+    pub(super) state: &'a RouterState,
+    pub(super) pipeline: &'a Id,
+    pub(super) placement: Cow<'a, Placement>,
+    /// 0 if the state has no placement.
+    pub(super) revision: LogIndex,
+}
+
+impl<'a> Known<'a> {
+    pub(super) fn new(state: &'a RouterState, pipeline: &'a Id) -> Self {
+        let (placement, revision) = match state.level2.placements.get(pipeline) {
+            Some(placed) => (Cow::Borrowed(&placed.placement), placed.revision),
+            None => (Cow::Owned(adopted(state, pipeline)), 0),
+        };
+        Self {
+            state,
+            pipeline,
+            placement,
+            revision,
+        }
+    }
+
+    /// Whether a sidecar has had the last change of its table.
+    pub(super) fn has_confirmed(&self, sidecar: &str) -> bool {
+        let heartbeats = self.state.level2.heartbeats_since(sidecar, self.pipeline);
+        heartbeats.is_none_or(|count| count >= CONFIRMED)
+    }
+
+    /// Whether every sidecar that is not lost has the table that the placement gives it.
+    pub(super) fn is_settled(&self, fleet: &Fleet) -> bool {
+        let mut unconfirmed = self.state.level2.indexes.unconfirmed.of(self.pipeline);
+        self.revision > 0 && unconfirmed.all(|id| fleet.member(id).is_none())
+    }
+
+    pub(super) fn has_table(&self, sidecar: &str) -> bool {
+        let sidecar = self.state.sidecars.get(sidecar);
+        sidecar.is_some_and(|it| it.assignments.contains_key(self.pipeline))
+    }
+
+    /// Whether a sidecar must first give up its earlier role. While some sidecars had heard of its new one and others
+    /// had not, a batch could skip a stage, pass one twice, or circle.
+    pub(super) fn conflicts(&self, sidecar: &str, entry: bool, stages: &[Id]) -> bool {
+        match self.placement.runner(sidecar) {
+            Some(runner) => runner.entry != entry || (!entry && runner.stages != stages),
+            None => !entry && (self.has_table(sidecar) || !self.has_confirmed(sidecar)),
+        }
+    }
+}
+
+/// The assignments of a pipeline without a placement, as runners that are to lose them. They stem from feature level 1
+/// or from another program, so routes may lead to any of these sidecars, unless none has a route.
+fn adopted(state: &RouterState, pipeline: &Id) -> Placement {
+    let holders = || {
+        state
+            .sidecars_of(pipeline)
+            .filter_map(|id| state.sidecars.get(id))
+    };
+    let tables = holders().filter_map(|it| it.assignments.get(pipeline));
+    let mut routes = tables.flat_map(|table| &table.stages);
+    let entry = routes.all(|it| matches!(it.target, StageTarget::Local { .. }));
+    let runners = holders().map(|sidecar| Runner {
+        sidecar_id: sidecar.sidecar_id.clone(),
+        endpoint: sidecar.endpoint.clone(),
+        entry,
+        state: RunnerState::Revoked,
+        stages: Vec::new(),
+        local_endpoints: Vec::new(),
+    });
+    Placement {
+        runners: runners.collect(),
+        ..Placement::default()
+    }
+}
+
+/// Whether a placement has an entry, and a sidecar for every stage behind it.
+pub(super) fn takes_records(state: &RouterState, placement: &Placement) -> bool {
+    let routed = || placement.runners.iter().filter(|it| it.state.is_routed());
+    let sources = || placement.sources.iter();
+    let has_members = sources().any(|it| state.level2.pools.contains_key(&it.pool_id));
+    let is_run = |stage: &Id| {
+        let mut parts = sources()
+            .map(|it| &it.stages)
+            .chain(routed().map(|it| &it.stages));
+        parts.any(|stages| stages.contains(stage))
+    };
+    (has_members || routed().any(|it| it.entry))
+        && placement.stages.iter().all(|it| is_run(&it.stage_id))
+}
+
+/// The version of a pipeline that takes records; 0 if none does.
+pub(crate) fn running_version(state: &RouterState, pipeline: &PipelineState) -> u64 {
+    let id = &pipeline.pipeline_id;
+    match state.placement(id) {
+        Some(placement) if takes_records(state, placement) => placement.version,
+        None if state.sidecars_of(id).next().is_some() => pipeline.version,
+        _ => 0,
+    }
+}

@@ -1,0 +1,361 @@
+//! Chooses the sidecars that should run a pipeline. [`transition`](super::transition) gets there safely.
+//!
+//! The stages are cut into parts. The entries run one part themselves, and each other part has its own targets. No
+//! sidecar runs two parts, since it runs its whole table for each batch.
+
+use std::collections::BTreeSet;
+
+use super::fleet::{Fleet, Match, Rank, Standing};
+use super::known::Known;
+use super::matching::{Need, looked_for};
+use crate::conveyor::description::namespace_of;
+use crate::router::{Id, PlacedSource, PlacedStage, Placement, Runner, RunnerState, Wait};
+
+/// Stages that the same sidecars run, by their positions in the pipeline.
+#[derive(Debug)]
+struct Part {
+    entry: bool,
+    stages: Vec<usize>,
+    sidecars: Vec<Id>,
+}
+
+pub(super) struct Layout<'a> {
+    fleet: &'a Fleet,
+    known: &'a Known<'a>,
+    stages: &'a [PlacedStage],
+    needs: Vec<Need>,
+    /// The sidecars of each stage.
+    matches: Vec<Match>,
+    /// The stages that the replicas of each source run, the source first.
+    sources: Vec<Vec<usize>>,
+    parts: Vec<Part>,
+    used: BTreeSet<Id>,
+    /// Whether a part has fewer sidecars than the replicas of the sources could use.
+    pub(super) is_short: bool,
+}
+
+pub(super) fn wait(stage: &PlacedStage, reason: String) -> Wait {
+    Wait {
+        stage_id: stage.stage_id.clone(),
+        service: stage.service.clone(),
+        reason: reason.into(),
+    }
+}
+
+impl<'a> Layout<'a> {
+    /// Chooses sidecars for all stages, or says which have none.
+    pub(super) fn choose(
+        fleet: &'a Fleet,
+        known: &'a Known<'a>,
+        stages: &'a [PlacedStage],
+    ) -> Result<Self, Vec<Wait>> {
+        let namespace = namespace_of(known.pipeline);
+        let needs: Vec<_> = stages.iter().map(|it| Need::new(it, namespace)).collect();
+        let (mut matches, mut waits) = (Vec::new(), Vec::new());
+        for (stage, need) in stages.iter().zip(&needs) {
+            match fleet.find(need) {
+                Some(found) => matches.push(found),
+                None => waits.push(wait(stage, looked_for(stage, namespace))),
+            }
+        }
+        if stages.is_empty() || !waits.is_empty() {
+            return Err(waits);
+        }
+        let sources = (0..stages.len()).filter(|nth| stages[*nth].is_source());
+        let mut layout = Self {
+            fleet,
+            known,
+            stages,
+            needs,
+            matches,
+            sources: sources.map(|nth| vec![nth]).collect(),
+            parts: Vec::new(),
+            used: BTreeSet::new(),
+            is_short: false,
+        };
+        layout.cut().map_err(|stage| {
+            let reason =
+                "a sidecar of its own: those that offer it run stages which get other records";
+            vec![wait(&stages[stage], reason.to_owned())]
+        })?;
+        layout.add_replicas();
+        Ok(layout)
+    }
+
+    /// Cuts the stages into parts, with one sidecar each. The error is a stage that fits into none.
+    fn cut(&mut self) -> Result<(), usize> {
+        let mut left: BTreeSet<usize> = (0..self.stages.len()).collect();
+        left.retain(|nth| !self.stages[*nth].is_source());
+        // The parts so far come first, since a sidecar can take other stages only after a pause.
+        let mut earlier: Vec<&Runner> = self.known.placement.runners.iter().collect();
+        earlier.sort_by_key(|runner| runner.state);
+        if self.sources.is_empty() {
+            let entry = earlier.iter().find(|runner| runner.entry);
+            let stages = entry.and_then(|it| self.positions(it, &left));
+            let stages = stages.filter(|stages| stages[0] == 0);
+            if !stages.is_some_and(|stages| self.add_part(true, stages, &mut left)) {
+                self.add_part(true, vec![0], &mut left)
+                    .then_some(())
+                    .ok_or(0_usize)?;
+            }
+        }
+        for runner in earlier.iter().filter(|runner| !runner.entry) {
+            if let Some(stages) = self.positions(runner, &left) {
+                self.add_part(false, stages, &mut left);
+            }
+        }
+        let kept = self.parts.len();
+        for stage in left.clone() {
+            let is_placed = self.run_at_entries(stage, true)
+                || self.extend_part(stage, kept)
+                || self.add_part(false, vec![stage], &mut left)
+                || self.extend_part(stage, 0)
+                || self.run_at_entries(stage, false);
+            is_placed.then_some(()).ok_or(stage)?;
+        }
+        Ok(())
+    }
+
+    /// The stages of a runner, if they are all `left` and get the same records.
+    fn positions(&self, runner: &Runner, left: &BTreeSet<usize>) -> Option<Vec<usize>> {
+        let position = |id: &Id| {
+            left.iter()
+                .copied()
+                .find(|it| self.stages[*it].stage_id == *id)
+        };
+        let mut stages: Vec<usize> = runner.stages.iter().map(position).collect::<Option<_>>()?;
+        stages.sort_unstable();
+        let first = *stages.first()?;
+        let is_alike = |it: &usize| self.stages[*it].fed_by == self.stages[first].fed_by;
+        stages.iter().all(is_alike).then_some(stages)
+    }
+
+    fn add_part(&mut self, entry: bool, stages: Vec<usize>, left: &mut BTreeSet<usize>) -> bool {
+        let mut part = Part {
+            entry,
+            stages,
+            sidecars: Vec::new(),
+        };
+        let Some(sidecar) = self
+            .holders(&part)
+            .into_iter()
+            .next()
+            .or_else(|| self.pick(&part))
+        else {
+            return false;
+        };
+        left.retain(|stage| !part.stages.contains(stage));
+        self.used.insert(sidecar.id.clone());
+        part.sidecars.push(sidecar.id);
+        self.parts.push(part);
+        true
+    }
+
+    /// Adds a stage to one of the parts from `first` on whose sidecar can run it.
+    fn extend_part(&mut self, stage: usize, first: usize) -> bool {
+        let found = self.parts[first..].iter().position(|part| {
+            self.can_run(&part.sidecars[0], stage)
+                && self.stages[part.stages[0]].fed_by == self.stages[stage].fed_by
+        });
+        found
+            .inspect(|nth| self.add_stage(first + nth, stage))
+            .is_some()
+    }
+
+    fn add_stage(&mut self, part: usize, stage: usize) {
+        self.parts[part].stages.push(stage);
+        self.parts[part].stages.sort_unstable();
+    }
+
+    /// Has the entries run a stage themselves, if all replicas can, or else if some can and the others are left out.
+    fn run_at_entries(&mut self, stage: usize, by_all: bool) -> bool {
+        if self.sources.is_empty() {
+            let can = self.can_run(&self.parts[0].sidecars[0], stage);
+            return can.then(|| self.add_stage(0, stage)).is_some();
+        }
+        let fed_by = &self.stages[stage].fed_by;
+        let feeds =
+            |own: &[usize]| fed_by.is_empty() || fed_by.contains(&self.stages[own[0]].stage_id);
+        let can = self.sources.iter().filter(|own| feeds(own)).all(|own| {
+            let mut replicas = self.replicas(own);
+            match by_all {
+                true => replicas.all(|id| self.can_run(id, stage)),
+                false => replicas.any(|id| self.can_run(id, stage)),
+            }
+        });
+        if can {
+            let sources = self.sources.iter_mut();
+            sources
+                .filter(|own| feeds(own))
+                .for_each(|own| own.push(stage));
+        }
+        can
+    }
+
+    /// The replicas of a source that can run all of these stages, the first of which is the source.
+    fn replicas<'s>(&'s self, own: &'s [usize]) -> impl Iterator<Item = &'s Id> {
+        let all = self
+            .fleet
+            .candidates(&self.matches[own[0]])
+            .map(|it| &it.id);
+        all.filter(|id| own[1..].iter().all(|stage| self.can_run(id, *stage)))
+    }
+
+    /// Gives each part as many sidecars as a source has replicas, as far as there are any.
+    fn add_replicas(&mut self) {
+        for nth in 0..self.parts.len() {
+            let stages = self.parts[nth].stages.iter();
+            let most = stages
+                .map(|it| self.stages[*it].replicas)
+                .max()
+                .unwrap_or(1);
+            let counts = self
+                .sources
+                .iter()
+                .map(|own| self.replicas(own).take(most as usize).count());
+            let wanted = counts.max().unwrap_or(1);
+            let mut holders = self.holders(&self.parts[nth]).into_iter();
+            while self.parts[nth].sidecars.len() < wanted {
+                let Some(next) = holders
+                    .next()
+                    .or_else(|| self.idlest(&self.parts[nth], usize::MAX))
+                else {
+                    self.is_short = true;
+                    break;
+                };
+                self.used.insert(next.id.clone());
+                self.parts[nth].sidecars.push(next.id);
+            }
+        }
+    }
+
+    /// Moves a sidecar's part to one that has at least two pipelines less, if there is one.
+    pub(super) fn relieve(&mut self, from: &Rank) -> bool {
+        let Some(nth) = self
+            .parts
+            .iter()
+            .position(|it| it.sidecars.contains(&from.id))
+        else {
+            return false;
+        };
+        let Some(to) = self.idlest(&self.parts[nth], from.load - 2) else {
+            return false;
+        };
+        self.parts[nth].sidecars.retain(|id| *id != from.id);
+        self.parts[nth].sidecars.push(to.id);
+        true
+    }
+
+    fn can_run(&self, sidecar: &str, stage: usize) -> bool {
+        self.fleet.endpoint(sidecar, &self.matches[stage]).is_some()
+    }
+
+    /// Whether a source may push records into this sidecar, which rules it out as a target.
+    pub(super) fn is_source(&self, sidecar: &str) -> bool {
+        let mut sources = self.sources.iter();
+        sources.any(|own| self.fleet.satisfies(sidecar, &self.needs[own[0]]))
+    }
+
+    fn fits(&self, sidecar: &Id, part: &Part) -> bool {
+        !self.used.contains(sidecar)
+            && part
+                .stages
+                .iter()
+                .all(|stage| self.can_run(sidecar, *stage))
+            && !self.is_source(sidecar)
+    }
+
+    fn ids(&self, stages: &[usize]) -> Vec<Id> {
+        stages
+            .iter()
+            .map(|it| self.stages[*it].stage_id.clone())
+            .collect()
+    }
+
+    /// The runners in one of these states that could run a part without a pause, by their rank.
+    fn runners(&self, part: &Part, states: &[RunnerState]) -> Vec<Rank> {
+        let stages = self.ids(&part.stages);
+        let runners = self.known.placement.runners.iter().filter(|runner| {
+            let id = &runner.sidecar_id;
+            states.contains(&runner.state)
+                && !self.known.conflicts(id, part.entry, &stages)
+                && self.fits(id, part)
+        });
+        let mut ranks: Vec<_> = runners
+            .filter_map(|it| self.fleet.rank(&it.sidecar_id))
+            .collect();
+        ranks.sort_unstable();
+        ranks
+    }
+
+    /// The sidecars that were chosen for a part before. They keep it.
+    fn holders(&self, part: &Part) -> Vec<Rank> {
+        self.runners(part, &[RunnerState::Joining, RunnerState::Active])
+    }
+
+    /// A sidecar for a part that has none. Among those of the best standing, the one that can begin soonest.
+    fn pick(&self, part: &Part) -> Option<Rank> {
+        let stages = self.ids(&part.stages);
+        let fitting = || {
+            let candidates = self.fleet.candidates(&self.matches[part.stages[0]]);
+            candidates.filter(|it| self.fits(&it.id, part))
+        };
+        let former = self.runners(part, &RunnerState::ALL);
+        let free = fitting().find(|it| !self.known.conflicts(&it.id, part.entry, &stages));
+        let choices = [former.first(), free, fitting().next()];
+        choices
+            .into_iter()
+            .flatten()
+            .min_by_key(|it| it.standing)
+            .cloned()
+    }
+
+    /// The fresh sidecar with the least load, at most `load`, that could run a part without a pause.
+    fn idlest(&self, part: &Part, load: usize) -> Option<Rank> {
+        let stages = self.ids(&part.stages);
+        let candidates = self.fleet.candidates(&self.matches[part.stages[0]]);
+        let mut idle =
+            candidates.take_while(|it| it.standing == Standing::Fresh && it.load <= load);
+        let is_free =
+            |id: &Id| self.fits(id, part) && !self.known.conflicts(id, part.entry, &stages);
+        idle.find(|it| is_free(&it.id)).cloned()
+    }
+
+    /// The placement once every sidecar has taken up its part.
+    pub(super) fn goal(&self, version: u64) -> Placement {
+        let runners = self.parts.iter().flat_map(|part| {
+            part.sidecars.iter().filter_map(|id| {
+                let endpoint =
+                    |stage: &usize| self.fleet.endpoint(id, &self.matches[*stage]).cloned();
+                Some(Runner {
+                    sidecar_id: id.clone(),
+                    endpoint: self.fleet.member(id)?.endpoint.clone(),
+                    entry: part.entry,
+                    state: RunnerState::Active,
+                    stages: self.ids(&part.stages),
+                    local_endpoints: part.stages.iter().map(endpoint).collect::<Option<_>>()?,
+                })
+            })
+        });
+        let source = |own: &Vec<usize>| PlacedSource {
+            pool_id: self.pool_id(own),
+            stages: self.ids(own),
+        };
+        Placement {
+            version,
+            stages: self.stages.to_vec(),
+            sources: self.sources.iter().map(source).collect(),
+            runners: runners.collect(),
+            waits: Vec::new(),
+        }
+    }
+
+    /// Pipelines whose entries run the same services share a pool. Its id is a hash, since the names may be long.
+    fn pool_id(&self, own: &[usize]) -> Id {
+        let mut key = namespace_of(self.known.pipeline).to_owned();
+        for stage in own.iter().map(|it| &self.stages[*it]) {
+            key.extend(["\0", &stage.service, "\0", &stage.service_type]);
+        }
+        format!("{:032x}", xxhash_rust::xxh3::xxh3_128(key.as_bytes())).into()
+    }
+}

@@ -1,0 +1,460 @@
+//! Decides where pipelines run, and which member of a group reads which partition.
+//!
+//! The scheduler has no clock, no node and no network: it is given states and returns commands. What it remembers is
+//! an index of the state, so that a change costs work only for the pipelines that it concerns. A new leader builds
+//! that index again and goes on where the last one stopped.
+
+mod fleet;
+mod groups;
+mod heartbeats;
+mod known;
+mod layout;
+mod matching;
+mod pools;
+#[cfg(test)]
+mod tests;
+mod transition;
+
+use std::collections::{BTreeMap, BTreeSet, HashMap};
+use std::time::Duration;
+
+use super::description::{self, SIDECAR_LABEL, described, namespace_of};
+use crate::router::{
+    Id, PlacedStage, Placement, RouterCommand, RouterState, RunnerState, StateKey,
+};
+use crate::types::Micros;
+use fleet::{Fleet, Member, Rank, Standing};
+use groups::Groups;
+pub(super) use groups::spread_command;
+pub(super) use heartbeats::Heard;
+use heartbeats::Heartbeats;
+use known::Known;
+pub(super) use known::running_version;
+use layout::Layout;
+use matching::{Need, Offer};
+use pools::Pools;
+use transition::Step;
+
+/// The time between two calls of [`Scheduler::tick`].
+pub(super) const TICK: Duration = Duration::from_millis(250);
+/// Work is spread once in so many ticks.
+const SPREAD_TICKS: u64 = 4;
+/// Each time at most this share of the work under a key moves, so that all of it could move within a minute.
+const SPREAD_SHARE: usize = 60;
+
+#[derive(Debug, Default)]
+pub(super) struct Scheduler {
+    heartbeats: Heartbeats,
+    fleet: Fleet,
+    pools: Pools,
+    groups: Groups,
+    /// The sidecar that each service was registered with.
+    services: HashMap<Id, Id>,
+    pipelines: HashMap<Id, Pipeline>,
+    /// The pipelines that look for sidecars under each key.
+    users: HashMap<Offer, Users>,
+    /// The pipelines to consider anew.
+    dirty: BTreeSet<Id>,
+    /// The pipelines that wait for heartbeats, which are not watched. They are considered at each tick.
+    settling: BTreeSet<Id>,
+    /// The keys under which the loads may differ by more than one.
+    uneven: BTreeSet<Offer>,
+    ticks: u64,
+    may_spread: bool,
+}
+
+#[derive(Debug, Default)]
+struct Pipeline {
+    /// Version and stages, while it is enabled and described by Conveyor.
+    wanted: Option<(u64, Vec<PlacedStage>)>,
+    /// The sidecars whose load counts it.
+    sidecars: BTreeSet<Id>,
+    pools: Vec<Id>,
+    /// Its keys in `users`, and whether it is eager there.
+    offers: BTreeMap<Offer, bool>,
+}
+
+#[derive(Debug, Default)]
+struct Users {
+    /// They are considered when the first sidecar comes or the last one goes.
+    all: BTreeSet<Id>,
+    /// They have a use for any further sidecar.
+    eager: BTreeSet<Id>,
+}
+
+/// What the scheduler has decided.
+#[derive(Debug, Default)]
+pub(super) struct Plan {
+    /// They have to be applied in order, or be reported as [failed](Scheduler::failed), before the next plan.
+    pub(super) commands: Vec<RouterCommand>,
+    /// The pipelines that were considered.
+    pub(super) pipelines: Vec<Id>,
+    /// Parts of pipelines that left a lost sidecar.
+    pub(super) lost_moves: u64,
+    /// Parts that left a live one.
+    pub(super) planned_moves: u64,
+    /// The pipelines that have a command. A second one would be based on an outdated placement.
+    placed: BTreeSet<Id>,
+}
+
+impl Scheduler {
+    /// `lost_us`: a sidecar without a heartbeat for so long is lost.
+    pub(super) fn new(state: &RouterState, lost_us: Micros, assigns_partitions: bool) -> Self {
+        let mut scheduler = Self {
+            heartbeats: Heartbeats::new(lost_us),
+            pools: Pools::new(state),
+            groups: Groups::new(assigns_partitions),
+            ..Self::default()
+        };
+        for id in state.sidecars.keys() {
+            scheduler.note_sidecar(state, id, true);
+        }
+        for (id, placed) in &state.level2.placements {
+            let runners = placed.placement.runners.iter();
+            let runners = runners.filter(|it| it.state <= RunnerState::Active);
+            scheduler.set_sidecars(id, runners.map(|it| it.sidecar_id.clone()).collect());
+            scheduler.dirty.insert(id.clone());
+        }
+        for id in state.pipelines.keys() {
+            scheduler.note_pipeline(state, id);
+        }
+        scheduler
+    }
+
+    /// Takes in the keys of records that changed. The first ones are those of all services and groups.
+    pub(super) fn note(&mut self, state: &RouterState, keys: &[String]) {
+        for key in keys {
+            match StateKey::parse(key) {
+                Some(StateKey::Sidecar(id)) => self.note_sidecar(state, &Id::from(&*id), true),
+                Some(StateKey::Service(id)) => self.note_service(state, Id::from(&*id)),
+                Some(StateKey::Pipeline(id)) => self.note_pipeline(state, &Id::from(&*id)),
+                Some(StateKey::Group(id)) => {
+                    self.groups.note_group(state, Id::from(&*id), self.ticks)
+                }
+                _ => {}
+            }
+        }
+    }
+
+    /// Takes in what heartbeats, and their absence, have changed.
+    pub(super) fn tick(&mut self, state: &RouterState) {
+        self.ticks += 1;
+        for id in self.heartbeats.changed(state) {
+            self.note_sidecar(state, &id, false);
+        }
+        self.dirty.append(&mut self.settling);
+        self.groups.tick(state, self.ticks);
+        self.may_spread = self.ticks.is_multiple_of(SPREAD_TICKS);
+    }
+
+    /// The active time before which no sidecar is lost.
+    pub(super) fn next_loss(&self) -> Option<Micros> {
+        self.heartbeats.next_loss()
+    }
+
+    /// The number of lost sidecars.
+    pub(super) fn lost(&self) -> usize {
+        self.heartbeats.lost()
+    }
+
+    /// Considers anew what a command was about that failed or was rejected.
+    pub(super) fn failed(&mut self, state: &RouterState, command: RouterCommand) {
+        match command {
+            RouterCommand::PlacePipeline { pipeline_id, .. } => {
+                _ = self.settling.insert(pipeline_id.into())
+            }
+            RouterCommand::UpdatePool { pool_id, .. } => self.pools.failed(pool_id.into()),
+            RouterCommand::SpreadPartitions { group_id, .. } => self.groups.failed(group_id.into()),
+            RouterCommand::DeleteUnusedGroups { groups } => {
+                for id in groups {
+                    self.groups.note_group(state, id.into(), self.ticks);
+                }
+            }
+            _ => {}
+        }
+    }
+
+    /// The commands for what has changed.
+    pub(super) fn plan(&mut self, state: &RouterState) -> Plan {
+        let mut plan = Plan::default();
+        for id in std::mem::take(&mut self.dirty) {
+            self.place(state, &id, None, &mut plan);
+        }
+        if std::mem::take(&mut self.may_spread) {
+            for offer in std::mem::take(&mut self.uneven) {
+                self.spread(state, offer, &mut plan);
+            }
+        }
+        // A pool has its members before a placement names it, and keeps them until none does.
+        let [used, unused] = self.pools.plan(state, &self.fleet);
+        plan.commands.splice(..0, used);
+        plan.commands.extend(unused);
+        self.groups.plan(state, &mut plan.commands);
+        plan
+    }
+
+    /// `has_changed`: its record has, which may have taken it out of placements and pools although it looks the same.
+    fn note_sidecar(&mut self, state: &RouterState, id: &Id, has_changed: bool) {
+        let standing = match self.heartbeats.note(state, id) {
+            Heard::Lost => None,
+            _ if state.level2.draining.contains_key(id) => Some(Standing::Draining),
+            Heard::Overdue => Some(Standing::Overdue),
+            Heard::Lately => Some(Standing::Fresh),
+        };
+        let new = standing
+            .zip(state.sidecars.get(id))
+            .map(|(standing, sidecar)| Member {
+                endpoint: sidecar.endpoint.clone(),
+                standing,
+                offers: matching::offers(state, sidecar),
+            });
+        let old = self.fleet.member(id);
+        if !has_changed && old == new.as_ref() {
+            return;
+        }
+        let offers = old.into_iter().chain(&new).flat_map(|it| it.offers.keys());
+        let offers = offers.filter(|it| self.users.contains_key(it));
+        let offers: BTreeMap<_, _> = offers
+            .map(|it| (it.clone(), self.fleet.supply(it)))
+            .collect();
+        self.fleet.set(id, new);
+        for (offer, supply) in offers {
+            let users = &self.users[&offer];
+            let woken =
+                [&users.eager, &users.all][usize::from(self.fleet.supply(&offer) != supply)];
+            self.dirty.extend(woken.iter().cloned());
+            self.pools.note_sidecar(id, &offer);
+            self.uneven.insert(offer);
+        }
+        self.dirty.extend(state.level2.indexes.runs.of(id).cloned());
+    }
+
+    fn note_service(&mut self, state: &RouterState, id: Id) {
+        let sidecar = state.services.get(&id).and_then(|service| {
+            let labelled = service.labels.get(SIDECAR_LABEL);
+            labelled
+                .map(|it| it.as_str().into())
+                .or(service.sidecar_id.clone())
+        });
+        let before = match &sidecar {
+            Some(sidecar) => self.services.insert(id, sidecar.clone()),
+            None => self.services.remove(&id),
+        };
+        for sidecar in before.iter().chain(&sidecar) {
+            self.note_sidecar(state, sidecar, false);
+        }
+    }
+
+    fn note_pipeline(&mut self, state: &RouterState, id: &Id) {
+        let record = state.pipelines.get(id);
+        let config = record.and_then(|record| described(record));
+        // Other programs assign their own pipelines.
+        if config.is_none() && state.placement(id).is_none() && !self.pipelines.contains_key(id) {
+            return;
+        }
+        let enabled = record.zip(config).filter(|(record, _)| record.enabled);
+        self.groups
+            .note_pipeline(id, enabled.as_ref().map(|(_, config)| config));
+        let wanted = enabled.map(|(record, config)| (record.version, description::stages(&config)));
+        self.pipelines.entry(id.clone()).or_default().wanted = wanted;
+        self.dirty.insert(id.clone());
+    }
+
+    /// Plans a pipeline's next step. With `relieved`, only if that moves a part away from this sidecar.
+    fn place(&mut self, state: &RouterState, id: &Id, relieved: Option<&Rank>, plan: &mut Plan) {
+        let known = Known::new(state, id);
+        let wanted = self.pipelines.get(id).and_then(|it| it.wanted.as_ref());
+        let Some(next) = next(&known, &self.fleet, wanted, relieved) else {
+            return;
+        };
+        let offers = offers(id, wanted, &next);
+        let is_wanted = wanted.is_some();
+        let gone = self.set_sidecars(id, next.sidecars);
+        let is_lost = |id: &&Id| self.fleet.member(id).is_none();
+        let lost = gone.iter().filter(is_lost).count();
+        plan.lost_moves += lost as u64;
+        plan.planned_moves += (gone.len() - lost) as u64;
+        self.set_offers(id, offers);
+        let pipeline = self.pipelines.entry(id.clone()).or_default();
+        let pools = std::mem::take(&mut pipeline.pools);
+        pipeline.pools = self.pools.note_pipeline(id, pools, &next.placement);
+
+        let is_empty = next.placement == Placement::default();
+        if is_empty && !is_wanted {
+            self.pipelines.remove(id);
+        }
+        if next.is_settling {
+            self.settling.insert(id.clone());
+        }
+        plan.pipelines.push(id.clone());
+        if state
+            .placement(id)
+            .map_or(!is_empty, |now| *now != next.placement)
+        {
+            plan.placed.insert(id.clone());
+            plan.commands.push(RouterCommand::PlacePipeline {
+                pipeline_id: id.into(),
+                placement: Box::new(next.placement),
+                revision: known.revision,
+            });
+        }
+    }
+
+    /// Moves some of the work under a key from its busiest sidecars to its idlest.
+    fn spread(&mut self, state: &RouterState, offer: Offer, plan: &mut Plan) {
+        if !self.users.contains_key(&offer) || self.fleet.overloaded(&offer, None).is_none() {
+            return;
+        }
+        let mut moves = 1 + self.fleet.load(&offer) / SPREAD_SHARE;
+        // The sidecars from this one on have nothing that could move.
+        let mut stuck = None;
+        while moves > 0
+            && let Some(from) = self.fleet.overloaded(&offer, stuck.as_ref())
+        {
+            let has_moved = state.level2.indexes.runs.of(&from.id).any(|id| {
+                if plan.placed.contains(id) {
+                    self.uneven.insert(offer.clone());
+                    return false;
+                }
+                self.place(state, id, Some(&from), plan);
+                plan.placed.contains(id)
+            });
+            match has_moved {
+                true => moves -= 1,
+                false => stuck = Some(from),
+            }
+        }
+    }
+
+    /// Counts a pipeline for the load of these sidecars. Returns the earlier ones that others have replaced.
+    fn set_sidecars(&mut self, id: &Id, sidecars: BTreeSet<Id>) -> Vec<Id> {
+        let pipeline = self.pipelines.entry(id.clone()).or_default();
+        for sidecar in pipeline.sidecars.symmetric_difference(&sidecars) {
+            let change = if sidecars.contains(sidecar) { 1 } else { -1 };
+            self.fleet.add_load(sidecar, change);
+            let offers = self
+                .fleet
+                .member(sidecar)
+                .into_iter()
+                .flat_map(|it| it.offers.keys());
+            self.uneven.extend(offers.cloned());
+        }
+        let new = sidecars.difference(&pipeline.sidecars).count();
+        let replaced = pipeline
+            .sidecars
+            .difference(&sidecars)
+            .take(new)
+            .cloned()
+            .collect();
+        pipeline.sidecars = sidecars;
+        replaced
+    }
+
+    fn set_offers(&mut self, id: &Id, offers: BTreeMap<Offer, bool>) {
+        let pipeline = self.pipelines.entry(id.clone()).or_default();
+        if pipeline.offers == offers {
+            return;
+        }
+        for offer in pipeline.offers.keys() {
+            if let Some(users) = self.users.get_mut(offer) {
+                users.all.remove(id);
+                users.eager.remove(id);
+                if users.all.is_empty() {
+                    self.users.remove(offer);
+                }
+            }
+        }
+        for (offer, is_eager) in &offers {
+            let users = self.users.entry(offer.clone()).or_default();
+            users.all.insert(id.clone());
+            users.eager.extend(is_eager.then(|| id.clone()));
+        }
+        pipeline.offers = offers;
+    }
+}
+
+/// A pipeline's next placement.
+struct Next {
+    placement: Placement,
+    /// The sidecars that were chosen.
+    sidecars: BTreeSet<Id>,
+    /// Whether it has a use for more sidecars.
+    is_short: bool,
+    /// Whether its next step waits for heartbeats.
+    is_settling: bool,
+}
+
+/// The next placement of a pipeline that should run the `wanted` version, or nothing. `None` if a part was to leave
+/// the `relieved` sidecar and cannot.
+fn next(
+    known: &Known<'_>,
+    fleet: &Fleet,
+    wanted: Option<&(u64, Vec<PlacedStage>)>,
+    relieved: Option<&Rank>,
+) -> Option<Next> {
+    let (step, running) = (Step::new(known, fleet), &*known.placement);
+    let mut waits = Vec::new();
+    let chosen = wanted.and_then(
+        |(version, stages)| match Layout::choose(fleet, known, stages) {
+            Ok(layout) => Some((*version, layout)),
+            // An update that cannot be placed leaves the old version running.
+            Err(missing) => {
+                waits = missing;
+                Some((
+                    running.version,
+                    Layout::choose(fleet, known, &running.stages).ok()?,
+                ))
+            }
+        },
+    );
+    let Some((version, mut layout)) = chosen else {
+        let placement = Placement {
+            waits,
+            ..step.stop(wanted.is_some())
+        };
+        let mut runners = placement.runners.iter();
+        let is_settling = placement.runners != running.runners
+            || runners.any(|it| wanted.is_none() || fleet.member(&it.sidecar_id).is_some());
+        return relieved.is_none().then_some(Next {
+            placement,
+            sidecars: BTreeSet::new(),
+            is_short: true,
+            is_settling,
+        });
+    };
+    if relieved.is_some_and(|from| !layout.relieve(from)) {
+        return None;
+    }
+    let goal = layout.goal(version);
+    let sidecars = goal
+        .runners
+        .iter()
+        .map(|it| it.sidecar_id.clone())
+        .collect();
+    let mut placement = step.towards(goal, |id| layout.is_source(id));
+    let is_settling = !placement.waits.is_empty()
+        || placement
+            .runners
+            .iter()
+            .any(|it| it.state != RunnerState::Active);
+    let is_short = layout.is_short || !waits.is_empty();
+    placement.waits.splice(..0, waits);
+    Some(Next {
+        placement,
+        sidecars,
+        is_short,
+        is_settling,
+    })
+}
+
+/// The keys that concern a pipeline, in its wanted and its placed version, and whether it is eager there.
+fn offers(id: &Id, wanted: Option<&(u64, Vec<PlacedStage>)>, next: &Next) -> BTreeMap<Offer, bool> {
+    let mut offers = BTreeMap::new();
+    let wanted = wanted.into_iter().flat_map(|(_, stages)| stages);
+    for stage in wanted.chain(&next.placement.stages) {
+        for offer in Need::new(stage, namespace_of(id)).offers() {
+            *offers.entry(offer.clone()).or_default() |= stage.is_source() || next.is_short;
+        }
+    }
+    offers
+}

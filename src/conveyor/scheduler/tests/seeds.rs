@@ -1,0 +1,255 @@
+//! Sidecars come, go and fall silent, pipelines change and leaders are lost. After every step, a batch that is pushed
+//! at any source passes every stage once or is refused. `CONVEYOR_SCHEDULER_SEEDS` is the number of runs.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use super::world::{World, chain, edge, generic};
+use crate::conveyor::description::service_of;
+use crate::proto::conveyor_etl::router::{PipelineConfig, StageType};
+use crate::router::{LocalService, RouterCommand};
+use crate::sim::Random;
+
+const SOURCES: [&str; 2] = ["orders", "refunds"];
+const TRANSFORMS: [&str; 3] = ["mask", "mask-pii", "sort"];
+const PIPELINES: [&str; 3] = ["shop/a", "shop/b", "shop/c"];
+
+struct Run {
+    world: World,
+    random: Random,
+    /// Whether sidecars are Conveyor's own, with one service and a generic name, or offer several by their names.
+    is_real: bool,
+    pods: usize,
+    /// The services of each sidecar that was started.
+    offers: BTreeMap<String, Vec<&'static str>>,
+    /// Every version of each pipeline.
+    versions: BTreeMap<&'static str, Vec<PipelineConfig>>,
+    acknowledged: usize,
+}
+
+/// The stages that a batch passes in a sidecar with these services, or none if that is no source of the pipeline.
+fn expected<'a>(config: &'a PipelineConfig, services: &[&str]) -> BTreeSet<&'a str> {
+    let sources = config
+        .stages
+        .iter()
+        .filter(|it| it.stage_type() == StageType::Source);
+    let sources = sources.filter(|it| services.contains(&service_of(it)));
+    let mut stages: BTreeSet<&str> = sources.map(|it| &*it.id).collect();
+    for _ in &config.stages {
+        let next = config
+            .edges
+            .iter()
+            .filter(|it| stages.contains(&*it.from_stage));
+        stages.extend(next.map(|it| &*it.to_stage).collect::<Vec<_>>());
+    }
+    stages
+}
+
+impl Run {
+    fn below(&mut self, count: usize) -> usize {
+        self.random.below(count as u64) as usize
+    }
+
+    fn any_service(&mut self) -> &'static str {
+        let all = [&SOURCES[..], &TRANSFORMS, &["archive"]].concat();
+        all[self.below(all.len())]
+    }
+
+    fn any_sidecar(&mut self) -> Option<String> {
+        let nth = self.below(self.world.sidecars.len().max(1));
+        self.world.sidecars.keys().nth(nth).cloned()
+    }
+
+    /// Starts a new pod, or with `id` starts one again.
+    fn start(&mut self, id: Option<String>, mut services: Vec<&'static str>) {
+        self.pods += 1;
+        if self.is_real {
+            services = id
+                .as_ref()
+                .map_or(vec![services[0]], |id| self.offers[id].clone());
+        }
+        let id = id.unwrap_or_else(|| format!("shop/{}-{}", services[0], self.pods));
+        let local = services.iter().map(|name| match (self.is_real, *name) {
+            (false, name) => LocalService::from(name),
+            (true, "archive") => generic("sink"),
+            (true, name) if SOURCES.contains(&name) => generic("source"),
+            (true, _) => generic("transform"),
+        });
+        self.world.start(&id, local.collect::<Vec<_>>());
+        self.offers.insert(id, services);
+    }
+
+    fn start_any(&mut self, id: Option<String>) {
+        let mut services: Vec<_> = (0..=self.below(3)).map(|_| self.any_service()).collect();
+        services.sort_unstable();
+        services.dedup();
+        self.start(id, services);
+    }
+
+    fn put_pipeline(&mut self, id: &'static str) {
+        let mut services = vec![SOURCES[self.below(2)]];
+        services.extend((0..self.below(3)).map(|_| TRANSFORMS[self.below(3)]));
+        services.push("archive");
+        let mut config = chain(id, &services);
+        let last = services.len() - 1;
+        match self.below(4) {
+            // A branch past the transforms.
+            0 => config.edges.push(edge(0, last)),
+            // A second source that feeds only the sink.
+            1 => {
+                let other = SOURCES[usize::from(services[0] == SOURCES[0])];
+                let mut source = chain(id, &[other, ""]).stages.remove(0);
+                source.id = format!("stage-{}", last + 1);
+                config.stages.push(source);
+                config.edges.push(edge(last + 1, last));
+            }
+            _ => {}
+        }
+        self.world.put(&config);
+        self.versions.entry(id).or_default().push(config);
+    }
+
+    fn disturb(&mut self) {
+        let (sidecar, pipeline) = (self.any_sidecar(), PIPELINES[self.below(3)]);
+        let pipeline_id = pipeline.to_owned();
+        match (self.below(60), sidecar) {
+            (0..=4, _) => self.start_any(None),
+            (5, Some(id)) => self.start_any(Some(id)),
+            (6..=7, Some(id)) => drop(self.world.sidecars.remove(&id)),
+            (8, Some(id)) => {
+                self.world.sidecars.remove(&id);
+                self.world.apply(RouterCommand::deregister_sidecar(id));
+            }
+            (9..=11, Some(id)) => {
+                let until = self.world.second + self.below(60) as u64;
+                self.world.sidecars.get_mut(&id).expect("runs").silent_until = until;
+            }
+            (12, Some(sidecar_id)) => {
+                let undo = self.below(2) == 0;
+                self.world
+                    .apply(RouterCommand::DrainSidecar { sidecar_id, undo });
+            }
+            (13..=14, _) => self.put_pipeline(pipeline),
+            (15, _) if self.below(2) == 0 => {
+                _ = self
+                    .world
+                    .apply(RouterCommand::DisablePipeline { pipeline_id })
+            }
+            (15, _) => {
+                _ = self
+                    .world
+                    .apply(RouterCommand::DeletePipeline { pipeline_id })
+            }
+            _ => {}
+        }
+        let cut = (self.below(30) == 0).then(|| self.below(3));
+        self.world.schedule(cut);
+    }
+
+    fn check(&mut self) {
+        let sidecars = self.world.sidecars.iter().filter(|(_, it)| !it.is_stale);
+        for (id, sidecar) in sidecars {
+            for pipeline in sidecar.tables.keys() {
+                let (passed, is_acknowledged) = self.world.push(id, pipeline);
+                let stages: BTreeSet<&str> = passed.iter().map(|(stage, _)| *stage).collect();
+                assert_eq!(
+                    stages.len(),
+                    passed.len(),
+                    "{pipeline} at {id} passes {passed:?}"
+                );
+                let versions = &self.versions[pipeline.as_str()];
+                let services = &self.offers[id];
+                // A target has a table too, but no source pushes into it.
+                let is_entry = passed
+                    .iter()
+                    .any(|(stage, at)| at == id && *stage == "stage-0");
+                let newest = versions.last().expect("a version");
+                let is_source = versions.iter().all(|it| !expected(it, services).is_empty());
+                if is_acknowledged && (is_entry || is_source) {
+                    let is_whole = versions.iter().any(|it| expected(it, services) == stages);
+                    assert!(
+                        is_whole,
+                        "{pipeline} at {id} passes {passed:?}; newest: {newest:?}"
+                    );
+                    self.acknowledged += 1;
+                }
+            }
+        }
+    }
+
+    fn second(&mut self, is_calm: bool) {
+        self.world.tick();
+        for id in self.world.due() {
+            let is_lost = !is_calm && self.below(40) == 0;
+            self.world.heartbeat(&id, !is_lost);
+            if is_lost {
+                self.world.elect();
+            }
+            self.check();
+        }
+        if !is_calm {
+            self.disturb();
+            self.check();
+        }
+    }
+
+    /// With a pod for every service and time to settle, every replica of a source runs the newest version.
+    fn settle(&mut self) {
+        for service in [&SOURCES[..], &TRANSFORMS, &TRANSFORMS, &["archive"]].concat() {
+            self.start(None, vec![service]);
+        }
+        for sidecar_id in self.world.sidecars.keys().cloned().collect::<Vec<_>>() {
+            self.world.apply(RouterCommand::DrainSidecar {
+                sidecar_id,
+                undo: true,
+            });
+        }
+        (0..200).for_each(|_| self.second(true));
+        let commands = self.world.commands;
+        (0..20).for_each(|_| self.second(true));
+        assert_eq!(self.world.commands, commands, "it goes on moving");
+        for (pipeline, versions) in &self.versions {
+            let record = self.world.state().pipelines.get(*pipeline);
+            let is_enabled = record.is_some_and(|it| it.enabled);
+            assert_eq!(self.world.state().placement(pipeline).is_some(), is_enabled);
+            for (id, sidecar) in &self.world.sidecars {
+                let wanted = expected(versions.last().expect("a version"), &self.offers[id]);
+                let (passed, is_acknowledged) = self.world.push(id, pipeline);
+                if !is_enabled {
+                    assert!(!sidecar.tables.contains_key(*pipeline));
+                } else if !wanted.is_empty() {
+                    let placement = self.world.state().placement(pipeline);
+                    assert!(is_acknowledged, "{pipeline} at {id}: {placement:?}");
+                    assert!(
+                        passed.iter().map(|it| it.0).eq(wanted),
+                        "{pipeline} at {id}: {placement:?}"
+                    );
+                }
+            }
+        }
+    }
+}
+
+#[test]
+fn a_batch_passes_every_stage_once_or_is_refused() {
+    let seeds =
+        std::env::var("CONVEYOR_SCHEDULER_SEEDS").map_or(12, |it| it.parse().expect("a number"));
+    let mut acknowledged = 0;
+    for seed in 0..seeds {
+        println!("seed {seed}");
+        let mut run = Run {
+            world: World::new(),
+            random: Random::named(seed, "scheduler", 0),
+            is_real: seed % 2 == 0,
+            pods: 0,
+            offers: BTreeMap::new(),
+            versions: BTreeMap::new(),
+            acknowledged: 0,
+        };
+        (0..8).for_each(|_| run.start_any(None));
+        PIPELINES.into_iter().for_each(|it| run.put_pipeline(it));
+        (0..300).for_each(|_| run.second(false));
+        acknowledged += run.acknowledged;
+        run.settle();
+    }
+    assert!(acknowledged > 100 * seeds as usize, "{acknowledged}");
+}

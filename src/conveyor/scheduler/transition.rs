@@ -1,0 +1,213 @@
+//! The next step from a pipeline's placement towards the one that it should have.
+//!
+//! Sidecars learn their tables a heartbeat apart, so a batch meets any mixture of old and new ones. Three rules make it
+//! pass each stage once or be refused:
+//!
+//! 1. An entry's table names all the targets of a batch, so it may change at any time.
+//! 2. A target keeps its stages for as long as it has a table. It gets other stages, or becomes an entry, only once
+//!    its table is revoked and every live sidecar has heard so. A target without a table refuses the batch.
+//! 3. Routes move to a target that has had its table, unless the old target is lost or nothing runs yet. The old one
+//!    keeps its table until the entries have heard of the move.
+
+use std::collections::BTreeSet;
+
+use super::fleet::Fleet;
+use super::known::{Known, takes_records};
+use super::layout::wait;
+use super::matching::Need;
+use crate::conveyor::description::namespace_of;
+use crate::router::RunnerState::{Active, Joining, Leaving, Replaced, Revoked};
+use crate::router::{Id, Placement, Runner};
+
+/// One step of a pipeline.
+pub(super) struct Step<'a> {
+    known: &'a Known<'a>,
+    fleet: &'a Fleet,
+    next: Placement,
+}
+
+impl<'a> Step<'a> {
+    pub(super) fn new(known: &'a Known<'a>, fleet: &'a Fleet) -> Self {
+        let mut next = Placement::clone(&known.placement);
+        next.waits.clear();
+        Self { known, fleet, next }
+    }
+
+    /// Takes all tables away. A pipeline that `may_resume` remembers its stages, and its lost sidecars, which then
+    /// need no pause when they return.
+    pub(super) fn stop(mut self, may_resume: bool) -> Placement {
+        self.next.revoke_all();
+        if !may_resume {
+            (self.next.version, self.next.stages) = (0, Vec::new());
+        }
+        let (state, fleet) = (self.known.state, self.fleet);
+        self.finish(|id| {
+            may_resume && fleet.member(id).is_none() && state.sidecars.contains_key(id)
+        })
+    }
+
+    /// Moves towards `goal`. `is_source` says whether a sidecar is a replica of one of its sources.
+    pub(super) fn towards(
+        mut self,
+        goal: Placement,
+        is_source: impl Fn(&str) -> bool,
+    ) -> Placement {
+        let mut lost = Vec::new();
+        for nth in 0..self.next.runners.len() {
+            let runner = &self.next.runners[nth];
+            if !self.still_runs(runner) || (!runner.entry && is_source(&runner.sidecar_id)) {
+                lost.extend(runner.state.is_routed().then(|| runner.stages.clone()));
+                self.next.runners[nth].state = Revoked;
+            }
+        }
+        if !self.revoke_conflicts(&goal) {
+            self.advance(goal, lost);
+        }
+        self.finish(|_| false)
+    }
+
+    /// Whether a runner is alive and, if records pass it, still has the services of its stages.
+    fn still_runs(&self, runner: &Runner) -> bool {
+        let (id, namespace) = (&runner.sidecar_id, namespace_of(self.known.pipeline));
+        let own = self.next.stages.iter();
+        let mut own =
+            own.filter(|it| runner.state.is_routed() && runner.stages.contains(&it.stage_id));
+        self.fleet
+            .member(id)
+            .is_some_and(|member| member.endpoint == runner.endpoint)
+            && own.all(|stage| self.fleet.satisfies(id, &Need::new(stage, namespace)))
+    }
+
+    /// Revokes the tables of the sidecars that need another role. Returns whether the goal has to wait for any.
+    fn revoke_conflicts(&mut self, goal: &Placement) -> bool {
+        for wanted in &goal.runners {
+            let id = &wanted.sidecar_id;
+            if !self.known.conflicts(id, wanted.entry, &wanted.stages) {
+                continue;
+            }
+            match self.next.runners.iter_mut().find(|it| it.sidecar_id == *id) {
+                Some(runner) => runner.state = Revoked,
+                None if self.known.has_table(id) => self.next.sources.clear(),
+                None => {}
+            }
+            let reason = format!(
+                "the heartbeats which show that the earlier table of {id:?} is no longer used"
+            );
+            let stages = goal
+                .stages
+                .iter()
+                .filter(|it| wanted.stages.contains(&it.stage_id));
+            self.next
+                .waits
+                .extend(stages.map(|stage| wait(stage, reason.clone())));
+        }
+        !self.next.waits.is_empty()
+    }
+
+    /// `lost`: the stages of each runner that records passed until this step.
+    fn advance(&mut self, goal: Placement, mut lost: Vec<Vec<Id>>) {
+        let (known, state) = (&*self.known.placement, self.known.state);
+        let was_running = takes_records(state, known);
+        let is_same = was_running && has_same_parts(known, &goal);
+        let is_ready = |wanted: &Runner| {
+            let id = &wanted.sidecar_id;
+            let has_table = self.next.runner(id).is_some_and(|it| it.state != Revoked);
+            wanted.entry || (has_table && self.known.has_confirmed(id))
+        };
+        // Other parts begin all at once: an entry cannot route to some of the old and some of the new ones.
+        let switches =
+            is_same || !takes_records(state, &self.next) || goal.runners.iter().all(is_ready);
+        let mut wanted = goal.runners;
+        wanted.retain(|runner| switches || !runner.entry);
+        for runner in &mut wanted {
+            let routed = self
+                .next
+                .runner(&runner.sidecar_id)
+                .filter(|it| it.state.is_routed());
+            let mut fills_a_gap = || {
+                let gap = lost.iter().position(|stages| *stages == runner.stages);
+                gap.map(|nth| lost.swap_remove(nth)).is_some()
+            };
+            match routed {
+                Some(_) if switches => {}
+                Some(old) => runner.local_endpoints.clone_from(&old.local_endpoints),
+                None if switches && (!is_same || is_ready(runner) || fills_a_gap()) => {}
+                None => runner.state = Joining,
+            }
+        }
+        self.retire(&wanted, switches);
+        self.merge(wanted);
+        if switches {
+            let next = &mut self.next;
+            (next.version, next.stages, next.sources) = (goal.version, goal.stages, goal.sources);
+        }
+    }
+
+    /// Steps down the runners that are not wanted.
+    fn retire(&mut self, wanted: &[Runner], switches: bool) {
+        let mut joining: Vec<&Runner> = wanted.iter().filter(|it| it.state == Joining).collect();
+        for runner in &mut self.next.runners {
+            if wanted.iter().any(|it| it.sidecar_id == runner.sidecar_id) {
+                continue;
+            }
+            let mut is_awaited = || {
+                let replacement = joining.iter().position(|it| it.stages == runner.stages);
+                replacement.map(|nth| joining.swap_remove(nth)).is_some()
+            };
+            runner.state = match runner.state {
+                Joining => Revoked,
+                Active | Replaced if runner.entry => [Active, Revoked][usize::from(switches)],
+                Active | Replaced if !switches || is_awaited() => Replaced,
+                Active | Replaced => Leaving,
+                state @ (Leaving | Revoked) => state,
+            };
+        }
+    }
+
+    /// Puts a new runner beside the one that it replaces, so that the routes to all others stay as they are.
+    fn merge(&mut self, wanted: Vec<Runner>) {
+        let mut taken: BTreeSet<Id> = wanted.iter().map(|it| it.sidecar_id.clone()).collect();
+        let runners = &mut self.next.runners;
+        for new in wanted {
+            if let Some(old) = runners
+                .iter_mut()
+                .find(|it| it.sidecar_id == new.sidecar_id)
+            {
+                *old = new;
+                continue;
+            }
+            let replaced = runners.iter().position(|old| {
+                let before = self.known.placement.runner(&old.sidecar_id);
+                before.is_some_and(|it| it.state.is_routed() && it.stages == new.stages)
+                    && taken.insert(old.sidecar_id.clone())
+            });
+            runners.insert(replaced.unwrap_or(runners.len()), new);
+        }
+    }
+
+    /// Once all sidecars have heard of the last step, revokes the tables that no route leads to, and forgets the
+    /// runners that have none, except those that `keeps` names.
+    fn finish(mut self, keeps: impl Fn(&str) -> bool) -> Placement {
+        if self.known.is_settled(self.fleet) {
+            self.next.runners.retain_mut(|runner| {
+                let before = self.known.placement.runner(&runner.sidecar_id);
+                match (before.map(|it| it.state), runner.state) {
+                    (Some(Revoked), Revoked) => return keeps(&runner.sidecar_id),
+                    (Some(Leaving), Leaving) => runner.state = Revoked,
+                    _ => {}
+                }
+                true
+            });
+        }
+        self.next
+    }
+}
+
+/// Whether two placements differ only in the sidecars that run their parts.
+fn has_same_parts(one: &Placement, other: &Placement) -> bool {
+    fn parts(placement: &Placement) -> BTreeSet<(bool, &[Id])> {
+        let routed = placement.runners.iter().filter(|it| it.state.is_routed());
+        routed.map(|it| (it.entry, &*it.stages)).collect()
+    }
+    one.stages == other.stages && one.sources == other.sources && parts(one) == parts(other)
+}

@@ -1,0 +1,188 @@
+//! The service `Fleet`.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+
+use tokio::sync::{Semaphore, mpsc};
+use tokio_stream::wrappers::ReceiverStream;
+use tonic::{Request, Response, Status};
+
+use super::calls::AHEAD;
+use crate::conveyor::description::{self, described, workload};
+use crate::conveyor::scheduler::{Heard, running_version};
+use crate::grpc::deadline::Deadline;
+use crate::grpc::status::{overloaded, unread};
+use crate::node::{RaftNode, ReadConsistency, ReadOptions};
+use crate::proto::fleet_server::Fleet;
+use crate::proto::{
+    DescribeRequest, PipelineDescription, SidecarDescription, SidecarRecord, StageDescription,
+    StageSidecar,
+};
+use crate::router::{
+    CONFIRMED, Id, OrderedMap, PipelineState, RouterState, RunnerState, SidecarState, StageTarget,
+};
+use crate::types::Micros;
+
+/// Lists that are sent at a time; each holds a state until its caller has read it.
+const LISTS: usize = 64;
+
+type Descriptions<D> = ReceiverStream<Result<D, Status>>;
+
+#[derive(Debug)]
+pub(super) struct FleetService {
+    node: RaftNode,
+    lost_us: Micros,
+    lists: Arc<Semaphore>,
+}
+
+impl FleetService {
+    pub(super) fn new(node: RaftNode, lost_us: Micros) -> Self {
+        let lists = node
+            .budgets_in_use()
+            .semaphore("descriptions of the fleet", LISTS);
+        Self {
+            node,
+            lost_us,
+            lists,
+        }
+    }
+
+    /// Streams the description of the requested record, or of all `records`.
+    async fn send<R: Send + Sync + 'static, D: Send + 'static>(
+        &self,
+        request: Request<DescribeRequest>,
+        records: fn(&RouterState) -> &OrderedMap<Id, Arc<R>>,
+        describe: impl Fn(&RouterState, &R) -> D + Send + 'static,
+    ) -> Result<Response<Descriptions<D>>, Status> {
+        let permit = Arc::clone(&self.lists).try_acquire_owned();
+        let permit =
+            permit.map_err(|_| overloaded("the count of descriptions being sent", 1000))?;
+        let options = ReadOptions {
+            consistency: ReadConsistency::Linearizable,
+            deadline: Some(Deadline::of(&request).left()),
+        };
+        let state = self.node.read_with(options).await;
+        let state = state.map_err(|error| unread(&error, &self.node))?;
+        let (all, id) = (records(&state.view), request.into_inner().id);
+        let found: Vec<_> = match id.is_empty() {
+            true => all.values().cloned().collect(),
+            false => all.get(id.as_str()).into_iter().cloned().collect(),
+        };
+        let (send, receive) = mpsc::channel(AHEAD);
+        tokio::spawn(async move {
+            let _permit = permit;
+            for record in found {
+                if send.send(Ok(describe(&state.view, &record))).await.is_err() {
+                    return;
+                }
+            }
+        });
+        Ok(Response::new(ReceiverStream::new(receive)))
+    }
+}
+
+#[tonic::async_trait]
+impl Fleet for FleetService {
+    type DescribePipelinesStream = Descriptions<PipelineDescription>;
+
+    async fn describe_pipelines(
+        &self,
+        request: Request<DescribeRequest>,
+    ) -> Result<Response<Self::DescribePipelinesStream>, Status> {
+        self.send(request, |state| &state.pipelines, describe_pipeline)
+            .await
+    }
+
+    type DescribeSidecarsStream = Descriptions<SidecarDescription>;
+
+    async fn describe_sidecars(
+        &self,
+        request: Request<DescribeRequest>,
+    ) -> Result<Response<Self::DescribeSidecarsStream>, Status> {
+        let lost_us = self.lost_us;
+        let describe = move |state: &_, sidecar: &_| describe_sidecar(state, sidecar, lost_us);
+        self.send(request, |state| &state.sidecars, describe).await
+    }
+}
+
+pub(super) fn describe_pipeline(
+    state: &RouterState,
+    pipeline: &PipelineState,
+) -> PipelineDescription {
+    let id = &pipeline.pipeline_id;
+    let placement = state.placement(id);
+    let mut sidecars = BTreeMap::<&str, Vec<_>>::new();
+    for sidecar in state
+        .sidecars_of(id)
+        .filter_map(|it| state.sidecars.get(it))
+    {
+        let runner = placement.and_then(|it| it.runner(&sidecar.sidecar_id));
+        let word = match runner.map(|runner| runner.state) {
+            Some(RunnerState::Joining) => "joining",
+            Some(RunnerState::Replaced | RunnerState::Leaving) => "leaving",
+            _ => "active",
+        };
+        let routes = sidecar
+            .assignments
+            .get(id)
+            .into_iter()
+            .flat_map(|it| &it.stages);
+        for own in routes.filter(|it| matches!(it.target, StageTarget::Local { .. })) {
+            sidecars
+                .entry(&own.stage_id)
+                .or_default()
+                .push(StageSidecar {
+                    sidecar_id: (&sidecar.sidecar_id).into(),
+                    state: word.to_owned(),
+                });
+        }
+    }
+    let placed = placement
+        .map(|it| it.stages.clone())
+        .filter(|it| !it.is_empty());
+    let stages = placed.or_else(|| Some(description::stages(&described(pipeline)?)));
+    let stages = stages.into_iter().flatten().map(|stage| StageDescription {
+        sidecars: sidecars.remove(&*stage.stage_id).unwrap_or_default(),
+        stage_id: (&stage.stage_id).into(),
+        service: (&stage.service).into(),
+        service_type: (&stage.service_type).into(),
+    });
+    PipelineDescription {
+        pipeline: Some(pipeline.into()),
+        running_version: running_version(state, pipeline),
+        stages: stages.collect(),
+        waits: placement
+            .iter()
+            .flat_map(|it| &it.waits)
+            .map(Into::into)
+            .collect(),
+    }
+}
+
+fn describe_sidecar(
+    state: &RouterState,
+    sidecar: &SidecarState,
+    lost_us: Micros,
+) -> SidecarDescription {
+    let id = &sidecar.sidecar_id;
+    let told = state
+        .level2
+        .deliveries
+        .get(id)
+        .into_iter()
+        .flat_map(|it| &it.pipelines);
+    let unconfirmed = told.filter(|(_, heartbeats)| **heartbeats < CONFIRMED);
+    SidecarDescription {
+        sidecar: Some(SidecarRecord {
+            timestamp: sidecar.timestamp,
+            lease: Some(sidecar.lease.into()),
+            ..sidecar.into()
+        }),
+        workload: workload(&sidecar.pod_name).to_owned(),
+        silent_ms: state.active_us().saturating_sub(sidecar.lease.renewed_us) / 1000,
+        lost: Heard::of(state, sidecar, lost_us) == Heard::Lost,
+        draining: state.level2.draining.contains_key(id),
+        pipelines: sidecar.assignments.keys().map(Into::into).collect(),
+        unconfirmed: unconfirmed.map(|(pipeline, _)| pipeline.into()).collect(),
+    }
+}
