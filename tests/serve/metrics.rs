@@ -200,9 +200,9 @@ async fn every_metric_of_a_process_is_documented() {
     assert!(told.len() > 30, "{told:?}");
     let unknown: Vec<_> = told.difference(&documented).collect();
     assert!(unknown.is_empty(), "not in docs/metrics.md: {unknown:?}");
-    // A single node has no peers, and makes no backups unless it is told to.
+    // A single node has no peers, and here neither backups nor pipelines.
     let of_others = |name: &str| {
-        ["transport_", "backup_", "peer_"]
+        ["transport_", "backup_", "peer_", "stage_waiting"]
             .iter()
             .any(|part| name[PREFIX.len()..].starts_with(part))
     };
