@@ -6,7 +6,7 @@ use super::*;
 use crate::conveyor::services::convert::labels;
 use crate::conveyor::tests::{Replica, pipeline};
 use crate::proto::conveyor_etl::router::Stage;
-use crate::router::{Health, LocalService};
+use crate::router::{Health, LocalService, PipelineState};
 use crate::sim::Random;
 
 const LOST_US: Micros = 30_000_000;
