@@ -52,6 +52,7 @@ impl RaftCore {
             // Only peers that wait for a time need a tick; other waits end with an input.
             (reached && next_send_at > 0).then_some(next_send_at)
         });
+        let first = first.min(self.notice_deadline());
         ends.chain(paced).fold(first, Micros::min)
     }
 
@@ -85,6 +86,7 @@ impl RaftCore {
         if now >= self.heartbeat_due {
             self.heartbeat(now, out);
         }
+        self.send_commit_notices(now, out);
     }
 
     /// Check-quorum: whether a quorum has replied within an election timeout. Sends do not count (hazard
@@ -129,6 +131,7 @@ impl RaftCore {
             digest,
         };
         peer.control_seq += 1;
+        peer.told(heartbeat.commit);
         self.send(node, Message::Heartbeat(heartbeat), None, out);
     }
 
@@ -266,6 +269,7 @@ impl RaftCore {
             return;
         };
         peer.note_lag(now, last);
+        peer.note_commit(now, commit);
         let Some(epoch) = peer.data else { return };
         let Some((next_send_at, room)) = peer.send_window(last, &self.settings) else {
             return;
@@ -319,6 +323,7 @@ impl RaftCore {
             return;
         };
         peer.data_seq += 1;
+        peer.told(self.commit.min(last));
         peer.sent(
             Inflight {
                 seq,

@@ -78,6 +78,7 @@
 
 mod bootstrap;
 mod change;
+mod commit_notice;
 mod configuration;
 mod digests;
 mod election;

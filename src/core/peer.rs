@@ -64,6 +64,9 @@ pub(super) struct Peer {
     pub(super) unanswered_since: Option<Micros>,
     /// Snapshot offers since it last accepted entries.
     pub(super) snapshot_offers: u32,
+    /// The highest commit index that it was sent, and when a heartbeat is to tell it a higher one.
+    pub(super) told_commit: LogIndex,
+    pub(super) notice_at: Option<Micros>,
 }
 
 impl Default for Peer {
@@ -91,6 +94,8 @@ impl Default for Peer {
             applied: None,
             unanswered_since: None,
             snapshot_offers: 0,
+            told_commit: 0,
+            notice_at: None,
         }
     }
 }
@@ -148,6 +153,7 @@ impl Peer {
         self.read_round = 0;
         self.lease_until = 0;
         self.catch_up_goal = 0;
+        (self.told_commit, self.notice_at) = (0, None);
         self.probe_at(next);
     }
 

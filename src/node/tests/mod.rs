@@ -9,6 +9,7 @@ mod ends;
 mod exports;
 mod failures;
 mod figures;
+mod followers;
 mod forwarding;
 mod handle;
 mod installs;
