@@ -282,10 +282,14 @@ impl Cluster {
 
 /// Fixed limits. Sizes form a chain: command < entry < frame body < in flight. See `docs/limits.md`.
 pub mod limits {
-    /// Proposals in flight that one node forwards to the leader, and that a leader accepts from one node.
+    /// Proposals that a transport holds for one peer before it refuses those that do not wait for room. A node's own
+    /// always wait.
     pub const MAX_FORWARDS: usize = 256;
-    /// Bytes of their payloads; a single one may be larger.
+    /// Payload bytes in flight that one node forwards to the leader, and that a leader accepts from one node. A single
+    /// proposal may be larger.
     pub const MAX_FORWARD_BYTES: usize = 4 << 20;
+    /// The number of those proposals, since each takes memory besides its payload.
+    pub(crate) const MAX_FORWARDS_IN_FLIGHT: usize = MAX_FORWARD_BYTES / 256;
     /// Status requests of one peer that a node answers at a time, and requests per second for the status of all
     /// members at a client edge.
     pub const MAX_QUESTIONS: usize = 32;

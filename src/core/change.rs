@@ -38,7 +38,7 @@ const MAX_SKIPPED: usize = 256;
 
 impl Configuration {
     /// Applies changes to a configuration that is not joint. The result is not joint, either.
-    pub(super) fn after(&self, changes: &[Change]) -> Result<Self, &'static str> {
+    pub(crate) fn after(&self, changes: &[Change]) -> Result<Self, &'static str> {
         let mut next = self.clone();
         for change in changes {
             match change {

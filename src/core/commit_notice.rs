@@ -1,12 +1,13 @@
 //! Tells followers of a commit without waiting for the next regular heartbeat.
 //!
 //! Every append carries the commit index, so a busy leader sends nothing more. If no append follows a commit within
-//! [`LINGER`], the leader sends an extra heartbeat.
+//! [`LINGER`], the leader sends an extra heartbeat. A follower that forwarded a proposal also learns of the commit from
+//! the answer.
 
 use super::interface::Settings;
 use super::peer::Peer;
-use super::{Output, RaftCore};
-use crate::types::{LogIndex, Micros};
+use super::{Output, RaftCore, RaftRole};
+use crate::types::{LogId, LogIndex, Micros};
 
 /// How long a commit waits for an append to carry it, in microseconds. A caller that proposes one command after the
 /// other has the next one there by then.
@@ -35,6 +36,15 @@ impl Peer {
 }
 
 impl RaftCore {
+    /// The leader has answered a forwarded proposal, so that entry and all before it are committed.
+    pub(crate) fn learn_commit(&mut self, applied: LogId, out: &mut Vec<Output>) {
+        // Only what was verified against the leader of that term is known to be its log (hazard B8).
+        let follows = self.role == RaftRole::Follower && self.hard.term == applied.term;
+        if follows && !self.failed && !self.snapshots.is_installing() {
+            self.advance_commit(applied.index.min(self.verified), out);
+        }
+    }
+
     /// When the next extra heartbeat is due.
     pub(super) fn notice_deadline(&self) -> Micros {
         let end = self.log.last().index;
@@ -50,10 +60,15 @@ impl RaftCore {
     pub(super) fn send_commit_notices(&mut self, now: Micros, out: &mut Vec<Output>) {
         let end = self.log.last().index;
         for member in self.others().iter() {
-            if let Some(peer) = self.peers.get(&member.node)
-                && peer.answered == Some(*member)
-                && (peer.notice_due(end, &self.settings)).is_some_and(|due| due <= now)
-            {
+            let Some(peer) = self.peers.get_mut(&member.node) else {
+                continue;
+            };
+            if peer.notice_at.is_none_or(|at| at > now) {
+                continue;
+            }
+            // If an append is still expected, the wait begins anew.
+            peer.notice_at = Some(now + LINGER);
+            if peer.answered == Some(*member) && peer.notice_due(end, &self.settings).is_some() {
                 self.send_heartbeat(now, member.node, out);
             }
         }

@@ -4,8 +4,8 @@ use bytes::Bytes;
 use tonic::Status;
 
 use crate::error::ProposeError;
-use crate::node::envelope::encode_with;
-use crate::node::{InSession, RaftNode};
+use crate::node::envelope::{encode, encode_with};
+use crate::node::{InSession, ProposeOptions, RaftNode};
 use crate::proto::propose_outcome::Outcome as Item;
 use crate::proto::{self, Certainty, ProposeOutcome, ProposeResponse};
 use crate::router::{
@@ -27,7 +27,6 @@ pub(super) enum Command<'a> {
 }
 
 impl Command<'_> {
-    #[cfg(test)]
     pub(super) fn frequent(&self) -> Option<FrequentCommand<'_>> {
         match self {
             Self::Frequent(command) => Some(*command),
@@ -73,6 +72,30 @@ impl Command<'_> {
             }
         }
     }
+}
+
+/// As [`Command::encode`], if the cluster's feature level allows the command.
+pub(super) fn encode_command(
+    node: &RaftNode,
+    session: Option<InSession>,
+    command: &RouterCommand,
+) -> (usize, Result<Bytes, ShapeError>) {
+    let allowed = node.check_level(command);
+    let payload = allowed.and_then(|()| encode::<RouterStateMachine>(session, command));
+    (RouterStateMachine::command_kind(command), payload)
+}
+
+/// Proposes one command. A follower answers a frequent one without waiting until it has applied it, so that leases are
+/// renewed through a node that lags.
+pub(crate) async fn propose_one(
+    node: &RaftNode,
+    session: Option<InSession>,
+    command: &RouterCommand,
+    options: ProposeOptions,
+) -> Result<RouterResponse, ProposeError> {
+    let encoded = encode_command(node, session, command);
+    let is_rare = command.frequent().is_none();
+    node.propose_for_edge(encoded, options, is_rare).await
 }
 
 /// Refuses look-alike names, except for records that exist.

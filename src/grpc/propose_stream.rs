@@ -225,7 +225,10 @@ impl ProposalStream {
             forward: item.forward,
         };
         let (kind, payload) = command.encode(session);
-        pipeline.submit_encoded(place, kind, payload, options).await;
+        let is_rare = command.frequent().is_none();
+        pipeline
+            .submit_encoded(place, kind, payload, options, is_rare)
+            .await;
         Ok(())
     }
 

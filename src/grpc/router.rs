@@ -187,7 +187,12 @@ impl RouterService {
                         unordered: false,
                     };
                     let options = options(deadline, request.forward);
-                    pipeline.submit_when_room(place, &command, options).await;
+                    let (kind, payload) =
+                        propose::encode_command(&self.node, place.session, &command);
+                    let is_rare = command.frequent().is_none();
+                    pipeline
+                        .submit_encoded(place, kind, payload, options, is_rare)
+                        .await;
                 }
                 Err(error) => {
                     pipeline.break_off();
@@ -243,10 +248,7 @@ impl Router for RouterService {
         let command = command(&self.node, role, request.command).await;
         let command = command.map_err(CommandError::status)?;
         let options = options(deadline, request.forward);
-        let proposed = match at {
-            Some(at) => self.node.propose_in(at, command, options).await,
-            None => self.node.propose_with(command, options).await,
-        };
+        let proposed = propose::propose_one(&self.node, at, &command, options).await;
         let response = proposed.map_err(|error| self.failure(error, deadline))?;
         answer(response)
             .map(Response::new)

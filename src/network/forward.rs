@@ -134,7 +134,8 @@ pub(crate) fn is_question(kind: EntryKind, payload: &[u8]) -> bool {
 /// A proposal on its way from a follower to the leader.
 #[derive(Debug)]
 pub struct Forward {
-    /// The term in which the receiver leads, as far as the sender knows.
+    /// 0 if the sender takes its own response where the answer has none. Earlier releases send the term in which the
+    /// receiver leads, as far as they know.
     pub term: Term,
     /// A command or a system entry.
     pub kind: EntryKind,
@@ -153,14 +154,14 @@ pub struct Forward {
 impl Forward {
     /// A query. `callback` is called once, as in [`ForwardReply::new`].
     pub(crate) fn query(
-        query: &'static [u8],
+        query: impl Into<Bytes>,
         patience: Duration,
         callback: impl FnOnce(Forwarded) + Send + 'static,
     ) -> Self {
         Self {
             term: 0,
             kind: EntryKind::System,
-            payload: Bytes::from_static(query),
+            payload: query.into(),
             patience,
             line: None,
             waits: false,

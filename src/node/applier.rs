@@ -167,7 +167,7 @@ impl<S: StateMachine> Applier<S> {
     /// Answers the proposals up to entry `last`; "unknown" if their entry was not applied, or is another one.
     fn answer_through(&mut self, last: LogIndex) {
         self.shared.pending.take_through(last, &mut self.answered);
-        let mut others = Vec::new();
+        let (mut others, mut to_peers) = (Vec::new(), Vec::new());
         let mut outcomes = self.outcomes.drain(..).peekable();
         for proposal in self.answered.drain(..) {
             let at = proposal.id;
@@ -176,13 +176,20 @@ impl<S: StateMachine> Applier<S> {
                 others.push(other);
             }
             match outcomes.next_if(|(id, _)| *id == at) {
-                Some((_, outcome)) => proposal.answer(outcome),
+                Some((_, outcome)) => proposal.answer_with(outcome, |it| to_peers.push(it)),
                 None => proposal.abandon(),
             }
         }
+        if !to_peers.is_empty() {
+            let inbox = &self.shared.inbox;
+            inbox.put(|queues| queues.peer_answers.append(&mut to_peers));
+        }
         let forwarded = &self.shared.forwarded;
-        if forwarded.any() {
-            forwarded.applied(last, others.into_iter().chain(outcomes));
+        if self.quarantined {
+            forwarded.stop();
+        } else if forwarded.any() {
+            let applied = self.shared.applied_index();
+            forwarded.applied(applied, others.into_iter().chain(outcomes));
         }
     }
 
@@ -239,6 +246,7 @@ impl<S: StateMachine> Applier<S> {
                 self.recovery = None;
                 self.shared.view.update(current);
                 self.publish(current);
+                self.shared.forwarded.applied(current.at.index, []);
             }
             ApplyJob::Due { time_us, found } => {
                 if let Some(command) = current.state.machine.due(time_us) {

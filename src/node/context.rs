@@ -5,7 +5,7 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::Duration;
 
-use tokio::sync::{Semaphore, watch};
+use tokio::sync::{Notify, Semaphore, watch};
 
 use super::clock::Clock;
 use super::digests::StateDigests;
@@ -40,7 +40,7 @@ pub(crate) struct NodeContext<S: StateMachine> {
     pub(crate) inbox: Arc<Inbox<S::Response>>,
     /// Appended proposals.
     pub(crate) pending: PendingProposals<S::Response>,
-    pub(super) forwarded: Arc<ForwardedProposals<S::Response>>,
+    pub(super) forwarded: ForwardedProposals<S::Response>,
     /// What pipelines may have on the way to the leader while this node does not lead.
     pub(super) forward_room: Arc<Semaphore>,
     pub(crate) in_use: InUse,
@@ -74,6 +74,8 @@ pub(crate) struct NodeContext<S: StateMachine> {
     pub(crate) stopped: watch::Sender<bool>,
     /// The term, while this node leads and has applied its first entry.
     pub(super) leading: watch::Sender<Option<Term>>,
+    /// Signals that the published leader or term has changed.
+    pub(super) leader_changed: Notify,
     pub(crate) events: EventSink,
     pub(super) views: watch::Sender<NodeView>,
     /// Changes of the state, for watchers.
@@ -104,10 +106,10 @@ impl<S: StateMachine> NodeContext<S> {
             clock,
             inbox,
             pending: PendingProposals::default(),
-            forwarded: Arc::default(),
+            forwarded: ForwardedProposals::new(S::response_from_peer),
             forward_room: in_use.semaphore(
                 "pipelined proposals on their way to the leader",
-                limits::MAX_FORWARDS,
+                limits::MAX_FORWARDS_IN_FLIGHT,
             ),
             in_use,
             digests: StateDigests::default(),
@@ -127,6 +129,7 @@ impl<S: StateMachine> NodeContext<S> {
             commit: AtomicU64::new(id.index),
             stopped: watch::Sender::new(false),
             leading: watch::Sender::new(None),
+            leader_changed: Notify::new(),
             events: EventSink::default(),
             views: watch::Sender::default(),
             feed: Feed::with_limits(
@@ -182,7 +185,7 @@ impl<S: StateMachine> NodeContext<S> {
             published.stopping = true;
         }
         self.leading.send_replace(None);
-        self.forwarded.applied(LogIndex::MAX, []);
+        self.forwarded.stop();
         self.refresh_views();
     }
 

@@ -6,6 +6,7 @@
 mod addresses;
 mod apply;
 mod auto_join;
+mod discovery;
 mod events;
 mod forwarding;
 #[cfg(any(test, feature = "sim"))]
@@ -31,7 +32,7 @@ use bytes::Bytes;
 use super::applier::ApplyJob;
 use super::clock::{LogTime, Now};
 use super::context::NodeContext;
-use super::inbox::{ChangeReply, Queues, TransferReply};
+use super::inbox::{Queues, TransferReply};
 use super::metrics::DriverMetrics;
 use super::ordering::PeerStreams;
 use super::pending::PendingProposal;
@@ -44,6 +45,8 @@ use crate::types::{LogId, LogIndex, Micros, NodeId, WriteId};
 use crate::wal::{LogStorage, Medium, NewEntry};
 use apply::Skips;
 use auto_join::AutoJoin;
+use discovery::Discovery;
+use membership::ChangeCaller;
 use readiness::Readiness;
 use reads::Reads;
 use snapshots::Snapshots;
@@ -84,6 +87,9 @@ pub(crate) struct Driver<S: StateMachine, M: Medium, N: RaftNetwork> {
     /// No deadline of the queued proposals is earlier.
     queued_deadline: Micros,
     peer_streams: PeerStreams,
+    /// The last entry that a leader reported as applied, in its answer to a forwarded proposal.
+    leader_applied: LogId,
+    discovery: Discovery,
     /// For its capacity.
     entries: Vec<NewEntry>,
     reads: Reads,
@@ -99,7 +105,7 @@ pub(crate) struct Driver<S: StateMachine, M: Medium, N: RaftNetwork> {
     /// A leadership transfer has begun, requested or not, and the new leader is not known yet.
     transferring: bool,
     /// The caller of the present change of members, and the entry that it began with.
-    change: Option<(LogId, ChangeReply)>,
+    change: Option<(LogId, ChangeCaller)>,
     auto_join: AutoJoin,
     /// This node in the configuration that it started with; none once that entry has changed.
     entry_at_start: Option<MemberInfo>,
@@ -188,6 +194,7 @@ impl<S: StateMachine, M: Medium, N: RaftNetwork> Driver<S, M, N> {
             most_queued: 0,
             shared,
             facts,
+            discovery: Discovery::new(listed.len()),
             listed,
             outputs: VecDeque::new(),
             scratch: Vec::new(),
@@ -195,6 +202,7 @@ impl<S: StateMachine, M: Medium, N: RaftNetwork> Driver<S, M, N> {
             queued: VecDeque::new(),
             queued_deadline: Micros::MAX,
             peer_streams: PeerStreams::default(),
+            leader_applied: LogId::default(),
             entries: Vec::new(),
             reads,
             readiness: Readiness::default(),
@@ -257,6 +265,7 @@ impl<S: StateMachine, M: Medium, N: RaftNetwork> Driver<S, M, N> {
             .snapshots
             .drain(..)
             .for_each(|event| self.snapshot_event(now, event));
+        self.pass_answers(now, queues);
         self.propose(now, &mut queues.proposals);
         self.read(now, &mut queues.reads);
         self.request_confirmation(now);
@@ -271,6 +280,7 @@ impl<S: StateMachine, M: Medium, N: RaftNetwork> Driver<S, M, N> {
         self.drive_snapshots(now);
         self.drive_repair(now);
         self.drive_membership(now);
+        self.discover_members(now);
         self.request_due_command(now);
         self.log.note_commit(self.core.commit());
         self.log.tick(now.mono);

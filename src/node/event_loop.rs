@@ -145,7 +145,8 @@ impl<S: StateMachine, M: Medium, N: RaftNetwork> EventLoop<S, M, N> {
         self.shared.end_turn();
         if self.driver.stopping() {
             self.stop_at = self.stop_at.min(now.mono + DRAIN);
-            let done = self.shared.pending.is_empty() && !self.driver.is_transferring();
+            let answered = self.shared.pending.is_empty() && !self.shared.forwarded.any();
+            let done = answered && !self.driver.is_transferring();
             if done || now.mono >= self.stop_at {
                 return None;
             }

@@ -1,16 +1,21 @@
-//! Responses to forwarded commands that the leader cannot encode.
+//! Proposals that this node has forwarded, until it has applied them itself.
 //!
-//! Every node computes the same responses, so the leader only names the entry, and this node's applier supplies the
-//! response. Either may be first: while commands are on their way, the applier's outcomes are kept.
+//! Every node computes the same responses, so the leader's answer only has to name the entry, and this node's applier
+//! supplies the response. Either may be first: while commands are on their way, the applier's outcomes are kept. The
+//! leader's response stands in if a snapshot brings the entry.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, VecDeque};
+use std::panic::catch_unwind;
 use std::sync::Mutex;
 use std::sync::atomic::{AtomicBool, Ordering};
+
+use bytes::Bytes;
 
 use super::pending::{Outcome, PendingProposal};
 use crate::concurrency::lock;
 use crate::error::{ProposeError, SessionRefusal};
-use crate::types::{LogId, LogIndex, Micros};
+use crate::network::ForwardOutcome;
+use crate::types::{EntryKind, LogId, LogIndex, Micros};
 
 /// Outcomes that are kept at most, if the leader's answers are slow.
 const KEPT: usize = 1 << 17;
@@ -18,7 +23,22 @@ const KEPT: usize = 1 << 17;
 /// The command was applied, but not in time on this node.
 const NO_RESPONSE: ProposeError = ProposeError::Session(SessionRefusal::AnswerNotKept);
 
-/// See the module.
+/// Stands for a proposal that is on its way.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct Ticket {
+    /// Its entry comes after this one.
+    after: LogIndex,
+    bytes: usize,
+}
+
+/// A forwarded proposal with the leader's answer.
+pub(crate) struct LeaderAnswer<R> {
+    pub(crate) ticket: Ticket,
+    pub(crate) proposal: PendingProposal<R>,
+    pub(crate) outcome: ForwardOutcome,
+}
+
+/// The driver adds proposals and the leader's answers, the applier its outcomes.
 pub(crate) struct ForwardedProposals<R> {
     inner: Mutex<Inner<R>>,
     /// Whether there are any. Changed with the lock held.
@@ -26,30 +46,42 @@ pub(crate) struct ForwardedProposals<R> {
 }
 
 struct Inner<R> {
-    /// The number of proposals without the leader's answer, by `applied` when they were sent.
+    /// The number of proposals without the leader's answer, by [`Ticket::after`].
     sent: BTreeMap<LogIndex, usize>,
-    /// Those that wait for the applier.
-    waiting: BTreeMap<LogIndex, PendingProposal<R>>,
-    outcomes: BTreeMap<LogIndex, Outcome<R>>,
-    /// No more outcomes come up to this entry.
+    sent_count: usize,
+    sent_bytes: usize,
+    /// Those that wait for the applier, in the order of the log, each with the leader's response.
+    waiting: VecDeque<(PendingProposal<R>, Bytes)>,
+    /// No deadline of those is earlier.
+    next_deadline: Micros,
+    /// In the order of the log; `None` once a proposal has taken it.
+    outcomes: VecDeque<(LogIndex, Option<Outcome<R>>)>,
+    /// Readers see the state up to this entry.
     applied: LogIndex,
+    /// This node applies nothing more.
+    stopped: bool,
+    decode: fn(&[u8]) -> Option<R>,
 }
 
-impl<R> Default for ForwardedProposals<R> {
-    fn default() -> Self {
+impl<R> ForwardedProposals<R> {
+    /// `decode` reads the leader's responses.
+    pub(crate) fn new(decode: fn(&[u8]) -> Option<R>) -> Self {
         Self {
             inner: Mutex::new(Inner {
                 sent: BTreeMap::new(),
-                waiting: BTreeMap::new(),
-                outcomes: BTreeMap::new(),
+                sent_count: 0,
+                sent_bytes: 0,
+                waiting: VecDeque::new(),
+                next_deadline: Micros::MAX,
+                outcomes: VecDeque::new(),
                 applied: 0,
+                stopped: false,
+                decode,
             }),
             any: AtomicBool::new(false),
         }
     }
-}
 
-impl<R> ForwardedProposals<R> {
     pub(crate) fn any(&self) -> bool {
         self.any.load(Ordering::Relaxed)
     }
@@ -58,41 +90,49 @@ impl<R> ForwardedProposals<R> {
     fn change<T>(&self, change: impl FnOnce(&mut Inner<R>) -> T) -> T {
         let inner = &mut *lock(&self.inner);
         let result = change(inner);
-        for (index, proposal) in inner.waiting.extract_if(..=inner.applied, |_, _| true) {
-            proposal.answer(inner.outcomes.remove(&index).unwrap_or(Err(NO_RESPONSE)));
+        inner.answer_applied();
+        if inner.waiting.is_empty() {
+            inner.next_deadline = Micros::MAX;
+        }
+        if inner.stopped {
+            for (proposal, _) in inner.waiting.drain(..) {
+                proposal.answer(Err(NO_RESPONSE));
+            }
         }
         let oldest = inner.sent.keys().next().copied().unwrap_or(LogIndex::MAX);
-        while let Some(index) = inner.outcomes.keys().next()
-            && (*index <= oldest || inner.outcomes.len() > KEPT)
-        {
-            inner.outcomes.pop_first();
-        }
+        let unclaimed = inner.outcomes.partition_point(|(at, _)| *at <= oldest);
+        let surplus = inner.outcomes.len().saturating_sub(KEPT);
+        inner.outcomes.drain(..unclaimed.max(surplus));
         let any = !inner.sent.is_empty() || !inner.waiting.is_empty();
-        self.any.store(any, Ordering::Relaxed);
+        self.any.store(any && !inner.stopped, Ordering::Relaxed);
         result
     }
 
-    /// A proposal is about to be sent. Returns the ticket for [`answered`](Self::answered).
-    pub(crate) fn sending(&self) -> LogIndex {
+    /// Registers a proposal of `bytes` that is about to be sent, unless that would exceed a count or bytes in `limit`.
+    pub(crate) fn sending(&self, bytes: usize, limit: Option<(usize, usize)>) -> Option<Ticket> {
+        let inner = &mut *lock(&self.inner);
+        let count = inner.sent_count + inner.waiting.len();
+        let is_full = |(most, most_bytes)| count >= most || inner.sent_bytes + bytes > most_bytes;
+        if count > 0 && limit.is_some_and(is_full) {
+            return None;
+        }
+        *inner.sent.entry(inner.applied).or_default() += 1;
+        inner.sent_count += 1;
+        inner.sent_bytes += bytes;
+        self.any.store(!inner.stopped, Ordering::Relaxed);
+        let after = inner.applied;
+        Some(Ticket { after, bytes })
+    }
+
+    /// Takes the leader's answers. Returns the last entry that they report as applied.
+    pub(crate) fn answered(&self, answers: impl Iterator<Item = LeaderAnswer<R>>) -> Option<LogId> {
         self.change(|inner| {
-            *inner.sent.entry(inner.applied).or_default() += 1;
-            inner.applied
+            let applied = answers.filter_map(|answer| inner.take_answer(answer));
+            applied.max_by_key(|id| id.index)
         })
     }
 
-    /// The leader has answered. `lacking` is the proposal if it was applied and still needs its response.
-    pub(crate) fn answered(&self, ticket: LogIndex, lacking: Option<PendingProposal<R>>) {
-        self.change(|inner| {
-            match inner.sent.get_mut(&ticket) {
-                Some(count) if *count > 1 => *count -= 1,
-                _ => drop(inner.sent.remove(&ticket)),
-            }
-            let lacking = lacking.map(|proposal| (proposal.id.index, proposal));
-            inner.waiting.extend(lacking);
-        });
-    }
-
-    /// The applier is done with all entries up to `last`.
+    /// Readers see all entries up to `last`, of which the applier had these outcomes.
     pub(crate) fn applied(
         &self,
         last: LogIndex,
@@ -100,9 +140,14 @@ impl<R> ForwardedProposals<R> {
     ) {
         self.change(|inner| {
             inner.applied = inner.applied.max(last);
-            let outcomes = outcomes.into_iter().map(|(id, it)| (id.index, it));
+            let outcomes = outcomes.into_iter().map(|(id, it)| (id.index, Some(it)));
             inner.outcomes.extend(outcomes);
         });
+    }
+
+    /// This node applies nothing more, so nothing waits for that from now on.
+    pub(crate) fn stop(&self) {
+        self.change(|inner| inner.stopped = true);
     }
 
     /// Answers those whose deadline is over. Returns the next deadline.
@@ -111,12 +156,102 @@ impl<R> ForwardedProposals<R> {
             return Micros::MAX;
         }
         self.change(|inner| {
-            for (_, proposal) in inner.waiting.extract_if(.., |_, it| it.deadline <= now) {
-                proposal.answer(Err(NO_RESPONSE));
+            if now >= inner.next_deadline {
+                inner.next_deadline = Micros::MAX;
+                for (proposal, response) in std::mem::take(&mut inner.waiting) {
+                    match proposal.deadline > now {
+                        true => inner.wait(proposal, response),
+                        false => proposal.answer(Err(NO_RESPONSE)),
+                    }
+                }
             }
-            let deadlines = inner.waiting.values().map(|proposal| proposal.deadline);
-            deadlines.min().unwrap_or(Micros::MAX)
+            inner.next_deadline
         })
+    }
+}
+
+impl<R> Inner<R> {
+    /// Answers the proposal or lets it wait for the applier. Returns its entry if the leader has applied it.
+    fn take_answer(&mut self, answer: LeaderAnswer<R>) -> Option<LogId> {
+        let (ticket, mut proposal) = (answer.ticket, answer.proposal);
+        match self.sent.get_mut(&ticket.after) {
+            Some(count) if *count > 1 => *count -= 1,
+            _ => drop(self.sent.remove(&ticket.after)),
+        }
+        self.sent_count -= 1;
+        self.sent_bytes -= ticket.bytes;
+        let ForwardOutcome::Applied {
+            index,
+            term,
+            response,
+        } = answer.outcome
+        else {
+            proposal.answer(Err(answer.outcome.into()));
+            return None;
+        };
+        let id = LogId::new(term, index);
+        proposal.id = id;
+        // Its stream may move to another leader, since the entry is in the log.
+        if let Some(position) = proposal.position.take() {
+            position.settle(true);
+        }
+        if proposal.kind != EntryKind::Command {
+            proposal.answer(Ok(None));
+        } else if !proposal.awaits_local_apply
+            && let Some(response) = self.read(&response)
+        {
+            proposal.answer(Ok(Some(response)));
+        } else {
+            self.wait(proposal, response);
+        }
+        Some(id)
+    }
+
+    /// The leader sends no bytes for a response that has no encoding or fits no frame.
+    fn read(&self, response: &[u8]) -> Option<R> {
+        let decode = self.decode;
+        let response = Some(response).filter(|bytes| !bytes.is_empty())?;
+        catch_unwind(|| decode(response)).ok().flatten()
+    }
+
+    fn wait(&mut self, proposal: PendingProposal<R>, response: Bytes) {
+        self.next_deadline = self.next_deadline.min(proposal.deadline);
+        let index = proposal.id.index;
+        let at = self.waiting.partition_point(|(it, _)| it.id.index < index);
+        self.waiting.insert(at, (proposal, response));
+    }
+
+    fn answer_applied(&mut self) {
+        let applied = self.applied;
+        let is_applied = |(it, _): &mut (PendingProposal<R>, Bytes)| it.id.index <= applied;
+        while let Some((proposal, response)) = self.waiting.pop_front_if(is_applied) {
+            let found = (self.outcomes).binary_search_by_key(&proposal.id.index, |(at, _)| *at);
+            let own = found.ok().and_then(|at| self.outcomes[at].1.take());
+            let leaders = || self.read(&response).map(Some).ok_or(NO_RESPONSE);
+            proposal.answer(own.unwrap_or_else(leaders));
+        }
+    }
+}
+
+#[cfg(test)]
+impl<R> ForwardedProposals<R> {
+    /// The ticket of a proposal that a test pretends to send.
+    pub(crate) fn ticket(&self) -> Ticket {
+        self.sending(1, None).expect("no limit")
+    }
+
+    /// As if the leader had named the proposal's entry, without a response.
+    pub(crate) fn named(&self, ticket: Ticket, proposal: PendingProposal<R>) {
+        let outcome = ForwardOutcome::Applied {
+            index: proposal.id.index,
+            term: proposal.id.term,
+            response: Bytes::new(),
+        };
+        self.answered(std::iter::once(LeaderAnswer {
+            ticket,
+            proposal,
+            outcome,
+        }));
     }
 }
 
@@ -125,52 +260,102 @@ mod tests {
     use tokio::sync::oneshot;
 
     use super::*;
-    use crate::types::EntryKind;
+
+    type Answer = oneshot::Receiver<Result<u64, ProposeError>>;
+
+    /// The leader's response is one byte.
+    fn forwarded() -> ForwardedProposals<u64> {
+        ForwardedProposals::new(|bytes| Some(bytes[0].into()))
+    }
+
+    /// The leader says that it has applied the proposal at `index`.
+    fn name(
+        all: &ForwardedProposals<u64>,
+        ticket: Ticket,
+        index: LogIndex,
+        response: &'static [u8],
+    ) -> Answer {
+        let (reply, answer) = oneshot::channel();
+        let proposal = PendingProposal::new(EntryKind::Command, "".into(), reply, 100);
+        let outcome = ForwardOutcome::Applied {
+            index,
+            term: 1,
+            response: response.into(),
+        };
+        let named = all.answered(std::iter::once(LeaderAnswer {
+            ticket,
+            proposal,
+            outcome,
+        }));
+        assert_eq!(named, Some(LogId::new(1, index)));
+        answer
+    }
 
     #[test]
     fn the_leader_or_the_applier_may_be_first() {
-        let all = ForwardedProposals::<u64>::default();
+        let all = forwarded();
         let outcome = |index| (LogId::new(1, index), Ok(Some(index * 10)));
-        let named = |ticket, index| {
-            let (reply, answer) = oneshot::channel();
-            let mut proposal = PendingProposal::new(EntryKind::Command, "".into(), reply, 100);
-            proposal.id = LogId::new(1, index);
-            all.answered(ticket, Some(proposal));
-            answer
-        };
-        let tickets = [(); 4].map(|()| all.sending());
+        let tickets = [(); 5].map(|()| all.ticket());
         all.applied(2, [1, 2].map(outcome));
-        assert_eq!(named(tickets[0], 2).try_recv(), Ok(Ok(20)));
-        let [mut in_snapshot, mut later, mut late] =
-            [1, 2, 3].map(|n| named(tickets[n], n as u64 + 2));
-        all.applied(4, [outcome(4)]);
+        assert_eq!(name(&all, tickets[0], 2, &[]).try_recv(), Ok(Ok(20)));
+        let mut late = name(&all, tickets[1], 6, &[60]);
+        let mut later = name(&all, tickets[2], 5, &[]);
+        let mut in_snapshot = name(&all, tickets[3], 3, &[]);
+        let mut sent_along = name(&all, tickets[4], 4, &[40]);
+        assert!(sent_along.try_recv().is_err(), "it is not applied here");
+        all.applied(5, [outcome(5)]);
         assert_eq!(in_snapshot.try_recv(), Ok(Err(NO_RESPONSE)));
-        assert_eq!(later.try_recv(), Ok(Ok(40)));
+        assert_eq!(sent_along.try_recv(), Ok(Ok(40)));
+        assert_eq!(later.try_recv(), Ok(Ok(50)));
         assert_eq!([all.expire(99), all.expire(100)], [100, Micros::MAX]);
         assert_eq!(late.try_recv(), Ok(Err(NO_RESPONSE)));
         assert!(!all.any() && lock(&all.inner).outcomes.is_empty());
     }
 
     #[test]
+    fn nothing_waits_for_an_applier_that_has_stopped() {
+        let all = forwarded();
+        let tickets = [(); 2].map(|()| all.ticket());
+        let mut before = name(&all, tickets[0], 1, &[10]);
+        all.stop();
+        let mut after = name(&all, tickets[1], 2, &[20]);
+        assert_eq!(before.try_recv(), Ok(Err(NO_RESPONSE)));
+        assert_eq!(after.try_recv(), Ok(Err(NO_RESPONSE)));
+        assert!(!all.any());
+    }
+
+    #[test]
+    fn what_is_on_its_way_is_bounded_in_number_and_bytes() {
+        let (all, limit) = (forwarded(), Some((2, 100)));
+        let large = all.sending(200, limit).expect("one always fits");
+        assert!(all.sending(1, limit).is_none());
+        name(&all, large, 1, &[]);
+        assert!(all.sending(100, limit).is_some());
+        assert!(all.sending(0, limit).is_none(), "one waits to be applied");
+        all.applied(1, []);
+        assert!(all.sending(1, limit).is_none() && all.sending(0, limit).is_some());
+    }
+
+    #[test]
     fn h3_outcomes_are_kept_from_the_oldest_open_ticket_on_and_up_to_a_limit() {
-        let all = ForwardedProposals::<u64>::default();
+        let all = forwarded();
         let apply = |first, last| {
             let outcomes = (first..=last).map(|index| (LogId::new(1, index), Ok(None)));
             all.applied(last, outcomes);
         };
         let kept = || {
             let outcomes = &lock(&all.inner).outcomes;
-            (outcomes.keys().next().copied(), outcomes.len())
+            (outcomes.front().map(|(index, _)| *index), outcomes.len())
         };
-        let older = all.sending();
+        let older = all.ticket();
         apply(1, 3);
-        let newer = all.sending();
+        let newer = all.ticket();
         apply(4, 5);
         assert_eq!(kept(), (Some(1), 5));
-        all.answered(older, None);
+        name(&all, older, 1, &[]);
         assert_eq!(kept(), (Some(4), 2));
         apply(6, 4 + KEPT as u64);
         assert_eq!(kept(), (Some(5), KEPT));
-        assert!(newer == 3 && all.any());
+        assert!(newer.after == 3 && all.any());
     }
 }

@@ -17,7 +17,7 @@ use super::context::NodeContext;
 use super::events::NodeEvents;
 use super::inbox::Request;
 use super::metrics::proposals::{ProposalMetrics, ProposalTimer};
-use super::pending::{PendingProposal, UNANSWERED};
+use super::pending::{PendingProposal, Reply, UNANSWERED};
 use super::replica_state::FrozenState;
 use super::state_view::Applied;
 use super::status::NodeStatus;
@@ -50,9 +50,10 @@ pub struct ProposeOptions {
     /// is unknown; a node that turns out not to lead refuses the proposal. A [`Pipeline`](super::Pipeline) keeps
     /// its order on the way.
     ///
-    /// If the state machine does not encode the response ([`StateMachine::response_to_peer`]), or it fits no frame, the
-    /// call returns once this node has applied the command too. If the deadline, a snapshot or a shutdown comes before
-    /// that, the error is [`AnswerNotKept`](crate::SessionRefusal::AnswerNotKept).
+    /// The call returns once this node has applied the command too, so [`RaftNode::state`] has it. If the deadline or a
+    /// shutdown comes before that, the error is [`AnswerNotKept`](crate::SessionRefusal::AnswerNotKept), whose certainty
+    /// is `Applied`. The same holds if the command arrives within a snapshot and the leader could not send its response
+    /// ([`StateMachine::response_to_peer`]).
     pub forward: bool,
 }
 
@@ -245,6 +246,22 @@ impl<S: StateMachine> RaftNode<S> {
         self.propose_encoded(timer, payload, options).await
     }
 
+    /// [`propose_with`](Self::propose_with) that also returns the command's index in the log. A read with
+    /// [`AtLeast(index)`](super::ReadConsistency::AtLeast) reflects the command on any node.
+    ///
+    /// # Errors
+    /// As `propose`.
+    pub async fn propose_indexed(
+        &self,
+        command: S::Command,
+        options: ProposeOptions,
+    ) -> Result<(LogIndex, S::Response), ProposeError> {
+        let timer = self.shared().time_proposal(S::command_kind(&command));
+        let payload = self.encode(None, &command);
+        drop(command);
+        self.propose_payload(timer, payload, options, true).await
+    }
+
     /// Proposes a command without waiting for its response: when this returns, the command is queued behind all that
     /// were submitted before it. The future resolves when it is applied; dropping the future does not withdraw the
     /// command.
@@ -279,12 +296,45 @@ impl<S: StateMachine> RaftNode<S> {
         payload: Result<Bytes, CommandError>,
         options: ProposeOptions,
     ) -> Result<S::Response, ProposeError> {
-        let result = match self.queue_command(&timer, payload, options) {
-            Ok(answer) => answer.await.unwrap_or(Err(UNANSWERED)),
+        let proposed = self.propose_payload(timer, payload, options, true).await;
+        proposed.map(|(_, response)| response)
+    }
+
+    /// Proposes a command for the client edge. Without `awaits_local_apply`, a follower returns the leader's response
+    /// at once, and its own state may lack the command.
+    #[cfg(feature = "grpc")]
+    pub(crate) async fn propose_for_edge(
+        &self,
+        (kind, payload): (usize, Result<Bytes, CommandError>),
+        options: ProposeOptions,
+        awaits_local_apply: bool,
+    ) -> Result<S::Response, ProposeError> {
+        let timer = self.shared().time_proposal(kind);
+        let proposed = self.propose_payload(timer, payload, options, awaits_local_apply);
+        proposed.await.map(|(_, response)| response)
+    }
+
+    async fn propose_payload(
+        &self,
+        timer: ProposalTimer<S::Response>,
+        payload: Result<Bytes, CommandError>,
+        options: ProposeOptions,
+        awaits_local_apply: bool,
+    ) -> Result<(LogIndex, S::Response), ProposeError> {
+        let (reply, answer) = oneshot::channel();
+        let proposal = self.command_proposal(&timer, payload, Reply::Indexed(reply), options);
+        let queued = proposal.and_then(|mut proposal| {
+            proposal.awaits_local_apply = awaits_local_apply;
+            self.queue(proposal)
+        });
+        let answer = match queued {
+            Ok(()) => answer.await.unwrap_or(Err(UNANSWERED)),
             Err(error) => Err(error),
         };
+        let index = answer.as_ref().map_or(0, |(index, _)| *index);
+        let result = answer.map(|(_, response)| response);
         self.shared().proposal_metrics.finish(&timer, &result);
-        result
+        result.map(|response| (index, response))
     }
 
     fn queue_command(
@@ -294,12 +344,48 @@ impl<S: StateMachine> RaftNode<S> {
         options: ProposeOptions,
     ) -> Result<Answer<S::Response>, ProposeError> {
         let (reply, answer) = oneshot::channel();
+        self.queue(self.command_proposal(timer, payload, reply.into(), options)?)?;
+        Ok(answer)
+    }
+
+    fn command_proposal(
+        &self,
+        timer: &ProposalTimer<S::Response>,
+        payload: Result<Bytes, CommandError>,
+        reply: Reply<S::Response>,
+        options: ProposeOptions,
+    ) -> Result<PendingProposal<S::Response>, ProposeError> {
         let deadline = self.deadline(options);
         let mut proposal = PendingProposal::new(EntryKind::Command, payload?, reply, deadline);
         proposal.forward = options.forward;
         proposal.trace = timer.trace();
-        self.queue(proposal)?;
-        Ok(answer)
+        Ok(proposal)
+    }
+
+    /// Waits until this node knows another leader or term than `known`, for `patience` at most.
+    #[cfg(feature = "conveyor")]
+    pub(crate) async fn await_other_leader(
+        &self,
+        known: (Term, Option<NodeId>),
+        patience: Duration,
+    ) {
+        let other = async {
+            loop {
+                let changed = self.shared().leader_changed.notified();
+                let (term, leader) = self.term_and_leader();
+                if leader.is_some() && (term, leader) != known {
+                    return;
+                }
+                changed.await;
+            }
+        };
+        let _ = tokio::time::timeout(patience, other).await;
+    }
+
+    #[cfg(feature = "conveyor")]
+    pub(crate) fn term_and_leader(&self) -> (Term, Option<NodeId>) {
+        let published = self.shared().published();
+        (published.term, published.leader)
     }
 
     /// When the driver is to answer a proposal at the latest.

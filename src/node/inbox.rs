@@ -7,13 +7,14 @@ use std::task::{Context, Poll, Waker};
 
 use tokio::sync::oneshot;
 
-use super::pending::PendingProposal;
+use super::forwarded::LeaderAnswer;
+use super::pending::{PeerAnswer, PendingProposal};
 use super::snapshotter::SnapshotEvent;
 use super::sync::{AtomicBool, Mutex, MutexGuard, Ordering, PoisonError};
 use crate::core::Change;
 use crate::error::{ChangeError, ProposeError, ReadError, TransferError};
 use crate::in_use::Used;
-use crate::network::{Forward, ForwardOutcome, NetworkEvent, Unsent};
+use crate::network::{Forward, ForwardOutcome, NetworkEvent, PeerAddress, Unsent};
 use crate::types::{LogIndex, Micros, NodeId};
 use crate::wal::MediumEvent;
 
@@ -54,6 +55,8 @@ pub(crate) enum Request {
     },
     /// Send a query to this member.
     Query(NodeId, Forward),
+    /// A member has named its peers to this blank node.
+    Discovered(Vec<PeerAddress>),
     /// Take a snapshot that covers everything up to here.
     Snapshot(LogIndex),
     /// The state machine has failed.
@@ -67,6 +70,10 @@ pub(crate) struct Queues<R> {
     pub(crate) network: Vec<NetworkEvent>,
     pub(crate) log: Vec<MediumEvent>,
     pub(crate) proposals: Vec<PendingProposal<R>>,
+    /// The leader's answers to proposals that this node forwarded.
+    pub(crate) leader_answers: Vec<LeaderAnswer<R>>,
+    /// The applier's answers to other nodes. The driver sends them, so that those of a batch leave together.
+    pub(crate) peer_answers: Vec<PeerAnswer>,
     pub(crate) reads: Vec<ReadWaiter>,
     pub(crate) requests: Vec<Request>,
     pub(crate) snapshots: Vec<SnapshotEvent>,
@@ -82,6 +89,8 @@ impl<R> Default for Queues<R> {
             network: Vec::new(),
             log: Vec::new(),
             proposals: Vec::new(),
+            leader_answers: Vec::new(),
+            peer_answers: Vec::new(),
             reads: Vec::new(),
             requests: Vec::new(),
             snapshots: Vec::new(),
@@ -97,10 +106,16 @@ impl<R> Queues<R> {
         !self.turn && self.len() == 0
     }
 
-    /// Answers everything for a driver that has stopped: nothing of it has entered the log.
+    /// Answers everything for a driver that has stopped. None of the new proposals has entered the log.
     pub(crate) fn refuse(self) {
         for proposal in self.proposals {
             proposal.answer(Err(ProposeError::ShuttingDown));
+        }
+        for answer in self.leader_answers {
+            answer.proposal.answer(Err(answer.outcome.into()));
+        }
+        for (peer, outcome) in self.peer_answers {
+            peer.answer(Ok(outcome));
         }
         for reader in self.reads {
             reader.answer(Err(ReadError::Stopped));
@@ -127,7 +142,8 @@ impl<R> Queues<R> {
 
     fn len(&self) -> usize {
         let asked = self.proposals.len() + self.reads.len() + self.requests.len();
-        self.network.len() + self.log.len() + self.snapshots.len() + asked
+        let answers = self.leader_answers.len() + self.peer_answers.len();
+        self.network.len() + self.log.len() + self.snapshots.len() + asked + answers
     }
 }
 

@@ -4,14 +4,20 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use tokio::sync::oneshot;
+use tokio::time::{Instant, timeout_at};
 
-use super::handle::{DEFAULT_DEADLINE, RaftNode};
+use super::forwarded_change;
+use super::handle::{DEFAULT_DEADLINE, FOREVER, RaftNode};
 use super::inbox::Request;
+use crate::config::limits;
 use crate::core::{Change, Configuration, FEATURES, MemberInfo};
 use crate::error::ChangeError;
-use crate::network::LocalFacts;
+use crate::network::{Forward, LocalFacts};
 use crate::state_machine::StateMachine;
-use crate::types::{LogIndex, ReplicaId};
+use crate::types::{LogIndex, NodeId, ReplicaId};
+
+/// How often a follower checks whether it knows a change that it forwarded.
+const MEMBERS_POLL: Duration = Duration::from_millis(2);
 
 /// Options of one change of members.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -85,9 +91,79 @@ impl<S: StateMachine> RaftNode<S> {
     /// then in force. Voters change by joint consensus. A member that is added, or replaces another, starts as a
     /// learner; the leader promotes it to a voter once it has caught up.
     ///
+    /// A follower forwards the changes to the leader, and waits within the deadline until it knows the new members
+    /// itself. The leader takes them from voters only; a learner gets [`ChangeError::NotLeader`].
+    ///
     /// # Errors
     /// See [`ChangeError`]. After `Unknown` the change may still take effect.
     pub async fn change_members(
+        &self,
+        changes: Vec<Change>,
+        options: ChangeOptions,
+    ) -> Result<LogIndex, ChangeError> {
+        match self.leader_id().filter(|leader| *leader != self.id()) {
+            Some(leader) => self.forward_change(leader, &changes, options).await,
+            None => self.change_members_here(changes, options).await,
+        }
+    }
+
+    async fn forward_change(
+        &self,
+        leader: NodeId,
+        changes: &[Change],
+        options: ChangeOptions,
+    ) -> Result<LogIndex, ChangeError> {
+        let patience = options.deadline.unwrap_or(DEFAULT_DEADLINE).min(FOREVER);
+        let end = Instant::now() + patience;
+        let (before, current) = self.membership().ok_or(ChangeError::NotLeader)?;
+        let wanted = current.after(changes).ok();
+        let query = forwarded_change::encode(options.expected, changes);
+        if query.len() > limits::MAX_COMMAND {
+            return Err(ChangeError::Invalid(
+                "too many changes or too long addresses",
+            ));
+        }
+        let (reply, answer) = oneshot::channel();
+        let query = Forward::query(query, patience, move |answer| drop(reply.send(answer)));
+        self.shared().inbox.request(Request::Query(leader, query));
+        let answer = timeout_at(end, answer).await.ok().and_then(Result::ok);
+        let result = answer.map_or(Err(ChangeError::Unknown), forwarded_change::result);
+        let me = self.shared().me;
+        // A removed member is not sent the configuration that removes it.
+        let is_member = |it: &Configuration| it.members().any(|one| one.replica == me);
+        match result {
+            _ if wanted.as_ref().is_some_and(|wanted| !is_member(wanted)) => result,
+            Ok(index) => {
+                self.await_members(end, |at, _| at >= index).await;
+                Ok(index)
+            }
+            // The connection to a leader ends with its removal, before it can answer.
+            Err(ChangeError::Unknown) => {
+                let is_done = |at, now: &Configuration| at > before && Some(now) == wanted.as_ref();
+                let done = self.await_members(end, is_done).await;
+                done.ok_or(ChangeError::Unknown)
+            }
+            Err(refusal) => Err(refusal),
+        }
+    }
+
+    /// Waits until `end` for a committed configuration that is `wanted`, and returns its index.
+    async fn await_members(
+        &self,
+        end: Instant,
+        wanted: impl Fn(LogIndex, &Configuration) -> bool,
+    ) -> Option<LogIndex> {
+        loop {
+            match self.committed_membership() {
+                Some((at, now)) if wanted(at, &now) => return Some(at),
+                _ if Instant::now() >= end || self.shared().published().stopping => return None,
+                _ => tokio::time::sleep(MEMBERS_POLL).await,
+            }
+        }
+    }
+
+    /// [`change_members`](Self::change_members) without forwarding.
+    pub(crate) async fn change_members_here(
         &self,
         changes: Vec<Change>,
         options: ChangeOptions,

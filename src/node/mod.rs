@@ -16,6 +16,7 @@ mod event_loop;
 mod events;
 mod feature_level;
 mod forwarded;
+mod forwarded_change;
 mod handle;
 #[cfg(feature = "testing")]
 mod in_memory;

@@ -8,6 +8,7 @@
 //!   0    1 0: a query, not an entry
 //!   1    1 1: the node's status; the answer is a `StatusResponse` in protobuf
 //!          2: the address that the node offers; the answer names the configuration that it knows
+//!          4: a change of members, which the leader's driver answers; see `forwarded_change`
 //! ```
 
 use std::time::Duration;
@@ -25,7 +26,7 @@ use crate::proto::{MemberStatus, StatusResponse};
 use crate::state_machine::StateMachine;
 use crate::types::NodeId;
 
-const STATUS_QUERY: &[u8] = &[0, 1];
+pub(super) const STATUS_QUERY: &[u8] = &[0, 1];
 
 const NO_ANSWER: &str = "it does not answer in time";
 

@@ -22,6 +22,9 @@ use crate::types::{EntryKind, LogId, LogIndex, Micros};
 /// What became of a proposal. An entry that was applied has a response if it is a command.
 pub(crate) type Outcome<R> = Result<Option<R>, ProposeError>;
 
+/// The answer to a proposal that another node forwarded, and where it goes.
+pub(crate) type PeerAnswer = (ForwardReply, ForwardOutcome);
+
 /// The answer if a node goes down without giving one.
 pub(crate) const UNANSWERED: ProposeError = ProposeError::Unknown { index: 0, term: 0 };
 
@@ -34,6 +37,8 @@ pub(crate) struct PendingProposal<R> {
     pub(crate) deadline: Micros,
     /// Whether a node that does not lead forwards it to the leader, once.
     pub(crate) forward: bool,
+    /// If it is forwarded: whether the answer waits until this node has applied it, so that its state has the command.
+    pub(crate) awaits_local_apply: bool,
     /// Where it was appended; zero before.
     pub(crate) id: LogId,
     /// Its position, if it must not overtake others.
@@ -47,6 +52,8 @@ pub(crate) struct PendingProposal<R> {
 pub(crate) enum Reply<R> {
     /// The caller waits for a command's response.
     Command(oneshot::Sender<Result<R, ProposeError>>),
+    /// The caller waits for a command's index and response.
+    Indexed(oneshot::Sender<Result<(LogIndex, R), ProposeError>>),
     /// The caller waits for the index of an entry of the crate's own.
     System(oneshot::Sender<Result<LogIndex, ProposeError>>),
     /// The proposal is one of a pipeline.
@@ -76,6 +83,7 @@ impl<R> PendingProposal<R> {
             payload,
             deadline,
             forward: false,
+            awaits_local_apply: true,
             id: LogId::default(),
             position: None,
             trace: None,
@@ -95,13 +103,18 @@ impl<R> PendingProposal<R> {
             .is_none_or(StreamPosition::may_append)
     }
 
-    /// Whether the leader queues it when it has no room, instead of refusing it.
-    pub(crate) fn waits_for_room(&self) -> bool {
+    /// Whether its pipeline has waited for room to forward it, so that no other limit applies.
+    pub(crate) fn has_room(&self) -> bool {
         matches!(&self.reply, Reply::Pipeline(reply) if reply.permit.is_some())
     }
 
     /// Answers the caller. After one that may not be in the log, none of its stream enters it.
     pub(crate) fn answer(self, outcome: Outcome<R>) {
+        self.answer_with(outcome, |(peer, outcome)| peer.answer(Ok(outcome)));
+    }
+
+    /// The same, but the answer to another node goes to `to_peer`, which sends it.
+    pub(crate) fn answer_with(self, outcome: Outcome<R>, to_peer: impl FnOnce(PeerAnswer)) {
         if let Some(position) = &self.position {
             position.settle(outcome.as_ref().err().is_none_or(ProposeError::keeps_order));
         }
@@ -109,10 +122,13 @@ impl<R> PendingProposal<R> {
         let response = |outcome: Outcome<R>| outcome.and_then(|it| it.ok_or_else(|| unknown(id)));
         match (self.reply, outcome) {
             (Reply::Command(caller), outcome) => drop(caller.send(response(outcome))),
+            (Reply::Indexed(caller), outcome) => {
+                drop(caller.send(response(outcome).map(|response| (id.index, response))));
+            }
             (Reply::System(caller), outcome) => drop(caller.send(outcome.map(|_| id.index))),
             (Reply::Pipeline(mut pipeline), outcome) => pipeline.send(response(outcome)),
             (Reply::Peer(peer, encode), outcome) => {
-                peer.answer(Ok(forward_outcome(id, outcome, encode)));
+                to_peer((peer, forward_outcome(id, outcome, encode)));
             }
             (Reply::Callback(callback), Ok(Some(response))) => callback(response),
             (Reply::Callback(_), _) => {}

@@ -10,14 +10,14 @@ use super::envelope::InSession;
 use super::handle::{DEFAULT_DEADLINE, FOREVER, ProposeOptions, RaftNode};
 use super::ordering::{OrderedStream, StreamPosition};
 use super::pending::{PendingProposal, PipelineReply, Reply};
-use crate::config::limits::{MAX_FORWARD_BYTES, MAX_FORWARDS};
+use crate::config::limits::{MAX_FORWARD_BYTES, MAX_FORWARDS_IN_FLIGHT};
 use crate::error::ProposeError;
 use crate::released::DefaultStateMachine;
 use crate::state_machine::{CommandError, StateMachine};
 use crate::types::EntryKind;
 
 /// Payload bytes for each permit of `NodeContext::forward_room`, so that the permits limit both number and bytes.
-const FORWARD_GRAIN: usize = MAX_FORWARD_BYTES / MAX_FORWARDS;
+const FORWARD_GRAIN: usize = MAX_FORWARD_BYTES / MAX_FORWARDS_IN_FLIGHT;
 
 /// Submits commands in order; their outcomes arrive at one [`Outcomes`]. See [`RaftNode::pipeline`].
 #[derive(Debug)]
@@ -70,11 +70,11 @@ impl<S: StateMachine> Pipeline<S> {
     /// way to the old leader, later ones are refused.
     pub fn submit(&self, at: PipelineTicket, command: &S::Command, options: ProposeOptions) {
         let payload = self.node.encode(at.session, command);
-        self.propose(at, S::command_kind(command), payload, options, None);
+        self.propose(at, S::command_kind(command), payload, options, None, true);
     }
 
     /// As [`submit`](Self::submit), but if the command is to be forwarded and too much is on its way to the leader
-    /// (256 commands or 4 MiB of all pipelines of this node), it waits for room until its deadline.
+    /// (4 MiB of all pipelines of this node, in units of 256 bytes), it waits for room until its deadline.
     pub async fn submit_when_room(
         &self,
         at: PipelineTicket,
@@ -83,26 +83,30 @@ impl<S: StateMachine> Pipeline<S> {
     ) {
         let payload = self.node.encode(at.session, command);
         let kind = S::command_kind(command);
-        self.submit_encoded(at, kind, payload, options).await;
+        self.submit_encoded(at, kind, payload, options, true).await;
     }
 
-    /// The same for the payload of a command of this [kind](StateMachine::command_kind).
+    /// The same for the payload of a command of this [kind](StateMachine::command_kind). Without
+    /// `awaits_local_apply`, a follower passes on the leader's response at once, and its own state may lack the command.
     pub(crate) async fn submit_encoded(
         &self,
         at: PipelineTicket,
         kind: usize,
         payload: Result<Bytes, CommandError>,
         options: ProposeOptions,
+        awaits_local_apply: bool,
     ) {
         if !options.forward || self.node.is_leader() {
-            return self.propose(at, kind, payload, options, None);
+            return self.propose(at, kind, payload, options, None, awaits_local_apply);
         }
         let len = payload.as_ref().map_or(0, Bytes::len);
         let patience = options.deadline.unwrap_or(DEFAULT_DEADLINE);
         let end = Instant::now() + patience.min(FOREVER);
         let room = Arc::clone(&self.node.shared().forward_room);
         let permit =
-            room.acquire_many_owned(len.div_ceil(FORWARD_GRAIN).clamp(1, MAX_FORWARDS) as u32);
+            room.acquire_many_owned(
+                len.div_ceil(FORWARD_GRAIN).clamp(1, MAX_FORWARDS_IN_FLIGHT) as u32
+            );
         // The semaphore is never closed. Without a permit the time is over.
         let permit = tokio::time::timeout_at(end, permit).await;
         let permit = permit.ok().and_then(Result::ok);
@@ -111,7 +115,7 @@ impl<S: StateMachine> Pipeline<S> {
             deadline,
             ..options
         };
-        self.propose(at, kind, payload, options, permit);
+        self.propose(at, kind, payload, options, permit, awaits_local_apply);
     }
 
     fn propose(
@@ -121,6 +125,7 @@ impl<S: StateMachine> Pipeline<S> {
         payload: Result<Bytes, CommandError>,
         options: ProposeOptions,
         permit: Option<OwnedSemaphorePermit>,
+        awaits_local_apply: bool,
     ) {
         let (payload, invalid) = match payload {
             Ok(payload) => (payload, None),
@@ -135,6 +140,7 @@ impl<S: StateMachine> Pipeline<S> {
         let (kind, reply) = (EntryKind::Command, Reply::Pipeline(reply));
         let mut proposal = PendingProposal::new(kind, payload, reply, deadline);
         proposal.forward = options.forward;
+        proposal.awaits_local_apply = awaits_local_apply;
         proposal.trace = trace;
         proposal.position = (!at.unordered).then(|| StreamPosition::next_of(&self.stream));
         let position = proposal.position.as_ref();

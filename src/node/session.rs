@@ -17,6 +17,12 @@ use crate::types::{EntryKind, LogIndex};
 /// Pause between two attempts at one command.
 const PAUSE: Duration = Duration::from_millis(10);
 
+/// A session works at any node: a forwarded command whose answer is lost is safe to send again.
+const FORWARD: ProposeOptions = ProposeOptions {
+    deadline: None,
+    forward: true,
+};
+
 impl<S: StateMachine> RaftNode<S> {
     /// Opens a session and returns its ID, which is never used again. It expires after ten idle minutes, not counting
     /// time without a leader.
@@ -96,12 +102,12 @@ impl<S: StateMachine> RaftNode<S> {
         self.propose_encoded(timer, payload, options).await
     }
 
-    /// Opens a session for one command at a time.
+    /// Opens a session for one command at a time, through the leader if this node follows.
     ///
     /// # Errors
     /// As [`open_session`](Self::open_session).
     pub async fn session(&self) -> Result<Session<S>, ProposeError> {
-        let id = self.open_session(ProposeOptions::default()).await?;
+        let id = self.open_session(FORWARD).await?;
         Ok(self.resume_session(id, 1))
     }
 
@@ -118,7 +124,7 @@ impl<S: StateMachine> RaftNode<S> {
 
 /// A session that sends one command at a time, each until its outcome is known.
 ///
-/// If another node leads by then, resume the session there:
+/// It works at any node. If that node does not reach the leader, resume the session at another:
 ///
 /// ```no_run
 /// # use conveyor_raft::{ProposeError, RaftNode, RouterCommand, RouterStateMachine, SessionError};
@@ -151,13 +157,13 @@ impl<S: StateMachine> Session<S> {
         self.next
     }
 
-    /// Proposes a command, repeatedly until its outcome is known, 5 s at most.
+    /// Proposes a command, repeatedly until its outcome is known, 5 s at most. A follower forwards it.
     ///
     /// # Errors
     /// See [`SessionError`]. A command whose outcome is unknown, and that is not sent again, cannot take effect after
     /// a later command of the session has.
     pub async fn propose(&mut self, command: S::Command) -> Result<S::Response, SessionError> {
-        self.propose_with(command, ProposeOptions::default()).await
+        self.propose_with(command, FORWARD).await
     }
 
     /// [`propose`](Self::propose) with options; the deadline covers all attempts together.

@@ -154,8 +154,12 @@ impl StateMachine for RouterStateMachine {
         serde_json::to_vec(response).ok()
     }
 
+    fn compact_response(response: &RouterResponse) -> Option<Vec<u8>> {
+        response.to_peer()
+    }
+
     fn response_from_peer(bytes: &[u8]) -> Option<RouterResponse> {
-        serde_json::from_slice(bytes).ok()
+        RouterResponse::from_peer(bytes)
     }
 
     const COMMANDS: &'static [&'static str] = command::NAMES;

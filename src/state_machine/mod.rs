@@ -166,10 +166,17 @@ pub trait StateMachine: Send + 'static {
         None
     }
 
-    /// Encodes a response for the node that forwarded the command to the leader. With `None`, that node
-    /// answers later, when it has applied the command itself.
+    /// Encodes a response for the node that forwarded the command to the leader. That node computes the response
+    /// itself, and needs this one only if it receives the command within a snapshot.
     fn response_to_peer(response: &Self::Response) -> Option<Vec<u8>> {
         Self::encode_response(response)
+    }
+
+    /// Replaces [`response_to_peer`](Self::response_to_peer) for nodes that take their own response if they cannot
+    /// read the leader's. [`response_from_peer`](Self::response_from_peer) reads both forms.
+    #[doc(hidden)]
+    fn compact_response(response: &Self::Response) -> Option<Vec<u8>> {
+        Self::response_to_peer(response)
     }
 
     /// Decodes what [`response_to_peer`](Self::response_to_peer) returned.

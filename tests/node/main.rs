@@ -7,6 +7,7 @@ mod conformance;
 mod dependencies;
 mod disk;
 mod driver;
+mod followers;
 #[cfg(feature = "grpc")]
 mod forward;
 mod full_disk;

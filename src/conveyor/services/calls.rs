@@ -11,7 +11,7 @@ use tonic::{Request, Status};
 
 use crate::error::ProposeError;
 use crate::grpc::deadline::Deadline;
-use crate::grpc::propose::check_names;
+use crate::grpc::propose::{check_names, propose_one};
 use crate::grpc::status::{failure_at, gone, invalid, overloaded, rejected, status, unread};
 use crate::grpc::watch::refused as watch_refused;
 use crate::node::{Applied, ProposeOptions, RaftNode, ReadConsistency, ReadOptions};
@@ -22,7 +22,7 @@ use crate::conveyor::watched::Watched;
 
 /// Messages of a stream that may wait for a slow caller.
 pub(super) const AHEAD: usize = 16;
-/// Time until a command that found no leader is proposed again.
+/// The longest time until a command that failed is proposed again.
 const RETRY: Duration = Duration::from_millis(100);
 
 /// Tasks that end with the services.
@@ -74,7 +74,8 @@ impl Calls {
                 deadline: Some(deadline.left()),
                 forward: true,
             };
-            let error = match self.node.propose_with(command.clone(), options).await {
+            let known = self.node.term_and_leader();
+            let error = match propose_one(&self.node, None, &command, options).await {
                 Ok(response) => return Ok(response),
                 Err(error) => error,
             };
@@ -82,7 +83,11 @@ impl Calls {
             if !may_repeat(&command, &error) || is_closing || deadline.left() < 2 * RETRY {
                 return Err(status(failure_at(&self.node, error), deadline.passed()));
             }
-            tokio::time::sleep(RETRY).await;
+            if let ProposeError::Overloaded { retry_after_ms, .. } = error {
+                tokio::time::sleep(Duration::from_millis(retry_after_ms).min(RETRY)).await;
+            } else {
+                self.node.await_other_leader(known, RETRY).await;
+            }
         }
     }
 

@@ -120,6 +120,7 @@ impl<S: StateMachine, M: Medium, N: RaftNetwork> Driver<S, M, N> {
     pub(super) fn failed(&mut self, reason: String) {
         self.emit(NodeEvent::Failed(reason.clone()));
         self.deferred.clear();
+        self.shared.forwarded.stop();
         self.shared.pending.abandon_after(self.dispatched);
         self.fail_transfer(TransferError::Stopped);
         self.failure = Some(reason);
@@ -135,7 +136,8 @@ impl<S: StateMachine, M: Medium, N: RaftNetwork> Driver<S, M, N> {
                 expected,
                 changes,
                 reply,
-            } => self.change(now, expected, changes, reply),
+            } => self.change(now, expected, changes, reply.into()),
+            Request::Discovered(peers) => self.discovered(peers),
             Request::HandOver { to, reply } => self.start_transfer(now, to, reply),
             Request::Fail(reason) => {
                 match self.shared.stopped_at() {
@@ -168,6 +170,9 @@ impl<S: StateMachine, M: Medium, N: RaftNetwork> Driver<S, M, N> {
     fn publish_status(&mut self, now: Now) {
         self.publish_lease();
         let mut published = self.shared.published();
+        if (published.term, published.leader) != (self.core.term(), self.core.leader()) {
+            self.shared.leader_changed.notify_waiters();
+        }
         published.role = self.core.role();
         published.term = self.core.term();
         published.leader = self.core.leader();

@@ -8,17 +8,23 @@ use std::time::Duration;
 use bytes::Bytes;
 
 use super::addresses::ADDRESS_QUERY;
-use super::{Driver, Now};
+use super::{Cause, Driver, Now};
 use crate::config::limits;
 use crate::error::ProposeError;
-use crate::network::{Forward, ForwardOutcome, ForwardReply, Forwarded, RaftNetwork, Unsent};
+use crate::network::{Forward, ForwardOutcome, ForwardReply, RaftNetwork, Unsent};
 use crate::node::envelope;
+use crate::node::forwarded::LeaderAnswer;
+use crate::node::forwarded_change::CHANGE_QUERY;
+use crate::node::inbox::Queues;
 use crate::node::pending::{PendingProposal, Reply};
 use crate::node::system_entry::SystemEntry;
 use crate::node::trace::Trace;
 use crate::state_machine::{CommandError, StateMachine};
-use crate::types::{EntryKind, LogId, Micros, NodeId, ReplicaId};
+use crate::types::{EntryKind, Micros, NodeId, ReplicaId, Term};
 use crate::wal::Medium;
+
+/// See [`Forward::term`]. No leader has this term, and earlier releases ignore the field.
+const TAKES_OWN_RESPONSE: Term = 0;
 
 impl<S: StateMachine, M: Medium, N: RaftNetwork> Driver<S, M, N> {
     /// Forwards a proposal that cannot be appended here, if its caller wants that and there is a leader.
@@ -30,12 +36,11 @@ impl<S: StateMachine, M: Medium, N: RaftNetwork> Driver<S, M, N> {
     ) {
         let leader = match &**error {
             ProposeError::NotLeader(hint) if proposal.forward => {
-                let other = hint.node.filter(|node| *node != self.shared.me.node);
-                other.map(|node| (node, hint.term))
+                hint.node.filter(|node| *node != self.shared.me.node)
             }
             _ => None,
         };
-        let Some((leader, term)) = leader else {
+        let Some(leader) = leader else {
             return proposal.answer(Err(ProposeError::clone(error)));
         };
         let left = proposal.deadline.saturating_sub(now.mono);
@@ -49,26 +54,58 @@ impl<S: StateMachine, M: Medium, N: RaftNetwork> Driver<S, M, N> {
             },
             None => None,
         };
+        // The network keeps it until there is room or its deadline is over, so the limits of a leader apply here too.
+        let budgets = &self.shared.budgets;
+        let limit = (!proposal.has_room()).then_some((budgets.queued, budgets.uncommitted_bytes));
+        let Some(ticket) = self.shared.forwarded.sending(proposal.payload.len(), limit) else {
+            return proposal.answer(Err(ProposeError::Overloaded {
+                budget: "the room for proposals on their way to the leader",
+                retry_after_ms: 10,
+            }));
+        };
         if let Some(trace) = &mut proposal.trace {
             trace.forwarding();
         }
+        let (not_leader, inbox) = (Arc::clone(error), Arc::clone(&self.shared.inbox));
         let forward = Forward {
             line,
-            waits: proposal.waits_for_room(),
-            term,
+            waits: true,
+            term: TAKES_OWN_RESPONSE,
             kind: proposal.kind,
             payload: std::mem::take(&mut proposal.payload),
             patience: Duration::from_micros(left),
-            reply: {
-                let error = Arc::clone(error);
-                let forwarded = Arc::clone(&self.shared.forwarded);
-                let ticket = forwarded.sending();
-                ForwardReply::new(move |answer| {
-                    forwarded.answered(ticket, answer_forwarded::<S>(proposal, &error, answer));
-                })
-            },
+            reply: ForwardReply::new(move |answer| {
+                // The caller may reach the leader where this node does not.
+                let unsent = |Unsent| ProposeError::clone(&not_leader).into();
+                let answer = LeaderAnswer {
+                    ticket,
+                    proposal,
+                    outcome: answer.unwrap_or_else(unsent),
+                };
+                inbox.put(|queues| queues.leader_answers.push(answer));
+            }),
         };
         self.network.forward(leader, forward);
+    }
+
+    /// Sends the applier's answers to other nodes, and takes those of the leader, which also say what is committed.
+    pub(super) fn pass_answers(&mut self, now: Now, queues: &mut Queues<S::Response>) {
+        for (peer, outcome) in queues.peer_answers.drain(..) {
+            peer.answer(Ok(outcome));
+        }
+        if !queues.leader_answers.is_empty()
+            && let Some(last) = (self.shared.forwarded).answered(queues.leader_answers.drain(..))
+            && last.index > self.leader_applied.index
+        {
+            self.leader_applied = last;
+        }
+        // The entries may arrive in a later turn than the answer.
+        if self.leader_applied.index > self.core.commit() {
+            self.core
+                .learn_commit(self.leader_applied, &mut self.scratch);
+            self.outputs.extend(self.scratch.drain(..));
+            self.execute_all(now, &mut Cause::Other);
+        }
     }
 
     /// Sends a query to a member if it is connected. Otherwise dialling it would count as a failed attempt, and delay the
@@ -82,6 +119,9 @@ impl<S: StateMachine, M: Medium, N: RaftNetwork> Driver<S, M, N> {
 
     /// Queues a proposal that another node forwarded, within the same limits as this node's own.
     pub(super) fn receive_forwarded(&mut self, now: Now, from: ReplicaId, forward: Forward) {
+        if forward.is_question() && forward.payload.starts_with(CHANGE_QUERY) {
+            return self.receive_change(now, from, forward);
+        }
         if forward.is_question() {
             let answer = match &*forward.payload {
                 ADDRESS_QUERY => self.offered_address(),
@@ -90,6 +130,7 @@ impl<S: StateMachine, M: Medium, N: RaftNetwork> Driver<S, M, N> {
             return forward.reply.answer(Ok(answer));
         }
         let Forward {
+            term,
             kind,
             payload,
             patience,
@@ -107,7 +148,10 @@ impl<S: StateMachine, M: Medium, N: RaftNetwork> Driver<S, M, N> {
         let valid = check::<S>(kind, &payload);
         let patience = Micros::try_from(patience.as_micros()).unwrap_or(Micros::MAX);
         let deadline = now.mono.saturating_add(patience);
-        let reply = Reply::Peer(reply, response_to_peer::<S>);
+        let reply = match term {
+            TAKES_OWN_RESPONSE => Reply::Peer(reply, compact_response::<S>),
+            _ => Reply::Peer(reply, response_to_earlier_release::<S>),
+        };
         let mut proposal = PendingProposal::new(kind, payload, reply, deadline);
         proposal.position = position;
         if let Err(error) = valid {
@@ -150,43 +194,19 @@ fn check<S: StateMachine>(kind: EntryKind, payload: &Bytes) -> Result<(), Comman
     }
 }
 
-/// A response that has no encoding, or fits no frame, is sent as no bytes: the peer then takes its own, unless it would
-/// decode those as another response.
-fn response_to_peer<S: StateMachine>(response: &S::Response) -> Option<Vec<u8>> {
+/// A response that has no encoding, or fits no frame, is sent as no bytes.
+fn compact_response<S: StateMachine>(response: &S::Response) -> Option<Vec<u8>> {
+    let encoded = S::compact_response(response);
+    let sent = encoded.filter(|bytes| bytes.len() <= limits::MAX_FRAME_BODY);
+    Some(sent.unwrap_or_default())
+}
+
+/// An earlier release decodes whatever arrives, so it gets no bytes only if it cannot take them for a response.
+fn response_to_earlier_release<S: StateMachine>(response: &S::Response) -> Option<Vec<u8>> {
     let encoded = S::response_to_peer(response);
     let sent = encoded.filter(|bytes| bytes.len() <= limits::MAX_FRAME_BODY);
     sent.or_else(|| {
         let decoded = catch_unwind(|| S::response_from_peer(&[]));
         matches!(decoded, Ok(None)).then(Vec::new)
     })
-}
-
-/// Answers a proposal with the leader's outcome, or returns it if it was applied and the response is missing.
-/// `not_leader` names the leader that it was forwarded to.
-fn answer_forwarded<S: StateMachine>(
-    mut proposal: PendingProposal<S::Response>,
-    not_leader: &ProposeError,
-    answer: Forwarded,
-) -> Option<PendingProposal<S::Response>> {
-    let outcome = match answer {
-        Ok(ForwardOutcome::Applied {
-            index,
-            term,
-            response,
-        }) => {
-            proposal.id = LogId::new(term, index);
-            match proposal.kind {
-                EntryKind::Command => match S::response_from_peer(&response) {
-                    None => return Some(proposal),
-                    response => Ok(response),
-                },
-                _ => Ok(None),
-            }
-        }
-        Ok(refused) => Err(refused.into()),
-        // The caller may reach the leader where this node does not.
-        Err(Unsent) => Err(not_leader.clone()),
-    };
-    proposal.answer(outcome);
-    None
 }

@@ -2,19 +2,55 @@
 
 use super::{Cause, Driver, Now};
 use crate::core::{Change, ChangeError, Input};
-use crate::network::RaftNetwork;
+use crate::network::{Forward, ForwardReply, RaftNetwork};
+use crate::node::forwarded_change;
 use crate::node::inbox::ChangeReply;
 use crate::state_machine::StateMachine;
-use crate::types::{LogId, LogIndex};
+use crate::types::{LogId, LogIndex, ReplicaId};
 use crate::wal::Medium;
 
+/// Where the result of a change goes.
+pub(super) enum ChangeCaller {
+    Local(ChangeReply),
+    /// Another member forwarded the change.
+    Peer(ForwardReply),
+}
+
+impl From<ChangeReply> for ChangeCaller {
+    fn from(reply: ChangeReply) -> Self {
+        Self::Local(reply)
+    }
+}
+
+impl ChangeCaller {
+    fn send(self, result: Result<LogIndex, ChangeError>) {
+        match self {
+            Self::Local(reply) => _ = reply.send(result),
+            Self::Peer(reply) => reply.answer(Ok(forwarded_change::outcome(result))),
+        }
+    }
+}
+
 impl<S: StateMachine, M: Medium, N: RaftNetwork> Driver<S, M, N> {
+    /// Takes a forwarded change from a voter only: a certificate alone must not let a node add itself.
+    pub(super) fn receive_change(&mut self, now: Now, from: ReplicaId, query: Forward) {
+        let caller = ChangeCaller::Peer(query.reply);
+        let from_voter = (self.core.configuration()).is_some_and(|it| it.is_voter(from));
+        match forwarded_change::decode(&query.payload) {
+            Some((expected, changes)) if from_voter && self.core.is_leader() => {
+                tracing::info!(%from, ?changes, "a voter forwards a change of members");
+                self.change(now, expected, changes, caller);
+            }
+            _ => caller.send(Err(ChangeError::NotLeader)),
+        }
+    }
+
     pub(super) fn change(
         &mut self,
         now: Now,
         expected: Option<LogIndex>,
         changes: Vec<Change>,
-        reply: ChangeReply,
+        reply: ChangeCaller,
     ) {
         // A leader whose state machine has stopped takes skips only.
         let skips = changes
@@ -27,7 +63,7 @@ impl<S: StateMachine, M: Medium, N: RaftNetwork> Driver<S, M, N> {
             self.change.is_some().then_some(ChangeError::Busy)
         };
         if let Some(why) = refused {
-            let _ = reply.send(Err(why));
+            reply.send(Err(why));
             return;
         }
         self.change = Some((LogId::default(), reply));
@@ -40,7 +76,7 @@ impl<S: StateMachine, M: Medium, N: RaftNetwork> Driver<S, M, N> {
 
     pub(super) fn fail_change(&mut self, why: ChangeError) {
         if let Some((_, reply)) = self.change.take() {
-            let _ = reply.send(Err(why));
+            reply.send(Err(why));
         }
     }
 
@@ -57,7 +93,7 @@ impl<S: StateMachine, M: Medium, N: RaftNetwork> Driver<S, M, N> {
         if let Some(index) = settled
             && let Some((_, reply)) = self.change.take()
         {
-            let _ = reply.send(Ok(index));
+            reply.send(Ok(index));
         }
     }
 }

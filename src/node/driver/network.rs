@@ -73,6 +73,9 @@ impl<S: StateMachine, M: Medium, N: RaftNetwork> Driver<S, M, N> {
                 epoch,
                 facts,
             } => {
+                if !facts.facts.blank {
+                    self.discovery.met_member(now, peer.node);
+                }
                 let hello = PeerHello {
                     blank: facts.facts.blank,
                     repairing: facts.facts.repairing,

@@ -26,6 +26,8 @@ impl<S: StateMachine, M: Medium, N: RaftNetwork> Driver<S, M, N> {
             queued,
             queued_deadline: _,
             peer_streams,
+            leader_applied: _,
+            discovery: _,
             entries,
             reads,
             readiness: _,

@@ -11,6 +11,7 @@ use crate::error::{ProposeError, SessionRefusal};
 use crate::node::applier::{Applier, ApplyJob};
 use crate::node::context::NodeContext;
 use crate::node::envelope::encode;
+use crate::node::forwarded::Ticket;
 use crate::node::pending::PendingProposal;
 use crate::sim::Random;
 use crate::types::{EntryKind, LogId, LogIndex, Micros};
@@ -18,7 +19,7 @@ use crate::types::{EntryKind, LogId, LogIndex, Micros};
 enum Stage {
     Appended,
     /// With its ticket; the leader has not answered.
-    Sent(LogIndex, Box<PendingProposal<usize>>),
+    Sent(Ticket, Box<PendingProposal<usize>>),
     /// The leader has named its entry.
     Named,
 }
@@ -46,7 +47,7 @@ impl World {
         let mut proposal = PendingProposal::new(EntryKind::Command, "".into(), reply, deadline);
         proposal.id = LogId::new(1, self.last);
         let stage = if forward {
-            Stage::Sent(self.shared.forwarded.sending(), Box::new(proposal))
+            Stage::Sent(self.shared.forwarded.ticket(), Box::new(proposal))
         } else {
             self.shared.pending.add(std::iter::once(proposal));
             Stage::Appended
@@ -65,7 +66,7 @@ impl World {
             && let Stage::Sent(ticket, proposal) =
                 std::mem::replace(&mut caller.stage, Stage::Named)
         {
-            self.shared.forwarded.answered(ticket, Some(*proposal));
+            self.shared.forwarded.named(ticket, *proposal);
         }
     }
 
@@ -108,7 +109,8 @@ impl World {
             let callers = self.callers.iter().filter(|caller| of(&caller.stage));
             callers.fold(Micros::MAX, |next, caller| next.min(caller.deadline))
         };
-        assert_eq!(next_named, earliest(|it| matches!(it, Stage::Named)));
+        assert!(next_named > now);
+        assert!(next_named <= earliest(|it| matches!(it, Stage::Named)));
         let next_appended = self.shared.pending.next_deadline();
         assert!(next_appended > now);
         assert!(next_appended <= earliest(|it| matches!(it, Stage::Appended)));

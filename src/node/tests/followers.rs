@@ -1,8 +1,19 @@
-//! How soon a follower applies what is committed, and how many messages that takes.
+//! How soon a follower applies what is committed and answers what it forwarded, and how many messages that takes.
 
-use super::bed::{Bed, led};
-use crate::core::Message;
-use crate::types::{Micros, NodeId};
+use std::sync::Arc;
+
+use tokio::sync::oneshot;
+
+use super::bed::{Bed, Journal, led};
+use crate::config::limits::MAX_FRAME_BODY;
+use crate::core::{Change, Message};
+use crate::error::{Certainty, ChangeError};
+use crate::node::envelope::encode;
+use crate::node::forwarded_change;
+use crate::node::pending::PendingProposal;
+use crate::state_machine::{ApplyContext, CommandError, Frozen, RestoreError, StateMachine};
+use crate::types::{EntryKind, Micros, NodeId};
+use crate::wal::LogOptions;
 
 /// Runs until just after a regular heartbeat, and forgets what the leader has sent.
 fn after_a_heartbeat(bed: &mut Bed, leader: NodeId) {
@@ -56,4 +67,139 @@ fn appends_carry_the_commit_index_while_commands_follow_each_other() {
         assert_eq!(bed.applied(leader % 3 + 1).len(), count - 1);
     }
     assert_eq!(heartbeats(&bed, leader), 0);
+}
+
+#[test]
+fn a_follower_has_applied_what_it_answers_and_waits_for_no_timer() {
+    let (mut bed, leader) = led();
+    after_a_heartbeat(&mut bed, leader);
+    let (follower, begun) = (leader % 3 + 1, bed.now);
+    for count in 1..=50 {
+        let mut answer = bed.ask(follower, "next");
+        assert_eq!(bed.settle(&mut answer), Ok(count));
+        assert_eq!(bed.applied(follower).len(), count);
+    }
+    assert_eq!((bed.now - begun, heartbeats(&bed, leader)), (0, 0));
+}
+
+#[test]
+fn a_follower_that_lags_says_applied_at_the_deadline_unless_the_call_need_not_wait() {
+    let (mut bed, leader) = led();
+    let follower = leader % 3 + 1;
+    bed.node_mut(follower).next_work = Micros::MAX;
+    let ask = |bed: &mut Bed, awaits_local_apply| {
+        let (reply, mut answer) = oneshot::channel();
+        let payload = encode::<Journal>(None, &"one".to_owned()).expect("a command");
+        let mut proposal = bed.proposal(EntryKind::Command, payload, reply);
+        (proposal.forward, proposal.awaits_local_apply) = (true, awaits_local_apply);
+        let begun = bed.now;
+        bed.submit(follower, proposal);
+        let answer = bed.settle(&mut answer);
+        (answer.map_err(|error| error.certainty()), bed.now - begun)
+    };
+    assert_eq!(ask(&mut bed, false), (Ok(1), 0));
+    assert_eq!(ask(&mut bed, true), (Err(Certainty::Applied), 5_000_000));
+}
+
+#[test]
+fn thousands_of_forwarded_commands_share_an_append_and_one_turn_answers_them() {
+    let (mut bed, leader) = led();
+    after_a_heartbeat(&mut bed, leader);
+    let follower = leader % 3 + 1;
+    bed.node_mut(leader).next_work = Micros::MAX;
+    let mut answers: Vec<_> = (0..3000).map(|_| bed.ask(follower, "many")).collect();
+    bed.run(5 * MILLISECOND, |_| false);
+    let sent = bed.node(leader).sent.lock().expect("sent").clone();
+    let counts = sent.iter().filter_map(|(to, message)| match message {
+        Message::Append(append) if *to == follower => Some(append.count),
+        _ => None,
+    });
+    assert_eq!(counts.collect::<Vec<_>>(), [3000]);
+    while bed.node_mut(leader).work() {}
+    let inbox = &bed.node(leader).shared.inbox;
+    assert_eq!(inbox.put(|queues| queues.peer_answers.len()), 3000);
+    for (count, answer) in (1..).zip(&mut answers) {
+        assert_eq!(bed.settle(answer), Ok(count));
+    }
+}
+
+#[test]
+fn a_leader_takes_no_forwarded_change_from_a_node_that_is_no_voter() {
+    let (mut bed, leader) = led();
+    let before = bed.node(leader).shared.published().configured;
+    let query = forwarded_change::encode(None, &[Change::Remove(leader % 3 + 1)]);
+    let mut answer = bed.hand_in(leader, EntryKind::System, query);
+    let result = forwarded_change::result(bed.settle(&mut answer));
+    assert_eq!(result, Err(ChangeError::NotLeader));
+    assert_eq!(bed.node(leader).shared.published().configured, before);
+}
+
+/// Responds with as many bytes as the command says. Its codec reads no bytes as a valid response.
+struct Filler;
+
+impl StateMachine for Filler {
+    type Command = usize;
+    type Response = Vec<u8>;
+    type View = ();
+
+    fn encode(len: &usize, out: &mut Vec<u8>) -> Result<(), CommandError> {
+        out.extend(len.to_le_bytes());
+        Ok(())
+    }
+
+    fn decode(payload: &[u8]) -> Result<usize, CommandError> {
+        Ok(usize::from_le_bytes(payload.try_into().expect("a length")))
+    }
+
+    fn apply(&mut self, _: &ApplyContext, len: usize) -> Vec<u8> {
+        vec![7; len]
+    }
+
+    fn encode_response(response: &Vec<u8>) -> Option<Vec<u8>> {
+        Some(response.clone())
+    }
+
+    fn decode_response(bytes: &[u8]) -> Option<Vec<u8>> {
+        Some(bytes.to_vec())
+    }
+
+    fn view(&self) -> Arc<()> {
+        Arc::new(())
+    }
+
+    fn freeze(&self) -> Box<dyn Frozen> {
+        Box::new(Journal::default())
+    }
+
+    fn restore(&mut self, _: &mut dyn std::io::Read) -> Result<(), RestoreError> {
+        Ok(())
+    }
+
+    fn digest(&self) -> u128 {
+        0
+    }
+}
+
+#[test]
+fn a_forwarded_response_arrives_whatever_its_size() {
+    let options = LogOptions {
+        segment_bytes: 8 << 20,
+        ..LogOptions::default()
+    };
+    let mut bed = Bed::of(|| Filler, 3, options, |_| ());
+    bed.run(3_000_000, |_| false);
+    let follower = bed.leader().expect("a leader") % 3 + 1;
+    for awaits_local_apply in [true, false] {
+        for len in [0, 1, MAX_FRAME_BODY, MAX_FRAME_BODY + 1] {
+            let (reply, mut answer) = oneshot::channel();
+            let payload = encode::<Filler>(None, &len).expect("a command");
+            let deadline = bed.now + 1_000_000;
+            let mut proposal = PendingProposal::new(EntryKind::Command, payload, reply, deadline);
+            (proposal.forward, proposal.awaits_local_apply) = (true, awaits_local_apply);
+            bed.submit(follower, proposal);
+            bed.run(MILLISECOND, |_| false);
+            let response = answer.try_recv().expect("it is answered");
+            assert_eq!(response.map(|bytes| bytes.len()), Ok(len));
+        }
+    }
 }

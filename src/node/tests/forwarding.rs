@@ -24,7 +24,7 @@ use crate::wal::{Crash, SyncPolicy};
 const SECOND: u64 = 1_000_000;
 
 impl Bed {
-    fn ask(&self, to: NodeId, command: &str) -> Answer {
+    pub(super) fn ask(&self, to: NodeId, command: &str) -> Answer {
         self.ask_in(to, None, command)
     }
 
@@ -43,7 +43,12 @@ impl Bed {
     }
 
     /// As if a node had passed this on.
-    fn hand_in(&self, to: NodeId, kind: EntryKind, payload: Bytes) -> oneshot::Receiver<Forwarded> {
+    pub(super) fn hand_in(
+        &self,
+        to: NodeId,
+        kind: EntryKind,
+        payload: Bytes,
+    ) -> oneshot::Receiver<Forwarded> {
         let (told, answer) = oneshot::channel();
         let forward = Forward {
             term: 1,

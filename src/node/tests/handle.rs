@@ -132,7 +132,7 @@ async fn every_way_to_propose_keeps_its_options_and_is_counted_once() {
                 let latest = node.shared().clock.after(MINUTE);
                 assert!((earliest..=latest).contains(&proposal.deadline), "{nth}");
                 assert_eq!(proposal.forward, forward, "{nth}");
-                assert_eq!(proposal.waits_for_room(), (nth, leader) == (7, Some(1)));
+                assert_eq!(proposal.has_room(), (nth, leader) == (7, Some(1)));
                 proposal.answer(Err(ProposeError::Deadline));
                 assert_eq!(at_once(call), Some(Err(ProposeError::Deadline)), "{nth}");
             }
@@ -197,11 +197,12 @@ async fn h3_a_pipeline_at_a_follower_waits_for_room_by_bytes_until_its_deadline(
     let ((pipeline, _outcomes), at) = (node.pipeline(), PipelineTicket::default());
     let submit = |len, forward| {
         let payload = Ok(vec![0; len].into());
-        pipeline.submit_encoded(at, 0, payload, for_a_minute(forward))
+        pipeline.submit_encoded(at, 0, payload, for_a_minute(forward), true)
     };
-    let used = || limits::MAX_FORWARDS - node.shared().forward_room.available_permits();
+    let all = limits::MAX_FORWARDS_IN_FLIGHT;
+    let used = || all - node.shared().forward_room.available_permits();
     let mut held = Vec::new();
-    for (len, total) in [(0, 1), (16 << 10, 2), ((16 << 10) + 1, 4), (252 << 14, 256)] {
+    for (len, total) in [(0, 1), (256, 2), (257, 4), ((4 << 20) - 1024, all)] {
         submit(len, true).await;
         held.extend(take(&node).proposals);
         assert_eq!(used(), total);
@@ -209,12 +210,12 @@ async fn h3_a_pipeline_at_a_follower_waits_for_room_by_bytes_until_its_deadline(
     let mut waits = pin!(submit(1, true));
     assert_eq!(at_once(&mut waits), None);
     held.remove(0).answer(Ok(None));
-    assert_eq!((at_once(waits), used()), (Some(()), 256));
+    assert_eq!((at_once(waits), used()), (Some(()), all));
     let begun = Instant::now();
     submit(1, true).await;
     let late = take(&node).proposals;
     assert_eq!((begun.elapsed(), late.len()), (MINUTE, 2));
-    assert!(late[1].deadline <= node.shared().clock.now() && !late[1].waits_for_room());
+    assert!(late[1].deadline <= node.shared().clock.now() && !late[1].has_room());
     assert_eq!(at_once(submit(1, false)), Some(()), "it is not forwarded");
     drop((held, late));
     assert_eq!(used(), 0);
@@ -309,9 +310,9 @@ async fn f5_a_stop_ends_leadership_and_every_wait() {
     assert!(matches!(third, Some(ProposeError::Overloaded { .. })));
     let mut named = shared.inbox.put(|queues| queues.proposals.remove(0));
     named.id = LogId::new(1, 5);
-    (shared.forwarded).answered(shared.forwarded.sending(), Some(named));
+    (shared.forwarded).named(shared.forwarded.ticket(), named);
     let [query, forward] = [heard.clone(), heard]
-        .map(|heard| Forward::query(&[], MINUTE, move |it| drop(heard.send(it))));
+        .map(|heard| Forward::query(Vec::new(), MINUTE, move |it| drop(heard.send(it))));
     shared.inbox.request(Request::Query(1, query));
     let from = shared.me;
     (shared.inbox).deliver(&mut vec![NetworkEvent::Forward { from, forward }]);
@@ -394,7 +395,10 @@ async fn f5_a_call_without_options_has_five_seconds() {
     ] {
         assert!((earliest..=shared.clock.after(five)).contains(&deadline));
     }
-    assert!(proposals.iter().all(|proposal| !proposal.forward));
+    assert!(
+        !proposals[0].forward && proposals[1].forward,
+        "only a session forwards"
+    );
     assert_eq!(node.skip_entry(7).await, Err(ChangeError::Unknown));
     assert_eq!(
         node.transfer_leadership(Some(3)).await,

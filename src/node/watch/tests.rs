@@ -714,7 +714,7 @@ async fn c11_each_task_that_the_applier_wakes_finds_what_it_waited_for() {
             proposal.id = LogId::new(1, index);
             match who {
                 "proposer" => shared.pending.add(std::iter::once(proposal)),
-                _ => (shared.forwarded).answered(shared.forwarded.sending(), Some(proposal)),
+                _ => (shared.forwarded).named(shared.forwarded.ticket(), proposal),
             }
             tasks.push((who, Box::pin(async { drop(answer.await) })));
         }

@@ -1,5 +1,6 @@
 //! Responses to commands.
 
+mod peer;
 mod proto;
 
 use std::borrow::Cow;

@@ -6,7 +6,7 @@ use tokio::sync::oneshot;
 
 use crate::concurrency::modelled as sync;
 use crate::error::ProposeError;
-use crate::node::{pending, snapshotter};
+use crate::node::{forwarded, pending, snapshotter};
 use crate::types::EntryKind;
 use pending::PendingProposal;
 use sync::{block_on, check, thread};

@@ -279,6 +279,10 @@ fn remembered(response: &RouterResponse) -> Check {
         RouterStateMachine::decode_response(&bytes),
         Some(again),
     )?;
+    if let Some(bytes) = RouterStateMachine::compact_response(response) {
+        let read = RouterStateMachine::response_from_peer(&bytes);
+        same("the compact answer", read.as_ref(), Some(response))?;
+    }
     let bytes =
         RouterStateMachine::response_to_peer(response).ok_or("an answer that is not sent")?;
     same(

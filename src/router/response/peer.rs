@@ -1,0 +1,248 @@
+//! A response in protobuf, for the follower that forwarded the command.
+//!
+//! An output that is not listed here is not sent. The follower then takes its own, as it does with a response of a newer
+//! release that it cannot read.
+
+use prost::Message;
+
+use super::{CommandOutput, Deregistered, KINDS, Outcome, Rejection, RouterResponse};
+use crate::proto::{Answer, PartitionWatermark};
+use crate::router::GlobalWatermark;
+use crate::router::messages::FromProto;
+
+#[derive(Clone, PartialEq, Message)]
+struct PeerResponse {
+    #[prost(uint64, tag = "1")]
+    index: u64,
+    #[prost(uint64, tag = "2")]
+    term: u64,
+    #[prost(uint64, tag = "3")]
+    time_ms: u64,
+    #[prost(bool, tag = "4")]
+    duplicate: bool,
+    #[prost(bool, tag = "5")]
+    unchanged: bool,
+    /// The variant of the output, by its number in `outputs!`.
+    #[prost(uint32, tag = "6")]
+    output: u32,
+    #[prost(message, optional, tag = "7")]
+    answer: Option<Answer>,
+    #[prost(message, optional, tag = "8")]
+    rejection: Option<PeerRejection>,
+}
+
+#[derive(Clone, PartialEq, Message)]
+struct PeerRejection {
+    /// As [`Rejection::reason`].
+    #[prost(string, tag = "1")]
+    reason: String,
+    #[prost(uint64, tag = "2")]
+    number: u64,
+    #[prost(string, repeated, tag = "3")]
+    texts: Vec<String>,
+}
+
+impl RouterResponse {
+    /// Encodes it for a follower.
+    pub(crate) fn to_peer(&self) -> Option<Vec<u8>> {
+        let mut message = PeerResponse {
+            index: self.index,
+            term: self.term,
+            time_ms: self.time_ms,
+            duplicate: self.duplicate,
+            unchanged: matches!(self.outcome, Outcome::Unchanged(_)),
+            ..PeerResponse::default()
+        };
+        match &self.outcome {
+            Outcome::Applied(output) | Outcome::Unchanged(output) => {
+                message.output = output_number(output)?;
+                message.answer = Some(output.into());
+            }
+            Outcome::Rejected(rejection) => message.rejection = Some(PeerRejection::new(rejection)),
+        }
+        Some(message.encode_to_vec())
+    }
+
+    /// Decodes what [`to_peer`](Self::to_peer) returned, or the JSON that a leader of an earlier release sends.
+    pub(crate) fn from_peer(bytes: &[u8]) -> Option<Self> {
+        if bytes.starts_with(b"{") {
+            return serde_json::from_slice(bytes).ok();
+        }
+        let message = PeerResponse::decode(bytes).ok()?;
+        let outcome = match (message.answer, message.unchanged) {
+            (Some(answer), false) => Outcome::Applied(output(message.output, answer)?),
+            (Some(answer), true) => Outcome::Unchanged(output(message.output, answer)?),
+            (None, _) => Outcome::Rejected(message.rejection?.into_rejection()?),
+        };
+        Some(Self {
+            index: message.index,
+            term: message.term,
+            time_ms: message.time_ms,
+            duplicate: message.duplicate,
+            outcome,
+        })
+    }
+}
+
+/// Each line has the number of a variant on the wire, and reads the variant from the answer.
+macro_rules! outputs {
+    (|$answer:ident| $($number:literal $name:ident $fields:tt)*) => {
+        fn output_number(output: &CommandOutput) -> Option<u32> {
+            #[allow(unreachable_patterns, reason = "the table need not have every output")]
+            match output {
+                $(CommandOutput::$name { .. } => Some($number),)*
+                _ => None,
+            }
+        }
+
+        fn output(number: u32, $answer: Answer) -> Option<CommandOutput> {
+            match number {
+                $($number => Some(CommandOutput::$name $fields),)*
+                _ => None,
+            }
+        }
+    };
+}
+
+outputs! { |it|
+    1 None {}
+    2 ServiceRegistered { lease_ms: it.lease_ms?, revision: it.revision?, replaced: it.replaced? }
+    3 ServiceDeregistered { groups: read(it.groups)? }
+    4 LeaseRenewed { lease_ms: it.lease_ms?, expires_at_ms: it.expires_at_ms }
+    5 Health { previous: read(it.previous_health?)? }
+    6 Pipeline { version: it.version? }
+    7 PipelineDeleted { sidecars: read(it.sidecars)? }
+    8 Offset { current: it.current? }
+    9 Watermark { own: watermark(it.watermark?), global: watermark(it.global_watermark?) }
+    10 CheckpointSaved { created_at_ms: it.created_at_ms?, revision: it.revision? }
+    11 GroupJoined { generation: it.generation?, members: read(it.members)?, partitions: it.partitions }
+    12 Generation { generation: it.generation? }
+    13 SidecarRegistered {
+        lease_ms: it.lease_ms?, revision: it.revision?, assignments: read(it.pipelines)?, dropped: read(it.dropped)?
+    }
+    14 SidecarDeregistered (deregistered(it)?)
+    15 Heartbeat { expires_at_ms: it.expires_at_ms, assignments_revision: it.assignments_revision? }
+    16 PipelineAssigned { revision: it.revision?, unknown_targets: read(it.unknown_targets)? }
+    17 PipelineRevoked { revision: it.revision? }
+    18 GroupOffsets { behind: read(it.behind)? }
+    19 SourceReported { behind: read(it.behind)?, global: it.global_watermark.map(watermark) }
+    20 Expired { sidecars: read(it.sidecars)?, services: read(it.services)? }
+}
+
+fn read<P, T: FromProto<P>>(message: P) -> Option<T> {
+    T::from_proto(message).ok()
+}
+
+fn watermark(message: PartitionWatermark) -> GlobalWatermark {
+    GlobalWatermark {
+        partition: message.partition,
+        position: message.position,
+        event_time: message.event_time.map(Into::into),
+    }
+}
+
+fn deregistered(answer: Answer) -> Option<Box<Deregistered>> {
+    Some(Box::new(Deregistered {
+        services: read(answer.services)?,
+        groups: read(answer.groups)?,
+        pipelines: read(answer.pipelines)?,
+        remote_users: read(answer.remote_users)?,
+    }))
+}
+
+impl PeerRejection {
+    fn new(rejection: &Rejection) -> Self {
+        let mut number = rejection.current().unwrap_or_default();
+        let texts: Vec<&str> = match rejection {
+            Rejection::Invalid { field, why } => vec![field, why],
+            Rejection::LimitExceeded { which, .. } => vec![which],
+            Rejection::NotFound { kind, id } | Rejection::Duplicate { kind, id } => vec![kind, id],
+            Rejection::StageMismatch { current } => vec![current],
+            Rejection::NotMember { id } => vec![id],
+            Rejection::NotOwner { partition, owner } => {
+                number = (*partition).into();
+                owner.as_deref().into_iter().collect()
+            }
+            Rejection::AlreadyExists { .. }
+            | Rejection::VersionMismatch { .. }
+            | Rejection::Behind { .. }
+            | Rejection::StaleGeneration { .. }
+            | Rejection::FenceRequired { .. } => Vec::new(),
+            Rejection::GroupInUse { members } => {
+                number = *members;
+                Vec::new()
+            }
+        };
+        Self {
+            reason: rejection.reason().to_owned(),
+            number,
+            texts: texts.into_iter().map(str::to_owned).collect(),
+        }
+    }
+
+    fn into_rejection(self) -> Option<Rejection> {
+        let (number, mut texts) = (self.number, self.texts.into_iter());
+        let kind = |word: String| KINDS.into_iter().find(|kind| *kind == word);
+        Some(match self.reason.as_str() {
+            "Invalid" => Rejection::Invalid {
+                field: texts.next()?,
+                why: texts.next()?,
+            },
+            "LimitExceeded" => Rejection::LimitExceeded {
+                which: texts.next()?,
+                limit: number,
+            },
+            "NotFound" => Rejection::NotFound {
+                kind: kind(texts.next()?)?,
+                id: texts.next()?,
+            },
+            "Duplicate" => Rejection::Duplicate {
+                kind: kind(texts.next()?)?,
+                id: texts.next()?,
+            },
+            "StageMismatch" => Rejection::StageMismatch {
+                current: texts.next()?.into(),
+            },
+            "NotMember" => Rejection::NotMember { id: texts.next()? },
+            "NotOwner" => Rejection::NotOwner {
+                partition: number.try_into().ok()?,
+                owner: texts.next().map(Into::into),
+            },
+            "AlreadyExists" => Rejection::AlreadyExists { version: number },
+            "VersionMismatch" => Rejection::VersionMismatch { current: number },
+            "Behind" => Rejection::Behind { current: number },
+            "StaleGeneration" => Rejection::StaleGeneration { current: number },
+            "GroupInUse" => Rejection::GroupInUse { members: number },
+            "FenceRequired" => Rejection::FenceRequired { current: number },
+            _ => return None,
+        })
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// The router's model sends all kinds of responses through the codec.
+    #[test]
+    fn a_response_has_these_bytes_and_the_json_of_an_earlier_release_is_read() {
+        let response = RouterResponse {
+            index: 9,
+            term: 2,
+            time_ms: 5,
+            duplicate: false,
+            outcome: Outcome::Applied(CommandOutput::Offset { current: 7 }),
+        };
+        let bytes = [8, 9, 16, 2, 24, 5, 48, 8, 58, 2, 56, 7];
+        assert_eq!(response.to_peer().as_deref(), Some(&bytes[..]));
+        let json = br#"{"index":9,"term":2,"time_ms":5,"duplicate":false,
+            "outcome":{"Applied":{"Offset":{"current":7}}}}"#;
+        for sent in [&bytes[..], json] {
+            assert_eq!(RouterResponse::from_peer(sent), Some(response.clone()));
+        }
+        let newer = [8, 9, 48, 99, 58, 0];
+        for unread in [&newer[..], &bytes[..11], &[]] {
+            assert_eq!(RouterResponse::from_peer(unread), None);
+        }
+    }
+}
