@@ -12,12 +12,17 @@
 //! After all, or alone with `-- mtu`: clusters at Ethernet's MTU and at the loopback's in turns, and their
 //! ratio.
 //!
+//! After all, or alone with `-- follower`: the same tasks at the leader and through a follower in turns, and their
+//! ratio, with a response codec and without.
+//!
 //! With `-- shards`, alone: 1, 4 and 16 clusters in this process, which share 1024 tasks, on the disk.
 //!
 //! With `-- turns ram 64`, alone: a cluster for so many tasks. For each line of standard input it works for half
 //! a second and prints commands per second: `benches/turns` has two builds take turns that way.
 
 mod common;
+#[path = "common/follower.rs"]
+mod follower;
 
 use std::time::Duration;
 
@@ -178,6 +183,11 @@ async fn print_mtus() {
     }
 }
 
+async fn print_followers() {
+    let clients: Vec<_> = sizes(&CLIENTS[..3]).collect();
+    follower::print_ratios(&clients, ratios::rounds(ROUNDS), SPAN).await;
+}
+
 /// A number in the status of this process.
 fn of_process(figure: &str) -> u64 {
     let status = std::fs::read_to_string("/proc/self/status").expect("the status");
@@ -240,6 +250,7 @@ fn main() {
     let args: Vec<String> = std::env::args().skip(1).collect();
     match args.iter().map(String::as_str).collect::<Vec<_>>()[..] {
         ["mtu", ..] => return runtime.block_on(print_mtus()),
+        ["follower", ..] => return runtime.block_on(print_followers()),
         ["shards", ..] => return runtime.block_on(print_shards()),
         ["turns", medium, clients, ..] => {
             let clients = clients.parse().expect("how many tasks");
@@ -251,5 +262,6 @@ fn main() {
     Criterion::default().configure_from_args().final_summary();
     if ratios::wanted() {
         runtime.block_on(print_mtus());
+        runtime.block_on(print_followers());
     }
 }
