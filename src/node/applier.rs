@@ -1,6 +1,7 @@
 //! The applier: applies committed entries in order, on a thread of its own, so that a slow state machine does not
 //! delay heartbeats.
 
+use std::cell::Cell;
 use std::collections::{BTreeSet, VecDeque};
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::sync::Arc;
@@ -9,6 +10,7 @@ use std::time::{Duration, Instant};
 
 use bytes::Bytes;
 
+use super::apply_time::{Slice, Work};
 use super::context::NodeContext;
 use super::pending::{Outcome, PendingProposal};
 use super::recovery_point::RecoveryPoint;
@@ -83,8 +85,12 @@ pub(crate) struct Applier<S: StateMachine> {
     /// The proposals that are being answered. A field for its capacity.
     answered: VecDeque<PendingProposal<S::Response>>,
     skips: BTreeSet<LogIndex>,
-    /// See [`SLOW_ENTRY`].
+    /// See [`SLOW_ENTRY`]. `None`: nothing depends on the time that work takes.
     slow: Option<Duration>,
+    /// The entries since the last answers.
+    slice: Slice,
+    /// What the last transaction took besides its commands.
+    overhead: Duration,
     /// The state machine has failed and may be inconsistent.
     quarantined: bool,
     /// Changes that were not published yet.
@@ -103,6 +109,8 @@ impl<S: StateMachine> Applier<S> {
             answered: VecDeque::new(),
             skips: BTreeSet::new(),
             slow: Some(SLOW_ENTRY),
+            slice: Slice::begin(Duration::ZERO),
+            overhead: Duration::ZERO,
             quarantined: false,
             changes: Changes::disabled(),
             restored: false,
@@ -204,8 +212,10 @@ impl<S: StateMachine> Applier<S> {
                     self.apply_to_store(current, &runs)?;
                 } else {
                     self.prepare_recovery(current);
+                    self.slice = Slice::begin(Duration::ZERO);
                     runs.into_iter()
                         .try_for_each(|run| self.apply_run(current, run))?;
+                    self.report_work(self.slice.work());
                 }
                 let (count, took) = (current.at.index - before, begun.elapsed());
                 if self.slow.is_some_and(|slow| took >= slow * count as u32) {
@@ -256,6 +266,22 @@ impl<S: StateMachine> Applier<S> {
             ApplyJob::Stop => {}
         }
         Ok(())
+    }
+
+    fn report_work(&self, work: Work) {
+        if self.slow.is_some() {
+            self.shared.apply_time.add(work);
+        }
+    }
+
+    /// Shows and answers what is applied so far, in the middle of a job that takes long.
+    fn answer_so_far(&mut self, current: &mut CurrentState<S>) {
+        self.shared.view.update(current);
+        self.publish(current);
+        if S::TELLS_CHANGES {
+            self.changes.record(self.shared.feed.hears_renewals());
+        }
+        self.answer_through(current.at.index);
     }
 
     fn report(&self, event: SnapshotEvent) {
@@ -332,7 +358,7 @@ impl<S: StateMachine> Applier<S> {
         restored
     }
 
-    /// Applies entries in one transaction, or in more where a digest is due between them.
+    /// Applies entries in one transaction, or in more where a digest is due between them or they take long.
     fn apply_to_store(
         &mut self,
         current: &mut CurrentState<S>,
@@ -343,31 +369,58 @@ impl<S: StateMachine> Applier<S> {
             .zip(entries)
             .map(|(at, it)| following(at, it));
         let entries = entries.collect::<Result<Vec<_>, _>>()?;
-        let digests = &self.shared.digests;
-        for batch in entries.split_inclusive(|entry| digests.wants(entry.id.index)) {
-            let halted = || self.shared.is_halted();
-            let done = current
-                .state
-                .transact(batch, &self.skips, halted, |id, outcome| {
-                    if self.first_pending.is_some_and(|first| first <= id.index) {
-                        self.outcomes.push((id, outcome));
-                    }
-                });
-            done.map_err(|aborted| match aborted {
-                Aborted::At(index, why) => self.stop_at(index, &why),
-                Aborted::Failed(why) => why,
-            })?;
-            let progress = &current.state.progress;
-            (current.at, current.time_us) = (progress.last, progress.time_us);
+        let shared = Arc::clone(&self.shared);
+        let digests = &shared.digests;
+        let mut rest = &entries[..];
+        while let Some(batch) = (rest.split_inclusive(|it| digests.wants(it.id.index))).next() {
+            let before = current.at.index;
+            let took_long = self.transact(current, batch)?;
             if digests.wants(current.at.index) {
                 digests.note(current.at.index, current.state.digest());
             }
-            if halted() {
+            if shared.is_halted() {
                 break;
+            }
+            rest = &rest[(current.at.index - before) as usize..];
+            if took_long && !rest.is_empty() {
+                self.answer_so_far(current);
             }
         }
         self.shared.view.update(current);
         Ok(())
+    }
+
+    /// Applies entries in one transaction, until its time is over. Returns whether it is.
+    fn transact(
+        &mut self,
+        current: &mut CurrentState<S>,
+        entries: &[EntryRef<'_>],
+    ) -> Result<bool, String> {
+        let (slice, work) = (Slice::begin(self.overhead), Cell::new(Work::default()));
+        let is_over = || self.slow.is_some() && slice.ends_with(work.get());
+        let enough = || {
+            let entries = work.get().entries + 1;
+            work.set(Work {
+                entries,
+                ..slice.work()
+            });
+            is_over() || self.shared.is_halted()
+        };
+        let done = (current.state).transact(entries, &self.skips, enough, |id, outcome| {
+            if self.first_pending.is_some_and(|first| first <= id.index) {
+                self.outcomes.push((id, outcome));
+            }
+        });
+        done.map_err(|aborted| match aborted {
+            Aborted::At(index, why) => self.stop_at(index, &why),
+            Aborted::Failed(why) => why,
+        })?;
+        let progress = &current.state.progress;
+        (current.at, current.time_us) = (progress.last, progress.time_us);
+        // The commit does not count: its cost is shared by more entries the more are admitted.
+        self.overhead = slice.work().took.saturating_sub(work.get().took);
+        self.report_work(work.get());
+        Ok(is_over())
     }
 
     /// Notes that the state machine has stopped at an entry, and returns the reason.
@@ -398,7 +451,11 @@ impl<S: StateMachine> Applier<S> {
             if self.shared.digests.wants(id.index) {
                 self.shared.digests.note(id.index, current.state.digest());
             }
-            if self.shared.view.is_wanted() {
+            if self.slice.count() && self.slow.is_some() {
+                self.report_work(self.slice.work());
+                self.answer_so_far(current);
+                self.slice = Slice::begin(Duration::ZERO);
+            } else if self.shared.view.is_wanted() {
                 self.shared.view.update(current);
             }
         }

@@ -7,6 +7,7 @@ use std::time::Duration;
 
 use tokio::sync::{Notify, Semaphore, watch};
 
+use super::apply_time::ApplyTime;
 use super::clock::Clock;
 use super::digests::StateDigests;
 use super::envelope::encode;
@@ -43,6 +44,7 @@ pub(crate) struct NodeContext<S: StateMachine> {
     pub(super) forwarded: ForwardedProposals<S::Response>,
     /// What pipelines may have on the way to the leader while this node does not lead.
     pub(super) forward_room: Arc<Semaphore>,
+    pub(super) apply_time: ApplyTime,
     pub(crate) in_use: InUse,
     pub(crate) digests: StateDigests,
     pub(super) budgets: Budgets,
@@ -111,6 +113,7 @@ impl<S: StateMachine> NodeContext<S> {
                 "pipelined proposals on their way to the leader",
                 limits::MAX_FORWARDS_IN_FLIGHT,
             ),
+            apply_time: ApplyTime::default(),
             in_use,
             digests: StateDigests::default(),
             budgets: Budgets::default(),

@@ -4,6 +4,7 @@
 //! time is an argument: the event loop around it has the clock, and a simulation runs the same code.
 
 mod addresses;
+mod admission;
 mod apply;
 mod auto_join;
 mod discovery;
@@ -43,6 +44,7 @@ use crate::network::{LocalFacts, PeerAddress, RaftNetwork};
 use crate::state_machine::StateMachine;
 use crate::types::{LogId, LogIndex, Micros, NodeId, WriteId};
 use crate::wal::{LogStorage, Medium, NewEntry};
+use admission::Admission;
 use apply::Skips;
 use auto_join::AutoJoin;
 use discovery::Discovery;
@@ -82,7 +84,7 @@ pub(crate) struct Driver<S: StateMachine, M: Medium, N: RaftNetwork> {
     scratch: Vec<Output>,
     /// Messages that must not leave before a write is durable.
     deferred: Vec<(WriteId, NodeId, Message)>,
-    /// Proposals that wait for room in the log, or for the end of a leadership transfer.
+    /// Proposals that wait for room in the log, for the state machine, or for the end of a leadership transfer.
     queued: VecDeque<PendingProposal<S::Response>>,
     /// No deadline of the queued proposals is earlier.
     queued_deadline: Micros,
@@ -90,6 +92,7 @@ pub(crate) struct Driver<S: StateMachine, M: Medium, N: RaftNetwork> {
     /// The last entry that a leader reported as applied, in its answer to a forwarded proposal.
     leader_applied: LogId,
     discovery: Discovery,
+    admission: Admission,
     /// For its capacity.
     entries: Vec<NewEntry>,
     reads: Reads,
@@ -203,6 +206,7 @@ impl<S: StateMachine, M: Medium, N: RaftNetwork> Driver<S, M, N> {
             queued_deadline: Micros::MAX,
             peer_streams: PeerStreams::default(),
             leader_applied: LogId::default(),
+            admission: Admission::default(),
             entries: Vec::new(),
             reads,
             readiness: Readiness::default(),

@@ -6,6 +6,7 @@
 
 mod applied_index;
 pub(crate) mod applier;
+mod apply_time;
 pub(crate) mod builder;
 pub(crate) mod clock;
 pub(crate) mod context;

@@ -135,6 +135,15 @@ impl<S: StateMachine, M: Medium, N: RaftNetwork> OneThread<S, M, N> {
         !lock(&self.jobs).is_empty()
     }
 
+    /// The number of entries in the applier's next job.
+    #[cfg(test)]
+    pub(crate) fn next_entries(&self) -> u64 {
+        match lock(&self.jobs).front() {
+            Some(ApplyJob::Entries { last, .. }) => last - self.shared.applied_index(),
+            _ => 0,
+        }
+    }
+
     /// Bytes of entries that wait for the applier.
     #[cfg(test)]
     pub(crate) fn backlog(&self) -> usize {

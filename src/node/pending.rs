@@ -96,6 +96,11 @@ impl<R> PendingProposal<R> {
         crate::entry::frame_len(self.payload.len())
     }
 
+    /// Whether it is an entry of the crate's own, or a command that the state machine asked for.
+    pub(crate) fn is_internal(&self) -> bool {
+        self.kind != EntryKind::Command || matches!(self.reply, Reply::Callback(_))
+    }
+
     /// Whether it may enter the log of this node now.
     pub(crate) fn may_append(&self) -> bool {
         self.position

@@ -22,6 +22,8 @@ pub(super) fn start_applier<S: StateMachine>(
 ) -> std::io::Result<()> {
     let name = format!("raft-{}-apply", shared.me.node);
     let mut applier = Applier::new(Arc::clone(&shared));
+    // Admission applies from the first command on.
+    shared.apply_time.add(Default::default());
     std::thread::Builder::new().name(name).spawn(move || {
         for job in jobs {
             if matches!(job, ApplyJob::Stop) {

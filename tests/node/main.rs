@@ -14,6 +14,7 @@ mod full_disk;
 mod leadership;
 mod lifecycle;
 mod metrics;
+mod overload;
 #[cfg(feature = "grpc")]
 mod probes;
 mod reads;

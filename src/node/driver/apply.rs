@@ -80,7 +80,8 @@ impl<S: StateMachine, M: Medium, N: RaftNetwork> Driver<S, M, N> {
             }
         }
         let behind = self.dispatched < self.core.commit() || self.is_catching_up();
-        self.shared.set_apply_is_behind(behind, applied);
+        let held_at = self.admission.held_at();
+        (self.shared).set_apply_is_behind(behind || held_at.is_some(), held_at.unwrap_or(applied));
     }
 
     /// Asks the state machine, once a second on the leader, for a command that log time makes due.

@@ -24,33 +24,64 @@ fn overloaded(budget: &'static str) -> ProposeError {
 
 impl<S: StateMachine, M: Medium, N: RaftNetwork> Driver<S, M, N> {
     pub(super) fn propose(&mut self, now: Now, proposals: &mut Vec<PendingProposal<S::Response>>) {
+        let applied = self.shared.applied_index();
+        let (work, idle) = (self.shared.apply_time.take(), applied >= self.core.commit());
+        self.admission.measure(now.mono, work, idle);
+        let holds = self.place(now, applied, proposals);
+        self.admission.set_hold(holds, applied);
+    }
+
+    /// Appends, queues, forwards or refuses each proposal. Returns whether commands wait for the state machine.
+    fn place(
+        &mut self,
+        now: Now,
+        applied: LogIndex,
+        proposals: &mut Vec<PendingProposal<S::Response>>,
+    ) -> bool {
         if proposals.is_empty() && self.queued.is_empty() {
-            return;
+            return false;
         }
         let waiting = self.queued.len() + proposals.len();
         self.most_queued = self.most_queued.max(waiting);
         if !self.core.is_leader() || self.stopping || self.failure.is_some() {
-            if self.awaits_successor() {
-                return self.queue_all(proposals);
-            }
-            let error = Arc::new(self.refusal());
-            let queued = std::mem::take(&mut self.queued).into_iter();
-            return queued
-                .chain(proposals.drain(..))
-                .for_each(|proposal| self.forward_or_reject(now, proposal, &error));
+            self.pass_on(now, proposals);
+            return false;
         }
         if self.core.is_transferring() {
             // An entry that is appended now would delay the successor.
-            return self.queue_all(proposals);
+            self.queue_all(proposals);
+            return false;
         }
-        if self.queued.is_empty() && self.all_fit(proposals) {
-            return self.append(now, proposals);
+        let unapplied = self.core.last().index.saturating_sub(applied);
+        if self.queued.is_empty()
+            && self.all_fit(proposals)
+            && (self.admission).admitted(now.mono, unapplied, proposals.iter()) == proposals.len()
+        {
+            self.append(now, proposals);
+            return false;
         }
         self.queue_all(proposals);
-        let count = self.fitting();
-        proposals.extend(self.queued.drain(..count));
+        (self.admission).refuse_late(now.mono, unapplied, &mut self.queued);
+        let admitted = (self.admission).admitted(now.mono, unapplied, self.queued.iter());
+        let fitting = self.fitting(admitted + 1);
+        proposals.extend(self.queued.drain(..admitted.min(fitting)));
         self.append(now, proposals);
-        self.shed();
+        if fitting <= admitted {
+            self.shed();
+        }
+        fitting > admitted
+    }
+
+    /// Forwards or refuses the proposals of a node that appends nothing.
+    fn pass_on(&mut self, now: Now, proposals: &mut Vec<PendingProposal<S::Response>>) {
+        if self.awaits_successor() {
+            return self.queue_all(proposals);
+        }
+        let error = Arc::new(self.refusal());
+        let queued = std::mem::take(&mut self.queued).into_iter();
+        for proposal in queued.chain(proposals.drain(..)) {
+            self.forward_or_reject(now, proposal, &error);
+        }
     }
 
     /// Why this node appends nothing.
@@ -83,10 +114,11 @@ impl<S: StateMachine, M: Medium, N: RaftNetwork> Driver<S, M, N> {
         bytes <= self.room()
     }
 
-    /// How many of the queued proposals fit the prepared part of the log and the limit of uncommitted bytes.
-    pub(super) fn fitting(&self) -> usize {
+    /// How many of the first `most` queued proposals fit the prepared part of the log and the limit of uncommitted
+    /// bytes.
+    pub(super) fn fitting(&self, most: usize) -> usize {
         let mut room = self.room();
-        let fits = self.queued.iter().take_while(|proposal| {
+        let fits = self.queued.iter().take(most).take_while(|proposal| {
             let left = room.checked_sub(proposal.frame_len());
             room = left.unwrap_or(0);
             left.is_some()

@@ -1,5 +1,6 @@
 //! The driver, three at a time in virtual time.
 
+mod admission;
 mod answers;
 mod applying;
 mod auto_join;
