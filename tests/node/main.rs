@@ -19,6 +19,7 @@ mod overload;
 mod probes;
 mod reads;
 mod repair;
+#[cfg(feature = "testing")]
 mod sessions;
 mod snapshots;
 #[cfg(feature = "testing")]

@@ -2,17 +2,14 @@
 
 use std::time::Duration;
 
+use conveyor_raft::testing::TestCluster;
 use conveyor_raft::{
-    Certainty, InSession, ProposeError, ProposeOptions, RaftNode, RouterCommand, SessionRefusal,
+    Certainty, InSession, ProposeError, ProposeOptions, RouterCommand, RouterStateMachine,
+    SessionRefusal,
 };
 
 use crate::common;
-use crate::common::bed::{Places, config, leader};
-
-async fn start(places: &Places) -> RaftNode {
-    let node = places.start(config(1)).await.expect("starts");
-    leader(&[node]).await
-}
+use crate::common::rest::watched;
 
 fn service(id: &str) -> RouterCommand {
     RouterCommand::register_service(id, "transform", "10.0.1.5:8081")
@@ -20,9 +17,9 @@ fn service(id: &str) -> RouterCommand {
 
 #[tokio::test]
 async fn f4_a_session_goes_on_after_a_restart_and_repeats_the_first_answer() {
-    let _turn = common::real_time_turn();
-    let places = Places::new(1);
-    let node = start(&places).await;
+    let _turn = common::waiting_turn();
+    let mut cluster = TestCluster::start(1, |_| RouterStateMachine::new()).await;
+    let node = watched(cluster.leader().await);
     let plain = node.digest().await;
     let mut session = node.session().await.expect("it leads");
     let first = session.propose(service("mask-0")).await.expect("applied");
@@ -35,7 +32,8 @@ async fn f4_a_session_goes_on_after_a_restart_and_repeats_the_first_answer() {
     assert_eq!((late.seq, late.certainty), (2, Certainty::NotApplied));
     assert_eq!(late.cause, ProposeError::ShuttingDown);
 
-    let node = start(&places).await;
+    cluster.restart(1).await;
+    let node = watched(cluster.leader().await);
     let again = node.resume_session(id, 1).propose(service("mask-0")).await;
     let again = again.expect("it was applied before");
     assert!(again.duplicate);

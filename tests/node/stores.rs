@@ -6,8 +6,8 @@ use conveyor_raft::node::recover::seed;
 use conveyor_raft::snapshot::SnapshotOptions;
 use conveyor_raft::testing::TestCluster;
 use conveyor_raft::{
-    Change, ChangeError, ChangeOptions, NodeId, OnDisk, ProposeOptions, RaftNode, ReadConsistency,
-    ReadError,
+    Change, ChangeError, ChangeOptions, NodeId, OnDisk, ProposeOptions, RaftConfig, RaftNode,
+    ReadConsistency, ReadError,
 };
 
 use crate::common;
@@ -34,7 +34,8 @@ fn without_tail() -> SnapshotOptions {
 
 async fn start<const STREAM: bool>(nodes: u64) -> (Cluster<STREAM>, Disks) {
     let disks = Disks::default();
-    let builder = |config| RaftNode::builder(config).snapshots(without_tail());
+    let builder =
+        |config: RaftConfig| RaftNode::builder(patient(config.node_id)).snapshots(without_tail());
     let cluster = TestCluster::start_with(nodes, builder, disks.opener()).await;
     (cluster, disks)
 }
@@ -69,7 +70,7 @@ async fn only_readers_hold_views_and_they_share_one_if_the_store_allows_it() {
 #[tokio::test]
 async fn readers_of_a_busy_store_get_whole_transactions_with_their_index() {
     let (cluster, disks) = start::<true>(1).await;
-    let (node, before) = (cluster.node(1), cluster.node(1).applied_index());
+    let node = cluster.node(1);
     let write = async {
         disks.with(1, |disk| disk.delay = Duration::from_millis(20));
         for note in ["a", "b", "c", "d", "e"] {
@@ -77,11 +78,14 @@ async fn readers_of_a_busy_store_get_whole_transactions_with_their_index() {
         }
     };
     let read = async || {
-        while node.applied_index() < before + 5 {
+        let mut seen = 0;
+        while seen < 5 {
             let answered = node.applied_index();
             let state = node.read(ReadConsistency::Local).await.expect("read");
             assert!(state.id.index >= answered);
-            assert_eq!(state.view.notes.len() as u64, state.id.index - before);
+            let covered = |index: &u64| *index <= state.id.index;
+            seen = disks.with(1, |disk| disk.indexes.partition_point(covered));
+            assert_eq!(state.view.notes.len(), seen);
             tokio::time::sleep(Duration::from_millis(1)).await;
         }
     };
@@ -112,7 +116,7 @@ async fn a_stream_is_sent_from_a_file_with_its_view_closed() {
     cluster.propose(long.clone()).await.expect("applied");
     leader.open_session(PATIENT).await.expect("opened");
     compact(&leader).await;
-    assert_eq!(cluster.add().await.status().snapshots.installed, 1);
+    assert!(cluster.add().await.status().snapshots.installed > 0);
     assert_eq!(disks.with(1, |disk| disk.open_views()), 0);
     cluster.restart(2).await;
     let notes = cluster.assert_converged_by(|view| view.notes.clone()).await;

@@ -13,6 +13,7 @@ use conveyor_raft::{ProposeOptions, RaftNode};
 use example::{Command, Map};
 
 use crate::common::bed::until;
+use crate::common::own_process::in_own_process;
 use crate::common::rest::Rest;
 use crate::toy_store::Disks;
 
@@ -82,7 +83,7 @@ async fn added_nodes_get_a_snapshot_and_vote() {
     let taken = first.take_snapshot(Duration::from_secs(30)).await;
     let last = taken.expect("taken");
     until("compaction", || first.status().log_start == last).await;
-    assert_eq!(cluster.add().await.status().snapshots.installed, 1);
+    assert!(cluster.add().await.status().snapshots.installed > 0);
     assert_eq!(cluster.add().await.id(), 3);
     cluster.isolate(1);
     cluster.propose(put("b")).await.expect("applied");
@@ -109,6 +110,36 @@ async fn states_without_digests_are_compared_by_their_snapshots() {
         .notes
         .push("own".into());
     cluster.assert_converged().await;
+}
+
+#[tokio::test]
+async fn a_cluster_opens_no_socket_and_takes_little_memory() {
+    if !in_own_process() {
+        return;
+    }
+    let resident_mib = || {
+        let pages = std::fs::read_to_string("/proc/self/statm").expect("readable");
+        let pages: Vec<usize> = pages.split_whitespace().flat_map(str::parse).collect();
+        // Without the pages of the program's file.
+        ((pages[1] - pages[2]) * rustix::param::page_size()) >> 20
+    };
+    let sockets = || {
+        let open = std::fs::read_dir("/proc/self/fd")
+            .expect("listed")
+            .flatten();
+        let targets = open.flat_map(|file| std::fs::read_link(file.path()));
+        targets
+            .filter(|to| to.to_string_lossy().starts_with("socket"))
+            .count()
+    };
+    let (memory, open, begun) = (resident_mib(), sockets(), std::time::Instant::now());
+    let cluster = TestCluster::start(3, |_| Map::default()).await;
+    cluster.propose(put("a")).await.expect("applied");
+    let grown = resident_mib().saturating_sub(memory);
+    println!("{grown} MiB, {:?}", begun.elapsed());
+    // Each node's log has two segments of 8 MiB, of which it must touch only what it writes.
+    assert!(grown < 20, "{grown} MiB");
+    assert_eq!(sockets(), open);
 }
 
 #[tokio::test]

@@ -13,6 +13,8 @@ type Result<T, E = StoreError> = std::result::Result<T, E>;
 #[derive(Default)]
 pub(crate) struct Disk {
     pub(crate) notes: Vec<String>,
+    /// The index of each command that was run.
+    pub(crate) indexes: Vec<u64>,
     pub(crate) records: BTreeMap<u64, Vec<u8>>,
     /// Each open view holds a clone.
     views: Arc<()>,
@@ -108,7 +110,8 @@ impl<const STREAM: bool> DiskStateMachine for Toy<STREAM> {
 
     fn apply(&mut self, batch: Batch<'_, String, ()>) -> Result<()> {
         let mut notes = Vec::new();
-        let changes = batch.run(|_, note| {
+        let changes = batch.run(|context, note| {
+            self.disk().indexes.push(context.index);
             self.disk().check(&note)?;
             let delay = self.disk().delay;
             std::thread::sleep(delay);
