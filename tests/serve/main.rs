@@ -19,6 +19,7 @@ mod rolling_restart;
 mod shortages;
 mod shutdown;
 mod status;
+mod steering;
 mod support;
 mod torture;
 mod watches;

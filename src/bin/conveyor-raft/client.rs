@@ -167,6 +167,26 @@ impl Client {
         Err(last)
     }
 
+    /// Makes a call that is safe to repeat at one endpoint after the other, until a node can serve it.
+    pub(crate) async fn at_any<T>(
+        &self,
+        call: impl AsyncFn(Channel) -> Result<T, Failure>,
+    ) -> Result<T, Failure> {
+        let mut last = Failure::new("no endpoint given");
+        for endpoint in &self.endpoints {
+            match async { call(self.channel(endpoint).await?).await }.await {
+                // An attempt with an unknown outcome may still take effect, whatever later ones say.
+                Err(failure) if matches!(failure.exit(), Exit::Unavailable | Exit::Unknown) => {
+                    if last.exit() != Exit::Unknown {
+                        last = failure;
+                    }
+                }
+                done => return done,
+            }
+        }
+        Err(last)
+    }
+
     /// Calls every endpoint and prints each response, as JSON or by `text`.
     ///
     /// # Errors

@@ -7,11 +7,13 @@ mod completions;
 mod config;
 mod dev;
 mod failure;
+mod fleet;
 mod health;
 mod import;
 mod input;
 mod leadership;
 mod logging;
+mod manifest;
 mod members;
 mod output;
 mod pace;
@@ -66,6 +68,10 @@ enum Command {
     Propose(propose::ProposeArgs),
     State(state::StateArgs),
     Watch(watch::WatchArgs),
+    Pipelines(fleet::pipelines::PipelinesArgs),
+    Sidecars(fleet::sidecars::SidecarsArgs),
+    Groups(fleet::groups::GroupsArgs),
+    Offsets(fleet::offsets::OffsetsArgs),
     Status(status::StatusArgs),
     Top(top::TopArgs),
     Members(members::MembersArgs),
@@ -118,6 +124,10 @@ async fn run(Cli { command, log }: Cli) -> Result<(), Failure> {
         Command::Propose(args) => propose::run(args).await,
         Command::State(args) => state::run(args).await,
         Command::Watch(args) => watch::run(args).await,
+        Command::Pipelines(args) => fleet::pipelines::run(args).await,
+        Command::Sidecars(args) => fleet::sidecars::run(args).await,
+        Command::Groups(args) => fleet::groups::run(args).await,
+        Command::Offsets(args) => fleet::offsets::run(args).await,
         Command::Status(args) => status::run(args).await,
         Command::Top(args) => top::run(args).await,
         Command::Members(args) => members::run(args).await,

@@ -1,4 +1,4 @@
-//! The one reader of what people hand to the program: commands, lists for `import`, settings.
+//! The one reader of what people hand to the program: commands, lists for `import`, manifests, settings.
 
 mod problems;
 mod text;
@@ -22,7 +22,7 @@ use crate::output::note;
 
 pub(crate) use problems::Problems;
 use text::{Bytes, NOT_UTF8};
-pub(crate) use text::{parse_toml, read_text};
+pub(crate) use text::{parse_toml, pasted_character, read_standard_input, read_text};
 use values::Values;
 
 /// Commands parsed ahead.

@@ -16,39 +16,49 @@ pub(super) type Bytes = Box<dyn Read + Send>;
 
 /// The text of a small file, such as settings.
 pub(crate) fn read_text(path: &Path) -> Result<String, Failure> {
-    let read = || {
-        let mut bytes = Vec::new();
-        let text = decode(Box::new(File::open(path)?))?;
-        if text.take(MAX_VALUE).read_to_end(&mut bytes)? as u64 == MAX_VALUE {
-            return Err(unreadable(format!("it is longer than {MAX_VALUE} bytes")));
-        }
-        let mut lines = bytes.split(|byte| *byte == b'\n');
-        match lines.position(|line| as_text(line).is_none()) {
-            Some(at) => Err(unreadable(format!("line {}: {NOT_UTF8}", at + 1))),
-            None => String::from_utf8(bytes).map_err(io::Error::other),
-        }
-    };
-    read().context(format!("cannot read {}", path.display()))
+    let text = File::open(path).and_then(|file| whole_text(Box::new(file)));
+    text.context(format!("cannot read {}", path.display()))
 }
 
-/// Parses settings. An error names characters of its line that come with pasting and look like valid ones.
+/// All of standard input, as [`read_text`] reads a file.
+pub(crate) fn read_standard_input() -> Result<String, Failure> {
+    whole_text(Box::new(io::stdin())).context("cannot read standard input")
+}
+
+fn whole_text(saved: Bytes) -> io::Result<String> {
+    let mut bytes = Vec::new();
+    if decode(saved)?.take(MAX_VALUE).read_to_end(&mut bytes)? as u64 == MAX_VALUE {
+        return Err(unreadable(format!("it is longer than {MAX_VALUE} bytes")));
+    }
+    let mut lines = bytes.split(|byte| *byte == b'\n');
+    match lines.position(|line| as_text(line).is_none()) {
+        Some(at) => Err(unreadable(format!("line {}: {NOT_UTF8}", at + 1))),
+        None => String::from_utf8(bytes).map_err(io::Error::other),
+    }
+}
+
+/// Parses settings. An error names a [pasted character](pasted_character) of its line.
 pub(crate) fn parse_toml<T: DeserializeOwned>(text: &str) -> Result<T, Failure> {
     toml::from_str(text).map_err(|error| {
         let before = error.span().and_then(|span| text.get(..span.start));
         let line = before.and_then(|before| text.lines().nth(before.matches('\n').count()));
-        let is_odd = |it: &char| {
-            matches!(
-                it,
-                '\u{a0}' | '\u{2000}'..='\u{202f}' | '\u{3000}' | '\u{feff}'
-            )
-        };
-        let odd = line
-            .and_then(|line| line.chars().find(is_odd))
-            .map(u32::from);
-        let cure =
-            odd.map(|it| format!("(the line has U+{it:04X}: type its spaces and quotes again)"));
+        let cure = line.and_then(pasted_character);
         Failure::new(format!("{error} {}", cure.unwrap_or_default()))
     })
+}
+
+/// Names a character of `line` that comes with pasting and looks like a valid one.
+pub(crate) fn pasted_character(line: &str) -> Option<String> {
+    let is_odd = |it: &char| {
+        matches!(
+            it,
+            '\u{a0}' | '\u{2000}'..='\u{202f}' | '\u{3000}' | '\u{feff}'
+        )
+    };
+    let odd = u32::from(line.chars().find(is_odd)?);
+    Some(format!(
+        "(the line has U+{odd:04X}: type its spaces and quotes again)"
+    ))
 }
 
 /// Zero bytes are valid UTF-8, but come from UTF-16 that was appended, as by PowerShell's `>>`.

@@ -1,0 +1,138 @@
+//! `conveyor-raft pipelines apply`.
+
+use std::path::PathBuf;
+
+use clap::Args;
+use conveyor_raft::RouterCommand;
+use conveyor_raft::proto::conveyor_etl::router::router_admin_client::RouterAdminClient;
+use conveyor_raft::proto::conveyor_etl::router::{
+    CreatePipelineRequest, PipelineConfig, UpdatePipelineRequest,
+};
+use conveyor_raft::router::PipelineFilter;
+use prost::Message;
+
+use super::changes::{Change, ChangeArgs, Editor};
+use super::reads::{CURRENT, PAGE};
+use crate::client::{Client, answer, failure};
+use crate::failure::{Context, Failure};
+use crate::manifest::Manifests;
+use crate::output::note;
+
+#[derive(Debug, Args)]
+pub(super) struct ApplyArgs {
+    /// File or directory of manifests in YAML or JSON, or - for standard input; may be repeated
+    #[arg(short, long = "filename", visible_alias = "file", value_name = "PATH", required = true, num_args = 1..)]
+    files: Vec<PathBuf>,
+
+    /// Also read the subdirectories of a directory
+    #[arg(short = 'R', long)]
+    recursive: bool,
+
+    /// Namespace of the pipelines; a manifest that names another is refused [default: the manifest's, or default]
+    #[arg(short, long)]
+    namespace: Option<String>,
+
+    #[command(flatten)]
+    change: ChangeArgs,
+}
+
+pub(super) async fn run(args: ApplyArgs) -> Result<(), Failure> {
+    let manifests = Manifests::read(&args.files, args.recursive, args.namespace)?;
+    for (id, config) in &manifests.pipelines {
+        check(config).context(format!("pipeline {id:?}"))?;
+    }
+    tell_what_is_ignored(&manifests);
+    let editor = Editor::new(args.change)?;
+    let stored = (editor.client.cluster).list_pipelines(PipelineFilter::default(), CURRENT);
+    let stored = stored
+        .with_size(PAGE)
+        .all()
+        .await
+        .map_err(failure)?
+        .pipelines;
+    let (mut changes, mut outcome) = (Vec::new(), Ok(()));
+    for (id, config) in &manifests.pipelines {
+        let before = stored.iter().find(|it| it.pipeline_id == *id);
+        let is_same = before.is_some_and(|before| {
+            let enabled = before.enabled;
+            let described = PipelineConfig::decode(&*before.config);
+            described.is_ok_and(|it| PipelineConfig { enabled, ..it } == *config)
+        });
+        let action = match before {
+            None => "created",
+            Some(_) if is_same => Change::UNCHANGED,
+            Some(_) => "updated",
+        };
+        if !editor.dry_run && !is_same {
+            let written = write(&editor.client, config, before.is_some()).await;
+            outcome = written.context(format!("pipeline {id}"));
+        }
+        if outcome.is_err() {
+            break;
+        }
+        changes.push(Change::new("pipeline", id, action));
+    }
+    editor.report(&changes)?;
+    outcome
+}
+
+/// Refuses the names that a node would refuse, before any pipeline is written.
+fn check(config: &PipelineConfig) -> Result<(), Failure> {
+    let create = RouterCommand::CreatePipeline {
+        pipeline_id: config.id.clone(),
+        name: config.name.clone(),
+        config: config.encode_to_vec(),
+    };
+    create.validate_names().and_then(|()| create.validate())?;
+    let (count, most) = (
+        config.stages.len(),
+        conveyor_raft::router::limits::MAX_STAGES,
+    );
+    if count > most {
+        let why = format!("it has {count} stages, and at most {most} are allowed");
+        return Err(Failure::new(why));
+    }
+    for name in config.stages.iter().flat_map(|it| [&it.name, &it.id]) {
+        let assign = RouterCommand::assign_pipeline("pipeline", "sidecar", [name.as_str()]);
+        let valid = assign.validate_names().and_then(|()| assign.validate());
+        valid.map_err(|error| Failure::new(format!("stage {name:?}: {}", error.why)))?;
+    }
+    Ok(())
+}
+
+fn tell_what_is_ignored(manifests: &Manifests) {
+    let skipped = manifests.skipped.iter();
+    let skipped: Vec<_> = skipped
+        .map(|(kind, count)| format!("{count} {kind}"))
+        .collect();
+    if !skipped.is_empty() {
+        note!(
+            "note: skipped {}: the router keeps only pipelines",
+            skipped.join(", ")
+        );
+    }
+    if !manifests.with_dlq.is_empty() {
+        let ids = manifests.with_dlq.join(", ");
+        note!("note: dlq has no effect on routes, as under Conveyor's operator: {ids}");
+    }
+}
+
+/// Makes the call that Conveyor's operator makes.
+async fn write(client: &Client, config: &PipelineConfig, exists: bool) -> Result<(), Failure> {
+    let call = async |node| {
+        let (mut admin, pipeline_id) = (RouterAdminClient::new(node), config.id.clone());
+        let config = Some(config.clone());
+        let (success, error) = if exists {
+            let request = client.request(UpdatePipelineRequest {
+                pipeline_id,
+                config,
+            });
+            answer(admin.update_pipeline(request).await).map(|it| (it.success, it.error))?
+        } else {
+            let request = client.request(CreatePipelineRequest { config });
+            answer(admin.create_pipeline(request).await).map(|it| (it.success, it.error))?
+        };
+        success.then_some(()).ok_or_else(|| Failure::new(error))
+    };
+    client.at_any(call).await
+}

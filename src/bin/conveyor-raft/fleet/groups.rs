@@ -1,0 +1,419 @@
+//! `conveyor-raft groups`.
+
+use std::collections::BTreeMap;
+
+use clap::{Args, Subcommand, ValueEnum};
+use conveyor_raft::RouterCommand;
+use conveyor_raft::proto::{GroupMember, GroupRecord};
+use serde::{Deserialize, Serialize};
+
+use super::changes::{Change, ChangeArgs, Editor, Step};
+use super::names::not_found;
+use super::reads::{CURRENT, PAGE};
+use super::target::{TargetArgs, saved, set};
+use super::view::{View, ViewArgs, contains, passes, ranges, word};
+use crate::client::{Client, failure};
+use crate::failure::Failure;
+use crate::output::say;
+
+/// Show, reset and delete consumer groups.
+///
+/// The commands work at any node. Changes need an operator certificate, and a group with members refuses them.
+#[derive(Debug, Args)]
+pub(crate) struct GroupsArgs {
+    #[command(subcommand)]
+    command: Command,
+}
+
+#[derive(Debug, Subcommand)]
+enum Command {
+    /// List the consumer groups.
+    #[command(after_help = "Example:\n  conveyor-raft groups list --state empty -c client.toml")]
+    List(ListArgs),
+    /// Show the members of a group with their partitions, and its offsets with their lag.
+    ///
+    /// The lag is the offset that the source has committed, less that of the group.
+    Describe {
+        /// Id of the group
+        group: String,
+        #[command(flatten)]
+        view: ViewArgs,
+    },
+    /// Set the offsets of a group without members, lower or higher.
+    ///
+    /// All selected offsets change together.
+    #[command(after_help = "Examples:\n  \
+        conveyor-raft groups describe maskers -o json -c client.toml > before.json\n  \
+        conveyor-raft groups reset maskers --source orders --shift-by -1000 --dry-run -c client.toml\n  \
+        conveyor-raft groups reset maskers --from-file before.json -c client.toml\n\
+        All steps of a replay: docs/pipelines.md")]
+    Reset(ResetArgs),
+    /// Delete groups without members, and their offsets.
+    Delete(DeleteArgs),
+}
+
+#[derive(Debug, Args)]
+struct ListArgs {
+    /// Only groups whose id contains this text
+    text: Option<String>,
+
+    /// Only groups in one of these states
+    #[arg(long, value_delimiter = ',', ignore_case = true)]
+    state: Vec<State>,
+
+    /// Only groups of the stage with this id
+    #[arg(long, value_name = "ID")]
+    stage: Option<String>,
+
+    /// Only groups that have this service as a member
+    #[arg(long, value_name = "SERVICE")]
+    member: Option<String>,
+
+    #[command(flatten)]
+    view: ViewArgs,
+}
+
+#[derive(Debug, Args)]
+struct Selection {
+    /// Only the offsets of this source
+    #[arg(long, value_name = "ID")]
+    source: Option<String>,
+
+    /// Only these partitions of the source
+    #[arg(
+        short,
+        long = "partition",
+        value_name = "NUMBER",
+        value_delimiter = ',',
+        requires = "source"
+    )]
+    partitions: Vec<u32>,
+}
+
+impl Selection {
+    fn has(&self, offset: &Offset) -> bool {
+        passes(self.source.as_slice(), &offset.source)
+            && passes(&self.partitions, &offset.partition)
+    }
+}
+
+#[derive(Debug, Args)]
+struct ResetArgs {
+    /// Id of the group
+    group: String,
+
+    #[command(flatten)]
+    selection: Selection,
+
+    #[command(flatten)]
+    target: TargetArgs,
+
+    #[command(flatten)]
+    change: ChangeArgs,
+}
+
+#[derive(Debug, Args)]
+#[command(mut_arg("source", |arg| arg.help("Delete only the offsets of this source, and keep the groups")))]
+struct DeleteArgs {
+    /// Ids of the groups
+    #[arg(required = true, value_name = "GROUP")]
+    groups: Vec<String>,
+
+    #[command(flatten)]
+    selection: Selection,
+
+    #[command(flatten)]
+    change: ChangeArgs,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Serialize, ValueEnum)]
+#[serde(rename_all = "lowercase")]
+enum State {
+    /// The partitions are assigned to the current members
+    Stable,
+    /// The members have changed since the last assignment
+    Rebalancing,
+    /// The group has no members
+    Empty,
+}
+
+#[derive(Serialize)]
+struct Group {
+    id: String,
+    stage: String,
+    state: State,
+    generation: u64,
+    members: Vec<GroupMember>,
+    /// `list` does not read them.
+    offsets: Vec<Offset>,
+}
+
+#[derive(Serialize, Deserialize)]
+struct Offset {
+    source: String,
+    partition: u32,
+    offset: u64,
+    /// What the source itself has committed for the partition.
+    source_offset: Option<u64>,
+    lag: Option<u64>,
+}
+
+/// What `reset --from-file` takes of a description.
+#[derive(Deserialize)]
+struct Saved {
+    offsets: Vec<Offset>,
+}
+
+impl From<GroupRecord> for Group {
+    fn from(record: GroupRecord) -> Self {
+        let state = match record.members.is_empty() {
+            true => State::Empty,
+            false if record.assigned_generation == record.generation => State::Stable,
+            false => State::Rebalancing,
+        };
+        Self {
+            id: record.group_id,
+            stage: record.stage_id,
+            state,
+            generation: record.generation,
+            members: record.members,
+            offsets: Vec::new(),
+        }
+    }
+}
+
+impl Group {
+    /// Reads the group with its offsets.
+    async fn read(client: &Client, id: &str) -> Result<Self, Failure> {
+        let found = client.cluster.get_group(id, CURRENT).await;
+        let Some(record) = found.map_err(failure)?.group else {
+            let all = all(client).await?;
+            return Err(not_found("group", id, all.iter().map(|it| &*it.id)));
+        };
+        let pages = client.cluster.get_group_offsets(id, None, CURRENT);
+        let offsets = pages.with_size(PAGE).all().await.map_err(failure)?.offsets;
+        let offsets = offsets.into_iter().map(|it| Offset {
+            source: it.source_id,
+            partition: it.partition,
+            offset: it.offset,
+            source_offset: None,
+            lag: None,
+        });
+        Ok(Self {
+            offsets: offsets.collect(),
+            ..record.into()
+        })
+    }
+
+    async fn read_lag(&mut self, client: &Client) -> Result<(), Failure> {
+        for offsets in self.offsets.chunk_by_mut(|a, b| a.source == b.source) {
+            let pages = (client.cluster).get_source_offsets(&offsets[0].source, None, CURRENT);
+            let ends = pages.with_size(PAGE).all().await.map_err(failure)?.offsets;
+            let ends: BTreeMap<_, _> = ends.iter().map(|it| (it.partition, it.offset)).collect();
+            for it in offsets {
+                it.source_offset = ends.get(&it.partition).copied();
+                it.lag = it.source_offset.map(|end| end.saturating_sub(it.offset));
+            }
+        }
+        Ok(())
+    }
+
+    /// The state refuses such a change too, but a dry run does not reach it.
+    fn refuse_if_in_use(&self) -> Result<(), Failure> {
+        let Some(member) = self.members.first() else {
+            return Ok(());
+        };
+        let (id, count, one) = (&self.id, self.members.len(), &member.service_id);
+        Err(Failure::new(format!(
+            "group {id} has members ({count}, such as {one}): stop them, and wait until they have left or expired; \
+             nothing was changed"
+        )))
+    }
+
+    fn offset(&self, source: &str, partition: u32) -> Change {
+        Change {
+            source: Some(source.to_owned()),
+            partition: Some(partition),
+            ..Change::new("group", &self.id, "deleted")
+        }
+    }
+
+    fn nothing_selected(&self) -> Failure {
+        let id = &self.id;
+        Failure::new(format!(
+            "no offset of group {id} is selected; `groups describe` shows its offsets"
+        ))
+    }
+}
+
+pub(crate) async fn run(args: GroupsArgs) -> Result<(), Failure> {
+    match args.command {
+        Command::List(args) => list(args).await,
+        Command::Describe { group, view } => {
+            let view = View::new(view)?;
+            let mut group = Group::read(&view.client, &group).await?;
+            group.read_lag(&view.client).await?;
+            view.client.print(&group, |group| describe(group, &view))
+        }
+        Command::Reset(args) => reset(args).await,
+        Command::Delete(args) => delete(args).await,
+    }
+}
+
+async fn all(client: &Client) -> Result<Vec<Group>, Failure> {
+    let pages = client.cluster.list_groups(CURRENT).with_size(PAGE);
+    let groups = pages.all().await.map_err(failure)?.groups;
+    Ok(groups.into_iter().map(Group::from).collect())
+}
+
+async fn list(args: ListArgs) -> Result<(), Failure> {
+    let view = View::new(args.view)?;
+    let mut all = all(&view.client).await?;
+    all.retain(|it| {
+        let has = |member: &String| it.members.iter().any(|it| it.service_id == *member);
+        contains(&it.id, args.text.as_deref())
+            && passes(&args.state, &it.state)
+            && passes(args.stage.as_slice(), &it.stage)
+            && args.member.as_ref().is_none_or(has)
+    });
+    let titles = ["GROUP", "STATE", "MEMBERS", "GENERATION", "STAGE"];
+    view.list("groups", &all, titles, |it| {
+        [
+            it.id.clone(),
+            word(&it.state),
+            it.members.len().to_string(),
+            it.generation.to_string(),
+            it.stage.clone(),
+        ]
+    })
+}
+
+fn describe(group: &Group, view: &View) {
+    view.field("Group", &group.id);
+    view.field("State", &word(&group.state));
+    view.field("Stage", &group.stage);
+    view.field("Generation", &group.generation.to_string());
+    if !group.members.is_empty() {
+        say!("");
+        let rows = group.members.iter();
+        let rows = rows.map(|it| [it.service_id.clone(), ranges(&it.partitions)]);
+        view.table(["MEMBER", "PARTITIONS"], rows);
+    }
+    if group.offsets.is_empty() {
+        return;
+    }
+    let number = |it: Option<u64>| it.map(|it| it.to_string()).unwrap_or_default();
+    let rows = group.offsets.iter().map(|it| {
+        let mut members = group.members.iter();
+        let owner = members.find(|member| member.partitions.contains(&it.partition));
+        [
+            it.source.clone(),
+            it.partition.to_string(),
+            it.offset.to_string(),
+            number(it.source_offset),
+            number(it.lag),
+            owner.map(|it| it.service_id.clone()).unwrap_or_default(),
+        ]
+    });
+    say!("");
+    view.table(
+        [
+            "SOURCE",
+            "PARTITION",
+            "OFFSET",
+            "SOURCE OFFSET",
+            "LAG",
+            "OWNER",
+        ],
+        rows,
+    );
+}
+
+async fn reset(args: ResetArgs) -> Result<(), Failure> {
+    let (editor, selection) = (Editor::new(args.change)?, &args.selection);
+    let group = Group::read(&editor.client, &args.group).await?;
+    group.refuse_if_in_use()?;
+    let place = |it: &Offset| (it.source.clone(), it.partition);
+    let current: BTreeMap<_, _> = group
+        .offsets
+        .iter()
+        .map(|it| (place(it), it.offset))
+        .collect();
+    let mut wanted = BTreeMap::new();
+    if let Some(file) = &args.target.from_file {
+        let saved = saved::<Saved>(file, "groups describe")?;
+        let saved = saved.iter().flat_map(|it| &it.offsets);
+        wanted.extend(
+            saved
+                .filter(|it| selection.has(it))
+                .map(|it| (place(it), it.offset)),
+        );
+    } else {
+        let named = selection.source.iter();
+        let named =
+            named.flat_map(|source| selection.partitions.iter().map(|it| (source.clone(), *it)));
+        let existing = group.offsets.iter().filter(|it| selection.has(it));
+        for place in existing.map(place).chain(named) {
+            let record = group.offset(&place.0, place.1);
+            let offset = args.target.of(current.get(&place).copied(), &record)?;
+            wanted.insert(place, offset);
+        }
+    }
+    if wanted.is_empty() {
+        return Err(group.nothing_selected());
+    }
+    let (mut offsets, mut changes) = (BTreeMap::<_, BTreeMap<_, _>>::new(), Vec::new());
+    for (place, offset) in wanted {
+        let (from, (source, partition)) = (current.get(&place).map(u64::to_string), place);
+        changes.push(set(
+            group.offset(&source, partition),
+            from,
+            offset.to_string(),
+        ));
+        offsets.entry(source).or_default().insert(partition, offset);
+    }
+    let command = RouterCommand::ResetGroupOffsets {
+        group_id: group.id,
+        offsets,
+    };
+    editor.run(vec![Step(command, changes)]).await
+}
+
+async fn delete(mut args: DeleteArgs) -> Result<(), Failure> {
+    let (editor, mut steps) = (Editor::new(args.change)?, Vec::new());
+    args.groups.sort();
+    args.groups.dedup();
+    for id in args.groups {
+        let group = Group::read(&editor.client, &id).await?;
+        group.refuse_if_in_use()?;
+        let deleted = |it: &Offset| Change {
+            from: Some(it.offset.to_string()),
+            ..group.offset(&it.source, it.partition)
+        };
+        let selected: Vec<_> = group
+            .offsets
+            .iter()
+            .filter(|it| args.selection.has(it))
+            .collect();
+        if args.selection.source.is_none() {
+            let changes = selected.into_iter().map(deleted);
+            let changes = changes
+                .chain([Change::new("group", &id, "deleted")])
+                .collect();
+            steps.push(Step(RouterCommand::DeleteGroup { group_id: id }, changes));
+            continue;
+        }
+        if selected.is_empty() {
+            return Err(group.nothing_selected());
+        }
+        steps.extend(selected.into_iter().map(|it| {
+            let command = RouterCommand::DeleteGroupOffsets {
+                group_id: id.clone(),
+                source_id: it.source.clone(),
+                partition: Some(it.partition),
+            };
+            Step(command, vec![deleted(it)])
+        }));
+    }
+    editor.run(steps).await
+}

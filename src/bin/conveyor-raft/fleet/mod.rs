@@ -1,0 +1,14 @@
+//! `conveyor-raft pipelines`, `sidecars`, `groups` and `offsets`: what runs on Conveyor's fleet, and where it resumes.
+
+mod apply;
+mod changes;
+mod drawing;
+pub(crate) mod groups;
+mod names;
+pub(crate) mod offsets;
+pub(crate) mod pipelines;
+mod positions;
+mod reads;
+pub(crate) mod sidecars;
+mod target;
+mod view;

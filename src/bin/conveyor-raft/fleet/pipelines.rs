@@ -1,0 +1,395 @@
+//! `conveyor-raft pipelines`.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use clap::{Args, Subcommand, ValueEnum};
+use conveyor_raft::RouterCommand;
+use conveyor_raft::proto::conveyor_etl::router::{self as described, PipelineConfig, StageType};
+use conveyor_raft::proto::{PipelineDescription, StageDescription};
+use prost::Message;
+use serde::Serialize;
+
+use super::apply::{self, ApplyArgs};
+use super::changes::{Change, ChangeArgs, Editor, Step};
+use super::drawing::{Stage, draw};
+use super::names::NamespaceArgs;
+use super::reads::{self, ALL};
+use super::view::{View, ViewArgs, contains, passes, word};
+use crate::client::Client;
+use crate::failure::Failure;
+use crate::output::{self, say};
+
+const OPERATOR_UNDOES: &str = "Conveyor's operator undoes manual changes of its pipelines within seconds. For those, \
+                               change the Pipeline resource with kubectl.";
+
+/// Show and change Conveyor's pipelines.
+///
+/// The commands work at any node. A pipeline is named by its id, NAMESPACE/NAME, or by NAME and --namespace.
+#[derive(Debug, Args)]
+#[command(after_help = OPERATOR_UNDOES)]
+pub(crate) struct PipelinesArgs {
+    #[command(subcommand)]
+    command: Command,
+}
+
+#[derive(Debug, Subcommand)]
+enum Command {
+    /// List the pipelines of all namespaces, with their state.
+    #[command(after_help = "Examples:\n  \
+        conveyor-raft pipelines list -c client.toml\n  \
+        conveyor-raft pipelines list -n shop -l team=data --state unplaced,outdated -c client.toml")]
+    List(ListArgs),
+    /// Draw the stages of a pipeline with their sidecars, and say why one is not placed.
+    Describe {
+        /// Id or name of the pipeline
+        pipeline: String,
+        #[command(flatten)]
+        namespace: NamespaceArgs,
+        #[command(flatten)]
+        view: ViewArgs,
+    },
+    /// Create or update pipelines from Conveyor's manifests.
+    ///
+    /// Resources of the kind Pipeline are applied as Conveyor's operator applies them, and other kinds are skipped.
+    /// Nothing is applied if any file is invalid.
+    #[command(after_help = format!("{OPERATOR_UNDOES}\n\nExamples:\n  \
+        conveyor-raft pipelines apply -f orders.yaml --dry-run -c client.toml\n  \
+        conveyor-raft pipelines apply -R -f manifests -c client.toml"))]
+    Apply(ApplyArgs),
+    /// Let pipelines take records.
+    #[command(after_help = OPERATOR_UNDOES)]
+    Enable(NamedArgs),
+    /// Stop pipelines from taking records.
+    ///
+    /// Each sidecar stops when it learns of this, with its next heartbeat. Offsets and checkpoints stay.
+    #[command(after_help = OPERATOR_UNDOES)]
+    Disable(NamedArgs),
+    /// Delete pipelines.
+    ///
+    /// Their offsets and checkpoints stay; `offsets delete` removes those.
+    #[command(after_help = OPERATOR_UNDOES)]
+    Delete {
+        #[command(flatten)]
+        named: NamedArgs,
+        /// Also delete a pipeline that is enabled
+        #[arg(long)]
+        force: bool,
+    },
+}
+
+#[derive(Debug, Args)]
+struct ListArgs {
+    /// Only pipelines whose id contains this text
+    text: Option<String>,
+
+    /// Only pipelines of this namespace
+    #[arg(short, long)]
+    namespace: Option<String>,
+
+    /// Only pipelines with all these labels
+    #[arg(short = 'l', long, value_name = "KEY=VALUE", value_delimiter = ',', value_parser = label)]
+    selector: Vec<(String, String)>,
+
+    /// Only pipelines in one of these states
+    #[arg(long, value_delimiter = ',', ignore_case = true)]
+    state: Vec<State>,
+
+    /// Only pipelines with a stage that this service runs
+    #[arg(long, value_name = "NAME")]
+    service: Option<String>,
+
+    #[command(flatten)]
+    view: ViewArgs,
+}
+
+fn label(text: &str) -> Result<(String, String), &'static str> {
+    match text.split_once("==").or_else(|| text.split_once('=')) {
+        Some((key, value)) if !key.ends_with('!') => Ok((key.trim().into(), value.trim().into())),
+        _ => Err("expected KEY=VALUE"),
+    }
+}
+
+#[derive(Debug, Args)]
+struct NamedArgs {
+    /// Ids or names of the pipelines
+    #[arg(required = true, value_name = "PIPELINE")]
+    pipelines: Vec<String>,
+
+    #[command(flatten)]
+    namespace: NamespaceArgs,
+
+    #[command(flatten)]
+    change: ChangeArgs,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Serialize, ValueEnum)]
+#[serde(rename_all = "lowercase")]
+enum State {
+    /// The current version takes records
+    Running,
+    /// An earlier version takes records while the current one is rolled out
+    Updating,
+    /// An earlier version takes records, since a stage of the current one has no sidecar
+    Outdated,
+    /// The pipeline is enabled and takes no records
+    Unplaced,
+    /// The pipeline is disabled
+    Disabled,
+}
+
+#[derive(Serialize)]
+struct Pipeline {
+    id: String,
+    state: State,
+    version: u64,
+    /// 0 if no version takes records.
+    running_version: u64,
+    labels: BTreeMap<String, String>,
+    created_at: String,
+    updated_at: String,
+    /// Those of the current version.
+    stages: Vec<Stage>,
+    /// Those of an earlier version that still runs.
+    running_stages: Vec<Stage>,
+    /// Reasons for not being placed that concern no single stage.
+    waits_for: Vec<String>,
+}
+
+impl From<PipelineDescription> for Pipeline {
+    fn from(description: PipelineDescription) -> Self {
+        let PipelineDescription {
+            running_version,
+            mut waits,
+            ..
+        } = description;
+        let record = description.pipeline.unwrap_or_default();
+        // A pipeline that was proposed as a command may have any bytes as its configuration.
+        let config = PipelineConfig::decode(&*record.config).ok();
+        let config = config
+            .filter(|it| it.id == record.pipeline_id)
+            .unwrap_or_default();
+        let is_behind = (1..record.version).contains(&running_version);
+        let state = match running_version {
+            _ if !record.enabled => State::Disabled,
+            0 => State::Unplaced,
+            _ if !is_behind => State::Running,
+            _ if waits.is_empty() => State::Updating,
+            _ => State::Outdated,
+        };
+        let mut placed: Vec<_> = description.stages.into_iter().map(placed_stage).collect();
+        let mut stages: Vec<_> = (config.stages.iter())
+            .map(|it| described_stage(it, &config))
+            .collect();
+        for stage in &mut stages {
+            let own = waits.extract_if(.., |it| it.stage_id == stage.id);
+            stage.waits_for = own
+                .map(|it| it.reason)
+                .reduce(|a, b| format!("{a}, and for {b}"));
+            let same = |it: &&mut Stage| it.id == stage.id && it.service == stage.service;
+            if let Some(placed) = placed.iter_mut().find(same).filter(|_| !is_behind) {
+                stage.sidecars = std::mem::take(&mut placed.sidecars);
+            }
+        }
+        if !is_behind {
+            // Without a description, the placement alone knows the stages.
+            let placed = std::mem::take(&mut placed);
+            if stages.is_empty() {
+                stages = placed;
+            }
+        }
+        Self {
+            id: record.pipeline_id,
+            state,
+            version: record.version,
+            running_version,
+            labels: config.metadata,
+            created_at: output::time(record.created_at_ms),
+            updated_at: output::time(record.updated_at_ms),
+            stages,
+            running_stages: placed,
+            waits_for: waits.into_iter().map(|it| it.reason).collect(),
+        }
+    }
+}
+
+fn placed_stage(stage: StageDescription) -> Stage {
+    Stage {
+        id: stage.stage_id,
+        service: stage.service,
+        service_type: stage.service_type,
+        sidecars: stage.sidecars,
+        ..Stage::default()
+    }
+}
+
+fn described_stage(stage: &described::Stage, config: &PipelineConfig) -> Stage {
+    let selected = stage.service_selector.iter().map(|it| &it.service_name);
+    let service = selected.chain([&stage.name]).find(|it| !it.is_empty());
+    let edges = config.edges.iter().filter(|it| it.from_stage == stage.id);
+    let service_type = match stage.stage_type() {
+        StageType::Unspecified => "",
+        StageType::Source => "source",
+        StageType::Transform => "transform",
+        StageType::Sink => "sink",
+    };
+    Stage {
+        id: stage.id.clone(),
+        service: service.unwrap_or(&stage.id).clone(),
+        service_type: service_type.to_owned(),
+        next: edges.map(|it| it.to_stage.clone()).collect(),
+        ..Stage::default()
+    }
+}
+
+pub(crate) async fn run(args: PipelinesArgs) -> Result<(), Failure> {
+    match args.command {
+        Command::List(args) => list(args).await,
+        Command::Describe {
+            pipeline,
+            namespace,
+            view,
+        } => {
+            let view = View::new(view)?;
+            let found = find(&view.client, &namespace, &[pipeline]).await?;
+            (found.iter()).try_for_each(|it| view.client.print(it, |it| describe(it, &view)))
+        }
+        Command::Apply(args) => apply::run(args).await,
+        Command::Enable(named) => change(named, |it| Ok(switch(it, true))).await,
+        Command::Disable(named) => change(named, |it| Ok(switch(it, false))).await,
+        Command::Delete { named, force } => change(named, |it| delete(it, force)).await,
+    }
+}
+
+async fn read(client: &Client, id: &str) -> Result<Vec<Pipeline>, Failure> {
+    let all = reads::pipelines(client, id).await?;
+    Ok(all.into_iter().map(Pipeline::from).collect())
+}
+
+async fn find(
+    client: &Client,
+    namespace: &NamespaceArgs,
+    names: &[String],
+) -> Result<Vec<Pipeline>, Failure> {
+    let read = async |id: &str| read(client, id).await;
+    namespace.read("pipeline", names, read, |it| &it.id).await
+}
+
+async fn list(args: ListArgs) -> Result<(), Failure> {
+    let view = View::new(args.view)?;
+    let mut all = read(&view.client, ALL).await?;
+    all.retain(|it| {
+        let namespace = it.id.split_once('/').map(|(namespace, _)| namespace);
+        let has_label = |(key, value): &(String, String)| it.labels.get(key) == Some(value);
+        let runs = |service: &String| it.stages.iter().any(|it| it.service == *service);
+        contains(&it.id, args.text.as_deref())
+            && (args.namespace.is_none() || args.namespace.as_deref() == namespace)
+            && args.selector.iter().all(has_label)
+            && passes(&args.state, &it.state)
+            && args.service.as_ref().is_none_or(runs)
+    });
+    let titles = [
+        "PIPELINE",
+        "STATE",
+        "VERSION",
+        "STAGES",
+        "SIDECARS",
+        "WAITS FOR",
+    ];
+    view.list("pipelines", &all, titles, |it| {
+        let stages = it.stages.iter().chain(&it.running_stages);
+        let sidecars = stages.flat_map(|it| &it.sidecars).map(|it| &it.sidecar_id);
+        let waiting = it.stages.iter().filter(|it| it.waits_for.is_some());
+        let waiting = waiting
+            .map(|it| &*it.service)
+            .chain(it.waits_for.iter().map(|it| &**it));
+        [
+            it.id.clone(),
+            word(&it.state),
+            it.version.to_string(),
+            it.stages.len().to_string(),
+            sidecars.collect::<BTreeSet<_>>().len().to_string(),
+            match &waiting.collect::<Vec<_>>()[..] {
+                [first, more @ ..] if !more.is_empty() && view.width.is_some() => {
+                    format!("{first} +{}", more.len())
+                }
+                all => all.join(","),
+            },
+        ]
+    })
+}
+
+fn describe(pipeline: &Pipeline, view: &View) {
+    let Pipeline {
+        version,
+        running_version,
+        ..
+    } = pipeline;
+    let state = match pipeline.state {
+        State::Unplaced => "unplaced: it takes no records".to_owned(),
+        State::Updating => format!("updating: version {running_version} still takes records"),
+        State::Outdated => {
+            format!("outdated: version {running_version} runs until version {version} is placed")
+        }
+        state => word(&state),
+    };
+    let labels = pipeline
+        .labels
+        .iter()
+        .map(|(key, value)| format!("{key}={value}"));
+    view.field("Pipeline", &pipeline.id);
+    view.field("State", &state);
+    view.field("Waits for", &pipeline.waits_for.join("; "));
+    view.field("Labels", &labels.collect::<Vec<_>>().join(", "));
+    view.field("Created", &pipeline.created_at);
+    view.field("Updated", &pipeline.updated_at);
+    match &pipeline.stages[..] {
+        [] => say!("\nVersion {version} describes no stages."),
+        stages => say!(
+            "\nStages of version {version}:\n{}",
+            draw(stages, view.width)
+        ),
+    }
+    if !pipeline.running_stages.is_empty() {
+        let drawn = draw(&pipeline.running_stages, view.width);
+        say!("\nStages that are placed now:\n{drawn}");
+    }
+}
+
+async fn change(
+    args: NamedArgs,
+    step: impl Fn(&Pipeline) -> Result<Step, Failure>,
+) -> Result<(), Failure> {
+    let editor = Editor::new(args.change)?;
+    let found = find(&editor.client, &args.namespace, &args.pipelines).await?;
+    editor
+        .run(found.iter().map(step).collect::<Result<_, _>>()?)
+        .await
+}
+
+fn switch(pipeline: &Pipeline, on: bool) -> Step {
+    let pipeline_id = pipeline.id.clone();
+    let (command, action) = match on {
+        true => (RouterCommand::EnablePipeline { pipeline_id }, "enabled"),
+        false => (RouterCommand::DisablePipeline { pipeline_id }, "disabled"),
+    };
+    let needed = on == (pipeline.state == State::Disabled);
+    Step::when(
+        needed,
+        command,
+        Change::new("pipeline", &pipeline.id, action),
+    )
+}
+
+fn delete(pipeline: &Pipeline, force: bool) -> Result<Step, Failure> {
+    let pipeline_id = pipeline.id.clone();
+    if pipeline.state != State::Disabled && !force {
+        return Err(Failure::new(format!(
+            "pipeline {pipeline_id} is enabled: disable it first, or give --force; nothing was changed"
+        )));
+    }
+    let change = Change::new("pipeline", &pipeline_id, "deleted");
+    Ok(Step(
+        RouterCommand::DeletePipeline { pipeline_id },
+        vec![change],
+    ))
+}

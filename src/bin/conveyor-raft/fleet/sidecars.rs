@@ -1,0 +1,386 @@
+//! `conveyor-raft sidecars`.
+
+use std::time::Duration;
+
+use clap::{Args, Subcommand, ValueEnum};
+use conveyor_raft::RouterCommand;
+use conveyor_raft::proto::{SidecarDescription, SidecarService};
+use serde::Serialize;
+use tokio::time::Instant;
+
+use super::changes::{Change, ChangeArgs, Editor, Step};
+use super::names::NamespaceArgs;
+use super::reads::{self, ALL};
+use super::view::{View, ViewArgs, age, contains, passes, word};
+use crate::client::Client;
+use crate::failure::Failure;
+use crate::output::{self, say};
+
+/// The interval of reads while `drain --wait` waits.
+const POLL: Duration = Duration::from_secs(1);
+
+/// Show, drain and remove Conveyor's sidecars.
+///
+/// The commands work at any node. A sidecar is named by its id, NAMESPACE/POD, or by POD and --namespace.
+#[derive(Debug, Args)]
+pub(crate) struct SidecarsArgs {
+    #[command(subcommand)]
+    command: Command,
+}
+
+#[derive(Debug, Subcommand)]
+enum Command {
+    /// List the sidecars of all namespaces, lost ones included.
+    #[command(after_help = "Examples:\n  \
+        conveyor-raft sidecars list --state lost -c client.toml\n  \
+        conveyor-raft sidecars list --pipeline shop/orders -c client.toml")]
+    List(ListArgs),
+    /// Show a sidecar with its services and the stages that it runs.
+    Describe {
+        /// Id of the sidecar, or name of its pod
+        sidecar: String,
+        #[command(flatten)]
+        namespace: NamespaceArgs,
+        #[command(flatten)]
+        view: ViewArgs,
+    },
+    /// Move the stages of sidecars to other sidecars.
+    ///
+    /// A sidecar keeps the stages that no other sidecar can run. It gets no new ones until `drain --undo`. Needs an
+    /// operator certificate.
+    #[command(after_help = "Example:\n  \
+        conveyor-raft sidecars drain shop/mask-0 --wait -c client.toml")]
+    Drain(DrainArgs),
+    /// Remove sidecars with the services that are bound to them.
+    ///
+    /// Conveyor's sidecar registers only at its start. One that is removed while it runs keeps its routes until its
+    /// pod is restarted, so drain it first.
+    #[command(
+        after_help = "Example:\n  conveyor-raft sidecars remove --lost --dry-run -c client.toml"
+    )]
+    Remove(RemoveArgs),
+}
+
+#[derive(Debug, Args)]
+struct ListArgs {
+    /// Only sidecars whose id contains this text
+    text: Option<String>,
+
+    /// Only sidecars of this namespace
+    #[arg(short, long)]
+    namespace: Option<String>,
+
+    /// Only sidecars in one of these states
+    #[arg(long, value_delimiter = ',', ignore_case = true)]
+    state: Vec<State>,
+
+    /// Only sidecars that have routes of the pipeline with this id
+    #[arg(long, value_name = "ID")]
+    pipeline: Option<String>,
+
+    #[command(flatten)]
+    view: ViewArgs,
+}
+
+#[derive(Debug, Args)]
+struct DrainArgs {
+    /// Ids of the sidecars, or names of their pods
+    #[arg(required = true, value_name = "SIDECAR")]
+    sidecars: Vec<String>,
+
+    #[command(flatten)]
+    namespace: NamespaceArgs,
+
+    /// Let the sidecars have stages again
+    #[arg(long)]
+    undo: bool,
+
+    /// Wait until the sidecars have no pipelines, and fail after this many seconds
+    #[arg(long, value_name = "SECONDS", num_args = 0..=1, require_equals = true, default_missing_value = "120",
+          conflicts_with = "undo")]
+    wait: Option<u32>,
+
+    #[command(flatten)]
+    change: ChangeArgs,
+}
+
+#[derive(Debug, Args)]
+struct RemoveArgs {
+    /// Ids of the sidecars, or names of their pods
+    #[arg(required_unless_present = "lost", value_name = "SIDECAR")]
+    sidecars: Vec<String>,
+
+    #[command(flatten)]
+    namespace: NamespaceArgs,
+
+    /// Remove all lost sidecars, or those of --namespace
+    #[arg(long, conflicts_with = "sidecars")]
+    lost: bool,
+
+    /// Also remove a sidecar that is not lost and still has routes
+    #[arg(long)]
+    force: bool,
+
+    #[command(flatten)]
+    change: ChangeArgs,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Serialize, ValueEnum)]
+#[serde(rename_all = "lowercase")]
+enum State {
+    /// The sidecar sends heartbeats and can get stages
+    Live,
+    /// The sidecar is being drained and still has routes
+    Draining,
+    /// The sidecar has no routes and gets none
+    Drained,
+    /// The sidecar has been silent for so long that its stages go to others
+    Lost,
+}
+
+#[derive(Serialize)]
+struct Sidecar {
+    id: String,
+    state: State,
+    /// Whether it was drained, which a lost sidecar may have been too.
+    draining: bool,
+    namespace: String,
+    pod: String,
+    workload: String,
+    endpoint: String,
+    registered_at: String,
+    silent_ms: u64,
+    services: Vec<SidecarService>,
+    pipelines: Vec<String>,
+    /// The pipelines whose changed or revoked routes it may not have received yet.
+    unconfirmed: Vec<String>,
+    /// Only `describe` reads them.
+    stages: Vec<Work>,
+}
+
+/// A stage that a sidecar runs.
+#[derive(Serialize)]
+struct Work {
+    pipeline: String,
+    stage: String,
+    service: String,
+    state: String,
+}
+
+impl From<SidecarDescription> for Sidecar {
+    fn from(it: SidecarDescription) -> Self {
+        let record = it.sidecar.unwrap_or_default();
+        let state = match it.draining {
+            _ if it.lost => State::Lost,
+            false => State::Live,
+            true if it.pipelines.is_empty() && it.unconfirmed.is_empty() => State::Drained,
+            true => State::Draining,
+        };
+        Self {
+            id: record.sidecar_id,
+            state,
+            draining: it.draining,
+            namespace: record.namespace,
+            pod: record.pod_name,
+            workload: it.workload,
+            endpoint: record.endpoint,
+            registered_at: output::time(record.registered_at_ms),
+            silent_ms: it.silent_ms,
+            services: record.services,
+            pipelines: it.pipelines,
+            unconfirmed: it.unconfirmed,
+            stages: Vec::new(),
+        }
+    }
+}
+
+impl Sidecar {
+    /// Names the pipelines for which it may still pass on records, if there are any.
+    fn routes(&self) -> Option<String> {
+        let mut all = self.pipelines.iter().chain(&self.unconfirmed);
+        let first = all.next().filter(|_| self.state != State::Lost)?;
+        let more = all
+            .any(|it| it != first)
+            .then_some(" and of other pipelines");
+        let more = more.unwrap_or_default();
+        Some(format!(
+            "sidecar {} still has routes of {first}{more}",
+            self.id
+        ))
+    }
+}
+
+pub(crate) async fn run(args: SidecarsArgs) -> Result<(), Failure> {
+    match args.command {
+        Command::List(args) => list(args).await,
+        Command::Describe {
+            sidecar,
+            namespace,
+            view,
+        } => {
+            let view = View::new(view)?;
+            for mut sidecar in find(&view.client, &namespace, &[sidecar]).await? {
+                sidecar.stages = stages_of(&view.client, &sidecar.id).await?;
+                view.client.print(&sidecar, |it| describe(it, &view))?;
+            }
+            Ok(())
+        }
+        Command::Drain(args) => drain(args).await,
+        Command::Remove(args) => remove(args).await,
+    }
+}
+
+async fn read(client: &Client, id: &str) -> Result<Vec<Sidecar>, Failure> {
+    let all = reads::sidecars(client, id).await?;
+    Ok(all.into_iter().map(Sidecar::from).collect())
+}
+
+async fn find(
+    client: &Client,
+    namespace: &NamespaceArgs,
+    names: &[String],
+) -> Result<Vec<Sidecar>, Failure> {
+    let read = async |id: &str| read(client, id).await;
+    namespace.read("sidecar", names, read, |it| &it.id).await
+}
+
+async fn stages_of(client: &Client, sidecar: &str) -> Result<Vec<Work>, Failure> {
+    let mut found = Vec::new();
+    for description in reads::pipelines(client, ALL).await? {
+        let pipeline = description.pipeline.unwrap_or_default().pipeline_id;
+        for stage in description.stages {
+            let own = stage
+                .sidecars
+                .into_iter()
+                .find(|it| it.sidecar_id == sidecar);
+            found.extend(own.map(|own| Work {
+                pipeline: pipeline.clone(),
+                stage: stage.stage_id,
+                service: stage.service,
+                state: own.state,
+            }));
+        }
+    }
+    Ok(found)
+}
+
+async fn list(args: ListArgs) -> Result<(), Failure> {
+    let view = View::new(args.view)?;
+    let mut all = read(&view.client, ALL).await?;
+    all.retain(|it| {
+        contains(&it.id, args.text.as_deref())
+            && passes(args.namespace.as_slice(), &it.namespace)
+            && passes(&args.state, &it.state)
+            && args.pipeline.iter().all(|id| it.pipelines.contains(id))
+    });
+    let titles = ["SIDECAR", "STATE", "SILENT", "PIPELINES", "SERVICES"];
+    view.list("sidecars", &all, titles, |it| {
+        let services = it.services.iter().map(|it| &*it.service_name);
+        [
+            it.id.clone(),
+            word(&it.state),
+            age(it.silent_ms),
+            it.pipelines.len().to_string(),
+            services.collect::<Vec<_>>().join(","),
+        ]
+    })
+}
+
+fn describe(sidecar: &Sidecar, view: &View) {
+    view.field("Sidecar", &sidecar.id);
+    view.field("State", &word(&sidecar.state));
+    view.field("Silent for", &age(sidecar.silent_ms));
+    view.field("Endpoint", &sidecar.endpoint);
+    view.field("Namespace", &sidecar.namespace);
+    view.field("Pod", &sidecar.pod);
+    view.field("Workload", &sidecar.workload);
+    view.field("Registered", &sidecar.registered_at);
+    view.field("Pipelines", &sidecar.pipelines.join(", "));
+    view.field("Unconfirmed", &sidecar.unconfirmed.join(", "));
+    if !sidecar.services.is_empty() {
+        say!("");
+        let rows = sidecar.services.iter().map(|it| {
+            [
+                &it.service_name,
+                &it.service_type,
+                &it.health,
+                &it.local_endpoint,
+            ]
+            .map(String::clone)
+        });
+        view.table(["SERVICE", "TYPE", "HEALTH", "ENDPOINT"], rows);
+    }
+    if !sidecar.stages.is_empty() {
+        say!("");
+        let rows = sidecar.stages.iter();
+        let rows =
+            rows.map(|it| [&it.pipeline, &it.stage, &it.service, &it.state].map(String::clone));
+        view.table(["PIPELINE", "STAGE", "SERVICE", "STATE"], rows);
+    }
+}
+
+async fn drain(args: DrainArgs) -> Result<(), Failure> {
+    let (editor, undo) = (Editor::new(args.change)?, args.undo);
+    let found = find(&editor.client, &args.namespace, &args.sidecars).await?;
+    let steps = found.iter().map(|it| {
+        let sidecar_id = it.id.clone();
+        let change = Change::new(
+            "sidecar",
+            &it.id,
+            if undo { "undrained" } else { "draining" },
+        );
+        Step::when(
+            it.draining == undo,
+            RouterCommand::DrainSidecar { sidecar_id, undo },
+            change,
+        )
+    });
+    editor.run(steps.collect()).await?;
+    let Some(seconds) = args.wait.filter(|_| !editor.dry_run) else {
+        return Ok(());
+    };
+    let give_up = Instant::now() + Duration::from_secs(seconds.into());
+    loop {
+        let mut now = read(&editor.client, ALL).await?;
+        now.retain(|it| found.iter().any(|drained| drained.id == it.id));
+        match now.iter().find_map(Sidecar::routes) {
+            None => return Ok(()),
+            Some(routes) if Instant::now() >= give_up => {
+                return Err(Failure::new(format!(
+                    "after {seconds} s, {routes}; it keeps the stages that no other sidecar can run, and \
+                     `sidecars describe` shows them"
+                )));
+            }
+            Some(_) => tokio::time::sleep(POLL).await,
+        }
+    }
+}
+
+async fn remove(args: RemoveArgs) -> Result<(), Failure> {
+    let editor = Editor::new(args.change)?;
+    let mut found;
+    if args.lost {
+        found = read(&editor.client, ALL).await?;
+        let namespace = args.namespace.namespace.as_slice();
+        found.retain(|it| it.state == State::Lost && passes(namespace, &it.namespace));
+        if found.is_empty() {
+            output::note!("no lost sidecars found");
+        }
+    } else {
+        found = find(&editor.client, &args.namespace, &args.sidecars).await?;
+    }
+    if let Some(routes) = found
+        .iter()
+        .find_map(Sidecar::routes)
+        .filter(|_| !args.force)
+    {
+        return Err(Failure::new(format!(
+            "{routes}, and would keep them: drain it first, or give --force; nothing was changed"
+        )));
+    }
+    let steps = found.iter().map(|it| {
+        let change = Change::new("sidecar", &it.id, "removed");
+        Step(RouterCommand::deregister_sidecar(&it.id), vec![change])
+    });
+    editor.run(steps.collect()).await
+}
