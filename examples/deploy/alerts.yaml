@@ -144,3 +144,44 @@ groups:
         annotations:
           summary: Node {{ $labels.node }} needs an operator.
           description: Its status and its log say what to do.
+  # The leader reports these, and the other nodes show 0. The rules leave out `node`, so that an election does not
+  # start their durations again.
+  - name: conveyor-pipelines
+    rules:
+      - alert: ConveyorRaftPipelinesUnplaced
+        expr: max by (job, namespace, cluster) (max_over_time(conveyor_raft_pipelines_unplaced[1m])) > 0
+        for: 5m
+        labels:
+          severity: page
+        annotations:
+          summary: "Enabled pipelines that take no records: {{ $value }}."
+          description: Run `conveyor-raft pipelines list --state unplaced`. `pipelines describe` says what a stage waits for.
+      - alert: ConveyorRaftPipelinesOutdated
+        expr: max by (job, namespace, cluster) (max_over_time(conveyor_raft_pipelines_outdated[1m])) > 0
+        for: 15m
+        labels:
+          severity: warn
+        annotations:
+          summary: "Pipelines that run an earlier version, since their update is not placed: {{ $value }}."
+          description: Run `conveyor-raft pipelines list --state outdated`. `pipelines describe` says what a stage waits for.
+      - alert: ConveyorRaftSidecarsLost
+        # A lost sidecar is counted until it is removed, so only a rise is news.
+        expr: >-
+          max by (job, namespace, cluster) (conveyor_raft_sidecars_lost)
+          > max by (job, namespace, cluster) (conveyor_raft_sidecars_lost offset 30m)
+          and on (job, namespace, cluster)
+          sum by (job, namespace, cluster) (increase(conveyor_raft_stage_moves_total{reason="lost"}[30m])) > 0
+        for: 5m
+        labels:
+          severity: warn
+        annotations:
+          summary: Sidecars fell silent while they ran stages, and have not returned.
+          description: Run `conveyor-raft sidecars list --state lost`, and check their pods. Drain a sidecar before you stop it.
+      - alert: ConveyorRaftStagesKeepMoving
+        expr: sum by (job, namespace, cluster) (increase(conveyor_raft_stage_moves_total[10m])) > 0
+        for: 1h
+        labels:
+          severity: warn
+        annotations:
+          summary: Stages have been moving between sidecars for an hour.
+          description: Nothing moves in a stable fleet. Check for pods that restart and for sidecars that miss heartbeats.

@@ -68,3 +68,60 @@ tests:
         exp_alerts:
           - exp_labels: {severity: warn, method: Router/Propose}
             exp_annotations: {summary: Calls of Router/Propose fail with an internal error.}
+  - name: a pipeline is unplaced and another outdated, across an election
+    interval: 1m
+    input_series:
+      - {series: 'conveyor_raft_pipelines_unplaced{node="1"}', values: 1x3 0x20}
+      - {series: 'conveyor_raft_pipelines_unplaced{node="2"}', values: 0x3 1x5 0x14}
+      - {series: 'conveyor_raft_pipelines_outdated{node="1"}', values: 2x3 0x20}
+      - {series: 'conveyor_raft_pipelines_outdated{node="2"}', values: 0x3 2x20}
+    alert_rule_test:
+      - {eval_time: 4m, alertname: ConveyorRaftPipelinesUnplaced}
+      - eval_time: 6m
+        alertname: ConveyorRaftPipelinesUnplaced
+        exp_alerts:
+          - exp_labels: {severity: page}
+            exp_annotations:
+              summary: "Enabled pipelines that take no records: 1."
+              description: Run `conveyor-raft pipelines list --state unplaced`. `pipelines describe` says what a stage waits for.
+      - {eval_time: 12m, alertname: ConveyorRaftPipelinesUnplaced}
+      - {eval_time: 12m, alertname: ConveyorRaftPipelinesOutdated}
+      - eval_time: 17m
+        alertname: ConveyorRaftPipelinesOutdated
+        exp_alerts:
+          - exp_labels: {severity: warn}
+            exp_annotations:
+              summary: "Pipelines that run an earlier version, since their update is not placed: 2."
+              description: Run `conveyor-raft pipelines list --state outdated`. `pipelines describe` says what a stage waits for.
+  - name: a sidecar is lost with its stages in one cluster, and after a drain in another
+    interval: 1m
+    input_series:
+      - {series: 'conveyor_raft_sidecars_lost{node="1",namespace="shop"}', values: 4x39 5x80}
+      - {series: 'conveyor_raft_stage_moves_total{node="1",namespace="shop",reason="lost"}', values: 0x39 3x80}
+      - {series: 'conveyor_raft_sidecars_lost{node="1",namespace="bank"}', values: 0x39 1x80}
+      - {series: 'conveyor_raft_stage_moves_total{node="1",namespace="bank",reason="lost"}', values: 0x120}
+      - {series: 'conveyor_raft_stage_moves_total{node="1",namespace="bank",reason="planned"}', values: 0x37 3x82}
+    alert_rule_test:
+      - {eval_time: 38m, alertname: ConveyorRaftSidecarsLost}
+      - eval_time: 47m
+        alertname: ConveyorRaftSidecarsLost
+        exp_alerts:
+          - exp_labels: {severity: warn, namespace: shop}
+            exp_annotations:
+              summary: Sidecars fell silent while they ran stages, and have not returned.
+              description: Run `conveyor-raft sidecars list --state lost`, and check their pods. Drain a sidecar before you stop it.
+      - {eval_time: 80m, alertname: ConveyorRaftSidecarsLost}
+      - {eval_time: 110m, alertname: ConveyorRaftStagesKeepMoving}
+  - name: stages move without end
+    interval: 1m
+    input_series:
+      - {series: 'conveyor_raft_stage_moves_total{node="1",reason="planned"}', values: 0+1x70}
+    alert_rule_test:
+      - {eval_time: 40m, alertname: ConveyorRaftStagesKeepMoving}
+      - eval_time: 65m
+        alertname: ConveyorRaftStagesKeepMoving
+        exp_alerts:
+          - exp_labels: {severity: warn}
+            exp_annotations:
+              summary: Stages have been moving between sidecars for an hour.
+              description: Nothing moves in a stable fleet. Check for pods that restart and for sidecars that miss heartbeats.
