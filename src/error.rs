@@ -92,6 +92,79 @@ pub enum ProposeError {
     Session(#[from] SessionRefusal),
 }
 
+/// A limit at which a leader refuses proposals. Each has a retry delay of its own: a forwarded refusal carries only the
+/// delay, by which the follower names the limit.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct Budget {
+    name: &'static str,
+    name_at_follower: &'static str,
+    retry_after_ms: u64,
+}
+
+impl Budget {
+    pub(crate) const QUEUE: Self = Self::new(
+        "the queue of proposals",
+        "the leader's queue of proposals",
+        20,
+    );
+    pub(crate) const UNCOMMITTED: Self = Self::new(
+        "the budget for uncommitted entries",
+        "the leader's budget for uncommitted entries",
+        40,
+    );
+    pub(crate) const STALLED_DISK: Self = Self::new(
+        "the room for entries that wait for a disk that does not answer",
+        "the leader's room for entries that wait for a disk that does not answer",
+        60,
+    );
+    pub(crate) const SHORTAGE: Self = Self::new(
+        "the supply of open files or memory for the log",
+        "the leader's supply of open files or memory for its log",
+        80,
+    );
+    pub(crate) const DISK: Self = Self::new("the disk", "the leader's disk", 100);
+    pub(crate) const SESSIONS: Self = Self::new(
+        "the room for sessions of clients",
+        "the room for sessions of clients",
+        1000,
+    );
+
+    const fn new(name: &'static str, name_at_follower: &'static str, retry_after_ms: u64) -> Self {
+        Self {
+            name,
+            name_at_follower,
+            retry_after_ms,
+        }
+    }
+
+    pub(crate) const fn used_up(self) -> ProposeError {
+        ProposeError::Overloaded {
+            budget: self.name,
+            retry_after_ms: self.retry_after_ms,
+        }
+    }
+
+    /// The name of the limit at which the leader refused with this delay.
+    fn of_leader(retry_after_ms: u64) -> &'static str {
+        let all = [
+            Self::QUEUE,
+            Self::UNCOMMITTED,
+            Self::STALLED_DISK,
+            Self::SHORTAGE,
+            Self::DISK,
+            Self::SESSIONS,
+        ];
+        match all.iter().find(|it| it.retry_after_ms == retry_after_ms) {
+            Some(budget) => budget.name_at_follower,
+            // Earlier releases have this delay for several limits.
+            None if retry_after_ms == 50 => {
+                "the leader's disk or its budget for uncommitted entries"
+            }
+            None => "the leader's room for forwarded proposals",
+        }
+    }
+}
+
 /// Why a session refuses a command. The replicated state decides that, so every node gives the same answer.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum SessionRefusal {
@@ -222,7 +295,7 @@ impl From<ForwardOutcome> for ProposeError {
                 term,
             }),
             Of::Overloaded { retry_after_ms } => Self::Overloaded {
-                budget: "the leader's room for forwarded proposals",
+                budget: Budget::of_leader(retry_after_ms),
                 retry_after_ms,
             },
             Of::Invalid { field, why } => Self::Invalid(CommandError { field, why }),

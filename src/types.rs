@@ -37,6 +37,9 @@ pub struct LogId {
 }
 
 impl LogId {
+    /// In place of a repair's floor: the floor is unknown, and the replica has also lost its term and vote.
+    pub(crate) const VOTE_LOST: Self = Self::new(1, 0);
+
     /// The id of the entry at `index` with `term`.
     pub const fn new(term: Term, index: LogIndex) -> Self {
         Self { term, index }

@@ -103,6 +103,13 @@ groups:
           severity: warn
         annotations:
           summary: Node {{ $labels.node }} is far behind the others.
+      - alert: ConveyorRaftFollowerStalled
+        expr: conveyor_raft_peer_stalled_seconds > 60
+        labels:
+          severity: page
+        annotations:
+          summary: Node {{ $labels.peer }} lacks entries and receives none.
+          description: Check its status, its disk and its connections. The cluster tolerates one failure less.
       - alert: ConveyorRaftSnapshotsFail
         expr: increase(conveyor_raft_snapshots_failed_total[1h]) > 0
         labels:

@@ -17,6 +17,20 @@ tests:
       - {eval_time: 9m, alertname: ConveyorRaftNodeDown}
       - {eval_time: 9m, alertname: ConveyorRaftFollowerBehind}
       - {eval_time: 9m, alertname: ConveyorRaftCallsFail}
+  - name: a follower makes no progress
+    interval: 15s
+    input_series:
+      - {series: 'conveyor_raft_peer_stalled_seconds{node="1",peer="2"}', values: 0x10}
+      - {series: 'conveyor_raft_peer_stalled_seconds{node="1",peer="3"}', values: 0+15x10}
+    alert_rule_test:
+      - {eval_time: 45s, alertname: ConveyorRaftFollowerStalled}
+      - eval_time: 2m
+        alertname: ConveyorRaftFollowerStalled
+        exp_alerts:
+          - exp_labels: {severity: page, node: "1", peer: "3"}
+            exp_annotations:
+              summary: Node 3 lacks entries and receives none.
+              description: Check its status, its disk and its connections. The cluster tolerates one failure less.
   - name: all nodes are down
     interval: 15s
     input_series:

@@ -35,6 +35,7 @@ impl RaftCore {
         if self.may_campaign() {
             self.pre_campaign(now, out);
         } else if self.is_repairing() {
+            self.ask_for_terms(out);
             self.advise_repair(out);
         } else {
             self.advise_if_left_out(out);
@@ -250,6 +251,9 @@ impl RaftCore {
         reply: VoteReply,
         out: &mut Vec<Output>,
     ) {
+        if self.on_term_report(now, from, &reply, out) {
+            return;
+        }
         let is_valid_vote = self.is_valid_vote(now, from, &reply, RaftRole::PreCandidate, out);
         if is_valid_vote && reply.term == self.hard.term + 1 {
             self.campaign.granted.insert(from);

@@ -57,8 +57,10 @@ impl RaftCore {
             return self.send_ack(from, &append, AppendStatus::Busy, out);
         }
         if !self.log_matches(append.prev) {
+            self.check_missing(append.prev.index, out);
             return self.send_ack(from, &append, AppendStatus::Conflict, out);
         }
+        self.note_matching_append();
         let end = append.prev.index + u64::from(append.count);
         if self.disk_stalls && end > self.durable {
             // An acknowledgement would wait for the disk, which the leader would take for a broken link
@@ -170,6 +172,8 @@ impl RaftCore {
         out: &mut Vec<Output>,
     ) {
         if !self.is_blank() && self.accept_leader(now, from.node, heartbeat.term, out) {
+            self.note_acknowledged(heartbeat.commit, out);
+            self.ask_for_terms(out);
             self.note_leader_message(from.node, Class::Control);
             // It may overtake appends: commit verified entries only (hazard B8).
             if !self.snapshots.is_installing() {

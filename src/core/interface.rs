@@ -53,7 +53,7 @@ pub struct Recovered {
     /// Configurations in the log, by index; the first may be the snapshot's.
     pub configurations: Vec<(LogIndex, Arc<Configuration>)>,
     /// Set after a repair that lost entries: the entry that the log must reach before this replica
-    /// counts again, 0.0 while it is unknown.
+    /// counts again, of index 0 while it is unknown.
     pub repairing: Option<LogId>,
     /// The snapshot that the state machine started from.
     pub stored: Option<SnapshotMark>,
@@ -365,7 +365,7 @@ pub enum Output {
         /// The snapshot's last entry.
         last: LogId,
     },
-    /// Store the floor of the current repair, or its end, as write `id`.
+    /// Store the floor of the current repair, or its end, as write `id`. A floor of index 0 begins a repair.
     Repair {
         /// Number of the write.
         id: WriteId,

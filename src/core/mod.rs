@@ -69,8 +69,8 @@
 //!   track each follower, `snapshots` replaces a log that is too far behind.
 //! * Reads: `reads` (ReadIndex) and `leader_lease`.
 //! * Members: `bootstrap` creates a cluster, `membership` changes it by joint consensus.
-//! * Faults: `repair` (a log that lost entries), `quarantine` (a state machine that stopped), `digests`
-//!   (states that differ).
+//! * Faults: `repair` (a log that lost entries), `lost_data` (an older copy of a directory), `quarantine`
+//!   (a state machine that stopped), `digests` (states that differ).
 //!
 //! Sections cited are those of the Raft paper (extended version) unless the thesis is named. Hazards
 //! (A1 to J2) are the numbered ways to get Raft wrong that the tests cover.
@@ -89,6 +89,7 @@ mod interface;
 pub(crate) mod invariants;
 mod leader;
 mod leader_lease;
+mod lost_data;
 mod membership;
 mod message;
 mod peer;
@@ -191,6 +192,8 @@ pub struct RaftCore {
     digests: Digests,
     /// Set while the log lacks entries after a repair: until then this replica does not count.
     repair: Option<Repair>,
+    /// The highest index that the leader of that term is known to count this replica for.
+    acknowledged: LogId,
     commit: LogIndex,
     applied: LogIndex,
     /// Own entries that are durable.
@@ -212,6 +215,8 @@ pub struct RaftCore {
     disk_stalls: bool,
     /// The log has no room for an entry that the core itself appends.
     no_room: bool,
+    /// The log cannot take the commands of clients, so this replica accepts no transfer of leadership.
+    out_of_room: bool,
     /// The state machine stopped at this entry.
     quarantined: Option<LogIndex>,
     /// Lowest and highest feature level of this release.
@@ -251,6 +256,7 @@ impl RaftCore {
             snapshots: Snapshots::new(recovered.stored),
             digests: Digests::default(),
             repair: recovered.repairing.map(Repair::new),
+            acknowledged: LogId::default(),
             commit: applied,
             applied,
             durable: recovered.last.index,
@@ -270,6 +276,7 @@ impl RaftCore {
             clock_jumped_at: None,
             disk_stalls: false,
             no_room: false,
+            out_of_room: false,
             quarantined: None,
             features: FEATURES,
             failed: false,

@@ -9,10 +9,12 @@
 //! A leader answers after a commit of its own term, so by leader completeness its log holds them all. The
 //! floor is durable before anything rests on it, and so is the end of the repair.
 
+use std::collections::BTreeSet;
+
 use super::message::{Class, ReadIndexReply, ReplicaState};
 use super::peer::Peer;
 use super::{Output, RaftCore};
-use crate::types::{LogId, NodeId, Term, WriteId};
+use crate::types::{LogId, NodeId, ReplicaId, Term, WriteId};
 
 /// The state of a repair.
 #[derive(Clone, Debug, Default)]
@@ -23,6 +25,11 @@ pub(super) struct Repair {
     write: Option<WriteId>,
     ends: bool,
     contact: LeaderContact,
+    /// It began in this process, so the hellos of the open streams do not mention it.
+    began_here: bool,
+    /// While term and vote are lost: the voters that have reported their terms. A reply returns on the stream
+    /// of its request, so each was made after this process started.
+    survey: Option<BTreeSet<ReplicaId>>,
 }
 
 /// Streams of the current leader that were opened to this process. Their hellos told the leader that the
@@ -34,15 +41,19 @@ struct LeaderContact {
     leader: NodeId,
     control: bool,
     data: bool,
+    /// An append continued the log. The leader sends none from below what it counts a follower for, so it
+    /// has dropped the lost acknowledgements, or the log holds those entries again.
+    matched: bool,
     /// The first read requested since.
     first_read: Option<u64>,
 }
 
 impl Repair {
-    /// `floor`: 0.0 while it is not known.
+    /// `floor`: of index 0 while it is not known.
     pub(super) fn new(floor: LogId) -> Self {
         Self {
             floor,
+            survey: (floor == LogId::VOTE_LOST).then(BTreeSet::new),
             ..Self::default()
         }
     }
@@ -52,6 +63,32 @@ impl RaftCore {
     /// Whether the log lacks entries after a repair, so that this replica does not count.
     pub fn is_repairing(&self) -> bool {
         self.repair.is_some()
+    }
+
+    /// Whether hellos are to say that the log is under repair. They make a leader forget the acknowledgements
+    /// by which a loss is noticed, so they wait until the repair is durable.
+    pub(crate) fn announces_repair(&self) -> bool {
+        let begins = |it: &Repair| it.survey.is_some() && it.write.is_some();
+        self.repair.as_ref().is_some_and(|it| !begins(it))
+    }
+
+    /// Enters a repair after a loss of entries, term and vote.
+    pub(super) fn begin_repair(&mut self, out: &mut Vec<Output>) {
+        self.repair = Some(Repair {
+            began_here: true,
+            ..Repair::new(LogId::VOTE_LOST)
+        });
+        self.persist_repair(Some(LogId::VOTE_LOST), out);
+        // Replies wait for it as hellos do.
+        self.term_write = self.repair.as_ref().and_then(|repair| repair.write);
+    }
+
+    pub(super) fn survey(&self) -> Option<&BTreeSet<ReplicaId>> {
+        self.repair.as_ref()?.survey.as_ref()
+    }
+
+    pub(super) fn survey_mut(&mut self) -> Option<&mut BTreeSet<ReplicaId>> {
+        self.repair.as_mut()?.survey.as_mut()
     }
 
     /// The entry that a log under repair must reach, once it is known.
@@ -66,6 +103,14 @@ impl RaftCore {
             .as_ref()
             .is_some_and(|it| it.floor.index == 0 && it.contact.control && it.contact.data)
             && self.leader.is_some()
+            && (self.repair.as_ref()).is_some_and(|it| !it.began_here || it.contact.matched)
+    }
+
+    /// An append of the current leader continues the log.
+    pub(super) fn note_matching_append(&mut self) {
+        if let Some(repair) = &mut self.repair {
+            repair.contact.matched = true;
+        }
     }
 
     /// A message of the current leader arrived on a stream of this class.
@@ -114,7 +159,9 @@ impl RaftCore {
         let asked = contact.first_read.is_some_and(|first| first <= reply.id);
         if asked && (contact.term, contact.leader) == (reply.term, leader) {
             repair.floor = LogId::new(reply.term, index);
-            self.persist_repair(Some(LogId::new(reply.term, index)), out);
+            if repair.survey.is_none() {
+                self.persist_repair(Some(LogId::new(reply.term, index)), out);
+            }
         }
     }
 
@@ -136,7 +183,12 @@ impl RaftCore {
         let held = floor.index < start || self.log.term_at(floor.index) == Some(floor.term);
         let durable = floor.index <= self.durable;
         if floor.index > 0 && repair.write.is_none() && held && durable {
-            self.persist_repair(None, out);
+            if repair.survey.is_none() {
+                self.persist_repair(None, out);
+            } else if self.finish_survey(out) {
+                self.repair = Some(Repair::new(floor));
+                self.persist_repair(Some(floor), out);
+            }
         }
     }
 

@@ -35,7 +35,7 @@ pub enum TransferError {
     /// The target is this node or no voter, or no other voter is reachable.
     #[error("no reachable voter to transfer leadership to")]
     NoTarget,
-    /// The target refused: its log is behind, or its disk stalls.
+    /// The target refused: its log is behind, or its disk stalls or is full.
     #[error("the target refused to take over leadership")]
     Refused,
     /// The target did not take over within an election timeout. This node may still be the leader.
@@ -89,6 +89,17 @@ impl RaftCore {
     /// Whether leadership is being transferred. New commands should wait: they would delay it.
     pub fn is_transferring(&self) -> bool {
         self.transfer.attempt.is_some()
+    }
+
+    /// Records whether the log cannot take the commands of clients. Such a replica still campaigns if there is no
+    /// leader, so that reads go on while all disks are full.
+    pub(crate) fn set_out_of_room(&mut self, out_of_room: bool) {
+        self.out_of_room = out_of_room;
+    }
+
+    /// See [`set_out_of_room`](Self::set_out_of_room).
+    pub(crate) fn is_out_of_room(&self) -> bool {
+        self.out_of_room
     }
 
     /// Whether the target still lacks entries, so that it was not told to campaign.
@@ -153,6 +164,7 @@ impl RaftCore {
             && self.may_campaign()
             && self.quarantined.is_none()
             && self.log.last() == request.last;
+        let accepted = accepted && !self.out_of_room;
         if accepted {
             self.campaign(now, true, out);
         }

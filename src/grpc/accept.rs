@@ -20,6 +20,7 @@ use crate::concurrency::lock;
 
 use super::connect::Stream;
 use super::frame_limit::FrameLimiter;
+use super::frames::{Farewell, SocketAuthority};
 use super::identity::{Caller, Role};
 use super::listener::{Accepted, EdgeListener, is_own_user};
 use super::trust::Trust;
@@ -127,6 +128,9 @@ pub(super) struct EdgeIo {
     caller: Arc<Caller>,
     /// Cuts the connection if it floods the server with control frames.
     frames: FrameLimiter,
+    farewell: Farewell,
+    /// On a unix socket.
+    authority: Option<SocketAuthority>,
     /// Until the client has begun HTTP/2: the server sends no keep-alives before that, and would wait for ever.
     preface_timeout: Option<Pin<Box<Sleep>>>,
     from: Option<SocketAddr>,
@@ -195,6 +199,8 @@ pub(super) async fn accept(
                         stream,
                         caller: Arc::new(caller),
                         frames: FrameLimiter::new(Instant::now()),
+                        farewell: Farewell::default(),
+                        authority: from.is_none().then(SocketAuthority::new),
                         preface_timeout: Some(Box::pin(tokio::time::sleep(HANDSHAKE_TIMEOUT))),
                         from,
                         refusals,
@@ -322,7 +328,13 @@ impl AsyncRead for EdgeIo {
         }
         let before = buf.filled().len();
         let polled = Pin::new(&mut self.stream).poll_read(cx, buf);
-        let read = buf.filled().get(before..).unwrap_or_default();
+        let read = buf.filled_mut().get_mut(before..).unwrap_or_default();
+        if !read.is_empty() {
+            self.farewell.heard_client();
+        }
+        if let Some(authority) = &mut self.authority {
+            authority.mend(read);
+        }
         if !self.frames.received(read, Instant::now) {
             let why = "connection cut: too many HTTP/2 control frames";
             self.refusals.log(self.from, why);
@@ -351,6 +363,10 @@ impl AsyncWrite for EdgeIo {
         let polled = Pin::new(&mut self.stream).poll_write(cx, buf);
         if let Poll::Ready(Ok(bytes)) = &polled {
             self.frames.sent(*bytes);
+            if let Some(why) = self.farewell.sent(&buf[..*bytes]) {
+                let why = format!("connection ended: {why}");
+                self.refusals.log(self.from, &why);
+            }
         }
         polled
     }

@@ -5,15 +5,14 @@
 
 use std::time::{Duration, Instant};
 
+use super::frames::{Frames, HEAD, Piece};
+
 /// Control frames that a connection may send at once.
 const BURST: u32 = 1000;
 /// Interval after which another one is allowed. Clients send keep-alive PINGs every few seconds, and PINGs that
 /// measure the bandwidth a few times a second.
 const INTERVAL: Duration = Duration::from_millis(20);
 
-/// Length of the client's connection preface.
-const PREFACE: usize = 24;
-const HEAD: usize = 9;
 /// Length of a PING, and of its acknowledgement.
 const PONG: usize = HEAD + 8;
 
@@ -21,14 +20,10 @@ const PONG: usize = HEAD + 8;
 /// calls, which have limits of their own.
 const OF_CALLS: [u8; 5] = [0, 1, 3, 8, 9];
 
-/// Parses the frame headers of a connection and counts control frames.
+/// Counts the control frames of a connection.
 #[derive(Debug)]
 pub(super) struct FrameLimiter {
-    /// Bytes until the next frame header.
-    rest: usize,
-    /// The received part of the next frame header.
-    head: [u8; HEAD],
-    have: usize,
+    frames: Frames,
     left: u32,
     /// When `left` was last refilled.
     since: Instant,
@@ -40,9 +35,7 @@ pub(super) struct FrameLimiter {
 impl FrameLimiter {
     pub(super) fn new(now: Instant) -> Self {
         Self {
-            rest: PREFACE,
-            head: [0; HEAD],
-            have: 0,
+            frames: Frames::of_client(),
             left: BURST,
             since: now,
             owed: 0,
@@ -56,29 +49,17 @@ impl FrameLimiter {
     }
 
     /// Counts received frames. Returns whether the connection may continue.
-    pub(super) fn received(&mut self, mut bytes: &[u8], now: impl Fn() -> Instant) -> bool {
-        loop {
-            let skipped = self.rest.min(bytes.len());
-            self.rest -= skipped;
-            bytes = bytes.get(skipped..).unwrap_or_default();
-            let wanted = (HEAD - self.have).min(bytes.len());
-            if wanted == 0 {
-                return true;
-            }
-            let (head, others) = bytes.split_at(wanted);
-            self.head[self.have..self.have + wanted].copy_from_slice(head);
-            (self.have, bytes) = (self.have + wanted, others);
-            if self.have < HEAD {
-                return true;
-            }
-            let [a, b, c, kind, ..] = self.head;
-            self.rest = u32::from_be_bytes([0, a, b, c]) as usize;
-            self.have = 0;
-            self.has_begun = true;
-            if !OF_CALLS.contains(&kind) && !self.count(&now) {
-                return false;
+    pub(super) fn received(&mut self, bytes: &[u8], now: impl Fn() -> Instant) -> bool {
+        let mut at = 0;
+        while let Some(piece) = self.frames.next(bytes, &mut at) {
+            if let Piece::Head { kind, .. } = piece {
+                self.has_begun = true;
+                if !OF_CALLS.contains(&kind) && !self.count(&now) {
+                    return false;
+                }
             }
         }
+        true
     }
 
     fn count(&mut self, now: impl Fn() -> Instant) -> bool {
@@ -136,7 +117,7 @@ mod tests {
             for bytes in all.chunks(piece) {
                 assert!(frames.received(bytes, || now));
             }
-            assert_eq!((frames.left, frames.rest), (BURST - 3, 0), "by {piece}");
+            assert_eq!(frames.left, BURST - 3, "by {piece}");
         }
     }
 

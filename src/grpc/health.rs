@@ -1,8 +1,9 @@
 //! Health of a node: [`Probe`] for this process, and the service `grpc.health.v1.Health`.
 //!
 //! Live: the driver runs and the replica has not failed. A lost quorum, a disk that hangs or a command that the
-//! state machine cannot apply do not count, since a restart would not help. Ready: a leader is known, committed
-//! commands are being applied, and neither the disk nor an expired certificate of its own stops the node.
+//! state machine cannot apply do not count, since a restart would not help. Ready: a leader is heard, committed
+//! commands are being applied, the log is not under repair, and neither the disk nor an expired certificate of its own
+//! stops the node.
 
 use std::fmt;
 use std::pin::Pin;
@@ -20,13 +21,15 @@ use tonic_health::pb::health_check_response::ServingStatus;
 use tonic_health::pb::health_server::{Health, HealthServer};
 use tonic_health::pb::{HealthCheckRequest, HealthCheckResponse};
 
+use super::catching_up::CatchingUp;
 use super::trust::Trust;
 use crate::core::REMOVED;
-use crate::node::{NodeStatus, RaftNode};
+use crate::node::{NodeStatus, RaftNode, Stale};
 use crate::state_machine::StateMachine;
 
 /// The metadata key under which a health check that answers `NOT_SERVING` has [the reason](Probe::why_not).
 pub const HEALTH_REASON: &str = "conveyor-raft-reason";
+const CATCHING_UP: &str = "the node has just started and is catching up";
 const SHUTTING_DOWN: &str = "the node is shutting down";
 
 /// The service name for liveness.
@@ -58,8 +61,15 @@ pub(super) struct HealthService {
     names: Names,
 }
 
-/// Whether the node is live, and why it is not ready.
-type Verdict = (bool, Option<&'static str>);
+/// The health of the node at the last look.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+struct Verdict {
+    live: bool,
+    /// Why it is not ready.
+    why_not: Option<&'static str>,
+    /// See [`CatchingUp`].
+    catches_up: bool,
+}
 
 /// The service names whose meaning depends on the settings.
 #[derive(Clone, Copy, Debug, Default)]
@@ -77,17 +87,19 @@ pub(super) fn start<S: StateMachine>(
 ) -> (HealthServer<HealthService>, AbortHandle) {
     let mut probe = Probe::new(trust);
     let (sender, health) = watch::channel(probe.verdict(node));
-    let reporting = tokio::spawn(report(node.clone(), probe, sender, closing.subscribe()));
+    let start = (names.itself_is_liveness).then(|| CatchingUp::since(Instant::now()));
+    let closing = closing.subscribe();
+    let reporting = tokio::spawn(report(node.clone(), probe, start, sender, closing));
     let service = HealthServer::new(HealthService { health, names });
     (service, reporting.abort_handle())
 }
 
 /// The status of a service; none if it is unknown.
-fn serving(service: &str, names: Names, (live, why_not): Verdict) -> Option<ServingStatus> {
-    let ready = why_not.is_none();
+fn serving(service: &str, names: Names, verdict: Verdict) -> Option<ServingStatus> {
+    let (live, ready) = (verdict.live, verdict.why_not.is_none());
     let healthy = match service {
         LIVE => live,
-        ITSELF if names.itself_is_liveness => live,
+        ITSELF if names.itself_is_liveness => live && !verdict.catches_up,
         ITSELF => ready,
         BACKUP if names.backup => ready,
         service if READY.contains(&service) => ready,
@@ -116,7 +128,8 @@ impl Health for HealthService {
         let status = serving(&service, self.names, verdict);
         let status = status.ok_or_else(|| Status::not_found("unknown service"))?;
         let mut response = Response::new(response(status));
-        if let (ServingStatus::NotServing, (_, Some(why))) = (status, verdict) {
+        if status == ServingStatus::NotServing {
+            let why = verdict.why_not.unwrap_or(CATCHING_UP);
             let why = MetadataValue::from_static(why);
             response.metadata_mut().insert(HEALTH_REASON, why);
         }
@@ -144,11 +157,19 @@ impl Health for HealthService {
 async fn report<S: StateMachine>(
     node: RaftNode<S>,
     mut probe: Probe,
+    mut start: Option<CatchingUp>,
     health: watch::Sender<Verdict>,
     mut closing: watch::Receiver<bool>,
 ) {
     while !*closing.borrow_and_update() {
-        let now = probe.verdict(&node);
+        let catches_up = match &mut start {
+            Some(start) => start.lags(&node).await,
+            None => false,
+        };
+        let now = Verdict {
+            catches_up,
+            ..probe.verdict(&node)
+        };
         health.send_if_modified(|last| std::mem::replace(last, now) != now);
         let waited = tokio::time::timeout(INTERVAL, closing.changed()).await;
         if matches!(waited, Ok(Err(_))) {
@@ -156,7 +177,7 @@ async fn report<S: StateMachine>(
             break;
         }
     }
-    health.send_modify(|(_, why_not)| *why_not = why_not.or(Some(SHUTTING_DOWN)));
+    health.send_modify(|last| last.why_not = last.why_not.or(Some(SHUTTING_DOWN)));
 }
 
 /// Judges the health of a node; call [`look`](Self::look) a few times a second. A probe from
@@ -166,6 +187,7 @@ pub struct Probe {
     apply: ApplyLag,
     turns: Turns,
     stall: Stall,
+    stale: Option<Stale>,
     why_not: Option<&'static str>,
     edge: Option<Arc<Trust>>,
 }
@@ -186,6 +208,7 @@ impl Probe {
     /// Never waits, even if the state machine hangs.
     pub fn look<S: StateMachine>(&mut self, node: &RaftNode<S>, now: Instant) -> (bool, bool) {
         let edge = self.edge.as_ref().and_then(|trust| trust.own_end());
+        self.stale = node.stale();
         self.judge(&node.status(), edge, now, UnixTime::now().as_secs())
     }
 
@@ -195,7 +218,12 @@ impl Probe {
     }
 
     fn verdict<S: StateMachine>(&mut self, node: &RaftNode<S>) -> Verdict {
-        (self.look(node, Instant::now()).0, self.why_not)
+        let (live, _) = self.look(node, Instant::now());
+        Verdict {
+            live,
+            why_not: self.why_not,
+            catches_up: false,
+        }
     }
 
     pub(super) fn new(edge: Option<Arc<Trust>>) -> Self {
@@ -228,6 +256,10 @@ impl Probe {
         ]);
         let peer = status.certificates.iter().find(|(name, _)| name == "peer");
         let mut own = peer.map(|(_, end)| *end).into_iter().chain(edge);
+        // A node that cannot campaign, such as a learner, keeps the name of its last leader.
+        let leaderless = status.leader.node.is_none() || self.stale == Some(Stale::NoLeader);
+        let lacks_entries =
+            self.stale == Some(Stale::Behind) && status.commit_index <= status.applied_index;
         let unready = first(&[
             (status.stopping || status.leaving, SHUTTING_DOWN),
             (status.advice.as_deref() == Some(REMOVED), REMOVED),
@@ -241,8 +273,13 @@ impl Probe {
             ),
             (status.disk_full, "the disk is full"),
             (stall >= MAX_STALL, "the disk does not answer"),
-            (status.leader.node.is_none(), "no leader is known"),
+            (leaderless, "no leader is known"),
             (lag >= MAX_APPLY_LAG, "commands wait to be applied"),
+            (status.repairing, "the log is under repair"),
+            (
+                lacks_entries,
+                "the node is behind the leader and makes no progress",
+            ),
         ]);
         self.why_not = dead.or(unready);
         (dead.is_none(), self.why_not.is_none())
@@ -323,6 +360,14 @@ mod tests {
         }
     }
 
+    fn live(why_not: Option<&'static str>) -> Verdict {
+        Verdict {
+            live: true,
+            why_not,
+            catches_up: false,
+        }
+    }
+
     /// Knows a leader and has nothing to apply.
     fn healthy(turns: u64) -> NodeStatus {
         let mut healthy = status(9, 9);
@@ -349,6 +394,35 @@ mod tests {
                 assert_eq!(probe.why_not().is_none(), ready);
             }
         }
+    }
+
+    #[test]
+    fn a_node_that_cannot_keep_up_is_unready_and_not_dead() {
+        for (stale, repairing, words) in [
+            (Some(Stale::NoLeader), false, "no leader"),
+            (Some(Stale::Behind), false, "no progress"),
+            (None, true, "under repair"),
+        ] {
+            let (mut probe, mut status) = (Probe::default(), healthy(1));
+            (probe.stale, status.repairing) = (stale, repairing);
+            assert_eq!(probe.judge(&status, None, Instant::now(), 0), (true, false));
+            assert!(probe.why_not().is_some_and(|why| why.contains(words)));
+        }
+    }
+
+    #[test]
+    fn catching_up_fails_only_the_name_that_the_operators_probes_ask_for() {
+        let names = Names {
+            itself_is_liveness: true,
+            ..Names::default()
+        };
+        let verdict = Verdict {
+            catches_up: true,
+            ..live(None)
+        };
+        let statuses = [ITSELF, LIVE].map(|name| serving(name, names, verdict));
+        let expected = [ServingStatus::NotServing, ServingStatus::Serving];
+        assert_eq!(statuses, expected.map(Some));
     }
 
     #[test]
@@ -483,7 +557,7 @@ mod tests {
             ..Names::default()
         };
         for name in names {
-            let status = |why_not| serving(name, with_backup, (true, why_not));
+            let status = |why_not| serving(name, with_backup, live(why_not));
             assert_eq!(status(None), Some(ServingStatus::Serving), "{name}");
             assert_eq!(
                 status(Some("busy")),
@@ -492,15 +566,15 @@ mod tests {
             );
         }
         assert_eq!(
-            serving(LIVE, Names::default(), (true, Some("busy"))),
+            serving(LIVE, Names::default(), live(Some("busy"))),
             Some(ServingStatus::Serving)
         );
-        assert_eq!(serving(BACKUP, Names::default(), (true, None)), None);
+        assert_eq!(serving(BACKUP, Names::default(), live(None)), None);
     }
 
     #[tokio::test]
     async fn a_watch_of_an_unknown_service_stays_open_until_the_edge_closes() {
-        let (sender, health) = watch::channel((true, Some("busy")));
+        let (sender, health) = watch::channel(live(Some("busy")));
         let service = HealthService {
             health,
             names: Names::default(),
@@ -521,7 +595,7 @@ mod tests {
             Some(ServingStatus::ServiceUnknown)
         );
         assert_eq!(status(ready.next().await), Some(ServingStatus::NotServing));
-        sender.send_replace((true, None));
+        sender.send_replace(live(None));
         assert_eq!(status(ready.next().await), Some(ServingStatus::Serving));
         let next = tokio::time::timeout(Duration::from_millis(20), unknown.next());
         assert!(next.await.is_err(), "it stays open");

@@ -33,6 +33,7 @@ const SERVICES: [&[u8]; 3] = [
 /// Services that many deployments never call: their series begin with the first call.
 const OPTIONAL: &[&[u8]] = &[
     crate::proto::MACHINE_DESCRIPTOR_SET,
+    tonic_reflection::pb::v1alpha::FILE_DESCRIPTOR_SET,
     #[cfg(feature = "conveyor")]
     crate::proto::conveyor_etl::FILE_DESCRIPTOR_SET,
     #[cfg(feature = "conveyor")]

@@ -24,6 +24,8 @@ pub(crate) mod authorize;
 #[cfg(feature = "grpc")]
 mod backup;
 #[cfg(feature = "grpc")]
+mod catching_up;
+#[cfg(feature = "grpc")]
 mod cluster;
 mod connect;
 #[cfg(feature = "grpc")]
@@ -33,6 +35,8 @@ pub(crate) mod deadline;
 mod details;
 #[cfg(feature = "grpc")]
 mod frame_limit;
+#[cfg(feature = "grpc")]
+mod frames;
 #[cfg(feature = "grpc")]
 mod health;
 #[cfg_attr(not(feature = "grpc"), allow(dead_code, reason = "servers use it"))]
@@ -57,6 +61,8 @@ mod propose_codec;
 pub(crate) mod propose_stream;
 #[cfg(feature = "grpc")]
 mod reads;
+#[cfg(feature = "grpc")]
+pub(crate) mod requests;
 #[cfg(feature = "grpc")]
 pub(crate) mod router;
 #[cfg(feature = "grpc")]

@@ -12,7 +12,7 @@ use tonic::{Request, Response, Status, Streaming};
 
 use crate::config::limits;
 use crate::error::{ProposeError, ReadError};
-use crate::node::{PipelineTicket, ProposeOptions, RaftNode, WatchFrom};
+use crate::node::{PipelineTicket, ProposeOptions, RaftNode, Stale, WatchFrom};
 use crate::proto::router_server::Router;
 use crate::proto::{
     self, CloseSessionRequest, CloseSessionResponse, GetStateRequest, KeepAliveRequest,
@@ -156,14 +156,20 @@ impl RouterService {
         let request = WatchRequest::decode(request.into_inner());
         let request = request.map_err(|error| invalid("message", error.to_string()))?;
         let options = watching::options(request);
+        match self.node.stale() {
+            // A replica that has failed still shows its last state. The watch ends after it.
+            Some(Stale::Failed) if options.from == WatchFrom::State => {}
+            Some(Stale::Stopped) | None => {}
+            Some(stale) => return Err(stale.into()),
+        }
         if options.from == WatchFrom::State {
             check_confirmed(&self.node)?;
         }
         let watch = self.node.watch_with(options);
         let watch = watch.map_err(|error| watching::refused(&error))?;
         let (send, receive) = mpsc::channel(AHEAD);
-        let closing = self.closing.clone();
-        tokio::spawn(watching::send_events(watch, send, closing, permit));
+        let (closing, stale) = (self.closing.clone(), self.node.until_stale());
+        tokio::spawn(watching::send_events(watch, send, closing, stale, permit));
         Ok(Response::new(ReceiverStream::new(receive)))
     }
 

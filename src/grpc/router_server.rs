@@ -16,6 +16,7 @@ use tonic::{Request, Response, Status, Streaming};
 use crate::proto::router_server::RouterServer;
 
 use super::PROPOSE_STREAM;
+use super::requests::accepting;
 use super::router::{Encoded, RouterService};
 
 type Generated = RouterServer<RouterService>;
@@ -36,7 +37,7 @@ impl RouterWithCodec {
         let others = Generated::from_arc(Arc::clone(&service));
         Self {
             service,
-            others: others.max_decoding_message_size(max_message),
+            others: accepting!(others, max_message),
             max_message,
         }
     }
@@ -57,8 +58,7 @@ impl Service<http::Request<Body>> for RouterWithCodec {
 
     fn call(&mut self, request: http::Request<Body>) -> Self::Future {
         let service = Arc::clone(&self.service);
-        let grpc = Grpc::new(RawCodec);
-        let mut grpc = grpc.apply_max_message_size_config(Some(self.max_message), None);
+        let mut grpc = accepting!(Grpc::new(RawCodec), self.max_message);
         match request.uri().path() {
             PROPOSE_STREAM => {
                 Box::pin(async move { Ok(grpc.streaming(ProposeStream(service), request).await) })

@@ -35,6 +35,7 @@ use super::listener::{EdgeAddress, EdgeListener, UnixSocket};
 use super::machine::{MachineService, QUERIES};
 use super::metrics::CallMetrics;
 use super::options::{EdgeError, EdgeLimits, EdgeOptions, EdgeSecurity};
+use super::requests::{V1Alpha, accepting};
 use super::tls::{EdgeIdentity, EdgeReload, EdgeTlsError};
 use super::tonic_errors;
 use super::trust::Trust;
@@ -42,8 +43,18 @@ use super::trust::Trust;
 const MAX_HEADER_LIST: u32 = 16 << 10;
 const KEEPALIVE_INTERVAL: Duration = Duration::from_secs(20);
 const KEEPALIVE_TIMEOUT: Duration = Duration::from_secs(10);
-/// Streams that a client may reset before they were handled; more are treated as abuse (rapid reset).
-const MAX_PENDING_RESETS: usize = 32;
+/// Streams that a client may reset before they were handled, for each one that it may have open. While a node stalls,
+/// every call that times out is such a stream. More are treated as abuse (rapid reset).
+const PENDING_RESETS_PER_STREAM: usize = 16;
+/// Frames for streams that have ended, in the whole life of a connection. A call that is refused or times out while its
+/// client still sends causes some.
+const MAX_STREAM_ERRORS: usize = 1 << 20;
+/// Unread bytes of one call.
+const STREAM_WINDOW: u32 = 1 << 20;
+/// The largest that HTTP/2 allows, so that the windows of the calls are the limit. The HTTP/2 library ends a connection
+/// whose unread small frames, at 256 bytes each, exceed half of it. One call whose window is full of small messages
+/// counts for 8 MiB or more.
+const CONNECTION_WINDOW: u32 = (1 << 31) - 1;
 /// Name of the budget in [`RaftNode::budgets_in_use`].
 const CONNECTIONS: &str = "connections of clients";
 /// Open files that clients leave to the log, snapshots, backups and peers; at most half of the limit.
@@ -252,7 +263,8 @@ impl EdgeBuilder {
     /// Whether the node runs in a pod of Conveyor's operator. Off by default.
     ///
     /// The health name `grpc.health.v1.Health` then answers liveness instead of readiness: both probes of these pods
-    /// ask for it, and each pod waits for the one before. `GetClusterStatus` reports the ordinals of the pods, which
+    /// ask for it, and each pod waits for the one before. For at most 30 s after the start it also fails while the
+    /// node catches up with a running cluster. `GetClusterStatus` reports the ordinals of the pods, which
     /// are the node ids minus one.
     pub fn operator_pods(mut self, operator_pods: bool) -> Self {
         self.operator_pods = operator_pods;
@@ -305,7 +317,7 @@ impl EdgeBuilder {
             roles: prepared.roles,
             answer: Arc::new(answer),
         });
-        let machine = machine.max_decoding_message_size(limits.max_message_bytes);
+        let machine = accepting!(machine, limits.max_message_bytes);
         let routes = prepared.routes.add_service(machine);
         for port in prepared.ports {
             prepared.edge.listen(labels, limits, port, routes.clone());
@@ -325,13 +337,13 @@ impl EdgeBuilder {
         let security = self.secure(node, &address, &connections)?;
         let (trust, limits) = (security.trust(), self.options.limits);
         let roles = Roles::new(self.options.roles.clone());
-        let mut routes = reflect(reflection, &roles)?;
+        let mut routes = reflect(reflection, &roles, limits)?;
 
         let backup =
             |options| BackupServiceImpl::of_machine(node.clone(), options, roles.clone(), empty);
         let backup = self.options.backup.clone().map(backup).transpose()?;
         if let Some(server) = backup.clone().map(BackupServer::new) {
-            routes = routes.add_service(server.max_decoding_message_size(limits.max_message_bytes));
+            routes = routes.add_service(accepting!(server, limits.max_message_bytes));
         } else {
             routes = routes.add_service(tonic_errors::NoBackups);
         }
@@ -340,7 +352,7 @@ impl EdgeBuilder {
             roles: roles.clone(),
             questions: (node.budgets_in_use()).semaphore("questions to all members", MAX_QUESTIONS),
         });
-        let cluster = cluster.max_decoding_message_size(limits.max_message_bytes);
+        let cluster = accepting!(cluster, limits.max_message_bytes);
         let names = health::Names {
             backup: backup.is_some(),
             itself_is_liveness: self.operator_pods,
@@ -367,7 +379,9 @@ impl EdgeBuilder {
                 closing,
                 restored: backup.as_ref().map(BackupServiceImpl::restored),
             },
-            routes: routes.add_service(cluster).add_service(health),
+            routes: routes
+                .add_service(cluster)
+                .add_service(accepting!(health, limits.max_message_bytes)),
             roles,
             backup,
         })
@@ -437,14 +451,19 @@ fn affordable(max_connections: usize, open_files: Option<u64>) -> usize {
 }
 
 /// The reflection service, for `others` and the services that every edge has.
-fn reflect(others: Reflection<'static>, roles: &Roles) -> Result<Routes, EdgeError> {
+fn reflect(
+    others: Reflection<'static>,
+    roles: &Roles,
+    limits: EdgeLimits,
+) -> Result<Routes, EdgeError> {
     let service = others
         .register_encoded_file_descriptor_set(FILE_DESCRIPTOR_SET)
         .register_encoded_file_descriptor_set(tonic_health::pb::FILE_DESCRIPTOR_SET)
         .build_v1()
         .map_err(|error| EdgeError::Reflection(error.to_string()))?;
-    let readers = require(roles, Role::Reader);
-    Ok(Routes::new(InterceptedService::new(service, readers)))
+    let service = accepting!(service, limits.max_message_bytes);
+    let service = InterceptedService::new(service, require(roles, Role::Reader));
+    Ok(Routes::new(V1Alpha(service.clone())).add_service(service))
 }
 
 /// Starts the background tasks.
@@ -459,12 +478,16 @@ fn background<S: StateMachine>(
 }
 
 fn builder(limits: EdgeLimits) -> Server {
+    let resets = PENDING_RESETS_PER_STREAM.saturating_mul(limits.max_streams as usize);
     Server::builder()
+        .initial_stream_window_size(STREAM_WINDOW)
+        .initial_connection_window_size(CONNECTION_WINDOW)
+        .http2_max_local_error_reset_streams(Some(MAX_STREAM_ERRORS))
         .max_concurrent_streams(limits.max_streams)
         .http2_max_header_list_size(MAX_HEADER_LIST)
         .http2_keepalive_interval(Some(KEEPALIVE_INTERVAL))
         .http2_keepalive_timeout(Some(KEEPALIVE_TIMEOUT))
-        .http2_max_pending_accept_reset_streams(Some(MAX_PENDING_RESETS))
+        .http2_max_pending_accept_reset_streams(Some(resets))
 }
 
 /// TCP without TLS.

@@ -5,7 +5,7 @@ use tonic::{Code, Status};
 
 use crate::core::FEATURES;
 use crate::error::{LeaderHint, ProposeError, ReadError, SessionRefusal, WaitError};
-use crate::node::RaftNode;
+use crate::node::{RaftNode, Stale};
 use crate::proto::propose_outcome::Outcome;
 use crate::proto::{
     Certainty, DeadlinePassed, Invalid, NotAppended, NotLeader, OutcomeUnknown, Overloaded,
@@ -21,6 +21,13 @@ use super::identity::Role;
 impl From<ProposeError> for Status {
     fn from(error: ProposeError) -> Self {
         status(failure(error, LeaderHint::default), false)
+    }
+}
+
+/// The status with which a stream ends, or is refused, on a node that cannot keep it current.
+impl From<Stale> for Status {
+    fn from(stale: Stale) -> Self {
+        Self::unavailable(format!("{stale}; continue at another node"))
     }
 }
 

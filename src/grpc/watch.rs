@@ -3,12 +3,14 @@
 //! A task per caller takes from the node's change feed only what the caller reads. The feed ends a caller that falls
 //! behind.
 
+use std::pin::pin;
+
 use prost::Message;
 use tokio::sync::{OwnedSemaphorePermit, mpsc, watch};
 use tonic::{Code, Status};
 
 use crate::node::{
-    ChangedEntry, StateRecords, StateWatch, WatchEnded, WatchError, WatchEvent, WatchFrom,
+    ChangedEntry, Stale, StateRecords, StateWatch, WatchEnded, WatchError, WatchEvent, WatchFrom,
     WatchOptions,
 };
 use crate::proto::fields::FieldWriter;
@@ -52,14 +54,16 @@ pub(crate) fn refused(error: &WatchError) -> Status {
     }
 }
 
-/// Sends changes until the caller is gone or falls behind, or the edge closes.
+/// Sends changes until the caller is gone or falls behind, the edge closes, or the node turns stale.
 pub(super) async fn send_events(
     mut watch: StateWatch,
     send: Send,
     mut closing: watch::Receiver<bool>,
+    until_stale: impl Future<Output = Stale>,
     _permit: OwnedSemaphorePermit,
 ) {
-    let mut next = None;
+    let mut until_stale = pin!(until_stale);
+    let (mut next, mut stale) = (None, None);
     loop {
         let told = match next.take() {
             Some(told) => told,
@@ -72,6 +76,11 @@ pub(super) async fn send_events(
                     Err(WatchEnded::Stopped { resume_from })
                 }
                 told = watch.next() => told,
+                why = &mut until_stale => {
+                    stale = Some(why).filter(|why| *why != Stale::Stopped);
+                    let resume_from = watch.resume_from();
+                    Err(WatchEnded::Stopped { resume_from })
+                }
             },
         };
         let ended = told.is_err();
@@ -86,8 +95,12 @@ pub(super) async fn send_events(
             Err(ended) => encode(Told::End(end(ended))),
         };
         if send.send(Ok(message)).await.is_err() || ended {
-            return;
+            break;
         }
+    }
+    if let Some(stale) = stale {
+        // An error means that the caller is gone.
+        let _ = send.send(Err(stale.into())).await;
     }
 }
 

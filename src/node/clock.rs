@@ -57,6 +57,8 @@ impl Now {
 pub(super) struct LogTime {
     base: Micros,
     since: Micros,
+    /// The time that entries carry while the leader can commit nothing.
+    paused_at: Option<Micros>,
     /// When this node last wrote entries, monotonic time.
     written: Micros,
     /// The clocks at the last turn.
@@ -72,7 +74,22 @@ const STEP: Micros = 1_000;
 impl LogTime {
     pub(super) fn begin_term(&mut self, last: Micros, now: Now) -> Micros {
         (self.base, self.since) = (now.wall.max(last + 1), now.mono);
+        self.paused_at = None;
         self.base
+    }
+
+    /// Stops log time, until [`resume`](Self::resume) or the next term.
+    pub(super) fn pause(&mut self, now: Now) {
+        self.paused_at = Some(self.at(now));
+    }
+
+    /// Lets log time jump to where it would be without the pause. The next entry must be a no-op.
+    pub(super) fn resume(&mut self) {
+        self.paused_at = None;
+    }
+
+    pub(super) fn is_paused(&self) -> bool {
+        self.paused_at.is_some()
     }
 
     pub(super) fn note_written(&mut self, now: Now) {
@@ -101,10 +118,14 @@ impl LogTime {
 
     /// How far log time is ahead of the leader's wall clock, microseconds.
     pub(super) fn skew(&self, now: Now) -> i64 {
-        self.at(now).wrapping_sub(now.wall).cast_signed()
+        self.running(now).wrapping_sub(now.wall).cast_signed()
     }
 
     pub(super) fn at(&self, now: Now) -> Micros {
+        self.paused_at.unwrap_or_else(|| self.running(now))
+    }
+
+    fn running(&self, now: Now) -> Micros {
         self.base + now.mono.saturating_sub(self.since)
     }
 }

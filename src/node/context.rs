@@ -20,7 +20,7 @@ use super::metrics::{NodeMetrics, ReadMetrics};
 use super::pending::{PendingProposal, PendingProposals, Reply};
 use super::replica_state::ReplicaState;
 use super::state_view::{Applied, StateView, Summary, ViewResult};
-use super::status::{NodeView, PublishedStatus};
+use super::status::{NodeView, PublishedStatus, Stale};
 use super::watch::Feed;
 use crate::concurrency::lock;
 use crate::config::{Budgets, limits};
@@ -78,6 +78,8 @@ pub(crate) struct NodeContext<S: StateMachine> {
     pub(super) leading: watch::Sender<Option<Term>>,
     /// Signals that the published leader or term has changed.
     pub(super) leader_changed: Notify,
+    /// Why the node cannot keep its state current, while that is so.
+    pub(super) stale: watch::Sender<Option<Stale>>,
     pub(crate) events: EventSink,
     pub(super) views: watch::Sender<NodeView>,
     /// Changes of the state, for watchers.
@@ -133,6 +135,7 @@ impl<S: StateMachine> NodeContext<S> {
             stopped: watch::Sender::new(false),
             leading: watch::Sender::new(None),
             leader_changed: Notify::new(),
+            stale: watch::Sender::new(None),
             events: EventSink::default(),
             views: watch::Sender::default(),
             feed: Feed::with_limits(

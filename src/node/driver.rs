@@ -14,14 +14,18 @@ mod forwarding;
 pub(crate) mod invariants;
 mod membership;
 mod network;
+mod pause;
+mod progress;
 mod proposals;
 mod readiness;
 mod reads;
 mod repair;
 mod resources;
+mod room;
 mod snapshots;
 mod traces;
 mod transfer;
+mod trouble;
 mod writes;
 
 use std::collections::VecDeque;
@@ -54,6 +58,7 @@ use reads::Reads;
 use snapshots::Snapshots;
 pub(crate) use snapshots::{SnapshotParts, SnapshotSink};
 use traces::Traces;
+use trouble::Trouble;
 
 /// How often the part of the status that changes slowly is published.
 const STATUS_INTERVAL: Micros = 100_000;
@@ -103,6 +108,7 @@ pub(crate) struct Driver<S: StateMachine, M: Medium, N: RaftNetwork> {
     next_due: Micros,
     /// A write has been waiting for the disk for an election timeout.
     disk_stalls: bool,
+    trouble: Trouble,
     /// The caller of the present leadership transfer.
     transfer: Option<TransferReply>,
     /// A leadership transfer has begun, requested or not, and the new leader is not known yet.
@@ -215,6 +221,7 @@ impl<S: StateMachine, M: Medium, N: RaftNetwork> Driver<S, M, N> {
             log_time: LogTime::default(),
             next_due: 0,
             disk_stalls: false,
+            trouble: Trouble::default(),
             transfer: None,
             transferring: false,
             change: None,
@@ -270,6 +277,7 @@ impl<S: StateMachine, M: Medium, N: RaftNetwork> Driver<S, M, N> {
             .drain(..)
             .for_each(|event| self.snapshot_event(now, event));
         self.pass_answers(now, queues);
+        self.look_for_trouble(now);
         self.propose(now, &mut queues.proposals);
         self.read(now, &mut queues.reads);
         self.request_confirmation(now);
@@ -414,6 +422,7 @@ impl<S: StateMachine, M: Medium, N: RaftNetwork> Driver<S, M, N> {
             },
             Output::Commit { index } => self.committed(now, index),
             Output::ReadReady { id, index } => {
+                self.trouble.progress.note_commit(index);
                 self.readiness.read_ready(id, index);
                 self.reads.ready(id, index);
             }

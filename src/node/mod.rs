@@ -39,6 +39,7 @@ pub(crate) mod restore;
 mod session;
 pub(crate) mod sessions;
 pub(crate) mod snapshotter;
+mod stale;
 mod state_view;
 mod status;
 mod status_proto;
@@ -67,7 +68,7 @@ pub use reads::{ReadConsistency, ReadOptions};
 pub use replica_state::FrozenState;
 pub use session::{Session, SessionError};
 pub use state_view::Applied;
-pub use status::{NodeStatus, NodeView, PeerStatus, SnapshotCounters};
+pub use status::{NodeStatus, NodeView, PeerStatus, SnapshotCounters, Stale};
 pub use watch::{
     ChangedEntry, NodeWatch, StateRecords, StateWatch, WatchEnded, WatchError, WatchEvent,
     WatchFrom, WatchOptions,

@@ -9,17 +9,14 @@ use super::sessions::{SessionLimits, Sessions, Verdict};
 use super::store_records::Progress;
 use super::system_entry::SystemEntry;
 use crate::entry::EntryRef;
-use crate::error::{ProposeError, SessionRefusal};
+use crate::error::{Budget, ProposeError, SessionRefusal};
 use crate::snapshot::SnapshotFile;
 use crate::state_machine::{ApplyContext, Changes, Frozen, StateMachine};
 use crate::types::{EntryKind, LogId, Micros};
 use crate::wal::Files;
 
 /// The answer if the limit of open sessions is reached; one may expire at any moment.
-const TOO_MANY_SESSIONS: ProposeError = ProposeError::Overloaded {
-    budget: "the room for sessions of clients",
-    retry_after_ms: 1000,
-};
+const TOO_MANY_SESSIONS: ProposeError = Budget::SESSIONS.used_up();
 
 /// See the module.
 pub(crate) struct ReplicaState<S> {

@@ -76,7 +76,7 @@ pub struct NodeStatus {
     pub syncs: u64,
     /// The log begins after this entry.
     pub log_start: LogId,
-    /// The log was damaged and repaired: until it is complete again, the replica neither votes nor counts.
+    /// The log was damaged and repaired, or found to have lost entries: until it is complete again, the replica neither votes nor counts.
     pub repairing: bool,
     /// The entry that the state machine could not apply, if it stopped at one: [`failure`](Self::failure) says why.
     /// The node still replicates and votes. `None` if the whole replica has failed.
@@ -108,6 +108,24 @@ pub struct NodeView {
     pub configured: LogIndex,
     /// The configuration in force.
     pub membership: Option<Arc<Configuration>>,
+}
+
+/// Why a node can no longer keep its state current. See [`RaftNode::until_stale`](super::RaftNode::until_stale).
+#[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
+#[non_exhaustive]
+pub enum Stale {
+    /// It has heard from no leader for five election timeouts, and at least 3 s.
+    #[error("this node hears no leader: it is cut off or was removed, or there is no quorum")]
+    NoLeader,
+    /// It knows of committed entries, and has applied none of them for ten election timeouts, and at least 5 s.
+    #[error("this node is behind the leader and makes no progress")]
+    Behind,
+    /// Its replica has failed, or its state machine has stopped.
+    #[error("the replica or the state machine of this node has failed")]
+    Failed,
+    /// It has stopped.
+    #[error("this node has stopped")]
+    Stopped,
 }
 
 /// Snapshots since the start of the node.
@@ -144,6 +162,8 @@ pub(crate) struct PublishedStatus {
     /// While there is no configuration, the nodes that are dialled.
     pub(crate) awaited: Vec<PeerStatus>,
     pub(crate) advice: Option<String>,
+    /// Sentences about members that make no progress, which the status adds to the advice.
+    pub(crate) stalls: Vec<String>,
     pub(crate) failure: Option<String>,
     pub(crate) stopping: bool,
     pub(crate) disk_full: bool,
@@ -158,6 +178,12 @@ impl PublishedStatus {
             committed.is_some_and(|(_, committed)| committed.skipped.contains(&index))
         };
         self.stopped_at.is_some_and(skipped)
+    }
+
+    /// See [`NodeStatus::advice`].
+    pub(crate) fn all_advice(&self) -> Option<String> {
+        let all: Vec<_> = self.advice.iter().chain(&self.stalls).cloned().collect();
+        (!all.is_empty()).then(|| all.join("; "))
     }
 
     pub(crate) fn leader_hint(&self) -> LeaderHint {

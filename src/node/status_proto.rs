@@ -60,7 +60,7 @@ impl<S: StateMachine> NodeContext<S> {
                 .map_or(0, |in_force| in_force.feature_level),
             snapshot: published.snapshot,
             snapshots: published.snapshots,
-            advice: published.advice,
+            advice: published.all_advice(),
             failure: published.failure,
             stopping: published.stopping || *self.stopped.borrow(),
             turns: self.turns(),

@@ -3,7 +3,7 @@
 //! The requester dials: requests leave on streams opened here, and replies return on them.
 
 use std::net::SocketAddr;
-use std::sync::atomic::Ordering;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
@@ -56,6 +56,9 @@ struct Attempt<'a> {
     /// When the address being dialled was first tried; none once it has answered: from then on only load
     /// makes it slow.
     unanswered: Mutex<Option<Instant>>,
+    /// The address that is being dialled, and whether any has answered.
+    dialled: Mutex<Option<SocketAddr>>,
+    answered: AtomicBool,
 }
 
 impl Attempt<'_> {
@@ -135,6 +138,8 @@ impl Dialer {
                 target: &target,
                 generation: shared.generation(),
                 unanswered: Mutex::default(),
+                dialled: Mutex::default(),
+                answered: AtomicBool::new(false),
             };
             let dialled = tokio::select! {
                 dialled = self.dial(&attempt) => dialled,
@@ -185,7 +190,7 @@ impl Dialer {
     /// Tries the configured address, then others that are known. Fails with the reason of the first.
     async fn dial(&mut self, attempt: &Attempt<'_>) -> Result<Opened, Reason> {
         let configured = &attempt.target.address;
-        let first = match self.dial_name(configured, attempt).await {
+        let first = match self.dial_configured(attempt).await {
             Err(reason) => reason,
             dialled => return dialled,
         };
@@ -204,6 +209,55 @@ impl Dialer {
             }
         }
         Err(first)
+    }
+
+    /// Dials the configured address and, if that fails or is slow to answer, the [hint](Self::hint).
+    async fn dial_configured(&mut self, attempt: &Attempt<'_>) -> Result<Opened, Reason> {
+        let beside = self.clone();
+        let first = tokio::select! {
+            biased;
+            dialled = self.dial_name(&attempt.target.address, attempt) => dialled,
+            connecting = beside.until_hint_answers(attempt) => {
+                return self.establish(connecting, attempt).await;
+            }
+        };
+        match (first, self.hint(attempt)) {
+            (Err(reason), Some(hint)) => self.dial_address(hint, attempt).await.or(Err(reason)),
+            (first, _) => first,
+        }
+    }
+
+    /// The source of the peer's own connection to this node, if its address is a name. Peers dial from their listening
+    /// port, so a restarted peer is found there while DNS still has its old address, or none.
+    ///
+    /// A peer that advertises another address than the configured one has moved. It is dialled at that address, which
+    /// the leader has to verify before it updates the configuration.
+    fn hint(&self, attempt: &Attempt<'_>) -> Option<SocketAddr> {
+        let configured = &attempt.target.address;
+        let stated = lock(&self.peer.stated_address).clone();
+        if configured.parse::<SocketAddr>().is_ok() || stated.is_some_and(|it| it != *configured) {
+            return None;
+        }
+        let key = (self.peer.node, LinkClass::Control);
+        let link = lock(&self.shared.accepted).get(&key).cloned()?;
+        let source = link.connection.remote_address();
+        (link.is_open() && *lock(&attempt.dialled) != Some(source)).then_some(source)
+    }
+
+    /// Resolves if the hint answers before any other address. No hello has been sent by then, so the peer never has to
+    /// choose between two connections.
+    async fn until_hint_answers(&self, attempt: &Attempt<'_>) -> Connecting {
+        let is_open = || !attempt.answered.load(Ordering::Relaxed);
+        loop {
+            tokio::time::sleep(PATIENCE).await;
+            if let Some(hint) = self.hint(attempt).filter(|_| is_open())
+                && let Ok(mut connecting) = self.connect(hint)
+                && (in_time(async { Ok(connecting.handshake_data().await?) }).await).is_ok()
+                && is_open()
+            {
+                return connecting;
+            }
+        }
     }
 
     /// Notes whether the peer has moved while it is connected at another address than the configured one: a
@@ -278,7 +332,16 @@ impl Dialer {
         address: SocketAddr,
         attempt: &Attempt<'_>,
     ) -> Result<Opened, Reason> {
-        let mut connecting = self.connect(address)?;
+        *lock(&attempt.dialled) = Some(address);
+        self.establish(self.connect(address)?, attempt).await
+    }
+
+    /// Completes the handshake and exchanges the hellos.
+    async fn establish(
+        &mut self,
+        mut connecting: Connecting,
+        attempt: &Attempt<'_>,
+    ) -> Result<Opened, Reason> {
         let epoch = self.epoch;
         self.epoch = self.epoch.wrapping_add(1);
         let mut known = None;
@@ -288,6 +351,7 @@ impl Dialer {
         let result = in_time(async {
             connecting.handshake_data().await?;
             lock(&attempt.unanswered).take();
+            attempt.answered.store(true, Ordering::Relaxed);
             let connection = connecting.await?;
             known = Some(connection.clone());
             self.state(LinkState::Hello);
@@ -495,6 +559,8 @@ mod tests {
                 target: &target,
                 generation: shared.generation(),
                 unanswered: Mutex::new(since.filter(|_| !answered)),
+                dialled: Mutex::default(),
+                answered: AtomicBool::new(answered),
             };
             let mut outdated = pin!(attempt.outdated(&shared, &peer, class));
             let mut context = Context::from_waker(Waker::noop());

@@ -125,6 +125,8 @@ names! {
         Quiet = "quiet",
         /// Clients send a burst of commands.
         Surge = "surge",
+        /// A follower is given an older copy of its directory.
+        OldCopy = "old-copy",
     }
 }
 

@@ -123,6 +123,8 @@ pub(crate) struct Host<S: StateMachine> {
     pub(crate) damage: Damage,
     /// Its log was repaired and still lacks entries.
     pub(crate) repairing: bool,
+    /// Set from when it was given an old copy of its directory until the repair ends.
+    pub(crate) loss: Option<Loss>,
     /// What it took for durable when it stopped, if bits may have flipped since.
     pub(crate) promised: Option<Arc<Image>>,
     pub(crate) stalled_until: Micros,
@@ -139,6 +141,22 @@ pub(crate) struct Host<S: StateMachine> {
     image: Option<(u64, Arc<Image>)>,
     /// How far its wall clock is ahead.
     pub(crate) skew: Micros,
+}
+
+/// The durable content of a node's disks at an earlier time.
+#[derive(Debug)]
+pub(crate) struct OldCopy {
+    pub(crate) of: ReplicaId,
+    pub(crate) last: LogIndex,
+    pub(crate) disk: MemoryDisk,
+    pub(crate) store: MemoryDisk,
+}
+
+/// How far a node has come that runs on an old copy.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Loss {
+    Unnoticed,
+    UnderRepair,
 }
 
 /// Damage to a directory that only another replica can repair.
@@ -175,6 +193,7 @@ impl<S: StateMachine> Host<S> {
             disk_faults: false,
             damage: Damage::None,
             repairing: false,
+            loss: None,
             promised: None,
             stalled_until: 0,
             full_until: 0,

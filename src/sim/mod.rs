@@ -38,6 +38,7 @@ mod host;
 pub(crate) mod invariants;
 mod nemesis;
 mod network;
+mod old_copy;
 mod operator;
 mod partition;
 mod plan;

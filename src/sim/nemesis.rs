@@ -33,6 +33,11 @@ impl<W: Workload> World<W> {
             FaultKind::PowerCut => self.crash_for(node, Crash::PowerCut, strike.long),
             FaultKind::Subset => self.crash_for(node, Crash::Subset(strike.draw), strike.long),
             FaultKind::Wipe => self.wipe(node, strike.draw)?,
+            // It counts once the copy is put back.
+            FaultKind::OldCopy => {
+                self.copy_directory(node, strike.long);
+                false
+            }
             FaultKind::Rot | FaultKind::RotAnywhere => self.rot(node, strike)?,
             FaultKind::SyncKeep => self.fail_sync(node, SyncFault::Keep, strike.draw),
             FaultKind::SyncRevert => self.fail_sync(node, SyncFault::Revert, strike.draw),
@@ -255,8 +260,11 @@ impl<W: Workload> World<W> {
     }
 
     /// Whether a replica may lose its promises: only a minority of the voters may, after the bootstrap,
-    /// and not during a change of members.
-    fn may_damage(&mut self, node: NodeId) -> bool {
+    /// and not during a change of members, or while a node that runs on an old copy needs every voter.
+    pub(super) fn may_damage(&mut self, node: NodeId) -> bool {
+        if self.hosts.iter().any(|host| host.loss.is_some()) {
+            return false;
+        }
         let Some((index, configuration)) = self.invariants.committed_configuration() else {
             return false;
         };
@@ -288,6 +296,7 @@ impl<W: Workload> World<W> {
         host.wiped = true;
         host.damage = Damage::None;
         host.repairing = false;
+        host.loss = None;
         host.promised = None;
         host.configured = 0;
         host.incarnation = None;

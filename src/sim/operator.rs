@@ -7,7 +7,7 @@ use bytes::Bytes;
 use tokio::sync::oneshot;
 
 use super::faults::FaultKind;
-use super::host::{Host, NEW, OLD, StartFailure};
+use super::host::{Host, Loss, NEW, OLD, StartFailure};
 use super::invariants::disk_image::Image;
 use super::plan::Strike;
 use super::workload::Workload;
@@ -361,11 +361,15 @@ impl<W: Workload> World<W> {
     pub(crate) fn check_repair(&mut self, at: At) -> Result<(), String> {
         let process = self.live(at);
         let (me, repairs) = (process.me, process.driver.core().is_repairing());
+        let noticed = process.driver.core().announces_repair();
         let host = self.host(at.node);
-        if !host.repairing || repairs {
+        if noticed && host.loss.is_some() {
+            host.loss = Some(Loss::UnderRepair);
+        }
+        if !host.repairing || repairs || host.loss == Some(Loss::Unnoticed) {
             return Ok(());
         }
-        host.repairing = false;
+        (host.repairing, host.loss) = (false, None);
         self.invariants.lost_replicas.remove(&me);
         self.counted.rejoined += 1;
         if self.disk_image(at.node)?.repairing {

@@ -93,7 +93,8 @@ pub struct Plan {
 }
 
 /// Faults after those of messages that a plan draws by other rules.
-const DRAWN_APART: [FaultKind; 7] = [
+const DRAWN_APART: [FaultKind; 8] = [
+    FaultKind::OldCopy,
     FaultKind::SplitLearners,
     FaultKind::SplitJoint,
     FaultKind::ClockRate,
@@ -193,6 +194,10 @@ impl Plan {
         if random.chance(300) {
             strikes.extend(releases(&mut random, all, chaos));
         }
+        let mut random = Random::named(seed, "old copies", 0);
+        if random.chance(200) {
+            strikes.extend((0..3).map(|_| old_copy(&mut random, nodes as u64, chaos)));
+        }
         Self {
             seed,
             nodes,
@@ -286,6 +291,15 @@ fn diverges(random: &mut Random, nodes: u64, chaos: Micros) -> Strike {
         Target::Node(1 + random.below(nodes))
     };
     once(FaultKind::Diverge, target, random, chaos)
+}
+
+/// The directory of a node is copied, and put back later.
+fn old_copy(random: &mut Random, nodes: u64, chaos: Micros) -> Strike {
+    let target = Target::Node(1 + random.below(nodes));
+    Strike {
+        long: 20_000 + random.below(LONGEST / 2),
+        ..once(FaultKind::OldCopy, target, random, chaos)
+    }
 }
 
 /// Changes of members, each with a partition between the members concerned.

@@ -361,3 +361,15 @@ fn a9_a_step_of_the_wall_clock_ends_a_lease_until_the_next_heartbeats() {
         assert_eq!(ended, Ok(true));
     }
 }
+
+#[test]
+fn a_follower_on_an_old_copy_of_its_directory_repairs_itself() {
+    let copies = [1, 2].map(|node| (FaultKind::OldCopy, Target::Node(node)));
+    for seed in 0..3 {
+        let mut plan = quiet(seed, &copies);
+        plan.strikes.iter_mut().for_each(|it| it.long = 300_000);
+        let report = simulate_plan(LedgerWorkload, &plan).unwrap_or_else(|why| panic!("{why}"));
+        let put_back = report.faults.of(FaultKind::OldCopy);
+        assert!(put_back > 0 && report.rejoined == put_back, "{report:?}");
+    }
+}

@@ -5,7 +5,7 @@ use std::sync::Arc;
 
 use super::clients::Clients;
 use super::faults::FaultKind;
-use super::host::{Damage, Host, NEW, OLD, Process, StartFailure};
+use super::host::{Damage, Host, NEW, OLD, OldCopy, Process, StartFailure};
 use super::invariants::Invariants;
 use super::invariants::disk_image::Image;
 use super::network::{Network, Packet};
@@ -198,6 +198,8 @@ impl<W: Workload> World<W> {
             Event::Operate => self.operate(),
             Event::Start(node) => self.start(node)?,
             Event::Room(node) => self.room(node),
+            Event::PutBack(copy) => self.put_back(*copy),
+            Event::CheckLoss(node) => self.replace_if_unnoticed(node),
         }
         Ok(())
     }
@@ -602,6 +604,10 @@ pub(crate) enum Event {
     Start(NodeId),
     /// A full disk has room again.
     Room(NodeId),
+    /// A node is given an old copy of its directory.
+    PutBack(Box<OldCopy>),
+    /// It should have noticed by now.
+    CheckLoss(NodeId),
     /// The operator checks on the nodes.
     Operate,
 }

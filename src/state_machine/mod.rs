@@ -197,8 +197,9 @@ pub trait StateMachine: Send + 'static {
         ResponseKind::Applied
     }
 
-    /// Applies the first entry of a new leader. Only this call separates the time without a leader, from
-    /// the entry before to this one, from time in which clients could reach one.
+    /// Applies a no-op: the first entry of a new leader, or the entry with which a leader ends a time in
+    /// which it could commit nothing. Clients could not renew leases between the entry before and this
+    /// one, so that time should not count against them.
     fn begin_term(&mut self, _context: &ApplyContext) {}
 
     /// The command that log time `time_us` makes due, such as the expiry of leases. The leader asks once a

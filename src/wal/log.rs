@@ -352,7 +352,12 @@ impl<M: Medium> LogStorage<M> {
     /// Whether the disk is full and the largest entry no longer fits into the space that the log has
     /// prepared.
     pub fn refuses_entries(&self) -> bool {
-        self.disk_full && self.ready_bytes() < frame_len(self.options.max_entry_bytes)
+        self.disk_full && !self.fits_largest_entry()
+    }
+
+    /// Whether the largest entry can be appended without waiting.
+    pub(crate) fn fits_largest_entry(&self) -> bool {
+        self.ready_bytes() >= frame_len(self.options.max_entry_bytes)
     }
 
     /// Counters since the log was opened.

@@ -206,7 +206,9 @@ impl Damaged {
         // A lost entry proves its term too.
         let seen = self.plan.lost_terms.map_or(0, |terms| terms.1);
         self.meta.raise_term(seen);
-        self.meta.set_repairing(Some(LogId::default()));
+        // A repair does not bring back a vote that was lost before.
+        let vote_lost = self.meta.repairing().filter(|it| *it == LogId::VOTE_LOST);
+        self.meta.set_repairing(Some(vote_lost.unwrap_or_default()));
         self.meta.clean_end = 0.into();
         self.meta.seq = (self.meta.seq.get() + 1).into();
         meta::write_both(files, &self.meta.to_bytes(), true).map_err(failed())
@@ -300,12 +302,13 @@ impl Losses {
 
 impl<M: Medium> LogStorage<M> {
     /// The repair floor, if the log lost entries and was repaired: the replica may vote and count again once the log holds
-    /// everything up to it. 0.0 while it is unknown.
+    /// everything up to it. Its index is 0 while it is unknown.
     pub fn repairing(&self) -> Option<LogId> {
         self.meta.repairing()
     }
 
-    /// Records the repair floor, as write `id` (see [`write`](Self::write)).
+    /// Records the repair floor, as write `id` (see [`write`](Self::write)). The floor 1.0 begins a repair: the replica
+    /// has found that it has lost entries, term and vote.
     ///
     /// # Errors
     /// If the log failed or is not under repair.
@@ -315,7 +318,9 @@ impl<M: Medium> LogStorage<M> {
         now: Micros,
         floor: LogId,
     ) -> Result<(), WriteError> {
-        self.under_repair()?;
+        if floor != LogId::VOTE_LOST || self.poison.is_some() {
+            self.under_repair()?;
+        }
         self.meta.set_repairing(Some(floor));
         self.meta_dirty = true;
         self.note_write(id, now);

@@ -3,7 +3,9 @@
 use std::time::{Duration, Instant};
 
 use conveyor_raft::RouterCommand;
-use conveyor_raft::grpc::{ConnectError, Edge, EdgeOptions, EdgeSecurity, Role, connect, serve};
+use conveyor_raft::grpc::{
+    ConnectError, Edge, EdgeLimits, EdgeOptions, EdgeSecurity, Role, connect, serve,
+};
 use conveyor_raft::proto::backup_client::BackupClient;
 use conveyor_raft::proto::router_client::RouterClient;
 use conveyor_raft::proto::{CreateSnapshotRequest, SummaryRequest, WatchRequest};
@@ -232,6 +234,28 @@ async fn i6_streams_over_the_offered_limit_are_refused() {
         .await
         .expect("others go on");
     drop(rude);
+    edge.shutdown().await;
+    one.stop().await;
+}
+
+/// The edge runs on this thread, so it finds all frames at once, as a node does after a stall.
+#[tokio::test]
+async fn small_messages_and_calls_that_time_out_during_a_stall_leave_the_connection_open() {
+    const CANCEL: [u8; 4] = 8_u32.to_be_bytes();
+    const EMPTY_MESSAGE: [u8; 5] = [0; 5];
+    let one = One::start().await;
+    let edge = plain(&one, EdgeLimits::default().max_streams).await;
+    let mut client = Rude::connect(&edge).await;
+    client.ping().await;
+    let mut all = frame(HEADERS, END_HEADERS, 1, &headers("ProposeStream"));
+    all.extend(frame(DATA, 0, 1, &EMPTY_MESSAGE).repeat(5_000));
+    for stream in (3..1_000).step_by(2) {
+        all.extend(frame(HEADERS, END_HEADERS, stream, &headers("Summary")));
+        all.extend(frame(RST_STREAM, 0, stream, &CANCEL));
+    }
+    client.0.write_all(&all).await.expect("sent");
+    client.ping().await;
+    drop(client);
     edge.shutdown().await;
     one.stop().await;
 }

@@ -32,6 +32,7 @@ mod lost_quorum;
 #[cfg(feature = "cli")]
 mod machine;
 mod names;
+mod ordinary_clients;
 mod permissions;
 #[cfg(feature = "conveyor")]
 mod pods;
@@ -45,6 +46,7 @@ mod roles;
 mod router;
 mod sessions;
 mod slow_readers;
+mod stale;
 mod stream;
 mod support;
 mod uploads;

@@ -209,3 +209,20 @@ fn only_new_addresses_that_fit_end_a_connection_and_only_the_accepted_control_on
     let refused = RaftTransport::bind(long, Arc::new(|_| ()));
     assert!(matches!(refused, Err(TransportError::Addresses)));
 }
+
+#[test]
+fn a_peer_whose_name_is_stale_is_dialled_at_the_source_of_its_own_connection() {
+    let certs = certs(&[1, 2]);
+    let silent = UdpSocket::bind(loopback()).expect("bound");
+    let old_port = silent.local_addr().expect("address").port();
+    // One name leads to the old address. The other has no port, so its lookup fails.
+    for name in [format!("localhost:{old_port}"), "unpublished".to_owned()] {
+        let (mut one, mut two) = (Node::patient(&certs, 1), Node::patient(&certs, 2));
+        one.transport.set_peers(&[PeerAddress {
+            address: name,
+            ..two.peer()
+        }]);
+        two.transport.set_peers(&[one.peer()]);
+        one.both_up(2);
+    }
+}

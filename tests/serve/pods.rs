@@ -112,14 +112,26 @@ impl StatefulSet {
 
     /// Starts a pod. Its name resolves only once its probe has succeeded.
     async fn start(&mut self, pod: usize, replicas: usize) -> Child {
+        let child = self.spawn(pod, replicas, pod);
+        self.until_health(pod, PROBE, ServingStatus::Serving).await;
+        self.publish(pod, pod);
+        child
+    }
+
+    fn publish(&mut self, pod: usize, address: usize) {
+        self.hosts += &format!("{} shop-{pod}.shop-headless.etl.svc\n", ip(address));
+        self.write("etc/hosts", &self.hosts);
+    }
+
+    /// Runs a pod at the address with this number.
+    fn spawn(&self, pod: usize, replicas: usize, address: usize) -> Child {
         let log = File::options()
             .create(true)
             .append(true)
             .open(self.dir.path().join("log"));
-        let at = |port| format!("{}:{port}", ip(pod));
+        let at = |port| format!("{}:{port}", ip(address));
         // Unlike real pods, these share a network and a disk.
-        let child = self
-            .container(pod, replicas)
+        self.container(pod, replicas)
             .env("CONVEYOR_RAFT__PEERS__LISTEN", at(PEERS))
             .env("CONVEYOR_RAFT__EDGE__LISTEN", at(CLIENTS))
             .env("CONVEYOR_RAFT__EDGE__ADVERTISE", at(CLIENTS))
@@ -130,11 +142,7 @@ impl StatefulSet {
             .arg("serve")
             .stderr(log.expect("log"))
             .spawn()
-            .expect("runs");
-        self.until_health(pod, PROBE, ServingStatus::Serving).await;
-        self.hosts += &format!("{} shop-{pod}.shop-headless.etl.svc\n", ip(pod));
-        self.write("etc/hosts", &self.hosts);
-        child
+            .expect("runs")
     }
 
     async fn until_health(&self, pod: usize, service: &str, status: ServingStatus) {
@@ -211,6 +219,46 @@ async fn pods_that_wait_for_each_other_form_a_cluster_and_stay_live_without_a_qu
     set.until_health(0, "", ServingStatus::NotServing).await;
     set.until_health(0, PROBE, ServingStatus::Serving).await;
     pods[0].kill().await.expect("killed");
+}
+
+#[tokio::test]
+async fn pods_that_restart_at_new_addresses_are_found_before_dns_has_them() {
+    let _turn = common::real_time_turn();
+    let mut set = StatefulSet::new();
+    if !set.can_run().await {
+        return;
+    }
+    let mut pods = Vec::new();
+    for pod in 0..3 {
+        pods.push(set.start(pod, 3).await);
+    }
+    set.until("three voters", async || members("voter") == 3)
+        .await;
+
+    // The name of the last pod keeps its old address.
+    pods[2].kill().await.expect("killed");
+    pods[2] = set.spawn(2, 3, 12);
+    set.until_health(12, "", ServingStatus::Serving).await;
+    set.until_health(12, PROBE, ServingStatus::Serving).await;
+
+    // All pods restart. Each has to pass its probe before it is published and the next one starts.
+    for pod in &mut pods {
+        pod.kill().await.expect("killed");
+    }
+    set.hosts.clear();
+    set.write("etc/hosts", "");
+    for (pod, child) in pods.iter_mut().enumerate() {
+        *child = set.spawn(pod, 3, 20 + pod);
+        set.until_health(20 + pod, PROBE, ServingStatus::Serving)
+            .await;
+        set.publish(pod, 20 + pod);
+    }
+    for address in 20..23 {
+        set.until_health(address, "", ServingStatus::Serving).await;
+    }
+    for pod in &mut pods {
+        pod.kill().await.expect("killed");
+    }
 }
 
 #[tokio::test]

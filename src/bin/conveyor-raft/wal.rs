@@ -421,6 +421,7 @@ fn print_verified(log: &Verified, live: bool) {
     say!("  last entry  {}", log.last);
     say!("  committed   {} at least", log.commit);
     if let Some(floor) = log.repairing {
+        let floor = Some(floor).filter(|it| it.index > 0).unwrap_or_default();
         say!("  under repair, floor {floor}: it neither votes nor counts until it has caught up");
     }
     for segment in &log.segments {

@@ -13,6 +13,7 @@ mod election;
 mod features;
 mod ghost;
 mod links;
+mod lost_data;
 mod membership;
 mod membership_changes;
 mod net;

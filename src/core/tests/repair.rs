@@ -19,7 +19,7 @@ fn damaged(floor: LogId) -> Script {
 }
 
 impl Script {
-    fn repairs(&self) -> Vec<(WriteId, Option<LogId>)> {
+    pub(super) fn repairs(&self) -> Vec<(WriteId, Option<LogId>)> {
         let repair = |output: &Output| match output {
             Output::Repair { id, floor } => Some((*id, *floor)),
             _ => None,
@@ -38,7 +38,7 @@ impl Script {
     }
 
     /// Asks as attempt `id`, and is answered.
-    fn asks(&mut self, id: u64, leader: NodeId, index: LogIndex) {
+    pub(super) fn asks(&mut self, id: u64, leader: NodeId, index: LogIndex) {
         self.feed(Input::Read { id });
         let reply = ReadIndexReply {
             term: self.core.term(),

@@ -90,6 +90,9 @@ impl<S: StateMachine, M: Medium, N: RaftNetwork> Driver<S, M, N> {
             return;
         }
         self.next_due = now.mono + DUE_INTERVAL;
+        if self.log_time.is_paused() {
+            return;
+        }
         let shared = Arc::clone(&self.shared);
         let found = Box::new(move |command| shared.propose_due(&command));
         (self.apply)(ApplyJob::Due {

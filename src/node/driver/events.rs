@@ -226,7 +226,8 @@ impl<S: StateMachine, M: Medium, N: RaftNetwork> Driver<S, M, N> {
             node.snapshot_bytes
                 .set(self.snapshots.newest_bytes() as f64);
             let leads = published.role == RaftRole::Leader;
-            self.metrics.peers.show(leads, &published.peers, now.mono);
+            let stalled_for = |node| self.trouble.progress.follower_stalled_for(node);
+            (self.metrics.peers).show(leads, &published.peers, now.mono, stalled_for);
             let skew_us = if leads { self.log_time.skew(now) } else { 0 };
             self.shared.metrics.log_time_skew.set(skew_us as f64 / 1e6);
             let failed = published.failure.is_some();

@@ -8,6 +8,7 @@ use std::time::Duration;
 use bytes::Bytes;
 
 use super::addresses::ADDRESS_QUERY;
+use super::room::ROOM_QUERY;
 use super::{Cause, Driver, Now};
 use crate::config::limits;
 use crate::error::ProposeError;
@@ -125,6 +126,7 @@ impl<S: StateMachine, M: Medium, N: RaftNetwork> Driver<S, M, N> {
         if forward.is_question() {
             let answer = match &*forward.payload {
                 ADDRESS_QUERY => self.offered_address(),
+                ROOM_QUERY => self.reported_room(),
                 query => self.shared.answer_query(query),
             };
             return forward.reply.answer(Ok(answer));

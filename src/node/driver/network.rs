@@ -160,10 +160,13 @@ impl<S: StateMachine, M: Medium, N: RaftNetwork> Driver<S, M, N> {
             _ => Cause::Entries(entries),
         };
         self.step(now, input, cause);
+        if message.term() == self.core.term() {
+            self.trouble.progress.note_message(&message);
+        }
     }
 
     pub(super) fn announce_facts(&mut self) {
-        self.facts.repairing = self.core.is_repairing();
+        self.facts.repairing = self.core.announces_repair();
         self.facts.blank = self.core.is_blank() && !self.facts.repairing;
         self.facts.genesis = self.core.genesis();
         self.facts.knows_level = self.core.knows_level();

@@ -4,23 +4,13 @@ use std::sync::Arc;
 
 use super::{Cause, Driver, Now, Uncommitted};
 use crate::core::Input;
-use crate::error::ProposeError;
+use crate::error::{Budget, ProposeError};
 use crate::network::RaftNetwork;
 use crate::node::pending::PendingProposal;
 use crate::node::status::leader_hint;
 use crate::state_machine::StateMachine;
 use crate::types::{LogId, LogIndex, Micros, Term};
 use crate::wal::{Medium, NewEntry};
-
-/// The budget that a refusal names while the disk has not answered for an election timeout.
-const STALLED_DISK: &str = "the room for entries that wait for a disk that does not answer";
-
-fn overloaded(budget: &'static str) -> ProposeError {
-    ProposeError::Overloaded {
-        budget,
-        retry_after_ms: 50,
-    }
-}
 
 impl<S: StateMachine, M: Medium, N: RaftNetwork> Driver<S, M, N> {
     pub(super) fn propose(&mut self, now: Now, proposals: &mut Vec<PendingProposal<S::Response>>) {
@@ -134,11 +124,7 @@ impl<S: StateMachine, M: Medium, N: RaftNetwork> Driver<S, M, N> {
 
     pub(super) fn queue(&mut self, proposal: PendingProposal<S::Response>) {
         if self.queued.len() >= self.shared.budgets.queued {
-            let error = ProposeError::Overloaded {
-                budget: "the queue of proposals",
-                retry_after_ms: 10,
-            };
-            return proposal.answer(Err(error));
+            return proposal.answer(Err(Budget::QUEUE.used_up()));
         }
         self.queued_deadline = self.queued_deadline.min(proposal.deadline);
         self.queued.push_back(proposal);
@@ -155,7 +141,7 @@ impl<S: StateMachine, M: Medium, N: RaftNetwork> Driver<S, M, N> {
                 self.queue(proposal);
             } else {
                 proposal.answer(Err(match self.disk_stalls {
-                    true => overloaded(STALLED_DISK),
+                    true => Budget::STALLED_DISK.used_up(),
                     false => ProposeError::Deadline,
                 }));
             }
@@ -167,13 +153,15 @@ impl<S: StateMachine, M: Medium, N: RaftNetwork> Driver<S, M, N> {
     pub(super) fn shed(&mut self) {
         let much = self.uncommitted_bytes >= self.shared.budgets.uncommitted_bytes / 2;
         let budget = match (self.log.disk_full(), self.disk_stalls) {
-            (true, _) => "the disk",
-            (_, true) if much => STALLED_DISK,
-            _ if much => "the budget for uncommitted entries",
+            (true, _) => Budget::DISK,
+            (_, true) if much => Budget::STALLED_DISK,
+            _ if much => Budget::UNCOMMITTED,
+            _ if self.core.is_out_of_room() && self.log.has_shortage() => Budget::SHORTAGE,
+            _ if self.core.is_out_of_room() => Budget::STALLED_DISK,
             _ => return,
         };
         for proposal in self.queued.drain(..) {
-            proposal.answer(Err(overloaded(budget)));
+            proposal.answer(Err(budget.used_up()));
         }
     }
 

@@ -1,5 +1,7 @@
 //! The repair of a log that lost entries: the core decides when it is complete, and the log records that.
 
+use std::sync::atomic::Ordering;
+
 use super::{Cause, Driver, Now};
 use crate::core::Input;
 use crate::network::RaftNetwork;
@@ -10,6 +12,11 @@ use crate::wal::Medium;
 impl<S: StateMachine, M: Medium, N: RaftNetwork> Driver<S, M, N> {
     pub(super) fn repair(&mut self, now: Now, id: WriteId, floor: Option<LogId>) {
         let written = match floor {
+            Some(floor @ LogId::VOTE_LOST) => {
+                // The state may lack what this node has answered before.
+                self.shared.confirmed.store(false, Ordering::Relaxed);
+                self.log.set_repair_floor(id, now.mono, floor)
+            }
             Some(floor) => {
                 tracing::info!(node = self.shared.me.node, %floor, "the repair ends at this entry");
                 self.log.set_repair_floor(id, now.mono, floor)
@@ -21,11 +28,13 @@ impl<S: StateMachine, M: Medium, N: RaftNetwork> Driver<S, M, N> {
         }
     }
 
-    /// Asks the leader where the repair ends until that is known, and announces the end.
+    /// Asks the leader where the repair ends until that is known, and announces its beginning and its end.
     pub(super) fn drive_repair(&mut self, now: Now) {
         if self.facts.repairing && !self.core.is_repairing() {
             tracing::info!(node = self.shared.me.node, "the log is complete again");
             self.advice = None;
+        }
+        if self.facts.repairing != self.core.announces_repair() {
             self.announce_facts();
         }
         if self.core.needs_repair_floor() && now.mono >= self.next_repair_query {

@@ -53,6 +53,7 @@ impl<S: StateMachine, M: Medium, N: RaftNetwork> Driver<S, M, N> {
             advice: _,
             failure: _,
             stopping: _,
+            trouble: _,
         } = self;
         let room = queued.len() + entries.len();
         let writes = log.oldest_unsynced().iter().count() + founding_write.iter().count();

@@ -222,6 +222,7 @@ pub(super) struct Node<S: StateMachine = Journal> {
     pub(super) disk_stalls: bool,
     /// Nor is new room prepared while this is.
     pub(super) room_stalls: bool,
+    prepared_at: Micros,
     /// Nor is a snapshot of its own written, which waits in `stalled`.
     pub(super) writing_stalls: bool,
     stalled: Option<SnapshotJob>,
@@ -544,6 +545,7 @@ impl<S: StateMachine> Bed<S> {
             deadline: self.now,
             disk_stalls: false,
             room_stalls: false,
+            prepared_at: 0,
             writing_stalls: false,
             stalled: None,
             writing_fails: false,
@@ -570,7 +572,7 @@ impl<S: StateMachine> Bed<S> {
     ) -> (LogStorage<Memory>, Stepper) {
         let medium = Memory::stepped(&self.disks[id as usize - 1], log_sink(inbox));
         let stepper = medium.stepper();
-        let log = LogStorage::open(medium, identity(id), self.options.clone());
+        let log = LogStorage::open_checked(medium, identity(id), self.options.clone());
         (log.expect("the log opens"), stepper)
     }
 
@@ -654,7 +656,10 @@ impl<S: StateMachine> Bed<S> {
                 while node.stepper.run(Lane::Sync) {}
                 node.work_on_snapshots();
             }
-            if !node.room_stalls {
+            // After a shortage the log tries again and again, which here takes no time.
+            let retried = node.driver.log().has_shortage() && node.prepared_at == self.now;
+            if !node.room_stalls && !retried {
+                node.prepared_at = self.now;
                 while node.stepper.run(Lane::Prepare) || node.stepper.run(Lane::Warm) {}
             }
             let mut queues = Queues::default();

@@ -397,8 +397,14 @@ fn f5_a_proposal_without_room_expires_and_is_not_applied() {
     let (mut bed, leader) = led();
     bed.node_mut(leader).room_stalls = true;
     let large = "x".repeat(1 << 20);
-    let mut answers: Vec<Answer> = (0..24).map(|_| bed.propose(leader, &large)).collect();
-    bed.run(6 * SECOND, |_| false);
+    // Their deadline comes before the leader takes its disk to hang.
+    let propose = |_| {
+        let (reply, answer) = oneshot::channel();
+        bed.propose_with(leader, &large, reply, SECOND);
+        answer
+    };
+    let mut answers: Vec<Answer> = (0..24).map(propose).collect();
+    bed.run(2 * SECOND, |_| false);
     let outcomes: Vec<_> = answers.iter_mut().map(|answer| answer.try_recv()).collect();
     let applied = outcomes
         .iter()

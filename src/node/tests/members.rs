@@ -205,7 +205,12 @@ fn entry(bed: &Bed, at: NodeId, member: NodeId) -> MemberInfo {
 }
 
 /// Changes a member as `members update` does.
-fn update(bed: &mut Bed, leader: NodeId, member: NodeId, edit: impl FnOnce(&mut MemberInfo)) {
+pub(super) fn update(
+    bed: &mut Bed,
+    leader: NodeId,
+    member: NodeId,
+    edit: impl FnOnce(&mut MemberInfo),
+) {
     let mut new = entry(bed, leader, member);
     edit(&mut new);
     let through = change(bed, leader, Change::Update(new));

@@ -28,6 +28,7 @@ mod snapshot_rules;
 mod snapshots;
 mod starting;
 mod transfer;
+mod trouble;
 mod versions;
 mod watching;
 mod ways_out;

@@ -42,6 +42,8 @@ pub(crate) struct Invariants {
     leaders: BTreeMap<Term, ReplicaId>,
     votes: BTreeMap<(ReplicaId, Term), ReplicaId>,
     terms: BTreeMap<ReplicaId, Term>,
+    /// Replicas that ran on an old copy of their directory.
+    lost_votes: BTreeSet<ReplicaId>,
     /// The hash of the log up to each entry ever seen.
     entries: HashMap<(LogIndex, Term), u64>,
     committed: Vec<Committed>,
@@ -110,6 +112,12 @@ impl Invariants {
         self.mark_lost(who, before);
     }
 
+    /// It was given an old copy of its directory. Its earlier votes still bind it.
+    pub(crate) fn mark_vote_lost(&mut self, who: ReplicaId) {
+        self.lost_votes.insert(who);
+        self.mark_repaired(who, None);
+    }
+
     /// A node crashed before the cluster's first entry was durable, so before any peer received it: it
     /// may bootstrap again, with another entry.
     pub(crate) fn forget_bootstrap(&mut self) {
@@ -155,7 +163,9 @@ impl Invariants {
             return Ok(());
         }
         let vote = *self.votes.entry((who, hard.term)).or_insert(hard.voted_for);
-        check(vote == hard.voted_for, || {
+        // A replica that has lost its vote records it as spent by a vote for itself.
+        let spent = hard.voted_for == who && self.lost_votes.contains(&who);
+        check(vote == hard.voted_for || spent, || {
             format!(
                 "S2: {who} voted for {vote} and {} in term {}",
                 hard.voted_for, hard.term

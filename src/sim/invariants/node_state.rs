@@ -178,7 +178,7 @@ fn names(configuration: &Configuration, peer: &PeerAddress) -> bool {
 /// S25: new hellos carry the node's cluster, its feature level and whether its log is under repair.
 /// They say that it is blank until its first configuration is durable.
 fn says_what_is(core: &RaftCore, facts: &LocalFacts) -> Result<(), String> {
-    let repairing = core.is_repairing();
+    let repairing = core.announces_repair();
     let blank = core.is_blank() && !repairing;
     let may_be_blank = blank || core.durable() == 0 && !repairing;
     let current = facts.genesis == core.genesis() && facts.needs_level == core.feature_level();
