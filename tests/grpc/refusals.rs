@@ -206,7 +206,9 @@ fn expected(call: &str) -> Became {
         ("conveyor.raft.v1.Cluster", "Status" | "StatusOfAll" | "Membership")
         | ("conveyor.raft.v1.Router", "Watch") => Became::Answered,
         ("conveyor.raft.v1.Router", "ProposeBatch" | "ProposeStream") => Became::ByItem,
-        ("conveyor.raft.v1.Router" | "conveyor.raft.v1.Cluster", _) => Became::Refused,
+        ("conveyor.raft.v1.Router" | "conveyor.raft.v1.Cluster" | "conveyor.raft.v1.Fleet", _) => {
+            Became::Refused
+        }
         _ => Became::Answered,
     }
 }

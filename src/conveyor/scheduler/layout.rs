@@ -341,10 +341,15 @@ impl<'a> Layout<'a> {
             pool_id: self.pool_id(own),
             stages: self.ids(own),
         };
+        // A sidecar with several sources has one table for all of them, so such sidecars form a pool of their own.
+        let mut all = self.sources.concat();
+        all.sort_unstable_by_key(|stage| (!self.stages[*stage].is_source(), *stage));
+        all.dedup();
+        let shared = (self.sources.len() > 1).then_some(&all);
         Placement {
             version,
             stages: self.stages.to_vec(),
-            sources: self.sources.iter().map(source).collect(),
+            sources: self.sources.iter().chain(shared).map(source).collect(),
             runners: runners.collect(),
             waits: Vec::new(),
         }
@@ -353,8 +358,14 @@ impl<'a> Layout<'a> {
     /// Pipelines whose entries run the same services share a pool. Its id is a hash, since the names may be long.
     fn pool_id(&self, own: &[usize]) -> Id {
         let mut key = namespace_of(self.known.pipeline).to_owned();
-        for stage in own.iter().map(|it| &self.stages[*it]) {
-            key.extend(["\0", &stage.service, "\0", &stage.service_type]);
+        let sources = self.sources.iter().map(|it| &it[0]);
+        for (mark, stage) in own
+            .iter()
+            .map(|it| ("\0", it))
+            .chain(sources.map(|it| ("\n", it)))
+        {
+            let stage = &self.stages[*stage];
+            key.extend([mark, &stage.service, mark, &stage.service_type]);
         }
         format!("{:032x}", xxhash_rust::xxh3::xxh3_128(key.as_bytes())).into()
     }

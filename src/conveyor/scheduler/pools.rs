@@ -23,6 +23,8 @@ pub(super) struct Pools {
 struct Pool {
     /// Of the stages that its members run, the source first.
     needs: Vec<Need>,
+    /// Of the pipeline's other sources. A member's table would take their records past their stages.
+    excluded: Vec<Need>,
     /// What these found at the last comparison. While that stays, only changed sidecars can join or leave.
     matches: Option<Vec<Match>>,
     users: BTreeSet<Id>,
@@ -59,11 +61,15 @@ impl Pools {
         for source in &placement.sources {
             let stage = |own: &Id| placement.stages.iter().find(|it| it.stage_id == *own);
             let stages = source.stages.iter().filter_map(stage);
+            let others = placement.stages.iter();
+            let others =
+                others.filter(|it| it.is_source() && !source.stages.contains(&it.stage_id));
             let pool = self
                 .pools
                 .entry(source.pool_id.clone())
                 .or_insert_with(|| Pool {
                     needs: stages.map(|it| Need::new(it, namespace_of(id))).collect(),
+                    excluded: others.map(|it| Need::new(it, namespace_of(id))).collect(),
                     matches: None,
                     users: BTreeSet::new(),
                 });
@@ -114,7 +120,8 @@ impl Pools {
                     .collect()
             };
             let endpoints = |sidecar: &Id| {
-                let each = matches.as_ref()?.iter();
+                let is_excluded = pool.excluded.iter().any(|it| fleet.satisfies(sidecar, it));
+                let each = matches.as_ref().filter(|_| !is_excluded)?.iter();
                 each.map(|it| fleet.endpoint(sidecar, it).cloned())
                     .collect()
             };

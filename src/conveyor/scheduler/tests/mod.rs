@@ -10,7 +10,7 @@ use super::running_version;
 use crate::conveyor::description::SIDECAR_LABEL;
 use crate::conveyor::tests::pipeline;
 use crate::router::{LocalService, RouterCommand, StageAssignment, StageTarget};
-use world::{World, chain, generic};
+use world::{World, chain, edge, generic};
 
 const DAILY: &str = "shop/daily";
 
@@ -219,6 +219,39 @@ fn the_replicas_of_a_source_spread_over_those_behind_it_also_after_some_have_gon
         };
         assert_eq!([0, 1, 2].map(count), [each; 3]);
     }
+}
+
+#[test]
+fn a_sidecar_with_two_sources_gets_the_stages_of_both_or_no_table() {
+    let mut world = World::new();
+    let mut config = chain(DAILY, &["orders", "mask", "archive", "refunds"]);
+    config.stages[3].stage_type = config.stages[0].stage_type;
+    config.edges[2] = edge(3, 2);
+    world.put(&config);
+    for service in ["orders", "mask", "archive", "refunds"] {
+        world.start(service, [service]);
+    }
+    world.start("both", ["orders", "refunds"]);
+    world.run(25, |_| {});
+    assert_eq!(
+        world.path("refunds", DAILY),
+        Some(vec!["archive", "refunds"])
+    );
+    assert_eq!(
+        world.path("both", DAILY),
+        Some(vec!["both", "mask", "archive", "both"])
+    );
+    // It stays the only replica of one source, and leaves the other.
+    let (sidecar_id, undo) = ("both".to_owned(), false);
+    world.apply(RouterCommand::DrainSidecar { sidecar_id, undo });
+    world.sidecars.remove("refunds");
+    world.run(50, |world| {
+        assert!(
+            world
+                .path("both", DAILY)
+                .is_none_or(|it| it.contains(&"mask"))
+        )
+    });
 }
 
 #[test]
