@@ -7544,7 +7544,7 @@ pub enum WatchEndReason {
     Unspecified = 0,
     /// The caller received changes too slowly.
     Behind = 1,
-    /// The node shuts down.
+    /// The node shuts down, or can no longer keep the watch current; then the call ends with UNAVAILABLE.
     Closing = 2,
 }
 impl WatchEndReason {

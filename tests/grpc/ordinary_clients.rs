@@ -50,6 +50,14 @@ async fn compressed_requests_are_served_within_the_limit_on_their_size() {
             .check(HealthCheckRequest::default())
             .await
             .expect("an answer");
+        #[cfg(feature = "conveyor")]
+        {
+            use conveyor_raft::proto::conveyor_etl::router::GetClusterStatusRequest;
+            use conveyor_raft::proto::conveyor_etl::router::router_admin_client::RouterAdminClient;
+            let mut admin = RouterAdminClient::new(channel.clone()).send_compressed(encoding);
+            let status = admin.get_cluster_status(GetClusterStatusRequest {}).await;
+            status.expect("a status");
+        }
     }
     one.stop().await;
 }

@@ -63,3 +63,38 @@ async fn a_watch_outlasts_an_election_and_ends_with_its_resume_point_without_a_l
     edge.shutdown().await;
     three.stop().await;
 }
+
+#[cfg(feature = "conveyor")]
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn the_streams_of_conveyors_programs_end_without_a_leader() {
+    use conveyor_raft::proto::conveyor_etl::registry::service_registry_client::ServiceRegistryClient;
+    use conveyor_raft::proto::conveyor_etl::sidecar::WatchAssignmentsRequest;
+    use conveyor_raft::proto::conveyor_etl::sidecar::sidecar_coordinator_client::SidecarCoordinatorClient;
+
+    let _turn = common::real_time_turn();
+    let three = Three::start().await;
+    let leader = three.settle().await.clone();
+    let followers = three.followers().await;
+    let (edge, channel) = three.edge_of(followers[0], ClientRole::Writer).await;
+    let mut sidecars = SidecarCoordinatorClient::new(channel.clone());
+    let watch = sidecars.watch_pipeline_assignments(WatchAssignmentsRequest::default());
+    let mut watch = watch.await.expect("a watch").into_inner();
+    let mut registry = ServiceRegistryClient::new(channel);
+    let beats = registry.heartbeat(tokio_stream::pending()).await;
+    let mut beats = beats.expect("a stream").into_inner();
+
+    followers[1].shutdown().await;
+    leader.shutdown().await;
+    let ends = async { [watch.message().await.err(), beats.message().await.err()] };
+    for status in tokio::time::timeout(Duration::from_secs(30), ends)
+        .await
+        .expect("in time")
+    {
+        let status = status.expect("an error");
+        assert_eq!(status.code(), Code::Unavailable);
+        assert!(status.message().contains("no leader"), "{status}");
+    }
+    drop((watch, beats));
+    edge.shutdown().await;
+    three.stop().await;
+}

@@ -1,5 +1,6 @@
 //! What all services do with the node: propose a command, read the state.
 
+use std::pin::pin;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
@@ -14,7 +15,7 @@ use crate::grpc::deadline::Deadline;
 use crate::grpc::propose::{check_names, propose_one};
 use crate::grpc::status::{failure_at, gone, invalid, overloaded, rejected, status, unread};
 use crate::grpc::watch::refused as watch_refused;
-use crate::node::{Applied, ProposeOptions, RaftNode, ReadConsistency, ReadOptions};
+use crate::node::{Applied, ProposeOptions, RaftNode, ReadConsistency, ReadOptions, Stale};
 use crate::router::{CommandOutput, Rejection, RouterCommand, RouterResponse, RouterState};
 use crate::types::LogIndex;
 
@@ -49,14 +50,25 @@ pub(super) struct Calls {
 }
 
 impl Calls {
-    /// Waits until the edge closes, which has to end all streams.
-    pub(super) async fn closed(&self) {
-        match self.closing.clone() {
-            Some(mut closing) => {
+    /// Waits until all streams have to end, because the edge closes or the node can no longer keep them current.
+    /// Returns their status, with which the caller goes on at another node.
+    pub(super) fn streams_end(&self) -> impl Future<Output = Status> + Send + use<> {
+        let (node, closing) = (self.node.clone(), self.closing.clone());
+        let closed = async {
+            match closing {
                 // An error means that the edge was dropped.
-                let _ = closing.wait_for(|closing| *closing).await;
+                Some(mut closing) => drop(closing.wait_for(|closing| *closing).await),
+                None => std::future::pending().await,
             }
-            None => std::future::pending().await,
+        };
+        async move {
+            tokio::select! {
+                () = closed => gone(&node),
+                stale = node.until_stale() => match stale {
+                    Stale::Stopped => gone(&node),
+                    stale => stale.into(),
+                },
+            }
         }
     }
 
@@ -113,14 +125,18 @@ impl Calls {
         prefixes: Vec<String>,
         mut events: impl FnMut(&RouterState, &[String]) -> Vec<E> + Send + 'static,
     ) -> Result<ReceiverStream<Result<E, Status>>, Status> {
+        // The first events would take back what the caller has heard from another node.
+        if let Some(stale) = self.node.stale().filter(|it| *it != Stale::Stopped) {
+            return Err(stale.into());
+        }
         let permit = Arc::clone(&self.watches).try_acquire_owned();
         let permit = permit.map_err(|_| overloaded("the count of watches", 1000))?;
         let watched = Watched::new(self.node.clone(), prefixes);
         let mut watched = watched.map_err(|error| watch_refused(&error))?;
         let (calls, (send, receive)) = (self.clone(), mpsc::channel(AHEAD));
         tokio::spawn(async move {
-            let (_permit, mut changed) = (permit, Some(Vec::new()));
-            while let Some(keys) = changed {
+            let (_permit, mut keys, mut end) = (permit, Vec::new(), pin!(calls.streams_end()));
+            let status = loop {
                 // A slow caller must not hold the state.
                 let events = events(&*calls.node.state().await, &keys);
                 for event in events {
@@ -128,14 +144,17 @@ impl Calls {
                         return;
                     }
                 }
-                changed = tokio::select! {
+                keys = tokio::select! {
                     () = send.closed() => return,
-                    () = calls.closed() => None,
-                    changed = watched.next() => changed,
+                    status = &mut end => break status,
+                    changed = watched.next() => match changed {
+                        Some(keys) => keys,
+                        None => break gone(&calls.node),
+                    },
                 };
-            }
+            };
             // An error means that the caller is gone.
-            let _ = send.send(Err(gone(&calls.node))).await;
+            let _ = send.send(Err(status)).await;
         });
         Ok(ReceiverStream::new(receive))
     }

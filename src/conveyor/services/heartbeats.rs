@@ -1,6 +1,7 @@
 //! The streams on which services renew their leases and hear of their partitions.
 
 use std::collections::{BTreeSet, HashMap};
+use std::pin::pin;
 use std::sync::{Arc, Mutex};
 
 use tokio::sync::{Notify, mpsc};
@@ -13,7 +14,6 @@ use crate::concurrency::lock;
 use crate::conveyor::partitions::held;
 use crate::conveyor::watched::Watched;
 use crate::grpc::deadline::Deadline;
-use crate::grpc::status::gone;
 use crate::node::RaftNode;
 use crate::proto::conveyor_etl::registry::router_command::Command;
 use crate::proto::conveyor_etl::registry::{
@@ -75,17 +75,17 @@ impl HeartbeatStream {
         }
     }
 
-    /// Answers each heartbeat, and sends revocations in between, until the caller or the edge ends the stream.
+    /// Answers each heartbeat, and sends revocations in between, until the stream ends.
     pub(super) fn start(
         mut self,
         mut requests: Streaming<HeartbeatRequest>,
-    ) -> Result<ReceiverStream<Result<HeartbeatResponse, Status>>, Status> {
+    ) -> ReceiverStream<Result<HeartbeatResponse, Status>> {
         let (send, receive) = mpsc::channel(AHEAD);
         tokio::spawn(async move {
+            let mut end = pin!(self.calls.streams_end());
             loop {
                 let answers = tokio::select! {
-                    // The caller goes on at another node.
-                    () = self.calls.closed() => vec![Err(gone(&self.calls.node))],
+                    status = &mut end => vec![Err(status)],
                     () = self.revoked.notified() => self.revocations().await,
                     request = requests.message() => match request {
                         Ok(Some(request)) => vec![self.heartbeat(request).await],
@@ -101,7 +101,7 @@ impl HeartbeatStream {
                 }
             }
         });
-        Ok(ReceiverStream::new(receive))
+        ReceiverStream::new(receive)
     }
 
     fn listen(&mut self, service: &str) {

@@ -20,6 +20,7 @@ use tonic::service::{Interceptor, Routes};
 
 use super::leader;
 use super::level1::recent::{self, RecentChanges};
+use crate::grpc::requests::accepting;
 use crate::grpc::{BackupServiceImpl, EdgeLimits};
 use crate::node::RaftNode;
 use crate::proto::fleet_server::FleetServer;
@@ -50,10 +51,10 @@ pub struct Services {
     pod_ordinals: bool,
 }
 
-/// Adds a server under both of its names. The generated servers share no trait for the limit.
+/// Adds a server under both of its names.
 macro_rules! add {
     ($routes:expr, $server:expr, $max:expr, $check:expr) => {{
-        let server = $server.max_decoding_message_size($max);
+        let server = accepting!($server, $max);
         let checked = InterceptedService::new(server, $check.clone());
         let routes = $routes.add_service(EarlierName(checked.clone()));
         routes.add_service(checked)
@@ -137,7 +138,7 @@ impl Services {
         check: impl Interceptor + Clone + Send + Sync + 'static,
     ) -> Routes {
         let server = FleetServer::new(FleetService::new(self.node.clone(), self.planner.lost_us()));
-        let server = server.max_decoding_message_size(self.max_message_bytes);
+        let server = accepting!(server, self.max_message_bytes);
         routes.add_service(InterceptedService::new(server, check))
     }
 

@@ -150,7 +150,7 @@ impl ServiceRegistry for Registry {
         request: Request<Streaming<HeartbeatRequest>>,
     ) -> Result<Response<Self::HeartbeatStream>, Status> {
         let stream = HeartbeatStream::new(self.calls.clone(), Arc::clone(&self.listeners));
-        stream.start(request.into_inner()).map(Response::new)
+        Ok(Response::new(stream.start(request.into_inner())))
     }
 
     async fn list_services(
