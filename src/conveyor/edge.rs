@@ -7,11 +7,15 @@ use std::io;
 use tonic::service::Routes;
 use tonic_reflection::server::Builder as Reflection;
 
-use crate::grpc::router::RouterService;
-use crate::grpc::router_server::RouterWithCodec;
+use super::api::server::RouterWithCodec;
+use super::api::service::RouterService;
+use crate::backup::BackupError;
+use crate::grpc::authorize::Roles;
 #[cfg(feature = "conveyor")]
 use crate::grpc::serve::{Port, Prepared, require};
-use crate::grpc::{Edge, EdgeBuilder, EdgeError, EdgeListener, EdgeOptions};
+use crate::grpc::{
+    BackupOptions, BackupServiceImpl, Edge, EdgeBuilder, EdgeError, EdgeListener, EdgeOptions,
+};
 #[cfg(feature = "conveyor")]
 use crate::grpc::{EdgeAddress, Role};
 use crate::node::RaftNode;
@@ -31,6 +35,18 @@ pub async fn serve(
     listener: impl Into<EdgeListener>,
 ) -> Result<Edge, EdgeError> {
     EdgeBuilder::new(options).serve(node, listener)
+}
+
+impl BackupServiceImpl {
+    /// Creates the service. The directory is created if missing.
+    ///
+    /// # Errors
+    /// If the directory cannot be created or read.
+    pub fn new(node: RaftNode, options: BackupOptions) -> Result<Self, BackupError> {
+        Self::of_machine(node, options, Roles::default(), || {
+            Ok(RouterStateMachine::new())
+        })
+    }
 }
 
 impl EdgeBuilder {

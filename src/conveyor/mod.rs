@@ -24,6 +24,7 @@
 //! # }
 //! ```
 
+mod api;
 #[cfg(feature = "conveyor")]
 mod description;
 pub(crate) mod edge;

@@ -8,10 +8,12 @@ use crate::node::{Applied, RaftNode, ReadConsistency, ReadOptions};
 use crate::proto::{self, Consistency};
 use crate::state_machine::StateMachine;
 
+use crate::proto::ReadAt;
+
 use super::deadline::Deadline;
 use super::status::{invalid, unconfirmed, unread};
 
-pub(super) async fn read<S: StateMachine>(
+pub(crate) async fn read<S: StateMachine>(
     node: &RaftNode<S>,
     consistency: Consistency,
     index: u64,
@@ -29,7 +31,7 @@ pub(super) async fn read<S: StateMachine>(
     read.map_err(|error| unread(&error, node))
 }
 
-pub(super) async fn read_as<S: StateMachine>(
+pub(crate) async fn read_as<S: StateMachine>(
     node: &RaftNode<S>,
     options: Option<proto::ReadOptions>,
     deadline: Deadline,
@@ -39,7 +41,7 @@ pub(super) async fn read_as<S: StateMachine>(
 }
 
 /// After a crash the applied state may lack what this node answered before, until a leader confirms it.
-pub(super) fn check_confirmed<S: StateMachine>(node: &RaftNode<S>) -> Result<(), Status> {
+pub(crate) fn check_confirmed<S: StateMachine>(node: &RaftNode<S>) -> Result<(), Status> {
     match node.is_confirmed() {
         true => Ok(()),
         false => Err(unconfirmed(node.leader())),
@@ -58,5 +60,14 @@ fn wanted(consistency: Consistency, index: u64) -> Result<ReadConsistency, Statu
             let why = "goes with CONSISTENCY_AT_LEAST_INDEX only";
             Err(invalid("at_least_index", why))
         }
+    }
+}
+
+/// The position of the state in the log.
+pub(crate) fn at<V>(state: &Applied<V>) -> ReadAt {
+    ReadAt {
+        index: state.id.index,
+        term: state.id.term,
+        time_ms: state.time_us / 1000,
     }
 }

@@ -11,25 +11,25 @@ use tonic::{Code, Status};
 use crate::proto::{self, Certainty};
 
 #[cfg(feature = "grpc")]
-pub(super) use making::{RetryDelay, RetryInfo, any, with_detail, with_details};
+pub(crate) use making::{RetryDelay, RetryInfo, any, with_detail, with_details};
 
 /// The messages of google.rpc and google.protobuf that carry details.
 #[derive(Clone, PartialEq, Message)]
-pub(super) struct RpcStatus {
+pub(crate) struct RpcStatus {
     #[prost(int32, tag = "1")]
     code: i32,
     #[prost(string, tag = "2")]
     message: String,
     #[prost(message, repeated, tag = "3")]
-    pub(super) details: Vec<Any>,
+    pub(crate) details: Vec<Any>,
 }
 
 #[derive(Clone, PartialEq, Message)]
-pub(super) struct Any {
+pub(crate) struct Any {
     #[prost(string, tag = "1")]
     type_url: String,
     #[prost(bytes = "vec", tag = "2")]
-    pub(super) value: Vec<u8>,
+    pub(crate) value: Vec<u8>,
 }
 
 const TYPE_PREFIX: &str = "type.googleapis.com/";
@@ -110,27 +110,27 @@ mod making {
     use super::{Any, RpcStatus, TYPE_PREFIX};
 
     #[derive(Clone, PartialEq, Message)]
-    pub(in crate::grpc) struct RetryInfo {
+    pub(crate) struct RetryInfo {
         #[prost(message, optional, tag = "1")]
-        pub(in crate::grpc) retry_delay: Option<RetryDelay>,
+        pub(crate) retry_delay: Option<RetryDelay>,
     }
 
     #[derive(Clone, PartialEq, Message)]
-    pub(in crate::grpc) struct RetryDelay {
+    pub(crate) struct RetryDelay {
         #[prost(int64, tag = "1")]
-        pub(in crate::grpc) seconds: i64,
+        pub(crate) seconds: i64,
         #[prost(int32, tag = "2")]
-        pub(in crate::grpc) nanos: i32,
+        pub(crate) nanos: i32,
     }
 
-    pub(in crate::grpc) fn any<M: Message>(name: &str, message: &M) -> Any {
+    pub(crate) fn any<M: Message>(name: &str, message: &M) -> Any {
         Any {
             type_url: format!("{TYPE_PREFIX}{name}"),
             value: message.encode_to_vec(),
         }
     }
 
-    pub(in crate::grpc) fn with_details(code: Code, message: String, details: Vec<Any>) -> Status {
+    pub(crate) fn with_details(code: Code, message: String, details: Vec<Any>) -> Status {
         let status = RpcStatus {
             code: code as i32,
             message: message.clone(),
@@ -139,7 +139,7 @@ mod making {
         Status::with_details(code, message, status.encode_to_vec().into())
     }
 
-    pub(in crate::grpc) fn with_detail<M: Message + Name>(
+    pub(crate) fn with_detail<M: Message + Name>(
         code: Code,
         message: String,
         detail: &M,

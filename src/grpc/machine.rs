@@ -13,10 +13,9 @@ use crate::proto::{
 use crate::state_machine::StateMachine;
 
 use super::authorize::Roles;
-use super::consistency;
+use super::consistency::{self, at};
 use super::deadline::Deadline;
 use super::identity::Role;
-use super::reads::at;
 use super::status::{failure_at, invalid, status};
 
 /// Queries answered at a time; each has a thread.

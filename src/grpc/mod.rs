@@ -29,10 +29,10 @@ mod catching_up;
 mod cluster;
 mod connect;
 #[cfg(feature = "grpc")]
-mod consistency;
+pub(crate) mod consistency;
 #[cfg(feature = "grpc")]
 pub(crate) mod deadline;
-mod details;
+pub(crate) mod details;
 #[cfg(feature = "grpc")]
 mod frame_limit;
 #[cfg(feature = "grpc")]
@@ -52,21 +52,7 @@ mod metrics;
 #[cfg(feature = "grpc")]
 mod options;
 #[cfg(feature = "grpc")]
-mod pagination;
-#[cfg(feature = "grpc")]
-pub(crate) mod propose;
-#[cfg(feature = "grpc")]
-mod propose_codec;
-#[cfg(feature = "grpc")]
-pub(crate) mod propose_stream;
-#[cfg(feature = "grpc")]
-mod reads;
-#[cfg(feature = "grpc")]
 pub(crate) mod requests;
-#[cfg(feature = "grpc")]
-pub(crate) mod router;
-#[cfg(feature = "grpc")]
-pub(crate) mod router_server;
 #[cfg(feature = "grpc")]
 pub(crate) mod serve;
 #[cfg(feature = "grpc")]
@@ -74,7 +60,7 @@ pub(crate) mod status;
 #[cfg_attr(not(feature = "grpc"), allow(dead_code, reason = "servers use it"))]
 mod tls;
 #[cfg(feature = "grpc")]
-mod tonic_errors;
+pub(crate) mod tonic_errors;
 #[cfg(feature = "grpc")]
 mod trust;
 #[cfg(feature = "grpc")]

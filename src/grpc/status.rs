@@ -259,6 +259,14 @@ pub(crate) fn rejected(detail: &Rejected) -> Status {
     with_detail(code, text, detail)
 }
 
+/// Names the item in the outcome of an invalid command.
+pub(crate) fn of_item(item: u32, mut outcome: Outcome) -> Outcome {
+    if let Outcome::Invalid(detail) = &mut outcome {
+        detail.item = Some(item);
+    }
+    outcome
+}
+
 /// An invalid request.
 pub(crate) fn invalid(field: &str, why: impl Into<String>) -> Status {
     invalid_status(&Invalid {

@@ -2,7 +2,6 @@ use prost::Message;
 
 use super::*;
 use crate::grpc::details::{RpcStatus, detail};
-use crate::grpc::propose::of_item;
 
 fn hint() -> LeaderHint {
     LeaderHint {

@@ -24,7 +24,7 @@ const MALFORMED: [&str; 3] = [
 type MapResponse = fn(Response<Body>) -> Response<Body>;
 
 /// The layer for all services.
-pub(super) fn layer() -> MapResponseLayer<MapResponse> {
+pub(crate) fn layer() -> MapResponseLayer<MapResponse> {
     MapResponseLayer::new(response_with_details)
 }
 
@@ -39,7 +39,7 @@ fn response_with_details(response: Response<Body>) -> Response<Body> {
 }
 
 /// Adds the detail, if the error is tonic's and about the request.
-pub(super) fn with_details(status: Status) -> Status {
+pub(crate) fn with_details(status: Status) -> Status {
     if !status.details().is_empty() {
         return status;
     }
@@ -61,7 +61,7 @@ pub(super) fn with_details(status: Status) -> Status {
 
 /// Stands in for the service `Backup` of a node without a directory for backups, so that its refusal names the cure.
 #[derive(Clone)]
-pub(super) struct NoBackups;
+pub(crate) struct NoBackups;
 
 impl NamedService for NoBackups {
     const NAME: &str = backup_server::SERVICE_NAME;

@@ -31,7 +31,7 @@ const MESSAGE: usize = 256 << 10;
 type Send = mpsc::Sender<Result<Vec<u8>, Status>>;
 
 /// The options of a request.
-pub(super) fn options(request: WatchRequest) -> WatchOptions {
+pub(crate) fn options(request: WatchRequest) -> WatchOptions {
     WatchOptions {
         prefixes: request.prefixes,
         from: request.from.map_or(WatchFrom::State, WatchFrom::After),
@@ -55,7 +55,7 @@ pub(crate) fn refused(error: &WatchError) -> Status {
 }
 
 /// Sends changes until the caller is gone or falls behind, the edge closes, or the node turns stale.
-pub(super) async fn send_events(
+pub(crate) async fn send_events(
     mut watch: StateWatch,
     send: Send,
     mut closing: watch::Receiver<bool>,

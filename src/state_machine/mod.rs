@@ -232,6 +232,12 @@ pub trait StateMachine: Send + 'static {
     /// A digest of the state: equal on two nodes exactly if, but for chance, their states are equal.
     fn digest(&self) -> u128;
 
+    /// The number of records in a section of the state, for the metadata of backups.
+    #[doc(hidden)]
+    fn count_records(_view: &Self::View, _section: &str) -> u64 {
+        0
+    }
+
     /// The feature level of the cluster from which on every member can apply `command`.
     #[doc(hidden)]
     fn feature_level(_command: &Self::Command) -> u32 {

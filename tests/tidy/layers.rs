@@ -57,7 +57,7 @@ const NOT_IN_STATE_MACHINE: &[&str] = &[
 ];
 
 /// Except here, where a key is looked up by hash and nothing goes through all of them.
-const HASHES: &str = "src/router/collections/hash_index.rs";
+const HASHES: &str = "src/conveyor/router/collections/hash_index.rs";
 
 fn layer(module: &str) -> Option<usize> {
     LAYERS.iter().position(|row| row.contains(&module))
@@ -101,6 +101,11 @@ fn refusal(module: &str, own: usize, used: &str) -> Option<String> {
     if module == "core" && top != "types" {
         return Some(format!("core uses {used}; it may use nothing but types"));
     }
+    if module == "grpc" && top == "router" {
+        return Some(format!(
+            "grpc uses {used}; the edge serves any state machine"
+        ));
+    }
     match layer(top) {
         Some(below) if below < own => None,
         Some(_) => Some(format!("{module} uses {used}, which is not below it")),
@@ -127,6 +132,11 @@ fn forbidden_words(source: &Source, module: &str, found: &mut Vec<String>) {
 fn module_path(path: &str) -> Vec<String> {
     let path = path.strip_prefix("src/").unwrap_or(path);
     let path = path.strip_suffix(".rs").unwrap_or(path);
+    // The module `router` has its files in the folder of `conveyor`.
+    let path = path
+        .strip_prefix("conveyor/")
+        .filter(|rest| rest.starts_with("router/"))
+        .unwrap_or(path);
     let parts = path
         .split('/')
         .filter(|part| !["mod", "lib"].contains(part));
@@ -242,8 +252,12 @@ mod tests {
             ("src/core/log.rs", "use std::time::Instant;"),
             ("src/state_machine/mod.rs", "let now = SystemTime::now();"),
             ("src/state_machine/mod.rs", "use std::collections::HashMap;"),
-            ("src/router/state/mod.rs", "use hashbrown::HashTable;"),
+            (
+                "src/conveyor/router/state/mod.rs",
+                "use hashbrown::HashTable;",
+            ),
             ("src/node/mod.rs", "use crate::RaftConfig;"),
+            ("src/grpc/serve.rs", "use crate::router::RouterState;"),
             ("src/novel.rs", ""),
         ] {
             assert_eq!(of(path, text).len(), 1, "{path}: {text}");

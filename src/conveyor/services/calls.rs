@@ -10,9 +10,9 @@ use tokio::task::AbortHandle;
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::{Request, Status};
 
+use crate::conveyor::api::propose::{check_names, propose_one};
 use crate::error::ProposeError;
 use crate::grpc::deadline::Deadline;
-use crate::grpc::propose::{check_names, propose_one};
 use crate::grpc::status::{failure_at, gone, invalid, overloaded, rejected, status, unread};
 use crate::grpc::watch::refused as watch_refused;
 use crate::node::{Applied, ProposeOptions, RaftNode, ReadConsistency, ReadOptions, Stale};

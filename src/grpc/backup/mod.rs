@@ -12,7 +12,6 @@ mod streaming;
 #[cfg(feature = "conveyor")]
 mod unannounced;
 
-use std::any::Any;
 use std::io;
 use std::path::PathBuf;
 use std::sync::Arc;
@@ -34,7 +33,7 @@ use crate::proto::{
     ListSnapshotsResponse, RestoreSnapshotRequest, RestoreSnapshotResponse, SnapshotChunk,
     SnapshotMetadata, StateMetadata, StreamSnapshotRequest,
 };
-use crate::router::{RouterState, RouterStateMachine};
+use crate::released::DefaultStateMachine;
 use crate::state_machine::StateMachine;
 use crate::types::ReplicaId;
 
@@ -83,7 +82,7 @@ impl BackupOptions {
 /// The service `conveyor.raft.v1.Backup`: backups of a node's state, one file each in a directory of the node.
 ///
 /// Every call needs the role operator.
-pub struct BackupServiceImpl<S: StateMachine = RouterStateMachine> {
+pub struct BackupServiceImpl<S: StateMachine = DefaultStateMachine> {
     node: RaftNode<S>,
     empty: Arc<dyn Fn() -> io::Result<S> + Send + Sync>,
     store: Arc<BackupStore>,
@@ -127,21 +126,9 @@ impl<S: StateMachine> std::fmt::Debug for BackupServiceImpl<S> {
     }
 }
 
-impl BackupServiceImpl {
-    /// Creates the service. The directory is created if missing.
-    ///
-    /// # Errors
-    /// If the directory cannot be created or read.
-    pub fn new(node: RaftNode, options: BackupOptions) -> Result<Self, BackupError> {
-        Self::of_machine(node, options, Roles::default(), || {
-            Ok(RouterStateMachine::new())
-        })
-    }
-}
-
 impl<S: StateMachine> BackupServiceImpl<S> {
     /// `empty` makes the state machines that backups are checked in.
-    pub(super) fn of_machine(
+    pub(crate) fn of_machine(
         node: RaftNode<S>,
         options: BackupOptions,
         roles: Roles,
@@ -264,20 +251,20 @@ struct Counts {
 }
 
 impl Counts {
-    fn of(view: &dyn Any) -> Self {
-        let router = view.downcast_ref::<RouterState>();
-        router.map_or_else(Self::default, |state| Self {
-            sidecars: state.sidecars.len() as u64,
-            groups: state.groups.len() as u64,
-            services: state.services.len() as u64,
-            pipelines: state.pipelines.len() as u64,
-        })
+    fn of<S: StateMachine>(view: &S::View) -> Self {
+        let count = |section| S::count_records(view, section);
+        Self {
+            sidecars: count("sidecars"),
+            groups: count("groups"),
+            services: count("services"),
+            pipelines: count("pipelines"),
+        }
     }
 }
 
 /// Restores a written backup and compares its digest.
-fn read_back(
-    mut scratch: impl StateMachine,
+fn read_back<S: StateMachine>(
+    mut scratch: S,
     written: &mut dyn io::Read,
     digest: u128,
 ) -> Result<Counts, String> {
@@ -285,7 +272,7 @@ fn read_back(
         .restore(written)
         .map_err(|error| error.to_string())?;
     match scratch.digest() == digest {
-        true => Ok(Counts::of(&*scratch.view())),
+        true => Ok(Counts::of::<S>(&scratch.view())),
         false => Err("the written state differs from the frozen one".to_owned()),
     }
 }
@@ -306,7 +293,7 @@ impl<S: StateMachine> Backup for BackupServiceImpl<S> {
         let left = Deadline::of(&request).left();
         let now = self.node.applied_within(left).await;
         let now = now.ok_or_else(|| unread(&ReadError::Deadline, &self.node))?;
-        let counts = Counts::of(&*now.view);
+        let counts = Counts::of::<S>(&now.view);
         Ok(Response::new(StateMetadata {
             commit_index: now.id.index,
             term: now.id.term,

@@ -87,7 +87,7 @@ impl<S: StateMachine> BackupServiceImpl<S> {
 
 /// The response, with the record counts of the restored state.
 fn counted<S: StateMachine>(id: &BackupId, verified: &Verified<S>) -> RestoreSnapshotResponse {
-    let counts = Counts::of(&*verified.machine.view());
+    let counts = Counts::of::<S>(&verified.machine.view());
     RestoreSnapshotResponse {
         snapshot: Some(metadata(Listed {
             id: id.clone(),

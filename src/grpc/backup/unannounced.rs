@@ -11,20 +11,20 @@ use tokio_stream::{Stream, StreamExt};
 use tonic::{Code, Status};
 
 use crate::backup::{Listed, Sum};
-use crate::router::{RouterState, RouterStateMachine};
+use crate::state_machine::StateMachine;
 
 use super::errors::ErrorBuilder;
 use super::streaming::{AHEAD, no_backup};
 use super::{BackupServiceImpl, errors, explain, invalid, parse_id};
 
-impl BackupServiceImpl {
+impl<S: StateMachine> BackupServiceImpl<S> {
     /// The cluster of this node, 32 hexadecimal digits.
     pub(crate) fn cluster(&self) -> String {
         self.node.status().cluster.to_string()
     }
 
     /// The state that this node has applied.
-    pub(crate) async fn state(&self) -> Arc<RouterState> {
+    pub(crate) async fn state(&self) -> Arc<S::View> {
         self.node.state().await
     }
 
@@ -36,6 +36,7 @@ impl BackupServiceImpl {
     ) -> Result<Listed, Status> {
         let (store, most) = (self.store.clone(), self.store.limits().max_bytes);
         let (send, mut receive) = mpsc::channel::<Vec<u8>>(AHEAD);
+        let machine = self.scratch().await?;
         let taken = self.call(None)?.run(move |job| {
             let broken = |error: io::Error| errors::internal(&error);
             let mut file = tempfile::tempfile_in(store.dir()).map_err(broken)?;
@@ -60,7 +61,7 @@ impl BackupServiceImpl {
             if let Some(known) = listed.whole.into_iter().find(|known| known.id == id) {
                 return Ok(known);
             }
-            let (sum, machine) = (Sum { len, sha256 }, RouterStateMachine::new());
+            let sum = Sum { len, sha256 };
             let taken = store.receive(&id, (0, &mut file), sum, job, machine);
             taken
                 .map(|(listed, _)| listed)

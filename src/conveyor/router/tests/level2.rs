@@ -97,7 +97,7 @@ const BEFORE: &str = r#"{"RegisterSidecar":{"sidecar_id":"a","endpoint":"a:1","s
 {"SaveServiceCheckpoint":{"service_id":"m1","checkpoint_id":"c","data":"d"}}
 {"CommitSourceOffset":{"source_id":"orders","partition":0,"offset":9}}
 {"AdvanceWatermark":{"source_id":"orders","partition":0,"position":9,"event_time":{"seconds":9}}}"#;
-const SAMPLES: &str = include_str!("../../../tests/router/level2.ndjson");
+const SAMPLES: &str = include_str!("../../../../tests/router/level2.ndjson");
 
 /// Sidecar `a` is the source of pipeline `p`, and routes to `b`.
 fn placed() -> Checked {

@@ -22,17 +22,17 @@ use crate::proto::{
     WatchRequest, WatchResponse,
 };
 
-use super::authorize::Roles;
-use super::consistency::{check_confirmed, read, read_as};
-use super::deadline::Deadline;
-use super::identity::Role;
-use super::options::EdgeLimits;
 use super::pagination::{self, AppliedState, Page, PinnedStates};
 use super::propose::{self, CommandError, MAX_BATCH, answer, command, in_session};
 use super::propose_stream::{AHEAD, LeakedRoom, ProposalStream};
 use super::reads::{self, List, Single};
-use super::status::{failure_at, invalid, overloaded, rejected, status, unread};
-use super::watch as watching;
+use crate::grpc::EdgeLimits;
+use crate::grpc::Role;
+use crate::grpc::authorize::Roles;
+use crate::grpc::consistency::{at, check_confirmed, read, read_as};
+use crate::grpc::deadline::Deadline;
+use crate::grpc::status::{failure_at, invalid, overloaded, rejected, status, unread};
+use crate::grpc::watch as watching;
 
 /// A stream of encoded messages.
 pub(super) type Encoded = ReceiverStream<Result<Vec<u8>, Status>>;
@@ -97,7 +97,7 @@ impl RouterService {
         let mut request = request.into_inner();
         let state = read_as(&self.node, *request.read(), deadline).await?;
         let mut answer = request.answer(&state.view);
-        *answer.at() = Some(reads::at(&state));
+        *answer.at() = Some(at(&state));
         Ok(Response::new(answer))
     }
 
@@ -115,7 +115,7 @@ impl RouterService {
         };
         let mut page = Page::new(request.page().take(), token.as_ref());
         let mut answer = request.clone().answer(&state.view, &mut page);
-        *answer.at() = Some(reads::at(&state));
+        *answer.at() = Some(at(&state));
         if let Some(next) = page.next(&request, state.id.index) {
             *answer.next_page_token() = next;
             self.pinned.keep(state);

@@ -14,7 +14,7 @@ use model::commands;
 
 /// One command of each kind with all its fields, in an order in which none is rejected.
 fn samples() -> Vec<RouterCommand> {
-    let lines = include_str!("../../../tests/router/lines.ndjson").lines();
+    let lines = include_str!("../../../../tests/router/lines.ndjson").lines();
     let parsed = lines.map(|line| json::parse_line(line).expect("parses").expect("one"));
     parsed.map(|line| line.command).collect()
 }

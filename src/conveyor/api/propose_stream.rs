@@ -18,12 +18,12 @@ use crate::node::{Outcomes, Pipeline, PipelineTicket, ProposeOptions, RaftNode};
 use crate::proto::ProposeOutcome;
 use crate::router::RouterResponse;
 
-use super::deadline;
-use super::identity::Role;
 use super::propose::{CommandError, MAX_BATCH, allow, in_session};
 use super::propose_codec::{self, Item, Outcomes as OutcomeMessage};
-use super::status::{invalid, stopping};
-use super::tonic_errors::with_details;
+use crate::grpc::Role;
+use crate::grpc::deadline;
+use crate::grpc::status::{invalid, stopping};
+use crate::grpc::tonic_errors::with_details;
 
 /// Limits of commands in flight, and of their bytes.
 const MAX_IN_FLIGHT: usize = 4096;

@@ -13,8 +13,8 @@ use crate::router::{
 };
 use crate::state_machine::{CommandError as ShapeError, StateMachine};
 
-use super::identity::Role;
-use super::status::{failure_at, invalid};
+use crate::grpc::Role;
+use crate::grpc::status::{failure_at, invalid, of_item};
 
 /// Most commands in a batch, or in a message of a stream.
 pub(super) const MAX_BATCH: usize = 4096;
@@ -178,14 +178,6 @@ pub(super) fn outcome(
     }
 }
 
-/// Names the item in the outcome of an invalid command.
-pub(super) fn of_item(item: u32, mut outcome: Item) -> Item {
-    if let Item::Invalid(detail) = &mut outcome {
-        detail.item = Some(item);
-    }
-    outcome
-}
-
 /// Why a command was not proposed.
 #[derive(Debug)]
 pub(super) enum CommandError {
@@ -203,7 +195,7 @@ impl CommandError {
     pub(super) fn status(self) -> Status {
         match self {
             Self::Shape(error) => invalid(&error.field, error.why),
-            Self::Role(has) => super::status::permission_denied(Role::Operator, has),
+            Self::Role(has) => crate::grpc::status::permission_denied(Role::Operator, has),
         }
     }
 

@@ -5,7 +5,7 @@ use std::sync::Arc;
 use prost::Message;
 
 use crate::node::Applied;
-use crate::proto::{self, ListRequest, ReadAt, ReadRequest, StatePart, SummaryResponse};
+use crate::proto::{self, ListRequest, ReadRequest, StatePart, SummaryResponse};
 use crate::router::{
     GroupState, Lease, Location, LocationKey, PipelineFilter, RouterState, ServiceFilter,
     ServiceState, SidecarFilter, SidecarState, SourcePartition,
@@ -70,15 +70,6 @@ pub(super) fn state_parts(
     }
     // An empty state is one empty part, which has its index.
     let _ = send(part);
-}
-
-/// The position of the state in the log.
-pub(super) fn at<V>(state: &Applied<V>) -> ReadAt {
-    ReadAt {
-        index: state.id.index,
-        term: state.id.term,
-        time_ms: state.time_us / 1000,
-    }
 }
 
 /// A record's lease, with the expiry of the lease that it depends on.

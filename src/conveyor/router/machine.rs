@@ -168,6 +168,14 @@ impl StateMachine for RouterStateMachine {
         command.kind()
     }
 
+    fn count_records(view: &RouterState, section: &str) -> u64 {
+        let found = view
+            .sections()
+            .into_iter()
+            .find(|(name, ..)| *name == section);
+        found.map_or(0, |(_, count, _)| count as u64)
+    }
+
     fn feature_level(command: &RouterCommand) -> u32 {
         command.feature_level()
     }

@@ -15,9 +15,9 @@ use tonic::{Request, Response, Status, Streaming};
 
 use crate::proto::router_server::RouterServer;
 
-use super::PROPOSE_STREAM;
-use super::requests::accepting;
-use super::router::{Encoded, RouterService};
+use super::service::{Encoded, RouterService};
+use crate::grpc::PROPOSE_STREAM;
+use crate::grpc::requests::accepting;
 
 type Generated = RouterServer<RouterService>;
 

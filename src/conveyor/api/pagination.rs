@@ -16,8 +16,8 @@ use crate::proto::{Certainty, Compacted, ListRequest, PageRequest};
 use crate::router::RouterState;
 use crate::types::LogIndex;
 
-use super::details::with_detail;
-use super::status::invalid;
+use crate::grpc::details::with_detail;
+use crate::grpc::status::invalid;
 
 const DEFAULT_SIZE: u32 = 100;
 const MAX_SIZE: u32 = 1000;

@@ -1,0 +1,9 @@
+//! The service `conveyor.raft.v1.Router`: the router's commands, reads and watches for any client.
+
+mod pagination;
+pub(super) mod propose;
+mod propose_codec;
+mod propose_stream;
+mod reads;
+pub(super) mod server;
+pub(super) mod service;
