@@ -156,6 +156,10 @@ impl Budget {
         ];
         match all.iter().find(|it| it.retry_after_ms == retry_after_ms) {
             Some(budget) => budget.name_at_follower,
+            // This delay varies, and is always odd.
+            None if retry_after_ms % 2 == 1 => {
+                "the time that the leader's state machine has for commands"
+            }
             // Earlier releases have this delay for several limits.
             None if retry_after_ms == 50 => {
                 "the leader's disk or its budget for uncommitted entries"

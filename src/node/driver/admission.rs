@@ -131,7 +131,8 @@ impl Admission {
             } else {
                 proposal.answer(Err(ProposeError::Overloaded {
                     budget: "the time that the state machine has for commands",
-                    retry_after_ms: ((needs - has) / 1000).clamp(50, 1000),
+                    // An odd delay tells a follower which limit this is; see `Budget`.
+                    retry_after_ms: ((needs - has) / 1000).clamp(50, 999) | 1,
                 }));
             }
         }
