@@ -90,7 +90,7 @@ pub(crate) async fn call(
 
 /// Every call that the edge serves, with a message that it answers, as a person would type it: fields with
 /// their values, `$name` for what an earlier answer had under that name.
-const CALLS: [(&str, &str); 79] = [
+const CALLS: [(&str, &str); 81] = [
     ("grpc.health.v1.Health/Check", ""),
     (
         "grpc.health.v1.Health/Watch",
