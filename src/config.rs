@@ -288,8 +288,8 @@ pub mod limits {
     /// Payload bytes in flight that one node forwards to the leader, and that a leader accepts from one node. A single
     /// proposal may be larger.
     pub const MAX_FORWARD_BYTES: usize = 4 << 20;
-    /// The number of those proposals, since each takes memory besides its payload.
-    pub(crate) const MAX_FORWARDS_IN_FLIGHT: usize = MAX_FORWARD_BYTES / 256;
+    /// Pipelined proposals of a follower that are in flight or wait, since each takes memory besides its payload.
+    pub(crate) const MAX_PIPELINED_FORWARDS: usize = MAX_FORWARD_BYTES / 256;
     /// Status requests of one peer that a node answers at a time, and requests per second for the status of all
     /// members at a client edge.
     pub const MAX_QUESTIONS: usize = 32;

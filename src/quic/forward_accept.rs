@@ -8,7 +8,7 @@ use quinn::{RecvStream, SendStream};
 use tokio::sync::mpsc;
 
 use super::credit::{Credits, Room};
-use super::limits::{FORWARD_BYTES, FORWARDS_IN_FLIGHT, QUESTIONS};
+use super::limits::{FORWARD_BYTES, FORWARDS, QUESTIONS};
 use super::link::Link;
 use super::send_queue::splice;
 use super::state::Shared;
@@ -44,7 +44,7 @@ async fn take_requests(
     answers: &mpsc::UnboundedSender<Answer>,
 ) -> End {
     // From when they are read until their answers are written. Questions do not wait for proposals.
-    let proposals = Credits::new(FORWARDS_IN_FLIGHT, FORWARD_BYTES);
+    let proposals = Credits::new(FORWARDS, FORWARD_BYTES);
     let questions = Credits::new(QUESTIONS, FORWARD_BYTES);
     for (what, credits) in [
         ("proposals that peers passed on", &proposals),
@@ -127,7 +127,7 @@ async fn send_answers(
     let mut burst = Vec::new();
     loop {
         let mut known = Vec::new();
-        if queue.recv_many(&mut known, FORWARDS_IN_FLIGHT).await == 0 {
+        if queue.recv_many(&mut known, FORWARDS).await == 0 {
             return End::Stream("no answers");
         }
         // Holds the room until the answers are written.

@@ -96,10 +96,9 @@ const BULK_SEND_WINDOW: u32 = 2 * MIB;
 /// Forward: two of the largest proposals, and a part of the next.
 const FORWARD_CONNECTION_WINDOW: u32 = 25 * MIB / 4;
 const FORWARD_SEND_WINDOW: u32 = 4 * MIB;
-/// Proposals for one peer from which on those that do not wait for room are refused.
+/// Unanswered proposals forwarded to one peer. The sender holds back or refuses more; the leader does not read them.
+/// Only this number limits the memory for responses that the peer has not read, whose size no request shows.
 pub(super) const FORWARDS: usize = crate::config::limits::MAX_FORWARDS;
-/// Unanswered proposals forwarded to one peer. The sender holds more back; the leader does not read them.
-pub(super) const FORWARDS_IN_FLIGHT: usize = crate::config::limits::MAX_FORWARDS_IN_FLIGHT;
 /// Their bytes; a single proposal may be larger.
 pub(super) const FORWARD_BYTES: usize = crate::config::limits::MAX_FORWARD_BYTES;
 /// Unanswered questions of one peer before reading stops.

@@ -377,7 +377,7 @@ fn h2_queued_proposals_leave_in_order_and_once() {
             let forward = Forward {
                 term: 3,
                 kind: EntryKind::Command,
-                payload: nth.to_le_bytes().repeat(4 << 10).into(),
+                payload: nth.to_le_bytes().to_vec().into(),
                 patience: 20 * SECOND,
                 line: Some(InLine {
                     number: 7,
@@ -393,12 +393,12 @@ fn h2_queued_proposals_leave_in_order_and_once() {
     let mut held = std::collections::VecDeque::new();
     for nth in 0..600_u32 {
         if nth >= 256 {
-            // 4 MiB are there, so another comes only after an answer.
+            // As many as may be are there, so another comes only after an answer.
             let oldest: Forward = held.pop_front().expect("held");
             oldest.reply.answer(Ok(applied(1, b"")));
         }
         let (_, forward) = asked(&two);
-        assert_eq!(forward.payload[..4], nth.to_le_bytes());
+        assert_eq!(forward.payload, &nth.to_le_bytes()[..]);
         let line = forward.line.expect("in a line");
         assert_eq!((line.number, line.place), (7, nth.into()));
         held.push_back(forward);
@@ -408,23 +408,6 @@ fn h2_queued_proposals_leave_in_order_and_once() {
     for answer in &answers {
         assert_eq!(told(answer), Ok(applied(1, b"")));
     }
-}
-
-#[test]
-fn thousands_of_small_proposals_are_in_flight_at_once() {
-    let (mut one, two) = pair();
-    let queue = |_| {
-        let (mut forward, answer) = proposal(EntryKind::Command, vec![1; 100], 60 * SECOND);
-        forward.waits = true;
-        one.transport.forward(2, forward);
-        answer
-    };
-    let answers: Vec<_> = (0..5000).map(queue).collect();
-    let held: Vec<_> = answers.iter().map(|_| asked(&two).1).collect();
-    for forward in held {
-        forward.reply.answer(Ok(applied(1, b"")));
-    }
-    assert!(answers.iter().all(|it| told(it) == Ok(applied(1, b""))));
 }
 
 /// After a refusal both ends wait half a minute before they try again; with a better certificate neither need.
