@@ -520,7 +520,7 @@ mod tests {
     }
 
     #[test]
-    fn j2_an_entry_of_an_unknown_kind_is_refused_not_skipped() {
+    fn an_entry_of_an_unknown_kind_is_refused_not_skipped() {
         let id = LogId::new(3, 7);
         for kind in (0..=u8::MAX).filter(|kind| EntryKind::from_u8(*kind).is_none()) {
             let mut bytes = frame(id, EntryKind::Command, 9, b"from a newer release").to_vec();

@@ -71,8 +71,8 @@ fn documents_name_what_exists() {
 }
 
 #[test]
-fn hazards_have_tests_and_tests_their_hazard() {
-    assert_none(links::hazard_problems);
+fn names_of_tests_begin_with_a_word() {
+    assert_none(links::coded_names);
 }
 
 #[test]

@@ -296,7 +296,7 @@ fn fill_up_and_go_on(disk: &SmallDisk, write_mode: WriteMode) {
 }
 
 #[test]
-fn c8_a_full_file_system_is_an_error_not_a_signal() {
+fn a_full_file_system_is_an_error_not_a_signal() {
     for mode in [WriteMode::Mapped, WriteMode::Through] {
         let disk = SmallDisk::tmpfs();
         if !common::needs("root, to mount a small file system", disk.is_some()) {
@@ -307,7 +307,7 @@ fn c8_a_full_file_system_is_an_error_not_a_signal() {
 }
 
 #[test]
-fn c8_a_full_ext4_is_an_error_not_a_signal() {
+fn a_full_ext4_is_an_error_not_a_signal() {
     for mode in [WriteMode::Mapped, WriteMode::Through] {
         let disk = SmallDisk::ext4();
         if !common::needs("root and mkfs.ext4, for a small ext4", disk.is_some()) {
@@ -326,7 +326,7 @@ fn anonymous_memory() -> u64 {
 }
 
 #[test]
-fn h2_a_write_through_log_keeps_bounded_memory() {
+fn a_write_through_log_keeps_bounded_memory() {
     if !in_own_process() {
         return;
     }

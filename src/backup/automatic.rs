@@ -194,7 +194,7 @@ mod tests {
     }
 
     #[test]
-    fn j1_later_backups_of_the_old_cluster_hold_up_none_of_a_restored_one() {
+    fn later_backups_of_the_old_cluster_hold_up_none_of_a_restored_one() {
         let dir = tempfile::tempdir().expect("directory");
         let store = BackupStore::open(dir.path(), BackupLimits::default()).expect("store");
         let automatic = Automatic {

@@ -53,7 +53,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn i7_ids_are_names_and_never_paths() {
+    fn ids_are_names_and_never_paths() {
         for good in ["a", "0", "nightly-2026.01.02_3", &"x".repeat(128)] {
             assert!(good.parse::<BackupId>().is_ok(), "{good}");
         }
@@ -82,7 +82,7 @@ mod tests {
     }
 
     #[test]
-    fn i7_no_text_of_few_bytes_escapes_the_alphabet() {
+    fn no_text_of_few_bytes_escapes_the_alphabet() {
         for first in 0..=u8::MAX {
             for second in 0..=u8::MAX {
                 let Ok(text) = String::from_utf8(vec![first, second]) else {

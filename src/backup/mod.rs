@@ -4,7 +4,7 @@
 //! written, synced and read back. Calls here block; run them on a thread that may.
 //!
 //! A backup holds the state and the id of its cluster, but no log, members or sessions. Restoring it
-//! creates a new cluster, so that two histories never meet (hazard J1).
+//! creates a new cluster, so that two histories never meet.
 
 mod automatic;
 mod compression;

@@ -196,7 +196,7 @@ fn every_flipped_bit_and_every_cut_is_found() {
 }
 
 #[test]
-fn i7_a_symbolic_link_is_not_followed() {
+fn a_symbolic_link_is_not_followed() {
     let (dir, store) = store();
     let state = Box::new(Bytes(vec![42; 64]));
     store

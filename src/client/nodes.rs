@@ -159,7 +159,7 @@ mod tests {
     }
 
     #[test]
-    fn i8_a_client_with_a_certificate_is_not_redirected_to_a_plain_listener() {
+    fn a_client_with_a_certificate_is_not_redirected_to_a_plain_listener() {
         let certs = generate("test", &[1], &[]).expect("certificates");
         let pair = &certs.nodes[0].edge;
         let (ca, crl) = (&certs.ca.client_ca().cert, certs.ca.client_crl());

@@ -344,7 +344,7 @@ mod tests {
     }
 
     #[test]
-    fn f4_a_refusal_does_not_settle_an_earlier_attempt() {
+    fn a_refusal_does_not_settle_an_earlier_attempt() {
         let certainty = |outcome, unknown| match decided(outcome, unknown) {
             Ok(_) => panic!("no response"),
             Err(error) => error.certainty(),

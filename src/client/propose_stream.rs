@@ -327,7 +327,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn f3_only_commands_that_were_not_taken_are_certainly_unsent() {
+    async fn only_commands_that_were_not_taken_are_certainly_unsent() {
         let (shared, later) = (Shared::default(), Instant::now() + LOOK);
         let mut taken = send(&shared, later);
         assert_eq!(take(&shared).await, Some(vec![0]));

@@ -158,7 +158,7 @@ impl RaftCore {
         self.advise(text, out);
     }
 
-    /// A blank node whose peers belong to a cluster: most likely its directory was wiped (hazard E8).
+    /// A blank node whose peers belong to a cluster: most likely its directory was wiped.
     pub(super) fn advise_if_left_out(&mut self, out: &mut Vec<Output>) {
         let belongs = |peer: &&Peer| peer.control.is_some() && !peer.hello.blank;
         let member = self.peers.values().find(belongs);

@@ -17,7 +17,7 @@ pub enum Change {
     /// Removes a voter or learner. Its data directory can never be a member again.
     Remove(NodeId),
     /// Replaces a voter by a new member once that has caught up. Both may have the same node id with
-    /// different data directories (hazard E8). Until then the old one is a voter.
+    /// different data directories. Until then the old one is a voter.
     Replace {
         /// The voter to replace.
         old: NodeId,
@@ -26,8 +26,7 @@ pub enum Change {
     },
     /// Changes the addresses or the election priority of a member.
     Update(MemberInfo),
-    /// Makes all state machines skip a committed entry at which those of a majority have stopped (hazard
-    /// G2).
+    /// Makes all state machines skip a committed entry at which those of a majority have stopped.
     Skip(LogIndex),
 }
 
@@ -75,7 +74,7 @@ impl Configuration {
                 "too many members or too long addresses: the configuration would be too large",
             );
         }
-        // The leader makes the promotions later: their configurations must be valid, too (hazard E9).
+        // The leader makes the promotions later: their configurations must be valid, too.
         for promotion in &next.promotions {
             let then = next.promoted(promotion).check();
             then.map_err(|_| "a node with that id is a voter already; use replace")?;
@@ -140,7 +139,7 @@ impl Configuration {
         if self.members().any(|member| member.replica == new.replica) {
             return Err("that data directory is a member already");
         }
-        // It could not read the configuration (hazard J2).
+        // It could not read the configuration.
         if new.features.1 < self.feature_level {
             return Err("its release does not know the cluster's feature level; use a newer one");
         }

@@ -38,7 +38,7 @@ impl Peer {
 impl RaftCore {
     /// The leader has answered a forwarded proposal, so that entry and all before it are committed.
     pub(crate) fn learn_commit(&mut self, applied: LogId, out: &mut Vec<Output>) {
-        // Only what was verified against the leader of that term is known to be its log (hazard B8).
+        // Only what was verified against the leader of that term is known to be its log.
         let follows = self.role == RaftRole::Follower && self.hard.term == applied.term;
         if follows && !self.failed && !self.snapshots.is_installing() {
             self.advance_commit(applied.index.min(self.verified), out);

@@ -58,7 +58,7 @@ pub struct Configuration {
     pub tombstones: Vec<ReplicaId>,
     /// Feature level of the replicated state.
     pub feature_level: u32,
-    /// Entries that no state machine applies, ascending (hazard G2).
+    /// Entries that no state machine applies, ascending.
     pub skipped: Vec<LogIndex>,
 }
 
@@ -210,7 +210,7 @@ impl Configuration {
         }
         for set in [&self.incoming, &self.outgoing, &self.learners] {
             // By node id: progress is tracked by node id, so two incarnations of one node in a set would
-            // count as two voters while one of them answers (hazard E9).
+            // count as two voters while one of them answers.
             let mut nodes: Vec<_> = set.iter().map(|member| member.replica.node).collect();
             nodes.sort_unstable();
             nodes.dedup();
@@ -348,7 +348,7 @@ mod tests {
     }
 
     #[test]
-    fn b4_quorums_match_counting_them_out() {
+    fn quorums_match_counting_them_out() {
         for (incoming, outgoing) in [
             (0b10, 0),
             (0b110, 0),
@@ -384,7 +384,7 @@ mod tests {
     }
 
     #[test]
-    fn b4_a_quorum_of_more_voters_than_fit_inline_is_the_same() {
+    fn a_quorum_of_more_voters_than_fit_inline_is_the_same() {
         for count in [15, 16, 17, 40] {
             let configuration = Configuration {
                 incoming: (1..=count).map(member).collect(),
@@ -461,7 +461,7 @@ mod tests {
 
     /// These bytes are in logs and snapshots: a change needs a new version.
     #[test]
-    fn j2_golden_configuration() {
+    fn a_configuration_keeps_its_encoding() {
         let mut configuration = sets(0b10, 0b10);
         configuration.learners.push(member(5));
         configuration.promotions.push(Promotion {
@@ -501,7 +501,7 @@ mod tests {
     }
 
     #[test]
-    fn e9_invalid_configurations_are_refused() {
+    fn invalid_configurations_are_refused() {
         let refusal = |configuration: &Configuration| {
             let read = Configuration::decode(&configuration.encode());
             read.err().map(|ConfigurationError(why)| why)

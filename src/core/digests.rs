@@ -1,4 +1,4 @@
-//! Detects replicas whose state differs, by the digests of their states at some indexes (hazard G1).
+//! Detects replicas whose state differs, by the digests of their states at some indexes.
 //!
 //! Each heartbeat reply carries the sender's newest digest, and the leader compares digests at equal
 //! indexes, its own included. The digest of a quorum is correct and goes out with the next heartbeats; a

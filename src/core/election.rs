@@ -10,10 +10,10 @@ use crate::types::{HardState, Micros, NodeId, ReplicaId, WriteId};
 #[derive(Debug, Default)]
 #[cfg_attr(test, derive(Clone))]
 pub(super) struct Campaign {
-    /// Unique, so that replies to an earlier round are void (hazard A6).
+    /// Unique, so that replies to an earlier round are void.
     pub(super) round: u64,
     pub(super) granted: BTreeSet<ReplicaId>,
-    /// The pending write of the own vote, which counts once it is durable (hazard A1).
+    /// The pending write of the own vote, which counts once it is durable.
     pub(super) own_vote: Option<WriteId>,
     /// The leader requested it: voters answer although they hear a leader.
     transfer: bool,
@@ -119,7 +119,7 @@ impl RaftCore {
     }
 
     /// Decides by leader stickiness and the log, for pre-votes and votes alike. A refusal for stickiness
-    /// changes neither term nor vote (hazards A4, A9).
+    /// changes neither term nor vote.
     fn vote_refusal(&self, now: Micros, request: &VoteRequest) -> VoteReason {
         let leading = self.role == RaftRole::Leader;
         if (leading || now < self.sticky_until) && !request.transfer {
@@ -147,7 +147,7 @@ impl RaftCore {
         };
         let granted = reason == VoteReason::Granted;
         let reply = VoteReply {
-            // A rejection carries this replica's term, for the candidate to adopt (hazard A5).
+            // A rejection carries this replica's term, for the candidate to adopt.
             term: if granted {
                 request.term
             } else {
@@ -277,7 +277,7 @@ impl RaftCore {
         }
     }
 
-    /// Counts the own vote once it is durable (hazard A1).
+    /// Counts the own vote once it is durable.
     pub(super) fn own_vote_durable(&mut self, now: Micros, out: &mut Vec<Output>) {
         let waits = |write: WriteId| self.writes.iter().any(|(id, _)| *id <= write);
         let durable = self.campaign.own_vote.is_some_and(|write| !waits(write));

@@ -1,4 +1,4 @@
-//! The feature level of the cluster (hazard J2).
+//! The feature level of the cluster.
 //!
 //! The level is part of the configuration. New kinds of entries and formats are used from their level on,
 //! when every member knows them: the leader raises the level once the hello of each connected member says

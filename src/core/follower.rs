@@ -28,10 +28,10 @@ impl RaftCore {
             return false;
         }
         self.step_down(now, "another leader", out);
-        // `verified` stays: a term has one leader, and an idle leader would not send entries again (B9).
+        // `verified` stays: a term has one leader, and an idle leader would not send entries again.
         self.leader = Some(from);
         let sticky = now + self.settings.election_timeout_min;
-        // Not shorter than what was promised before a restart (hazard A9).
+        // Not shorter than what was promised before a restart.
         self.sticky_until = self.sticky_until.max(sticky);
         self.restart_election_timer(now);
         true
@@ -63,8 +63,7 @@ impl RaftCore {
         self.note_matching_append();
         let end = append.prev.index + u64::from(append.count);
         if self.disk_stalls && end > self.durable {
-            // An acknowledgement would wait for the disk, which the leader would take for a broken link
-            // (hazard B12).
+            // An acknowledgement would wait for the disk, which the leader would take for a broken link.
             return self.send_ack(from, &append, AppendStatus::Busy, out);
         }
         if let Some(new) = self.first_new_entry(&entries) {
@@ -92,7 +91,7 @@ impl RaftCore {
         (first..end).find(|&index| self.log.term_at(index) != entries.term_at(index))
     }
 
-    /// Appends the entries from `new` on, after dropping a conflicting suffix (hazard B2: only a real
+    /// Appends the entries from `new` on, after dropping a conflicting suffix (only a real
     /// conflict truncates, and never committed entries). Returns false if it cannot.
     fn append_entries(
         &mut self,
@@ -175,7 +174,7 @@ impl RaftCore {
             self.note_acknowledged(heartbeat.commit, out);
             self.ask_for_terms(out);
             self.note_leader_message(from.node, Class::Control);
-            // It may overtake appends: commit verified entries only (hazard B8).
+            // It may overtake appends: commit verified entries only.
             if !self.snapshots.is_installing() {
                 self.advance_commit(heartbeat.commit.min(self.verified), out);
             }

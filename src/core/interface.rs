@@ -28,7 +28,7 @@ pub struct Settings {
     /// Limit on entry bytes in one append.
     pub max_append_bytes: usize,
     /// Enables lease reads. The value is how many millionths one node's clock may run faster than
-    /// another's (hazard A9). Clocks must count the time that a process, or its virtual machine, is
+    /// another's. Clocks must count the time that a process, or its virtual machine, is
     /// paused.
     pub lease_drift_ppm: Option<u32>,
     /// Seed of the election timeouts. It must differ between nodes, or votes split.

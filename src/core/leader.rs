@@ -58,7 +58,7 @@ impl RaftCore {
 
     pub(super) fn tick_leader(&mut self, now: Micros, out: &mut Vec<Output>) {
         // After a pause longer than an election timeout there may be another leader: step down before
-        // answering anything that has queued up (hazard A10).
+        // answering anything that has queued up.
         if now > self.heartbeat_due + self.settings.election_timeout_max {
             return self.step_down(now, "the process was paused", out);
         }
@@ -89,8 +89,7 @@ impl RaftCore {
         self.send_commit_notices(now, out);
     }
 
-    /// Check-quorum: whether a quorum has replied within an election timeout. Sends do not count (hazard
-    /// A8).
+    /// Check-quorum: whether a quorum has replied within an election timeout. Sends do not count.
     fn quorum_is_active(&self, now: Micros) -> bool {
         let horizon = now.saturating_sub(self.settings.election_timeout_max);
         self.is_quorum_with(|peer| peer.last_contact >= horizon)
@@ -100,7 +99,7 @@ impl RaftCore {
         self.heartbeat_due = now + self.settings.heartbeat_interval;
         self.reads.begin_round();
         for member in self.others().iter() {
-            // Retry even if the transport never reports room again (hazard B9).
+            // Retry even if the transport never reports room again.
             if let Some(peer) = self.peers.get_mut(&member.node)
                 && peer.answered == Some(*member)
             {
@@ -206,7 +205,7 @@ impl RaftCore {
         let Some(peer) = self.replying_peer(now, from, ack.term, ack.incarnation, out) else {
             return;
         };
-        // Acknowledgements of another epoch, or beyond what was sent, do not count (hazards B3, S15).
+        // Acknowledgements of another epoch, or beyond what was sent, do not count.
         if peer.data != Some(ack.epoch) {
             return;
         }
@@ -227,7 +226,7 @@ impl RaftCore {
             AppendStatus::Conflict if hint.index >= peer.match_index => {
                 peer.probe_at(hint.index + 1);
             }
-            // It has no room, or lost entries that it had acknowledged (hazard C5): retry later.
+            // It has no room, or lost entries that it had acknowledged: retry later.
             _ => peer.back_off(retry_at),
         }
     }
@@ -251,8 +250,8 @@ impl RaftCore {
         }
     }
 
-    /// Only entries of the current term are committed by counting (figure 8; hazard B1), and this node
-    /// counts as far as its log is durable (hazard B7).
+    /// Only entries of the current term are committed by counting (figure 8), and this node
+    /// counts as far as its log is durable.
     fn commit_by_count(&mut self, out: &mut Vec<Output>) {
         let reached = self.quorum_value(self.durable, |peer| peer.match_index);
         if self.log.term_at(reached) == Some(self.hard.term) {

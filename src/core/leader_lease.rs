@@ -1,5 +1,5 @@
 //! Leases: while a quorum has promised to give no vote, no other leader can exist, and the leader serves
-//! reads without asking (thesis, section 6.4.1; hazard A9).
+//! reads without asking (thesis, section 6.4.1).
 //!
 //! A promise runs on the clock of the member that made it, and the leader measures it on its own, so both
 //! must count the time that a process or its virtual machine is paused. Where the driver sees that the

@@ -80,8 +80,8 @@ impl RaftCore {
         Ok(current.towards(next))
     }
 
-    /// One change at a time (hazard E3), and none before an entry of the term is committed: otherwise two
-    /// leaders could change the same configuration in different ways (hazard E1).
+    /// One change at a time, and none before an entry of the term is committed: otherwise two
+    /// leaders could change the same configuration in different ways.
     pub(crate) fn may_change(&self) -> bool {
         self.settled_configuration().is_some()
             && self.has_committed_in_term()
@@ -128,7 +128,7 @@ impl RaftCore {
         }
     }
 
-    /// A removed leader steps down once its removal is committed (hazard E5). It transfers leadership
+    /// A removed leader steps down once its removal is committed. It transfers leadership
     /// first, which saves an election timeout.
     fn leave_cluster(&mut self, now: Micros, out: &mut Vec<Output>) {
         if !self.is_transferring() {
@@ -140,7 +140,7 @@ impl RaftCore {
     }
 
     /// Whether this node is a voter, or was one before a change that is not known to be committed. If only its log has
-    /// that change, the others may need its vote and cannot get it (thesis, section 4.2.2; hazard E5).
+    /// that change, the others may need its vote and cannot get it (thesis, section 4.2.2).
     pub(super) fn is_electable(&self) -> bool {
         self.is_voter()
             || matches!(&self.configurations[..], [.., (_, before), (index, _)]
@@ -161,7 +161,7 @@ impl RaftCore {
     }
 
     /// A learner that can be promoted: it received the entries of the last round within an election
-    /// timeout (thesis, section 4.2.1; hazard E7).
+    /// timeout (thesis, section 4.2.1).
     fn caught_up(&mut self, now: Micros, current: &Configuration) -> Option<Promotion> {
         let last = self.log.last().index;
         let patience = self.settings.election_timeout_min;
@@ -193,7 +193,7 @@ impl RaftCore {
         }
     }
 
-    /// Whether a replica was removed from the cluster: it gets no vote (hazard E6). An uncommitted removal
+    /// Whether a replica was removed from the cluster: it gets no vote. An uncommitted removal
     /// does not count: it may be undone, and may need the votes of the removed replicas.
     pub(super) fn was_removed(&self, who: ReplicaId) -> bool {
         self.committed_configuration()

@@ -110,7 +110,7 @@ pub enum VoteReason {
 /// The answer to [`VoteRequest`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct VoteReply {
-    /// The voter's term, which a rejected candidate adopts (hazard A5); in a granted pre-vote, the term of
+    /// The voter's term, which a rejected candidate adopts; in a granted pre-vote, the term of
     /// the request.
     pub term: Term,
     /// The voter's incarnation.
@@ -210,7 +210,7 @@ pub struct ReadIndex {
     pub term: Term,
     /// The sender's incarnation.
     pub incarnation: Incarnation,
-    /// Number of the read, never used twice (hazard F2).
+    /// Number of the read, never used twice.
     pub id: u64,
 }
 
@@ -232,7 +232,7 @@ pub struct TimeoutNow {
     pub term: Term,
     /// The target's incarnation.
     pub target: Incarnation,
-    /// The leader's last entry, which the target must hold (hazard A12).
+    /// The leader's last entry, which the target must hold.
     pub last: LogId,
 }
 

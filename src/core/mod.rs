@@ -72,8 +72,7 @@
 //! * Faults: `repair` (a log that lost entries), `lost_data` (an older copy of a directory), `quarantine`
 //!   (a state machine that stopped), `digests` (states that differ).
 //!
-//! Sections cited are those of the Raft paper (extended version) unless the thesis is named. Hazards
-//! (A1 to J2) are the numbered ways to get Raft wrong that the tests cover.
+//! Sections cited are those of the Raft paper (extended version) unless the thesis is named.
 #![forbid(unsafe_code)]
 
 mod bootstrap;
@@ -198,7 +197,7 @@ pub struct RaftCore {
     applied: LogIndex,
     /// Own entries that are durable.
     durable: LogIndex,
-    /// The log equals the current leader's up to here, as checked in this term (hazard B8).
+    /// The log equals the current leader's up to here, as checked in this term.
     verified: LogIndex,
     /// Writes that are not durable yet, with the log's last index after each.
     writes: VecDeque<(WriteId, LogIndex)>,
@@ -471,7 +470,7 @@ impl RaftCore {
         entries.max(self.term_write)
     }
 
-    /// Drops the entries from `from` on. Pending writes no longer make them durable (hazard B6).
+    /// Drops the entries from `from` on. Pending writes no longer make them durable.
     fn truncate(&mut self, from: LogIndex, out: &mut Vec<Output>) {
         self.log.truncate(from);
         self.durable = self.durable.min(from - 1);
@@ -527,7 +526,7 @@ impl RaftCore {
         self.persist(out, |write| write.hard_state = Some(hard));
     }
 
-    /// Becomes a follower in the same term and keeps its vote (hazard A2).
+    /// Becomes a follower in the same term and keeps its vote.
     fn step_down(&mut self, now: Micros, why: &'static str, out: &mut Vec<Output>) {
         if self.role == RaftRole::Leader {
             out.push(Output::Event(Event::SteppedDown {
@@ -710,12 +709,12 @@ impl RaftCore {
             members.filter(|who| *who != self.me).collect()
         });
         self.others = members.unwrap_or_default();
-        // Lease promises were made under another configuration (hazard A9).
+        // Lease promises were made under another configuration.
         self.void_leases();
     }
 
     /// The progress of a member, for everything that is counted towards a quorum. None if the peer
-    /// answers as another incarnation (hazard E8) or has lost entries (hazard C5).
+    /// answers as another incarnation or has lost entries.
     fn counted_peer(&self, who: ReplicaId) -> Option<&Peer> {
         let peer = self.peers.get(&who.node);
         peer.filter(|peer| peer.answered == Some(who) && !peer.repairing)

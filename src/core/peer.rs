@@ -60,7 +60,7 @@ pub(super) struct Peer {
     pub(super) state: Option<ReplicaState>,
     /// Its applied index, and its state at that time, from the last answer to a heartbeat in this term.
     pub(super) applied: Option<(LogIndex, ReplicaState)>,
-    /// Since when it has lacked entries and answered only heartbeats (hazard B12).
+    /// Since when it has lacked entries and answered only heartbeats.
     pub(super) unanswered_since: Option<Micros>,
     /// Snapshot offers since it last accepted entries.
     pub(super) snapshot_offers: u32,
@@ -103,7 +103,7 @@ impl Default for Peer {
 impl Peer {
     pub(super) fn link_up(&mut self, peer: ReplicaId, class: Class, epoch: u64, hello: PeerHello) {
         if self.answered.is_some_and(|before| before != peer) {
-            // Acknowledgements and promises of another incarnation are void (hazard E8).
+            // Acknowledgements and promises of another incarnation are void.
             self.start_term(self.next, 0);
             self.repairing = false;
         }
@@ -157,7 +157,7 @@ impl Peer {
         self.probe_at(next);
     }
 
-    /// No answer came in time (hazard B9). The entries may be lost, or still on their way over a slow link,
+    /// No answer came in time. The entries may be lost, or still on their way over a slow link,
     /// where sending them again would only add to the queue. So the next append is an empty probe: its
     /// answer arrives after those of all earlier appends on the stream.
     pub(super) fn time_out(&mut self) {
@@ -275,7 +275,7 @@ mod tests {
 
     /// The peer may have truncated them since, as a follower of another leader.
     #[test]
-    fn b3_acknowledgements_of_an_earlier_term_are_void() {
+    fn acknowledgements_of_an_earlier_term_are_void() {
         let mut peer = Peer::default();
         peer.start_term(8, 1);
         peer.matched(7);

@@ -31,13 +31,13 @@ struct PendingRead {
 #[cfg_attr(test, derive(Clone))]
 pub(super) struct Reads {
     /// The current round, which heartbeats carry. It rises as long as the process runs, so that no reply
-    /// to an earlier round counts for it (hazard F2).
+    /// to an earlier round counts for it.
     round: u64,
     confirmed: u64,
     /// In the order of their rounds.
     pending: Vec<PendingRead>,
     /// Reads that arrived before an entry of this term was committed: until then a leader does not know
-    /// the commit index (hazard F1).
+    /// the commit index.
     early: Vec<ReadOrigin>,
 }
 

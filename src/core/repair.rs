@@ -1,4 +1,4 @@
-//! Recovery of a replica whose log lost entries and was repaired (hazard C5).
+//! Recovery of a replica whose log lost entries and was repaired.
 //!
 //! It may have acknowledged entries that it lacks. Until it holds every entry that was committed with its
 //! help, it is a learner even if the configuration lists it as a voter: it receives the log, does not vote or campaign,

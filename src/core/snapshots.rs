@@ -63,8 +63,7 @@ pub enum SnapshotInput {
     },
 }
 
-/// A snapshot that is being installed. Meanwhile nothing else changes the log, and nothing is committed
-/// (hazard D1).
+/// A snapshot that is being installed. Meanwhile nothing else changes the log, and nothing is committed.
 #[derive(Clone, Debug)]
 struct Install {
     from: ReplicaId,
@@ -279,7 +278,7 @@ impl RaftCore {
         last.index <= self.commit || self.log.term_at(last.index) == Some(last.term)
     }
 
-    /// The log holds the snapshot's entries, which are committed: only the commit index moves (hazard D4).
+    /// The log holds the snapshot's entries, which are committed: only the commit index moves.
     fn ack_covered(&mut self, from: ReplicaId, mark: SnapshotMark, out: &mut Vec<Output>) {
         let SnapshotMark { last, id } = mark;
         if self
@@ -344,7 +343,7 @@ impl RaftCore {
             let genesis = Some(install.genesis);
             self.persist(out, |write| write.genesis = genesis);
         }
-        // Pending writes are of entries that are gone now (hazard B6).
+        // Pending writes are of entries that are gone now.
         self.durable = self.durable.min(self.commit);
         for (_, end) in &mut self.writes {
             *end = (*end).min(self.commit);
@@ -359,7 +358,7 @@ impl RaftCore {
         id
     }
 
-    /// The snapshot's configuration replaces all others (hazard D5). The event is sent even if the index is
+    /// The snapshot's configuration replaces all others. The event is sent even if the index is
     /// the same: the one before may have been an uncommitted one of a deposed leader.
     fn replace_configurations(&mut self, install: &Install, out: &mut Vec<Output>) {
         let (index, configuration) = install.configuration.clone();

@@ -1,14 +1,14 @@
 //! A leader that cannot replicate or write steps down, if another voter can do better.
 //!
 //! Its heartbeats may arrive and keep the followers from electing another leader while its entries do not,
-//! so that nothing commits (hazard B12).
+//! so that nothing commits.
 //!
 //! What counts is whether a peer *answers* on the data stream or, for a snapshot, on the bulk stream. Any
 //! answer shows that both directions work: a peer that is slow, full or busy says so, and would be no
 //! better for another leader. A transport that makes progress with a long transfer counts as an answer.
 //! The leader steps down once so many peers are silent that no quorum is left.
 //!
-//! A leader whose disk stalls steps down (hazard C10) if the other voters can elect one of them and commit
+//! A leader whose disk stalls steps down if the other voters can elect one of them and commit
 //! without its disk. Otherwise its proposals would get an unknown outcome for nothing: it waits.
 
 use super::peer::{Peer, Progress};

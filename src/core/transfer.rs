@@ -11,7 +11,7 @@ use crate::types::{Micros, NodeId, ReplicaId};
 pub(super) struct Transfer {
     attempt: Option<Attempt>,
     /// A target may campaign in this term although its voters hear a leader, so leases are void for the
-    /// rest of the term (hazard A9).
+    /// rest of the term.
     pub(super) attempted: bool,
     pub(super) priority: Priority,
 }

@@ -409,7 +409,7 @@ mod tests {
     }
 
     #[test]
-    fn i6_refusals_from_many_sources_take_bounded_memory() {
+    fn refusals_from_many_sources_take_bounded_memory() {
         let refusals = RefusalLog::default();
         let start = Instant::now();
         for n in 0..2 * REFUSAL_SOURCES as u32 {

@@ -80,7 +80,7 @@ mod tests {
     }
 
     #[test]
-    fn i2_each_role_reaches_its_own_calls_and_those_below() {
+    fn each_role_reaches_its_own_calls_and_those_below() {
         let roles = Roles::default();
         let all = [Role::Reader, Role::Writer, Role::Operator];
         for has in all {
@@ -96,7 +96,7 @@ mod tests {
     }
 
     #[test]
-    fn i2_nothing_is_allowed_without_a_valid_certificate() {
+    fn nothing_is_allowed_without_a_valid_certificate() {
         let roles = Roles::default();
         let invalid = Caller::Refused {
             why: "other cluster".into(),

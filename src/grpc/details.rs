@@ -176,7 +176,7 @@ mod tests {
     }
 
     #[test]
-    fn f3_without_a_detail_only_refused_calls_are_certain() {
+    fn without_a_detail_only_refused_calls_are_certain() {
         for code in (0..17).map(Code::from_i32) {
             let expected = match code {
                 Code::Unauthenticated

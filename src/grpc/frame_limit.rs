@@ -1,4 +1,4 @@
-//! Limits HTTP/2 control frames (hazard I6).
+//! Limits HTTP/2 control frames.
 //!
 //! The server has to answer each PING and acknowledge each SETTINGS frame, and the HTTP/2 library does not limit
 //! their rate. They are counted as the bytes of a connection pass by.
@@ -106,7 +106,7 @@ mod tests {
     }
 
     #[test]
-    fn i6_frames_are_found_at_any_split() {
+    fn frames_are_found_at_any_split() {
         let now = Instant::now();
         let mut all = Vec::new();
         for kind in [0, PING, 1, 9, PING, 8, 4] {
@@ -122,7 +122,7 @@ mod tests {
     }
 
     #[test]
-    fn i6_only_floods_of_pings_are_cut() {
+    fn only_floods_of_pings_are_cut() {
         let start = Instant::now();
         let ping = frame(PING, 8);
         let mut frames = begun(start);

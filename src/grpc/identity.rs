@@ -113,7 +113,7 @@ mod tests {
     }
 
     #[test]
-    fn i2_only_client_certificates_of_the_cluster_give_a_role() {
+    fn only_client_certificates_of_the_cluster_give_a_role() {
         let certs = generate("test", &[3], &[]).expect("certificates");
         let (cluster, node) = (certs.ca.cluster(), &certs.nodes[0]);
         let caller = |pem: &str, cluster| {

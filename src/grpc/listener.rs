@@ -186,7 +186,7 @@ mod tests {
     use super::*;
 
     #[tokio::test]
-    async fn i8_a_unix_socket_is_private_and_removed_with_its_listener() {
+    async fn a_unix_socket_is_private_and_removed_with_its_listener() {
         let dir = tempfile::tempdir().expect("a folder");
         let path = dir.path().join("edge.sock");
         let socket = UnixSocket::bind(&path).expect("bound");
@@ -216,7 +216,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn i8_only_programs_of_the_same_user_are_accepted() {
+    async fn only_programs_of_the_same_user_are_accepted() {
         let (one, _other) = UnixStream::pair().expect("a pair");
         assert_eq!(is_own_user(&one), Ok(()));
         assert_eq!((is_for(1000, 1000), is_for(0, 1000)), (Ok(()), Ok(())));

@@ -35,7 +35,7 @@ fn a_follower_names_the_leader_in_detail_and_trailers() {
 }
 
 #[test]
-fn f3_an_unknown_outcome_is_never_reported_as_a_failure() {
+fn an_unknown_outcome_is_never_reported_as_a_failure() {
     let error = ProposeError::Unknown { index: 9, term: 3 };
     for (late, code) in [(true, Code::DeadlineExceeded), (false, Code::Unknown)] {
         let status = status(error.clone(), late);

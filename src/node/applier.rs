@@ -127,11 +127,11 @@ impl<S: StateMachine> Applier<S> {
         }
     }
 
-    /// Does one job. Readers always see the state at an entry together with that entry's index (hazard C11).
+    /// Does one job. Readers always see the state at an entry together with that entry's index.
     ///
     /// # Errors
-    /// If the state machine panicked, or this release cannot read an entry (hazard G2): the replica has to be
-    /// quarantined. Later jobs are not done, but their callers are answered (hazard G3).
+    /// If the state machine panicked, or this release cannot read an entry: the replica has to be
+    /// quarantined. Later jobs are not done, but their callers are answered.
     pub(crate) fn run(&mut self, job: ApplyJob<S>) -> Result<(), String> {
         let last = match &job {
             ApplyJob::Entries { last, .. } => Some(*last),

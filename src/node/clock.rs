@@ -5,7 +5,7 @@ use std::time::{Duration, SystemTime, UNIX_EPOCH};
 use crate::types::Micros;
 
 /// The node's monotonic clock, starting with the process. It includes the time that the machine is suspended, since
-/// leases expire meanwhile (hazards A9, A10).
+/// leases expire meanwhile.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Clock(Micros);
 
@@ -136,7 +136,7 @@ mod tests {
 
     /// The microseconds of 2^60 seconds were cut off to 0: the deadline was over at once.
     #[test]
-    fn f5_a_deadline_beyond_the_clock_is_its_end() {
+    fn a_deadline_beyond_the_clock_is_its_end() {
         let clock = Clock::start();
         assert_eq!(clock.after(Duration::from_secs(1 << 60)), Micros::MAX);
         let soon = clock.after(Duration::from_secs(1));
@@ -160,7 +160,7 @@ mod tests {
     }
 
     #[test]
-    fn a9_a_step_of_the_wall_clock_is_a_jump_and_a_slew_is_none() {
+    fn a_step_of_the_wall_clock_is_a_jump_and_a_slew_is_none() {
         let mut time = LogTime::default();
         let mut jumped = |mono, wall| time.clock_jumped(Now { mono, wall });
         assert!(!jumped(5_000, 900_000), "the first turn");

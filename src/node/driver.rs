@@ -127,7 +127,7 @@ pub(crate) struct Driver<S: StateMachine, M: Medium, N: RaftNetwork> {
     dispatched: LogIndex,
     /// The last entry and the bytes of each job that the applier has not finished.
     backlog: VecDeque<(LogIndex, usize)>,
-    /// Own proposals that are not committed (hazard H1).
+    /// Own proposals that are not committed.
     uncommitted: VecDeque<Uncommitted>,
     uncommitted_bytes: usize,
     traces: Traces,
@@ -254,7 +254,7 @@ impl<S: StateMachine, M: Medium, N: RaftNetwork> Driver<S, M, N> {
         if self.log_time.clock_jumped(now) {
             self.core.clock_jumped(now.mono);
         }
-        // Timers first: after the machine slept, an expired lease must not answer anything (hazard A10).
+        // Timers first: after the machine slept, an expired lease must not answer anything.
         if now.mono >= self.core.deadline() {
             self.step(now, Input::Tick, Cause::Other);
         }
@@ -307,8 +307,7 @@ impl<S: StateMachine, M: Medium, N: RaftNetwork> Driver<S, M, N> {
         self.next_deadline(now.mono).min(forwarded)
     }
 
-    /// Includes callers' deadlines: they are to be answered in time, and the next heartbeat may be seconds away (hazard
-    /// F5).
+    /// Includes callers' deadlines: they are to be answered in time, and the next heartbeat may be seconds away.
     fn next_deadline(&self, now: Micros) -> Micros {
         let deadline = self.core.deadline().min(self.reads.deadline());
         let deadline = deadline.min(self.snapshots.deadline());

@@ -149,7 +149,7 @@ mod tests {
 
     /// These bytes are in logs. A change needs a new version.
     #[test]
-    fn j2_golden_envelope() {
+    fn an_envelope_keeps_its_encoding() {
         let mut payload = Vec::new();
         seal(None, &mut payload);
         assert_eq!(payload, [1, 0]);

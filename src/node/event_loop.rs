@@ -85,7 +85,7 @@ pub(super) fn stop<S: StateMachine, M: Medium, N: RaftNetwork>(
         shared.publish_stop();
         shared.pending.abandon_after(0);
     }
-    // Closing the log takes a while; callers must not wait for it (hazard F5).
+    // Closing the log takes a while; callers must not wait for it.
     shared.inbox.close().refuse();
     snapshotters.stop.store(true, Ordering::Relaxed);
     shared.halt_after(match shared.killed.load(Ordering::Relaxed) {
@@ -200,7 +200,7 @@ mod tests {
     }
 
     #[test]
-    fn f5_a_shutdown_waits_for_pending_proposals_only_and_for_a_second_at_most() {
+    fn a_shutdown_waits_for_pending_proposals_only_and_for_a_second_at_most() {
         for answered in [true, false] {
             let mut node = node(&InProcessHub::default(), 1);
             let (shared, reply) = (Arc::clone(&node.shared), Reply::Callback(Box::new(drop)));

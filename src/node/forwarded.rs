@@ -337,7 +337,7 @@ mod tests {
     }
 
     #[test]
-    fn h3_outcomes_are_kept_from_the_oldest_open_ticket_on_and_up_to_a_limit() {
+    fn outcomes_are_kept_from_the_oldest_open_ticket_on_and_up_to_a_limit() {
         let all = forwarded();
         let apply = |first, last| {
             let outcomes = (first..=last).map(|index| (LogId::new(1, index), Ok(None)));

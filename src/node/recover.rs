@@ -2,7 +2,7 @@
 //!
 //! No protocol can do this safely: the directory may lack acknowledged entries and may hold entries that were never
 //! committed. So recovery is offline and explicit, and makes *another* cluster, with a new ID and an empty log. Members
-//! of the old cluster cannot join it (hazards J1, J4).
+//! of the old cluster cannot join it.
 //!
 //! [`Survivor::read`] locks the old directory and rebuilds its state, without changing anything.
 //! [`Survivor::plan`] describes what recovery would do. [`Survivor::found`] creates the new directory.

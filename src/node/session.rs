@@ -273,7 +273,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn f4_a_refusal_after_an_unknown_outcome_does_not_make_it_certain() {
+    fn a_refusal_after_an_unknown_outcome_does_not_make_it_certain() {
         let unknown = ProposeError::Unknown { index: 5, term: 2 };
         let refused = ProposeError::Session(SessionRefusal::Expired);
         assert_eq!(certainty(&refused, false), Certainty::NotApplied);

@@ -394,7 +394,7 @@ mod tests {
 
     /// A leader repeated its offer while a chunk was in flight, and was asked for the next chunk twice.
     #[test]
-    fn d2_a_repeated_chunk_is_answered_once() {
+    fn a_repeated_chunk_is_answered_once() {
         let folder = SnapshotFolder::new(&Arc::new(MemoryDisk::new()));
         let mut snapshotter = Snapshotter::new(folder, Box::new(|_| Ok(())));
         let from = ReplicaId::default();

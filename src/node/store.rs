@@ -1,7 +1,7 @@
 //! The replicated state in a store on disk: opening it, transactions, and snapshots from and for peers.
 //!
 //! Entries are applied, and a received snapshot is imported, only once the log is durable up to there. So however
-//! early a store makes a transaction durable, it is never ahead of its log (hazard D8).
+//! early a store makes a transaction durable, it is never ahead of its log.
 
 use std::collections::BTreeSet;
 use std::panic::{AssertUnwindSafe, catch_unwind};

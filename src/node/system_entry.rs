@@ -15,7 +15,7 @@
 //! Version 0 is reserved for queries of other nodes ([`peer_status`](super::peer_status)).
 //!
 //! Kinds 4 to 9 are reserved for sessions. A replica that meets an unknown kind or version has to stop there: if it
-//! skipped the entry, its state would differ from the others' (hazard J2).
+//! skipped the entry, its state would differ from the others'.
 
 use bytes::Bytes;
 
@@ -101,7 +101,7 @@ mod tests {
     }
 
     #[test]
-    fn j2_a_system_entry_of_a_newer_release_is_refused() {
+    fn a_system_entry_of_a_newer_release_is_refused() {
         let unknown: [&[u8]; 8] = [
             // A query of another node, as a release without queries refuses it.
             &[0, 1],

@@ -134,8 +134,7 @@ async fn greet(
     Ok((link, send, recv))
 }
 
-/// Refuses a second data directory with the same node id unless the configuration names it (hazard
-/// C12).
+/// Refuses a second data directory with the same node id unless the configuration names it.
 fn check_other_life(shared: &Shared, hello: &Hello) -> Result<(), Reason> {
     let accepted = lock(&shared.accepted);
     let other = accepted.values().find(|link| {

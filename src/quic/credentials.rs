@@ -256,7 +256,7 @@ impl Credentials {
     }
 
     /// Repeats the handshake's checks for an established connection to `node`, the dates only if `strict`:
-    /// an expired certificate opens no new connection but closes none (hazard J3).
+    /// an expired certificate opens no new connection but closes none.
     pub(super) fn reverify(
         &self,
         chain: &[CertificateDer<'_>],

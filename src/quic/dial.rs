@@ -538,7 +538,7 @@ mod tests {
 
     /// Once the peer has answered, the restart does not depend on time.
     #[test]
-    fn j3_an_attempt_restarts_for_new_credentials_and_targets_at_any_speed() {
+    fn an_attempt_restarts_for_new_credentials_and_targets_at_any_speed() {
         let certs = generate("test", &[1], &[]).expect("certificates");
         let credentials = certs.credentials(1).expect("credentials");
         let listen = SocketAddr::from(([127, 0, 0, 1], 0));

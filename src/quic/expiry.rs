@@ -164,7 +164,7 @@ mod tests {
     }
 
     #[test]
-    fn j3_expiry_is_said_once_at_30_7_and_1_days_and_when_it_has_come() {
+    fn expiry_is_said_once_at_30_7_and_1_days_and_when_it_has_come() {
         let mut expiry = ExpiryMonitor::default();
         let ends = [
             ("peer".to_owned(), at(365)),
@@ -245,7 +245,7 @@ mod tests {
 
     /// A CA is rotated twice, each time with two in the bundle for a while.
     #[test]
-    fn j3_each_certificate_in_force_has_a_gauge_of_its_end_and_no_other() {
+    fn each_certificate_in_force_has_a_gauge_of_its_end_and_no_other() {
         let (gauges, mut expiry) = (Gauges::default(), ExpiryMonitor::default());
         for round in 0..2 {
             let (old, new) = (100 + round, 101 + round);
@@ -263,7 +263,7 @@ mod tests {
     }
 
     #[test]
-    fn j3_each_revocation_list_in_force_has_a_gauge_of_its_age_and_no_other() {
+    fn each_revocation_list_in_force_has_a_gauge_of_its_age_and_no_other() {
         let (gauges, mut expiry) = (Gauges::default(), ExpiryMonitor::default());
         for today in [5, 7] {
             for (issued, ages) in [

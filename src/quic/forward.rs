@@ -394,7 +394,7 @@ mod tests {
     }
 
     #[test]
-    fn f3_who_was_not_reached_is_tried_again_once_it_is_there() {
+    fn an_unreachable_peer_is_tried_again_once_it_is_there() {
         let forwards = Forwards::default();
         for _ in 0..2 {
             let (dials, answer) = push(&forwards);
@@ -408,7 +408,7 @@ mod tests {
     }
 
     #[test]
-    fn h2_all_the_room_is_there_again_after_each_connection() {
+    fn all_the_room_is_there_again_after_each_connection() {
         let forwards = Forwards::default();
         let mut numbers = 0;
         for _ in 0..3 {
@@ -438,7 +438,7 @@ mod tests {
 
     /// One proposal waits for a connection, and one for its answer.
     #[test]
-    fn h2_all_the_room_is_there_again_after_a_deadline() {
+    fn all_the_room_is_there_again_after_a_deadline() {
         let forwards = Forwards::default();
         let answers = [push(&forwards).1, push(&forwards).1];
         lock(&forwards.state).take(&mut Vec::new(), Instant::now());

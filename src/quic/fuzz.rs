@@ -333,7 +333,7 @@ mod tests {
     }
 
     #[test]
-    fn i4_arbitrary_uri_names() {
+    fn arbitrary_uri_names_never_panic() {
         let id = "0123456789abcdef0123456789abcdef";
         let good = ["peer/7", "edge/18446744073709551615", "client/writer/a-1"];
         let good = good.map(|role| format!("conveyor-raft://{id}/{role}"));
@@ -357,7 +357,7 @@ mod tests {
     }
 
     #[test]
-    fn i4_damaged_certificates_bundles_and_revocation_lists() {
+    fn damaged_certificates_bundles_and_revocation_lists_never_panic() {
         trust(&[0]).expect("holds");
         trust(&[1]).expect("holds");
         let mut random = SplitMix(2);
@@ -374,7 +374,7 @@ mod tests {
     }
 
     #[test]
-    fn i4_datagrams_into_a_live_endpoint() {
+    fn arbitrary_datagrams_do_not_harm_a_live_endpoint() {
         let mut random = SplitMix(3);
         for _ in 0..runs(400) {
             let mut bytes = Vec::new();

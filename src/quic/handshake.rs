@@ -166,8 +166,8 @@ impl Shared {
         Err(Reason::Ours(code, why))
     }
 
-    /// Refuses a data directory whose counter fell: it was restored from an old copy and could vote twice
-    /// (hazard E11). A counter that rose while this hello was in flight is no evidence.
+    /// Refuses a data directory whose counter fell: it was restored from an old copy and could vote twice.
+    /// A counter that rose while this hello was in flight is no evidence.
     fn check_meta_seq(
         &self,
         hello: &Hello,

@@ -217,7 +217,7 @@ mod tests {
     }
 
     #[test]
-    fn i2_everything_else_names_nobody() {
+    fn a_malformed_uri_gives_no_identity() {
         for uri in [
             "".to_owned(),
             format!("conveyor-raft:/{CLUSTER}/peer/1"),

@@ -291,7 +291,7 @@ mod tests {
     }
 
     #[test]
-    fn i6_a_flood_of_addresses_costs_bounded_memory() {
+    fn a_flood_of_addresses_costs_bounded_memory() {
         let refusals = Refusals::default();
         for n in 0..10 * REMEMBERED as u32 {
             let who = Remote::Address(IpAddr::from(n.to_be_bytes()));

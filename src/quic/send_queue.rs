@@ -382,7 +382,7 @@ mod tests {
     }
 
     #[test]
-    fn h2_the_queue_is_bounded_and_tells_when_there_is_room() {
+    fn the_queue_is_bounded_and_tells_when_there_is_room() {
         let queue = SendQueue::new(Class::Data, false);
         queue.open(7);
         let big = Bytes::from(vec![0; MAX_FRAME_BODY]);
@@ -406,7 +406,7 @@ mod tests {
     }
 
     #[test]
-    fn b3_only_the_current_epoch_is_sent() {
+    fn only_the_current_epoch_is_sent() {
         let queue = SendQueue::new(Class::Data, false);
         assert_eq!(queue.push(&append(7), &[]), SendOutcome::Down);
         queue.open(7);
@@ -432,7 +432,7 @@ mod tests {
 
     /// After an epoch that was closed as well as after one that was not.
     #[test]
-    fn b3_every_epoch_begins_with_nothing_of_those_before() {
+    fn every_epoch_begins_with_nothing_of_those_before() {
         let queue = SendQueue::new(Class::Data, false);
         let small = Bytes::from_static(b"small");
         for epoch in 7..13 {

@@ -42,7 +42,7 @@ pub(super) struct Shared {
     pub(super) links: Mutex<Vec<Arc<Link>>>,
     /// Totals of connections that have ended.
     pub(super) ended: Mutex<HashMap<LinkId, Totals>>,
-    /// The highest META counter that each incarnation stated (hazard E11).
+    /// The highest META counter that each incarnation stated.
     pub(super) meta_seqs: Mutex<HashMap<ReplicaId, u64>>,
     pub(super) refusals: Refusals,
     /// Room for handshakes: for all, and reserved for members.
@@ -231,7 +231,7 @@ mod tests {
     }
 
     #[test]
-    fn i6_room_is_kept_for_members_of_now_where_they_came_from_last() {
+    fn room_is_kept_for_members_of_now_where_they_came_from_last() {
         let certs = generate("test", &[1], &[]).expect("certificates");
         let credentials = certs.credentials(1).expect("credentials");
         let options = TransportOptions::new(at(0), credentials, Incarnation([1; 16]));

@@ -272,7 +272,7 @@ pub(super) async fn read_some<'a>(
 }
 
 /// Checks sequence numbers: without gaps for appends, rising for heartbeats, since a newer one may have
-/// replaced an older one in the queue. Both name the epoch of their stream (hazard B5).
+/// replaced an older one in the queue. Both name the epoch of their stream.
 struct Order {
     epoch: u64,
     last: Option<u64>,
@@ -333,7 +333,7 @@ mod tests {
     }
 
     #[test]
-    fn b5_appends_come_without_a_gap_and_heartbeats_in_order() {
+    fn appends_come_without_a_gap_and_heartbeats_in_order() {
         let mut order = Order::new(7);
         assert_eq!(order.check(&append(7, 3)), Ok(()), "any first number");
         assert_eq!(order.check(&append(7, 4)), Ok(()));

@@ -1,6 +1,6 @@
 //! The phases of a run: faults; then a random quorum must serve while the other nodes are down; then all
 //! nodes are healed and must converge (liveness: L1 to L5). In some runs the leader is then stalled, so
-//! that it sends heartbeats and cannot replicate (hazard B12), and another node must take over.
+//! that it sends heartbeats and cannot replicate, and another node must take over.
 
 use std::fmt;
 use std::panic::{AssertUnwindSafe, catch_unwind};
@@ -89,7 +89,7 @@ impl<W: Workload> World<W> {
         self.record(|| "healed".to_owned());
     }
 
-    /// G1: a voter whose state diverged notices, while a quorum has the correct state.
+    /// A voter whose state diverged notices, while a quorum has the correct state.
     fn check_divergence_found(&mut self) -> Result<(), String> {
         let found = |world: &Self| {
             let Some((_, configuration)) = world.invariants.committed_configuration() else {
@@ -101,7 +101,7 @@ impl<W: Workload> World<W> {
             };
             !world.hosts.iter().any(votes)
         };
-        self.check_soon("G1: a diverged state is not detected", found)
+        self.check_soon("a diverged state is not detected", found)
     }
 
     /// Fails unless something holds soon after the last fault.
@@ -112,13 +112,13 @@ impl<W: Workload> World<W> {
         Err(format!("{what}: {}", self.roles()))
     }
 
-    /// G2: a command that no state machine can apply is skipped, and the stopped replicas continue.
+    /// A command that no state machine can apply is skipped, and the stopped replicas continue.
     fn check_poison_skipped(&mut self) -> Result<(), String> {
-        let what = "G2: an entry that cannot be applied is not skipped";
+        let what = "an entry that cannot be applied is not skipped";
         self.check_soon(what, |world| world.stopped_at().is_none())
     }
 
-    /// J2: once every member's release knows a feature level, the cluster is at it.
+    /// Once every member's release knows a feature level, the cluster is at it.
     fn check_feature_level(&mut self) -> Result<(), String> {
         let raised = |world: &Self| {
             let Some((_, configuration)) = world.invariants.committed_configuration() else {
@@ -126,7 +126,7 @@ impl<W: Workload> World<W> {
             };
             configuration.feature_level == NEW || !world.all_know(&configuration, NEW)
         };
-        let what = "J2: all members know a feature level, and the cluster is at a lower one";
+        let what = "all members know a feature level, and the cluster is at a lower one";
         self.check_soon(what, raised)
     }
 
@@ -182,7 +182,7 @@ impl<W: Workload> World<W> {
         Ok(())
     }
 
-    /// B12: from now on the leader can only send heartbeats. Another node must take over.
+    /// From now on the leader can only send heartbeats. Another node must take over.
     fn check_stalled_leader_replaced(&mut self) -> Result<(), String> {
         self.check_serves("L1: the healed cluster")?;
         let Some((_, configuration)) = self.invariants.committed_configuration() else {
@@ -195,7 +195,7 @@ impl<W: Workload> World<W> {
         if let Some(node) = stalled.filter(|_| enough) {
             self.cut_replication(node, Micros::MAX);
             self.record(|| format!("node {node} leads and cannot replicate"));
-            self.check_serves("B12: a cluster with a stalled leader")?;
+            self.check_serves("a cluster with a stalled leader")?;
             self.network.set_rates(self.rates.links.clone());
         }
         Ok(())

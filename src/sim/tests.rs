@@ -45,7 +45,7 @@ fn everyday_seeds_break_no_invariant() {
 }
 
 #[test]
-fn s23_a_seed_repeats_bit_for_bit() {
+fn a_seed_repeats_bit_for_bit() {
     let options = options(1_001);
     let first = run(LedgerWorkload, &options);
     assert_eq!(first, run(LedgerWorkload, &options));
@@ -53,7 +53,7 @@ fn s23_a_seed_repeats_bit_for_bit() {
 
 /// No further segment is ever prepared, so commands that do not fit the first one wait in the driver.
 #[test]
-fn s22_a_command_without_room_ends_at_its_deadline() {
+fn a_command_without_room_ends_at_its_deadline() {
     let mut plan = Plan::draw(&SimOptions::new(3_000));
     plan.rates.heal();
     plan.rates.prepare = 600_000_000..600_000_001;
@@ -76,7 +76,7 @@ fn the_router_breaks_no_invariant() {
 }
 
 #[test]
-fn d8_a_store_on_disk_breaks_no_invariant() {
+fn a_store_on_disk_breaks_no_invariant() {
     let (mut syncs, mut installs) = (0, 0);
     for seed in 0..3 {
         let mut plan = Plan::draw(&options(seed));
@@ -221,7 +221,7 @@ impl Workload for FlawedAfterRestart {
 }
 
 #[test]
-fn s12_a_flawed_machine_is_found_and_the_failure_shrinks() {
+fn a_flawed_machine_is_found_and_the_failure_shrinks() {
     let workload = FlawedAfterRestart {
         starts: Cell::new(0),
     };
@@ -283,7 +283,7 @@ fn a_fault_that_waits_for_an_install_comes_only_with_one() {
 /// The checks fail a run in which a replica with a correct state stops, and one in which the diverged
 /// replica does not.
 #[test]
-fn g1_a_replica_whose_state_diverges_stops_and_no_other_does() {
+fn a_replica_whose_state_diverges_stops_and_no_other_does() {
     for (seed, target) in [
         (1, Target::Node(1)),
         (2, Target::Node(2)),
@@ -301,7 +301,7 @@ fn g1_a_replica_whose_state_diverges_stops_and_no_other_does() {
 
 /// All state machines stop at the command, the cluster skips it, and they continue.
 #[test]
-fn g2_a_command_that_cannot_be_applied_is_skipped() {
+fn a_command_that_cannot_be_applied_is_skipped() {
     let plan = quiet(5, &[(FaultKind::Poison, Target::Leader)]);
     let mut world = World::new(LedgerWorkload, plan.clone());
     let stopped = world.run(10_000_000, |world| world.stopped_at().is_some());
@@ -313,7 +313,7 @@ fn g2_a_command_that_cannot_be_applied_is_skipped() {
 /// Node by node, with one downgrade in between. The level rises once all nodes know it; a node that is
 /// downgraded afterwards is refused until it is upgraded again.
 #[test]
-fn j2_a_cluster_rolls_from_one_release_to_the_next() {
+fn a_cluster_rolls_from_one_release_to_the_next() {
     let up = |node| (FaultKind::Upgrade, Target::Node(node));
     let down = |node| (FaultKind::Downgrade, Target::Node(node));
     let plan = quiet(6, &[up(1), up(2), down(1), up(3), up(1), down(2)]);
@@ -347,7 +347,7 @@ fn commands_are_answered_while_a_snapshot_takes_seconds() {
 
 /// The monotonic clock may have missed a pause of the machine.
 #[test]
-fn a9_a_step_of_the_wall_clock_ends_a_lease_until_the_next_heartbeats() {
+fn a_step_of_the_wall_clock_ends_a_lease_until_the_next_heartbeats() {
     let mut world = World::new(LedgerWorkload, quiet(8, &[]));
     let leased = |world: &World<LedgerWorkload>| {
         let mut processes = world.hosts.iter().filter_map(|it| it.process.as_deref());

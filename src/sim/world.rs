@@ -214,7 +214,7 @@ impl<W: Workload> World<W> {
         let machine = self
             .workload
             .machine_on(&self.hosts[node as usize - 1].store);
-        let machine = machine.map_err(|why| format!("D8: the store of node {node}: {why}"))?;
+        let machine = machine.map_err(|why| format!("the store of node {node}: {why}"))?;
         let (network, rates) = (self.network.clone(), self.rates.clone());
         let host = self.host(node);
         let fault = host.damage.is_some() || host.disk_faults || host.full_until > now;

@@ -105,7 +105,7 @@ fn golden_replica_snapshot() {
 
 /// Sessions add their section and nothing else.
 #[test]
-fn f4_golden_section_of_sessions() {
+fn the_section_of_sessions_keeps_its_encoding() {
     let disk = Arc::new(MemoryDisk::new());
     let head = SnapshotHead {
         session_bytes: 3,
@@ -122,7 +122,7 @@ fn f4_golden_section_of_sessions() {
 }
 
 #[test]
-fn d3_every_damaged_byte_is_noticed_before_anything_behind_it_is_given_out() {
+fn every_damaged_byte_is_noticed_before_anything_behind_it_is_given_out() {
     let disk = Arc::new(MemoryDisk::new());
     let state = vec![7; 300];
     written(&disk, &state);
@@ -149,7 +149,7 @@ fn d3_every_damaged_byte_is_noticed_before_anything_behind_it_is_given_out() {
 
 /// After an error, the next read returned the bytes of the damaged chunk.
 #[test]
-fn d3_nothing_is_read_behind_a_damaged_chunk() {
+fn nothing_is_read_behind_a_damaged_chunk() {
     let disk = Arc::new(MemoryDisk::new());
     written(&disk, &[7; 2 * CHUNK]);
     let mut image = disk.image();

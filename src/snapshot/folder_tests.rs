@@ -46,7 +46,7 @@ fn chosen(disk: &MemoryDisk, start: LogId, log_ends: u64) -> Result<Option<Strin
 }
 
 #[test]
-fn d7_a_crash_at_any_step_of_a_new_snapshot_leaves_the_one_before() {
+fn a_crash_at_any_step_of_a_new_snapshot_leaves_the_one_before() {
     for steps in 0..=4 {
         for seed in 0..40 {
             let disk = MemoryDisk::seeded(seed);
@@ -91,7 +91,7 @@ fn the_newest_that_the_log_goes_on_from_is_chosen() {
 }
 
 #[test]
-fn d3_a_damaged_snapshot_is_passed_over_and_deletes_nothing() {
+fn a_damaged_snapshot_is_passed_over_and_deletes_nothing() {
     let disk = MemoryDisk::new();
     take(&disk, LogId::new(1, 10), "old", 4);
     take(&disk, LogId::new(1, 20), "new", 4);

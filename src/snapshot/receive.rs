@@ -38,7 +38,7 @@ struct Partial {
 /// Receives snapshots.
 ///
 /// If a second one is offered, the first is kept until more of the second was received: leaders that alternate must not
-/// restart the transfer each time (hazard B12).
+/// restart the transfer each time.
 pub(crate) struct Receiver<F> {
     folder: SnapshotFolder<F>,
     current: Option<Partial>,

@@ -83,7 +83,7 @@ fn take_whole(to: &mut Receiver<MemoryDisk>, from: &(Offered, Vec<u8>), disk: &M
 /// All orders of at most six events: chunks early, late, twice and damaged, the offer again, a
 /// restart of the process in between.
 #[test]
-fn d2_any_order_of_chunk_events_ends_with_the_same_bytes_or_asks_for_what_is_missing() {
+fn any_order_of_chunk_events_ends_with_the_same_bytes_or_asks_for_what_is_missing() {
     let from = sent(1);
     let mut orders = 0;
     // What is done in each of six steps: give chunk n, offer again, restart, a damaged chunk.
@@ -124,7 +124,7 @@ fn d2_any_order_of_chunk_events_ends_with_the_same_bytes_or_asks_for_what_is_mis
 }
 
 #[test]
-fn d2_a_transfer_goes_on_where_it_broke_off_and_ends_with_the_senders_bytes() {
+fn a_transfer_goes_on_where_it_broke_off_and_ends_with_the_senders_bytes() {
     let from = sent(1);
     let disk = MemoryDisk::new();
     let mut to = receiver(&disk);
@@ -149,7 +149,7 @@ fn d2_a_transfer_goes_on_where_it_broke_off_and_ends_with_the_senders_bytes() {
 }
 
 #[test]
-fn d2_another_snapshot_in_between_does_not_throw_away_what_was_received() {
+fn another_snapshot_in_between_does_not_throw_away_what_was_received() {
     let (one, two) = (sent(1), sent(2));
     let disk = MemoryDisk::new();
     let mut to = receiver(&disk);
@@ -167,7 +167,7 @@ fn d2_another_snapshot_in_between_does_not_throw_away_what_was_received() {
 }
 
 #[test]
-fn d3_a_snapshot_with_another_hash_is_thrown_away_and_begun_anew() {
+fn a_snapshot_with_another_hash_is_thrown_away_and_begun_anew() {
     let from = sent(1);
     let disk = MemoryDisk::new();
     let mut to = receiver(&disk);
@@ -191,7 +191,7 @@ fn d3_a_snapshot_with_another_hash_is_thrown_away_and_begun_anew() {
 }
 
 #[test]
-fn d3_what_a_power_cut_tore_is_noticed_and_begun_anew() {
+fn what_a_power_cut_tore_is_noticed_and_begun_anew() {
     let from = sent(1);
     let disk = MemoryDisk::new();
     let mut to = receiver(&disk);
@@ -228,7 +228,7 @@ fn a_large_snapshot_is_synced_while_it_arrives_and_dropped_if_that_fails() {
 }
 
 #[test]
-fn d2_no_part_of_another_snapshot_stays_beside_a_received_one() {
+fn no_part_of_another_snapshot_stays_beside_a_received_one() {
     let (large, small) = (sent(1), sent_of(2, 100));
     for restarts in [false, true] {
         let disk = MemoryDisk::new();

@@ -437,7 +437,7 @@ mod tests {
     use crate::wal::prepare::is_shortage;
 
     #[test]
-    fn c2_a_failed_sync_is_no_shortage() {
+    fn a_failed_sync_is_no_shortage() {
         let full = || io::Error::from(io::ErrorKind::StorageFull);
         assert!(is_shortage(&full()) && !is_shortage(&failed_sync(full())));
     }

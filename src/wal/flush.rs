@@ -87,7 +87,7 @@ impl<M: Medium> LogStorage<M> {
     /// The next job, and what it covers: META if it changed, and the oldest unsynced segment.
     ///
     /// With a new genesis it is META alone, and the batch stays open: a first entry that survived a crash
-    /// without the genesis could never be completed (hazard E10).
+    /// without the genesis could never be completed.
     fn next_job(&mut self) -> (SyncInFlight, SyncJob<M::Files>) {
         let only_meta = std::mem::take(&mut self.new_genesis);
         if !only_meta {

@@ -30,7 +30,7 @@ pub trait Files: Send + Sync + 'static {
     /// Makes a file's bytes and size durable (`fdatasync`).
     fn sync(&self, name: &str) -> io::Result<()>;
     /// Creates a file of `len` zeros, written and synced, so that a store into its mapping never meets
-    /// a full disk (hazard C8). Its name is durable after `sync_dir`.
+    /// a full disk. Its name is durable after `sync_dir`.
     fn allocate(&self, name: &str, len: u64) -> io::Result<()>;
     /// Renames a file.
     fn rename(&self, from: &str, to: &str) -> io::Result<()>;

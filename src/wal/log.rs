@@ -252,7 +252,7 @@ impl<M: Medium> LogStorage<M> {
     }
 
     /// How often META was updated. Peers remember it, and so notice a directory that was replaced by an
-    /// older copy (hazard E11).
+    /// older copy.
     pub fn meta_seq(&self) -> u64 {
         self.meta.seq.get()
     }
@@ -303,7 +303,7 @@ impl<M: Medium> LogStorage<M> {
     }
 
     /// The largest election timeout, milliseconds, that this replica announced before this start: until
-    /// it has passed, a leader may hold a lease that counts on this replica (hazard A9).
+    /// it has passed, a leader may hold a lease that counts on this replica.
     pub fn told_election_timeout_ms(&self) -> u32 {
         self.told_timeout_ms
     }

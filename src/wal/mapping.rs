@@ -353,7 +353,7 @@ mod tests {
 
     /// Every error of populating pages was ignored, and the next store killed the process.
     #[test]
-    fn c8_pages_that_would_kill_the_process_are_reported() {
+    fn pages_that_would_kill_the_process_are_reported() {
         let file = tempfile::tempfile().expect("a file");
         file.set_len(16 << 12).expect("sized");
         for map in [Mapping::of_file(&file), Mapping::copy_of_file(&file)] {

@@ -76,7 +76,7 @@ pub struct LogOptions {
     /// Segment files kept for reuse. Default 2.
     pub pool_segments: usize,
     /// The election timeout that this node announces to peers, milliseconds. META keeps the largest one ever
-    /// announced (hazard A9). Default 0: none.
+    /// announced. Default 0: none.
     pub election_timeout_min_ms: u32,
     /// Allows file systems other than ext4, XFS and tmpfs, on which a full disk or a failed copy-on-write may kill
     /// the process by SIGBUS. Default false.

@@ -226,7 +226,7 @@ mod tests {
 
     /// Each attempt to map a new segment wrote all its zeros again, and its file stayed when another was taken.
     #[test]
-    fn c8_a_file_that_could_not_be_mapped_is_used_or_removed() {
+    fn a_file_that_could_not_be_mapped_is_used_or_removed() {
         let request = |reuse: Option<&str>| PrepareRequest {
             seq: 7,
             size: 64 << 10,

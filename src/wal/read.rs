@@ -224,7 +224,7 @@ impl<'a, F: Files> BatchReader<'a, F> {
         }
         let mut bytes = vec![0; span.len()];
         self.read_cold(span.start, &mut bytes)?;
-        // The disk may return other bytes than were written (hazard C9).
+        // The disk may return other bytes than were written.
         let mut position = begin;
         while position.at < end {
             let rest = &bytes[position.at as usize - span.start..];

@@ -173,7 +173,7 @@ impl<'a, F: Files> Replayer<'a, F> {
         }))
     }
 
-    /// Refuses a log that ends below an index that was committed and durable here (hazard C5).
+    /// Refuses a log that ends below an index that was committed and durable here.
     fn check_commit(&self, recovered: &Recovered) -> Result<(), OpenError> {
         let last = recovered.cursor.last.index.max(self.meta.start().index);
         let commit = self.hinted_commit();

@@ -131,7 +131,7 @@ impl<F: Files> Recovery<'_, F> {
     /// its flags. A segment of which nothing is kept leaves the chain.
     ///
     /// After a failed sync nothing counts as proven: the kernel may report an error after the sync that lost
-    /// the pages has succeeded (hazard C2), and then only the page cache holds them.
+    /// the pages has succeeded, and then only the page cache holds them.
     ///
     /// A segment that is less than half full is copied whole too. Otherwise a node that crashes again and again
     /// would leave an almost empty one behind each time, until its disk is full.

@@ -530,7 +530,7 @@ mod tests {
 
     /// After a failed sync, a full segment of the largest size was copied to one that the next open refused.
     #[test]
-    fn c2_a_copy_of_the_largest_segment_belongs_to_the_log() {
+    fn a_copy_of_the_largest_segment_belongs_to_the_log() {
         let dir = tempfile::tempdir().expect("directory");
         let size = (2 << 30) + 3 * u64::from(MIN_UNIT);
         let header = SegmentHeader {

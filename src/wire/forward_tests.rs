@@ -147,7 +147,7 @@ fn golden_forward_frames() {
 }
 
 #[test]
-fn i4_malformed_every_field_of_forwards() {
+fn every_malformed_field_of_a_forward_is_refused() {
     let field = Malformed::Field;
     let kind = field("the entry kind cannot be proposed");
     let good = request_bytes(request(), b"a command");
@@ -179,7 +179,7 @@ fn i4_malformed_every_field_of_forwards() {
 }
 
 #[test]
-fn i4_malformed_every_field_of_replies_to_forwards() {
+fn every_malformed_field_of_a_reply_to_a_forward_is_refused() {
     let field = Malformed::Field;
     let status = field("an unknown status of a proposal");
     let certainty = field("a certainty that does not fit the status");
@@ -233,7 +233,7 @@ fn i4_malformed_every_field_of_replies_to_forwards() {
 }
 
 #[test]
-fn i4_texts_of_replies_are_utf8_and_short() {
+fn texts_of_replies_are_utf8_and_short() {
     let bad = Malformed::Field("a text is too long or not UTF-8");
     let good = reply_bytes(&Of::Failed("the disk".to_owned()));
     let mut bytes = good.to_vec();
@@ -253,7 +253,7 @@ fn i4_texts_of_replies_are_utf8_and_short() {
 }
 
 #[test]
-fn i5_lengths_of_forwards_are_refused_before_the_body_is_gathered() {
+fn lengths_of_forwards_are_refused_before_the_body_is_gathered() {
     let limits = FrameLimits::default();
     let with = |replies: bool, good: &Bytes, len: usize| {
         let fixed = if replies { 40 } else { 48 };

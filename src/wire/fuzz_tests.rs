@@ -52,7 +52,7 @@ fn mutate(bytes: &mut Vec<u8>, rng: &mut Rng, spare: usize) {
 }
 
 #[test]
-fn i4_arbitrary_streams_of_every_kind_whole_and_in_pieces() {
+fn arbitrary_streams_decode_the_same_whole_and_in_pieces() {
     let (corpus, mut rng) = (corpus(), Rng(42));
     for bytes in &corpus {
         for cuts in 0..=255 {
@@ -78,7 +78,7 @@ fn i4_arbitrary_streams_of_every_kind_whole_and_in_pieces() {
 }
 
 #[test]
-fn i4_arbitrary_hellos() {
+fn arbitrary_hellos_never_panic() {
     let mut rng = Rng(43);
     let good = hello().encode();
     fuzz::hello(&good).expect("holds");

@@ -413,7 +413,7 @@ fn bad_snapshot_fields(message: &Message) -> Vec<(usize, u8, Malformed)> {
 }
 
 #[test]
-fn i4_malformed_every_field() {
+fn every_malformed_field_is_refused() {
     for message in samples() {
         let good = bytes_of(&message);
         for (at, value, expected) in bad_fields(&message) {
@@ -427,7 +427,7 @@ fn i4_malformed_every_field() {
 }
 
 #[test]
-fn i5_lengths_are_refused_before_the_body_is_gathered() {
+fn lengths_are_refused_before_the_body_is_gathered() {
     for message in samples() {
         let mut bytes = bytes_of(&message).to_vec();
         let whole_head = bytes.len() - body(&message).len();
@@ -444,7 +444,7 @@ fn i5_lengths_are_refused_before_the_body_is_gathered() {
 }
 
 #[test]
-fn i5_body_limit_is_exact() {
+fn body_limit_is_exact() {
     let message = samples()[0];
     let len = body(&message).len();
     for (limit, fits) in [(len - 1, false), (len, true), (len + 1, true)] {
@@ -489,7 +489,7 @@ fn counts_must_fit_the_body() {
 }
 
 #[test]
-fn b12_a_damaged_entry_is_called_that() {
+fn a_damaged_entry_is_reported_as_damaged() {
     let message = samples()[0];
     let good = bytes_of(&message);
     let mut bytes = good.to_vec();
@@ -553,7 +553,7 @@ impl Rng {
 }
 
 #[test]
-fn i4_mutated_and_random_frames_never_panic() {
+fn mutated_and_random_frames_never_panic() {
     let mut rng = Rng(42);
     let samples = samples();
     for round in 0..20_000 {
@@ -654,7 +654,7 @@ fn hello_tail_of_a_newer_version_is_ignored() {
 }
 
 #[test]
-fn i4_malformed_hellos_are_refused() {
+fn malformed_hellos_are_refused() {
     let good = hello().encode();
     let with = |at: usize, value: u8| {
         let mut bytes = good.to_vec();
@@ -705,7 +705,7 @@ fn hello_addresses_are_whole_or_left_out() {
 }
 
 #[test]
-fn i4_random_hellos_never_panic() {
+fn random_hellos_never_panic() {
     let mut rng = Rng(7);
     for _ in 0..20_000 {
         let mut bytes = hello().encode().to_vec();

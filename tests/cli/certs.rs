@@ -519,7 +519,7 @@ fn init_sets_the_lifetime_of_certificates_and_a_longer_one_of_cas() {
 }
 
 #[test]
-fn j3_revoking_by_name_includes_certificates_from_before_a_renewal() {
+fn revoking_by_name_includes_certificates_from_before_a_renewal() {
     let dir = Dir::new();
     dir.ok(&["client", "shop", "--role", "writer"]);
     let serial = || {

@@ -77,7 +77,7 @@ impl Check {
         };
         hold(would_be || durable.hard.term >= message.term(), || {
             format!(
-                "A3: {node} speaks of term {} before it is durable",
+                "{node} speaks of term {} before it is durable",
                 message.term()
             )
         })?;

@@ -1,4 +1,4 @@
-//! The three counterexamples to changing one server at a time (hazard E1).
+//! The three counterexamples to changing one server at a time.
 
 use crate::{folder, run};
 
@@ -11,7 +11,7 @@ const FILES: [&str; 3] = [
 /// With joint configurations the scripts lose no entry. The same scripts with single-server changes commit two
 /// different entries at one index, which shows that the check works.
 #[test]
-fn e1_single_server_changes_lose_no_entry_in_the_three_known_counterexamples() {
+fn single_server_changes_lose_no_entry_in_the_three_known_counterexamples() {
     for name in FILES {
         let text = std::fs::read_to_string(folder().join(name)).expect("the script is there");
         let ran = run(name, &text).unwrap_or_else(|error| panic!("{error}"));

@@ -203,7 +203,7 @@ async fn backups_are_listed_by_name_and_names_are_unique() {
 }
 
 #[tokio::test]
-async fn i7_backup_names_that_are_paths_are_refused() {
+async fn backup_names_that_are_paths_are_refused() {
     let one = One::start().await;
     let mut client = client(&one).await;
     let outside = one.dir.path().join("outside.snapshot");
@@ -301,7 +301,7 @@ async fn fill_large(one: &One) -> u64 {
 /// Each that is being sent holds a file open and chunks in memory: the ninth waits until one is through, and
 /// is told so.
 #[tokio::test]
-async fn h1_the_ninth_concurrent_download_is_refused() {
+async fn the_ninth_concurrent_download_is_refused() {
     let one = One::start().await;
     assert!(fill_large(&one).await > 24 << 20);
     let mut caller = client(&one).await;
@@ -536,7 +536,7 @@ async fn a_failed_backup_on_a_full_or_read_only_disk_leaves_no_file() {
 /// The stream was ended without an error, which most clients take for the end of the file: a part looked like
 /// a whole backup.
 #[tokio::test]
-async fn h1_an_unread_download_is_ended_with_an_error() {
+async fn an_unread_download_is_ended_with_an_error() {
     let one = One::start_with(|options| {
         if let Some(backup) = &mut options.backup {
             backup.patience = Duration::from_millis(300);

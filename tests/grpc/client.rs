@@ -65,7 +65,7 @@ async fn a_batch_continues_after_a_rejected_command() {
 }
 
 #[tokio::test]
-async fn f4_a_command_in_an_expired_session_is_not_applied() {
+async fn a_command_in_an_expired_session_is_not_applied() {
     let one = One::start().await;
     let session = client(&one, ClientRole::Writer).open_session().await;
     let session = session.expect("a session");

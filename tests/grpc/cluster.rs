@@ -292,7 +292,7 @@ async fn fill(node: &RaftNode) {
 }
 
 #[tokio::test]
-async fn c8_membership_changes_are_refused_while_the_disk_is_full() {
+async fn membership_changes_are_refused_while_the_disk_is_full() {
     let disk = SmallDisk::tmpfs();
     if !common::needs("root, to mount a small file system", disk.is_some()) {
         return;
@@ -394,7 +394,7 @@ impl Refusal {
 }
 
 #[tokio::test]
-async fn c8_proposals_of_every_kind_are_refused_while_the_disk_is_full() {
+async fn proposals_of_every_kind_are_refused_while_the_disk_is_full() {
     let disk = SmallDisk::tmpfs();
     if !common::needs("root, to mount a small file system", disk.is_some()) {
         return;

@@ -28,7 +28,7 @@ async fn summary(channel: &Channel) -> Result<(), Status> {
 }
 
 #[tokio::test]
-async fn i6_connections_over_the_limit_are_refused_until_one_ends() {
+async fn connections_over_the_limit_are_refused_until_one_ends() {
     let one = One::start_with(|options| options.limits.max_connections = 2).await;
     let pair = one.certs.ca.issue_client(ClientRole::Operator, "caller");
     let caller = identity(&one.certs, &pair.expect("client"));
@@ -61,7 +61,7 @@ async fn i6_connections_over_the_limit_are_refused_until_one_ends() {
 }
 
 #[tokio::test]
-async fn i6_calls_over_the_stream_limit_wait_without_delaying_other_connections() {
+async fn calls_over_the_stream_limit_wait_without_delaying_other_connections() {
     let one = One::start_with(|options| options.limits.max_streams = 3).await;
     let busy = one.channel(ClientRole::Reader).await;
     let other = one.channel(ClientRole::Reader).await;
@@ -203,7 +203,7 @@ fn headers(method: &str) -> Vec<u8> {
 }
 
 #[tokio::test]
-async fn i6_streams_over_the_offered_limit_are_refused() {
+async fn streams_over_the_offered_limit_are_refused() {
     const OFFERED: u32 = 3;
     let one = One::start().await;
     let edge = plain(&one, OFFERED).await;
@@ -261,7 +261,7 @@ async fn small_messages_and_calls_that_time_out_during_a_stall_leave_the_connect
 }
 
 #[tokio::test]
-async fn i6_a_rapid_reset_attack_closes_the_connection() {
+async fn a_rapid_reset_attack_closes_the_connection() {
     const CANCEL: [u8; 4] = 8_u32.to_be_bytes();
     let one = One::start().await;
     let edge = plain(&one, 8).await;
@@ -299,7 +299,7 @@ async fn i6_a_rapid_reset_attack_closes_the_connection() {
 }
 
 #[tokio::test]
-async fn i6_too_large_headers_are_refused_and_the_connection_stays() {
+async fn too_large_headers_are_refused_and_the_connection_stays() {
     let one = One::start().await;
     let channel = one.channel(ClientRole::Reader).await;
     let with = |bytes: usize| {
@@ -318,7 +318,7 @@ async fn i6_too_large_headers_are_refused_and_the_connection_stays() {
 }
 
 #[tokio::test]
-async fn i6_endless_headers_close_the_connection() {
+async fn endless_headers_close_the_connection() {
     let one = One::start().await;
     let edge = plain(&one, 8).await;
     let mut rude = Rude::connect(&edge).await;
@@ -367,7 +367,7 @@ async fn flood(edge: &Edge, frame: &[u8]) -> usize {
 
 /// The HTTP/2 library answers every PING: a connection without a call could keep a core busy.
 #[tokio::test]
-async fn i6_floods_of_pings_and_settings_close_only_their_connection() {
+async fn floods_of_pings_and_settings_close_only_their_connection() {
     let one = One::start().await;
     let edge = plain(&one, 8).await;
     let other = one.channel(ClientRole::Reader).await;
@@ -445,7 +445,7 @@ async fn is_closed(mut stream: TcpStream) -> bool {
 
 /// A client that never sent the HTTP/2 preface kept its slot for ever.
 #[tokio::test]
-async fn i6_a_client_that_falls_silent_at_any_step_is_disconnected() {
+async fn a_client_that_falls_silent_at_any_step_is_disconnected() {
     let one = One::start().await;
     let edge = plain(&one, 8).await;
     let mut silent = Vec::new();

@@ -306,7 +306,7 @@ fn is_overload(outcome: &Outcome) -> bool {
 }
 
 #[tokio::test]
-async fn h1_an_overloaded_leader_refuses_every_call_with_a_retry_delay() {
+async fn an_overloaded_leader_refuses_every_call_with_a_retry_delay() {
     let _turn = common::real_time_turn();
     let three = patient().await;
     let leader = three.settle().await;

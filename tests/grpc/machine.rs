@@ -114,7 +114,7 @@ fn query(text: &str) -> MachineReadRequest {
 }
 
 #[tokio::test]
-async fn i2_writers_propose_bytes_and_readers_query() {
+async fn writers_propose_bytes_and_readers_query() {
     use conveyor_raft::quic::ClientRole::{Reader, Writer};
     let _turn = waiting_turn();
     let places = Places::new(1);

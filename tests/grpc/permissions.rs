@@ -168,7 +168,7 @@ fn expected(needed: Option<Role>, has: Option<Role>) -> Got {
 }
 
 #[tokio::test]
-async fn i2_every_method_requires_the_role_in_the_table() {
+async fn every_method_requires_the_role_in_the_table() {
     let needed = needed();
     let rows: BTreeSet<_> = needed.keys().cloned().collect();
     assert_eq!(
@@ -263,7 +263,7 @@ fn of_no_operator(outcome: &Outcome) -> bool {
 }
 
 #[tokio::test]
-async fn i2_rewinding_offsets_requires_an_operator_in_every_call() {
+async fn rewinding_offsets_requires_an_operator_in_every_call() {
     let one = One::start().await;
     for (role, may) in [(ClientRole::Writer, false), (ClientRole::Operator, true)] {
         let mut router = one.router(role).await;

@@ -64,7 +64,7 @@ async fn the_first_pod_passes_its_probe_without_a_quorum() {
 }
 
 #[tokio::test]
-async fn i8_without_tls_operators_have_local_listeners_of_their_own() {
+async fn without_tls_operators_have_local_listeners_of_their_own() {
     use Code::{Ok as Served, PermissionDenied as Denied, Unimplemented as Absent};
     let dir = tempfile::tempdir().expect("directory");
     let node = single_node(&certificates(), &dir).await;

@@ -252,7 +252,7 @@ async fn a_closed_node_refuses_every_call_that_needs_the_driver() {
 
 /// Changes of members, transfers and snapshots were refused as if the node were shutting down.
 #[tokio::test]
-async fn g2_a_node_with_a_stopped_state_machine_refuses_every_call_that_needs_it() {
+async fn a_node_with_a_stopped_state_machine_refuses_every_call_that_needs_it() {
     let (certs, dir) = (certificates(), tempfile::tempdir().expect("a folder"));
     let one = One::start().await;
     settled(&one.node).await;
@@ -268,7 +268,7 @@ async fn g2_a_node_with_a_stopped_state_machine_refuses_every_call_that_needs_it
 }
 
 #[tokio::test]
-async fn f5_a_node_with_a_panicked_driver_refuses_every_call_that_needs_it() {
+async fn a_node_with_a_panicked_driver_refuses_every_call_that_needs_it() {
     let _turn = common::real_time_turn();
     let (certs, dir) = (certificates(), tempfile::tempdir().expect("a folder"));
     let (node, held) = failing_nodes::held_up(&certs, &dir).await;
@@ -289,7 +289,7 @@ fn reads(name: &str) -> bool {
 }
 
 #[tokio::test]
-async fn h1_reads_are_refused_while_the_queue_is_full() {
+async fn reads_are_refused_while_the_queue_is_full() {
     let _turn = common::real_time_turn();
     let (certs, dir) = (certificates(), tempfile::tempdir().expect("a folder"));
     let (node, held) = failing_nodes::held_up(&certs, &dir).await;
@@ -350,7 +350,7 @@ async fn malformed_messages_and_unknown_methods_are_refused_with_a_detail() {
 }
 
 #[tokio::test]
-async fn f3_a_call_that_could_not_connect_is_not_applied() {
+async fn a_call_that_could_not_connect_is_not_applied() {
     let one = One::start().await;
     let mut router = one.router(ClientRole::Writer).await;
     propose(&mut router, RouterCommand::Noop)

@@ -142,7 +142,7 @@ async fn refused_for_its_certificate(one: &One, identity: EdgeIdentity) {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn j3_a_revoked_client_is_disconnected_and_others_stay() {
+async fn a_revoked_client_is_disconnected_and_others_stay() {
     let one = One::start().await;
     let mut two = Two::connect(&one).await;
     let report = one.edge.reload(&two.revoking);
@@ -198,7 +198,7 @@ async fn held_up(one: &One) -> (String, oneshot::Sender<()>) {
 
 /// TLS verifies the client by the revocation list from when the handshake began.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn j3_a_client_that_is_revoked_during_its_handshake_is_refused() {
+async fn a_client_that_is_revoked_during_its_handshake_is_refused() {
     let one = One::start().await;
     let authority = one.certs.ca.client_ca();
     let list = crl(&ca_of(authority), REVOKED);
@@ -291,7 +291,7 @@ async fn in_time<T>(work: impl Future<Output = T>) -> T {
 
 /// What was opened before the certificate was revoked ends with it, and not only the next call.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn j3_revocation_ends_only_the_streams_of_that_client() {
+async fn revocation_ends_only_the_streams_of_that_client() {
     let one = One::start().await;
     let mut two = Two::connect(&one).await;
     let mut stay = Streams::open(&mut two.good).await;
@@ -315,7 +315,7 @@ async fn j3_revocation_ends_only_the_streams_of_that_client() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn j3_the_edge_keeps_its_certificates_when_new_ones_are_invalid() {
+async fn the_edge_keeps_its_certificates_when_new_ones_are_invalid() {
     let one = One::start().await;
     let certs = &one.certs;
     let ca = ca_of(certs.ca.client_ca());
@@ -345,7 +345,7 @@ async fn j3_the_edge_keeps_its_certificates_when_new_ones_are_invalid() {
 
 /// From one client CA to another and to a third.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn j3_two_client_cas_can_overlap() {
+async fn two_client_cas_can_overlap() {
     let one = One::start().await;
     let certs = &one.certs;
     let more = ["new", "newer"].map(|label| generate(label, &[1], &[]).expect("certificates"));
@@ -384,7 +384,7 @@ async fn j3_two_client_cas_can_overlap() {
 
 /// Clients have certificates of the same CA as the edge.
 #[tokio::test]
-async fn i2_a_client_accepts_only_an_edge_of_its_own_cluster() {
+async fn a_client_accepts_only_an_edge_of_its_own_cluster() {
     let one = One::start().await;
     let (certs, ca) = (&one.certs, ca_of(one.certs.ca.client_ca()));
     let caller = identity(certs, &certs.operator);

@@ -59,7 +59,7 @@ fn copy(from: &Path, to: &Path) {
 }
 
 #[tokio::test]
-async fn c11_after_a_crash_local_reads_wait_for_a_leader() {
+async fn after_a_crash_local_reads_wait_for_a_leader() {
     let _turn = common::waiting_turn();
     let three = Three::start_with(common::bed::patient(1)).await;
     let leader = three.settle().await;

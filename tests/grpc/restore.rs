@@ -425,7 +425,7 @@ async fn cancelled_and_late_backups_leave_no_file_and_free_their_slot() {
 }
 
 #[tokio::test]
-async fn h1_a_silent_upload_is_ended_and_can_resume() {
+async fn a_silent_upload_is_ended_and_can_resume() {
     let one = One::start_with(|options| {
         if let Some(backup) = &mut options.backup {
             backup.patience = Duration::from_millis(300);
@@ -495,7 +495,7 @@ async fn waiting(
 
 /// The second restore removed the directory that the first was still writing.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn j1_a_concurrent_restore_is_refused_without_effect_on_the_first() {
+async fn a_concurrent_restore_is_refused_without_effect_on_the_first() {
     let old = One::start().await;
     fill(&old).await;
     let mut here = client(&old).await;

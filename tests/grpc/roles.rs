@@ -65,7 +65,7 @@ async fn calls(channel: &Channel) -> [Code; 6] {
 }
 
 #[tokio::test]
-async fn i2_each_role_can_make_its_calls_only() {
+async fn each_role_can_make_its_calls_only() {
     const OK: Code = Code::Ok;
     const NO: Code = Code::PermissionDenied;
     let one = One::start().await;
@@ -109,7 +109,7 @@ async fn settled_membership(cluster: &mut ClusterClient<Channel>) -> MembershipR
 }
 
 #[tokio::test]
-async fn i2_all_roles_can_list_members_and_only_operators_change_them() {
+async fn all_roles_can_list_members_and_only_operators_change_them() {
     let one = One::start().await;
     for (role, changes) in [
         (ClientRole::Reader, Code::PermissionDenied),
@@ -152,7 +152,7 @@ async fn settings_can_lower_the_role_of_a_certificate() {
 }
 
 #[tokio::test]
-async fn i2_certificates_of_nodes_and_foreign_cas_are_refused() {
+async fn certificates_of_nodes_and_foreign_cas_are_refused() {
     let one = One::start().await;
     let (endpoint, other) = (one.endpoint(), certificates());
 
@@ -183,7 +183,7 @@ async fn i2_certificates_of_nodes_and_foreign_cas_are_refused() {
 }
 
 #[tokio::test]
-async fn i2_a_client_certificate_needs_exactly_one_valid_uri() {
+async fn a_client_certificate_needs_exactly_one_valid_uri() {
     const WRONG: [Code; 5] = [Code::Unauthenticated; 5];
     let one = One::start().await;
     let address = one.edge.local_addr().expect("over TCP");
@@ -230,7 +230,7 @@ async fn i2_a_client_certificate_needs_exactly_one_valid_uri() {
 }
 
 #[tokio::test]
-async fn i8_plain_text_is_limited_to_loopback_and_to_roles_below_operator() {
+async fn plain_text_is_limited_to_loopback_and_to_roles_below_operator() {
     let one = One::start().await;
     let everywhere = TcpListener::bind("0.0.0.0:0").await.expect("listener");
     let plain = |role| EdgeOptions::new(EdgeSecurity::PlainLoopback { role });
@@ -260,7 +260,7 @@ async fn i8_plain_text_is_limited_to_loopback_and_to_roles_below_operator() {
 }
 
 #[tokio::test]
-async fn i8_a_unix_socket_grants_its_user_the_configured_role() {
+async fn a_unix_socket_grants_its_user_the_configured_role() {
     let one = One::start().await;
     let dir = tempfile::tempdir().expect("folder");
     let path = dir.path().join("edge.sock");
@@ -315,7 +315,7 @@ impl<S: tracing::Subscriber> tracing_subscriber::Layer<S> for Warnings {
 }
 
 #[tokio::test]
-async fn i8_plain_text_beyond_loopback_is_for_writers_at_most_and_warns() {
+async fn plain_text_beyond_loopback_is_for_writers_at_most_and_warns() {
     use tracing_subscriber::layer::SubscriberExt;
 
     let warnings = Warnings("the client edge has no TLS", Default::default());
@@ -350,7 +350,7 @@ async fn i8_plain_text_beyond_loopback_is_for_writers_at_most_and_warns() {
 }
 
 #[tokio::test]
-async fn h3_a_message_over_the_limit_is_refused_before_it_is_read() {
+async fn a_message_over_the_limit_is_refused_before_it_is_read() {
     let small = |options: &mut EdgeOptions| options.limits.max_message_bytes = 64 << 10;
     let one = One::start_with(small).await;
     let mut router = one.router(ClientRole::Writer).await;

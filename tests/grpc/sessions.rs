@@ -30,7 +30,7 @@ fn keep(session: u64) -> KeepAliveRequest {
 }
 
 #[tokio::test]
-async fn f4_a_session_lives_until_it_is_closed() {
+async fn a_session_lives_until_it_is_closed() {
     let one = One::start().await;
     let mut router = one.router(ClientRole::Writer).await;
     let mut over = vec![0];
@@ -64,7 +64,7 @@ async fn f4_a_session_lives_until_it_is_closed() {
 
 /// A new session never replaces an open one; the refusal says when to retry.
 #[tokio::test]
-async fn f4_no_session_opens_at_the_limit_until_one_is_closed() {
+async fn no_session_opens_at_the_limit_until_one_is_closed() {
     let one = One::start().await;
     let mut router = one.router(ClientRole::Writer).await;
     let options = ProposeOptions {
@@ -113,7 +113,7 @@ async fn grows(one: &One, from: u64, entries: u64) {
 }
 
 #[tokio::test]
-async fn f4_the_client_keeps_an_idle_session_alive_until_it_is_dropped() {
+async fn the_client_keeps_an_idle_session_alive_until_it_is_dropped() {
     let one = One::start().await;
     let quiet = client(&one, None).open_session().await.expect("opened");
     let kept = client(&one, Some(Duration::from_millis(10)));

@@ -153,7 +153,7 @@ async fn read_all(answers: &mut Answers, told: &AtomicUsize) -> WatchEnd {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn h3_watchers_that_do_not_read_use_bounded_memory_and_can_resume() {
+async fn watchers_that_do_not_read_use_bounded_memory_and_can_resume() {
     if !in_own_process() {
         return;
     }
@@ -237,7 +237,7 @@ async fn changed(watcher: &mut Watcher) -> (u64, usize) {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn h3_slow_watchers_of_the_client_use_bounded_memory_and_miss_nothing() {
+async fn slow_watchers_of_the_client_use_bounded_memory_and_miss_nothing() {
     if !in_own_process() {
         return;
     }
@@ -281,7 +281,7 @@ async fn h3_slow_watchers_of_the_client_use_bounded_memory_and_miss_nothing() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn h3_slow_readers_of_a_state_use_bounded_memory_and_see_one_index() {
+async fn slow_readers_of_a_state_use_bounded_memory_and_see_one_index() {
     const RECORDS: usize = 128;
     if !in_own_process() {
         return;
@@ -320,7 +320,7 @@ async fn h3_slow_readers_of_a_state_use_bounded_memory_and_see_one_index() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn h3_unread_states_do_not_block_the_threads_of_other_calls() {
+async fn unread_states_do_not_block_the_threads_of_other_calls() {
     let one = with_records(16).await;
     let mut router = RouterClient::new(one.channel(ClientRole::Reader).await);
     let mut unread = Vec::new();

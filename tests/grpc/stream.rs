@@ -439,7 +439,7 @@ fn refusal(status: &Status) -> (String, Certainty) {
 }
 
 #[tokio::test]
-async fn f4_a_command_repeated_in_a_session_is_applied_once() {
+async fn a_command_repeated_in_a_session_is_applied_once() {
     let one = One::start().await;
     let mut router = one.router(ClientRole::Writer).await;
     propose(&mut router, create()).await.expect("created");
@@ -501,7 +501,7 @@ async fn f4_a_command_repeated_in_a_session_is_applied_once() {
 }
 
 #[tokio::test]
-async fn f4_session_refusals_state_their_certainty() {
+async fn session_refusals_state_their_certainty() {
     let one = One::start().await;
     let mut router = one.router(ClientRole::Writer).await;
     let session = open(&mut router).await;
@@ -596,7 +596,7 @@ async fn reads_reflect_the_requested_consistency() {
 }
 
 #[tokio::test]
-async fn i2_readers_neither_stream_nor_open_sessions() {
+async fn readers_neither_stream_nor_open_sessions() {
     let one = One::start().await;
     let mut router = one.router(ClientRole::Reader).await;
     let stream = Caller::open(&mut router).await.map(drop);

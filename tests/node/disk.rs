@@ -162,7 +162,7 @@ pub(crate) fn has_file(dir: &Path, prefix: &str) -> bool {
 }
 
 #[tokio::test]
-async fn d8_a_restart_continues_from_the_store_with_its_sessions() {
+async fn a_restart_continues_from_the_store_with_its_sessions() {
     let _turn = common::real_time_turn();
     let places = Places::new(1);
     let mut session = None;
@@ -186,7 +186,7 @@ async fn d8_a_restart_continues_from_the_store_with_its_sessions() {
 }
 
 #[tokio::test]
-async fn d8_a_store_that_does_not_belong_to_the_log_is_refused() {
+async fn a_store_that_does_not_belong_to_the_log_is_refused() {
     let _turn = common::real_time_turn();
     let places = Places::new(1);
     let (dir, old) = (places.dir(1), places.dir(2));
@@ -427,7 +427,7 @@ fn write_credentials(places: &Places) {
 }
 
 #[tokio::test]
-async fn d8_a_member_is_killed_at_each_step_of_installing() {
+async fn a_member_is_killed_at_each_step_of_installing() {
     if let Ok(task) = std::env::var(MEMBER) {
         let (step, place) = task.split_once(' ').expect("a task");
         return be_killed(step.parse().expect("a step"), place).await;

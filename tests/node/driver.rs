@@ -104,7 +104,7 @@ async fn a_driver_works_on_the_network_thread_and_on_its_own() {
 }
 
 #[tokio::test]
-async fn f5_a_panicking_driver_answers_all_callers_and_frees_its_directory() {
+async fn a_panicking_driver_answers_all_callers_and_frees_its_directory() {
     let _turn = common::real_time_turn();
     let places = Places::new(1);
     let mut kept = 0;

@@ -96,7 +96,7 @@ async fn a_follower_forwards_proposals_on_request() {
 }
 
 #[tokio::test]
-async fn f4_a_session_continues_at_any_node() {
+async fn a_session_continues_at_any_node() {
     let _turn = common::real_time_turn();
     let three = Three::start_with(common::bed::patient(1)).await;
     let followers = three.followers().await;
@@ -128,7 +128,7 @@ async fn f4_a_session_continues_at_any_node() {
 
 /// Commands at both followers while leadership moves again and again, and at last its holder stops.
 #[tokio::test]
-async fn f3_forwarded_commands_are_applied_once_across_leader_changes() {
+async fn forwarded_commands_are_applied_once_across_leader_changes() {
     let _turn = common::real_time_turn();
     let three = Three::start().await;
     let (mut sure, mut unknown, mut refused) = (BTreeSet::new(), BTreeSet::new(), BTreeSet::new());
@@ -268,7 +268,7 @@ fn item(id: u64, command: RouterCommand) -> ProposeItem {
 }
 
 #[tokio::test]
-async fn f3_a_stream_to_a_follower_is_forwarded_in_order_and_once() {
+async fn a_stream_to_a_follower_is_forwarded_in_order_and_once() {
     const ITEMS: u64 = 3000;
     let _turn = common::real_time_turn();
     let three = Three::start_with(common::bed::patient(1)).await;
@@ -335,7 +335,7 @@ async fn f3_a_stream_to_a_follower_is_forwarded_in_order_and_once() {
 }
 
 #[tokio::test]
-async fn f3_batches_and_the_client_work_through_a_follower() {
+async fn batches_and_the_client_work_through_a_follower() {
     let _turn = common::real_time_turn();
     let three = Three::start_with(common::bed::patient(1)).await;
     let follower = three.followers().await[0];

@@ -69,7 +69,7 @@ async fn assert_has(node: &RaftNode, done: &[usize]) {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn c8_a_cluster_with_full_disks_refuses_writes_and_still_elects_and_reads() {
+async fn a_cluster_with_full_disks_refuses_writes_and_still_elects_and_reads() {
     let disks: Vec<_> = (0..3).map_while(|_| SmallDisk::tmpfs()).collect();
     if !common::needs("root, to mount a small file system", disks.len() == 3) {
         return;

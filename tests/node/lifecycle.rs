@@ -75,7 +75,7 @@ async fn an_idle_driver_counts_its_turns_until_it_stops() {
 }
 
 #[tokio::test]
-async fn c12_a_directory_is_locked_while_its_node_runs() {
+async fn a_directory_is_locked_while_its_node_runs() {
     let _turn = common::real_time_turn();
     let places = Places::new(1);
     let node = start_leader(&places).await;
@@ -95,7 +95,7 @@ async fn c12_a_directory_is_locked_while_its_node_runs() {
 }
 
 #[tokio::test]
-async fn c5_a_node_with_a_repaired_log_does_not_vote() {
+async fn a_node_with_a_repaired_log_does_not_vote() {
     let _turn = common::real_time_turn();
     let places = Places::new(1);
     let node = start_leader(&places).await;
@@ -161,7 +161,7 @@ async fn proposals_over_the_queue_limit_are_refused_as_overload() {
 
 /// With election timeouts of minutes a leader does not notice that it is alone, and gives no command up.
 #[tokio::test]
-async fn f5_a_leader_without_a_majority_does_not_wait_for_its_commands_to_shut_down() {
+async fn a_leader_without_a_majority_does_not_wait_for_its_commands_to_shut_down() {
     let _turn = common::real_time_turn();
     let places = Places::new(3);
     let mut nodes = Vec::new();

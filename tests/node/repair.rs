@@ -51,7 +51,7 @@ fn mend(dir: &Path) {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn c5_a_member_with_a_repaired_log_catches_up_and_votes_again() {
+async fn a_member_with_a_repaired_log_catches_up_and_votes_again() {
     let _turn = common::real_time_turn();
     let places = Places::new(3);
     let mut nodes = Vec::new();

@@ -16,7 +16,7 @@ fn service(id: &str) -> RouterCommand {
 }
 
 #[tokio::test]
-async fn f4_a_session_goes_on_after_a_restart_and_repeats_the_first_answer() {
+async fn a_session_goes_on_after_a_restart_and_repeats_the_first_answer() {
     let _turn = common::waiting_turn();
     let mut cluster = TestCluster::start(1, |_| RouterStateMachine::new()).await;
     let node = watched(cluster.leader().await);

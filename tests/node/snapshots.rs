@@ -106,7 +106,7 @@ fn snapshots_in(dir: &Path) -> usize {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn d6_a_lagging_follower_installs_a_snapshot_and_restarts_from_it() {
+async fn a_lagging_follower_installs_a_snapshot_and_restarts_from_it() {
     if !in_own_process() {
         return;
     }
@@ -172,7 +172,7 @@ async fn d6_a_lagging_follower_installs_a_snapshot_and_restarts_from_it() {
 
 /// A peer that does not answer is offered the newest snapshot next, and the former one is of no use.
 #[tokio::test(flavor = "multi_thread")]
-async fn d6_a_pending_snapshot_is_deleted_when_a_newer_one_is_offered() {
+async fn a_pending_snapshot_is_deleted_when_a_newer_one_is_offered() {
     let _turn = common::real_time_turn();
     let (places, loses) = (Places::growing(3, 4), Arc::new(AtomicBool::new(true)));
     let mut nodes = Vec::new();
@@ -201,7 +201,7 @@ async fn d6_a_pending_snapshot_is_deleted_when_a_newer_one_is_offered() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn d5_a_new_member_joins_by_a_snapshot_under_load() {
+async fn a_new_member_joins_by_a_snapshot_under_load() {
     let _turn = common::real_time_turn();
     let places = Places::growing(3, 4);
     let mut nodes = Vec::new();
@@ -248,7 +248,7 @@ async fn d5_a_new_member_joins_by_a_snapshot_under_load() {
 /// A node asked before it had applied anything waited until the deadline for a snapshot of index 0, which
 /// never exists.
 #[tokio::test]
-async fn d1_a_snapshot_requested_before_the_first_entry_is_taken_after_it() {
+async fn a_snapshot_requested_before_the_first_entry_is_taken_after_it() {
     let _turn = common::real_time_turn();
     let places = Places::new(1);
     let node = places.start(patient(1)).await.expect("starts");

@@ -185,7 +185,7 @@ fn request(id: u64, payload: &[u8], body_len: u32) -> Vec<u8> {
 }
 
 #[test]
-fn i6_a_peer_that_reads_slowly_uses_bounded_memory() {
+fn a_peer_that_reads_slowly_uses_bounded_memory() {
     if !in_own_process() {
         return;
     }
@@ -216,7 +216,7 @@ fn i6_a_peer_that_reads_slowly_uses_bounded_memory() {
 }
 
 #[test]
-fn i6_a_frame_with_a_huge_length_allocates_little() {
+fn a_frame_with_a_huge_length_allocates_little() {
     if !in_own_process() {
         return;
     }
@@ -254,7 +254,7 @@ fn i6_a_frame_with_a_huge_length_allocates_little() {
 }
 
 #[test]
-fn i6_frames_sent_byte_by_byte_use_bounded_memory() {
+fn frames_sent_byte_by_byte_use_bounded_memory() {
     if !in_own_process() {
         return;
     }
@@ -294,7 +294,7 @@ fn i6_frames_sent_byte_by_byte_use_bounded_memory() {
 /// Dialers that open connection after connection without a hello, with a valid certificate and without one. The
 /// memory of all handshakes is bounded, including the dialers' own share, which is in this process too.
 #[test]
-fn i6_a_flood_of_handshakes_uses_bounded_memory() {
+fn a_flood_of_handshakes_uses_bounded_memory() {
     if !in_own_process() {
         return;
     }
@@ -320,7 +320,7 @@ fn i6_a_flood_of_handshakes_uses_bounded_memory() {
 
 /// There is room for members: one that was restarted at its address is let in while the flood goes on.
 #[test]
-fn i6_a_restarted_member_connects_during_a_flood_of_handshakes() {
+fn a_restarted_member_connects_during_a_flood_of_handshakes() {
     if !in_own_process() {
         return;
     }
@@ -360,7 +360,7 @@ fn i6_a_restarted_member_connects_during_a_flood_of_handshakes() {
 }
 
 #[test]
-fn b5_a_repeated_sequence_number_is_out_of_order() {
+fn a_repeated_sequence_number_is_out_of_order() {
     if !in_own_process() {
         return;
     }

@@ -99,7 +99,7 @@ fn questions_beyond_the_limit_are_read_as_earlier_ones_are_answered() {
 
 /// Before it is one and after it was one.
 #[test]
-fn f3_proposals_to_a_node_that_is_no_peer_are_unsent() {
+fn proposals_to_a_node_that_is_no_peer_are_unsent() {
     let certs = certs(&[1, 2]);
     let (mut one, mut two) = (Node::start(&certs, 1), Node::start(&certs, 2));
     two.transport.set_peers(&[one.peer()]);
@@ -120,7 +120,7 @@ fn f3_proposals_to_a_node_that_is_no_peer_are_unsent() {
 }
 
 #[test]
-fn f3_proposals_in_flight_on_a_lost_connection_are_unknown_and_not_repeated() {
+fn proposals_in_flight_on_a_lost_connection_are_unknown_and_not_repeated() {
     let certs = certs(&[1, 2]);
     let mut nodes = mesh(&certs, &[1, 2]);
     let two = nodes.pop().expect("two");
@@ -154,7 +154,7 @@ fn f3_proposals_in_flight_on_a_lost_connection_are_unknown_and_not_repeated() {
 
 /// Of two connections that end one after the other, and whose answers come when there is a third.
 #[test]
-fn f3_a_late_answer_of_an_earlier_connection_is_dropped() {
+fn a_late_answer_of_an_earlier_connection_is_dropped() {
     let (mut one, two) = pair();
     let unknown = ForwardOutcome::Unknown { index: 0, term: 0 };
     let mut late = Vec::new();
@@ -194,7 +194,7 @@ fn a_dropped_reply_is_an_unknown_outcome() {
 }
 
 #[test]
-fn f5_every_proposal_is_answered_by_its_deadline() {
+fn every_proposal_is_answered_by_its_deadline() {
     let (mut one, two) = pair();
     // The first one opens the connection, which may take longer than the short one waits.
     let first = pass_on(&mut one, 2, &b"first"[..], 20 * SECOND);
@@ -217,7 +217,7 @@ fn f5_every_proposal_is_answered_by_its_deadline() {
 
 /// Two proposals wait for room that never comes. A third would fit, but must not overtake them.
 #[test]
-fn f5_queued_proposals_end_at_their_deadlines_and_the_next_one_leaves() {
+fn queued_proposals_end_at_their_deadlines_and_the_next_one_leaves() {
     let (mut one, two) = pair();
     for _ in 0..2 {
         let mut queue = |len, patience| {
@@ -270,7 +270,7 @@ fn a_proposal_that_cannot_be_sent_is_reported_as_not_sent() {
 }
 
 #[test]
-fn h2_a_full_budget_is_reported_as_overload() {
+fn a_full_budget_is_reported_as_overload() {
     let (mut one, two) = pair();
     let overloaded = |told: &Forwarded| matches!(told, Ok(ForwardOutcome::Overloaded { .. }));
     let mut answers = Vec::new();
@@ -369,7 +369,7 @@ fn a_connection_that_waits_for_an_answer_is_not_idle() {
 }
 
 #[test]
-fn h2_queued_proposals_leave_in_order_and_once() {
+fn queued_proposals_leave_in_order_and_once() {
     let (mut one, two) = pair();
     let answers: Vec<_> = (0..600_u32)
         .map(|nth| {
@@ -412,7 +412,7 @@ fn h2_queued_proposals_leave_in_order_and_once() {
 
 /// After a refusal both ends wait half a minute before they try again; with a better certificate neither need.
 #[test]
-fn j3_proposals_continue_at_once_after_a_valid_certificate_is_loaded() {
+fn proposals_continue_at_once_after_a_valid_certificate_is_loaded() {
     let certs = certs(&[1, 2]);
     let ca = ca_of(certs.ca.peer_ca());
     let credentials = |node, serial, revoked| {

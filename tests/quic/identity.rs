@@ -164,7 +164,7 @@ fn no_event(node: &Node) {
 /// The first MTU probe filled quinn's first congestion window, and held back the hello and the frame that
 /// closes a connection with its reason.
 #[test]
-fn i1_i2_identity_matrix_as_dialer() {
+fn a_dialer_accepts_only_the_expected_identity() {
     let log = logs();
     let bed = Bed::new();
     let cluster = bed.certs.ca.cluster();
@@ -209,7 +209,7 @@ fn i1_i2_identity_matrix_as_dialer() {
 }
 
 #[test]
-fn i1_a_peer_without_a_certificate_is_refused() {
+fn a_peer_without_a_certificate_is_refused() {
     let bed = Bed::new();
     let node = bed.node();
     let cluster = bed.certs.ca.cluster();
@@ -231,7 +231,7 @@ fn i1_a_peer_without_a_certificate_is_refused() {
 }
 
 #[test]
-fn i1_i2_identity_matrix_as_acceptor() {
+fn an_acceptor_accepts_only_identities_of_its_cluster() {
     let log = logs();
     let bed = Bed::new();
     let ca = bed.certs.ca.peer_ca().cert.clone();
@@ -300,7 +300,7 @@ fn said_by_identity(word: &str) -> String {
 
 /// Two dials from one address: an accepted one must not vouch for the next.
 #[test]
-fn i2_without_extended_key_usage_the_uri_decides() {
+fn without_extended_key_usage_the_uri_decides() {
     let bed = Bed::new();
     let cluster = bed.certs.ca.cluster();
     let ca = &bed.certs.ca.peer_ca().cert;
@@ -360,7 +360,7 @@ fn a_link_is_up_only_after_the_hello() {
 }
 
 #[test]
-fn i3_i8_no_early_data_no_tickets_and_alpn_pinned() {
+fn early_data_and_tickets_are_off_and_alpn_is_pinned() {
     let bed = Bed::new();
     let cluster = bed.certs.ca.cluster();
     let ca = &bed.certs.ca.peer_ca().cert;
@@ -415,7 +415,7 @@ fn i3_i8_no_early_data_no_tickets_and_alpn_pinned() {
 }
 
 #[test]
-fn i2_nodes_of_another_cluster_are_refused() {
+fn nodes_of_another_cluster_are_refused() {
     // Two whole clusters, each with its own CA, pointed at each other by mistake.
     let bed = Bed::new();
     let mut one = Node::with(options(&bed.certs, 1));

@@ -147,7 +147,7 @@ fn votes_and_heartbeats_use_the_control_class() {
 }
 
 #[test]
-fn b5_many_frames_arrive_once_and_in_order() {
+fn many_frames_arrive_once_and_in_order() {
     const FRAMES: u64 = 3000;
     let (mut one, mut two) = pair();
     let epoch = one.up(2, Class::Data);
@@ -200,7 +200,7 @@ fn b5_many_frames_arrive_once_and_in_order() {
 }
 
 #[test]
-fn h3_the_largest_entry_fits() {
+fn the_largest_entry_fits() {
     let (mut one, two) = pair();
     let epoch = one.up(2, Class::Data);
     for seq in 1..=3 {
@@ -216,7 +216,7 @@ fn h3_the_largest_entry_fits() {
 }
 
 #[test]
-fn h2_h4_a_stalled_peer_fills_only_its_own_queue() {
+fn a_stalled_peer_fills_only_its_own_queue() {
     let mut nodes = mesh(&certs(&[1, 2, 3]), &[1, 2, 3]);
     let three = nodes.pop().expect("three");
     let two = nodes.pop().expect("two");
@@ -295,7 +295,7 @@ fn h2_h4_a_stalled_peer_fills_only_its_own_queue() {
 }
 
 #[test]
-fn b3_reopening_a_stream_starts_a_new_epoch() {
+fn reopening_a_stream_starts_a_new_epoch() {
     let (mut one, two) = pair();
     let first = one.up(2, Class::Data);
     let prev = LogId::new(1, 0);

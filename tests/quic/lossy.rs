@@ -188,6 +188,6 @@ async fn loss_and_delay_cause_no_election() {
 /// What 64 callers have under way takes seconds over such a link, longer than every timeout. Appends were
 /// sent again behind themselves without end, and nothing was committed.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn b9_commands_slower_than_every_timeout_are_committed() {
+async fn commands_slower_than_every_timeout_are_committed() {
     runs(&[(50, 4096)]).await;
 }

@@ -384,7 +384,7 @@ async fn code_of(connection: &Connection) -> Option<u64> {
 }
 
 #[test]
-fn i4_every_malformed_field_of_a_request_is_refused() {
+fn every_malformed_field_of_a_request_is_refused() {
     let certs = certs(&[1, 2]);
     let node = Node::start(&certs, 1);
     let (runtime, cluster) = (runtime(), certs.ca.cluster());
@@ -502,7 +502,7 @@ fn asks(certs: &GeneratedCerts, peer: &PeerAddress) -> Node {
 }
 
 #[test]
-fn i4_every_malformed_field_of_a_reply_is_refused() {
+fn every_malformed_field_of_a_reply_is_refused() {
     let certs = certs(&[1, 2]);
     let runtime = runtime();
     let endpoint = {

@@ -380,7 +380,7 @@ fn a_one_way_cut_is_detected_and_the_link_restored() {
 
 /// The core takes these events for signs of life of a peer that owes an answer.
 #[test]
-fn b12_progress_is_reported_on_every_stream_and_only_while_bytes_get_through() {
+fn progress_is_reported_on_every_stream_and_only_while_bytes_get_through() {
     let net = MemNet::new(1, Link::default());
     let (mut one, two) = pair(&net, 1452);
     let slow = Link {

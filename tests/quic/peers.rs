@@ -165,7 +165,7 @@ fn invalid_hellos_are_refused_with_a_code_and_one_log_line() {
 }
 
 #[test]
-fn e11_a_rolled_back_directory_is_refused() {
+fn a_rolled_back_directory_is_refused() {
     let bed = Bed::new();
     let with = |meta_seq| {
         let mut hello = bed.hello();
@@ -185,7 +185,7 @@ fn e11_a_rolled_back_directory_is_refused() {
 }
 
 #[test]
-fn c12_a_second_live_incarnation_is_refused_unless_named() {
+fn a_second_live_incarnation_is_refused_unless_named() {
     let mut bed = Bed::new();
     let of = |life: u8, class| {
         let mut hello = bed.hello();
@@ -257,7 +257,7 @@ fn a_newer_connection_replaces_the_former_one() {
 
 /// The end of a replaced connection must not make the node forget the one that replaced it.
 #[test]
-fn c12_every_new_connection_of_a_class_is_guarded_like_the_first() {
+fn every_new_connection_of_a_class_is_guarded_like_the_first() {
     for class in LinkClass::ALL {
         let bed = Bed::new();
         let (mut hello, mut before) = (bed.hello(), None);
@@ -277,7 +277,7 @@ fn c12_every_new_connection_of_a_class_is_guarded_like_the_first() {
 
 /// Handshakes without a hello: as many as may be, one over, and once they are gone the same again.
 #[test]
-fn i6_the_number_of_concurrent_handshakes_is_bounded() {
+fn the_number_of_concurrent_handshakes_is_bounded() {
     const MOST: usize = 32;
     let bed = Bed::new();
     let dial = || {
@@ -312,7 +312,7 @@ fn i6_the_number_of_concurrent_handshakes_is_bounded() {
 }
 
 #[test]
-fn i4_malformed_frames_close_with_their_code_and_change_nothing() {
+fn malformed_frames_close_with_their_code_and_change_nothing() {
     let bed = Bed::new();
     let good = probe(1000, 1);
     let with = |at: usize, value: u8| {
@@ -412,7 +412,7 @@ fn epochs_follow_the_streams_of_a_connection() {
 }
 
 #[test]
-fn i6_a_silent_dialer_times_out() {
+fn a_silent_dialer_times_out() {
     let bed = Bed::new();
     let silent = bed.connect();
     let trickling = bed.connect();
@@ -435,7 +435,7 @@ fn i6_a_silent_dialer_times_out() {
 }
 
 #[test]
-fn i6_streams_beyond_the_limit_are_not_granted() {
+fn streams_beyond_the_limit_are_not_granted() {
     let bed = Bed::new();
     let mut control = bed.hello();
     control.class = 0;
@@ -472,7 +472,7 @@ fn every_class_gets_its_window_with_the_hello() {
 }
 
 #[test]
-fn i6_a_flood_of_connections_leaves_a_healthy_link_working() {
+fn a_flood_of_connections_leaves_a_healthy_link_working() {
     let certs = certs(&[1, 2, 3]);
     let mut nodes = support::mesh(&certs, &[1, 3]);
     let three = nodes.pop().expect("three");
@@ -577,7 +577,7 @@ fn a_peer_with_another_history_is_refused_both_ways() {
 }
 
 #[test]
-fn e11_an_overtaken_hello_is_not_a_rollback() {
+fn an_overtaken_hello_is_not_a_rollback() {
     let bed = Bed::new();
     let with = |meta_seq| {
         let mut hello = bed.hello();

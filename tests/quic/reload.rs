@@ -121,7 +121,7 @@ fn pass_on(from: &mut Node, to: NodeId) -> Receiver<Forwarded> {
 
 /// Revoked, let in again since a list was wrong, and revoked once more.
 #[test]
-fn j3_a_revoked_peer_is_disconnected() {
+fn a_revoked_peer_is_disconnected() {
     let logs = logs();
     let bed = Bed::new(&[1, 2, 3]);
     let mut nodes = bed.start(&[1, 2]);
@@ -172,7 +172,7 @@ fn j3_a_revoked_peer_is_disconnected() {
 
 /// An attempt that began with the old credentials might be refused, and the next one is far away then.
 #[test]
-fn j3_a_reload_during_a_dial_applies_to_that_connection() {
+fn a_reload_during_a_dial_applies_to_that_connection() {
     let bed = Bed::new(&[1, 2]);
     let runtime = runtime();
     let _inside = runtime.enter();
@@ -197,7 +197,7 @@ fn j3_a_reload_during_a_dial_applies_to_that_connection() {
 }
 
 #[test]
-fn j3_a_peer_revoked_between_handshake_and_hello_is_disconnected() {
+fn a_peer_revoked_between_handshake_and_hello_is_disconnected() {
     let bed = Bed::new(&[1, 2]);
     let node = bed.start(&[1]).remove(0);
     let cluster = bed.certs.ca.cluster();
@@ -219,7 +219,7 @@ fn j3_a_peer_revoked_between_handshake_and_hello_is_disconnected() {
 }
 
 #[test]
-fn j3_peers_that_are_not_revoked_stay_connected() {
+fn peers_that_are_not_revoked_stay_connected() {
     let bed = Bed::new(&[1, 2, 3]);
     let nodes = bed.start(&[1, 2, 3]);
     nodes[0].both_up(2);
@@ -239,7 +239,7 @@ fn j3_peers_that_are_not_revoked_stay_connected() {
 }
 
 #[test]
-fn j3_an_invalid_reload_keeps_the_former_credentials() {
+fn an_invalid_reload_keeps_the_former_credentials() {
     let bed = Bed::new(&[1, 2]);
     let other = generate("other", &[1], &[]).expect("certificates");
     let nodes = bed.start(&[1, 2]);
@@ -275,7 +275,7 @@ fn j3_an_invalid_reload_keeps_the_former_credentials() {
 }
 
 #[test]
-fn j3_new_credentials_apply_from_the_next_handshake() {
+fn new_credentials_apply_from_the_next_handshake() {
     let bed = Bed::new(&[1, 2, 3]);
     let nodes = bed.start(&[1, 2]);
     all_up(&nodes);
@@ -317,7 +317,7 @@ fn j3_new_credentials_apply_from_the_next_handshake() {
 
 /// From one CA to the next and on to a third, each time by a bundle with both.
 #[test]
-fn j3_after_two_rotations_no_former_ca_is_trusted() {
+fn after_two_rotations_no_former_ca_is_trusted() {
     let bed = Bed::new(&[1, 2, 3]);
     let cas = ["second", "third"].map(|label| generate(label, &[1], &[]).expect("certificates"));
     let cas = [&bed.certs, &cas[0], &cas[1]].map(|certs| certs.ca.peer_ca());
@@ -362,7 +362,7 @@ fn j3_after_two_rotations_no_former_ca_is_trusted() {
 }
 
 #[test]
-fn j3_an_expired_certificate_is_refused_for_new_connections_only() {
+fn an_expired_certificate_is_refused_for_new_connections_only() {
     let bed = Bed::new(&[1, 2, 3]);
     let seconds = Arc::new(AtomicU64::new(0));
     let clock = {
@@ -418,7 +418,7 @@ fn j3_an_expired_certificate_is_refused_for_new_connections_only() {
 
 /// Certificates good for thirty days, by a clock that is some seconds before their end.
 #[test]
-fn j3_strict_expiry_closes_connections_of_expired_certificates() {
+fn strict_expiry_closes_connections_of_expired_certificates() {
     const LEFT: u64 = 4;
     let bed = Bed::new(&[1, 2, 3]);
     let ahead = Duration::from_secs(30 * 24 * 60 * 60 - LEFT);
@@ -473,7 +473,7 @@ fn j3_strict_expiry_closes_connections_of_expired_certificates() {
 /// quinn goes by the rules of the moment at which a dialer's first packet came, which may be over when the
 /// connection is accepted.
 #[test]
-fn j3_a_peer_revoked_during_its_handshake_is_disconnected() {
+fn a_peer_revoked_during_its_handshake_is_disconnected() {
     let bed = Bed::new(&[1, 2]);
     let node = bed.start(&[1]).remove(0);
     let thread = node.transport.runtime().expect("it has one thread");

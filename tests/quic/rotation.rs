@@ -115,7 +115,7 @@ async fn retire(node: &RaftNode, credentials: Credentials) {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn j3_certificates_keys_cas_and_crls_are_rotated_under_load() {
+async fn certificates_keys_cas_and_crls_are_rotated_under_load() {
     let _turn = common::real_time_turn();
     let bed = Bed::new();
     let mut nodes = Vec::new();

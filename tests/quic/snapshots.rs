@@ -150,7 +150,7 @@ async fn cut_again_and_again(net: &MemNet, leads: &RaftNode, behind: &RaftNode, 
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn d2_a_snapshot_transfer_resumes_after_ten_disconnections_under_load() {
+async fn a_snapshot_transfer_resumes_after_ten_disconnections_under_load() {
     let _turn = common::real_time_turn();
     let dir = common::bed::folder();
     let net = MemNet::new(1, Link::default());

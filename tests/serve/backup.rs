@@ -112,7 +112,7 @@ fn text(path: &Path) -> &str {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn j1_a_backup_of_a_follower_restores_as_a_second_cluster() {
+async fn a_backup_of_a_follower_restores_as_a_second_cluster() {
     let _turn = common::real_time_turn();
     let old = Site::new(3);
     with_backups(&old);
@@ -239,7 +239,7 @@ async fn each_refuses_the_other(old: &Site, new: &Site) {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn j1_a_waiting_node_restores_a_backup_and_restarts_as_first_member() {
+async fn a_waiting_node_restores_a_backup_and_restarts_as_first_member() {
     let _turn = common::real_time_turn();
     let old = Site::new(1);
     with_backups(&old);

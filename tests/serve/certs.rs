@@ -88,7 +88,7 @@ async fn roll(site: &Site, nodes: &[Running], copy: impl Fn(&Site, u64), times: 
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn j3_a_ca_is_rotated_across_three_processes_under_load() {
+async fn a_ca_is_rotated_across_three_processes_under_load() {
     let _turn = common::real_time_turn();
     let site = Arc::new(Site::new(3));
     for node in 1..=3 {
@@ -156,7 +156,7 @@ async fn j3_a_ca_is_rotated_across_three_processes_under_load() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn j3_invalid_files_are_ignored_and_a_revoked_client_is_refused() {
+async fn invalid_files_are_ignored_and_a_revoked_client_is_refused() {
     let _turn = common::real_time_turn();
     let site = Site::new(1);
     certs(&site, &["client", "guest", "--role", "reader"]);

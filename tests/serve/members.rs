@@ -257,7 +257,7 @@ async fn three_processes_grow_to_five_and_shrink_to_three_others_under_load() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn e10_joining_nodes_bootstrap_no_cluster() {
+async fn joining_nodes_bootstrap_no_cluster() {
     let _turn = common::real_time_turn();
     let site = Site::waiting(2);
     let nodes: Vec<_> = (1..=2).map(|node| site.start(node)).collect();
@@ -284,7 +284,7 @@ async fn e10_joining_nodes_bootstrap_no_cluster() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn e8_a_node_that_lost_its_directory_is_replaced_and_votes_again() {
+async fn a_node_that_lost_its_directory_is_replaced_and_votes_again() {
     let _turn = common::real_time_turn();
     let site = Site::new(3);
     let mut nodes: Vec<_> = (1..=3).map(|node| site.start(node)).collect();
@@ -395,7 +395,7 @@ async fn a_fourth_node_joins_automatically_where_allowed() {
 /// All three logs hold a command that no node can read, as after a faulty release. Every process ended at it,
 /// and none was left to vote for skipping it.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn g2_an_entry_that_no_node_can_apply_is_skipped_on_request() {
+async fn an_entry_that_no_node_can_apply_is_skipped_on_request() {
     let _turn = common::real_time_turn();
     let site = Site::new(3);
     let index = unreadable_entry::commit(&site).await;

@@ -32,7 +32,7 @@ async fn noop(caller: &mut Caller) -> u64 {
 }
 
 #[tokio::test]
-async fn c12_errors_name_ports_and_directories_in_use() {
+async fn errors_name_ports_and_directories_in_use() {
     let _turn = common::real_time_turn();
     let site = Site::new(1);
     let (peers, clients) = site.ports[0];
@@ -72,7 +72,7 @@ async fn c12_errors_name_ports_and_directories_in_use() {
 }
 
 #[test]
-fn i1_errors_name_missing_readable_and_foreign_certificates() {
+fn errors_name_missing_readable_and_foreign_certificates() {
     let _turn = common::real_time_turn();
     let site = Site::new(3);
     for name in ["peer", "edge"] {
@@ -103,7 +103,7 @@ fn i1_errors_name_missing_readable_and_foreign_certificates() {
 }
 
 #[tokio::test]
-async fn c12_directories_of_another_node_or_cluster_or_damaged_are_refused() {
+async fn directories_of_another_node_or_cluster_or_damaged_are_refused() {
     let _turn = common::real_time_turn();
     let site = Site::new(1);
     let node = site.start(1);
@@ -177,7 +177,7 @@ fn the_directory_of_conveyors_former_node_is_refused_and_unchanged() {
 }
 
 #[test]
-fn c8_an_error_names_a_full_disk() {
+fn an_error_names_a_full_disk() {
     let _turn = common::real_time_turn();
     let site = Site::new(1);
     let data = site.path("data-1");
@@ -206,7 +206,7 @@ fn c8_an_error_names_a_full_disk() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn e8_a_wiped_directory_does_not_vote_or_count() {
+async fn a_wiped_directory_does_not_vote_or_count() {
     let _turn = common::real_time_turn();
     let site = Site::new(3);
     let mut nodes: Vec<_> = (1..=3).map(|node| site.start(node)).collect();
@@ -254,7 +254,7 @@ async fn e8_a_wiped_directory_does_not_vote_or_count() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn i2_a_node_of_another_ca_is_refused_with_a_log_line() {
+async fn a_node_of_another_ca_is_refused_with_a_log_line() {
     let _turn = common::real_time_turn();
     let site = Site::new(3);
     let mut nodes: Vec<_> = (1..=3).map(|node| site.start(node)).collect();
@@ -318,7 +318,7 @@ fn without_tls(site: &Site, edge: &str) {
 }
 
 #[tokio::test]
-async fn i8_a_node_serves_a_unix_socket_and_removes_it() {
+async fn a_node_serves_a_unix_socket_and_removes_it() {
     let _turn = common::real_time_turn();
     let site = Site::new(1);
     let path = site.path("edge.sock");
@@ -355,7 +355,7 @@ async fn i8_a_node_serves_a_unix_socket_and_removes_it() {
 }
 
 #[tokio::test]
-async fn i8_plain_text_on_a_reachable_address_is_refused_with_advice() {
+async fn plain_text_on_a_reachable_address_is_refused_with_advice() {
     let _turn = common::real_time_turn();
     let site = Site::new(1);
     for (edge, words) in [

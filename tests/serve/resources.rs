@@ -112,7 +112,7 @@ fn of(nodes: &[Running], id: u64) -> &Running {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn h2_a_stopped_follower_costs_its_leader_no_memory_and_no_commits() {
+async fn a_stopped_follower_costs_its_leader_no_memory_and_no_commits() {
     let _turn = common::real_time_turn();
     let site = Site::new(3);
     let nodes: Vec<_> = (1..=3).map(|node| site.start(node)).collect();

@@ -1,4 +1,4 @@
-//! Documents that name what is there: files, headings, tests.
+//! Documents that name what is there: files, headings, tests. Names of tests are words.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -148,40 +148,29 @@ fn named_files(files: &BTreeMap<&str, &Source>, source: &Source, found: &mut Vec
     }
 }
 
-/// Ids of hazards that tests are named after and the table lacks, and rows of the table without a test.
-pub(crate) fn hazard_problems(sources: &[Source]) -> Vec<String> {
-    let table = sources
-        .iter()
-        .find(|source| source.path == "docs/hazards.md");
-    let rows = table.map_or("", |source| source.text.as_str()).lines();
-    let ids = rows.filter_map(|row| hazard(row.strip_prefix("| ")?.split_once(" |")?.0));
-    let ids: BTreeSet<String> = ids.collect();
-    let mut tested = BTreeMap::new();
+/// Finds functions whose name begins with a code such as `f5_`, which tells a reader nothing.
+pub(crate) fn coded_names(sources: &[Source]) -> Vec<String> {
+    let mut found = Vec::new();
     for source in sources.iter().filter(|source| source.is_written_rust()) {
         for offset in words(&source.code, "fn") {
             let name = source.code[offset + 2..].trim_start();
-            let end = name.bytes().position(|b| !super::source::is_word(b));
-            let name = &name[..end.unwrap_or(name.len())];
-            if let Some(id) = name.split_once('_').and_then(|(id, _)| hazard(id)) {
-                tested
-                    .entry(id)
-                    .or_insert_with(|| format!("{name} in {}", source.path));
+            if let Some((code, _)) = name.split_once('_').filter(|(first, _)| is_code(first)) {
+                let at = source.at(offset);
+                found.push(format!("{at}: say in words what {code} stands for"));
             }
         }
     }
-    let unknown = tested.iter().filter(|(id, _)| !ids.contains(*id));
-    let unknown = unknown.map(|(id, test)| format!("docs/hazards.md has no {id}: {test}"));
-    let untested = ids.iter().filter(|id| !tested.contains_key(*id));
-    let untested = untested.map(|id| format!("docs/hazards.md: no test is named after {id}"));
-    unknown.chain(untested).collect()
+    found
 }
 
-/// The id of a hazard, in capitals: a letter of a section and a number.
-fn hazard(id: &str) -> Option<String> {
-    let section = id.starts_with(|c: char| ('A'..='J').contains(&c.to_ascii_uppercase()));
-    let digits = id.get(1..).unwrap_or_default();
-    let number = (1..=2).contains(&digits.len()) && digits.bytes().all(|b| b.is_ascii_digit());
-    (section && number).then(|| id.to_ascii_uppercase())
+/// Whether `word` is a letter and one or two digits, other than the name of a number type.
+fn is_code(word: &str) -> bool {
+    const TYPES: [&str; 6] = ["u8", "u16", "u32", "u64", "i32", "i64"];
+    let code = matches!(
+        word.as_bytes(),
+        [b'a'..=b'z', b'0'..=b'9'] | [b'a'..=b'z', b'0'..=b'9', b'0'..=b'9']
+    );
+    code && !TYPES.contains(&word)
 }
 
 #[cfg(test)]
@@ -195,14 +184,14 @@ mod tests {
                 "docs/b.md",
                 "# The log, on disk\n```\n# not one\n```\n## Twice\n## Twice\n",
             ),
-            Source::new("tests/c.rs", "#[test]\nfn c4_flip() {}\n"),
+            Source::new("tests/c.rs", "#[test]\nfn flip() {}\n"),
         ])
     }
 
     #[test]
     fn what_is_there_passes() {
         let document = "[b](b.md) [b](./b.md#the-log-on-disk) [b](b.md#twice-1) [out](../docs/)
-            [x](https://example.org/none) [`c4_flip`](../tests/c.rs) `tests/c.rs` `docs`
+            [x](https://example.org/none) [`flip`](../tests/c.rs) `tests/c.rs` `docs`
             `src/<name>.rs`\n```\n[no](none.md)\n```\n";
         assert_eq!(found(document), [""; 0]);
     }
@@ -212,7 +201,7 @@ mod tests {
         for document in [
             "[b](c.md)",
             "[b](b.md#not-one)",
-            "[`c4_gone`](../tests/c.rs)",
+            "[`gone`](../tests/c.rs)",
             "see `tests/none.rs`",
             "[up](../../b.md)",
         ] {
@@ -221,22 +210,9 @@ mod tests {
     }
 
     #[test]
-    fn hazards_and_tests_belong_together() {
-        let with = |table: &str| {
-            let tests = "fn c4_flip() {}\nfn helper() {}\nfn c_4() {}\n";
-            hazard_problems(&[
-                Source::new("tests/c.rs", tests),
-                Source::new("docs/hazards.md", table),
-            ])
-        };
-        assert_eq!(
-            with(""),
-            ["docs/hazards.md has no C4: c4_flip in tests/c.rs"]
-        );
-        assert_eq!(with("| id | rule |\n|---|---|\n| C4 | x |"), [""; 0]);
-        assert_eq!(
-            with("| C4 | x |\n| C5 | y |"),
-            ["docs/hazards.md: no test is named after C5"]
-        );
+    fn a_name_that_begins_with_a_code_is_found() {
+        let found = |text| coded_names(&[Source::new("tests/c.rs", text)]).len();
+        assert_eq!(found("fn c4_flip() {}\nfn e10_founds() {}\n"), 2);
+        assert_eq!(found("fn flip() {}\nfn c_4() {}\nfn u64_at() {}\n"), 0);
     }
 }

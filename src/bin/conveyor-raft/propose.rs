@@ -320,7 +320,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn f3_only_a_command_that_was_certainly_not_applied_ends_the_program() {
+    fn only_a_command_that_was_certainly_not_applied_ends_the_program() {
         let of = |error| CommandOutcome::of(Err(error)).map_err(|failure| failure.to_string());
         let why = || "x".to_owned();
         let unknown = of(ClientError::Unknown { why: why() });
@@ -361,7 +361,7 @@ mod tests {
     }
 
     #[test]
-    fn f3_an_unknown_outcome_determines_the_exit_code() {
+    fn an_unknown_outcome_determines_the_exit_code() {
         let late = || Failure::new("no leader").with(Exit::Unavailable);
         assert_eq!(cut_short(late(), 0).exit(), Exit::Unavailable);
         let failure = cut_short(late(), 7);

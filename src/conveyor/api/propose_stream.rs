@@ -276,7 +276,7 @@ mod tests {
     use crate::{Cluster, RaftConfig, RouterStateMachine};
 
     #[test]
-    fn h3_what_is_under_way_is_bounded_in_number_and_bytes() {
+    fn what_is_under_way_is_bounded_in_number_and_bytes() {
         let mut in_flight = InFlight::default();
         let many: Vec<_> = (0..MAX_IN_FLIGHT as u64)
             .map(|id| {

@@ -102,7 +102,7 @@ fn check_output(before: &RaftCore, core: &RaftCore, input: &Input, output: &Outp
         Output::OfferSnapshot { to, .. } => assert!(core.needs_snapshot(*to)),
         Output::Restore { mark } => {
             let held = core.term_at(mark.last.index) == Some(mark.last.term);
-            assert!(!held, "D4: acknowledged entries after it would be dropped");
+            assert!(!held, "acknowledged entries after it would be dropped");
             assert!(mark.last.index > core.commit);
         }
         Output::Install { last, .. } => {

@@ -77,7 +77,7 @@ fn founder() -> Script {
 }
 
 #[test]
-fn e10_the_founder_campaigns_only_when_all_have_stored() {
+fn the_founder_campaigns_only_when_all_have_stored() {
     let mut one = founder();
     assert_eq!(offers(&one), [0_u64; 0], "the entry is not durable yet");
     one.tell(2, found_reply(replica(2), FoundStatus::Stored));
@@ -103,7 +103,7 @@ fn e10_the_founder_campaigns_only_when_all_have_stored() {
 }
 
 #[test]
-fn e10_a_founder_that_restarts_asks_all_again() {
+fn a_founder_that_restarts_asks_all_again() {
     let mut image = super::script::image(3, &[1], 1);
     image.genesis = incarnation(1, 1);
     let list = BootstrapMembers {
@@ -120,7 +120,7 @@ fn e10_a_founder_that_restarts_asks_all_again() {
 }
 
 #[test]
-fn e10_a_listed_peer_that_is_not_blank_ends_the_attempt() {
+fn a_listed_peer_that_is_not_blank_ends_the_attempt() {
     let mut one = blank(1);
     greet(&mut one, replica(2), true);
     greet(&mut one, replica(3), false);
@@ -132,7 +132,7 @@ fn e10_a_listed_peer_that_is_not_blank_ends_the_attempt() {
 }
 
 #[test]
-fn e10_a_peer_that_left_again_is_not_here() {
+fn a_peer_that_left_again_is_not_here() {
     let mut one = blank(1);
     greet(&mut one, replica(2), true);
     one.feed(Input::PeerDown {
@@ -145,7 +145,7 @@ fn e10_a_peer_that_left_again_is_not_here() {
 }
 
 #[test]
-fn e10_a_recreated_member_ends_the_founding_with_advice() {
+fn a_recreated_member_ends_the_founding_with_advice() {
     let mut one = founder();
     one.durable(1);
     greet(&mut one, other_life(3), true);
@@ -181,7 +181,7 @@ fn offer(one: &mut Script, from: ReplicaId, voters_of: usize) -> FoundStatus {
 
 /// A member that was not the founder advised deleting a directory that may hold committed entries.
 #[test]
-fn e10_a_member_does_not_advise_to_delete_what_may_be_committed() {
+fn a_member_does_not_advise_to_delete_what_may_be_committed() {
     let mut one = blank(2);
     assert_eq!(offer(&mut one, replica(1), 3), FoundStatus::Stored);
     greet(&mut one, other_life(3), true);
@@ -194,7 +194,7 @@ fn e10_a_member_does_not_advise_to_delete_what_may_be_committed() {
 }
 
 #[test]
-fn e10_a_node_stores_one_first_entry_and_refuses_any_other() {
+fn a_node_stores_one_first_entry_and_refuses_any_other() {
     let mut one = blank(2);
     assert_eq!(offer(&mut one, replica(1), 3), FoundStatus::Stored);
     let after = one.sends().last().and_then(|sent| sent.2);
@@ -213,7 +213,7 @@ fn e10_a_node_stores_one_first_entry_and_refuses_any_other() {
 }
 
 #[test]
-fn e10_a_first_entry_without_this_node_or_its_founder_is_refused() {
+fn a_first_entry_without_this_node_or_its_founder_is_refused() {
     let mut one = blank(3);
     assert_eq!(offer(&mut one, replica(1), 2), FoundStatus::Refused);
     let mut two = blank(2);
@@ -222,7 +222,7 @@ fn e10_a_first_entry_without_this_node_or_its_founder_is_refused() {
 }
 
 #[test]
-fn e10_a_first_entry_of_another_founder_or_term_is_refused() {
+fn a_first_entry_of_another_founder_or_term_is_refused() {
     for (founder, term, blank_after) in [
         (replica(1), 1, false),
         (replica(1), 2, true),
@@ -239,7 +239,7 @@ fn e10_a_first_entry_of_another_founder_or_term_is_refused() {
 }
 
 #[test]
-fn e10_a_first_entry_is_refused_without_room_under_repair_or_in_a_later_term() {
+fn a_first_entry_is_refused_without_room_under_repair_or_in_a_later_term() {
     for (fits, repairing, term, stored) in [
         (true, false, 1, true),
         (false, false, 0, false),
@@ -260,7 +260,7 @@ fn e10_a_first_entry_is_refused_without_room_under_repair_or_in_a_later_term() {
 }
 
 #[test]
-fn e10_a_blank_founder_that_has_heard_of_term_1_only_founds() {
+fn a_blank_founder_that_has_heard_of_term_1_only_founds() {
     let mut one = blank(1);
     one.tell(2, Message::Vote(request(2, 1, LogId::new(1, 1))));
     assert_eq!(one.core.term(), 1);
@@ -273,7 +273,7 @@ fn e10_a_blank_founder_that_has_heard_of_term_1_only_founds() {
 }
 
 #[test]
-fn e10_a_founder_offers_nothing_once_a_term_has_begun_and_no_more_than_once() {
+fn a_founder_offers_nothing_once_a_term_has_begun_and_no_more_than_once() {
     let mut one = Script::new(1, 3, &[1, 2], 2);
     one.append(2, 2, LogId::new(2, 2), &[2], 0);
     one.durable(1);
@@ -285,7 +285,7 @@ fn e10_a_founder_offers_nothing_once_a_term_has_begun_and_no_more_than_once() {
 }
 
 #[test]
-fn e10_advice_is_for_a_member_in_another_life_while_the_founding_is_open() {
+fn advice_is_for_a_member_in_another_life_while_the_founding_is_open() {
     for (peer, advises) in [
         (replica(3), false),
         (replica(9), false),
@@ -302,7 +302,7 @@ fn e10_advice_is_for_a_member_in_another_life_while_the_founding_is_open() {
 }
 
 #[test]
-fn e10_a_cluster_of_one_needs_confirmation() {
+fn a_cluster_of_one_needs_confirmation() {
     let mut one = blank_with(1, Vec::new(), false);
     let mut sure = blank_with(1, Vec::new(), true);
     for _ in 0..10 {
@@ -318,7 +318,7 @@ fn e10_a_cluster_of_one_needs_confirmation() {
 
 /// A blank node that had voted in a later term could found a cluster in term 1, and its term fell.
 #[test]
-fn e10_a_blank_node_that_knows_of_a_later_term_does_not_found() {
+fn a_blank_node_that_knows_of_a_later_term_does_not_found() {
     let mut one = blank(1);
     one.tell(2, Message::Vote(request(2, 5, LogId::new(4, 9))));
     greet(&mut one, replica(2), true);
@@ -340,7 +340,7 @@ const ORDERS: [[NodeId; 3]; 6] = [
 ];
 
 #[test]
-fn e10_every_order_of_starts_founds_one_cluster() {
+fn every_order_of_starts_founds_one_cluster() {
     for order in ORDERS {
         for gap in [0, 3 * MS, 20 * MS, 3 * T_MAX] {
             let mut bed = Bed::dormant(order[0] * 10 + order[1], 3);
@@ -374,7 +374,7 @@ fn act(bed: &mut Bed, action: u64) -> bool {
 }
 
 #[test]
-fn e10_no_order_of_starts_crashes_and_wipes_creates_two_clusters() {
+fn no_order_of_starts_crashes_and_wipes_creates_two_clusters() {
     // The observer asserts at every election that there is one genesis, and one history.
     let (mut founded, mut stuck) = (0, 0);
     for order in ORDERS {
@@ -419,7 +419,7 @@ fn ends_well(bed: &mut Bed, lost: bool) -> bool {
 }
 
 #[test]
-fn e8_a_wiped_voter_does_not_count() {
+fn a_wiped_voter_does_not_count() {
     let mut one = Script::new(1, 3, &[1, 2], 2);
     one.time_out();
     let asked = one.last_request();
@@ -443,7 +443,7 @@ fn e8_a_wiped_voter_does_not_count() {
 }
 
 #[test]
-fn e8_a_wiped_voter_does_not_keep_a_leader_nor_get_entries() {
+fn a_wiped_voter_does_not_keep_a_leader_nor_get_entries() {
     let mut one = Script::new(1, 3, &[1, 2], 2);
     one.lead(2);
     for class in [Class::Control, Class::Data] {
@@ -470,7 +470,7 @@ fn e8_a_wiped_voter_does_not_keep_a_leader_nor_get_entries() {
 }
 
 #[test]
-fn e8_a_wiped_node_waits_and_gives_advice() {
+fn a_wiped_node_waits_and_gives_advice() {
     let mut one = blank(3);
     greet(&mut one, replica(2), true);
     one.time_out();
@@ -488,7 +488,7 @@ fn e8_a_wiped_node_waits_and_gives_advice() {
 }
 
 #[test]
-fn e8_a_wiped_node_never_campaigns() {
+fn a_wiped_node_never_campaigns() {
     let mut one = blank(2);
     for _ in 0..20 {
         one.time_out();
@@ -498,7 +498,7 @@ fn e8_a_wiped_node_never_campaigns() {
 }
 
 #[test]
-fn e8_amnesia_does_not_lose_a_committed_entry() {
+fn amnesia_does_not_lose_a_committed_entry() {
     for seed in 0..20 {
         let mut bed = led(seed, 3);
         let first = leader(&bed).expect("led");
@@ -522,7 +522,7 @@ fn e8_amnesia_does_not_lose_a_committed_entry() {
 }
 
 #[test]
-fn e8_amnesia_does_not_vote_twice_in_a_term() {
+fn amnesia_does_not_vote_twice_in_a_term() {
     for seed in 0..20 {
         let mut bed = Bed::with_images(seed, vec![super::script::image(3, &[1], 2); 3]);
         bed.crash(3);

@@ -71,7 +71,7 @@ fn a_commit_is_put_out_once() {
 }
 
 #[test]
-fn b5_heartbeats_of_a_stream_are_numbered_from_zero() {
+fn heartbeats_of_a_stream_are_numbered_from_zero() {
     let mut one = leading(&[1, 2]);
     for epoch in [7, 8] {
         one.connect(2, epoch);
@@ -90,7 +90,7 @@ fn b5_heartbeats_of_a_stream_are_numbered_from_zero() {
 }
 
 #[test]
-fn s15_an_ack_beyond_the_log_does_not_count() {
+fn an_ack_beyond_the_log_does_not_count() {
     let mut one = leading(&[1, 2]);
     let append = *one.appends_to(2).last().expect("a probe");
     one.tell(2, Message::AppendAck(matched(2, append, 4)));
@@ -98,7 +98,7 @@ fn s15_an_ack_beyond_the_log_does_not_count() {
 }
 
 #[test]
-fn b10_after_a_conflict_the_place_that_may_agree_is_probed_itself() {
+fn after_a_conflict_the_place_that_may_agree_is_probed_itself() {
     for (hint, prev) in [((1, 1), (1, 1)), ((2, 2), (2, 2)), ((0, 0), (0, 0))] {
         let mut one = leading(&[1, 2]);
         let append = *one.appends_to(2).last().expect("a probe");
@@ -113,7 +113,7 @@ fn b10_after_a_conflict_the_place_that_may_agree_is_probed_itself() {
 }
 
 #[test]
-fn b5_an_append_is_offered_no_more_bytes_than_its_window_has() {
+fn an_append_is_offered_no_more_bytes_than_its_window_has() {
     let mut settings = settings(1);
     settings.max_inflight_bytes = 250; // each append of the script counts 100
     settings.max_append_bytes = 120;
@@ -139,7 +139,7 @@ fn b5_an_append_is_offered_no_more_bytes_than_its_window_has() {
 }
 
 #[test]
-fn b5_one_peer_after_the_other_gets_all_that_its_window_holds() {
+fn one_peer_after_the_other_gets_all_that_its_window_holds() {
     let mut one = leading(&[1, 2]);
     for peer in [2, 3] {
         let probe = *one.appends_to(peer).last().expect("a probe");
@@ -188,7 +188,7 @@ fn a_writable_event_counts_for_its_stream_only() {
 }
 
 #[test]
-fn a5_an_append_of_an_older_term_is_answered_with_the_newer() {
+fn an_append_of_an_older_term_is_answered_with_the_newer() {
     let mut one = Script::new(1, 3, &[1, 2], 4);
     one.append(2, 3, LogId::new(1, 1), &[3], 0);
     let (ack, _) = one.last_ack();
@@ -198,7 +198,7 @@ fn a5_an_append_of_an_older_term_is_answered_with_the_newer() {
 }
 
 #[test]
-fn e8_a_blank_node_takes_no_entries_but_a_founding_and_says_what_it_is() {
+fn a_blank_node_takes_no_entries_but_a_founding_and_says_what_it_is() {
     let mut one = blank(2);
     one.append(1, 3, LogId::default(), &[3], 1);
     assert_eq!((one.core.last(), one.core.commit()), (LogId::default(), 0));
@@ -215,7 +215,7 @@ fn e8_a_blank_node_takes_no_entries_but_a_founding_and_says_what_it_is() {
 }
 
 #[test]
-fn e10_a_blank_node_that_joins_learns_the_founder_from_the_first_entry() {
+fn a_blank_node_that_joins_learns_the_founder_from_the_first_entry() {
     let mut four = blank(4);
     four.connect(1, 7);
     let append = AppendEntries {
@@ -240,7 +240,7 @@ fn e10_a_blank_node_that_joins_learns_the_founder_from_the_first_entry() {
 }
 
 #[test]
-fn b8_a_replica_that_fails_at_an_append_answers_nothing() {
+fn a_replica_that_fails_at_an_append_answers_nothing() {
     let mut one = leading(&[1, 2]);
     one.out.clear();
     one.append(3, 3, LogId::new(1, 1), &[], 0);
@@ -249,7 +249,7 @@ fn b8_a_replica_that_fails_at_an_append_answers_nothing() {
 }
 
 #[test]
-fn a9_a_heartbeat_reply_tells_the_smallest_election_timeout() {
+fn a_heartbeat_reply_tells_the_smallest_election_timeout() {
     let mut one = Script::new(1, 3, &[1, 2], 2);
     one.feed(Input::Applied { index: 2 });
     one.feed(Input::Applied { index: 1 });
@@ -263,7 +263,7 @@ fn a9_a_heartbeat_reply_tells_the_smallest_election_timeout() {
 }
 
 #[test]
-fn b2_what_a_snapshot_covers_agrees_by_itself() {
+fn what_a_snapshot_covers_agrees_by_itself() {
     for (prev, new, status, end) in [
         ((1, 3), &[2, 2, 2, 2][..], AppendStatus::Matched, 7),
         ((9, 4), &[2, 2], AppendStatus::Matched, 6),
@@ -285,7 +285,7 @@ fn b2_what_a_snapshot_covers_agrees_by_itself() {
 
 /// An entry that contradicted the last one covered by the snapshot was skipped, and the replica went on.
 #[test]
-fn b8_an_entry_that_contradicts_the_snapshot_stops_this_replica() {
+fn an_entry_that_contradicts_the_snapshot_stops_this_replica() {
     let mut one = behind_a_snapshot();
     one.append(2, 3, LogId::new(1, 4), &[3, 3], 0);
     assert!(one.core.failed());
@@ -293,7 +293,7 @@ fn b8_an_entry_that_contradicts_the_snapshot_stops_this_replica() {
 }
 
 #[test]
-fn a2_a_refused_candidate_takes_no_vote_and_a_repeated_one_no_write() {
+fn a_refused_candidate_takes_no_vote_and_a_repeated_one_no_write() {
     let mut one = Script::new(1, 3, &[1, 2], 2);
     one.tell(2, Message::Vote(request(2, 5, LogId::new(1, 1))));
     assert!(!one.last_vote_reply().0.granted, "its log is behind");
@@ -334,7 +334,7 @@ fn an_early_tick_changes_nothing() {
 }
 
 #[test]
-fn e4_a_truncation_tells_of_a_configuration_only_if_one_is_gone() {
+fn a_truncation_tells_of_a_configuration_only_if_one_is_gone() {
     let mut one = Script::new(1, 3, &[1, 2], 2);
     one.append(2, 3, LogId::new(1, 1), &[3], 0);
     let truncated = Event::Truncated { from: 2 };
@@ -389,7 +389,7 @@ fn the_progress_of_a_peer_is_reported() {
 }
 
 #[test]
-fn e10_a_founded_configuration_has_its_feature_level() {
+fn a_founded_configuration_has_its_feature_level() {
     let list = BootstrapMembers {
         single: true,
         peer_address: "one:1".to_owned(),
@@ -407,7 +407,7 @@ fn e10_a_founded_configuration_has_its_feature_level() {
 }
 
 #[test]
-fn a6_a_grant_before_the_own_vote_is_durable_is_kept() {
+fn a_grant_before_the_own_vote_is_durable_is_kept() {
     let mut one = Script::new(1, 3, &[1, 2], 2);
     let write = one.campaign(3);
     let asked = one.last_request();

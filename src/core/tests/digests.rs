@@ -1,4 +1,4 @@
-//! Comparison of state digests, by hazard id.
+//! Comparison of state digests.
 
 use super::super::{Event, Input, Message};
 use super::bed::T_MAX;
@@ -55,7 +55,7 @@ impl Script {
 }
 
 #[test]
-fn g1_a_replica_whose_digest_differs_from_a_quorum_s_stops() {
+fn a_replica_whose_digest_differs_from_a_quorum_s_stops() {
     let mut one = leading(3);
     one.has(64, 5);
     assert_eq!(one.agreed(2), (0, 0), "one voter is no quorum");
@@ -80,7 +80,7 @@ fn g1_a_replica_whose_digest_differs_from_a_quorum_s_stops() {
 }
 
 #[test]
-fn g1_a_late_replica_compares_its_digest_when_it_applies() {
+fn a_late_replica_compares_its_digest_when_it_applies() {
     let mut three = Script::new(3, 3, &[1, 2], 2);
     let mut beat = heartbeat(3, 0);
     (beat.digest_index, beat.digest) = (64, 5);
@@ -94,7 +94,7 @@ fn g1_a_late_replica_compares_its_digest_when_it_applies() {
 }
 
 #[test]
-fn g1_a_leader_with_the_wrong_digest_stops_itself() {
+fn a_leader_with_the_wrong_digest_stops_itself() {
     let mut one = leading(5);
     one.has(64, 6);
     one.reports(2, 64, 5);
@@ -107,7 +107,7 @@ fn g1_a_leader_with_the_wrong_digest_stops_itself() {
 }
 
 #[test]
-fn g1_a_difference_without_a_quorum_is_reported_and_no_replica_stops() {
+fn a_difference_without_a_quorum_is_reported_and_no_replica_stops() {
     let mut one = leading(3);
     one.has(64, 5);
     one.reports(2, 64, 6);
@@ -129,7 +129,7 @@ fn g1_a_difference_without_a_quorum_is_reported_and_no_replica_stops() {
 
 /// Digests of other incarnations or terms do not count.
 #[test]
-fn g1_only_members_of_this_term_count() {
+fn only_members_of_this_term_count() {
     let mut one = leading(3);
     one.has(64, 6);
     let mut late = beat_reply(2, one.core.term() - 1, 7);
@@ -145,7 +145,7 @@ fn g1_only_members_of_this_term_count() {
 }
 
 #[test]
-fn g1_equal_digests_of_a_minority_are_no_difference() {
+fn equal_digests_of_a_minority_are_no_difference() {
     let mut one = leading(5);
     one.has(64, 5);
     one.reports(2, 64, 5);
@@ -160,7 +160,7 @@ fn g1_equal_digests_of_a_minority_are_no_difference() {
 
 /// The own digest comes last each time, and the state moves on with every heartbeat.
 #[test]
-fn g1_digests_are_compared_under_load_in_bounded_memory() {
+fn digests_are_compared_under_load_in_bounded_memory() {
     for (theirs, differences) in [(5, 0), (6, 1)] {
         let mut one = leading(3);
         let mut sizes = Vec::new();
@@ -178,7 +178,7 @@ fn g1_digests_are_compared_under_load_in_bounded_memory() {
 }
 
 #[test]
-fn g1_a_leader_forgets_the_digests_of_its_earlier_term() {
+fn a_leader_forgets_the_digests_of_its_earlier_term() {
     let mut one = leading(3);
     one.has(64, 5);
     one.reports(2, 64, 6);

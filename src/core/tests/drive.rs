@@ -49,7 +49,7 @@ impl Bed {
             [&state.disk.durable, &state.disk.live].map(|image| image.hash_at(core.durable()));
         assert!(
             durable.is_some() && durable == live,
-            "B6: node {node} takes too much for durable"
+            "node {node} takes too much for durable"
         );
         let seen = [now, node, term, core.commit(), core.last().index];
         self.trace = seen.into_iter().fold(self.trace, mix);
@@ -282,7 +282,7 @@ fn entries_of(
 
 // ---- the network ----
 impl Bed {
-    /// A message leaves its node: its promises must be durable (S2, S19, A3).
+    /// A message leaves its node: its promises must be durable (S2, S19).
     pub(super) fn transmit(&mut self, envelope: Envelope, vouches: Option<u64>) {
         self.check_promises(&envelope, vouches);
         let (from, to) = (envelope.from.node, envelope.to);
@@ -334,7 +334,7 @@ impl Bed {
         };
         assert!(
             would_be || durable.hard.term >= message.term(),
-            "A3: {who} speaks of term {} and has only {} on disk: {message:?}",
+            "{who} speaks of term {} and has only {} on disk: {message:?}",
             message.term(),
             durable.hard.term
         );
@@ -350,14 +350,14 @@ impl Bed {
             ),
             Message::Vote(_) => assert!(
                 durable.hard.voted_for == who,
-                "A1: {who} asks for votes before its own is durable"
+                "{who} asks for votes before its own is durable"
             ),
             Message::FoundReply(reply) if reply.status == FoundStatus::Stored => assert!(
                 durable.last() >= 1 && !durable.genesis.is_none(),
-                "E10: {who} says stored before it is"
+                "{who} says stored before it is"
             ),
             Message::Found(_) => {
-                assert!(durable.last() >= 1, "E10: {who} offers what is not durable")
+                assert!(durable.last() >= 1, "{who} offers what is not durable")
             }
             _ => {}
         }

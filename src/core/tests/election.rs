@@ -1,4 +1,4 @@
-//! Elections, by hazard id.
+//! Elections.
 
 use super::super::{Event, Input, Message, RaftRole, VoteReason};
 use super::bed::{Bed, HEARTBEAT, MS, T_MAX, T_MIN};
@@ -7,7 +7,7 @@ use super::seeds::{leader, recovers};
 use crate::types::{LogId, NodeId, ReplicaId};
 
 #[test]
-fn a1_the_own_vote_counts_only_when_durable() {
+fn the_own_vote_counts_only_when_durable() {
     let mut one = Script::new(1, 3, &[1, 2], 2);
     let write = one.campaign(2);
     let asked = one.last_request();
@@ -34,7 +34,7 @@ fn a1_the_own_vote_counts_only_when_durable() {
 }
 
 #[test]
-fn a1_a_vote_leaves_after_its_write() {
+fn a_vote_leaves_after_its_write() {
     let mut one = Script::new(1, 3, &[1, 2], 2);
     one.tell(2, Message::Vote(request(2, 5, LogId::new(2, 2))));
     let (reply, after) = one.last_vote_reply();
@@ -48,7 +48,7 @@ fn a1_a_vote_leaves_after_its_write() {
 }
 
 #[test]
-fn a2_same_term_step_down_keeps_the_vote() {
+fn same_term_step_down_keeps_the_vote() {
     let mut one = Script::new(1, 3, &[1, 2], 2);
     let write = one.campaign(3);
     one.durable(write);
@@ -66,7 +66,7 @@ fn a2_same_term_step_down_keeps_the_vote() {
 }
 
 #[test]
-fn a2_a_deposed_leader_keeps_its_vote() {
+fn a_deposed_leader_keeps_its_vote() {
     let mut one = Script::new(1, 3, &[1, 2], 2);
     one.lead(2);
     while one.core.is_leader() {
@@ -79,7 +79,7 @@ fn a2_a_deposed_leader_keeps_its_vote() {
 }
 
 #[test]
-fn a2_one_vote_per_term_and_the_same_again_for_the_same_candidate() {
+fn one_vote_per_term_and_the_same_again_for_the_same_candidate() {
     let mut one = Script::new(1, 3, &[1, 2], 2);
     for (from, granted) in [(2, true), (3, false), (2, true)] {
         one.tell(from, Message::Vote(request(from, 4, LogId::new(2, 2))));
@@ -95,7 +95,7 @@ fn a2_one_vote_per_term_and_the_same_again_for_the_same_candidate() {
 }
 
 #[test]
-fn a4_an_isolated_node_does_not_depose_the_leader() {
+fn an_isolated_node_does_not_depose_the_leader() {
     let mut bed = led(4, 3);
     let leads = leader(&bed).expect("led");
     let term = bed.core(leads).term();
@@ -113,7 +113,7 @@ fn a4_an_isolated_node_does_not_depose_the_leader() {
 }
 
 #[test]
-fn a4_a_pre_vote_has_no_side_effects_and_needs_silence_and_the_log() {
+fn a_pre_vote_has_no_side_effects_and_needs_silence_and_the_log() {
     let mut one = Script::new(1, 3, &[1, 2], 2);
     let before = one.core.hard_state();
     for (last, granted) in [
@@ -137,7 +137,7 @@ fn a4_a_pre_vote_has_no_side_effects_and_needs_silence_and_the_log() {
 }
 
 #[test]
-fn a5_a_rejection_tells_the_higher_term_and_it_is_adopted() {
+fn a_rejection_tells_the_higher_term_and_it_is_adopted() {
     let mut low = Script::new(1, 3, &[1, 2], 2);
     low.time_out();
     let asked = low.last_request();
@@ -154,7 +154,7 @@ fn a5_a_rejection_tells_the_higher_term_and_it_is_adopted() {
 }
 
 #[test]
-fn a5_every_start_state_of_three_nodes_elects() {
+fn every_start_state_of_three_nodes_elects() {
     let logs: [&[u64]; 3] = [&[1], &[1, 1], &[1, 2]];
     for state in 0..9_usize.pow(3) {
         let images = (0..3).map(|node| {
@@ -168,7 +168,7 @@ fn a5_every_start_state_of_three_nodes_elects() {
 }
 
 #[test]
-fn a6_replies_to_an_earlier_round_do_not_count() {
+fn replies_to_an_earlier_round_do_not_count() {
     let mut one = Script::new(1, 3, &[1, 2], 2);
     one.time_out();
     let old = one.last_request();
@@ -199,7 +199,7 @@ fn a6_replies_to_an_earlier_round_do_not_count() {
 
 /// A pre-candidate that had voted for another candidate still campaigned when late replies arrived.
 #[test]
-fn a6_a_pre_candidate_that_votes_for_another_ends_its_own_round() {
+fn a_pre_candidate_that_votes_for_another_ends_its_own_round() {
     let mut one = Script::new(1, 3, &[1, 2], 2);
     one.time_out();
     let asked = one.last_request();
@@ -215,7 +215,7 @@ fn a6_a_pre_candidate_that_votes_for_another_ends_its_own_round() {
 
 /// A heartbeat shortened the time for which a voter refuses votes after its start.
 #[test]
-fn a9_a_voter_that_just_started_refuses_for_an_election_timeout() {
+fn a_voter_that_just_started_refuses_for_an_election_timeout() {
     for hears_a_leader in [false, true] {
         let mut one = Script::new(1, 3, &[1, 2], 2);
         one.now = 0;
@@ -237,7 +237,7 @@ fn a9_a_voter_that_just_started_refuses_for_an_election_timeout() {
 }
 
 #[test]
-fn a6_a_voter_counts_once() {
+fn a_voter_counts_once() {
     let mut one = Script::new(1, 5, &[1, 2], 2);
     one.time_out();
     let asked = one.last_request();
@@ -248,7 +248,7 @@ fn a6_a_voter_counts_once() {
 }
 
 #[test]
-fn a8_a_leader_without_replies_steps_down() {
+fn a_leader_without_replies_steps_down() {
     for deaf in [true, false] {
         let mut bed = led(8, 3);
         let leads = leader(&bed).expect("led");
@@ -267,7 +267,7 @@ fn a8_a_leader_without_replies_steps_down() {
 }
 
 #[test]
-fn a8_sends_alone_do_not_keep_a_leader() {
+fn sends_alone_do_not_keep_a_leader() {
     let mut one = Script::new(1, 3, &[1, 2], 2);
     one.connect(2, 7);
     one.connect(3, 7);
@@ -290,7 +290,7 @@ fn a8_sends_alone_do_not_keep_a_leader() {
 }
 
 #[test]
-fn a10_a_late_tick_steps_down_first() {
+fn a_late_tick_steps_down_first() {
     for (late, leads) in [(T_MAX, true), (T_MAX + 1, false)] {
         let mut one = Script::new(1, 3, &[1, 2], 2);
         one.connect(2, 7);
@@ -310,7 +310,7 @@ fn a10_a_late_tick_steps_down_first() {
 }
 
 #[test]
-fn a10_a_paused_single_voter_starts_a_new_term() {
+fn a_paused_single_voter_starts_a_new_term() {
     let mut bed = Bed::blank(10, 1);
     assert!(bed.run_while(T_MAX, |bed| leader(bed).is_some()));
     let term = bed.core(1).term();
@@ -320,7 +320,7 @@ fn a10_a_paused_single_voter_starts_a_new_term() {
 }
 
 #[test]
-fn a10_a_frozen_leader_does_not_disturb_when_it_wakes() {
+fn a_frozen_leader_does_not_disturb_when_it_wakes() {
     for seed in 0..20 {
         let mut bed = led(seed, 3);
         let leads = leader(&bed).expect("led");
@@ -337,7 +337,7 @@ fn a10_a_frozen_leader_does_not_disturb_when_it_wakes() {
 }
 
 #[test]
-fn a11_a_new_leader_comes_soon_on_a_thousand_seeds() {
+fn a_new_leader_comes_soon_on_a_thousand_seeds() {
     let mut times: Vec<_> = (0..1000).map(time_to_leader).collect();
     times.sort_unstable();
     let (median, p99) = (times[500], times[990]);

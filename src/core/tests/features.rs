@@ -1,4 +1,4 @@
-//! Feature levels, by hazard id.
+//! Feature levels.
 
 use super::super::{
     AppendSource, Change, ChangeError, Class, Event, Input, MemberInfo, PeerHello, is_beyond,
@@ -42,7 +42,7 @@ impl Script {
 }
 
 #[test]
-fn j2_the_level_rises_once_every_member_knows_it() {
+fn the_level_rises_once_every_member_knows_it() {
     let mut one = newer();
     one.knows(2, 2);
     assert!(one.levels().is_empty(), "nothing is known of node 3");
@@ -57,7 +57,7 @@ fn j2_the_level_rises_once_every_member_knows_it() {
 
 /// A second upgrade, in the middle of which a member goes back to the release before it.
 #[test]
-fn j2_the_level_follows_the_latest_hello_of_each_member() {
+fn the_level_follows_the_latest_hello_of_each_member() {
     let mut one = newer();
     one.core.set_features((1, 3));
     assert_eq!(one.core.knows_level(), 3, "what its own hello says");
@@ -75,7 +75,7 @@ fn j2_the_level_follows_the_latest_hello_of_each_member() {
 }
 
 #[test]
-fn j2_a_member_whose_release_lacks_the_level_is_not_added() {
+fn a_member_whose_release_lacks_the_level_is_not_added() {
     let mut one = newer();
     one.knows(2, 2);
     one.knows(3, 2);
@@ -113,7 +113,7 @@ fn j2_a_member_whose_release_lacks_the_level_is_not_added() {
 }
 
 #[test]
-fn j2_a_member_that_is_not_connected_holds_the_level_back() {
+fn a_member_that_is_not_connected_holds_the_level_back() {
     let mut one = newer();
     one.knows(2, 2);
     one.feed(Input::PeerDown {
@@ -126,7 +126,7 @@ fn j2_a_member_that_is_not_connected_holds_the_level_back() {
 }
 
 #[test]
-fn j2_a_level_beyond_the_release_is_named() {
+fn a_level_beyond_the_release_is_named() {
     let configuration = voters(3);
     assert_eq!(is_beyond(&configuration, 1), None);
     let why = is_beyond(&configuration, 0).expect("beyond");

@@ -105,11 +105,11 @@ impl Ghost {
         let votes = newest.any(|(_, configuration)| configuration.is_voter(me));
         assert!(votes, "{me} leads and is no voter");
         let genesis = *self.genesis.get_or_insert(core.genesis());
-        assert_eq!(genesis, core.genesis(), "E10: {me} leads another history");
+        assert_eq!(genesis, core.genesis(), "{me} leads another history");
         let hard = disk.durable.hard;
         assert!(
             hard.term == term && hard.voted_for == me,
-            "A1: {me} leads term {term} and its own vote is not durable"
+            "{me} leads term {term} and its own vote is not durable"
         );
         let durable = self.durable(others);
         let voted = |who| {

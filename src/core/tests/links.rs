@@ -1,4 +1,4 @@
-//! Partial connectivity (hazard A7): every graph of links.
+//! Partial connectivity: every graph of links.
 //!
 //! If a node with an up-to-date log reaches a quorum in both directions, such a node becomes the leader and
 //! stays it. Otherwise nothing is committed and the terms do not rise.
@@ -47,7 +47,7 @@ fn check(mut bed: Bed, what: u32, open: impl Fn(NodeId, NodeId) -> bool) {
 }
 
 #[test]
-fn a7_every_directed_graph_on_three_nodes() {
+fn leadership_is_stable_on_every_directed_graph_of_three_nodes() {
     let ways: Vec<(NodeId, NodeId)> = (1..=3)
         .flat_map(|a| (1..=3).filter(move |b| *b != a).map(move |b| (a, b)))
         .collect();
@@ -93,7 +93,7 @@ fn permute(names: &mut [usize; 5], at: usize, all: &mut Vec<[usize; 5]>) {
 }
 
 #[test]
-fn a7_every_link_graph_on_five_nodes() {
+fn leadership_is_stable_on_every_link_graph_of_five_nodes() {
     let graphs = graphs_on_five();
     assert_eq!(graphs.len(), 34);
     for graph in graphs {

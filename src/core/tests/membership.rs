@@ -35,7 +35,7 @@ fn joint() -> Script {
 const ORDER: [NodeId; 3] = [2, 3, 4];
 
 #[test]
-fn e2_elections_need_both_majorities() {
+fn elections_need_both_majorities() {
     let mut one = joint();
     one.time_out();
     let asked = one.last_request();
@@ -73,7 +73,7 @@ fn leading() -> Script {
 }
 
 #[test]
-fn e2_commits_need_both_majorities() {
+fn commits_need_both_majorities() {
     let mut one = leading();
     let noop = one.writes().last().expect("the no-op").id;
     one.durable(noop);
@@ -87,7 +87,7 @@ fn e2_commits_need_both_majorities() {
 }
 
 #[test]
-fn e2_check_quorum_needs_both_majorities() {
+fn check_quorum_needs_both_majorities() {
     for (heard, leads) in [([2, 3], false), ([4, 5], false), ([3, 5], true)] {
         let mut one = leading();
         let start = one.now;
@@ -120,7 +120,7 @@ fn append_configuration(one: &mut Script, term: Term, at: LogIndex, count: usize
 }
 
 #[test]
-fn e4_a_configuration_holds_from_its_append_until_its_truncation() {
+fn a_configuration_holds_from_its_append_until_its_truncation() {
     let mut one = Script::new(1, 3, &[1, 1], 2);
     let size = |one: &Script| one.core.configuration().map(|it| it.incoming.len());
     append_configuration(&mut one, 2, 3, 5);
@@ -148,7 +148,7 @@ fn e4_a_configuration_holds_from_its_append_until_its_truncation() {
 
 /// Its log may lack the configuration that makes it a voter. The candidate decides whether the vote counts.
 #[test]
-fn a12_a_replica_votes_that_does_not_know_itself_as_a_voter() {
+fn a_replica_votes_that_does_not_know_itself_as_a_voter() {
     let mut one = Script::new(4, 3, &[1, 2], 2);
     one.tell(1, Message::PreVote(request(1, 3, LogId::new(2, 2))));
     assert!(one.last_vote_reply().0.granted, "it may be a voter already");
@@ -157,7 +157,7 @@ fn a12_a_replica_votes_that_does_not_know_itself_as_a_voter() {
 }
 
 #[test]
-fn a12_a_voter_votes_whatever_its_own_configuration_says() {
+fn a_voter_votes_whatever_its_own_configuration_says() {
     let mut one = Script::new(1, 3, &[1, 2], 2);
     one.tell(7, Message::PreVote(request(7, 3, LogId::new(2, 2))));
     assert!(

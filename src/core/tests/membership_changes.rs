@@ -1,4 +1,4 @@
-//! Changes of members, by hazard id.
+//! Changes of members.
 
 use std::sync::Arc;
 
@@ -131,7 +131,7 @@ fn leading() -> Script {
 
 /// The old incarnation is a member until the new one has caught up.
 #[test]
-fn b5_a_replacing_incarnation_gets_all_that_its_window_holds() {
+fn a_replacing_incarnation_gets_all_that_its_window_holds() {
     let mut one = leading();
     let (old, new) = (2, info(reborn(2)));
     one.change(vec![Change::Replace { old, new }]);
@@ -161,7 +161,7 @@ fn b5_a_replacing_incarnation_gets_all_that_its_window_holds() {
 }
 
 #[test]
-fn e1_voters_change_by_a_joint_configuration_which_both_majorities_commit() {
+fn voters_change_by_a_joint_configuration_which_both_majorities_commit() {
     let mut one = leading();
     one.change(vec![Change::Demote(2), Change::Demote(3)]);
     assert_eq!(one.voters(), (vec![1], vec![1, 2, 3]), "in force at once");
@@ -176,7 +176,7 @@ fn e1_voters_change_by_a_joint_configuration_which_both_majorities_commit() {
 }
 
 #[test]
-fn c8_a_leader_without_room_postpones_changes_of_members() {
+fn a_leader_without_room_postpones_changes_of_members() {
     let mut one = leading();
     one.feed(Input::NoRoom(true));
     one.change(vec![Change::Demote(3)]);
@@ -192,7 +192,7 @@ fn c8_a_leader_without_room_postpones_changes_of_members() {
 }
 
 #[test]
-fn c8_a_configuration_that_the_reserve_cannot_take_is_refused() {
+fn a_configuration_that_the_reserve_cannot_take_is_refused() {
     let mut one = leading();
     let long = |node: NodeId| MemberInfo {
         client_endpoint: "x".repeat(512),
@@ -208,7 +208,7 @@ fn c8_a_configuration_that_the_reserve_cannot_take_is_refused() {
 }
 
 #[test]
-fn c8_the_largest_configuration_leaves_room_to_become_joint() {
+fn the_largest_configuration_leaves_room_to_become_joint() {
     let long = |node: NodeId| MemberInfo {
         client_endpoint: "x".repeat(512),
         ..info(replica(node))
@@ -228,7 +228,7 @@ fn c8_the_largest_configuration_leaves_room_to_become_joint() {
 }
 
 #[test]
-fn e1_a_change_that_leaves_the_voters_alone_is_not_joint() {
+fn a_change_that_leaves_the_voters_alone_is_not_joint() {
     let mut one = leading();
     let moved = MemberInfo {
         peer_address: "elsewhere:1".to_owned(),
@@ -245,7 +245,7 @@ fn e1_a_change_that_leaves_the_voters_alone_is_not_joint() {
 }
 
 #[test]
-fn e1_no_change_before_an_entry_of_the_term_is_committed() {
+fn no_change_before_an_entry_of_the_term_is_committed() {
     let mut one = Script::new(1, 3, &[1, 2], 2);
     one.append(3, 2, LogId::new(2, 2), &[], 2);
     assert_eq!(one.core.commit(), 2, "the members are settled");
@@ -259,7 +259,7 @@ fn e1_no_change_before_an_entry_of_the_term_is_committed() {
 }
 
 #[test]
-fn e3_one_change_at_a_time() {
+fn one_change_at_a_time() {
     let mut one = leading();
     one.change(vec![Change::Remove(3)]);
     let mut busy = 0;
@@ -281,7 +281,7 @@ fn e3_one_change_at_a_time() {
 }
 
 #[test]
-fn e3_a_change_applies_only_to_the_expected_configuration() {
+fn a_change_applies_only_to_the_expected_configuration() {
     let mut one = leading();
     let mut ask = |expected: LogIndex, node: NodeId| {
         one.feed(Input::Change {
@@ -301,7 +301,7 @@ fn e3_a_change_applies_only_to_the_expected_configuration() {
 }
 
 #[test]
-fn e3_a_new_leader_finishes_what_another_began() {
+fn a_new_leader_finishes_what_another_began() {
     let mut log = image(3, &[1, 2], 2);
     let joint = Configuration {
         incoming: [1, 2].map(|node| info(replica(node))).to_vec(),
@@ -322,7 +322,7 @@ fn e3_a_new_leader_finishes_what_another_began() {
 }
 
 #[test]
-fn e5_a_removed_leader_does_not_count_itself_and_steps_down_after_the_commit() {
+fn a_removed_leader_does_not_count_itself_and_steps_down_after_the_commit() {
     let mut one = leading();
     one.change(vec![Change::Remove(1)]);
     one.sync();
@@ -353,7 +353,7 @@ fn e5_a_removed_leader_does_not_count_itself_and_steps_down_after_the_commit() {
 
 /// An earlier transfer had failed, and a command follows its removal in the log.
 #[test]
-fn e5_a_removed_leader_transfers_leadership_after_a_failed_attempt() {
+fn a_removed_leader_transfers_leadership_after_a_failed_attempt() {
     let mut one = leading();
     one.feed(Input::HandOver { to: Some(2) });
     one.settle();
@@ -403,7 +403,7 @@ fn removed_one(committed: bool) -> Script {
 }
 
 #[test]
-fn e6_a_removed_replica_gets_no_vote_and_gives_advice() {
+fn a_removed_replica_gets_no_vote_and_gives_advice() {
     let mut two = removed_one(true);
     let asked = request(1, 9, LogId::new(8, 8));
     for message in [Message::PreVote(asked), Message::Vote(asked)] {
@@ -424,7 +424,7 @@ fn e6_a_removed_replica_gets_no_vote_and_gives_advice() {
 
 /// A process gave advice only once: a node that had waited to be added never reported its removal.
 #[test]
-fn e6_each_advice_is_given_once() {
+fn each_advice_is_given_once() {
     let mut four = Script::open(4, &Image::default());
     four.connect(1, 7);
     four.time_out();
@@ -451,7 +451,7 @@ fn e6_each_advice_is_given_once() {
 /// A voter refused its vote because of a removal that was not committed. The other two could not win without
 /// it, and the cluster stayed without a leader.
 #[test]
-fn e6_only_a_committed_removal_costs_a_vote() {
+fn only_a_committed_removal_costs_a_vote() {
     let mut two = removed_one(false);
     let asked = request(1, 9, LogId::new(8, 8));
     for message in [Message::PreVote(asked), Message::Vote(asked)] {
@@ -461,7 +461,7 @@ fn e6_only_a_committed_removal_costs_a_vote() {
 }
 
 #[test]
-fn e6_answers_of_a_removed_replica_do_not_count() {
+fn answers_of_a_removed_replica_do_not_count() {
     let mut one = leading();
     one.change(vec![Change::Remove(3)]);
     one.sync();
@@ -481,7 +481,7 @@ fn e6_answers_of_a_removed_replica_do_not_count() {
 }
 
 #[test]
-fn e7_a_learner_votes_once_it_has_caught_up() {
+fn a_learner_votes_once_it_has_caught_up() {
     let mut one = leading();
     one.change(vec![Change::AddVoter(info(replica(4)))]);
     one.finish(&[2, 3]);
@@ -504,7 +504,7 @@ fn e7_a_learner_votes_once_it_has_caught_up() {
 /// Voters, learners and removed nodes once all promotions are made. The promotion of one learner cancelled
 /// those of the others, which stayed learners.
 #[test]
-fn e7_every_promotion_is_made_unless_its_learner_or_its_voter_is_gone() {
+fn every_promotion_is_made_unless_its_learner_or_its_voter_is_gone() {
     use Change::{Demote, Promote, Remove};
     let add = |node| Change::AddVoter(info(replica(node)));
     let replace = |old, node| Change::Replace {
@@ -536,7 +536,7 @@ fn e7_every_promotion_is_made_unless_its_learner_or_its_voter_is_gone() {
 }
 
 #[test]
-fn e7_a_learner_is_not_promoted_under_repair_or_for_the_answers_of_the_voter_it_replaces() {
+fn a_learner_is_not_promoted_under_repair_or_for_the_answers_of_the_voter_it_replaces() {
     let mut one = leading();
     let new = info(reborn(3));
     one.change(vec![
@@ -554,7 +554,7 @@ fn e7_a_learner_is_not_promoted_under_repair_or_for_the_answers_of_the_voter_it_
 }
 
 #[test]
-fn e6_only_the_newest_removed_replicas_are_kept() {
+fn only_the_newest_removed_replicas_are_kept() {
     let mut full = Configuration::clone(&voters(3));
     full.tombstones = (10..10 + 512).map(replica).collect();
     let next = full.after(&[Change::Remove(3)]).expect("valid");
@@ -564,7 +564,7 @@ fn e6_only_the_newest_removed_replicas_are_kept() {
 
 /// It counts exactly while it is a voter.
 #[test]
-fn e7_a_voter_is_demoted_and_promoted_again_twice() {
+fn a_voter_is_demoted_and_promoted_again_twice() {
     let mut one = leading();
     for round in 1..=2 {
         one.change(vec![Change::Demote(3)]);
@@ -584,7 +584,7 @@ fn e7_a_voter_is_demoted_and_promoted_again_twice() {
 
 /// Each time with an empty data directory; removed ones cannot come back.
 #[test]
-fn e8_a_node_is_added_and_removed_again_twice() {
+fn a_node_is_added_and_removed_again_twice() {
     let mut one = leading();
     let mut gone = Vec::new();
     for (life, epoch) in [(1, 7), (2, 8)] {
@@ -612,7 +612,7 @@ fn e8_a_node_is_added_and_removed_again_twice() {
 }
 
 #[test]
-fn e7_a_learner_out_of_reach_holds_up_nothing() {
+fn a_learner_out_of_reach_holds_up_nothing() {
     let mut one = leading();
     one.change(vec![Change::AddVoter(info(replica(4)))]);
     one.feed(Input::Propose { count: 1 });
@@ -627,7 +627,7 @@ fn e7_a_learner_out_of_reach_holds_up_nothing() {
 }
 
 #[test]
-fn e8_a_replacement_is_another_voter_than_the_replica_before() {
+fn a_replacement_is_another_voter_than_the_replica_before() {
     let mut one = leading();
     let new = info(reborn(3));
     one.change(vec![Change::Replace { old: 3, new }]);
@@ -651,7 +651,7 @@ fn e8_a_replacement_is_another_voter_than_the_replica_before() {
 }
 
 #[test]
-fn e9_invalid_changes_are_refused_without_effect() {
+fn invalid_changes_are_refused_without_effect() {
     let mut one = leading();
     let gone = replica(4);
     one.change(vec![Change::AddLearner(info(gone))]);
@@ -719,7 +719,7 @@ fn e9_invalid_changes_are_refused_without_effect() {
 
 /// Such a member was written to the log, where neither followers nor a restart could read the entry.
 #[test]
-fn e9_members_that_could_not_be_read_back_are_refused() {
+fn members_that_could_not_be_read_back_are_refused() {
     let mut one = leading();
     let far = MemberInfo {
         peer_address: "a".repeat(513),
@@ -736,7 +736,7 @@ fn e9_members_that_could_not_be_read_back_are_refused() {
 /// The replacement became a voter beside the incarnation it replaces. No follower could read that
 /// configuration, and nothing was committed any more.
 #[test]
-fn e9_a_promoted_replacement_replaces_its_voter() {
+fn a_promoted_replacement_replaces_its_voter() {
     let mut one = leading();
     let new = info(reborn(3));
     one.change(vec![Change::Replace { old: 3, new }]);
@@ -757,7 +757,7 @@ fn e9_a_promoted_replacement_replaces_its_voter() {
 /// The step that the leader adds by itself would make two incarnations of node 2 voters, in a configuration
 /// that no follower can read.
 #[test]
-fn e9_a_change_whose_promotion_would_be_invalid_is_refused() {
+fn a_change_whose_promotion_would_be_invalid_is_refused() {
     let mut one = leading();
     let new = info(reborn(2));
     one.change(vec![Change::Replace { old: 3, new }]);

@@ -1,4 +1,4 @@
-//! Replicas whose state machine stopped, by hazard id.
+//! Replicas whose state machine stopped.
 
 use super::super::{AppendSource, Change, ChangeError, Event, Input, Message, ReplicaState};
 use super::bed::T_MAX;
@@ -52,7 +52,7 @@ impl Script {
 }
 
 #[test]
-fn g2_a_quarantined_leader_transfers_leadership_to_a_healthy_voter() {
+fn a_quarantined_leader_transfers_leadership_to_a_healthy_voter() {
     let mut one = stopped();
     one.is(2, ReplicaState::Quarantined);
     one.beat();
@@ -63,7 +63,7 @@ fn g2_a_quarantined_leader_transfers_leadership_to_a_healthy_voter() {
 }
 
 #[test]
-fn g2_an_entry_is_skipped_only_if_a_majority_stopped_at_it() {
+fn an_entry_is_skipped_only_if_a_majority_stopped_at_it() {
     let mut one = stopped();
     assert!(matches!(one.skip(2), Some(ChangeError::Invalid(_))));
     one.is(2, ReplicaState::Quarantined);
@@ -107,7 +107,7 @@ fn a_stopped_follower_reports_the_entry_before_its_stop() {
 }
 
 #[test]
-fn g2_a_quarantined_follower_campaigns_later() {
+fn a_quarantined_follower_campaigns_later() {
     let mut three = Script::new(3, 3, &[1, 2], 2);
     three.tell(1, Message::Heartbeat(heartbeat(3, 0)));
     assert!(three.core.deadline() <= three.now + T_MAX);
@@ -118,7 +118,7 @@ fn g2_a_quarantined_follower_campaigns_later() {
 }
 
 #[test]
-fn g2_nothing_is_applied_from_a_skipped_entry_on_until_the_applier_knows_the_skip() {
+fn nothing_is_applied_from_a_skipped_entry_on_until_the_applier_knows_the_skip() {
     let mut one = stopped();
     one.is(2, ReplicaState::Quarantined);
     assert_eq!(one.skip(2), None);

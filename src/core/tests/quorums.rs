@@ -136,7 +136,7 @@ fn stays(mut one: Script, answer: impl Fn(&mut Script)) -> bool {
 }
 
 #[test]
-fn a4_a_pre_vote_needs_a_quorum() {
+fn a_pre_vote_needs_a_quorum() {
     needs_a_quorum(|shape, answering| {
         let mut one = pre_candidate(shape);
         vote(&mut one, answering);
@@ -145,7 +145,7 @@ fn a4_a_pre_vote_needs_a_quorum() {
 }
 
 #[test]
-fn e2_an_election_needs_a_quorum() {
+fn an_election_needs_a_quorum() {
     needs_a_quorum(|shape, answering| {
         let mut one = pre_candidate(shape);
         vote(&mut one, &PEERS);
@@ -155,7 +155,7 @@ fn e2_an_election_needs_a_quorum() {
 }
 
 #[test]
-fn e2_a_commit_needs_a_quorum() {
+fn a_commit_needs_a_quorum() {
     needs_a_quorum(|shape, answering| {
         let mut one = leader(shape);
         let own = one.core.last().index;
@@ -166,7 +166,7 @@ fn e2_a_commit_needs_a_quorum() {
 }
 
 #[test]
-fn f1_a_read_needs_a_quorum() {
+fn a_read_needs_a_quorum() {
     needs_a_quorum(|shape, answering| {
         let mut one = committed(shape);
         one.feed(Input::Read { id: 1 });
@@ -177,7 +177,7 @@ fn f1_a_read_needs_a_quorum() {
 }
 
 #[test]
-fn a9_a_lease_needs_a_quorum() {
+fn a_lease_needs_a_quorum() {
     needs_a_quorum(|shape, answering| {
         let mut one = committed(shape);
         answer_heartbeats(&mut one, answering);
@@ -186,14 +186,14 @@ fn a9_a_lease_needs_a_quorum() {
 }
 
 #[test]
-fn a7_a_leader_needs_a_quorum_that_answers_heartbeats() {
+fn a_leader_needs_a_quorum_that_answers_heartbeats() {
     needs_a_quorum(|shape, answering| {
         stays(committed(shape), |one| answer_heartbeats(one, answering))
     });
 }
 
 #[test]
-fn b12_a_leader_needs_a_quorum_that_answers_appends() {
+fn a_leader_needs_a_quorum_that_answers_appends() {
     needs_a_quorum(|shape, answering| {
         stays(leader(shape), |one| {
             answer_heartbeats(one, &PEERS);
@@ -203,7 +203,7 @@ fn b12_a_leader_needs_a_quorum_that_answers_appends() {
 }
 
 #[test]
-fn c10_a_leader_whose_disk_stalls_leaves_to_a_quorum_of_others_that_keep_up() {
+fn a_leader_whose_disk_stalls_leaves_to_a_quorum_of_others_that_keep_up() {
     type Trouble = fn(&mut Script, NodeId);
     let lags: Trouble = |_, _| ();
     let silent: Trouble = |one, node| acknowledge(one, &[node], AppendStatus::Matched);
@@ -229,7 +229,7 @@ fn c10_a_leader_whose_disk_stalls_leaves_to_a_quorum_of_others_that_keep_up() {
 }
 
 #[test]
-fn g1_a_digest_is_right_only_with_a_quorum() {
+fn a_digest_is_right_only_with_a_quorum() {
     needs_a_quorum(|shape, answering| {
         let mut one = committed(shape);
         let (index, digest) = (2, 5);
@@ -244,7 +244,7 @@ fn g1_a_digest_is_right_only_with_a_quorum() {
 }
 
 #[test]
-fn g2_a_skip_needs_a_quorum_that_has_stopped() {
+fn a_skip_needs_a_quorum_that_has_stopped() {
     needs_a_quorum(|shape, answering| {
         let mut one = committed(shape);
         one.feed(Input::Quarantine { index: 2 });
@@ -265,7 +265,7 @@ fn receivers(one: &Script, wanted: fn(&Message) -> bool) -> Vec<NodeId> {
 }
 
 #[test]
-fn a12_leadership_goes_to_the_voter_with_the_longest_log_and_never_to_a_learner() {
+fn leadership_goes_to_the_voter_with_the_longest_log_and_never_to_a_learner() {
     for shape in SHAPES {
         for (ahead, named) in PEERS.into_iter().flat_map(|it| [(it, false), (it, true)]) {
             let mut one = committed(shape);
@@ -315,7 +315,7 @@ fn with_learners() -> Script {
 }
 
 #[test]
-fn j2_any_voter_or_learner_holds_the_feature_level_back() {
+fn any_voter_or_learner_holds_the_feature_level_back() {
     for last in PEERS {
         let mut one = with_learners();
         one.core.set_features((1, 2));
@@ -348,7 +348,7 @@ pub(super) fn promoting() -> Script {
 }
 
 #[test]
-fn e7_a_promotion_waits_for_the_end_of_a_transfer() {
+fn a_promotion_waits_for_the_end_of_a_transfer() {
     let mut one = promoting();
     one.feed(Input::HandOver { to: Some(2) });
     one.acked(4);
@@ -364,7 +364,7 @@ fn e7_a_promotion_waits_for_the_end_of_a_transfer() {
 }
 
 #[test]
-fn e5_only_until_its_leaving_is_committed_a_former_voter_campaigns_without_its_own_vote() {
+fn only_until_its_leaving_is_committed_a_former_voter_campaigns_without_its_own_vote() {
     let voter: Shape = [&[1, 2, 3], &[], &[]];
     let joint: Shape = [&[2, 3], &[1, 2, 3], &[]];
     let learner: Shape = [&[2, 3], &[], &[1]];

@@ -1,4 +1,4 @@
-//! Linearizable reads and leases, by hazard id.
+//! Linearizable reads and leases.
 
 use super::super::{Event, Input, Message, Output, ReadIndex, ReadIndexReply};
 use super::bed::{HEARTBEAT, T_MAX, T_MIN, incarnation};
@@ -72,7 +72,7 @@ fn replies(one: &Script) -> Vec<(NodeId, ReadIndexReply)> {
 }
 
 #[test]
-fn f1_a_read_waits_for_an_entry_of_the_term() {
+fn a_read_waits_for_an_entry_of_the_term() {
     let mut one = Script::leading();
     one.read(1);
     let round = one.round(2);
@@ -85,7 +85,7 @@ fn f1_a_read_waits_for_an_entry_of_the_term() {
 }
 
 #[test]
-fn f2_only_a_round_that_began_after_a_read_confirms_it() {
+fn only_a_round_that_began_after_a_read_confirms_it() {
     let mut one = settled();
     one.read(1);
     let first = one.round(2);
@@ -107,7 +107,7 @@ fn f2_only_a_round_that_began_after_a_read_confirms_it() {
 }
 
 #[test]
-fn f2_answers_of_another_term_or_epoch_confirm_nothing() {
+fn answers_of_another_term_or_epoch_confirm_nothing() {
     let mut one = settled();
     one.read(1);
     let round = one.round(2);
@@ -125,7 +125,7 @@ fn f2_answers_of_another_term_or_epoch_confirm_nothing() {
 }
 
 #[test]
-fn f2_reads_end_with_leadership() {
+fn reads_end_with_leadership() {
     let mut one = settled();
     one.read(1);
     let round = one.round(2);
@@ -149,7 +149,7 @@ fn f2_reads_end_with_leadership() {
 
 /// Deposed and elected again, twice: replies to earlier heartbeats confirm no new read.
 #[test]
-fn f2_rounds_of_an_earlier_leadership_confirm_no_read() {
+fn rounds_of_an_earlier_leadership_confirm_no_read() {
     let mut one = settled();
     for (nth, term) in [(1, 4), (2, 6)] {
         one.read(nth);
@@ -212,7 +212,7 @@ fn a_follower_accepts_a_read_index_only_from_its_leader() {
 }
 
 #[test]
-fn a9_a_lease_counts_from_when_the_heartbeat_was_sent() {
+fn a_lease_counts_from_when_the_heartbeat_was_sent() {
     let mut one = settled();
     assert_eq!(one.core.lease(), None, "no peer has promised anything");
     let sent_at = one.now;
@@ -232,7 +232,7 @@ fn a9_a_lease_counts_from_when_the_heartbeat_was_sent() {
 }
 
 #[test]
-fn a9_a_lease_ends_with_leadership_and_with_a_transfer() {
+fn a_lease_ends_with_leadership_and_with_a_transfer() {
     let mut one = settled();
     one.acked(3);
     one.beat_answered(2, 0, one.now);
@@ -271,7 +271,7 @@ fn a9_a_lease_ends_with_leadership_and_with_a_transfer() {
 }
 
 #[test]
-fn a9_a_clock_that_missed_time_ends_the_lease() {
+fn a_clock_that_missed_time_ends_the_lease() {
     let mut one = settled();
     let sent_at = one.now;
     one.beat_answered(2, 0, sent_at);
@@ -286,7 +286,7 @@ fn a9_a_clock_that_missed_time_ends_the_lease() {
 }
 
 #[test]
-fn a9_leases_are_off_by_default_and_need_an_entry_of_the_term() {
+fn leases_are_off_by_default_and_need_an_entry_of_the_term() {
     let mut one = Script::leading();
     one.beat_answered(2, 0, one.now);
     assert_eq!(one.core.lease(), None, "what is committed is not known yet");

@@ -1,4 +1,4 @@
-//! Replicas whose log lost entries and was repaired (hazard C5).
+//! Replicas whose log lost entries and was repaired.
 
 use super::super::{
     AppendStatus, BootstrapMembers, Class, Event, Input, Message, Output, PeerHello, RaftRole,
@@ -80,7 +80,7 @@ impl Script {
 }
 
 #[test]
-fn c5_under_repair_it_neither_votes_nor_campaigns() {
+fn a_replica_under_repair_neither_votes_nor_campaigns() {
     let mut two = damaged(LogId::default());
     let before = two.core.hard_state();
     let newest = LogId::new(9, 9);
@@ -129,7 +129,7 @@ fn leading_beside_a_damaged() -> Script {
 }
 
 #[test]
-fn c5_a_replica_under_repair_counts_towards_no_quorum() {
+fn a_replica_under_repair_counts_towards_no_quorum() {
     let mut one = leading_beside_a_damaged();
     one.feed(Input::Read { id: 1 });
     one.acked_as(2, ReplicaState::Repairing);
@@ -154,7 +154,7 @@ fn c5_a_replica_under_repair_counts_towards_no_quorum() {
 }
 
 #[test]
-fn c5_a_replica_under_repair_does_not_keep_a_leader() {
+fn a_replica_under_repair_does_not_keep_a_leader() {
     let mut one = leading_beside_a_damaged();
     for _ in 0..2 * T_MAX / HEARTBEAT {
         one.now += HEARTBEAT;
@@ -167,7 +167,7 @@ fn c5_a_replica_under_repair_does_not_keep_a_leader() {
 }
 
 #[test]
-fn c5_acknowledgements_before_a_repair_are_void() {
+fn acknowledgements_before_a_repair_are_void() {
     let mut one = Script::new(1, 5, &[1, 2], 2);
     for node in 2..=5 {
         one.connect(node, 7);
@@ -197,7 +197,7 @@ fn c5_acknowledgements_before_a_repair_are_void() {
 }
 
 #[test]
-fn c5_a_hello_or_any_reply_that_tells_of_a_repair_voids_all_promises() {
+fn a_hello_or_any_reply_that_tells_of_a_repair_voids_all_promises() {
     let ways: [fn(&mut Script); 3] = [
         |one| one.connect_damaged(2, Class::Control, 8),
         |one| one.beat_as(2, 7, ReplicaState::Repairing),
@@ -219,7 +219,7 @@ fn c5_a_hello_or_any_reply_that_tells_of_a_repair_voids_all_promises() {
 /// A replica damaged again during its repair received nothing more: the leader continued from what it had
 /// acknowledged before.
 #[test]
-fn c5_a_replica_repaired_twice_gets_the_entries_of_its_second_loss() {
+fn a_replica_repaired_twice_gets_the_entries_of_its_second_loss() {
     let mut one = leading_beside_a_damaged();
     one.acked_as(2, ReplicaState::Repairing);
     assert_eq!(one.core.match_of(2), 3);
@@ -236,7 +236,7 @@ fn c5_a_replica_repaired_twice_gets_the_entries_of_its_second_loss() {
 }
 
 #[test]
-fn c5_a_refusal_by_a_replica_under_repair_is_no_removal() {
+fn a_refusal_by_a_replica_under_repair_is_no_removal() {
     let mut one = Script::new(1, 3, &[1, 2], 2);
     one.connect(2, 7);
     let _ = one.campaign(3);
@@ -251,7 +251,7 @@ fn c5_a_refusal_by_a_replica_under_repair_is_no_removal() {
 }
 
 #[test]
-fn c5_the_floor_and_the_end_of_a_repair_are_durable_before_they_count() {
+fn the_floor_and_the_end_of_a_repair_are_durable_before_they_count() {
     let mut two = damaged(LogId::default());
     two.led(1, 3, &[Class::Data, Class::Control]);
     two.durable(two.writes().last().expect("entry 3").id);
@@ -283,7 +283,7 @@ fn c5_the_floor_and_the_end_of_a_repair_are_durable_before_they_count() {
 }
 
 #[test]
-fn c5_a_repair_ends_only_with_everything_up_to_the_floor_on_the_disk() {
+fn a_repair_ends_only_with_everything_up_to_the_floor_on_the_disk() {
     let mut two = damaged(LogId::default());
     two.led(1, 3, &[Class::Data, Class::Control]);
     two.asks(9, 1, 4);
@@ -301,7 +301,7 @@ fn c5_a_repair_ends_only_with_everything_up_to_the_floor_on_the_disk() {
 }
 
 #[test]
-fn c5_only_a_leader_that_knows_of_the_repair_sets_the_floor() {
+fn only_a_leader_that_knows_of_the_repair_sets_the_floor() {
     for classes in [&[][..], &[Class::Data], &[Class::Control]] {
         let mut two = damaged(LogId::default());
         two.led(1, 3, classes);
@@ -329,7 +329,7 @@ fn c5_only_a_leader_that_knows_of_the_repair_sets_the_floor() {
 }
 
 #[test]
-fn c5_a_restart_goes_on_from_the_floor_that_was_kept() {
+fn a_restart_goes_on_from_the_floor_that_was_kept() {
     let mut short = damaged(LogId::new(3, 3));
     short.led(1, 3, &[Class::Control]);
     short.settle();

@@ -1,4 +1,4 @@
-//! Replication, by hazard id.
+//! Replication.
 
 use super::super::{
     AppendEntries, AppendStatus, Class, EntrySummary, Event, Input, Message, Output,
@@ -36,7 +36,7 @@ fn ack(one: &mut Script, from: u64, index: LogIndex) {
 }
 
 #[test]
-fn b1_old_term_entries_are_not_committed_by_counting() {
+fn old_term_entries_are_not_committed_by_counting() {
     // Figure 8 (c): entry 2 of term 2 reaches a majority under the leader of term 3.
     let mut one = leading(&[1, 2]);
     let written = one.writes().last().expect("the no-op").id;
@@ -57,7 +57,7 @@ fn b1_old_term_entries_are_not_committed_by_counting() {
 }
 
 #[test]
-fn b1_figure_8_with_every_order_of_leaders() {
+fn figure_8_with_every_order_of_leaders() {
     // S1 led term 2 and left entry 2 on S2; S5 led term 3 and left another entry 2 on itself.
     for seed in 0..30 {
         let logs: [&[Term]; 5] = [&[1, 2], &[1, 2], &[1], &[1], &[1, 3]];
@@ -114,7 +114,7 @@ fn reference(log: &[Term], prev: LogId, new: &[Term]) -> Option<Vec<Term>> {
 }
 
 #[test]
-fn b2_truncates_only_on_a_real_conflict() {
+fn truncates_only_on_a_real_conflict() {
     let all = logs(3);
     for follower in &all {
         for leader in &all {
@@ -169,7 +169,7 @@ fn check_append(follower: &[Term], leader: &[Term], prev: usize, end: usize) {
 }
 
 #[test]
-fn b2_a_late_append_of_the_same_leader_shortens_nothing() {
+fn a_late_append_of_the_same_leader_shortens_nothing() {
     let mut one = Script::new(1, 3, &[1], 2);
     one.append(2, 3, LogId::new(1, 1), &[3, 3, 3], 0);
     one.append(2, 3, LogId::new(1, 1), &[3], 0);
@@ -184,7 +184,7 @@ fn b2_a_late_append_of_the_same_leader_shortens_nothing() {
 }
 
 #[test]
-fn b3_acks_of_another_incarnation_epoch_or_term_do_not_count() {
+fn acks_of_another_incarnation_epoch_or_term_do_not_count() {
     let mut one = leading(&[1, 2]);
     let append = *one.appends_to(2).last().expect("a probe");
     let good = matched(2, append, 3);
@@ -211,7 +211,7 @@ fn b3_acks_of_another_incarnation_epoch_or_term_do_not_count() {
 }
 
 #[test]
-fn b3_an_ack_of_no_pending_append_does_not_count() {
+fn an_ack_of_no_pending_append_does_not_count() {
     let mut one = leading(&[1, 2]);
     let append = *one.appends_to(2).last().expect("a probe");
     let answer = matched(2, append, 2);
@@ -230,7 +230,7 @@ fn b3_an_ack_of_no_pending_append_does_not_count() {
 }
 
 #[test]
-fn b5_any_order_and_duplication_is_safe() {
+fn any_order_and_duplication_is_safe() {
     for seed in 0..25 {
         let mut bed = Bed::blank(seed, 3);
         bed.faults = Faults {
@@ -254,7 +254,7 @@ fn b5_any_order_and_duplication_is_safe() {
 }
 
 #[test]
-fn b5_the_window_is_bounded_in_appends_and_bytes() {
+fn the_window_is_bounded_in_appends_and_bytes() {
     for (count, bytes, fit) in [(4, 400, 4), (2, 4_000, 2), (9, 250, 3), (9, 300, 3)] {
         let mut settings = settings(1);
         settings.max_inflight_appends = count;
@@ -286,7 +286,7 @@ fn b5_the_window_is_bounded_in_appends_and_bytes() {
 
 /// While an append is under way entries gather until it is answered, or for a while.
 #[test]
-fn b5_while_an_append_is_under_way_the_next_leave_at_a_pace() {
+fn while_an_append_is_under_way_the_next_leave_at_a_pace() {
     let mut one = leading(&[1, 2]);
     ack(&mut one, 2, 3);
     let (before, began) = (one.appends_to(2).len(), one.now);
@@ -312,7 +312,7 @@ fn b5_while_an_append_is_under_way_the_next_leave_at_a_pace() {
 }
 
 #[test]
-fn b6_the_sync_of_overwritten_entries_does_not_make_new_ones_durable() {
+fn the_sync_of_overwritten_entries_does_not_make_new_ones_durable() {
     let mut one = Script::new(1, 3, &[1], 2);
     one.append(2, 2, LogId::new(1, 1), &[2, 2, 2], 0);
     let old = one.writes().last().expect("entries 2 to 4").id;
@@ -333,7 +333,7 @@ fn b6_the_sync_of_overwritten_entries_does_not_make_new_ones_durable() {
 }
 
 #[test]
-fn b7_the_own_disk_counts_only_when_durable() {
+fn the_own_disk_counts_only_when_durable() {
     let mut one = leading(&[1, 2]);
     let noop = one.writes().last().expect("the no-op").id;
     ack(&mut one, 2, 3);
@@ -354,7 +354,7 @@ fn b7_the_own_disk_counts_only_when_durable() {
 }
 
 #[test]
-fn b7_a_single_voter_commits_after_its_sync() {
+fn a_single_voter_commits_after_its_sync() {
     let mut one = Script::new(1, 1, &[1], 2);
     one.time_out();
     let vote = one.writes().last().expect("the own vote").id;
@@ -373,7 +373,7 @@ fn b7_a_single_voter_commits_after_its_sync() {
 }
 
 #[test]
-fn b8_commit_stays_within_what_was_verified() {
+fn commit_stays_within_what_was_verified() {
     let mut one = Script::new(1, 3, &[1, 2, 2, 2], 2);
     one.tell(2, Message::Heartbeat(heartbeat(3, 4)));
     assert_eq!(
@@ -396,7 +396,7 @@ fn b8_commit_stays_within_what_was_verified() {
 
 /// A failed core kept a deadline in the past, which made its driver spin.
 #[test]
-fn b8_a_leader_that_contradicts_the_committed_stops_this_replica() {
+fn a_leader_that_contradicts_the_committed_stops_this_replica() {
     let mut one = Script::new(1, 3, &[1, 2], 2);
     one.append(2, 2, LogId::new(1, 1), &[2], 2);
     assert_eq!(one.core.commit(), 2);
@@ -418,14 +418,14 @@ fn b8_a_leader_that_contradicts_the_committed_stops_this_replica() {
 }
 
 #[test]
-fn b8_a_second_leader_in_a_term_stops_this_replica() {
+fn a_second_leader_in_a_term_stops_this_replica() {
     let mut one = leading(&[1, 2]);
     one.tell(3, Message::Heartbeat(heartbeat(3, 0)));
     assert!(one.core.failed() && !one.core.is_leader());
 }
 
 #[test]
-fn b9_a_lost_probe_is_sent_again() {
+fn a_lost_probe_is_sent_again() {
     let mut one = leading(&[1, 2]);
     for again in 1..5 {
         assert_eq!(one.appends_to(2).len(), again, "one at a time");
@@ -442,7 +442,7 @@ fn b9_a_lost_probe_is_sent_again() {
 }
 
 #[test]
-fn b9_a_window_without_answers_is_probed_again() {
+fn a_window_without_answers_is_probed_again() {
     let mut one = leading(&[1, 2]);
     ack(&mut one, 2, 3);
     one.feed(Input::Propose { count: 1 });
@@ -496,7 +496,7 @@ fn silence(one: &mut Script, time: Micros) -> Vec<AppendEntries> {
 
 /// An append slower than the election timeout was sent again and again, and its answer ignored.
 #[test]
-fn b9_an_append_slower_than_every_timeout_is_not_sent_again_and_counts_when_it_arrives() {
+fn an_append_slower_than_every_timeout_is_not_sent_again_and_counts_when_it_arrives() {
     let mut one = leading(&[1, 2]);
     ack(&mut one, 2, 3);
     one.feed(Input::Propose { count: 1 });
@@ -520,7 +520,7 @@ fn b9_an_append_slower_than_every_timeout_is_not_sent_again_and_counts_when_it_a
 }
 
 #[test]
-fn b9_after_a_late_answer_the_next_probe_follows_its_entries() {
+fn after_a_late_answer_the_next_probe_follows_its_entries() {
     let mut one = leading(&[1, 2]);
     ack(&mut one, 2, 3);
     one.feed(Input::Propose { count: 1 });
@@ -533,7 +533,7 @@ fn b9_after_a_late_answer_the_next_probe_follows_its_entries() {
 }
 
 #[test]
-fn b9_lost_entries_are_sent_again_after_an_answered_probe() {
+fn lost_entries_are_sent_again_after_an_answered_probe() {
     let mut one = leading(&[1, 2]);
     ack(&mut one, 2, 3);
     one.feed(Input::Propose { count: 1 });
@@ -554,7 +554,7 @@ fn b9_lost_entries_are_sent_again_after_an_answered_probe() {
 /// An append refused by the transport was retried only when the transport reported again, which it may never
 /// do.
 #[test]
-fn b9_a_refused_append_is_retried_without_an_event_of_the_transport() {
+fn a_refused_append_is_retried_without_an_event_of_the_transport() {
     let mut one = Script::new(1, 3, &[1, 2], 2);
     one.lead(2);
     one.connect(2, 7);
@@ -581,7 +581,7 @@ fn b9_a_refused_append_is_retried_without_an_event_of_the_transport() {
 
 /// A conflict below the acknowledged index made leader and follower exchange probes without a pause.
 #[test]
-fn c5_a_follower_that_lost_acknowledged_entries_is_not_asked_in_a_tight_loop() {
+fn a_follower_that_lost_acknowledged_entries_is_not_asked_in_a_tight_loop() {
     let mut one = leading(&[1, 2]);
     ack(&mut one, 2, 3);
     one.feed(Input::Propose { count: 1 });
@@ -612,7 +612,7 @@ fn c5_a_follower_that_lost_acknowledged_entries_is_not_asked_in_a_tight_loop() {
 /// A follower that missed heartbeats forgot what it had verified with its leader, and on an idle cluster
 /// never learned the commit index again.
 #[test]
-fn b9_a_quiet_follower_learns_the_commit_after_a_lapse() {
+fn a_quiet_follower_learns_the_commit_after_a_lapse() {
     // It missed heartbeats and began to campaign; nothing new is ever appended.
     let mut one = Script::new(1, 3, &[1], 2);
     one.append(2, 3, LogId::new(1, 1), &[3, 3], 0);
@@ -627,7 +627,7 @@ fn b9_a_quiet_follower_learns_the_commit_after_a_lapse() {
 }
 
 #[test]
-fn b9_an_idle_cluster_converges_after_every_cut() {
+fn an_idle_cluster_converges_after_every_cut() {
     for seed in 0..60 {
         let mut bed = led(seed, 3);
         let leads = leader(&bed).expect("led");
@@ -654,7 +654,7 @@ fn b9_an_idle_cluster_converges_after_every_cut() {
 }
 
 #[test]
-fn b9_a_disk_slower_than_every_timeout_makes_progress() {
+fn a_disk_slower_than_every_timeout_makes_progress() {
     for seed in 0..10 {
         let mut bed = led(seed, 3);
         let leads = leader(&bed).expect("led");
@@ -719,7 +719,7 @@ fn divergent_terms(leader: &[Term], follower: &[Term]) -> usize {
 }
 
 #[test]
-fn b10_figure_7_agrees_within_the_divergent_terms() {
+fn figure_7_agrees_within_the_divergent_terms() {
     let leader = [1, 1, 1, 4, 4, 5, 5, 6, 6, 6];
     let followers: [&[Term]; 6] = [
         &[1, 1, 1, 4, 4, 5, 5, 6, 6],
@@ -744,7 +744,7 @@ fn may_meet(a: &[Term], b: &[Term]) -> bool {
 }
 
 #[test]
-fn b10_conflicts_never_outnumber_the_divergent_terms() {
+fn conflicts_never_outnumber_the_divergent_terms() {
     let all = logs(5);
     for leader in &all {
         for follower in all.iter().filter(|follower| may_meet(leader, follower)) {
@@ -759,7 +759,7 @@ fn b10_conflicts_never_outnumber_the_divergent_terms() {
 }
 
 #[test]
-fn b3_a_stream_that_is_down_gets_nothing() {
+fn a_stream_that_is_down_gets_nothing() {
     let mut one = leading(&[1, 2]);
     ack(&mut one, 2, 3);
     let (node, class) = (2, Class::Data);
@@ -777,7 +777,7 @@ fn b3_a_stream_that_is_down_gets_nothing() {
 }
 
 #[test]
-fn c8_a_full_log_answers_busy() {
+fn a_full_log_answers_busy() {
     let mut one = Script::new(1, 3, &[1], 2);
     let append = AppendEntries {
         term: 2,

@@ -1,5 +1,4 @@
-//! A log without room for the core's own entries: the replica does not fail, but it does not lead
-//! (hazard C8).
+//! A log without room for the core's own entries: the replica does not fail, but it does not lead.
 
 use super::script::{Script, grant};
 use crate::core::{Input, Message, RaftRole};
@@ -7,7 +6,7 @@ use crate::core::{Input, Message, RaftRole};
 /// A replica on a full disk won an election, could not write the entry that opens its term, and failed for
 /// good.
 #[test]
-fn c8_a_node_without_room_does_not_campaign() {
+fn a_node_without_room_does_not_campaign() {
     let mut one = Script::new(1, 3, &[1, 2], 2);
     one.feed(Input::NoRoom(true));
     one.time_out();
@@ -17,7 +16,7 @@ fn c8_a_node_without_room_does_not_campaign() {
 }
 
 #[test]
-fn c8_a_winner_without_room_steps_down() {
+fn a_winner_without_room_steps_down() {
     let mut one = Script::new(1, 3, &[1, 2], 2);
     let write = one.campaign(2);
     one.durable(write);

@@ -326,7 +326,7 @@ fn s_the_cluster_comes_to_rest_after_snapshots_transfers_and_changes_of_members(
 
 /// One fixed run, with a power cut of one node after each of its events.
 #[test]
-fn s2_a_crash_after_every_event_breaks_no_promise() {
+fn a_crash_after_every_event_breaks_no_promise() {
     for node in 1..=3 {
         for event in 0..120 {
             let _named = Named(event);
@@ -344,13 +344,13 @@ fn s2_a_crash_after_every_event_breaks_no_promise() {
 }
 
 #[test]
-fn s23_a_seed_replays_exactly() {
+fn a_seed_replays_exactly() {
     for_seeds(7, 3, |seed| assert_eq!(run(seed).trace, run(seed).trace));
 }
 
 /// Only the old leader has the final configuration, so it refuses the other voter, whose joint one needs its vote.
 #[test]
-fn e5_a_leader_that_is_cut_off_while_it_leaves_is_elected_to_finish_that() {
+fn a_leader_that_is_cut_off_while_it_leaves_is_elected_to_finish_that() {
     for leave in [Change::Demote, Change::Remove] {
         let mut bed = Bed::blank(1, 2);
         bed.run_for(3 * T_MAX);

@@ -77,7 +77,7 @@ fn follower() -> Script {
 }
 
 #[test]
-fn d1_nothing_else_changes_the_log_during_an_installation() {
+fn nothing_else_changes_the_log_during_an_installation() {
     let mut one = follower();
     let (index, digest) = (1, 5);
     one.feed(Input::Digest { index, digest });
@@ -111,7 +111,7 @@ fn d1_nothing_else_changes_the_log_during_an_installation() {
 }
 
 #[test]
-fn d1_earlier_writes_do_not_make_entries_after_the_snapshot_durable() {
+fn earlier_writes_do_not_make_entries_after_the_snapshot_durable() {
     let mut one = Script::new(1, 3, &[1], 2);
     one.append(3, 2, LogId::new(1, 1), &[2, 2, 2], 0);
     let old = one.writes().last().expect("appended").id;
@@ -127,7 +127,7 @@ fn d1_earlier_writes_do_not_make_entries_after_the_snapshot_durable() {
 }
 
 #[test]
-fn d1_a_state_machine_that_refuses_leaves_everything_as_it_was() {
+fn a_state_machine_that_refuses_leaves_everything_as_it_was() {
     let mut one = follower();
     let before = one.terms();
     one.feed(received(mark(3, 9)));
@@ -142,7 +142,7 @@ fn d1_a_state_machine_that_refuses_leaves_everything_as_it_was() {
 }
 
 #[test]
-fn d4_what_the_log_covers_is_not_installed() {
+fn what_the_log_covers_is_not_installed() {
     for (committed, last) in [
         (3, LogId::new(2, 2)),
         (3, LogId::new(2, 3)),
@@ -164,7 +164,7 @@ fn d4_what_the_log_covers_is_not_installed() {
 
 /// While the snapshot is checked, the next leader sends entries up to `last`.
 #[test]
-fn d4_a_received_snapshot_that_the_log_covers_by_now_is_not_installed() {
+fn a_received_snapshot_that_the_log_covers_by_now_is_not_installed() {
     for (last, commit) in [(8, 8), (9, 0), (9, 9), (11, 0), (11, 8), (11, 10)] {
         let mut one = follower();
         let terms = &[3, 3, 3, 3, 3, 3, 3, 3, 4, 4][..last as usize - 1];
@@ -181,7 +181,7 @@ fn d4_a_received_snapshot_that_the_log_covers_by_now_is_not_installed() {
 }
 
 #[test]
-fn d4_a_snapshot_that_contradicts_what_is_committed_stops_the_replica() {
+fn a_snapshot_that_contradicts_what_is_committed_stops_the_replica() {
     let mut one = Script::new(1, 3, &[1, 2, 2], 3);
     one.append(2, 3, LogId::new(2, 3), &[], 3);
     one.tell(2, offer(3, LogId::new(3, 3)));
@@ -194,7 +194,7 @@ fn d4_a_snapshot_that_contradicts_what_is_committed_stops_the_replica() {
 }
 
 #[test]
-fn d5_the_configuration_of_the_snapshot_is_in_force() {
+fn the_configuration_of_the_snapshot_is_in_force() {
     let mut one = follower();
     one.feed(received(mark(3, 9)));
     assert_eq!(one.core.configuration().expect("known").incoming.len(), 3);
@@ -213,7 +213,7 @@ fn d5_the_configuration_of_the_snapshot_is_in_force() {
 
 /// The configurations of the old and the new leader have the same index.
 #[test]
-fn d5_a_snapshot_replaces_an_uncommitted_configuration_of_the_same_index() {
+fn a_snapshot_replaces_an_uncommitted_configuration_of_the_same_index() {
     let mut image = image(3, &[1, 2, 2, 2], 3);
     image.configurations.push((4, voters(4)));
     let mut one = Script::open(1, &image);
@@ -229,7 +229,7 @@ fn d5_a_snapshot_replaces_an_uncommitted_configuration_of_the_same_index() {
 }
 
 #[test]
-fn d5_a_snapshot_of_another_cluster_is_refused_and_a_blank_node_accepts_any() {
+fn a_snapshot_of_another_cluster_is_refused_and_a_blank_node_accepts_any() {
     let list = BootstrapMembers {
         others: vec![2, 3],
         ..BootstrapMembers::default()
@@ -252,7 +252,7 @@ fn d5_a_snapshot_of_another_cluster_is_refused_and_a_blank_node_accepts_any() {
 }
 
 #[test]
-fn s15_a_snapshot_of_an_older_term_changes_nothing() {
+fn a_snapshot_of_an_older_term_changes_nothing() {
     let mut one = Script::new(1, 3, &[1, 2], 5);
     one.tell(2, offer(4, LogId::new(4, 9)));
     assert_eq!(acks(&one)[0].0, SnapshotStatus::StaleTerm);
@@ -326,7 +326,7 @@ fn offers(one: &Script) -> Vec<NodeId> {
 }
 
 #[test]
-fn d6_a_peer_that_needs_compacted_entries_gets_a_snapshot_and_then_entries() {
+fn a_peer_that_needs_compacted_entries_gets_a_snapshot_and_then_entries() {
     let mut one = leader();
     lacks(&mut one, 2, 1);
     assert_eq!(offers(&one), [2]);
@@ -378,7 +378,7 @@ fn unanswered_offers(one: &mut Script) -> usize {
 }
 
 #[test]
-fn d6_an_unanswered_offer_is_repeated_with_growing_pauses() {
+fn an_unanswered_offer_is_repeated_with_growing_pauses() {
     let mut one = leader();
     others_have_all(&mut one);
     lacks(&mut one, 2, 1);
@@ -406,7 +406,7 @@ fn d6_an_unanswered_offer_is_repeated_with_growing_pauses() {
 }
 
 #[test]
-fn d6_the_wait_for_an_answer_doubles_up_to_a_limit_and_anew_for_another_directory() {
+fn the_wait_for_an_answer_doubles_up_to_a_limit_and_anew_for_another_directory() {
     let mut one = leader();
     lacks(&mut one, 2, 1);
     for epoch in [10, 20] {
@@ -433,7 +433,7 @@ fn d6_the_wait_for_an_answer_doubles_up_to_a_limit_and_anew_for_another_director
 
 /// A snapshot would hide the loss, which may have cost committed entries after it.
 #[test]
-fn c5_a_peer_that_lost_acknowledged_entries_gets_no_snapshot() {
+fn a_peer_that_lost_acknowledged_entries_gets_no_snapshot() {
     let mut one = leader();
     one.acked(2);
     one.feed(Input::Propose { count: 1 });
@@ -445,7 +445,7 @@ fn c5_a_peer_that_lost_acknowledged_entries_gets_no_snapshot() {
 
 /// Each chunk takes longer than an election timeout.
 #[test]
-fn d6_a_slow_chunk_does_not_repeat_the_offer() {
+fn a_slow_chunk_does_not_repeat_the_offer() {
     let mut one = leader();
     lacks(&mut one, 2, 1);
     others_have_all(&mut one);
@@ -468,7 +468,7 @@ fn d6_a_slow_chunk_does_not_repeat_the_offer() {
 }
 
 #[test]
-fn d6_no_more_than_two_are_sent_at_a_time() {
+fn at_most_two_snapshots_are_sent_at_a_time() {
     let mut one = leader();
     (2..=4).for_each(|peer| lacks(&mut one, peer, 1));
     assert_eq!(offers(&one), [2, 3]);
@@ -489,7 +489,7 @@ fn d6_no_more_than_two_are_sent_at_a_time() {
 
 /// Two peers never accept a snapshot, for example since their disks are full; the third must get one.
 #[test]
-fn d6_a_peer_that_accepts_no_snapshot_does_not_block_others() {
+fn a_peer_that_accepts_no_snapshot_does_not_block_others() {
     let mut one = leader();
     (2..=4).for_each(|peer| lacks(&mut one, peer, 1));
     assert_eq!(offers(&one), [2, 3]);
@@ -506,7 +506,7 @@ fn d6_a_peer_that_accepts_no_snapshot_does_not_block_others() {
 }
 
 #[test]
-fn d6_only_a_peer_that_holds_the_start_of_the_log_gets_entries() {
+fn only_a_peer_that_holds_the_start_of_the_log_gets_entries() {
     for (term, index, holds) in [
         (2, 4, false),
         (1, 5, false),
@@ -532,7 +532,7 @@ fn d6_only_a_peer_that_holds_the_start_of_the_log_gets_entries() {
 }
 
 #[test]
-fn d6_every_answer_shows_that_the_peer_lives_and_extends_the_transfer() {
+fn every_answer_shows_that_the_peer_lives_and_extends_the_transfer() {
     use SnapshotStatus::{Busy, Damaged, Installing, Receiving, Refused};
     let mut one = leader();
     lacks(&mut one, 2, 1);
@@ -555,7 +555,7 @@ fn d6_every_answer_shows_that_the_peer_lives_and_extends_the_transfer() {
 
 /// A long install may end after the leader has offered a newer snapshot.
 #[test]
-fn d6_an_answer_about_another_snapshot_does_not_count() {
+fn an_answer_about_another_snapshot_does_not_count() {
     use SnapshotStatus::{Busy, Damaged, Installed, Installing, Receiving, Refused};
     let mut one = leader();
     let newer = SnapshotMark {
@@ -580,7 +580,7 @@ fn d6_an_answer_about_another_snapshot_does_not_count() {
 }
 
 #[test]
-fn c5_a_peer_under_repair_gets_an_append_after_a_snapshot_of_the_whole_log() {
+fn a_peer_under_repair_gets_an_append_after_a_snapshot_of_the_whole_log() {
     let mut one = leader();
     one.feed(Input::Snapshot(SnapshotInput::Stored(Some(mark(3, 9)))));
     lacks(&mut one, 2, 1);
@@ -595,7 +595,7 @@ fn c5_a_peer_under_repair_gets_an_append_after_a_snapshot_of_the_whole_log() {
 }
 
 #[test]
-fn d3_a_damaged_transfer_makes_the_leader_check_its_snapshot() {
+fn a_damaged_transfer_makes_the_leader_check_its_snapshot() {
     let mut one = leader();
     lacks(&mut one, 2, 1);
     ack(&mut one, 2, SnapshotStatus::Damaged, 0);

@@ -1,4 +1,4 @@
-//! A leader whose heartbeats arrive and whose entries do not (hazard B12).
+//! A leader whose heartbeats arrive and whose entries do not.
 
 use super::super::{AppendAck, AppendStatus, Event, Input, Message, RaftRole};
 use super::bed::T_MAX;
@@ -42,7 +42,7 @@ fn busy(one: &mut Script, node: NodeId) {
 }
 
 #[test]
-fn b12_a_leader_that_heartbeats_and_cannot_replicate_steps_down() {
+fn a_leader_that_heartbeats_and_cannot_replicate_steps_down() {
     let mut one = leading();
     let begun = one.now;
     propose(&mut one);
@@ -60,7 +60,7 @@ fn b12_a_leader_that_heartbeats_and_cannot_replicate_steps_down() {
 }
 
 #[test]
-fn b12_one_follower_that_answers_is_enough() {
+fn one_follower_that_answers_is_enough() {
     let mut one = leading();
     propose(&mut one);
     go_on(&mut one, 30 * T_MAX, |one| busy(one, 2));
@@ -71,7 +71,7 @@ fn b12_one_follower_that_answers_is_enough() {
 /// A leader on a slow link took a long transfer for a failure to replicate, and stepped down before the entry
 /// could arrive.
 #[test]
-fn b12_a_transport_that_makes_progress_keeps_the_leader() {
+fn a_transport_that_makes_progress_keeps_the_leader() {
     let mut one = leading();
     propose(&mut one);
     go_on(&mut one, 30 * T_MAX, |one| {
@@ -86,7 +86,7 @@ fn b12_a_transport_that_makes_progress_keeps_the_leader() {
 }
 
 #[test]
-fn b12_an_idle_leader_stays() {
+fn an_idle_leader_stays() {
     let mut one = leading();
     go_on(&mut one, 30 * T_MAX, |_| ());
     assert!(one.core.is_leader());
@@ -97,7 +97,7 @@ fn b12_an_idle_leader_stays() {
 }
 
 #[test]
-fn c10_a_leader_whose_disk_stalls_waits_until_the_others_can_do_without_it() {
+fn a_leader_whose_disk_stalls_waits_until_the_others_can_do_without_it() {
     let mut one = leading();
     one.feed(Input::Propose { count: 1 });
     one.settle();
@@ -118,7 +118,7 @@ fn c10_a_leader_whose_disk_stalls_waits_until_the_others_can_do_without_it() {
 
 /// An acknowledgement would wait for the disk, and the leader would take that for silence.
 #[test]
-fn b12_a_follower_whose_disk_stalls_says_that_it_is_busy() {
+fn a_follower_whose_disk_stalls_says_that_it_is_busy() {
     let mut two = Script::new(2, 3, &[1, 2], 2);
     two.append(1, 3, LogId::new(2, 2), &[3], 2);
     let (ack, after) = two.last_ack();

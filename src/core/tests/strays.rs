@@ -114,7 +114,7 @@ fn assert_changes_nothing(one: &Script, from: ReplicaId, message: Message) {
 }
 
 #[test]
-fn s15_no_message_of_an_older_term_changes_anything() {
+fn no_message_of_an_older_term_changes_anything() {
     for one in roles() {
         for message in messages(&one, 2, incarnation(2, 1)) {
             assert_changes_nothing(&one, replica(2), message);
@@ -123,7 +123,7 @@ fn s15_no_message_of_an_older_term_changes_anything() {
 }
 
 #[test]
-fn a5_a_newer_term_is_adopted_or_its_message_changes_nothing() {
+fn a_newer_term_is_adopted_or_its_message_changes_nothing() {
     for one in roles() {
         for message in messages(&one, 5, incarnation(2, 1)) {
             let ignored = match message {
@@ -143,7 +143,7 @@ fn a5_a_newer_term_is_adopted_or_its_message_changes_nothing() {
 }
 
 #[test]
-fn e8_no_reply_or_read_of_another_incarnation_changes_anything() {
+fn no_reply_or_read_of_another_incarnation_changes_anything() {
     let (member, other) = (incarnation(2, 1), incarnation(2, 2));
     for one in roles() {
         let pairs = messages(&one, 3, other).into_iter();

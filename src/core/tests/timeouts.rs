@@ -33,7 +33,7 @@ fn propose(one: &mut Script) {
 }
 
 #[test]
-fn a9_every_message_of_the_leader_renews_the_refusal_of_votes_and_the_election_timer() {
+fn every_message_of_the_leader_renews_the_refusal_of_votes_and_the_election_timer() {
     let messages: [fn(&mut Script); 4] = [
         |two| two.tell(1, Message::Heartbeat(heartbeat(3, 0))),
         |two| two.append(1, 3, LogId::new(2, 2), &[], 0),
@@ -56,7 +56,7 @@ fn a9_every_message_of_the_leader_renews_the_refusal_of_votes_and_the_election_t
 }
 
 #[test]
-fn a8_either_kind_of_answer_keeps_a_leader_and_a_target_for_a_time() {
+fn either_kind_of_answer_keeps_a_leader_and_a_target_for_a_time() {
     let answers: [fn(&mut Script); 2] = [
         |one| one.tell(2, Message::HeartbeatReply(beat_reply(2, 3, 7))),
         |one| one.acked(2),
@@ -79,7 +79,7 @@ fn a8_either_kind_of_answer_keeps_a_leader_and_a_target_for_a_time() {
 }
 
 #[test]
-fn a12_each_transfer_has_the_longest_election_timeout() {
+fn each_transfer_has_the_longest_election_timeout() {
     lasts(T_MAX, |wait| {
         let mut one = Script::leading();
         one.acked(2);
@@ -92,7 +92,7 @@ fn a12_each_transfer_has_the_longest_election_timeout() {
 }
 
 #[test]
-fn e7_a_learner_must_finish_a_round_within_the_shortest_election_timeout() {
+fn a_learner_must_finish_a_round_within_the_shortest_election_timeout() {
     lasts(T_MIN, |wait| {
         let mut one = promoting();
         pass(&mut one, wait, &[2, 3, 4]);
@@ -102,7 +102,7 @@ fn e7_a_learner_must_finish_a_round_within_the_shortest_election_timeout() {
 }
 
 #[test]
-fn b9_a_probe_the_oldest_append_and_a_refusal_each_have_their_wait() {
+fn a_probe_the_oldest_append_and_a_refusal_each_have_their_wait() {
     let nothing_sent = |mut one: Script, wait| {
         one.out.clear();
         pass(&mut one, wait, &[2, 3]);
@@ -132,7 +132,7 @@ fn b9_a_probe_the_oldest_append_and_a_refusal_each_have_their_wait() {
 }
 
 #[test]
-fn b9_a_late_answer_counts_only_if_it_accepts_entries_of_the_log() {
+fn a_late_answer_counts_only_if_it_accepts_entries_of_the_log() {
     for (status, index, counts) in [
         (AppendStatus::Matched, 2, true),
         (AppendStatus::Matched, 4, false),

@@ -1,4 +1,4 @@
-//! Leadership transfer, by hazard id.
+//! Leadership transfer.
 
 use super::super::{Event, Input, Message, RaftRole, TimeoutNow, TimeoutNowReply, VoteReason};
 use super::bed::{Bed, HEARTBEAT, MS, T_MAX, incarnation};
@@ -47,7 +47,7 @@ fn urge(target: NodeId, last: LogId) -> Message {
 }
 
 #[test]
-fn a12_timeout_now_is_sent_once_the_target_holds_the_log_and_repeated() {
+fn timeout_now_is_sent_once_the_target_holds_the_log_and_repeated() {
     let mut one = leading();
     let last = one.core.last();
     one.feed(Input::HandOver { to: Some(3) });
@@ -69,7 +69,7 @@ fn a12_timeout_now_is_sent_once_the_target_holds_the_log_and_repeated() {
 }
 
 #[test]
-fn a12_a_transfer_ends_after_an_election_timeout_or_a_refusal() {
+fn a_transfer_ends_after_an_election_timeout_or_a_refusal() {
     let mut one = leading();
     one.feed(Input::HandOver { to: Some(2) });
     let refused = TimeoutNowReply {
@@ -112,7 +112,7 @@ fn a12_a_transfer_ends_after_an_election_timeout_or_a_refusal() {
 
 /// Node 2 takes over and loses leadership again, twice.
 #[test]
-fn a12_a_transfer_ends_with_its_term() {
+fn a_transfer_ends_with_its_term() {
     let mut one = leading();
     for term in [4, 6] {
         one.feed(Input::HandOver { to: Some(2) });
@@ -132,7 +132,7 @@ fn a12_a_transfer_ends_with_its_term() {
 }
 
 #[test]
-fn a12_only_another_voter_that_answers_is_a_target() {
+fn only_another_voter_that_answers_is_a_target() {
     let mut one = leading();
     for to in [Some(1), Some(9)] {
         one.feed(Input::HandOver { to });
@@ -146,7 +146,7 @@ fn a12_only_another_voter_that_answers_is_a_target() {
 }
 
 #[test]
-fn a12_a_target_campaigns_only_with_the_expected_last_entry_and_for_its_leader() {
+fn a_target_campaigns_only_with_the_expected_last_entry_and_for_its_leader() {
     let last = LogId::new(2, 2);
     let follower = || {
         let mut two = Script::new(2, 3, &[1, 2], 2);
@@ -179,7 +179,7 @@ fn a12_a_target_campaigns_only_with_the_expected_last_entry_and_for_its_leader()
 }
 
 #[test]
-fn a12_a_voter_that_hears_its_leader_votes_in_a_transfer() {
+fn a_voter_that_hears_its_leader_votes_in_a_transfer() {
     let mut three = Script::new(3, 3, &[1, 2], 2);
     three.tell(1, Message::Heartbeat(heartbeat(3, 0)));
     let mut vote = request(2, 4, LogId::new(2, 2));

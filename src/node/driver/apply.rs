@@ -1,6 +1,6 @@
 //! Committed entries on their way to the applier, and those that the cluster skips.
 //!
-//! The configuration lists the entries that no state machine applies (hazard G2), so a node knows them before it
+//! The configuration lists the entries that no state machine applies, so a node knows them before it
 //! reaches them: from the log, or from a snapshot. While a skip is in the log and not known to be committed, the node
 //! does not apply the entry.
 
@@ -41,7 +41,7 @@ impl<S: StateMachine, M: Medium, N: RaftNetwork> Driver<S, M, N> {
         }
     }
 
-    /// Hands committed entries to the applier, within the limit of its backlog (hazard H2).
+    /// Hands committed entries to the applier, within the limit of its backlog.
     pub(super) fn dispatch(&mut self, now: Now) {
         let applied = self.shared.applied_index();
         while self
@@ -51,7 +51,7 @@ impl<S: StateMachine, M: Medium, N: RaftNetwork> Driver<S, M, N> {
         {}
         let mut bytes: usize = self.backlog.iter().map(|(_, bytes)| bytes).sum();
         let end = self.core.last_applicable(&self.skips.known);
-        // A store is never ahead of the durable log (hazard D8). It gets one job at a time, so that all that is
+        // A store is never ahead of the durable log. It gets one job at a time, so that all that is
         // committed meanwhile shares a transaction.
         let (end, room) = match S::ON_DISK {
             true => (end.min(self.core.durable()), 1),

@@ -166,7 +166,7 @@ impl<S: StateMachine, M: Medium, N: RaftNetwork> Driver<S, M, N> {
     }
 }
 
-/// Nothing may enter the log that this release cannot apply, since it would stop every replica (hazard G2). A node of
+/// Nothing may enter the log that this release cannot apply, since it would stop every replica. A node of
 /// a newer release may have made it.
 fn check<S: StateMachine>(kind: EntryKind, payload: &Bytes) -> Result<(), CommandError> {
     let wrong = |field: &str, why: String| CommandError {

@@ -20,7 +20,7 @@ impl<S: StateMachine, M: Medium, N: RaftNetwork> Driver<S, M, N> {
     /// A message that the network does not take is lost; the core sends it again after a timeout.
     pub(super) fn send(&mut self, to: NodeId, message: &Message, body: &[Bytes]) {
         if matches!(message, Message::TimeoutNow(_)) {
-            // The receiver may be elected although it hears this leader (hazard A9).
+            // The receiver may be elected although it hears this leader.
             self.shared.set_lease(None);
         }
         let _ = self.network.send(to, message, body);
@@ -46,7 +46,7 @@ impl<S: StateMachine, M: Medium, N: RaftNetwork> Driver<S, M, N> {
             None => (Vec::new(), append.prev.index, 0),
             Some(Ok(read)) => (read.runs, read.last, read.bytes),
             Some(Err(error)) => {
-                // A leader that cannot read its log must not lead (hazards B11, B12).
+                // A leader that cannot read its log must not lead.
                 return self.fail(now, format!("cannot read entries for node {to}: {error}"));
             }
         };

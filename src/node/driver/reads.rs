@@ -34,7 +34,7 @@ pub(super) struct Reads {
 
 impl Reads {
     /// `life` differs for each start of the node, so that no answer to an attempt of an earlier process is taken for one of
-    /// this process (hazard F2).
+    /// this process.
     pub(super) fn new(life: u64, heartbeat: Micros) -> Self {
         Self {
             next_id: life << 32,

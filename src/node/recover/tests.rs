@@ -99,7 +99,7 @@ fn copy(from: &Path, to: &Path) {
 }
 
 #[tokio::test]
-async fn j4_the_state_is_the_old_one_and_the_old_directory_as_it_was() {
+async fn a_recovery_keeps_the_state_and_leaves_the_old_directory_unchanged() {
     // Without a snapshot, and with one and entries behind it.
     for services in [10, 100] {
         let place = Place::new();
@@ -139,7 +139,7 @@ async fn j4_the_state_is_the_old_one_and_the_old_directory_as_it_was() {
 }
 
 #[tokio::test]
-async fn j4_a_directory_in_use_damaged_or_without_state_is_refused() {
+async fn a_directory_in_use_damaged_or_without_state_is_refused() {
     let place = Place::new();
     let old = place.path("old");
     place.filled("old", 10).await;
@@ -183,7 +183,7 @@ async fn j4_a_directory_in_use_damaged_or_without_state_is_refused() {
 }
 
 #[tokio::test]
-async fn j1_the_old_id_and_existing_directories_are_refused() {
+async fn the_old_id_and_existing_directories_are_refused() {
     let place = Place::new();
     let old = place.path("old");
     place.filled("old", 3).await;
@@ -304,7 +304,7 @@ fn poisoned() -> Vec<NewEntry> {
 }
 
 #[test]
-fn j4_skips_are_kept_and_uncertain_entries_are_listed() {
+fn skips_are_kept_and_uncertain_entries_are_listed() {
     let dir = tempfile::tempdir().expect("a folder");
     let (bad, good) = (dir.path().join("bad"), dir.path().join("good"));
     by_hand(&bad, &poisoned(), None);
@@ -339,7 +339,7 @@ fn j4_skips_are_kept_and_uncertain_entries_are_listed() {
 }
 
 #[test]
-fn j4_a_newer_snapshot_counts_more_than_the_log() {
+fn a_newer_snapshot_counts_more_than_the_log() {
     let dir = tempfile::tempdir().expect("a folder");
     let none = || entry(EntryKind::Noop, Vec::new());
     let entries = [
@@ -367,7 +367,7 @@ fn j4_a_newer_snapshot_counts_more_than_the_log() {
 /// The second caller took the directory that the first was writing for its own failed attempt, and removed
 /// it.
 #[test]
-fn j1_of_two_that_make_one_directory_at_a_time_one_does() {
+fn only_one_of_two_concurrent_recoveries_creates_the_directory() {
     let place = Place::new();
     let new = NewCluster {
         peer_address: Some("host-1:1".to_owned()),

@@ -52,7 +52,7 @@ fn assert_sound(table: &Sessions) {
 }
 
 #[test]
-fn f4_a_command_that_is_sent_again_is_answered_and_not_applied_again() {
+fn a_command_that_is_sent_again_is_answered_and_not_applied_again() {
     let mut table = Sessions::new(LIMITS);
     assert!(table.open(5, 10));
     assert!(table.open(6, 10));
@@ -73,7 +73,7 @@ fn f4_a_command_that_is_sent_again_is_answered_and_not_applied_again() {
 }
 
 #[test]
-fn f4_numbers_of_a_session_begin_at_one() {
+fn numbers_of_a_session_begin_at_one() {
     let mut table = Sessions::new(LIMITS);
     assert!(table.open(7, 0));
     let stale = Verdict::Refuse(SessionRefusal::Stale { floor: 1 });
@@ -81,7 +81,7 @@ fn f4_numbers_of_a_session_begin_at_one() {
 }
 
 #[test]
-fn f4_the_responses_of_a_session_are_limited() {
+fn the_responses_of_a_session_are_limited() {
     let mut table = Sessions::new(LIMITS);
     assert!(table.open(1, 0));
     let ahead = |floor| Verdict::Refuse(SessionRefusal::TooFarAhead { floor, window: 4 });
@@ -106,7 +106,7 @@ fn f4_the_responses_of_a_session_are_limited() {
 }
 
 #[test]
-fn f4_sessions_expire_by_time_with_a_leader() {
+fn sessions_expire_by_time_with_a_leader() {
     let mut table = Sessions::new(LIMITS);
     let expired = Verdict::Refuse(SessionRefusal::Expired);
     assert!(table.open(1, 1_000));
@@ -127,7 +127,7 @@ fn f4_sessions_expire_by_time_with_a_leader() {
 }
 
 #[test]
-fn f4_a_session_that_is_kept_outlives_its_quiet_time_and_one_that_is_not_does_not() {
+fn a_session_that_is_kept_outlives_its_quiet_time_and_one_that_is_not_does_not() {
     let mut table = Sessions::new(LIMITS);
     assert!(table.open(1, 0));
     assert!(table.open(2, 0));
@@ -146,7 +146,7 @@ fn f4_a_session_that_is_kept_outlives_its_quiet_time_and_one_that_is_not_does_no
 }
 
 #[test]
-fn f4_a_session_above_the_limit_is_refused() {
+fn a_session_above_the_limit_is_refused() {
     let mut table = Sessions::new(LIMITS);
     for session in [1, 2, 3] {
         assert!(table.open(session, 10));
@@ -167,7 +167,7 @@ fn f4_a_session_above_the_limit_is_refused() {
 }
 
 #[test]
-fn f4_the_digest_covers_all_of_a_session() {
+fn the_digest_covers_all_of_a_session() {
     let mut one = Sessions::new(LIMITS);
     one.open(1, 10);
     send(&mut one, 11, at(1, 1, 1), "a");
@@ -214,7 +214,7 @@ fn damaged_tables_are_refused() {
 
 /// A table that was just decoded has hashed every record and noted every last use.
 #[test]
-fn f4_a_table_that_runs_decides_as_one_that_is_restored_before_each_entry() {
+fn a_table_that_runs_decides_as_one_that_is_restored_before_each_entry() {
     let (mut running, mut time_us) = (Sessions::new(LIMITS), 0);
     let (mut opened, mut applied, mut expired) = (Vec::new(), 0, 0);
     for index in 1..5000_u64 {
@@ -255,7 +255,7 @@ fn a_store_gets_only_the_sessions_that_changed() {
 }
 
 #[test]
-fn f4_responses_in_any_order_are_found_and_stored_by_number() {
+fn responses_in_any_order_are_found_and_stored_by_number() {
     let (mut responses, mut model) = (Responses::default(), BTreeMap::new());
     let (mut floor, mut overtaken) = (1, 0);
     for step in 0..5000_u64 {

@@ -120,7 +120,7 @@ impl World {
 }
 
 #[test]
-fn f3_overlapping_proposals_get_their_own_response_or_end_at_their_deadline() {
+fn overlapping_proposals_get_their_own_response_or_end_at_their_deadline() {
     for seed in 0..60 {
         let (mut random, shared) = (Random::named(seed, "answers", 0), Alone::new().shared);
         let mut world = World {

@@ -158,7 +158,7 @@ fn is_the_same_in_every_way<S: StateMachine>(machine: impl Fn() -> S) {
 }
 
 #[test]
-fn c11_state_and_digests_depend_neither_on_batches_nor_on_a_later_panic() {
+fn state_and_digests_depend_neither_on_batches_nor_on_a_later_panic() {
     is_the_same_in_every_way(Journal::default);
     is_the_same_in_every_way(|| on_disk(true));
 }

@@ -72,7 +72,7 @@ fn acks_beyond(bed: &Bed, node: NodeId, index: LogIndex) -> bool {
 }
 
 #[test]
-fn c1_no_ack_and_no_answer_before_the_sync() {
+fn no_ack_and_no_answer_before_the_sync() {
     let mut stalled = propose_while_disks_stall(SyncPolicy::Sync);
     assert!(!stalled.promised_early());
     let Stalled {
@@ -102,13 +102,13 @@ fn c1_no_ack_and_no_answer_before_the_sync() {
 
 /// The negative control: with the sync taken out, the same check turns red.
 #[test]
-fn c1_the_check_bites_when_the_sync_is_taken_out() {
+fn an_ack_without_a_sync_is_detected() {
     assert!(propose_while_disks_stall(SyncPolicy::UnsafeNoSync).promised_early());
 }
 
 /// The leader is so far away that its answer takes longer than it takes to ask again.
 #[test]
-fn f5_a_late_answer_to_a_read_counts() {
+fn a_late_answer_to_a_read_counts() {
     let (mut bed, leader) = led();
     let (from, node) = (bed.node(leader).shared.me, leader % 3 + 1);
     let term = bed.node(leader).shared.published().term;
@@ -165,7 +165,7 @@ fn f5_a_late_answer_to_a_read_counts() {
 
 /// There is no leader for long, and the driver takes new readers out of its inbox again and again.
 #[test]
-fn h1_waiting_reads_are_limited() {
+fn waiting_reads_are_limited() {
     const AT_ONCE: usize = 1 << 10;
     let mut bed = Bed::new(3, SyncPolicy::Sync);
     assert!(bed.run(5 * SECOND, |bed| bed.leader().is_some()));
@@ -195,7 +195,7 @@ fn h1_waiting_reads_are_limited() {
 
 /// A newer leader may have replaced by then what it is about, and the old one still counts.
 #[test]
-fn b3_promises_of_an_older_term_are_void() {
+fn promises_of_an_older_term_are_void() {
     let Stalled {
         mut bed, leader, ..
     } = propose_while_disks_stall(SyncPolicy::Sync);
@@ -235,7 +235,7 @@ fn b3_promises_of_an_older_term_are_void() {
 }
 
 #[test]
-fn a1_no_vote_leaves_before_it_is_durable() {
+fn no_vote_leaves_before_it_is_durable() {
     let (mut bed, leader) = led();
     bed.hub.isolate(leader, true);
     let others: Vec<NodeId> = (1..=3).filter(|node| *node != leader).collect();
@@ -277,7 +277,7 @@ fn leader_with_a_stalled_disk() -> (Bed, NodeId) {
 }
 
 #[test]
-fn c10_a_short_disk_stall_does_not_interrupt_a_leader() {
+fn a_short_disk_stall_does_not_interrupt_a_leader() {
     let (mut bed, leader) = leader_with_a_stalled_disk();
     let term = bed.node(leader).shared.published().term;
     let mut answer = bed.propose(leader, "x");
@@ -298,7 +298,7 @@ fn c10_a_short_disk_stall_does_not_interrupt_a_leader() {
 }
 
 #[test]
-fn c10_a_leader_whose_disk_stalls_for_an_election_timeout_leads_no_more() {
+fn a_leader_whose_disk_stalls_for_an_election_timeout_leads_no_more() {
     let (mut bed, leader) = leader_with_a_stalled_disk();
     let mut answer = bed.propose(leader, "x");
     let another = |bed: &Bed| bed.leader().is_some_and(|who| who != leader);
@@ -316,7 +316,7 @@ fn c10_a_leader_whose_disk_stalls_for_an_election_timeout_leads_no_more() {
 
 /// The leader stepped down, and clients were told that the outcome is unknown.
 #[test]
-fn c10_a_cluster_of_one_waits_for_its_disk() {
+fn a_cluster_of_one_waits_for_its_disk() {
     let mut bed = Bed::new(1, SyncPolicy::Sync);
     assert!(bed.run(5 * SECOND, |bed| bed.leader().is_some()));
     bed.run(SECOND, |_| false);
@@ -332,7 +332,7 @@ fn c10_a_cluster_of_one_waits_for_its_disk() {
 }
 
 #[test]
-fn h1_uncommitted_bytes_are_limited() {
+fn uncommitted_bytes_are_limited() {
     const MIB: usize = 1 << 20;
     let (mut bed, leader) = led();
     for node in (1..=3).filter(|node| *node != leader) {
@@ -364,7 +364,7 @@ fn h1_uncommitted_bytes_are_limited() {
 
 /// They named the budget for uncommitted entries, or only the deadline.
 #[test]
-fn h1_refusals_name_a_disk_that_does_not_answer() {
+fn refusals_name_a_disk_that_does_not_answer() {
     for room_stalls in [false, true] {
         let mut bed = Bed::new(1, SyncPolicy::Sync);
         assert!(bed.run(5 * SECOND, |bed| bed.leader().is_some()));
@@ -393,7 +393,7 @@ fn h1_refusals_name_a_disk_that_does_not_answer() {
 
 /// A proposal that found no prepared room in the log had no deadline.
 #[test]
-fn f5_a_proposal_without_room_expires_and_is_not_applied() {
+fn a_proposal_without_room_expires_and_is_not_applied() {
     let (mut bed, leader) = led();
     bed.node_mut(leader).room_stalls = true;
     let large = "x".repeat(1 << 20);
@@ -425,7 +425,7 @@ fn f5_a_proposal_without_room_expires_and_is_not_applied() {
 /// An expired proposal was answered with the next heartbeat, when the caller's own timer had already ended
 /// the call.
 #[test]
-fn f5_an_expired_proposal_is_answered_before_the_next_heartbeat() {
+fn an_expired_proposal_is_answered_before_the_next_heartbeat() {
     let (mut bed, leader) = led();
     // Some find no room in the log; those that did are not committed.
     bed.node_mut(leader).room_stalls = true;
@@ -455,7 +455,7 @@ fn f5_an_expired_proposal_is_answered_before_the_next_heartbeat() {
 /// Peers learned the update counter of META before it was durable, and refused the node as rolled back after
 /// a crash.
 #[test]
-fn e11_the_first_configuration_is_announced_once_durable() {
+fn the_first_configuration_is_announced_once_durable() {
     let mut bed = Bed::new(1, SyncPolicy::Sync);
     bed.node_mut(1).disk_stalls = true;
     bed.run(SECOND, |_| false);

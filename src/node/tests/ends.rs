@@ -90,7 +90,7 @@ impl Bed {
 
 /// `Empty`: the caller still waits. The second list is for callers that come afterwards.
 #[test]
-fn f5_each_caller_is_told_how_its_leader_ended() {
+fn each_caller_is_told_how_its_leader_ended() {
     let fail = Request::Fail("told to".to_owned());
     for (end, waiting, later) in [
         (None, "Unknown Stopped Stopped ShuttingDown Stopped", ""),
@@ -127,7 +127,7 @@ fn f5_each_caller_is_told_how_its_leader_ended() {
 
 /// No successor contacts it, so its callers must not wait for one.
 #[test]
-fn e5_a_leader_that_is_removed_under_load_lets_no_proposal_expire() {
+fn a_leader_that_is_removed_under_load_lets_no_proposal_expire() {
     let (mut bed, leader) = led();
     for other in (1..=3).filter(|node| *node != leader) {
         bed.node_mut(other).pace = 5 * MILLI;
@@ -148,7 +148,7 @@ fn e5_a_leader_that_is_removed_under_load_lets_no_proposal_expire() {
 }
 
 #[test]
-fn f5_reads_share_few_requests_and_expire_while_the_leader_is_slow() {
+fn reads_share_few_requests_and_expire_while_the_leader_is_slow() {
     let (mut bed, leader) = led();
     let follower = leader % 3 + 1;
     let mut earlier = 0;
@@ -174,7 +174,7 @@ fn f5_reads_share_few_requests_and_expire_while_the_leader_is_slow() {
 }
 
 #[test]
-fn c11_a_state_is_confirmed_as_soon_as_the_committed_entries_are_applied() {
+fn a_state_is_confirmed_as_soon_as_the_committed_entries_are_applied() {
     let (mut bed, leader) = led();
     let node = leader % 3 + 1;
     commit(&mut bed, leader, "a");
@@ -200,7 +200,7 @@ fn c11_a_state_is_confirmed_as_soon_as_the_committed_entries_are_applied() {
 
 /// The request or its answer may be lost.
 #[test]
-fn c11_a_request_to_confirm_a_state_is_repeated_every_other_heartbeat() {
+fn a_request_to_confirm_a_state_is_repeated_every_other_heartbeat() {
     let (mut bed, leader) = led();
     let node = leader % 3 + 1;
     let confirmed = |bed: &Bed| bed.node(node).shared.confirmed.load(Ordering::Relaxed);
@@ -238,7 +238,7 @@ fn each_leader_proposes_what_is_due_once_a_second() {
 }
 
 #[test]
-fn h1_proposals_that_wait_for_a_transfer_are_limited() {
+fn proposals_that_wait_for_a_transfer_are_limited() {
     let (mut bed, leader) = led();
     for other in (1..=3).filter(|node| *node != leader) {
         bed.node_mut(other).next_turn = bed.now + 100 * MILLI;

@@ -103,7 +103,7 @@ impl Transfer {
 }
 
 #[test]
-fn d6_one_export_serves_a_long_transfer_and_the_log_continues_from_it() {
+fn one_export_serves_a_long_transfer_and_the_log_continues_from_it() {
     let mut transfer = Transfer::begin(1, 0);
     let (leader, learner) = (transfer.leader, transfer.learner);
     let installed = |bed: &Bed<Store>| bed.node(learner).driver.snapshot_counters().installed;
@@ -153,7 +153,7 @@ fn an_export_is_kept_for_a_minute_while_another_node_leads() {
 }
 
 #[test]
-fn d6_an_export_is_replaced_once_the_entries_since_outgrow_it_in_number_and_bytes() {
+fn an_export_is_replaced_once_the_entries_since_outgrow_it_in_number_and_bytes() {
     let mut transfer = Transfer::begin(1, 5);
     transfer.commit(5, LARGE);
     assert_eq!(transfer.exports_after(1), [true], "few entries");

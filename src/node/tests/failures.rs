@@ -45,7 +45,7 @@ fn failure(bed: &mut Bed, node: NodeId) -> Option<String> {
 
 /// The driver retried the same failing read for ever within one turn: the replica hung instead of failing.
 #[test]
-fn b11_a_node_that_cannot_read_committed_entries_fails() {
+fn a_node_that_cannot_read_committed_entries_fails() {
     let (mut bed, leader) = with_leader(Bed::with_options(
         3,
         LogOptions {
@@ -77,7 +77,7 @@ fn b11_a_node_that_cannot_read_committed_entries_fails() {
 }
 
 #[test]
-fn b11_a_leader_that_cannot_read_its_log_fails_and_sends_no_empty_append() {
+fn a_leader_that_cannot_read_its_log_fails_and_sends_no_empty_append() {
     let (mut bed, leader) = with_leader(Bed::with_options(
         3,
         LogOptions {
@@ -129,7 +129,7 @@ fn b11_a_leader_that_cannot_read_its_log_fails_and_sends_no_empty_append() {
 /// A follower that has asked its leader for readers, as often as it may at a time, leads itself before it
 /// hears anything.
 #[test]
-fn f5_a_new_leader_answers_reads_that_waited_there() {
+fn a_new_leader_answers_reads_that_waited_there() {
     let (mut bed, leader) = led();
     let next = leader % 3 + 1;
     let read = |bed: &mut Bed| {
@@ -167,7 +167,7 @@ fn f5_a_new_leader_answers_reads_that_waited_there() {
 }
 
 #[test]
-fn c11_after_a_crash_before_or_inside_apply_each_command_is_there_once() {
+fn after_a_crash_before_or_inside_apply_each_command_is_there_once() {
     for applied in 0..=4 {
         let (mut bed, leader) = with_leader(Bed::new(1, SyncPolicy::Sync));
         for nth in 0..applied {
@@ -274,7 +274,7 @@ fn restore(
 
 /// The second time, after one that was taken.
 #[test]
-fn c11_readers_see_new_entries_after_a_refused_snapshot() {
+fn readers_see_new_entries_after_a_refused_snapshot() {
     let alone = Alone::new();
     let mut applier = Applier::alone(Arc::clone(&alone.shared));
     let (taken, hears) = restore(5, Ok(()));
@@ -290,7 +290,7 @@ fn c11_readers_see_new_entries_after_a_refused_snapshot() {
 
 /// Refused, it left a replica behind a compacted log without a way back: each restart stopped at the same entry.
 #[test]
-fn g3_a_stopped_state_machine_takes_a_snapshot_and_applies_nothing_more() {
+fn a_stopped_state_machine_takes_a_snapshot_and_applies_nothing_more() {
     let alone = Alone::new();
     let mut applier = Applier::new(Arc::clone(&alone.shared));
     applier.run(replay(1, &["half"])).expect_err("it panics");
@@ -303,7 +303,7 @@ fn g3_a_stopped_state_machine_takes_a_snapshot_and_applies_nothing_more() {
 
 /// The driver waited for ever, and its log took nothing more.
 #[test]
-fn g3_a_stopped_state_machine_answers_if_it_cannot_take_a_snapshot() {
+fn a_stopped_state_machine_answers_if_it_cannot_take_a_snapshot() {
     let alone = Alone::new();
     let mut applier = Applier::new(Arc::clone(&alone.shared));
     applier.run(replay(1, &["half"])).expect_err("it panics");
@@ -335,7 +335,7 @@ fn unknown(index: LogIndex) -> Option<Outcome> {
 
 /// After a panic, readers saw half of the failed entry under the index before it.
 #[test]
-fn c11_index_and_state_are_shown_together_and_no_entry_is_applied_twice() {
+fn index_and_state_are_shown_together_and_no_entry_is_applied_twice() {
     let mut alone = Alone::new();
     let mut applier = Applier::new(Arc::clone(&alone.shared));
     let job = alone.job(1, &["a", "b"]);
@@ -363,7 +363,7 @@ fn c11_index_and_state_are_shown_together_and_no_entry_is_applied_twice() {
 }
 
 #[test]
-fn c11_a_state_is_made_again_after_more_entries_than_are_kept() {
+fn a_state_is_made_again_after_more_entries_than_are_kept() {
     let alone = Alone::new();
     // Shows nothing by itself: what is seen was made again.
     let mut applier = Applier::alone(Arc::clone(&alone.shared));
@@ -381,7 +381,7 @@ fn c11_a_state_is_made_again_after_more_entries_than_are_kept() {
 
 /// A client of a deposed leader received the response to another leader's entry at the same index.
 #[test]
-fn f3_a_proposal_never_gets_the_response_of_another_entry() {
+fn a_proposal_never_gets_the_response_of_another_entry() {
     let mut alone = Alone::new();
     let mut applier = Applier::new(Arc::clone(&alone.shared));
     let (reply, answer) = oneshot::channel();
@@ -394,7 +394,7 @@ fn f3_a_proposal_never_gets_the_response_of_another_entry() {
 }
 
 #[test]
-fn g2_a_skipped_entry_is_not_applied_and_a_replica_that_did_stops() {
+fn a_skipped_entry_is_not_applied_and_a_replica_that_did_stops() {
     let mut alone = Alone::new();
     let mut applier = Applier::new(Arc::clone(&alone.shared));
     assert_eq!(applier.run(ApplyJob::Skip(2)), Ok(()));
@@ -411,7 +411,7 @@ fn g2_a_skipped_entry_is_not_applied_and_a_replica_that_did_stops() {
 }
 
 #[test]
-fn j2_a_system_entry_of_an_unknown_kind_is_refused_not_skipped() {
+fn a_system_entry_of_an_unknown_kind_is_refused_not_skipped() {
     let alone = Alone::new();
     let mut applier = Applier::new(Arc::clone(&alone.shared));
     let unknown = frame(LogId::new(1, 1), EntryKind::System, 1, &[1, 255]);
@@ -425,7 +425,7 @@ fn j2_a_system_entry_of_an_unknown_kind_is_refused_not_skipped() {
 
 /// It asked after the driver had looked for the last time.
 #[test]
-fn f5_a_request_during_a_shutdown_is_answered() {
+fn a_request_during_a_shutdown_is_answered() {
     let inbox = Inbox::<usize>::default();
     let (reply, mut answer) = oneshot::channel();
     let request = Request::HandOver { to: None, reply };
@@ -450,7 +450,7 @@ fn reported(shared: &NodeContext<Journal>) -> Option<String> {
 
 /// Proposals behind the entry at which the state machine panicked were never answered.
 #[test]
-fn g3_a_panic_of_the_state_machine_is_reported_and_all_proposals_are_answered() {
+fn a_panic_of_the_state_machine_is_reported_and_all_proposals_are_answered() {
     let reason = "the state machine cannot apply entry 2: it panicked: ";
     for poison in ["panic", "half"] {
         let mut alone = Alone::new();
@@ -484,7 +484,7 @@ fn g3_a_panic_of_the_state_machine_is_reported_and_all_proposals_are_answered() 
 /// A panic outside `apply` ended the thread of the state machine: the node applied nothing more, reported
 /// nothing, and could not be shut down.
 #[test]
-fn g3_a_panic_while_making_a_view_is_reported() {
+fn a_panic_while_making_a_view_is_reported() {
     let mut alone = Alone::new();
     let mut applier = Applier::new(Arc::clone(&alone.shared));
     let job = alone.job(1, &["a"]);
@@ -504,7 +504,7 @@ fn g3_a_panic_while_making_a_view_is_reported() {
 }
 
 #[test]
-fn c11_reads_beside_a_busy_state_machine_see_acknowledged_entries() {
+fn reads_beside_a_busy_state_machine_see_acknowledged_entries() {
     const ENTRIES: LogIndex = 3_000;
     let alone = Alone::new();
     let readers: Vec<_> = (0..2)
@@ -532,7 +532,7 @@ fn c11_reads_beside_a_busy_state_machine_see_acknowledged_entries() {
 
 /// What a slow state machine has answered is seen at once, whatever it is doing now.
 #[test]
-fn c11_reads_do_not_wait_for_the_next_slow_command() {
+fn reads_do_not_wait_for_the_next_slow_command() {
     let alone = Alone::new();
     let (jobs, queue) = mpsc::channel();
     start_applier(Arc::clone(&alone.shared), queue).expect("a thread");
@@ -551,7 +551,7 @@ fn c11_reads_do_not_wait_for_the_next_slow_command() {
 
 /// Readers take what is there between two entries of a long piece of work.
 #[test]
-fn c11_reads_during_a_long_batch_see_the_state_between_two_entries() {
+fn reads_during_a_long_batch_see_the_state_between_two_entries() {
     const LAST: LogIndex = 20_000;
     let alone = Alone::new();
     let (jobs, queue) = mpsc::channel();
@@ -579,7 +579,7 @@ fn c11_reads_during_a_long_batch_see_the_state_between_two_entries() {
 
 /// A reader that found the state locked is woken once it is free, regardless of what held it.
 #[test]
-fn c11_a_read_while_the_state_is_frozen_is_answered_afterwards() {
+fn a_read_while_the_state_is_frozen_is_answered_afterwards() {
     let alone = Alone::new();
     let (jobs, queue) = mpsc::channel();
     start_applier(Arc::clone(&alone.shared), queue).expect("a thread");
@@ -599,7 +599,7 @@ fn c11_a_read_while_the_state_is_frozen_is_answered_afterwards() {
 }
 
 #[test]
-fn g3_a_node_with_a_failed_state_machine_refuses_proposals() {
+fn a_node_with_a_failed_state_machine_refuses_proposals() {
     for poison in ["panic", "half", "blind"] {
         let (mut bed, leader) = led();
         let mut answers: Vec<Answer> = ["a", poison, "c"]
@@ -629,7 +629,7 @@ fn g3_a_node_with_a_failed_state_machine_refuses_proposals() {
 
 /// A failed replica ignored deadlines, and callers waited for its slow state machine.
 #[test]
-fn f5_a_failed_node_with_a_slow_state_machine_answers_by_the_deadline() {
+fn a_failed_node_with_a_slow_state_machine_answers_by_the_deadline() {
     let (mut bed, leader) = with_leader(Bed::new(1, SyncPolicy::Sync));
     bed.node_mut(leader).apply_pace = 60 * SECOND;
     let mut answers: Vec<Answer> = Vec::new();
@@ -652,7 +652,7 @@ fn f5_a_failed_node_with_a_slow_state_machine_answers_by_the_deadline() {
 
 /// Deadlines were checked only when a timer ran out, and every heartbeat of the new leader postponed it.
 #[test]
-fn f5_a_deposed_leader_with_a_slow_state_machine_answers_by_the_deadline() {
+fn a_deposed_leader_with_a_slow_state_machine_answers_by_the_deadline() {
     let (mut bed, leader) = led();
     bed.node_mut(leader).apply_pace = 60 * SECOND;
     let mut answers: Vec<Answer> = Vec::new();
@@ -673,7 +673,7 @@ fn f5_a_deposed_leader_with_a_slow_state_machine_answers_by_the_deadline() {
 
 /// One slow command kept all proposals behind it from being answered by their deadlines.
 #[test]
-fn f5_deadlines_hold_while_a_command_is_being_applied() {
+fn deadlines_hold_while_a_command_is_being_applied() {
     let mut alone = Alone::new();
     let (jobs, queue) = mpsc::channel();
     let work = alone.job(1, &["a", "held", "b"]);

@@ -177,7 +177,7 @@ fn elections_and_refusals_are_counted_where_they_happen() {
 }
 
 #[test]
-fn g1_states_without_a_majority_are_reported_by_the_leader_and_stop_no_node() {
+fn states_without_a_majority_are_reported_by_the_leader_and_stop_no_node() {
     let figures = Figures::default();
     let (mut bed, leader) = metrics::with_local_recorder(&figures, led);
     let index = bed.node(leader).shared.commit_index();

@@ -83,7 +83,7 @@ fn started() -> (Bed, NodeId, NodeId) {
 }
 
 #[test]
-fn f3_a_follower_forwards_a_proposal_and_returns_the_response() {
+fn a_follower_forwards_a_proposal_and_returns_the_response() {
     let (mut bed, leader, follower) = started();
     let mut answer = bed.ask(follower, "one");
     assert_eq!(bed.settle(&mut answer), Ok(1));
@@ -105,7 +105,7 @@ fn f3_a_follower_forwards_a_proposal_and_returns_the_response() {
 }
 
 #[test]
-fn f4_sessions_work_through_a_follower() {
+fn sessions_work_through_a_follower() {
     let (mut bed, leader, follower) = started();
     let mut opened = bed.ask_for_session(follower);
     let session = bed.settle(&mut opened).expect("opened");
@@ -144,7 +144,7 @@ fn f4_sessions_work_through_a_follower() {
 }
 
 #[test]
-fn f3_a_forwarded_proposal_is_not_forwarded_again() {
+fn a_forwarded_proposal_is_not_forwarded_again() {
     let (mut bed, leader, follower) = started();
     let payload = encode::<Journal>(None, &"one".to_owned()).expect("a command");
     let mut told = bed.hand_in(follower, EntryKind::Command, payload);
@@ -157,7 +157,7 @@ fn f3_a_forwarded_proposal_is_not_forwarded_again() {
 }
 
 #[test]
-fn f3_a_change_of_leader_in_between_leaves_it_unknown_and_applies_it_at_most_once() {
+fn a_change_of_leader_in_between_leaves_it_unknown_and_applies_it_at_most_once() {
     let (mut bed, leader, follower) = started();
     let mut before = bed.ask(follower, "before");
     assert_eq!(bed.settle(&mut before), Ok(1));
@@ -186,7 +186,7 @@ fn f3_a_change_of_leader_in_between_leaves_it_unknown_and_applies_it_at_most_onc
 }
 
 #[test]
-fn g2_an_unreadable_entry_does_not_enter_the_log() {
+fn an_unreadable_entry_does_not_enter_the_log() {
     let (mut bed, leader, _) = started();
     let sealed = |command: &[u8]| Bytes::from([&[1, 0], command].concat());
     let large = sealed(&vec![b'x'; crate::config::limits::MAX_COMMAND]);
@@ -217,7 +217,7 @@ fn g2_an_unreadable_entry_does_not_enter_the_log() {
 }
 
 #[test]
-fn f5_a_proposal_is_answered_when_the_leader_cannot_be_reached() {
+fn a_proposal_is_answered_when_the_leader_cannot_be_reached() {
     let (mut bed, leader, follower) = started();
     bed.hub.isolate(leader, true);
     let mut answer = bed.ask(follower, "lost");
@@ -229,7 +229,7 @@ fn f5_a_proposal_is_answered_when_the_leader_cannot_be_reached() {
 }
 
 #[test]
-fn f5_a_forwarded_proposal_takes_the_rest_of_its_deadline_to_the_leader() {
+fn a_forwarded_proposal_takes_the_rest_of_its_deadline_to_the_leader() {
     let (mut bed, leader, follower) = started();
     bed.run(SECOND, |_| false);
     let ask = |bed: &Bed, command: &str, patience| {
@@ -412,7 +412,7 @@ impl Lined {
 }
 
 #[test]
-fn f3_forwarded_proposals_keep_their_order_and_stop_at_a_refusal() {
+fn forwarded_proposals_keep_their_order_and_stop_at_a_refusal() {
     let (mut bed, leader, follower) = started();
     let mut lined = Lined::new();
     for ticket in 0..50 {
@@ -444,7 +444,7 @@ fn f3_forwarded_proposals_keep_their_order_and_stop_at_a_refusal() {
 }
 
 #[test]
-fn f3_nothing_is_appended_after_a_lost_proposal() {
+fn nothing_is_appended_after_a_lost_proposal() {
     let (mut bed, leader, follower) = started();
     let mut lined = Lined::new();
     lined.command(&bed, follower, 0);
@@ -461,7 +461,7 @@ fn f3_nothing_is_appended_after_a_lost_proposal() {
 }
 
 #[test]
-fn f3_a_stream_continues_at_the_next_leader_once_all_is_answered() {
+fn a_stream_continues_at_the_next_leader_once_all_is_answered() {
     let (mut bed, leader, follower) = started();
     let mut lined = Lined::new();
     for ticket in 0..3 {
@@ -495,7 +495,7 @@ fn f3_a_stream_continues_at_the_next_leader_once_all_is_answered() {
 }
 
 #[test]
-fn f3_nothing_is_appended_after_an_unknown_outcome() {
+fn nothing_is_appended_after_an_unknown_outcome() {
     let (mut bed, leader, follower) = started();
     let mut lined = Lined::new();
     for node in 1..=3 {
@@ -522,7 +522,7 @@ fn f3_nothing_is_appended_after_an_unknown_outcome() {
 /// An immediate refusal counted as an answer in its turn: commands before it were refused too, or overtook
 /// each other at another leader.
 #[test]
-fn f3_an_immediate_refusal_does_not_affect_earlier_proposals() {
+fn an_immediate_refusal_does_not_affect_earlier_proposals() {
     let (mut bed, _, follower) = started();
     let mut lined = Lined::new();
     lined.command(&bed, follower, 0);

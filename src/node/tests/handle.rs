@@ -149,7 +149,7 @@ async fn every_way_to_propose_keeps_its_options_and_is_counted_once() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn f4_a_session_repeats_a_command_while_that_can_help() {
+async fn a_session_repeats_a_command_while_that_can_help() {
     use Certainty::{Applied, NotApplied, Unknown};
     let node = undriven();
     follow(&node, Some(2));
@@ -191,7 +191,7 @@ async fn f4_a_session_repeats_a_command_while_that_can_help() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn h3_a_pipeline_at_a_follower_waits_for_room_by_bytes_until_its_deadline() {
+async fn a_pipeline_at_a_follower_waits_for_room_by_bytes_until_its_deadline() {
     let node = undriven();
     follow(&node, Some(1));
     let ((pipeline, _outcomes), at) = (node.pipeline(), PipelineTicket::default());
@@ -272,7 +272,7 @@ async fn a_read_waits_for_the_index_of_its_consistency() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn f5_calls_end_at_their_deadline_if_the_driver_is_silent() {
+async fn calls_end_at_their_deadline_if_the_driver_is_silent() {
     let (node, begun) = (undriven(), Instant::now());
     let (expected, deadline) = (None, Some(MINUTE));
     let changed = node.change_members(Vec::new(), ChangeOptions { expected, deadline });
@@ -297,7 +297,7 @@ async fn f5_calls_end_at_their_deadline_if_the_driver_is_silent() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn f5_a_stop_ends_leadership_and_every_wait() {
+async fn a_stop_ends_leadership_and_every_wait() {
     let node = undriven();
     let (shared, (heard, answers)) = (node.shared(), mpsc::channel());
     follow(&node, Some(2));
@@ -377,7 +377,7 @@ fn the_largest_command_is_the_same_in_a_session() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn f5_a_call_without_options_has_five_seconds() {
+async fn a_call_without_options_has_five_seconds() {
     let (node, five) = (undriven(), Duration::from_secs(5));
     let (shared, begun) = (node.shared(), Instant::now());
     follow(&node, Some(2));
@@ -430,7 +430,7 @@ async fn f5_a_call_without_options_has_five_seconds() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn f5_later_steps_of_a_call_get_only_the_time_that_is_left() {
+async fn later_steps_of_a_call_get_only_the_time_that_is_left() {
     let (node, delay) = (undriven(), Duration::from_millis(20));
     let clock = node.shared().clock;
     follow(&node, Some(2));

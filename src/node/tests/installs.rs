@@ -45,7 +45,7 @@ impl Bed {
 }
 
 #[test]
-fn d6_the_log_is_kept_for_a_member_that_lags_until_it_is_too_far_behind() {
+fn the_log_is_kept_for_a_member_that_lags_until_it_is_too_far_behind() {
     const KEPT: u64 = 5;
     let (mut bed, _) = led();
     bed.snapshots.keep_for_peers_entries = KEPT;
@@ -79,7 +79,7 @@ fn d6_the_log_is_kept_for_a_member_that_lags_until_it_is_too_far_behind() {
 
 /// Its log cannot be opened without the newer one.
 #[test]
-fn d7_an_own_snapshot_that_ends_after_an_install_is_dropped() {
+fn an_own_snapshot_that_ends_after_an_install_is_dropped() {
     let (mut bed, leader) = led();
     let away = leader % 3 + 1;
     commit(&mut bed, leader, "a");
@@ -104,7 +104,7 @@ fn d7_an_own_snapshot_that_ends_after_an_install_is_dropped() {
 
 /// The applier keeps an earlier state in case of a panic: not one from before the snapshot.
 #[test]
-fn g2_a_panic_after_a_snapshot_was_installed_leaves_the_acknowledged_state() {
+fn a_panic_after_a_snapshot_was_installed_leaves_the_acknowledged_state() {
     let (mut bed, leader) = led();
     commit(&mut bed, leader, "a");
     let away = leader % 3 + 1;
@@ -124,7 +124,7 @@ fn g2_a_panic_after_a_snapshot_was_installed_leaves_the_acknowledged_state() {
 
 /// An applier that is told to skip an entry after it has the state behind it fails the replica.
 #[test]
-fn g2_a_skip_comes_with_the_snapshot() {
+fn a_skip_comes_with_the_snapshot() {
     let (mut bed, leader) = led();
     commit(&mut bed, leader, "a");
     let away = leader % 3 + 1;
@@ -144,7 +144,7 @@ fn g2_a_skip_comes_with_the_snapshot() {
 
 /// The node stops while its state machine is far behind.
 #[test]
-fn f5_a_stopped_node_has_answered_committed_commands_too() {
+fn a_stopped_node_has_answered_committed_commands_too() {
     let (mut bed, leader) = led();
     bed.node_mut(leader).next_work = u64::MAX;
     let large = "x".repeat(1 << 20);

@@ -38,7 +38,7 @@ pub(super) fn change(
 
 /// The removal of the leader was answered with an unknown outcome, although it was committed.
 #[test]
-fn e5_removing_the_leader_succeeds() {
+fn removing_the_leader_succeeds() {
     let (mut bed, leader) = led();
     let through = change(&mut bed, leader, Change::Remove(leader));
     assert!(matches!(through, Some(Ok(_))), "{through:?}");
@@ -56,7 +56,7 @@ fn e5_removing_the_leader_succeeds() {
 
 /// The first word of the next leader is an append that takes the change's place in the log.
 #[test]
-fn e3_a_change_that_the_next_leader_drops_does_not_succeed() {
+fn a_change_that_the_next_leader_drops_does_not_succeed() {
     let (mut bed, leader) = led();
     let next = leader % 3 + 1;
     bed.hub.isolate(leader, true);
@@ -118,7 +118,7 @@ fn a_proposal_during_a_transfer_gets_the_new_leader() {
 
 /// The target is gone before it takes over, and the old leader is elected again.
 #[test]
-fn a12_a_failed_transfer_can_be_repeated() {
+fn a_failed_transfer_can_be_repeated() {
     let (mut bed, leader) = led();
     let (gone, behind) = (leader % 3 + 1, (leader + 1) % 3 + 1);
     let hand_over = |bed: &Bed, to| {
@@ -309,7 +309,7 @@ fn a_member_that_stays_does_not_keep_another_from_moving() {
 
 /// The member has offered its address before it knows of the change.
 #[test]
-fn e3_an_update_during_the_query_stands() {
+fn an_update_during_the_query_stands() {
     let (mut bed, leader, member) = with_moved_member();
     find_moved(&bed, member);
     let asked = |bed: &Bed| bed.moved.lock().expect("moved").is_empty();

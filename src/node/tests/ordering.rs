@@ -10,7 +10,7 @@ fn at(number: u64, place: u64) -> InLine {
 }
 
 #[test]
-fn f3_a_stream_at_the_leader_takes_positions_in_sequence() {
+fn a_stream_at_the_leader_takes_positions_in_sequence() {
     let mut streams = PeerStreams::default();
     assert!(streams.enter(1, at(7, 1)).is_none(), "its first is missing");
     let first = streams.enter(1, at(7, 0)).expect("the first");
@@ -26,7 +26,7 @@ fn f3_a_stream_at_the_leader_takes_positions_in_sequence() {
 }
 
 #[test]
-fn h3_idle_streams_are_forgotten() {
+fn idle_streams_are_forgotten() {
     let mut streams = PeerStreams::default();
     let held = streams.enter(1, at(1, 0));
     for number in 2..10 * REMEMBERED as u64 {
@@ -39,7 +39,7 @@ fn h3_idle_streams_are_forgotten() {
 }
 
 #[test]
-fn f3_a_stream_changes_its_route_only_between_answers() {
+fn a_stream_changes_its_route_only_between_answers() {
     let line = Arc::default();
     let place = || StreamPosition::next_of(&line);
     let first = place();
@@ -68,7 +68,7 @@ fn f3_a_stream_changes_its_route_only_between_answers() {
 }
 
 #[test]
-fn f3_a_stream_does_not_follow_to_another_leader_while_a_proposal_is_under_way() {
+fn a_stream_does_not_follow_to_another_leader_while_a_proposal_is_under_way() {
     let stream = Arc::<OrderedStream>::default();
     let [first, second, third] = [(); 3].map(|()| StreamPosition::next_of(&stream));
     assert!(first.forward_to(2).is_some());
@@ -83,7 +83,7 @@ fn f3_a_stream_does_not_follow_to_another_leader_while_a_proposal_is_under_way()
 }
 
 #[test]
-fn f3_idle_streams_continue_while_there_is_room() {
+fn idle_streams_continue_while_there_is_room() {
     let mut streams = PeerStreams::default();
     for place in 0..2 {
         for number in 1..=REMEMBERED as u64 {
@@ -94,7 +94,7 @@ fn f3_idle_streams_continue_while_there_is_room() {
 
 /// A thread took its position before another, and reached the driver after it: the difference underflowed.
 #[test]
-fn f3_a_position_that_arrives_late_is_refused() {
+fn a_position_that_arrives_late_is_refused() {
     let stream = Arc::<OrderedStream>::default();
     let [late, second, third] = [(); 3].map(|()| StreamPosition::next_of(&stream));
     assert!(third.may_append());

@@ -27,7 +27,7 @@ fn pending(deadlines: &[Micros]) -> (PendingProposals<u8>, Vec<Answer>) {
 }
 
 #[test]
-fn f5_every_proposal_is_answered() {
+fn every_proposal_is_answered() {
     let (pending, mut receivers) = pending(&[50, 20, 90, 90]);
     pending.expire(30);
     let unknown = |index| Ok(Err(ProposeError::Unknown { index, term: 3 }));
@@ -47,7 +47,7 @@ fn f5_every_proposal_is_answered() {
 }
 
 #[test]
-fn f5_the_next_deadline_is_known() {
+fn the_next_deadline_is_known() {
     assert_eq!(
         PendingProposals::<u8>::default().next_deadline(),
         Micros::MAX
@@ -69,7 +69,7 @@ fn f5_the_next_deadline_is_known() {
 
 /// The driver sleeps until the deadline that it is told, in any order of arrival.
 #[test]
-fn f5_no_deadline_passes_between_two_that_the_driver_is_told() {
+fn no_deadline_passes_between_two_that_the_driver_is_told() {
     let (pending, mut receivers) = pending(&[50]);
     for (index, deadline) in [(11, 90), (12, 20), (13, 70)] {
         let (reply, answer) = oneshot::channel();

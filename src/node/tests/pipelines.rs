@@ -94,7 +94,7 @@ fn after_a_command_expires_nothing_of_its_pipeline_is_appended() {
 /// Behind a command with an unknown outcome, the next one of its pipeline entered the log of a new leader,
 /// although the first was lost.
 #[test]
-fn f3_after_an_unknown_outcome_nothing_of_the_pipeline_is_appended() {
+fn after_an_unknown_outcome_nothing_of_the_pipeline_is_appended() {
     let (mut bed, leader) = led();
     let (commands, mut receiver) = Commands::new();
     for follower in (1..=3).filter(|node| *node != leader) {
@@ -114,7 +114,7 @@ fn f3_after_an_unknown_outcome_nothing_of_the_pipeline_is_appended() {
 }
 
 #[test]
-fn f5_a_crashed_node_leaves_no_command_without_an_outcome() {
+fn a_crashed_node_leaves_no_command_without_an_outcome() {
     let (mut bed, leader) = led();
     let (commands, mut receiver) = Commands::new();
     commands.propose(&bed, leader, 7, "a", SECOND);

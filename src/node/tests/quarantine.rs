@@ -1,4 +1,4 @@
-//! A command that no state machine can apply, and how the cluster gets past it (hazard G2).
+//! A command that no state machine can apply, and how the cluster gets past it.
 
 use super::bed::{Answer, Bed, led, with_leader};
 use super::members::change;
@@ -76,7 +76,7 @@ pub(super) fn restart(bed: &mut Bed, nodes: &[NodeId]) {
 }
 
 #[test]
-fn g2_a_poisoned_command_is_skipped_by_consensus_and_all_go_on() {
+fn a_poisoned_command_is_skipped_by_consensus_and_all_go_on() {
     let (mut bed, leader) = led();
     commit(&mut bed, leader, "a");
     let index = poison(&mut bed, leader, "panic", &ALL);
@@ -124,7 +124,7 @@ fn g2_a_poisoned_command_is_skipped_by_consensus_and_all_go_on() {
 }
 
 #[test]
-fn g2_a_node_that_was_down_skips_the_entry_too() {
+fn a_node_that_was_down_skips_the_entry_too() {
     let (mut bed, leader) = led();
     commit(&mut bed, leader, "a");
     let away = leader % 3 + 1;
@@ -145,7 +145,7 @@ fn g2_a_node_that_was_down_skips_the_entry_too() {
 }
 
 #[test]
-fn g2_an_entry_that_a_majority_can_apply_is_not_skipped() {
+fn an_entry_that_a_majority_can_apply_is_not_skipped() {
     let (mut bed, leader) = led();
     commit(&mut bed, leader, "a");
     let index = bed.node(leader).shared.applied().id.index;

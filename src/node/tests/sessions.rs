@@ -58,7 +58,7 @@ impl Bed {
 }
 
 #[test]
-fn f4_a_command_sent_again_after_a_change_of_leader_and_a_power_cut_is_applied_once() {
+fn a_command_sent_again_after_a_change_of_leader_and_a_power_cut_is_applied_once() {
     let mut bed = Bed::new(3, SyncPolicy::default());
     let leader = bed.leader_soon();
     let mut opened = bed.open_session(leader);
@@ -128,7 +128,7 @@ impl<S: StateMachine> Replica<S> {
 }
 
 #[test]
-fn f4_sessions_go_through_a_snapshot_with_the_state() {
+fn sessions_go_through_a_snapshot_with_the_state() {
     let mut one = Replica::new(RouterStateMachine::new());
     let session = one.open();
     let service = |id: &str| RouterCommand::register_service(id, "t", "10.0.0.1:1");
@@ -168,7 +168,7 @@ fn f4_sessions_go_through_a_snapshot_with_the_state() {
 }
 
 #[test]
-fn f4_without_sessions_the_digest_is_that_of_the_state_machine() {
+fn without_sessions_the_digest_is_that_of_the_state_machine() {
     let mut one = Replica::new(RouterStateMachine::new());
     let session = one.open();
     assert_ne!(one.state.digest(), one.state.machine.digest());
@@ -183,7 +183,7 @@ fn f4_without_sessions_the_digest_is_that_of_the_state_machine() {
 }
 
 #[test]
-fn f4_a_session_that_is_kept_is_the_same_on_every_replica() {
+fn a_session_that_is_kept_is_the_same_on_every_replica() {
     let (mut kept, mut quiet) = (
         Replica::new(RouterStateMachine::new()),
         Replica::new(RouterStateMachine::new()),
@@ -207,7 +207,7 @@ fn f4_a_session_that_is_kept_is_the_same_on_every_replica() {
 }
 
 #[test]
-fn j2_a_system_entry_of_a_newer_release_stops_the_replica_there() {
+fn a_system_entry_of_a_newer_release_stops_the_replica_there() {
     let mut one = Replica::new(Journal::default());
     for unknown in [&[1, 9][..], &[2, 1], &[1, 200, 5]] {
         let payload = Bytes::copy_from_slice(unknown);
@@ -218,7 +218,7 @@ fn j2_a_system_entry_of_a_newer_release_stops_the_replica_there() {
 }
 
 #[test]
-fn f4_time_without_a_leader_ends_no_session_and_no_lease() {
+fn time_without_a_leader_ends_no_session_and_no_lease() {
     let mut one = Replica::new(RouterStateMachine::new());
     let session = one.open();
     let service = RouterCommand::register_service("a", "t", "10.0.0.1:1");

@@ -9,7 +9,7 @@ const SECOND: Micros = 1_000_000;
 const MIB: usize = 1 << 20;
 
 #[test]
-fn h2_a_state_machine_a_hundred_times_slower_has_a_bounded_backlog() {
+fn a_state_machine_a_hundred_times_slower_has_a_bounded_backlog() {
     let (mut bed, leader) = with_leader(Bed::new(1, SyncPolicy::Sync));
     // One command comes in a millisecond, and one piece of work of up to 4 MiB is done in 400.
     bed.node_mut(leader).apply_pace = 400 * MILLI;
@@ -59,7 +59,7 @@ fn latencies(slow_pace: Micros) -> Vec<Micros> {
 }
 
 #[test]
-fn h4_one_slow_peer_costs_the_others_little() {
+fn one_slow_peer_costs_the_others_little() {
     let (healthy, slow) = (latencies(MILLI), latencies(100 * MILLI));
     for share in [50, 90, 99] {
         let at = healthy.len() * share / 100;

@@ -55,7 +55,7 @@ fn three_drivers_in_one_thread_and_virtual_time() {
 
 /// A node showed an empty state after a restart until a leader spoke to it.
 #[test]
-fn c11_after_a_clean_restart_everything_acknowledged_is_applied_without_a_leader() {
+fn after_a_clean_restart_everything_acknowledged_is_applied_without_a_leader() {
     let mut bed = Bed::new(3, SyncPolicy::Sync);
     for command in ["a", "b", "c"] {
         commit(&mut bed, command);
@@ -105,7 +105,7 @@ fn a_cluster_of_one_serves() {
 }
 
 #[test]
-fn e8_a_wiped_directory_neither_votes_nor_counts() {
+fn a_wiped_directory_neither_votes_nor_counts() {
     let mut bed = Bed::new(3, SyncPolicy::Sync);
     commit(&mut bed, "a");
     assert!(bed.run(SECOND, |bed| all_have(bed, &[1, 2, 3], &["a"])));
@@ -134,7 +134,7 @@ fn e8_a_wiped_directory_neither_votes_nor_counts() {
 }
 
 #[test]
-fn g2_a_panic_in_apply_quarantines_the_replica_and_says_where() {
+fn a_panic_in_apply_quarantines_the_replica_and_says_where() {
     let mut bed = Bed::new(1, SyncPolicy::Sync);
     commit(&mut bed, "a");
     let hook = std::panic::take_hook();
@@ -167,7 +167,7 @@ fn g2_a_panic_in_apply_quarantines_the_replica_and_says_where() {
 
 /// An append carried more entries than a frame may, and the receiver closed the connection each time.
 #[test]
-fn h3_more_small_entries_than_fit_a_frame_go_in_several() {
+fn more_small_entries_than_fit_a_frame_go_in_several() {
     let mut bed = Bed::new(3, SyncPolicy::Sync);
     commit(&mut bed, "a");
     let leader = bed.leader().expect("a leader");

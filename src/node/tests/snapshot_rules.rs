@@ -123,7 +123,7 @@ fn a_snapshot_that_cannot_be_written_is_tried_again_each_second() {
 }
 
 #[test]
-fn d6_only_a_leader_keeps_entries_for_a_silent_peer_and_not_for_long() {
+fn only_a_leader_keeps_entries_for_a_silent_peer_and_not_for_long() {
     let (mut bed, leader) = led_with(&ALL, |it| it.keep_for_peers_entries = 100);
     let (away, follower) = (leader % 3 + 1, (leader + 1) % 3 + 1);
     let held = bed.node(away).shared.applied_index();
@@ -148,7 +148,7 @@ enum Trouble {
 
 /// One node comes back by a snapshot again and again, at 20 ms for a chunk.
 #[test]
-fn d2_transfers_keep_their_rate_get_over_trouble_and_are_counted() {
+fn transfers_keep_their_rate_get_over_trouble_and_are_counted() {
     use Trouble::{FileDamaged, FileLost, Nothing, Reconnect};
     let figures = Figures::default();
     let (mut bed, leader) = metrics::with_local_recorder(&figures, || {
@@ -207,7 +207,7 @@ fn d2_transfers_keep_their_rate_get_over_trouble_and_are_counted() {
 }
 
 #[test]
-fn d2_transfers_to_two_peers_share_the_rate() {
+fn transfers_to_two_peers_share_the_rate() {
     let (mut bed, leader) = led_with(&[1, 2, 3, 4, 5], |it| {
         (it.chunk_bytes, it.send_bytes_per_second) = (512, 512 * 50);
         (it.every_entries, it.every_bytes, it.times_last) = (2, 0, 0);
@@ -232,7 +232,7 @@ fn d2_transfers_to_two_peers_share_the_rate() {
 
 /// The second receiver begins later, so the file is still needed when the first has it.
 #[test]
-fn d6_a_replaced_snapshot_stays_until_its_last_receiver_has_it() {
+fn a_replaced_snapshot_stays_until_its_last_receiver_has_it() {
     let (mut bed, leader) = led_with(&[1, 2, 3, 4, 5], |it| {
         (it.chunk_bytes, it.send_bytes_per_second) = (512, 512 * 10);
         it.keep_for_peers_entries = 2;
@@ -265,7 +265,7 @@ fn d6_a_replaced_snapshot_stays_until_its_last_receiver_has_it() {
 }
 
 #[test]
-fn d4_a_received_snapshot_that_is_not_installed_is_answered_and_removed() {
+fn a_received_snapshot_that_is_not_installed_is_answered_and_removed() {
     use SnapshotStatus::{Installed, Refused};
     let (mut bed, leader) = led();
     let (from, node) = (bed.node(leader).shared.me, leader % 3 + 1);
@@ -358,7 +358,7 @@ fn an_offer_is_repeated_whenever_the_bulk_connection_of_its_receiver_opens() {
 }
 
 #[test]
-fn j2_an_offer_in_a_newer_format_is_refused_and_counted() {
+fn an_offer_in_a_newer_format_is_refused_and_counted() {
     let figures = Figures::default();
     let (mut bed, leader) = metrics::with_local_recorder(&figures, led);
     let node = leader % 3 + 1;

@@ -65,7 +65,7 @@ fn install(disk: &MemoryDisk, head: &SnapshotHead) {
 
 /// The leader stamped entries with its own clock, which may lag: log time fell, and sessions ended early.
 #[test]
-fn g1_log_time_continues_after_a_snapshot_with_an_empty_log() {
+fn log_time_continues_after_a_snapshot_with_an_empty_log() {
     let mut bed = Bed::new(1, SyncPolicy::Sync);
     assert!(bed.run(5 * SECOND, |bed| bed.node(1).shared.applied_index() >= 2));
     let core = bed.node(1).driver.core();
@@ -94,7 +94,7 @@ fn g1_log_time_continues_after_a_snapshot_with_an_empty_log() {
 
 /// The applier was told to skip an entry that the snapshot covers, and the replica failed at each start.
 #[test]
-fn g2_a_skip_before_the_snapshot_is_known_although_a_later_configuration_is_committed() {
+fn a_skip_before_the_snapshot_is_known_although_a_later_configuration_is_committed() {
     let mut bed = Bed::new(1, SyncPolicy::Sync);
     assert!(bed.run(5 * SECOND, |bed| bed.node(1).shared.applied_index() >= 2));
     let core = bed.node(1).driver.core();
@@ -127,7 +127,7 @@ fn g2_a_skip_before_the_snapshot_is_known_although_a_later_configuration_is_comm
 
 /// A node that crashes at each install, as for lack of memory, would fill its disk with snapshots.
 #[test]
-fn d7_of_the_snapshots_whose_install_was_cut_off_one_stays_until_the_state_passes_it() {
+fn of_the_snapshots_whose_install_was_cut_off_one_stays_until_the_state_passes_it() {
     let mut bed = Bed::new(1, SyncPolicy::Sync);
     assert!(bed.run(5 * SECOND, |bed| bed.node(1).shared.applied_index() >= 2));
     bed.crash(1, Crash::PowerCut);

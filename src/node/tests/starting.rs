@@ -11,7 +11,7 @@ use crate::wal::{DirReader, LogOptions, MappedDir, Medium, plan_repair, repair};
 
 /// If it passed for new, it could found another cluster, or serve reads that lack what it has answered.
 #[tokio::test]
-async fn c5_a_node_that_a_repair_left_without_entries_is_neither_blank_nor_confirmed() {
+async fn a_node_that_a_repair_left_without_entries_is_neither_blank_nor_confirmed() {
     let dir = tempfile::tempdir().expect("a folder");
     let certs = certs::generate("test", &[1], &[]).expect("certificates");
     let options = LogOptions {

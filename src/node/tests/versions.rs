@@ -1,4 +1,4 @@
-//! Releases that know different feature levels (hazard J2).
+//! Releases that know different feature levels.
 
 use super::bed::{Bed, led, with_leader};
 use crate::core::{AppendEntries, Configuration, FEATURES, Message};
@@ -10,7 +10,7 @@ use crate::wal::{Crash, SyncPolicy};
 const SECOND: u64 = 1_000_000;
 
 #[test]
-fn j2_a_release_that_lacks_the_level_refuses_to_start() {
+fn a_release_that_lacks_the_level_refuses_to_start() {
     let (mut bed, leader) = with_leader(Bed::new(1, SyncPolicy::Sync));
     bed.crash(leader, Crash::PowerCut);
     assert_eq!(bed.begins(leader), Ok(()));
@@ -34,7 +34,7 @@ fn j2_a_release_that_lacks_the_level_refuses_to_start() {
 }
 
 #[test]
-fn j2_a_configuration_of_an_unknown_level_stops_a_node() {
+fn a_configuration_of_an_unknown_level_stops_a_node() {
     let (mut bed, leader) = led();
     let node = leader % 3 + 1;
     let published = bed.node(leader).shared.published().clone();

@@ -328,7 +328,7 @@ fn renewals_are_delivered_on_request() {
 }
 
 #[test]
-fn h3_the_history_is_limited_and_older_requests_are_refused() {
+fn the_history_is_limited_and_older_requests_are_refused() {
     let mut alone = Alone::with_limits(20_000, 4 << 20);
     for n in 1..=1000 {
         alone.apply([offset("s", n)]);
@@ -361,7 +361,7 @@ fn h3_the_history_is_limited_and_older_requests_are_refused() {
 }
 
 #[test]
-fn h3_a_slow_watcher_ends_with_the_index_to_resume_from() {
+fn a_slow_watcher_ends_with_the_index_to_resume_from() {
     let mut alone = Alone::with_limits(64 << 20, 10_000);
     let mut slow = alone.watch(&["/offsets/"], WatchFrom::After(0));
     let mut other = alone.watch(&["/sidecars/"], WatchFrom::State);
@@ -692,7 +692,7 @@ impl Wake for Witness {
 }
 
 #[tokio::test(start_paused = true)]
-async fn c11_each_task_that_the_applier_wakes_finds_what_it_waited_for() {
+async fn each_task_that_the_applier_wakes_finds_what_it_waited_for() {
     let (mut alone, other) = (Alone::new(), Alone::new());
     let shared = Arc::clone(&alone.shared);
     for (last, restores) in [(2, false), (4, false), (9, true), (11, false)] {

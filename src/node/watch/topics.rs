@@ -446,7 +446,7 @@ mod tests {
     }
 
     #[test]
-    fn h3_a_slow_watcher_falls_behind_and_delays_no_other() {
+    fn a_slow_watcher_falls_behind_and_delays_no_other() {
         let mut topics = Topics::default();
         let mut quick = join(&mut topics, &["/a"], false);
         let (id, mut slow) = join(&mut topics, &["/a"], false);
@@ -469,7 +469,7 @@ mod tests {
 
     /// Each watcher has a plain queue of its own, of segments and their bytes; none once it is behind.
     #[test]
-    fn h3_watchers_that_come_and_go_are_served_as_by_queues_of_their_own() {
+    fn watchers_that_come_and_go_are_served_as_by_queues_of_their_own() {
         const MOST: usize = 450;
         const FILTERS: [&[&str]; 4] = [&["/a"], &["/b"], &["/a1", "/b"], &["/"]];
         let (mut random, mut topics) =

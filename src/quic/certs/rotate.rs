@@ -287,7 +287,7 @@ mod tests {
     use crate::quic::identity::ClientRole;
 
     #[test]
-    fn i2_revoked_certificates_are_not_reissued_and_do_not_block_the_rotation() {
+    fn revoked_certificates_are_not_reissued_and_do_not_block_the_rotation() {
         let dir = tempfile::tempdir().expect("directory");
         let options = InitOptions {
             label: "test".to_owned(),

@@ -261,7 +261,7 @@ impl Invariants {
                 .map_or(0, |(_, before)| level(before));
             self.committed_configuration = Some((*index, Arc::clone(newest)));
             check(level(newest) >= before, || {
-                format!("J2: the feature level falls from {before} at {index}")
+                format!("the feature level falls from {before} at {index}")
             })?;
         }
         Ok(())
@@ -326,7 +326,7 @@ impl Invariants {
         let last = self.committed.last();
         let fell = last.is_some_and(|last| item.time_us < last.item.time_us);
         check(!fell, || {
-            format!("G1: entry {at} is of an earlier log time than the one before")
+            format!("entry {at} is of an earlier log time than the one before")
         })?;
         let mut position = last.map_or(0, |entry| entry.position);
         let takes_effect = self.sessions.commit(at, item.time_us, item.session);
@@ -440,7 +440,7 @@ impl Invariants {
         })
     }
 
-    /// G1: a digest that a replica remembers, of its own state or a quorum's, is the cluster's.
+    /// A digest that a replica remembers, of its own state or a quorum's, is the cluster's.
     pub(crate) fn check_digest(
         &self,
         who: ReplicaId,
@@ -450,7 +450,7 @@ impl Invariants {
         let known = self.digests.get(&at).filter(|_| at > 0);
         let right = known.is_none_or(|known| *known == digest);
         check(right || self.diverged.contains(&who), || {
-            format!("G1: {who} remembers another digest at {at} than the cluster had")
+            format!("{who} remembers another digest at {at} than the cluster had")
         })
     }
 

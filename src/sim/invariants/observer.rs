@@ -45,7 +45,7 @@ impl<W: Workload> World<W> {
     }
 
     /// S18: a snapshot covers durable entries only, and none is removed that a durable log begins after
-    /// (hazard D7) or that is being sent to a peer (hazard D6).
+    /// or that is being sent to a peer.
     fn check_snapshots(&mut self, at: At) -> Result<(), String> {
         let host = &self.hosts[at.node as usize - 1];
         let Some(process) = host.process.as_deref() else {
@@ -81,7 +81,7 @@ impl<W: Workload> World<W> {
             .map_err(|why| format!("node {} removes a snapshot: {why}", at.node))
     }
 
-    /// D8: after a power cut the node would start with the cluster's state, also without the `removed` snapshots and
+    /// After a power cut the node would start with the cluster's state, also without the `removed` snapshots and
     /// the entries that its log is about to drop.
     fn check_store(&mut self, at: At, removed: &[LogId]) -> Result<(), String> {
         let process = self.live(at);
@@ -96,10 +96,10 @@ impl<W: Workload> World<W> {
         let started = store
             .map_err(|error| error.to_string())
             .and_then(|store| start_with_store(store, &host.disk, at.node, removed));
-        let (index, digest) = started.map_err(|why| format!("D8: {me} would not start: {why}"))?;
+        let (index, digest) = started.map_err(|why| format!("{me} would not start: {why}"))?;
         if index < start.index && !installs {
             return Err(format!(
-                "D8: {me} drops its log up to {start}, its store is durable up to {index}"
+                "{me} drops its log up to {start}, its store is durable up to {index}"
             ));
         }
         self.invariants.check_applied(me, index, digest)
@@ -117,7 +117,7 @@ impl<W: Workload> World<W> {
             self.diverged_found += 1;
         } else if why.contains(DIVERGED) {
             return Err(format!(
-                "G1: node {} stops although its state is correct: {why}",
+                "node {} stops although its state is correct: {why}",
                 at.node
             ));
         } else if why.contains(TOO_OLD) && host.knows_level == OLD {
@@ -169,7 +169,7 @@ impl<W: Workload> World<W> {
         due
     }
 
-    /// S3, S9, S10 and J2, and the checks of each new entry.
+    /// S3, S9, S10, the feature level, and the checks of each new entry.
     pub(crate) fn check_log(&mut self, at: At) -> Result<(), String> {
         let process = self.live(at);
         let before = process.chain.last();
@@ -199,7 +199,7 @@ impl<W: Workload> World<W> {
         }
         if level > knows {
             return Err(format!(
-                "J2: {me} goes by feature level {level}, its release knows {knows}"
+                "{me} goes by feature level {level}, its release knows {knows}"
             ));
         }
         if leading && seen.led == term && from <= before {
@@ -350,7 +350,7 @@ impl<W: Workload> World<W> {
         }
         if W::Machine::ON_DISK && index > process.driver.core().durable() {
             return Err(format!(
-                "D8: the store of {me} is ahead of its durable log, at {index}"
+                "the store of {me} is ahead of its durable log, at {index}"
             ));
         }
         if process.sessions() > SESSION_LIMITS.most {

@@ -367,7 +367,7 @@ fn a_mark_narrows_what_is_in_doubt() {
 }
 
 #[test]
-fn a9_the_largest_election_timeout_told_is_kept() {
+fn the_largest_election_timeout_told_is_kept() {
     let disk = MemoryDisk::new();
     let told = |ms| {
         let options = LogOptions {

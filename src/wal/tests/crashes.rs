@@ -51,12 +51,12 @@ fn search(model: Model) {
 
 /// Fails, for example, if a seal written after a truncation names the wrong last entry.
 #[test]
-fn c1_s19_acknowledged_is_there_after_any_crash_and_any_fault() {
+fn acknowledged_entries_survive_any_crash_and_any_fault() {
     search(fuzz::model);
 }
 
 #[test]
-fn c1_s19_written_through_acknowledged_is_there_after_any_crash_and_any_fault() {
+fn acknowledged_entries_written_through_survive_any_crash_and_any_fault() {
     search(fuzz::model_written_through);
 }
 

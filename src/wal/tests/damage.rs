@@ -72,7 +72,7 @@ fn used(bytes: &[u8]) -> Vec<usize> {
 }
 
 #[test]
-fn c4_s20_every_damaged_byte_is_exact_shorter_or_refused() {
+fn every_damaged_byte_is_exact_shorter_or_refused() {
     let (image, all) = image(false);
     let segment = only_segment(&image);
     let (mut exact, mut shorter, mut refused) = (0, 0, 0);
@@ -161,7 +161,7 @@ fn last_batch(bytes: &[u8]) -> usize {
 }
 
 #[test]
-fn c3_every_torn_prefix_and_sector_of_the_last_batch_is_dropped() {
+fn every_torn_prefix_and_sector_of_the_last_batch_is_dropped() {
     let (image, all) = image(false);
     let segment = only_segment(&image);
     let at = last_batch(&image[&segment]);
@@ -254,7 +254,7 @@ fn arbitrary_bytes_never_panic() {
 }
 
 #[test]
-fn c5_a_tail_that_vanished_below_hint_is_refused() {
+fn a_tail_that_vanished_below_hint_is_refused() {
     let disk = MemoryDisk::new();
     let mut rig = try_open(&disk, tiny()).expect("opens");
     for _ in 0..5 {
@@ -293,7 +293,7 @@ fn c5_a_tail_that_vanished_below_hint_is_refused() {
 
 /// Nothing read what the header of a new tail records, so damage in acknowledged entries was taken for a torn end.
 #[test]
-fn c4_damage_in_entries_that_an_earlier_start_copied_is_refused() {
+fn damage_in_entries_that_an_earlier_start_copied_is_refused() {
     let (image, all) = image(false);
     let disk = MemoryDisk::from_image(&image);
     drop(try_open(&disk, tiny()).expect("opens"));

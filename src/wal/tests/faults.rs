@@ -47,7 +47,7 @@ fn after_failed_sync(fault: SyncFault, nth: u64) -> (MemoryDisk, Vec<Entry>, Vec
 }
 
 #[test]
-fn c2_a_failed_sync_poisons_and_what_it_covered_is_written_anew() {
+fn a_failed_sync_poisons_and_what_it_covered_is_written_anew() {
     for fault in FAULTS {
         for nth in 0..3 {
             let (disk, durable, written) = after_failed_sync(fault, nth);
@@ -87,7 +87,7 @@ fn a_failed_sync_then_a_power_cut_loses_nothing_acknowledged() {
 /// A sync that lost its pages reported success, and the error came with the next one. The restart did not
 /// write anew what was acknowledged in between, and the next power cut lost it.
 #[test]
-fn c2_what_a_late_error_lost_is_written_anew_after_the_restart() {
+fn what_a_late_error_lost_is_written_anew_after_the_restart() {
     for nth in 0..6 {
         let disk = MemoryDisk::new();
         let mut rig = open(&disk);
@@ -243,7 +243,7 @@ fn any_other_error_of_a_new_segment_is_final() {
 
 /// Errors of preparing pages were ignored, and the next store could kill the process.
 #[test]
-fn c8_pages_that_cannot_be_written_are_not_stored_to() {
+fn pages_that_cannot_be_written_are_not_stored_to() {
     for first in 0..7 {
         let disk = MemoryDisk::new();
         let mut rig = open(&disk);
@@ -272,7 +272,7 @@ fn c8_pages_that_cannot_be_written_are_not_stored_to() {
 }
 
 #[test]
-fn c8_a_closed_log_continues_elsewhere_if_its_pages_cannot_be_written() {
+fn a_closed_log_continues_elsewhere_if_its_pages_cannot_be_written() {
     let disk = MemoryDisk::new();
     let mut rig = open(&disk);
     rig.append_durably(1, &[10, 20, 30]);
@@ -288,7 +288,7 @@ fn c8_a_closed_log_continues_elsewhere_if_its_pages_cannot_be_written() {
 }
 
 #[test]
-fn c8_a_full_disk_is_an_error_and_goes_away_with_room() {
+fn a_full_disk_is_an_error_and_goes_away_with_room() {
     let disk = MemoryDisk::new();
     disk.set_quota(Some(400 << 10));
     let (mut rig, stepper) = open_stepped(&disk, small()).expect("opens");
@@ -343,7 +343,7 @@ fn a_disk_too_full_to_open_is_refused_and_nothing_is_damaged() {
 
 /// Each start left a segment of a few entries behind, until the disk was too full to open the log.
 #[test]
-fn c8_a_log_that_crashes_again_and_again_does_not_fill_its_disk() {
+fn a_log_that_crashes_again_and_again_does_not_fill_its_disk() {
     let disk = MemoryDisk::new();
     let mut written = Vec::new();
     for term in 1..=40 {
@@ -363,7 +363,7 @@ fn c8_a_log_that_crashes_again_and_again_does_not_fill_its_disk() {
 }
 
 #[test]
-fn a3_an_entry_of_a_newer_term_holds_that_term() {
+fn an_entry_of_a_newer_term_holds_that_term() {
     let disk = MemoryDisk::new();
     let mut rig = open(&disk);
     rig.vote(4, 2);
@@ -378,7 +378,7 @@ fn a3_an_entry_of_a_newer_term_holds_that_term() {
 
 /// A term that only an entry held was forgotten when that entry was truncated: a durable term fell.
 #[test]
-fn s9_a_term_that_an_entry_held_stays_when_the_entry_is_truncated() {
+fn a_term_that_an_entry_held_stays_when_the_entry_is_truncated() {
     for crash in (0..40).map(Crash::Subset).chain([Crash::PowerCut]) {
         for steps in 0..4 {
             let disk = MemoryDisk::new();
@@ -427,7 +427,7 @@ fn a_vote_is_durable_in_both_slots_before_it_is_reported() {
 /// After a kill in the middle of a founding, the log held the first entry without its founder's name, and the
 /// node refused the founding for ever.
 #[test]
-fn e10_the_first_entry_is_never_there_without_its_founder() {
+fn the_first_entry_is_never_there_without_its_founder() {
     let founder = Incarnation([9; 16]);
     let crashes = (0..40).map(Crash::Subset);
     for crash in crashes.chain([Crash::Kill, Crash::PowerCut]) {
@@ -471,7 +471,7 @@ fn e10_the_first_entry_is_never_there_without_its_founder() {
 /// Where the place of a truncation could not be read, the truncated entries stayed in the index, and a
 /// follower applied entries that were never committed.
 #[test]
-fn b11_a_truncation_whose_place_cannot_be_read_still_truncates() {
+fn a_truncation_whose_place_cannot_be_read_still_truncates() {
     let cold = LogOptions {
         hot_bytes: 0,
         ..small()

@@ -76,7 +76,7 @@ fn pinned_bytes_do_not_change_when_their_segment_goes() {
 }
 
 #[test]
-fn c7_a_recycled_segment_shows_nothing_of_its_old_life() {
+fn a_recycled_segment_shows_nothing_of_its_old_life() {
     let disk = MemoryDisk::new();
     let mut rig = filled(&disk, small());
     rig.compact(1, 110);
@@ -103,7 +103,7 @@ fn c7_a_recycled_segment_shows_nothing_of_its_old_life() {
 }
 
 #[test]
-fn c7_a_segment_in_a_kept_mapping_shows_nothing_of_its_old_life() {
+fn a_segment_in_a_kept_mapping_shows_nothing_of_its_old_life() {
     let options = || LogOptions {
         hot_bytes: u64::MAX,
         ..small()
@@ -135,7 +135,7 @@ fn c7_a_segment_in_a_kept_mapping_shows_nothing_of_its_old_life() {
 }
 
 #[test]
-fn c7_a_kept_mapping_shows_nothing_of_its_old_life_and_is_kept_only_by_its_sole_holder() {
+fn a_kept_mapping_shows_nothing_of_its_old_life_and_is_kept_only_by_its_sole_holder() {
     let map = Mapping::anonymous(3 * 4096).expect("memory");
     let mut writer = map.writer(0, 0).expect("the first");
     writer.put(0, &[7; 8192]);
@@ -171,7 +171,7 @@ fn install(rig: &mut Rig<Memory>, start: LogId) {
 }
 
 #[test]
-fn d1_a_snapshot_ahead_of_the_log_begins_it_anew() {
+fn a_snapshot_ahead_of_the_log_begins_it_anew() {
     let disk = MemoryDisk::new();
     let mut rig = filled(&disk, small());
     install(&mut rig, LogId::new(7, 1000));
@@ -200,7 +200,7 @@ fn d1_a_snapshot_ahead_of_the_log_begins_it_anew() {
 /// Entries behind a log start in the start's own term had no term in the index: compaction was refused, and a
 /// truncation lost the term of the remaining entries.
 #[test]
-fn d1_entries_of_the_snapshots_own_term_have_a_term() {
+fn entries_of_the_snapshots_own_term_have_a_term() {
     let disk = MemoryDisk::new();
     let mut rig = open(&disk);
     rig.settle();
@@ -277,7 +277,7 @@ fn an_install_crashed_at_every_step_is_there_or_not() {
 /// A truncation reached back to the entry before the first segment, and the log start moved to its
 /// replacement. The next open took the log for another history's and dropped acknowledged entries.
 #[test]
-fn d1_a_log_start_that_replaced_what_the_first_segment_follows_keeps_the_log() {
+fn a_log_start_that_replaced_what_the_first_segment_follows_keeps_the_log() {
     for crash in [Crash::Kill, Crash::PowerCut] {
         let disk = MemoryDisk::new();
         let mut rig = open(&disk);
@@ -300,7 +300,7 @@ fn d1_a_log_start_that_replaced_what_the_first_segment_follows_keeps_the_log() {
 /// The files of unsynced segments were removed before the new log began: their sync failed, and a crash left
 /// a log that was refused.
 #[test]
-fn d1_an_install_over_several_unsynced_segments_keeps_them_until_the_new_log_begins() {
+fn an_install_over_several_unsynced_segments_keeps_them_until_the_new_log_begins() {
     let start = LogId::new(7, 1000);
     for steps in 0..12 {
         let disk = MemoryDisk::new();
@@ -391,7 +391,7 @@ fn damage_below_the_snapshot_is_stepped_over() {
 /// After a second unclean end, the newest segment was written anew with a link past the segments before it,
 /// and the next open dropped the whole log.
 #[test]
-fn c4_damage_below_the_snapshot_in_an_older_segment_breaks_no_link_to_what_follows_it() {
+fn damage_below_the_snapshot_in_an_older_segment_breaks_no_link_to_what_follows_it() {
     let disk = MemoryDisk::new();
     let mut rig = try_open(&disk, small()).expect("opens");
     for _ in 0..8 {

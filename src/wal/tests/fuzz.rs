@@ -61,7 +61,7 @@ fn mutated(corpus: &[Vec<u8>], random: &mut Random) -> Vec<u8> {
 }
 
 #[test]
-fn i4_arbitrary_bytes_to_the_parsers_of_the_log() {
+fn arbitrary_bytes_never_panic_the_parsers_of_the_log() {
     let (corpus, mut random) = (corpus(), Random(1));
     for run in 0..runs(20_000) {
         let bytes = mutated(&corpus, &mut random);
@@ -72,7 +72,7 @@ fn i4_arbitrary_bytes_to_the_parsers_of_the_log() {
 }
 
 #[test]
-fn c4_a_directory_damaged_in_any_way_opens_or_is_refused() {
+fn a_directory_damaged_in_any_way_opens_or_is_refused() {
     let mut random = Random(2);
     for run in 0..runs(300) {
         let len = random.below(60);

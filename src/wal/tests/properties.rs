@@ -5,7 +5,7 @@ use crate::wal::memory::Stepper;
 use crate::wal::{Append, Crash, Lane, LogOptions, Memory, MemoryDisk};
 
 #[test]
-fn p2_one_sync_is_in_flight_and_the_next_takes_all_that_gathered() {
+fn one_sync_is_in_flight_and_the_next_takes_all_that_gathered() {
     let disk = MemoryDisk::new();
     let (mut rig, stepper) = open_stepped(&disk, small()).expect("opens");
     rig.drain(&stepper);
@@ -26,7 +26,7 @@ fn p2_one_sync_is_in_flight_and_the_next_takes_all_that_gathered() {
 }
 
 #[test]
-fn p4_reads_are_the_same_bytes_in_memory_and_not_copies() {
+fn reads_are_the_same_bytes_in_memory_and_not_copies() {
     let disk = MemoryDisk::new();
     let mut rig = open(&disk);
     rig.append(1, &[1000; 5]);
@@ -40,7 +40,7 @@ fn p4_reads_are_the_same_bytes_in_memory_and_not_copies() {
 /// Three closed batches are unsynced, and the power goes when only some of them had been written
 /// back: a later one that survives alone is no evidence that the earlier ones were durable.
 #[test]
-fn c3_of_unsynced_batches_only_a_later_one_survived_is_torn() {
+fn of_unsynced_batches_only_a_later_one_survived_is_torn() {
     let options = LogOptions {
         max_entry_bytes: 4 << 10,
         early_close_bytes: 8 << 10,
@@ -90,7 +90,7 @@ fn c3_of_unsynced_batches_only_a_later_one_survived_is_torn() {
 }
 
 #[test]
-fn c5_commit_ahead_of_the_own_disk_is_no_evidence_against_it() {
+fn commit_ahead_of_the_own_disk_is_no_evidence_against_it() {
     for seed in 0..40 {
         let disk = MemoryDisk::new();
         let (mut rig, stepper) = open_stepped(&disk, small()).expect("opens");
@@ -111,7 +111,7 @@ fn c5_commit_ahead_of_the_own_disk_is_no_evidence_against_it() {
 
 /// `kill -9` in the middle of a batch: its header is open, and what was stored of its body is there.
 #[test]
-fn c3_killed_inside_a_body_and_while_recovering_from_that() {
+fn the_log_survives_a_kill_inside_a_body_and_another_during_recovery() {
     let disk = MemoryDisk::new();
     let (mut rig, stepper) = open_stepped(&disk, small()).expect("opens");
     rig.append(1, &[100]);
@@ -159,7 +159,7 @@ fn before_a_long_job() -> (MemoryDisk, Rig<Memory>, Stepper) {
 /// Killed between any two pages of what goes to the file: a batch that is not all there is torn,
 /// never damaged, though the page cache lives on and an earlier life's batches stand in the file.
 #[test]
-fn c3_killed_while_batches_are_written_through() {
+fn the_log_survives_a_kill_while_batches_are_written_through() {
     let mut whole = false;
     let mut cut = 0;
     while !whole {
@@ -184,7 +184,7 @@ fn c3_killed_while_batches_are_written_through() {
 }
 
 #[test]
-fn p6_after_a_failure_nothing_is_taken_synced_or_reported() {
+fn after_a_failure_nothing_is_taken_synced_or_reported() {
     let disk = MemoryDisk::new();
     let mut rig = open(&disk);
     rig.append_durably(1, &[10]);

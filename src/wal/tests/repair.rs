@@ -87,7 +87,7 @@ fn rebooted(image: &Image) -> MemoryDisk {
 }
 
 #[test]
-fn c4_a_repair_keeps_the_whole_prefix_and_a_copy_of_the_rest() {
+fn a_repair_keeps_the_whole_prefix_and_a_copy_of_the_rest() {
     let (good, all) = image();
     for (what, damaged) in damages(&good) {
         let disk = rebooted(&damaged);
@@ -137,7 +137,7 @@ fn c4_a_repair_keeps_the_whole_prefix_and_a_copy_of_the_rest() {
 }
 
 #[test]
-fn c5_no_crash_during_a_repair_makes_a_healthy_log_with_fewer_entries() {
+fn no_crash_during_a_repair_makes_a_healthy_log_with_fewer_entries() {
     let (good, all) = image();
     for (what, damaged) in damages(&good) {
         let mut step = 0;
@@ -205,7 +205,7 @@ fn only_a_damaged_log_with_its_meta_is_repaired() {
 }
 
 #[test]
-fn c5_a_repair_ends_only_when_everything_up_to_its_floor_is_durable() {
+fn a_repair_ends_only_when_everything_up_to_its_floor_is_durable() {
     let (good, _) = image();
     let (_, damaged) = damages(&good).swap_remove(0);
     let disk = rebooted(&damaged);

@@ -375,7 +375,7 @@ fn failures(options: LogOptions) -> (usize, Vec<String>) {
 }
 
 #[test]
-fn c9_s19_what_real_mappings_left_unsynced_in_any_subset_keeps_what_was_acknowledged() {
+fn what_real_mappings_left_unsynced_in_any_subset_keeps_what_was_acknowledged() {
     for mode in [WriteMode::Mapped, WriteMode::Through] {
         let (count, failed) = failures(options(SyncPolicy::Sync, mode));
         assert!(count > 60, "{mode:?}: {count} moments");

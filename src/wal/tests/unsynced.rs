@@ -58,7 +58,7 @@ fn check_names(disk: &MemoryDisk, known: &Known) -> Result<(), String> {
 }
 
 #[test]
-fn c6_a_crash_between_a_change_of_names_and_its_sync_loses_nothing() {
+fn a_crash_between_a_change_of_names_and_its_sync_loses_nothing() {
     let whole = MemoryDisk::new();
     let known = fill_free_and_reuse(&whole);
     assert_eq!(known.durable, 80, "the work ends");
@@ -181,7 +181,7 @@ impl Cut {
         let ids = rig.ids();
         assert!(within, "{masks:x?} of {:?}: found {ids:?}", self.dirty);
         let hard = rig.log.hard_state();
-        // An entry of a later term holds that term, without a vote (hazard A3).
+        // An entry of a later term holds that term, without a vote.
         let by_entry = found.last().is_some_and(|entry| entry.id.term == hard.term);
         let voted = self.votes.contains(&hard) || by_entry && hard.voted_for.node == 0;
         assert!(voted, "{masks:x?}: {hard:?} of {:?}", self.votes);
@@ -189,7 +189,7 @@ impl Cut {
 }
 
 #[test]
-fn c9_any_subset_of_unsynced_pages_and_sectors_recovers() {
+fn any_subset_of_unsynced_pages_and_sectors_recovers() {
     let cuts = |at_once| (0..12).map(move |operations| cut_after(operations, at_once));
     let mut most = 0;
     for cut in cuts(false).chain(cuts(true)) {

@@ -216,7 +216,7 @@ fn segments_that_come_or_go_meanwhile_are_no_damage() {
 }
 
 #[test]
-fn c4_a_last_segment_that_is_all_zeros_is_refused_after_a_clean_close() {
+fn a_last_segment_that_is_all_zeros_is_refused_after_a_clean_close() {
     let mut image = image(20, true);
     let has_header = |name: &String| image[name][..8] != [0; 8];
     let last = segments(&image).into_iter().rfind(has_header);

@@ -351,7 +351,7 @@ mod tests {
     }
 
     #[test]
-    fn j1_backups_of_a_restored_cluster_are_newer_than_those_of_the_old_one() {
+    fn backups_of_a_restored_cluster_are_newer_than_those_of_the_old_one() {
         let one = |id: &str, timestamp, commit_index| SnapshotMetadata {
             snapshot_id: id.to_owned(),
             timestamp,

@@ -125,7 +125,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn j3_refused_certificates_are_retried_until_they_are_valid() {
+    fn refused_certificates_are_retried_until_they_are_valid() {
         let content = |byte| vec![Some((0o600, 0, vec![byte]))];
         let mut watched = Watched::new("peers", content(1));
         let mut reloads = |byte, at_once, result: Result<(), &'static str>| {

@@ -465,7 +465,7 @@ mod tests {
     }
 
     #[test]
-    fn f4_remembered_responses_come_back_marked_as_duplicates() {
+    fn remembered_responses_come_back_marked_as_duplicates() {
         for outcome in outcomes() {
             let first = RouterResponse {
                 index: u64::MAX,

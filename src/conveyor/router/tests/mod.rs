@@ -62,7 +62,7 @@ fn digests(commands: &[(ApplyContext, RouterCommand)], every: u64, restores: boo
 }
 
 #[test]
-fn g1_digests_are_equal_however_the_commands_are_cut_into_batches() {
+fn digests_are_equal_however_the_commands_are_cut_into_batches() {
     // Each machine has another seed for its hash maps.
     for seed in 20..24 {
         let commands = commands(seed, 512);

@@ -23,7 +23,7 @@ impl World {
         self.leaders.sort_unstable();
         let hard = node.disk.durable.hard;
         self.check(hard.term == term && hard.voted_for == me, || {
-            format!("A1: {} leads {term}, its own vote is not durable", me.node)
+            format!("{} leads {term}, its own vote is not durable", me.node)
         });
         let voted = self.durable_quorum(|image| {
             image.hard.term > term || image.hard.term == term && image.hard.voted_for == me
@@ -102,7 +102,7 @@ impl World {
         });
     }
 
-    /// S2, S19, A1, A3: a message's promises are durable when it leaves.
+    /// S2, S19: a message's promises are durable when it leaves.
     pub(super) fn check_promises(&mut self, at: usize, sent: &Envelope, vouches: Option<u64>) {
         let durable = &self.nodes[at].disk.durable;
         let would_be = matches!(sent.message, Message::PreVote(_) | Message::PreVoteReply(_));
@@ -116,11 +116,11 @@ impl World {
                 let vote = durable.hard.voted_for.node == sent.to;
                 (durable.hard.term == reply.term && vote, "S2: voted")
             }
-            Message::Vote(_) => (durable.hard.voted_for == sent.from, "A1: asked for votes"),
+            Message::Vote(_) => (durable.hard.voted_for == sent.from, "asked for votes"),
             _ => (true, ""),
         };
         self.check(term_kept, || {
-            format!("A3: node {} speaks of a term that is not durable", at + 1)
+            format!("node {} speaks of a term that is not durable", at + 1)
         });
         self.check(kept, || {
             format!("{name} before it was durable, node {}", at + 1)
@@ -150,7 +150,7 @@ impl World {
         let vouched = node.disk.durable.hash_at(core.durable());
         let held = vouched.is_some() && vouched == live.hash_at(core.durable());
         self.check(held, || {
-            format!("B6: node {me} believes {} durable", core.durable())
+            format!("node {me} believes {} durable", core.durable())
         });
         for other in (0..NODES).filter(|other| *other != at) {
             let other = Rc::clone(&self.nodes[other]);

@@ -17,7 +17,7 @@
 //!
 //! Not explored: founding, membership changes, snapshots, reads, a full log or transport, lost and failing
 //! disks, a sync that covers two writes, a resend to one peer only, and the time in which one end knows of a
-//! new stream and the other does not. A planted commit of unverified entries (hazard B8) is not found within
+//! new stream and the other does not. A planted commit of unverified entries is not found within
 //! the bounds; it has tests of its own.
 
 mod drive;

@@ -52,7 +52,7 @@ impl Tail {
 
 impl<S: StateMachine, M: Medium, N: RaftNetwork> Driver<S, M, N> {
     /// Raises the log's start. The tail behind the newest snapshot is for peers that lag a little, or have just received a
-    /// snapshot (hazard D6).
+    /// snapshot.
     pub(super) fn compact(&mut self, now: Now) {
         let Some(covered) = self.snapshots.newest() else {
             return;

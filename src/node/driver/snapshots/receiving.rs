@@ -1,10 +1,10 @@
 //! Receiving and installing a snapshot.
 //!
 //! First the file is durable under its name, then the state machine restores it, then the log starts after it. A crash
-//! before the last step leaves the replica as it was (hazard D7).
+//! before the last step leaves the replica as it was.
 //!
 //! A store on disk cannot go back, so it comes last: it imports the file once the log starts after it, durably. After a
-//! crash the start does that (hazard D8).
+//! crash the start does that.
 
 use std::sync::Arc;
 

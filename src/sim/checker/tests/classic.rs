@@ -252,7 +252,7 @@ fn a_local_read_returns_what_the_log_gives() {
 }
 
 #[test]
-fn s16_local_reads_never_go_back_or_behind_an_answer() {
+fn local_reads_never_go_back_or_behind_an_answer() {
     let mut reads = LocalReads::default();
     assert_eq!(reads.check_progress(1, 1, 10, 4), Ok(()));
     assert!(

@@ -253,7 +253,7 @@ fn rejected(flaw: Flaw) -> (bool, bool) {
 }
 
 #[test]
-fn s17_a_state_machine_with_the_same_bug_everywhere_fails_both_checks() {
+fn a_state_machine_with_the_same_bug_everywhere_fails_both_checks() {
     for flaw in [
         Flaw::StaleReads,
         Flaw::StaleCompare,
@@ -265,12 +265,12 @@ fn s17_a_state_machine_with_the_same_bug_everywhere_fails_both_checks() {
 }
 
 #[test]
-fn s16_a_stale_view_fails_the_replay() {
+fn a_stale_view_fails_the_replay() {
     assert_eq!(rejected(Flaw::StaleView), (false, true));
 }
 
 #[test]
-fn s17_a_run_that_is_not_linearizable_fails() {
+fn a_run_that_is_not_linearizable_fails() {
     let run = simulate(BrokenWorkload(Flaw::StaleReads), &options(4_007, 2_000_000));
     let failure = run.expect_err("stale reads");
     assert!(failure.what.contains("is not linearizable"), "{failure}");
@@ -336,7 +336,7 @@ impl Rig {
 }
 
 #[test]
-fn s17_an_answer_before_the_commit_is_found() {
+fn an_answer_before_the_commit_is_found() {
     let mut rig = Rig::new();
     let proposal = rig.propose();
     proposal.answer(Ok(Some(Answer::Done)));
@@ -345,7 +345,7 @@ fn s17_an_answer_before_the_commit_is_found() {
 }
 
 #[test]
-fn s16_a_node_that_answers_before_it_shows_is_found() {
+fn a_node_that_answers_before_it_shows_is_found() {
     let mut rig = Rig::new();
     let proposal = rig.propose();
     rig.commit(1, &proposal);
