@@ -17,7 +17,7 @@ pub struct RaftConfig {
     /// A follower without a leader campaigns after a random time in
     /// `election_timeout_min_ms..=election_timeout_max_ms`, in milliseconds.
     pub election_timeout_min_ms: u64,
-    /// See `election_timeout_min_ms`.
+    /// The longest election timeout in milliseconds. It must be above `election_timeout_min_ms`.
     pub election_timeout_max_ms: u64,
     /// Interval of a leader's heartbeats in milliseconds; at most a third of `election_timeout_min_ms`.
     pub heartbeat_interval_ms: u64,
@@ -162,10 +162,22 @@ pub struct Cluster {
 }
 
 impl Cluster {
-    /// A member of a cluster of several.
+    /// Describes one of the first members of a cluster of several. The cluster is founded once all of them run.
     ///
     /// `members` lists the other first members by node id and peer address; it may include this node. `listen`
     /// is the UDP address of the peer listener.
+    ///
+    /// ```
+    /// # use conveyor_raft::{Cluster, Credentials, Secret};
+    /// # let secret = Secret::generate()?;
+    /// // On the second of three machines, which share `secret`:
+    /// let credentials = Credentials::from_secret(&secret, "shop", 2)?;
+    /// let members = [1, 2, 3].map(|id| (id, format!("shop-{id}.internal:7000")));
+    /// let cluster = Cluster::new("/var/lib/shop", credentials, "0.0.0.0:7000".parse()?, members)
+    ///     .advertise("shop-2.internal:7000");
+    /// # cluster.validate(2)?;
+    /// # Ok::<(), Box<dyn std::error::Error>>(())
+    /// ```
     pub fn new(
         data_dir: impl Into<PathBuf>,
         credentials: Credentials,
@@ -193,6 +205,17 @@ impl Cluster {
     ///
     /// `members` lists members that it announces itself to; it may be empty. With the directory of a member
     /// this is the same as [`Cluster::new`].
+    ///
+    /// ```
+    /// # use conveyor_raft::{Cluster, Credentials, Secret};
+    /// # let secret = Secret::generate()?;
+    /// let credentials = Credentials::from_secret(&secret, "shop", 4)?;
+    /// let members = [1, 2, 3].map(|id| (id, format!("shop-{id}.internal:7000")));
+    /// let cluster = Cluster::joining("/var/lib/shop", credentials, "0.0.0.0:7000".parse()?, members)
+    ///     .advertise("shop-4.internal:7000");
+    /// # cluster.validate(4)?;
+    /// # Ok::<(), Box<dyn std::error::Error>>(())
+    /// ```
     pub fn joining(
         data_dir: impl Into<PathBuf>,
         credentials: Credentials,

@@ -157,6 +157,7 @@ impl fmt::Display for ReplicaId {
 
 /// Term and vote, which must be durable before a vote counts (Raft paper, figure 2).
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+#[doc(hidden)]
 pub struct HardState {
     /// Latest term seen.
     pub term: Term,
@@ -167,6 +168,7 @@ pub struct HardState {
 /// The kind of an entry. The numbers are those in the entry frame.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 #[repr(u8)]
+#[doc(hidden)]
 pub enum EntryKind {
     /// The empty first entry of a term (section 8 of the Raft paper).
     Noop = 0,
@@ -193,6 +195,7 @@ impl EntryKind {
 
 /// A decoded log entry. The payload shares the buffer that it was read from.
 #[derive(Clone, Debug, PartialEq, Eq)]
+#[doc(hidden)]
 pub struct Entry {
     /// Term and index.
     pub id: LogId,
@@ -206,6 +209,7 @@ pub struct Entry {
 
 /// The number of a write to the log, rising by one. Completion of a write means that it and all writes
 /// before it are durable.
+#[doc(hidden)]
 pub type WriteId = u64;
 
 #[cfg(test)]

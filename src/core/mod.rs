@@ -166,7 +166,10 @@ pub struct PeerProgress {
     pub snapshot: Option<LogIndex>,
 }
 
-/// One replica of the protocol. See the [module](self).
+/// The Raft protocol of one replica, as a pure state machine without clock, file or socket.
+///
+/// A [`RaftNode`](crate::RaftNode) drives one, so applications do not use it directly. Its inputs and outputs are in the
+/// module `conveyor_raft::core`, which is left out of the documentation; its source explains how to drive it.
 #[derive(Debug)]
 #[cfg_attr(test, derive(Clone))]
 pub struct RaftCore {

@@ -221,6 +221,8 @@ impl fmt::Debug for Held {
 pub type EventSink = Arc<dyn Fn(&mut Vec<NetworkEvent>) + Send + Sync>;
 
 /// A node's transport to its peers, owned by its driver.
+///
+/// A [`RaftNode`](crate::RaftNode) starts its own QUIC transport, so applications do not implement this trait.
 pub trait RaftNetwork: Send + 'static {
     /// Tries to send `message`, followed by `body` (entry frames or a chunk of a snapshot), to node `to`.
     ///

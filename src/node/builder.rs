@@ -191,8 +191,21 @@ impl NodeBuilder {
     }
 }
 
+/// # Starting
 impl RaftNode<DefaultStateMachine> {
-    /// Options beyond [`RaftConfig`].
+    /// Returns a builder for a node with options beyond [`RaftConfig`]. The node can run any state machine.
+    ///
+    /// ```no_run
+    /// # use conveyor_raft::{Cluster, RaftConfig, RaftNode, StartError, StateMachine};
+    /// # async fn start(machine: impl StateMachine, cluster: Cluster) -> Result<(), StartError> {
+    /// use conveyor_raft::snapshot::SnapshotOptions;
+    ///
+    /// let node = RaftNode::builder(RaftConfig { node_id: 2, ..Default::default() })
+    ///     .snapshots(SnapshotOptions { every_entries: 100_000, ..Default::default() })
+    ///     .start(machine, cluster)
+    ///     .await?;
+    /// # Ok(()) }
+    /// ```
     pub fn builder(config: RaftConfig) -> NodeBuilder {
         NodeBuilder {
             config,
@@ -208,7 +221,7 @@ impl RaftNode<DefaultStateMachine> {
 }
 
 impl<S: StateMachine> RaftNode<S> {
-    /// Opens and starts a node with the default options; see [`NodeBuilder::start`].
+    /// Opens the data directory and starts a node with the default options. The [front page](crate) has an example.
     ///
     /// # Errors
     /// As [`NodeBuilder::start`].

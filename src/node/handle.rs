@@ -44,7 +44,7 @@ const SNAPSHOT_POLL: Duration = Duration::from_millis(5);
 /// Options of one proposal.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct ProposeOptions {
-    /// Stop waiting after this long; 5 s if absent. The answer arrives within a heartbeat of it.
+    /// How long to wait, by default 5 s. The answer arrives within a heartbeat of it.
     pub deadline: Option<Duration>,
     /// On a follower: forward the proposal to the leader, once. If the connection breaks meanwhile, the outcome
     /// is unknown; a node that turns out not to lead refuses the proposal. A [`Pipeline`](super::Pipeline) keeps
@@ -62,6 +62,11 @@ pub struct ProposeOptions {
 ///
 /// When the last handle is dropped, the node closes in the background: it answers pending proposals with
 /// "unknown", then syncs and closes its log. [`shutdown`](Self::shutdown) does the same and waits for it.
+///
+/// The methods are grouped by subject: [starting](#starting), [proposing](#proposing), [reading](#reading),
+/// [the local state](#the-local-state), [sessions](#sessions), [pipelines](#pipelines), [watches](#watches),
+/// [leadership](#leadership), [members](#members), [status](#status) and [maintenance](#maintenance). In their examples,
+/// `node` runs the map of the [front page](crate), and `cluster` is a `testing::TestCluster` of such nodes.
 pub struct RaftNode<S: StateMachine = DefaultStateMachine> {
     inner: Arc<Inner<S>>,
 }
@@ -93,6 +98,7 @@ impl<S: StateMachine> std::fmt::Debug for RaftNode<S> {
     }
 }
 
+/// # Status
 impl<S: StateMachine> RaftNode<S> {
     pub(super) fn from_parts(shared: Arc<NodeContext<S>>, jobs: mpsc::Sender<ApplyJob<S>>) -> Self {
         Self {
@@ -128,7 +134,7 @@ impl<S: StateMachine> RaftNode<S> {
         self.shared().me.node
     }
 
-    /// Whether it leads at this moment. Only the answer to a proposal tells whether it led then.
+    /// Whether this node believes that it leads. A node that is cut off learns late that it was replaced.
     pub fn is_leader(&self) -> bool {
         self.role() == RaftRole::Leader
     }
@@ -162,7 +168,7 @@ impl<S: StateMachine> RaftNode<S> {
     /// [`RaftTransport::reload`](crate::quic::RaftTransport::reload).
     ///
     /// # Errors
-    /// As there.
+    /// If the credentials cannot replace the current ones, which then stay in force.
     pub fn reload_credentials(
         &self,
         credentials: Credentials,
@@ -190,6 +196,13 @@ impl<S: StateMachine> RaftNode<S> {
 
     /// What this node knows of itself and its peers. Peers, advice and failure are up to 100 ms old. Never waits,
     /// not even for a state machine or a disk that hangs.
+    ///
+    /// ```
+    /// # #[cfg(feature = "testing")] conveyor_raft::testing::example::on_node(async |node| {
+    /// let status = node.status();
+    /// println!("{:?} in term {}, applied up to {}", status.role, status.term, status.applied_index);
+    /// # Ok(()) });
+    /// ```
     pub fn status(&self) -> NodeStatus {
         self.shared().status()
     }
@@ -221,8 +234,20 @@ impl<S: StateMachine> RaftNode<S> {
         let summary = within(patience, self.shared().summary()).await;
         self.shared().status_proto(summary)
     }
+}
 
+/// # Proposing
+impl<S: StateMachine> RaftNode<S> {
     /// Proposes a command and waits, 5 s at most, until the leader has applied it.
+    ///
+    /// A follower refuses the command and names the leader. [`propose_with`](Self::propose_with) can forward it instead.
+    ///
+    /// ```
+    /// # #[cfg(feature = "testing")] conveyor_raft::testing::example::on_node(async |node| {
+    /// let previous = node.propose(("colour".into(), "red".into())).await?;
+    /// assert_eq!(previous, None);
+    /// # Ok(()) });
+    /// ```
     ///
     /// # Errors
     /// See [`ProposeError`]; its [`certainty`](ProposeError::certainty) tells whether the command
@@ -231,7 +256,19 @@ impl<S: StateMachine> RaftNode<S> {
         self.propose_with(command, ProposeOptions::default()).await
     }
 
-    /// [`propose`](Self::propose) with options.
+    /// Proposes a command with a deadline of your choice, or through a follower.
+    ///
+    /// ```
+    /// # #[cfg(feature = "testing")] conveyor_raft::testing::example::on_cluster(3, async |cluster| {
+    /// use conveyor_raft::ProposeOptions;
+    /// # let leader = cluster.leader().await.id();
+    /// # let follower = cluster.node(leader % 3 + 1);
+    ///
+    /// let options = ProposeOptions { forward: true, ..Default::default() };
+    /// follower.propose_with(("colour".into(), "red".into()), options).await?;
+    /// assert_eq!(follower.state().await["colour"], "red");
+    /// # Ok(()) });
+    /// ```
     ///
     /// # Errors
     /// As `propose`.
@@ -246,8 +283,17 @@ impl<S: StateMachine> RaftNode<S> {
         self.propose_encoded(timer, payload, options).await
     }
 
-    /// [`propose_with`](Self::propose_with) that also returns the command's index in the log. A read with
+    /// Proposes a command and returns its index in the log with the response. A read with
     /// [`AtLeast(index)`](super::ReadConsistency::AtLeast) reflects the command on any node.
+    ///
+    /// ```
+    /// # #[cfg(feature = "testing")] conveyor_raft::testing::example::on_node(async |node| {
+    /// # use conveyor_raft::ReadConsistency;
+    /// let (index, _) = node.propose_indexed(("colour".into(), "red".into()), Default::default()).await?;
+    /// let state = node.read(ReadConsistency::AtLeast(index)).await?;
+    /// assert_eq!(state.view["colour"], "red");
+    /// # Ok(()) });
+    /// ```
     ///
     /// # Errors
     /// As `propose`.
@@ -265,6 +311,15 @@ impl<S: StateMachine> RaftNode<S> {
     /// Proposes a command without waiting for its response: when this returns, the command is queued behind all that
     /// were submitted before it. The future resolves when it is applied; dropping the future does not withdraw the
     /// command.
+    ///
+    /// ```
+    /// # #[cfg(feature = "testing")] conveyor_raft::testing::example::on_node(async |node| {
+    /// let first = node.submit(("colour".into(), "red".into()), Default::default())?;
+    /// let second = node.submit(("colour".into(), "blue".into()), Default::default())?;
+    /// assert_eq!(first.await?, None);
+    /// assert_eq!(second.await?.as_deref(), Some("red"));
+    /// # Ok(()) });
+    /// ```
     ///
     /// # Errors
     /// If the command is invalid, this node does not lead, or its queue is full: nothing entered
@@ -437,14 +492,28 @@ impl<S: StateMachine> RaftNode<S> {
             None => Err(ProposeError::NotLeader(published.leader_hint())),
         }
     }
+}
 
-    /// The state that this node has applied. It reflects everything that this node has answered, also before a clean
+/// # The local state
+impl<S: StateMachine> RaftNode<S> {
+    /// Returns the state that this node has applied, without contacting other nodes.
+    ///
+    /// It reflects everything that this node has answered, also before a clean
     /// restart, and may be stale without a bound on a node that is cut off. After a crash, the last entries are applied
     /// once a leader confirms them. Holding the state never delays `apply`.
     ///
     /// Costs an `Arc` clone, and a new view of the state machine if this is the first read since the last
     /// change. Waits for the one command that is being applied, at most. With a store on disk it waits for the
     /// running transaction or sync, and opens a view unless it can share that of another reader.
+    ///
+    /// ```
+    /// # #[cfg(feature = "testing")] conveyor_raft::testing::example::on_node(async |node| {
+    /// let before = node.state().await;
+    /// node.propose(("colour".into(), "red".into())).await?;
+    /// assert_eq!(node.state().await["colour"], "red");
+    /// assert!(before.is_empty()); // A state that you hold never changes.
+    /// # Ok(()) });
+    /// ```
     ///
     /// # Panics
     /// If a store on disk cannot open a view. [`read`](Self::read) returns an error instead.
@@ -468,7 +537,7 @@ impl<S: StateMachine> RaftNode<S> {
         within(patience, self.shared().applied_async()).await?.ok()
     }
 
-    /// The state's digest and its index; equal on all nodes at the same index.
+    /// Returns the applied index and the digest of the state there. All nodes have the same digest at the same index.
     pub async fn digest(&self) -> (LogIndex, u128) {
         let applied = self.shared().summary().await;
         (applied.id.index, applied.digest)
@@ -506,8 +575,11 @@ impl<S: StateMachine> RaftNode<S> {
                 })
             })
     }
+}
 
-    /// A consistent cut of the state, to be written out while the node goes on.
+/// # Maintenance
+impl<S: StateMachine> RaftNode<S> {
+    /// Captures the state at one index, so that it can be written out while the node continues.
     ///
     /// # Errors
     /// If the node has stopped or its state machine has failed.
@@ -524,6 +596,13 @@ impl<S: StateMachine> RaftNode<S> {
 
     /// Takes a snapshot of this node's state now, regardless of the snapshot options. Returns the last entry of the
     /// newest snapshot once that covers everything applied before this call.
+    ///
+    /// ```
+    /// # #[cfg(feature = "testing")] conveyor_raft::testing::example::on_node(async |node| {
+    /// let last = node.take_snapshot(std::time::Duration::from_secs(30)).await?;
+    /// assert_eq!(node.status().snapshot, Some(last));
+    /// # Ok(()) });
+    /// ```
     ///
     /// # Errors
     /// If that takes longer than `deadline`, or the node has stopped.
@@ -555,12 +634,31 @@ impl<S: StateMachine> RaftNode<S> {
 
     /// Subscribes to the events of this node. A listener that falls behind by more than 256 events is told how many
     /// it missed; the node never waits for one.
+    ///
+    /// ```
+    /// # #[cfg(feature = "testing")] conveyor_raft::testing::example::on_node(async |node| {
+    /// let mut events = node.events();
+    /// tokio::spawn(async move {
+    ///     while let Ok(event) = events.next().await {
+    ///         println!("{event:?}");
+    ///     }
+    /// });
+    /// # Ok(()) });
+    /// ```
     pub fn events(&self) -> NodeEvents {
         self.shared().events.listen()
     }
 
     /// Transfers leadership to member `to`, or to the voter with the longest log, and returns the new leader. New
     /// commands wait meanwhile; they are then refused with the new leader's ID, and none of them entered the log.
+    ///
+    /// ```
+    /// # #[cfg(feature = "testing")] conveyor_raft::testing::example::on_cluster(3, async |cluster| {
+    /// let leader = cluster.leader().await;
+    /// let successor = leader.transfer_leadership(None).await?;
+    /// assert_ne!(successor, leader.id());
+    /// # Ok(()) });
+    /// ```
     ///
     /// # Errors
     /// See [`TransferError`]. Except after `Stopped`, this node still leads if it can.
@@ -600,6 +698,14 @@ impl<S: StateMachine> RaftNode<S> {
     /// answers the rest with "unknown", then syncs and closes the log. Returns when all threads have ended. A backlog
     /// of commands or the import of a snapshot is left to the next start. Later
     /// calls get [`ProposeError::ShuttingDown`]; reads return the last state.
+    ///
+    /// ```
+    /// # #[cfg(feature = "testing")] conveyor_raft::testing::example::on_node(async |node| {
+    /// node.shutdown().await;
+    /// let refused = node.propose(("colour".into(), "red".into())).await;
+    /// assert!(matches!(refused, Err(conveyor_raft::ProposeError::ShuttingDown)));
+    /// # Ok(()) });
+    /// ```
     pub async fn shutdown(&self) {
         let shared = self.shared();
         let mut stopped = shared.stopped.subscribe();

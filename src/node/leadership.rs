@@ -30,9 +30,17 @@ impl Leadership {
     }
 }
 
+/// # Leadership
 impl<S: StateMachine> RaftNode<S> {
     /// Waits until this node knows a leader, which may be itself, and returns its ID. There is no deadline: without
     /// a quorum it keeps waiting.
+    ///
+    /// ```
+    /// # #[cfg(feature = "testing")] conveyor_raft::testing::example::on_node(async |node| {
+    /// let leader = node.wait_for_leader().await?;
+    /// assert_eq!(node.leader_id(), Some(leader));
+    /// # Ok(()) });
+    /// ```
     ///
     /// # Errors
     /// If the node stops first.

@@ -22,10 +22,10 @@ const MEMBERS_POLL: Duration = Duration::from_millis(2);
 /// Options of one change of members.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct ChangeOptions {
-    /// Only if the configuration in force is still the one at this index
+    /// Refuses the change unless the configuration in force is still the one at this index
     /// ([`RaftNode::membership`]).
     pub expected: Option<LogIndex>,
-    /// Stop waiting after this long; 5 s if absent.
+    /// How long to wait, by default 5 s.
     pub deadline: Option<Duration>,
 }
 
@@ -40,9 +40,19 @@ pub(super) fn member_info(replica: ReplicaId, facts: &LocalFacts) -> MemberInfo 
     }
 }
 
+/// # Members
 impl<S: StateMachine> RaftNode<S> {
     /// The configuration in force on this node (the newest in its log) and its index; none while
     /// the node belongs to no cluster.
+    ///
+    /// ```
+    /// # #[cfg(feature = "testing")] conveyor_raft::testing::example::on_node(async |node| {
+    /// let (_index, configuration) = node.membership().ok_or("not a member yet")?;
+    /// for member in configuration.members() {
+    ///     println!("node {} at {}", member.replica.node, member.peer_address);
+    /// }
+    /// # Ok(()) });
+    /// ```
     pub fn membership(&self) -> Option<(LogIndex, Arc<Configuration>)> {
         let published = self.shared().published();
         let configuration = published.configuration.clone()?;
@@ -56,6 +66,17 @@ impl<S: StateMachine> RaftNode<S> {
     }
 
     /// Connected nodes with an empty data directory that are not members: they can be added.
+    ///
+    /// Start such a node with [`Cluster::joining`](crate::Cluster::joining), then add it:
+    ///
+    /// ```no_run
+    /// # use conveyor_raft::{Change, ChangeError, RaftNode};
+    /// # async fn grow(leader: RaftNode) -> Result<(), ChangeError> {
+    /// if let Some(new) = leader.waiting_nodes().into_iter().find(|new| new.replica.node == 4) {
+    ///     leader.change_members(vec![Change::AddVoter(new)], Default::default()).await?;
+    /// }
+    /// # Ok(()) }
+    /// ```
     pub fn waiting_nodes(&self) -> Vec<MemberInfo> {
         let current = self.membership().map(|(_, current)| current);
         let known = |who: ReplicaId| {
@@ -93,6 +114,20 @@ impl<S: StateMachine> RaftNode<S> {
     ///
     /// A follower forwards the changes to the leader, and waits within the deadline until it knows the new members
     /// itself. The leader takes them from voters only; a learner gets [`ChangeError::NotLeader`].
+    ///
+    /// This example removes a member. [`waiting_nodes`](Self::waiting_nodes) shows how to add one.
+    ///
+    /// ```
+    /// # #[cfg(feature = "testing")] conveyor_raft::testing::example::on_cluster(3, async |cluster| {
+    /// use conveyor_raft::Change;
+    /// # let leader = cluster.leader().await;
+    /// # let retired = leader.id() % 3 + 1;
+    ///
+    /// leader.change_members(vec![Change::Remove(retired)], Default::default()).await?;
+    /// let (_, configuration) = leader.membership().ok_or("not a member")?;
+    /// assert!(configuration.member(retired).is_none());
+    /// # Ok(()) });
+    /// ```
     ///
     /// # Errors
     /// See [`ChangeError`]. After `Unknown` the change may still take effect.

@@ -1,8 +1,10 @@
 //! A node of a cluster. [`RaftNode`] is its handle.
 //!
-//! A proposal goes from the handle through the `inbox` to the `driver`, which connects the protocol core, the log and
-//! the network. Committed entries go to the `applier`, which answers the `pending` proposals. The driver runs in the
-//! `event_loop`, the rest in `threads`.
+//! This module also has the options and the results of its methods.
+
+// A proposal goes from the handle through the `inbox` to the `driver`, which connects the protocol core, the log and
+// the network. Committed entries go to the `applier`, which answers the `pending` proposals. The driver runs in the
+// `event_loop`, the rest in `threads`.
 
 mod applied_index;
 pub(crate) mod applier;
@@ -55,8 +57,7 @@ mod watch;
 
 use crate::concurrency as sync;
 
-pub use crate::core::Change;
-pub use crate::core::RaftRole;
+pub use crate::core::{Change, Configuration, MemberInfo, Promotion, RaftRole};
 pub use builder::NodeBuilder;
 pub use envelope::{InSession, decode_command};
 pub use events::{EventsError, NodeEvent, NodeEvents};

@@ -48,6 +48,7 @@ impl<S: StateMachine> NodeContext<S> {
     }
 }
 
+/// # The status of other members
 impl<S: StateMachine> RaftNode<S> {
     /// The status of every member, ordered by ID. The other members are queried at once, over the connections between
     /// nodes; one that has not answered after `patience` is listed with the reason. No state machine is waited

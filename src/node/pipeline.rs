@@ -46,11 +46,30 @@ pub struct PipelineTicket {
     pub unordered: bool,
 }
 
+/// # Pipelines
 impl<S: StateMachine> RaftNode<S> {
     /// Opens a pipeline into this node. Its commands enter the log in the order in which they are submitted; after
     /// one that did not, the rest are refused ([`ProposeError::Overtaking`]).
     ///
     /// The caller bounds how many are in flight: each takes memory until its outcome is received.
+    ///
+    /// ```
+    /// # #[cfg(feature = "testing")] conveyor_raft::testing::example::on_node(async |node| {
+    /// use conveyor_raft::node::PipelineTicket;
+    ///
+    /// let (pipeline, mut outcomes) = node.pipeline();
+    /// for ticket in 0..100 {
+    ///     let at = PipelineTicket { ticket, ..Default::default() };
+    ///     pipeline.submit(at, &(format!("key-{ticket}"), "value".into()), Default::default());
+    /// }
+    /// drop(pipeline);
+    ///
+    /// let mut received = Vec::new();
+    /// while outcomes.receive(&mut received, 64).await > 0 {}
+    /// assert_eq!(received.len(), 100);
+    /// assert!(received.iter().all(|(_ticket, outcome)| outcome.is_ok()));
+    /// # Ok(()) });
+    /// ```
     pub fn pipeline(&self) -> (Pipeline<S>, Outcomes<S>) {
         let (sender, outcomes) = mpsc::unbounded_channel();
         let pipeline = Pipeline {

@@ -45,14 +45,27 @@ impl ReadConsistency {
 /// Options of one read.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct ReadOptions {
-    /// What it reflects.
+    /// Which writes the read must reflect.
     pub consistency: ReadConsistency,
-    /// Stop waiting after this long; 5 s if absent. The answer arrives within a heartbeat of it.
+    /// How long to wait, by default 5 s. The answer arrives within a heartbeat of it.
     pub deadline: Option<Duration>,
 }
 
+/// # Reading
 impl<S: StateMachine> RaftNode<S> {
     /// Reads the state, with the index that it reflects, on any node. Waits 5 s at most.
+    ///
+    /// ```
+    /// # #[cfg(feature = "testing")] conveyor_raft::testing::example::on_cluster(3, async |cluster| {
+    /// use conveyor_raft::ReadConsistency;
+    /// # let leader = cluster.leader().await;
+    /// # let follower = cluster.node(leader.id() % 3 + 1);
+    ///
+    /// leader.propose(("colour".into(), "red".into())).await?;
+    /// let state = follower.read(ReadConsistency::Linearizable).await?;
+    /// assert_eq!(state.view["colour"], "red");
+    /// # Ok(()) });
+    /// ```
     ///
     /// # Errors
     /// See [`ReadError`]. Nothing was read.
@@ -68,7 +81,7 @@ impl<S: StateMachine> RaftNode<S> {
         .await
     }
 
-    /// [`read`](Self::read) with options.
+    /// Reads the state as [`read`](Self::read) does, with a deadline of your choice.
     ///
     /// # Errors
     /// As `read`.

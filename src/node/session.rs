@@ -23,6 +23,7 @@ const FORWARD: ProposeOptions = ProposeOptions {
     forward: true,
 };
 
+/// # Sessions
 impl<S: StateMachine> RaftNode<S> {
     /// Opens a session and returns its ID, which is never used again. It expires after ten idle minutes, not counting
     /// time without a leader.
@@ -85,8 +86,20 @@ impl<S: StateMachine> RaftNode<S> {
     /// Proposes a command of a session, once. If its outcome is unknown, propose it again, here or at another node,
     /// with the same numbers and the same command: it is applied once, and each attempt gets the same response.
     ///
-    /// The client's part: numbers begin with 1; each command has its own; `floor` is not above the number of any
-    /// command that may still be sent again; no other client uses the session.
+    /// The client numbers its commands from 1 and gives each its own number. It must keep `floor` at or below the
+    /// number of any command that it may send again, and must not share the session with another client.
+    ///
+    /// ```
+    /// # #[cfg(feature = "testing")] conveyor_raft::testing::example::on_node(async |node| {
+    /// use conveyor_raft::{InSession, ProposeOptions};
+    ///
+    /// let options = ProposeOptions::default();
+    /// let at = InSession { session: node.open_session(options).await?, seq: 1, floor: 1 };
+    /// let first = node.propose_in(at, ("colour".into(), "red".into()), options).await?;
+    /// let again = node.propose_in(at, ("colour".into(), "red".into()), options).await?;
+    /// assert_eq!((first, again), (None, None)); // A second application would have returned "red".
+    /// # Ok(()) });
+    /// ```
     ///
     /// # Errors
     /// As [`propose`](Self::propose), and [`ProposeError::Session`] if the session does not take it.
@@ -103,6 +116,16 @@ impl<S: StateMachine> RaftNode<S> {
     }
 
     /// Opens a session for one command at a time, through the leader if this node follows.
+    ///
+    /// The session repeats a command until its outcome is known, and the cluster applies it only once.
+    ///
+    /// ```
+    /// # #[cfg(feature = "testing")] conveyor_raft::testing::example::on_node(async |node| {
+    /// let mut session = node.session().await?;
+    /// let previous = session.propose(("colour".into(), "red".into())).await?;
+    /// assert_eq!(previous, None);
+    /// # Ok(()) });
+    /// ```
     ///
     /// # Errors
     /// As [`open_session`](Self::open_session).
@@ -147,7 +170,7 @@ pub struct Session<S: StateMachine = DefaultStateMachine> {
 }
 
 impl<S: StateMachine> Session<S> {
-    /// Its ID.
+    /// Returns the session's ID, with which any node can [resume](RaftNode::resume_session) it.
     pub fn id(&self) -> LogIndex {
         self.id
     }
@@ -166,7 +189,7 @@ impl<S: StateMachine> Session<S> {
         self.propose_with(command, FORWARD).await
     }
 
-    /// [`propose`](Self::propose) with options; the deadline covers all attempts together.
+    /// Proposes a command with options. The deadline covers all attempts together.
     ///
     /// # Errors
     /// As `propose`.

@@ -4,6 +4,7 @@ use super::handle::RaftNode;
 use super::status::Stale;
 use crate::state_machine::StateMachine;
 
+/// # Staleness
 impl<S: StateMachine> RaftNode<S> {
     /// Why this node cannot keep its state current at the moment, if that is so. An ordinary election does not count.
     pub fn stale(&self) -> Option<Stale> {

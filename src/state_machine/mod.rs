@@ -20,16 +20,16 @@ use crate::types::{LogIndex, Micros, Term};
 /// The entry that is being applied: the only source of time and randomness for `apply`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct ApplyContext {
-    /// Its index.
+    /// The index of the entry in the log.
     pub index: LogIndex,
-    /// Its term.
+    /// The term of the leader that appended the entry.
     pub term: Term,
-    /// Its log time: microseconds since the Unix epoch by the leaders' clocks; never decreases.
+    /// The log time of the entry, in microseconds since the Unix epoch by the leaders' clocks. It never decreases.
     pub time_us: Micros,
 }
 
 impl ApplyContext {
-    /// A number that is the same on every node and different for every entry.
+    /// Returns a seed for random numbers, which is the same on every node and differs for every entry.
     pub fn seed(&self) -> u64 {
         // SplitMix64's finaliser over (index, term).
         let mut z = self.index ^ self.term.rotate_left(40) ^ 0x9e37_79b9_7f4a_7c15;
@@ -60,17 +60,17 @@ pub enum RestoreError {
     Invalid(String),
 }
 
-/// A state as of one moment, to be written while the state machine goes on.
+/// A state that [`StateMachine::freeze`] captured. It is written while the state machine applies further commands.
 pub trait Frozen: Send + 'static {
-    /// Writes the state. Called once, on another thread.
+    /// Writes the state in the form that [`StateMachine::restore`] reads. It is called once, on another thread.
     ///
     /// # Errors
-    /// Those of `out`.
+    /// If writing to `out` fails.
     fn write(self: Box<Self>, out: &mut dyn io::Write) -> io::Result<()>;
 }
 
-/// Gets a record's key and a function that appends its value; returns whether to continue. See
-/// [`StateMachine::scan`].
+/// The callback of [`StateMachine::scan`]. It takes a record's key and a function that appends the record's value,
+/// and returns whether to continue.
 pub type RecordVisitor<'f> = dyn FnMut(&str, &mut dyn FnMut(&mut Vec<u8>)) -> bool + 'f;
 
 /// The outcome that a response reports, for metrics.
@@ -84,11 +84,54 @@ pub enum ResponseKind {
     Rejected,
 }
 
-/// A replicated state machine. Every node applies the same commands in the same order, and must come to
-/// the same state, responses and digest. So `apply` must not depend on clocks, random numbers or the
-/// iteration order of hash maps, only on its arguments.
+/// The state that a cluster replicates, and the commands that change it.
+///
+/// Every node applies the same commands in the same order, and must reach the same state, responses and digest. So
+/// [`apply`](Self::apply) must depend only on the state and its arguments, never on a clock, a random number or the
+/// iteration order of a hash map. The [front page](crate) has a whole implementation, and `testing::check_state_machine`
+/// tests yours against these rules. For a state that lives in a database, implement [`DiskStateMachine`] instead.
+///
+/// # What you must implement
+///
+/// | Methods | Purpose |
+/// |---|---|
+/// | [`encode`](Self::encode), [`decode`](Self::decode) | Convert a command to the bytes in the log, and back. |
+/// | [`apply`](Self::apply) | Changes the state and returns the response. |
+/// | [`view`](Self::view) | Gives readers an immutable state. |
+/// | [`freeze`](Self::freeze), [`restore`](Self::restore) | Write and read snapshots. |
+/// | [`digest`](Self::digest) | Lets the nodes compare their states. |
+///
+/// Everything else has a default. Override only the subjects that you need.
+///
+/// # Sessions and forwarding
+///
+/// A [session](crate::Session) applies a repeated command only once. To give the repetition the original response too,
+/// implement [`encode_response`](Self::encode_response) and [`decode_response`](Self::decode_response). The leader also
+/// uses them to answer a command that a follower forwarded, unless you choose another encoding with
+/// [`response_to_peer`](Self::response_to_peer) and [`response_from_peer`](Self::response_from_peer).
+///
+/// # Watches
+///
+/// A [watch](crate::RaftNode::watch) sees the state as records with string keys. To support watches, set
+/// [`TELLS_CHANGES`](Self::TELLS_CHANGES), report each changed record in [`apply_and_tell`](Self::apply_and_tell), and
+/// list the existing records in [`scan`](Self::scan). [`DEFERRED_PREFIXES`](Self::DEFERRED_PREFIXES) matters only if you
+/// encode records lazily.
+///
+/// # Leases and timers
+///
+/// `apply` has no clock, so time-outs are commands too. Return the command from [`due`](Self::due), and the leader
+/// proposes it. In [`begin_term`](Self::begin_term) you can extend leases by the time that the cluster had no leader.
+///
+/// # Metrics
+///
+/// [`COMMANDS`](Self::COMMANDS), [`command_kind`](Self::command_kind) and [`response_kind`](Self::response_kind) label
+/// the metrics of proposals. [`LEASES`](Self::LEASES) and [`expired`](Self::expired) count the leases that ended.
+///
+/// # Speed
+///
+/// [`apply_payload`](Self::apply_payload) applies a command straight from the bytes of the log, without an owned copy.
 pub trait StateMachine: Send + 'static {
-    /// The command type.
+    /// A request to change the state.
     type Command: Send + 'static;
     /// The result of a command. A refusal by the state machine is a response like any other.
     type Response: Send + 'static;
@@ -107,52 +150,37 @@ pub trait StateMachine: Send + 'static {
     /// If `payload` is not a command of a version known here.
     fn decode(payload: &[u8]) -> Result<Self::Command, CommandError>;
 
-    /// Applies one command.
+    /// Applies one committed command and returns its response.
+    ///
+    /// It must be deterministic: take the time and random seeds from `context`. To refuse a command, return a response
+    /// that says so. A panic stops the state machine of every node at this entry, until an operator
+    /// [skips](crate::RaftNode::skip_entry) it.
     fn apply(&mut self, context: &ApplyContext, command: Self::Command) -> Self::Response;
 
-    /// Whether [`apply_and_tell`](Self::apply_and_tell) reports changes. Without it the state's records
-    /// cannot be watched.
-    const TELLS_CHANGES: bool = false;
+    /// Returns the current state for readers, who may keep it as long as they like.
+    ///
+    /// No command is applied during this call, so it should take constant time. With a persistent map, later commands
+    /// need not copy the whole state while a reader holds a view.
+    fn view(&self) -> Arc<Self::View>;
 
-    /// Every key that is reported by [`Changes::put_deferred`] starts with one of these. Such records are not
-    /// encoded for watchers of other keys.
-    const DEFERRED_PREFIXES: &'static [&'static str] = &["/"];
+    /// Captures the current state for a snapshot, which is then written on another thread.
+    ///
+    /// Like [`view`](Self::view), it should take constant time.
+    fn freeze(&self) -> Box<dyn Frozen>;
 
-    /// As [`apply`](Self::apply), and reports the changed records. State and response must not depend on
-    /// whether `changes` records anything.
-    fn apply_and_tell(
-        &mut self,
-        context: &ApplyContext,
-        command: Self::Command,
-        _changes: &mut Changes,
-    ) -> Self::Response {
-        self.apply(context, command)
-    }
-
-    /// As [`decode`](Self::decode) followed by [`apply_and_tell`](Self::apply_and_tell): nodes apply log
-    /// entries with it. Override it to apply commands without an owned copy; the results must be the same.
+    /// Replaces the state by one that [`Frozen::write`] wrote.
     ///
     /// # Errors
-    /// As `decode`; nothing was applied.
-    fn apply_payload(
-        &mut self,
-        context: &ApplyContext,
-        payload: &[u8],
-        changes: &mut Changes,
-    ) -> Result<Self::Response, CommandError> {
-        let command = Self::decode(payload)?;
-        Ok(self.apply_and_tell(context, command, changes))
-    }
+    /// If the snapshot cannot be read or is not valid; the state is then unchanged.
+    fn restore(&mut self, reader: &mut dyn io::Read) -> Result<(), RestoreError>;
 
-    /// Visits the records whose keys begin with `prefix` and come behind the key `after`, until `visit`
-    /// returns false. Any order will do if it is always the same. A watcher begins with these records.
-    fn scan(
-        _view: &Self::View,
-        _prefix: &str,
-        _after: Option<&str>,
-        _visit: &mut RecordVisitor<'_>,
-    ) {
-    }
+    /// Returns a hash of the state. Equal states must have equal digests, however they were reached.
+    ///
+    /// The nodes compare their digests, and a node that differs from the majority stops. It is called often, so update the
+    /// hash in `apply` instead of computing it here. Returning a constant turns the comparison off.
+    fn digest(&self) -> u128;
+
+    // Sessions and forwarding.
 
     /// Encodes a response, to be stored for a client that repeats the command in its session. The bytes
     /// must be the same on every node, and readable by later releases. With `None`, a repeated command is
@@ -184,53 +212,129 @@ pub trait StateMachine: Send + 'static {
         Self::decode_response(bytes)
     }
 
-    /// Names of the kinds of commands, for metrics: few, and none chosen by clients.
-    const COMMANDS: &'static [&'static str] = &["command"];
+    // Watches.
 
-    /// The position of a command's kind in [`COMMANDS`](Self::COMMANDS).
-    fn command_kind(_command: &Self::Command) -> usize {
-        0
+    /// Whether [`apply_and_tell`](Self::apply_and_tell) reports changes. If it is `false`, watches are refused.
+    const TELLS_CHANGES: bool = false;
+
+    /// Every key that is reported by [`Changes::put_deferred`] starts with one of these. Such records are not
+    /// encoded for watchers of other keys.
+    const DEFERRED_PREFIXES: &'static [&'static str] = &["/"];
+
+    /// Applies a command as [`apply`](Self::apply) does, and reports the records that it changes to watchers.
+    ///
+    /// The state and the response must not depend on whether `changes` records anything.
+    ///
+    /// ```
+    /// # use conveyor_raft::{ApplyContext, state_machine::{Cause, Changes}};
+    /// # struct Map;
+    /// # impl Map {
+    /// # fn apply(&mut self, _: &ApplyContext, _: (String, String)) -> Option<String> { None }
+    /// fn apply_and_tell(
+    ///     &mut self,
+    ///     context: &ApplyContext,
+    ///     (key, value): (String, String),
+    ///     changes: &mut Changes,
+    /// ) -> Option<String> {
+    ///     changes.put(Cause::Command, &key, |out| out.extend(value.as_bytes()));
+    ///     self.apply(context, (key, value))
+    /// }
+    /// # }
+    /// ```
+    fn apply_and_tell(
+        &mut self,
+        context: &ApplyContext,
+        command: Self::Command,
+        _changes: &mut Changes,
+    ) -> Self::Response {
+        self.apply(context, command)
     }
 
-    /// The outcome that a response reports, for metrics.
-    fn response_kind(_response: &Self::Response) -> ResponseKind {
-        ResponseKind::Applied
+    /// Lists the existing records, which a new watcher receives before any change.
+    ///
+    /// It visits the records whose keys begin with `prefix` and come after the key `after`, until `visit` returns
+    /// `false`. Any order will do, provided that it is always the same.
+    ///
+    /// ```
+    /// # use std::collections::BTreeMap;
+    /// # use conveyor_raft::state_machine::RecordVisitor;
+    /// # type View = BTreeMap<String, String>;
+    /// fn scan(view: &View, prefix: &str, after: Option<&str>, visit: &mut RecordVisitor<'_>) {
+    ///     let wanted = |key: &str| key.starts_with(prefix) && Some(key) > after;
+    ///     for (key, value) in view.iter().filter(|(key, _)| wanted(key)) {
+    ///         if !visit(key, &mut |out| out.extend(value.as_bytes())) {
+    ///             return;
+    ///         }
+    ///     }
+    /// }
+    /// ```
+    fn scan(
+        _view: &Self::View,
+        _prefix: &str,
+        _after: Option<&str>,
+        _visit: &mut RecordVisitor<'_>,
+    ) {
     }
+
+    // Leases and timers.
 
     /// Applies a no-op: the first entry of a new leader, or the entry with which a leader ends a time in
     /// which it could commit nothing. Clients could not renew leases between the entry before and this
     /// one, so that time should not count against them.
     fn begin_term(&mut self, _context: &ApplyContext) {}
 
-    /// The command that log time `time_us` makes due, such as the expiry of leases. The leader asks once a
-    /// second and proposes it. `apply` must decide anew, since other commands may come before it.
+    /// Returns the command that is due at log time `time_us`, such as one that expires leases.
+    ///
+    /// The leader asks once a second and proposes the result. Other commands may be applied first, so `apply` must
+    /// check again that the command is still due.
     fn due(&self, _time_us: Micros) -> Option<Self::Command> {
         None
+    }
+
+    // Metrics.
+
+    /// The names of the kinds of commands. They become labels of metrics, so keep the list short.
+    const COMMANDS: &'static [&'static str] = &["command"];
+
+    /// Returns the position of a command's kind in [`COMMANDS`](Self::COMMANDS).
+    fn command_kind(_command: &Self::Command) -> usize {
+        0
+    }
+
+    /// Classifies a response for the metrics of proposals.
+    fn response_kind(_response: &Self::Response) -> ResponseKind {
+        ResponseKind::Applied
     }
 
     /// Names of the kinds of leases that a command from [`due`](Self::due) ends, for metrics.
     const LEASES: &'static [&'static str] = &[];
 
-    /// Number of leases of each of the [`LEASES`](Self::LEASES) that ended, by the response to such a
-    /// command.
+    /// Counts the leases that a command from [`due`](Self::due) ended, given its response. The result has one number
+    /// for each of the [`LEASES`](Self::LEASES).
     fn expired(_response: &Self::Response) -> Vec<usize> {
         Vec::new()
     }
 
-    /// The current state, in O(1). Readers may keep it as long as they like.
-    fn view(&self) -> Arc<Self::View>;
+    // Speed.
 
-    /// The current state, in O(1), to be written on another thread.
-    fn freeze(&self) -> Box<dyn Frozen>;
-
-    /// Replaces the state by one that [`Frozen::write`] wrote.
+    /// Decodes and applies a log entry. The default calls [`decode`](Self::decode) and then
+    /// [`apply_and_tell`](Self::apply_and_tell).
+    ///
+    /// Override it to apply commands without an owned copy. The results must be the same.
     ///
     /// # Errors
-    /// If the snapshot cannot be read or is not valid; the state is then unchanged.
-    fn restore(&mut self, reader: &mut dyn io::Read) -> Result<(), RestoreError>;
+    /// If `payload` cannot be decoded. The state must then be unchanged.
+    fn apply_payload(
+        &mut self,
+        context: &ApplyContext,
+        payload: &[u8],
+        changes: &mut Changes,
+    ) -> Result<Self::Response, CommandError> {
+        let command = Self::decode(payload)?;
+        Ok(self.apply_and_tell(context, command, changes))
+    }
 
-    /// A digest of the state: equal on two nodes exactly if, but for chance, their states are equal.
-    fn digest(&self) -> u128;
+    // For this crate only.
 
     /// The number of records in a section of the state, for the metadata of backups.
     #[doc(hidden)]

@@ -30,15 +30,14 @@ const POLL: Duration = Duration::from_millis(2);
 ///
 /// ```
 /// use conveyor_raft::testing::TestCluster;
-/// # use conveyor_raft::{RouterCommand, RouterStateMachine as Machine};
+/// # use conveyor_raft::testing::example::Map;
 /// # #[tokio::main(flavor = "current_thread")]
 /// # async fn main() -> Result<(), Box<dyn std::error::Error>> {
-/// # let command = RouterCommand::register_service("mask-0", "transform", "10.0.1.5:8081");
 ///
-/// let mut cluster = TestCluster::start(3, |_id| Machine::new()).await;
+/// let mut cluster = TestCluster::start(3, |_id| Map::default()).await;
 /// let first = cluster.leader().await.id();
 /// cluster.kill(first).await;
-/// cluster.propose(command).await?;
+/// cluster.propose(("colour".into(), "red".into())).await?;
 /// cluster.restart(first).await;
 /// cluster.assert_converged().await;
 /// # Ok(())

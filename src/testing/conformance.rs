@@ -21,10 +21,11 @@ const PAUSE: Duration = Duration::from_millis(10);
 ///
 /// ```
 /// use conveyor_raft::testing::check_state_machine;
-/// use conveyor_raft::{RouterCommand, RouterStateMachine};
+/// # use conveyor_raft::testing::example::Map;
 ///
-/// let commands = ["a", "b", "a"].map(|id| RouterCommand::register_service(id, "sink", "10.0.1.5:8081"));
-/// check_state_machine(RouterStateMachine::new, commands, |state| state.services.len())?;
+/// let commands = [("sky", "blue"), ("grass", "green"), ("sky", "grey")];
+/// let commands = commands.map(|(key, value)| (key.into(), value.into()));
+/// check_state_machine(Map::default, commands, |state| state.clone())?;
 /// # Ok::<(), conveyor_raft::testing::Violation>(())
 /// ```
 ///

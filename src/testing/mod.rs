@@ -5,6 +5,8 @@
 
 mod cluster;
 mod conformance;
+#[doc(hidden)]
+pub mod example;
 mod rules;
 mod store_conformance;
 

@@ -1,10 +1,12 @@
 //! The write-ahead log: a segmented, memory-mapped, append-only log of Raft entries, and a small
 //! META file for term, vote and log start.
 //!
+//! A node opens its own log. To tune it, pass [`LogOptions`] to [`NodeBuilder::log`](crate::NodeBuilder::log).
+//!
 //! Entries have the same format on disk and on the wire: a follower stores the leader's bytes,
-//! checksum included. [`LogStorage`] is synchronous and does all I/O through [`Medium`]: files, memory
-//! mappings, and threads for blocking work. [`MappedDir`] implements it over a directory, [`Memory`]
-//! over a simulated disk that can crash.
+//! checksum included. [`LogStorage`] is synchronous and does all I/O through a `Medium`: files, memory
+//! mappings, and threads for blocking work. `MappedDir` implements it over a directory, and `Memory`
+//! over a simulated disk that can crash. These internals are left out of the documentation.
 //!
 //! Guarantees:
 //!
@@ -58,21 +60,35 @@ use crate::concurrency as sync;
 
 #[cfg(feature = "backup")]
 pub(crate) use directory::leads_to;
+#[doc(hidden)]
 pub use directory::{DirFiles, MappedDir};
+#[doc(hidden)]
 pub use error::{Damage, LogFailure, OpenError, ReadError, RepairError, WriteError};
+#[doc(hidden)]
 pub use inspect::{
     BatchItem, EntryItem, HeaderItem, HintItem, Item, MetaItem, SegmentItem, StopItem, inspect,
 };
-pub use io::{DiskRoom, EventSink, Files, Lane, Medium, MediumEvent, Task};
+pub use io::DiskRoom;
+#[doc(hidden)]
+pub use io::{EventSink, Files, Lane, Medium, MediumEvent, Task};
 #[cfg(feature = "backup")]
 pub(crate) use layout::META_FILE;
 pub use log::LogStorage;
+#[doc(hidden)]
 pub use mapping::Mapping;
+#[doc(hidden)]
 pub use memory::{Crash, Memory, MemoryDisk, Stepper, SyncFault};
+#[doc(hidden)]
 pub use offline::DirReader;
 pub(crate) use offline::OfflineLog;
-pub use options::{LogCounters, LogIdentity, LogOptions, SyncPolicy, WriteMode};
+#[doc(hidden)]
+pub use options::LogIdentity;
+pub use options::{LogCounters, LogOptions, SyncPolicy, WriteMode};
+#[doc(hidden)]
 pub use read::Runs;
+#[doc(hidden)]
 pub use repair::{RepairPlan, plan_repair, repair};
+#[doc(hidden)]
 pub use verify::{LogEnd, Verified, VerifiedSegment, verify};
+#[doc(hidden)]
 pub use write::{Append, NewEntry, Write};

@@ -53,8 +53,18 @@ impl NodeWatch {
     }
 }
 
+/// # Watching the status
 impl<S: StateMachine> RaftNode<S> {
     /// Watches leader, term, commit index, applied index and membership.
+    ///
+    /// ```
+    /// # #[cfg(feature = "testing")] conveyor_raft::testing::example::on_node(async |node| {
+    /// let mut status = node.watch_status();
+    /// let before = status.current().applied;
+    /// node.propose(("colour".into(), "red".into())).await?;
+    /// status.wait_for(|view| view.applied > before).await?;
+    /// # Ok(()) });
+    /// ```
     pub fn watch_status(&self) -> NodeWatch {
         self.shared().watch_status()
     }

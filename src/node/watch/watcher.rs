@@ -76,7 +76,7 @@ pub enum WatchEnded {
     /// The node has stopped.
     #[error("the node has stopped")]
     Stopped {
-        /// The same, at another node.
+        /// The index after which to resume at another node. Without one, start from the state.
         resume_from: Option<LogIndex>,
     },
 }
@@ -204,9 +204,28 @@ impl<S: StateMachine> Drop for StateWatch<S> {
     }
 }
 
+/// # Watches
 impl<S: StateMachine> RaftNode<S> {
     /// Watches the records whose keys start with one of `prefixes` (all if empty), on any node. Delivers every change once
     /// and in order, or ends with an error.
+    ///
+    /// The state machine has to [report its changes](StateMachine#watches).
+    ///
+    /// ```
+    /// # #[cfg(feature = "testing")] conveyor_raft::testing::example::on_node(async |node| {
+    /// use conveyor_raft::{WatchFrom, node::WatchEvent};
+    ///
+    /// let mut watch = node.watch(["/colours/"], WatchFrom::State)?;
+    /// node.propose(("/colours/sky".into(), "blue".into())).await?;
+    /// loop {
+    ///     // The existing records arrive first, as `WatchEvent::State`.
+    ///     if let WatchEvent::Changes(entry) = watch.next().await? {
+    ///         assert!(entry.changes().any(|change| change.key == "/colours/sky"));
+    ///         break;
+    ///     }
+    /// }
+    /// # Ok(()) });
+    /// ```
     ///
     /// # Errors
     /// See [`WatchError`].
@@ -222,7 +241,7 @@ impl<S: StateMachine> RaftNode<S> {
         })
     }
 
-    /// [`watch`](Self::watch) with options.
+    /// Starts a [`watch`](Self::watch) with options, for example to include renewals of leases.
     ///
     /// # Errors
     /// As `watch`.
