@@ -141,7 +141,7 @@ impl Budgets {
 /// Another member, for the first contact. Afterwards the addresses in the replicated configuration count.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Member {
-    /// Its node id.
+    /// The member's node ID.
     pub node: NodeId,
     /// `host:port` of its peer listener.
     pub address: String,

@@ -67,9 +67,9 @@ pub enum ProposeError {
     /// The command entered the log, but leadership or time ran out before its outcome was known.
     #[error("outcome unknown: appended at index {index} in term {term}; it may still be applied")]
     Unknown {
-        /// Its index.
+        /// The index of the command's entry.
         index: LogIndex,
-        /// Its term.
+        /// The term of the command's entry.
         term: Term,
     },
     /// The deadline passed before the command entered the log.

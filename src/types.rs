@@ -37,7 +37,7 @@ pub struct LogId {
 }
 
 impl LogId {
-    /// In place of a repair's floor: the floor is unknown, and the replica has also lost its term and vote.
+    /// Stands in place of a repair's floor if the floor is unknown and the replica has also lost its term and vote.
     pub(crate) const VOTE_LOST: Self = Self::new(1, 0);
 
     /// The id of the entry at `index` with `term`.
@@ -138,7 +138,7 @@ pub struct ParseIdError;
 pub struct ReplicaId {
     /// The node.
     pub node: NodeId,
-    /// Its data directory.
+    /// The identity of the node's data directory.
     pub incarnation: Incarnation,
 }
 

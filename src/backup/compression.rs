@@ -76,7 +76,7 @@ pub enum Compression {
 }
 
 impl Compression {
-    /// In the order of their numbers in a backup's head.
+    /// All kinds, in the order of their numbers in a backup's header.
     pub(super) const ALL: [Self; 3] = [Self::None, Self::Gzip, Self::Zstd];
 }
 

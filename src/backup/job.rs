@@ -96,7 +96,7 @@ pub(super) fn cancelled() -> io::Error {
     )
 }
 
-/// See [`Job::watched`].
+/// A reader that belongs to a job. [`Job::watched`] creates it.
 pub(super) struct Watched<'a, R> {
     input: R,
     job: &'a Job,
@@ -109,7 +109,7 @@ impl<R: Read> Read for Watched<'_, R> {
     }
 }
 
-/// See [`Job::cancel_on_drop`].
+/// Cancels a job when it is dropped. [`Job::cancel_on_drop`] creates it.
 #[derive(Debug)]
 pub struct CancelOnDrop(Arc<AtomicBool>);
 

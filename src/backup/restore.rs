@@ -46,7 +46,7 @@ pub enum RestoreError {
 /// A blank node on which a backup can be restored.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Waiting {
-    /// Its data directory.
+    /// The node's data directory.
     pub data_dir: PathBuf,
     /// `host:port` of its peer listener.
     pub peer_address: String,

@@ -36,7 +36,7 @@ pub enum BackupError {
     /// The file is damaged.
     #[error("backup {id} is damaged: {why}; delete it and make a new one")]
     Damaged {
-        /// Its name.
+        /// The name of the backup.
         id: BackupId,
         /// What is wrong.
         why: String,
@@ -44,7 +44,7 @@ pub enum BackupError {
     /// An upload cannot be resumed at the requested offset.
     #[error("the upload of backup {id} cannot be resumed there: {why}")]
     NotGoneOn {
-        /// Its name.
+        /// The name of the backup.
         id: BackupId,
         /// The reason, and what to do.
         why: String,
@@ -52,7 +52,7 @@ pub enum BackupError {
     /// It exceeds a limit.
     #[error("backup {id} is refused: {why}")]
     TooLarge {
-        /// Its name.
+        /// The name of the backup.
         id: BackupId,
         /// The limit.
         why: String,
@@ -79,7 +79,7 @@ pub enum BackupError {
 /// A damaged backup.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Damaged {
-    /// Its name.
+    /// The name of the backup.
     pub id: BackupId,
     /// What is wrong.
     pub why: String,
@@ -88,11 +88,11 @@ pub struct Damaged {
 /// A backup in a list.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Listed {
-    /// Its name.
+    /// The name of the backup.
     pub id: BackupId,
     /// Bytes of its file.
     pub size: u64,
-    /// Its contents.
+    /// What the backup contains.
     pub info: BackupInfo,
     /// How its state is compressed.
     pub compression: Compression,
@@ -399,7 +399,7 @@ impl BackupReader {
         self.sha256
     }
 
-    /// Its contents.
+    /// Returns what the backup contains.
     pub fn info(&self) -> &BackupInfo {
         &self.info
     }

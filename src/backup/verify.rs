@@ -13,9 +13,9 @@ use crate::state_machine::{RestoreError, StateMachine};
 /// A backup that passed every check.
 #[derive(Debug)]
 pub struct Verified<S> {
-    /// Its contents.
+    /// What the backup contains.
     pub info: BackupInfo,
-    /// Its compression.
+    /// How the backup is compressed.
     pub compression: Compression,
     /// Bytes of its file in a directory of backups.
     pub size: u64,

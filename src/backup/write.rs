@@ -19,7 +19,7 @@ use crate::state_machine::{Frozen, StateMachine};
 /// Length and hash of an upload, announced by the client.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Sum {
-    /// Its bytes.
+    /// The length in bytes.
     pub len: u64,
     /// Its SHA-256.
     pub sha256: [u8; 32],

@@ -37,7 +37,7 @@ pub enum ClientError {
     /// The session does not accept the command, usually because it has expired. Open another one.
     #[error("{why}")]
     SessionOver {
-        /// Why.
+        /// Why the session is over.
         why: String,
         /// Certainty of the command.
         certainty: Certainty,

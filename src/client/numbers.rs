@@ -6,7 +6,7 @@ use std::sync::Arc;
 use super::BATCH;
 use super::sync::{Mutex, MutexGuard, Notify, PoisonError};
 
-/// See the module.
+/// Hands out the sequence numbers of a session, and bounds how far they run ahead of the oldest open command.
 #[derive(Debug)]
 pub(super) struct SequenceNumbers {
     state: Mutex<SequenceState>,

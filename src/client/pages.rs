@@ -56,7 +56,7 @@ calls! {
     GetPipelineCheckpointsRequest: get_pipeline_checkpoints;
 }
 
-/// The consistency as a message.
+/// Converts a consistency level to its protobuf form.
 fn options(consistency: ReadConsistency) -> Option<ReadOptions> {
     let (consistency, at_least_index) = asked(consistency);
     Some(ReadOptions {

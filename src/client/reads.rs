@@ -88,7 +88,7 @@ impl Client {
         asked.map(|(answer, _)| answer)
     }
 
-    /// The same, with the endpoint that answered.
+    /// Calls one node after the other until one answers, and also returns its endpoint.
     pub(super) async fn at_one_of<T, F>(
         &self,
         until: Instant,

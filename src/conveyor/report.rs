@@ -25,7 +25,7 @@ pub(super) struct Report {
     unplaced: Gauge,
     outdated: Gauge,
     lost: Gauge,
-    /// From lost and from live sidecars.
+    /// Counts the moves away from lost sidecars and from live ones.
     moves: [Counter; 2],
 }
 

@@ -48,7 +48,7 @@ pub struct Promotion {
 pub struct Configuration {
     /// The voters; of a joint configuration, the new ones.
     pub incoming: Vec<MemberInfo>,
-    /// Of a joint configuration, the old voters.
+    /// The old voters of a joint configuration. It is empty otherwise.
     pub outgoing: Vec<MemberInfo>,
     /// Members that receive the log and do not vote.
     pub learners: Vec<MemberInfo>,

@@ -37,7 +37,7 @@ impl RaftCore {
         self.features = features;
     }
 
-    /// The same configuration at the highest level that all members know, if that is higher.
+    /// Returns `current` at the highest level that all members know, if that is higher than its own.
     pub(super) fn raised(&self, current: &Configuration) -> Option<Configuration> {
         let knows = |who| {
             if who == self.me {

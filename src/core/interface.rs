@@ -242,12 +242,12 @@ pub enum AppendSource {
     },
     /// The empty entry that opens a term (Raft paper, section 8).
     Noop {
-        /// Its index.
+        /// The index of the entry.
         index: LogIndex,
     },
     /// A configuration.
     Configuration {
-        /// Its index.
+        /// The index of the entry.
         index: LogIndex,
         /// The configuration.
         configuration: Arc<Configuration>,
@@ -408,7 +408,7 @@ pub enum Event {
     },
     /// A configuration took effect, from the log or from an installed snapshot.
     Configured {
-        /// Its index.
+        /// The index of the configuration's entry.
         index: LogIndex,
         /// The configuration.
         configuration: Arc<Configuration>,

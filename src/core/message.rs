@@ -9,7 +9,7 @@ pub enum ReplicaState {
     /// A working member.
     #[default]
     Member = 0,
-    /// Without a configuration.
+    /// The replica has no configuration.
     Blank = 1,
     /// Its log is under repair: it counts towards no quorum.
     Repairing = 2,
@@ -317,39 +317,39 @@ pub struct SnapshotAck {
 /// A message between peers. [`Message::class`] is the class of connection that carries it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Message {
-    /// See [`AppendEntries`].
+    /// The leader sends entries.
     Append(AppendEntries),
-    /// See [`AppendAck`].
+    /// A follower answers an append.
     AppendAck(AppendAck),
-    /// See [`VoteRequest`].
+    /// A replica asks whether it could win an election.
     PreVote(VoteRequest),
-    /// See [`VoteReply`].
+    /// A voter answers a pre-vote.
     PreVoteReply(VoteReply),
-    /// See [`VoteRequest`].
+    /// A candidate asks for a vote.
     Vote(VoteRequest),
-    /// See [`VoteReply`].
+    /// A voter grants or refuses its vote.
     VoteReply(VoteReply),
-    /// See [`Heartbeat`].
+    /// The leader shows that it is alive.
     Heartbeat(Heartbeat),
-    /// See [`HeartbeatReply`].
+    /// A follower answers a heartbeat.
     HeartbeatReply(HeartbeatReply),
-    /// See [`ReadIndex`].
+    /// A follower asks for the index that a linearizable read has to reflect.
     ReadIndex(ReadIndex),
-    /// See [`ReadIndexReply`].
+    /// The leader answers with that index.
     ReadIndexReply(ReadIndexReply),
-    /// See [`TimeoutNow`].
+    /// The leader asks a voter to campaign at once.
     TimeoutNow(TimeoutNow),
-    /// See [`TimeoutNowReply`].
+    /// The voter answers that request.
     TimeoutNowReply(TimeoutNowReply),
-    /// See [`Found`].
+    /// A founder offers the first entry of a cluster.
     Found(Found),
-    /// See [`FoundReply`].
+    /// A first member answers the founder.
     FoundReply(FoundReply),
-    /// See [`SnapshotOffer`].
+    /// The leader offers a snapshot.
     SnapshotOffer(SnapshotOffer),
-    /// See [`SnapshotChunk`].
+    /// The leader sends a part of a snapshot.
     SnapshotChunk(SnapshotChunk),
-    /// See [`SnapshotAck`].
+    /// A follower answers an offer or a chunk.
     SnapshotAck(SnapshotAck),
 }
 

@@ -582,7 +582,7 @@ impl RaftCore {
         self.me
     }
 
-    /// Its role.
+    /// Returns the role of this replica.
     pub fn role(&self) -> RaftRole {
         self.role
     }

@@ -34,7 +34,7 @@ pub(super) struct Reads {
     /// to an earlier round counts for it.
     round: u64,
     confirmed: u64,
-    /// In the order of their rounds.
+    /// The reads that wait for confirmation, in the order of their rounds.
     pending: Vec<PendingRead>,
     /// Reads that arrived before an entry of this term was committed: until then a leader does not know
     /// the commit index.

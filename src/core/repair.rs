@@ -49,7 +49,7 @@ struct LeaderContact {
 }
 
 impl Repair {
-    /// `floor`: of index 0 while it is not known.
+    /// Starts a repair. The index of `floor` is 0 while the floor is not known.
     pub(super) fn new(floor: LogId) -> Self {
         Self {
             floor,

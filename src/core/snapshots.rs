@@ -34,7 +34,7 @@ pub enum SnapshotInput {
     Compacted(LogId),
     /// The result of an offer or a chunk.
     Took {
-        /// Its sender.
+        /// The sender of the snapshot.
         from: ReplicaId,
         /// The snapshot.
         id: u128,
@@ -45,7 +45,7 @@ pub enum SnapshotInput {
     },
     /// A whole snapshot was received and is durable.
     Received {
-        /// Its sender.
+        /// The sender of the snapshot.
         from: ReplicaId,
         /// The snapshot.
         mark: SnapshotMark,

@@ -97,7 +97,7 @@ impl RaftCore {
         self.out_of_room = out_of_room;
     }
 
-    /// See [`set_out_of_room`](Self::set_out_of_room).
+    /// Whether the log cannot take the commands of clients.
     pub(crate) fn is_out_of_room(&self) -> bool {
         self.out_of_room
     }

@@ -14,10 +14,10 @@ use crate::types::LogIndex;
 
 /// The operator's liveness probe begins 30 s after the start, and restarts the pod after three failures.
 const LONGEST: Duration = Duration::from_secs(30);
-/// For the answers of the peers.
+/// How long to wait for the answers of the peers.
 const PATIENCE: Duration = Duration::from_millis(500);
 
-/// See the module.
+/// Decides whether a node that has just started is still behind its cluster.
 #[derive(Debug)]
 pub(super) struct CatchingUp {
     /// None once the node has caught up.

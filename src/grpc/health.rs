@@ -67,7 +67,7 @@ struct Verdict {
     live: bool,
     /// Why it is not ready.
     why_not: Option<&'static str>,
-    /// See [`CatchingUp`].
+    /// Whether the node is still [catching up](CatchingUp) after its start.
     catches_up: bool,
 }
 
@@ -233,7 +233,7 @@ impl Probe {
         }
     }
 
-    /// `edge`: expiry of the edge's certificate; this and `today` are Unix times.
+    /// Judges the health of the node. `edge` is when the edge's certificate expires; it and `today` are Unix times.
     fn judge(
         &mut self,
         status: &NodeStatus,

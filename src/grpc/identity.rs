@@ -13,9 +13,9 @@ use crate::types::ClusterId;
 pub enum Role {
     /// Reads, status.
     Reader,
-    /// Also proposes.
+    /// May read and propose.
     Writer,
-    /// Also rewinds offsets, and uses the services `Cluster` and `Backup` whole.
+    /// May also rewind offsets, and call all methods of the services `Cluster` and `Backup`.
     Operator,
 }
 

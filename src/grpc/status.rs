@@ -16,8 +16,8 @@ use crate::state_machine::StateMachine;
 use super::details::{RetryDelay, RetryInfo, any, with_detail, with_details};
 use super::identity::Role;
 
-/// For servers of your own: the code and detail that this crate's client edge returns. The edge also knows whether the
-/// caller's deadline has passed, and the leader when this node stops.
+/// Converts the error to the code and detail that this crate's client edge returns, for servers of your own. The
+/// edge also knows whether the caller's deadline has passed, and the leader when this node stops.
 impl From<ProposeError> for Status {
     fn from(error: ProposeError) -> Self {
         status(failure(error, LeaderHint::default), false)
@@ -78,7 +78,7 @@ pub(crate) fn failure(error: ProposeError, leader: impl FnOnce() -> LeaderHint) 
     }
 }
 
-/// The same, with the leader and the failure that `node` knows.
+/// Describes a command without a response, using the leader and the failure that `node` knows.
 pub(crate) fn failure_at<S: StateMachine>(node: &RaftNode<S>, error: ProposeError) -> Outcome {
     let error = match error {
         ProposeError::ShuttingDown => {

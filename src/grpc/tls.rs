@@ -39,15 +39,15 @@ pub enum EdgeTlsError {
         "cannot read {path}: {source}; make certificates with `conveyor-raft certs init`, or with `certs client` or `certs add` from a secret"
     )]
     Read {
-        /// Which file.
+        /// The path of the file.
         path: PathBuf,
-        /// Why.
+        /// Why it cannot be read.
         source: io::Error,
     },
     /// A file does not hold what it should.
     #[error("{path} holds no valid {what} in PEM form: {why}")]
     Content {
-        /// Which file.
+        /// The path of the file.
         path: PathBuf,
         /// What was looked for.
         what: &'static str,
@@ -60,9 +60,9 @@ pub enum EdgeTlsError {
          run `chmod 600 {path}` and consider the key known"
     )]
     KeyMode {
-        /// Which file.
+        /// The path of the file.
         path: PathBuf,
-        /// Its permission bits.
+        /// The permission bits of the file.
         mode: u32,
     },
     /// Certificate, key and CA do not go together.
@@ -107,7 +107,7 @@ pub struct EdgeFiles {
 }
 
 impl EdgeIdentity {
-    /// From certificates in memory.
+    /// Creates an identity from certificates in memory.
     pub fn new(
         chain: Vec<CertificateDer<'static>>,
         key: PrivateKeyDer<'static>,
@@ -122,7 +122,7 @@ impl EdgeIdentity {
         }
     }
 
-    /// From PEM texts in memory.
+    /// Creates an identity from PEM texts in memory.
     ///
     /// # Errors
     /// If one does not hold what it should; the error then names it in place of a file.

@@ -13,9 +13,9 @@ use crate::types::{EntryKind, LogIndex, NodeId, Term};
 pub enum ForwardOutcome {
     /// It was applied.
     Applied {
-        /// Its index.
+        /// The index of the command's entry.
         index: LogIndex,
-        /// Its term.
+        /// The term of the command's entry.
         term: Term,
         /// The state machine's response, encoded for peers; empty for entries without one.
         response: Bytes,
@@ -24,7 +24,7 @@ pub enum ForwardOutcome {
     NotLeader {
         /// The leader that it knows, 0 if none.
         leader: NodeId,
-        /// Its term.
+        /// The term of the node that refused.
         term: Term,
         /// The leader's endpoint for clients; empty if unknown.
         endpoint: String,
@@ -38,14 +38,14 @@ pub enum ForwardOutcome {
     Invalid {
         /// The invalid field.
         field: String,
-        /// Why.
+        /// Why the field is invalid.
         why: String,
     },
     /// It entered the log, and its outcome is unknown.
     Unknown {
         /// Its index; 0 if that is unknown too.
         index: LogIndex,
-        /// Its term.
+        /// The term of the command's entry.
         term: Term,
     },
     /// The deadline passed before it entered the log.

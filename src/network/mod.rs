@@ -143,7 +143,7 @@ pub enum NetworkEvent {
     Up {
         /// The peer, by certificate and hello.
         peer: ReplicaId,
-        /// Which class.
+        /// The class of the connection.
         class: Class,
         /// The stream's epoch.
         epoch: u64,
@@ -154,7 +154,7 @@ pub enum NetworkEvent {
     Down {
         /// The peer's number.
         node: NodeId,
-        /// Which class.
+        /// The class of the connection.
         class: Class,
         /// The epoch that ended.
         epoch: u64,

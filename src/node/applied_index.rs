@@ -5,7 +5,7 @@ use std::pin::pin;
 use super::sync::{AtomicBool, AtomicU64, AtomicUsize, Notify, Ordering, fence};
 use crate::types::{LogIndex, Micros};
 
-/// See the module. Only the applier raises the index.
+/// Publishes the applied index and wakes the tasks that wait for it. Only the applier raises the index.
 ///
 /// A waiter announces itself before it reads the index, and the applier raises the index before it checks for waiters. A
 /// fence between the two steps on each side makes one of them see the other.

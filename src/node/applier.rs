@@ -71,11 +71,11 @@ pub(crate) struct Restoring<S: StateMachine> {
     pub(crate) done: Box<dyn FnOnce(Result<(), String>) + Send>,
 }
 
-/// See [`Restoring::put`].
+/// The function that puts a received snapshot into the state, as in [`Restoring::put`].
 pub(crate) type Put<S> =
     Box<dyn FnOnce(&mut ReplicaState<S>) -> Result<Result<(), String>, String> + Send>;
 
-/// See the module.
+/// Applies committed entries to the state machine and answers their proposals.
 pub(crate) struct Applier<S: StateMachine> {
     shared: Arc<NodeContext<S>>,
     /// The first entry of the batch that a proposer may wait for.
@@ -85,7 +85,8 @@ pub(crate) struct Applier<S: StateMachine> {
     /// The proposals that are being answered. A field for its capacity.
     answered: VecDeque<PendingProposal<S::Response>>,
     skips: BTreeSet<LogIndex>,
-    /// See [`SLOW_ENTRY`]. `None`: nothing depends on the time that work takes.
+    /// The average time per entry above which each batch gets a view ([`SLOW_ENTRY`]). With `None`, nothing depends
+    /// on the time that work takes.
     slow: Option<Duration>,
     /// The entries since the last answers.
     slice: Slice,

@@ -7,7 +7,7 @@ use crate::concurrency::lock;
 
 /// How long the applier works before it answers the callers so far.
 const SLICE: Duration = Duration::from_millis(50);
-/// The same for a store whose commits are slow.
+/// How long the applier works at most before it answers, if the commits of a store are slow.
 const LONGEST_SLICE: Duration = Duration::from_millis(500);
 
 /// Entries, and the time that the state machine took for them.

@@ -96,9 +96,9 @@ impl LogTime {
         self.written = now.mono;
     }
 
-    /// To be called before [`begin_term`](Self::begin_term): by how many seconds this node's clock is ahead of log time,
-    /// if over an hour. `last` is the time of the last entry; the time since it was written counts as log time, since
-    /// the cluster may have been idle.
+    /// Returns by how many seconds this node's clock is ahead of log time, if by over an hour. Call it before
+    /// [`begin_term`](Self::begin_term). `last` is the time of the last entry; the time since it was written counts
+    /// as log time, since the cluster may have been idle.
     pub(super) fn jump(&self, last: Micros, now: Now) -> Option<i64> {
         let expected = last + now.mono.saturating_sub(self.written);
         let far = last > 0 && now.wall.abs_diff(expected) > FAR;

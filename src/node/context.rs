@@ -91,7 +91,7 @@ pub(crate) struct NodeContext<S: StateMachine> {
 }
 
 impl<S: StateMachine> NodeContext<S> {
-    /// `applied`: the entry that `state` reflects, and log time there.
+    /// Creates the context. `applied` is the entry that `state` reflects, with the log time there.
     pub(crate) fn new(
         me: ReplicaId,
         cluster: ClusterId,
@@ -241,7 +241,7 @@ impl<S: StateMachine> NodeContext<S> {
         self.commit.load(Ordering::SeqCst)
     }
 
-    /// To be called before a peer hears of `commit`, and before it is applied.
+    /// Publishes the commit index. Call it before a peer hears of `commit`, and before it is applied.
     pub(crate) fn set_commit(&self, commit: LogIndex) {
         self.commit.store(commit, Ordering::SeqCst);
     }
@@ -255,7 +255,7 @@ impl<S: StateMachine> NodeContext<S> {
         Some(self.stopped_at.load(Ordering::SeqCst)).filter(|index| *index > 0)
     }
 
-    /// `behind`: the driver holds committed entries back, having seen the applier at `applied`.
+    /// Records whether the driver holds committed entries back, having seen the applier at `applied`.
     pub(crate) fn set_apply_is_behind(&self, behind: bool, applied: LogIndex) {
         if self.view.reached.set_driver_waits(behind, applied) {
             self.inbox.request_turn();
@@ -282,7 +282,7 @@ impl<S: StateMachine> NodeContext<S> {
         applied.unwrap_or_else(|why| panic!("{why}"))
     }
 
-    /// The same without blocking a thread, and with an error in place of the panic.
+    /// Returns the applied state without blocking a thread, or an error if a store on disk opens no view.
     pub(crate) async fn applied_async(&self) -> Result<Arc<Applied<S::View>>, String> {
         self.or_older(self.view.applied_async().await)
     }

@@ -9,7 +9,7 @@ use crate::types::LogIndex;
 /// Digests that are kept; only the newest are compared.
 const KEPT: usize = 64;
 
-/// See the module.
+/// Carries digests of the state from the applier to the driver.
 pub(crate) struct StateDigests {
     /// There is a digest at each index that is a multiple of this. Members compare digests at the same index only.
     pub(crate) every: u64,

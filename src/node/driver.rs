@@ -72,7 +72,7 @@ const APPLY_PIECE: usize = 4 << 20;
 /// Queues jobs for the applier.
 pub(crate) type ApplySink<S> = Box<dyn FnMut(ApplyJob<S>) + Send>;
 
-/// See the module.
+/// Passes each event to the protocol core, and carries out its decisions on the log, the network and the applier.
 pub(crate) struct Driver<S: StateMachine, M: Medium, N: RaftNetwork> {
     core: RaftCore,
     log: LogStorage<M>,
@@ -98,7 +98,7 @@ pub(crate) struct Driver<S: StateMachine, M: Medium, N: RaftNetwork> {
     leader_applied: LogId,
     discovery: Discovery,
     admission: Admission,
-    /// For its capacity.
+    /// Scratch buffer, reused to avoid an allocation per turn.
     entries: Vec<NewEntry>,
     reads: Reads,
     readiness: Readiness,
@@ -155,7 +155,8 @@ pub(crate) struct Parts<S: StateMachine, M: Medium, N: RaftNetwork> {
     /// The first members, dialled until there is a configuration.
     pub(crate) listed: Vec<PeerAddress>,
     pub(crate) snapshots: SnapshotParts,
-    /// See [`NodeBuilder::auto_join`](super::NodeBuilder::auto_join).
+    /// Whether this node adds waiting nodes while it leads
+    /// ([`NodeBuilder::auto_join`](super::NodeBuilder::auto_join)).
     pub(crate) auto_join: bool,
 }
 
@@ -315,37 +316,37 @@ impl<S: StateMachine, M: Medium, N: RaftNetwork> Driver<S, M, N> {
         deadline.min(self.queued_deadline).max(now)
     }
 
-    /// For observers in a simulation.
+    /// Lets a simulation inspect the core.
     #[cfg(any(test, feature = "sim"))]
     pub(crate) fn core(&self) -> &RaftCore {
         &self.core
     }
 
-    /// For tests of two releases.
+    /// Lets a test make the core behave as another release.
     #[cfg(test)]
     pub(crate) fn core_mut(&mut self) -> &mut RaftCore {
         &mut self.core
     }
 
-    /// As [`NodeBuilder::auto_join`](super::NodeBuilder::auto_join).
+    /// Sets whether this node adds waiting nodes while it leads.
     #[cfg(test)]
     pub(crate) fn set_auto_join(&mut self, wanted: bool) {
         self.auto_join = AutoJoin::new(wanted);
     }
 
-    /// See [`core`](Self::core).
+    /// Lets a simulation inspect the log.
     #[cfg(any(test, feature = "sim"))]
     pub(crate) fn log(&self) -> &LogStorage<M> {
         &self.log
     }
 
-    /// See [`core`](Self::core).
+    /// Lets a simulation inspect the counters of snapshots.
     #[cfg(any(test, feature = "sim"))]
     pub(crate) fn snapshot_counters(&self) -> super::status::SnapshotCounters {
         self.snapshots.counters()
     }
 
-    /// See [`Load`].
+    /// Returns the current [`Load`] of this driver.
     #[cfg(any(test, feature = "sim"))]
     pub(crate) fn load(&self) -> Load {
         Load {

@@ -101,7 +101,7 @@ pub(crate) fn encode<S: StateMachine>(
     encode_with(session, |payload| S::encode(command, payload))
 }
 
-/// The same for a command that `write` encodes.
+/// Builds the payload of an entry from a command that `write` encodes.
 pub(crate) fn encode_with(
     session: Option<InSession>,
     write: impl FnOnce(&mut Vec<u8>) -> Result<(), CommandError>,

@@ -107,7 +107,7 @@ pub(super) fn stop<S: StateMachine, M: Medium, N: RaftNetwork>(
 struct EventLoop<S: StateMachine, M: Medium, N: RaftNetwork> {
     driver: Driver<S, M, N>,
     shared: Arc<NodeContext<S>>,
-    /// For its capacity.
+    /// Scratch queues, reused to avoid allocations in each turn.
     queues: Queues<S::Response>,
     /// When a shutdown waits no longer for pending proposals.
     stop_at: Micros,

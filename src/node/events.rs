@@ -32,7 +32,7 @@ pub enum NodeEvent {
     SteppedDown {
         /// The term it led.
         term: Term,
-        /// Why.
+        /// Why it stepped down.
         why: &'static str,
     },
     /// Leadership was transferred as requested.
@@ -42,19 +42,19 @@ pub enum NodeEvent {
     },
     /// Leadership was not transferred.
     HandOverFailed {
-        /// Why.
+        /// Why the transfer failed.
         why: TransferError,
     },
     /// Another configuration is in force.
     Configured {
-        /// Its index.
+        /// The index of the configuration's entry.
         index: LogIndex,
         /// The configuration.
         configuration: Arc<Configuration>,
     },
     /// A change of the members was refused.
     ChangeRefused {
-        /// Why.
+        /// Why the change was refused.
         why: ChangeError,
     },
     /// This leader adds a waiting node
@@ -69,7 +69,7 @@ pub enum NodeEvent {
     LeftOut {
         /// The node.
         who: ReplicaId,
-        /// Why.
+        /// Why the node is not added.
         why: &'static str,
     },
     /// Entries were dropped from the log, since they conflict with the leader's.
@@ -79,17 +79,17 @@ pub enum NodeEvent {
     },
     /// This node took a snapshot.
     SnapshotTaken {
-        /// Its last entry.
+        /// The last entry that the snapshot covers.
         last: LogId,
     },
     /// A snapshot could not be written; it is tried again.
     SnapshotFailed {
-        /// Why.
+        /// Why the snapshot could not be written.
         why: String,
     },
     /// The leader's snapshot replaced this node's state and log.
     SnapshotInstalled {
-        /// Its last entry.
+        /// The last entry that the snapshot covers.
         last: LogId,
     },
     /// A write has been waiting for the disk for an election timeout.
@@ -108,7 +108,7 @@ pub enum NodeEvent {
     StateMachineStopped {
         /// The entry.
         index: LogIndex,
-        /// Why.
+        /// Why the entry cannot be applied.
         why: String,
     },
     /// The replica has failed and takes no part any more.

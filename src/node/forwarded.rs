@@ -54,7 +54,7 @@ struct Inner<R> {
     waiting: VecDeque<(PendingProposal<R>, Bytes)>,
     /// No deadline of those is earlier.
     next_deadline: Micros,
-    /// In the order of the log; `None` once a proposal has taken it.
+    /// The outcomes in the order of the log. One that a proposal has taken is `None`.
     outcomes: VecDeque<(LogIndex, Option<Outcome<R>>)>,
     /// Readers see the state up to this entry.
     applied: LogIndex,

@@ -479,7 +479,7 @@ impl<S: StateMachine> RaftNode<S> {
         queued
     }
 
-    /// `forward`: it is enough if another node leads.
+    /// Checks that this node leads or, with `forward`, that it knows a leader.
     fn check_leader(&self, forward: bool) -> Result<(), ProposeError> {
         let published = self.shared().published();
         if published.role == RaftRole::Leader {

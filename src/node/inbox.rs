@@ -147,7 +147,7 @@ impl<R> Queues<R> {
     }
 }
 
-/// See the module. One lock, and one wake-up for everything that arrives during a turn.
+/// Collects the driver's input under one lock, so that everything that arrives during a turn costs one wake-up.
 pub(crate) struct Inbox<R> {
     queues: Mutex<Queues<R>>,
     /// The driver sleeps, or is about to: the next arrival wakes it.

@@ -16,7 +16,7 @@ use crate::types::NodeId;
 /// one is refused.
 pub(super) const REMEMBERED: usize = 1024;
 
-/// See the module.
+/// Keeps the proposals of one stream in order on their way into the log.
 #[derive(Debug)]
 pub(crate) struct OrderedStream {
     next: AtomicU64,

@@ -43,7 +43,7 @@ pub(crate) struct PendingProposal<R> {
     pub(crate) id: LogId,
     /// Its position, if it must not overtake others.
     pub(crate) position: Option<StreamPosition>,
-    /// Its spans. Boxed, since few proposals are traced and all are moved.
+    /// The spans of a traced proposal. Boxed, since few proposals are traced and all are moved.
     pub(crate) trace: Option<Box<Trace>>,
     pub(crate) reply: Reply<R>,
 }
@@ -118,7 +118,7 @@ impl<R> PendingProposal<R> {
         self.answer_with(outcome, |(peer, outcome)| peer.answer(Ok(outcome)));
     }
 
-    /// The same, but the answer to another node goes to `to_peer`, which sends it.
+    /// Answers the caller. An answer to another node is passed to `to_peer`, which sends it.
     pub(crate) fn answer_with(self, outcome: Outcome<R>, to_peer: impl FnOnce(PeerAnswer)) {
         if let Some(position) = &self.position {
             position.settle(outcome.as_ref().err().is_none_or(ProposeError::keeps_order));
@@ -174,7 +174,7 @@ fn forward_outcome<R>(
     }
 }
 
-/// Sends the outcome of one command of a pipeline; if it is dropped before, that the outcome is unknown.
+/// Delivers the result of one pipelined command. If dropped first, it reports an unknown outcome.
 pub(crate) struct PipelineReply<R> {
     ticket: u64,
     outcomes: Option<mpsc::UnboundedSender<(u64, Result<R, ProposeError>)>>,

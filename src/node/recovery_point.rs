@@ -10,7 +10,7 @@ use crate::entry::entries_in;
 use crate::state_machine::{Changes, Frozen, StateMachine};
 use crate::types::{LogId, LogIndex, Micros};
 
-/// See the module.
+/// Holds what is needed to rebuild the state after the state machine has panicked.
 pub(crate) struct RecoveryPoint {
     frozen: Box<dyn Frozen>,
     sessions: Sessions,

@@ -18,11 +18,11 @@ use crate::wal::Files;
 /// The answer if the limit of open sessions is reached; one may expire at any moment.
 const TOO_MANY_SESSIONS: ProposeError = Budget::SESSIONS.used_up();
 
-/// See the module.
+/// Holds the state machine and the client sessions, which are applied, hashed and saved together.
 pub(crate) struct ReplicaState<S> {
     pub(crate) machine: S,
     pub(crate) sessions: Sessions,
-    /// Of a state machine on disk.
+    /// Records how far a state machine on disk has applied the log.
     pub(super) progress: Progress,
 }
 
@@ -32,7 +32,7 @@ impl<S: StateMachine> ReplicaState<S> {
         Self::with_limits(machine, SessionLimits::default())
     }
 
-    /// The same with other limits, which all nodes have to share.
+    /// Creates the state with other session limits, which all nodes have to share.
     pub(crate) fn with_limits(machine: S, limits: SessionLimits) -> Self {
         Self {
             machine,

@@ -16,7 +16,7 @@ use crate::wal::{Files, LogIdentity, LogStorage, Medium};
 /// What a node starts from.
 #[derive(Debug, Default)]
 pub(crate) struct Restored {
-    /// For the core.
+    /// What the core starts from.
     pub(crate) recovered: Recovered,
     /// The snapshot that the state was restored from.
     pub(crate) stored: Option<StoredSnapshot>,

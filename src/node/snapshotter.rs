@@ -129,7 +129,7 @@ struct Inbound {
     head: SnapshotHead,
 }
 
-/// See the module.
+/// Does the file work of snapshots, so that the driver never waits for a disk.
 pub(crate) struct Snapshotter<F> {
     folder: SnapshotFolder<F>,
     receiver: Receiver<F>,

@@ -109,7 +109,7 @@ impl<S: StateMachine> CurrentState<S> {
     }
 }
 
-/// See the module.
+/// Shares the state between the applier and its readers.
 pub(crate) struct StateView<S: StateMachine> {
     /// Locked by the applier during a piece of work.
     current: Mutex<CurrentState<S>>,
@@ -119,7 +119,7 @@ pub(crate) struct StateView<S: StateMachine> {
     store: Option<(Views<S>, Mutex<Summary>)>,
     /// There is a newer view, or the state is free to make one.
     changed: Condvar,
-    /// The same for readers that are tasks.
+    /// Wakes readers that are tasks, as `changed` wakes threads.
     changed_for_tasks: Notify,
     /// Readers that wait for that.
     waiting: AtomicUsize,
@@ -257,10 +257,10 @@ impl<S: StateMachine> StateView<S> {
         }
     }
 
-    /// The same without blocking a thread.
+    /// Returns the applied state without blocking a thread.
     ///
     /// # Errors
-    /// As there.
+    /// If a store on disk cannot open a view.
     pub(crate) async fn applied_async(&self) -> ViewResult<S> {
         if let Some((views, _)) = &self.store {
             let (reply, answer) = oneshot::channel();

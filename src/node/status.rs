@@ -171,7 +171,7 @@ pub(crate) struct PublishedStatus {
 }
 
 impl PublishedStatus {
-    /// See [`NodeStatus::to_restart`].
+    /// Computes [`NodeStatus::to_restart`].
     pub(crate) fn to_restart(&self) -> bool {
         let skipped = |index| {
             let committed = self.committed.as_ref();
@@ -180,7 +180,7 @@ impl PublishedStatus {
         self.stopped_at.is_some_and(skipped)
     }
 
-    /// See [`NodeStatus::advice`].
+    /// Computes [`NodeStatus::advice`].
     pub(crate) fn all_advice(&self) -> Option<String> {
         let all: Vec<_> = self.advice.iter().chain(&self.stalls).cloned().collect();
         (!all.is_empty()).then(|| all.join("; "))

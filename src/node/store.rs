@@ -26,7 +26,7 @@ pub(super) enum Aborted {
 
 /// The state of a store at one entry, for a peer.
 pub(crate) struct StoreCut {
-    /// Without the genesis, which the driver adds.
+    /// The header of the snapshot, without the genesis, which the driver adds.
     pub(super) head: SnapshotHead,
     pub(super) sessions: Sessions,
     pub(super) state: Exported,

@@ -26,7 +26,7 @@ const OPEN_SESSION: u8 = 1;
 const CLOSE_SESSION: u8 = 2;
 const KEEP_SESSION: u8 = 3;
 
-/// See the module.
+/// An entry that the node applies itself instead of passing it to the state machine.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum SystemEntry {
     /// Opens a session.

@@ -69,7 +69,7 @@ impl Trace {
         })
     }
 
-    /// The same for a command that another node forwarded.
+    /// Starts the trace of a command that another node forwarded.
     pub(crate) fn of_peer(node: NodeId, from: ReplicaId) -> Option<Box<Self>> {
         let command = trace_span!(
             target: target!(),

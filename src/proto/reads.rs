@@ -6,7 +6,7 @@ use super::*;
 
 /// A request with read options.
 pub trait ReadRequest: Message + Name + Clone + Default + 'static {
-    /// Its response.
+    /// The response to this request.
     type Answer: ReadAnswer;
 
     /// The read options.

@@ -58,17 +58,17 @@ pub enum CertsError {
     /// A file that `init` wrote cannot be read.
     #[error("cannot read {}: {source}; name the directory that `certs init` made, with the keys of both CAs", path.display())]
     Read {
-        /// Which.
+        /// The path of the file.
         path: PathBuf,
-        /// Why.
+        /// Why it cannot be read.
         source: std::io::Error,
     },
     /// A file could not be written.
     #[error("cannot write {}: {source}", path.display())]
     Write {
-        /// Which.
+        /// The path of the file.
         path: PathBuf,
-        /// Why.
+        /// Why it cannot be written.
         source: std::io::Error,
     },
     /// A file has unexpected content.
@@ -129,7 +129,7 @@ pub struct PemPair {
 }
 
 impl PemPair {
-    /// Of a CA.
+    /// Returns the issuer that signs with this CA's key.
     fn issuer(&self) -> Result<Issuer<'static, KeyPair>, CertsError> {
         let key = KeyPair::from_pem(&self.key)?;
         Ok(Issuer::from_ca_cert_pem(&self.cert, key)?)

@@ -70,7 +70,7 @@ pub enum CredentialsError {
     Mode {
         /// The file.
         path: PathBuf,
-        /// Its permission bits.
+        /// The permission bits of the file.
         mode: u32,
     },
     /// The private key belongs to another user.
@@ -78,7 +78,7 @@ pub enum CredentialsError {
     Owner {
         /// The file.
         path: PathBuf,
-        /// Its owner.
+        /// The user who owns the file.
         owner: u32,
         /// This process's user.
         me: u32,
@@ -167,8 +167,8 @@ impl Credentials {
         Self::from_pem_with_clock(ca, cert, key, crl, Arc::new(SystemTime::now))
     }
 
-    /// The same with another clock for the dates of certificates, for tests of expiry only: with a
-    /// stopped clock nothing expires. Chains, names and revocation are verified as usual.
+    /// Checks credentials against another clock. This is for tests of expiry only: with a stopped clock nothing
+    /// expires. Chains, names and revocation are verified as usual.
     ///
     /// # Errors
     /// As [`Credentials::load`], without the files.

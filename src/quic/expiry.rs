@@ -219,7 +219,7 @@ mod tests {
     }
 
     impl Gauges {
-        /// In days, those that are a number.
+        /// Returns the gauges that have a value, in days.
         fn days(&self) -> Vec<(String, u64)> {
             let gauges = self.0.lock().expect("lock");
             let values = gauges.iter().map(|(name, value)| {

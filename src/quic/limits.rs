@@ -37,7 +37,7 @@ pub(super) const IDLE_TIMEOUT_MIN: Duration = Duration::from_millis(500);
 pub(super) const IDLE_TIMEOUT_MAX: Duration = Duration::from_secs(10);
 /// The first delay of a dialer after failures; doubles up to [`BACKOFF_MAX`].
 pub(super) const BACKOFF_MIN: Duration = Duration::from_millis(20);
-/// See [`BACKOFF_MIN`].
+/// The longest delay of a dialer after failures.
 pub(super) const BACKOFF_MAX: Duration = Duration::from_secs(2);
 /// The longest delay after a malformed frame.
 pub(super) const BACKOFF_LONG: Duration = Duration::from_secs(60);

@@ -40,7 +40,7 @@ impl RawEnd {
         Self::over(options, socket)
     }
 
-    /// The same over the given socket. Must be called within a tokio runtime.
+    /// Listens on the given socket. Must be called within a tokio runtime.
     ///
     /// # Errors
     /// If the endpoint cannot be set up.
@@ -53,8 +53,8 @@ impl RawEnd {
         })
     }
 
-    /// The same over quinn's own socket, with default buffers and without splitting batches. Must be called
-    /// within a tokio runtime.
+    /// Listens on quinn's own socket, with default buffers and without splitting batches. Must be called within a
+    /// tokio runtime.
     ///
     /// # Errors
     /// If it cannot listen on the address.

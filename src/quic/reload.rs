@@ -34,7 +34,7 @@ pub enum ReloadError {
     Other {
         /// Whose certificate it is.
         node: NodeId,
-        /// In which cluster.
+        /// The cluster that the certificate is for.
         cluster: ClusterId,
         /// This node.
         me: NodeId,

@@ -17,7 +17,7 @@ use crate::wire::Kind;
 pub struct PeerTransportStats {
     /// The replica at the other end.
     pub peer: ReplicaId,
-    /// Which class.
+    /// The class of the connection.
     pub class: LinkClass,
     /// Whether this node dialled it (and asks on it), or the peer did.
     pub dialled: bool,
@@ -64,7 +64,7 @@ pub struct PeerTransportStats {
 /// The connections of one class that this node dials to a peer. Counts are since the node started.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct DialledClass {
-    /// Which class.
+    /// The class of the connection.
     pub class: LinkClass,
     /// The state of the current connection. Bulk and forward are up only while needed.
     pub state: LinkState,
@@ -90,7 +90,7 @@ pub struct FrameCount {
 /// The connections between this node and one peer.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct PeerTransport {
-    /// By class; empty for a node that never had a connection.
+    /// The connections that this node dials, by class. It is empty for a node that never had a connection.
     pub dialled: Vec<DialledClass>,
     /// The live connections, dialled and accepted.
     pub links: Vec<PeerTransportStats>,

@@ -72,7 +72,7 @@ pub(super) struct Io<'a> {
 }
 
 impl<'a> Io<'a> {
-    /// For the current stream of a connection.
+    /// Creates the state for the current stream of a connection.
     pub(super) fn new(shared: &'a Shared, link: &'a Link, class: Class) -> Self {
         Self {
             shared,

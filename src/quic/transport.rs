@@ -105,9 +105,9 @@ pub enum TransportError {
     /// Cannot listen on the address.
     #[error("cannot listen on UDP {address}: {source}; stop what uses it or choose another")]
     Bind {
-        /// Which.
+        /// The address to listen on.
         address: SocketAddr,
-        /// Why.
+        /// Why it cannot be bound.
         source: io::Error,
     },
     /// The socket or the runtime could not be set up.
@@ -130,7 +130,7 @@ pub struct RaftTransport {
     known: HashMap<NodeId, Arc<Peer>>,
     local_addr: SocketAddr,
     dialers: JoinSet<()>,
-    /// For the first streams of dialers; random, so that it differs from those of earlier processes.
+    /// Draws the first epoch of each dialer at random, so that it differs from those of earlier processes.
     epochs: SplitMix,
     stop: Option<oneshot::Sender<()>>,
     thread: Option<JoinHandle<()>>,
@@ -408,7 +408,7 @@ impl TransportObserver {
         self.0.peer_transport(node)
     }
 
-    /// As [`RaftTransport::reload`].
+    /// Replaces the transport's credentials, as [`RaftTransport::reload`] does.
     ///
     /// # Errors
     /// As [`RaftTransport::reload`].

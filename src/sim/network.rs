@@ -71,7 +71,7 @@ struct Link {
     random: Random,
     /// Multiplies the rates of faults: links differ.
     factor: u64,
-    /// By class.
+    /// When the cut of each class ends.
     cut_until: [Micros; CLASSES.len()],
     slow_until: [Micros; CLASSES.len()],
     clogged_until: Micros,

@@ -29,8 +29,8 @@ struct Node<S: StateMachine, M: Medium> {
     queues: Queues<S::Response>,
 }
 
-/// See the module. The driver, the core, the log and the state machine are those of a real node, received
-/// entries are verified, and time is virtual.
+/// Runs a cluster without faults in one thread. The driver, the core, the log and the state machine are those of a
+/// real node, received entries are verified, and time is virtual.
 ///
 /// The medium must run its own tasks, on the caller's thread if they are to be counted.
 pub struct SteadyCluster<S: StateMachine, M: Medium> {

@@ -282,7 +282,7 @@ pub(super) fn chunk_head(body: &[u8]) -> [u8; CHUNK_HEAD] {
     zerocopy::transmute!([body.len() as u32, crc32fast::hash(body)].map(U32::new))
 }
 
-/// `all`: the checksum of all chunks' bytes.
+/// Builds the mark that ends the chunks. `all` is the checksum of all their bytes.
 pub(super) fn end_mark(all: u32) -> [u8; CHUNK_HEAD] {
     zerocopy::transmute!([0, all].map(U32::new))
 }

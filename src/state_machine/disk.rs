@@ -38,18 +38,18 @@ pub trait DiskStateMachine: Sized + Send + 'static {
     /// Whether the store implements [`export_stream`](Self::export_stream) in place of [`export`](Self::export).
     const EXPORTS_STREAM: bool = false;
 
-    /// As [`StateMachine::encode`].
+    /// Appends the encoded `command` to `out`, as [`StateMachine::encode`] does.
     fn encode(command: &Self::Command, out: &mut Vec<u8>) -> Result<(), CommandError>;
 
-    /// As [`StateMachine::decode`].
+    /// Decodes a command, as [`StateMachine::decode`] does.
     fn decode(payload: &[u8]) -> Result<Self::Command, CommandError>;
 
-    /// As [`StateMachine::encode_response`].
+    /// Encodes a response for a client that repeats its command, as [`StateMachine::encode_response`] does.
     fn encode_response(_response: &Self::Response) -> Option<Vec<u8>> {
         None
     }
 
-    /// As [`StateMachine::decode_response`].
+    /// Decodes what [`encode_response`](Self::encode_response) returned.
     fn decode_response(_bytes: &[u8]) -> Option<Self::Response> {
         None
     }
@@ -224,13 +224,13 @@ impl<D: DiskStateMachine> OnDisk<D> {
 
 /// An [`OnDisk`] as a node uses it. Other crates cannot name it.
 pub trait Store<C, R> {
-    /// See [`DiskStateMachine::records`].
+    /// Calls [`DiskStateMachine::records`].
     fn records(&mut self) -> Result<Vec<(u64, Vec<u8>)>, StoreError>;
-    /// See [`DiskStateMachine::is_empty`].
+    /// Calls [`DiskStateMachine::is_empty`].
     fn is_empty(&mut self) -> Result<bool, StoreError>;
     /// Calls `run` once, in a transaction.
     fn transact(&mut self, run: &mut Run<'_, C, R>) -> Result<(), StoreError>;
-    /// See [`DiskStateMachine::sync`].
+    /// Calls [`DiskStateMachine::sync`].
     fn sync(&mut self) -> Result<(), StoreError>;
     /// The current state.
     fn export(&self) -> Result<Exported, StoreError>;

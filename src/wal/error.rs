@@ -27,7 +27,7 @@ pub enum OpenError {
     UnsupportedFileSystem {
         /// The directory.
         directory: String,
-        /// Its type.
+        /// The type of the file system.
         found: String,
     },
     /// The directory belongs to another node.
@@ -37,7 +37,7 @@ pub enum OpenError {
     WrongOwner {
         /// The directory.
         directory: String,
-        /// Its node.
+        /// The node that owns the directory.
         node: NodeId,
         /// The node's cluster.
         cluster: ClusterId,
@@ -76,7 +76,7 @@ pub enum OpenError {
     Version {
         /// The file.
         file: String,
-        /// Its version.
+        /// The format version of the file.
         found: u16,
         /// The supported version.
         known: u16,
@@ -174,9 +174,9 @@ pub enum WriteError {
     /// The write does not continue the log.
     #[error("the write starts at index {first} in term {term}, the log expects {wanted}")]
     OutOfOrder {
-        /// Its first index.
+        /// The first index of the write.
         first: LogIndex,
-        /// Its term.
+        /// The term of its first entry.
         term: u64,
         /// What the log expects.
         wanted: String,

@@ -232,7 +232,7 @@ impl<M: Medium> LogStorage<M> {
         self.end(true)
     }
 
-    /// The same without the mark: the next open finds the log as after a crash.
+    /// Syncs and closes the log without marking it as closed cleanly, so the next open finds it as after a crash.
     pub(crate) fn close_unmarked(self) -> Result<(), LogFailure> {
         self.end(false)
     }

@@ -133,7 +133,7 @@ pub struct StopItem {
     pub file: String,
     /// Offset in the file.
     pub offset: u32,
-    /// Why.
+    /// Why the reading stopped.
     pub what: String,
     /// First index and number of entries, if the header there is valid.
     pub claims: Option<(LogIndex, u32)>,

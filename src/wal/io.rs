@@ -94,7 +94,7 @@ pub enum Lane {
 
 /// Files, and lanes for blocking work on them.
 pub trait Medium: Send + 'static {
-    /// Its files.
+    /// The files of this medium.
     type Files: Files;
 
     /// The files, shared with tasks.

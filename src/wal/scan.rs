@@ -35,7 +35,7 @@ impl LiveSegment {
 /// The segment files of a directory.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Listing {
-    /// In ascending order.
+    /// The live segments, in ascending order.
     pub(crate) live: Vec<LiveSegment>,
     /// Their names, and what is wrong: copied from another log, or of a wrong size.
     pub(crate) invalid: Vec<(String, Damage)>,

@@ -56,7 +56,7 @@ pub enum LogEnd {
 /// One segment of a log.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct VerifiedSegment {
-    /// Its file.
+    /// The name of the segment's file.
     pub file: String,
     /// Bytes of the file.
     pub size: u64,

@@ -39,7 +39,7 @@ pub(crate) fn carry(message: &Message, body: &[Bytes]) -> Result<Received, Malfo
 
 /// A decoded fixed part.
 pub(crate) trait Fixed: Copy {
-    /// Also checks the length of the body.
+    /// Decodes the fixed part, and checks the length of the body.
     fn decode(head: &Head, fixed: &[u8], limits: &FrameLimits) -> Result<Self, Malformed>;
 }
 
@@ -55,11 +55,11 @@ pub(crate) struct FrameAssembler<F> {
     fixed: Option<(F, usize)>,
 }
 
-/// For the core's messages.
+/// Assembles the core's messages.
 pub(crate) type Assembler = FrameAssembler<Message>;
 
 impl<F: Fixed> FrameAssembler<F> {
-    /// For a stream of `class` that carries `replies`, or else requests.
+    /// Creates an assembler for a stream of `class` that carries `replies`, or else requests.
     pub(crate) fn new(class: impl Into<LinkClass>, replies: bool, limits: FrameLimits) -> Self {
         Self {
             class: class.into(),

@@ -208,7 +208,7 @@ impl Fixed for ForwardHead {
     }
 }
 
-/// For forwarded proposals.
+/// Assembles forwarded proposals.
 pub(crate) type ForwardAssembler = FrameAssembler<ForwardHead>;
 
 impl ForwardAssembler {

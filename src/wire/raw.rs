@@ -15,7 +15,7 @@ pub fn encode(message: &Message, body_len: usize, out: &mut BytesMut) {
 pub struct Decoder(Assembler);
 
 impl Decoder {
-    /// For a stream that carries messages like this one.
+    /// Creates a decoder for a stream that carries messages like this one.
     pub fn of(message: &Message) -> Self {
         let limits = FrameLimits::default();
         Self(Assembler::new(message.class(), message.is_reply(), limits))

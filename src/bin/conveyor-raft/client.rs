@@ -77,7 +77,7 @@ impl Client {
         Self::forwarding(args, false)
     }
 
-    /// `forward`: followers forward commands to the leader.
+    /// Creates a client whose commands are forwarded by followers if `forward` is set.
     pub(crate) fn forwarding(args: ClientArgs, forward: bool) -> Result<Self, Failure> {
         let file = match &args.config {
             Some(path) => Settings::read(path)?,

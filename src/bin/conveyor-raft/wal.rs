@@ -477,7 +477,7 @@ fn mend(args: &WalRepairArgs) -> Result<(), Failure> {
     Ok(())
 }
 
-/// `stamp`: that of the repair, if it was made.
+/// Converts a repair plan to JSON. `stamp` is that of the repair, if it was made.
 fn plan_json(plan: &RepairPlan, stamp: Option<&str>) -> serde_json::Value {
     serde_json::json!({
         "damage": plan.damage.to_string(), "kept_index": plan.kept.index, "kept_term": plan.kept.term,

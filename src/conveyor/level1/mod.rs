@@ -34,9 +34,9 @@ pub(super) struct Planner {
     stages: HashMap<String, StageUse>,
     /// The keys of `stages` that a pipeline has.
     names: HashMap<Id, Vec<String>>,
-    /// To be considered anew.
+    /// The pipelines that have to be considered again.
     pipelines: BTreeSet<Id>,
-    /// To be considered anew.
+    /// The groups that have to be considered again.
     groups: BTreeSet<Id>,
 }
 

@@ -35,7 +35,7 @@ impl ErrorBuilder {
         self
     }
 
-    /// The same call may succeed later.
+    /// Marks the call as one that may succeed later.
     pub(super) fn for_now(mut self) -> Self {
         self.detail.retryable = true;
         self

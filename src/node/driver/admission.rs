@@ -29,7 +29,7 @@ const CHECK_INTERVAL: Micros = 20_000;
 pub(super) struct Admission {
     /// Microseconds for an entry of the latest work; `None` if nothing is measured.
     cost: Option<f64>,
-    /// The same of the work before.
+    /// What `cost` was for the work before the latest.
     earlier_cost: f64,
     /// Entries applied in the period that ends at `period_end`, and in the one before.
     recent: [u64; 2],

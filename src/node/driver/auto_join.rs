@@ -19,7 +19,7 @@ const LOOK_INTERVAL: Micros = 1_000_000;
 /// Pause after a change that was refused.
 const AFTER_REFUSAL: Micros = 30_000_000;
 
-/// See the module.
+/// Chooses the next waiting node that the leader adds as a learner.
 #[derive(Debug, Default)]
 pub(super) struct AutoJoin {
     wanted: bool,

@@ -24,7 +24,8 @@ use crate::state_machine::{CommandError, StateMachine};
 use crate::types::{EntryKind, Micros, NodeId, ReplicaId, Term};
 use crate::wal::Medium;
 
-/// See [`Forward::term`]. No leader has this term, and earlier releases ignore the field.
+/// The value of [`Forward::term`] by which a follower says that it can compute the response itself. No leader has
+/// this term, and earlier releases ignore the field.
 const TAKES_OWN_RESPONSE: Term = 0;
 
 impl<S: StateMachine, M: Medium, N: RaftNetwork> Driver<S, M, N> {

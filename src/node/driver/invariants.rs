@@ -74,7 +74,7 @@ impl Heard {
 }
 
 impl DriverObserver {
-    /// To be called before the driver's first turn.
+    /// Starts the checks. Call it before the driver's first turn.
     pub(crate) fn new<S: StateMachine, M: Medium, N: RaftNetwork>(
         driver: &Driver<S, M, N>,
     ) -> Self {

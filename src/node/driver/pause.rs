@@ -19,7 +19,7 @@ use crate::wal::Medium;
 /// Election timeouts without a commit after which a pause begins, and the shortest such time.
 const BLOCKED_TIMEOUTS: Micros = 3;
 const MIN_BLOCKED: Micros = 1_000_000;
-/// With less room in a log that prepares no more, renewals may be refused.
+/// Renewals may be refused once a log that prepares no more segments has less room than this.
 const ROOM_FOR_RENEWALS: usize = 64 << 10;
 
 /// Follows whether the leader commits.

@@ -20,7 +20,7 @@ const MIN_STALL: Micros = 5_000_000;
 /// carry only what the follower has acknowledged.
 const ASK_AFTER: Micros = 2_000_000;
 
-/// See the module.
+/// Measures how long this node, and each follower of a leader, has made no progress.
 #[derive(Debug, Default)]
 pub(super) struct Progress {
     /// A leader was heard since the last look.
@@ -30,9 +30,9 @@ pub(super) struct Progress {
     known_commit: LogIndex,
     /// The applied index at the last look.
     applied: LogIndex,
-    /// For how long that has stayed below `known_commit`.
+    /// How long the applied index has stayed below `known_commit`.
     stalled_for: Micros,
-    /// For how long that has not changed, since the leader was last asked.
+    /// How long the applied index has not changed, since the leader was last asked.
     idle_for: Micros,
     /// The leader's view of the other members.
     followers: BTreeMap<NodeId, Follower>,
@@ -61,7 +61,7 @@ impl Progress {
         self.heard = true;
     }
 
-    /// For how long a follower of this leader has lacked entries and received none.
+    /// Returns how long a follower of this leader has lacked entries and received none.
     pub(super) fn follower_stalled_for(&self, node: NodeId) -> Micros {
         self.followers.get(&node).map_or(0, |it| it.stalled_for)
     }

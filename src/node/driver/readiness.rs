@@ -11,7 +11,7 @@ use crate::state_machine::StateMachine;
 use crate::types::{LogIndex, Micros, Term};
 use crate::wal::Medium;
 
-/// See the module.
+/// Tracks whether the state has caught up after an election or a crash.
 #[derive(Debug, Default)]
 pub(super) struct Readiness {
     /// The term that was announced as [`NodeEvent::Leading`], while it lasts.

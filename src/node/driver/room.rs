@@ -29,7 +29,7 @@ const QUERY_TIMEOUTS: Micros = 3;
 pub(super) struct Room {
     /// Bytes appended and bytes ready at the last look. Their sum rises only when room is prepared.
     prepared: u64,
-    /// For how long the log has been short of room without preparing any.
+    /// How long the log has been short of room without preparing any.
     stuck_for: Micros,
     next_query: Micros,
     warned: bool,

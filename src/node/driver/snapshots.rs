@@ -45,13 +45,13 @@ pub(crate) struct SnapshotParts {
     pub(crate) jobs: SnapshotSink,
 }
 
-/// See the module.
+/// Tracks the snapshots that this node takes, keeps, sends and receives.
 pub(super) struct Snapshots {
     options: SnapshotOptions,
     jobs: SnapshotSink,
     /// The newest durable snapshot.
     stored: Option<StoredSnapshot>,
-    /// In its place, for a state machine on disk.
+    /// Takes the place of snapshot files if the state machine is on disk.
     store: StoreSnapshots,
     /// The newest snapshot that the start could not use, as after a crash during its install. It stays until the state has
     /// passed it: after a loss of quorum it may be the best copy.

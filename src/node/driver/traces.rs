@@ -8,7 +8,7 @@ use crate::node::pending::PendingProposals;
 use crate::node::trace::{self, Trace};
 use crate::types::{LogIndex, NodeId, Term, WriteId};
 
-/// See the module.
+/// Advances the spans of traced commands once they are appended.
 #[derive(Debug, Default)]
 pub(super) struct Traces {
     /// The last appended entry that is traced.

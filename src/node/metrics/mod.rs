@@ -152,7 +152,7 @@ impl ReadMetrics {
         Self(READ_CONSISTENCIES.map(make))
     }
 
-    /// `consistency`: a position in [`READ_CONSISTENCIES`].
+    /// Counts a read. `consistency` is a position in [`READ_CONSISTENCIES`].
     pub(crate) fn count(&self, consistency: usize) {
         if let Some(counter) = self.0.get(consistency) {
             counter.increment(1);

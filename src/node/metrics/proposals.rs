@@ -66,7 +66,8 @@ pub(crate) struct ProposalMetrics {
     node: NodeLabels,
     clock: Clock,
     commands: &'static [&'static str],
-    /// By command, then by outcome. A series begins with its first count, since most combinations never occur.
+    /// The counters, indexed by command and then by outcome. A series begins with its first count, since most
+    /// combinations never occur.
     counts: Vec<OnceLock<Counter>>,
     duration: Histogram,
 }

@@ -56,7 +56,7 @@ pub(crate) enum Verdict {
     Refuse(SessionRefusal),
 }
 
-/// See the module. A clone takes constant time.
+/// Remembers which commands of each client session were applied. A clone takes constant time.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Sessions {
     pub(super) limits: SessionLimits,
@@ -97,7 +97,7 @@ struct Client {
     /// Its last use, in active time.
     used_us: Micros,
     floor: u64,
-    /// From `floor` on.
+    /// The stored responses to the commands from `floor` on.
     responses: Responses,
 }
 

@@ -12,7 +12,7 @@ const NOT_KEPT: u32 = u32::MAX;
 /// A command's number, and its response if that was kept.
 type Response<'a> = (u64, Option<&'a [u8]>);
 
-/// See the module.
+/// Stores the responses of one session by sequence number.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(super) struct Responses {
     /// Ordered by number.

@@ -10,7 +10,7 @@ use super::topics::{Filter, NextSegment, TopicId, Topics};
 use crate::state_machine::Changes;
 use crate::types::{LogIndex, Micros};
 
-/// See the module. Its lock is held briefly, never while anything is sent.
+/// Passes changes from the applier to the watchers. Its lock is held briefly, never while anything is sent.
 pub(crate) struct Feed {
     state: Mutex<State>,
     /// Bytes that may wait for a slow watcher.

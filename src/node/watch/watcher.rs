@@ -125,7 +125,7 @@ impl StateRecords {
 /// The changes of one log entry. Cheap to clone.
 #[derive(Clone, Debug)]
 pub struct ChangedEntry {
-    /// Its index.
+    /// The index of the entry.
     pub index: LogIndex,
     /// Its log time, microseconds.
     pub time_us: Micros,
@@ -264,7 +264,7 @@ impl<S: StateMachine> RaftNode<S> {
     }
 }
 
-/// See [`RaftNode::own_watch`].
+/// Keeps one of the node's own watches out of the count of watchers while it lives.
 #[cfg(feature = "conveyor")]
 pub(crate) struct OwnWatch<S: StateMachine>(Arc<NodeContext<S>>);
 

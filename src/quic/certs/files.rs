@@ -19,7 +19,7 @@ use crate::types::{ClusterId, NodeId};
 pub struct InitOptions {
     /// The cluster's name, for people.
     pub label: String,
-    /// Its nodes.
+    /// The IDs of the cluster's nodes.
     pub nodes: Vec<NodeId>,
     /// DNS names and IP addresses by which clients reach the nodes' edges; none means this
     /// machine only.
@@ -197,7 +197,7 @@ pub(super) fn certificates(dir: &Path, stem: &str) -> Result<Vec<String>, CertsE
     Ok(blocks(&text, "CERTIFICATE"))
 }
 
-/// Its revocation lists.
+/// Reads the revocation lists of a CA.
 pub(super) fn crls(dir: &Path, stem: &str) -> Result<Vec<String>, CertsError> {
     let text = read_text(dir.join(format!("{stem}.crl")))?;
     Ok(blocks(&text, "X509 CRL"))

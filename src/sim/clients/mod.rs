@@ -40,7 +40,7 @@ type Response<W> = <<W as Workload>::Machine as StateMachine>::Response;
 struct Request<T> {
     node: NodeId,
     life: u64,
-    /// By the clock of the process.
+    /// The deadline, by the clock of the process.
     deadline: Micros,
     answer: oneshot::Receiver<T>,
 }
@@ -109,7 +109,7 @@ pub(crate) struct Clients<W: Workload> {
     pub(crate) readers: Readers,
     pub(crate) sessions: SessionClients<W>,
     pub(crate) random: Random,
-    /// For the choices that only matter to registers.
+    /// Draws the choices that matter only to registers.
     habits: Random,
     floor: u64,
     pub(crate) proposed: u64,

@@ -178,7 +178,7 @@ pub(crate) fn read_disk<S: StateMachine>(
     Ok(image)
 }
 
-/// The same as [`after_power_cut`], once these snapshots are removed.
+/// Returns what [`after_power_cut`] would, once these snapshots are removed.
 fn without(
     disk: &MemoryDisk,
     node: NodeId,

@@ -79,7 +79,8 @@ pub(super) struct Feeder<'a> {
 }
 
 impl<'a> Feeder<'a> {
-    /// `size`: bytes of the input, if known. `list_all`: keep every invalid and rejected line.
+    /// Creates a feed. `size` is the length of the input in bytes, if known. With `list_all` it keeps every invalid
+    /// and rejected line.
     pub(super) fn new(cluster: &'a DevCluster, size: Option<u64>, list_all: bool) -> Self {
         let mut tally = Tally::default();
         (tally.invalid.keep_all, tally.rejected.keep_all) = (list_all, list_all);

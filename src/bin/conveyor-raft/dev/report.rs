@@ -42,7 +42,7 @@ struct Node {
 }
 
 impl Report {
-    /// `states`: the nodes' states in order, all at one index.
+    /// Builds the report from `states`, the nodes' states in order, all at one index.
     pub(super) fn new(cluster: &DevCluster, tally: Tally, states: &[State]) -> Self {
         let endpoints = cluster.endpoints();
         let nodes = cluster.nodes().iter().zip(states).zip(endpoints);

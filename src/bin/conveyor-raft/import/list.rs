@@ -21,7 +21,7 @@ use crate::manifest::{DEFAULT_NAMESPACE, Resource};
 pub(super) struct List {
     pub(super) sources: BTreeSet<String>,
     pub(super) services: BTreeSet<String>,
-    /// With the stage under which its members join, if known.
+    /// The groups, each with the stage under which its members join, if known.
     pub(super) groups: BTreeMap<String, Option<String>>,
     #[serde(skip)]
     pub(super) pipelines: Vec<PipelineConfig>,

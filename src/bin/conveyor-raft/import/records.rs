@@ -14,7 +14,7 @@ pub(super) type Records = BTreeMap<String, Record>;
 
 #[derive(Clone)]
 pub(super) enum Record {
-    /// Of a source, or of a group that reads it.
+    /// The offset of a source, or of a group that reads it.
     Offset {
         group: Option<String>,
         source: String,

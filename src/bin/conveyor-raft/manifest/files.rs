@@ -41,7 +41,7 @@ const OTHER_METADATA: &[&str] = &[
 /// What some files describe.
 #[derive(Default)]
 pub(crate) struct Manifests {
-    /// By id.
+    /// The pipelines by ID.
     pub(crate) pipelines: BTreeMap<String, PipelineConfig>,
     /// The number of other resources, by kind.
     pub(crate) skipped: BTreeMap<String, u64>,

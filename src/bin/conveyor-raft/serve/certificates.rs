@@ -23,7 +23,7 @@ pub(super) struct Certificates {
 
 enum Source<F> {
     Files(F),
-    /// With the name of the cluster.
+    /// The certificates derive from a secret and the name of the cluster.
     Secret(SecretSource, String),
 }
 

@@ -194,7 +194,7 @@ impl Store<'_> {
         applied(CommandOutput::Generation { generation })
     }
 
-    /// `fence`: the committing service and its generation.
+    /// Commits an offset of a group. `fence` names the committing service and its generation.
     pub(super) fn commit_group_offset(
         &mut self,
         key: GroupKey<'_>,

@@ -204,7 +204,7 @@ impl HashIndexes {
         entry
     }
 
-    /// `group`: the number of its group.
+    /// Indexes a new offset of the group with the number `group`.
     pub(super) fn add_group_offset(
         &mut self,
         key: GroupPartition,

@@ -329,7 +329,7 @@ impl Store<'_> {
         self.exchange_offset(entry, None, value);
     }
 
-    /// `group`: the number of its group.
+    /// Stores a new offset of the group with the number `group`.
     pub(super) fn new_group_offset(&mut self, key: &GroupKey<'_>, group: u32, value: Offset) {
         let &GroupKey(_, source, partition) = key;
         let key = GroupPartition {

@@ -119,7 +119,7 @@ impl<K, V> Default for GrowOnlyMap<K, V> {
     }
 }
 
-/// For any order of insertion.
+/// Maps with the same entries are equal, whatever the order of insertion.
 impl<K: Ord, V: Clone + PartialEq> PartialEq for GrowOnlyMap<K, V> {
     fn eq(&self, other: &Self) -> bool {
         self.len() == other.len() && self.iter().eq(other.iter())

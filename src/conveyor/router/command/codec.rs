@@ -52,7 +52,7 @@ pub(crate) fn encode(command: &RouterCommand, out: &mut Vec<u8>) -> Result<(), C
     })
 }
 
-/// The same for a frequent command.
+/// Appends the payload of a frequent command to `out`.
 pub(crate) fn encode_frequent(
     command: &FrequentCommand<'_>,
     out: &mut Vec<u8>,

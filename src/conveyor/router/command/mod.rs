@@ -36,7 +36,7 @@ pub enum RouterCommand {
         service_id: String,
         /// Any lower-case word; well known are source, transform, sink, lookup and unknown.
         service_type: String,
-        /// Its address.
+        /// The address of the service.
         endpoint: String,
         /// Its name; empty stands for its id.
         #[serde(skip_serializing_if = "String::is_empty")]
@@ -114,7 +114,7 @@ pub enum RouterCommand {
     CommitSourceOffset {
         /// The source.
         source_id: String,
-        /// Its partition.
+        /// The partition of the source.
         partition: u32,
         /// The next to read.
         offset: u64,
@@ -126,7 +126,7 @@ pub enum RouterCommand {
     AdvanceWatermark {
         /// The source.
         source_id: String,
-        /// Its partition.
+        /// The partition of the source.
         partition: u32,
         /// The position.
         position: u64,
@@ -181,7 +181,7 @@ pub enum RouterCommand {
         group_id: String,
         /// The source.
         source_id: String,
-        /// Its partition.
+        /// The partition of the source.
         partition: u32,
         /// The next to read.
         offset: u64,
@@ -199,7 +199,7 @@ pub enum RouterCommand {
     RegisterSidecar {
         /// The sidecar's id, often `namespace/pod`.
         sidecar_id: String,
-        /// Its address.
+        /// The address of the sidecar.
         endpoint: String,
         /// The services that it offers.
         services: Vec<LocalService>,
@@ -367,7 +367,7 @@ pub enum RouterCommand {
     ResetWatermark {
         /// The source.
         source_id: String,
-        /// Its partition.
+        /// The partition of the source.
         partition: u32,
         /// The position.
         position: u64,
@@ -416,7 +416,7 @@ pub struct SourceWatermark {
 /// A service that a sidecar offers.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize)]
 pub struct LocalService {
-    /// Its name.
+    /// The name of the service.
     pub service_name: String,
     /// Its type; empty is "unknown".
     #[serde(skip_serializing_if = "String::is_empty")]
@@ -457,16 +457,16 @@ impl<T: Into<String>> From<T> for StageAssignment {
 /// Where a stage's records go.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize)]
 pub enum StageTarget {
-    /// To a service beside the sidecar.
+    /// Records go to a service beside the sidecar.
     Local {
         /// Its address; may be empty.
         endpoint: String,
     },
-    /// To another sidecar.
+    /// Records go to another sidecar.
     Remote {
         /// The sidecar; it need not be registered yet.
         sidecar_id: String,
-        /// Its address.
+        /// The address of the sidecar.
         endpoint: String,
     },
 }

@@ -27,7 +27,7 @@ pub struct Placement {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct PlacedStage {
-    /// Its id.
+    /// The ID of the stage.
     pub stage_id: Id,
     /// The name of the service that runs it.
     pub service: Id,

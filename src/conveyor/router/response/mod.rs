@@ -15,7 +15,7 @@ use serde::{Deserialize, Deserializer, Serialize};
 pub struct RouterResponse {
     /// Index of the command in the log.
     pub index: LogIndex,
-    /// Its term.
+    /// The term of the command's entry.
     pub term: Term,
     /// Its log time, milliseconds since the Unix epoch.
     pub time_ms: u64,
@@ -108,7 +108,7 @@ pub struct Deregistered {
 pub enum CommandOutput {
     /// No output.
     None,
-    /// Of `RegisterService`.
+    /// The result of `RegisterService`.
     ServiceRegistered {
         /// Its lease, milliseconds.
         lease_ms: u32,
@@ -117,67 +117,67 @@ pub enum CommandOutput {
         /// Whether it replaced a service of this id.
         replaced: bool,
     },
-    /// Of `DeregisterService`.
+    /// The result of `DeregisterService`.
     ServiceDeregistered {
         /// Groups left.
         groups: Vec<Id>,
     },
-    /// Of `RenewLease`.
+    /// The result of `RenewLease`.
     LeaseRenewed {
         /// The lease, milliseconds: that of the sidecar for a service bound to one.
         lease_ms: u32,
         /// Log time at which it expires unless renewed; `None` for never.
         expires_at_ms: Option<u64>,
     },
-    /// Of `UpdateServiceHealth`.
+    /// The result of `UpdateServiceHealth`.
     Health {
         /// The previous health.
         previous: Health,
     },
-    /// Of the commands that create or change a pipeline.
+    /// The result of a command that creates or changes a pipeline.
     Pipeline {
-        /// Its version.
+        /// The version of the pipeline.
         version: u64,
     },
-    /// Of `DeletePipeline`.
+    /// The result of `DeletePipeline`.
     PipelineDeleted {
         /// The sidecars that it was assigned to.
         sidecars: Vec<Id>,
     },
-    /// Of the commits of one offset.
+    /// The result of a command that commits one offset.
     Offset {
         /// The current offset.
         current: u64,
     },
-    /// Of `AdvanceWatermark`.
+    /// The result of `AdvanceWatermark`.
     Watermark {
         /// The partition's.
         own: GlobalWatermark,
         /// The source's.
         global: GlobalWatermark,
     },
-    /// Of `SaveServiceCheckpoint`.
+    /// The result of `SaveServiceCheckpoint`.
     CheckpointSaved {
         /// Log time of the checkpoint.
         created_at_ms: u64,
         /// Index of the record's last change.
         revision: LogIndex,
     },
-    /// Of `JoinGroup`.
+    /// The result of `JoinGroup`.
     GroupJoined {
         /// The group's generation.
         generation: u64,
-        /// Its members.
+        /// The members of the group.
         members: Vec<Id>,
         /// The new member's partitions.
         partitions: Vec<u32>,
     },
-    /// Of `LeaveGroup` and `AssignPartitions`.
+    /// The result of `LeaveGroup` or `AssignPartitions`.
     Generation {
         /// The group's generation; 0 if there is no such group.
         generation: u64,
     },
-    /// Of `RegisterSidecar`.
+    /// The result of `RegisterSidecar`.
     SidecarRegistered {
         /// Its lease, milliseconds.
         lease_ms: u32,
@@ -188,40 +188,40 @@ pub enum CommandOutput {
         /// Pipelines that were dropped: they used a local endpoint that it no longer offers.
         dropped: Vec<Id>,
     },
-    /// Of `DeregisterSidecar`.
+    /// The result of `DeregisterSidecar`.
     SidecarDeregistered(Box<Deregistered>),
-    /// Of `UpdateSidecarHeartbeat`.
+    /// The result of `UpdateSidecarHeartbeat`.
     Heartbeat {
         /// Log time at which the lease expires unless renewed; `None` for never.
         expires_at_ms: Option<u64>,
         /// Index of the last change of its assignments.
         assignments_revision: LogIndex,
     },
-    /// Of `AssignPipeline`.
+    /// The result of `AssignPipeline`.
     PipelineAssigned {
         /// Index of the assignment's last change.
         revision: LogIndex,
         /// Targets that are not registered sidecars.
         unknown_targets: Vec<Id>,
     },
-    /// Of `RevokePipeline`.
+    /// The result of `RevokePipeline`.
     PipelineRevoked {
         /// Index of the last change of the sidecar's assignments.
         revision: LogIndex,
     },
-    /// Of `CommitGroupOffsets`.
+    /// The result of `CommitGroupOffsets`.
     GroupOffsets {
         /// Those that were lower than the current ones.
         behind: Vec<Behind>,
     },
-    /// Of `ReportSource`.
+    /// The result of `ReportSource`.
     SourceReported {
         /// Those that were lower than the current ones.
         behind: Vec<Behind>,
         /// The source's watermark, if it has one.
         global: Option<GlobalWatermark>,
     },
-    /// Of `ExpireLeases`.
+    /// The result of `ExpireLeases`.
     Expired {
         /// Sidecars.
         sidecars: Vec<Id>,
@@ -244,7 +244,7 @@ pub struct SidecarPipeline {
 pub struct Behind {
     /// The source.
     pub source_id: Id,
-    /// Its partition.
+    /// The partition of the source.
     pub partition: u32,
     /// Whether it is a watermark.
     pub watermark: bool,
@@ -278,7 +278,7 @@ pub enum Rejection {
         /// service, sidecar, pipeline or group.
         #[serde(deserialize_with = "known_kind")]
         kind: Kind,
-        /// Its id.
+        /// The ID that was not found.
         id: String,
     },
     /// Another pipeline has this id.
@@ -286,7 +286,7 @@ pub enum Rejection {
         "the pipeline exists with another name or config at version {version}: use UpdatePipeline"
     )]
     AlreadyExists {
-        /// Its version.
+        /// The version that exists.
         version: u64,
     },
     /// The pipeline's version is not the expected one.
@@ -316,7 +316,7 @@ pub enum Rejection {
     /// An assignment names a service that is not a member of the group.
     #[error("\"{id}\" is not a member of the group")]
     NotMember {
-        /// Its id.
+        /// The ID that is not a member.
         id: String,
     },
     /// A command names the same thing twice.
@@ -325,7 +325,7 @@ pub enum Rejection {
         /// stage or partition.
         #[serde(deserialize_with = "known_kind")]
         kind: Kind,
-        /// Its id.
+        /// The ID that occurs twice.
         id: String,
     },
     /// The partition is assigned to another member, or to none.
@@ -333,7 +333,7 @@ pub enum Rejection {
     NotOwner {
         /// The partition.
         partition: u32,
-        /// Its owner.
+        /// The owner of the partition.
         owner: Option<Id>,
     },
     /// The group has an assignment: commits must state `service_id` and `generation`.

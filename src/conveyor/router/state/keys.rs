@@ -99,7 +99,7 @@ impl<'de> Deserialize<'de> for Id {
 pub struct SourcePartition {
     /// The source.
     pub source_id: Id,
-    /// Its partition.
+    /// The partition of the source.
     pub partition: u32,
 }
 
@@ -110,7 +110,7 @@ pub struct GroupPartition {
     pub group_id: Id,
     /// The source.
     pub source_id: Id,
-    /// Its partition.
+    /// The partition of the source.
     pub partition: u32,
 }
 

@@ -11,7 +11,7 @@ use crate::types::{LogIndex, Micros, Term};
 /// A sidecar has had a change after so many heartbeats: the answer to the first carries it, and the second shows that
 /// the sidecar went on.
 pub(crate) const CONFIRMED: u8 = 2;
-/// So many answers repeat a change, since any of them can be lost.
+/// A change is repeated in this many answers, since any of them can be lost.
 pub(crate) const REPEATED: u8 = 6;
 /// The label that tells one registration of a service from the next.
 pub(crate) const REGISTRATION_LABEL: &str = "conveyor-etl/registration";
@@ -20,11 +20,11 @@ pub(crate) const REGISTRATION_LABEL: &str = "conveyor-etl/registration";
 pub(crate) struct Level2 {
     /// Whether a command of this level has been applied.
     pub(crate) in_use: bool,
-    /// By pipeline. The assignments of these pipelines are exactly their derived tables.
+    /// The placement of each pipeline. The assignments of these pipelines are exactly their derived tables.
     pub(crate) placements: OrderedMap<Id, Arc<Placed>>,
     /// The members of each pool, by sidecar.
     pub(crate) pools: OrderedMap<Id, OrderedMap<Id, PoolMember>>,
-    /// By sidecar.
+    /// What has to be delivered to each sidecar.
     pub(crate) deliveries: OrderedMap<Id, Delivery>,
     /// The sidecars that an operator has drained.
     pub(crate) draining: OrderedMap<Id, ()>,

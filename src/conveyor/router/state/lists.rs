@@ -42,7 +42,7 @@ pub enum LocationKey {
 #[derive(Clone, Debug)]
 pub struct PipelineCheckpoints<'a> {
     state: &'a RouterState,
-    /// Its assigned stages.
+    /// The assigned stages of the pipeline.
     pub stages: BTreeSet<&'a str>,
     /// The services behind these stages, by id or name.
     pub services: BTreeSet<&'a str>,
@@ -206,7 +206,7 @@ impl RouterState {
         self.checkpoints_of(pipeline, [])
     }
 
-    /// The same for a caller that knows `more` names of the pipeline's stages.
+    /// Returns where a pipeline resumes, for a caller that knows `more` names of the pipeline's stages.
     pub(crate) fn checkpoints_of<'a>(
         &'a self,
         pipeline: &'a str,

@@ -192,13 +192,13 @@ impl<'de> Deserialize<'de> for Health {
 /// A service.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize)]
 pub struct ServiceState {
-    /// Its id.
+    /// The ID of the service.
     pub service_id: Id,
     /// source, transform, sink, lookup, unknown, or another word.
     pub service_type: Id,
-    /// Its address.
+    /// The address of the service.
     pub endpoint: Id,
-    /// Its name.
+    /// The name of the service.
     pub service_name: Id,
     /// Labels.
     pub labels: Arc<BTreeMap<String, String>>,
@@ -206,7 +206,7 @@ pub struct ServiceState {
     pub group_id: Option<Id>,
     /// The sidecar that it is bound to.
     pub sidecar_id: Option<Id>,
-    /// Its health.
+    /// The health of the service.
     pub health: Health,
     /// When the id was first registered since its last removal.
     pub registered_at_ms: u64,
@@ -220,9 +220,9 @@ pub struct ServiceState {
 /// A pipeline.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize)]
 pub struct PipelineState {
-    /// Its id.
+    /// The ID of the pipeline.
     pub pipeline_id: Id,
-    /// Its name.
+    /// The name of the pipeline.
     pub name: Id,
     /// Opaque bytes.
     #[serde(serialize_with = "super::json::bytes")]
@@ -264,7 +264,7 @@ pub struct Watermark {
 pub struct ServiceCheckpoint {
     /// The service.
     pub service_id: Id,
-    /// Its id.
+    /// The ID of the checkpoint.
     pub checkpoint_id: Id,
     /// Opaque bytes.
     #[serde(serialize_with = "super::json::bytes")]
@@ -290,7 +290,7 @@ impl ServiceCheckpoint {
 /// A consumer group.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize)]
 pub struct GroupState {
-    /// Its id.
+    /// The ID of the group.
     pub group_id: Id,
     /// The stage that its members run.
     pub stage_id: Id,
@@ -310,9 +310,9 @@ pub struct GroupState {
 /// A sidecar.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize)]
 pub struct SidecarState {
-    /// Its id.
+    /// The ID of the sidecar.
     pub sidecar_id: Id,
-    /// Its address.
+    /// The address of the sidecar.
     pub endpoint: Id,
     /// Its pod; empty if not known.
     pub pod_name: Id,
@@ -330,7 +330,7 @@ pub struct SidecarState {
     pub revision: LogIndex,
     /// The sidecar's clock at its last heartbeat, seconds; for display.
     pub timestamp: u64,
-    /// Its lease.
+    /// The lease of the sidecar.
     #[serde(flatten)]
     pub lease: Lease,
 }
@@ -338,9 +338,9 @@ pub struct SidecarState {
 /// A service that a sidecar offers.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize)]
 pub struct SidecarService {
-    /// Its name.
+    /// The name of the service.
     pub service_name: Id,
-    /// Its type.
+    /// The type of the service.
     pub service_type: Id,
     /// Its address for the sidecar; empty if not stated.
     pub local_endpoint: Id,

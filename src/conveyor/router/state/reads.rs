@@ -19,7 +19,7 @@ use crate::types::{LogIndex, Micros, Term};
 pub struct Summary {
     /// Index of the last applied entry.
     pub index: LogIndex,
-    /// Its term.
+    /// The term of the last applied entry.
     pub term: Term,
     /// Its log time, milliseconds.
     pub time_ms: u64,
@@ -41,7 +41,7 @@ fn hex<S: Serializer>(digest: &u128, serializer: S) -> Result<S::Ok, S::Error> {
 pub struct GlobalWatermark {
     /// The partition.
     pub partition: u32,
-    /// Its position.
+    /// The position of that partition's watermark.
     pub position: u64,
     /// The event time there; `None` sorts before all times.
     pub event_time: Option<EventTime>,
@@ -54,7 +54,7 @@ pub struct Location {
     pub service_type: Id,
     /// The address of the service, or of the sidecar that offers it.
     pub endpoint: Id,
-    /// Its health.
+    /// The health of the service.
     pub health: Health,
     /// The registered service, unless a sidecar offers it.
     pub service_id: Option<Id>,

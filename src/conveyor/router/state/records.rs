@@ -14,7 +14,7 @@ fn full_service(service: &ServiceState) -> Proto {
     })
 }
 
-/// With the assignments of the pipelines that `has` accepts.
+/// Builds the record of a sidecar, with the assignments of the pipelines that `has` accepts.
 fn full_sidecar(sidecar: &SidecarState, has: impl Fn(&str) -> bool) -> Proto {
     let assignments = sidecar.assignments.values();
     let assignments = assignments.filter(|it| has(&it.pipeline_id));

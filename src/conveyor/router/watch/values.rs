@@ -49,7 +49,7 @@ impl WatchedRecord for PipelineState {
     }
 }
 
-/// Without its assignments and their revision.
+/// Watchers get a sidecar without its assignments and their revision.
 impl WatchedRecord for SidecarState {
     fn key(&self) -> StateKey<'_> {
         StateKey::Sidecar((&*self.sidecar_id).into())

@@ -22,7 +22,7 @@ const LINGER: Micros = 60_000_000;
 /// How long after a failed export of a stream the next one may begin.
 const RETRY: Micros = 10_000_000;
 
-/// See the module.
+/// Tracks the syncs and exports of a store on disk.
 #[derive(Default)]
 pub(super) struct StoreSnapshots {
     /// A start finds the state of this entry at least; with its log time.
