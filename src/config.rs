@@ -358,6 +358,7 @@ pub mod limits {
     /// Proposals waiting to be appended; more are refused as overload.
     pub const MAX_SUBMITTED: usize = 65_536;
 
+    // Each limit fits into the next, so that every command that is accepted can also be replicated.
     const _: () = assert!(MAX_COMMAND < MAX_ENTRY);
     const _: () = assert!(crate::entry::frame_len(MAX_ENTRY) < MAX_FRAME_BODY);
     const _: () = assert!(MAX_FRAME_BODY < MAX_INFLIGHT);

@@ -7,6 +7,8 @@ const MAX_LEN: usize = 128;
 
 /// The name of a backup: `[a-z0-9][a-z0-9._-]{0,127}` without `..`.
 ///
+/// Clients choose names and the store joins them to its path, so no name may lead out of the directory.
+///
 /// It is safe as a part of a path: it holds no separator or NUL, and names no parent directory or hidden file.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct BackupId(String);

@@ -1,4 +1,7 @@
 //! Elections: pre-votes and votes (sections 5.2 and 5.4.1; thesis, section 9.6).
+//!
+//! Pre-vote and check-quorum cannot be turned off. Together they keep a partially connected node from deposing,
+//! again and again, a leader that a quorum still hears.
 
 use std::collections::BTreeSet;
 
@@ -120,6 +123,8 @@ impl RaftCore {
 
     /// Decides by leader stickiness and the log, for pre-votes and votes alike. A refusal for stickiness
     /// changes neither term nor vote.
+    ///
+    /// The configuration is not consulted: this replica may not have received the entry that made either node a voter.
     fn vote_refusal(&self, now: Micros, request: &VoteRequest) -> VoteReason {
         let leading = self.role == RaftRole::Leader;
         if (leading || now < self.sticky_until) && !request.transfer {

@@ -560,6 +560,7 @@ impl RaftCore {
         out.push(Output::Event(Event::Fatal(reason)));
     }
 
+    /// Draws a new timeout for every attempt, so that two candidates do not split the vote again and again.
     fn restart_election_timer(&mut self, now: Micros) {
         let (min, max) = (
             self.settings.election_timeout_min,

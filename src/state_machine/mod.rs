@@ -87,9 +87,11 @@ pub enum ResponseKind {
 /// The state that a cluster replicates, and the commands that change it.
 ///
 /// Every node applies the same commands in the same order, and must reach the same state, responses and digest. So
-/// [`apply`](Self::apply) must depend only on the state and its arguments, never on a clock, a random number or the
-/// iteration order of a hash map. The [front page](crate) has a whole implementation, and `testing::check_state_machine`
-/// tests yours against these rules. For a state that lives in a database, implement [`DiskStateMachine`] instead.
+/// [`apply`](Self::apply) must depend only on the state and its arguments, never on a clock, a random number, the
+/// iteration order of a hash map, or floating-point functions whose results differ between platforms.
+///
+/// The [front page](crate) has a whole implementation, and `testing::check_state_machine` tests yours against these
+/// rules. For a state that lives in a database, implement [`DiskStateMachine`] instead.
 ///
 /// # What you must implement
 ///

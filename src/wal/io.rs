@@ -30,13 +30,14 @@ pub trait Files: Send + Sync + 'static {
     /// Makes a file's bytes and size durable (`fdatasync`).
     fn sync(&self, name: &str) -> io::Result<()>;
     /// Creates a file of `len` zeros, written and synced, so that a store into its mapping never meets
-    /// a full disk. Its name is durable after `sync_dir`.
+    /// a full disk, which would raise SIGBUS instead of an error. Its name is durable after `sync_dir`.
     fn allocate(&self, name: &str, len: u64) -> io::Result<()>;
     /// Renames a file.
     fn rename(&self, from: &str, to: &str) -> io::Result<()>;
     /// Removes a file.
     fn remove(&self, name: &str) -> io::Result<()>;
-    /// Makes names durable (`fsync` of the directory).
+    /// Makes names durable (`fsync` of the directory). Until then a crash can undo the creation, renaming or removal
+    /// of a file, even if its content was synced.
     fn sync_dir(&self) -> io::Result<()>;
     /// Maps a whole file.
     fn map(&self, name: &str) -> io::Result<Arc<Mapping>>;
