@@ -311,8 +311,11 @@ pub mod limits {
     /// Payload bytes in flight that one node forwards to the leader, and that a leader accepts from one node. A single
     /// proposal may be larger.
     pub const MAX_FORWARD_BYTES: usize = 4 << 20;
-    /// Pipelined proposals of a follower that are in flight or wait, since each takes memory besides its payload.
-    pub(crate) const MAX_PIPELINED_FORWARDS: usize = MAX_FORWARD_BYTES / 256;
+    /// The number of those proposals, since each takes memory besides its payload. Pipelines wait at the same number.
+    pub(crate) const MAX_FORWARDS_IN_FLIGHT: usize = MAX_FORWARD_BYTES / 256;
+    /// Bytes of responses that a leader holds for one follower until they are sent, and that a follower holds until it
+    /// has applied their entries. Further responses are dropped, and the follower takes its own.
+    pub(crate) const MAX_FORWARD_RESPONSE_BYTES: usize = 4 << 20;
     /// Status requests of one peer that a node answers at a time, and requests per second for the status of all
     /// members at a client edge.
     pub const MAX_QUESTIONS: usize = 32;

@@ -151,6 +151,10 @@ pub struct Forward {
     pub reply: ForwardReply,
 }
 
+/// The value of [`Forward::term`] by which a follower says that it can compute the response itself. No leader has
+/// this term, and earlier releases ignore the field.
+pub(crate) const TAKES_OWN_RESPONSE: Term = 0;
+
 impl Forward {
     /// A query. `callback` is called once, as in [`ForwardReply::new`].
     pub(crate) fn query(

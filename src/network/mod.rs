@@ -6,8 +6,8 @@
 mod forward;
 mod in_process;
 
-pub(crate) use forward::is_question;
 pub use forward::{Forward, ForwardOutcome, ForwardReply, Forwarded, InLine, Unsent};
+pub(crate) use forward::{TAKES_OWN_RESPONSE, is_question};
 pub use in_process::{InProcessHub, InProcessNetwork};
 
 use std::fmt;

@@ -113,7 +113,7 @@ impl<S: StateMachine> NodeContext<S> {
             forwarded: ForwardedProposals::new(S::response_from_peer),
             forward_room: in_use.semaphore(
                 "pipelined proposals on their way to the leader",
-                limits::MAX_PIPELINED_FORWARDS,
+                limits::MAX_FORWARDS_IN_FLIGHT,
             ),
             apply_time: ApplyTime::default(),
             in_use,

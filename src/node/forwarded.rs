@@ -13,6 +13,7 @@ use bytes::Bytes;
 
 use super::pending::{Outcome, PendingProposal};
 use crate::concurrency::lock;
+use crate::config::limits::MAX_FORWARD_RESPONSE_BYTES;
 use crate::error::{ProposeError, SessionRefusal};
 use crate::network::ForwardOutcome;
 use crate::types::{EntryKind, LogId, LogIndex, Micros};
@@ -52,6 +53,8 @@ struct Inner<R> {
     sent_bytes: usize,
     /// Those that wait for the applier, in the order of the log, each with the leader's response.
     waiting: VecDeque<(PendingProposal<R>, Bytes)>,
+    /// Bytes of those responses.
+    response_bytes: usize,
     /// No deadline of those is earlier.
     next_deadline: Micros,
     /// The outcomes in the order of the log. One that a proposal has taken is `None`.
@@ -72,6 +75,7 @@ impl<R> ForwardedProposals<R> {
                 sent_count: 0,
                 sent_bytes: 0,
                 waiting: VecDeque::new(),
+                response_bytes: 0,
                 next_deadline: Micros::MAX,
                 outcomes: VecDeque::new(),
                 applied: 0,
@@ -95,6 +99,7 @@ impl<R> ForwardedProposals<R> {
             inner.next_deadline = Micros::MAX;
         }
         if inner.stopped {
+            inner.response_bytes = 0;
             for (proposal, _) in inner.waiting.drain(..) {
                 proposal.answer(Err(NO_RESPONSE));
             }
@@ -157,7 +162,7 @@ impl<R> ForwardedProposals<R> {
         }
         self.change(|inner| {
             if now >= inner.next_deadline {
-                inner.next_deadline = Micros::MAX;
+                (inner.next_deadline, inner.response_bytes) = (Micros::MAX, 0);
                 for (proposal, response) in std::mem::take(&mut inner.waiting) {
                     match proposal.deadline > now {
                         true => inner.wait(proposal, response),
@@ -207,14 +212,18 @@ impl<R> Inner<R> {
         Some(id)
     }
 
-    /// The leader sends no bytes for a response that has no encoding or fits no frame.
+    /// The leader sends no bytes for a response that has no encoding, or for which it has no room.
     fn read(&self, response: &[u8]) -> Option<R> {
         let decode = self.decode;
         let response = Some(response).filter(|bytes| !bytes.is_empty())?;
         catch_unwind(|| decode(response)).ok().flatten()
     }
 
-    fn wait(&mut self, proposal: PendingProposal<R>, response: Bytes) {
+    fn wait(&mut self, proposal: PendingProposal<R>, mut response: Bytes) {
+        if self.response_bytes + response.len() > MAX_FORWARD_RESPONSE_BYTES {
+            response = Bytes::new();
+        }
+        self.response_bytes += response.len();
         self.next_deadline = self.next_deadline.min(proposal.deadline);
         let index = proposal.id.index;
         let at = self.waiting.partition_point(|(it, _)| it.id.index < index);
@@ -225,6 +234,7 @@ impl<R> Inner<R> {
         let applied = self.applied;
         let is_applied = |(it, _): &mut (PendingProposal<R>, Bytes)| it.id.index <= applied;
         while let Some((proposal, response)) = self.waiting.pop_front_if(is_applied) {
+            self.response_bytes -= response.len();
             let found = (self.outcomes).binary_search_by_key(&proposal.id.index, |(at, _)| *at);
             let own = found.ok().and_then(|at| self.outcomes[at].1.take());
             let leaders = || self.read(&response).map(Some).ok_or(NO_RESPONSE);
@@ -310,6 +320,19 @@ mod tests {
         assert_eq!([all.expire(99), all.expire(100)], [100, Micros::MAX]);
         assert_eq!(late.try_recv(), Ok(Err(NO_RESPONSE)));
         assert!(!all.any() && lock(&all.inner).outcomes.is_empty());
+    }
+
+    #[test]
+    fn the_leaders_responses_are_kept_up_to_a_budget() {
+        static HALF: [u8; MAX_FORWARD_RESPONSE_BYTES / 2] = [0; _];
+        let all = forwarded();
+        for last in [4, 8] {
+            let waiting = [3, 2, 1, 0].map(|back| name(&all, all.ticket(), last - back, &HALF));
+            // A snapshot brings all entries but the last.
+            all.applied(last, [(LogId::new(1, last), Ok(Some(7)))]);
+            let told = waiting.map(|mut answer| answer.try_recv().expect("answered"));
+            assert_eq!(told, [Ok(0), Ok(0), Err(NO_RESPONSE), Ok(7)]);
+        }
     }
 
     #[test]

@@ -10,14 +10,14 @@ use super::envelope::InSession;
 use super::handle::{DEFAULT_DEADLINE, FOREVER, ProposeOptions, RaftNode};
 use super::ordering::{OrderedStream, StreamPosition};
 use super::pending::{PendingProposal, PipelineReply, Reply};
-use crate::config::limits::{MAX_FORWARD_BYTES, MAX_PIPELINED_FORWARDS};
+use crate::config::limits::{MAX_FORWARD_BYTES, MAX_FORWARDS_IN_FLIGHT};
 use crate::error::ProposeError;
 use crate::released::DefaultStateMachine;
 use crate::state_machine::{CommandError, StateMachine};
 use crate::types::EntryKind;
 
 /// Payload bytes for each permit of `NodeContext::forward_room`, so that the permits limit both number and bytes.
-const FORWARD_GRAIN: usize = MAX_FORWARD_BYTES / MAX_PIPELINED_FORWARDS;
+const FORWARD_GRAIN: usize = MAX_FORWARD_BYTES / MAX_FORWARDS_IN_FLIGHT;
 
 /// Submits commands in order; their outcomes arrive at one [`Outcomes`]. See [`RaftNode::pipeline`].
 #[derive(Debug)]
@@ -124,7 +124,7 @@ impl<S: StateMachine> Pipeline<S> {
         let room = Arc::clone(&self.node.shared().forward_room);
         let permit =
             room.acquire_many_owned(
-                len.div_ceil(FORWARD_GRAIN).clamp(1, MAX_PIPELINED_FORWARDS) as u32
+                len.div_ceil(FORWARD_GRAIN).clamp(1, MAX_FORWARDS_IN_FLIGHT) as u32
             );
         // The semaphore is never closed. Without a permit the time is over.
         let permit = tokio::time::timeout_at(end, permit).await;

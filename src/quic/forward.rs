@@ -12,7 +12,7 @@ use bytes::{Bytes, BytesMut};
 use quinn::{RecvStream, SendStream};
 use tokio::sync::Notify;
 
-use super::limits::{FORWARD_BYTES, FORWARD_GRACE, FORWARD_IDLE, FORWARDS};
+use super::limits::{FORWARD_BYTES, FORWARD_GRACE, FORWARD_IDLE, FORWARDS, FORWARDS_IN_FLIGHT};
 use super::link::Link;
 use super::send_queue::splice;
 use super::stream::{End, READ_CHUNKS, read_some, write_all};
@@ -276,7 +276,8 @@ impl State {
     fn next_to_leave(&mut self) -> Option<(Forward, Instant)> {
         let (forward, _) = self.waiting.front()?;
         let (count, len) = (self.in_flight.len(), forward.payload.len());
-        let full = count >= FORWARDS || (count > 0 && self.sent_bytes + len > FORWARD_BYTES);
+        let full =
+            count >= FORWARDS_IN_FLIGHT || (count > 0 && self.sent_bytes + len > FORWARD_BYTES);
         match full && !forward.is_question() {
             true => None,
             false => self.waiting.pop_front(),
@@ -478,9 +479,9 @@ mod tests {
         used: bool,
     }
 
-    fn is_full<'a>(held: impl Iterator<Item = &'a Proposal>, len: usize) -> bool {
+    fn is_full<'a>(held: impl Iterator<Item = &'a Proposal>, len: usize, most: usize) -> bool {
         let (count, bytes) = held.fold((0, len), |(count, sum), it| (count + 1, sum + it.len));
-        count >= FORWARDS || (count > 0 && bytes > FORWARD_BYTES)
+        count >= most || (count > 0 && bytes > FORWARD_BYTES)
     }
 
     impl Model {
@@ -502,7 +503,7 @@ mod tests {
                 waits,
                 reply: ForwardReply::new(move |answer| drop(told.send((number, answer)))),
             });
-            if self.refuses || (!asks && !waits && is_full(self.all(), len)) {
+            if self.refuses || (!asks && !waits && is_full(self.all(), len, FORWARDS)) {
                 let full = ForwardOutcome::Overloaded { retry_after_ms: 10 };
                 let refusal = if self.refuses { Err(Unsent) } else { Ok(full) };
                 assert!(!dials);
@@ -525,7 +526,7 @@ mod tests {
 
         fn take(&mut self) {
             while let Some(next) = self.waiting.front()
-                && (next.asks || !is_full(self.sent.values(), next.len))
+                && (next.asks || !is_full(self.sent.values(), next.len, FORWARDS_IN_FLIGHT))
             {
                 let mut next = self.waiting.pop_front().expect("the first");
                 next.deadline += FORWARD_GRACE;

@@ -1,5 +1,10 @@
 //! Proposals that peers forward to this node, and the answers to them.
+//!
+//! No request shows how large its response will be, and a peer may read slowly. So responses beyond a budget are left
+//! out of their answers, and the peer takes those of its own state machine. An earlier release cannot do that, and is
+//! limited to few proposals at a time instead.
 
+use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
@@ -8,18 +13,21 @@ use quinn::{RecvStream, SendStream};
 use tokio::sync::mpsc;
 
 use super::credit::{Credits, Room};
-use super::limits::{FORWARD_BYTES, FORWARDS, QUESTIONS};
+use super::limits::{FORWARD_BYTES, FORWARDS, FORWARDS_IN_FLIGHT, QUESTIONS, RESPONSE_BYTES};
 use super::link::Link;
 use super::send_queue::splice;
 use super::state::Shared;
 use super::stream::{End, READ_CHUNKS, read_some, write_all};
-use crate::network::{Forward, ForwardOutcome, ForwardReply, Forwarded, NetworkEvent, is_question};
+use crate::network::{
+    Forward, ForwardOutcome, ForwardReply, Forwarded, NetworkEvent, TAKES_OWN_RESPONSE, is_question,
+};
 use crate::wire::{ForwardAssembler, ForwardFrame, ForwardRequest, Kind, Malformed, encode_reply};
 
 struct Answer {
     id: u64,
     answer: Forwarded,
-    room: Room,
+    /// The shares of the request and of its response, held until the answer is written.
+    rooms: (Room, Option<Room>),
 }
 
 /// Serves one stream until it ends.
@@ -44,11 +52,15 @@ async fn take_requests(
     answers: &mpsc::UnboundedSender<Answer>,
 ) -> End {
     // From when they are read until their answers are written. Questions do not wait for proposals.
-    let proposals = Credits::new(FORWARDS, FORWARD_BYTES);
+    let proposals = Credits::new(FORWARDS_IN_FLIGHT, FORWARD_BYTES);
+    let of_earlier_release = Credits::new(FORWARDS, FORWARD_BYTES);
     let questions = Credits::new(QUESTIONS, FORWARD_BYTES);
+    let responses = Credits::new(FORWARDS_IN_FLIGHT, RESPONSE_BYTES);
     for (what, credits) in [
         ("proposals that peers passed on", &proposals),
+        ("proposals that peers passed on", &of_earlier_release),
         ("questions of peers", &questions),
+        ("responses that peers have not read", &responses),
     ] {
         shared.in_use.declare(what, credits, Credits::held);
     }
@@ -73,9 +85,10 @@ async fn take_requests(
             next_id = request.id.saturating_add(1);
             link.frames_in.fetch_add(1, Ordering::Relaxed);
             link.peer.counters.received(Kind::Forward, 1);
-            let credits = match is_question(request.kind, &payload) {
-                true => &questions,
-                false => &proposals,
+            let (credits, responses) = match request.term {
+                _ if is_question(request.kind, &payload) => (&questions, None),
+                TAKES_OWN_RESPONSE => (&proposals, Some(Arc::clone(&responses))),
+                _ => (&of_earlier_release, None),
             };
             let room = match credits.try_take(payload.len()) {
                 Some(room) => room,
@@ -85,7 +98,7 @@ async fn take_requests(
                     credits.take(payload.len()).await
                 }
             };
-            let forward = forward_of(request, payload, room, answers.clone());
+            let forward = forward_of(request, payload, room, responses, answers.clone());
             let from = link.replica;
             events.push(NetworkEvent::Forward { from, forward });
         };
@@ -96,16 +109,22 @@ async fn take_requests(
     }
 }
 
+/// `responses` is the budget for its response, if that may be left out.
 fn forward_of(
     request: ForwardRequest,
     payload: Bytes,
     room: Room,
+    responses: Option<Arc<Credits>>,
     answers: mpsc::UnboundedSender<Answer>,
 ) -> Forward {
     let id = request.id;
-    let told = move |answer| {
+    let told = move |mut answer| {
+        let rooms = (
+            room,
+            responses.and_then(|it| fit_response(&mut answer, &it)),
+        );
         // Fails if the stream has ended, which tells the peer that the outcome is unknown.
-        let _ = answers.send(Answer { id, answer, room });
+        let _ = answers.send(Answer { id, answer, rooms });
     };
     Forward {
         term: request.term,
@@ -118,6 +137,20 @@ fn forward_of(
     }
 }
 
+/// Takes room for the answer's response, or leaves the response out.
+fn fit_response(answer: &mut Forwarded, budget: &Arc<Credits>) -> Option<Room> {
+    match answer {
+        Ok(ForwardOutcome::Applied { response, .. }) if !response.is_empty() => {
+            let room = budget.try_take(response.len());
+            if room.is_none() {
+                *response = Bytes::new();
+            }
+            room
+        }
+        _ => None,
+    }
+}
+
 async fn send_answers(
     shared: &Shared,
     link: &Link,
@@ -127,17 +160,17 @@ async fn send_answers(
     let mut burst = Vec::new();
     loop {
         let mut known = Vec::new();
-        if queue.recv_many(&mut known, FORWARDS).await == 0 {
+        if queue.recv_many(&mut known, FORWARDS_IN_FLIGHT).await == 0 {
             return End::Stream("no answers");
         }
         // Holds the room until the answers are written.
-        let mut rooms = Vec::with_capacity(known.len());
+        let mut held = Vec::with_capacity(known.len());
         let mut tail = BytesMut::new();
-        for Answer { id, answer, room } in known {
+        for Answer { id, answer, rooms } in known {
             let outcome = answer.unwrap_or(ForwardOutcome::ShuttingDown);
             let body = encode_reply(id, &outcome, &shared.frame_limits, &mut tail);
             splice(&body, &mut burst, &mut tail);
-            rooms.push(room);
+            held.push(rooms);
         }
         if !tail.is_empty() {
             burst.push(tail.freeze());
@@ -145,7 +178,7 @@ async fn send_answers(
         if let Err(end) = write_all(link, send, &mut burst, |_| ()).await {
             return end;
         }
-        let frames = rooms.len() as u64;
+        let frames = held.len() as u64;
         link.frames_out.fetch_add(frames, Ordering::Relaxed);
         link.peer.counters.sent(Kind::ForwardReply, frames);
     }

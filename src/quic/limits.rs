@@ -96,11 +96,15 @@ const BULK_SEND_WINDOW: u32 = 2 * MIB;
 /// Forward: two of the largest proposals, and a part of the next.
 const FORWARD_CONNECTION_WINDOW: u32 = 25 * MIB / 4;
 const FORWARD_SEND_WINDOW: u32 = 4 * MIB;
-/// Unanswered proposals forwarded to one peer. The sender holds back or refuses more; the leader does not read them.
-/// Only this number limits the memory for responses that the peer has not read, whose size no request shows.
+/// Proposals for one peer from which on those that do not wait for room are refused. A leader reads no more than this
+/// from an earlier release, which needs every response.
 pub(super) const FORWARDS: usize = crate::config::limits::MAX_FORWARDS;
+/// Unanswered proposals forwarded to one peer. The sender holds more back; the leader does not read them.
+pub(super) const FORWARDS_IN_FLIGHT: usize = crate::config::limits::MAX_FORWARDS_IN_FLIGHT;
 /// Their bytes; a single proposal may be larger.
 pub(super) const FORWARD_BYTES: usize = crate::config::limits::MAX_FORWARD_BYTES;
+/// Unsent responses to one peer, bytes; a single response may be larger.
+pub(super) const RESPONSE_BYTES: usize = crate::config::limits::MAX_FORWARD_RESPONSE_BYTES;
 /// Unanswered questions of one peer before reading stops.
 pub(super) const QUESTIONS: usize = crate::config::limits::MAX_QUESTIONS;
 /// A forward connection that is idle for this long is closed.

@@ -171,10 +171,10 @@ impl Bed {
     }
 }
 
-fn request(id: u64, payload: &[u8], body_len: u32) -> Vec<u8> {
+fn request(term: u64, id: u64, payload: &[u8], body_len: u32) -> Vec<u8> {
     let mut out = vec![0x3c, 0, 32, 0];
     out.extend(body_len.to_le_bytes());
-    out.extend(1u64.to_le_bytes());
+    out.extend(term.to_le_bytes());
     out.extend(id.to_le_bytes());
     // In no line.
     out.extend([0; 16]);
@@ -189,13 +189,26 @@ fn a_peer_that_reads_slowly_uses_bounded_memory() {
     if !in_own_process() {
         return;
     }
+    read_no_answers(1);
+}
+
+/// Term 0 lets it have thousands of proposals in flight.
+#[test]
+fn a_peer_that_takes_its_own_responses_and_reads_slowly_uses_bounded_memory() {
+    if !in_own_process() {
+        return;
+    }
+    read_no_answers(0);
+}
+
+fn read_no_answers(term: u64) {
     let mut bed = Bed::new();
     let (connection, mut send, _recv) = bed.peer(3);
     // Asks without a pause and reads no answer.
     let flood = bed.runtime.spawn(async move {
         for id in 0.. {
             if send
-                .write_all(&request(id, &[1; 1000], 1000))
+                .write_all(&request(term, id, &[1; 1000], 1000))
                 .await
                 .is_err()
             {
@@ -227,7 +240,7 @@ fn a_frame_with_a_huge_length_allocates_little() {
         let (_connection, mut send, _recv) = bed.peer(3);
         let before = allocated();
         bed.runtime
-            .block_on(send.write_all(&request(0, &[], announced)))
+            .block_on(send.write_all(&request(1, 0, &[], announced)))
             .expect("taken");
         let end = Instant::now() + Duration::from_millis(200);
         let mut held = 0;
@@ -239,7 +252,7 @@ fn a_frame_with_a_huge_length_allocates_little() {
     }
     let (_connection, mut send, _recv) = bed.peer(3);
     // All but the last byte of it.
-    let almost = request(0, &vec![1; announced as usize - 1], announced);
+    let almost = request(1, 0, &vec![1; announced as usize - 1], announced);
     bed.runtime
         .block_on(send.write_all(&almost))
         .expect("taken");
@@ -369,7 +382,7 @@ fn a_repeated_sequence_number_is_out_of_order() {
         let (connection, mut send, _recv) = bed.peer(3);
         let bytes: Vec<_> = numbers
             .iter()
-            .flat_map(|&id| request(id, b"x", 1))
+            .flat_map(|&id| request(1, id, b"x", 1))
             .collect();
         bed.runtime.block_on(async {
             send.write_all(&bytes).await.expect("sent");

@@ -375,9 +375,9 @@ fn queued_proposals_leave_in_order_and_once() {
         .map(|nth| {
             let (told, answer) = channel();
             let forward = Forward {
-                term: 3,
+                term: 0,
                 kind: EntryKind::Command,
-                payload: nth.to_le_bytes().to_vec().into(),
+                payload: nth.to_le_bytes().repeat(4 << 10).into(),
                 patience: 20 * SECOND,
                 line: Some(InLine {
                     number: 7,
@@ -393,12 +393,12 @@ fn queued_proposals_leave_in_order_and_once() {
     let mut held = std::collections::VecDeque::new();
     for nth in 0..600_u32 {
         if nth >= 256 {
-            // As many as may be are there, so another comes only after an answer.
+            // 4 MiB are there, so another comes only after an answer.
             let oldest: Forward = held.pop_front().expect("held");
             oldest.reply.answer(Ok(applied(1, b"")));
         }
         let (_, forward) = asked(&two);
-        assert_eq!(forward.payload, &nth.to_le_bytes()[..]);
+        assert_eq!(forward.payload[..4], nth.to_le_bytes());
         let line = forward.line.expect("in a line");
         assert_eq!((line.number, line.place), (7, nth.into()));
         held.push_back(forward);
@@ -407,6 +407,52 @@ fn queued_proposals_leave_in_order_and_once() {
         .for_each(|it| it.reply.answer(Ok(applied(1, b""))));
     for answer in &answers {
         assert_eq!(told(answer), Ok(applied(1, b"")));
+    }
+}
+
+#[test]
+fn thousands_of_small_proposals_are_in_flight_at_once() {
+    let (mut one, two) = pair();
+    let queue = |_| {
+        let (mut forward, answer) = proposal(EntryKind::Command, vec![1; 100], 60 * SECOND);
+        (forward.term, forward.waits) = (0, true);
+        one.transport.forward(2, forward);
+        answer
+    };
+    let answers: Vec<_> = (0..5000).map(queue).collect();
+    let held: Vec<_> = answers.iter().map(|_| asked(&two).1).collect();
+    for forward in held {
+        forward.reply.answer(Ok(applied(1, b"small")));
+    }
+    assert!(
+        answers
+            .iter()
+            .all(|it| told(it) == Ok(applied(1, b"small")))
+    );
+}
+
+/// 64 MiB of responses are ready at once. An earlier release, which sends a term, needs them all.
+#[test]
+fn responses_beyond_the_budget_are_left_out_only_for_a_peer_that_takes_its_own() {
+    static LARGE: [u8; 1 << 20] = [0; _];
+    let (mut one, two) = pair();
+    for (term, count) in [(0, 64), (0, 64), (3, 12)] {
+        let queue = |_| {
+            let (mut forward, answer) = proposal(EntryKind::Command, vec![1], 60 * SECOND);
+            forward.term = term;
+            one.transport.forward(2, forward);
+            answer
+        };
+        let answers: Vec<_> = (0..count).map(queue).collect();
+        let held: Vec<_> = answers.iter().map(|_| asked(&two).1).collect();
+        for forward in held {
+            forward.reply.answer(Ok(applied(1, &LARGE)));
+        }
+        let with = |it: &Forwarded, response| *it == Ok(applied(1, response));
+        let (whole, rest): (Vec<_>, Vec<_>) =
+            answers.iter().map(told).partition(|it| with(it, &LARGE));
+        assert!(whole.len() >= 3 && rest.iter().all(|it| with(it, b"")));
+        assert_eq!(rest.is_empty(), term != 0);
     }
 }
 

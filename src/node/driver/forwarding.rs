@@ -12,7 +12,9 @@ use super::room::ROOM_QUERY;
 use super::{Cause, Driver, Now};
 use crate::config::limits;
 use crate::error::ProposeError;
-use crate::network::{Forward, ForwardOutcome, ForwardReply, RaftNetwork, Unsent};
+use crate::network::{
+    Forward, ForwardOutcome, ForwardReply, RaftNetwork, TAKES_OWN_RESPONSE, Unsent,
+};
 use crate::node::envelope;
 use crate::node::forwarded::LeaderAnswer;
 use crate::node::forwarded_change::CHANGE_QUERY;
@@ -21,12 +23,8 @@ use crate::node::pending::{PendingProposal, Reply};
 use crate::node::system_entry::SystemEntry;
 use crate::node::trace::Trace;
 use crate::state_machine::{CommandError, StateMachine};
-use crate::types::{EntryKind, Micros, NodeId, ReplicaId, Term};
+use crate::types::{EntryKind, Micros, NodeId, ReplicaId};
 use crate::wal::Medium;
-
-/// The value of [`Forward::term`] by which a follower says that it can compute the response itself. No leader has
-/// this term, and earlier releases ignore the field.
-const TAKES_OWN_RESPONSE: Term = 0;
 
 impl<S: StateMachine, M: Medium, N: RaftNetwork> Driver<S, M, N> {
     /// Forwards a proposal that cannot be appended here, if its caller wants that and there is a leader.
