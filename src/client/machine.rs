@@ -16,10 +16,11 @@ use crate::grpc::{certainty, detail};
 use crate::node::ReadConsistency;
 use crate::proto::machine_client::MachineClient;
 use crate::proto::{
-    Certainty, Invalid, MachineProposeRequest, MachineReadRequest, MachineReadResponse, Overloaded,
-    ReadOptions,
+    Certainty, Invalid, MachineProposeRequest, MachineProposeResponse, MachineReadRequest,
+    MachineReadResponse, Overloaded, ReadOptions,
 };
 use crate::state_machine::{CommandError, StateMachine};
+use crate::types::LogIndex;
 
 /// The largest response or answer that the client reads.
 const MAX_ANSWER: usize = 256 << 20;
@@ -35,23 +36,36 @@ impl Client {
         &self,
         command: &S::Command,
     ) -> Result<S::Response, ClientError> {
+        Ok(self.propose_indexed_to::<S>(command).await?.1)
+    }
+
+    /// As [`propose_to`](Self::propose_to), and also returns the command's index in the log. A [`query`](Self::query)
+    /// with [`AtLeast(index)`](ReadConsistency::AtLeast) reflects the command on any node. A node of an earlier release
+    /// answers with index 0, which promises nothing.
+    ///
+    /// # Errors
+    /// As `propose_to`.
+    pub async fn propose_indexed_to<S: StateMachine>(
+        &self,
+        command: &S::Command,
+    ) -> Result<(LogIndex, S::Response), ClientError> {
         let mut payload = Vec::new();
         let invalid = |CommandError { field, why }| ClientError::Invalid { field, why };
         S::encode(command, &mut payload).map_err(invalid)?;
-        let response = self.propose_bytes(payload).await?;
+        let MachineProposeResponse { response, index } = self.propose_bytes(payload).await?;
         let response = response.and_then(|bytes| S::decode_response(&bytes));
-        response.ok_or(ClientError::AnswerNotKept)
+        Ok((index, response.ok_or(ClientError::AnswerNotKept)?))
     }
 
     /// As [`propose_to`](Self::propose_to), for a program without the state machine's types. It takes what
-    /// [`StateMachine::decode`] reads, and returns what [`StateMachine::encode_response`] returned.
+    /// [`StateMachine::decode`] reads, and returns the index and what [`StateMachine::encode_response`] returned.
     ///
     /// # Errors
     /// As `propose_to`.
     pub async fn propose_bytes(
         &self,
         command: impl Into<Vec<u8>>,
-    ) -> Result<Option<Vec<u8>>, ClientError> {
+    ) -> Result<MachineProposeResponse, ClientError> {
         let message = MachineProposeRequest {
             command: command.into(),
             forward: self.inner.forward,
@@ -67,7 +81,7 @@ impl Client {
             let status = match timeout_at(until + GRACE, call).await {
                 Ok(Ok(applied)) => {
                     leader.served();
-                    return Ok(applied.into_inner().response);
+                    return Ok(applied.into_inner());
                 }
                 Ok(Err(status)) => status,
                 Err(_) => Status::deadline_exceeded("the node does not answer"),

@@ -46,10 +46,11 @@ impl<S: StateMachine> Machine for MachineService<S> {
             deadline: Some(deadline.left()),
             forward,
         };
-        let proposed = self.node.propose_with(command, options).await;
+        let proposed = self.node.propose_indexed(command, options).await;
         let failed = |error| status(failure_at(&self.node, error), deadline.passed());
-        let response = S::encode_response(&proposed.map_err(failed)?);
-        Ok(Response::new(MachineProposeResponse { response }))
+        let (index, response) = proposed.map_err(failed)?;
+        let response = S::encode_response(&response);
+        Ok(Response::new(MachineProposeResponse { response, index }))
     }
 
     async fn read(

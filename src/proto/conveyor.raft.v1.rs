@@ -2075,8 +2075,8 @@ pub mod cluster_client {
                 .insert(GrpcMethod::new("conveyor.raft.v1.Cluster", "Membership"));
             self.inner.unary(req, path, codec).await
         }
-        /// Changes the members in one step; returns once the change is committed. On the leader only. Needs the
-        /// role operator.
+        /// Changes the members in one step; returns once the change is committed. A voter forwards the change to
+        /// the leader; a learner names the leader. Needs the role operator.
         pub async fn change_members(
             &mut self,
             request: impl tonic::IntoRequest<super::ChangeMembersRequest>,
@@ -2194,8 +2194,8 @@ pub mod cluster_server {
             tonic::Response<super::MembershipResponse>,
             tonic::Status,
         >;
-        /// Changes the members in one step; returns once the change is committed. On the leader only. Needs the
-        /// role operator.
+        /// Changes the members in one step; returns once the change is committed. A voter forwards the change to
+        /// the leader; a learner names the leader. Needs the role operator.
         async fn change_members(
             &self,
             request: tonic::Request<super::ChangeMembersRequest>,
@@ -6307,6 +6307,9 @@ pub struct MachineProposeResponse {
     /// What StateMachine::encode_response returns; absent if the machine encodes no responses.
     #[prost(bytes = "vec", optional, tag = "1")]
     pub response: ::core::option::Option<::prost::alloc::vec::Vec<u8>>,
+    /// The command's index in the log, for ReadOptions.at_least_index. 0 from a node of an earlier release.
+    #[prost(uint64, tag = "2")]
+    pub index: u64,
 }
 impl ::prost::Name for MachineProposeResponse {
     const NAME: &'static str = "MachineProposeResponse";

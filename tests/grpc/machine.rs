@@ -155,8 +155,12 @@ async fn writers_propose_bytes_and_readers_query() {
         assert_eq!(refused.map(|status| status.code()), Some(code));
     }
     for byte in [7, 3] {
+        let before = node.applied_index();
         let applied = writer.propose(command(&[byte])).await.expect("applied");
         assert_eq!(applied.get_ref().response(), [7]);
+        assert!(
+            applied.get_ref().index > before && applied.get_ref().index <= node.applied_index()
+        );
     }
     let index = node.applied_index();
     let read = reader
@@ -287,10 +291,18 @@ async fn the_rust_client_finds_the_leader_and_returns_the_errors_of_the_machine(
     assert!(matches!(invalid, Err(ClientError::Invalid { field, .. }) if field == "command"));
 
     led.shutdown().await;
-    let response = client.propose_bytes([3]).await;
-    assert_eq!(response.expect("applied by the next leader"), Some(vec![7]));
+    let applied = client.propose_bytes([3]).await;
+    let applied = applied.expect("applied by the next leader");
+    assert_eq!(applied.response, Some(vec![7]));
+    let indexed = client.propose_indexed_to::<Highest>(&8).await;
+    let (index, highest) = indexed.expect("applied");
+    assert!(highest == 8 && index > applied.index && applied.index > 0);
+    let read = client
+        .query("highest", ReadConsistency::AtLeast(index))
+        .await;
+    assert_eq!(read.expect("read").answer, [8]);
     let read = client.query("highest", ReadConsistency::Linearizable).await;
-    assert_eq!(read.expect("read").answer, [7]);
+    assert_eq!(read.expect("read").answer, [8]);
     let unknown = client.query("lowest", ReadConsistency::Local).await;
     assert!(matches!(unknown, Err(ClientError::Refused(it)) if it.code() == Code::NotFound));
     drop(client);
