@@ -84,12 +84,7 @@ impl<S: StateMachine> Cluster for ClusterService<S> {
             expected: asked.expected_index,
             deadline: Some(deadline.left()),
         };
-        // A caller is sent to the leader, unless that has no endpoint to name.
-        let changed = match self.node.leader().endpoint.is_empty() {
-            true => self.node.change_members(changes, options).await,
-            false => self.node.change_members_here(changes, options).await,
-        };
-        match changed {
+        match self.node.change_members(changes, options).await {
             Ok(index) => Ok(Response::new(ChangeMembersResponse { index })),
             Err(ChangeError::Stopped) => Err(gone(&self.node)),
             Err(error) => Err(membership::change_failed(

@@ -198,7 +198,7 @@ impl<S: StateMachine> RaftNode<S> {
     }
 
     /// [`change_members`](Self::change_members) without forwarding.
-    pub(crate) async fn change_members_here(
+    async fn change_members_here(
         &self,
         changes: Vec<Change>,
         options: ChangeOptions,

@@ -77,32 +77,33 @@ fn names_the_leader(call: &str, status: &Status, leader: &RaftNode) {
 }
 
 #[tokio::test]
-async fn a_follower_answers_membership_changes_and_transfers_with_the_leader() {
+async fn a_follower_forwards_membership_changes_and_answers_transfers_with_the_leader() {
     let _turn = common::real_time_turn();
     let three = Three::start_with(bed::patient(1)).await;
     let (leader, follower) = (three.settle().await, three.followers().await[0]);
     let (edge, channel) = three.edge_of(follower, ClientRole::Operator).await;
     let mut cluster = ClusterClient::new(channel);
-    let before = leader.membership().expect("members").0;
-    for (call, wish) in [
-        ("add", Change::AddLearner(stranger())),
-        ("promote", Change::Promote(leader.id())),
-        ("demote", Change::Demote(leader.id())),
-        ("remove", Change::Remove(leader.id())),
-        ("skip", Change::Skip(1)),
-    ] {
-        let status = cluster.change_members(change(wish)).await;
-        names_the_leader(call, &status.expect_err("it follows"), leader);
+    settled(&mut cluster).await;
+    let added = cluster.change_members(change(Change::AddLearner(stranger())));
+    let index = added.await.expect("added").into_inner().index;
+    for node in [leader, follower] {
+        let (at, members) = node.committed_membership().expect("members");
+        assert_eq!((at, members.learners.len()), (index, 1));
     }
+    let status = cluster.change_members(change(Change::Remove(77))).await;
+    assert_eq!(status.expect_err("no member").code(), Code::InvalidArgument);
     for to in [0, follower.id(), leader.id()] {
         let status = cluster.transfer_leadership(TransferLeadershipRequest { to });
         let status = status.await.expect_err("it follows");
         names_the_leader(&format!("transfer to {to}"), &status, leader);
     }
-    assert_eq!(leader.membership().expect("members").0, before);
     // Any node can take a snapshot of itself.
     let taken = cluster.trigger_snapshot(TriggerSnapshotRequest {}).await;
     assert!(taken.expect("a snapshot").into_inner().index > 0);
+    // Also the node that a change removes learns the result.
+    let removed = cluster.change_members(change(Change::Remove(follower.id())));
+    let index = removed.await.expect("removed").into_inner().index;
+    assert_eq!(leader.committed_membership().expect("members").0, index);
     edge.shutdown().await;
     three.stop().await;
 }
