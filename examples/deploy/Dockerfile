@@ -4,6 +4,10 @@
 #   docker build -f examples/deploy/Dockerfile -t conveyor-raft .
 #
 # Mount a volume with ext4 or XFS at /var/lib/conveyor-raft for the data. Peers use QUIC: publish port 50052 as UDP.
+#
+# With `--build-context build=DIR`, the image takes the program DIR/conveyor-raft, and nothing is compiled.
+ARG BASE=debian:bookworm-slim
+
 FROM rust:1.95-bookworm AS build
 WORKDIR /src
 COPY . .
@@ -12,7 +16,7 @@ RUN --mount=type=cache,target=/usr/local/cargo/registry \
     cargo build --release --locked --bin conveyor-raft \
     && cp target/release/conveyor-raft /conveyor-raft
 
-FROM debian:bookworm-slim
+FROM $BASE
 COPY --from=build /conveyor-raft /usr/local/bin/conveyor-raft
 RUN useradd --system --uid 10001 --home-dir /var/lib/conveyor-raft --create-home conveyor-raft
 # Under Conveyor's operator, see conveyor-cluster.yaml.

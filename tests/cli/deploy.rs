@@ -454,13 +454,8 @@ fn the_image_has_the_program_at_the_path_that_the_others_use() {
     let node = &pod["containers"][0];
     let user = &pod["securityContext"];
     assert_eq!(of("USER"), ["$RUN_AS"]);
-    assert_eq!(
-        of("ARG"),
-        [format!(
-            "RUN_AS={}:{}",
-            user["runAsUser"], user["runAsGroup"]
-        )]
-    );
+    let run_as = format!("RUN_AS={}:{}", user["runAsUser"], user["runAsGroup"]);
+    assert_eq!(of("ARG"), ["BASE=debian:bookworm-slim", &run_as]);
     assert!(of("RUN")[1].contains(&format!("--uid {} ", user["runAsUser"])));
     let mounts = node["volumeMounts"].as_array().expect("mounts").iter();
     let mut places = mounts.map(|mount| mount["mountPath"].as_str().expect("a path"));
@@ -483,9 +478,8 @@ fn the_image_is_built_with_the_minimum_compiler_from_committed_files() {
         .as_str()
         .expect("a version");
     let image = image();
-    assert_eq!(image[0].0, "FROM");
-    let from = format!("rust:{version}-bookworm AS build");
-    assert_eq!(image[0].1, from);
+    let first = image.iter().find(|it| it.0 == "FROM").expect("a stage");
+    assert_eq!(first.1, format!("rust:{version}-bookworm AS build"));
     // Build output and private keys are not part of it.
     let ignored = file("Dockerfile.dockerignore");
     let at = |name: &str| ignored.lines().position(|line| line == name).expect(name);
