@@ -4,7 +4,7 @@ use std::fs::{self, File, OpenOptions};
 use std::path::{Path, PathBuf};
 use std::process::Command;
 
-use rustix::fs::{FallocateFlags, fallocate, statvfs};
+use rustix::fs::{CWD, FallocateFlags, RenameFlags, fallocate, renameat_with, statvfs};
 
 /// Room for a log with small snapshots, many times over.
 const SIZE: u64 = 256 << 20;
@@ -42,8 +42,9 @@ impl Disk {
             true => Self::image(&at, &image),
         };
         let disk = Self { kind, at };
-        // A run may have been killed while this disk was full.
+        // A run may have been killed while this disk was full, or held a copy.
         disk.make_room();
+        disk.remove_copy();
         disk
     }
 
@@ -82,6 +83,27 @@ impl Disk {
 
     pub(crate) fn data(&self) -> PathBuf {
         self.at.join("data")
+    }
+
+    fn copy(&self) -> PathBuf {
+        self.at.join("copy")
+    }
+
+    /// Copies the data of a node that does not run.
+    pub(crate) fn copy_data(&self) {
+        let copied = run("cp", &["-Rp"], &[&self.data(), &self.copy()]);
+        assert!(copied, "no copy of {}", self.data().display());
+    }
+
+    /// Puts the copy in place of the data in one step, since a run may be stopped at any moment.
+    pub(crate) fn restore_copy(&self) {
+        renameat_with(CWD, self.copy(), CWD, self.data(), RenameFlags::EXCHANGE)
+            .expect("exchanged");
+        self.remove_copy();
+    }
+
+    fn remove_copy(&self) {
+        let _ = fs::remove_dir_all(self.copy());
     }
 
     fn ballast(&self) -> PathBuf {

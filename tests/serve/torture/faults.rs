@@ -225,7 +225,7 @@ impl World {
         }
     }
 
-    fn count(&self, what: &str) {
+    pub(crate) fn count(&self, what: &str) {
         let mut struck = self.struck.lock().expect("no panic");
         *struck.entry(what.to_owned()).or_default() += 1;
     }
@@ -271,23 +271,27 @@ impl World {
         }
     }
 
-    /// Large commands that change nothing use up what the log has prepared.
     async fn fill(&self, nodes: &[u64], lasts: Duration) {
         let client = self.bed.client(&self.members(), Duration::from_millis(500));
         let begun = Instant::now();
         while begun.elapsed() < lasts {
-            nodes.iter().for_each(|node| self.bed.disk(*node).fill());
-            let mut bulk = JoinSet::new();
-            for _ in 0..8 {
-                let client = client.clone();
-                let command = update("none".into(), vec![7; BULK]);
-                bulk.spawn(async move { client.propose(command).await.is_ok() });
-            }
-            bulk.join_all().await;
+            self.use_up_room(nodes, &client).await;
         }
         nodes
             .iter()
             .for_each(|node| self.bed.disk(*node).make_room());
+    }
+
+    /// Fills the disks, and uses up some of what their logs have prepared with large commands that change nothing.
+    pub(crate) async fn use_up_room(&self, nodes: &[u64], client: &Client) {
+        nodes.iter().for_each(|node| self.bed.disk(*node).fill());
+        let mut bulk = JoinSet::new();
+        for _ in 0..8 {
+            let client = client.clone();
+            let command = update("none".into(), vec![7; BULK]);
+            bulk.spawn(async move { client.propose(command).await.is_ok() });
+        }
+        bulk.join_all().await;
     }
 
     async fn disturb(&self, strike: &Strike) {

@@ -7,6 +7,7 @@
 
 mod bed;
 mod disk;
+mod drills;
 mod faults;
 mod linear;
 mod load;

@@ -15,6 +15,7 @@ use conveyor_raft::proto::watched_value::Value;
 use tokio::task::JoinSet;
 
 use super::bed::{NODES, Usage};
+use super::drills;
 use super::faults::{FAULTS, Fault, Strike, World};
 use super::load::{Added, Load, Worked, Working, create, update};
 use super::random::Random;
@@ -104,6 +105,13 @@ pub(crate) async fn run(world: Arc<World>, load: Arc<Load>, plan: Plan) -> Resul
         let waited = serves_again(&world).await;
         println!("  round {round}: served again after {waited:?}");
         recovery = recovery.max(waited);
+        // The short piece ends before these rounds.
+        match round {
+            2 if world.fills() => drills::fill_the_leaders_disk(&world).await,
+            4 => drills::restore_an_older_copy(&world).await,
+            _ => continue,
+        }
+        recovery = recovery.max(serves_again(&world).await);
     }
     load.stop.store(true, Ordering::Relaxed);
     let worked = working.end().await;
@@ -139,7 +147,7 @@ async fn strike(world: &Arc<World>, plan: &Plan, round: u64) {
 }
 
 /// What is to be done in `time` may take longer where more wants to run than the machine has processors for.
-fn patience(time: Duration) -> Duration {
+pub(crate) fn patience(time: Duration) -> Duration {
     let load = fs::read_to_string("/proc/loadavg").unwrap_or_default();
     let load = load.split(' ').next().and_then(|load| load.parse().ok());
     let processors = std::thread::available_parallelism().map_or(1, usize::from);
