@@ -1,4 +1,4 @@
-//! A new user's way through README and embedding page: their blocks, pasted into a new crate, build and run.
+//! The blocks of the README and of the pages for embedders build and run when they are pasted into a new crate.
 #![cfg(feature = "cli")]
 
 mod common;
@@ -14,6 +14,16 @@ const ROOT: &str = env!("CARGO_MANIFEST_DIR");
 const TARGET: &str = concat!(env!("CARGO_TARGET_TMPDIR"), "/pages");
 const README: &str = include_str!("../README.md");
 const EMBEDDING: &str = include_str!("../docs/embedding.md");
+const OPERATIONS: &str = include_str!("../docs/embedded-operations.md");
+/// The pages whose Rust blocks continue the README's state machine.
+const PAGES: [&str; 5] = [
+    EMBEDDING,
+    OPERATIONS,
+    include_str!("../docs/commands.md"),
+    include_str!("../docs/watches.md"),
+    include_str!("../docs/testing-a-service.md"),
+];
+const IMPL: &str = "impl StateMachine for Map";
 
 /// The fenced blocks of a language, as a reader sees them.
 fn blocks<'a>(page: &'a str, language: &str) -> Vec<&'a str> {
@@ -28,7 +38,7 @@ fn output_of(command: &mut Command) -> String {
     stdout(&output)
 }
 
-/// Builds the README's program as `readme`, and what the embedding page makes of it as `shop`.
+/// Builds the README's program as `readme`, and what the other pages make of it as `shop`.
 fn build(dir: &Path) {
     let dependencies = blocks(EMBEDDING, "toml")[0];
     for line in blocks(README, "toml")[0].lines() {
@@ -42,9 +52,15 @@ fn build(dir: &Path) {
     let manifest = package.to_owned() + &dependencies.replace("../conveyor-raft", ROOT);
     let readme = blocks(README, "rust").concat();
     let (machine, _) = readme.split_once("#[tokio::main]").expect("a program");
-    let mut shop = machine.to_owned() + &blocks(EMBEDDING, "rust").concat();
-    for port in [":17001", ":17002", ":17003"] {
-        shop = shop.replace(port, &format!(":{}", common::ports::reserve()));
+    let pasted = PAGES.iter().flat_map(|page| blocks(page, "rust"));
+    let (methods, items): (Vec<_>, Vec<_>) =
+        pasted.partition(|block| block.starts_with(&format!("// Add these to `{IMPL}`.")));
+    let opening = format!("{IMPL} {{\n");
+    let mut shop = machine.replace(&opening, &(opening.clone() + &methods.concat()));
+    shop += &(items.concat() + include_str!("pages/calls.rs"));
+    for port in 17001..=17005 {
+        let free = common::ports::reserve();
+        shop = shop.replace(&format!(":{port}"), &format!(":{free}"));
     }
     fs::create_dir_all(dir.join("src/bin")).expect("a folder");
     for (name, text) in [
@@ -77,43 +93,60 @@ impl Drop for KilledOnDrop {
     }
 }
 
-#[test]
-fn the_pasted_blocks_run_a_node_and_then_a_cluster() {
-    let dir = common::bed::folder();
-    build(dir.path());
-    let tested = cargo(dir.path(), &["test", "--bin", "shop"]);
-    assert!(tested.contains("ok. 1 passed"), "{tested}");
-    let command = |program: &str, args: &str| {
-        let mut command = Command::new(Path::new(TARGET).join("debug").join(program));
-        command.args(args.split_whitespace()).current_dir(&dir);
-        command
-    };
-    for printed in blocks(README, "text")[0].lines() {
-        assert_eq!(output_of(&mut command("readme", "")).trim_end(), printed);
-    }
+fn command(dir: &Path, program: &str, args: &str) -> Command {
+    let mut command = Command::new(Path::new(TARGET).join("debug").join(program));
+    command.args(args.split_whitespace()).current_dir(dir);
+    command
+}
 
-    let shell = blocks(EMBEDDING, "sh").concat();
-    let typed = |program| {
-        shell
-            .lines()
-            .filter_map(move |line| line.strip_prefix::<&str>(program))
-    };
-    let [secret, members] = typed("conveyor-raft ").collect::<Vec<_>>()[..] else {
-        panic!("{shell}");
-    };
-    output_of(&mut command(BINARY, secret));
-    let start = |args: &str| {
-        let mut node = command("shop", args.trim_end_matches('&'));
-        KilledOnDrop(node.stdout(Stdio::null()).spawn().expect("it starts"))
-    };
-    let _nodes: Vec<_> = typed("cargo run -- ").map(start).collect();
+/// Runs the program until it succeeds and prints what is `wanted`. A reader waits for the nodes between two commands.
+fn repeat_until(dir: &Path, args: &str, wanted: impl Fn(&str) -> bool) {
     let begun = Instant::now();
     loop {
-        let output = command(BINARY, members).output().expect("it starts");
-        if stdout(&output).matches(" voter ").count() == 3 {
-            break;
+        let output = command(dir, BINARY, args).output().expect("it starts");
+        if output.status.success() && wanted(&stdout(&output)) {
+            return;
         }
-        assert!(begun.elapsed() < 4 * PATIENCE, "{output:?}");
+        assert!(begun.elapsed() < 4 * PATIENCE, "{args}: {output:?}");
         std::thread::sleep(Duration::from_millis(100));
     }
+}
+
+/// Types the shell blocks of a page, and returns the nodes that they start.
+fn type_commands(dir: &Path, page: &str) -> Vec<KilledOnDrop> {
+    let mut nodes = Vec::new();
+    let shell = blocks(page, "sh").concat();
+    for line in shell.lines().map(str::trim).filter(|line| !line.is_empty()) {
+        if let Some(args) = line.strip_prefix("cargo run -- ") {
+            let mut node = command(dir, "shop", args.trim_end_matches('&'));
+            let node = node.stdout(Stdio::null()).spawn().expect("it starts");
+            nodes.push(KilledOnDrop(node));
+        } else {
+            let args = line.strip_prefix("conveyor-raft ").expect(line);
+            repeat_until(dir, args, |_| true);
+        }
+    }
+    nodes
+}
+
+#[test]
+fn the_pasted_blocks_run_a_node_and_then_a_cluster() {
+    let folder = common::bed::folder();
+    let dir = folder.path();
+    build(dir);
+    for printed in blocks(README, "text")[0].lines() {
+        assert_eq!(
+            output_of(&mut command(dir, "readme", "")).trim_end(),
+            printed
+        );
+    }
+
+    let nodes = type_commands(dir, EMBEDDING);
+    let five_voters = |members: &str| members.matches(" voter ").count() == 5;
+    repeat_until(dir, "members list --endpoint unix:shop-1.sock", five_voters);
+    type_commands(dir, OPERATIONS);
+    drop(nodes);
+
+    let tested = cargo(dir, &["test", "--bin", "shop"]);
+    assert!(tested.contains("ok. 3 passed"), "{tested}");
 }

@@ -32,7 +32,7 @@ const QUESTION: &str = "Is a majority of the old cluster lost for good? Type yes
         conveyor-raft certs add --dir new-certs --cluster shop-2 --node 1 --secret-file secret   # instead, with a secret\n  \
         conveyor-raft recover /var/lib/conveyor-raft --into /var/lib/conveyor-raft-2 \
         --certs new-certs\n\
-        All steps: docs/operations.md")]
+        All steps: docs/recovery.md")]
 pub(crate) struct RecoverArgs {
     /// Data directory of a stopped node, or a copy of it
     dir: PathBuf,

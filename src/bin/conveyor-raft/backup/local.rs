@@ -43,7 +43,7 @@ pub(super) struct FileArgs {
         conveyor-raft backup restore nightly-1.snapshot --data-dir /var/lib/conveyor-raft \
         --certs new-certs --node 1 --address 10.0.0.1:50052 \
         --client-endpoint https://10.0.0.1:50051\n\
-        All steps: docs/operations.md")]
+        All steps: docs/backups.md")]
 pub(super) struct RestoreArgs {
     #[command(flatten)]
     file: FileArgs,

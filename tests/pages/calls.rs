@@ -1,0 +1,95 @@
+// Appended to the program that the manual's pages make, whose functions these tests call.
+
+#[cfg(test)]
+mod calls {
+    use std::cell::RefCell;
+    use std::time::{Duration, Instant};
+
+    use conveyor_raft::testing::TestCluster;
+
+    use super::*;
+
+    type Outcome = Result<(), Box<dyn Error>>;
+
+    async fn until(what: &str, mut done: impl AsyncFnMut() -> bool) {
+        let begun = Instant::now();
+        while !done().await {
+            assert!(begun.elapsed() < Duration::from_secs(60), "{what}");
+            tokio::time::sleep(Duration::from_millis(20)).await;
+        }
+    }
+
+    #[tokio::test]
+    async fn commands_take_effect_and_the_mirror_follows() -> Outcome {
+        let cluster = TestCluster::start(3, |_| Map::default()).await;
+        let leader = cluster.leader().await;
+        let follower = cluster.node(leader.id() % 3 + 1);
+        assert_eq!(paint(&follower, "red").await?, None);
+        assert_eq!(paint(&follower, "blue").await?.as_deref(), Some("red"));
+
+        // More than one part of a watch's state, so that `scan` has to continue.
+        let row = |nth| (format!("stock/{nth}"), "x".repeat(1000));
+        load(&follower, &(0..300).map(row).collect::<Vec<_>>()).await?;
+        let copies = RefCell::new(Vec::new());
+        let changes = async {
+            until("the state", async || !copies.borrow().is_empty()).await;
+            restock(&leader, &["stock/nails", "tools/saw", "stock/screws"]).await?;
+            until("the changes", async || copies.borrow().len() == 3).await;
+            write_then_read(&leader, &follower).await
+        };
+        tokio::select! {
+            biased;
+            ended = mirror(&follower, |copy| copies.borrow_mut().push(copy.len())) => ended?,
+            done = changes => done?,
+        }
+        assert_eq!(*copies.borrow(), [300, 301, 302]);
+
+        let (terms, mut led) = tokio::sync::mpsc::unbounded_channel();
+        tokio::select! {
+            () = while_leading(&leader, async |term| terms.send(term).expect("sent")) => panic!("it ended"),
+            term = led.recv() => assert_eq!(term, Some(leader.current_term())),
+        }
+        Ok(())
+    }
+
+    /// Starts a cluster from the first directory that was made for it, and has a second node join.
+    async fn grown(
+        name: &str,
+        first: u64,
+        second: u64,
+    ) -> Result<Arc<BTreeMap<String, String>>, Box<dyn Error>> {
+        let (first, second) = (
+            start(name, first, false).await?,
+            start(name, second, true).await?,
+        );
+        until("it is added", async || {
+            add_voter(&first, second.id()).await.is_ok()
+        })
+        .await;
+        until("it reads", async || {
+            second.read(ReadConsistency::Linearizable).await.is_ok()
+        })
+        .await;
+        let state = second.state().await;
+        tokio::join!(first.shutdown(), second.shutdown());
+        Ok(state)
+    }
+
+    /// Uses the backup and the directories that the cluster of five has left.
+    #[tokio::test]
+    async fn new_clusters_start_from_a_backup_a_survivor_and_a_seed() -> Outcome {
+        restore("nightly.backup", "copy")?;
+        assert!(grown("copy", 1, 2).await?.values().any(|it| it == "hello"));
+        recover("shop-2", "rescued")?;
+        assert!(
+            grown("rescued", 2, 1)
+                .await?
+                .values()
+                .any(|it| it == "hello")
+        );
+        let loaded = Arc::new(BTreeMap::from([("a".to_owned(), "b".to_owned())]));
+        seed(Map(loaded.clone()), "seeded")?;
+        assert_eq!(grown("seeded", 1, 2).await?, loaded);
+        Ok(())
+    }
+}
