@@ -1,0 +1,342 @@
+//! The client's side of one HTTP/2 connection with gRPC calls, without I/O.
+//!
+//! A general client takes about as much processor time for a call as the nodes do, and they share the cores. This one
+//! writes frames directly and has no task or timer for a call.
+
+use std::collections::VecDeque;
+
+use tonic::Code;
+
+use crate::hpack::{self, StatusReader};
+
+const PREFACE: &[u8] = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n";
+const FRAME_HEADER: usize = 9;
+/// Every server accepts frames of this size.
+const MAX_FRAME: usize = 16_384;
+/// A gRPC message starts with a flag and its length.
+const MESSAGE_HEADER: usize = 5;
+const DEFAULT_WINDOW: i64 = 65_535;
+/// The window for what the server sends. No stream of a run comes near it, so only the connection's is refilled.
+const OWN_WINDOW: u32 = 1 << 30;
+
+const DATA: u8 = 0;
+const HEADERS: u8 = 1;
+const RST_STREAM: u8 = 3;
+const SETTINGS: u8 = 4;
+const PING: u8 = 6;
+const GOAWAY: u8 = 7;
+const WINDOW_UPDATE: u8 = 8;
+const CONTINUATION: u8 = 9;
+
+const END_STREAM: u8 = 1;
+const ACK: u8 = 1;
+const END_HEADERS: u8 = 4;
+const PADDED: u8 = 8;
+const PRIORITY: u8 = 0x20;
+
+const HEADER_TABLE_SIZE: u16 = 1;
+const ENABLE_PUSH: u16 = 2;
+const MAX_CONCURRENT_STREAMS: u16 = 3;
+const INITIAL_WINDOW_SIZE: u16 = 4;
+
+#[derive(Clone)]
+pub(crate) struct Request {
+    pub(crate) path: &'static str,
+    pub(crate) message: Vec<u8>,
+    /// Requests with the same key share a stream that stays open, and each is answered by a message on it. Without a
+    /// key the call is unary.
+    pub(crate) stream: Option<u32>,
+}
+
+/// The outcome of the request that was sent with `tag`.
+pub(crate) struct Answer<T> {
+    pub(crate) tag: T,
+    pub(crate) result: Result<Vec<u8>, Code>,
+}
+
+struct Stream<T> {
+    id: u32,
+    key: Option<u32>,
+    /// The server's updates of the window, less the bytes sent.
+    credit: i64,
+    unanswered: VecDeque<T>,
+    body: Vec<u8>,
+}
+
+pub(crate) struct Connection<T> {
+    /// Bytes for the server.
+    pub(crate) output: Vec<u8>,
+    /// The start of a frame whose rest has not arrived.
+    input: Vec<u8>,
+    has_tls: bool,
+    next_id: u32,
+    streams: Vec<Stream<T>>,
+    /// Requests that the server's windows or its limit of streams hold back.
+    waiting: VecDeque<(Request, T)>,
+    window: i64,
+    initial_window: i64,
+    max_streams: usize,
+    received: u32,
+    statuses: StatusReader,
+    /// The header block that is being received, and whether it ends its stream.
+    block: (Vec<u8>, bool),
+    is_going_away: bool,
+}
+
+impl<T> Connection<T> {
+    pub(crate) fn new(has_tls: bool) -> Self {
+        let mut output = PREFACE.to_vec();
+        frame(&mut output, SETTINGS, 0, 0, |out| {
+            for (name, value) in [(ENABLE_PUSH, 0), (INITIAL_WINDOW_SIZE, OWN_WINDOW)] {
+                out.extend(name.to_be_bytes());
+                out.extend(value.to_be_bytes());
+            }
+        });
+        widen_window(&mut output, OWN_WINDOW);
+        Self {
+            output,
+            input: Vec::new(),
+            has_tls,
+            next_id: 1,
+            streams: Vec::new(),
+            waiting: VecDeque::new(),
+            window: DEFAULT_WINDOW,
+            initial_window: DEFAULT_WINDOW,
+            max_streams: usize::MAX,
+            received: 0,
+            statuses: StatusReader::default(),
+            block: (Vec::new(), false),
+            is_going_away: false,
+        }
+    }
+
+    pub(crate) fn send(&mut self, request: Request, tag: T) {
+        if !(self.waiting.is_empty() && self.has_room(&request)) {
+            return self.waiting.push_back((request, tag));
+        }
+        self.write(&request, tag);
+    }
+
+    /// Whether the server has sent GOAWAY and has answered all that it will.
+    pub(crate) fn is_finished(&self) -> bool {
+        self.is_going_away && self.streams.iter().all(|it| it.unanswered.is_empty())
+    }
+
+    /// Fails every request that has no answer.
+    pub(crate) fn close(self, answers: &mut Vec<Answer<T>>) {
+        let sent = self.streams.into_iter().flat_map(|it| it.unanswered);
+        let all = sent.chain(self.waiting.into_iter().map(|(_, tag)| tag));
+        fail(all, Code::Unavailable, answers);
+    }
+
+    fn open_stream(&self, request: &Request) -> Option<usize> {
+        let key = request.stream?;
+        self.streams.iter().position(|it| it.key == Some(key))
+    }
+
+    fn has_room(&self, request: &Request) -> bool {
+        let length = (MESSAGE_HEADER + request.message.len()) as i64;
+        let credit = match self.open_stream(request) {
+            Some(at) => self.streams[at].credit,
+            None if self.streams.len() < self.max_streams && !self.is_going_away => 0,
+            None => return false,
+        };
+        length <= self.window.min(self.initial_window + credit)
+    }
+
+    fn write(&mut self, request: &Request, tag: T) {
+        let at = self.open_stream(request).unwrap_or_else(|| {
+            let id = self.next_id;
+            self.next_id += 2;
+            frame(&mut self.output, HEADERS, END_HEADERS, id, |out| {
+                hpack::write_request(out, request.path, self.has_tls, id == 1);
+            });
+            self.streams.push(Stream {
+                id,
+                key: request.stream,
+                credit: 0,
+                unanswered: VecDeque::new(),
+                body: Vec::new(),
+            });
+            self.streams.len() - 1
+        });
+        let stream = &mut self.streams[at];
+        let flags = stream.key.map_or(END_STREAM, |_| 0);
+        frame(&mut self.output, DATA, flags, stream.id, |out| {
+            out.push(0);
+            out.extend((request.message.len() as u32).to_be_bytes());
+            out.extend_from_slice(&request.message);
+        });
+        let length = (MESSAGE_HEADER + request.message.len()) as i64;
+        stream.credit -= length;
+        self.window -= length;
+        stream.unanswered.push_back(tag);
+    }
+
+    /// Takes bytes from the server, and adds the answers that they complete.
+    pub(crate) fn receive(&mut self, bytes: &[u8], answers: &mut Vec<Answer<T>>) {
+        let mut input = std::mem::take(&mut self.input);
+        input.extend_from_slice(bytes);
+        let mut rest = &input[..];
+        while let Some(header) = rest.get(..FRAME_HEADER)
+            && let Some(whole) = rest.split_off(..FRAME_HEADER + (word(header) >> 8) as usize)
+        {
+            let (kind, flags, id) = (header[3], header[4], word(&header[5..]));
+            self.handle(kind, flags, id, &whole[FRAME_HEADER..], answers);
+        }
+        input.drain(..input.len() - rest.len());
+        self.input = input;
+        while self.waiting.front().is_some_and(|it| self.has_room(&it.0))
+            && let Some((request, tag)) = self.waiting.pop_front()
+        {
+            self.write(&request, tag);
+        }
+    }
+
+    fn handle(&mut self, kind: u8, flags: u8, id: u32, body: &[u8], answers: &mut Vec<Answer<T>>) {
+        let at = self.streams.iter().position(|it| it.id == id);
+        match (kind, at) {
+            (DATA, _) => {
+                self.received += body.len() as u32;
+                if self.received > OWN_WINDOW / 2 {
+                    widen_window(&mut self.output, std::mem::take(&mut self.received));
+                }
+                if let Some(at) = at {
+                    self.streams[at].receive(unpadded(flags, body), answers);
+                    if flags & END_STREAM != 0 {
+                        self.end(at, Code::Unknown, answers);
+                    }
+                }
+            }
+            (HEADERS | CONTINUATION, _) => {
+                let mut fragment = body;
+                if kind == HEADERS {
+                    self.block.1 = flags & END_STREAM != 0;
+                    fragment = &unpadded(flags, body)[if flags & PRIORITY != 0 { 5 } else { 0 }..];
+                }
+                self.block.0.extend_from_slice(fragment);
+                if flags & END_HEADERS != 0 {
+                    // A block may change the dynamic table even if its stream has ended.
+                    let status = self.statuses.read(&self.block.0);
+                    self.block.0.clear();
+                    if let Some(at) = at.filter(|_| self.block.1) {
+                        let code = status.map_or(Code::Unknown, |it| i32::from(it).into());
+                        self.end(at, code, answers);
+                    }
+                }
+            }
+            (RST_STREAM, Some(at)) => {
+                let stream = self.streams.swap_remove(at);
+                fail(stream.unanswered, Code::Unavailable, answers);
+            }
+            (SETTINGS, _) if flags & ACK == 0 => {
+                body.chunks_exact(6).for_each(|it| self.set(it));
+                frame(&mut self.output, SETTINGS, ACK, 0, |_| {});
+            }
+            (PING, _) if flags & ACK == 0 => {
+                frame(&mut self.output, PING, ACK, 0, |out| out.extend(body));
+            }
+            (GOAWAY, _) => {
+                self.is_going_away = true;
+                for stream in self.streams.extract_if(.., |it| it.id > word(body)) {
+                    fail(stream.unanswered, Code::Unavailable, answers);
+                }
+            }
+            (WINDOW_UPDATE, Some(at)) => self.streams[at].credit += i64::from(word(body)),
+            (WINDOW_UPDATE, None) if id == 0 => self.window += i64::from(word(body)),
+            _ => {}
+        }
+    }
+
+    fn set(&mut self, setting: &[u8]) {
+        let value = word(&setting[2..]);
+        match u16::from_be_bytes([setting[0], setting[1]]) {
+            HEADER_TABLE_SIZE => assert!(value as usize >= hpack::TABLE_BYTES, "a small table"),
+            MAX_CONCURRENT_STREAMS => self.max_streams = value as usize,
+            INITIAL_WINDOW_SIZE => self.initial_window = value.into(),
+            _ => {}
+        }
+    }
+
+    /// Ends a stream for which the server has sent its last frame.
+    fn end(&mut self, at: usize, code: Code, answers: &mut Vec<Answer<T>>) {
+        let mut stream = self.streams.swap_remove(at);
+        if stream.key.is_some() {
+            // The stream counts against the server's limit until this side has ended it too.
+            frame(&mut self.output, DATA, END_STREAM, stream.id, |_| {});
+        } else if code == Code::Ok
+            && let Some(message) = take_message(&mut stream.body)
+        {
+            let result = Ok(message);
+            answers.extend(
+                stream
+                    .unanswered
+                    .pop_front()
+                    .map(|tag| Answer { tag, result }),
+            );
+        }
+        let code = if code == Code::Ok {
+            Code::Unknown
+        } else {
+            code
+        };
+        fail(stream.unanswered, code, answers);
+    }
+}
+
+impl<T> Stream<T> {
+    fn receive(&mut self, bytes: &[u8], answers: &mut Vec<Answer<T>>) {
+        self.body.extend_from_slice(bytes);
+        // A unary call is answered only by its status.
+        while self.key.is_some()
+            && let Some(message) = take_message(&mut self.body)
+        {
+            let result = Ok(message);
+            answers.extend(
+                self.unanswered
+                    .pop_front()
+                    .map(|tag| Answer { tag, result }),
+            );
+        }
+    }
+}
+
+fn take_message(body: &mut Vec<u8>) -> Option<Vec<u8>> {
+    let end = MESSAGE_HEADER + word(body.get(1..MESSAGE_HEADER)?) as usize;
+    let message = body.get(MESSAGE_HEADER..end)?.to_vec();
+    body.drain(..end);
+    Some(message)
+}
+
+fn fail<T>(tags: impl IntoIterator<Item = T>, code: Code, answers: &mut Vec<Answer<T>>) {
+    let result = Err(code);
+    answers.extend(tags.into_iter().map(|tag| Answer {
+        tag,
+        result: result.clone(),
+    }));
+}
+
+fn frame(out: &mut Vec<u8>, kind: u8, flags: u8, id: u32, body: impl FnOnce(&mut Vec<u8>)) {
+    let start = out.len();
+    out.extend([0, 0, 0, kind, flags]);
+    out.extend(id.to_be_bytes());
+    body(out);
+    let length = out.len() - start - FRAME_HEADER;
+    assert!(length <= MAX_FRAME, "a request fits one frame");
+    out[start..start + 3].copy_from_slice(&(length as u32).to_be_bytes()[1..]);
+}
+
+fn widen_window(out: &mut Vec<u8>, by: u32) {
+    frame(out, WINDOW_UPDATE, 0, 0, |out| out.extend(by.to_be_bytes()));
+}
+
+fn unpadded(flags: u8, body: &[u8]) -> &[u8] {
+    match flags & PADDED {
+        0 => body,
+        _ => &body[1..body.len() - usize::from(body[0])],
+    }
+}
+
+fn word(bytes: &[u8]) -> u32 {
+    u32::from_be_bytes(*bytes.first_chunk().expect("four bytes"))
+}

@@ -1,0 +1,232 @@
+//! Three server processes on this machine, with their data on the disk of the target directory.
+
+use std::fs::{self, File};
+use std::net::{Ipv4Addr, SocketAddr, TcpListener, UdpSocket};
+use std::path::{Path, PathBuf};
+use std::process::{Child, Command, Stdio};
+use std::sync::Arc;
+
+use rustls::client::Resumption;
+use rustls::{ClientConfig, RootCertStore};
+use rustls_pki_types::pem::PemObject;
+use rustls_pki_types::{CertificateDer, PrivateKeyDer};
+use tempfile::TempDir;
+
+use crate::options::{Options, Side};
+
+pub(crate) const NODES: usize = 3;
+
+pub(crate) struct Servers {
+    /// Where clients connect.
+    pub(crate) addresses: Vec<SocketAddr>,
+    pub(crate) tls: Option<Arc<ClientConfig>>,
+    processes: Vec<Child>,
+    folder: TempDir,
+}
+
+impl Servers {
+    pub(crate) fn start(side: &Side, options: &Options) -> Self {
+        let folder = tempfile::tempdir_in(env!("CARGO_TARGET_TMPDIR")).expect("a directory");
+        // On a loopback address of this process, no other program takes a port before its node has started.
+        let [_, a, b, c] = std::process::id().to_be_bytes();
+        let host = Ipv4Addr::new(127, a + 1, b, c);
+        let free = free_addresses(host, 2 * NODES);
+        let (clients, peers) = free.split_at(NODES);
+        let maker = if side.is_etcd {
+            &options.program
+        } else {
+            &side.program
+        };
+        make_certificates(maker, folder.path(), host);
+        let mut servers = Self {
+            addresses: clients.to_vec(),
+            tls: side.has_tls.then(|| client_config(folder.path())),
+            processes: Vec::new(),
+            folder,
+        };
+        for (node, listen) in (1..).zip(clients) {
+            let folder = servers.folder.path();
+            let mut command = Command::new(&side.program);
+            command.current_dir(folder);
+            match side.is_etcd {
+                true => etcd(&mut command, side, node, *listen, peers),
+                false => {
+                    let file = folder.join(format!("node-{node}.toml"));
+                    fs::write(&file, settings(side, node, options.is_test)).expect("a file");
+                    serve(
+                        command.arg("serve").arg("--config").arg(file),
+                        node,
+                        *listen,
+                        peers,
+                    );
+                }
+            }
+            let log = File::create(servers.log(node)).expect("a file");
+            command.stdin(Stdio::null()).stdout(Stdio::null());
+            let process = command.stderr(log).spawn().expect("the server starts");
+            servers.processes.push(process);
+        }
+        servers
+    }
+
+    /// The user and system time of each node so far, in seconds.
+    pub(crate) fn processor_seconds(&self) -> [f64; NODES] {
+        std::array::from_fn(|node| processor_seconds(self.processes[node].id()))
+    }
+
+    /// The resident bytes of each node, without mapped files.
+    pub(crate) fn memory(&self) -> [f64; NODES] {
+        std::array::from_fn(|node| {
+            let status = fs::read_to_string(format!("/proc/{}/status", self.processes[node].id()));
+            let status = status.expect("the node's status");
+            let line = status.lines().find_map(|it| it.strip_prefix("RssAnon:"));
+            let kib = line.and_then(|it| it.trim_end_matches("kB").trim().parse::<f64>().ok());
+            kib.expect("the node runs") * 1024.0
+        })
+    }
+
+    pub(crate) fn assert_running(&mut self) {
+        for process in &mut self.processes {
+            let status = process.try_wait().expect("a child process");
+            assert_eq!(status, None, "a node has ended");
+        }
+    }
+
+    fn log(&self, node: usize) -> PathBuf {
+        self.folder.path().join(format!("node-{node}.log"))
+    }
+}
+
+impl Drop for Servers {
+    fn drop(&mut self) {
+        for process in &mut self.processes {
+            let _ = process.kill();
+        }
+        for process in &mut self.processes {
+            let _ = process.wait();
+        }
+        for node in (1..=NODES).filter(|_| std::thread::panicking()) {
+            let log = fs::read_to_string(self.log(node)).unwrap_or_default();
+            let lines: Vec<_> = log.lines().collect();
+            let last = lines[lines.len().saturating_sub(10)..].join("\n");
+            eprintln!("The log of node {node} ends with:\n{last}");
+        }
+    }
+}
+
+pub(crate) fn processor_seconds(process: u32) -> f64 {
+    let stat = fs::read_to_string(format!("/proc/{process}/stat")).expect("the process runs");
+    let (_, fields) = stat.rsplit_once(") ").expect("a name");
+    let ticks = fields.split(' ').skip(11).take(2);
+    let ticks: f64 = ticks.map(|it| it.parse::<f64>().expect("a number")).sum();
+    ticks / rustix::param::clock_ticks_per_second() as f64
+}
+
+/// Addresses that are free for both TCP and UDP.
+fn free_addresses(host: Ipv4Addr, count: usize) -> Vec<SocketAddr> {
+    let listeners = std::iter::repeat_with(|| TcpListener::bind((host, 0)).expect("a port"));
+    let address = |listener: &TcpListener| listener.local_addr().expect("its address");
+    let free = listeners.filter(|it| UdpSocket::bind(address(it)).is_ok());
+    let held: Vec<_> = free.take(count).collect();
+    held.iter().map(address).collect()
+}
+
+fn make_certificates(program: &Path, folder: &Path, host: Ipv4Addr) {
+    let init = format!("certs init --cluster fleet --node 1 --node 2 --node 3 --host {host}");
+    for arguments in [&init, "certs client fleet --role writer"] {
+        let mut command = Command::new(program);
+        let made = command.current_dir(folder).args(arguments.split(' '));
+        let made = made.output().expect("the program runs");
+        let error = String::from_utf8_lossy(&made.stderr);
+        assert!(made.status.success(), "{arguments}: {error}");
+    }
+}
+
+fn client_config(folder: &Path) -> Arc<ClientConfig> {
+    let certificate = |name| CertificateDer::from_pem_file(folder.join(name)).expect(name);
+    let key = PrivateKeyDer::from_pem_file(folder.join("certs/clients/fleet.key"));
+    let mut roots = RootCertStore::empty();
+    roots.add(certificate("certs/client-ca.pem")).expect("a CA");
+    let provider = Arc::new(rustls::crypto::ring::default_provider());
+    let chain = vec![certificate("certs/clients/fleet.pem")];
+    let mut config = ClientConfig::builder_with_provider(provider)
+        .with_safe_default_protocol_versions()
+        .expect("TLS 1.3")
+        .with_root_certificates(roots)
+        .with_client_auth_cert(chain, key.expect("a key"))
+        .expect("a certificate with its key");
+    config.alpn_protocols = vec![b"h2".to_vec()];
+    // The connections stand for separate programs, which share no sessions.
+    config.resumption = Resumption::disabled();
+    Arc::new(config)
+}
+
+fn settings(side: &Side, node: usize, is_test: bool) -> String {
+    let edge = match side.has_tls {
+        true => format!(
+            "client_ca = 'certs/client-ca.pem'\n\
+             cert = 'certs/node-{node}/edge.pem'\n\
+             key = 'certs/node-{node}/edge.key'"
+        ),
+        false => "plaintext = 'loopback'".to_owned(),
+    };
+    // A test runs unoptimised nodes beside other tests.
+    let raft = match is_test {
+        true => "election_timeout_min_ms = 500\nelection_timeout_max_ms = 1000",
+        false => "",
+    };
+    format!(
+        "[peers]\n\
+         ca = 'certs/peer-ca.pem'\n\
+         crl = 'certs/peer-ca.crl'\n\
+         cert = 'certs/node-{node}/peer.pem'\n\
+         key = 'certs/node-{node}/peer.key'\n\
+         [edge]\n{edge}\n\
+         [raft]\n{raft}\n"
+    )
+}
+
+/// Names the node, its data and all addresses by flags, which no variable of the environment overrides.
+fn serve(command: &mut Command, node: usize, listen: SocketAddr, peers: &[SocketAddr]) {
+    command.args([
+        format!("--node-id={node}"),
+        format!("--data-dir=data-{node}"),
+        format!("--listen-addr={listen}"),
+        format!("--raft-addr={}", peers[node - 1]),
+    ]);
+    let others = (1..).zip(peers).filter(|(id, _)| *id != node);
+    command.args(others.map(|(id, peer)| format!("--peers={id}:{peer}")));
+}
+
+fn etcd(command: &mut Command, side: &Side, node: usize, listen: SocketAddr, peers: &[SocketAddr]) {
+    let scheme = if side.has_tls { "https" } else { "http" };
+    let members = (1..).zip(peers);
+    let members: Vec<_> = members
+        .map(|(id, it)| format!("{id}=http://{it}"))
+        .collect();
+    command.args([
+        format!("--name={node}"),
+        format!("--data-dir=data-{node}"),
+        format!("--listen-client-urls={scheme}://{listen}"),
+        format!("--advertise-client-urls={scheme}://{listen}"),
+        format!("--listen-peer-urls=http://{}", peers[node - 1]),
+        format!("--initial-advertise-peer-urls=http://{}", peers[node - 1]),
+        format!("--initial-cluster={}", members.join(",")),
+        "--logger=zap".to_owned(),
+        "--log-level=error".to_owned(),
+    ]);
+    if side.has_tls {
+        command.args([
+            format!("--cert-file=certs/node-{node}/edge.pem"),
+            format!("--key-file=certs/node-{node}/edge.key"),
+            "--trusted-ca-file=certs/client-ca.pem".to_owned(),
+            "--client-cert-auth".to_owned(),
+        ]);
+    }
+    // Variables that are set for another etcd on this machine are not meant for these.
+    for (name, _) in std::env::vars_os() {
+        if name.to_string_lossy().starts_with("ETCD_") {
+            command.env_remove(name);
+        }
+    }
+}
