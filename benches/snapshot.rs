@@ -1,13 +1,11 @@
-//! Snapshots of a router state of 64 MiB in a real cluster of three in one process.
+//! Snapshots of a router state of 64 MiB, in a real cluster of three nodes in one process.
 //!
-//! * `snapshot/{ram,disk}/take`: the leader writes one, at no limited rate. It is looked every 5 ms whether it
-//!   is there.
-//! * `snapshot/{ram,disk}/install`: a follower that has just started, and lacks entries that the leader let
-//!   go of, is sent one; until its state is that one.
-//! * `snapshot/{ram,disk}/write_floor`: as many bytes into a new file, and synced.
+//! * `snapshot/{ram,disk}/take` has the leader write a snapshot without a rate limit. The bench looks for it every 5 ms.
+//! * `snapshot/{ram,disk}/install` starts a follower that lacks entries which the leader has dropped, and waits until
+//!   it has installed the leader's snapshot.
 //!
-//! After all, or alone with `-- ratios`: what callers wait for their commands while snapshots are taken one
-//! after the other and while one is sent, at the default rates, in turns with neither.
+//! At the end, or alone with `-- ratios`, the bench measures the latency of commands in turns: undisturbed, while
+//! snapshots are taken one after the other, and while one is sent, at the default rate limits.
 
 mod common;
 
@@ -16,7 +14,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 
 use common::log::short;
-use common::medium::{Medium, media, raw_write};
+use common::medium::{Medium, media};
 use common::ratios::{self, quartiles};
 use common::tuning::Tuning;
 use common::{BenchCluster, fill};
@@ -164,14 +162,6 @@ fn snapshot(criterion: &mut Criterion) {
         if let Some(bed) = bed {
             runtime.block_on(bed.finish());
         }
-        let floor = BenchmarkId::new(medium.name, "write_floor");
-        group.bench_function(floor, |bencher| {
-            let folder = medium.folder();
-            bencher.iter_custom(|count| {
-                let write = |_| raw_write(&folder, state_bytes()).expect("written").1;
-                (0..count).map(write).sum()
-            });
-        });
     }
     group.finish();
 }

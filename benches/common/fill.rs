@@ -1,4 +1,4 @@
-//! Makes a state or a log of a size.
+//! Makes a state of a given size.
 #![allow(dead_code, reason = "each bench uses a part of it")]
 
 use conveyor_raft::node::{PipelineTicket, ProposeOptions};
@@ -20,7 +20,7 @@ pub(crate) async fn state(leader: &RaftNode, bytes: usize) {
 }
 
 /// Proposes all of them.
-pub(crate) async fn all(leader: &RaftNode, commands: impl Iterator<Item = RouterCommand>) {
+async fn all(leader: &RaftNode, commands: impl Iterator<Item = RouterCommand>) {
     let (pipeline, mut outcomes) = leader.pipeline();
     let mut commands = commands.peekable();
     let (mut under_way, mut came) = (0, Vec::new());

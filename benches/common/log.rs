@@ -14,7 +14,7 @@ use bytes::Bytes;
 use conveyor_raft::types::{ClusterId, EntryKind, LogId, LogIndex, WriteId};
 use conveyor_raft::wal::{
     Append, EventSink, Lane, LogIdentity, LogOptions, LogStorage, MappedDir, Medium, MediumEvent,
-    NewEntry, SyncPolicy, Task, Write, WriteError, WriteMode,
+    NewEntry, SyncPolicy, Task, Write, WriteError,
 };
 use tempfile::TempDir;
 
@@ -174,8 +174,6 @@ pub(crate) struct OwnLog<M: Medium = MappedDir> {
     /// Bytes of log, padding included, that were written when it was last compacted.
     compacted_at: u64,
     compacts: bool,
-    /// Returns as soon as the group before is durable.
-    piped: bool,
     synced: bool,
     dir: Option<TempDir>,
 }
@@ -184,15 +182,6 @@ impl OwnLog {
     /// A new log in a folder of its own, which goes with it.
     pub(crate) fn new(folder: &Path, sync: SyncPolicy) -> Self {
         Self::with(folder, options(sync))
-    }
-
-    /// The same, storing to the files themselves and made durable by `msync`.
-    pub(crate) fn mapped(folder: &Path) -> Self {
-        let options = LogOptions {
-            write_mode: WriteMode::Mapped,
-            ..options(SyncPolicy::Sync)
-        };
-        Self::with(folder, options)
     }
 
     /// Its syncs are on the caller's thread.
@@ -258,7 +247,6 @@ impl<M: Medium> OwnLog<M> {
             durable: 0,
             compacted_at: 0,
             compacts: true,
-            piped: false,
             synced,
             dir: None,
         }
@@ -267,12 +255,6 @@ impl<M: Medium> OwnLog<M> {
     /// Keeps everything.
     pub(crate) fn without_compaction(mut self) -> Self {
         self.compacts = false;
-        self
-    }
-
-    /// While one group is being synced, the next is written; each still has a sync of its own.
-    pub(crate) fn piped(mut self) -> Self {
-        self.piped = true;
         self
     }
 
@@ -342,12 +324,9 @@ impl<M: Medium> OwnLog<M> {
 impl<M: Medium> Side for OwnLog<M> {
     fn append(&mut self, group: &Group) {
         self.write(&group.entries);
-        if self.piped && self.synced {
-            self.wait_durable(self.next - 1);
-        }
         self.compact();
         self.log.pump();
-        if self.synced && !self.piped {
+        if self.synced {
             self.wait_durable(self.next);
         }
         while let Ok(event) = self.events.try_recv() {

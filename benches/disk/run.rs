@@ -198,12 +198,12 @@ fn measure(mib: u64, window: Duration) {
     nodes.iter_mut().for_each(|node| drop(node.ask("add")));
     let joining = join(&mut new, &mut nodes[caller], window);
     let [writes, reads] = [0, 1].map(|kind| joining[kind] / usual[kind]);
-    println!("p99 of writes {writes:.2} and of reads {reads:.2} times the usual (goal 2)");
+    println!("p99 of writes {writes:.2} and of reads {reads:.2} times the usual");
 }
 
 /// Waits until the new member votes and has caught up. Returns the p99 of writes and reads meanwhile.
 fn join(new: &mut Process, caller: &mut Process, window: Duration) -> [f64; 2] {
-    let (begun, mut goal, mut restored) = (Instant::now(), u64::MAX, false);
+    let (begun, mut target, mut restored) = (Instant::now(), u64::MAX, false);
     let joining = observe("while a member joins", caller, window, |caller| {
         let progress = new.ask("progress");
         let (applied, votes) = (progress[0], progress[1] == 1);
@@ -211,7 +211,7 @@ fn join(new: &mut Process, caller: &mut Process, window: Duration) -> [f64; 2] {
             println!("new member: has a state after {:.1?}", begun.elapsed());
         }
         // It is less than a window behind.
-        votes & (applied >= std::mem::replace(&mut goal, caller.ask("progress")[0]))
+        votes & (applied >= std::mem::replace(&mut target, caller.ask("progress")[0]))
     });
     new.ask("catch up");
     let (took, snapshots) = (begun.elapsed(), new.ask("progress")[2]);

@@ -69,8 +69,7 @@ pub(crate) async fn run(Task(id, folder, addresses): Task) {
     let _ = tokio::task::spawn_blocking(move || orders.join()).await;
 }
 
-/// Proposes for as long as this node leads; says when each command was committed and how long it
-/// took.
+/// Proposes for as long as this node leads, and prints when each command was committed.
 async fn propose(node: RaftNode, task: usize) {
     let mut watch = node.watch_status();
     while watch
@@ -78,16 +77,14 @@ async fn propose(node: RaftNode, task: usize) {
         .await
         .is_ok()
     {
-        let begun = now();
         let command = RouterCommand::CommitSourceOffset {
             source_id: format!("failover/{}/{task}", node.id()),
             partition: 1,
-            offset: begun,
+            offset: now(),
             rewind: false,
         };
         if node.propose(command).await.is_ok() {
-            let at = now();
-            say(format_args!("C {at} {}", at - begun));
+            say(format_args!("C {}", now()));
         }
         tokio::time::sleep(PAUSE).await;
     }

@@ -1,4 +1,4 @@
-//! The processes, and whoever kills them.
+//! Starts and kills the processes, and reads what they report.
 
 use std::io::{BufRead, BufReader, Write};
 use std::path::Path;
@@ -8,7 +8,6 @@ use std::time::{Duration, Instant};
 
 use conveyor_raft::NodeId;
 use conveyor_raft::quic::certs;
-use rustix::process::{Pid, Signal, kill_process};
 use rustix::time::{ClockId, clock_gettime};
 use tempfile::TempDir;
 
@@ -20,13 +19,6 @@ const NODES: [NodeId; 3] = [1, 2, 3];
 pub(crate) fn now() -> u64 {
     let time = clock_gettime(ClockId::Monotonic);
     time.tv_sec.unsigned_abs() * 1_000_000 + time.tv_nsec.unsigned_abs() / 1_000
-}
-
-/// A command that was committed, when, and how long after it was proposed.
-#[derive(Clone, Copy)]
-pub(crate) struct Commit {
-    pub(crate) at: u64,
-    pub(crate) took: u64,
 }
 
 /// What a node said last: who leads, and how far it is.
@@ -89,8 +81,8 @@ impl Processes {
     }
 
     /// What the next line says, if it is of a commit and of a process that runs.
-    fn listen(&mut self, patience: Duration) -> Option<Commit> {
-        let (node, line) = match self.lines.recv_timeout(patience) {
+    fn listen(&mut self, timeout: Duration) -> Option<u64> {
+        let (node, line) = match self.lines.recv_timeout(timeout) {
             Ok(line) => line,
             Err(RecvTimeoutError::Timeout) => return None,
             Err(RecvTimeoutError::Disconnected) => unreachable!("a sender is kept"),
@@ -101,8 +93,7 @@ impl Processes {
         let mut number = || words.next().and_then(|word| word.parse().ok());
         let mut next = || number().unwrap_or_else(|| panic!("node {node} said: {line}"));
         if kind == Some("C") {
-            let (at, took) = (next(), next());
-            return Some(Commit { at, took });
+            return Some(next());
         }
         self.seen[node as usize - 1] = Seen {
             leader: next(),
@@ -148,21 +139,21 @@ impl Processes {
         killed
     }
 
-    /// The first commit after that moment.
-    pub(crate) fn commit_after(&mut self, moment: u64, patience: Duration) -> Commit {
+    /// Returns the time of the first commit after `moment`.
+    pub(crate) fn commit_after(&mut self, moment: u64, timeout: Duration) -> u64 {
         let begun = Instant::now();
-        while begun.elapsed() < patience {
+        while begun.elapsed() < timeout {
             if let Some(commit) = self.listen(Duration::from_millis(10))
-                && commit.at > moment
+                && commit > moment
             {
                 return commit;
             }
         }
-        panic!("no commit within {patience:?}");
+        panic!("no commit within {timeout:?}");
     }
 
-    /// Every commit told until then.
-    pub(crate) fn commits_until(&mut self, end: u64) -> Vec<Commit> {
+    /// Returns the times of the commits that are reported until `end`.
+    pub(crate) fn commits_until(&mut self, end: u64) -> Vec<u64> {
         let mut commits = Vec::new();
         while now() < end {
             commits.extend(self.listen(Duration::from_millis(1)));
@@ -170,30 +161,15 @@ impl Processes {
         commits
     }
 
-    /// Has a leader hand over, and says when it was asked.
-    pub(crate) fn hand_over(&mut self, leader: NodeId) -> u64 {
+    /// Asks a leader to transfer its leadership, and returns the time.
+    pub(crate) fn transfer(&mut self, leader: NodeId) -> u64 {
         let child = self.running[leader as usize - 1].as_mut();
         let order = child
             .and_then(|child| child.stdin.as_mut())
             .expect("it runs");
         let asked = now();
-        order.write_all(b"hand over\n").expect("an order");
+        order.write_all(b"transfer\n").expect("an order");
         asked
-    }
-
-    /// Lets a node run for a hundredth of the time, and returns the commits meanwhile.
-    pub(crate) fn while_slow(&mut self, node: NodeId, long: Duration) -> Vec<Commit> {
-        let child = self.running[node as usize - 1].as_ref().expect("it runs");
-        let pid = Pid::from_child(child);
-        let end = now() + long.as_micros() as u64;
-        let mut commits = Vec::new();
-        while now() < end {
-            kill_process(pid, Signal::STOP).expect("SIGSTOP");
-            commits.extend(self.commits_until(now() + 99_000));
-            kill_process(pid, Signal::CONT).expect("SIGCONT");
-            std::thread::sleep(Duration::from_millis(1));
-        }
-        commits
     }
 }
 

@@ -1,32 +1,66 @@
-//! Two transports on loopback, as two nodes have them. What a driver would send is sent from the
-//! sink, so that no thread of a driver is in the figures, as none is in those of the floors.
+//! Two transports on loopback, as two nodes have them. What a driver would send is sent from the sink, so that the
+//! figures include no driver thread.
 
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::mpsc::{Receiver, Sender, channel};
 use std::sync::{Arc, Mutex, MutexGuard};
-use std::thread::JoinHandle;
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
-use conveyor_raft::core::{
-    AppendEntries, Class, Heartbeat, HeartbeatReply, Message, ReplicaState, SnapshotChunk,
-};
+use conveyor_raft::core::{AppendAck, AppendEntries, AppendStatus, Class, Message, ReplicaState};
 use conveyor_raft::entry::frame;
 use conveyor_raft::network::{NetworkEvent, PeerAddress, RaftNetwork, SendOutcome};
-use conveyor_raft::quic::certs::GeneratedCerts;
+use conveyor_raft::quic::certs::{self, GeneratedCerts};
 use conveyor_raft::quic::{RaftTransport, TransportOptions};
 use conveyor_raft::types::{EntryKind, Incarnation, LogId, NodeId};
 
-use crate::raw::ack;
-use crate::{Bed, Meter, WAIT};
-
+const WAIT: Duration = Duration::from_secs(30);
 /// The entry before those that are sent, again and again: a transport does not know what it sent.
 const PREV: LogId = LogId { term: 1, index: 7 };
-const CHUNK: usize = 256 << 10;
 
-pub(crate) fn options(certs: &GeneratedCerts, id: NodeId, mtu: u16) -> TransportOptions {
+/// Counts what arrived, and wakes the thread that waits for a certain amount.
+struct Meter {
+    got: AtomicU64,
+    wanted: AtomicU64,
+    done: Mutex<Sender<()>>,
+    is_done: Mutex<Receiver<()>>,
+}
+
+impl Default for Meter {
+    fn default() -> Self {
+        let (done, is_done) = channel();
+        Self {
+            got: AtomicU64::new(0),
+            wanted: AtomicU64::new(u64::MAX),
+            done: Mutex::new(done),
+            is_done: Mutex::new(is_done),
+        }
+    }
+}
+
+impl Meter {
+    /// Must be called while nothing is in flight.
+    fn expect(&self, more: u64) {
+        let got = self.got.load(Ordering::SeqCst);
+        self.wanted.store(got + more, Ordering::SeqCst);
+    }
+
+    fn add(&self, count: u64) {
+        let got = self.got.fetch_add(count, Ordering::SeqCst) + count;
+        if got == self.wanted.load(Ordering::SeqCst) {
+            let _ = self.done.lock().expect("no panic").send(());
+        }
+    }
+
+    fn wait(&self) {
+        let is_done = self.is_done.lock().expect("no panic");
+        is_done.recv_timeout(WAIT).expect("all arrives");
+    }
+}
+
+fn options(certs: &GeneratedCerts, id: NodeId, mtu: u16) -> TransportOptions {
     let credentials = certs.credentials(id).expect("credentials");
     let listen = SocketAddr::from(([127, 0, 0, 1], 0));
     TransportOptions {
@@ -53,15 +87,11 @@ fn entries(size: usize) -> (Bytes, u32) {
     (all.into(), count as u32)
 }
 
-/// What is asked again as soon as an answer comes.
+/// Appends of which the next is sent when one is acknowledged.
 #[derive(Default)]
-struct Asking {
-    class: Option<Class>,
-    run: Option<(Bytes, u32)>,
-    to_ask: u64,
-    to_come: u64,
-    asked: Option<Instant>,
-    times: Vec<Duration>,
+struct Pipeline {
+    run: (Bytes, u32),
+    unsent: u64,
 }
 
 struct End {
@@ -69,10 +99,9 @@ struct End {
     transport: Mutex<Option<RaftTransport>>,
     epochs: Mutex<BTreeMap<Class, u64>>,
     answers: AtomicBool,
-    /// Number of the last append, which are numbered without a gap, and of the last heartbeat.
+    /// The number of the last append. Appends are numbered without gaps.
     appends: AtomicU64,
-    beats: AtomicU64,
-    asking: Mutex<Asking>,
+    pipeline: Mutex<Pipeline>,
     meter: Arc<Meter>,
     writable: Mutex<Sender<()>>,
 }
@@ -95,8 +124,7 @@ impl End {
             epochs: Mutex::default(),
             answers: AtomicBool::new(false),
             appends: AtomicU64::new(0),
-            beats: AtomicU64::new(0),
-            asking: Mutex::default(),
+            pipeline: Mutex::default(),
             meter,
             writable: Mutex::new(writable),
         });
@@ -139,44 +167,16 @@ impl End {
         })
     }
 
-    fn beat(&self, epoch: u64) -> Message {
-        Message::Heartbeat(Heartbeat {
-            term: 1,
-            epoch,
-            seq: self.beats.fetch_add(1, Ordering::Relaxed) + 1,
-            commit: 0,
-            sent_at: 0,
-            read_id: 0,
-            digest_index: 0,
-            digest: 0,
-        })
-    }
-
-    fn ask(&self, asking: &mut Asking) {
-        asking.to_ask -= 1;
-        let class = asking.class.expect("asks on a class");
-        let epoch = *lock(&self.epochs).get(&class).expect("is up");
-        asking.asked = Some(Instant::now());
-        let outcome = match &asking.run {
-            Some((run, count)) => self.send(&self.append(epoch, *count), std::slice::from_ref(run)),
-            None => self.send(&self.beat(epoch), &[]),
-        };
-        assert_eq!(outcome, SendOutcome::Sent);
-    }
-
-    fn answered(&self) {
-        let mut asking = lock(&self.asking);
-        if asking.to_come == 0 {
-            return;
-        }
-        let took = asking.asked.map(|asked| asked.elapsed());
-        asking.times.extend(took);
-        asking.to_come -= 1;
-        if asking.to_ask > 0 {
-            self.ask(&mut asking);
-        }
-        if asking.to_come == 0 {
-            self.meter.add(1);
+    fn send_next(&self) {
+        let mut pipeline = lock(&self.pipeline);
+        if pipeline.unsent > 0 {
+            pipeline.unsent -= 1;
+            let (run, count) = &pipeline.run;
+            let append = self.append(self.epoch(Class::Data), *count);
+            assert_eq!(
+                self.send(&append, std::slice::from_ref(run)),
+                SendOutcome::Sent
+            );
         }
     }
 
@@ -201,44 +201,44 @@ impl End {
     fn message(&self, message: Message, bytes: usize) {
         match message {
             Message::Append(append) if self.answers.load(Ordering::Relaxed) => {
-                self.send(&ack(&append, Incarnation([2; 16])), &[]);
+                self.send(&ack(&append), &[]);
             }
             Message::Append(_) => self.meter.add(bytes as u64),
-            Message::Heartbeat(beat) => {
-                self.send(&reply(&beat), &[]);
+            Message::AppendAck(_) => {
+                self.send_next();
+                self.meter.add(1);
             }
-            Message::AppendAck(_) | Message::HeartbeatReply(_) => self.answered(),
             _ => {}
         }
     }
 }
 
-fn reply(to: &Heartbeat) -> Message {
-    Message::HeartbeatReply(HeartbeatReply {
+fn ack(to: &AppendEntries) -> Message {
+    Message::AppendAck(AppendAck {
         term: to.term,
         incarnation: Incarnation([2; 16]),
         epoch: to.epoch,
         seq: to.seq,
+        match_index: to.prev.index + u64::from(to.count),
+        conflict: LogId::default(),
         sent_at: to.sent_at,
-        read_id: to.read_id,
-        applied: 0,
-        digest_index: 0,
-        digest: 0,
-        election_timeout_min_ms: 150,
+        status: AppendStatus::Matched,
         state: ReplicaState::Member,
     })
 }
 
-/// Node 1 asks and sends, node 2 receives and answers.
-pub(crate) struct Ours {
+/// Node 1 sends, and node 2 receives and answers.
+pub(crate) struct Pair {
     one: Arc<End>,
     two: Arc<End>,
     writable: Receiver<()>,
     meter: Arc<Meter>,
 }
 
-impl Ours {
-    pub(crate) fn start(certs: &GeneratedCerts, mtu: u16) -> Self {
+impl Pair {
+    /// Returns after enough traffic for the connection to discover the MTU.
+    pub(crate) fn start(mtu: u16) -> Self {
+        let certs = &certs::generate("bench", &[1, 2], &[]).expect("certificates");
         let meter = Arc::new(Meter::default());
         let (one, writable) = End::start(certs, [1, 2], mtu, Arc::clone(&meter));
         let (two, _) = End::start(certs, [2, 1], mtu, Arc::clone(&meter));
@@ -256,108 +256,29 @@ impl Ours {
         drop(transport);
         one.epoch(Class::Control);
         one.epoch(Class::Data);
-        Self {
+        let pair = Self {
             one,
             two,
             writable,
             meter,
+        };
+        let end = Instant::now() + WAIT;
+        while pair.mtu() < mtu {
+            pair.stream(64 << 10, 256);
+            assert!(Instant::now() < end, "the MTU is {}", pair.mtu());
         }
-    }
-
-    fn echo(
-        &self,
-        class: Class,
-        run: Option<(Bytes, u32)>,
-        window: u64,
-        count: u64,
-    ) -> Vec<Duration> {
-        self.two.answers.store(true, Ordering::Relaxed);
-        self.meter.expect(1);
-        let mut asking = lock(&self.one.asking);
-        *asking = Asking {
-            class: Some(class),
-            run,
-            to_ask: count,
-            to_come: count,
-            ..Asking::default()
-        };
-        for _ in 0..window.min(count) {
-            self.one.ask(&mut asking);
-        }
-        drop(asking);
-        self.meter.wait();
-        self.two.answers.store(false, Ordering::Relaxed);
-        std::mem::take(&mut lock(&self.one.asking).times)
-    }
-
-    /// Keeps the bulk class busy without a pause, until dropped.
-    pub(crate) fn load(&self) -> Load {
-        let one = Arc::clone(&self.one);
-        let want = |wanted| {
-            let mut transport = lock(&one.transport);
-            let transport = transport.as_mut().expect("not ended");
-            transport.want_bulk(2, wanted);
-        };
-        want(true);
-        one.epoch(Class::Bulk);
-        let stop = Arc::new(AtomicBool::new(false));
-        let stopped = Arc::clone(&stop);
-        let one = Arc::clone(&self.one);
-        let work = move || {
-            let bytes = Bytes::from(vec![7; CHUNK]);
-            let chunk = Message::SnapshotChunk(SnapshotChunk {
-                term: 1,
-                id: 9,
-                offset: 0,
-                crc: crc32fast::hash(&bytes),
-            });
-            let mut sent = 0;
-            while !stopped.load(Ordering::Relaxed) {
-                match one.send(&chunk, std::slice::from_ref(&bytes)) {
-                    SendOutcome::Sent => sent += CHUNK as u64,
-                    _ => std::thread::sleep(Duration::from_micros(100)),
-                }
-            }
-            sent
-        };
-        Load::new(stop, work)
+        pair
     }
 
     /// Largest datagram on the way of the data class.
-    pub(crate) fn mtu(&self) -> u16 {
+    fn mtu(&self) -> u16 {
         let transport = lock(&self.one.transport);
         let stats = transport.as_ref().expect("not ended").stats();
         stats.iter().map(|link| link.mtu).max().unwrap_or(0)
     }
-}
 
-/// A thread that sends until this is dropped, and says how much it sent.
-pub(crate) struct Load {
-    stop: Arc<AtomicBool>,
-    thread: Option<JoinHandle<u64>>,
-    since: Instant,
-}
-
-impl Load {
-    pub(crate) fn new(stop: Arc<AtomicBool>, work: impl FnOnce() -> u64 + Send + 'static) -> Self {
-        Self {
-            stop,
-            thread: Some(std::thread::spawn(work)),
-            since: Instant::now(),
-        }
-    }
-
-    /// MiB per second.
-    pub(crate) fn end(mut self) -> f64 {
-        self.stop.store(true, Ordering::Relaxed);
-        let thread = self.thread.take().expect("ends once");
-        let sent = thread.join().expect("no panic");
-        sent as f64 / f64::from(1 << 20) / self.since.elapsed().as_secs_f64()
-    }
-}
-
-impl Bed for Ours {
-    fn stream(&mut self, size: usize, frames: u64) {
+    /// Sends `frames` appends, and waits until all have arrived.
+    pub(crate) fn stream(&self, size: usize, frames: u64) {
         let (run, count) = entries(size);
         let epoch = self.one.epoch(Class::Data);
         self.meter.expect(size as u64 * frames);
@@ -374,16 +295,21 @@ impl Bed for Ours {
         self.meter.wait();
     }
 
-    fn ping(&mut self, count: u64) -> Vec<Duration> {
-        self.echo(Class::Control, None, 1, count)
-    }
-
-    fn pipeline(&mut self, window: u64, count: u64) {
-        self.echo(Class::Data, Some(entries(128)), window, count);
+    /// Keeps `window` small appends in flight, until `count` are acknowledged.
+    pub(crate) fn pipeline(&self, window: u64, count: u64) {
+        self.two.answers.store(true, Ordering::Relaxed);
+        self.meter.expect(count);
+        *lock(&self.one.pipeline) = Pipeline {
+            run: entries(128),
+            unsent: count,
+        };
+        (0..window).for_each(|_| self.one.send_next());
+        self.meter.wait();
+        self.two.answers.store(false, Ordering::Relaxed);
     }
 }
 
-impl Drop for Ours {
+impl Drop for Pair {
     fn drop(&mut self) {
         for end in [&self.one, &self.two] {
             let transport = lock(&end.transport).take();
