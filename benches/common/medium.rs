@@ -1,14 +1,9 @@
 //! Where the benchmarks write: a RAM file system and a disk.
 #![allow(dead_code, reason = "each bench uses a part of it")]
 
-use std::fs::File;
-use std::io::{Read, Seek, SeekFrom, Write};
 use std::os::unix::fs::FileExt;
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
-
-/// What is read and written at a time by the floors of many bytes.
-const PIECE: usize = 1 << 20;
 
 /// A folder to measure on.
 pub(crate) struct Medium {
@@ -89,27 +84,6 @@ pub(crate) fn raw_sync(folder: &Path) -> std::io::Result<Duration> {
     }
     times.sort();
     Ok(times[times.len() / 2])
-}
-
-/// A new file of so many bytes, and how long it took to write them in pieces of 1 MiB and to sync them.
-pub(crate) fn raw_write(folder: &Path, bytes: usize) -> std::io::Result<(File, Duration)> {
-    let mut file = tempfile::tempfile_in(folder)?;
-    let piece = vec![0x5a; PIECE];
-    let start = Instant::now();
-    for _ in 0..bytes / PIECE {
-        file.write_all(&piece)?;
-    }
-    file.sync_data()?;
-    Ok((file, start.elapsed()))
-}
-
-/// How long it takes to read a file in such pieces.
-pub(crate) fn raw_read(file: &mut File) -> std::io::Result<Duration> {
-    let mut piece = vec![0; PIECE];
-    let start = Instant::now();
-    file.seek(SeekFrom::Start(0))?;
-    while file.read(&mut piece)? > 0 {}
-    Ok(start.elapsed())
 }
 
 pub(crate) fn file_system(folder: &Path) -> &'static str {

@@ -1,7 +1,7 @@
 //! A fleet of Conveyor's sidecars against three `serve` processes with their default settings, and beside etcd.
 //!
 //! `cargo bench --bench fleet -- [load] [overload] [placement] [write]` runs the parts that are named, or all three.
-//! `write` also puts the results into `docs/benchmarks/fleet.md` and `docs/benchmarks/fleet.svg`.
+//! `write` also puts the results into `docs/benchmarks.md`, with a plot and a page of details.
 //!
 //! * `load` offers rising rates, until the cluster is saturated. The fleet grows with the rate, so each sidecar keeps
 //!   its usual mixture of calls. The calls are spread over all connections and timed from when they were due.
@@ -38,6 +38,7 @@ mod report;
 mod servers;
 mod sockets;
 
+use std::fs;
 use std::path::Path;
 
 use rustix::process::{Resource, getrlimit, setrlimit};
@@ -87,12 +88,18 @@ fn main() {
             add("Placement", placement::run(side, &options));
         }
     }
+    let docs = Path::new(env!("CARGO_MANIFEST_DIR")).join("docs");
     if options.is_test && load {
-        let folder = tempfile::tempdir().expect("a directory");
-        report::write(folder.path(), &options, &sweeps, &parts).expect("the results are written");
+        let copy = tempfile::tempdir().expect("a directory");
+        fs::create_dir(copy.path().join("benchmarks")).expect("a directory");
+        fs::copy(
+            docs.join("benchmarks.md"),
+            copy.path().join("benchmarks.md"),
+        )
+        .expect("a copy");
+        report::write(copy.path(), &options, &sweeps, &parts).expect("the results are written");
     } else if has("write") {
-        let folder = Path::new(env!("CARGO_MANIFEST_DIR")).join("docs/benchmarks");
-        report::write(&folder, &options, &sweeps, &parts).expect("the results are written");
+        report::write(&docs, &options, &sweeps, &parts).expect("the results are written");
     }
 }
 

@@ -44,7 +44,7 @@ impl Options {
             "ours,ours-tls,other,etcd",
         );
         let sides = list(&sides).filter_map(|name| side(name, &program));
-        let rates = text("RATES", RATES, "50,100");
+        let rates = text("RATES", RATES, "20,40");
         let mut rates: Vec<f64> = list(&rates).map(|it| positive("RATES", it)).collect();
         rates.sort_by(f64::total_cmp);
         let number = |name, usual, in_test| positive::<f64>(name, &text(name, usual, in_test));
@@ -59,10 +59,10 @@ impl Options {
             // On busy cores, the short sweep of a test may see no answer at all.
             capacity: variable("CAPACITY")
                 .map(|it| positive("CAPACITY", &it))
-                .or(is_test.then_some(100.0)),
+                .or(is_test.then_some(28.0)),
             // A lease lasts 30 s.
             overload_seconds: number("OVERLOAD_SECONDS", "35", "0.5"),
-            pipelines: count("PIPELINES", "2000", "4") as u32,
+            pipelines: count("PIPELINES", "2000", "2") as u32,
             program,
         }
     }

@@ -10,6 +10,10 @@ use crate::load::{Point, Sweep};
 use crate::options::Options;
 use crate::outcomes::LATENCY_LIMIT;
 
+/// The summary stands between these lines of `docs/benchmarks.md`.
+const START: &str = "<!-- `cargo bench --bench fleet` writes from here -->";
+const END: &str = "<!-- to here -->";
+
 /// Colours that readers with a colour vision deficiency can tell apart.
 const COLOURS: [RGBColor; 6] = [
     RGBColor(0, 114, 178),
@@ -117,28 +121,38 @@ fn machine() -> String {
     )
 }
 
-/// Writes `fleet.md` and `fleet.svg` into `folder`. Each of `parts` is a title with its table.
+/// Writes `benchmarks/fleet.md` and its plot below `docs`, and the summary between the marks in `benchmarks.md`. Each of
+/// `parts` is a title with its table.
 pub(crate) fn write(
-    folder: &Path,
+    docs: &Path,
     options: &Options,
     sweeps: &[Sweep],
     parts: &[(&str, Table)],
 ) -> Result<(), Box<dyn Error>> {
-    let mut page = format!(
-        "# A fleet's calls\n\n\
-         `cargo bench --bench fleet -- write` wrote this page. [Benchmarks](../benchmarks.md#a-fleet-of-sidecars) describes \
-         the load.\nThree nodes and the load generator shared {} and one disk.\n\
-         The calls came from {} connections, and each rate was measured for {} s.\n",
+    let mut setting = format!(
+        "Three nodes and the load generator shared {} and one disk.\n\
+         The calls came from {} connections, and each rate was measured for {} s.",
         machine(),
         thousands(options.connections as f64),
         options.seconds,
     );
     if options.rounds > 1 {
-        page += &format!("Each side shows the median of {} rounds.\n", options.rounds);
+        setting += &format!(" Each side shows the median of {} rounds.", options.rounds);
     }
-    page += &format!(
-        "\n{}\n![p99 latency against load](fleet.svg)\n",
-        summary(sweeps)
+    let overview = std::fs::read_to_string(docs.join("benchmarks.md"))?;
+    let (before, rest) = overview.split_once(START).ok_or(START)?;
+    let (_, after) = rest.split_once(END).ok_or(END)?;
+    let summary = summary(sweeps);
+    let overview = format!(
+        "{before}{START}\n\n{summary}\n![p99 latency against load](benchmarks/fleet.svg)\n\n{setting}\n\
+         [A fleet's calls](benchmarks/fleet.md) has the other results.\n\n{END}{after}"
+    );
+    std::fs::write(docs.join("benchmarks.md"), overview)?;
+
+    let mut page = format!(
+        "# A fleet's calls\n\n\
+         `cargo bench --bench fleet -- write` writes this page. [Benchmarks](../benchmarks.md#a-fleet-of-sidecars) \
+         describes the\nload and has the main figures.\n\n{setting}\n"
     );
     for (title, table) in parts {
         page += &format!("\n## {title}\n\n{table}");
@@ -147,8 +161,8 @@ pub(crate) fn write(
     for sweep in sweeps {
         page += &format!("\n### {}\n\n{}", sweep.side, details(sweep));
     }
-    std::fs::write(folder.join("fleet.md"), page)?;
-    plot(&folder.join("fleet.svg"), sweeps)
+    std::fs::write(docs.join("benchmarks/fleet.md"), page)?;
+    plot(&docs.join("benchmarks/fleet.svg"), sweeps)
 }
 
 fn plot(file: &Path, sweeps: &[Sweep]) -> Result<(), Box<dyn Error>> {

@@ -171,8 +171,10 @@ fn settings(side: &Side, node: usize, is_test: bool) -> String {
         false => "plaintext = 'loopback'".to_owned(),
     };
     // A test runs unoptimised nodes beside other tests.
-    let raft = match is_test {
-        true => "election_timeout_min_ms = 500\nelection_timeout_max_ms = 1000",
+    let of_test = match is_test {
+        true => {
+            "[raft]\nelection_timeout_min_ms = 500\nelection_timeout_max_ms = 1000\n[wal]\nsegment_bytes = 8388608"
+        }
         false => "",
     };
     format!(
@@ -182,7 +184,7 @@ fn settings(side: &Side, node: usize, is_test: bool) -> String {
          cert = 'certs/node-{node}/peer.pem'\n\
          key = 'certs/node-{node}/peer.key'\n\
          [edge]\n{edge}\n\
-         [raft]\n{raft}\n"
+         {of_test}\n"
     )
 }
 

@@ -34,6 +34,11 @@ pub(crate) struct OfSide {
 }
 
 impl OfSide {
+    /// Whether its clients call it from another process. Such sides are not shown beside the libraries.
+    pub(crate) fn is_over_grpc(&self) -> bool {
+        self.name.starts_with("etcd") || self.name.contains("gRPC")
+    }
+
     /// The median over the rounds.
     pub(crate) fn median(&self, of: impl Fn(&Came) -> f64) -> f64 {
         let [_, median, _] = quartiles(self.rounds.iter().map(of).collect());

@@ -16,11 +16,11 @@ pub(crate) struct Line {
     pub(crate) points: Vec<(f64, f64)>,
 }
 
-/// A line for each side.
+/// A line for each library.
 fn by_side(all: &[Measured], point: impl Fn(&Measured, &OfSide) -> (f64, f64)) -> Vec<Line> {
     let mut lines: Vec<Line> = Vec::new();
     for measured in all {
-        for side in &measured.sides {
+        for side in measured.sides.iter().filter(|it| !it.is_over_grpc()) {
             let new = point(measured, side);
             match lines.iter_mut().find(|line| line.name == side.name) {
                 Some(line) => line.points.push(new),

@@ -88,12 +88,14 @@ fn lines(points: &[Point]) -> Vec<Line> {
 const HEAD: &str = "\
 # One thing varied at a time
 
-How throughput depends on the size of a command, the number of nodes and the size of a batch. Written by
-`benches/peers/run sweeps`, which runs `cargo bench --bench cluster`.
+This page shows how throughput depends on the size of a command, the number of nodes and the size of a batch.
+`benches/peers/run sweeps` writes it from the results of `cargo bench --bench cluster`.
 
-Three nodes and 64 clients with a command of 128 bytes each, unless varied (8 clients for 1 MiB); medians. Up to 128
-bytes a command is an offset, beyond that a pipeline's configuration. A batch is sent by one caller through a pipeline
-and answered before the next. On the RAM file system (`ram`) sync calls are issued and nothing is kept; only `disk` is
+Unless a table varies them, there are three nodes and 64 clients, and each client has one command of 128 bytes
+outstanding. Commands of 1 MiB come from 8 clients. Up to 128 bytes a command is an offset, and beyond that a pipeline's
+configuration. A batch is sent by one caller through a pipeline, and is answered before the next is sent.
+
+The figures are medians. On the RAM file system (`ram`) sync calls are issued but nothing is kept, so only `disk` is
 durable. All nodes share the machine: ";
 
 /// Writes the page and its plots to `to`.

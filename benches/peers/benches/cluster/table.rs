@@ -6,7 +6,7 @@ use crate::common::medium::{Medium, file_system, raw_sync};
 use crate::kept::{Measured, OfSide};
 use crate::sides::{
     COUNTING_DISK, COUNTING_RAM, ETCD_DISK, HASHICORP_DISK, HASHICORP_MEMORY, OPENRAFT_DISK,
-    OPENRAFT_MEMORY, OPENRAFT_RAM, OURS_DISK, OURS_GRPC, OURS_RAM,
+    OPENRAFT_MEMORY, OPENRAFT_RAM, OURS_GRPC,
 };
 
 /// The machine, as it says itself.
@@ -68,13 +68,16 @@ pub(crate) fn rows(measured: &Measured) -> String {
 const METHOD: &str = "\
 # Clusters compared
 
-How many commands conveyor-raft, openraft, hashicorp/raft and etcd commit with three nodes on one machine. Written by
-`benches/peers/run cluster`.
+This page shows how many commands conveyor-raft, openraft, hashicorp/raft and etcd commit with three nodes on one
+machine. `benches/peers/run cluster` writes it, and [Benchmarks](../benchmarks.md#beside-other-libraries) sums it up.
 
-Each client has one command of 128 bytes outstanding. For each number of clients all sides take turns of a second in one
-run, and the last three quarters of each turn count; figures are medians. On the RAM file system sync calls are issued
-and nothing is kept: only the disk's rows are durable. [Every round](cluster.ndjson), with the load and a raw sync of
-the machine before and after.
+Each client has one command of 128 bytes outstanding. All sides take turns of a second in one run, and the last three
+quarters of each turn count. The figures are medians of the rounds. On the RAM file system sync calls are issued but
+nothing is kept, so only the rows for the disk are durable. [The raw data](cluster.ndjson) has every round, and the
+machine's load and sync time before and after.
+
+The other libraries run a counter as their state machine, and so do the rows of conveyor-raft that say `counting`. Its
+other rows run Conveyor's router state. The machine and the versions were:
 
 ";
 
@@ -89,28 +92,43 @@ const SETUP: &str = "
 | openraft, TCP | plain TCP, pipelined by `stream_append` | a preallocated file a node, group sync, entries also in memory; cannot restart | counter | the same | the same; election timeout from 1 s, leader sends while it syncs |
 | hashicorp/raft | plain TCP | in memory, or synced BoltDB with a cache of 512 entries | counter, by batch | goroutines in the nodes' process | 1024 entries an append |
 | etcd | plain TCP, three processes | its own, synced | key-value store, a key a client | another process, gRPC without TLS to the leader, 16 connections | election timeout 2 s |
+";
 
+const PLOTS: &str = "
 ![commits per second by clients](cluster-throughput.svg)
 
 ![median time of a proposal by commits per second](cluster-latency.svg)
 ";
 
+const ABOUT_RATIOS: &str = "
+## Ratios
+
+Each figure says how many times as many commands conveyor-raft commits as the other side. It is the median of the
+rounds, with the quartiles in brackets.
+
+";
+
 /// What is compared round by round: what to call it, ours, the other.
-const RATIOS: [(&str, &str, &str); 9] = [
-    (
-        "openraft over TCP, RAM file system, both counting",
-        COUNTING_RAM,
-        OPENRAFT_RAM,
-    ),
+const RATIOS: [(&str, &str, &str); 6] = [
     (
         "openraft over TCP, disk, both counting",
         COUNTING_DISK,
         OPENRAFT_DISK,
     ),
     (
-        "openraft over TCP, disk, ours with the router's state",
-        OURS_DISK,
-        OPENRAFT_DISK,
+        "openraft over TCP, RAM file system, both counting",
+        COUNTING_RAM,
+        OPENRAFT_RAM,
+    ),
+    (
+        "openraft in memory by calls, ours on the RAM file system, both counting",
+        COUNTING_RAM,
+        OPENRAFT_MEMORY,
+    ),
+    (
+        "hashicorp/raft over TCP, disk, both counting",
+        COUNTING_DISK,
+        HASHICORP_DISK,
     ),
     (
         "hashicorp/raft over TCP in memory, ours on the RAM file system, both counting",
@@ -118,23 +136,6 @@ const RATIOS: [(&str, &str, &str); 9] = [
         HASHICORP_MEMORY,
     ),
     ("etcd, disk, both through gRPC", OURS_GRPC, ETCD_DISK),
-    (
-        "openraft in memory by calls, both counting",
-        COUNTING_RAM,
-        OPENRAFT_MEMORY,
-    ),
-    // For the goals P1 and P2 of docs/benchmarks.md.
-    (
-        "openraft in memory by calls, ours with the router's state",
-        OURS_RAM,
-        OPENRAFT_MEMORY,
-    ),
-    (
-        "hashicorp/raft, BoltDB, ours with the router's state",
-        OURS_DISK,
-        HASHICORP_DISK,
-    ),
-    ("etcd, disk, ours without gRPC", OURS_DISK, ETCD_DISK),
 ];
 
 /// A table with a column for each number of clients.
@@ -146,9 +147,12 @@ fn table<'a>(all: &[Measured], rows: impl Iterator<Item = (&'a str, Vec<String>)
     table
 }
 
-/// A row for each side.
-fn sides(all: &[Measured], cell: impl Fn(&OfSide) -> String) -> String {
-    let names = all.iter().flat_map(|it| &it.sides).map(|it| &*it.name);
+/// A row for each side that is called over gRPC, or for each of the others.
+fn sides(all: &[Measured], over_grpc: bool, cell: impl Fn(&OfSide) -> String) -> String {
+    let sides = all.iter().flat_map(|it| &it.sides);
+    let names = sides
+        .filter(|it| it.is_over_grpc() == over_grpc)
+        .map(|it| &*it.name);
     let mut seen = Vec::new();
     names.for_each(|name| {
         if !seen.contains(&name) {
@@ -185,14 +189,21 @@ pub(crate) fn page(all: &[Measured]) -> String {
         let cells = all.iter().map(|it| ratio(it.ratio(ours, other)));
         (name, cells.collect())
     });
+    let tables = |over_grpc| {
+        let [rates, latencies] = [thousands, latency].map(|cell| sides(all, over_grpc, cell));
+        format!(
+            "### Thousand commits a second\n\n{rates}\n### Milliseconds for a command, p50/p99\n\n{latencies}"
+        )
+    };
     [
         METHOD,
         &machines(all),
-        "\n## Thousand commits a second\n\n",
-        &sides(all, thousands),
-        "\n## Milliseconds for a command, p50/p99\n\n",
-        &sides(all, latency),
-        "\n## Ratios\n\nHow many times as many commands conveyor-raft commits as the other side, by round: median (quartiles).\n\n",
+        "\n## Libraries, called in their own process\n\n",
+        &tables(false),
+        PLOTS,
+        "\n## Servers, called over gRPC\n\n",
+        &tables(true),
+        ABOUT_RATIOS,
         &table(all, ratios),
         SETUP,
     ]
