@@ -2,6 +2,7 @@
 
 #[cfg(feature = "conveyor")]
 use std::io;
+use std::sync::Arc;
 
 #[cfg(feature = "conveyor")]
 use tonic::service::Routes;
@@ -19,6 +20,7 @@ use crate::grpc::{
 #[cfg(feature = "conveyor")]
 use crate::grpc::{EdgeAddress, Role};
 use crate::node::RaftNode;
+use crate::proto::router_server::{self, Router};
 use crate::router::RouterStateMachine;
 
 /// Serves the client edge of `node` on `listener`, until the returned edge is shut down or dropped.
@@ -71,21 +73,20 @@ impl EdgeBuilder {
             .register_encoded_file_descriptor_set(crate::proto::FLEET_DESCRIPTOR_SET);
         let empty = || Ok(RouterStateMachine::new());
         let mut prepared = self.prepare(&node, listener, reflection, empty)?;
-        let (labels, limits) = (node.labels(), self.options.limits);
+        let limits = self.options.limits;
         #[cfg(feature = "conveyor")]
         self.add_conveyor(&node, &mut prepared)?;
-        let router = RouterService::new(
-            node,
-            prepared.roles,
+        let router = Arc::new(RouterService::new(
+            Arc::clone(&prepared.intake),
+            prepared.roles.clone(),
             limits,
             prepared.edge.closing.subscribe(),
-        );
+        ));
+        let path = format!("/{}/Propose", router_server::SERVICE_NAME);
+        (prepared.direct).add(path, &router, |it, request| it.propose(request));
         let router = RouterWithCodec::new(router, limits.max_message_bytes);
-        let routes = prepared.routes.add_service(router);
-        for port in prepared.ports {
-            prepared.edge.listen(labels, limits, port, routes.clone());
-        }
-        Ok(prepared.edge)
+        prepared.routes = prepared.routes.add_service(router);
+        Ok(prepared.start())
     }
 
     /// Adds what Conveyor's own programs call.
@@ -107,8 +108,7 @@ impl EdgeBuilder {
                 return Err(EdgeError::Listener(io::Error::other(why)));
             };
             let routes = services.add_backups(Routes::default(), backup, operator.clone());
-            to.edge
-                .listen(node.labels(), limits, backup_port(listener)?, routes);
+            to.listen(backup_port(listener)?, routes, Default::default());
         }
         let mut routes = std::mem::take(&mut to.routes);
         if let Some(backup) = to.backup.clone() {
@@ -116,7 +116,8 @@ impl EdgeBuilder {
         }
         let closing = Some(to.edge.closing.subscribe());
         let routes = services.add_fleet(routes, require(&to.roles, Role::Reader));
-        to.routes = services.add_to(routes, closing, require(&to.roles, Role::Writer));
+        let (intake, writer) = (Arc::clone(&to.intake), require(&to.roles, Role::Writer));
+        to.routes = services.add_to((routes, &mut to.direct), intake, closing, writer);
         Ok(())
     }
 }

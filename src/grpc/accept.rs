@@ -12,9 +12,8 @@ use std::time::{Duration, Instant};
 
 use rustls_pki_types::CertificateDer;
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
-use tokio::sync::{OwnedSemaphorePermit, Semaphore, mpsc, oneshot};
+use tokio::sync::{OwnedSemaphorePermit, Semaphore, oneshot};
 use tokio::time::Sleep;
-use tonic::transport::server::Connected;
 
 use crate::concurrency::lock;
 
@@ -27,8 +26,6 @@ use super::trust::Trust;
 
 /// For the TLS handshake, and again for the HTTP/2 preface.
 const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(5);
-/// Connections that wait for the server after their handshake.
-const BACKLOG: usize = 64;
 /// Pause after a failed accept, so that the loop does not spin while descriptors are exhausted.
 const ACCEPT_PAUSE: Duration = Duration::from_millis(50);
 
@@ -48,8 +45,7 @@ impl Security {
     }
 }
 
-/// The open connections of an edge. Tonic runs each in a task that outlives the server while a call lasts, so
-/// that they are ended here.
+/// The open connections of an edge. Each runs in a task of its own, which ends when its entry here is removed.
 #[derive(Default)]
 pub(super) struct Connections(Mutex<Table>);
 
@@ -129,6 +125,7 @@ pub(super) struct EdgeIo {
     /// Cuts the connection if it floods the server with control frames.
     frames: FrameLimiter,
     farewell: Farewell,
+    last_read: LastRead,
     /// On a unix socket.
     authority: Option<SocketAuthority>,
     /// Until the client has begun HTTP/2: the server sends no keep-alives before that, and would wait for ever.
@@ -146,32 +143,40 @@ pub(super) struct ConnectInfo {
     pub(super) caller: Arc<Caller>,
 }
 
-impl Connected for EdgeIo {
-    type ConnectInfo = ConnectInfo;
+/// When a connection last received anything.
+#[derive(Clone)]
+pub(super) struct LastRead(Arc<Mutex<tokio::time::Instant>>);
 
-    fn connect_info(&self) -> ConnectInfo {
+impl LastRead {
+    pub(super) fn get(&self) -> tokio::time::Instant {
+        *lock(&self.0)
+    }
+}
+
+impl EdgeIo {
+    pub(super) fn info(&self) -> ConnectInfo {
         ConnectInfo {
             caller: self.caller.clone(),
         }
     }
+
+    pub(super) fn last_read(&self) -> LastRead {
+        self.last_read.clone()
+    }
 }
 
-/// Accepts until the receiver is dropped.
-pub(super) async fn accept(
+/// Accepts connections for ever. Each gets a task, which runs `serve` after the handshake.
+pub(super) async fn accept<F: Future<Output = ()> + Send>(
     listener: EdgeListener,
     security: Security,
     permits: Arc<Semaphore>,
-    ready: mpsc::Sender<io::Result<EdgeIo>>,
     connections: Arc<Connections>,
+    serve: impl FnOnce(EdgeIo) -> F + Clone + Send + 'static,
 ) {
     let security = Arc::new(security);
     let refusals = Arc::new(RefusalLog::default());
     loop {
-        let accepted = tokio::select! {
-            accepted = listener.accept() => accepted,
-            () = ready.closed() => return,
-        };
-        let accepted = match accepted {
+        let accepted = match listener.accept().await {
             Ok(accepted) => accepted,
             Err(error) => {
                 refusals.log(None, &format!("accepting failed: {error}"));
@@ -187,10 +192,11 @@ pub(super) async fn accept(
             );
             continue;
         };
-        let (security, refusals, ready) = (security.clone(), refusals.clone(), ready.clone());
+        let (security, refusals, serve) = (security.clone(), refusals.clone(), serve.clone());
         let connections = connections.clone();
         tokio::spawn(async move {
-            match handshake(accepted, &security, &connections).await {
+            // Boxed, so that the task does not keep the memory of a TLS handshake.
+            match Box::pin(handshake(accepted, &security, &connections)).await {
                 Ok((stream, caller, registration)) => {
                     if let Caller::Refused { why } = &caller {
                         refusals.log(from, why);
@@ -200,6 +206,7 @@ pub(super) async fn accept(
                         caller: Arc::new(caller),
                         frames: FrameLimiter::new(Instant::now()),
                         farewell: Farewell::default(),
+                        last_read: LastRead(Arc::new(tokio::time::Instant::now().into())),
                         authority: from.is_none().then(SocketAuthority::new),
                         preface_timeout: Some(Box::pin(tokio::time::sleep(HANDSHAKE_TIMEOUT))),
                         from,
@@ -207,22 +214,13 @@ pub(super) async fn accept(
                         registration,
                         _permit: permit,
                     };
-                    // An error means that the server has stopped; the client sees the connection end.
-                    let _ = ready.send(Ok(io)).await;
+                    serve(io).await;
                 }
                 Err(Some(why)) => refusals.log(from, &why),
                 Err(None) => tracing::debug!(?from, "connection closed before its TLS handshake"),
             }
         });
     }
-}
-
-/// The channel of accepted connections.
-pub(super) fn channel() -> (
-    mpsc::Sender<io::Result<EdgeIo>>,
-    mpsc::Receiver<io::Result<EdgeIo>>,
-) {
-    mpsc::channel(BACKLOG)
 }
 
 /// # Errors
@@ -331,6 +329,7 @@ impl AsyncRead for EdgeIo {
         let read = buf.filled_mut().get_mut(before..).unwrap_or_default();
         if !read.is_empty() {
             self.farewell.heard_client();
+            *lock(&self.last_read.0) = tokio::time::Instant::now();
         }
         if let Some(authority) = &mut self.authority {
             authority.mend(read);

@@ -30,7 +30,7 @@ impl Roles {
         }
     }
 
-    fn check(&self, caller: &Caller, needed: Role) -> Result<Role, Status> {
+    pub(super) fn check(&self, caller: &Caller, needed: Role) -> Result<Role, Status> {
         let has = match caller {
             Caller::Plain { role } => *role,
             Caller::Client { name, role } => match self.lowered.get(name) {

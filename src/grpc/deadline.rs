@@ -2,7 +2,10 @@
 
 use std::time::{Duration, Instant};
 
-use tonic::Request;
+use tonic::codegen::http::{HeaderMap, HeaderName};
+use tonic::{Request, Status, TimeoutExpired};
+
+static GRPC_TIMEOUT: HeaderName = HeaderName::from_static("grpc-timeout");
 
 pub(crate) const DEFAULT: Duration = Duration::from_secs(5);
 pub(crate) const MAX: Duration = Duration::from_secs(60);
@@ -62,9 +65,24 @@ fn budget(asked: Option<Duration>) -> Duration {
     }
 }
 
+/// Returns the status of a call whose handler has outlasted the header `grpc-timeout`, when that time is over.
+pub(super) fn expiry(headers: &HeaderMap) -> impl Future<Output = Status> + use<> {
+    let end = timeout(headers).and_then(|it| tokio::time::Instant::now().checked_add(it));
+    async move {
+        match end {
+            Some(end) => tokio::time::sleep_until(end).await,
+            None => std::future::pending().await,
+        }
+        Status::cancelled(TimeoutExpired(()).to_string())
+    }
+}
+
+fn timeout(headers: &HeaderMap) -> Option<Duration> {
+    parse(headers.get(&GRPC_TIMEOUT)?.to_str().ok()?)
+}
+
 fn header<T>(request: &Request<T>) -> Option<Duration> {
-    let value = request.metadata().get("grpc-timeout")?;
-    parse(value.to_str().ok()?)
+    timeout(request.metadata().as_ref())
 }
 
 /// Parses `TimeoutValue TimeoutUnit` of the gRPC protocol: at most eight digits and a letter.

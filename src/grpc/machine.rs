@@ -5,6 +5,7 @@ use std::sync::Arc;
 use tokio::sync::Semaphore;
 use tonic::{Request, Response, Status};
 
+use crate::node::intake::{Handling, Intake};
 use crate::node::{ProposeOptions, RaftNode};
 use crate::proto::machine_server::Machine;
 use crate::proto::{
@@ -25,6 +26,7 @@ type Answer<V> = dyn Fn(&V, &[u8]) -> Result<Vec<u8>, Status> + Send + Sync;
 
 pub(super) struct MachineService<S: StateMachine> {
     pub(super) node: RaftNode<S>,
+    pub(super) intake: Arc<Intake<S>>,
     pub(super) roles: Roles,
     pub(super) answer: Arc<Answer<S::View>>,
     /// The budget of queries.
@@ -46,7 +48,13 @@ impl<S: StateMachine> Machine for MachineService<S> {
             deadline: Some(deadline.left()),
             forward,
         };
-        let proposed = self.node.propose_indexed(command, options).await;
+        let encoded = (S::command_kind(&command), self.node.encode(None, &command));
+        drop(command);
+        let handling = Handling {
+            may_refuse: true,
+            awaits_local_apply: true,
+        };
+        let proposed = self.intake.propose(encoded, options, handling).await;
         let failed = |error| status(failure_at(&self.node, error), deadline.passed());
         let (index, response) = proposed.map_err(failed)?;
         let response = S::encode_response(&response);

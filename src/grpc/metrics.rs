@@ -1,7 +1,6 @@
-//! Metrics of calls, as a layer around all services.
+//! Metrics of calls, by method and status code.
 
 use std::collections::HashMap;
-use std::convert::Infallible;
 use std::pin::Pin;
 use std::sync::{Arc, OnceLock};
 use std::task::{Context, Poll};
@@ -12,9 +11,8 @@ use http_body::{Frame, SizeHint};
 use metrics::{Counter, Histogram, counter, describe_counter, describe_histogram, histogram};
 use prost::Message;
 use tonic::body::Body;
-use tonic::codegen::{Service, http};
+use tonic::codegen::http;
 use tonic::{Code, Status};
-use tower::Layer;
 
 use crate::labels::NodeLabels;
 
@@ -142,11 +140,40 @@ impl MethodMetrics {
     }
 }
 
-/// Counts every call by method and code.
-#[derive(Clone)]
-pub(super) struct CallMetrics {
+/// A method that may be called. Its series are registered when they are first needed.
+pub(super) struct MethodEntry {
     node: NodeLabels,
-    methods: Arc<HashMap<String, OnceLock<Arc<MethodMetrics>>>>,
+    name: String,
+    metrics: OnceLock<Arc<MethodMetrics>>,
+}
+
+impl MethodEntry {
+    fn new(node: NodeLabels, name: &str) -> Arc<Self> {
+        Arc::new(Self {
+            node,
+            name: name.to_owned(),
+            metrics: OnceLock::new(),
+        })
+    }
+
+    fn metrics(&self) -> &Arc<MethodMetrics> {
+        let register = || Arc::new(MethodMetrics::new(self.node, self.name.clone()));
+        self.metrics.get_or_init(register)
+    }
+
+    pub(super) fn begin(&self) -> Call {
+        Call {
+            method: Arc::clone(self.metrics()),
+            begun: Instant::now(),
+            ended: false,
+        }
+    }
+}
+
+/// Counts every call by method and code.
+pub(super) struct CallMetrics {
+    methods: HashMap<String, Arc<MethodEntry>>,
+    other: Arc<MethodEntry>,
 }
 
 /// `Service/Method`: without the package, of which Conveyor's services have two.
@@ -158,107 +185,57 @@ impl CallMetrics {
     pub(super) fn new(node: NodeLabels) -> Self {
         describe_counter!(REQUESTS, "calls that have ended, by method and code");
         describe_histogram!(DURATION, "seconds until the answer of a call began");
-        let mut methods = HashMap::new();
-        for path in paths(OPTIONAL) {
-            methods.insert(label(&path).to_owned(), OnceLock::new());
+        let entry = |path: &String| (label(path).to_owned(), MethodEntry::new(node, label(path)));
+        let mut methods: HashMap<_, _> = paths(OPTIONAL).iter().map(entry).collect();
+        for (name, method) in paths(&SERVICES).iter().map(entry) {
+            method.metrics();
+            methods.insert(name, method);
         }
-        for name in paths(&SERVICES)
-            .iter()
-            .map(|path| label(path))
-            .chain([OTHER])
-        {
-            let method = Arc::new(MethodMetrics::new(node, name.to_owned()));
-            methods.insert(name.to_owned(), method.into());
-        }
-        let methods = Arc::new(methods);
-        Self { node, methods }
+        let other = MethodEntry::new(node, OTHER);
+        other.metrics();
+        Self { methods, other }
     }
 
-    fn begin(&self, path: &str) -> Option<Call> {
-        let named = self.methods.get_key_value(label(path));
-        let (name, method) = named.or_else(|| self.methods.get_key_value(OTHER))?;
-        let method = method.get_or_init(|| Arc::new(MethodMetrics::new(self.node, name.clone())));
-        Some(Call {
-            method: Arc::clone(method),
-            begun: Instant::now(),
-            ended: false,
-        })
+    /// The method under which calls to `path` are counted.
+    pub(super) fn of(&self, path: &str) -> &Arc<MethodEntry> {
+        self.methods.get(label(path)).unwrap_or(&self.other)
     }
 }
 
 /// A call in progress. Dropped before its end, it counts as cancelled.
-struct Call {
+pub(super) struct Call {
     method: Arc<MethodMetrics>,
     begun: Instant,
     ended: bool,
 }
 
 impl Call {
-    fn began_to_answer(&self) {
+    pub(super) fn began_to_answer(&self) {
         let took = self.begun.elapsed();
         self.method.duration.record(took.as_secs_f64());
     }
 
-    fn end(&mut self, code: Code) {
+    pub(super) fn end(&mut self, code: Code) {
         if !std::mem::replace(&mut self.ended, true) {
             self.method.add(code, 1);
         }
+    }
+
+    /// Ends the call with the status of this response, once that is known.
+    pub(super) fn measure(mut self, response: http::Response<Body>) -> http::Response<Body> {
+        self.began_to_answer();
+        // An error without a body has its status in the headers.
+        if let Some(status) = Status::from_header_map(response.headers()) {
+            self.end(status.code());
+            return response;
+        }
+        response.map(|inner| Body::new(MeasuredBody { inner, call: self }))
     }
 }
 
 impl Drop for Call {
     fn drop(&mut self) {
         self.end(Code::Cancelled);
-    }
-}
-
-impl<S> Layer<S> for CallMetrics {
-    type Service = Measured<S>;
-
-    fn layer(&self, inner: S) -> Measured<S> {
-        Measured {
-            inner,
-            metrics: self.clone(),
-        }
-    }
-}
-
-/// A service whose calls are measured.
-#[derive(Clone)]
-pub(super) struct Measured<S> {
-    inner: S,
-    metrics: CallMetrics,
-}
-
-impl<S> Service<http::Request<Body>> for Measured<S>
-where
-    S: Service<http::Request<Body>, Response = http::Response<Body>, Error = Infallible>,
-    S::Future: Send + 'static,
-{
-    type Response = http::Response<Body>;
-    type Error = Infallible;
-    type Future = Pin<Box<dyn Future<Output = Result<Self::Response, Infallible>> + Send>>;
-
-    fn poll_ready(&mut self, context: &mut Context<'_>) -> Poll<Result<(), Infallible>> {
-        self.inner.poll_ready(context)
-    }
-
-    fn call(&mut self, request: http::Request<Body>) -> Self::Future {
-        let call = self.metrics.begin(request.uri().path());
-        let answer = self.inner.call(request);
-        Box::pin(async move {
-            let response = answer.await?;
-            let Some(mut call) = call else {
-                return Ok(response);
-            };
-            call.began_to_answer();
-            // An error without a body has its status in the headers.
-            if let Some(status) = Status::from_header_map(response.headers()) {
-                call.end(status.code());
-                return Ok(response);
-            }
-            Ok(response.map(|inner| Body::new(MeasuredBody { inner, call })))
-        })
     }
 }
 
@@ -338,7 +315,7 @@ mod tests {
                 "RouterAdmin/GetMetrics",
             ),
         ] {
-            assert_eq!(metrics.begin(path).expect("a call").method.name, name);
+            assert_eq!(metrics.of(path).name, name);
         }
     }
 

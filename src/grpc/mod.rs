@@ -29,10 +29,14 @@ mod catching_up;
 mod cluster;
 mod connect;
 #[cfg(feature = "grpc")]
+mod connection;
+#[cfg(feature = "grpc")]
 pub(crate) mod consistency;
 #[cfg(feature = "grpc")]
 pub(crate) mod deadline;
 pub(crate) mod details;
+#[cfg(feature = "grpc")]
+pub(crate) mod direct;
 #[cfg(feature = "grpc")]
 mod frame_limit;
 #[cfg(feature = "grpc")]
@@ -53,6 +57,8 @@ mod metrics;
 mod options;
 #[cfg(feature = "grpc")]
 pub(crate) mod requests;
+#[cfg(feature = "grpc")]
+mod routed;
 #[cfg(feature = "grpc")]
 pub(crate) mod serve;
 #[cfg(feature = "grpc")]

@@ -8,19 +8,17 @@ use std::time::Duration;
 use rustix::process::{Resource, getrlimit};
 use tokio::sync::{Semaphore, watch};
 use tokio::task::{AbortHandle, JoinHandle};
-use tokio_stream::wrappers::ReceiverStream;
 use tonic::service::interceptor::InterceptedService;
 use tonic::service::{Interceptor, Routes};
-use tonic::transport::Server;
 use tonic::{Request, Status};
 use tonic_reflection::server::Builder as Reflection;
 
 use crate::config::limits::MAX_QUESTIONS;
-use crate::labels::NodeLabels;
 use crate::node::RaftNode;
+use crate::node::intake::Intake;
 use crate::proto::backup_server::{self, BackupServer};
 use crate::proto::cluster_server::{self, ClusterServer};
-use crate::proto::machine_server::{self, MachineServer};
+use crate::proto::machine_server::{self, Machine, MachineServer};
 use crate::proto::{FILE_DESCRIPTOR_SET, MACHINE_DESCRIPTOR_SET};
 use crate::state_machine::StateMachine;
 use crate::types::ReplicaId;
@@ -29,6 +27,8 @@ use super::accept::{self, Connections, Security};
 use super::authorize::Roles;
 use super::backup::BackupServiceImpl;
 use super::cluster::ClusterService;
+use super::connection::Server;
+use super::direct::{DirectCalls, DirectMethods};
 use super::health::{self, Probe};
 use super::identity::Role;
 use super::listener::{EdgeAddress, EdgeListener, UnixSocket};
@@ -36,25 +36,11 @@ use super::machine::{MachineService, QUERIES};
 use super::metrics::CallMetrics;
 use super::options::{EdgeError, EdgeLimits, EdgeOptions, EdgeSecurity};
 use super::requests::{V1Alpha, accepting};
+use super::routed::RoutedCalls;
 use super::tls::{EdgeIdentity, EdgeReload, EdgeTlsError};
 use super::tonic_errors;
 use super::trust::Trust;
 
-const MAX_HEADER_LIST: u32 = 16 << 10;
-const KEEPALIVE_INTERVAL: Duration = Duration::from_secs(20);
-const KEEPALIVE_TIMEOUT: Duration = Duration::from_secs(10);
-/// Streams that a client may reset before they were handled, for each one that it may have open. While a node stalls,
-/// every call that times out is such a stream. More are treated as abuse (rapid reset).
-const PENDING_RESETS_PER_STREAM: usize = 16;
-/// Frames for streams that have ended, in the whole life of a connection. A call that is refused or times out while its
-/// client still sends causes some.
-const MAX_STREAM_ERRORS: usize = 1 << 20;
-/// Unread bytes of one call.
-const STREAM_WINDOW: u32 = 1 << 20;
-/// The largest that HTTP/2 allows, so that the windows of the calls are the limit. The HTTP/2 library ends a connection
-/// whose unread small frames, at 256 bytes each, exceed half of it. One call whose window is full of small messages
-/// counts for 8 MiB or more.
-const CONNECTION_WINDOW: u32 = (1 << 31) - 1;
 /// Name of the budget in [`RaftNode::budgets_in_use`].
 const CONNECTIONS: &str = "connections of clients";
 /// Open files that clients leave to the log, snapshots, backups and peers; at most half of the limit.
@@ -69,8 +55,8 @@ pub struct Edge {
     address: EdgeAddress,
     /// None without TLS.
     trust: Option<Arc<Trust>>,
-    /// One for each listener.
-    servers: Vec<JoinHandle<()>>,
+    /// Has a receiver for each connection that is being served.
+    serving: watch::Sender<()>,
     /// They own the listeners.
     accepting: Vec<JoinHandle<()>>,
     connections: Arc<Connections>,
@@ -137,49 +123,50 @@ impl Edge {
     /// Refuses new calls, waits up to 3 s for calls in progress, and closes.
     pub async fn shutdown(mut self) {
         self.closing.send_replace(true);
-        let drained = tokio::time::Instant::now() + DRAIN;
-        for server in &mut self.servers {
-            if tokio::time::timeout_at(drained, server).await.is_err() {
-                tracing::info!("calls still in progress are cut off");
-            }
-        }
         // Frees the address, and removes the file of a unix socket.
         for accepting in &mut self.accepting {
             accepting.abort();
             let _ = accepting.await;
         }
+        if (tokio::time::timeout(DRAIN, self.serving.closed()).await).is_err() {
+            tracing::info!("calls still in progress are cut off");
+        }
     }
+}
 
-    pub(crate) fn listen(
-        &mut self,
-        node: NodeLabels,
-        limits: EdgeLimits,
-        port: Port,
-        routes: Routes,
-    ) {
-        let (ready, incoming) = accept::channel();
-        let connections = Arc::clone(&self.connections);
+impl<S: StateMachine> Prepared<S> {
+    /// Serves these services on a port.
+    pub(crate) fn listen(&mut self, port: Port, routes: Routes, direct: DirectMethods) {
+        let metrics = CallMetrics::new(self.intake.node.labels());
+        let server = Arc::new(Server {
+            limits: self.limits,
+            roles: self.roles.clone(),
+            callers: Arc::clone(&self.intake.callers),
+            direct: DirectCalls::new(direct, &metrics, self.limits.max_message_bytes),
+            routed: RoutedCalls::new(routes, metrics),
+        });
+        let (closing, serving) = (self.edge.closing.subscribe(), self.edge.serving.clone());
+        let serve = move |io| async move {
+            let _serving = serving.subscribe();
+            server.serve(io, closing).await;
+        };
+        let connections = Arc::clone(&self.edge.connections);
         let accepting = accept::accept(
             port.listener,
             port.security,
             port.permits,
-            ready,
             connections,
+            serve,
         );
-        self.accepting.push(tokio::spawn(accepting));
-        let routes = builder(limits)
-            .layer(CallMetrics::new(node))
-            .layer(tonic_errors::layer())
-            .add_routes(routes);
-        let mut closing = self.closing.subscribe();
-        self.servers.push(tokio::spawn(async move {
-            // An error means that the edge was dropped, which also stops the server.
-            let stopped = async { drop(closing.wait_for(|closing| *closing).await) };
-            let incoming = ReceiverStream::new(incoming);
-            if let Err(error) = routes.serve_with_incoming_shutdown(incoming, stopped).await {
-                tracing::error!(%error, "the client edge ended");
-            }
-        }));
+        self.edge.accepting.push(tokio::spawn(accepting));
+    }
+
+    /// Serves all services on all ports.
+    pub(crate) fn start(mut self) -> Edge {
+        for port in std::mem::take(&mut self.ports) {
+            self.listen(port, self.routes.clone(), self.direct.clone());
+        }
+        self.edge
     }
 }
 
@@ -204,7 +191,7 @@ impl Port {
 
 impl Drop for Edge {
     fn drop(&mut self) {
-        for task in self.servers.iter().chain(&self.accepting) {
+        for task in &self.accepting {
             task.abort();
         }
         self.connections.end();
@@ -229,7 +216,10 @@ pub struct EdgeBuilder {
 /// An edge that does not listen yet.
 pub(crate) struct Prepared<S: StateMachine> {
     pub(crate) edge: Edge,
-    pub(crate) ports: Vec<Port>,
+    ports: Vec<Port>,
+    limits: EdgeLimits,
+    pub(crate) intake: Arc<Intake<S>>,
+    pub(crate) direct: DirectMethods,
     /// The services that every state machine has.
     pub(crate) routes: Routes,
     pub(crate) roles: Roles,
@@ -310,19 +300,21 @@ impl EdgeBuilder {
             .with_service_name(backup_server::SERVICE_NAME)
             .with_service_name(tonic_health::pb::health_server::SERVICE_NAME);
         let mut prepared = self.prepare(&node, listener.into(), reflection, empty)?;
-        let (labels, limits) = (node.labels(), self.options.limits);
-        let machine = MachineServer::new(MachineService {
+        let machine = Arc::new(MachineService {
             queries: node.budgets_in_use().semaphore("queries", QUERIES),
             node,
-            roles: prepared.roles,
+            intake: Arc::clone(&prepared.intake),
+            roles: prepared.roles.clone(),
             answer: Arc::new(answer),
         });
-        let machine = accepting!(machine, limits.max_message_bytes);
-        let routes = prepared.routes.add_service(machine);
-        for port in prepared.ports {
-            prepared.edge.listen(labels, limits, port, routes.clone());
-        }
-        Ok(prepared.edge)
+        let path = format!("/{}/Propose", machine_server::SERVICE_NAME);
+        (prepared.direct).add(path, &machine, |it, request| it.propose(request));
+        let machine = accepting!(
+            MachineServer::from_arc(machine),
+            prepared.limits.max_message_bytes
+        );
+        prepared.routes = prepared.routes.add_service(machine);
+        Ok(prepared.start())
     }
 
     pub(crate) fn prepare<S: StateMachine>(
@@ -336,6 +328,7 @@ impl EdgeBuilder {
         let connections = Arc::<Connections>::default();
         let security = self.secure(node, &address, &connections)?;
         let (trust, limits) = (security.trust(), self.options.limits);
+        let intake = Intake::new(node.clone());
         let roles = Roles::new(self.options.roles.clone());
         let mut routes = reflect(reflection, &roles, limits)?;
 
@@ -369,10 +362,13 @@ impl EdgeBuilder {
         ports.extend(self.operator_socket.take().map(Port::for_operators));
         Ok(Prepared {
             ports,
+            limits,
+            intake,
+            direct: DirectMethods::default(),
             edge: Edge {
                 address,
                 trust,
-                servers: Vec::new(),
+                serving: watch::Sender::new(()),
                 accepting: Vec::new(),
                 connections,
                 helpers,
@@ -475,19 +471,6 @@ fn background<S: StateMachine>(
     let backup = backup.map(|backup| tokio::spawn(backup.run()));
     let running = trust.into_iter().chain(backup);
     running.map(|task| task.abort_handle()).collect()
-}
-
-fn builder(limits: EdgeLimits) -> Server {
-    let resets = PENDING_RESETS_PER_STREAM.saturating_mul(limits.max_streams as usize);
-    Server::builder()
-        .initial_stream_window_size(STREAM_WINDOW)
-        .initial_connection_window_size(CONNECTION_WINDOW)
-        .http2_max_local_error_reset_streams(Some(MAX_STREAM_ERRORS))
-        .max_concurrent_streams(limits.max_streams)
-        .http2_max_header_list_size(MAX_HEADER_LIST)
-        .http2_keepalive_interval(Some(KEEPALIVE_INTERVAL))
-        .http2_keepalive_timeout(Some(KEEPALIVE_TIMEOUT))
-        .http2_max_pending_accept_reset_streams(Some(resets))
 }
 
 /// TCP without TLS.

@@ -9,7 +9,6 @@ use tonic::codegen::http::{Request, Response};
 use tonic::server::NamedService;
 use tonic::{Code, Status};
 use tower::Service;
-use tower::util::MapResponseLayer;
 
 use super::status::{invalid, unsupported};
 use crate::proto::backup_server;
@@ -21,15 +20,8 @@ const MALFORMED: [&str; 3] = [
     "protocol error",
 ];
 
-type MapResponse = fn(Response<Body>) -> Response<Body>;
-
-/// The layer for all services.
-pub(crate) fn layer() -> MapResponseLayer<MapResponse> {
-    MapResponseLayer::new(response_with_details)
-}
-
-fn response_with_details(response: Response<Body>) -> Response<Body> {
-    // An error without a body has its status in the headers.
+/// Adds the detail to the error of a response that has no body.
+pub(super) fn response_with_details(response: Response<Body>) -> Response<Body> {
     match Status::from_header_map(response.headers()) {
         Some(status) if status.code() != Code::Ok && status.details().is_empty() => {
             with_details(status).into_http()

@@ -29,7 +29,7 @@ impl<S: StateMachine> RaftNode<S> {
     }
 
     /// Encodes a command as the payload of an entry, if the cluster can apply it.
-    pub(super) fn encode(
+    pub(crate) fn encode(
         &self,
         session: Option<InSession>,
         command: &S::Command,

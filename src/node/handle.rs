@@ -41,6 +41,11 @@ pub(super) const FOREVER: Duration = Duration::from_secs(100 * 366 * 24 * 60 * 6
 /// How often [`RaftNode::take_snapshot`] checks whether the snapshot is there.
 const SNAPSHOT_POLL: Duration = Duration::from_millis(5);
 
+const QUEUE_FULL: ProposeError = ProposeError::Overloaded {
+    budget: "the queue of proposals",
+    retry_after_ms: 10,
+};
+
 /// Options of one proposal.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct ProposeOptions {
@@ -305,7 +310,8 @@ impl<S: StateMachine> RaftNode<S> {
         let timer = self.shared().time_proposal(S::command_kind(&command));
         let payload = self.encode(None, &command);
         drop(command);
-        self.propose_payload(timer, payload, options, true).await
+        let queue = |proposal| self.queue(proposal);
+        self.propose_payload(timer, payload, options, queue).await
     }
 
     /// Proposes a command without waiting for its response: when this returns, the command is queued behind all that
@@ -351,38 +357,22 @@ impl<S: StateMachine> RaftNode<S> {
         payload: Result<Bytes, CommandError>,
         options: ProposeOptions,
     ) -> Result<S::Response, ProposeError> {
-        let proposed = self.propose_payload(timer, payload, options, true).await;
+        let queue = |proposal| self.queue(proposal);
+        let proposed = self.propose_payload(timer, payload, options, queue).await;
         proposed.map(|(_, response)| response)
     }
 
-    /// Proposes a command for the client edge. Without `awaits_local_apply`, a follower returns the leader's response
-    /// at once, and its own state may lack the command.
-    #[cfg(feature = "grpc")]
-    pub(crate) async fn propose_for_edge(
-        &self,
-        (kind, payload): (usize, Result<Bytes, CommandError>),
-        options: ProposeOptions,
-        awaits_local_apply: bool,
-    ) -> Result<S::Response, ProposeError> {
-        let timer = self.shared().time_proposal(kind);
-        let proposed = self.propose_payload(timer, payload, options, awaits_local_apply);
-        proposed.await.map(|(_, response)| response)
-    }
-
-    async fn propose_payload(
+    /// Proposes an encoded command by way of `queue`, and waits for its index and response.
+    pub(super) async fn propose_payload(
         &self,
         timer: ProposalTimer<S::Response>,
         payload: Result<Bytes, CommandError>,
         options: ProposeOptions,
-        awaits_local_apply: bool,
+        queue: impl FnOnce(PendingProposal<S::Response>) -> Result<(), ProposeError>,
     ) -> Result<(LogIndex, S::Response), ProposeError> {
         let (reply, answer) = oneshot::channel();
         let proposal = self.command_proposal(&timer, payload, Reply::Indexed(reply), options);
-        let queued = proposal.and_then(|mut proposal| {
-            proposal.awaits_local_apply = awaits_local_apply;
-            self.queue(proposal)
-        });
-        let answer = match queued {
+        let answer = match proposal.and_then(queue) {
             Ok(()) => answer.await.unwrap_or(Err(UNANSWERED)),
             Err(error) => Err(error),
         };
@@ -456,18 +446,11 @@ impl<S: StateMachine> RaftNode<S> {
     pub(super) fn queue(&self, proposal: PendingProposal<S::Response>) -> Result<(), ProposeError> {
         let shared = self.shared();
         let leads = self.check_leader(proposal.forward);
-        let leads = leads.map_err(|error| match *shared.stopped.borrow() {
-            true => ProposeError::ShuttingDown,
-            false => error,
-        });
         let mut proposal = Some(proposal);
         let queued = leads.and_then(|()| {
             shared.inbox.put(|queues| {
                 if queues.proposals.len() >= shared.budgets.queued {
-                    return Err(ProposeError::Overloaded {
-                        budget: "the queue of proposals",
-                        retry_after_ms: 10,
-                    });
+                    return Err(QUEUE_FULL);
                 }
                 queues.proposals.extend(proposal.take());
                 Ok(())
@@ -479,17 +462,41 @@ impl<S: StateMachine> RaftNode<S> {
         queued
     }
 
+    /// Hands all of `proposals` to the driver at once, so that one turn takes them. Refusals go to their replies.
+    #[cfg(feature = "grpc")]
+    pub(super) fn queue_all(&self, proposals: &mut Vec<PendingProposal<S::Response>>) {
+        if proposals.is_empty() {
+            return;
+        }
+        let shared = self.shared();
+        if (self.check_leader(proposals.iter().all(|it| it.forward))).is_ok() {
+            shared.inbox.put(|queues| {
+                if queues.proposals.len() + proposals.len() <= shared.budgets.queued {
+                    queues.proposals.append(proposals);
+                }
+            });
+        }
+        for proposal in proposals.drain(..) {
+            let _ = self.queue(proposal);
+        }
+    }
+
     /// Checks that this node leads or, with `forward`, that it knows a leader.
     fn check_leader(&self, forward: bool) -> Result<(), ProposeError> {
         let published = self.shared().published();
         if published.role == RaftRole::Leader {
             return Ok(());
         }
-        match &published.failure {
-            Some(why) => Err(ProposeError::Failed(why.clone())),
-            None if published.stopping => Err(ProposeError::ShuttingDown),
-            None if forward && published.leader.is_some() => Ok(()),
-            None => Err(ProposeError::NotLeader(published.leader_hint())),
+        let error = match &published.failure {
+            Some(why) => ProposeError::Failed(why.clone()),
+            None if published.stopping => ProposeError::ShuttingDown,
+            None if forward && published.leader.is_some() => return Ok(()),
+            None => ProposeError::NotLeader(published.leader_hint()),
+        };
+        drop(published);
+        match *self.shared().stopped.borrow() {
+            true => Err(ProposeError::ShuttingDown),
+            false => Err(error),
         }
     }
 }
@@ -715,7 +722,7 @@ impl<S: StateMachine> RaftNode<S> {
 }
 
 /// The output of `state`, or `None` after `timeout`. Usually it is available at once, and then no timer is set.
-pub(super) async fn within<T>(timeout: Duration, state: impl Future<Output = T>) -> Option<T> {
+pub(crate) async fn within<T>(timeout: Duration, state: impl Future<Output = T>) -> Option<T> {
     let mut state = pin!(state);
     let at_once = poll_fn(|context| Poll::Ready(state.as_mut().poll(context)));
     if let Poll::Ready(state) = at_once.await {

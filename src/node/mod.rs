@@ -24,6 +24,8 @@ mod handle;
 #[cfg(feature = "testing")]
 mod in_memory;
 pub(crate) mod inbox;
+#[cfg(feature = "grpc")]
+pub(crate) mod intake;
 mod leadership;
 mod members;
 mod metrics;
@@ -77,5 +79,7 @@ pub use watch::{
 
 #[doc(hidden)]
 pub use crate::released::node::*;
+#[cfg(feature = "grpc")]
+pub(crate) use handle::within;
 #[cfg(feature = "conveyor")]
 pub(crate) use watch::OwnWatch;

@@ -2610,7 +2610,7 @@ pub mod cluster_server {
 pub struct RouterCommand {
     #[prost(
         oneof = "router_command::Command",
-        tags = "1, 2, 3, 4, 5, 6, 7, 8, 9, 10, 11, 12, 13, 14, 15, 16, 17, 18, 19, 20, 21, 22, 23, 24, 25, 26, 27, 28, 29, 30, 31, 32, 33, 34, 35, 36, 37, 38, 39, 40"
+        tags = "1, 2, 3, 4, 5, 6, 7, 8, 9, 10, 11, 12, 13, 14, 15, 16, 17, 18, 19, 20, 21, 22, 23, 24, 25, 26, 27, 28, 29, 30, 31, 32, 33, 34, 35, 36, 37, 38, 39, 40, 41, 42"
     )]
     pub command: ::core::option::Option<router_command::Command>,
 }
@@ -2700,6 +2700,10 @@ pub mod router_command {
         DeleteWatermarks(super::DeleteWatermarks),
         #[prost(message, tag = "40")]
         DeleteServiceCheckpoint(super::DeleteServiceCheckpoint),
+        #[prost(message, tag = "41")]
+        CommitPartitionOffset(super::CommitPartitionOffset),
+        #[prost(message, tag = "42")]
+        RenewService(super::RenewService),
     }
 }
 impl ::prost::Name for RouterCommand {
@@ -3875,6 +3879,49 @@ impl ::prost::Name for DeleteServiceCheckpoint {
     }
     fn type_url() -> ::prost::alloc::string::String {
         "/conveyor.raft.v1.DeleteServiceCheckpoint".into()
+    }
+}
+/// Commits a group's offset for whichever member owns the partition. Rejected if the group has an assignment without it.
+#[derive(serde::Serialize)]
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct CommitPartitionOffset {
+    #[prost(string, tag = "1")]
+    pub group_id: ::prost::alloc::string::String,
+    #[prost(string, tag = "2")]
+    pub source_id: ::prost::alloc::string::String,
+    #[prost(uint32, tag = "3")]
+    pub partition: u32,
+    #[prost(uint64, tag = "4")]
+    pub offset: u64,
+}
+impl ::prost::Name for CommitPartitionOffset {
+    const NAME: &'static str = "CommitPartitionOffset";
+    const PACKAGE: &'static str = "conveyor.raft.v1";
+    fn full_name() -> ::prost::alloc::string::String {
+        "conveyor.raft.v1.CommitPartitionOffset".into()
+    }
+    fn type_url() -> ::prost::alloc::string::String {
+        "/conveyor.raft.v1.CommitPartitionOffset".into()
+    }
+}
+/// Renews a lease as RenewLease does. The answer has the service's groups and the revision of the last change to them.
+#[derive(serde::Serialize)]
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct RenewService {
+    #[prost(string, tag = "1")]
+    pub service_id: ::prost::alloc::string::String,
+    /// Absent: the health stays.
+    #[prost(string, optional, tag = "2")]
+    pub health: ::core::option::Option<::prost::alloc::string::String>,
+}
+impl ::prost::Name for RenewService {
+    const NAME: &'static str = "RenewService";
+    const PACKAGE: &'static str = "conveyor.raft.v1";
+    fn full_name() -> ::prost::alloc::string::String {
+        "conveyor.raft.v1.RenewService".into()
+    }
+    fn type_url() -> ::prost::alloc::string::String {
+        "/conveyor.raft.v1.RenewService".into()
     }
 }
 /// The output of a command, which decides the fields that are set.

@@ -8,17 +8,22 @@ use conveyor_raft::grpc::{
 };
 use conveyor_raft::proto::backup_client::BackupClient;
 use conveyor_raft::proto::router_client::RouterClient;
-use conveyor_raft::proto::{CreateSnapshotRequest, SummaryRequest, WatchRequest};
+use conveyor_raft::proto::{
+    CreateSnapshotRequest, ProposeRequest, ProposeResponse, SummaryRequest, WatchRequest,
+};
 use conveyor_raft::quic::ClientRole;
+use prost::Message;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::{TcpListener, TcpStream};
+use tonic::codec::CompressionEncoding;
 use tonic::transport::Channel;
-use tonic::{Request, Status};
+use tonic::{Code, Request, Status};
 
 use crate::common::noise::noise;
 use crate::common::rest::{CONNECTIONS, at_rest};
+use crate::support::failing_nodes::held_up;
 use crate::support::long_calls::Call;
-use crate::support::{One, certificates, identity};
+use crate::support::{One, certificates, identity, sidecar};
 
 const PATIENCE: Duration = Duration::from_secs(20);
 
@@ -234,6 +239,129 @@ async fn streams_over_the_offered_limit_are_refused() {
         .await
         .expect("others go on");
     drop(rude);
+    edge.shutdown().await;
+    one.stop().await;
+}
+
+/// A request in one piece takes the short way. The others go to tonic, with what was read of them.
+#[tokio::test]
+async fn a_proposal_is_applied_once_however_its_request_is_cut_or_delayed() {
+    let one = One::start().await;
+    let edge = plain(&one, 8).await;
+    let cuts = [
+        (0, 0),
+        (3, 0),
+        (5, 0),
+        (9, 0),
+        (0, 60),
+        (5, 60),
+        (usize::MAX, 60),
+    ];
+    for (nth, (cut, pause_ms)) in cuts.into_iter().enumerate() {
+        let request = ProposeRequest {
+            command: Some(sidecar(&format!("s{nth}")).into()),
+            ..ProposeRequest::default()
+        };
+        let mut message = vec![0, 0, 0, 0, request.encoded_len() as u8];
+        message.extend(request.encode_to_vec());
+        let (first, second) = message.split_at(cut.min(message.len()));
+        let mut client = Rude::connect(&edge).await;
+        let mut start = frame(HEADERS, END_HEADERS, 1, &headers("Propose"));
+        start.extend(frame(DATA, 0, 1, first));
+        client.0.write_all(&start).await.expect("sent");
+        tokio::time::sleep(Duration::from_millis(pause_ms)).await;
+        let sent = client.send(DATA, END_STREAM, 1, second).await;
+        sent.expect("sent");
+        let mut answer = Vec::new();
+        loop {
+            let frame = client.receive().await.expect("an answer");
+            match frame.kind {
+                DATA => answer.extend(frame.body),
+                HEADERS if frame.flags & END_STREAM != 0 => break,
+                _ => {}
+            }
+        }
+        let answer = ProposeResponse::decode(&answer[5..]).expect("a response");
+        assert!(!answer.unchanged, "cut at {cut}");
+        assert_eq!(one.node.state().await.sidecars.len(), nth + 1);
+    }
+    edge.shutdown().await;
+    one.stop().await;
+}
+
+/// A compressed request goes to tonic, and a plain one takes the short way.
+#[tokio::test]
+async fn roles_and_sizes_hold_on_both_ways_of_a_proposal() {
+    let one = One::start_with(|it| it.limits.max_message_bytes = 1000).await;
+    let propose = async |role, is_compressed, command: RouterCommand| {
+        let mut router = one.router(role).await;
+        if is_compressed {
+            router = router.send_compressed(CompressionEncoding::Gzip);
+        }
+        let request = ProposeRequest {
+            command: Some(command.into()),
+            ..ProposeRequest::default()
+        };
+        router
+            .propose(request)
+            .await
+            .err()
+            .map_or(Code::Ok, |it| it.code())
+    };
+    let large = RouterCommand::CreatePipeline {
+        pipeline_id: "large".to_owned(),
+        name: String::new(),
+        config: noise(1, 2000),
+    };
+    for is_compressed in [false, true] {
+        for (role, command, expected) in [
+            (ClientRole::Writer, sidecar("a"), Code::Ok),
+            (ClientRole::Reader, sidecar("a"), Code::PermissionDenied),
+            (ClientRole::Writer, large.clone(), Code::InvalidArgument),
+        ] {
+            assert_eq!(propose(role, is_compressed, command).await, expected);
+        }
+    }
+    one.stop().await;
+}
+
+/// This client does not give up by itself, as tonic's does.
+#[tokio::test]
+async fn a_deadline_ends_a_call_on_both_ways_while_the_node_hangs() {
+    let (certs, dir) = (certificates(), tempfile::tempdir().expect("directory"));
+    let (node, held) = held_up(&certs, &dir).await;
+    let one = One::over(node, certs, dir, |_| {}).await;
+    let edge = plain(&one, 8).await;
+    held.hold().await;
+    let mut client = Rude::connect(&edge).await;
+    for (stream, way) in [(1, &b""[..]), (3, b"\x00\x0dgrpc-encoding\x04gzip")] {
+        let block = [
+            &headers("Propose"),
+            &b"\x00\x0cgrpc-timeout\x0350m"[..],
+            way,
+        ]
+        .concat();
+        let mut call = frame(HEADERS, END_HEADERS, stream, &block);
+        // The command `Noop`.
+        call.extend(frame(
+            DATA,
+            END_STREAM,
+            stream,
+            &[0, 0, 0, 0, 4, 0x0a, 2, 0x0a, 0],
+        ));
+        let begun = Instant::now();
+        client.0.write_all(&call).await.expect("sent");
+        let end = loop {
+            let frame = client.receive().await.expect("an answer");
+            if frame.stream == stream {
+                break frame;
+            }
+        };
+        assert_eq!((end.kind, end.flags), (HEADERS, END_HEADERS | END_STREAM));
+        assert!(begun.elapsed() >= Duration::from_millis(50));
+    }
+    held.let_go();
+    drop(client);
     edge.shutdown().await;
     one.stop().await;
 }

@@ -1,10 +1,13 @@
 //! Conversion of commands and outcomes from and to messages.
 
+use std::sync::Arc;
+
 use bytes::Bytes;
 use tonic::Status;
 
 use crate::error::ProposeError;
 use crate::node::envelope::{encode, encode_with};
+use crate::node::intake::{Handling, Intake};
 use crate::node::{InSession, ProposeOptions, RaftNode};
 use crate::proto::propose_outcome::Outcome as Item;
 use crate::proto::{self, Certainty, ProposeOutcome, ProposeResponse};
@@ -88,14 +91,34 @@ pub(super) fn encode_command(
 /// Proposes one command. A follower answers a frequent one without waiting until it has applied it, so that leases are
 /// renewed through a node that lags.
 pub(crate) async fn propose_one(
-    node: &RaftNode,
+    intake: &Arc<Intake<RouterStateMachine>>,
     session: Option<InSession>,
     command: &RouterCommand,
     options: ProposeOptions,
 ) -> Result<RouterResponse, ProposeError> {
-    let encoded = encode_command(node, session, command);
-    let is_rare = command.frequent().is_none();
-    node.propose_for_edge(encoded, options, is_rare).await
+    let encoded = encode_command(&intake.node, session, command);
+    let handling = Handling {
+        // A refusal would let later commands of a session overtake this one.
+        may_refuse: reports_progress(command) && session.is_none(),
+        awaits_local_apply: command.frequent().is_none(),
+    };
+    let proposed = intake.propose(encoded, options, handling).await;
+    proposed.map(|(_, response)| response)
+}
+
+/// Whether the caller's next command of this kind makes up for one that is refused.
+fn reports_progress(command: &RouterCommand) -> bool {
+    use RouterCommand as C;
+    matches!(
+        command,
+        C::CommitSourceOffset { .. }
+            | C::AdvanceWatermark { .. }
+            | C::ReportSource { .. }
+            | C::CommitGroupOffset { .. }
+            | C::CommitGroupOffsets { .. }
+            | C::CommitPartitionOffset { .. }
+            | C::SaveServiceCheckpoint { .. }
+    )
 }
 
 /// Refuses look-alike names, except for records that exist.

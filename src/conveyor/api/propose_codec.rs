@@ -58,9 +58,11 @@ impl<'a> Item<'a> {
         let item = Self {
             bytes,
             id: fields.number(1)?,
-            command: Ok(Command::Frequent(FrequentCommand::read(
-                fields.message(2)??.0,
-            )?)),
+            // Commands of a later feature level go the way on which the level is checked.
+            command: Ok(Command::Frequent(
+                FrequentCommand::read(fields.message(2)??.0)
+                    .filter(FrequentCommand::is_of_level1)?,
+            )),
             session: match fields.message(3)? {
                 Some(mut at) => {
                     let session = InSession {

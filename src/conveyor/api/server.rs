@@ -32,8 +32,7 @@ pub(crate) struct RouterWithCodec {
 
 impl RouterWithCodec {
     /// `max_message`: largest request message, bytes.
-    pub(crate) fn new(service: RouterService, max_message: usize) -> Self {
-        let service = Arc::new(service);
+    pub(crate) fn new(service: Arc<RouterService>, max_message: usize) -> Self {
         let others = Generated::from_arc(Arc::clone(&service));
         Self {
             service,

@@ -12,6 +12,7 @@ use tonic::{Request, Response, Status, Streaming};
 
 use crate::config::limits;
 use crate::error::{ProposeError, ReadError};
+use crate::node::intake::Intake;
 use crate::node::{PipelineTicket, ProposeOptions, RaftNode, Stale, WatchFrom};
 use crate::proto::router_server::Router;
 use crate::proto::{
@@ -21,6 +22,7 @@ use crate::proto::{
     ProposeStreamResponse, ReadAnswer, ReadRequest, StatePart, SummaryRequest, SummaryResponse,
     WatchRequest, WatchResponse,
 };
+use crate::router::RouterStateMachine;
 
 use super::pagination::{self, AppliedState, Page, PinnedStates};
 use super::propose::{self, CommandError, MAX_BATCH, answer, command, in_session};
@@ -44,6 +46,7 @@ const STATES: usize = 64;
 
 pub(crate) struct RouterService {
     node: RaftNode,
+    intake: Arc<Intake<RouterStateMachine>>,
     roles: Roles,
     /// The budget of proposal streams.
     streams: Arc<Semaphore>,
@@ -61,13 +64,14 @@ pub(crate) struct RouterService {
 
 impl RouterService {
     pub(crate) fn new(
-        node: RaftNode,
+        intake: Arc<Intake<RouterStateMachine>>,
         roles: Roles,
         limits: EdgeLimits,
         closing: watch::Receiver<bool>,
     ) -> Self {
         let streams = limits.max_propose_streams.min(Semaphore::MAX_PERMITS);
         let watches = limits.max_watches.min(Semaphore::MAX_PERMITS);
+        let node = intake.node.clone();
         let in_use = node.budgets_in_use();
         Self {
             streams: in_use.semaphore("streams of proposals", streams),
@@ -75,6 +79,7 @@ impl RouterService {
             states: in_use.semaphore("states being sent", STATES),
             leaked_room: LeakedRoom::declared(in_use),
             node,
+            intake,
             roles,
             pinned: Arc::default(),
             closing,
@@ -254,7 +259,7 @@ impl Router for RouterService {
         let command = command(&self.node, role, request.command).await;
         let command = command.map_err(CommandError::status)?;
         let options = options(deadline, request.forward);
-        let proposed = propose::propose_one(&self.node, at, &command, options).await;
+        let proposed = propose::propose_one(&self.intake, at, &command, options).await;
         let response = proposed.map_err(|error| self.failure(error, deadline))?;
         answer(response)
             .map(Response::new)

@@ -15,8 +15,11 @@ use crate::error::ProposeError;
 use crate::grpc::deadline::Deadline;
 use crate::grpc::status::{failure_at, gone, invalid, overloaded, rejected, status, unread};
 use crate::grpc::watch::refused as watch_refused;
+use crate::node::intake::{self, Intake};
 use crate::node::{Applied, ProposeOptions, RaftNode, ReadConsistency, ReadOptions, Stale};
-use crate::router::{CommandOutput, Rejection, RouterCommand, RouterResponse, RouterState};
+use crate::router::{
+    CommandOutput, Rejection, RouterCommand, RouterResponse, RouterState, RouterStateMachine,
+};
 use crate::types::LogIndex;
 
 use crate::conveyor::watched::Watched;
@@ -40,6 +43,7 @@ impl Drop for Background {
 #[derive(Clone, Debug)]
 pub(super) struct Calls {
     pub(super) node: RaftNode,
+    pub(super) intake: Arc<Intake<RouterStateMachine>>,
     /// Whether the edge is closing; `None` on a server of the caller's own, which does not tell.
     pub(super) closing: Option<watch::Receiver<bool>>,
     /// The budget of watches.
@@ -87,7 +91,7 @@ impl Calls {
                 forward: true,
             };
             let known = self.node.term_and_leader();
-            let error = match propose_one(&self.node, None, &command, options).await {
+            let error = match propose_one(&self.intake, None, &command, options).await {
                 Ok(response) => return Ok(response),
                 Err(error) => error,
             };
@@ -113,7 +117,7 @@ impl Calls {
             return Ok(false);
         }
         if !self.node.state().await.level2.in_use {
-            self.respond(RouterCommand::UseLevel2 {}, deadline).await?;
+            Box::pin(self.respond(RouterCommand::UseLevel2 {}, deadline)).await?;
         }
         self.uses_level2.store(true, Ordering::Relaxed);
         Ok(true)
@@ -222,13 +226,18 @@ impl Calls {
 
 /// Whether the command did not enter the log, or does no harm if it is applied twice.
 fn may_repeat(command: &RouterCommand, error: &ProposeError) -> bool {
-    use RouterCommand::{RegisterService, RegisterSidecar, UpdateSidecarHeartbeat, UseLevel2};
+    use RouterCommand::{
+        RegisterService, RegisterSidecar, RenewService, UpdateSidecarHeartbeat, UseLevel2,
+    };
     match (error, command) {
-        (ProposeError::NotLeader(_) | ProposeError::Overloaded { .. }, _) => true,
+        (ProposeError::NotLeader(_), _) => true,
+        // A call that waited here would add to the backlog that it was refused for.
+        (ProposeError::Overloaded { budget, .. }, _) => *budget != intake::BUDGET,
         (
             ProposeError::Unknown { .. },
             RegisterSidecar { .. }
             | RegisterService { .. }
+            | RenewService { .. }
             | UpdateSidecarHeartbeat { .. }
             | UseLevel2 {},
         ) => true,
@@ -270,6 +279,13 @@ mod tests {
             for (error, expected) in [
                 (ProposeError::NotLeader(Default::default()), true),
                 (overloaded.clone(), true),
+                (
+                    ProposeError::Overloaded {
+                        budget: intake::BUDGET,
+                        retry_after_ms: 1,
+                    },
+                    false,
+                ),
                 (ProposeError::Unknown { index: 7, term: 1 }, is_harmless),
                 (ProposeError::ShuttingDown, false),
             ] {

@@ -94,6 +94,31 @@ impl Checkpoints {
         request: &CommitGroupOffsetRequest,
         deadline: Deadline,
     ) -> Result<(), Status> {
+        if self.calls.level2(deadline).await? {
+            let commit = RouterCommand::CommitPartitionOffset {
+                group_id: request.group_id.clone(),
+                source_id: request.source_id.clone(),
+                partition: request.partition,
+                offset: request.offset,
+            };
+            let response = self.calls.respond(commit, deadline).await?;
+            let index = response.index;
+            match response.into_result() {
+                Ok(_) | Err(Rejection::Behind { .. }) => return Ok(()),
+                Err(Rejection::FenceRequired { .. }) => self.calls.read_at(index, deadline).await?,
+                Err(rejection) => return Err(refused(&rejection)),
+            };
+        }
+        // Boxed, since it is rare and its future is large.
+        Box::pin(self.commit_by_state(request, deadline)).await
+    }
+
+    /// The same with a view of the state, for a partition without an owner and for clusters at feature level 1.
+    async fn commit_by_state(
+        &self,
+        request: &CommitGroupOffsetRequest,
+        deadline: Deadline,
+    ) -> Result<(), Status> {
         let (id, partition) = (request.group_id.as_str(), request.partition);
         while !deadline.passed() {
             let state = self.calls.node.state().await;

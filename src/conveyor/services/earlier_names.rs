@@ -21,6 +21,12 @@ const fn earlier(name: &'static str) -> &'static str {
     }
 }
 
+/// The earlier path of a method, if it has one.
+pub(super) fn earlier_path(path: &str) -> Option<String> {
+    let rest = path.strip_prefix("/conveyor_etl.")?;
+    Some(format!("/conveyor.{rest}"))
+}
+
 impl<S: NamedService> NamedService for EarlierName<S> {
     const NAME: &'static str = earlier(S::NAME);
 }

@@ -24,6 +24,7 @@ use crate::router::limits::DEFAULT_LEASE_MS;
 use crate::router::{
     CommandOutput, Health, Id, Outcome, Rejection, RouterCommand, RouterState, StateKey,
 };
+use crate::types::LogIndex;
 
 /// The streams of this node, by the services that they renew. They share one watch, since there are thousands.
 #[derive(Debug, Default)]
@@ -119,11 +120,7 @@ impl HeartbeatStream {
         let messages = self.services.iter().filter_map(|id| {
             let service = state.services.get(id.as_str())?;
             let commands = changed_partitions(&state, id, &mut self.told);
-            (!commands.is_empty()).then(|| HeartbeatResponse {
-                acknowledged: true,
-                next_heartbeat_deadline: Some(duration(state.lease_of(service).lease_ms)),
-                commands,
-            })
+            (!commands.is_empty()).then(|| acknowledged(state.lease_of(service).lease_ms, commands))
         });
         messages.map(Ok).collect()
     }
@@ -132,17 +129,38 @@ impl HeartbeatStream {
     async fn heartbeat(&mut self, request: HeartbeatRequest) -> Result<HeartbeatResponse, Status> {
         let deadline = Deadline::default();
         let service_id = request.service_id;
-        let renew = RouterCommand::RenewLease {
-            service_id: service_id.clone(),
+        let said = request.health.map(|said| health(said.status()));
+        let said = said.filter(|said| *said != Health::Unknown);
+        let renew = match self.calls.level2(deadline).await? {
+            true => RouterCommand::RenewService {
+                service_id: service_id.clone(),
+                health: said.map(|said| said.as_str().to_owned()),
+            },
+            false => RouterCommand::RenewLease {
+                service_id: service_id.clone(),
+            },
         };
         let response = self.calls.respond(renew, deadline).await?;
         if matches!(response.outcome, Outcome::Applied(_)) {
             // Before the state is read, so that no revocation falls between the two.
             self.listen(&service_id);
         }
+        if let Outcome::Applied(CommandOutput::ServiceRenewed {
+            lease_ms,
+            groups,
+            revision,
+        }) = &response.outcome
+            && is_told(self.told.get(&service_id), groups, *revision)
+        {
+            // Nothing has changed, and a view of the state would make the applier copy.
+            return Ok(acknowledged(*lease_ms, Vec::new()));
+        }
         let state = self.calls.read_at(response.index, deadline).await?;
         let commands = changed_partitions(&state.view, &service_id, &mut self.told);
         let lease_ms = match response.into_result() {
+            Ok(CommandOutput::ServiceRenewed { lease_ms, .. }) => {
+                return Ok(acknowledged(lease_ms, commands));
+            }
             Ok(CommandOutput::LeaseRenewed { lease_ms, .. }) => lease_ms,
             Ok(_) => DEFAULT_LEASE_MS,
             Err(Rejection::NotFound { .. }) => {
@@ -153,13 +171,12 @@ impl HeartbeatStream {
             }
             Err(rejection) => return Err(refused(&rejection)),
         };
-        let said = request.health.map(|said| health(said.status()));
         let known = state
             .view
             .services
             .get(service_id.as_str())
             .map(|service| service.health);
-        if let Some(said) = said.filter(|said| *said != Health::Unknown && Some(*said) != known) {
+        if let Some(said) = said.filter(|said| Some(*said) != known) {
             let update = RouterCommand::UpdateServiceHealth {
                 service_id: service_id.clone(),
                 health: said.as_str().to_owned(),
@@ -167,11 +184,15 @@ impl HeartbeatStream {
             // It may have been removed since; the next heartbeat tells.
             let _ = self.calls.propose(update, deadline).await?;
         }
-        Ok(HeartbeatResponse {
-            acknowledged: true,
-            next_heartbeat_deadline: Some(duration(lease_ms)),
-            commands,
-        })
+        Ok(acknowledged(lease_ms, commands))
+    }
+}
+
+fn acknowledged(lease_ms: u32, commands: Vec<ServiceCommand>) -> HeartbeatResponse {
+    HeartbeatResponse {
+        acknowledged: true,
+        next_heartbeat_deadline: Some(duration(lease_ms)),
+        commands,
     }
 }
 
@@ -190,7 +211,19 @@ impl Drop for HeartbeatStream {
 }
 
 /// The partitions that one stream of heartbeats was told of, by service and group.
-type Told = HashMap<String, HashMap<Id, Vec<u32>>>;
+type Told = HashMap<String, ToldGroups>;
+/// The revision of each group of a service, and the service's partitions in it.
+type ToldGroups = HashMap<Id, (LogIndex, Vec<u32>)>;
+
+/// Whether a service knows exactly these groups, up to their last change at `revision`.
+fn is_told(told: Option<&ToldGroups>, groups: &[Id], revision: LogIndex) -> bool {
+    let Some(told) = told else {
+        return groups.is_empty();
+    };
+    told.len() == groups.len()
+        && groups.iter().all(|group| told.contains_key(group))
+        && told.values().map(|(revision, _)| *revision).max() == Some(revision)
+}
 
 /// The commands for what has changed since the last heartbeat: what the service has lost, then all that it has.
 fn changed_partitions(state: &RouterState, service: &str, told: &mut Told) -> Vec<ServiceCommand> {
@@ -208,7 +241,7 @@ fn changed_partitions(state: &RouterState, service: &str, told: &mut Told) -> Ve
     let mut commands = Vec::new();
     for group in state.groups_of(service) {
         let own = held(state, group, service);
-        let known = before.remove(&group.group_id);
+        let known = before.remove(&group.group_id).map(|(_, known)| known);
         if known.as_ref() != Some(&own) {
             // On a new stream the service may still hold any partition.
             let mut lost = known.unwrap_or_else(|| group.owners.keys().copied().collect());
@@ -221,12 +254,12 @@ fn changed_partitions(state: &RouterState, service: &str, told: &mut Told) -> Ve
             }));
         }
         let now = told.entry(service.to_owned()).or_default();
-        now.insert(group.group_id.clone(), own);
+        now.insert(group.group_id.clone(), (group.revision, own));
     }
     commands.extend(
         before
             .into_iter()
-            .filter_map(|(left, known)| revoke(&left, known)),
+            .filter_map(|(left, (_, known))| revoke(&left, known)),
     );
     let commands = commands.into_iter();
     commands

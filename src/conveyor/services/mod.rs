@@ -20,16 +20,23 @@ use tonic::service::{Interceptor, Routes};
 
 use super::leader;
 use super::level1::recent::{self, RecentChanges};
+use crate::grpc::direct::DirectMethods;
 use crate::grpc::requests::accepting;
 use crate::grpc::{BackupServiceImpl, EdgeLimits};
 use crate::node::RaftNode;
+use crate::node::intake::Intake;
 use crate::proto::fleet_server::FleetServer;
+use crate::router::RouterStateMachine;
 
 use crate::proto::conveyor_etl::backup::backup_service_server::BackupServiceServer;
-use crate::proto::conveyor_etl::checkpoint::checkpoint_service_server::CheckpointServiceServer;
+use crate::proto::conveyor_etl::checkpoint::checkpoint_service_server::{
+    self, CheckpointService, CheckpointServiceServer,
+};
 use crate::proto::conveyor_etl::registry::service_registry_server::ServiceRegistryServer;
 use crate::proto::conveyor_etl::router::router_admin_server::RouterAdminServer;
-use crate::proto::conveyor_etl::sidecar::sidecar_coordinator_server::SidecarCoordinatorServer;
+use crate::proto::conveyor_etl::sidecar::sidecar_coordinator_server::{
+    self, SidecarCoordinator, SidecarCoordinatorServer,
+};
 use backups::Backups;
 use calls::{Background, Calls};
 use checkpoints::Checkpoints;
@@ -113,7 +120,13 @@ impl Services {
     /// The services for a tonic server. They check no identities: every program that reaches the server may call them. Needs a tokio
     /// runtime; the leader's assignments end once the routes are dropped.
     pub fn routes(self) -> Routes {
-        self.add_to(Routes::default(), None, Ok)
+        let intake = Intake::new(self.node.clone());
+        self.add_to(
+            (Routes::default(), &mut DirectMethods::default()),
+            intake,
+            None,
+            Ok,
+        )
     }
 
     /// Adds `BackupService` behind a check of its callers.
@@ -145,7 +158,8 @@ impl Services {
     /// Adds the other services behind a check of their callers. Streams end once `closing` is true.
     pub(super) fn add_to(
         self,
-        routes: Routes,
+        (routes, direct): (Routes, &mut DirectMethods),
+        intake: Arc<Intake<RouterStateMachine>>,
         closing: Option<watch::Receiver<bool>>,
         check: impl Interceptor + Clone + Send + Sync + 'static,
     ) -> Routes {
@@ -163,6 +177,7 @@ impl Services {
         let calls = Calls {
             watches: in_use.semaphore("watches of Conveyor's programs", self.max_watches),
             node: self.node,
+            intake,
             closing,
             uses_level2: Arc::default(),
             _background: Arc::new(Background(background.map(|it| it.abort_handle()).into())),
@@ -186,15 +201,46 @@ impl Services {
             calls,
             pod_ordinals: self.pod_ordinals,
         };
+        let (sidecars, checkpoints) = (Arc::new(sidecars), Arc::new(checkpoints));
+        add_direct(direct, &sidecars, &checkpoints);
         let max = self.max_message_bytes;
-        let routes = add!(routes, SidecarCoordinatorServer::new(sidecars), max, check);
+        let routes = add!(
+            routes,
+            SidecarCoordinatorServer::from_arc(sidecars),
+            max,
+            check
+        );
         let routes = add!(routes, ServiceRegistryServer::new(registry), max, check);
         let routes = add!(
             routes,
-            CheckpointServiceServer::new(checkpoints),
+            CheckpointServiceServer::from_arc(checkpoints),
             max,
             check
         );
         add!(routes, RouterAdminServer::new(pipelines), max, check)
     }
+}
+
+/// Gives the calls that a fleet makes all day the short way.
+fn add_direct(
+    direct: &mut DirectMethods,
+    sidecars: &Arc<Sidecars>,
+    checkpoints: &Arc<Checkpoints>,
+) {
+    let path = format!("/{}/Heartbeat", sidecar_coordinator_server::SERVICE_NAME);
+    direct.add(path, sidecars, |it, request| it.heartbeat(request));
+    let path = |method| format!("/{}/{method}", checkpoint_service_server::SERVICE_NAME);
+    direct.add(path("CommitOffset"), checkpoints, |it, request| {
+        it.commit_offset(request)
+    });
+    direct.add(path("CommitGroupOffset"), checkpoints, |it, request| {
+        it.commit_group_offset(request)
+    });
+    direct.add(path("ReportWatermark"), checkpoints, |it, request| {
+        it.report_watermark(request)
+    });
+    direct.add(path("SaveCheckpoint"), checkpoints, |it, request| {
+        it.save_checkpoint(request)
+    });
+    direct.add_aliases(earlier_names::earlier_path);
 }

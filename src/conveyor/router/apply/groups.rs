@@ -12,6 +12,16 @@ use super::{
 use crate::router::state::{GroupKey, bucket};
 use crate::router::{Behind, GroupState, Id, Offset, OrderedMap, RouterCommand};
 
+/// On whose behalf a group's offset is committed.
+#[derive(Clone, Copy)]
+pub(super) enum Committer<'a> {
+    /// This service, which knows the group at this generation.
+    Member(&'a str, u64),
+    /// Whichever member owns the partition.
+    Owner,
+    Unknown,
+}
+
 impl Store<'_> {
     pub(super) fn apply_group(&mut self, command: RouterCommand) -> Applied {
         match command {
@@ -199,7 +209,7 @@ impl Store<'_> {
         &mut self,
         key: GroupKey<'_>,
         offset: u64,
-        fence: Option<(&str, u64)>,
+        committer: Committer<'_>,
         rewind: bool,
     ) -> Applied {
         let GroupKey(group_id, _, partition) = key;
@@ -216,21 +226,22 @@ impl Store<'_> {
             return Err(not_found("group", group_id));
         };
         let group = &indexes.groups[number];
-        match fence {
-            Some((service, generation)) => {
+        let owner = || match known {
+            Some(known) => known.owner(group, partition),
+            None => group.owners.get(&partition),
+        };
+        let is_allowed = match committer {
+            Committer::Member(service, generation) => {
                 fence_generation(group, generation)?;
-                let owner = match known {
-                    Some(known) => known.owner(group, partition),
-                    None => group.owners.get(&partition),
-                };
-                fence_owner(owner, service, partition)?;
+                fence_owner(owner(), service, partition)?;
+                true
             }
-            None if group.assigned_generation == 0 => {}
-            None => {
-                return Err(Rejection::FenceRequired {
-                    current: group.generation,
-                });
-            }
+            Committer::Owner => group.assigned_generation == 0 || owner().is_some(),
+            Committer::Unknown => group.assigned_generation == 0,
+        };
+        if !is_allowed {
+            let current = group.generation;
+            return Err(Rejection::FenceRequired { current });
         }
         self.room_for_group_offsets(iter::once(key))?;
         let raised = self.raise_group_offset(&key, entry, number, offset, rewind);

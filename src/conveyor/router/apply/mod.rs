@@ -24,6 +24,7 @@ use super::command::limits;
 use super::command::{FrequentCommand, RouterCommand};
 use super::response::{CommandOutput, Outcome, Rejection};
 use super::state::GroupKey;
+use groups::Committer;
 
 /// The outcome of a command; `Err` is [`Outcome::Rejected`].
 pub(crate) type Applied = Result<Outcome, Rejection>;
@@ -74,6 +75,7 @@ impl Store<'_> {
             C::RegisterService { .. }
             | C::DeregisterService { .. }
             | C::EndRegistration { .. }
+            | C::RenewService { .. }
             | C::UpdateServiceHealth { .. } => self.apply_service(command),
             C::CreatePipeline { .. }
             | C::UpdatePipeline { .. }
@@ -110,6 +112,7 @@ impl Store<'_> {
             | C::RenewLease { .. }
             | C::CommitSourceOffset { .. }
             | C::AdvanceWatermark { .. }
+            | C::CommitPartitionOffset { .. }
             | C::CommitGroupOffset { .. } => applied(CommandOutput::None),
         }
     }
@@ -139,7 +142,20 @@ impl Store<'_> {
                 rewind,
             } => {
                 let key = GroupKey(group_id, source_id, partition);
-                self.commit_group_offset(key, offset, service_id.zip(generation), rewind)
+                let committer = match service_id.zip(generation) {
+                    Some((service, generation)) => Committer::Member(service, generation),
+                    None => Committer::Unknown,
+                };
+                self.commit_group_offset(key, offset, committer, rewind)
+            }
+            FrequentCommand::CommitPartitionOffset {
+                group_id,
+                source_id,
+                partition,
+                offset,
+            } => {
+                let key = GroupKey(group_id, source_id, partition);
+                self.commit_group_offset(key, offset, Committer::Owner, false)
             }
         }
     }

@@ -6,7 +6,7 @@ use super::store::Store;
 use super::{Applied, CommandOutput, applied, limits, not_found, outcome, unchanged, within};
 use crate::router::command::parse_health;
 use crate::router::state::REGISTRATION_LABEL;
-use crate::router::{Health, Id, RouterCommand, RouterState, ServiceState};
+use crate::router::{Health, Id, Lease, Rejection, RouterCommand, RouterState, ServiceState};
 use crate::state_machine::Cause;
 
 impl RouterState {
@@ -71,6 +71,9 @@ impl Store<'_> {
             RouterCommand::UpdateServiceHealth { service_id, health } => {
                 self.update_health(service_id, &health)
             }
+            RouterCommand::RenewService { service_id, health } => {
+                self.renew_and_report(&service_id, health.as_deref())
+            }
             _ => unchanged(CommandOutput::None),
         }
     }
@@ -127,12 +130,35 @@ impl Store<'_> {
         Some((gone.service_id.clone(), groups))
     }
 
-    pub(super) fn renew(&mut self, service_id: &str) -> Applied {
+    /// Renews a service's lease, and returns the one that it lives by.
+    fn renewed_lease(&mut self, service_id: &str) -> Result<Lease, Rejection> {
         let Some((own, sidecar)) = self.renew_service(service_id) else {
             return Err(not_found("service", service_id));
         };
         let bound = sidecar.and_then(|id| self.state.sidecars.get(&*id));
-        let lease = bound.map_or(own, |sidecar| sidecar.lease);
+        Ok(bound.map_or(own, |sidecar| sidecar.lease))
+    }
+
+    fn renew_and_report(&mut self, service_id: &str, health: Option<&str>) -> Applied {
+        let health = health.map(parse_health).transpose()?;
+        let lease = self.renewed_lease(service_id)?;
+        if let Some(health) = health {
+            self.set_health(service_id, health);
+        }
+        let (mut groups, mut revision) = (Vec::new(), 0);
+        for group in self.state.groups_of(service_id) {
+            groups.push(group.group_id.clone());
+            revision = revision.max(group.revision);
+        }
+        applied(CommandOutput::ServiceRenewed {
+            lease_ms: lease.lease_ms,
+            groups,
+            revision,
+        })
+    }
+
+    pub(super) fn renew(&mut self, service_id: &str) -> Applied {
+        let lease = self.renewed_lease(service_id)?;
         applied(CommandOutput::LeaseRenewed {
             lease_ms: lease.lease_ms,
             expires_at_ms: lease.expires_at_ms(),

@@ -31,6 +31,12 @@ pub(crate) enum FrequentCommand<'a> {
         generation: Option<u64>,
         rewind: bool,
     },
+    CommitPartitionOffset {
+        group_id: &'a str,
+        source_id: &'a str,
+        partition: u32,
+        offset: u64,
+    },
 }
 
 /// Tags of `conveyor.raft.v1.RouterCommand`.
@@ -38,6 +44,7 @@ const RENEW_LEASE: u32 = 4;
 const COMMIT_SOURCE_OFFSET: u32 = 11;
 const ADVANCE_WATERMARK: u32 = 12;
 const COMMIT_GROUP_OFFSET: u32 = 17;
+const COMMIT_PARTITION_OFFSET: u32 = 41;
 
 /// The fields of each command: ids, optional ids, and others.
 macro_rules! borrowed {
@@ -63,6 +70,7 @@ borrowed! {
     CommitSourceOffset { source_id } {} { partition offset rewind }
     AdvanceWatermark { source_id } {} { partition position event_time }
     CommitGroupOffset { group_id source_id } { service_id } { partition offset generation rewind }
+    CommitPartitionOffset { group_id source_id } {} { partition offset }
 }
 
 impl<'a> FrequentCommand<'a> {
@@ -108,6 +116,15 @@ impl<'a> FrequentCommand<'a> {
                 fields.given_text(5, service_id);
                 fields.given_number(6, generation).number(7, rewind.into());
             }),
+            Self::CommitPartitionOffset {
+                group_id,
+                source_id,
+                partition,
+                offset,
+            } => message.message(COMMIT_PARTITION_OFFSET, |fields| {
+                fields.text(1, group_id).text(2, source_id);
+                fields.number(3, partition.into()).number(4, offset);
+            }),
         };
     }
 
@@ -142,6 +159,14 @@ impl<'a> FrequentCommand<'a> {
                     Some(time) => Some(EventTime::read(time)?),
                     None => None,
                 },
+            };
+            fields.end(command)
+        } else if let Some(mut fields) = message.message(COMMIT_PARTITION_OFFSET)? {
+            let command = Self::CommitPartitionOffset {
+                group_id: fields.text(1)?,
+                source_id: fields.text(2)?,
+                partition: fields.number(3)? as u32,
+                offset: fields.number(4)?,
             };
             fields.end(command)
         } else if let Some(mut fields) = message.message(RENEW_LEASE)? {
@@ -206,6 +231,12 @@ mod tests {
                 partition,
                 position: number,
                 event_time: times[nth / 2 % times.len()],
+            });
+            all.push(RouterCommand::CommitPartitionOffset {
+                group_id: "g".to_owned(),
+                source_id: id.clone(),
+                partition,
+                offset: number,
             });
             all.push(RouterCommand::CommitGroupOffset {
                 group_id: "g".to_owned(),

@@ -388,6 +388,26 @@ pub enum RouterCommand {
         /// The service.
         service_id: String,
     },
+    /// Commits a group's offset for whichever member owns the partition, for callers that do not say who they are. It is
+    /// rejected if the group has an assignment in which the partition has no owner.
+    CommitPartitionOffset {
+        /// The group.
+        group_id: String,
+        /// The source.
+        source_id: String,
+        /// Its partition.
+        partition: u32,
+        /// The offset, which may only rise.
+        offset: u64,
+    },
+    /// Renews a lease as [`RenewLease`](Self::RenewLease) does, and reports whether the service's groups have changed.
+    RenewService {
+        /// The service.
+        service_id: String,
+        /// Its new health, as for [`UpdateServiceHealth`](Self::UpdateServiceHealth).
+        #[serde(skip_serializing_if = "Option::is_none")]
+        health: Option<String>,
+    },
 }
 
 fn is_false(flag: &bool) -> bool {

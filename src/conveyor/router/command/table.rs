@@ -107,6 +107,8 @@ commands! {
     ResetWatermark { source_id partition position event_time }
     DeleteWatermarks { source_id partition }
     DeleteServiceCheckpoint { service_id }
+    CommitPartitionOffset { group_id source_id partition offset }
+    RenewService { service_id health }
 }
 
 impl RouterCommand {
@@ -133,8 +135,14 @@ impl FrequentCommand<'_> {
             Self::CommitSourceOffset { .. } => Nth::CommitSourceOffset,
             Self::AdvanceWatermark { .. } => Nth::AdvanceWatermark,
             Self::CommitGroupOffset { .. } => Nth::CommitGroupOffset,
+            Self::CommitPartitionOffset { .. } => Nth::CommitPartitionOffset,
         };
         name as usize
+    }
+
+    /// Whether every cluster can apply it.
+    pub(crate) fn is_of_level1(&self) -> bool {
+        self.kind() < Nth::UseLevel2 as usize
     }
 }
 

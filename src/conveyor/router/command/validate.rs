@@ -330,6 +330,14 @@ impl FrequentCommand<'_> {
                 id("source_id", source_id)?;
                 event_time.check("event_time")
             }
+            Self::CommitPartitionOffset {
+                group_id,
+                source_id,
+                ..
+            } => {
+                id("group_id", group_id)?;
+                id("source_id", source_id)
+            }
             Self::CommitGroupOffset {
                 group_id,
                 source_id,

@@ -228,6 +228,15 @@ pub enum CommandOutput {
         /// Services: those bound to these sidecars, then others.
         services: Vec<Id>,
     },
+    /// Of `RenewService`. The service's partitions are unchanged while `groups` and `revision` are.
+    ServiceRenewed {
+        /// The lease, milliseconds: that of the sidecar for a service bound to one.
+        lease_ms: u32,
+        /// The groups that the service is a member of.
+        groups: Vec<Id>,
+        /// Index of the last change of any of these groups.
+        revision: LogIndex,
+    },
 }
 
 /// A pipeline and a sidecar that it is assigned to.

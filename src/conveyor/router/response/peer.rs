@@ -127,6 +127,7 @@ outputs! { |it|
     18 GroupOffsets { behind: read(it.behind)? }
     19 SourceReported { behind: read(it.behind)?, global: it.global_watermark.map(watermark) }
     20 Expired { sidecars: read(it.sidecars)?, services: read(it.services)? }
+    21 ServiceRenewed { lease_ms: it.lease_ms?, groups: read(it.groups)?, revision: it.revision? }
 }
 
 fn read<P, T: FromProto<P>>(message: P) -> Option<T> {

@@ -54,6 +54,7 @@ outputs! {
     GroupOffsets { behind: behind }
     SourceReported { behind: behind global_watermark: global }
     Expired { sidecars: sidecars services: services }
+    ServiceRenewed { lease_ms: lease_ms groups: groups revision: revision }
 }
 
 #[cfg(feature = "grpc")]

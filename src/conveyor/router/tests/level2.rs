@@ -123,6 +123,49 @@ fn one_command_of_each_kind_is_applied_and_only_then_snapshots_are_at_level_2() 
 }
 
 #[test]
+fn a_commit_without_a_member_needs_an_owner_once_the_group_has_an_assignment() {
+    let commit = |partition, offset| {
+        let fields = format!(r#""source_id":"orders","partition":{partition},"offset":{offset}"#);
+        format!(r#"{{"CommitPartitionOffset":{{"group_id":"g",{fields}}}}}"#)
+    };
+    let mut checked = placed();
+    assert_eq!(checked.rejects(&commit(2, 5)), "NotFound");
+    checked.changes(r#"{"EnterGroup":{"service_id":"m1","group_id":"g","stage_id":"mask"}}"#);
+    checked.changes(&commit(2, 5));
+    checked.changes(SAMPLES.lines().nth(5).expect("the assignment"));
+    checked.changes(&commit(1, 5));
+    assert_eq!(checked.rejects(&commit(1, 4)), "Behind");
+    for unowned in [2, 3] {
+        assert_eq!(checked.rejects(&commit(unowned, 6)), "FenceRequired");
+    }
+}
+
+#[test]
+fn a_renewal_sets_the_health_and_reports_each_change_of_the_groups() {
+    let mut checked = placed();
+    let mut renew = |before: &str| {
+        checked.changes(before);
+        let renewal = r#"{"RenewService":{"service_id":"m1","health":"degraded"}}"#;
+        let Outcome::Applied(CommandOutput::ServiceRenewed {
+            groups, revision, ..
+        }) = checked.line(renewal)
+        else {
+            panic!("not renewed");
+        };
+        assert_eq!(checked.state().services["m1"].health, Health::Degraded);
+        (groups.len(), revision)
+    };
+    let joined = renew(r#"{"EnterGroup":{"service_id":"m1","group_id":"g","stage_id":"mask"}}"#);
+    let assigned = renew(SAMPLES.lines().nth(5).expect("the assignment"));
+    assert!(joined.0 == 1 && joined < assigned);
+    assert_eq!(renew(SAMPLES.lines().nth(6).expect("a commit")), assigned);
+    assert_eq!(
+        renew(r#"{"LeaveGroup":{"service_id":"m1","group_id":"g"}}"#),
+        (0, 0)
+    );
+}
+
+#[test]
 fn released_commands_keep_the_tables_of_a_placement_in_step() {
     let assign = r#"{"AssignPipeline":{"pipeline_id":"p","sidecar_id":"b","stages":["x"]}}"#;
     for (line, holders, keeps_placement) in [
@@ -168,6 +211,7 @@ fn a_change_is_confirmed_by_two_heartbeats_of_one_term_and_repeated_six_times() 
 fn a_partition_stays_with_its_owner_until_that_renews_its_lease_or_leaves() {
     for release in [
         r#"{"RenewLease":{"service_id":"m1"}}"#,
+        r#"{"RenewService":{"service_id":"m1"}}"#,
         r#"{"LeaveGroup":{"service_id":"m1","group_id":"g"}}"#,
     ] {
         let mut checked = Checked::after(BEFORE);

@@ -91,6 +91,7 @@ impl FrequentCommand<'_> {
             Self::RenewLease { .. } => Ok(()),
             Self::CommitSourceOffset { source_id, .. }
             | Self::AdvanceWatermark { source_id, .. }
+            | Self::CommitPartitionOffset { source_id, .. }
             | Self::CommitGroupOffset { source_id, .. } => id("source_id", source_id),
         }
     }
@@ -147,6 +148,11 @@ impl crate::router::RouterState {
                 self.has_source(source_id, None)
             }
             C::CommitGroupOffset {
+                group_id,
+                source_id,
+                ..
+            }
+            | C::CommitPartitionOffset {
                 group_id,
                 source_id,
                 ..

@@ -1,0 +1,161 @@
+//! One HTTP/2 connection of a client, from its preface to its end.
+//!
+//! The frequent calls run inside the connection's task, which answers and flushes them in one turn; see
+//! [`direct`](super::direct). Every other call gets a task and goes to tonic; see [`routed`](super::routed).
+
+use std::future::poll_fn;
+use std::pin::{Pin, pin};
+use std::sync::Arc;
+use std::task::{Context, Poll};
+use std::time::Duration;
+
+use bytes::Bytes;
+use futures_util::stream::{FuturesUnordered, Stream};
+use h2::server::{Builder, Connection};
+use h2::{Ping, PingPong, Reason};
+use tokio::sync::watch;
+use tokio::time::{Instant, Sleep, sleep};
+
+use super::accept::{EdgeIo, LastRead};
+use super::authorize::Roles;
+use super::direct::DirectCalls;
+use super::identity::Role;
+use super::options::EdgeLimits;
+use super::routed::RoutedCalls;
+use crate::node::intake::{Callers, Counted};
+
+const MAX_HEADER_LIST: u32 = 16 << 10;
+/// A client that has sent nothing for so long gets a PING.
+const KEEPALIVE_INTERVAL: Duration = Duration::from_secs(20);
+const KEEPALIVE_TIMEOUT: Duration = Duration::from_secs(10);
+/// Streams that a client may reset before they were handled, for each one that it may have open. While a node stalls,
+/// every call that times out is such a stream. More are treated as abuse (rapid reset).
+const PENDING_RESETS_PER_STREAM: usize = 16;
+/// Frames for streams that have ended, in the whole life of a connection. A call that is refused or times out while its
+/// client still sends causes some.
+const MAX_STREAM_ERRORS: usize = 1 << 20;
+/// Unread bytes of one call.
+const STREAM_WINDOW: u32 = 1 << 20;
+/// The largest that HTTP/2 allows, so that the windows of the calls are the limit. The HTTP/2 library ends a connection
+/// whose unread small frames, at 256 bytes each, exceed half of it. One call whose window is full of small messages
+/// counts for 8 MiB or more.
+const CONNECTION_WINDOW: u32 = (1 << 31) - 1;
+
+/// What the connections of one listener share.
+pub(super) struct Server {
+    pub(super) limits: EdgeLimits,
+    pub(super) roles: Roles,
+    pub(super) callers: Arc<Callers>,
+    pub(super) direct: DirectCalls,
+    pub(super) routed: RoutedCalls,
+}
+
+impl Server {
+    /// Serves a connection until it ends. Once `closing` is true, only the calls in progress go on.
+    pub(super) async fn serve(&self, io: EdgeIo, mut closing: watch::Receiver<bool>) {
+        let (info, last_read) = (io.info(), io.last_read());
+        // An error means that the edge was dropped, which ends the connection too.
+        let mut closed = pin!(async move { drop(closing.wait_for(|closing| *closing).await) });
+        let handshake = tokio::select! {
+            biased;
+            handshake = self.settings().handshake::<_, Bytes>(io) => handshake,
+            () = &mut closed => return,
+        };
+        let mut connection: Connection<EdgeIo, Bytes> = match handshake {
+            Ok(connection) => connection,
+            Err(error) => return tracing::debug!(%error, "a client did not begin HTTP/2"),
+        };
+        let mut keep_alive = KeepAlive::new(connection.ping_pong(), last_read);
+        // All direct calls are writes. Tonic's services refuse the calls of other clients.
+        let may_write = self.roles.check(&info.caller, Role::Writer).is_ok();
+        let (mut calls, mut counted) = (FuturesUnordered::new(), Counted::default());
+        let mut is_closing = false;
+        let ended = poll_fn(|context| {
+            if !is_closing && closed.as_mut().poll(context).is_ready() {
+                is_closing = true;
+                connection.graceful_shutdown();
+            }
+            if keep_alive.has_failed(context) {
+                connection.abrupt_shutdown(Reason::NO_ERROR);
+                // One attempt to send that, since the client may never read again.
+                let _ = connection.poll_closed(context);
+                return Poll::Ready(Ok(()));
+            }
+            loop {
+                // Before the connection is polled, so that their answers leave in this turn.
+                while let Poll::Ready(Some(())) = Pin::new(&mut calls).poll_next(context) {}
+                let Some((request, respond)) =
+                    std::task::ready!(connection.poll_accept(context)).transpose()?
+                else {
+                    return Poll::Ready(Ok::<_, h2::Error>(()));
+                };
+                match self.direct.find(&request).filter(|_| may_write) {
+                    Some(method) => {
+                        self.callers.count(&mut counted);
+                        calls.push(method.call(request, respond, &info, &self.routed));
+                    }
+                    None => (self.routed).spawn(request, Bytes::new(), respond, info.clone()),
+                }
+            }
+        });
+        if let Err(error) = ended.await {
+            tracing::debug!(%error, "a client's connection failed");
+        }
+    }
+
+    fn settings(&self) -> Builder {
+        let streams = self.limits.max_streams;
+        let mut settings = Builder::new();
+        settings
+            .initial_window_size(STREAM_WINDOW)
+            .initial_connection_window_size(CONNECTION_WINDOW)
+            .max_local_error_reset_streams(Some(MAX_STREAM_ERRORS))
+            .max_concurrent_streams(streams)
+            .max_header_list_size(MAX_HEADER_LIST)
+            .max_pending_accept_reset_streams(
+                PENDING_RESETS_PER_STREAM.saturating_mul(streams as usize),
+            );
+        settings
+    }
+}
+
+/// Finds clients that have vanished without closing their connection.
+struct KeepAlive {
+    pings: Option<PingPong>,
+    last_read: LastRead,
+    /// When the latest PING was sent.
+    pinged: Option<Instant>,
+    timer: Pin<Box<Sleep>>,
+}
+
+impl KeepAlive {
+    fn new(pings: Option<PingPong>, last_read: LastRead) -> Self {
+        Self {
+            pings,
+            last_read,
+            pinged: None,
+            timer: Box::pin(sleep(KEEPALIVE_INTERVAL)),
+        }
+    }
+
+    /// Whether the client has sent nothing since a PING whose time is over.
+    fn has_failed(&mut self, context: &mut Context<'_>) -> bool {
+        while self.timer.as_mut().poll(context).is_ready() {
+            let (now, last_read) = (Instant::now(), self.last_read.get());
+            if self.pinged.take().is_some_and(|pinged| last_read < pinged) {
+                return true;
+            }
+            let mut next = last_read + KEEPALIVE_INTERVAL;
+            if next <= now {
+                if let Some(pings) = &mut self.pings {
+                    // The library sends no PING until the previous answer is taken.
+                    let _ = pings.poll_pong(context);
+                    let _ = pings.send_ping(Ping::opaque());
+                }
+                (self.pinged, next) = (Some(now), now + KEEPALIVE_TIMEOUT);
+            }
+            self.timer.as_mut().reset(next);
+        }
+        false
+    }
+}
