@@ -10,7 +10,7 @@ use crate::conveyor::description::{described, namespace_of, service_of, workload
 use crate::conveyor::scheduler::spread_command;
 use crate::grpc::deadline::Deadline;
 use crate::grpc::status::invalid;
-use crate::router::{CommandOutput, Id, Rejection, RouterCommand, RouterState};
+use crate::router::{CommandOutput, GroupState, Id, Rejection, RouterCommand, RouterState};
 
 use super::calls::{Calls, refused};
 use super::convert::{event_time, timestamp, watermark};
@@ -103,11 +103,19 @@ impl Checkpoints {
             };
             let response = self.calls.respond(commit, deadline).await?;
             let index = response.index;
-            match response.into_result() {
+            let unowned = match response.into_result() {
                 Ok(_) | Err(Rejection::Behind { .. }) => return Ok(()),
-                Err(Rejection::FenceRequired { .. }) => self.calls.read_at(index, deadline).await?,
+                Err(unowned @ Rejection::FenceRequired { .. }) => unowned,
                 Err(rejection) => return Err(refused(&rejection)),
             };
+            let state = self.calls.read_at(index, deadline).await?;
+            let gets_owner = |group: &Arc<GroupState>| {
+                group.owners.contains_key(&request.partition)
+                    || (self.assign_partitions && is_ours(&state.view, group))
+            };
+            if !(state.view.groups.get(request.group_id.as_str())).is_some_and(gets_owner) {
+                return Err(refused(&unowned));
+            }
         }
         // Boxed, since it is rare and its future is large.
         Box::pin(self.commit_by_state(request, deadline)).await
