@@ -244,7 +244,7 @@ fn a_group_with_members_refuses_resets_and_a_recreated_one_starts_above_its_gene
     checked.changes(join);
     for line in SAMPLES
         .lines()
-        .skip(7)
+        .skip(9)
         .take(4)
         .filter(|it| !it.contains("Unused"))
     {
