@@ -3,10 +3,14 @@
 //!
 //! Each check is a function from files to findings; its own tests, beside it, show it a bad sample.
 
+#[path = "tidy/cycles.rs"]
+mod cycles;
 #[path = "tidy/layers.rs"]
 mod layers;
 #[path = "tidy/links.rs"]
 mod links;
+#[path = "tidy/paths.rs"]
+mod paths;
 #[path = "tidy/rest.rs"]
 mod rest;
 #[path = "tidy/sizes.rs"]
@@ -33,6 +37,11 @@ fn assert_none(check: fn(&[Source]) -> Vec<String>) {
 #[test]
 fn arrows_point_down_only() {
     assert_none(layers::problems);
+}
+
+#[test]
+fn no_files_import_each_other() {
+    assert_none(cycles::problems);
 }
 
 #[test]

@@ -1,5 +1,6 @@
 //! Which module may use which. Arrows point down only.
 
+use super::paths::{module_path, use_tree};
 use super::source::{Source, is_word, words};
 
 /// The modules from the bottom to the top. A module may use those of the rows below its own, never
@@ -128,21 +129,6 @@ fn forbidden_words(source: &Source, module: &str, found: &mut Vec<String>) {
     }
 }
 
-/// The file `wal/map.rs` is module `[wal, map]`; `lib.rs` is `[]`.
-fn module_path(path: &str) -> Vec<String> {
-    let path = path.strip_prefix("src/").unwrap_or(path);
-    let path = path.strip_suffix(".rs").unwrap_or(path);
-    // The module `router` has its files in the folder of `conveyor`.
-    let path = path
-        .strip_prefix("conveyor/")
-        .filter(|rest| rest.starts_with("router/"))
-        .unwrap_or(path);
-    let parts = path
-        .split('/')
-        .filter(|part| !["mod", "lib"].contains(part));
-    parts.map(str::to_owned).collect()
-}
-
 /// Paths from the crate's root that `code` of module `own` names, with where it does.
 fn uses(code: &str, own: &[String]) -> Vec<(usize, String)> {
     let mut found = Vec::new();
@@ -155,74 +141,13 @@ fn uses(code: &str, own: &[String]) -> Vec<(usize, String)> {
             if inside_a_path {
                 continue;
             }
-            let mut paths = Vec::new();
-            expand(&code[offset + root.len()..], "", &mut paths);
+            let (mut tree, _) = use_tree(&code[offset + root.len()..]);
             // Through `super` one reaches items of an inline module's parent as well.
-            paths.retain(|path| nth == 0 || layer(top(path)).is_some());
-            found.extend(paths.into_iter().map(|path| (offset, path)));
+            tree.retain(|import| nth == 0 || layer(&import.path[0]).is_some());
+            found.extend(tree.iter().map(|import| (offset, import.path.join("::"))));
         }
     }
     found
-}
-
-fn top(path: &str) -> &str {
-    path.split("::").next().unwrap_or(path)
-}
-
-/// The paths of the use tree at the start of `code`, below `prefix`; returns what it took.
-fn expand(code: &str, prefix: &str, paths: &mut Vec<String>) -> usize {
-    let mut at = skip_space(code, 0);
-    let name = code[at..].bytes().take_while(|byte| is_word(*byte)).count();
-    if name > 0 {
-        let path = join(prefix, &code[at..at + name]);
-        at += name;
-        if code[at..].starts_with("::") {
-            return at + 2 + expand(&code[at + 2..], &path, paths);
-        }
-        // A macro is defined at the root by the language, wherever it belongs.
-        if !code[at..].starts_with('!') {
-            paths.push(path);
-        }
-        return at;
-    }
-    if code[at..].starts_with('{') {
-        return expand_group(code, at + 1, prefix, paths);
-    }
-    paths.push(prefix.to_owned());
-    at + usize::from(code[at..].starts_with('*'))
-}
-
-fn expand_group(code: &str, mut at: usize, prefix: &str, paths: &mut Vec<String>) -> usize {
-    loop {
-        at = skip_space(code, at);
-        match code[at..].bytes().next() {
-            None => return at,
-            Some(b'}') => return at + 1,
-            Some(byte) if is_word(byte) || byte == b'{' || byte == b'*' => {
-                at += expand(&code[at..], prefix, paths);
-                // A renamed import: `name as other`.
-                at += code[at..]
-                    .bytes()
-                    .take_while(|b| !b",}".contains(b))
-                    .count();
-            }
-            Some(_) => at += 1,
-        }
-    }
-}
-
-fn skip_space(code: &str, at: usize) -> usize {
-    at + code[at..]
-        .bytes()
-        .take_while(u8::is_ascii_whitespace)
-        .count()
-}
-
-fn join(prefix: &str, name: &str) -> String {
-    match prefix {
-        "" => name.to_owned(),
-        _ => format!("{prefix}::{name}"),
-    }
 }
 
 #[cfg(test)]
