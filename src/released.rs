@@ -3,6 +3,10 @@
 //!
 //! The old module shows them by `#[doc(hidden)] pub use crate::released::NAME::*;`.
 
+mod default_machine;
+
+pub(crate) use default_machine::DefaultStateMachine;
+
 /// Programs of the release, compiled as documentation tests.
 #[cfg(doctest)]
 #[doc = include_str!("../tests/released/a817cce/embedding.md")]
@@ -43,9 +47,6 @@ pub(crate) mod grpc {
 pub(crate) mod error {
     pub use crate::core::TransferError as HandOverError;
 }
-
-/// The state machine of a [`RaftNode`](crate::RaftNode) and its kin where a type names none.
-pub(crate) type DefaultStateMachine = crate::router::RouterStateMachine;
 
 /// Types of [`crate::node`] that have another name.
 pub(crate) mod node {

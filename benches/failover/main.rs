@@ -6,6 +6,7 @@
 //! Each prints its quantiles after criterion's figures. `CONVEYOR_FAILOVER_KILLS` and `CONVEYOR_FAILOVER_TRANSFERS` set
 //! the repetitions (at least 10), and `CONVEYOR_BENCH_DISK` chooses the folder.
 
+mod clock;
 #[path = "../common/mod.rs"]
 mod common;
 mod node;

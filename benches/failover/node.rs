@@ -9,7 +9,7 @@ use conveyor_raft::{
     Cluster, NodeId, RaftConfig, RaftNode, RaftRole, RouterCommand, RouterStateMachine,
 };
 
-use crate::parent::now;
+use crate::clock::now;
 
 pub(crate) const TIMEOUT_MIN_MS: u64 = 150;
 pub(crate) const TIMEOUT_MAX_MS: u64 = 300;

@@ -8,18 +8,12 @@ use std::time::{Duration, Instant};
 
 use conveyor_raft::NodeId;
 use conveyor_raft::quic::certs;
-use rustix::time::{ClockId, clock_gettime};
 use tempfile::TempDir;
 
+use crate::clock::now;
 use crate::node::{TIMEOUT_MAX_MS, VARIABLE};
 
 const NODES: [NodeId; 3] = [1, 2, 3];
-
-/// Microseconds on a clock that all processes share.
-pub(crate) fn now() -> u64 {
-    let time = clock_gettime(ClockId::Monotonic);
-    time.tv_sec.unsigned_abs() * 1_000_000 + time.tv_nsec.unsigned_abs() / 1_000
-}
 
 /// What a node said last: who leads, and how far it is.
 #[derive(Clone, Copy, Default)]

@@ -4,8 +4,10 @@
 
 use std::time::{Duration, SystemTime};
 
+use super::error::BackupError;
 use super::id::BackupId;
-use super::store::{BackupError, BackupStore, Listed};
+use super::listing::Listed;
+use super::store::BackupStore;
 use crate::types::{ClusterId, LogIndex, Micros};
 
 const PREFIX: &str = "auto-";

@@ -8,9 +8,12 @@
 
 mod automatic;
 mod compression;
+mod error;
 mod format;
 mod id;
 mod job;
+mod listing;
+mod partial;
 mod restore;
 mod store;
 #[cfg(test)]
@@ -21,14 +24,15 @@ mod write;
 
 pub use automatic::{Automatic, Due, outdated};
 pub use compression::{BackupLimits, Compression};
+pub use error::BackupError;
 pub use format::{BackupInfo, FORMAT_VERSION};
 pub use id::{BackupId, BackupIdError};
 pub use job::{CancelOnDrop, Job};
+pub use listing::{Damaged, Listed, Listing};
 pub use restore::{RestoreError, Waiting, restored_directory, take_up};
-pub use store::{BackupError, BackupReader, BackupStore, Damaged, Listed, Listing};
-pub use uploads::Upload;
+pub use store::{BackupReader, BackupStore};
+pub use uploads::{Sum, Upload};
 pub use verify::{Verified, verify, verify_file};
-pub use write::Sum;
 
 #[doc(hidden)]
 pub use crate::released::backup::*;

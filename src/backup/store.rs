@@ -2,110 +2,25 @@
 
 use std::fs::{self, File, OpenOptions};
 use std::io::{self, Read, Seek, SeekFrom};
-use std::os::unix::fs::{MetadataExt, OpenOptionsExt};
+use std::os::unix::fs::OpenOptionsExt;
 use std::path::{Path, PathBuf};
 use std::time::SystemTime;
 
 use ring::digest::{Context, SHA256};
-use rustix::fs::{FlockOperation, OFlags, flock};
+use rustix::fs::OFlags;
 
-use super::compression::{BUFFER, BackupLimits, Compression};
+use super::compression::{BUFFER, BackupLimits};
+use super::error::BackupError;
 use super::format::{BackupInfo, HEAD_LEN, Head};
 use super::id::BackupId;
 use super::job::Job;
-use super::uploads::Uploads;
+use super::listing::{Damaged, Listed, Listing};
+use super::partial::{PACKING, PARTIAL, remove_unlocked};
+use super::uploads::{Upload, Uploads};
 use super::verify::{Verified, verify_for};
 use crate::state_machine::StateMachine;
-use crate::wal::leads_to;
 
 pub(super) const SUFFIX: &str = ".snapshot";
-pub(super) const PARTIAL: &str = ".partial";
-pub(super) const PACKING: &str = ".packing";
-
-/// Why an operation on backups failed. Existing backups are unchanged.
-#[derive(Debug, thiserror::Error)]
-pub enum BackupError {
-    /// There is no backup of this name.
-    #[error("there is no backup {0}; list the backups to see their names")]
-    NotFound(BackupId),
-    /// There is a backup of this name, or one is being written.
-    #[error(
-        "backup {0} exists already, or is being written; choose another id, or delete it first"
-    )]
-    Exists(BackupId),
-    /// The file is damaged.
-    #[error("backup {id} is damaged: {why}; delete it and make a new one")]
-    Damaged {
-        /// The name of the backup.
-        id: BackupId,
-        /// What is wrong.
-        why: String,
-    },
-    /// An upload cannot be resumed at the requested offset.
-    #[error("the upload of backup {id} cannot be resumed there: {why}")]
-    NotGoneOn {
-        /// The name of the backup.
-        id: BackupId,
-        /// The reason, and what to do.
-        why: String,
-    },
-    /// It exceeds a limit.
-    #[error("backup {id} is refused: {why}")]
-    TooLarge {
-        /// The name of the backup.
-        id: BackupId,
-        /// The limit.
-        why: String,
-    },
-    /// The caller cancelled the operation.
-    #[error("backup {0}: the operation was cancelled")]
-    Cancelled(BackupId),
-    /// The disk is full.
-    #[error("the disk of {dir} is full; free some space or delete backups, then try again")]
-    Full {
-        /// The directory of backups.
-        dir: PathBuf,
-    },
-    /// An error of the file system.
-    #[error("{path}: {source}")]
-    Io {
-        /// The file or directory.
-        path: PathBuf,
-        /// The error.
-        source: io::Error,
-    },
-}
-
-/// A damaged backup.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Damaged {
-    /// The name of the backup.
-    pub id: BackupId,
-    /// What is wrong.
-    pub why: String,
-}
-
-/// A backup in a list.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Listed {
-    /// The name of the backup.
-    pub id: BackupId,
-    /// Bytes of its file.
-    pub size: u64,
-    /// What the backup contains.
-    pub info: BackupInfo,
-    /// How its state is compressed.
-    pub compression: Compression,
-}
-
-/// The backups of a directory, sorted by name.
-#[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct Listing {
-    /// The intact ones, by their heads.
-    pub whole: Vec<Listed>,
-    /// The damaged ones.
-    pub damaged: Vec<Damaged>,
-}
 
 /// A directory of backups.
 #[derive(Clone, Debug)]
@@ -250,6 +165,23 @@ impl BackupStore {
         }
     }
 
+    /// The upload of this name, if one is known.
+    pub fn upload(&self, id: &BackupId) -> Option<Upload> {
+        self.forget_old_uploads();
+        self.uploads.get(id)
+    }
+
+    /// Uploads in progress.
+    pub(crate) fn uploads_under_way(&self) -> usize {
+        self.uploads.in_progress()
+    }
+
+    /// Removes interrupted uploads older than [`BackupLimits::keep_uploads`], as every
+    /// call about uploads does.
+    pub fn forget_old_uploads(&self) {
+        self.uploads.forget_old(self.limits().keep_uploads);
+    }
+
     fn open_file(&self, id: &BackupId) -> Result<(File, Head, u64), BackupError> {
         let path = self.path(id, SUFFIX);
         let fail = |error: io::Error| self.explain(id, &path, error);
@@ -330,51 +262,6 @@ impl BackupStore {
                 path: path.to_owned(),
                 source,
             },
-        }
-    }
-}
-
-/// Removes a file unless another process has locked it: then it is being written.
-fn remove_unlocked(path: &Path) -> io::Result<()> {
-    use io::ErrorKind::{NotFound, PermissionDenied};
-    let file = match OpenOptions::new().write(true).open(path) {
-        // Another node may run as another user, and its files cannot be locked.
-        Err(error) if matches!(error.kind(), NotFound | PermissionDenied) => return Ok(()),
-        file => file?,
-    };
-    match flock(&file, FlockOperation::NonBlockingLockExclusive) {
-        // Another node may have removed it before it was locked, and now write a new one of this name.
-        Ok(()) if !leads_to(path, &file)? => Ok(()),
-        Ok(()) => fs::remove_file(path),
-        Err(error) => {
-            tracing::info!(path = %path.display(), %error, "left an incomplete backup that is in use");
-            Ok(())
-        }
-    }
-}
-
-/// Creates a new file and locks it, so that no other node takes it for what a crash left.
-pub(super) fn create_locked(path: &Path) -> io::Result<File> {
-    let mut options = OpenOptions::new();
-    options.read(true).write(true).create_new(true).mode(0o600);
-    let mut is_first = true;
-    loop {
-        let file = match options.open(path) {
-            Err(error) if error.kind() == io::ErrorKind::AlreadyExists && is_first => {
-                // A node that shares the directory may have crashed and not be back yet.
-                is_first = false;
-                remove_unlocked(path)?;
-                continue;
-            }
-            file => file?,
-        };
-        if let Err(error) = flock(&file, FlockOperation::LockExclusive) {
-            // Without locks, no other node removes the file.
-            tracing::debug!(path = %path.display(), %error, "the file system has no locks");
-        }
-        // Another node may have removed it before it was locked.
-        if file.metadata()?.nlink() > 0 {
-            return Ok(file);
         }
     }
 }

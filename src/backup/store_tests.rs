@@ -1,9 +1,11 @@
 use std::io::Write;
 use std::os::unix::fs::PermissionsExt;
 
+use super::super::compression::Compression;
 use super::super::tests::{self, files, id, job};
 use super::*;
 use crate::state_machine::Frozen;
+use crate::wal::leads_to;
 
 struct Bytes(Vec<u8>);
 

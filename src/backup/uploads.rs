@@ -11,17 +11,27 @@ use std::time::{Duration, Instant};
 use ring::digest::{Context, SHA256};
 
 use super::compression::{BUFFER, BackupLimits};
+use super::error::BackupError;
 use super::id::BackupId;
 use super::job::Job;
-use super::store::{BackupError, BackupStore, Listed, PARTIAL};
+use super::listing::Listed;
+use super::partial::Partial;
 use super::verify::invalid;
-use super::write::{Partial, Sum};
 use crate::concurrency::lock;
 
 /// Interrupted uploads that are kept; one more replaces the oldest.
 const KEPT: usize = 4;
 /// Complete uploads that are remembered.
 const FINISHED: usize = 16;
+
+/// Length and hash of an upload, announced by the client.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Sum {
+    /// The length in bytes.
+    pub len: u64,
+    /// Its SHA-256.
+    pub sha256: [u8; 32],
+}
 
 /// The state of an upload.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -67,7 +77,7 @@ impl std::fmt::Debug for Hash {
 }
 
 impl Arrived {
-    fn new(partial: Partial, expected: Sum) -> Self {
+    pub(super) fn new(partial: Partial, expected: Sum) -> Self {
         Self {
             partial,
             expected,
@@ -119,13 +129,10 @@ impl Uploads {
         known.finished.retain(|(finished, ..)| finished != id);
         known.kept.remove(id).is_some()
     }
-}
 
-impl BackupStore {
     /// The upload of this name, if one is known.
-    pub fn upload(&self, id: &BackupId) -> Option<Upload> {
-        self.forget_old_uploads();
-        let known = self.uploads.lock();
+    pub(super) fn get(&self, id: &BackupId) -> Option<Upload> {
+        let known = self.lock();
         if let Some((kept, _)) = known.kept.get(id) {
             return Some(Upload {
                 sum: kept.expected,
@@ -151,37 +158,25 @@ impl BackupStore {
         })
     }
 
-    /// Uploads in progress.
-    pub(crate) fn uploads_under_way(&self) -> usize {
-        self.uploads.lock().under_way.len()
+    /// The number of uploads in progress.
+    pub(super) fn in_progress(&self) -> usize {
+        self.lock().under_way.len()
     }
 
-    /// Removes interrupted uploads older than [`BackupLimits::keep_uploads`](super::BackupLimits::keep_uploads), as every
-    /// call about uploads does.
-    pub fn forget_old_uploads(&self) {
-        let keep = self.limits().keep_uploads;
-        let mut known = self.uploads.lock();
+    /// Removes interrupted uploads older than `keep`.
+    pub(super) fn forget_old(&self, keep: Duration) {
+        let mut known = self.lock();
         known.kept.retain(|_, kept| kept.1.elapsed() < keep);
     }
 
-    /// Begins an upload, or resumes an interrupted one.
-    pub(super) fn place(
+    /// Takes what is kept of an interrupted upload, if it ends at `from`.
+    pub(super) fn resume(
         &self,
         id: &BackupId,
         from: u64,
         expected: Sum,
-    ) -> Result<(Arrived, UnderWay), BackupError> {
-        self.forget_old_uploads();
-        let under_way = self.under_way(id, expected)?;
-        let arrived = match from {
-            0 => Arrived::new(self.begin(id, PARTIAL)?, expected),
-            _ => self.go_on(id, from, expected)?,
-        };
-        Ok((arrived, under_way))
-    }
-
-    fn go_on(&self, id: &BackupId, from: u64, expected: Sum) -> Result<Arrived, BackupError> {
-        let mut known = self.uploads.lock();
+    ) -> Result<Arrived, BackupError> {
+        let mut known = self.lock();
         let why = match known.kept.get(id).map(|kept| &kept.0) {
             None => "no part of it is kept; begin at 0".to_owned(),
             Some(kept) if kept.expected != expected => {
@@ -211,8 +206,9 @@ impl BackupStore {
         }
     }
 
-    fn under_way(&self, id: &BackupId, expected: Sum) -> Result<UnderWay, BackupError> {
-        let mut known = self.uploads.lock();
+    /// Reserves the name for an upload.
+    pub(super) fn reserve(&self, id: &BackupId, expected: Sum) -> Result<UnderWay, BackupError> {
+        let mut known = self.lock();
         if known.under_way.contains_key(id) {
             return Err(BackupError::Exists(id.clone()));
         }
@@ -220,7 +216,7 @@ impl BackupStore {
         Ok(UnderWay {
             id: id.clone(),
             expected,
-            uploads: self.uploads.clone(),
+            uploads: self.clone(),
             let_go: false,
         })
     }

@@ -1,7 +1,7 @@
 use std::fs;
 
 use super::super::compression::Compression;
-use super::super::store::SUFFIX;
+use super::super::store::{BackupStore, SUFFIX};
 use super::super::tests::{LIMITS, id, info, job, names, store, sum};
 use super::*;
 use crate::router::{RouterCommand, RouterStateMachine};

@@ -4,26 +4,21 @@
 
 use std::fs::{self, File};
 use std::io::{self, BufReader, BufWriter, Read, Seek, SeekFrom, Write};
-use std::path::{Path, PathBuf};
+use std::path::Path;
 
 use zerocopy::IntoBytes;
 
 use super::compression::{BUFFER, BackupLimits, Compression, compress, decompress, unwrap};
+use super::error::BackupError;
 use super::format::{BackupInfo, Body, HEAD_LEN, Head};
 use super::id::BackupId;
 use super::job::Job;
-use super::store::{BackupError, BackupStore, Listed, PACKING, PARTIAL, SUFFIX, create_locked};
+use super::listing::Listed;
+use super::partial::{PACKING, PARTIAL, Partial, create_locked};
+use super::store::{BackupStore, SUFFIX};
+use super::uploads::{Arrived, Sum, UnderWay};
 use super::verify::{Verified, invalid, verify_for};
 use crate::state_machine::{Frozen, StateMachine};
-
-/// Length and hash of an upload, announced by the client.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Sum {
-    /// The length in bytes.
-    pub len: u64,
-    /// Its SHA-256.
-    pub sha256: [u8; 32],
-}
 
 impl BackupStore {
     /// Writes a backup. It is durable when this returns.
@@ -80,7 +75,7 @@ impl BackupStore {
         limits
             .allow(expected.len, expected.len)
             .map_err(|error| self.explain(id, &path, error))?;
-        let (mut arrived, under_way) = self.place(id, from, expected)?;
+        let (mut arrived, under_way) = self.open_upload(id, from, expected)?;
         let taken = arrived.take(input, job);
         let taken = taken.map_err(|error| self.explain(id, &path, error));
         let taken = taken.and_then(|()| self.take_up(id, arrived.file(), job, machine));
@@ -91,6 +86,22 @@ impl BackupStore {
             Err(_) => drop(arrived),
         }
         taken
+    }
+
+    /// Begins an upload, or resumes an interrupted one.
+    fn open_upload(
+        &self,
+        id: &BackupId,
+        from: u64,
+        expected: Sum,
+    ) -> Result<(Arrived, UnderWay), BackupError> {
+        self.forget_old_uploads();
+        let under_way = self.uploads.reserve(id, expected)?;
+        let arrived = match from {
+            0 => Arrived::new(self.begin(id, PARTIAL)?, expected),
+            _ => self.uploads.resume(id, from, expected)?,
+        };
+        Ok((arrived, under_way))
     }
 
     /// Checks a complete file and gives it its name.
@@ -122,7 +133,7 @@ impl BackupStore {
         Ok((listed, verified))
     }
 
-    pub(super) fn begin(&self, id: &BackupId, suffix: &str) -> Result<Partial, BackupError> {
+    fn begin(&self, id: &BackupId, suffix: &str) -> Result<Partial, BackupError> {
         if self.path(id, SUFFIX).symlink_metadata().is_ok() {
             return Err(BackupError::Exists(id.clone()));
         }
@@ -170,20 +181,6 @@ impl BackupStore {
             // A failed call leaves no backup.
             let _ = fs::remove_file(&named);
         })
-    }
-}
-
-/// An incomplete file, removed when this is dropped.
-#[derive(Debug)]
-pub(super) struct Partial {
-    pub(super) file: File,
-    path: PathBuf,
-}
-
-impl Drop for Partial {
-    fn drop(&mut self) {
-        // If this fails, the next open of the directory removes the file.
-        let _ = fs::remove_file(&self.path);
     }
 }
 

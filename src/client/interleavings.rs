@@ -2,19 +2,19 @@
 
 use std::sync::Arc;
 
-use super::BATCH;
 use crate::concurrency::modelled as sync;
 use sync::{block_on, check, thread};
 
 #[allow(
     clippy::duplicate_mod,
     dead_code,
+    unreachable_pub,
     reason = "the client's own, with loom's primitives"
 )]
 #[path = "numbers.rs"]
 mod numbers;
 
-use numbers::SequenceNumbers;
+use numbers::{BATCH, SequenceNumbers};
 
 #[test]
 fn a_release_wakes_every_caller_that_it_makes_room_for() {

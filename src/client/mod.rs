@@ -70,9 +70,10 @@ use tokio::sync::Semaphore;
 use tokio::time::Instant;
 
 pub use error::ClientError;
+pub use numbers::BATCH;
 pub use pages::{Pages, ReadCall};
 pub use reads::StateAt;
-pub use session::{BATCH, Numbered, Session};
+pub use session::{Numbered, Session};
 pub use status::{ClusterStatus, MemberStatus};
 pub use upload::{UploadOptions, upload_backup};
 pub use watch::{WatchFailure, WatchNews, Watcher};

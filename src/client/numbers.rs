@@ -3,8 +3,11 @@
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
-use super::BATCH;
 use super::sync::{Mutex, MutexGuard, Notify, PoisonError};
+
+/// Commands of a session in flight, and most commands in a batch. A session remembers this many responses of usual
+/// size.
+pub const BATCH: usize = 100;
 
 /// Hands out the sequence numbers of a session, and bounds how far they run ahead of the oldest open command.
 #[derive(Debug)]

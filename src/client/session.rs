@@ -9,7 +9,7 @@ use tokio::time::Instant;
 use super::Client;
 use super::error::ClientError;
 use super::leader::is_final;
-use super::numbers::{Reservation, SequenceNumbers};
+use super::numbers::{BATCH, Reservation, SequenceNumbers};
 use super::propose::{GRACE, decided, late, patience, pause, refused, request};
 use crate::config::limits;
 use crate::proto::propose_outcome::Outcome;
@@ -19,10 +19,6 @@ use crate::proto::{
     ProposeBatchRequest, ProposeResponse,
 };
 use crate::router::RouterCommand;
-
-/// Commands of a session in flight, and most commands in a batch. A session remembers this many responses of usual
-/// size.
-pub const BATCH: usize = 100;
 
 /// Idle sessions are kept alive at least this often, with a margin before they expire.
 const MAX_IDLE: Duration = Duration::from_micros(limits::SESSION_IDLE_US * 4 / 5);

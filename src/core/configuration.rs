@@ -3,8 +3,10 @@
 //! A configuration is a log entry of its own kind; entry 1 is the first. It takes effect when it is
 //! appended, and the one before is in force again if it is truncated (Raft paper, section 6).
 
-use super::features::FEATURES;
 use crate::types::{Incarnation, LogIndex, NodeId, ReplicaId};
+
+/// Lowest and highest feature level of this release.
+pub(crate) const FEATURES: (u32, u32) = (1, 2);
 
 /// One member. The default has the feature levels of this release.
 #[derive(Clone, Debug, PartialEq, Eq)]

@@ -6,9 +6,6 @@
 
 use super::{Configuration, RaftCore};
 
-/// Lowest and highest feature level of this release.
-pub(crate) const FEATURES: (u32, u32) = (1, 2);
-
 /// Why a release that knows levels up to `known` cannot use a configuration, if so.
 pub(crate) fn is_beyond(configuration: &Configuration, known: u32) -> Option<String> {
     let level = configuration.feature_level;

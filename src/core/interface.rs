@@ -4,10 +4,7 @@ use std::sync::Arc;
 
 use super::change::Change;
 use super::configuration::Configuration;
-use super::membership::ChangeError;
-use super::message::{AppendEntries, Class, Message, SnapshotChunk, SnapshotOffer};
-use super::snapshots::{SnapshotInput, SnapshotMark};
-use super::transfer::TransferError;
+use super::message::{AppendEntries, Class, Message, SnapshotChunk, SnapshotOffer, SnapshotStatus};
 use crate::types::{
     HardState, Incarnation, LogId, LogIndex, Micros, NodeId, ReplicaId, Term, WriteId,
 };
@@ -223,6 +220,53 @@ pub enum Input {
     },
 }
 
+/// Identifies a snapshot.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct SnapshotMark {
+    /// The last entry that it covers.
+    pub last: LogId,
+    /// Its id between peers.
+    pub id: u128,
+}
+
+/// Events about snapshots.
+#[derive(Clone, Debug)]
+pub enum SnapshotInput {
+    /// The newest durable snapshot of this replica, which can be sent to peers.
+    Stored(Option<SnapshotMark>),
+    /// The log was compacted and begins after this entry.
+    Compacted(LogId),
+    /// The result of an offer or a chunk.
+    Took {
+        /// The sender of the snapshot.
+        from: ReplicaId,
+        /// The snapshot.
+        id: u128,
+        /// Offset of the next missing byte.
+        next_offset: u64,
+        /// The result.
+        status: SnapshotStatus,
+    },
+    /// A whole snapshot was received and is durable.
+    Received {
+        /// The sender of the snapshot.
+        from: ReplicaId,
+        /// The snapshot.
+        mark: SnapshotMark,
+        /// The incarnation that created its cluster.
+        genesis: Incarnation,
+        /// The configuration at its last entry, with its index.
+        configuration: (LogIndex, Arc<Configuration>),
+    },
+    /// The state machine was restored from a snapshot, or refused it and is unchanged.
+    Restored {
+        /// The snapshot.
+        mark: SnapshotMark,
+        /// Whether it was restored.
+        done: bool,
+    },
+}
+
 /// The entries of a [`Persist`].
 #[derive(Clone, Debug)]
 pub enum AppendSource {
@@ -433,4 +477,56 @@ pub enum Event {
     Advice(String),
     /// The replica failed and must stop.
     Fatal(String),
+}
+
+/// Why the members were not changed.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
+pub enum ChangeError {
+    /// This node is not the leader.
+    #[error("this node is not the leader")]
+    NotLeader,
+    /// Another change is in progress, or the leader has not committed an entry of its term yet.
+    #[error("another change is in progress, or the leader is new; try again in a moment")]
+    Busy,
+    /// The leader's log has no room for the configuration.
+    #[error("the leader's log has no room; check whether its disk is full, then try again")]
+    NoRoom,
+    /// The configuration is not the expected one.
+    #[error("the members have changed meanwhile, at index {now}")]
+    Changed {
+        /// Index of the configuration in force.
+        now: LogIndex,
+    },
+    /// The change is not possible.
+    #[error("{0}")]
+    Invalid(&'static str),
+    /// Leadership was lost or the deadline passed first: the change may still be committed.
+    #[error("outcome unknown: the change may still be committed; check the members")]
+    Unknown,
+    /// The node stopped.
+    #[error("the node has stopped")]
+    Stopped,
+}
+
+/// Why leadership was not transferred.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
+pub enum TransferError {
+    /// This node is not the leader.
+    #[error("this node is not the leader")]
+    NotLeader,
+    /// Another transfer is in progress.
+    #[error("a leadership transfer is already in progress")]
+    UnderWay,
+    /// The target is this node or no voter, or no other voter is reachable.
+    #[error("no reachable voter to transfer leadership to")]
+    NoTarget,
+    /// The target refused: its log is behind, or its disk stalls or is full.
+    #[error("the target refused to take over leadership")]
+    Refused,
+    /// The target did not take over within an election timeout. This node may still be the leader.
+    #[error("the target did not take over within an election timeout")]
+    TimedOut,
+    /// The node stopped.
+    #[error("the node has stopped")]
+    Stopped,
 }

@@ -4,37 +4,9 @@ use std::sync::Arc;
 
 use super::change::Change;
 use super::configuration::{Configuration, Promotion};
+use super::interface::ChangeError;
 use super::{AppendSource, Event, Output, RaftCore, RaftRole};
 use crate::types::{LogIndex, Micros, ReplicaId};
-
-/// Why the members were not changed.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
-pub enum ChangeError {
-    /// This node is not the leader.
-    #[error("this node is not the leader")]
-    NotLeader,
-    /// Another change is in progress, or the leader has not committed an entry of its term yet.
-    #[error("another change is in progress, or the leader is new; try again in a moment")]
-    Busy,
-    /// The leader's log has no room for the configuration.
-    #[error("the leader's log has no room; check whether its disk is full, then try again")]
-    NoRoom,
-    /// The configuration is not the expected one.
-    #[error("the members have changed meanwhile, at index {now}")]
-    Changed {
-        /// Index of the configuration in force.
-        now: LogIndex,
-    },
-    /// The change is not possible.
-    #[error("{0}")]
-    Invalid(&'static str),
-    /// Leadership was lost or the deadline passed first: the change may still be committed.
-    #[error("outcome unknown: the change may still be committed; check the members")]
-    Unknown,
-    /// The node stopped.
-    #[error("the node has stopped")]
-    Stopped,
-}
 
 impl RaftCore {
     /// Appends the next configuration, if the current one is at index `expected`.

@@ -113,13 +113,10 @@ pub use crate::released::core::*;
 pub use change::Change;
 pub use configuration::{Configuration, ConfigurationError, MemberInfo, Promotion};
 pub use interface::{
-    AppendSource, BootstrapMembers, EntrySummary, Event, Input, Output, PeerHello, Persist,
-    Recovered, Settings,
+    AppendSource, BootstrapMembers, ChangeError, EntrySummary, Event, Input, Output, PeerHello,
+    Persist, Recovered, Settings, SnapshotInput, SnapshotMark, TransferError,
 };
-pub use membership::ChangeError;
 pub use message::*;
-pub use snapshots::{SnapshotInput, SnapshotMark};
-pub use transfer::TransferError;
 
 use crate::types::{
     HardState, Incarnation, LogId, LogIndex, Micros, NodeId, ReplicaId, Term, TermRuns, WriteId,
@@ -127,9 +124,10 @@ use crate::types::{
 use bootstrap::Bootstrap;
 #[cfg(feature = "grpc")]
 pub(crate) use bootstrap::REMOVED;
+pub(crate) use configuration::FEATURES;
 use digests::Digests;
 use election::Campaign;
-pub(crate) use features::{FEATURES, is_beyond};
+pub(crate) use features::is_beyond;
 use peer::Peer;
 use random::Random;
 use reads::Reads;

@@ -1,8 +1,7 @@
 //! A peer: its streams, and the leader's tracking of its log.
 
-use super::interface::{PeerHello, Settings};
+use super::interface::{PeerHello, Settings, SnapshotMark};
 use super::message::{Class, ReplicaState};
-use super::snapshots::SnapshotMark;
 use super::window::{Inflight, Window};
 use crate::types::{LogIndex, Micros, ReplicaId};
 

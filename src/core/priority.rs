@@ -13,15 +13,6 @@ const SETTLE_TIMEOUTS: Micros = 10;
 /// Each failed attempt doubles the wait, at most this many times.
 const MAX_DOUBLINGS: u32 = 6;
 
-/// The voter that a leader is about to transfer leadership to.
-#[derive(Clone, Copy, Debug, Default)]
-pub(super) struct Priority {
-    /// The preferred voter, and since when it has been ready.
-    ready: Option<(ReplicaId, Micros)>,
-    /// Failed attempts in this term.
-    attempts: u32,
-}
-
 impl RaftCore {
     pub(super) fn tick_priority(&mut self, now: Micros, out: &mut Vec<Output>) {
         let preferred = self.preferred_leader(now);

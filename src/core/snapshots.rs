@@ -6,6 +6,7 @@
 
 use std::sync::Arc;
 
+use super::interface::{SnapshotInput, SnapshotMark};
 use super::message::{Message, SnapshotAck, SnapshotChunk, SnapshotOffer, SnapshotStatus};
 use super::peer::{Peer, Progress};
 use super::{Configuration, Event, Output, RaftCore, RaftRole};
@@ -15,53 +16,6 @@ use crate::types::{Incarnation, LogId, LogIndex, Micros, NodeId, ReplicaId, Term
 const MAX_TRANSFERS: usize = 2;
 /// Each offer without an answer doubles the wait, at most this many times.
 const MAX_DOUBLINGS: u32 = 5;
-
-/// Identifies a snapshot.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct SnapshotMark {
-    /// The last entry that it covers.
-    pub last: LogId,
-    /// Its id between peers.
-    pub id: u128,
-}
-
-/// Events about snapshots.
-#[derive(Clone, Debug)]
-pub enum SnapshotInput {
-    /// The newest durable snapshot of this replica, which can be sent to peers.
-    Stored(Option<SnapshotMark>),
-    /// The log was compacted and begins after this entry.
-    Compacted(LogId),
-    /// The result of an offer or a chunk.
-    Took {
-        /// The sender of the snapshot.
-        from: ReplicaId,
-        /// The snapshot.
-        id: u128,
-        /// Offset of the next missing byte.
-        next_offset: u64,
-        /// The result.
-        status: SnapshotStatus,
-    },
-    /// A whole snapshot was received and is durable.
-    Received {
-        /// The sender of the snapshot.
-        from: ReplicaId,
-        /// The snapshot.
-        mark: SnapshotMark,
-        /// The incarnation that created its cluster.
-        genesis: Incarnation,
-        /// The configuration at its last entry, with its index.
-        configuration: (LogIndex, Arc<Configuration>),
-    },
-    /// The state machine was restored from a snapshot, or refused it and is unchanged.
-    Restored {
-        /// The snapshot.
-        mark: SnapshotMark,
-        /// Whether it was restored.
-        done: bool,
-    },
-}
 
 /// A snapshot that is being installed. Meanwhile nothing else changes the log, and nothing is committed.
 #[derive(Clone, Debug)]

@@ -1,7 +1,7 @@
 //! Leadership transfer to a voter that holds the whole log (thesis, section 3.10).
 
+use super::interface::TransferError;
 use super::message::{Message, TimeoutNow, TimeoutNowReply};
-use super::priority::Priority;
 use super::{Event, Output, RaftCore, RaftRole};
 use crate::types::{Micros, NodeId, ReplicaId};
 
@@ -16,34 +16,20 @@ pub(super) struct Transfer {
     pub(super) priority: Priority,
 }
 
+/// The voter that a leader is about to transfer leadership to.
+#[derive(Clone, Copy, Debug, Default)]
+pub(super) struct Priority {
+    /// The preferred voter, and since when it has been ready.
+    pub(super) ready: Option<(ReplicaId, Micros)>,
+    /// Failed attempts in this term.
+    pub(super) attempts: u32,
+}
+
 #[derive(Clone, Copy, Debug)]
 struct Attempt {
     target: ReplicaId,
     deadline: Micros,
     timeout_now_sent: bool,
-}
-
-/// Why leadership was not transferred.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
-pub enum TransferError {
-    /// This node is not the leader.
-    #[error("this node is not the leader")]
-    NotLeader,
-    /// Another transfer is in progress.
-    #[error("a leadership transfer is already in progress")]
-    UnderWay,
-    /// The target is this node or no voter, or no other voter is reachable.
-    #[error("no reachable voter to transfer leadership to")]
-    NoTarget,
-    /// The target refused: its log is behind, or its disk stalls or is full.
-    #[error("the target refused to take over leadership")]
-    Refused,
-    /// The target did not take over within an election timeout. This node may still be the leader.
-    #[error("the target did not take over within an election timeout")]
-    TimedOut,
-    /// The node stopped.
-    #[error("the node has stopped")]
-    Stopped,
 }
 
 impl RaftCore {

@@ -28,6 +28,7 @@ mod catching_up;
 #[cfg(feature = "grpc")]
 mod cluster;
 mod connect;
+mod connections;
 #[cfg(feature = "grpc")]
 mod connection;
 #[cfg(feature = "grpc")]

@@ -23,11 +23,12 @@ use crate::proto::{FILE_DESCRIPTOR_SET, MACHINE_DESCRIPTOR_SET};
 use crate::state_machine::StateMachine;
 use crate::types::ReplicaId;
 
-use super::accept::{self, Connections, Security};
+use super::accept::{self, Security};
 use super::authorize::Roles;
 use super::backup::BackupServiceImpl;
 use super::cluster::ClusterService;
 use super::connection::Server;
+use super::connections::Connections;
 use super::direct::{DirectCalls, DirectMethods};
 use super::health::{self, Probe};
 use super::identity::Role;

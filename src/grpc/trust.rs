@@ -14,7 +14,7 @@ use crate::quic::expiry::{self, ExpiryMonitor, LOOK};
 use crate::quic::tls::{TrustError, verify_without_dates};
 use crate::types::{ClusterId, NodeId};
 
-use super::accept::{Client, Connections, Registration};
+use super::connections::{Client, Connections, Registration};
 use super::tls::{EdgeIdentity, EdgeReload, EdgeTlsError};
 
 /// The certificates in force.

@@ -23,6 +23,8 @@ mod repair;
 mod resources;
 mod room;
 mod snapshots;
+#[cfg(any(test, feature = "sim"))]
+mod statements;
 mod traces;
 mod transfer;
 mod trouble;

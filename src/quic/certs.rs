@@ -4,6 +4,7 @@
 //! `peer-ca` signs the certificates between nodes, `client-ca` those between clients and nodes. They are
 //! independent, so a client's certificate is refused on the peer port.
 
+mod directory;
 mod files;
 mod inspect;
 mod revoke;
@@ -27,7 +28,8 @@ pub use revoke::{Revoke, RevokeReport, revoke};
 pub use rotate::{Rotation, RotationStep, rotate, rotation};
 pub use secret::{Secret, SecretError};
 
-use super::credentials::{Credentials, CredentialsError};
+use super::credentials::Credentials;
+use super::credentials_error::CredentialsError;
 use super::identity::{ClientRole, Identity, Role, is_name, peer_dns_name};
 use crate::types::{ClusterId, NodeId};
 

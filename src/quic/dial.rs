@@ -14,14 +14,15 @@ use quinn::{
 };
 
 use super::backoff::Backoff;
-use super::forward::forward;
+use super::forward_dial::forward;
 use super::handshake::{Opened, in_time, peer_node, read_hello, refuse, send_hello};
 use super::identity::{IdentityError, peer_dns_name};
 use super::limits::{STALLS, Side, transport_config};
-use super::link::{Link, Registered};
+use super::link::Link;
 use super::metrics::record_handshake;
 use super::peer::Peer;
 use super::refusals::{Reason, Remote};
+use super::registration::Registered;
 use super::state::Shared;
 use super::stats::LinkState;
 use super::stream::{End, Io};

@@ -1,24 +1,20 @@
-//! Proposals that this node forwards to the leader: the queue per peer and its stream.
+//! Proposals that this node forwards to the leader, in a queue per peer.
 //!
 //! The queue outlives connections, but no proposal is sent twice. When a stream ends, a proposal that
 //! was written without an answer has an unknown outcome; one that was not written is reported as unsent.
 
 use std::collections::{HashMap, VecDeque};
 use std::sync::Mutex;
-use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
 
 use bytes::{Bytes, BytesMut};
-use quinn::{RecvStream, SendStream};
 use tokio::sync::Notify;
 
 use super::limits::{FORWARD_BYTES, FORWARD_GRACE, FORWARD_IDLE, FORWARDS, FORWARDS_IN_FLIGHT};
-use super::link::Link;
 use super::send_queue::splice;
-use super::stream::{End, READ_CHUNKS, read_some, write_all};
 use crate::concurrency::lock;
 use crate::network::{Forward, ForwardOutcome, ForwardReply, Forwarded, Unsent};
-use crate::wire::{ForwardAssembler, ForwardFrame, ForwardRequest, FrameLimits, Kind, Malformed};
+use crate::wire::{ForwardRequest, Malformed};
 
 /// Suggested delay after a refusal because the queue is full.
 const RETRY_MS: u64 = 10;
@@ -174,7 +170,7 @@ impl Forwards {
     }
 
     /// Waits for proposals and encodes them into `burst`. Returns their number.
-    async fn take(&self, burst: &mut Vec<Bytes>) -> u64 {
+    pub(super) async fn take(&self, burst: &mut Vec<Bytes>) -> u64 {
         loop {
             let taken = lock(&self.state).take(burst, Instant::now());
             if taken > 0 {
@@ -184,7 +180,7 @@ impl Forwards {
         }
     }
 
-    fn answered(&self, id: u64, outcome: ForwardOutcome) -> Result<(), Malformed> {
+    pub(super) fn answered(&self, id: u64, outcome: ForwardOutcome) -> Result<(), Malformed> {
         let mut state = lock(&self.state);
         if id >= state.next_id {
             return Err(Malformed::Order);
@@ -207,7 +203,7 @@ impl Forwards {
     }
 
     /// Returns once the connection was idle for a while, and marks it as not needed.
-    async fn idle(&self) {
+    pub(super) async fn idle(&self) {
         loop {
             let wait = {
                 let mut state = lock(&self.state);
@@ -313,58 +309,6 @@ impl State {
             burst.push(tail.freeze());
         }
         taken
-    }
-}
-
-/// Forwards proposals on a connection's only stream until it ends or is idle.
-pub(super) async fn forward(
-    link: &Link,
-    limits: FrameLimits,
-    send: &mut SendStream,
-    recv: &mut RecvStream,
-) -> End {
-    tokio::select! {
-        end = write(link, send) => end,
-        end = read(link, limits, recv) => end,
-        () = link.peer.forwards.idle() => End::Stream("idle"),
-    }
-}
-
-async fn write(link: &Link, send: &mut SendStream) -> End {
-    let mut burst = Vec::new();
-    loop {
-        let frames = link.peer.forwards.take(&mut burst).await;
-        if let Err(end) = write_all(link, send, &mut burst, |_| ()).await {
-            return end;
-        }
-        link.frames_out.fetch_add(frames, Ordering::Relaxed);
-        link.peer.counters.sent(Kind::Forward, frames);
-    }
-}
-
-async fn read(link: &Link, limits: FrameLimits, recv: &mut RecvStream) -> End {
-    let mut frames = ForwardAssembler::new(link.class, true, limits);
-    let mut chunks = [const { Bytes::new() }; READ_CHUNKS];
-    loop {
-        match read_some(recv, &mut chunks).await {
-            Ok(read) => read.for_each(|chunk| frames.feed(chunk)),
-            Err(end) => return end,
-        }
-        loop {
-            let answered = match frames.next_frame() {
-                Ok(None) => break,
-                Ok(Some(ForwardFrame::Reply(id, outcome))) => {
-                    link.frames_in.fetch_add(1, Ordering::Relaxed);
-                    link.peer.counters.received(Kind::ForwardReply, 1);
-                    link.peer.forwards.answered(id, outcome)
-                }
-                Ok(Some(ForwardFrame::Request(..))) => Err(Malformed::Order),
-                Err(malformed) => Err(malformed),
-            };
-            if let Err(malformed) = answered {
-                return End::Malformed(malformed);
-            }
-        }
     }
 }
 

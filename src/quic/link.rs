@@ -7,10 +7,8 @@ use quinn::{Connection, VarInt};
 
 use super::credit::Credits;
 use super::limits::{UNREAD_BYTES, UNREAD_FRAMES};
-use super::metrics::LinkId;
 use super::peer::Peer;
-use super::state::Shared;
-use crate::concurrency::lock;
+use super::stats::{LinkId, PeerTransportStats};
 use crate::network::{LinkClass, LocalFacts};
 use crate::types::ReplicaId;
 use crate::wire::{CloseCode, Hello};
@@ -74,42 +72,37 @@ impl Link {
     pub(super) fn epoch(&self) -> u64 {
         self.epoch.load(Ordering::Relaxed)
     }
+
+    pub(super) fn stats(&self) -> PeerTransportStats {
+        let quic = self.connection.stats();
+        let unanswered = || self.peer.unanswered_for(self.class);
+        PeerTransportStats {
+            peer: self.replica,
+            class: self.class,
+            dialled: self.dialled,
+            remote: self.connection.remote_address(),
+            epoch: self.epoch(),
+            rtt: quic.path.rtt,
+            mtu: quic.path.current_mtu,
+            cwnd: quic.path.cwnd,
+            lost_packets: quic.path.lost_packets,
+            congestion_events: quic.path.congestion_events,
+            black_holes: quic.path.black_holes_detected,
+            datagrams_sent: quic.udp_tx.datagrams,
+            datagrams_received: quic.udp_rx.datagrams,
+            sends: quic.udp_tx.ios,
+            bytes_sent: quic.udp_tx.bytes,
+            bytes_received: quic.udp_rx.bytes,
+            frames_sent: self.frames_out.load(Ordering::Relaxed),
+            frames_received: self.frames_in.load(Ordering::Relaxed),
+            queued_bytes: self.peer.queued(self.class, self.dialled),
+            oldest_unanswered: self.dialled.then(unanswered).flatten(),
+            mutual_tls13: self.connection.peer_identity().is_some(),
+        }
+    }
 }
 
 /// Closes a connection; the code's name is the reason phrase.
 pub(super) fn close(connection: &Connection, code: CloseCode) {
     connection.close(VarInt::from(code.number()), code.name().as_bytes());
-}
-
-/// Keeps a link registered; dropping it removes the link.
-pub(super) struct Registered<'a> {
-    shared: &'a Shared,
-    link: &'a Arc<Link>,
-}
-
-impl<'a> Registered<'a> {
-    pub(super) fn new(shared: &'a Shared, link: &'a Arc<Link>) -> Self {
-        lock(&shared.links).push(Arc::clone(link));
-        // A reload verifies registered links only, so a link that registers later is verified here. quinn
-        // verifies an accepted connection by the credentials from when its first packet arrived.
-        if !link.dialled || link.generation != shared.generation() {
-            let _ = shared.reverify(link);
-        }
-        if shared.strict_expiry {
-            // This certificate may be the next to expire.
-            shared.reloaded.notify_one();
-        }
-        Self { shared, link }
-    }
-}
-
-impl Drop for Registered<'_> {
-    fn drop(&mut self) {
-        let others = |other: &Arc<Link>| !Arc::ptr_eq(other, self.link);
-        lock(&self.shared.links).retain(others);
-        lock(&self.shared.accepted).retain(|_, other| others(other));
-        let mut ended = lock(&self.shared.ended);
-        let totals = ended.entry(self.link.id()).or_default();
-        totals.add(&self.link.stats());
-    }
 }

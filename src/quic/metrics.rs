@@ -9,11 +9,9 @@ use metrics::{counter, describe_counter, describe_gauge, describe_histogram, gau
 use super::link::Link;
 use super::peer::Peer;
 use super::state::Shared;
-use super::stats::PeerTransportStats;
+use super::stats::{LinkId, PeerTransportStats, Totals};
 use crate::concurrency::lock;
 use crate::labels::{Labels, NodeLabels};
-use crate::network::LinkClass;
-use crate::types::NodeId;
 
 /// The interval between two exports.
 pub(super) const EXPORT_INTERVAL: Duration = Duration::from_secs(1);
@@ -55,39 +53,17 @@ names! {
     REFUSALS = "refusals_total", describe_counter, "peers refused, or refusing this node";
 }
 
-/// A peer, a class, and whether this node dials.
-pub(super) type LinkId = (NodeId, LinkClass, bool);
-
-/// The counters of connections, some of them by direction.
-const TOTALS: [(&str, Option<&str>); 7] = [
-    (LOST, None),
-    (CONGESTION, None),
-    (HOLES, None),
-    (BYTES, Some("out")),
-    (BYTES, Some("in")),
-    (DATAGRAMS, Some("out")),
-    (DATAGRAMS, Some("in")),
-];
-
-/// The values of [`TOTALS`], over all connections of one [`LinkId`].
-#[derive(Clone, Copy, Debug, Default)]
-pub(super) struct Totals([u64; TOTALS.len()]);
-
-impl Totals {
-    pub(super) fn add(&mut self, link: &PeerTransportStats) {
-        let more = [
-            link.lost_packets,
-            link.congestion_events,
-            link.black_holes,
-            link.bytes_sent,
-            link.bytes_received,
-            link.datagrams_sent,
-            link.datagrams_received,
-        ];
-        for (total, more) in self.0.iter_mut().zip(more) {
-            *total += more;
-        }
-    }
+/// The counters of connections, some of them by direction, with their values.
+fn counters(totals: &Totals) -> [(&'static str, Option<&'static str>, u64); 7] {
+    [
+        (LOST, None, totals.lost_packets),
+        (CONGESTION, None, totals.congestion_events),
+        (HOLES, None, totals.black_holes),
+        (BYTES, Some("out"), totals.bytes_sent),
+        (BYTES, Some("in"), totals.bytes_received),
+        (DATAGRAMS, Some("out"), totals.datagrams_sent),
+        (DATAGRAMS, Some("in"), totals.datagrams_received),
+    ]
 }
 
 fn labels(node: NodeLabels, (peer, class, dialled): LinkId) -> Labels {
@@ -133,7 +109,7 @@ impl Exporter {
             show_link(&labels(node, id), id, Some(&stats));
         }
         for (id, totals) in totals {
-            for ((name, direction), total) in TOTALS.into_iter().zip(totals.0) {
+            for (name, direction, total) in counters(&totals) {
                 let mut labels = labels(node, id);
                 labels.extend(direction.map(|to| ("dir", to.to_owned())));
                 self.count(name, labels, total);
@@ -192,6 +168,7 @@ fn show_link(labels: &Labels, (_, class, dialled): LinkId, link: Option<&PeerTra
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::network::LinkClass;
     use crate::wire::Kind;
 
     #[test]

@@ -10,6 +10,7 @@ mod accept;
 mod backoff;
 pub mod certs;
 mod credentials;
+mod credentials_error;
 mod credit;
 #[cfg(test)]
 mod credit_tests;
@@ -17,6 +18,7 @@ mod dial;
 pub(crate) mod expiry;
 mod forward;
 mod forward_accept;
+mod forward_dial;
 #[cfg(any(test, feature = "sim"))]
 #[doc(hidden)]
 pub mod fuzz;
@@ -27,11 +29,13 @@ mod interleavings;
 mod limits;
 mod link;
 mod metrics;
+mod options;
 mod peer;
 mod progress;
 #[doc(hidden)]
 pub mod raw;
 mod refusals;
+mod registration;
 mod reload;
 mod send_queue;
 mod socket;
@@ -47,8 +51,10 @@ use crate::concurrency as sync;
 
 pub use accept::RaftTransportService;
 pub use certs::{Secret, SecretError};
-pub use credentials::{CredentialFiles, Credentials, CredentialsError, check_key_file};
+pub use credentials::{CredentialFiles, Credentials, check_key_file};
+pub use credentials_error::CredentialsError;
 pub use identity::{ClientRole, Identity, IdentityError, Role};
+pub use options::TransportOptions;
 pub use reload::{ReloadError, ReloadReport};
 pub use stats::{DialledClass, FrameCount, LinkState, PeerTransport, PeerTransportStats};
-pub use transport::{RaftTransport, TransportError, TransportObserver, TransportOptions};
+pub use transport::{RaftTransport, TransportError, TransportObserver};

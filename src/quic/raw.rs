@@ -12,9 +12,10 @@ use super::TransportOptions;
 use super::dial::client_config;
 use super::identity::peer_dns_name;
 use super::limits::{Side, transport_config, widen};
+use super::options::{payload, tuning};
 use super::reload::server_config;
 use super::socket::SplitSocket;
-use super::transport::{new_endpoint, payload, tuning};
+use super::transport::new_endpoint;
 use crate::network::LinkClass;
 use crate::types::NodeId;
 

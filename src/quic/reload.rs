@@ -58,12 +58,6 @@ pub struct ReloadReport {
     pub untrusted: usize,
 }
 
-/// The generation of credentials in force.
-pub(super) struct Generation {
-    pub(super) number: u64,
-    pub(super) credentials: Credentials,
-}
-
 /// The configuration for incoming connections.
 pub(super) fn server_config(credentials: &Credentials, transport: TransportConfig) -> ServerConfig {
     let mut server = ServerConfig::with_crypto(credentials.server());

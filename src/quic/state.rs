@@ -8,14 +8,14 @@ use std::sync::{Arc, Mutex};
 use quinn::Endpoint;
 use tokio::sync::{Notify, Semaphore};
 
+use super::credentials::Credentials;
 use super::limits::{MAX_HANDSHAKES, MEMBER_HANDSHAKES, Tuning};
 use super::link::Link;
-use super::metrics::{LinkId, Totals};
+use super::options::{TransportOptions, tuning};
 use super::peer::Peer;
 use super::refusals::Refusals;
-use super::reload::Generation;
 use super::send_queue::SendQueue;
-use super::transport::{TransportOptions, tuning};
+use super::stats::{LinkId, PeerTransport, Totals};
 use crate::concurrency::lock;
 use crate::in_use::InUse;
 use crate::labels::NodeLabels;
@@ -191,6 +191,27 @@ impl Shared {
         links.retain(|link| link.is_open());
         links
     }
+
+    pub(super) fn peer_transport(&self, node: NodeId) -> PeerTransport {
+        let Some(peer) = self.known_peer(node) else {
+            return PeerTransport::default();
+        };
+        let links = self.open_links();
+        let of_peer = links.iter().filter(|link| link.peer.node == node);
+        let mut links: Vec<_> = of_peer.map(|link| link.stats()).collect();
+        links.sort_by_key(|link| (link.class, !link.dialled));
+        PeerTransport {
+            dialled: peer.counters.dialled(),
+            links,
+            frames: peer.counters.frames(),
+        }
+    }
+}
+
+/// The generation of credentials in force.
+pub(super) struct Generation {
+    pub(super) number: u64,
+    pub(super) credentials: Credentials,
 }
 
 /// SplitMix64, for jitter; not for secrets.

@@ -5,8 +5,6 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Mutex, MutexGuard};
 use std::time::Duration;
 
-use super::link::Link;
-use super::state::Shared;
 use crate::concurrency::lock;
 use crate::network::LinkClass;
 use crate::types::{NodeId, ReplicaId};
@@ -113,53 +111,6 @@ impl PeerTransport {
     }
 }
 
-impl Link {
-    pub(super) fn stats(&self) -> PeerTransportStats {
-        let quic = self.connection.stats();
-        let unanswered = || self.peer.unanswered_for(self.class);
-        PeerTransportStats {
-            peer: self.replica,
-            class: self.class,
-            dialled: self.dialled,
-            remote: self.connection.remote_address(),
-            epoch: self.epoch(),
-            rtt: quic.path.rtt,
-            mtu: quic.path.current_mtu,
-            cwnd: quic.path.cwnd,
-            lost_packets: quic.path.lost_packets,
-            congestion_events: quic.path.congestion_events,
-            black_holes: quic.path.black_holes_detected,
-            datagrams_sent: quic.udp_tx.datagrams,
-            datagrams_received: quic.udp_rx.datagrams,
-            sends: quic.udp_tx.ios,
-            bytes_sent: quic.udp_tx.bytes,
-            bytes_received: quic.udp_rx.bytes,
-            frames_sent: self.frames_out.load(Ordering::Relaxed),
-            frames_received: self.frames_in.load(Ordering::Relaxed),
-            queued_bytes: self.peer.queued(self.class, self.dialled),
-            oldest_unanswered: self.dialled.then(unanswered).flatten(),
-            mutual_tls13: self.connection.peer_identity().is_some(),
-        }
-    }
-}
-
-impl Shared {
-    pub(super) fn peer_transport(&self, node: NodeId) -> PeerTransport {
-        let Some(peer) = self.known_peer(node) else {
-            return PeerTransport::default();
-        };
-        let links = self.open_links();
-        let of_peer = links.iter().filter(|link| link.peer.node == node);
-        let mut links: Vec<_> = of_peer.map(|link| link.stats()).collect();
-        links.sort_by_key(|link| (link.class, !link.dialled));
-        PeerTransport {
-            dialled: peer.counters.dialled(),
-            links,
-            frames: peer.counters.frames(),
-        }
-    }
-}
-
 /// The state of a connection that this node dials.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 #[repr(u8)]
@@ -253,5 +204,32 @@ impl DialledClass {
             Ok(place) => self.downs[place].1 += 1,
             Err(place) => self.downs.insert(place, (reason, 1)),
         }
+    }
+}
+
+/// A peer, a class, and whether this node dials.
+pub(super) type LinkId = (NodeId, LinkClass, bool);
+
+/// The sums over all connections of one [`LinkId`].
+#[derive(Clone, Copy, Debug, Default)]
+pub(super) struct Totals {
+    pub(super) lost_packets: u64,
+    pub(super) congestion_events: u64,
+    pub(super) black_holes: u64,
+    pub(super) bytes_sent: u64,
+    pub(super) bytes_received: u64,
+    pub(super) datagrams_sent: u64,
+    pub(super) datagrams_received: u64,
+}
+
+impl Totals {
+    pub(super) fn add(&mut self, link: &PeerTransportStats) {
+        self.lost_packets += link.lost_packets;
+        self.congestion_events += link.congestion_events;
+        self.black_holes += link.black_holes;
+        self.bytes_sent += link.bytes_sent;
+        self.bytes_received += link.bytes_received;
+        self.datagrams_sent += link.datagrams_sent;
+        self.datagrams_received += link.datagrams_received;
     }
 }

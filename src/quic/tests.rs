@@ -11,8 +11,9 @@ use tokio::runtime::Runtime;
 
 use super::certs::{GeneratedCerts, generate};
 use super::handshake::{read_hello, send_hello};
-use super::link::{Link, Registered};
+use super::link::Link;
 use super::raw::RawEnd;
+use super::registration::Registered;
 use super::state::Shared;
 use super::{RaftTransport, TransportOptions};
 use crate::concurrency::lock;

@@ -4,12 +4,11 @@ use std::collections::VecDeque;
 use std::sync::{Arc, Mutex};
 
 use super::faults::NodeState;
-use super::invariants::Invariants;
 use super::invariants::disk_image::{HashChain, Image, log_options, read_disk};
+use super::invariants::{Invariants, SESSION_LIMITS};
 use super::network::{Endpoint, Network};
 use super::plan::Rates;
 use super::random::Random;
-use super::world::Task;
 use crate::concurrency::lock;
 use crate::config::RaftConfig;
 use crate::core::{BootstrapMembers, RaftRole, Settings};
@@ -25,24 +24,16 @@ use crate::node::inbox::{Inbox, Queues, Request};
 use crate::node::one_thread::{CLUSTER, identity, log_sink};
 use crate::node::replica_state::ReplicaState;
 use crate::node::restore::{Restored, restore_replica};
-use crate::node::sessions::SessionLimits;
 use crate::node::snapshotter::{SnapshotJob, Snapshotter};
 use crate::snapshot::{SnapshotFolder, SnapshotOptions};
 use crate::state_machine::StateMachine;
 use crate::types::{Incarnation, LogId, LogIndex, Micros, NodeId, ReplicaId, Term};
-use crate::wal::{Crash, LogStorage, Medium, Memory, MemoryDisk, OpenError, Stepper};
+use crate::wal::{Crash, Lane, LogStorage, Medium, Memory, MemoryDisk, OpenError, Stepper};
 
 pub(crate) const ELECTION_MAX: Micros = 300_000;
 const MILLION: u128 = 1_000_000;
 /// The drift between the fastest and the slowest clock of a plan.
 const LEASE_DRIFT_PPM: u32 = 45_000;
-/// Few and short-lived, so that some are refused and some expire.
-pub(crate) const SESSION_LIMITS: SessionLimits = SessionLimits {
-    most: 3,
-    window: 8,
-    answer_bytes: 1 << 20,
-    idle_us: 1_500_000,
-};
 /// The feature levels that the older and the newer release know.
 pub(crate) const OLD: u32 = 1;
 pub(crate) const NEW: u32 = 2;
@@ -150,6 +141,17 @@ pub(crate) struct OldCopy {
     pub(crate) last: LogIndex,
     pub(crate) disk: MemoryDisk,
     pub(crate) store: MemoryDisk,
+}
+
+/// A background task of a process.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Task {
+    /// The oldest task of a lane of the disk.
+    Disk(Lane),
+    /// The oldest job of the applier.
+    Apply,
+    /// The next step of a snapshotter: the one that writes, or the one that transfers.
+    Snapshot(usize),
 }
 
 /// How far a node has come that runs on an old copy.

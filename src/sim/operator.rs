@@ -11,7 +11,7 @@ use super::host::{Host, Loss, NEW, OLD, StartFailure};
 use super::invariants::disk_image::Image;
 use super::plan::Strike;
 use super::workload::Workload;
-use super::world::{At, Event, World, process_on};
+use super::world::{At, Event, OPERATOR_INTERVAL, World, process_on};
 use crate::core::{Change, Configuration, MemberInfo};
 use crate::node::inbox::Request;
 use crate::node::pending::PendingProposal;
@@ -179,11 +179,6 @@ impl<W: Workload> World<W> {
 
 // ---- skipped entries and releases ----
 
-/// How often the operator checks on the nodes.
-pub(crate) const OPERATOR_INTERVAL: Micros = 100_000;
-/// Faults that need the operator.
-pub(crate) const NEED_OPERATOR: [FaultKind; 3] =
-    [FaultKind::Poison, FaultKind::Upgrade, FaultKind::Downgrade];
 /// An envelope version that no release knows.
 const UNKNOWN: u8 = 0xee;
 

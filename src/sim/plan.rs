@@ -11,8 +11,8 @@ use std::ops::Range;
 use std::str::FromStr;
 
 use super::faults::{FaultKind, NodeState};
+use super::options::SimOptions;
 use super::random::Random;
-use super::run::SimOptions;
 use crate::types::{Micros, NodeId};
 
 /// Rates of faults of messages, per mille, before each link's own factor.

@@ -2,12 +2,12 @@
 //! nodes are healed and must converge (liveness: L1 to L5). In some runs the leader is then stalled, so
 //! that it sends heartbeats and cannot replicate, and another node must take over.
 
-use std::fmt;
 use std::panic::{AssertUnwindSafe, catch_unwind};
 
-use super::faults::FaultCounts;
 use super::host::{ELECTION_MAX, Host, NEW};
+use super::options::SimOptions;
 use super::plan::Plan;
+use super::report::{Failure, Report};
 use super::workload::Workload;
 use super::world::{Event, World};
 use crate::core::{Configuration, MemberInfo};
@@ -285,121 +285,3 @@ fn summary(configuration: &Configuration) -> String {
 }
 
 // ---- options and results ----
-
-/// How to simulate one seed.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub struct SimOptions {
-    /// Decides everything. The same seed and options give the same run, bit for bit.
-    pub seed: u64,
-    /// How many nodes; `None` draws 3 or 5 from the seed.
-    pub nodes: Option<usize>,
-    /// How long faults are injected, microseconds of virtual time. Recovery comes on top.
-    pub chaos_us: Micros,
-    /// The disks are read back at every so many checks that need it, and more rarely as the log grows.
-    /// Elections always read them.
-    pub truth_every: u64,
-}
-
-impl SimOptions {
-    /// Ten seconds of faults, every check.
-    pub fn new(seed: u64) -> Self {
-        Self {
-            seed,
-            nodes: None,
-            chaos_us: 10_000_000,
-            truth_every: 1,
-        }
-    }
-}
-
-/// The result of a run.
-#[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct Report {
-    /// Events handled.
-    pub events: u64,
-    /// Virtual time, microseconds.
-    pub virtual_us: Micros,
-    /// Hash over every event and what it led to: equal on every run of the seed.
-    pub trace: u64,
-    /// Faults by kind.
-    pub faults: FaultCounts,
-    /// Entries committed.
-    pub committed: u64,
-    /// Proposals made.
-    pub proposed: u64,
-    /// Proposals answered with their response.
-    pub acked: u64,
-    /// Proposals whose outcome stayed unknown.
-    pub unknown: u64,
-    /// Linearizable reads through a quorum.
-    pub quorum_reads: u64,
-    /// Linearizable reads by a lease.
-    pub lease_reads: u64,
-    /// Snapshots taken.
-    pub snapshots: u64,
-    /// Snapshots that replicas received and installed.
-    pub installs: u64,
-    /// Sessions opened.
-    pub sessions: u64,
-    /// Sessions that expired.
-    pub sessions_expired: u64,
-    /// Answered commands of sessions.
-    pub session_acked: u64,
-    /// Entries that repeat an applied command of a session.
-    pub session_repeats: u64,
-    /// Damaged logs that were repaired.
-    pub repairs: u64,
-    /// Replicas that recovered everything after a repair.
-    pub rejoined: u64,
-    /// Terms that had a leader.
-    pub elections: u64,
-    /// Times that a disk was read back.
-    pub truths: u64,
-}
-
-/// A run that broke an invariant.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Failure {
-    /// The plan that reproduces it.
-    pub plan: Plan,
-    /// When, microseconds of virtual time.
-    pub at_us: Micros,
-    /// Which invariant was broken, and how.
-    pub what: String,
-    /// The figures until then.
-    pub report: Report,
-    /// The last events before it.
-    pub tail: Vec<String>,
-}
-
-impl Failure {
-    /// The invariant that was broken, such as `S7`, or the first words of the failure.
-    pub fn kind(&self) -> String {
-        let is_id = |word: &&str| {
-            let digits = word.strip_prefix(['S', 'L']).unwrap_or_default();
-            !digits.is_empty() && digits.bytes().all(|byte| byte.is_ascii_digit())
-        };
-        let mut words = self.what.split([' ', ':']);
-        if let Some(id) = words.find(is_id) {
-            return id.to_owned();
-        }
-        let words = self.what.split_whitespace();
-        let plain = words.filter(|word| word.bytes().all(|byte| byte.is_ascii_alphabetic()));
-        plain.take(4).collect::<Vec<_>>().join(" ")
-    }
-}
-
-impl fmt::Display for Failure {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        for line in &self.tail {
-            writeln!(f, "  {line}")?;
-        }
-        write!(
-            f,
-            "seed {} after {} events at {} us: {}",
-            self.plan.seed, self.report.events, self.at_us, self.what
-        )
-    }
-}
-
-impl std::error::Error for Failure {}

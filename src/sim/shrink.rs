@@ -2,7 +2,8 @@
 
 use super::faults::FaultKind;
 use super::plan::{Plan, Strike, numbers};
-use super::run::{Failure, simulate_plan};
+use super::report::Failure;
+use super::run::simulate_plan;
 use super::workload::Workload;
 
 /// Returns the smallest plan found in at most `runs` runs that breaks the same invariant.

@@ -5,14 +5,13 @@ use std::sync::Arc;
 
 use super::clients::Clients;
 use super::faults::FaultKind;
-use super::host::{Damage, Host, NEW, OLD, OldCopy, Process, StartFailure};
+use super::host::{Damage, Host, NEW, OLD, OldCopy, Process, StartFailure, Task};
 use super::invariants::Invariants;
 use super::invariants::disk_image::Image;
 use super::network::{Network, Packet};
-use super::operator::{NEED_OPERATOR, OPERATOR_INTERVAL};
 use super::plan::{Plan, Rates, Strike};
 use super::random::Random;
-use super::run::Report;
+use super::report::Report;
 use super::workload::Workload;
 use crate::state_machine::StateMachine;
 use crate::types::{Micros, NodeId};
@@ -24,6 +23,13 @@ const REDIAL: Micros = 30_000;
 const LARGE: u64 = 50;
 /// Events that a failure prints.
 const TAIL: usize = 40;
+
+/// How often the operator checks on the nodes.
+pub(crate) const OPERATOR_INTERVAL: Micros = 100_000;
+
+/// Faults that need the operator.
+pub(crate) const NEED_OPERATOR: [FaultKind; 3] =
+    [FaultKind::Poison, FaultKind::Upgrade, FaultKind::Downgrade];
 
 pub(crate) struct World<W: Workload> {
     pub(crate) plan: Plan,
@@ -573,17 +579,6 @@ const TASKS: [Task; 6] = [
     Task::Snapshot(0),
     Task::Snapshot(1),
 ];
-
-/// A background task of a process.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Task {
-    /// The oldest task of a lane of the disk.
-    Disk(Lane),
-    /// The oldest job of the applier.
-    Apply,
-    /// The next step of a snapshotter: the one that writes, or the one that transfers.
-    Snapshot(usize),
-}
 
 /// An event of the simulation.
 #[derive(Debug)]

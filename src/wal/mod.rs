@@ -46,6 +46,7 @@ mod repair;
 mod replay;
 mod rewrite;
 mod scan;
+mod survey;
 mod tail;
 mod trim;
 mod verify;
@@ -89,6 +90,8 @@ pub use read::Runs;
 #[doc(hidden)]
 pub use repair::{RepairPlan, plan_repair, repair};
 #[doc(hidden)]
-pub use verify::{LogEnd, Verified, VerifiedSegment, verify};
+pub use survey::{LogEnd, Verified, VerifiedSegment};
+#[doc(hidden)]
+pub use verify::verify;
 #[doc(hidden)]
 pub use write::{Append, NewEntry, Write};

@@ -18,7 +18,7 @@ use super::log::Segment;
 use super::mapping::Mapping;
 use super::read::{frame_bytes, read};
 use super::scan::LogContents;
-use super::verify::{Verified, VerifiedSegment, end_of, survey};
+use super::survey::{Verified, VerifiedSegment, end_of, survey};
 use crate::entry::entries;
 use crate::os;
 use crate::types::{ClusterId, Entry, Incarnation, LogIndex, Term};

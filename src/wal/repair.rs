@@ -17,7 +17,7 @@ use super::log::LogStorage;
 use super::replay::Recovered;
 use super::rewrite::Recovery;
 use super::scan::{self, Listing, Reader, io_error};
-use super::verify::survey;
+use super::survey::survey;
 use super::{Damage, LogOptions, OpenError, RepairError, WriteError, meta};
 use crate::entry::verify_frame;
 use crate::types::{LogId, LogIndex, Micros, Term, WriteId};

@@ -5,7 +5,7 @@ use bytes::Bytes;
 use super::chunks::Chunks;
 #[cfg(any(test, feature = "sim"))]
 use super::frame::encode_into;
-use super::frame::{Head, MAX_FIXED};
+use super::frame::{Fixed, Head, MAX_FIXED};
 use super::{FrameLimits, HEADER, Malformed};
 use crate::core::Message;
 use crate::entry::EntryBatch;
@@ -35,12 +35,6 @@ pub(crate) fn carry(message: &Message, body: &[Bytes]) -> Result<Received, Malfo
     body.iter().for_each(|chunk| assembler.feed(chunk.clone()));
     let received = assembler.next_frame()?;
     received.ok_or(Malformed::Field("the frame is incomplete"))
-}
-
-/// A decoded fixed part.
-pub(crate) trait Fixed: Copy {
-    /// Decodes the fixed part, and checks the length of the body.
-    fn decode(head: &Head, fixed: &[u8], limits: &FrameLimits) -> Result<Self, Malformed>;
 }
 
 /// Collects chunks until a frame is complete. Holds at most one frame and the rest of the same read.

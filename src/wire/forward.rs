@@ -2,30 +2,14 @@
 
 use bytes::{BufMut, Bytes, BytesMut};
 use zerocopy::byteorder::little_endian::{U16, U32, U64};
-use zerocopy::{FromBytes, Immutable, IntoBytes, KnownLayout, Unaligned};
+use zerocopy::{FromBytes, IntoBytes};
 
-use super::assemble::{Fixed, FrameAssembler};
-use super::frame::Head;
-use super::header::{index, part, part_of, zero};
+use super::assemble::FrameAssembler;
+use super::frame::{Fixed, Head, ReplyPart, RequestPart};
+use super::header::{index, part_of, zero};
 use super::{FrameLimits, Kind, Malformed};
 use crate::network::{ForwardOutcome, InLine};
 use crate::types::{EntryKind, LogIndex, Term};
-
-part!(RequestPart, 32 {
-    id: U64,
-    line: U64,
-    place: U64,
-    deadline_ms: U32,
-    entry_kind: u8,
-    zero: [u8; 3],
-});
-part!(ReplyPart, 24 {
-    id: U64,
-    index: U64,
-    status: u8,
-    certainty: u8,
-    zero: [u8; 6],
-});
 
 /// The longest text in a reply, in bytes.
 const TEXT: usize = 1 << 10;

@@ -1,11 +1,9 @@
-//! Headers and fixed parts of the frames that carry the core's messages.
+//! Headers and fixed parts of the frames of all kinds, and the codec of the core's messages.
 
 use bytes::{BufMut, BytesMut};
 use zerocopy::byteorder::little_endian::{U16, U32, U64, U128};
 use zerocopy::{FromBytes, Immutable, IntoBytes, KnownLayout, Unaligned};
 
-use super::assemble::Fixed;
-use super::forward::{ReplyPart, RequestPart};
 use super::header::{HeaderPart, index, offset, part, part_of, term, zero};
 use super::{FrameLimits, HEADER, Malformed};
 use crate::config::limits::{MAX_FRAME_ENTRIES, MAX_SNAPSHOT_CHUNK};
@@ -380,6 +378,23 @@ layout!(SnapshotAckPart, 48, SnapshotAck {
     status: u8,
 } 7);
 
+// The fixed parts of the forward class.
+part!(RequestPart, 32 {
+    id: U64,
+    line: U64,
+    place: U64,
+    deadline_ms: U32,
+    entry_kind: u8,
+    zero: [u8; 3],
+});
+part!(ReplyPart, 24 {
+    id: U64,
+    index: U64,
+    status: u8,
+    certainty: u8,
+    zero: [u8; 6],
+});
+
 /// A verified frame header.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Head {
@@ -421,6 +436,12 @@ impl Head {
             _ => Ok(()),
         }
     }
+}
+
+/// A decoded fixed part.
+pub(crate) trait Fixed: Copy {
+    /// Decodes the fixed part, and checks the length of the body.
+    fn decode(head: &Head, fixed: &[u8], limits: &FrameLimits) -> Result<Self, Malformed>;
 }
 
 impl Fixed for Message {

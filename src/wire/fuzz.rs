@@ -2,7 +2,8 @@
 
 use bytes::{Bytes, BytesMut};
 
-use super::assemble::{Fixed, FrameAssembler};
+use super::assemble::FrameAssembler;
+use super::frame::Fixed;
 use super::hello::HELLO_MAX;
 use super::{
     Assembler, ForwardAssembler, ForwardFrame, FrameLimits, HELLO_FIXED, Hello, Malformed,

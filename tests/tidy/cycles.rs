@@ -76,7 +76,8 @@ struct Modules<'a>(BTreeMap<Path, Module<'a>>);
 impl<'a> Modules<'a> {
     fn new(sources: &'a [Source]) -> Self {
         let is_checked = |source: &&Source| {
-            source.is_crate_code() || source.is_written_rust() && source.path.starts_with("benches/")
+            source.is_crate_code()
+                || source.is_written_rust() && source.path.starts_with("benches/")
         };
         let roots = ["/lib.rs", "/main.rs"].iter().flat_map(|root| {
             let folders = sources.iter().map(|source| source.path.strip_suffix(*root));
@@ -84,7 +85,8 @@ impl<'a> Modules<'a> {
         });
         let roots: Vec<&str> = roots.chain(["src", "benches"]).collect();
         let modules = sources.iter().filter(is_checked).filter_map(|source| {
-            let inside = |root: &&'a str| Some((*root, source.path.strip_prefix(&format!("{root}/"))?));
+            let inside =
+                |root: &&'a str| Some((*root, source.path.strip_prefix(&format!("{root}/"))?));
             let (root, file) = roots.iter().filter_map(inside).max()?;
             let path = [vec![root.to_owned()], module_path(file)].concat();
             Some((path, Module::new(source)))
@@ -118,9 +120,19 @@ impl<'a> Modules<'a> {
             return Some((at.to_vec(), String::new()));
         };
         let next = |at: &[String], path: &[String]| self.resolve(at, path, depth + 1);
+        // A name that a path asks of a module is there, even if a macro defines it.
+        let enter = |module: &[String]| {
+            let defined = || {
+                Some((
+                    self.0.get_key_value(module)?.0.clone(),
+                    rest.first()?.clone(),
+                ))
+            };
+            next(module, rest).or_else(defined)
+        };
         match name.as_str() {
-            "crate" => return next(&at[..1], rest),
-            "super" => return next(&at[..at.len() - 1], rest),
+            "crate" => return enter(&at[..1]),
+            "super" => return enter(&at[..at.len() - 1]),
             "self" | "*" => return next(at, rest),
             _ => {}
         }
@@ -128,7 +140,7 @@ impl<'a> Modules<'a> {
         let import = module.imports.iter().find(|import| import.name == *name);
         // A function may have the name of the module that it is imported from.
         if self.0.contains_key(&child) && (import.is_none() || !rest.is_empty()) {
-            return next(&child, rest);
+            return enter(&child);
         }
         if let Some(import) = import {
             return next(at, &[&import.path, rest].concat());
@@ -178,6 +190,12 @@ mod tests {
         ] {
             assert_eq!(of(parent, A, b), [expected], "{parent} {b}");
         }
+    }
+
+    #[test]
+    fn a_cycle_through_a_name_that_a_macro_defines_is_found() {
+        let a = "use super::b::B;\npart!(A);";
+        assert_eq!(of("", a, "use super::a::A;").len(), 1);
     }
 
     #[test]

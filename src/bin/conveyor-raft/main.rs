@@ -5,6 +5,7 @@ mod certs;
 mod client;
 mod completions;
 mod config;
+mod config_check;
 mod dev;
 mod failure;
 mod fleet;
@@ -84,7 +85,7 @@ enum Command {
     Import(import::ImportArgs),
     Wal(wal::WalArgs),
     Recover(recover::RecoverArgs),
-    Config(config::ConfigArgs),
+    Config(config_check::ConfigArgs),
     Completions(completions::CompletionsArgs),
     Man(completions::ManArgs),
 }
@@ -139,7 +140,7 @@ async fn run(Cli { command, log }: Cli) -> Result<(), Failure> {
         Command::Import(args) => import::run(args).await,
         Command::Wal(args) => wal::run(args),
         Command::Recover(args) => recover::run(args),
-        Command::Config(args) => config::run(args).await,
+        Command::Config(args) => config_check::run(args).await,
         Command::Completions(args) => completions::completions(&args),
         Command::Man(args) => completions::man(&args),
     }

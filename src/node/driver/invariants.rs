@@ -5,6 +5,7 @@ use std::pin::pin;
 use std::task::{Context, Poll, Waker};
 
 use super::snapshots::SnapshotObserver;
+use super::statements::first_false;
 use super::{Driver, STATUS_INTERVAL};
 use crate::network::RaftNetwork;
 use crate::node::events::{EventsError, NodeEvent, NodeEvents};
@@ -38,11 +39,6 @@ struct Heard {
     installed: u64,
     /// The lowest index that was dropped in this turn.
     truncated: Option<LogIndex>,
-}
-
-/// The first of these statements that is false.
-pub(super) fn first_false<const N: usize>(all: [(&'static str, bool); N]) -> Option<&'static str> {
-    all.into_iter().find(|(_, holds)| !holds).map(|it| it.0)
 }
 
 impl Heard {

@@ -1,16 +1,13 @@
-//! Writes certificates to a cluster's directory.
+//! Issues certificates into a cluster's directory.
 
-use std::fs::{self, DirBuilder, File, OpenOptions};
-use std::io::{self, Write};
-use std::os::unix::fs::{DirBuilderExt, OpenOptionsExt};
+use std::fs;
+use std::io;
 use std::path::{Path, PathBuf};
 
-use super::inspect::{CertificateInfo, read_text, show};
-use super::rotate::{issues_next, next_stem, reissue};
-use super::{
-    Authority, CertsError, ClusterCa, GeneratedCerts, LEAF_LIFE, NodeCerts, PemPair, check_ids,
-    issue_all,
-};
+use super::directory::{Plan, load, make_dir, pair, stage, sync_dir};
+use super::inspect::{CertificateInfo, show};
+use super::rotate::reissue;
+use super::{CertsError, ClusterCa, GeneratedCerts, NodeCerts, check_ids, issue_all};
 use crate::quic::identity::{ClientRole, Role};
 use crate::types::{ClusterId, NodeId};
 
@@ -191,73 +188,6 @@ pub fn renew(
     })
 }
 
-/// The certificates of a bundle, each as PEM text.
-pub(super) fn certificates(dir: &Path, stem: &str) -> Result<Vec<String>, CertsError> {
-    let text = read_text(dir.join(format!("{stem}.pem")))?;
-    Ok(blocks(&text, "CERTIFICATE"))
-}
-
-/// Reads the revocation lists of a CA.
-pub(super) fn crls(dir: &Path, stem: &str) -> Result<Vec<String>, CertsError> {
-    let text = read_text(dir.join(format!("{stem}.crl")))?;
-    Ok(blocks(&text, "X509 CRL"))
-}
-
-/// The blocks of a PEM text with this label.
-fn blocks(text: &str, label: &str) -> Vec<String> {
-    let (begin, end) = (
-        format!("-----BEGIN {label}-----"),
-        format!("-----END {label}-----"),
-    );
-    let mut found = Vec::new();
-    let mut rest = text;
-    while let Some((_, after)) = rest.split_once(&begin)
-        && let Some((inside, after)) = after.split_once(&end)
-    {
-        found.push(format!("{begin}{inside}{end}\n"));
-        rest = after;
-    }
-    found
-}
-
-pub(super) fn load(dir: &Path) -> Result<ClusterCa, CertsError> {
-    let read = |name: &str| read_text(dir.join(name));
-    let authority = |stem: &str| {
-        let next = issues_next(dir) && dir.join(next_stem(stem) + ".key").exists();
-        let of = if next {
-            next_stem(stem)
-        } else {
-            stem.to_owned()
-        };
-        let first = certificates(dir, &of)?.into_iter().next();
-        let none = || CertsError::Content(dir.join(format!("{of}.pem")));
-        let pair = PemPair {
-            cert: first.ok_or_else(none)?,
-            key: read(&format!("{of}.key"))?,
-        };
-        Authority::load(pair, read(&format!("{stem}.crl"))?)
-    };
-    let about = read("cluster.toml")?;
-    let value = |key: &str| {
-        let line = about.lines().find_map(|line| line.strip_prefix(key))?;
-        line.trim_start()
-            .strip_prefix('=')
-            .map(|it| it.trim().trim_matches('"'))
-    };
-    let cluster = value("cluster_id").and_then(|id| id.parse().ok());
-    let cluster = cluster.ok_or_else(|| CertsError::Read {
-        path: dir.join("cluster.toml"),
-        source: io::Error::new(io::ErrorKind::InvalidData, "it names no cluster_id"),
-    })?;
-    Ok(ClusterCa {
-        cluster,
-        label: value("label").unwrap_or_default().to_owned(),
-        peer: authority("peer-ca")?,
-        client: authority("client-ca")?,
-        life: LEAF_LIFE,
-    })
-}
-
 fn write_all(dir: &Path, cluster: ClusterId, plan: &Plan) -> Result<CertsReport, CertsError> {
     for (name, ..) in plan {
         let path = dir.join(name);
@@ -273,9 +203,6 @@ fn write_all(dir: &Path, cluster: ClusterId, plan: &Plan) -> Result<CertsReport,
     let files = result?;
     Ok(CertsReport { cluster, files })
 }
-
-/// Relative path, content, and whether it is secret.
-pub(super) type Plan = Vec<(PathBuf, String, bool)>;
 
 fn plan(certs: &GeneratedCerts) -> Plan {
     let ca = &certs.ca;
@@ -307,23 +234,6 @@ fn node_pairs(plan: &mut Plan, certs: &NodeCerts) {
     pair(plan, &format!("node-{}/edge", certs.node), &certs.edge);
 }
 
-pub(super) fn pair(plan: &mut Plan, stem: &str, pair: &PemPair) {
-    plan.push((format!("{stem}.pem").into(), pair.cert.clone(), false));
-    plan.push((format!("{stem}.key").into(), pair.key.clone(), true));
-}
-
-pub(super) fn stage(staging: &Path, plan: &Plan) -> Result<(), CertsError> {
-    make_dir(staging)?;
-    for (name, text, secret) in plan {
-        let path = staging.join(name);
-        if let Some(parent) = path.parent() {
-            make_dir(parent)?;
-        }
-        write_new(&path, text, *secret).map_err(|error| CertsError::write(&path, error))?;
-    }
-    Ok(())
-}
-
 /// Links the finished files into place: unlike a rename, a link never replaces a file.
 fn publish(staging: &Path, dir: &Path, plan: &Plan) -> Result<Vec<PathBuf>, CertsError> {
     let mut done = Vec::new();
@@ -352,43 +262,4 @@ fn publish(staging: &Path, dir: &Path, plan: &Plan) -> Result<Vec<PathBuf>, Cert
             Err(error)
         }
     }
-}
-
-pub(super) fn make_dir(path: &Path) -> Result<(), CertsError> {
-    let mut builder = DirBuilder::new();
-    let made = builder.recursive(true).mode(0o755).create(path);
-    made.map_err(|error| CertsError::write(path, error))
-}
-
-pub(super) fn write_new(path: &Path, text: &str, secret: bool) -> io::Result<()> {
-    let mode = if secret { 0o600 } else { 0o644 };
-    let mut file = OpenOptions::new()
-        .write(true)
-        .create_new(true)
-        .mode(mode)
-        .open(path)?;
-    file.write_all(text.as_bytes())?;
-    file.sync_all()
-}
-
-/// Replaces a file atomically.
-pub(super) fn replace(path: &Path, text: &str, secret: bool) -> Result<(), CertsError> {
-    let mut aside = path.as_os_str().to_owned();
-    aside.push(".new");
-    let aside = PathBuf::from(aside);
-    let put = || {
-        match fs::remove_file(&aside) {
-            Err(error) if error.kind() != io::ErrorKind::NotFound => return Err(error),
-            _ => {}
-        }
-        write_new(&aside, text, secret)?;
-        fs::rename(&aside, path)
-    };
-    put().map_err(|error| CertsError::write(path, error))?;
-    path.parent().map_or(Ok(()), sync_dir)
-}
-
-pub(super) fn sync_dir(path: &Path) -> Result<(), CertsError> {
-    let synced = File::open(path).and_then(|dir| dir.sync_all());
-    synced.map_err(|error| CertsError::write(path, error))
 }

@@ -10,9 +10,8 @@ use rcgen::{
 use rustls_pki_types::CertificateRevocationListDer;
 use rustls_pki_types::pem::PemObject;
 
-use super::files::{crls, replace};
+use super::directory::{crls, issuers, replace};
 use super::inspect::{CertificateInfo, STEMS, names, plain, revoked, show};
-use super::rotate::issuers;
 use super::{BACKDATE, CertsError, LEAF_LIFE, since_epoch};
 use crate::quic::identity::Role;
 use crate::types::NodeId;

@@ -7,18 +7,13 @@ use std::fs;
 use std::io;
 use std::path::{Path, PathBuf};
 
-use rcgen::{Issuer, KeyPair};
-
-use super::files::{Plan, certificates, crls, load, make_dir, pair, replace, stage, sync_dir};
+use super::directory::{
+    ISSUING, NEXT, Plan, RETIRING, certificates, crls, load, make_dir, next_stem, pair, replace,
+    stage, sync_dir,
+};
 use super::inspect::{CertificateInfo, STEMS, hex, read_text, show};
 use super::{Authority, CertsError, ClusterCa, PemPair, first_crl, random_serial};
 use crate::quic::identity::Role;
-
-const NEXT: &str = "next";
-/// Exists once the new CAs issue all certificates.
-const ISSUING: &str = "next/issuing";
-/// Exists once the removal of the old CAs has begun.
-const RETIRING: &str = "next/retiring";
 
 /// The state of a rotation.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -108,29 +103,6 @@ pub fn rotate(
         (RotationStep::Retire, Issued | Retiring) => retire(dir),
         (_, Retiring) => Err(CertsError::Turn("retire")),
     }
-}
-
-/// Whether the new pair issues certificates.
-pub(super) fn issues_next(dir: &Path) -> bool {
-    dir.join(ISSUING).exists()
-}
-
-pub(super) fn next_stem(stem: &str) -> String {
-    format!("{NEXT}/{stem}")
-}
-
-/// The CAs of a bundle, the old one first.
-pub(super) fn issuers(dir: &Path, stem: &str) -> Result<Vec<Issuer<'static, KeyPair>>, CertsError> {
-    if dir.join(RETIRING).exists() {
-        return Err(CertsError::Turn("retire"));
-    }
-    let keys = [stem.to_owned(), next_stem(stem)];
-    let pairs = certificates(dir, stem)?.into_iter().zip(keys);
-    let issuer = |(cert, stem): (String, String)| {
-        let key = read_text(dir.join(stem + ".key"))?;
-        PemPair { cert, key }.issuer()
-    };
-    pairs.map(issuer).collect()
 }
 
 fn trust(dir: &Path) -> Result<Vec<PathBuf>, CertsError> {

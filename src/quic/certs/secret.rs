@@ -10,9 +10,10 @@ use rcgen::{CertificateParams, DistinguishedName, KeyPair};
 use ring::digest::{SHA256, digest};
 use ring::hkdf::{HKDF_SHA256, Salt};
 
-use super::files::{sync_dir, write_new};
+use super::directory::{sync_dir, write_new};
 use super::{Authority, CA_LIFE, CertsError, ClusterCa, DAY};
-use crate::quic::credentials::{Credentials, CredentialsError, check_key_file};
+use crate::quic::credentials::{Credentials, check_key_file};
+use crate::quic::credentials_error::CredentialsError;
 use crate::quic::identity::is_name;
 use crate::types::{ClusterId, NodeId};
 

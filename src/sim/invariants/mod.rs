@@ -24,6 +24,7 @@ use crate::core::{AppendStatus, Configuration, Message, ReplicaState};
 use crate::snapshot::SnapshotHead;
 use crate::types::{LogId, LogIndex, NodeId, ReplicaId, Term};
 use disk_image::{ChainEntry, Image};
+pub(crate) use sessions::SESSION_LIMITS;
 use sessions::SessionModel;
 
 /// A committed entry.

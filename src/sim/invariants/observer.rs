@@ -3,10 +3,10 @@
 use std::sync::Arc;
 
 use super::disk_image::{Image, start_with_store, starts_without};
-use super::{Durable, is_promise};
+use super::{Durable, SESSION_LIMITS, is_promise};
 use crate::config::limits;
 use crate::core::Message;
-use crate::sim::host::{NEW, OLD, SESSION_LIMITS, TOO_OLD};
+use crate::sim::host::{NEW, OLD, TOO_OLD};
 use crate::sim::workload::Workload;
 use crate::sim::world::{At, Event, World};
 use crate::state_machine::StateMachine;

@@ -4,8 +4,8 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use crate::node::envelope::{self, InSession};
+use crate::node::sessions::SessionLimits;
 use crate::node::system_entry::SystemEntry;
-use crate::sim::host::SESSION_LIMITS;
 use crate::types::{Entry, EntryKind, LogIndex, Micros};
 
 /// What an entry does to sessions.
@@ -38,6 +38,14 @@ pub(crate) fn session_effect(entry: &Entry) -> (SessionEffect, Option<u64>) {
         },
     }
 }
+
+/// Few and short-lived, so that some are refused and some expire.
+pub(crate) const SESSION_LIMITS: SessionLimits = SessionLimits {
+    most: 3,
+    window: 8,
+    answer_bytes: 1 << 20,
+    idle_us: 1_500_000,
+};
 
 /// Counts of events.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]

@@ -16,7 +16,10 @@ use crate::common::BenchCluster;
 use crate::common::medium::Medium;
 use crate::grpc::PATIENCE;
 use crate::namespace::Host;
-use crate::sides::PAYLOAD;
+
+
+/// Bytes of a command.
+pub(crate) const PAYLOAD: usize = 128;
 
 /// How many commands were applied.
 #[derive(Clone, Default)]

@@ -13,7 +13,8 @@ use crate::common::ratios::quartiles;
 use crate::forwarder::{Forwarder, Totals};
 use crate::kept::OfSide;
 use crate::namespace::{Host, MTU};
-use crate::sides::{self, PAYLOAD, Side};
+use crate::sides::{self, Side};
+use crate::counting::{PAYLOAD};
 use crate::table;
 
 pub(crate) const CLIENTS: [usize; 2] = [1, 1024];

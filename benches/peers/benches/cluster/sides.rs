@@ -13,15 +13,13 @@ use crate::common::bed::{Bed, Load};
 use crate::common::load::Commands;
 use crate::common::medium::Medium;
 use crate::common::tuning::{ETHERNET_MTU, Tuning};
-use crate::counting::Counting;
+use crate::counting::{Counting, PAYLOAD};
 use crate::etcd::{self, Etcd};
 use crate::hashicorp::{self, Hashicorp};
 use crate::namespace::Host;
 use crate::openraft_cluster::OpenraftCluster;
 use crate::served::{self, Served};
 
-/// Bytes of a command.
-pub(crate) const PAYLOAD: usize = 128;
 
 // Names that the results are asked for.
 pub(crate) const OURS_RAM: &str = "conveyor-raft, RAM file system";

@@ -13,7 +13,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::logging::Format;
 
-use super::sources::{FROM_KUBERNETES, Origins};
+use super::origins::{FROM_KUBERNETES, Origins};
 
 /// All settings of a node. Unknown keys are errors, so that a misspelt one does not silently leave the default.
 #[derive(Clone, Debug, Deserialize, Serialize)]

@@ -8,7 +8,8 @@ use std::path::Path;
 use toml::{Table, Value};
 
 use super::operator::{self, CONFIG_MAP, OPERATOR};
-use super::sources::{FROM_KUBERNETES, Settings};
+use super::origins::FROM_KUBERNETES;
+use super::settings::Settings;
 
 /// The value of `[peers] from`.
 const KUBERNETES: &str = "kubernetes";

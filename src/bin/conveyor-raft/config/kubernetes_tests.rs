@@ -1,5 +1,6 @@
 use super::super::file::{Config, NodeId, Plaintext};
-use super::super::sources::{Origins, load};
+use super::super::origins::Origins;
+use super::super::sources::load;
 
 type Variables = Vec<(&'static str, &'static str)>;
 

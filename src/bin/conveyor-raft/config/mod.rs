@@ -1,26 +1,25 @@
-//! The settings of `serve`, and `conveyor-raft config check`.
+//! The settings of `serve`.
 
 mod address;
 mod aliases;
 mod file;
 mod kubernetes;
 mod operator;
+mod origins;
+mod settings;
 mod sources;
 #[cfg(test)]
 mod tests;
 
 use std::path::PathBuf;
 
-use clap::{Args, Subcommand};
-use serde_json::json;
-use toml::{Table, Value};
+use clap::Args;
+use toml::Value;
 
-use crate::failure::{Context, Failure};
-use crate::output::{self, FormatArgs, note, say};
-use crate::serve;
+use crate::failure::Failure;
 
 pub(crate) use file::{Config, Plaintext, UNIX};
-use sources::Origins;
+use origins::Origins;
 pub(crate) use sources::SECRET_VARIABLE;
 
 /// Run one node of a cluster.
@@ -68,31 +67,6 @@ pub(crate) struct ServeArgs {
     peers: Vec<String>,
 }
 
-/// Check the settings of a node.
-#[derive(Debug, Args)]
-pub(crate) struct ConfigArgs {
-    #[command(subcommand)]
-    command: ConfigCommand,
-}
-
-#[derive(Debug, Subcommand)]
-enum ConfigCommand {
-    /// Check the settings of `serve` and print them, each with its origin.
-    ///
-    /// Takes the flags and variables of `serve`, validates every value and reads the certificates, but starts
-    /// nothing. The exit code is 1 if `serve` would refuse the settings.
-    #[command(
-        after_help = "Example:\n  conveyor-raft config check --config /etc/conveyor-raft.toml"
-    )]
-    Check {
-        #[command(flatten)]
-        settings: ServeArgs,
-
-        #[command(flatten)]
-        format: FormatArgs,
-    },
-}
-
 impl ServeArgs {
     /// The settings, and where each of them comes from.
     pub(crate) fn load(self) -> Result<(Config, Origins), Failure> {
@@ -112,29 +86,4 @@ impl ServeArgs {
         }
         sources::load(self.config.as_deref(), std::env::vars_os(), flags)
     }
-}
-
-pub(crate) async fn run(args: ConfigArgs) -> Result<(), Failure> {
-    let ConfigCommand::Check { settings, format } = args.command;
-    let (config, origins) = settings.load()?;
-    let mut all = Table::try_from(&config).context("the settings")?;
-    if let (Some(_), Some(Value::Table(peers))) = (&config.peers.secret, all.get_mut("peers")) {
-        peers.insert("secret".to_owned(), "<redacted>".into());
-    }
-    for (section, keys) in &all {
-        for (key, value) in keys.as_table().into_iter().flatten() {
-            let at = (section.clone(), key.clone());
-            let from = origins.get(&at).map_or("default", String::as_str);
-            if format.json() {
-                let line = json!({ "section": section, "key": key, "value": value, "from": from });
-                say!("{}", output::json(&line)?);
-            } else {
-                say!("[{section}] {key} = {value}    # {from}");
-            }
-        }
-    }
-    for setting in config.without_effect(&origins) {
-        note!("note: {setting}");
-    }
-    serve::check(&config).await.map(drop)
 }

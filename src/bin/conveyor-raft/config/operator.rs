@@ -5,7 +5,7 @@ use std::path::Path;
 
 use toml::Value;
 
-use super::sources::Settings;
+use super::settings::Settings;
 use crate::input::read_text;
 
 /// The value of `[peers] from`.

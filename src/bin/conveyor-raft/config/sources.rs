@@ -5,24 +5,17 @@ use std::ffi::OsString;
 use std::path::Path;
 
 use conveyor_raft::quic::Secret;
-use toml::{Table, Value};
+use toml::Table;
 
 use crate::failure::{Context, Failure};
 use crate::input::read_text;
 
 use super::file::Config;
+use super::origins::{Origins, origin_of};
+use super::settings::{MISPLACED_SECRET, PREFIX, Settings, secret_key, unquoted};
 use super::{address, aliases, kubernetes};
 
-const PREFIX: &str = "CONVEYOR_RAFT__";
 pub(crate) const SECRET_VARIABLE: &str = "CONVEYOR_RAFT_SECRET";
-/// Settings appear in output and errors, so none may hold a secret.
-const MISPLACED_SECRET: &str =
-    "a secret belongs in CONVEYOR_RAFT_SECRET or in the file that [peers] secret_file names";
-/// The origin of keys that `[peers] from = "kubernetes"` fills in.
-pub(super) const FROM_KUBERNETES: &str = "from = \"kubernetes\"";
-
-/// Where each key that is set comes from, by section and key.
-pub(super) type Origins = BTreeMap<(String, String), String>;
 
 /// Merges `file`, the variables `env` and `flags`, and checks the values.
 pub(super) fn load(
@@ -101,139 +94,6 @@ fn read(path: &Path) -> Result<Table, Failure> {
     crate::input::parse_toml(&text).context(path.display())
 }
 
-/// Where [`Origins`] has the secret of the environment.
-fn secret_key() -> (String, String) {
-    ("peers".to_owned(), "secret".to_owned())
-}
-
 fn is_own(name: &OsString) -> bool {
     name.to_str().is_some_and(|name| name.starts_with(PREFIX))
-}
-
-/// The text without a pair of quotes around it, which `docker --env-file` does not remove.
-fn unquoted(text: &str) -> &str {
-    let inner = |quote| text.strip_prefix(quote)?.strip_suffix(quote);
-    inner('"').or_else(|| inner('\'')).unwrap_or(text)
-}
-
-/// The origin of the key that a parse error names.
-fn origin_of<'a>(origins: &'a Origins, error: &str) -> Option<&'a str> {
-    let names = |text: String| error.contains(&text);
-    let mut named = origins.iter().filter(|((section, key), _)| {
-        names(format!("unknown field `{section}`"))
-            || names(format!("unknown field `{key}`")) && names(format!("in `{section}`"))
-            || names(format!("in `{section}.{key}`"))
-    });
-    named.next().map(|(_, origin)| origin.as_str())
-}
-
-/// The merged keys, before they are parsed.
-pub(super) struct Settings {
-    pub(super) table: Table,
-    origins: Origins,
-}
-
-impl Settings {
-    fn new(table: Table, source: &str) -> Self {
-        let mut origins = Origins::new();
-        for (section, keys) in &table {
-            for key in keys.as_table().into_iter().flat_map(Table::keys) {
-                origins.insert((section.clone(), key.clone()), source.to_owned());
-            }
-        }
-        Self { table, origins }
-    }
-
-    pub(super) fn get(&self, section: &str, key: &str) -> Option<&Value> {
-        self.table.get(section)?.get(key)
-    }
-
-    pub(super) fn has_secret(&self) -> bool {
-        self.origins.contains_key(&secret_key()) || self.get("peers", "secret_file").is_some()
-    }
-
-    /// An empty address means none: templates often set the variable in any case.
-    fn drop_empty_addresses(&mut self) {
-        for section in ["peers", "edge"] {
-            if let Some(keys) = self.table.get_mut(section).and_then(Value::as_table_mut)
-                && keys.get("advertise").and_then(Value::as_str) == Some("")
-            {
-                keys.remove("advertise");
-            }
-        }
-    }
-
-    pub(super) fn is_true(&self, section: &str, key: &str) -> bool {
-        self.get(section, key).and_then(Value::as_bool) == Some(true)
-    }
-
-    pub(super) fn set(
-        &mut self,
-        section: &str,
-        key: &str,
-        value: impl Into<Value>,
-        from: &str,
-    ) -> Result<(), String> {
-        let keys = self
-            .table
-            .entry(section)
-            .or_insert_with(|| Table::new().into());
-        let Value::Table(keys) = keys else {
-            return Err(format!("[{section}] is a value in the file, not a section"));
-        };
-        let value = value.into();
-        let text = value.as_str().unwrap_or_default();
-        // Variables are converted with replacement characters.
-        if text.contains(char::REPLACEMENT_CHARACTER) {
-            return Err("the value is not UTF-8".to_owned());
-        }
-        if value.to_string().contains(Secret::PREFIX) {
-            return Err(MISPLACED_SECRET.to_owned());
-        }
-        keys.insert(key.to_owned(), value);
-        self.origins
-            .insert((section.to_owned(), key.to_owned()), from.to_owned());
-        Ok(())
-    }
-
-    /// Sets a key unless it is set.
-    pub(super) fn set_default(
-        &mut self,
-        section: &str,
-        key: &str,
-        value: impl Into<Value>,
-        from: &str,
-    ) -> Result<(), String> {
-        match self.get(section, key) {
-            Some(_) => Ok(()),
-            None => self.set(section, key, value, from),
-        }
-    }
-
-    /// `CONVEYOR_RAFT__SECTION__KEY`. Values of keys that are not text are parsed as TOML.
-    fn set_by_variable(&mut self, name: &str, value: &str) -> Result<(), String> {
-        let path = name.strip_prefix(PREFIX).unwrap_or_default().to_lowercase();
-        let (section, key) = path
-            .split_once("__")
-            .ok_or("write CONVEYOR_RAFT__SECTION__KEY")?;
-        let parsed = format!("value = {value}").parse::<Table>().ok();
-        let parsed = parsed.filter(|_| !is_text(section, key));
-        let parsed = parsed.and_then(|mut table| table.remove("value"));
-        self.set(section, key, parsed.unwrap_or_else(|| value.into()), name)
-    }
-}
-
-/// Whether a key is text, also where its value looks like a number, such as a directory `2026`.
-fn is_text(section: &str, key: &str) -> bool {
-    !matches!(
-        (section, key),
-        ("node", "id" | "auto_join" | "separate_driver")
-            | ("raft" | "wal" | "snapshots" | "limits", _)
-            | ("peers", "list" | "single" | "join" | "strict_expiry")
-            | ("edge", "hosts")
-            | (
-                "edge",
-                "roles" | "max_message_bytes" | "max_connections" | "allow_plaintext_anywhere"
-            )
-    ) && (section != "backup" || matches!(key, "dir" | "plaintext_listen"))
 }

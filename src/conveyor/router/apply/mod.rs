@@ -2,6 +2,7 @@
 
 mod change_feed;
 mod deliveries;
+mod expiry_search;
 mod groups;
 mod hash_indexes;
 mod leases;
@@ -15,8 +16,8 @@ mod sidecars;
 mod store;
 
 pub(crate) use change_feed::ChangeReporter;
+pub(crate) use expiry_search::ExpirySearch;
 pub(crate) use hash_indexes::HashIndexes;
-pub(crate) use leases::ExpirySearch;
 pub(crate) use store::Store;
 
 #[cfg(not(test))]

@@ -1,11 +1,11 @@
 //! Changes of records: each keeps digest and indexes in step, and is reported to the change feed.
 
 use std::collections::BTreeSet;
-use std::sync::{Arc, Mutex};
+use std::sync::{Arc, Mutex, PoisonError};
 
 use super::change_feed::ChangeReporter;
+use super::expiry_search::ExpirySearch;
 use super::hash_indexes::{Entry, HashIndexes};
-use super::leases::ExpirySearch;
 use crate::router::digest::RecordHasher;
 use crate::router::state::{GroupKey, Level2, Pairs, add_location};
 use crate::router::{
@@ -14,6 +14,7 @@ use crate::router::{
     StateKey, Watermark,
 };
 use crate::state_machine::Cause;
+use crate::types::Micros;
 
 /// The state while one command is applied.
 pub(crate) struct Store<'a> {
@@ -383,6 +384,13 @@ impl Store<'_> {
         self.changes.put_watermark(keys, entry.feed_number, new);
         let slowest = &mut self.state.indexes.slowest;
         (self.hash_indexes).change_watermark(entry.owner, partition, old, new, slowest)
+    }
+
+    /// Takes a lease into account that is new or has another length.
+    pub(super) fn note_lease(&mut self, deadline_us: Option<Micros>, is_service: bool, id: &Id) {
+        let search = self.expiry_search.get_mut();
+        let search = search.unwrap_or_else(PoisonError::into_inner);
+        search.note(deadline_us, is_service, id);
     }
 }
 

@@ -5,20 +5,10 @@ use std::collections::BTreeMap;
 use serde_json::Value;
 
 use super::fields::{Fields, event_time, partitions, string, unsigned};
-use crate::router::command::NAMES;
 use crate::router::limits::DEFAULT_LEASE_MS;
 use crate::router::{
     EventTime, LocalService, Placement, Replica, SourceWatermark, StageAssignment, StageTarget,
 };
-
-/// The name of the command with this name or alias.
-pub(super) fn canonical(name: &str) -> Option<&'static str> {
-    match name {
-        "AssignPipelineToSidecar" => Some("AssignPipeline"),
-        "RevokePipelineFromSidecar" => Some("RevokePipeline"),
-        _ => NAMES.iter().copied().find(|each| *each == name),
-    }
-}
 
 /// The type of a command's field. Its name tells whether it may be missing.
 pub(in crate::router) trait Parse {

@@ -125,7 +125,7 @@ pub fn parse(value: Value) -> Result<Line, LineError> {
     let (Some((name, body)), None) = (entries.next(), entries.next()) else {
         return Err(LineError::new(SHAPE));
     };
-    let Some(name) = commands::canonical(&name) else {
+    let Some(name) = canonical(&name) else {
         let near = suggestion(&name, NAMES.iter().copied());
         return Err(LineError::new(format!("unknown command \"{name}\"{near}")));
     };
@@ -157,3 +157,12 @@ const SHAPE: &str = "must be one command, as in {\"RenewLease\":{\"service_id\":
 mod tests;
 #[cfg(test)]
 pub(super) use tests::unchecked;
+
+/// The name of the command with this name or alias.
+fn canonical(name: &str) -> Option<&'static str> {
+    match name {
+        "AssignPipelineToSidecar" => Some("AssignPipeline"),
+        "RevokePipelineFromSidecar" => Some("RevokePipeline"),
+        _ => NAMES.iter().copied().find(|each| *each == name),
+    }
+}

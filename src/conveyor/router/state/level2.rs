@@ -4,7 +4,7 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use super::{Pairs, RouterState, Tables};
+use super::{Pairs, RouterState};
 use crate::router::{Id, OrderedMap, Placement};
 use crate::types::{LogIndex, Micros, Term};
 
@@ -95,7 +95,7 @@ impl Level2Indexes {
         }
     }
 
-    fn rebuild(records: &Level2) -> Self {
+    pub(super) fn rebuild(records: &Level2) -> Self {
         let mut indexes = Self::default();
         for (pipeline, placed) in &records.placements {
             indexes.placement(pipeline, &placed.placement, Pairs::add);
@@ -135,21 +135,5 @@ impl RouterState {
     /// Where a pipeline runs, as the leader has decided. Pipelines that other programs assign have no placement.
     pub fn placement(&self, pipeline: &str) -> Option<&Placement> {
         Some(&self.level2.placements.get(pipeline)?.placement)
-    }
-
-    /// Computes the indexes of this level, and the tables that snapshots leave out.
-    pub(super) fn derive_level2(&mut self) {
-        Arc::make_mut(&mut self.level2).indexes = Level2Indexes::rebuild(&self.level2);
-        for (pipeline, placed) in &self.level2.placements {
-            let mut tables = Tables::new(pipeline, placed);
-            for holder in self.level2.holders(&placed.placement) {
-                if let Some(table) = tables.of(&self.level2, holder)
-                    && let Some(sidecar) = self.sidecars.get_mut(holder)
-                {
-                    let assignments = &mut Arc::make_mut(sidecar).assignments;
-                    assignments.insert(pipeline.clone(), table);
-                }
-            }
-        }
     }
 }

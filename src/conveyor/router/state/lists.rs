@@ -4,9 +4,11 @@ use std::collections::BTreeSet;
 use std::ops::{Bound, RangeInclusive};
 use std::sync::Arc;
 
+use serde::Serialize;
+
 use super::keys::{GroupKey, SourceKey};
 use super::{
-    Assignment, GroupPartition, GroupState, Lease, Location, Offset, PipelineState, RouterState,
+    Assignment, GroupPartition, GroupState, Health, Lease, Offset, PipelineState, RouterState,
     ServiceCheckpoint, ServiceState, SidecarState, SourcePartition, Watermark,
 };
 use crate::router::{GrowOnlyMap, Id, OrderedMap};
@@ -27,6 +29,21 @@ pub struct SidecarFilter {
     pub namespace: Option<String>,
     /// Only those after this id.
     pub after: Option<String>,
+}
+
+/// An address of a service name.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize)]
+pub struct Location {
+    /// The type of the service.
+    pub service_type: Id,
+    /// The address of the service, or of the sidecar that offers it.
+    pub endpoint: Id,
+    /// The health of the service.
+    pub health: Health,
+    /// The registered service, unless a sidecar offers it.
+    pub service_id: Option<Id>,
+    /// The sidecar that offers it or that it is bound to.
+    pub sidecar_id: Option<Id>,
 }
 
 /// The key of a [`Location`], in the order of the list.

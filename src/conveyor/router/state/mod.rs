@@ -15,8 +15,8 @@ pub(crate) use level2::{
     CONFIRMED, Delivery, Level2, Placed, PoolMember, REGISTRATION_LABEL, REPEATED, bucket,
 };
 pub(crate) use lists::entries_after;
-pub use lists::{LocationKey, PipelineCheckpoints, PipelineFilter, SidecarFilter};
-pub use reads::{GlobalWatermark, Location, ServiceFilter, Summary};
+pub use lists::{Location, LocationKey, PipelineCheckpoints, PipelineFilter, SidecarFilter};
+pub use reads::{GlobalWatermark, ServiceFilter, Summary};
 pub(crate) use tables::Tables;
 
 use std::collections::BTreeMap;

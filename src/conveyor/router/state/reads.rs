@@ -7,7 +7,7 @@ use std::sync::Arc;
 use serde::{Deserialize, Serialize, Serializer};
 
 use super::index::label_key;
-use super::lists::entries_after;
+use super::lists::{Location, entries_after};
 use super::{
     Assignment, GroupKey, GroupState, Health, Offset, RouterState, ServiceState, SourceKey,
 };
@@ -45,21 +45,6 @@ pub struct GlobalWatermark {
     pub position: u64,
     /// The event time there; `None` sorts before all times.
     pub event_time: Option<EventTime>,
-}
-
-/// An address of a service name.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize)]
-pub struct Location {
-    /// The type of the service.
-    pub service_type: Id,
-    /// The address of the service, or of the sidecar that offers it.
-    pub endpoint: Id,
-    /// The health of the service.
-    pub health: Health,
-    /// The registered service, unless a sidecar offers it.
-    pub service_id: Option<Id>,
-    /// The sidecar that offers it or that it is bound to.
-    pub sidecar_id: Option<Id>,
 }
 
 /// Filter of a list of services; all given fields must match.

@@ -3,7 +3,8 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use super::{Assignment, Level2, Placed};
+use super::level2::Level2Indexes;
+use super::{Assignment, Level2, Placed, RouterState};
 use crate::router::{Id, Runner, RunnerState, StageAssignment, StageTarget};
 
 /// Distinct tables that are remembered, so that the replicas of a source share theirs.
@@ -113,5 +114,23 @@ fn remote(stage: &Id, target: &Runner) -> StageAssignment {
             sidecar_id: (&target.sidecar_id).into(),
             endpoint: (&target.endpoint).into(),
         },
+    }
+}
+
+impl RouterState {
+    /// Computes the indexes of this level, and the tables that snapshots leave out.
+    pub(super) fn derive_level2(&mut self) {
+        Arc::make_mut(&mut self.level2).indexes = Level2Indexes::rebuild(&self.level2);
+        for (pipeline, placed) in &self.level2.placements {
+            let mut tables = Tables::new(pipeline, placed);
+            for holder in self.level2.holders(&placed.placement) {
+                if let Some(table) = tables.of(&self.level2, holder)
+                    && let Some(sidecar) = self.sidecars.get_mut(holder)
+                {
+                    let assignments = &mut Arc::make_mut(sidecar).assignments;
+                    assignments.insert(pipeline.clone(), table);
+                }
+            }
+        }
     }
 }

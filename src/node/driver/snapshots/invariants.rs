@@ -3,7 +3,7 @@
 use crate::core::SnapshotMark;
 use crate::network::RaftNetwork;
 use crate::node::driver::Driver;
-use crate::node::driver::invariants::first_false;
+use crate::node::driver::statements::first_false;
 use crate::state_machine::StateMachine;
 use crate::types::{LogIndex, Micros, NodeId};
 use crate::wal::Medium;

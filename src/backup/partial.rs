@@ -1,0 +1,72 @@
+//! Files that are still being written. A lock tells them from those that a crashed process left behind.
+
+use std::fs::{self, File, OpenOptions};
+use std::io;
+use std::os::unix::fs::{MetadataExt, OpenOptionsExt};
+use std::path::{Path, PathBuf};
+
+use rustix::fs::{FlockOperation, flock};
+
+use crate::wal::leads_to;
+
+pub(super) const PARTIAL: &str = ".partial";
+pub(super) const PACKING: &str = ".packing";
+
+/// Removes a file unless another process has locked it: then it is being written.
+pub(super) fn remove_unlocked(path: &Path) -> io::Result<()> {
+    use io::ErrorKind::{NotFound, PermissionDenied};
+    let file = match OpenOptions::new().write(true).open(path) {
+        // Another node may run as another user, and its files cannot be locked.
+        Err(error) if matches!(error.kind(), NotFound | PermissionDenied) => return Ok(()),
+        file => file?,
+    };
+    match flock(&file, FlockOperation::NonBlockingLockExclusive) {
+        // Another node may have removed it before it was locked, and now write a new one of this name.
+        Ok(()) if !leads_to(path, &file)? => Ok(()),
+        Ok(()) => fs::remove_file(path),
+        Err(error) => {
+            tracing::info!(path = %path.display(), %error, "left an incomplete backup that is in use");
+            Ok(())
+        }
+    }
+}
+
+/// Creates a new file and locks it, so that no other node takes it for what a crash left.
+pub(super) fn create_locked(path: &Path) -> io::Result<File> {
+    let mut options = OpenOptions::new();
+    options.read(true).write(true).create_new(true).mode(0o600);
+    let mut is_first = true;
+    loop {
+        let file = match options.open(path) {
+            Err(error) if error.kind() == io::ErrorKind::AlreadyExists && is_first => {
+                // A node that shares the directory may have crashed and not be back yet.
+                is_first = false;
+                remove_unlocked(path)?;
+                continue;
+            }
+            file => file?,
+        };
+        if let Err(error) = flock(&file, FlockOperation::LockExclusive) {
+            // Without locks, no other node removes the file.
+            tracing::debug!(path = %path.display(), %error, "the file system has no locks");
+        }
+        // Another node may have removed it before it was locked.
+        if file.metadata()?.nlink() > 0 {
+            return Ok(file);
+        }
+    }
+}
+
+/// An incomplete file, removed when this is dropped.
+#[derive(Debug)]
+pub(super) struct Partial {
+    pub(super) file: File,
+    pub(super) path: PathBuf,
+}
+
+impl Drop for Partial {
+    fn drop(&mut self) {
+        // If this fails, the next open of the directory removes the file.
+        let _ = fs::remove_file(&self.path);
+    }
+}

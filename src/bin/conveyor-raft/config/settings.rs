@@ -1,0 +1,134 @@
+//! The table of settings while its sources are merged.
+
+use conveyor_raft::quic::Secret;
+use toml::{Table, Value};
+
+use super::origins::Origins;
+
+pub(super) const PREFIX: &str = "CONVEYOR_RAFT__";
+
+/// Settings appear in output and errors, so none may hold a secret.
+pub(super) const MISPLACED_SECRET: &str =
+    "a secret belongs in CONVEYOR_RAFT_SECRET or in the file that [peers] secret_file names";
+
+/// Where [`Origins`] has the secret of the environment.
+pub(super) fn secret_key() -> (String, String) {
+    ("peers".to_owned(), "secret".to_owned())
+}
+
+/// The text without a pair of quotes around it, which `docker --env-file` does not remove.
+pub(super) fn unquoted(text: &str) -> &str {
+    let inner = |quote| text.strip_prefix(quote)?.strip_suffix(quote);
+    inner('"').or_else(|| inner('\'')).unwrap_or(text)
+}
+
+/// The merged keys, before they are parsed.
+pub(super) struct Settings {
+    pub(super) table: Table,
+    pub(super) origins: Origins,
+}
+
+impl Settings {
+    pub(super) fn new(table: Table, source: &str) -> Self {
+        let mut origins = Origins::new();
+        for (section, keys) in &table {
+            for key in keys.as_table().into_iter().flat_map(Table::keys) {
+                origins.insert((section.clone(), key.clone()), source.to_owned());
+            }
+        }
+        Self { table, origins }
+    }
+
+    pub(super) fn get(&self, section: &str, key: &str) -> Option<&Value> {
+        self.table.get(section)?.get(key)
+    }
+
+    pub(super) fn has_secret(&self) -> bool {
+        self.origins.contains_key(&secret_key()) || self.get("peers", "secret_file").is_some()
+    }
+
+    /// An empty address means none: templates often set the variable in any case.
+    pub(super) fn drop_empty_addresses(&mut self) {
+        for section in ["peers", "edge"] {
+            if let Some(keys) = self.table.get_mut(section).and_then(Value::as_table_mut)
+                && keys.get("advertise").and_then(Value::as_str) == Some("")
+            {
+                keys.remove("advertise");
+            }
+        }
+    }
+
+    pub(super) fn is_true(&self, section: &str, key: &str) -> bool {
+        self.get(section, key).and_then(Value::as_bool) == Some(true)
+    }
+
+    pub(super) fn set(
+        &mut self,
+        section: &str,
+        key: &str,
+        value: impl Into<Value>,
+        from: &str,
+    ) -> Result<(), String> {
+        let keys = self
+            .table
+            .entry(section)
+            .or_insert_with(|| Table::new().into());
+        let Value::Table(keys) = keys else {
+            return Err(format!("[{section}] is a value in the file, not a section"));
+        };
+        let value = value.into();
+        let text = value.as_str().unwrap_or_default();
+        // Variables are converted with replacement characters.
+        if text.contains(char::REPLACEMENT_CHARACTER) {
+            return Err("the value is not UTF-8".to_owned());
+        }
+        if value.to_string().contains(Secret::PREFIX) {
+            return Err(MISPLACED_SECRET.to_owned());
+        }
+        keys.insert(key.to_owned(), value);
+        self.origins
+            .insert((section.to_owned(), key.to_owned()), from.to_owned());
+        Ok(())
+    }
+
+    /// Sets a key unless it is set.
+    pub(super) fn set_default(
+        &mut self,
+        section: &str,
+        key: &str,
+        value: impl Into<Value>,
+        from: &str,
+    ) -> Result<(), String> {
+        match self.get(section, key) {
+            Some(_) => Ok(()),
+            None => self.set(section, key, value, from),
+        }
+    }
+
+    /// `CONVEYOR_RAFT__SECTION__KEY`. Values of keys that are not text are parsed as TOML.
+    pub(super) fn set_by_variable(&mut self, name: &str, value: &str) -> Result<(), String> {
+        let path = name.strip_prefix(PREFIX).unwrap_or_default().to_lowercase();
+        let (section, key) = path
+            .split_once("__")
+            .ok_or("write CONVEYOR_RAFT__SECTION__KEY")?;
+        let parsed = format!("value = {value}").parse::<Table>().ok();
+        let parsed = parsed.filter(|_| !is_text(section, key));
+        let parsed = parsed.and_then(|mut table| table.remove("value"));
+        self.set(section, key, parsed.unwrap_or_else(|| value.into()), name)
+    }
+}
+
+/// Whether a key is text, also where its value looks like a number, such as a directory `2026`.
+fn is_text(section: &str, key: &str) -> bool {
+    !matches!(
+        (section, key),
+        ("node", "id" | "auto_join" | "separate_driver")
+            | ("raft" | "wal" | "snapshots" | "limits", _)
+            | ("peers", "list" | "single" | "join" | "strict_expiry")
+            | ("edge", "hosts")
+            | (
+                "edge",
+                "roles" | "max_message_bytes" | "max_connections" | "allow_plaintext_anywhere"
+            )
+    ) && (section != "backup" || matches!(key, "dir" | "plaintext_listen"))
+}

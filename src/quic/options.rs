@@ -1,0 +1,84 @@
+//! The settings of a transport, and the limits that follow from them.
+
+use std::net::SocketAddr;
+use std::time::Duration;
+
+use super::credentials::Credentials;
+use super::limits::{ETHERNET_MTU, IDLE_TIMEOUT_MAX, IDLE_TIMEOUT_MIN, LOOPBACK_MTU, Tuning};
+use crate::network::LocalFacts;
+use crate::types::Incarnation;
+
+/// Settings of a [`RaftTransport`](super::RaftTransport).
+#[derive(Clone, Debug)]
+pub struct TransportOptions {
+    /// The UDP address to listen on and to dial from; port 0 takes any free port.
+    pub listen: SocketAddr,
+    /// This node's certificate and key, and the CAs that it trusts.
+    pub credentials: Credentials,
+    /// The incarnation of this node's data directory.
+    pub incarnation: Incarnation,
+    /// Facts for the hello; see [`RaftNetwork::set_local`](crate::RaftNetwork::set_local).
+    pub facts: LocalFacts,
+    /// The key for stateless resets, kept in the data directory: with the same key after a restart, this
+    /// node ends connections that peers still hold with its previous process. All zeros: a random key.
+    pub reset_key: [u8; 32],
+    /// Closes a connection on which the peer is silent for this long (500 ms to 10 s; three times the
+    /// longest election timeout is a good value).
+    pub idle_timeout: Duration,
+    /// Sent to peers, which warn if theirs differs; milliseconds.
+    pub heartbeat_interval_ms: u64,
+    /// Sent to peers; milliseconds.
+    pub election_timeout_min_ms: u64,
+    /// Seeds the jitter of retry delays.
+    pub seed: u64,
+    /// Upper bound of path MTU discovery as UDP payload in bytes (1200 to 65 500). None: 65 500 on the
+    /// loopback interface, else 1452.
+    pub mtu: Option<u16>,
+    /// Whether to close established connections when the peer's certificate expires. Without it an
+    /// expired certificate only prevents new connections, so that a cluster whose certificates were
+    /// forgotten continues, with errors in the log.
+    pub strict_expiry: bool,
+}
+
+impl TransportOptions {
+    /// Options with default values for all other fields.
+    pub fn new(listen: SocketAddr, credentials: Credentials, incarnation: Incarnation) -> Self {
+        Self {
+            listen,
+            credentials,
+            incarnation,
+            facts: LocalFacts::default(),
+            reset_key: [0; 32],
+            idle_timeout: Duration::from_millis(900),
+            heartbeat_interval_ms: 50,
+            election_timeout_min_ms: 150,
+            seed: 0,
+            mtu: None,
+            strict_expiry: false,
+        }
+    }
+
+    fn mtu(&self) -> u16 {
+        let fitting = if self.listen.ip().is_loopback() {
+            LOOPBACK_MTU
+        } else {
+            ETHERNET_MTU
+        };
+        self.mtu.unwrap_or(fitting).clamp(1200, LOOPBACK_MTU)
+    }
+}
+
+pub(super) fn tuning(options: &TransportOptions) -> Tuning {
+    Tuning {
+        idle_timeout: options
+            .idle_timeout
+            .clamp(IDLE_TIMEOUT_MIN, IDLE_TIMEOUT_MAX),
+        mtu: options.mtu(),
+        loopback: options.mtu.is_none() && options.listen.ip().is_loopback(),
+    }
+}
+
+/// The largest datagram that can be received.
+pub(super) fn payload(options: &TransportOptions) -> u16 {
+    options.mtu().saturating_add(27).max(1472)
+}

@@ -1,0 +1,99 @@
+//! The result of a run.
+
+use std::fmt;
+
+use super::faults::FaultCounts;
+use super::plan::Plan;
+use crate::types::Micros;
+
+/// The result of a run.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct Report {
+    /// Events handled.
+    pub events: u64,
+    /// Virtual time, microseconds.
+    pub virtual_us: Micros,
+    /// Hash over every event and what it led to: equal on every run of the seed.
+    pub trace: u64,
+    /// Faults by kind.
+    pub faults: FaultCounts,
+    /// Entries committed.
+    pub committed: u64,
+    /// Proposals made.
+    pub proposed: u64,
+    /// Proposals answered with their response.
+    pub acked: u64,
+    /// Proposals whose outcome stayed unknown.
+    pub unknown: u64,
+    /// Linearizable reads through a quorum.
+    pub quorum_reads: u64,
+    /// Linearizable reads by a lease.
+    pub lease_reads: u64,
+    /// Snapshots taken.
+    pub snapshots: u64,
+    /// Snapshots that replicas received and installed.
+    pub installs: u64,
+    /// Sessions opened.
+    pub sessions: u64,
+    /// Sessions that expired.
+    pub sessions_expired: u64,
+    /// Answered commands of sessions.
+    pub session_acked: u64,
+    /// Entries that repeat an applied command of a session.
+    pub session_repeats: u64,
+    /// Damaged logs that were repaired.
+    pub repairs: u64,
+    /// Replicas that recovered everything after a repair.
+    pub rejoined: u64,
+    /// Terms that had a leader.
+    pub elections: u64,
+    /// Times that a disk was read back.
+    pub truths: u64,
+}
+
+/// A run that broke an invariant.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Failure {
+    /// The plan that reproduces it.
+    pub plan: Plan,
+    /// When, microseconds of virtual time.
+    pub at_us: Micros,
+    /// Which invariant was broken, and how.
+    pub what: String,
+    /// The figures until then.
+    pub report: Report,
+    /// The last events before it.
+    pub tail: Vec<String>,
+}
+
+impl Failure {
+    /// The invariant that was broken, such as `S7`, or the first words of the failure.
+    pub fn kind(&self) -> String {
+        let is_id = |word: &&str| {
+            let digits = word.strip_prefix(['S', 'L']).unwrap_or_default();
+            !digits.is_empty() && digits.bytes().all(|byte| byte.is_ascii_digit())
+        };
+        let mut words = self.what.split([' ', ':']);
+        if let Some(id) = words.find(is_id) {
+            return id.to_owned();
+        }
+        let words = self.what.split_whitespace();
+        let plain = words.filter(|word| word.bytes().all(|byte| byte.is_ascii_alphabetic()));
+        plain.take(4).collect::<Vec<_>>().join(" ")
+    }
+}
+
+impl fmt::Display for Failure {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        for line in &self.tail {
+            writeln!(f, "  {line}")?;
+        }
+        write!(
+            f,
+            "seed {} after {} events at {} us: {}",
+            self.plan.seed, self.report.events, self.at_us, self.what
+        )
+    }
+}
+
+impl std::error::Error for Failure {}
