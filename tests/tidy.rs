@@ -5,6 +5,8 @@
 
 #[path = "tidy/cycles.rs"]
 mod cycles;
+#[path = "tidy/errors.rs"]
+mod errors;
 #[path = "tidy/layers.rs"]
 mod layers;
 #[path = "tidy/links.rs"]
@@ -42,6 +44,11 @@ fn arrows_point_down_only() {
 #[test]
 fn no_files_import_each_other() {
     assert_none(cycles::problems);
+}
+
+#[test]
+fn errors_of_the_engine_have_types() {
+    assert_none(errors::problems);
 }
 
 #[test]

@@ -90,6 +90,21 @@ pub(super) struct Head {
 
 const _: () = assert!(size_of::<Head>() == HEAD_LEN);
 
+/// Why bytes are not the head of a backup that this release can read.
+#[derive(Debug, thiserror::Error)]
+pub(super) enum HeadError {
+    #[error("the head is incomplete")]
+    Incomplete,
+    #[error("it is no backup")]
+    Magic,
+    #[error("the checksum of its head does not match")]
+    Checksum,
+    #[error("its format version is {0}, this program reads {FORMAT_VERSION}")]
+    Version(u32),
+    #[error("its compression is unknown to this program")]
+    Compression,
+}
+
 impl Head {
     pub(super) fn seal(info: &BackupInfo, body: &Body) -> Self {
         let mut head = Self {
@@ -120,22 +135,19 @@ impl Head {
 
     /// # Errors
     /// What is wrong with the bytes, as a sentence.
-    pub(super) fn open(bytes: &[u8; HEAD_LEN]) -> Result<Self, String> {
-        let head = Self::read_from_bytes(bytes).map_err(|_| "the head is incomplete".to_owned())?;
+    pub(super) fn open(bytes: &[u8; HEAD_LEN]) -> Result<Self, HeadError> {
+        let head = Self::read_from_bytes(bytes).map_err(|_| HeadError::Incomplete)?;
         if head.magic != MAGIC {
-            return Err("it is no backup".to_owned());
+            return Err(HeadError::Magic);
         }
         if head.head_crc.get() != head.crc() {
-            return Err("the checksum of its head does not match".to_owned());
+            return Err(HeadError::Checksum);
         }
         if head.version.get() != FORMAT_VERSION {
-            return Err(format!(
-                "its format version is {}, this program reads {FORMAT_VERSION}",
-                head.version
-            ));
+            return Err(HeadError::Version(head.version.get()));
         }
         if head.zero.get() != 0 || head.compression().is_none() {
-            return Err("its compression is unknown to this program".to_owned());
+            return Err(HeadError::Compression);
         }
         Ok(head)
     }

@@ -205,7 +205,7 @@ impl BackupStore {
                 io::ErrorKind::UnexpectedEof => damaged("it is cut short".to_owned()),
                 _ => fail(error),
             })?;
-        let head = Head::open(&head).map_err(damaged)?;
+        let head = Head::open(&head).map_err(|error| damaged(error.to_string()))?;
         if head.body().len.checked_add(HEAD_LEN as u64) != Some(metadata.len()) {
             return Err(damaged("its length is not what its head says".to_owned()));
         }

@@ -61,7 +61,7 @@ pub fn verify<S: StateMachine>(
 ) -> io::Result<Verified<S>> {
     let mut head = [0; HEAD_LEN];
     input.read_exact(&mut head).map_err(cut_short)?;
-    let head = Head::open(&head).map_err(invalid)?;
+    let head = Head::open(&head).map_err(|error| invalid(error.to_string()))?;
     let (info, body) = (head.info(), head.body());
     if info.feature_level > FEATURES.1 {
         return Err(invalid(format!(

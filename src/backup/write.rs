@@ -39,6 +39,7 @@ impl BackupStore {
     ) -> Result<Listed, BackupError> {
         let plain = self.begin(id, PARTIAL)?;
         let limits = self.limits();
+        let check = |written: &mut dyn Read| check(written).map_err(invalid);
         let (info, body) = write_state(&plain.file, state, job, limits, check)
             .map_err(|error| self.explain(id, &plain.path, error))?;
         if how == Compression::None {
@@ -199,7 +200,7 @@ fn write_state(
     state: Box<dyn Frozen>,
     job: &Job,
     limits: BackupLimits,
-    check: impl FnOnce(&mut dyn Read) -> Result<BackupInfo, String>,
+    check: impl FnOnce(&mut dyn Read) -> io::Result<BackupInfo>,
 ) -> io::Result<(BackupInfo, Body)> {
     file.write_all(&[0; HEAD_LEN])?;
     let mut out = Checked::new(BufWriter::with_capacity(BUFFER, file), job);
@@ -213,7 +214,7 @@ fn write_state(
         crc: out.crc.finalize(),
     };
     let mut written = BufReader::with_capacity(BUFFER, job.watched(body_of(file)?));
-    let info = check(&mut written).map_err(invalid);
+    let info = check(&mut written);
     // A cancelled job looks like a file that ends too early.
     Ok((job.go_on().and(info)?, body))
 }

@@ -6,15 +6,21 @@
 
 use super::{Configuration, RaftCore};
 
+/// A configuration is at a feature level that this release does not know.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
+#[error(
+    "the cluster is at feature level {level}, and this release knows levels up to {known}: \
+     start this node with a release that knows level {level}, as the other members do"
+)]
+pub(crate) struct UnknownLevel {
+    level: u32,
+    known: u32,
+}
+
 /// Why a release that knows levels up to `known` cannot use a configuration, if so.
-pub(crate) fn is_beyond(configuration: &Configuration, known: u32) -> Option<String> {
+pub(crate) fn is_beyond(configuration: &Configuration, known: u32) -> Option<UnknownLevel> {
     let level = configuration.feature_level;
-    (level > known).then(|| {
-        format!(
-            "the cluster is at feature level {level}, and this release knows levels up to {known}: \
-             start this node with a release that knows level {level}, as the other members do"
-        )
-    })
+    (level > known).then_some(UnknownLevel { level, known })
 }
 
 impl RaftCore {

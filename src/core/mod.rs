@@ -127,7 +127,7 @@ pub(crate) use bootstrap::REMOVED;
 pub(crate) use configuration::FEATURES;
 use digests::Digests;
 use election::Campaign;
-pub(crate) use features::is_beyond;
+pub(crate) use features::{UnknownLevel, is_beyond};
 use peer::Peer;
 use random::Random;
 use reads::Reads;

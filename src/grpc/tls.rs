@@ -279,7 +279,7 @@ fn read(path: &Path) -> Result<Pem, EdgeTlsError> {
 }
 
 fn parse_all<T: PemObject>((path, pem): &Pem, what: &'static str) -> Result<Vec<T>, EdgeTlsError> {
-    pem_objects(pem).map_err(|why| content(path, what, why))
+    pem_objects(pem).map_err(|why| content(path, what, why.to_string()))
 }
 
 /// The check of peers' keys, with this module's errors.

@@ -14,12 +14,12 @@ use super::apply_time::{Slice, Work};
 use super::context::NodeContext;
 use super::pending::{Outcome, PendingProposal};
 use super::recovery_point::RecoveryPoint;
+use super::replica_error::{ApplyError, EntryError, LoadError};
 use super::replica_state::{FrozenState, ReplicaState, panic_text};
 use super::snapshotter::SnapshotEvent;
 use super::state_view::{self, CurrentState};
-use super::store::Aborted;
 use super::trace::{self, Trace};
-use crate::entry::{EntryRef, entries_in};
+use crate::entry::{EntryRef, FrameError, entries_in};
 use crate::state_machine::{Changes, StateMachine};
 use crate::types::{LogId, LogIndex, Micros};
 
@@ -68,12 +68,12 @@ pub(crate) struct Restoring<S: StateMachine> {
     /// As [`ReplicaState::restore`].
     pub(crate) put: Put<S>,
     /// Receives the result.
-    pub(crate) done: Box<dyn FnOnce(Result<(), String>) + Send>,
+    pub(crate) done: Box<dyn FnOnce(Result<(), LoadError>) + Send>,
 }
 
 /// The function that puts a received snapshot into the state, as in [`Restoring::put`].
 pub(crate) type Put<S> =
-    Box<dyn FnOnce(&mut ReplicaState<S>) -> Result<Result<(), String>, String> + Send>;
+    Box<dyn FnOnce(&mut ReplicaState<S>) -> Result<Result<(), LoadError>, LoadError> + Send>;
 
 /// Applies committed entries to the state machine and answers their proposals.
 pub(crate) struct Applier<S: StateMachine> {
@@ -133,7 +133,7 @@ impl<S: StateMachine> Applier<S> {
     /// # Errors
     /// If the state machine panicked, or this release cannot read an entry: the replica has to be
     /// quarantined. Later jobs are not done, but their callers are answered.
-    pub(crate) fn run(&mut self, job: ApplyJob<S>) -> Result<(), String> {
+    pub(crate) fn run(&mut self, job: ApplyJob<S>) -> Result<(), ApplyError> {
         let last = match &job {
             ApplyJob::Entries { last, .. } => Some(*last),
             _ => None,
@@ -202,7 +202,7 @@ impl<S: StateMachine> Applier<S> {
         }
     }
 
-    fn work(&mut self, current: &mut CurrentState<S>, job: ApplyJob<S>) -> Result<(), String> {
+    fn work(&mut self, current: &mut CurrentState<S>, job: ApplyJob<S>) -> Result<(), ApplyError> {
         match job {
             ApplyJob::Entries { runs, .. } => {
                 let (begun, before) = (Instant::now(), current.at.index);
@@ -300,20 +300,16 @@ impl<S: StateMachine> Applier<S> {
         if let (Err(why), false) = (closed, self.quarantined) {
             tracing::error!(
                 node = self.shared.me.node,
-                why,
+                why = why.to_string(),
                 "the store did not close cleanly"
             );
         }
     }
 
     /// A replica that has applied the entry has another state than those that skip it.
-    fn skip(&mut self, applied: LogIndex, index: LogIndex) -> Result<(), String> {
+    fn skip(&mut self, applied: LogIndex, index: LogIndex) -> Result<(), ApplyError> {
         if index <= applied {
-            return Err(format!(
-                "the state machine has applied entry {index}, which the cluster skips: restart this \
-                 node, and if it says so again, move its directory away, start the node with an empty \
-                 one and let the leader `replace` it"
-            ));
+            return Err(ApplyError::AppliedSkipped(index));
         }
         self.skips.insert(index);
         Ok(())
@@ -325,7 +321,7 @@ impl<S: StateMachine> Applier<S> {
         &mut self,
         current: &mut CurrentState<S>,
         restoring: Restoring<S>,
-    ) -> Result<(), String> {
+    ) -> Result<(), ApplyError> {
         let Restoring {
             last,
             time_us,
@@ -340,7 +336,7 @@ impl<S: StateMachine> Applier<S> {
             put(&mut current.state)
         }));
         current.hidden = true;
-        let put = put.unwrap_or_else(|panic| Err(panic_text(&panic)));
+        let put = put.unwrap_or_else(|panic| Err(LoadError::Machine(panic_text(&panic))));
         let restored = match &put {
             Ok(Ok(())) => {
                 (current.at, current.time_us) = (last, time_us);
@@ -351,9 +347,10 @@ impl<S: StateMachine> Applier<S> {
                 current.hidden = hidden;
                 Ok(())
             }
-            Err(why) => Err(format!(
-                "the state machine failed at the snapshot of {last}: {why}"
-            )),
+            Err(why) => Err(ApplyError::Snapshot {
+                last,
+                why: why.clone(),
+            }),
         };
         done(put.unwrap_or_else(Err));
         restored
@@ -364,7 +361,7 @@ impl<S: StateMachine> Applier<S> {
         &mut self,
         current: &mut CurrentState<S>,
         runs: &[Bytes],
-    ) -> Result<(), String> {
+    ) -> Result<(), ApplyError> {
         let entries = runs.iter().flat_map(|run| entries_in(run));
         let entries = (current.at.index..)
             .zip(entries)
@@ -396,7 +393,7 @@ impl<S: StateMachine> Applier<S> {
         &mut self,
         current: &mut CurrentState<S>,
         entries: &[EntryRef<'_>],
-    ) -> Result<bool, String> {
+    ) -> Result<bool, ApplyError> {
         let (slice, work) = (Slice::begin(self.overhead), Cell::new(Work::default()));
         let is_over = || self.slow.is_some() && slice.ends_with(work.get());
         let enough = || {
@@ -412,9 +409,9 @@ impl<S: StateMachine> Applier<S> {
                 self.outcomes.push((id, outcome));
             }
         });
-        done.map_err(|aborted| match aborted {
-            Aborted::At(index, why) => self.stop_at(index, &why),
-            Aborted::Failed(why) => why,
+        done.map_err(|error| match error {
+            ApplyError::Entry { index, why } => self.stop_at(index, why),
+            other => other,
         })?;
         let progress = &current.state.progress;
         (current.at, current.time_us) = (progress.last, progress.time_us);
@@ -425,12 +422,12 @@ impl<S: StateMachine> Applier<S> {
     }
 
     /// Notes that the state machine has stopped at an entry, and returns the reason.
-    fn stop_at(&self, index: LogIndex, why: &str) -> String {
+    fn stop_at(&self, index: LogIndex, why: EntryError) -> ApplyError {
         self.shared.set_stopped_at(index);
-        format!("the state machine cannot apply entry {index}: {why}")
+        ApplyError::Entry { index, why }
     }
 
-    fn apply_run(&mut self, current: &mut CurrentState<S>, run: Bytes) -> Result<(), String> {
+    fn apply_run(&mut self, current: &mut CurrentState<S>, run: Bytes) -> Result<(), ApplyError> {
         if let Some(recovery) = &mut self.recovery {
             recovery.add(run.clone());
         }
@@ -444,9 +441,9 @@ impl<S: StateMachine> Applier<S> {
                 let applied = catch_unwind(AssertUnwindSafe(|| self.apply(current, entry)));
                 let applied = applied.unwrap_or_else(|panic| {
                     self.rebuild(current);
-                    Err(panic_text(&panic))
+                    Err(EntryError::Machine(panic_text(&panic)))
                 });
-                applied.map_err(|why| self.stop_at(id.index, &why))?;
+                applied.map_err(|why| self.stop_at(id.index, why))?;
             }
             (current.at, current.time_us) = (id, time_us);
             if self.shared.digests.wants(id.index) {
@@ -463,7 +460,11 @@ impl<S: StateMachine> Applier<S> {
         Ok(())
     }
 
-    fn apply(&mut self, current: &mut CurrentState<S>, entry: EntryRef<'_>) -> Result<(), String> {
+    fn apply(
+        &mut self,
+        current: &mut CurrentState<S>,
+        entry: EntryRef<'_>,
+    ) -> Result<(), EntryError> {
         let id = entry.id;
         let outcome = current
             .state
@@ -494,7 +495,7 @@ impl<S: StateMachine> Applier<S> {
         }));
         let why = match rebuilt {
             Ok(Ok(())) => return current.hidden = false,
-            Ok(Err(why)) => why,
+            Ok(Err(why)) => why.to_string(),
             Err(panic) => panic_text(&panic),
         };
         let node = self.shared.me.node;
@@ -525,11 +526,15 @@ impl<S: StateMachine> Applier<S> {
 #[inline]
 fn following(
     applied: LogIndex,
-    entry: Result<EntryRef<'_>, impl std::fmt::Display>,
-) -> Result<EntryRef<'_>, String> {
-    let entry = entry.map_err(|error| format!("after index {applied}: {error}"))?;
+    entry: Result<EntryRef<'_>, FrameError>,
+) -> Result<EntryRef<'_>, ApplyError> {
+    let entry = entry.map_err(|why| ApplyError::Frame {
+        after: applied,
+        why,
+    })?;
     if entry.id.index != applied + 1 {
-        return Err(format!("entry {} came after {applied}", entry.id.index));
+        let (index, after) = (entry.id.index, applied);
+        return Err(ApplyError::OutOfOrder { index, after });
     }
     Ok(entry)
 }

@@ -254,7 +254,7 @@ fn start_blocking<S: StateMachine, M: Medium, N: RaftNetwork>(
     let log = open_log(identity, open, options, Arc::clone(&inbox))?;
     let mut state = ReplicaState::new(machine);
     let restored = restore_replica(&log, &mut state, identity, FEATURES.1);
-    let restored = restored.map_err(StartError::Storage)?;
+    let restored = restored.map_err(|why| StartError::Storage(why.to_string()))?;
     let transport = TransportOptions {
         listen: cluster.listen,
         credentials: cluster.credentials.clone(),

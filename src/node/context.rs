@@ -18,6 +18,7 @@ use super::metrics::leases::LeaseMetrics;
 use super::metrics::proposals::{ProposalMetrics, ProposalTimer};
 use super::metrics::{NodeMetrics, ReadMetrics};
 use super::pending::{PendingProposal, PendingProposals, Reply};
+use super::replica_error::ViewError;
 use super::replica_state::ReplicaState;
 use super::state_view::{Applied, StateView, Summary, ViewResult};
 use super::status::{NodeView, PublishedStatus, Stale};
@@ -283,7 +284,7 @@ impl<S: StateMachine> NodeContext<S> {
     }
 
     /// Returns the applied state without blocking a thread, or an error if a store on disk opens no view.
-    pub(crate) async fn applied_async(&self) -> Result<Arc<Applied<S::View>>, String> {
+    pub(crate) async fn applied_async(&self) -> Result<Arc<Applied<S::View>>, ViewError> {
         self.or_older(self.view.applied_async().await)
     }
 
@@ -296,10 +297,10 @@ impl<S: StateMachine> NodeContext<S> {
         applied.expect("a state in memory has a view").summary()
     }
 
-    fn or_older(&self, view: ViewResult<S>) -> Result<Arc<Applied<S::View>>, String> {
+    fn or_older(&self, view: ViewResult<S>) -> Result<Arc<Applied<S::View>>, ViewError> {
         view.or_else(|(older, why)| match older {
             Some(older) => {
-                self.inbox.request(Request::Fail(why));
+                self.inbox.request(Request::Fail(why.to_string()));
                 Ok(older)
             }
             None => Err(why),

@@ -68,11 +68,8 @@ impl<S: StateMachine> RaftNode<S> {
         for (node, answer) in queried {
             let heard = timeout_at(until, answer).await;
             let heard = heard.ok().and_then(Result::ok);
-            let status = heard.map_or_else(|| Err(NO_ANSWER.to_owned()), status);
-            all.push(member(
-                node,
-                status.map_or_else(Answer::Unreachable, Answer::Status),
-            ));
+            let silent = || Answer::Unreachable(NO_ANSWER.to_owned());
+            all.push(member(node, heard.map_or_else(silent, status)));
         }
         all.sort_by_key(|member| member.node_id);
         // While a member is being replaced, two incarnations of one ID are members.
@@ -97,12 +94,12 @@ fn member(node_id: NodeId, answer: Answer) -> MemberStatus {
 }
 
 /// A member's status, or why it is unknown.
-fn status(heard: Forwarded) -> Result<StatusResponse, String> {
+fn status(heard: Forwarded) -> Answer {
     use ForwardOutcome as Of;
     let why = match heard {
         Ok(Of::Applied { response, .. }) => match StatusResponse::decode(response) {
-            Ok(status) => return Ok(status),
-            Err(error) => return Err(format!("its answer cannot be read: {error}")),
+            Ok(status) => return Answer::Status(status),
+            Err(error) => &format!("its answer cannot be read: {error}"),
         },
         Err(Unsent) => "there is no connection with it",
         Ok(Of::Invalid { .. }) => "its release does not support the query; ask it directly",
@@ -110,7 +107,7 @@ fn status(heard: Forwarded) -> Result<StatusResponse, String> {
         Ok(Of::ShuttingDown) => "it is shutting down",
         Ok(_) => NO_ANSWER,
     };
-    Err(why.to_owned())
+    Answer::Unreachable(why.to_owned())
 }
 
 #[cfg(test)]
@@ -139,7 +136,9 @@ mod tests {
             (Ok(ForwardOutcome::Deadline), "in time"),
             (Ok(ForwardOutcome::Unknown { index: 0, term: 0 }), "in time"),
         ] {
-            let why = status(heard).expect_err("no status");
+            let Answer::Unreachable(why) = status(heard) else {
+                panic!("a status where {expected:?} is expected")
+            };
             assert!(why.contains(expected), "{why}");
         }
     }

@@ -106,7 +106,7 @@ impl<S: StateMachine> RaftNode<S> {
             let applied = within(left, shared.applied_async()).await;
             let applied = applied
                 .ok_or(ReadError::Deadline)?
-                .map_err(ReadError::Failed)?;
+                .map_err(|why| ReadError::Failed(why.to_string()))?;
             let failed = || ReadError::Failed("its state machine panicked".to_owned());
             let applied = Some(applied).filter(|applied| applied.id.index >= index);
             return applied.ok_or_else(failed);

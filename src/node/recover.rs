@@ -32,6 +32,7 @@ use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
+use super::replica_error::{ApplyError, EntryError};
 use super::replica_state::{ReplicaState, panic_text};
 use super::restore::restore_snapshot;
 use crate::core::{Configuration, FEATURES, MemberInfo, is_beyond};
@@ -134,7 +135,7 @@ impl<S: StateMachine> Survivor<S> {
         let restored = restore_snapshot(&mut state, owner, &place, |take| {
             folder.pick(start, |_| true, take)
         });
-        let (stored, head) = restored.map_err(RecoverError::State)?;
+        let (stored, head) = restored.map_err(|why| RecoverError::State(why.to_string()))?;
         let goes_on = stored.is_none() || log.term(head.last.index) == Some(head.last.term);
         let newest = newest_configuration(&log, stored.map(|_| &head), goes_on)?;
         let (index, configuration) = newest.ok_or(RecoverError::Blank { directory: place })?;
@@ -143,7 +144,7 @@ impl<S: StateMachine> Survivor<S> {
             log.entries_after(head.last.index, |entry| {
                 apply(&mut state, &configuration.skipped, &mut at, &entry)
             })
-            .map_err(RecoverError::State)?;
+            .map_err(|why| RecoverError::State(why.to_string()))?;
         }
         let members = (index, configuration.members().cloned().collect());
         let mut plan = plan(dir.as_ref(), &log.verified, members);
@@ -191,7 +192,7 @@ fn newest_configuration<F: Files>(
         let wrong = |why: String| RecoverError::State(format!("entry {index}: {why}"));
         let read = Configuration::decode(payload).map_err(|error| wrong(error.to_string()))?;
         match is_beyond(&read, FEATURES.1) {
-            Some(why) => Err(RecoverError::State(why)),
+            Some(why) => Err(RecoverError::State(why.to_string())),
             None => Ok((index, read)),
         }
     };
@@ -209,16 +210,15 @@ fn apply<S: StateMachine>(
     skipped: &[LogIndex],
     at: &mut (LogId, Micros),
     entry: &Entry,
-) -> Result<(), String> {
+) -> Result<(), ApplyError> {
     let index = entry.id.index;
     if skipped.binary_search(&index).is_err() {
         let before_us = at.1;
         let applied = catch_unwind(AssertUnwindSafe(|| {
             state.apply(entry.into(), before_us, &mut Changes::disabled())
         }));
-        let applied = applied.unwrap_or_else(|panic| Err(panic_text(&panic)));
-        let applied = applied
-            .map_err(|why| format!("the state machine cannot apply entry {index}: {why}"))?;
+        let applied = applied.unwrap_or_else(|panic| Err(EntryError::Machine(panic_text(&panic))));
+        let applied = applied.map_err(|why| ApplyError::Entry { index, why })?;
         // The proposer is gone.
         drop(applied);
     }

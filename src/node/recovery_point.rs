@@ -1,13 +1,16 @@
 //! An earlier state and the entries applied since, from which the applier rebuilds the state if the state machine
 //! panics halfway through an entry.
 
+use std::io;
+
 use bytes::Bytes;
 
+use super::replica_error::EntryError;
 use super::replica_state::ReplicaState;
 use super::sessions::Sessions;
 use super::state_view::CurrentState;
-use crate::entry::entries_in;
-use crate::state_machine::{Changes, Frozen, StateMachine};
+use crate::entry::{FrameError, entries_in};
+use crate::state_machine::{Changes, Frozen, RestoreError, StateMachine};
 use crate::types::{LogId, LogIndex, Micros};
 
 /// Holds what is needed to rebuild the state after the state machine has panicked.
@@ -19,6 +22,19 @@ pub(crate) struct RecoveryPoint {
     /// The entries since, as they lie in the log.
     runs: Vec<Bytes>,
     bytes: usize,
+}
+
+/// Why the state cannot be rebuilt from a recovery point.
+#[derive(Debug, thiserror::Error)]
+pub(crate) enum RebuildError {
+    #[error(transparent)]
+    Write(#[from] io::Error),
+    #[error(transparent)]
+    Restore(#[from] RestoreError),
+    #[error(transparent)]
+    Frame(#[from] FrameError),
+    #[error(transparent)]
+    Entry(#[from] EntryError),
 }
 
 impl RecoveryPoint {
@@ -57,16 +73,14 @@ impl RecoveryPoint {
         current: &mut CurrentState<S>,
         last: LogIndex,
         skipped: impl Fn(LogIndex) -> bool,
-    ) -> Result<(), String> {
+    ) -> Result<(), RebuildError> {
         let mut bytes = Vec::new();
-        let written = self.frozen.write(&mut bytes);
-        written.map_err(|error| error.to_string())?;
-        let restored = current.state.machine.restore(&mut &bytes[..]);
-        restored.map_err(|error| error.to_string())?;
+        self.frozen.write(&mut bytes)?;
+        current.state.machine.restore(&mut &bytes[..])?;
         current.state.sessions = self.sessions;
         (current.at, current.time_us) = (self.at, self.time_us);
         for entry in self.runs.iter().flat_map(|run| entries_in(run)) {
-            let entry = entry.map_err(|error| error.to_string())?;
+            let entry = entry?;
             if entry.id.index > last {
                 break;
             }

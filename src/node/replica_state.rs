@@ -5,12 +5,13 @@ use std::io::{self, Read, Write};
 
 use super::envelope;
 use super::pending::Outcome;
+use super::replica_error::{EntryError, LoadError};
 use super::sessions::{SessionLimits, Sessions, Verdict};
 use super::store_records::Progress;
 use super::system_entry::SystemEntry;
 use crate::entry::EntryRef;
 use crate::error::{Budget, ProposeError, SessionRefusal};
-use crate::snapshot::SnapshotFile;
+use crate::snapshot::{FileError, SnapshotFile};
 use crate::state_machine::{ApplyContext, Changes, Frozen, StateMachine};
 use crate::types::{EntryKind, LogId, Micros};
 use crate::wal::Files;
@@ -56,7 +57,7 @@ impl<S: StateMachine> ReplicaState<S> {
         entry: EntryRef<'_>,
         before_us: Micros,
         changes: &mut Changes,
-    ) -> Result<Outcome<S::Response>, String> {
+    ) -> Result<Outcome<S::Response>, EntryError> {
         if entry.kind == EntryKind::Noop {
             self.machine.begin_term(&context_of(&entry));
         }
@@ -64,7 +65,7 @@ impl<S: StateMachine> ReplicaState<S> {
             changes.begin(context.index, context.time_us);
             let response = self.machine.apply_payload(context, command, changes);
             changes.end();
-            response.map_err(|error| error.to_string())
+            response.map_err(EntryError::Command)
         })
     }
 
@@ -76,30 +77,32 @@ impl<S: StateMachine> ReplicaState<S> {
     pub(crate) fn restore<F: Files>(
         &mut self,
         file: &mut SnapshotFile<F>,
-    ) -> Result<Result<(), String>, String> {
+    ) -> Result<Result<(), LoadError>, LoadError> {
         let (digest, len) = (file.head.digest, file.head.session_bytes);
         let mut table = Vec::new();
         let read = file.take(len).read_to_end(&mut table);
-        let table = match read.map_err(|error| error.to_string()) {
-            Ok(got) if got as u64 == len => Sessions::decode(self.sessions.limits, &table),
-            Ok(_) => Err("it is cut short within its sessions".to_owned()),
-            Err(why) => Err(why),
+        let table = match read {
+            Ok(got) if got as u64 == len => {
+                Sessions::decode(self.sessions.limits, &table).map_err(LoadError::Sessions)
+            }
+            Ok(_) => Err(LoadError::SessionsCutShort),
+            Err(error) => Err(LoadError::File(error.into())),
         };
         let table = match table {
             Ok(table) => table,
             Err(why) => return Ok(Err(why)),
         };
         if let Err(error) = self.machine.restore(file) {
-            return Ok(Err(error.to_string()));
+            return Ok(Err(LoadError::Machine(error.to_string())));
         }
         self.sessions = table;
-        let rest = io::copy(file, &mut io::sink()).map_err(|error| error.to_string())?;
+        let rest = io::copy(file, &mut io::sink()).map_err(FileError::from)?;
         if rest > 0 || !file.is_read() {
-            return Err("bytes are left over after its state".to_owned());
+            return Err(LoadError::LeftOver);
         }
         // On disk, digests are optional.
         if self.digest() != digest && !(S::ON_DISK && self.machine.digest() == 0) {
-            return Err("its state has another digest than it says".to_owned());
+            return Err(LoadError::Digest);
         }
         Ok(Ok(()))
     }
@@ -120,8 +123,8 @@ pub(super) fn apply_entry<S: StateMachine>(
     sessions: &mut Sessions,
     entry: EntryRef<'_>,
     before_us: Micros,
-    apply: impl FnOnce(&ApplyContext, &[u8]) -> Result<S::Response, String>,
-) -> Result<Outcome<S::Response>, String> {
+    apply: impl FnOnce(&ApplyContext, &[u8]) -> Result<S::Response, EntryError>,
+) -> Result<Outcome<S::Response>, EntryError> {
     let context = context_of(&entry);
     match entry.kind {
         EntryKind::Noop => {
@@ -139,7 +142,7 @@ fn system<R>(
     sessions: &mut Sessions,
     context: &ApplyContext,
     payload: &[u8],
-) -> Result<Outcome<R>, String> {
+) -> Result<Outcome<R>, EntryError> {
     let expired = ProposeError::Session(SessionRefusal::Expired);
     let (done, refusal) = match SystemEntry::decode(payload)? {
         SystemEntry::OpenSession => {
@@ -156,9 +159,9 @@ fn command<S: StateMachine>(
     sessions: &mut Sessions,
     context: &ApplyContext,
     payload: &[u8],
-    apply: impl FnOnce(&ApplyContext, &[u8]) -> Result<S::Response, String>,
-) -> Result<Outcome<S::Response>, String> {
-    let (session, command) = envelope::open(payload).map_err(|error| error.to_string())?;
+    apply: impl FnOnce(&ApplyContext, &[u8]) -> Result<S::Response, EntryError>,
+) -> Result<Outcome<S::Response>, EntryError> {
+    let (session, command) = envelope::open(payload)?;
     let Some(at) = session else {
         let response = apply(context, command)?;
         return Ok(Ok(Some(response)));

@@ -2,13 +2,17 @@
 
 use std::sync::Arc;
 
+use super::replica_error::LoadError;
 use super::replica_state::ReplicaState;
+use super::restore_error::RestoreError;
 use crate::core::{
     BootstrapMembers, Configuration, Input, RaftCore, Recovered, Settings, SnapshotInput,
     SnapshotMark, is_beyond,
 };
 use crate::network::LocalFacts;
-use crate::snapshot::{SnapshotFile, SnapshotFolder, SnapshotHead, StoredSnapshot};
+use crate::snapshot::{
+    ChooseError, Refusal, SnapshotFile, SnapshotFolder, SnapshotHead, StoredSnapshot,
+};
 use crate::state_machine::StateMachine;
 use crate::types::{ClusterId, Incarnation, LogId, LogIndex, Micros, ReplicaId};
 use crate::wal::{Files, LogIdentity, LogStorage, Medium};
@@ -40,7 +44,7 @@ pub(crate) fn restore_replica<S: StateMachine, M: Medium>(
     state: &mut ReplicaState<S>,
     LogIdentity { cluster, node }: LogIdentity,
     knows_level: u32,
-) -> Result<Restored, String> {
+) -> Result<Restored, RestoreError> {
     let folder = SnapshotFolder::new(log.files());
     let fits = |last: LogId| log.term(last.index) == Some(last.term);
     let owner = (cluster, log.genesis());
@@ -52,7 +56,7 @@ pub(crate) fn restore_replica<S: StateMachine, M: Medium>(
             folder.choose(log.snapshot(), fits, take)
         })?
     };
-    let mut unused = (folder.list()).map_err(|error| format!("reading the snapshots: {error}"))?;
+    let mut unused = folder.list().map_err(ChooseError::Io)?;
     unused.retain(|last| stored.is_none_or(|stored| stored.last != *last));
     Ok(Restored {
         recovered: recovered(log, stored, &head, knows_level)?,
@@ -65,7 +69,7 @@ pub(crate) fn restore_replica<S: StateMachine, M: Medium>(
 }
 
 /// Restores the state from a snapshot.
-type Take<'a, F> = &'a mut dyn FnMut(SnapshotFile<F>) -> Result<(), String>;
+type Take<'a, F> = &'a mut dyn FnMut(SnapshotFile<F>) -> Result<(), Refusal>;
 
 /// Restores `state`, which is new, from the snapshot that `choose` finds, and returns the snapshot and its head.
 /// `owner`: the cluster and its founder.
@@ -73,30 +77,30 @@ pub(super) fn restore_snapshot<S: StateMachine, F: Files>(
     state: &mut ReplicaState<S>,
     owner: (ClusterId, Incarnation),
     place: &str,
-    choose: impl FnOnce(Take<'_, F>) -> Result<Option<StoredSnapshot>, String>,
-) -> Result<(Option<StoredSnapshot>, SnapshotHead), String> {
+    choose: impl FnOnce(Take<'_, F>) -> Result<Option<StoredSnapshot>, ChooseError>,
+) -> Result<(Option<StoredSnapshot>, SnapshotHead), RestoreError> {
     let (mut head, mut incomplete) = (SnapshotHead::default(), None);
     let stored = choose(&mut |mut file| {
         if (file.head.cluster, file.head.genesis) != owner {
-            return Err("it belongs to another cluster".to_owned());
+            return Err(LoadError::OtherCluster.into());
         }
         incomplete = None;
         match state.restore(&mut file) {
             Ok(Ok(())) => head = file.head,
-            Ok(Err(why)) => return Err(why),
+            Ok(Err(why)) => return Err(why.into()),
             Err(why) => {
                 incomplete = Some(why.clone());
-                return Err(why);
+                return Err(why.into());
             }
         }
         Ok(())
     })?;
     match incomplete {
         None => Ok((stored, head)),
-        Some(why) => Err(format!(
-            "the snapshot in {place} is damaged ({why}), and the state machine has restored a part of it: \
-             move the snap- files away and start again"
-        )),
+        Some(why) => Err(RestoreError::PartlyRestored {
+            place: place.to_owned(),
+            why,
+        }),
     }
 }
 
@@ -105,11 +109,11 @@ fn recovered<M: Medium>(
     stored: Option<StoredSnapshot>,
     head: &SnapshotHead,
     knows_level: u32,
-) -> Result<Recovered, String> {
+) -> Result<Recovered, RestoreError> {
     let read = |index: LogIndex, payload: &[u8]| {
         let read = Configuration::decode(payload);
-        let read = read.map_err(|error| format!("entry {index}: {error}"))?;
-        Ok::<_, String>((index, Arc::new(read)))
+        let read = read.map_err(|why| RestoreError::Configuration { index, why })?;
+        Ok::<_, RestoreError>((index, Arc::new(read)))
     };
     let mut configurations = Vec::new();
     let (known, payload) = &head.configuration;
@@ -128,7 +132,7 @@ fn recovered<M: Medium>(
     }
     let mut known = configurations.iter();
     if let Some(why) = known.find_map(|(_, read)| is_beyond(read, knows_level)) {
-        return Err(why);
+        return Err(why.into());
     }
     // A crash may leave the founder's ID without the first entry. Then the node belongs to no cluster.
     let blank = configurations.is_empty();

@@ -8,6 +8,7 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 
+use super::replica_error::LoadError;
 use super::replica_state::{FrozenReplica, FrozenState};
 use super::store::StoreCut;
 use crate::core::{SnapshotChunk, SnapshotOffer, SnapshotStatus};
@@ -76,7 +77,7 @@ pub(crate) enum SnapshotEvent {
     /// The stream of that view was not written, for example because the disk has no room for a copy of the store.
     StreamFailed(String),
     /// A snapshot is durable, or could not be written.
-    Written(Result<StoredSnapshot, String>),
+    Written(io::Result<StoredSnapshot>),
     /// A snapshot was removed, or could not be.
     Removed(LogId),
     /// A chunk was read.
@@ -84,7 +85,7 @@ pub(crate) enum SnapshotEvent {
         to: NodeId,
         id: u128,
         offset: u64,
-        bytes: Result<Bytes, String>,
+        bytes: io::Result<Bytes>,
     },
     /// The checksum of a snapshot as it is on disk.
     Checked {
@@ -107,7 +108,7 @@ pub(crate) enum SnapshotEvent {
     /// The applier has restored the state, or refused the snapshot.
     Restored {
         last: LogId,
-        result: Result<(), String>,
+        result: Result<(), LoadError>,
     },
 }
 
@@ -172,9 +173,7 @@ impl<F: Files> Snapshotter<F> {
             }
             Step::SyncNames(stored) => {
                 let done = self.folder.sync_names();
-                Some(SnapshotEvent::Written(
-                    done.map(|()| stored).map_err(|error| error.to_string()),
-                ))
+                Some(SnapshotEvent::Written(done.map(|()| stored)))
             }
             Step::CheckReceived(from, id) => self.check_received(from, id),
             Step::SyncReceived(inbound) => {
@@ -233,7 +232,7 @@ impl<F: Files> Snapshotter<F> {
                     to,
                     id: stored.sum.id(),
                     offset,
-                    bytes: bytes.map(Bytes::from).map_err(|error| error.to_string()),
+                    bytes: bytes.map(Bytes::from),
                 })
             }
             SnapshotJob::Check(last) => {
@@ -299,7 +298,7 @@ impl<F: Files> Snapshotter<F> {
         };
         match sum {
             Ok(sum) => self.written(Ok(()), stored(sum), Step::SyncWritten),
-            Err(error) => Some(SnapshotEvent::Written(Err(error.to_string()))),
+            Err(error) => Some(SnapshotEvent::Written(Err(error))),
         }
     }
 
@@ -314,7 +313,7 @@ impl<F: Files> Snapshotter<F> {
                 self.steps.push_front(next(stored));
                 None
             }
-            Err(error) => Some(SnapshotEvent::Written(Err(error.to_string()))),
+            Err(error) => Some(SnapshotEvent::Written(Err(error))),
         }
     }
 

@@ -11,6 +11,7 @@ use std::sync::{Arc, mpsc};
 use tokio::sync::oneshot;
 
 use super::applied_index::{AppliedIndex, Waiting};
+use super::replica_error::{ApplyError, ViewError};
 use super::replica_state::{ReplicaState, panic_text};
 use super::store_views::{Opened, Reader, StoreViews};
 use super::sync::{
@@ -57,9 +58,7 @@ type Views<S> = StoreViews<Applied<<S as StateMachine>::View>>;
 
 /// A view, or the reason why there is none. If a state machine in memory panicked while it made one, the error also
 /// has the previous view.
-pub(super) type ViewResult<S> = Result<View<S>, (Option<View<S>>, String)>;
-
-const UNANSWERED: &str = "the node has ended";
+pub(super) type ViewResult<S> = Result<View<S>, (Option<View<S>>, ViewError)>;
 
 /// The state and the entry that it reflects.
 pub(crate) struct CurrentState<S: StateMachine> {
@@ -94,7 +93,7 @@ impl<S: StateMachine> CurrentState<S> {
         };
         match opened.unwrap_or_else(|panic| Err(panic_text(&panic).into())) {
             Ok(view) => Ok(self.with_index(view)),
-            Err(why) => Err(format!("the state machine's store opens no view: {why}")),
+            Err(why) => Err(ViewError::Store(why.to_string())),
         }
     }
 
@@ -239,7 +238,7 @@ impl<S: StateMachine> StateView<S> {
         if let Some((views, _)) = &self.store {
             let (reply, answer) = mpsc::channel();
             self.request(views, Reader::Thread(reply));
-            let opened = answer.recv().unwrap_or_else(|_| Err(UNANSWERED.into()));
+            let opened = answer.recv().unwrap_or_else(|_| Err(ViewError::Ended));
             return opened.map_err(|why| (None, why));
         }
         let wanted = self.index();
@@ -265,7 +264,7 @@ impl<S: StateMachine> StateView<S> {
         if let Some((views, _)) = &self.store {
             let (reply, answer) = oneshot::channel();
             self.request(views, Reader::Task(reply));
-            let opened = answer.await.unwrap_or_else(|_| Err(UNANSWERED.into()));
+            let opened = answer.await.unwrap_or_else(|_| Err(ViewError::Ended));
             return opened.map_err(|why| (None, why));
         }
         let wanted = self.index();
@@ -309,7 +308,7 @@ impl<S: StateMachine> StateView<S> {
                     Err(panic) => {
                         current.hidden = true;
                         let why = failed_after(current.at.index, &panic);
-                        return Some(Err((Some(Arc::clone(latest)), why)));
+                        return Some(Err((Some(Arc::clone(latest)), why.into())));
                     }
                 }
             }
@@ -319,7 +318,7 @@ impl<S: StateMachine> StateView<S> {
 }
 
 /// The error for a state machine that panicked between two entries.
-pub(super) fn failed_after(index: LogIndex, panic: &Box<dyn std::any::Any + Send>) -> String {
+pub(super) fn failed_after(index: LogIndex, panic: &Box<dyn std::any::Any + Send>) -> ApplyError {
     let why = panic_text(panic);
-    format!("the state machine failed after entry {index}: {why}")
+    ApplyError::Panicked { after: index, why }
 }

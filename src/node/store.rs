@@ -7,7 +7,9 @@ use std::collections::BTreeSet;
 use std::panic::{AssertUnwindSafe, catch_unwind};
 
 use super::pending::Outcome;
+use super::replica_error::{ApplyError, EntryError, LoadError, StoreFailure};
 use super::replica_state::{ReplicaState, apply_entry, panic_text};
+use super::restore_error::RestoreError;
 use super::sessions::Sessions;
 use super::store_records::Progress;
 use crate::entry::EntryRef;
@@ -15,14 +17,6 @@ use crate::snapshot::{SnapshotFile, SnapshotFolder, SnapshotHead};
 use crate::state_machine::{Apply, Exported, StateMachine, Store, StoreError};
 use crate::types::{ClusterId, EntryKind, LogId, LogIndex, ReplicaId};
 use crate::wal::{Files, LogStorage, Medium};
-
-/// Why a transaction was not committed.
-pub(super) enum Aborted {
-    /// The state machine cannot apply this entry. The store is as before.
-    At(LogIndex, String),
-    /// The store has failed.
-    Failed(String),
-}
 
 /// The state of a store at one entry, for a peer.
 pub(crate) struct StoreCut {
@@ -32,20 +26,16 @@ pub(crate) struct StoreCut {
     pub(super) state: Exported,
 }
 
-/// The reason for a replica whose store has failed.
-pub(super) fn store_failed(why: impl std::fmt::Display) -> String {
-    format!("the state machine's store has failed: {why}")
-}
-
 /// Closes the store if `work` fails: after a failed sync, a later one could report lost data as durable.
 fn with_store<S: StateMachine, T>(
     machine: &mut S,
     work: impl FnOnce(&mut dyn Store<S::Command, S::Response>) -> Result<T, StoreError>,
-) -> Result<T, String> {
-    let store = machine.disk_store().ok_or("the state is not on disk")?;
+) -> Result<T, StoreFailure> {
+    let store = machine.disk_store().ok_or(StoreFailure::NotOnDisk)?;
     let done = catch_unwind(AssertUnwindSafe(|| work(store)));
     let done = done.unwrap_or_else(|panic| Err(panic_text(&panic).into()));
-    done.inspect_err(|_| store.close()).map_err(store_failed)
+    done.inspect_err(|_| store.close())
+        .map_err(|why| StoreFailure::Failed(why.to_string()))
 }
 
 impl<S: StateMachine> ReplicaState<S> {
@@ -57,13 +47,10 @@ impl<S: StateMachine> ReplicaState<S> {
         &mut self,
         log: &LogStorage<M>,
         owner: (ClusterId, ReplicaId),
-    ) -> Result<SnapshotHead, String> {
-        let refused = |why: &str| {
-            format!(
-                "the state machine's store cannot be used with the log in {}: {why}. Start with the \
-                 store of this log, or move both away and replace the node",
-                log.files().place()
-            )
+    ) -> Result<SnapshotHead, RestoreError> {
+        let refused = |why: &str| RestoreError::ForeignStore {
+            place: log.files().place(),
+            why: why.to_owned(),
         };
         // After a kill, the last transactions may be in the page cache only.
         self.sync_store()?;
@@ -71,14 +58,8 @@ impl<S: StateMachine> ReplicaState<S> {
         let start = log.snapshot();
         self.progress.owner = owner;
         // A log that starts after a snapshot has the whole state, which replaces that of the store.
-        let unseeded = || {
-            format!(
-                "the state machine's store has data, but it belongs to no replica, so only this node \
-                 would have that data. To start a new cluster with it, remove {} and call \
-                 `conveyor_raft::node::recover::seed` before the start. To join a cluster, start with \
-                 an empty store",
-                log.files().place()
-            )
+        let unseeded = || RestoreError::Unseeded {
+            place: log.files().place(),
         };
         if records.is_empty() {
             if start.index == 0 && !with_store(&mut self.machine, |store| store.is_empty())? {
@@ -102,13 +83,12 @@ impl<S: StateMachine> ReplicaState<S> {
         if last.index < start.index {
             let installed = folder.choose(start, fits, |mut file| {
                 match (file.head.cluster, file.head.genesis) == (cluster, log.genesis()) {
-                    true => self.import(&mut file),
-                    false => Err("it belongs to another cluster".to_owned()),
+                    true => Ok(self.import(&mut file)?),
+                    false => Err(LoadError::OtherCluster.into()),
                 }
             });
             let at = last.index;
-            installed
-                .map_err(|why| format!("the state machine's store is at entry {at}, {why}"))?;
+            installed.map_err(|why| RestoreError::StoreBehind { at, why })?;
         } else if last.index > 0 && !fits(last) {
             let why = format!("it is ahead of the log, which lacks entry {last}");
             return Err(refused(&why));
@@ -117,7 +97,7 @@ impl<S: StateMachine> ReplicaState<S> {
         let all = folder.list();
         let removed = all.and_then(|all| all.into_iter().try_for_each(|last| folder.remove(last)));
         let removed = removed.and_then(|()| folder.sweep_exports());
-        removed.map_err(|error| format!("removing a snapshot: {error}"))?;
+        removed.map_err(RestoreError::RemoveSnapshot)?;
         Ok(self.head())
     }
 
@@ -141,7 +121,7 @@ impl<S: StateMachine> ReplicaState<S> {
         skips: &BTreeSet<LogIndex>,
         enough: impl Fn() -> bool,
         mut outcome: impl FnMut(LogId, Outcome<S::Response>),
-    ) -> Result<(), Aborted> {
+    ) -> Result<(), ApplyError> {
         let (mut progress, mut sessions) = (self.progress.clone(), self.sessions.clone());
         let stopped = with_store(&mut self.machine, |store| {
             let mut stopped = None;
@@ -152,7 +132,10 @@ impl<S: StateMachine> ReplicaState<S> {
                         progress.skipped.push(index);
                     } else {
                         let applied = apply_one::<S>(&mut sessions, &progress, *entry, apply);
-                        let stop = |why: &String| stopped = Some(Aborted::At(index, why.clone()));
+                        let stop = |why: &EntryError| {
+                            let why = why.clone();
+                            stopped = Some(ApplyError::Entry { index, why });
+                        };
                         outcome(entry.id, applied.inspect_err(stop)?);
                     }
                     if entry.kind == EntryKind::Configuration {
@@ -170,17 +153,17 @@ impl<S: StateMachine> ReplicaState<S> {
                 None => done.map(|()| None),
             }
         });
-        stopped.map_err(Aborted::Failed)?.map_or(Ok(()), Err)?;
+        stopped?.map_or(Ok(()), Err)?;
         (self.progress, self.sessions) = (progress, sessions);
         Ok(())
     }
 
-    pub(super) fn sync_store(&mut self) -> Result<(), String> {
+    pub(super) fn sync_store(&mut self) -> Result<(), StoreFailure> {
         with_store(&mut self.machine, |store| store.sync())
     }
 
     /// Drops the store.
-    pub(super) fn close_store(&mut self, sync: bool) -> Result<(), String> {
+    pub(super) fn close_store(&mut self, sync: bool) -> Result<(), StoreFailure> {
         with_store(&mut self.machine, |store| {
             if sync {
                 store.sync()?;
@@ -190,7 +173,7 @@ impl<S: StateMachine> ReplicaState<S> {
         })
     }
 
-    pub(super) fn cut(&mut self) -> Result<StoreCut, String> {
+    pub(super) fn cut(&mut self) -> Result<StoreCut, StoreFailure> {
         Ok(StoreCut {
             state: with_store(&mut self.machine, |store| store.export())?,
             head: self.head(),
@@ -200,7 +183,7 @@ impl<S: StateMachine> ReplicaState<S> {
 
     /// Replaces the state by that of a snapshot, durably. The records come last, when the state is complete and
     /// checked: a start without them imports the file again.
-    pub(super) fn import<F: Files>(&mut self, file: &mut SnapshotFile<F>) -> Result<(), String> {
+    pub(super) fn import<F: Files>(&mut self, file: &mut SnapshotFile<F>) -> Result<(), LoadError> {
         self.restore(file)??;
         self.progress = Progress {
             owner: self.progress.owner,
@@ -213,7 +196,8 @@ impl<S: StateMachine> ReplicaState<S> {
         with_store(&mut self.machine, |store| {
             store.transact(&mut |_| Ok(self.progress.changes(&self.sessions, none)))
         })?;
-        self.sync_store()
+        self.sync_store()?;
+        Ok(())
     }
 }
 
@@ -223,12 +207,12 @@ fn apply_one<S: StateMachine>(
     before: &Progress,
     entry: EntryRef<'_>,
     apply: &mut Apply<'_, S::Command, S::Response>,
-) -> Result<Outcome<S::Response>, String> {
+) -> Result<Outcome<S::Response>, EntryError> {
     let applied = catch_unwind(AssertUnwindSafe(|| {
         apply_entry::<S>(sessions, entry, before.time_us, |context, payload| {
-            let command = S::decode(payload).map_err(|error| error.to_string())?;
-            apply(context, command).map_err(|error| error.to_string())
+            let command = S::decode(payload)?;
+            apply(context, command).map_err(|error| EntryError::Machine(error.to_string()))
         })
     }));
-    applied.unwrap_or_else(|panic| Err(panic_text(&panic)))
+    applied.unwrap_or_else(|panic| Err(EntryError::Machine(panic_text(&panic))))
 }

@@ -8,10 +8,11 @@ use std::sync::{Arc, Mutex, Weak, mpsc};
 
 use tokio::sync::oneshot;
 
+use super::replica_error::ViewError;
 use crate::concurrency::lock;
 
 /// A view, or the reason why the store cannot open one.
-pub(super) type Opened<T> = Result<Arc<T>, String>;
+pub(super) type Opened<T> = Result<Arc<T>, ViewError>;
 
 /// A reader that waits for the applier.
 pub(super) enum Reader<T> {

@@ -37,6 +37,19 @@ pub(crate) enum SystemEntry {
     KeepAlive(LogIndex),
 }
 
+/// Why a payload is not a system entry that this release knows.
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+pub(crate) enum SystemEntryError {
+    #[error("an entry of the system's own is cut short")]
+    CutShort,
+    #[error("a system entry of version {0}: written by a newer release")]
+    Version(u8),
+    #[error("a system entry of kind {0} with more in it: written by a newer release")]
+    Length(u8),
+    #[error("a system entry of kind {0}: written by a newer release")]
+    Kind(u8),
+}
+
 impl SystemEntry {
     /// The payload.
     pub(crate) fn encode(&self) -> Bytes {
@@ -60,22 +73,21 @@ impl SystemEntry {
     ///
     /// # Errors
     /// If this release does not know the version or kind.
-    pub(crate) fn decode(payload: &[u8]) -> Result<Self, String> {
-        let newer = |what: String| format!("{what}: written by a newer release");
+    pub(crate) fn decode(payload: &[u8]) -> Result<Self, SystemEntryError> {
         let Some(([version, kind], body)) = payload.split_first_chunk() else {
-            return Err("an entry of the system's own is cut short".to_owned());
+            return Err(SystemEntryError::CutShort);
         };
         if *version != VERSION {
-            return Err(newer(format!("a system entry of version {version}")));
+            return Err(SystemEntryError::Version(*version));
         }
         match (*kind, <[u8; 8]>::try_from(body)) {
             (OPEN_SESSION, _) if body.is_empty() => Ok(Self::OpenSession),
             (CLOSE_SESSION, Ok(session)) => Ok(Self::CloseSession(u64::from_le_bytes(session))),
             (KEEP_SESSION, Ok(session)) => Ok(Self::KeepAlive(u64::from_le_bytes(session))),
-            (OPEN_SESSION | CLOSE_SESSION | KEEP_SESSION, _) => Err(newer(format!(
-                "a system entry of kind {kind} with more in it"
-            ))),
-            _ => Err(newer(format!("a system entry of kind {kind}"))),
+            (OPEN_SESSION | CLOSE_SESSION | KEEP_SESSION, _) => {
+                Err(SystemEntryError::Length(*kind))
+            }
+            _ => Err(SystemEntryError::Kind(*kind)),
         }
     }
 }
@@ -115,11 +127,11 @@ mod tests {
         ];
         for bad in unknown {
             let why = SystemEntry::decode(bad).expect_err("unknown");
-            assert!(why.contains("newer release"), "{why}");
+            assert!(why.to_string().contains("newer release"), "{why}");
         }
         for short in [&[][..], &[1]] {
             let why = SystemEntry::decode(short).expect_err("nothing in it");
-            assert!(why.contains("cut short"), "{why}");
+            assert!(why.to_string().contains("cut short"), "{why}");
         }
     }
 }

@@ -30,7 +30,7 @@ pub(super) fn start_applier<S: StateMachine>(
                 break;
             }
             if let Err(reason) = applier.run(job) {
-                shared.inbox.request(Request::Fail(reason));
+                shared.inbox.request(Request::Fail(reason.to_string()));
             }
         }
         // It may hold parts of the log.

@@ -264,7 +264,7 @@ fn read_all<T: PemObject>(
     (text, from): (&[u8], &str),
     what: &'static str,
 ) -> Result<Vec<T>, CredentialsError> {
-    pem_objects(text).map_err(|why| pem_error(what, from, why))
+    pem_objects(text).map_err(|why| pem_error(what, from, why.to_string()))
 }
 
 fn pem_error(what: &'static str, from: &str, why: String) -> CredentialsError {

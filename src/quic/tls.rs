@@ -198,12 +198,21 @@ fn is_date(error: &rustls::Error) -> bool {
     )
 }
 
+/// Why a PEM text yields no objects of the wanted kind.
+#[derive(Debug, thiserror::Error)]
+pub(crate) enum PemError {
+    #[error("there is none")]
+    Empty,
+    #[error(transparent)]
+    Malformed(#[from] rustls_pki_types::pem::Error),
+}
+
 /// Everything of one kind in a PEM text; an error if there is none.
-pub(crate) fn pem_objects<T: PemObject>(text: &[u8]) -> Result<Vec<T>, String> {
+pub(crate) fn pem_objects<T: PemObject>(text: &[u8]) -> Result<Vec<T>, PemError> {
     let all = T::pem_slice_iter(text).collect::<Result<Vec<T>, _>>();
     match all {
-        Ok(all) if all.is_empty() => Err("there is none".to_owned()),
-        other => other.map_err(|error| error.to_string()),
+        Ok(all) if all.is_empty() => Err(PemError::Empty),
+        other => Ok(other?),
     }
 }
 

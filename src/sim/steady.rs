@@ -68,7 +68,8 @@ impl<S: StateMachine, M: Medium> SteadyCluster<S, M> {
             // None is due.
             let snapshots = (SnapshotOptions::default(), Box::new(drop) as SnapshotSink);
             cluster.nodes.push(Node {
-                node: OneThread::start(log, machine(), inbox, place, snapshots, plug_in)?,
+                node: OneThread::start(log, machine(), inbox, place, snapshots, plug_in)
+                    .map_err(|why| why.to_string())?,
                 deadline: cluster.now,
                 queues: Queues::default(),
             });

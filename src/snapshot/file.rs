@@ -109,33 +109,30 @@ impl SnapshotHead {
         head
     }
 
-    fn decode(head: &[u8]) -> Result<Self, String> {
-        let (fixed, mut sections) = Fixed::read_from_prefix(head).map_err(|_| cut_off())?;
+    fn decode(head: &[u8]) -> Result<Self, FileError> {
+        use FileError::HeadCutOff;
+        let (fixed, mut sections) = Fixed::read_from_prefix(head).map_err(|_| HeadCutOff)?;
         if fixed.crc.get() != crc_of(head) {
-            return Err("the checksum of its head does not match".to_owned());
+            return Err(FileError::HeadChecksum);
         }
         let (mut configuration, mut session_bytes) = (None, 0);
         for _ in 0..fixed.sections.get() {
-            let (kind, rest) = sections.split_first_chunk().ok_or_else(cut_off)?;
-            let (len, rest) = rest.split_first_chunk().ok_or_else(cut_off)?;
+            let (kind, rest) = sections.split_first_chunk().ok_or(HeadCutOff)?;
+            let (len, rest) = rest.split_first_chunk().ok_or(HeadCutOff)?;
             let len = u32::from_le_bytes(*len) as usize;
-            let (body, rest) = rest.split_at_checked(len).ok_or_else(cut_off)?;
+            let (body, rest) = rest.split_at_checked(len).ok_or(HeadCutOff)?;
             let pad = len.next_multiple_of(8) - len;
-            sections = rest.get(pad..).ok_or_else(cut_off)?;
+            sections = rest.get(pad..).ok_or(HeadCutOff)?;
             match u32::from_le_bytes(*kind) {
                 CONFIGURATION => configuration = Some(body.to_vec()),
                 SESSIONS => {
-                    let bytes = body.try_into().map_err(|_| cut_off())?;
+                    let bytes = body.try_into().map_err(|_| HeadCutOff)?;
                     session_bytes = u64::from_le_bytes(bytes);
                 }
-                other => {
-                    return Err(format!(
-                        "it has a section of kind {other}, which this release cannot read"
-                    ));
-                }
+                other => return Err(FileError::Section(other)),
             }
         }
-        let configuration = configuration.ok_or("it holds no configuration")?;
+        let configuration = configuration.ok_or(FileError::NoConfiguration)?;
         Ok(Self {
             cluster: ClusterId(fixed.cluster),
             genesis: Incarnation(fixed.genesis),
@@ -155,8 +152,36 @@ fn put_section(head: &mut Vec<u8>, kind: u32, body: &[u8]) {
     head.resize(head.len().next_multiple_of(8), 0);
 }
 
-fn cut_off() -> String {
-    "its head is cut off".to_owned()
+/// Why a file cannot be opened as a snapshot.
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+pub(crate) enum FileError {
+    #[error("{0}")]
+    Io(String),
+    #[error("it is cut short")]
+    CutShort,
+    #[error("it is no snapshot")]
+    Magic,
+    #[error("its format version is {0}, this program reads {REPLICA_FORMAT}")]
+    Version(u32),
+    #[error("the length of its head is wrong")]
+    HeadLength,
+    #[error("its head is cut off")]
+    HeadCutOff,
+    #[error("the checksum of its head does not match")]
+    HeadChecksum,
+    #[error("it has a section of kind {0}, which this release cannot read")]
+    Section(u32),
+    #[error("it holds no configuration")]
+    NoConfiguration,
+    /// The head names another entry than the file name does.
+    #[error("its head names entry {0}")]
+    OtherEntry(LogId),
+}
+
+impl From<io::Error> for FileError {
+    fn from(error: io::Error) -> Self {
+        Self::Io(error.to_string())
+    }
 }
 
 /// Checksum of the head without its own field.
@@ -343,30 +368,26 @@ impl<F: Files> SnapshotFile<F> {
     ///
     /// # Errors
     /// What is wrong with it.
-    pub(crate) fn open(files: &std::sync::Arc<F>, name: &str) -> Result<Self, String> {
-        let io = |error: io::Error| error.to_string();
-        let len = files.size(name).map_err(io)?;
+    pub(crate) fn open(files: &std::sync::Arc<F>, name: &str) -> Result<Self, FileError> {
+        let len = files.size(name)?;
         if len < (FIXED + CHUNK_HEAD) as u64 {
-            return Err("it is cut short".to_owned());
+            return Err(FileError::CutShort);
         }
         let mut fixed = [0; FIXED];
-        files.read(name, 0, &mut fixed).map_err(io)?;
+        files.read(name, 0, &mut fixed)?;
         let fixed: Fixed = zerocopy::transmute!(fixed);
         if fixed.magic != MAGIC {
-            return Err("it is no snapshot".to_owned());
+            return Err(FileError::Magic);
         }
         if fixed.version.get() != REPLICA_FORMAT {
-            return Err(format!(
-                "its format version is {}, this program reads {REPLICA_FORMAT}",
-                fixed.version
-            ));
+            return Err(FileError::Version(fixed.version.get()));
         }
         let head_len = fixed.head_len.get() as usize;
         if !(FIXED..=MAX_HEAD).contains(&head_len) || head_len as u64 > len {
-            return Err("the length of its head is wrong".to_owned());
+            return Err(FileError::HeadLength);
         }
         let mut head = vec![0; head_len];
-        files.read(name, 0, &mut head).map_err(io)?;
+        files.read(name, 0, &mut head)?;
         Ok(Self {
             files: std::sync::Arc::clone(files),
             name: name.to_owned(),

@@ -32,7 +32,7 @@ fn written(disk: &Arc<MemoryDisk>, state: &[u8]) -> SnapshotSum {
 }
 
 fn read(disk: &Arc<MemoryDisk>) -> Result<(SnapshotHead, Vec<u8>), String> {
-    let mut file = SnapshotFile::open(disk, "a")?;
+    let mut file = SnapshotFile::open(disk, "a").map_err(|error| error.to_string())?;
     let mut state = Vec::new();
     file.read_to_end(&mut state)
         .map_err(|error| error.to_string())?;
@@ -175,7 +175,9 @@ fn a_version_or_section_of_a_newer_release_is_refused_by_name() {
     bytes[FIXED] = 9;
     let crc = crc_of(&bytes);
     bytes[CRC_AT..FIXED].copy_from_slice(&crc.to_le_bytes());
-    let why = SnapshotHead::decode(&bytes).expect_err("refused");
+    let why = SnapshotHead::decode(&bytes)
+        .expect_err("refused")
+        .to_string();
     assert_eq!(
         why,
         "it has a section of kind 9, which this release cannot read"

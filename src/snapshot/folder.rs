@@ -6,9 +6,9 @@
 use std::io;
 use std::sync::Arc;
 
-use super::file::{self, Pace, SnapshotFile, SnapshotHead, SnapshotSum};
+use super::file::{self, FileError, Pace, SnapshotFile, SnapshotHead, SnapshotSum};
 use crate::state_machine::Frozen;
-use crate::types::{LogId, Micros};
+use crate::types::{LogId, LogIndex, Micros};
 use crate::wal::Files;
 
 const PREFIX: &str = "snap-";
@@ -43,6 +43,24 @@ pub(crate) struct StoredSnapshot {
     /// Log time of its last entry, which the log may not hold any more.
     pub(crate) time_us: Micros,
     pub(crate) sum: SnapshotSum,
+}
+
+/// Why the caller of [`SnapshotFolder::choose`] does not accept a snapshot.
+pub(crate) type Refusal = Box<dyn std::error::Error>;
+
+/// Why a node has no snapshot to start from.
+#[derive(Debug, thiserror::Error)]
+pub(crate) enum ChooseError {
+    #[error("reading the snapshots: {0}")]
+    Io(#[from] io::Error),
+    #[error("the log in {place} begins after entry {start}, and no snapshot that covers it can be used ({}): \
+         the state cannot be rebuilt here. Move this directory away and replace the node, or \
+         put the snapshot file back", troubles.join("; "))]
+    NoneUsable {
+        place: String,
+        start: LogIndex,
+        troubles: Vec<String>,
+    },
 }
 
 /// The snapshots in a log's directory.
@@ -139,10 +157,10 @@ impl<F: Files> SnapshotFolder<F> {
     ///
     /// # Errors
     /// What is wrong with it.
-    pub(crate) fn open(&self, last: LogId) -> Result<SnapshotFile<F>, String> {
+    pub(crate) fn open(&self, last: LogId) -> Result<SnapshotFile<F>, FileError> {
         let file = SnapshotFile::open(&self.files, &name_of(last))?;
         if file.head.last != last {
-            return Err(format!("its head names entry {}", file.head.last));
+            return Err(FileError::OtherEntry(file.head.last));
         }
         Ok(file)
     }
@@ -166,10 +184,9 @@ impl<F: Files> SnapshotFolder<F> {
         &self,
         start: LogId,
         fits: impl Fn(LogId) -> bool,
-        restore: impl FnMut(SnapshotFile<F>) -> Result<(), String>,
-    ) -> Result<Option<StoredSnapshot>, String> {
-        let swept = self.sweep();
-        swept.map_err(|error| format!("reading the snapshots: {error}"))?;
+        restore: impl FnMut(SnapshotFile<F>) -> Result<(), Refusal>,
+    ) -> Result<Option<StoredSnapshot>, ChooseError> {
+        self.sweep()?;
         self.pick(start, fits, restore)
     }
 
@@ -178,11 +195,10 @@ impl<F: Files> SnapshotFolder<F> {
         &self,
         start: LogId,
         fits: impl Fn(LogId) -> bool,
-        mut restore: impl FnMut(SnapshotFile<F>) -> Result<(), String>,
-    ) -> Result<Option<StoredSnapshot>, String> {
-        let io = |error: io::Error| format!("reading the snapshots: {error}");
+        mut restore: impl FnMut(SnapshotFile<F>) -> Result<(), Refusal>,
+    ) -> Result<Option<StoredSnapshot>, ChooseError> {
         let mut troubles = Vec::new();
-        for last in self.list().map_err(io)? {
+        for last in self.list()? {
             if last.index < start.index || !fits(last) {
                 troubles.push(format!(
                     "{}: the log does not continue from it",
@@ -190,16 +206,17 @@ impl<F: Files> SnapshotFolder<F> {
                 ));
                 continue;
             }
-            let restored = self.open(last).and_then(|file| {
+            let restored = self.open(last).map_err(Refusal::from).and_then(|file| {
                 let time_us = file.head.time_us;
                 restore(file).map(|()| time_us)
             });
             match restored {
                 Ok(time_us) => {
-                    let sum = self.sum(last).map_err(io)?;
+                    let sum = self.sum(last)?;
                     return Ok(Some(StoredSnapshot { last, time_us, sum }));
                 }
                 Err(why) => {
+                    let why = why.to_string();
                     tracing::error!(snapshot = name_of(last), why, "a snapshot is damaged");
                     troubles.push(format!("{}: {why}", name_of(last)));
                 }
@@ -211,14 +228,11 @@ impl<F: Files> SnapshotFolder<F> {
         if troubles.is_empty() {
             troubles.push("there is none".to_owned());
         }
-        Err(format!(
-            "the log in {} begins after entry {}, and no snapshot that covers it can be used ({}): \
-             the state cannot be rebuilt here. Move this directory away and replace the node, or \
-             put the snapshot file back",
-            self.files.place(),
-            start.index,
-            troubles.join("; ")
-        ))
+        Err(ChooseError::NoneUsable {
+            place: self.files.place(),
+            start: start.index,
+            troubles,
+        })
     }
 }
 

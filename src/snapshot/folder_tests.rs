@@ -40,8 +40,9 @@ fn chosen(disk: &MemoryDisk, start: LogId, log_ends: u64) -> Result<Option<Strin
     let chosen = folder(disk).choose(start, fits, |mut file| {
         text.clear();
         let read = file.read_to_string(&mut text);
-        read.map(drop).map_err(|error| error.to_string())
-    })?;
+        Ok(read.map(drop)?)
+    });
+    let chosen = chosen.map_err(|error| error.to_string())?;
     Ok(chosen.map(|_| text))
 }
 
@@ -137,7 +138,10 @@ fn an_attempt_that_was_given_up_or_failed_leaves_nothing_behind() {
     stopped.expect_err("stopped");
     assert_eq!(disk.list().expect("names"), [name_of(last)]);
     let chosen = folder.choose(last, |_| true, |_| Ok(()));
-    assert_eq!(chosen, Ok(Some(StoredSnapshot { last, time_us, sum })));
+    assert_eq!(
+        chosen.expect("usable"),
+        Some(StoredSnapshot { last, time_us, sum })
+    );
 }
 
 #[test]

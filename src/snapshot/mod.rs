@@ -10,7 +10,7 @@ mod options;
 mod receive;
 
 pub(crate) use export::Export;
-pub(crate) use file::{Pace, REPLICA_FORMAT, SnapshotFile, SnapshotHead, SnapshotSum};
-pub(crate) use folder::{SnapshotFolder, StoredSnapshot};
+pub(crate) use file::{FileError, Pace, REPLICA_FORMAT, SnapshotFile, SnapshotHead, SnapshotSum};
+pub(crate) use folder::{ChooseError, Refusal, SnapshotFolder, StoredSnapshot};
 pub use options::SnapshotOptions;
 pub(crate) use receive::{Offered, Receiver, Taken};

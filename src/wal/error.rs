@@ -2,9 +2,11 @@
 
 use std::fmt;
 use std::io;
+use std::sync::Arc;
 
 use crate::config::ConfigError;
-use crate::types::{ClusterId, LogIndex, NodeId};
+use crate::entry::FrameError;
+use crate::types::{ClusterId, LogId, LogIndex, NodeId};
 
 /// Why a log was not opened. Nothing was truncated.
 #[derive(Debug, thiserror::Error)]
@@ -233,4 +235,51 @@ pub enum ReadError {
         /// The error.
         source: io::Error,
     },
+}
+
+/// Why a job of the sync lane failed. Its event and a caller that waits for it share the cause.
+#[derive(Clone, Debug, thiserror::Error)]
+pub(super) enum FlushError {
+    #[error("META: {0}")]
+    Meta(Arc<io::Error>),
+    #[error("writing {0}: {1}")]
+    Write(String, Arc<io::Error>),
+    #[error("syncing {0}: {1}")]
+    Sync(String, Arc<io::Error>),
+}
+
+/// Why the bytes at an offset of a segment are not the next batch.
+#[derive(Debug, thiserror::Error)]
+pub(crate) enum BatchError {
+    #[error("the segment ends")]
+    SegmentEnds,
+    #[error("no valid batch header")]
+    NoHeader,
+    #[error("the batch reaches beyond the segment")]
+    BeyondSegment,
+    #[error("batch number {found}, expected {expected}")]
+    Number { found: u64, expected: u64 },
+    #[error("batch kind {0} is unknown")]
+    Kind(u8),
+    #[error("batch begins at index {found}, expected {expected}")]
+    FirstIndex { found: LogIndex, expected: LogIndex },
+    #[error(transparent)]
+    Frame(#[from] FrameError),
+    #[error("entry {id} does not follow {last}")]
+    Order { id: LogId, last: LogId },
+    #[error("bytes are left after the last entry")]
+    LeftOver,
+    #[error("the checksum over the entries does not match")]
+    Checksum,
+}
+
+/// Why the entries of a log that is not open were not all visited.
+#[derive(Debug, thiserror::Error)]
+pub(crate) enum VisitError<E> {
+    #[error(transparent)]
+    Read(#[from] ReadError),
+    #[error(transparent)]
+    Frame(#[from] FrameError),
+    #[error(transparent)]
+    Visitor(E),
 }

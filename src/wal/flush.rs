@@ -6,6 +6,7 @@ use std::time::{Duration, Instant};
 
 use zerocopy::IntoBytes;
 
+use super::error::FlushError;
 use super::io::{Event, Files, Lane, Medium, MediumEvent};
 use super::layout::{HINT_FILE, HintRecord, Lsn, META_SLOT};
 use super::log::{LogStorage, SyncInFlight, Tail};
@@ -28,18 +29,18 @@ struct SyncJob<F> {
 }
 
 impl<F: Files> SyncJob<F> {
-    fn run(&self) -> Result<(), String> {
+    fn run(&self) -> Result<(), FlushError> {
         let sync = self.policy == SyncPolicy::Sync;
         if let Some(meta) = &self.meta {
             meta::write_both(&*self.files, &meta[..], sync)
-                .map_err(|error| format!("META: {error}"))?;
+                .map_err(|error| FlushError::Meta(error.into()))?;
         }
         if let Some((name, map, range)) = &self.range {
             let written = self.files.write_map(name, map, range.clone());
-            written.map_err(|error| format!("writing {name}: {error}"))?;
+            written.map_err(|error| FlushError::Write(name.to_string(), error.into()))?;
             if sync {
                 let synced = self.files.sync_map(name, map, range.clone());
-                synced.map_err(|error| format!("syncing {name}: {error}"))?;
+                synced.map_err(|error| FlushError::Sync(name.to_string(), error.into()))?;
             }
         }
         if let Some(hint) = &self.hint {
@@ -167,14 +168,14 @@ impl<M: Medium> LogStorage<M> {
     fn flushed(
         &mut self,
         took: Duration,
-        result: Result<(), String>,
+        result: Result<(), FlushError>,
     ) -> Result<Option<WriteId>, LogFailure> {
         let covers_log = self.flight.as_ref().is_some_and(|it| it.upto.is_some());
         let synced = covers_log && self.options.sync == SyncPolicy::Sync && result.is_ok();
         self.disk.sync_took = synced.then_some(took);
         match result {
             Ok(()) => Ok(self.sync_succeeded()),
-            Err(why) => Err(self.fail(why)),
+            Err(why) => Err(self.fail(why.to_string())),
         }
     }
 
@@ -246,7 +247,7 @@ impl<M: Medium> LogStorage<M> {
             match flight.outcome.get() {
                 Some(Ok(())) => _ = self.sync_succeeded(),
                 Some(Err(why)) => {
-                    let why = why.clone();
+                    let why = why.to_string();
                     return Err(self.fail(why));
                 }
                 None => return Err(self.fail("a sync was dropped".to_owned())),
@@ -272,7 +273,7 @@ impl<M: Medium> LogStorage<M> {
                 self.sync_succeeded();
                 Ok(())
             }
-            Err(why) => Err(self.fail(why)),
+            Err(why) => Err(self.fail(why.to_string())),
         }
     }
 }

@@ -313,7 +313,7 @@ impl<F: Files> Dump<'_, '_, F> {
                     at = scan::next_at(live, &batch);
                     continue;
                 }
-                Err(what) => what,
+                Err(what) => what.to_string(),
             };
             let mut next = scan::next_header(&mut reader, shape, at, secret)?;
             let here = next.filter(|next| next.at == at);

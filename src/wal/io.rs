@@ -9,6 +9,7 @@ use std::ops::Range;
 use std::sync::Arc;
 use std::time::Duration;
 
+use super::error::FlushError;
 use super::mapping::Mapping;
 
 /// The files of one log directory. Names are plain file names. All calls may block.
@@ -118,7 +119,7 @@ pub(super) enum Event {
     /// A sync job has ended.
     Flushed {
         took: Duration,
-        result: Result<(), String>,
+        result: Result<(), FlushError>,
     },
     Prepared(io::Result<PreparedSegment>),
     /// Pages of segment `seq` up to `upto` were made writable, or cannot be stored to.

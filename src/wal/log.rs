@@ -5,6 +5,7 @@ use std::io;
 use std::sync::{Arc, OnceLock, Weak};
 use std::time::Duration;
 
+use super::error::FlushError;
 use super::index::SegmentIndex;
 use super::io::{DiskRoom, FreeSegment, Medium, PreparedSegment};
 use super::layout::{Lsn, MetaSlot, SegmentHeader, segment_name};
@@ -138,7 +139,7 @@ pub(super) struct SyncInFlight {
     pub(super) upto: Option<Lsn>,
     pub(super) bytes: u64,
     pub(super) meta: bool,
-    pub(super) outcome: Arc<OnceLock<Result<(), String>>>,
+    pub(super) outcome: Arc<OnceLock<Result<(), FlushError>>>,
 }
 
 /// A request for the next segment.

@@ -12,6 +12,7 @@ use std::sync::Arc;
 
 use super::OpenError;
 use super::directory::{lock_file, names_in, unit_of};
+use super::error::VisitError;
 use super::io::Files;
 use super::layout::{LOCK_FILE, MetaSlot};
 use super::log::Segment;
@@ -220,18 +221,17 @@ impl<'a, F: Files> OfflineLog<'a, F> {
     ///
     /// # Errors
     /// If an entry cannot be read, or the error of `each`.
-    pub(crate) fn entries_after(
+    pub(crate) fn entries_after<E>(
         &self,
         after: LogIndex,
-        mut each: impl FnMut(Entry) -> Result<(), String>,
-    ) -> Result<(), String> {
+        mut each: impl FnMut(Entry) -> Result<(), E>,
+    ) -> Result<(), VisitError<E>> {
         let end = self.verified.last.index;
         let mut last = after.max(self.verified.start.index);
         while last < end {
-            let found = read(self.files, &self.segments, last + 1, end, PIECE);
-            let found = found.map_err(|error| error.to_string())?;
+            let found = read(self.files, &self.segments, last + 1, end, PIECE)?;
             for entry in found.runs.into_iter().flat_map(entries) {
-                each(entry.map_err(|error| error.to_string())?)?;
+                each(entry?).map_err(VisitError::Visitor)?;
             }
             last = found.last;
         }

@@ -215,7 +215,8 @@ impl<'a, F: Files> Replayer<'a, F> {
                     None => {
                         let (first, last) = (cursor.last.index + 1, next.header.prev_last_index);
                         let last = Some(last.get());
-                        let damage = self.damage(live, at, first, last, what, evidence());
+                        let damage =
+                            self.damage(live, at, first, last, what.to_string(), evidence());
                         return Err(OpenError::Corrupt(Box::new(damage)));
                     }
                 },
@@ -278,7 +279,7 @@ impl<'a, F: Files> Replayer<'a, F> {
                 Err(why) => match self.skip_covered(live, at, &mut cursor, recovered)? {
                     Some(later) => at = later,
                     None => {
-                        what = why;
+                        what = why.to_string();
                         break;
                     }
                 },

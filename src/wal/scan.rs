@@ -4,6 +4,7 @@ use std::ops::Range;
 
 use bytes::Bytes;
 
+use super::error::BatchError;
 use super::index::SegmentIndex;
 use super::io::Files;
 use super::layout::{
@@ -254,32 +255,29 @@ pub(crate) fn read_batch<F: Files>(
     at: u32,
     secret: &[u8; 16],
     cursor: &mut Cursor,
-) -> Result<Result<Batch, String>, OpenError> {
+) -> Result<Result<Batch, BatchError>, OpenError> {
     let start = at as usize;
     let Some(bytes) = reader.bytes(start..start + BATCH_HEADER)? else {
-        return Ok(Err("the segment ends".to_owned()));
+        return Ok(Err(BatchError::SegmentEnds));
     };
     let Some(header) = BatchHeader::parse(bytes, Lsn::new(live.seq, at), secret) else {
-        return Ok(Err("no valid batch header".to_owned()));
+        return Ok(Err(BatchError::NoHeader));
     };
     let batch = Batch { at, header };
     let Some(body) = reader.bytes(batch.body())? else {
-        return Ok(Err("the batch reaches beyond the segment".to_owned()));
+        return Ok(Err(BatchError::BeyondSegment));
     };
     Ok(check_batch(&header, body, cursor).map(|()| batch))
 }
 
 /// Checks a body against its header, and both against the batch before.
-fn check_batch(header: &BatchHeader, body: &[u8], cursor: &mut Cursor) -> Result<(), String> {
+fn check_batch(header: &BatchHeader, body: &[u8], cursor: &mut Cursor) -> Result<(), BatchError> {
     if header.batch_seq.get() != cursor.next_seq {
-        let found = header.batch_seq.get();
-        return Err(format!(
-            "batch number {found}, expected {}",
-            cursor.next_seq
-        ));
+        let (found, expected) = (header.batch_seq.get(), cursor.next_seq);
+        return Err(BatchError::Number { found, expected });
     }
     let Some(kind) = header.kind() else {
-        return Err(format!("batch kind {} is unknown", header.kind));
+        return Err(BatchError::Kind(header.kind));
     };
     let first = header.first_index.get();
     let mut last = cursor.last;
@@ -287,29 +285,27 @@ fn check_batch(header: &BatchHeader, body: &[u8], cursor: &mut Cursor) -> Result
         last = LogId::new(0, first - 1);
     }
     if first != last.index + 1 {
-        return Err(format!(
-            "batch begins at index {first}, expected {}",
-            last.index + 1
-        ));
+        let (found, expected) = (first, last.index + 1);
+        return Err(BatchError::FirstIndex { found, expected });
     }
     let mut crcs = crc32fast::Hasher::new();
     let mut rest = body;
     for _ in 0..header.entry_count.get() {
-        let entry = verify_frame(rest, rest.len()).map_err(|error| error.to_string())?;
+        let entry = verify_frame(rest, rest.len())?;
         let id = entry.id();
         if id.index != last.index + 1 || id.term < last.term {
-            return Err(format!("entry {id} does not follow {last}"));
+            return Err(BatchError::Order { id, last });
         }
         crcs.update(&entry.crc().to_le_bytes());
         last = id;
         rest = rest.get(entry.frame_len()..).unwrap_or_default();
     }
     if !rest.is_empty() {
-        return Err("bytes are left after the last entry".to_owned());
+        return Err(BatchError::LeftOver);
     }
     // The checksum of an empty body is 0.
     if crcs.finalize() != header.body_crc.get() {
-        return Err("the checksum over the entries does not match".to_owned());
+        return Err(BatchError::Checksum);
     }
     *cursor = Cursor {
         next_seq: cursor.next_seq + 1,

@@ -129,6 +129,6 @@ fn a_member_that_is_not_connected_holds_the_level_back() {
 fn a_level_beyond_the_release_is_named() {
     let configuration = voters(3);
     assert_eq!(is_beyond(&configuration, 1), None);
-    let why = is_beyond(&configuration, 0).expect("beyond");
+    let why = is_beyond(&configuration, 0).expect("beyond").to_string();
     assert!(why.contains("level 1") && why.contains("up to 0"), "{why}");
 }

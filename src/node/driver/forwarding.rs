@@ -186,7 +186,7 @@ fn check<S: StateMachine>(kind: EntryKind, payload: &Bytes) -> Result<(), Comman
         }
         EntryKind::System => match SystemEntry::decode(payload) {
             Ok(_) => Ok(()),
-            Err(why) => Err(wrong("entry", why)),
+            Err(why) => Err(wrong("entry", why.to_string())),
         },
         EntryKind::Noop | EntryKind::Configuration => Err(wrong(
             "entry",

@@ -138,7 +138,13 @@ impl<S: StateMachine, M: Medium, N: RaftNetwork> Driver<S, M, N> {
         let known = self.core.knows_level();
         let mut beyond = configurations.iter();
         if let Some(why) = beyond.find_map(|(_, read)| is_beyond(read, known)) {
-            return self.step(now, Input::Fail { reason: why }, Cause::Other);
+            return self.step(
+                now,
+                Input::Fail {
+                    reason: why.to_string(),
+                },
+                Cause::Other,
+            );
         }
         if let Message::AppendAck(ack) = &message {
             trace::acknowledged(self.shared.me.node, from, ack);

@@ -1,6 +1,8 @@
 //! Snapshots: when one is taken, stored and removed. The core decides which peers receive one; the snapshotter does
 //! everything that waits for a disk.
 
+use std::io;
+
 mod compaction;
 #[cfg(any(test, feature = "sim"))]
 mod invariants;
@@ -296,7 +298,7 @@ impl<S: StateMachine, M: Medium, N: RaftNetwork> Driver<S, M, N> {
         Taking::Writing(at, now.mono)
     }
 
-    fn written(&mut self, now: Now, written: Result<StoredSnapshot, String>) {
+    fn written(&mut self, now: Now, written: io::Result<StoredSnapshot>) {
         match written {
             Ok(stored) => {
                 if let Taking::Writing(_, begun) = self.snapshots.taking {
@@ -315,7 +317,8 @@ impl<S: StateMachine, M: Medium, N: RaftNetwork> Driver<S, M, N> {
                 self.snapshots.counters.taken += 1;
                 self.store(now, stored);
             }
-            Err(why) => {
+            Err(error) => {
+                let why = error.to_string();
                 self.emit(NodeEvent::SnapshotFailed { why });
                 self.snapshots.taking = Taking::Not(now.mono + RETRY);
                 self.snapshots.wanted = true;

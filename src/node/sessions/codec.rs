@@ -20,10 +20,22 @@ use crate::types::{LogIndex, Micros};
 const VERSION: u8 = 1;
 const HEAD: u64 = 13;
 const CLIENT_HEAD: u64 = 28;
-const CUT_OFF: &str = "its sessions are cut off";
 
 pub(super) fn hash_clock(leaderless_us: Micros) -> u128 {
     xxh3_128(&leaderless_us.to_le_bytes())
+}
+
+/// Why the sessions of a snapshot cannot be decoded.
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+pub(crate) enum SessionsError {
+    #[error("its sessions are cut off")]
+    CutOff,
+    #[error("its sessions are of version {0}, this release reads {VERSION}")]
+    Version(u8),
+    #[error("a session is in it twice")]
+    Duplicate,
+    #[error("bytes are left over after its sessions")]
+    LeftOver,
 }
 
 impl Sessions {
@@ -55,29 +67,28 @@ impl Sessions {
     ///
     /// # Errors
     /// What is wrong with the bytes.
-    pub(crate) fn decode(limits: SessionLimits, bytes: &[u8]) -> Result<Self, String> {
+    pub(crate) fn decode(limits: SessionLimits, bytes: &[u8]) -> Result<Self, SessionsError> {
+        use SessionsError::CutOff;
         let mut table = Self::new(limits);
         if bytes.is_empty() {
             return Ok(table);
         }
         let mut rest = bytes;
-        let version = rest.try_get_u8().map_err(|_| CUT_OFF)?;
+        let version = rest.try_get_u8().map_err(|_| CutOff)?;
         if version != VERSION {
-            return Err(format!(
-                "its sessions are of version {version}, this release reads {VERSION}"
-            ));
+            return Err(SessionsError::Version(version));
         }
-        table.leaderless_us = rest.try_get_u64_le().map_err(|_| CUT_OFF)?;
-        for _ in 0..rest.try_get_u32_le().map_err(|_| CUT_OFF)? {
-            let session = rest.try_get_u64_le().map_err(|_| CUT_OFF)?;
-            let client = Client::decode(&mut rest).ok_or(CUT_OFF)?;
+        table.leaderless_us = rest.try_get_u64_le().map_err(|_| CutOff)?;
+        for _ in 0..rest.try_get_u32_le().map_err(|_| CutOff)? {
+            let session = rest.try_get_u64_le().map_err(|_| CutOff)?;
+            let client = Client::decode(&mut rest).ok_or(CutOff)?;
             if table.open.contains_key(&session) {
-                return Err("a session is in it twice".to_owned());
+                return Err(SessionsError::Duplicate);
             }
             table.put(session, client);
         }
         if !rest.is_empty() {
-            return Err("bytes are left over after its sessions".to_owned());
+            return Err(SessionsError::LeftOver);
         }
         Ok(table)
     }

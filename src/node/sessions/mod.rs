@@ -4,6 +4,8 @@
 //! The table is replicated state: only log entries change it, it is part of snapshots and digests, and its clock is log
 //! time. Idle sessions expire. Time without a leader does not count, since no client can reach its session then.
 
+pub(crate) use codec::SessionsError;
+
 mod codec;
 mod responses;
 #[cfg(test)]

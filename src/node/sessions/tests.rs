@@ -198,18 +198,18 @@ fn damaged_tables_are_refused() {
     let bytes = table.encode();
     for len in 1..bytes.len() {
         let why = Sessions::decode(LIMITS, &bytes[..len]).expect_err("cut off");
-        assert_eq!(why, "its sessions are cut off");
+        assert_eq!(why.to_string(), "its sessions are cut off");
     }
     let mut newer = bytes.clone();
     newer[0] = 2;
     let why = Sessions::decode(LIMITS, &newer).expect_err("newer");
-    assert!(why.contains("version 2"), "{why}");
+    assert!(why.to_string().contains("version 2"), "{why}");
     let longer = [bytes.as_slice(), &[0]].concat();
     Sessions::decode(LIMITS, &longer).expect_err("something follows");
     let mut twice = [&bytes[..], &bytes[13..]].concat();
     twice[9] = 2;
     let why = Sessions::decode(LIMITS, &twice).expect_err("one ID twice");
-    assert!(why.contains("twice"), "{why}");
+    assert!(why.to_string().contains("twice"), "{why}");
 }
 
 /// A table that was just decoded has hashed every record and noted every last use.

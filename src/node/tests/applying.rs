@@ -186,7 +186,7 @@ fn restore<S: StateMachine>(machine: S, state: &'static [u8], digest: u128, tail
     let name = disk.list().expect("its name").remove(0);
     Files::write(&*disk, &name, sum.len, tail).expect("appended");
     let restored = ReplicaState::new(machine).restore(&mut folder.open(head.last).expect("opens"));
-    restored.map_or_else(|why| why, |taken| format!("{taken:?}"))
+    restored.map_or_else(|why| why.to_string(), |taken| format!("{taken:?}"))
 }
 
 #[test]

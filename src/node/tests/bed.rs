@@ -285,7 +285,7 @@ impl<S: StateMachine> Node<S> {
         while let Ok(job) = self.snapshot_jobs.try_recv() {
             match job {
                 SnapshotJob::Write(_) if self.writing_fails => {
-                    let event = SnapshotEvent::Written(Err("told to".to_owned()));
+                    let event = SnapshotEvent::Written(Err(std::io::Error::other("told to")));
                     self.shared.inbox.put(|queues| queues.snapshots.push(event));
                 }
                 SnapshotJob::Write(_) => self.stalled = Some(job),
@@ -412,6 +412,7 @@ impl Bed {
             FEATURES.1,
         )
         .map(|_| ())
+        .map_err(|why| why.to_string())
     }
 
     pub(super) fn propose(&self, to: NodeId, command: &str) -> Answer {

@@ -18,6 +18,7 @@ use crate::node::context::NodeContext;
 use crate::node::envelope::encode;
 use crate::node::inbox::{Inbox, Queues, ReadWaiter, Request};
 use crate::node::pending::PendingProposal;
+use crate::node::replica_error::LoadError;
 use crate::node::replica_state::ReplicaState;
 use crate::node::threads::start_applier;
 use crate::state_machine::StateMachine;
@@ -260,8 +261,8 @@ fn replay(first: LogIndex, commands: &[&str]) -> ApplyJob<Journal> {
 /// A snapshot up to `last` that changes nothing, and takes the state's place or cannot. How it went is told.
 fn restore(
     last: LogIndex,
-    put: Result<(), String>,
-) -> (ApplyJob<Journal>, mpsc::Receiver<Result<(), String>>) {
+    put: Result<(), LoadError>,
+) -> (ApplyJob<Journal>, mpsc::Receiver<Result<(), LoadError>>) {
     let (told, hears) = mpsc::channel();
     let restoring = Restoring {
         last: LogId::new(1, last),
@@ -281,9 +282,9 @@ fn readers_see_new_entries_after_a_refused_snapshot() {
     assert_eq!(applier.run(taken), Ok(()));
     assert_eq!(applier.run(ApplyJob::Show), Ok(()));
     assert_eq!(hears.try_recv(), Ok(Ok(())));
-    let (refused, hears) = restore(9, Err("damaged".to_owned()));
+    let (refused, hears) = restore(9, Err(LoadError::Digest));
     assert_eq!(applier.run(refused), Ok(()));
-    assert_eq!(hears.try_recv(), Ok(Err("damaged".to_owned())));
+    assert_eq!(hears.try_recv(), Ok(Err(LoadError::Digest)));
     assert_eq!(applier.run(replay(6, &["a"])), Ok(()));
     assert_eq!(alone.shows(), (6, vec!["a".into()]));
 }
@@ -311,11 +312,11 @@ fn a_stopped_state_machine_answers_if_it_cannot_take_a_snapshot() {
         Box::new(|state| {
             let part = state.machine.restore(&mut &b"part"[..]);
             part.expect("it is text");
-            Err("cut short".to_owned())
+            Err(LoadError::LeftOver)
         }),
         Box::new(|_| panic!("told to")),
-        Box::new(|_| Ok(Err("refused".to_owned()))),
-        Box::new(|_| Ok(Err("refused again".to_owned()))),
+        Box::new(|_| Ok(Err(LoadError::OtherCluster))),
+        Box::new(|_| Ok(Err(LoadError::SessionsCutShort))),
     ];
     for put in puts {
         let (mut job, hears) = restore(5, Ok(()));
@@ -346,12 +347,12 @@ fn index_and_state_are_shown_together_and_no_entry_is_applied_twice() {
         let mut applier = Applier::new(Arc::clone(&alone.shared));
         assert_eq!(applier.run(replay(1, &["a", "b"])), Ok(()));
         let refused = applier.run(replay(first, commands));
-        let why = refused.expect_err("out of order");
+        let why = refused.expect_err("out of order").to_string();
         assert_eq!(why, format!("entry {first} came after 2"));
         assert_eq!(alone.shows(), (2, vec!["a".into(), "b".into()]));
     }
     let job = alone.job(3, &["c", "half", "e"]);
-    let why = applier.run(job).expect_err("it panics");
+    let why = applier.run(job).expect_err("it panics").to_string();
     assert!(why.contains("cannot apply entry 4"), "{why}");
     assert_eq!(
         alone.shows(),
@@ -402,7 +403,10 @@ fn a_skipped_entry_is_not_applied_and_a_replica_that_did_stops() {
     assert_eq!(applier.run(job), Ok(()));
     assert_eq!(alone.shows(), (3, vec!["a".into(), "c".into()]));
     assert_eq!(alone.outcomes(), [Some(Ok(1)), unknown(2), Some(Ok(2))]);
-    let why = applier.run(ApplyJob::Skip(3)).expect_err("it is applied");
+    let why = applier
+        .run(ApplyJob::Skip(3))
+        .expect_err("it is applied")
+        .to_string();
     assert!(
         why.contains("applied entry 3, which the cluster skips"),
         "{why}"
@@ -417,7 +421,7 @@ fn a_system_entry_of_an_unknown_kind_is_refused_not_skipped() {
     let unknown = frame(LogId::new(1, 1), EntryKind::System, 1, &[1, 255]);
     let (runs, last) = (vec![unknown], 1);
     let why = applier.run(ApplyJob::Entries { runs, last });
-    let why = why.expect_err("unknown");
+    let why = why.expect_err("unknown").to_string();
     assert!(why.contains("written by a newer release"), "{why}");
     assert_eq!(alone.shared.stopped_at(), Some(1));
     assert_eq!(alone.shows().0, 0);

@@ -110,7 +110,7 @@ impl<S: StateMachine> Replica<S> {
             .state
             .apply((&entry).into(), self.time_us, &mut Changes::disabled());
         self.time_us += 1;
-        outcome
+        outcome.map_err(|why| why.to_string())
     }
 
     fn command(&mut self, at: InSession, command: &S::Command) -> Option<S::Response> {
@@ -268,7 +268,7 @@ fn a_start_takes_no_snapshot_of_another_cluster_or_with_a_wrong_digest() {
             folder.choose(LogId::default(), |_| true, take)
         });
         let restored = restored.map(|(_, head)| head.last.index);
-        let restored = restored.map_err(|why| why.contains("another digest"));
+        let restored = restored.map_err(|why| why.to_string().contains("another digest"));
         assert_eq!(restored, expected, "{snapshots:?}");
     }
 }

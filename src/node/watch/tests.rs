@@ -92,10 +92,7 @@ impl Alone {
             last,
             time_us: self.last * 1000,
             put: Box::new(move |state: &mut ReplicaState<Router>| {
-                state
-                    .machine
-                    .restore(&mut &*bytes)
-                    .map_err(|error| error.to_string())?;
+                state.machine.restore(&mut &*bytes).expect("its own bytes");
                 Ok(Ok(()))
             }),
             done: Box::new(|_| {}),

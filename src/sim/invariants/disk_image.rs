@@ -200,7 +200,8 @@ pub(crate) fn start_with_store<S: StateMachine>(
     removed: &[LogId],
 ) -> Result<(LogIndex, u128), String> {
     let (log, mut state) = (without(disk, node, removed)?, ReplicaState::new(store));
-    let restored = restore_replica(&log, &mut state, identity(node), u32::MAX)?;
+    let restored = restore_replica(&log, &mut state, identity(node), u32::MAX);
+    let restored = restored.map_err(|why| why.to_string())?;
     Ok((restored.applied.0.index, state.digest()))
 }
 
@@ -222,10 +223,9 @@ fn check_snapshot(log: &LogStorage<Memory>, invariants: &Invariants) -> Result<(
     let fits = |last: LogId| log.term(last.index) == Some(last.term);
     let mut head = None;
     let chosen = SnapshotFolder::new(log.files()).choose(log.snapshot(), fits, |mut file| {
-        let read = std::io::copy(&mut file, &mut std::io::sink());
-        read.map_err(|error| error.to_string())?;
+        std::io::copy(&mut file, &mut std::io::sink())?;
         if !file.is_read() {
-            return Err("it does not end where its state does".to_owned());
+            return Err("it does not end where its state does".into());
         }
         head = Some(file.head);
         Ok(())

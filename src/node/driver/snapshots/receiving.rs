@@ -19,6 +19,7 @@ use crate::node::applier::{ApplyJob, Restoring};
 use crate::node::driver::{Cause, Driver, Now};
 use crate::node::events::NodeEvent;
 use crate::node::metrics::transfers::Transfer;
+use crate::node::replica_error::LoadError;
 use crate::node::replica_state::ReplicaState;
 use crate::node::snapshotter::{SnapshotEvent, SnapshotJob};
 use crate::snapshot::{REPLICA_FORMAT, SnapshotFolder, SnapshotHead, StoredSnapshot};
@@ -124,7 +125,7 @@ impl<S: StateMachine, M: Medium, N: RaftNetwork> Driver<S, M, N> {
         let folder = SnapshotFolder::new(self.log.files());
         let inbox = Arc::clone(&self.shared.inbox);
         let shared = Arc::clone(&self.shared);
-        let open = move || Ok::<_, String>(folder.open(last)?.until(move || shared.is_halted()));
+        let open = move || Ok::<_, LoadError>(folder.open(last)?.until(move || shared.is_halted()));
         let put = move |state: &mut ReplicaState<S>| match open() {
             file if S::ON_DISK => state.import(&mut file?).map(Ok),
             Ok(mut file) => state.restore(&mut file),
@@ -147,7 +148,7 @@ impl<S: StateMachine, M: Medium, N: RaftNetwork> Driver<S, M, N> {
         self.feed(now, Input::Snapshot(refused));
     }
 
-    pub(super) fn restored(&mut self, now: Now, last: LogId, result: Result<(), String>) {
+    pub(super) fn restored(&mut self, now: Now, last: LogId, result: Result<(), LoadError>) {
         let whole = self.snapshots.receiving.whole;
         let Some(stored) = whole.filter(|stored| stored.last == last) else {
             return;
@@ -156,6 +157,7 @@ impl<S: StateMachine, M: Medium, N: RaftNetwork> Driver<S, M, N> {
             self.snapshots.receiving.restored = true;
             return self.install_when_ready(now);
         };
+        let why = why.to_string();
         tracing::error!(node = self.shared.me.node, %last, why, "a snapshot is refused");
         self.snapshots.receiving.whole = None;
         self.snapshots.drop_unless_needed(stored.last);
@@ -220,7 +222,7 @@ impl<S: StateMachine, M: Medium, N: RaftNetwork> Driver<S, M, N> {
         }
     }
 
-    pub(super) fn imported(&mut self, now: Now, last: LogId, result: Result<(), String>) {
+    pub(super) fn imported(&mut self, now: Now, last: LogId, result: Result<(), LoadError>) {
         if let Err(why) = result {
             return self.fail_store(now, &format!("importing the snapshot of {last}: {why}"));
         }

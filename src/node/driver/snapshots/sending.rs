@@ -1,6 +1,7 @@
 //! Sending a snapshot: an offer, then a chunk for each answer, at a limited rate.
 
 use std::collections::{BTreeMap, VecDeque};
+use std::io;
 
 use bytes::Bytes;
 
@@ -123,7 +124,7 @@ impl<S: StateMachine, M: Medium, N: RaftNetwork> Driver<S, M, N> {
         to: NodeId,
         id: u128,
         offset: u64,
-        bytes: Result<Bytes, String>,
+        bytes: io::Result<Bytes>,
     ) {
         if self.core.snapshot_for(to).is_none_or(|mark| mark.id != id) {
             return;
@@ -139,7 +140,8 @@ impl<S: StateMachine, M: Medium, N: RaftNetwork> Driver<S, M, N> {
                 self.snapshots.counters.chunks_sent += 1;
                 self.send(to, &Message::SnapshotChunk(chunk), &[bytes]);
             }
-            Err(why) => {
+            Err(error) => {
+                let why = error.to_string();
                 tracing::error!(node = self.shared.me.node, why, "a snapshot cannot be read");
                 self.snapshots.wanted = true;
             }

@@ -9,8 +9,9 @@ use crate::network::RaftNetwork;
 use crate::node::applier::ApplyJob;
 use crate::node::driver::{Cause, Driver, Now};
 use crate::node::events::NodeEvent;
+use crate::node::replica_error::StoreFailure;
 use crate::node::snapshotter::SnapshotJob;
-use crate::node::store::{StoreCut, store_failed};
+use crate::node::store::StoreCut;
 use crate::snapshot::Export;
 use crate::state_machine::StateMachine;
 use crate::types::{LogId, LogIndex, Micros};
@@ -143,7 +144,7 @@ impl<S: StateMachine, M: Medium, N: RaftNetwork> Driver<S, M, N> {
     }
 
     pub(super) fn fail_store(&mut self, now: Now, why: &str) {
-        self.fail(now, store_failed(why));
+        self.fail(now, StoreFailure::Failed(why.to_owned()).to_string());
         self.execute_all(now, &mut Cause::Other);
     }
 }
