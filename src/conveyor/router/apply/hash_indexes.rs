@@ -24,6 +24,13 @@ pub(super) struct Entry {
     pub(super) feed_number: u32,
 }
 
+/// The kinds of records that a source's partition has.
+#[derive(Clone, Copy)]
+pub(super) enum PartitionRecord {
+    Offset,
+    Watermark,
+}
+
 /// A group's offset.
 #[derive(Debug)]
 pub(super) struct GroupEntry {
@@ -92,10 +99,11 @@ impl HashIndexes {
             indexes.put_group(group);
         }
         for (key, slot) in checkpoints.source_offsets.slots() {
-            indexes.add_source_offset(key.clone(), slot, hasher);
+            indexes.add_partition(PartitionRecord::Offset, key.clone(), slot, hasher);
         }
         for (key, slot) in checkpoints.watermarks.slots() {
-            let entry = indexes.add_watermark(key.clone(), slot, hasher);
+            let entry =
+                indexes.add_partition(PartitionRecord::Watermark, key.clone(), slot, hasher);
             indexes.sources[entry.owner].insert(key.partition, checkpoints.watermarks.at(slot));
         }
         for (source, slot) in state.indexes.slowest.slots() {
@@ -172,35 +180,35 @@ impl HashIndexes {
         }
     }
 
-    pub(super) fn add_source_offset(
+    /// Indexes a new offset or watermark of a source's partition.
+    pub(super) fn add_partition(
         &mut self,
+        record: PartitionRecord,
         key: SourcePartition,
         slot: u32,
         hasher: &mut RecordHasher,
     ) -> Entry {
+        let owner = self.source_number(&key.source_id);
+        let (index, key_digest, feed_key) = match record {
+            PartitionRecord::Offset => (
+                &mut self.source_offsets,
+                hasher.source_offset(&key.source_id, key.partition),
+                ProgressKey::SourceOffset(key.clone()),
+            ),
+            PartitionRecord::Watermark => (
+                &mut self.watermarks,
+                hasher.watermark(&key.source_id, key.partition),
+                ProgressKey::Watermark(key.clone()),
+            ),
+        };
+        let feed_number = self.progress_keys.add(feed_key);
         let entry = Entry {
             slot,
-            key_digest: hasher.source_offset(&key.source_id, key.partition),
-            owner: self.source_number(&key.source_id),
-            feed_number: (self.progress_keys).add(ProgressKey::SourceOffset(key.clone())),
+            key_digest,
+            owner,
+            feed_number,
         };
-        self.source_offsets.add(key, entry);
-        entry
-    }
-
-    pub(super) fn add_watermark(
-        &mut self,
-        key: SourcePartition,
-        slot: u32,
-        hasher: &mut RecordHasher,
-    ) -> Entry {
-        let entry = Entry {
-            slot,
-            key_digest: hasher.watermark(&key.source_id, key.partition),
-            owner: self.source_number(&key.source_id),
-            feed_number: (self.progress_keys).add(ProgressKey::Watermark(key.clone())),
-        };
-        self.watermarks.add(key, entry);
+        index.add(key, entry);
         entry
     }
 

@@ -5,7 +5,7 @@ use std::sync::{Arc, Mutex, PoisonError};
 
 use super::change_feed::ChangeReporter;
 use super::expiry_search::ExpirySearch;
-use super::hash_indexes::{Entry, HashIndexes};
+use super::hash_indexes::{Entry, HashIndexes, PartitionRecord};
 use crate::router::digest::RecordHasher;
 use crate::router::state::{GroupKey, Level2, Pairs, add_location};
 use crate::router::{
@@ -326,7 +326,9 @@ impl Store<'_> {
         };
         let offsets = &mut self.state.checkpoints.source_offsets;
         let slot = offsets.insert(key.clone(), value);
-        let entry = self.hash_indexes.add_source_offset(key, slot, self.hasher);
+        let entry =
+            self.hash_indexes
+                .add_partition(PartitionRecord::Offset, key, slot, self.hasher);
         self.exchange_offset(entry, None, value);
     }
 
@@ -365,7 +367,9 @@ impl Store<'_> {
         };
         let watermarks = &mut self.state.checkpoints.watermarks;
         let slot = watermarks.insert(key.clone(), value);
-        let entry = self.hash_indexes.add_watermark(key, slot, self.hasher);
+        let entry =
+            self.hash_indexes
+                .add_partition(PartitionRecord::Watermark, key, slot, self.hasher);
         self.exchange_watermark(entry, partition, None, &value)
     }
 
