@@ -21,7 +21,7 @@ use common::processes::{BINARY, Site, run, stderr};
 
 const CLIENTS: usize = 64;
 const NODES: [u64; 3] = [1, 2, 3];
-const PATIENCE: Duration = Duration::from_secs(60);
+const TIMEOUT: Duration = Duration::from_secs(60);
 
 type Latencies = Arc<Mutex<Vec<Duration>>>;
 
@@ -41,7 +41,7 @@ async fn call(session: Session, client: usize, latencies: Latencies) {
 
 /// Creates `mib` of state, and starts the clients.
 async fn load(site: &Site, mib: usize, latencies: &Latencies) {
-    let client = client::library(site, PATIENCE);
+    let client = client::library(site, TIMEOUT);
     let session = client.open_session().await.expect("a session");
     for nth in 0..2 * mib {
         let command = RouterCommand::CreatePipeline {
@@ -67,7 +67,7 @@ fn operate(site: &Site, node: u64, command: &[&str]) {
         if output.status.success() {
             return;
         }
-        assert!(begun.elapsed() < PATIENCE, "{}", stderr(&output));
+        assert!(begun.elapsed() < TIMEOUT, "{}", stderr(&output));
         sleep(Duration::from_millis(50));
     }
 }
@@ -129,7 +129,7 @@ fn main() {
         nodes[slot(follower)] = Some(site.start_program(&old, follower));
         let begun = Instant::now();
         while !site.log(follower).contains("installed") {
-            assert!(begun.elapsed() < PATIENCE, "{}", site.log(follower));
+            assert!(begun.elapsed() < TIMEOUT, "{}", site.log(follower));
             sleep(Duration::from_millis(20));
         }
     });

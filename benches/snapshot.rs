@@ -24,7 +24,7 @@ use criterion::{BenchmarkId, Criterion, SamplingMode, Throughput, criterion_grou
 use tokio::runtime::Runtime;
 use tokio::task::JoinHandle;
 
-const PATIENCE: Duration = Duration::from_secs(60);
+const TIMEOUT: Duration = Duration::from_secs(60);
 const CALLERS: usize = 64;
 const ROUNDS: usize = 7;
 const SPAN: Duration = Duration::from_secs(1);
@@ -85,7 +85,7 @@ impl Bed {
         // Otherwise the last one would do.
         self.write().await;
         let start = Instant::now();
-        let taken = self.leader.take_snapshot(PATIENCE).await;
+        let taken = self.leader.take_snapshot(TIMEOUT).await;
         taken.expect("a snapshot in time");
         start.elapsed()
     }
@@ -103,7 +103,7 @@ impl Bed {
         let begun = Instant::now();
         let lacks = self.follower().applied_index();
         while log_start(&self.leader).await <= lacks {
-            assert!(begun.elapsed() < PATIENCE, "the log is not compacted");
+            assert!(begun.elapsed() < TIMEOUT, "the log is not compacted");
             tokio::time::sleep(Duration::from_millis(2)).await;
         }
         let machine = RouterStateMachine::new();
@@ -114,7 +114,7 @@ impl Bed {
     async fn installed(&self) -> Duration {
         let start = Instant::now();
         while self.follower().status().snapshots.installed == 0 {
-            assert!(start.elapsed() < PATIENCE, "it is not installed");
+            assert!(start.elapsed() < TIMEOUT, "it is not installed");
             tokio::time::sleep(Duration::from_millis(1)).await;
         }
         start.elapsed()

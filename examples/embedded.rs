@@ -11,7 +11,7 @@ use conveyor_raft::{
 };
 
 const NODES: [u64; 3] = [1, 2, 3];
-const PATIENCE: Duration = Duration::from_secs(60);
+const TIMEOUT: Duration = Duration::from_secs(60);
 
 #[tokio::main]
 async fn main() -> Result<(), Box<dyn Error>> {
@@ -36,7 +36,7 @@ async fn main() -> Result<(), Box<dyn Error>> {
     let index = register(&nodes[0], "mask-0").await?;
     for node in &nodes {
         // Any node can be read once it has applied the index.
-        let state = node.wait_applied(index, PATIENCE).await?;
+        let state = node.wait_applied(index, TIMEOUT).await?;
         assert!(state.view.services.contains_key("mask-0"));
         println!("node {} has it at index {}", node.id(), state.id.index);
     }
@@ -47,7 +47,7 @@ async fn main() -> Result<(), Box<dyn Error>> {
     stopped.shutdown().await;
     let index = register(&nodes[0], "mask-1").await?;
     for node in &nodes {
-        node.wait_applied(index, PATIENCE).await?;
+        node.wait_applied(index, TIMEOUT).await?;
     }
     let digests = [nodes[0].digest().await, nodes[1].digest().await];
     println!("the others continue: {digests:?}");
@@ -64,9 +64,9 @@ async fn register(node: &RaftNode, service: &str) -> Result<u64, Box<dyn Error>>
         forward: true,
         ..ProposeOptions::default()
     };
-    let give_up = Instant::now() + PATIENCE;
+    let give_up = Instant::now() + TIMEOUT;
     loop {
-        tokio::time::timeout(PATIENCE, node.wait_for_leader()).await??;
+        tokio::time::timeout(TIMEOUT, node.wait_for_leader()).await??;
         let command = RouterCommand::register_service(service, "transform", "10.0.1.5:8081");
         match node.propose_with(command, options).await {
             Ok(response) => return Ok(response.index),

@@ -131,12 +131,12 @@ mod linux {
     /// `1: FLOCK  ADVISORY  WRITE 4711 08:01:131 0 EOF`.
     fn holder(locks: &str, device: u64, inode: u64) -> Option<u32> {
         let (major, minor) = (major(device), minor(device));
-        let place = format!("{major:02x}:{minor:02x}:{inode}");
+        let file_id = format!("{major:02x}:{minor:02x}:{inode}");
         locks.lines().find_map(|line| {
             let mut words = line.split_whitespace().skip(1);
             let is_flock = words.next() == Some("FLOCK");
             let process = words.nth(2)?.parse().ok()?;
-            (is_flock && words.next() == Some(&place)).then_some(process)
+            (is_flock && words.next() == Some(&file_id)).then_some(process)
         })
     }
 

@@ -8,7 +8,7 @@ use std::path::Path;
 use std::process::{Child, Command, Stdio};
 use std::time::{Duration, Instant};
 
-use common::processes::{BINARY, PATIENCE, stderr, stdout};
+use common::processes::{BINARY, TIMEOUT, stderr, stdout};
 
 const ROOT: &str = env!("CARGO_MANIFEST_DIR");
 const TARGET: &str = concat!(env!("CARGO_TARGET_TMPDIR"), "/pages");
@@ -107,7 +107,7 @@ fn repeat_until(dir: &Path, args: &str, wanted: impl Fn(&str) -> bool) {
         if output.status.success() && wanted(&stdout(&output)) {
             return;
         }
-        assert!(begun.elapsed() < 4 * PATIENCE, "{args}: {output:?}");
+        assert!(begun.elapsed() < 4 * TIMEOUT, "{args}: {output:?}");
         std::thread::sleep(Duration::from_millis(100));
     }
 }

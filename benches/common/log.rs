@@ -24,7 +24,7 @@ pub(crate) const SIZES: [usize; 4] = [16, 128, 1024, 16384];
 /// again as under a node that takes snapshots.
 pub(crate) const KEEP: usize = 48 << 20;
 const TERM: u64 = 1;
-const PATIENCE: Duration = Duration::from_secs(60);
+const TIMEOUT: Duration = Duration::from_secs(60);
 
 /// What is appended, and synced, at once: 64 entries, as 64 clients with one proposal outstanding
 /// each make it; 8 of the largest size (128 KiB).
@@ -265,7 +265,7 @@ impl<M: Medium> OwnLog<M> {
     }
 
     fn wait_event(&mut self) {
-        let event = self.events.recv_timeout(PATIENCE);
+        let event = self.events.recv_timeout(TIMEOUT);
         self.take(event.expect("an event in time"));
     }
 

@@ -131,7 +131,7 @@ impl<S: StateMachine> BenchCluster<S> {
             let listen = self.addresses[id as usize - 1];
             Cluster::new(data, credentials, listen, members)
         };
-        // A shared machine may hold a process up for longer than the default patience; an
+        // A shared machine may hold a process up for longer than the default timeout; an
         // election in the middle of a measurement would be the machine's, not ours.
         let config = RaftConfig {
             node_id: id,

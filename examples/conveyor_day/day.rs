@@ -203,7 +203,7 @@ impl Generator {
     }
 
     /// Lets a sidecar leave its group.
-    fn hand_over(&mut self, sidecar: usize) {
+    fn reassign(&mut self, sidecar: usize) {
         let command = self.world.leave(sidecar);
         self.push(command);
         self.rebalance_of(sidecar);
@@ -269,7 +269,7 @@ impl Generator {
 
     /// Removes an extra sidecar step by step.
     fn depart(&mut self, sidecar: usize) {
-        self.hand_over(sidecar);
+        self.reassign(sidecar);
         for pipeline in self.world.sidecars[sidecar].pipelines.clone() {
             let command = self.world.revoke(sidecar, pipeline);
             self.push(command);
@@ -426,7 +426,7 @@ impl Generator {
             Event::Checkpoint => self.checkpoint(),
             Event::Health => self.health(),
             Event::Leave(sidecar) => {
-                self.hand_over(sidecar);
+                self.reassign(sidecar);
                 self.deregister(sidecar);
                 self.away.push(sidecar);
             }
@@ -581,7 +581,7 @@ impl Generator {
         }
         for round in [30, 40] {
             for sidecar in [round * self.scale - 2, round * self.scale - 1] {
-                self.hand_over(sidecar);
+                self.reassign(sidecar);
                 self.deregister(sidecar);
             }
         }

@@ -9,7 +9,7 @@ use tonic::{Code, Request, Response, Status};
 use super::Client;
 use super::error::ClientError;
 use super::leader::is_final;
-use super::propose::{GRACE, patience, pause, request};
+use super::propose::{GRACE, attempt_timeout, pause, request};
 use super::reads::asked;
 use crate::node::ReadConsistency;
 use crate::proto::router_client::RouterClient;
@@ -82,8 +82,8 @@ impl Client {
         question: &Q,
         until: Instant,
     ) -> Result<(Q::Answer, String), ClientError> {
-        self.at_one_of(until, |channel, patience| {
-            let asked = request(question.clone(), patience);
+        self.at_one_of(until, |channel, timeout| {
+            let asked = request(question.clone(), timeout);
             async move {
                 let mut router = RouterClient::new(channel);
                 Ok(Q::call(&mut router, asked).await?.into_inner())
@@ -162,13 +162,13 @@ impl<Q: ReadCall + ListRequest> Pages<Q> {
             why: why.to_owned(),
         };
         let nodes = &self.client.inner.nodes;
-        let patience = patience(until);
+        let timeout = attempt_timeout(until);
         let tried = async {
             let channel = nodes.channel(endpoint).await.map_err(Status::unavailable)?;
-            let asked = request(self.request.clone(), patience);
+            let asked = request(self.request.clone(), timeout);
             Q::call(&mut RouterClient::new(channel), asked).await
         };
-        match tokio::time::timeout(patience + GRACE, tried).await {
+        match tokio::time::timeout(timeout + GRACE, tried).await {
             Ok(Ok(answer)) => Ok(answer.into_inner()),
             Ok(Err(status)) if is_final(&status) => Err(ClientError::Refused(Box::new(status))),
             Ok(Err(status)) => {

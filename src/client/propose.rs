@@ -112,9 +112,9 @@ impl Client {
         let leader = &self.inner.leader;
         loop {
             let connection = leader.connection(until).await?;
-            let patience = patience(until);
-            let called = call(connection.channel(), patience);
-            match tokio::time::timeout(patience + GRACE, called).await {
+            let timeout = attempt_timeout(until);
+            let called = call(connection.channel(), timeout);
+            match tokio::time::timeout(timeout + GRACE, called).await {
                 Ok(Ok(answer)) => {
                     leader.served();
                     return Ok(answer);
@@ -182,17 +182,17 @@ impl Client {
             return Err(leader.late());
         }
         let left = until - now;
-        let patience = match session {
+        let timeout = match session {
             Some(_) => left.min(TRY),
             None => left,
         };
         let item = Item {
             command,
             session,
-            timeout_ms: patience.as_millis().try_into().unwrap_or(u32::MAX).max(1),
+            timeout_ms: timeout.as_millis().try_into().unwrap_or(u32::MAX).max(1),
             forward: self.inner.forward,
         };
-        Ok(match stream.send(item, now + patience + GRACE).await {
+        Ok(match stream.send(item, now + timeout + GRACE).await {
             StreamOutcome::Applied(response) => {
                 leader.served();
                 Attempt::Applied(response)
@@ -231,9 +231,9 @@ impl Client {
                 Attempt::Again
             }
             Outcome::NotAppended(_) => Attempt::Again,
-            Outcome::Unknown(place) => Attempt::Unknown(format!(
+            Outcome::Unknown(entry) => Attempt::Unknown(format!(
                 "appended at index {} in term {}",
-                place.index, place.term
+                entry.index, entry.term
             )),
             _ => {
                 leader.served();
@@ -306,7 +306,7 @@ pub(super) fn refused(status: &Status) -> Option<SessionRefused> {
 }
 
 /// Timeout of one attempt that can be repeated.
-pub(super) fn patience(until: Instant) -> Duration {
+pub(super) fn attempt_timeout(until: Instant) -> Duration {
     until.saturating_duration_since(Instant::now()).min(TRY)
 }
 
@@ -314,9 +314,9 @@ pub(super) async fn pause(until: Instant) {
     let _ = timeout_at(until, tokio::time::sleep(PAUSE)).await;
 }
 
-pub(super) fn request<T>(message: T, patience: Duration) -> Request<T> {
+pub(super) fn request<T>(message: T, timeout: Duration) -> Request<T> {
     let mut request = Request::new(message);
-    request.set_timeout(patience);
+    request.set_timeout(timeout);
     request
 }
 

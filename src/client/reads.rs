@@ -10,7 +10,7 @@ use tonic::transport::Channel;
 use super::Client;
 use super::error::ClientError;
 use super::leader::is_final;
-use super::propose::{GRACE, patience, pause, request};
+use super::propose::{GRACE, attempt_timeout, pause, request};
 use crate::node::ReadConsistency;
 use crate::proto::router_client::RouterClient;
 use crate::proto::{Consistency, GetStateRequest, StateRecord, SummaryRequest, SummaryResponse};
@@ -41,13 +41,13 @@ impl Client {
         consistency: ReadConsistency,
     ) -> Result<SummaryResponse, ClientError> {
         let (consistency, at_least_index) = asked(consistency);
-        self.at_any(|channel, patience| async move {
+        self.at_any(|channel, timeout| async move {
             let message = SummaryRequest {
                 at_least_index,
                 consistency: consistency as i32,
             };
             let mut router = RouterClient::new(channel);
-            let answer = router.summary(request(message, patience)).await?;
+            let answer = router.summary(request(message, timeout)).await?;
             Ok(answer.into_inner())
         })
         .await
@@ -59,13 +59,13 @@ impl Client {
     /// If no node answered in time, or one refuses the call.
     pub async fn state(&self, consistency: ReadConsistency) -> Result<StateAt, ClientError> {
         let (consistency, at_least_index) = asked(consistency);
-        self.at_any(|channel, patience| async move {
+        self.at_any(|channel, timeout| async move {
             let message = GetStateRequest {
                 at_least_index,
                 consistency: consistency as i32,
             };
             let mut router = RouterClient::new(channel).max_decoding_message_size(MAX_PART);
-            let parts = router.get_state(request(message, patience)).await?;
+            let parts = router.get_state(request(message, timeout)).await?;
             let (mut parts, mut state) = (parts.into_inner(), StateAt::default());
             while let Some(mut part) = parts.message().await? {
                 (state.index, state.term, state.time_ms) = (part.index, part.term, part.time_ms);
@@ -101,12 +101,12 @@ impl Client {
         let mut why = String::new();
         while Instant::now() < until {
             let endpoint = nodes.next();
-            let patience = patience(until);
+            let timeout = attempt_timeout(until);
             let tried = async {
                 let channel = nodes.channel(&endpoint).await;
-                call(channel.map_err(Status::unavailable)?, patience).await
+                call(channel.map_err(Status::unavailable)?, timeout).await
             };
-            match tokio::time::timeout(patience + GRACE, tried).await {
+            match tokio::time::timeout(timeout + GRACE, tried).await {
                 Ok(Ok(answer)) => return Ok((answer, endpoint)),
                 Ok(Err(status)) if is_final(&status) => {
                     return Err(ClientError::Refused(Box::new(status)));

@@ -10,7 +10,7 @@ use super::Client;
 use super::error::ClientError;
 use super::leader::is_final;
 use super::numbers::{BATCH, Reservation, SequenceNumbers};
-use super::propose::{GRACE, decided, late, patience, pause, refused, request};
+use super::propose::{GRACE, attempt_timeout, decided, late, pause, refused, request};
 use crate::config::limits;
 use crate::proto::propose_outcome::Outcome;
 use crate::proto::router_client::RouterClient;
@@ -57,9 +57,9 @@ impl Client {
     /// As [`propose`](Self::propose). An unused session may be left behind; it expires.
     pub async fn open_session(&self) -> Result<Session, ClientError> {
         let forward = self.inner.forward;
-        let open = |channel, patience| async move {
+        let open = |channel, timeout| async move {
             let mut router = RouterClient::new(channel);
-            let opened = router.open_session(request(OpenSessionRequest { forward }, patience));
+            let opened = router.open_session(request(OpenSessionRequest { forward }, timeout));
             Ok(opened.await?.into_inner().session)
         };
         let id = self.repeat_at_leader(self.until(), open).await?;
@@ -88,8 +88,8 @@ impl Client {
                 continue;
             }
             let forward = self.inner.forward;
-            let keep = |channel, patience| async move {
-                let message = request(KeepAliveRequest { session, forward }, patience);
+            let keep = |channel, timeout| async move {
+                let message = request(KeepAliveRequest { session, forward }, timeout);
                 RouterClient::new(channel).keep_alive(message).await
             };
             let kept = self.repeat_at_leader(self.until(), keep).await;
@@ -180,15 +180,15 @@ impl Session {
     ) -> Result<(), ClientError> {
         let leader = &self.client.inner.leader;
         let connection = leader.connection(until).await?;
-        let patience = patience(until);
+        let timeout = attempt_timeout(until);
         let message = ProposeBatchRequest {
             commands: batch.commands[open..].to_vec(),
             session: Some(self.at(reserved.first + open as u64)),
             forward: self.client.inner.forward,
         };
         let mut router = RouterClient::new(connection.channel());
-        let call = router.propose_batch(request(message, patience));
-        let why = match tokio::time::timeout(patience + GRACE, call).await {
+        let call = router.propose_batch(request(message, timeout));
+        let why = match tokio::time::timeout(timeout + GRACE, call).await {
             Ok(Ok(answer)) => {
                 match batch.settle(open, answer.into_inner().outcomes) {
                     None => leader.served(),
@@ -214,9 +214,9 @@ impl Session {
     /// As [`Client::open_session`]; the session then expires.
     pub async fn close(self) -> Result<(), ClientError> {
         let (session, forward) = (self.id, self.client.inner.forward);
-        let close = |channel, patience| async move {
+        let close = |channel, timeout| async move {
             let mut router = RouterClient::new(channel);
-            let message = request(CloseSessionRequest { session, forward }, patience);
+            let message = request(CloseSessionRequest { session, forward }, timeout);
             match router.close_session(message).await {
                 // Closed by an earlier attempt, or expired.
                 Err(status) if refused(&status).is_some() => Ok(()),
@@ -300,11 +300,11 @@ impl Batch {
         let outcomes = outcomes.into_iter().map(|outcome| outcome.outcome);
         for (at, outcome) in (open..self.results.len()).zip(outcomes) {
             match outcome {
-                Some(Outcome::Unknown(place)) => {
-                    let (index, term) = (place.index, place.term);
+                Some(Outcome::Unknown(entry)) => {
+                    let (index, term) = (entry.index, entry.term);
                     let why = format!("appended at index {index} in term {term}");
                     self.unknown[at] = Some(why);
-                    again.get_or_insert(Outcome::Unknown(place));
+                    again.get_or_insert(Outcome::Unknown(entry));
                 }
                 Some(
                     open @ (Outcome::NotLeader(_)

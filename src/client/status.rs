@@ -39,24 +39,24 @@ impl Client {
     /// If no [endpoint](super::ClientOptions::endpoints) returns the members.
     pub async fn status_of_all(&self) -> Result<ClusterStatus, ClientError> {
         let until = self.until();
-        let asked = self.at_one_of(until, |channel, patience| async move {
+        let asked = self.at_one_of(until, |channel, timeout| async move {
             let mut cluster = ClusterClient::new(channel);
-            let members = cluster.membership(request(MembershipRequest {}, patience));
+            let members = cluster.membership(request(MembershipRequest {}, timeout));
             Ok(members.await?.into_inner())
         });
         let (membership, _) = asked.await?;
         let left = until.saturating_duration_since(Instant::now());
-        let patience = left.min(self.inner.deadline / 2);
+        let timeout = left.min(self.inner.deadline / 2);
         let mut asked = JoinSet::new();
         for member in membership.in_force.iter().flat_map(|it| &it.members) {
-            asked.spawn(self.clone().status_of(member.clone(), patience));
+            asked.spawn(self.clone().status_of(member.clone(), timeout));
         }
         let mut nodes = asked.join_all().await;
         nodes.sort_by_key(|member| member.node_id);
         Ok(ClusterStatus { membership, nodes })
     }
 
-    async fn status_of(self, member: Member, patience: Duration) -> MemberStatus {
+    async fn status_of(self, member: Member, timeout: Duration) -> MemberStatus {
         let endpoint = member.client_endpoint;
         let nodes = &self.inner.nodes;
         let ask = async {
@@ -67,13 +67,13 @@ impl Client {
                 return Err("its listener has no TLS, and this client has a certificate".into());
             }
             let mut cluster = ClusterClient::new(nodes.channel(&endpoint).await?);
-            let asked = cluster.status(request(StatusRequest {}, patience)).await;
+            let asked = cluster.status(request(StatusRequest {}, timeout)).await;
             let why = |status: Status| format!("{:?}: {}", status.code(), status.message());
             asked
                 .map_err(why)
                 .map(|answer| Box::new(answer.into_inner()))
         };
-        let asked = tokio::time::timeout(patience, ask).await;
+        let asked = tokio::time::timeout(timeout, ask).await;
         let status = asked.unwrap_or_else(|_| Err("it does not answer".to_owned()));
         if status.is_err() {
             nodes.forget(&endpoint);

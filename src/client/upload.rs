@@ -85,7 +85,7 @@ pub async fn upload_backup(
             sha256,
             progress: options.progress,
         }),
-        patience: options.patience,
+        idle_timeout: options.patience,
         tried: false,
         furthest: 0,
         since: Instant::now(),
@@ -126,7 +126,7 @@ fn sum(path: &Path) -> io::Result<(u64, Vec<u8>)> {
 struct Uploading {
     backup: BackupClient<Channel>,
     source: Arc<Source>,
-    patience: Duration,
+    idle_timeout: Duration,
     /// Whether an attempt of this call has failed.
     tried: bool,
     /// Highest offset that the node reported, and when it last rose.
@@ -213,7 +213,7 @@ impl Uploading {
         if !again {
             return Err(ClientError::Refused(Box::new(status.clone())));
         }
-        if self.since.elapsed() >= self.patience {
+        if self.since.elapsed() >= self.idle_timeout {
             return Err(ClientError::Deadline {
                 why: format!("{:?}: {}", status.code(), status.message()),
             });

@@ -49,8 +49,8 @@ impl Configuration {
                 Change::Promote(node) => {
                     let learner = find(&next.learners, *node).ok_or("there is no such learner")?;
                     // A learner with the node id of a voter replaces it.
-                    let place = find(&next.incoming, *node).unwrap_or_default();
-                    next.promote(learner, place);
+                    let replaced = find(&next.incoming, *node).unwrap_or_default();
+                    next.promote(learner, replaced);
                 }
                 Change::Demote(node) => next.demote(*node)?,
                 Change::Remove(node) => next.remove(*node)?,
@@ -184,10 +184,10 @@ impl Configuration {
     }
 
     /// The replaced voter is gone: the learner that was to replace it stays a learner.
-    fn drop_promotions_replacing(&mut self, place: ReplicaId) {
+    fn drop_promotions_replacing(&mut self, replaced: ReplicaId) {
         // Node 0 stands for no voter: all promotions that only add a voter name it.
-        if place.node != 0 {
-            self.promotions.retain(|other| other.replaces != place);
+        if replaced.node != 0 {
+            self.promotions.retain(|other| other.replaces != replaced);
         }
     }
 

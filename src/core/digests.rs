@@ -196,8 +196,8 @@ impl RaftCore {
 
     /// Reports a disagreement that has lasted for an election timeout: by then all members have answered.
     pub(super) fn report_disagreement(&mut self, now: Micros, out: &mut Vec<Output>) {
-        let patience = self.settings.election_timeout_max;
-        let due = |open: &&mut Disagreement| !open.reported && now >= open.since + patience;
+        let timeout = self.settings.election_timeout_max;
+        let due = |open: &&mut Disagreement| !open.reported && now >= open.since + timeout;
         let Some(open) = self.digests.disagreement.as_mut().filter(due) else {
             return;
         };

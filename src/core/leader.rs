@@ -38,11 +38,11 @@ impl RaftCore {
     }
 
     pub(super) fn leader_deadline(&self) -> Micros {
-        let patience = self.settings.election_timeout_max;
+        let timeout = self.settings.election_timeout_max;
         let ends = self
             .peers
             .values()
-            .filter_map(|peer| peer.answer_deadline(patience));
+            .filter_map(|peer| peer.answer_deadline(timeout));
         let first = self.heartbeat_due.min(self.transfer_deadline());
         let others = self.others();
         let paced = others.iter().filter_map(|member| {
@@ -62,10 +62,10 @@ impl RaftCore {
         if now > self.heartbeat_due + self.settings.election_timeout_max {
             return self.step_down(now, "the process was paused", out);
         }
-        let patience = self.settings.election_timeout_max;
+        let timeout = self.settings.election_timeout_max;
         let next_turn = now + self.settings.heartbeat_interval;
         for peer in self.peers.values_mut() {
-            let ended = peer.answer_deadline(patience).is_some_and(|end| now >= end);
+            let ended = peer.answer_deadline(timeout).is_some_and(|end| now >= end);
             match peer.snapshot_sent() {
                 // Peers that wait for a snapshot go first: this one may never accept it.
                 Some(_) if ended => peer.back_off(next_turn),

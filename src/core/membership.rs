@@ -136,7 +136,7 @@ impl RaftCore {
     /// timeout (thesis, section 4.2.1).
     fn caught_up(&mut self, now: Micros, current: &Configuration) -> Option<Promotion> {
         let last = self.log.last().index;
-        let patience = self.settings.election_timeout_min;
+        let timeout = self.settings.election_timeout_min;
         let done = |promotion: &&Promotion| {
             let peer = self.peers.get_mut(&promotion.learner.node);
             let Some(peer) =
@@ -147,7 +147,7 @@ impl RaftCore {
             if peer.match_index < peer.catch_up_goal || peer.match_index == 0 {
                 return false;
             }
-            let quick = peer.catch_up_goal > 0 && now - peer.catch_up_began <= patience;
+            let quick = peer.catch_up_goal > 0 && now - peer.catch_up_began <= timeout;
             (peer.catch_up_goal, peer.catch_up_began) = (last, now);
             quick
         };

@@ -256,13 +256,13 @@ impl Peer {
     }
 
     /// When the pending appends or the snapshot time out.
-    pub(super) fn answer_deadline(&self, patience: Micros) -> Option<Micros> {
+    pub(super) fn answer_deadline(&self, timeout: Micros) -> Option<Micros> {
         match self.progress {
             Progress::Probe { outstanding } => outstanding.map(|(_, until)| until),
             Progress::Snapshot { until, .. } => Some(until),
             Progress::Replicate => {
                 let since = self.window.unanswered_since();
-                since.map(|since| since + patience)
+                since.map(|since| since + timeout)
             }
         }
     }

@@ -10,7 +10,7 @@ use super::{Change, Output, RaftCore, RaftRole, ReplicaState};
 use crate::types::{LogIndex, Micros};
 
 /// Additional election timeouts before it campaigns.
-const PATIENCE: Micros = 4;
+const EXTRA_TIMEOUTS: Micros = 4;
 
 /// The feature level from which on every member tells where it has stopped. Earlier releases tell some index before.
 const TELLS_STOP: u32 = 2;
@@ -30,7 +30,7 @@ impl RaftCore {
 
     pub(super) fn quarantine_delay(&self) -> Micros {
         match self.quarantined {
-            Some(_) => PATIENCE * self.settings.election_timeout_max,
+            Some(_) => EXTRA_TIMEOUTS * self.settings.election_timeout_max,
             None => 0,
         }
     }

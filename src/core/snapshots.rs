@@ -47,7 +47,7 @@ impl Snapshots {
 
 impl Peer {
     /// How long to wait for an answer. A chunk may take longer than an election timeout to arrive.
-    fn patience(&self, shortest: Micros) -> Micros {
+    fn answer_timeout(&self, shortest: Micros) -> Micros {
         shortest << self.snapshot_offers.saturating_sub(1).min(MAX_DOUBLINGS)
     }
 }
@@ -102,7 +102,7 @@ impl RaftCore {
         };
         if transfers < MAX_TRANSFERS {
             peer.snapshot_offers = peer.snapshot_offers.saturating_add(1);
-            let until = now + peer.patience(shortest);
+            let until = now + peer.answer_timeout(shortest);
             peer.progress = Progress::Snapshot { mark, until };
             out.push(Output::OfferSnapshot { to, mark });
         } else {
@@ -132,7 +132,7 @@ impl RaftCore {
         let Some(mark) = peer.snapshot_sent().filter(|mark| mark.id == ack.id) else {
             return;
         };
-        let mut until = now + peer.patience(shortest);
+        let mut until = now + peer.answer_timeout(shortest);
         match ack.status {
             SnapshotStatus::Receiving => out.push(Output::SendChunks {
                 to: from.node,

@@ -16,7 +16,7 @@ use super::{Output, RaftCore, RaftRole};
 use crate::types::{LogIndex, Micros, NodeId, ReplicaId};
 
 /// Election timeouts without an answer. Entries are sent again after each.
-const PATIENCE: Micros = 10;
+const UNANSWERED_TIMEOUTS: Micros = 10;
 
 impl Peer {
     /// Notes since when the peer has lacked entries without answering.
@@ -46,7 +46,7 @@ impl RaftCore {
     /// Steps down if no quorum answers, and lets the other voters campaign first.
     pub(super) fn step_down_if_stalled(&mut self, now: Micros, out: &mut Vec<Output>) {
         let longest = self.settings.election_timeout_max;
-        let horizon = now.saturating_sub(PATIENCE * longest);
+        let horizon = now.saturating_sub(UNANSWERED_TIMEOUTS * longest);
         let silent = |peer: &Peer| peer.unanswered_since.is_some_and(|since| since <= horizon);
         let replicates = self.is_quorum_with(|peer| !silent(peer));
         if self.role == RaftRole::Leader && !replicates {

@@ -15,7 +15,7 @@ use crate::types::LogIndex;
 /// The operator's liveness probe begins 30 s after the start, and restarts the pod after three failures.
 const LONGEST: Duration = Duration::from_secs(30);
 /// How long to wait for the answers of the peers.
-const PATIENCE: Duration = Duration::from_millis(500);
+const PEER_TIMEOUT: Duration = Duration::from_millis(500);
 
 /// Decides whether a node that has just started is still behind its cluster.
 #[derive(Debug)]
@@ -39,7 +39,7 @@ impl CatchingUp {
         if self.is_over(Instant::now()) {
             return false;
         }
-        let all = node.status_of_all(PATIENCE).await;
+        let all = node.status_of_all(PEER_TIMEOUT).await;
         let all = all.into_iter().filter_map(|member| match member.answer? {
             Answer::Status(status) => Some(status),
             Answer::Unreachable(_) => None,

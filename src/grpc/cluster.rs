@@ -27,7 +27,7 @@ use super::status::{deadline_passed, gone, overloaded};
 const ASKING: Duration = Duration::from_secs(1);
 
 /// How long a status waits for the state machine; after that it has no digest.
-const PATIENCE: Duration = Duration::from_millis(250);
+const DIGEST_TIMEOUT: Duration = Duration::from_millis(250);
 
 pub(super) struct ClusterService<S: StateMachine> {
     pub(super) node: RaftNode<S>,
@@ -43,7 +43,7 @@ impl<S: StateMachine> Cluster for ClusterService<S> {
         request: Request<StatusRequest>,
     ) -> Result<Response<StatusResponse>, Status> {
         self.roles.require(&request, Role::Reader)?;
-        Ok(Response::new(self.node.status_proto(PATIENCE).await))
+        Ok(Response::new(self.node.status_proto(DIGEST_TIMEOUT).await))
     }
 
     async fn status_of_all(
@@ -107,7 +107,7 @@ impl<S: StateMachine> Cluster for ClusterService<S> {
             return Ok(Response::new(TransferLeadershipResponse { leader_id }));
         }
         tracing::info!(?to, "an operator transfers leadership");
-        match self.node.hand_over(to, deadline.left()).await {
+        match self.node.transfer_within(to, deadline.left()).await {
             Ok(leader_id) => Ok(Response::new(TransferLeadershipResponse { leader_id })),
             Err(TransferError::Stopped) => Err(gone(&self.node)),
             // One that has failed does not lead, and its operator needs the reason.
@@ -116,7 +116,7 @@ impl<S: StateMachine> Cluster for ClusterService<S> {
             }
             Err(error) => {
                 let leader = self.node.leader();
-                Err(membership::hand_over_failed(
+                Err(membership::transfer_failed(
                     error,
                     leader,
                     deadline.passed(),

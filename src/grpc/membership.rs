@@ -151,7 +151,7 @@ pub(super) fn change_failed(error: ChangeError, leader: LeaderHint, late: bool) 
 }
 
 /// The status of a failed leadership transfer.
-pub(super) fn hand_over_failed(error: TransferError, leader: LeaderHint, late: bool) -> Status {
+pub(super) fn transfer_failed(error: TransferError, leader: LeaderHint, late: bool) -> Status {
     const AGAIN: &str = "try again in a moment, or name another node";
     let (reason, code, todo) = match error {
         TransferError::TimedOut if late => {
@@ -299,7 +299,7 @@ mod tests {
             ),
             (TransferError::Stopped, Code::Unavailable, "ask another one"),
         ] {
-            let status = hand_over_failed(error, leader(), false);
+            let status = transfer_failed(error, leader(), false);
             assert_eq!(status.code(), code, "{error:?}");
             let unknown = certainty(&status) == Certainty::Unknown;
             assert_eq!(unknown, error == TransferError::TimedOut);
@@ -307,7 +307,7 @@ mod tests {
             let hint = detail::<NotLeader>(&status).is_some();
             assert_eq!(hint, error == TransferError::NotLeader);
         }
-        let late = hand_over_failed(TransferError::TimedOut, leader(), true);
+        let late = transfer_failed(TransferError::TimedOut, leader(), true);
         assert_eq!(late.code(), Code::DeadlineExceeded);
         assert_eq!(certainty(&late), Certainty::Unknown);
     }

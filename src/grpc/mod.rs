@@ -28,9 +28,9 @@ mod catching_up;
 #[cfg(feature = "grpc")]
 mod cluster;
 mod connect;
-mod connections;
 #[cfg(feature = "grpc")]
 mod connection;
+mod connections;
 #[cfg(feature = "grpc")]
 pub(crate) mod consistency;
 #[cfg(feature = "grpc")]

@@ -159,14 +159,14 @@ impl Forward {
     /// A query. `callback` is called once, as in [`ForwardReply::new`].
     pub(crate) fn query(
         query: impl Into<Bytes>,
-        patience: Duration,
+        timeout: Duration,
         callback: impl FnOnce(Forwarded) + Send + 'static,
     ) -> Self {
         Self {
             term: 0,
             kind: EntryKind::System,
             payload: query.into(),
-            patience,
+            patience: timeout,
             line: None,
             waits: false,
             reply: ForwardReply::new(callback),

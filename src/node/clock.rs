@@ -18,10 +18,10 @@ impl Clock {
         since_boot().saturating_sub(self.0)
     }
 
-    /// The time after `patience`, or the last moment there is.
-    pub(crate) fn after(&self, patience: Duration) -> Micros {
-        let patience = Micros::try_from(patience.as_micros()).unwrap_or(Micros::MAX);
-        self.now().saturating_add(patience)
+    /// The time after `timeout`, or the last moment there is.
+    pub(crate) fn after(&self, timeout: Duration) -> Micros {
+        let timeout = Micros::try_from(timeout.as_micros()).unwrap_or(Micros::MAX);
+        self.now().saturating_add(timeout)
     }
 }
 

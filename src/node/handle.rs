@@ -233,10 +233,10 @@ impl<S: StateMachine> RaftNode<S> {
     }
 
     /// The status for the client edge. It has the state's digest unless the command that is being applied takes
-    /// longer than `patience`.
+    /// longer than `timeout`.
     #[cfg(feature = "grpc")]
-    pub(crate) async fn status_proto(&self, patience: Duration) -> StatusResponse {
-        let summary = within(patience, self.shared().summary()).await;
+    pub(crate) async fn status_proto(&self, timeout: Duration) -> StatusResponse {
+        let summary = within(timeout, self.shared().summary()).await;
         self.shared().status_proto(summary)
     }
 }
@@ -407,12 +407,12 @@ impl<S: StateMachine> RaftNode<S> {
         Ok(proposal)
     }
 
-    /// Waits until this node knows another leader or term than `known`, for `patience` at most.
+    /// Waits until this node knows another leader or term than `known`, for `timeout` at most.
     #[cfg(feature = "conveyor")]
     pub(crate) async fn await_other_leader(
         &self,
         known: (Term, Option<NodeId>),
-        patience: Duration,
+        timeout: Duration,
     ) {
         let other = async {
             loop {
@@ -424,7 +424,7 @@ impl<S: StateMachine> RaftNode<S> {
                 changed.await;
             }
         };
-        let _ = tokio::time::timeout(patience, other).await;
+        let _ = tokio::time::timeout(timeout, other).await;
     }
 
     #[cfg(feature = "conveyor")]
@@ -435,8 +435,8 @@ impl<S: StateMachine> RaftNode<S> {
 
     /// When the driver is to answer a proposal at the latest.
     pub(super) fn deadline(&self, options: ProposeOptions) -> Micros {
-        let patience = options.deadline.unwrap_or(DEFAULT_DEADLINE);
-        self.shared().clock.after(patience)
+        let timeout = options.deadline.unwrap_or(DEFAULT_DEADLINE);
+        self.shared().clock.after(timeout)
     }
 
     /// Hands a proposal to the driver.
@@ -539,9 +539,9 @@ impl<S: StateMachine> RaftNode<S> {
     }
 
     /// [`applied`](Self::applied) without blocking, or `None` if the command that is being applied takes longer than
-    /// `patience`, or a store on disk cannot open a view.
-    pub async fn applied_within(&self, patience: Duration) -> Option<Arc<Applied<S::View>>> {
-        within(patience, self.shared().applied_async()).await?.ok()
+    /// `timeout`, or a store on disk cannot open a view.
+    pub async fn applied_within(&self, timeout: Duration) -> Option<Arc<Applied<S::View>>> {
+        within(timeout, self.shared().applied_async()).await?.ok()
     }
 
     /// Returns the applied index and the digest of the state there. All nodes have the same digest at the same index.
@@ -670,18 +670,18 @@ impl<S: StateMachine> RaftNode<S> {
     /// # Errors
     /// See [`TransferError`]. Except after `Stopped`, this node still leads if it can.
     pub async fn transfer_leadership(&self, to: Option<NodeId>) -> Result<NodeId, TransferError> {
-        self.hand_over(to, DEFAULT_DEADLINE).await
+        self.transfer_within(to, DEFAULT_DEADLINE).await
     }
 
     /// [`transfer_leadership`](Self::transfer_leadership) with a deadline.
-    pub(crate) async fn hand_over(
+    pub(crate) async fn transfer_within(
         &self,
         to: Option<NodeId>,
-        patience: Duration,
+        timeout: Duration,
     ) -> Result<NodeId, TransferError> {
         let (reply, answer) = oneshot::channel();
-        self.shared().inbox.request(Request::HandOver { to, reply });
-        match tokio::time::timeout(patience, answer).await {
+        self.shared().inbox.request(Request::Transfer { to, reply });
+        match tokio::time::timeout(timeout, answer).await {
             Ok(answer) => answer.unwrap_or(Err(TransferError::Stopped)),
             Err(_) => Err(TransferError::TimedOut),
         }

@@ -49,7 +49,7 @@ pub(crate) enum Request {
         reply: ChangeReply,
     },
     /// Transfer leadership to this member, or to the voter with the longest log.
-    HandOver {
+    Transfer {
         to: Option<NodeId>,
         reply: TransferReply,
     },

@@ -148,8 +148,8 @@ impl<S: StateMachine> RaftNode<S> {
         changes: &[Change],
         options: ChangeOptions,
     ) -> Result<LogIndex, ChangeError> {
-        let patience = options.deadline.unwrap_or(DEFAULT_DEADLINE).min(FOREVER);
-        let end = Instant::now() + patience;
+        let timeout = options.deadline.unwrap_or(DEFAULT_DEADLINE).min(FOREVER);
+        let end = Instant::now() + timeout;
         let (before, current) = self.membership().ok_or(ChangeError::NotLeader)?;
         let wanted = current.after(changes).ok();
         let query = forwarded_change::encode(options.expected, changes);
@@ -159,7 +159,7 @@ impl<S: StateMachine> RaftNode<S> {
             ));
         }
         let (reply, answer) = oneshot::channel();
-        let query = Forward::query(query, patience, move |answer| drop(reply.send(answer)));
+        let query = Forward::query(query, timeout, move |answer| drop(reply.send(answer)));
         self.shared().inbox.request(Request::Query(leader, query));
         let answer = timeout_at(end, answer).await.ok().and_then(Result::ok);
         let result = answer.map_or(Err(ChangeError::Unknown), forwarded_change::result);
@@ -210,8 +210,8 @@ impl<S: StateMachine> RaftNode<S> {
             reply,
         };
         self.shared().inbox.request(request);
-        let patience = options.deadline.unwrap_or(DEFAULT_DEADLINE);
-        match tokio::time::timeout(patience, answer).await {
+        let timeout = options.deadline.unwrap_or(DEFAULT_DEADLINE);
+        match tokio::time::timeout(timeout, answer).await {
             Ok(answer) => answer.unwrap_or(Err(ChangeError::Stopped)),
             Err(_) => Err(ChangeError::Unknown),
         }

@@ -119,7 +119,7 @@ impl StreamPosition {
     pub(crate) fn forward_to(&self, leader: NodeId) -> Option<InLine> {
         let route = &self.stream.route;
         let number = route.number.load(Ordering::Relaxed);
-        let place = if self.is_first() {
+        let sequence_number = if self.is_first() {
             route.number.store(new_number(), Ordering::Relaxed);
             route.leader.store(leader, Ordering::Relaxed);
             route.first.store(self.position, Ordering::Relaxed);
@@ -131,13 +131,13 @@ impl StreamPosition {
             self.position
                 .checked_sub(route.first.load(Ordering::Relaxed))
         };
-        let Some(place) = place else {
+        let Some(sequence_number) = sequence_number else {
             self.settle(false);
             return None;
         };
         (!self.is_overtaking()).then(|| InLine {
             number: route.number.load(Ordering::Relaxed),
-            place,
+            place: sequence_number,
         })
     }
 }

@@ -51,17 +51,17 @@ impl<S: StateMachine> NodeContext<S> {
 /// # The status of other members
 impl<S: StateMachine> RaftNode<S> {
     /// The status of every member, ordered by ID. The other members are queried at once, over the connections between
-    /// nodes; one that has not answered after `patience` is listed with the reason. No state machine is waited
+    /// nodes; one that has not answered after `timeout` is listed with the reason. No state machine is waited
     /// for, so one that hangs shows here.
     ///
     /// A node without a configuration returns its own status only.
-    pub async fn status_of_all(&self, patience: Duration) -> Vec<MemberStatus> {
-        let patience = patience.min(FOREVER);
-        let until = Instant::now() + patience;
+    pub async fn status_of_all(&self, timeout: Duration) -> Vec<MemberStatus> {
+        let timeout = timeout.min(FOREVER);
+        let until = Instant::now() + timeout;
         let mine = self.shared().status_proto(self.shared().view.latest());
         let queried = mine.peers.iter().map(|peer| {
             let node = peer.node_id;
-            (node, self.query(node, patience))
+            (node, self.query(node, timeout))
         });
         let queried: Vec<_> = queried.collect();
         let mut all = vec![member(self.id(), Answer::Status(mine))];
@@ -77,10 +77,10 @@ impl<S: StateMachine> RaftNode<S> {
         all
     }
 
-    fn query(&self, node: NodeId, patience: Duration) -> oneshot::Receiver<Forwarded> {
+    fn query(&self, node: NodeId, timeout: Duration) -> oneshot::Receiver<Forwarded> {
         let (reply, answer) = oneshot::channel();
         let reply = move |answer| drop(reply.send(answer));
-        let query = Forward::query(STATUS_QUERY, patience, reply);
+        let query = Forward::query(STATUS_QUERY, timeout, reply);
         self.shared().inbox.request(Request::Query(node, query));
         answer
     }

@@ -119,8 +119,8 @@ impl<S: StateMachine> Pipeline<S> {
             return self.propose(at, kind, payload, options, None, awaits_local_apply);
         }
         let len = payload.as_ref().map_or(0, Bytes::len);
-        let patience = options.deadline.unwrap_or(DEFAULT_DEADLINE);
-        let end = Instant::now() + patience.min(FOREVER);
+        let timeout = options.deadline.unwrap_or(DEFAULT_DEADLINE);
+        let end = Instant::now() + timeout.min(FOREVER);
         let room = Arc::clone(&self.node.shared().forward_room);
         let permit =
             room.acquire_many_owned(

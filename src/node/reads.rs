@@ -89,17 +89,17 @@ impl<S: StateMachine> RaftNode<S> {
         &self,
         options: ReadOptions,
     ) -> Result<Arc<Applied<S::View>>, ReadError> {
-        let patience = options.deadline.unwrap_or(DEFAULT_DEADLINE);
+        let timeout = options.deadline.unwrap_or(DEFAULT_DEADLINE);
         let shared = self.shared();
         shared.read_metrics.count(options.consistency.metric());
         let (index, left) = match options.consistency {
-            ReadConsistency::Local => (0, patience),
-            ReadConsistency::AtLeast(index) => (index, patience),
+            ReadConsistency::Local => (0, timeout),
+            ReadConsistency::AtLeast(index) => (index, timeout),
             ReadConsistency::Lease => match shared.lease_index(|| shared.clock.now()) {
-                Some(index) => (index, patience),
-                None => self.read_index(patience).await?,
+                Some(index) => (index, timeout),
+                None => self.read_index(timeout).await?,
             },
-            ReadConsistency::Linearizable => self.read_index(patience).await?,
+            ReadConsistency::Linearizable => self.read_index(timeout).await?,
         };
         if shared.applied_index() >= index {
             // After a panic of the state machine only an older state may be available.
@@ -126,9 +126,9 @@ impl<S: StateMachine> RaftNode<S> {
     }
 
     /// The index that a linearizable read has to reflect, and the time that is left by then.
-    async fn read_index(&self, patience: Duration) -> Result<(LogIndex, Duration), ReadError> {
+    async fn read_index(&self, timeout: Duration) -> Result<(LogIndex, Duration), ReadError> {
         let clock = self.shared().clock;
-        let deadline = clock.after(patience);
+        let deadline = clock.after(timeout);
         let (reply, answer) = oneshot::channel();
         let queued = self.shared().inbox.put(|queues| {
             let room = queues.reads.len() < self.shared().budgets.queued;

@@ -228,8 +228,8 @@ impl<S: StateMachine> Session<S> {
         options: ProposeOptions,
         unknown: &mut bool,
     ) -> Result<S::Response, ProposeError> {
-        let patience = options.deadline.unwrap_or(DEFAULT_DEADLINE);
-        let end = Instant::now() + patience.min(FOREVER);
+        let timeout = options.deadline.unwrap_or(DEFAULT_DEADLINE);
+        let end = Instant::now() + timeout.min(FOREVER);
         loop {
             let deadline = Some(end.saturating_duration_since(Instant::now()));
             let options = ProposeOptions {

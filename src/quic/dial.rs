@@ -33,7 +33,7 @@ use crate::types::ReplicaId;
 use crate::wire::{CloseCode, PROTOCOL};
 
 /// An attempt without an answer for this long may be waiting for the timer of a lost packet.
-const PATIENCE: Duration = Duration::from_millis(100);
+const RETRY_AFTER: Duration = Duration::from_millis(100);
 /// Pause between questions whether anything answers at the old address of a peer that has moved.
 const ASK_AGAIN: Duration = Duration::from_secs(5);
 
@@ -70,7 +70,7 @@ impl Attempt<'_> {
             && shared.generation() == self.generation
         {
             peer.changed(class).notified().await;
-            if lock(&self.unanswered).is_some_and(|since| since.elapsed() > PATIENCE) {
+            if lock(&self.unanswered).is_some_and(|since| since.elapsed() > RETRY_AFTER) {
                 return;
             }
         }
@@ -250,7 +250,7 @@ impl Dialer {
     async fn until_hint_answers(&self, attempt: &Attempt<'_>) -> Connecting {
         let is_open = || !attempt.answered.load(Ordering::Relaxed);
         loop {
-            tokio::time::sleep(PATIENCE).await;
+            tokio::time::sleep(RETRY_AFTER).await;
             if let Some(hint) = self.hint(attempt).filter(|_| is_open())
                 && let Ok(mut connecting) = self.connect(hint)
                 && (in_time(async { Ok(connecting.handshake_data().await?) }).await).is_ok()
@@ -570,7 +570,7 @@ mod tests {
             peer.wake();
             outdated.as_mut().poll(&mut context).is_ready()
         };
-        let (fresh, old) = (Duration::ZERO, 2 * PATIENCE);
+        let (fresh, old) = (Duration::ZERO, 2 * RETRY_AFTER);
         let reload = || lock(&shared.current).number += 1;
         let moves = || *lock(&peer.target) = Some(at(2));
         for age in [fresh, old] {

@@ -291,7 +291,7 @@ impl State {
                 id: self.next_id,
                 kind: forward.kind,
                 deadline_ms: u32::try_from(left).unwrap_or(u32::MAX),
-                line: forward.line,
+                sequenced: forward.line,
             };
             request.encode(forward.payload.len(), &mut tail);
             splice(&forward.payload, burst, &mut tail);

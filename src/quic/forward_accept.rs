@@ -131,7 +131,7 @@ fn forward_of(
         kind: request.kind,
         payload,
         patience: Duration::from_millis(request.deadline_ms.into()),
-        line: request.line,
+        line: request.sequenced,
         waits: false,
         reply: ForwardReply::new(told),
     }

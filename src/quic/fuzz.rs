@@ -148,7 +148,7 @@ struct Live {
 }
 
 /// Longer than a healthy link needs on a slow machine.
-const PATIENCE: Duration = Duration::from_secs(20);
+const TIMEOUT: Duration = Duration::from_secs(20);
 
 fn live() -> Result<&'static Mutex<Live>, String> {
     static LIVE: OnceLock<Result<Mutex<Live>, String>> = OnceLock::new();
@@ -226,13 +226,13 @@ impl Live {
         };
         let one = at(1, node.local_addr());
         peer.set_peers(&[one.clone(), at(3, own)]);
-        let timeout = stranger.set_read_timeout(Some(PATIENCE));
+        let timeout = stranger.set_read_timeout(Some(TIMEOUT));
         timeout.map_err(text)?;
         let mut first = vec![0; 2048];
         let len = stranger.recv(&mut first).map_err(text)?;
         first.truncate(len);
         peer.set_peers(std::slice::from_ref(&one));
-        let up = streams.recv_timeout(PATIENCE);
+        let up = streams.recv_timeout(TIMEOUT);
         let epoch = up.map_err(text)?.ok_or("it is not up")?;
         Ok(Self {
             node,
@@ -250,12 +250,12 @@ impl Live {
     /// Has the peer close its connections and dial again.
     fn dial_anew(&mut self) -> Result<(), String> {
         self.peer.set_peers(&[]);
-        match self.streams.recv_timeout(PATIENCE) {
+        match self.streams.recv_timeout(TIMEOUT) {
             Ok(None) => {}
             other => return Err(format!("{other:?} instead of the end of the link")),
         }
         self.peer.set_peers(std::slice::from_ref(&self.at));
-        match self.streams.recv_timeout(PATIENCE) {
+        match self.streams.recv_timeout(TIMEOUT) {
             Ok(Some(epoch)) => self.epoch = epoch,
             other => return Err(format!("{other:?} instead of a new link")),
         }
@@ -282,7 +282,7 @@ impl Live {
             SendOutcome::Sent => {}
             other => return Err(format!("the healthy link takes nothing: {other:?}")),
         }
-        match self.beats.recv_timeout(PATIENCE) {
+        match self.beats.recv_timeout(TIMEOUT) {
             Ok(seq) if seq == self.seq => Ok(()),
             other => Err(format!(
                 "{other:?} came for {} on the healthy link",

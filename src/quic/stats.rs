@@ -191,8 +191,8 @@ impl PeerCounters {
 }
 
 fn add(counters: &[AtomicU64; Kind::ALL.len()], kind: Kind, count: u64) {
-    if let Some(place) = Kind::ALL.iter().position(|&other| other == kind) {
-        counters[place].fetch_add(count, Ordering::Relaxed);
+    if let Some(nth) = Kind::ALL.iter().position(|&other| other == kind) {
+        counters[nth].fetch_add(count, Ordering::Relaxed);
     }
 }
 
@@ -201,8 +201,8 @@ impl DialledClass {
     pub(super) fn down(&mut self, reason: &'static str) {
         self.state = LinkState::Down;
         match self.downs.binary_search_by_key(&reason, |&(why, _)| why) {
-            Ok(place) => self.downs[place].1 += 1,
-            Err(place) => self.downs.insert(place, (reason, 1)),
+            Ok(nth) => self.downs[nth].1 += 1,
+            Err(nth) => self.downs.insert(nth, (reason, 1)),
         }
     }
 }

@@ -242,14 +242,14 @@ async fn write_some(
     let mut writing = pin!(send.write_chunks(rest));
     let mut progress = None;
     loop {
-        let patience = if progress.is_none() { QUICK } else { STALL };
-        match tokio::time::timeout(patience, &mut writing).await {
+        let timeout = if progress.is_none() { QUICK } else { STALL };
+        match tokio::time::timeout(timeout, &mut writing).await {
             Ok(Ok(written)) => return Ok(written),
             Ok(Err(WriteError::ConnectionLost(error))) => return Err(End::Lost(error)),
             Ok(Err(_)) => return Err(End::Stream("stopped by the peer")),
             Err(_) => {
                 let known = progress.get_or_insert_with(|| Progress::of(connection));
-                if patience == STALL && !known.goes_on(connection) {
+                if timeout == STALL && !known.goes_on(connection) {
                     return Err(End::Stalled);
                 }
             }

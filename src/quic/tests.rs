@@ -27,7 +27,7 @@ use crate::wire::Hello;
 mod paused;
 
 /// Enough for a loaded machine.
-const PATIENCE: Duration = Duration::from_secs(30);
+const TIMEOUT: Duration = Duration::from_secs(30);
 
 struct Node {
     id: NodeId,
@@ -74,7 +74,7 @@ impl Node {
 
     /// Waits until the control connections to these peers are established.
     fn up(&self, mut peers: Vec<NodeId>) {
-        let end = Instant::now() + PATIENCE;
+        let end = Instant::now() + TIMEOUT;
         while !peers.is_empty() {
             let left = end.saturating_duration_since(Instant::now());
             let event = self.events.recv_timeout(left);
@@ -141,7 +141,7 @@ fn moved_peers_are_found_at_listed_and_stated_addresses() {
     let until = |one: &Node, wanted: &[(NodeId, String)]| {
         let begun = Instant::now();
         while moved(one) != wanted {
-            assert!(begun.elapsed() < PATIENCE, "{:?}", moved(one));
+            assert!(begun.elapsed() < TIMEOUT, "{:?}", moved(one));
             std::thread::sleep(Duration::from_millis(20));
         }
     };
@@ -186,7 +186,7 @@ fn a_hanging_name_lookup_does_not_delay_the_shutdown() {
         drop(node);
         let _ = ended.send(());
     });
-    end.recv_timeout(PATIENCE).expect("it ends");
+    end.recv_timeout(TIMEOUT).expect("it ends");
     drop(release);
 }
 

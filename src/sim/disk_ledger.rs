@@ -192,7 +192,7 @@ impl Workload for DiskLedgerWorkload {
         id
     }
 
-    fn check(&self, id: u64, place: u64, response: &u64) -> Result<(), String> {
-        LedgerWorkload.check(id, place, response)
+    fn check(&self, id: u64, position: u64, response: &u64) -> Result<(), String> {
+        LedgerWorkload.check(id, position, response)
     }
 }

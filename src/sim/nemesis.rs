@@ -112,7 +112,7 @@ impl<W: Workload> World<W> {
             return false;
         };
         let (reply, _) = tokio::sync::oneshot::channel();
-        let request = Request::HandOver { to, reply };
+        let request = Request::Transfer { to, reply };
         process.shared.inbox.request(request);
         self.schedule_driver(at, 0);
         true

@@ -17,7 +17,7 @@ use crate::wal::Crash;
 /// How long the last faults may go on: pauses, stalls, full disks, restarts.
 const AFTERMATH: Micros = 3_000_000;
 /// A healthy cluster has a leader that commits within this time.
-const PATIENCE: Micros = 30 * ELECTION_MAX;
+const LIVENESS_TIMEOUT: Micros = 30 * ELECTION_MAX;
 /// One seed in so many ends with a stalled leader.
 const STALL_LEADER_EVERY: u64 = 3;
 /// Terms that recovery may take.
@@ -106,7 +106,7 @@ impl<W: Workload> World<W> {
 
     /// Fails unless something holds soon after the last fault.
     fn check_soon(&mut self, what: &str, holds: impl Fn(&Self) -> bool) -> Result<(), String> {
-        if holds(self) || self.run(self.now + AFTERMATH + PATIENCE, holds)? {
+        if holds(self) || self.run(self.now + AFTERMATH + LIVENESS_TIMEOUT, holds)? {
             return Ok(());
         }
         Err(format!("{what}: {}", self.roles()))
@@ -175,7 +175,7 @@ impl<W: Workload> World<W> {
     fn check_serves(&mut self, who: &str) -> Result<(), String> {
         // Commands that are pending now do not count.
         self.run(self.now + AFTERMATH, |_| false)?;
-        let (end, acked) = (self.now + PATIENCE, self.clients.acked);
+        let (end, acked) = (self.now + LIVENESS_TIMEOUT, self.clients.acked);
         if !self.run(end, |world| world.clients.acked > acked)? {
             return Err(format!("{who} does not serve: {}", self.roles()));
         }

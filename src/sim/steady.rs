@@ -19,7 +19,7 @@ use crate::types::{EntryKind, LogIndex, Micros, NodeId};
 use crate::wal::{EventSink, LogOptions, LogStorage, Medium};
 
 /// Virtual time within which a cluster must elect a leader, or commit.
-const PATIENCE: Micros = 60_000_000;
+const TIMEOUT: Micros = 60_000_000;
 /// The wall clock at the start.
 const EPOCH: Micros = 1_700_000_000_000_000;
 
@@ -64,11 +64,11 @@ impl<S: StateMachine, M: Medium> SteadyCluster<S, M> {
             let log = LogStorage::open(medium, identity(id), options.clone());
             let log = log.map_err(|error| error.to_string())?;
             let plug_in = |me, facts: &LocalFacts, sink| hub.attach(me, facts.clone(), sink);
-            let place = (id, nodes, cluster.now);
+            let setup = (id, nodes, cluster.now);
             // None is due.
             let snapshots = (SnapshotOptions::default(), Box::new(drop) as SnapshotSink);
             cluster.nodes.push(Node {
-                node: OneThread::start(log, machine(), inbox, place, snapshots, plug_in)
+                node: OneThread::start(log, machine(), inbox, setup, snapshots, plug_in)
                     .map_err(|why| why.to_string())?,
                 deadline: cluster.now,
                 queues: Queues::default(),
@@ -92,7 +92,7 @@ impl<S: StateMachine, M: Medium> SteadyCluster<S, M> {
         for command in commands {
             let (reply, answer) = oneshot::channel::<Result<S::Response, ProposeError>>();
             let payload = encode::<S>(None, command).map_err(|error| error.to_string())?;
-            let deadline = self.now + PATIENCE;
+            let deadline = self.now + TIMEOUT;
             let proposal = PendingProposal::new(EntryKind::Command, payload, reply, deadline);
             let inbox = &self.nodes[self.leader].node.shared.inbox;
             inbox.propose(proposal);
@@ -139,7 +139,7 @@ impl<S: StateMachine, M: Medium> SteadyCluster<S, M> {
     }
 
     fn run(&mut self, what: &str, mut done: impl FnMut(&Self) -> bool) -> Result<(), String> {
-        let end = self.now + PATIENCE;
+        let end = self.now + TIMEOUT;
         while self.now < end {
             while self.round() {
                 if done(self) {

@@ -44,7 +44,7 @@ pub trait Workload {
         false
     }
 
-    /// Checks the response to command `id`, which is number `place` (from 1 on) of the commands in the
+    /// Checks the response to command `id`, which is number `position` (from 1 on) of the commands in the
     /// log.
     ///
     /// # Errors
@@ -195,12 +195,12 @@ impl Workload for LedgerWorkload {
         true
     }
 
-    fn check(&self, id: u64, place: u64, response: &u64) -> Result<(), String> {
-        if *response == place {
+    fn check(&self, id: u64, position: u64, response: &u64) -> Result<(), String> {
+        if *response == position {
             return Ok(());
         }
         Err(format!(
-            "S17: command {id} is number {place} in the log and was answered as number {response}"
+            "S17: command {id} is number {position} in the log and was answered as number {response}"
         ))
     }
 }

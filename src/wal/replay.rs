@@ -336,16 +336,16 @@ impl<'a, F: Files> Replayer<'a, F> {
         what: String,
     ) -> Result<Result<Option<TornTail>, Damage>, OpenError> {
         let at = recovered.end;
-        let place = Lsn::new(live.seq, at);
+        let lsn = Lsn::new(live.seq, at);
         let shape = (live.seq, live.size, live.header.unit.get());
         let secret = &self.meta.secret;
         let ahead = scan::look_ahead(self.files, &live.name, shape, at, secret)?;
         // A start after a crash syncs the batches that it copies before it writes this header.
         let copied = Lsn(live.header.synced_upto.get());
-        let by_header = (copied > place).then(|| {
+        let by_header = (copied > lsn).then(|| {
             format!("the segment's header records that everything up to {copied} was durable")
         });
-        let Some(evidence) = by_header.or_else(|| self.evidence(place, &ahead)) else {
+        let Some(evidence) = by_header.or_else(|| self.evidence(lsn, &ahead)) else {
             let torn = ahead.valid.is_some() || ahead.closed_here;
             return Ok(Ok(torn.then(|| TornTail {
                 bytes: ahead.until.saturating_sub(at),
@@ -360,21 +360,21 @@ impl<'a, F: Files> Replayer<'a, F> {
         self.hint.is_some_and(|hint| hint.poisoned.get() != 0)
     }
 
-    fn evidence(&self, place: Lsn, ahead: &Lookahead) -> Option<String> {
-        if ahead.synced_upto > place {
+    fn evidence(&self, lsn: Lsn, ahead: &Lookahead) -> Option<String> {
+        if ahead.synced_upto > lsn {
             let upto = ahead.synced_upto;
             return Some(format!(
                 "a later batch records that everything up to {upto} was durable"
             ));
         }
         let hint = self.hint.map(|hint| Lsn(hint.durable.get()));
-        if let Some(upto) = hint.filter(|&upto| upto > place) {
+        if let Some(upto) = hint.filter(|&upto| upto > lsn) {
             return Some(format!(
                 "HINT records that everything up to {upto} was durable"
             ));
         }
         let clean = Lsn(self.meta.clean_end.get());
-        if clean > place {
+        if clean > lsn {
             return Some(format!("the log was closed cleanly at {clean}"));
         }
         let same_boot = self.boot_id.is_some_and(|boot| boot == self.meta.boot_id);

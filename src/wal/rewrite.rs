@@ -224,8 +224,8 @@ impl<F: Files> Recovery<'_, F> {
             let Some(body) = reader.bytes(batch.body())? else {
                 continue;
             };
-            let place = Lsn::new(request.seq, at);
-            let copy = batch.header.sealed(place, &self.meta.secret);
+            let lsn = Lsn::new(request.seq, at);
+            let copy = batch.header.sealed(lsn, &self.meta.secret);
             let bytes = [copy.as_bytes(), body].concat();
             files
                 .write(&name, u64::from(at), &bytes)

@@ -373,13 +373,16 @@ pub(crate) fn next_header<F: Files>(
     at: u32,
     secret: &[u8; 16],
 ) -> Result<Option<Batch>, OpenError> {
-    let mut place = at;
+    let mut candidate = at;
     // Ends with the file.
-    while let Some(bytes) = reader.bytes(place as usize..place as usize + BATCH_HEADER)? {
-        if let Some(header) = BatchHeader::parse(bytes, Lsn::new(seq, place), secret) {
-            return Ok(Some(Batch { at: place, header }));
+    while let Some(bytes) = reader.bytes(candidate as usize..candidate as usize + BATCH_HEADER)? {
+        if let Some(header) = BatchHeader::parse(bytes, Lsn::new(seq, candidate), secret) {
+            return Ok(Some(Batch {
+                at: candidate,
+                header,
+            }));
         }
-        place += unit;
+        candidate += unit;
     }
     Ok(None)
 }

@@ -22,7 +22,7 @@ pub(crate) struct ForwardRequest {
     pub(crate) id: u64,
     pub(crate) kind: EntryKind,
     pub(crate) deadline_ms: u32,
-    pub(crate) line: Option<InLine>,
+    pub(crate) sequenced: Option<InLine>,
 }
 
 /// A complete, verified frame.
@@ -35,11 +35,11 @@ pub(crate) enum ForwardFrame {
 impl ForwardRequest {
     /// Writes header and fixed part; `payload_len` bytes follow.
     pub(crate) fn encode(&self, payload_len: usize, out: &mut BytesMut) {
-        let (line, place) = self.line.map_or((0, 0), |it| (it.number, it.place));
+        let (sequence, sequence_number) = self.sequenced.map_or((0, 0), |it| (it.number, it.place));
         let part = RequestPart {
             id: U64::new(self.id),
-            line: U64::new(line),
-            place: U64::new(place),
+            sequence: U64::new(sequence),
+            sequence_number: U64::new(sequence_number),
             deadline_ms: U32::new(self.deadline_ms),
             entry_kind: self.kind as u8,
             zero: [0; 3],
@@ -220,9 +220,9 @@ fn request(term: Term, raw: RequestPart) -> Result<ForwardRequest, Malformed> {
         Some(kind @ (EntryKind::Command | EntryKind::System)) => kind,
         _ => return Err(Malformed::Field("the entry kind cannot be proposed")),
     };
-    let line = match (raw.line.get(), raw.place.get()) {
+    let sequenced = match (raw.sequence.get(), raw.sequence_number.get()) {
         (0, 0) => None,
-        (0, _) => return Err(Malformed::Field("a position without a line")),
+        (0, _) => return Err(Malformed::Field("a sequence number without a sequence")),
         (number, place) => Some(InLine { number, place }),
     };
     Ok(ForwardRequest {
@@ -230,7 +230,7 @@ fn request(term: Term, raw: RequestPart) -> Result<ForwardRequest, Malformed> {
         id: raw.id.get(),
         kind,
         deadline_ms: raw.deadline_ms.get(),
-        line,
+        sequenced,
     })
 }
 

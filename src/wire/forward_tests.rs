@@ -11,7 +11,7 @@ fn request() -> ForwardRequest {
         id: 0x71,
         kind: EntryKind::Command,
         deadline_ms: 0x72,
-        line: Some(crate::network::InLine {
+        sequenced: Some(crate::network::InLine {
             number: 0x74,
             place: 0x75,
         }),
@@ -160,7 +160,7 @@ fn every_malformed_field_of_a_forward_is_refused() {
         (2, 24, field("fixed_len is not that of the kind")),
         (3, 1, field("fixed_len is not that of the kind")),
         (14, 1, field("a term over 48 bits")),
-        (24, 0, field("a position without a line")),
+        (24, 0, field("a sequence number without a sequence")),
         (44, 0, kind),
         (44, 2, kind),
         (44, 4, kind),

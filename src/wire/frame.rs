@@ -381,8 +381,8 @@ layout!(SnapshotAckPart, 48, SnapshotAck {
 // The fixed parts of the forward class.
 part!(RequestPart, 32 {
     id: U64,
-    line: U64,
-    place: U64,
+    sequence: U64,
+    sequence_number: U64,
     deadline_ms: U32,
     entry_kind: u8,
     zero: [u8; 3],

@@ -96,7 +96,7 @@ pub(super) fn samples() -> Vec<Message> {
             status: FoundStatus::Refused,
         }),
     ];
-    samples.splice(8..8, reads_and_hand_overs());
+    samples.splice(8..8, reads_and_transfers());
     samples.extend(snapshots());
     samples
 }
@@ -131,7 +131,7 @@ fn snapshots() -> [Message; 3] {
     ]
 }
 
-fn reads_and_hand_overs() -> [Message; 4] {
+fn reads_and_transfers() -> [Message; 4] {
     [
         Message::ReadIndex(ReadIndex {
             term: 9,

@@ -12,7 +12,7 @@ use serde::Deserialize;
 use serde_json::{Value, json};
 
 use crate::common;
-use crate::common::processes::{BINARY, PATIENCE, Site, stderr};
+use crate::common::processes::{BINARY, Site, TIMEOUT, stderr};
 
 fn file(name: &str) -> String {
     let path = Path::new(env!("CARGO_MANIFEST_DIR"))
@@ -93,7 +93,7 @@ fn the_stateful_set_gives_each_node_its_own_certificates() {
         .expect("sh runs");
     let begun = Instant::now();
     while !run.join("ready").exists() {
-        assert!(begun.elapsed() < PATIENCE, "nothing was handed out");
+        assert!(begun.elapsed() < TIMEOUT, "nothing was handed out");
         std::thread::sleep(Duration::from_millis(10));
     }
     kill_process(Pid::from_child(&sidecar), Signal::TERM).expect("signal");
@@ -538,7 +538,7 @@ fn one_command_starts_three_processes_and_stops_them() {
     let begun = Instant::now();
     while !ask(&["health"]).status.success() {
         let ended = script.try_wait().expect("wait");
-        assert!(ended.is_none() && begun.elapsed() < PATIENCE, "{ended:?}");
+        assert!(ended.is_none() && begun.elapsed() < TIMEOUT, "{ended:?}");
         std::thread::sleep(Duration::from_millis(50));
     }
     let members = ask(&["members", "show"]);

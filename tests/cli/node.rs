@@ -5,7 +5,7 @@ use std::time::{Duration, Instant};
 
 use serde_json::Value;
 
-use crate::common::processes::{BINARY, PATIENCE, Running, Site, stderr, stdout};
+use crate::common::processes::{BINARY, Running, Site, TIMEOUT, stderr, stdout};
 
 /// A site whose leaders a busy machine keeps.
 pub(crate) fn patient(site: Site) -> Site {
@@ -41,7 +41,7 @@ pub(crate) fn exits(site: &Site, args: &str, code: i32) -> Output {
 
 /// Repeats a call until its output is as wanted.
 pub(crate) fn until(site: &Site, args: &str, wanted: impl Fn(&Output) -> bool) -> Output {
-    let give_up = Instant::now() + 2 * PATIENCE;
+    let give_up = Instant::now() + 2 * TIMEOUT;
     loop {
         let output = command(site, args).output().expect("runs");
         if wanted(&output) {

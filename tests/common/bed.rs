@@ -13,7 +13,7 @@ use tempfile::TempDir;
 use super::rest::watched;
 
 /// Enough for a loaded machine; a healthy one needs a fraction.
-const PATIENCE: Duration = Duration::from_secs(30);
+const TIMEOUT: Duration = Duration::from_secs(30);
 
 /// On the RAM disk where there is one: elections then do not wait for a busy disk.
 pub(crate) fn folder() -> TempDir {
@@ -104,7 +104,7 @@ impl Places {
 pub(crate) async fn until(what: &str, mut reached: impl FnMut() -> bool) {
     let begun = Instant::now();
     while !reached() {
-        assert!(begun.elapsed() < PATIENCE, "not in time: {what}");
+        assert!(begun.elapsed() < TIMEOUT, "not in time: {what}");
         tokio::time::sleep(Duration::from_millis(5)).await;
     }
 }
@@ -133,7 +133,7 @@ pub(crate) async fn agree(nodes: &[RaftNode]) {
             assert!(digests.iter().all(|it| it.1 == digest), "{digests:?}");
             return;
         }
-        assert!(begun.elapsed() < PATIENCE, "not in time: {digests:?}");
+        assert!(begun.elapsed() < TIMEOUT, "not in time: {digests:?}");
         tokio::time::sleep(Duration::from_millis(5)).await;
     }
 }

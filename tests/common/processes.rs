@@ -12,7 +12,7 @@ use super::ports::reserve;
 pub(crate) const BINARY: &str = env!("CARGO_BIN_EXE_conveyor-raft");
 
 /// Enough for a loaded machine; a healthy one needs a fraction.
-pub(crate) const PATIENCE: Duration = Duration::from_secs(30);
+pub(crate) const TIMEOUT: Duration = Duration::from_secs(30);
 
 /// For clusters without `[raft]` settings: with the default timeouts a busy machine changes leaders.
 const PATIENT_ELECTIONS: [(&str, &str); 2] = [
@@ -230,7 +230,7 @@ impl Site {
             .stderr(Stdio::piped())
             .spawn()
             .expect("the program runs");
-        let give_up = Instant::now() + PATIENCE;
+        let give_up = Instant::now() + TIMEOUT;
         while child.try_wait().expect("wait").is_none() && Instant::now() < give_up {
             std::thread::sleep(Duration::from_millis(10));
         }
@@ -292,7 +292,7 @@ impl Running {
     pub(crate) fn terminate(mut self) -> ExitStatus {
         kill_process(self.pid(), Signal::TERM).expect("signal");
         let mut child = self.child.take().expect("runs");
-        let give_up = Instant::now() + PATIENCE;
+        let give_up = Instant::now() + TIMEOUT;
         loop {
             if let Some(status) = child.try_wait().expect("wait") {
                 return status;

@@ -10,7 +10,7 @@ use conveyor_raft::{RaftNode, RouterStateMachine, StateMachine};
 
 /// Enough for a loaded machine, and for what ends by time: a connection for proposals that are passed on, a
 /// peer that is silent.
-const PATIENCE: Duration = Duration::from_secs(15);
+const TIMEOUT: Duration = Duration::from_secs(15);
 const LOOK: Duration = Duration::from_millis(5);
 
 /// What a client holds for as long as it keeps its connection.
@@ -56,7 +56,7 @@ impl Drop for Rest {
         let begun = Instant::now();
         while !resting.look(but(&self.held, (self.in_use)())) {
             assert!(
-                begun.elapsed() < PATIENCE,
+                begun.elapsed() < TIMEOUT,
                 "not given back: {:?}",
                 resting.held()
             );
@@ -108,7 +108,7 @@ pub(crate) async fn at_rest(node: &RaftNode<RouterStateMachine>, held: &[&'stati
     let begun = Instant::now();
     while !resting.look(but(held, in_use())) {
         assert!(
-            begun.elapsed() < PATIENCE,
+            begun.elapsed() < TIMEOUT,
             "not given back: {:?}",
             resting.held()
         );

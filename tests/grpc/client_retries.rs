@@ -541,9 +541,9 @@ async fn an_upload_goes_on_while_it_makes_progress_and_after_the_node_lost_its_p
     let file = nodes.dir.path().join("backup");
     std::fs::write(&file, vec![7; 3 * CHUNK as usize]).expect("written");
     let channel = connect(&nodes.endpoints[0], None).await.expect("channel");
-    let patience = Duration::from_secs(2);
+    let timeout = Duration::from_secs(2);
     let options = UploadOptions {
-        patience,
+        patience: timeout,
         ..UploadOptions::default()
     };
     let upload = in_time("the upload", upload_backup(channel, file, "a", options));
@@ -561,8 +561,8 @@ async fn an_upload_goes_on_while_it_makes_progress_and_after_the_node_lost_its_p
             let first: SnapshotChunk = call.read().await;
             assert_eq!((first.offset, first.total_size), (received, 3 * CHUNK));
             (known.total_size, known.sha256) = (first.total_size, first.sha256);
-            // Two attempts together outlast the patience.
-            sleep(patience * 3 / 5).await;
+            // Two attempts together outlast the timeout.
+            sleep(timeout * 3 / 5).await;
             match end {
                 Some(status) => call.fail(status),
                 None => call.send(&SnapshotMetadata::default()),

@@ -152,10 +152,10 @@ async fn a_pending_change_or_transfer_blocks_the_next_one() {
     assert!(leader.is_leader(), "it leads on");
     followers[1].shutdown().await;
     // The first of two changes stays pending, since no other node is there to commit it.
-    let begun = |wish, patience| {
+    let begun = |wish, timeout| {
         let mut cluster = cluster.clone();
         let mut request = Request::new(change(wish));
-        request.set_timeout(patience);
+        request.set_timeout(timeout);
         tokio::spawn(async move { cluster.change_members(request).await.map(drop) })
     };
     let first = begun(Change::AddLearner(stranger()), Duration::from_secs(2));

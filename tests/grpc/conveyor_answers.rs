@@ -22,7 +22,7 @@ use tonic::{Status, Streaming};
 use crate::common::bed::{patient, until};
 use crate::common::three::Three;
 use crate::common::waiting_turn;
-use crate::support::dynamic::{self, PATIENCE};
+use crate::support::dynamic::{self, TIMEOUT};
 use crate::support::{One, certificates, single_node};
 
 /// Fields that differ between runs. If one is set, the script has it as `1`, `"1"` or `{}`.
@@ -85,7 +85,7 @@ impl Call {
     /// Reads the next answer. The error is what came in place of the expected one.
     async fn expect(&mut self, expected: &str) -> Result<(), String> {
         let next = match &mut self.answers {
-            Ok(answers) => timeout(PATIENCE, answers.message()).await.expect(expected),
+            Ok(answers) => timeout(TIMEOUT, answers.message()).await.expect(expected),
             Err(status) => Err(status.clone()),
         };
         let (is_equal, got) = match next.and_then(|next| next.ok_or(Status::ok(""))) {

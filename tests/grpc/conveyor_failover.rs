@@ -18,7 +18,7 @@ use tonic::{Request, Response, Status};
 use crate::common::processes::{Running, Site};
 use crate::conveyor::{local, pipeline, sidecar};
 
-const PATIENCE: Duration = Duration::from_secs(60);
+const TIMEOUT: Duration = Duration::from_secs(60);
 
 /// Repeats a call until it succeeds.
 async fn answered<T>(mut call: impl AsyncFnMut() -> Result<Response<T>, Status>) -> T {
@@ -26,7 +26,7 @@ async fn answered<T>(mut call: impl AsyncFnMut() -> Result<Response<T>, Status>)
     loop {
         match call().await {
             Ok(response) => return response.into_inner(),
-            Err(status) => assert!(begun.elapsed() < PATIENCE, "{status}"),
+            Err(status) => assert!(begun.elapsed() < TIMEOUT, "{status}"),
         }
         tokio::time::sleep(Duration::from_millis(50)).await;
     }
@@ -82,7 +82,7 @@ impl Deployment {
     /// One attempt, since a sidecar exits if it fails.
     async fn register(&self, node: u64, id: &str, services: &[&str]) {
         let mut request = Request::new(sidecar(id, services));
-        request.set_timeout(PATIENCE);
+        request.set_timeout(TIMEOUT);
         let mut client = SidecarCoordinatorClient::new(self.channel(node));
         assert!(
             client

@@ -11,7 +11,7 @@ use tonic::Streaming;
 
 use crate::support::One;
 
-const PATIENCE: Duration = Duration::from_secs(20);
+const TIMEOUT: Duration = Duration::from_secs(20);
 
 /// Registers a service with so many KiB of labels.
 async fn register(one: &One, id: &str, kib: usize) {
@@ -32,7 +32,7 @@ async fn catch_up(one: &One, events: &mut Streaming<ServiceEvent>, copy: &mut BT
     let state = one.node.state().await;
     let there: BTreeSet<_> = state.services.keys().map(ToString::to_string).collect();
     while *copy != there {
-        let Ok(event) = tokio::time::timeout(PATIENCE, events.message()).await else {
+        let Ok(event) = tokio::time::timeout(TIMEOUT, events.message()).await else {
             panic!("never told of {:?}", &*copy ^ &there);
         };
         let event = event.expect("no error").expect("no end");

@@ -11,7 +11,7 @@ use tonic_health::pb::health_check_response::ServingStatus;
 use tonic_health::pb::health_client::HealthClient;
 
 use crate::common::bed::until;
-use crate::support::dynamic::PATIENCE;
+use crate::support::dynamic::TIMEOUT;
 use crate::support::long_calls::Call;
 use crate::support::{certificates, identity, settled, single_node};
 
@@ -41,7 +41,7 @@ async fn an_edge_that_is_shut_down_or_dropped_leaves_no_call_and_no_task() {
             .await;
         let mut health = health.expect("a watch").into_inner();
         let mut status = async || {
-            let next = timeout(PATIENCE, health.message()).await.expect("in time");
+            let next = timeout(TIMEOUT, health.message()).await.expect("in time");
             next.ok().flatten().map(|it| it.status())
         };
         while status().await.expect("a status") != ServingStatus::Serving {}
@@ -60,7 +60,7 @@ async fn an_edge_that_is_shut_down_or_dropped_leaves_no_call_and_no_task() {
         }
         assert_eq!(status().await, None);
         let ended = async { while let Ok(Some(_)) = watch.message().await {} };
-        timeout(PATIENCE, ended).await.expect("the watch ends");
+        timeout(TIMEOUT, ended).await.expect("the watch ends");
         drop((watch, health, channel));
         until("all tasks end", || tasks() <= before).await;
         drop(upload);

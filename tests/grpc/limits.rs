@@ -25,7 +25,7 @@ use crate::support::failing_nodes::held_up;
 use crate::support::long_calls::Call;
 use crate::support::{One, certificates, identity, sidecar};
 
-const PATIENCE: Duration = Duration::from_secs(20);
+const TIMEOUT: Duration = Duration::from_secs(20);
 
 async fn summary(channel: &Channel) -> Result<(), Status> {
     let mut router = RouterClient::new(channel.clone());
@@ -43,7 +43,7 @@ async fn connections_over_the_limit_are_refused_until_one_ends() {
         loop {
             match connect(&one.endpoint(), Some(&caller)).await {
                 Ok(channel) => break channel,
-                Err(error) => assert!(begun.elapsed() < PATIENCE, "{error}"),
+                Err(error) => assert!(begun.elapsed() < TIMEOUT, "{error}"),
             }
             tokio::time::sleep(Duration::from_millis(10)).await;
         }
@@ -86,7 +86,7 @@ async fn calls_over_the_stream_limit_wait_without_delaying_other_connections() {
         assert!(!fourth.is_finished(), "three are under way");
         summary(&other).await.expect("it goes on");
         drop(watches.pop());
-        let ended = tokio::time::timeout(PATIENCE, fourth).await;
+        let ended = tokio::time::timeout(TIMEOUT, fourth).await;
         ended
             .expect("in time")
             .expect("joined")
@@ -178,7 +178,7 @@ impl Rude {
                 body,
             })
         };
-        let next = tokio::time::timeout(PATIENCE, next).await;
+        let next = tokio::time::timeout(TIMEOUT, next).await;
         next.expect("a word in time")
     }
 
@@ -488,7 +488,7 @@ async fn flood(edge: &Edge, frame: &[u8]) -> usize {
     while sent < 100_000 && write.write_all(&many).await.is_ok() {
         sent += 100;
     }
-    let ended = tokio::time::timeout(PATIENCE, reading).await;
+    let ended = tokio::time::timeout(TIMEOUT, reading).await;
     ended.expect("cut off").expect("no panic");
     sent
 }
@@ -629,7 +629,7 @@ async fn connecting_to_a_silent_server_fails_after_5_s() {
     let endpoint = listener.local_addr().expect("bound").to_string();
     let caller = identity(&certs, &certs.operator);
     let begun = tokio::time::Instant::now();
-    let failed = tokio::time::timeout(PATIENCE, connect(&endpoint, Some(&caller))).await;
+    let failed = tokio::time::timeout(TIMEOUT, connect(&endpoint, Some(&caller))).await;
     assert!(
         matches!(failed, Ok(Err(ConnectError::Unreachable { .. }))),
         "{failed:?}"
@@ -679,7 +679,7 @@ async fn every_way_to_end_a_call_frees_its_budget() {
                 .iter()
                 .any(|(what, used)| *what == call.holds() && *used > 0)
             {
-                assert!(begun.elapsed() < PATIENCE, "{call:?} holds nothing");
+                assert!(begun.elapsed() < TIMEOUT, "{call:?} holds nothing");
                 tokio::time::sleep(Duration::from_millis(5)).await;
             }
             match end {

@@ -48,15 +48,15 @@ fn pipeline(id: &str, bytes: usize) -> RouterCommand {
 }
 
 /// A request that the caller waits so long for.
-fn within<T>(patience: Duration, message: T) -> Request<T> {
+fn within<T>(timeout: Duration, message: T) -> Request<T> {
     let mut request = Request::new(message);
-    request.set_timeout(patience);
+    request.set_timeout(timeout);
     request
 }
 
 async fn propose(
     channel: &Channel,
-    patience: Duration,
+    timeout: Duration,
     command: RouterCommand,
 ) -> Result<(), Status> {
     let message = ProposeRequest {
@@ -64,27 +64,27 @@ async fn propose(
         ..ProposeRequest::default()
     };
     let mut router = RouterClient::new(channel.clone());
-    router.propose(within(patience, message)).await.map(drop)
+    router.propose(within(timeout, message)).await.map(drop)
 }
 
-async fn batch(channel: &Channel, patience: Duration, commands: &[RouterCommand]) -> Vec<Outcome> {
+async fn batch(channel: &Channel, timeout: Duration, commands: &[RouterCommand]) -> Vec<Outcome> {
     let message = ProposeBatchRequest {
         commands: commands.iter().cloned().map(Into::into).collect(),
         ..ProposeBatchRequest::default()
     };
     let mut router = RouterClient::new(channel.clone());
-    let answer = router.propose_batch(within(patience, message)).await;
+    let answer = router.propose_batch(within(timeout, message)).await;
     let outcomes = answer.expect("an outcome each").into_inner().outcomes;
     let outcomes = outcomes.into_iter().filter_map(|it| it.outcome);
     outcomes.collect()
 }
 
 /// What becomes of the only item of a stream.
-async fn item(channel: &Channel, patience: Duration, command: RouterCommand) -> Outcome {
+async fn item(channel: &Channel, timeout: Duration, command: RouterCommand) -> Outcome {
     let item = ProposeItem {
         id: 7,
         command: Some(command.into()),
-        timeout_ms: patience.as_millis() as u32,
+        timeout_ms: timeout.as_millis() as u32,
         ..ProposeItem::default()
     };
     let request = tokio_stream::once(ProposeStreamRequest { items: vec![item] });
@@ -98,7 +98,7 @@ async fn item(channel: &Channel, patience: Duration, command: RouterCommand) -> 
     told.outcome.and_then(|it| it.outcome).expect("an outcome")
 }
 
-async fn change_members(channel: &Channel, patience: Duration) -> Result<(), Status> {
+async fn change_members(channel: &Channel, timeout: Duration) -> Result<(), Status> {
     let stranger = Member {
         node_id: 9,
         incarnation: "09".repeat(16),
@@ -113,7 +113,7 @@ async fn change_members(channel: &Channel, patience: Duration) -> Result<(), Sta
         expected_index: None,
     };
     let mut cluster = ClusterClient::new(channel.clone());
-    let changed = cluster.change_members(within(patience, message)).await;
+    let changed = cluster.change_members(within(timeout, message)).await;
     changed.map(drop)
 }
 
@@ -209,7 +209,7 @@ async fn proposals_during_a_transfer_end_at_their_deadline_as_not_appended() {
     let to = three.followers().await[0].id();
     alone(&three).await;
     let mut cluster = ClusterClient::new(channel.clone());
-    let handing_over = tokio::spawn(async move {
+    let transferring = tokio::spawn(async move {
         let begun = Instant::now();
         let to = within(Duration::from_secs(2), TransferLeadershipRequest { to });
         let ended = cluster.transfer_leadership(to).await.map(drop);
@@ -229,7 +229,7 @@ async fn proposals_during_a_transfer_end_at_their_deadline_as_not_appended() {
     assert_eq!(told.certainty(), Certainty::NotApplied, "{status:?}");
     assert_eq!(told.why, status.message());
     // It would go on for an election timeout; the caller is told when its own time is over.
-    let (ended, took) = handing_over.await.expect("joined");
+    let (ended, took) = transferring.await.expect("joined");
     let status = ended.expect_err("it is away");
     assert_eq!(status.code(), Code::DeadlineExceeded, "{status:?}");
     detail::<DeadlinePassed>(&status).expect("detail");

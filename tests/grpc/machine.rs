@@ -18,7 +18,7 @@ use conveyor_raft::{NodeId, RaftNode, ReadConsistency, StateMachine};
 use tokio::net::TcpListener;
 
 use crate::common::bed::{Places, config, leader, patient};
-use crate::common::processes::{BINARY, PATIENCE, stderr, stdout};
+use crate::common::processes::{BINARY, TIMEOUT, stderr, stdout};
 use crate::common::rest::watched;
 use crate::common::waiting_turn;
 use crate::support::reflection::{learnt, services};
@@ -214,7 +214,7 @@ async fn program(edge: &Edge, args: &[&str], words: &str) {
             return;
         }
         assert!(
-            begun.elapsed() < PATIENCE,
+            begun.elapsed() < TIMEOUT,
             "{args:?}: {}{}",
             stdout(&output),
             stderr(&output)
@@ -243,7 +243,7 @@ async fn the_commands_for_operators_work_against_any_state_machine() {
     while client.propose(command(&[7])).await.is_err()
         || client.read(query("highest")).await.is_err()
     {
-        assert!(begun.elapsed() < PATIENCE, "not applied");
+        assert!(begun.elapsed() < TIMEOUT, "not applied");
         tokio::time::sleep(Duration::from_millis(50)).await;
     }
     program(other, &["health"], "").await;
@@ -284,7 +284,7 @@ async fn the_rust_client_finds_the_leader_and_returns_the_errors_of_the_machine(
     let led = leader(&nodes).await;
     let follower = edges[led.id() as usize % 3].address().to_string();
     let mut options = ClientOptions::new([follower], None);
-    options.deadline = PATIENCE;
+    options.deadline = TIMEOUT;
     let client = Client::new(options).expect("a client");
     assert_eq!(client.propose_to::<Highest>(&7).await.expect("applied"), 7);
     let invalid = client.propose_bytes([1, 2]).await;

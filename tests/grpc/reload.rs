@@ -285,8 +285,8 @@ impl Streams {
 }
 
 async fn in_time<T>(work: impl Future<Output = T>) -> T {
-    let patience = Duration::from_secs(10);
-    tokio::time::timeout(patience, work).await.expect("in time")
+    let timeout = Duration::from_secs(10);
+    tokio::time::timeout(timeout, work).await.expect("in time")
 }
 
 /// What was opened before the certificate was revoked ends with it, and not only the next call.

@@ -32,7 +32,7 @@ const EACH: usize = 8 * MIB;
 const SLOW: usize = 8;
 /// Changes made before a watcher that reads is told of them: 2 MiB, where 4 would be too many.
 const AHEAD: usize = 8;
-const PATIENCE: Duration = Duration::from_secs(30);
+const TIMEOUT: Duration = Duration::from_secs(30);
 
 /// A node with `records` records.
 async fn with_records(records: usize) -> One {
@@ -81,7 +81,7 @@ async fn until_told(told: &AtomicUsize, count: usize) {
     let begun = Instant::now();
     while told.load(Ordering::Relaxed) < count {
         assert!(
-            begun.elapsed() < PATIENCE,
+            begun.elapsed() < TIMEOUT,
             "the watcher that reads gets every change"
         );
         tokio::time::sleep(Duration::from_millis(1)).await;
@@ -101,7 +101,7 @@ async fn watch(channel: &Channel, from: Option<u64>) -> Answers {
 }
 
 async fn next(answers: &mut Answers) -> Told {
-    let message = tokio::time::timeout(PATIENCE, answers.message()).await;
+    let message = tokio::time::timeout(TIMEOUT, answers.message()).await;
     let message = message.expect("in time").expect("it goes on");
     message.and_then(|it| it.told).expect("a word")
 }
@@ -191,7 +191,7 @@ async fn watchers_that_do_not_read_use_bounded_memory_and_can_resume() {
         let (first, end) = read_changes(&mut answers, last).await;
         let end = end.expect("4 MiB and more waited for it");
         assert_eq!(end.reason(), WatchEndReason::Behind);
-        let ended = tokio::time::timeout(PATIENCE, answers.message()).await;
+        let ended = tokio::time::timeout(TIMEOUT, answers.message()).await;
         assert_eq!(ended.expect("in time").expect("well"), None);
         assert!(end.resume_from.is_some());
         let mut answers = watch(&channel, end.resume_from).await;
@@ -227,7 +227,7 @@ async fn watchers_that_do_not_read_use_bounded_memory_and_can_resume() {
 /// The next change of a watcher of the Rust client, which goes on by itself.
 async fn changed(watcher: &mut Watcher) -> (u64, usize) {
     loop {
-        let news = tokio::time::timeout(PATIENCE, watcher.next()).await;
+        let news = tokio::time::timeout(TIMEOUT, watcher.next()).await;
         match news.expect("in time").expect("it goes on") {
             WatchNews::Changes(entry) => return (entry.index, entry.changes.len()),
             WatchNews::Progress { .. } => {}

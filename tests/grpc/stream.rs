@@ -22,7 +22,7 @@ use tonic::{Code, Request, Status, Streaming};
 
 use crate::support::{One, propose, sidecar};
 
-const PATIENCE: Duration = Duration::from_secs(20);
+const TIMEOUT: Duration = Duration::from_secs(20);
 
 fn item(id: u64, command: RouterCommand) -> ProposeItem {
     ProposeItem {
@@ -84,7 +84,7 @@ impl Caller {
     async fn rest(&mut self) -> (BTreeMap<u64, Outcome>, Result<(), Status>) {
         let mut outcomes = BTreeMap::new();
         loop {
-            let message = tokio::time::timeout(PATIENCE, self.answers.message()).await;
+            let message = tokio::time::timeout(TIMEOUT, self.answers.message()).await;
             match message.expect("in time") {
                 Ok(Some(message)) => {
                     for told in message.outcomes {
@@ -259,7 +259,7 @@ async fn a_resumed_watch_tells_that_it_has_caught_up() {
     let mut watch = watch.into_inner();
     let mut told = Vec::new();
     for _ in 0..3 {
-        let next = tokio::time::timeout(PATIENCE, watch.message()).await;
+        let next = tokio::time::timeout(TIMEOUT, watch.message()).await;
         let next = next.expect("in time").expect("no error").expect("no end");
         told.push(match next.told {
             Some(Told::Changes(changes)) => ("changes", changes.entries[0].index),
@@ -299,7 +299,7 @@ async fn a_stream_whose_outcomes_are_not_read_is_paused() {
     let (mut before, mut since) = (0, Instant::now());
     let begun = Instant::now();
     while since.elapsed() < Duration::from_millis(700) {
-        assert!(begun.elapsed() < PATIENCE, "everything is taken");
+        assert!(begun.elapsed() < TIMEOUT, "everything is taken");
         let applied = one.node.applied_index();
         if applied != before {
             (before, since) = (applied, Instant::now());
@@ -320,7 +320,7 @@ async fn the_number_of_streams_and_the_size_of_messages_are_limited() {
     let mut router = one.router(ClientRole::Writer).await;
     // A stream that is over makes room for another, and for one only.
     let mut next = async || {
-        let give_up = Instant::now() + PATIENCE;
+        let give_up = Instant::now() + TIMEOUT;
         let mut next = Caller::open(&mut router).await;
         while next.is_err() && Instant::now() < give_up {
             tokio::time::sleep(Duration::from_millis(10)).await;

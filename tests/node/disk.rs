@@ -29,9 +29,9 @@ use crate::common;
 use crate::common::bed::{Places, config, until};
 use crate::common::rest::watched;
 
-const PATIENCE: Duration = Duration::from_secs(60);
+const TIMEOUT: Duration = Duration::from_secs(60);
 const PATIENT: ProposeOptions = ProposeOptions {
-    deadline: Some(PATIENCE),
+    deadline: Some(TIMEOUT),
     forward: false,
 };
 
@@ -129,7 +129,7 @@ async fn retry<T, E: std::fmt::Debug>(call: impl AsyncFn() -> Result<T, E>) -> T
     loop {
         match call().await {
             Ok(result) => return result,
-            Err(error) => assert!(begun.elapsed() < PATIENCE, "{error:?}"),
+            Err(error) => assert!(begun.elapsed() < TIMEOUT, "{error:?}"),
         }
         tokio::time::sleep(Duration::from_millis(10)).await;
     }
@@ -149,7 +149,7 @@ fn pairs(node: &Node) -> Vec<[Vec<u8>; 2]> {
 }
 
 async fn compact(node: &Node) {
-    let last = node.take_snapshot(PATIENCE).await.expect("synced");
+    let last = node.take_snapshot(TIMEOUT).await.expect("synced");
     until("the log is compacted", || {
         node.status().log_start.index >= last.index
     })
@@ -407,7 +407,7 @@ async fn be_killed(step: usize, place: &str) {
     let dir = Path::new(place.splitn(3, ' ').last().expect("a directory"));
     let begun = std::time::Instant::now();
     while !has_file(dir, STEPS[step]) {
-        assert!(begun.elapsed() < PATIENCE, "no snapshot is installed");
+        assert!(begun.elapsed() < TIMEOUT, "no snapshot is installed");
         std::thread::sleep(Duration::from_micros(100));
     }
     kill();
@@ -445,7 +445,7 @@ async fn a_member_is_killed_at_each_step_of_installing() {
         for key in (0..5).cycle().take(15) {
             put(&leader, &[key], &vec![step as u8; 70_000]).await;
         }
-        leader.take_snapshot(PATIENCE).await.expect("synced");
+        leader.take_snapshot(TIMEOUT).await.expect("synced");
         until("compaction", || leader.status().log_start.index > lacking).await;
         let killed = std::process::Command::new(std::env::current_exe().expect("this program"))
             .args(["--exact", std::thread::current().name().expect("the test")])
@@ -459,7 +459,7 @@ async fn a_member_is_killed_at_each_step_of_installing() {
             assert!(pairs(&node) == pairs(&leader), "at the start, step {step}");
         }
         put(&leader, b"after", &[step as u8]).await;
-        let reached = node.wait_applied(leader.applied_index(), PATIENCE).await;
+        let reached = node.wait_applied(leader.applied_index(), TIMEOUT).await;
         reached.expect("it catches up");
         assert!(pairs(&node) == pairs(&leader), "step {step}");
         assert_eq!(node.sessions(), leader.sessions());

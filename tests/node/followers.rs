@@ -12,9 +12,9 @@ use crate::common;
 use crate::common::bed::{Places, patient, until};
 use crate::common::rest::watched;
 
-const PATIENCE: Option<Duration> = Some(Duration::from_secs(30));
+const TIMEOUT: Option<Duration> = Some(Duration::from_secs(30));
 const FORWARD: ProposeOptions = ProposeOptions {
-    deadline: PATIENCE,
+    deadline: TIMEOUT,
     forward: true,
 };
 
@@ -46,7 +46,7 @@ async fn three(places: &Places) -> Vec<RaftNode> {
 async fn change(node: &RaftNode, change: Change) -> Result<u64, ChangeError> {
     let options = ChangeOptions {
         expected: None,
-        deadline: PATIENCE,
+        deadline: TIMEOUT,
     };
     node.change_members(vec![change], options).await
 }

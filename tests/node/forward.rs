@@ -278,7 +278,7 @@ async fn a_stream_to_a_follower_is_forwarded_in_order_and_once() {
     let (send, items) = tokio::sync::mpsc::channel(4);
     let answers = router.propose_stream(tokio_stream::wrappers::ReceiverStream::new(items));
     let mut answers = answers.await.expect("stream").into_inner();
-    // Many more than may be on their way, in few messages; all of one line.
+    // Many more than may be on their way, in few messages; all of one sequence.
     let sender = tokio::spawn(async move {
         let all: Vec<_> = (0..ITEMS)
             .map(|id| item(id, pipeline(&format!("p-{id}"))))
@@ -303,13 +303,13 @@ async fn a_stream_to_a_follower_is_forwarded_in_order_and_once() {
             .await
             .expect("open");
     });
-    let mut places = std::collections::BTreeMap::new();
+    let mut indexes = std::collections::BTreeMap::new();
     let mut others = std::collections::BTreeMap::new();
     while let Some(message) = answers.message().await.expect("it ends well") {
         for told in message.outcomes {
             let outcome = told.outcome.and_then(|it| it.outcome).expect("an outcome");
             let before = match outcome {
-                Item::Response(response) => places.insert(told.id, response.index),
+                Item::Response(response) => indexes.insert(told.id, response.index),
                 other => others.insert(told.id, other).map(|_| 0),
             };
             assert!(before.is_none(), "number {} is told twice", told.id);
@@ -322,10 +322,10 @@ async fn a_stream_to_a_follower_is_forwarded_in_order_and_once() {
         Some(Item::NotAppended(_))
     ));
     assert_eq!(others.len(), 2, "{others:?}");
-    assert!(places.remove(&(ITEMS + 2)).is_some(), "it does not mind");
-    assert_eq!(places.len() as u64, ITEMS);
+    assert!(indexes.remove(&(ITEMS + 2)).is_some(), "it does not mind");
+    assert_eq!(indexes.len() as u64, ITEMS);
     assert!(
-        places.values().is_sorted_by(|one, next| one < next),
+        indexes.values().is_sorted_by(|one, next| one < next),
         "in order"
     );
     let state = three.settle().await.state().await;
@@ -381,8 +381,8 @@ async fn batches_and_the_client_work_through_a_follower() {
     let session = client.open_session().await.expect("opened");
     let commands: Vec<_> = (0..100).map(|nth| pipeline(&format!("s-{nth}"))).collect();
     let results = session.propose_batch(commands).await.expect("tried");
-    let places = results.into_iter().map(|it| it.expect("applied").index);
-    assert!(places.is_sorted_by(|one, next| one < next));
+    let indexes = results.into_iter().map(|it| it.expect("applied").index);
+    assert!(indexes.is_sorted_by(|one, next| one < next));
     session.close().await.expect("closed");
     // The same by the command `propose`; without forwarding no leader is reachable.
     let command = r#"{"CreatePipeline":{"pipeline_id":"cli","name":"","config":""}}"#;

@@ -12,7 +12,7 @@ use tokio::time::timeout;
 use crate::common;
 use crate::common::bed::{Places, config};
 
-const PATIENCE: Duration = Duration::from_secs(60);
+const TIMEOUT: Duration = Duration::from_secs(60);
 const MOMENT: Duration = Duration::from_millis(100);
 
 /// The only response with an encoding, which fits no frame.
@@ -109,7 +109,7 @@ async fn leadership_begins_once_the_term_is_applied_and_ends_without_a_quorum() 
         assert_eq!(node.wait_for_leader().await, Err(WaitError::Stopped));
         assert!(node.wait_until_leading().await.is_err());
     };
-    timeout(PATIENCE, test).await.expect("in time");
+    timeout(TIMEOUT, test).await.expect("in time");
 }
 
 #[tokio::test]
@@ -118,7 +118,7 @@ async fn a_forwarded_command_gets_its_response_if_the_leader_cannot_send_it() {
     let places = Places::new(2);
     let nodes = pair(&places, &Echo::default()).await;
     let options = ProposeOptions {
-        deadline: Some(PATIENCE),
+        deadline: Some(TIMEOUT),
         forward: true,
     };
     let mut callers = tokio::task::JoinSet::new();
@@ -134,9 +134,7 @@ async fn a_forwarded_command_gets_its_response_if_the_leader_cannot_send_it() {
             }
         });
     }
-    timeout(PATIENCE, callers.join_all())
-        .await
-        .expect("in time");
+    timeout(TIMEOUT, callers.join_all()).await.expect("in time");
     for node in nodes {
         node.shutdown().await;
     }

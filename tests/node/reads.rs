@@ -67,11 +67,11 @@ async fn without_a_quorum_consistent_reads_time_out_and_local_ones_succeed() {
         node.shutdown().await;
     }
     let alone = &nodes[0];
-    let patience = Duration::from_millis(400);
+    let timeout = Duration::from_millis(400);
     let read = |consistency| {
         alone.read_with(ReadOptions {
             consistency,
-            deadline: Some(patience),
+            deadline: Some(timeout),
         })
     };
     // A lease of its own may last for an election timeout.
@@ -93,7 +93,7 @@ async fn without_a_quorum_consistent_reads_time_out_and_local_ones_succeed() {
 
 /// Transfers leadership to the next node, and returns that node, the time it took and the result. A new leader
 /// may not have heard from the third node yet.
-async fn hand_over(nodes: &[RaftNode]) -> (NodeId, Duration, Result<NodeId, TransferError>) {
+async fn transfer(nodes: &[RaftNode]) -> (NodeId, Duration, Result<NodeId, TransferError>) {
     let give_up = Instant::now() + Duration::from_secs(10);
     loop {
         let from = leader(nodes).await;
@@ -124,7 +124,7 @@ async fn leadership_is_transferred_on_request_and_at_shutdown() {
 
     let mut took = Vec::new();
     for _ in 0..5 {
-        let (to, time, successor) = hand_over(&nodes).await;
+        let (to, time, successor) = transfer(&nodes).await;
         took.push(time);
         assert_eq!(successor, Ok(to));
         // The former leader may believe that its lease holds: it must show what the new one acknowledged.

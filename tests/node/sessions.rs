@@ -40,7 +40,7 @@ async fn a_session_goes_on_after_a_restart_and_repeats_the_first_answer() {
     assert_eq!((again.index, again.outcome), (first.index, first.outcome));
 
     let mut session = node.resume_session(id, late.seq);
-    // As patient as can be.
+    // The longest deadline there is.
     let patient = ProposeOptions {
         deadline: Some(Duration::MAX),
         ..ProposeOptions::default()

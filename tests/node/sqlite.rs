@@ -15,7 +15,7 @@ use crate::common::bed::{folder, until};
 use crate::common::rest::Rest;
 
 const CREATE: &str = "CREATE TABLE t (k INTEGER PRIMARY KEY, v)";
-const PATIENCE: Duration = Duration::from_secs(60);
+const TIMEOUT: Duration = Duration::from_secs(60);
 
 type Cluster = TestCluster<OnDisk<Sqlite>>;
 
@@ -100,7 +100,7 @@ async fn rows_survive_kills_and_reach_a_node_that_joins_by_snapshot() {
     let keys = "[Integer(13)]\n[Integer(22)]\n[Integer(31)]\n";
     assert_eq!(rows(&cluster, "SELECT k FROM t").await, keys);
     for node in cluster.nodes() {
-        node.take_snapshot(PATIENCE).await.expect("synced");
+        node.take_snapshot(TIMEOUT).await.expect("synced");
         until("compaction", || node.status().log_start.index > 0).await;
     }
     assert!(cluster.add().await.status().snapshots.installed > 0);
@@ -161,7 +161,7 @@ async fn a_backup_is_restored_as_a_new_cluster_and_leaves_no_scratch_store() {
     );
     let edge = edge.expect("serves");
     let mut options = ClientOptions::new([edge.address().to_string()], None);
-    options.deadline = PATIENCE;
+    options.deadline = TIMEOUT;
     let client = Client::new(options).expect("a client");
     let create = async |channel| {
         let request = CreateSnapshotRequest::default();

@@ -15,9 +15,9 @@ use crate::common::bed::{Places, patient, until};
 use crate::common::rest::{Rest, watched};
 use crate::toy_store::{Disks, Toy};
 
-const PATIENCE: Duration = Duration::from_secs(60);
+const TIMEOUT: Duration = Duration::from_secs(60);
 const PATIENT: ProposeOptions = ProposeOptions {
-    deadline: Some(PATIENCE),
+    deadline: Some(TIMEOUT),
     forward: false,
 };
 
@@ -41,7 +41,7 @@ async fn start<const STREAM: bool>(nodes: u64) -> (Cluster<STREAM>, Disks) {
 }
 
 async fn compact<const STREAM: bool>(node: &Node<STREAM>) {
-    let last = node.take_snapshot(PATIENCE).await.expect("synced");
+    let last = node.take_snapshot(TIMEOUT).await.expect("synced");
     until("compaction", || node.status().log_start.index >= last.index).await;
 }
 
@@ -150,7 +150,7 @@ async fn a_command_that_fails_is_named_and_can_be_skipped() {
     let begun = Instant::now();
     while !cluster.nodes().iter().all(|node| node.status().to_restart) {
         let refused = cluster.leader().await.skip_entry(index).await;
-        assert!(begun.elapsed() < PATIENCE, "{refused:?}");
+        assert!(begun.elapsed() < TIMEOUT, "{refused:?}");
         tokio::time::sleep(Duration::from_millis(10)).await;
     }
     for id in 1..=3 {
@@ -176,10 +176,10 @@ async fn a_command_that_a_learner_has_applied_is_not_skipped() {
         let demote = vec![Change::Demote(2)];
         let node = cluster.leader().await;
         let refused = node.change_members(demote, ChangeOptions::default()).await;
-        assert!(begun.elapsed() < PATIENCE, "{refused:?}");
+        assert!(begun.elapsed() < TIMEOUT, "{refused:?}");
     }
     let index = stop_at(&cluster, &disks, &[1]).await;
-    let applied = learner.wait_applied(index, PATIENCE).await;
+    let applied = learner.wait_applied(index, TIMEOUT).await;
     drop(applied.expect("its program works"));
     // The leader hears of it with the answer to one of these twenty heartbeats.
     tokio::time::sleep(Duration::from_secs(1)).await;
@@ -224,7 +224,7 @@ async fn a_store_with_data_is_refused_until_it_has_seeded_a_cluster_that_others_
         conveyor_raft::Cluster::joining(places.dir(2), credentials, places.address(2), members);
     let nodes = [start(1, first).await, start(2, second).await];
     let [first, second] = nodes.map(|node| watched(node.expect("starts")));
-    let joined = second.wait_applied(2, PATIENCE).await.expect("it joins");
+    let joined = second.wait_applied(2, TIMEOUT).await.expect("it joins");
     assert_eq!(joined.view.notes, ["old"]);
     let (_, members) = second.membership().expect("a member");
     let address = &members.member(1).expect("the first").peer_address;

@@ -176,7 +176,7 @@ fn request(term: u64, id: u64, payload: &[u8], body_len: u32) -> Vec<u8> {
     out.extend(body_len.to_le_bytes());
     out.extend(term.to_le_bytes());
     out.extend(id.to_le_bytes());
-    // In no line.
+    // In no sequence.
     out.extend([0; 16]);
     out.extend(60_000u32.to_le_bytes());
     out.extend([1, 0, 0, 0]);

@@ -39,13 +39,13 @@ fn forward_links(node: &Node) -> usize {
 fn a_forwarded_proposal_returns_its_answer() {
     let (mut one, two) = pair();
     assert_eq!(forward_links(&one), 0, "dialled on first use");
-    let patience = 20 * SECOND;
-    let small = pass_on(&mut one, 2, &b"small"[..], patience);
-    let large = pass_on(&mut one, 2, vec![7; 2 << 20], patience);
+    let timeout = 20 * SECOND;
+    let small = pass_on(&mut one, 2, &b"small"[..], timeout);
+    let large = pass_on(&mut one, 2, vec![7; 2 << 20], timeout);
     let (from, first) = asked(&two);
     assert_eq!((from, first.term, first.kind), (1, 3, EntryKind::Command));
     assert_eq!(first.payload, &b"small"[..]);
-    assert!(first.patience <= patience && first.patience > patience / 4);
+    assert!(first.patience <= timeout && first.patience > timeout / 4);
     let (_, second) = asked(&two);
     assert_eq!(second.payload, vec![7; 2 << 20]);
     for (node, budget) in [
@@ -220,15 +220,15 @@ fn every_proposal_is_answered_by_its_deadline() {
 fn queued_proposals_end_at_their_deadlines_and_the_next_one_leaves() {
     let (mut one, two) = pair();
     for _ in 0..2 {
-        let mut queue = |len, patience| {
-            let (mut forward, answer) = proposal(EntryKind::Command, vec![1; len], patience);
+        let mut queue = |len, timeout| {
+            let (mut forward, answer) = proposal(EntryKind::Command, vec![1; len], timeout);
             forward.waits = true;
             one.transport.forward(2, forward);
             answer
         };
         let mut answers = vec![queue(2 << 20, 60 * SECOND), queue(1, 60 * SECOND)];
         let mut held = vec![asked(&two).1, asked(&two).1];
-        let late = [SECOND / 4, SECOND / 2].map(|patience| queue(2 << 20, patience));
+        let late = [SECOND / 4, SECOND / 2].map(|timeout| queue(2 << 20, timeout));
         answers.push(queue(1, 60 * SECOND));
         for answer in &late {
             assert_eq!(told(answer), Ok(ForwardOutcome::Deadline));
@@ -399,8 +399,8 @@ fn queued_proposals_leave_in_order_and_once() {
         }
         let (_, forward) = asked(&two);
         assert_eq!(forward.payload[..4], nth.to_le_bytes());
-        let line = forward.line.expect("in a line");
-        assert_eq!((line.number, line.place), (7, nth.into()));
+        let at = forward.line.expect("in a sequence");
+        assert_eq!((at.number, at.place), (7, nth.into()));
         held.push_back(forward);
     }
     held.into_iter()

@@ -26,7 +26,7 @@ const DELAY: Duration = Duration::from_millis(20);
 const CALLERS: usize = 64;
 
 /// Longer than any repair takes.
-const PATIENCE: Duration = Duration::from_secs(30);
+const TIMEOUT: Duration = Duration::from_secs(30);
 
 /// What the messages travel by.
 #[derive(Clone, Copy, Debug)]
@@ -96,9 +96,9 @@ async fn load(leads: &RaftNode, bytes: usize, time: Duration) -> Vec<Duration> {
                         config: vec![took.len() as u8; bytes],
                         expected_version: None,
                     };
-                    // A long deadline: the rate is measured, not the patience of the callers.
+                    // A long deadline: the rate is measured, not the timeout of the callers.
                     let options = ProposeOptions {
-                        deadline: Some(PATIENCE),
+                        deadline: Some(TIMEOUT),
                         ..ProposeOptions::default()
                     };
                     leads.propose_with(update, options).await.expect("applied");

@@ -187,8 +187,8 @@ fn a_reload_during_a_dial_applies_to_that_connection() {
     // It is not answered, and is no longer than two seconds about it.
     let mut held = Vec::new();
     for _ in 0..3 {
-        let patience = tokio::time::timeout(Duration::from_millis(1500), server.accept());
-        held.push(runtime.block_on(patience).expect("dialled at once"));
+        let accepting = tokio::time::timeout(Duration::from_millis(1500), server.accept());
+        held.push(runtime.block_on(accepting).expect("dialled at once"));
         // Control and data are dialled together.
         held.push(runtime.block_on(server.accept()));
         let report = one.transport.reload(fresh.clone());

@@ -19,7 +19,7 @@ const LINKS: usize = 8;
 /// Proposals that meet each step.
 const MET: u32 = 10;
 /// Longer than any machine needs, and less than a refused peer waits until it dials again.
-const PATIENCE: Duration = Duration::from_secs(25);
+const TIMEOUT: Duration = Duration::from_secs(25);
 
 /// Two CAs of one cluster. The certificates of the generated one have other serial numbers.
 struct Bed {
@@ -70,7 +70,7 @@ async fn settled(nodes: &[RaftNode], applied: &AtomicU32) {
             return;
         }
         let waited = begun.elapsed();
-        assert!(waited < PATIENCE, "{links:?} connections, {now} proposals");
+        assert!(waited < TIMEOUT, "{links:?} connections, {now} proposals");
         tokio::time::sleep(Duration::from_millis(5)).await;
     }
 }

@@ -13,7 +13,7 @@ use crate::support::memnet::{Link, MemNet};
 
 const KIB: u64 = 1 << 10;
 /// Longer than anything takes.
-const PATIENCE: Duration = Duration::from_secs(60);
+const TIMEOUT: Duration = Duration::from_secs(60);
 /// Before and after.
 const FAST: Link = Link {
     lost: 0,
@@ -83,7 +83,7 @@ async fn carry(rate: u64, bytes: usize, commands: usize, (time, least): (Duratio
             let leads = leads.clone();
             tokio::spawn(async move {
                 let options = ProposeOptions {
-                    deadline: Some(PATIENCE),
+                    deadline: Some(TIMEOUT),
                     ..ProposeOptions::default()
                 };
                 leads.propose_with(update(caller, bytes), options).await

@@ -20,7 +20,7 @@ const CALLERS: usize = 64;
 const RECORD: usize = 64 << 10;
 /// How long commits are measured without a transfer.
 const QUIET: Duration = Duration::from_secs(1);
-const PATIENCE: Duration = Duration::from_secs(60);
+const TIMEOUT: Duration = Duration::from_secs(60);
 
 /// `CONVEYOR_SNAPSHOT_MIB`: how large the state is, 16 MiB without it.
 fn state_bytes() -> usize {
@@ -58,7 +58,7 @@ fn config(node_id: NodeId) -> RaftConfig {
 async fn until(what: &str, done: impl Fn() -> bool) {
     let begun = Instant::now();
     while !done() {
-        assert!(begun.elapsed() < PATIENCE, "not in time: {what}");
+        assert!(begun.elapsed() < TIMEOUT, "not in time: {what}");
         tokio::time::sleep(Duration::from_millis(2)).await;
     }
 }
@@ -169,7 +169,7 @@ async fn a_snapshot_transfer_resumes_after_ten_disconnections_under_load() {
     let load = Load::start(&leads);
     tokio::time::sleep(QUIET).await;
     let without = load.end().await;
-    let taken = leads.take_snapshot(PATIENCE).await.expect("taken");
+    let taken = leads.take_snapshot(TIMEOUT).await.expect("taken");
     until("the log is compacted", || leads.status().log_start >= taken).await;
 
     let chunk = options().chunk_bytes as usize;

@@ -15,7 +15,7 @@ use crate::common;
 use crate::common::breaking_proxy::Cutting;
 use crate::common::noise::noise;
 use crate::common::processes;
-use crate::common::processes::{PATIENCE, Site, run, stderr, stdout};
+use crate::common::processes::{Site, TIMEOUT, run, stderr, stdout};
 use crate::support::client::{Caller, Fate};
 
 fn program(site: &Site, node: u64, args: &[&str]) -> Output {
@@ -61,7 +61,7 @@ fn status(site: &Site, node: u64) -> Option<Value> {
 
 /// Until the node's status is as wanted.
 async fn wait_for(site: &Site, node: u64, wanted: impl Fn(&Value) -> bool) -> Value {
-    let give_up = Instant::now() + PATIENCE;
+    let give_up = Instant::now() + TIMEOUT;
     loop {
         match status(site, node) {
             Some(status) if wanted(&status) => return status,
@@ -89,7 +89,7 @@ fn service(number: u64) -> RouterCommand {
 
 /// For commands that change nothing when they are repeated.
 async fn apply(caller: &mut Caller, command: RouterCommand) {
-    let give_up = Instant::now() + PATIENCE;
+    let give_up = Instant::now() + TIMEOUT;
     while let Fate::Unknown = caller.propose(command.clone()).await {
         assert!(Instant::now() < give_up, "no outcome");
     }
@@ -173,7 +173,7 @@ async fn a_backup_of_a_follower_restores_as_a_second_cluster() {
 
     // The old one went on all the time, and the new one grows.
     let _second = new.start(2);
-    let give_up = Instant::now() + PATIENCE;
+    let give_up = Instant::now() + TIMEOUT;
     while !program(&new, 1, &["members", "add", "2", "--wait"])
         .status
         .success()
@@ -185,7 +185,7 @@ async fn a_backup_of_a_follower_restores_as_a_second_cluster() {
     loading.await.expect("load");
     let went_on = |status: &Value| index(status, "applied_index") > index(&made, "commit_index");
     wait_for(&old, 1, went_on).await;
-    let give_up = Instant::now() + PATIENCE;
+    let give_up = Instant::now() + TIMEOUT;
     loop {
         let (one, two) = (
             wait_for(&new, 1, |_| true).await,
@@ -370,7 +370,7 @@ async fn the_leave_command_makes_a_leader_a_follower() {
     let _nodes: Vec<_> = (1..=3).map(|node| site.start(node)).collect();
     let leader = wait_for(&site, 1, knows_a_leader).await["leader_id"].as_u64();
     let leader = leader.expect("a leader");
-    let give_up = Instant::now() + PATIENCE;
+    let give_up = Instant::now() + TIMEOUT;
     // At first the others may not be up to take over.
     let left = loop {
         let output = program(&site, leader, &["leave", "--wait"]);
@@ -383,7 +383,7 @@ async fn the_leave_command_makes_a_leader_a_follower() {
     let left: Value = serde_json::from_str(&left).expect("JSON");
     assert_eq!(left["node_id"], leader);
     assert_ne!(left["leader_id"], leader);
-    let give_up = Instant::now() + PATIENCE;
+    let give_up = Instant::now() + TIMEOUT;
     for probe in [&["health"][..], &["health", "--live"]] {
         // Looked at four times a second.
         while !program(&site, leader, probe).status.success() {
@@ -441,7 +441,7 @@ async fn an_upload_resumes_over_broken_connections_and_in_another_run() {
     let begun = Instant::now();
     while way.connections() < 3 {
         assert!(
-            begun.elapsed() < PATIENCE,
+            begun.elapsed() < TIMEOUT,
             "{} connections",
             way.connections()
         );

@@ -11,7 +11,7 @@ use rustls_pki_types::CertificateDer;
 use rustls_pki_types::pem::PemObject;
 
 use crate::common;
-use crate::common::processes::{PATIENCE, Running, Site, run, stderr, stdout};
+use crate::common::processes::{Running, Site, TIMEOUT, run, stderr, stdout};
 use crate::support::client::Caller;
 use crate::support::history::History;
 use crate::support::metrics::until;
@@ -35,7 +35,7 @@ fn count(site: &Site, node: u64, line: &str) -> usize {
 }
 
 async fn wait_for(site: &Site, node: u64, line: &str, times: usize) {
-    let give_up = Instant::now() + PATIENCE;
+    let give_up = Instant::now() + TIMEOUT;
     while count(site, node, line) < times {
         let log = site.log(node);
         assert!(Instant::now() < give_up, "node {node}, {line}: {log}");

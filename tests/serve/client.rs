@@ -21,7 +21,7 @@ use conveyor_raft::proto::{
 use tokio::task::JoinSet;
 
 use crate::common;
-use crate::common::processes::{PATIENCE, Running, Site};
+use crate::common::processes::{Running, Site, TIMEOUT};
 use crate::support::client::{Caller, library, operator};
 use crate::support::network::Wires;
 
@@ -81,7 +81,7 @@ impl Load {
         while !self.stop.load(Ordering::Relaxed) {
             let unique = format!("{worker}/{}", versions.len());
             let mut command = self.session.number(count("p", unique)).await.expect("room");
-            let give_up = Instant::now() + PATIENCE;
+            let give_up = Instant::now() + TIMEOUT;
             let response = loop {
                 match command.send().await {
                     Ok(response) => break response,
@@ -132,7 +132,7 @@ impl Load {
 
     async fn flows(&self) {
         let before = self.returned.load(Ordering::Relaxed);
-        let give_up = Instant::now() + PATIENCE;
+        let give_up = Instant::now() + TIMEOUT;
         while self.returned.load(Ordering::Relaxed) < before + 200 {
             assert!(Instant::now() < give_up, "nothing returns any more");
             tokio::time::sleep(Duration::from_millis(5)).await;
@@ -181,7 +181,7 @@ async fn partitions(site: &Site, wires: &Wires, load: &Load, round: u64) -> u64 
     let last = caller.leader().await;
     wires.cut(&all, &all);
     let before = load.unknown.load(Ordering::Relaxed);
-    let give_up = Instant::now() + PATIENCE;
+    let give_up = Instant::now() + TIMEOUT;
     while load.unknown.load(Ordering::Relaxed) < before + WORKERS {
         assert!(Instant::now() < give_up, "calls return without a majority");
         tokio::time::sleep(Duration::from_millis(5)).await;
@@ -254,7 +254,7 @@ async fn commands_of_a_session_are_applied_once_under_kills_transfers_partitions
     let mut nodes: Vec<_> = (1..=3).map(|node| site.start(node)).collect();
     // Short for single commands, so that some are left unknown and sent again by hand.
     let short = library(&site, Duration::from_millis(700));
-    let long = library(&site, PATIENCE);
+    let long = library(&site, TIMEOUT);
     let batches = long.open_session().await.expect("a session");
     for pipeline in ["p", "q", "r"] {
         batches.propose(create(pipeline)).await.expect("created");
@@ -342,7 +342,7 @@ async fn the_client_finds_the_leader_or_reports_that_there_is_none() {
     let identity = operator(&site);
     let channel = connect(&site.endpoint(follower), Some(&identity)).await;
     let mut router = RouterClient::new(channel.expect("reachable"));
-    let give_up = Instant::now() + PATIENCE;
+    let give_up = Instant::now() + TIMEOUT;
     let hint = loop {
         let items = vec![ProposeItem {
             id: 9,

@@ -7,7 +7,7 @@ use tokio::sync::watch;
 
 use crate::common;
 use crate::common::processes;
-use crate::common::processes::{PATIENCE, Running, Site, stderr, stdout};
+use crate::common::processes::{Running, Site, TIMEOUT, stderr, stdout};
 use crate::support::client::Caller;
 use crate::support::history::History;
 use crate::support::metrics::{get, scraped, until, value};
@@ -83,7 +83,7 @@ impl Operator<'_> {
 
     /// Until these are the voters, by a configuration that is committed.
     fn wait_for_voters(&self, expected: &[u64]) {
-        let give_up = Instant::now() + PATIENCE;
+        let give_up = Instant::now() + TIMEOUT;
         loop {
             let view = self.members();
             let members = view["committed"]["members"].as_array();
@@ -111,7 +111,7 @@ impl Operator<'_> {
 
     /// Until the node is seen by a member.
     fn wait_for(&self, node: u64) {
-        let give_up = Instant::now() + PATIENCE;
+        let give_up = Instant::now() + TIMEOUT;
         let waits = |view: &Value| {
             let waiting = view["waiting"].as_array().cloned().unwrap_or_default();
             waiting.iter().any(|one| one["node_id"] == node)
@@ -142,7 +142,7 @@ async fn load(mut caller: Caller, mut stop: watch::Receiver<bool>) -> (History, 
 
 /// In its status, whether it led or followed.
 async fn says_that_it_was_removed(site: &Site, node: u64) {
-    let give_up = Instant::now() + PATIENCE;
+    let give_up = Instant::now() + TIMEOUT;
     let caller = Caller::new(site);
     loop {
         let status = caller.status(&site.endpoint(node)).await;
@@ -253,7 +253,7 @@ async fn three_processes_grow_to_five_and_shrink_to_three_others_under_load() {
     let mut caller = Caller::new(&site);
     caller.only(&site, &[4, 5, 6]);
     history.check_all(&site, &caller, 4..=6).await;
-    assert!(longest < PATIENCE, "{longest:?} without an answer");
+    assert!(longest < TIMEOUT, "{longest:?} without an answer");
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -354,7 +354,7 @@ async fn a_fourth_node_joins_automatically_where_allowed() {
         stop(&mut nodes, id, &site);
         nodes.push(site.start(id));
     }
-    let give_up = Instant::now() + PATIENCE;
+    let give_up = Instant::now() + TIMEOUT;
     let joined = loop {
         // While the nodes start there may be none to ask.
         let shown = operator.program(&["members", "show"]);

@@ -14,7 +14,7 @@ use tonic_health::pb::health_check_response::ServingStatus;
 use tonic_health::pb::health_client::HealthClient;
 
 use crate::common;
-use crate::common::processes::{BINARY, PATIENCE, run, stderr, stdout};
+use crate::common::processes::{BINARY, TIMEOUT, run, stderr, stdout};
 
 const PROBE: &str = "grpc.health.v1.Health";
 const CONFIG_MAP: &str =
@@ -156,7 +156,7 @@ impl StatefulSet {
         while !holds().await {
             let log = || fs::read_to_string(self.dir.path().join("log")).expect("log");
             assert!(
-                begun.elapsed() < 2 * PATIENCE,
+                begun.elapsed() < 2 * TIMEOUT,
                 "not in time: {what}\n{}",
                 log()
             );

@@ -9,11 +9,11 @@ use std::time::{Duration, Instant};
 use conveyor_raft::RouterCommand;
 
 use crate::common;
-use crate::common::processes::{BINARY, PATIENCE, Site, certs_init, run, stderr};
+use crate::common::processes::{BINARY, Site, TIMEOUT, certs_init, run, stderr};
 use crate::support::client::{Caller, Fate};
 
 async fn wait_for(what: &str, mut is_so: impl AsyncFnMut() -> bool) {
-    let give_up = Instant::now() + PATIENCE;
+    let give_up = Instant::now() + TIMEOUT;
     while !is_so().await {
         assert!(Instant::now() < give_up, "{what}");
         tokio::time::sleep(Duration::from_millis(20)).await;
@@ -22,7 +22,7 @@ async fn wait_for(what: &str, mut is_so: impl AsyncFnMut() -> bool) {
 
 /// Proposes until a command is applied, also across elections; returns its index.
 async fn noop(caller: &mut Caller) -> u64 {
-    let give_up = Instant::now() + PATIENCE;
+    let give_up = Instant::now() + TIMEOUT;
     loop {
         if let Fate::Applied(response) = caller.propose(RouterCommand::Noop).await {
             return response.index;

@@ -5,7 +5,7 @@ use std::process::Output;
 use std::time::{Duration, Instant};
 
 use crate::common;
-use crate::common::processes::{PATIENCE, Site, run, stderr, stdout};
+use crate::common::processes::{Site, TIMEOUT, run, stderr, stdout};
 use crate::support::client::Caller;
 use crate::support::history::History;
 
@@ -66,7 +66,7 @@ async fn a_node_with_a_damaged_log_is_repaired_and_catches_up() {
     let back = site.start(node);
     let begun = Instant::now();
     while !says(false) {
-        assert!(begun.elapsed() < PATIENCE, "{}", site.log(node));
+        assert!(begun.elapsed() < TIMEOUT, "{}", site.log(node));
         tokio::time::sleep(Duration::from_millis(20)).await;
     }
     history.send_many(&mut caller, 20).await;

@@ -6,7 +6,7 @@ use std::time::{Duration, Instant};
 use tokio::sync::watch;
 
 use crate::common;
-use crate::common::processes::{BINARY, PATIENCE, Site, run, stderr};
+use crate::common::processes::{BINARY, Site, TIMEOUT, run, stderr};
 use crate::support::client::Caller;
 use crate::support::history::History;
 
@@ -29,7 +29,7 @@ async fn until(site: &Site, node: u64, args: &[&str]) {
         "--certs",
         certs.to_str().expect("UTF-8"),
     ]);
-    let give_up = Instant::now() + PATIENCE;
+    let give_up = Instant::now() + TIMEOUT;
     loop {
         let output = tokio::task::block_in_place(|| run(&all));
         if output.status.success() {

@@ -11,7 +11,7 @@ use rustix::io::ioctl_fionread;
 use rustix::process::{Pid, Signal, kill_process};
 
 use crate::common;
-use crate::common::processes::{BINARY, PATIENCE, Site, stderr};
+use crate::common::processes::{BINARY, Site, TIMEOUT, stderr};
 use crate::support::client::{Caller, Fate};
 
 /// Killed when it is dropped.
@@ -33,7 +33,7 @@ fn serve(site: &Site, filter: &str) -> Node {
 
 async fn propose(site: &Site) {
     let mut caller = Caller::new(site);
-    let give_up = Instant::now() + PATIENCE;
+    let give_up = Instant::now() + TIMEOUT;
     while !matches!(caller.propose(RouterCommand::Noop).await, Fate::Applied(_)) {
         assert!(Instant::now() < give_up, "no command is applied");
     }
@@ -49,7 +49,7 @@ async fn a_node_works_while_the_reader_of_its_log_hangs_and_after_it_ended() {
         let mut first = [0; 1];
         reader.read_exact(&mut first).expect("a line");
         let reader = hangs.then_some(reader);
-        let (mut waiting, give_up) = (0, Instant::now() + PATIENCE);
+        let (mut waiting, give_up) = (0, Instant::now() + TIMEOUT);
         loop {
             for _ in 0..20 {
                 propose(&site).await;
@@ -69,9 +69,7 @@ async fn a_node_works_while_the_reader_of_its_log_hangs_and_after_it_ended() {
         }
         kill_process(Pid::from_child(&node.0), Signal::TERM).expect("signal");
         let ended = tokio::task::spawn_blocking(move || node.0.wait().expect("an exit code"));
-        let ended = tokio::time::timeout(PATIENCE, ended)
-            .await
-            .expect("it ends");
+        let ended = tokio::time::timeout(TIMEOUT, ended).await.expect("it ends");
         assert!(ended.expect("no panic").success(), "hangs: {hangs}");
         drop(reader);
     }

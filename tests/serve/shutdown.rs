@@ -10,7 +10,7 @@ use tokio::sync::watch;
 
 use crate::common;
 use crate::common::bed::until;
-use crate::common::processes::{PATIENCE, Site, run, stderr};
+use crate::common::processes::{Site, TIMEOUT, run, stderr};
 use crate::support::client::{Caller, library};
 use crate::support::metrics;
 use crate::support::metrics::{get, scraped};
@@ -44,7 +44,7 @@ async fn a_stopping_leader_transfers_leadership_and_no_command_fails() {
     let (told, stopped) = watch::channel(false);
     let count = Arc::new(AtomicU64::new(0));
     let clients = (0..4).map(|worker| {
-        let client = library(&site, PATIENCE);
+        let client = library(&site, TIMEOUT);
         tokio::spawn(propose(client, worker, Arc::clone(&count), stopped.clone()))
     });
     let clients: Vec<_> = clients.collect();

@@ -12,7 +12,7 @@ use serde_json::Value;
 use tonic::Request;
 
 use crate::common;
-use crate::common::processes::{PATIENCE, Site, certs_init, run, stderr, stdout};
+use crate::common::processes::{Site, TIMEOUT, certs_init, run, stderr, stdout};
 use crate::support::client::{Caller, Fate, operator};
 use crate::support::network::Wires;
 
@@ -28,7 +28,7 @@ fn status(site: &Site, node: u64, more: &[&str]) -> Option<String> {
 
 /// The status of node 1 once it is as wanted.
 fn until(site: &Site, what: &str, wanted: impl Fn(&Value) -> bool) -> Value {
-    let end = Instant::now() + PATIENCE;
+    let end = Instant::now() + TIMEOUT;
     let mut last = None;
     while Instant::now() < end {
         last = status(site, 1, &["--json"]).map(|text| serde_json::from_str(&text).expect("JSON"));
@@ -117,7 +117,7 @@ fn status_shows_the_state_of_each_connection_between_nodes() {
 
 /// Repeats an attempt that a busy machine can spoil, by a delay or by an election.
 async fn eventually(what: &str, mut attempt: impl AsyncFnMut() -> bool) {
-    let give_up = Instant::now() + 2 * PATIENCE;
+    let give_up = Instant::now() + 2 * TIMEOUT;
     while !attempt().await {
         assert!(Instant::now() < give_up, "{what}");
         tokio::time::sleep(Duration::from_millis(50)).await;
@@ -130,11 +130,11 @@ async fn silent_to(site: &Site, node: u64) -> Vec<u64> {
     let mut cluster = ClusterClient::new(channel.expect("a channel"));
     let mut request = Request::new(StatusOfAllRequest {});
     // Without one, the call would end after 5 s by itself.
-    request.set_timeout(2 * PATIENCE);
+    request.set_timeout(2 * TIMEOUT);
     let begun = Instant::now();
     let answer = cluster.status_of_all(request).await;
     let took = begun.elapsed();
-    assert!(took < PATIENCE, "{took:?}");
+    assert!(took < TIMEOUT, "{took:?}");
     let nodes = answer.expect("an answer").into_inner().nodes;
     assert_eq!(nodes.len(), 3);
     let silent = |answer: &Option<Answer>| matches!(answer, Some(Answer::Unreachable(_)));
@@ -166,7 +166,7 @@ async fn one_response_has_the_status_of_every_member() {
     let gone = if leads == 3 { 2 } else { 3 };
     // Of one endpoint only the others are known.
     let mut options = ClientOptions::new([site.endpoint(1)], Some(operator(&site)));
-    options.deadline = PATIENCE;
+    options.deadline = TIMEOUT;
     let client = Client::new(options).expect("a client");
     let complete = async || {
         let all = client.status_of_all().await.expect("an answer");

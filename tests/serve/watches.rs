@@ -11,7 +11,7 @@ use conveyor_raft::proto::cluster_client::ClusterClient;
 
 use crate::common;
 use crate::common::processes;
-use crate::common::processes::{PATIENCE, Running, Site};
+use crate::common::processes::{Running, Site, TIMEOUT};
 use crate::support::client::{Caller, operator};
 use crate::support::watchers::{Load, Seen, Watching};
 
@@ -32,7 +32,7 @@ const PARTS: [&str; 10] = [
 fn client(site: &Site, nodes: impl IntoIterator<Item = u64>) -> Client {
     let endpoints = nodes.into_iter().map(|node| site.endpoint(node));
     let mut options = ClientOptions::new(endpoints, Some(operator(site)));
-    options.deadline = PATIENCE;
+    options.deadline = TIMEOUT;
     Client::new(options).expect("a client")
 }
 
@@ -59,7 +59,7 @@ async fn send(session: &Session, load: &mut Load, count: usize) {
 async fn until(what: &str, mut done: impl AsyncFnMut() -> bool) {
     let begun = Instant::now();
     while !done().await {
-        assert!(begun.elapsed() < PATIENCE, "not in time: {what}");
+        assert!(begun.elapsed() < TIMEOUT, "not in time: {what}");
         tokio::time::sleep(Duration::from_millis(20)).await;
     }
 }

@@ -31,7 +31,7 @@ const (
 	maxAppendEntries = 1024
 	// Entries that are read from memory on their way to a follower, as Consul has it.
 	cachedEntries = 512
-	patience      = 30 * time.Second
+	timeout       = 30 * time.Second
 )
 
 type store interface {
@@ -108,8 +108,8 @@ func start(folder string) (*cluster, error) {
 // await returns once `done` is true, or an error when it takes too long.
 func (c *cluster) await(what string, done func() bool) error {
 	for begun := time.Now(); !done(); time.Sleep(10 * time.Millisecond) {
-		if time.Since(begun) > patience {
-			return fmt.Errorf("no %s within %v", what, patience)
+		if time.Since(begun) > timeout {
+			return fmt.Errorf("no %s within %v", what, timeout)
 		}
 	}
 	return nil

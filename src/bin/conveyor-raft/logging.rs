@@ -200,9 +200,9 @@ impl Queue {
         }
     }
 
-    fn flush(&self, patience: Duration) {
+    fn flush(&self, timeout: Duration) {
         let busy = |state: &mut State| state.writing || !state.lines.is_empty();
-        let _ = self.changed.wait_timeout_while(self.lock(), patience, busy);
+        let _ = self.changed.wait_timeout_while(self.lock(), timeout, busy);
     }
 }
 

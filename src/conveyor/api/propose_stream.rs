@@ -221,7 +221,7 @@ impl ProposalStream {
             unordered: item.unordered,
         };
         let options = ProposeOptions {
-            deadline: Some(patience(item.timeout_ms)),
+            deadline: Some(item_timeout(item.timeout_ms)),
             forward: item.forward,
         };
         let (kind, payload) = command.encode(session);
@@ -260,7 +260,7 @@ async fn closed(closing: &mut watch::Receiver<bool>) {
     let _ = closing.wait_for(|closing| *closing).await;
 }
 
-fn patience(timeout_ms: u32) -> Duration {
+fn item_timeout(timeout_ms: u32) -> Duration {
     match timeout_ms {
         0 => deadline::DEFAULT,
         asked => Duration::from_millis(asked.into()).min(deadline::MAX),
@@ -297,9 +297,9 @@ mod tests {
 
     #[test]
     fn an_item_waits_5_s_unless_it_says_otherwise_and_60_s_at_most() {
-        assert_eq!(patience(0), Duration::from_secs(5));
-        assert_eq!(patience(20), Duration::from_millis(20));
-        assert_eq!(patience(u32::MAX), Duration::from_secs(60));
+        assert_eq!(item_timeout(0), Duration::from_secs(5));
+        assert_eq!(item_timeout(20), Duration::from_millis(20));
+        assert_eq!(item_timeout(u32::MAX), Duration::from_secs(60));
     }
 
     #[tokio::test]

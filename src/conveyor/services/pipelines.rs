@@ -360,9 +360,9 @@ impl RouterAdmin for Pipelines {
         &self,
         request: Request<GetClusterStatusRequest>,
     ) -> Result<Response<GetClusterStatusResponse>, Status> {
-        let patience = Deadline::of(&request).left().min(ASKING);
+        let timeout = Deadline::of(&request).left().min(ASKING);
         let node = &self.calls.node;
-        let (members, status) = (node.status_of_all(patience).await, node.status());
+        let (members, status) = (node.status_of_all(timeout).await, node.status());
         let leader = status.leader.node.unwrap_or_default();
         let configuration = node.membership().map(|(_, configuration)| configuration);
         let known = configuration.iter().flat_map(|it| it.members());

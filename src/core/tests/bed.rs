@@ -45,8 +45,8 @@ pub(super) struct Node {
     pub(super) reads: Vec<(u64, LogIndex)>,
     /// Why members were not changed.
     pub(super) changes_refused: Vec<ChangeError>,
-    /// Why hand-overs failed.
-    pub(super) hand_overs_failed: Vec<TransferError>,
+    /// Why leadership transfers failed.
+    pub(super) transfers_failed: Vec<TransferError>,
 }
 
 /// An event. With a `life` it only happens in that life of the process.
@@ -130,7 +130,7 @@ impl Bed {
             durable_fed: 0,
             reads: Vec::new(),
             changes_refused: Vec::new(),
-            hand_overs_failed: Vec::new(),
+            transfers_failed: Vec::new(),
         });
         Self {
             now: 0,

@@ -201,6 +201,6 @@ fn a_transfer_takes_less_than_a_heartbeat() {
         bed.feed(first, Input::HandOver { to: Some(to) }, None);
         let took_over = bed.run_while(HEARTBEAT, |bed| bed.core(to).is_leader());
         assert!(took_over, "seed {seed}");
-        assert_eq!(bed.node(first).hand_overs_failed, []);
+        assert_eq!(bed.node(first).transfers_failed, []);
     }
 }

@@ -13,7 +13,7 @@ use super::errors::{ErrorBuilder, internal};
 /// A job with its permit and the deadline of its caller.
 pub(super) struct JobCall {
     /// Released when the work has ended, which may be after its caller has gone.
-    pub(super) place: OwnedSemaphorePermit,
+    pub(super) permit: OwnedSemaphorePermit,
     pub(super) job: Job,
     pub(super) until: Option<Instant>,
 }
@@ -25,11 +25,11 @@ impl JobCall {
         self,
         work: impl FnOnce(&Job) -> Result<T, Status> + Send + 'static,
     ) -> Result<T, Status> {
-        let Self { place, job, until } = self;
+        let Self { permit, job, until } = self;
         let waits = job.cancel_on_drop();
         let work = tokio::task::spawn_blocking(move || {
             let done = work(&job);
-            drop(place);
+            drop(permit);
             done
         });
         let mut work = std::pin::pin!(work);
@@ -61,10 +61,10 @@ fn too_late() -> Status {
 }
 
 /// The client neither read nor sent anything for this time.
-pub(super) fn silent(patience: Duration, what: &str) -> Status {
+pub(super) fn silent(idle_timeout: Duration, what: &str) -> Status {
     let failed = ErrorBuilder::new(Code::DeadlineExceeded, "Silent").for_now();
     failed.status(format!(
         "{what} for {} s; resume at the last offset",
-        patience.as_secs_f32()
+        idle_timeout.as_secs_f32()
     ))
 }

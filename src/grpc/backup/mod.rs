@@ -93,7 +93,7 @@ pub struct BackupServiceImpl<S: StateMachine = DefaultStateMachine> {
     sendings: Arc<Semaphore>,
     /// Allows one restore of this node at a time.
     founding: Arc<Semaphore>,
-    patience: Duration,
+    idle_timeout: Duration,
     automatic: Option<Automatic>,
     waiting: Option<Waiting>,
     restored: watch::Sender<Option<ReplicaId>>,
@@ -150,7 +150,7 @@ impl<S: StateMachine> BackupServiceImpl<S> {
             sendings: in_use.semaphore("backups being sent", SENDINGS),
             founding: in_use.semaphore("restores of this node", 1),
             node,
-            patience: options.patience,
+            idle_timeout: options.patience,
             automatic: options.automatic,
             waiting: options.waiting,
             restored: watch::Sender::new(None),
@@ -228,7 +228,7 @@ impl<S: StateMachine> BackupServiceImpl<S> {
     /// A job for a call, if there is a permit.
     fn call(&self, until: Option<Instant>) -> Result<JobCall, Status> {
         Ok(JobCall {
-            place: permit(&self.jobs, "the number of backups at a time")?,
+            permit: acquire(&self.jobs, "the number of backups at a time")?,
             job: self.job.another(),
             until,
         })
@@ -277,7 +277,7 @@ fn read_back<S: StateMachine>(
     }
 }
 
-fn permit(slots: &Arc<Semaphore>, budget: &str) -> Result<OwnedSemaphorePermit, Status> {
+fn acquire(slots: &Arc<Semaphore>, budget: &str) -> Result<OwnedSemaphorePermit, Status> {
     let slot = Arc::clone(slots).try_acquire_owned();
     slot.map_err(|_| overloaded(budget, RETRY_MS))
 }
@@ -359,22 +359,25 @@ impl<S: StateMachine> Backup for BackupServiceImpl<S> {
         let caller = self.operator(&request)?;
         let request = request.into_inner();
         let id = parse_id(&request.snapshot_id)?;
-        let place = permit(&self.sendings, "the number of snapshots sent at a time")?;
+        let permit = acquire(&self.sendings, "the number of snapshots sent at a time")?;
         let (store, name) = (self.store.clone(), id.clone());
         // The permit moves along, so that it is held until the file has been read even if the caller is gone.
-        let (reader, place) = blocking(move || Ok((store.read(&name)?, place))).await?;
+        let (reader, permit) = blocking(move || Ok((store.read(&name)?, permit))).await?;
         if request.offset > reader.size() {
             let why = format!("is beyond the end, the file has {} bytes", reader.size());
             return Err(invalid("offset", why));
         }
         tracing::info!(caller, snapshot = %id, offset = request.offset, "audit: StreamSnapshot");
         let (send, receive) = mpsc::channel(streaming::AHEAD);
-        let (job, patience) = (self.job.another(), self.patience);
+        let (job, idle_timeout) = (self.job.another(), self.idle_timeout);
         tokio::spawn(async move {
-            streaming::send(id, reader, request.offset, job, (send, patience)).await;
-            drop(place);
+            streaming::send(id, reader, request.offset, job, (send, idle_timeout)).await;
+            drop(permit);
         });
-        Ok(Response::new(streaming::Sending::new(receive, patience)))
+        Ok(Response::new(streaming::Sending::new(
+            receive,
+            idle_timeout,
+        )))
     }
 
     async fn delete_snapshot(
@@ -394,8 +397,8 @@ impl<S: StateMachine> Backup for BackupServiceImpl<S> {
         request: Request<Streaming<SnapshotChunk>>,
     ) -> Result<Response<SnapshotMetadata>, Status> {
         let caller = self.operator(&request)?;
-        let place = permit(&self.jobs, "the number of backups at a time")?;
-        let taken = self.take(request.into_inner(), &caller, place).await?;
+        let permit = acquire(&self.jobs, "the number of backups at a time")?;
+        let taken = self.take(request.into_inner(), &caller, permit).await?;
         Ok(Response::new(metadata(taken)))
     }
 

@@ -26,18 +26,18 @@ pub(super) const AHEAD: usize = 2;
 /// any other end for success.
 pub struct Sending {
     chunks: mpsc::Receiver<Result<SnapshotChunk, Status>>,
-    patience: Duration,
+    idle_timeout: Duration,
     ended: bool,
 }
 
 impl Sending {
     pub(super) fn new(
         chunks: mpsc::Receiver<Result<SnapshotChunk, Status>>,
-        patience: Duration,
+        idle_timeout: Duration,
     ) -> Self {
         Self {
             chunks,
-            patience,
+            idle_timeout,
             ended: false,
         }
     }
@@ -53,7 +53,8 @@ impl Stream for Sending {
         let next = ready!(self.chunks.poll_recv(cx));
         self.ended = !matches!(&next, Some(Ok(chunk)) if !chunk.is_last);
         // The sender only gives up after the timeout.
-        let next = next.unwrap_or_else(|| Err(silent(self.patience, "the client read nothing")));
+        let next =
+            next.unwrap_or_else(|| Err(silent(self.idle_timeout, "the client read nothing")));
         Poll::Ready(Some(next))
     }
 }
@@ -64,7 +65,7 @@ pub(super) async fn send(
     mut reader: BackupReader,
     offset: u64,
     job: Job,
-    (out, patience): (mpsc::Sender<Result<SnapshotChunk, Status>>, Duration),
+    (out, idle_timeout): (mpsc::Sender<Result<SnapshotChunk, Status>>, Duration),
 ) {
     let (size, sha256) = (reader.size(), reader.sha256());
     let mut at = offset;
@@ -90,7 +91,7 @@ pub(super) async fn send(
                     &id,
                     format!("snapshot {id} cannot be read further: {error}"),
                 );
-                let _ = out.send_timeout(Err(lost), patience).await;
+                let _ = out.send_timeout(Err(lost), idle_timeout).await;
                 return;
             }
         };
@@ -107,7 +108,7 @@ pub(super) async fn send(
             data,
         };
         let last = chunk.is_last;
-        if out.send_timeout(Ok(chunk), patience).await.is_err() || last {
+        if out.send_timeout(Ok(chunk), idle_timeout).await.is_err() || last {
             return;
         }
         at += len;
@@ -120,10 +121,10 @@ impl<S: StateMachine> BackupServiceImpl<S> {
         &self,
         mut stream: Streaming<SnapshotChunk>,
         caller: &str,
-        place: OwnedSemaphorePermit,
+        permit: OwnedSemaphorePermit,
     ) -> Result<Listed, Status> {
-        let patience = self.patience;
-        let first = next(&mut stream, patience).await?;
+        let idle_timeout = self.idle_timeout;
+        let first = next(&mut stream, idle_timeout).await?;
         let first = first.ok_or_else(|| invalid("chunk", "nothing was sent"))?;
         let id = parse_id(&first.snapshot_id)?;
         let sha256 = <[u8; 32]>::try_from(first.sha256.as_slice());
@@ -141,7 +142,7 @@ impl<S: StateMachine> BackupServiceImpl<S> {
             let mut arriving = Arriving::new(&id, from, chunks);
             let taken = store.receive(&id, (from, &mut arriving), expected, &job, machine);
             // The permit is held until the check has ended, also if the caller is gone.
-            drop(place);
+            drop(permit);
             Ok(match arriving.wrong {
                 Some(wrong) => Err(wrong),
                 None => taken
@@ -159,7 +160,7 @@ impl<S: StateMachine> BackupServiceImpl<S> {
                 }
                 // A broken stream may also look like a regular end. In both cases the work stops, and the
                 // received part is kept.
-                match next(&mut stream, patience).await? {
+                match next(&mut stream, idle_timeout).await? {
                     Some(more) => chunk = more,
                     None => return Err(invalid("chunk", "the stream ended before the last chunk")),
                 }
@@ -193,11 +194,11 @@ pub(super) fn no_backup(error: &BackupError) -> Status {
 
 async fn next(
     stream: &mut Streaming<SnapshotChunk>,
-    patience: Duration,
+    idle_timeout: Duration,
 ) -> Result<Option<SnapshotChunk>, Status> {
-    match tokio::time::timeout(patience, stream.message()).await {
+    match tokio::time::timeout(idle_timeout, stream.message()).await {
         Ok(message) => message,
-        Err(_) => Err(silent(patience, "no chunk came")),
+        Err(_) => Err(silent(idle_timeout, "no chunk came")),
     }
 }
 

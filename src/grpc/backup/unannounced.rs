@@ -67,16 +67,16 @@ impl<S: StateMachine> BackupServiceImpl<S> {
                 .map(|(listed, _)| listed)
                 .map_err(|error| no_backup(&error))
         });
-        let patience = self.patience;
+        let idle_timeout = self.idle_timeout;
         let late = |_: Elapsed| {
             let failed = ErrorBuilder::new(Code::DeadlineExceeded, "Silent").for_now();
-            let seconds = patience.as_secs_f32();
+            let seconds = idle_timeout.as_secs_f32();
             failed.status(format!(
                 "no chunk came for {seconds} s; upload the file again"
             ))
         };
         let fed = async move {
-            while let Some(piece) = timeout(patience, pieces.next()).await.map_err(late)? {
+            while let Some(piece) = timeout(idle_timeout, pieces.next()).await.map_err(late)? {
                 // An error means that the work has ended; its result has the reason.
                 if send.send(piece?).await.is_err() {
                     break;

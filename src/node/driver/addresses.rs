@@ -23,7 +23,7 @@ use crate::wal::Medium;
 /// Asks a member for the address that it offers; see [`peer_status`](crate::node::peer_status).
 pub(super) const ADDRESS_QUERY: &[u8] = &[0, 2];
 /// How long a query may take. Only one is under way.
-const PATIENCE: Micros = 5_000_000;
+const QUERY_TIMEOUT: Micros = 5_000_000;
 
 impl<S: StateMachine, M: Medium, N: RaftNetwork> Driver<S, M, N> {
     /// Dials the members of the configuration, or the listed ones while there is none. Of two incarnations of one node,
@@ -115,11 +115,11 @@ impl<S: StateMachine, M: Medium, N: RaftNetwork> Driver<S, M, N> {
         });
         let moved: Vec<_> = moved.collect();
         // Each in its turn: an operator may want one of them to stay where it is.
-        let turn = (now.mono / PATIENCE) as usize % moved.len().max(1);
+        let turn = (now.mono / QUERY_TIMEOUT) as usize % moved.len().max(1);
         let Some(new) = moved.into_iter().nth(turn) else {
             return;
         };
-        self.auto_join.next_look = now.mono + PATIENCE;
+        self.auto_join.next_look = now.mono + QUERY_TIMEOUT;
         let (to, shared) = (new.replica.node, Arc::clone(&self.shared));
         let change = move |answer| {
             if let Ok(ForwardOutcome::Applied {
@@ -136,8 +136,8 @@ impl<S: StateMachine, M: Medium, N: RaftNetwork> Driver<S, M, N> {
                 });
             }
         };
-        let patience = Duration::from_micros(PATIENCE);
-        self.query(to, Forward::query(ADDRESS_QUERY, patience, change));
+        let timeout = Duration::from_micros(QUERY_TIMEOUT);
+        self.query(to, Forward::query(ADDRESS_QUERY, timeout, change));
     }
 }
 

@@ -74,8 +74,8 @@ impl<S: StateMachine, M: Medium, N: RaftNetwork> Driver<S, M, N> {
                 inbox.request(Request::Discovered(peers.collect()));
             }
         };
-        let patience = Duration::from_micros(QUERY_INTERVAL);
-        self.query(member, Forward::query(STATUS_QUERY, patience, report));
+        let timeout = Duration::from_micros(QUERY_INTERVAL);
+        self.query(member, Forward::query(STATUS_QUERY, timeout, report));
     }
 
     /// Dials the peers of a member too. An address in the settings stands.

@@ -138,7 +138,7 @@ impl<S: StateMachine, M: Medium, N: RaftNetwork> Driver<S, M, N> {
                 reply,
             } => self.change(now, expected, changes, reply.into()),
             Request::Discovered(peers) => self.discovered(peers),
-            Request::HandOver { to, reply } => self.start_transfer(now, to, reply),
+            Request::Transfer { to, reply } => self.start_transfer(now, to, reply),
             Request::Fail(reason) => {
                 match self.shared.stopped_at() {
                     Some(index) => self.quarantine(now, index, reason),

@@ -134,7 +134,7 @@ impl<S: StateMachine, M: Medium, N: RaftNetwork> Driver<S, M, N> {
             term,
             kind,
             payload,
-            patience,
+            patience: timeout,
             reply,
             line,
             ..
@@ -147,8 +147,8 @@ impl<S: StateMachine, M: Medium, N: RaftNetwork> Driver<S, M, N> {
             None => None,
         };
         let valid = check::<S>(kind, &payload);
-        let patience = Micros::try_from(patience.as_micros()).unwrap_or(Micros::MAX);
-        let deadline = now.mono.saturating_add(patience);
+        let timeout = Micros::try_from(timeout.as_micros()).unwrap_or(Micros::MAX);
+        let deadline = now.mono.saturating_add(timeout);
         let reply = match term {
             TAKES_OWN_RESPONSE => Reply::Peer(reply, compact_response::<S>),
             _ => Reply::Peer(reply, response_to_earlier_release::<S>),

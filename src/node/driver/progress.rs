@@ -111,10 +111,10 @@ impl<S: StateMachine, M: Medium, N: RaftNetwork> Driver<S, M, N> {
     }
 
     fn staleness(&self) -> Option<Stale> {
-        let patience = MIN_LEADERLESS.max(LEADERLESS_TIMEOUTS * self.core.stall_limit());
+        let timeout = MIN_LEADERLESS.max(LEADERLESS_TIMEOUTS * self.core.stall_limit());
         if self.failure.is_some() {
             Some(Stale::Failed)
-        } else if self.trouble.progress.leaderless_for >= patience {
+        } else if self.trouble.progress.leaderless_for >= timeout {
             Some(Stale::NoLeader)
         } else {
             (self.trouble.progress.stalled_for >= self.longest_stall()).then_some(Stale::Behind)

@@ -14,7 +14,7 @@ use crate::wal::Medium;
 /// Attempts in progress at a time; later callers wait for the next.
 const MAX_ATTEMPTS: usize = 4;
 /// Heartbeats after which a follower asks its leader again.
-const PATIENCE_HEARTBEATS: Micros = 2;
+const RETRY_HEARTBEATS: Micros = 2;
 
 /// One confirmation that was requested from the core, and the callers that wait for it.
 struct Attempt {
@@ -107,7 +107,7 @@ impl Reads {
             expire(&mut attempt.readers);
         }
         self.attempts.retain(|attempt| !attempt.readers.is_empty());
-        let horizon = now.saturating_sub(PATIENCE_HEARTBEATS * self.heartbeat);
+        let horizon = now.saturating_sub(RETRY_HEARTBEATS * self.heartbeat);
         let oldest = self.attempts.front();
         let again = has_leader && oldest.is_some_and(|oldest| oldest.at < horizon);
         if again {

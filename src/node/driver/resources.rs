@@ -57,14 +57,14 @@ impl<S: StateMachine, M: Medium, N: RaftNetwork> Driver<S, M, N> {
         } = self;
         let room = queued.len() + entries.len();
         let writes = log.oldest_unsynced().iter().count() + founding_write.iter().count();
-        let (lines, transfers) = (peer_streams.held(), transfer.iter().count());
+        let (sequences, transfers) = (peer_streams.held(), transfer.iter().count());
         let mut all = shared.in_use.all();
         all.extend(core.in_use());
         all.extend([
             ("outputs of the core", outputs.len() + scratch.len()),
             ("messages that wait for the disk", deferred.len()),
             ("proposals that wait for room", room),
-            ("lines of other nodes that are waited in", lines),
+            ("sequences of other nodes that proposals wait in", sequences),
             ("reads that wait for their index", reads.len()),
             ("snapshots under way", snapshots.under_way()),
             ("leadership transfers that are waited for", transfers),

@@ -1,4 +1,4 @@
-//! A log that has run out of room: its leader hands over to a voter that reports room, and otherwise stays and refuses.
+//! A log that has run out of room: its leader transfers leadership to a voter that reports room, and otherwise stays and refuses.
 //!
 //! Under overload the log keeps preparing room and proposals use it up at once. Another leader would do no better, so
 //! only a log that prepares no more room counts.
@@ -61,7 +61,7 @@ impl<S: StateMachine, M: Medium, N: RaftNetwork> Driver<S, M, N> {
                 );
             }
             for voter in self.possible_successors() {
-                self.hand_over_if_room(voter);
+                self.transfer_if_room(voter);
             }
         }
     }
@@ -78,17 +78,17 @@ impl<S: StateMachine, M: Medium, N: RaftNetwork> Driver<S, M, N> {
     }
 
     /// The first voter that reports room gets leadership. Later requests find a transfer under way.
-    fn hand_over_if_room(&mut self, voter: NodeId) {
+    fn transfer_if_room(&mut self, voter: NodeId) {
         let shared = Arc::clone(&self.shared);
-        let hand_over = move |answer| {
+        let transfer = move |answer| {
             if matches!(answer, Ok(ForwardOutcome::Applied { response, .. }) if response == HAS_ROOM)
             {
                 let (to, (reply, _)) = (Some(voter), oneshot::channel());
-                shared.inbox.request(Request::HandOver { to, reply });
+                shared.inbox.request(Request::Transfer { to, reply });
             }
         };
-        let patience = Duration::from_micros(QUERY_TIMEOUTS * self.core.stall_limit());
-        self.query(voter, Forward::query(ROOM_QUERY, patience, hand_over));
+        let timeout = Duration::from_micros(QUERY_TIMEOUTS * self.core.stall_limit());
+        self.query(voter, Forward::query(ROOM_QUERY, timeout, transfer));
     }
 
     /// The answer to [`ROOM_QUERY`]. What is left of the current segment does not count if the next one cannot be made:

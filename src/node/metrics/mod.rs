@@ -78,8 +78,8 @@ figures! {
     counter Counter elections_started, "elections_started_total", "times this node became a candidate";
     counter Counter elections_won, "elections_won_total", "times this node became leader";
     counter Counter step_downs, "step_downs_total", "times this node stepped down as leader";
-    counter Counter hand_overs, "hand_overs_total", "leadership transfers";
-    counter Counter hand_overs_failed, "hand_overs_failed_total", "leadership transfers that failed";
+    counter Counter leadership_transfers, "hand_overs_total", "leadership transfers";
+    counter Counter leadership_transfers_failed, "hand_overs_failed_total", "leadership transfers that failed";
     counter Counter configurations, "configurations_total", "configurations that came into force";
     counter Counter changes_refused, "changes_refused_total", "changes of members that were refused";
     counter Counter joins, "joins_total", "waiting nodes that this leader added automatically";
@@ -166,8 +166,8 @@ impl NodeMetrics {
         match event {
             NodeEvent::BecameLeader { .. } => self.elections_won.increment(1),
             NodeEvent::SteppedDown { .. } => self.step_downs.increment(1),
-            NodeEvent::HandedOver { .. } => self.hand_overs.increment(1),
-            NodeEvent::HandOverFailed { .. } => self.hand_overs_failed.increment(1),
+            NodeEvent::HandedOver { .. } => self.leadership_transfers.increment(1),
+            NodeEvent::HandOverFailed { .. } => self.leadership_transfers_failed.increment(1),
             NodeEvent::Configured { .. } => self.configurations.increment(1),
             NodeEvent::ChangeRefused { .. } => self.changes_refused.increment(1),
             NodeEvent::AddedByItself { .. } => self.joins.increment(1),

@@ -56,12 +56,12 @@ impl Responses {
     /// Adds the response of a command that has none yet.
     pub(super) fn insert(&mut self, seq: u64, response: Option<&[u8]>) {
         let later = self.at_or_above(seq).0.len();
-        let place = self.stored.len() - later;
+        let position = self.stored.len() - later;
         let len = response.map_or(NOT_KEPT, |response| response.len() as u32);
         self.stored.put_u64_le(seq);
         self.stored.put_u32_le(len);
         self.stored.put_slice(response.unwrap_or_default());
-        self.stored[place..].rotate_left(later);
+        self.stored[position..].rotate_left(later);
         self.count += 1;
         self.highest = self.highest.max(seq);
     }

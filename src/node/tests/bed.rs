@@ -197,7 +197,7 @@ impl RaftNetwork for Recording {
 }
 
 /// How long a proposer waits.
-const PATIENCE: Micros = 5_000_000;
+const TIMEOUT: Micros = 5_000_000;
 /// By then whatever was asked for has come, or is given up.
 const REST: Micros = 60_000_000;
 
@@ -417,7 +417,7 @@ impl Bed {
 
     pub(super) fn propose(&self, to: NodeId, command: &str) -> Answer {
         let (reply, answer) = oneshot::channel();
-        self.propose_with(to, command, reply, PATIENCE);
+        self.propose_with(to, command, reply, TIMEOUT);
         answer
     }
 
@@ -433,11 +433,11 @@ impl Bed {
         to: NodeId,
         command: &str,
         reply: impl Into<Reply<usize>>,
-        patience: Micros,
+        timeout: Micros,
     ) {
         let payload = encode::<Journal>(None, &command.to_owned()).expect("a command");
         let mut proposal = self.proposal(EntryKind::Command, payload, reply);
-        proposal.deadline = self.now + patience;
+        proposal.deadline = self.now + timeout;
         self.submit(to, proposal);
     }
 
@@ -460,7 +460,7 @@ impl Bed {
         payload: Bytes,
         reply: impl Into<Reply<usize>>,
     ) -> PendingProposal<usize> {
-        PendingProposal::new(kind, payload, reply, self.now + PATIENCE)
+        PendingProposal::new(kind, payload, reply, self.now + TIMEOUT)
     }
 
     /// Proposes what the node forwards if it does not lead.
@@ -524,12 +524,12 @@ impl<S: StateMachine> Bed<S> {
             dialled: Arc::clone(&dialled),
             alternatives: Arc::clone(&alternatives),
         };
-        let place = (id, self.founders, self.now);
+        let setup = (id, self.founders, self.now);
         let (jobs, snapshot_jobs) = mpsc::channel();
         let folder = SnapshotFolder::new(log.files());
         let sink = Box::new(move |job| drop(jobs.send(job)));
         let snapshots = (self.snapshots.clone(), sink as SnapshotSink);
-        let node = OneThread::start(log, (self.machine)(), inbox, place, snapshots, plug_in);
+        let node = OneThread::start(log, (self.machine)(), inbox, setup, snapshots, plug_in);
         let node = node.expect("a state");
         self.nodes[id as usize - 1] = Some(Node {
             observer: DriverObserver::new(&node.driver),
@@ -615,11 +615,11 @@ impl<S: StateMachine> Bed<S> {
         self.node(to).shared.inbox.propose(proposal);
     }
 
-    /// Asks a leader to hand over.
-    pub(super) fn hand_over(&self, leader: NodeId, to: Option<NodeId>) {
+    /// Asks a leader to transfer leadership.
+    pub(super) fn transfer(&self, leader: NodeId, to: Option<NodeId>) {
         let (reply, _) = oneshot::channel();
         let inbox = &self.node(leader).shared.inbox;
-        inbox.put(|queues| queues.requests.push(Request::HandOver { to, reply }));
+        inbox.put(|queues| queues.requests.push(Request::Transfer { to, reply }));
     }
 
     /// Runs until `done`, at most `limit` of virtual time. Whether it was done.

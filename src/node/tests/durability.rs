@@ -437,9 +437,9 @@ fn an_expired_proposal_is_answered_before_the_next_heartbeat() {
     for nth in 0..24 {
         let (reply, mut answer) = oneshot::channel();
         // Heartbeats are 50 ms apart.
-        let patience = 1_000 + 700 * nth;
-        bed.propose_with(leader, &large, reply, patience);
-        bed.run(patience - 500, |_| false);
+        let timeout = 1_000 + 700 * nth;
+        bed.propose_with(leader, &large, reply, timeout);
+        bed.run(timeout - 500, |_| false);
         assert!(answer.try_recv().is_err(), "{nth}: its time is not over");
         bed.run(1_000, |_| false);
         let outcome = answer.try_recv().expect("its time is over");

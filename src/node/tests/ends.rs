@@ -39,10 +39,10 @@ impl Bed {
     fn ask_to_read(
         &self,
         at: NodeId,
-        patience: Micros,
+        timeout: Micros,
     ) -> oneshot::Receiver<Result<LogIndex, ReadError>> {
         let (reply, answer) = oneshot::channel();
-        let deadline = self.now + patience;
+        let deadline = self.now + timeout;
         let inbox = &self.node(at).shared.inbox;
         inbox.put(|queues| queues.reads.push(ReadWaiter { reply, deadline }));
         answer
@@ -66,7 +66,7 @@ impl Bed {
                 1 => self.ask_to_remove(at, at % 3 + 1),
                 2 => {
                     let (reply, answer) = oneshot::channel();
-                    let request = Request::HandOver { to: None, reply };
+                    let request = Request::Transfer { to: None, reply };
                     self.node(at).shared.inbox.request(request);
                     caller(answer)
                 }
@@ -154,8 +154,8 @@ fn reads_share_few_requests_and_expire_while_the_leader_is_slow() {
     let mut earlier = 0;
     for _ in 0..2 {
         bed.node_mut(leader).next_turn = bed.now + 80 * MILLI;
-        let mut callers = [1, 900, 900, 900, 1, 900].map(|patience| {
-            let asked = caller(bed.ask_to_read(follower, patience * MILLI));
+        let mut callers = [1, 900, 900, 900, 1, 900].map(|timeout| {
+            let asked = caller(bed.ask_to_read(follower, timeout * MILLI));
             bed.run(MILLI, |_| false);
             asked
         });
@@ -224,7 +224,7 @@ fn each_leader_proposes_what_is_due_once_a_second() {
     for leader in [first % 3 + 1, first] {
         let former = bed.leader().expect("a leader");
         let before = bed.applied(former).len();
-        bed.hand_over(former, Some(leader));
+        bed.transfer(former, Some(leader));
         for seconds in 0..3 {
             bed.run(SECOND / 2, |_| false);
             assert_eq!(bed.applied(leader).len(), before + seconds);
@@ -243,7 +243,7 @@ fn proposals_that_wait_for_a_transfer_are_limited() {
     for other in (1..=3).filter(|node| *node != leader) {
         bed.node_mut(other).next_turn = bed.now + 100 * MILLI;
     }
-    bed.hand_over(leader, None);
+    bed.transfer(leader, None);
     let most = bed.node(leader).shared.budgets.queued;
     let ask = |bed: &Bed| {
         let (reply, answer) = oneshot::channel();
@@ -272,7 +272,7 @@ fn a_node_whose_log_write_fails_acknowledges_nothing_more_until_its_restart() {
         let durable = bed.node(broken).driver.core().durable();
         bed.disks[broken as usize - 1].fail_sync(0, SyncFault::Revert);
         match election {
-            true => bed.hand_over(first, Some((first + 1) % 3 + 1)),
+            true => bed.transfer(first, Some((first + 1) % 3 + 1)),
             false => drop(bed.propose(first, "b")),
         }
         bed.run(2 * SECOND, |_| false);

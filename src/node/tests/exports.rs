@@ -145,7 +145,7 @@ fn an_export_is_kept_for_a_minute_after_its_receiver_was_last_heard() {
 #[test]
 fn an_export_is_kept_for_a_minute_while_another_node_leads() {
     let mut transfer = Transfer::begin(2, 0);
-    transfer.bed.hand_over(transfer.leader, None);
+    transfer.bed.transfer(transfer.leader, None);
     assert_eq!(transfer.exports_after(59), [true]);
     assert_eq!(transfer.bed.leader(), Some(3 - transfer.leader));
     assert_eq!(transfer.exports_after(2), [false]);

@@ -432,7 +432,7 @@ fn a_system_entry_of_an_unknown_kind_is_refused_not_skipped() {
 fn a_request_during_a_shutdown_is_answered() {
     let inbox = Inbox::<usize>::default();
     let (reply, mut answer) = oneshot::channel();
-    let request = Request::HandOver { to: None, reply };
+    let request = Request::Transfer { to: None, reply };
     inbox.request(request);
     inbox.close().refuse();
     assert_eq!(answer.try_recv(), Err(oneshot::error::TryRecvError::Closed));
@@ -665,7 +665,7 @@ fn a_deposed_leader_with_a_slow_state_machine_answers_by_the_deadline() {
         bed.run(SECOND / 10, |_| false);
     }
     let to = 1 + leader % 3;
-    bed.hand_over(leader, Some(to));
+    bed.transfer(leader, Some(to));
     assert!(bed.run(SECOND, |bed| bed.leader() == Some(to)));
     bed.run(5 * SECOND, |_| false);
     let waits = answers.pop().expect("two").try_recv();

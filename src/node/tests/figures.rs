@@ -77,7 +77,7 @@ fn the_metrics_of_a_removed_member_end_on_all_others() {
 fn next_leader(bed: &mut Bed, leader: NodeId) -> (NodeId, Option<i64>) {
     let next = leader % 3 + 1;
     let mut events = bed.node(next).shared.events.listen();
-    bed.hand_over(leader, Some(next));
+    bed.transfer(leader, Some(next));
     assert!(bed.run(SECOND, |bed| bed.leader() == Some(next)));
     bed.run(SECOND, |_| false);
     let jump = drain(&mut events)
@@ -168,7 +168,7 @@ fn elections_and_refusals_are_counted_where_they_happen() {
     let counted = |node| names.map(|name| figures.of(name, node));
     let before = [leader, next, voter].map(counted);
     next_leader(&mut bed, leader);
-    bed.hand_over(voter, None);
+    bed.transfer(voter, None);
     let refused = change(&mut bed, voter, Change::Remove(next));
     assert_eq!(refused, Some(Err(ChangeError::NotLeader)));
     let after = [leader, next, voter].map(counted);

@@ -232,11 +232,11 @@ fn a_proposal_is_answered_when_the_leader_cannot_be_reached() {
 fn a_forwarded_proposal_takes_the_rest_of_its_deadline_to_the_leader() {
     let (mut bed, leader, follower) = started();
     bed.run(SECOND, |_| false);
-    let ask = |bed: &Bed, command: &str, patience| {
+    let ask = |bed: &Bed, command: &str, timeout| {
         let (reply, answer) = oneshot::channel();
         let payload = encode::<Journal>(None, &command.to_owned()).expect("a command");
         let mut proposal = bed.proposal(EntryKind::Command, payload, reply);
-        (proposal.forward, proposal.deadline) = (true, bed.now + patience);
+        (proposal.forward, proposal.deadline) = (true, bed.now + timeout);
         bed.submit(follower, proposal);
         answer
     };
@@ -353,7 +353,7 @@ fn a_query_waits_neither_for_the_state_machine_nor_for_a_configuration() {
 
 type Outcomes = BTreeMap<u64, Result<usize, ProposeError>>;
 
-/// Commands in one line, and unordered ones, proposed at one node.
+/// Commands in one sequence, and unordered ones, proposed at one node.
 struct Lined {
     stream: Arc<OrderedStream>,
     sender: mpsc::UnboundedSender<(u64, Result<usize, ProposeError>)>,
@@ -469,14 +469,14 @@ fn a_stream_continues_at_the_next_leader_once_all_is_answered() {
     }
     bed.run(SECOND, |_| false);
     let third = (1..=3).find(|node| ![leader, follower].contains(node));
-    bed.hand_over(leader, third);
+    bed.transfer(leader, third);
     let heard = |bed: &Bed| bed.node(follower).shared.published().leader == third;
     assert!(bed.run(10 * SECOND, heard));
     for ticket in 3..6 {
         lined.command(&bed, follower, ticket);
     }
     bed.run(SECOND, |_| false);
-    bed.hand_over(third.expect("of three"), Some(follower));
+    bed.transfer(third.expect("of three"), Some(follower));
     assert!(bed.run(10 * SECOND, |bed| bed.leader() == Some(follower)));
     bed.run(SECOND, |_| false);
     for ticket in 6..9 {

@@ -331,7 +331,7 @@ async fn a_stop_ends_leadership_and_every_wait() {
     assert_eq!(node.take_snapshot(MINUTE).await, Err(WaitError::Stopped));
     assert_eq!(node.skip_entry(1).await, Err(ChangeError::Stopped));
     assert_eq!(
-        node.hand_over(None, MINUTE).await,
+        node.transfer_within(None, MINUTE).await,
         Err(TransferError::Stopped)
     );
 }

@@ -103,7 +103,7 @@ fn a_change_that_the_next_leader_drops_does_not_succeed() {
 fn a_proposal_during_a_transfer_gets_the_new_leader() {
     let (mut bed, leader) = led();
     let next = leader % 3 + 1;
-    bed.hand_over(leader, Some(next));
+    bed.transfer(leader, Some(next));
     let mut answer = bed.propose(leader, "late");
     let mut outcome = None;
     bed.run(SECOND, |_| {
@@ -121,9 +121,9 @@ fn a_proposal_during_a_transfer_gets_the_new_leader() {
 fn a_failed_transfer_can_be_repeated() {
     let (mut bed, leader) = led();
     let (gone, behind) = (leader % 3 + 1, (leader + 1) % 3 + 1);
-    let hand_over = |bed: &Bed, to| {
+    let transfer = |bed: &Bed, to| {
         let (reply, answer) = oneshot::channel();
-        let request = Request::HandOver {
+        let request = Request::Transfer {
             to: Some(to),
             reply,
         };
@@ -138,7 +138,7 @@ fn a_failed_transfer_can_be_repeated() {
     bed.crash(gone, Crash::PowerCut);
     // No member answers any more before the attempt has had its time.
     bed.run(SECOND / 100, |_| false);
-    let mut first = hand_over(&bed, gone);
+    let mut first = transfer(&bed, gone);
     assert!(bed.run(SECOND, |bed| bed.leader().is_none()));
     bed.hub.isolate(behind, false);
     assert!(bed.run(5 * SECOND, |bed| bed.leader() == Some(leader)));
@@ -150,7 +150,7 @@ fn a_failed_transfer_can_be_repeated() {
         in_use.contains(&("leadership transfers under way", 0)),
         "{in_use:?}"
     );
-    let mut second = hand_over(&bed, behind);
+    let mut second = transfer(&bed, behind);
     let mut outcome = None;
     bed.run(SECOND, |_| {
         outcome = outcome.take().or_else(|| second.try_recv().ok());
@@ -222,7 +222,7 @@ pub(super) fn update(
 fn with_moved_member() -> (Bed, NodeId, NodeId) {
     let (mut bed, first) = led();
     let (leader, member) = (3, 1);
-    bed.hand_over(first, Some(leader));
+    bed.transfer(first, Some(leader));
     assert!(bed.run(5 * SECOND, |bed| bed.leader() == Some(leader)));
     bed.run(SECOND, |_| false);
     // A network may keep only the last address that it is given for a node; the bed's checks that there is one.

@@ -5,8 +5,11 @@ use std::sync::Arc;
 use crate::network::InLine;
 use crate::node::ordering::{OrderedStream, PeerStreams, REMEMBERED, StreamPosition};
 
-fn at(number: u64, place: u64) -> InLine {
-    InLine { number, place }
+fn at(number: u64, sequence_number: u64) -> InLine {
+    InLine {
+        number,
+        place: sequence_number,
+    }
 }
 
 #[test]
@@ -21,7 +24,7 @@ fn a_stream_at_the_leader_takes_positions_in_sequence() {
     first.settle(false);
     assert!(second.is_overtaking() && !first.is_overtaking());
     assert!(streams.enter(2, at(7, 1)).is_none(), "of another node");
-    let other = streams.enter(2, at(7, 0)).expect("another line");
+    let other = streams.enter(2, at(7, 0)).expect("another sequence");
     assert!(!other.is_overtaking());
 }
 
@@ -40,31 +43,31 @@ fn idle_streams_are_forgotten() {
 
 #[test]
 fn a_stream_changes_its_route_only_between_answers() {
-    let line = Arc::default();
-    let place = || StreamPosition::next_of(&line);
-    let first = place();
+    let stream = Arc::default();
+    let next_position = || StreamPosition::next_of(&stream);
+    let first = next_position();
     let number = first.forward_to(2).expect("nothing is under way").number;
-    let second = place();
+    let second = next_position();
     assert_eq!(second.forward_to(2), Some(at(number, 1)));
     first.settle(true);
     second.settle(true);
-    let third = place();
+    let third = next_position();
     let other = third.forward_to(3).expect("all before are answered");
     assert!(other.place == 0 && other.number != number);
     third.settle(true);
-    let here = place();
+    let here = next_position();
     assert!(here.may_append());
-    let fifth = place();
+    let fifth = next_position();
     assert!(fifth.may_append(), "the way is the same");
-    let sixth = place();
+    let sixth = next_position();
     assert_eq!(sixth.forward_to(2), None, "two are under way here");
-    assert!(place().is_overtaking());
-    let line = Arc::default();
-    let there = StreamPosition::next_of(&line);
+    assert!(next_position().is_overtaking());
+    let stream = Arc::default();
+    let there = StreamPosition::next_of(&stream);
     assert!(there.forward_to(2).is_some());
-    let next = StreamPosition::next_of(&line);
+    let next = StreamPosition::next_of(&stream);
     assert!(!next.may_append(), "one is under way there");
-    assert_eq!(StreamPosition::next_of(&line).forward_to(2), None);
+    assert_eq!(StreamPosition::next_of(&stream).forward_to(2), None);
 }
 
 #[test]
@@ -85,9 +88,12 @@ fn a_stream_does_not_follow_to_another_leader_while_a_proposal_is_under_way() {
 #[test]
 fn idle_streams_continue_while_there_is_room() {
     let mut streams = PeerStreams::default();
-    for place in 0..2 {
+    for sequence_number in 0..2 {
         for number in 1..=REMEMBERED as u64 {
-            assert!(streams.enter(1, at(number, place)).is_some(), "{number}");
+            assert!(
+                streams.enter(1, at(number, sequence_number)).is_some(),
+                "{number}"
+            );
         }
     }
 }

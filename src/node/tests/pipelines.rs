@@ -32,9 +32,9 @@ impl Commands {
         (Self { stream, outcomes }, receiver)
     }
 
-    fn propose(&self, bed: &Bed, to: NodeId, ticket: u64, command: &str, patience: Micros) {
+    fn propose(&self, bed: &Bed, to: NodeId, ticket: u64, command: &str, timeout: Micros) {
         let position = StreamPosition::next_of(&self.stream);
-        self.propose_at(bed, to, ticket, command, patience, Some(position));
+        self.propose_at(bed, to, ticket, command, timeout, Some(position));
     }
 
     fn propose_at(
@@ -43,13 +43,13 @@ impl Commands {
         to: NodeId,
         ticket: u64,
         command: &str,
-        patience: Micros,
+        timeout: Micros,
         position: Option<StreamPosition>,
     ) {
         let payload = encode::<Journal>(None, &command.to_owned()).expect("a command");
         let reply = PipelineReply::new(ticket, self.outcomes.clone(), None, None);
         let mut proposal = bed.proposal(EntryKind::Command, payload, Reply::Pipeline(reply));
-        proposal.deadline = bed.now + patience;
+        proposal.deadline = bed.now + timeout;
         proposal.position = position;
         bed.submit(to, proposal);
     }
@@ -64,8 +64,8 @@ fn after_a_command_expires_nothing_of_its_pipeline_is_appended() {
     bed.node_mut(leader).room_stalls = true;
     let large = "x".repeat(1 << 20);
     for ticket in 0..40 {
-        let patience = if ticket == 30 { SECOND } else { 60 * SECOND };
-        commands.propose(&bed, leader, ticket, &large, patience);
+        let timeout = if ticket == 30 { SECOND } else { 60 * SECOND };
+        commands.propose(&bed, leader, ticket, &large, timeout);
     }
     bed.run(2 * SECOND, |_| false);
     commands.propose(&bed, leader, 40, "behind it", 60 * SECOND);

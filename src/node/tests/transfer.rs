@@ -10,13 +10,13 @@ use crate::types::{Micros, NodeId};
 
 const MILLI: Micros = 1_000;
 impl Bed {
-    fn hand_over_soon(
+    fn transfer_soon(
         &mut self,
         leader: NodeId,
     ) -> oneshot::Receiver<Result<NodeId, TransferError>> {
         let (reply, answer) = oneshot::channel();
         let inbox = &self.node(leader).shared.inbox;
-        inbox.put(|queues| queues.requests.push(Request::HandOver { to: None, reply }));
+        inbox.put(|queues| queues.requests.push(Request::Transfer { to: None, reply }));
         self.run(MILLI, |_| false);
         answer
     }
@@ -26,10 +26,10 @@ impl Bed {
 fn a_failed_replica_refuses_a_transfer_at_once() {
     let (mut bed, leader) = led();
     bed.isolate_others(leader, true);
-    let mut first = bed.hand_over_soon(leader);
+    let mut first = bed.transfer_soon(leader);
     let inbox = &bed.node(leader).shared.inbox;
     inbox.put(|queues| queues.requests.push(Request::Fail("told to".to_owned())));
-    let mut second = bed.hand_over_soon(leader);
+    let mut second = bed.transfer_soon(leader);
     for asked in [&mut first, &mut second] {
         assert_eq!(asked.try_recv(), Ok(Err(TransferError::Stopped)));
     }
@@ -45,7 +45,7 @@ fn a_shutdown_leaves_a_transfer_that_is_under_way_to_its_caller() {
         .clone()
         .for_each(|node| bed.node_mut(node).disk_stalls = true);
     let _waits = bed.propose(leader, "a");
-    let mut asked = bed.hand_over_soon(leader);
+    let mut asked = bed.transfer_soon(leader);
     bed.node(leader).shared.inbox.request(Request::Shutdown);
     bed.run(MILLI, |_| false);
     assert_eq!(asked.try_recv(), Err(TryRecvError::Empty));

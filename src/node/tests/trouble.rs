@@ -83,7 +83,7 @@ impl Bed {
 }
 
 #[test]
-fn a_leader_with_a_full_disk_hands_over_and_its_priority_does_not_bring_it_back() {
+fn a_leader_with_a_full_disk_transfers_leadership_and_its_priority_does_not_bring_it_back() {
     let (mut bed, full) = led_with_small_logs();
     update(&mut bed, full, full, |member| member.priority = 5);
     bed.set_full(&[full], true);
@@ -103,7 +103,7 @@ fn a_leader_with_a_full_disk_hands_over_and_its_priority_does_not_bring_it_back(
 }
 
 #[test]
-fn a_leader_whose_log_prepares_no_more_room_hands_over() {
+fn a_leader_whose_log_prepares_no_more_room_transfers_leadership() {
     let (mut bed, hanging) = led_with_small_logs();
     bed.node_mut(hanging).room_stalls = true;
     bed.fill(hanging);
@@ -199,7 +199,7 @@ fn a_follower_on_an_old_copy_repairs_itself_across_a_crash_and_counts_again() {
 
     // The repair outlasts a power cut, after which a new leader could not reveal the loss.
     bed.crash(restored, Crash::PowerCut);
-    bed.hand_over(leader, Some(other));
+    bed.transfer(leader, Some(other));
     assert!(bed.run(SECOND, |bed| bed.leader() == Some(other)));
     bed.start(restored);
     assert!(repairing(&bed));

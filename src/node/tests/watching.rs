@@ -120,7 +120,7 @@ fn a_transfer_event_names_the_new_leader() {
     let to = leader % 3 + 1;
     let mut events = bed.node(leader).shared.events.listen();
     let mut elsewhere = bed.node(to).shared.events.listen();
-    bed.hand_over(leader, Some(to));
+    bed.transfer(leader, Some(to));
     assert!(bed.run(SECOND, |bed| bed.leader() == Some(to)));
     bed.run(SECOND, |_| false);
     let heard = drain(&mut events);

@@ -23,7 +23,7 @@ enum Asked {
     ProposeAtFollower,
     Read,
     ReadAtFollower,
-    HandOver,
+    Transfer,
     Remove,
 }
 
@@ -33,7 +33,7 @@ impl Asked {
         match self {
             Self::Propose | Self::ProposeAtFollower => "uncommitted bytes",
             Self::Read | Self::ReadAtFollower => "reads that wait for their index",
-            Self::HandOver => "leadership transfers that are waited for",
+            Self::Transfer => "leadership transfers that are waited for",
             Self::Remove => "changes that are waited for",
         }
     }
@@ -79,9 +79,9 @@ impl Bed {
             }
             Asked::Read => read(leader),
             Asked::ReadAtFollower => read(follower),
-            Asked::HandOver => {
+            Asked::Transfer => {
                 let (reply, answer) = oneshot::channel();
-                request(leader, Request::HandOver { to: None, reply });
+                request(leader, Request::Transfer { to: None, reply });
                 Box::new(answer)
             }
             Asked::Remove => {
@@ -116,7 +116,7 @@ fn every_way_to_end_a_wait_releases_its_budget() {
         A::ProposeAtFollower,
         A::Read,
         A::ReadAtFollower,
-        A::HandOver,
+        A::Transfer,
         A::Remove,
     ] {
         for end in [

@@ -377,8 +377,8 @@ async fn only_consecutive_stalls_close_a_data_connection_and_any_stall_the_other
                 }
                 let reason = if stalls { "stalled" } else { "reopened" };
                 assert_eq!(bed.next().await, (epoch, reason.to_owned()));
-                let patience = (QUICK + STALL) * stalls.into();
-                assert!(since.elapsed().abs_diff(patience) < MOMENT);
+                let limit = (QUICK + STALL) * stalls.into();
+                assert!(since.elapsed().abs_diff(limit) < MOMENT);
             }
             sleep(MOMENT).await;
             assert_eq!((call.code(), queue.held()), (Some(code), 0));

@@ -24,7 +24,7 @@ use sessions::SessionClients;
 
 /// How long a client waits for an answer.
 const TIMEOUT: Micros = 3_000_000;
-/// How long an impatient one waits.
+/// The timeout of a client that gives up early.
 const SHORT_TIMEOUT: Micros = 300_000;
 /// A request is answered at most this long after its deadline (S22): at the next tick.
 const GRACE: Micros = 1_000_000;

@@ -18,7 +18,7 @@ use crate::types::{LogIndex, Micros, NodeId, ReplicaId};
 /// Two clocks are compared, each in whole microseconds.
 const ROUNDING: Micros = 4;
 /// The longest that a resource may stay in use, for example by a change of members.
-const PATIENCE: Micros = 30 * ELECTION_MAX;
+const RELEASE_TIMEOUT: Micros = 30 * ELECTION_MAX;
 
 impl<W: Workload> World<W> {
     /// S26: the node's own figures are consistent. S27 to S29: see below.
@@ -202,7 +202,7 @@ impl<W: Workload> World<W> {
     /// and registration is back at its resting value.
     pub(crate) fn check_resources_returned(&mut self) -> Result<(), String> {
         let mut nodes: BTreeMap<NodeId, Resting> = BTreeMap::new();
-        let rested = self.run(self.now + PATIENCE, |world| {
+        let rested = self.run(self.now + RELEASE_TIMEOUT, |world| {
             let hosts = world.hosts.iter();
             let processes = hosts.filter_map(|host| Some((host, host.process.as_deref()?)));
             // A failed process keeps its state for the operator, as does a removed one whose state machine has stopped.

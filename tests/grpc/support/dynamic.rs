@@ -11,7 +11,7 @@ use tonic::transport::Channel;
 use tonic::{Request, Status, Streaming};
 
 /// No call that is made here takes so long.
-pub(crate) const PATIENCE: Duration = Duration::from_secs(20);
+pub(crate) const TIMEOUT: Duration = Duration::from_secs(20);
 
 /// Messages as they are on the wire.
 #[derive(Clone, Copy, Debug, Default)]
@@ -67,9 +67,9 @@ pub(crate) async fn call(
         let mut answers = open(channel, path, tokio_stream::once(message)).await?;
         answers.message().await
     };
-    match tokio::time::timeout(PATIENCE, first).await {
+    match tokio::time::timeout(TIMEOUT, first).await {
         Ok(first) => first,
-        Err(_) => panic!("no answer within {PATIENCE:?}"),
+        Err(_) => panic!("no answer within {TIMEOUT:?}"),
     }
 }
 

@@ -26,7 +26,7 @@ use tower::service_fn;
 use super::dynamic::Raw;
 
 /// Longer than the client waits for anything.
-const PATIENCE: Duration = Duration::from_secs(30);
+const TIMEOUT: Duration = Duration::from_secs(30);
 
 pub(crate) struct Scripted {
     pub(crate) endpoints: Vec<String>,
@@ -137,7 +137,7 @@ impl Call {
 }
 
 pub(crate) async fn in_time<T>(what: &str, future: impl Future<Output = T>) -> T {
-    let ended = tokio::time::timeout(PATIENCE, future).await;
+    let ended = tokio::time::timeout(TIMEOUT, future).await;
     ended.unwrap_or_else(|_| panic!("not in time: {what}"))
 }
 
@@ -152,7 +152,7 @@ async fn serve(node: usize, listener: UnixListener, calls: mpsc::UnboundedSender
         let (calls, connections) = (calls.clone(), accepted.load(Ordering::Relaxed));
         let path = request.uri().path().to_owned();
         let timeout = request.headers().get("grpc-timeout").cloned();
-        let hand_over = service_fn(move |request: Request<Streaming<Bytes>>| {
+        let relay = service_fn(move |request: Request<Streaming<Bytes>>| {
             let (refusal, refused) = oneshot::channel();
             let (answers, sent) = mpsc::unbounded_channel();
             // An error means that the test has ended.
@@ -174,7 +174,7 @@ async fn serve(node: usize, listener: UnixListener, calls: mpsc::UnboundedSender
         });
         let answer: Answer = Box::pin(async move {
             let mut grpc = Grpc::new(Raw);
-            Ok(grpc.streaming(hand_over, request).await)
+            Ok(grpc.streaming(relay, request).await)
         });
         answer
     });

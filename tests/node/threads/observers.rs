@@ -121,12 +121,12 @@ pub(crate) async fn watch(
                 copy.end(watch.resume_from());
                 break;
             }
-            let patience = match wanted {
+            let timeout = match wanted {
                 0 => draw.time(Duration::from_millis(50)),
                 _ => LIMIT,
             };
             // Nothing is lost with a call that is dropped.
-            match tokio::time::timeout(patience, watch.next()).await {
+            match tokio::time::timeout(timeout, watch.next()).await {
                 Ok(Ok(told)) => copy.take(&told),
                 Ok(Err(
                     WatchEnded::Stopped { resume_from } | WatchEnded::Behind { resume_from },
@@ -145,8 +145,8 @@ pub(crate) async fn follow(site: Arc<Site>, mut draw: Draw) {
     while !site.is_over() {
         let node = site.any(&mut draw).await;
         let next = node.applied_index() + 1;
-        let patience = draw.time(Duration::from_millis(100));
-        if let Ok(applied) = ends("a wait", node.wait_applied(next, patience)).await {
+        let timeout = draw.time(Duration::from_millis(100));
+        if let Ok(applied) = ends("a wait", node.wait_applied(next, timeout)).await {
             assert!(applied.id.index >= next);
         }
         drop(node);

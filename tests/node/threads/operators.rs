@@ -47,8 +47,8 @@ pub(crate) async fn operate(site: Arc<Site>, mut draw: Draw) {
             _ => {
                 let mut views = node.watch_status();
                 drop(node);
-                let patience = draw.time(Duration::from_millis(50));
-                let _ = tokio::time::timeout(patience, views.changed()).await;
+                let timeout = draw.time(Duration::from_millis(50));
+                let _ = tokio::time::timeout(timeout, views.changed()).await;
             }
         }
         tokio::time::sleep(draw.time(Duration::from_millis(100))).await;
@@ -76,9 +76,9 @@ pub(crate) async fn restart(site: Arc<Site>, mut draw: Draw) {
             }
             1 => {
                 drop(node);
-                let patience = draw.time(Duration::from_millis(40));
+                let timeout = draw.time(Duration::from_millis(40));
                 // A start that is given up must leave the directory free.
-                drop(tokio::time::timeout(patience, site.open(id)).await);
+                drop(tokio::time::timeout(timeout, site.open(id)).await);
                 site.open_soon(id).await
             }
             _ => {

@@ -18,9 +18,9 @@ pub(crate) fn pass_on(
     from: &mut Node,
     to: u64,
     payload: impl Into<Bytes>,
-    patience: Duration,
+    timeout: Duration,
 ) -> Told {
-    send(from, to, EntryKind::Command, payload, patience)
+    send(from, to, EntryKind::Command, payload, timeout)
 }
 
 pub(crate) fn send(
@@ -28,9 +28,9 @@ pub(crate) fn send(
     to: u64,
     kind: EntryKind,
     payload: impl Into<Bytes>,
-    patience: Duration,
+    timeout: Duration,
 ) -> Told {
-    let (forward, answer) = proposal(kind, payload, patience);
+    let (forward, answer) = proposal(kind, payload, timeout);
     from.transport.forward(to, forward);
     answer
 }
@@ -38,14 +38,14 @@ pub(crate) fn send(
 pub(crate) fn proposal(
     kind: EntryKind,
     payload: impl Into<Bytes>,
-    patience: Duration,
+    timeout: Duration,
 ) -> (Forward, Told) {
     let (told, answer) = channel();
     let forward = Forward {
         term: 3,
         kind,
         payload: payload.into(),
-        patience,
+        patience: timeout,
         line: None,
         waits: false,
         reply: ForwardReply::new(move |answer| drop(told.send(answer))),

@@ -14,7 +14,7 @@ use conveyor_raft::proto::{
 use tonic::transport::Channel;
 use tonic::{Request, Status};
 
-use crate::common::processes::{PATIENCE, Site};
+use crate::common::processes::{Site, TIMEOUT};
 
 /// An operator's certificate.
 pub(crate) fn operator(site: &Site) -> EdgeIdentity {
@@ -72,7 +72,7 @@ impl Caller {
 
     /// Proposes until the command is in a log, and never again after it may be.
     pub(crate) async fn propose(&mut self, command: RouterCommand) -> Fate {
-        let give_up = Instant::now() + PATIENCE;
+        let give_up = Instant::now() + TIMEOUT;
         loop {
             assert!(Instant::now() < give_up, "no leader took the command");
             let Some(mut router) = self.router().await else {
@@ -138,7 +138,7 @@ impl Caller {
 
     /// Waits until all nodes answer.
     pub(crate) async fn reachable(&self) {
-        let give_up = Instant::now() + PATIENCE;
+        let give_up = Instant::now() + TIMEOUT;
         for endpoint in &self.endpoints {
             while self.status(endpoint).await.is_none() {
                 assert!(Instant::now() < give_up, "{endpoint} does not answer");
@@ -149,7 +149,7 @@ impl Caller {
 
     /// Waits for a node that reports itself as leader.
     pub(crate) async fn leader(&self) -> u64 {
-        let give_up = Instant::now() + PATIENCE;
+        let give_up = Instant::now() + TIMEOUT;
         loop {
             for endpoint in &self.endpoints {
                 if let Some(status) = self.status(endpoint).await
@@ -165,7 +165,7 @@ impl Caller {
 
     /// Waits until all nodes have applied `index` and stand at one index with one digest.
     pub(crate) async fn agree(&self, index: u64) -> StatusResponse {
-        let give_up = Instant::now() + PATIENCE;
+        let give_up = Instant::now() + TIMEOUT;
         let mut seen = Vec::new();
         while Instant::now() < give_up {
             seen.clear();

@@ -5,7 +5,7 @@ use std::net::TcpStream;
 use std::time::{Duration, Instant};
 
 use crate::common::ports;
-use crate::common::processes::{PATIENCE, Site};
+use crate::common::processes::{Site, TIMEOUT};
 
 /// Status and body.
 pub(crate) fn get(port: u16, request: &str) -> Option<(u16, String)> {
@@ -26,7 +26,7 @@ pub(crate) fn until<T>(what: &str, mut look: impl FnMut() -> Option<T>) -> T {
         if let Some(found) = look() {
             return found;
         }
-        assert!(begun.elapsed() < PATIENCE, "not in time: {what}");
+        assert!(begun.elapsed() < TIMEOUT, "not in time: {what}");
         std::thread::sleep(Duration::from_millis(20));
     }
 }

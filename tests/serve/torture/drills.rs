@@ -9,7 +9,7 @@ use conveyor_raft::proto::{Role, StatusResponse};
 
 use super::bed::text;
 use super::faults::World;
-use super::piece::patience;
+use super::piece::scaled;
 
 /// Each step of a drill is done by then, on a machine that does nothing else.
 const STEP_WITHIN: Duration = Duration::from_secs(30);
@@ -18,7 +18,7 @@ const LOST_DATA: &str = "this node has lost data";
 
 /// Repeats `attempt` until it has a result.
 async fn until<T, F: Future<Output = Option<T>>>(what: &str, attempt: impl Fn() -> F) -> T {
-    let (begun, most) = (Instant::now(), patience(STEP_WITHIN));
+    let (begun, most) = (Instant::now(), scaled(STEP_WITHIN));
     loop {
         if let Some(result) = attempt().await {
             return result;

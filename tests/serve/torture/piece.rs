@@ -23,7 +23,7 @@ use super::story::value_of;
 use crate::support::watchers::{Seen, Watching};
 
 /// From the end of the last fault until every node answers a linearizable read and a command is applied,
-/// on a machine that does nothing else; see [`patience`].
+/// on a machine that does nothing else; see [`scaled`].
 const SERVES_WITHIN: Duration = Duration::from_secs(15);
 /// All nodes stand at one index with one digest by then, and watchers were told everything.
 const SETTLES_WITHIN: Duration = Duration::from_secs(30);
@@ -147,7 +147,7 @@ async fn strike(world: &Arc<World>, plan: &Plan, round: u64) {
 }
 
 /// What is to be done in `time` may take longer where more wants to run than the machine has processors for.
-pub(crate) fn patience(time: Duration) -> Duration {
+pub(crate) fn scaled(time: Duration) -> Duration {
     let load = fs::read_to_string("/proc/loadavg").unwrap_or_default();
     let load = load.split(' ').next().and_then(|load| load.parse().ok());
     let processors = std::thread::available_parallelism().map_or(1, usize::from);
@@ -156,7 +156,7 @@ pub(crate) fn patience(time: Duration) -> Duration {
 
 /// Everything is healed: how long it takes until every node serves.
 async fn serves_again(world: &World) -> Duration {
-    let (begun, most) = (Instant::now(), patience(SERVES_WITHIN));
+    let (begun, most) = (Instant::now(), scaled(SERVES_WITHIN));
     for (node, client) in world.pinned(Duration::from_secs(1)) {
         loop {
             world.node(node).await.supervise(&world.bed);
@@ -352,7 +352,7 @@ pub(crate) fn complaints(world: &World) -> Vec<String> {
 
 /// The piece that the cluster finished last, as it says itself.
 pub(crate) async fn finished(world: &World) -> Option<u64> {
-    let client = world.bed.client(&world.members(), patience(STARTS_WITHIN));
+    let client = world.bed.client(&world.members(), scaled(STARTS_WITHIN));
     let session = client.open_session().await.expect("a session");
     match session.propose(create(FINISHED.into())).await {
         Err(ClientError::Rejected(why)) if why.reason == "AlreadyExists" => {}

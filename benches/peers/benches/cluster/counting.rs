@@ -14,7 +14,7 @@ use tempfile::TempDir;
 use crate::closed::Propose;
 use crate::common::BenchCluster;
 use crate::common::medium::Medium;
-use crate::grpc::PATIENCE;
+use crate::grpc::TIMEOUT;
 use crate::namespace::Host;
 
 
@@ -147,7 +147,7 @@ impl Counting {
             Nodes::Loopback(cluster) => cluster.verify_with_and_stop(last, check).await,
             Nodes::OnHosts { ref nodes, .. } => {
                 for node in nodes {
-                    let applied = node.wait_applied(last, PATIENCE).await;
+                    let applied = node.wait_applied(last, TIMEOUT).await;
                     check(&applied.expect("every node applies everything").view);
                 }
                 for node in nodes {

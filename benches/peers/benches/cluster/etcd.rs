@@ -11,7 +11,7 @@ use tempfile::TempDir;
 use crate::closed::Propose;
 use crate::common::medium::Medium;
 use crate::etcd_client::PutRequest;
-use crate::grpc::{Client, PATIENCE, Process, free_addresses};
+use crate::grpc::{Client, TIMEOUT, Process, free_addresses};
 
 /// A key and its value are so long together.
 const PAYLOAD: usize = 128;
@@ -119,7 +119,7 @@ impl Etcd {
         for member in &self.members {
             let start = Instant::now();
             let mut revision = 0;
-            while revision != expected && start.elapsed() < PATIENCE {
+            while revision != expected && start.elapsed() < TIMEOUT {
                 let status = member.status().await.expect("the node answers");
                 revision = status.header.expect("a header").revision;
                 tokio::time::sleep(Duration::from_millis(10)).await;
@@ -132,7 +132,7 @@ impl Etcd {
 /// A connection once the node knows a leader, and whether it is that one.
 async fn connect_when_led(url: &str) -> (Client, bool) {
     let start = Instant::now();
-    while start.elapsed() < PATIENCE {
+    while start.elapsed() < TIMEOUT {
         if let Ok(client) = Client::connect(url).await
             && let Ok(status) = client.status().await
             && status.leader != 0
@@ -142,7 +142,7 @@ async fn connect_when_led(url: &str) -> (Client, bool) {
         }
         tokio::time::sleep(Duration::from_millis(50)).await;
     }
-    panic!("etcd at {url} knows no leader within {PATIENCE:?}");
+    panic!("etcd at {url} knows no leader within {TIMEOUT:?}");
 }
 
 impl Propose for Etcd {

@@ -12,7 +12,7 @@ use tonic_prost::ProstCodec;
 
 /// Connections that the clients share.
 const CONNECTIONS: usize = 16;
-pub(crate) const PATIENCE: Duration = Duration::from_secs(30);
+pub(crate) const TIMEOUT: Duration = Duration::from_secs(30);
 
 /// A process that ends with this value.
 pub(crate) struct Process(pub(crate) Child);

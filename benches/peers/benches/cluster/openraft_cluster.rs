@@ -97,7 +97,7 @@ pub(crate) struct OpenraftCluster {
     _folder: Option<TempDir>,
 }
 
-const PATIENCE: Option<Duration> = Some(Duration::from_secs(30));
+const TIMEOUT: Option<Duration> = Some(Duration::from_secs(30));
 
 /// So many nodes; a number is a node's name.
 const NODES: u64 = 3;
@@ -190,7 +190,7 @@ impl OpenraftCluster {
         let founded = leader.initialize(members).await;
         founded.expect("a new cluster");
         for node in nodes.values() {
-            let led = node.wait(PATIENCE).current_leader(0, "it leads").await;
+            let led = node.wait(TIMEOUT).current_leader(0, "it leads").await;
             led.expect("the first node leads");
         }
         Self {

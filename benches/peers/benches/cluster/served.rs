@@ -14,7 +14,7 @@ use crate::closed::Propose;
 use crate::common;
 use crate::common::load::{FIRST_OFFSET, command, source};
 use crate::common::medium::Medium;
-use crate::grpc::{Client, PATIENCE, Process, free_addresses};
+use crate::grpc::{Client, TIMEOUT, Process, free_addresses};
 
 /// The program, or why this side is left out.
 pub(crate) fn program() -> Result<PathBuf, &'static str> {
@@ -47,7 +47,7 @@ edge = {{ listen = "{edge}", plaintext = "loopback" }}
 /// The node's status once it is as wanted.
 async fn status_when(url: &str, wanted: impl Fn(&StatusResponse) -> bool) -> StatusResponse {
     let (start, method) = (Instant::now(), "/conveyor.raft.v1.Cluster/Status");
-    while start.elapsed() < PATIENCE {
+    while start.elapsed() < TIMEOUT {
         if let Ok(client) = Client::connect(url).await
             && let Ok(status) = client.call(method, StatusRequest {}).await
             && wanted(&status)
@@ -56,7 +56,7 @@ async fn status_when(url: &str, wanted: impl Fn(&StatusResponse) -> bool) -> Sta
         }
         tokio::time::sleep(Duration::from_millis(50)).await;
     }
-    panic!("conveyor-raft at {url} did not reach the expected status within {PATIENCE:?}");
+    panic!("conveyor-raft at {url} did not reach the expected status within {TIMEOUT:?}");
 }
 
 /// The cluster, and the last entry that it answered.

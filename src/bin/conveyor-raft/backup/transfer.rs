@@ -25,7 +25,7 @@ use crate::output::{self, count, note, say};
 const CHUNK: usize = 256 << 10;
 const BAR: &str = "{bar:30} {bytes}/{total_bytes}  {bytes_per_sec}  {elapsed}";
 /// How long a download is retried without progress, like an upload.
-const PATIENCE: Duration = Duration::from_secs(120);
+const IDLE_TIMEOUT: Duration = Duration::from_secs(120);
 const PAUSE: Duration = Duration::from_millis(500);
 
 // ---- download ----
@@ -140,7 +140,7 @@ impl<'a, W: Write> Fetching<'a, W> {
             if self.at > furthest {
                 (furthest, since) = (self.at, Instant::now());
             }
-            if since.elapsed() >= PATIENCE {
+            if since.elapsed() >= IDLE_TIMEOUT {
                 return Err(why);
             }
             tokio::time::sleep(PAUSE).await;

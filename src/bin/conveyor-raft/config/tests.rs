@@ -3,7 +3,7 @@ use std::io::Write;
 use std::os::unix::ffi::OsStringExt;
 use std::path::Path;
 
-use toml::{Table};
+use toml::Table;
 
 use super::aliases::Setting;
 use super::file::{NodeId, PeerEntry, Plaintext};

@@ -67,54 +67,50 @@ impl DevCluster {
 
     /// Waits for a leader that has applied an entry of its own term, and with it everything committed before (Raft paper,
     /// section 8).
-    pub(super) async fn wait_until_ready(&self, patience: Duration) -> Result<(), Failure> {
+    pub(super) async fn wait_until_ready(&self, timeout: Duration) -> Result<(), Failure> {
         let ready = |leader: &&RaftNode| leader.applied().id.term == leader.current_term();
-        let found = self.wait_for(patience, || self.leader().filter(ready));
+        let found = self.wait_for(timeout, || self.leader().filter(ready));
         found.await.map(drop)
     }
 
-    pub(super) async fn wait_for_leader(&self, patience: Duration) -> Result<&RaftNode, Failure> {
-        self.wait_for(patience, || self.leader()).await
+    pub(super) async fn wait_for_leader(&self, timeout: Duration) -> Result<&RaftNode, Failure> {
+        self.wait_for(timeout, || self.leader()).await
     }
 
     async fn wait_for<'a>(
         &'a self,
-        patience: Duration,
+        timeout: Duration,
         leader: impl Fn() -> Option<&'a RaftNode>,
     ) -> Result<&'a RaftNode, Failure> {
-        let give_up = Instant::now() + patience;
+        let give_up = Instant::now() + timeout;
         loop {
             if let Some(leader) = leader() {
                 return Ok(leader);
             }
             if Instant::now() > give_up {
-                return Err(self.why_no_leader(patience));
+                return Err(self.why_no_leader(timeout));
             }
             tokio::time::sleep(POLL).await;
         }
     }
 
-    fn why_no_leader(&self, patience: Duration) -> Failure {
+    fn why_no_leader(&self, timeout: Duration) -> Failure {
         let notes = self.nodes.iter().filter_map(|node| {
             let status = node.status();
             let note = status.failure.or(status.advice)?;
             Some(format!("node {}: {note}", status.id.node))
         });
         let notes = notes.collect::<Vec<_>>().join("; ");
-        Failure::new(format!("no leader within {} s {notes}", patience.as_secs()))
+        Failure::new(format!("no leader within {} s {notes}", timeout.as_secs()))
     }
 
     /// Waits until all nodes have applied `index` and reached the same index. Returns their states.
-    pub(super) async fn agree(
-        &self,
-        index: u64,
-        patience: Duration,
-    ) -> Result<Vec<State>, Failure> {
+    pub(super) async fn agree(&self, index: u64, timeout: Duration) -> Result<Vec<State>, Failure> {
         for node in &self.nodes {
-            let waited = node.wait_applied(index, patience).await;
+            let waited = node.wait_applied(index, timeout).await;
             waited.context(format!("node {}", node.id()))?;
         }
-        let give_up = Instant::now() + patience;
+        let give_up = Instant::now() + timeout;
         loop {
             let states: Vec<_> = self.nodes.iter().map(RaftNode::applied).collect();
             let first = states.first().map(|state| state.id);
@@ -124,7 +120,7 @@ impl DevCluster {
             if Instant::now() > give_up {
                 return Err(Failure::new(format!(
                     "the nodes did not reach the same index within {} s",
-                    patience.as_secs()
+                    timeout.as_secs()
                 )));
             }
             tokio::time::sleep(POLL).await;

@@ -14,7 +14,7 @@ use crate::failure::Failure;
 use crate::input::{Item, Place, Problems};
 use crate::output::{self, note};
 
-use super::PATIENCE;
+use super::TIMEOUT;
 use super::cluster::DevCluster;
 
 /// Commands in flight. More would only add latency.
@@ -192,7 +192,7 @@ impl<'a> Feeder<'a> {
         if !self.under_way.is_empty() {
             return Ok(None);
         }
-        let leader = self.cluster.wait_for_leader(PATIENCE).await?;
+        let leader = self.cluster.wait_for_leader(TIMEOUT).await?;
         self.leader = Some((leader, leader.current_term()));
         Ok(Some(leader))
     }
@@ -209,10 +209,10 @@ impl<'a> Feeder<'a> {
         if !self.under_way.is_empty() {
             return Ok(());
         }
-        if self.progress.elapsed() > PATIENCE {
+        if self.progress.elapsed() > TIMEOUT {
             return Err(Failure::new(format!(
                 "no command was accepted for {} s: {error}",
-                PATIENCE.as_secs()
+                TIMEOUT.as_secs()
             )));
         }
         tokio::time::sleep(Duration::from_millis(pause)).await;

@@ -21,7 +21,7 @@ use folder::Folder;
 use report::Report;
 
 /// Timeout for elections, and for the slowest node to catch up.
-const PATIENCE: Duration = Duration::from_secs(30);
+const TIMEOUT: Duration = Duration::from_secs(30);
 
 /// Run a whole cluster in this process and feed it commands.
 ///
@@ -86,7 +86,7 @@ async fn work(
     cluster: &DevCluster,
     source: Option<Source>,
 ) -> Result<Report, Failure> {
-    cluster.wait_until_ready(PATIENCE).await?;
+    cluster.wait_until_ready(TIMEOUT).await?;
     let tally = match source {
         Some(source) => {
             let size = source.size;
@@ -97,7 +97,7 @@ async fn work(
         None => Tally::default(),
     };
     let last = tally.last_index.max(cluster.commit_index());
-    let nodes = cluster.agree(last, PATIENCE).await?;
+    let nodes = cluster.agree(last, TIMEOUT).await?;
     let report = Report::new(cluster, tally, &nodes);
     match args.format.json() {
         true => say!("{}", output::json(&report)?),

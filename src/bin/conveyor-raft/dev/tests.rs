@@ -29,7 +29,7 @@ fn item(number: u64) -> Item {
 async fn a_lost_leader_changes_no_order_and_repeats_nothing() {
     let folder = Folder::open(None, 3).expect("folder");
     let cluster = DevCluster::start(&folder).await.expect("cluster");
-    cluster.wait_until_ready(PATIENCE).await.expect("leader");
+    cluster.wait_until_ready(TIMEOUT).await.expect("leader");
     let leader = cluster.leader().expect("leader").clone();
     let (send, receive) = mpsc::channel(16);
     let lost = leader.id();
@@ -57,7 +57,7 @@ async fn a_lost_leader_changes_no_order_and_repeats_nothing() {
     let others = cluster.nodes().iter().filter(|node| node.id() != lost);
     for node in others {
         let state = node
-            .wait_applied(tally.last_index, PATIENCE)
+            .wait_applied(tally.last_index, TIMEOUT)
             .await
             .expect("applied");
         let offset = state.view.source_offset("orders", 0).expect("offset");

@@ -20,7 +20,7 @@ pub(super) enum Step {
     TimeOut(u8),
     /// A leader finds that it was paused, or that no quorum answers.
     GiveUp(u8),
-    /// A leader's patience with its peers ends; it says again what has no answer.
+    /// A leader's wait for its peers times out, and it sends again what has no answer.
     Resend(u8),
     /// This message, which stays, is delivered.
     Deliver(u16),
@@ -290,7 +290,7 @@ impl World {
             Step::Campaign(at) => format!("{} campaigns", node(at)),
             Step::TimeOut(at) => format!("{} asks for pre-votes", node(at)),
             Step::GiveUp(at) => format!("{} gives up leading", node(at)),
-            Step::Resend(at) => format!("{} loses patience and sends again", node(at)),
+            Step::Resend(at) => format!("{} times out and sends again", node(at)),
             Step::Deliver(at) => self.sent[usize::from(at)].to_string(),
             Step::Hear(at, from) => format!("{} hears of the term of {}", node(at), node(from)),
             Step::Durable(at) => format!("{}: its oldest write is durable", node(at)),

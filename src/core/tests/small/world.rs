@@ -32,7 +32,7 @@ pub(super) struct Bounds {
     pub(super) crashes: u8,
     /// Leaders that give up in their term.
     pub(super) step_downs: u8,
-    /// Leaders whose patience with silent peers ends.
+    /// Leaders whose wait for silent peers times out.
     pub(super) resends: u8,
     /// Pairs of nodes whose streams end and come back, once each.
     pub(super) reconnects: u8,

@@ -111,9 +111,9 @@ impl<S: StateMachine, M: Medium, N: RaftNetwork> Driver<S, M, N> {
     }
 
     pub(super) fn live_peers(&self, now: Micros) -> impl Iterator<Item = (NodeId, PeerProgress)> {
-        let patience = SILENCE * self.core.stall_limit();
+        let timeout = SILENCE * self.core.stall_limit();
         self.peers()
-            .filter(move |(_, peer)| peer.last_contact + patience > now)
+            .filter(move |(_, peer)| peer.last_contact + timeout > now)
     }
 }
 
