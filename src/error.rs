@@ -41,7 +41,7 @@ pub enum Certainty {
 pub struct LeaderHint {
     /// The leader's ID, if one is known.
     pub node: Option<NodeId>,
-    /// Its endpoint for clients; empty if unknown.
+    /// The endpoint at which clients reach the leader, or empty if it is not known.
     pub endpoint: String,
     /// The term.
     pub term: Term,

@@ -24,7 +24,7 @@ pub struct Automatic {
 /// The newest automatic backup, and the next.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Due {
-    /// When the newest was written.
+    /// When the newest backup was written.
     pub newest: Option<SystemTime>,
     /// When the next is due, possibly in the past; none while the state is unchanged.
     pub next: Option<SystemTime>,

@@ -43,7 +43,7 @@ pub struct BackupInfo {
     pub cluster: ClusterId,
     /// The entry applied last.
     pub applied: LogId,
-    /// Its log time, microseconds.
+    /// The log time of that entry, in microseconds.
     pub time_us: Micros,
     /// Digest of the state.
     pub digest: u128,

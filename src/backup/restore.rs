@@ -50,7 +50,7 @@ pub struct Waiting {
     pub data_dir: PathBuf,
     /// `host:port` of its peer listener.
     pub peer_address: String,
-    /// Its endpoint for clients.
+    /// The endpoint at which clients reach the member.
     pub client_endpoint: String,
 }
 

@@ -29,7 +29,7 @@ const FINISHED: usize = 16;
 pub struct Sum {
     /// The length in bytes.
     pub len: u64,
-    /// Its SHA-256.
+    /// The SHA-256 of the whole file.
     pub sha256: [u8; 32],
 }
 
@@ -40,7 +40,7 @@ pub struct Upload {
     pub sum: Sum,
     /// Bytes received: the offset at which to resume.
     pub received: u64,
-    /// It is in progress.
+    /// Whether the upload is in progress.
     pub under_way: bool,
     /// The backup, if the upload is complete.
     pub finished: Option<Listed>,
@@ -52,7 +52,7 @@ pub(super) struct Uploads(Arc<Mutex<Known>>);
 
 #[derive(Debug, Default)]
 struct Known {
-    /// Those that were interrupted, and when.
+    /// The uploads that were interrupted, with the time of the interruption.
     kept: BTreeMap<BackupId, (Arrived, Instant)>,
     under_way: BTreeMap<BackupId, Sum>,
     finished: VecDeque<(BackupId, Sum, Listed)>,

@@ -33,7 +33,7 @@ pub enum WatchNews {
     State {
         /// The index.
         index: u64,
-        /// Its log time, milliseconds since the Unix epoch.
+        /// The log time at that index, in milliseconds since the Unix epoch.
         time_ms: u64,
         /// Records in no particular order.
         records: Vec<WatchedRecord>,

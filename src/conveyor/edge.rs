@@ -64,7 +64,7 @@ impl EdgeBuilder {
         self.serve_router(node, listener.into())
     }
 
-    /// Not generic, so that the services are compiled once.
+    /// This is not generic, so that the services are compiled once.
     fn serve_router(mut self, node: RaftNode, listener: EdgeListener) -> Result<Edge, EdgeError> {
         let reflection = Reflection::configure();
         #[cfg(feature = "conveyor")]

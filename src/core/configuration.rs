@@ -11,11 +11,11 @@ pub(crate) const FEATURES: (u32, u32) = (1, 2);
 /// One member. The default has the feature levels of this release.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct MemberInfo {
-    /// Its node id and incarnation.
+    /// The node id and incarnation of the member.
     pub replica: ReplicaId,
     /// `host:port` of its peer listener.
     pub peer_address: String,
-    /// Its address for clients.
+    /// The endpoint at which clients reach the member.
     pub client_endpoint: String,
     /// The lowest and highest feature level that it supports.
     pub features: (u32, u32),

@@ -80,9 +80,9 @@ pub struct PeerHello {
     pub genesis: Incarnation,
     /// The highest feature level that its release knows.
     pub knows_level: u32,
-    /// Its address for peers.
+    /// The address at which peers reach the node.
     pub peer_address: String,
-    /// Its address for clients.
+    /// The endpoint at which clients reach the node.
     pub client_endpoint: String,
 }
 
@@ -108,7 +108,7 @@ pub enum Input {
     Tick,
     /// A message arrived.
     Message {
-        /// Its sender, authenticated by the connection.
+        /// The sender, as the connection authenticated it.
         from: ReplicaId,
         /// The message.
         message: Message,
@@ -225,7 +225,7 @@ pub enum Input {
 pub struct SnapshotMark {
     /// The last entry that it covers.
     pub last: LogId,
-    /// Its id between peers.
+    /// The id by which peers name the snapshot.
     pub id: u128,
 }
 
@@ -301,7 +301,7 @@ pub enum AppendSource {
 /// A write to the log, in this order: hard state and genesis, truncation, entries.
 #[derive(Clone, Debug)]
 pub struct Persist {
-    /// Its number; rises by one.
+    /// The number of the write, which rises by one.
     pub id: WriteId,
     /// Term and vote, if they changed.
     pub hard_state: Option<HardState>,

@@ -35,7 +35,7 @@ impl RaftCore {
         self.sticky_until
     }
 
-    /// Its log equals the current leader's up to here.
+    /// The index up to which this log is known to equal the current leader's.
     pub(crate) fn verified(&self) -> LogIndex {
         self.verified
     }

@@ -142,7 +142,7 @@ pub struct Heartbeat {
     pub read_id: u64,
     /// The newest index at which a quorum has the same state digest; 0 if none.
     pub digest_index: LogIndex,
-    /// That digest.
+    /// The digest at that index.
     pub digest: u128,
 }
 
@@ -165,7 +165,7 @@ pub struct HeartbeatReply {
     pub applied: LogIndex,
     /// Index of the follower's newest state digest; 0 if none.
     pub digest_index: LogIndex,
-    /// That digest.
+    /// The digest at that index.
     pub digest: u128,
     /// The follower's shortest election timeout, for leases.
     pub election_timeout_min_ms: u32,
@@ -308,7 +308,7 @@ pub struct SnapshotAck {
     pub incarnation: Incarnation,
     /// The snapshot's id.
     pub id: u128,
-    /// With `Receiving`: offset of the next missing byte.
+    /// The offset of the next missing byte, if the status is `Receiving`.
     pub next_offset: u64,
     /// The progress.
     pub status: SnapshotStatus,

@@ -23,7 +23,7 @@ use super::identity::{Caller, Role};
 use super::listener::{Accepted, EdgeListener, is_own_user};
 use super::trust::Trust;
 
-/// For the TLS handshake, and again for the HTTP/2 preface.
+/// The time limit of the TLS handshake, and then of the HTTP/2 preface.
 const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(5);
 /// Pause after a failed accept, so that the loop does not spin while descriptors are exhausted.
 const ACCEPT_PAUSE: Duration = Duration::from_millis(50);
@@ -52,7 +52,7 @@ pub(super) struct EdgeIo {
     frames: FrameLimiter,
     farewell: Farewell,
     last_read: LastRead,
-    /// On a unix socket.
+    /// Mends the authority of requests on a unix socket.
     authority: Option<SocketAuthority>,
     /// Until the client has begun HTTP/2: the server sends no keep-alives before that, and would wait for ever.
     preface_timeout: Option<Pin<Box<Sleep>>>,

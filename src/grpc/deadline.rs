@@ -13,7 +13,7 @@ pub(crate) const MAX: Duration = Duration::from_secs(60);
 /// caller and tonic give up.
 const MARGIN: Duration = Duration::from_millis(50);
 
-/// The same for long calls, to clean up.
+/// The time that a long call reserves to clean up.
 const LONG_MARGIN: Duration = Duration::from_secs(1);
 
 /// The deadline of a long call: that of the `grpc-timeout` header without an upper limit, or none. A tenth is
@@ -30,7 +30,7 @@ pub(crate) struct Deadline {
 }
 
 impl Default for Deadline {
-    /// That of a call without the header.
+    /// The deadline of a call without the header.
     fn default() -> Self {
         Self {
             at: Instant::now() + DEFAULT,

@@ -39,7 +39,7 @@ pub(super) struct Frames {
 }
 
 impl Frames {
-    /// For what a client sends.
+    /// Follows the frames that a client sends.
     pub(super) fn of_client() -> Self {
         Self {
             preface: PREFACE,

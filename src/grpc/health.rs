@@ -43,7 +43,7 @@ const READY: [&str; 4] = [
 ];
 /// Some probes ask for the health service itself.
 const ITSELF: &str = "grpc.health.v1.Health";
-/// Also for readiness, if backups are served.
+/// The name of the backup service, which reports readiness too if backups are served.
 const BACKUP: &str = "conveyor.raft.v1.Backup";
 
 const INTERVAL: Duration = Duration::from_millis(250);

@@ -43,7 +43,7 @@ pub enum ForwardOutcome {
     },
     /// It entered the log, and its outcome is unknown.
     Unknown {
-        /// Its index; 0 if that is unknown too.
+        /// The index of the entry, or 0 if that is unknown too.
         index: LogIndex,
         /// The term of the command's entry.
         term: Term,
@@ -143,7 +143,7 @@ pub struct Forward {
     pub payload: Bytes,
     /// How long the caller still waits.
     pub patience: Duration,
-    /// Its position, if it must not overtake others.
+    /// The position of the proposal in its sequence, if it must not overtake others.
     pub line: Option<InLine>,
     /// It waits for room instead of being refused; the sender limits how many do.
     pub waits: bool,

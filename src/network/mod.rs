@@ -86,7 +86,7 @@ impl From<Class> for LinkClass {
 pub struct PeerAddress {
     /// The node expected there.
     pub node: NodeId,
-    /// Its incarnation, once the configuration names one.
+    /// The peer's incarnation, once the configuration names one.
     pub incarnation: Option<Incarnation>,
     /// `host:port`; a name is resolved at each attempt.
     pub address: String,

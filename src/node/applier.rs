@@ -65,7 +65,7 @@ pub(crate) struct Restoring<S: StateMachine> {
     pub(crate) last: LogId,
     /// Log time there, microseconds.
     pub(crate) time_us: Micros,
-    /// As [`ReplicaState::restore`].
+    /// Replaces the state, as [`ReplicaState::restore`] does.
     pub(crate) put: Put<S>,
     /// Receives the result.
     pub(crate) done: Box<dyn FnOnce(Result<(), LoadError>) + Send>,
@@ -82,7 +82,7 @@ pub(crate) struct Applier<S: StateMachine> {
     first_pending: Option<LogIndex>,
     /// Outcomes of the batch; sent once readers can see the state that they are about.
     outcomes: Vec<(LogId, Outcome<S::Response>)>,
-    /// The proposals that are being answered. A field for its capacity.
+    /// A buffer for the proposals that are being answered, reused to avoid an allocation.
     answered: VecDeque<PendingProposal<S::Response>>,
     skips: BTreeSet<LogIndex>,
     /// The average time per entry above which each batch gets a view ([`SLOW_ENTRY`]). With `None`, nothing depends

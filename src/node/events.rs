@@ -62,7 +62,7 @@ pub enum NodeEvent {
     AddedByItself {
         /// The node.
         who: ReplicaId,
-        /// Its address for peers, by its own account.
+        /// The address at which the node says that peers reach it.
         address: String,
     },
     /// This leader adds waiting nodes, but not this one.

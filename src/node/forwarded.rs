@@ -27,7 +27,7 @@ const NO_RESPONSE: ProposeError = ProposeError::Session(SessionRefusal::AnswerNo
 /// Stands for a proposal that is on its way.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Ticket {
-    /// Its entry comes after this one.
+    /// The proposal's entry comes after this index.
     after: LogIndex,
     bytes: usize,
 }

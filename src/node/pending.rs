@@ -41,7 +41,7 @@ pub(crate) struct PendingProposal<R> {
     pub(crate) awaits_local_apply: bool,
     /// Where it was appended; zero before.
     pub(crate) id: LogId,
-    /// Its position, if it must not overtake others.
+    /// The position of the proposal in its sequence, if it must not overtake others.
     pub(crate) position: Option<StreamPosition>,
     /// The spans of a traced proposal. Boxed, since few proposals are traced and all are moved.
     pub(crate) trace: Option<Box<Trace>>,

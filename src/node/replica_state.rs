@@ -185,7 +185,7 @@ fn command<S: StateMachine>(
 pub struct FrozenState {
     /// The last entry applied.
     pub id: LogId,
-    /// Its log time, microseconds.
+    /// The log time of that entry, in microseconds.
     pub time_us: Micros,
     /// The state's digest, without the sessions.
     pub digest: u128,

@@ -70,9 +70,9 @@ pub(crate) enum SnapshotEvent {
     Synced(LogId, Micros),
     /// The applier has taken a view of the store.
     Cut(Box<StoreCut>),
-    /// That view can be sent.
+    /// The view was exported and can be sent.
     Exported(Arc<Export>),
-    /// That view cannot be read.
+    /// The view cannot be read.
     ExportFailed(String),
     /// The stream of that view was not written, for example because the disk has no room for a copy of the store.
     StreamFailed(String),

@@ -25,7 +25,7 @@ use crate::types::{LogId, LogIndex, Micros};
 pub struct Applied<V> {
     /// The last entry applied.
     pub id: LogId,
-    /// Its log time, microseconds.
+    /// The log time of that entry, in microseconds.
     pub time_us: Micros,
     /// Digest of the state and the client sessions; equal on all nodes at the same index.
     pub digest: u128,
@@ -65,7 +65,7 @@ pub(crate) struct CurrentState<S: StateMachine> {
     pub(crate) state: ReplicaState<S>,
     /// The last entry applied.
     pub(crate) at: LogId,
-    /// Its log time, microseconds.
+    /// The log time of that entry, in microseconds.
     pub(crate) time_us: Micros,
     /// Readers must not see it: it is incomplete, or the log does not start at it yet.
     pub(crate) hidden: bool,

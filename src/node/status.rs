@@ -12,9 +12,9 @@ use crate::types::{ClusterId, LogId, LogIndex, Micros, NodeId, ReplicaId, Term};
 pub struct PeerStatus {
     /// The member's ID.
     pub node: NodeId,
-    /// Its address for peers.
+    /// The address at which peers reach the member.
     pub address: String,
-    /// Its endpoint for clients.
+    /// The endpoint at which clients reach the member.
     pub client_endpoint: String,
     /// Whether the data stream to it is open.
     pub connected: bool,
@@ -22,7 +22,7 @@ pub struct PeerStatus {
     pub match_index: LogIndex,
     /// On the leader: the last entry of the snapshot that is being sent to it.
     pub receives_snapshot: Option<LogIndex>,
-    /// On the leader: milliseconds since its last reply.
+    /// The milliseconds since the member's last reply. Only the leader knows them.
     pub last_contact_ms: Option<u64>,
     /// Statistics of its connections.
     pub transport: PeerTransport,

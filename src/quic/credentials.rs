@@ -33,7 +33,7 @@ pub struct CredentialFiles {
     pub ca: PathBuf,
     /// This node's peer certificate, followed by any intermediates.
     pub cert: PathBuf,
-    /// Its private key; readable by its owner only.
+    /// The private key, which only its owner may read.
     pub key: PathBuf,
     /// The revocation lists, one of every CA, even if empty.
     pub crl: PathBuf,

@@ -28,7 +28,7 @@ pub(super) struct Peer {
     /// Further addresses to try, in this order: from the peer's last hello, and from the settings.
     pub(super) stated_address: Mutex<Option<String>>,
     pub(super) other_addresses: Mutex<Vec<String>>,
-    /// Per class: signals that a waiting dialer should look again.
+    /// Tells the waiting dialer of each class to look again.
     pub(super) changed: [Notify; LinkClass::ALL.len()],
     /// The source address of the last accepted connection. Peers dial from their listening port, so it
     /// survives a restart.

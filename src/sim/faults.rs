@@ -14,7 +14,7 @@ macro_rules! names {
             /// All kinds.
             pub const ALL: &'static [Self] = &[$(Self::$kind,)*];
 
-            /// Its name in reports and scripts.
+            /// Returns the name that reports and scripts use.
             pub const fn name(self) -> &'static str {
                 match self { $(Self::$kind => $text,)* }
             }
@@ -133,9 +133,9 @@ names! {
 names! {
     /// The state of a node when a fault was injected.
     NodeState {
-        /// Not running.
+        /// The process is not running.
         Down = "down",
-        /// Without a configuration: before the bootstrap, or wiped.
+        /// The node has no configuration, because the cluster is not founded yet or its directory was wiped.
         Blank = "blank",
         /// Following.
         Follower = "follower",

@@ -106,7 +106,7 @@ pub(crate) struct Host<S: StateMachine> {
     pub(crate) random: Random,
     /// Counts the processes that ran on it.
     pub(crate) life: u64,
-    /// That of its data directory, once there is one.
+    /// The incarnation of its data directory, once there is one.
     pub(crate) incarnation: Option<Incarnation>,
     pub(crate) process: Option<Box<Process<S>>>,
     /// A disk fault was injected in this life: the replica may fail.

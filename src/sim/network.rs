@@ -44,7 +44,7 @@ struct Port {
     replica: ReplicaId,
     life: u64,
     facts: LocalFacts,
-    /// As last set by the driver.
+    /// The peers that the driver last set.
     peers: Vec<PeerAddress>,
     dials: BTreeSet<NodeId>,
     /// Peers that need a bulk stream.

@@ -326,7 +326,7 @@ pub(crate) fn sum<F: Files>(files: &F, name: &str) -> io::Result<SnapshotSum> {
     paced_sum(files, name, &mut |_| Ok(()))
 }
 
-/// As [`sum`], unless `pace` cancels it.
+/// Computes the same as [`sum`], unless `pace` cancels it.
 pub(super) fn paced_sum<F: Files>(
     files: &F,
     name: &str,

@@ -170,7 +170,7 @@ impl<F: Files> SnapshotFolder<F> {
         file::sum(&*self.files, &name_of(last))
     }
 
-    /// As [`sum`](Self::sum), unless `pace` cancels it.
+    /// Computes the same as [`sum`](Self::sum), unless `pace` cancels it.
     pub(crate) fn paced_sum(&self, last: LogId, pace: &mut Pace) -> io::Result<SnapshotSum> {
         file::paced_sum(&*self.files, &name_of(last), pace)
     }

@@ -17,7 +17,7 @@ pub enum Cause {
     Command,
     /// A record that it depends on changed.
     Cascade,
-    /// Its lease expired.
+    /// The record's lease expired.
     Expired,
     /// Only its lease, or a value that heartbeats carry for display, changed.
     Renewal,

@@ -110,7 +110,7 @@ pub trait DiskStateMachine: Sized + Send + 'static {
     /// A store that exports a stream may lose the records here, as it does when it replaces its whole file.
     fn import(&mut self, parts: &mut dyn Read) -> Result<(), StoreError>;
 
-    /// As [`StateMachine::digest`], called after each transaction. Without it, states are not compared.
+    /// Returns a [digest](StateMachine::digest) after each transaction. Without it, states are not compared.
     fn digest(&self) -> u128 {
         0
     }

@@ -153,7 +153,7 @@ pub(super) struct PreparedSegment {
 #[derive(Clone, Debug)]
 pub(super) struct FreeSegment {
     pub(super) name: String,
-    /// Its mapping, if that was kept.
+    /// The mapping of the file, if it was kept.
     pub(super) map: Option<Arc<Mapping>>,
 }
 

@@ -87,7 +87,7 @@ struct Inode {
     copied: bool,
     /// Pages that a failed sync gave up, and their bytes.
     given_up: HashMap<usize, Vec<u8>>,
-    /// Those of them that a sync reported as written.
+    /// The pages among them that a sync reported as written.
     lied: HashSet<usize>,
 }
 

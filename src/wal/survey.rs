@@ -28,7 +28,7 @@ pub struct Verified {
     pub end: LogEnd,
     /// The repair floor, if the log lost entries and was repaired; 0.0 while it is unknown.
     pub repairing: Option<LogId>,
-    /// Its segments, oldest first.
+    /// The segments of the log, oldest first.
     pub segments: Vec<VerifiedSegment>,
     /// Segment files that are not part of the log: prepared, free, or obsolete.
     pub spare: Vec<String>,

@@ -63,7 +63,7 @@ codes! {
 /// When a dialer tries again after the connection was closed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Redial {
-    /// At once, then after a jittered backoff (20 ms to 2 s).
+    /// The dialer retries at once, and then after a jittered backoff of 20 ms to 2 s.
     Backoff,
     /// After a fixed delay, with a warning: an operator has to act.
     Slow(Duration),

@@ -49,7 +49,7 @@ macro_rules! kinds {
                 }
             }
 
-            /// Its name in metrics.
+            /// Returns the name that metrics use.
             pub(crate) const fn name(self) -> &'static str {
                 match self {
                     $(Self::$name => $text,)*

@@ -1,4 +1,4 @@
-//! The live sidecars by what they offer, the best choice for new work first.
+//! Indexes the live sidecars by what they offer, with the best choice for new work first.
 
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 
@@ -16,7 +16,7 @@ pub(super) enum Standing {
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) struct Rank {
     pub(super) standing: Standing,
-    /// The number of pipelines that it is a runner of.
+    /// The number of pipelines for which the sidecar runs stages.
     pub(super) load: usize,
     pub(super) id: Id,
 }
@@ -26,11 +26,11 @@ pub(super) struct Rank {
 pub(super) struct Member {
     pub(super) endpoint: Id,
     pub(super) standing: Standing,
-    /// Local endpoints.
+    /// The local endpoint of the service behind each key.
     pub(super) offers: BTreeMap<Offer, Id>,
 }
 
-/// The sidecars of a stage: those of the first rule that finds any.
+/// The sidecars that can run a stage, as found by the first rule that finds any.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) struct Match {
     offers: Vec<Offer>,
@@ -58,7 +58,7 @@ impl Fleet {
         })
     }
 
-    /// Replaces a member; `None` for a sidecar that is lost or gone.
+    /// Replaces a member, or with `None` removes a sidecar that is lost or gone.
     pub(super) fn set(&mut self, id: &Id, member: Option<Member>) {
         self.list(id, false);
         match member {
@@ -100,7 +100,7 @@ impl Fleet {
         }
     }
 
-    /// The worst standing that counts under this key; `None` if it finds no sidecar.
+    /// Returns the worst standing that counts under this key, or `None` if the key finds no sidecar.
     pub(super) fn supply(&self, offer: &Offer) -> Option<Standing> {
         let best = self.ranks.get(offer)?.first()?.standing;
         Some(best.max(Standing::Overdue))
@@ -144,7 +144,7 @@ impl Fleet {
         member.is_some_and(|member| need.offers().any(|it| member.offers.contains_key(it)))
     }
 
-    /// The busiest fresh sidecar under a key that ranks before `before`, if another has two pipelines less.
+    /// Returns the busiest fresh sidecar that ranks before `before` under a key, if another has two pipelines fewer.
     pub(super) fn overloaded(&self, offer: &Offer, before: Option<&Rank>) -> Option<Rank> {
         let ranks = self.ranks.get(offer)?;
         let overdue = Rank {

@@ -25,7 +25,7 @@ pub(super) struct Groups {
     stages: HashMap<Id, Id>,
     /// The tick since which a group is unused.
     unused: BTreeMap<Id, u64>,
-    /// The groups to consider anew.
+    /// The groups that have to be considered again.
     dirty: BTreeSet<Id>,
     due: Vec<String>,
 }
@@ -55,7 +55,7 @@ impl Groups {
         }
     }
 
-    /// `config`: that of the pipeline, if it is enabled.
+    /// Notes the partitions that a pipeline asks for. `config` is `None` unless the pipeline is enabled.
     pub(super) fn note_pipeline(&mut self, id: &Id, config: Option<&PipelineConfig>) {
         for name in self.names.remove(id).unwrap_or_default() {
             if let Some(asked) = self.asked.get_mut(&name)

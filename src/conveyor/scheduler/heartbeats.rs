@@ -1,4 +1,4 @@
-//! Which sidecars have been heard from lately, without a look at each heartbeat.
+//! Tracks which sidecars have been heard from lately, without looking at each heartbeat.
 
 use std::collections::{BTreeMap, BTreeSet, HashSet};
 
@@ -14,7 +14,7 @@ pub(crate) enum Heard {
 }
 
 impl Heard {
-    /// `lost_us`: a sidecar that is silent for longer is lost.
+    /// Classifies a sidecar. It is lost if it has been silent for longer than `lost_us`.
     pub(crate) fn of(state: &RouterState, sidecar: &SidecarState, lost_us: Micros) -> Self {
         match state.active_us().saturating_sub(sidecar.lease.renewed_us) {
             silent_us if silent_us > lost_us => Self::Lost,
@@ -35,7 +35,7 @@ pub(super) struct Heartbeats {
     /// The sidecars that were heard from lately, by a time at or before their last heartbeat.
     queue: BTreeSet<(Micros, Id)>,
     queued: HashSet<Id>,
-    /// The others.
+    /// The sidecars that are overdue or lost.
     silent: BTreeMap<Id, Heard>,
     /// The earliest last heartbeat of an overdue sidecar, or an earlier time.
     longest_overdue: Option<Micros>,
@@ -49,7 +49,7 @@ impl Heartbeats {
         }
     }
 
-    /// Takes in a sidecar as it is now. One that is gone counts as lost, and is forgotten.
+    /// Records a sidecar's present state. One that is gone counts as lost, and is forgotten.
     pub(super) fn note(&mut self, state: &RouterState, id: &Id) -> Heard {
         self.silent.remove(id);
         let Some(sidecar) = state.sidecars.get(id) else {

@@ -12,7 +12,7 @@ pub(super) struct Known<'a> {
     pub(super) state: &'a RouterState,
     pub(super) pipeline: &'a Id,
     pub(super) placement: Cow<'a, Placement>,
-    /// 0 if the state has no placement.
+    /// The revision of the placement, or 0 if the state has none.
     pub(super) revision: LogIndex,
 }
 
@@ -30,7 +30,7 @@ impl<'a> Known<'a> {
         }
     }
 
-    /// Whether a sidecar has had the last change of its table.
+    /// Whether a sidecar has received the last change of its table.
     pub(super) fn has_confirmed(&self, sidecar: &str) -> bool {
         let heartbeats = self.state.level2.heartbeats_since(sidecar, self.pipeline);
         heartbeats.is_none_or(|count| count >= CONFIRMED)

@@ -293,7 +293,7 @@ impl<'a> Layout<'a> {
         self.runners(part, &[RunnerState::Joining, RunnerState::Active])
     }
 
-    /// A sidecar for a part that has none. Among those of the best standing, the one that can begin soonest.
+    /// Picks a sidecar for a part that has none: of those with the best standing, the one that can begin soonest.
     fn pick(&self, part: &Part) -> Option<Rank> {
         let stages = self.ids(&part.stages);
         let fitting = || {

@@ -8,7 +8,7 @@ use crate::router::{Health, Id, PlacedStage, RouterState, ServiceFilter, Sidecar
 /// What Conveyor's sidecars call every service that they find.
 const GENERIC: [&str; 3] = ["source", "transform", "sink"];
 
-/// The ways in which a sidecar comes by a name, the preferred one first.
+/// The rules by which a sidecar gets a name, with the preferred rule first.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 enum Rule {
     Offered,
@@ -21,7 +21,7 @@ enum Rule {
 pub(super) struct Offer {
     rule: Rule,
     name: Id,
-    /// Only a workload has one.
+    /// The type of service, which only a workload has.
     service_type: Option<Id>,
     /// `None` finds the sidecars of all namespaces, an empty one those without a namespace.
     namespace: Option<Id>,
@@ -102,7 +102,7 @@ pub(super) fn offers(state: &RouterState, sidecar: &SidecarState) -> BTreeMap<Of
 pub(super) struct Need(pub(super) [Vec<Offer>; 3]);
 
 impl Need {
-    /// `namespace`: that of the pipeline, or empty.
+    /// `namespace` is the pipeline's namespace, or empty if it has none.
     pub(super) fn new(stage: &PlacedStage, namespace: &str) -> Self {
         let kind = Some(&stage.service_type).filter(|it| !it.is_empty());
         let rules = [

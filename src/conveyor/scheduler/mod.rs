@@ -53,7 +53,7 @@ pub(super) struct Scheduler {
     pipelines: HashMap<Id, Pipeline>,
     /// The pipelines that look for sidecars under each key.
     users: HashMap<Offer, Users>,
-    /// The pipelines to consider anew.
+    /// The pipelines that have to be considered again.
     dirty: BTreeSet<Id>,
     /// The pipelines that wait for heartbeats, which are not watched. They are considered at each tick.
     settling: BTreeSet<Id>,
@@ -65,40 +65,40 @@ pub(super) struct Scheduler {
 
 #[derive(Debug, Default)]
 struct Pipeline {
-    /// Version and stages, while it is enabled and described by Conveyor.
+    /// The pipeline's version and stages, while it is enabled and has Conveyor's form of configuration.
     wanted: Option<(u64, Vec<PlacedStage>)>,
-    /// The sidecars whose load counts it.
+    /// The sidecars whose load includes this pipeline.
     sidecars: BTreeSet<Id>,
     pools: Vec<Id>,
-    /// Its keys in `users`, and whether it is eager there.
+    /// The keys under which the pipeline is listed in `users`, and whether it could use more sidecars of each.
     offers: BTreeMap<Offer, bool>,
 }
 
 #[derive(Debug, Default)]
 struct Users {
-    /// They are considered when the first sidecar comes or the last one goes.
+    /// These pipelines are considered when the first sidecar comes or the last one goes.
     all: BTreeSet<Id>,
-    /// They have a use for any further sidecar.
+    /// These pipelines could use any further sidecar.
     eager: BTreeSet<Id>,
 }
 
 /// What the scheduler has decided.
 #[derive(Debug, Default)]
 pub(super) struct Plan {
-    /// They have to be applied in order, or be reported as [failed](Scheduler::failed), before the next plan.
+    /// These must be applied in order, or be reported as [failed](Scheduler::failed), before the next plan.
     pub(super) commands: Vec<RouterCommand>,
     /// The pipelines that were considered.
     pub(super) pipelines: Vec<Id>,
     /// Parts of pipelines that left a lost sidecar.
     pub(super) lost_moves: u64,
-    /// Parts that left a live one.
+    /// Parts of pipelines that left a live sidecar.
     pub(super) planned_moves: u64,
     /// The pipelines that have a command. A second one would be based on an outdated placement.
     placed: BTreeSet<Id>,
 }
 
 impl Scheduler {
-    /// `lost_us`: a sidecar without a heartbeat for so long is lost.
+    /// A sidecar without a heartbeat for `lost_us` is lost.
     pub(super) fn new(state: &RouterState, lost_us: Micros, assigns_partitions: bool) -> Self {
         let mut scheduler = Self {
             heartbeats: Heartbeats::new(lost_us),
@@ -121,7 +121,7 @@ impl Scheduler {
         scheduler
     }
 
-    /// Takes in the keys of records that changed. The first ones are those of all services and groups.
+    /// Notes the keys of records that changed. The first call must name all services and groups.
     pub(super) fn note(&mut self, state: &RouterState, keys: &[String]) {
         for key in keys {
             match StateKey::parse(key) {
@@ -136,7 +136,7 @@ impl Scheduler {
         }
     }
 
-    /// Takes in what heartbeats, and their absence, have changed.
+    /// Notes what heartbeats, and their absence, have changed.
     pub(super) fn tick(&mut self, state: &RouterState) {
         self.ticks += 1;
         for id in self.heartbeats.changed(state) {
@@ -157,7 +157,7 @@ impl Scheduler {
         self.heartbeats.lost()
     }
 
-    /// Considers anew what a command was about that failed or was rejected.
+    /// Marks the subject of a failed or rejected command, so that it is considered again.
     pub(super) fn failed(&mut self, state: &RouterState, command: RouterCommand) {
         match command {
             RouterCommand::PlacePipeline { pipeline_id, .. } => {
@@ -174,7 +174,7 @@ impl Scheduler {
         }
     }
 
-    /// The commands for what has changed.
+    /// Returns the commands that the changes since the last plan call for.
     pub(super) fn plan(&mut self, state: &RouterState) -> Plan {
         let mut plan = Plan::default();
         for id in std::mem::take(&mut self.dirty) {
@@ -193,7 +193,7 @@ impl Scheduler {
         plan
     }
 
-    /// `has_changed`: its record has, which may have taken it out of placements and pools although it looks the same.
+    /// If the sidecar's record `has_changed`, it may have left its placements and pools although it looks the same.
     fn note_sidecar(&mut self, state: &RouterState, id: &Id, has_changed: bool) {
         let standing = match self.heartbeats.note(state, id) {
             Heard::Lost => None,

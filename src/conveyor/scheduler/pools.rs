@@ -21,11 +21,11 @@ pub(super) struct Pools {
 
 #[derive(Debug)]
 struct Pool {
-    /// Of the stages that its members run, the source first.
+    /// The needs of the stages that the pool's members run, the source first.
     needs: Vec<Need>,
-    /// Of the pipeline's other sources. A member's table would take their records past their stages.
+    /// The needs of the pipeline's other sources. A member's table would take their records past their stages.
     excluded: Vec<Need>,
-    /// What these found at the last comparison. While that stays, only changed sidecars can join or leave.
+    /// The sidecars that the needs found last time. While they stay the same, only changed sidecars join or leave.
     matches: Option<Vec<Match>>,
     users: BTreeSet<Id>,
 }

@@ -104,7 +104,7 @@ impl<'a> Step<'a> {
         !self.next.waits.is_empty()
     }
 
-    /// `lost`: the stages of each runner that records passed until this step.
+    /// `lost` holds the stages of each runner that records passed until this step.
     fn advance(&mut self, goal: Placement, mut lost: Vec<Vec<Id>>) {
         let (known, state) = (&*self.known.placement, self.known.state);
         let was_running = takes_records(state, known);

@@ -29,7 +29,7 @@ use crate::proto::conveyor_etl::checkpoint::{
 pub(super) struct Checkpoints {
     pub(super) calls: Calls,
     pub(super) assign_partitions: bool,
-    /// By group, while calls wait.
+    /// The groups with commits that wait for a partition to get an owner.
     pub(super) unowned: Mutex<HashMap<Id, Arc<Unowned>>>,
 }
 

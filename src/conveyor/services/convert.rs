@@ -24,9 +24,9 @@ const CAPABILITIES: &str = "conveyor-etl/capabilities";
 const RECORD_TYPES: &str = "conveyor-etl/record-types";
 const MAX_REQUESTS: &str = "conveyor-etl/max-concurrent-requests";
 const TLS: &str = "conveyor-etl/tls";
-/// Of services that state none.
+/// The weight of a service that states none.
 const DEFAULT_WEIGHT: u32 = 100;
-/// Of services that state none.
+/// The most concurrent requests of a service that states no limit.
 const DEFAULT_REQUESTS: u32 = 100;
 
 pub(super) fn timestamp(ms: u64) -> Timestamp {

@@ -17,7 +17,7 @@ pub(crate) enum Transfer {
     Received,
     /// The received data differs from the offer.
     Damaged,
-    /// It is from another cluster or a newer release.
+    /// The snapshot is from another cluster or a newer release.
     Refused,
 }
 

@@ -29,7 +29,7 @@ const INSTALLED: WriteId = 2;
 /// A cluster to create, with its first member.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct NewCluster {
-    /// Its ID, from the new certificates.
+    /// The ID of the new cluster, from its certificates.
     pub cluster: ClusterId,
     /// The ID of its first member.
     pub node: NodeId,

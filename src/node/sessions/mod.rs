@@ -80,7 +80,7 @@ pub(crate) struct Sessions {
 #[derive(Clone, Debug)]
 struct Open {
     client: Arc<Client>,
-    /// Its share of [`Sessions::records`].
+    /// This session's share of [`Sessions::records`].
     hash: u128,
     /// Its last use or an earlier one: a use only puts its expiry off, so it need not move the session in
     /// [`Sessions::quiet`].
@@ -96,7 +96,7 @@ impl PartialEq for Open {
 /// One session.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 struct Client {
-    /// Its last use, in active time.
+    /// When the session was last used, in active time.
     used_us: Micros,
     floor: u64,
     /// The stored responses to the commands from `floor` on.

@@ -92,7 +92,7 @@ pub enum WatchEvent {
     Progress {
         /// The index.
         index: LogIndex,
-        /// Its log time, microseconds.
+        /// The log time at that index, in microseconds.
         time_us: Micros,
     },
     /// The node installed a snapshot, and changes up to this index are not available. The state follows, and replaces
@@ -108,7 +108,7 @@ pub enum WatchEvent {
 pub struct StateRecords {
     /// The index.
     pub index: LogIndex,
-    /// Its log time, microseconds.
+    /// The log time at that index, in microseconds.
     pub time_us: Micros,
     /// Whether these were the last records. Changes after `index` follow.
     pub complete: bool,
@@ -127,7 +127,7 @@ impl StateRecords {
 pub struct ChangedEntry {
     /// The index of the entry.
     pub index: LogIndex,
-    /// Its log time, microseconds.
+    /// The log time of that entry, in microseconds.
     pub time_us: Micros,
     segment: Segment,
     which: Vec<u32>,

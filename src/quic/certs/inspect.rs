@@ -25,9 +25,9 @@ pub struct CertificateInfo {
     pub who: String,
     /// The name of the CA that signed it.
     pub issuer: String,
-    /// Its serial number in hexadecimal.
+    /// The serial number of the certificate, in hexadecimal.
     pub serial: String,
-    /// Its SHA-256 digest in hexadecimal.
+    /// The SHA-256 digest of the certificate, in hexadecimal.
     pub fingerprint: String,
     /// The begin of its validity in Unix time.
     pub not_before: i64,

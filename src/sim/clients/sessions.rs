@@ -45,7 +45,7 @@ struct Sent<C> {
     id: u64,
     seq: u64,
     command: C,
-    /// See `Pending::floor`.
+    /// The newest position that the client had seen when it sent the command.
     seen: u64,
     operation: Option<usize>,
     /// The first answer, as bytes if the state machine has them.

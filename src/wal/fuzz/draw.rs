@@ -11,7 +11,7 @@ impl<'a> Draw<'a> {
         self.0.is_empty()
     }
 
-    /// Once the bytes are used up, zeros.
+    /// Returns the next byte, or zero once the bytes are used up.
     pub(super) fn byte(&mut self) -> u8 {
         let Some((first, rest)) = self.0.split_first() else {
             return 0;

@@ -164,9 +164,9 @@ pub(crate) enum Plaintext {
     /// With TLS only.
     #[default]
     Off,
-    /// Without TLS, on a loopback address.
+    /// Plain text on a loopback address.
     Loopback,
-    /// Without TLS, on a unix socket.
+    /// Plain text on a unix socket.
     Unix,
 }
 

@@ -28,7 +28,7 @@ const DEFAULTS: [(&str, &str, &str); 2] = [
     // A pod has its own network namespace, and probes have no certificates.
     ("metrics", "listen", "0.0.0.0:9090"),
 ];
-/// Its certificates.
+/// The settings that name a pod's certificate files.
 const CERTIFICATES: [(&str, &str, &str); 8] = [
     ("peers", "ca", "/run/certs/peer-ca.pem"),
     ("peers", "crl", "/run/certs/peer-ca.crl"),

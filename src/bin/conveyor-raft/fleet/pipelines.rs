@@ -147,9 +147,9 @@ struct Pipeline {
     labels: BTreeMap<String, String>,
     created_at: String,
     updated_at: String,
-    /// Those of the current version.
+    /// The stages of the current version.
     stages: Vec<Stage>,
-    /// Those of an earlier version that still runs.
+    /// The stages of an earlier version that still runs.
     running_stages: Vec<Stage>,
     /// Reasons for not being placed that concern no single stage.
     waits_for: Vec<String>,

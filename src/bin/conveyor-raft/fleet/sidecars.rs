@@ -154,7 +154,7 @@ struct Sidecar {
     pipelines: Vec<String>,
     /// The pipelines whose changed or revoked routes it may not have received yet.
     unconfirmed: Vec<String>,
-    /// Only `describe` reads them.
+    /// The sidecar's stages, which only `describe` reads.
     stages: Vec<Work>,
 }
 

@@ -34,7 +34,7 @@ const MAX_VALUE: u64 = 16 << 20;
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize)]
 pub(crate) struct Place {
     line: u64,
-    /// Its number in an array, which may be all in one line.
+    /// The position in an array, whose items may all be on one line.
     item: Option<u64>,
 }
 

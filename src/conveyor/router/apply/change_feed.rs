@@ -29,7 +29,7 @@ impl<'a> ChangeReporter<'a> {
             .put(self.cause, record.key(), |out| record.write(out));
     }
 
-    /// Only the record's lease changed.
+    /// Reports a record of which only the lease has changed.
     pub(super) fn renew(&mut self, record: &impl WatchedRecord) {
         self.changes
             .put(Cause::Renewal, record.key(), |out| record.write(out));

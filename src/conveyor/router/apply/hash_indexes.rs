@@ -15,7 +15,7 @@ use crate::router::{
 /// An offset or a watermark.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Entry {
-    /// Its slot in the state's map.
+    /// The record's slot in the state's map.
     pub(super) slot: u32,
     pub(super) key_digest: KeyDigest,
     /// The number of its group if it is a group's offset, else of its source.

@@ -51,7 +51,7 @@ impl Store<'_> {
         outcome(changed, CommandOutput::Offset { current: offset })
     }
 
-    /// As [`raise`](Self::raise), or adds a new offset.
+    /// Raises an offset like [`raise`](Self::raise), or adds it if it is new.
     fn raise_source_offset(
         &mut self,
         source: &str,

@@ -395,7 +395,7 @@ pub enum RouterCommand {
         group_id: String,
         /// The source.
         source_id: String,
-        /// Its partition.
+        /// The partition of the source.
         partition: u32,
         /// The offset, which may only rise.
         offset: u64,
@@ -479,7 +479,7 @@ impl<T: Into<String>> From<T> for StageAssignment {
 pub enum StageTarget {
     /// Records go to a service beside the sidecar.
     Local {
-        /// Its address; may be empty.
+        /// The address of the service, which may be empty.
         endpoint: String,
     },
     /// Records go to another sidecar.

@@ -121,7 +121,7 @@ impl RunnerState {
         Self::Revoked,
     ];
 
-    /// Its name, as in commands.
+    /// Returns the name that commands use.
     pub fn as_str(self) -> &'static str {
         ["joining", "active", "replaced", "leaving", "revoked"][self as usize]
     }

@@ -17,7 +17,7 @@ pub struct RouterResponse {
     pub index: LogIndex,
     /// The term of the command's entry.
     pub term: Term,
-    /// Its log time, milliseconds since the Unix epoch.
+    /// The log time of the command, in milliseconds since the Unix epoch.
     pub time_ms: u64,
     /// Whether this is the stored response to an earlier attempt of the same command.
     pub duplicate: bool,
@@ -110,7 +110,7 @@ pub enum CommandOutput {
     None,
     /// The result of `RegisterService`.
     ServiceRegistered {
-        /// Its lease, milliseconds.
+        /// The length of the lease, in milliseconds.
         lease_ms: u32,
         /// Index of the record's last change.
         revision: LogIndex,
@@ -179,7 +179,7 @@ pub enum CommandOutput {
     },
     /// The result of `RegisterSidecar`.
     SidecarRegistered {
-        /// Its lease, milliseconds.
+        /// The length of the lease, in milliseconds.
         lease_ms: u32,
         /// Index of the record's last change.
         revision: LogIndex,
@@ -211,12 +211,12 @@ pub enum CommandOutput {
     },
     /// The result of `CommitGroupOffsets`.
     GroupOffsets {
-        /// Those that were lower than the current ones.
+        /// The values that were lower than the stored ones, and had no effect.
         behind: Vec<Behind>,
     },
     /// The result of `ReportSource`.
     SourceReported {
-        /// Those that were lower than the current ones.
+        /// The values that were lower than the stored ones, and had no effect.
         behind: Vec<Behind>,
         /// The source's watermark, if it has one.
         global: Option<GlobalWatermark>,
@@ -228,7 +228,7 @@ pub enum CommandOutput {
         /// Services: those bound to these sidecars, then others.
         services: Vec<Id>,
     },
-    /// Of `RenewService`. The service's partitions are unchanged while `groups` and `revision` are.
+    /// The output of `RenewService`. The service's partitions are unchanged as long as `groups` and `revision` are.
     ServiceRenewed {
         /// The lease, milliseconds: that of the sidecar for a service bound to one.
         lease_ms: u32,

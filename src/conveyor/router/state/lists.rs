@@ -16,9 +16,9 @@ use crate::router::{GrowOnlyMap, Id, OrderedMap};
 /// Filter of a list of pipelines.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct PipelineFilter {
-    /// Only enabled ones.
+    /// Lists only enabled pipelines.
     pub enabled_only: bool,
-    /// Only those after this id.
+    /// Starts the list after this id.
     pub after: Option<String>,
 }
 
@@ -27,7 +27,7 @@ pub struct PipelineFilter {
 pub struct SidecarFilter {
     /// The namespace.
     pub namespace: Option<String>,
-    /// Only those after this id.
+    /// Starts the list after this id.
     pub after: Option<String>,
 }
 

@@ -134,12 +134,12 @@ pub enum Health {
     Degraded,
     /// It does not work.
     Unhealthy,
-    /// Not known.
+    /// The health is not known.
     Unknown,
 }
 
 impl Health {
-    /// Its name, as in commands.
+    /// Returns the name that commands use.
     pub fn as_str(self) -> &'static str {
         match self {
             Self::Healthy => "healthy",
@@ -231,9 +231,9 @@ pub struct PipelineState {
     pub enabled: bool,
     /// Rises by one with each change of the config.
     pub version: u64,
-    /// When it was created.
+    /// When the pipeline was created.
     pub created_at_ms: u64,
-    /// When it was changed last.
+    /// When the pipeline was last changed.
     pub updated_at_ms: u64,
     /// Index of the last change.
     pub revision: LogIndex,
@@ -271,7 +271,7 @@ pub struct ServiceCheckpoint {
     pub data: Vec<u8>,
     /// Offsets by source and partition at the checkpoint.
     pub source_offsets: BTreeMap<String, BTreeMap<u32, u64>>,
-    /// When it was saved.
+    /// When the checkpoint was saved.
     pub created_at_ms: u64,
     /// Index of the last change.
     pub revision: LogIndex,
@@ -314,13 +314,13 @@ pub struct SidecarState {
     pub sidecar_id: Id,
     /// The address of the sidecar.
     pub endpoint: Id,
-    /// Its pod; empty if not known.
+    /// The name of the sidecar's pod, or empty if it is not known.
     pub pod_name: Id,
-    /// Its namespace; empty if not known.
+    /// The namespace of that pod, or empty if it is not known.
     pub namespace: Id,
     /// The services that it offers.
     pub services: Arc<[SidecarService]>,
-    /// Its assignments by pipeline.
+    /// The sidecar's assignments, by pipeline.
     pub assignments: OrderedMap<Id, Arc<Assignment>>,
     /// Index of the last change of `assignments`.
     pub assignments_revision: LogIndex,
@@ -342,9 +342,9 @@ pub struct SidecarService {
     pub service_name: Id,
     /// The type of the service.
     pub service_type: Id,
-    /// Its address for the sidecar; empty if not stated.
+    /// The address at which the sidecar reaches the service, or empty if none was stated.
     pub local_endpoint: Id,
-    /// Its health by the sidecar's heartbeats.
+    /// The health that the sidecar's heartbeats report for the service.
     pub health: Health,
 }
 

@@ -21,7 +21,7 @@ pub struct Summary {
     pub index: LogIndex,
     /// The term of the last applied entry.
     pub term: Term,
-    /// Its log time, milliseconds.
+    /// The log time of that entry, in milliseconds.
     pub time_ms: u64,
     /// Digest of the state; 32 hexadecimal digits in JSON.
     #[serde(serialize_with = "hex")]
@@ -58,9 +58,9 @@ pub struct ServiceFilter {
     pub group_id: Option<String>,
     /// Labels that it must have.
     pub labels: BTreeMap<String, String>,
-    /// Only healthy ones.
+    /// Lists only healthy services.
     pub healthy_only: bool,
-    /// Only those after this id.
+    /// Starts the list after this id.
     pub after: Option<String>,
 }
 

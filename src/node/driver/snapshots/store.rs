@@ -37,7 +37,7 @@ pub(super) struct StoreSnapshots {
 
 /// An export, from its request on.
 pub(super) struct Exporting {
-    /// Its receivers need no entries up to here.
+    /// The receivers of this snapshot need no entries up to this index.
     pub(super) after: LogIndex,
     /// Bytes of the entries since.
     pub(super) bytes_since: u64,
