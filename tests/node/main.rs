@@ -14,9 +14,11 @@ mod full_disk;
 mod leadership;
 mod lifecycle;
 mod metrics;
+#[cfg(feature = "testing")]
 mod overload;
-#[cfg(feature = "grpc")]
+#[cfg(all(feature = "grpc", feature = "testing"))]
 mod probes;
+#[cfg(feature = "testing")]
 mod reads;
 mod repair;
 #[cfg(feature = "testing")]

@@ -4,10 +4,11 @@ use std::io::Read;
 use std::time::Duration;
 
 use conveyor_raft::state_machine::{Batch, CommandError, StoreError};
+use conveyor_raft::testing::TestCluster;
 use conveyor_raft::{Certainty, DiskStateMachine, OnDisk, ProposeOptions, RaftNode};
 
 use crate::common;
-use crate::common::bed::{Places, patient};
+use crate::common::bed::patient;
 use crate::common::rest::watched;
 
 /// Each command takes 10 ms, and responds with its position in its transaction.
@@ -61,11 +62,9 @@ impl DiskStateMachine for Slow {
 #[tokio::test]
 async fn the_excess_is_refused_and_the_rest_is_applied_in_short_transactions() {
     let _turn = common::real_time_turn();
-    let places = Places::new(1);
-    let store = OnDisk::new(Slow).expect("a view");
-    let node = RaftNode::new(patient(1), store, places.cluster(1)).await;
-    let node = watched(node.expect("starts"));
-    node.wait_until_leading().await.expect("it leads");
+    let builder = |_| RaftNode::builder(patient(1));
+    let cluster = TestCluster::start_with(1, builder, |_| OnDisk::new(Slow).expect("a view")).await;
+    let node = watched(cluster.leader().await);
     let options = ProposeOptions {
         deadline: Some(Duration::from_secs(3)),
         forward: false,
@@ -85,5 +84,4 @@ async fn the_excess_is_refused_and_the_rest_is_applied_in_short_transactions() {
         "{applied} applied, {refused} refused"
     );
     assert!(positions.iter().all(|position| *position <= 50));
-    node.shutdown().await;
 }

@@ -8,12 +8,12 @@ use std::time::{Duration, Instant};
 
 use conveyor_raft::grpc::Probe;
 use conveyor_raft::state_machine::{ApplyContext, CommandError, Frozen, RestoreError};
+use conveyor_raft::testing::TestCluster;
 use conveyor_raft::{
     ProposeOptions, RaftNode, ReadConsistency, ReadError, ReadOptions, StateMachine,
 };
 
 use crate::common;
-use crate::common::bed::{Places, config};
 
 /// Counts commands, and hangs at one that is true for as long as it is told to.
 #[derive(Clone, Default)]
@@ -99,9 +99,13 @@ impl Looks {
     }
 }
 
-async fn start(places: &Places, machine: Hanging) -> RaftNode<Hanging> {
-    let node = RaftNode::new(config(1), machine, places.cluster(1)).await;
-    common::rest::watched(node.expect("starts"))
+/// A cluster of one, its node, and the switch that makes it hang.
+async fn start() -> (TestCluster<Hanging>, RaftNode<Hanging>, Arc<AtomicBool>) {
+    let machine = Hanging::default();
+    let hangs = Arc::clone(&machine.hangs);
+    let cluster = TestCluster::start(1, move |_| machine.clone()).await;
+    let node = common::rest::watched(cluster.node(1));
+    (cluster, node, hangs)
 }
 
 /// On one thread, so that one blocked call blocks all. Scrapes and the status waited for the command in
@@ -109,10 +113,7 @@ async fn start(places: &Places, machine: Hanging) -> RaftNode<Hanging> {
 #[tokio::test]
 async fn a_hanging_state_machine_blocks_no_other_call() {
     let _turn = common::real_time_turn();
-    let places = Places::new(1);
-    let machine = Hanging::default();
-    let hangs = Arc::clone(&machine.hangs);
-    let node = start(&places, machine).await;
+    let (_cluster, node, hangs) = start().await;
     let looks = Looks::at(node.clone());
     looks.until((true, true));
     hangs.store(true, Ordering::Relaxed);
@@ -147,17 +148,13 @@ async fn a_hanging_state_machine_blocks_no_other_call() {
     hangs.store(false, Ordering::Relaxed);
     assert_eq!(hanging.await, Ok(2));
     assert_eq!(*node.state().await, 2);
-    node.shutdown().await;
 }
 
 /// Probes waited for the command in progress: with a hanging state machine, `/ready` kept its last answer.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_hanging_state_machine_makes_a_node_unready_but_live() {
     let _turn = common::real_time_turn();
-    let places = Places::new(1);
-    let machine = Hanging::default();
-    let hangs = Arc::clone(&machine.hangs);
-    let node = start(&places, machine).await;
+    let (_cluster, node, hangs) = start().await;
     let looks = Looks::at(node.clone());
     looks.until((true, true));
 
@@ -171,5 +168,4 @@ async fn a_hanging_state_machine_makes_a_node_unready_but_live() {
     hangs.store(false, Ordering::Relaxed);
     looks.until((true, true));
     drop(hanging);
-    node.shutdown().await;
 }

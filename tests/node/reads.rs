@@ -2,25 +2,27 @@
 
 use std::time::{Duration, Instant};
 
+use conveyor_raft::testing::TestCluster;
 use conveyor_raft::{
     NodeId, RaftConfig, RaftNode, ReadConsistency, ReadError, ReadOptions, RouterCommand,
     RouterStateMachine, TransferError,
 };
 
 use crate::common;
-use crate::common::bed::{Places, config, leader, patient};
+use crate::common::bed::{config, leader, patient};
+use crate::common::rest::watched;
 
 /// Clocks of one machine: they are the same.
 const DRIFT_PPM: u32 = 1_000;
 
-async fn start(places: &Places, config: fn(NodeId) -> RaftConfig) -> Vec<RaftNode> {
-    let mut nodes = Vec::new();
-    for id in 1..=3 {
-        let builder = RaftNode::builder(config(id)).lease_reads(DRIFT_PPM);
-        let node = builder.start(RouterStateMachine::new(), places.cluster(id));
-        nodes.push(common::rest::watched(node.await.expect("starts")));
-    }
-    nodes
+type Cluster = TestCluster<RouterStateMachine>;
+
+async fn start(config: fn(NodeId) -> RaftConfig) -> (Cluster, Vec<RaftNode>) {
+    let builder =
+        move |it: RaftConfig| RaftNode::builder(config(it.node_id)).lease_reads(DRIFT_PPM);
+    let cluster = Cluster::start_with(3, builder, |_| RouterStateMachine::new()).await;
+    let nodes = cluster.nodes().into_iter().map(watched).collect();
+    (cluster, nodes)
 }
 
 fn service(number: u32) -> RouterCommand {
@@ -30,12 +32,9 @@ fn service(number: u32) -> RouterCommand {
 #[tokio::test(flavor = "multi_thread")]
 async fn reads_on_every_node_reflect_acknowledged_commands() {
     let _turn = common::real_time_turn();
-    let places = Places::new(3);
-    let nodes = start(&places, config).await;
-    leader(&nodes).await;
+    let (cluster, nodes) = start(config).await;
     for number in 0..50 {
-        let leads = leader(&nodes).await;
-        let response = leads.propose(service(number)).await.expect("applied");
+        let response = cluster.propose(service(number)).await.expect("applied");
         for node in &nodes {
             for consistency in [
                 ReadConsistency::Linearizable,
@@ -52,17 +51,12 @@ async fn reads_on_every_node_reflect_acknowledged_commands() {
             }
         }
     }
-    for node in &nodes {
-        node.shutdown().await;
-    }
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn without_a_quorum_consistent_reads_time_out_and_local_ones_succeed() {
     let _turn = common::real_time_turn();
-    let places = Places::new(3);
-    let nodes = start(&places, config).await;
-    leader(&nodes).await;
+    let (_cluster, nodes) = start(config).await;
     for node in &nodes[1..] {
         node.shutdown().await;
     }
@@ -111,8 +105,7 @@ async fn transfer(nodes: &[RaftNode]) -> (NodeId, Duration, Result<NodeId, Trans
 #[tokio::test(flavor = "multi_thread")]
 async fn leadership_is_transferred_on_request_and_at_shutdown() {
     let _turn = common::real_time_turn();
-    let places = Places::new(3);
-    let nodes = start(&places, patient).await;
+    let (cluster, nodes) = start(patient).await;
     let first = leader(&nodes).await;
     first.propose(service(0)).await.expect("applied");
     let follower = nodes.iter().find(|node| node.id() != first.id());
@@ -142,20 +135,6 @@ async fn leadership_is_transferred_on_request_and_at_shutdown() {
     assert!(took[2] < Duration::from_secs(1), "{took:?}");
 
     let last = leader(&nodes).await;
-    let begun = Instant::now();
     last.shutdown().await;
-    let rest: Vec<_> = nodes
-        .iter()
-        .filter(|node| node.id() != last.id())
-        .cloned()
-        .collect();
-    let next = leader(&rest).await;
-    println!(
-        "led again {:?} after the leader was asked to stop",
-        begun.elapsed()
-    );
-    next.propose(service(1)).await.expect("applied");
-    for node in &rest {
-        node.shutdown().await;
-    }
+    cluster.propose(service(1)).await.expect("applied");
 }
