@@ -18,6 +18,7 @@ use tokio::time::{Instant, Sleep, sleep};
 
 use super::accept::{EdgeIo, LastRead};
 use super::authorize::Roles;
+use super::connection_waker::ConnectionWaker;
 use super::direct::DirectCalls;
 use super::identity::Role;
 use super::options::EdgeLimits;
@@ -69,6 +70,9 @@ impl Server {
         // All direct calls are writes. Tonic's services refuse the calls of other clients.
         let may_write = self.roles.check(&info.caller, Role::Writer).is_ok();
         let (mut calls, mut counted) = (FuturesUnordered::new(), Counted::default());
+        // Most connections have one call at a time. `calls` would allocate for it, and wake the task once more.
+        let mut single = pin!(None);
+        let waker = poll_fn(|context| Poll::Ready(ConnectionWaker::new(context.waker()))).await;
         let mut is_closing = false;
         let ended = poll_fn(|context| {
             if !is_closing && closed.as_mut().poll(context).is_ready() {
@@ -83,16 +87,26 @@ impl Server {
             }
             loop {
                 // Before the connection is polled, so that their answers leave in this turn.
-                while let Poll::Ready(Some(())) = Pin::new(&mut calls).poll_next(context) {}
+                let mut own = waker.muted(|| {
+                    let call = single.as_mut().as_pin_mut();
+                    if call.is_some_and(|call| Future::poll(call, context).is_ready()) {
+                        single.set(None);
+                    }
+                    while !calls.is_empty() && Pin::new(&mut calls).poll_next(context).is_ready() {}
+                });
                 let Some((request, respond)) =
-                    std::task::ready!(connection.poll_accept(context)).transpose()?
+                    std::task::ready!(connection.poll_accept(&mut own)).transpose()?
                 else {
                     return Poll::Ready(Ok::<_, h2::Error>(()));
                 };
                 match self.direct.find(&request).filter(|_| may_write) {
                     Some(method) => {
                         self.callers.count(&mut counted);
-                        calls.push(method.call(request, respond, &info, &self.routed));
+                        let call = method.call(request, respond, &info, &self.routed);
+                        match single.is_none() {
+                            true => single.set(Some(call)),
+                            false => calls.push(call),
+                        }
                     }
                     None => (self.routed).spawn(request, Bytes::new(), respond, info.clone()),
                 }

@@ -30,6 +30,9 @@ mod cluster;
 mod connect;
 #[cfg(feature = "grpc")]
 mod connection;
+#[cfg(feature = "grpc")]
+mod connection_waker;
+#[cfg(feature = "grpc")]
 mod connections;
 #[cfg(feature = "grpc")]
 pub(crate) mod consistency;
