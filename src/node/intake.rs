@@ -17,12 +17,14 @@ use crate::state_machine::{CommandError, StateMachine};
 use crate::types::LogIndex;
 
 /// The longest time that a command waits for others.
-const LONGEST_WAIT: Duration = Duration::from_millis(4);
+const LONGEST_WAIT: Duration = Duration::from_millis(8);
 /// A connection counts as active for about this long after a call.
 const ACTIVE: Duration = Duration::from_millis(100);
 /// Commands stop waiting once there is one for so many active connections. Callers that each wait for their answer
 /// reach that share long before they all wait.
-const CALLERS_PER_COMMAND: usize = 16;
+const CALLERS_PER_COMMAND: usize = 8;
+/// With fewer active connections than this, no command waits.
+const MIN_CALLERS: usize = 32;
 /// Calls that can be refused are admitted while no more are in progress than were answered in this time.
 const BACKLOG: Duration = Duration::from_millis(500);
 /// So many are always admitted, which covers a burst or an election.
@@ -209,10 +211,10 @@ impl<S: StateMachine> Intake<S> {
     }
 
     fn gather(self: &Arc<Self>, now: Instant, proposal: PendingProposal<S::Response>) {
-        let enough = self.callers.active(now) / CALLERS_PER_COMMAND;
+        let active = self.callers.active(now);
         let mut gathered = lock(&self.gathered);
         gathered.proposals.push(proposal);
-        if gathered.proposals.len() >= enough {
+        if active < MIN_CALLERS || gathered.proposals.len() >= active / CALLERS_PER_COMMAND {
             self.node.queue_all(&mut gathered.proposals);
         } else if !std::mem::replace(&mut gathered.has_timer, true) {
             drop(gathered);
@@ -271,11 +273,11 @@ mod tests {
     async fn commands_of_many_callers_wait_for_each_other_in_order_and_those_of_few_never_wait() {
         let cluster = TestCluster::start(1, |_| RouterStateMachine::new()).await;
         let intake = Intake::new(cluster.leader().await);
-        let (calls, waiting): (Vec<_>, Vec<_>) = [1, 31, 48, 48, 48, 1000, 1000]
+        let (calls, waiting): (Vec<_>, Vec<_>) = [1, 31, 32, 32, 32, 32, 1000, 1000]
             .map(|active| begin(&intake, active))
             .into_iter()
             .unzip();
-        assert_eq!(waiting, [0, 0, 1, 2, 0, 1, 2]);
+        assert_eq!(waiting, [0, 0, 1, 2, 3, 0, 1, 2]);
         let mut last = 0;
         // Only the timer ends the wait of the last two.
         for call in calls {
