@@ -2,18 +2,23 @@
 //!
 //! While an append is pending, new proposals are batched for the next one. The next append waits for the
 //! answer to the one before, but at most for a fraction of the mean round trip: a near peer gets one large
-//! append at a time, a distant one a pipeline. Entries that did not fit an append follow at once.
+//! append at a time, a distant one a pipeline. Under load the pipeline thins out, since large appends cost less
+//! processor time. Entries that did not fit an append follow at once.
 
 use std::collections::VecDeque;
 
 use super::interface::Settings;
 use crate::types::Micros;
 
-/// The longest wait of new entries while an append is pending, in microseconds. Shorter waits cost more
-/// wake-ups than they gain.
-const PACE: Micros = 2_000;
-/// The wait is at least this fraction of the mean round trip.
+/// New entries wait for a pending append for this fraction of the mean round trip.
 const DEPTH: Micros = 16;
+/// Their least wait if the peer is near or busy, in microseconds. More appends would then cost more wake-ups than they
+/// gain.
+const PACE: Micros = 2_000;
+/// A peer is near if it has ever answered in less than this time, in microseconds.
+const NEAR: Micros = 1_000;
+/// A peer is busy while its answers take more than so many times as long as its fastest.
+const BUSY: Micros = 2;
 /// The weight of one answer in the moving mean is 1 / SMOOTHING.
 const SMOOTHING: Micros = 8;
 
@@ -34,6 +39,8 @@ pub(super) struct Window {
     late: Option<(u64, u64)>,
     /// Moving mean of the time that answers take.
     mean_answer_time: Micros,
+    /// The time of the fastest answer so far, which is that of the network and the disk without any queue.
+    least_answer_time: Option<Micros>,
     /// The last append could not hold all new entries.
     cut: bool,
 }
@@ -58,8 +65,17 @@ impl Window {
     /// When the next append may be sent, if there is room.
     pub(super) fn next_send_at(&self) -> Micros {
         match self.appends.back() {
-            Some(newest) if !self.cut => newest.sent_at + PACE.max(self.mean_answer_time / DEPTH),
+            Some(newest) if !self.cut => newest.sent_at + self.pace(),
             _ => 0,
+        }
+    }
+
+    /// How long after an unanswered append the next one is sent.
+    fn pace(&self) -> Micros {
+        let mean = self.mean_answer_time;
+        match self.least_answer_time {
+            Some(least) if least >= NEAR && mean <= BUSY * least => mean / DEPTH,
+            _ => PACE.max(mean / DEPTH),
         }
     }
 
@@ -79,6 +95,7 @@ impl Window {
         }
         let Some(append) = newest else { return false };
         let took = now.saturating_sub(append.sent_at);
+        self.least_answer_time = Some(self.least_answer_time.map_or(took, |it| it.min(took)));
         self.mean_answer_time = match self.mean_answer_time {
             0 => took,
             mean => (mean * (SMOOTHING - 1) + took) / SMOOTHING,

@@ -20,10 +20,17 @@ struct Traffic {
     waited: Micros,
 }
 
-/// An entry every 100 us, and answers that take `answer`.
-fn second(settings: &Settings, answer: Micros) -> Traffic {
+/// An entry every 100 us, and answers that take `answer`, after a first one that took `idle`.
+fn second(settings: &Settings, idle: Micros, answer: Micros) -> Traffic {
     let mut window = Window::default();
-    let (mut seq, mut waiting, mut waited) = (0, Vec::new(), 0);
+    let first = Inflight {
+        seq: 0,
+        bytes: 1,
+        sent_at: 0,
+    };
+    window.sent(first, false);
+    window.answered(idle, 0);
+    let (mut seq, mut waiting, mut waited) = (1, Vec::new(), 0);
     // What comes before the mean has settled does not count.
     let (settled, end) = (1_000_000, 2_000_000);
     let mut appends = 0;
@@ -65,18 +72,21 @@ fn second(settings: &Settings, answer: Micros) -> Traffic {
 /// From loopback to another continent: neither many small appends nor a long wait.
 #[test]
 fn the_pace_follows_the_time_that_answers_take() {
-    for (answer, most_appends, longest) in [
-        (100, 10_000, 0),
-        (500, 2_000, 250),
-        (2_000, 500, 1_000),
-        (20_000, 500, 1_000),
-        (50_000, 330, 1_600),
-        (200_000, 90, 6_300),
+    for (idle, answer, most_appends, longest) in [
+        (100, 100, 10_000, 0),
+        (500, 500, 2_000, 250),
+        (2_000, 2_000, 5_000, 50),
+        (20_000, 20_000, 800, 600),
+        (50_000, 50_000, 330, 1_600),
+        (200_000, 200_000, 90, 6_300),
+        // Load, and not distance, makes these answers slow.
+        (900, 1_600, 625, 800),
+        (2_000, 5_000, 500, 1_000),
     ] {
-        let it = second(&settings(), answer);
+        let it = second(&settings(), idle, answer);
         assert!(
             it.appends <= most_appends && it.waited <= longest,
-            "answers take {answer} us: {} appends, {} us waited",
+            "answers take {idle} to {answer} us: {} appends, {} us waited",
             it.appends,
             it.waited
         );
