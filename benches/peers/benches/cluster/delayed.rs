@@ -5,6 +5,7 @@ use std::io;
 use std::net::UdpSocket;
 use std::time::{Duration, Instant};
 
+use rustix::time::{ClockId, clock_gettime};
 use tokio::runtime::Runtime;
 
 use crate::closed::{Came, SPAN};
@@ -17,7 +18,7 @@ use crate::sides::{self, Side};
 use crate::counting::{PAYLOAD};
 use crate::table;
 
-pub(crate) const CLIENTS: [usize; 2] = [1, 1024];
+pub(crate) const CLIENTS: [usize; 5] = [1, 16, 64, 256, 1024];
 const ONE_WAY: Duration = Duration::from_micros(500);
 const PINGS: usize = 200;
 
@@ -56,6 +57,8 @@ fn round_trip(hosts: [&Host; 2]) -> io::Result<[f64; 3]> {
 struct Turn {
     came: Came,
     seconds: f64,
+    /// Processor time of this process: nodes, clients and the forwarder.
+    processor: Duration,
     before: Totals,
     after: Totals,
 }
@@ -63,14 +66,28 @@ struct Turn {
 impl Turn {
     async fn take(side: &mut Side, clients: usize, forwarder: &Forwarder) -> Self {
         let (start, before) = (Instant::now(), forwarder.totals());
+        let used = processor_time();
         let came = side.run(clients).await;
         Self {
             came,
             seconds: start.elapsed().as_secs_f64(),
+            processor: processor_time() - used,
             before,
             after: forwarder.totals(),
         }
     }
+
+    /// Microseconds of processor time that nodes and clients took for a commit.
+    fn cost(&self) -> f64 {
+        let forwarder = self.after.processor - self.before.processor;
+        let used = self.processor.saturating_sub(forwarder);
+        used.as_secs_f64() * 1e6 / (self.came.per_second * self.seconds)
+    }
+}
+
+fn processor_time() -> Duration {
+    let time = clock_gettime(ClockId::ProcessCPUTime);
+    time.try_into().expect("not negative")
 }
 
 fn forwarder_line(turns: &[Turn]) -> String {
@@ -135,8 +152,9 @@ async fn compare(
             side.name
         );
         let (rate, times) = (side.median(|it| it.per_second), table::latency(side));
+        let [_, cost, _] = quartiles(turns.iter().map(Turn::cost).collect());
         println!(
-            "{clients} clients, {}: {rate:.0} commits/s, p50/p99 {times} ms",
+            "{clients} clients, {}: {rate:.0} commits/s, p50/p99 {times} ms, {cost:.1} µs of processor time each",
             side.name
         );
         println!("    forwarder: {}", forwarder_line(turns));
