@@ -51,6 +51,7 @@ macro_rules! borrowed {
     ($($name:ident { $($id:ident)* } { $($optional:ident)* } { $($other:ident)* })*) => {
         impl RouterCommand {
             /// The command borrowed, if it is a frequent one.
+            #[inline]
             pub(crate) fn frequent(&self) -> Option<FrequentCommand<'_>> {
                 Some(match self {
                     $(Self::$name { $($id,)* $($optional,)* $($other),* } => FrequentCommand::$name {
@@ -181,6 +182,7 @@ impl<'a> FrequentCommand<'a> {
 
 impl EventTime {
     /// Writes its fields. Protobuf extends negative numbers to 64 bits.
+    #[inline]
     pub(in crate::router) fn write(self, fields: &mut FieldWriter<'_>) {
         fields.number(1, self.seconds as u64);
         fields.number(2, i64::from(self.nanos) as u64);

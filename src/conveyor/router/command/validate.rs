@@ -49,6 +49,7 @@ fn is_printable_ascii(text: &str) -> bool {
 }
 
 /// Text without control characters, bounded.
+#[inline]
 fn text(field: &str, text: &str, limit: usize) -> Check {
     at_most(field, text.len(), limit)?;
     if !is_printable_ascii(text) && text.chars().any(char::is_control) {
