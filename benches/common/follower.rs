@@ -9,7 +9,7 @@ use conveyor_raft::{ProposeOptions, RaftNode, RouterStateMachine, StateMachine};
 use tokio::task::JoinSet;
 
 use crate::common::BenchCluster;
-use crate::common::load::{Commands, FIRST_OFFSET};
+use crate::common::load::{Commands, FIRST_OFFSET, source};
 use crate::common::medium::media;
 use crate::common::ratios::quartiles;
 
@@ -67,25 +67,25 @@ impl Frozen for Counter {
     }
 }
 
-/// Makes the command of a task from a number that rises.
-type Make<S> = fn(usize, u64) -> <S as StateMachine>::Command;
+/// Makes a command from its task's source id and a number that rises.
+type Make<S> = fn(&str, u64) -> <S as StateMachine>::Command;
 
-/// Commands a second of `clients` tasks that each wait for their response. A refusal ends the bench.
+/// Commands a second of one task for each source, which waits for each response. A refusal ends the bench.
 async fn rate<S: StateMachine>(
     node: &RaftNode<S>,
     make: Make<S>,
-    clients: usize,
+    sources: &[String],
     span: Duration,
 ) -> f64 {
     static TURNS: AtomicU64 = AtomicU64::new(0);
     let first = FIRST_OFFSET + (TURNS.fetch_add(1, Ordering::Relaxed) << 24);
     let begun = Instant::now();
-    let tasks = (0..clients).map(|task| {
-        let node = node.clone();
+    let tasks = sources.iter().map(|source| {
+        let (node, source) = (node.clone(), source.clone());
         async move {
             let mut count = 0;
             while begun.elapsed() < span {
-                let proposed = node.propose_with(make(task, first + count), FORWARD);
+                let proposed = node.propose_with(make(&source, first + count), FORWARD);
                 proposed.await.expect("no command is refused");
                 count += 1;
             }
@@ -109,10 +109,12 @@ async fn compare<S: StateMachine>(
     let nodes = [&leader, follower.expect("of three")];
     nodes[1].wait_for_leader().await.expect("it follows");
     for &clients in clients {
+        // Finding an id of the right length costs more than committing a command.
+        let sources: Vec<_> = (0..clients).map(source).collect();
         let mut rates = [Vec::new(), Vec::new()];
         for round in 0..rounds {
             for nth in [round % 2, 1 - round % 2] {
-                rates[nth].push(rate(nodes[nth], make, clients, span).await);
+                rates[nth].push(rate(nodes[nth], make, &sources, span).await);
             }
         }
         let pairs = rates[1].iter().zip(&rates[0]);
@@ -128,8 +130,7 @@ async fn compare<S: StateMachine>(
 
 /// Prints both rates and their ratio, for a state machine with a response codec and for one without.
 pub(crate) async fn print_ratios(clients: &[usize], rounds: usize, span: Duration) {
-    let offset: Make<RouterStateMachine> =
-        |task, offset| Commands::Usual.command(&Commands::Usual.source(task), offset);
+    let offset: Make<RouterStateMachine> = |source, offset| Commands::Usual.command(source, offset);
     let turns = (rounds, span);
     compare("router", (RouterStateMachine::new, offset), clients, turns).await;
     let count: Make<Counter> = |_, _| ();
