@@ -26,6 +26,12 @@ impl RaftCore {
         }
     }
 
+    /// Whether no heartbeat of this term has shown yet what the leader counts this replica for. A snapshot must wait
+    /// for one, since it would fill the gap by which a loss is noticed.
+    pub(crate) fn may_have_lost_data(&self) -> bool {
+        self.acknowledged.term != self.hard.term && !self.is_blank() && !self.is_repairing()
+    }
+
     /// The log lacks the leader's entry at `index`. Begins a repair if this replica had acknowledged it.
     pub(super) fn check_missing(&mut self, index: LogIndex, out: &mut Vec<Output>) {
         let acknowledged = self.acknowledged;

@@ -169,6 +169,9 @@ impl<S: StateMachine, M: Medium, N: RaftNetwork> Driver<S, M, N> {
         if message.term() == self.core.term() {
             self.trouble.progress.note_message(&message);
         }
+        if let Message::Heartbeat(_) = message {
+            self.resume_early_offer(now);
+        }
     }
 
     pub(super) fn announce_facts(&mut self) {

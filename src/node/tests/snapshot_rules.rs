@@ -4,7 +4,9 @@ use super::bed::{Bed, led, with_leader};
 use super::quarantine::{commit, equal, restart};
 use super::snapshots::receive;
 use super::watching::{Figures, drain};
-use crate::core::{Class, Configuration, FEATURES, Message, SnapshotOffer, SnapshotStatus};
+use crate::core::{
+    Class, Configuration, FEATURES, Heartbeat, Message, SnapshotOffer, SnapshotStatus,
+};
 use crate::entry::EntryBatch;
 use crate::network::{Held, LocalFacts, NetworkEvent, PeerFacts};
 use crate::node::events::NodeEvent;
@@ -318,6 +320,52 @@ fn a_received_snapshot_that_is_not_installed_is_answered_and_removed() {
     }
     commit(&mut bed, leader, "a");
     assert!(bed.run(SECOND, |bed| equal(bed, &ALL, &["a"])));
+}
+
+/// The snapshot would hide that the follower runs on an older copy of its directory.
+#[test]
+fn a_restarted_follower_takes_an_offer_only_after_a_heartbeat_has_checked_its_log() {
+    for has_lost in [false, true] {
+        let (mut bed, leader) = led();
+        let (node, from) = (leader % 3 + 1, bed.node(leader).shared.me);
+        bed.hub.isolate(node, true);
+        restart(&mut bed, &[node]);
+        bed.hub.isolate(node, true);
+        let held = bed.node(node).driver.core().last();
+        let mut is_taken_after = |message| {
+            let event = NetworkEvent::Message {
+                from,
+                message,
+                entries: EntryBatch::default(),
+                chunk: Vec::new(),
+                held: Held::default(),
+            };
+            let sent = bed.reaction(node, event);
+            sent.iter().any(|(_, message)| {
+                matches!(message, Message::SnapshotAck(ack) if ack.status == SnapshotStatus::Receiving)
+            })
+        };
+        assert!(!is_taken_after(Message::SnapshotOffer(SnapshotOffer {
+            term: held.term,
+            id: 0,
+            last: LogId::new(held.term, 50),
+            len: 1000,
+            hash: [0; 32],
+            chunk: 512,
+            format: REPLICA_FORMAT,
+        })));
+        assert!(is_taken_after(Message::Heartbeat(Heartbeat {
+            term: held.term,
+            epoch: 1,
+            seq: 0,
+            commit: held.index + u64::from(has_lost),
+            sent_at: 0,
+            read_id: 0,
+            digest_index: 0,
+            digest: 0,
+        })));
+        assert_eq!(bed.node(node).driver.core().is_repairing(), has_lost);
+    }
 }
 
 /// The first offer is lost if that connection has to be dialled.

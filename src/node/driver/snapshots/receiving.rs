@@ -11,9 +11,10 @@ use std::sync::Arc;
 use bytes::Bytes;
 
 use crate::core::{
-    Configuration, Input, SnapshotChunk, SnapshotInput, SnapshotMark, SnapshotOffer,
+    Configuration, Input, Message, SnapshotChunk, SnapshotInput, SnapshotMark, SnapshotOffer,
     SnapshotStatus, is_beyond,
 };
+use crate::entry::EntryBatch;
 use crate::network::RaftNetwork;
 use crate::node::applier::{ApplyJob, Restoring};
 use crate::node::driver::{Cause, Driver, Now};
@@ -30,6 +31,8 @@ use crate::wal::Medium;
 /// Received snapshots.
 #[derive(Debug, Default)]
 pub(super) struct Receiving {
+    /// An offer that waits for the leader's first heartbeat.
+    early_offer: Option<(ReplicaId, SnapshotOffer)>,
     /// The complete snapshot that is being installed.
     pub(super) whole: Option<StoredSnapshot>,
     /// The state machine has restored it; the log is next.
@@ -47,10 +50,21 @@ impl<S: StateMachine, M: Medium, N: RaftNetwork> Driver<S, M, N> {
         from: ReplicaId,
         offer: SnapshotOffer,
     ) {
-        if offer.format == REPLICA_FORMAT {
-            return (self.snapshots.jobs)(SnapshotJob::Offer { from, offer });
+        if offer.format != REPLICA_FORMAT {
+            self.refuse_transfer(now, from, offer.id);
+        } else if self.core.may_have_lost_data() {
+            self.snapshots.receiving.early_offer = Some((from, offer));
+        } else {
+            (self.snapshots.jobs)(SnapshotJob::Offer { from, offer });
         }
-        self.refuse_transfer(now, from, offer.id);
+    }
+
+    /// A heartbeat has arrived: handles the offer that came before it, as if the network had delayed it.
+    pub(in crate::node::driver) fn resume_early_offer(&mut self, now: Now) {
+        if let Some((from, offer)) = self.snapshots.receiving.early_offer.take() {
+            let offer = Message::SnapshotOffer(offer);
+            self.message(now, from, offer, &EntryBatch::default(), &[]);
+        }
     }
 
     fn refuse_transfer(&mut self, now: Now, from: ReplicaId, id: u128) {
