@@ -232,7 +232,8 @@ pub struct SnapshotMark {
 /// Events about snapshots.
 #[derive(Clone, Debug)]
 pub enum SnapshotInput {
-    /// The newest durable snapshot of this replica, which can be sent to peers.
+    /// The newest durable snapshot of this replica, which can be sent to peers. `None` also ends the transfers of the
+    /// previous one.
     Stored(Option<SnapshotMark>),
     /// The log was compacted and begins after this entry.
     Compacted(LogId),

@@ -55,7 +55,8 @@ impl Peer {
 impl RaftCore {
     pub(super) fn on_snapshot_input(&mut self, input: SnapshotInput, out: &mut Vec<Output>) {
         match input {
-            SnapshotInput::Stored(mark) => self.snapshots.stored = mark,
+            SnapshotInput::Stored(Some(mark)) => self.snapshots.stored = Some(mark),
+            SnapshotInput::Stored(None) => self.withdraw_snapshot(),
             SnapshotInput::Compacted(start) => {
                 self.log.compact(start);
                 self.compact_configurations(start.index);
@@ -108,6 +109,20 @@ impl RaftCore {
         } else {
             // It waits for a free transfer, and not this leader for its answer.
             peer.note_answer();
+        }
+    }
+
+    /// The stored snapshot cannot be sent any more. Its receivers get the next one at once, and the failed transfer does
+    /// not lengthen their timeouts.
+    fn withdraw_snapshot(&mut self) {
+        let Some(mark) = self.snapshots.stored.take() else {
+            return;
+        };
+        for peer in self.peers.values_mut() {
+            if peer.snapshot_sent() == Some(mark) {
+                peer.snapshot_offers = peer.snapshot_offers.saturating_sub(1);
+                peer.probe();
+            }
         }
     }
 

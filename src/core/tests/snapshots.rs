@@ -405,6 +405,25 @@ fn an_unanswered_offer_is_repeated_with_growing_pauses() {
     assert!(again.abs_diff(tries) <= 1, "{tries}, then {again}");
 }
 
+/// A store's export ends when the log outgrows it, which may happen many times in a row.
+#[test]
+fn the_receiver_of_a_withdrawn_snapshot_is_offered_the_next_at_once() {
+    let mut one = leader();
+    others_have_all(&mut one);
+    lacks(&mut one, 2, 1);
+    for id in 1..=8 {
+        one.feed(Input::Snapshot(SnapshotInput::Stored(None)));
+        one.settle();
+        assert_eq!(one.core.snapshot_for(2), None);
+        let next = Some(SnapshotMark { id, ..mark(2, 6) });
+        one.feed(Input::Snapshot(SnapshotInput::Stored(next)));
+        one.settle();
+        assert_eq!(one.core.snapshot_for(2), next);
+    }
+    let tries = unanswered_offers(&mut one);
+    assert!(tries >= 2, "the pauses have grown: {tries} more");
+}
+
 #[test]
 fn the_wait_for_an_answer_doubles_up_to_a_limit_and_anew_for_another_directory() {
     let mut one = leader();
