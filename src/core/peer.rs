@@ -119,6 +119,8 @@ impl Peer {
             Class::Data => {
                 self.data = Some(epoch);
                 self.data_seq = 0;
+                // The peer may have moved, so its answer times are measured anew.
+                self.window = Window::default();
                 if self.hello.repairing {
                     // A second repair may have lost what it acknowledged after the first one.
                     self.start_term(self.next, self.last_contact);
@@ -281,5 +283,25 @@ mod tests {
         assert_eq!((peer.match_index, peer.next), (7, 8));
         peer.start_term(12, 2);
         assert_eq!((peer.match_index, peer.next), (0, 12));
+    }
+
+    #[test]
+    fn a_new_stream_has_its_own_pace() {
+        let mut peer = Peer::default();
+        let pace_after = |answer_time| {
+            peer.link_up(ReplicaId::default(), Class::Data, 1, PeerHello::default());
+            let (bytes, sent_at) = (0, 0);
+            for seq in 0..2 {
+                let append = Inflight {
+                    seq,
+                    bytes,
+                    sent_at,
+                };
+                peer.window.sent(append, false);
+            }
+            peer.window.answered(answer_time, 0);
+            peer.window.next_send_at()
+        };
+        assert_eq!([100, 1_600].map(pace_after), [2_000, 100]);
     }
 }
