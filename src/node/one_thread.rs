@@ -11,7 +11,7 @@ use super::driver::{Driver, Parts, SnapshotParts, SnapshotSink};
 use super::inbox::{Inbox, Request};
 use super::replica_state::ReplicaState;
 use super::restore::restore_replica;
-use super::restore_error::RestoreError;
+use super::restore_error::ReplicaRestoreError;
 use crate::concurrency::lock;
 use crate::config::RaftConfig;
 use crate::core::{BootstrapMembers, FEATURES};
@@ -63,7 +63,7 @@ impl<S: StateMachine, M: Medium, N: RaftNetwork> OneThread<S, M, N> {
         (node, nodes, now): (NodeId, NodeId, Micros),
         (options, snapshot_jobs): (SnapshotOptions, SnapshotSink),
         plug_in: impl FnOnce(ReplicaId, &LocalFacts, EventSink) -> N,
-    ) -> Result<Self, RestoreError> {
+    ) -> Result<Self, ReplicaRestoreError> {
         let me = ReplicaId::new(node, log.incarnation());
         let mut state = ReplicaState::new(machine);
         let restored = restore_replica(&log, &mut state, identity(node), FEATURES.1)?;

@@ -4,7 +4,7 @@ use std::sync::Arc;
 
 use super::replica_error::LoadError;
 use super::replica_state::ReplicaState;
-use super::restore_error::RestoreError;
+use super::restore_error::ReplicaRestoreError;
 use crate::core::{
     BootstrapMembers, Configuration, Input, RaftCore, Recovered, Settings, SnapshotInput,
     SnapshotMark, is_beyond,
@@ -44,7 +44,7 @@ pub(crate) fn restore_replica<S: StateMachine, M: Medium>(
     state: &mut ReplicaState<S>,
     LogIdentity { cluster, node }: LogIdentity,
     knows_level: u32,
-) -> Result<Restored, RestoreError> {
+) -> Result<Restored, ReplicaRestoreError> {
     let folder = SnapshotFolder::new(log.files());
     let fits = |last: LogId| log.term(last.index) == Some(last.term);
     let owner = (cluster, log.genesis());
@@ -78,7 +78,7 @@ pub(super) fn restore_snapshot<S: StateMachine, F: Files>(
     owner: (ClusterId, Incarnation),
     place: &str,
     choose: impl FnOnce(Take<'_, F>) -> Result<Option<StoredSnapshot>, ChooseError>,
-) -> Result<(Option<StoredSnapshot>, SnapshotHead), RestoreError> {
+) -> Result<(Option<StoredSnapshot>, SnapshotHead), ReplicaRestoreError> {
     let (mut head, mut incomplete) = (SnapshotHead::default(), None);
     let stored = choose(&mut |mut file| {
         if (file.head.cluster, file.head.genesis) != owner {
@@ -97,7 +97,7 @@ pub(super) fn restore_snapshot<S: StateMachine, F: Files>(
     })?;
     match incomplete {
         None => Ok((stored, head)),
-        Some(why) => Err(RestoreError::PartlyRestored {
+        Some(why) => Err(ReplicaRestoreError::PartlyRestored {
             place: place.to_owned(),
             why,
         }),
@@ -109,11 +109,11 @@ fn recovered<M: Medium>(
     stored: Option<StoredSnapshot>,
     head: &SnapshotHead,
     knows_level: u32,
-) -> Result<Recovered, RestoreError> {
+) -> Result<Recovered, ReplicaRestoreError> {
     let read = |index: LogIndex, payload: &[u8]| {
         let read = Configuration::decode(payload);
-        let read = read.map_err(|why| RestoreError::Configuration { index, why })?;
-        Ok::<_, RestoreError>((index, Arc::new(read)))
+        let read = read.map_err(|why| ReplicaRestoreError::Configuration { index, why })?;
+        Ok::<_, ReplicaRestoreError>((index, Arc::new(read)))
     };
     let mut configurations = Vec::new();
     let (known, payload) = &head.configuration;

@@ -9,7 +9,7 @@ use crate::types::LogIndex;
 
 /// Why the log, the snapshots and the store do not make a replica. A `place` names the directory.
 #[derive(Debug, thiserror::Error)]
-pub(crate) enum RestoreError {
+pub(crate) enum ReplicaRestoreError {
     #[error(transparent)]
     Snapshots(#[from] ChooseError),
     #[error(

@@ -9,7 +9,7 @@ use std::panic::{AssertUnwindSafe, catch_unwind};
 use super::pending::Outcome;
 use super::replica_error::{ApplyError, EntryError, LoadError, StoreFailure};
 use super::replica_state::{ReplicaState, apply_entry, panic_text};
-use super::restore_error::RestoreError;
+use super::restore_error::ReplicaRestoreError;
 use super::sessions::Sessions;
 use super::store_records::Progress;
 use crate::entry::EntryRef;
@@ -47,8 +47,8 @@ impl<S: StateMachine> ReplicaState<S> {
         &mut self,
         log: &LogStorage<M>,
         owner: (ClusterId, ReplicaId),
-    ) -> Result<SnapshotHead, RestoreError> {
-        let refused = |why: &str| RestoreError::ForeignStore {
+    ) -> Result<SnapshotHead, ReplicaRestoreError> {
+        let refused = |why: &str| ReplicaRestoreError::ForeignStore {
             place: log.files().place(),
             why: why.to_owned(),
         };
@@ -58,7 +58,7 @@ impl<S: StateMachine> ReplicaState<S> {
         let start = log.snapshot();
         self.progress.owner = owner;
         // A log that starts after a snapshot has the whole state, which replaces that of the store.
-        let unseeded = || RestoreError::Unseeded {
+        let unseeded = || ReplicaRestoreError::Unseeded {
             place: log.files().place(),
         };
         if records.is_empty() {
@@ -88,7 +88,7 @@ impl<S: StateMachine> ReplicaState<S> {
                 }
             });
             let at = last.index;
-            installed.map_err(|why| RestoreError::StoreBehind { at, why })?;
+            installed.map_err(|why| ReplicaRestoreError::StoreBehind { at, why })?;
         } else if last.index > 0 && !fits(last) {
             let why = format!("it is ahead of the log, which lacks entry {last}");
             return Err(refused(&why));
@@ -97,7 +97,7 @@ impl<S: StateMachine> ReplicaState<S> {
         let all = folder.list();
         let removed = all.and_then(|all| all.into_iter().try_for_each(|last| folder.remove(last)));
         let removed = removed.and_then(|()| folder.sweep_exports());
-        removed.map_err(RestoreError::RemoveSnapshot)?;
+        removed.map_err(ReplicaRestoreError::RemoveSnapshot)?;
         Ok(self.head())
     }
 
