@@ -131,3 +131,58 @@ fn backup_port(listener: EdgeListener) -> Result<Port, EdgeError> {
     tracing::info!(%address, "backups are served without TLS to every program on this machine");
     Ok(Port::for_operators(listener))
 }
+
+#[cfg(all(feature = "conveyor", feature = "testing"))]
+#[cfg(test)]
+mod tests {
+    use tonic::client::Grpc;
+    use tonic::codegen::http::uri::PathAndQuery;
+    use tonic::{Code, Request};
+    use tonic_prost::ProstCodec;
+
+    use super::*;
+    use crate::grpc::routed::ROUTED;
+    use crate::grpc::{EdgeSecurity, connect};
+    use crate::testing::TestCluster;
+
+    /// Whether any of several calls takes the short way. On a busy machine a message may come too late for it.
+    async fn is_direct(edge: &Edge, path: &'static str) -> bool {
+        let channel = connect(&format!("http://{}", edge.address()), None).await;
+        let mut client = Grpc::new(channel.expect("a channel"));
+        let before = ROUTED.get();
+        for _ in 0..10 {
+            client.ready().await.expect("ready");
+            let (method, codec) = (PathAndQuery::from_static(path), ProstCodec::default());
+            let answer = client.unary::<(), (), _>(Request::new(()), method, codec);
+            let code = answer.await.map_or_else(|it| it.code(), |_| Code::Ok);
+            assert_ne!(code, Code::Unimplemented, "{path}");
+        }
+        ROUTED.get() - before < 10
+    }
+
+    #[tokio::test]
+    async fn the_frequent_calls_take_the_short_way() {
+        let cluster = TestCluster::start(1, |_| RouterStateMachine::new()).await;
+        let node = cluster.leader().await;
+        let plain = || EdgeSecurity::PlainLoopback { role: Role::Writer };
+        let builder = || EdgeBuilder::new(EdgeOptions::new(plain()));
+        let bind = || tokio::net::TcpListener::bind("127.0.0.1:0");
+        let edge = builder().serve(node.clone(), bind().await.expect("a port"));
+        let edge = edge.expect("an edge");
+        for path in [
+            "/conveyor.raft.v1.Router/Propose",
+            "/conveyor_etl.sidecar.SidecarCoordinator/Heartbeat",
+            "/conveyor_etl.checkpoint.CheckpointService/CommitOffset",
+            "/conveyor_etl.checkpoint.CheckpointService/CommitGroupOffset",
+            "/conveyor_etl.checkpoint.CheckpointService/ReportWatermark",
+            "/conveyor_etl.checkpoint.CheckpointService/SaveCheckpoint",
+        ] {
+            assert!(is_direct(&edge, path).await, "{path}");
+        }
+        assert!(!is_direct(&edge, "/conveyor.raft.v1.Cluster/Status").await);
+
+        let (listener, empty) = (bind().await.expect("a port"), || Ok(Default::default()));
+        let edge = builder().serve_machine(node, listener, empty, |_, _| Ok(Vec::new()));
+        assert!(is_direct(&edge.expect("an edge"), "/conveyor.raft.v1.Machine/Propose").await);
+    }
+}

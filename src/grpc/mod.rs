@@ -62,7 +62,7 @@ mod options;
 #[cfg(feature = "grpc")]
 pub(crate) mod requests;
 #[cfg(feature = "grpc")]
-mod routed;
+pub(crate) mod routed;
 #[cfg(feature = "grpc")]
 pub(crate) mod serve;
 #[cfg(feature = "grpc")]

@@ -18,6 +18,12 @@ use super::accept::ConnectInfo;
 use super::metrics::CallMetrics;
 use super::{deadline, tonic_errors};
 
+#[cfg(test)]
+thread_local! {
+    /// The calls that took this way on this thread. Nothing else shows which way a call took.
+    pub(crate) static ROUTED: std::cell::Cell<usize> = const { std::cell::Cell::new(0) };
+}
+
 /// The services of one listener.
 pub(super) struct RoutedCalls {
     routes: Routes,
@@ -43,6 +49,8 @@ impl RoutedCalls {
         mut respond: SendResponse<Bytes>,
         info: ConnectInfo,
     ) {
+        #[cfg(test)]
+        ROUTED.set(ROUTED.get() + 1);
         let call = self.metrics.of(request.uri().path()).begin();
         let expiry = deadline::expiry(request.headers());
         request.extensions_mut().insert(info);

@@ -21,6 +21,8 @@ mod conveyor_failover;
 #[cfg(feature = "conveyor")]
 mod conveyor_operator;
 #[cfg(feature = "conveyor")]
+mod conveyor_views;
+#[cfg(feature = "conveyor")]
 mod conveyor_waits;
 #[cfg(feature = "conveyor")]
 mod conveyor_watches;

@@ -1,0 +1,77 @@
+//! A fleet's frequent calls take no view of the state, since the applier would then copy whatever it changes.
+
+use std::sync::Arc;
+
+use conveyor_raft::RaftNode;
+use conveyor_raft::proto::conveyor_etl::checkpoint::CommitGroupOffsetRequest;
+use conveyor_raft::proto::conveyor_etl::checkpoint::checkpoint_service_client::CheckpointServiceClient;
+use conveyor_raft::proto::conveyor_etl::registry::HeartbeatRequest;
+use conveyor_raft::proto::conveyor_etl::registry::service_registry_client::ServiceRegistryClient;
+use conveyor_raft::proto::conveyor_etl::router::router_admin_client::RouterAdminClient;
+use conveyor_raft::quic::ClientRole;
+use tokio::sync::mpsc;
+use tokio_stream::wrappers::ReceiverStream;
+
+use crate::conveyor::{join, pipeline, register};
+use crate::support::One;
+
+/// Whether a call that changes the state takes a view every time. The scheduler takes one now and then.
+async fn takes_views(node: &RaftNode, mut call: impl AsyncFnMut()) -> bool {
+    for _ in 0..50 {
+        let view = node.applied();
+        // Before its command, only the second call would need a newer view.
+        call().await;
+        call().await;
+        // The node holds only its newest view.
+        if Arc::strong_count(&view) > 1 {
+            return false;
+        }
+    }
+    true
+}
+
+#[tokio::test]
+async fn group_offsets_and_renewals_take_no_view() {
+    let one = One::start().await;
+    let channel = one.channel(ClientRole::Writer).await;
+    let mut registry = ServiceRegistryClient::new(channel.clone());
+    let mut checkpoints = CheckpointServiceClient::new(channel.clone());
+    let mut pipelines = RouterAdminClient::new(channel);
+    let created = pipelines.create_pipeline(pipeline("flow", &["mask"])).await;
+    assert!(created.expect("created").get_ref().success);
+    register(&mut registry, "m1").await;
+    registry.join_group(join("m1")).await.expect("joined");
+
+    let mut request = CommitGroupOffsetRequest {
+        group_id: "g".to_owned(),
+        source_id: "orders".to_owned(),
+        ..CommitGroupOffsetRequest::default()
+    };
+    let mut commit = async || {
+        request.offset += 1;
+        let done = checkpoints.commit_group_offset(request.clone()).await;
+        assert!(done.expect("committed").get_ref().success);
+    };
+    assert!(!takes_views(&one.node, &mut commit).await);
+    let commit_and_read = async || {
+        commit().await;
+        one.node.state().await;
+    };
+    assert!(takes_views(&one.node, commit_and_read).await);
+
+    let (beats, stream) = mpsc::channel(1);
+    let answers = registry.heartbeat(ReceiverStream::new(stream)).await;
+    let mut answers = answers.expect("a stream").into_inner();
+    let renew = async || {
+        let beat = HeartbeatRequest {
+            service_id: "m1".to_owned(),
+            ..HeartbeatRequest::default()
+        };
+        beats.send(beat).await.expect("open");
+        let answer = answers.message().await.expect("an answer");
+        assert!(answer.expect("one").acknowledged);
+    };
+    assert!(!takes_views(&one.node, renew).await);
+    drop((beats, answers));
+    one.stop().await;
+}
