@@ -305,6 +305,25 @@ impl Hanging {
         }
         panic!("{name}: the others stand still whenever it does");
     }
+
+    /// Holds the applier until the node reports that commands wait. Unlike a state machine that hangs, the applier may be
+    /// stopped with a lock of the driver. The node then reports the driver, and the applier is held anew.
+    async fn hold_applier(&self, node: &Running) -> Option<Held> {
+        for _ in 0..5 {
+            let held = self.hold(node, "raft-1-apply", hold_at_work).await?;
+            let (_, why) = until("unready", || {
+                get(self.port, "GET /ready").filter(|(code, _)| *code == 503)
+            });
+            if why.contains("commands wait") {
+                assert_eq!(self.codes(), (200, 503));
+                assert_eq!(Caller::new(&self.site).agree(0).await.failure, None);
+                return Some(held);
+            }
+            drop(held);
+            until("ready again", || (self.codes() == (200, 200)).then_some(()));
+        }
+        panic!("the node never reports that commands wait");
+    }
 }
 
 /// All at once, since it takes ten seconds until a driver is given up. With a hanging state machine, neither
@@ -330,7 +349,7 @@ async fn a_hanging_disk_or_state_machine_makes_a_node_unready_and_a_hanging_driv
 
     let frozen = disk.freeze();
     let driver = stuck.hold(&nodes[1], "raft-1-driver", hold).await;
-    let machine = busy.hold(&nodes[2], "raft-1-apply", hold_at_work).await;
+    let machine = busy.hold_applier(&nodes[2]).await;
     if !common::needs(
         "root and perl, to hold a thread",
         driver.is_some() && machine.is_some(),
@@ -338,15 +357,8 @@ async fn a_hanging_disk_or_state_machine_makes_a_node_unready_and_a_hanging_driv
         return;
     }
     stuck.wait_for((503, 503), "driver");
-    for (one, reason) in [
-        (&slow, "the disk does not answer"),
-        (&busy, "commands wait"),
-    ] {
-        // Holding the last one may have taken longer than the driver was given.
-        one.wait_for((200, 503), reason);
-        let status = Caller::new(&one.site).agree(0).await;
-        assert_eq!(status.failure, None);
-    }
+    slow.wait_for((200, 503), "the disk does not answer");
+    assert_eq!(Caller::new(&slow.site).agree(0).await.failure, None);
     drop((frozen, driver));
     for one in [&slow, &stuck] {
         until("ready again", || (one.codes() == (200, 200)).then_some(()));
