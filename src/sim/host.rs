@@ -123,7 +123,7 @@ pub(crate) struct Host<S: StateMachine> {
     pub(crate) slow_until: Micros,
     /// Its directory was lost; it takes no part until it is replaced as a member.
     pub(crate) wiped: bool,
-    /// Index of the newest configuration in its log.
+    /// Index of the newest configuration that is in its log, or may be there again after a crash.
     pub(crate) configured: LogIndex,
     pub(crate) failed_starts: u32,
     /// The highest feature level that the release on it knows.
@@ -309,6 +309,19 @@ impl<S: StateMachine> Host<S> {
         let image = Arc::new(read_disk::<S>(&self.disk, self.node, invariants)?);
         self.image = Some((syncs, Arc::clone(&image)));
         Ok((image, true))
+    }
+
+    /// Follows the newest configuration of a log that ends at `last`. One that was dropped stays on the disk until the
+    /// entries that replace it are durable.
+    pub(crate) fn note_configuration(
+        &mut self,
+        newest: LogIndex,
+        durable: LogIndex,
+        last: LogIndex,
+    ) {
+        if newest > self.configured || durable >= self.configured.min(last) {
+            self.configured = newest;
+        }
     }
 
     /// The state of the node.

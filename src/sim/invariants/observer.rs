@@ -183,7 +183,7 @@ impl<W: Workload> World<W> {
         let (term, commit, last) = (core.term(), core.commit(), process.chain.last());
         let (role, leading) = (core.role(), core.is_leader());
         let (level, knows) = (core.feature_level(), core.knows_level());
-        let configurations = core.configurations().to_vec();
+        let (configurations, durable) = (core.configurations().to_vec(), core.durable());
         let seen = process.seen;
         process.seen.term = term;
         process.seen.commit = commit;
@@ -221,7 +221,8 @@ impl<W: Workload> World<W> {
                 .check_configuration(me, *index, configuration)?;
         }
         self.mark(&[self.now, at.node, term, commit, last, role as u64]);
-        self.host(at.node).configured = configurations.last().map_or(0, |(index, _)| *index);
+        let newest = configurations.last().map_or(0, |(index, _)| *index);
+        self.host(at.node).note_configuration(newest, durable, last);
         self.check_repair(at)?;
         self.count_snapshots(at);
         if leading {
