@@ -10,10 +10,12 @@ use bytes::Bytes;
 use tokio::sync::oneshot;
 
 use crate::core::{FEATURES, Message, RaftRole};
+use crate::entry::EntryBatch;
 use crate::error::ProposeError;
 use crate::in_use::Resting;
 use crate::network::{
-    Forward, InProcessHub, InProcessNetwork, LocalFacts, PeerAddress, RaftNetwork, SendOutcome,
+    Forward, Held, InProcessHub, InProcessNetwork, LocalFacts, NetworkEvent, PeerAddress,
+    RaftNetwork, SendOutcome,
 };
 use crate::node::clock::Now;
 use crate::node::driver::SnapshotSink;
@@ -372,6 +374,17 @@ impl<S: StateMachine> Drop for Bed<S> {
             looked.filter(|rests| !rests).count() == 0
         });
         assert!(rested, "something is not given back: {resting:?}");
+    }
+}
+
+/// The event by which the transport hands a peer's message to a node.
+pub(super) fn arrival(from: ReplicaId, message: Message, entries: EntryBatch) -> NetworkEvent {
+    NetworkEvent::Message {
+        from,
+        message,
+        entries,
+        chunk: Vec::new(),
+        held: Held::default(),
     }
 }
 

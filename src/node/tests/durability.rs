@@ -2,13 +2,12 @@
 
 use tokio::sync::oneshot;
 
-use super::bed::{Answer, Bed, led};
+use super::bed::{Answer, Bed, arrival, led};
 use super::quarantine::restart;
 use crate::config::limits;
 use crate::core::{AppendStatus, Heartbeat, Message, ReadIndexReply};
 use crate::entry::EntryBatch;
 use crate::error::{ProposeError, ReadError};
-use crate::network::{Held, NetworkEvent};
 use crate::node::inbox::ReadWaiter;
 use crate::types::{LogIndex, NodeId};
 use crate::wal::{MemoryDisk, SyncPolicy};
@@ -116,13 +115,7 @@ fn a_late_answer_to_a_read_counts() {
     bed.hub.isolate(node, true);
     bed.node(node).sent.lock().expect("sent").clear();
     let hears = |bed: &mut Bed, message| {
-        let event = NetworkEvent::Message {
-            from,
-            message,
-            entries: EntryBatch::default(),
-            chunk: Vec::new(),
-            held: Held::default(),
-        };
+        let event = arrival(from, message, EntryBatch::default());
         let inbox = &bed.node(node).shared.inbox;
         inbox.put(|queues| queues.network.push(event));
         bed.run(25_000, |_| false);
@@ -211,13 +204,11 @@ fn promises_of_an_older_term_are_void() {
         digest_index: 0,
         digest: 0,
     };
-    let event = NetworkEvent::Message {
-        from: bed.node(other).shared.me,
-        message: Message::Heartbeat(heartbeat),
-        entries: EntryBatch::default(),
-        chunk: Vec::new(),
-        held: Held::default(),
-    };
+    let event = arrival(
+        bed.node(other).shared.me,
+        Message::Heartbeat(heartbeat),
+        EntryBatch::default(),
+    );
     let inbox = &bed.node(node).shared.inbox;
     inbox.put(|queues| queues.network.push(event));
     let follows = |bed: &Bed| bed.node(node).shared.published().term == term;

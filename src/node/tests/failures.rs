@@ -7,11 +7,10 @@ use std::time::{Duration, Instant};
 use bytes::Bytes;
 use tokio::sync::oneshot;
 
-use super::bed::{Answer, BEGUN, Bed, Journal, LET_GO, led, with_leader};
+use super::bed::{Answer, BEGUN, Bed, Journal, LET_GO, arrival, led, with_leader};
 use crate::core::{Message, RaftRole, TimeoutNow};
 use crate::entry::{EntryBatch, frame};
 use crate::error::ProposeError;
-use crate::network::{Held, NetworkEvent};
 use crate::node::applier::{Applier, ApplyJob, Put, Restoring};
 use crate::node::clock::Clock;
 use crate::node::context::NodeContext;
@@ -149,13 +148,11 @@ fn a_new_leader_answers_reads_that_waited_there() {
     };
     let target = bed.node(next).shared.me.incarnation;
     let urge = TimeoutNow { term, target, last };
-    let event = NetworkEvent::Message {
-        from: bed.node(leader).shared.me,
-        message: Message::TimeoutNow(urge),
-        entries: EntryBatch::default(),
-        chunk: Vec::new(),
-        held: Held::default(),
-    };
+    let event = arrival(
+        bed.node(leader).shared.me,
+        Message::TimeoutNow(urge),
+        EntryBatch::default(),
+    );
     let inbox = &bed.node(next).shared.inbox;
     inbox.put(|queues| queues.network.push(event));
     assert!(bed.run(SECOND / 20, |bed| bed.leader() == Some(next)));

@@ -2,12 +2,12 @@
 
 use tokio::sync::oneshot;
 
-use super::bed::{Bed, led};
+use super::bed::{Bed, arrival, led};
 use crate::config::limits;
 use crate::core::{AppendEntries, Change, MemberInfo, Message};
 use crate::entry::{EntryBatch, frame};
 use crate::error::{ChangeError, ProposeError, TransferError};
-use crate::network::{Held, LocalFacts, NetworkEvent};
+use crate::network::LocalFacts;
 use crate::node::inbox::Request;
 use crate::sim::invariants::node_state::dials_members;
 use crate::types::{EntryKind, LogId, LogIndex, NodeId};
@@ -86,13 +86,11 @@ fn a_change_that_the_next_leader_drops_does_not_succeed() {
         sent_at: 0,
         count: 1,
     };
-    let event = NetworkEvent::Message {
-        from: bed.node(next).shared.me,
-        message: Message::Append(append),
-        entries: entries.expect("an entry"),
-        chunk: Vec::new(),
-        held: Held::default(),
-    };
+    let event = arrival(
+        bed.node(next).shared.me,
+        Message::Append(append),
+        entries.expect("an entry"),
+    );
     let inbox = &bed.node(leader).shared.inbox;
     inbox.put(|queues| queues.network.push(event));
     bed.run(1_000, |_| false);

@@ -1,6 +1,6 @@
 //! When snapshots are taken, what the log keeps, and how transfers go.
 
-use super::bed::{Bed, led, with_leader};
+use super::bed::{Bed, arrival, led, with_leader};
 use super::quarantine::{commit, equal, restart};
 use super::snapshots::receive;
 use super::watching::{Figures, drain};
@@ -8,7 +8,7 @@ use crate::core::{
     Class, Configuration, FEATURES, Heartbeat, Message, SnapshotOffer, SnapshotStatus,
 };
 use crate::entry::EntryBatch;
-use crate::network::{Held, LocalFacts, NetworkEvent, PeerFacts};
+use crate::network::{LocalFacts, NetworkEvent, PeerFacts};
 use crate::node::events::NodeEvent;
 use crate::node::inbox::Request;
 use crate::node::one_thread::CLUSTER;
@@ -333,13 +333,7 @@ fn a_restarted_follower_takes_an_offer_only_after_a_heartbeat_has_checked_its_lo
         bed.hub.isolate(node, true);
         let held = bed.node(node).driver.core().last();
         let mut is_taken_after = |message| {
-            let event = NetworkEvent::Message {
-                from,
-                message,
-                entries: EntryBatch::default(),
-                chunk: Vec::new(),
-                held: Held::default(),
-            };
+            let event = arrival(from, message, EntryBatch::default());
             let sent = bed.reaction(node, event);
             sent.iter().any(|(_, message)| {
                 matches!(message, Message::SnapshotAck(ack) if ack.status == SnapshotStatus::Receiving)
@@ -421,13 +415,11 @@ fn an_offer_in_a_newer_format_is_refused_and_counted() {
             chunk: 512,
             format: REPLICA_FORMAT + newer,
         };
-        let event = NetworkEvent::Message {
-            from: bed.node(leader).shared.me,
-            message: Message::SnapshotOffer(offer),
-            entries: EntryBatch::default(),
-            chunk: Vec::new(),
-            held: Held::default(),
-        };
+        let event = arrival(
+            bed.node(leader).shared.me,
+            Message::SnapshotOffer(offer),
+            EntryBatch::default(),
+        );
         let answer = |(to, message)| match message {
             Message::SnapshotAck(ack) => Some((to, ack.id, ack.status)),
             _ => None,

@@ -1,9 +1,8 @@
 //! Releases that know different feature levels.
 
-use super::bed::{Bed, led, with_leader};
+use super::bed::{Bed, arrival, led, with_leader};
 use crate::core::{AppendEntries, Configuration, FEATURES, Message};
 use crate::entry::{EntryBatch, frame};
-use crate::network::NetworkEvent;
 use crate::types::{EntryKind, LogId};
 use crate::wal::{Crash, SyncPolicy};
 
@@ -54,13 +53,11 @@ fn a_configuration_of_an_unknown_level_stops_a_node() {
         sent_at: 0,
         count: 1,
     };
-    let event = NetworkEvent::Message {
-        from: bed.node(leader).shared.me,
-        message: Message::Append(append),
-        entries: EntryBatch::verify(vec![bytes], prev, 1, 1 << 20).expect("an entry"),
-        chunk: Vec::new(),
-        held: Default::default(),
-    };
+    let event = arrival(
+        bed.node(leader).shared.me,
+        Message::Append(append),
+        EntryBatch::verify(vec![bytes], prev, 1, 1 << 20).expect("an entry"),
+    );
     let inbox = &bed.node(node).shared.inbox;
     inbox.put(|queues| queues.network.push(event));
     bed.run(SECOND, |_| false);
