@@ -12,6 +12,7 @@ mod lost_quorum;
 mod members;
 mod metrics;
 mod pods;
+mod python;
 mod refusals;
 mod repair;
 mod resources;
