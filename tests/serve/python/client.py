@@ -4,6 +4,7 @@ import contextlib
 import os
 import signal
 import sys
+import threading
 import time
 import unittest
 from collections.abc import Iterator
@@ -60,10 +61,14 @@ def tls_channel(compression: grpc.Compression | None = None) -> grpc.Channel:
 
 @contextlib.contextmanager
 def stalled() -> Iterator[None]:
+    """Stops the node during the block, but for 10 s at most, because a sender blocks once its socket is full."""
+    timer = threading.Timer(10, os.kill, (PID, signal.SIGCONT))
     os.kill(PID, signal.SIGSTOP)
+    timer.start()
     try:
         yield
     finally:
+        timer.cancel()
         os.kill(PID, signal.SIGCONT)
 
 

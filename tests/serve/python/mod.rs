@@ -28,6 +28,9 @@ async fn grpcio_is_served_over_tls_and_on_a_unix_socket() {
         "[edge]\n",
         "[edge]\noperator_socket = \"operator.sock\"\n",
     );
+    // A leader steps down after a stall that is longer than its election timeout.
+    let timeouts = "[raft]\nelection_timeout_min_ms = 30000\nelection_timeout_max_ms = 60000\n";
+    site.add_settings(1, timeouts);
     let node = site.start(1);
     Caller::new(&site).leader().await;
 
