@@ -64,7 +64,7 @@ impl DirReader {
     }
 
     /// The process that has the log open, if the kernel's list of locks shows it: those of other containers
-    /// and machines are missing there.
+    /// and machines are missing there, and only Linux has such a list.
     pub fn in_use_by(&self) -> Option<u32> {
         let lock = fs::metadata(self.path.join(LOCK_FILE)).ok()?;
         os::lock_holder(&lock)

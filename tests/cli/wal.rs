@@ -157,8 +157,10 @@ fn verify_tells_clean_in_use_corrupt_and_foreign_directories_apart() {
             "{}",
             stdout(&output)
         );
-        let process = std::process::id().to_string();
-        assert!(stderr(&output).contains(&process), "{}", stderr(&output));
+        // Only Linux tells which process holds a lock.
+        let portable = !cfg!(target_os = "linux") || option_env!("CONVEYOR_PORTABLE").is_some();
+        let named = stderr(&output).contains(&std::process::id().to_string());
+        assert_eq!(named, !portable, "{}", stderr(&output));
         assert!(meta() == before, "META was changed");
         log.close().expect("closes");
     });

@@ -7,6 +7,7 @@ use std::sync::mpsc::{Receiver, channel};
 use std::time::Duration;
 
 use super::harness::{self, IDENTITY, small};
+use crate::os;
 use crate::wal::io::Event;
 use crate::wal::{
     DirReader, Lane, LogStorage, MappedDir, Medium, MediumEvent, MemoryDisk, OpenError,
@@ -79,7 +80,7 @@ fn each_new_directory_has_an_identity_of_its_own_and_names_its_user() {
     let reader = DirReader::open(dirs[0].path()).expect("opens");
     // The kernel's list is read in pieces, and skips a lock while others come and go.
     let user = (0..100).find_map(|_| reader.in_use_by());
-    assert_eq!(user, Some(std::process::id()));
+    assert_eq!(user, (!os::PORTABLE).then(std::process::id));
 }
 
 #[test]
