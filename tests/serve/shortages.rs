@@ -165,9 +165,14 @@ async fn ordinary_events_are_no_warnings() {
             let is_told = |line: &&str| line.contains("WARN") || line.contains("ERROR");
             let told: Vec<_> = log.lines().filter(is_told).collect();
             let on_ram = site.dir.path().starts_with("/dev/shm");
-            let expected = usize::from(on_ram);
+            // The portable form cannot tell the file system, and always warns of itself.
+            let portable = !cfg!(target_os = "linux") || option_env!("CONVEYOR_PORTABLE").is_some();
+            let expected = usize::from(on_ram || portable);
             assert_eq!(told.len(), expected, "node {node} of {count}: {told:#?}");
-            let why = "the log is on a RAM file system";
+            let why = match portable {
+                true => "this portable build is for development",
+                false => "the log is on a RAM file system",
+            };
             assert!(told.iter().all(|line| line.contains(why)), "{told:#?}");
         }
     }
