@@ -67,11 +67,10 @@ impl<M: Medium> LogStorage<M> {
         self.terms.compact(start);
         // Up to the next segment's base, not this one's last entry: a later truncation may have reached
         // back into this segment.
-        while self.segments.len() > 1
-            && self
-                .segments
-                .get(1)
-                .is_some_and(|next| next.base.index <= start.index)
+        while self
+            .segments
+            .get(1)
+            .is_some_and(|next| next.base.index <= start.index)
             && self
                 .segments
                 .front()
