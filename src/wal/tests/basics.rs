@@ -404,3 +404,13 @@ fn meta_seq_rises_with_every_update_and_open() {
     let other = open(&MemoryDisk::new());
     assert_ne!(other.log.incarnation(), incarnation);
 }
+
+#[test]
+fn an_append_without_entries_has_no_place_that_could_be_wrong() {
+    let mut rig = open(&MemoryDisk::new());
+    rig.append_durably(3, &[1, 2]);
+    let written = rig.try_write(Some(state(7, 1)), None, own(9, 1, &[]));
+    assert_eq!(written.expect("written"), rig.settle());
+    assert_eq!(rig.log.hard_state(), state(7, 1));
+    assert_eq!(rig.log.last(), LogId::new(3, 2));
+}

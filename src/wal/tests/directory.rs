@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use super::harness::{self, IDENTITY, small};
 use crate::os;
-use crate::wal::io::Event;
+use crate::wal::io::{Event, Files};
 use crate::wal::{
     DirReader, Lane, LogStorage, MappedDir, Medium, MediumEvent, MemoryDisk, OpenError,
 };
@@ -54,6 +54,7 @@ fn the_disk_is_looked_at_once_a_second_and_once_at_a_time() {
         }
     }
     assert!(log.disk_room().is_some());
+    assert!(MemoryDisk::new().disk_room().is_none());
 }
 
 #[test]

@@ -496,3 +496,20 @@ fn a_truncation_whose_place_cannot_be_read_still_truncates() {
         assert_eq!(rig.log.last(), LogId::new(2, from + 2));
     }
 }
+
+#[test]
+fn a_failed_read_names_its_segment() {
+    let cold = LogOptions {
+        hot_bytes: 0,
+        ..small()
+    };
+    let disk = MemoryDisk::new();
+    let mut rig = try_open(&disk, cold).expect("opens");
+    for _ in 0..60 {
+        rig.append_durably(1, &[4000]);
+    }
+    let first = segments(&disk.image()).remove(0);
+    disk.fail_reads();
+    let said = rig.log.read(1, 1, 1).expect_err("unreadable").to_string();
+    assert!(said.contains(&first), "{said}");
+}

@@ -465,3 +465,17 @@ fn no_more_free_segments_are_kept_than_the_pool_holds() {
         assert_eq!(free.count(), pool_segments);
     }
 }
+
+#[test]
+fn a_segment_that_was_prepared_and_never_used_is_free_after_a_restart() {
+    let disk = MemoryDisk::new();
+    let mut rig = open(&disk);
+    rig.append_durably(1, &[100]);
+    rig.log.close().expect("closes");
+    let unused = segments(&disk.image()).pop().expect("prepared");
+    // The lanes do not run, so nothing takes the file again.
+    let _opened = open_stepped(&disk, small()).expect("opens");
+    let image = disk.image();
+    assert!(!image.contains_key(&unused));
+    assert!(image.contains_key(&unused.replace("seg-", "pool-")));
+}

@@ -259,3 +259,19 @@ fn a_repair_is_a_new_update_of_meta() {
     repair(&disk, &plan, "now").expect("repaired");
     assert_eq!(seq(), before + 1);
 }
+
+#[test]
+fn a_repair_on_a_full_disk_changes_nothing() {
+    let (_, damaged) = damages(&image().0).remove(0);
+    let disk = rebooted(&damaged);
+    let plan = plan_repair(&disk).expect("damaged");
+    let size = |image: &Image| image.values().map(|it| it.len() as u64).sum::<u64>();
+    let copies = plan.copied.iter().map(|name| damaged[name].len() as u64);
+    // There is room for the copies, but not for a new segment.
+    disk.set_quota(Some(size(&damaged) + copies.sum::<u64>() + 4096));
+    repair(&disk, &plan, "now").expect_err("no room");
+    let after = disk.image();
+    for (name, bytes) in &damaged {
+        assert!(after.get(name) == Some(bytes), "{name} has changed");
+    }
+}

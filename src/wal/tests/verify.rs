@@ -6,6 +6,7 @@ use std::sync::{Arc, Mutex};
 
 use super::harness::*;
 use crate::entry::frame_len;
+use crate::types::EntryKind;
 use crate::wal::layout::segment_name;
 use crate::wal::memory::Random;
 use crate::wal::{Crash, Files, LogEnd, Mapping, MemoryDisk, OfflineLog, OpenError, verify};
@@ -168,8 +169,8 @@ fn a_log_that_was_never_completely_created_is_none() {
     assert!(!same_as_opening(&image, "META alone"));
 }
 
-/// A disk whose first listing is out of date, as beside a running node.
-struct ListedEarly(MemoryDisk, Mutex<Option<Vec<String>>>);
+/// A disk whose first listings are out of date, as beside a running node.
+struct ListedEarly(MemoryDisk, Mutex<Vec<Vec<String>>>);
 
 macro_rules! of_the_disk {
     ($($name:ident($($arg:ident: $type:ty),*) -> $result:ty;)*) => {
@@ -179,7 +180,7 @@ macro_rules! of_the_disk {
 
 impl Files for ListedEarly {
     fn list(&self) -> io::Result<Vec<String>> {
-        let early = self.1.lock().expect("no panic").take();
+        let early = self.1.lock().expect("no panic").pop();
         early.map_or_else(|| self.0.list(), Ok)
     }
 
@@ -209,7 +210,7 @@ fn segments_that_come_or_go_meanwhile_are_no_damage() {
     let without_the_newest = names[..2].to_vec();
     let with_a_removed_one = [&names[..], &[segment_name(99)]].concat();
     for early in [without_the_newest, with_a_removed_one] {
-        let files = || ListedEarly(MemoryDisk::from_image(&image), Some(early.clone()).into());
+        let files = || ListedEarly(MemoryDisk::from_image(&image), vec![early.clone()].into());
         assert!(OfflineLog::read(&files(), false).is_err(), "{early:?}");
         assert_eq!(verify(&files(), false).expect("read again").last.index, 120);
     }
@@ -226,4 +227,44 @@ fn a_last_segment_that_is_all_zeros_is_refused_after_a_clean_close() {
         .fill(0);
     let said = refused(&image).to_string();
     assert!(said.contains("neither copy of its header"), "{said}");
+}
+
+#[test]
+fn a_read_that_fails_is_reported_and_not_tried_again() {
+    let disk = MemoryDisk::from_image(&image(4, true));
+    disk.fail_read(0);
+    let said = verify(&disk, false).expect_err("unreadable");
+    assert!(matches!(said, OpenError::Io { .. }), "{said}");
+}
+
+#[test]
+fn a_log_that_never_stops_changing_is_read_four_times() {
+    let image = image(4, true);
+    let stale = |number| [segments(&image), vec![segment_name(number)]].concat();
+    for (changes, read) in [(3, true), (4, false)] {
+        let listings: Vec<_> = (90..90 + changes).map(stale).collect();
+        let files = ListedEarly(MemoryDisk::from_image(&image), listings.into());
+        assert_eq!(verify(&files, false).is_ok(), read, "{changes} changes");
+    }
+}
+
+#[test]
+fn a_stopped_log_tells_the_terms_and_configurations_behind_its_start() {
+    let disk = MemoryDisk::new();
+    let mut rig = open(&disk);
+    for index in 1..=4 {
+        let mut list = entries(index, &[20]);
+        list[0].kind = EntryKind::Configuration;
+        let written = rig.try_write(None, None, own(index, index + 10, &list));
+        written.expect("written");
+    }
+    rig.settle();
+    rig.compact(12, 2);
+    rig.settle();
+    rig.log.close().expect("closes");
+    let log = OfflineLog::read(&disk, false).expect("whole");
+    let terms = [1, 2, 3, 4, 5].map(|index| log.term(index));
+    assert_eq!(terms, [None, Some(12), Some(13), Some(14), None]);
+    let indexes: Vec<_> = log.configurations().map(|it| it.id.index).collect();
+    assert_eq!(indexes, [3, 4]);
 }
