@@ -79,6 +79,7 @@ fn founder() -> Script {
 #[test]
 fn the_founder_campaigns_only_when_all_have_stored() {
     let mut one = founder();
+    one.time_out();
     assert_eq!(offers(&one), [0_u64; 0], "the entry is not durable yet");
     one.tell(2, found_reply(replica(2), FoundStatus::Stored));
     one.durable(1);
@@ -100,6 +101,13 @@ fn the_founder_campaigns_only_when_all_have_stored() {
     assert!(offers(&one).len() > 10, "it goes on offering");
     one.tell(3, found_reply(replica(3), FoundStatus::Stored));
     assert_eq!((one.core.role(), one.core.term()), (RaftRole::Candidate, 2));
+}
+
+#[test]
+fn a_refusal_that_arrives_after_the_founding_gives_no_advice() {
+    let mut one = Script::new(1, 3, &[1, 2], 2);
+    one.tell(2, found_reply(replica(2), FoundStatus::Refused));
+    assert!(!advised(&one));
 }
 
 #[test]

@@ -469,3 +469,13 @@ fn replies_travel_in_the_class_of_their_requests() {
         assert_eq!((request.term(), reply.term()), (3, 3));
     }
 }
+
+#[test]
+fn the_applied_index_never_falls() {
+    let mut one = Script::leading();
+    one.acked(2);
+    for index in [3, 2] {
+        one.feed(Input::Applied { index });
+        assert_eq!(one.core.applied(), 3);
+    }
+}

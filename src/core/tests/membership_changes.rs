@@ -225,6 +225,27 @@ fn the_largest_configuration_leaves_room_to_become_joint() {
     let joint = largest.towards(removed);
     assert!(!joint.outgoing.is_empty());
     assert!(joint.encode().len() <= crate::types::MAX_CONFIGURATION);
+
+    let mut whole = largest.clone();
+    whole.outgoing = largest.incoming.clone();
+    let room = crate::types::MAX_CONFIGURATION - whole.encode().len();
+    let longer = |node, by: usize| {
+        let mut member = long(node);
+        member.peer_address += &"x".repeat(by);
+        Change::Update(member)
+    };
+    for (more, fits) in [(room, true), (room + 1, false)] {
+        let changes = [longer(4, more / 2), longer(5, more - more / 2)];
+        assert_eq!(largest.after(&changes).is_ok(), fits, "{more} bytes more");
+    }
+}
+
+#[test]
+fn at_most_256_entries_are_skipped() {
+    let skips: Vec<_> = (1..=256).map(Change::Skip).collect();
+    let full = voters(3).after(&skips).expect("valid");
+    let refused = full.after(&[Change::Skip(257)]);
+    assert_eq!(refused, Err("too many entries are skipped"));
 }
 
 #[test]

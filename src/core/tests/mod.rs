@@ -5,6 +5,7 @@ mod audit;
 mod bed;
 mod bed_snapshots;
 mod bootstrap;
+mod commit_notice;
 mod contract;
 mod digests;
 mod disk;

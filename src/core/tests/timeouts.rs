@@ -150,3 +150,10 @@ fn a_late_answer_counts_only_if_it_accepts_entries_of_the_log() {
         assert_eq!(seen, (counts, counts), "{status:?} at {index}");
     }
 }
+
+#[test]
+fn the_driver_is_told_the_times_of_the_settings() {
+    let core = Script::leading().core;
+    assert_eq!(core.stall_limit(), T_MAX);
+    assert_eq!(core.heartbeat_interval(), HEARTBEAT);
+}
