@@ -86,7 +86,8 @@ fn a_late_replica_compares_its_digest_when_it_applies() {
     (beat.digest_index, beat.digest) = (64, 5);
     three.tell(1, Message::Heartbeat(beat));
     (beat.digest_index, beat.digest) = (128, 9);
-    three.tell(1, Message::Heartbeat(beat));
+    // Repeats do not push the older digest out.
+    (0..100).for_each(|_| three.tell(1, Message::Heartbeat(beat)));
     three.has(32, 1);
     assert!(!three.core.failed());
     three.has(64, 6);
@@ -188,4 +189,43 @@ fn a_leader_forgets_the_digests_of_its_earlier_term() {
     assert_eq!(one.told_of_a_difference(), 0);
     one.reports(3, 64, 6);
     assert!(!one.core.failed());
+}
+
+#[test]
+fn a_follower_answers_a_heartbeat_with_its_newest_digest() {
+    let mut three = Script::new(3, 3, &[1, 2], 2);
+    three.has(32, 1);
+    three.has(64, 6);
+    three.tell(1, Message::Heartbeat(heartbeat(3, 0)));
+    let Some((_, Message::HeartbeatReply(reply), _)) = three.sends().pop() else {
+        panic!("no reply: {:?}", three.out);
+    };
+    assert_eq!((reply.digest_index, reply.digest), (64, 6));
+}
+
+#[test]
+fn a_leader_keeps_the_digests_of_64_indexes() {
+    for (newest, agreed) in [(64, (1, 5)), (65, (0, 0))] {
+        let mut one = leading(3);
+        (1..=newest).for_each(|index| one.reports(2, index, 5));
+        one.has(1, 5);
+        assert_eq!(one.agreed(2), agreed);
+    }
+}
+
+#[test]
+fn a_difference_is_settled_by_a_quorum_at_its_index_or_later() {
+    for (index, differences) in [(32, 1), (64, 0), (128, 0)] {
+        let mut one = leading(3);
+        [32, 64, 128].into_iter().for_each(|at| one.has(at, 5));
+        one.reports(2, 64, 6);
+        one.reports(3, index, 5);
+        let end = one.now + 2 * T_MAX;
+        while one.now <= end {
+            // Index 0 means that a member has no digest, whatever comes with it.
+            (2..=3).for_each(|node| one.reports(node, 0, node.into()));
+            one.agreed(2);
+        }
+        assert_eq!(one.told_of_a_difference(), differences, "at {index}");
+    }
 }

@@ -5,7 +5,7 @@ use std::sync::Arc;
 use super::harness::*;
 use crate::types::{Entry, LogId};
 use crate::wal::mapping::Mapping;
-use crate::wal::{Append, Crash, Lane, LogOptions, Memory, MemoryDisk, ReadError};
+use crate::wal::{Append, Crash, Lane, LogOptions, Memory, MemoryDisk, ReadError, scan};
 
 fn filled(disk: &MemoryDisk, options: LogOptions) -> Rig<Memory> {
     let mut rig = try_open(disk, options).expect("opens");
@@ -174,6 +174,7 @@ fn install(rig: &mut Rig<Memory>, start: LogId) {
 fn a_snapshot_ahead_of_the_log_begins_it_anew() {
     let disk = MemoryDisk::new();
     let mut rig = filled(&disk, small());
+    let old_end = rig.log.durable_upto;
     install(&mut rig, LogId::new(7, 1000));
     assert_eq!(
         (rig.log.first_index(), rig.log.last()),
@@ -182,6 +183,10 @@ fn a_snapshot_ahead_of_the_log_begins_it_anew() {
     assert!(rig.log.term_runs().is_empty());
     assert_eq!(rig.settle(), rig.next);
     assert_eq!(rig.log.extent().0, 1, "the old log is gone");
+    let listing = scan::list(&disk, &rig.log.meta.log_id).expect("listed");
+    let header = listing.live[0].header;
+    assert!(header.reset());
+    assert_eq!(header.synced_upto.get(), old_end.0 + 4096, "with the seal");
     drop(rig);
     disk.crash(Crash::PowerCut);
     let mut rig = open(&disk);
