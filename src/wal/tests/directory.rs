@@ -54,6 +54,10 @@ fn the_disk_is_looked_at_once_a_second_and_once_at_a_time() {
         }
     }
     assert!(log.disk_room().is_some());
+}
+
+#[test]
+fn a_disk_in_memory_reports_no_free_space_figure() {
     assert!(MemoryDisk::new().disk_room().is_none());
 }
 

@@ -4,6 +4,7 @@ use std::sync::Arc;
 
 use super::harness::*;
 use crate::types::{Entry, LogId};
+use crate::wal::io::Files;
 use crate::wal::mapping::Mapping;
 use crate::wal::{Append, Crash, Lane, LogOptions, Memory, MemoryDisk, ReadError, scan};
 
@@ -186,7 +187,8 @@ fn a_snapshot_ahead_of_the_log_begins_it_anew() {
     let listing = scan::list(&disk, &rig.log.meta.log_id).expect("listed");
     let header = listing.live[0].header;
     assert!(header.reset());
-    assert_eq!(header.synced_upto.get(), old_end.0 + 4096, "with the seal");
+    let seal = u64::from(disk.unit());
+    assert_eq!(header.synced_upto.get(), old_end.0 + seal);
     drop(rig);
     disk.crash(Crash::PowerCut);
     let mut rig = open(&disk);

@@ -261,7 +261,7 @@ fn a_repair_is_a_new_update_of_meta() {
 }
 
 #[test]
-fn a_repair_on_a_full_disk_changes_nothing() {
+fn a_repair_on_a_full_disk_leaves_the_files_of_the_log_as_they_were() {
     let (_, damaged) = damages(&image().0).remove(0);
     let disk = rebooted(&damaged);
     let plan = plan_repair(&disk).expect("damaged");
