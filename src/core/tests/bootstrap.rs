@@ -6,7 +6,7 @@ use super::super::{
     BootstrapMembers, Class, EntrySummary, Event, Found, FoundReply, FoundStatus, Input, Message,
     Output, PeerHello, RaftRole, Recovered,
 };
-use super::bed::{Bed, MS, T_MAX, incarnation};
+use super::bed::{Bed, HEARTBEAT, MS, T_MAX, incarnation};
 use super::disk::mix;
 use super::election::led;
 use super::script::{Script, beat_reply, grant, replica, request, summary, voters};
@@ -79,6 +79,7 @@ fn founder() -> Script {
 #[test]
 fn the_founder_campaigns_only_when_all_have_stored() {
     let mut one = founder();
+    one.now += HEARTBEAT;
     one.time_out();
     assert_eq!(offers(&one), [0_u64; 0], "the entry is not durable yet");
     one.tell(2, found_reply(replica(2), FoundStatus::Stored));

@@ -90,6 +90,20 @@ fn heartbeats_of_a_stream_are_numbered_from_zero() {
 }
 
 #[test]
+fn heartbeats_end_with_their_own_stream_only() {
+    let mut one = Script::leading();
+    let (node, class) = (2, Class::Control);
+    for (epoch, receivers) in [(6, &[2, 3][..]), (7, &[3])] {
+        one.feed(Input::PeerDown { node, class, epoch });
+        one.out.clear();
+        one.now += HEARTBEAT;
+        one.feed(Input::Tick);
+        let sent: Vec<_> = one.sends().iter().map(|(to, ..)| *to).collect();
+        assert_eq!(sent, receivers, "after the end of {epoch}");
+    }
+}
+
+#[test]
 fn an_ack_beyond_the_log_does_not_count() {
     let mut one = leading(&[1, 2]);
     let append = *one.appends_to(2).last().expect("a probe");

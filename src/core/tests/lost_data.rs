@@ -77,6 +77,26 @@ fn a_heartbeat_beyond_the_log_begins_a_repair_that_is_durable_before_the_leader_
 }
 
 #[test]
+fn a_loss_is_possible_until_a_heartbeat_of_the_term_has_arrived() {
+    let mut two = Script::new(2, 3, &[1, 2], 2);
+    assert!(two.core.may_have_lost_data());
+    two.tell(1, Message::Heartbeat(heartbeat(3, 2)));
+    assert!(!two.core.may_have_lost_data());
+    two.append(3, 4, LogId::new(2, 2), &[], 0);
+    assert!(two.core.may_have_lost_data(), "another leader counts now");
+}
+
+#[test]
+fn a_replica_that_is_blank_or_under_repair_has_no_loss_left_to_notice() {
+    let blank = Script::start(2, Recovered::default(), BootstrapMembers::default());
+    for mut two in [blank, noticed()] {
+        two.append(3, 4, LogId::new(2, 2), &[], 0);
+        assert_eq!(two.core.term(), 4);
+        assert!(!two.core.may_have_lost_data());
+    }
+}
+
+#[test]
 fn a_conflict_begins_a_repair_only_at_an_acknowledged_entry() {
     // The copy is as long as the leader's log, with entries that were replaced since.
     let mut two = Script::new(2, 3, &[1, 2, 2, 2], 2);

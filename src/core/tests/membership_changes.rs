@@ -4,7 +4,7 @@ use std::sync::Arc;
 
 use super::super::{
     AppendSource, Change, Class, Configuration, Event, Input, MemberInfo, Message, Output,
-    PeerHello, RaftRole, ReplicaState, TimeoutNowReply, VoteReason,
+    PeerHello, RaftRole, TimeoutNowReply, VoteReason,
 };
 use super::bed::{T_MAX, T_MIN, incarnation};
 use super::disk::Image;
@@ -13,29 +13,29 @@ use crate::core::ChangeError;
 use crate::types::{LogId, LogIndex, NodeId, ReplicaId};
 
 /// A node with its second data directory.
-fn reborn(node: NodeId) -> ReplicaId {
+pub(super) fn reborn(node: NodeId) -> ReplicaId {
     ReplicaId::new(node, incarnation(node, 2))
 }
 
-fn info(replica: ReplicaId) -> MemberInfo {
+pub(super) fn info(replica: ReplicaId) -> MemberInfo {
     MemberInfo {
         replica,
         ..MemberInfo::default()
     }
 }
 
-fn nodes(members: &[MemberInfo]) -> Vec<NodeId> {
+pub(super) fn nodes(members: &[MemberInfo]) -> Vec<NodeId> {
     members.iter().map(|member| member.replica.node).collect()
 }
 
 impl Script {
-    fn change(&mut self, changes: Vec<Change>) {
+    pub(super) fn change(&mut self, changes: Vec<Change>) {
         let expected = None;
         self.feed(Input::Change { expected, changes });
         self.settle();
     }
 
-    fn refusals(&self) -> Vec<ChangeError> {
+    pub(super) fn refusals(&self) -> Vec<ChangeError> {
         let why = |event: Event| match event {
             Event::ChangeRefused { why } => Some(why),
             _ => None,
@@ -62,11 +62,11 @@ impl Script {
         self.settle();
     }
 
-    fn takes(&mut self, node: NodeId) {
+    pub(super) fn takes(&mut self, node: NodeId) {
         self.takes_as(replica(node));
     }
 
-    fn current(&self) -> Configuration {
+    pub(super) fn current(&self) -> Configuration {
         self.core
             .configuration()
             .expect("a member")
@@ -74,12 +74,12 @@ impl Script {
             .clone()
     }
 
-    fn is_joint(&self) -> bool {
+    pub(super) fn is_joint(&self) -> bool {
         !self.current().outgoing.is_empty()
     }
 
     /// Voters in force, and the old ones beside them.
-    fn voters(&self) -> (Vec<NodeId>, Vec<NodeId>) {
+    pub(super) fn voters(&self) -> (Vec<NodeId>, Vec<NodeId>) {
         let current = self.current();
         (nodes(&current.incoming), nodes(&current.outgoing))
     }
@@ -98,7 +98,7 @@ impl Script {
     }
 
     /// Whether an entry is committed once this node and `node` have it.
-    fn commits_with(&mut self, node: NodeId) -> bool {
+    pub(super) fn commits_with(&mut self, node: NodeId) -> bool {
         self.feed(Input::Propose { count: 1 });
         self.sync();
         self.takes(node);
@@ -106,7 +106,7 @@ impl Script {
     }
 
     /// `node` and the own disk take what is under way, until no change is.
-    fn finish(&mut self, helpers: &[NodeId]) {
+    pub(super) fn finish(&mut self, helpers: &[NodeId]) {
         for _ in 0..4 {
             self.sync();
             for node in helpers {
@@ -120,7 +120,7 @@ impl Script {
 }
 
 /// Node 1 of three leads term 3 and has committed its no-op, entry 3.
-fn leading() -> Script {
+pub(super) fn leading() -> Script {
     let mut one = Script::new(1, 3, &[1, 2], 2);
     one.lead_connected();
     one.takes(2);
@@ -482,6 +482,13 @@ fn only_a_committed_removal_costs_a_vote() {
 }
 
 #[test]
+fn a_candidate_that_the_committed_configuration_does_not_name_gets_a_vote() {
+    let mut two = removed_one(true);
+    two.tell(7, Message::Vote(request(7, 9, LogId::new(8, 8))));
+    assert!(two.last_vote_reply().0.granted, "it may be a voter already");
+}
+
+#[test]
 fn answers_of_a_removed_replica_do_not_count() {
     let mut one = leading();
     one.change(vec![Change::Remove(3)]);
@@ -499,79 +506,6 @@ fn answers_of_a_removed_replica_do_not_count() {
         one.tell(3, Message::HeartbeatReply(beat_reply(3, 3, 7)));
     }
     assert!(!one.core.is_leader(), "nor does it keep a leader");
-}
-
-#[test]
-fn a_learner_votes_once_it_has_caught_up() {
-    let mut one = leading();
-    one.change(vec![Change::AddVoter(info(replica(4)))]);
-    one.finish(&[2, 3]);
-    assert_eq!(nodes(&one.current().learners), [4]);
-    assert_eq!(one.voters(), (vec![1, 2, 3], vec![]), "it has nothing yet");
-    one.connect(4, 7);
-    one.settle();
-    one.feed(Input::Propose { count: 1 });
-    one.takes(4);
-    one.finish(&[2, 3]);
-    assert!(!one.is_joint(), "it lacks what came meanwhile");
-    one.now += T_MIN + 1;
-    one.takes(4);
-    assert!(!one.is_joint(), "and took too long for that");
-    one.settle();
-    assert_eq!(one.voters(), (vec![1, 2, 3, 4], vec![1, 2, 3]));
-    assert!(one.current().promotions.is_empty() && one.current().learners.is_empty());
-}
-
-/// Voters, learners and removed nodes once all promotions are made. The promotion of one learner cancelled
-/// those of the others, which stayed learners.
-#[test]
-fn every_promotion_is_made_unless_its_learner_or_its_voter_is_gone() {
-    use Change::{Demote, Promote, Remove};
-    let add = |node| Change::AddVoter(info(replica(node)));
-    let replace = |old, node| Change::Replace {
-        old,
-        new: info(replica(node)),
-    };
-    let cases: [(_, [&[NodeId]; 3]); 8] = [
-        ([add(5), add(4)], [&[1, 2, 3, 4, 5], &[], &[]]),
-        ([add(4), replace(2, 5)], [&[1, 3, 4, 5], &[], &[2]]),
-        ([add(4), Remove(4)], [&[1, 2, 3], &[], &[4]]),
-        ([Demote(1), Promote(1)], [&[1, 2, 3], &[], &[]]),
-        ([replace(2, 4), Promote(4)], [&[1, 2, 3, 4], &[], &[]]),
-        ([replace(2, 4), Demote(2)], [&[1, 3], &[4, 2], &[]]),
-        ([replace(2, 4), Remove(2)], [&[1, 3], &[4], &[2]]),
-        ([replace(2, 4), replace(2, 5)], [&[1, 3, 4], &[5], &[2]]),
-    ];
-    for (changes, expected) in cases {
-        let mut end = voters(3).after(&changes).expect("valid");
-        for _ in 0..2 {
-            if let Some(promotion) = end.promotions.first() {
-                end = end.promoted(promotion);
-            }
-        }
-        let removed = end.tombstones.iter().map(|who| who.node).collect();
-        let all = [nodes(&end.incoming), nodes(&end.learners), removed];
-        assert_eq!(all, expected, "{changes:?}");
-        assert_eq!(end.promotions, [], "{changes:?}");
-    }
-}
-
-#[test]
-fn a_learner_is_not_promoted_under_repair_or_for_the_answers_of_the_voter_it_replaces() {
-    let mut one = leading();
-    let new = info(reborn(3));
-    one.change(vec![
-        Change::Replace { old: 3, new },
-        Change::AddVoter(info(replica(4))),
-    ]);
-    one.connect(4, 7);
-    one.finish(&[2, 3]);
-    let append = *one.appends_to(4).last().expect("a probe");
-    let mut ack = matched(4, append, one.core.last().index);
-    ack.state = ReplicaState::Repairing;
-    one.tell(4, Message::AppendAck(ack));
-    one.finish(&[2, 3]);
-    assert_eq!(nodes(&one.current().learners), [3, 4]);
 }
 
 #[test]
@@ -630,21 +564,6 @@ fn a_node_is_added_and_removed_again_twice() {
         one.change(vec![Change::AddVoter(info(who))]);
     }
     assert_eq!(one.refusals().len(), 2, "neither comes back");
-}
-
-#[test]
-fn a_learner_out_of_reach_holds_up_nothing() {
-    let mut one = leading();
-    one.change(vec![Change::AddVoter(info(replica(4)))]);
-    one.feed(Input::Propose { count: 1 });
-    one.finish(&[2, 3]);
-    one.change(vec![Change::AddVoter(info(replica(5)))]);
-    one.finish(&[2, 3]);
-    one.change(vec![Change::Remove(4)]);
-    one.finish(&[2, 3]);
-    assert_eq!(one.refusals(), []);
-    assert_eq!(nodes(&one.current().learners), [5]);
-    assert_eq!(one.current().tombstones, [replica(4)]);
 }
 
 #[test]

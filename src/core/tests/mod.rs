@@ -13,6 +13,7 @@ mod drive;
 mod election;
 mod features;
 mod ghost;
+mod learners;
 mod links;
 mod lost_data;
 mod membership;

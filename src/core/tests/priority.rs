@@ -3,7 +3,7 @@
 use std::sync::Arc;
 
 use super::super::{Change, Class, Configuration, Event, Input, Message, ReplicaState, TimeoutNow};
-use super::bed::T_MAX;
+use super::bed::{HEARTBEAT, T_MAX};
 use super::script::{Script, beat_reply, image, matched, voters};
 use crate::core::TransferError;
 use crate::types::{Micros, NodeId};
@@ -137,7 +137,7 @@ fn a_quarantined_leader_does_not_choose_a_learner() {
     let mut reply = beat_reply(2, 3, 7);
     reply.state = ReplicaState::Quarantined;
     one.tell(2, Message::HeartbeatReply(reply));
-    go_on(&mut one, 1, &[3]);
+    go_on(&mut one, HEARTBEAT, &[3]);
     assert!(!tried(&one) && !one.core.is_transferring());
 }
 

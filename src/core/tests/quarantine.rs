@@ -1,7 +1,7 @@
 //! Replicas whose state machine stopped.
 
 use super::super::{AppendSource, Change, ChangeError, Event, Input, Message, ReplicaState};
-use super::bed::T_MAX;
+use super::bed::{HEARTBEAT, T_MAX};
 use super::script::{Script, beat_reply, heartbeat};
 use crate::types::NodeId;
 
@@ -28,7 +28,7 @@ impl Script {
     }
 
     fn beat(&mut self) {
-        self.now = self.core.deadline();
+        self.now += HEARTBEAT;
         self.feed(Input::Tick);
     }
 
@@ -73,13 +73,14 @@ fn an_entry_is_skipped_only_if_a_majority_stopped_at_it() {
 
 #[test]
 fn members_that_stopped_at_an_earlier_entry_count_only_while_older_releases_may_be_among_them() {
-    for (level, counts) in [(1, true), (2, false)] {
+    for (level, applied, counts) in [(1, 0, true), (2, 0, false), (1, 2, false)] {
         let mut one = stopped();
         let (_, configuration) = one.core.configurations.last_mut().expect("one");
         std::sync::Arc::make_mut(configuration).feature_level = level;
-        one.has_applied(2, ReplicaState::Quarantined, 0);
-        let refusal = one.core.skip_refusal(one.now, &Change::Skip(2));
-        assert_eq!(refusal.is_none(), counts, "level {level}");
+        one.has_applied(2, ReplicaState::Quarantined, applied);
+        // By then it is silent, so only the count of those that stopped decides.
+        let refusal = one.core.skip_refusal(one.now + T_MAX, &Change::Skip(2));
+        assert_eq!(refusal.is_none(), counts, "level {level}, at {applied}");
     }
 }
 

@@ -111,6 +111,16 @@ fn nothing_else_changes_the_log_during_an_installation() {
 }
 
 #[test]
+fn an_offer_of_another_snapshot_waits_for_the_installation() {
+    let mut one = follower();
+    let id = ID + 1;
+    one.feed(received(SnapshotMark { id, ..mark(3, 8) }));
+    one.out.clear();
+    one.tell(2, offer(3, LogId::new(3, 9)));
+    assert_eq!(acks(&one), [(SnapshotStatus::Busy, None)]);
+}
+
+#[test]
 fn earlier_writes_do_not_make_entries_after_the_snapshot_durable() {
     let mut one = Script::new(1, 3, &[1], 2);
     one.append(3, 2, LogId::new(1, 1), &[2, 2, 2], 0);
@@ -191,6 +201,14 @@ fn a_snapshot_that_contradicts_what_is_committed_stops_the_replica() {
         .into_iter()
         .any(|event| matches!(event, Event::Fatal(_)));
     assert!(fatal && installs(&one).is_empty());
+}
+
+#[test]
+fn an_offer_of_a_second_leader_stops_the_replica_and_gets_no_answer() {
+    let mut one = Script::leading();
+    one.tell(2, offer(3, LogId::new(3, 9)));
+    assert!(one.core.failed());
+    assert_eq!(acks(&one), []);
 }
 
 #[test]
@@ -453,13 +471,17 @@ fn the_wait_for_an_answer_doubles_up_to_a_limit_and_anew_for_another_directory()
 /// A snapshot would hide the loss, which may have cost committed entries after it.
 #[test]
 fn a_peer_that_lost_acknowledged_entries_gets_no_snapshot() {
-    let mut one = leader();
-    one.acked(2);
-    one.feed(Input::Propose { count: 1 });
-    one.settle();
-    lacks(&mut one, 2, 1);
-    assert!(offers(&one).is_empty());
-    assert_eq!(one.core.peers[&2].next, 10);
+    // The start of the leader's log, and its end.
+    for acknowledged in [5, 9] {
+        let mut one = leader();
+        let probe = *one.appends_to(2).last().expect("a probe");
+        one.tell(2, Message::AppendAck(matched(2, probe, acknowledged)));
+        one.feed(Input::Propose { count: 1 });
+        one.settle();
+        lacks(&mut one, 2, 1);
+        assert!(offers(&one).is_empty(), "after {acknowledged}");
+        assert_eq!(one.core.peers[&2].next, acknowledged + 1);
+    }
 }
 
 /// Each chunk takes longer than an election timeout.
@@ -527,6 +549,7 @@ fn a_peer_that_accepts_no_snapshot_does_not_block_others() {
 #[test]
 fn only_a_peer_that_holds_the_start_of_the_log_gets_entries() {
     for (term, index, holds) in [
+        (0, 0, false),
         (2, 4, false),
         (1, 5, false),
         (1, 7, false),
@@ -599,6 +622,17 @@ fn an_answer_about_another_snapshot_does_not_count() {
 }
 
 #[test]
+fn an_installed_snapshot_does_not_count_beyond_the_log() {
+    for (index, counted) in [(9, 9), (10, 0)] {
+        let mut one = leader();
+        one.feed(Input::Snapshot(SnapshotInput::Stored(Some(mark(3, index)))));
+        lacks(&mut one, 2, 1);
+        ack(&mut one, 2, SnapshotStatus::Installed, 0);
+        assert_eq!(one.core.match_of(2), counted);
+    }
+}
+
+#[test]
 fn a_peer_under_repair_gets_an_append_after_a_snapshot_of_the_whole_log() {
     let mut one = leader();
     one.feed(Input::Snapshot(SnapshotInput::Stored(Some(mark(3, 9)))));
@@ -625,6 +659,11 @@ fn a_damaged_transfer_makes_the_leader_check_its_snapshot() {
 }
 
 #[test]
+fn snapshots_travel_on_a_connection_of_their_own() {
+    assert_eq!(offer(3, LogId::new(3, 9)).class(), Class::Bulk);
+}
+
+#[test]
 fn a_compacted_log_keeps_the_configuration_in_force() {
     let mut one = leader();
     one.feed(Input::Snapshot(SnapshotInput::Stored(Some(mark(2, 8)))));
@@ -632,4 +671,15 @@ fn a_compacted_log_keeps_the_configuration_in_force() {
     assert_eq!(one.core.log_start(), LogId::new(2, 7));
     assert_eq!(one.core.configuration(), Some(&voters(4)));
     assert_eq!((one.core.term_at(7), one.core.term_at(6)), (Some(2), None));
+}
+
+#[test]
+fn compaction_drops_the_configurations_that_no_truncation_can_bring_back() {
+    let mut log = image(3, &[1, 2, 2, 2, 2], 2);
+    log.configurations.extend([(3, voters(4)), (5, voters(5))]);
+    let mut one = Script::open(1, &log);
+    one.append(2, 2, LogId::new(2, 5), &[], 3);
+    one.feed(Input::Snapshot(SnapshotInput::Stored(Some(mark(2, 3)))));
+    one.feed(Input::Snapshot(SnapshotInput::Compacted(LogId::new(2, 3))));
+    assert_eq!(one.core.configurations, [(3, voters(4)), (5, voters(5))]);
 }

@@ -116,6 +116,17 @@ fn a_leader_whose_disk_stalls_waits_until_the_others_can_do_without_it() {
     );
 }
 
+#[test]
+fn a_leader_whose_disk_is_only_slower_than_the_others_stays() {
+    let mut one = leading();
+    one.feed(Input::Propose { count: 1 });
+    one.settle();
+    one.acked(2);
+    one.acked(3);
+    go_on(&mut one, T_MAX, |_| ());
+    assert!(one.core.is_leader() && one.core.durable() < one.core.commit());
+}
+
 /// An acknowledgement would wait for the disk, and the leader would take that for silence.
 #[test]
 fn a_follower_whose_disk_stalls_says_that_it_is_busy() {

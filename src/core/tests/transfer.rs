@@ -179,6 +179,17 @@ fn a_target_campaigns_only_with_the_expected_last_entry_and_for_its_leader() {
 }
 
 #[test]
+fn a_target_refuses_while_its_log_cannot_take_commands() {
+    let mut two = Script::new(2, 3, &[1, 2], 2);
+    two.tell(1, Message::Heartbeat(heartbeat(3, 0)));
+    for (full, role) in [(true, RaftRole::Follower), (false, RaftRole::Candidate)] {
+        two.core.set_out_of_room(full);
+        two.tell(1, urge(2, LogId::new(2, 2)));
+        assert_eq!((two.core.is_out_of_room(), two.core.role()), (full, role));
+    }
+}
+
+#[test]
 fn a_voter_that_hears_its_leader_votes_in_a_transfer() {
     let mut three = Script::new(3, 3, &[1, 2], 2);
     three.tell(1, Message::Heartbeat(heartbeat(3, 0)));

@@ -93,6 +93,36 @@ fn the_pace_follows_the_time_that_answers_take() {
     }
 }
 
+fn empty_append(seq: u64) -> Inflight {
+    Inflight {
+        seq,
+        bytes: 0,
+        sent_at: 0,
+    }
+}
+
+/// The first answer takes 2 ms, and the second one makes the mean 4, 4.001 and 64 ms.
+#[test]
+fn a_peer_is_busy_once_its_mean_answer_takes_more_than_twice_its_fastest() {
+    for (second, pace) in [(18_000, 250), (18_008, 2_000), (498_000, 4_000)] {
+        let mut window = Window::default();
+        (0..3).for_each(|seq| window.sent(empty_append(seq), false));
+        window.answered(2_000, 0);
+        window.answered(second, 1);
+        assert_eq!(window.next_send_at(), pace, "after {second} us");
+    }
+}
+
+#[test]
+fn a_late_answer_counts_once() {
+    let mut window = Window::default();
+    (0..2).for_each(|seq| window.sent(empty_append(seq), false));
+    window.give_up();
+    let counted = [0, 0, 1, 1].map(|seq| window.answered_late(seq));
+    assert_eq!(counted, [true, false, true, false]);
+    assert_eq!(window.late(), None);
+}
+
 /// The remaining entries have waited already.
 #[test]
 fn what_did_not_fit_one_append_leaves_at_once() {
