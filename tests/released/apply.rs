@@ -6,15 +6,11 @@ use conveyor_raft::state_machine::{ApplyContext, Changes};
 use conveyor_raft::{RouterStateMachine, StateMachine};
 
 use crate::data::unpacked;
-use crate::told::{Release, releases};
+use crate::told::promised;
 
 #[test]
 fn released_commands_have_their_answers_and_digests() {
-    releases().for_each(|release| replay(&release));
-}
-
-fn replay(release: &Release) {
-    let answers = String::from_utf8(unpacked(&release.kept("answers.gz"))).expect("text");
+    let answers = String::from_utf8(unpacked(&promised("answers.gz"))).expect("text");
     let mut machine = RouterStateMachine::new();
     for (nth, line) in answers.lines().enumerate() {
         if line == "new" {

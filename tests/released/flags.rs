@@ -7,10 +7,21 @@ use std::collections::BTreeSet;
 use std::fs;
 use std::path::Path;
 
-use crate::told::{recording, releases, run};
+use crate::told::{promised, recording, run};
 
 /// Tried one after the other for what takes a value.
-const VALUES: &[&str] = &["1", "a", "a:1", "1:a:1", "none", "trust", "bash", "2"];
+const VALUES: &[&str] = &[
+    "1",
+    "a",
+    "a:1",
+    "1:a:1",
+    "none",
+    "trust",
+    "bash",
+    "2",
+    "a=b",
+    "2026-01-01T00:00:00Z",
+];
 
 fn is_taken(line: &str) -> bool {
     let here = Path::new(".");
@@ -112,19 +123,14 @@ fn value(before: &str, between: &str, entry: &str) -> Vec<String> {
 
 #[test]
 fn released_commands_flags_and_variables_are_taken() {
-    // Most lines are the same in all releases, and each starts the program.
-    let mut lines = BTreeSet::new();
-    for release in releases() {
-        let file = release.kept("flags.txt");
-        if recording() {
-            let mut found = BTreeSet::new();
-            explore("", &mut found);
-            let lines: Vec<_> = found.into_iter().map(|line| line + "\n").collect();
-            fs::write(&file, lines.concat()).expect("written");
-        }
-        let text = fs::read_to_string(&file).expect("it is kept");
-        assert!(text.lines().count() > 100);
-        lines.extend(text.lines().map(str::to_owned));
+    let file = promised("flags.txt");
+    let text = fs::read_to_string(&file).expect("it is kept");
+    let mut lines: BTreeSet<_> = text.lines().map(str::to_owned).collect();
+    assert!(lines.len() > 100);
+    if recording() {
+        explore("", &mut lines);
+        let lines: Vec<_> = lines.into_iter().map(|line| line + "\n").collect();
+        return fs::write(&file, lines.concat()).expect("written");
     }
     let gone: Vec<_> = lines.into_iter().filter(|line| !is_taken(line)).collect();
     assert!(gone.is_empty(), "not taken any more:\n{}", gone.join("\n"));

@@ -1,5 +1,6 @@
 //! What a release promised: its data opens, its commands are answered alike, its public API compiles, its program and
-//! its protocol keep what they had. Each release has a directory here; `make` fills it.
+//! its protocol keep what they had. `promised` lists that for all releases together, and each release has a directory
+//! with its data and its new example programs. `make` fills both.
 #![cfg(feature = "cli")]
 #![allow(deprecated, reason = "the names are those of the release")]
 
@@ -14,7 +15,10 @@ mod data;
 mod figures;
 mod flags;
 mod program;
+mod promised;
 mod proto;
+#[path = "9a610d3/mod.rs"]
+mod r9a610d3;
 mod store;
 mod told;
 #[allow(dead_code, reason = "a program of its own, run by `make`")]

@@ -6,7 +6,7 @@ use std::fs;
 use crate::common;
 use crate::common::processes::{Running, Site};
 use crate::figures::{get, scraped, until};
-use crate::told::{self, Release, follow, releases, run};
+use crate::told::{self, follow, promised, run};
 
 /// The figures by name, each with its labels and kind.
 fn figures(text: &str) -> String {
@@ -40,12 +40,9 @@ fn figures(text: &str) -> String {
 #[test]
 fn a_cluster_answers_every_command_as_released() {
     let _turn = common::real_time_turn();
-    releases().for_each(|release| call_a_cluster(&release));
-}
-
-fn call_a_cluster(release: &Release) {
     // The fourth is to be added.
     let site = Site::growing(3, 4);
+    fs::copy(promised("orders.yaml"), site.path("orders.yaml")).expect("copied");
     let port = scraped(&site, 1);
     for node in 1..=4 {
         let settings = format!(
@@ -105,27 +102,20 @@ fn call_a_cluster(release: &Release) {
         }),
         line => panic!("{line}"),
     };
-    follow(
-        &release.kept("cluster.txt"),
-        site.dir.path(),
-        &fill,
-        &mut other,
-    );
+    follow(&promised("cluster.txt"), site.dir.path(), &fill, &mut other);
 }
 
 #[test]
 fn commands_without_a_cluster_answer_as_released() {
-    for release in releases() {
-        let dir = tempfile::tempdir().expect("a directory");
-        let day = "{\"RenewLease\":{\"service_id\":\"a\"}}\n";
-        fs::write(dir.path().join("day.ndjson"), day).expect("written");
-        follow(
-            &release.kept("alone.txt"),
-            dir.path(),
-            &str::to_owned,
-            &mut |line| panic!("{line}"),
-        );
-    }
+    let dir = tempfile::tempdir().expect("a directory");
+    let day = "{\"RenewLease\":{\"service_id\":\"a\"}}\n";
+    fs::write(dir.path().join("day.ndjson"), day).expect("written");
+    follow(
+        &promised("alone.txt"),
+        dir.path(),
+        &str::to_owned,
+        &mut |line| panic!("{line}"),
+    );
 }
 
 /// Each key that a release knew, with a value, and the defaults of the others.
@@ -141,16 +131,12 @@ fn settings_are_taken_as_released() {
                cert = \"certs/node-1/edge.pem\"\nkey = \"certs/node-1/edge.key\"\n";
     fs::write(site.path("few.toml"), few).expect("written");
     let fill = &str::to_owned;
-    for release in releases() {
-        fs::copy(release.kept("settings.toml"), site.path("every.toml")).expect("copied");
-        if release.has("secret.toml") {
-            fs::copy(release.kept("secret.toml"), site.path("secret.toml")).expect("copied");
-        }
-        follow(
-            &release.kept("settings.txt"),
-            site.dir.path(),
-            fill,
-            &mut |line| panic!("{line}"),
-        );
-    }
+    fs::copy(promised("settings.toml"), site.path("every.toml")).expect("copied");
+    fs::copy(promised("secret.toml"), site.path("secret.toml")).expect("copied");
+    follow(
+        &promised("settings.txt"),
+        site.dir.path(),
+        fill,
+        &mut |line| panic!("{line}"),
+    );
 }

@@ -5,11 +5,12 @@ use std::path::Path;
 
 use prost_reflect::{DescriptorPool, FieldDescriptor, MessageDescriptor, MethodDescriptor};
 
-use crate::told::releases;
+use crate::told::promised;
 
-/// The files of descriptors: as a release keeps them, and as they are below `src/proto`.
-const DESCRIPTORS: [(&str, &str); 3] = [
+/// The files of descriptors: as the newest release had them, and as they are below `src/proto`.
+const DESCRIPTORS: [(&str, &str); 4] = [
     ("descriptors.bin", "descriptors.bin"),
+    ("fleet.bin", "fleet.bin"),
     ("machine.bin", "machine.bin"),
     ("conveyor_etl.bin", "conveyor_etl/descriptors.bin"),
 ];
@@ -51,18 +52,16 @@ fn missing_fields(old: &MessageDescriptor, new: &DescriptorPool, missing: &mut V
 #[test]
 fn released_calls_and_messages_are_there() {
     let today = Path::new(env!("CARGO_MANIFEST_DIR")).join("src/proto");
-    for release in releases() {
-        let (mut old, mut new) = (DescriptorPool::new(), DescriptorPool::new());
-        for (kept, now) in DESCRIPTORS.iter().filter(|(kept, _)| release.has(kept)) {
-            for (pool, path) in [(&mut old, release.kept(kept)), (&mut new, today.join(now))] {
-                let bytes = fs::read(path).expect("a file");
-                pool.decode_file_descriptor_set(&*bytes)
-                    .expect("descriptors");
-            }
+    let (mut old, mut new) = (DescriptorPool::new(), DescriptorPool::new());
+    for (kept, now) in DESCRIPTORS {
+        for (pool, path) in [(&mut old, promised(kept)), (&mut new, today.join(now))] {
+            let bytes = fs::read(path).expect("a file");
+            pool.decode_file_descriptor_set(&*bytes)
+                .expect("descriptors");
         }
-        assert!(old.services().count() > 0);
-        compare(&old, &new);
     }
+    assert!(old.services().count() > 0);
+    compare(&old, &new);
 }
 
 fn compare(old: &DescriptorPool, new: &DescriptorPool) {

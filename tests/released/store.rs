@@ -7,15 +7,13 @@ use redb::ReadableTable;
 
 use crate::common;
 use crate::data::extracted;
-use crate::told::releases;
+use crate::told::{promised, releases};
 use crate::write_store::{COMMANDS, derived, put, start};
 
 #[test]
 fn a_secret_gives_the_released_cluster_id_and_cas() {
-    for release in releases().filter(|release| release.has("derived.txt")) {
-        let before = fs::read_to_string(release.kept("derived.txt")).expect("it is kept");
-        assert_eq!(derived().expect("the secret is taken"), before);
-    }
+    let before = fs::read_to_string(promised("derived.txt")).expect("it is kept");
+    assert_eq!(derived().expect("the secret is taken"), before);
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

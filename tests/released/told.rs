@@ -24,8 +24,14 @@ pub(crate) fn program() -> String {
     std::env::var(RECORD).unwrap_or_else(|_| BINARY.to_owned())
 }
 
+/// A file that holds for all releases.
+pub(crate) fn promised(name: &str) -> PathBuf {
+    let root = Path::new(env!("CARGO_MANIFEST_DIR"));
+    root.join("tests/released/promised").join(name)
+}
+
 /// The oldest first.
-const RELEASES: &[&str] = &["a817cce", "c6da588"];
+const RELEASES: &[&str] = &["a817cce", "c6da588", "9a610d3"];
 
 /// The directory of a release.
 pub(crate) struct Release(PathBuf);
@@ -89,8 +95,7 @@ pub(crate) fn follow(
             out.push(lines.join("\n"));
             continue;
         }
-        let before = corrected(line, before);
-        let lost = lost(&before, &now);
+        let lost = lost(before, &now);
         if !lost.is_empty() {
             missing.push(format!("{line}\n{}\n{stderr}", lost.join("\n")));
         }
@@ -103,14 +108,6 @@ pub(crate) fn follow(
         "missing or changed since the release:\n\n{}",
         missing.join("\n")
     );
-}
-
-/// The one exception: the first release's `propose` exited with 0 after a rejection, though its manual said 1.
-fn corrected(call: &str, answer: &str) -> String {
-    match call.starts_with("> propose ") && answer.contains("\n.reason ") {
-        true => answer.replacen("exit 0", "exit 1", 1),
-        false => answer.to_owned(),
-    }
 }
 
 /// Exit code, and each JSON line or its shape.

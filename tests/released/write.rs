@@ -99,19 +99,15 @@ async fn cluster(commands: &str, dir: &Path) -> Done {
     // Two terms.
     let leader = start(1, single()?).await?;
     elected(&leader).await;
-    for line in commands.lines().take(400) {
-        let command = line
-            .split_once(' ')
-            .map(|(_, command)| json::parse_line(command));
-        if let Some(Ok(Some(line))) = command {
-            leader.propose(line.command).await?;
-        }
-    }
+    propose_all(&leader, commands.lines().take(400)).await?;
     leader.shutdown().await;
     let leader = start(1, single()?).await?;
     elected(&leader).await;
 
     let clients = sessions(&leader).await?;
+    // The last section uses the newest feature level. Its records go into the snapshot, and its commands into the log.
+    let newest = commands.rsplit("new\n").next().unwrap_or_default();
+    propose_all(&leader, newest.lines()).await?;
     fill(&leader).await?;
     leader.take_snapshot(Duration::from_secs(30)).await?;
     let joins = Cluster::joining(
@@ -125,6 +121,7 @@ async fn cluster(commands: &str, dir: &Path) -> Done {
     for number in 0..40 {
         leader.propose(service(&format!("after-{number}"))).await?;
     }
+    propose_all(&leader, newest.lines()).await?;
     // Behind the snapshot, too, the log goes on in another segment.
     fill(&leader).await?;
     back_up(&leader, dir).await?;
@@ -167,6 +164,15 @@ async fn cluster(commands: &str, dir: &Path) -> Done {
         .await?;
     drop(under_way);
     std::process::abort()
+}
+
+async fn propose_all(leader: &RaftNode, lines: impl Iterator<Item = &str>) -> Done {
+    for (_, command) in lines.filter_map(|line| line.split_once(' ')) {
+        if let Ok(Some(line)) = json::parse_line(command) {
+            leader.propose(line.command).await?;
+        }
+    }
+    Ok(())
 }
 
 async fn start(id: u64, cluster: Cluster) -> Done<RaftNode> {

@@ -2,8 +2,6 @@
 #![allow(warnings, reason = "kept as they were")]
 
 #[rustfmt::skip]
-mod api;
-#[rustfmt::skip]
 #[path = "examples/conveyor_day/main.rs"]
 mod conveyor_day;
 #[rustfmt::skip]
