@@ -113,8 +113,8 @@ impl Budget {
         40,
     );
     pub(crate) const STALLED_DISK: Self = Self::new(
-        "the room for entries that wait for a disk that does not answer",
-        "the leader's room for entries that wait for a disk that does not answer",
+        "the write queue of a stalled disk",
+        "the write queue of the leader's stalled disk",
         60,
     );
     pub(crate) const SHORTAGE: Self = Self::new(

@@ -15,7 +15,7 @@ kind: ConveyorCluster
 metadata:
   name: shop
 spec:
-  # Pods added later join as learners. In the leader's pod, for shop-3:
+  # Pods added later join as learners. In the pod of any voter, for shop-3:
   #   conveyor-raft members promote 4 --endpoint unix:/data/operator.sock
   replicas: 3
   image: conveyor-raft:0.1.0-root

@@ -84,7 +84,7 @@ impl Trust {
         });
         drop(state);
         self.reloaded.notify_one();
-        tracing::info!(kept, closed, "certificates of the client edge taken up");
+        tracing::info!(kept, closed, "reloaded client edge certificates");
         Ok(EdgeReload { kept, closed })
     }
 

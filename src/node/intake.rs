@@ -27,7 +27,7 @@ const CALLERS_PER_COMMAND: usize = 8;
 const MIN_CALLERS: usize = 32;
 /// Calls that can be refused are admitted while no more are in progress than were answered in this time.
 const BACKLOG: Duration = Duration::from_millis(500);
-/// So many are always admitted, which covers a burst or an election.
+/// The lowest limit on concurrent calls. It covers a burst or an election.
 const MIN_BACKLOG: usize = 4096;
 /// A call with a shorter deadline than this is admitted only behind a shorter backlog, in proportion.
 const FULL_DEADLINE: Duration = Duration::from_secs(1);

@@ -103,7 +103,7 @@ impl Shared {
             kept = report.kept,
             revoked = report.revoked,
             untrusted = report.untrusted,
-            "credentials for peers taken up"
+            "reloaded peer credentials"
         );
         Ok(report)
     }

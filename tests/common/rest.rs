@@ -32,7 +32,7 @@ impl Rest {
         Self::by(node.in_use())
     }
 
-    /// Of what tells it so.
+    /// Checks for leaks in the resources that `in_use` reports.
     pub(crate) fn by(in_use: impl Fn() -> InUse + Send + Sync + 'static) -> Self {
         Self {
             in_use: Box::new(in_use),

@@ -16,8 +16,8 @@ use crate::support::client::Caller;
 use crate::support::history::History;
 use crate::support::metrics::until;
 
-const PEERS: &str = "credentials for peers taken up";
-const CLIENTS: &str = "certificates of the client edge taken up";
+const PEERS: &str = "reloaded peer credentials";
+const CLIENTS: &str = "reloaded client edge certificates";
 const REFUSED: &str = "the old ones stay in force";
 
 fn certs(site: &Site, args: &[&str]) -> String {

@@ -372,7 +372,7 @@ fn refusals_name_a_disk_that_does_not_answer() {
             match outcome {
                 Err(ProposeError::Unknown { .. }) => {}
                 Err(ProposeError::Overloaded { budget, .. }) => {
-                    assert!(budget.contains("a disk that does not answer"), "{budget}");
+                    assert!(budget.contains("stalled disk"), "{budget}");
                     refused += 1;
                 }
                 other => panic!("{other:?}"),
