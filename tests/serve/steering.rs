@@ -147,7 +147,7 @@ async fn a_pipeline_is_applied_placed_moved_and_deleted() {
     );
     assert_eq!(
         cluster.runs("pipelines apply -f next.yaml"),
-        "pipeline shop/orders: updated\n"
+        "pipeline shop/orders: updated\n  labels.team: data -> (none)\n  steps: [mask] -> [mask, redact]; adds redact\n"
     );
     cluster.wait_for("outdated");
     let outdated = cluster.json("pipelines describe orders -n shop");
@@ -307,6 +307,7 @@ async fn a_replay_sets_every_record_back_and_can_be_undone() {
     cluster.runs(&format!("propose --forward {join}"));
     let group = cluster.json("groups describe maskers");
     assert_eq!(group["offsets"][0]["lag"], 500, "{group}");
+    assert_eq!(cluster.column("groups list -A", "lag"), json!([500]));
     assert_eq!(
         cluster.column("groups list --member mask-0", "id"),
         json!(["maskers"])

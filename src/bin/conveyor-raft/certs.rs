@@ -322,9 +322,12 @@ fn secret(out: Option<&Path>, json: bool) -> Result<(), Failure> {
         secret.save(path)?;
     }
     match (out.map(Path::display), json) {
-        (Some(path), true) => say!("{}", json!({ "files": [path.to_string()] })),
+        (Some(path), true) => say!(
+            "{}",
+            output::document(json!({ "files": [path.to_string()] }))
+        ),
         (Some(path), false) => say!("Give {path} to every node, and to no client."),
-        (None, true) => say!("{}", json!({ "secret": secret.expose() })),
+        (None, true) => say!("{}", output::document(json!({ "secret": secret.expose() }))),
         (None, false) => say!("{}", secret.expose()),
     }
     Ok(())
@@ -333,7 +336,10 @@ fn secret(out: Option<&Path>, json: bool) -> Result<(), Failure> {
 fn print_report(report: &CertsReport, next: &str, json: bool) {
     let (cluster, files) = (report.cluster.to_string(), names(&report.files));
     if json {
-        say!("{}", json!({ "cluster_id": cluster, "files": files }));
+        say!(
+            "{}",
+            output::document(json!({ "cluster_id": cluster, "files": files }))
+        );
         return;
     }
     say!("cluster {cluster}");
@@ -423,7 +429,10 @@ fn revoke(dir: &Path, whom: &Revoke, json: bool) -> Result<(), Failure> {
     let files = names(&report.files);
     if json {
         let serials: Vec<_> = report.serials.iter().map(|(serial, _)| serial).collect();
-        say!("{}", json!({ "serials": serials, "files": files }));
+        say!(
+            "{}",
+            output::document(json!({ "serials": serials, "files": files }))
+        );
         return Ok(());
     }
     for (serial, who) in &report.serials {
@@ -455,7 +464,7 @@ fn rotate(dir: &Path, step: Option<RotateStep>, days: u32, json: bool) -> Result
     let (state, next) = describe(&rotation, step);
     if json {
         let value = json!({ "state": state, "files": files, "next": next });
-        say!("{value}");
+        say!("{}", output::document(value));
         return Ok(());
     }
     for file in &files {

@@ -27,10 +27,11 @@ mod status;
 mod top;
 mod wal;
 mod watch;
+mod yaml;
 
 use std::process::ExitCode;
 
-use clap::{Parser, Subcommand};
+use clap::{CommandFactory, FromArgMatches, Parser, Subcommand};
 
 use failure::{Context, Failure};
 use logging::Format;
@@ -92,7 +93,10 @@ enum Command {
 
 fn main() -> ExitCode {
     let _flush = logging::FlushOnDrop;
-    match start(Cli::parse()).and_then(|()| output::finish()) {
+    let matches = Cli::command().get_matches();
+    let cli = Cli::from_arg_matches(&matches).unwrap_or_else(|error| error.exit());
+    output::choose_format(&matches);
+    match start(cli).and_then(|()| output::finish()) {
         Ok(()) => ExitCode::SUCCESS,
         Err(failure) => {
             logging::print_error(&failure);
@@ -149,7 +153,6 @@ async fn run(Cli { command, log }: Cli) -> Result<(), Failure> {
 #[cfg(test)]
 #[test]
 fn the_command_line_is_well_formed() {
-    use clap::CommandFactory;
     Cli::command().debug_assert();
 }
 

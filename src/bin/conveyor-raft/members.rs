@@ -542,7 +542,10 @@ async fn already_done(
     }
     let index = view.in_force.as_ref().map_or(0, |it| it.index);
     match (client.json, votes || wait) {
-        (true, _) => say!("{}", serde_json::json!({ "index": index })),
+        (true, _) => say!(
+            "{}",
+            output::document(serde_json::json!({ "index": index }))
+        ),
         (false, true) => say!("node {} votes already", member.node_id),
         (false, false) => say!("node {} is a member already", member.node_id),
     }
@@ -568,7 +571,10 @@ async fn make(
         wait_until_it_votes(client, new, give_up).await?;
     }
     match (client.json, awaited) {
-        (true, _) => say!("{}", serde_json::json!({ "index": index })),
+        (true, _) => say!(
+            "{}",
+            output::document(serde_json::json!({ "index": index }))
+        ),
         (false, None) => say!("changed at index {index}"),
         (false, Some(new)) => say!("changed at index {index}; node {} votes", new.node_id),
     }

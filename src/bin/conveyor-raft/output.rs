@@ -1,9 +1,10 @@
 //! Printing to standard output.
 
+use std::fmt;
 use std::io::{self, IsTerminal as _, Write as _};
 use std::sync::OnceLock;
 
-use clap::{Args, ValueEnum};
+use clap::{ArgMatches, Args, ValueEnum};
 use indicatif::{ProgressBar, ProgressStyle};
 use serde::Serialize;
 use serde_json::Value;
@@ -32,23 +33,47 @@ pub(crate) struct FormatArgs {
 enum Format {
     Text,
     Json,
+    Yaml,
 }
 
 impl FormatArgs {
+    /// Whether the output is for programs. [`document`] writes it as JSON or YAML.
     pub(crate) fn json(&self) -> bool {
-        self.json || self.output == Format::Json
+        self.json || self.output != Format::Text
     }
+}
+
+static FORMAT: OnceLock<Format> = OnceLock::new();
+
+/// Remembers the `--output` of whichever command runs.
+pub(crate) fn choose_format(matches: &ArgMatches) {
+    if let Some((_, command)) = matches.subcommand() {
+        choose_format(command);
+    } else if let Ok(Some(format)) = matches.try_get_one("output") {
+        FORMAT.get_or_init(|| *format);
+    }
+}
+
+/// Shows a value as JSON, or as a YAML document with `-o yaml`.
+pub(crate) fn document(value: Value) -> impl fmt::Display {
+    fmt::from_fn(move |f| match FORMAT.get() {
+        Some(Format::Yaml) => f.write_str(&crate::yaml::document(&value)),
+        _ => fmt::Display::fmt(&value, f),
+    })
 }
 
 /// For commands that ask before they act: a program cannot answer, so JSON needs a flag of the group `decided`.
 pub(crate) fn json_needs_decision(arg: clap::Arg) -> clap::Arg {
     match arg.get_id().as_str() {
         "json" => arg.requires("decided"),
-        "output" => (arg.requires_if("json", "decided"))
-            .help("Output format; json needs --yes or --dry-run"),
+        "output" => (arg.requires_ifs([("json", "decided"), ("yaml", "decided")]))
+            .help("Output format; json and yaml need --yes or --dry-run"),
         _ => arg,
     }
 }
+
+/// Clears the terminal.
+pub(crate) const CLEAR: &str = "\x1b[H\x1b[2J";
 
 /// Why standard output takes no more; empty if its reader closed the pipe.
 static CLOSED: OnceLock<String> = OnceLock::new();
@@ -128,9 +153,9 @@ pub(crate) fn confirm(question: &str) -> Result<bool, Failure> {
     Ok(answer.trim() == "yes")
 }
 
-/// JSON on one line, without null and empty fields.
+/// A [`document`] without null and empty fields.
 pub(crate) fn json(value: &impl Serialize) -> Result<String, Failure> {
-    Ok(prune(serde_json::to_value(value)?).to_string())
+    Ok(document(prune(serde_json::to_value(value)?)).to_string())
 }
 
 fn prune(value: Value) -> Value {

@@ -129,7 +129,10 @@ fn run_for_programs(
         }
         None => None,
     };
-    say!("{:#}", json!({ "plan": plan, "made": made }));
+    say!(
+        "{:#}",
+        output::document(json!({ "plan": plan, "made": made }))
+    );
     Ok(())
 }
 

@@ -1,21 +1,22 @@
 //! `conveyor-raft top`.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::convert::Infallible;
 use std::io::IsTerminal as _;
 use std::time::{Duration, Instant};
 
 use clap::Args;
 use conveyor_raft::proto::{Role, StatusResponse};
 use serde::Serialize;
+use tokio::sync::watch;
 use tokio::task::JoinSet;
 use tonic::transport::Channel;
 
 use crate::client::{Client, ClientArgs};
 use crate::failure::{Exit, Failure};
-use crate::output::{self, say};
+use crate::fleet::pipelines;
+use crate::output::{self, CLEAR, say};
 
-/// Clears the terminal.
-const CLEAR: &str = "\x1b[H\x1b[2J";
 const COLUMNS: usize = 80;
 
 /// Show the progress of all nodes, refreshed until Ctrl-C.
@@ -23,7 +24,7 @@ const COLUMNS: usize = 80;
 /// One line per member, found through the endpoints: role, term, applied index, committed entries that it has not
 /// applied, entries applied per second, and time since the leader last heard from it. A terminal is redrawn; other
 /// outputs get one table after another or, with -o json, one array per line. With --once the exit code is 3 if one of
-/// the given endpoints did not answer.
+/// the given endpoints did not answer. A line below the table counts Conveyor's pipelines by state.
 #[derive(Debug, Args)]
 #[command(after_help = "Examples:\n  \
         conveyor-raft top --endpoint http://127.0.0.1:50051\n  \
@@ -49,25 +50,59 @@ pub(crate) struct TopArgs {
 pub(crate) async fn run(args: TopArgs) -> Result<(), Failure> {
     let client = Client::new(args.client)?;
     let every = Duration::from_secs(args.every);
-    let mut view = View::default();
-    view.look(&client).await;
-    let live = !args.once && !client.json && std::io::stdout().is_terminal();
-    loop {
-        if live {
-            say!("{CLEAR}{}", view.table(args.wide));
-        }
-        if output::is_closed() {
-            return Ok(());
-        }
-        tokio::time::sleep(every).await;
+    let (counted, mut line) = watch::channel(String::new());
+    let show = async {
+        let mut view = View::default();
         view.look(&client).await;
-        if live {
-            continue;
+        let live = !args.once && !client.json && std::io::stdout().is_terminal();
+        loop {
+            if live {
+                say!("{CLEAR}{}{}", view.table(args.wide), *line.borrow());
+            }
+            if output::is_closed() {
+                return Ok(());
+            }
+            tokio::time::sleep(every).await;
+            view.look(&client).await;
+            if live {
+                continue;
+            }
+            if args.once && !client.json && view.leader().is_some() {
+                let _ = line.changed().await;
+            }
+            client.print(&view.rows(), |_| {
+                say!("{}{}", view.table(args.wide), *line.borrow())
+            })?;
+            if args.once {
+                return view.complete(client.endpoints());
+            }
         }
-        client.print(&view.rows(), |_| say!("{}", view.table(args.wide)))?;
-        if args.once {
-            return view.complete(client.endpoints());
-        }
+    };
+    tokio::select! {
+        ended = show => ended,
+        never = count_pipelines(&client, every, counted), if !client.json => match never {},
+    }
+}
+
+/// Keeps the line about pipelines current. The read needs a leader, so the table of nodes does not wait for it.
+async fn count_pipelines(
+    client: &Client,
+    every: Duration,
+    line: watch::Sender<String>,
+) -> Infallible {
+    loop {
+        let began = Instant::now();
+        let (text, pause) = match pipelines::summary(client).await {
+            // A large fleet is counted less often, so that `top` does not keep a node busy.
+            Ok(text) => (
+                format!("\n{}", wrapped(&text)),
+                (10 * began.elapsed()).clamp(every, 10 * every),
+            ),
+            // The table shows a missing leader, and other state machines have no pipelines.
+            Err(_) => (String::new(), every),
+        };
+        line.send_replace(text);
+        tokio::time::sleep(pause).await;
     }
 }
 

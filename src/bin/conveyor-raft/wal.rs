@@ -174,7 +174,7 @@ fn json_line(item: &Item<'_>, args: &WalDumpArgs) -> String {
             value["command"] = serde_json::to_value(command).unwrap_or_default();
         }
     }
-    value.to_string()
+    output::document(value).to_string()
 }
 
 /// None for other entries, and for commands of another state machine or a newer release.
@@ -358,7 +358,7 @@ fn check(args: &WalVerifyArgs) -> Result<(), Failure> {
     let live = note_use(&files);
     let verified = verify(&files, false);
     if args.format.json() {
-        say!("{}", verdict_json(&verified, live));
+        say!("{}", output::document(verdict_json(&verified, live)));
     }
     let verified = verified?;
     if !args.format.json() {
@@ -441,7 +441,7 @@ fn mend(args: &WalRepairArgs) -> Result<(), Failure> {
     if args.dry_run {
         let plan = plan_repair(&reader)?;
         if args.format.json() {
-            say!("{}", plan_json(&plan, None));
+            say!("{}", output::document(plan_json(&plan, None)));
         } else {
             print_plan(&plan);
             say!("Nothing was changed.");
@@ -466,7 +466,7 @@ fn mend(args: &WalRepairArgs) -> Result<(), Failure> {
     let stamp = Timestamp::now().strftime("%Y%m%dT%H%M%SZ").to_string();
     repair(&**medium.files(), &plan, &stamp)?;
     if args.format.json() {
-        say!("{}", plan_json(&plan, Some(&stamp)));
+        say!("{}", output::document(plan_json(&plan, Some(&stamp))));
         return Ok(());
     }
     say!("Repaired. The old files and copies are in the same directory, as repair-{stamp}-*.");

@@ -301,7 +301,10 @@ async fn delete(
 /// Prints a deleted backup, or one that a dry run would delete.
 fn print_deleted(client: &Client, id: &str, deleted: bool) {
     match (client.json, deleted) {
-        (true, _) => say!("{}", json!({ "snapshot_id": id, "deleted": deleted })),
+        (true, _) => say!(
+            "{}",
+            output::document(json!({ "snapshot_id": id, "deleted": deleted }))
+        ),
         (false, true) => say!("deleted {id}"),
         (false, false) => say!("would delete {id}"),
     }

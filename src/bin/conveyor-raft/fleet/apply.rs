@@ -1,5 +1,6 @@
 //! `conveyor-raft pipelines apply`.
 
+use std::collections::HashMap;
 use std::path::PathBuf;
 
 use clap::Args;
@@ -12,11 +13,12 @@ use conveyor_raft::router::PipelineFilter;
 use prost::Message;
 
 use super::changes::{Change, ChangeArgs, Editor};
+use super::differences;
 use super::reads::{CURRENT, PAGE};
 use crate::client::{Client, answer, failure};
 use crate::failure::{Context, Failure};
 use crate::manifest::Manifests;
-use crate::output::note;
+use crate::output::{note, printable};
 
 #[derive(Debug, Args)]
 pub(super) struct ApplyArgs {
@@ -41,6 +43,9 @@ pub(super) async fn run(args: ApplyArgs) -> Result<(), Failure> {
     for (id, config) in &manifests.pipelines {
         check(config).context(format!("pipeline {id:?}"))?;
     }
+    for warning in &manifests.warnings {
+        note!("warning: {}", printable(warning));
+    }
     tell_what_is_ignored(&manifests);
     let editor = Editor::new(args.change)?;
     let stored = (editor.client.cluster).list_pipelines(PipelineFilter::default(), CURRENT);
@@ -50,14 +55,14 @@ pub(super) async fn run(args: ApplyArgs) -> Result<(), Failure> {
         .await
         .map_err(failure)?
         .pipelines;
+    let stored: HashMap<_, _> = stored.iter().map(|it| (&it.pipeline_id, it)).collect();
     let (mut changes, mut outcome) = (Vec::new(), Ok(()));
     for (id, config) in &manifests.pipelines {
-        let before = stored.iter().find(|it| it.pipeline_id == *id);
-        let is_same = before.is_some_and(|before| {
-            let enabled = before.enabled;
-            let described = PipelineConfig::decode(&*before.config);
-            described.is_ok_and(|it| PipelineConfig { enabled, ..it } == *config)
+        let before = stored.get(id).map(|it| PipelineConfig {
+            enabled: it.enabled,
+            ..PipelineConfig::decode(&*it.config).unwrap_or_default()
         });
+        let is_same = before.as_ref() == Some(config);
         let action = match before {
             None => "created",
             Some(_) if is_same => Change::UNCHANGED,
@@ -70,7 +75,11 @@ pub(super) async fn run(args: ApplyArgs) -> Result<(), Failure> {
         if outcome.is_err() {
             break;
         }
-        changes.push(Change::new("pipeline", id, action));
+        let updated = before.filter(|_| !is_same);
+        changes.push(Change {
+            differences: updated.map_or_else(Vec::new, |it| differences::between(&it, config)),
+            ..Change::new("pipeline", id, action)
+        });
     }
     editor.report(&changes)?;
     outcome

@@ -7,6 +7,7 @@ use conveyor_raft::RouterCommand;
 use conveyor_raft::client::{BATCH, ClientError};
 use serde::Serialize;
 
+use super::differences::Difference;
 use crate::client::{Client, ClientArgs, failure};
 use crate::failure::{Context, Failure};
 use crate::output::{printable, say};
@@ -33,6 +34,8 @@ pub(super) struct Change {
     /// The value before and after, if the record has one.
     pub(super) from: Option<String>,
     pub(super) to: Option<String>,
+    /// What changes in a pipeline that is updated.
+    pub(super) differences: Vec<Difference>,
 }
 
 impl Change {
@@ -174,6 +177,9 @@ impl Editor {
         self.client.print(&Report { dry_run, changes }, |_| {
             for change in changes {
                 say!("{}{suffix}", printable(&change.to_string()));
+                for difference in &change.differences {
+                    say!("  {}", printable(&difference.to_string()));
+                }
             }
         })
     }

@@ -1,20 +1,24 @@
 //! `conveyor-raft groups`.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use clap::{Args, Subcommand, ValueEnum};
 use conveyor_raft::RouterCommand;
 use conveyor_raft::proto::{GroupMember, GroupRecord};
+use futures_util::{StreamExt, TryStreamExt, stream};
 use serde::{Deserialize, Serialize};
 
 use super::changes::{Change, ChangeArgs, Editor, Step};
 use super::names::not_found;
 use super::reads::{CURRENT, PAGE};
 use super::target::{TargetArgs, saved, set};
-use super::view::{View, ViewArgs, contains, passes, ranges, word};
+use super::view::{ListViewArgs, View, ViewArgs, contains, passes, ranges, word};
 use crate::client::{Client, failure};
 use crate::failure::Failure;
 use crate::output::say;
+
+/// The reads that a list has in progress at a time.
+const CONCURRENT: usize = 16;
 
 /// Show, reset and delete consumer groups.
 ///
@@ -27,9 +31,14 @@ pub(crate) struct GroupsArgs {
 
 #[derive(Debug, Subcommand)]
 enum Command {
-    /// List the consumer groups.
+    /// List the consumer groups, with the sum of their lag.
     #[command(after_help = "Example:\n  conveyor-raft groups list --state empty -c client.toml")]
-    List(ListArgs),
+    List {
+        #[command(flatten)]
+        args: ListArgs,
+        #[command(flatten)]
+        shown: ListViewArgs,
+    },
     /// Show the members of a group with their partitions, and its offsets with their lag.
     ///
     /// The lag is the offset that the source has committed, less that of the group.
@@ -68,9 +77,6 @@ struct ListArgs {
     /// Only groups that have this service as a member
     #[arg(long, value_name = "SERVICE")]
     member: Option<String>,
-
-    #[command(flatten)]
-    view: ViewArgs,
 }
 
 #[derive(Debug, Args)]
@@ -144,7 +150,9 @@ struct Group {
     state: State,
     generation: u64,
     members: Vec<GroupMember>,
-    /// `list` does not read them.
+    /// The sum over the partitions whose source has committed an offset.
+    lag: Option<u64>,
+    /// `list` does not show them.
     offsets: Vec<Offset>,
 }
 
@@ -177,6 +185,7 @@ impl From<GroupRecord> for Group {
             state,
             generation: record.generation,
             members: record.members,
+            lag: None,
             offsets: Vec::new(),
         }
     }
@@ -190,7 +199,11 @@ impl Group {
             let all = all(client).await?;
             return Err(not_found("group", id, all.iter().map(|it| &*it.id)));
         };
-        let pages = client.cluster.get_group_offsets(id, None, CURRENT);
+        Self::from(record).with_offsets(client).await
+    }
+
+    async fn with_offsets(self, client: &Client) -> Result<Self, Failure> {
+        let pages = client.cluster.get_group_offsets(&self.id, None, CURRENT);
         let offsets = pages.with_size(PAGE).all().await.map_err(failure)?.offsets;
         let offsets = offsets.into_iter().map(|it| Offset {
             source: it.source_id,
@@ -201,21 +214,8 @@ impl Group {
         });
         Ok(Self {
             offsets: offsets.collect(),
-            ..record.into()
+            ..self
         })
-    }
-
-    async fn read_lag(&mut self, client: &Client) -> Result<(), Failure> {
-        for offsets in self.offsets.chunk_by_mut(|a, b| a.source == b.source) {
-            let pages = (client.cluster).get_source_offsets(&offsets[0].source, None, CURRENT);
-            let ends = pages.with_size(PAGE).all().await.map_err(failure)?.offsets;
-            let ends: BTreeMap<_, _> = ends.iter().map(|it| (it.partition, it.offset)).collect();
-            for it in offsets {
-                it.source_offset = ends.get(&it.partition).copied();
-                it.lag = it.source_offset.map(|end| end.saturating_sub(it.offset));
-            }
-        }
-        Ok(())
     }
 
     /// The state refuses such a change too, but a dry run does not reach it.
@@ -248,12 +248,18 @@ impl Group {
 
 pub(crate) async fn run(args: GroupsArgs) -> Result<(), Failure> {
     match args.command {
-        Command::List(args) => list(args).await,
+        Command::List { args, shown } => {
+            let view = View::new(shown.view)?;
+            view.run(async || list(&args, &view).await).await
+        }
         Command::Describe { group, view } => {
             let view = View::new(view)?;
-            let mut group = Group::read(&view.client, &group).await?;
-            group.read_lag(&view.client).await?;
-            view.client.print(&group, |group| describe(group, &view))
+            let show = async || {
+                let mut found = [Group::read(&view.client, &group).await?];
+                read_lag(&view.client, &mut found).await?;
+                view.print(&found[0], |group| describe(group, &view))
+            };
+            view.run(show).await
         }
         Command::Reset(args) => reset(args).await,
         Command::Delete(args) => delete(args).await,
@@ -266,8 +272,29 @@ async fn all(client: &Client) -> Result<Vec<Group>, Failure> {
     Ok(groups.into_iter().map(Group::from).collect())
 }
 
-async fn list(args: ListArgs) -> Result<(), Failure> {
-    let view = View::new(args.view)?;
+/// Reads each source once, however many groups share it.
+async fn read_lag(client: &Client, groups: &mut [Group]) -> Result<(), Failure> {
+    let offsets = groups.iter().flat_map(|it| &it.offsets);
+    let sources: BTreeSet<_> = offsets.map(|it| it.source.clone()).collect();
+    let reads = stream::iter(sources).map(async |source| {
+        let pages = client.cluster.get_source_offsets(&source, None, CURRENT);
+        let ends = pages.with_size(PAGE).all().await.map_err(failure)?.offsets;
+        let ends: BTreeMap<_, _> = ends.iter().map(|it| (it.partition, it.offset)).collect();
+        Ok::<_, Failure>((source, ends))
+    });
+    let ends: BTreeMap<_, _> = reads.buffered(CONCURRENT).try_collect().await?;
+    for group in groups {
+        for it in &mut group.offsets {
+            it.source_offset = ends[&it.source].get(&it.partition).copied();
+            it.lag = it.source_offset.map(|end| end.saturating_sub(it.offset));
+        }
+        let lags = group.offsets.iter().filter_map(|it| it.lag);
+        group.lag = lags.reduce(u64::saturating_add);
+    }
+    Ok(())
+}
+
+async fn list(args: &ListArgs, view: &View) -> Result<(), Failure> {
     let mut all = all(&view.client).await?;
     all.retain(|it| {
         let has = |member: &String| it.members.iter().any(|it| it.service_id == *member);
@@ -276,7 +303,11 @@ async fn list(args: ListArgs) -> Result<(), Failure> {
             && passes(args.stage.as_slice(), &it.stage)
             && args.member.as_ref().is_none_or(has)
     });
-    let titles = ["GROUP", "STATE", "MEMBERS", "GENERATION", "STAGE"];
+    let reads = stream::iter(all).map(|it| it.with_offsets(&view.client));
+    let mut all: Vec<_> = reads.buffered(CONCURRENT).try_collect().await?;
+    read_lag(&view.client, &mut all).await?;
+    all.iter_mut().for_each(|it| it.offsets.clear());
+    let titles = ["GROUP", "STATE", "MEMBERS", "GENERATION", "STAGE", "LAG"];
     view.list("groups", &all, titles, |it| {
         [
             it.id.clone(),
@@ -284,6 +315,7 @@ async fn list(args: ListArgs) -> Result<(), Failure> {
             it.members.len().to_string(),
             it.generation.to_string(),
             it.stage.clone(),
+            it.lag.map(|it| it.to_string()).unwrap_or_default(),
         ]
     })
 }

@@ -2,6 +2,7 @@
 
 mod apply;
 mod changes;
+mod differences;
 mod drawing;
 pub(crate) mod groups;
 mod names;

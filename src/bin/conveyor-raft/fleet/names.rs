@@ -27,16 +27,27 @@ impl NamespaceArgs {
         read: impl AsyncFn(&str) -> Result<Vec<T>, Failure>,
         id: impl Fn(&T) -> &str,
     ) -> Result<Vec<T>, Failure> {
-        // A fleet has thousands of records, and most calls name one by its id.
+        // A fleet has thousands of records, and most calls name one. A node also says more about a single record.
         if let [name] = names
-            && name.contains('/')
+            && name != ALL
         {
-            let found = read(name).await?;
-            if !found.is_empty() {
-                return Ok(found);
+            for wanted in self.ids(name) {
+                let found = read(&wanted).await?;
+                if !found.is_empty() {
+                    return Ok(found);
+                }
             }
         }
         self.find(kind, names, read(ALL).await?, id)
+    }
+
+    /// The ids that a name may stand for, the preferred one first.
+    fn ids(&self, name: &str) -> Vec<String> {
+        match &self.namespace {
+            _ if name.contains('/') => vec![name.to_owned()],
+            Some(namespace) => vec![format!("{namespace}/{name}")],
+            None => vec![name.to_owned(), format!("{DEFAULT_NAMESPACE}/{name}")],
+        }
     }
 
     /// Takes the record of each name out of `all`, in the order given and once each.
@@ -53,12 +64,9 @@ impl NamespaceArgs {
     ) -> Result<Vec<T>, Failure> {
         let mut found = Vec::new();
         for name in names {
-            let namespace = self.namespace.as_deref();
-            let full = format!("{}/{name}", namespace.unwrap_or(DEFAULT_NAMESPACE));
-            let position = |wanted: &str| all.iter().position(|it| id(it) == wanted);
-            let is_id = namespace.is_none() || name.contains('/');
-            let at = position(name).filter(|_| is_id).or_else(|| position(&full));
-            let wanted = if name.contains('/') { name } else { &full };
+            let ids = self.ids(name);
+            let position = |wanted: &String| all.iter().position(|it| id(it) == wanted);
+            let (at, wanted) = (ids.iter().find_map(position), ids.last().unwrap_or(name));
             let at = at.ok_or_else(|| not_found(kind, wanted, all.iter().map(&id)))?;
             if !found.contains(&at) {
                 found.push(at);

@@ -11,7 +11,7 @@ use super::names::NamespaceArgs;
 use super::positions::{self, Key, Kind, Offset, Position};
 use super::reads::{self, CURRENT, PAGE};
 use super::target::{TargetArgs, saved, set};
-use super::view::{View, ViewArgs, passes, word};
+use super::view::{ListViewArgs, View, passes, word};
 use crate::client::{Client, failure};
 use crate::failure::Failure;
 
@@ -33,7 +33,12 @@ enum Command {
     #[command(after_help = "Examples:\n  \
         conveyor-raft offsets list --source orders -c client.toml\n  \
         conveyor-raft offsets list --pipeline shop/orders -o json -c client.toml > before.json")]
-    List(ListArgs),
+    List {
+        #[command(flatten)]
+        args: ListArgs,
+        #[command(flatten)]
+        shown: ListViewArgs,
+    },
     /// Set offsets or watermarks, lower or higher, or restore saved records.
     ///
     /// Without --kind, --to-offset, --to-earliest and --shift-by set offsets only, and --from-file restores every
@@ -92,9 +97,6 @@ struct ListArgs {
 
     #[command(flatten)]
     namespace: NamespaceArgs,
-
-    #[command(flatten)]
-    view: ViewArgs,
 }
 
 #[derive(Debug, Args)]
@@ -199,15 +201,17 @@ impl Selection {
 
 pub(crate) async fn run(args: OffsetsArgs) -> Result<(), Failure> {
     match args.command {
-        Command::List(args) => list(args).await,
+        Command::List { args, shown } => {
+            let view = View::new(shown.view)?;
+            view.run(async || list(&args, &view).await).await
+        }
         Command::Reset(args) => reset(args).await,
         Command::Delete(args) => delete(args).await,
     }
 }
 
-async fn list(args: ListArgs) -> Result<(), Failure> {
-    let view = View::new(args.view)?;
-    let found = match args.pipeline {
+async fn list(args: &ListArgs, view: &View) -> Result<(), Failure> {
+    let found = match args.pipeline.clone() {
         Some(name) => args
             .selection
             .among(of_pipeline(&view.client, &args.namespace, name).await?),

@@ -11,10 +11,11 @@ use serde::Serialize;
 
 use super::apply::{self, ApplyArgs};
 use super::changes::{Change, ChangeArgs, Editor, Step};
+use super::differences::service_of;
 use super::drawing::{Stage, draw};
 use super::names::NamespaceArgs;
 use super::reads::{self, ALL};
-use super::view::{View, ViewArgs, contains, passes, word};
+use super::view::{ListViewArgs, View, ViewArgs, contains, passes, word};
 use crate::client::Client;
 use crate::failure::Failure;
 use crate::output::{self, say};
@@ -38,7 +39,12 @@ enum Command {
     #[command(after_help = "Examples:\n  \
         conveyor-raft pipelines list -c client.toml\n  \
         conveyor-raft pipelines list -n shop -l team=data --state unplaced,outdated -c client.toml")]
-    List(ListArgs),
+    List {
+        #[command(flatten)]
+        args: ListArgs,
+        #[command(flatten)]
+        shown: ListViewArgs,
+    },
     /// Draw the stages of a pipeline with their sidecars, and say why one is not placed.
     Describe {
         /// Id or name of the pipeline
@@ -51,7 +57,7 @@ enum Command {
     /// Create or update pipelines from Conveyor's manifests.
     ///
     /// Resources of the kind Pipeline are applied as Conveyor's operator applies them, and other kinds are skipped.
-    /// Nothing is applied if any file is invalid.
+    /// Nothing is applied if any file is invalid. An update lists the fields that it changes.
     #[command(after_help = format!("{OPERATOR_UNDOES}\n\nExamples:\n  \
         conveyor-raft pipelines apply -f orders.yaml --dry-run -c client.toml\n  \
         conveyor-raft pipelines apply -R -f manifests -c client.toml"))]
@@ -97,9 +103,6 @@ struct ListArgs {
     /// Only pipelines with a stage that this service runs
     #[arg(long, value_name = "NAME")]
     service: Option<String>,
-
-    #[command(flatten)]
-    view: ViewArgs,
 }
 
 fn label(text: &str) -> Result<(String, String), &'static str> {
@@ -223,8 +226,6 @@ fn placed_stage(stage: StageDescription) -> Stage {
 }
 
 fn described_stage(stage: &described::Stage, config: &PipelineConfig) -> Stage {
-    let selected = stage.service_selector.iter().map(|it| &it.service_name);
-    let service = selected.chain([&stage.name]).find(|it| !it.is_empty());
     let edges = config.edges.iter().filter(|it| it.from_stage == stage.id);
     let service_type = match stage.stage_type() {
         StageType::Unspecified => "",
@@ -234,7 +235,7 @@ fn described_stage(stage: &described::Stage, config: &PipelineConfig) -> Stage {
     };
     Stage {
         id: stage.id.clone(),
-        service: service.unwrap_or(&stage.id).clone(),
+        service: service_of(stage).to_owned(),
         service_type: service_type.to_owned(),
         next: edges.map(|it| it.to_stage.clone()).collect(),
         ..Stage::default()
@@ -243,15 +244,22 @@ fn described_stage(stage: &described::Stage, config: &PipelineConfig) -> Stage {
 
 pub(crate) async fn run(args: PipelinesArgs) -> Result<(), Failure> {
     match args.command {
-        Command::List(args) => list(args).await,
+        Command::List { mut args, shown } => {
+            args.namespace.take_if(|_| shown.all_namespaces);
+            let view = View::new(shown.view)?;
+            view.run(async || list(&args, &view).await).await
+        }
         Command::Describe {
             pipeline,
             namespace,
             view,
         } => {
-            let view = View::new(view)?;
-            let found = find(&view.client, &namespace, &[pipeline]).await?;
-            (found.iter()).try_for_each(|it| view.client.print(it, |it| describe(it, &view)))
+            let (view, names) = (View::new(view)?, [pipeline]);
+            let show = async || {
+                let found = find(&view.client, &namespace, &names).await?;
+                (found.iter()).try_for_each(|it| view.print(it, |it| describe(it, &view)))
+            };
+            view.run(show).await
         }
         Command::Apply(args) => apply::run(args).await,
         Command::Enable(named) => change(named, |it| Ok(switch(it, true))).await,
@@ -265,6 +273,20 @@ async fn read(client: &Client, id: &str) -> Result<Vec<Pipeline>, Failure> {
     Ok(all.into_iter().map(Pipeline::from).collect())
 }
 
+/// The line of `top` that counts the pipelines by state.
+pub(crate) async fn summary(client: &Client) -> Result<String, Failure> {
+    let all = read(client, ALL).await?;
+    let counts = State::value_variants().iter().filter_map(|state| {
+        let count = all.iter().filter(|it| it.state == *state).count() as u64;
+        (count > 0).then(|| format!("{} {}", output::count(count), word(state)))
+    });
+    let counts = counts.reduce(|a, b| format!("{a}, {b}"));
+    Ok(format!(
+        "pipelines: {}",
+        counts.as_deref().unwrap_or("none")
+    ))
+}
+
 async fn find(
     client: &Client,
     namespace: &NamespaceArgs,
@@ -274,8 +296,7 @@ async fn find(
     namespace.read("pipeline", names, read, |it| &it.id).await
 }
 
-async fn list(args: ListArgs) -> Result<(), Failure> {
-    let view = View::new(args.view)?;
+async fn list(args: &ListArgs, view: &View) -> Result<(), Failure> {
     let mut all = read(&view.client, ALL).await?;
     all.retain(|it| {
         let namespace = it.id.split_once('/').map(|(namespace, _)| namespace);

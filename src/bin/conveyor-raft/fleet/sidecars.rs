@@ -11,9 +11,9 @@ use tokio::time::Instant;
 use super::changes::{Change, ChangeArgs, Editor, Step};
 use super::names::NamespaceArgs;
 use super::reads::{self, ALL};
-use super::view::{View, ViewArgs, age, contains, passes, word};
+use super::view::{ListViewArgs, View, ViewArgs, age, contains, passes, word};
 use crate::client::Client;
-use crate::failure::Failure;
+use crate::failure::{Exit, Failure};
 use crate::output::{self, say};
 
 /// The interval of reads while `drain --wait` waits.
@@ -34,7 +34,12 @@ enum Command {
     #[command(after_help = "Examples:\n  \
         conveyor-raft sidecars list --state lost -c client.toml\n  \
         conveyor-raft sidecars list --pipeline shop/orders -c client.toml")]
-    List(ListArgs),
+    List {
+        #[command(flatten)]
+        args: ListArgs,
+        #[command(flatten)]
+        shown: ListViewArgs,
+    },
     /// Show a sidecar with its services and the stages that it runs.
     Describe {
         /// Id of the sidecar, or name of its pod
@@ -46,8 +51,8 @@ enum Command {
     },
     /// Move the stages of sidecars to other sidecars.
     ///
-    /// A sidecar keeps the stages that no other sidecar can run. It gets no new ones until `drain --undo`. Needs an
-    /// operator certificate.
+    /// A sidecar keeps the stages that no other sidecar can run. It gets no new ones until `drain --undo`, or until it
+    /// registers again. With --wait, this is the preStop hook of a pod, as in examples/deploy/stage.yaml.
     #[command(after_help = "Example:\n  \
         conveyor-raft sidecars drain shop/mask-0 --wait -c client.toml")]
     Drain(DrainArgs),
@@ -77,9 +82,6 @@ struct ListArgs {
     /// Only sidecars that have routes of the pipeline with this id
     #[arg(long, value_name = "ID")]
     pipeline: Option<String>,
-
-    #[command(flatten)]
-    view: ViewArgs,
 }
 
 #[derive(Debug, Args)]
@@ -212,18 +214,25 @@ impl Sidecar {
 
 pub(crate) async fn run(args: SidecarsArgs) -> Result<(), Failure> {
     match args.command {
-        Command::List(args) => list(args).await,
+        Command::List { mut args, shown } => {
+            args.namespace.take_if(|_| shown.all_namespaces);
+            let view = View::new(shown.view)?;
+            view.run(async || list(&args, &view).await).await
+        }
         Command::Describe {
             sidecar,
             namespace,
             view,
         } => {
-            let view = View::new(view)?;
-            for mut sidecar in find(&view.client, &namespace, &[sidecar]).await? {
-                sidecar.stages = stages_of(&view.client, &sidecar.id).await?;
-                view.client.print(&sidecar, |it| describe(it, &view))?;
-            }
-            Ok(())
+            let (view, names) = (View::new(view)?, [sidecar]);
+            let show = async || {
+                for mut sidecar in find(&view.client, &namespace, &names).await? {
+                    sidecar.stages = stages_of(&view.client, &sidecar.id).await?;
+                    view.print(&sidecar, |it| describe(it, &view))?;
+                }
+                Ok(())
+            };
+            view.run(show).await
         }
         Command::Drain(args) => drain(args).await,
         Command::Remove(args) => remove(args).await,
@@ -264,8 +273,7 @@ async fn stages_of(client: &Client, sidecar: &str) -> Result<Vec<Work>, Failure>
     Ok(found)
 }
 
-async fn list(args: ListArgs) -> Result<(), Failure> {
-    let view = View::new(args.view)?;
+async fn list(args: &ListArgs, view: &View) -> Result<(), Failure> {
     let mut all = read(&view.client, ALL).await?;
     all.retain(|it| {
         contains(&it.id, args.text.as_deref())
@@ -319,9 +327,27 @@ fn describe(sidecar: &Sidecar, view: &View) {
     }
 }
 
+/// Repeats a read while no node can answer it. Kubernetes stops a pod as soon as its hook fails, so the restart of a
+/// node must not end the wait for a drain.
+async fn patiently<T>(
+    give_up: Instant,
+    read: impl AsyncFn() -> Result<T, Failure>,
+) -> Result<T, Failure> {
+    loop {
+        match read().await {
+            Err(failure) if failure.exit() == Exit::Unavailable && Instant::now() < give_up => {
+                tokio::time::sleep(POLL).await
+            }
+            done => return done,
+        }
+    }
+}
+
 async fn drain(args: DrainArgs) -> Result<(), Failure> {
     let (editor, undo) = (Editor::new(args.change)?, args.undo);
-    let found = find(&editor.client, &args.namespace, &args.sidecars).await?;
+    let give_up = Instant::now() + Duration::from_secs(args.wait.unwrap_or(0).into());
+    let named = async || find(&editor.client, &args.namespace, &args.sidecars).await;
+    let found = patiently(give_up, named).await?;
     let steps = found.iter().map(|it| {
         let sidecar_id = it.id.clone();
         let change = Change::new(
@@ -339,21 +365,26 @@ async fn drain(args: DrainArgs) -> Result<(), Failure> {
     let Some(seconds) = args.wait.filter(|_| !editor.dry_run) else {
         return Ok(());
     };
-    let give_up = Instant::now() + Duration::from_secs(seconds.into());
-    loop {
-        let mut now = read(&editor.client, ALL).await?;
-        now.retain(|it| found.iter().any(|drained| drained.id == it.id));
-        match now.iter().find_map(Sidecar::routes) {
-            None => return Ok(()),
-            Some(routes) if Instant::now() >= give_up => {
+    for Sidecar { id, .. } in &found {
+        let current = async || Ok(read(&editor.client, id).await?.pop());
+        while let Some(now) = patiently(give_up, &current).await?
+            && let Some(routes) = now.routes()
+        {
+            if !now.draining {
+                return Err(Failure::new(format!(
+                    "{routes}, and its drain has ended: it registered again, or the drain was undone"
+                )));
+            }
+            if Instant::now() >= give_up {
                 return Err(Failure::new(format!(
                     "after {seconds} s, {routes}; it keeps the stages that no other sidecar can run, and \
                      `sidecars describe` shows them"
                 )));
             }
-            Some(_) => tokio::time::sleep(POLL).await,
+            tokio::time::sleep(POLL).await;
         }
     }
+    Ok(())
 }
 
 async fn remove(args: RemoveArgs) -> Result<(), Failure> {

@@ -24,7 +24,7 @@ pub(super) struct TargetArgs {
     #[arg(long, value_name = "NUMBER", allow_negative_numbers = true)]
     shift_by: Option<i64>,
 
-    /// Restore what was saved with -o json; - is standard input
+    /// Restore what was saved with -o json or -o yaml; - is standard input
     #[arg(long, value_name = "FILE")]
     pub(super) from_file: Option<PathBuf>,
 }
@@ -56,9 +56,10 @@ pub(super) fn set(record: Change, from: Option<String>, to: String) -> Change {
     }
 }
 
-/// Reads the JSON that `command` has printed, in any form in which it may have been saved.
+/// Reads the JSON or YAML that `command` has printed, in any form in which it may have been saved.
 pub(super) fn saved<T: DeserializeOwned>(path: &Path, command: &str) -> Result<Vec<T>, Failure> {
-    let items = Source::open(path)?.items.map(|item| {
+    let source = Source::saved(path).context(format!("cannot read {}", path.display()))?;
+    let items = source.items.map(|item| {
         let value = item.value.map_err(Failure::new);
         let read = value.and_then(|value| Ok(serde_json::from_value(value)?));
         let (file, place) = (path.display(), item.place);

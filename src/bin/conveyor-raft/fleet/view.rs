@@ -1,16 +1,23 @@
 //! What the commands that show something have in common: their flags, tables and descriptions.
 
+use std::cell::RefCell;
 use std::collections::BTreeSet;
+use std::io::{self, IsTerminal as _, Write as _};
+use std::time::{Duration, Instant};
 
 use clap::{Args, ValueEnum};
+use jiff::Timestamp;
 use serde::Serialize;
+use serde_json::Value;
 
 use crate::client::{Client, ClientArgs};
-use crate::failure::Failure;
+use crate::failure::{Exit, Failure};
 use crate::output::{self, note, say};
 
 /// The width of the labels of a description.
 const LABEL: usize = 13;
+/// The shortest pause between two reads of `--watch`.
+const POLL: Duration = Duration::from_secs(1);
 
 #[derive(Debug, Args)]
 pub(super) struct ViewArgs {
@@ -18,14 +25,31 @@ pub(super) struct ViewArgs {
     #[arg(long)]
     wide: bool,
 
+    /// Show it again whenever it changes, until Ctrl-C
+    #[arg(short, long)]
+    watch: bool,
+
     #[command(flatten)]
     client: ClientArgs,
+}
+
+#[derive(Debug, Args)]
+pub(super) struct ListViewArgs {
+    /// List all namespaces, which is the default
+    #[arg(short = 'A', long)]
+    pub(super) all_namespaces: bool,
+
+    #[command(flatten)]
+    pub(super) view: ViewArgs,
 }
 
 pub(super) struct View {
     pub(super) client: Client,
     /// The columns that a line may take; `None` for any number.
     pub(super) width: Option<usize>,
+    watch: bool,
+    /// What `--watch` printed last.
+    printed: RefCell<Value>,
 }
 
 impl View {
@@ -33,7 +57,67 @@ impl View {
         Ok(Self {
             client: Client::new(args.client)?,
             width: output::terminal_width().filter(|_| !args.wide),
+            watch: args.watch,
+            printed: RefCell::default(),
         })
+    }
+
+    /// Runs `show` once, or with `--watch` until Ctrl-C. A watch that has begun outlasts elections and restarts.
+    pub(super) async fn run(
+        &self,
+        show: impl AsyncFn() -> Result<(), Failure>,
+    ) -> Result<(), Failure> {
+        show().await?;
+        if !self.watch {
+            return Ok(());
+        }
+        let watch = async {
+            let (mut pause, mut is_failing) = (POLL, false);
+            while !output::is_closed() {
+                tokio::time::sleep(pause).await;
+                let began = Instant::now();
+                (pause, is_failing) = match show().await {
+                    // Long lists are read less often, so that a forgotten watch does not keep a node busy.
+                    Ok(()) => ((4 * began.elapsed()).clamp(POLL, 10 * POLL), false),
+                    Err(failure) if failure.exit() != Exit::Unavailable => return Err(failure),
+                    Err(failure) => {
+                        if !is_failing {
+                            note!("warning: {failure}; trying again");
+                            self.printed.take();
+                        }
+                        (POLL, true)
+                    }
+                };
+            }
+            Ok(())
+        };
+        tokio::select! {
+            ended = watch => ended,
+            _ = tokio::signal::ctrl_c() => Ok(()),
+        }
+    }
+
+    /// Prints a value as JSON or by `text`. A watch redraws a terminal, and gives other outputs only what is new.
+    pub(super) fn print<T: Serialize>(
+        &self,
+        value: &T,
+        text: impl FnOnce(&T),
+    ) -> Result<(), Failure> {
+        let is_text = !self.client.json;
+        if self.watch && is_text && io::stdout().is_terminal() {
+            output::written(write!(io::stdout(), "{}", output::CLEAR).and(io::stdout().flush()));
+        } else if self.watch {
+            let before = self
+                .printed
+                .replace(without_clock(serde_json::to_value(value)?));
+            if before == *self.printed.borrow() {
+                return Ok(());
+            }
+            if is_text && !before.is_null() {
+                say!("");
+            }
+        }
+        self.client.print(value, text)
     }
 
     /// Prints records as a JSON array or as a table. `what` names them if there are none.
@@ -44,7 +128,7 @@ impl View {
         titles: [&str; N],
         row: impl Fn(&T) -> [String; N],
     ) -> Result<(), Failure> {
-        self.client.print(&records, |records| match records {
+        self.print(&records, |records| match records {
             [] => note!("no {what} found"),
             _ => self.table(titles, records.iter().map(row)),
         })
@@ -55,7 +139,12 @@ impl View {
         titles: [&str; N],
         rows: impl IntoIterator<Item = [String; N]>,
     ) {
-        let table = output::fitted_table(titles, rows.into_iter().collect(), self.width);
+        let table = fitted(
+            titles,
+            rows.into_iter().collect(),
+            self.width,
+            Timestamp::now(),
+        );
         say!("{}", table.trim_end());
     }
 
@@ -66,6 +155,42 @@ impl View {
             say!("{}", wrapped(&label, &" ".repeat(LABEL), value, self.width));
         }
     }
+}
+
+/// Leaves out the time since a sidecar's last heartbeat, which differs at every read.
+fn without_clock(value: Value) -> Value {
+    match value {
+        Value::Array(records) => records.into_iter().map(without_clock).collect(),
+        Value::Object(fields) => fields
+            .into_iter()
+            .filter(|it| it.0 != "silent_ms")
+            .collect(),
+        other => other,
+    }
+}
+
+/// A table whose column `TIME` becomes `AGE` if it is too wide, since a shortened timestamp says nothing.
+fn fitted<const N: usize>(
+    mut titles: [&str; N],
+    mut rows: Vec<[String; N]>,
+    width: Option<usize>,
+    now: Timestamp,
+) -> String {
+    if let Some((at, width)) = titles.iter().position(|it| *it == "TIME").zip(width) {
+        let whole = output::fitted_table(titles, rows.clone(), None);
+        if whole.lines().all(|line| output::width_of(line) <= width) {
+            return whole;
+        }
+        titles[at] = "AGE";
+        for row in &mut rows {
+            if let Ok(time) = row[at].parse::<Timestamp>() {
+                let ms = now.as_millisecond() - time.as_millisecond();
+                let sign = if ms <= -1000 { "-" } else { "" };
+                row[at] = format!("{sign}{}", age(ms.unsigned_abs()));
+            }
+        }
+    }
+    output::fitted_table(titles, rows, width)
 }
 
 /// Breaks `text` between words. Its first line begins with `first`, and the others with `rest`.
@@ -133,6 +258,22 @@ mod tests {
             "> one two\n  a-word-that-is-too-long\n  end"
         );
         assert_eq!(wrapped("> ", "  ", text, None), format!("> {text}"));
+    }
+
+    #[test]
+    fn a_narrow_table_shows_ages() {
+        let times = ["1969-12-31T21:00:00Z", "1970-01-01T00:05:00Z", ""];
+        let rows = times.map(|time| ["a", time].map(str::to_owned));
+        let table = |width| {
+            fitted(
+                ["ID", "TIME"],
+                rows.to_vec(),
+                Some(width),
+                Timestamp::UNIX_EPOCH,
+            )
+        };
+        assert!(table(24).contains(times[0]));
+        assert_eq!(table(23), "ID  AGE\na   3h\na   -5m\na   -\n");
     }
 
     #[test]

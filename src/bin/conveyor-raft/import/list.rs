@@ -9,7 +9,7 @@ use serde_json::Value;
 
 use crate::failure::{Context, Failure};
 use crate::input::Source;
-use crate::manifest::{DEFAULT_NAMESPACE, Resource};
+use crate::manifest::pipeline_of;
 
 /// What to ask a cluster for.
 #[derive(Clone, Default, Deserialize)]
@@ -46,10 +46,7 @@ impl List {
         match (value["kind"].as_str(), value["items"].as_array()) {
             (Some(_), Some(items)) => return items.iter().try_for_each(|item| self.add(item)),
             (Some("Pipeline"), _) => {
-                let resource = Resource::deserialize(value).context("Pipeline")?;
-                let config = resource
-                    .into_config(DEFAULT_NAMESPACE)
-                    .context("Pipeline")?;
+                let config = pipeline_of(value).context("Pipeline")?;
                 self.sources
                     .extend(config.stages.first().map(|source| source.name.clone()));
                 self.pipelines.push(config);

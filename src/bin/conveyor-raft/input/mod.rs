@@ -79,6 +79,25 @@ impl Source {
         opened.context(format!("cannot read {}", path.display()))
     }
 
+    /// Reads what a command has printed with `-o json` or `-o yaml`, from a file or from standard input for `-`.
+    pub(crate) fn saved(path: &Path) -> Result<Self, Failure> {
+        let file: Bytes = match path == Path::new("-") {
+            true => Box::new(io::stdin()),
+            false => Box::new(File::open(path)?),
+        };
+        let mut bytes = Vec::new();
+        text::decode(file)?.read_to_end(&mut bytes)?;
+        // No line of JSON looks like the start of a YAML document or list item.
+        let mut lines = bytes.split(|it| *it == b'\n').map(<[u8]>::trim_ascii);
+        if lines.any(|it| it == b"---" || it.starts_with(b"- ")) {
+            bytes = serde_json::to_vec(&serde_yaml_ng::from_slice::<Value>(&bytes)?)?;
+        }
+        Ok(Self {
+            items: Box::new(items(Box::new(io::Cursor::new(bytes)))),
+            size: None,
+        })
+    }
+
     fn of_file(mut file: File) -> io::Result<Self> {
         let metadata = file.metadata()?;
         if metadata.is_dir() {

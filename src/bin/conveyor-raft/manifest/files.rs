@@ -5,13 +5,12 @@ use std::fs;
 use std::path::{Path, PathBuf};
 
 use conveyor_raft::proto::conveyor_etl::router::PipelineConfig;
-use serde::Deserialize;
-use serde::de::IgnoredAny;
-use serde_yaml_ng::Deserializer;
 
-use super::{DEFAULT_NAMESPACE, Resource};
+use super::names;
+use super::resource::{DEFAULT_NAMESPACE, Resource, top_level};
+use super::yaml::{self, Node};
 use crate::failure::{Context, Failure};
-use crate::input::{pasted_character, read_standard_input, read_text};
+use crate::input::{read_standard_input, read_text};
 
 /// Conveyor's other kinds. They describe workloads, of which the router keeps nothing.
 const OTHER_KINDS: [&str; 5] = [
@@ -19,23 +18,7 @@ const OTHER_KINDS: [&str; 5] = [
     "Transform",
     "Sink",
     "ConveyorCluster",
-    "EtlRouterCluster",
-];
-
-/// The fields of `metadata` that Kubernetes knows and a pipeline does not use.
-const OTHER_METADATA: &[&str] = &[
-    "annotations",
-    "creationTimestamp",
-    "deletionGracePeriodSeconds",
-    "deletionTimestamp",
-    "finalizers",
-    "generateName",
-    "generation",
-    "managedFields",
-    "ownerReferences",
-    "resourceVersion",
-    "selfLink",
-    "uid",
+    "RouterCluster",
 ];
 
 /// What some files describe.
@@ -47,19 +30,9 @@ pub(crate) struct Manifests {
     pub(crate) skipped: BTreeMap<String, u64>,
     /// The ids of the pipelines with a dead-letter queue, which the operator does not send to the router either.
     pub(crate) with_dlq: Vec<String>,
+    pub(crate) warnings: Vec<String>,
     /// The namespace that the command line gave.
     pub(super) namespace: Option<String>,
-}
-
-/// What decides whether the rest of a document is read.
-#[derive(Deserialize)]
-#[serde(
-    rename_all = "camelCase",
-    expecting = "a resource with kind, metadata and spec"
-)]
-struct Header {
-    api_version: Option<String>,
-    kind: Option<String>,
 }
 
 impl Manifests {
@@ -98,62 +71,65 @@ impl Manifests {
     }
 
     pub(super) fn add_text(&mut self, text: &str) -> Result<(), Failure> {
-        // Files that were joined keep their byte order marks.
-        let text = &text.replace('\u{feff}', "");
-        let explained = |error| explain(&error, text);
-        let documents = Deserializer::from_str(text).zip(Deserializer::from_str(text));
-        for (nth, (header, whole)) in (1..).zip(documents) {
-            let Some(header) = Option::<Header>::deserialize(header).map_err(explained)? else {
-                continue;
-            };
-            let place = format!("document {nth}");
-            let wanted = self.wants(header.api_version.as_deref(), header.kind.as_deref());
-            if wanted.context(&place)? {
-                let resource = Resource::deserialize(whole).map_err(explained)?;
-                self.add(resource).context(&place)?;
+        for (nth, document) in (1..).zip(yaml::documents(text)?) {
+            let resources = separate(document);
+            if let count @ 2.. = resources.len() {
+                self.warnings.push(format!(
+                    "document {nth} has {count} resources, of which kubectl would read only the last: separate them by lines of ---"
+                ));
+            }
+            for resource in &resources {
+                self.add(resource, "").context(format!("document {nth}"))?;
             }
         }
         Ok(())
     }
 
-    /// Whether a resource is a pipeline or a list. Counts the others.
-    fn wants(&mut self, api_version: Option<&str>, kind: Option<&str>) -> Result<bool, Failure> {
-        let kind = kind.ok_or_else(|| Failure::new("kind is missing: expected kind: Pipeline"))?;
-        let is = |name: &str| kind.eq_ignore_ascii_case(name);
-        // Other projects have a kind Pipeline too.
-        let is_ours = api_version.is_none_or(|it| it.to_lowercase().starts_with("conveyor"));
-        if is("List") || (is_ours && (is("Pipeline") || is("PipelineList"))) {
-            return Ok(true);
+    /// Adds a pipeline or a list, and counts other resources. The items of a `PipelineList` have an `implied` kind.
+    fn add(&mut self, resource: &Node, implied: &str) -> Result<(), Failure> {
+        let top = top_level(resource)?;
+        let version = top.get("apiVersion").text("apiVersion")?;
+        let kind = match top.get("kind").text("kind")? {
+            _ if top.values.is_empty() => return Ok(()),
+            "" if implied.is_empty() => {
+                return Err(Failure::new("kind is missing: expected kind: Pipeline"));
+            }
+            "" => implied,
+            kind => kind,
+        };
+        if let Some(field @ ("apiVersion" | "kind" | "items")) = top.repeated {
+            return Err(Failure::new(format!(
+                "duplicate field {field:?}: begin each item of a list with \"- \", and each document with a line of ---"
+            )));
         }
-        let name = match api_version {
-            Some(version) if !is_ours => format!("{kind} ({version})"),
-            _ if OTHER_KINDS.into_iter().any(is) || kind.ends_with("List") => kind.to_owned(),
-            _ => return Err(Failure::new(format!("Conveyor has no kind {kind:?}"))),
+        // The README of Conveyor's operator has the earlier names, such as EtlPipeline.
+        let lower = kind.to_lowercase();
+        let is = |name: &str| lower.trim_start_matches("etl").eq_ignore_ascii_case(name);
+        // Other projects have a kind Pipeline too.
+        let is_ours = version.is_empty() || version.to_lowercase().starts_with("conveyor");
+        if is("List") || (is_ours && is("PipelineList")) {
+            let implied = if is("List") { "" } else { "Pipeline" };
+            let mut items = (1..).zip(top.get("items").items("items")?);
+            return items
+                .try_for_each(|(nth, it)| self.add(it, implied).context(format!("item {nth}")));
+        }
+        let name = if !is_ours {
+            format!("{kind} ({version})")
+        } else if is("Pipeline") {
+            return self.add_pipeline(&Resource::new(top)?);
+        } else if OTHER_KINDS.into_iter().any(is) || kind.ends_with("List") {
+            kind.to_owned()
+        } else {
+            return Err(Failure::new(format!("Conveyor has no kind {kind:?}")));
         };
         *self.skipped.entry(name).or_default() += 1;
-        Ok(false)
-    }
-
-    fn add(&mut self, resource: Resource) -> Result<(), Failure> {
-        let kind = resource.kind.as_deref().unwrap_or_default();
-        if kind.eq_ignore_ascii_case("Pipeline") {
-            return self.add_pipeline(resource);
-        }
-        for (nth, item) in (1..).zip(resource.items.into_iter().flatten()) {
-            let place = format!("item {nth}");
-            let wanted = self.wants(item.api_version.as_deref(), item.kind.as_deref());
-            if wanted.context(&place)? {
-                self.add(item).context(&place)?;
-            }
-        }
         Ok(())
     }
 
-    fn add_pipeline(&mut self, resource: Resource) -> Result<(), Failure> {
-        check_fields(&resource)?;
-        let has_dlq = resource.spec.as_ref().is_some_and(|it| it.dlq.is_some());
+    fn add_pipeline(&mut self, resource: &Resource<'_>) -> Result<(), Failure> {
+        resource.check()?;
         let namespace = self.namespace.as_deref();
-        let config = resource.into_config(namespace.unwrap_or(DEFAULT_NAMESPACE))?;
+        let config = resource.config(namespace.unwrap_or(DEFAULT_NAMESPACE))?;
         let id = config.id.clone();
         if let Some(given) = namespace.filter(|it| id != format!("{it}/{}", config.name)) {
             return Err(Failure::new(format!(
@@ -166,7 +142,13 @@ impl Manifests {
             ))),
             Some(_) => Ok(()),
             None => {
-                self.with_dlq.extend(has_dlq.then(|| id.clone()));
+                let warnings = resource
+                    .warnings()
+                    .into_iter()
+                    .chain(names::warnings(&config));
+                self.warnings
+                    .extend(warnings.map(|it| format!("pipeline {id}: {it}")));
+                self.with_dlq.extend(resource.has_dlq().then(|| id.clone()));
                 self.pipelines.insert(id, config);
                 Ok(())
             }
@@ -174,52 +156,21 @@ impl Manifests {
     }
 }
 
-/// Refuses unknown fields: with `steps` misspelt or wrongly indented, records would reach the sink unprocessed.
-fn check_fields(resource: &Resource) -> Result<(), Failure> {
-    let check = |fields: &BTreeMap<String, IgnoredAny>, allowed: &[&str], place, known| {
-        let Some(field) = fields.keys().find(|it| !allowed.contains(&it.as_str())) else {
-            return Ok(());
-        };
-        let cure = pasted_character(field).unwrap_or_default();
-        Err(Failure::new(format!(
-            "unknown field {field:?} {place}, which has {known}: check its spelling and indentation {cure}"
-        )))
+/// Splits a document wherever its first key comes again, if that is `apiVersion` or `kind`. Conveyor's README shows
+/// several resources without a `---` between them.
+fn separate(document: Node) -> Vec<Node> {
+    let Node::Map(entries) = document else {
+        return vec![document];
     };
-    let top = "apiVersion, kind, metadata and spec";
-    check(&resource.other, &["status"], "at the top level", top)?;
-    if let Some(metadata) = &resource.metadata {
-        let known = "name, namespace and labels";
-        check(&metadata.other, OTHER_METADATA, "in metadata", known)?;
+    let mut resources: Vec<Vec<(String, Node)>> = Vec::new();
+    for (key, value) in entries {
+        let may_begin = key == "apiVersion" || key == "kind";
+        match resources.last_mut() {
+            Some(last) if !may_begin || last[0].0 != key => last.push((key, value)),
+            _ => resources.push(vec![(key, value)]),
+        }
     }
-    let Some(spec) = &resource.spec else {
-        return Ok(());
-    };
-    let known = "source, steps, sink, enabled and dlq";
-    check(&spec.other, &[], "in spec", known)?;
-    let retries = ["sink", "maxRetries", "retryBackoffMs", "maxRetryBackoffMs"];
-    let known = "sink, maxRetries, retryBackoffMs and maxRetryBackoffMs";
-    let mut dlq = spec.dlq.iter();
-    dlq.try_for_each(|dlq| check(dlq, &retries, "in spec.dlq", known))
-}
-
-/// Adds the usual causes to an error of the parser, which does not name them.
-fn explain(error: &serde_yaml_ng::Error, text: &str) -> Failure {
-    let line = error.location().map(|at| at.line().saturating_sub(1));
-    let line = line.and_then(|at| text.lines().nth(at)).unwrap_or_default();
-    let error = error.to_string();
-    let indentation = &line[..line.len() - line.trim_start().len()];
-    let cure = if indentation.contains('\t') {
-        "(the line has a tab: indent with spaces)".to_owned()
-    } else if error.contains("duplicate field `apiVersion`") {
-        "(separate resources by a line of ---)".to_owned()
-    } else if text.lines().any(|line| line.starts_with("```")) {
-        "(remove the lines of ``` that were copied with it)".to_owned()
-    } else if line.contains("{{") {
-        "(this is a template: render it first, as with helm template)".to_owned()
-    } else {
-        pasted_character(line).unwrap_or_default()
-    };
-    Failure::new(format!("{error} {cure}"))
+    resources.into_iter().map(Node::Map).collect()
 }
 
 /// The file itself, or the manifests of a directory in the order of their names.

@@ -1,5 +1,7 @@
 use std::fs;
 
+use conveyor_raft::proto::conveyor_etl::router::PipelineConfig;
+
 use super::*;
 
 const ORDERS: &str = "apiVersion: conveyor.etl/v1
@@ -51,6 +53,17 @@ fn other_forms_of_a_manifest_give_the_same_pipeline() {
         format!("{ORDERS}  enabled: Yes\n  dlq:\n    sink: errors\n"),
         ORDERS.replace("Pipeline", "pipeline"),
         ORDERS.replace("orders", "orders\n  namespace:\n  labels:"),
+        format!("{source}\n# pipeline.yaml\n{ORDERS}"),
+        format!("{ORDERS}  dlq: {{enabled: true, backoffMs: 5}}\n"),
+        format!("{source}---\n{ORDERS}").replace("kind: ", "kind: Etl"),
+        format!("{json}\n{}", json.replace("\"1\"", r#""\ud83d\ude00""#)),
+        format!(
+            "kind: PipelineList\nitems: [{}]",
+            json.replace(r#""kind": "Pipeline","#, "")
+        ),
+        format!(
+            "kind: List\nitems: [{json}, {{kind: Sink, spec: {{sink: [1], sink: !x {{a: 2}}}}}}]"
+        ),
         json.replace("        ", "\t"),
         format!(
             r#"{{"apiVersion": "v1", "kind": "List", "items": [{json}, {{"kind": "Sink", "spec": {{"grpc": {{}}}}}}]}}"#
@@ -60,6 +73,53 @@ fn other_forms_of_a_manifest_give_the_same_pipeline() {
     }
     for off in ["false", "no", "Off", "\"false\""] {
         assert!(!only(&format!("{ORDERS}  enabled: {off}\n")).enabled);
+    }
+}
+
+#[test]
+fn merge_keys_apply_as_in_kubectl() {
+    let text = "kind: List
+items:
+- &first
+  kind: Pipeline
+  metadata: &names {name: a, namespace: shop, labels: &labels {version: 1.10}}
+  spec: &a {source: read, steps: [mask], sink: write}
+- <<: *first
+  metadata: {<<: *names, name: b, labels: {<<: *labels, team: data}}
+  spec: &b {<<: *a, sink: lake}
+- {<<: *first, metadata: {<<: *names, name: c}, spec: {<<: [{source: tail}, *b]}}
+- {<<: *first, metadata: {<<: *names, name: d}, spec: {sink: lake, <<: *a}}
+";
+    let all = read(text).expect("valid").pipelines;
+    let stages = |id: &str| Vec::from_iter(all[id].stages.iter().map(|it| &*it.name));
+    assert_eq!(stages("shop/b"), ["read", "mask", "lake"]);
+    assert_eq!(stages("shop/c"), ["tail", "mask", "lake"]);
+    assert_eq!(stages("shop/d"), ["read", "mask", "write"]);
+    assert!(all["shop/b"].metadata.values().eq(["data", "1.10"]));
+}
+
+#[test]
+fn doubtful_input_gets_one_warning() {
+    let warnings = |from, to: &str| read(&ORDERS.replace(from, to)).expect(to).warnings;
+    assert!(warnings("mask", "shared/mask.v2").is_empty());
+    assert!(warnings("orders", "a\n  labels: {a.io/B_c: D.e, f: }").is_empty());
+    for (from, to, cause) in [
+        ("orders", "My_Orders", "the name \"My_Orders\""),
+        ("orders", &"a".repeat(254), "at most 253"),
+        ("orders", "a\n  namespace: a.b", "the namespace \"a.b\""),
+        ("orders", "a\n  labels: {team: a b}", "the label"),
+        ("orders", "2024", "2024 without quotes"),
+        ("mask", "mask-", "the name \"mask-\""),
+        ("archive", "a\n  dlq: {enabled: no}", "itself is enabled"),
+        ("archive", "a\n  dlq: {retries: 1}", "\"retries\""),
+        ("archive", "a\n  <<: {sink: b}", "put << first"),
+        ("archive\n", &format!("archive\n{ORDERS}"), "lines of ---"),
+    ] {
+        let said = warnings(from, to);
+        assert!(
+            matches!(&said[..], [one] if one.contains(cause)),
+            "{said:?}"
+        );
     }
 }
 
@@ -76,7 +136,7 @@ fn names_and_labels_stay_as_typed() {
 
 #[test]
 fn a_mistake_is_refused_with_its_cause() {
-    let dlq = "archive\n  dlq:\n    sink: errors\n    enabled: false";
+    let dlq = "archive\n  dlq:\n    sink: errors\n    steps: [a]";
     for (from, to, cause) in [
         ("steps", "step", "unknown field \"step\" in spec"),
         ("  sink", "sink", "unknown field \"sink\" at the top level"),
@@ -85,18 +145,31 @@ fn a_mistake_is_refused_with_its_cause() {
             "orders\n  namspace: a",
             "\"namspace\" in metadata",
         ),
-        ("archive", dlq, "\"enabled\" in spec.dlq"),
+        ("archive", dlq, "\"steps\" in spec.dlq"),
         ("  sink: archive\n", "", "spec.sink is missing"),
         ("- mask", "-", "an item of spec.steps is missing"),
-        ("\n    - mask", " mask", "expected a sequence at line 7"),
+        ("\n    - mask", " mask", "spec.steps must be a list"),
         ("Pipeline", "Pipline", "no kind \"Pipline\""),
         ("kind: Pipeline\n", "", "kind is missing"),
         ("apiVersion", "```yaml\napiVersion", "remove the lines"),
         ("  name", "\tname", "indent with spaces"),
         ("  sink", "\u{a0}\u{a0}sink", "U+00A0"),
+        ("apiVersion: ", "apiVersion:\u{a0}", "above has U+00A0"),
+        ("apiVersion", "// Orders.\napiVersion", "with #"),
         ("orders", "{{ .Values.name }}", "render it first"),
         ("archive", "archive\n  enabled: maybe", "true or false"),
-        ("archive\n", &format!("archive\n{ORDERS}"), "a line of ---"),
+        ("archive\n", "archive\nkind: Sink", "a line of ---"),
+        (
+            "archive",
+            "archive\n  steps: []",
+            "duplicate field \"steps\"",
+        ),
+        (
+            "archive",
+            "archive\n  <<: {stepz: [a]}",
+            "\"stepz\" in spec",
+        ),
+        ("archive", "archive\n  <<: shared", "<<: *ANCHOR"),
         ("archive\n", &format!("s3\n---\n{ORDERS}"), "defined twice"),
     ] {
         let why = read(&ORDERS.replace(from, to)).err().expect(cause);
