@@ -168,7 +168,7 @@ async fn a_disabled_pipeline_finds_the_checkpoints_of_services_that_are_down() {
 }
 
 #[tokio::test]
-async fn readers_see_the_fleet_and_only_operators_drain_it() {
+async fn readers_see_the_fleet_and_writers_drain_it() {
     let one = One::start().await;
     let channel = one.channel(ClientRole::Writer).await;
     let mut sidecars = SidecarCoordinatorClient::new(channel.clone());
@@ -195,13 +195,11 @@ async fn readers_see_the_fleet_and_only_operators_drain_it() {
         command: Some(drain.into()),
         ..ProposeRequest::default()
     };
-    let refused = RouterClient::new(channel).propose(drain.clone()).await;
-    assert_eq!(
-        refused.expect_err("a writer").code(),
-        Code::PermissionDenied
-    );
-    let mut operator = RouterClient::new(one.channel(ClientRole::Operator).await);
-    operator.propose(drain).await.expect("drained");
+    let mut reader = RouterClient::new(one.channel(ClientRole::Reader).await);
+    let refused = reader.propose(drain.clone()).await.expect_err("a reader");
+    assert_eq!(refused.code(), Code::PermissionDenied);
+    let mut writer = RouterClient::new(channel);
+    writer.propose(drain).await.expect("drained");
 
     let mut fleet = FleetClient::new(one.channel(ClientRole::Reader).await);
     let all = fleet.describe_pipelines(DescribeRequest::default()).await;

@@ -620,8 +620,7 @@ impl RouterCommand {
         self.is_rewind()
             || matches!(
                 self,
-                Self::DrainSidecar { .. }
-                    | Self::DeleteGroup { .. }
+                Self::DeleteGroup { .. }
                     | Self::DeleteGroupOffsets { .. }
                     | Self::DeleteSourceOffsets { .. }
                     | Self::DeleteWatermarks { .. }
