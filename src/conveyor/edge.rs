@@ -66,6 +66,8 @@ impl EdgeBuilder {
 
     /// This is not generic, so that the services are compiled once.
     fn serve_router(mut self, node: RaftNode, listener: EdgeListener) -> Result<Edge, EdgeError> {
+        #[cfg(feature = "conveyor")]
+        self.hosted.check(is_control_plane)?;
         let reflection = Reflection::configure();
         #[cfg(feature = "conveyor")]
         let reflection = reflection
@@ -120,6 +122,19 @@ impl EdgeBuilder {
         to.routes = services.add_to((routes, &mut to.direct), intake, closing, writer);
         Ok(())
     }
+}
+
+/// Whether the edge has this service of Conveyor. A host may serve the others, such as `SourceRouter`.
+#[cfg(feature = "conveyor")]
+fn is_control_plane(service: &str) -> bool {
+    let served = [
+        "backup.BackupService",
+        "checkpoint.CheckpointService",
+        "registry.ServiceRegistry",
+        "router.RouterAdmin",
+        "sidecar.SidecarCoordinator",
+    ];
+    matches!(service.split_once('.'), Some(("conveyor" | "conveyor_etl", name)) if served.contains(&name))
 }
 
 #[cfg(feature = "conveyor")]

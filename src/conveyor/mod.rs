@@ -13,7 +13,9 @@
 //! commands to the leader, which also assigns pipelines to sidecars and partitions to members of groups. These
 //! services need the feature `conveyor`.
 //!
-//! [`serve`](crate::grpc::serve) has them beside `conveyor.raft.v1`. On a tonic server of your own:
+//! [`serve`](crate::grpc::serve) has them beside `conveyor.raft.v1`, and
+//! [`EdgeBuilder::add_service`](crate::grpc::EdgeBuilder::add_service) puts your own services on the same port. A tonic
+//! server of your own can have the first four, without roles, health, backups or what the program's commands need:
 //!
 //! ```no_run
 //! # async fn example(node: conveyor_raft::RaftNode) -> Result<(), tonic::transport::Error> {

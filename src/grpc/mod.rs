@@ -9,6 +9,7 @@
 //! | | membership changes, leadership transfer, snapshots | operator |
 //! | `conveyor.raft.v1.Backup` | backups of the state | operator |
 //! | [`conveyor_etl.*`](crate::conveyor), `conveyor.raft.v1.Fleet` | the control plane of Conveyor's own programs | writer, backups operator |
+//! | [your own](EdgeBuilder::add_service) | | your choice |
 //! | `grpc.health.v1.Health` | liveness and readiness | none |
 //! | `grpc.reflection.v1` | descriptions of the services, for grpcurl | reader |
 //!
@@ -47,6 +48,8 @@ mod frame_limit;
 mod frames;
 #[cfg(feature = "grpc")]
 mod health;
+#[cfg(feature = "grpc")]
+mod hosted;
 #[cfg_attr(not(feature = "grpc"), allow(dead_code, reason = "servers use it"))]
 mod identity;
 #[cfg(feature = "grpc")]

@@ -1,5 +1,6 @@
 //! The server of the client edge.
 
+use std::convert::Infallible;
 use std::io;
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -8,6 +9,8 @@ use std::time::Duration;
 use rustix::process::{Resource, getrlimit};
 use tokio::sync::{Semaphore, watch};
 use tokio::task::{AbortHandle, JoinHandle};
+use tonic::body::Body;
+use tonic::codegen::{Bytes, Service, StdError, http};
 use tonic::service::interceptor::InterceptedService;
 use tonic::service::{Interceptor, Routes};
 use tonic::{Request, Status};
@@ -31,6 +34,7 @@ use super::connection::Server;
 use super::connections::Connections;
 use super::direct::{DirectCalls, DirectMethods};
 use super::health::{self, Probe};
+use super::hosted::Hosted;
 use super::identity::Role;
 use super::listener::{EdgeAddress, EdgeListener, UnixSocket};
 use super::machine::{MachineService, QUERIES};
@@ -210,6 +214,7 @@ pub struct EdgeBuilder {
     plaintext_anywhere: bool,
     pub(crate) operator_pods: bool,
     operator_socket: Option<UnixSocket>,
+    pub(crate) hosted: Hosted,
     #[cfg(feature = "conveyor")]
     pub(crate) plaintext_backups: Option<EdgeListener>,
 }
@@ -239,6 +244,7 @@ impl EdgeBuilder {
             plaintext_anywhere: false,
             operator_pods: false,
             operator_socket: None,
+            hosted: Hosted::default(),
             #[cfg(feature = "conveyor")]
             plaintext_backups: None,
         }
@@ -278,6 +284,31 @@ impl EdgeBuilder {
         self
     }
 
+    /// Serves a gRPC service of your own beside the edge's, to callers that have at least `role`.
+    ///
+    /// `name` has the form `package.Service`, and tonic generates it as `SERVICE_NAME`. The server may come from tonic
+    /// 0.12 or later. It shares the edge's listeners, TLS and limits of connections, and keeps its own limit on the size
+    /// of messages. The metrics count its calls under the method `other`. `examples/router.rs` is a whole program.
+    ///
+    /// The edge does not start if the name is malformed, is added twice, or belongs to one of its own services.
+    pub fn add_service<S, B>(mut self, name: &str, role: Role, service: S) -> Self
+    where
+        S: Service<http::Request<Body>, Response = http::Response<B>, Error = Infallible>,
+        S: Clone + Send + Sync + 'static,
+        S::Future: Send + 'static,
+        B: http_body::Body<Data = Bytes> + Send + 'static,
+        B::Error: Into<StdError>,
+    {
+        self.hosted.add(name, role, service);
+        self
+    }
+
+    /// Shows the services of [`add_service`](Self::add_service) in reflection, from an encoded `FileDescriptorSet`.
+    pub fn add_descriptors(mut self, descriptors: &'static [u8]) -> Self {
+        self.hosted.descriptors.push(descriptors);
+        self
+    }
+
     /// Serves a node of any state machine: `Cluster`, `Backup` and health, which the program's commands for operators
     /// call, and `conveyor.raft.v1.Machine` with commands and queries as bytes. Needs a tokio runtime.
     ///
@@ -294,7 +325,7 @@ impl EdgeBuilder {
         answer: impl Fn(&S::View, &[u8]) -> Result<Vec<u8>, Status> + Send + Sync + 'static,
     ) -> Result<Edge, EdgeError> {
         // By name, since the descriptors have `Router` too.
-        let reflection = Reflection::configure()
+        let reflection = (self.hosted.listed())
             .register_encoded_file_descriptor_set(MACHINE_DESCRIPTOR_SET)
             .with_service_name(machine_server::SERVICE_NAME)
             .with_service_name(cluster_server::SERVICE_NAME)
@@ -331,7 +362,8 @@ impl EdgeBuilder {
         let (trust, limits) = (security.trust(), self.options.limits);
         let intake = Intake::new(node.clone());
         let roles = Roles::new(self.options.roles.clone());
-        let mut routes = reflect(reflection, &roles, limits)?;
+        let routes = reflect(self.hosted.describe(reflection), &roles, limits)?;
+        let mut routes = self.hosted.add_to(routes, &roles)?;
 
         let backup =
             |options| BackupServiceImpl::of_machine(node.clone(), options, roles.clone(), empty);

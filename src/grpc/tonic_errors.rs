@@ -20,9 +20,14 @@ const MALFORMED: [&str; 3] = [
     "protocol error",
 ];
 
+/// Marks a response of a host's service, whose codes mean what the host says.
+#[derive(Clone)]
+pub(super) struct Verbatim;
+
 /// Adds the detail to the error of a response that has no body.
 pub(super) fn response_with_details(response: Response<Body>) -> Response<Body> {
     match Status::from_header_map(response.headers()) {
+        Some(_) if response.extensions().get::<Verbatim>().is_some() => response,
         Some(status) if status.code() != Code::Ok && status.details().is_empty() => {
             with_details(status).into_http()
         }

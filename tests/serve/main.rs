@@ -8,6 +8,7 @@ mod client;
 mod cluster;
 #[path = "../common/mod.rs"]
 mod common;
+mod embedded;
 mod lost_quorum;
 mod members;
 mod metrics;
