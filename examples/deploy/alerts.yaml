@@ -1,11 +1,15 @@
 # Alert rules for Prometheus on the metrics of docs/metrics.md. Durations suit the default election timeouts.
+# The labels job, namespace and cluster tell clusters apart: give the targets of each cluster their own value of one.
 # alerts_test.yaml has their tests.
 groups:
   - name: conveyor-raft
     rules:
       - alert: ConveyorRaftNoLeader
-        # Without any node there are no series, and so no sum.
-        expr: (sum(conveyor_raft_is_leader) or vector(0)) < 1
+        # A cluster without any node has no series, so it is remembered for an hour.
+        expr: >-
+          (sum by (job, namespace, cluster) (conveyor_raft_is_leader)
+          or 0 * max by (job, namespace, cluster) (last_over_time(conveyor_raft_is_leader[1h]))) < 1
+          or absent_over_time(conveyor_raft_is_leader[1h])
         for: 30s
         labels:
           severity: page
@@ -39,7 +43,7 @@ groups:
           summary: The clock of node {{ $labels.node }} and log time differ by more than an hour.
           description: Compare the clocks of the nodes, unless the cluster was down for that long.
       - alert: ConveyorRaftLeaderChanges
-        expr: sum(increase(conveyor_raft_elections_won_total[15m])) > 5
+        expr: sum by (job, namespace, cluster) (increase(conveyor_raft_elections_won_total[15m])) > 5
         labels:
           severity: warn
         annotations:
@@ -52,7 +56,9 @@ groups:
         annotations:
           summary: Writes to the disk of node {{ $labels.node }} take longer than an election timeout.
       - alert: ConveyorRaftSyncsSlow
-        expr: histogram_quantile(0.99, sum by (node, le) (rate(conveyor_raft_log_sync_duration_seconds_bucket[5m]))) > 0.1
+        expr: >-
+          histogram_quantile(0.99,
+          sum by (job, namespace, cluster, node, le) (rate(conveyor_raft_log_sync_duration_seconds_bucket[5m]))) > 0.1
         for: 10m
         labels:
           severity: warn
@@ -75,7 +81,7 @@ groups:
         annotations:
           summary: The disk of node {{ $labels.node }} has no room for the log.
       - alert: ConveyorRaftOverloaded
-        expr: sum by (node) (rate(conveyor_raft_proposals_total{outcome="overloaded"}[5m])) > 1
+        expr: sum by (job, namespace, cluster, node) (rate(conveyor_raft_proposals_total{outcome="overloaded"}[5m])) > 1
         for: 5m
         labels:
           severity: warn
@@ -97,7 +103,9 @@ groups:
         annotations:
           summary: Node {{ $labels.node }} applies commands more slowly than they are committed.
       - alert: ConveyorRaftFollowerBehind
-        expr: scalar(max(conveyor_raft_commit_index)) - conveyor_raft_commit_index > 500000
+        expr: >-
+          max by (job, namespace, cluster) (conveyor_raft_commit_index)
+          - on (job, namespace, cluster) group_right () conveyor_raft_commit_index > 500000
         for: 5m
         labels:
           severity: warn
@@ -132,7 +140,9 @@ groups:
           summary: An automatic backup of node {{ $labels.node }} is more than half an hour late.
           description: Check its log and its status, and make a backup at another node.
       - alert: ConveyorRaftCallsFail
-        expr: sum by (method) (increase(conveyor_raft_grpc_requests_total{code=~"INTERNAL|DATA_LOSS"}[15m])) > 0
+        expr: >-
+          sum by (job, namespace, cluster, method)
+          (increase(conveyor_raft_grpc_requests_total{code=~"INTERNAL|DATA_LOSS"}[15m])) > 0
         labels:
           severity: warn
         annotations:

@@ -17,6 +17,44 @@ tests:
       - {eval_time: 9m, alertname: ConveyorRaftNodeDown}
       - {eval_time: 9m, alertname: ConveyorRaftFollowerBehind}
       - {eval_time: 9m, alertname: ConveyorRaftCallsFail}
+  - name: clusters in one Prometheus neither hide nor cause the alerts of each other
+    interval: 1m
+    input_series:
+      - {series: 'conveyor_raft_is_leader{namespace="shop",node="1"}', values: 1x20}
+      - {series: 'conveyor_raft_is_leader{namespace="bank",node="1"}', values: 0x20}
+      - {series: 'conveyor_raft_is_leader{namespace="gone",node="1"}', values: 1x2 stale}
+      - {series: 'conveyor_raft_commit_index{namespace="shop",node="1"}', values: 900000x20}
+      - {series: 'conveyor_raft_commit_index{namespace="bank",node="1"}', values: 10x20}
+      - {series: 'conveyor_raft_elections_won_total{namespace="shop",node="1"}', values: 0x10 4x9}
+      - {series: 'conveyor_raft_proposals_total{namespace="shop",node="1",outcome="overloaded"}', values: 0+45x20}
+      - {series: 'conveyor_raft_elections_won_total{namespace="bank",node="1"}', values: 0x10 4x9}
+      - {series: 'conveyor_raft_proposals_total{namespace="bank",node="1",outcome="overloaded"}', values: 0+45x20}
+      - {series: 'conveyor_raft_log_sync_duration_seconds_bucket{namespace="shop",node="1",le="0.01"}', values: 0+9000x20}
+      - {series: 'conveyor_raft_log_sync_duration_seconds_bucket{namespace="shop",node="1",le="1"}', values: 0+9000x20}
+      - {series: 'conveyor_raft_log_sync_duration_seconds_bucket{namespace="shop",node="1",le="+Inf"}', values: 0+9000x20}
+      - {series: 'conveyor_raft_log_sync_duration_seconds_bucket{namespace="bank",node="1",le="0.01"}', values: 0x20}
+      - {series: 'conveyor_raft_log_sync_duration_seconds_bucket{namespace="bank",node="1",le="1"}', values: 0+10x20}
+      - {series: 'conveyor_raft_log_sync_duration_seconds_bucket{namespace="bank",node="1",le="+Inf"}', values: 0+10x20}
+    alert_rule_test:
+      - {eval_time: 15m, alertname: ConveyorRaftFollowerBehind}
+      - {eval_time: 15m, alertname: ConveyorRaftLeaderChanges}
+      - {eval_time: 15m, alertname: ConveyorRaftOverloaded}
+      - eval_time: 15m
+        alertname: ConveyorRaftNoLeader
+        exp_alerts:
+          - exp_labels: {severity: page, namespace: bank}
+            exp_annotations: &no_leader
+              summary: The cluster has no leader and accepts no writes.
+              description: Check that a majority of the nodes is running and that they reach each other over UDP.
+          - exp_labels: {severity: page, namespace: gone}
+            exp_annotations: *no_leader
+      - eval_time: 15m
+        alertname: ConveyorRaftSyncsSlow
+        exp_alerts:
+          - exp_labels: {severity: warn, namespace: bank, node: "1"}
+            exp_annotations:
+              summary: One in a hundred syncs of node 1 takes longer than 100 ms.
+              description: Every command waits for a sync. Check what else writes to the disk, and whether it has power-loss protection.
   - name: a follower makes no progress
     interval: 15s
     input_series:
