@@ -265,6 +265,12 @@ pub trait RaftNetwork: Send + 'static {
         None
     }
 
+    /// Names a new leader, which may be this node. Proposals that were forwarded to another node should end soon if
+    /// that one is silent. By default they wait until their deadline.
+    fn set_leader(&mut self, leader: NodeId) {
+        let _ = leader;
+    }
+
     /// Forwards a proposal to node `to`, at most once. By default it is reported as unsent.
     fn forward(&mut self, to: NodeId, forward: Forward) {
         let _ = to;

@@ -115,7 +115,8 @@ impl<S: StateMachine> RaftNode<S> {
         self.propose_encoded(timer, payload, options).await
     }
 
-    /// Opens a session for one command at a time, through the leader if this node follows.
+    /// Opens a session for one command at a time, through the leader if this node follows. It waits up to 5 s for a
+    /// leader.
     ///
     /// The session repeats a command until its outcome is known, and the cluster applies it only once.
     ///
@@ -130,8 +131,23 @@ impl<S: StateMachine> RaftNode<S> {
     /// # Errors
     /// As [`open_session`](Self::open_session).
     pub async fn session(&self) -> Result<Session<S>, ProposeError> {
-        let id = self.open_session(FORWARD).await?;
-        Ok(self.resume_session(id, 1))
+        let end = Instant::now() + DEFAULT_DEADLINE;
+        loop {
+            let deadline = Some(end.saturating_duration_since(Instant::now()));
+            let options = ProposeOptions {
+                deadline,
+                ..FORWARD
+            };
+            match self.open_session(options).await {
+                // A session whose ID was lost on the way expires unused.
+                Err(ProposeError::NotLeader(_) | ProposeError::Unknown { .. })
+                    if Instant::now() + PAUSE < end =>
+                {
+                    tokio::time::sleep(PAUSE).await;
+                }
+                opened => return opened.map(|id| self.resume_session(id, 1)),
+            }
+        }
     }
 
     /// Resumes a session that was opened at any node: the next command gets number `next`. To send a command again
@@ -294,6 +310,22 @@ pub struct SessionError {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[cfg(feature = "testing")]
+    #[tokio::test]
+    async fn opening_a_session_waits_for_a_leader() {
+        let cluster = crate::testing::TestCluster::start(3, |_| DefaultStateMachine::new()).await;
+        let follower = cluster.node(cluster.leader().await.id() % 3 + 1);
+        cluster.isolate(follower.id());
+        let mut opening = std::pin::pin!(follower.session());
+        assert!(
+            tokio::time::timeout(10 * PAUSE, &mut opening)
+                .await
+                .is_err()
+        );
+        cluster.heal();
+        opening.await.expect("opened");
+    }
 
     #[test]
     fn a_refusal_after_an_unknown_outcome_does_not_make_it_certain() {

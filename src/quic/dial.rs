@@ -2,6 +2,7 @@
 //!
 //! The requester dials: requests leave on streams opened here, and replies return on them.
 
+use std::collections::hash_map::{Entry, HashMap};
 use std::net::SocketAddr;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex};
@@ -17,9 +18,10 @@ use super::backoff::Backoff;
 use super::forward_dial::forward;
 use super::handshake::{Opened, in_time, peer_node, read_hello, refuse, send_hello};
 use super::identity::{IdentityError, peer_dns_name};
-use super::limits::{STALLS, Side, transport_config};
+use super::limits::{HELLO_TIMEOUT, STALLS, Side, transport_config};
 use super::link::Link;
 use super::metrics::record_handshake;
+use super::names::{LookUp, Name};
 use super::peer::Peer;
 use super::refusals::{Reason, Remote};
 use super::registration::Registered;
@@ -36,6 +38,8 @@ use crate::wire::{CloseCode, PROTOCOL};
 const RETRY_AFTER: Duration = Duration::from_millis(100);
 /// Pause between questions whether anything answers at the old address of a peer that has moved.
 const ASK_AGAIN: Duration = Duration::from_secs(5);
+/// How long such a question waits for DNS.
+const LONGEST_LOOK_UP: Duration = Duration::from_secs(60);
 
 /// The quinn configuration of a dialled connection.
 pub(super) fn client_config(
@@ -110,8 +114,18 @@ impl Dialer {
     pub(super) async fn run(self) {
         let peer = Arc::clone(&self.peer);
         if self.class == LinkClass::Forward {
+            let shared = Arc::clone(&self.shared);
+            let round_trip = || shared.peer_transport(peer.node).rtt().unwrap_or_default();
+            let abandon = async {
+                loop {
+                    peer.forwards.until_abandoned(&round_trip).await;
+                    // Ends the connection, which would deliver the proposals if the peer came back.
+                    peer.changed(LinkClass::Forward).notify_one();
+                }
+            };
             tokio::select! {
                 () = self.dial_on() => {}
+                () = abandon => {}
                 () = peer.forwards.watch_deadlines() => {}
             }
         } else {
@@ -157,7 +171,10 @@ impl Dialer {
                 }
                 Err(reason) => reason,
             };
-            peer.counters.class(class).down(reason.name());
+            // A look-up counts its own failure, since the attempt may succeed without it.
+            if !matches!(reason, Reason::Dns(..)) {
+                peer.counters.class(class).down(reason.name());
+            }
             let jitter = |limit| lock(&self.shared.random).up_to(limit);
             let wait = self.backoff.after(&reason, jitter);
             self.note(&reason, wait);
@@ -191,9 +208,14 @@ impl Dialer {
     /// Tries the configured address, then others that are known. Fails with the reason of the first.
     async fn dial(&mut self, attempt: &Attempt<'_>) -> Result<Opened, Reason> {
         let configured = &attempt.target.address;
+        self.peer.names.keep(&self.peer.addresses(attempt.target));
         let first = match self.dial_configured(attempt).await {
             Err(reason) => reason,
-            dialled => return dialled,
+            Ok(dialled) => {
+                let address = dialled.0.connection.remote_address();
+                self.peer.names.get(configured).note_worked(address);
+                return Ok(dialled);
+            }
         };
         for address in self.peer.addresses(attempt.target).iter().skip(1) {
             if let Ok(dialled) = self.dial_name(address, attempt).await {
@@ -292,7 +314,9 @@ impl Dialer {
     async fn is_silent(&self, address: &str) -> Option<bool> {
         // Only an address that was asked can be silent: the lookup of a name may fail for a moment.
         let (mut is_silent, mut answers) = (false, false);
-        for at in resolve(address).await.unwrap_or_default() {
+        let mut look_up = self.look_up(&self.peer.names.get(address));
+        let found = look_up.until(look_up.begun + LONGEST_LOOK_UP).await;
+        for at in found.and_then(Result::ok).unwrap_or_default() {
             let Ok(connecting) = self.connect(at) else {
                 continue;
             };
@@ -305,16 +329,51 @@ impl Dialer {
         Some(is_silent && !answers)
     }
 
-    /// Tries every address that `name` resolves to.
+    fn look_up(&self, name: &Arc<Name>) -> LookUp {
+        let (peer, class) = (Arc::clone(&self.peer), self.class);
+        name.look_up(move |why| peer.counters.class(class).down(why.name()))
+    }
+
+    /// Tries every address that `name` resolves to, and those known from earlier. These come first if DNS is slow.
     async fn dial_name(&mut self, name: &str, attempt: &Attempt<'_>) -> Result<Opened, Reason> {
-        let mut last = Reason::Address(name.to_owned(), "the name has no address".to_owned());
-        for address in resolve(name).await? {
-            match self.dial_address(address, attempt).await {
-                Ok(dialled) => return Ok(dialled),
-                Err(reason) => last = reason,
+        if let Ok(address) = name.parse() {
+            return self.dial_address(address, attempt).await;
+        }
+        let end = tokio::time::Instant::now() + HELLO_TIMEOUT;
+        let name = self.peer.names.get(name);
+        let (mut look_up, mut failed) = (self.look_up(&name), HashMap::new());
+        if look_up.until(look_up.begun + RETRY_AFTER).await.is_none()
+            && let Some(dialled) = self.dial_any(name.known(), &mut failed, attempt).await
+        {
+            return Ok(dialled);
+        }
+        let found = look_up.until(end).await;
+        let found = found.unwrap_or_else(|| Err(name.unanswered()));
+        let all = [found.clone().unwrap_or_default(), name.known()].concat();
+        if let Some(dialled) = self.dial_any(all, &mut failed, attempt).await {
+            return Ok(dialled);
+        }
+        // An earlier address may be another node's by now, whose refusal must not delay the next attempt.
+        let reason = found?.last().and_then(|address| failed.remove(address));
+        Err(reason.unwrap_or_else(|| name.unanswered()))
+    }
+
+    /// Tries each address that has not `failed` yet.
+    async fn dial_any(
+        &mut self,
+        addresses: Vec<SocketAddr>,
+        failed: &mut HashMap<SocketAddr, Reason>,
+        attempt: &Attempt<'_>,
+    ) -> Option<Opened> {
+        for address in addresses {
+            if let Entry::Vacant(untried) = failed.entry(address) {
+                match self.dial_address(address, attempt).await {
+                    Ok(dialled) => return Some(dialled),
+                    Err(reason) => untried.insert(reason),
+                };
             }
         }
-        Err(last)
+        None
     }
 
     /// Begins a handshake in which only this peer can answer.
@@ -506,7 +565,11 @@ impl Dialer {
         loop {
             self.peer.changed(self.class).notified().await;
             let Some(now) = self.peer.target(self.class) else {
-                return "no longer a peer";
+                let is_peer = lock(&self.peer.target).is_some();
+                return match self.class {
+                    LinkClass::Forward if is_peer => "silent former leader",
+                    _ => "no longer a peer",
+                };
             };
             if now.address != target.address {
                 return "moved to another address";
@@ -517,14 +580,6 @@ impl Dialer {
             }
         }
     }
-}
-
-async fn resolve(name: &str) -> Result<Vec<SocketAddr>, Reason> {
-    let found = in_time(async {
-        let found = tokio::net::lookup_host(name).await;
-        found.map_err(|error| Reason::Address(name.to_owned(), error.to_string()))
-    });
-    Ok(found.await?.collect())
 }
 
 #[cfg(test)]

@@ -19,6 +19,11 @@ use crate::wire::{ForwardRequest, Malformed};
 /// Suggested delay after a refusal because the queue is full.
 const RETRY_MS: u64 = 10;
 
+/// How long a former leader may be silent, besides three round trips, before its proposals are given up.
+const SILENCE: Duration = Duration::from_millis(500);
+/// The query for a node's status, which it answers without waiting for its disk or its state machine.
+const PROBE: &[u8] = &[0, 1];
+
 /// Proposals for one peer.
 #[derive(Debug, Default)]
 pub(super) struct Forwards {
@@ -27,6 +32,8 @@ pub(super) struct Forwards {
     pushed: Notify,
     /// Signals an earlier deadline.
     earlier: Notify,
+    /// Signals that another node leads.
+    deposed: Notify,
 }
 
 #[derive(Debug, Default)]
@@ -47,6 +54,10 @@ struct State {
     /// The peer was not reached: until then proposals fail at once.
     refused_until: Option<Instant>,
     next_deadline: Option<Instant>,
+    /// Another node leads.
+    is_deposed: bool,
+    /// No answer has come since the last probe.
+    is_silent: bool,
     ended: bool,
 }
 
@@ -169,6 +180,36 @@ impl Forwards {
         }
     }
 
+    /// Notes whether another node than this peer leads.
+    pub(super) fn set_deposed(&self, is_deposed: bool) {
+        lock(&self.state).is_deposed = is_deposed;
+        self.deposed.notify_one();
+    }
+
+    /// Returns once it has failed all proposals, because another node leads and the peer is silent. A peer that has
+    /// transferred its leadership answers probes, and may take as long as it needs for the real outcomes.
+    pub(super) async fn until_abandoned(&self, round_trip: impl Fn() -> Duration) {
+        // A pause of this process ends only one of the steps.
+        const STEPS: u32 = 5;
+        loop {
+            if !lock(&self.state).begin_probe() {
+                self.deposed.notified().await;
+                continue;
+            }
+            let timeout = SILENCE + 3 * round_trip();
+            self.push(Forward::query(PROBE, timeout, drop));
+            for _ in 0..STEPS {
+                tokio::time::sleep(timeout / STEPS).await;
+            }
+            let mut state = lock(&self.state);
+            if state.is_deposed && state.is_silent {
+                let answers = state.clear();
+                drop(state);
+                return tell(answers);
+            }
+        }
+    }
+
     /// Waits for proposals and encodes them into `burst`. Returns their number.
     pub(super) async fn take(&self, burst: &mut Vec<Bytes>) -> u64 {
         loop {
@@ -190,6 +231,7 @@ impl Forwards {
         state.bytes -= bytes;
         state.sent_bytes -= bytes;
         state.used = Some(Instant::now());
+        state.is_silent = false;
         let more = !state.waiting.is_empty();
         drop(state);
         if more {
@@ -221,6 +263,12 @@ impl Forwards {
 }
 
 impl State {
+    /// Returns whether anything waits for a former leader.
+    fn begin_probe(&mut self) -> bool {
+        self.is_silent = true;
+        self.is_deposed && !(self.waiting.is_empty() && self.in_flight.is_empty())
+    }
+
     fn is_full(&self, len: usize) -> bool {
         let count = self.waiting.len() + self.in_flight.len();
         count >= FORWARDS || (count > 0 && self.bytes + len > FORWARD_BYTES)
@@ -396,6 +444,31 @@ mod tests {
         for answer in answers {
             assert_eq!(answer.try_recv(), Ok(Ok(unknown.clone())));
         }
+        assert_eq!(forwards.held(), 0);
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn proposals_wait_for_a_former_leader_only_while_it_answers() {
+        let forwards = Forwards::default();
+        let write = || lock(&forwards.state).take(&mut Vec::new(), Instant::now());
+        let [slow, lost] = [(); 2].map(|()| push(&forwards).1);
+        write();
+        let mut abandoned = pin!(forwards.until_abandoned(|| Duration::ZERO));
+        let mut ends_within = async |time| tokio::time::timeout(time, &mut abandoned).await.is_ok();
+        assert!(!ends_within(10 * SILENCE).await, "it still leads");
+        forwards.set_deposed(true);
+        assert!(!ends_within(SILENCE / 2).await);
+        for probe in 2..6 {
+            assert_eq!(write(), 1);
+            assert_eq!(forwards.answered(probe, ForwardOutcome::Deadline), Ok(()));
+            assert!(!ends_within(SILENCE).await);
+        }
+        assert_eq!(forwards.answered(0, ForwardOutcome::Overtaking), Ok(()));
+        assert_eq!(slow.try_recv(), Ok(Ok(ForwardOutcome::Overtaking)));
+        let queued = push(&forwards).1;
+        assert!(ends_within(2 * SILENCE).await);
+        assert_eq!(lost.try_recv(), Ok(UNKNOWN));
+        assert_eq!(queued.try_recv(), Ok(Err(Unsent)));
         assert_eq!(forwards.held(), 0);
     }
 

@@ -29,6 +29,7 @@ mod interleavings;
 mod limits;
 mod link;
 mod metrics;
+mod names;
 mod options;
 mod peer;
 mod progress;

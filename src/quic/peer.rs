@@ -8,6 +8,7 @@ use std::time::Duration;
 use tokio::sync::Notify;
 
 use super::forward::Forwards;
+use super::names::Names;
 use super::send_queue::SendQueue;
 use super::stats::PeerCounters;
 use crate::concurrency::lock;
@@ -28,6 +29,7 @@ pub(super) struct Peer {
     /// Further addresses to try, in this order: from the peer's last hello, and from the settings.
     pub(super) stated_address: Mutex<Option<String>>,
     pub(super) other_addresses: Mutex<Vec<String>>,
+    pub(super) names: Names,
     /// Tells the waiting dialer of each class to look again.
     pub(super) changed: [Notify; LinkClass::ALL.len()],
     /// The source address of the last accepted connection. Peers dial from their listening port, so it
@@ -50,6 +52,7 @@ impl Peer {
             target: Mutex::default(),
             other_addresses: Mutex::default(),
             stated_address: Mutex::default(),
+            names: Names::default(),
             changed: Default::default(),
             last_address: Mutex::default(),
             bulk: AtomicBool::new(false),

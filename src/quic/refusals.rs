@@ -62,7 +62,10 @@ pub(super) enum Reason {
     /// The TLS handshake failed for another reason.
     #[error("TLS failed: {0}")]
     Tls(String),
-    /// The address does not resolve or cannot be dialled.
+    /// The name was not resolved.
+    #[error("DNS gives no address for {0:?}: {1}")]
+    Dns(String, String),
+    /// The address cannot be dialled.
     #[error("cannot dial {0:?}: {1}")]
     Address(String, String),
     /// The peer did not answer in time.
@@ -85,6 +88,7 @@ impl Reason {
             Self::Certificate(_) => "certificate refused",
             Self::OwnCertificate(_) => "own certificate refused",
             Self::Tls(_) => "tls",
+            Self::Dns(..) => "DNS failure",
             Self::Address(..) => "address",
             Self::Timeout => "timeout",
             Self::Lost(_) => "connection lost",
@@ -103,7 +107,9 @@ impl Reason {
             | Self::Certificate(_)
             | Self::OwnCertificate(_)
             | Self::Tls(_) => true,
-            Self::Address(..) | Self::Timeout | Self::Lost(_) | Self::Stream(_) => false,
+            Self::Dns(..) | Self::Address(..) | Self::Timeout | Self::Lost(_) | Self::Stream(_) => {
+                false
+            }
         }
     }
 
@@ -119,7 +125,7 @@ impl Reason {
                 "compare this node's certificate, its dates and CA with the peer's CA bundle"
             }
             Self::Tls(_) => "see that both run conveyor-raft and show a certificate",
-            Self::Address(..) => "check the peer's address",
+            Self::Dns(..) | Self::Address(..) => "check the peer's address",
             Self::Timeout | Self::Lost(_) | Self::Stream(_) => "check the network",
         }
     }

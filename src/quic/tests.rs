@@ -115,6 +115,38 @@ fn idle_connections_survive_different_idle_timeouts() {
 }
 
 #[test]
+fn a_peer_is_dialled_where_it_last_answered_whatever_dns_says() {
+    const NAME: &str = "two.test:1";
+    let certs = generate("test", &[1, 2, 3], &[]).expect("certificates");
+    let [mut one, two, other] = [1, 2, 3].map(|id| Node::start(options(&certs, id)));
+    let [right, wrong] = [&two, &other].map(|node| Some(node.transport.local_addr()));
+    let (at_once, never) = (Duration::ZERO, 100 * TIMEOUT);
+    let peer = PeerAddress {
+        address: NAME.to_owned(),
+        ..two.peer()
+    };
+    let observer = one.transport.observer();
+    for record in [
+        (at_once, right),
+        (at_once, None),
+        (at_once, wrong),
+        (never, None),
+    ] {
+        lock(&super::names::RECORDS).insert(NAME, record);
+        one.transport.set_peers(std::slice::from_ref(&peer));
+        one.up(vec![2]);
+        one.transport.set_peers(&[]);
+        let begun = Instant::now();
+        while !observer.stats().is_empty() {
+            assert!(begun.elapsed() < TIMEOUT, "still connected");
+            std::thread::sleep(Duration::from_millis(5));
+        }
+    }
+    let mut downs = observer.peer(2).dialled.into_iter().flat_map(|it| it.downs);
+    assert!(downs.any(|(why, _)| why == "DNS failure"));
+}
+
+#[test]
 fn moved_peers_are_found_at_listed_and_stated_addresses() {
     let certs = generate("test", &[1, 2, 3, 4], &[]).expect("certificates");
     let silent = UdpSocket::bind(("127.0.0.1", 0)).expect("bound");

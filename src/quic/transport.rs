@@ -314,6 +314,12 @@ impl RaftNetwork for RaftTransport {
         }
     }
 
+    fn set_leader(&mut self, leader: NodeId) {
+        for peer in lock(&self.shared.peers).values() {
+            peer.forwards.set_deposed(peer.node != leader);
+        }
+    }
+
     fn forward(&mut self, to: NodeId, forward: Forward) {
         // Only a peer to dial has a task that sends what is queued.
         match self.peer(to).filter(|peer| lock(&peer.target).is_some()) {

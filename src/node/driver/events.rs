@@ -172,6 +172,9 @@ impl<S: StateMachine, M: Medium, N: RaftNetwork> Driver<S, M, N> {
         let mut published = self.shared.published();
         if (published.term, published.leader) != (self.core.term(), self.core.leader()) {
             self.shared.leader_changed.notify_waiters();
+            if let Some(leader) = self.core.leader() {
+                self.network.set_leader(leader);
+            }
         }
         published.role = self.core.role();
         published.term = self.core.term();
