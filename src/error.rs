@@ -193,8 +193,9 @@ pub enum SessionRefusal {
         window: u64,
     },
     /// An earlier attempt was applied, exactly once, and its response was not kept: it was too large, or the state machine
-    /// does not encode responses.
-    #[error("the command was applied before; its answer was not kept")]
+    /// does not encode responses. Also outside a session, a follower reports this for a forwarded command that the leader
+    /// has applied and it has not.
+    #[error("the command was applied, but this node does not have its response")]
     AnswerNotKept,
 }
 

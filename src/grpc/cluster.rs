@@ -90,7 +90,7 @@ impl<S: StateMachine> Cluster for ClusterService<S> {
             Err(error) => Err(membership::change_failed(
                 error,
                 self.node.leader(),
-                deadline.passed(),
+                deadline.is_missed(),
             )),
         }
     }
@@ -119,7 +119,7 @@ impl<S: StateMachine> Cluster for ClusterService<S> {
                 Err(membership::transfer_failed(
                     error,
                     leader,
-                    deadline.passed(),
+                    deadline.is_missed(),
                 ))
             }
         }

@@ -13,15 +13,16 @@ use bytes::Bytes;
 use futures_util::stream::{FuturesUnordered, Stream};
 use h2::server::{Builder, Connection};
 use h2::{Ping, PingPong, Reason};
-use tokio::sync::watch;
 use tokio::time::{Instant, Sleep, sleep};
 
 use super::accept::{EdgeIo, LastRead};
 use super::authorize::Roles;
 use super::connection_waker::ConnectionWaker;
 use super::direct::DirectCalls;
+use super::go_away::GoAway;
 use super::identity::Role;
 use super::options::EdgeLimits;
+use super::requests::refusal;
 use super::routed::RoutedCalls;
 use crate::node::intake::{Callers, Counted};
 
@@ -47,20 +48,21 @@ pub(super) struct Server {
     pub(super) limits: EdgeLimits,
     pub(super) roles: Roles,
     pub(super) callers: Arc<Callers>,
+    pub(super) go_away: Arc<GoAway>,
     pub(super) direct: DirectCalls,
     pub(super) routed: RoutedCalls,
 }
 
 impl Server {
-    /// Serves a connection until it ends. Once `closing` is true, only the calls in progress go on.
-    pub(super) async fn serve(&self, io: EdgeIo, mut closing: watch::Receiver<bool>) {
+    /// Serves a connection until it ends. Once the client is sent away, only the calls in progress go on.
+    pub(super) async fn serve(&self, io: EdgeIo) {
         let (info, last_read) = (io.info(), io.last_read());
-        // An error means that the edge was dropped, which ends the connection too.
-        let mut closed = pin!(async move { drop(closing.wait_for(|closing| *closing).await) });
+        let has_role = |role| self.roles.check(&info.caller, role).is_ok();
+        let mut stay = (self.go_away).add(has_role(Role::Operator), Instant::now().into_std());
         let handshake = tokio::select! {
             biased;
             handshake = self.settings().handshake::<_, Bytes>(io) => handshake,
-            () = &mut closed => return,
+            _ = &mut stay.over => return,
         };
         let mut connection: Connection<EdgeIo, Bytes> = match handshake {
             Ok(connection) => connection,
@@ -68,14 +70,14 @@ impl Server {
         };
         let mut keep_alive = KeepAlive::new(connection.ping_pong(), last_read);
         // All direct calls are writes. Tonic's services refuse the calls of other clients.
-        let may_write = self.roles.check(&info.caller, Role::Writer).is_ok();
+        let may_write = has_role(Role::Writer);
         let (mut calls, mut counted) = (FuturesUnordered::new(), Counted::default());
         // Most connections have one call at a time. `calls` would allocate for it, and wake the task once more.
         let mut single = pin!(None);
         let waker = poll_fn(|context| Poll::Ready(ConnectionWaker::new(context.waker()))).await;
         let mut is_closing = false;
         let ended = poll_fn(|context| {
-            if !is_closing && closed.as_mut().poll(context).is_ready() {
+            if !is_closing && Pin::new(&mut stay.over).poll(context).is_ready() {
                 is_closing = true;
                 connection.graceful_shutdown();
             }
@@ -94,11 +96,15 @@ impl Server {
                     }
                     while !calls.is_empty() && Pin::new(&mut calls).poll_next(context).is_ready() {}
                 });
-                let Some((request, respond)) =
+                let Some((request, mut respond)) =
                     std::task::ready!(connection.poll_accept(&mut own)).transpose()?
                 else {
                     return Poll::Ready(Ok::<_, h2::Error>(()));
                 };
+                if let Some(refusal) = refusal(&request) {
+                    let _ = respond.send_response(refusal, true);
+                    continue;
+                }
                 match self.direct.find(&request).filter(|_| may_write) {
                     Some(method) => {
                         self.callers.count(&mut counted);

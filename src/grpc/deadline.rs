@@ -3,7 +3,10 @@
 use std::time::{Duration, Instant};
 
 use tonic::codegen::http::{HeaderMap, HeaderName};
-use tonic::{Request, Status, TimeoutExpired};
+use tonic::{Request, Status};
+
+use super::status::deadline_passed;
+use crate::proto::Certainty;
 
 static GRPC_TIMEOUT: HeaderName = HeaderName::from_static("grpc-timeout");
 
@@ -12,6 +15,10 @@ pub(crate) const MAX: Duration = Duration::from_secs(60);
 /// Reserved from the caller's deadline, so that the response, which may be "outcome unknown", arrives before the
 /// caller and tonic give up.
 const MARGIN: Duration = Duration::from_millis(50);
+
+/// How much earlier than this node a leader may find the deadline passed. It is told whole milliseconds, and counts them
+/// on its own clock.
+const SKEW: Duration = Duration::from_millis(10);
 
 /// The time that a long call reserves to clean up.
 const LONG_MARGIN: Duration = Duration::from_secs(1);
@@ -50,8 +57,14 @@ impl Deadline {
         self.at.saturating_duration_since(Instant::now())
     }
 
+    #[cfg(feature = "conveyor")]
     pub(crate) fn passed(self) -> bool {
         self.left().is_zero()
+    }
+
+    /// Whether the deadline explains a call that ends now without an outcome.
+    pub(crate) fn is_missed(self) -> bool {
+        self.left() <= SKEW
     }
 }
 
@@ -73,7 +86,10 @@ pub(super) fn expiry(headers: &HeaderMap) -> impl Future<Output = Status> + use<
             Some(end) => tokio::time::sleep_until(end).await,
             None => std::future::pending().await,
         }
-        Status::cancelled(TimeoutExpired(()).to_string())
+        deadline_passed(
+            "the deadline passed before the call was answered",
+            Certainty::Unknown,
+        )
     }
 }
 
@@ -135,6 +151,15 @@ mod tests {
         ] {
             assert_eq!(parse(wrong), None, "{wrong}");
         }
+    }
+
+    #[test]
+    fn a_deadline_that_the_leader_has_rounded_down_counts_as_missed() {
+        let after = |left| Deadline {
+            at: Instant::now() + left,
+        };
+        assert!(after(Duration::from_millis(1)).is_missed());
+        assert!(!after(MAX).is_missed());
     }
 
     #[test]

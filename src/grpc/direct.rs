@@ -166,8 +166,9 @@ impl Method {
         let mut call = self.metrics.begin();
         let answer = tokio::select! {
             biased;
-            answer = answer => answer,
+            // First, since a node that has stalled finds a call together with its cancellation.
             _ = poll_fn(|context| respond.poll_reset(context)) => return,
+            answer = answer => answer,
             status = expiry => Err(status),
         };
         call.began_to_answer();

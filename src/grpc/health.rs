@@ -22,6 +22,7 @@ use tonic_health::pb::health_server::{Health, HealthServer};
 use tonic_health::pb::{HealthCheckRequest, HealthCheckResponse};
 
 use super::catching_up::CatchingUp;
+use super::go_away::GoAway;
 use super::trust::Trust;
 use crate::core::REMOVED;
 use crate::node::{NodeStatus, RaftNode, Stale};
@@ -31,6 +32,8 @@ use crate::state_machine::StateMachine;
 pub const HEALTH_REASON: &str = "conveyor-raft-reason";
 const CATCHING_UP: &str = "the node has just started and is catching up";
 const SHUTTING_DOWN: &str = "the node is shutting down";
+const EXPIRED: &str = "a certificate of the node has expired";
+const NO_LEADER: &str = "no leader is known";
 
 /// The service name for liveness.
 const LIVE: &str = "conveyor.raft.v1.Live";
@@ -83,13 +86,14 @@ pub(super) fn start<S: StateMachine>(
     node: &RaftNode<S>,
     trust: Option<Arc<Trust>>,
     names: Names,
+    go_away: Arc<GoAway>,
     closing: &watch::Sender<bool>,
 ) -> (HealthServer<HealthService>, AbortHandle) {
     let mut probe = Probe::new(trust);
     let (sender, health) = watch::channel(probe.verdict(node));
     let start = (names.itself_is_liveness).then(|| CatchingUp::since(Instant::now()));
     let closing = closing.subscribe();
-    let reporting = tokio::spawn(report(node.clone(), probe, start, sender, closing));
+    let reporting = tokio::spawn(report(node.clone(), probe, start, sender, go_away, closing));
     let service = HealthServer::new(HealthService { health, names });
     (service, reporting.abort_handle())
 }
@@ -153,12 +157,13 @@ impl Health for HealthService {
     }
 }
 
-/// Updates `health` until the edge closes, which also ends all watches.
+/// Updates `health` and sends clients away until the edge closes, which also ends all watches.
 async fn report<S: StateMachine>(
     node: RaftNode<S>,
     mut probe: Probe,
     mut start: Option<CatchingUp>,
     health: watch::Sender<Verdict>,
+    go_away: Arc<GoAway>,
     mut closing: watch::Receiver<bool>,
 ) {
     while !*closing.borrow_and_update() {
@@ -171,6 +176,7 @@ async fn report<S: StateMachine>(
             ..probe.verdict(&node)
         };
         health.send_if_modified(|last| std::mem::replace(last, now) != now);
+        go_away.sweep(probe.why_clients_leave(), Instant::now());
         let waited = tokio::time::timeout(INTERVAL, closing.changed()).await;
         if matches!(waited, Ok(Err(_))) {
             // The edge was dropped.
@@ -215,6 +221,12 @@ impl Probe {
     /// Why the node was not live, or else not ready, at the last look. Contains no data of the cluster.
     pub fn why_not(&self) -> Option<&'static str> {
         self.why_not
+    }
+
+    /// Why clients are better off at another node. They wait for an ordinary election here. Certificates tend to expire
+    /// on all nodes together, and then only the open connections still work.
+    fn why_clients_leave(&self) -> Option<&'static str> {
+        (self.why_not).filter(|why| self.stale.is_some() || ![NO_LEADER, EXPIRED].contains(why))
     }
 
     fn verdict<S: StateMachine>(&mut self, node: &RaftNode<S>) -> Verdict {
@@ -267,13 +279,10 @@ impl Probe {
                 stopped,
                 "the state machine has stopped at a command: see the status",
             ),
-            (
-                own.any(|end| end < today),
-                "a certificate of the node has expired",
-            ),
+            (own.any(|end| end < today), EXPIRED),
             (status.disk_full, "the disk is full"),
             (stall >= MAX_STALL, "the disk does not answer"),
-            (leaderless, "no leader is known"),
+            (leaderless, NO_LEADER),
             (lag >= MAX_APPLY_LAG, "commands wait to be applied"),
             (status.repairing, "the log is under repair"),
             (
@@ -408,6 +417,25 @@ mod tests {
             assert_eq!(probe.judge(&status, None, Instant::now(), 0), (true, false));
             assert!(probe.why_not().is_some_and(|why| why.contains(words)));
         }
+    }
+
+    #[test]
+    fn clients_stay_through_an_election_and_with_an_expired_certificate() {
+        let leave = |status: &NodeStatus, stale, today| {
+            let mut probe = Probe {
+                stale,
+                ..Probe::default()
+            };
+            assert!(!probe.judge(status, None, Instant::now(), today).1);
+            probe.why_clients_leave().is_some()
+        };
+        assert!(!leave(&status(9, 9), None, 0));
+        assert!(!leave(&healthy(1), None, 1001));
+        assert!(leave(&status(9, 9), Some(Stale::NoLeader), 0));
+        assert!(leave(&healthy(1), Some(Stale::Behind), 0));
+        let mut full = healthy(1);
+        full.disk_full = true;
+        assert!(leave(&full, None, 0));
     }
 
     #[test]

@@ -77,6 +77,15 @@ impl EdgeListener {
         }
     }
 
+    /// Lets as many connections wait to be accepted as the system allows. Tokio asks for 128 on TCP, and the clients
+    /// of a failed node all come at once: those that find the queue full try again only after seconds.
+    pub(super) fn lengthen_queue(&self) -> io::Result<()> {
+        match self {
+            Self::Tcp(listener) => socket2::SockRef::from(listener).listen(i32::MAX),
+            Self::Unix(_) => Ok(()),
+        }
+    }
+
     pub(super) async fn accept(&self) -> io::Result<Accepted> {
         match self {
             Self::Tcp(listener) => {

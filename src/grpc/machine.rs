@@ -55,7 +55,7 @@ impl<S: StateMachine> Machine for MachineService<S> {
             awaits_local_apply: true,
         };
         let proposed = self.intake.propose(encoded, options, handling).await;
-        let failed = |error| status(failure_at(&self.node, error), deadline.passed());
+        let failed = |error| status(failure_at(&self.node, error), deadline.is_missed());
         let (index, response) = proposed.map_err(failed)?;
         let response = S::encode_response(&response);
         Ok(Response::new(MachineProposeResponse { response, index }))

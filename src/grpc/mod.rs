@@ -47,6 +47,8 @@ mod frame_limit;
 #[cfg(feature = "grpc")]
 mod frames;
 #[cfg(feature = "grpc")]
+mod go_away;
+#[cfg(feature = "grpc")]
 mod health;
 #[cfg(feature = "grpc")]
 mod hosted;

@@ -57,17 +57,14 @@ impl RoutedCalls {
         let request = request.map(|stream| Body::new(RequestBody { read, stream }));
         let answer = self.routes.clone().oneshot(request);
         self.runtime.spawn(async move {
-            let answer = async {
-                let Ok(response) = answer.await;
-                call.measure(tonic_errors::response_with_details(response))
-            };
             let response = tokio::select! {
                 biased;
-                response = answer => response,
+                // First, since a node that has stalled finds a call together with its cancellation.
                 _ = poll_fn(|context| respond.poll_reset(context)) => return,
+                Ok(response) = answer => tonic_errors::response_with_details(response),
                 status = expiry => status.into_http(),
             };
-            if let Err(error) = send(respond, response).await {
+            if let Err(error) = send(respond, call.measure(response)).await {
                 tracing::debug!(%error, "a response was cut off");
             }
         });

@@ -33,6 +33,7 @@ use super::cluster::ClusterService;
 use super::connection::Server;
 use super::connections::Connections;
 use super::direct::{DirectCalls, DirectMethods};
+use super::go_away::GoAway;
 use super::health::{self, Probe};
 use super::hosted::Hosted;
 use super::identity::Role;
@@ -65,8 +66,9 @@ pub struct Edge {
     /// They own the listeners.
     accepting: Vec<JoinHandle<()>>,
     connections: Arc<Connections>,
+    go_away: Arc<GoAway>,
     helpers: Vec<AbortHandle>,
-    /// Ends servers and streams when the edge closes.
+    /// Ends streams when the edge closes.
     pub(crate) closing: watch::Sender<bool>,
     /// The replica that the node becomes after a restore. None without backups.
     restored: Option<watch::Receiver<Option<ReplicaId>>>,
@@ -128,6 +130,7 @@ impl Edge {
     /// Refuses new calls, waits up to 3 s for calls in progress, and closes.
     pub async fn shutdown(mut self) {
         self.closing.send_replace(true);
+        self.go_away.close();
         // Frees the address, and removes the file of a unix socket.
         for accepting in &mut self.accepting {
             accepting.abort();
@@ -142,18 +145,22 @@ impl Edge {
 impl<S: StateMachine> Prepared<S> {
     /// Serves these services on a port.
     pub(crate) fn listen(&mut self, port: Port, routes: Routes, direct: DirectMethods) {
+        if let Err(error) = port.listener.lengthen_queue() {
+            tracing::warn!(%error, "the listen queue stays short, so a burst of new clients has to wait");
+        }
         let metrics = CallMetrics::new(self.intake.node.labels());
         let server = Arc::new(Server {
             limits: self.limits,
             roles: self.roles.clone(),
             callers: Arc::clone(&self.intake.callers),
+            go_away: Arc::clone(&self.edge.go_away),
             direct: DirectCalls::new(direct, &metrics, self.limits.max_message_bytes),
             routed: RoutedCalls::new(routes, metrics),
         });
-        let (closing, serving) = (self.edge.closing.subscribe(), self.edge.serving.clone());
+        let serving = self.edge.serving.clone();
         let serve = move |io| async move {
             let _serving = serving.subscribe();
-            server.serve(io, closing).await;
+            server.serve(io).await;
         };
         let connections = Arc::clone(&self.edge.connections);
         let accepting = accept::accept(
@@ -199,6 +206,7 @@ impl Drop for Edge {
         for task in &self.accepting {
             task.abort();
         }
+        self.go_away.close();
         self.connections.end();
         for helper in &self.helpers {
             helper.abort();
@@ -212,6 +220,7 @@ impl Drop for Edge {
 pub struct EdgeBuilder {
     pub(crate) options: EdgeOptions,
     plaintext_anywhere: bool,
+    max_connection_age: Option<Duration>,
     pub(crate) operator_pods: bool,
     operator_socket: Option<UnixSocket>,
     pub(crate) hosted: Hosted,
@@ -242,6 +251,7 @@ impl EdgeBuilder {
         Self {
             options,
             plaintext_anywhere: false,
+            max_connection_age: None,
             operator_pods: false,
             operator_socket: None,
             hosted: Hosted::default(),
@@ -254,6 +264,13 @@ impl EdgeBuilder {
     /// [`Role::Writer`], and the traffic can be read on the way. Logs a warning at each start. Off by default.
     pub fn plaintext_anywhere(mut self, allowed: bool) -> Self {
         self.plaintext_anywhere = allowed;
+        self
+    }
+
+    /// Asks each client to connect again at a random time in the last fifth of `age`, so that a load balancer spreads
+    /// the clients over all nodes again after a restart. Calls and streams in progress go on. There is no limit by default.
+    pub fn max_connection_age(mut self, age: Option<Duration>) -> Self {
+        self.max_connection_age = age;
         self
     }
 
@@ -384,7 +401,9 @@ impl EdgeBuilder {
             itself_is_liveness: self.operator_pods,
         };
         let closing = watch::Sender::new(false);
-        let (health, reporting) = health::start(node, trust.clone(), names, &closing);
+        let go_away = GoAway::new(node.labels(), self.max_connection_age);
+        let (health, reporting) =
+            health::start(node, trust.clone(), names, go_away.clone(), &closing);
         let mut helpers = background(trust.clone(), backup.clone());
         helpers.push(reporting);
         let mut ports = vec![Port {
@@ -404,6 +423,7 @@ impl EdgeBuilder {
                 serving: watch::Sender::new(()),
                 accepting: Vec::new(),
                 connections,
+                go_away,
                 helpers,
                 closing,
                 restored: backup.as_ref().map(BackupServiceImpl::restored),

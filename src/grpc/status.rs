@@ -16,11 +16,20 @@ use crate::state_machine::StateMachine;
 use super::details::{RetryDelay, RetryInfo, any, with_detail, with_details};
 use super::identity::Role;
 
+/// Why a follower that lags has no answer to a command.
+pub(crate) const BEHIND: &str = "the command is committed, but this node is behind the leader and did not reach it \
+                                 before the deadline; continue at another node";
+
 /// Converts the error to the code and detail that this crate's client edge returns, for servers of your own. The
 /// edge also knows whether the caller's deadline has passed, and the leader when this node stops.
 impl From<ProposeError> for Status {
     fn from(error: ProposeError) -> Self {
-        status(failure(error, LeaderHint::default), false)
+        let text = error.to_string();
+        match failure(error, LeaderHint::default) {
+            // The error does not say whether time or leadership ran out.
+            Outcome::Unknown(detail) => with_detail(Code::Unknown, text, &detail),
+            outcome => status(outcome, false),
+        }
     }
 }
 
@@ -116,11 +125,18 @@ pub(crate) fn status(outcome: Outcome, late: bool) -> Status {
             let what = format!(
                 "after the command {place}; it may still be applied, so do not send it again outside a session"
             );
+            if detail.index == 0 && !late {
+                let text = format!("contact with the leader was lost {what}");
+                return with_detail(Code::Unknown, text, &detail);
+            }
             unknown(late, &detail, &what)
         }
         Outcome::Invalid(detail) => invalid_status(&detail),
         Outcome::NotAppended(detail) => {
             with_detail(Code::DeadlineExceeded, detail.why.clone(), &detail)
+        }
+        Outcome::SessionRefused(detail) if late && detail.certainty() == Certainty::Applied => {
+            with_detail(Code::DeadlineExceeded, BEHIND.to_owned(), &detail)
         }
         Outcome::SessionRefused(detail) => {
             with_detail(Code::FailedPrecondition, detail.message.clone(), &detail)

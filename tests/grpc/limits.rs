@@ -289,6 +289,37 @@ async fn a_proposal_is_applied_once_however_its_request_is_cut_or_delayed() {
     one.stop().await;
 }
 
+/// A node that has stalled reads a call and its cancellation together.
+#[tokio::test]
+async fn a_call_that_is_already_cancelled_is_not_started() {
+    const CANCEL: u32 = 8;
+    let one = One::start().await;
+    let edge = plain(&one, 8).await;
+    let mut client = Rude::connect(&edge).await;
+    // A message in one piece takes the short way, and one in two pieces goes to tonic.
+    for (stream, cut, is_cancelled) in [(1, 0, true), (3, 9, true), (5, 9, false)] {
+        let request = ProposeRequest {
+            command: Some(sidecar(&format!("s{stream}")).into()),
+            ..ProposeRequest::default()
+        };
+        let mut message = vec![0, 0, 0, 0, request.encoded_len() as u8];
+        message.extend(request.encode_to_vec());
+        let mut call = frame(HEADERS, END_HEADERS, stream, &headers("Propose"));
+        call.extend(frame(DATA, 0, stream, &message[..cut]));
+        call.extend(frame(DATA, END_STREAM, stream, &message[cut..]));
+        if is_cancelled {
+            call.extend(frame(RST_STREAM, 0, stream, &CANCEL.to_be_bytes()));
+        }
+        client.0.write_all(&call).await.expect("sent");
+    }
+    while client.receive().await.expect("an answer").kind != DATA {}
+    let state = one.node.state().await;
+    assert!(state.sidecars.keys().map(String::from).eq(["s5"]));
+    drop(client);
+    edge.shutdown().await;
+    one.stop().await;
+}
+
 /// A compressed request goes to tonic, and a plain one takes the short way.
 #[tokio::test]
 async fn roles_and_sizes_hold_on_both_ways_of_a_proposal() {

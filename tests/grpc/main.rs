@@ -21,6 +21,8 @@ mod conveyor_failover;
 #[cfg(feature = "conveyor")]
 mod conveyor_operator;
 #[cfg(feature = "conveyor")]
+mod conveyor_trouble;
+#[cfg(feature = "conveyor")]
 mod conveyor_views;
 #[cfg(feature = "conveyor")]
 mod conveyor_waits;
@@ -28,6 +30,8 @@ mod conveyor_waits;
 mod conveyor_watches;
 #[path = "../common/heap.rs"]
 mod heap;
+#[cfg(feature = "testing")]
+mod http2;
 mod lifetime;
 mod limits;
 mod lost_quorum;

@@ -30,11 +30,16 @@ pub(super) enum Command<'a> {
 }
 
 impl Command<'_> {
+    #[cfg(test)]
     pub(super) fn frequent(&self) -> Option<FrequentCommand<'_>> {
         match self {
             Self::Frequent(command) => Some(*command),
             Self::Other(command) => command.frequent(),
         }
+    }
+
+    pub(super) fn awaits_local_apply(&self) -> bool {
+        matches!(self, Self::Other(command) if awaits_local_apply(command))
     }
 
     pub(super) fn needs_operator(&self) -> bool {
@@ -88,8 +93,7 @@ pub(super) fn encode_command(
     (RouterStateMachine::command_kind(command), payload)
 }
 
-/// Proposes one command. A follower answers a frequent one without waiting until it has applied it, so that leases are
-/// renewed through a node that lags.
+/// Proposes one command.
 pub(crate) async fn propose_one(
     intake: &Arc<Intake<RouterStateMachine>>,
     session: Option<InSession>,
@@ -100,10 +104,37 @@ pub(crate) async fn propose_one(
     let handling = Handling {
         // A refusal would let later commands of a session overtake this one.
         may_refuse: reports_progress(command) && session.is_none(),
-        awaits_local_apply: command.frequent().is_none(),
+        awaits_local_apply: awaits_local_apply(command),
     };
     let proposed = intake.propose(encoded, options, handling).await;
     proposed.map(|(_, response)| response)
+}
+
+/// Whether a follower answers only once it has applied the command itself. Leases are renewed and positions are
+/// committed also through a node that lags.
+pub(super) fn awaits_local_apply(command: &RouterCommand) -> bool {
+    !is_heartbeat(command) && !is_position(command)
+}
+
+/// Whether the command keeps a sidecar or a service alive.
+pub(crate) fn is_heartbeat(command: &RouterCommand) -> bool {
+    use RouterCommand as C;
+    matches!(
+        command,
+        C::RenewLease { .. } | C::RenewService { .. } | C::UpdateSidecarHeartbeat { .. }
+    )
+}
+
+/// Whether the command sets one offset or watermark.
+pub(crate) fn is_position(command: &RouterCommand) -> bool {
+    use RouterCommand as C;
+    matches!(
+        command,
+        C::CommitSourceOffset { .. }
+            | C::AdvanceWatermark { .. }
+            | C::CommitGroupOffset { .. }
+            | C::CommitPartitionOffset { .. }
+    )
 }
 
 /// Whether the caller's next command of this kind makes up for one that is refused.

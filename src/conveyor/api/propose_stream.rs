@@ -225,9 +225,9 @@ impl ProposalStream {
             forward: item.forward,
         };
         let (kind, payload) = command.encode(session);
-        let is_rare = command.frequent().is_none();
+        let waits = command.awaits_local_apply();
         pipeline
-            .submit_encoded(place, kind, payload, options, is_rare)
+            .submit_encoded(place, kind, payload, options, waits)
             .await;
         Ok(())
     }

@@ -25,7 +25,9 @@ use crate::proto::{
 use crate::router::RouterStateMachine;
 
 use super::pagination::{self, AppliedState, Page, PinnedStates};
-use super::propose::{self, CommandError, MAX_BATCH, answer, command, in_session};
+use super::propose::{
+    self, CommandError, MAX_BATCH, answer, awaits_local_apply, command, in_session,
+};
 use super::propose_stream::{AHEAD, LeakedRoom, ProposalStream};
 use super::reads::{self, List, Single};
 use crate::grpc::EdgeLimits;
@@ -87,7 +89,7 @@ impl RouterService {
     }
 
     fn failure(&self, error: ProposeError, deadline: Deadline) -> Status {
-        status(failure_at(&self.node, error), deadline.passed())
+        status(failure_at(&self.node, error), deadline.is_missed())
     }
 
     /// The applied state. Waits for a state machine that hangs without blocking a thread.
@@ -200,9 +202,9 @@ impl RouterService {
                     let options = options(deadline, request.forward);
                     let (kind, payload) =
                         propose::encode_command(&self.node, place.session, &command);
-                    let is_rare = command.frequent().is_none();
+                    let waits = awaits_local_apply(&command);
                     pipeline
-                        .submit_encoded(place, kind, payload, options, is_rare)
+                        .submit_encoded(place, kind, payload, options, waits)
                         .await;
                 }
                 Err(error) => {

@@ -8,12 +8,14 @@ use std::time::Duration;
 use tokio::sync::{Semaphore, mpsc, watch};
 use tokio::task::AbortHandle;
 use tokio_stream::wrappers::ReceiverStream;
-use tonic::{Request, Status};
+use tonic::{Code, Request, Status};
 
-use crate::conveyor::api::propose::{check_names, propose_one};
-use crate::error::ProposeError;
+use crate::conveyor::api::propose::{check_names, is_heartbeat, is_position, propose_one};
+use crate::error::{Certainty, ProposeError};
 use crate::grpc::deadline::Deadline;
-use crate::grpc::status::{failure_at, gone, invalid, overloaded, rejected, status, unread};
+use crate::grpc::status::{
+    BEHIND, deadline_passed, failure_at, gone, invalid, overloaded, rejected, status, unread,
+};
 use crate::grpc::watch::refused as watch_refused;
 use crate::node::intake::{self, Intake};
 use crate::node::{Applied, ProposeOptions, RaftNode, ReadConsistency, ReadOptions, Stale};
@@ -85,7 +87,9 @@ impl Calls {
     ) -> Result<RouterResponse, Status> {
         let valid = check_names(&self.node, &command).await;
         valid.map_err(|error| invalid(&error.field, error.why))?;
-        loop {
+        // The error of an attempt that may have taken effect, about which later refusals say nothing.
+        let mut in_doubt = None;
+        let error = loop {
             let options = ProposeOptions {
                 deadline: Some(deadline.left()),
                 forward: true,
@@ -96,14 +100,32 @@ impl Calls {
                 Err(error) => error,
             };
             let is_closing = self.closing.as_ref().is_some_and(|it| *it.borrow());
-            if !may_repeat(&command, &error) || is_closing || deadline.left() < 2 * RETRY {
-                return Err(status(failure_at(&self.node, error), deadline.passed()));
+            if error.certainty() != Certainty::NotApplied {
+                in_doubt = Some(error.clone());
+            }
+            let repeats = may_repeat(&command, &error) || self.is_end_of_leader(&error);
+            if !repeats || is_closing || deadline.left() < 2 * RETRY {
+                break error;
             }
             if let ProposeError::Overloaded { retry_after_ms, .. } = error {
                 tokio::time::sleep(Duration::from_millis(retry_after_ms).min(RETRY)).await;
             } else {
                 self.node.await_other_leader(known, RETRY).await;
             }
+            // The process may have stalled meanwhile, and the caller may have sent a newer command elsewhere.
+            if deadline.passed() {
+                break ProposeError::Deadline;
+            }
+        };
+        let outcome = failure_at(&self.node, in_doubt.unwrap_or(error));
+        Err(status(outcome, deadline.is_missed()))
+    }
+
+    /// Whether a forwarded command was refused because the leader, and not this node, stops or has failed.
+    fn is_end_of_leader(&self, error: &ProposeError) -> bool {
+        matches!(error, ProposeError::ShuttingDown | ProposeError::Failed(_)) && {
+            let own = self.node.status();
+            !own.stopping && own.failure.is_none()
         }
     }
 
@@ -198,8 +220,12 @@ impl Calls {
         index: LogIndex,
         deadline: Deadline,
     ) -> Result<Arc<Applied<RouterState>>, Status> {
-        self.read_as(ReadConsistency::AtLeast(index), deadline)
-            .await
+        let read = self.read_as(ReadConsistency::AtLeast(index), deadline);
+        read.await.map_err(|status| match status.code() {
+            // The command may have been rejected.
+            Code::DeadlineExceeded => deadline_passed(BEHIND, crate::proto::Certainty::Unknown),
+            _ => status,
+        })
     }
 
     /// Waits until the local state has all that this node answered before its last start.
@@ -226,25 +252,30 @@ impl Calls {
 
 /// Whether the command did not enter the log, or does no harm if it is applied twice.
 fn may_repeat(command: &RouterCommand, error: &ProposeError) -> bool {
-    use RouterCommand::{
-        RegisterService, RegisterSidecar, RenewService, UpdateSidecarHeartbeat, UseLevel2,
-    };
-    match (error, command) {
-        (ProposeError::NotLeader(_), _) => true,
+    match error {
+        ProposeError::NotLeader(_) => true,
         // A call that waited here would add to the backlog that it was refused for.
-        (ProposeError::Overloaded { budget, .. }, _) => *budget != intake::BUDGET,
-        (
-            ProposeError::Unknown { .. },
-            RegisterSidecar { .. }
-            | RegisterService { .. }
-            | RenewService { .. }
-            | UpdateSidecarHeartbeat { .. }
-            | UseLevel2 {},
-        ) => true,
-        // Renewals, and offsets and watermarks, which only rise here.
-        (ProposeError::Unknown { .. }, _) => command.frequent().is_some(),
-        _ => false,
+        ProposeError::Overloaded { budget, .. } => *budget != intake::BUDGET,
+        _ => error.certainty() != Certainty::NotApplied && is_idempotent(command),
     }
+}
+
+/// Offsets and watermarks only rise here. A checkpoint, a change of a pipeline or a deregistration without the id of
+/// its registration could undo a newer call.
+fn is_idempotent(command: &RouterCommand) -> bool {
+    use RouterCommand as C;
+    is_heartbeat(command)
+        || is_position(command)
+        || matches!(
+            command,
+            C::RegisterSidecar { .. }
+                | C::RegisterService { .. }
+                | C::EndRegistration { .. }
+                | C::JoinGroup { .. }
+                | C::EnterGroup { .. }
+                | C::LeaveGroup { .. }
+                | C::UseLevel2 {}
+        )
 }
 
 /// The status of a rejected command.
@@ -269,7 +300,31 @@ mod tests {
             budget: "queue",
             retry_after_ms: 1,
         };
+        let id = || "a".to_owned();
+        let join = RouterCommand::EnterGroup {
+            service_id: id(),
+            group_id: id(),
+            stage_id: id(),
+        };
+        let leave = RouterCommand::LeaveGroup {
+            service_id: id(),
+            group_id: id(),
+        };
+        let end = RouterCommand::EndRegistration {
+            service_id: id(),
+            registration_id: id(),
+        };
+        let checkpoint = RouterCommand::SaveServiceCheckpoint {
+            service_id: id(),
+            checkpoint_id: id(),
+            data: Vec::new(),
+            source_offsets: Default::default(),
+        };
         for (command, is_harmless) in [
+            (join, true),
+            (leave, true),
+            (end, true),
+            (checkpoint, false),
             (RouterCommand::register_sidecar("a", "a:1", ["mask"]), true),
             (RouterCommand::register_service("s", "sink", "e"), true),
             (RouterCommand::RenewLease { service_id }, true),

@@ -164,8 +164,8 @@ impl Checkpoints {
                 return Err(refused(&rejection));
             }
         }
-        Err(Status::aborted(
-            "the group's assignment keeps changing: try again",
+        Err(Status::deadline_exceeded(
+            "the deadline passed while the group's assignment was changing: try again",
         ))
     }
 

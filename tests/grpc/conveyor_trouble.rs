@@ -1,0 +1,132 @@
+//! Calls at a follower whose leader falls silent, or that receives no entries.
+
+use std::sync::{Arc, Mutex};
+use std::time::Duration;
+
+use conveyor_raft::core::Message;
+use conveyor_raft::network::{EventSink, NetworkEvent};
+use conveyor_raft::proto::ProposeRequest;
+use conveyor_raft::proto::conveyor_etl::registry::service_registry_client::ServiceRegistryClient;
+use conveyor_raft::proto::conveyor_etl::sidecar::sidecar_coordinator_client::SidecarCoordinatorClient;
+use conveyor_raft::proto::router_client::RouterClient;
+use conveyor_raft::quic::{ClientRole, RaftTransport};
+use conveyor_raft::{NodeId, RaftNode, RouterCommand, RouterStateMachine};
+use tonic::{Code, Request};
+
+use crate::common::bed::{Places, patient};
+use crate::common::rest::watched;
+use crate::common::three::{Three, cluster};
+use crate::common::waiting_turn;
+use crate::conveyor::{join, register, sidecar};
+
+/// Keeps the events that a node is not to see, while its connections stay up.
+struct Fault {
+    node: NodeId,
+    hides: fn(&NetworkEvent) -> bool,
+    hidden: Vec<NetworkEvent>,
+}
+
+#[derive(Clone, Default)]
+struct Faults(Arc<Mutex<Option<Fault>>>);
+
+impl Faults {
+    fn hide(&self, node: NodeId, hides: fn(&NetworkEvent) -> bool) {
+        let hidden = Vec::new();
+        *self.0.lock().expect("no panic") = Some(Fault {
+            node,
+            hides,
+            hidden,
+        });
+    }
+
+    fn heal(&self) {
+        self.0.lock().expect("no panic").take();
+    }
+
+    fn before(self, node: NodeId, sink: EventSink) -> EventSink {
+        Arc::new(move |events| {
+            if let Some(fault) = &mut *self.0.lock().expect("no panic")
+                && fault.node == node
+            {
+                (fault.hidden).extend(events.extract_if(.., |it| (fault.hides)(it)));
+            }
+            sink(events);
+        })
+    }
+}
+
+async fn start() -> (Three, Faults) {
+    let (places, faults, mut nodes) = (Places::new(3), Faults::default(), Vec::new());
+    for id in 1..=3 {
+        let faults = faults.clone();
+        let bind = move |options, sink| {
+            let transport = RaftTransport::bind(options, faults.before(id, sink))?;
+            let (address, observer) = (transport.local_addr(), transport.observer());
+            Ok((transport, address, observer))
+        };
+        let builder = RaftNode::builder(patient(id));
+        let node = builder.start_over(RouterStateMachine::new(), cluster(&places, id), bind);
+        nodes.push(watched(node.await.expect("starts")));
+    }
+    (Three { nodes, places }, faults)
+}
+
+#[tokio::test]
+async fn a_join_that_a_silent_leader_holds_is_repeated_at_the_next_one() {
+    let _turn = waiting_turn();
+    let (three, faults) = start().await;
+    let follower = three.followers().await[0];
+    let (edge, channel) = three.edge_of(follower, ClientRole::Writer).await;
+    let mut registry = ServiceRegistryClient::new(channel);
+    register(&mut registry, "a").await;
+    faults.hide(three.settle().await.id(), |_| true);
+    let mut request = Request::new(join("a"));
+    request.set_timeout(Duration::from_secs(60));
+    registry.join_group(request).await.expect("joined");
+    faults.heal();
+    edge.shutdown().await;
+    three.stop().await;
+}
+
+#[tokio::test]
+async fn a_follower_without_entries_passes_heartbeats_on_and_says_why_it_has_no_tables() {
+    let _turn = waiting_turn();
+    let (three, faults) = start().await;
+    let follower = three.followers().await[0];
+    let (edge, channel) = three.edge_of(follower, ClientRole::Writer).await;
+    let mut sidecars = SidecarCoordinatorClient::new(channel.clone());
+    sidecars
+        .register_sidecar(sidecar("a", &[]))
+        .await
+        .expect("registered");
+    faults.hide(follower.id(), |event| {
+        matches!(
+            event,
+            NetworkEvent::Message {
+                message: Message::Append(_),
+                ..
+            }
+        )
+    });
+    let heartbeat = RouterCommand::UpdateSidecarHeartbeat {
+        sidecar_id: "a".to_owned(),
+        timestamp: 1,
+        health: Default::default(),
+    };
+    let heartbeat = ProposeRequest {
+        command: Some(heartbeat.into()),
+        forward: true,
+        ..ProposeRequest::default()
+    };
+    RouterClient::new(channel)
+        .propose(heartbeat)
+        .await
+        .expect("the leader's answer");
+    let late = sidecars.register_sidecar(sidecar("a", &[])).await;
+    let late = late.expect_err("its answer would carry tables");
+    assert_eq!(late.code(), Code::DeadlineExceeded, "{late}");
+    assert!(late.message().contains("behind the leader"), "{late}");
+    faults.heal();
+    edge.shutdown().await;
+    three.stop().await;
+}
