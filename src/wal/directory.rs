@@ -13,6 +13,7 @@ use std::time::{Duration, Instant};
 
 use rustix::fs::FlockOperation;
 
+use super::file_system::{self, TMPFS};
 use super::io::{DiskRoom, EventSink, Files, Lane, Medium, Task};
 use super::layout::{LOCK_FILE, MAX_UNIT, META_FILE, MIN_UNIT};
 use super::legacy;
@@ -21,10 +22,6 @@ use super::worker::{Worker, lock};
 use super::write_back::write_back;
 use super::{LogOptions, OpenError};
 use crate::os;
-
-const EXT4: u64 = 0xef53;
-const XFS: u64 = 0x5846_5342;
-const TMPFS: u64 = 0x0102_1994;
 
 /// A new segment is filled with zeros in pieces of this size, and synced after every few of them, so that a
 /// sync of the log never waits for a whole segment.
@@ -302,7 +299,7 @@ impl MappedDir {
             .map_err(io("making the directory"))?;
         let dir = File::open(path).map_err(io("opening the directory"))?;
         let kind = os::file_system(&dir).map_err(io("statfs of"))?;
-        check_file_system(kind, &place, options)?;
+        file_system::check(kind, &place, options)?;
         let ram = kind == Some(TMPFS);
         if ram {
             tracing::warn!(
@@ -365,32 +362,6 @@ pub(super) fn lock_file(file: File, place: &str) -> Result<File, OpenError> {
             Err(error) => return Err(OpenError::io(format!("locking {place}"))(error.into())),
         }
     }
-}
-
-fn check_file_system(
-    kind: Option<u64>,
-    place: &str,
-    options: &LogOptions,
-) -> Result<(), OpenError> {
-    let Some(kind) = kind else {
-        tracing::warn!(
-            place,
-            "this portable build is for development; use Linux in production"
-        );
-        return Ok(());
-    };
-    if [EXT4, XFS, TMPFS].contains(&kind) {
-        return Ok(());
-    }
-    let found = format!("a file system of type {kind:#x}");
-    if options.allow_unsupported_fs {
-        tracing::warn!(place, found, "unsupported file system, allowed by option");
-        return Ok(());
-    }
-    Err(OpenError::UnsupportedFileSystem {
-        directory: place.to_owned(),
-        found,
-    })
 }
 
 /// The unit of writing: the largest of 4096, the page size and the device's physical block.

@@ -24,7 +24,9 @@ pub enum OpenError {
     },
     /// The log is not tested on this file system.
     #[error(
-        "{directory} is on {found}; use ext4, XFS or tmpfs, or set allow_unsupported_fs and accept that a full disk may kill the process"
+        "{directory} is on {found}, where a full disk could end the process by a signal (SIGBUS), because the log is \
+         mapped into memory; use a volume with ext4 or XFS, or accept that risk with [wal] allow_unsupported_fs = true \
+         (in a program, LogOptions::allow_unsupported_fs)"
     )]
     UnsupportedFileSystem {
         /// The directory.

@@ -23,6 +23,7 @@
 mod directory;
 mod disk;
 mod error;
+mod file_system;
 mod flush;
 #[cfg(any(test, feature = "sim"))]
 #[doc(hidden)]
@@ -38,6 +39,7 @@ mod memory;
 mod meta;
 mod offline;
 mod options;
+mod preflight;
 mod prepare;
 mod published;
 mod read;
@@ -85,6 +87,8 @@ pub(crate) use offline::OfflineLog;
 #[doc(hidden)]
 pub use options::LogIdentity;
 pub use options::{LogCounters, LogOptions, SyncPolicy, WriteMode};
+#[doc(hidden)]
+pub use preflight::{check_directory, check_writable};
 #[doc(hidden)]
 pub use read::Runs;
 #[doc(hidden)]

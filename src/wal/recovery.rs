@@ -163,7 +163,7 @@ fn open_meta<F: Files>(files: &F, identity: LogIdentity) -> Result<MetaSlot, Ope
     Ok(slot)
 }
 
-fn check_owner<F: Files>(
+pub(super) fn check_owner<F: Files>(
     files: &F,
     slot: &MetaSlot,
     identity: LogIdentity,

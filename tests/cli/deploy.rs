@@ -139,6 +139,10 @@ fn the_stateful_set_gives_each_node_its_own_certificates() {
             .arg(&path)
             .envs([("POD_NAME", node), ("NAMESPACE", "default")])
             .envs(values.clone())
+            // The pod's volume is not here.
+            .env("CONVEYOR_RAFT__NODE__DATA_DIR", site.path("data"))
+            .env("CONVEYOR_RAFT__BACKUP__DIR", site.path("backups"))
+            .env("CONVEYOR_RAFT__WAL__ALLOW_UNSUPPORTED_FS", "true")
             .stdin(Stdio::null())
             .output()
             .expect("runs")

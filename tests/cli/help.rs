@@ -171,6 +171,55 @@ fn settings_are_shown_with_their_source() {
     }
 }
 
+#[test]
+fn config_check_refuses_what_serve_refuses_and_accepts_a_running_node() {
+    let site = Site::new(1);
+    let run = |words: &[&str], settings: &[(&str, &str)]| {
+        let variables = settings
+            .iter()
+            .map(|(key, value)| (format!("CONVEYOR_RAFT__{key}"), value));
+        let mut command = Command::new(BINARY);
+        command.args(words).arg("--config").arg(site.config(1));
+        command.envs(variables).output().expect("runs")
+    };
+    let node = site.start(1);
+    let begun = Instant::now();
+    while !site.log(1).contains("node is up") {
+        assert!(begun.elapsed().as_secs() < 60, "{}", site.log(1));
+        std::thread::sleep(Duration::from_millis(20));
+    }
+    let output = run(&["config", "check"], &[]);
+    assert!(output.status.success(), "{}", stderr(&output));
+    node.kill();
+
+    let both_refuse = |settings: &[(&str, &str)], why: &str| {
+        for words in [&["config", "check"][..], &["serve"]] {
+            let output = run(words, settings);
+            assert_eq!(output.status.code(), Some(1), "{words:?} {settings:?}");
+            assert!(stderr(&output).contains(why), "{}", stderr(&output));
+        }
+    };
+    let file = site.config(1).display().to_string();
+    let (below, edge) = (
+        format!("{file}/below"),
+        format!("127.0.0.1:{}", site.ports[0].1),
+    );
+    let plain = ("EDGE__PLAINTEXT", "loopback");
+    both_refuse(&[("NODE__DATA_DIR", &below)], "ot a directory");
+    both_refuse(&[("BACKUP__DIR", &below)], "ot a directory");
+    both_refuse(&[("EDGE__OPERATOR_SOCKET", &file)], "not a unix socket");
+    both_refuse(&[("METRICS__LISTEN", &edge)], "cannot listen");
+    both_refuse(&[("EDGE__MAX_CONNECTION_AGE_S", "0")], "at least 1");
+    both_refuse(&[plain, ("EDGE__LISTEN", "0.0.0.0:0")], "not a loopback");
+    both_refuse(
+        &[plain, ("EDGE__PLAINTEXT_ROLE", "operator")],
+        "highest role",
+    );
+    certs_init(&site.path("others"), &[1]);
+    site.write_config(1, "others");
+    both_refuse(&[], "belongs to node 1 of cluster");
+}
+
 /// `--node-id --listen-addr --raft-addr --peers --data-dir`, and the variables that go with them.
 #[test]
 fn flags_and_variables_of_conveyors_node_are_accepted() {
@@ -188,7 +237,7 @@ fn flags_and_variables_of_conveyors_node_are_accepted() {
         "--raft-addr",
         "127.0.0.1:9",
         "--data-dir",
-        "/flag",
+        "/tmp/flag",
     ];
     let commas = ["--peers", "2:b:1,3:c:1"];
     let repeated = ["--peers", "2:b:1", "--peers", "3:c:1"];
@@ -198,7 +247,7 @@ fn flags_and_variables_of_conveyors_node_are_accepted() {
         let text = stdout(&output);
         for line in [
             "[node] id = 1    # a flag",
-            "[node] data_dir = \"/flag\"    # a flag",
+            "[node] data_dir = \"/tmp/flag\"    # a flag",
             "[peers] listen = \"127.0.0.1:9\"    # a flag",
             "[edge] listen = \"0.0.0.0:7000\"    # GRPC_PORT",
         ] {

@@ -20,8 +20,9 @@ pub(crate) struct ConfigArgs {
 enum ConfigCommand {
     /// Check the settings of `serve` and print them, each with its origin.
     ///
-    /// Takes the flags and variables of `serve`, validates every value and reads the certificates, but starts
-    /// nothing. The exit code is 1 if `serve` would refuse the settings.
+    /// Takes the flags and variables of `serve`, validates every value, reads the certificates and looks at the
+    /// directories and addresses, but starts and changes nothing. Run it on the node's machine, as the node's user. The
+    /// exit code is 1 if `serve` would refuse the settings.
     #[command(
         after_help = "Example:\n  conveyor-raft config check --config /etc/conveyor-raft.toml"
     )]
@@ -56,5 +57,5 @@ pub(crate) async fn run(args: ConfigArgs) -> Result<(), Failure> {
     for setting in config.without_effect(&origins) {
         note!("note: {setting}");
     }
-    serve::check(&config).await.map(drop)
+    serve::dry_run(&config).await
 }

@@ -155,6 +155,8 @@ pub(crate) struct Edge {
     pub(crate) roles: BTreeMap<String, String>,
     pub(crate) max_message_bytes: usize,
     pub(crate) max_connections: usize,
+    /// Clients are asked to connect again before their connection is this old.
+    pub(crate) max_connection_age_s: Option<u64>,
 }
 
 /// Whether clients connect without TLS.
@@ -188,6 +190,7 @@ impl Default for Edge {
             roles: BTreeMap::new(),
             max_message_bytes: limits.max_message_bytes,
             max_connections: limits.max_connections,
+            max_connection_age_s: None,
         }
     }
 }

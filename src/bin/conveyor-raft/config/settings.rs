@@ -125,7 +125,7 @@ fn is_text(section: &str, key: &str) -> bool {
         ("node", "id" | "auto_join" | "separate_driver")
             | ("raft" | "wal" | "snapshots" | "limits", _)
             | ("peers", "list" | "single" | "join" | "strict_expiry")
-            | ("edge", "hosts")
+            | ("edge", "hosts" | "max_connection_age_s")
             | (
                 "edge",
                 "roles" | "max_message_bytes" | "max_connections" | "allow_plaintext_anywhere"

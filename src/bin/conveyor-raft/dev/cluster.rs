@@ -7,11 +7,12 @@ use std::time::{Duration, Instant};
 use conveyor_raft::grpc::{Edge, EdgeOptions, EdgeSecurity, Role, serve};
 use conveyor_raft::node::Applied;
 use conveyor_raft::router::RouterState;
-use conveyor_raft::wal::LogOptions;
+use conveyor_raft::wal::{LogIdentity, LogOptions, OpenError, check_directory};
 use conveyor_raft::{Cluster, RaftConfig, RaftNode, RouterStateMachine};
 use tokio::net::TcpListener;
 
 use crate::failure::{Context, Failure};
+use crate::output::note;
 
 use super::folder::{Folder, Ports};
 
@@ -29,6 +30,7 @@ pub(super) struct DevCluster {
 
 impl DevCluster {
     pub(super) async fn start(folder: &Folder) -> Result<Self, Failure> {
+        warn_of_file_system(folder)?;
         let mut cluster = Self {
             nodes: Vec::new(),
             edges: Vec::new(),
@@ -146,6 +148,20 @@ impl DevCluster {
             }
         }
     }
+}
+
+/// The library's own warning is below the level that `dev` logs.
+fn warn_of_file_system(folder: &Folder) -> Result<(), Failure> {
+    let cluster = folder.credentials(1).context("node 1")?.cluster();
+    let identity = LogIdentity { cluster, node: 1 };
+    let checked = check_directory(&folder.data(1), identity, &LogOptions::default());
+    if let Err(OpenError::UnsupportedFileSystem { found, .. }) = checked {
+        note!(
+            "warning: the data is on {found}, where a full disk could end the process by a signal; `serve` refuses \
+             that without [wal] allow_unsupported_fs"
+        );
+    }
+    Ok(())
 }
 
 async fn start_node(folder: &Folder, id: u64, ports: Ports) -> Result<(RaftNode, Edge), Failure> {

@@ -4,8 +4,8 @@ use std::collections::BTreeMap;
 use std::net::SocketAddr;
 
 use conveyor_raft::grpc::{
-    EdgeAddress, EdgeIdentity, EdgeLimits, EdgeListener, EdgeOptions, EdgeSecurity, Role,
-    UnixSocket,
+    EdgeAddress, EdgeError, EdgeIdentity, EdgeLimits, EdgeListener, EdgeOptions, EdgeSecurity,
+    Role, UnixSocket,
 };
 use tokio::net::TcpListener;
 
@@ -92,7 +92,16 @@ pub(super) async fn options(
 ) -> Result<EdgeOptions, Failure> {
     let edge = &config.edge;
     if !edge.listen.starts_with(UNIX) {
-        resolve("[edge] listen", &edge.listen).await?;
+        let address = resolve("[edge] listen", &edge.listen).await?;
+        let may_be_plain = address.ip().is_loopback() || edge.allow_plaintext_anywhere;
+        if edge.plaintext == Plaintext::Loopback && !may_be_plain {
+            return Err(EdgeError::PlainElsewhere(EdgeAddress::Tcp(address)).into());
+        }
+    }
+    if edge.max_connection_age_s == Some(0) {
+        return Err(Failure::new(
+            "[edge] max_connection_age_s must be at least 1; drop it for no limit",
+        ));
     }
     backup_address(config).await?;
     let roles = edge.roles.iter();
@@ -147,9 +156,10 @@ fn security(config: &Config, identity: Option<EdgeIdentity>) -> Result<EdgeSecur
         ));
     }
     match (edge.plaintext, identity) {
-        (Plaintext::Loopback, _) => Ok(EdgeSecurity::PlainLoopback {
-            role: role(&edge.plaintext_role)?,
-        }),
+        (Plaintext::Loopback, _) => match role(&edge.plaintext_role)? {
+            role if role > Role::Writer => Err(EdgeError::PlainRole(role).into()),
+            role => Ok(EdgeSecurity::PlainLoopback { role }),
+        },
         (Plaintext::Unix, _) => Ok(EdgeSecurity::PlainUnix {
             role: role(&edge.plaintext_role)?,
         }),

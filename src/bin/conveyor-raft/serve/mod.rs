@@ -3,6 +3,7 @@
 mod certificates;
 mod edge_options;
 mod metrics;
+mod preflight;
 mod reload;
 
 use std::net::SocketAddr;
@@ -11,7 +12,7 @@ use std::time::Duration;
 
 use conveyor_raft::backup::{Waiting, take_up};
 use conveyor_raft::grpc::{Edge, EdgeBuilder, EdgeOptions};
-use conveyor_raft::wal::LogOptions;
+use conveyor_raft::wal::{LogIdentity, LogOptions, check_directory};
 use conveyor_raft::{Cluster, Credentials, RaftConfig, RaftNode, RouterStateMachine};
 use metrics_exporter_prometheus::PrometheusHandle;
 use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
@@ -155,14 +156,14 @@ async fn metrics_listener(
 }
 
 /// The settings as the library takes them.
-pub(crate) struct Checked {
+struct Checked {
     raft: RaftConfig,
     cluster: Cluster,
     edge: EdgeOptions,
 }
 
 /// Checks everything that can be checked before anything is opened.
-pub(crate) async fn check(config: &Config) -> Result<Checked, Failure> {
+async fn check(config: &Config) -> Result<Checked, Failure> {
     let id = node_id(config)?;
     let certificates = Certificates::new(config, id)?;
     let cluster = cluster(config, id, certificates.peers()?).await?;
@@ -186,6 +187,15 @@ pub(crate) async fn check(config: &Config) -> Result<Checked, Failure> {
         cluster,
         edge: edge_options::options(config, certificates.edge()?).await?,
     })
+}
+
+/// Also checks what `serve` finds out by opening its directories and listeners.
+pub(crate) async fn dry_run(config: &Config) -> Result<(), Failure> {
+    let node = check(config).await?.raft.node_id;
+    let cluster = Certificates::new(config, node)?.peers()?.cluster();
+    let identity = LogIdentity { cluster, node };
+    check_directory(&config.node.data_dir, identity, &log_options(config))?;
+    preflight::check(config).await
 }
 
 async fn start(config: &Config) -> Result<(RaftNode, Edge), Failure> {
@@ -229,6 +239,7 @@ async fn start(config: &Config) -> Result<(RaftNode, Edge), Failure> {
     }
     let edge = EdgeBuilder::new(options)
         .plaintext_anywhere(config.edge.allow_plaintext_anywhere)
+        .max_connection_age(config.edge.max_connection_age_s.map(Duration::from_secs))
         .operator_pods(config.peers.in_operator_pod())
         .operator_socket(operators)
         .plaintext_backups(backups)

@@ -1,0 +1,52 @@
+//! Whether a log could be opened in a directory. Nothing is created or locked, so its node may be running.
+
+use std::fs::File;
+use std::io;
+use std::path::{Path, PathBuf};
+
+use rustix::fs::Access;
+
+use super::offline::DirReader;
+use super::recovery::check_owner;
+use super::{LogIdentity, LogOptions, OpenError, file_system, legacy, meta};
+use crate::os;
+
+/// Checks the permissions, the file system and the owner of a data directory, which need not exist yet.
+///
+/// # Errors
+/// Those of opening the log, except for a lock and for damaged segments.
+pub fn check_directory(
+    path: &Path,
+    identity: LogIdentity,
+    options: &LogOptions,
+) -> Result<(), OpenError> {
+    let place = path.display().to_string();
+    let failed = || OpenError::io(format!("using the directory {place}"));
+    legacy::refuse(path)?;
+    let nearest = check_writable(path).and_then(File::open);
+    let kind = nearest.and_then(|dir| os::file_system(&dir));
+    file_system::check(kind.map_err(failed())?, &place, options)?;
+    if !path.exists() {
+        return Ok(());
+    }
+    let files = DirReader::open(path)?;
+    match meta::read_valid(&files) {
+        Ok((slot, _)) => check_owner(&files, &slot, identity),
+        Err(OpenError::NoLog { .. }) => Ok(()),
+        Err(error) => Err(error),
+    }
+}
+
+/// Checks that this process could write to a directory, or create it. Returns the longest part of the path that exists.
+///
+/// # Errors
+/// If that part is no directory, or may not be written.
+pub fn check_writable(path: &Path) -> io::Result<PathBuf> {
+    let mut nearest = std::path::absolute(path)?;
+    while nearest.symlink_metadata().is_err() && nearest.pop() {}
+    if !nearest.metadata()?.is_dir() {
+        return Err(io::ErrorKind::NotADirectory.into());
+    }
+    rustix::fs::access(&nearest, Access::WRITE_OK | Access::EXEC_OK)?;
+    Ok(nearest)
+}
