@@ -132,6 +132,7 @@ fn encode(status: NodeStatus) -> StatusResponse {
             known => known as i64 - now_ms,
         },
         feature_level: status.feature_level,
+        version: env!("CARGO_PKG_VERSION").to_owned(),
         digest: String::new(),
         peers: status
             .peers

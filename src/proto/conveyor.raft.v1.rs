@@ -1245,7 +1245,7 @@ pub struct StatusResponse {
     /// 0 if log_time_ms is 0.
     #[prost(int64, tag = "14")]
     pub log_time_skew_ms: i64,
-    /// Index of the configuration in force; 0 without one.
+    /// The feature level of the configuration in force; 0 without one.
     #[prost(uint32, tag = "15")]
     pub feature_level: u32,
     /// Digest of the state at applied_index, 32 hexadecimal digits. Empty while the state machine is busy with
@@ -1281,6 +1281,9 @@ pub struct StatusResponse {
     /// Connections refused by this node or by a peer since the start.
     #[prost(message, repeated, tag = "26")]
     pub refusals: ::prost::alloc::vec::Vec<ReasonCount>,
+    /// The release that the node runs, such as 0.1.3. Empty from earlier releases.
+    #[prost(string, tag = "27")]
+    pub version: ::prost::alloc::string::String,
 }
 impl ::prost::Name for StatusResponse {
     const NAME: &'static str = "StatusResponse";

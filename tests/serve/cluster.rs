@@ -97,6 +97,9 @@ fn assert_top_shows_all(site: &Site, all: &str, leader: u64, index: u64) {
         assert_eq!(words.next(), Some(node.to_string().as_str()), "{line}");
         assert_eq!(words.next(), Some(role), "{line}");
     }
+    let version = env!("CARGO_PKG_VERSION");
+    let versions = format!("version {version}: node 1, node 2, node 3\n");
+    assert!(text.contains(&versions), "{text}");
     // The three nodes, and an endpoint without one.
     let nowhere = std::net::TcpListener::bind("127.0.0.1:0").expect("a port");
     let nowhere = format!("https://{}", nowhere.local_addr().expect("its address"));

@@ -72,6 +72,14 @@ async fn of_all(client: &Client, links: bool) -> Result<(), Failure> {
     }
 }
 
+/// The release of a node. The first three do not report theirs.
+pub(crate) fn version(status: &StatusResponse) -> &str {
+    match status.version.as_str() {
+        "" => "<0.1.3",
+        version => version,
+    }
+}
+
 fn connection(peer: &PeerStatus) -> String {
     let round_trip = peer.rtt_us.map(|us| format!(", round trip {us} µs"));
     let again = match peer.reconnects {
@@ -129,6 +137,7 @@ fn print(endpoint: &str, status: &StatusResponse, links: bool) {
     say!("  committed   {}", status.commit_index);
     say!("  applied     {}", status.applied_index);
     say!("  digest      {}", status.digest);
+    say!("  version     {}", version(status));
     say!("  cluster     {}", status.cluster_id);
     say!("  incarnation {}", status.incarnation);
     for peer in &status.peers {

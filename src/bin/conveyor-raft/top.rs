@@ -132,6 +132,7 @@ struct Row {
     endpoint: String,
     node: u64,
     role: String,
+    version: Option<String>,
     term: u64,
     last_index: u64,
     commit_index: u64,
@@ -237,6 +238,7 @@ impl View {
         };
         let rows = self.rows();
         text += &table(&rows, wide);
+        text += &versions(&rows);
         for row in &rows {
             if let Some(note) = &row.note {
                 text += &wrapped(&format!("{}: {note}", row.endpoint));
@@ -292,6 +294,20 @@ fn table(rows: &[Row], wide: bool) -> String {
         .lines()
         .map(|line| output::shortened(line, COLUMNS) + "\n");
     lines.collect()
+}
+
+/// A line for each release that a node runs. A column would leave no space for the endpoints.
+fn versions(rows: &[Row]) -> String {
+    let mut nodes = BTreeMap::<_, Vec<_>>::new();
+    for row in rows {
+        if let Some(version) = &row.version {
+            let node = format!("node {}", row.node);
+            nodes.entry(version).or_default().push(node);
+        }
+    }
+    (nodes.iter())
+        .map(|(version, nodes)| wrapped(&format!("version {version}: {}", nodes.join(", "))))
+        .collect()
 }
 
 /// Breaks a note into lines between its words.
@@ -357,6 +373,7 @@ fn row(endpoint: &str, node: &Node, leader: Option<&StatusResponse>) -> Row {
         endpoint,
         node: status.node_id,
         role: status.role().word().to_owned(),
+        version: Some(crate::status::version(status).to_owned()),
         term: status.term,
         last_index: status.last_index,
         commit_index: status.commit_index,

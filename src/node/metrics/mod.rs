@@ -112,6 +112,9 @@ pub(crate) struct DriverMetrics {
 
 impl DriverMetrics {
     pub(crate) fn new(node: NodeLabels) -> Self {
+        describe_gauge!(BUILD_NAME, "always 1; the label version names the release");
+        let version = [("version", env!("CARGO_PKG_VERSION"))];
+        gauge!(BUILD_NAME, &node.with(&version)).set(1.0);
         Self {
             disk_room: OnceLock::new(),
             peers: PeerMetrics::new(node),
@@ -131,6 +134,8 @@ impl DriverMetrics {
         size.set(room.size as f64);
     }
 }
+
+const BUILD_NAME: &str = "conveyor_raft_build_info";
 
 pub(crate) const ROOM_NAMES: [&str; 2] = [
     "conveyor_raft_log_disk_free_bytes",

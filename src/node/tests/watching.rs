@@ -249,6 +249,8 @@ fn metrics_equal_the_status() {
         assert!(figures.of("elections_started_total", node) >= u64::from(leads));
         let level = published.configuration.as_ref().expect("one").feature_level;
         assert_eq!(figures.gauge("feature_level", node), f64::from(level));
+        let release = format!("{node}/{}", env!("CARGO_PKG_VERSION"));
+        assert_eq!(figures.gauge("build_info", release), 1.0);
         assert!(figures.gauge("proposals_queue_limit", node) > 0.0);
         // Three proposals in a batch each, or fewer.
         let batches = figures.of("batch_entries", node);
