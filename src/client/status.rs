@@ -9,7 +9,11 @@ use tonic::Status;
 use super::propose::request;
 use super::{Client, ClientError};
 use crate::proto::cluster_client::ClusterClient;
-use crate::proto::{Member, MembershipRequest, MembershipResponse, StatusRequest, StatusResponse};
+use crate::proto::member_status::Answer;
+use crate::proto::{
+    Member, MembershipRequest, MembershipResponse, StatusOfAllRequest, StatusRequest,
+    StatusResponse,
+};
 
 /// The status of a cluster.
 #[derive(Clone, Debug, Default, PartialEq)]
@@ -25,7 +29,7 @@ pub struct ClusterStatus {
 pub struct MemberStatus {
     /// Node id.
     pub node_id: u64,
-    /// Endpoint that was asked; empty if it is not known.
+    /// Endpoint that was asked; empty if it is not known, or if another node has relayed the status.
     pub endpoint: String,
     /// The status, or why there is none.
     pub status: Result<Box<StatusResponse>, String>,
@@ -34,6 +38,9 @@ pub struct MemberStatus {
 impl Client {
     /// Asks a node for the members, then all members at once for their status. A member that is down delays the result
     /// by at most half the deadline, and is included with the reason.
+    ///
+    /// If a member has no endpoint, or a unix socket that is not on this host, the first node asks it instead. That
+    /// takes up to a second more, and the status may lack the digest.
     ///
     /// # Errors
     /// If no [endpoint](super::ClientOptions::endpoints) returns the members.
@@ -44,16 +51,68 @@ impl Client {
             let members = cluster.membership(request(MembershipRequest {}, timeout));
             Ok(members.await?.into_inner())
         });
-        let (membership, _) = asked.await?;
+        let (membership, first) = asked.await?;
         let left = until.saturating_duration_since(Instant::now());
         let timeout = left.min(self.inner.deadline / 2);
         let mut asked = JoinSet::new();
         for member in membership.in_force.iter().flat_map(|it| &it.members) {
-            asked.spawn(self.clone().status_of(member.clone(), timeout));
+            let mut member = member.clone();
+            if member.node_id == membership.node_id && self.is_local(&member.client_endpoint) {
+                member.client_endpoint.clone_from(&first);
+            }
+            asked.spawn(self.clone().status_of(member, timeout));
         }
         let mut nodes = asked.join_all().await;
+        self.relay(&first, &mut nodes, until).await;
         nodes.sort_by_key(|member| member.node_id);
         Ok(ClusterStatus { membership, nodes })
+    }
+
+    /// Has the node at `endpoint` ask the members that this client cannot address. If that fails too, they keep their
+    /// errors.
+    async fn relay(
+        &self,
+        endpoint: &str,
+        members: &mut [MemberStatus],
+        until: Instant,
+    ) -> Option<()> {
+        let nodes = &self.inner.nodes;
+        let is_missing =
+            |member: &MemberStatus| member.status.is_err() && self.is_local(&member.endpoint);
+        if !members.iter().any(is_missing) {
+            return None;
+        }
+        let ask = async {
+            let mut cluster = ClusterClient::new(nodes.channel(endpoint).await.ok()?);
+            let left = until.saturating_duration_since(Instant::now());
+            cluster
+                .status_of_all(request(StatusOfAllRequest {}, left))
+                .await
+                .ok()
+        };
+        let relayed = tokio::time::timeout_at(until, ask)
+            .await
+            .ok()??
+            .into_inner()
+            .nodes;
+        for member in members.iter_mut().filter(|member| is_missing(member)) {
+            let found = relayed.iter().find(|it| it.node_id == member.node_id);
+            match found.and_then(|it| it.answer.clone()) {
+                Some(Answer::Status(status)) => {
+                    member.endpoint.clear();
+                    member.status = Ok(Box::new(status));
+                }
+                Some(Answer::Unreachable(why)) => member.status = Err(why),
+                None => {}
+            }
+        }
+        Some(())
+    }
+
+    /// Whether an endpoint is missing, or is a socket that this client could use only on the member's own host.
+    fn is_local(&self, endpoint: &str) -> bool {
+        endpoint.is_empty()
+            || endpoint.starts_with("unix:") && self.inner.nodes.may_follow(endpoint)
     }
 
     async fn status_of(self, member: Member, timeout: Duration) -> MemberStatus {
@@ -69,9 +128,12 @@ impl Client {
             let mut cluster = ClusterClient::new(nodes.channel(&endpoint).await?);
             let asked = cluster.status(request(StatusRequest {}, timeout)).await;
             let why = |status: Status| format!("{:?}: {}", status.code(), status.message());
-            asked
-                .map_err(why)
-                .map(|answer| Box::new(answer.into_inner()))
+            let status = asked.map_err(why)?.into_inner();
+            // Members on different hosts may use the same path for their sockets.
+            match status.node_id == member.node_id {
+                true => Ok(Box::new(status)),
+                false => Err(format!("node {} answers there", status.node_id)),
+            }
         };
         let asked = tokio::time::timeout(timeout, ask).await;
         let status = asked.unwrap_or_else(|_| Err("it does not answer".to_owned()));

@@ -113,6 +113,16 @@ pub enum NodeEvent {
     },
     /// The replica has failed and takes no part any more.
     Failed(String),
+    /// This node has connected to a peer, for the first time or after [`PeerDown`](Self::PeerDown).
+    PeerUp {
+        /// The peer.
+        node: NodeId,
+    },
+    /// This node has lost its connection to a peer. If the peer fell silent, this comes when the connection times out.
+    PeerDown {
+        /// The peer.
+        node: NodeId,
+    },
 }
 
 impl NodeEvent {
@@ -158,6 +168,8 @@ impl NodeEvent {
                 "the new leader's clock is far from log time: the cluster was down for that long, or a \
                  clock is or was wrong"
             ),
+            Self::PeerUp { node: peer } => tracing::debug!(node, peer, "a peer is up"),
+            Self::PeerDown { node: peer } => tracing::debug!(node, peer, "a peer is down"),
             Self::Advice(text) => tracing::warn!(node, "{text}"),
             Self::StateMachineStopped { index, why } => {
                 tracing::error!(node, index, why, "the state machine has stopped");

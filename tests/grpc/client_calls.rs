@@ -337,7 +337,12 @@ async fn the_status_of_all_has_each_member_in_order_and_waits_half_the_deadline(
             calls.sort_by_key(|call| call.node);
             let [mut answering, silent] = calls;
             assert_eq!((answering.connections, silent.connections), (1, round));
-            answering.send(&());
+            answering.send(&proto::StatusResponse {
+                node_id: 3,
+                ..Default::default()
+            });
+            drop(answering);
+            nodes.call("StatusOfAll").await.cut();
             silent
         });
         assert!((ms(2500)..ms(2700)).contains(&begun.elapsed()));

@@ -58,7 +58,7 @@ async fn of_all(client: &Client, links: bool) -> Result<(), Failure> {
                 client.print(&**status, |status| print(&member.endpoint, status, links))?
             }
             Err(why) => {
-                note!("node {} at {}: {why}", member.node_id, member.endpoint);
+                note!("{}: {why}", node_at(member.node_id, &member.endpoint));
                 silent.push(member.node_id.to_string());
             }
         }
@@ -77,6 +77,13 @@ pub(crate) fn version(status: &StatusResponse) -> &str {
     match status.version.as_str() {
         "" => "<0.1.3",
         version => version,
+    }
+}
+
+fn node_at(id: u64, endpoint: &str) -> String {
+    match endpoint {
+        "" => format!("node {id}"),
+        _ => format!("node {id} at {endpoint}"),
     }
 }
 
@@ -111,12 +118,11 @@ fn print_peer(peer: &PeerStatus, links: bool) {
 }
 
 fn print(endpoint: &str, status: &StatusResponse, links: bool) {
-    let leader = match (status.leader_id, status.leader_endpoint.as_str()) {
-        (0, _) => "none known".to_owned(),
-        (id, "") => format!("node {id}"),
-        (id, endpoint) => format!("node {id} at {endpoint}"),
+    let leader = match status.leader_id {
+        0 => "none known".to_owned(),
+        id => node_at(id, &status.leader_endpoint),
     };
-    say!("node {} at {endpoint}", status.node_id);
+    say!("{}", node_at(status.node_id, endpoint));
     say!(
         "  role        {}, term {}",
         status.role().word(),
@@ -136,7 +142,10 @@ fn print(endpoint: &str, status: &StatusResponse, links: bool) {
     say!("  durable     {}", status.durable_index);
     say!("  committed   {}", status.commit_index);
     say!("  applied     {}", status.applied_index);
-    say!("  digest      {}", status.digest);
+    match status.digest.as_str() {
+        "" => say!("  digest      not computed"),
+        digest => say!("  digest      {digest}"),
+    }
     say!("  version     {}", version(status));
     say!("  cluster     {}", status.cluster_id);
     say!("  incarnation {}", status.incarnation);

@@ -11,6 +11,7 @@ use crate::core::{
 };
 use crate::entry::EntryBatch;
 use crate::network::{NetworkEvent, RaftNetwork, SendOutcome};
+use crate::node::events::NodeEvent;
 use crate::node::trace;
 use crate::state_machine::StateMachine;
 use crate::types::{LogIndex, NodeId, ReplicaId};
@@ -84,16 +85,13 @@ impl<S: StateMachine, M: Medium, N: RaftNetwork> Driver<S, M, N> {
                     peer_address: facts.facts.peer_address,
                     client_endpoint: facts.facts.client_endpoint,
                 };
-                self.step(
-                    now,
-                    Input::PeerUp {
-                        peer,
-                        class,
-                        epoch,
-                        hello,
-                    },
-                    Cause::Other,
-                );
+                let up = Input::PeerUp {
+                    peer,
+                    class,
+                    epoch,
+                    hello,
+                };
+                self.stream_changed(now, peer.node, up);
                 if class == Class::Bulk {
                     self.bulk_is_up(peer.node);
                 }
@@ -105,7 +103,7 @@ impl<S: StateMachine, M: Medium, N: RaftNetwork> Driver<S, M, N> {
                 reason,
             } => {
                 tracing::debug!(node, ?class, epoch, reason, "a stream ended");
-                self.step(now, Input::PeerDown { node, class, epoch }, Cause::Other);
+                self.stream_changed(now, node, Input::PeerDown { node, class, epoch });
             }
             NetworkEvent::Writable { node, epoch } => {
                 self.step(now, Input::Writable { node, epoch }, Cause::Other);
@@ -114,6 +112,18 @@ impl<S: StateMachine, M: Medium, N: RaftNetwork> Driver<S, M, N> {
                 self.step(now, Input::GetsThrough { node, epoch }, Cause::Other);
             }
             NetworkEvent::Forward { from, forward } => self.receive_forwarded(now, from, forward),
+        }
+    }
+
+    /// Tells the core that a stream began or ended, and listeners if that changes whether the peer is connected.
+    fn stream_changed(&mut self, now: Now, node: NodeId, change: Input) {
+        let connected = |this: &Self| this.core.peer(node).is_some_and(|peer| peer.connected);
+        let before = connected(self);
+        self.step(now, change, Cause::Other);
+        match (before, connected(self)) {
+            (false, true) => self.emit(NodeEvent::PeerUp { node }),
+            (true, false) => self.emit(NodeEvent::PeerDown { node }),
+            _ => {}
         }
     }
 

@@ -191,6 +191,8 @@ impl NodeMetrics {
             | NodeEvent::SnapshotInstalled { .. }
             | NodeEvent::StateMachineStopped { .. }
             | NodeEvent::Leading { .. }
+            | NodeEvent::PeerUp { .. }
+            | NodeEvent::PeerDown { .. }
             | NodeEvent::Failed(_) => {}
         }
     }
