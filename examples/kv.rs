@@ -1,12 +1,14 @@
-//! A replicated map: a custom state machine with its own commands, on a cluster of one.
-use std::collections::BTreeMap;
+//! A replicated map: a state machine with its own encodings and a digest, on a cluster of one.
 use std::error::Error;
 use std::io::{Read, Write};
 use std::sync::Arc;
 
 use conveyor_raft::state_machine::{ApplyContext, CommandError, Frozen, RestoreError};
+use conveyor_raft::wal::LogOptions;
 use conveyor_raft::{Cluster, RaftConfig, RaftNode, StateMachine};
+use imbl::OrdMap;
 use serde::{Deserialize, Serialize};
+use xxhash_rust::xxh3::{xxh3_64, xxh3_128_with_seed};
 
 /// The command type.
 #[derive(Clone, Serialize, Deserialize)]
@@ -15,14 +17,38 @@ pub(crate) enum Command {
     Remove(String),
 }
 
-/// The state. A clone of the `Arc` is a frozen copy: the next command copies the map if a clone still exists.
+/// The state. The map is persistent, so a clone takes constant time and later commands copy only what they change.
 #[derive(Clone, Default)]
-pub(crate) struct Map(pub(crate) Arc<BTreeMap<String, String>>);
+pub(crate) struct Map {
+    pairs: OrdMap<String, String>,
+    /// The sum of the pairs' hashes, which does not depend on the order in which they came.
+    digest: u128,
+}
+
+impl Map {
+    pub(crate) fn put(&mut self, key: String, value: String) -> Option<String> {
+        let previous = self.remove(&key);
+        self.digest = self.digest.wrapping_add(hash(&key, &value));
+        self.pairs.insert(key, value);
+        previous
+    }
+
+    fn remove(&mut self, key: &str) -> Option<String> {
+        let value = self.pairs.remove(key)?;
+        self.digest = self.digest.wrapping_sub(hash(key, &value));
+        Some(value)
+    }
+}
+
+/// Unlike `Hash` and `Debug`, this gives the same result with every version of Rust.
+fn hash(key: &str, value: &str) -> u128 {
+    xxh3_128_with_seed(value.as_bytes(), xxh3_64(key.as_bytes()))
+}
 
 impl StateMachine for Map {
     type Command = Command;
     type Response = Option<String>; // The previous value.
-    type View = BTreeMap<String, String>;
+    type View = OrdMap<String, String>;
 
     fn encode(command: &Command, out: &mut Vec<u8>) -> Result<(), CommandError> {
         serde_json::to_writer(out, command).map_err(wrong)
@@ -33,15 +59,14 @@ impl StateMachine for Map {
     }
 
     fn apply(&mut self, _: &ApplyContext, command: Command) -> Option<String> {
-        let map = Arc::make_mut(&mut self.0);
         match command {
-            Command::Put(key, value) => map.insert(key, value),
-            Command::Remove(key) => map.remove(&key),
+            Command::Put(key, value) => self.put(key, value),
+            Command::Remove(key) => self.remove(&key),
         }
     }
 
     fn view(&self) -> Arc<Self::View> {
-        self.0.clone()
+        Arc::new(self.pairs.clone())
     }
 
     fn freeze(&self) -> Box<dyn Frozen> {
@@ -49,21 +74,23 @@ impl StateMachine for Map {
     }
 
     fn restore(&mut self, reader: &mut dyn Read) -> Result<(), RestoreError> {
-        let map = serde_json::from_reader(reader);
-        self.0 = map.map_err(|error| RestoreError::Invalid(error.to_string()))?;
+        let pairs = serde_json::from_reader(std::io::BufReader::new(reader));
+        let pairs: Vec<_> = pairs.map_err(std::io::Error::from)?;
+        *self = Self::default();
+        for (key, value) in pairs {
+            self.put(key, value);
+        }
         Ok(())
     }
 
     fn digest(&self) -> u128 {
-        // A sum of hashes, which does not depend on the order.
-        let hash = |pair| xxhash_rust::xxh3::xxh3_128(format!("{pair:?}").as_bytes());
-        self.0.iter().map(hash).fold(0, u128::wrapping_add)
+        self.digest
     }
 }
 
 impl Frozen for Map {
     fn write(self: Box<Self>, out: &mut dyn Write) -> std::io::Result<()> {
-        Ok(serde_json::to_writer(out, &self.0)?)
+        Ok(serde_json::to_writer(out, &Vec::from_iter(&self.pairs))?)
     }
 }
 
@@ -79,7 +106,13 @@ async fn main() -> Result<(), Box<dyn Error>> {
     let dir = tempfile::tempdir()?;
     let certs = conveyor_raft::quic::certs::generate("kv", &[1], &[])?;
     let cluster = Cluster::single(dir.path(), certs.credentials(1)?);
-    let node = RaftNode::new(RaftConfig::default(), Map::default(), cluster).await?;
+    // The data is temporary, so any file system will do.
+    let log = LogOptions {
+        allow_unsupported_fs: true,
+        ..Default::default()
+    };
+    let builder = RaftNode::builder(RaftConfig::default()).log(log);
+    let node = builder.start(Map::default(), cluster).await?;
     node.wait_for_leader().await?;
     let put = |value: &str| Command::Put("colour".into(), value.into());
     assert_eq!(node.propose(put("red")).await?, None);

@@ -1,59 +1,28 @@
 //! Raft consensus for your own state machine, with the log, the transport and snapshots included.
 //!
-//! You implement [`StateMachine`] and start a [`RaftNode`] on each machine. The leader appends your commands to a
+//! You write a state machine and start a [`RaftNode`] on each machine. The leader appends your commands to a
 //! memory-mapped write-ahead log and replicates them over mutually authenticated QUIC. Every node applies them in the
 //! same order. A command is acknowledged only once it is durable on a majority of the nodes.
 //!
-//! # A replicated map
+//! # A replicated counter
 //!
 //! ```
-//! use std::{collections::BTreeMap, error::Error, io, sync::Arc};
+//! use std::error::Error;
 //!
-//! use conveyor_raft::{
-//!     ApplyContext, Cluster, CommandError, Credentials, Frozen, RaftConfig, RaftNode, RestoreError,
-//!     Secret, StateMachine,
-//! };
+//! use conveyor_raft::{ApplyContext, InMemory, SerdeStateMachine};
+//! use conveyor_raft::{Cluster, Credentials, RaftConfig, RaftNode, Secret, wal::LogOptions};
 //!
-//! #[derive(Clone, Default)]
-//! struct Map(Arc<BTreeMap<String, String>>);
+//! #[derive(Clone, serde::Serialize, serde::Deserialize)]
+//! struct Stock(u64);
 //!
-//! impl StateMachine for Map {
-//!     type Command = (String, String); // A key and its new value.
-//!     type Response = Option<String>; // The previous value.
-//!     type View = BTreeMap<String, String>;
+//! impl SerdeStateMachine for Stock {
+//!     type Command = u64; // Takes so many items.
+//!     type Response = Option<u64>; // What is left, or `None` if there are too few.
 //!
-//!     fn encode(command: &Self::Command, out: &mut Vec<u8>) -> Result<(), CommandError> {
-//!         serde_json::to_writer(out, command).map_err(invalid)
+//!     fn apply(&mut self, _: &ApplyContext, count: u64) -> Option<u64> {
+//!         self.0 = self.0.checked_sub(count)?;
+//!         Some(self.0)
 //!     }
-//!     fn decode(payload: &[u8]) -> Result<Self::Command, CommandError> {
-//!         serde_json::from_slice(payload).map_err(invalid)
-//!     }
-//!     fn apply(&mut self, _: &ApplyContext, (key, value): Self::Command) -> Option<String> {
-//!         Arc::make_mut(&mut self.0).insert(key, value)
-//!     }
-//!     fn view(&self) -> Arc<Self::View> {
-//!         self.0.clone()
-//!     }
-//!     fn freeze(&self) -> Box<dyn Frozen> {
-//!         Box::new(self.clone())
-//!     }
-//!     fn restore(&mut self, reader: &mut dyn io::Read) -> Result<(), RestoreError> {
-//!         self.0 = Arc::new(serde_json::from_reader(reader).map_err(io::Error::from)?);
-//!         Ok(())
-//!     }
-//!     fn digest(&self) -> u128 {
-//!         0 // Return a hash of the state, and the nodes detect a replica that has diverged.
-//!     }
-//! }
-//!
-//! impl Frozen for Map {
-//!     fn write(self: Box<Self>, out: &mut dyn io::Write) -> io::Result<()> {
-//!         Ok(serde_json::to_writer(out, &*self.0)?)
-//!     }
-//! }
-//!
-//! fn invalid(error: serde_json::Error) -> CommandError {
-//!     CommandError { field: "command".into(), why: error.to_string() }
 //! }
 //!
 //! #[tokio::main]
@@ -63,19 +32,20 @@
 //!     // The nodes of a cluster share one secret, from which each derives its certificate.
 //!     let credentials = Credentials::from_secret(&Secret::generate()?, "shop", 1)?;
 //!     let cluster = Cluster::single(data_dir, credentials);
-//!     let node = RaftNode::new(RaftConfig::default(), Map::default(), cluster).await?;
+//!     // For a trial, any file system will do. Leave this out for real data.
+//!     let log = LogOptions { allow_unsupported_fs: true, ..Default::default() };
+//!     let builder = RaftNode::builder(RaftConfig::default()).log(log);
+//!     let node = builder.start(InMemory::new(Stock(10)), cluster).await?;
 //!     node.wait_until_leading().await?;
 //!
-//!     let previous = node.propose(("colour".into(), "red".into())).await?;
-//!     assert_eq!(previous, None);
-//!     assert_eq!(node.state().await["colour"], "red");
+//!     assert_eq!(node.propose(7).await?, Some(3));
+//!     assert_eq!(node.propose(7).await?, None);
+//!     assert_eq!(node.state().await.0, 3);
 //!
 //!     node.shutdown().await;
 //!     Ok(())
 //! }
 //! ```
-//!
-//! The examples on the methods of [`RaftNode`] use this map.
 //!
 //! # Where to go next
 //!
@@ -89,6 +59,7 @@
 //! | do work on the leader only | [`RaftNode::wait_until_leading`] |
 //! | add and remove nodes | [`Cluster::joining`], [`RaftNode::change_members`] |
 //! | tune snapshots, the log and memory | [`NodeBuilder`] |
+//! | choose your own encodings and views | [`StateMachine`] |
 //! | keep the state in a store on disk | [`DiskStateMachine`] |
 //! | test your state machine and your service | the module `testing` |
 //! | serve clients over gRPC | the modules `grpc` and `client` |
@@ -184,7 +155,8 @@ pub use released::error::*;
 pub use router::{RouterCommand, RouterState, RouterStateMachine};
 #[doc(inline)]
 pub use state_machine::{
-    ApplyContext, CommandError, DiskStateMachine, Frozen, OnDisk, RestoreError, StateMachine,
+    ApplyContext, CommandError, DiskStateMachine, Frozen, InMemory, OnDisk, RestoreError,
+    SerdeStateMachine, StateMachine,
 };
 #[doc(inline)]
 pub use types::{LogId, LogIndex, NodeId, Term};

@@ -5,7 +5,9 @@ use std::sync::Arc;
 use tokio::sync::Semaphore;
 use tonic::{Request, Response, Status};
 
+use crate::node::envelope::decode_proposed;
 use crate::node::intake::{Handling, Intake};
+use crate::node::panics::guarded;
 use crate::node::{ProposeOptions, RaftNode};
 use crate::proto::machine_server::Machine;
 use crate::proto::{
@@ -43,12 +45,14 @@ impl<S: StateMachine> Machine for MachineService<S> {
         let deadline = Deadline::of(&request);
         let MachineProposeRequest { command, forward } = request.into_inner();
         // Bytes that cannot be decoded would stop every replica once they are in the log.
-        let command = S::decode(&command).map_err(|error| invalid(&error.field, error.why))?;
+        let command =
+            decode_proposed::<S>(&command).map_err(|error| invalid(&error.field, error.why))?;
         let options = ProposeOptions {
             deadline: Some(deadline.left()),
             forward,
         };
-        let encoded = (S::command_kind(&command), self.node.encode(None, &command));
+        let kind = guarded("command_kind", || S::command_kind(&command)).unwrap_or(0);
+        let encoded = (kind, self.node.encode(None, &command));
         drop(command);
         let handling = Handling {
             may_refuse: true,
@@ -57,7 +61,7 @@ impl<S: StateMachine> Machine for MachineService<S> {
         let proposed = self.intake.propose(encoded, options, handling).await;
         let failed = |error| status(failure_at(&self.node, error), deadline.is_missed());
         let (index, response) = proposed.map_err(failed)?;
-        let response = S::encode_response(&response);
+        let response = guarded("encode_response", || S::encode_response(&response)).unwrap_or(None);
         Ok(Response::new(MachineProposeResponse { response, index }))
     }
 

@@ -12,15 +12,17 @@ use bytes::Bytes;
 
 use super::apply_time::{Slice, Work};
 use super::context::NodeContext;
+use super::panics::{guarded, panic_text};
 use super::pending::{Outcome, PendingProposal};
 use super::recovery_point::RecoveryPoint;
 use super::replica_error::{ApplyError, EntryError, LoadError};
-use super::replica_state::{FrozenState, ReplicaState, panic_text};
+use super::replica_state::{FrozenState, ReplicaState};
 use super::snapshotter::SnapshotEvent;
 use super::state_view::{self, CurrentState};
+use super::status::Retried;
 use super::trace::{self, Trace};
 use crate::entry::{EntryRef, FrameError, entries_in};
-use crate::state_machine::{Changes, StateMachine};
+use crate::state_machine::{Changes, StateMachine, StoreError};
 use crate::types::{LogId, LogIndex, Micros};
 
 /// Bytes of entries after which there is a new [`RecoveryPoint`]. Each makes the next changes of the state more
@@ -30,8 +32,8 @@ const RECOVERY_BYTES: usize = 8 << 20;
 /// Capacity for changes that is kept for the next entries, bytes.
 const KEPT_CHANGES: usize = 1 << 20;
 
-/// If an entry takes longer than this on average, a view is made after each batch: its cost is small beside that,
-/// and readers need not wait for the next batch.
+/// If an entry takes longer than this on average, a view is offered after each batch, so that readers need not wait
+/// for the next slow command.
 const SLOW_ENTRY: Duration = Duration::from_millis(1);
 
 /// A piece of work for the applier.
@@ -50,11 +52,8 @@ pub(crate) enum ApplyJob<S: StateMachine> {
     Skip(LogIndex),
     /// Show the restored state to readers.
     Show,
-    /// Ask the state machine which command is due at a log time.
-    Due {
-        time_us: Micros,
-        found: Box<dyn FnOnce(S::Command) + Send>,
-    },
+    /// Propose the command that is due at a log time.
+    Due { time_us: Micros },
     /// End the thread.
     Stop,
 }
@@ -220,7 +219,7 @@ impl<S: StateMachine> Applier<S> {
                 }
                 let (count, took) = (current.at.index - before, begun.elapsed());
                 if self.slow.is_some_and(|slow| took >= slow * count as u32) {
-                    self.shared.view.update(current);
+                    self.shared.view.offer(current);
                 }
                 self.publish(current);
                 let metrics = &self.shared.metrics;
@@ -259,12 +258,29 @@ impl<S: StateMachine> Applier<S> {
                 self.publish(current);
                 self.shared.forwarded.applied(current.at.index, []);
             }
-            ApplyJob::Due { time_us, found } => {
-                if let Some(command) = current.state.machine.due(time_us) {
-                    found(command);
-                }
-            }
+            ApplyJob::Due { .. } if current.hidden => {}
+            ApplyJob::Due { time_us } => self.run_timers(&mut current.state.machine, time_us),
             ApplyJob::Stop => {}
+        }
+        Ok(())
+    }
+
+    /// A failure does not end the replica: the state is intact, and each new leader would fail in the same way.
+    fn run_timers(&self, machine: &mut S, time_us: Micros) {
+        let Err(why) = self.propose_due(machine, time_us) else {
+            return self.shared.clear_failure(Retried::Timers);
+        };
+        tracing::error!(node = self.shared.me.node, %why, "{}", Retried::Timers);
+        self.shared.show_failure(Retried::Timers, &why.to_string());
+    }
+
+    fn propose_due(&self, machine: &mut S, time_us: Micros) -> Result<(), StoreError> {
+        let due = guarded("due", || match machine.disk_store() {
+            Some(store) => store.due_command(time_us),
+            None => Ok(machine.due(time_us)),
+        });
+        if let Some(command) = due?? {
+            self.shared.propose_due(&command)?;
         }
         Ok(())
     }
@@ -277,7 +293,7 @@ impl<S: StateMachine> Applier<S> {
 
     /// Shows and answers what is applied so far, in the middle of a job that takes long.
     fn answer_so_far(&mut self, current: &mut CurrentState<S>) {
-        self.shared.view.update(current);
+        self.shared.view.offer(current);
         self.publish(current);
         if S::TELLS_CHANGES {
             self.changes.record(self.shared.feed.hears_renewals());
@@ -404,7 +420,8 @@ impl<S: StateMachine> Applier<S> {
             });
             is_over() || self.shared.is_halted()
         };
-        let done = (current.state).transact(entries, &self.skips, enough, |id, outcome| {
+        let (state, changes) = (&mut current.state, &mut self.changes);
+        let done = state.transact(entries, &self.skips, changes, enough, |id, outcome| {
             if self.first_pending.is_some_and(|first| first <= id.index) {
                 self.outcomes.push((id, outcome));
             }

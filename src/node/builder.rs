@@ -1,6 +1,7 @@
 //! [`NodeBuilder`]: options of a node, and its start.
 
 use std::net::SocketAddr;
+use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::sync::Arc;
 use std::sync::atomic::AtomicBool;
 use std::sync::mpsc;
@@ -12,6 +13,7 @@ use super::driver::{Driver, Parts, SnapshotParts};
 use super::event_loop;
 use super::handle::RaftNode;
 use super::inbox::Inbox;
+use super::panics::panic_text;
 use super::replica_state::ReplicaState;
 use super::restore::{Restored, restore_replica};
 use super::threads::{start_applier, start_snapshotters};
@@ -176,7 +178,13 @@ impl NodeBuilder {
         cluster.validate(self.config.node_id)?;
         let (done, result) = tokio::sync::oneshot::channel();
         let start = move || {
-            let _ = done.send(start_blocking(self, state_machine, cluster, open, attach));
+            let start = || start_blocking(self, state_machine, cluster, open, attach);
+            let _ = done.send(
+                catch_unwind(AssertUnwindSafe(start)).unwrap_or_else(|panic| {
+                    let why = format!("opening the node failed: {}", panic_text(&panic));
+                    Err(StartError::Storage(why))
+                }),
+            );
         };
         let name = "raft-start".to_owned();
         std::thread::Builder::new()

@@ -17,11 +17,12 @@ use super::inbox::{Inbox, Request};
 use super::metrics::leases::LeaseMetrics;
 use super::metrics::proposals::{ProposalMetrics, ProposalTimer};
 use super::metrics::{NodeMetrics, ReadMetrics};
+use super::panics::guarded;
 use super::pending::{PendingProposal, PendingProposals, Reply};
 use super::replica_error::ViewError;
 use super::replica_state::ReplicaState;
 use super::state_view::{Applied, StateView, Summary, ViewResult};
-use super::status::{NodeView, PublishedStatus, Stale};
+use super::status::{NodeView, PublishedStatus, Retried, Stale};
 use super::watch::Feed;
 use crate::concurrency::lock;
 use crate::config::{Budgets, limits};
@@ -30,7 +31,7 @@ use crate::in_use::InUse;
 use crate::labels::NodeLabels;
 use crate::network::InProcessHub;
 use crate::quic::TransportObserver;
-use crate::state_machine::StateMachine;
+use crate::state_machine::{CommandError, StateMachine};
 use crate::types::{ClusterId, EntryKind, LogId, LogIndex, Micros, ReplicaId, Term};
 
 /// Shared by the driver, the applier and every handle.
@@ -263,24 +264,38 @@ impl<S: StateMachine> NodeContext<S> {
         }
     }
 
+    /// Shows in the status why `work` has failed, until [`clear_failure`](Self::clear_failure).
+    pub(super) fn show_failure(&self, work: Retried, why: &str) {
+        self.published()
+            .retried
+            .insert(work, format!("{work}: {why}"));
+    }
+
+    pub(super) fn clear_failure(&self, work: Retried) {
+        self.published().retried.remove(&work);
+    }
+
     /// Proposes a command that is due by log time, and counts the leases that it ends.
-    pub(crate) fn propose_due(&self, command: &S::Command) {
-        match encode::<S>(None, command) {
-            Ok(payload) => {
-                let metrics = Arc::clone(&self.lease_metrics);
-                let count = move |response| metrics.count(&S::expired(&response));
-                let (kind, reply) = (EntryKind::Command, Reply::Callback(Box::new(count)));
-                self.inbox
-                    .propose(PendingProposal::new(kind, payload, reply, Micros::MAX));
-            }
-            Err(error) => tracing::error!(%error, "the state machine made an invalid command"),
-        }
+    pub(super) fn propose_due(&self, command: &S::Command) -> Result<(), CommandError> {
+        let payload = encode::<S>(None, command)?;
+        let metrics = Arc::clone(&self.lease_metrics);
+        let count = move |response| {
+            metrics.count(&guarded("expired", || S::expired(&response)).unwrap_or_default());
+        };
+        let (kind, reply) = (EntryKind::Command, Reply::Callback(Box::new(count)));
+        self.inbox
+            .propose(PendingProposal::new(kind, payload, reply, Micros::MAX));
+        Ok(())
     }
 
     /// The applied state. See [`StateView::applied`]. Panics if a store on disk opens no view.
     pub(crate) fn applied(&self) -> Arc<Applied<S::View>> {
-        let applied = self.or_older(self.view.applied());
-        applied.unwrap_or_else(|why| panic!("{why}"))
+        self.try_applied().unwrap_or_else(|why| panic!("{why}"))
+    }
+
+    /// Returns the applied state, or an error if a store on disk opens no view.
+    pub(super) fn try_applied(&self) -> Result<Arc<Applied<S::View>>, ViewError> {
+        self.or_older(self.view.applied())
     }
 
     /// Returns the applied state without blocking a thread, or an error if a store on disk opens no view.

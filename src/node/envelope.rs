@@ -12,6 +12,7 @@ use std::cell::Cell;
 
 use bytes::{Bytes, BytesMut};
 
+use super::panics::{Panicked, guarded};
 use crate::config::limits;
 use crate::state_machine::{CommandError, StateMachine};
 use crate::types::LogIndex;
@@ -93,12 +94,46 @@ fn in_session(rest: &[u8]) -> Option<(Option<InSession>, &[u8])> {
     Some((Some(at), command))
 }
 
-/// Encodes a command as the payload of an entry.
+/// Decodes a command that is not in the log yet, so that a panic only refuses it.
+pub(crate) fn decode_proposed<S: StateMachine>(command: &[u8]) -> Result<S::Command, CommandError> {
+    guarded("decode", || S::decode(command)).map_err(refusal)?
+}
+
+fn refusal(panic: Panicked) -> CommandError {
+    CommandError {
+        field: "command".to_owned(),
+        why: panic.to_string(),
+    }
+}
+
+/// Encodes a command as the payload of an entry. One that does not decode is refused, since it would stop every
+/// replica.
 pub(crate) fn encode<S: StateMachine>(
     session: Option<InSession>,
     command: &S::Command,
 ) -> Result<Bytes, CommandError> {
-    encode_with(session, |payload| S::encode(command, payload))
+    if S::ALWAYS_DECODES {
+        return encode_with(session, |payload| S::encode(command, payload));
+    }
+    encode_with(session, |payload| {
+        let head = payload.len();
+        guarded("encode", || S::encode(command, payload)).map_err(refusal)??;
+        let encoded = match open(payload) {
+            Ok((found, _)) if found == session => &payload[head..],
+            _ => {
+                return Err(CommandError {
+                    field: "command".to_owned(),
+                    why: "`encode` must only append to its buffer".to_owned(),
+                });
+            }
+        };
+        decode_proposed::<S>(encoded)
+            .map(drop)
+            .map_err(|error| CommandError {
+                why: format!("`decode` cannot read what `encode` wrote: {}", error.why),
+                ..error
+            })
+    })
 }
 
 /// Builds the payload of an entry from a command that `write` encodes.

@@ -71,7 +71,7 @@ pub struct ProposeOptions {
 /// The methods are grouped by subject: [starting](#starting), [proposing](#proposing), [reading](#reading),
 /// [the local state](#the-local-state), [sessions](#sessions), [pipelines](#pipelines), [watches](#watches),
 /// [leadership](#leadership), [members](#members), [status](#status) and [maintenance](#maintenance). In their examples,
-/// `node` runs the map of the [front page](crate), and `cluster` is a `testing::TestCluster` of such nodes.
+/// `node` runs a map whose command is a key with its value, and `cluster` is a `testing::TestCluster` of such nodes.
 pub struct RaftNode<S: StateMachine = DefaultStateMachine> {
     inner: Arc<Inner<S>>,
 }

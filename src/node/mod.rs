@@ -32,6 +32,7 @@ mod metrics;
 #[cfg(any(test, feature = "sim"))]
 pub(crate) mod one_thread;
 mod ordering;
+pub(crate) mod panics;
 mod peer_status;
 pub(crate) mod pending;
 pub(crate) mod pipeline;

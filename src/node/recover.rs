@@ -32,8 +32,9 @@ use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
+use super::panics::panic_text;
 use super::replica_error::{ApplyError, EntryError};
-use super::replica_state::{ReplicaState, panic_text};
+use super::replica_state::ReplicaState;
 use super::restore::restore_snapshot;
 use crate::core::{Configuration, FEATURES, MemberInfo, is_beyond};
 use crate::snapshot::{SnapshotFolder, SnapshotHead};

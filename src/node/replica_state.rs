@@ -1,9 +1,9 @@
 //! The replicated state: the state machine and the client sessions.
 
-use std::any::Any;
 use std::io::{self, Read, Write};
 
 use super::envelope;
+use super::panics::guarded;
 use super::pending::Outcome;
 use super::replica_error::{EntryError, LoadError};
 use super::sessions::{SessionLimits, Sessions, Verdict};
@@ -44,7 +44,7 @@ impl<S: StateMachine> ReplicaState<S> {
 
     /// The digest of the state machine and the sessions.
     pub(crate) fn digest(&self) -> u128 {
-        self.machine.digest().wrapping_add(self.sessions.digest())
+        replica_digest::<S>(self.machine.digest(), &self.sessions)
     }
 
     /// Applies one entry; `before_us` is the log time of the previous one. Records in `changes` what it changed, and
@@ -59,7 +59,10 @@ impl<S: StateMachine> ReplicaState<S> {
         changes: &mut Changes,
     ) -> Result<Outcome<S::Response>, EntryError> {
         if entry.kind == EntryKind::Noop {
-            self.machine.begin_term(&context_of(&entry));
+            changes.begin(entry.id.index, entry.time_us);
+            self.machine
+                .begin_term_and_tell(&context_of(&entry), changes);
+            changes.end();
         }
         apply_entry::<S>(&mut self.sessions, entry, before_us, |context, command| {
             changes.begin(context.index, context.time_us);
@@ -108,7 +111,15 @@ impl<S: StateMachine> ReplicaState<S> {
     }
 }
 
-fn context_of(entry: &EntryRef<'_>) -> ApplyContext {
+/// Combines the digest of a state machine with that of its sessions.
+pub(super) fn replica_digest<S: StateMachine>(machine: u128, sessions: &Sessions) -> u128 {
+    match S::COMPARES_SESSIONS {
+        true => machine.wrapping_add(sessions.digest()),
+        false => machine,
+    }
+}
+
+pub(super) fn context_of(entry: &EntryRef<'_>) -> ApplyContext {
     ApplyContext {
         index: entry.id.index,
         term: entry.id.term,
@@ -173,7 +184,9 @@ fn command<S: StateMachine>(
             Ok(Ok(Some(response)))
         }
         Verdict::Repeat(answer) => {
-            let response = answer.and_then(|answer| S::decode_response(&answer));
+            let response = answer.and_then(|answer| {
+                guarded("decode_response", || S::decode_response(&answer)).ok()?
+            });
             let not_kept = ProposeError::Session(SessionRefusal::AnswerNotKept);
             Ok(response.map(Some).ok_or(not_kept))
         }
@@ -204,16 +217,6 @@ pub(crate) struct FrozenReplica {
 impl Frozen for FrozenReplica {
     fn write(self: Box<Self>, out: &mut dyn Write) -> io::Result<()> {
         out.write_all(&self.sessions.encode())?;
-        self.machine.write(out)
+        guarded("Frozen::write", || self.machine.write(out)).map_err(io::Error::other)?
     }
-}
-
-/// The message of a state machine's panic.
-pub(crate) fn panic_text(panic: &Box<dyn Any + Send>) -> String {
-    let text = panic.downcast_ref::<&str>().map(|text| (*text).to_owned());
-    let text = text.or_else(|| panic.downcast_ref::<String>().cloned());
-    format!(
-        "it panicked: {}",
-        text.unwrap_or_else(|| "no text".to_owned())
-    )
 }

@@ -6,13 +6,15 @@
 
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::pin::pin;
+use std::sync::atomic::AtomicBool;
 use std::sync::{Arc, mpsc};
 
 use tokio::sync::oneshot;
 
 use super::applied_index::{AppliedIndex, Waiting};
+use super::panics::panic_text;
 use super::replica_error::{ApplyError, ViewError};
-use super::replica_state::{ReplicaState, panic_text};
+use super::replica_state::ReplicaState;
 use super::store_views::{Opened, Reader, StoreViews};
 use super::sync::{
     AtomicUsize, Condvar, Mutex, MutexGuard, Notify, Ordering, PoisonError, TryLockError, fence,
@@ -114,6 +116,8 @@ pub(crate) struct StateView<S: StateMachine> {
     current: Mutex<CurrentState<S>>,
     /// The newest view of a state in memory.
     latest: Mutex<Option<View<S>>>,
+    /// No reader has come since the last [offer](Self::offer). It is only a hint, and orders nothing.
+    unread: AtomicBool,
     /// The readers of a store, and the summary of its state after the last transaction.
     store: Option<(Views<S>, Mutex<Summary>)>,
     /// There is a newer view, or the state is free to make one.
@@ -147,6 +151,7 @@ impl<S: StateMachine> StateView<S> {
         };
         Self {
             latest: Mutex::new((!S::ON_DISK).then(|| current.view())),
+            unread: AtomicBool::new(false),
             store: S::ON_DISK.then(store),
             current: Mutex::new(current),
             changed: Condvar::new(),
@@ -182,6 +187,14 @@ impl<S: StateMachine> StateView<S> {
         *lock(&self.latest) = Some(current.view());
         if self.is_wanted() {
             self.wake();
+        }
+    }
+
+    /// Makes a view before a reader asks, unless the last such view went unread. The copy that a view forces may be
+    /// all that makes commands slow, and then each view would cause the next.
+    pub(crate) fn offer(&self, current: &CurrentState<S>) {
+        if S::ON_DISK || self.is_wanted() || !self.unread.swap(true, Ordering::Relaxed) {
+            self.update(current);
         }
     }
 
@@ -300,6 +313,7 @@ impl<S: StateMachine> StateView<S> {
     /// A view of entry `wanted` at least; `None` if it has to be made and the applier holds the state.
     fn try_view(&self, latest: &mut Option<View<S>>, wanted: LogIndex) -> Option<ViewResult<S>> {
         let latest = latest.as_mut().expect("a state in memory has a view");
+        self.unread.store(false, Ordering::Relaxed);
         if latest.id.index < wanted {
             let mut current = self.try_current()?;
             if !current.hidden {

@@ -1,5 +1,6 @@
 //! The status of a node.
 
+use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use crate::core::{Configuration, PeerProgress, RaftRole};
@@ -139,6 +140,19 @@ pub struct SnapshotCounters {
     pub chunks_sent: u64,
 }
 
+/// Work that the node repeats if it fails. No caller sees the error, so the status shows it.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, thiserror::Error)]
+pub(crate) enum Retried {
+    #[error("the state machine's timers do not run")]
+    Timers,
+    #[error("no snapshot can be written, so the log grows")]
+    Snapshot,
+    #[error("the store could not be exported for a peer")]
+    Export,
+    #[error("the leader's snapshot could not be restored")]
+    Restore,
+}
+
 /// What the driver publishes after each turn. [`NodeStatus`] and [`NodeView`] are made from it on demand.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct PublishedStatus {
@@ -164,6 +178,8 @@ pub(crate) struct PublishedStatus {
     pub(crate) advice: Option<String>,
     /// Sentences about members that make no progress, which the status adds to the advice.
     pub(crate) stalls: Vec<String>,
+    /// A sentence about each kind of work whose last attempt failed, which the status also adds to the advice.
+    pub(crate) retried: BTreeMap<Retried, String>,
     pub(crate) failure: Option<String>,
     pub(crate) stopping: bool,
     pub(crate) disk_full: bool,
@@ -182,7 +198,8 @@ impl PublishedStatus {
 
     /// Computes [`NodeStatus::advice`].
     pub(crate) fn all_advice(&self) -> Option<String> {
-        let all: Vec<_> = self.advice.iter().chain(&self.stalls).cloned().collect();
+        let all = self.advice.iter().chain(&self.stalls);
+        let all: Vec<_> = all.chain(self.retried.values()).cloned().collect();
         (!all.is_empty()).then(|| all.join("; "))
     }
 

@@ -6,15 +6,18 @@
 use std::collections::BTreeSet;
 use std::panic::{AssertUnwindSafe, catch_unwind};
 
+use super::panics::panic_text;
 use super::pending::Outcome;
 use super::replica_error::{ApplyError, EntryError, LoadError, StoreFailure};
-use super::replica_state::{ReplicaState, apply_entry, panic_text};
+use super::replica_state::{ReplicaState, apply_entry, context_of};
 use super::restore_error::ReplicaRestoreError;
 use super::sessions::Sessions;
 use super::store_records::Progress;
 use crate::entry::EntryRef;
 use crate::snapshot::{SnapshotFile, SnapshotFolder, SnapshotHead};
-use crate::state_machine::{Apply, Exported, StateMachine, Store, StoreError};
+use crate::state_machine::{
+    Apply, ApplyContext, Changes, Exported, StateMachine, Store, StoreError,
+};
 use crate::types::{ClusterId, EntryKind, LogId, LogIndex, ReplicaId};
 use crate::wal::{Files, LogStorage, Medium};
 
@@ -114,24 +117,32 @@ impl<S: StateMachine> ReplicaState<S> {
     }
 
     /// Applies `entries` but the `skips` in one transaction, which ends early once `enough` returns true. The outcomes
-    /// count only if it succeeds.
+    /// and the `changes` count only if it succeeds.
     pub(super) fn transact(
         &mut self,
         entries: &[EntryRef<'_>],
         skips: &BTreeSet<LogIndex>,
+        changes: &mut Changes,
         enough: impl Fn() -> bool,
         mut outcome: impl FnMut(LogId, Outcome<S::Response>),
     ) -> Result<(), ApplyError> {
         let (mut progress, mut sessions) = (self.progress.clone(), self.sessions.clone());
         let stopped = with_store(&mut self.machine, |store| {
-            let mut stopped = None;
+            let (mut stopped, begin_term) = (None, store.term_command());
             let done = store.transact(&mut |apply| {
                 for entry in entries {
                     let index = entry.id.index;
                     if skips.contains(&index) {
                         progress.skipped.push(index);
                     } else {
-                        let applied = apply_one::<S>(&mut sessions, &progress, *entry, apply);
+                        let applied = apply_one::<S>(
+                            &mut sessions,
+                            &progress,
+                            *entry,
+                            begin_term,
+                            changes,
+                            apply,
+                        );
                         let stop = |why: &EntryError| {
                             let why = why.clone();
                             stopped = Some(ApplyError::Entry { index, why });
@@ -206,12 +217,24 @@ fn apply_one<S: StateMachine>(
     sessions: &mut Sessions,
     before: &Progress,
     entry: EntryRef<'_>,
+    begin_term: fn() -> Option<S::Command>,
+    changes: &mut Changes,
     apply: &mut Apply<'_, S::Command, S::Response>,
 ) -> Result<Outcome<S::Response>, EntryError> {
+    let mut apply = |context: &ApplyContext, command| {
+        changes.begin(context.index, context.time_us);
+        let response = apply(context, command, changes);
+        changes.end();
+        response.map_err(|error| EntryError::Machine(error.to_string()))
+    };
     let applied = catch_unwind(AssertUnwindSafe(|| {
+        if entry.kind == EntryKind::Noop
+            && let Some(command) = begin_term()
+        {
+            apply(&context_of(&entry), command)?;
+        }
         apply_entry::<S>(sessions, entry, before.time_us, |context, payload| {
-            let command = S::decode(payload)?;
-            apply(context, command).map_err(|error| EntryError::Machine(error.to_string()))
+            apply(context, S::decode(payload)?)
         })
     }));
     applied.unwrap_or_else(|panic| Err(EntryError::Machine(panic_text(&panic))))

@@ -1,5 +1,6 @@
 //! The threads beside the event loop: the applier's and those for snapshots.
 
+use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::mpsc;
@@ -10,10 +11,24 @@ use super::applier::{Applier, ApplyJob};
 use super::context::NodeContext;
 use super::driver::SnapshotSink;
 use super::inbox::Request;
+use super::panics::panic_text;
 use super::snapshotter::{SnapshotJob, Snapshotter};
 use crate::snapshot::{Pace, SnapshotFolder, SnapshotOptions};
 use crate::state_machine::StateMachine;
 use crate::wal::Files;
+
+/// Fails the replica after a panic that nothing else has caught, as in the `drop` of a response or a view. A thread
+/// that ended instead would leave a node that looks healthy and cannot be shut down.
+fn or_fail<S: StateMachine, T>(shared: &NodeContext<S>, work: impl FnOnce() -> T) -> Option<T> {
+    let fail = |panic| {
+        let why = format!(
+            "the state machine or its snapshot failed: {}",
+            panic_text(&panic)
+        );
+        shared.inbox.request(Request::Fail(why));
+    };
+    catch_unwind(AssertUnwindSafe(work)).map_err(fail).ok()
+}
 
 /// Runs the applier until [`ApplyJob::Stop`], then publishes that the node has stopped.
 pub(super) fn start_applier<S: StateMachine>(
@@ -29,12 +44,12 @@ pub(super) fn start_applier<S: StateMachine>(
             if matches!(job, ApplyJob::Stop) {
                 break;
             }
-            if let Err(reason) = applier.run(job) {
+            if let Some(Err(reason)) = or_fail(&shared, || applier.run(job)) {
                 shared.inbox.request(Request::Fail(reason.to_string()));
             }
         }
         // It may hold parts of the log.
-        applier.close();
+        or_fail(&shared, || applier.close());
         shared.stopped.send_replace(true);
     })?;
     Ok(())
@@ -64,7 +79,7 @@ pub(super) fn start_snapshotters<S: StateMachine, F: Files>(
             for job in queue {
                 snapshotter.push(job);
                 while !snapshotter.is_idle() {
-                    if let Some(event) = snapshotter.step() {
+                    if let Some(Some(event)) = or_fail(&shared, || snapshotter.step()) {
                         shared.inbox.put(|queues| queues.snapshots.push(event));
                     }
                 }

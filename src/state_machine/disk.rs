@@ -7,7 +7,10 @@ use std::path::Path;
 use std::sync::Arc;
 
 use super::scratch::ScratchDir;
-use super::{ApplyContext, CommandError, Frozen, RestoreError, StateMachine};
+use super::{
+    ApplyContext, Changes, CommandError, Frozen, RecordVisitor, RestoreError, StateMachine,
+};
+use crate::types::Micros;
 
 /// A failure of a store. It ends the replica, as a failure of its log does.
 pub type StoreError = Box<dyn std::error::Error + Send + Sync>;
@@ -114,10 +117,36 @@ pub trait DiskStateMachine: Sized + Send + 'static {
     fn digest(&self) -> u128 {
         0
     }
+
+    /// Whether the store can be watched. It then uses [`Batch::run_and_tell`] and implements [`scan`](Self::scan).
+    const TELLS_CHANGES: bool = false;
+
+    /// Lists the state for a new watcher, as [`StateMachine::scan`] does. An error ends that watch.
+    fn scan(
+        _view: &Self::View,
+        _prefix: &str,
+        _after: Option<&str>,
+        _visit: &mut RecordVisitor<'_>,
+    ) -> Result<(), StoreError> {
+        Err("it has to implement `scan` if it sets `TELLS_CHANGES`".into())
+    }
+
+    /// Returns the command that does the work of [`StateMachine::begin_term`]. Every node passes it to the closure of
+    /// its [`Batch`], so that it runs within a transaction. It is never encoded, and its response is dropped.
+    fn begin_term() -> Option<Self::Command> {
+        None
+    }
+
+    /// Returns the command that is due, as [`StateMachine::due`] does. It is called between transactions. After an
+    /// error, which the node's status shows, it is called again a second later.
+    fn due(&self, _time_us: Micros) -> Result<Option<Self::Command>, StoreError> {
+        Ok(None)
+    }
 }
 
 /// Applies a command within a transaction.
-pub(crate) type Apply<'a, C, R> = dyn FnMut(&ApplyContext, C) -> Result<R, StoreError> + 'a;
+pub(crate) type Apply<'a, C, R> =
+    dyn FnMut(&ApplyContext, C, &mut Changes) -> Result<R, StoreError> + 'a;
 
 /// The node's part of a transaction.
 type Run<'a, C, R> = dyn FnMut(&mut Apply<'_, C, R>) -> Result<Vec<RecordChange>, StoreError> + 'a;
@@ -147,6 +176,18 @@ impl<C, R> Batch<'_, C, R> {
     pub fn run(
         self,
         mut apply: impl FnMut(&ApplyContext, C) -> Result<R, StoreError>,
+    ) -> Result<Vec<RecordChange>, StoreError> {
+        self.run_and_tell(|context, command, _| apply(context, command))
+    }
+
+    /// As [`run`](Self::run), and `apply` reports what it changes, as [`StateMachine::apply_and_tell`] does. Watchers
+    /// receive the changes only after the transaction is committed.
+    ///
+    /// # Errors
+    /// As `run`.
+    pub fn run_and_tell(
+        self,
+        mut apply: impl FnMut(&ApplyContext, C, &mut Changes) -> Result<R, StoreError>,
     ) -> Result<Vec<RecordChange>, StoreError> {
         (self.0)(&mut apply)
     }
@@ -232,6 +273,10 @@ pub trait Store<C, R> {
     fn transact(&mut self, run: &mut Run<'_, C, R>) -> Result<(), StoreError>;
     /// Calls [`DiskStateMachine::sync`].
     fn sync(&mut self) -> Result<(), StoreError>;
+    /// Returns [`DiskStateMachine::begin_term`], to be called while a transaction borrows the store.
+    fn term_command(&self) -> fn() -> Option<C>;
+    /// Calls [`DiskStateMachine::due`].
+    fn due_command(&self, time_us: Micros) -> Result<Option<C>, StoreError>;
     /// The current state.
     fn export(&self) -> Result<Exported, StoreError>;
     /// Replaces the state durably. From its first change on, the store belongs to no replica.
@@ -261,6 +306,14 @@ impl<D: DiskStateMachine> Store<D::Command, D::Response> for OnDisk<D> {
 
     fn sync(&mut self) -> Result<(), StoreError> {
         self.store()?.sync()
+    }
+
+    fn term_command(&self) -> fn() -> Option<D::Command> {
+        D::begin_term
+    }
+
+    fn due_command(&self, time_us: Micros) -> Result<Option<D::Command>, StoreError> {
+        self.store.as_ref().ok_or("it is closed")?.due(time_us)
     }
 
     fn export(&self) -> Result<Exported, StoreError> {
@@ -298,6 +351,7 @@ impl<D: DiskStateMachine> StateMachine for OnDisk<D> {
 
     const ON_DISK: bool = true;
     const SHARES_VIEWS: bool = D::SHARES_VIEWS;
+    const TELLS_CHANGES: bool = D::TELLS_CHANGES;
 
     fn disk_store(&mut self) -> Option<&mut dyn Store<D::Command, D::Response>> {
         Some(self)
@@ -320,13 +374,54 @@ impl<D: DiskStateMachine> StateMachine for OnDisk<D> {
     }
 
     fn apply(&mut self, context: &ApplyContext, command: D::Command) -> D::Response {
+        self.apply_and_tell(context, command, &mut Changes::disabled())
+    }
+
+    fn apply_and_tell(
+        &mut self,
+        context: &ApplyContext,
+        command: D::Command,
+        changes: &mut Changes,
+    ) -> D::Response {
         let (mut command, mut response) = (Some(command), None);
         let done = self.transact(&mut |apply| {
-            response = command.take().map(|it| apply(context, it)).transpose()?;
+            response = command
+                .take()
+                .map(|it| apply(context, it, changes))
+                .transpose()?;
             Ok(vec![(PROGRESS, Some(Vec::new()))])
         });
         done.expect("the store works");
         response.expect("the batch has run")
+    }
+
+    fn begin_term(&mut self, context: &ApplyContext) {
+        self.begin_term_and_tell(context, &mut Changes::disabled());
+    }
+
+    fn begin_term_and_tell(&mut self, context: &ApplyContext, changes: &mut Changes) {
+        if let Some(command) = D::begin_term() {
+            self.apply_and_tell(context, command, changes);
+        }
+    }
+
+    fn due(&self, time_us: Micros) -> Option<D::Command> {
+        self.due_command(time_us).expect("the store works")
+    }
+
+    fn scan(view: &D::View, prefix: &str, after: Option<&str>, visit: &mut RecordVisitor<'_>) {
+        if D::TELLS_CHANGES {
+            D::scan(view, prefix, after, visit).expect("the store works");
+        }
+    }
+
+    fn try_scan(
+        view: &D::View,
+        prefix: &str,
+        after: Option<&str>,
+        visit: &mut RecordVisitor<'_>,
+    ) -> Result<(), StoreError> {
+        D::scan(view, prefix, after, visit)
     }
 
     fn view(&self) -> Arc<D::View> {

@@ -1,12 +1,15 @@
-//! The [`StateMachine`] and [`DiskStateMachine`] traits, and the feed of changes that a state machine may report.
+//! The traits [`SerdeStateMachine`], [`StateMachine`] and [`DiskStateMachine`], and the feed of changes that a state
+//! machine may report.
 
 mod change_feed;
 mod disk;
+mod in_memory;
 mod scratch;
 
 pub use change_feed::{Cause, Change, Changes, RecordEncoder};
 pub(crate) use disk::{Apply, ExportParts, Exported, PROGRESS, Store};
 pub use disk::{Batch, DiskStateMachine, OnDisk, RecordChange, StoreError};
+pub use in_memory::{InMemory, SerdeStateMachine};
 #[cfg(feature = "testing")]
 pub(crate) use scratch::ScratchDir;
 
@@ -90,8 +93,9 @@ pub enum ResponseKind {
 /// [`apply`](Self::apply) must depend only on the state and its arguments, never on a clock, a random number, the
 /// iteration order of a hash map, or floating-point functions whose results differ between platforms.
 ///
-/// The [front page](crate) has a whole implementation, and `testing::check_state_machine` tests yours against these
-/// rules. For a state that lives in a database, implement [`DiskStateMachine`] instead.
+/// `examples/kv.rs` is a whole implementation, and `testing::check_state_machine` tests yours against these rules. If
+/// you need no encodings of your own, [`SerdeStateMachine`] is shorter. For a state that lives in a database, implement
+/// [`DiskStateMachine`] instead.
 ///
 /// # What you must implement
 ///
@@ -140,7 +144,8 @@ pub trait StateMachine: Send + 'static {
     /// An immutable state for readers.
     type View: Send + Sync + 'static;
 
-    /// Appends the encoded `command` to `out`. The log carries these bytes unchanged.
+    /// Appends the encoded `command` to `out`. The log carries these bytes unchanged. The node decodes them first, and
+    /// refuses the command if that fails.
     ///
     /// # Errors
     /// If the command is invalid in any state: its shape or size are wrong.
@@ -285,6 +290,12 @@ pub trait StateMachine: Send + 'static {
     /// one, so that time should not count against them.
     fn begin_term(&mut self, _context: &ApplyContext) {}
 
+    /// Replaces [`begin_term`](Self::begin_term) in a state machine that is watched, and reports the records that it
+    /// changes. An extended lease has the cause [`Cause::Renewal`].
+    fn begin_term_and_tell(&mut self, context: &ApplyContext, _changes: &mut Changes) {
+        self.begin_term(context);
+    }
+
     /// Returns the command that is due at log time `time_us`, such as one that expires leases.
     ///
     /// The leader asks once a second and proposes the result. Other commands may be applied first, so `apply` must
@@ -348,6 +359,26 @@ pub trait StateMachine: Send + 'static {
     #[doc(hidden)]
     fn feature_level(_command: &Self::Command) -> u32 {
         1
+    }
+
+    /// Whether `decode` reads all that `encode` writes, so that a proposal need not be checked.
+    #[doc(hidden)]
+    const ALWAYS_DECODES: bool = false;
+
+    /// Whether encoded responses are equal on all nodes, so that the digest can cover the sessions that store them.
+    #[doc(hidden)]
+    const COMPARES_SESSIONS: bool = true;
+
+    /// As [`scan`](Self::scan), with the error of an [`OnDisk`].
+    #[doc(hidden)]
+    fn try_scan(
+        view: &Self::View,
+        prefix: &str,
+        after: Option<&str>,
+        visit: &mut RecordVisitor<'_>,
+    ) -> Result<(), StoreError> {
+        Self::scan(view, prefix, after, visit);
+        Ok(())
     }
 
     /// Whether this is an [`OnDisk`].

@@ -5,6 +5,7 @@ use std::io::{self, Read};
 use std::time::Duration;
 
 use super::rules::{Checked, Rule, Violation};
+use super::watched::Watched;
 use crate::config::limits::MAX_COMMAND;
 use crate::state_machine::{ApplyContext, Changes, StateMachine};
 
@@ -12,9 +13,11 @@ use crate::state_machine::{ApplyContext, Changes, StateMachine};
 const PLACES: usize = 6;
 /// Two runs are this far apart, so that a state machine that reads a clock gets another time.
 const PAUSE: Duration = Duration::from_millis(10);
+/// Timers are looked for after 1, 2, 4 and more seconds, up to about a year.
+const DOUBLINGS: u32 = 25;
 
 /// Checks a state machine against the rules of [`StateMachine`]: determinism, the encoding of commands and responses,
-/// views, snapshots and digests. It needs no node and no runtime.
+/// views, snapshots, digests, watches and timers. It needs no node and no runtime.
 ///
 /// `new` makes an empty state machine. `commands` are valid commands, which are applied in this order; include each
 /// kind, and some that the state machine rejects. `read` returns the whole state in a form that can be compared.
@@ -97,10 +100,17 @@ where
         Rule::Encoding.guard("with the original commands", || this.originals(commands))?;
         Rule::Encoding.guard("with a response", || this.encoded_responses())?;
         this.digests()?;
+        if S::TELLS_CHANGES {
+            Rule::Watch.guard("with a watcher", || this.watch())?;
+        }
         let last = this.payloads.len();
-        for count in (0..last).step_by(last.div_ceil(PLACES)).chain([last]) {
+        let places = (0..last).step_by(last.div_ceil(PLACES)).chain([last]);
+        for count in places.clone() {
             let when = format!("with the snapshot after {count} commands");
             Rule::Snapshot.guard(&when, || this.view_and_snapshot(count))?;
+        }
+        for count in places {
+            Rule::Timers.guard(&format!("after {count} commands"), || this.timers(count))?;
         }
         Ok(this)
     }
@@ -185,10 +195,114 @@ where
         Ok(())
     }
 
+    /// A new state machine that has applied `count` commands.
+    fn after(&self, count: usize) -> Checked<S> {
+        let mut machine = (self.new)()?;
+        (0..count).try_for_each(|nth| self.apply(&mut machine, nth).map(drop))?;
+        Ok(machine)
+    }
+
+    fn watch(&self) -> Checked {
+        let mut watched = Watched::new((self.new)()?)?;
+        for (nth, payload) in self.payloads.iter().enumerate() {
+            let what = format!("command {}", nth + 1);
+            let response = watched.apply(&context(nth), payload, &what)?;
+            let what = format!("with a watcher, the response to {what}");
+            Rule::Determinism.equal(&what, &response, &self.responses[nth])?;
+            self.expect(
+                &watched.machine,
+                nth + 1,
+                Rule::Determinism,
+                "with a watcher",
+            )?;
+            if nth.is_multiple_of(self.payloads.len().div_ceil(PLACES)) {
+                watched.check_scans()?;
+            }
+        }
+        watched.check_scans()
+    }
+
+    /// Begins a term after `count` commands and lets time pass, on a watched replica and on one from its snapshot.
+    fn timers(&self, count: usize) -> Checked {
+        let (mut watched, mut restored) = (Watched::new(self.after(count)?)?, (self.new)()?);
+        let mut bytes = Vec::new();
+        Rule::Snapshot.works("write", watched.machine.freeze().write(&mut bytes))?;
+        Rule::Snapshot.works("restore", restored.restore(&mut bytes.as_slice()))?;
+        let mut at = ApplyContext {
+            term: 2,
+            ..context(count)
+        };
+        let times = (0..=DOUBLINGS).map(move |nth| at.time_us + (1_000_000 << nth));
+        let first_due = |machine: &S| times.clone().find(|time| machine.due(*time).is_some());
+        let first = first_due(&watched.machine);
+        Rule::Timers.equal(
+            "after a restore, the first time at which a command is due",
+            &first_due(&restored),
+            &first,
+        )?;
+        if let Some(time_us) = first {
+            self.overtaken(count, ApplyContext { time_us, ..at })?;
+        }
+
+        let same = |what: &str, one: &S, other: &S| {
+            let what = format!("on a restored replica, the state with its digest after {what}");
+            Rule::Determinism.equal(&what, &self.state(one), &self.state(other))
+        };
+        watched.begin_term(&at)?;
+        restored.begin_term_and_tell(&at, &mut Changes::disabled());
+        same("`begin_term`", &restored, &watched.machine)?;
+        for time_us in times {
+            if let Some(payload) = due(&watched.machine, time_us)? {
+                (at.index, at.time_us) = (at.index + 1, time_us);
+                watched.apply(&at, &payload, DUE)?;
+                let applied = restored.apply_payload(&at, &payload, &mut Changes::disabled());
+                Rule::Encoding.works("decode", applied)?;
+                same(DUE, &restored, &watched.machine)?;
+            }
+        }
+        Ok(())
+    }
+
+    /// A command from `due` enters the log behind a copy of itself, a new term, or commands that renew its leases.
+    fn overtaken(&self, count: usize, mut at: ApplyContext) -> Checked {
+        let time_us = at.time_us;
+        let mut next = || {
+            at.index += 1;
+            at
+        };
+        for by in [Overtaker::Itself, Overtaker::Term, Overtaker::Commands] {
+            let mut watched = Watched::new(self.after(count)?)?;
+            let Some(payload) = due(&watched.machine, time_us)? else {
+                continue;
+            };
+            match by {
+                Overtaker::Itself => drop(watched.apply(&next(), &payload, DUE)?),
+                Overtaker::Term => watched.begin_term(&next())?,
+                Overtaker::Commands => {
+                    for payload in &self.payloads[..count] {
+                        watched.apply(&next(), payload, "a repeated command")?;
+                    }
+                }
+            }
+            if watched.machine.due(time_us).is_some() {
+                continue;
+            }
+            let (records, before) = (watched.copy.clone(), self.state(&watched.machine).0);
+            watched.apply(&next(), &payload, DUE)?;
+            let once = self.state(&watched.machine).0;
+            watched.apply(&next(), &payload, DUE)?;
+            // A state that counts its entries changes with each, and then only its records tell.
+            let counts = once != self.state(&watched.machine).0;
+            let found =
+                format!("when nothing was due any more, {DUE} changed {before:?} to {once:?}");
+            Rule::Timers.require(records == watched.copy && (once == before || counts), found)?;
+        }
+        Ok(())
+    }
+
     /// Takes a view and a snapshot after `count` commands, and uses them after all the others, as a node does.
     fn view_and_snapshot(&self, count: usize) -> Checked {
-        let (mut machine, last) = ((self.new)()?, self.payloads.len());
-        (0..count).try_for_each(|nth| self.apply(&mut machine, nth).map(drop))?;
+        let (mut machine, last) = (self.after(count)?, self.payloads.len());
         let (view, frozen) = (machine.view(), machine.freeze());
         (count..last).try_for_each(|nth| self.apply(&mut machine, nth).map(drop))?;
         let what = format!("after later commands, the view of the state after {count} commands");
@@ -222,6 +336,25 @@ where
         }
         Ok(())
     }
+}
+
+const DUE: &str = "the command from `due`";
+
+enum Overtaker {
+    Itself,
+    Term,
+    Commands,
+}
+
+/// The encoded command that is due.
+fn due<S: StateMachine>(machine: &S, time_us: u64) -> Checked<Option<Vec<u8>>> {
+    let Some(command) = machine.due(time_us) else {
+        return Ok(None);
+    };
+    let mut payload = Vec::new();
+    let decoded = S::encode(&command, &mut payload).and_then(|()| S::decode(&payload));
+    decoded.map_err(|error| Rule::Encoding.broken(format!("{DUE} does not: {error}")))?;
+    Ok(Some(payload))
 }
 
 fn encode<S: StateMachine>((nth, command): (usize, &S::Command)) -> Checked<Vec<u8>> {

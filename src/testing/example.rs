@@ -27,7 +27,7 @@ pub fn on_node(example: impl AsyncFnOnce(RaftNode<Map>) -> Outcome) {
     on_cluster(1, async |cluster| example(cluster.leader().await).await);
 }
 
-/// The map of the crate's front page, extended to store responses and to report changes.
+/// A map of strings. Keys that start with a slash can be watched.
 #[derive(Clone, Debug, Default)]
 pub struct Map(Arc<BTreeMap<String, String>>);
 
@@ -81,7 +81,9 @@ impl StateMachine for Map {
         (key, value): Self::Command,
         changes: &mut Changes,
     ) -> Self::Response {
-        changes.put(Cause::Command, &key, |out| out.extend(value.as_bytes()));
+        if key.starts_with('/') {
+            changes.put(Cause::Command, &key, |out| out.extend(value.as_bytes()));
+        }
         self.apply(context, (key, value))
     }
 

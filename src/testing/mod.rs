@@ -9,6 +9,7 @@ mod conformance;
 pub mod example;
 mod rules;
 mod store_conformance;
+mod watched;
 
 pub use cluster::TestCluster;
 pub use conformance::check_state_machine;

@@ -3,7 +3,7 @@
 use std::fmt::{self, Debug, Display};
 use std::panic::{AssertUnwindSafe, catch_unwind};
 
-use crate::node::replica_state::panic_text;
+use crate::node::panics::panic_text;
 
 /// A rule that every state machine has to keep.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -27,6 +27,10 @@ pub enum Rule {
     Reopening,
     /// A store says whether it is empty.
     Emptiness,
+    /// The reported changes turn the records that `scan` listed before into those that it lists afterwards.
+    Watch,
+    /// Timers survive a snapshot, and a command from `due` does nothing once it is no longer due.
+    Timers,
 }
 
 impl Display for Rule {
@@ -41,6 +45,8 @@ impl Display for Rule {
             Self::Records => "the node's records must be kept, and kept out of exports",
             Self::Reopening => "a store that is opened again must have all that was synced",
             Self::Emptiness => "`is_empty` must be true exactly for a store without data",
+            Self::Watch => "a watcher must receive exactly the records of the state",
+            Self::Timers => "a timer must take effect exactly when it is due",
         })
     }
 }

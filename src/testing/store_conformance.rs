@@ -8,7 +8,8 @@ use std::path::Path;
 use super::conformance::{Reference, context};
 use super::rules::{Checked, Rule, Violation};
 use crate::state_machine::{
-    Apply, DiskStateMachine, OnDisk, RecordChange, ScratchDir, StateMachine, Store, StoreError,
+    Apply, Changes, DiskStateMachine, OnDisk, RecordChange, ScratchDir, StateMachine, Store,
+    StoreError,
 };
 
 /// The value of a record that is looked for in exports.
@@ -93,8 +94,9 @@ where
         commands: Range<usize>,
         apply: &mut Apply<'_, D::Command, D::Response>,
     ) -> Result<Vec<D::Response>, StoreError> {
-        let payloads = &self.reference.payloads;
-        let responses = commands.map(|nth| apply(&context(nth), D::decode(&payloads[nth])?));
+        let (payloads, changes) = (&self.reference.payloads, &mut Changes::disabled());
+        let responses =
+            commands.map(|nth| apply(&context(nth), D::decode(&payloads[nth])?, changes));
         responses.collect()
     }
 

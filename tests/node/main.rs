@@ -11,11 +11,19 @@ mod followers;
 #[cfg(feature = "grpc")]
 mod forward;
 mod full_disk;
+#[cfg(feature = "testing")]
+mod in_memory;
 mod leadership;
+#[cfg(feature = "testing")]
+mod leases;
 mod lifecycle;
 mod metrics;
 #[cfg(feature = "testing")]
+mod mistakes;
+#[cfg(feature = "testing")]
 mod overload;
+#[cfg(all(feature = "cli", feature = "testing"))]
+mod peers;
 #[cfg(all(feature = "grpc", feature = "testing"))]
 mod probes;
 #[cfg(feature = "testing")]

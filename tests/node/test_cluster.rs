@@ -4,7 +4,6 @@
 #[allow(dead_code, reason = "its `main`")]
 pub(crate) mod example;
 
-use std::sync::Arc;
 use std::time::Duration;
 
 use conveyor_raft::snapshot::SnapshotOptions;
@@ -94,7 +93,11 @@ async fn added_nodes_get_a_snapshot_and_vote() {
 #[tokio::test]
 #[should_panic(expected = "the nodes have diverged; digests")]
 async fn states_with_different_digests_have_not_converged() {
-    let own = |id: u64| Map(Arc::new([(id.to_string(), String::new())].into()));
+    let own = |id: u64| {
+        let mut map = Map::default();
+        map.put(id.to_string(), String::new());
+        map
+    };
     TestCluster::start(2, own).await.assert_converged().await;
 }
 

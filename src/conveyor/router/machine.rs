@@ -106,6 +106,8 @@ impl StateMachine for RouterStateMachine {
         self.apply_and_tell(context, command, &mut Changes::disabled())
     }
 
+    const ALWAYS_DECODES: bool = true;
+
     const TELLS_CHANGES: bool = true;
 
     const DEFERRED_PREFIXES: &'static [&'static str] = &["/offsets/", "/watermarks/"];

@@ -4,8 +4,6 @@
 //! reaches them: from the log, or from a snapshot. While a skip is in the log and not known to be committed, the node
 //! does not apply the entry.
 
-use std::sync::Arc;
-
 use super::{APPLY_BACKLOG, APPLY_PIECE, Cause, DUE_INTERVAL, Driver, Now};
 use crate::core::Input;
 use crate::network::RaftNetwork;
@@ -93,11 +91,8 @@ impl<S: StateMachine, M: Medium, N: RaftNetwork> Driver<S, M, N> {
         if self.log_time.is_paused() {
             return;
         }
-        let shared = Arc::clone(&self.shared);
-        let found = Box::new(move |command| shared.propose_due(&command));
         (self.apply)(ApplyJob::Due {
             time_us: self.log_time.at(now),
-            found,
         });
     }
 

@@ -1,7 +1,7 @@
 //! Proposals that are forwarded to the leader, by this node and to it. A node forwards its own callers' proposals only:
 //! one that another node forwarded is refused if this node does not lead.
 
-use std::panic::{AssertUnwindSafe, catch_unwind};
+use std::panic::catch_unwind;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -19,6 +19,7 @@ use crate::node::envelope;
 use crate::node::forwarded::LeaderAnswer;
 use crate::node::forwarded_change::CHANGE_QUERY;
 use crate::node::inbox::Queues;
+use crate::node::panics::guarded;
 use crate::node::pending::{PendingProposal, Reply};
 use crate::node::system_entry::SystemEntry;
 use crate::node::trace::Trace;
@@ -180,9 +181,7 @@ fn check<S: StateMachine>(kind: EntryKind, payload: &Bytes) -> Result<(), Comman
                 let why = format!("over {} bytes encoded", limits::MAX_COMMAND);
                 return Err(wrong("command", why));
             }
-            let decode = AssertUnwindSafe(|| S::decode(command).map(drop));
-            let panicked = |_| Err(wrong("command", "cannot be read".to_owned()));
-            catch_unwind(decode).unwrap_or_else(panicked)
+            envelope::decode_proposed::<S>(command).map(drop)
         }
         EntryKind::System => match SystemEntry::decode(payload) {
             Ok(_) => Ok(()),
@@ -197,14 +196,14 @@ fn check<S: StateMachine>(kind: EntryKind, payload: &Bytes) -> Result<(), Comman
 
 /// A response that has no encoding, or fits no frame, is sent as no bytes.
 fn compact_response<S: StateMachine>(response: &S::Response) -> Option<Vec<u8>> {
-    let encoded = S::compact_response(response);
+    let encoded = guarded("response_to_peer", || S::compact_response(response)).unwrap_or(None);
     let sent = encoded.filter(|bytes| bytes.len() <= limits::MAX_FRAME_BODY);
     Some(sent.unwrap_or_default())
 }
 
 /// An earlier release decodes whatever arrives, so it gets no bytes only if it cannot take them for a response.
 fn response_to_earlier_release<S: StateMachine>(response: &S::Response) -> Option<Vec<u8>> {
-    let encoded = S::response_to_peer(response);
+    let encoded = guarded("response_to_peer", || S::response_to_peer(response)).unwrap_or(None);
     let sent = encoded.filter(|bytes| bytes.len() <= limits::MAX_FRAME_BODY);
     sent.or_else(|| {
         let decoded = catch_unwind(|| S::response_from_peer(&[]));

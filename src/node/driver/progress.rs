@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use super::{Cause, Driver, Now};
 use crate::core::{Input, Message, PeerProgress};
 use crate::network::RaftNetwork;
-use crate::node::status::Stale;
+use crate::node::status::{Retried, Stale};
 use crate::state_machine::StateMachine;
 use crate::types::{LogIndex, Micros, NodeId};
 use crate::wal::Medium;
@@ -100,6 +100,12 @@ impl<S: StateMachine, M: Medium, N: RaftNetwork> Driver<S, M, N> {
         progress.leaderless_for = lasted(!led, progress.leaderless_for);
         progress.note_commit(self.core.commit());
         let idle = std::mem::replace(&mut progress.applied, applied) == applied;
+        if !idle {
+            self.shared.clear_failure(Retried::Restore);
+        }
+        if !self.core.is_leader() {
+            self.shared.clear_failure(Retried::Timers);
+        }
         let behind = applied < progress.known_commit;
         progress.stalled_for = lasted(idle && behind, progress.stalled_for);
         progress.idle_for = lasted(idle && !behind, progress.idle_for);

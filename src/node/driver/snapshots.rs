@@ -17,9 +17,9 @@ use crate::node::applier::ApplyJob;
 use crate::node::driver::Cause;
 use crate::node::events::NodeEvent;
 use crate::node::metrics::transfers::Transfer;
-use crate::node::replica_state::FrozenState;
+use crate::node::replica_state::{FrozenState, replica_digest};
 use crate::node::snapshotter::{SnapshotEvent, SnapshotJob};
-use crate::node::status::SnapshotCounters;
+use crate::node::status::{Retried, SnapshotCounters};
 use crate::snapshot::{SnapshotHead, SnapshotOptions, StoredSnapshot};
 use crate::state_machine::StateMachine;
 use crate::types::{LogId, LogIndex, Micros};
@@ -289,7 +289,7 @@ impl<S: StateMachine, M: Medium, N: RaftNetwork> Driver<S, M, N> {
             genesis: self.core.genesis(),
             last: frozen.id,
             time_us: frozen.time_us,
-            digest: frozen.digest.wrapping_add(frozen.sessions.digest()),
+            digest: replica_digest::<S>(frozen.digest, &frozen.sessions),
             session_bytes: frozen.sessions.encoded_len(),
             configuration: (*index, configuration.encode()),
         };
@@ -301,6 +301,7 @@ impl<S: StateMachine, M: Medium, N: RaftNetwork> Driver<S, M, N> {
     fn written(&mut self, now: Now, written: io::Result<StoredSnapshot>) {
         match written {
             Ok(stored) => {
+                self.shared.clear_failure(Retried::Snapshot);
                 if let Taking::Writing(_, begun) = self.snapshots.taking {
                     let took = now.mono.saturating_sub(begun);
                     let snapshots = &self.shared.metrics.snapshots_took;
@@ -319,6 +320,7 @@ impl<S: StateMachine, M: Medium, N: RaftNetwork> Driver<S, M, N> {
             }
             Err(error) => {
                 let why = error.to_string();
+                self.shared.show_failure(Retried::Snapshot, &why);
                 self.emit(NodeEvent::SnapshotFailed { why });
                 self.snapshots.taking = Taking::Not(now.mono + RETRY);
                 self.snapshots.wanted = true;

@@ -10,6 +10,7 @@ use tracing::Span;
 use crate::error::ProposeError;
 use crate::labels::NodeLabels;
 use crate::node::clock::Clock;
+use crate::node::panics::guarded;
 use crate::node::system_entry::SystemEntry;
 use crate::node::trace::{self, Trace};
 use crate::state_machine::ResponseKind;
@@ -40,11 +41,13 @@ const OUTCOMES: [&str; 12] = [
 /// The position of an outcome in [`OUTCOMES`].
 fn label<R>(result: &Result<R, ProposeError>, kind: fn(&R) -> ResponseKind) -> usize {
     match result {
-        Ok(response) => match kind(response) {
-            ResponseKind::Applied => 0,
-            ResponseKind::Unchanged => 1,
-            ResponseKind::Rejected => 2,
-        },
+        Ok(response) => {
+            match guarded("response_kind", || kind(response)).unwrap_or(ResponseKind::Applied) {
+                ResponseKind::Applied => 0,
+                ResponseKind::Unchanged => 1,
+                ResponseKind::Rejected => 2,
+            }
+        }
         Err(ProposeError::Session(_)) => 3,
         Err(ProposeError::Unknown { .. }) => 4,
         Err(ProposeError::NotLeader(_)) => 5,

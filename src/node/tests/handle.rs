@@ -340,7 +340,7 @@ async fn a_stop_ends_leadership_and_every_wait() {
 fn a_command_that_is_due_is_proposed_and_its_leases_are_counted() {
     let figures = Figures::default();
     let node = metrics::with_local_recorder(&figures, undriven);
-    let (shared, mut applier) = (node.shared_handle(), Applier::alone(node.shared_handle()));
+    let mut applier = Applier::alone(node.shared_handle());
     let mut run = |job| assert_eq!(applier.run(job), Ok(()));
     let entry = |last, kind, time_us, payload: &[u8]| {
         let runs = vec![frame(LogId::new(1, last), kind, time_us, payload)];
@@ -349,8 +349,8 @@ fn a_command_that_is_due_is_proposed_and_its_leases_are_counted() {
     let service = RouterCommand::register_service("a", "t", "10.0.0.1:1");
     let service = encode::<Router>(None, &service).expect("a command");
     run(entry(1, EntryKind::Command, 1, &service));
-    let (time_us, found) = (1 << 40, Box::new(move |it| shared.propose_due(&it)));
-    run(ApplyJob::Due { time_us, found });
+    let time_us = 1 << 40;
+    run(ApplyJob::Due { time_us });
     let mut due = take(&node).proposals.pop().expect("it is proposed");
     due.id = LogId::new(1, 2);
     let job = entry(2, due.kind, time_us, &due.payload);

@@ -13,9 +13,10 @@ use super::topics::Filter;
 use crate::config::limits;
 use crate::node::context::NodeContext;
 use crate::node::handle::RaftNode;
+use crate::node::panics::guarded;
 use crate::node::state_view::Applied;
 use crate::released::DefaultStateMachine;
-use crate::state_machine::{Cause, Change, Changes, StateMachine};
+use crate::state_machine::{Cause, Change, Changes, StateMachine, StoreError};
 use crate::types::{LogIndex, Micros};
 
 /// The longest time without [`WatchEvent::Progress`] or another event.
@@ -73,8 +74,8 @@ pub enum WatchEnded {
         /// Resume after this index; without one, start from the state.
         resume_from: Option<LogIndex>,
     },
-    /// The node has stopped.
-    #[error("the node has stopped")]
+    /// The node has stopped. A watch also ends so if the state cannot be read, and the node then logs the cause.
+    #[error("the node has stopped, or cannot read its state")]
     Stopped {
         /// The index after which to resume at another node. Without one, start from the state.
         resume_from: Option<LogIndex>,
@@ -180,6 +181,8 @@ enum Phase<S: StateMachine> {
     Replaying(Option<u64>),
     /// Takes changes as they are published.
     Following,
+    /// The state could not be read.
+    Failed,
 }
 
 enum Step {
@@ -287,7 +290,6 @@ impl<S: StateMachine> StateWatch<S> {
         let filter = Filter::new(&options.prefixes, options.renewals, S::DEFERRED_PREFIXES);
         // Joins first and then reads the state, so that no change in between is missed.
         let cursor = shared.feed.join(&filter);
-        let state = shared.applied();
         let mut watch = Self {
             stopped: shared.stopped.subscribe(),
             filter,
@@ -295,12 +297,12 @@ impl<S: StateMachine> StateWatch<S> {
             phase: Phase::Following,
             segment: None,
             seen: 0,
-            time_us: state.time_us,
+            time_us: 0,
             mark: Instant::now() + MARK,
             shared,
         };
         match options.from {
-            WatchFrom::State => watch.read(state),
+            WatchFrom::State => watch.read(),
             WatchFrom::After(index) => {
                 let oldest = watch.shared.feed.start();
                 if index < oldest {
@@ -313,13 +315,23 @@ impl<S: StateMachine> StateWatch<S> {
         Ok(watch)
     }
 
-    fn read(&mut self, state: Arc<Applied<S::View>>) {
+    fn read(&mut self) {
         self.segment = None;
-        self.phase = Phase::Reading {
-            state,
-            prefix: 0,
-            after: None,
-        };
+        match self.shared.try_applied() {
+            Ok(state) => {
+                self.phase = Phase::Reading {
+                    state,
+                    prefix: 0,
+                    after: None,
+                };
+            }
+            Err(why) => self.fail(&why.into()),
+        }
+    }
+
+    fn fail(&mut self, why: &StoreError) {
+        tracing::error!(node = self.shared.me.node, %why, "a watch ends, since the state cannot be read");
+        self.phase = Phase::Failed;
     }
 
     /// Waits for the next event. Cancel-safe.
@@ -368,7 +380,7 @@ impl<S: StateMachine> StateWatch<S> {
     /// The index to resume from; none before the whole state was delivered.
     pub fn resume_from(&self) -> Option<LogIndex> {
         match self.phase {
-            Phase::Reading { .. } => None,
+            Phase::Reading { .. } | Phase::Failed => None,
             Phase::Replaying(_) | Phase::Following => Some(self.seen),
         }
     }
@@ -393,6 +405,7 @@ impl<S: StateMachine> StateWatch<S> {
                 Phase::Reading { .. } => feed.check(&mut self.cursor),
                 Phase::Replaying(number) => feed.replay(&mut self.cursor, number, self.seen),
                 Phase::Following => feed.take(&mut self.cursor),
+                Phase::Failed => return Err(WatchEnded::Stopped { resume_from: None }),
             };
             match next {
                 Next::Segment(segment) => self.segment = Some((segment, 0)),
@@ -416,6 +429,7 @@ impl<S: StateMachine> StateWatch<S> {
     fn nothing(&mut self, index: LogIndex, time_us: Micros) -> Step {
         match self.phase {
             Phase::Reading { .. } => self.read_some().map_or(Step::Again, Step::Event),
+            Phase::Failed => Step::Again,
             Phase::Replaying(_) => {
                 (self.seen, self.time_us) = (self.seen.max(index), time_us);
                 self.phase = Phase::Following;
@@ -432,7 +446,7 @@ impl<S: StateMachine> StateWatch<S> {
     fn restored(&mut self, index: LogIndex) -> Option<WatchEvent> {
         let known = match &self.phase {
             Phase::Reading { state, .. } => state.id.index,
-            Phase::Replaying(_) | Phase::Following => self.seen,
+            Phase::Replaying(_) | Phase::Following | Phase::Failed => self.seen,
         };
         if known >= index {
             // These changes were delivered or read: none is missing.
@@ -441,7 +455,7 @@ impl<S: StateMachine> StateWatch<S> {
             }
             return None;
         }
-        self.read(self.shared.applied());
+        self.read();
         self.mark = Instant::now() + MARK;
         Some(WatchEvent::Reset { index })
     }
@@ -498,7 +512,7 @@ impl<S: StateMachine> StateWatch<S> {
         {
             let from = after.take();
             let mut last = None;
-            S::scan(&state.view, below, from.as_deref(), &mut |key, write| {
+            let mut visit = |key: &str, write: &mut dyn FnMut(&mut Vec<u8>)| {
                 records.put(Cause::Command, key, |out| {
                     let before = out.len();
                     write(out);
@@ -509,7 +523,12 @@ impl<S: StateMachine> StateWatch<S> {
                     last = Some(key.to_owned());
                 }
                 more
-            });
+            };
+            let scan = || S::try_scan(&state.view, below, from.as_deref(), &mut visit);
+            if let Err(why) = guarded("scan", scan).unwrap_or_else(|panic| Err(panic.into())) {
+                self.fail(&why);
+                return None;
+            }
             match last {
                 Some(key) => *after = Some(key),
                 None => *prefix += 1,

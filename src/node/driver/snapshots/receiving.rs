@@ -23,6 +23,7 @@ use crate::node::metrics::transfers::Transfer;
 use crate::node::replica_error::LoadError;
 use crate::node::replica_state::ReplicaState;
 use crate::node::snapshotter::{SnapshotEvent, SnapshotJob};
+use crate::node::status::Retried;
 use crate::snapshot::{REPLICA_FORMAT, SnapshotFolder, SnapshotHead, StoredSnapshot};
 use crate::state_machine::StateMachine;
 use crate::types::{LogId, ReplicaId, WriteId};
@@ -173,6 +174,7 @@ impl<S: StateMachine, M: Medium, N: RaftNetwork> Driver<S, M, N> {
         };
         let why = why.to_string();
         tracing::error!(node = self.shared.me.node, %last, why, "a snapshot is refused");
+        self.shared.show_failure(Retried::Restore, &why);
         self.snapshots.receiving.whole = None;
         self.snapshots.drop_unless_needed(stored.last);
         self.refuse(now, stored.mark());

@@ -11,6 +11,7 @@ use crate::node::driver::{Cause, Driver, Now};
 use crate::node::events::NodeEvent;
 use crate::node::replica_error::StoreFailure;
 use crate::node::snapshotter::SnapshotJob;
+use crate::node::status::Retried;
 use crate::node::store::StoreCut;
 use crate::snapshot::Export;
 use crate::state_machine::StateMachine;
@@ -81,6 +82,9 @@ impl<S: StateMachine, M: Medium, N: RaftNetwork> Driver<S, M, N> {
         let needed = (self.live_peers(now.mono)).any(|(node, _)| self.core.needs_snapshot(node));
         let all_served = self.core.is_leader() && self.peers().all(|it| it.1.match_index >= start);
         let Some(exporting) = &mut self.snapshots.store.exporting else {
+            if !needed {
+                self.shared.clear_failure(Retried::Export);
+            }
             let may_begin = now.mono >= self.snapshots.store.retry_at;
             if needed && may_begin && applied >= start && self.skips_are_listed_at(applied) {
                 self.snapshots.store.exporting = Some(Exporting {
@@ -122,6 +126,7 @@ impl<S: StateMachine, M: Medium, N: RaftNetwork> Driver<S, M, N> {
     }
 
     pub(super) fn exported(&mut self, now: Now, export: Arc<Export>) {
+        self.shared.clear_failure(Retried::Export);
         let store = &mut self.snapshots.store;
         if let Some(exporting) = &mut store.exporting {
             store.export_bytes = export.snapshot.sum.len;
@@ -133,6 +138,7 @@ impl<S: StateMachine, M: Medium, N: RaftNetwork> Driver<S, M, N> {
 
     /// The store itself still works. To fail here would let one joining node stop each leader in turn.
     pub(super) fn postpone_export(&mut self, now: Now, why: &str) {
+        self.shared.show_failure(Retried::Export, why);
         let node = self.shared.me.node;
         tracing::error!(
             node,

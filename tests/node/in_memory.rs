@@ -1,0 +1,165 @@
+//! The adapter for states that serde encodes.
+
+use std::collections::{BTreeMap, HashSet};
+use std::net::IpAddr;
+use std::sync::atomic::{AtomicUsize, Ordering};
+use std::time::Duration;
+
+use conveyor_raft::testing::{TestCluster, check_state_machine};
+use conveyor_raft::{ApplyContext, InMemory, SerdeStateMachine, StateMachine};
+use serde::de::DeserializeOwned;
+use serde::{Deserialize, Serialize};
+
+/// Keeps each command, and answers with it.
+#[derive(Clone, Serialize, Deserialize)]
+struct List<T>(Vec<T>);
+
+type Machine<T> = InMemory<List<T>>;
+
+trait Value: Clone + Serialize + DeserializeOwned + Send + Sync + 'static {}
+impl<T: Clone + Serialize + DeserializeOwned + Send + Sync + 'static> Value for T {}
+
+impl<T: Value> SerdeStateMachine for List<T> {
+    type Command = T;
+    type Response = T;
+
+    fn apply(&mut self, _: &ApplyContext, value: T) -> T {
+        self.0.push(value.clone());
+        value
+    }
+}
+
+fn empty<T: Value>() -> Machine<T> {
+    InMemory::new(List(Vec::new()))
+}
+
+fn encoded<T: Value>(value: &T) -> Vec<u8> {
+    let mut bytes = Vec::new();
+    Machine::<T>::encode(value, &mut bytes).expect("encoded");
+    bytes
+}
+
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
+enum Odd {
+    Unit,
+    Wide(i128, u128, char),
+    Text(String),
+    Keys(BTreeMap<(u8, IpAddr), Option<()>>),
+    Json { value: serde_json::Value },
+    Nested(Box<Odd>),
+}
+
+#[test]
+fn odd_values_survive_commands_responses_and_snapshots() {
+    let mut values = vec![
+        Odd::Unit,
+        Odd::Wide(i128::MIN, u128::MAX, '€'),
+        Odd::Text("€".repeat(10_000)),
+        Odd::Keys([((1, [10, 0, 0, 1].into()), Some(()))].into()),
+        Odd::Json {
+            value: serde_json::json!({ "a": [1, -2, 0.5, null, "b", {}] }),
+        },
+    ];
+    // As deep as a command may be, which a snapshot must still hold.
+    let deeper = std::iter::successors(Some(Odd::Unit), |it| Some(Odd::Nested(it.clone().into())));
+    let accepted = deeper.take_while(|it| Machine::<Odd>::decode(&encoded(it)).is_ok());
+    values.extend(accepted.last());
+    check_state_machine(empty, values, |list| list.0.clone()).expect("it conforms");
+}
+
+#[test]
+fn floats_keep_every_bit() {
+    let signalling = (
+        f32::from_bits(0x7f80_0001),
+        f64::from_bits(0xfff0_0000_0000_0001),
+    );
+    for pair in [
+        signalling,
+        (f32::NAN, f64::NAN),
+        (-0.0, f64::INFINITY),
+        (0.1, 5e-324),
+    ] {
+        let read = Machine::<(f32, f64)>::decode(&encoded(&pair)).expect("decoded");
+        assert_eq!(
+            (read.0.to_bits(), read.1.to_bits()),
+            (pair.0.to_bits(), pair.1.to_bits())
+        );
+    }
+}
+
+/// These bytes are in users' logs.
+#[test]
+fn commands_keep_their_encoding_and_other_bytes_are_refused() {
+    let bytes = b"\xa1\x64Json\xa1\x65value\x07";
+    assert_eq!(encoded(&Odd::Json { value: 7.into() }), bytes);
+    let (longer, endless) = (
+        [&bytes[..], &[0]].concat(),
+        b"\xa1\x64Text\x7b\x7f\xff\xff\xff\xff\xff\xff\xff",
+    );
+    for wrong in [
+        &bytes[..9],
+        &longer,
+        endless,
+        &b"\xa1\x66Nested".repeat(100_000),
+    ] {
+        Machine::<Odd>::decode(wrong).expect_err("refused");
+    }
+}
+
+#[tokio::test]
+async fn a_hash_set_in_a_stored_response_does_not_make_digests_differ() {
+    let mut cluster = TestCluster::start(3, |_| empty::<HashSet<u8>>()).await;
+    let (node, set) = (cluster.node(1), HashSet::from_iter(0..50));
+    let session = node.session().await.expect("opened").id();
+    for _ in 0..2 {
+        let response = node.resume_session(session, 1).propose(set.clone()).await;
+        assert_eq!(response.expect("answered"), set);
+    }
+    node.take_snapshot(Duration::from_secs(30))
+        .await
+        .expect("taken");
+    cluster.restart(1).await;
+    assert_eq!(
+        cluster.assert_converged_by(|list| list.0.clone()).await,
+        [set]
+    );
+    assert_eq!(
+        cluster.node(1).digest().await.1,
+        cluster.node(2).digest().await.1
+    );
+}
+
+static COPIES: AtomicUsize = AtomicUsize::new(0);
+
+/// A state whose copy takes so many milliseconds.
+#[derive(Serialize, Deserialize)]
+struct Large(u64);
+
+impl Clone for Large {
+    fn clone(&self) -> Self {
+        COPIES.fetch_add(1, Ordering::Relaxed);
+        std::thread::sleep(Duration::from_millis(self.0));
+        Self(self.0)
+    }
+}
+
+impl SerdeStateMachine for Large {
+    type Command = ();
+    type Response = ();
+
+    fn apply(&mut self, _: &ApplyContext, (): ()) {}
+}
+
+#[tokio::test]
+async fn a_state_without_readers_is_not_copied_for_each_command() {
+    // The second is longer than the applier works before it answers.
+    for copy_ms in [2, 60] {
+        let cluster = TestCluster::start(1, move |_| InMemory::new(Large(copy_ms))).await;
+        drop(cluster.node(1).state().await);
+        COPIES.store(0, Ordering::Relaxed);
+        for _ in 0..20 {
+            cluster.propose(()).await.expect("applied");
+        }
+        assert!(COPIES.load(Ordering::Relaxed) <= 2, "{COPIES:?}");
+    }
+}
