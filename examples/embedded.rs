@@ -6,6 +6,7 @@ use std::error::Error;
 use std::net::{SocketAddr, UdpSocket};
 use std::time::{Duration, Instant};
 
+use conveyor_raft::wal::LogOptions;
 use conveyor_raft::{
     Cluster, ProposeOptions, RaftConfig, RaftNode, RouterCommand, RouterStateMachine,
 };
@@ -30,7 +31,13 @@ async fn main() -> Result<(), Box<dyn Error>> {
             node_id,
             ..RaftConfig::default()
         };
-        nodes.push(RaftNode::new(config, RouterStateMachine::new(), cluster).await?);
+        // The data is temporary, so any file system will do.
+        let log = LogOptions {
+            allow_unsupported_fs: true,
+            ..Default::default()
+        };
+        let builder = RaftNode::builder(config).log(log);
+        nodes.push(builder.start(RouterStateMachine::new(), cluster).await?);
     }
 
     let index = register(&nodes[0], "mask-0").await?;

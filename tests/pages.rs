@@ -16,14 +16,15 @@ const README: &str = include_str!("../README.md");
 const EMBEDDING: &str = include_str!("../docs/embedding.md");
 const OPERATIONS: &str = include_str!("../docs/embedded-operations.md");
 /// The pages whose Rust blocks continue the README's state machine.
-const PAGES: [&str; 5] = [
+const PAGES: [&str; 6] = [
     EMBEDDING,
     OPERATIONS,
     include_str!("../docs/commands.md"),
     include_str!("../docs/watches.md"),
+    include_str!("../docs/timers.md"),
     include_str!("../docs/testing-a-service.md"),
 ];
-const IMPL: &str = "impl StateMachine for Map";
+const IMPL: &str = "impl SerdeStateMachine for Map";
 
 /// The fenced blocks of a language, as a reader sees them.
 fn blocks<'a>(page: &'a str, language: &str) -> Vec<&'a str> {
@@ -148,5 +149,5 @@ fn the_pasted_blocks_run_a_node_and_then_a_cluster() {
     drop(nodes);
 
     let tested = cargo(dir, &["test", "--bin", "shop"]);
-    assert!(tested.contains("ok. 3 passed"), "{tested}");
+    assert!(tested.contains("ok. 4 passed"), "{tested}");
 }

@@ -21,7 +21,7 @@ mod calls {
 
     #[tokio::test]
     async fn commands_take_effect_and_the_mirror_follows() -> Outcome {
-        let cluster = TestCluster::start(3, |_| Map::default()).await;
+        let cluster = TestCluster::start(3, |_| Shop::default()).await;
         let leader = cluster.leader().await;
         let follower = cluster.node(leader.id() % 3 + 1);
         assert_eq!(paint(&follower, "red").await?, None);
@@ -57,7 +57,7 @@ mod calls {
         name: &str,
         first: u64,
         second: u64,
-    ) -> Result<Arc<BTreeMap<String, String>>, Box<dyn Error>> {
+    ) -> Result<imbl::OrdMap<String, String>, Box<dyn Error>> {
         let (first, second) = (
             start(name, first, false).await?,
             start(name, second, true).await?,
@@ -70,7 +70,7 @@ mod calls {
             second.read(ReadConsistency::Linearizable).await.is_ok()
         })
         .await;
-        let state = second.state().await;
+        let state = second.state().await.0.clone();
         tokio::join!(first.shutdown(), second.shutdown());
         Ok(state)
     }
@@ -87,7 +87,7 @@ mod calls {
                 .values()
                 .any(|it| it == "hello")
         );
-        let loaded = Arc::new(BTreeMap::from([("a".to_owned(), "b".to_owned())]));
+        let loaded = imbl::OrdMap::unit("a".to_owned(), "b".to_owned());
         seed(Map(loaded.clone()), "seeded")?;
         assert_eq!(grown("seeded", 1, 2).await?, loaded);
         Ok(())
