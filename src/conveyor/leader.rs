@@ -10,13 +10,15 @@ use crate::router::RouterStateMachine;
 use crate::router::{Outcome, RouterCommand, RouterState};
 use crate::types::Micros;
 
-use super::level1::Planner;
 use super::report::Report;
 use super::scheduler::{Scheduler, TICK};
 use super::watched::Watched;
 
 /// Time until a refused command is tried again.
 const RETRY: Duration = Duration::from_millis(100);
+/// What placement waits for in a cluster at feature level 1.
+pub(super) const LEVEL_2: &str =
+    "feature level 2, which the cluster reaches once all members are upgraded and connected";
 
 /// What the leader does.
 #[derive(Clone, Copy, Debug)]
@@ -59,7 +61,7 @@ async fn lead(node: &RaftNode, options: Options) -> Option<()> {
     // Everything that earlier leaders decided is applied then.
     node.read(Default::default()).await.ok()?;
     if node.committed_level() < 2 {
-        plan_at_level1(node, options).await?;
+        await_level2(node).await?;
     }
     let mut input = Input::new(
         node,
@@ -95,25 +97,22 @@ async fn lead(node: &RaftNode, options: Options) -> Option<()> {
     }
 }
 
-/// Returns once feature level 2 is committed.
-async fn plan_at_level1(node: &RaftNode, options: Options) -> Option<()> {
-    let prefixes = ["/sidecars/", "/pipelines/", "/groups/"];
-    let mut input = Input::new(
-        node,
-        &prefixes[..2 + usize::from(options.assign_partitions)],
-    )?;
-    let mut planner = Planner::new(&*node.state().await, options.lost_us());
+/// Returns once feature level 2 is committed. Until then a member could not apply the scheduler's commands.
+async fn await_level2(node: &RaftNode) -> Option<()> {
+    // A cluster whose members are all upgraded rises just after the election.
+    let mut warn_at = Instant::now() + Duration::from_secs(1);
     while node.committed_level() < 2 {
-        let (state, changed) = input.next().await?;
-        match changed {
-            Some(keys) => planner.note(&state, &keys),
-            None => planner.check_heartbeats(&state),
+        if node.status().stopping {
+            return None;
         }
-        let mut commands = planner.plan(&state);
-        commands.extend(input.noop(&state, planner.next_loss()));
-        drop(state);
-        let failed = propose(node, commands).await;
-        failed.into_iter().for_each(|it| planner.failed(it));
+        if Instant::now() >= warn_at {
+            tracing::warn!(
+                node = node.id(),
+                "existing assignments are served, but new placement of stages and partitions waits for {LEVEL_2}"
+            );
+            warn_at = Instant::now() + Duration::from_secs(60);
+        }
+        tokio::time::sleep(RETRY).await;
     }
     Some(())
 }
@@ -175,10 +174,7 @@ async fn propose(node: &RaftNode, commands: Vec<RouterCommand>) -> Vec<RouterCom
     }
     for (submitted, command) in waiting {
         let why = match async { submitted?.await }.await.map(|it| it.outcome) {
-            // The planner of level 1 hears of what made its commands obsolete.
-            Ok(Outcome::Rejected(rejection)) if command.feature_level() > 1 => {
-                rejection.to_string()
-            }
+            Ok(Outcome::Rejected(rejection)) => rejection.to_string(),
             Ok(_) => continue,
             Err(ProposeError::Invalid(error)) => {
                 tracing::warn!(%error, command = command.name(), "an assignment is invalid");

@@ -33,17 +33,21 @@ pub(crate) mod edge;
 #[cfg(feature = "conveyor")]
 mod leader;
 #[cfg(feature = "conveyor")]
-mod level1;
-#[cfg(feature = "conveyor")]
 mod partitions;
+#[cfg(feature = "conveyor")]
+mod pods;
 #[cfg(feature = "conveyor")]
 mod report;
 #[cfg(feature = "conveyor")]
 mod scheduler;
 #[cfg(feature = "conveyor")]
+mod selector;
+#[cfg(feature = "conveyor")]
 mod services;
 #[cfg(all(test, feature = "conveyor"))]
 mod tests;
+#[cfg(feature = "conveyor")]
+mod told;
 #[cfg(feature = "conveyor")]
 mod watched;
 

@@ -5,6 +5,7 @@ use std::collections::{HashMap, HashSet};
 use metrics::{Counter, Gauge, counter, describe_counter, describe_gauge, gauge};
 
 use super::scheduler::{Plan, running_version};
+use super::selector::Selector;
 use crate::labels::NodeLabels;
 use crate::router::{Id, RouterState, Wait};
 
@@ -22,6 +23,8 @@ pub(super) struct Report {
     /// The enabled pipelines that do not run their current version.
     behind: HashMap<Id, Behind>,
     series: HashSet<[Id; 3]>,
+    /// The services of each pipeline that are kept in other namespaces.
+    kept: HashMap<Id, Vec<Id>>,
     unplaced: Gauge,
     outdated: Gauge,
     lost: Gauge,
@@ -48,6 +51,7 @@ impl Report {
             node,
             behind: HashMap::new(),
             series: HashSet::new(),
+            kept: HashMap::new(),
             unplaced,
             outdated,
             lost,
@@ -64,6 +68,7 @@ impl Report {
         self.moves[0].increment(plan.lost_moves);
         self.moves[1].increment(plan.planned_moves);
         for id in &plan.pipelines {
+            self.log_kept(state, id);
             let enabled = state.pipelines.get(id).filter(|it| it.enabled);
             let behind = enabled.and_then(|pipeline| {
                 let running_version = running_version(state, pipeline);
@@ -99,6 +104,28 @@ impl Report {
                 }
                 (None, None) => {}
             }
+        }
+    }
+
+    fn log_kept(&mut self, state: &RouterState, id: &Id) {
+        let (node, before) = (self.node.node, self.kept.remove(id).unwrap_or_default());
+        for stage in state.placement(id).iter().flat_map(|it| &it.stages) {
+            let Selector { name, kept } = Selector::parse(&stage.service);
+            if kept.is_empty() {
+                continue;
+            }
+            if !before.contains(&stage.service) {
+                tracing::warn!(node, pipeline = ?id, stage = ?stage.stage_id, service = name, namespaces = ?kept,
+                    "an earlier release placed this stage in another namespace. It keeps that namespace and its \
+                     checkpoints until its selector changes or its own namespace offers a match");
+            }
+            self.kept
+                .entry(id.clone())
+                .or_default()
+                .push(stage.service.clone());
+        }
+        if !before.is_empty() && !self.kept.contains_key(id) {
+            tracing::info!(node, pipeline = ?id, "the pipeline no longer keeps a stage in another namespace");
         }
     }
 

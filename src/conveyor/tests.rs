@@ -2,10 +2,7 @@
 
 use std::sync::Arc;
 
-use crate::router::{
-    Lease, Rejection, RouterCommand, RouterState, RouterStateMachine, ServiceState, SidecarService,
-    SidecarState,
-};
+use crate::router::{Lease, RouterCommand, RouterState, RouterStateMachine, ServiceState};
 use crate::state_machine::{ApplyContext, Changes, StateMachine};
 
 use crate::proto::conveyor_etl::router::{PipelineConfig, Stage};
@@ -14,53 +11,24 @@ use crate::proto::conveyor_etl::router::{PipelineConfig, Stage};
 #[derive(Default)]
 pub(super) struct Replica {
     machine: RouterStateMachine,
-    pub(super) seconds: u64,
 }
 
 impl Replica {
     pub(super) fn apply(&mut self, command: RouterCommand) {
-        self.try_apply(command).expect("accepted");
-    }
-
-    /// Returns the keys of the records that changed.
-    pub(super) fn try_apply(&mut self, command: RouterCommand) -> Result<Vec<String>, Rejection> {
         let at = ApplyContext {
             index: self.state().index() + 1,
             term: 1,
-            time_us: (1 + self.seconds) * 1_000_000,
+            time_us: 1_000_000,
         };
         let mut changes = Changes::recording(false);
         changes.begin(at.index, at.time_us);
         let response = self.machine.apply_and_tell(&at, command, &mut changes);
         changes.end();
-        response.into_result()?;
-        Ok(changes.iter().map(|it| it.key.into_owned()).collect())
+        response.into_result().expect("accepted");
     }
 
     pub(super) fn state(&self) -> &RouterState {
         self.machine.state()
-    }
-}
-
-pub(super) fn sidecar(id: &str, services: &[&str]) -> SidecarState {
-    let services = services.iter().map(|name| SidecarService {
-        service_name: (*name).into(),
-        service_type: "transform".into(),
-        local_endpoint: format!("127.0.0.1:8080/{name}").into(),
-        health: crate::router::Health::Healthy,
-    });
-    SidecarState {
-        sidecar_id: id.into(),
-        endpoint: format!("{id}:50053").into(),
-        pod_name: "".into(),
-        namespace: "".into(),
-        services: services.collect(),
-        assignments: Default::default(),
-        assignments_revision: 0,
-        registered_at_ms: 0,
-        revision: 1,
-        timestamp: 0,
-        lease: Lease::default(),
     }
 }
 

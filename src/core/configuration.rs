@@ -6,7 +6,7 @@
 use crate::types::{Incarnation, LogIndex, NodeId, ReplicaId};
 
 /// Lowest and highest feature level of this release.
-pub(crate) const FEATURES: (u32, u32) = (1, 2);
+pub(crate) const FEATURES: (u32, u32) = (1, 3);
 
 /// One member. The default has the feature levels of this release.
 #[derive(Clone, Debug, PartialEq, Eq)]

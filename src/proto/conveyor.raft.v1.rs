@@ -2613,7 +2613,7 @@ pub mod cluster_server {
 pub struct RouterCommand {
     #[prost(
         oneof = "router_command::Command",
-        tags = "1, 2, 3, 4, 5, 6, 7, 8, 9, 10, 11, 12, 13, 14, 15, 16, 17, 18, 19, 20, 21, 22, 23, 24, 25, 26, 27, 28, 29, 30, 31, 32, 33, 34, 35, 36, 37, 38, 39, 40, 41, 42"
+        tags = "1, 2, 3, 4, 5, 6, 7, 8, 9, 10, 11, 12, 13, 14, 15, 16, 17, 18, 19, 20, 21, 22, 23, 24, 25, 26, 27, 28, 29, 30, 31, 32, 33, 34, 35, 36, 37, 38, 39, 40, 41, 42, 43, 44, 45"
     )]
     pub command: ::core::option::Option<router_command::Command>,
 }
@@ -2707,6 +2707,13 @@ pub mod router_command {
         CommitPartitionOffset(super::CommitPartitionOffset),
         #[prost(message, tag = "42")]
         RenewService(super::RenewService),
+        /// These need feature level 3.
+        #[prost(message, tag = "43")]
+        UseLevel3(super::UseLevel3),
+        #[prost(message, tag = "44")]
+        RenewRegistration(super::RenewRegistration),
+        #[prost(message, tag = "45")]
+        MovePartitions(super::MovePartitions),
     }
 }
 impl ::prost::Name for RouterCommand {
@@ -3637,7 +3644,7 @@ impl ::prost::Name for UpdatePool {
         "/conveyor.raft.v1.UpdatePool".into()
     }
 }
-/// Asks the leader to move the stages of a sidecar to others. Needs the role operator.
+/// Asks the leader to move the stages of a sidecar to others.
 #[derive(serde::Serialize)]
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct DrainSidecar {
@@ -3925,6 +3932,77 @@ impl ::prost::Name for RenewService {
     }
     fn type_url() -> ::prost::alloc::string::String {
         "/conveyor.raft.v1.RenewService".into()
+    }
+}
+/// Starts the bookkeeping of feature level 3, as every other command of that level does.
+#[derive(serde::Serialize)]
+#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct UseLevel3 {}
+impl ::prost::Name for UseLevel3 {
+    const NAME: &'static str = "UseLevel3";
+    const PACKAGE: &'static str = "conveyor.raft.v1";
+    fn full_name() -> ::prost::alloc::string::String {
+        "conveyor.raft.v1.UseLevel3".into()
+    }
+    fn type_url() -> ::prost::alloc::string::String {
+        "/conveyor.raft.v1.UseLevel3".into()
+    }
+}
+/// As RenewService, but rejected if the service has been registered again since. It releases the revoked partitions
+/// that the service was told of.
+#[derive(serde::Serialize)]
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct RenewRegistration {
+    #[prost(string, tag = "1")]
+    pub service_id: ::prost::alloc::string::String,
+    /// Absent: any registration.
+    #[prost(string, optional, tag = "2")]
+    pub registration_id: ::core::option::Option<::prost::alloc::string::String>,
+    #[prost(string, optional, tag = "3")]
+    pub health: ::core::option::Option<::prost::alloc::string::String>,
+    /// The revocations that were sent to the service before it asked for this renewal: the active time of each, by
+    /// group and partition.
+    #[prost(btree_map = "string, message", tag = "4")]
+    pub told: ::prost::alloc::collections::BTreeMap<
+        ::prost::alloc::string::String,
+        PartitionOffsets,
+    >,
+}
+impl ::prost::Name for RenewRegistration {
+    const NAME: &'static str = "RenewRegistration";
+    const PACKAGE: &'static str = "conveyor.raft.v1";
+    fn full_name() -> ::prost::alloc::string::String {
+        "conveyor.raft.v1.RenewRegistration".into()
+    }
+    fn type_url() -> ::prost::alloc::string::String {
+        "/conveyor.raft.v1.RenewRegistration".into()
+    }
+}
+/// As SpreadPartitions, but a revoked partition stays with its owner until RenewRegistration releases it. A partition
+/// that is left out is revoked too.
+#[derive(serde::Serialize)]
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct MovePartitions {
+    #[prost(string, tag = "1")]
+    pub group_id: ::prost::alloc::string::String,
+    /// By service.
+    #[prost(btree_map = "string, message", tag = "2")]
+    pub assignments: ::prost::alloc::collections::BTreeMap<
+        ::prost::alloc::string::String,
+        Partitions,
+    >,
+    /// The group's generation, plus one.
+    #[prost(uint64, tag = "3")]
+    pub generation: u64,
+}
+impl ::prost::Name for MovePartitions {
+    const NAME: &'static str = "MovePartitions";
+    const PACKAGE: &'static str = "conveyor.raft.v1";
+    fn full_name() -> ::prost::alloc::string::String {
+        "conveyor.raft.v1.MovePartitions".into()
+    }
+    fn type_url() -> ::prost::alloc::string::String {
+        "/conveyor.raft.v1.MovePartitions".into()
     }
 }
 /// The output of a command, which decides the fields that are set.
@@ -4847,11 +4925,11 @@ impl ::prost::Name for SidecarRecord {
         "/conveyor.raft.v1.SidecarRecord".into()
     }
 }
-/// A record of feature level 2. Snapshots of that level hold them in a ninth section.
+/// A record of feature level 2 or later. Snapshots of those levels hold them in a ninth section.
 #[derive(serde::Serialize)]
 #[derive(Clone, PartialEq, ::prost::Message)]
 pub struct Level2Record {
-    #[prost(oneof = "level2_record::Record", tags = "1, 2, 3, 4, 5, 6, 7")]
+    #[prost(oneof = "level2_record::Record", tags = "1, 2, 3, 4, 5, 6, 7, 8")]
     pub record: ::core::option::Option<level2_record::Record>,
 }
 /// Nested message and enum types in `Level2Record`.
@@ -4929,7 +5007,7 @@ pub mod level2_record {
     pub struct Revocations {
         #[prost(string, tag = "1")]
         pub group_id: ::prost::alloc::string::String,
-        /// The active time of the revocation in microseconds, by partition.
+        /// The active time of the revocation in microseconds, by partition; 0 once the owner has released it.
         #[prost(btree_map = "uint32, uint64", tag = "2")]
         pub partitions: ::prost::alloc::collections::BTreeMap<u32, u64>,
     }
@@ -4959,6 +5037,24 @@ pub mod level2_record {
         }
         fn type_url() -> ::prost::alloc::string::String {
             "/conveyor.raft.v1.Level2Record.CheckpointName".into()
+        }
+    }
+    #[derive(serde::Serialize)]
+    #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+    pub struct CheckpointNamespace {
+        #[prost(string, tag = "1")]
+        pub service_id: ::prost::alloc::string::String,
+        #[prost(string, tag = "2")]
+        pub namespace: ::prost::alloc::string::String,
+    }
+    impl ::prost::Name for CheckpointNamespace {
+        const NAME: &'static str = "CheckpointNamespace";
+        const PACKAGE: &'static str = "conveyor.raft.v1";
+        fn full_name() -> ::prost::alloc::string::String {
+            "conveyor.raft.v1.Level2Record.CheckpointNamespace".into()
+        }
+        fn type_url() -> ::prost::alloc::string::String {
+            "/conveyor.raft.v1.Level2Record.CheckpointNamespace".into()
         }
     }
     #[derive(serde::Serialize)]
@@ -4997,6 +5093,9 @@ pub mod level2_record {
         CheckpointName(CheckpointName),
         #[prost(message, tag = "7")]
         RetiredGeneration(RetiredGeneration),
+        /// From feature level 3 on.
+        #[prost(message, tag = "8")]
+        CheckpointNamespace(CheckpointNamespace),
     }
 }
 impl ::prost::Name for Level2Record {
@@ -5063,6 +5162,10 @@ pub struct StageDescription {
     pub service_type: ::prost::alloc::string::String,
     #[prost(message, repeated, tag = "4")]
     pub sidecars: ::prost::alloc::vec::Vec<StageSidecar>,
+    /// The other namespaces in which an earlier release placed the stage. It keeps them until its selector changes or the
+    /// pipeline's own namespace offers a match.
+    #[prost(string, repeated, tag = "5")]
+    pub kept_in: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
 }
 impl ::prost::Name for StageDescription {
     const NAME: &'static str = "StageDescription";

@@ -310,9 +310,13 @@ async fn members_of_a_group_share_its_partitions_and_commit() {
         service_id: "m1".to_owned(),
         ..HeartbeatRequest::default()
     };
-    let beats = registry.heartbeat(tokio_stream::iter([beat])).await;
-    let answer = beats.expect("answered").into_inner().message().await;
-    let answer = answer.expect("an answer").expect("one");
+    let (beats, stream) = tokio::sync::mpsc::channel(1);
+    beats.send(beat.clone()).await.expect("open");
+    let answers = registry
+        .heartbeat(tokio_stream::wrappers::ReceiverStream::new(stream))
+        .await;
+    let mut answers = answers.expect("answered").into_inner();
+    let answer = answers.message().await.expect("an answer").expect("one");
     let told: Vec<_> = answer.commands.into_iter().map(|it| it.command).collect();
     let [
         Some(Partitions::Revoke(lost)),
@@ -324,7 +328,11 @@ async fn members_of_a_group_share_its_partitions_and_commit() {
     assert_eq!(lost.partitions, [3, 4, 5]);
     assert_eq!(own.partitions, [0, 1, 2]);
     let moved = || one.node.applied().view.groups["g"].members["m2"][..] == [3, 4, 5];
+    tokio::time::sleep(Duration::from_millis(600)).await;
+    assert!(!moved(), "the heartbeat that told the owner released them");
+    beats.send(beat).await.expect("open");
     until("the move", moved).await;
+    drop((beats, answers));
 
     // Callers say neither who they are nor what generation they know; 9 is a partition that no member has yet.
     let mut commit = async |partition, offset| {

@@ -7,7 +7,9 @@ use conveyor_raft::proto::conveyor_etl::checkpoint::{
 };
 use conveyor_raft::proto::conveyor_etl::common::{Endpoint, ServiceIdentity};
 use conveyor_raft::proto::conveyor_etl::registry::service_registry_client::ServiceRegistryClient;
-use conveyor_raft::proto::conveyor_etl::registry::{DeregisterRequest, RegisterRequest};
+use conveyor_raft::proto::conveyor_etl::registry::{
+    DeregisterRequest, HeartbeatRequest, RegisterRequest,
+};
 use conveyor_raft::proto::conveyor_etl::router::router_admin_client::RouterAdminClient;
 use conveyor_raft::proto::conveyor_etl::router::{
     DeletePipelineRequest, EnablePipelineRequest, ServiceSelector, UpdatePipelineRequest,
@@ -87,7 +89,7 @@ async fn repeated_calls_of_the_operator_write_no_entry() {
 }
 
 #[tokio::test]
-async fn an_old_pod_cannot_deregister_its_successor() {
+async fn an_old_pod_can_neither_renew_nor_deregister_its_successor() {
     let one = One::start().await;
     let registry = ServiceRegistryClient::new(one.channel(ClientRole::Writer).await);
     let register = async || {
@@ -119,6 +121,20 @@ async fn an_old_pod_cannot_deregister_its_successor() {
         one.node.state().await.services.is_empty()
     };
     let (old, new) = (register().await, register().await);
+    for (id, is_acknowledged) in [(&*old, false), (&new, true), ("", true), ("m", true)] {
+        let beat = HeartbeatRequest {
+            service_id: "m".to_owned(),
+            registration_id: id.to_owned(),
+            ..HeartbeatRequest::default()
+        };
+        let answers = registry.clone().heartbeat(tokio_stream::iter([beat])).await;
+        let answer = answers.expect("a stream").into_inner().message().await;
+        assert_eq!(
+            answer.expect("an answer").expect("one").acknowledged,
+            is_acknowledged,
+            "{id}"
+        );
+    }
     assert!(!removes(&old).await);
     assert!(removes(&new).await);
     for any in ["", "m"] {

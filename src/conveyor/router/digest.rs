@@ -77,6 +77,9 @@ impl Level2 {
         if self.in_use {
             add(hasher.level2());
         }
+        if self.uses_level3 {
+            add(hasher.level3());
+        }
         for (pipeline, placed) in &self.placements {
             add(hasher.placement(pipeline, placed));
         }
@@ -99,6 +102,9 @@ impl Level2 {
         }
         for (service, name) in &self.checkpoint_names {
             add(hasher.checkpoint_name(service, name));
+        }
+        for (service, namespace) in &self.checkpoint_namespaces {
+            add(hasher.checkpoint_namespace(service, namespace));
         }
         for (bucket, generation) in &self.retired {
             add(hasher.retired(*bucket, *generation));
@@ -134,6 +140,8 @@ enum Section {
     Revocations = 22,
     CheckpointName = 23,
     Retired = 24,
+    Level3 = 25,
+    CheckpointNamespace = 26,
 }
 
 /// Hashes a record's canonical bytes: its section, then its fields; integers little-endian, texts behind
@@ -271,10 +279,14 @@ impl RecordHasher {
     }
 }
 
-/// The records of feature level 2.
+/// The records of feature levels 2 and 3.
 impl RecordHasher {
     pub(crate) fn level2(&mut self) -> u128 {
         self.start(Section::Level2).hash()
+    }
+
+    pub(crate) fn level3(&mut self) -> u128 {
+        self.start(Section::Level3).hash()
     }
 
     pub(crate) fn placement(&mut self, pipeline: &str, placed: &Placed) -> u128 {
@@ -321,6 +333,13 @@ impl RecordHasher {
         self.start(Section::CheckpointName)
             .text(service)
             .text(name)
+            .hash()
+    }
+
+    pub(crate) fn checkpoint_namespace(&mut self, service: &str, namespace: &str) -> u128 {
+        self.start(Section::CheckpointNamespace)
+            .text(service)
+            .text(namespace)
             .hash()
     }
 

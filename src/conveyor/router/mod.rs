@@ -36,5 +36,5 @@ pub use state::{
     SourcePartition, Summary, Watermark,
 };
 #[cfg(feature = "conveyor")]
-pub(crate) use state::{CONFIRMED, REGISTRATION_LABEL};
+pub(crate) use state::{CONFIRMED, REGISTRATION_LABEL, RELEASED, SIDECAR_LABEL, namespace_of};
 pub use watch::StateKey;

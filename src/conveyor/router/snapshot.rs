@@ -6,8 +6,8 @@
 //! end:     crc-32 u32 over all bodies
 //! ```
 //! The bodies together are length-prefixed protobuf: a `SnapshotHeader`; then each section as its
-//! number (u8), its count of records (u64), and its records, in key order, as `StateRecord`s. At feature
-//! level 2 a ninth section of `Level2Record`s follows.
+//! number (u8), its count of records (u64), and its records, in key order, as `StateRecord`s. From feature
+//! level 2 on, a ninth section of `Level2Record`s follows.
 //! Integers are little-endian. No byte is used before its checksum is verified.
 
 mod level2;
@@ -58,7 +58,7 @@ impl Frozen for FrozenState {
 fn header(state: &RouterState) -> proto::SnapshotHeader {
     let clock = &state.clock;
     proto::SnapshotHeader {
-        feature_level: if state.level2.in_use { 2 } else { 1 },
+        feature_level: state.level2.level_in_use(),
         index: clock.index,
         term: clock.term,
         time_us: clock.time_us,
@@ -303,7 +303,9 @@ fn read_header(
         let bytes = bytes.map_err(|_| invalid("its header has a digest of another length"))?;
         Ok(u128::from_le_bytes(bytes))
     };
-    Arc::make_mut(&mut state.level2).in_use = header.feature_level >= 2;
+    let records = Arc::make_mut(&mut state.level2);
+    records.in_use = header.feature_level >= 2;
+    records.uses_level3 = header.feature_level >= 3;
     state.clock = Clock {
         index: header.index,
         term: header.term,

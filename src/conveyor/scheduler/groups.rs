@@ -2,22 +2,26 @@
 
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 
-use crate::conveyor::description::service_of;
+use crate::conveyor::description::{namespace_of, service_of};
 use crate::conveyor::partitions::{is_ours, spread};
+use crate::conveyor::selector::Selector;
 use crate::proto::conveyor_etl::router::PipelineConfig;
 use crate::router::limits::{MAX_EXPIRED, MAX_GROUPS, MAX_PARTITIONS};
 use crate::router::{GroupState, Id, RouterCommand, RouterState};
 
 /// A group without members and offsets stays for so many ticks, 30 s, unless groups are about to run out.
 const KEPT_TICKS: u64 = 120;
+/// A partition that a group no longer has is revoked after so many ticks. A new partition gets its owner just before
+/// its first offset, and looks the same in between.
+const SURPLUS_TICKS: u64 = 2;
 
 #[derive(Debug, Default)]
 pub(super) struct Groups {
     /// Whether partitions are assigned here.
     assigns: bool,
     /// The partitions that pipelines ask for, by the id of a stage and by the name of its service: a group may go by
-    /// either.
-    asked: HashMap<Id, HashMap<Id, u32>>,
+    /// either. Each number comes with the namespace of its stage.
+    asked: HashMap<Id, HashMap<Id, Vec<(Id, u32)>>>,
     /// The keys of `asked` that each pipeline has.
     names: HashMap<Id, Vec<Id>>,
     /// Pairs of stage and group.
@@ -25,6 +29,8 @@ pub(super) struct Groups {
     stages: HashMap<Id, Id>,
     /// The tick since which a group is unused.
     unused: BTreeMap<Id, u64>,
+    /// The number of ticks for which members of a group have held partitions that it no longer has.
+    surplus: BTreeMap<Id, u64>,
     /// The groups that have to be considered again.
     dirty: BTreeSet<Id>,
     due: Vec<String>,
@@ -58,6 +64,7 @@ impl Groups {
     /// Notes the partitions that a pipeline asks for. `config` is `None` unless the pipeline is enabled.
     pub(super) fn note_pipeline(&mut self, id: &Id, config: Option<&PipelineConfig>) {
         for name in self.names.remove(id).unwrap_or_default() {
+            self.note_stage(&name);
             if let Some(asked) = self.asked.get_mut(&name)
                 && asked.remove(id).is_some()
                 && asked.is_empty()
@@ -66,17 +73,22 @@ impl Groups {
             }
         }
         for stage in config.iter().flat_map(|config| &config.stages) {
-            for name in [&stage.id, service_of(stage)].map(Id::from) {
+            let (bare, namespace) = Selector::parse(service_of(stage)).target(namespace_of(id));
+            for name in BTreeSet::from([&*stage.id, service_of(stage), bare].map(Id::from)) {
                 let asked = self.asked.entry(name.clone()).or_default();
                 // Several stages of a pipeline may go by one name.
                 let asked = asked.entry(id.clone()).or_default();
-                *asked = stage.parallelism.max(*asked);
-                let groups = self.by_stage.range((name.clone(), Id::from(""))..);
-                let groups = groups.take_while(|(stage, _)| *stage == name);
-                self.dirty.extend(groups.map(|(_, group)| group.clone()));
+                asked.push((namespace.into(), stage.parallelism));
+                self.note_stage(&name);
                 self.names.entry(id.clone()).or_default().push(name);
             }
         }
+    }
+
+    fn note_stage(&mut self, name: &Id) {
+        let groups = self.by_stage.range((name.clone(), Id::from(""))..);
+        let groups = groups.take_while(|(stage, _)| stage == name);
+        self.dirty.extend(groups.map(|(_, group)| group.clone()));
     }
 
     /// Finds what is due without a change of a group: renewals of leases are not watched.
@@ -86,6 +98,13 @@ impl Groups {
         let released = revoking.filter(|group| has_released(state, group));
         self.dirty
             .extend(released.map(|group| group.group_id.clone()));
+        // At feature level 2 a partition can be revoked only for another member, so a surplus stays.
+        if state.level2.uses_level3 {
+            for (id, ticks) in &mut self.surplus {
+                *ticks += 1;
+                self.dirty.insert(id.clone());
+            }
+        }
         let is_crowded = state.groups.len() > MAX_GROUPS / 2;
         let due = self.unused.iter();
         let due = due.filter(|(_, since)| is_crowded || tick >= **since + KEPT_TICKS);
@@ -100,7 +119,8 @@ impl Groups {
         for id in std::mem::take(&mut self.dirty) {
             let group = state.groups.get(&id);
             let group = group.filter(|group| self.assigns && is_ours(state, group));
-            commands.extend(group.and_then(|group| self.assign(state, group)));
+            let ticks = self.surplus.remove(&id).unwrap_or(0);
+            commands.extend(group.and_then(|group| self.assign(state, group, ticks)));
         }
         for groups in std::mem::take(&mut self.due).chunks(MAX_EXPIRED) {
             // One that has got offsets meanwhile changes no record of a group, and would be named for ever.
@@ -112,17 +132,52 @@ impl Groups {
         }
     }
 
+    /// The parallelism of a group's stage. Other namespaces count only if the group's own has no such stage, since its
+    /// members may run a stage that is kept from there.
+    fn parallelism(&self, state: &RouterState, group: &GroupState) -> u32 {
+        let members = group.members.keys().map(|it| state.service_namespace(it));
+        let mut inside: BTreeSet<_> = members.chain([namespace_of(&group.group_id)]).collect();
+        inside.insert("");
+        let asked = self
+            .asked
+            .get(&group.stage_id)
+            .into_iter()
+            .flat_map(|it| it.values().flatten());
+        let asked = asked
+            .map(|(namespace, count)| (inside.len() == 1 || inside.contains(&**namespace), *count));
+        let asked = asked.max().map(|(_, count)| count);
+        asked.unwrap_or(1).clamp(1, MAX_PARTITIONS as u32)
+    }
+
     /// The command that spreads the partitions of a group, if there is anything to move.
-    fn assign(&self, state: &RouterState, group: &GroupState) -> Option<RouterCommand> {
-        let asked = self.asked.get(&group.stage_id);
-        let asked = asked.and_then(|asked| asked.values().max()).copied();
-        let asked = asked.unwrap_or(1).clamp(1, MAX_PARTITIONS as u32);
-        let known = state.group_offsets(&group.group_id, None);
-        let known = known.map(|(_, partition, _)| partition);
-        let partitions = (0..asked).chain(known).chain(group.owners.keys().copied());
-        let partitions: BTreeSet<u32> = partitions.collect();
+    fn assign(
+        &mut self,
+        state: &RouterState,
+        group: &GroupState,
+        surplus_ticks: u64,
+    ) -> Option<RouterCommand> {
+        let id = &group.group_id;
+        let known = state
+            .group_offsets(id, None)
+            .map(|(_, partition, _)| partition);
+        let mut partitions: BTreeSet<u32> =
+            (0..self.parallelism(state, group)).chain(known).collect();
+        let revoked = state
+            .level2
+            .revocations
+            .get(id)
+            .filter(|_| state.level2.uses_level3);
+        let mut surplus: Vec<u32> = group.owners.keys().copied().collect();
+        surplus.retain(|it| {
+            !partitions.contains(it) && revoked.is_none_or(|all| !all.contains_key(it))
+        });
+        if !surplus.is_empty() && surplus_ticks < SURPLUS_TICKS {
+            self.surplus.insert(id.clone(), surplus_ticks);
+            partitions.extend(surplus.drain(..));
+        }
         let is_spread = group.assigned_generation == group.generation
-            && group.owners.len() == partitions.len()
+            && surplus.is_empty()
+            && partitions.iter().all(|it| group.owners.contains_key(it))
             && !has_released(state, group);
         (!is_spread).then(|| spread_command(state, group, &partitions))
     }
@@ -141,9 +196,18 @@ pub(crate) fn spread_command(
 ) -> RouterCommand {
     let revoked = state.level2.revocations.get(&group.group_id);
     let is_revoked = |partition| revoked.is_some_and(|all| all.contains_key(&partition));
-    RouterCommand::SpreadPartitions {
-        group_id: (&group.group_id).into(),
-        assignments: spread(group, partitions, is_revoked),
-        generation: group.generation + 1,
+    let (group_id, generation) = ((&group.group_id).into(), group.generation + 1);
+    let assignments = spread(group, partitions, is_revoked);
+    match state.level2.uses_level3 {
+        true => RouterCommand::MovePartitions {
+            group_id,
+            assignments,
+            generation,
+        },
+        false => RouterCommand::SpreadPartitions {
+            group_id,
+            assignments,
+            generation,
+        },
     }
 }

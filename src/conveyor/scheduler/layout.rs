@@ -9,6 +9,7 @@ use super::fleet::{Fleet, Match, Rank, Standing};
 use super::known::Known;
 use super::matching::{Need, looked_for};
 use crate::conveyor::description::namespace_of;
+use crate::conveyor::selector::Selector;
 use crate::router::{Id, PlacedSource, PlacedStage, Placement, Runner, RunnerState, Wait};
 
 /// Stages that the same sidecars run, by their positions in the pipeline.
@@ -37,7 +38,7 @@ pub(super) struct Layout<'a> {
 pub(super) fn wait(stage: &PlacedStage, reason: String) -> Wait {
     Wait {
         stage_id: stage.stage_id.clone(),
-        service: stage.service.clone(),
+        service: Selector::parse(&stage.service).name.into(),
         reason: reason.into(),
     }
 }

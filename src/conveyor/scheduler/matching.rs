@@ -2,11 +2,10 @@
 
 use std::collections::BTreeMap;
 
-use crate::conveyor::description::{SIDECAR_LABEL, workload};
+use crate::conveyor::description::SIDECAR_LABEL;
+use crate::conveyor::pods::{cut_pod, cut_workload, workloads};
+use crate::conveyor::selector::Selector;
 use crate::router::{Health, Id, PlacedStage, RouterState, ServiceFilter, SidecarState};
-
-/// What Conveyor's sidecars call every service that they find.
-const GENERIC: [&str; 3] = ["source", "transform", "sink"];
 
 /// The rules by which a sidecar gets a name, with the preferred rule first.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
@@ -14,6 +13,8 @@ enum Rule {
     Offered,
     Registered,
     Workload,
+    /// The beginning of a workload's name that is too long for the names of its pods.
+    CutWorkload,
 }
 
 /// A key under which sidecars are found.
@@ -37,11 +38,6 @@ impl Offer {
         }
     }
 
-    /// Whether the name means another service in each namespace.
-    fn is_scoped(&self) -> bool {
-        self.rule == Rule::Workload || GENERIC.contains(&&*self.name)
-    }
-
     fn within(&self, namespace: Id) -> Self {
         Self {
             namespace: Some(namespace),
@@ -54,14 +50,15 @@ impl Offer {
 pub(super) fn offers(state: &RouterState, sidecar: &SidecarState) -> BTreeMap<Offer, Id> {
     let mut offers = BTreeMap::new();
     let mut add = |offer: Offer, endpoint: &Id| {
-        let scoped = offer
-            .is_scoped()
-            .then(|| offer.within(sidecar.namespace.clone()));
-        for offer in scoped.into_iter().chain([offer]) {
+        for offer in [offer.within(sidecar.namespace.clone()), offer] {
             offers.entry(offer).or_insert_with(|| endpoint.clone());
         }
     };
-    let (services, workload) = (&sidecar.services, Id::from(workload(&sidecar.pod_name)));
+    let (services, pod) = (&sidecar.services, &*sidecar.pod_name);
+    let names = workloads(pod).map(|it| (Rule::Workload, Id::from(it)));
+    let names: Vec<_> = names
+        .chain(cut_pod(pod).map(|it| (Rule::CutWorkload, it.into())))
+        .collect();
     for service in services.iter().filter(|it| it.health != Health::Unhealthy) {
         let (kind, endpoint) = (&service.service_type, &service.local_endpoint);
         add(
@@ -69,16 +66,17 @@ pub(super) fn offers(state: &RouterState, sidecar: &SidecarState) -> BTreeMap<Of
             endpoint,
         );
         // The pod's name says nothing about which of several services is meant.
-        if services
+        let alike = services
             .iter()
             .filter(|it| it.service_type == *kind)
-            .count()
-            == 1
-        {
-            add(Offer::new(Rule::Workload, &workload, Some(kind)), endpoint);
-        }
-        if services.len() == 1 {
-            add(Offer::new(Rule::Workload, &workload, None), endpoint);
+            .count();
+        for (rule, name) in &names {
+            if alike == 1 {
+                add(Offer::new(*rule, name, Some(kind)), endpoint);
+            }
+            if services.len() == 1 {
+                add(Offer::new(*rule, name, None), endpoint);
+            }
         }
     }
     let filter = ServiceFilter {
@@ -99,24 +97,46 @@ pub(super) fn offers(state: &RouterState, sidecar: &SidecarState) -> BTreeMap<Of
 
 /// The keys under which the sidecars of a stage are looked for, rule by rule.
 #[derive(Clone, Debug)]
-pub(super) struct Need(pub(super) [Vec<Offer>; 3]);
+pub(super) struct Need(pub(super) Vec<Vec<Offer>>);
 
 impl Need {
     /// `namespace` is the pipeline's namespace, or empty if it has none.
     pub(super) fn new(stage: &PlacedStage, namespace: &str) -> Self {
+        let selector = Selector::parse(&stage.service);
+        let scopes = selector.scopes(namespace).into_iter();
+        let mut scopes: Vec<_> = scopes
+            .map(|(name, it)| (Id::from(name), (!it.is_empty()).then(|| Id::from(it))))
+            .collect();
+        if !namespace.is_empty() {
+            scopes.push((selector.name.into(), Some("".into())));
+        }
+        // Any rule in the pipeline's own namespace comes before those in a kept one.
+        let kept = selector
+            .kept_scopes()
+            .map(|(name, it)| (name.into(), Some(it.into())));
         let kind = Some(&stage.service_type).filter(|it| !it.is_empty());
         let rules = [
             (Rule::Offered, None),
             (Rule::Registered, None),
             (Rule::Workload, kind),
+            (Rule::CutWorkload, kind),
         ];
-        Self(rules.map(|(rule, kind)| {
-            let offer = Offer::new(rule, &stage.service, kind);
-            match offer.is_scoped() && !namespace.is_empty() {
-                true => vec![offer.within(namespace.into()), offer.within("".into())],
-                false => vec![offer],
-            }
-        }))
+        let tiers = [scopes, kept.collect()].into_iter().flat_map(|scopes| {
+            rules.map(|(rule, kind)| {
+                let offers = scopes.iter().filter_map(|(name, namespace)| {
+                    let name = match rule {
+                        Rule::CutWorkload => &Id::from(cut_workload(name)?),
+                        _ => name,
+                    };
+                    Some(Offer {
+                        namespace: namespace.clone(),
+                        ..Offer::new(rule, name, kind)
+                    })
+                });
+                Vec::from_iter(offers)
+            })
+        });
+        Self(tiers.filter(|it| !it.is_empty()).collect())
     }
 
     pub(super) fn offers(&self) -> impl Iterator<Item = &Offer> {
@@ -126,17 +146,23 @@ impl Need {
 
 /// Says which sidecars were looked for.
 pub(super) fn looked_for(stage: &PlacedStage, namespace: &str) -> String {
-    let name = &stage.service;
+    let selector = Selector::parse(&stage.service);
+    let (name, namespace) = selector.target(namespace);
+    let kept: String = selector
+        .kept
+        .iter()
+        .map(|it| format!(" or {it:?}"))
+        .collect();
     let service = match stage.service_type.is_empty() {
         true => "a single service".to_owned(),
         false => format!("a {}", stage.service_type),
     };
     let place = match namespace.is_empty() {
         true => String::new(),
-        false => format!(" in the namespace {namespace:?}"),
+        false => format!(" in the namespace {namespace:?}{kept}"),
     };
     format!(
-        "a live sidecar with a healthy service {name:?}, offered or registered, or with {service} in a pod of the \
-         workload {name:?}{place}"
+        "a live sidecar{place} with a healthy service {name:?}, offered or registered, or with {service} in a pod of the \
+         workload {name:?}"
     )
 }

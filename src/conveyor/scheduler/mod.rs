@@ -7,9 +7,11 @@
 mod fleet;
 mod groups;
 mod heartbeats;
+mod kept;
 mod known;
 mod layout;
 mod matching;
+mod near_misses;
 mod pools;
 #[cfg(test)]
 mod tests;
@@ -28,10 +30,12 @@ use groups::Groups;
 pub(super) use groups::spread_command;
 pub(super) use heartbeats::Heard;
 use heartbeats::Heartbeats;
+pub(super) use kept::placed_stages;
 use known::Known;
 pub(super) use known::running_version;
 use layout::Layout;
 use matching::{Need, Offer};
+pub(super) use near_misses::near_misses;
 use pools::Pools;
 use transition::Step;
 
@@ -59,6 +63,8 @@ pub(super) struct Scheduler {
     settling: BTreeSet<Id>,
     /// The keys under which the loads may differ by more than one.
     uneven: BTreeSet<Offer>,
+    /// The pipelines whose placement may still be that of an earlier release.
+    unadopted: BTreeSet<Id>,
     ticks: u64,
     may_spread: bool,
 }
@@ -104,6 +110,7 @@ impl Scheduler {
             heartbeats: Heartbeats::new(lost_us),
             pools: Pools::new(state),
             groups: Groups::new(assigns_partitions),
+            unadopted: state.pipelines.keys().cloned().collect(),
             ..Self::default()
         };
         for id in state.sidecars.keys() {
@@ -161,10 +168,12 @@ impl Scheduler {
     pub(super) fn failed(&mut self, state: &RouterState, command: RouterCommand) {
         match command {
             RouterCommand::PlacePipeline { pipeline_id, .. } => {
+                self.unadopted.insert(pipeline_id.as_str().into());
                 _ = self.settling.insert(pipeline_id.into())
             }
             RouterCommand::UpdatePool { pool_id, .. } => self.pools.failed(pool_id.into()),
-            RouterCommand::SpreadPartitions { group_id, .. } => self.groups.failed(group_id.into()),
+            RouterCommand::SpreadPartitions { group_id, .. }
+            | RouterCommand::MovePartitions { group_id, .. } => self.groups.failed(group_id.into()),
             RouterCommand::DeleteUnusedGroups { groups } => {
                 for id in groups {
                     self.groups.note_group(state, id.into(), self.ticks);
@@ -262,7 +271,10 @@ impl Scheduler {
 
     /// Plans a pipeline's next step. With `relieved`, only if that moves a part away from this sidecar.
     fn place(&mut self, state: &RouterState, id: &Id, relieved: Option<&Rank>, plan: &mut Plan) {
-        let known = Known::new(state, id);
+        let mut known = Known::new(state, id);
+        if self.unadopted.remove(id) {
+            kept::adopt(&mut known);
+        }
         let wanted = self.pipelines.get(id).and_then(|it| it.wanted.as_ref());
         let Some(next) = next(&known, &self.fleet, wanted, relieved) else {
             return;
@@ -394,8 +406,10 @@ fn next(
 ) -> Option<Next> {
     let (step, running) = (Step::new(known, fleet), &*known.placement);
     let mut waits = Vec::new();
-    let chosen = wanted.and_then(
-        |(version, stages)| match Layout::choose(fleet, known, stages) {
+    let kept =
+        wanted.and_then(|(version, it)| Some((*version, kept::inherited(known, fleet, it)?)));
+    let chosen = kept.as_ref().or(wanted).and_then(|(version, stages)| {
+        match Layout::choose(fleet, known, stages) {
             Ok(layout) => Some((*version, layout)),
             // An update that cannot be placed leaves the old version running.
             Err(missing) => {
@@ -405,13 +419,14 @@ fn next(
                     Layout::choose(fleet, known, &running.stages).ok()?,
                 ))
             }
-        },
-    );
+        }
+    });
     let Some((version, mut layout)) = chosen else {
-        let placement = Placement {
-            waits,
-            ..step.stop(wanted.is_some())
-        };
+        let mut placement = step.stop(wanted.is_some());
+        placement.waits = waits;
+        if wanted.is_none() {
+            placement.stages = kept::while_disabled(known, fleet);
+        }
         let mut runners = placement.runners.iter();
         let is_settling = placement.runners != running.runners
             || runners.any(|it| wanted.is_none() || fleet.member(&it.sidecar_id).is_some());

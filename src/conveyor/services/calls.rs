@@ -2,7 +2,7 @@
 
 use std::pin::pin;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::atomic::{AtomicU32, Ordering};
 use std::time::Duration;
 
 use tokio::sync::{Semaphore, mpsc, watch};
@@ -50,8 +50,8 @@ pub(super) struct Calls {
     pub(super) closing: Option<watch::Receiver<bool>>,
     /// The budget of watches.
     pub(super) watches: Arc<Semaphore>,
-    /// Whether the state is known to keep the records of feature level 2.
-    pub(super) uses_level2: Arc<AtomicBool>,
+    /// The feature level whose records the state is known to keep.
+    pub(super) level_in_use: Arc<AtomicU32>,
     pub(super) _background: Arc<Background>,
 }
 
@@ -132,17 +132,29 @@ impl Calls {
     /// Whether commands of feature level 2 may be proposed. If so, the state keeps the records of that level from here
     /// on, such as which tables a sidecar has yet to hear of.
     pub(super) async fn level2(&self, deadline: Deadline) -> Result<bool, Status> {
-        if self.uses_level2.load(Ordering::Relaxed) {
+        self.uses_level(2, deadline).await
+    }
+
+    /// The same for feature level 3.
+    pub(super) async fn level3(&self, deadline: Deadline) -> Result<bool, Status> {
+        self.uses_level(3, deadline).await
+    }
+
+    async fn uses_level(&self, needed: u32, deadline: Deadline) -> Result<bool, Status> {
+        let known = self.level_in_use.load(Ordering::Relaxed);
+        if known >= needed {
             return Ok(true);
         }
-        if self.node.committed_level() < 2 {
-            return Ok(false);
+        let level = self.node.committed_level();
+        if level > known && level > self.node.state().await.level2.level_in_use() {
+            let command = match level {
+                2 => RouterCommand::UseLevel2 {},
+                _ => RouterCommand::UseLevel3 {},
+            };
+            Box::pin(self.respond(command, deadline)).await?;
         }
-        if !self.node.state().await.level2.in_use {
-            Box::pin(self.respond(RouterCommand::UseLevel2 {}, deadline)).await?;
-        }
-        self.uses_level2.store(true, Ordering::Relaxed);
-        Ok(true)
+        self.level_in_use.fetch_max(level, Ordering::Relaxed);
+        Ok(level >= needed)
     }
 
     /// Streams what `events` makes of the state and the keys under `prefixes` that changed. Its first call has no keys.

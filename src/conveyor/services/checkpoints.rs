@@ -6,15 +6,19 @@ use std::sync::{Arc, Mutex};
 use tonic::{Request, Response, Status};
 
 use crate::concurrency::lock;
-use crate::conveyor::description::{described, namespace_of, service_of, workload};
-use crate::conveyor::scheduler::spread_command;
+use crate::conveyor::description::{self, described, namespace_of};
+use crate::conveyor::pods::{belongs_to, cut_workload};
+use crate::conveyor::scheduler::{placed_stages, spread_command};
+use crate::conveyor::selector::Selector;
 use crate::grpc::deadline::Deadline;
 use crate::grpc::status::invalid;
-use crate::router::{CommandOutput, GroupState, Id, Rejection, RouterCommand, RouterState};
+use crate::router::{
+    CommandOutput, GroupState, Id, PlacedStage, Rejection, RouterCommand, RouterState,
+};
 
 use super::calls::{Calls, refused};
 use super::convert::{event_time, timestamp, watermark};
-use crate::conveyor::partitions::{is_ours, spread};
+use crate::conveyor::partitions::{extended, is_ours};
 use crate::proto::conveyor_etl::checkpoint::checkpoint_service_server::CheckpointService;
 use crate::proto::conveyor_etl::checkpoint::{
     CommitGroupOffsetRequest, CommitGroupOffsetResponse, CommitOffsetRequest, CommitOffsetResponse,
@@ -52,24 +56,40 @@ fn to_proto(
         .collect()
 }
 
-/// The ids of a pipeline's stages and the names of their services, in its current and its running version.
-fn names_of_stages(state: &RouterState, pipeline: &str) -> BTreeSet<String> {
+/// The stages of a pipeline, in its running and its current version.
+fn all_stages(state: &RouterState, pipeline: &str) -> Vec<PlacedStage> {
     let config = state.pipelines.get(pipeline).and_then(|it| described(it));
-    let current = config.iter().flat_map(|config| &config.stages);
-    let current = current.flat_map(|stage| [&stage.id, service_of(stage)]);
-    let running = state
-        .placement(pipeline)
-        .into_iter()
-        .flat_map(|it| &it.stages);
-    let running = running.flat_map(|stage| [&*stage.stage_id, &stage.service]);
-    current.chain(running).map(str::to_owned).collect()
+    let mut stages = placed_stages(state, pipeline);
+    stages.extend(config.iter().flat_map(description::stages));
+    stages
+}
+
+/// The ids of stages and the names of their services, each with a namespace to look in.
+fn names_of<'a>(stages: &'a [PlacedStage], own: &'a str) -> BTreeSet<(&'a str, &'a str)> {
+    let mut names = BTreeSet::new();
+    for stage in stages {
+        let selector = Selector::parse(&stage.service);
+        names.extend(
+            selector
+                .scopes(own)
+                .into_iter()
+                .chain(selector.kept_scopes()),
+        );
+        let namespaces = selector
+            .kept
+            .iter()
+            .copied()
+            .chain([selector.target(own).1]);
+        names.extend(namespaces.map(|it| (&*stage.stage_id, it)));
+    }
+    names
 }
 
 /// The services with a checkpoint whose names are not known, and whose ids are those of pods of this workload.
 fn unregistered<'a>(state: &'a RouterState, namespace: &str, name: &str) -> Vec<&'a str> {
     let mut found = Vec::new();
     for scope in [String::new(), format!("{namespace}/")] {
-        let prefix = Id::from(format!("{scope}{name}"));
+        let prefix = Id::from(format!("{scope}{}", cut_workload(name).unwrap_or(name)));
         let ids = state
             .checkpoints
             .service_checkpoints
@@ -80,7 +100,7 @@ fn unregistered<'a>(state: &'a RouterState, namespace: &str, name: &str) -> Vec<
         found.extend(ids.filter(|id| {
             let is_named =
                 state.services.contains_key(*id) || state.level2.checkpoint_names.contains_key(*id);
-            !is_named && workload(&id[scope.len()..]) == name
+            !is_named && belongs_to(&id[scope.len()..], name)
         }));
     }
     found
@@ -201,7 +221,7 @@ impl Checkpoints {
             true => spread_command(&state, group, &all),
             false => RouterCommand::AssignPartitions {
                 group_id: id.into(),
-                assignments: spread(group, &all, |_| false),
+                assignments: extended(group, &all),
                 generation: group.generation + 1,
             },
         };
@@ -375,11 +395,14 @@ impl CheckpointService for Checkpoints {
     ) -> Result<Response<GetPipelineCheckpointsResponse>, Status> {
         let state = self.calls.read(&request).await?;
         let id = &request.get_ref().pipeline_id;
-        let names = names_of_stages(&state.view, id);
-        let pods = names
-            .iter()
-            .flat_map(|name| unregistered(&state.view, namespace_of(id), name));
-        let found = (state.view).checkpoints_of(id, names.iter().map(String::as_str).chain(pods));
+        let stages = all_stages(&state.view, id);
+        let names = names_of(&stages, namespace_of(id));
+        let pods = names.iter().flat_map(|&(name, namespace)| {
+            unregistered(&state.view, namespace, name)
+                .into_iter()
+                .map(move |it| (it, namespace))
+        });
+        let found = (state.view).checkpoints_of(id, names.iter().copied().chain(pods));
         let mut offsets = BTreeMap::<String, ByPartition>::new();
         for (key, offset) in found.offsets() {
             let own = offsets.entry((&key.source_id).into()).or_default();

@@ -8,18 +8,22 @@ use tokio_stream::wrappers::ReceiverStream;
 use tonic::{Request, Response, Status};
 
 use super::calls::AHEAD;
-use crate::conveyor::description::{self, described, workload};
-use crate::conveyor::scheduler::{Heard, running_version};
+use crate::conveyor::description::{self, described};
+use crate::conveyor::leader::LEVEL_2;
+use crate::conveyor::pods::workload;
+use crate::conveyor::scheduler::{Heard, near_misses, placed_stages, running_version};
+use crate::conveyor::selector::Selector;
 use crate::grpc::deadline::Deadline;
 use crate::grpc::status::{overloaded, unread};
 use crate::node::{RaftNode, ReadConsistency, ReadOptions};
 use crate::proto::fleet_server::Fleet;
 use crate::proto::{
     DescribeRequest, PipelineDescription, SidecarDescription, SidecarRecord, StageDescription,
-    StageSidecar,
+    StageSidecar, Wait,
 };
 use crate::router::{
-    CONFIRMED, Id, OrderedMap, PipelineState, RouterState, RunnerState, SidecarState, StageTarget,
+    CONFIRMED, Id, OrderedMap, PipelineState, PlacedStage, RouterState, RunnerState, SidecarState,
+    StageTarget,
 };
 use crate::types::Micros;
 
@@ -89,8 +93,16 @@ impl Fleet for FleetService {
         &self,
         request: Request<DescribeRequest>,
     ) -> Result<Response<Self::DescribePipelinesStream>, Status> {
-        self.send(request, |state| &state.pipelines, describe_pipeline)
-            .await
+        let (node, lost_us) = (self.node.clone(), self.lost_us);
+        let is_single = !request.get_ref().id.is_empty();
+        let describe = move |state: &_, pipeline: &_| {
+            let mut description = describe_pipeline(state, pipeline, node.committed_level());
+            if is_single {
+                add_near_misses(state, pipeline, &mut description.waits, lost_us);
+            }
+            description
+        };
+        self.send(request, |state| &state.pipelines, describe).await
     }
 
     type DescribeSidecarsStream = Descriptions<SidecarDescription>;
@@ -108,6 +120,7 @@ impl Fleet for FleetService {
 pub(super) fn describe_pipeline(
     state: &RouterState,
     pipeline: &PipelineState,
+    feature_level: u32,
 ) -> PipelineDescription {
     let id = &pipeline.pipeline_id;
     let placement = state.placement(id);
@@ -137,26 +150,79 @@ pub(super) fn describe_pipeline(
                 });
         }
     }
-    let placed = placement
-        .map(|it| it.stages.clone())
-        .filter(|it| !it.is_empty());
-    let stages = placed.or_else(|| Some(description::stages(&described(pipeline)?)));
-    let stages = stages.into_iter().flatten().map(|stage| StageDescription {
-        sidecars: sidecars.remove(&*stage.stage_id).unwrap_or_default(),
-        stage_id: (&stage.stage_id).into(),
-        service: (&stage.service).into(),
-        service_type: (&stage.service_type).into(),
-    });
+    let stages = placed_stages(state, id)
+        .into_iter()
+        .map(|stage| StageDescription {
+            sidecars: sidecars.remove(&*stage.stage_id).unwrap_or_default(),
+            stage_id: (&stage.stage_id).into(),
+            service: Selector::parse(&stage.service).name.into(),
+            kept_in: Selector::parse(&stage.service)
+                .kept
+                .into_iter()
+                .map(Into::into)
+                .collect(),
+            service_type: (&stage.service_type).into(),
+        });
+    let stages: Vec<_> = stages.collect();
+    let waits = match placement {
+        Some(placement) => placement.waits.iter().map(Into::into).collect(),
+        None if feature_level < 2 && pipeline.enabled => waits_at_level1(state, pipeline, &stages),
+        None => Vec::new(),
+    };
     PipelineDescription {
         pipeline: Some(pipeline.into()),
         running_version: running_version(state, pipeline),
-        stages: stages.collect(),
-        waits: placement
-            .iter()
-            .flat_map(|it| &it.waits)
-            .map(Into::into)
-            .collect(),
+        stages,
+        waits,
     }
+}
+
+fn add_near_misses(
+    state: &RouterState,
+    pipeline: &PipelineState,
+    waits: &mut [Wait],
+    lost_us: Micros,
+) {
+    let id = &pipeline.pipeline_id;
+    let placed = state.placement(id).map_or(&[][..], |it| &it.stages);
+    for wanted in described(pipeline).iter().flat_map(description::stages) {
+        let is_same = |it: &&PlacedStage| {
+            wanted.service == Selector::parse(&it.service).name
+                && wanted.service_type == it.service_type
+        };
+        // The placed stage knows the namespaces that it keeps.
+        let stage = placed.iter().find(is_same).unwrap_or(&wanted);
+        if let Some(wait) = waits
+            .iter_mut()
+            .find(|it| it.stage_id == wanted.stage_id.as_str())
+            && let Some(misses) = near_misses(state, id, stage, lost_us)
+        {
+            wait.reason += &format!(". Near misses: {misses}");
+        }
+    }
+}
+
+/// The stages without a sidecar, or all stages if the pipeline has changed since it was assigned.
+fn waits_at_level1(
+    state: &RouterState,
+    pipeline: &PipelineState,
+    stages: &[StageDescription],
+) -> Vec<Wait> {
+    let id = &pipeline.pipeline_id;
+    let holders = state
+        .sidecars_of(id)
+        .filter_map(|it| state.sidecars.get(it));
+    let mut tables = holders.filter_map(|it| it.assignments.get(id));
+    let has_changed = tables.all(|it| it.revision < pipeline.revision);
+    let waiting = stages
+        .iter()
+        .filter(|it| has_changed || it.sidecars.is_empty());
+    let wait = |stage: &StageDescription| Wait {
+        stage_id: stage.stage_id.clone(),
+        service: stage.service.clone(),
+        reason: LEVEL_2.to_owned(),
+    };
+    waiting.map(wait).collect()
 }
 
 fn describe_sidecar(

@@ -1,6 +1,6 @@
 //! The streams on which services renew their leases and hear of their partitions.
 
-use std::collections::{BTreeSet, HashMap};
+use std::collections::HashMap;
 use std::pin::pin;
 use std::sync::{Arc, Mutex};
 
@@ -11,24 +11,32 @@ use tonic::{Status, Streaming};
 use super::calls::{AHEAD, Calls, refused};
 use super::convert::{duration, health};
 use crate::concurrency::lock;
-use crate::conveyor::partitions::held;
+use crate::conveyor::told::Told;
 use crate::conveyor::watched::Watched;
 use crate::grpc::deadline::Deadline;
-use crate::node::RaftNode;
+use crate::node::{RaftNode, ReadConsistency};
 use crate::proto::conveyor_etl::registry::router_command::Command;
 use crate::proto::conveyor_etl::registry::{
-    AssignPartitions, HeartbeatRequest, HeartbeatResponse, RevokePartitions,
-    RouterCommand as ServiceCommand,
+    HeartbeatRequest, HeartbeatResponse, RouterCommand as ServiceCommand,
 };
 use crate::router::limits::DEFAULT_LEASE_MS;
-use crate::router::{
-    CommandOutput, Health, Id, Outcome, Rejection, RouterCommand, RouterState, StateKey,
-};
-use crate::types::LogIndex;
+use crate::router::{CommandOutput, Health, Outcome, Rejection, RouterCommand, StateKey};
 
 /// The streams of this node, by the services that they renew. They share one watch, since there are thousands.
 #[derive(Debug, Default)]
 pub(super) struct Listeners(Mutex<HashMap<String, Vec<Arc<Notify>>>>);
+
+impl Listeners {
+    fn remove(&self, service: &str, stream: &Arc<Notify>) {
+        let mut listeners = lock(&self.0);
+        if let Some(streams) = listeners.get_mut(service) {
+            streams.retain(|it| !Arc::ptr_eq(it, stream));
+            if streams.is_empty() {
+                listeners.remove(service);
+            }
+        }
+    }
+}
 
 /// Wakes the streams of the services whose partitions are revoked, until the node stops.
 pub(super) async fn wake_owners(node: RaftNode, listeners: Arc<Listeners>) {
@@ -61,8 +69,7 @@ pub(super) struct HeartbeatStream {
     listeners: Arc<Listeners>,
     revoked: Arc<Notify>,
     /// The services whose leases it has renewed.
-    services: BTreeSet<String>,
-    told: Told,
+    services: HashMap<String, Told>,
 }
 
 impl HeartbeatStream {
@@ -71,8 +78,7 @@ impl HeartbeatStream {
             calls,
             listeners,
             revoked: Arc::default(),
-            services: BTreeSet::new(),
-            told: Told::new(),
+            services: HashMap::new(),
         }
     }
 
@@ -84,16 +90,36 @@ impl HeartbeatStream {
         let (send, receive) = mpsc::channel(AHEAD);
         tokio::spawn(async move {
             let mut end = pin!(self.calls.streams_end());
+            // A heartbeat that arrived before the last commands were sent, and so says nothing of them.
+            let mut early = None;
+            let mut has_unmarked = false;
             loop {
+                let next = async {
+                    match early.take() {
+                        Some(request) => request,
+                        None => requests.message().await,
+                    }
+                };
                 let answers = tokio::select! {
                     status = &mut end => vec![Err(status)],
                     () = self.revoked.notified() => self.revocations().await,
-                    request = requests.message() => match request {
+                    request = next => match request {
                         Ok(Some(request)) => vec![self.heartbeat(request).await],
                         // The caller is gone.
                         Ok(None) | Err(_) => return,
                     },
                 };
+                has_unmarked |= answers.iter().flatten().any(|it| !it.commands.is_empty());
+                if has_unmarked && early.is_none() {
+                    tokio::select! {
+                        biased;
+                        request = requests.message() => early = Some(request),
+                        () = std::future::ready(()) => {
+                            self.services.values_mut().for_each(Told::mark_sent);
+                            has_unmarked = false;
+                        }
+                    }
+                }
                 for answer in answers {
                     let failed = answer.is_err();
                     if send.send(answer).await.is_err() || failed {
@@ -105,166 +131,124 @@ impl HeartbeatStream {
         ReceiverStream::new(receive)
     }
 
-    fn listen(&mut self, service: &str) {
-        if !self.services.contains(service) {
-            self.services.insert(service.to_owned());
+    fn listen(&mut self, service: &str) -> &mut Told {
+        if !self.services.contains_key(service) {
+            self.services.insert(service.to_owned(), Told::default());
             let mut listeners = lock(&self.listeners.0);
             let streams = listeners.entry(service.to_owned()).or_default();
             streams.push(Arc::clone(&self.revoked));
         }
+        self.services.get_mut(service).expect("inserted above")
     }
 
     /// The messages that no heartbeat has asked for.
     async fn revocations(&mut self) -> Vec<Result<HeartbeatResponse, Status>> {
         let state = self.calls.node.state().await;
-        let messages = self.services.iter().filter_map(|id| {
-            let service = state.services.get(id.as_str())?;
-            let commands = changed_partitions(&state, id, &mut self.told);
-            (!commands.is_empty()).then(|| acknowledged(state.lease_of(service).lease_ms, commands))
+        let messages = self.services.iter_mut().filter_map(|(id, told)| {
+            let service = state.services.get(id.as_str());
+            let service = service.filter(|_| told.is_registered(&state, id))?;
+            let commands = told.changes(&state, id);
+            (!commands.is_empty()).then(|| answer(Some(state.lease_of(service).lease_ms), commands))
         });
         messages.map(Ok).collect()
+    }
+
+    /// The command for a heartbeat, or `None` if its registration is known to have ended.
+    async fn renewal(
+        &self,
+        id: &str,
+        health: Option<Health>,
+        deadline: Deadline,
+    ) -> Result<Option<RouterCommand>, Status> {
+        let (calls, told) = (&self.calls, &self.services[id]);
+        let health = health.map(|it| it.as_str().to_owned());
+        if calls.level3(deadline).await? {
+            return Ok(Some(told.renewal(id, health)));
+        }
+        // The commands of earlier levels name no registration. The local state may not have a new one yet.
+        if told.registration.is_some() && !told.is_registered(&*calls.node.state().await, id) {
+            let state = calls
+                .read_as(ReadConsistency::Linearizable, deadline)
+                .await?;
+            if !told.is_registered(&state.view, id) {
+                return Ok(None);
+            }
+        }
+        let service_id = id.to_owned();
+        Ok(Some(match calls.level2(deadline).await? {
+            true => RouterCommand::RenewService { service_id, health },
+            false => RouterCommand::RenewLease { service_id },
+        }))
+    }
+
+    /// The answer to a caller without a registration, which the stream then forgets.
+    async fn unacknowledged(&mut self, id: &str) -> HeartbeatResponse {
+        self.listeners.remove(id, &self.revoked);
+        let told = self.services.remove(id).unwrap_or_default();
+        answer(None, told.end(&*self.calls.node.state().await))
     }
 
     /// Answers one heartbeat.
     async fn heartbeat(&mut self, request: HeartbeatRequest) -> Result<HeartbeatResponse, Status> {
         let deadline = Deadline::default();
-        let service_id = request.service_id;
+        let id = request.service_id.as_str();
         let said = request.health.map(|said| health(said.status()));
         let said = said.filter(|said| *said != Health::Unknown);
-        let renew = match self.calls.level2(deadline).await? {
-            true => RouterCommand::RenewService {
-                service_id: service_id.clone(),
-                health: said.map(|said| said.as_str().to_owned()),
-            },
-            false => RouterCommand::RenewLease {
-                service_id: service_id.clone(),
-            },
+        // Before the state is read, so that no revocation falls between the two.
+        self.listen(id)
+            .set_registration(id, request.registration_id);
+        let Some(renew) = self.renewal(id, said, deadline).await? else {
+            return Ok(self.unacknowledged(id).await);
         };
         let response = self.calls.respond(renew, deadline).await?;
-        if matches!(response.outcome, Outcome::Applied(_)) {
-            // Before the state is read, so that no revocation falls between the two.
-            self.listen(&service_id);
-        }
         if let Outcome::Applied(CommandOutput::ServiceRenewed {
             lease_ms,
             groups,
             revision,
         }) = &response.outcome
-            && is_told(self.told.get(&service_id), groups, *revision)
+            && self.services[id].knows(groups, *revision)
         {
             // Nothing has changed, and a view of the state would make the applier copy.
-            return Ok(acknowledged(*lease_ms, Vec::new()));
+            return Ok(answer(Some(*lease_ms), Vec::new()));
         }
         let state = self.calls.read_at(response.index, deadline).await?;
-        let commands = changed_partitions(&state.view, &service_id, &mut self.told);
-        let lease_ms = match response.into_result() {
-            Ok(CommandOutput::ServiceRenewed { lease_ms, .. }) => {
-                return Ok(acknowledged(lease_ms, commands));
-            }
-            Ok(CommandOutput::LeaseRenewed { lease_ms, .. }) => lease_ms,
-            Ok(_) => DEFAULT_LEASE_MS,
-            Err(Rejection::NotFound { .. }) => {
-                return Ok(HeartbeatResponse {
-                    commands,
-                    ..HeartbeatResponse::default()
-                });
-            }
+        let (lease_ms, unreported) = match response.into_result() {
+            Ok(CommandOutput::ServiceRenewed { lease_ms, .. }) => (lease_ms, None),
+            Ok(CommandOutput::LeaseRenewed { lease_ms, .. }) => (lease_ms, said),
+            Ok(_) => (DEFAULT_LEASE_MS, said),
+            Err(Rejection::NotFound { .. }) => return Ok(self.unacknowledged(id).await),
             Err(rejection) => return Err(refused(&rejection)),
         };
-        let known = state
-            .view
-            .services
-            .get(service_id.as_str())
-            .map(|service| service.health);
-        if let Some(said) = said.filter(|said| Some(*said) != known) {
+        let commands = self.listen(id).changes(&state.view, id);
+        let known = state.view.services.get(id).map(|service| service.health);
+        if let Some(said) = unreported.filter(|said| Some(*said) != known) {
             let update = RouterCommand::UpdateServiceHealth {
-                service_id: service_id.clone(),
+                service_id: id.to_owned(),
                 health: said.as_str().to_owned(),
             };
             // It may have been removed since; the next heartbeat tells.
             let _ = self.calls.propose(update, deadline).await?;
         }
-        Ok(acknowledged(lease_ms, commands))
+        Ok(answer(Some(lease_ms), commands))
     }
 }
 
-fn acknowledged(lease_ms: u32, commands: Vec<ServiceCommand>) -> HeartbeatResponse {
+/// A heartbeat is acknowledged if it has renewed a lease.
+fn answer(lease_ms: Option<u32>, commands: Vec<Command>) -> HeartbeatResponse {
+    let commands = commands
+        .into_iter()
+        .map(|it| ServiceCommand { command: Some(it) });
     HeartbeatResponse {
-        acknowledged: true,
-        next_heartbeat_deadline: Some(duration(lease_ms)),
-        commands,
+        acknowledged: lease_ms.is_some(),
+        next_heartbeat_deadline: lease_ms.map(duration),
+        commands: commands.collect(),
     }
 }
 
 impl Drop for HeartbeatStream {
     fn drop(&mut self) {
-        let mut listeners = lock(&self.listeners.0);
-        for service in &self.services {
-            if let Some(streams) = listeners.get_mut(service) {
-                streams.retain(|it| !Arc::ptr_eq(it, &self.revoked));
-                if streams.is_empty() {
-                    listeners.remove(service);
-                }
-            }
+        for service in self.services.keys() {
+            self.listeners.remove(service, &self.revoked);
         }
     }
-}
-
-/// The partitions that one stream of heartbeats was told of, by service and group.
-type Told = HashMap<String, ToldGroups>;
-/// The revision of each group of a service, and the service's partitions in it.
-type ToldGroups = HashMap<Id, (LogIndex, Vec<u32>)>;
-
-/// Whether a service knows exactly these groups, up to their last change at `revision`.
-fn is_told(told: Option<&ToldGroups>, groups: &[Id], revision: LogIndex) -> bool {
-    let Some(told) = told else {
-        return groups.is_empty();
-    };
-    told.len() == groups.len()
-        && groups.iter().all(|group| told.contains_key(group))
-        && told.values().map(|(revision, _)| *revision).max() == Some(revision)
-}
-
-/// The commands for what has changed since the last heartbeat: what the service has lost, then all that it has.
-fn changed_partitions(state: &RouterState, service: &str, told: &mut Told) -> Vec<ServiceCommand> {
-    let revoke = |group: &Id, partitions: Vec<u32>| {
-        let generation = state.groups.get(&**group).map_or(0, |it| it.generation);
-        (!partitions.is_empty()).then(|| {
-            Command::Revoke(RevokePartitions {
-                group_id: group.into(),
-                partitions,
-                generation,
-            })
-        })
-    };
-    let mut before = told.remove(service).unwrap_or_default();
-    let mut commands = Vec::new();
-    for group in state.groups_of(service) {
-        let own = held(state, group, service);
-        let known = before.remove(&group.group_id).map(|(_, known)| known);
-        if known.as_ref() != Some(&own) {
-            // On a new stream the service may still hold any partition.
-            let mut lost = known.unwrap_or_else(|| group.owners.keys().copied().collect());
-            lost.retain(|partition| own.binary_search(partition).is_err());
-            commands.extend(revoke(&group.group_id, lost));
-            commands.push(Command::Assign(AssignPartitions {
-                group_id: (&group.group_id).into(),
-                partitions: own.clone(),
-                generation: group.generation,
-            }));
-        }
-        let now = told.entry(service.to_owned()).or_default();
-        now.insert(group.group_id.clone(), (group.revision, own));
-    }
-    commands.extend(
-        before
-            .into_iter()
-            .filter_map(|(left, (_, known))| revoke(&left, known)),
-    );
-    let commands = commands.into_iter();
-    commands
-        .map(|command| ServiceCommand {
-            command: Some(command),
-        })
-        .collect()
 }

@@ -19,7 +19,6 @@ use tonic::service::interceptor::InterceptedService;
 use tonic::service::{Interceptor, Routes};
 
 use super::leader;
-use super::level1::recent::{self, RecentChanges};
 use crate::grpc::direct::DirectMethods;
 use crate::grpc::requests::accepting;
 use crate::grpc::{BackupServiceImpl, EdgeLimits};
@@ -166,28 +165,21 @@ impl Services {
         closing: Option<watch::Receiver<bool>>,
         check: impl Interceptor + Clone + Send + Sync + 'static,
     ) -> Routes {
-        let recent = Arc::<RecentChanges>::default();
         let planner = leader::run(self.node.clone(), self.planner);
-        let noted = recent::note(self.node.clone(), Arc::clone(&recent));
         let listeners = Arc::<Listeners>::default();
         let woken = heartbeats::wake_owners(self.node.clone(), Arc::clone(&listeners));
-        let background = [
-            tokio::spawn(planner),
-            tokio::spawn(noted),
-            tokio::spawn(woken),
-        ];
+        let background = [tokio::spawn(planner), tokio::spawn(woken)];
         let in_use = self.node.budgets_in_use();
         let calls = Calls {
             watches: in_use.semaphore("watches of Conveyor's programs", self.max_watches),
             node: self.node,
             intake,
             closing,
-            uses_level2: Arc::default(),
+            level_in_use: Arc::default(),
             _background: Arc::new(Background(background.map(|it| it.abort_handle()).into())),
         };
         let sidecars = Sidecars {
             calls: calls.clone(),
-            recent,
             delivered: Default::default(),
         };
         let registry = Registry {

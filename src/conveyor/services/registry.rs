@@ -14,6 +14,7 @@ use super::convert::{
 use super::heartbeats::{HeartbeatStream, Listeners};
 use crate::conveyor::description::SIDECAR_LABEL;
 use crate::conveyor::partitions::{held, is_ours};
+use crate::conveyor::told::is_any_registration;
 use crate::conveyor::watched::Watched;
 use crate::grpc::deadline::Deadline;
 use crate::grpc::status::invalid;
@@ -78,7 +79,7 @@ impl ServiceRegistry for Registry {
             .unwrap_or(0)
             .saturating_mul(3);
         let lease = lease.clamp(DEFAULT_LEASE_MS.into(), MAX_LEASE_MS.into());
-        self.calls.level2(deadline).await?;
+        self.calls.level3(deadline).await?;
         // A pod's successor has the same id, and may have the same address.
         let registration_id =
             getrandom::u64().map_err(|error| Status::internal(error.to_string()))?;
@@ -121,8 +122,7 @@ impl ServiceRegistry for Registry {
         let deadline = Deadline::of(&request);
         let service_id = request.get_ref().service_id.clone();
         let registration_id = request.get_ref().registration_id.clone();
-        // Earlier releases answered a registration with the id of the service.
-        let command = if registration_id.is_empty() || registration_id == service_id {
+        let command = if is_any_registration(&service_id, &registration_id) {
             Some(RouterCommand::DeregisterService { service_id })
         } else if self.calls.level2(deadline).await? {
             Some(RouterCommand::EndRegistration {
@@ -222,7 +222,8 @@ impl ServiceRegistry for Registry {
         let request = request.into_inner();
         let (service_id, group_id) = (request.service_id.clone(), request.group_id.clone());
         let stage_id = request.stage_id;
-        let command = match self.calls.level2(deadline).await? {
+        let is_level2 = self.calls.level3(deadline).await? || self.calls.level2(deadline).await?;
+        let command = match is_level2 {
             true => RouterCommand::EnterGroup {
                 service_id,
                 group_id,
@@ -243,19 +244,15 @@ impl ServiceRegistry for Registry {
         else {
             return Err(Status::internal("a join was answered like another command"));
         };
-        let joined = (generation, partitions);
-        let assigned = match self.assign_partitions {
-            true => {
-                let (service, group) = (&request.service_id, &request.group_id);
-                let assigned = assigned(&self.calls.node, service, group, generation);
-                tokio::time::timeout(deadline.left(), assigned)
-                    .await
-                    .ok()
-                    .flatten()
-            }
-            false => None,
+        let (generation, assigned_partitions) = if self.assign_partitions && is_level2 {
+            let (service, group) = (&request.service_id, &request.group_id);
+            let assigned = assigned(&self.calls.node, service, group, generation);
+            let assigned = tokio::time::timeout(deadline.left(), assigned).await;
+            // `partitions` includes revoked ones, which the member must not take up again.
+            assigned.ok().flatten().unwrap_or((generation, Vec::new()))
+        } else {
+            (generation, partitions)
         };
-        let (generation, assigned_partitions) = assigned.unwrap_or(joined);
         Ok(Response::new(JoinGroupResponse {
             success: true,
             generation,

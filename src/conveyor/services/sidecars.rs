@@ -1,8 +1,8 @@
 //! The service `SidecarCoordinator`.
 
 use std::collections::{BTreeSet, HashMap};
-use std::sync::{Arc, Mutex};
-use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
+use std::sync::Mutex;
+use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::{Request, Response, Status};
@@ -15,7 +15,6 @@ use super::calls::Calls;
 use super::convert::assignment;
 use crate::concurrency::lock;
 use crate::conveyor::description::SIDECAR_LEASE_MS;
-use crate::conveyor::level1::recent::RecentChanges;
 use crate::conveyor::watched::Watched;
 use crate::proto::conveyor_etl::sidecar::sidecar_command::Command;
 use crate::proto::conveyor_etl::sidecar::sidecar_coordinator_server::SidecarCoordinator;
@@ -33,7 +32,6 @@ const FIRST: Duration = Duration::from_millis(250);
 #[derive(Debug)]
 pub(super) struct Sidecars {
     pub(super) calls: Calls,
-    pub(super) recent: Arc<RecentChanges>,
     /// The revision of a sidecar's assignments at which it had nothing left to hear. While that stays, its heartbeats
     /// are answered without a view of the state, which would make the applier copy.
     pub(super) delivered: Mutex<HashMap<String, LogIndex>>,
@@ -61,15 +59,22 @@ impl Sidecars {
         revision: LogIndex,
         deadline: Deadline,
     ) -> Result<Vec<SidecarCommand>, Status> {
-        let mut changed = BTreeSet::from_iter(self.recent.of(sidecar, Instant::now()));
         let delivered = lock(&self.delivered).get(sidecar).copied().unwrap_or(0);
-        if changed.is_empty() && delivered == revision {
+        if delivered == revision {
             return Ok(Vec::new());
         }
-        // An assignment that is not here yet would look revoked. So the state has to have this heartbeat, and is taken
-        // after the changes that were noted.
+        // An assignment that is not here yet would look revoked. So the state has to have this heartbeat.
         let state = &self.calls.read_at(index, deadline).await?.view;
-        changed.extend(undelivered(state, sidecar));
+        let mut changed = BTreeSet::from_iter(undelivered(state, sidecar));
+        if !state.level2.in_use {
+            // At feature level 1 the state does not know what a sidecar has heard.
+            changed.extend(state.pipelines.keys().map(String::from));
+            changed.extend(
+                state
+                    .assignments(sidecar)
+                    .map(|it| String::from(&it.pipeline_id)),
+            );
+        }
         if changed.is_empty() {
             let mut delivered = lock(&self.delivered);
             if delivered.len() >= MAX_SIDECARS {
@@ -210,8 +215,7 @@ impl SidecarCoordinator for Sidecars {
         let state = self.calls.read(&request).await?;
         let sidecar = request.into_inner().sidecar_id;
         let prefixes = assignments_of(&sidecar);
-        let mut earlier = BTreeSet::from_iter(self.recent.of(&sidecar, Instant::now()));
-        earlier.extend(undelivered(&state.view, &sidecar));
+        let mut earlier = BTreeSet::from_iter(undelivered(&state.view, &sidecar));
         earlier.extend(
             state
                 .view

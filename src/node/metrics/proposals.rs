@@ -213,6 +213,7 @@ mod tests {
         let lines = concat!(
             include_str!("../../../tests/router/lines.ndjson"),
             include_str!("../../../tests/router/level2.ndjson"),
+            include_str!("../../../tests/router/level3.ndjson"),
         );
         let mut seen = std::collections::BTreeSet::new();
         for line in lines.lines() {

@@ -63,5 +63,8 @@ fn a_configuration_of_an_unknown_level_stops_a_node() {
     bed.run(SECOND, |_| false);
     let why = bed.node(node).shared.published().failure.clone();
     let why = why.expect("it stopped");
-    assert!(why.contains("feature level 3"), "{why}");
+    assert!(
+        why.contains(&format!("feature level {}", FEATURES.1 + 1)),
+        "{why}"
+    );
 }

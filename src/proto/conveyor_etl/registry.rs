@@ -114,6 +114,7 @@ impl ::prost::Name for DeregisterResponse {
 pub struct HeartbeatRequest {
     #[prost(string, tag = "1")]
     pub service_id: ::prost::alloc::string::String,
+    /// Empty or the service_id: any registration.
     #[prost(string, tag = "2")]
     pub registration_id: ::prost::alloc::string::String,
     #[prost(message, optional, tag = "3")]
@@ -198,7 +199,7 @@ impl ::prost::Name for ServiceLoad {
 }
 #[derive(Clone, PartialEq, ::prost::Message)]
 pub struct HeartbeatResponse {
-    /// False: no such service; it has to register.
+    /// False: no such service, or a later registration has replaced this one. The caller has no partitions.
     #[prost(bool, tag = "1")]
     pub acknowledged: bool,
     #[prost(message, optional, tag = "2")]

@@ -5,6 +5,7 @@ use std::iter;
 use std::sync::Arc;
 
 use super::hash_indexes::Entry;
+use super::revocations::Release;
 use super::store::Store;
 use super::{
     Applied, CommandOutput, Rejection, applied, limits, not_found, outcome, unchanged, within,
@@ -39,7 +40,12 @@ impl Store<'_> {
                 group_id,
                 assignments,
                 generation,
-            } => self.spread_partitions(&group_id, assignments, generation),
+            } => self.spread_partitions(&group_id, assignments, generation, Release::AnyRenewal),
+            RouterCommand::MovePartitions {
+                group_id,
+                assignments,
+                generation,
+            } => self.spread_partitions(&group_id, assignments, generation, Release::OnceTold),
             RouterCommand::LeaveGroup {
                 service_id,
                 group_id,

@@ -67,16 +67,13 @@ impl Store<'_> {
         if let Some(command) = command.frequent() {
             return self.apply_frequent(&command);
         }
-        if command.feature_level() == 2 && !self.state.level2.in_use {
-            self.level2().in_use = true;
-            let hash = self.hasher.level2();
-            self.exchange(0, hash);
-        }
+        self.use_level(command.feature_level());
         match command {
             C::RegisterService { .. }
             | C::DeregisterService { .. }
             | C::EndRegistration { .. }
             | C::RenewService { .. }
+            | C::RenewRegistration { .. }
             | C::UpdateServiceHealth { .. } => self.apply_service(command),
             C::CreatePipeline { .. }
             | C::UpdatePipeline { .. }
@@ -87,6 +84,7 @@ impl Store<'_> {
             C::JoinGroup { .. }
             | C::EnterGroup { .. }
             | C::SpreadPartitions { .. }
+            | C::MovePartitions { .. }
             | C::LeaveGroup { .. }
             | C::AssignPartitions { .. }
             | C::CommitGroupOffsets { .. } => self.apply_group(command),
@@ -110,11 +108,26 @@ impl Store<'_> {
             // Frequent commands were applied above.
             C::Noop
             | C::UseLevel2 {}
+            | C::UseLevel3 {}
             | C::RenewLease { .. }
             | C::CommitSourceOffset { .. }
             | C::AdvanceWatermark { .. }
             | C::CommitPartitionOffset { .. }
             | C::CommitGroupOffset { .. } => applied(CommandOutput::None),
+        }
+    }
+
+    /// Starts the bookkeeping of a feature level and of those below it.
+    fn use_level(&mut self, level: u32) {
+        if level >= 2 && !self.state.level2.in_use {
+            self.level2().in_use = true;
+            let hash = self.hasher.level2();
+            self.exchange(0, hash);
+        }
+        if level >= 3 && !self.state.level2.uses_level3 {
+            self.level2().uses_level3 = true;
+            let hash = self.hasher.level3();
+            self.exchange(0, hash);
         }
     }
 

@@ -207,7 +207,20 @@ impl Store<'_> {
         self.exchange(gone, 0);
         self.changes.delete(StateKey::Checkpoint(service.into()));
         self.set_checkpoint_name(&old.service_id, None);
+        self.set_checkpoint_namespace(&old.service_id, None);
         true
+    }
+
+    /// Remembers or forgets the namespace of a removed service, which keeps its checkpoint from other namespaces.
+    pub(super) fn set_checkpoint_namespace(&mut self, service: &Id, namespace: Option<Id>) {
+        let namespaces = &mut self.level2().checkpoint_namespaces;
+        let old = match namespace.clone() {
+            Some(namespace) => namespaces.insert(service.clone(), namespace),
+            None => namespaces.remove(service),
+        };
+        let mut hash = |it: Id| self.hasher.checkpoint_namespace(service, &it);
+        let (gone, new) = (old.map_or(0, &mut hash), namespace.map_or(0, &mut hash));
+        self.exchange(gone, new);
     }
 
     /// Remembers or forgets the name of a removed service, by which its pipeline finds its checkpoint.

@@ -74,6 +74,22 @@ impl Store<'_> {
             RouterCommand::RenewService { service_id, health } => {
                 self.renew_and_report(&service_id, health.as_deref())
             }
+            RouterCommand::RenewRegistration {
+                service_id,
+                registration_id,
+                health,
+                told,
+            } => {
+                if registration_id.is_some_and(|it| !self.state.has_registration(&service_id, &it))
+                {
+                    return Err(not_found("service", service_id));
+                }
+                let renewed = self.renew_and_report(&service_id, health.as_deref())?;
+                for (group, revocations) in &told {
+                    self.release(group, &service_id, revocations);
+                }
+                Ok(renewed)
+            }
             _ => unchanged(CommandOutput::None),
         }
     }

@@ -59,6 +59,10 @@ impl Store<'_> {
         self.changes.delete(StateKey::Service(id.into()));
         if self.state.level2.in_use && self.state.checkpoints.service_checkpoints.contains_key(id) {
             self.set_checkpoint_name(&service.service_id, Some(&service.service_name));
+            if self.state.level2.uses_level3 {
+                let namespace = self.state.registered_namespace(&service).map(Id::from);
+                self.set_checkpoint_namespace(&service.service_id, namespace);
+            }
         }
         Some(service)
     }

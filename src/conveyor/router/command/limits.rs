@@ -1,8 +1,8 @@
 //! Limits of commands and of the state. They belong to the feature level and are no settings, since all
 //! nodes must refuse the same commands.
 
-/// The highest feature level of commands and snapshots. The limits are the same at both levels.
-pub const FEATURE_LEVEL: u32 = 2;
+/// The highest feature level of commands and snapshots. The limits are the same at all levels.
+pub const FEATURE_LEVEL: u32 = 3;
 /// Longest id, bytes of UTF-8.
 pub const MAX_ID: usize = 512;
 /// Longest service type or health, bytes.

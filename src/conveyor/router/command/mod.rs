@@ -408,6 +408,34 @@ pub enum RouterCommand {
         #[serde(skip_serializing_if = "Option::is_none")]
         health: Option<String>,
     },
+    /// Starts the bookkeeping of feature level 3, as each of the following commands does. A node refuses all of them
+    /// until the cluster is at that level.
+    UseLevel3 {},
+    /// As [`RenewService`](Self::RenewService), but rejected if the service has been registered again since. It releases
+    /// the revoked partitions that the service was told of.
+    RenewRegistration {
+        /// The service.
+        service_id: String,
+        /// The registration that is renewed, or `None` for any.
+        #[serde(skip_serializing_if = "Option::is_none")]
+        registration_id: Option<String>,
+        /// Its new health, as for [`UpdateServiceHealth`](Self::UpdateServiceHealth).
+        #[serde(skip_serializing_if = "Option::is_none")]
+        health: Option<String>,
+        /// The revocations that were sent to the service before it asked for this renewal: the active time of each, by
+        /// group and partition.
+        told: BTreeMap<String, BTreeMap<u32, u64>>,
+    },
+    /// As [`SpreadPartitions`](Self::SpreadPartitions), but a revoked partition stays with its owner until
+    /// [`RenewRegistration`](Self::RenewRegistration) releases it. A partition that is left out is revoked too.
+    MovePartitions {
+        /// The group.
+        group_id: String,
+        /// Partitions by service.
+        assignments: BTreeMap<String, Vec<u32>>,
+        /// The group's generation plus one.
+        generation: u64,
+    },
 }
 
 fn is_false(flag: &bool) -> bool {

@@ -109,6 +109,9 @@ commands! {
     DeleteServiceCheckpoint { service_id }
     CommitPartitionOffset { group_id source_id partition offset }
     RenewService { service_id health }
+    UseLevel3 {}
+    RenewRegistration { service_id registration_id health told }
+    MovePartitions { group_id assignments generation }
 }
 
 impl RouterCommand {
@@ -119,9 +122,10 @@ impl RouterCommand {
 
     /// The feature level that the command belongs to.
     pub(crate) fn feature_level(&self) -> u32 {
-        match self.kind() < Nth::UseLevel2 as usize {
-            true => 1,
-            false => 2,
+        match self.kind() {
+            kind if kind < Nth::UseLevel2 as usize => 1,
+            kind if kind < Nth::UseLevel3 as usize => 2,
+            _ => 3,
         }
     }
 }

@@ -41,6 +41,13 @@ pub(super) fn records(level2: &Level2) -> Vec<Level2Record> {
             service_name: name.into(),
         })
     });
+    let namespaces = level2.checkpoint_namespaces.iter();
+    let namespaces = namespaces.map(|(service, namespace)| {
+        Record::CheckpointNamespace(proto::CheckpointNamespace {
+            service_id: service.into(),
+            namespace: namespace.into(),
+        })
+    });
     let retired = level2.retired.iter().map(|(&bucket, &generation)| {
         Record::RetiredGeneration(proto::RetiredGeneration { bucket, generation })
     });
@@ -49,7 +56,7 @@ pub(super) fn records(level2: &Level2) -> Vec<Level2Record> {
     let record = |record| Level2Record {
         record: Some(record),
     };
-    all.chain(retired).map(record).collect()
+    all.chain(retired).chain(namespaces).map(record).collect()
 }
 
 /// Sidecars with equal deliveries share a record, or a snapshot would grow with sidecars times pipelines.
@@ -112,6 +119,10 @@ pub(super) fn add(level2: &mut Level2, message: Level2Record) -> Result<(), Stri
         Record::CheckpointName(record) => {
             let (service, name) = (record.service_id.into(), record.service_name.into());
             level2.checkpoint_names.insert(service, name);
+        }
+        Record::CheckpointNamespace(record) => {
+            let (service, namespace) = (record.service_id.into(), record.namespace.into());
+            level2.checkpoint_namespaces.insert(service, namespace);
         }
         Record::RetiredGeneration(record) => {
             level2.retired.insert(record.bucket, record.generation);

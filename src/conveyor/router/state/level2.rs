@@ -1,5 +1,5 @@
-//! The records of feature level 2. There are none until a command of that level is applied, so that a state which
-//! older releases have to read has their digest and their snapshots.
+//! The records of feature levels 2 and 3. There are none until a command of their level is applied, so that a state
+//! which older releases have to read has their digest and their snapshots.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -15,11 +15,15 @@ pub(crate) const CONFIRMED: u8 = 2;
 pub(crate) const REPEATED: u8 = 6;
 /// The label that tells one registration of a service from the next.
 pub(crate) const REGISTRATION_LABEL: &str = "conveyor-etl/registration";
+/// Replaces the time of a revocation once the owner has shown that it was told.
+pub(crate) const RELEASED: Micros = 0;
 
 #[derive(Clone, Debug, Default, PartialEq)]
 pub(crate) struct Level2 {
-    /// Whether a command of this level has been applied.
+    /// Whether a command of level 2 or later has been applied.
     pub(crate) in_use: bool,
+    /// Whether a command of level 3 has been applied.
+    pub(crate) uses_level3: bool,
     /// The placement of each pipeline. The assignments of these pipelines are exactly their derived tables.
     pub(crate) placements: OrderedMap<Id, Arc<Placed>>,
     /// The members of each pool, by sidecar.
@@ -28,10 +32,12 @@ pub(crate) struct Level2 {
     pub(crate) deliveries: OrderedMap<Id, Delivery>,
     /// The sidecars that an operator has drained.
     pub(crate) draining: OrderedMap<Id, ()>,
-    /// The active time at which a partition was revoked from its present owner, by group and partition.
+    /// The active time at which a partition was revoked from its present owner, or [`RELEASED`], by group and partition.
     pub(crate) revocations: OrderedMap<Id, Arc<BTreeMap<u32, Micros>>>,
     /// The names that the services with a checkpoint had when they were removed, by service.
     pub(crate) checkpoint_names: OrderedMap<Id, Id>,
+    /// The namespaces that those services had, from level 3 on.
+    pub(crate) checkpoint_namespaces: OrderedMap<Id, Id>,
     /// The highest generation of the deleted groups in each [`bucket`].
     pub(crate) retired: OrderedMap<u32, u64>,
     pub(crate) indexes: Level2Indexes,
@@ -116,6 +122,11 @@ impl Level2Indexes {
 }
 
 impl Level2 {
+    /// The highest feature level of the commands that have been applied.
+    pub(crate) fn level_in_use(&self) -> u32 {
+        1 + u32::from(self.in_use) + u32::from(self.uses_level3)
+    }
+
     /// The heartbeats of a sidecar since its table of a pipeline changed, while it is still told of that.
     pub(crate) fn heartbeats_since(&self, sidecar: &str, pipeline: &str) -> Option<u8> {
         let delivery = self.deliveries.get(sidecar)?;

@@ -7,11 +7,12 @@ use std::sync::Arc;
 use serde::Serialize;
 
 use super::keys::{GroupKey, SourceKey};
+use super::namespaces::namespace_of;
 use super::{
     Assignment, GroupPartition, GroupState, Health, Lease, Offset, PipelineState, RouterState,
     ServiceCheckpoint, ServiceState, SidecarState, SourcePartition, Watermark,
 };
-use crate::router::{GrowOnlyMap, Id, OrderedMap};
+use crate::router::{GrowOnlyMap, Id, OrderedMap, StageTarget};
 
 /// Filter of a list of pipelines.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -218,40 +219,60 @@ impl RouterState {
 
     /// Where a pipeline resumes: the checkpoints of the services behind its stages, with the offsets and
     /// watermarks of their sources. Its stages are those that are assigned to sidecars, since its config is
-    /// opaque; a stage belongs to the services that have its id or name.
+    /// opaque; a stage belongs to the services that have its id or name, unless their namespace is neither the
+    /// pipeline's nor that of a sidecar which runs the stage.
     pub fn pipeline_checkpoints<'a>(&'a self, pipeline: &'a str) -> PipelineCheckpoints<'a> {
         self.checkpoints_of(pipeline, [])
     }
 
-    /// Returns where a pipeline resumes, for a caller that knows `more` names of the pipeline's stages.
+    /// Returns where a pipeline resumes, for a caller that knows `more` names of the pipeline's stages. Each comes
+    /// with the namespace to look in, or with an empty one for all.
     pub(crate) fn checkpoints_of<'a>(
         &'a self,
         pipeline: &'a str,
-        more: impl IntoIterator<Item = &'a str>,
+        more: impl IntoIterator<Item = (&'a str, &'a str)>,
     ) -> PipelineCheckpoints<'a> {
+        let mut names = BTreeSet::from_iter(more);
         let sidecars = self.sidecars_of(pipeline);
-        let sidecars = sidecars.filter_map(|id| self.sidecars.get(&**id));
-        let assignments = sidecars.filter_map(|sidecar| sidecar.assignments.get(pipeline));
-        let stages = assignments.flat_map(|assignment| &assignment.stages);
-        let stages: BTreeSet<&str> = stages
-            .map(|stage| stage.stage_id.as_str())
-            .chain(more)
-            .collect();
+        for sidecar in sidecars.filter_map(|id| self.sidecars.get(&**id)) {
+            let table = sidecar.assignments.get(pipeline);
+            for stage in table.into_iter().flat_map(|it| &it.stages) {
+                names.insert((&stage.stage_id, namespace_of(pipeline)));
+                if matches!(stage.target, StageTarget::Local { .. })
+                    && !sidecar.namespace.is_empty()
+                {
+                    names.insert((&stage.stage_id, &sidecar.namespace));
+                }
+            }
+        }
         let newest = &self.checkpoints.service_checkpoints;
         // A checkpoint outlives its service.
-        let is_service = |id: &str| self.services.contains_key(id) || newest.contains_key(id);
-        let mut services: BTreeSet<&str> =
-            (stages.iter().copied().filter(|id| is_service(id))).collect();
-        for stage in &stages {
-            let named = self.indexes.services_by_name.of(stage);
-            let removed = self.level2.indexes.checkpoints_by_name.of(stage);
+        let is_service = |id: &&str| self.services.contains_key(*id) || newest.contains_key(*id);
+        let mut services = BTreeSet::new();
+        for &(name, namespace) in &names {
+            let named = self.indexes.services_by_name.of(name);
+            let removed = self.level2.indexes.checkpoints_by_name.of(name);
             let removed = removed.filter(|id| !self.services.contains_key(*id));
-            services.extend(named.chain(removed).map(Id::as_str));
+            let found = named
+                .chain(removed)
+                .map(Id::as_str)
+                .chain(Some(name).filter(is_service));
+            let inside = ["", namespace, namespace_of(name)];
+            services.extend(
+                found.filter(|id| {
+                    namespace.is_empty() || inside.contains(&self.service_namespace(id))
+                }),
+            );
         }
+        let stages: BTreeSet<&str> = names.into_iter().map(|(name, _)| name).collect();
         let checkpoints = services.iter().filter_map(|service| newest.get(*service));
         let checkpoints: Vec<_> = checkpoints.collect();
         let named = checkpoints.iter().flat_map(|it| it.source_offsets.keys());
-        let sources = stages.iter().chain(&services).copied();
+        let sources = stages
+            .iter()
+            .filter(|it| !is_service(it))
+            .chain(&services)
+            .copied();
         PipelineCheckpoints {
             state: self,
             sources: sources.chain(named.map(String::as_str)).collect(),

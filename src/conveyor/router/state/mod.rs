@@ -4,6 +4,7 @@ mod index;
 mod keys;
 mod level2;
 mod lists;
+mod namespaces;
 mod reads;
 mod records;
 mod tables;
@@ -12,10 +13,12 @@ pub(crate) use index::{Indexes, Pairs, add_location};
 pub(crate) use keys::{GroupKey, SourceKey};
 pub use keys::{GroupPartition, Id, SourcePartition};
 pub(crate) use level2::{
-    CONFIRMED, Delivery, Level2, Placed, PoolMember, REGISTRATION_LABEL, REPEATED, bucket,
+    CONFIRMED, Delivery, Level2, Placed, PoolMember, REGISTRATION_LABEL, RELEASED, REPEATED, bucket,
 };
 pub(crate) use lists::entries_after;
 pub use lists::{Location, LocationKey, PipelineCheckpoints, PipelineFilter, SidecarFilter};
+#[cfg(feature = "conveyor")]
+pub(crate) use namespaces::{SIDECAR_LABEL, namespace_of};
 pub use reads::{GlobalWatermark, ServiceFilter, Summary};
 pub(crate) use tables::Tables;
 

@@ -1,4 +1,4 @@
-//! The commands of feature level 2. The scheduler's tests cover placements further.
+//! The commands of feature levels 2 and 3. The scheduler's tests cover placements further.
 
 use std::collections::BTreeMap;
 
@@ -120,6 +120,52 @@ fn one_command_of_each_kind_is_applied_and_only_then_snapshots_are_at_level_2() 
     let state = checked.state();
     assert_eq!(state.checkpoints, Checkpoints::default());
     assert!(state.groups.is_empty() && state.global_watermark("orders").is_none());
+}
+
+#[test]
+fn snapshots_are_at_level_3_only_after_a_command_of_that_level() {
+    for line in include_str!("../../../../tests/router/level3.ndjson").lines() {
+        let mut checked = placed();
+        checked.changes(r#"{"EnterGroup":{"service_id":"m1","group_id":"g","stage_id":"s"}}"#);
+        assert_eq!(checked.snapshot_level(), 2);
+        checked.changes(line);
+        assert_eq!(checked.snapshot_level(), 3, "{line}");
+    }
+}
+
+#[test]
+fn only_a_renewal_of_the_owners_registration_that_names_the_revocation_releases_a_partition() {
+    for (wanted, next_owner) in [(r#"{"m2":[1]}"#, Some("m2")), ("{}", None)] {
+        let mut checked = Checked::after(BEFORE);
+        checked.changes(r#"{"EnterGroup":{"service_id":"m1","group_id":"g","stage_id":"s"}}"#);
+        checked.changes(r#"{"EnterGroup":{"service_id":"m2","group_id":"g","stage_id":"s"}}"#);
+        let assign = |checked: &mut Checked, assignments: &str| {
+            let generation = checked.state().groups["g"].generation + 1;
+            checked.changes(&format!(
+                r#"{{"MovePartitions":{{"group_id":"g","assignments":{assignments},"generation":{generation}}}}}"#
+            ));
+            checked.state().active_us()
+        };
+        let [_, earlier, _, last] =
+            [r#"{"m1":[1]}"#, wanted, r#"{"m1":[1]}"#, wanted].map(|it| assign(&mut checked, it));
+        for (caller, told, owner) in [
+            (r#""m1""#, earlier, Some("m1")),
+            (r#""m2""#, last, Some("m1")),
+            (r#""m1","registration_id":"6""#, last, Some("m1")),
+            (r#""m1","registration_id":"7""#, last, next_owner),
+        ] {
+            checked.line(&format!(
+                r#"{{"RenewRegistration":{{"service_id":{caller},"told":{{"g":{{"1":{told}}}}}}}}}"#
+            ));
+            assign(&mut checked, wanted);
+            assert_eq!(
+                checked.state().partition_owner("g", 1).map(|it| &**it),
+                owner,
+                "{caller}"
+            );
+        }
+        assert!(checked.state().level2.revocations.is_empty());
+    }
 }
 
 #[test]

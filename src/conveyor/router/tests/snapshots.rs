@@ -75,7 +75,7 @@ fn a_snapshot_may_end_anywhere_in_a_chunk() {
 fn wrong_contents_are_refused_with_their_reason() {
     type Change = fn(&mut Contents);
     let changes: [(&str, Change); 9] = [
-        ("feature level 3", |it| it.header.feature_level = 3),
+        ("feature level 4", |it| it.header.feature_level = 4),
         ("do not give the digest", |it| it.header.rejections += 1),
         ("sections are not in order", |it| it.sections[3].0 = 5),
         ("ends inside a section", |it| it.sections.truncate(7)),

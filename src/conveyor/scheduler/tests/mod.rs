@@ -1,5 +1,7 @@
 //! The scheduler over a state machine and modelled sidecars.
 
+mod members;
+mod namespaces;
 mod seeds;
 mod world;
 
@@ -67,9 +69,9 @@ fn a_stage_goes_to_an_offered_name_then_a_registered_one_then_a_workload() {
         world.sidecars["shop/beside-0"].tables[DAILY][0].target,
         StageTarget::Local { endpoint }
     );
-    world.start("bank/named-0", ["mask"]);
+    world.start("shop/named-0", ["mask"]);
     world.run(40, |world| assert!(daily(world).is_some()));
-    assert_eq!(daily(&world), Some("bank/named-0"));
+    assert_eq!(daily(&world), Some("shop/named-0"));
 }
 
 #[test]

@@ -162,7 +162,8 @@ impl World {
             .services
             .keys()
             .map(|id| format!("/services/{id}"));
-        self.keys = services.collect();
+        let groups = self.state().groups.keys().map(|id| format!("/groups/{id}"));
+        self.keys = services.chain(groups).collect();
     }
 
     pub(super) fn snapshot(&self) -> Vec<u8> {
