@@ -217,14 +217,26 @@ fn offered(sidecar: u32) -> (String, i32) {
 }
 
 pub(crate) fn register_sidecar(number: u32) -> Request {
-    let (service_name, service_type) = offered(number);
+    register_pod(number, offered(number), number)
+}
+
+/// Registers a sidecar that offers a stage of the first pipeline, at the address with this number.
+pub(crate) fn register_replica(number: u32, stage: usize, address: u32) -> Request {
+    register_pod(
+        number,
+        (format!("{}-0", SERVICES[stage]), type_of(stage)),
+        address,
+    )
+}
+
+fn register_pod(number: u32, (service_name, service_type): (String, i32), address: u32) -> Request {
     unary(
         "/conveyor_etl.sidecar.SidecarCoordinator/RegisterSidecar",
         &sidecar::RegisterSidecarRequest {
             sidecar_id: sidecar_id(number),
             pod_name: format!("pod-{number}"),
             namespace: "shop".to_owned(),
-            sidecar_endpoint: format!("pod-{number}.invalid:50053"),
+            sidecar_endpoint: format!("pod-{address}.invalid:50053"),
             local_services: vec![sidecar::LocalService {
                 service_name,
                 service_type,
@@ -268,15 +280,16 @@ pub(crate) fn join_group(sidecar: u32) -> Request {
     )
 }
 
-/// Creates an enabled pipeline of three stages in a chain, as Conveyor's operator does.
-pub(crate) fn create_pipeline(number: u32) -> Request {
+/// Creates an enabled pipeline of three stages in a chain, as Conveyor's operator does. Pipelines with the same number
+/// of `services` share their sidecars.
+pub(crate) fn create_pipeline(number: u32, services: u32) -> Request {
     let id = |stage: usize| format!("flow-{number}-{}", SERVICES[stage]);
     let stages = (0..SERVICES.len()).map(|stage| router::Stage {
         id: id(stage),
         name: id(stage),
         stage_type: type_of(stage),
         service_selector: Some(router::ServiceSelector {
-            service_name: format!("{}-{number}", SERVICES[stage]),
+            service_name: format!("{}-{services}", SERVICES[stage]),
             ..Default::default()
         }),
         routing_rules: Vec::new(),

@@ -161,7 +161,7 @@ impl Fleet {
         assert!(responses.iter().all(|it| calls::is_success(it)));
     }
 
-    fn keep_alive(&mut self, new: Range<u32>, by: impl Fn(Kind) -> bool) {
+    pub(crate) fn keep_alive(&mut self, new: Range<u32>, by: impl Fn(Kind) -> bool) {
         let now = self.now();
         self.sidecars = new.end;
         for call in new.flat_map(Call::all_of).filter(|it| by(it.kind)) {

@@ -6,7 +6,8 @@
 //! * `load` offers rising rates, until the cluster is saturated. The fleet grows with the rate, so each sidecar keeps
 //!   its usual mixture of calls. The calls are spread over all connections and timed from when they were due.
 //! * `overload` offers 1.5 times the most that `load` saw answered.
-//! * `placement` creates pipelines for a fleet of five sidecars for each pipeline.
+//! * `placement` creates pipelines for a fleet of five sidecars for each pipeline. It then restarts a sink that half
+//!   as many pipelines on 100 sources share, and times unrelated commits meanwhile.
 //!
 //! The last two use the first side that is not etcd. The variables below start with `CONVEYOR_FLEET_`. Each connection
 //! needs an open file, and the nodes inherit variables such as `CONVEYOR_RAFT__RAFT__HEARTBEAT_INTERVAL_MS`.

@@ -1,6 +1,6 @@
-//! The time in which new pipelines are placed on a registered fleet.
+//! The time in which new pipelines are placed on a registered fleet, and what a sink's restart costs other callers.
 
-use crate::calls::{REPLICAS, create_pipeline};
+use crate::calls::{Call, Kind, REPLICAS, create_pipeline, register_replica};
 use crate::generator::{Fleet, IN_FLIGHT, SET_UP_TIMEOUT};
 use crate::options::{Options, Side};
 use crate::report::{Table, thousands};
@@ -18,19 +18,15 @@ pub(crate) fn run(side: &Side, options: &Options) -> Table {
     fleet.run_for(options.warm_up());
 
     let start = fleet.now();
-    fleet.command((0..options.pipelines).map(create_pipeline), IN_FLIGHT);
+    fleet.command(
+        (0..options.pipelines).map(|it| create_pipeline(it, it)),
+        IN_FLIGHT,
+    );
     let created = fleet.now() - start;
     // Every sidecar offers a service that exactly one pipeline needs.
-    for node in 0..NODES {
-        while let count = fleet.metric(node, "assignments")
-            && count != u64::from(sidecars)
-        {
-            let is_in_time = fleet.now() < start + SET_UP_TIMEOUT;
-            assert!(is_in_time, "{count} assignments for {sidecars} sidecars");
-            fleet.run_for(INTERVAL);
-        }
-    }
+    await_assignments(&mut fleet, sidecars);
     let placed = fleet.now() - start;
+    drop(fleet);
 
     let [sidecars, pipelines] = [sidecars, options.pipelines].map(|it| thousands(it.into()));
     let rows = [
@@ -45,5 +41,70 @@ pub(crate) fn run(side: &Side, options: &Options) -> Table {
         ),
     ];
     let rows = rows.map(|(what, seconds)| (what, format!("in {seconds:.2} s")));
-    Table::of_pairs(["placement", &side.name], rows)
+    Table::of_pairs(
+        ["placement", &side.name],
+        rows.into_iter().chain(restart(side, options)),
+    )
+}
+
+fn await_assignments(fleet: &mut Fleet, wanted: u32) {
+    let timeout = fleet.now() + SET_UP_TIMEOUT;
+    for node in 0..NODES {
+        while let count = fleet.metric(node, "assignments")
+            && count != u64::from(wanted)
+        {
+            assert!(fleet.now() < timeout, "{count} of {wanted} assignments");
+            fleet.run_for(INTERVAL);
+        }
+    }
+}
+
+/// All pipelines share 100 sources, a transform and 16 sinks, one of which returns at a new address.
+fn restart(side: &Side, options: &Options) -> [(String, String); 2] {
+    let stages = [[0; 100].as_slice(), &[1], &[2; 16]].concat();
+    let (sidecars, pipelines) = (stages.len() as u32, options.pipelines.div_ceil(2));
+    let mut fleet = Fleet::start(side, options);
+    let replicas = (0..)
+        .zip(stages)
+        .map(|(nth, stage)| register_replica(nth, stage, nth));
+    fleet.command(replicas, IN_FLIGHT);
+    fleet.keep_alive(0..sidecars, |kind| kind == Kind::Heartbeat);
+    fleet.command((0..pipelines).map(|it| create_pipeline(it, 0)), IN_FLIGHT);
+    await_assignments(&mut fleet, sidecars * pipelines);
+
+    // The old address is forgotten after two heartbeats, which changes each placement once more.
+    let seconds = if options.is_test { 0.2 } else { 30.0 };
+    let commit = Call::all_of(0)
+        .find(|it| it.kind == Kind::SourceOffset)
+        .expect("a call");
+    let longest_commit = |fleet: &mut Fleet| {
+        let (end, mut longest) = (fleet.now() + seconds, 0.0_f64);
+        while let start = fleet.now()
+            && start < end
+        {
+            fleet.command(
+                (0..NODES).map(|_| commit.request((start * 1e6) as u64)),
+                NODES,
+            );
+            longest = longest.max(fleet.now() - start);
+            fleet.run_for(0.002);
+        }
+        format!("{:.0} ms", longest * 1e3)
+    };
+    let before = longest_commit(&mut fleet);
+    fleet.command(
+        std::iter::once(register_replica(sidecars - 1, 2, sidecars)),
+        1,
+    );
+    let pipelines = thousands(pipelines.into());
+    [
+        (
+            format!("longest commit beside {pipelines} pipelines on 100 sources"),
+            before,
+        ),
+        (
+            "the same after one of their sinks restarts".to_owned(),
+            longest_commit(&mut fleet),
+        ),
+    ]
 }

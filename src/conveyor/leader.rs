@@ -1,5 +1,6 @@
 //! Runs the [scheduler](super::scheduler) while this node leads, and proposes its commands.
 
+use std::collections::HashMap;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
@@ -11,11 +12,15 @@ use crate::router::{Outcome, RouterCommand, RouterState};
 use crate::types::Micros;
 
 use super::report::Report;
-use super::scheduler::{Scheduler, TICK};
+use super::scheduler::{Plan, Scheduler, TICK};
 use super::watched::Watched;
 
 /// Time until a refused command is tried again.
 const RETRY: Duration = Duration::from_millis(100);
+/// The number of tables that the scheduler's commands in flight may derive. The commands of clients wait behind them.
+const TABLES_IN_FLIGHT: usize = 512;
+/// The scheduler lets the other tasks of its thread run after considering pipelines for so long.
+const TIME_SLICE: Duration = Duration::from_millis(2);
 /// What placement waits for in a cluster at feature level 1.
 pub(super) const LEVEL_2: &str =
     "feature level 2, which the cluster reaches once all members are upgraded and connected";
@@ -82,11 +87,22 @@ async fn lead(node: &RaftNode, options: Options) -> Option<()> {
                 report.lost_sidecars(scheduler.lost());
             }
         }
-        let mut plan = scheduler.plan(&state);
+        let (mut plan, mut since) = (Plan::default(), Instant::now());
+        while scheduler.consider(&state, &mut plan) {
+            if since.elapsed() >= TIME_SLICE {
+                tokio::task::yield_now().await;
+                since = Instant::now();
+            }
+        }
+        let mut plan = scheduler.plan(&state, plan);
         plan.commands
             .extend(input.noop(&state, scheduler.next_loss()));
+        let batches = batches(&state, std::mem::take(&mut plan.commands));
         drop(state);
-        let failed = propose(node, std::mem::take(&mut plan.commands)).await;
+        let mut failed = Vec::new();
+        for batch in batches {
+            failed.extend(propose(node, batch).await);
+        }
         if !failed.is_empty() || !plan.pipelines.is_empty() {
             let state = node.state().await;
             failed
@@ -156,7 +172,7 @@ impl<'a> Input<'a> {
         Some((state, changed))
     }
 
-    /// Log time stands still without entries: one more tells whether the next sidecar is lost.
+    /// Log time stands still without entries: one more tells whether the next sidecar is overdue or lost.
     fn noop(&self, state: &RouterState, next_loss: Option<Micros>) -> Option<RouterCommand> {
         let idle =
             state.active_us()..state.active_us() + self.seen.1.elapsed().as_micros() as Micros;
@@ -164,6 +180,44 @@ impl<'a> Input<'a> {
             .filter(|at| idle.contains(at))
             .map(|_| RouterCommand::Noop)
     }
+}
+
+/// Cuts commands into batches that are quick to apply. A placement is small, but derives a table for each of its sidecars.
+pub(super) fn batches(
+    state: &RouterState,
+    commands: Vec<RouterCommand>,
+) -> Vec<Vec<RouterCommand>> {
+    let (mut batches, mut room) = (Vec::<Vec<_>>::new(), 0);
+    let mut joining = HashMap::<String, usize>::new();
+    for command in commands {
+        let tables = match &command {
+            RouterCommand::PlacePipeline { placement, .. } => {
+                let members = placement.sources.iter().map(|it| {
+                    let present = state.level2.pools.get(&it.pool_id).map_or(0, |it| it.len());
+                    present + joining.get(it.pool_id.as_str()).unwrap_or(&0)
+                });
+                placement.runners.len() + members.sum::<usize>()
+            }
+            RouterCommand::UpdatePool {
+                pool_id,
+                joined,
+                left,
+            } => {
+                *joining.entry(pool_id.clone()).or_default() += joined.len();
+                (joined.len() + left.len()) * state.level2.indexes.pool_users.of(pool_id).count()
+            }
+            _ => 0,
+        };
+        match batches.last_mut().filter(|_| tables <= room) {
+            Some(batch) => batch.push(command),
+            None => {
+                batches.push(vec![command]);
+                room = TABLES_IN_FLIGHT;
+            }
+        }
+        room = room.saturating_sub(tables);
+    }
+    batches
 }
 
 /// Proposes commands in order, and waits for all. Returns those that are worth another attempt.

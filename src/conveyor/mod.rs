@@ -26,7 +26,11 @@
 //! # }
 //! ```
 
+#[cfg(feature = "conveyor")]
+mod admission;
 mod api;
+#[cfg(feature = "conveyor")]
+mod delivery;
 #[cfg(feature = "conveyor")]
 mod description;
 pub(crate) mod edge;

@@ -2613,7 +2613,7 @@ pub mod cluster_server {
 pub struct RouterCommand {
     #[prost(
         oneof = "router_command::Command",
-        tags = "1, 2, 3, 4, 5, 6, 7, 8, 9, 10, 11, 12, 13, 14, 15, 16, 17, 18, 19, 20, 21, 22, 23, 24, 25, 26, 27, 28, 29, 30, 31, 32, 33, 34, 35, 36, 37, 38, 39, 40, 41, 42, 43, 44, 45"
+        tags = "1, 2, 3, 4, 5, 6, 7, 8, 9, 10, 11, 12, 13, 14, 15, 16, 17, 18, 19, 20, 21, 22, 23, 24, 25, 26, 27, 28, 29, 30, 31, 32, 33, 34, 35, 36, 37, 38, 39, 40, 41, 42, 43, 44, 45, 47"
     )]
     pub command: ::core::option::Option<router_command::Command>,
 }
@@ -2714,6 +2714,8 @@ pub mod router_command {
         RenewRegistration(super::RenewRegistration),
         #[prost(message, tag = "45")]
         MovePartitions(super::MovePartitions),
+        #[prost(message, tag = "47")]
+        ClaimEndpoint(super::ClaimEndpoint),
     }
 }
 impl ::prost::Name for RouterCommand {
@@ -4005,6 +4007,26 @@ impl ::prost::Name for MovePartitions {
         "/conveyor.raft.v1.MovePartitions".into()
     }
 }
+/// Makes a sidecar the holder of its endpoint. All other sidecars at that endpoint are displaced, and get no stages.
+#[derive(serde::Serialize)]
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct ClaimEndpoint {
+    #[prost(string, tag = "1")]
+    pub sidecar_id: ::prost::alloc::string::String,
+    /// Changes nothing while the last holder is still registered there.
+    #[prost(bool, tag = "2")]
+    pub if_vacant: bool,
+}
+impl ::prost::Name for ClaimEndpoint {
+    const NAME: &'static str = "ClaimEndpoint";
+    const PACKAGE: &'static str = "conveyor.raft.v1";
+    fn full_name() -> ::prost::alloc::string::String {
+        "conveyor.raft.v1.ClaimEndpoint".into()
+    }
+    fn type_url() -> ::prost::alloc::string::String {
+        "/conveyor.raft.v1.ClaimEndpoint".into()
+    }
+}
 /// The output of a command, which decides the fields that are set.
 #[derive(serde::Serialize)]
 #[derive(Clone, PartialEq, ::prost::Message)]
@@ -4929,7 +4951,7 @@ impl ::prost::Name for SidecarRecord {
 #[derive(serde::Serialize)]
 #[derive(Clone, PartialEq, ::prost::Message)]
 pub struct Level2Record {
-    #[prost(oneof = "level2_record::Record", tags = "1, 2, 3, 4, 5, 6, 7, 8")]
+    #[prost(oneof = "level2_record::Record", tags = "1, 2, 3, 4, 5, 6, 7, 8, 11")]
     pub record: ::core::option::Option<level2_record::Record>,
 }
 /// Nested message and enum types in `Level2Record`.
@@ -5058,6 +5080,24 @@ pub mod level2_record {
         }
     }
     #[derive(serde::Serialize)]
+    #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+    pub struct EndpointHolder {
+        #[prost(string, tag = "1")]
+        pub address: ::prost::alloc::string::String,
+        #[prost(string, tag = "2")]
+        pub sidecar_id: ::prost::alloc::string::String,
+    }
+    impl ::prost::Name for EndpointHolder {
+        const NAME: &'static str = "EndpointHolder";
+        const PACKAGE: &'static str = "conveyor.raft.v1";
+        fn full_name() -> ::prost::alloc::string::String {
+            "conveyor.raft.v1.Level2Record.EndpointHolder".into()
+        }
+        fn type_url() -> ::prost::alloc::string::String {
+            "/conveyor.raft.v1.Level2Record.EndpointHolder".into()
+        }
+    }
+    #[derive(serde::Serialize)]
     #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
     pub struct RetiredGeneration {
         #[prost(uint32, tag = "1")]
@@ -5096,6 +5136,8 @@ pub mod level2_record {
         /// From feature level 3 on.
         #[prost(message, tag = "8")]
         CheckpointNamespace(CheckpointNamespace),
+        #[prost(message, tag = "11")]
+        EndpointHolder(EndpointHolder),
     }
 }
 impl ::prost::Name for Level2Record {
@@ -5220,6 +5262,9 @@ pub struct SidecarDescription {
     /// The pipelines whose changed or revoked table it may not have received yet.
     #[prost(string, repeated, tag = "7")]
     pub unconfirmed: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
+    /// The sidecar that has since registered at its endpoint, if any. A displaced sidecar gets no stages.
+    #[prost(string, tag = "8")]
+    pub displaced_by: ::prost::alloc::string::String,
 }
 impl ::prost::Name for SidecarDescription {
     const NAME: &'static str = "SidecarDescription";

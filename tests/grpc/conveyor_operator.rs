@@ -246,7 +246,7 @@ async fn readers_see_the_fleet_and_writers_drain_it() {
 }
 
 #[tokio::test]
-async fn heartbeats_repeat_a_change_six_times_also_after_answers_without_any() {
+async fn heartbeats_go_on_repeating_a_table_and_its_revocation() {
     let one = One::start().await;
     let mut sidecars = SidecarCoordinatorClient::new(one.channel(ClientRole::Writer).await);
     sidecars
@@ -259,17 +259,48 @@ async fn heartbeats_repeat_a_change_six_times_also_after_answers_without_any() {
         (RouterCommand::revoke_pipeline("theirs", "a"), false),
     ] {
         one.node.propose(command).await.expect("applied");
-        for _ in 0..6 {
+        for _ in 0..10 {
             let answer = heartbeat(&mut sidecars, "a").await;
             assert_eq!(
                 matches!(answer.commands[0].command, Some(Command::Assign(_))),
                 assigns
             );
         }
-        for _ in 0..2 {
-            assert_eq!(heartbeat(&mut sidecars, "a").await.commands, []);
-        }
     }
+    one.stop().await;
+}
+
+#[tokio::test]
+async fn a_sidecar_is_displaced_until_its_heartbeat_finds_the_endpoint_vacant() {
+    let one = One::start().await;
+    let channel = one.channel(ClientRole::Writer).await;
+    let mut sidecars = SidecarCoordinatorClient::new(channel.clone());
+    let mut fleet = FleetClient::new(channel);
+    for id in ["a", "b"] {
+        let mut request = sidecar(id, &["mask"]);
+        request.sidecar_endpoint = "shared:1".to_owned();
+        sidecars
+            .register_sidecar(request)
+            .await
+            .expect("registered");
+    }
+    let mut displaced_by = async || {
+        assert!(heartbeat(&mut sidecars, "a").await.acknowledged);
+        let found = fleet
+            .describe_sidecars(DescribeRequest { id: "a".into() })
+            .await;
+        let found = found.expect("described").into_inner().message().await;
+        found.expect("one").expect("the sidecar").displaced_by
+    };
+    assert_eq!(displaced_by().await, "b");
+    one.node
+        .propose(RouterCommand::deregister_sidecar("b"))
+        .await
+        .expect("applied");
+    let returns = async { while !displaced_by().await.is_empty() {} };
+    tokio::time::timeout(std::time::Duration::from_secs(30), returns)
+        .await
+        .expect("it returns");
     one.stop().await;
 }
 

@@ -106,6 +106,9 @@ impl Level2 {
         for (service, namespace) in &self.checkpoint_namespaces {
             add(hasher.checkpoint_namespace(service, namespace));
         }
+        for (address, sidecar) in &self.endpoint_holders {
+            add(hasher.endpoint_holder(address, sidecar));
+        }
         for (bucket, generation) in &self.retired {
             add(hasher.retired(*bucket, *generation));
         }
@@ -142,6 +145,7 @@ enum Section {
     Retired = 24,
     Level3 = 25,
     CheckpointNamespace = 26,
+    EndpointHolder = 27,
 }
 
 /// Hashes a record's canonical bytes: its section, then its fields; integers little-endian, texts behind
@@ -341,6 +345,11 @@ impl RecordHasher {
             .text(service)
             .text(namespace)
             .hash()
+    }
+
+    pub(crate) fn endpoint_holder(&mut self, address: &str, sidecar: &str) -> u128 {
+        self.start(Section::EndpointHolder);
+        self.text(address).text(sidecar).hash()
     }
 
     pub(crate) fn retired(&mut self, bucket: u32, generation: u64) -> u128 {

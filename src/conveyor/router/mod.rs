@@ -36,5 +36,7 @@ pub use state::{
     SourcePartition, Summary, Watermark,
 };
 #[cfg(feature = "conveyor")]
-pub(crate) use state::{CONFIRMED, REGISTRATION_LABEL, RELEASED, SIDECAR_LABEL, namespace_of};
+pub(crate) use state::{
+    CONFIRMED, REGISTRATION_LABEL, RELEASED, REPEATED, SIDECAR_LABEL, is_same_address, namespace_of,
+};
 pub use watch::StateKey;

@@ -21,11 +21,13 @@ pub(super) struct Rank {
     pub(super) id: Id,
 }
 
-/// A sidecar that is not lost.
+/// A sidecar that is neither lost nor displaced.
 #[derive(Debug, PartialEq, Eq)]
 pub(super) struct Member {
     pub(super) endpoint: Id,
     pub(super) standing: Standing,
+    /// Whether it has missed a heartbeat, which the standing of a draining sidecar does not show.
+    pub(super) is_overdue: bool,
     /// The local endpoint of the service behind each key.
     pub(super) offers: BTreeMap<Offer, Id>,
 }
@@ -48,6 +50,10 @@ pub(super) struct Fleet {
 impl Fleet {
     pub(super) fn member(&self, id: &str) -> Option<&Member> {
         self.members.get(id)
+    }
+
+    pub(super) fn is_overdue(&self, id: &str) -> bool {
+        self.members.get(id).is_some_and(|it| it.is_overdue)
     }
 
     pub(super) fn rank(&self, id: &Id) -> Option<Rank> {

@@ -8,7 +8,7 @@ use crate::types::Micros;
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Heard {
     Lately,
-    /// It has missed a heartbeat. It keeps its work, and gets more only if no other sidecar can take it.
+    /// It has missed a heartbeat. It is a target only of the stages that no other sidecar can take.
     Overdue,
     Lost,
 }
@@ -97,11 +97,16 @@ impl Heartbeats {
         changed
     }
 
-    /// The active time before which no sidecar is lost.
+    /// The active time before which no sidecar becomes overdue or lost.
     pub(super) fn next_loss(&self) -> Option<Micros> {
-        let first = self.queue.first().map(|(at_us, _)| *at_us);
-        let first = first.into_iter().chain(self.longest_overdue).min()?;
-        Some(first.saturating_add(self.lost_us))
+        let overdue = self
+            .queue
+            .first()
+            .map(|(at_us, _)| at_us.saturating_add(overdue_us(self.lost_us)));
+        let lost = self
+            .longest_overdue
+            .map(|at_us| at_us.saturating_add(self.lost_us));
+        overdue.into_iter().chain(lost).min()
     }
 
     pub(super) fn lost(&self) -> usize {

@@ -2,10 +2,9 @@
 
 use std::borrow::Cow;
 
-use super::fleet::Fleet;
-use crate::router::{
-    CONFIRMED, Id, PipelineState, Placement, RouterState, Runner, RunnerState, StageTarget,
-};
+use super::settling::has_confirmed;
+use crate::conveyor::delivery::predecessors;
+use crate::router::{Id, PipelineState, Placement, RouterState, Runner, RunnerState, StageTarget};
 use crate::types::LogIndex;
 
 pub(super) struct Known<'a> {
@@ -14,6 +13,10 @@ pub(super) struct Known<'a> {
     pub(super) placement: Cow<'a, Placement>,
     /// The revision of the placement, or 0 if the state has none.
     pub(super) revision: LogIndex,
+    /// The leaving and revoked runners whose last step every live sidecar has heard of.
+    pub(super) settled: Vec<Id>,
+    /// Whether all runners are known to stem from the wanted version, so that equal ids mean equal stages.
+    pub(super) has_one_version: bool,
 }
 
 impl<'a> Known<'a> {
@@ -27,19 +30,14 @@ impl<'a> Known<'a> {
             pipeline,
             placement,
             revision,
+            settled: Vec::new(),
+            has_one_version: false,
         }
     }
 
     /// Whether a sidecar has received the last change of its table.
     pub(super) fn has_confirmed(&self, sidecar: &str) -> bool {
-        let heartbeats = self.state.level2.heartbeats_since(sidecar, self.pipeline);
-        heartbeats.is_none_or(|count| count >= CONFIRMED)
-    }
-
-    /// Whether every sidecar that is not lost has the table that the placement gives it.
-    pub(super) fn is_settled(&self, fleet: &Fleet) -> bool {
-        let mut unconfirmed = self.state.level2.indexes.unconfirmed.of(self.pipeline);
-        self.revision > 0 && unconfirmed.all(|id| fleet.member(id).is_none())
+        has_confirmed(self.state, sidecar, self.pipeline)
     }
 
     pub(super) fn has_table(&self, sidecar: &str) -> bool {
@@ -47,13 +45,30 @@ impl<'a> Known<'a> {
         sidecar.is_some_and(|it| it.assignments.contains_key(self.pipeline))
     }
 
-    /// Whether a sidecar must first give up its earlier role. While some sidecars had heard of its new one and others
-    /// had not, a batch could skip a stage, pass one twice, or circle.
+    /// Whether a sidecar must first give up its earlier role, or wait for that of its address to end. While some
+    /// sidecars had heard of the new one and others had not, a batch could skip a stage, pass one twice, or circle.
     pub(super) fn conflicts(&self, sidecar: &str, entry: bool, stages: &[Id]) -> bool {
-        match self.placement.runner(sidecar) {
+        let has_other_role = match self.placement.runner(sidecar) {
             Some(runner) => runner.entry != entry || (!entry && runner.stages != stages),
             None => !entry && (self.has_table(sidecar) || !self.has_confirmed(sidecar)),
-        }
+        };
+        has_other_role || self.predecessor(sidecar, entry, stages).is_some()
+    }
+
+    /// A target that had this sidecar's address for other stages.
+    pub(super) fn predecessor(&self, id: &str, entry: bool, stages: &[Id]) -> Option<&Runner> {
+        let sidecar = self.state.sidecars.get(id)?;
+        predecessors(&self.placement, sidecar).find(|other| {
+            let differs = entry || other.stages != stages;
+            let own = self.placement.runner(id);
+            match own.is_some_and(|it| {
+                it.state != RunnerState::Revoked && it.endpoint == sidecar.endpoint
+            }) {
+                // Two sidecars that an earlier release let share an address must not revoke each other in turns.
+                true => differs && other.state == RunnerState::Revoked,
+                false => differs || !self.has_one_version,
+            }
+        })
     }
 }
 

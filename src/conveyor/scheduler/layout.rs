@@ -31,7 +31,7 @@ pub(super) struct Layout<'a> {
     sources: Vec<Vec<usize>>,
     parts: Vec<Part>,
     used: BTreeSet<Id>,
-    /// Whether a part has fewer sidecars than the replicas of the sources could use.
+    /// Whether a part has an overdue sidecar, or fewer than the replicas of the sources could use.
     pub(super) is_short: bool,
 }
 
@@ -137,14 +137,15 @@ impl<'a> Layout<'a> {
             stages,
             sidecars: Vec::new(),
         };
-        let Some(sidecar) = self
-            .holders(&part)
-            .into_iter()
-            .next()
-            .or_else(|| self.pick(&part))
-        else {
+        let holder = self.holders(&part).into_iter().next();
+        // A pod that is replaced says no goodbye, so a missed heartbeat is the first sign of it.
+        let is_overdue = |it: &Rank| !entry && it.standing == Standing::Overdue;
+        let overdue = holder.as_ref().filter(|it| is_overdue(it));
+        let successor = overdue.and_then(|_| self.idlest(&part, usize::MAX));
+        let Some(sidecar) = successor.or(holder).or_else(|| self.pick(&part)) else {
             return false;
         };
+        self.is_short |= is_overdue(&sidecar);
         left.retain(|stage| !part.stages.contains(stage));
         self.used.insert(sidecar.id.clone());
         part.sidecars.push(sidecar.id);
@@ -215,7 +216,11 @@ impl<'a> Layout<'a> {
                 .iter()
                 .map(|own| self.replicas(own).take(most as usize).count());
             let wanted = counts.max().unwrap_or(1);
-            let mut holders = self.holders(&self.parts[nth]).into_iter();
+            let mut holders = self.holders(&self.parts[nth]);
+            if !self.fleet.is_overdue(&self.parts[nth].sidecars[0]) {
+                holders.retain(|it| !self.fleet.is_overdue(&it.id));
+            }
+            let mut holders = holders.into_iter();
             while self.parts[nth].sidecars.len() < wanted {
                 let Some(next) = holders
                     .next()
@@ -289,7 +294,7 @@ impl<'a> Layout<'a> {
         ranks
     }
 
-    /// The sidecars that were chosen for a part before. They keep it.
+    /// The sidecars that were chosen for a part before. They keep it unless they are overdue.
     fn holders(&self, part: &Part) -> Vec<Rank> {
         self.runners(part, &[RunnerState::Joining, RunnerState::Active])
     }

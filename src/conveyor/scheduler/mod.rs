@@ -13,6 +13,7 @@ mod layout;
 mod matching;
 mod near_misses;
 mod pools;
+mod settling;
 #[cfg(test)]
 mod tests;
 mod transition;
@@ -37,6 +38,7 @@ use layout::Layout;
 use matching::{Need, Offer};
 pub(super) use near_misses::near_misses;
 use pools::Pools;
+use settling::Retiring;
 use transition::Step;
 
 /// The time between two calls of [`Scheduler::tick`].
@@ -61,6 +63,8 @@ pub(super) struct Scheduler {
     dirty: BTreeSet<Id>,
     /// The pipelines that wait for heartbeats, which are not watched. They are considered at each tick.
     settling: BTreeSet<Id>,
+    /// The pipelines that only wait to let go of former runners. They are considered once one of those is settled.
+    retiring: BTreeSet<Id>,
     /// The keys under which the loads may differ by more than one.
     uneven: BTreeSet<Offer>,
     /// The pipelines whose placement may still be that of an earlier release.
@@ -78,6 +82,21 @@ struct Pipeline {
     pools: Vec<Id>,
     /// The keys under which the pipeline is listed in `users`, and whether it could use more sidecars of each.
     offers: BTreeMap<Offer, bool>,
+    retiring: Retiring,
+    /// Whether all its runners are known to stem from the placed version.
+    has_one_version: bool,
+}
+
+impl Pipeline {
+    /// A runner that records do not pass may belong to another version, if there was one since it last had none such.
+    fn note_versions(&mut self, placement: &Placement) {
+        let is_wanted = self
+            .wanted
+            .as_ref()
+            .is_some_and(|it| it.0 == placement.version);
+        let is_steady = placement.runners.iter().all(|it| it.state.is_routed());
+        self.has_one_version = is_wanted && (self.has_one_version || is_steady);
+    }
 }
 
 #[derive(Debug, Default)]
@@ -132,7 +151,10 @@ impl Scheduler {
     pub(super) fn note(&mut self, state: &RouterState, keys: &[String]) {
         for key in keys {
             match StateKey::parse(key) {
-                Some(StateKey::Sidecar(id)) => self.note_sidecar(state, &Id::from(&*id), true),
+                Some(StateKey::Sidecar(id)) => {
+                    self.note_sidecar(state, &Id::from(&*id), true);
+                    self.note_displaced(state, &id);
+                }
                 Some(StateKey::Service(id)) => self.note_service(state, Id::from(&*id)),
                 Some(StateKey::Pipeline(id)) => self.note_pipeline(state, &Id::from(&*id)),
                 Some(StateKey::Group(id)) => {
@@ -150,11 +172,18 @@ impl Scheduler {
             self.note_sidecar(state, &id, false);
         }
         self.dirty.append(&mut self.settling);
+        for id in &self.retiring {
+            if let Some(pipeline) = self.pipelines.get_mut(id)
+                && !pipeline.retiring.settled(state, &self.fleet, id).is_empty()
+            {
+                self.dirty.insert(id.clone());
+            }
+        }
         self.groups.tick(state, self.ticks);
         self.may_spread = self.ticks.is_multiple_of(SPREAD_TICKS);
     }
 
-    /// The active time before which no sidecar is lost.
+    /// The active time before which no sidecar becomes overdue or lost.
     pub(super) fn next_loss(&self) -> Option<Micros> {
         self.heartbeats.next_loss()
     }
@@ -168,6 +197,9 @@ impl Scheduler {
     pub(super) fn failed(&mut self, state: &RouterState, command: RouterCommand) {
         match command {
             RouterCommand::PlacePipeline { pipeline_id, .. } => {
+                if let Some(pipeline) = self.pipelines.get_mut(pipeline_id.as_str()) {
+                    pipeline.has_one_version = false;
+                }
                 self.unadopted.insert(pipeline_id.as_str().into());
                 _ = self.settling.insert(pipeline_id.into())
             }
@@ -183,12 +215,16 @@ impl Scheduler {
         }
     }
 
-    /// Returns the commands that the changes since the last plan call for.
-    pub(super) fn plan(&mut self, state: &RouterState) -> Plan {
-        let mut plan = Plan::default();
-        for id in std::mem::take(&mut self.dirty) {
-            self.place(state, &id, None, &mut plan);
-        }
+    /// Adds the next pipeline that has changed to a plan. Returns whether there was one.
+    pub(super) fn consider(&mut self, state: &RouterState, plan: &mut Plan) -> bool {
+        let next = self.dirty.pop_first();
+        next.inspect(|id| self.place(state, id, None, plan))
+            .is_some()
+    }
+
+    /// Completes a plan with all commands that the changes since the last one call for.
+    pub(super) fn plan(&mut self, state: &RouterState, mut plan: Plan) -> Plan {
+        while self.consider(state, &mut plan) {}
         if std::mem::take(&mut self.may_spread) {
             for offer in std::mem::take(&mut self.uneven) {
                 self.spread(state, offer, &mut plan);
@@ -202,9 +238,23 @@ impl Scheduler {
         plan
     }
 
+    /// Notes the sidecars whose endpoint this one has taken. Their own records do not change.
+    fn note_displaced(&mut self, state: &RouterState, id: &str) {
+        if let Some(sidecar) = state.sidecars.get(id)
+            && state.holder_of(&sidecar.endpoint) == Some(&sidecar.sidecar_id)
+        {
+            for other in state.sidecars_at(&sidecar.endpoint) {
+                if self.fleet.member(other).is_some() {
+                    self.note_sidecar(state, other, false);
+                }
+            }
+        }
+    }
+
     /// If the sidecar's record `has_changed`, it may have left its placements and pools although it looks the same.
     fn note_sidecar(&mut self, state: &RouterState, id: &Id, has_changed: bool) {
-        let standing = match self.heartbeats.note(state, id) {
+        let heard = self.heartbeats.note(state, id);
+        let standing = match heard {
             Heard::Lost => None,
             _ if state.level2.draining.contains_key(id) => Some(Standing::Draining),
             Heard::Overdue => Some(Standing::Overdue),
@@ -212,9 +262,11 @@ impl Scheduler {
         };
         let new = standing
             .zip(state.sidecars.get(id))
+            .filter(|(_, sidecar)| state.displaced_by(sidecar).is_none())
             .map(|(standing, sidecar)| Member {
                 endpoint: sidecar.endpoint.clone(),
                 standing,
+                is_overdue: heard == Heard::Overdue,
                 offers: matching::offers(state, sidecar),
             });
         let old = self.fleet.member(id);
@@ -275,7 +327,11 @@ impl Scheduler {
         if self.unadopted.remove(id) {
             kept::adopt(&mut known);
         }
-        let wanted = self.pipelines.get(id).and_then(|it| it.wanted.as_ref());
+        let pipeline = self.pipelines.entry(id.clone()).or_default();
+        pipeline.note_versions(&known.placement);
+        known.has_one_version = pipeline.has_one_version;
+        known.settled = pipeline.retiring.settled(state, &self.fleet, id);
+        let wanted = pipeline.wanted.as_ref();
         let Some(next) = next(&known, &self.fleet, wanted, relieved) else {
             return;
         };
@@ -288,6 +344,7 @@ impl Scheduler {
         plan.planned_moves += (gone.len() - lost) as u64;
         self.set_offers(id, offers);
         let pipeline = self.pipelines.entry(id.clone()).or_default();
+        pipeline.note_versions(&next.placement);
         let pools = std::mem::take(&mut pipeline.pools);
         pipeline.pools = self.pools.note_pipeline(id, pools, &next.placement);
 
@@ -298,6 +355,10 @@ impl Scheduler {
         if next.is_settling {
             self.settling.insert(id.clone());
         }
+        match next.is_retiring {
+            true => self.retiring.insert(id.clone()),
+            false => self.retiring.remove(id),
+        };
         plan.pipelines.push(id.clone());
         if state
             .placement(id)
@@ -394,6 +455,8 @@ struct Next {
     is_short: bool,
     /// Whether its next step waits for heartbeats.
     is_settling: bool,
+    /// Whether it has former runners to let go of.
+    is_retiring: bool,
 }
 
 /// The next placement of a pipeline that should run the `wanted` version, or nothing. `None` if a part was to leave
@@ -434,6 +497,7 @@ fn next(
             placement,
             sidecars: BTreeSet::new(),
             is_short: true,
+            is_retiring: false,
             is_settling,
         });
     };
@@ -447,11 +511,12 @@ fn next(
         .map(|it| it.sidecar_id.clone())
         .collect();
     let mut placement = step.towards(goal, |id| layout.is_source(id));
+    let states = || placement.runners.iter().map(|it| it.state);
+    // A runner that is forgotten frees its sidecar and its address for other stages.
     let is_settling = !placement.waits.is_empty()
-        || placement
-            .runners
-            .iter()
-            .any(|it| it.state != RunnerState::Active);
+        || (layout.is_short && !known.settled.is_empty())
+        || states().any(|it| matches!(it, RunnerState::Joining | RunnerState::Replaced));
+    let is_retiring = states().any(|it| it >= RunnerState::Leaving);
     let is_short = layout.is_short || !waits.is_empty();
     placement.waits.splice(..0, waits);
     Some(Next {
@@ -459,6 +524,7 @@ fn next(
         sidecars,
         is_short,
         is_settling,
+        is_retiring,
     })
 }
 

@@ -1,13 +1,15 @@
 //! The next step from a pipeline's placement towards the one that it should have.
 //!
-//! Sidecars learn their tables a heartbeat apart, so a batch meets any mixture of old and new ones. Three rules make it
+//! Sidecars learn their tables a heartbeat apart, so a batch meets any mixture of old and new ones. Four rules make it
 //! pass each stage once or be refused:
 //!
 //! 1. An entry's table names all the targets of a batch, so it may change at any time.
 //! 2. A target keeps its stages for as long as it has a table. It gets other stages, or becomes an entry, only once
 //!    its table is revoked and every live sidecar has heard so. A target without a table refuses the batch.
-//! 3. Routes move to a target that has had its table, unless the old target is lost or nothing runs yet. The old one
-//!    keeps its table until the entries have heard of the move.
+//! 3. Routes move to a target that has had its table, unless the old target is overdue or lost, or nothing runs yet.
+//!    The old one keeps its table until the entries have heard of the move.
+//! 4. Batches go to addresses, so the second rule also binds the next sidecar at a target's address. A revoked runner
+//!    stays in the placement, with that address, for as long as a route may lead there.
 
 use std::collections::BTreeSet;
 
@@ -15,6 +17,7 @@ use super::fleet::Fleet;
 use super::known::{Known, takes_records};
 use super::layout::wait;
 use super::matching::Need;
+use crate::conveyor::delivery::predecessors;
 use crate::conveyor::description::namespace_of;
 use crate::router::RunnerState::{Active, Joining, Leaving, Replaced, Revoked};
 use crate::router::{Id, Placement, Runner};
@@ -30,6 +33,8 @@ impl<'a> Step<'a> {
     pub(super) fn new(known: &'a Known<'a>, fleet: &'a Fleet) -> Self {
         let mut next = Placement::clone(&known.placement);
         next.waits.clear();
+        next.runners
+            .retain(|it| known.revision == 0 || *it != barred(&it.sidecar_id));
         Self { known, fleet, next }
     }
 
@@ -43,7 +48,8 @@ impl<'a> Step<'a> {
         let (state, fleet) = (self.known.state, self.fleet);
         self.finish(|id| {
             may_resume && fleet.member(id).is_none() && state.sidecars.contains_key(id)
-        })
+        });
+        self.next
     }
 
     /// Moves towards `goal`. `is_source` says whether a sidecar is a replica of one of its sources.
@@ -58,12 +64,43 @@ impl<'a> Step<'a> {
             if !self.still_runs(runner) || (!runner.entry && is_source(&runner.sidecar_id)) {
                 lost.extend(runner.state.is_routed().then(|| runner.stages.clone()));
                 self.next.runners[nth].state = Revoked;
+            } else if runner.state.is_routed()
+                && self.fleet.is_overdue(&runner.sidecar_id)
+                && goal.runner(&runner.sidecar_id).is_none()
+            {
+                lost.push(runner.stages.clone());
             }
         }
         if !self.revoke_conflicts(&goal) {
             self.advance(goal, lost);
         }
-        self.finish(|_| false)
+        self.finish(|_| false);
+        self.bar_sources(is_source);
+        self.next
+    }
+
+    /// Keeps this pipeline's table from the replicas of a source that have a former target's address. They stay in
+    /// their pool, which other pipelines share.
+    fn bar_sources(&mut self, is_source: impl Fn(&str) -> bool) {
+        let state = self.known.state;
+        let former = self.next.runners.iter().filter(|it| it.state == Revoked);
+        let newcomers: BTreeSet<&Id> = former
+            .flat_map(|it| state.sidecars_at(&it.endpoint))
+            .collect();
+        for id in newcomers {
+            if is_source(id)
+                && self.next.runner(id).is_none()
+                && predecessors(&self.next, &state.sidecars[id])
+                    .next()
+                    .is_some()
+            {
+                self.next.runners.push(barred(id));
+                let source = self.next.stages.iter().find(|it| it.is_source());
+                self.next
+                    .waits
+                    .extend(source.map(|it| wait(it, reused_address(id))));
+            }
+        }
     }
 
     /// Whether a runner is alive and, if records pass it, still has the services of its stages.
@@ -90,9 +127,12 @@ impl<'a> Step<'a> {
                 None if self.known.has_table(id) => self.next.sources.clear(),
                 None => {}
             }
-            let reason = format!(
-                "the heartbeats which show that the earlier table of {id:?} is no longer used"
-            );
+            let reason = match self.known.predecessor(id, wanted.entry, &wanted.stages) {
+                Some(_) => reused_address(id),
+                None => format!(
+                    "the heartbeats which show that the earlier table of {id:?} is no longer used"
+                ),
+            };
             let stages = goal
                 .stages
                 .iter()
@@ -154,10 +194,14 @@ impl<'a> Step<'a> {
                 let replacement = joining.iter().position(|it| it.stages == runner.stages);
                 replacement.map(|nth| joining.swap_remove(nth)).is_some()
             };
+            let is_deserted = self.fleet.is_overdue(&runner.sidecar_id)
+                && wanted
+                    .iter()
+                    .any(|it| it.state == Active && it.stages == runner.stages);
             runner.state = match runner.state {
                 Joining => Revoked,
                 Active | Replaced if runner.entry => [Active, Revoked][usize::from(switches)],
-                Active | Replaced if !switches || is_awaited() => Replaced,
+                Active | Replaced if !switches || (!is_deserted && is_awaited()) => Replaced,
                 Active | Replaced => Leaving,
                 state @ (Leaving | Revoked) => state,
             };
@@ -173,7 +217,9 @@ impl<'a> Step<'a> {
                 .iter_mut()
                 .find(|it| it.sidecar_id == new.sidecar_id)
             {
-                *old = new;
+                let has_moved = !old.entry && old.endpoint != new.endpoint;
+                let old = std::mem::replace(old, new);
+                runners.extend(has_moved.then(|| vacated(old, self.known.revision)));
                 continue;
             }
             let replaced = runners.iter().position(|old| {
@@ -185,21 +231,49 @@ impl<'a> Step<'a> {
         }
     }
 
-    /// Once all sidecars have heard of the last step, revokes the tables that no route leads to, and forgets the
-    /// runners that have none, except those that `keeps` names.
-    fn finish(mut self, keeps: impl Fn(&str) -> bool) -> Placement {
-        if self.known.is_settled(self.fleet) {
-            self.next.runners.retain_mut(|runner| {
-                let before = self.known.placement.runner(&runner.sidecar_id);
-                match (before.map(|it| it.state), runner.state) {
-                    (Some(Revoked), Revoked) => return keeps(&runner.sidecar_id),
-                    (Some(Leaving), Leaving) => runner.state = Revoked,
-                    _ => {}
-                }
-                true
-            });
-        }
-        self.next
+    /// Revokes the tables that no route leads to any more. Forgets the runners that all sidecars know to have none,
+    /// except those that `keeps` names.
+    fn finish(&mut self, keeps: impl Fn(&str) -> bool) {
+        self.next.runners.retain_mut(|runner| {
+            if !self.known.settled.contains(&runner.sidecar_id) {
+                return true;
+            }
+            let before = self.known.placement.runner(&runner.sidecar_id);
+            match (before.map(|it| it.state), runner.state) {
+                (Some(Revoked), Revoked) => return keeps(&runner.sidecar_id),
+                (Some(Leaving), Leaving) => runner.state = Revoked,
+                _ => {}
+            }
+            true
+        });
+    }
+}
+
+fn reused_address(sidecar: &Id) -> String {
+    format!(
+        "the heartbeats which show that batches for an earlier sidecar no longer go to the address of {sidecar:?}"
+    )
+}
+
+/// A runner whose only effect is that this sidecar gets no table.
+fn barred(sidecar: &Id) -> Runner {
+    Runner {
+        sidecar_id: sidecar.clone(),
+        endpoint: "".into(),
+        entry: false,
+        state: Revoked,
+        stages: Vec::new(),
+        local_endpoints: Vec::new(),
+    }
+}
+
+/// Stands for the address that a target has left. A placement names each sidecar once, so it needs an id of its own.
+fn vacated(old: Runner, revision: u64) -> Runner {
+    let hash = xxhash_rust::xxh3::xxh3_64(old.sidecar_id.as_bytes());
+    Runner {
+        sidecar_id: format!("vacated-{revision}-{hash:x}").into(),
+        state: Revoked,
+        ..old
     }
 }
 

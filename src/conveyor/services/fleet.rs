@@ -247,6 +247,10 @@ fn describe_sidecar(
         workload: workload(&sidecar.pod_name).to_owned(),
         silent_ms: state.active_us().saturating_sub(sidecar.lease.renewed_us) / 1000,
         lost: Heard::of(state, sidecar, lost_us) == Heard::Lost,
+        displaced_by: state
+            .displaced_by(sidecar)
+            .map(Into::into)
+            .unwrap_or_default(),
         draining: state.level2.draining.contains_key(id),
         pipelines: sidecar.assignments.keys().map(Into::into).collect(),
         unconfirmed: unconfirmed.map(|(pipeline, _)| pipeline.into()).collect(),

@@ -178,10 +178,7 @@ impl Services {
             level_in_use: Arc::default(),
             _background: Arc::new(Background(background.map(|it| it.abort_handle()).into())),
         };
-        let sidecars = Sidecars {
-            calls: calls.clone(),
-            delivered: Default::default(),
-        };
+        let sidecars = Sidecars::new(calls.clone(), self.planner.lost_us());
         let registry = Registry {
             listeners,
             calls: calls.clone(),

@@ -1,7 +1,8 @@
 //! The service `SidecarCoordinator`.
 
 use std::collections::{BTreeSet, HashMap};
-use std::sync::Mutex;
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::{Arc, Mutex, Weak};
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use tokio_stream::wrappers::ReceiverStream;
@@ -9,11 +10,17 @@ use tonic::{Request, Response, Status};
 
 use crate::grpc::deadline::Deadline;
 use crate::grpc::watch::refused as watch_refused;
-use crate::router::{CommandOutput, Health, LocalService, RouterCommand, RouterState, StateKey};
+use crate::node::Stale;
+use crate::router::{
+    CommandOutput, Health, Id, LocalService, Outcome, Rejection, RouterCommand, RouterResponse,
+    RouterState, SidecarState, StateKey,
+};
 
 use super::calls::Calls;
-use super::convert::assignment;
+use super::convert;
 use crate::concurrency::lock;
+use crate::conveyor::admission::{after_registration, longest_lost};
+use crate::conveyor::delivery::{Rotation, is_withheld};
 use crate::conveyor::description::SIDECAR_LEASE_MS;
 use crate::conveyor::watched::Watched;
 use crate::proto::conveyor_etl::sidecar::sidecar_command::Command;
@@ -23,21 +30,114 @@ use crate::proto::conveyor_etl::sidecar::{
     RegisterSidecarRequest, RegisterSidecarResponse, ServiceType, SidecarCommand,
     SidecarHeartbeatRequest, WatchAssignmentsRequest,
 };
-use crate::router::limits::MAX_SIDECARS;
-use crate::types::LogIndex;
+use crate::types::{LogIndex, Micros};
 
 /// How long a registration waits for the leader's first assignments.
 const FIRST: Duration = Duration::from_millis(250);
+/// How long heartbeats share a view of the state. Each new view makes the applier copy what it changes next.
+const SHARED: Duration = Duration::from_millis(250);
+/// The seconds between two warnings about one displaced sidecar.
+const WARNING_INTERVAL: u64 = 60;
 
 #[derive(Debug)]
 pub(super) struct Sidecars {
-    pub(super) calls: Calls,
-    /// The revision of a sidecar's assignments at which it had nothing left to hear. While that stays, its heartbeats
-    /// are answered without a view of the state, which would make the applier copy.
-    pub(super) delivered: Mutex<HashMap<String, LogIndex>>,
+    calls: Calls,
+    lost_us: Micros,
+    callers: Mutex<HashMap<Id, Caller>>,
+    shared: Mutex<Weak<RouterState>>,
+    /// The highest index that the answer to a heartbeat has had to wait for.
+    awaited: AtomicU64,
+    /// Registrations at the limit take turns, or they would all remove the same lost sidecar.
+    at_limit: tokio::sync::Mutex<()>,
+}
+
+/// What this node remembers of a sidecar that calls it.
+#[derive(Debug, Default)]
+struct Caller {
+    rotation: Rotation,
+    /// The second of the last warning that it is displaced.
+    warned: u64,
 }
 
 impl Sidecars {
+    pub(super) fn new(calls: Calls, lost_us: Micros) -> Self {
+        Self {
+            calls,
+            lost_us,
+            callers: Mutex::default(),
+            shared: Mutex::default(),
+            awaited: AtomicU64::new(0),
+            at_limit: tokio::sync::Mutex::default(),
+        }
+    }
+
+    /// Has the state keep the records of the highest feature level that the cluster has reached.
+    async fn use_levels(&self, deadline: Deadline) -> Result<(), Status> {
+        if !self.calls.level3(deadline).await? {
+            self.calls.level2(deadline).await?;
+        }
+        Ok(())
+    }
+
+    fn with_caller<T>(
+        &self,
+        state: &RouterState,
+        id: &Id,
+        action: impl FnOnce(&mut Caller) -> T,
+    ) -> T {
+        let mut callers = lock(&self.callers);
+        if callers.len() > 2 * state.sidecars.len() {
+            callers.retain(|id, _| state.sidecars.contains_key(id));
+        }
+        action(callers.entry(id.clone()).or_default())
+    }
+
+    /// Proposes a registration. At the limit of sidecars, a lost one gives way.
+    async fn register(
+        &self,
+        command: RouterCommand,
+        deadline: Deadline,
+    ) -> Result<RouterResponse, Status> {
+        let mut turn = None;
+        loop {
+            let response = self.calls.respond(command.clone(), deadline).await?;
+            if !matches!(&response.outcome, Outcome::Rejected(Rejection::LimitExceeded { which, .. }) if which == "sidecars")
+            {
+                return Ok(response);
+            }
+            if turn.is_none() {
+                turn = Some(self.at_limit.lock().await);
+            }
+            let state = self.calls.read_at(response.index, deadline).await?;
+            let Some(lost) = longest_lost(&state.view, self.lost_us) else {
+                return Ok(response);
+            };
+            let remove = RouterCommand::deregister_sidecar(lost.as_str());
+            drop(state);
+            self.calls.respond(remove, deadline).await?;
+        }
+    }
+
+    /// Completes the registration at `index`, and waits until the local state has all of it.
+    async fn admit(
+        &self,
+        sidecar: &str,
+        index: LogIndex,
+        deadline: Deadline,
+    ) -> Result<(), Status> {
+        let state = self.calls.read_at(index, deadline).await?;
+        let commands = after_registration(&state.view, sidecar, self.lost_us);
+        drop(state);
+        for command in commands {
+            if let RouterCommand::DeregisterSidecar { sidecar_id } = &command {
+                tracing::warn!(node = self.calls.node.id(), sidecar = ?sidecar_id, displaced_by = ?sidecar, "a sidecar is removed, because another has registered at its endpoint");
+            }
+            let index = self.calls.respond(command, deadline).await?.index;
+            self.calls.read_at(index, deadline).await?;
+        }
+        Ok(())
+    }
+
     /// What a sidecar has to do. The leader assigns soon after a registration, so this waits for a moment if there is
     /// nothing yet.
     async fn first_assignments(&self, sidecar: &str) -> Result<Vec<PipelineAssignment>, Status> {
@@ -46,54 +146,117 @@ impl Sidecars {
         // Without any in time the heartbeats bring them.
         let _ = tokio::time::timeout(FIRST, watched.next()).await;
         let state = self.calls.node.state().await;
+        let rotation = Rotation::registered(&state, sidecar);
+        self.with_caller(&state, &sidecar.into(), |it| it.rotation = rotation);
         let own = state.assignments(sidecar);
         let own = own.filter_map(|it| assignment(&state, sidecar, &it.pipeline_id));
         Ok(own.collect())
     }
 
-    /// The answer to the heartbeat at `index`, which found the sidecar's assignments at `revision`.
-    async fn changes(
+    /// The leader takes a heartbeat in the log as a sign that its answer was sent. So a node that is stuck, or still
+    /// lacks the entries for an earlier answer, proposes none.
+    async fn until_able_to_answer(&self, deadline: Deadline) -> Result<(), Status> {
+        if let Some(stale @ (Stale::Behind | Stale::Failed)) = self.calls.node.stale() {
+            return Err(stale.into());
+        }
+        let awaited = self.awaited.load(Ordering::Relaxed);
+        if self.calls.node.applied_index() < awaited {
+            self.calls.read_at(awaited, deadline).await?;
+        }
+        Ok(())
+    }
+
+    /// A state from which to answer the heartbeat at `index`, which found the sidecar's assignments at `revision`.
+    async fn state_for(
         &self,
         sidecar: &str,
         index: LogIndex,
         revision: LogIndex,
         deadline: Deadline,
-    ) -> Result<Vec<SidecarCommand>, Status> {
-        let delivered = lock(&self.delivered).get(sidecar).copied().unwrap_or(0);
-        if delivered == revision {
-            return Ok(Vec::new());
+    ) -> Result<Arc<RouterState>, Status> {
+        // Below level 3 that revision does not show a move to an address at which tables are withheld.
+        let is_current = |state: &Arc<RouterState>| {
+            let known = state
+                .sidecars
+                .get(sidecar)
+                .filter(|_| state.level2.uses_level3 || revision == 0);
+            known.is_some_and(|it| it.assignments_revision == revision)
+        };
+        if let Some(state) = self.shared_state().await.filter(is_current) {
+            return Ok(state);
         }
-        // An assignment that is not here yet would look revoked. So the state has to have this heartbeat.
-        let state = &self.calls.read_at(index, deadline).await?.view;
-        let mut changed = BTreeSet::from_iter(undelivered(state, sidecar));
-        if !state.level2.in_use {
-            // At feature level 1 the state does not know what a sidecar has heard.
-            changed.extend(state.pipelines.keys().map(String::from));
-            changed.extend(
-                state
-                    .assignments(sidecar)
-                    .map(|it| String::from(&it.pipeline_id)),
-            );
+        self.awaited.fetch_max(index, Ordering::Relaxed);
+        Ok(Arc::clone(&self.calls.read_at(index, deadline).await?.view))
+    }
+
+    async fn shared_state(&self) -> Option<Arc<RouterState>> {
+        let shared = lock(&self.shared).upgrade();
+        if shared.is_some() {
+            return shared;
         }
-        if changed.is_empty() {
-            let mut delivered = lock(&self.delivered);
-            if delivered.len() >= MAX_SIDECARS {
-                // It has those that were removed too.
-                delivered.clear();
-            }
-            delivered.insert(sidecar.to_owned(), revision);
-        }
-        let commands = changed.into_iter().map(|pipeline_id| SidecarCommand {
-            command: Some(match assignment(state, sidecar, &pipeline_id) {
+        // A clone of its own, so that other readers of the view do not prolong its use here.
+        let state = Arc::new(RouterState::clone(
+            &self.calls.node.applied_within(SHARED).await?.view,
+        ));
+        *lock(&self.shared) = Arc::downgrade(&state);
+        let held = Arc::clone(&state);
+        tokio::spawn(async move {
+            tokio::time::sleep(SHARED).await;
+            drop(held);
+        });
+        Some(state)
+    }
+
+    /// The commands in the answer to a heartbeat, with the revocations first.
+    fn commands(
+        &self,
+        state: &RouterState,
+        sidecar: &SidecarState,
+        second: u64,
+    ) -> Vec<SidecarCommand> {
+        let id = &sidecar.sidecar_id;
+        let named = self.with_caller(state, id, |it| it.rotation.next(state, sidecar, second));
+        let commands = named.iter().map(|pipeline| SidecarCommand {
+            command: Some(match assignment(state, id, pipeline) {
                 Some(assigned) => Command::Assign(assigned),
                 None => Command::Revoke(PipelineRevocation {
-                    pipeline_id,
+                    pipeline_id: pipeline.into(),
                     drain_first: true,
                 }),
             }),
         });
-        Ok(commands.collect())
+        let mut commands: Vec<_> = commands.collect();
+        commands.sort_by_key(|it| matches!(it.command, Some(Command::Assign(_))));
+        commands
     }
+
+    /// Reports a displaced sidecar that is still alive. Once the other has left, returns the command that ends this.
+    fn check_endpoint(
+        &self,
+        state: &RouterState,
+        sidecar: &SidecarState,
+        second: u64,
+    ) -> Option<RouterCommand> {
+        let (id, holder) = (&sidecar.sidecar_id, state.displaced_by(sidecar)?);
+        if !state.is_held(&sidecar.endpoint) {
+            return Some(RouterCommand::ClaimEndpoint {
+                sidecar_id: id.into(),
+                if_vacant: true,
+            });
+        }
+        self.with_caller(state, id, |caller| {
+            if second.abs_diff(caller.warned) >= WARNING_INTERVAL {
+                caller.warned = second;
+                tracing::warn!(node = self.calls.node.id(), sidecar = ?id, displaced_by = ?holder, endpoint = ?sidecar.endpoint, "a displaced sidecar still sends heartbeats, and gets no stages: give each sidecar an endpoint of its own");
+            }
+        });
+        None
+    }
+}
+
+/// The table that a sidecar may have.
+fn assignment(state: &RouterState, sidecar: &str, pipeline: &str) -> Option<PipelineAssignment> {
+    convert::assignment(state, sidecar, pipeline).filter(|_| !is_withheld(state, sidecar, pipeline))
 }
 
 /// The pipelines whose changed or revoked table a sidecar is still told of.
@@ -127,7 +290,7 @@ impl SidecarCoordinator for Sidecars {
     ) -> Result<Response<RegisterSidecarResponse>, Status> {
         let deadline = Deadline::of(&request);
         let request = request.into_inner();
-        self.calls.level2(deadline).await?;
+        self.use_levels(deadline).await?;
         let services = request.local_services.into_iter().map(|it| LocalService {
             service_type: service_type(it.service_type()),
             service_name: it.service_name,
@@ -141,7 +304,7 @@ impl SidecarCoordinator for Sidecars {
             namespace: request.namespace,
             lease_ms: SIDECAR_LEASE_MS,
         };
-        let response = self.calls.respond(command, deadline).await?;
+        let response = self.register(command, deadline).await?;
         let index = response.index;
         let revision = match response.into_result() {
             Ok(CommandOutput::SidecarRegistered { revision, .. }) => revision,
@@ -153,7 +316,7 @@ impl SidecarCoordinator for Sidecars {
                 }));
             }
         };
-        self.calls.read_at(index, deadline).await?;
+        self.admit(&request.sidecar_id, index, deadline).await?;
         Ok(Response::new(RegisterSidecarResponse {
             success: true,
             error: String::new(),
@@ -168,7 +331,8 @@ impl SidecarCoordinator for Sidecars {
     ) -> Result<Response<HeartbeatResponse>, Status> {
         let deadline = Deadline::of(&request);
         let request = request.into_inner();
-        self.calls.level2(deadline).await?;
+        self.use_levels(deadline).await?;
+        self.until_able_to_answer(deadline).await?;
         let sidecar_id = request.sidecar_id;
         // Comparing with the state first would make the applier copy parts of it for each heartbeat.
         let named = request
@@ -183,9 +347,10 @@ impl SidecarCoordinator for Sidecars {
             (said.service_name, now.as_str().to_owned())
         });
         let clock = SystemTime::now().duration_since(UNIX_EPOCH);
+        let timestamp = clock.map_or(0, |since| since.as_secs());
         let command = RouterCommand::UpdateSidecarHeartbeat {
             sidecar_id: sidecar_id.clone(),
-            timestamp: clock.map_or(0, |since| since.as_secs()),
+            timestamp,
             health: health.collect(),
         };
         let response = self.calls.respond(command, deadline).await?;
@@ -197,11 +362,22 @@ impl SidecarCoordinator for Sidecars {
         else {
             return Ok(Response::new(HeartbeatResponse::default()));
         };
+        let state = self
+            .state_for(&sidecar_id, index, assignments_revision, deadline)
+            .await?;
+        let Some(sidecar) = state.sidecars.get(sidecar_id.as_str()) else {
+            return Ok(Response::new(HeartbeatResponse::default()));
+        };
+        let commands = self.commands(&state, sidecar, timestamp);
+        let claim = self.check_endpoint(&state, sidecar, timestamp);
+        drop(state);
+        if let Some(claim) = claim {
+            // If this fails, the next heartbeat tries again.
+            let _ = Box::pin(self.calls.respond(claim, deadline)).await;
+        }
         Ok(Response::new(HeartbeatResponse {
             acknowledged: true,
-            commands: self
-                .changes(&sidecar_id, index, assignments_revision, deadline)
-                .await?,
+            commands,
         }))
     }
 

@@ -138,6 +138,8 @@ enum State {
     Drained,
     /// The sidecar has been silent for so long that its stages go to others
     Lost,
+    /// Another sidecar has registered at its endpoint, so it gets no stages
+    Displaced,
 }
 
 #[derive(Serialize)]
@@ -150,6 +152,9 @@ struct Sidecar {
     pod: String,
     workload: String,
     endpoint: String,
+    /// The sidecar that has taken its endpoint.
+    #[serde(skip_serializing_if = "String::is_empty")]
+    displaced_by: String,
     registered_at: String,
     silent_ms: u64,
     services: Vec<SidecarService>,
@@ -174,6 +179,7 @@ impl From<SidecarDescription> for Sidecar {
         let record = it.sidecar.unwrap_or_default();
         let state = match it.draining {
             _ if it.lost => State::Lost,
+            _ if !it.displaced_by.is_empty() => State::Displaced,
             false => State::Live,
             true if it.pipelines.is_empty() && it.unconfirmed.is_empty() => State::Drained,
             true => State::Draining,
@@ -186,6 +192,7 @@ impl From<SidecarDescription> for Sidecar {
             pod: record.pod_name,
             workload: it.workload,
             endpoint: record.endpoint,
+            displaced_by: it.displaced_by,
             registered_at: output::time(record.registered_at_ms),
             silent_ms: it.silent_ms,
             services: record.services,
@@ -299,6 +306,9 @@ fn describe(sidecar: &Sidecar, view: &View) {
     view.field("State", &word(&sidecar.state));
     view.field("Silent for", &age(sidecar.silent_ms));
     view.field("Endpoint", &sidecar.endpoint);
+    if !sidecar.displaced_by.is_empty() {
+        view.field("Displaced by", &sidecar.displaced_by);
+    }
     view.field("Namespace", &sidecar.namespace);
     view.field("Pod", &sidecar.pod);
     view.field("Workload", &sidecar.workload);

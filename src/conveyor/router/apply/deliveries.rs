@@ -7,6 +7,9 @@ use super::store::Store;
 use crate::router::Id;
 use crate::router::state::{CONFIRMED, Delivery, REPEATED};
 
+/// The number of earlier revocations that are kept for a sidecar.
+const KEPT: usize = 1024;
+
 impl Store<'_> {
     /// Sets the number of heartbeats since a table changed; `None` ends its delivery.
     pub(super) fn set_delivery(&mut self, sidecar: &Id, pipeline: &Id, heartbeats: Option<u8>) {
@@ -39,16 +42,40 @@ impl Store<'_> {
         let Some((sidecar, delivery)) = self.state.level2.deliveries.get_key_value(sidecar) else {
             return;
         };
+        let kept = delivery
+            .pipelines
+            .values()
+            .filter(|it| **it > REPEATED)
+            .count();
+        if kept == delivery.pipelines.len() {
+            return;
+        }
+        let mut excess = kept.saturating_sub(KEPT);
         let (sidecar, delivery, term) = (sidecar.clone(), delivery.clone(), self.state.clock.term);
         for (pipeline, &count) in &delivery.pipelines {
+            if count > REPEATED {
+                if excess > 0 {
+                    excess -= 1;
+                    self.set_delivery(&sidecar, pipeline, None);
+                }
+                continue;
+            }
             // The last answer may have been lost with its leader, or this is the same heartbeat once more.
             let is_first = count < CONFIRMED && delivery.term != term;
             let count = if is_first { 1 } else { count.saturating_add(1) };
-            self.set_delivery(&sidecar, pipeline, (count <= REPEATED).then_some(count));
+            let stays = count <= REPEATED || self.keeps_revocation(&sidecar, pipeline);
+            self.set_delivery(&sidecar, pipeline, stays.then_some(count));
         }
         if let Some(delivery) = self.take_delivery(&sidecar) {
             self.put_delivery(&sidecar, Delivery { term, ..delivery });
         }
+    }
+
+    /// Every answer may have been lost. A table can be repeated from the state, but nothing else names a deleted pipeline.
+    fn keeps_revocation(&self, sidecar: &str, pipeline: &str) -> bool {
+        let sidecar = self.state.sidecars.get(sidecar);
+        self.state.level2.uses_level3
+            && sidecar.is_some_and(|it| !it.assignments.contains_key(pipeline))
     }
 
     /// Forgets the deliveries to a sidecar that was removed.

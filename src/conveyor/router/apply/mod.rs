@@ -1,5 +1,6 @@
 //! What each command does to the state.
 
+mod addresses;
 mod change_feed;
 mod deliveries;
 mod expiry_search;
@@ -93,6 +94,10 @@ impl Store<'_> {
             | C::UpdateSidecarHeartbeat { .. }
             | C::AssignPipeline { .. }
             | C::RevokePipeline { .. } => self.apply_sidecar(command),
+            C::ClaimEndpoint {
+                sidecar_id,
+                if_vacant,
+            } => self.claim_endpoint(&sidecar_id, if_vacant),
             C::ExpireLeases { sidecars, services } => self.expire(&sidecars, &services),
             C::PlacePipeline { .. } | C::UpdatePool { .. } | C::DrainSidecar { .. } => {
                 self.apply_placement(command)

@@ -141,6 +141,7 @@ impl Store<'_> {
         self.exchange(gone, added);
         let deadline_us = new.and_then(|sidecar| sidecar.lease.deadline_us());
         self.note_lease(deadline_us, false, id);
+        self.exchange_endpoint(id, old.map(|it| &it.endpoint), new.map(|it| &it.endpoint));
         let changed = self.report_sidecar(id, old, new);
         let cause = self.changes.set_cause(Cause::Cascade);
         self.exchange_locations(id, old, new);
@@ -218,18 +219,26 @@ impl Store<'_> {
         if let Some(old) = old {
             let gone = self.hasher.assignment(id, old);
             self.exchange(gone, 0);
-            self.state.indexes.assignment(id, old, Pairs::take);
         }
         if let Some(new) = new {
             let added = self.hasher.assignment(id, new);
             self.exchange(0, added);
             self.changes.put(&(id, new));
-            self.state.indexes.assignment(id, new, Pairs::add);
         } else {
             let key = StateKey::Assignment((&**id).into(), (&**pipeline).into());
             self.changes.delete(key);
         }
-        if self.state.level2.in_use && old.map(|it| &it.stages) != new.map(|it| &it.stages) {
+        // A new placement changes only the revision of most tables.
+        if old.map(|it| &it.stages) == new.map(|it| &it.stages) {
+            return;
+        }
+        if let Some(old) = old {
+            self.state.indexes.assignment(id, old, Pairs::take);
+        }
+        if let Some(new) = new {
+            self.state.indexes.assignment(id, new, Pairs::add);
+        }
+        if self.state.level2.in_use {
             self.set_delivery(id, pipeline, Some(0));
         }
     }

@@ -436,6 +436,14 @@ pub enum RouterCommand {
         /// The group's generation plus one.
         generation: u64,
     },
+    /// Makes a sidecar the holder of its endpoint. All other sidecars at that endpoint are displaced, and get no stages.
+    ClaimEndpoint {
+        /// The sidecar.
+        sidecar_id: String,
+        /// Changes nothing while the last holder is still registered there.
+        #[serde(skip_serializing_if = "is_false")]
+        if_vacant: bool,
+    },
 }
 
 fn is_false(flag: &bool) -> bool {

@@ -112,6 +112,7 @@ commands! {
     UseLevel3 {}
     RenewRegistration { service_id registration_id health told }
     MovePartitions { group_id assignments generation }
+    ClaimEndpoint { sidecar_id if_vacant }
 }
 
 impl RouterCommand {

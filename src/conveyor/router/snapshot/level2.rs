@@ -51,12 +51,22 @@ pub(super) fn records(level2: &Level2) -> Vec<Level2Record> {
     let retired = level2.retired.iter().map(|(&bucket, &generation)| {
         Record::RetiredGeneration(proto::RetiredGeneration { bucket, generation })
     });
+    let holders = level2.endpoint_holders.iter().map(|(address, sidecar)| {
+        Record::EndpointHolder(proto::EndpointHolder {
+            address: address.into(),
+            sidecar_id: sidecar.into(),
+        })
+    });
     let all = placements.chain(members).chain(deliveries(level2));
     let all = all.chain(draining).chain(revocations).chain(names);
     let record = |record| Level2Record {
         record: Some(record),
     };
-    all.chain(retired).chain(namespaces).map(record).collect()
+    all.chain(retired)
+        .chain(namespaces)
+        .chain(holders)
+        .map(record)
+        .collect()
 }
 
 /// Sidecars with equal deliveries share a record, or a snapshot would grow with sidecars times pipelines.
@@ -123,6 +133,10 @@ pub(super) fn add(level2: &mut Level2, message: Level2Record) -> Result<(), Stri
         Record::CheckpointNamespace(record) => {
             let (service, namespace) = (record.service_id.into(), record.namespace.into());
             level2.checkpoint_namespaces.insert(service, namespace);
+        }
+        Record::EndpointHolder(record) => {
+            let (address, sidecar) = (record.address.into(), record.sidecar_id.into());
+            level2.endpoint_holders.insert(address, sidecar);
         }
         Record::RetiredGeneration(record) => {
             level2.retired.insert(record.bucket, record.generation);

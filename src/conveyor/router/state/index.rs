@@ -4,6 +4,7 @@
 use std::collections::BTreeMap;
 use std::ops::Bound;
 
+use super::addresses::address;
 use super::keys::PairKey;
 use super::{RouterState, ServiceState};
 use crate::router::{GrowOnlyMap, Id, OrderedMap, StageTarget};
@@ -70,6 +71,8 @@ pub(crate) struct Indexes {
     pub(crate) memberships: Pairs,
     /// Sidecars by assigned pipeline.
     pub(crate) sidecars_by_pipeline: Pairs,
+    /// Sidecars by the [`address`] of their endpoint.
+    pub(crate) sidecars_by_address: Pairs,
     /// Sidecars with a remote stage, by its target.
     pub(crate) remote_users: Pairs,
     /// The partition with the lowest event time, by source.
@@ -144,6 +147,9 @@ impl Indexes {
             }
         }
         for sidecar in state.sidecars.values() {
+            indexes
+                .sidecars_by_address
+                .add(&address(&sidecar.endpoint), &sidecar.sidecar_id);
             for assignment in sidecar.assignments.values() {
                 indexes.assignment(&sidecar.sidecar_id, assignment, Pairs::add);
             }

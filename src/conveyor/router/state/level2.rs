@@ -11,7 +11,7 @@ use crate::types::{LogIndex, Micros, Term};
 /// A sidecar has had a change after so many heartbeats: the answer to the first carries it, and the second shows that
 /// the sidecar went on.
 pub(crate) const CONFIRMED: u8 = 2;
-/// A change is repeated in this many answers, since any of them can be lost.
+/// A change is in each of this many answers. After that it takes turns with the sidecar's other tables.
 pub(crate) const REPEATED: u8 = 6;
 /// The label that tells one registration of a service from the next.
 pub(crate) const REGISTRATION_LABEL: &str = "conveyor-etl/registration";
@@ -38,6 +38,8 @@ pub(crate) struct Level2 {
     pub(crate) checkpoint_names: OrderedMap<Id, Id>,
     /// The namespaces that those services had, from level 3 on.
     pub(crate) checkpoint_namespaces: OrderedMap<Id, Id>,
+    /// The sidecar that last claimed each address, from level 3 on. It stays while any sidecar is registered there.
+    pub(crate) endpoint_holders: OrderedMap<Id, Id>,
     /// The highest generation of the deleted groups in each [`bucket`].
     pub(crate) retired: OrderedMap<u32, u64>,
     pub(crate) indexes: Level2Indexes,
@@ -77,7 +79,7 @@ pub(crate) struct PoolMember {
 pub(crate) struct Delivery {
     /// The term of its last heartbeat.
     pub(crate) term: Term,
-    /// The number of heartbeats since the change, by pipeline.
+    /// The number of heartbeats since the change, by pipeline. From level 3 on, a revocation stays above [`REPEATED`].
     pub(crate) pipelines: OrderedMap<Id, u8>,
 }
 

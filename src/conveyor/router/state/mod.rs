@@ -1,5 +1,6 @@
 //! The router's state: its records, and queries.
 
+mod addresses;
 mod index;
 mod keys;
 mod level2;
@@ -9,6 +10,9 @@ mod reads;
 mod records;
 mod tables;
 
+pub(crate) use addresses::address;
+#[cfg(feature = "conveyor")]
+pub(crate) use addresses::is_same_address;
 pub(crate) use index::{Indexes, Pairs, add_location};
 pub(crate) use keys::{GroupKey, SourceKey};
 pub use keys::{GroupPartition, Id, SourcePartition};

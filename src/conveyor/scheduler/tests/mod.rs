@@ -2,6 +2,7 @@
 
 mod members;
 mod namespaces;
+mod rollouts;
 mod seeds;
 mod world;
 
@@ -162,9 +163,9 @@ fn a_drained_sidecar_gives_its_stage_away_without_a_refused_batch_or_keeps_it() 
 fn the_stage_of_a_lost_sidecar_goes_to_one_that_was_heard_from_lately() {
     let mut world = running();
     world.start("shop/mask-1", [generic("transform")]);
-    world.sidecars.remove("shop/mask-0");
-    world.run(5, |_| {});
     world.sidecars.remove("shop/mask-1");
+    world.run(12, |_| {});
+    world.sidecars.remove("shop/mask-0");
     world.start("shop/mask-2", [generic("transform")]);
     world.run(45, |world| assert_eq!(world.load("shop/mask-1"), 0));
     assert_eq!(daily(&world), Some("shop/mask-2"));

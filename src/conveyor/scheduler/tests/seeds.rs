@@ -1,17 +1,29 @@
-//! Sidecars come, go and fall silent, pipelines change and leaders are lost. After every step, a batch that is pushed
-//! at any source passes every stage once or is refused. `CONVEYOR_SCHEDULER_SEEDS` is the number of runs.
+//! Sidecars come, go, fall silent and take each other's addresses. Answers and leaders are lost, pipelines change, and
+//! two namespaces use the same names. After every step, a batch that is pushed at any source passes every stage once,
+//! within its namespace, or is refused. `CONVEYOR_SCHEDULER_SEEDS` is the number of runs.
+//!
+//! This rests on the assumptions that `docs/placement.md` states:
+//!
+//! 1. The batch's entry is not lost, or has had an answer since.
+//! 2. No sidecar that the batch reaches has missed the answers to its last two counted heartbeats.
+//! 3. A sidecar that is removed or displaced has stopped.
+//!
+//! The tables converge without the first two.
 
 use std::collections::{BTreeMap, BTreeSet};
 
 use super::world::{World, chain, edge, generic};
-use crate::conveyor::description::service_of;
+use crate::conveyor::delivery::is_withheld;
+use crate::conveyor::description::{namespace_of, service_of};
 use crate::proto::conveyor_etl::router::{PipelineConfig, StageType};
 use crate::router::{LocalService, RouterCommand};
 use crate::sim::Random;
 
 const SOURCES: [&str; 2] = ["orders", "refunds"];
 const TRANSFORMS: [&str; 3] = ["mask", "mask-pii", "sort"];
-const PIPELINES: [&str; 3] = ["shop/a", "shop/b", "shop/c"];
+const PIPELINES: [&str; 3] = ["shop/a", "shop/b", "test/a"];
+
+const NAMESPACES: [&str; 2] = ["shop", "test"];
 
 struct Run {
     world: World,
@@ -21,6 +33,10 @@ struct Run {
     pods: usize,
     /// The services of each sidecar that was started.
     offers: BTreeMap<String, Vec<&'static str>>,
+    /// The addresses of the pods that have stopped, in that order.
+    addresses: Vec<String>,
+    /// The second until which all answers to a sidecar are lost.
+    deaf_until: BTreeMap<String, u64>,
     /// Every version of each pipeline.
     versions: BTreeMap<&'static str, Vec<PipelineConfig>>,
     acknowledged: usize,
@@ -59,22 +75,55 @@ impl Run {
         self.world.sidecars.keys().nth(nth).cloned()
     }
 
+    /// A new address, or more often one of the last that became free.
+    fn any_address(&mut self) -> String {
+        let nth = self.below(3);
+        let is_free = |address: &&String| {
+            self.world
+                .sidecars
+                .values()
+                .all(|it| it.endpoint != **address)
+        };
+        let free = self
+            .addresses
+            .iter()
+            .rev()
+            .filter(is_free)
+            .take(2)
+            .nth(nth)
+            .cloned();
+        free.unwrap_or_else(|| format!("pod-{}:1", self.pods))
+    }
+
+    fn stop(&mut self, id: &str) {
+        self.addresses
+            .extend(self.world.sidecars.remove(id).map(|it| it.endpoint));
+    }
+
     /// Starts a new pod, or with `id` starts one again.
-    fn start(&mut self, id: Option<String>, mut services: Vec<&'static str>) {
+    fn start(&mut self, namespace: &str, id: Option<String>, mut services: Vec<&'static str>) {
         self.pods += 1;
         if self.is_real {
             services = id
                 .as_ref()
                 .map_or(vec![services[0]], |id| self.offers[id].clone());
         }
-        let id = id.unwrap_or_else(|| format!("shop/{}-{}", services[0], self.pods));
+        let id = id.unwrap_or_else(|| format!("{namespace}/{}-{}", services[0], self.pods));
         let local = services.iter().map(|name| match (self.is_real, *name) {
             (false, name) => LocalService::from(name),
             (true, "archive") => generic("sink"),
             (true, name) if SOURCES.contains(&name) => generic("source"),
             (true, _) => generic("transform"),
         });
-        self.world.start(&id, local.collect::<Vec<_>>());
+        let local = local.collect();
+        self.stop(&id);
+        let address = self.any_address();
+        self.world.register_at(&id, &address, local);
+        // The answer does not always wait for the leader.
+        if self.below(3) > 0 {
+            self.world.schedule(None);
+        }
+        self.world.answer_registration(&id);
         self.offers.insert(id, services);
     }
 
@@ -82,7 +131,8 @@ impl Run {
         let mut services: Vec<_> = (0..=self.below(3)).map(|_| self.any_service()).collect();
         services.sort_unstable();
         services.dedup();
-        self.start(id, services);
+        let namespace = NAMESPACES[self.below(3) / 2];
+        self.start(namespace, id, services);
     }
 
     fn put_pipeline(&mut self, id: &'static str) {
@@ -113,10 +163,10 @@ impl Run {
         let pipeline_id = pipeline.to_owned();
         match (self.below(60), sidecar) {
             (0..=4, _) => self.start_any(None),
-            (5, Some(id)) => self.start_any(Some(id)),
-            (6..=7, Some(id)) => drop(self.world.sidecars.remove(&id)),
+            (5 | 16, Some(id)) => self.start_any(Some(id)),
+            (6..=7, Some(id)) => self.stop(&id),
             (8, Some(id)) => {
-                self.world.sidecars.remove(&id);
+                self.stop(&id);
                 self.world.apply(RouterCommand::deregister_sidecar(id));
             }
             (9..=11, Some(id)) => {
@@ -127,6 +177,14 @@ impl Run {
                 let undo = self.below(2) == 0;
                 self.world
                     .apply(RouterCommand::DrainSidecar { sidecar_id, undo });
+            }
+            (17..=18, Some(id)) => {
+                self.stop(&id);
+                self.start_any(None);
+            }
+            (19, Some(id)) => {
+                let until = self.world.second + self.below(150) as u64;
+                self.deaf_until.insert(id, until);
             }
             (13..=14, _) => self.put_pipeline(pipeline),
             (15, _) if self.below(2) == 0 => {
@@ -150,6 +208,16 @@ impl Run {
         for (id, sidecar) in sidecars {
             for pipeline in sidecar.tables.keys() {
                 let (passed, is_acknowledged) = self.world.push(id, pipeline);
+                if passed
+                    .iter()
+                    .any(|(_, at)| self.world.sidecars[*at].missed >= 2)
+                {
+                    continue;
+                }
+                let is_inside = passed
+                    .iter()
+                    .all(|(_, at)| namespace_of(at) == namespace_of(pipeline));
+                assert!(is_inside, "{pipeline} leaves its namespace: {passed:?}");
                 let stages: BTreeSet<&str> = passed.iter().map(|(stage, _)| *stage).collect();
                 assert_eq!(
                     stages.len(),
@@ -165,7 +233,16 @@ impl Run {
                 let newest = versions.last().expect("a version");
                 let is_source = versions.iter().all(|it| !expected(it, services).is_empty());
                 if is_acknowledged && (is_entry || is_source) {
-                    let is_whole = versions.iter().any(|it| expected(it, services) == stages);
+                    // An update can give a stage's id to another service.
+                    let has_services = |config: &PipelineConfig| {
+                        passed.iter().all(|(stage, at)| {
+                            let mut all = config.stages.iter();
+                            all.any(|it| it.id == *stage && self.offers[*at] == [service_of(it)])
+                        })
+                    };
+                    let is_whole = versions.iter().any(|it| {
+                        expected(it, services) == stages && (!self.is_real || has_services(it))
+                    });
                     assert!(
                         is_whole,
                         "{pipeline} at {id} passes {passed:?}; newest: {newest:?}"
@@ -179,12 +256,24 @@ impl Run {
     fn second(&mut self, is_calm: bool) {
         self.world.tick();
         for id in self.world.due() {
-            let is_lost = !is_calm && self.below(40) == 0;
+            let is_deaf = self.deaf_until.get(&id) > Some(&self.world.second);
+            let is_lost = !is_calm && (is_deaf || self.below(10) == 0);
+            let before = self.world.sidecars[&id].tables.clone();
             self.world.heartbeat(&id, !is_lost);
-            if is_lost {
+            if !is_lost {
+                // With so few pipelines, one answer has them all.
+                let mut shown = self.world.shown(&id);
+                shown.retain(|it, _| !is_withheld(self.world.state(), &id, it));
+                assert_eq!(
+                    self.world.sidecars[&id].tables, shown,
+                    "{id} keeps wrong tables"
+                );
+            } else if self.below(8) == 0 {
                 self.world.elect();
             }
-            self.check();
+            if self.world.sidecars[&id].tables != before {
+                self.check();
+            }
         }
         if !is_calm {
             self.disturb();
@@ -195,7 +284,9 @@ impl Run {
     /// With a pod for every service and time to settle, every replica of a source runs the newest version.
     fn settle(&mut self) {
         for service in [&SOURCES[..], &TRANSFORMS, &TRANSFORMS, &["archive"]].concat() {
-            self.start(None, vec![service]);
+            for namespace in NAMESPACES {
+                self.start(namespace, None, vec![service]);
+            }
         }
         for sidecar_id in self.world.sidecars.keys().cloned().collect::<Vec<_>>() {
             self.world.apply(RouterCommand::DrainSidecar {
@@ -214,7 +305,8 @@ impl Run {
             for (id, sidecar) in &self.world.sidecars {
                 let wanted = expected(versions.last().expect("a version"), &self.offers[id]);
                 let (passed, is_acknowledged) = self.world.push(id, pipeline);
-                if !is_enabled {
+                assert_eq!(sidecar.tables, self.world.shown(id));
+                if !is_enabled || namespace_of(id) != namespace_of(pipeline) {
                     assert!(!sidecar.tables.contains_key(*pipeline));
                 } else if !wanted.is_empty() {
                     let placement = self.world.state().placement(pipeline);
@@ -243,9 +335,14 @@ fn a_batch_passes_every_stage_once_or_is_refused() {
             pods: 0,
             offers: BTreeMap::new(),
             versions: BTreeMap::new(),
+            addresses: Vec::new(),
+            deaf_until: BTreeMap::new(),
             acknowledged: 0,
         };
-        (0..8).for_each(|_| run.start_any(None));
+        if seed % 3 > 0 {
+            run.world.apply(RouterCommand::UseLevel3 {});
+        }
+        (0..12).for_each(|_| run.start_any(None));
         PIPELINES.into_iter().for_each(|it| run.put_pipeline(it));
         (0..300).for_each(|_| run.second(false));
         acknowledged += run.acknowledged;

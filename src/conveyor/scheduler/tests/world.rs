@@ -1,12 +1,15 @@
 //! A leader, and sidecars that behave like Conveyor's: they hear of their tables only at their registration and by
-//! heartbeats, and run their whole table for each batch.
+//! heartbeats, send batches to addresses, and run their whole table for each batch.
 
 use std::collections::BTreeMap;
 
 use prost::Message;
 
+use crate::conveyor::admission::after_registration;
+use crate::conveyor::delivery::{Rotation, is_withheld};
 use crate::conveyor::description::SIDECAR_LEASE_MS;
-use crate::conveyor::scheduler::{Heard, Scheduler};
+use crate::conveyor::leader::batches;
+use crate::conveyor::scheduler::{Heard, Plan, Scheduler};
 use crate::proto::conveyor_etl::router::{Edge, PipelineConfig, ServiceSelector, Stage, StageType};
 use crate::router::{
     LocalService, RouterCommand, RouterState, RouterStateMachine, StageAssignment, StageTarget,
@@ -14,17 +17,22 @@ use crate::router::{
 use crate::state_machine::{ApplyContext, Changes, StateMachine};
 use crate::types::Micros;
 
-const LOST_US: Micros = 30_000_000;
+pub(super) const LOST_US: Micros = 30_000_000;
 
 #[derive(Debug, Default)]
 pub(super) struct Sidecar {
     pub(super) tables: BTreeMap<String, Vec<StageAssignment>>,
+    pub(super) endpoint: String,
     /// It runs, but does not reach the routers before this second.
     pub(super) silent_until: u64,
     /// It was lost, and has had no answer since.
     pub(super) is_stale: bool,
     /// The second within each ten at which it sends its heartbeat.
     phase: u64,
+    /// The number of answers in a row that were lost.
+    pub(super) missed: u32,
+    /// What its node remembers of it.
+    rotation: Rotation,
 }
 
 pub(super) struct World {
@@ -41,6 +49,8 @@ pub(super) struct World {
     /// How often it has considered a pipeline.
     pub(super) considered: usize,
     pub(super) moves: u64,
+    /// The most records that one batch of its commands has changed.
+    pub(super) largest_batch: usize,
 }
 
 /// A service as Conveyor's sidecar reports it.
@@ -98,6 +108,7 @@ impl World {
             bytes: 0,
             considered: 0,
             moves: 0,
+            largest_batch: 0,
         }
     }
 
@@ -129,15 +140,21 @@ impl World {
     pub(super) fn schedule(&mut self, cut: Option<usize>) {
         let state = self.machine.view();
         self.scheduler.note(&state, &std::mem::take(&mut self.keys));
-        let plan = self.scheduler.plan(&state);
+        let mut plan = self.scheduler.plan(&state, Plan::default());
+        plan.commands.truncate(cut.unwrap_or(usize::MAX));
+        let batches = batches(&state, plan.commands);
         drop(state);
         self.considered += plan.pipelines.len();
         self.moves += plan.lost_moves + plan.planned_moves;
-        for command in plan.commands.into_iter().take(cut.unwrap_or(usize::MAX)) {
-            let mut payload = Vec::new();
-            RouterStateMachine::encode(&command, &mut payload).expect("valid");
-            (self.commands, self.bytes) = (self.commands + 1, self.bytes + payload.len());
-            assert!(self.apply(command.clone()), "{command:?}");
+        for batch in batches {
+            let before = self.keys.len();
+            for command in batch {
+                let mut payload = Vec::new();
+                RouterStateMachine::encode(&command, &mut payload).expect("valid");
+                (self.commands, self.bytes) = (self.commands + 1, self.bytes + payload.len());
+                assert!(self.apply(command.clone()), "{command:?}");
+            }
+            self.largest_batch = self.largest_batch.max(self.keys.len() - before);
         }
         if cut.is_some() {
             self.elect();
@@ -164,6 +181,16 @@ impl World {
             .map(|id| format!("/services/{id}"));
         let groups = self.state().groups.keys().map(|id| format!("/groups/{id}"));
         self.keys = services.chain(groups).collect();
+    }
+
+    /// The cluster starts again from a backup, while the sidecars run on.
+    pub(super) fn restore(&mut self, mut backup: &[u8]) {
+        self.machine.restore(&mut backup).expect("restores");
+        self.machine.begin_term(&self.next_entry());
+        self.elect();
+        for sidecar in self.sidecars.values_mut() {
+            sidecar.rotation = Rotation::default();
+        }
     }
 
     pub(super) fn snapshot(&self) -> Vec<u8> {
@@ -194,15 +221,23 @@ impl World {
 
     /// Registers a sidecar without letting the leader act.
     pub(super) fn register(&mut self, id: &str, services: Vec<LocalService>) {
+        self.register_at(id, &format!("{id}:1"), services);
+    }
+
+    pub(super) fn register_at(&mut self, id: &str, endpoint: &str, services: Vec<LocalService>) {
         self.apply(RouterCommand::RegisterSidecar {
             sidecar_id: id.into(),
-            endpoint: format!("{id}:1"),
+            endpoint: endpoint.into(),
             services,
             pod_name: String::new(),
             namespace: String::new(),
             lease_ms: SIDECAR_LEASE_MS,
         });
+        for command in after_registration(self.state(), id, LOST_US) {
+            assert!(self.apply(command));
+        }
         let sidecar = Sidecar {
+            endpoint: endpoint.into(),
             phase: self.state().index() % 10,
             ..Sidecar::default()
         };
@@ -217,10 +252,23 @@ impl World {
     ) {
         self.register(id, services.into_iter().map(Into::into).collect());
         self.schedule(None);
+        self.answer_registration(id);
+    }
+
+    pub(super) fn answer_registration(&mut self, id: &str) {
+        let (mut tables, state) = (self.shown(id), self.machine.state());
+        tables.retain(|pipeline, _| !is_withheld(state, id, pipeline));
+        let sidecar = self.sidecars.get_mut(id).expect("runs");
+        sidecar.tables = tables;
+        sidecar.rotation = Rotation::registered(state, id);
+    }
+
+    /// The tables that the cluster shows for a sidecar.
+    pub(super) fn shown(&self, id: &str) -> BTreeMap<String, Vec<StageAssignment>> {
         let tables = self.state().assignments(id);
-        let tables = tables.map(|it| (String::from(&it.pipeline_id), it.stages.clone()));
-        let tables = tables.collect();
-        self.sidecars.get_mut(id).expect("runs").tables = tables;
+        tables
+            .map(|it| (String::from(&it.pipeline_id), it.stages.clone()))
+            .collect()
     }
 
     /// The sidecars whose heartbeat is due in this second.
@@ -230,8 +278,8 @@ impl World {
         due.map(|(id, _)| id.clone()).collect()
     }
 
-    /// A heartbeat, whose answer may be lost.
-    pub(super) fn heartbeat(&mut self, id: &str, is_answered: bool) {
+    /// A heartbeat, whose answer may be lost. Returns the number of its commands.
+    pub(super) fn heartbeat(&mut self, id: &str, is_answered: bool) -> usize {
         self.apply(RouterCommand::UpdateSidecarHeartbeat {
             sidecar_id: id.into(),
             timestamp: 0,
@@ -241,17 +289,19 @@ impl World {
             self.machine.state(),
             self.sidecars.get_mut(id).expect("runs"),
         );
-        if !is_answered {
-            return;
-        }
-        sidecar.is_stale = false;
-        let told = state.level2.deliveries.get(id).into_iter();
-        for pipeline in told.flat_map(|it| it.pipelines.keys()) {
-            match state.sidecars[id].assignments.get(pipeline) {
+        let named = sidecar
+            .rotation
+            .next(state, &state.sidecars[id], self.second);
+        sidecar.is_stale &= !is_answered;
+        sidecar.missed = if is_answered { 0 } else { sidecar.missed + 1 };
+        for pipeline in named.iter().filter(|_| is_answered) {
+            let table = state.sidecars[id].assignments.get(pipeline);
+            match table.filter(|_| !is_withheld(state, id, pipeline)) {
                 Some(table) => sidecar.tables.insert(pipeline.into(), table.stages.clone()),
                 None => sidecar.tables.remove(&**pipeline),
             };
         }
+        named.len()
     }
 
     /// A second passes for the leader.
@@ -286,11 +336,10 @@ impl World {
         let (mut passed, mut is_acknowledged) = (Vec::new(), true);
         let mut open = vec![(sidecar, 0)];
         while let Some((id, hops)) = open.pop() {
-            assert!(
-                hops < 8,
-                "a batch of {pipeline} circles: {:?}",
-                self.sidecars
-            );
+            // A batch that circles shows as stages that are passed again.
+            if hops > 3 {
+                continue;
+            }
             let running = self.sidecars.get_key_value(id);
             let Some((id, table)) =
                 running.and_then(|(id, it)| Some((id, it.tables.get(pipeline)?)))
@@ -304,7 +353,13 @@ impl World {
                     StageTarget::Local { .. } => {
                         passed.push((route.stage_id.as_str(), id.as_str()))
                     }
-                    StageTarget::Remote { sidecar_id, .. } => open.push((sidecar_id, hops + 1)),
+                    StageTarget::Remote { endpoint, .. } => {
+                        let there = self
+                            .sidecars
+                            .iter()
+                            .find(|(_, it)| it.endpoint == *endpoint);
+                        open.push((there.map_or("", |(id, _)| id), hops + 1));
+                    }
                 }
             }
         }

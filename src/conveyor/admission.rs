@@ -1,0 +1,55 @@
+//! What the registration of one of Conveyor's sidecars means beyond its record.
+
+use super::delivery::is_withheld;
+use super::scheduler::Heard;
+use crate::router::{Id, RouterCommand, RouterState};
+use crate::types::Micros;
+
+/// The commands that follow a registration: it displaces the other sidecars at its endpoint, and ends a drain.
+pub(super) fn after_registration(
+    state: &RouterState,
+    id: &str,
+    lost_us: Micros,
+) -> Vec<RouterCommand> {
+    let mut commands = Vec::new();
+    let Some(sidecar) = state.sidecars.get(id) else {
+        return commands;
+    };
+    let mut others = state.sidecars_at(&sidecar.endpoint);
+    others.retain(|it| **it != id);
+    if !state.level2.uses_level3 {
+        // The state cannot yet mark them as displaced.
+        others.retain(|it| Heard::of(state, &state.sidecars[*it], lost_us) != Heard::Lost);
+        commands.extend(
+            others
+                .into_iter()
+                .map(|it| RouterCommand::deregister_sidecar(it.as_str())),
+        );
+    } else if !others.is_empty()
+        || state.displaced_by(sidecar).is_some()
+        || sidecar
+            .assignments
+            .keys()
+            .any(|it| is_withheld(state, id, it))
+    {
+        commands.push(RouterCommand::ClaimEndpoint {
+            sidecar_id: id.into(),
+            if_vacant: false,
+        });
+    }
+    if state.level2.draining.contains_key(id) {
+        commands.push(RouterCommand::DrainSidecar {
+            sidecar_id: id.into(),
+            undo: true,
+        });
+    }
+    commands
+}
+
+/// The sidecar that gives way to a new one at the limit.
+pub(super) fn longest_lost(state: &RouterState, lost_us: Micros) -> Option<&Id> {
+    // A sidecar without a lease was registered to stay.
+    let leased = state.sidecars.values().filter(|it| it.lease.lease_ms > 0);
+    let oldest = leased.min_by_key(|it| it.lease.renewed_us)?;
+    (Heard::of(state, oldest, lost_us) == Heard::Lost).then_some(&oldest.sidecar_id)
+}

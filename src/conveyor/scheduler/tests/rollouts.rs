@@ -1,0 +1,197 @@
+//! Pods that replace others, and tables that went astray.
+
+use super::world::{LOST_US, World, chain, generic};
+use super::{DAILY, daily};
+use crate::conveyor::admission::longest_lost;
+use crate::router::RouterCommand;
+
+fn running() -> World {
+    let mut world = super::running();
+    world.apply(RouterCommand::UseLevel3 {});
+    world
+}
+
+fn start_at(world: &mut World, id: &str, endpoint: &str, kind: &str) {
+    world.sidecars.retain(|_, it| it.endpoint != endpoint);
+    world.register_at(id, endpoint, vec![generic(kind)]);
+    world.schedule(None);
+    world.answer_registration(id);
+}
+
+fn drain(world: &mut World, id: &str) {
+    let (sidecar_id, undo) = (id.to_owned(), false);
+    world.apply(RouterCommand::DrainSidecar { sidecar_id, undo });
+}
+
+fn pipelines(world: &mut World, count: usize, sink: &str) {
+    for nth in 0..count {
+        world.put(&chain(&format!("shop/p{nth}"), &["orders", sink]));
+    }
+}
+
+#[test]
+fn a_source_at_a_targets_address_waits_only_with_the_pipelines_of_that_target() {
+    for fate in ["displaced", "removed", "moved"] {
+        let mut world = running();
+        pipelines(&mut world, 1, "archive");
+        world.start("shop/mask-1", [generic("transform")]);
+        match fate {
+            "removed" => _ = world.apply(RouterCommand::deregister_sidecar("shop/mask-0")),
+            "moved" => start_at(&mut world, "shop/mask-0", "new:1", "transform"),
+            _ => {}
+        }
+        world.elect();
+        start_at(&mut world, "shop/orders-1", "shop/mask-0:1", "source");
+        assert!(
+            world.shown("shop/orders-1").keys().eq(["shop/p0"]),
+            "{fate}"
+        );
+        world.run(35, |world| {
+            assert!(daily(world).is_none_or(|it| it.contains("mask")))
+        });
+        assert!(world.path("shop/orders-1", DAILY).is_some(), "{fate}");
+    }
+}
+
+#[test]
+fn a_successor_at_the_same_address_runs_the_same_stage_at_once() {
+    for mut world in [running(), super::running()] {
+        start_at(&mut world, "shop/mask-1", "shop/mask-0:1", "transform");
+        world.elect();
+        world.run(40, |world| assert_eq!(daily(world), Some("shop/mask-1")));
+    }
+}
+
+#[test]
+fn a_stage_with_the_same_id_and_another_service_is_another_stage() {
+    let mut world = running();
+    world.put(&chain(DAILY, &["orders", "sort", "archive"]));
+    start_at(&mut world, "shop/sort-0", "shop/mask-0:1", "transform");
+    assert_eq!(daily(&world), None);
+    world.run(40, |_| {});
+    assert_eq!(daily(&world), Some("shop/sort-0"));
+}
+
+#[test]
+fn heartbeats_do_not_bring_a_displaced_sidecar_back_but_a_registration_does() {
+    let mut world = running();
+    start_at(
+        &mut world,
+        "shop/mask-1",
+        "http://SHOP/mask-0:1/",
+        "transform",
+    );
+    world.apply(RouterCommand::ClaimEndpoint {
+        sidecar_id: "shop/mask-0".into(),
+        if_vacant: true,
+    });
+    let loads = |world: &World| ["shop/mask-0", "shop/mask-1"].map(|it| world.load(it));
+    world.run(60, |world| assert_eq!(loads(world), [0, 1]));
+    assert!(world.sidecars["shop/mask-0"].tables.is_empty());
+    world.start("shop/mask-0", [generic("transform")]);
+    assert_eq!(loads(&world), [1, 0]);
+    for id in ["shop/mask-0", "shop/mask-1"] {
+        world.apply(RouterCommand::deregister_sidecar(id));
+    }
+    assert!(world.state().level2.endpoint_holders.is_empty());
+}
+
+#[test]
+fn a_pod_that_stops_unannounced_is_left_within_25_seconds() {
+    for phase in 0..30 {
+        let mut world = running();
+        world.run(phase % 10, |_| {});
+        let is_late = phase >= 20;
+        if (10..20).contains(&phase) {
+            drain(&mut world, "shop/mask-0");
+        }
+        world.sidecars.remove("shop/mask-0");
+        world.run(if is_late { 14 } else { 0 }, |_| {});
+        world.start("shop/mask-1", [generic("transform")]);
+        world.run(if is_late { 10 } else { 23 }, |_| {});
+        assert_eq!(daily(&world), Some("shop/mask-1"), "{phase}");
+    }
+}
+
+#[test]
+fn new_sources_do_not_hold_up_a_drain_and_a_registration_ends_it() {
+    let mut world = running();
+    world.start("shop/mask-1", [generic("transform")]);
+    drain(&mut world, "shop/mask-0");
+    for nth in 1..=12 {
+        world.start(&format!("shop/orders-{nth}"), [generic("source")]);
+        world.run(5, |world| {
+            let mut sources = world.sidecars.keys().filter(|it| it.contains("orders"));
+            assert!(sources.all(|it| world.path(it, DAILY).is_some()));
+        });
+    }
+    assert!(world.sidecars["shop/mask-0"].tables.is_empty());
+    world.start("shop/mask-0", [generic("transform")]);
+    assert_eq!(world.load("shop/mask-0"), 1);
+}
+
+#[test]
+fn only_a_lost_sidecar_gives_way() {
+    let mut world = running();
+    for (id, lost) in [
+        ("shop/mask-0", None),
+        ("shop/archive-0", Some("shop/mask-0")),
+    ] {
+        world.sidecars.remove(id);
+        world.run(18, |_| {});
+        assert_eq!(
+            longest_lost(world.state(), LOST_US).map(|it| it.as_str()),
+            lost
+        );
+    }
+}
+
+#[test]
+fn five_small_answers_mend_all_tables_after_lost_answers_and_a_restore() {
+    let mut world = running();
+    world.start("shop/lake-0", [generic("sink")]);
+    pipelines(&mut world, 150, "archive");
+    world.run(80, |_| {});
+    let ids: Vec<_> = world.sidecars.keys().cloned().collect();
+    let mend = |world: &mut World| {
+        assert_ne!(
+            world.sidecars["shop/orders-0"].tables,
+            world.shown("shop/orders-0")
+        );
+        for id in &ids {
+            (0..5).for_each(|_| assert!(world.heartbeat(id, true) < 64));
+            assert_eq!(world.sidecars[id].tables, world.shown(id), "{id}");
+        }
+    };
+    let backup = world.snapshot();
+    pipelines(&mut world, 140, "lake");
+    world.apply(RouterCommand::DeletePipeline {
+        pipeline_id: DAILY.into(),
+    });
+    for _ in 0..20 {
+        world.tick();
+        ids.iter().for_each(|id| _ = world.heartbeat(id, false));
+    }
+    // The nodes restart, so only the state remembers the deleted pipeline.
+    world.restore(&world.snapshot());
+    mend(&mut world);
+    world.restore(&backup);
+    mend(&mut world);
+}
+
+#[test]
+fn a_sinks_restart_is_applied_in_small_batches_and_then_costs_nothing_until_it_is_settled() {
+    let mut world = running();
+    (1..50).for_each(|nth| world.register(&format!("shop/orders-{nth}"), vec![generic("source")]));
+    pipelines(&mut world, 40, "archive");
+    world.schedule(None);
+    start_at(&mut world, "shop/archive-0", "new:1", "sink");
+    assert!(
+        (256..=512).contains(&world.largest_batch),
+        "{}",
+        world.largest_batch
+    );
+    let considered = world.considered;
+    world.run(5, |_| {});
+    assert_eq!(world.considered, considered);
+}
