@@ -186,6 +186,8 @@ impl<'a> Layout<'a> {
             }
         });
         if can {
+            // A sidecar of its own for this stage would let the other replicas take records too.
+            self.is_short |= !by_all;
             let sources = self.sources.iter_mut();
             sources
                 .filter(|own| feeds(own))
