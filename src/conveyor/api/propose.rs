@@ -121,7 +121,10 @@ pub(crate) fn is_heartbeat(command: &RouterCommand) -> bool {
     use RouterCommand as C;
     matches!(
         command,
-        C::RenewLease { .. } | C::RenewService { .. } | C::UpdateSidecarHeartbeat { .. }
+        C::RenewLease { .. }
+            | C::RenewService { .. }
+            | C::RenewRegistration { .. }
+            | C::UpdateSidecarHeartbeat { .. }
     )
 }
 

@@ -162,7 +162,7 @@ pub(super) fn looked_for(stage: &PlacedStage, namespace: &str) -> String {
         false => format!(" in the namespace {namespace:?}{kept}"),
     };
     format!(
-        "a live sidecar{place} with a healthy service {name:?}, offered or registered, or with {service} in a pod of the \
-         workload {name:?}"
+        "a live sidecar with a healthy service {name:?}, offered or registered, or with {service} in a pod of the \
+         workload {name:?}{place}"
     )
 }

@@ -294,6 +294,7 @@ fn is_idempotent(command: &RouterCommand) -> bool {
                 | C::EnterGroup { .. }
                 | C::LeaveGroup { .. }
                 | C::UseLevel2 {}
+                | C::UseLevel3 {}
         )
 }
 

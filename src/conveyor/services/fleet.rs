@@ -256,3 +256,33 @@ fn describe_sidecar(
         unconfirmed: unconfirmed.map(|(pipeline, _)| pipeline.into()).collect(),
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use prost::Message;
+
+    use super::*;
+    use crate::conveyor::tests::{Replica, pipeline};
+    use crate::router::RouterCommand;
+
+    #[test]
+    fn at_level_1_a_stage_without_an_assignment_says_that_it_waits_for_level_2() {
+        let mut replica = Replica::default();
+        replica.apply(RouterCommand::CreatePipeline {
+            pipeline_id: "p".into(),
+            name: String::new(),
+            config: pipeline("p", &["read", "mask"]).encode_to_vec(),
+        });
+        replica.apply(RouterCommand::EnablePipeline {
+            pipeline_id: "p".into(),
+        });
+        replica.apply(RouterCommand::register_sidecar("a", "a:1", ["read"]));
+        replica.apply(RouterCommand::assign_pipeline("p", "a", ["read"]));
+        let state = replica.state();
+        let [one, two] =
+            [1, 2].map(|level| describe_pipeline(state, &state.pipelines["p"], level).waits);
+        let said: Vec<_> = one.iter().map(|it| (&*it.stage_id, &*it.reason)).collect();
+        assert_eq!(said, [("mask", LEVEL_2)]);
+        assert!(two.is_empty());
+    }
+}

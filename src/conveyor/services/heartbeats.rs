@@ -21,6 +21,7 @@ use crate::proto::conveyor_etl::registry::{
 };
 use crate::router::limits::DEFAULT_LEASE_MS;
 use crate::router::{CommandOutput, Health, Outcome, Rejection, RouterCommand, StateKey};
+use crate::types::LogIndex;
 
 /// The streams of this node, by the services that they renew. They share one watch, since there are thousands.
 #[derive(Debug, Default)]
@@ -70,6 +71,8 @@ pub(super) struct HeartbeatStream {
     revoked: Arc<Notify>,
     /// The services whose leases it has renewed.
     services: HashMap<String, Told>,
+    /// The index of the last renewal.
+    renewed: LogIndex,
 }
 
 impl HeartbeatStream {
@@ -79,6 +82,7 @@ impl HeartbeatStream {
             listeners,
             revoked: Arc::default(),
             services: HashMap::new(),
+            renewed: 0,
         }
     }
 
@@ -144,6 +148,10 @@ impl HeartbeatStream {
     /// The messages that no heartbeat has asked for.
     async fn revocations(&mut self) -> Vec<Result<HeartbeatResponse, Status>> {
         let state = self.calls.node.state().await;
+        if state.index() < self.renewed {
+            // A follower that lags would take back what the last answer said.
+            return Vec::new();
+        }
         let messages = self.services.iter_mut().filter_map(|(id, told)| {
             let service = state.services.get(id.as_str());
             let service = service.filter(|_| told.is_registered(&state, id))?;
@@ -201,6 +209,7 @@ impl HeartbeatStream {
             return Ok(self.unacknowledged(id).await);
         };
         let response = self.calls.respond(renew, deadline).await?;
+        self.renewed = response.index;
         if let Outcome::Applied(CommandOutput::ServiceRenewed {
             lease_ms,
             groups,

@@ -17,6 +17,9 @@ pub(super) struct Stage {
     /// The ids of the stages that get its records.
     pub(super) next: Vec<String>,
     pub(super) sidecars: Vec<StageSidecar>,
+    /// The other namespaces that it keeps from an earlier release.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub(super) kept_in: Vec<String>,
     /// Why it has no sidecar.
     pub(super) waits_for: Option<String>,
 }
@@ -41,6 +44,13 @@ pub(super) fn draw(stages: &[Stage], width: Option<usize>) -> String {
         }
         if let more @ 1.. = stage.sidecars.len().saturating_sub(most) {
             add(&format!("and on {more} more; --wide shows all"));
+        }
+        for namespace in &stage.kept_in {
+            add(&format!(
+                "kept in the namespace {namespace}, with its checkpoints, as placed before the upgrade, until its \
+                 selector changes or its own namespace offers a match; name {namespace}/{} to make it stay",
+                stage.service
+            ));
         }
         if let Some(reason) = &stage.waits_for {
             add(&format!("waits for {reason}"));

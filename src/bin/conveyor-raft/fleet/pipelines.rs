@@ -191,6 +191,7 @@ impl From<PipelineDescription> for Pipeline {
             let same = |it: &&mut Stage| it.id == stage.id && it.service == stage.service;
             if let Some(placed) = placed.iter_mut().find(same).filter(|_| !is_behind) {
                 stage.sidecars = std::mem::take(&mut placed.sidecars);
+                stage.kept_in = std::mem::take(&mut placed.kept_in);
             }
         }
         if !is_behind {
@@ -221,6 +222,7 @@ fn placed_stage(stage: StageDescription) -> Stage {
         service: stage.service,
         service_type: stage.service_type,
         sidecars: stage.sidecars,
+        kept_in: stage.kept_in,
         ..Stage::default()
     }
 }

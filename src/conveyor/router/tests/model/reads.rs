@@ -349,6 +349,35 @@ fn assignments(model: &Model, state: &RouterState, id: &str, after: Option<&str>
     same("assignments", found.collect::<Vec<_>>(), own.collect())
 }
 
+/// Whether a service has the name of a stage in a sidecar's table, and is in a namespace that the stage reaches.
+fn is_behind_stage(
+    model: &Model,
+    service: &str,
+    pipeline: &str,
+    sidecar: &str,
+    stage: &proto::StageAssignment,
+) -> bool {
+    use crate::router::{StageAssignment, StageTarget};
+    fn prefix(id: &str) -> &str {
+        &id[..id.find('/').unwrap_or(0)]
+    }
+    let (sidecars, record) = (&model.records.sidecars, model.records.services.get(service));
+    let bound = record.and_then(|it| sidecars.get(it.sidecar_id.as_ref()?));
+    let namespace = bound
+        .map(|it| it.namespace.as_str())
+        .filter(|it| !it.is_empty());
+    let namespace = namespace.unwrap_or(prefix(service));
+    let is_local = matches!(
+        StageAssignment::from(stage.clone()).target,
+        StageTarget::Local { .. }
+    );
+    let is_inside = prefix(pipeline).is_empty()
+        || ["", prefix(pipeline), prefix(&stage.stage_id)].contains(&namespace)
+        || (is_local && sidecars[sidecar].namespace == namespace);
+    is_inside
+        && (stage.stage_id == service || record.is_some_and(|it| it.service_name == stage.stage_id))
+}
+
 /// Where a pipeline resumes.
 fn pipeline(model: &Model, state: &RouterState, id: &str) -> Check {
     let records = &model.records;
@@ -356,17 +385,18 @@ fn pipeline(model: &Model, state: &RouterState, id: &str) -> Check {
         .assignments
         .iter()
         .filter(|((_, pipeline), _)| pipeline == id);
-    let stages = run.flat_map(|(_, it)| it.stages.iter().map(|stage| stage.stage_id.as_str()));
-    let stages: BTreeSet<&str> = stages.collect();
-    let known = records.services.values();
-    let by_name = known.filter(|it| stages.contains(it.service_name.as_str()));
+    let routes =
+        run.flat_map(|((sidecar, _), it)| it.stages.iter().map(move |stage| (sidecar, stage)));
+    let stages: BTreeSet<&str> = routes.clone().map(|(_, it)| it.stage_id.as_str()).collect();
     // A checkpoint outlives its service.
     let ids = records.services.keys().chain(records.checkpoints.keys());
-    let by_id = ids.map(String::as_str).filter(|id| stages.contains(id));
-    let services: BTreeSet<&str> = by_name
-        .map(|it| it.service_id.as_str())
-        .chain(by_id)
-        .collect();
+    let ids: BTreeSet<&str> = ids.map(String::as_str).collect();
+    let mut services = ids.clone();
+    services.retain(|service| {
+        routes
+            .clone()
+            .any(|(sidecar, stage)| is_behind_stage(model, service, id, sidecar, stage))
+    });
     let checkpoints = records
         .checkpoints
         .iter()
@@ -375,7 +405,7 @@ fn pipeline(model: &Model, state: &RouterState, id: &str) -> Check {
         .clone()
         .flat_map(|(_, it)| it.source_offsets.keys().map(String::as_str));
     let sources: BTreeSet<&str> = stages
-        .iter()
+        .difference(&ids)
         .chain(&services)
         .copied()
         .chain(named)
