@@ -19,7 +19,7 @@ pub(super) struct Campaign {
     /// The pending write of the own vote, which counts once it is durable.
     pub(super) own_vote: Option<WriteId>,
     /// The leader requested it: voters answer although they hear a leader.
-    transfer: bool,
+    pub(super) transfer: bool,
 }
 
 impl Campaign {
@@ -35,6 +35,10 @@ impl RaftCore {
     /// The election timer ran out.
     pub(super) fn election_timeout(&mut self, now: Micros, out: &mut Vec<Output>) {
         self.restart_election_timer(now);
+        if self.stretch.stores_vote {
+            // The time counts from when the vote is durable.
+            return;
+        }
         if self.may_campaign() {
             self.pre_campaign(now, out);
         } else if self.is_repairing() {
@@ -56,6 +60,7 @@ impl RaftCore {
     }
 
     fn pre_campaign(&mut self, now: Micros, out: &mut Vec<Output>) {
+        self.stretch.begin_round(now);
         self.role = RaftRole::PreCandidate;
         self.leader = None;
         self.campaign.begin();
@@ -69,6 +74,7 @@ impl RaftCore {
     /// Starts a new term, votes for itself and requests votes (section 5.2). `transfer`: without a pre-vote, at
     /// the leader's request (thesis, section 3.10).
     pub(super) fn campaign(&mut self, now: Micros, transfer: bool, out: &mut Vec<Output>) {
+        self.stretch.note_vote(now);
         self.role = RaftRole::Candidate;
         self.leader = None;
         self.verified = 0;
@@ -151,6 +157,9 @@ impl RaftCore {
             self.vote_refusal(now, &request)
         };
         let granted = reason == VoteReason::Granted;
+        if granted {
+            self.note_rival(from, &request);
+        }
         let reply = VoteReply {
             // A rejection carries this replica's term, for the candidate to adopt.
             term: if granted {
@@ -217,6 +226,7 @@ impl RaftCore {
             return VoteReason::AlreadyVoted;
         }
         if vote_refusal == VoteReason::Granted && self.hard.voted_for != from {
+            self.stretch.note_vote(now);
             self.hard.voted_for = from;
             let hard = self.hard;
             self.persist(out, |write| write.hard_state = Some(hard));
@@ -259,10 +269,11 @@ impl RaftCore {
         if self.on_term_report(now, from, &reply, out) {
             return;
         }
+        self.note_late_pre_vote(from, &reply);
         let is_valid_vote = self.is_valid_vote(now, from, &reply, RaftRole::PreCandidate, out);
         if is_valid_vote && reply.term == self.hard.term + 1 {
             self.campaign.granted.insert(from);
-            if self.has_won() {
+            if self.has_won() && !self.yields_to_rival(now) {
                 self.campaign(now, false, out);
             }
         }
@@ -308,6 +319,7 @@ impl RaftCore {
         out.push(Output::Event(Event::BecameLeader {
             term: self.hard.term,
         }));
+        self.stretch.win_election(now);
         self.become_leader(now, out);
     }
 }

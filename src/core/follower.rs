@@ -27,6 +27,7 @@ impl RaftCore {
             self.fail(text, out);
             return false;
         }
+        self.stretch.end_election();
         self.step_down(now, "another leader", out);
         // `verified` stays: a term has one leader, and an idle leader would not send entries again.
         self.leader = Some(from);

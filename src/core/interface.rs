@@ -187,7 +187,7 @@ pub enum Input {
         /// The changes, made in one step.
         changes: Vec<Change>,
     },
-    /// Whether the oldest write has waited for an election timeout.
+    /// Whether writes wait and the disk has completed none for an election timeout.
     DiskStalls(bool),
     /// Whether the log lacks room even for the entries that the core itself appends: the disk is full, or
     /// the next segment is not ready. Report it before the input that it matters to.

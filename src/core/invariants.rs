@@ -35,6 +35,11 @@ impl RaftCore {
         self.sticky_until
     }
 
+    /// Whether the current term or vote is not durable yet.
+    pub(crate) fn writes_term(&self) -> bool {
+        self.term_write.is_some()
+    }
+
     /// The index up to which this log is known to equal the current leader's.
     pub(crate) fn verified(&self) -> LogIndex {
         self.verified

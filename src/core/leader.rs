@@ -2,6 +2,7 @@
 
 use super::message::{AppendAck, AppendEntries, AppendStatus, Heartbeat, HeartbeatReply, Message};
 use super::peer::Peer;
+use super::stretch::StretchCause;
 use super::transfer::Transfer;
 use super::window::Inflight;
 use super::{AppendSource, Output, RaftCore, RaftRole};
@@ -76,6 +77,7 @@ impl RaftCore {
         if !self.quorum_is_active(now) {
             return self.step_down(now, "no quorum answers", out);
         }
+        self.time_peers(now);
         self.step_down_if_stalled(now, out);
         self.step_down_if_disk_stalls(now, out);
         if self.role != RaftRole::Leader {
@@ -92,7 +94,50 @@ impl RaftCore {
     /// Check-quorum: whether a quorum has replied within an election timeout. Sends do not count.
     fn quorum_is_active(&self, now: Micros) -> bool {
         let horizon = now.saturating_sub(self.settings.election_timeout_max);
-        self.is_quorum_with(|peer| peer.last_contact >= horizon)
+        self.is_quorum_with(|peer| peer.last_contact + self.allowance_for(peer) >= horizon)
+    }
+
+    /// What is added to timeouts for the round trip to a peer. Until it answers a heartbeat, the votes tell that time.
+    pub(super) fn allowance_for(&self, peer: &Peer) -> Micros {
+        let by_votes = || self.settings.allowance(self.stretch.answer_time);
+        peer.latency.allowance.unwrap_or_else(by_votes)
+    }
+
+    /// What is added to timeouts for the time that the fastest quorum takes to store an entry.
+    pub(super) fn allowance_for_commit(&self, now: Micros) -> Micros {
+        let horizon = now.saturating_sub(self.settings.election_timeout_max);
+        let speed = |peer: &Peer| match peer.last_contact >= horizon {
+            true => Micros::MAX - peer.latency.store_time,
+            false => 0,
+        };
+        match self.quorum_value(Micros::MAX, speed) {
+            0 => 0,
+            speed => self.settings.allowance(Micros::MAX - speed),
+        }
+    }
+
+    pub(super) fn time_peers(&mut self, now: Micros) {
+        let horizon = now.saturating_sub(self.settings.election_timeout_max);
+        let last = self.log.last().index;
+        for peer in self.peers.values_mut() {
+            match peer.last_contact >= horizon {
+                true => peer.latency.time_entries(now, peer.match_index, last),
+                false => peer.latency.skip_entry(),
+            }
+        }
+    }
+
+    fn time_heartbeat(&mut self, now: Micros, node: NodeId, sent_at: Micros) {
+        if let Some(peer) = self.peers.get_mut(&node)
+            && let Some(took) = peer.latency.round_trip(now, sent_at)
+        {
+            let allowance = self.settings.allowance(took);
+            // One slow answer is not worth a line in the log.
+            if peer.latency.allowance.replace(allowance) > Some(0) {
+                self.stretch
+                    .report(allowance, StretchCause::RoundTrip(took));
+            }
+        }
     }
 
     pub(super) fn heartbeat(&mut self, now: Micros, out: &mut Vec<Output>) {
@@ -141,6 +186,9 @@ impl RaftCore {
         reply: HeartbeatReply,
         out: &mut Vec<Output>,
     ) {
+        if reply.term == self.hard.term && self.role == RaftRole::Leader {
+            self.time_heartbeat(now, from.node, reply.sent_at);
+        }
         let round = self.reads.round();
         let promised = Micros::from(reply.election_timeout_min_ms) * 1000;
         // From when the heartbeat was sent: the promise began later.
@@ -210,6 +258,11 @@ impl RaftCore {
             return;
         }
         peer.note_answer();
+        if ack.status == AppendStatus::Busy && peer.window.awaits(ack.seq) {
+            peer.last_contact = now;
+            peer.record_state(ack.state);
+            return peer.wait_while_busy(retry_at);
+        }
         if !peer.window.answered(now, ack.seq) {
             if ack.status == AppendStatus::Matched && ack.match_index <= last {
                 peer.matched_late(ack.seq, ack.match_index);
@@ -226,7 +279,7 @@ impl RaftCore {
             AppendStatus::Conflict if hint.index >= peer.match_index => {
                 peer.probe_at(hint.index + 1);
             }
-            // It has no room, or lost entries that it had acknowledged: retry later.
+            // It has lost entries that it had acknowledged: retry later.
             _ => peer.back_off(retry_at),
         }
     }
@@ -330,7 +383,7 @@ impl RaftCore {
                 sent_at: now,
             },
             (last, end),
-            retry_at,
+            retry_at + peer.latency.allowance.unwrap_or(0),
         );
         // Of two incarnations with one node id, the one that answers.
         let answered = peer.answered;

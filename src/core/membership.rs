@@ -133,10 +133,10 @@ impl RaftCore {
     }
 
     /// A learner that can be promoted: it received the entries of the last round within an election
-    /// timeout (thesis, section 4.2.1).
+    /// timeout (thesis, section 4.2.1), which is stretched if the voters are slow too.
     fn caught_up(&mut self, now: Micros, current: &Configuration) -> Option<Promotion> {
         let last = self.log.last().index;
-        let timeout = self.settings.election_timeout_min;
+        let timeout = self.settings.election_timeout_min + self.allowance_for_commit(now);
         let done = |promotion: &&Promotion| {
             let peer = self.peers.get_mut(&promotion.learner.node);
             let Some(peer) =

@@ -64,7 +64,8 @@
 //!
 //! # Where things are
 //! * Elections: `election` decides votes; `priority` and `transfer` move leadership to another voter;
-//!   `stalled_leader` ends the term of a leader that cannot replicate.
+//!   `stalled_leader` ends the term of a leader that cannot replicate; `stretch` and `latency` adapt
+//!   timeouts to slow disks and links.
 //! * Replication: `leader` sends and commits, `follower` appends and acknowledges, `peer` and `window`
 //!   track each follower, `snapshots` replaces a log that is too far behind.
 //! * Reads: `reads` (ReadIndex) and `leader_lease`.
@@ -86,6 +87,7 @@ mod follower;
 mod interface;
 #[cfg(any(test, feature = "sim"))]
 pub(crate) mod invariants;
+mod latency;
 mod leader;
 mod leader_lease;
 mod lost_data;
@@ -100,6 +102,7 @@ mod repair;
 mod resources;
 mod snapshots;
 mod stalled_leader;
+mod stretch;
 #[cfg(test)]
 mod tests;
 mod transfer;
@@ -133,6 +136,7 @@ use random::Random;
 use reads::Reads;
 use repair::Repair;
 use snapshots::Snapshots;
+use stretch::Stretch;
 use transfer::Transfer;
 
 /// The role of a node (section 5.1; pre-candidate: thesis, section 9.6).
@@ -184,6 +188,7 @@ pub struct RaftCore {
     role: RaftRole,
     leader: Option<NodeId>,
     campaign: Campaign,
+    stretch: Stretch,
     bootstrap: Bootstrap,
     peers: BTreeMap<NodeId, Peer>,
     reads: Reads,
@@ -211,8 +216,9 @@ pub struct RaftCore {
     sticky_until: Micros,
     /// Heartbeats sent until then grant no lease.
     clock_jumped_at: Option<Micros>,
-    /// The oldest write has waited for an election timeout.
+    /// The disk has not answered for an election timeout, and when that was reported.
     disk_stalls: bool,
+    stall_reported_at: Micros,
     /// The log has no room for an entry that the core itself appends.
     no_room: bool,
     /// The log cannot take the commands of clients, so this replica accepts no transfer of leadership.
@@ -249,6 +255,7 @@ impl RaftCore {
             role: RaftRole::Follower,
             leader: None,
             campaign: Campaign::default(),
+            stretch: Stretch::default(),
             bootstrap: Bootstrap::new(bootstrap),
             peers: BTreeMap::new(),
             reads: Reads::default(),
@@ -275,6 +282,7 @@ impl RaftCore {
             },
             clock_jumped_at: None,
             disk_stalls: false,
+            stall_reported_at: 0,
             no_room: false,
             out_of_room: false,
             quarantined: None,
@@ -341,7 +349,7 @@ impl RaftCore {
             Input::HandOver { to } => self.begin_transfer(now, to, out),
             Input::Change { expected, changes } => self.change(now, expected, &changes, out),
             Input::DiskStalls(stalls) => {
-                self.disk_stalls = stalls;
+                (self.disk_stalls, self.stall_reported_at) = (stalls, now);
                 self.step_down_if_disk_stalls(now, out);
             }
             Input::NoRoom(no_room) => self.no_room = no_room,
@@ -454,6 +462,7 @@ impl RaftCore {
             }
         }
         self.repair_written(id);
+        self.time_from_durable_vote(now);
         self.own_vote_durable(now, out);
         self.first_entry_durable(now, out);
     }

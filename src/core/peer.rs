@@ -1,6 +1,7 @@
 //! A peer: its streams, and the leader's tracking of its log.
 
 use super::interface::{PeerHello, Settings, SnapshotMark};
+use super::latency::Latency;
 use super::message::{Class, ReplicaState};
 use super::window::{Inflight, Window};
 use crate::types::{LogIndex, Micros, ReplicaId};
@@ -42,6 +43,7 @@ pub(super) struct Peer {
     pub(super) next: LogIndex,
     pub(super) progress: Progress,
     pub(super) window: Window,
+    pub(super) latency: Latency,
     /// Set after a timeout: from the append of this number on, appends carry no entries.
     pub(super) empty_since: Option<u64>,
     /// The send queue was full; wait until the transport reports room.
@@ -82,6 +84,7 @@ impl Default for Peer {
             next: 1,
             progress: Progress::Probe { outstanding: None },
             window: Window::default(),
+            latency: Latency::default(),
             empty_since: None,
             refused: false,
             read_round: 0,
@@ -154,6 +157,7 @@ impl Peer {
         self.read_round = 0;
         self.lease_until = 0;
         self.catch_up_goal = 0;
+        self.latency = Latency::default();
         (self.told_commit, self.notice_at) = (0, None);
         self.probe_at(next);
     }
@@ -183,6 +187,16 @@ impl Peer {
     /// The peer could not append: probes again, but not before `until`.
     pub(super) fn back_off(&mut self, until: Micros) {
         self.probe();
+        self.progress = Progress::Probe {
+            outstanding: Some((self.data_seq, until)),
+        };
+    }
+
+    /// Like [`back_off`](Self::back_off), but earlier appends may still be acknowledged: on a slow disk a refusal
+    /// overtakes every acknowledgement.
+    pub(super) fn wait_while_busy(&mut self, until: Micros) {
+        self.time_out();
+        self.empty_since = None;
         self.progress = Progress::Probe {
             outstanding: Some((self.data_seq, until)),
         };
@@ -264,7 +278,7 @@ impl Peer {
             Progress::Snapshot { until, .. } => Some(until),
             Progress::Replicate => {
                 let since = self.window.unanswered_since();
-                since.map(|since| since + timeout)
+                since.map(|since| since + timeout + self.latency.allowance.unwrap_or(0))
             }
         }
     }

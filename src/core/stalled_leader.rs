@@ -9,14 +9,18 @@
 //! The leader steps down once so many peers are silent that no quorum is left.
 //!
 //! A leader whose disk stalls steps down if the other voters can elect one of them and commit
-//! without its disk. Otherwise its proposals would get an unknown outcome for nothing: it waits.
+//! without its disk, and their disks are clearly faster. Otherwise its proposals would get an unknown
+//! outcome for nothing: it waits.
 
 use super::peer::{Peer, Progress};
+use super::stretch::MAX_STRETCH;
 use super::{Output, RaftCore, RaftRole};
 use crate::types::{LogIndex, Micros, NodeId, ReplicaId};
 
 /// Election timeouts without an answer. Entries are sent again after each.
 const UNANSWERED_TIMEOUTS: Micros = 10;
+/// Another disk is better if it is so many times as fast. Equal disks differ, since a write needs one to three syncs.
+const BETTER: Micros = 4;
 
 impl Peer {
     /// Notes since when the peer has lacked entries without answering.
@@ -59,10 +63,14 @@ impl RaftCore {
         if !self.disk_stalls || self.role != RaftRole::Leader {
             return;
         }
-        // A peer's disk works if it holds an entry that this one has not written, and keeps up.
+        self.time_peers(now);
+        let waited = self.stall_limit() + now.saturating_sub(self.stall_reported_at);
+        // A peer's disk is better if it holds an entry that this one has not written, and was quick about it. A slow disk
+        // is still better than one that hangs.
         let works = |who: ReplicaId| {
             self.active_peer(now, who).is_some_and(|peer| {
-                peer.match_index > self.durable && peer.progress == Progress::Replicate
+                let faster = waited >= (BETTER * peer.latency.store_time).min(2 * MAX_STRETCH);
+                peer.match_index > self.durable && peer.progress == Progress::Replicate && faster
             })
         };
         if self.configuration().is_some_and(|c| c.is_quorum(works)) {

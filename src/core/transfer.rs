@@ -2,6 +2,7 @@
 
 use super::interface::TransferError;
 use super::message::{Message, TimeoutNow, TimeoutNowReply};
+use super::stretch::MAX_STRETCH;
 use super::{Event, Output, RaftCore, RaftRole};
 use crate::types::{Micros, NodeId, ReplicaId};
 
@@ -49,9 +50,14 @@ impl RaftCore {
         };
         match target {
             Ok(target) => {
+                // The target stores the last entries, and then its vote.
+                let link = self
+                    .counted_peer(target)
+                    .map_or(0, |it| self.allowance_for(it));
+                let stretch = (link + 2 * self.allowance_for_commit(now)).min(MAX_STRETCH);
                 self.transfer.attempt = Some(Attempt {
                     target,
-                    deadline: now + self.settings.election_timeout_max,
+                    deadline: now + self.settings.election_timeout_max + stretch,
                     timeout_now_sent: false,
                 });
                 self.send_timeout_now(out);

@@ -103,6 +103,11 @@ impl Window {
         true
     }
 
+    /// Whether an append up to `seq` is pending.
+    pub(super) fn awaits(&self, seq: u64) -> bool {
+        self.appends.front().is_some_and(|oldest| oldest.seq <= seq)
+    }
+
     /// Drops all pending appends: no answer to them will come.
     pub(super) fn clear(&mut self) {
         self.appends.clear();

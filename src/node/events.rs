@@ -92,7 +92,7 @@ pub enum NodeEvent {
         /// The last entry that the snapshot covers.
         last: LogId,
     },
-    /// A write has been waiting for the disk for an election timeout.
+    /// Writes wait, and the disk has completed none for an election timeout.
     DiskStalls,
     /// The disk answers again.
     DiskAnswers,

@@ -69,7 +69,7 @@ pub struct NodeStatus {
     pub turns: u64,
     /// The disk is full, and the log's reserve is too small for the largest entry.
     pub disk_full: bool,
-    /// A write of the log has been waiting for the disk for longer than an election timeout.
+    /// Writes of the log wait, and the disk has completed none for longer than an election timeout.
     pub disk_stalls: bool,
     /// The node is about to be shut down ([`RaftNode::leave`](super::RaftNode::leave)), and serves until then.
     pub leaving: bool,

@@ -46,6 +46,9 @@ pub(crate) struct Rates {
     /// The additional time of a large background task: a state that is frozen, written, checked or
     /// restored, a segment that is prepared or removed, a log that is repaired.
     pub(crate) work: Range<Micros>,
+    /// How long syncs and round trips take in the last phase, in which the cluster is slow; 0 = as usual.
+    pub(crate) slow_sync: Micros,
+    pub(crate) slow_round_trip: Micros,
 }
 
 /// The node that a fault is injected into.
@@ -167,6 +170,7 @@ impl Plan {
         let mut rates = Rates::draw(&mut random, chaos);
         rates.draw_snapshots(&mut Random::named(seed, "snapshots", 0));
         rates.draw_work(&mut Random::named(seed, "work", 0));
+        rates.draw_slowness(&mut Random::named(seed, "slowness", 0));
         let mut strikes = strikes(&mut random, all, chaos);
         let mut random = Random::named(seed, "diverge", 0);
         if random.chance(300) {
@@ -239,6 +243,34 @@ impl Rates {
             snapshot_every: 0,
             snapshots: 50..1_000,
             work: 0..1,
+            slow_sync: 0,
+            slow_round_trip: 0,
+        }
+    }
+
+    fn draw_slowness(&mut self, random: &mut Random) {
+        let sync = random.within(&(80_000..500_001));
+        let round_trip = random.within(&(150_000..400_001));
+        (self.slow_sync, self.slow_round_trip) = match random.below(12) {
+            0 => (sync, 0),
+            1 => (0, round_trip),
+            2 => (sync / 2, round_trip / 2),
+            _ => return,
+        };
+        // Stretched timeouts also meet faults. At the full slowness, these would be over before the first election.
+        if random.chance(400) {
+            self.slow_down(3);
+        }
+    }
+
+    /// Makes disks and links slow, with the drawn times divided by `divisor`.
+    pub(crate) fn slow_down(&mut self, divisor: u64) {
+        let about = |time: Micros| time * 9 / 10..time + 1;
+        if self.slow_sync > 0 {
+            self.sync = about(self.slow_sync / divisor);
+        }
+        if self.slow_round_trip > 0 {
+            self.links.latency = about(self.slow_round_trip / 2 / divisor);
         }
     }
 
@@ -485,7 +517,7 @@ impl fmt::Display for Strike {
 }
 
 /// All rates that are single numbers, by name.
-pub(super) fn numbers(rates: &mut Rates) -> [(&'static str, &mut u64); 9] {
+pub(super) fn numbers(rates: &mut Rates) -> [(&'static str, &mut u64); 11] {
     let links = &mut rates.links;
     [
         (FaultKind::Drop.name(), &mut links.drop),
@@ -497,6 +529,8 @@ pub(super) fn numbers(rates: &mut Rates) -> [(&'static str, &mut u64); 9] {
         (FaultKind::Full.name(), &mut links.full),
         (FaultKind::ClockRate.name(), &mut rates.clock_ppm),
         ("snapshot-every", &mut rates.snapshot_every),
+        ("slow-sync", &mut rates.slow_sync),
+        ("slow-round-trip", &mut rates.slow_round_trip),
     ]
 }
 

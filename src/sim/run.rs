@@ -1,6 +1,7 @@
 //! The phases of a run: faults; then a random quorum must serve while the other nodes are down; then all
 //! nodes are healed and must converge (liveness: L1 to L5). In some runs the leader is then stalled, so
-//! that it sends heartbeats and cannot replicate, and another node must take over.
+//! that it sends heartbeats and cannot replicate, and another node must take over. Some runs end on slow
+//! disks or long links, where a new leader must be elected and stay.
 
 use std::panic::{AssertUnwindSafe, catch_unwind};
 
@@ -11,7 +12,7 @@ use super::report::{Failure, Report};
 use super::workload::Workload;
 use super::world::{Event, World};
 use crate::core::{Configuration, MemberInfo};
-use crate::types::{Micros, NodeId};
+use crate::types::{Micros, NodeId, ReplicaId};
 use crate::wal::Crash;
 
 /// How long the last faults may go on: pauses, stalls, full disks, restarts.
@@ -22,6 +23,10 @@ const LIVENESS_TIMEOUT: Micros = 30 * ELECTION_MAX;
 const STALL_LEADER_EVERY: u64 = 3;
 /// Terms that recovery may take.
 const TERMS: u64 = 20;
+/// A cluster on slow disks or long links answers commands this long after it has lost its leader.
+const SLOW_FAILOVER: Micros = 10_000_000;
+/// The new leader is watched for this long.
+const SLOW_TERM: Micros = 4_000_000;
 
 /// Runs one seed.
 ///
@@ -70,6 +75,9 @@ impl<W: Workload> World<W> {
         self.rates.work = 0..1;
         self.check_convergence()?;
         self.check_feature_level()?;
+        if self.rates.slow_sync + self.rates.slow_round_trip > 0 {
+            self.check_slow_failover()?;
+        }
         self.clients.check_history(&self.invariants)
     }
 
@@ -175,7 +183,11 @@ impl<W: Workload> World<W> {
     fn check_serves(&mut self, who: &str) -> Result<(), String> {
         // Commands that are pending now do not count.
         self.run(self.now + AFTERMATH, |_| false)?;
-        let (end, acked) = (self.now + LIVENESS_TIMEOUT, self.clients.acked);
+        self.check_answers_within(LIVENESS_TIMEOUT, who)
+    }
+
+    fn check_answers_within(&mut self, time: Micros, who: &str) -> Result<(), String> {
+        let (end, acked) = (self.now + time, self.clients.acked);
         if !self.run(end, |world| world.clients.acked > acked)? {
             return Err(format!("{who} does not serve: {}", self.roles()));
         }
@@ -185,20 +197,50 @@ impl<W: Workload> World<W> {
     /// From now on the leader can only send heartbeats. Another node must take over.
     fn check_stalled_leader_replaced(&mut self) -> Result<(), String> {
         self.check_serves("L1: the healed cluster")?;
-        let Some((_, configuration)) = self.invariants.committed_configuration() else {
-            return Ok(());
-        };
-        let voters = configuration.incoming.iter().map(|one| one.replica);
-        let stalled = self.leader();
-        let others = voters.filter(|who| Some(who.node) != stalled && self.is_intact(*who));
-        let enough = others.count() > configuration.incoming.len() / 2;
-        if let Some(node) = stalled.filter(|_| enough) {
+        if let Some(node) = self.replaceable_leader() {
             self.cut_replication(node, Micros::MAX);
             self.record(|| format!("node {node} leads and cannot replicate"));
             self.check_serves("a cluster with a stalled leader")?;
             self.network.set_rates(self.rates.links.clone());
         }
         Ok(())
+    }
+
+    /// The leader, if the other voters are a quorum.
+    fn replaceable_leader(&self) -> Option<NodeId> {
+        let (_, configuration) = self.invariants.committed_configuration()?;
+        let leader = self.leader()?;
+        let remains = |who: ReplicaId| who.node != leader && self.is_intact(who);
+        configuration.is_quorum(remains).then_some(leader)
+    }
+
+    /// Disks or links become slow, and the leader dies. Another must serve soon, and keep its term under load.
+    fn check_slow_failover(&mut self) -> Result<(), String> {
+        let Some(node) = self.replaceable_leader() else {
+            return Ok(());
+        };
+        self.rates.slow_down(1);
+        self.network.set_rates(self.rates.links.clone());
+        self.record(|| "disks or links are slow".to_owned());
+        self.proposing = true;
+        self.kept_down.push(node);
+        self.crash(node, Crash::Kill);
+        self.check_answers_within(SLOW_FAILOVER, "liveness: a slow cluster")?;
+        let elected = (self.leader(), self.invariants.elections());
+        // With all nodes back, the others could do without the leader's disk.
+        self.kept_down.clear();
+        self.schedule.add(self.now + 1, Event::Start(node));
+        self.run(self.now + SLOW_TERM, |_| false)?;
+        self.check_answers_within(SLOW_TERM, "liveness: a slow cluster under load")?;
+        if (self.leader(), self.invariants.elections()) != elected {
+            let roles = self.roles();
+            return Err(format!(
+                "stable_leader: a slow cluster lost its leader: {roles}"
+            ));
+        }
+        self.heal();
+        self.proposing = false;
+        self.check_soon("L2: the nodes do not become equal", Self::has_converged)
     }
 
     fn check_convergence(&mut self) -> Result<(), String> {

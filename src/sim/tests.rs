@@ -70,6 +70,18 @@ fn a_command_without_room_ends_at_its_deadline() {
 }
 
 #[test]
+fn a_cluster_on_slow_disks_or_long_links_elects_a_leader_that_stays() {
+    for slow in [(500_000, 0), (0, 400_000)] {
+        let mut plan = Plan::draw(&options(1));
+        (plan.nodes, plan.spares, plan.chaos_us) = (3, 0, 0);
+        plan.strikes.clear();
+        (plan.rates.slow_sync, plan.rates.slow_round_trip) = slow;
+        let report = simulate_plan(LedgerWorkload, &plan).unwrap_or_else(|why| panic!("{why}"));
+        assert_eq!(report.elections, 2);
+    }
+}
+
+#[test]
 fn the_router_breaks_no_invariant() {
     let report = run(RouterWorkload, &options(2_000));
     assert!(report.acked > 0, "{report:?}");

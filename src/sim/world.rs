@@ -404,7 +404,11 @@ impl<W: Workload> World<W> {
             }
             process.busy.push(task);
             let (range, stalled, slowness, large) = match task {
-                Task::Disk(Lane::Sync) => (&rates.sync, stalled, 1, false),
+                Task::Disk(Lane::Sync) => {
+                    // Term and vote have two copies, which are synced one after the other.
+                    let twice = rates.slow_sync > 0 && process.driver.core().writes_term();
+                    (&rates.sync, stalled, 1 + u64::from(twice), false)
+                }
                 Task::Disk(lane) => {
                     let large = lane == Lane::Prepare && random.chance(LARGE);
                     (&rates.prepare, stalled, 1, large)

@@ -28,6 +28,7 @@ mod replication;
 mod room;
 mod script;
 mod seeds;
+mod slow;
 mod small;
 mod snapshots;
 mod stalled_leader;

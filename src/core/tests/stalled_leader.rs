@@ -108,7 +108,9 @@ fn a_leader_whose_disk_stalls_waits_until_the_others_can_do_without_it() {
         let append = *one.appends_to(node).last().expect("an append");
         one.tell(node, Message::AppendAck(matched(node, append, 4)));
     }
-    go_on(&mut one, T_MAX / 2, |_| ());
+    go_on(&mut one, T_MAX, |_| ());
+    assert!(one.core.is_leader(), "their disks were not much faster");
+    go_on(&mut one, 3 * T_MAX, |_| ());
     let why = "its disk has not answered for an election timeout";
     assert_eq!(
         one.events().last(),

@@ -15,6 +15,8 @@ pub(super) struct Trouble {
     pub(super) room: Room,
     pub(super) progress: Progress,
     pub(super) pause: Pause,
+    /// When the disk last completed a write.
+    pub(super) disk_answered_at: Micros,
     looked_at: Micros,
 }
 
@@ -31,5 +33,9 @@ impl<S: StateMachine, M: Medium, N: RaftNetwork> Driver<S, M, N> {
         self.check_room(now, elapsed);
         self.check_progress(now, elapsed);
         self.check_pause(now, elapsed);
+        if let Some((by, why)) = self.core.take_stretch() {
+            let (node, by_ms) = (self.shared.me.node, by / 1000);
+            tracing::info!(node, by_ms, "election timeouts are stretched: {why}");
+        }
     }
 }

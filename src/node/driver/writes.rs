@@ -148,6 +148,7 @@ impl<S: StateMachine, M: Medium, N: RaftNetwork> Driver<S, M, N> {
                     self.announce_facts();
                 }
                 self.traces.durable(id);
+                self.trouble.disk_answered_at = now.mono;
                 self.step(now, Input::Durable { id }, Cause::Other);
                 self.send_deferred(id);
                 self.forget_old_snapshots(id);
@@ -161,7 +162,9 @@ impl<S: StateMachine, M: Medium, N: RaftNetwork> Driver<S, M, N> {
     /// Tells the core when the disk has not answered for an election timeout, and when it answers again.
     pub(super) fn check_disk_stall(&mut self, now: Now) {
         let oldest = self.log.oldest_unsynced().unwrap_or(now.mono);
-        let stalls = now.mono.saturating_sub(oldest) > self.core.stall_limit();
+        // Under load a slow disk always has an old write, although it answers.
+        let since = oldest.max(self.trouble.disk_answered_at);
+        let stalls = now.mono.saturating_sub(since) > self.core.stall_limit();
         if stalls != self.disk_stalls {
             self.disk_stalls = stalls;
             self.emit(match stalls {

@@ -1,0 +1,48 @@
+//! How long a peer takes to answer a heartbeat and to store an entry, as its leader measures it.
+
+use crate::types::{LogIndex, Micros};
+
+/// A slow write is remembered for this long, since a throttled disk is fast now and then.
+const PEAK_LASTS: Micros = 10_000_000;
+
+/// The measurements of one peer in one term.
+#[derive(Clone, Debug, Default)]
+pub(super) struct Latency {
+    /// When the newest answered heartbeat was sent.
+    heartbeat_sent: Micros,
+    /// What the leader adds to its timeouts for the round trip to this peer, once that is known.
+    pub(super) allowance: Option<Micros>,
+    /// The entry that was timed last, and since when the peer has lacked it if it still does.
+    timed: LogIndex,
+    lacks_since: Option<Micros>,
+    /// The longest recent time until an entry was acknowledged, and when that was measured.
+    pub(super) store_time: Micros,
+    measured_at: Micros,
+}
+
+impl Latency {
+    /// The round trip of an answered heartbeat, unless a later one was answered before.
+    pub(super) fn round_trip(&mut self, now: Micros, sent_at: Micros) -> Option<Micros> {
+        (sent_at > self.heartbeat_sent && sent_at <= now).then(|| {
+            self.heartbeat_sent = sent_at;
+            now - sent_at
+        })
+    }
+
+    /// Times one entry after another. This is done at ticks, so that commands do not pay for it.
+    pub(super) fn time_entries(&mut self, now: Micros, matched: LogIndex, last: LogIndex) {
+        if self.lacks_since.is_none() && last > self.timed {
+            (self.timed, self.lacks_since) = (last, Some(now));
+        }
+        if let Some(since) = self.lacks_since.take_if(|_| matched >= self.timed)
+            && (now - since >= self.store_time || now > self.measured_at + PEAK_LASTS)
+        {
+            (self.store_time, self.measured_at) = (now - since, now);
+        }
+    }
+
+    /// Time in which the peer does not answer says nothing about its disk.
+    pub(super) fn skip_entry(&mut self) {
+        self.lacks_since = None;
+    }
+}
