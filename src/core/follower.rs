@@ -22,7 +22,7 @@ impl RaftCore {
             self.enter_term(now, term, out);
         }
         if self.role == RaftRole::Leader {
-            // Two leaders in one term: some replica broke a promise (invariant S1).
+            // Two leaders in one term: some replica broke a promise (invariant `election_safety`).
             let text = format!("node {from} leads term {term}, and so does this node");
             self.fail(text, out);
             return false;

@@ -473,10 +473,11 @@ impl<S: StateMachine> Process<S> {
         self.deadline = self.driver.turn(Now { mono, wall }, &mut queues);
     }
 
-    /// S31: the status, the events, the log and the driver's memory agree with the core after the last burst.
+    /// `status_consistency`: the status, the events, the log and the driver's memory agree with the core
+    /// after the last burst.
     pub(crate) fn check_driver(&mut self) -> Result<(), String> {
         let checked = (self.observer).check(&self.driver, self.last_burst, self.deadline);
-        checked.map_err(|what| format!("S31: {} {what}", self.me))
+        checked.map_err(|what| format!("status_consistency: {} {what}", self.me))
     }
 
     /// Runs a background task.

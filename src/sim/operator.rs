@@ -352,7 +352,7 @@ impl<W: Workload> World<W> {
         true
     }
 
-    /// S19, once a repair has ended: the replica counts again, and its disk says so.
+    /// `durable_promises`, once a repair has ended: the replica counts again, and its disk says so.
     pub(crate) fn check_repair(&mut self, at: At) -> Result<(), String> {
         let process = self.live(at);
         let (me, repairs) = (process.me, process.driver.core().is_repairing());
@@ -369,7 +369,7 @@ impl<W: Workload> World<W> {
         self.counted.rejoined += 1;
         if self.disk_image(at.node)?.repairing {
             return Err(format!(
-                "S19: {me} counts, and its disk says that it does not"
+                "durable_promises: {me} counts, and its disk says that it does not"
             ));
         }
         self.record(|| format!("node {} has recovered everything", at.node));

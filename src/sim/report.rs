@@ -67,15 +67,16 @@ pub struct Failure {
 }
 
 impl Failure {
-    /// The invariant that was broken, such as `S7`, or the first words of the failure.
+    /// The invariant that was broken, such as `commit_rule`, or the first words of the failure.
     pub fn kind(&self) -> String {
-        let is_id = |word: &&str| {
-            let digits = word.strip_prefix(['S', 'L']).unwrap_or_default();
-            !digits.is_empty() && digits.bytes().all(|byte| byte.is_ascii_digit())
-        };
-        let mut words = self.what.split([' ', ':']);
-        if let Some(id) = words.find(is_id) {
-            return id.to_owned();
+        let is_name = |word: &str| word.chars().all(|it| it.is_ascii_lowercase() || it == '_');
+        // The name may follow the place of the failure, as in "node 2: log_recovery: ...".
+        let mut prefixes = self
+            .what
+            .split_inclusive(": ")
+            .filter_map(|it| it.strip_suffix(": "));
+        if let Some(name) = prefixes.find(|word| is_name(word)) {
+            return name.to_owned();
         }
         let words = self.what.split_whitespace();
         let plain = words.filter(|word| word.bytes().all(|byte| byte.is_ascii_alphabetic()));

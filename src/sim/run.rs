@@ -1,5 +1,5 @@
 //! The phases of a run: faults; then a random quorum must serve while the other nodes are down; then all
-//! nodes are healed and must converge (liveness: L1 to L5). In some runs the leader is then stalled, so
+//! nodes are healed and must converge. In some runs the leader is then stalled, so
 //! that it sends heartbeats and cannot replicate, and another node must take over. Some runs end on slow
 //! disks or long links, where a new leader must be elected and stay.
 
@@ -46,7 +46,7 @@ pub fn simulate_plan<W: Workload>(workload: W, plan: &Plan) -> Result<Report, Bo
     let result = run.unwrap_or_else(|panic| {
         let text = panic.downcast_ref::<String>().cloned();
         let text = text.or_else(|| panic.downcast_ref::<&str>().map(|text| (*text).to_owned()));
-        Err(format!("S22: panic: {}", text.unwrap_or_default()))
+        Err(format!("no_panic: {}", text.unwrap_or_default()))
     });
     let report = world.report();
     result.map(|()| report.clone()).map_err(|what| {
@@ -109,7 +109,10 @@ impl<W: Workload> World<W> {
             };
             !world.hosts.iter().any(votes)
         };
-        self.check_soon("a diverged state is not detected", found)
+        self.check_soon(
+            "divergence_detected: a diverged state is not detected",
+            found,
+        )
     }
 
     /// Fails unless something holds soon after the last fault.
@@ -122,7 +125,7 @@ impl<W: Workload> World<W> {
 
     /// A command that no state machine can apply is skipped, and the stopped replicas continue.
     fn check_poison_skipped(&mut self) -> Result<(), String> {
-        let what = "an entry that cannot be applied is not skipped";
+        let what = "poison_skipped: an entry that cannot be applied is not skipped";
         self.check_soon(what, |world| world.stopped_at().is_none())
     }
 
@@ -134,7 +137,8 @@ impl<W: Workload> World<W> {
             };
             configuration.feature_level == NEW || !world.all_know(&configuration, NEW)
         };
-        let what = "all members know a feature level, and the cluster is at a lower one";
+        let what =
+            "feature_level: all members know a feature level, and the cluster is at a lower one";
         self.check_soon(what, raised)
     }
 
@@ -162,7 +166,7 @@ impl<W: Workload> World<W> {
             }
         }
         self.record(|| format!("only nodes {serving:?} run"));
-        self.check_serves("L4: a quorum")?;
+        self.check_serves("quorum_serves: a quorum")?;
         let back = std::mem::take(&mut self.kept_down);
         for node in back {
             self.schedule.add(self.now + 1, Event::Start(node));
@@ -170,16 +174,16 @@ impl<W: Workload> World<W> {
         Ok(())
     }
 
-    /// L3: the leader finishes a pending change of members.
+    /// `changes_finish`: the leader finishes a pending change of members.
     fn check_changes_finish(&mut self) -> Result<(), String> {
         let settled = |world: &Self| {
             let configuration = world.invariants.committed_configuration();
             configuration.is_none_or(|(index, current)| !world.change_to_finish(index, &current))
         };
-        self.check_soon("L3: a change of members does not end", settled)
+        self.check_soon("changes_finish: a change of members does not end", settled)
     }
 
-    /// L1: the cluster answers a new command.
+    /// `liveness`: the cluster answers a new command.
     fn check_serves(&mut self, who: &str) -> Result<(), String> {
         // Commands that are pending now do not count.
         self.run(self.now + AFTERMATH, |_| false)?;
@@ -196,11 +200,11 @@ impl<W: Workload> World<W> {
 
     /// From now on the leader can only send heartbeats. Another node must take over.
     fn check_stalled_leader_replaced(&mut self) -> Result<(), String> {
-        self.check_serves("L1: the healed cluster")?;
+        self.check_serves("liveness: the healed cluster")?;
         if let Some(node) = self.replaceable_leader() {
             self.cut_replication(node, Micros::MAX);
             self.record(|| format!("node {node} leads and cannot replicate"));
-            self.check_serves("a cluster with a stalled leader")?;
+            self.check_serves("stalled_leader: a cluster with a stalled leader")?;
             self.network.set_rates(self.rates.links.clone());
         }
         Ok(())
@@ -240,17 +244,23 @@ impl<W: Workload> World<W> {
         }
         self.heal();
         self.proposing = false;
-        self.check_soon("L2: the nodes do not become equal", Self::has_converged)
+        self.check_soon(
+            "convergence: the nodes do not become equal",
+            Self::has_converged,
+        )
     }
 
     fn check_convergence(&mut self) -> Result<(), String> {
         let terms = self.invariants.highest_term();
-        self.check_serves("L1: the healed cluster")?;
+        self.check_serves("liveness: the healed cluster")?;
         self.proposing = false;
-        self.check_soon("L2: the nodes do not become equal", Self::has_converged)?;
+        self.check_soon(
+            "convergence: the nodes do not become equal",
+            Self::has_converged,
+        )?;
         let grown = self.invariants.highest_term() - terms;
         if grown > TERMS {
-            return Err(format!("L5: healing took {grown} terms"));
+            return Err(format!("bounded_terms: healing took {grown} terms"));
         }
         self.check_resources_returned()
     }
@@ -325,5 +335,3 @@ fn summary(configuration: &Configuration) -> String {
         names(&configuration.learners)
     )
 }
-
-// ---- options and results ----

@@ -246,13 +246,13 @@ fn a_flawed_machine_is_found_and_the_failure_shrinks() {
     let mut busy = plans.filter(|plan| plan.strikes() > 20);
     let failure = busy.find_map(|plan| simulate_plan(workload.clone(), &plan).err());
     let failure = failure.expect("the digests differ");
-    assert_eq!(failure.kind(), "S12", "{failure}");
+    assert_eq!(failure.kind(), "state_machine_safety", "{failure}");
     let small = shrink(&workload, &failure, 60);
-    assert_eq!(small.kind(), "S12", "{small}");
+    assert_eq!(small.kind(), "state_machine_safety", "{small}");
     let few = failure.plan.strikes() / 4;
     assert!(small.plan.strikes() < few, "{}", small.plan);
     let again = simulate_plan(workload.clone(), &small.plan).expect_err("it still fails");
-    assert_eq!(again.kind(), "S12");
+    assert_eq!(again.kind(), "state_machine_safety");
 }
 
 /// Three nodes without other faults than these, some heartbeats apart.

@@ -200,7 +200,7 @@ impl Workload for LedgerWorkload {
             return Ok(());
         }
         Err(format!(
-            "S17: command {id} is number {position} in the log and was answered as number {response}"
+            "client_answers: command {id} is number {position} in the log and was answered as number {response}"
         ))
     }
 }

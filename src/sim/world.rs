@@ -244,7 +244,7 @@ impl<W: Workload> World<W> {
                 self.schedule.add(now + 200_000, Event::Start(node));
                 Ok(())
             }
-            Err(error) => Err(format!("S20: node {node} does not start: {error}")),
+            Err(error) => Err(format!("log_recovery: node {node} does not start: {error}")),
         }
     }
 
@@ -284,7 +284,7 @@ impl<W: Workload> World<W> {
         Ok(())
     }
 
-    /// S20, for a node that starts although its directory was damaged: it has nothing that was never
+    /// `log_recovery`, for a node that starts although its directory was damaged: it has nothing that was never
     /// there. Returns whether it lacks something, so that the replica must be replaced.
     fn check_recovered(&mut self, at: At) -> Result<bool, String> {
         let host = self.host(at.node);
@@ -308,14 +308,14 @@ impl<W: Workload> World<W> {
         let lacks = image.lacks_of(before);
         if lacks && !may_lack {
             return Err(format!(
-                "S20: node {} lost durable entries and starts without an error",
+                "log_recovery: node {} lost durable entries and starts without an error",
                 at.node
             ));
         }
         let lied = matches!(damage, Damage::LostSync(_));
         if !lied && image.exceeds(before) {
             return Err(format!(
-                "S20: node {} has entries that were never on its disk",
+                "log_recovery: node {} has entries that were never on its disk",
                 at.node
             ));
         }

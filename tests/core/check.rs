@@ -1,7 +1,7 @@
 //! Safety checks of every script, independent of its expected results.
 //!
-//! S1: one leader a term. S2, S19: nothing is promised before it is durable, and one vote a term.
-//! S6: what is committed never differs.
+//! `election_safety`: one leader a term. `single_vote`, `durable_promises`: nothing is promised before it is durable,
+//! and one vote a term. `committed_immutable`: what is committed never differs.
 
 use std::collections::BTreeMap;
 
@@ -27,7 +27,7 @@ impl Check {
     pub(crate) fn leads(&mut self, node: NodeId, term: Term) -> Result<(), String> {
         let first = *self.leaders.entry(term).or_insert(node);
         hold(first == node, || {
-            format!("S1: term {term} has two leaders, {first} and {node}")
+            format!("election_safety: term {term} has two leaders, {first} and {node}")
         })
     }
 
@@ -38,7 +38,7 @@ impl Check {
         }
         let first = *self.votes.entry((node, term)).or_insert(vote);
         hold(first == vote, || {
-            format!("S2: {node} votes for {first} and for {vote} in term {term}")
+            format!("single_vote: {node} votes for {first} and for {vote} in term {term}")
         })
     }
 
@@ -50,10 +50,13 @@ impl Check {
         to: LogIndex,
     ) -> Result<(), String> {
         let entries = image.up_to(to);
-        let entries = entries.ok_or_else(|| format!("S10: {node} commits beyond its log"))?;
+        let entries =
+            entries.ok_or_else(|| format!("index_order: {node} commits beyond its log"))?;
         for ((index, entry), known) in (1..).zip(entries).zip(&self.committed) {
             hold(entry == known, || {
-                format!("S6: {node} commits {entry} at index {index}, where {known} is committed")
+                format!(
+                    "committed_immutable: {node} commits {entry} at index {index}, where {known} is committed"
+                )
             })?;
         }
         let new = entries.iter().skip(self.committed.len());
@@ -97,7 +100,7 @@ impl Check {
         };
         hold(kept, || {
             let what = crate::show::envelope(envelope);
-            format!("S19: {node} promises what is not durable: {what}")
+            format!("durable_promises: {node} promises what is not durable: {what}")
         })
     }
 }

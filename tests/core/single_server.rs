@@ -31,7 +31,7 @@ fn single_server_changes_lose_no_entry_in_the_three_known_counterexamples() {
         }
         let error = run(name, &without_joint(&text)).err();
         let error = error.unwrap_or_else(|| panic!("{name}: one at a time should go wrong"));
-        assert!(error.contains("S6: 1 commits"), "{error}");
+        assert!(error.contains("committed_immutable: 1 commits"), "{error}");
     }
 }
 

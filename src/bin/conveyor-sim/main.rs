@@ -180,13 +180,13 @@ impl Worker<'_> {
         }
     }
 
-    /// S22: a run that never ends never answers. Only a real clock can tell.
+    /// `termination`: a run that never ends never answers. Only a real clock can tell.
     fn look_for_hangs(&self) {
         let limit = Duration::from_secs(self.options.hang);
         for (seed, since) in &*locked(&self.running) {
             if since.elapsed() > limit {
                 let hang = self.options.hang;
-                println!("seed {seed} S22: has not ended after {hang} s of real time");
+                println!("seed {seed} termination: has not ended after {hang} s of real time");
                 std::process::exit(1);
             }
         }
@@ -208,7 +208,7 @@ impl Worker<'_> {
                 return Err(Box::new(Failure {
                     plan,
                     at_us: report.virtual_us,
-                    what: "S23: the second run differs from the first".to_owned(),
+                    what: "determinism: the second run differs from the first".to_owned(),
                     report,
                     tail: Vec::new(),
                 }));

@@ -69,7 +69,7 @@ fn check_role(before: &RaftCore, core: &RaftCore, message: Option<&Message>, out
             |it: &Output| matches!(it, Output::Send { .. } | Output::Event(Event::Advice(_)));
         assert!(
             state(before) == state(core) && out.iter().all(answers),
-            "S15: {message:?}"
+            "stale_messages: {message:?}"
         );
     }
 }

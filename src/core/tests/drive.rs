@@ -110,7 +110,7 @@ impl Bed {
         let leads = self.core(node).role() == RaftRole::Leader;
         assert!(
             !leads || persist.truncate_from.is_none(),
-            "S3: {who} truncates while it leads"
+            "leader_append_only: {who} truncates while it leads"
         );
         let live = &state.disk.live;
         let mut write = Write {
@@ -282,7 +282,7 @@ fn entries_of(
 
 // ---- the network ----
 impl Bed {
-    /// A message leaves its node: its promises must be durable (S2, S19).
+    /// A message leaves its node: its promises must be durable (`single_vote`, `durable_promises`).
     pub(super) fn transmit(&mut self, envelope: Envelope, vouches: Option<u64>) {
         self.check_promises(&envelope, vouches);
         let (from, to) = (envelope.from.node, envelope.to);
@@ -341,12 +341,12 @@ impl Bed {
         match message {
             Message::AppendAck(ack) if ack.status == AppendStatus::Matched => assert!(
                 vouches.is_some() && durable.hash_at(ack.match_index) == vouches,
-                "S19: {who} acknowledges {} before it is durable",
+                "durable_promises: {who} acknowledges {} before it is durable",
                 ack.match_index
             ),
             Message::VoteReply(reply) if reply.granted => assert!(
                 durable.hard.term == reply.term && durable.hard.voted_for.node == envelope.to,
-                "S2: {who} gives a vote that is not durable"
+                "single_vote: {who} gives a vote that is not durable"
             ),
             Message::Vote(_) => assert!(
                 durable.hard.voted_for == who,

@@ -1,8 +1,6 @@
 //! The invariants, checked by an observer that sees every disk.
 //!
-//! The names S1..S19 are those of the list of invariants: election safety, vote durability,
-//! leader append-only, log matching, leader completeness, committed immutable, the commit rule,
-//! monotonic state, ack durability.
+//! Their names are those of the simulator, which `docs/testing.md` lists.
 
 use std::collections::{BTreeMap, HashMap};
 
@@ -63,34 +61,37 @@ impl Ghost {
         self.graves.insert(who, image.clone());
     }
 
-    /// S4, at every append: equal index and term mean equal logs up to there.
+    /// `log_matching`, at every append: equal index and term mean equal logs up to there.
     pub(super) fn appended(&mut self, who: ReplicaId, index: LogIndex, item: Item) {
         let cell = self.cells.entry((index, item.term)).or_insert(item.hash);
         assert_eq!(
             *cell, item.hash,
-            "S4: {who} holds another history at {}.{index}",
+            "log_matching: {who} holds another history at {}.{index}",
             item.term
         );
     }
 
-    /// S2 and S9, whenever something became durable.
+    /// `single_vote` and `monotonic_state`, whenever something became durable.
     pub(super) fn became_durable(&mut self, who: ReplicaId, image: &Image) {
         let hard = image.hard;
         let seen = self.seen.entry(who).or_default();
-        assert!(hard.term >= seen.durable_term, "S9: {who} forgot a term");
+        assert!(
+            hard.term >= seen.durable_term,
+            "monotonic_state: {who} forgot a term"
+        );
         seen.durable_term = hard.term;
         if hard.voted_for.node != 0 {
             let key = (who, hard.term);
             let vote = *self.votes.entry(key).or_insert(hard.voted_for);
             assert_eq!(
                 vote, hard.voted_for,
-                "S2: {who} voted twice in term {}",
+                "single_vote: {who} voted twice in term {}",
                 hard.term
             );
         }
     }
 
-    /// S1, S2 and S5, at every election.
+    /// `election_safety`, `single_vote` and `leader_completeness`, at every election.
     pub(super) fn elected(
         &mut self,
         core: &RaftCore,
@@ -100,7 +101,7 @@ impl Ghost {
     ) {
         let (me, term) = (core.me(), core.term());
         let leader = *self.leaders.entry(term).or_insert(me);
-        assert_eq!(leader, me, "S1: two leaders in term {term}");
+        assert_eq!(leader, me, "election_safety: two leaders in term {term}");
         let mut newest = core.configurations().iter().rev().take(2);
         let votes = newest.any(|(_, configuration)| configuration.is_voter(me));
         assert!(votes, "{me} leads and is no voter");
@@ -119,13 +120,13 @@ impl Ghost {
         };
         assert!(
             configuration.is_quorum(voted),
-            "S2: {me} leads term {term} without a durable quorum of votes"
+            "single_vote: {me} leads term {term} without a durable quorum of votes"
         );
         for ((hash, commit_term), index) in self.committed.iter().zip(1..) {
             let has = disk.live.hash_at(index) == Some(*hash);
             assert!(
                 has || *commit_term > term,
-                "S5: {me} leads term {term} without committed entry {index}"
+                "leader_completeness: {me} leads term {term} without committed entry {index}"
             );
         }
     }
@@ -138,7 +139,7 @@ impl Ghost {
         }
     }
 
-    /// S6 for all nodes, S7 for a leader, S10.
+    /// `committed_immutable` for all nodes, `commit_rule` for a leader, `index_order`.
     pub(super) fn commits(
         &mut self,
         core: &RaftCore,
@@ -147,7 +148,10 @@ impl Ghost {
         everyone: &[(ReplicaId, &Disk)],
     ) {
         let me = core.me();
-        assert!(to <= image.last(), "S10: {me} commits {to} beyond its log");
+        assert!(
+            to <= image.last(),
+            "index_order: {me} commits {to} beyond its log"
+        );
         if core.is_leader() {
             self.check_commit_rule(core, image, to, everyone);
         }
@@ -155,7 +159,10 @@ impl Ghost {
             let hash = image.hash_at(index).expect("within the log");
             match self.committed.get(index as usize - 1) {
                 Some((known, _)) => {
-                    assert_eq!(*known, hash, "S6: {me} commits another entry {index}");
+                    assert_eq!(
+                        *known, hash,
+                        "committed_immutable: {me} commits another entry {index}"
+                    );
                 }
                 None => self.committed.push((hash, core.term())),
             }
@@ -171,7 +178,11 @@ impl Ghost {
     ) {
         let me = core.me();
         let term = image.item(to).map(|item| item.term);
-        assert_eq!(term, Some(core.term()), "S7: {me} commits an old term");
+        assert_eq!(
+            term,
+            Some(core.term()),
+            "commit_rule: {me} commits an old term"
+        );
         let hash = image.hash_at(to);
         let durable = self.durable(everyone);
         let holds = |who| {
@@ -182,17 +193,23 @@ impl Ghost {
         let configuration = core.configuration().expect("a leader has one");
         assert!(
             configuration.is_quorum(holds),
-            "S7: {me} commits {to} and no quorum holds it durably"
+            "commit_rule: {me} commits {to} and no quorum holds it durably"
         );
     }
 
-    /// S3 and S9, after every event at a node.
+    /// `leader_append_only` and `monotonic_state`, after every event at a node.
     pub(super) fn observe(&mut self, core: &RaftCore, life: u64, image: &Image) {
         let (me, term) = (core.me(), core.term());
         let seen = self.seen.entry(me).or_default();
         if seen.life == life {
-            assert!(core.commit() >= seen.commit, "S9: {me} uncommitted");
-            assert!(term >= seen.term, "S9: {me} went back to term {term}");
+            assert!(
+                core.commit() >= seen.commit,
+                "monotonic_state: {me} uncommitted"
+            );
+            assert!(
+                term >= seen.term,
+                "monotonic_state: {me} went back to term {term}"
+            );
         }
         assert_eq!(core.last().index, image.last(), "{me}: core and log differ");
         seen.life = life;
@@ -205,7 +222,7 @@ impl Ghost {
                 assert_eq!(
                     image.hash_at(index),
                     Some(before),
-                    "S3: leader {me} changed its log"
+                    "leader_append_only: leader {me} changed its log"
                 );
             }
         }

@@ -37,9 +37,9 @@ pub(crate) fn check(
         }
         if let Verdict::Violation(shortest) = search::search(&operations, STEPS) {
             return Err(format!(
-                "S16/S17: key {key} is not linearizable: {shortest}"
+                "linearizability: key {key} is not linearizable: {shortest}"
             ));
         }
     }
-    replay::check(history, reads.all(), position).map_err(|why| format!("S16/S17: {why}"))
+    replay::check(history, reads.all(), position).map_err(|why| format!("linearizability: {why}"))
 }

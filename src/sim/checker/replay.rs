@@ -156,7 +156,7 @@ impl LocalReads {
         floor.1 = floor.1.max(position);
     }
 
-    /// S16: a process showed its state at `index`, which reflects `position` commands.
+    /// `read_consistency`: a process showed its state at `index`, which reflects `position` commands.
     pub(crate) fn check_progress(
         &mut self,
         node: NodeId,
@@ -167,12 +167,12 @@ impl LocalReads {
         let (before, answered) = self.floors.entry((node, life)).or_default();
         if index < *before {
             return Err(format!(
-                "S16: node {node} shows its state at {index}, it was at {before} already"
+                "read_consistency: node {node} shows its state at {index}, it was at {before} already"
             ));
         }
         if position < *answered {
             return Err(format!(
-                "S16: node {node} answered command number {answered} and shows its state after \
+                "read_consistency: node {node} answered command number {answered} and shows its state after \
                  number {position}"
             ));
         }

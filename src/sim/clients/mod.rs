@@ -26,7 +26,7 @@ use sessions::SessionClients;
 const TIMEOUT: Micros = 3_000_000;
 /// The timeout of a client that gives up early.
 const SHORT_TIMEOUT: Micros = 300_000;
-/// A request is answered at most this long after its deadline (S22): at the next tick.
+/// A request is answered at most this long after its deadline (`termination`): at the next tick.
 const GRACE: Micros = 1_000_000;
 /// How many clients there are.
 const CLIENTS: u64 = 8;
@@ -58,7 +58,9 @@ impl<T> Request<T> {
         match self.answer.try_recv() {
             Ok(answer) => Ok(Some(answer)),
             Err(TryRecvError::Empty) if local <= self.deadline + GRACE => Ok(None),
-            Err(why) => Err(format!("S22: node {node} never answered a request: {why}")),
+            Err(why) => Err(format!(
+                "termination: node {node} never answered a request: {why}"
+            )),
         }
     }
 }
@@ -192,7 +194,7 @@ impl<W: Workload> Clients<W> {
         self.readers.read(shared, life, local, self.floor);
     }
 
-    /// S16: a linearizable read reflects every command that was answered or read before it began.
+    /// `read_consistency`: a linearizable read reflects every command that was answered or read before it began.
     fn check_read(
         &mut self,
         workload: &W,
@@ -205,7 +207,7 @@ impl<W: Workload> Clients<W> {
         };
         if position < ready.floor {
             return Err(format!(
-                "S16: a read at node {node} by {} shows command number {position}, and number {} was \
+                "read_consistency: a read at node {node} by {} shows command number {position}, and number {} was \
                  seen before it began",
                 ready.how, ready.floor
             ));
@@ -349,7 +351,7 @@ impl<W: Workload> Clients<W> {
         }
     }
 
-    /// S16 and S17: the history of all clients is linearizable.
+    /// `linearizability`: the history of all clients is linearizable.
     pub(crate) fn check_history(&self, invariants: &Invariants) -> Result<(), String> {
         checker::check(&self.history, &self.reads, |id| invariants.position(id))
     }

@@ -308,7 +308,7 @@ impl<W: Workload> Clients<W> {
         match &sent.answered {
             Some(first) if *first != bytes && first.is_some() => {
                 return Err(format!(
-                    "S17: command {seq} of session {session} was answered twice, differently"
+                    "client_answers: command {seq} of session {session} was answered twice, differently"
                 ));
             }
             Some(_) => {}
@@ -338,7 +338,7 @@ enum AttemptOutcome<R> {
     Unknown,
 }
 
-/// S17: refusals by the session are true. `remembered`: the client may still repeat the command.
+/// `client_answers`: refusals by the session are true. `remembered`: the client may still repeat the command.
 fn outcome_of<R>(
     answer: Result<R, ProposeError>,
     remembered: bool,
@@ -353,11 +353,11 @@ fn outcome_of<R>(
     match refusal {
         SessionRefusal::AnswerNotKept => Ok(AttemptOutcome::Applied(None)),
         SessionRefusal::Expired if invariants.sessions.is_open(session) => Err(format!(
-            "S17: a client was told that session {session} has expired"
+            "client_answers: a client was told that session {session} has expired"
         )),
         SessionRefusal::Expired => Ok(AttemptOutcome::Expired),
         SessionRefusal::Stale { floor } if remembered => Err(format!(
-            "S17: a command of session {session} is below its floor, {floor}; its client never \
+            "client_answers: a command of session {session} is below its floor, {floor}; its client never \
              said so"
         )),
         SessionRefusal::Stale { .. } | SessionRefusal::TooFarAhead { .. } => {

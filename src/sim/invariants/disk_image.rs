@@ -152,7 +152,7 @@ fn after_power_cut(disk: &MemoryDisk, node: NodeId) -> Result<LogStorage<Memory>
     // The log is only read, so its background tasks need not run.
     let medium = Memory::stepped(&disk.after_power_cut(), Arc::new(|_| {}));
     let log = LogStorage::open_checked(medium, identity(node), log_options());
-    log.map_err(|error| format!("S20: what is durable does not open: {error}"))
+    log.map_err(|error| format!("log_recovery: what is durable does not open: {error}"))
 }
 
 /// Reads what is durable on `disk`, which may be in use.
@@ -205,7 +205,7 @@ pub(crate) fn start_with_store<S: StateMachine>(
     Ok((restored.applied.0.index, state.digest()))
 }
 
-/// S18: a node can start from what is durable on `disk` without these snapshots.
+/// `snapshot_integrity`: a node can start from what is durable on `disk` without these snapshots.
 pub(crate) fn starts_without(
     disk: &MemoryDisk,
     node: NodeId,
@@ -215,10 +215,12 @@ pub(crate) fn starts_without(
     let folder = SnapshotFolder::new(log.files());
     let fits = |last: LogId| log.term(last.index) == Some(last.term);
     let chosen = folder.choose(log.snapshot(), fits, |_| Ok(()));
-    chosen.map(|_| ()).map_err(|why| format!("S18: {why}"))
+    chosen
+        .map(|_| ())
+        .map_err(|why| format!("snapshot_integrity: {why}"))
 }
 
-/// S18: the snapshot that a node would start from is the cluster's state, and covers the log's start.
+/// `snapshot_integrity`: the snapshot that a node would start from is the cluster's state, and covers the log's start.
 fn check_snapshot(log: &LogStorage<Memory>, invariants: &Invariants) -> Result<(), String> {
     let fits = |last: LogId| log.term(last.index) == Some(last.term);
     let mut head = None;
@@ -230,6 +232,6 @@ fn check_snapshot(log: &LogStorage<Memory>, invariants: &Invariants) -> Result<(
         head = Some(file.head);
         Ok(())
     });
-    chosen.map_err(|why| format!("S18: {why}"))?;
+    chosen.map_err(|why| format!("snapshot_integrity: {why}"))?;
     head.map_or(Ok(()), |head| invariants.check_snapshot(&head))
 }

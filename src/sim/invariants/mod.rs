@@ -1,14 +1,6 @@
 //! The invariants, checked on what every disk and every message of the cluster shows.
 //!
-//! * S1 election safety: one leader a term. S2 vote durability: one candidate a term and replica,
-//!   across restarts; a leader has a durable quorum of votes.
-//! * S4 log matching: the same index and term, the same history. S5 leader completeness.
-//! * S6 what is committed never changes. S7 the commit rule, on what the disks hold. S8 what is
-//!   committed outlives every crash.
-//! * S9 terms, commit and applied never fall. S10 applied, commit and last are in order.
-//! * S11 and S12 what is applied is committed, with equal digests at equal index.
-//! * S13 one change of members at a time, over quorums that intersect.
-//! * S17 answers to clients are true. S19 what is promised to a peer is durable.
+//! A failure begins with the name of its invariant, such as `election_safety`. `docs/testing.md` lists them all.
 //!
 //! `observer` runs the checks after every step; `node_state` has those on the memory of one node.
 
@@ -139,7 +131,7 @@ impl Invariants {
         self.poison.insert(xxhash_rust::xxh3::xxh3_64(payload));
     }
 
-    /// S4, for an entry that a log holds.
+    /// `log_matching`, for an entry that a log holds.
     pub(crate) fn check_entry(
         &mut self,
         who: ReplicaId,
@@ -148,16 +140,22 @@ impl Invariants {
     ) -> Result<(), String> {
         let known = *self.entries.entry((at, item.term)).or_insert(item.hash);
         check(known == item.hash, || {
-            format!("S4: {who} holds another history at {}.{at}", item.term)
+            format!(
+                "log_matching: {who} holds another history at {}.{at}",
+                item.term
+            )
         })
     }
 
-    /// S2 and S9, for term and vote as read back from a disk.
+    /// `single_vote` and `monotonic_state`, for term and vote as read back from a disk.
     pub(crate) fn check_hard_state(&mut self, who: ReplicaId, image: &Image) -> Result<(), String> {
         let hard = image.hard;
         let term = self.terms.entry(who).or_default();
         check(hard.term >= *term, || {
-            format!("S9: {who} forgot term {term} and is back in {}", hard.term)
+            format!(
+                "monotonic_state: {who} forgot term {term} and is back in {}",
+                hard.term
+            )
         })?;
         *term = hard.term;
         if hard.voted_for.node == 0 {
@@ -168,13 +166,13 @@ impl Invariants {
         let spent = hard.voted_for == who && self.lost_votes.contains(&who);
         check(vote == hard.voted_for || spent, || {
             format!(
-                "S2: {who} voted for {vote} and {} in term {}",
+                "single_vote: {who} voted for {vote} and {} in term {}",
                 hard.voted_for, hard.term
             )
         })
     }
 
-    /// S1 and S5, for a leader. Returns whether its term had no leader before.
+    /// `election_safety` and `leader_completeness`, for a leader. Returns whether its term had no leader before.
     pub(crate) fn check_leader(
         &mut self,
         who: ReplicaId,
@@ -184,18 +182,20 @@ impl Invariants {
         let fresh = !self.leaders.contains_key(&term);
         let leader = *self.leaders.entry(term).or_insert(who);
         check(leader == who, || {
-            format!("S1: {leader} and {who} lead term {term}")
+            format!("election_safety: {leader} and {who} lead term {term}")
         })?;
         let older = self.committed.partition_point(|entry| entry.in_term < term);
         if let Some(entry) = older.checked_sub(1).and_then(|nth| self.committed.get(nth)) {
             check(hash_at(older as LogIndex) == Some(entry.item.hash), || {
-                format!("S5: {who} leads term {term} without what was committed up to {older}")
+                format!(
+                    "leader_completeness: {who} leads term {term} without what was committed up to {older}"
+                )
             })?;
         }
         Ok(fresh)
     }
 
-    /// S2: a leader's votes are on the disks of a quorum.
+    /// `single_vote`: a leader's votes are on the disks of a quorum.
     pub(crate) fn check_votes(
         &mut self,
         who: ReplicaId,
@@ -212,7 +212,7 @@ impl Invariants {
             None => false,
         };
         check(configuration.is_quorum(voted), || {
-            format!("S2: {who} leads term {term} without a durable quorum of votes")
+            format!("single_vote: {who} leads term {term} without a durable quorum of votes")
         })
     }
 
@@ -221,7 +221,7 @@ impl Invariants {
         self.committed_configuration.clone()
     }
 
-    /// S13, for the configurations in a leader's log, which has committed up to `commit`: at most
+    /// `quorum_overlap`, for the configurations in a leader's log, which has committed up to `commit`: at most
     /// one is not committed, and any two quorums of neighbours have a replica in common.
     pub(crate) fn check_configurations(
         &mut self,
@@ -231,7 +231,7 @@ impl Invariants {
     ) -> Result<(), String> {
         let open = configurations.iter().filter(|(index, _)| *index > commit);
         check(open.count() <= 1, || {
-            format!("S13: {who} has more than one change under way")
+            format!("quorum_overlap: {who} has more than one change under way")
         })?;
         for pair in configurations.windows(2) {
             let [(_, before), (index, after)] = pair else {
@@ -242,7 +242,9 @@ impl Invariants {
                 .as_ref()
                 .map_or(0, |(known, _)| *known);
             check(*index <= known || intersect(before, after), || {
-                format!("S13: quorums of the configurations at {index} and before do not intersect")
+                format!(
+                    "quorum_overlap: quorums of the configurations at {index} and before do not intersect"
+                )
             })?;
         }
         let newest = configurations
@@ -262,13 +264,13 @@ impl Invariants {
                 .map_or(0, |(_, before)| level(before));
             self.committed_configuration = Some((*index, Arc::clone(newest)));
             check(level(newest) >= before, || {
-                format!("the feature level falls from {before} at {index}")
+                format!("feature_level: the level falls from {before} at {index}")
             })?;
         }
         Ok(())
     }
 
-    /// S18: a committed configuration is the same on all nodes, from a log or from a snapshot.
+    /// `snapshot_integrity`: a committed configuration is the same on all nodes, from a log or from a snapshot.
     pub(crate) fn check_configuration(
         &mut self,
         who: ReplicaId,
@@ -278,26 +280,30 @@ impl Invariants {
         let known = self.configured.entry(at);
         let known = known.or_insert_with(|| Arc::clone(configuration));
         check(known == configuration, || {
-            format!("S18: {who} has another configuration at {at}")
+            format!("snapshot_integrity: {who} has another configuration at {at}")
         })
     }
 
-    /// S18: a snapshot has the digest and the members that the cluster had at its last entry.
+    /// `snapshot_integrity`: a snapshot has the digest and the members that the cluster had at its last entry.
     pub(crate) fn check_snapshot(&self, head: &SnapshotHead) -> Result<(), String> {
         let last = head.last;
         let term = self.item(last.index).map(|item| item.term);
         check(term == Some(last.term), || {
-            format!("S18: a snapshot stands for {last}, which is not committed")
+            format!("snapshot_integrity: a snapshot stands for {last}, which is not committed")
         })?;
         let digest = self.digests.get(&last.index);
         check(digest.is_none_or(|digest| *digest == head.digest), || {
-            format!("S18: the snapshot of {last} has another digest than the cluster had")
+            format!(
+                "snapshot_integrity: the snapshot of {last} has another digest than the cluster had"
+            )
         })?;
         let (index, payload) = &head.configuration;
         let newest = self.configured.range(..=last.index).next_back();
         let same = newest.is_none_or(|(at, known)| at == index && known.encode() == *payload);
         check(same, || {
-            format!("S18: the snapshot of {last} has another configuration than the cluster had")
+            format!(
+                "snapshot_integrity: the snapshot of {last} has another configuration than the cluster had"
+            )
         })
     }
 
@@ -305,13 +311,13 @@ impl Invariants {
     pub(crate) fn prefix(&self, start: LogId) -> Result<Vec<ChainEntry>, String> {
         let term = self.item(start.index).map(|item| item.term);
         check(term == Some(start.term), || {
-            format!("S18: a log begins after {start}, which is not committed")
+            format!("snapshot_integrity: a log begins after {start}, which is not committed")
         })?;
         let front = self.committed.iter().take(start.index as usize);
         Ok(front.map(|entry| entry.item).collect())
     }
 
-    /// S6, for an entry that a node commits.
+    /// `committed_immutable`, for an entry that a node commits.
     pub(crate) fn commit(
         &mut self,
         who: ReplicaId,
@@ -321,7 +327,7 @@ impl Invariants {
     ) -> Result<(), String> {
         if let Some(known) = self.committed.get((at as usize).saturating_sub(1)) {
             return check(known.item.hash == item.hash, || {
-                format!("S6: {who} commits another entry {at}")
+                format!("committed_immutable: {who} commits another entry {at}")
             });
         }
         let last = self.committed.last();
@@ -350,20 +356,22 @@ impl Invariants {
                 return Ok(());
             }
             return Err(format!(
-                "S17: entry {at} is a command that no client proposed"
+                "client_answers: entry {at} is a command that no client proposed"
             ));
         };
         let refused = self.refused.get(&id);
         check(refused.is_none(), || {
-            format!("S17: command {id} is committed at {at}, its client was told: {refused:?}")
+            format!(
+                "client_answers: command {id} is committed at {at}, its client was told: {refused:?}"
+            )
         })?;
         let before = self.positions.insert(id, position);
         check(before.is_none(), || {
-            format!("S17: command {id} takes effect a second time, at {at}")
+            format!("client_answers: command {id} takes effect a second time, at {at}")
         })
     }
 
-    /// S7, first half: a leader commits by counting only entries of its own term.
+    /// `commit_rule`, first half: a leader commits by counting only entries of its own term.
     pub(crate) fn check_commit_term(
         &self,
         who: ReplicaId,
@@ -372,11 +380,11 @@ impl Invariants {
     ) -> Result<(), String> {
         let of = self.item(at).map(|item| item.term);
         check(of == Some(term), || {
-            format!("S7: {who} commits {at} of term {of:?} in term {term}")
+            format!("commit_rule: {who} commits {at} of term {of:?} in term {term}")
         })
     }
 
-    /// S7, second half: the committed entry is on the disks of a quorum.
+    /// `commit_rule`, second half: the committed entry is on the disks of a quorum.
     pub(crate) fn check_commit_durable(
         &self,
         who: ReplicaId,
@@ -391,7 +399,7 @@ impl Invariants {
             None => false,
         };
         check(configuration.is_quorum(holds), || {
-            format!("S7: {who} commits {at} and no quorum holds it durably")
+            format!("commit_rule: {who} commits {at} and no quorum holds it durably")
         })
     }
 
@@ -400,7 +408,7 @@ impl Invariants {
         Some(entry.item)
     }
 
-    /// S8: the replicas that lack the last committed entry are no quorum. Lost replicas never vote
+    /// `committed_durable`: the replicas that lack the last committed entry are no quorum. Lost replicas never vote
     /// again.
     pub(crate) fn check_survives(&self, durable: &Durable) -> Result<(), String> {
         let (Some((_, configuration)), Some(last)) =
@@ -415,11 +423,13 @@ impl Invariants {
             !lost && image.is_some_and(|image| image.chain.hash_at(at) != Some(last.item.hash))
         };
         check(!configuration.is_quorum(lacks), || {
-            format!("S8: entry {at} is committed, and a quorum is left that lacks it")
+            format!(
+                "committed_durable: entry {at} is committed, and a quorum is left that lacks it"
+            )
         })
     }
 
-    /// S10, S11 and S12, for the applied state of a node.
+    /// `index_order` and `state_machine_safety`, for the applied state of a node.
     pub(crate) fn check_applied(
         &mut self,
         who: ReplicaId,
@@ -428,7 +438,7 @@ impl Invariants {
     ) -> Result<(), String> {
         check(at <= self.committed(), || {
             format!(
-                "S10: {who} has applied {at}, {} is committed",
+                "index_order: {who} has applied {at}, {} is committed",
                 self.committed()
             )
         })?;
@@ -437,7 +447,7 @@ impl Invariants {
         }
         let known = *self.digests.entry(at).or_insert(digest);
         check(known == digest, || {
-            format!("S12: {who} has another digest at {at}")
+            format!("state_machine_safety: {who} has another digest at {at}")
         })
     }
 
@@ -467,33 +477,33 @@ impl Invariants {
         last.map_or(0, |entry| entry.position)
     }
 
-    /// S17, for an answered command. Returns its position among the commands.
+    /// `client_answers`, for an answered command. Returns its position among the commands.
     pub(crate) fn check_answer(&self, id: u64, floor: u64) -> Result<u64, String> {
         let Some(&position) = self.positions.get(&id) else {
             return Err(format!(
-                "S17: command {id} was answered and is not committed"
+                "client_answers: command {id} was answered and is not committed"
             ));
         };
         check(position > floor, || {
             format!(
-                "S17: command {id} was proposed after number {floor} was answered, and is number \
+                "client_answers: command {id} was proposed after number {floor} was answered, and is number \
                  {position}: the history is not linearizable"
             )
         })?;
         Ok(position)
     }
 
-    /// S17, for a command whose client was told that it will never be applied.
+    /// `client_answers`, for a command whose client was told that it will never be applied.
     pub(crate) fn refuse(&mut self, id: u64, why: String) -> Result<(), String> {
         let position = self.positions.get(&id);
         check(position.is_none(), || {
-            format!("S17: command {id} is committed and its client was told: {why}")
+            format!("client_answers: command {id} is committed and its client was told: {why}")
         })?;
         self.refused.insert(id, why);
         Ok(())
     }
 
-    /// S19: what a message promises is on the sender's disk; a replica under repair promises nothing.
+    /// `durable_promises`: what a message promises is on the sender's disk; a replica under repair promises nothing.
     pub(crate) fn check_promise(
         &self,
         who: ReplicaId,
@@ -503,7 +513,7 @@ impl Invariants {
     ) -> Result<(), String> {
         let hard = image.hard;
         check(!image.repairing || is_allowed_under_repair(message), || {
-            format!("S19: {who} counts while its log is under repair: {message:?}")
+            format!("durable_promises: {who} counts while its log is under repair: {message:?}")
         })?;
         let term = match message {
             Message::PreVote(_) | Message::PreVoteReply(_) => return Ok(()),
@@ -511,7 +521,7 @@ impl Invariants {
         };
         check(hard.term >= term, || {
             format!(
-                "S19: {who} spoke in term {term}, its disk is in {}: {message:?}",
+                "durable_promises: {who} spoke in term {term}, its disk is in {}: {message:?}",
                 hard.term
             )
         })?;
@@ -519,7 +529,7 @@ impl Invariants {
             Message::VoteReply(reply) if reply.granted => {
                 let kept = hard.term > term || hard.voted_for.node == to;
                 check(kept, || {
-                    format!("S19: {who} gave node {to} a vote that is not durable")
+                    format!("durable_promises: {who} gave node {to} a vote that is not durable")
                 })
             }
             Message::AppendAck(ack) if ack.status == AppendStatus::Matched => {
@@ -528,7 +538,7 @@ impl Invariants {
                 check(kept, || {
                     let last = image.chain.last();
                     format!(
-                        "S19: {who} acknowledged {}, durable is {last}",
+                        "durable_promises: {who} acknowledged {}, durable is {last}",
                         ack.match_index
                     )
                 })

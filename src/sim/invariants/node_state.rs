@@ -21,7 +21,7 @@ const ROUNDING: Micros = 4;
 const RELEASE_TIMEOUT: Micros = 30 * ELECTION_MAX;
 
 impl<W: Workload> World<W> {
-    /// S26: the node's own figures are consistent. S27 to S29: see below.
+    /// `leader_state`: the node's own figures are consistent. Its view of its peers is checked too.
     pub(crate) fn check_memory(&mut self, at: At) -> Result<(), String> {
         let host = &self.hosts[at.node as usize - 1];
         let Some(process) = host.process.as_deref() else {
@@ -29,16 +29,18 @@ impl<W: Workload> World<W> {
         };
         let (me, core) = (process.me, process.driver.core());
         if let Some(what) = core.contradiction() {
-            return Err(format!("S26: {me} {what}"));
+            return Err(format!("leader_state: {me} {what}"));
         }
         let uncommitted = process.driver.load().uncommitted;
         if !core.is_leader() && uncommitted > 0 {
             return Err(format!(
-                "S26: {me} is no leader and has {uncommitted} bytes of uncommitted proposals"
+                "leader_state: {me} is no leader and has {uncommitted} bytes of uncommitted proposals"
             ));
         }
         if core.lease().is_none() && process.shared.lease_index(|| process.last_burst).is_some() {
-            return Err(format!("S26: {me} shows a lease that it does not have"));
+            return Err(format!(
+                "leader_state: {me} shows a lease that it does not have"
+            ));
         }
         for (index, digest) in core.newest_digests() {
             self.invariants.check_digest(me, index, digest)?;
@@ -48,7 +50,7 @@ impl<W: Workload> World<W> {
             .try_for_each(|view| self.check_peer_view(host, core, &view))
     }
 
-    /// S27: the verified entries of a follower are those of its term's leader.
+    /// `verified_prefix`: the verified entries of a follower are those of its term's leader.
     fn check_verified(&self, host: &Host<W::Machine>, core: &RaftCore) -> Result<(), String> {
         let leads = |other: &&Host<W::Machine>| other.leads() == Some(core.term());
         let leader = self.hosts.iter().find(leads);
@@ -62,13 +64,13 @@ impl<W: Workload> World<W> {
             return Ok(());
         }
         Err(format!(
-            "S27: {} has verified {verified} entries, and those of its leader {} differ",
+            "verified_prefix: {} has verified {verified} entries, and those of its leader {} differ",
             follower.me, leader.me
         ))
     }
 
-    /// S28: a peer holds what its leader counts it for. S29: it gives no vote while the leader's lease
-    /// rests on its promise. A peer in a newer term follows another leader.
+    /// `match_index`: a peer holds what its leader counts it for. `lease_safety`: it gives no vote while the leader's
+    /// lease rests on its promise. A peer in a newer term follows another leader.
     fn check_peer_view(
         &self,
         host: &Host<W::Machine>,
@@ -89,7 +91,7 @@ impl<W: Workload> World<W> {
             && (installs || theirs.durable() >= matched);
         if theirs.term() <= core.term() && !holds {
             return Err(format!(
-                "S28: {} counts {} as holding entry {matched}, which is not durable there",
+                "match_index: {} counts {} as holding entry {matched}, which is not durable there",
                 leader.me, view.who
             ));
         }
@@ -98,7 +100,7 @@ impl<W: Workload> World<W> {
         let refuses = follower.global(theirs.refuses_votes_until()) + ROUNDING;
         if votes && core.lease().is_some() && until > self.now && refuses < until {
             return Err(format!(
-                "S29: {} has a lease from {} until {until}, which gives votes from {refuses} on",
+                "lease_safety: {} has a lease from {} until {until}, which gives votes from {refuses} on",
                 leader.me, view.who
             ));
         }
@@ -115,7 +117,7 @@ impl<W: Workload> World<W> {
 // ---- settings of the network ----
 
 impl<W: Workload> World<W> {
-    /// S24 and S25, on the peers and facts that the driver last set.
+    /// `dialled_peers` and `hello_facts`, on the peers and facts that the driver last set.
     pub(crate) fn check_network_settings(&mut self, at: At) -> Result<(), String> {
         let nodes = self.plan.nodes as NodeId;
         let network = self.network.clone();
@@ -128,7 +130,7 @@ impl<W: Workload> World<W> {
     }
 }
 
-/// S24: a node dials each other member of its latest configuration, committed or not, once, and no
+/// `dialled_peers`: a node dials each other member of its latest configuration, committed or not, once, and no
 /// other node; without a configuration, its bootstrap members. Of two incarnations of one node id it
 /// dials the one that joins.
 pub(crate) fn dials_members(
@@ -158,7 +160,7 @@ pub(crate) fn dials_members(
     let at = core.configured_at();
     let members = core.configuration();
     Err(format!(
-        "S24: {me} dials {dialled:?}, its configuration at {at} is {members:?}"
+        "dialled_peers: {me} dials {dialled:?}, its configuration at {at} is {members:?}"
     ))
 }
 
@@ -175,7 +177,7 @@ fn names(configuration: &Configuration, peer: &PeerAddress) -> bool {
     })
 }
 
-/// S25: new hellos carry the node's cluster, its feature level and whether its log is under repair.
+/// `hello_facts`: new hellos carry the node's cluster, its feature level and whether its log is under repair.
 /// They say that it is blank until its first configuration is durable.
 fn says_what_is(core: &RaftCore, facts: &LocalFacts) -> Result<(), String> {
     let repairing = core.announces_repair();
@@ -191,14 +193,14 @@ fn says_what_is(core: &RaftCore, facts: &LocalFacts) -> Result<(), String> {
     }
     let (me, genesis, level) = (core.me(), core.genesis(), core.feature_level());
     Err(format!(
-        "S25: {me} says {facts:?}, it is blank {blank}, under repair {repairing}, of {genesis} at level {level}"
+        "hello_facts: {me} says {facts:?}, it is blank {blank}, under repair {repairing}, of {genesis} at level {level}"
     ))
 }
 
 // ---- resources in use ----
 
 impl<W: Workload> World<W> {
-    /// S30: once the healed cluster has converged and no command is proposed, every permit, window, queue
+    /// `no_leaks`: once the healed cluster has converged and no command is proposed, every permit, window, queue
     /// and registration is back at its resting value.
     pub(crate) fn check_resources_returned(&mut self) -> Result<(), String> {
         let mut nodes: BTreeMap<NodeId, Resting> = BTreeMap::new();
@@ -219,7 +221,7 @@ impl<W: Workload> World<W> {
         })?;
         match rested {
             true => Ok(()),
-            false => Err(format!("S30: resources are still in use: {nodes:?}")),
+            false => Err(format!("no_leaks: resources are still in use: {nodes:?}")),
         }
     }
 }

@@ -44,8 +44,8 @@ impl<W: Workload> World<W> {
         self.poll(at)
     }
 
-    /// S18: a snapshot covers durable entries only, and none is removed that a durable log begins after
-    /// or that is being sent to a peer.
+    /// `snapshot_integrity`: a snapshot covers durable entries only, and none is removed that a durable log begins
+    /// after or that is being sent to a peer.
     fn check_snapshots(&mut self, at: At) -> Result<(), String> {
         let host = &self.hosts[at.node as usize - 1];
         let Some(process) = host.process.as_deref() else {
@@ -55,7 +55,7 @@ impl<W: Workload> World<W> {
         let durable = process.driver.core().durable();
         if let Some(last) = written.iter().find(|last| last.index > durable) {
             return Err(format!(
-                "S18: node {} writes a snapshot of {last}, which is not durable there",
+                "snapshot_integrity: node {} writes a snapshot of {last}, which is not durable there",
                 at.node
             ));
         }
@@ -66,7 +66,7 @@ impl<W: Workload> World<W> {
             .find(|mark| removed.contains(&mark.last));
         if let Some(mark) = sent {
             return Err(format!(
-                "S18: node {} removes the snapshot of {}, which it is sending",
+                "snapshot_integrity: node {} removes the snapshot of {}, which it is sending",
                 at.node, mark.last
             ));
         }
@@ -117,7 +117,7 @@ impl<W: Workload> World<W> {
             self.diverged_found += 1;
         } else if why.contains(DIVERGED) {
             return Err(format!(
-                "node {} stops although its state is correct: {why}",
+                "divergence_detected: node {} stops although its state is correct: {why}",
                 at.node
             ));
         } else if why.contains(TOO_OLD) && host.knows_level == OLD {
@@ -138,7 +138,7 @@ impl<W: Workload> World<W> {
         Ok(true)
     }
 
-    /// S19.
+    /// `durable_promises`, for the messages that a node has sent.
     fn check_promises(&mut self, at: At, sent: Vec<(NodeId, Message)>) -> Result<(), String> {
         let mut promises = sent;
         promises.retain(|(_, message)| is_promise(message));
@@ -169,7 +169,7 @@ impl<W: Workload> World<W> {
         due
     }
 
-    /// S3, S9, S10, the feature level, and the checks of each new entry.
+    /// `leader_append_only`, `monotonic_state`, `index_order`, the feature level, and the checks of each new entry.
     pub(crate) fn check_log(&mut self, at: At) -> Result<(), String> {
         let process = self.live(at);
         let before = process.chain.last();
@@ -189,22 +189,22 @@ impl<W: Workload> World<W> {
         process.seen.commit = commit;
         if commit < seen.commit || term < seen.term {
             return Err(format!(
-                "S9: {me} went back: {seen:?}, now {term} and {commit}"
+                "monotonic_state: {me} went back: {seen:?}, now {term} and {commit}"
             ));
         }
         if commit > last || core.last().index != last {
             return Err(format!(
-                "S10: {me} commits {commit}, its log ends at {last}"
+                "index_order: {me} commits {commit}, its log ends at {last}"
             ));
         }
         if level > knows {
             return Err(format!(
-                "{me} goes by feature level {level}, its release knows {knows}"
+                "feature_level: {me} goes by feature level {level}, its release knows {knows}"
             ));
         }
         if leading && seen.led == term && from <= before {
             return Err(format!(
-                "S3: {me} leads term {term} and has dropped entry {from} of its log"
+                "leader_append_only: {me} leads term {term} and has dropped entry {from} of its log"
             ));
         }
         let held = process.chain.range(from..=last);
@@ -251,7 +251,7 @@ impl<W: Workload> World<W> {
         }
     }
 
-    /// S21: queues stay within their bounds.
+    /// `bounded_memory`: queues stay within their bounds.
     fn check_bounds(&mut self, at: At) -> Result<(), String> {
         let process = self.live(at);
         let load = process.driver.load();
@@ -267,7 +267,7 @@ impl<W: Workload> World<W> {
         for (what, bytes, most) in bounds {
             if bytes > most + OVERHANG {
                 return Err(format!(
-                    "S21: {} has {bytes} bytes {what}, {most} are allowed",
+                    "bounded_memory: {} has {bytes} bytes {what}, {most} are allowed",
                     process.me
                 ));
             }
@@ -275,7 +275,7 @@ impl<W: Workload> World<W> {
         Ok(())
     }
 
-    /// S1, S2 and S5 at an election, S7 at a commit.
+    /// `election_safety`, `single_vote` and `leader_completeness` at an election, `commit_rule` at a commit.
     fn check_leader(&mut self, at: At, commits: bool) -> Result<(), String> {
         let process = self.live(at);
         let (me, core) = (process.me, process.driver.core());
@@ -345,7 +345,7 @@ impl<W: Workload> World<W> {
         let (me, index) = (process.me, applied.id.index);
         if index < process.seen.applied || index > process.driver.core().commit() {
             return Err(format!(
-                "S9: {me} has applied {index}, before {:?}",
+                "monotonic_state: {me} has applied {index}, before {:?}",
                 process.seen
             ));
         }
@@ -356,13 +356,13 @@ impl<W: Workload> World<W> {
         }
         if process.sessions() > SESSION_LIMITS.most {
             let sessions = process.sessions();
-            return Err(format!("S21: {me} has {sessions} sessions"));
+            return Err(format!("bounded_memory: {me} has {sessions} sessions"));
         }
         process.seen.applied = index;
         self.invariants.check_applied(me, index, applied.digest)
     }
 
-    /// S8, after a crash or a loss.
+    /// `committed_durable`, after a crash or a loss.
     pub(crate) fn check_survival(&mut self) -> Result<(), String> {
         let durable = self.disk_images()?;
         self.invariants.check_survives(&durable)

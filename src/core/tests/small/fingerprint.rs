@@ -105,7 +105,7 @@ impl World {
     }
 
     /// Whether a message can still change anything. Those that cannot are delivered all the same,
-    /// and must change nothing (S15).
+    /// and must change nothing (`stale_messages`).
     pub(super) fn matters(&self, letter: &Letter) -> bool {
         let node = &self.nodes[slot(letter.envelope.to)];
         let (core, from) = (&node.core, letter.envelope.from);

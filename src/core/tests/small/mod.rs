@@ -4,7 +4,7 @@
 //! The model may do more than reality, never less, as far as the invariants see:
 //!
 //! * **Messages** stay in a set once sent, so any of them can be lost, repeated and reordered. Those
-//!   that can change nothing any more are still delivered, and must change nothing (S15).
+//!   that can change nothing any more are still delivered, and must change nothing (`stale_messages`).
 //! * **Rejections** are not sent. All that they can do is tell of a newer term, which the step `hear`
 //!   does at any time at which that term is durable somewhere.
 //! * **Pre-votes** are granted at any time: no safety rule rests on them. In one world they travel.

@@ -172,7 +172,7 @@ fn taken(world: &World, step: Step) -> World {
     let mut next = world.clone();
     let outcome = catch_unwind(AssertUnwindSafe(|| next.take(step)));
     if outcome.is_err() {
-        next.fail("S22: the core panicked".into());
+        next.fail("no_panic: the core panicked".into());
     }
     next
 }

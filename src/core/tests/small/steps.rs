@@ -231,7 +231,7 @@ impl World {
         self.reprint(at);
         let changed = self.prints[at] != before;
         self.check(!inert || !changed, || {
-            format!("S15: a stale message counts: {letter}")
+            format!("stale_messages: a stale message counts: {letter}")
         });
         // What changed nothing leaves nothing to settle.
         if changed || !self.bounds.bursts {

@@ -186,7 +186,7 @@ fn keys_are_checked_one_by_one() {
     wrong.answer(second, Answer::Value(5));
     let why = check(&wrong, &reads, Some).expect_err("a wrong read");
     assert!(
-        why.starts_with("S16/S17: key 2 is not linearizable"),
+        why.starts_with("linearizability: key 2 is not linearizable"),
         "{why}"
     );
 }

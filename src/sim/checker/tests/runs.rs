@@ -248,7 +248,7 @@ fn rejected(flaw: Flaw) -> (bool, bool) {
     let replay = replay::check(history, reads.all(), |id| world.invariants.position(id));
     let checked = world.clients.check_history(&world.invariants);
     let why = checked.expect_err("the flaw");
-    assert!(why.starts_with("S16/S17: "), "{why}");
+    assert!(why.starts_with("linearizability: "), "{why}");
     (searched, replay.is_err())
 }
 
