@@ -230,6 +230,9 @@ impl Cluster {
 
     /// A cluster of one, which is never derived from an empty list of members. Its peer listener is on a free
     /// loopback port; [`listen`](Self::listen) sets an address that others can reach.
+    ///
+    /// With a fixed port and an empty directory, the start first listens for 3 s, and fails if members of an existing
+    /// cluster dial this node. Once the cluster has grown, use [`Cluster::joining`] instead.
     pub fn single(data_dir: impl Into<PathBuf>, credentials: Credentials) -> Self {
         let listen = SocketAddr::from(([127, 0, 0, 1], 0));
         Self {

@@ -58,6 +58,11 @@ impl RaftCore {
             && self.is_founder()
     }
 
+    /// Whether the settings still ask for a cluster of one, although there are other members.
+    pub(crate) fn has_outgrown_single(&self) -> bool {
+        self.bootstrap.members.single && !self.others.is_empty()
+    }
+
     fn is_founder(&self) -> bool {
         let members = &self.bootstrap.members;
         let lowest = members.others.iter().all(|other| self.me.node < *other);

@@ -11,6 +11,7 @@ use super::clock::Clock;
 use super::context::NodeContext;
 use super::driver::{Driver, Parts, SnapshotParts};
 use super::event_loop;
+use super::founding::check_start;
 use super::handle::RaftNode;
 use super::inbox::Inbox;
 use super::panics::panic_text;
@@ -263,6 +264,7 @@ fn start_blocking<S: StateMachine, M: Medium, N: RaftNetwork>(
     let mut state = ReplicaState::new(machine);
     let restored = restore_replica(&log, &mut state, identity, FEATURES.1);
     let restored = restored.map_err(|why| StartError::Storage(why.to_string()))?;
+    let me = ReplicaId::new(config.node_id, log.incarnation());
     let transport = TransportOptions {
         listen: cluster.listen,
         credentials: cluster.credentials.clone(),
@@ -272,7 +274,7 @@ fn start_blocking<S: StateMachine, M: Medium, N: RaftNetwork>(
         idle_timeout: idle_timeout(config),
         election_timeout_min_ms: config.election_timeout_min_ms,
         heartbeat_interval_ms: config.heartbeat_interval_ms,
-        seed: seed(ReplicaId::new(config.node_id, log.incarnation())),
+        seed: seed(me),
         mtu: None,
         strict_expiry: cluster.strict_expiry,
     };
@@ -282,6 +284,8 @@ fn start_blocking<S: StateMachine, M: Medium, N: RaftNetwork>(
     };
     let network =
         attach(transport, sink).map_err(|error| StartError::Transport(error.to_string()))?;
+    let (files, transport) = (&**log.files(), network.transport.as_ref());
+    check_start(&cluster, me, &restored.recovered, files, transport)?;
     launch(builder, &cluster, restored, state, log, network, inbox)
 }
 

@@ -10,6 +10,7 @@ mod auto_join;
 mod discovery;
 mod events;
 mod forwarding;
+mod founder;
 #[cfg(any(test, feature = "sim"))]
 pub(crate) mod invariants;
 mod membership;

@@ -20,6 +20,7 @@ mod events;
 mod feature_level;
 mod forwarded;
 mod forwarded_change;
+mod founding;
 mod handle;
 #[cfg(feature = "testing")]
 mod in_memory;

@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use super::limits::{BACKOFF_LONG, BACKOFF_MAX, BACKOFF_MIN};
 use super::refusals::Reason;
-use crate::wire::{Redial, SLOW_RETRY};
+use crate::wire::{CloseCode, Redial, SLOW_RETRY};
 
 /// Consecutive failures to connect to one address.
 #[derive(Clone, Debug, Default)]
@@ -26,6 +26,8 @@ impl Backoff {
     /// that doubles. The first failure has no delay, so that a restarted peer is found at once.
     pub(super) fn after(&mut self, reason: &Reason, up_to: impl FnOnce(u64) -> u64) -> Duration {
         let redial = match reason {
+            // That node may start again with an empty directory, and listens only briefly before it founds a cluster.
+            Reason::Theirs(CloseCode::WrongDestination) => Redial::Slow(BACKOFF_MAX),
             Reason::Ours(code, _) | Reason::Theirs(code) => code.redial(),
             Reason::TheirsUnknown(_)
             | Reason::Certificate(_)
@@ -61,7 +63,6 @@ fn doubled(failures: u32, max: Duration) -> Duration {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::wire::CloseCode;
 
     /// The limits after consecutive failures.
     fn waits(backoff: &mut Backoff, reason: &Reason, count: usize) -> Vec<u128> {
@@ -98,6 +99,8 @@ mod tests {
         let mut backoff = Backoff::default();
         let revoked = Reason::Theirs(CloseCode::Revoked);
         assert_eq!(waits(&mut backoff, &revoked, 3), [30_000; 3]);
+        let wiped = Reason::Theirs(CloseCode::WrongDestination);
+        assert_eq!(waits(&mut backoff, &wiped, 2), [2_000; 2]);
         assert_eq!(waits(&mut backoff, &Reason::Timeout, 2), [0, 20]);
     }
 }

@@ -12,7 +12,7 @@ use super::identity::{Identity, IdentityError};
 use super::limits::HELLO_TIMEOUT;
 use super::link::{Link, close};
 use super::refusals::Reason;
-use super::state::Shared;
+use super::state::{Claim, Shared};
 use crate::concurrency::lock;
 use crate::config::limits::MAX_INFLIGHT;
 use crate::core::FEATURES;
@@ -126,6 +126,8 @@ impl Shared {
     ) -> Result<(), Reason> {
         let (genesis, theirs) = (lock(&self.facts).genesis, hello.facts.genesis);
         let needs = hello.facts.needs_level;
+        let expects_another =
+            !hello.to_incarnation.is_none() && hello.to_incarnation != self.me.incarnation;
         let (code, why) = if !(hello.proto_min..=hello.proto_max).contains(&PROTOCOL) {
             let (min, max) = (hello.proto_min, hello.proto_max);
             let why = format!("the peer supports versions {min} to {max}, this node {PROTOCOL}");
@@ -137,6 +139,20 @@ impl Shared {
             let theirs = hello.node;
             let why = format!("the hello names node {theirs}, the certificate node {node}");
             (CloseCode::HelloMismatch, why)
+        } else if expects_another
+            && hello.to_node == self.me.node
+            && !theirs.is_none()
+            && genesis != theirs
+        {
+            *lock(&self.claim) = Some(Claim {
+                by: node,
+                genesis: theirs,
+            });
+            let expected = hello.to_incarnation;
+            let why = format!(
+                "the peer expects incarnation {expected}, of the cluster founded by {theirs}"
+            );
+            (CloseCode::WrongDestination, why)
         } else if !genesis.is_none() && !theirs.is_none() && genesis != theirs {
             let why =
                 format!("the peer's cluster was founded by {theirs}, this node's by {genesis}");
@@ -144,7 +160,7 @@ impl Shared {
         } else if hello.to_node != self.me.node {
             let why = format!("the peer expects node {}", hello.to_node);
             (CloseCode::WrongDestination, why)
-        } else if !hello.to_incarnation.is_none() && hello.to_incarnation != self.me.incarnation {
+        } else if expects_another {
             let why = format!("the peer expects incarnation {}", hello.to_incarnation);
             (CloseCode::WrongDestination, why)
         } else if hello.incarnation.is_none() {

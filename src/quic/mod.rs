@@ -57,5 +57,6 @@ pub use credentials_error::CredentialsError;
 pub use identity::{ClientRole, Identity, IdentityError, Role};
 pub use options::TransportOptions;
 pub use reload::{ReloadError, ReloadReport};
+pub(crate) use state::Claim;
 pub use stats::{DialledClass, FrameCount, LinkState, PeerTransport, PeerTransportStats};
 pub use transport::{RaftTransport, TransportError, TransportObserver};

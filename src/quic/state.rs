@@ -20,8 +20,15 @@ use crate::concurrency::lock;
 use crate::in_use::InUse;
 use crate::labels::NodeLabels;
 use crate::network::{EventSink, LinkClass, LocalFacts, NetworkEvent};
-use crate::types::{ClusterId, NodeId, ReplicaId};
+use crate::types::{ClusterId, Incarnation, NodeId, ReplicaId};
 use crate::wire::FrameLimits;
+
+/// A peer has shown that this node's id belongs to another data directory, in a cluster with another founding.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct Claim {
+    pub(crate) by: NodeId,
+    pub(crate) genesis: Incarnation,
+}
 
 pub(super) struct Shared {
     pub(super) me: ReplicaId,
@@ -45,6 +52,8 @@ pub(super) struct Shared {
     /// The highest META counter that each incarnation stated.
     pub(super) meta_seqs: Mutex<HashMap<ReplicaId, u64>>,
     pub(super) refusals: Refusals,
+    /// The newest claim that the node has not seen yet.
+    pub(super) claim: Mutex<Option<Claim>>,
     /// Room for handshakes: for all, and reserved for members.
     pub(super) handshakes: [Arc<Semaphore>; 2],
     pub(super) in_use: InUse,
@@ -91,6 +100,7 @@ impl Shared {
             ended: Mutex::default(),
             meta_seqs: Mutex::default(),
             refusals: Refusals::default(),
+            claim: Mutex::default(),
             handshakes,
             in_use,
             tuning: tuning(options),
@@ -238,7 +248,6 @@ mod tests {
     use super::*;
     use crate::network::PeerAddress;
     use crate::quic::certs::generate;
-    use crate::types::Incarnation;
 
     fn at(port: u16) -> SocketAddr {
         SocketAddr::from(([127, 0, 0, 1], port))

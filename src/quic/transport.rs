@@ -27,7 +27,7 @@ use super::options::{TransportOptions, payload, tuning};
 use super::peer::Peer;
 use super::reload::{ReloadError, ReloadReport, server_config};
 use super::socket::SplitSocket;
-use super::state::{Shared, SplitMix};
+use super::state::{Claim, Shared, SplitMix};
 use super::stats::{PeerTransport, PeerTransportStats};
 use crate::concurrency::lock;
 use crate::config::limits::MAX_FRAME_BODY;
@@ -373,6 +373,11 @@ impl TransportObserver {
     /// state.
     pub fn blank_nodes(&self) -> Vec<(ReplicaId, LocalFacts)> {
         self.hellos(|link| link.facts.blank)
+    }
+
+    /// The newest claim to this node's id since the last call.
+    pub(crate) fn take_claim(&self) -> Option<Claim> {
+        lock(&self.0.claim).take()
     }
 
     /// The hellos of some connections, one of each node.

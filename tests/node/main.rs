@@ -10,6 +10,7 @@ mod driver;
 mod followers;
 #[cfg(feature = "grpc")]
 mod forward;
+mod founding;
 mod full_disk;
 #[cfg(feature = "testing")]
 mod in_memory;

@@ -17,6 +17,7 @@ pub(super) struct Trouble {
     pub(super) pause: Pause,
     /// When the disk last completed a write.
     pub(super) disk_answered_at: Micros,
+    pub(super) warned_of_single: bool,
     looked_at: Micros,
 }
 
@@ -30,6 +31,8 @@ impl<S: StateMachine, M: Medium, N: RaftNetwork> Driver<S, M, N> {
         self.trouble.looked_at = now.mono;
         // Time in which the process was paused says nothing about its disk or its peers.
         let elapsed = elapsed.min(STATUS_INTERVAL + self.core.stall_limit());
+        self.check_claims(now);
+        self.warn_of_single();
         self.check_room(now, elapsed);
         self.check_progress(now, elapsed);
         self.check_pause(now, elapsed);

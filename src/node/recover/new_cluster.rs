@@ -13,6 +13,7 @@ use super::{RecoverError, Survivor};
 use crate::config::Cluster;
 use crate::core::{Configuration, FEATURES, MemberInfo};
 use crate::network::can_be_dialled;
+use crate::node::founding::{RECOVERED, mark};
 use crate::node::replica_state::{FrozenReplica, ReplicaState};
 use crate::snapshot::{Pace, SnapshotFolder, SnapshotHead};
 use crate::state_machine::StateMachine;
@@ -257,6 +258,10 @@ impl<S: StateMachine> Origin<'_, S> {
             voted_for: ReplicaId::default(),
         };
         log.begin(me, hard_state)?;
+        let text =
+            "This cluster was made from saved state, so members of an earlier one do not stop it.";
+        mark(&**log.log.files(), RECOVERED, text)
+            .map_err(RecoverError::io("marking the directory"))?;
         let configuration = self.configuration_of(me, new)?;
         let frozen = FrozenReplica {
             machine: self.state.machine.freeze(),

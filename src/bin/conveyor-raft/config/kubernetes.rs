@@ -115,9 +115,12 @@ pub(super) fn fill(
 /// Sets the founding members, or lets a later pod join.
 fn members(settings: &mut Settings, pod: &Pod, port: &str) -> Result<(), String> {
     if settings.is_true("peers", "single") {
-        return Ok(());
-    }
-    if pod.replicas == 1 {
+        if pod.ordinal < pod.replicas {
+            return Ok(());
+        }
+        // All pods have the same settings, and a later one must not found a cluster of its own.
+        settings.set("peers", "single", false, "POD_NAME is beyond REPLICAS")?;
+    } else if pod.replicas == 1 {
         return Err("REPLICAS is 1: a cluster of one also needs [peers] single = true".to_owned());
     }
     let member = |ordinal: u64| {

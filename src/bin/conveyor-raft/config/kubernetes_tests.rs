@@ -166,6 +166,10 @@ fn each_variable_that_is_missing_or_makes_no_sense_is_named() {
     ]);
     let (config, _) = from(&single).expect("the word was said");
     assert!(config.peers.single && config.peers.list.is_empty());
+    single.retain(|(name, _)| *name != "POD_NAME");
+    single.push(("POD_NAME", "conveyor-raft-1"));
+    let (later, _) = from(&single).expect("a later pod");
+    assert!(!later.peers.single && later.peers.join && later.peers.list.len() == 1);
 }
 
 #[test]
