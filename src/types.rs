@@ -1,5 +1,8 @@
 //! Basic types: ids of nodes and clusters, terms, log positions, entries.
 
+pub(crate) mod random;
+#[cfg(test)]
+mod random_tests;
 mod term_runs;
 
 use std::fmt;

@@ -6,20 +6,16 @@ use super::super::tests::{LIMITS, id, info, job, names, store, sum};
 use super::*;
 use crate::router::{RouterCommand, RouterStateMachine};
 use crate::state_machine::{ApplyContext, StateMachine};
+use crate::types::random::Random;
 
 /// The bytes of a backup of a state that does not compress, and that state's digest.
 fn backup(seed: u32) -> (Vec<u8>, u128) {
     let (dir, store) = store(LIMITS);
     let mut machine = RouterStateMachine::new();
-    let mut random = seed;
-    let config = (0..900_000).map(|_| {
-        random = random.wrapping_mul(1_664_525).wrapping_add(1_013_904_223);
-        (random >> 24) as u8
-    });
     let command = RouterCommand::CreatePipeline {
         pipeline_id: "p".to_owned(),
         name: String::new(),
-        config: config.collect(),
+        config: Random::new(seed.into()).bytes(900_000),
     };
     let context = ApplyContext {
         index: 1,

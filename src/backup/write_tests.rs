@@ -3,6 +3,7 @@ use super::super::tests::{LIMITS, files, id, info, job, sum};
 use super::*;
 use crate::router::{RouterCommand, RouterStateMachine};
 use crate::state_machine::ApplyContext;
+use crate::types::random::Random;
 
 fn store() -> (tempfile::TempDir, BackupStore) {
     super::super::tests::store(LIMITS)
@@ -11,12 +12,10 @@ fn store() -> (tempfile::TempDir, BackupStore) {
 /// With so many bytes that compress by nothing, or by a lot.
 fn machine(bytes: u32, random: bool) -> RouterStateMachine {
     let mut machine = RouterStateMachine::new();
-    let mut seed = 1_u32;
-    let config = (0..bytes).map(|_| {
-        seed = seed.wrapping_mul(1_664_525).wrapping_add(1_013_904_223);
-        if random { (seed >> 24) as u8 } else { 0 }
-    });
-    let config: Vec<u8> = config.collect();
+    let config = match random {
+        true => Random::new(1).bytes(bytes as usize),
+        false => vec![0; bytes as usize],
+    };
     for (index, piece) in config.chunks(1 << 20).enumerate() {
         let context = ApplyContext {
             index: index as u64 + 1,

@@ -96,7 +96,6 @@ mod message;
 mod peer;
 mod priority;
 mod quarantine;
-mod random;
 mod reads;
 mod repair;
 mod resources;
@@ -121,6 +120,7 @@ pub use interface::{
 };
 pub use message::*;
 
+use crate::types::random::Random;
 use crate::types::{
     HardState, Incarnation, LogId, LogIndex, Micros, NodeId, ReplicaId, Term, TermRuns, WriteId,
 };
@@ -132,7 +132,6 @@ use digests::Digests;
 use election::Campaign;
 pub(crate) use features::{UnknownLevel, is_beyond};
 use peer::Peer;
-use random::Random;
 use reads::Reads;
 use repair::Repair;
 use snapshots::Snapshots;

@@ -368,8 +368,8 @@ mod tests {
     use std::task::{Context, Waker};
 
     use super::*;
-    use crate::quic::state::SplitMix;
     use crate::types::EntryKind;
+    use crate::types::random::Random;
 
     /// Pushes a proposal. Returns whether it needs a connection, and its answer.
     fn push(forwards: &Forwards) -> (bool, Receiver<Forwarded>) {
@@ -507,7 +507,7 @@ mod tests {
         }
 
         /// A payload of zeros is a question if its kind is `System`.
-        fn push(&mut self, payload: Bytes, random: &mut SplitMix, told: Sender<Told>) {
+        fn push(&mut self, payload: Bytes, random: &mut Random, told: Sender<Told>) {
             self.numbers += 1;
             let (number, len) = (self.numbers, payload.len());
             let (asks, waits) = (random.up_to(9) == 0, random.up_to(3) == 0);
@@ -591,7 +591,7 @@ mod tests {
 
     #[tokio::test]
     async fn answers_and_counts_follow_a_model_after_random_operations() {
-        let (mut model, mut random) = (Model::default(), SplitMix(1));
+        let (mut model, mut random) = (Model::default(), Random::new(1));
         let (zeros, (told, answers)) = (Bytes::from(vec![0; FORWARD_BYTES + 1]), channel());
         for step in 0..3000 {
             let lengths = [1, 1, FORWARD_BYTES / 2, FORWARD_BYTES / 2, zeros.len()];

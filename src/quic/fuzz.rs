@@ -324,8 +324,8 @@ pub fn datagrams(bytes: &[u8]) -> Result<(), String> {
 #[cfg(test)]
 mod tests {
     use super::super::limits::HELLO_TIMEOUT;
-    use super::super::state::SplitMix;
     use super::*;
+    use crate::types::random::Random;
 
     fn runs(usual: u64) -> u64 {
         let set = std::env::var("CONVEYOR_FUZZ_RUNS").ok();
@@ -337,7 +337,7 @@ mod tests {
         let id = "0123456789abcdef0123456789abcdef";
         let good = ["peer/7", "edge/18446744073709551615", "client/writer/a-1"];
         let good = good.map(|role| format!("conveyor-raft://{id}/{role}"));
-        let mut random = SplitMix(1);
+        let mut random = Random::new(1);
         for name in &good {
             assert_eq!(Identity::parse(name).expect("good").to_string(), *name);
         }
@@ -360,7 +360,7 @@ mod tests {
     fn damaged_certificates_bundles_and_revocation_lists_never_panic() {
         trust(&[0]).expect("holds");
         trust(&[1]).expect("holds");
-        let mut random = SplitMix(2);
+        let mut random = Random::new(2);
         for _ in 0..runs(600) {
             let mut bytes = vec![random.next() as u8];
             for _ in 0..=random.up_to(2) {
@@ -375,7 +375,7 @@ mod tests {
 
     #[test]
     fn arbitrary_datagrams_do_not_harm_a_live_endpoint() {
-        let mut random = SplitMix(3);
+        let mut random = Random::new(3);
         for _ in 0..runs(400) {
             let mut bytes = Vec::new();
             for _ in 0..=random.up_to(7) {

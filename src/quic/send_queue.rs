@@ -293,7 +293,7 @@ mod tests {
     use super::*;
     use crate::config::limits::MAX_FRAME_BODY;
     use crate::core::{AppendAck, AppendEntries, AppendStatus, Heartbeat, VoteRequest};
-    use crate::quic::state::SplitMix;
+    use crate::types::random::Random;
     use crate::types::{Incarnation, LogId};
 
     fn append(epoch: u64) -> Message {
@@ -593,7 +593,7 @@ mod tests {
     }
 
     fn follow_the_model(queue: &SendQueue, lengths: &[usize]) {
-        let (mut model, mut random) = (Model::default(), SplitMix(1));
+        let (mut model, mut random) = (Model::default(), Random::new(1));
         let (mut newest, mut seq, mut writer) = (1, 0, None);
         let zeros = Bytes::from(vec![0; QUEUE_BYTES + 1]);
         for step in 0..1500 {

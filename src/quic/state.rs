@@ -20,6 +20,7 @@ use crate::concurrency::lock;
 use crate::in_use::InUse;
 use crate::labels::NodeLabels;
 use crate::network::{EventSink, LinkClass, LocalFacts, NetworkEvent};
+use crate::types::random::Random;
 use crate::types::{ClusterId, Incarnation, NodeId, ReplicaId};
 use crate::wire::FrameLimits;
 
@@ -61,7 +62,7 @@ pub(super) struct Shared {
     pub(super) frame_limits: FrameLimits,
     pub(super) heartbeat_ms: u32,
     pub(super) election_min_ms: u32,
-    pub(super) random: Mutex<SplitMix>,
+    pub(super) random: Mutex<Random>,
 }
 
 impl fmt::Debug for Shared {
@@ -107,7 +108,7 @@ impl Shared {
             frame_limits: FrameLimits::default(),
             heartbeat_ms: u32::try_from(options.heartbeat_interval_ms).unwrap_or(u32::MAX),
             election_min_ms: u32::try_from(options.election_timeout_min_ms).unwrap_or(u32::MAX),
-            random: Mutex::new(SplitMix(options.seed)),
+            random: Mutex::new(Random::new(options.seed)),
         });
         shared.declare_in_use();
         shared
@@ -224,25 +225,6 @@ pub(super) struct Generation {
     pub(super) credentials: Credentials,
 }
 
-/// SplitMix64, for jitter; not for secrets.
-#[derive(Debug)]
-pub(super) struct SplitMix(pub(super) u64);
-
-impl SplitMix {
-    pub(super) fn next(&mut self) -> u64 {
-        self.0 = self.0.wrapping_add(0x9e37_79b9_7f4a_7c15);
-        let mut z = self.0;
-        z = (z ^ (z >> 30)).wrapping_mul(0xbf58_476d_1ce4_e5b9);
-        z = (z ^ (z >> 27)).wrapping_mul(0x94d0_49bb_1331_11eb);
-        z ^ (z >> 31)
-    }
-
-    /// Nearly uniform in `0..=max`.
-    pub(super) fn up_to(&mut self, max: u64) -> u64 {
-        ((u128::from(self.next()) * (u128::from(max) + 1)) >> 64) as u64
-    }
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -251,13 +233,6 @@ mod tests {
 
     fn at(port: u16) -> SocketAddr {
         SocketAddr::from(([127, 0, 0, 1], port))
-    }
-
-    #[test]
-    fn jitter_follows_the_published_sequence_of_splitmix64() {
-        let mut random = SplitMix(0);
-        let first = [random.next(), random.next()];
-        assert_eq!(first, [0xe220_a839_7b1d_cdaf, 0x6e78_9e6a_a1b9_65f4]);
     }
 
     #[test]

@@ -27,7 +27,7 @@ use super::options::{TransportOptions, payload, tuning};
 use super::peer::Peer;
 use super::reload::{ReloadError, ReloadReport, server_config};
 use super::socket::SplitSocket;
-use super::state::{Claim, Shared, SplitMix};
+use super::state::{Claim, Shared};
 use super::stats::{PeerTransport, PeerTransportStats};
 use crate::concurrency::lock;
 use crate::config::limits::MAX_FRAME_BODY;
@@ -35,6 +35,7 @@ use crate::core::{Class, Message};
 use crate::network::{
     EventSink, Forward, LinkClass, LocalFacts, PeerAddress, RaftNetwork, SendOutcome, Unsent,
 };
+use crate::types::random::Random;
 use crate::types::{NodeId, ReplicaId};
 use crate::wire::{CloseCode, Kind, addresses_fit};
 
@@ -70,7 +71,7 @@ pub struct RaftTransport {
     local_addr: SocketAddr,
     dialers: JoinSet<()>,
     /// Draws the first epoch of each dialer at random, so that it differs from those of earlier processes.
-    epochs: SplitMix,
+    epochs: Random,
     stop: Option<oneshot::Sender<()>>,
     thread: Option<JoinHandle<()>>,
     runtime: Handle,
@@ -118,7 +119,7 @@ impl RaftTransport {
         let local_addr = endpoint.local_addr()?;
         *lock(&shared.endpoint) = Some(endpoint.clone());
         let (stop, stopped) = oneshot::channel();
-        let epochs = SplitMix(random_epoch()?);
+        let epochs = Random::new(random_epoch()?);
         let work = {
             let shared = Arc::clone(&shared);
             move || run(&runtime, shared, endpoint, stopped)

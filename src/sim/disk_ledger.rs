@@ -6,11 +6,11 @@ use std::io::Read;
 use bytes::{Buf, BufMut};
 use xxhash_rust::xxh3::xxh3_64_with_seed;
 
-use super::random::Random;
 use super::workload::{Ledger, LedgerWorkload, Workload};
 use crate::state_machine::{
     ApplyContext, Batch, CommandError, DiskStateMachine, OnDisk, StateMachine, StoreError,
 };
+use crate::types::random::Random;
 use crate::wal::{Files, MemoryDisk};
 
 const FILE: &str = "journal";

@@ -8,7 +8,6 @@ use super::invariants::disk_image::{HashChain, Image, log_options, read_disk};
 use super::invariants::{Invariants, SESSION_LIMITS};
 use super::network::{Endpoint, Network};
 use super::plan::Rates;
-use super::random::Random;
 use crate::concurrency::lock;
 use crate::config::RaftConfig;
 use crate::core::{BootstrapMembers, RaftRole, Settings};
@@ -27,6 +26,7 @@ use crate::node::restore::{Restored, restore_replica};
 use crate::node::snapshotter::{SnapshotJob, Snapshotter};
 use crate::snapshot::{SnapshotFolder, SnapshotOptions};
 use crate::state_machine::StateMachine;
+use crate::types::random::Random;
 use crate::types::{Incarnation, LogId, LogIndex, Micros, NodeId, ReplicaId, Term};
 use crate::wal::{Crash, Lane, LogStorage, Medium, Memory, MemoryDisk, OpenError, Stepper};
 

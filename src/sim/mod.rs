@@ -43,7 +43,6 @@ mod operator;
 mod options;
 mod partition;
 mod plan;
-mod random;
 mod report;
 mod run;
 mod shrink;
@@ -56,12 +55,12 @@ mod tests;
 
 #[doc(hidden)]
 pub use crate::released::sim::Fault;
+pub use crate::types::random::Random;
 pub use checker::{Action, Answer, Observation};
 pub use disk_ledger::{DiskLedger, DiskLedgerWorkload};
 pub use faults::{FaultCounts, FaultKind, NodeState};
 pub use options::SimOptions;
 pub use plan::{Plan, ScriptError};
-pub use random::Random;
 pub use report::{Failure, Report};
 pub use run::{simulate, simulate_plan};
 pub use shrink::shrink;

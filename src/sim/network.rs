@@ -8,12 +8,12 @@ use bytes::Bytes;
 
 use super::faults::{FaultCounts, FaultKind};
 use super::plan::LinkRates;
-use super::random::Random;
 use crate::concurrency::lock;
 use crate::core::{Class, Message};
 use crate::network::{
     Held, LocalFacts, NetworkEvent, PeerAddress, PeerFacts, RaftNetwork, SendOutcome,
 };
+use crate::types::random::Random;
 use crate::types::{Micros, NodeId, ReplicaId};
 use crate::wire::{Received, carry};
 

@@ -2,10 +2,10 @@
 
 use super::faults::FaultKind;
 use super::plan::Strike;
-use super::random::Random;
 use super::workload::Workload;
 use super::world::World;
 use crate::core::{Class, Configuration, MemberInfo};
+use crate::types::random::Random;
 use crate::types::{Micros, NodeId};
 
 impl<W: Workload> World<W> {

@@ -12,7 +12,7 @@ use std::str::FromStr;
 
 use super::faults::{FaultKind, NodeState};
 use super::options::SimOptions;
-use super::random::Random;
+use crate::types::random::Random;
 use crate::types::{Micros, NodeId};
 
 /// Rates of faults of messages, per mille, before each link's own factor.

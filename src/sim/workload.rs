@@ -5,11 +5,11 @@ use std::sync::Arc;
 use imbl::{OrdMap, Vector};
 
 use super::checker::{Action, Answer, Observation};
-use super::random::Random;
 use crate::router::{RouterCommand, RouterStateMachine};
 use crate::state_machine::{
     ApplyContext, CommandError, Frozen, RestoreError, StateMachine, StoreError,
 };
+use crate::types::random::Random;
 use crate::wal::MemoryDisk;
 
 /// The commands of a simulation. Implement it to simulate your own state machine.

@@ -10,10 +10,10 @@ use super::invariants::Invariants;
 use super::invariants::disk_image::Image;
 use super::network::{Network, Packet};
 use super::plan::{Plan, Rates, Strike};
-use super::random::Random;
 use super::report::Report;
 use super::workload::Workload;
 use crate::state_machine::StateMachine;
+use crate::types::random::Random;
 use crate::types::{Micros, NodeId};
 use crate::wal::{Crash, Lane};
 

@@ -1,6 +1,7 @@
 use std::sync::Arc;
 
 use super::*;
+use crate::types::random::Random;
 use crate::wal::MemoryDisk;
 
 struct Text(Vec<u8>);
@@ -186,16 +187,9 @@ fn a_version_or_section_of_a_newer_release_is_refused_by_name() {
 
 #[test]
 fn arbitrary_bytes_are_refused_without_a_panic() {
-    let mut state = 1_u64;
+    let mut random = Random::new(1);
     for len in 0..600 {
-        let mut bytes: Vec<u8> = (0..len)
-            .map(|_| {
-                state = state
-                    .wrapping_mul(6_364_136_223_846_793_005)
-                    .wrapping_add(1);
-                (state >> 56) as u8
-            })
-            .collect();
+        let mut bytes = random.bytes(len);
         if len > 16 && len % 2 == 0 {
             bytes[..8].copy_from_slice(&MAGIC);
             bytes[8..12].copy_from_slice(&REPLICA_FORMAT.to_le_bytes());

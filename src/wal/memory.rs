@@ -12,6 +12,7 @@ use super::layout::MIN_UNIT;
 use super::mapping::Mapping;
 use super::write_back::write_back;
 use crate::concurrency::lock;
+use crate::types::random::Random;
 
 const PAGE: usize = 4096;
 const SECTOR: usize = 512;
@@ -217,24 +218,6 @@ impl Inode {
     }
 }
 
-/// A small random number generator (splitmix64), so that a seed repeats a crash.
-#[derive(Clone, Debug)]
-pub(crate) struct Random(pub(crate) u64);
-
-impl Random {
-    pub(crate) fn next(&mut self) -> u64 {
-        self.0 = self.0.wrapping_add(0x9e37_79b9_7f4a_7c15);
-        let mut z = self.0;
-        z = (z ^ z >> 30).wrapping_mul(0xbf58_476d_1ce4_e5b9);
-        z = (z ^ z >> 27).wrapping_mul(0x94d0_49bb_1331_11eb);
-        z ^ z >> 31
-    }
-
-    pub(crate) fn below(&mut self, bound: u64) -> u64 {
-        self.next() % bound.max(1)
-    }
-}
-
 impl Default for MemoryDisk {
     fn default() -> Self {
         Self::new()
@@ -251,7 +234,7 @@ impl MemoryDisk {
     /// for bit. With an odd seed, mappings are copies of their files.
     pub fn seeded(seed: u64) -> Self {
         let disk = Self::new();
-        disk.lock().random = Some(Random(seed));
+        disk.lock().random = Some(Random::new(seed));
         disk.set_through(!seed.is_multiple_of(2));
         disk
     }
@@ -272,8 +255,8 @@ impl MemoryDisk {
         let mut disk = self.lock();
         let disk = &mut *disk;
         let mut random = match crash {
-            Crash::Subset(seed) => Random(seed),
-            _ => Random(0),
+            Crash::Subset(seed) => Random::new(seed),
+            _ => Random::new(0),
         };
         let mut inodes: Vec<_> = disk.files.iter_mut().collect();
         inodes.sort_by_key(|(number, _)| **number);

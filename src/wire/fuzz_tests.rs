@@ -1,9 +1,10 @@
 //! The fuzzer's functions on a fixed budget: mutations of a small corpus, the same at every run.
 //! `CONVEYOR_FUZZ_RUNS` enlarges it. `fuzz/` runs them with a fuzzer that watches coverage.
 
-use super::tests::{Rng, bytes_of, hello, samples};
+use super::tests::{bytes_of, hello, samples};
 use super::{forward_tests, fuzz};
 use crate::network::LinkClass;
+use crate::types::random::Random;
 
 const LIMIT: usize = 4096;
 
@@ -27,16 +28,16 @@ fn corpus() -> Vec<Vec<u8>> {
     messages.chain(forwards).collect()
 }
 
-fn mutate(bytes: &mut Vec<u8>, rng: &mut Rng, spare: usize) {
-    for _ in 0..rng.below(5) {
+fn mutate(bytes: &mut Vec<u8>, rng: &mut Random, spare: usize) {
+    for _ in 0..rng.index(5) {
         if bytes.len() <= spare {
             return;
         }
-        let at = spare + rng.below(bytes.len() - spare);
-        match rng.below(6) {
+        let at = spare + rng.index(bytes.len() - spare);
+        match rng.index(6) {
             0 => bytes.truncate(at),
             1 => {
-                let more: Vec<u8> = (0..rng.below(40)).map(|_| rng.below(256) as u8).collect();
+                let more: Vec<u8> = (0..rng.index(40)).map(|_| rng.index(256) as u8).collect();
                 drop(bytes.splice(at..at, more));
             }
             2 => bytes
@@ -46,14 +47,14 @@ fn mutate(bytes: &mut Vec<u8>, rng: &mut Rng, spare: usize) {
                 .for_each(|byte| *byte = 255),
             3 => bytes.iter_mut().skip(at).take(8).for_each(|byte| *byte = 0),
             4 => bytes[at] = bytes[at].wrapping_add(1),
-            _ => bytes[at] ^= 1 << rng.below(8),
+            _ => bytes[at] ^= 1 << rng.index(8),
         }
     }
 }
 
 #[test]
 fn arbitrary_streams_decode_the_same_whole_and_in_pieces() {
-    let (corpus, mut rng) = (corpus(), Rng(42));
+    let (corpus, mut rng) = (corpus(), Random::new(42));
     for bytes in &corpus {
         for cuts in 0..=255 {
             let mut bytes = bytes.clone();
@@ -62,15 +63,15 @@ fn arbitrary_streams_decode_the_same_whole_and_in_pieces() {
         }
     }
     for _ in 0..runs(40_000) {
-        let mut bytes = corpus[rng.below(corpus.len())].clone();
+        let mut bytes = corpus[rng.index(corpus.len())].clone();
         // Now and then another behind it.
-        if rng.below(3) == 0 {
-            let behind = &corpus[rng.below(corpus.len())];
+        if rng.index(3) == 0 {
+            let behind = &corpus[rng.index(corpus.len())];
             bytes.extend_from_slice(&behind[2..]);
         }
-        bytes[1] = rng.below(256) as u8;
-        if rng.below(16) == 0 {
-            bytes[0] = rng.below(8) as u8;
+        bytes[1] = rng.index(256) as u8;
+        if rng.index(16) == 0 {
+            bytes[0] = rng.index(8) as u8;
         }
         mutate(&mut bytes, &mut rng, 2);
         fuzz::stream(&bytes, LIMIT).unwrap_or_else(|why| panic!("{why}"));
@@ -79,14 +80,14 @@ fn arbitrary_streams_decode_the_same_whole_and_in_pieces() {
 
 #[test]
 fn arbitrary_hellos_never_panic() {
-    let mut rng = Rng(43);
+    let mut rng = Random::new(43);
     let good = hello().encode();
     fuzz::hello(&good).expect("holds");
     for _ in 0..runs(40_000) {
         let mut bytes = good.to_vec();
         mutate(&mut bytes, &mut rng, 0);
         // Its length is right more often than chance would have it.
-        if rng.below(2) == 0 && bytes.len() >= 10 {
+        if rng.index(2) == 0 && bytes.len() >= 10 {
             let len = bytes.len() as u16;
             bytes[8..10].copy_from_slice(&len.to_le_bytes());
         }

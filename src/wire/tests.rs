@@ -9,6 +9,7 @@ use crate::core::{
 };
 use crate::entry::frame as entry_frame;
 use crate::network::{LinkClass, LocalFacts};
+use crate::types::random::Random;
 use crate::types::{ClusterId, EntryKind, Incarnation, LogId, MAX_TERM};
 
 fn id(byte: u8) -> Incarnation {
@@ -539,44 +540,31 @@ fn extreme_numbers_do_not_overflow() {
     assert_eq!(frame.expect("whole").message, message);
 }
 
-/// A small generator, so that failures repeat.
-pub(super) struct Rng(pub(super) u64);
-
-impl Rng {
-    pub(super) fn below(&mut self, limit: usize) -> usize {
-        self.0 = self
-            .0
-            .wrapping_mul(6_364_136_223_846_793_005)
-            .wrapping_add(1_442_695_040_888_963_407);
-        (self.0 >> 33) as usize % limit
-    }
-}
-
 #[test]
 fn mutated_and_random_frames_never_panic() {
-    let mut rng = Rng(42);
+    let mut rng = Random::new(42);
     let samples = samples();
     for round in 0..20_000 {
-        let message = &samples[rng.below(samples.len())];
+        let message = &samples[rng.index(samples.len())];
         let mut bytes = if round % 4 == 0 {
-            (0..rng.below(300)).map(|_| rng.below(256) as u8).collect()
+            (0..rng.index(300)).map(|_| rng.index(256) as u8).collect()
         } else {
             bytes_of(message).to_vec()
         };
-        for _ in 0..1 + rng.below(4) {
+        for _ in 0..1 + rng.index(4) {
             if bytes.is_empty() {
                 break;
             }
-            let at = rng.below(bytes.len());
-            match rng.below(3) {
-                0 => bytes[at] = rng.below(256) as u8,
-                1 => bytes[at] ^= 1 << rng.below(8),
+            let at = rng.index(bytes.len());
+            match rng.index(3) {
+                0 => bytes[at] = rng.index(256) as u8,
+                1 => bytes[at] ^= 1 << rng.index(8),
                 _ => bytes.truncate(at),
             }
         }
         let bytes = Bytes::from(bytes);
         let whole = decode(message, std::slice::from_ref(&bytes));
-        let cut = rng.below(bytes.len() + 1);
+        let cut = rng.index(bytes.len() + 1);
         let parts = decode(message, &[bytes.slice(..cut), bytes.slice(cut..)]);
         match (whole, parts) {
             (Ok(whole), Ok(parts)) => assert_eq!(whole.is_some(), parts.is_some()),
@@ -706,12 +694,12 @@ fn hello_addresses_are_whole_or_left_out() {
 
 #[test]
 fn random_hellos_never_panic() {
-    let mut rng = Rng(7);
+    let mut rng = Random::new(7);
     for _ in 0..20_000 {
         let mut bytes = hello().encode().to_vec();
-        for _ in 0..1 + rng.below(6) {
-            let at = rng.below(bytes.len());
-            bytes[at] = rng.below(256) as u8;
+        for _ in 0..1 + rng.index(6) {
+            let at = rng.index(bytes.len());
+            bytes[at] = rng.index(256) as u8;
         }
         if let Some(fixed) = bytes.first_chunk() {
             let _ = Hello::length(fixed);

@@ -10,6 +10,8 @@ pub(crate) mod own_process;
 pub(crate) mod ports;
 #[cfg(feature = "cli")]
 pub(crate) mod processes;
+#[path = "../../src/types/random.rs"]
+pub(crate) mod random;
 pub(crate) mod rest;
 pub(crate) mod small_disk;
 #[cfg(feature = "grpc")]

@@ -2,13 +2,13 @@
 
 use std::collections::{BTreeMap, VecDeque};
 
-use super::super::random::Random;
 use super::super::{BootstrapMembers, Class, Input, PeerHello, RaftCore, Settings};
 use super::disk::{Disk, Image, mix};
 use super::drive::ENTRY_BYTES;
 use super::ghost::Ghost;
 use super::net::{Envelope, Faults, Net};
 use crate::core::{ChangeError, TransferError};
+use crate::types::random::Random;
 use crate::types::{Incarnation, LogIndex, Micros, NodeId, ReplicaId, Term, WriteId};
 
 pub(super) const MS: Micros = 1_000;

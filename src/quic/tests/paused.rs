@@ -33,7 +33,7 @@ use crate::quic::peer::Peer;
 use crate::quic::raw::RawEnd;
 use crate::quic::refusals::Reason;
 use crate::quic::reload::server_config;
-use crate::quic::state::{Shared, SplitMix};
+use crate::quic::state::Shared;
 use crate::quic::transport::new_endpoint;
 use crate::quic::{Credentials, LinkState, RaftTransportService};
 use crate::types::{ClusterId, Incarnation};
@@ -330,7 +330,7 @@ async fn the_backoff_grows_at_one_address_and_begins_anew_at_the_next() {
                 }
                 _ => {}
             }
-            let mut random = SplitMix(lock(&bed.shared.random).0);
+            let mut random = lock(&bed.shared.random).clone();
             let wait = backoff.after(&Reason::Timeout, |limit| random.up_to(limit));
             close(&call.connection, code);
             let since = Instant::now();

@@ -11,13 +11,13 @@ use tokio::sync::oneshot::error::TryRecvError;
 
 use super::checker::{self, History, LocalRead, LocalReads};
 use super::invariants::Invariants;
-use super::random::Random;
 use super::workload::Workload;
 use crate::error::{Certainty, ProposeError};
 use crate::node::context::NodeContext;
 use crate::node::envelope::encode;
 use crate::node::pending::PendingProposal;
 use crate::state_machine::StateMachine;
+use crate::types::random::Random;
 use crate::types::{EntryKind, Micros, NodeId};
 use reads::{Readers, ReadyRead};
 use sessions::SessionClients;

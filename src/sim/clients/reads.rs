@@ -8,8 +8,8 @@ use super::{Request, TIMEOUT};
 use crate::error::ReadError;
 use crate::node::context::NodeContext;
 use crate::node::inbox::ReadWaiter;
-use crate::sim::random::Random;
 use crate::state_machine::StateMachine;
+use crate::types::random::Random;
 use crate::types::{LogIndex, Micros, NodeId};
 
 /// A read that has not returned.

@@ -14,9 +14,9 @@ use crate::node::pending::{PendingProposal, Reply};
 use crate::node::system_entry::SystemEntry;
 use crate::sim::checker::Answer;
 use crate::sim::invariants::Invariants;
-use crate::sim::random::Random;
 use crate::sim::workload::Workload;
 use crate::state_machine::StateMachine;
+use crate::types::random::Random;
 use crate::types::{EntryKind, LogIndex, Micros, NodeId};
 
 /// More than the session limit, so that some are refused.

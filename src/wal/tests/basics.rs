@@ -2,8 +2,8 @@
 
 use super::harness::*;
 use crate::entry::{EntryBatch, frame_len};
+use crate::types::random::Random;
 use crate::types::{EntryKind, LogId};
-use crate::wal::memory::Random;
 use crate::wal::{Append, Crash, Lane, LogOptions, MemoryDisk, ReadError, WriteError};
 
 #[test]
@@ -118,7 +118,7 @@ fn reads_keep_to_their_budget_and_give_at_least_one() {
 
 #[test]
 fn frames_are_stored_as_they_came_wherever_they_are_cut() {
-    let mut random = Random(3);
+    let mut random = Random::new(3);
     let source = MemoryDisk::new();
     let mut leader = open(&source);
     leader.append(2, &[0, 1, 7, 8, 9, 2000, 3]);
@@ -206,7 +206,7 @@ fn what_does_not_continue_the_log_is_refused_and_changes_nothing() {
 
 #[test]
 fn whatever_is_ready_can_be_written_and_more_is_refused_whole() {
-    let mut random = Random(11);
+    let mut random = Random::new(11);
     for _ in 0..8 {
         let disk = MemoryDisk::new();
         let (mut rig, stepper) = open_stepped(&disk, small()).expect("opens");

@@ -1,8 +1,8 @@
 //! Random work, failed and crashed at random places in every way, against the model that the fuzzer
 //! drives too (`wal::fuzz`).
 
+use crate::types::random::Random;
 use crate::wal::fuzz;
-use crate::wal::memory::Random;
 
 /// How many seeds to run: `CONVEYOR_WAL_SEEDS`, or few enough for every run.
 fn seeds(usual: u64) -> u64 {
@@ -17,7 +17,7 @@ fn first_seed() -> u64 {
 }
 
 fn work(seed: u64) -> Vec<u8> {
-    let mut random = Random(seed);
+    let mut random = Random::new(seed);
     let len = 500 + random.below(6000);
     (0..len).map(|_| random.next() as u8).collect()
 }

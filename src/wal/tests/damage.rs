@@ -2,7 +2,7 @@
 
 use super::harness::*;
 use crate::types::Entry;
-use crate::wal::memory::Random;
+use crate::types::random::Random;
 use crate::wal::{Crash, Damage, LogOptions, MemoryDisk, OpenError};
 
 /// A log of four batches, the last of which nothing names as durable, after a power cut.
@@ -229,7 +229,7 @@ fn a_missing_or_foreign_segment_is_refused() {
 fn arbitrary_bytes_never_panic() {
     let (image, _) = image(false);
     let segment = only_segment(&image);
-    let mut random = Random(42);
+    let mut random = Random::new(42);
     for round in 0..400 {
         let mut damaged = image.clone();
         let name = if round % 5 == 0 {

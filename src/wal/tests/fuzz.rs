@@ -3,10 +3,10 @@
 
 use super::harness::payload;
 use crate::entry;
+use crate::types::random::Random;
 use crate::types::{ClusterId, EntryKind, Incarnation, LogId};
 use crate::wal::fuzz;
 use crate::wal::layout::{HintRecord, Lsn, MetaSlot};
-use crate::wal::memory::Random;
 
 const LIMIT: usize = 4096;
 
@@ -62,7 +62,7 @@ fn mutated(corpus: &[Vec<u8>], random: &mut Random) -> Vec<u8> {
 
 #[test]
 fn arbitrary_bytes_never_panic_the_parsers_of_the_log() {
-    let (corpus, mut random) = (corpus(), Random(1));
+    let (corpus, mut random) = (corpus(), Random::new(1));
     for run in 0..runs(20_000) {
         let bytes = mutated(&corpus, &mut random);
         if let Err(why) = fuzz::parse(&bytes, LIMIT) {
@@ -73,7 +73,7 @@ fn arbitrary_bytes_never_panic_the_parsers_of_the_log() {
 
 #[test]
 fn a_directory_damaged_in_any_way_opens_or_is_refused() {
-    let mut random = Random(2);
+    let mut random = Random::new(2);
     for run in 0..runs(300) {
         let len = random.below(60);
         let bytes: Vec<u8> = (0..len).map(|_| random.next() as u8).collect();

@@ -6,10 +6,11 @@ use std::sync::{Arc, Mutex};
 use bytes::Bytes;
 
 use crate::entry;
+use crate::types::random::Random;
 use crate::types::{
     ClusterId, Entry, EntryKind, HardState, Incarnation, LogId, LogIndex, ReplicaId, WriteId,
 };
-use crate::wal::memory::{Random, Stepper};
+use crate::wal::memory::Stepper;
 use crate::wal::{
     Append, Lane, LogFailure, LogIdentity, LogOptions, LogStorage, Medium, MediumEvent, Memory,
     MemoryDisk, NewEntry, OpenError, Write, WriteError,

@@ -3,8 +3,8 @@
 use std::ops::ControlFlow;
 
 use super::harness::*;
+use crate::types::random::Random;
 use crate::wal::Files;
-use crate::wal::memory::Random;
 use crate::wal::{Crash, Item, MemoryDisk, OfflineLog, OpenError, inspect};
 
 fn image() -> Image {
@@ -146,7 +146,7 @@ fn a_range_and_an_early_end_are_kept_to() {
 #[test]
 fn a_dump_of_arbitrary_bytes_never_panics() {
     let image = image();
-    let mut random = Random(11);
+    let mut random = Random::new(11);
     let (mut whole, mut stopped) = (0, 0);
     for _ in 0..200 {
         let mut damaged = image.clone();

@@ -14,7 +14,7 @@ use std::time::Duration;
 use super::harness::{IDENTITY, entries, own, payload, small, state};
 use crate::entry;
 use crate::types::LogIndex;
-use crate::wal::memory::Random;
+use crate::types::random::Random;
 use crate::wal::{
     Append, DirFiles, Files, Lane, LogOptions, LogStorage, MappedDir, Mapping, Medium, MediumEvent,
     SyncPolicy, Task, Write, WriteError, WriteMode,
@@ -66,7 +66,7 @@ impl Recorder {
             self.term.load(Ordering::SeqCst),
         );
         let mut shadow = self.shadow.lock().expect("lock");
-        let random = shadow.random.get_or_insert(Random(5));
+        let random = shadow.random.get_or_insert(Random::new(5));
         if random.below(6) > 0 || shadow.taken.len() >= 150 {
             return;
         }
@@ -235,7 +235,7 @@ fn record(dir: &Path, options: LogOptions) -> (Opened<Recorded>, Arc<Recorder>) 
 /// recorder, as it would be to others.
 fn work(dir: &Path, options: LogOptions) -> Vec<Moment> {
     let ((mut log, events), files) = record(dir, options);
-    let mut random = Random(9);
+    let mut random = Random::new(9);
     // (write, last index, term)
     let mut written = vec![(0, 0, 0)];
     for id in 1..=400_u64 {
@@ -362,7 +362,7 @@ fn written(random: &mut Random) -> u64 {
 fn failures(options: LogOptions) -> (usize, Vec<String>) {
     let dir = tempfile::tempdir().expect("a folder");
     let moments = work(dir.path(), options);
-    let mut random = Random(3);
+    let mut random = Random::new(3);
     let mut failed = Vec::new();
     for (nth, moment) in moments.iter().enumerate() {
         let image = tempfile::tempdir().expect("a folder");

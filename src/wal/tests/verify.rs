@@ -7,8 +7,8 @@ use std::sync::{Arc, Mutex};
 use super::harness::*;
 use crate::entry::frame_len;
 use crate::types::EntryKind;
+use crate::types::random::Random;
 use crate::wal::layout::segment_name;
-use crate::wal::memory::Random;
 use crate::wal::{Crash, Files, LogEnd, Mapping, MemoryDisk, OfflineLog, OpenError, verify};
 
 /// A log over several segments.
@@ -88,7 +88,7 @@ fn a_torn_tail_is_measured() {
 #[test]
 fn verify_and_opening_agree_on_damaged_and_on_arbitrary_bytes() {
     let image = image(40, false);
-    let mut random = Random(7);
+    let mut random = Random::new(7);
     let (mut opens, mut refused) = (0, 0);
     for round in 0..400 {
         let mut damaged = image.clone();

@@ -9,6 +9,7 @@ use conveyor_raft::{LogIndex, NodeId, RaftConfig, StartError};
 
 use super::machine::Ledger;
 use crate::common::bed::Places;
+use crate::common::random::Random;
 
 pub(crate) type Node = conveyor_raft::RaftNode<Ledger>;
 
@@ -23,19 +24,15 @@ pub(crate) async fn ends<T>(what: &str, call: impl Future<Output = T>) -> T {
 }
 
 /// Decisions of one task, from the seed.
-pub(crate) struct Draw(u64);
+pub(crate) struct Draw(Random);
 
 impl Draw {
     pub(crate) fn new(seed: u64, task: u64) -> Self {
-        Self(seed.wrapping_mul(0x9e37_79b9_7f4a_7c15) ^ task.wrapping_mul(0xd129_0d3b_3a67_11c5))
+        Self(Random::named(seed, "task", task))
     }
 
     pub(crate) fn below(&mut self, end: u64) -> u64 {
-        self.0 = self.0.wrapping_add(0x9e37_79b9_7f4a_7c15);
-        let mut z = self.0;
-        z = (z ^ (z >> 30)).wrapping_mul(0xbf58_476d_1ce4_e5b9);
-        z = (z ^ (z >> 27)).wrapping_mul(0x94d0_49bb_1331_11eb);
-        (z ^ (z >> 31)) % end
+        self.0.below(end)
     }
 
     pub(crate) fn one_in(&mut self, count: u64) -> bool {

@@ -14,6 +14,8 @@ use quinn::udp::{RecvMeta, Transmit};
 use quinn::{AsyncUdpSocket, UdpPoller};
 use tokio::time::Sleep;
 
+use crate::common::random::Random;
+
 /// What becomes of datagrams on the way from one address to another.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Link {
@@ -67,24 +69,15 @@ struct State {
     inboxes: HashMap<SocketAddr, Inbox>,
     /// When a link with a rate has sent all that waits.
     sent_by: HashMap<(SocketAddr, SocketAddr), Instant>,
-    random: u64,
+    random: Random,
     placed: u64,
     lost: u64,
 }
 
 impl State {
-    /// SplitMix64.
-    fn random(&mut self, below: u64) -> u64 {
-        self.random = self.random.wrapping_add(0x9e37_79b9_7f4a_7c15);
-        let mut z = self.random;
-        z = (z ^ (z >> 30)).wrapping_mul(0xbf58_476d_1ce4_e5b9);
-        z = (z ^ (z >> 27)).wrapping_mul(0x94d0_49bb_1331_11eb);
-        (z ^ (z >> 31)) % below.max(1)
-    }
-
     fn carry(&mut self, from: SocketAddr, to: SocketAddr, bytes: &[u8]) {
         let link = *self.links.get(&(from, to)).unwrap_or(&self.all);
-        if link.cut || bytes.len() > link.mtu || self.random(1000) < link.lost {
+        if link.cut || bytes.len() > link.mtu || self.random.below(1000) < link.lost {
             self.lost += 1;
             return;
         }
@@ -100,9 +93,9 @@ impl State {
             leaves += Duration::from_secs_f64(bytes.len() as f64 / link.rate as f64);
             *sent_by = leaves;
         }
-        let copies = 1 + u64::from(self.random(1000) < link.twice);
+        let copies = 1 + u64::from(self.random.below(1000) < link.twice);
         for _ in 0..copies {
-            let jitter = self.random(link.jitter.as_micros() as u64 + 1);
+            let jitter = self.random.below(link.jitter.as_micros() as u64 + 1);
             let at = leaves + link.delay + Duration::from_micros(jitter);
             self.placed += 1;
             let key = (at, self.placed);
@@ -125,7 +118,7 @@ pub(crate) struct MemNet(Arc<Mutex<State>>);
 impl MemNet {
     pub(crate) fn new(seed: u64, all: Link) -> Self {
         let net = Self::default();
-        net.lock().random = seed;
+        net.lock().random = Random::new(seed);
         net.lock().all = all;
         net
     }

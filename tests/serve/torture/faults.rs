@@ -17,7 +17,7 @@ use super::bed::{Bed, FOUNDERS, NODES, Node};
 use super::disk::Kind;
 use super::load::update;
 use super::net::{ALL, Link, Net};
-use super::random::Random;
+use crate::common::random::Random;
 
 /// A change of members is through by then, however often it had to be asked for.
 const CHANGED_WITHIN: Duration = Duration::from_secs(120);

@@ -14,8 +14,8 @@ use tokio::task::JoinSet;
 use super::bed::Bed;
 use super::faults::World;
 use super::linear::{Action, Answer};
-use super::random::Random;
 use super::story::{Story, value_of};
+use crate::common::random::Random;
 
 /// Registers that are used at a time. Others take their place in every round, so that the history of
 /// each is short enough to be searched.

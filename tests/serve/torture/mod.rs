@@ -13,9 +13,6 @@ mod linear;
 mod load;
 mod net;
 mod piece;
-#[path = "../../../src/sim/random.rs"]
-#[allow(dead_code, unreachable_pub, reason = "the simulator's own")]
-mod random;
 mod record;
 mod story;
 
@@ -24,11 +21,11 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use crate::common::random::Random;
 use bed::{Bed, Ports, Usage};
 use faults::World;
 use load::Load;
 use piece::Plan;
-use random::Random;
 use record::{Line, State};
 
 use crate::common;

@@ -18,8 +18,8 @@ use super::bed::{NODES, Usage};
 use super::drills;
 use super::faults::{FAULTS, Fault, Strike, World};
 use super::load::{Added, Load, Worked, Working, create, update};
-use super::random::Random;
 use super::story::value_of;
+use crate::common::random::Random;
 use crate::support::watchers::{Seen, Watching};
 
 /// From the end of the last fault until every node answers a linearizable read and a command is applied,

@@ -7,7 +7,7 @@ use super::super::history::{Event, Operation, Outcome};
 use super::super::search::{Verdict, search};
 use super::super::{STEPS, replay};
 use super::*;
-use crate::sim::random::Random;
+use crate::types::random::Random;
 
 const KEYS: u64 = 3;
 const LENGTH: u64 = 1_500;

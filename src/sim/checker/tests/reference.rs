@@ -3,7 +3,7 @@
 use super::super::history::{Action, Answer, History};
 use super::super::search::{Counterexample, Verdict, search};
 use super::*;
-use crate::sim::random::Random;
+use crate::types::random::Random;
 
 /// Whether some order of the answered operations and of any of the unknown ones explains it.
 pub(super) fn explanation(all: &[Call]) -> Option<Vec<usize>> {

@@ -17,12 +17,12 @@ use crate::node::pending::PendingProposal;
 use crate::node::replica_state::ReplicaState;
 use crate::sim::clients::Clients;
 use crate::sim::invariants::Invariants;
-use crate::sim::random::Random;
 use crate::sim::world::World;
 use crate::sim::{
     Plan, RegisterCommand, RegisterWorkload, Registers, SimOptions, Workload, simulate,
 };
 use crate::state_machine::{ApplyContext, CommandError, Frozen, RestoreError, StateMachine};
+use crate::types::random::Random;
 use crate::types::{ClusterId, Incarnation, Micros, ReplicaId};
 
 fn options(seed: u64, chaos_us: Micros) -> SimOptions {

@@ -4,29 +4,13 @@
 use super::rules::Model;
 use super::*;
 use crate::router::limits::{MAX_ID, MAX_LEASE_MS, MAX_TYPE};
+use crate::types::random::Random;
 
 /// Shared by sidecars, services, pipelines, groups, sources, stages and names.
 pub(super) const IDS: [&str; 4] = ["a", "A", "b/é", "b%"];
 pub(super) const PARTITIONS: [u32; 4] = [0, 1, 2, u32::MAX];
 const ENDPOINTS: [&str; 3] = ["", "one:1", "two:2"];
 const HEALTH: [&str; 4] = ["healthy", "degraded", "unhealthy", "unknown"];
-
-/// SplitMix64.
-struct Random(u64);
-
-impl Random {
-    fn next(&mut self) -> u64 {
-        self.0 = self.0.wrapping_add(0x9e37_79b9_7f4a_7c15);
-        let mut z = self.0;
-        z = (z ^ (z >> 30)).wrapping_mul(0xbf58_476d_1ce4_e5b9);
-        z = (z ^ (z >> 27)).wrapping_mul(0x94d0_49bb_1331_11eb);
-        z ^ (z >> 31)
-    }
-
-    fn below(&mut self, limit: u64) -> u64 {
-        self.next() % limit
-    }
-}
 
 /// A step, after a wait in microseconds.
 #[derive(Clone, Debug)]
@@ -68,7 +52,7 @@ impl Draw {
             _ => Vec::new(),
         });
         Self {
-            random: Random(seed),
+            random: Random::new(seed),
             ids,
             theme,
             first: first.collect(),

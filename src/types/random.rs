@@ -1,12 +1,21 @@
-//! Named streams of random numbers: every component has its own, so that an additional draw in one
-//! component changes nothing in the others.
+//! The seeded generator for election timeouts, jitter, the simulator and tests. It is not for secrets.
+#![allow(
+    dead_code,
+    unreachable_pub,
+    reason = "only the simulator exports it and uses all of it"
+)]
 
 /// A small generator (SplitMix64). The same seed and name give the same numbers for ever.
-#[derive(Clone, Debug)]
+#[derive(Clone, Debug, Default)]
 pub struct Random(u64);
 
 impl Random {
-    /// The stream of component `name`, number `number`, of the run with this seed.
+    pub(crate) fn new(seed: u64) -> Self {
+        Self(seed)
+    }
+
+    /// The stream of component `name`, number `number`, of the run with this seed. With a stream for each
+    /// component, an additional draw in one changes nothing in the others.
     pub fn named(seed: u64, name: &str, number: u64) -> Self {
         let start = seed ^ number.wrapping_mul(0xd6e8_feb8_6659_fd93);
         let mut stream = Self(name.bytes().fold(start, |state, byte| {
@@ -31,9 +40,24 @@ impl Random {
         self.next() % bound.max(1)
     }
 
+    /// An index into `len` items.
+    pub(crate) fn index(&mut self, len: usize) -> usize {
+        self.below(len as u64) as usize
+    }
+
+    /// A number in `0..=max`.
+    pub(crate) fn up_to(&mut self, max: u64) -> u64 {
+        ((u128::from(self.next()) * (u128::from(max) + 1)) >> 64) as u64
+    }
+
+    /// A number in `min..max`; `min` if that is empty.
+    pub(crate) fn between(&mut self, min: u64, max: u64) -> u64 {
+        min + self.below(max.saturating_sub(min))
+    }
+
     /// A number of `range`, its end not included.
     pub fn within(&mut self, range: &std::ops::Range<u64>) -> u64 {
-        range.start + self.below(range.end.saturating_sub(range.start))
+        self.between(range.start, range.end)
     }
 
     /// True `per_mille` times in a thousand. Draws only if it can be true.
@@ -43,7 +67,16 @@ impl Random {
 
     /// One of `items`.
     pub fn pick<T: Copy>(&mut self, items: &[T]) -> Option<T> {
-        let nth = self.below(items.len() as u64) as usize;
-        items.get(nth).copied()
+        items.get(self.index(items.len())).copied()
+    }
+
+    /// Incompressible bytes.
+    pub(crate) fn bytes(&mut self, len: usize) -> Vec<u8> {
+        let mut bytes = Vec::with_capacity(len + 8);
+        while bytes.len() < len {
+            bytes.extend_from_slice(&self.next().to_le_bytes());
+        }
+        bytes.truncate(len);
+        bytes
     }
 }
