@@ -1,4 +1,3 @@
-
 use super::random::Random;
 
 #[test]

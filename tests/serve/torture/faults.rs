@@ -16,8 +16,8 @@ use tonic::Request;
 use super::bed::{Bed, FOUNDERS, NODES, Node};
 use super::disk::Kind;
 use super::load::update;
-use super::net::{ALL, Link, Net};
 use crate::common::random::Random;
+use crate::support::network::{ALL, Link, Wires};
 
 /// A change of members is through by then, however often it had to be asked for.
 const CHANGED_WITHIN: Duration = Duration::from_secs(120);
@@ -125,7 +125,7 @@ pub(crate) struct World {
     /// A strike at a process has it for itself. They end before their disks go.
     nodes: Vec<Turn<Node>>,
     pub(crate) bed: Arc<Bed>,
-    net: Net,
+    net: Wires,
     pub(crate) members: Mutex<Vec<u64>>,
     /// A member is replaced or removed, never both at once.
     leaving: Turn<()>,
@@ -140,7 +140,10 @@ impl World {
             false => *node <= FOUNDERS,
         };
         let world = Self {
-            net: Net::between(&bed.ports).await,
+            net: Wires::at(&Vec::from_iter(
+                bed.ports.iter().map(|it| (it.peers, it.front)),
+            ))
+            .await,
             nodes: (1..=NODES).map(|id| Turn::new(Node::new(id))).collect(),
             members: Mutex::new((1..=NODES).filter(there).collect()),
             leaving: Turn::new(()),

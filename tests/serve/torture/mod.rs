@@ -11,7 +11,6 @@ mod drills;
 mod faults;
 mod linear;
 mod load;
-mod net;
 mod piece;
 mod record;
 mod story;
