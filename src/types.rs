@@ -4,6 +4,8 @@ pub(crate) mod random;
 #[cfg(test)]
 mod random_tests;
 mod term_runs;
+#[cfg(test)]
+pub(crate) mod test_tier;
 
 use std::fmt;
 use std::str::FromStr;

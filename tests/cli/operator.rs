@@ -9,7 +9,7 @@ use crate::node::{command, exits, json, patient, single, until};
 
 #[test]
 fn a_cluster_of_one_grows_to_three_by_members_add_alone() {
-    let _turn = crate::common::real_time_turn();
+    let _turn = crate::common::waiting_turn();
     let site = patient(Site::growing(1, 3));
     let port = site.ports[0].0;
     let list = format!("list = [{{ id = 1, addr = \"127.0.0.1:{port}\" }}]");

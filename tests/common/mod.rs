@@ -14,6 +14,8 @@ pub(crate) mod processes;
 pub(crate) mod random;
 pub(crate) mod rest;
 pub(crate) mod small_disk;
+#[path = "../../src/types/test_tier.rs"]
+pub(crate) mod test_tier;
 #[cfg(feature = "grpc")]
 pub(crate) mod three;
 
@@ -29,7 +31,7 @@ pub(crate) struct Turn {
     _lock: Option<File>,
 }
 
-/// Waits for the turn of a test that keeps processors busy or needs them in time. At most one such test runs at
+/// Waits for the turn of a test that asserts a short time or keeps processors busy. At most one such test runs at
 /// a time on this target directory, in all threads and processes of all test runners.
 ///
 /// The lock belongs to the open file: threads of one process exclude each other as well, and the kernel

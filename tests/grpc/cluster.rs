@@ -78,7 +78,7 @@ fn names_the_leader(call: &str, status: &Status, leader: &RaftNode) {
 
 #[tokio::test]
 async fn a_follower_forwards_membership_changes_and_answers_transfers_with_the_leader() {
-    let _turn = common::real_time_turn();
+    let _turn = common::waiting_turn();
     let three = Three::start_with(bed::patient(1)).await;
     let (leader, follower) = (three.settle().await, three.followers().await[0]);
     let (edge, channel) = three.edge_of(follower, ClientRole::Operator).await;
@@ -298,7 +298,7 @@ async fn membership_changes_are_refused_while_the_disk_is_full() {
     if !common::needs("root, to mount a small file system", disk.is_some()) {
         return;
     }
-    let _turn = common::real_time_turn();
+    let _turn = common::waiting_turn();
     let (disk, certs) = (disk.expect("mounted"), certificates());
     let node = single_on(disk.path(), &certs, SnapshotOptions::default()).await;
     let (edge, mut cluster) = operator_of(&node, &certs).await;
@@ -400,7 +400,7 @@ async fn proposals_of_every_kind_are_refused_while_the_disk_is_full() {
     if !common::needs("root, to mount a small file system", disk.is_some()) {
         return;
     }
-    let _turn = common::real_time_turn();
+    let _turn = common::waiting_turn();
     let (disk, certs) = (disk.expect("mounted"), certificates());
     let node = single_on(disk.path(), &certs, SnapshotOptions::default()).await;
     let (edge, _) = operator_of(&node, &certs).await;
@@ -573,7 +573,7 @@ impl Mixed {
 
 #[tokio::test]
 async fn status_of_all_includes_a_hanging_and_a_stopped_node() {
-    let _turn = common::real_time_turn();
+    let _turn = common::waiting_turn();
     let mut mixed = Mixed::start().await;
     let leader = mixed.leader().await;
 

@@ -307,7 +307,7 @@ fn is_overload(outcome: &Outcome) -> bool {
 
 #[tokio::test]
 async fn an_overloaded_leader_refuses_every_call_with_a_retry_delay() {
-    let _turn = common::real_time_turn();
+    let _turn = common::waiting_turn();
     let three = patient().await;
     let leader = three.settle().await;
     let (edge, channel) = three.edge_of(leader, ClientRole::Writer).await;
@@ -340,7 +340,7 @@ async fn an_overloaded_leader_refuses_every_call_with_a_retry_delay() {
 
 #[tokio::test]
 async fn a_follower_answers_proposals_and_session_calls_with_the_leader() {
-    let _turn = common::real_time_turn();
+    let _turn = common::waiting_turn();
     let three = Three::start_with(common::bed::patient(1)).await;
     let (leader, follower) = (three.settle().await, three.followers().await[0]);
     let (edge, channel) = three.edge_of(follower, ClientRole::Writer).await;

@@ -71,7 +71,7 @@ async fn the_streams_of_conveyors_programs_end_without_a_leader() {
     use conveyor_raft::proto::conveyor_etl::sidecar::WatchAssignmentsRequest;
     use conveyor_raft::proto::conveyor_etl::sidecar::sidecar_coordinator_client::SidecarCoordinatorClient;
 
-    let _turn = common::real_time_turn();
+    let _turn = common::waiting_turn();
     let three = Three::start().await;
     let leader = three.settle().await.clone();
     let followers = three.followers().await;

@@ -86,7 +86,7 @@ fn driver_threads() -> usize {
 
 #[tokio::test]
 async fn a_driver_works_on_the_network_thread_and_on_its_own() {
-    let _turn = common::real_time_turn();
+    let _turn = common::waiting_turn();
     until("no driver's thread", || driver_threads() == 0).await;
     let places = Places::new(1);
     for (nth, separate) in [false, true, false].into_iter().enumerate() {
@@ -105,7 +105,7 @@ async fn a_driver_works_on_the_network_thread_and_on_its_own() {
 
 #[tokio::test]
 async fn a_panicking_driver_answers_all_callers_and_frees_its_directory() {
-    let _turn = common::real_time_turn();
+    let _turn = common::waiting_turn();
     let places = Places::new(1);
     let mut kept = 0;
     for (nth, separate) in [false, true].into_iter().enumerate() {

@@ -31,7 +31,7 @@ fn service(number: u32) -> RouterCommand {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn reads_on_every_node_reflect_acknowledged_commands() {
-    let _turn = common::real_time_turn();
+    let _turn = common::waiting_turn();
     let (cluster, nodes) = start(config).await;
     for number in 0..50 {
         let response = cluster.propose(service(number)).await.expect("applied");
@@ -55,7 +55,7 @@ async fn reads_on_every_node_reflect_acknowledged_commands() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn without_a_quorum_consistent_reads_time_out_and_local_ones_succeed() {
-    let _turn = common::real_time_turn();
+    let _turn = common::waiting_turn();
     let (_cluster, nodes) = start(config).await;
     for node in &nodes[1..] {
         node.shutdown().await;

@@ -52,7 +52,7 @@ fn mend(dir: &Path) {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_member_with_a_repaired_log_catches_up_and_votes_again() {
-    let _turn = common::real_time_turn();
+    let _turn = common::waiting_turn();
     let places = Places::new(3);
     let mut nodes = Vec::new();
     for id in 1..=3 {

@@ -124,7 +124,7 @@ impl Node {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_missing_backup_directory_is_reported_and_not_created() {
-    let _turn = common::real_time_turn();
+    let _turn = common::waiting_turn();
     let mut node = Node::start(None).await;
     node.is_well().await;
     assert_eq!(node.failures(), 0.0);
@@ -144,7 +144,7 @@ async fn automatic_backups_recover_from_a_full_or_read_only_disk() {
         return;
     }
     let disk = disk.expect("there is one");
-    let _turn = common::real_time_turn();
+    let _turn = common::waiting_turn();
     let mut node = Node::start(Some(disk.path())).await;
     node.is_well().await;
     let ballast = disk.path().join("ballast");

@@ -140,7 +140,7 @@ fn assert_top_shows_all(site: &Site, all: &str, leader: u64, index: u64) {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_follower_names_the_leader_and_the_program_follows() {
-    let _turn = common::real_time_turn();
+    let _turn = common::waiting_turn();
     let site = Site::new(3);
     let nodes: Vec<_> = (1..=3).map(|node| site.start(node)).collect();
     let caller = Caller::new(&site);
@@ -230,7 +230,7 @@ async fn a_follower_names_the_leader_and_the_program_follows() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn the_program_repeats_no_command_when_the_leader_is_lost() {
-    let _turn = common::real_time_turn();
+    let _turn = common::waiting_turn();
     let site = Site::new(3);
     let mut nodes: Vec<_> = (1..=3).map(|node| site.start(node)).collect();
     let caller = Caller::new(&site);

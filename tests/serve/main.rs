@@ -16,15 +16,10 @@ mod pods;
 mod python;
 mod refusals;
 mod repair;
-mod resources;
 mod rolling_restart;
 mod shortages;
 mod shutdown;
 mod status;
 mod steering;
 mod support;
-mod torture;
 mod watches;
-
-// `torture` compiles the simulator's judges of histories, which name this module by its path in the crate.
-use conveyor_raft::types;

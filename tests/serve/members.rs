@@ -164,7 +164,7 @@ fn stop(nodes: &mut Vec<Running>, id: u64, site: &Site) {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn three_processes_grow_to_five_and_shrink_to_three_others_under_load() {
-    let _turn = common::real_time_turn();
+    let _turn = common::waiting_turn();
     let site = Site::growing(3, 6);
     let mut nodes: Vec<_> = (1..=3).map(|node| site.start(node)).collect();
     Caller::new(&site).leader().await;
@@ -258,7 +258,7 @@ async fn three_processes_grow_to_five_and_shrink_to_three_others_under_load() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn joining_nodes_bootstrap_no_cluster() {
-    let _turn = common::real_time_turn();
+    let _turn = common::waiting_turn();
     let site = Site::waiting(2);
     let nodes: Vec<_> = (1..=2).map(|node| site.start(node)).collect();
     Caller::new(&site).reachable().await;
@@ -285,7 +285,7 @@ async fn joining_nodes_bootstrap_no_cluster() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_node_that_lost_its_directory_is_replaced_and_votes_again() {
-    let _turn = common::real_time_turn();
+    let _turn = common::waiting_turn();
     let site = Site::new(3);
     let mut nodes: Vec<_> = (1..=3).map(|node| site.start(node)).collect();
     let mut caller = Caller::new(&site);
@@ -335,7 +335,7 @@ const NOTHING_HAPPENS: Duration = Duration::from_millis(2200);
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_fourth_node_joins_automatically_where_allowed() {
-    let _turn = common::real_time_turn();
+    let _turn = common::waiting_turn();
     let site = Site::growing(3, 4);
     let founders = [1, 2, 3];
     let mut nodes: Vec<_> = (1..=4).map(|node| site.start(node)).collect();
@@ -396,7 +396,7 @@ async fn a_fourth_node_joins_automatically_where_allowed() {
 /// and none was left to vote for skipping it.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn an_entry_that_no_node_can_apply_is_skipped_on_request() {
-    let _turn = common::real_time_turn();
+    let _turn = common::waiting_turn();
     let site = Site::new(3);
     let index = unreadable_entry::commit(&site).await;
     let ports = [1, 2, 3].map(|node| scraped(&site, node));
@@ -454,7 +454,7 @@ async fn an_entry_that_no_node_can_apply_is_skipped_on_request() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn concurrent_member_updates_do_not_undo_each_other() {
-    let _turn = common::real_time_turn();
+    let _turn = common::waiting_turn();
     let site = Site::new(3);
     let nodes: Vec<_> = (1..=3).map(|node| site.start(node)).collect();
     Caller::new(&site).leader().await;
@@ -491,7 +491,7 @@ async fn concurrent_member_updates_do_not_undo_each_other() {
 /// Every node comes back at other addresses, which are in the settings of all.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn the_configuration_follows_nodes_that_have_moved() {
-    let _turn = common::real_time_turn();
+    let _turn = common::waiting_turn();
     let mut site = Site::new(3);
     let nodes: Vec<_> = (1..=3).map(|node| site.start(node)).collect();
     Caller::new(&site).leader().await;
@@ -544,7 +544,7 @@ async fn the_configuration_follows_nodes_that_have_moved() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_removed_node_says_so_and_its_series_go() {
-    let _turn = common::real_time_turn();
+    let _turn = common::waiting_turn();
     let site = Site::new(2);
     let port = scraped(&site, 1);
     let _nodes = [1, 2].map(|node| site.start(node));

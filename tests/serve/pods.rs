@@ -175,7 +175,7 @@ impl StatefulSet {
 
 #[tokio::test]
 async fn pods_that_wait_for_each_other_form_a_cluster_and_stay_live_without_a_quorum() {
-    let _turn = common::real_time_turn();
+    let _turn = common::waiting_turn();
     let mut set = StatefulSet::new();
     if !set.can_run().await {
         return;
@@ -223,7 +223,7 @@ async fn pods_that_wait_for_each_other_form_a_cluster_and_stay_live_without_a_qu
 
 #[tokio::test]
 async fn pods_that_restart_at_new_addresses_are_found_before_dns_has_them() {
-    let _turn = common::real_time_turn();
+    let _turn = common::waiting_turn();
     let mut set = StatefulSet::new();
     if !set.can_run().await {
         return;

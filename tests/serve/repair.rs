@@ -28,7 +28,7 @@ fn wal(command: &str, dir: &Path, more: &[&str]) -> Output {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_node_with_a_damaged_log_is_repaired_and_catches_up() {
-    let _turn = common::real_time_turn();
+    let _turn = common::waiting_turn();
     let site = Site::new(3);
     let mut nodes: Vec<_> = (1..=3).map(|node| site.start(node)).collect();
     let mut caller = Caller::new(&site);

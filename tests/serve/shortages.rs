@@ -41,7 +41,7 @@ async fn propose(site: &Site) {
 
 #[tokio::test]
 async fn a_node_works_while_the_reader_of_its_log_hangs_and_after_it_ended() {
-    let _turn = common::real_time_turn();
+    let _turn = common::waiting_turn();
     for hangs in [true, false] {
         let site = Site::new(1);
         let mut node = serve(&site, "trace");
@@ -78,7 +78,7 @@ async fn a_node_works_while_the_reader_of_its_log_hangs_and_after_it_ended() {
 #[tokio::test]
 async fn clients_leave_open_files_to_the_log() {
     const LIMIT: usize = 128;
-    let _turn = common::real_time_turn();
+    let _turn = common::waiting_turn();
     let site = Site::new(1);
     let log = fs::File::create(site.path("log-1")).expect("a file");
     let mut command = Command::new("sh");
@@ -143,7 +143,7 @@ fn output_that_cannot_be_written_is_a_failure_and_a_closed_pipe_is_not() {
 /// Load balancers connect and say nothing; nodes are started and stopped every day.
 #[tokio::test]
 async fn ordinary_events_are_no_warnings() {
-    let _turn = common::real_time_turn();
+    let _turn = common::waiting_turn();
     for count in [1, 3] {
         let site = Site::new(count);
         for node in 1..=count {

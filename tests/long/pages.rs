@@ -1,28 +1,26 @@
 //! The blocks of the README and of the pages for embedders build and run when they are pasted into a new crate.
-#![cfg(feature = "cli")]
-
-mod common;
 
 use std::fs;
 use std::path::Path;
 use std::process::{Child, Command, Stdio};
 use std::time::{Duration, Instant};
 
-use common::processes::{BINARY, TIMEOUT, stderr, stdout};
+use crate::common;
+use crate::common::processes::{BINARY, TIMEOUT, stderr, stdout};
 
 const ROOT: &str = env!("CARGO_MANIFEST_DIR");
 const TARGET: &str = concat!(env!("CARGO_TARGET_TMPDIR"), "/pages");
-const README: &str = include_str!("../README.md");
-const EMBEDDING: &str = include_str!("../docs/embedding.md");
-const OPERATIONS: &str = include_str!("../docs/embedded-operations.md");
+const README: &str = include_str!("../../README.md");
+const EMBEDDING: &str = include_str!("../../docs/embedding.md");
+const OPERATIONS: &str = include_str!("../../docs/embedded-operations.md");
 /// The pages whose Rust blocks continue the README's state machine.
 const PAGES: [&str; 6] = [
     EMBEDDING,
     OPERATIONS,
-    include_str!("../docs/commands.md"),
-    include_str!("../docs/watches.md"),
-    include_str!("../docs/timers.md"),
-    include_str!("../docs/testing-a-service.md"),
+    include_str!("../../docs/commands.md"),
+    include_str!("../../docs/watches.md"),
+    include_str!("../../docs/timers.md"),
+    include_str!("../../docs/testing-a-service.md"),
 ];
 const IMPL: &str = "impl SerdeStateMachine for Map";
 
@@ -66,7 +64,7 @@ fn build(dir: &Path) {
     fs::create_dir_all(dir.join("src/bin")).expect("a folder");
     for (name, text) in [
         ("Cargo.toml", &*manifest),
-        ("Cargo.lock", include_str!("../Cargo.lock")),
+        ("Cargo.lock", include_str!("../../Cargo.lock")),
         ("src/bin/readme.rs", &readme),
         ("src/main.rs", &shop),
     ] {
@@ -132,6 +130,7 @@ fn type_commands(dir: &Path, page: &str) -> Vec<KilledOnDrop> {
 
 #[test]
 fn the_pasted_blocks_run_a_node_and_then_a_cluster() {
+    let _turn = common::real_time_turn();
     let folder = common::bed::folder();
     let dir = folder.path();
     build(dir);

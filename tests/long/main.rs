@@ -1,0 +1,13 @@
+//! Tests that only the long tier runs: `cargo test-long`, or these alone with `cargo test --test long`.
+
+#[path = "../common/mod.rs"]
+mod common;
+mod pages;
+mod resources;
+#[path = "../serve/support/mod.rs"]
+#[allow(dead_code, reason = "the program `serve` uses all of it")]
+mod support;
+mod torture;
+
+// `torture` compiles the simulator's judges of histories, which name this module by its path in the crate.
+use conveyor_raft::types;
