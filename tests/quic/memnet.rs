@@ -7,6 +7,7 @@ use conveyor_raft::core::{Class, Message, SnapshotAck, SnapshotStatus};
 use conveyor_raft::network::{LinkClass, NetworkEvent, RaftNetwork, SendOutcome};
 use conveyor_raft::types::LogId;
 
+use crate::common::test_tier::by_tier;
 use crate::support::cluster::place;
 use crate::support::memnet::{Link, MemNet};
 use crate::support::messages::{beat, beat_reply, chunk};
@@ -252,28 +253,47 @@ fn is_chunk(event: &NetworkEvent) -> bool {
 /// costs control a bounded time. A healthy machine needs a hundredth of the bound.
 #[test]
 fn a_stopped_bulk_reader_does_not_delay_the_control_class() {
+    let _turn = crate::common::real_time_turn();
     const BOUND: Duration = Duration::from_millis(500);
     let net = MemNet::new(1, Link::default());
     let (mut one, mut two) = pair(&net, 1452);
     let epoch = one.up(2, Class::Control);
     one.transport.want_bulk(2, true);
     one.up(2, Class::Bulk);
+    let pings = by_tier(100, 500);
+    let percentile = |times: &[Duration], nth: usize| times[times.len() * nth / 100];
     let (mut offset, mut taken) = (0, 0_u64);
     let nodes = (&mut one, &mut two);
-    let times = pings_under_bulk(nodes, (epoch, 0..500), &mut offset, |event| {
+    let times = pings_under_bulk(nodes, (epoch, 0..pings), &mut offset, |event| {
         taken += u64::from(is_chunk(&event));
     });
     println!(
         "under {taken} chunks: p50 {:?}, p99 {:?}",
-        times[250], times[495]
+        percentile(&times, 50),
+        percentile(&times, 99)
     );
-    assert!(times[450] < BOUND, "p90 {:?}", times[450]);
+    assert!(
+        percentile(&times, 90) < BOUND,
+        "p90 {:?}",
+        percentile(&times, 90)
+    );
+    let mut seq = pings;
+    while taken <= 64 && seq < 500 {
+        pings_under_bulk(
+            (&mut one, &mut two),
+            (epoch, seq..seq + 10),
+            &mut offset,
+            |event| {
+                taken += u64::from(is_chunk(&event));
+            },
+        );
+        seq += 10;
+    }
     assert!(taken > 64, "the bulk class was busy: {taken} chunks");
 
     // From now on what comes is kept, and with it the room that it takes.
     let mut kept = Vec::new();
     let end = Instant::now() + WAIT;
-    let mut seq = 500;
     loop {
         let before = kept.len();
         let nodes = (&mut one, &mut two);
@@ -288,14 +308,19 @@ fn a_stopped_bulk_reader_does_not_delay_the_control_class() {
     }
     let held = kept.len();
     let nodes = (&mut one, &mut two);
-    let times = pings_under_bulk(nodes, (epoch, seq..seq + 500), &mut offset, |event| {
+    let times = pings_under_bulk(nodes, (epoch, seq..seq + pings), &mut offset, |event| {
         kept.extend(Some(event).filter(is_chunk));
     });
     println!(
         "with {held} chunks unread: p50 {:?}, p99 {:?}",
-        times[250], times[495]
+        percentile(&times, 50),
+        percentile(&times, 99)
     );
-    assert!(times[450] < BOUND, "p90 {:?}", times[450]);
+    assert!(
+        percentile(&times, 90) < BOUND,
+        "p90 {:?}",
+        percentile(&times, 90)
+    );
     assert!(
         held <= 32,
         "what is not dealt with is bounded: {held} chunks"

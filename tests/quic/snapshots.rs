@@ -10,17 +10,21 @@ use conveyor_raft::{NodeId, RaftConfig, RaftNode, RouterCommand};
 
 use crate::common;
 use crate::common::bed::{agree, leader};
+use crate::common::test_tier::by_tier;
 use crate::support::cluster::{place, start};
 use crate::support::memnet::{Link, MemNet};
 
 const MIB: usize = 1 << 20;
-const CUTS: u64 = 10;
 const CALLERS: usize = 64;
 /// Bytes of each record that makes the state large.
 const RECORD: usize = 64 << 10;
 /// How long commits are measured without a transfer.
 const QUIET: Duration = Duration::from_secs(1);
 const TIMEOUT: Duration = Duration::from_secs(60);
+
+fn cuts() -> u64 {
+    by_tier(2, 10)
+}
 
 /// `CONVEYOR_SNAPSHOT_MIB`: how large the state is, 16 MiB without it.
 fn state_bytes() -> usize {
@@ -45,7 +49,7 @@ fn options() -> SnapshotOptions {
     }
 }
 
-/// A connection is given up after three of the longest election timeouts, and that ten times.
+/// A connection is given up after three of the longest election timeouts, at each cut.
 fn config(node_id: NodeId) -> RaftConfig {
     RaftConfig {
         node_id,
@@ -124,7 +128,7 @@ fn cut(net: &MemNet, one: NodeId, other: NodeId, cut: bool) {
     net.set(place(other), place(one), link);
 }
 
-/// Cuts the leader's way to the follower at every fourteenth of the transfer, each time until the leader's
+/// Cuts the leader's way to the follower at even steps of the transfer, each time until the leader's
 /// connection for snapshots is gone.
 async fn cut_again_and_again(net: &MemNet, leads: &RaftNode, behind: &RaftNode, chunks: u64) {
     let bulk = || {
@@ -132,8 +136,8 @@ async fn cut_again_and_again(net: &MemNet, leads: &RaftNode, behind: &RaftNode, 
         let mut to = links.iter().filter(|link| link.peer.node == behind.id());
         to.any(|link| link.class == LinkClass::Bulk && link.dialled)
     };
-    for nth in 1..=CUTS {
-        let due = chunks * nth / (CUTS + 4);
+    for nth in 1..=cuts() {
+        let due = chunks * nth / (cuts() + 4);
         until("the transfer goes on", || {
             leads.status().snapshots.chunks_sent >= due && bulk()
         })
@@ -150,7 +154,7 @@ async fn cut_again_and_again(net: &MemNet, leads: &RaftNode, behind: &RaftNode, 
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_snapshot_transfer_resumes_after_ten_disconnections_under_load() {
+async fn a_snapshot_transfer_resumes_after_disconnections_under_load() {
     let _turn = common::real_time_turn();
     let dir = common::bed::folder();
     let net = MemNet::new(1, Link::default());
@@ -186,9 +190,10 @@ async fn a_snapshot_transfer_resumes_after_ten_disconnections_under_load() {
     let with = load.end().await;
     let sent = leads.status().snapshots.chunks_sent;
     println!(
-        "{} MiB in {took:.1?}, {CUTS} cuts, {sent} chunks sent for {chunks}; commands, p50, p99 without it \
+        "{} MiB in {took:.1?}, {} cuts, {sent} chunks sent for {chunks}; commands, p50, p99 without it \
          {without:.1?}, meanwhile {with:.1?}",
-        state_bytes() / MIB
+        state_bytes() / MIB,
+        cuts()
     );
     // What has arrived before a cut is not sent again.
     assert!(sent * 10 < chunks * 11, "{sent} chunks of {chunks}");

@@ -22,6 +22,7 @@ use tokio::task::JoinSet;
 
 use crate::common;
 use crate::common::processes::{Running, Site, TIMEOUT};
+use crate::common::test_tier::by_tier;
 use crate::support::client::{Caller, library, operator};
 use crate::support::network::Wires;
 
@@ -32,7 +33,7 @@ const FORGETFUL: u64 = 4;
 
 fn rounds() -> u64 {
     let set = std::env::var("CONVEYOR_CLIENT_ROUNDS").ok();
-    set.map_or(4, |rounds| rounds.parse().expect("a number"))
+    set.map_or(by_tier(2, 4), |rounds| rounds.parse().expect("a number"))
 }
 
 fn create(pipeline: &str) -> RouterCommand {

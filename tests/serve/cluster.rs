@@ -9,6 +9,7 @@ use conveyor_raft::proto::{NotLeader, ProposeRequest};
 use crate::common;
 use crate::common::processes;
 use crate::common::processes::{Running, Site};
+use crate::common::test_tier::by_tier;
 use crate::support::client::Caller;
 use crate::support::history::History;
 
@@ -241,8 +242,8 @@ async fn the_program_repeats_no_command_when_the_leader_is_lost() {
             "{{\"CommitSourceOffset\":{{\"source_id\":\"s\",\"partition\":0,\"offset\":{n}}}}}\n"
         )
     };
-    let input = site.path("input.ndjson");
-    std::fs::write(&input, (1..=20_000).map(line).collect::<String>()).expect("input");
+    let (input, count) = (site.path("input.ndjson"), by_tier(5_000, 20_000));
+    std::fs::write(&input, (1..=count).map(line).collect::<String>()).expect("input");
     let endpoints = (1..=3).map(|node| site.endpoint(node)).collect::<Vec<_>>();
     let output = std::fs::File::create(site.path("output")).expect("output");
     let mut program = std::process::Command::new(processes::BINARY)
@@ -283,7 +284,7 @@ async fn the_program_repeats_no_command_when_the_leader_is_lost() {
             _ => panic!("{line}"),
         }
     }
-    assert_eq!(applied + unknown, 20_000);
+    assert_eq!(applied + unknown, count);
     // A batch at most was under way when the leader was lost.
     assert!(unknown <= 256, "{unknown}");
     assert_eq!(status.success(), unknown == 0);

@@ -11,6 +11,7 @@ use super::disk::mix;
 use super::election::led;
 use super::script::{Script, beat_reply, grant, replica, request, summary, voters};
 use super::seeds::{Named, converged, heal, leader, recovers};
+use crate::types::test_tier::by_tier;
 use crate::types::{LogId, NodeId, ReplicaId};
 
 /// Node 1 or another, blank, that lists the rest of three.
@@ -386,8 +387,9 @@ fn act(bed: &mut Bed, action: u64) -> bool {
 fn no_order_of_starts_crashes_and_wipes_creates_two_clusters() {
     // The observer asserts at every election that there is one genesis, and one history.
     let (mut founded, mut stuck) = (0, 0);
-    for order in ORDERS {
-        for code in 0..6_u64.pow(3) {
+    for (nth, order) in ORDERS.into_iter().enumerate() {
+        // The quick tier spreads the sequences of faults over the orders.
+        for code in (by_tier(nth as u64, 0)..6_u64.pow(3)).step_by(by_tier(5, 1)) {
             let mut bed = Bed::dormant(mix(order[0] * 10 + order[1], code), 3);
             for node in order {
                 bed.start(node);

@@ -4,6 +4,7 @@ use super::super::{Event, Input, Message, RaftRole, VoteReason};
 use super::bed::{Bed, HEARTBEAT, MS, T_MAX, T_MIN};
 use super::script::{Script, beat_reply, grant, heartbeat, image, reject, replica, request};
 use super::seeds::{leader, recovers};
+use crate::types::test_tier::by_tier;
 use crate::types::{LogId, NodeId, ReplicaId};
 
 #[test]
@@ -337,10 +338,10 @@ fn a_frozen_leader_does_not_disturb_when_it_wakes() {
 }
 
 #[test]
-fn a_new_leader_comes_soon_on_a_thousand_seeds() {
-    let mut times: Vec<_> = (0..1000).map(time_to_leader).collect();
+fn a_new_leader_comes_soon_on_many_seeds() {
+    let mut times: Vec<_> = (0..by_tier(200, 1000)).map(time_to_leader).collect();
     times.sort_unstable();
-    let (median, p99) = (times[500], times[990]);
+    let (median, p99) = (times[times.len() / 2], times[times.len() * 99 / 100]);
     eprintln!(
         "time to leader: median {} ms, p99 {} ms",
         median / MS,

@@ -7,6 +7,7 @@ use super::bed::{Bed, T_MAX};
 use super::election::led;
 use super::seeds::{leader, recovers};
 use crate::types::NodeId;
+use crate::types::test_tier::by_tier;
 
 /// Nodes with a link both ways to a quorum, themselves counted.
 fn centres(bed: &Bed, open: impl Fn(NodeId, NodeId) -> bool) -> Vec<NodeId> {
@@ -97,7 +98,7 @@ fn leadership_is_stable_on_every_link_graph_of_five_nodes() {
     let graphs = graphs_on_five();
     assert_eq!(graphs.len(), 34);
     for graph in graphs {
-        for seed in 0..3 {
+        for seed in 0..by_tier(1, 3) {
             let mut edges = (1..=5).flat_map(|a| (a + 1..=5).map(move |b| (a, b)));
             let edges: Vec<(NodeId, NodeId)> = edges.by_ref().collect();
             check(led(u64::from(graph) + seed, 5), graph, |a, b| {

@@ -6,6 +6,7 @@
 use super::super::{Change, Class, Input};
 use super::bed::{Bed, MS, T_MAX};
 use super::net::Faults;
+use crate::types::test_tier::by_tier;
 use crate::types::{Micros, NodeId};
 
 /// Prints the seed if the test panics.
@@ -235,7 +236,7 @@ fn run(seed: u64) -> Bed {
 #[test]
 fn s_invariants_hold_and_the_cluster_recovers_on_every_seed() {
     let (mut events, mut committed, mut elections) = (0, 0, 0);
-    for_seeds(0, 300, |seed| {
+    for_seeds(0, by_tier(30, 300), |seed| {
         let bed = run(seed);
         events += bed.events;
         committed += bed.ghost.committed();

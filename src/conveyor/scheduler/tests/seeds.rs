@@ -18,6 +18,7 @@ use crate::conveyor::description::{namespace_of, service_of};
 use crate::proto::conveyor_etl::router::{PipelineConfig, StageType};
 use crate::router::{LocalService, RouterCommand};
 use crate::sim::Random;
+use crate::types::test_tier::by_tier;
 
 const SOURCES: [&str; 2] = ["orders", "refunds"];
 const TRANSFORMS: [&str; 3] = ["mask", "mask-pii", "sort"];
@@ -323,8 +324,8 @@ impl Run {
 
 #[test]
 fn a_batch_passes_every_stage_once_or_is_refused() {
-    let seeds =
-        std::env::var("CONVEYOR_SCHEDULER_SEEDS").map_or(12, |it| it.parse().expect("a number"));
+    let seeds = std::env::var("CONVEYOR_SCHEDULER_SEEDS")
+        .map_or(by_tier(4, 12), |it| it.parse().expect("a number"));
     let mut acknowledged = 0;
     for seed in 0..seeds {
         println!("seed {seed}");

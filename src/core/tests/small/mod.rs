@@ -27,6 +27,7 @@ mod search;
 mod steps;
 mod world;
 
+use crate::types::test_tier::by_tier;
 use search::{Report, explore};
 use world::{Bounds, Note, Start};
 
@@ -72,11 +73,19 @@ const APART: [Start; 3] = [
     },
 ];
 
+const COMPLETE: &str = "two terms";
+
 /// Explores, and tells what it saw. Whether all states were seen, or fewer were asked for than the
-/// everyday bound.
+/// bound of the long tier.
 fn run(name: &str, bounds: Bounds, states: usize, notes: &[Note]) -> bool {
+    // The quick tier explores one world completely, and the first states of the others.
+    let usual = if name == COMPLETE {
+        states
+    } else {
+        by_tier(1_000, states)
+    };
     let budget = std::env::var("CONVEYOR_SMALL_STATES").ok();
-    let budget = budget.and_then(|text| text.parse().ok()).unwrap_or(states);
+    let budget = budget.and_then(|text| text.parse().ok()).unwrap_or(usual);
     let report: Report = explore(bounds, budget);
     eprintln!("{name}: {report}");
     if let Some(story) = &report.violation {
@@ -101,7 +110,7 @@ fn small_scope_two_terms() {
         Note::Conflict,
         Note::DeferredDropped,
     ];
-    assert!(run("two terms", BASE, 20_000, &notes));
+    assert!(run(COMPLETE, BASE, 20_000, &notes));
 }
 
 #[test]
