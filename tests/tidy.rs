@@ -22,14 +22,19 @@ mod source;
 #[path = "tidy/words.rs"]
 mod words;
 
+use std::sync::LazyLock;
+
 use source::{Source, code_only, repository};
 
 #[track_caller]
 fn assert_none(check: fn(&[Source]) -> Vec<String>) {
-    let Some(sources) = repository() else {
+    static SOURCES: LazyLock<Option<Vec<Source>>> = LazyLock::new(repository);
+    let Some(sources) = &*SOURCES else {
+        let on_ci = std::env::var_os("CI").is_some_and(|value| !value.is_empty());
+        assert!(!on_ci, "CI must have a git checkout");
         return println!("skipped: needs a git checkout");
     };
-    let problems = check(&sources).join("\n");
+    let problems = check(sources).join("\n");
     assert!(
         problems.is_empty(),
         "tracked files break a rule for contributions:\n{problems}\n"

@@ -6,7 +6,8 @@ use std::time::{Duration, Instant};
 
 use conveyor_raft::quic::certs::{GeneratedCerts, generate};
 use conveyor_raft::{
-    Cluster, NodeId, RaftConfig, RaftNode, RouterStateMachine, StartError, StateMachine,
+    Cluster, NodeId, RaftConfig, RaftNode, RouterCommand, RouterStateMachine, StartError,
+    StateMachine,
 };
 use tempfile::TempDir;
 
@@ -39,6 +40,16 @@ pub(crate) fn patient(node_id: NodeId) -> RaftConfig {
         election_timeout_max_ms: 2_500,
         ..config(node_id)
     }
+}
+
+/// A registration without a lease, so that it outlasts the test on a slow machine.
+pub(crate) fn lasting(mut command: RouterCommand) -> RouterCommand {
+    if let RouterCommand::RegisterSidecar { lease_ms, .. }
+    | RouterCommand::RegisterService { lease_ms, .. } = &mut command
+    {
+        *lease_ms = 0;
+    }
+    command
 }
 
 /// Directories, ports and certificates of the nodes of one cluster, numbered from 1.

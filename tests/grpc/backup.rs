@@ -20,8 +20,10 @@ use tonic::transport::Channel;
 use tonic::{Code, Response, Status};
 
 use crate::common;
+use crate::common::bed::lasting;
 use crate::common::bed::until;
 use crate::common::small_disk::SmallDisk;
+use crate::common::test_tier::by_tier;
 use crate::support::{One, propose, sidecar};
 
 async fn client(one: &One) -> BackupClient<Channel> {
@@ -336,14 +338,6 @@ async fn the_ninth_concurrent_download_is_refused() {
     one.stop().await;
 }
 
-/// However long a test takes, no entry of another kind comes in between.
-fn lasting(mut command: RouterCommand) -> RouterCommand {
-    if let RouterCommand::RegisterSidecar { lease_ms, .. } = &mut command {
-        *lease_ms = 0;
-    }
-    command
-}
-
 /// Index and digest were of one state and the counts of a later one. While nothing but sidecars is
 /// registered, there are as many as entries since.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -374,7 +368,7 @@ async fn state_metadata_is_consistent_under_concurrent_writes() {
         })
         .collect();
     let mut seen = std::collections::BTreeMap::new();
-    while seen.len() < 200 {
+    while seen.len() < by_tier(50, 200) {
         let now = told().await;
         let since = now.commit_index - before.commit_index;
         assert_eq!(now.sidecar_count, since, "{now:?}");

@@ -36,6 +36,7 @@ use crate::common;
 use crate::common::bed;
 use crate::common::small_disk::SmallDisk;
 use crate::common::three::{self, Three, edge_of, told_endpoint};
+use crate::support::answer_at;
 use crate::support::{One, certificates, identity};
 
 fn change(wish: Change) -> ChangeMembersRequest {
@@ -156,7 +157,11 @@ async fn a_pending_change_or_transfer_blocks_the_next_one() {
         let mut cluster = cluster.clone();
         let mut request = Request::new(change(wish));
         request.set_timeout(timeout);
-        tokio::spawn(async move { cluster.change_members(request).await.map(drop) })
+        tokio::spawn(async move {
+            answer_at(timeout, cluster.change_members(request))
+                .await
+                .map(drop)
+        })
     };
     let first = begun(Change::AddLearner(stranger()), Duration::from_secs(2));
     let at = Instant::now();
@@ -256,7 +261,7 @@ async fn a_slow_snapshot_ends_the_call_at_its_deadline() {
     let begun = Instant::now();
     let mut request = Request::new(TriggerSnapshotRequest {});
     request.set_timeout(Duration::from_secs(2));
-    let status = cluster.trigger_snapshot(request).await;
+    let status = answer_at(Duration::from_secs(2), cluster.trigger_snapshot(request)).await;
     let status = status.expect_err("it takes ten seconds");
     assert_eq!(status.code(), Code::DeadlineExceeded, "{status:?}");
     let told: DeadlinePassed = detail(&status).expect("detail");

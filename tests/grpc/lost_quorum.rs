@@ -20,6 +20,7 @@ use tonic::{Code, Request, Status};
 
 use crate::common;
 use crate::common::three::{Three, told_endpoint};
+use crate::support::answer_at;
 
 /// Longer than a leader takes to see that it is alone.
 const LONG: Duration = Duration::from_secs(40);
@@ -154,7 +155,7 @@ async fn commands_appended_before_the_majority_is_lost_have_an_unknown_outcome()
     settled(&channel).await;
     alone(&three).await;
 
-    let late = propose(&channel, SHORT, pipeline("late", 1)).await;
+    let late = answer_at(SHORT, propose(&channel, SHORT, pipeline("late", 1))).await;
     let late = late.expect_err("never committed");
     let at = unknown_at(&late, Code::DeadlineExceeded);
     assert!(at.index > 0 && at.term == leader.current_term(), "{at:?}");
@@ -212,13 +213,15 @@ async fn proposals_during_a_transfer_end_at_their_deadline_as_not_appended() {
     let transferring = tokio::spawn(async move {
         let begun = Instant::now();
         let to = within(Duration::from_secs(2), TransferLeadershipRequest { to });
-        let ended = cluster.transfer_leadership(to).await.map(drop);
+        let ended = answer_at(Duration::from_secs(2), cluster.transfer_leadership(to))
+            .await
+            .map(drop);
         (ended, begun.elapsed())
     });
     // The transfer begins in a moment; commands before it are appended and end with an unknown outcome.
     let begun = Instant::now();
     let (status, told) = loop {
-        let status = propose(&channel, SHORT, pipeline("a", 1)).await;
+        let status = answer_at(SHORT, propose(&channel, SHORT, pipeline("a", 1))).await;
         let status = status.expect_err("never committed");
         assert_eq!(status.code(), Code::DeadlineExceeded, "{status:?}");
         if let Some(told) = detail::<NotAppended>(&status) {

@@ -128,9 +128,16 @@ async fn invalid_and_late_state_requests_are_refused() {
         let status = router.get_state(request(other, 1)).await.expect_err("both");
         assert_eq!(field(&status), "at_least_index");
     }
-    let mut never = Request::new(request(Consistency::AtLeastIndex, u64::MAX));
-    never.set_timeout(Duration::from_secs(1));
-    let late = router.get_state(never).await.expect_err("late");
+    // The node answers just before the client's own timer, which may win on a busy machine.
+    let begun = Instant::now();
+    let late = loop {
+        let mut never = Request::new(request(Consistency::AtLeastIndex, u64::MAX));
+        never.set_timeout(Duration::from_secs(1));
+        let late = router.get_state(never).await.expect_err("late");
+        if late.code() != Code::Cancelled || begun.elapsed() > Duration::from_secs(30) {
+            break late;
+        }
+    };
     assert_eq!(late.code(), Code::DeadlineExceeded, "{late:?}");
     detail::<DeadlinePassed>(&late).expect("detail");
     assert_eq!(certainty(&late), Certainty::NotApplied);

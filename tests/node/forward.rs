@@ -130,7 +130,7 @@ async fn a_session_continues_at_any_node() {
 #[tokio::test]
 async fn forwarded_commands_are_applied_once_across_leader_changes() {
     let _turn = common::waiting_turn();
-    let three = Three::start().await;
+    let three = Three::start_with(common::bed::patient(1)).await;
     let (mut sure, mut unknown, mut refused) = (BTreeSet::new(), BTreeSet::new(), BTreeSet::new());
     let begun = Instant::now();
     let mut nth = 0;
@@ -149,7 +149,7 @@ async fn forwarded_commands_are_applied_once_across_leader_changes() {
         }
         tokio::time::sleep(Duration::from_millis(500)).await;
     });
-    while !change.is_finished() {
+    while !change.is_finished() || sure.len() <= 100 {
         let batch: Vec<_> = (0..24).map(|of| format!("p-{nth}-{of}")).collect();
         nth += 1;
         // A state has room for 20,000 pipelines, and a fast machine for more rounds than that.
@@ -183,8 +183,7 @@ async fn forwarded_commands_are_applied_once_across_leader_changes() {
         assert!(begun.elapsed() < Duration::from_secs(60), "it ends");
     }
     change.await.expect("joined");
-    let living = three.nodes.iter().find(|node| node.is_leader());
-    let living = living.expect("two of three elect a leader");
+    let living = common::bed::leader(&three.nodes).await;
     let last = living.propose(pipeline("last")).await.expect("applied");
     // Each stands in the log once: beside them only the first entry of each term, and the members.
     let most = sure.len() + unknown.len() + 1;

@@ -9,7 +9,7 @@ use conveyor_raft::wal::{DirReader, LogOptions, MappedDir, Medium, plan_repair, 
 use conveyor_raft::{RaftNode, RouterCommand};
 
 use crate::common;
-use crate::common::bed::{Places, config, leader, until};
+use crate::common::bed::{Places, leader, patient, until};
 
 async fn fill(nodes: &[RaftNode], from: u32) -> u64 {
     let leads = leader(nodes).await;
@@ -32,7 +32,8 @@ fn under_repair(dir: &Path) -> Option<LogId> {
 fn damage(dir: &Path) {
     let segment = dir.join("seg-0000000000000001.wal");
     let mut bytes = std::fs::read(&segment).expect("the first segment");
-    let written = bytes
+    // The few entries lie at its start, and searching all of it takes seconds.
+    let written = bytes[..4 << 20]
         .iter()
         .rposition(|byte| *byte != 0)
         .expect("not empty");
@@ -56,7 +57,7 @@ async fn a_member_with_a_repaired_log_catches_up_and_votes_again() {
     let places = Places::new(3);
     let mut nodes = Vec::new();
     for id in 1..=3 {
-        nodes.push(places.start(config(id)).await.expect("starts"));
+        nodes.push(places.start(patient(id)).await.expect("starts"));
     }
     fill(&nodes, 0).await;
     let follows = nodes.iter().position(|node| !node.is_leader());
@@ -64,13 +65,13 @@ async fn a_member_with_a_repaired_log_catches_up_and_votes_again() {
     let (id, dir) = (gone.id(), places.dir(gone.id()));
     gone.shutdown().await;
     damage(&dir);
-    let refused = places.start(config(id)).await.expect_err("refused");
+    let refused = places.start(patient(id)).await.expect_err("refused");
     assert!(refused.to_string().contains("wal verify"), "{refused}");
     mend(&dir);
     assert_eq!(under_repair(&dir), Some(LogId::default()));
 
     let last = fill(&nodes, 20).await;
-    let back = places.start(config(id)).await.expect("starts");
+    let back = places.start(patient(id)).await.expect("starts");
     until("the repair ends", || under_repair(&dir).is_none()).await;
     let applied = back.wait_applied(last, Duration::from_secs(30)).await;
     applied.expect("it has everything");
@@ -85,7 +86,7 @@ async fn a_member_with_a_repaired_log_catches_up_and_votes_again() {
     fill(&nodes, 40).await;
     let first = nodes.remove(0);
     first.shutdown().await;
-    nodes.push(places.start(config(third_id)).await.expect("starts"));
+    nodes.push(places.start(patient(third_id)).await.expect("starts"));
     fill(&nodes, 60).await;
     for node in nodes {
         node.shutdown().await;

@@ -15,7 +15,7 @@ use conveyor_raft::{NodeId, RaftNode, RouterCommand, RouterStateMachine};
 use tokio::runtime::Handle;
 
 use crate::common;
-use crate::common::bed::{Places, agree, leader, patient, until};
+use crate::common::bed::{Places, agree, lasting, leader, patient, until};
 use crate::common::counters::counters;
 use crate::common::own_process::in_own_process;
 
@@ -89,7 +89,11 @@ async fn fill(nodes: &[RaftNode], from: u32, count: u32) {
     let leads = leader(nodes).await;
     for number in from..from + count {
         let service = format!("mask-{number}");
-        let command = RouterCommand::register_service(service, "transform", "10.0.1.5:8081");
+        let command = lasting(RouterCommand::register_service(
+            service,
+            "transform",
+            "10.0.1.5:8081",
+        ));
         leads.propose(command).await.expect("applied");
     }
     let last = leads.applied_index();
@@ -216,7 +220,11 @@ async fn a_new_member_joins_by_a_snapshot_under_load() {
         tokio::spawn(async move {
             for number in 0..300 {
                 let service = format!("late-{number}");
-                let command = RouterCommand::register_service(service, "transform", "10.0.1.5:1");
+                let command = lasting(RouterCommand::register_service(
+                    service,
+                    "transform",
+                    "10.0.1.5:1",
+                ));
                 leads.propose(command).await.expect("applied");
             }
         })

@@ -311,6 +311,7 @@ fn a_flood_of_handshakes_uses_bounded_memory() {
     if !in_own_process() {
         return;
     }
+    let _turn = crate::common::real_time_turn();
     let mut bed = Bed::new();
     // The healthy link is there before.
     bed.meanwhile(0, || true);
@@ -337,6 +338,7 @@ fn a_restarted_member_connects_during_a_flood_of_handshakes() {
     if !in_own_process() {
         return;
     }
+    let _turn = crate::common::real_time_turn();
     let mut bed = Bed::new();
     bed.meanwhile(0, || true);
     // Each place is taken until the node gives up on it, and then by the next of many.

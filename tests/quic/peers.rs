@@ -278,6 +278,7 @@ fn every_new_connection_of_a_class_is_guarded_like_the_first() {
 /// Handshakes without a hello: as many as may be, one over, and once they are gone the same again.
 #[test]
 fn the_number_of_concurrent_handshakes_is_bounded() {
+    let _turn = crate::common::real_time_turn();
     const MOST: usize = 32;
     let bed = Bed::new();
     let dial = || {
@@ -288,7 +289,7 @@ fn the_number_of_concurrent_handshakes_is_bounded() {
             .block_on(connect(&bed.endpoint, tls, bed.node.address, &to))
     };
     let mut rounds = 0;
-    for _ in 0..10 {
+    for _ in 0..40 {
         let (begun, refused) = (Instant::now(), bed.count("overloaded"));
         let under_way: Vec<_> = (0..MOST).map_while(|_| dial().ok()).collect();
         let over = dial();
@@ -308,7 +309,8 @@ fn the_number_of_concurrent_handshakes_is_bounded() {
         // What is closed is remembered for three time-outs of quinn's.
         std::thread::sleep(Duration::from_secs(1));
     }
-    println!("skipped: needs a machine that carries {MOST} handshakes through in a second");
+    let machine = format!("a machine that carries {MOST} handshakes through in a second");
+    crate::common::needs(&machine, false);
 }
 
 #[test]
@@ -530,6 +532,7 @@ fn a_link_to_an_unexpected_incarnation_is_not_up() {
             incarnation: Some(Incarnation([wrong; 16])),
             ..two.peer()
         }]);
+        crate::support::until("a refusal", || !one.transport.refusals().is_empty());
         let up = one.wait_for(Duration::from_millis(300), |event| match event {
             NetworkEvent::Up { .. } => Some(()),
             _ => None,

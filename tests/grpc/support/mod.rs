@@ -23,7 +23,7 @@ use tokio::net::TcpListener;
 use tonic::Status;
 use tonic::transport::Channel;
 
-use crate::common::bed::until;
+use crate::common::bed::{folder, until};
 use crate::common::rest::{CONNECTIONS, Rest, at_rest};
 
 /// Budgets that vanish with the edge, and a leak with them: they are checked before it closes.
@@ -81,7 +81,7 @@ impl One {
 
     pub(crate) async fn start_with(change: impl FnOnce(&mut EdgeOptions)) -> Self {
         let certs = certificates();
-        let dir = tempfile::tempdir().expect("directory");
+        let dir = folder();
         let node = single_node(&certs, &dir).await;
         Self::over(node, certs, dir, change).await
     }
@@ -173,4 +173,15 @@ pub(crate) async fn settled(node: &RaftNode) {
         assert!(Instant::now() < give_up, "{:?}", node.membership());
         tokio::time::sleep(Duration::from_millis(5)).await;
     }
+}
+
+/// The node's answer to a call that runs into its `timeout`. The node answers 50 ms before tonic's own timer cancels
+/// the call, which a busy machine can miss. Tonic prefers an answer that has arrived, so the call is polled late.
+pub(crate) async fn answer_at<T>(timeout: Duration, call: impl Future<Output = T>) -> T {
+    let mut call = std::pin::pin!(call);
+    if let Ok(early) = tokio::time::timeout(timeout / 4, &mut call).await {
+        return early;
+    }
+    tokio::time::sleep(timeout * 3 / 4 + Duration::from_millis(700)).await;
+    call.await
 }

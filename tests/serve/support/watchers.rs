@@ -10,6 +10,8 @@ use conveyor_raft::proto::watched_value::Value;
 use conveyor_raft::proto::{WatchedChange, WatchedValue};
 use tokio::task::JoinHandle;
 
+use crate::common::bed::lasting;
+
 /// Commands in an order that lets each change something.
 #[derive(Default)]
 pub(crate) struct Load {
@@ -20,7 +22,7 @@ pub(crate) struct Load {
 
 impl Load {
     pub(crate) fn commands(&mut self, count: usize) -> Vec<RouterCommand> {
-        (0..count).map(|_| self.command()).collect()
+        (0..count).map(|_| lasting(self.command())).collect()
     }
 
     /// The source's offset, once all commands are applied.
