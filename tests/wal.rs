@@ -478,6 +478,7 @@ fn valgrind_finds_nothing_in_reads_of_the_mapping() {
         "a_follower_stores_identical_bytes",
         "a_log_can_be_owned_by_another_thread",
     ];
+    let tests = common::test_tier::by_tier(&tests[1..2], &tests);
     let me = std::env::current_exe().expect("this test's own program");
     let checked = std::process::Command::new("valgrind")
         .args(["--quiet", "--error-exitcode=9", "--leak-check=no"])
@@ -489,5 +490,5 @@ fn valgrind_finds_nothing_in_reads_of_the_mapping() {
     let text = String::from_utf8_lossy(&checked.stdout);
     let errors = String::from_utf8_lossy(&checked.stderr);
     assert!(checked.status.success(), "{text}\n{errors}");
-    assert!(text.contains("4 passed"), "{text}");
+    assert!(text.contains(&format!(" {} passed", tests.len())), "{text}");
 }

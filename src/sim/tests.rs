@@ -10,11 +10,12 @@ use super::{
     simulate_plan,
 };
 use crate::state_machine::{ApplyContext, CommandError, Frozen, RestoreError, StateMachine};
+use crate::types::test_tier::{by_tier, first_or_all};
 
 fn options(seed: u64) -> SimOptions {
     SimOptions {
         chaos_us: 3_000_000,
-        truth_every: 7,
+        truth_every: by_tier(97, 7),
         ..SimOptions::new(seed)
     }
 }
@@ -27,16 +28,22 @@ fn run<W: Workload>(workload: W, options: &SimOptions) -> Report {
 fn everyday_seeds_break_no_invariant() {
     let mut faults = FaultCounts::default();
     let (mut acked, mut elections) = (0, 0);
-    for seed in 0..12 {
+    for seed in by_tier(1..3, 0..12) {
         let report = run(LedgerWorkload, &options(seed));
         faults.add(&report.faults);
         acked += report.acked;
         elections += report.elections;
     }
-    assert!(acked > 400, "only {acked} commands were answered");
-    assert!(elections > 4, "only {elections} elections");
+    assert!(
+        acked > by_tier(66, 400),
+        "only {acked} commands were answered"
+    );
+    assert!(elections > by_tier(1, 4), "only {elections} elections");
     let missing = faults.not_injected();
-    assert!(missing.len() < 14, "never happened: {missing:?}");
+    assert!(
+        missing.len() < by_tier(FaultKind::ALL.len() - 8, 14),
+        "never happened: {missing:?}"
+    );
     let leaders: u64 = FaultKind::ALL
         .iter()
         .map(|fault| faults.of_pair(*fault, NodeState::Leader))
@@ -46,7 +53,10 @@ fn everyday_seeds_break_no_invariant() {
 
 #[test]
 fn a_seed_repeats_bit_for_bit() {
-    let options = options(1_001);
+    let options = SimOptions {
+        chaos_us: by_tier(1_000_000, 3_000_000),
+        ..options(1_001)
+    };
     let first = run(LedgerWorkload, &options);
     assert_eq!(first, run(LedgerWorkload, &options));
 }
@@ -90,7 +100,7 @@ fn the_router_breaks_no_invariant() {
 #[test]
 fn a_store_on_disk_breaks_no_invariant() {
     let (mut syncs, mut installs) = (0, 0);
-    for seed in 0..3 {
+    for seed in first_or_all([1, 2, 0]) {
         let mut plan = Plan::draw(&options(seed));
         plan.rates.snapshot_every = 64;
         let report = simulate_plan(DiskLedgerWorkload, &plan).unwrap_or_else(|why| panic!("{why}"));
@@ -143,6 +153,10 @@ fn scripts_of_bugs_that_were_found_break_no_invariant() {
         let path = file.expect("a file").path();
         let text = std::fs::read_to_string(&path).expect("readable");
         let plan: Plan = text.parse().expect("a script");
+        // The quick tier runs the scripts with few commands. CI runs all of them in an optimised build.
+        if plan.rates.proposals.start < by_tier(20_000, 0) {
+            continue;
+        }
         let machine = text
             .lines()
             .find_map(|line| line.strip_prefix("# machine "));
@@ -243,11 +257,17 @@ fn a_flawed_machine_is_found_and_the_failure_shrinks() {
             ..options(seed)
         })
     });
-    let mut busy = plans.filter(|plan| plan.strikes() > 20);
-    let failure = busy.find_map(|plan| simulate_plan(workload.clone(), &plan).err());
+    let busy = plans.filter(|plan| plan.strikes() > 20);
+    // Only the first restart matters, which three runs find out.
+    let mut strikes = [(FaultKind::Kill, Target::Node(1)); 12];
+    strikes[..3].fill((FaultKind::Isolate, Target::Node(2)));
+    let plans = by_tier(vec![quiet(1, &strikes)], busy.collect());
+    let failure = plans
+        .into_iter()
+        .find_map(|plan| simulate_plan(workload.clone(), &plan).err());
     let failure = failure.expect("the digests differ");
     assert_eq!(failure.kind(), "state_machine_safety", "{failure}");
-    let small = shrink(&workload, &failure, 60);
+    let small = shrink(&workload, &failure, by_tier(3, 60));
     assert_eq!(small.kind(), "state_machine_safety", "{small}");
     let few = failure.plan.strikes() / 4;
     assert!(small.plan.strikes() < few, "{}", small.plan);
@@ -282,7 +302,7 @@ fn a_fault_that_waits_for_an_install_comes_only_with_one() {
         (FaultKind::Isolate, Target::Node(1)),
         (FaultKind::Kill, Target::Installing),
     ];
-    for (snapshot_every, kills) in [(0, 0), (8, 1)] {
+    for (snapshot_every, kills) in first_or_all([(8, 1), (0, 0)]) {
         let mut plan = quiet(8, &strikes);
         plan.rates.snapshot_every = snapshot_every;
         plan.rates.proposals = 3_000..4_000;
@@ -296,12 +316,12 @@ fn a_fault_that_waits_for_an_install_comes_only_with_one() {
 /// replica does not.
 #[test]
 fn a_replica_whose_state_diverges_stops_and_no_other_does() {
-    for (seed, target) in [
+    for (seed, target) in first_or_all([
         (1, Target::Node(1)),
         (2, Target::Node(2)),
         (3, Target::Node(3)),
         (4, Target::Leader),
-    ] {
+    ]) {
         let plan = quiet(seed, &[(FaultKind::Diverge, target)]);
         let mut world = World::new(LedgerWorkload, plan.clone());
         let found = world.run(10_000_000, |world| world.diverged_found == 1);
@@ -377,7 +397,7 @@ fn a_step_of_the_wall_clock_ends_a_lease_until_the_next_heartbeats() {
 #[test]
 fn a_follower_on_an_old_copy_of_its_directory_repairs_itself() {
     let copies = [1, 2].map(|node| (FaultKind::OldCopy, Target::Node(node)));
-    for seed in 0..3 {
+    for seed in first_or_all([1, 2, 0]) {
         let mut plan = quiet(seed, &copies);
         plan.strikes.iter_mut().for_each(|it| it.long = 300_000);
         let report = simulate_plan(LedgerWorkload, &plan).unwrap_or_else(|why| panic!("{why}"));

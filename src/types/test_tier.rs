@@ -7,3 +7,8 @@ pub(crate) fn by_tier<T>(quick: T, long: T) -> T {
         None => quick,
     }
 }
+
+/// All `cases` in the long tier, and only the first in the quick tier.
+pub(crate) fn first_or_all<I: IntoIterator>(cases: I) -> impl Iterator<Item = I::Item> {
+    cases.into_iter().take(by_tier(1, usize::MAX))
+}

@@ -18,6 +18,7 @@ use crate::common;
 use crate::common::bed::{Places, agree, lasting, leader, patient, until};
 use crate::common::counters::counters;
 use crate::common::own_process::in_own_process;
+use crate::common::test_tier::by_tier;
 
 /// Snapshots after every hundred entries, and little kept behind them.
 fn options() -> SnapshotOptions {
@@ -131,7 +132,8 @@ async fn a_lagging_follower_installs_a_snapshot_and_restarts_from_it() {
     let gone = nodes.remove(away);
     let id = gone.id();
     gone.shutdown().await;
-    fill(&nodes, 0, 600).await;
+    let services = by_tier(300, 600);
+    fill(&nodes, 0, services).await;
     let back = start(&places, id).await;
     until("a snapshot is installed", || {
         back.status().snapshots.installed == 1
@@ -145,7 +147,7 @@ async fn a_lagging_follower_installs_a_snapshot_and_restarts_from_it() {
     nodes.push(back);
     agree(&nodes).await;
     let all = nodes[0].state().await.services.len();
-    assert_eq!(all, 600);
+    assert_eq!(all, services as usize);
     for node in &nodes {
         node.shutdown().await;
     }
@@ -161,9 +163,12 @@ async fn a_lagging_follower_installs_a_snapshot_and_restarts_from_it() {
         .await;
         again.push(node);
     }
-    fill(&again, 600, 10).await;
+    fill(&again, services, 10).await;
     agree(&again).await;
-    assert_eq!(again[2].state().await.services.len(), 610);
+    assert_eq!(
+        again[2].state().await.services.len(),
+        services as usize + 10
+    );
     for node in &again {
         node.shutdown().await;
         assert_eq!(

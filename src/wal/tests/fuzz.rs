@@ -4,6 +4,7 @@
 use super::harness::payload;
 use crate::entry;
 use crate::types::random::Random;
+use crate::types::test_tier::by_tier;
 use crate::types::{ClusterId, EntryKind, Incarnation, LogId};
 use crate::wal::fuzz;
 use crate::wal::layout::{HintRecord, Lsn, MetaSlot};
@@ -74,7 +75,7 @@ fn arbitrary_bytes_never_panic_the_parsers_of_the_log() {
 #[test]
 fn a_directory_damaged_in_any_way_opens_or_is_refused() {
     let mut random = Random::new(2);
-    for run in 0..runs(300) {
+    for run in 0..runs(by_tier(100, 300)) {
         let len = random.below(60);
         let bytes: Vec<u8> = (0..len).map(|_| random.next() as u8).collect();
         if let Err(why) = fuzz::recover(&bytes) {

@@ -2,6 +2,7 @@
 //! sector of a page.
 
 use super::harness::*;
+use crate::types::test_tier::by_tier;
 use crate::types::{Entry, HardState, LogId, LogIndex};
 use crate::wal::{Append, Crash, Lane, LogOptions, MemoryDisk};
 
@@ -63,7 +64,7 @@ fn a_crash_between_a_change_of_names_and_its_sync_loses_nothing() {
     let known = fill_free_and_reuse(&whole);
     assert_eq!(known.durable, 80, "the work ends");
     assert!(whole.image().keys().any(|name| name.starts_with("pool-")));
-    for step in 0..whole.operations() {
+    for step in (0..whole.operations()).step_by(by_tier(3, 1)) {
         let disk = MemoryDisk::new();
         disk.fail_after(step);
         let known = fill_free_and_reuse(&disk);

@@ -8,6 +8,7 @@ use super::super::search::{Verdict, search};
 use super::super::{STEPS, replay};
 use super::*;
 use crate::types::random::Random;
+use crate::types::test_tier::by_tier;
 
 const KEYS: u64 = 3;
 const LENGTH: u64 = 1_500;
@@ -131,7 +132,7 @@ fn a_value_from_nowhere_is_found_wherever_it_is_told() {
     let mut mutants = 0;
     for (nth, one) in long.operations() {
         if let Outcome::Answered(Answer::Value(_), at) = one.outcome
-            && nth % 9 == 0
+            && nth % by_tier(45, 9) == 0
         {
             let never = Answer::Value(LENGTH + 1);
             let mutant = long.with(nth, Outcome::Answered(never, at));
@@ -139,7 +140,7 @@ fn a_value_from_nowhere_is_found_wherever_it_is_told() {
             mutants += 1;
         }
     }
-    assert!(mutants > 30, "{mutants}");
+    assert!(mutants > by_tier(3, 30), "{mutants}");
 }
 
 /// A write ended, then another began and ended, then a read began and is told the first value.
@@ -166,14 +167,14 @@ fn stale_values_are_found_wherever_they_are_told() {
         let Some(first) = before(second.invoked).filter(|first| first.id != told) else {
             continue;
         };
-        if nth % 9 == 0 {
+        if nth % by_tier(45, 9) == 0 {
             let stale = Answer::Value(first.id);
             let mutant = long.with(nth, Outcome::Answered(stale, at));
             mutant.is_wrong(&format!("{one}\n{first}\n{second}"));
             mutants += 1;
         }
     }
-    assert!(mutants > 30, "{mutants}");
+    assert!(mutants > by_tier(3, 30), "{mutants}");
 }
 
 #[test]
@@ -186,12 +187,12 @@ fn a_write_that_was_seen_and_is_said_not_to_be_is_found() {
             Outcome::Answered(Answer::Set(true), at) => Outcome::Answered(Answer::Set(false), at),
             _ => Outcome::Refused,
         };
-        if nth % 9 == 0 {
+        if nth % by_tier(45, 9) == 0 {
             long.with(nth, outcome).is_wrong(&one.to_string());
             mutants += 1;
         }
     }
-    assert!(mutants > 30, "{mutants}");
+    assert!(mutants > by_tier(3, 30), "{mutants}");
 }
 
 /// Errors of the log itself, which the search cannot see.

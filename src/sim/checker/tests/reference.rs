@@ -4,6 +4,7 @@ use super::super::history::{Action, Answer, History};
 use super::super::search::{Counterexample, Verdict, search};
 use super::*;
 use crate::types::random::Random;
+use crate::types::test_tier::by_tier;
 
 /// Whether some order of the answered operations and of any of the unknown ones explains it.
 pub(super) fn explanation(all: &[Call]) -> Option<Vec<usize>> {
@@ -134,7 +135,7 @@ fn searched(history: &History) -> Verdict {
 fn the_search_agrees_with_trying_every_order() {
     let mut random = Random::named(1, "histories", 0);
     let mut verdicts = [0; 2];
-    for nth in 0..20_000 {
+    for nth in 0..by_tier(4_000, 20_000) {
         let all = drawn(&mut random);
         let history = history(&all);
         let explanation = explanation(&all);
@@ -153,7 +154,10 @@ fn the_search_agrees_with_trying_every_order() {
         }
         verdicts[usize::from(explanation.is_none())] += 1;
     }
-    assert!(verdicts.iter().all(|count| *count > 3_000), "{verdicts:?}");
+    assert!(
+        verdicts.iter().all(|count| *count > by_tier(600, 3_000)),
+        "{verdicts:?}"
+    );
 }
 
 /// With the last answer of the prefix nothing explains it, without that answer something does.
@@ -185,7 +189,7 @@ fn is_smallest(all: &[Call], stuck: &Counterexample) {
 fn a_replay_agrees_with_the_reference() {
     let mut random = Random::named(2, "histories", 0);
     let mut verdicts = [0; 2];
-    for nth in 0..20_000 {
+    for nth in 0..by_tier(4_000, 20_000) {
         let all = drawn(&mut random);
         let mut order: Vec<usize> = (0..all.len()).collect();
         // As it was drawn, or with two neighbours exchanged, without some of the unknown ones.
@@ -208,5 +212,8 @@ fn a_replay_agrees_with_the_reference() {
         );
         verdicts[usize::from(right)] += 1;
     }
-    assert!(verdicts.iter().all(|count| *count > 3_000), "{verdicts:?}");
+    assert!(
+        verdicts.iter().all(|count| *count > by_tier(600, 3_000)),
+        "{verdicts:?}"
+    );
 }

@@ -23,12 +23,13 @@ use crate::sim::{
 };
 use crate::state_machine::{ApplyContext, CommandError, Frozen, RestoreError, StateMachine};
 use crate::types::random::Random;
+use crate::types::test_tier::{by_tier, first_or_all};
 use crate::types::{ClusterId, Incarnation, Micros, ReplicaId};
 
 fn options(seed: u64, chaos_us: Micros) -> SimOptions {
     SimOptions {
         chaos_us,
-        truth_every: 7,
+        truth_every: by_tier(97, 7),
         ..SimOptions::new(seed)
     }
 }
@@ -36,11 +37,11 @@ fn options(seed: u64, chaos_us: Micros) -> SimOptions {
 #[test]
 fn registers_are_linearizable_through_the_faults() {
     let mut acked = 0;
-    for seed in [4_004, 4_007, 4_033] {
+    for seed in first_or_all([4_007, 4_004, 4_033]) {
         let report = simulate(RegisterWorkload, &options(seed, 2_000_000));
         acked += report.unwrap_or_else(|failure| panic!("{failure}")).acked;
     }
-    assert!(acked > 300, "{acked}");
+    assert!(acked > by_tier(100, 300), "{acked}");
 }
 
 /// The histories contain every kind of operation and outcome, real concurrency and retries, and each
@@ -240,7 +241,7 @@ fn rejected(flaw: Flaw) -> (bool, bool) {
     plan.strikes.clear();
     let mut world = World::new(BrokenWorkload(flaw), plan);
     world
-        .run(3_000_000, |_| false)
+        .run(by_tier(1_500_000, 3_000_000), |_| false)
         .expect("nothing else sees it");
     let (history, reads) = world.clients.seen();
     let wrong = |all: &Vec<_>| matches!(search(all, STEPS), Verdict::Violation(_));
@@ -254,12 +255,12 @@ fn rejected(flaw: Flaw) -> (bool, bool) {
 
 #[test]
 fn a_state_machine_with_the_same_bug_everywhere_fails_both_checks() {
-    for flaw in [
+    for flaw in first_or_all([
         Flaw::StaleReads,
         Flaw::StaleCompare,
         Flaw::LostWrite,
         Flaw::WrittenTwice,
-    ] {
+    ]) {
         assert_eq!(rejected(flaw), (true, true), "{flaw:?}");
     }
 }
