@@ -3,21 +3,19 @@
 use std::io::{self, BufReader, BufWriter, Read, Write};
 use std::sync::Arc;
 
-use cbor4ii::core::dec::Read as _;
-use cbor4ii::core::error::DecodeError as ReadError;
-use cbor4ii::core::utils::IoReader;
-use cbor4ii::serde::{DecodeError, Deserializer, EncodeError, to_writer};
+use rmp_serde::{Deserializer, Serializer, decode, encode};
 use serde::Serialize;
-use serde::de::DeserializeOwned;
+use serde::de::{DeserializeOwned, IgnoredAny};
 
 use super::{
     ApplyContext, Changes, CommandError, Frozen, RecordVisitor, RestoreError, StateMachine,
 };
 use crate::types::Micros;
 
-/// Of the decoder's 256 levels of nesting, a command leaves so many unused. Otherwise it could put a value into the
-/// state that is too deep to be restored from a snapshot.
-const RESERVED_LEVELS: usize = 128;
+/// The nesting at which a command is refused, so that decoding it cannot overflow the stack.
+const COMMAND_DEPTH: usize = 128;
+/// The same for a snapshot or a response, which must have room for the deepest command.
+const STATE_DEPTH: usize = 1024;
 
 /// A state in memory that needs only [`apply`](Self::apply). Start a node with it in an [`InMemory`]. The
 /// [front page](crate) has an example.
@@ -25,8 +23,8 @@ const RESERVED_LEVELS: usize = 128;
 /// It must be deterministic, as a [`StateMachine`]. Readers get the state itself, and the next command clones it. So
 /// keep data that grows in persistent collections, such as those of the crate `imbl`.
 ///
-/// Commands, responses and snapshots are stored as CBOR, with the names of fields and variants and every bit of a
-/// float. As in JSON, `Some(None)` is read as `None`, so use an enum in place of nested options.
+/// Commands, responses and snapshots are stored as MessagePack, with the names of fields and variants and every bit of
+/// a float. As in JSON, `Some(None)` and `Some(())` are read as `None`, so use an enum in their place.
 ///
 /// **There is no digest** unless you implement [`digest`](Self::digest), so the nodes do not compare their states.
 pub trait SerdeStateMachine: Clone + Serialize + DeserializeOwned + Send + Sync + 'static {
@@ -93,7 +91,9 @@ impl<T: SerdeStateMachine> StateMachine for InMemory<T> {
     }
 
     fn decode(payload: &[u8]) -> Result<T::Command, CommandError> {
-        read(payload, RESERVED_LEVELS).map_err(invalid)
+        // The decoder counts the levels of enums only when it skips them.
+        read::<IgnoredAny>(payload, COMMAND_DEPTH).map_err(invalid)?;
+        read(payload, COMMAND_DEPTH).map_err(invalid)
     }
 
     fn encode_response(response: &T::Response) -> Option<Vec<u8>> {
@@ -102,7 +102,7 @@ impl<T: SerdeStateMachine> StateMachine for InMemory<T> {
     }
 
     fn decode_response(bytes: &[u8]) -> Option<T::Response> {
-        read(bytes, 0).ok()
+        read(bytes, STATE_DEPTH).ok()
     }
 
     fn apply(&mut self, context: &ApplyContext, command: T::Command) -> T::Response {
@@ -143,7 +143,7 @@ impl<T: SerdeStateMachine> StateMachine for InMemory<T> {
     }
 
     fn restore(&mut self, reader: &mut dyn Read) -> Result<(), RestoreError> {
-        self.0 = Arc::new(read(BufReader::new(reader), 0)?);
+        self.0 = Arc::new(read(BufReader::new(reader), STATE_DEPTH)?);
         Ok(())
     }
 
@@ -163,26 +163,26 @@ impl<T: SerdeStateMachine> Frozen for FrozenState<T> {
     }
 }
 
-/// The error of `out` keeps its kind, so that a full disk is reported as one.
+/// Types such as addresses take their readable form, the only one that serde reads within `flatten` and `tag`.
 fn write(value: &impl Serialize, out: impl Write) -> io::Result<()> {
-    to_writer(out, value).map_err(|error| match error {
-        EncodeError::Core(cbor4ii::core::error::EncodeError::Write(error)) => error,
-        other => io::Error::other(other.to_string()),
-    })
+    let mut serializer = Serializer::new(out).with_struct_map().with_human_readable();
+    value
+        .serialize(&mut serializer)
+        .map_err(|error| match error {
+            // The error of `out` keeps its kind, so that a full disk is reported as one.
+            encode::Error::InvalidValueWrite(error) => error.into(),
+            other => io::Error::other(other),
+        })
 }
 
 /// Reads one value, which must take all of the input.
-fn read<V: DeserializeOwned>(mut from: impl io::BufRead, reserved_levels: usize) -> io::Result<V> {
+fn read<V: DeserializeOwned>(mut from: impl io::BufRead, depth: usize) -> io::Result<V> {
     let malformed = |why: &str| io::Error::new(io::ErrorKind::InvalidData, why);
-    let mut reader = IoReader::new(&mut from);
-    for _ in 0..reserved_levels {
-        reader.step_in();
-    }
-    let value = V::deserialize(&mut Deserializer::new(reader)).map_err(|error| match error {
-        DecodeError::Core(ReadError::Read(error)) => error,
-        DecodeError::Core(ReadError::DepthOverflow { .. }) => malformed("it is nested too deeply"),
-        DecodeError::Core(other) => malformed(&format!("it is not CBOR of this type: {other}")),
-        DecodeError::Custom(why) => malformed(&why),
+    let mut deserializer = Deserializer::new(&mut from).with_human_readable();
+    deserializer.set_max_depth(depth);
+    let value = V::deserialize(&mut deserializer).map_err(|error| match error {
+        decode::Error::InvalidMarkerRead(error) | decode::Error::InvalidDataRead(error) => error,
+        other => malformed(&other.to_string()),
     })?;
     match from.fill_buf()? {
         [] => Ok(value),

@@ -44,8 +44,14 @@ enum Odd {
     Unit,
     Wide(i128, u128, char),
     Text(String),
-    Keys(BTreeMap<(u8, IpAddr), Option<()>>),
-    Json { value: serde_json::Value },
+    Keys(BTreeMap<(u8, IpAddr), Option<Odd>>),
+    Json {
+        value: serde_json::Value,
+    },
+    Flat {
+        #[serde(flatten)]
+        hosts: BTreeMap<String, IpAddr>,
+    },
     Nested(Box<Odd>),
 }
 
@@ -53,9 +59,12 @@ enum Odd {
 fn odd_values_survive_commands_responses_and_snapshots() {
     let mut values = vec![
         Odd::Unit,
+        Odd::Flat {
+            hosts: [("a".into(), [10, 0, 0, 1].into())].into(),
+        },
         Odd::Wide(i128::MIN, u128::MAX, '€'),
         Odd::Text("€".repeat(10_000)),
-        Odd::Keys([((1, [10, 0, 0, 1].into()), Some(()))].into()),
+        Odd::Keys([((1, [10, 0, 0, 1].into()), Some(Odd::Unit))].into()),
         Odd::Json {
             value: serde_json::json!({ "a": [1, -2, 0.5, null, "b", {}] }),
         },
@@ -90,17 +99,17 @@ fn floats_keep_every_bit() {
 /// These bytes are in users' logs.
 #[test]
 fn commands_keep_their_encoding_and_other_bytes_are_refused() {
-    let bytes = b"\xa1\x64Json\xa1\x65value\x07";
+    let bytes = b"\x81\xa4Json\x81\xa5value\x07";
     assert_eq!(encoded(&Odd::Json { value: 7.into() }), bytes);
     let (longer, endless) = (
         [&bytes[..], &[0]].concat(),
-        b"\xa1\x64Text\x7b\x7f\xff\xff\xff\xff\xff\xff\xff",
+        b"\x81\xa4Text\xdb\xff\xff\xff\xff",
     );
     for wrong in [
         &bytes[..9],
         &longer,
         endless,
-        &b"\xa1\x66Nested".repeat(100_000),
+        &b"\x81\xa6Nested".repeat(100_000),
     ] {
         Machine::<Odd>::decode(wrong).expect_err("refused");
     }
