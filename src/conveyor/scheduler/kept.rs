@@ -8,7 +8,7 @@ use super::known::Known;
 use super::matching::Need;
 use crate::conveyor::description::{self, described, namespace_of};
 use crate::conveyor::selector::Selector;
-use crate::router::{Id, PlacedStage, RouterState, StageTarget};
+use crate::router::{Id, PlacedStage, RouterState, Runner, StageTarget};
 
 fn is_kept(stage: &PlacedStage) -> bool {
     !Selector::parse(&stage.service).kept.is_empty()
@@ -80,12 +80,18 @@ fn sidecars_of<'a>(state: &'a RouterState, pipeline: &'a str, stage: &Id) -> (Ve
         .runners
         .iter()
         .filter(|it| it.stages.contains(stage));
+    // An id without a namespace may have passed to a pod of another namespace.
+    let is_same = |runner: &Runner| {
+        let sidecar = state.sidecars.get(&runner.sidecar_id);
+        sidecar.is_some_and(|it| {
+            it.endpoint == runner.endpoint || it.namespace == namespace_of(&it.sidecar_id)
+        })
+    };
     let routed = runners
         .clone()
-        .filter(|it| it.state.is_routed())
-        .map(|it| &it.sidecar_id);
-    let running: Vec<_> = members.chain(routed).collect();
-    match running.is_empty() && !placement.stages.is_empty() {
+        .filter(|it| it.state.is_routed() && is_same(it));
+    let running: Vec<_> = members.chain(routed.map(|it| &it.sidecar_id)).collect();
+    match running.is_empty() && runners.clone().all(is_same) && !placement.stages.is_empty() {
         true => (runners.map(|it| &it.sidecar_id).collect(), false),
         false => (running, true),
     }

@@ -1,5 +1,6 @@
 //! Services: registration, lease, health.
 
+use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use super::store::Store;
@@ -79,17 +80,7 @@ impl Store<'_> {
                 registration_id,
                 health,
                 told,
-            } => {
-                if registration_id.is_some_and(|it| !self.state.has_registration(&service_id, &it))
-                {
-                    return Err(not_found("service", service_id));
-                }
-                let renewed = self.renew_and_report(&service_id, health.as_deref())?;
-                for (group, revocations) in &told {
-                    self.release(group, &service_id, revocations);
-                }
-                Ok(renewed)
-            }
+            } => self.renew_registration(&service_id, registration_id, health, &told),
             _ => unchanged(CommandOutput::None),
         }
     }
@@ -153,6 +144,23 @@ impl Store<'_> {
         };
         let bound = sidecar.and_then(|id| self.state.sidecars.get(&*id));
         Ok(bound.map_or(own, |sidecar| sidecar.lease))
+    }
+
+    fn renew_registration(
+        &mut self,
+        service_id: &str,
+        registration: Option<String>,
+        health: Option<String>,
+        told: &BTreeMap<String, BTreeMap<u32, u64>>,
+    ) -> Applied {
+        if registration.is_some_and(|it| !self.state.has_registration(service_id, &it)) {
+            return Err(not_found("service", service_id));
+        }
+        let renewed = self.renew_and_report(service_id, health.as_deref())?;
+        for (group, revocations) in told {
+            self.release(group, service_id, revocations);
+        }
+        Ok(renewed)
     }
 
     fn renew_and_report(&mut self, service_id: &str, health: Option<&str>) -> Applied {

@@ -179,6 +179,23 @@ fn a_changed_selector_or_a_deleted_pipeline_keeps_nothing() {
 }
 
 #[test]
+fn a_pod_of_another_namespace_with_the_id_of_a_runner_inherits_nothing() {
+    let mut world = World::new();
+    world.start("prod/k", ["kafka"]);
+    world.put(&chain(ORDERS, &["kafka", "archive"]));
+    for (own, load) in [("prod", 1), ("dev", 0)] {
+        let mut register = RouterCommand::register_sidecar("a", format!("{own}:1"), ["archive"]);
+        if let RouterCommand::RegisterSidecar { namespace, .. } = &mut register {
+            *namespace = own.into();
+        }
+        world.apply(register);
+        world.elect();
+        world.schedule(None);
+        assert_eq!((world.load("a"), kept(&world)), (load, vec![]));
+    }
+}
+
+#[test]
 fn assignments_of_level_1_keep_their_namespace_too() {
     let mut world = World::new();
     for (sidecar, service, stage) in [
