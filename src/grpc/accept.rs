@@ -11,7 +11,6 @@ use std::time::{Duration, Instant};
 
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
-use tokio::time::Sleep;
 
 use crate::concurrency::lock;
 
@@ -25,6 +24,10 @@ use super::trust::Trust;
 
 /// The time limit of the TLS handshake, and then of the HTTP/2 preface.
 const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(5);
+/// The same while at least [`CROWD`] connections are at those steps. They share the processors, so with the short limit
+/// all of them could fail, and come back together.
+const CROWDED_TIMEOUT: Duration = Duration::from_secs(30);
+const CROWD: usize = 128;
 /// Pause after a failed accept, so that the loop does not spin while descriptors are exhausted.
 const ACCEPT_PAUSE: Duration = Duration::from_millis(50);
 
@@ -44,6 +47,20 @@ impl Security {
     }
 }
 
+/// Counts, by its clones, the connections of a listener that have not begun HTTP/2.
+#[derive(Clone, Default)]
+struct Newcomer(Arc<()>);
+
+impl Newcomer {
+    /// Completes when the time for one step of its handshake is over.
+    async fn timeout(&self) {
+        tokio::time::sleep(HANDSHAKE_TIMEOUT).await;
+        if Arc::strong_count(&self.0) > CROWD {
+            tokio::time::sleep(CROWDED_TIMEOUT - HANDSHAKE_TIMEOUT).await;
+        }
+    }
+}
+
 /// A client connection with its caller.
 pub(super) struct EdgeIo {
     stream: Box<dyn Stream>,
@@ -55,7 +72,7 @@ pub(super) struct EdgeIo {
     /// Mends the authority of requests on a unix socket.
     authority: Option<SocketAuthority>,
     /// Until the client has begun HTTP/2: the server sends no keep-alives before that, and would wait for ever.
-    preface_timeout: Option<Pin<Box<Sleep>>>,
+    preface_timeout: Option<Pin<Box<dyn Future<Output = ()> + Send>>>,
     from: Option<SocketAddr>,
     refusals: Arc<RefusalLog>,
     registration: Registration,
@@ -101,6 +118,7 @@ pub(super) async fn accept<F: Future<Output = ()> + Send>(
 ) {
     let security = Arc::new(security);
     let refusals = Arc::new(RefusalLog::default());
+    let newcomer = Newcomer::default();
     loop {
         let accepted = match listener.accept().await {
             Ok(accepted) => accepted,
@@ -119,10 +137,10 @@ pub(super) async fn accept<F: Future<Output = ()> + Send>(
             continue;
         };
         let (security, refusals, serve) = (security.clone(), refusals.clone(), serve.clone());
-        let connections = connections.clone();
+        let (connections, newcomer) = (connections.clone(), newcomer.clone());
         tokio::spawn(async move {
             // Boxed, so that the task does not keep the memory of a TLS handshake.
-            match Box::pin(handshake(accepted, &security, &connections)).await {
+            match Box::pin(handshake(accepted, &security, &connections, &newcomer)).await {
                 Ok((stream, caller, registration)) => {
                     if let Caller::Refused { why } = &caller {
                         refusals.log(from, why);
@@ -134,7 +152,7 @@ pub(super) async fn accept<F: Future<Output = ()> + Send>(
                         farewell: Farewell::default(),
                         last_read: LastRead(Arc::new(tokio::time::Instant::now().into())),
                         authority: from.is_none().then(SocketAuthority::new),
-                        preface_timeout: Some(Box::pin(tokio::time::sleep(HANDSHAKE_TIMEOUT))),
+                        preface_timeout: Some(Box::pin(async move { newcomer.timeout().await })),
                         from,
                         refusals,
                         registration,
@@ -155,6 +173,7 @@ async fn handshake(
     accepted: Accepted,
     security: &Security,
     connections: &Arc<Connections>,
+    newcomer: &Newcomer,
 ) -> Result<(Box<dyn Stream>, Caller, Registration), Option<String>> {
     let (stream, from) = match accepted {
         Accepted::Tcp(stream, from) => (stream, from),
@@ -178,15 +197,15 @@ async fn handshake(
         Security::Tls(trust) => trust,
     };
     let (generation, acceptor) = trust.acceptor();
-    let accepted = tokio::time::timeout(HANDSHAKE_TIMEOUT, acceptor.accept(stream)).await;
-    let tls = match accepted {
-        Ok(Ok(tls)) => tls,
-        Ok(Err(error)) => {
-            let gone = [io::ErrorKind::UnexpectedEof, io::ErrorKind::ConnectionReset];
-            return Err((!gone.contains(&error.kind())).then(|| format!("TLS: {error}")));
-        }
-        Err(_) => return Err(Some("the TLS handshake took too long".to_owned())),
+    let accepted = tokio::select! {
+        biased;
+        accepted = acceptor.accept(stream) => accepted,
+        () = newcomer.timeout() => return Err(Some("the TLS handshake took too long".to_owned())),
     };
+    let tls = accepted.map_err(|error| {
+        let gone = [io::ErrorKind::UnexpectedEof, io::ErrorKind::ConnectionReset];
+        (!gone.contains(&error.kind())).then(|| format!("TLS: {error}"))
+    })?;
     let chain = tls.get_ref().1.peer_certificates().unwrap_or_default();
     let chain: Vec<_> = chain.iter().map(|der| der.clone().into_owned()).collect();
     let caller = match chain.first() {
@@ -271,6 +290,8 @@ impl AsyncRead for EdgeIo {
             && let Some(timeout) = &mut self.preface_timeout
             && timeout.as_mut().poll(cx).is_ready()
         {
+            // A future that has completed must not be polled again.
+            self.preface_timeout = None;
             self.refusals
                 .log(self.from, "the HTTP/2 preface took too long");
             return Poll::Ready(Err(io::ErrorKind::TimedOut.into()));
@@ -320,6 +341,18 @@ mod tests {
         let mut after = connections.add(None);
         for end in [&mut before.end, &mut after.end] {
             assert!(end.try_recv() == Err(TryRecvError::Closed));
+        }
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_crowd_gets_more_time_for_its_handshakes() {
+        for (count, limit) in [(2, HANDSHAKE_TIMEOUT), (9000, CROWDED_TIMEOUT)] {
+            let (all, begun) = (
+                vec![Newcomer::default(); count],
+                tokio::time::Instant::now(),
+            );
+            all[0].timeout().await;
+            assert_eq!(begun.elapsed().as_secs(), limit.as_secs());
         }
     }
 
