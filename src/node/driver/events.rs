@@ -31,10 +31,15 @@ impl<S: StateMachine, M: Medium, N: RaftNetwork> Driver<S, M, N> {
                 // The former leader does not answer reads any more.
                 self.reads.start_over();
                 self.emit(NodeEvent::BecameLeader { term });
+                // Proposals that were kept for a successor must not mix with those of this term.
+                self.shared.pending.abandon_after(self.core.commit());
             }
             Event::SteppedDown { term, why } => {
                 self.emit(NodeEvent::SteppedDown { term, why });
-                self.shared.pending.abandon_after(self.core.commit());
+                // A successor has the whole log, and commits it in a moment.
+                if !self.transferring {
+                    self.shared.pending.abandon_after(self.core.commit());
+                }
                 self.uncommitted.clear();
                 self.uncommitted_bytes = 0;
                 self.shared.set_lease(None);

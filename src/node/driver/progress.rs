@@ -98,6 +98,10 @@ impl<S: StateMachine, M: Medium, N: RaftNetwork> Driver<S, M, N> {
         let heard = std::mem::take(&mut progress.heard);
         let led = heard || self.core.is_leader();
         progress.leaderless_for = lasted(!led, progress.leaderless_for);
+        if progress.leaderless_for > self.core.stall_limit() {
+            // No successor has come to commit the last proposals of this node.
+            self.shared.pending.abandon_after(self.core.commit());
+        }
         progress.note_commit(self.core.commit());
         let idle = std::mem::replace(&mut progress.applied, applied) == applied;
         if !idle {

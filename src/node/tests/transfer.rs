@@ -55,3 +55,28 @@ fn a_shutdown_leaves_a_transfer_that_is_under_way_to_its_caller() {
     assert_ne!(successor, leader);
     assert_eq!(asked.try_recv(), Ok(Ok(successor)));
 }
+
+#[test]
+fn a_command_that_only_the_successor_has_stored_gets_its_real_outcome() {
+    for is_cut_off in [false, true] {
+        let (mut bed, leader) = led();
+        bed.run(100 * MILLI, |_| false);
+        let successor = leader % 3 + 1;
+        let slow = [leader, successor % 3 + 1];
+        for node in slow {
+            bed.node_mut(node).disk_stalls = true;
+        }
+        let mut answer = bed.propose(leader, "a");
+        bed.run(MILLI, |_| false);
+        bed.transfer(leader, Some(successor));
+        assert!(bed.run(100 * MILLI, |bed| bed.leader().is_none()));
+        assert_eq!(answer.try_recv(), Err(TryRecvError::Empty));
+        bed.isolate_others(leader, is_cut_off);
+        for node in slow {
+            bed.node_mut(node).disk_stalls = false;
+        }
+        bed.run(2_000 * MILLI, |_| false);
+        let outcome = answer.try_recv().expect("long before its deadline");
+        assert_eq!(outcome.is_err(), is_cut_off, "{outcome:?}");
+    }
+}
