@@ -505,15 +505,18 @@ fn next(
         return None;
     }
     let goal = layout.goal(version);
-    let sidecars = goal
+    let sidecars: BTreeSet<Id> = goal
         .runners
         .iter()
         .map(|it| it.sidecar_id.clone())
         .collect();
+    let sources = goal.sources.clone();
     let mut placement = step.towards(goal, |id| layout.is_source(id));
     let states = || placement.runners.iter().map(|it| it.state);
     // A runner that is forgotten frees its sidecar and its address for other stages.
     let is_settling = !placement.waits.is_empty()
+        || (placement.version, &placement.sources) != (version, &sources)
+        || sidecars.iter().any(|id| placement.runner(id).is_none())
         || (layout.is_short && !known.settled.is_empty())
         || states().any(|it| matches!(it, RunnerState::Joining | RunnerState::Replaced));
     let is_retiring = states().any(|it| it >= RunnerState::Leaving);

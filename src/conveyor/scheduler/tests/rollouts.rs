@@ -195,3 +195,27 @@ fn a_sinks_restart_is_applied_in_small_batches_and_then_costs_nothing_until_it_i
     world.run(5, |_| {});
     assert_eq!(world.considered, considered);
 }
+
+#[test]
+fn an_update_that_only_waits_for_a_present_target_is_completed() {
+    let mut world = running();
+    world.start("shop/refunds-0", [generic("source")]);
+    for source in ["orders", "refunds"] {
+        world.put(&chain("shop/p", &[source, "archive"]));
+        world.schedule(None);
+    }
+    world.run(35, |_| {});
+    assert!(world.path("shop/refunds-0", "shop/p").is_some());
+}
+
+#[test]
+fn a_sidecar_for_a_stage_that_only_some_sources_could_run_brings_the_others_in() {
+    let mut world = World::new();
+    world.start("both", ["orders", "archive"]);
+    world.start("plain", ["orders"]);
+    world.put(&chain(DAILY, &["orders", "archive"]));
+    world.run(25, |world| assert_eq!(world.load("plain"), 0));
+    world.start("sink", ["archive"]);
+    world.run(35, |_| {});
+    assert_eq!(world.path("plain", DAILY), Some(vec!["plain", "sink"]));
+}
