@@ -7,6 +7,7 @@ use conveyor_raft::core::Message;
 use conveyor_raft::network::{EventSink, NetworkEvent};
 use conveyor_raft::proto::ProposeRequest;
 use conveyor_raft::proto::conveyor_etl::registry::service_registry_client::ServiceRegistryClient;
+use conveyor_raft::proto::conveyor_etl::sidecar::SidecarHeartbeatRequest;
 use conveyor_raft::proto::conveyor_etl::sidecar::sidecar_coordinator_client::SidecarCoordinatorClient;
 use conveyor_raft::proto::router_client::RouterClient;
 use conveyor_raft::quic::{ClientRole, RaftTransport};
@@ -126,6 +127,48 @@ async fn a_follower_without_entries_passes_heartbeats_on_and_says_why_it_has_no_
     let late = late.expect_err("its answer would carry tables");
     assert_eq!(late.code(), Code::DeadlineExceeded, "{late}");
     assert!(late.message().contains("behind the leader"), "{late}");
+    faults.heal();
+    edge.shutdown().await;
+    three.stop().await;
+}
+
+#[tokio::test]
+async fn heartbeats_that_a_follower_cannot_answer_do_not_confirm_a_table() {
+    let _turn = waiting_turn();
+    let (three, faults) = start().await;
+    let (leader, follower) = (three.settle().await, three.followers().await[0]);
+    let (edge, channel) = three.edge_of(follower, ClientRole::Writer).await;
+    let mut sidecars = SidecarCoordinatorClient::new(channel);
+    sidecars
+        .register_sidecar(sidecar("a", &["mask"]))
+        .await
+        .expect("registered");
+    faults.hide(follower.id(), |event| {
+        matches!(
+            event,
+            NetworkEvent::Message {
+                message: Message::Append(_),
+                ..
+            }
+        )
+    });
+    let assign = RouterCommand::assign_pipeline("p", "a", ["mask"]);
+    leader.propose(assign).await.expect("applied");
+    let mut leases = Vec::new();
+    // The first has time to reach the leader, whose response shows the follower what it lacks.
+    for millis in [4000, 200, 200] {
+        let mut request = Request::new(SidecarHeartbeatRequest {
+            sidecar_id: "a".to_owned(),
+            ..SidecarHeartbeatRequest::default()
+        });
+        request.set_timeout(Duration::from_millis(millis));
+        sidecars
+            .heartbeat(request)
+            .await
+            .expect_err("it lacks the table");
+        leases.push(leader.state().await.sidecars["a"].lease);
+    }
+    assert_eq!(leases, [leases[0]; 3]);
     faults.heal();
     edge.shutdown().await;
     three.stop().await;

@@ -264,18 +264,11 @@ impl Calls {
 
 /// Whether the command did not enter the log, or does no harm if it is applied twice.
 fn may_repeat(command: &RouterCommand, error: &ProposeError) -> bool {
-    // These services propose them only as steps of a sidecar's registration, which may be repeated as a whole.
-    let admits = matches!(
-        command,
-        RouterCommand::ClaimEndpoint { .. }
-            | RouterCommand::DrainSidecar { .. }
-            | RouterCommand::DeregisterSidecar { .. }
-    );
     match error {
         ProposeError::NotLeader(_) => true,
         // A call that waited here would add to the backlog that it was refused for.
         ProposeError::Overloaded { budget, .. } => *budget != intake::BUDGET,
-        _ => error.certainty() != Certainty::NotApplied && (admits || is_idempotent(command)),
+        _ => error.certainty() != Certainty::NotApplied && is_idempotent(command),
     }
 }
 
@@ -288,6 +281,10 @@ fn is_idempotent(command: &RouterCommand) -> bool {
         || matches!(
             command,
             C::RegisterSidecar { .. }
+                // The services propose these three only as steps of a sidecar's registration.
+                | C::ClaimEndpoint { .. }
+                | C::DrainSidecar { .. }
+                | C::DeregisterSidecar { .. }
                 | C::RegisterService { .. }
                 | C::EndRegistration { .. }
                 | C::JoinGroup { .. }

@@ -161,7 +161,8 @@ impl Sidecars {
         }
         let awaited = self.awaited.load(Ordering::Relaxed);
         if self.calls.node.applied_index() < awaited {
-            self.calls.read_at(awaited, deadline).await?;
+            let caught_up = self.calls.read_at(awaited, deadline).await;
+            caught_up.map_err(|_| Stale::Behind)?;
         }
         Ok(())
     }

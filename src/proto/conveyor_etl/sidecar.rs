@@ -472,7 +472,7 @@ pub mod sidecar_coordinator_client {
                 );
             self.inner.unary(req, path, codec).await
         }
-        /// Keeps a sidecar alive, or revives it. The answer has its changed assignments; six answers repeat each.
+        /// Keeps a sidecar alive, or revives it. The answer has its changed assignments, and repeats a slice of the others.
         pub async fn heartbeat(
             &mut self,
             request: impl tonic::IntoRequest<super::SidecarHeartbeatRequest>,
@@ -555,7 +555,7 @@ pub mod sidecar_coordinator_server {
             tonic::Response<super::RegisterSidecarResponse>,
             tonic::Status,
         >;
-        /// Keeps a sidecar alive, or revives it. The answer has its changed assignments; six answers repeat each.
+        /// Keeps a sidecar alive, or revives it. The answer has its changed assignments, and repeats a slice of the others.
         async fn heartbeat(
             &self,
             request: tonic::Request<super::SidecarHeartbeatRequest>,
