@@ -86,6 +86,9 @@ fn driver_threads() -> usize {
 
 #[tokio::test]
 async fn a_driver_works_on_the_network_thread_and_on_its_own() {
+    if !common::own_process::in_own_process() {
+        return;
+    }
     let _turn = common::waiting_turn();
     until("no driver's thread", || driver_threads() == 0).await;
     let places = Places::new(1);

@@ -41,6 +41,7 @@ struct StatefulSet {
     hosts: String,
 }
 
+/// Unique to this process, so each test that starts pods runs in its own.
 fn ip(pod: usize) -> String {
     let [low, high, ..] = std::process::id().to_le_bytes();
     format!("127.{high}.{low}.{}", pod + 10)
@@ -175,6 +176,9 @@ impl StatefulSet {
 
 #[tokio::test]
 async fn pods_that_wait_for_each_other_form_a_cluster_and_stay_live_without_a_quorum() {
+    if !common::own_process::in_own_process() {
+        return;
+    }
     let _turn = common::waiting_turn();
     let mut set = StatefulSet::new();
     if !set.can_run().await {
@@ -223,6 +227,9 @@ async fn pods_that_wait_for_each_other_form_a_cluster_and_stay_live_without_a_qu
 
 #[tokio::test]
 async fn pods_that_restart_at_new_addresses_are_found_before_dns_has_them() {
+    if !common::own_process::in_own_process() {
+        return;
+    }
     let _turn = common::waiting_turn();
     let mut set = StatefulSet::new();
     if !set.can_run().await {

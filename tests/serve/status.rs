@@ -221,7 +221,7 @@ async fn one_response_has_the_status_of_every_member() {
 /// one site, and with those for zones one does.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn the_timeouts_for_zones_keep_a_leader_over_long_round_trips() {
-    let _turn = common::real_time_turn();
+    let _turn = common::waiting_turn();
     let mut site = Site::new(3);
     let wires = Wires::between(&mut site).await;
     wires.delay(Duration::from_millis(200));
@@ -231,11 +231,8 @@ async fn the_timeouts_for_zones_keep_a_leader_over_long_round_trips() {
     };
     (1..=3).for_each(|node| site.add_settings(node, "[raft]\n"));
     let nodes: Vec<_> = (1..=3).map(|node| site.start(node)).collect();
-    Caller::new(&site).reachable().await;
-    tokio::time::sleep(Duration::from_secs(3)).await;
-    for node in 1..=3 {
-        assert_eq!(figure(node, "leader_id"), Some(0), "{}", site.log(node));
-    }
+    // The default timeouts stretch until there is a leader.
+    Caller::new(&site).leader().await;
     drop(nodes);
 
     for node in 1..=3 {
