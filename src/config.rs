@@ -350,7 +350,8 @@ pub mod limits {
     /// Bytes of responses kept for one session.
     pub const SESSION_ANSWER_BYTES: usize = 16 << 10;
     /// A session expires after this idle time, in microseconds of log time with a leader.
-    pub const SESSION_IDLE_US: u64 = 10 * 60 * 1_000_000;
+    // Unit tests wait it out, heartbeat by heartbeat.
+    pub const SESSION_IDLE_US: u64 = if cfg!(test) { 1 } else { 10 } * 60 * 1_000_000;
     /// Members compare state digests at every multiple of this index.
     pub const DIGEST_EVERY: u64 = 65_536;
     /// Bytes of changes kept for watchers that resume.

@@ -24,6 +24,16 @@ fn run<W: Workload>(workload: W, options: &SimOptions) -> Report {
     simulate(workload, options).unwrap_or_else(|failure| panic!("{failure}"))
 }
 
+/// Runs a plan. The quick tier leaves out the recovery after the faults, which takes most of the time.
+fn run_faults<W: Workload>(workload: W, plan: &Plan) -> Report {
+    if by_tier(false, true) {
+        return simulate_plan(workload, plan).unwrap_or_else(|why| panic!("{why}"));
+    }
+    let mut world = World::new(workload, plan.clone());
+    assert_eq!(world.run(plan.chaos_us, |_| false), Ok(false), "{plan}");
+    world.report()
+}
+
 #[test]
 fn everyday_seeds_break_no_invariant() {
     let mut faults = FaultCounts::default();
@@ -53,12 +63,9 @@ fn everyday_seeds_break_no_invariant() {
 
 #[test]
 fn a_seed_repeats_bit_for_bit() {
-    let options = SimOptions {
-        chaos_us: by_tier(1_000_000, 3_000_000),
-        ..options(1_001)
-    };
-    let first = run(LedgerWorkload, &options);
-    assert_eq!(first, run(LedgerWorkload, &options));
+    let plan = Plan::draw(&options(1_001));
+    let first = run_faults(LedgerWorkload, &plan);
+    assert_eq!(first, run_faults(LedgerWorkload, &plan));
 }
 
 /// No further segment is ever prepared, so commands that do not fit the first one wait in the driver.
@@ -100,12 +107,15 @@ fn the_router_breaks_no_invariant() {
 #[test]
 fn a_store_on_disk_breaks_no_invariant() {
     let (mut syncs, mut installs) = (0, 0);
-    for seed in first_or_all([1, 2, 0]) {
+    for seed in [2, 0, 1] {
         let mut plan = Plan::draw(&options(seed));
         plan.rates.snapshot_every = 64;
         let report = simulate_plan(DiskLedgerWorkload, &plan).unwrap_or_else(|why| panic!("{why}"));
         syncs += report.snapshots;
         installs += report.installs;
+        if by_tier(installs > 0, false) {
+            break;
+        }
     }
     assert!(syncs > 0 && installs > 0, "{syncs} and {installs}");
 }
@@ -154,7 +164,7 @@ fn scripts_of_bugs_that_were_found_break_no_invariant() {
         let text = std::fs::read_to_string(&path).expect("readable");
         let plan: Plan = text.parse().expect("a script");
         // The quick tier runs the scripts with few commands. CI runs all of them in an optimised build.
-        if plan.rates.proposals.start < by_tier(20_000, 0) {
+        if plan.rates.proposals.start < by_tier(50_000, 0) {
             continue;
         }
         let machine = text
@@ -307,7 +317,7 @@ fn a_fault_that_waits_for_an_install_comes_only_with_one() {
         plan.rates.snapshot_every = snapshot_every;
         plan.rates.proposals = 3_000..4_000;
         plan.strikes[0].long = 2_000_000;
-        let report = simulate_plan(LedgerWorkload, &plan).unwrap_or_else(|why| panic!("{why}"));
+        let report = run_faults(LedgerWorkload, &plan);
         assert_eq!(report.faults.of(FaultKind::Kill), kills, "{plan}");
     }
 }
@@ -326,7 +336,7 @@ fn a_replica_whose_state_diverges_stops_and_no_other_does() {
         let mut world = World::new(LedgerWorkload, plan.clone());
         let found = world.run(10_000_000, |world| world.diverged_found == 1);
         assert_eq!(found, Ok(true), "{plan}");
-        let report = simulate_plan(LedgerWorkload, &plan).unwrap_or_else(|why| panic!("{why}"));
+        let report = run_faults(LedgerWorkload, &plan);
         assert_eq!(report.faults.of(FaultKind::Diverge), 1);
     }
 }
@@ -339,7 +349,7 @@ fn a_command_that_cannot_be_applied_is_skipped() {
     let stopped = world.run(10_000_000, |world| world.stopped_at().is_some());
     assert_eq!(stopped, Ok(true), "{plan}");
     simulate_plan(LedgerWorkload, &plan).unwrap_or_else(|why| panic!("{why}"));
-    simulate_plan(RegisterWorkload, &plan).unwrap_or_else(|why| panic!("{why}"));
+    run_faults(RegisterWorkload, &plan);
 }
 
 /// Node by node, with one downgrade in between. The level rises once all nodes know it; a node that is
@@ -356,7 +366,7 @@ fn a_cluster_rolls_from_one_release_to_the_next() {
     };
     assert_eq!(world.run(3_500_000, |world| level(world) == 2), Ok(false));
     assert_eq!(world.run(3_990_000, |world| level(world) == 2), Ok(true));
-    let report = simulate_plan(LedgerWorkload, &plan).unwrap_or_else(|why| panic!("{why}"));
+    let report = run_faults(LedgerWorkload, &plan);
     assert_eq!(report.faults.of(FaultKind::Upgrade), 4);
 }
 

@@ -38,7 +38,8 @@ pub(crate) fn patient(node_id: NodeId) -> RaftConfig {
     RaftConfig {
         election_timeout_min_ms: 1_500,
         election_timeout_max_ms: 2_500,
-        ..config(node_id)
+        heartbeat_interval_ms: 100,
+        node_id,
     }
 }
 

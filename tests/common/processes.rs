@@ -15,7 +15,8 @@ pub(crate) const BINARY: &str = env!("CARGO_BIN_EXE_conveyor-raft");
 pub(crate) const TIMEOUT: Duration = Duration::from_secs(30);
 
 /// For clusters without `[raft]` settings: with the default timeouts a busy machine changes leaders.
-const PATIENT_ELECTIONS: [(&str, &str); 2] = [
+const PATIENT_ELECTIONS: [(&str, &str); 3] = [
+    ("CONVEYOR_RAFT__RAFT__HEARTBEAT_INTERVAL_MS", "100"),
     ("CONVEYOR_RAFT__RAFT__ELECTION_TIMEOUT_MIN_MS", "900"),
     ("CONVEYOR_RAFT__RAFT__ELECTION_TIMEOUT_MAX_MS", "1300"),
 ];

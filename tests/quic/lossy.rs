@@ -162,7 +162,6 @@ async fn commits(way: Way, lost: u64, bytes: usize, time: Duration) -> f64 {
 /// `CONVEYOR_LOSSY_SECS`: how long each run lasts, 1 s without it, and then also over bare connections, apart
 /// and together.
 async fn runs(runs: &[(u64, usize)]) {
-    let _turn = common::real_time_turn();
     let set = std::env::var("CONVEYOR_LOSSY_SECS").ok();
     let ways: &[Way] = match set {
         Some(_) => &[Way::Transport, Way::Apart, Way::Together],
@@ -182,6 +181,7 @@ async fn runs(runs: &[(u64, usize)]) {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn loss_and_delay_cause_no_election() {
+    let _turn = common::real_time_turn();
     runs(&[(10, 128), (50, 128)]).await;
 }
 
@@ -189,5 +189,6 @@ async fn loss_and_delay_cause_no_election() {
 /// sent again behind themselves without end, and nothing was committed.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn commands_slower_than_every_timeout_are_committed() {
+    let _turn = common::waiting_turn();
     runs(&[(50, 4096)]).await;
 }

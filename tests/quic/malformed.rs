@@ -503,6 +503,23 @@ fn asks(certs: &GeneratedCerts, peer: &PeerAddress) -> Node {
 
 #[test]
 fn every_malformed_field_of_a_reply_is_refused() {
+    // Side by side, since each case waits for its node to close.
+    let kinds: Vec<_> = KINDS.iter().filter(|kind| kind.reply).collect();
+    let cases: usize = std::thread::scope(|scope| {
+        let parts = kinds.chunks(kinds.len().div_ceil(3));
+        let parts: Vec<_> = parts
+            .map(|kinds| scope.spawn(move || refuses_replies(kinds)))
+            .collect();
+        parts
+            .into_iter()
+            .map(|part| part.join().expect("all are refused"))
+            .sum()
+    });
+    assert!(cases > 130, "{cases}");
+}
+
+/// Returns the number of cases.
+fn refuses_replies(kinds: &[&Kind]) -> usize {
     let certs = certs(&[1, 2]);
     let runtime = runtime();
     let endpoint = {
@@ -519,7 +536,7 @@ fn every_malformed_field_of_a_reply_is_refused() {
     let hello = RawHello::new(certs.ca.cluster(), 2, 1);
     runtime.spawn(answer_wrong(endpoint, hello, Arc::clone(&next), codes));
     let mut cases = 0;
-    for kind in KINDS.iter().filter(|kind| kind.reply) {
+    for kind in kinds {
         for (what, frame, code) in kind.cases() {
             *next.lock().expect("lock") = Some((kind.class, frame));
             let node = asks(&certs, &peer);
@@ -532,5 +549,5 @@ fn every_malformed_field_of_a_reply_is_refused() {
             cases += 1;
         }
     }
-    assert!(cases > 130, "{cases}");
+    cases
 }

@@ -82,10 +82,12 @@ fn appends_arrive_in_order(seed: u64) -> u64 {
     net.lost()
 }
 
-/// Seeds: `CONVEYOR_MEMNET_SEEDS`, else a few dozen.
+/// Seeds: `CONVEYOR_MEMNET_SEEDS`.
 fn seeds() -> std::ops::Range<u64> {
     let budget = std::env::var("CONVEYOR_MEMNET_SEEDS").ok();
-    0..budget.map_or(24, |budget| budget.parse().expect("a number of seeds"))
+    0..budget.map_or(by_tier(9, 24), |budget| {
+        budget.parse().expect("a number of seeds")
+    })
 }
 
 #[test]

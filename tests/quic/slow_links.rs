@@ -8,6 +8,7 @@ use conveyor_raft::{NodeId, ProposeOptions, RaftConfig, RaftNode, RouterCommand}
 
 use crate::common;
 use crate::common::bed::leader;
+use crate::common::test_tier::by_tier;
 use crate::support::cluster::start;
 use crate::support::memnet::{Link, MemNet};
 
@@ -116,16 +117,23 @@ async fn carry(rate: u64, bytes: usize, commands: usize, (time, least): (Duratio
     }
 }
 
-/// The entry is under way for over ten of the longest election timeouts. The leader stepped down before it
+/// The entry is under way for several of the longest election timeouts. The leader stepped down before it
 /// could arrive.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn an_entry_in_transit_for_longer_than_the_election_timeout_is_committed() {
-    carry(64 * KIB, 1 << 20, 1, (Duration::from_secs(50), 1)).await;
+    carry(
+        64 * KIB,
+        by_tier(1 << 18, 1 << 20),
+        1,
+        (Duration::from_secs(50), 1),
+    )
+    .await;
 }
 
 /// The peer makes room in steps that each take longer than a peer may take nothing. The stream was given up,
 /// and all that was under way on it sent again.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_slow_peer_is_not_treated_as_stalled() {
-    carry(128 * KIB, 1 << 20, 6, (Duration::from_secs(15), 1)).await;
+    let (secs, least) = by_tier((8, 0), (15, 1));
+    carry(128 * KIB, 1 << 20, 6, (Duration::from_secs(secs), least)).await;
 }

@@ -16,6 +16,7 @@ use crate::common::breaking_proxy::Cutting;
 use crate::common::noise::noise;
 use crate::common::processes;
 use crate::common::processes::{Site, TIMEOUT, run, stderr, stdout};
+use crate::common::test_tier::by_tier;
 use crate::support::client::{Caller, Fate};
 
 fn program(site: &Site, node: u64, args: &[&str]) -> Output {
@@ -124,7 +125,7 @@ async fn a_backup_of_a_follower_restores_as_a_second_cluster() {
     let (stop, stopped) = watch::channel(false);
     let loading = tokio::spawn(load(Caller::new(&old), stopped));
     wait_for(&old, follower, |status| {
-        status["applied_index"].as_u64() > Some(200)
+        status["applied_index"].as_u64() > Some(by_tier(50, 200))
     })
     .await;
 

@@ -134,7 +134,7 @@ impl Load {
     async fn flows(&self) {
         let before = self.returned.load(Ordering::Relaxed);
         let give_up = Instant::now() + TIMEOUT;
-        while self.returned.load(Ordering::Relaxed) < before + 200 {
+        while self.returned.load(Ordering::Relaxed) < before + by_tier(50, 200) {
             assert!(Instant::now() < give_up, "nothing returns any more");
             tokio::time::sleep(Duration::from_millis(5)).await;
         }
@@ -251,7 +251,7 @@ async fn commands_of_a_session_are_applied_once_under_kills_transfers_partitions
     let _turn = common::real_time_turn();
     let mut site = Site::new(3);
     let wires = Wires::between(&mut site).await;
-    site.snapshots_every(1000);
+    site.snapshots_every(by_tier(250, 1000));
     let mut nodes: Vec<_> = (1..=3).map(|node| site.start(node)).collect();
     // Short for single commands, so that some are left unknown and sent again by hand.
     let short = library(&site, Duration::from_millis(700));

@@ -47,9 +47,9 @@ async fn killing_leaders_loses_and_repeats_no_command() {
             "node {leader} killed, an answer after {:?}",
             killed.elapsed()
         );
-        history.send_many(&mut caller, 30).await;
+        history.send_many(&mut caller, by_tier(10, 30)).await;
         nodes.push(site.start(leader));
-        history.send_many(&mut caller, 30).await;
+        history.send_many(&mut caller, by_tier(10, 30)).await;
         // The killed node catches up, and all are equal.
         caller.agree(history.last_index()).await;
     }
@@ -63,9 +63,9 @@ async fn killing_leaders_loses_and_repeats_no_command() {
     // All at once, as when the power fails.
     nodes.drain(..).for_each(Running::kill);
     nodes.extend((1..=3).map(|node| site.start(node)));
-    history.send_many(&mut caller, 30).await;
+    history.send_many(&mut caller, by_tier(10, 30)).await;
     history.check_all(&site, &caller, 1..=3).await;
-    assert!(history.acknowledged.len() > 250);
+    assert!(history.acknowledged.len() > by_tier(110, 250));
 
     for node in nodes {
         let id = node.node;

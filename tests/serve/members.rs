@@ -8,6 +8,7 @@ use tokio::sync::watch;
 use crate::common;
 use crate::common::processes;
 use crate::common::processes::{Running, Site, TIMEOUT, stderr, stdout};
+use crate::common::test_tier::by_tier;
 use crate::support::client::Caller;
 use crate::support::history::History;
 use crate::support::metrics::{get, scraped, until, value};
@@ -465,7 +466,7 @@ async fn concurrent_member_updates_do_not_undo_each_other() {
     operator.wait_for_voters(&[1, 2, 3]);
     // So that node 2 does not lead for its priority.
     operator.runs(&["members", "update", "1", "--priority", "1000"]);
-    for round in 1..=20 {
+    for round in 1..=by_tier(5, 20) {
         let (priority, url) = (round.to_string(), format!("https://moved-{round}:50051"));
         let update = |what, to| operator.program(&["members", "update", "2", what, to]);
         let (first, second) = std::thread::scope(|scope| {

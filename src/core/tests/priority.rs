@@ -102,7 +102,7 @@ fn a_member_that_cannot_lead_does_not_hide_the_next_best_voter() {
     let lags: Trouble = |one| {
         one.feed(Input::Propose { count: 1 });
         one.sync();
-        let append = *one.appends_to(3).last().expect("an append");
+        let append = one.last_append_to(3);
         one.tell(3, Message::AppendAck(matched(3, append, append.prev.index)));
         one.acked(2);
     };

@@ -8,6 +8,7 @@ use super::election::led;
 use super::net::Faults;
 use super::script::{PACED, Script, beat_reply, heartbeat, image, matched, replica, summary};
 use super::seeds::{converged, leader, recovers};
+use crate::types::test_tier::by_tier;
 use crate::types::{LogId, LogIndex, Micros, ReplicaId, Term};
 
 /// Commits put out so far.
@@ -628,7 +629,7 @@ fn a_quiet_follower_learns_the_commit_after_a_lapse() {
 
 #[test]
 fn an_idle_cluster_converges_after_every_cut() {
-    for seed in 0..60 {
+    for seed in 0..by_tier(20, 60) {
         let mut bed = led(seed, 3);
         let leads = leader(&bed).expect("led");
         let other = 1 + leads % 3;

@@ -103,7 +103,11 @@ impl Script {
 
     /// Everything written becomes durable.
     pub(super) fn sync(&mut self) {
-        if let Some(write) = self.writes().last().map(|write| write.id) {
+        let last = self.out.iter().rev().find_map(|output| match output {
+            Output::Persist(write) => Some(write.id),
+            _ => None,
+        });
+        if let Some(write) = last {
             self.durable(write);
         }
         self.settle();
@@ -111,7 +115,7 @@ impl Script {
 
     /// `node` acknowledges the whole log.
     pub(super) fn acked(&mut self, node: NodeId) {
-        let append = *self.appends_to(node).last().expect("an append");
+        let append = self.last_append_to(node);
         let last = self.core.last().index;
         self.tell(node, Message::AppendAck(matched(node, append, last)));
         self.settle();
@@ -241,6 +245,14 @@ impl Script {
             _ => None,
         };
         self.out.iter().filter_map(append).collect()
+    }
+
+    pub(super) fn last_append_to(&self, node: NodeId) -> AppendEntries {
+        let last = self.out.iter().rev().find_map(|output| match output {
+            Output::Replicate { to, append, .. } if *to == node => Some(*append),
+            _ => None,
+        });
+        last.expect("an append")
     }
 
     pub(super) fn events(&self) -> Vec<Event> {

@@ -8,7 +8,6 @@ use crate::config::limits::SESSION_IDLE_US;
 use crate::error::{ProposeError, SessionRefusal};
 use crate::node::Stale;
 use crate::node::envelope::{InSession, encode};
-use crate::types::test_tier::first_or_all;
 use crate::types::{EntryKind, LogIndex, Micros, NodeId};
 use crate::wal::{Crash, LogOptions};
 
@@ -214,7 +213,7 @@ fn a_follower_on_an_old_copy_repairs_itself_across_a_crash_and_counts_again() {
 
 #[test]
 fn time_in_which_the_leader_commits_nothing_does_not_count_against_sessions() {
-    for only_followers in first_or_all([true, false]) {
+    for only_followers in [true, false] {
         let (mut bed, leader) = led_with_small_logs();
         let (session, term) = (bed.session(leader), bed.term(leader));
         bed.set_full(&others(leader), true);

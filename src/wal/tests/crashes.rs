@@ -2,6 +2,7 @@
 //! drives too (`wal::fuzz`).
 
 use crate::types::random::Random;
+use crate::types::test_tier::by_tier;
 use crate::wal::fuzz;
 
 /// How many seeds to run: `CONVEYOR_WAL_SEEDS`, or few enough for every run.
@@ -37,7 +38,7 @@ fn shortest(model: Model, work: &[u8], why: String) -> (usize, String) {
 
 fn search(model: Model) {
     let first = first_seed();
-    for seed in first..first + seeds(60) {
+    for seed in first..first + seeds(by_tier(30, 60)) {
         let work = work(seed);
         if let Err(why) = model(&work) {
             let (len, short) = shortest(model, &work, why.clone());

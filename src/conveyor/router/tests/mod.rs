@@ -10,6 +10,7 @@ use std::sync::Arc;
 
 use super::*;
 use crate::state_machine::{ApplyContext, Changes, Frozen, StateMachine};
+use crate::types::test_tier::by_tier;
 use model::commands;
 
 /// One command of each kind with all its fields, in an order in which none is rejected.
@@ -64,7 +65,7 @@ fn digests(commands: &[(ApplyContext, RouterCommand)], every: u64, restores: boo
 #[test]
 fn digests_are_equal_however_the_commands_are_cut_into_batches() {
     // Each machine has another seed for its hash maps.
-    for seed in 20..24 {
+    for seed in 20..by_tier(21, 24) {
         let commands = commands(seed, 512);
         let each = digests(&commands, 1, false);
         for every in [2, 16, 512] {
