@@ -298,7 +298,7 @@ fn ci_never_skips_the_check_of_deployment_files() {
             .expect("bash runs");
         let said = String::from_utf8_lossy(&output.stdout).into_owned();
         assert!(
-            said.contains("kubernetes.yaml, alerts.yaml, grafana.json: skipped"),
+            said.contains("kubernetes.yaml, stage.yaml, alerts.yaml, grafana.json: skipped"),
             "{said}"
         );
         output.status.code()
