@@ -44,6 +44,9 @@ fn a_cluster_of_one_grows_to_three_by_members_add_alone() {
     });
     assert_eq!(json(&moved)["leader_id"], 3);
 
+    let warnings = || site.log(1).matches("still has `single`").count();
+    until(&site, "health", |_| warnings() == 1);
+
     // Node 1 is the only endpoint.
     nodes.remove(1).kill();
     let top = stdout(&exits(&site, "top --once", 0));

@@ -217,8 +217,8 @@ async fn one_response_has_the_status_of_every_member() {
     assert!(stderr(&output).contains(&format!("no status from node {gone}")));
 }
 
-/// The drill of docs/operations.md: with round trips of 400 ms no node wins an election with the timeouts of
-/// one site, and with those for zones one does.
+/// With round trips of 400 ms a leader is elected with the default timeouts, and with the longer ones that
+/// docs/operations.md suggests.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn the_timeouts_for_zones_keep_a_leader_over_long_round_trips() {
     let _turn = common::waiting_turn();
@@ -232,7 +232,9 @@ async fn the_timeouts_for_zones_keep_a_leader_over_long_round_trips() {
     (1..=3).for_each(|node| site.add_settings(node, "[raft]\n"));
     let nodes: Vec<_> = (1..=3).map(|node| site.start(node)).collect();
     // The default timeouts stretch until there is a leader.
-    Caller::new(&site).leader().await;
+    let leads = Caller::new(&site).leader().await;
+    let logged = async || site.log(leads).contains("election timeouts are stretched");
+    eventually("a line about the stretch", logged).await;
     drop(nodes);
 
     for node in 1..=3 {
