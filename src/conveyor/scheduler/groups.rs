@@ -11,9 +11,9 @@ use crate::router::{GroupState, Id, RouterCommand, RouterState};
 
 /// A group without members and offsets stays for so many ticks, 30 s, unless groups are about to run out.
 const KEPT_TICKS: u64 = 120;
-/// A partition that a group no longer has is revoked after so many ticks. A new partition gets its owner just before
-/// its first offset, and looks the same in between.
-const SURPLUS_TICKS: u64 = 2;
+/// A partition beyond the parallelism gets its owner just before its first offset. It is revoked if that offset has
+/// not come after so many ticks, 30 s.
+const FIRST_OFFSET_TICKS: u64 = 120;
 
 #[derive(Debug, Default)]
 pub(super) struct Groups {
@@ -31,6 +31,8 @@ pub(super) struct Groups {
     unused: BTreeMap<Id, u64>,
     /// The number of ticks for which members of a group have held partitions that it no longer has.
     surplus: BTreeMap<Id, u64>,
+    /// The highest partition that each group has had from a parallelism, or had when this leader first saw it.
+    highest: HashMap<Id, u32>,
     /// The groups that have to be considered again.
     dirty: BTreeSet<Id>,
     due: Vec<String>,
@@ -49,6 +51,9 @@ impl Groups {
             self.by_stage.remove(&(stage, id.clone()));
         }
         let group = state.groups.get(&id);
+        if group.is_none_or(|group| group.members.is_empty()) {
+            self.highest.remove(&id);
+        }
         if group.is_some_and(|group| state.is_unused(group)) {
             self.unused.insert(id, tick);
             return;
@@ -157,11 +162,15 @@ impl Groups {
         surplus_ticks: u64,
     ) -> Option<RouterCommand> {
         let id = &group.group_id;
+        let parallelism = self.parallelism(state, group);
+        let owned = || group.owners.keys().copied().max().unwrap_or(0);
+        let highest = self.highest.entry(id.clone()).or_insert_with(owned);
+        *highest = (*highest).max(parallelism - 1);
+        let highest = *highest;
         let known = state
             .group_offsets(id, None)
             .map(|(_, partition, _)| partition);
-        let mut partitions: BTreeSet<u32> =
-            (0..self.parallelism(state, group)).chain(known).collect();
+        let mut partitions: BTreeSet<u32> = (0..parallelism).chain(known).collect();
         let revoked = state
             .level2
             .revocations
@@ -171,9 +180,10 @@ impl Groups {
         surplus.retain(|it| {
             !partitions.contains(it) && revoked.is_none_or(|all| !all.contains_key(it))
         });
-        if !surplus.is_empty() && surplus_ticks < SURPLUS_TICKS {
+        if !surplus.is_empty() {
             self.surplus.insert(id.clone(), surplus_ticks);
-            partitions.extend(surplus.drain(..));
+            let due_after = |it: u32| if it > highest { FIRST_OFFSET_TICKS } else { 1 };
+            partitions.extend(surplus.extract_if(.., |it| surplus_ticks < due_after(*it)));
         }
         let is_spread = group.assigned_generation == group.generation
             && surplus.is_empty()

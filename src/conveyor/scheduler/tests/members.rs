@@ -8,6 +8,7 @@ use std::collections::BTreeSet;
 use super::world::World;
 use crate::conveyor::description::WEIGHT_LABEL;
 use crate::conveyor::partitions::held;
+use crate::conveyor::scheduler::spread_command;
 use crate::conveyor::tests::pipeline;
 use crate::conveyor::told::Told;
 use crate::proto::conveyor_etl::registry::router_command::Command;
@@ -35,6 +36,16 @@ struct Run {
 }
 
 impl Run {
+    fn new(seed: u64) -> Self {
+        Self {
+            world: World::new(),
+            random: Random::named(seed, "members", 0),
+            pods: Vec::new(),
+            parallelism: 0,
+            committed: BTreeSet::new(),
+        }
+    }
+
     fn set_parallelism(&mut self) {
         let mut config = pipeline("p", &["mask"]);
         self.parallelism = 1 + self.random.below(9) as u32;
@@ -235,13 +246,7 @@ impl Run {
 
 /// Runs for 200 s. The cluster rises to feature level 3, and answers begin to get lost, at the given seconds.
 fn run(seed: u64, level3_at: u64, losses_at: u64) -> Result<(), String> {
-    let mut run = Run {
-        world: World::new(),
-        random: Random::named(seed, "members", 0),
-        pods: Vec::new(),
-        parallelism: 0,
-        committed: BTreeSet::new(),
-    };
+    let mut run = Run::new(seed);
     run.set_parallelism();
     for second in 0..200 {
         if second == level3_at {
@@ -274,4 +279,18 @@ fn feature_level_2_keeps_owners_apart_only_while_no_answer_is_lost() {
         .collect();
     println!("{faults:#?}");
     assert!(faults.iter().any(|it| it.contains("still reads")));
+}
+
+#[test]
+fn a_new_partition_waits_for_a_slow_first_offset_but_not_for_ever() {
+    let mut run = Run::new(0);
+    run.world.apply(RouterCommand::UseLevel3 {});
+    run.start();
+    let state = run.world.state();
+    let add = spread_command(state, &state.groups[GROUP], &BTreeSet::from([0, 9]));
+    assert!(run.world.apply(add));
+    for (seconds, expected) in [(20, vec![0, 9]), (20, vec![0])] {
+        assert_eq!((0..seconds).try_for_each(|_| run.second(false)), Ok(()));
+        assert_eq!(run.pods[0].reads, BTreeSet::from_iter(expected));
+    }
 }
