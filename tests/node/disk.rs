@@ -53,7 +53,11 @@ impl DiskStateMachine for Hooked {
     }
 
     fn decode(payload: &[u8]) -> Result<Put, CommandError> {
-        Map::decode(payload).inspect(|put| assert_ne!(put.0, b"poison"))
+        // A panic in the proposer's thread would only refuse the command.
+        let applies = std::thread::current()
+            .name()
+            .is_some_and(|name| name.ends_with("-apply"));
+        Map::decode(payload).inspect(|put| assert!(!applies || put.0 != b"poison"))
     }
 
     fn encode_response(new: &bool) -> Option<Vec<u8>> {
