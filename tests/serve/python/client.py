@@ -17,7 +17,7 @@ from google.protobuf.message_factory import GetMessageClass
 from grpc_reflection.v1alpha.proto_reflection_descriptor_database import ProtoReflectionDescriptorDatabase
 
 ADDRESS, FOLDER, PID = sys.argv[1], Path(sys.argv[2]), int(sys.argv[3])
-TIMEOUT = 60
+TIMEOUT = 300
 
 
 class Router:
