@@ -283,6 +283,9 @@ fn a_full_budget_is_reported_as_overload() {
         let mut outcome = applied(1, b"");
         if ends {
             one.transport.set_peers(&[]);
+            until("the connection ends", || {
+                forward_links(&one) + forward_links(&two) == 0
+            });
             outcome = ForwardOutcome::Unknown { index: 0, term: 0 };
         } else {
             for forward in waiting {
