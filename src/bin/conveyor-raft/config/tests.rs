@@ -138,6 +138,7 @@ allow_plaintext_anywhere = true
 roles = { shop = "reader" }
 max_message_bytes = 5
 max_connections = 6
+max_connection_age_s = 7
 [wal]
 segment_bytes = 8388608
 allow_unsupported_fs = true
