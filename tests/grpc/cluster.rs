@@ -210,7 +210,7 @@ async fn single_on(data: &Path, certs: &GeneratedCerts, snapshots: SnapshotOptio
         ..LogOptions::default()
     };
     let credentials = certs.credentials(1).expect("node 1");
-    let node = RaftNode::builder(RaftConfig::default())
+    let node = RaftNode::builder(bed::patient(1))
         .log(log)
         .snapshots(snapshots)
         .start(
@@ -280,7 +280,8 @@ async fn a_slow_snapshot_ends_the_call_at_its_deadline() {
 /// Proposes until the disk takes no more.
 async fn fill(node: &RaftNode) {
     let options = ProposeOptions {
-        deadline: Some(Duration::from_millis(500)),
+        // A shorter one passes on a busy machine before the disk is full.
+        deadline: Some(Duration::from_secs(5)),
         ..ProposeOptions::default()
     };
     let mut full = false;

@@ -112,9 +112,11 @@ async fn thousands_of_pending_commands_each_get_their_outcome() {
     };
     for message in 0..20 {
         let items = (1..=500).map(|n| message * 500 + n);
-        caller
-            .send(items.map(|id| item(id, command(id))).collect())
-            .await;
+        let items = items.map(|id| ProposeItem {
+            timeout_ms: 60_000,
+            ..item(id, command(id))
+        });
+        caller.send(items.collect()).await;
     }
     let (outcomes, end) = caller.finish().await;
     end.expect("it ends well");
