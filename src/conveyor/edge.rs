@@ -11,9 +11,9 @@ use tonic_reflection::server::Builder as Reflection;
 use super::api::server::RouterWithCodec;
 use super::api::service::RouterService;
 use crate::backup::BackupError;
-use crate::grpc::authorize::Roles;
 #[cfg(feature = "conveyor")]
 use crate::grpc::serve::{Port, Prepared, require};
+use crate::grpc::server::authorize::Roles;
 use crate::grpc::{
     BackupOptions, BackupServiceImpl, Edge, EdgeBuilder, EdgeError, EdgeListener, EdgeOptions,
 };
@@ -156,7 +156,7 @@ mod tests {
     use tonic_prost::ProstCodec;
 
     use super::*;
-    use crate::grpc::routed::ROUTED;
+    use crate::grpc::server::routed::ROUTED;
     use crate::grpc::{EdgeSecurity, connect};
     use crate::testing::TestCluster;
 

@@ -18,85 +18,41 @@
 //!
 //! The feature `client` alone includes only what clients need.
 
-#[cfg(feature = "grpc")]
-pub(crate) mod accept;
-#[cfg(feature = "grpc")]
-pub(crate) mod authorize;
-#[cfg(feature = "grpc")]
-mod backup;
-#[cfg(feature = "grpc")]
-mod catching_up;
-#[cfg(feature = "grpc")]
-mod cluster;
 mod connect;
-#[cfg(feature = "grpc")]
-mod connection;
-#[cfg(feature = "grpc")]
-mod connection_waker;
-#[cfg(feature = "grpc")]
-mod connections;
-#[cfg(feature = "grpc")]
-pub(crate) mod consistency;
 #[cfg(feature = "grpc")]
 pub(crate) mod deadline;
 pub(crate) mod details;
-#[cfg(feature = "grpc")]
-pub(crate) mod direct;
-#[cfg(feature = "grpc")]
-mod frame_limit;
-#[cfg(feature = "grpc")]
-mod frames;
-#[cfg(feature = "grpc")]
-mod go_away;
-#[cfg(feature = "grpc")]
-mod health;
-#[cfg(feature = "grpc")]
-mod hosted;
 #[cfg_attr(not(feature = "grpc"), allow(dead_code, reason = "servers use it"))]
 mod identity;
 #[cfg(feature = "grpc")]
-mod listener;
-#[cfg(feature = "grpc")]
-mod machine;
-#[cfg(feature = "grpc")]
-mod membership;
-#[cfg(feature = "grpc")]
-mod metrics;
-#[cfg(feature = "grpc")]
 mod options;
 #[cfg(feature = "grpc")]
-pub(crate) mod requests;
-#[cfg(feature = "grpc")]
-pub(crate) mod routed;
-#[cfg(feature = "grpc")]
 pub(crate) mod serve;
+#[cfg(feature = "grpc")]
+pub(crate) mod server;
+#[cfg(feature = "grpc")]
+pub(crate) mod services;
 #[cfg(feature = "grpc")]
 pub(crate) mod status;
 #[cfg_attr(not(feature = "grpc"), allow(dead_code, reason = "servers use it"))]
 mod tls;
-#[cfg(feature = "grpc")]
-pub(crate) mod tonic_errors;
-#[cfg(feature = "grpc")]
-mod trust;
-#[cfg(feature = "grpc")]
-pub(crate) mod watch;
 
 #[cfg(feature = "grpc")]
 pub use crate::released::grpc::*;
-#[cfg(feature = "grpc")]
-pub use backup::{BackupOptions, BackupServiceImpl};
 pub(crate) use connect::check;
 pub use connect::{ConnectError, connect};
 pub use details::{certainty, detail};
-#[cfg(feature = "grpc")]
-pub use health::{HEALTH_REASON, Probe};
 pub use identity::{ParseRoleError, Role};
-#[cfg(feature = "grpc")]
-pub use listener::{EdgeAddress, EdgeListener, UnixSocket};
 #[cfg(feature = "grpc")]
 pub use options::{EdgeError, EdgeLimits, EdgeOptions, EdgeSecurity};
 #[cfg(feature = "grpc")]
 pub use serve::{Edge, EdgeBuilder};
+#[cfg(feature = "grpc")]
+pub use server::listener::{EdgeAddress, EdgeListener, UnixSocket};
+#[cfg(feature = "grpc")]
+pub use services::backup::{BackupOptions, BackupServiceImpl};
+#[cfg(feature = "grpc")]
+pub use services::health::{HEALTH_REASON, Probe};
 pub use tls::{EdgeFiles, EdgeIdentity, EdgeReload, EdgeTlsError};
 /// tonic's error of a call and its code, so that a program needs no dependency on tonic to return or to read one.
 pub use tonic::{Code, Status};

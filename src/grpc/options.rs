@@ -5,9 +5,9 @@ use std::io;
 
 use crate::backup::BackupError;
 
-use super::backup::BackupOptions;
 use super::identity::Role;
-use super::listener::EdgeAddress;
+use super::server::listener::EdgeAddress;
+use super::services::backup::BackupOptions;
 use super::tls::{EdgeIdentity, EdgeTlsError};
 
 /// Security of the client edge.

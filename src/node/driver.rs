@@ -3,32 +3,22 @@
 //! A turn passes everything that has arrived to the core and executes what the core decides. Nothing here waits, and
 //! time is an argument: the event loop around it has the clock, and a simulation runs the same code.
 
-mod addresses;
-mod admission;
 mod apply;
-mod auto_join;
-mod discovery;
 mod events;
-mod forwarding;
-mod founder;
+mod health;
 #[cfg(any(test, feature = "sim"))]
 pub(crate) mod invariants;
 mod membership;
 mod network;
-mod pause;
-mod progress;
 mod proposals;
 mod readiness;
 mod reads;
 mod repair;
 mod resources;
-mod room;
 mod snapshots;
 #[cfg(any(test, feature = "sim"))]
 mod statements;
-mod traces;
 mod transfer;
-mod trouble;
 mod writes;
 
 use std::collections::VecDeque;
@@ -37,13 +27,13 @@ use std::sync::atomic::Ordering;
 
 use bytes::Bytes;
 
-use super::applier::ApplyJob;
+use super::apply::applier::ApplyJob;
 use super::clock::{LogTime, Now};
 use super::context::NodeContext;
 use super::inbox::{Queues, TransferReply};
 use super::metrics::DriverMetrics;
-use super::ordering::PeerStreams;
-use super::pending::PendingProposal;
+use super::proposal::ordering::PeerStreams;
+use super::proposal::pending::PendingProposal;
 use crate::core::{ChangeError, Input, MemberInfo, Message, Output, RaftCore};
 use crate::entry::EntryBatch;
 use crate::error::{ProposeError, ReadError, TransferError};
@@ -51,17 +41,17 @@ use crate::network::{LocalFacts, PeerAddress, RaftNetwork};
 use crate::state_machine::StateMachine;
 use crate::types::{LogId, LogIndex, Micros, NodeId, WriteId};
 use crate::wal::{LogStorage, Medium, NewEntry};
-use admission::Admission;
 use apply::Skips;
-use auto_join::AutoJoin;
-use discovery::Discovery;
+use health::Trouble;
 use membership::ChangeCaller;
+use membership::auto_join::AutoJoin;
+use membership::discovery::Discovery;
+use proposals::admission::Admission;
+use proposals::traces::Traces;
 use readiness::Readiness;
 use reads::Reads;
 use snapshots::Snapshots;
 pub(crate) use snapshots::{SnapshotParts, SnapshotSink};
-use traces::Traces;
-use trouble::Trouble;
 
 /// How often the part of the status that changes slowly is published.
 const STATUS_INTERVAL: Micros = 100_000;

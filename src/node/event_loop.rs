@@ -12,12 +12,12 @@ use std::time::Duration;
 use tokio::runtime::{Builder, Handle};
 use tokio::time::{Instant, sleep_until};
 
-use super::applier::ApplyJob;
+use super::apply::applier::ApplyJob;
 use super::clock::Now;
 use super::context::NodeContext;
 use super::driver::Driver;
 use super::inbox::Queues;
-use super::threads::Snapshotters;
+use super::start::threads::Snapshotters;
 use crate::network::RaftNetwork;
 use crate::state_machine::StateMachine;
 use crate::types::Micros;
@@ -164,8 +164,8 @@ mod tests {
     use crate::network::{InProcessHub, InProcessNetwork};
     use crate::node::driver::SnapshotSink;
     use crate::node::inbox::Request;
-    use crate::node::one_thread::{OneThread, identity, log_sink};
-    use crate::node::pending::{PendingProposal, Reply};
+    use crate::node::proposal::pending::{PendingProposal, Reply};
+    use crate::node::start::one_thread::{OneThread, identity, log_sink};
     use crate::router::RouterStateMachine as Router;
     use crate::types::{EntryKind, NodeId};
     use crate::wal::{LogOptions, LogStorage, Memory, MemoryDisk};

@@ -1,5 +1,16 @@
 //! [`RaftNode`]: the handle to a node.
 
+mod feature_level;
+#[cfg(feature = "grpc")]
+pub(crate) mod intake;
+pub(super) mod leadership;
+pub(super) mod members;
+pub(super) mod peer_status;
+pub(crate) mod pipeline;
+pub(super) mod reads;
+pub(super) mod session;
+mod stale;
+
 use std::future::poll_fn;
 use std::net::SocketAddr;
 use std::pin::{Pin, pin};
@@ -12,14 +23,14 @@ use std::time::Duration;
 use bytes::Bytes;
 use tokio::sync::oneshot;
 
-use super::applier::ApplyJob;
+use super::apply::applier::ApplyJob;
+use super::apply::replica_state::FrozenState;
+use super::apply::state_view::Applied;
 use super::context::NodeContext;
 use super::events::NodeEvents;
 use super::inbox::Request;
 use super::metrics::proposals::{ProposalMetrics, ProposalTimer};
-use super::pending::{PendingProposal, Reply, UNANSWERED};
-use super::replica_state::FrozenState;
-use super::state_view::Applied;
+use super::proposal::pending::{PendingProposal, Reply, UNANSWERED};
 use super::status::NodeStatus;
 use crate::core::RaftRole;
 use crate::error::{LeaderHint, ProposeError, TransferError, WaitError};

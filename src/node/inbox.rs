@@ -7,9 +7,9 @@ use std::task::{Context, Poll, Waker};
 
 use tokio::sync::oneshot;
 
-use super::forwarded::LeaderAnswer;
-use super::pending::{PeerAnswer, PendingProposal};
-use super::snapshotter::SnapshotEvent;
+use super::apply::snapshotter::SnapshotEvent;
+use super::proposal::forwarded::LeaderAnswer;
+use super::proposal::pending::{PeerAnswer, PendingProposal};
 use super::sync::{AtomicBool, Mutex, MutexGuard, Ordering, PoisonError};
 use crate::core::Change;
 use crate::error::{ChangeError, ProposeError, ReadError, TransferError};

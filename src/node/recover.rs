@@ -32,10 +32,10 @@ use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
+use super::apply::replica_error::{ApplyError, EntryError};
+use super::apply::replica_state::ReplicaState;
 use super::panics::panic_text;
-use super::replica_error::{ApplyError, EntryError};
-use super::replica_state::ReplicaState;
-use super::restore::restore_snapshot;
+use super::start::restore::restore_snapshot;
 use crate::core::{Configuration, FEATURES, MemberInfo, is_beyond};
 use crate::snapshot::{SnapshotFolder, SnapshotHead};
 use crate::state_machine::{Changes, StateMachine};

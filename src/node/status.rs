@@ -1,5 +1,7 @@
 //! The status of a node.
 
+mod proto;
+
 use std::collections::BTreeMap;
 use std::sync::Arc;
 

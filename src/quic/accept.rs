@@ -8,7 +8,7 @@ use std::time::Instant;
 use quinn::{Connection, Endpoint, Incoming, RecvStream, SendStream};
 use tokio::sync::OwnedSemaphorePermit;
 
-use super::forward_accept::answer;
+use super::forward::acceptor::answer;
 use super::handshake::{Opened, in_time, peer_node, read_hello, refuse, send_hello};
 use super::limits::{CONNECTIONS_OVER, CONNECTIONS_PER_PEER, MAX_HANDSHAKES, RETRY_FROM, widen};
 use super::link::Link;

@@ -4,9 +4,13 @@
 //! `peer-ca` signs the certificates between nodes, `client-ca` those between clients and nodes. They are
 //! independent, so a client's certificate is refused on the peer port.
 
+pub(super) mod credentials;
+pub(super) mod credentials_error;
 mod directory;
+pub(crate) mod expiry;
 mod files;
 mod inspect;
+pub(super) mod reload;
 mod revoke;
 mod rotate;
 mod secret;
@@ -28,10 +32,10 @@ pub use revoke::{Revoke, RevokeReport, revoke};
 pub use rotate::{Rotation, RotationStep, rotate, rotation};
 pub use secret::{Secret, SecretError};
 
-use super::credentials::Credentials;
-use super::credentials_error::CredentialsError;
 use super::identity::{ClientRole, Identity, Role, is_name, peer_dns_name};
 use crate::types::{ClusterId, NodeId};
+use credentials::Credentials;
+use credentials_error::CredentialsError;
 
 const DAY: Duration = Duration::from_secs(24 * 60 * 60);
 /// The validity of a CA.

@@ -15,7 +15,7 @@ use quinn::{
 };
 
 use super::backoff::Backoff;
-use super::forward_dial::forward;
+use super::forward::dialer::forward;
 use super::handshake::{Opened, in_time, peer_node, read_hello, refuse, send_hello};
 use super::identity::{IdentityError, peer_dns_name};
 use super::limits::{HELLO_TIMEOUT, STALLS, Side, transport_config};

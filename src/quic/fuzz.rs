@@ -10,8 +10,8 @@ use rustls::sign::CertifiedKey;
 use rustls_pki_types::pem::PemObject;
 use rustls_pki_types::{CertificateDer, CertificateRevocationListDer, PrivateKeyDer};
 
+use super::certs::credentials::Credentials;
 use super::certs::{GeneratedCerts, generate};
-use super::credentials::Credentials;
 use super::identity::Identity;
 use super::tls::{Clock, provider};
 use super::{RaftTransport, TransportOptions};

@@ -9,16 +9,11 @@
 mod accept;
 mod backoff;
 pub mod certs;
-mod credentials;
-mod credentials_error;
 mod credit;
 #[cfg(test)]
 mod credit_tests;
 mod dial;
-pub(crate) mod expiry;
 mod forward;
-mod forward_accept;
-mod forward_dial;
 #[cfg(any(test, feature = "sim"))]
 #[doc(hidden)]
 pub mod fuzz;
@@ -37,7 +32,6 @@ mod progress;
 pub mod raw;
 mod refusals;
 mod registration;
-mod reload;
 mod send_queue;
 mod socket;
 mod state;
@@ -51,12 +45,12 @@ mod transport;
 use crate::concurrency as sync;
 
 pub use accept::RaftTransportService;
+pub use certs::credentials::{CredentialFiles, Credentials, check_key_file};
+pub use certs::credentials_error::CredentialsError;
+pub use certs::reload::{ReloadError, ReloadReport};
 pub use certs::{Secret, SecretError};
-pub use credentials::{CredentialFiles, Credentials, check_key_file};
-pub use credentials_error::CredentialsError;
 pub use identity::{ClientRole, Identity, IdentityError, Role};
 pub use options::TransportOptions;
-pub use reload::{ReloadError, ReloadReport};
 pub(crate) use state::Claim;
 pub use stats::{DialledClass, FrameCount, LinkState, PeerTransport, PeerTransportStats};
 pub use transport::{RaftTransport, TransportError, TransportObserver};

@@ -3,7 +3,7 @@
 use std::net::SocketAddr;
 use std::time::Duration;
 
-use super::credentials::Credentials;
+use super::certs::credentials::Credentials;
 use super::limits::{ETHERNET_MTU, IDLE_TIMEOUT_MAX, IDLE_TIMEOUT_MIN, LOOPBACK_MTU, Tuning};
 use crate::network::LocalFacts;
 use crate::types::Incarnation;

@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use tokio::sync::Notify;
 
-use super::forward::Forwards;
+use super::forward::queue::Forwards;
 use super::names::Names;
 use super::send_queue::SendQueue;
 use super::stats::PeerCounters;

@@ -9,11 +9,11 @@ use std::sync::Arc;
 use quinn::{AsyncUdpSocket, Connection, Endpoint, Runtime as _, TokioRuntime, TransportConfig};
 
 use super::TransportOptions;
+use super::certs::reload::server_config;
 use super::dial::client_config;
 use super::identity::peer_dns_name;
 use super::limits::{Side, transport_config, widen};
 use super::options::{payload, tuning};
-use super::reload::server_config;
 use super::socket::SplitSocket;
 use super::transport::new_endpoint;
 use crate::network::LinkClass;

@@ -8,7 +8,7 @@ use std::sync::{Arc, Mutex};
 use quinn::Endpoint;
 use tokio::sync::{Notify, Semaphore};
 
-use super::credentials::Credentials;
+use super::certs::credentials::Credentials;
 use super::limits::{MAX_HANDSHAKES, MEMBER_HANDSHAKES, Tuning};
 use super::link::Link;
 use super::options::{TransportOptions, tuning};

@@ -20,7 +20,7 @@ use rustls_pki_types::pem::PemObject;
 use rustls_pki_types::{CertificateDer, CertificateRevocationListDer, UnixTime};
 use x509_parser::time::ASN1Time;
 
-use super::credentials_error::CredentialsError;
+use super::certs::credentials_error::CredentialsError;
 use super::identity::Identity;
 use crate::types::ClusterId;
 

@@ -17,15 +17,15 @@ use tokio::sync::oneshot;
 use tokio::task::JoinSet;
 
 use super::accept::RaftTransportService;
-use super::credentials::Credentials;
+use super::certs::credentials::Credentials;
+use super::certs::expiry::{ExpiryMonitor, LOOK};
+use super::certs::reload::{ReloadError, ReloadReport, server_config};
 use super::dial::Dialer;
-use super::expiry::{ExpiryMonitor, LOOK};
 use super::limits::{Side, transport_config};
 use super::link::Link;
 use super::metrics::{EXPORT_INTERVAL, Exporter};
 use super::options::{TransportOptions, payload, tuning};
 use super::peer::Peer;
-use super::reload::{ReloadError, ReloadReport, server_config};
 use super::socket::SplitSocket;
 use super::state::{Claim, Shared};
 use super::stats::{PeerTransport, PeerTransportStats};

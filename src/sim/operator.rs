@@ -14,7 +14,7 @@ use super::workload::Workload;
 use super::world::{At, Event, OPERATOR_INTERVAL, World, process_on};
 use crate::core::{Change, Configuration, MemberInfo};
 use crate::node::inbox::Request;
-use crate::node::pending::PendingProposal;
+use crate::node::proposal::pending::PendingProposal;
 use crate::types::{EntryKind, LogIndex, Micros, NodeId, ReplicaId};
 use crate::wal::{Crash, OpenError, plan_repair, repair};
 

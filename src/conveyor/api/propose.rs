@@ -6,8 +6,8 @@ use bytes::Bytes;
 use tonic::Status;
 
 use crate::error::ProposeError;
-use crate::node::envelope::{encode, encode_with};
-use crate::node::intake::{Handling, Intake};
+use crate::node::handle::intake::{Handling, Intake};
+use crate::node::proposal::envelope::{encode, encode_with};
 use crate::node::{InSession, ProposeOptions, RaftNode};
 use crate::proto::propose_outcome::Outcome as Item;
 use crate::proto::{self, Certainty, ProposeOutcome, ProposeResponse};

@@ -22,8 +22,8 @@ use super::propose::{CommandError, MAX_BATCH, allow, in_session};
 use super::propose_codec::{self, Item, Outcomes as OutcomeMessage};
 use crate::grpc::Role;
 use crate::grpc::deadline;
+use crate::grpc::server::tonic_errors::with_details;
 use crate::grpc::status::{invalid, stopping};
-use crate::grpc::tonic_errors::with_details;
 
 /// Limits of commands in flight, and of their bytes.
 const MAX_IN_FLIGHT: usize = 4096;

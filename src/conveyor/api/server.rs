@@ -17,7 +17,7 @@ use crate::proto::router_server::RouterServer;
 
 use super::service::{Encoded, RouterService};
 use crate::grpc::PROPOSE_STREAM;
-use crate::grpc::requests::accepting;
+use crate::grpc::server::requests::accepting;
 
 type Generated = RouterServer<RouterService>;
 

@@ -12,7 +12,7 @@ use tonic::{Request, Response, Status, Streaming};
 
 use crate::config::limits;
 use crate::error::{ProposeError, ReadError};
-use crate::node::intake::Intake;
+use crate::node::handle::intake::Intake;
 use crate::node::{PipelineTicket, ProposeOptions, RaftNode, Stale, WatchFrom};
 use crate::proto::router_server::Router;
 use crate::proto::{
@@ -32,11 +32,11 @@ use super::propose_stream::{AHEAD, LeakedRoom, ProposalStream};
 use super::reads::{self, List, Single};
 use crate::grpc::EdgeLimits;
 use crate::grpc::Role;
-use crate::grpc::authorize::Roles;
-use crate::grpc::consistency::{at, check_confirmed, read, read_as};
 use crate::grpc::deadline::Deadline;
+use crate::grpc::server::authorize::Roles;
+use crate::grpc::services::consistency::{at, check_confirmed, read, read_as};
+use crate::grpc::services::watch as watching;
 use crate::grpc::status::{failure_at, invalid, overloaded, rejected, status, unread};
-use crate::grpc::watch as watching;
 
 /// A stream of encoded messages.
 pub(super) type Encoded = ReceiverStream<Result<Vec<u8>, Status>>;

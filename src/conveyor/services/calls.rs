@@ -13,11 +13,11 @@ use tonic::{Code, Request, Status};
 use crate::conveyor::api::propose::{check_names, is_heartbeat, is_position, propose_one};
 use crate::error::{Certainty, ProposeError};
 use crate::grpc::deadline::Deadline;
+use crate::grpc::services::watch::refused as watch_refused;
 use crate::grpc::status::{
     BEHIND, deadline_passed, failure_at, gone, invalid, overloaded, rejected, status, unread,
 };
-use crate::grpc::watch::refused as watch_refused;
-use crate::node::intake::{self, Intake};
+use crate::node::handle::intake::{self, Intake};
 use crate::node::{Applied, ProposeOptions, RaftNode, ReadConsistency, ReadOptions, Stale};
 use crate::router::{
     CommandOutput, Rejection, RouterCommand, RouterResponse, RouterState, RouterStateMachine,

@@ -19,11 +19,11 @@ use tonic::service::interceptor::InterceptedService;
 use tonic::service::{Interceptor, Routes};
 
 use super::leader;
-use crate::grpc::direct::DirectMethods;
-use crate::grpc::requests::accepting;
+use crate::grpc::server::direct::DirectMethods;
+use crate::grpc::server::requests::accepting;
 use crate::grpc::{BackupServiceImpl, EdgeLimits};
 use crate::node::RaftNode;
-use crate::node::intake::Intake;
+use crate::node::handle::intake::Intake;
 use crate::proto::fleet_server::FleetServer;
 use crate::router::RouterStateMachine;
 

@@ -9,7 +9,7 @@ use tokio_stream::wrappers::ReceiverStream;
 use tonic::{Request, Response, Status};
 
 use crate::grpc::deadline::Deadline;
-use crate::grpc::watch::refused as watch_refused;
+use crate::grpc::services::watch::refused as watch_refused;
 use crate::node::Stale;
 use crate::router::{
     CommandOutput, Health, Id, LocalService, Outcome, Rejection, RouterCommand, RouterResponse,

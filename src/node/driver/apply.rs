@@ -7,7 +7,7 @@
 use super::{APPLY_BACKLOG, APPLY_PIECE, Cause, DUE_INTERVAL, Driver, Now};
 use crate::core::Input;
 use crate::network::RaftNetwork;
-use crate::node::applier::ApplyJob;
+use crate::node::apply::applier::ApplyJob;
 use crate::node::events::NodeEvent;
 use crate::state_machine::StateMachine;
 use crate::types::LogIndex;

@@ -1,10 +1,15 @@
 //! Changes of the members.
 
+pub(super) mod addresses;
+pub(super) mod auto_join;
+pub(super) mod discovery;
+mod founder;
+
 use super::{Cause, Driver, Now};
 use crate::core::{Change, ChangeError, Input};
 use crate::network::{Forward, ForwardReply, RaftNetwork};
-use crate::node::forwarded_change;
 use crate::node::inbox::ChangeReply;
+use crate::node::proposal::forwarded_change;
 use crate::state_machine::StateMachine;
 use crate::types::{LogId, LogIndex, ReplicaId};
 use crate::wal::Medium;

@@ -12,7 +12,7 @@ use crate::core::{
 use crate::entry::EntryBatch;
 use crate::network::{NetworkEvent, RaftNetwork, SendOutcome};
 use crate::node::events::NodeEvent;
-use crate::node::trace;
+use crate::node::proposal::trace;
 use crate::state_machine::StateMachine;
 use crate::types::{LogIndex, NodeId, ReplicaId};
 use crate::wal::Medium;

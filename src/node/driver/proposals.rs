@@ -1,12 +1,16 @@
 //! Proposals from the inbox into the log: which are appended, which wait and which are refused.
 
+pub(super) mod admission;
+mod forwarding;
+pub(super) mod traces;
+
 use std::sync::Arc;
 
 use super::{Cause, Driver, Now, Uncommitted};
 use crate::core::Input;
 use crate::error::{Budget, ProposeError};
 use crate::network::RaftNetwork;
-use crate::node::pending::PendingProposal;
+use crate::node::proposal::pending::PendingProposal;
 use crate::node::status::leader_hint;
 use crate::state_machine::StateMachine;
 use crate::types::{LogId, LogIndex, Micros, Term};

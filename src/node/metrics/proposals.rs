@@ -11,8 +11,8 @@ use crate::error::ProposeError;
 use crate::labels::NodeLabels;
 use crate::node::clock::Clock;
 use crate::node::panics::guarded;
-use crate::node::system_entry::SystemEntry;
-use crate::node::trace::{self, Trace};
+use crate::node::proposal::system_entry::SystemEntry;
+use crate::node::proposal::trace::{self, Trace};
 use crate::state_machine::ResponseKind;
 use crate::types::Micros;
 

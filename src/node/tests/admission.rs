@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use super::bed::{Answer, Bed, led};
 use crate::error::ProposeError;
-use crate::node::apply_time::Work;
+use crate::node::apply::apply_time::Work;
 use crate::types::{Micros, NodeId};
 
 const MILLISECOND: Micros = 1_000;

@@ -8,11 +8,11 @@ use super::bed::{Answer, Journal};
 use super::failures::Alone;
 use crate::entry::frame;
 use crate::error::{ProposeError, SessionRefusal};
-use crate::node::applier::{Applier, ApplyJob};
+use crate::node::apply::applier::{Applier, ApplyJob};
 use crate::node::context::NodeContext;
-use crate::node::envelope::encode;
-use crate::node::forwarded::Ticket;
-use crate::node::pending::PendingProposal;
+use crate::node::proposal::envelope::encode;
+use crate::node::proposal::forwarded::Ticket;
+use crate::node::proposal::pending::PendingProposal;
 use crate::sim::Random;
 use crate::types::{EntryKind, LogId, LogIndex, Micros};
 

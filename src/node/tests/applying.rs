@@ -7,13 +7,13 @@ use bytes::Bytes;
 
 use super::bed::Journal;
 use crate::entry::{entries_in, frame};
-use crate::node::applier::{Applier, ApplyJob};
+use crate::node::apply::applier::{Applier, ApplyJob};
+use crate::node::apply::replica_state::ReplicaState;
 use crate::node::clock::Clock;
 use crate::node::context::NodeContext;
-use crate::node::envelope::{InSession, encode};
-use crate::node::one_thread::CLUSTER;
-use crate::node::replica_state::ReplicaState;
-use crate::node::system_entry::SystemEntry;
+use crate::node::proposal::envelope::{InSession, encode};
+use crate::node::proposal::system_entry::SystemEntry;
+use crate::node::start::one_thread::CLUSTER;
 use crate::snapshot::{SnapshotFolder, SnapshotHead};
 use crate::state_machine::{ApplyContext, Batch, Cause, Changes, CommandError, DiskStateMachine};
 use crate::state_machine::{Frozen, OnDisk, RestoreError, StateMachine, StoreError};

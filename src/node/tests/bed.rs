@@ -17,17 +17,17 @@ use crate::network::{
     Forward, Held, InProcessHub, InProcessNetwork, LocalFacts, NetworkEvent, PeerAddress,
     RaftNetwork, SendOutcome,
 };
+use crate::node::apply::replica_state::ReplicaState;
+use crate::node::apply::snapshotter::{SnapshotEvent, SnapshotJob, Snapshotter};
 use crate::node::clock::Now;
 use crate::node::driver::SnapshotSink;
 use crate::node::driver::invariants::DriverObserver;
-use crate::node::envelope::{InSession, encode};
 use crate::node::inbox::{Inbox, Queues, Request};
-use crate::node::one_thread::{OneThread, identity, log_sink};
-use crate::node::pending::{PendingProposal, Reply};
-use crate::node::replica_state::ReplicaState;
-use crate::node::restore::restore_replica;
-use crate::node::snapshotter::{SnapshotEvent, SnapshotJob, Snapshotter};
-use crate::node::system_entry::SystemEntry;
+use crate::node::proposal::envelope::{InSession, encode};
+use crate::node::proposal::pending::{PendingProposal, Reply};
+use crate::node::proposal::system_entry::SystemEntry;
+use crate::node::start::one_thread::{OneThread, identity, log_sink};
+use crate::node::start::restore::restore_replica;
 use crate::snapshot::{Export, SnapshotFolder, SnapshotOptions};
 use crate::state_machine::{ApplyContext, CommandError, Frozen, RestoreError, StateMachine};
 use crate::types::{EntryKind, LogId, LogIndex, Micros, NodeId, ReplicaId};

@@ -4,9 +4,9 @@ use tokio::sync::oneshot;
 
 use super::bed::Bed;
 use crate::core::{Change, MemberInfo};
-use crate::node::envelope::encode;
 use crate::node::inbox::Request;
-use crate::node::pending::PendingProposal;
+use crate::node::proposal::envelope::encode;
+use crate::node::proposal::pending::PendingProposal;
 use crate::sim::{DiskLedger, DiskLedgerWorkload, Workload};
 use crate::state_machine::OnDisk;
 use crate::types::{EntryKind, Micros, NodeId};

@@ -13,7 +13,7 @@ use crate::labels::NodeLabels;
 use crate::node::event_loop;
 use crate::node::events::NodeEvent;
 use crate::node::metrics::leases::LeaseMetrics;
-use crate::node::threads::Snapshotters;
+use crate::node::start::threads::Snapshotters;
 use crate::types::NodeId;
 use crate::wal::Memory;
 

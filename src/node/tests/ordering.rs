@@ -3,7 +3,7 @@
 use std::sync::Arc;
 
 use crate::network::InLine;
-use crate::node::ordering::{OrderedStream, PeerStreams, REMEMBERED, StreamPosition};
+use crate::node::proposal::ordering::{OrderedStream, PeerStreams, REMEMBERED, StreamPosition};
 
 fn at(number: u64, sequence_number: u64) -> InLine {
     InLine {

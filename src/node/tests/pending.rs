@@ -6,7 +6,7 @@ use bytes::Bytes;
 use tokio::sync::oneshot;
 
 use crate::error::ProposeError;
-use crate::node::pending::{PendingProposal, PendingProposals};
+use crate::node::proposal::pending::{PendingProposal, PendingProposals};
 use crate::types::{EntryKind, LogId, Micros};
 
 type Answer = oneshot::Receiver<Result<u8, ProposeError>>;

@@ -7,9 +7,9 @@ use tokio::sync::mpsc;
 
 use super::bed::{Bed, Journal, led};
 use crate::error::ProposeError;
-use crate::node::envelope::encode;
-use crate::node::ordering::{OrderedStream, StreamPosition};
-use crate::node::pending::{PipelineReply, Reply};
+use crate::node::proposal::envelope::encode;
+use crate::node::proposal::ordering::{OrderedStream, StreamPosition};
+use crate::node::proposal::pending::{PipelineReply, Reply};
 use crate::types::{EntryKind, Micros, NodeId};
 use crate::wal::Crash;
 

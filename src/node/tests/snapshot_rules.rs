@@ -9,10 +9,10 @@ use crate::core::{
 };
 use crate::entry::EntryBatch;
 use crate::network::{LocalFacts, NetworkEvent, PeerFacts};
+use crate::node::apply::snapshotter::SnapshotEvent;
 use crate::node::events::NodeEvent;
 use crate::node::inbox::Request;
-use crate::node::one_thread::CLUSTER;
-use crate::node::snapshotter::SnapshotEvent;
+use crate::node::start::one_thread::CLUSTER;
 use crate::snapshot::{REPLICA_FORMAT, SnapshotHead, SnapshotOptions, StoredSnapshot};
 use crate::types::{ClusterId, Incarnation, LogId, LogIndex, Micros, NodeId};
 use crate::wal::{Files, SyncPolicy};

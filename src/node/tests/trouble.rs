@@ -7,7 +7,7 @@ use super::members::update;
 use crate::config::limits::SESSION_IDLE_US;
 use crate::error::{ProposeError, SessionRefusal};
 use crate::node::Stale;
-use crate::node::envelope::{InSession, encode};
+use crate::node::proposal::envelope::{InSession, encode};
 use crate::types::{EntryKind, LogIndex, Micros, NodeId};
 use crate::wal::{Crash, LogOptions};
 

@@ -7,9 +7,9 @@ use tokio::sync::oneshot;
 
 use super::bed::{Bed, Journal, led};
 use crate::core::Change;
-use crate::node::envelope::encode;
 use crate::node::inbox::{ReadWaiter, Request};
-use crate::node::pending::Reply;
+use crate::node::proposal::envelope::encode;
+use crate::node::proposal::pending::Reply;
 use crate::types::{EntryKind, Micros, NodeId};
 use crate::wal::Crash;
 

@@ -13,13 +13,13 @@ use tokio::sync::oneshot;
 
 use super::*;
 use crate::entry::frame;
-use crate::node::applier::{Applier, ApplyJob, Restoring};
+use crate::node::apply::applier::{Applier, ApplyJob, Restoring};
+use crate::node::apply::replica_state::ReplicaState;
 use crate::node::clock::Clock;
 use crate::node::context::NodeContext;
-use crate::node::envelope::encode;
 use crate::node::inbox::Inbox;
-use crate::node::pending::PendingProposal;
-use crate::node::replica_state::ReplicaState;
+use crate::node::proposal::envelope::encode;
+use crate::node::proposal::pending::PendingProposal;
 use crate::router::{RouterCommand, RouterStateMachine};
 use crate::state_machine::{Cause, Changes, RecordEncoder, StateMachine};
 use crate::types::{ClusterId, EntryKind, Incarnation, LogId, LogIndex, ReplicaId};

@@ -12,8 +12,8 @@ use ring::hkdf::{HKDF_SHA256, Salt};
 
 use super::directory::{sync_dir, write_new};
 use super::{Authority, CA_LIFE, CertsError, ClusterCa, DAY};
-use crate::quic::credentials::{Credentials, check_key_file};
-use crate::quic::credentials_error::CredentialsError;
+use crate::quic::certs::credentials::{Credentials, check_key_file};
+use crate::quic::certs::credentials_error::CredentialsError;
 use crate::quic::identity::is_name;
 use crate::types::{ClusterId, NodeId};
 

@@ -3,9 +3,9 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use crate::node::envelope::{self, InSession};
-use crate::node::sessions::SessionLimits;
-use crate::node::system_entry::SystemEntry;
+use crate::node::apply::sessions::SessionLimits;
+use crate::node::proposal::envelope::{self, InSession};
+use crate::node::proposal::system_entry::SystemEntry;
 use crate::types::{Entry, EntryKind, LogIndex, Micros};
 
 /// What an entry does to sessions.

@@ -16,13 +16,13 @@ use crate::core::{
 };
 use crate::entry::EntryBatch;
 use crate::network::RaftNetwork;
-use crate::node::applier::{ApplyJob, Restoring};
+use crate::node::apply::applier::{ApplyJob, Restoring};
+use crate::node::apply::replica_error::LoadError;
+use crate::node::apply::replica_state::ReplicaState;
+use crate::node::apply::snapshotter::{SnapshotEvent, SnapshotJob};
 use crate::node::driver::{Cause, Driver, Now};
 use crate::node::events::NodeEvent;
 use crate::node::metrics::transfers::Transfer;
-use crate::node::replica_error::LoadError;
-use crate::node::replica_state::ReplicaState;
-use crate::node::snapshotter::{SnapshotEvent, SnapshotJob};
 use crate::node::status::Retried;
 use crate::snapshot::{REPLICA_FORMAT, SnapshotFolder, SnapshotHead, StoredSnapshot};
 use crate::state_machine::StateMachine;

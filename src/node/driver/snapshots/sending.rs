@@ -7,10 +7,10 @@ use bytes::Bytes;
 
 use crate::core::{Input, Message, SnapshotChunk, SnapshotInput, SnapshotMark, SnapshotOffer};
 use crate::network::RaftNetwork;
+use crate::node::apply::snapshotter::SnapshotJob;
 use crate::node::driver::Cause;
 use crate::node::driver::{Driver, Now};
 use crate::node::metrics::transfers::Transfer;
-use crate::node::snapshotter::SnapshotJob;
 use crate::snapshot::{REPLICA_FORMAT, SnapshotSum, StoredSnapshot};
 use crate::state_machine::StateMachine;
 use crate::types::{LogId, Micros, NodeId};

@@ -11,7 +11,7 @@ use sync::{AtomicU64, Ordering, block_on, check, thread};
     dead_code,
     reason = "the node's own, with loom's primitives"
 )]
-#[path = "../../applied_index.rs"]
+#[path = "../../apply/applied_index.rs"]
 mod applied_index;
 
 use applied_index::AppliedIndex;

@@ -6,7 +6,8 @@ use tokio::sync::oneshot;
 
 use crate::concurrency::modelled as sync;
 use crate::error::ProposeError;
-use crate::node::{forwarded, pending, snapshotter};
+use crate::node::proposal::pending;
+use crate::node::{apply, proposal};
 use crate::types::EntryKind;
 use pending::PendingProposal;
 use sync::{block_on, check, thread};

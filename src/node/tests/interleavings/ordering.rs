@@ -11,7 +11,7 @@ use sync::{AtomicBool, Ordering, check, thread};
     dead_code,
     reason = "the node's own, with loom's primitives"
 )]
-#[path = "../../ordering.rs"]
+#[path = "../../proposal/ordering.rs"]
 mod ordering;
 
 use ordering::StreamPosition;

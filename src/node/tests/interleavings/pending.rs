@@ -8,7 +8,7 @@ use tokio::sync::oneshot;
 
 use crate::concurrency::modelled as sync;
 use crate::error::ProposeError;
-use crate::node::{metrics, ordering, trace};
+use crate::node::proposal::{ordering, trace};
 use crate::types::{EntryKind, LogId, LogIndex, Micros};
 use sync::{check, thread};
 
@@ -18,7 +18,7 @@ use sync::{check, thread};
     dead_code,
     reason = "the node's own, with loom's primitives"
 )]
-#[path = "../../pending.rs"]
+#[path = "../../proposal/pending.rs"]
 mod pending;
 
 use pending::{PendingProposal, PendingProposals};

@@ -5,8 +5,8 @@ use std::sync::Arc;
 use std::task::{Context, Poll, Waker};
 
 use crate::concurrency::modelled as sync;
+use crate::node::apply::{replica_error, replica_state, store_views};
 use crate::node::tests::bed::Journal;
-use crate::node::{panics, replica_error, replica_state, store_views};
 use crate::state_machine::{ApplyContext, StateMachine};
 use crate::types::{LogId, LogIndex};
 use replica_state::ReplicaState;
@@ -17,7 +17,7 @@ use sync::{block_on, check, thread};
     dead_code,
     reason = "the node's own, with loom's primitives"
 )]
-#[path = "../../applied_index.rs"]
+#[path = "../../apply/applied_index.rs"]
 mod applied_index;
 #[allow(
     clippy::duplicate_mod,
@@ -26,7 +26,7 @@ mod applied_index;
     unreachable_pub,
     reason = "the node's own, with loom's primitives"
 )]
-#[path = "../../state_view.rs"]
+#[path = "../../apply/state_view.rs"]
 mod state_view;
 
 use state_view::{Applied, StateView};

@@ -1,0 +1,379 @@
+//! Accepts client connections, performs the TLS handshake and passes connections on to the server.
+
+use std::collections::HashMap;
+use std::future::Future;
+use std::io;
+use std::net::{IpAddr, SocketAddr};
+use std::pin::Pin;
+use std::sync::{Arc, Mutex};
+use std::task::{Context, Poll};
+use std::time::{Duration, Instant};
+
+use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
+use tokio::sync::{OwnedSemaphorePermit, Semaphore};
+
+use crate::concurrency::lock;
+
+use super::connections::{Client, Connections, Registration};
+use super::frame_limit::FrameLimiter;
+use super::frames::{Farewell, SocketAuthority};
+use super::listener::{Accepted, EdgeListener, is_own_user};
+use super::trust::Trust;
+use crate::grpc::connect::Stream;
+use crate::grpc::identity::{Caller, Role};
+
+/// The time limit of the TLS handshake, and then of the HTTP/2 preface.
+const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(5);
+/// The same while at least [`CROWD`] connections are at those steps. They share the processors, so with the short limit
+/// all of them could fail, and come back together.
+const CROWDED_TIMEOUT: Duration = Duration::from_secs(30);
+const CROWD: usize = 128;
+/// Pause after a failed accept, so that the loop does not spin while descriptors are exhausted.
+const ACCEPT_PAUSE: Duration = Duration::from_millis(50);
+
+/// How connections are secured.
+pub(crate) enum Security {
+    Tls(Arc<Trust>),
+    Plain { role: Role },
+}
+
+impl Security {
+    /// The trust settings; none without TLS.
+    pub(crate) fn trust(&self) -> Option<Arc<Trust>> {
+        match self {
+            Self::Tls(trust) => Some(Arc::clone(trust)),
+            Self::Plain { .. } => None,
+        }
+    }
+}
+
+/// Counts, by its clones, the connections of a listener that have not begun HTTP/2.
+#[derive(Clone, Default)]
+struct Newcomer(Arc<()>);
+
+impl Newcomer {
+    /// Completes when the time for one step of its handshake is over.
+    async fn timeout(&self) {
+        tokio::time::sleep(HANDSHAKE_TIMEOUT).await;
+        if Arc::strong_count(&self.0) > CROWD {
+            tokio::time::sleep(CROWDED_TIMEOUT - HANDSHAKE_TIMEOUT).await;
+        }
+    }
+}
+
+/// A client connection with its caller.
+pub(crate) struct EdgeIo {
+    stream: Box<dyn Stream>,
+    caller: Arc<Caller>,
+    /// Cuts the connection if it floods the server with control frames.
+    frames: FrameLimiter,
+    farewell: Farewell,
+    last_read: LastRead,
+    /// Mends the authority of requests on a unix socket.
+    authority: Option<SocketAuthority>,
+    /// Until the client has begun HTTP/2: the server sends no keep-alives before that, and would wait for ever.
+    preface_timeout: Option<Pin<Box<dyn Future<Output = ()> + Send>>>,
+    from: Option<SocketAddr>,
+    refusals: Arc<RefusalLog>,
+    registration: Registration,
+    /// Counts against the limit of connections.
+    _permit: OwnedSemaphorePermit,
+}
+
+/// What a request knows about its connection.
+#[derive(Clone, Debug)]
+pub(super) struct ConnectInfo {
+    pub(crate) caller: Arc<Caller>,
+}
+
+/// When a connection last received anything.
+#[derive(Clone)]
+pub(super) struct LastRead(Arc<Mutex<tokio::time::Instant>>);
+
+impl LastRead {
+    pub(crate) fn get(&self) -> tokio::time::Instant {
+        *lock(&self.0)
+    }
+}
+
+impl EdgeIo {
+    pub(super) fn info(&self) -> ConnectInfo {
+        ConnectInfo {
+            caller: self.caller.clone(),
+        }
+    }
+
+    pub(super) fn last_read(&self) -> LastRead {
+        self.last_read.clone()
+    }
+}
+
+/// Accepts connections for ever. Each gets a task, which runs `serve` after the handshake.
+pub(crate) async fn accept<F: Future<Output = ()> + Send>(
+    listener: EdgeListener,
+    security: Security,
+    permits: Arc<Semaphore>,
+    connections: Arc<Connections>,
+    serve: impl FnOnce(EdgeIo) -> F + Clone + Send + 'static,
+) {
+    let security = Arc::new(security);
+    let refusals = Arc::new(RefusalLog::default());
+    let newcomer = Newcomer::default();
+    loop {
+        let accepted = match listener.accept().await {
+            Ok(accepted) => accepted,
+            Err(error) => {
+                refusals.log(None, &format!("accepting failed: {error}"));
+                tokio::time::sleep(ACCEPT_PAUSE).await;
+                continue;
+            }
+        };
+        let from = accepted.from();
+        let Ok(permit) = permits.clone().try_acquire_owned() else {
+            refusals.log(
+                from,
+                "too many connections; raise [edge] max_connections if this is wanted",
+            );
+            continue;
+        };
+        let (security, refusals, serve) = (security.clone(), refusals.clone(), serve.clone());
+        let (connections, newcomer) = (connections.clone(), newcomer.clone());
+        tokio::spawn(async move {
+            // Boxed, so that the task does not keep the memory of a TLS handshake.
+            match Box::pin(handshake(accepted, &security, &connections, &newcomer)).await {
+                Ok((stream, caller, registration)) => {
+                    if let Caller::Refused { why } = &caller {
+                        refusals.log(from, why);
+                    }
+                    let io = EdgeIo {
+                        stream,
+                        caller: Arc::new(caller),
+                        frames: FrameLimiter::new(Instant::now()),
+                        farewell: Farewell::default(),
+                        last_read: LastRead(Arc::new(tokio::time::Instant::now().into())),
+                        authority: from.is_none().then(SocketAuthority::new),
+                        preface_timeout: Some(Box::pin(async move { newcomer.timeout().await })),
+                        from,
+                        refusals,
+                        registration,
+                        _permit: permit,
+                    };
+                    serve(io).await;
+                }
+                Err(Some(why)) => refusals.log(from, &why),
+                Err(None) => tracing::debug!(?from, "connection closed before its TLS handshake"),
+            }
+        });
+    }
+}
+
+/// # Errors
+/// Why the client is refused; nothing if it closed the connection first, as checks of load balancers do.
+async fn handshake(
+    accepted: Accepted,
+    security: &Security,
+    connections: &Arc<Connections>,
+    newcomer: &Newcomer,
+) -> Result<(Box<dyn Stream>, Caller, Registration), Option<String>> {
+    let (stream, from) = match accepted {
+        Accepted::Tcp(stream, from) => (stream, from),
+        Accepted::Unix(stream) => {
+            is_own_user(&stream)?;
+            let Security::Plain { role } = *security else {
+                return Err(Some("a unix socket has no TLS".to_owned()));
+            };
+            let caller = Caller::Plain { role };
+            return Ok((Box::new(stream), caller, connections.add(None)));
+        }
+    };
+    stream
+        .set_nodelay(true)
+        .map_err(|error| error.to_string())?;
+    let trust = match security {
+        Security::Plain { role } => {
+            let caller = Caller::Plain { role: *role };
+            return Ok((Box::new(stream), caller, connections.add(None)));
+        }
+        Security::Tls(trust) => trust,
+    };
+    let (generation, acceptor) = trust.acceptor();
+    let accepted = tokio::select! {
+        biased;
+        accepted = acceptor.accept(stream) => accepted,
+        () = newcomer.timeout() => return Err(Some("the TLS handshake took too long".to_owned())),
+    };
+    let tls = accepted.map_err(|error| {
+        let gone = [io::ErrorKind::UnexpectedEof, io::ErrorKind::ConnectionReset];
+        (!gone.contains(&error.kind())).then(|| format!("TLS: {error}"))
+    })?;
+    let chain = tls.get_ref().1.peer_certificates().unwrap_or_default();
+    let chain: Vec<_> = chain.iter().map(|der| der.clone().into_owned()).collect();
+    let caller = match chain.first() {
+        Some(certificate) => Caller::of_certificate(certificate, trust.cluster),
+        // Health probes have no certificate, and are frequent.
+        None => Caller::Anonymous,
+    };
+    let name = match &caller {
+        Caller::Client { name, .. } => name.clone(),
+        _ => "without a certificate".to_owned(),
+    };
+    let registration = trust.admit(generation, Client { chain, name, from })?;
+    Ok((Box::new(tls), caller, registration))
+}
+
+/// Logs refused clients, at most one line per source address in an interval.
+#[derive(Default)]
+struct RefusalLog {
+    logged: std::sync::Mutex<HashMap<Option<IpAddr>, (Instant, u64)>>,
+}
+
+const REFUSAL_INTERVAL: Duration = Duration::from_secs(10);
+const REFUSAL_SOURCES: usize = 1024;
+
+impl RefusalLog {
+    fn log(&self, from: Option<SocketAddr>, why: &str) {
+        let Some(suppressed) = self.admit(from.map(|from| from.ip()), Instant::now()) else {
+            return;
+        };
+        let from = from.map_or_else(|| "-".to_owned(), |from| from.to_string());
+        tracing::info!(%from, why = %why.escape_debug(), suppressed, "client refused");
+    }
+
+    /// The number of suppressed lines since the last one about this source; `None` suppresses this one.
+    fn admit(&self, source: Option<IpAddr>, now: Instant) -> Option<u64> {
+        let mut logged = lock(&self.logged);
+        if let Some((last, suppressed)) = logged.get_mut(&source)
+            && now.duration_since(*last) < REFUSAL_INTERVAL
+        {
+            *suppressed += 1;
+            return None;
+        }
+        if logged.len() >= REFUSAL_SOURCES {
+            logged.retain(|_, (last, _)| now.duration_since(*last) < REFUSAL_INTERVAL);
+        }
+        if logged.len() >= REFUSAL_SOURCES {
+            return None;
+        }
+        let before = logged.insert(source, (now, 0));
+        Some(before.map_or(0, |(_, suppressed)| suppressed))
+    }
+}
+
+impl AsyncRead for EdgeIo {
+    fn poll_read(
+        mut self: Pin<&mut Self>,
+        cx: &mut Context<'_>,
+        buf: &mut ReadBuf<'_>,
+    ) -> Poll<io::Result<()>> {
+        // The server always has a read pending, so failing reads ends the connection.
+        if Pin::new(&mut self.registration.end).poll(cx).is_ready() {
+            return Poll::Ready(Err(io::ErrorKind::ConnectionAborted.into()));
+        }
+        let before = buf.filled().len();
+        let polled = Pin::new(&mut self.stream).poll_read(cx, buf);
+        let read = buf.filled_mut().get_mut(before..).unwrap_or_default();
+        if !read.is_empty() {
+            self.farewell.heard_client();
+            *lock(&self.last_read.0) = tokio::time::Instant::now();
+        }
+        if let Some(authority) = &mut self.authority {
+            authority.mend(read);
+        }
+        if !self.frames.received(read, Instant::now) {
+            let why = "connection cut: too many HTTP/2 control frames";
+            self.refusals.log(self.from, why);
+            return Poll::Ready(Err(io::ErrorKind::ConnectionAborted.into()));
+        }
+        if self.frames.has_begun() {
+            self.preface_timeout = None;
+        } else if polled.is_pending()
+            && let Some(timeout) = &mut self.preface_timeout
+            && timeout.as_mut().poll(cx).is_ready()
+        {
+            // A future that has completed must not be polled again.
+            self.preface_timeout = None;
+            self.refusals
+                .log(self.from, "the HTTP/2 preface took too long");
+            return Poll::Ready(Err(io::ErrorKind::TimedOut.into()));
+        }
+        polled
+    }
+}
+
+impl AsyncWrite for EdgeIo {
+    fn poll_write(
+        mut self: Pin<&mut Self>,
+        cx: &mut Context<'_>,
+        buf: &[u8],
+    ) -> Poll<io::Result<usize>> {
+        let polled = Pin::new(&mut self.stream).poll_write(cx, buf);
+        if let Poll::Ready(Ok(bytes)) = &polled {
+            self.frames.sent(*bytes);
+            if let Some(why) = self.farewell.sent(&buf[..*bytes]) {
+                let why = format!("connection ended: {why}");
+                self.refusals.log(self.from, &why);
+            }
+        }
+        polled
+    }
+
+    fn poll_flush(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
+        Pin::new(&mut self.stream).poll_flush(cx)
+    }
+
+    fn poll_shutdown(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
+        Pin::new(&mut self.stream).poll_shutdown(cx)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use tokio::sync::oneshot::error::TryRecvError;
+
+    use super::*;
+
+    #[test]
+    fn closing_an_edge_ends_connections_whose_handshake_is_under_way() {
+        let connections = Arc::new(Connections::default());
+        let mut before = connections.add(None);
+        assert!(before.end.try_recv() == Err(TryRecvError::Empty));
+        connections.end();
+        let mut after = connections.add(None);
+        for end in [&mut before.end, &mut after.end] {
+            assert!(end.try_recv() == Err(TryRecvError::Closed));
+        }
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_crowd_gets_more_time_for_its_handshakes() {
+        for (count, limit) in [(2, HANDSHAKE_TIMEOUT), (9000, CROWDED_TIMEOUT)] {
+            let (all, begun) = (
+                vec![Newcomer::default(); count],
+                tokio::time::Instant::now(),
+            );
+            all[0].timeout().await;
+            assert_eq!(begun.elapsed().as_secs(), limit.as_secs());
+        }
+    }
+
+    #[test]
+    fn refusals_are_logged_once_per_interval_and_counted() {
+        let refusals = RefusalLog::default();
+        let (start, source) = (Instant::now(), Some(IpAddr::from([10, 0, 0, 1])));
+        assert_eq!(refusals.admit(source, start), Some(0));
+        assert_eq!(refusals.admit(source, start), None);
+        assert_eq!(refusals.admit(None, start), Some(0));
+        assert_eq!(refusals.admit(source, start + REFUSAL_INTERVAL), Some(1));
+    }
+
+    #[test]
+    fn refusals_from_many_sources_take_bounded_memory() {
+        let refusals = RefusalLog::default();
+        let start = Instant::now();
+        for n in 0..2 * REFUSAL_SOURCES as u32 {
+            refusals.admit(Some(IpAddr::from(n.to_be_bytes())), start);
+        }
+        assert_eq!(refusals.logged.lock().expect("lock").len(), REFUSAL_SOURCES);
+        assert_eq!(refusals.admit(None, start + REFUSAL_INTERVAL), Some(0));
+    }
+}

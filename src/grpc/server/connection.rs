@@ -1,0 +1,181 @@
+//! One HTTP/2 connection of a client, from its preface to its end.
+//!
+//! The frequent calls run inside the connection's task, which answers and flushes them in one turn; see
+//! [`direct`](super::direct). Every other call gets a task and goes to tonic; see [`routed`](super::routed).
+
+use std::future::poll_fn;
+use std::pin::{Pin, pin};
+use std::sync::Arc;
+use std::task::{Context, Poll};
+use std::time::Duration;
+
+use bytes::Bytes;
+use futures_util::stream::{FuturesUnordered, Stream};
+use h2::server::{Builder, Connection};
+use h2::{Ping, PingPong, Reason};
+use tokio::time::{Instant, Sleep, sleep};
+
+use super::accept::{EdgeIo, LastRead};
+use super::authorize::Roles;
+use super::connection_waker::ConnectionWaker;
+use super::direct::DirectCalls;
+use super::go_away::GoAway;
+use super::requests::refusal;
+use super::routed::RoutedCalls;
+use crate::grpc::identity::Role;
+use crate::grpc::options::EdgeLimits;
+use crate::node::handle::intake::{Callers, Counted};
+
+const MAX_HEADER_LIST: u32 = 16 << 10;
+/// A client that has sent nothing for so long gets a PING.
+const KEEPALIVE_INTERVAL: Duration = Duration::from_secs(20);
+const KEEPALIVE_TIMEOUT: Duration = Duration::from_secs(10);
+/// Streams that a client may reset before they were handled, for each one that it may have open. While a node stalls,
+/// every call that times out is such a stream. More are treated as abuse (rapid reset).
+const PENDING_RESETS_PER_STREAM: usize = 16;
+/// Frames for streams that have ended, in the whole life of a connection. A call that is refused or times out while its
+/// client still sends causes some.
+const MAX_STREAM_ERRORS: usize = 1 << 20;
+/// Unread bytes of one call.
+const STREAM_WINDOW: u32 = 1 << 20;
+/// The largest that HTTP/2 allows, so that the windows of the calls are the limit. The HTTP/2 library ends a connection
+/// whose unread small frames, at 256 bytes each, exceed half of it. One call whose window is full of small messages
+/// counts for 8 MiB or more.
+const CONNECTION_WINDOW: u32 = (1 << 31) - 1;
+
+/// What the connections of one listener share.
+pub(crate) struct Server {
+    pub(crate) limits: EdgeLimits,
+    pub(crate) roles: Roles,
+    pub(crate) callers: Arc<Callers>,
+    pub(crate) go_away: Arc<GoAway>,
+    pub(crate) direct: DirectCalls,
+    pub(crate) routed: RoutedCalls,
+}
+
+impl Server {
+    /// Serves a connection until it ends. Once the client is sent away, only the calls in progress go on.
+    pub(crate) async fn serve(&self, io: EdgeIo) {
+        let (info, last_read) = (io.info(), io.last_read());
+        let has_role = |role| self.roles.check(&info.caller, role).is_ok();
+        let mut stay = (self.go_away).add(has_role(Role::Operator), Instant::now().into_std());
+        let handshake = tokio::select! {
+            biased;
+            handshake = self.settings().handshake::<_, Bytes>(io) => handshake,
+            _ = &mut stay.over => return,
+        };
+        let mut connection: Connection<EdgeIo, Bytes> = match handshake {
+            Ok(connection) => connection,
+            Err(error) => return tracing::debug!(%error, "a client did not begin HTTP/2"),
+        };
+        let mut keep_alive = KeepAlive::new(connection.ping_pong(), last_read);
+        // All direct calls are writes. Tonic's services refuse the calls of other clients.
+        let may_write = has_role(Role::Writer);
+        let (mut calls, mut counted) = (FuturesUnordered::new(), Counted::default());
+        // Most connections have one call at a time. `calls` would allocate for it, and wake the task once more.
+        let mut single = pin!(None);
+        let waker = poll_fn(|context| Poll::Ready(ConnectionWaker::new(context.waker()))).await;
+        let mut is_closing = false;
+        let ended = poll_fn(|context| {
+            if !is_closing && Pin::new(&mut stay.over).poll(context).is_ready() {
+                is_closing = true;
+                connection.graceful_shutdown();
+            }
+            if keep_alive.has_failed(context) {
+                connection.abrupt_shutdown(Reason::NO_ERROR);
+                // One attempt to send that, since the client may never read again.
+                let _ = connection.poll_closed(context);
+                return Poll::Ready(Ok(()));
+            }
+            loop {
+                // Before the connection is polled, so that their answers leave in this turn.
+                let mut own = waker.muted(|| {
+                    let call = single.as_mut().as_pin_mut();
+                    if call.is_some_and(|call| Future::poll(call, context).is_ready()) {
+                        single.set(None);
+                    }
+                    while !calls.is_empty() && Pin::new(&mut calls).poll_next(context).is_ready() {}
+                });
+                let Some((request, mut respond)) =
+                    std::task::ready!(connection.poll_accept(&mut own)).transpose()?
+                else {
+                    return Poll::Ready(Ok::<_, h2::Error>(()));
+                };
+                if let Some(refusal) = refusal(&request) {
+                    let _ = respond.send_response(refusal, true);
+                    continue;
+                }
+                match self.direct.find(&request).filter(|_| may_write) {
+                    Some(method) => {
+                        self.callers.count(&mut counted);
+                        let call = method.call(request, respond, &info, &self.routed);
+                        match single.is_none() {
+                            true => single.set(Some(call)),
+                            false => calls.push(call),
+                        }
+                    }
+                    None => (self.routed).spawn(request, Bytes::new(), respond, info.clone()),
+                }
+            }
+        });
+        if let Err(error) = ended.await {
+            tracing::debug!(%error, "a client's connection failed");
+        }
+    }
+
+    fn settings(&self) -> Builder {
+        let streams = self.limits.max_streams;
+        let mut settings = Builder::new();
+        settings
+            .initial_window_size(STREAM_WINDOW)
+            .initial_connection_window_size(CONNECTION_WINDOW)
+            .max_local_error_reset_streams(Some(MAX_STREAM_ERRORS))
+            .max_concurrent_streams(streams)
+            .max_header_list_size(MAX_HEADER_LIST)
+            .max_pending_accept_reset_streams(
+                PENDING_RESETS_PER_STREAM.saturating_mul(streams as usize),
+            );
+        settings
+    }
+}
+
+/// Finds clients that have vanished without closing their connection.
+struct KeepAlive {
+    pings: Option<PingPong>,
+    last_read: LastRead,
+    /// When the latest PING was sent.
+    pinged: Option<Instant>,
+    timer: Pin<Box<Sleep>>,
+}
+
+impl KeepAlive {
+    fn new(pings: Option<PingPong>, last_read: LastRead) -> Self {
+        Self {
+            pings,
+            last_read,
+            pinged: None,
+            timer: Box::pin(sleep(KEEPALIVE_INTERVAL)),
+        }
+    }
+
+    /// Whether the client has sent nothing since a PING whose time is over.
+    fn has_failed(&mut self, context: &mut Context<'_>) -> bool {
+        while self.timer.as_mut().poll(context).is_ready() {
+            let (now, last_read) = (Instant::now(), self.last_read.get());
+            if self.pinged.take().is_some_and(|pinged| last_read < pinged) {
+                return true;
+            }
+            let mut next = last_read + KEEPALIVE_INTERVAL;
+            if next <= now {
+                if let Some(pings) = &mut self.pings {
+                    // The library sends no PING until the previous answer is taken.
+                    let _ = pings.poll_pong(context);
+                    let _ = pings.send_ping(Ping::opaque());
+                }
+                (self.pinged, next) = (Some(now), now + KEEPALIVE_TIMEOUT);
+            }
+            self.timer.as_mut().reset(next);
+        }
+        false
+    }
+}

@@ -1,0 +1,84 @@
+//! The table of open client connections, through which a reload or a shutdown closes them.
+
+use std::collections::HashMap;
+use std::convert::Infallible;
+use std::net::SocketAddr;
+use std::sync::{Arc, Mutex, MutexGuard};
+
+use rustls_pki_types::CertificateDer;
+use tokio::sync::oneshot;
+
+use crate::concurrency::lock;
+
+/// The open connections of an edge. Each runs in a task of its own, which ends when its entry here is removed.
+#[derive(Default)]
+pub(crate) struct Connections(Mutex<Table>);
+
+#[derive(Default)]
+struct Table {
+    next: u64,
+    /// Dropping a sender ends its connection.
+    live: HashMap<u64, (Option<Client>, oneshot::Sender<Infallible>)>,
+    closed: bool,
+}
+
+/// The client of a connection with TLS.
+pub(crate) struct Client {
+    pub(crate) chain: Vec<CertificateDer<'static>>,
+    pub(crate) name: String,
+    pub(crate) from: SocketAddr,
+}
+
+impl Connections {
+    fn lock(&self) -> MutexGuard<'_, Table> {
+        lock(&self.0)
+    }
+
+    pub(super) fn add(self: &Arc<Self>, client: Option<Client>) -> Registration {
+        let (alive, end) = oneshot::channel();
+        let mut connections = self.lock();
+        let number = connections.next;
+        connections.next += 1;
+        if !connections.closed {
+            connections.live.insert(number, (client, alive));
+        }
+        Registration {
+            number,
+            connections: Arc::clone(self),
+            end,
+        }
+    }
+
+    pub(crate) fn len(&self) -> usize {
+        self.lock().live.len()
+    }
+
+    /// Ends the connections whose client is not `wanted`. Returns how many stay, and how many ended.
+    pub(super) fn retain(&self, wanted: impl Fn(&Client) -> bool) -> (usize, usize) {
+        let mut connections = self.lock();
+        let before = connections.live.len();
+        let live = &mut connections.live;
+        live.retain(|_, (client, _)| client.as_ref().is_none_or(&wanted));
+        (live.len(), before - live.len())
+    }
+
+    /// Ends all connections, present and future.
+    pub(crate) fn end(&self) {
+        let mut connections = self.lock();
+        connections.closed = true;
+        connections.live.clear();
+    }
+}
+
+/// The entry of a connection, removed when it is dropped.
+pub(super) struct Registration {
+    number: u64,
+    connections: Arc<Connections>,
+    pub(crate) end: oneshot::Receiver<Infallible>,
+}
+
+impl Drop for Registration {
+    fn drop(&mut self) {
+        self.connections.lock().live.remove(&self.number);
+    }
+}

@@ -1,0 +1,98 @@
+//! The gRPC services that the program around a node adds to its client edge.
+
+use std::collections::BTreeSet;
+use std::convert::Infallible;
+use std::io;
+
+use bytes::Bytes;
+use tonic::body::Body;
+use tonic::codegen::StdError;
+use tonic::codegen::http::{Request, Response};
+use tonic::service::Routes;
+use tonic::service::interceptor::InterceptedService;
+use tonic_reflection::server::Builder as Reflection;
+use tower::util::BoxCloneSyncService;
+use tower::{Service, ServiceExt};
+
+use super::authorize::Roles;
+use super::tonic_errors::Verbatim;
+use crate::grpc::identity::Role;
+use crate::grpc::options::EdgeError;
+
+/// The packages whose services every edge has.
+const RESERVED: [&str; 3] = ["conveyor.raft.", "grpc.health.", "grpc.reflection."];
+
+type Boxed = BoxCloneSyncService<Request<Body>, Response<Body>, Infallible>;
+
+#[derive(Debug, Default)]
+pub(crate) struct Hosted {
+    services: Vec<(String, Role, Boxed)>,
+    pub(crate) descriptors: Vec<&'static [u8]>,
+}
+
+impl Hosted {
+    pub(crate) fn add<S, B>(&mut self, name: &str, role: Role, service: S)
+    where
+        S: Service<Request<Body>, Response = Response<B>, Error = Infallible>,
+        S: Clone + Send + Sync + 'static,
+        S::Future: Send + 'static,
+        B: http_body::Body<Data = Bytes, Error: Into<StdError>> + Send + 'static,
+    {
+        let service = service.map_response(|mut response: Response<B>| {
+            response.extensions_mut().insert(Verbatim);
+            response.map(Body::new)
+        });
+        self.services
+            .push((name.to_owned(), role, Boxed::new(service)));
+    }
+
+    /// Refuses the names for which tonic's router would panic.
+    pub(crate) fn check(&self, is_taken: impl Fn(&str) -> bool) -> Result<(), EdgeError> {
+        let is_allowed = |it: char| it.is_ascii_alphanumeric() || "._".contains(it);
+        let mut seen = BTreeSet::new();
+        for (name, ..) in &self.services {
+            let why = if name.is_empty() || !name.chars().all(is_allowed) {
+                "its name must have the form package.Service"
+            } else if is_taken(name) {
+                "the edge has its own service of that name or package"
+            } else if !seen.insert(name) {
+                "it was added before"
+            } else {
+                continue;
+            };
+            let why = format!("cannot add the service {name:?}: {why}");
+            return Err(EdgeError::Listener(io::Error::other(why)));
+        }
+        Ok(())
+    }
+
+    /// Adds each service behind the check of its role.
+    pub(crate) fn add_to(&self, routes: Routes, roles: &Roles) -> Result<Routes, EdgeError> {
+        self.check(|name| RESERVED.iter().any(|it| name.starts_with(it)))?;
+        let mut router = routes.into_axum_router();
+        for (name, role, service) in self.services.iter().cloned() {
+            let roles = roles.clone();
+            let check = move |call: tonic::Request<()>| roles.require(&call, role).map(|_| call);
+            let service = InterceptedService::new(service, check)
+                .map_request(|request: Request<_>| request.map(Body::new));
+            router = router.route_service(&format!("/{name}/{{*method}}"), service);
+        }
+        Ok(router.into())
+    }
+
+    pub(crate) fn describe(&self, reflection: Reflection<'static>) -> Reflection<'static> {
+        let sets = self.descriptors.iter().copied();
+        sets.fold(reflection, Reflection::register_encoded_file_descriptor_set)
+    }
+
+    /// Starts a reflection that lists services by name. Clients fail on a listed service that has no descriptor.
+    pub(crate) fn listed(&self) -> Reflection<'static> {
+        let described = self
+            .services
+            .iter()
+            .filter(|_| !self.descriptors.is_empty());
+        described.fold(Reflection::configure(), |all, (name, ..)| {
+            all.with_service_name(name)
+        })
+    }
+}

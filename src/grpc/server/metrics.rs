@@ -1,0 +1,329 @@
+//! Metrics of calls, by method and status code.
+
+use std::collections::HashMap;
+use std::pin::Pin;
+use std::sync::{Arc, OnceLock};
+use std::task::{Context, Poll};
+use std::time::Instant;
+
+use bytes::Bytes;
+use http_body::{Frame, SizeHint};
+use metrics::{Counter, Histogram, counter, describe_counter, describe_histogram, histogram};
+use prost::Message;
+use tonic::body::Body;
+use tonic::codegen::http;
+use tonic::{Code, Status};
+
+use crate::labels::NodeLabels;
+
+const REQUESTS: &str = "conveyor_raft_grpc_requests_total";
+const DURATION: &str = "conveyor_raft_grpc_request_duration_seconds";
+const OTHER: &str = "other";
+
+/// The services, whose methods have series of their own. Calls to other paths are counted together, since callers
+/// choose the path.
+const SERVICES: [&[u8]; 3] = [
+    crate::proto::FILE_DESCRIPTOR_SET,
+    tonic_health::pb::FILE_DESCRIPTOR_SET,
+    tonic_reflection::pb::v1::FILE_DESCRIPTOR_SET,
+];
+
+/// Services that many deployments never call: their series begin with the first call.
+const OPTIONAL: &[&[u8]] = &[
+    crate::proto::MACHINE_DESCRIPTOR_SET,
+    tonic_reflection::pb::v1alpha::FILE_DESCRIPTOR_SET,
+    #[cfg(feature = "conveyor")]
+    crate::proto::conveyor_etl::FILE_DESCRIPTOR_SET,
+    #[cfg(feature = "conveyor")]
+    crate::proto::FLEET_DESCRIPTOR_SET,
+];
+
+/// The part of `google.protobuf.FileDescriptorSet` with the names of services and methods.
+#[derive(Clone, PartialEq, Message)]
+struct Files {
+    #[prost(message, repeated, tag = "1")]
+    files: Vec<File>,
+}
+
+#[derive(Clone, PartialEq, Message)]
+struct File {
+    #[prost(string, tag = "2")]
+    package: String,
+    #[prost(message, repeated, tag = "6")]
+    services: Vec<Named>,
+}
+
+/// A service with its methods, or a method.
+#[derive(Clone, PartialEq, Message)]
+struct Named {
+    #[prost(string, tag = "1")]
+    name: String,
+    #[prost(message, repeated, tag = "2")]
+    methods: Vec<Method>,
+}
+
+#[derive(Clone, PartialEq, Message)]
+struct Method {
+    #[prost(string, tag = "1")]
+    name: String,
+}
+
+/// The paths of all methods.
+fn paths(sets: &[&[u8]]) -> Vec<String> {
+    let mut paths = Vec::new();
+    for &set in sets {
+        let files = Files::decode(set).unwrap_or_default().files;
+        for File { package, services } in files {
+            for Named { name, methods } in services {
+                let path = |method: &Method| format!("/{package}.{name}/{}", method.name);
+                paths.extend(methods.iter().map(path));
+            }
+        }
+    }
+    paths
+}
+
+/// Names of the gRPC codes, by number.
+const CODES: [&str; 17] = [
+    "OK",
+    "CANCELLED",
+    "UNKNOWN",
+    "INVALID_ARGUMENT",
+    "DEADLINE_EXCEEDED",
+    "NOT_FOUND",
+    "ALREADY_EXISTS",
+    "PERMISSION_DENIED",
+    "RESOURCE_EXHAUSTED",
+    "FAILED_PRECONDITION",
+    "ABORTED",
+    "OUT_OF_RANGE",
+    "UNIMPLEMENTED",
+    "INTERNAL",
+    "UNAVAILABLE",
+    "DATA_LOSS",
+    "UNAUTHENTICATED",
+];
+
+/// The metrics of a method. Counters are registered with their first call, as most codes never occur.
+struct MethodMetrics {
+    name: String,
+    node: NodeLabels,
+    duration: Histogram,
+    codes: [OnceLock<Counter>; CODES.len()],
+}
+
+impl MethodMetrics {
+    fn new(node: NodeLabels, name: String) -> Self {
+        let method = Self {
+            duration: histogram!(DURATION, &node.with(&[("method", &name)])),
+            codes: std::array::from_fn(|_| OnceLock::new()),
+            name,
+            node,
+        };
+        // An alert on an increase needs the value before the first failure.
+        for code in [Code::Internal, Code::DataLoss] {
+            method.add(code, 0);
+        }
+        method
+    }
+
+    fn add(&self, code: Code, calls: u64) {
+        let nth = code as usize;
+        let Some((counter, word)) = self.codes.get(nth).zip(CODES.get(nth)) else {
+            return;
+        };
+        let make = || {
+            let labels = self.node.with(&[("method", &self.name), ("code", word)]);
+            counter!(REQUESTS, &labels)
+        };
+        counter.get_or_init(make).increment(calls);
+    }
+}
+
+/// A method that may be called. Its series are registered when they are first needed.
+pub(super) struct MethodEntry {
+    node: NodeLabels,
+    name: String,
+    metrics: OnceLock<Arc<MethodMetrics>>,
+}
+
+impl MethodEntry {
+    fn new(node: NodeLabels, name: &str) -> Arc<Self> {
+        Arc::new(Self {
+            node,
+            name: name.to_owned(),
+            metrics: OnceLock::new(),
+        })
+    }
+
+    fn metrics(&self) -> &Arc<MethodMetrics> {
+        let register = || Arc::new(MethodMetrics::new(self.node, self.name.clone()));
+        self.metrics.get_or_init(register)
+    }
+
+    pub(super) fn begin(&self) -> Call {
+        Call {
+            method: Arc::clone(self.metrics()),
+            begun: Instant::now(),
+            ended: false,
+        }
+    }
+}
+
+/// Counts every call by method and code.
+pub(crate) struct CallMetrics {
+    methods: HashMap<String, Arc<MethodEntry>>,
+    other: Arc<MethodEntry>,
+}
+
+/// `Service/Method`: without the package, of which Conveyor's services have two.
+fn label(path: &str) -> &str {
+    path.rsplit('.').next().unwrap_or(path)
+}
+
+impl CallMetrics {
+    pub(crate) fn new(node: NodeLabels) -> Self {
+        describe_counter!(REQUESTS, "calls that have ended, by method and code");
+        describe_histogram!(DURATION, "seconds until the answer of a call began");
+        let entry = |path: &String| (label(path).to_owned(), MethodEntry::new(node, label(path)));
+        let mut methods: HashMap<_, _> = paths(OPTIONAL).iter().map(entry).collect();
+        for (name, method) in paths(&SERVICES).iter().map(entry) {
+            method.metrics();
+            methods.insert(name, method);
+        }
+        let other = MethodEntry::new(node, OTHER);
+        other.metrics();
+        Self { methods, other }
+    }
+
+    /// The method under which calls to `path` are counted.
+    pub(super) fn of(&self, path: &str) -> &Arc<MethodEntry> {
+        self.methods.get(label(path)).unwrap_or(&self.other)
+    }
+}
+
+/// A call in progress. Dropped before its end, it counts as cancelled.
+pub(super) struct Call {
+    method: Arc<MethodMetrics>,
+    begun: Instant,
+    ended: bool,
+}
+
+impl Call {
+    pub(super) fn began_to_answer(&self) {
+        let took = self.begun.elapsed();
+        self.method.duration.record(took.as_secs_f64());
+    }
+
+    pub(crate) fn end(&mut self, code: Code) {
+        if !std::mem::replace(&mut self.ended, true) {
+            self.method.add(code, 1);
+        }
+    }
+
+    /// Ends the call with the status of this response, once that is known.
+    pub(super) fn measure(mut self, response: http::Response<Body>) -> http::Response<Body> {
+        self.began_to_answer();
+        // An error without a body has its status in the headers.
+        if let Some(status) = Status::from_header_map(response.headers()) {
+            self.end(status.code());
+            return response;
+        }
+        response.map(|inner| Body::new(MeasuredBody { inner, call: self }))
+    }
+}
+
+impl Drop for Call {
+    fn drop(&mut self) {
+        self.end(Code::Cancelled);
+    }
+}
+
+/// A response body; its trailers have the status.
+struct MeasuredBody {
+    inner: Body,
+    call: Call,
+}
+
+impl http_body::Body for MeasuredBody {
+    type Data = Bytes;
+    type Error = Status;
+
+    fn poll_frame(
+        mut self: Pin<&mut Self>,
+        context: &mut Context<'_>,
+    ) -> Poll<Option<Result<Frame<Bytes>, Status>>> {
+        let polled = Pin::new(&mut self.inner).poll_frame(context);
+        if let Poll::Ready(Some(Ok(frame))) = &polled
+            && let Some(trailers) = frame.trailers_ref()
+        {
+            let status = Status::from_header_map(trailers);
+            self.call
+                .end(status.map_or(Code::Unknown, |status| status.code()));
+        }
+        polled
+    }
+
+    fn is_end_stream(&self) -> bool {
+        self.inner.is_end_stream()
+    }
+
+    fn size_hint(&self) -> SizeHint {
+        self.inner.size_hint()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn every_method_of_the_protos_has_a_path() {
+        let protos = [
+            include_str!("../../../proto/conveyor/raft/v1/router.proto"),
+            include_str!("../../../proto/conveyor/raft/v1/cluster.proto"),
+            include_str!("../../../proto/conveyor/raft/v1/backup.proto"),
+        ];
+        let paths = paths(&SERVICES);
+        let lines = protos.iter().flat_map(|proto| proto.lines());
+        let methods = lines.filter_map(|line| line.trim().strip_prefix("rpc "));
+        let mut count = 0;
+        for method in methods.filter_map(|line| line.split('(').next()) {
+            let end = format!("/{method}");
+            assert!(paths.iter().any(|path| path.ends_with(&end)), "{method}");
+            count += 1;
+        }
+        assert_eq!(paths.len(), count + 3, "{paths:?}");
+        for path in [
+            "/conveyor.raft.v1.Router/ProposeStream",
+            "/grpc.health.v1.Health/Watch",
+            "/grpc.reflection.v1.ServerReflection/ServerReflectionInfo",
+        ] {
+            assert!(paths.iter().any(|known| known == path), "{path}");
+        }
+    }
+
+    #[test]
+    fn only_known_methods_have_series_of_their_own() {
+        let metrics = CallMetrics::new(NodeLabels::new(Default::default(), 1));
+        for (path, name) in [
+            ("/conveyor.raft.v1.Machine/Read", "Machine/Read"),
+            ("/conveyor.raft.v1.Machine/Forget", OTHER),
+            #[cfg(feature = "conveyor")]
+            (
+                "/conveyor.router.RouterAdmin/GetMetrics",
+                "RouterAdmin/GetMetrics",
+            ),
+        ] {
+            assert_eq!(metrics.of(path).name, name);
+        }
+    }
+
+    #[test]
+    fn names_match_the_codes() {
+        for (number, word) in (0..).zip(CODES) {
+            let code = format!("{:?}", Code::from_i32(number)).to_uppercase();
+            assert_eq!(word.replace('_', ""), code);
+        }
+    }
+}

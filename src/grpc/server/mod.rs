@@ -1,0 +1,18 @@
+//! The server of the client edge: from a listener, through TLS and HTTP/2, to the method of a service.
+
+pub(crate) mod accept;
+pub(crate) mod authorize;
+pub(super) mod connection;
+mod connection_waker;
+pub(super) mod connections;
+pub(crate) mod direct;
+mod frame_limit;
+mod frames;
+pub(super) mod go_away;
+pub(super) mod hosted;
+pub(super) mod listener;
+pub(super) mod metrics;
+pub(crate) mod requests;
+pub(crate) mod routed;
+pub(crate) mod tonic_errors;
+pub(super) mod trust;

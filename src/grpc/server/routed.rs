@@ -1,0 +1,147 @@
+//! The general way of a call: a task that connects an HTTP/2 stream to tonic's services.
+
+use std::future::poll_fn;
+use std::pin::{Pin, pin};
+use std::task::{Context, Poll, ready};
+
+use bytes::Bytes;
+use h2::server::SendResponse;
+use h2::{Reason, RecvStream, SendStream};
+use http_body::{Body as _, Frame};
+use tokio::runtime::Handle;
+use tonic::body::Body;
+use tonic::codegen::http::{Request, Response};
+use tonic::service::Routes;
+use tower::ServiceExt;
+
+use super::accept::ConnectInfo;
+use super::metrics::CallMetrics;
+use super::tonic_errors;
+use crate::grpc::deadline;
+
+#[cfg(test)]
+thread_local! {
+    /// The calls that took this way on this thread. Nothing else shows which way a call took.
+    pub(crate) static ROUTED: std::cell::Cell<usize> = const { std::cell::Cell::new(0) };
+}
+
+/// The services of one listener.
+pub(crate) struct RoutedCalls {
+    routes: Routes,
+    metrics: CallMetrics,
+    runtime: Handle,
+}
+
+impl RoutedCalls {
+    /// The calls will run on the current runtime.
+    pub(crate) fn new(routes: Routes, metrics: CallMetrics) -> Self {
+        Self {
+            routes: routes.prepare(),
+            metrics,
+            runtime: Handle::current(),
+        }
+    }
+
+    /// Starts the task of a call. `read` is the part of the request's body that was read already.
+    pub(super) fn spawn(
+        &self,
+        mut request: Request<RecvStream>,
+        read: Bytes,
+        mut respond: SendResponse<Bytes>,
+        info: ConnectInfo,
+    ) {
+        #[cfg(test)]
+        ROUTED.set(ROUTED.get() + 1);
+        let call = self.metrics.of(request.uri().path()).begin();
+        let expiry = deadline::expiry(request.headers());
+        request.extensions_mut().insert(info);
+        let request = request.map(|stream| Body::new(RequestBody { read, stream }));
+        let answer = self.routes.clone().oneshot(request);
+        self.runtime.spawn(async move {
+            let response = tokio::select! {
+                biased;
+                // First, since a node that has stalled finds a call together with its cancellation.
+                _ = poll_fn(|context| respond.poll_reset(context)) => return,
+                Ok(response) = answer => tonic_errors::response_with_details(response),
+                status = expiry => status.into_http(),
+            };
+            if let Err(error) = send(respond, call.measure(response)).await {
+                tracing::debug!(%error, "a response was cut off");
+            }
+        });
+    }
+}
+
+struct RequestBody {
+    read: Bytes,
+    stream: RecvStream,
+}
+
+impl http_body::Body for RequestBody {
+    type Data = Bytes;
+    type Error = h2::Error;
+
+    fn poll_frame(
+        mut self: Pin<&mut Self>,
+        context: &mut Context<'_>,
+    ) -> Poll<Option<Result<Frame<Bytes>, h2::Error>>> {
+        if !self.read.is_empty() {
+            return Poll::Ready(Some(Ok(Frame::data(std::mem::take(&mut self.read)))));
+        }
+        Poll::Ready(match ready!(self.stream.poll_data(context)) {
+            Some(Ok(data)) => {
+                let _ = self.stream.flow_control().release_capacity(data.len());
+                Some(Ok(Frame::data(data)))
+            }
+            // A reset without an error only ends the request early (RFC 9113, section 8.1).
+            Some(Err(error)) if error.reason() != Some(Reason::NO_ERROR) => Some(Err(error)),
+            _ => None,
+        })
+    }
+}
+
+/// Sends a response as fast as the client reads it, until it ends or the client resets the stream.
+async fn send(mut respond: SendResponse<Bytes>, response: Response<Body>) -> Result<(), h2::Error> {
+    let (head, body) = response.into_parts();
+    let is_empty = body.is_end_stream();
+    let mut stream = respond.send_response(Response::from_parts(head, ()), is_empty)?;
+    if is_empty {
+        return Ok(());
+    }
+    let mut body = pin!(body);
+    loop {
+        let next = poll_fn(|context| match stream.poll_reset(context)? {
+            Poll::Ready(reason) => Poll::Ready(Err(h2::Error::from(reason))),
+            Poll::Pending => body.as_mut().poll_frame(context).map(Ok),
+        });
+        let frame = match next.await? {
+            Some(Ok(frame)) => frame,
+            Some(Err(_)) => {
+                stream.send_reset(Reason::INTERNAL_ERROR);
+                return Ok(());
+            }
+            None => return stream.send_data(Bytes::new(), true),
+        };
+        match frame.into_data() {
+            Ok(data) => {
+                wait_for_window(&mut stream).await?;
+                stream.send_data(data, false)?;
+            }
+            Err(frame) => return stream.send_trailers(frame.into_trailers().unwrap_or_default()),
+        }
+    }
+}
+
+/// Waits until earlier data has room in the client's window, since the library would buffer without a limit.
+async fn wait_for_window(stream: &mut SendStream<Bytes>) -> Result<(), h2::Error> {
+    // A larger claim would take the connection's window from other calls.
+    stream.reserve_capacity(1);
+    while stream.capacity() == 0 {
+        let capacity = poll_fn(|context| match stream.poll_reset(context)? {
+            Poll::Ready(reason) => Poll::Ready(Some(Err(reason.into()))),
+            Poll::Pending => stream.poll_capacity(context),
+        });
+        capacity.await.ok_or(Reason::CANCEL)??;
+    }
+    Ok(())
+}

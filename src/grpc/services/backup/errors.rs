@@ -1,0 +1,128 @@
+//! Names of backups, and the status of each failure.
+
+use std::io;
+
+use tonic::{Code, Status};
+
+use crate::backup::{BackupError, BackupId, BackupIdError};
+use crate::proto::{BackupFailed, Certainty};
+use crate::types::{LogIndex, Micros};
+
+use crate::grpc::details::with_detail;
+use crate::grpc::status::invalid;
+
+/// Builds the status of a failed call that had no effect.
+pub(super) struct ErrorBuilder {
+    code: Code,
+    detail: BackupFailed,
+}
+
+impl ErrorBuilder {
+    pub(super) fn new(code: Code, reason: &str) -> Self {
+        Self {
+            code,
+            detail: BackupFailed {
+                reason: reason.to_owned(),
+                snapshot_id: String::new(),
+                certainty: Certainty::NotApplied as i32,
+                retryable: false,
+            },
+        }
+    }
+
+    pub(super) fn of(mut self, id: &BackupId) -> Self {
+        self.detail.snapshot_id = id.to_string();
+        self
+    }
+
+    /// Marks the call as one that may succeed later.
+    pub(super) fn for_now(mut self) -> Self {
+        self.detail.retryable = true;
+        self
+    }
+
+    /// `text` says what happened and what to do.
+    pub(super) fn status(self, text: impl Into<String>) -> Status {
+        with_detail(self.code, text.into(), &self.detail)
+    }
+}
+
+/// A name that sorts by age and shows the index.
+pub(super) fn default_name(index: LogIndex, time_us: Micros) -> Result<BackupId, Status> {
+    format!("at-{:015}-index-{index}", time_us / 1000)
+        .parse()
+        .map_err(|error: BackupIdError| internal(&error))
+}
+
+pub(super) fn parse_id(text: &str) -> Result<BackupId, Status> {
+    text.parse()
+        .map_err(|error: BackupIdError| invalid("snapshot_id", error.to_string()))
+}
+
+/// Runs `work` on a blocking thread.
+pub(super) async fn blocking<T: Send + 'static>(
+    work: impl FnOnce() -> Result<T, BackupError> + Send + 'static,
+) -> Result<T, Status> {
+    let done = tokio::task::spawn_blocking(work).await;
+    done.map_err(|panic| internal(&panic))?
+        .map_err(|error| explain(&error))
+}
+
+/// An unexpected failure.
+pub(super) fn internal(error: &dyn std::error::Error) -> Status {
+    tracing::error!(%error, "backup failed");
+    ErrorBuilder::new(Code::Internal, "Internal")
+        .status(format!("{error}; see the log of the node"))
+}
+
+pub(super) fn explain(error: &BackupError) -> Status {
+    let text = error.to_string();
+    match error {
+        BackupError::NotFound(id) => ErrorBuilder::new(Code::NotFound, "NotFound")
+            .of(id)
+            .status(text),
+        BackupError::Exists(id) => {
+            let failed = ErrorBuilder::new(Code::AlreadyExists, "Exists").of(id);
+            failed.status(text)
+        }
+        BackupError::Damaged { id, .. } => damaged(id, text),
+        BackupError::TooLarge { id, .. } => {
+            let failed = ErrorBuilder::new(Code::ResourceExhausted, "TooLarge").of(id);
+            failed.status(format!(
+                "{text}; see max_bytes and max_ratio under [backup] of the node"
+            ))
+        }
+        BackupError::Full { .. } => full(text),
+        BackupError::NotGoneOn { why, .. } => invalid("offset", why.as_str()),
+        BackupError::Cancelled(id) => {
+            let failed = ErrorBuilder::new(Code::Cancelled, "Cancelled").of(id);
+            failed.for_now().status(text)
+        }
+        BackupError::Io { source, .. } => {
+            // Paths are for the log of the node, not for the caller.
+            tracing::error!(error = %text, "backup failed");
+            directory(source)
+        }
+    }
+}
+
+pub(super) fn damaged(id: &BackupId, text: impl Into<String>) -> Status {
+    ErrorBuilder::new(Code::DataLoss, "Damaged")
+        .of(id)
+        .status(text)
+}
+
+/// The disk is full.
+pub(super) fn full(text: String) -> Status {
+    let failed = ErrorBuilder::new(Code::ResourceExhausted, "DiskFull");
+    failed.for_now().status(text)
+}
+
+/// The backup directory cannot be used.
+pub(super) fn directory(source: &io::Error) -> Status {
+    let failed = ErrorBuilder::new(Code::Internal, "Directory");
+    failed.for_now().status(format!(
+        "nothing was done: the node cannot use its directory of backups ({source}); see that `dir` under \
+         [backup] is there, is a directory and can be written, then try again"
+    ))
+}

@@ -1,0 +1,449 @@
+//! The service `Backup`.
+//!
+//! Every call needs the role operator, and calls that change something are logged with the caller's name. The
+//! work runs on blocking threads that share one rate limit, and is cancelled when the caller is gone or its
+//! deadline passes.
+
+mod errors;
+mod job;
+mod restore;
+mod schedule;
+mod streaming;
+#[cfg(feature = "conveyor")]
+mod unannounced;
+
+use std::io;
+use std::path::PathBuf;
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use tokio::sync::{OwnedSemaphorePermit, Semaphore, mpsc, watch};
+use tonic::{Code, Request, Response, Status, Streaming};
+
+use crate::backup::{
+    Automatic, BackupError, BackupId, BackupInfo, BackupLimits, BackupStore, Compression,
+    FORMAT_VERSION, Job, Listed, Waiting,
+};
+use crate::error::ReadError;
+use crate::node::RaftNode;
+use crate::proto::backup_server::Backup;
+use crate::proto::{
+    CreateSnapshotRequest, DamagedSnapshot, DeleteSnapshotRequest, DeleteSnapshotResponse,
+    GetStateMetadataRequest, GetUploadRequest, GetUploadResponse, ListSnapshotsRequest,
+    ListSnapshotsResponse, RestoreSnapshotRequest, RestoreSnapshotResponse, SnapshotChunk,
+    SnapshotMetadata, StateMetadata, StreamSnapshotRequest,
+};
+use crate::released::DefaultStateMachine;
+use crate::state_machine::StateMachine;
+use crate::types::ReplicaId;
+
+use crate::grpc::deadline::{self, Deadline};
+use crate::grpc::identity::Role;
+use crate::grpc::server::authorize::Roles;
+use crate::grpc::status::{invalid, overloaded, unread, wait};
+
+use errors::{ErrorBuilder, blocking, explain, parse_id};
+use job::JobCall;
+
+/// Backups created, received or restored at a time; each holds a state in memory.
+const JOBS: usize = 2;
+/// Backups sent at a time.
+const SENDINGS: usize = 8;
+const RETRY_MS: u64 = 1000;
+
+/// Settings of the service `Backup`.
+#[derive(Clone, Debug)]
+pub struct BackupOptions {
+    /// Directory of the backups; created if missing.
+    pub dir: PathBuf,
+    /// Limits.
+    pub limits: BackupLimits,
+    /// A client that neither reads nor sends anything for this time is considered gone. Default one minute.
+    pub patience: Duration,
+    /// Automatic backups; off by default. They need [`serve`](crate::grpc::serve).
+    pub automatic: Option<Automatic>,
+    /// What a restore needs to know about this node. Without it backups can only be restored offline.
+    pub waiting: Option<Waiting>,
+}
+
+impl BackupOptions {
+    /// The default settings with this directory.
+    pub fn new(dir: impl Into<PathBuf>) -> Self {
+        Self {
+            dir: dir.into(),
+            limits: BackupLimits::default(),
+            patience: Duration::from_secs(60),
+            automatic: None,
+            waiting: None,
+        }
+    }
+}
+
+/// The service `conveyor.raft.v1.Backup`: backups of a node's state, one file each in a directory of the node.
+///
+/// Every call needs the role operator.
+pub struct BackupServiceImpl<S: StateMachine = DefaultStateMachine> {
+    node: RaftNode<S>,
+    empty: Arc<dyn Fn() -> io::Result<S> + Send + Sync>,
+    store: Arc<BackupStore>,
+    roles: Roles,
+    /// Parent of all jobs, which share its rate limit.
+    job: Job,
+    jobs: Arc<Semaphore>,
+    sendings: Arc<Semaphore>,
+    /// Allows one restore of this node at a time.
+    founding: Arc<Semaphore>,
+    idle_timeout: Duration,
+    automatic: Option<Automatic>,
+    waiting: Option<Waiting>,
+    restored: watch::Sender<Option<ReplicaId>>,
+}
+
+// Derived, it would need `S: Clone`.
+impl<S: StateMachine> Clone for BackupServiceImpl<S> {
+    fn clone(&self) -> Self {
+        Self {
+            node: self.node.clone(),
+            empty: self.empty.clone(),
+            store: self.store.clone(),
+            roles: self.roles.clone(),
+            job: self.job.clone(),
+            jobs: self.jobs.clone(),
+            sendings: self.sendings.clone(),
+            founding: self.founding.clone(),
+            waiting: self.waiting.clone(),
+            restored: self.restored.clone(),
+            ..*self
+        }
+    }
+}
+
+impl<S: StateMachine> std::fmt::Debug for BackupServiceImpl<S> {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.debug_struct("BackupServiceImpl")
+            .field("store", &self.store)
+            .finish_non_exhaustive()
+    }
+}
+
+impl<S: StateMachine> BackupServiceImpl<S> {
+    /// `empty` makes the state machines that backups are checked in.
+    pub(crate) fn of_machine(
+        node: RaftNode<S>,
+        options: BackupOptions,
+        roles: Roles,
+        empty: impl Fn() -> io::Result<S> + Send + Sync + 'static,
+    ) -> Result<Self, BackupError> {
+        let store = Arc::new(BackupStore::open(options.dir, options.limits)?);
+        let in_use = node.budgets_in_use();
+        in_use.declare(
+            "uploads that come in",
+            &store,
+            BackupStore::uploads_under_way,
+        );
+        Ok(Self {
+            store,
+            roles,
+            empty: Arc::new(empty),
+            job: Job::at_rate(options.limits.bytes_per_second),
+            jobs: in_use.semaphore("backup jobs", JOBS),
+            sendings: in_use.semaphore("backups being sent", SENDINGS),
+            founding: in_use.semaphore("restores of this node", 1),
+            node,
+            idle_timeout: options.patience,
+            automatic: options.automatic,
+            waiting: options.waiting,
+            restored: watch::Sender::new(None),
+        })
+    }
+
+    /// An empty state machine. Making one may write to a disk.
+    async fn scratch(&self) -> Result<S, Status> {
+        let empty = Arc::clone(&self.empty);
+        let made = blocking(move || Ok(empty())).await?;
+        made.map_err(|error| errors::internal(&error))
+    }
+
+    /// The replica that this node becomes after a restore.
+    pub(crate) fn restored(&self) -> watch::Receiver<Option<ReplicaId>> {
+        self.restored.subscribe()
+    }
+
+    /// Writes the state at the applied index to a new backup, and returns once it is on disk. Works on any node,
+    /// which continues to serve. If the future is dropped, nothing is left behind.
+    ///
+    /// # Errors
+    /// If the node has stopped, the name is taken, or the disk fails.
+    pub async fn create(
+        &self,
+        id: Option<BackupId>,
+        compression: Compression,
+    ) -> Result<Listed, Status> {
+        self.create_until(id, compression, None).await
+    }
+
+    /// [`create`](Self::create) with a deadline.
+    async fn create_until(
+        &self,
+        id: Option<BackupId>,
+        compression: Compression,
+        until: Option<Instant>,
+    ) -> Result<Listed, Status> {
+        let call = self.call(until)?;
+        let cut = self.node.freeze().await.map_err(|error| wait(&error))?;
+        if cut.id.index == 0 {
+            let failed = ErrorBuilder::new(Code::FailedPrecondition, "Refused").for_now();
+            return Err(failed.status("this node has no state yet; make the backup at a member"));
+        }
+        // The feature level never falls, so the current one covers the frozen state.
+        let feature_level = self.node.status().feature_level;
+        let id = match id {
+            Some(id) => id,
+            None => errors::default_name(cut.id.index, cut.time_us)?,
+        };
+        let (store, cluster) = (self.store.clone(), self.node.status().cluster);
+        let (applied, time_us, digest) = (cut.id, cut.time_us, cut.digest);
+        let scratch = self.scratch().await?;
+        let check = move |written: &mut dyn io::Read| {
+            let counts = read_back(scratch, written, digest)?;
+            Ok(BackupInfo {
+                cluster,
+                applied,
+                time_us,
+                digest,
+                sidecars: counts.sidecars,
+                groups: counts.groups,
+                feature_level,
+            })
+        };
+        let create = move |job: &Job| {
+            let made = store.create(&id, cut.frozen, compression, job, check);
+            made.map_err(|error| explain(&error))
+        };
+        let made = call.run(create).await?;
+        tracing::info!(snapshot = %made.id, index = applied.index, size = made.size, "snapshot made");
+        Ok(made)
+    }
+
+    /// A job for a call, if there is a permit.
+    fn call(&self, until: Option<Instant>) -> Result<JobCall, Status> {
+        Ok(JobCall {
+            permit: acquire(&self.jobs, "the number of backups at a time")?,
+            job: self.job.another(),
+            until,
+        })
+    }
+
+    /// The caller's name, if it is an operator.
+    fn operator<T>(&self, request: &Request<T>) -> Result<String, Status> {
+        self.roles.require(request, Role::Operator)?;
+        Ok(crate::grpc::server::authorize::name_of(request))
+    }
+}
+
+/// The records that the metadata of a backup counts; all 0 unless the state is the router's.
+#[derive(Default)]
+struct Counts {
+    sidecars: u64,
+    groups: u64,
+    services: u64,
+    pipelines: u64,
+}
+
+impl Counts {
+    fn of<S: StateMachine>(view: &S::View) -> Self {
+        let count = |section| S::count_records(view, section);
+        Self {
+            sidecars: count("sidecars"),
+            groups: count("groups"),
+            services: count("services"),
+            pipelines: count("pipelines"),
+        }
+    }
+}
+
+/// Restores a written backup and compares its digest.
+fn read_back<S: StateMachine>(
+    mut scratch: S,
+    written: &mut dyn io::Read,
+    digest: u128,
+) -> Result<Counts, String> {
+    scratch
+        .restore(written)
+        .map_err(|error| error.to_string())?;
+    match scratch.digest() == digest {
+        true => Ok(Counts::of::<S>(&scratch.view())),
+        false => Err("the written state differs from the frozen one".to_owned()),
+    }
+}
+
+fn acquire(slots: &Arc<Semaphore>, budget: &str) -> Result<OwnedSemaphorePermit, Status> {
+    let slot = Arc::clone(slots).try_acquire_owned();
+    slot.map_err(|_| overloaded(budget, RETRY_MS))
+}
+
+#[tonic::async_trait]
+impl<S: StateMachine> Backup for BackupServiceImpl<S> {
+    async fn get_state_metadata(
+        &self,
+        request: Request<GetStateMetadataRequest>,
+    ) -> Result<Response<StateMetadata>, Status> {
+        self.operator(&request)?;
+        // One view has all fields, so that they belong to the same index.
+        let left = Deadline::of(&request).left();
+        let now = self.node.applied_within(left).await;
+        let now = now.ok_or_else(|| unread(&ReadError::Deadline, &self.node))?;
+        let counts = Counts::of::<S>(&now.view);
+        Ok(Response::new(StateMetadata {
+            commit_index: now.id.index,
+            term: now.id.term,
+            timestamp: now.time_us / 1000,
+            sidecar_count: counts.sidecars,
+            group_count: counts.groups,
+            state_format: FORMAT_VERSION,
+            feature_level: self.node.status().feature_level,
+            digest: format!("{:032x}", now.state_digest),
+            cluster_id: self.node.status().cluster.to_string(),
+        }))
+    }
+
+    async fn create_snapshot(
+        &self,
+        request: Request<CreateSnapshotRequest>,
+    ) -> Result<Response<SnapshotMetadata>, Status> {
+        let caller = self.operator(&request)?;
+        let until = deadline::asked(&request);
+        let request = request.into_inner();
+        let id = match request.snapshot_id.as_str() {
+            "" => None,
+            text => Some(parse_id(text)?),
+        };
+        let compression = match request.compression.as_str() {
+            "" => Compression::Zstd,
+            text => text
+                .parse()
+                .map_err(|_| invalid("compression", "must be none, gzip or zstd"))?,
+        };
+        tracing::info!(
+            caller,
+            snapshot = request.snapshot_id,
+            "audit: CreateSnapshot"
+        );
+        let made = self.create_until(id, compression, until).await?;
+        Ok(Response::new(metadata(made)))
+    }
+
+    async fn list_snapshots(
+        &self,
+        request: Request<ListSnapshotsRequest>,
+    ) -> Result<Response<ListSnapshotsResponse>, Status> {
+        self.operator(&request)?;
+        let store = self.store.clone();
+        let list = blocking(move || store.list()).await?;
+        let damaged = list.damaged.into_iter().map(|damaged| DamagedSnapshot {
+            snapshot_id: damaged.id.to_string(),
+            why: damaged.why,
+        });
+        Ok(Response::new(ListSnapshotsResponse {
+            snapshots: list.whole.into_iter().map(metadata).collect(),
+            damaged: damaged.collect(),
+        }))
+    }
+
+    type StreamSnapshotStream = streaming::Sending;
+
+    async fn stream_snapshot(
+        &self,
+        request: Request<StreamSnapshotRequest>,
+    ) -> Result<Response<Self::StreamSnapshotStream>, Status> {
+        let caller = self.operator(&request)?;
+        let request = request.into_inner();
+        let id = parse_id(&request.snapshot_id)?;
+        let permit = acquire(&self.sendings, "the number of snapshots sent at a time")?;
+        let (store, name) = (self.store.clone(), id.clone());
+        // The permit moves along, so that it is held until the file has been read even if the caller is gone.
+        let (reader, permit) = blocking(move || Ok((store.read(&name)?, permit))).await?;
+        if request.offset > reader.size() {
+            let why = format!("is beyond the end, the file has {} bytes", reader.size());
+            return Err(invalid("offset", why));
+        }
+        tracing::info!(caller, snapshot = %id, offset = request.offset, "audit: StreamSnapshot");
+        let (send, receive) = mpsc::channel(streaming::AHEAD);
+        let (job, idle_timeout) = (self.job.another(), self.idle_timeout);
+        tokio::spawn(async move {
+            streaming::send(id, reader, request.offset, job, (send, idle_timeout)).await;
+            drop(permit);
+        });
+        Ok(Response::new(streaming::Sending::new(
+            receive,
+            idle_timeout,
+        )))
+    }
+
+    async fn delete_snapshot(
+        &self,
+        request: Request<DeleteSnapshotRequest>,
+    ) -> Result<Response<DeleteSnapshotResponse>, Status> {
+        let caller = self.operator(&request)?;
+        let id = parse_id(&request.into_inner().snapshot_id)?;
+        tracing::info!(caller, snapshot = %id, "audit: DeleteSnapshot");
+        let store = self.store.clone();
+        blocking(move || store.delete(&id)).await?;
+        Ok(Response::new(DeleteSnapshotResponse {}))
+    }
+
+    async fn upload_snapshot(
+        &self,
+        request: Request<Streaming<SnapshotChunk>>,
+    ) -> Result<Response<SnapshotMetadata>, Status> {
+        let caller = self.operator(&request)?;
+        let permit = acquire(&self.jobs, "the number of backups at a time")?;
+        let taken = self.take(request.into_inner(), &caller, permit).await?;
+        Ok(Response::new(metadata(taken)))
+    }
+
+    async fn get_upload(
+        &self,
+        request: Request<GetUploadRequest>,
+    ) -> Result<Response<GetUploadResponse>, Status> {
+        self.operator(&request)?;
+        let id = parse_id(&request.into_inner().snapshot_id)?;
+        let store = self.store.clone();
+        let known = blocking(move || Ok(store.upload(&id))).await?;
+        let known = known.map(|upload| GetUploadResponse {
+            received: upload.received,
+            total_size: upload.sum.len,
+            sha256: upload.sum.sha256.to_vec(),
+            under_way: upload.under_way,
+            finished: upload.finished.map(metadata),
+        });
+        Ok(Response::new(known.unwrap_or_default()))
+    }
+
+    async fn restore_snapshot(
+        &self,
+        request: Request<RestoreSnapshotRequest>,
+    ) -> Result<Response<RestoreSnapshotResponse>, Status> {
+        let caller = self.operator(&request)?;
+        let call = self.call(deadline::asked(&request))?;
+        let answer = self.restore(request.into_inner(), &caller, call).await?;
+        Ok(Response::new(answer))
+    }
+}
+
+fn metadata(listed: Listed) -> SnapshotMetadata {
+    SnapshotMetadata {
+        snapshot_id: listed.id.to_string(),
+        size_bytes: listed.size,
+        commit_index: listed.info.applied.index,
+        term: listed.info.applied.term,
+        timestamp: listed.info.time_us / 1000,
+        sidecar_count: listed.info.sidecars,
+        group_count: listed.info.groups,
+        state_format: FORMAT_VERSION,
+        feature_level: listed.info.feature_level,
+        digest: format!("{:032x}", listed.info.digest),
+        cluster_id: listed.info.cluster.to_string(),
+        compression: listed.compression.to_string(),
+    }
+}

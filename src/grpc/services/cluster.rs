@@ -1,0 +1,148 @@
+//! The service `Cluster`.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use tokio::sync::Semaphore;
+use tonic::{Request, Response, Status};
+
+use crate::error::{ChangeError, TransferError, WaitError};
+use crate::node::{ChangeOptions, RaftNode};
+use crate::proto::cluster_server::Cluster;
+use crate::proto::{
+    Certainty, ChangeMembersRequest, ChangeMembersResponse, MembershipRequest, MembershipResponse,
+    StatusOfAllRequest, StatusOfAllResponse, StatusRequest, StatusResponse,
+    TransferLeadershipRequest, TransferLeadershipResponse, TriggerSnapshotRequest,
+    TriggerSnapshotResponse,
+};
+use crate::state_machine::StateMachine;
+
+use super::membership;
+use crate::grpc::deadline::Deadline;
+use crate::grpc::identity::Role;
+use crate::grpc::server::authorize::Roles;
+use crate::grpc::status::{deadline_passed, gone, overloaded};
+
+/// How long other members have to answer a status request.
+const ASKING: Duration = Duration::from_secs(1);
+
+/// How long a status waits for the state machine; after that it has no digest.
+const DIGEST_TIMEOUT: Duration = Duration::from_millis(250);
+
+pub(crate) struct ClusterService<S: StateMachine> {
+    pub(crate) node: RaftNode<S>,
+    pub(crate) roles: Roles,
+    /// Limits how often all members are asked within [`ASKING`].
+    pub(crate) questions: Arc<Semaphore>,
+}
+
+#[tonic::async_trait]
+impl<S: StateMachine> Cluster for ClusterService<S> {
+    async fn status(
+        &self,
+        request: Request<StatusRequest>,
+    ) -> Result<Response<StatusResponse>, Status> {
+        self.roles.require(&request, Role::Reader)?;
+        Ok(Response::new(self.node.status_proto(DIGEST_TIMEOUT).await))
+    }
+
+    async fn status_of_all(
+        &self,
+        request: Request<StatusOfAllRequest>,
+    ) -> Result<Response<StatusOfAllResponse>, Status> {
+        self.roles.require(&request, Role::Reader)?;
+        let deadline = Deadline::of(&request);
+        let turn = Arc::clone(&self.questions).try_acquire_owned();
+        let turn = turn.map_err(|_| overloaded("the count of questions to all members", 1000))?;
+        // Held for the whole interval, since each request is work for every member.
+        tokio::spawn(async move {
+            tokio::time::sleep(ASKING).await;
+            drop(turn);
+        });
+        let nodes = self.node.status_of_all(deadline.left().min(ASKING)).await;
+        Ok(Response::new(StatusOfAllResponse { nodes }))
+    }
+
+    async fn membership(
+        &self,
+        request: Request<MembershipRequest>,
+    ) -> Result<Response<MembershipResponse>, Status> {
+        self.roles.require(&request, Role::Reader)?;
+        Ok(Response::new(membership::membership(&self.node)))
+    }
+
+    async fn change_members(
+        &self,
+        request: Request<ChangeMembersRequest>,
+    ) -> Result<Response<ChangeMembersResponse>, Status> {
+        self.roles.require(&request, Role::Operator)?;
+        let deadline = Deadline::of(&request);
+        let asked = request.into_inner();
+        let changes = membership::changes(asked.changes)?;
+        tracing::info!(?changes, "an operator changes the members");
+        let options = ChangeOptions {
+            expected: asked.expected_index,
+            deadline: Some(deadline.left()),
+        };
+        match self.node.change_members(changes, options).await {
+            Ok(index) => Ok(Response::new(ChangeMembersResponse { index })),
+            Err(ChangeError::Stopped) => Err(gone(&self.node)),
+            Err(error) => Err(membership::change_failed(
+                error,
+                self.node.leader(),
+                deadline.is_missed(),
+            )),
+        }
+    }
+
+    async fn transfer_leadership(
+        &self,
+        request: Request<TransferLeadershipRequest>,
+    ) -> Result<Response<TransferLeadershipResponse>, Status> {
+        self.roles.require(&request, Role::Operator)?;
+        let deadline = Deadline::of(&request);
+        let to = Some(request.into_inner().to).filter(|to| *to != 0);
+        let leads = self.node.is_leader();
+        if let Some(leader_id) = to.filter(|to| leads && *to == self.node.id()) {
+            return Ok(Response::new(TransferLeadershipResponse { leader_id }));
+        }
+        tracing::info!(?to, "an operator transfers leadership");
+        match self.node.transfer_within(to, deadline.left()).await {
+            Ok(leader_id) => Ok(Response::new(TransferLeadershipResponse { leader_id })),
+            Err(TransferError::Stopped) => Err(gone(&self.node)),
+            // One that has failed does not lead, and its operator needs the reason.
+            Err(TransferError::NotLeader) if self.node.status().failure.is_some() => {
+                Err(gone(&self.node))
+            }
+            Err(error) => {
+                let leader = self.node.leader();
+                Err(membership::transfer_failed(
+                    error,
+                    leader,
+                    deadline.is_missed(),
+                ))
+            }
+        }
+    }
+
+    async fn trigger_snapshot(
+        &self,
+        request: Request<TriggerSnapshotRequest>,
+    ) -> Result<Response<TriggerSnapshotResponse>, Status> {
+        self.roles.require(&request, Role::Operator)?;
+        let deadline = Deadline::of(&request);
+        tracing::info!("an operator requests a snapshot");
+        let taken = self.node.take_snapshot(deadline.left()).await;
+        let last = taken.map_err(|error| match error {
+            WaitError::Deadline { .. } => deadline_passed(
+                "the snapshot was not written in time; it may still be: see the node's status",
+                Certainty::Unknown,
+            ),
+            WaitError::Stopped => gone(&self.node),
+        })?;
+        Ok(Response::new(TriggerSnapshotResponse {
+            index: last.index,
+            term: last.term,
+        }))
+    }
+}

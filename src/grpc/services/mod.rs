@@ -1,0 +1,10 @@
+//! The gRPC services that a node has whatever its state machine is, and what they share with Conveyor's.
+
+pub(super) mod backup;
+mod catching_up;
+pub(super) mod cluster;
+pub(crate) mod consistency;
+pub(super) mod health;
+pub(super) mod machine;
+mod membership;
+pub(crate) mod watch;

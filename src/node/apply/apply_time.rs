@@ -1,0 +1,84 @@
+//! How long the state machine takes for its entries, as the applier measures it for the driver.
+
+use std::sync::Mutex;
+use std::time::{Duration, Instant};
+
+use crate::concurrency::lock;
+
+/// How long the applier works before it answers the callers so far.
+const SLICE: Duration = Duration::from_millis(50);
+/// How long the applier works at most before it answers, if the commits of a store are slow.
+const LONGEST_SLICE: Duration = Duration::from_millis(500);
+
+/// Entries, and the time that the state machine took for them.
+#[derive(Clone, Copy, Debug, Default)]
+pub(crate) struct Work {
+    pub(crate) entries: u64,
+    pub(crate) took: Duration,
+}
+
+impl Work {
+    pub(crate) fn add(&mut self, other: Self) {
+        self.entries += other.entries;
+        self.took += other.took;
+    }
+
+    /// Microseconds for one entry.
+    pub(crate) fn cost(self) -> f64 {
+        self.took.as_secs_f64() * 1e6 / self.entries.max(1) as f64
+    }
+}
+
+/// The work since the driver last asked. `None` on a node in virtual time, whose applier measures nothing.
+#[derive(Debug, Default)]
+pub(crate) struct ApplyTime(Mutex<Option<Work>>);
+
+impl ApplyTime {
+    pub(crate) fn add(&self, work: Work) {
+        lock(&self.0).get_or_insert_default().add(work);
+    }
+
+    pub(crate) fn take(&self) -> Option<Work> {
+        lock(&self.0).as_mut().map(std::mem::take)
+    }
+}
+
+/// The entries that are applied between two answers: for a store on disk, one transaction.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct Slice {
+    begun: Instant,
+    limit: Duration,
+    entries: u64,
+}
+
+impl Slice {
+    /// `overhead` is what the previous slice took besides its entries, as for a commit. A slice is long enough that the
+    /// entries get most of the time.
+    pub(crate) fn begin(overhead: Duration) -> Self {
+        Self {
+            begun: Instant::now(),
+            limit: (overhead * 8).clamp(SLICE, LONGEST_SLICE),
+            entries: 0,
+        }
+    }
+
+    pub(crate) fn work(&self) -> Work {
+        Work {
+            entries: self.entries,
+            took: self.begun.elapsed(),
+        }
+    }
+
+    /// Whether the slice is over after `work`.
+    pub(crate) fn ends_with(&self, work: Work) -> bool {
+        work.took >= self.limit
+    }
+
+    /// Counts an entry, and returns whether the slice is over. Reads the clock for few entries only, since that takes
+    /// as long as a fast command.
+    pub(crate) fn count(&mut self) -> bool {
+        self.entries += 1;
+        let looks = self.entries.is_power_of_two() || self.entries.is_multiple_of(32);
+        looks && self.ends_with(self.work())
+    }
+}

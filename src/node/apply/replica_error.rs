@@ -1,0 +1,89 @@
+//! The errors of a replica's state: of applying entries, loading snapshots and opening views.
+//!
+//! What the state machine or its store reports is kept as text, so that the errors can be cloned for
+//! every caller that waits.
+
+use super::sessions::SessionsError;
+use crate::entry::FrameError;
+use crate::node::proposal::system_entry::SystemEntryError;
+use crate::snapshot::FileError;
+use crate::state_machine::CommandError;
+use crate::types::{LogId, LogIndex};
+
+/// Why the applier stops applying entries.
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+pub(crate) enum ApplyError {
+    #[error("the state machine cannot apply entry {index}: {why}")]
+    Entry { index: LogIndex, why: EntryError },
+    #[error("the state machine failed at the snapshot of {last}: {why}")]
+    Snapshot { last: LogId, why: LoadError },
+    /// It panicked between two entries.
+    #[error("the state machine failed after entry {after}: {why}")]
+    Panicked { after: LogIndex, why: String },
+    #[error(
+        "the state machine has applied entry {0}, which the cluster skips: restart this \
+         node, and if it says so again, move its directory away, start the node with an empty \
+         one and let the leader `replace` it"
+    )]
+    AppliedSkipped(LogIndex),
+    #[error("after index {after}: {why}")]
+    Frame { after: LogIndex, why: FrameError },
+    #[error("entry {index} came after {after}")]
+    OutOfOrder { index: LogIndex, after: LogIndex },
+    #[error(transparent)]
+    Store(#[from] StoreFailure),
+}
+
+/// Why one entry cannot be applied.
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+pub(crate) enum EntryError {
+    #[error(transparent)]
+    Command(#[from] CommandError),
+    #[error(transparent)]
+    System(#[from] SystemEntryError),
+    /// The state machine panicked, or its store refused the command.
+    #[error("{0}")]
+    Machine(String),
+}
+
+/// Why a snapshot does not become the state.
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+pub(crate) enum LoadError {
+    #[error(transparent)]
+    File(#[from] FileError),
+    #[error("it belongs to another cluster")]
+    OtherCluster,
+    #[error("it is cut short within its sessions")]
+    SessionsCutShort,
+    #[error(transparent)]
+    Sessions(#[from] SessionsError),
+    /// The state machine refused it, or panicked.
+    #[error("{0}")]
+    Machine(String),
+    #[error("bytes are left over after its state")]
+    LeftOver,
+    #[error("its state has another digest than it says")]
+    Digest,
+    #[error(transparent)]
+    Store(#[from] StoreFailure),
+}
+
+/// Why a call of the store on disk failed.
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+pub(crate) enum StoreFailure {
+    #[error("the state is not on disk")]
+    NotOnDisk,
+    #[error("the state machine's store has failed: {0}")]
+    Failed(String),
+}
+
+/// Why a reader gets no view of the state.
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+pub(crate) enum ViewError {
+    #[error("the state machine's store opens no view: {0}")]
+    Store(String),
+    #[error("the node has ended")]
+    Ended,
+    #[error(transparent)]
+    Apply(#[from] ApplyError),
+}

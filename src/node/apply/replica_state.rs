@@ -1,0 +1,222 @@
+//! The replicated state: the state machine and the client sessions.
+
+use std::io::{self, Read, Write};
+
+use super::replica_error::{EntryError, LoadError};
+use super::sessions::{SessionLimits, Sessions, Verdict};
+use super::store_records::Progress;
+use crate::entry::EntryRef;
+use crate::error::{Budget, ProposeError, SessionRefusal};
+use crate::node::panics::guarded;
+use crate::node::proposal::envelope;
+use crate::node::proposal::pending::Outcome;
+use crate::node::proposal::system_entry::SystemEntry;
+use crate::snapshot::{FileError, SnapshotFile};
+use crate::state_machine::{ApplyContext, Changes, Frozen, StateMachine};
+use crate::types::{EntryKind, LogId, Micros};
+use crate::wal::Files;
+
+/// The answer if the limit of open sessions is reached; one may expire at any moment.
+const TOO_MANY_SESSIONS: ProposeError = Budget::SESSIONS.used_up();
+
+/// Holds the state machine and the client sessions, which are applied, hashed and saved together.
+pub(crate) struct ReplicaState<S> {
+    pub(crate) machine: S,
+    pub(crate) sessions: Sessions,
+    /// Records how far a state machine on disk has applied the log.
+    pub(crate) progress: Progress,
+}
+
+impl<S: StateMachine> ReplicaState<S> {
+    /// A new state machine without sessions.
+    pub(crate) fn new(machine: S) -> Self {
+        Self::with_limits(machine, SessionLimits::default())
+    }
+
+    /// Creates the state with other session limits, which all nodes have to share.
+    pub(crate) fn with_limits(machine: S, limits: SessionLimits) -> Self {
+        Self {
+            machine,
+            sessions: Sessions::new(limits),
+            progress: Progress::default(),
+        }
+    }
+
+    /// The digest of the state machine and the sessions.
+    pub(crate) fn digest(&self) -> u128 {
+        replica_digest::<S>(self.machine.digest(), &self.sessions)
+    }
+
+    /// Applies one entry; `before_us` is the log time of the previous one. Records in `changes` what it changed, and
+    /// returns the outcome for the proposer.
+    ///
+    /// # Errors
+    /// If this release cannot read the entry.
+    pub(crate) fn apply(
+        &mut self,
+        entry: EntryRef<'_>,
+        before_us: Micros,
+        changes: &mut Changes,
+    ) -> Result<Outcome<S::Response>, EntryError> {
+        if entry.kind == EntryKind::Noop {
+            changes.begin(entry.id.index, entry.time_us);
+            self.machine
+                .begin_term_and_tell(&context_of(&entry), changes);
+            changes.end();
+        }
+        apply_entry::<S>(&mut self.sessions, entry, before_us, |context, command| {
+            changes.begin(context.index, context.time_us);
+            let response = self.machine.apply_payload(context, command, changes);
+            changes.end();
+            response.map_err(EntryError::Command)
+        })
+    }
+
+    /// Replaces the state by that of a snapshot.
+    ///
+    /// # Errors
+    /// If the state machine has taken only a part of it. `Ok(Err(_))`: the snapshot was refused and the state has not
+    /// changed.
+    pub(crate) fn restore<F: Files>(
+        &mut self,
+        file: &mut SnapshotFile<F>,
+    ) -> Result<Result<(), LoadError>, LoadError> {
+        let (digest, len) = (file.head.digest, file.head.session_bytes);
+        let mut table = Vec::new();
+        let read = file.take(len).read_to_end(&mut table);
+        let table = match read {
+            Ok(got) if got as u64 == len => {
+                Sessions::decode(self.sessions.limits, &table).map_err(LoadError::Sessions)
+            }
+            Ok(_) => Err(LoadError::SessionsCutShort),
+            Err(error) => Err(LoadError::File(error.into())),
+        };
+        let table = match table {
+            Ok(table) => table,
+            Err(why) => return Ok(Err(why)),
+        };
+        if let Err(error) = self.machine.restore(file) {
+            return Ok(Err(LoadError::Machine(error.to_string())));
+        }
+        self.sessions = table;
+        let rest = io::copy(file, &mut io::sink()).map_err(FileError::from)?;
+        if rest > 0 || !file.is_read() {
+            return Err(LoadError::LeftOver);
+        }
+        // On disk, digests are optional.
+        if self.digest() != digest && !(S::ON_DISK && self.machine.digest() == 0) {
+            return Err(LoadError::Digest);
+        }
+        Ok(Ok(()))
+    }
+}
+
+/// Combines the digest of a state machine with that of its sessions.
+pub(crate) fn replica_digest<S: StateMachine>(machine: u128, sessions: &Sessions) -> u128 {
+    match S::COMPARES_SESSIONS {
+        true => machine.wrapping_add(sessions.digest()),
+        false => machine,
+    }
+}
+
+pub(super) fn context_of(entry: &EntryRef<'_>) -> ApplyContext {
+    ApplyContext {
+        index: entry.id.index,
+        term: entry.id.term,
+        time_us: entry.time_us,
+    }
+}
+
+/// Applies an entry to the sessions, and passes its command to `apply` if it is to take effect. Otherwise as
+/// [`ReplicaState::apply`].
+#[inline]
+pub(super) fn apply_entry<S: StateMachine>(
+    sessions: &mut Sessions,
+    entry: EntryRef<'_>,
+    before_us: Micros,
+    apply: impl FnOnce(&ApplyContext, &[u8]) -> Result<S::Response, EntryError>,
+) -> Result<Outcome<S::Response>, EntryError> {
+    let context = context_of(&entry);
+    match entry.kind {
+        EntryKind::Noop => {
+            sessions.begin_term(entry.time_us.saturating_sub(before_us));
+            Ok(Ok(None))
+        }
+        EntryKind::Command => command::<S>(sessions, &context, entry.payload, apply),
+        EntryKind::System => system(sessions, &context, entry.payload),
+        // The core applies configurations.
+        EntryKind::Configuration => Ok(Ok(None)),
+    }
+}
+
+fn system<R>(
+    sessions: &mut Sessions,
+    context: &ApplyContext,
+    payload: &[u8],
+) -> Result<Outcome<R>, EntryError> {
+    let expired = ProposeError::Session(SessionRefusal::Expired);
+    let (done, refusal) = match SystemEntry::decode(payload)? {
+        SystemEntry::OpenSession => {
+            let opened = sessions.open(context.index, context.time_us);
+            (opened, TOO_MANY_SESSIONS)
+        }
+        SystemEntry::CloseSession(session) => (sessions.close(session, context.time_us), expired),
+        SystemEntry::KeepAlive(session) => (sessions.keep(session, context.time_us), expired),
+    };
+    Ok(if done { Ok(None) } else { Err(refusal) })
+}
+
+fn command<S: StateMachine>(
+    sessions: &mut Sessions,
+    context: &ApplyContext,
+    payload: &[u8],
+    apply: impl FnOnce(&ApplyContext, &[u8]) -> Result<S::Response, EntryError>,
+) -> Result<Outcome<S::Response>, EntryError> {
+    let (session, command) = envelope::open(payload)?;
+    let Some(at) = session else {
+        let response = apply(context, command)?;
+        return Ok(Ok(Some(response)));
+    };
+    match sessions.check(context.time_us, at) {
+        Verdict::Apply => {
+            let response = apply(context, command)?;
+            sessions.remember(at, S::encode_response(&response).as_deref());
+            Ok(Ok(Some(response)))
+        }
+        Verdict::Repeat(answer) => {
+            let response = answer.and_then(|answer| {
+                guarded("decode_response", || S::decode_response(&answer)).ok()?
+            });
+            let not_kept = ProposeError::Session(SessionRefusal::AnswerNotKept);
+            Ok(response.map(Some).ok_or(not_kept))
+        }
+        Verdict::Refuse(why) => Ok(Err(why.into())),
+    }
+}
+
+/// A frozen state and the entry that it reflects.
+pub struct FrozenState {
+    /// The last entry applied.
+    pub id: LogId,
+    /// The log time of that entry, in microseconds.
+    pub time_us: Micros,
+    /// The state's digest, without the sessions.
+    pub digest: u128,
+    /// The state, to be written on another thread.
+    pub frozen: Box<dyn Frozen>,
+    /// The client sessions, which belong to this cluster.
+    pub(crate) sessions: Sessions,
+}
+
+/// The sessions and the frozen state machine, in the format that [`ReplicaState::restore`] reads.
+pub(crate) struct FrozenReplica {
+    pub(crate) sessions: Sessions,
+    pub(crate) machine: Box<dyn Frozen>,
+}
+
+impl Frozen for FrozenReplica {
+    fn write(self: Box<Self>, out: &mut dyn Write) -> io::Result<()> {
+        out.write_all(&self.sessions.encode())?;
+        guarded("Frozen::write", || self.machine.write(out)).map_err(io::Error::other)?
+    }
+}

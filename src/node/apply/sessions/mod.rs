@@ -1,0 +1,277 @@
+//! The table of client sessions, by which a command that is sent more than once is applied once (section 6.3 of the Raft
+//! thesis).
+//!
+//! The table is replicated state: only log entries change it, it is part of snapshots and digests, and its clock is log
+//! time. Idle sessions expire. Time without a leader does not count, since no client can reach its session then.
+
+pub(crate) use codec::SessionsError;
+
+mod codec;
+mod responses;
+#[cfg(test)]
+mod tests;
+
+use std::sync::Arc;
+
+use bytes::Bytes;
+use imbl::{OrdMap, OrdSet};
+use xxhash_rust::xxh3::xxh3_128;
+
+use self::responses::Responses;
+use crate::config::limits;
+use crate::error::SessionRefusal;
+use crate::node::proposal::envelope::InSession;
+use crate::types::{LogIndex, Micros};
+
+/// Limits of the table. All nodes of a cluster need the same ones, since they decide what is applied.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) struct SessionLimits {
+    /// Open sessions.
+    pub(crate) most: usize,
+    /// How far sequence numbers may be above the floor.
+    pub(crate) window: u64,
+    /// Bytes of responses that are kept for a session.
+    pub(crate) answer_bytes: usize,
+    /// Idle time after which a session expires, in active time.
+    pub(crate) idle_us: Micros,
+}
+
+impl Default for SessionLimits {
+    fn default() -> Self {
+        Self {
+            most: limits::MAX_SESSIONS,
+            window: limits::SESSION_WINDOW,
+            answer_bytes: limits::SESSION_ANSWER_BYTES,
+            idle_us: limits::SESSION_IDLE_US,
+        }
+    }
+}
+
+/// What to do with a command of a session.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(crate) enum Verdict {
+    /// Apply it and [`remember`](Sessions::remember) its response.
+    Apply,
+    /// It was applied before, with this response if it was kept.
+    Repeat(Option<Bytes>),
+    /// Do not apply it.
+    Refuse(SessionRefusal),
+}
+
+/// Remembers which commands of each client session were applied. A clone takes constant time.
+#[derive(Clone, Debug, Default)]
+pub(crate) struct Sessions {
+    pub(crate) limits: SessionLimits,
+    /// Log time without a leader since the first session was opened.
+    leaderless_us: Micros,
+    open: OrdMap<LogIndex, Open>,
+    /// The sessions ordered by [`Open::noted_us`].
+    quiet: OrdSet<(Micros, LogIndex)>,
+    /// The session that was used last. A record has up to 19 KiB and commands come in runs, so it is hashed only
+    /// when another session is used, or for a digest.
+    current: Option<LogIndex>,
+    /// The sum of the hashes of all other records, modulo 2^128.
+    records: u128,
+    /// Bytes of all records in a snapshot.
+    bytes: u64,
+}
+
+/// A session, and what is derived from it.
+#[derive(Clone, Debug)]
+struct Open {
+    client: Arc<Client>,
+    /// This session's share of [`Sessions::records`].
+    hash: u128,
+    /// Its last use or an earlier one: a use only puts its expiry off, so it need not move the session in
+    /// [`Sessions::quiet`].
+    noted_us: Micros,
+}
+
+impl PartialEq for Open {
+    fn eq(&self, other: &Self) -> bool {
+        self.client == other.client
+    }
+}
+
+/// One session.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+struct Client {
+    /// When the session was last used, in active time.
+    used_us: Micros,
+    floor: u64,
+    /// The stored responses to the commands from `floor` on.
+    responses: Responses,
+}
+
+impl Sessions {
+    pub(crate) fn new(limits: SessionLimits) -> Self {
+        Self {
+            limits,
+            ..Self::default()
+        }
+    }
+
+    pub(crate) fn len(&self) -> usize {
+        self.open.len()
+    }
+
+    /// 0 without sessions, so that the digest is then that of the state machine.
+    pub(crate) fn digest(&self) -> u128 {
+        if self.open.is_empty() {
+            return 0;
+        }
+        let current = self.current.and_then(|it| self.open.get_key_value(&it));
+        let current = current.map_or(0, |(session, open)| open.client.hash(*session));
+        let clock = codec::hash_clock(self.leaderless_us);
+        self.records.wrapping_add(current).wrapping_add(clock)
+    }
+
+    /// A new leader's first entry came `gap` after the previous entry: there was no leader in between.
+    pub(crate) fn begin_term(&mut self, gap: Micros) {
+        if !self.open.is_empty() {
+            self.leaderless_us += gap;
+        }
+    }
+
+    /// Log time without the time that had no leader.
+    fn active(&self, time_us: Micros) -> Micros {
+        time_us.saturating_sub(self.leaderless_us)
+    }
+
+    /// Opens a session at entry `index`. Returns false if the limit is reached: no other session is closed for it, since its
+    /// client may still have to learn an outcome.
+    pub(crate) fn open(&mut self, index: LogIndex, time_us: Micros) -> bool {
+        self.expire(time_us);
+        if self.open.len() >= self.limits.most {
+            return false;
+        }
+        let client = Client {
+            used_us: self.active(time_us),
+            floor: 1,
+            ..Client::default()
+        };
+        self.put(index, client);
+        true
+    }
+
+    /// Closes a session. Returns whether it existed.
+    pub(crate) fn close(&mut self, session: LogIndex, time_us: Micros) -> bool {
+        self.expire(time_us);
+        let known = self.open.contains_key(&session);
+        self.remove(session);
+        known
+    }
+
+    /// Keeps an idle session open. Returns whether it exists.
+    pub(crate) fn keep(&mut self, session: LogIndex, time_us: Micros) -> bool {
+        self.expire(time_us);
+        let active = self.active(time_us);
+        let kept = self.change(session, |client| client.used_us = active);
+        kept.is_some()
+    }
+
+    /// Decides about a command. Counts as a use of the session in any case.
+    pub(crate) fn check(&mut self, time_us: Micros, at: InSession) -> Verdict {
+        self.expire(time_us);
+        let (active, window) = (self.active(time_us), self.limits.window);
+        let verdict = self.change(at.session, |client| {
+            client.used_us = active;
+            client.check(at, window)
+        });
+        verdict.unwrap_or(Verdict::Refuse(SessionRefusal::Expired))
+    }
+
+    /// Records that a command was applied, with its response.
+    pub(crate) fn remember(&mut self, at: InSession, answer: Option<&[u8]>) {
+        let room = self.limits.answer_bytes;
+        self.change(at.session, |Client { responses, .. }| {
+            // The response is kept only if there is room.
+            let answer = answer.filter(|answer| responses.kept_bytes() + answer.len() <= room);
+            responses.insert(at.seq, answer);
+        });
+    }
+
+    /// Changes a session, which becomes the current one; `None` if it does not exist.
+    fn change<T>(&mut self, session: LogIndex, change: impl FnOnce(&mut Client) -> T) -> Option<T> {
+        if let Some(last) = self.current.take().filter(|last| *last != session)
+            && let Some(open) = self.open.get_mut(&last)
+        {
+            open.hash = open.client.hash(last);
+            self.records = self.records.wrapping_add(open.hash);
+        }
+        let open = self.open.get_mut(&session)?;
+        self.current = Some(session);
+        self.records = self.records.wrapping_sub(std::mem::take(&mut open.hash));
+        let client = Arc::make_mut(&mut open.client);
+        self.bytes -= client.encoded_len();
+        let result = change(client);
+        self.bytes += client.encoded_len();
+        Some(result)
+    }
+
+    fn expire(&mut self, time_us: Micros) {
+        let (active, idle_us) = (self.active(time_us), self.limits.idle_us);
+        let is_over = |used_us: Micros| active.saturating_sub(used_us) > idle_us;
+        while let Some((noted_us, session)) = self.quiet.get_min().copied()
+            && is_over(noted_us)
+        {
+            self.quiet.remove_min();
+            match self.open.get_mut(&session) {
+                Some(open) if !is_over(open.client.used_us) => {
+                    open.noted_us = open.client.used_us;
+                    self.quiet.insert((open.noted_us, session));
+                }
+                _ => self.remove(session),
+            }
+        }
+    }
+
+    fn remove(&mut self, session: LogIndex) {
+        if let Some(open) = self.open.remove(&session) {
+            self.quiet.remove(&(open.noted_us, session));
+            self.records = self.records.wrapping_sub(open.hash);
+            self.bytes -= open.client.encoded_len();
+            self.current.take_if(|current| *current == session);
+        }
+        if self.open.is_empty() {
+            // The table is as if there had never been a session.
+            self.leaderless_us = 0;
+        }
+    }
+
+    /// Adds a session.
+    fn put(&mut self, session: LogIndex, client: Client) {
+        let open = Open {
+            hash: client.hash(session),
+            noted_us: client.used_us,
+            client: Arc::new(client),
+        };
+        self.quiet.insert((open.noted_us, session));
+        self.records = self.records.wrapping_add(open.hash);
+        self.bytes += open.client.encoded_len();
+        self.open.insert(session, open);
+    }
+}
+
+impl Client {
+    /// Raises the floor, and decides about a command.
+    fn check(&mut self, at: InSession, window: u64) -> Verdict {
+        self.floor = self.floor.max(at.floor);
+        let floor = self.floor;
+        self.responses.remove_below(floor);
+        match self.responses.get(at.seq) {
+            Some((_, answer)) => Verdict::Repeat(answer.map(Bytes::copy_from_slice)),
+            None if at.seq < floor => Verdict::Refuse(SessionRefusal::Stale { floor }),
+            None if at.seq - floor >= window => {
+                Verdict::Refuse(SessionRefusal::TooFarAhead { floor, window })
+            }
+            None => Verdict::Apply,
+        }
+    }
+
+    fn hash(&self, session: LogIndex) -> u128 {
+        let mut record = Vec::with_capacity(self.encoded_len() as usize);
+        self.encode(session, &mut record);
+        xxh3_128(&record)
+    }
+}

@@ -1,0 +1,241 @@
+//! The replicated state in a store on disk: opening it, transactions, and snapshots from and for peers.
+//!
+//! Entries are applied, and a received snapshot is imported, only once the log is durable up to there. So however
+//! early a store makes a transaction durable, it is never ahead of its log.
+
+use std::collections::BTreeSet;
+use std::panic::{AssertUnwindSafe, catch_unwind};
+
+use super::replica_error::{ApplyError, EntryError, LoadError, StoreFailure};
+use super::replica_state::{ReplicaState, apply_entry, context_of};
+use super::sessions::Sessions;
+use super::store_records::Progress;
+use crate::entry::EntryRef;
+use crate::node::panics::panic_text;
+use crate::node::proposal::pending::Outcome;
+use crate::node::start::restore_error::ReplicaRestoreError;
+use crate::snapshot::{SnapshotFile, SnapshotFolder, SnapshotHead};
+use crate::state_machine::{
+    Apply, ApplyContext, Changes, Exported, StateMachine, Store, StoreError,
+};
+use crate::types::{ClusterId, EntryKind, LogId, LogIndex, ReplicaId};
+use crate::wal::{Files, LogStorage, Medium};
+
+/// The state of a store at one entry, for a peer.
+pub(crate) struct StoreCut {
+    /// The header of the snapshot, without the genesis, which the driver adds.
+    pub(crate) head: SnapshotHead,
+    pub(crate) sessions: Sessions,
+    pub(crate) state: Exported,
+}
+
+/// Closes the store if `work` fails: after a failed sync, a later one could report lost data as durable.
+fn with_store<S: StateMachine, T>(
+    machine: &mut S,
+    work: impl FnOnce(&mut dyn Store<S::Command, S::Response>) -> Result<T, StoreError>,
+) -> Result<T, StoreFailure> {
+    let store = machine.disk_store().ok_or(StoreFailure::NotOnDisk)?;
+    let done = catch_unwind(AssertUnwindSafe(|| work(store)));
+    let done = done.unwrap_or_else(|panic| Err(panic_text(&panic).into()));
+    done.inspect_err(|_| store.close())
+        .map_err(|why| StoreFailure::Failed(why.to_string()))
+}
+
+impl<S: StateMachine> ReplicaState<S> {
+    /// Continues from what the store holds, or finishes the installation of a snapshot. Returns where the state is.
+    ///
+    /// # Errors
+    /// If the store fails or does not belong to this log.
+    pub(crate) fn open_store<M: Medium>(
+        &mut self,
+        log: &LogStorage<M>,
+        owner: (ClusterId, ReplicaId),
+    ) -> Result<SnapshotHead, ReplicaRestoreError> {
+        let refused = |why: &str| ReplicaRestoreError::ForeignStore {
+            place: log.files().place(),
+            why: why.to_owned(),
+        };
+        // After a kill, the last transactions may be in the page cache only.
+        self.sync_store()?;
+        let records = with_store(&mut self.machine, |store| store.records())?;
+        let start = log.snapshot();
+        self.progress.owner = owner;
+        // A log that starts after a snapshot has the whole state, which replaces that of the store.
+        let unseeded = || ReplicaRestoreError::Unseeded {
+            place: log.files().place(),
+        };
+        if records.is_empty() {
+            if start.index == 0 && !with_store(&mut self.machine, |store| store.is_empty())? {
+                return Err(unseeded());
+            }
+        } else {
+            let found = Progress::decode(records.into_iter().collect(), self.sessions.limits);
+            match found.map_err(refused)? {
+                Some(found) => (self.progress, self.sessions) = found,
+                None if start.index == 0 => return Err(unseeded()),
+                None => {}
+            }
+        }
+        let ((cluster, replica), last) = (self.progress.owner, self.progress.last);
+        if (cluster, replica) != owner {
+            let why = format!("it belongs to replica {replica} of cluster {cluster}");
+            return Err(refused(&why));
+        }
+        let folder = SnapshotFolder::new(log.files());
+        let fits = |last: LogId| log.term(last.index) == Some(last.term);
+        if last.index < start.index {
+            let installed = folder.choose(start, fits, |mut file| {
+                match (file.head.cluster, file.head.genesis) == (cluster, log.genesis()) {
+                    true => Ok(self.import(&mut file)?),
+                    false => Err(LoadError::OtherCluster.into()),
+                }
+            });
+            let at = last.index;
+            installed.map_err(|why| ReplicaRestoreError::StoreBehind { at, why })?;
+        } else if last.index > 0 && !fits(last) {
+            let why = format!("it is ahead of the log, which lacks entry {last}");
+            return Err(refused(&why));
+        }
+        // The store needs none of them, and each is as large as it.
+        let all = folder.list();
+        let removed = all.and_then(|all| all.into_iter().try_for_each(|last| folder.remove(last)));
+        let removed = removed.and_then(|()| folder.sweep_exports());
+        removed.map_err(ReplicaRestoreError::RemoveSnapshot)?;
+        Ok(self.head())
+    }
+
+    fn head(&self) -> SnapshotHead {
+        SnapshotHead {
+            cluster: self.progress.owner.0,
+            last: self.progress.last,
+            time_us: self.progress.time_us,
+            digest: self.digest(),
+            session_bytes: self.sessions.encoded_len(),
+            configuration: self.progress.configuration.clone(),
+            ..SnapshotHead::default()
+        }
+    }
+
+    /// Applies `entries` but the `skips` in one transaction, which ends early once `enough` returns true. The outcomes
+    /// and the `changes` count only if it succeeds.
+    pub(super) fn transact(
+        &mut self,
+        entries: &[EntryRef<'_>],
+        skips: &BTreeSet<LogIndex>,
+        changes: &mut Changes,
+        enough: impl Fn() -> bool,
+        mut outcome: impl FnMut(LogId, Outcome<S::Response>),
+    ) -> Result<(), ApplyError> {
+        let (mut progress, mut sessions) = (self.progress.clone(), self.sessions.clone());
+        let stopped = with_store(&mut self.machine, |store| {
+            let (mut stopped, begin_term) = (None, store.term_command());
+            let done = store.transact(&mut |apply| {
+                for entry in entries {
+                    let index = entry.id.index;
+                    if skips.contains(&index) {
+                        progress.skipped.push(index);
+                    } else {
+                        let applied = apply_one::<S>(
+                            &mut sessions,
+                            &progress,
+                            *entry,
+                            begin_term,
+                            changes,
+                            apply,
+                        );
+                        let stop = |why: &EntryError| {
+                            let why = why.clone();
+                            stopped = Some(ApplyError::Entry { index, why });
+                        };
+                        outcome(entry.id, applied.inspect_err(stop)?);
+                    }
+                    if entry.kind == EntryKind::Configuration {
+                        progress.configuration = (index, entry.payload.to_vec());
+                    }
+                    (progress.last, progress.time_us) = (entry.id, entry.time_us);
+                    if enough() {
+                        break;
+                    }
+                }
+                Ok(progress.changes(&sessions, (&self.progress, &self.sessions)))
+            });
+            match stopped {
+                Some(_) => Ok(stopped),
+                None => done.map(|()| None),
+            }
+        });
+        stopped?.map_or(Ok(()), Err)?;
+        (self.progress, self.sessions) = (progress, sessions);
+        Ok(())
+    }
+
+    pub(super) fn sync_store(&mut self) -> Result<(), StoreFailure> {
+        with_store(&mut self.machine, |store| store.sync())
+    }
+
+    /// Drops the store.
+    pub(super) fn close_store(&mut self, sync: bool) -> Result<(), StoreFailure> {
+        with_store(&mut self.machine, |store| {
+            if sync {
+                store.sync()?;
+            }
+            store.close();
+            Ok(())
+        })
+    }
+
+    pub(crate) fn cut(&mut self) -> Result<StoreCut, StoreFailure> {
+        Ok(StoreCut {
+            state: with_store(&mut self.machine, |store| store.export())?,
+            head: self.head(),
+            sessions: self.sessions.clone(),
+        })
+    }
+
+    /// Replaces the state by that of a snapshot, durably. The records come last, when the state is complete and
+    /// checked: a start without them imports the file again.
+    pub(crate) fn import<F: Files>(&mut self, file: &mut SnapshotFile<F>) -> Result<(), LoadError> {
+        self.restore(file)??;
+        self.progress = Progress {
+            owner: self.progress.owner,
+            last: file.head.last,
+            time_us: file.head.time_us,
+            configuration: file.head.configuration.clone(),
+            skipped: Vec::new(),
+        };
+        let none = (&Progress::default(), &Sessions::default());
+        with_store(&mut self.machine, |store| {
+            store.transact(&mut |_| Ok(self.progress.changes(&self.sessions, none)))
+        })?;
+        self.sync_store()?;
+        Ok(())
+    }
+}
+
+/// An error says that the state machine cannot apply the entry: its command cannot be decoded, fails or panics.
+fn apply_one<S: StateMachine>(
+    sessions: &mut Sessions,
+    before: &Progress,
+    entry: EntryRef<'_>,
+    begin_term: fn() -> Option<S::Command>,
+    changes: &mut Changes,
+    apply: &mut Apply<'_, S::Command, S::Response>,
+) -> Result<Outcome<S::Response>, EntryError> {
+    let mut apply = |context: &ApplyContext, command| {
+        changes.begin(context.index, context.time_us);
+        let response = apply(context, command, changes);
+        changes.end();
+        response.map_err(|error| EntryError::Machine(error.to_string()))
+    };
+    let applied = catch_unwind(AssertUnwindSafe(|| {
+        if entry.kind == EntryKind::Noop
+            && let Some(command) = begin_term()
+        {
+            apply(&context_of(&entry), command)?;
+        }
+        apply_entry::<S>(sessions, entry, before.time_us, |context, payload| {
+            apply(context, S::decode(payload)?)
+        })
+    }));
+    applied.unwrap_or_else(|panic| Err(EntryError::Machine(panic_text(&panic))))
+}

@@ -1,0 +1,48 @@
+//! Trouble that counts only if it lasts: a log without room, a member without progress, a leader without commits.
+
+mod pause;
+mod progress;
+pub(super) mod room;
+
+use super::{Driver, Now, STATUS_INTERVAL};
+use crate::network::RaftNetwork;
+use crate::state_machine::StateMachine;
+use crate::types::Micros;
+use crate::wal::Medium;
+use pause::Pause;
+use progress::Progress;
+use room::Room;
+
+/// What the driver saw at its last look.
+#[derive(Debug, Default)]
+pub(super) struct Trouble {
+    pub(super) room: Room,
+    pub(super) progress: Progress,
+    pub(super) pause: Pause,
+    /// When the disk last completed a write.
+    pub(super) disk_answered_at: Micros,
+    pub(super) warned_of_single: bool,
+    looked_at: Micros,
+}
+
+impl<S: StateMachine, M: Medium, N: RaftNetwork> Driver<S, M, N> {
+    /// Looks a few times a second, so that a busy turn pays only for a comparison.
+    pub(super) fn look_for_trouble(&mut self, now: Now) {
+        let elapsed = now.mono.saturating_sub(self.trouble.looked_at);
+        if elapsed < STATUS_INTERVAL {
+            return;
+        }
+        self.trouble.looked_at = now.mono;
+        // Time in which the process was paused says nothing about its disk or its peers.
+        let elapsed = elapsed.min(STATUS_INTERVAL + self.core.stall_limit());
+        self.check_claims(now);
+        self.warn_of_single();
+        self.check_room(now, elapsed);
+        self.check_progress(now, elapsed);
+        self.check_pause(now, elapsed);
+        if let Some((by, why)) = self.core.take_stretch() {
+            let (node, by_ms) = (self.shared.me.node, by / 1000);
+            tracing::info!(node, by_ms, "election timeouts are stretched: {why}");
+        }
+    }
+}

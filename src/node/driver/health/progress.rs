@@ -1,0 +1,191 @@
+//! Whether this node keeps up with its cluster, and which followers of a leader do not.
+
+use std::collections::BTreeMap;
+
+use crate::core::{Input, Message, PeerProgress};
+use crate::network::RaftNetwork;
+use crate::node::driver::{Cause, Driver, Now};
+use crate::node::status::{Retried, Stale};
+use crate::state_machine::StateMachine;
+use crate::types::{LogIndex, Micros, NodeId};
+use crate::wal::Medium;
+
+/// Election timeouts without a leader after which the node is stale, and the shortest such time.
+const LEADERLESS_TIMEOUTS: Micros = 5;
+const MIN_LEADERLESS: Micros = 3_000_000;
+/// Election timeouts after which a member that lacks entries and gets none has stalled, and the shortest such time.
+const STALL_TIMEOUTS: Micros = 10;
+const MIN_STALL: Micros = 5_000_000;
+/// A follower that applies nothing for this long asks for the leader's commit index. Heartbeats do not tell it: they
+/// carry only what the follower has acknowledged.
+const ASK_AFTER: Micros = 2_000_000;
+
+/// Measures how long this node, and each follower of a leader, has made no progress.
+#[derive(Debug, Default)]
+pub(in crate::node::driver) struct Progress {
+    /// A leader was heard since the last look.
+    heard: bool,
+    leaderless_for: Micros,
+    /// The highest commit index that a leader has named.
+    known_commit: LogIndex,
+    /// The applied index at the last look.
+    applied: LogIndex,
+    /// How long the applied index has stayed below `known_commit`.
+    stalled_for: Micros,
+    /// How long the applied index has not changed, since the leader was last asked.
+    idle_for: Micros,
+    /// The leader's view of the other members.
+    followers: BTreeMap<NodeId, Follower>,
+    /// Chunks of snapshots that were sent until the last look.
+    chunks_sent: u64,
+}
+
+#[derive(Clone, Copy, Debug, Default)]
+struct Follower {
+    match_index: LogIndex,
+    stalled_for: Micros,
+}
+
+impl Progress {
+    pub(in crate::node::driver) fn note_commit(&mut self, index: LogIndex) {
+        self.known_commit = self.known_commit.max(index);
+    }
+
+    /// Notes a message of the current term. Only its leader sends appends and heartbeats.
+    pub(in crate::node::driver) fn note_message(&mut self, message: &Message) {
+        match message {
+            Message::Append(append) => self.note_commit(append.commit),
+            Message::Heartbeat(_) => {}
+            _ => return,
+        }
+        self.heard = true;
+    }
+
+    /// Returns how long a follower of this leader has lacked entries and received none.
+    pub(in crate::node::driver) fn follower_stalled_for(&self, node: NodeId) -> Micros {
+        self.followers.get(&node).map_or(0, |it| it.stalled_for)
+    }
+}
+
+impl<S: StateMachine, M: Medium, N: RaftNetwork> Driver<S, M, N> {
+    pub(super) fn check_progress(&mut self, now: Now, elapsed: Micros) {
+        self.follow_own_progress(now, elapsed);
+        let mut stalls = self.stalled_followers(now, elapsed);
+        let (node, stale) = (self.shared.me.node, self.staleness());
+        let (applied, commit) = (
+            self.trouble.progress.applied,
+            self.trouble.progress.known_commit,
+        );
+        if stale == Some(Stale::Behind) {
+            stalls.push(format!(
+                "this node makes no progress: it has applied entry {applied}, and {commit} is committed"
+            ));
+        }
+        self.shared.published().stalls = stalls;
+        let differs = |shown: &mut Option<Stale>| std::mem::replace(shown, stale) != stale;
+        if self.shared.stale.send_if_modified(differs) {
+            match stale {
+                Some(why @ Stale::Behind) => tracing::warn!(node, applied, commit, "{why}"),
+                Some(why) => tracing::info!(node, %why, "the state is no longer kept current"),
+                None => tracing::info!(node, "the state is kept current again"),
+            }
+        }
+    }
+
+    fn follow_own_progress(&mut self, now: Now, elapsed: Micros) {
+        let (progress, applied) = (&mut self.trouble.progress, self.shared.applied_index());
+        let lasted = |holds: bool, before: Micros| if holds { before + elapsed } else { 0 };
+        let heard = std::mem::take(&mut progress.heard);
+        let led = heard || self.core.is_leader();
+        progress.leaderless_for = lasted(!led, progress.leaderless_for);
+        if progress.leaderless_for > self.core.stall_limit() {
+            // No successor has come to commit the last proposals of this node.
+            self.shared.pending.abandon_after(self.core.commit());
+        }
+        progress.note_commit(self.core.commit());
+        let idle = std::mem::replace(&mut progress.applied, applied) == applied;
+        if !idle {
+            self.shared.clear_failure(Retried::Restore);
+        }
+        if !self.core.is_leader() {
+            self.shared.clear_failure(Retried::Timers);
+        }
+        let behind = applied < progress.known_commit;
+        progress.stalled_for = lasted(idle && behind, progress.stalled_for);
+        progress.idle_for = lasted(idle && !behind, progress.idle_for);
+        if heard && progress.idle_for >= ASK_AFTER {
+            progress.idle_for = 0;
+            let id = self.reads.next_attempt();
+            self.step(now, Input::Read { id }, Cause::Other);
+        }
+    }
+
+    fn staleness(&self) -> Option<Stale> {
+        let timeout = MIN_LEADERLESS.max(LEADERLESS_TIMEOUTS * self.core.stall_limit());
+        if self.failure.is_some() {
+            Some(Stale::Failed)
+        } else if self.trouble.progress.leaderless_for >= timeout {
+            Some(Stale::NoLeader)
+        } else {
+            (self.trouble.progress.stalled_for >= self.longest_stall()).then_some(Stale::Behind)
+        }
+    }
+
+    fn longest_stall(&self) -> Micros {
+        MIN_STALL.max(STALL_TIMEOUTS * self.core.stall_limit())
+    }
+
+    /// Logs each follower that begins or ends a stall. Returns a sentence about each stalled one that still answers:
+    /// the status shows the others as unreachable.
+    fn stalled_followers(&mut self, now: Now, elapsed: Micros) -> Vec<String> {
+        let (node, last, limit) = (
+            self.shared.me.node,
+            self.core.last().index,
+            self.longest_stall(),
+        );
+        let chunks = self.snapshots.counters().chunks_sent;
+        let sends_chunks =
+            std::mem::replace(&mut self.trouble.progress.chunks_sent, chunks) != chunks;
+        let before = std::mem::take(&mut self.trouble.progress.followers);
+        let mut stalls = Vec::new();
+        for (follower, peer) in self.followers() {
+            let known = before.get(&follower).copied().unwrap_or_default();
+            let match_index = peer.match_index;
+            let advances =
+                match_index != known.match_index || peer.snapshot.is_some() && sends_chunks;
+            let stalled_for = match advances || match_index >= last {
+                true => 0,
+                false => known.stalled_for + elapsed,
+            };
+            let seen = Follower {
+                match_index,
+                stalled_for,
+            };
+            self.trouble.progress.followers.insert(follower, seen);
+            if stalled_for >= limit {
+                let text = format!(
+                    "node {follower} makes no progress: it has acknowledged entry {match_index} of {last}, \
+                     so check its status, its disk and its connections"
+                );
+                if known.stalled_for < limit {
+                    tracing::warn!(node, follower, "{text}");
+                }
+                if now.mono.saturating_sub(peer.last_contact) <= self.core.stall_limit() {
+                    stalls.push(text);
+                }
+            } else if known.stalled_for >= limit {
+                tracing::info!(node, follower, "a follower makes progress again");
+            }
+        }
+        stalls
+    }
+
+    /// The other members, if this node leads.
+    fn followers(&self) -> BTreeMap<NodeId, PeerProgress> {
+        let led = self.core.configuration().filter(|_| self.core.is_leader());
+        let members = led.into_iter().flat_map(|it| it.members());
+        let nodes = members.map(|member| member.replica.node);
+        let peers = nodes.filter_map(|node| Some((node, self.core.peer(node)?)));
+        peers.collect()
+    }
+}

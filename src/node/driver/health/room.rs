@@ -1,0 +1,105 @@
+//! A log that has run out of room: its leader transfers leadership to a voter that reports room, and otherwise stays and refuses.
+//!
+//! Under overload the log keeps preparing room and proposals use it up at once. Another leader would do no better, so
+//! only a log that prepares no more room counts.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use bytes::Bytes;
+use tokio::sync::oneshot;
+
+use crate::network::{Forward, ForwardOutcome, RaftNetwork};
+use crate::node::driver::{Driver, Now};
+use crate::node::inbox::Request;
+use crate::state_machine::StateMachine;
+use crate::types::{Micros, NodeId};
+use crate::wal::Medium;
+
+/// Asks a member whether its log has room; see [`peer_status`](crate::node::handle::peer_status).
+pub(in crate::node::driver) const ROOM_QUERY: &[u8] = &[0, 3];
+const HAS_ROOM: &[u8] = &[1];
+/// Election timeouts without new room after which the disk is taken to hang.
+const HANG_TIMEOUTS: Micros = 10;
+/// Election timeouts between two rounds of queries.
+const QUERY_TIMEOUTS: Micros = 3;
+
+/// Follows how the log prepares room.
+#[derive(Debug, Default)]
+pub(super) struct Room {
+    /// Bytes appended and bytes ready at the last look. Their sum rises only when room is prepared.
+    prepared: u64,
+    /// How long the log has been short of room without preparing any.
+    stuck_for: Micros,
+    next_query: Micros,
+    warned: bool,
+}
+
+impl<S: StateMachine, M: Medium, N: RaftNetwork> Driver<S, M, N> {
+    pub(super) fn check_room(&mut self, now: Now, elapsed: Micros) {
+        let (room, timeout) = (&mut self.trouble.room, self.core.stall_limit());
+        let prepared = self.log.counters().entry_bytes + self.log.ready_bytes() as u64;
+        let grew = prepared > std::mem::replace(&mut room.prepared, prepared);
+        let short = !self.log.fits_largest_entry();
+        room.stuck_for = if short && !grew {
+            room.stuck_for + elapsed
+        } else {
+            0
+        };
+        let exhausted =
+            short && self.log.has_shortage() || room.stuck_for >= HANG_TIMEOUTS * timeout;
+        self.core.set_out_of_room(exhausted);
+        if !exhausted || !self.core.is_leader() {
+            room.warned = false;
+        } else if now.mono >= room.next_query && !self.core.is_transferring() {
+            room.next_query = now.mono + QUERY_TIMEOUTS * timeout;
+            if !std::mem::replace(&mut room.warned, true) {
+                tracing::warn!(
+                    node = self.shared.me.node,
+                    "the disk has no room for the log: this leader hands over to a voter that has room, and \
+                     refuses commands while there is none"
+                );
+            }
+            for voter in self.possible_successors() {
+                self.transfer_if_room(voter);
+            }
+        }
+    }
+
+    /// The other voters that hold all committed entries.
+    fn possible_successors(&self) -> Vec<NodeId> {
+        let voters = self.core.configuration().into_iter();
+        let voters = voters.flat_map(|it| &it.incoming).map(|it| it.replica.node);
+        let current = |node: &NodeId| {
+            let peer = self.core.peer(*node);
+            peer.is_some_and(|peer| peer.match_index >= self.core.commit())
+        };
+        voters.filter(current).collect()
+    }
+
+    /// The first voter that reports room gets leadership. Later requests find a transfer under way.
+    fn transfer_if_room(&mut self, voter: NodeId) {
+        let shared = Arc::clone(&self.shared);
+        let transfer = move |answer| {
+            if matches!(answer, Ok(ForwardOutcome::Applied { response, .. }) if response == HAS_ROOM)
+            {
+                let (to, (reply, _)) = (Some(voter), oneshot::channel());
+                shared.inbox.request(Request::Transfer { to, reply });
+            }
+        };
+        let timeout = Duration::from_micros(QUERY_TIMEOUTS * self.core.stall_limit());
+        self.query(voter, Forward::query(ROOM_QUERY, timeout, transfer));
+    }
+
+    /// The answer to [`ROOM_QUERY`]. What is left of the current segment does not count if the next one cannot be made:
+    /// leadership would only move from one full disk to the next.
+    pub(in crate::node::driver) fn reported_room(&self) -> ForwardOutcome {
+        let writes = !self.log.has_shortage() && !self.core.is_out_of_room() && !self.disk_stalls;
+        let has_room = writes && self.failure.is_none() && !self.stopping;
+        ForwardOutcome::Applied {
+            index: 0,
+            term: 0,
+            response: Bytes::from_static(if has_room { HAS_ROOM } else { &[0] }),
+        }
+    }
+}

@@ -1,0 +1,156 @@
+//! The addresses of the members: which are dialled, and how the configuration follows a node that has moved.
+//!
+//! A node offers the address that it advertises until its entry in the configuration has changed since its start, so that
+//! a later `members update` stands. The leader asks for the offer once it has reached a member at that address while
+//! nothing answered at the old one, and changes the configuration as `members update` does.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use tokio::sync::oneshot;
+
+use crate::core::{Change, MemberInfo};
+use crate::network::{
+    Forward, ForwardOutcome, LocalFacts, PeerAddress, RaftNetwork, can_be_dialled,
+};
+use crate::node::driver::{Driver, Now};
+use crate::node::events::NodeEvent;
+use crate::node::inbox::Request;
+use crate::state_machine::StateMachine;
+use crate::types::Micros;
+use crate::wal::Medium;
+
+/// Asks a member for the address that it offers; see [`peer_status`](crate::node::handle::peer_status).
+pub(in crate::node::driver) const ADDRESS_QUERY: &[u8] = &[0, 2];
+/// How long a query may take. Only one is under way.
+const QUERY_TIMEOUT: Micros = 5_000_000;
+
+impl<S: StateMachine, M: Medium, N: RaftNetwork> Driver<S, M, N> {
+    /// Dials the members of the configuration, or the listed ones while there is none. Of two incarnations of one node,
+    /// the one that is being added. A listed address that differs from the configuration's is an alternative: if all
+    /// nodes have moved, no leader can change the configuration.
+    pub(in crate::node::driver) fn dial(&mut self) {
+        let me = self.core.me();
+        let mut moved = Vec::new();
+        let addresses = self.core.configuration().map(|configuration| {
+            let newest_first = configuration.learners.iter().chain(configuration.members());
+            let mut addresses: Vec<PeerAddress> = Vec::new();
+            for who in newest_first.filter(|who| who.replica.node != me.node) {
+                if addresses.iter().all(|known| known.node != who.replica.node) {
+                    addresses.push(PeerAddress {
+                        node: who.replica.node,
+                        incarnation: Some(who.replica.incarnation),
+                        address: who.peer_address.clone(),
+                    });
+                }
+            }
+            let differs = |listed: &&PeerAddress| {
+                let mut known = addresses.iter();
+                known.any(|it| it.node == listed.node && it.address != listed.address)
+            };
+            moved = self.listed.iter().filter(differs).cloned().collect();
+            addresses
+        });
+        self.network
+            .set_peers(addresses.as_deref().unwrap_or(&self.listed));
+        self.network.set_other_addresses(&moved);
+    }
+
+    /// This node as the configuration in force has it.
+    pub(in crate::node::driver) fn own_entry(&self) -> Option<&MemberInfo> {
+        let mut members = self.core.configuration()?.members();
+        members.find(|one| one.replica == self.shared.me)
+    }
+
+    /// At the start and after each change of the configuration: ends the offer once an operator or the leader changed
+    /// this member, and reports an address that differs.
+    pub(in crate::node::driver) fn check_own_address(&mut self) {
+        let Some(mine) = self.own_entry() else {
+            return;
+        };
+        let (advertised, configured) = (&self.facts.peer_address, &mine.peer_address);
+        let differs = advertised != configured && can_be_dialled(advertised);
+        let advice = differs.then(|| {
+            format!(
+                "this node advertises {advertised}, but the cluster's configuration has {configured}: another \
+                 leader that reaches it only at the new address updates that; otherwise correct `advertise` \
+                 or run `conveyor-raft members update {} --address {advertised}`",
+                mine.replica.node
+            )
+        });
+        if self.entry_at_start.as_ref() != Some(mine) {
+            self.entry_at_start = None;
+        }
+        if let Some(advice) = &advice {
+            self.emit(NodeEvent::Advice(advice.clone()));
+        }
+        // What there was concerned joining the cluster.
+        self.advice = advice;
+    }
+
+    /// The answer to [`ADDRESS_QUERY`].
+    pub(in crate::node::driver) fn offered_address(&self) -> ForwardOutcome {
+        match self.entry_at_start {
+            Some(_) => ForwardOutcome::Applied {
+                index: self.core.configured_at(),
+                term: 0,
+                response: self.facts.peer_address.clone().into(),
+            },
+            None => ForwardOutcome::Invalid {
+                field: "address".to_owned(),
+                why: "changed in the configuration since the start".to_owned(),
+            },
+        }
+    }
+
+    /// Has the configuration follow a member that has moved, if that member still offers its address.
+    pub(super) fn follow_moved_member(&mut self, now: Now) {
+        let Some(current) = self.core.configuration() else {
+            return;
+        };
+        let moved = self.network.moved_peers().into_iter();
+        let moved = moved.filter_map(|(who, facts)| {
+            let member = current.members().find(|one| one.replica == who)?;
+            (member.peer_address != facts.peer_address).then(|| at_new_address(member, facts))
+        });
+        let moved: Vec<_> = moved.collect();
+        // Each in its turn: an operator may want one of them to stay where it is.
+        let turn = (now.mono / QUERY_TIMEOUT) as usize % moved.len().max(1);
+        let Some(new) = moved.into_iter().nth(turn) else {
+            return;
+        };
+        self.auto_join.next_look = now.mono + QUERY_TIMEOUT;
+        let (to, shared) = (new.replica.node, Arc::clone(&self.shared));
+        let change = move |answer| {
+            if let Ok(ForwardOutcome::Applied {
+                index, response, ..
+            }) = answer
+                && response == new.peer_address
+            {
+                tracing::info!(node = shared.me.node, who = %new.replica, address = new.peer_address, "a member has moved");
+                let (reply, _) = oneshot::channel();
+                shared.inbox.request(Request::Change {
+                    expected: Some(index),
+                    changes: vec![Change::Update(new)],
+                    reply,
+                });
+            }
+        };
+        let timeout = Duration::from_micros(QUERY_TIMEOUT);
+        self.query(to, Forward::query(ADDRESS_QUERY, timeout, change));
+    }
+}
+
+/// A member at the address that it advertises. Its client endpoint moves along if it was on the same host.
+fn at_new_address(member: &MemberInfo, facts: LocalFacts) -> MemberInfo {
+    let host = |address: &str| {
+        let bare = address.rsplit("://").next();
+        bare.and_then(|bare| Some(bare.rsplit_once(':')?.0.to_owned()))
+    };
+    let mut new = member.clone();
+    if host(&new.client_endpoint) == host(&new.peer_address) {
+        new.client_endpoint = facts.client_endpoint;
+    }
+    new.peer_address = facts.peer_address;
+    new
+}

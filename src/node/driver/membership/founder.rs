@@ -1,0 +1,43 @@
+//! A running node that has founded its cluster alone; see [`founding`](crate::node::start::founding).
+
+use crate::core::Input;
+use crate::network::RaftNetwork;
+use crate::node::driver::{Cause, Driver, Now};
+use crate::node::start::founding::{RECOVERED, give_way, has_mark, is_lone_founder};
+use crate::state_machine::StateMachine;
+use crate::wal::Medium;
+
+impl<S: StateMachine, M: Medium, N: RaftNetwork> Driver<S, M, N> {
+    /// Fails a lone founder once a peer has shown that its id belongs to another cluster.
+    pub(in crate::node::driver) fn check_claims(&mut self, now: Now) {
+        let claim = self
+            .shared
+            .transport
+            .as_ref()
+            .and_then(|it| it.take_claim());
+        let (Some(claim), Some(members)) = (claim, self.core.configuration()) else {
+            return;
+        };
+        let (me, files) = (self.shared.me, &**self.log.files());
+        // If the directory cannot be listed now, the peer's next hello decides.
+        if !self.core.failed()
+            && is_lone_founder(me, self.core.genesis(), members)
+            && has_mark(files, RECOVERED).is_ok_and(|recovered| !recovered)
+        {
+            let reason = give_way(files, me.node, claim);
+            self.step(now, Input::Fail { reason }, Cause::Other);
+        }
+    }
+
+    pub(in crate::node::driver) fn warn_of_single(&mut self) {
+        if self.core.has_outgrown_single() && !self.trouble.warned_of_single {
+            self.trouble.warned_of_single = true;
+            tracing::warn!(
+                node = self.shared.me.node,
+                "the cluster has other members, and this node still has `single`: set `join = true` and `list` \
+                 instead (`Cluster::joining`), or it founds a second cluster if it loses its data directory while \
+                 they cannot reach it"
+            );
+        }
+    }
+}

@@ -1,0 +1,141 @@
+//! Admission: a leader appends only the commands that its state machine can apply in time.
+//!
+//! A command in the log whose deadline passes has an unknown outcome, while one that waits in the queue can still be
+//! refused. So the leader keeps the entries that are not applied few, and holds other commands back. It holds back by
+//! the latest measurement, which costs little if that is wrong, and refuses only once the state machine has been slow
+//! for a while.
+
+use std::collections::VecDeque;
+
+use crate::error::ProposeError;
+use crate::node::apply::apply_time::Work;
+use crate::node::proposal::pending::PendingProposal;
+use crate::types::{EntryKind, LogIndex, Micros};
+
+/// The longest time that the entries in the log may keep the applier busy.
+const HORIZON: Micros = 500_000;
+/// Entries that may be unapplied after an idle time, when the cost of the next commands is unknown.
+const FIRST_WINDOW: u64 = 64;
+/// Each entry that was applied within the last two periods makes room for this many more.
+const GROWTH: u64 = 8;
+const PERIOD: Micros = 250_000;
+/// Work of this length counts as one measurement for refusals.
+const EVIDENCE: Micros = 100_000;
+/// How often the commands that are held back are checked.
+const CHECK_INTERVAL: Micros = 20_000;
+
+/// What the leader knows of its state machine's speed.
+#[derive(Debug, Default)]
+pub(in crate::node::driver) struct Admission {
+    /// Microseconds for an entry of the latest work; `None` if nothing is measured.
+    cost: Option<f64>,
+    /// What `cost` was for the work before the latest.
+    earlier_cost: f64,
+    /// Entries applied in the period that ends at `period_end`, and in the one before.
+    recent: [u64; 2],
+    period_end: Micros,
+    hold: Option<Hold>,
+}
+
+/// A time during which commands are held back.
+#[derive(Debug, Default)]
+struct Hold {
+    /// The applied index at the latest decision.
+    applied: LogIndex,
+    /// Work that is not part of a measurement yet.
+    work: Work,
+    /// Microseconds for an entry by the last two measurements; 0 before there are any.
+    costs: [f64; 2],
+    next_check: Micros,
+}
+
+impl Admission {
+    /// Takes the applier's work since the last call. `idle`: it has applied all that is committed.
+    pub(super) fn measure(&mut self, now: Micros, work: Option<Work>, idle: bool) {
+        let Some(work) = work else { return };
+        if now >= self.period_end {
+            let follows = now < self.period_end + PERIOD;
+            self.recent = [0, if follows { self.recent[0] } else { 0 }];
+            self.period_end = now + PERIOD;
+        }
+        self.recent[0] += work.entries;
+        let cost = self.cost.get_or_insert_default();
+        if work.entries > 0 {
+            self.earlier_cost = std::mem::replace(cost, work.cost());
+        } else if idle && self.recent == [0, 0] {
+            // One slow measurement may be a pause of the thread, and no further work corrects it.
+            *cost = cost.min(self.earlier_cost);
+        }
+        if let Some(hold) = &mut self.hold {
+            hold.work.add(work);
+            if hold.work.took.as_micros() >= EVIDENCE.into() {
+                hold.costs = [std::mem::take(&mut hold.work).cost(), hold.costs[0]];
+            }
+        }
+    }
+
+    /// How many of `proposals` may be appended, in their order, behind `unapplied` entries.
+    pub(super) fn admitted<'a, R: 'a>(
+        &self,
+        now: Micros,
+        unapplied: u64,
+        proposals: impl ExactSizeIterator<Item = &'a PendingProposal<R>>,
+    ) -> usize {
+        let Some(cost) = self.cost else {
+            return proposals.len();
+        };
+        let window = FIRST_WINDOW + GROWTH * (self.recent[0] + self.recent[1]);
+        let passes = |(before, proposal): &(u64, &PendingProposal<R>)| {
+            // A quarter of the time is left for the commit and for an estimate that is too low.
+            let time = HORIZON.min(proposal.deadline.saturating_sub(now) / 4 * 3);
+            let in_time = (before + 1) as f64 * cost <= time as f64;
+            (*before < window && in_time) || *before == 0 || proposal.is_internal()
+        };
+        (unapplied..).zip(proposals).take_while(passes).count()
+    }
+
+    /// Notes whether commands are held back until the applier is beyond `applied`.
+    pub(super) fn set_hold(&mut self, holds: bool, applied: LogIndex) {
+        match holds {
+            true => self.hold.get_or_insert_default().applied = applied,
+            false => self.hold = None,
+        }
+    }
+
+    /// The applied index that has to rise before more commands are appended.
+    pub(in crate::node::driver) fn held_at(&self) -> Option<LogIndex> {
+        self.hold.as_ref().map(|hold| hold.applied)
+    }
+
+    /// Refuses the queued commands that would be applied too late, and moves the entries of sessions to the front.
+    pub(super) fn refuse_late<R>(
+        &mut self,
+        now: Micros,
+        unapplied: u64,
+        queued: &mut VecDeque<PendingProposal<R>>,
+    ) {
+        let Some(hold) = self.hold.as_mut().filter(|hold| hold.next_check <= now) else {
+            return;
+        };
+        hold.next_check = now + CHECK_INTERVAL;
+        let cost = hold.costs[0].min(hold.costs[1]);
+        let (mut commands, mut before) = (VecDeque::new(), unapplied);
+        for proposal in std::mem::take(queued) {
+            let needs = ((before + 1) as f64 * cost) as Micros;
+            let has = proposal.deadline.saturating_sub(now) / 16 * 15;
+            if proposal.kind == EntryKind::System {
+                queued.push_back(proposal);
+            } else if needs <= has || proposal.is_internal() {
+                before += 1;
+                commands.push_back(proposal);
+            } else {
+                proposal.answer(Err(ProposeError::Overloaded {
+                    budget: "the time that the state machine has for commands",
+                    // An odd delay tells a follower which limit this is; see `Budget`.
+                    retry_after_ms: ((needs - has) / 1000).clamp(50, 999) | 1,
+                }));
+            }
+        }
+        queued.append(&mut commands);
+    }
+}

@@ -1,0 +1,221 @@
+//! Proposals that are forwarded to the leader, by this node and to it. A node forwards its own callers' proposals only:
+//! one that another node forwarded is refused if this node does not lead.
+
+use std::panic::catch_unwind;
+use std::sync::Arc;
+use std::time::Duration;
+
+use bytes::Bytes;
+
+use crate::config::limits;
+use crate::error::ProposeError;
+use crate::network::{
+    Forward, ForwardOutcome, ForwardReply, RaftNetwork, TAKES_OWN_RESPONSE, Unsent,
+};
+use crate::node::driver::health::room::ROOM_QUERY;
+use crate::node::driver::membership::addresses::ADDRESS_QUERY;
+use crate::node::driver::{Cause, Driver, Now};
+use crate::node::inbox::Queues;
+use crate::node::panics::guarded;
+use crate::node::proposal::envelope;
+use crate::node::proposal::forwarded::LeaderAnswer;
+use crate::node::proposal::forwarded_change::CHANGE_QUERY;
+use crate::node::proposal::pending::{PendingProposal, Reply};
+use crate::node::proposal::system_entry::SystemEntry;
+use crate::node::proposal::trace::Trace;
+use crate::state_machine::{CommandError, StateMachine};
+use crate::types::{EntryKind, Micros, NodeId, ReplicaId};
+use crate::wal::Medium;
+
+impl<S: StateMachine, M: Medium, N: RaftNetwork> Driver<S, M, N> {
+    /// Forwards a proposal that cannot be appended here, if its caller wants that and there is a leader.
+    pub(super) fn forward_or_reject(
+        &mut self,
+        now: Now,
+        mut proposal: PendingProposal<S::Response>,
+        error: &Arc<ProposeError>,
+    ) {
+        let leader = match &**error {
+            ProposeError::NotLeader(hint) if proposal.forward => {
+                hint.node.filter(|node| *node != self.shared.me.node)
+            }
+            _ => None,
+        };
+        let Some(leader) = leader else {
+            return proposal.answer(Err(ProposeError::clone(error)));
+        };
+        let left = proposal.deadline.saturating_sub(now.mono);
+        if left == 0 {
+            return proposal.answer(Err(ProposeError::Deadline));
+        }
+        let line = match &proposal.position {
+            Some(position) => match position.forward_to(leader) {
+                Some(line) => Some(line),
+                None => return proposal.answer(Err(ProposeError::Overtaking)),
+            },
+            None => None,
+        };
+        // The network keeps it until there is room or its deadline is over, so the limits of a leader apply here too.
+        let budgets = &self.shared.budgets;
+        let limit = (!proposal.has_room()).then_some((budgets.queued, budgets.uncommitted_bytes));
+        let Some(ticket) = self.shared.forwarded.sending(proposal.payload.len(), limit) else {
+            return proposal.answer(Err(ProposeError::Overloaded {
+                budget: "the room for proposals on their way to the leader",
+                retry_after_ms: 10,
+            }));
+        };
+        if let Some(trace) = &mut proposal.trace {
+            trace.forwarding();
+        }
+        let (not_leader, inbox) = (Arc::clone(error), Arc::clone(&self.shared.inbox));
+        let forward = Forward {
+            line,
+            waits: true,
+            term: TAKES_OWN_RESPONSE,
+            kind: proposal.kind,
+            payload: std::mem::take(&mut proposal.payload),
+            patience: Duration::from_micros(left),
+            reply: ForwardReply::new(move |answer| {
+                // The caller may reach the leader where this node does not.
+                let unsent = |Unsent| ProposeError::clone(&not_leader).into();
+                let answer = LeaderAnswer {
+                    ticket,
+                    proposal,
+                    outcome: answer.unwrap_or_else(unsent),
+                };
+                inbox.put(|queues| queues.leader_answers.push(answer));
+            }),
+        };
+        self.network.forward(leader, forward);
+    }
+
+    /// Sends the applier's answers to other nodes, and takes those of the leader, which also say what is committed.
+    pub(in crate::node::driver) fn pass_answers(
+        &mut self,
+        now: Now,
+        queues: &mut Queues<S::Response>,
+    ) {
+        for (peer, outcome) in queues.peer_answers.drain(..) {
+            peer.answer(Ok(outcome));
+        }
+        if !queues.leader_answers.is_empty()
+            && let Some(last) = (self.shared.forwarded).answered(queues.leader_answers.drain(..))
+            && last.index > self.leader_applied.index
+        {
+            self.leader_applied = last;
+        }
+        // The entries may arrive in a later turn than the answer.
+        if self.leader_applied.index > self.core.commit() {
+            self.core
+                .learn_commit(self.leader_applied, &mut self.scratch);
+            self.outputs.extend(self.scratch.drain(..));
+            self.execute_all(now, &mut Cause::Other);
+        }
+    }
+
+    /// Sends a query to a member if it is connected. Otherwise dialling it would count as a failed attempt, and delay the
+    /// next proposals.
+    pub(in crate::node::driver) fn query(&mut self, to: NodeId, query: Forward) {
+        match self.core.peer(to).is_some_and(|peer| peer.connected) {
+            true => self.network.forward(to, query),
+            false => query.reply.answer(Err(Unsent)),
+        }
+    }
+
+    /// Queues a proposal that another node forwarded, within the same limits as this node's own.
+    pub(in crate::node::driver) fn receive_forwarded(
+        &mut self,
+        now: Now,
+        from: ReplicaId,
+        forward: Forward,
+    ) {
+        if forward.is_question() && forward.payload.starts_with(CHANGE_QUERY) {
+            return self.receive_change(now, from, forward);
+        }
+        if forward.is_question() {
+            let answer = match &*forward.payload {
+                ADDRESS_QUERY => self.offered_address(),
+                ROOM_QUERY => self.reported_room(),
+                query => self.shared.answer_query(query),
+            };
+            return forward.reply.answer(Ok(answer));
+        }
+        let Forward {
+            term,
+            kind,
+            payload,
+            patience: timeout,
+            reply,
+            line,
+            ..
+        } = forward;
+        let position = match line {
+            Some(at) => match self.peer_streams.enter(from.node, at) {
+                Some(position) => Some(position),
+                None => return reply.answer(Ok(ForwardOutcome::Overtaking)),
+            },
+            None => None,
+        };
+        let valid = check::<S>(kind, &payload);
+        let timeout = Micros::try_from(timeout.as_micros()).unwrap_or(Micros::MAX);
+        let deadline = now.mono.saturating_add(timeout);
+        let reply = match term {
+            TAKES_OWN_RESPONSE => Reply::Peer(reply, compact_response::<S>),
+            _ => Reply::Peer(reply, response_to_earlier_release::<S>),
+        };
+        let mut proposal = PendingProposal::new(kind, payload, reply, deadline);
+        proposal.position = position;
+        if let Err(error) = valid {
+            let CommandError { field, why } = &error;
+            tracing::warn!(%from, field, why, "a forwarded proposal is refused");
+            return proposal.answer(Err(error.into()));
+        }
+        proposal.trace = Trace::of_peer(self.shared.me.node, from);
+        self.queue(proposal);
+    }
+}
+
+/// Nothing may enter the log that this release cannot apply, since it would stop every replica. A node of
+/// a newer release may have made it.
+fn check<S: StateMachine>(kind: EntryKind, payload: &Bytes) -> Result<(), CommandError> {
+    let wrong = |field: &str, why: String| CommandError {
+        field: field.to_owned(),
+        why,
+    };
+    match kind {
+        EntryKind::Command => {
+            let (session, command) = envelope::open(payload)?;
+            let head = session.map_or(0, |_| envelope::SESSION_LEN);
+            if payload.len() - head > limits::MAX_COMMAND {
+                let why = format!("over {} bytes encoded", limits::MAX_COMMAND);
+                return Err(wrong("command", why));
+            }
+            envelope::decode_proposed::<S>(command).map(drop)
+        }
+        EntryKind::System => match SystemEntry::decode(payload) {
+            Ok(_) => Ok(()),
+            Err(why) => Err(wrong("entry", why.to_string())),
+        },
+        EntryKind::Noop | EntryKind::Configuration => Err(wrong(
+            "entry",
+            "of a kind that is never proposed".to_owned(),
+        )),
+    }
+}
+
+/// A response that has no encoding, or fits no frame, is sent as no bytes.
+fn compact_response<S: StateMachine>(response: &S::Response) -> Option<Vec<u8>> {
+    let encoded = guarded("response_to_peer", || S::compact_response(response)).unwrap_or(None);
+    let sent = encoded.filter(|bytes| bytes.len() <= limits::MAX_FRAME_BODY);
+    Some(sent.unwrap_or_default())
+}
+
+/// An earlier release decodes whatever arrives, so it gets no bytes only if it cannot take them for a response.
+fn response_to_earlier_release<S: StateMachine>(response: &S::Response) -> Option<Vec<u8>> {
+    let encoded = guarded("response_to_peer", || S::response_to_peer(response)).unwrap_or(None);
+    let sent = encoded.filter(|bytes| bytes.len() <= limits::MAX_FRAME_BODY);
+    sent.or_else(|| {
+        let decoded = catch_unwind(|| S::response_from_peer(&[]));
+        matches!(decoded, Ok(None)).then(Vec::new)
+    })
+}

@@ -1,0 +1,325 @@
+//! The intake of single commands from the client edge: it gathers those of many callers, and refuses what is too much.
+//!
+//! A round of replication costs far more than a command in it. Thousands of callers that each make a few calls a second
+//! would get nearly a round each, so their commands wait for each other. Few callers would lose throughput by that,
+//! and never wait.
+
+use std::sync::{Arc, Mutex};
+use std::time::{Duration, Instant};
+
+use bytes::Bytes;
+
+use super::{DEFAULT_DEADLINE, ProposeOptions, RaftNode};
+use crate::concurrency::lock;
+use crate::error::ProposeError;
+use crate::node::proposal::pending::PendingProposal;
+use crate::state_machine::{CommandError, StateMachine};
+use crate::types::LogIndex;
+
+/// The longest time that a command waits for others.
+const LONGEST_WAIT: Duration = Duration::from_millis(8);
+/// A connection counts as active for about this long after a call.
+const ACTIVE: Duration = Duration::from_millis(100);
+/// Commands stop waiting once there is one for so many active connections. Callers that each wait for their answer
+/// reach that share long before they all wait.
+const CALLERS_PER_COMMAND: usize = 8;
+/// With fewer active connections than this, no command waits.
+const MIN_CALLERS: usize = 32;
+/// Calls that can be refused are admitted while no more are in progress than were answered in this time.
+const BACKLOG: Duration = Duration::from_millis(500);
+/// The lowest limit on concurrent calls. It covers a burst or an election.
+const MIN_BACKLOG: usize = 4096;
+/// A call with a shorter deadline than this is admitted only behind a shorter backlog, in proportion.
+const FULL_DEADLINE: Duration = Duration::from_secs(1);
+
+/// The budget that a refusal names.
+pub(crate) const BUDGET: &str = "the room for calls in progress";
+
+/// Counts events in the current period and the one before.
+#[derive(Debug)]
+struct Recent {
+    period: Duration,
+    end: Instant,
+    counts: [usize; 2],
+}
+
+impl Recent {
+    fn new(period: Duration) -> Self {
+        Self {
+            period,
+            end: Instant::now(),
+            counts: [0; 2],
+        }
+    }
+
+    /// The higher of the two counts.
+    fn count(&mut self, now: Instant) -> usize {
+        if now >= self.end {
+            let follows = now < self.end + self.period;
+            self.counts = [0, if follows { self.counts[0] } else { 0 }];
+            self.end = now + self.period;
+        }
+        self.counts[0].max(self.counts[1])
+    }
+
+    fn add(&mut self, now: Instant) {
+        self.count(now);
+        self.counts[0] += 1;
+    }
+}
+
+/// The connections that have made a call lately.
+#[derive(Debug)]
+pub(crate) struct Callers(Mutex<Recent>);
+
+/// The end of the last period in which a connection was counted.
+#[derive(Debug, Default)]
+pub(crate) struct Counted(Option<Instant>);
+
+impl Default for Callers {
+    fn default() -> Self {
+        Self(Mutex::new(Recent::new(ACTIVE)))
+    }
+}
+
+impl Callers {
+    fn active(&self, now: Instant) -> usize {
+        lock(&self.0).count(now)
+    }
+
+    /// Notes a call of a connection.
+    pub(crate) fn count(&self, counted: &mut Counted) {
+        let now = Instant::now();
+        if counted.0.is_none_or(|end| now >= end) {
+            let mut recent = lock(&self.0);
+            recent.add(now);
+            counted.0 = Some(recent.end);
+        }
+    }
+}
+
+/// How the intake treats a command.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct Handling {
+    /// Overload refuses it. Commands that keep leases alive are never refused here.
+    pub(crate) may_refuse: bool,
+    /// A follower answers only once it has applied the command itself.
+    pub(crate) awaits_local_apply: bool,
+}
+
+/// Proposes the commands of one edge's unary calls, in the order of their arrival.
+pub(crate) struct Intake<S: StateMachine> {
+    pub(crate) node: RaftNode<S>,
+    pub(crate) callers: Arc<Callers>,
+    gathered: Mutex<Gathered<S::Response>>,
+    backlog: Mutex<Backlog>,
+}
+
+impl<S: StateMachine> std::fmt::Debug for Intake<S> {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.debug_struct("Intake").finish_non_exhaustive()
+    }
+}
+
+struct Gathered<R> {
+    proposals: Vec<PendingProposal<R>>,
+    /// Whether a task waits to queue them.
+    has_timer: bool,
+}
+
+/// The calls that can be refused.
+struct Backlog {
+    in_progress: usize,
+    ended: Recent,
+}
+
+impl Backlog {
+    fn admits(&mut self, now: Instant, deadline: Duration) -> bool {
+        let share = (deadline.div_duration_f32(FULL_DEADLINE)).clamp(1.0 / 16.0, 1.0);
+        let limit = self.ended.count(now).max(MIN_BACKLOG) as f32 * share;
+        self.in_progress < limit as usize
+    }
+}
+
+/// An admitted call; it counts until it is dropped.
+struct InProgress<'a>(&'a Mutex<Backlog>);
+
+impl Drop for InProgress<'_> {
+    fn drop(&mut self) {
+        let mut backlog = lock(self.0);
+        backlog.in_progress -= 1;
+        backlog.ended.add(Instant::now());
+    }
+}
+
+/// Queues what was gathered when it is dropped, also if the runtime ends first.
+struct Timer<S: StateMachine>(Arc<Intake<S>>);
+
+impl<S: StateMachine> Drop for Timer<S> {
+    fn drop(&mut self) {
+        let mut gathered = lock(&self.0.gathered);
+        gathered.has_timer = false;
+        self.0.node.queue_all(&mut gathered.proposals);
+    }
+}
+
+impl<S: StateMachine> Intake<S> {
+    pub(crate) fn new(node: RaftNode<S>) -> Arc<Self> {
+        Arc::new(Self {
+            node,
+            callers: Arc::default(),
+            gathered: Mutex::new(Gathered {
+                proposals: Vec::new(),
+                has_timer: false,
+            }),
+            backlog: Mutex::new(Backlog {
+                in_progress: 0,
+                ended: Recent::new(BACKLOG),
+            }),
+        })
+    }
+
+    /// Proposes an encoded command of this [kind](StateMachine::command_kind), and returns its index and response.
+    pub(crate) async fn propose(
+        self: &Arc<Self>,
+        (kind, payload): (usize, Result<Bytes, CommandError>),
+        options: ProposeOptions,
+        handling: Handling,
+    ) -> Result<(LogIndex, S::Response), ProposeError> {
+        let (timer, now) = (self.node.shared().time_proposal(kind), Instant::now());
+        let deadline = options.deadline.unwrap_or(DEFAULT_DEADLINE);
+        let admitted = handling.may_refuse.then(|| self.admit(now, deadline));
+        let refusal = matches!(admitted, Some(None)).then_some(ProposeError::Overloaded {
+            budget: BUDGET,
+            retry_after_ms: BACKLOG.as_millis() as u64,
+        });
+        let queue = |mut proposal: PendingProposal<S::Response>| {
+            proposal.awaits_local_apply = handling.awaits_local_apply;
+            refusal.map_or(Ok(()), Err)?;
+            self.gather(now, proposal);
+            Ok(())
+        };
+        (self.node.propose_payload(timer, payload, options, queue)).await
+    }
+
+    fn admit(&self, now: Instant, deadline: Duration) -> Option<InProgress<'_>> {
+        let mut backlog = lock(&self.backlog);
+        backlog.admits(now, deadline).then(|| {
+            backlog.in_progress += 1;
+            InProgress(&self.backlog)
+        })
+    }
+
+    fn gather(self: &Arc<Self>, now: Instant, proposal: PendingProposal<S::Response>) {
+        let active = self.callers.active(now);
+        let mut gathered = lock(&self.gathered);
+        gathered.proposals.push(proposal);
+        if active < MIN_CALLERS || gathered.proposals.len() >= active / CALLERS_PER_COMMAND {
+            self.node.queue_all(&mut gathered.proposals);
+        } else if !std::mem::replace(&mut gathered.has_timer, true) {
+            drop(gathered);
+            let timer = Timer(Arc::clone(self));
+            tokio::spawn(async move {
+                tokio::time::sleep(LONGEST_WAIT).await;
+                drop(timer);
+            });
+        }
+    }
+}
+
+#[cfg(feature = "testing")]
+#[cfg(test)]
+mod tests {
+    use std::pin::Pin;
+    use std::task::{Context, Waker};
+
+    use super::*;
+    use crate::router::{RouterCommand, RouterResponse, RouterStateMachine};
+    use crate::testing::TestCluster;
+
+    type Shared = Arc<Intake<RouterStateMachine>>;
+    type Call<'a> =
+        Pin<Box<dyn Future<Output = Result<(LogIndex, RouterResponse), ProposeError>> + 'a>>;
+
+    fn call(intake: &Shared, may_refuse: bool, deadline: Duration) -> Call<'_> {
+        let encoded = (0, intake.node.encode(None, &RouterCommand::Noop));
+        let options = ProposeOptions {
+            deadline: Some(deadline),
+            forward: true,
+        };
+        let handling = Handling {
+            may_refuse,
+            awaits_local_apply: false,
+        };
+        Box::pin(intake.propose(encoded, options, handling))
+    }
+
+    /// Begins a call while so many connections are active. Returns it with the number of commands that wait then.
+    fn begin(intake: &Shared, active: usize) -> (Call<'_>, usize) {
+        let mut callers = lock(&intake.callers.0);
+        (callers.counts, callers.end) = ([active, 0], Instant::now() + 1000 * ACTIVE);
+        drop(callers);
+        let mut call = call(intake, true, 10 * DEFAULT_DEADLINE);
+        // A command that is queued at once may be applied already.
+        if let std::task::Poll::Ready(done) =
+            call.as_mut().poll(&mut Context::from_waker(Waker::noop()))
+        {
+            call = Box::pin(std::future::ready(done));
+        }
+        (call, lock(&intake.gathered).proposals.len())
+    }
+
+    #[tokio::test]
+    async fn commands_of_many_callers_wait_for_each_other_in_order_and_those_of_few_never_wait() {
+        let cluster = TestCluster::start(1, |_| RouterStateMachine::new()).await;
+        let intake = Intake::new(cluster.leader().await);
+        let (calls, waiting): (Vec<_>, Vec<_>) = [1, 31, 32, 32, 32, 32, 1000, 1000]
+            .map(|active| begin(&intake, active))
+            .into_iter()
+            .unzip();
+        assert_eq!(waiting, [0, 0, 1, 2, 3, 0, 1, 2]);
+        let mut last = 0;
+        // Only the timer ends the wait of the last two.
+        for call in calls {
+            let (index, _) = call.await.expect("applied");
+            assert!(index > std::mem::replace(&mut last, index));
+        }
+    }
+
+    #[test]
+    fn a_connection_counts_once_and_only_while_it_calls() {
+        let (callers, mut counted) = (Callers::default(), Counted::default());
+        (0..100).for_each(|_| callers.count(&mut counted));
+        assert!(callers.active(Instant::now()) <= 1);
+        let end = lock(&callers.0).end;
+        let mut recent = lock(&callers.0);
+        (0..9).for_each(|_| recent.add(end));
+        assert_eq!(
+            [1, 2].map(|periods| recent.count(end + periods * ACTIVE)),
+            [9, 0]
+        );
+    }
+
+    #[tokio::test]
+    async fn a_backlog_refuses_short_deadlines_first_and_never_a_heartbeat() {
+        let cluster = TestCluster::start(1, |_| RouterStateMachine::new()).await;
+        let intake = Intake::new(cluster.leader().await);
+        let is_refused = async |may_refuse, deadline| {
+            let outcome = call(&intake, may_refuse, deadline).await;
+            matches!(
+                outcome,
+                Err(ProposeError::Overloaded { budget: BUDGET, .. })
+            )
+        };
+        let admit = || intake.admit(Instant::now(), DEFAULT_DEADLINE);
+        let mut backlog: Vec<_> = std::iter::from_fn(admit).take(MIN_BACKLOG / 2).collect();
+        assert!(is_refused(true, FULL_DEADLINE / 2).await);
+        assert!(!is_refused(true, DEFAULT_DEADLINE).await);
+        backlog.extend(std::iter::from_fn(admit));
+        assert_eq!(backlog.len(), MIN_BACKLOG);
+        assert!(is_refused(true, DEFAULT_DEADLINE).await);
+        assert!(!is_refused(false, DEFAULT_DEADLINE).await);
+        backlog.pop();
+        assert!(!is_refused(true, DEFAULT_DEADLINE).await);
+    }
+}

@@ -1,0 +1,80 @@
+//! Waiting for a leader, and for this node's own leadership.
+
+use tokio::sync::watch;
+
+use super::RaftNode;
+use crate::error::WaitError;
+use crate::state_machine::StateMachine;
+use crate::types::{NodeId, Term};
+
+/// A term in which this node leads and has applied all entries of earlier leaders. See
+/// [`RaftNode::wait_until_leading`].
+#[derive(Clone, Debug)]
+pub struct Leadership {
+    term: Term,
+    leading: watch::Receiver<Option<Term>>,
+}
+
+impl Leadership {
+    /// The term. It rises with each leader, so other systems can use it as a fencing token.
+    pub fn term(&self) -> Term {
+        self.term
+    }
+
+    /// Waits until this node steps down, fails or stops. A node that is paused or cut off notices that late, when
+    /// another one may lead already.
+    pub async fn ended(&self) {
+        let mut leading = self.leading.clone();
+        // An error says that the node is gone.
+        let _ = leading.wait_for(|term| *term != Some(self.term)).await;
+    }
+}
+
+/// # Leadership
+impl<S: StateMachine> RaftNode<S> {
+    /// Waits until this node knows a leader, which may be itself, and returns its ID. There is no deadline: without
+    /// a quorum it keeps waiting.
+    ///
+    /// ```
+    /// # #[cfg(feature = "testing")] conveyor_raft::testing::example::on_node(async |node| {
+    /// let leader = node.wait_for_leader().await?;
+    /// assert_eq!(node.leader_id(), Some(leader));
+    /// # Ok(()) });
+    /// ```
+    ///
+    /// # Errors
+    /// If the node stops first.
+    pub async fn wait_for_leader(&self) -> Result<NodeId, WaitError> {
+        let mut status = self.watch_status();
+        let view = status.wait_for(|view| view.leader.is_some()).await?;
+        view.leader.ok_or(WaitError::Stopped)
+    }
+
+    /// Waits until this node leads and has applied the first entry of its term, so that its state has everything
+    /// that earlier leaders committed. [`is_leader`](Self::is_leader) is true before that.
+    ///
+    /// ```no_run
+    /// # async fn schedule(_: &conveyor_raft::RaftNode, _term: u64) {}
+    /// # async fn run(node: conveyor_raft::RaftNode) {
+    /// while let Ok(leadership) = node.wait_until_leading().await {
+    ///     tokio::select! {
+    ///         () = leadership.ended() => {}
+    ///         () = schedule(&node, leadership.term()) => leadership.ended().await,
+    ///     }
+    /// }
+    /// # }
+    /// ```
+    ///
+    /// # Errors
+    /// If the node stops first.
+    pub async fn wait_until_leading(&self) -> Result<Leadership, WaitError> {
+        let mut leading = self.shared().leading.subscribe();
+        let mut stopped = self.shared().stopped.subscribe();
+        let term = tokio::select! {
+            term = leading.wait_for(Option::is_some) => term.ok().and_then(|term| *term),
+            _ = stopped.wait_for(|stopped| *stopped) => None,
+        };
+        let term = term.ok_or(WaitError::Stopped)?;
+        Ok(Leadership { term, leading })
+    }
+}

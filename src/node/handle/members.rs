@@ -1,0 +1,219 @@
+//! Changes of the members through the handle.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use tokio::sync::oneshot;
+use tokio::time::{Instant, timeout_at};
+
+use super::{DEFAULT_DEADLINE, FOREVER, RaftNode};
+use crate::config::limits;
+use crate::core::{Change, Configuration, FEATURES, MemberInfo};
+use crate::error::ChangeError;
+use crate::network::{Forward, LocalFacts};
+use crate::node::inbox::Request;
+use crate::node::proposal::forwarded_change;
+use crate::state_machine::StateMachine;
+use crate::types::{LogIndex, NodeId, ReplicaId};
+
+/// How often a follower checks whether it knows a change that it forwarded.
+const MEMBERS_POLL: Duration = Duration::from_millis(2);
+
+/// Options of one change of members.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct ChangeOptions {
+    /// Refuses the change unless the configuration in force is still the one at this index
+    /// ([`RaftNode::membership`]).
+    pub expected: Option<LogIndex>,
+    /// How long to wait, by default 5 s.
+    pub deadline: Option<Duration>,
+}
+
+/// A node as a configuration lists it, from the facts in its hello.
+pub(crate) fn member_info(replica: ReplicaId, facts: &LocalFacts) -> MemberInfo {
+    MemberInfo {
+        replica,
+        peer_address: facts.peer_address.clone(),
+        client_endpoint: facts.client_endpoint.clone(),
+        features: (FEATURES.0, facts.knows_level.max(FEATURES.0)),
+        priority: 0,
+    }
+}
+
+/// # Members
+impl<S: StateMachine> RaftNode<S> {
+    /// The configuration in force on this node (the newest in its log) and its index; none while
+    /// the node belongs to no cluster.
+    ///
+    /// ```
+    /// # #[cfg(feature = "testing")] conveyor_raft::testing::example::on_node(async |node| {
+    /// let (_index, configuration) = node.membership().ok_or("not a member yet")?;
+    /// for member in configuration.members() {
+    ///     println!("node {} at {}", member.replica.node, member.peer_address);
+    /// }
+    /// # Ok(()) });
+    /// ```
+    pub fn membership(&self) -> Option<(LogIndex, Arc<Configuration>)> {
+        let published = self.shared().published();
+        let configuration = published.configuration.clone()?;
+        Some((published.configured, configuration))
+    }
+
+    /// The newest configuration that this node knows to be committed, and its index. While a change is in progress it
+    /// is older than that of [`membership`](Self::membership).
+    pub fn committed_membership(&self) -> Option<(LogIndex, Arc<Configuration>)> {
+        self.shared().published().committed.clone()
+    }
+
+    /// Connected nodes with an empty data directory that are not members: they can be added.
+    ///
+    /// Start such a node with [`Cluster::joining`](crate::Cluster::joining), then add it:
+    ///
+    /// ```no_run
+    /// # use conveyor_raft::{Change, ChangeError, RaftNode};
+    /// # async fn grow(leader: RaftNode) -> Result<(), ChangeError> {
+    /// if let Some(new) = leader.waiting_nodes().into_iter().find(|new| new.replica.node == 4) {
+    ///     leader.change_members(vec![Change::AddVoter(new)], Default::default()).await?;
+    /// }
+    /// # Ok(()) }
+    /// ```
+    pub fn waiting_nodes(&self) -> Vec<MemberInfo> {
+        let current = self.membership().map(|(_, current)| current);
+        let known = |who: ReplicaId| {
+            current.as_ref().is_some_and(|current| {
+                let mut members = current.members().map(|one| one.replica);
+                members.any(|one| one == who) || current.tombstones.contains(&who)
+            })
+        };
+        let over_quic = self.transport().into_iter().flat_map(|it| it.blank_nodes());
+        let in_process = self.shared().hub.iter();
+        let blank = over_quic.chain(in_process.flat_map(|hub| hub.blank_nodes(self.id())));
+        let waiting = blank.filter(|(replica, _)| !known(*replica));
+        waiting
+            .map(|(who, facts)| member_info(who, &facts))
+            .collect()
+    }
+
+    /// Makes every state machine skip the committed entry `index`: a command that the state machines of a majority,
+    /// including the leader's, cannot apply, so that they stopped there
+    /// ([`NodeStatus::failure`](crate::node::NodeStatus::failure) names it). It is refused if a reachable member has applied
+    /// the entry. Call it on the leader, then restart the
+    /// stopped nodes: their state is that without the command, whose proposer got an unknown outcome.
+    ///
+    /// # Errors
+    /// See [`ChangeError`]. After `Unknown` it may still take effect.
+    pub async fn skip_entry(&self, index: LogIndex) -> Result<LogIndex, ChangeError> {
+        let options = ChangeOptions::default();
+        self.change_members(vec![Change::Skip(index)], options)
+            .await
+    }
+
+    /// Makes all of `changes` in one step and waits until they are committed. Returns the index of the configuration
+    /// then in force. Voters change by joint consensus. A member that is added, or replaces another, starts as a
+    /// learner; the leader promotes it to a voter once it has caught up.
+    ///
+    /// A follower forwards the changes to the leader, and waits within the deadline until it knows the new members
+    /// itself. The leader takes them from voters only; a learner gets [`ChangeError::NotLeader`].
+    ///
+    /// This example removes a member. [`waiting_nodes`](Self::waiting_nodes) shows how to add one.
+    ///
+    /// ```
+    /// # #[cfg(feature = "testing")] conveyor_raft::testing::example::on_cluster(3, async |cluster| {
+    /// use conveyor_raft::Change;
+    /// # let leader = cluster.leader().await;
+    /// # let retired = leader.id() % 3 + 1;
+    ///
+    /// leader.change_members(vec![Change::Remove(retired)], Default::default()).await?;
+    /// let (_, configuration) = leader.membership().ok_or("not a member")?;
+    /// assert!(configuration.member(retired).is_none());
+    /// # Ok(()) });
+    /// ```
+    ///
+    /// # Errors
+    /// See [`ChangeError`]. After `Unknown` the change may still take effect.
+    pub async fn change_members(
+        &self,
+        changes: Vec<Change>,
+        options: ChangeOptions,
+    ) -> Result<LogIndex, ChangeError> {
+        match self.leader_id().filter(|leader| *leader != self.id()) {
+            Some(leader) => self.forward_change(leader, &changes, options).await,
+            None => self.change_members_here(changes, options).await,
+        }
+    }
+
+    async fn forward_change(
+        &self,
+        leader: NodeId,
+        changes: &[Change],
+        options: ChangeOptions,
+    ) -> Result<LogIndex, ChangeError> {
+        let timeout = options.deadline.unwrap_or(DEFAULT_DEADLINE).min(FOREVER);
+        let end = Instant::now() + timeout;
+        let (before, current) = self.membership().ok_or(ChangeError::NotLeader)?;
+        let wanted = current.after(changes).ok();
+        let query = forwarded_change::encode(options.expected, changes);
+        if query.len() > limits::MAX_COMMAND {
+            return Err(ChangeError::Invalid(
+                "too many changes or too long addresses",
+            ));
+        }
+        let (reply, answer) = oneshot::channel();
+        let query = Forward::query(query, timeout, move |answer| drop(reply.send(answer)));
+        self.shared().inbox.request(Request::Query(leader, query));
+        let answer = timeout_at(end, answer).await.ok().and_then(Result::ok);
+        let result = answer.map_or(Err(ChangeError::Unknown), forwarded_change::result);
+        let me = self.shared().me;
+        // A removed member is not sent the configuration that removes it.
+        let is_member = |it: &Configuration| it.members().any(|one| one.replica == me);
+        match result {
+            _ if wanted.as_ref().is_some_and(|wanted| !is_member(wanted)) => result,
+            Ok(index) => {
+                self.await_members(end, |at, _| at >= index).await;
+                Ok(index)
+            }
+            // The connection to a leader ends with its removal, before it can answer.
+            Err(ChangeError::Unknown) => {
+                let is_done = |at, now: &Configuration| at > before && Some(now) == wanted.as_ref();
+                let done = self.await_members(end, is_done).await;
+                done.ok_or(ChangeError::Unknown)
+            }
+            Err(refusal) => Err(refusal),
+        }
+    }
+
+    /// Waits until `end` for a committed configuration that is `wanted`, and returns its index.
+    async fn await_members(
+        &self,
+        end: Instant,
+        wanted: impl Fn(LogIndex, &Configuration) -> bool,
+    ) -> Option<LogIndex> {
+        loop {
+            match self.committed_membership() {
+                Some((at, now)) if wanted(at, &now) => return Some(at),
+                _ if Instant::now() >= end || self.shared().published().stopping => return None,
+                _ => tokio::time::sleep(MEMBERS_POLL).await,
+            }
+        }
+    }
+
+    /// [`change_members`](Self::change_members) without forwarding.
+    async fn change_members_here(
+        &self,
+        changes: Vec<Change>,
+        options: ChangeOptions,
+    ) -> Result<LogIndex, ChangeError> {
+        let (reply, answer) = oneshot::channel();
+        let request = Request::Change {
+            expected: options.expected,
+            changes,
+            reply,
+        };
+        self.shared().inbox.request(request);
+        let timeout = options.deadline.unwrap_or(DEFAULT_DEADLINE);
+        match tokio::time::timeout(timeout, answer).await {
+            Ok(answer) => answer.unwrap_or(Err(ChangeError::Stopped)),
+            Err(_) => Err(ChangeError::Unknown),
+        }
+    }
+}

@@ -1,0 +1,145 @@
+//! The status of every member, for a caller that reaches only one of them.
+//!
+//! Members query each other on the connection for forwarded proposals. The answer comes from what a node has
+//! published: neither the protocol nor the state machine is involved.
+//!
+//! ```text
+//! off size field
+//!   0    1 0: a query, not an entry
+//!   1    1 1: the node's status; the answer is a `StatusResponse` in protobuf
+//!          2: the address that the node offers; the answer names the configuration that it knows
+//!          3: whether the node's log has room; the answer is one byte, 1 if it has
+//!          4: a change of members, which the leader's driver answers; see `forwarded_change`
+//! ```
+
+use std::time::Duration;
+
+use prost::Message;
+use tokio::sync::oneshot;
+use tokio::time::{Instant, timeout_at};
+
+use super::{FOREVER, RaftNode};
+use crate::network::{Forward, ForwardOutcome, Forwarded, Unsent};
+use crate::node::context::NodeContext;
+use crate::node::inbox::Request;
+use crate::proto::member_status::Answer;
+use crate::proto::{MemberStatus, StatusResponse};
+use crate::state_machine::StateMachine;
+use crate::types::NodeId;
+
+pub(crate) const STATUS_QUERY: &[u8] = &[0, 1];
+
+const NO_ANSWER: &str = "it does not answer in time";
+
+impl<S: StateMachine> NodeContext<S> {
+    /// The answer to another member's query.
+    pub(crate) fn answer_query(&self, query: &[u8]) -> ForwardOutcome {
+        match query {
+            STATUS_QUERY => ForwardOutcome::Applied {
+                index: 0,
+                term: 0,
+                response: self.status_proto(self.view.latest()).encode_to_vec().into(),
+            },
+            _ => ForwardOutcome::Invalid {
+                field: "question".to_owned(),
+                why: "of a newer release".to_owned(),
+            },
+        }
+    }
+}
+
+/// # The status of other members
+impl<S: StateMachine> RaftNode<S> {
+    /// The status of every member, ordered by ID. The other members are queried at once, over the connections between
+    /// nodes; one that has not answered after `timeout` is listed with the reason. No state machine is waited
+    /// for, so one that hangs shows here.
+    ///
+    /// A node without a configuration returns its own status only.
+    pub async fn status_of_all(&self, timeout: Duration) -> Vec<MemberStatus> {
+        let timeout = timeout.min(FOREVER);
+        let until = Instant::now() + timeout;
+        let mine = self.shared().status_proto(self.shared().view.latest());
+        let queried = mine.peers.iter().map(|peer| {
+            let node = peer.node_id;
+            (node, self.query(node, timeout))
+        });
+        let queried: Vec<_> = queried.collect();
+        let mut all = vec![member(self.id(), Answer::Status(mine))];
+        for (node, answer) in queried {
+            let heard = timeout_at(until, answer).await;
+            let heard = heard.ok().and_then(Result::ok);
+            let silent = || Answer::Unreachable(NO_ANSWER.to_owned());
+            all.push(member(node, heard.map_or_else(silent, status)));
+        }
+        all.sort_by_key(|member| member.node_id);
+        // While a member is being replaced, two incarnations of one ID are members.
+        all.dedup_by_key(|member| member.node_id);
+        all
+    }
+
+    fn query(&self, node: NodeId, timeout: Duration) -> oneshot::Receiver<Forwarded> {
+        let (reply, answer) = oneshot::channel();
+        let reply = move |answer| drop(reply.send(answer));
+        let query = Forward::query(STATUS_QUERY, timeout, reply);
+        self.shared().inbox.request(Request::Query(node, query));
+        answer
+    }
+}
+
+fn member(node_id: NodeId, answer: Answer) -> MemberStatus {
+    MemberStatus {
+        node_id,
+        answer: Some(answer),
+    }
+}
+
+/// A member's status, or why it is unknown.
+fn status(heard: Forwarded) -> Answer {
+    use ForwardOutcome as Of;
+    let why = match heard {
+        Ok(Of::Applied { response, .. }) => match StatusResponse::decode(response) {
+            Ok(status) => return Answer::Status(status),
+            Err(error) => &format!("its answer cannot be read: {error}"),
+        },
+        Err(Unsent) => "there is no connection with it",
+        Ok(Of::Invalid { .. }) => "its release does not support the query; ask it directly",
+        Ok(Of::AnswerNotKept) => "its answer is too long; ask it directly",
+        Ok(Of::ShuttingDown) => "it is shutting down",
+        Ok(_) => NO_ANSWER,
+    };
+    Answer::Unreachable(why.to_owned())
+}
+
+#[cfg(test)]
+mod tests {
+    use bytes::Bytes;
+
+    use super::*;
+
+    #[test]
+    fn an_unknown_status_has_a_reason() {
+        let invalid = ForwardOutcome::Invalid {
+            field: "entry".to_owned(),
+            why: "a system entry of version 0: written by a newer release".to_owned(),
+        };
+        let broken = ForwardOutcome::Applied {
+            index: 0,
+            term: 0,
+            response: Bytes::from_static(&[0xff]),
+        };
+        for (heard, expected) in [
+            (Err(Unsent), "no connection"),
+            (Ok(invalid), "does not support the query"),
+            (Ok(broken), "cannot be read"),
+            (Ok(ForwardOutcome::AnswerNotKept), "too long"),
+            (Ok(ForwardOutcome::ShuttingDown), "shutting down"),
+            (Ok(ForwardOutcome::Deadline), "in time"),
+            (Ok(ForwardOutcome::Unknown { index: 0, term: 0 }), "in time"),
+        ] {
+            let Answer::Unreachable(why) = status(heard) else {
+                panic!("a status where {expected:?} is expected")
+            };
+            assert!(why.contains(expected), "{why}");
+        }
+    }
+}

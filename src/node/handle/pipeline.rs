@@ -1,0 +1,189 @@
+//! Pipelines: many commands in flight, in order, whose outcomes arrive on one channel.
+
+use std::sync::Arc;
+
+use bytes::Bytes;
+use tokio::sync::{OwnedSemaphorePermit, mpsc};
+use tokio::time::Instant;
+
+use super::{DEFAULT_DEADLINE, FOREVER, ProposeOptions, RaftNode};
+use crate::config::limits::{MAX_FORWARD_BYTES, MAX_FORWARDS_IN_FLIGHT};
+use crate::error::ProposeError;
+use crate::node::proposal::envelope::InSession;
+use crate::node::proposal::ordering::{OrderedStream, StreamPosition};
+use crate::node::proposal::pending::{PendingProposal, PipelineReply, Reply};
+use crate::released::DefaultStateMachine;
+use crate::state_machine::{CommandError, StateMachine};
+use crate::types::EntryKind;
+
+/// Payload bytes for each permit of `NodeContext::forward_room`, so that the permits limit both number and bytes.
+const FORWARD_GRAIN: usize = MAX_FORWARD_BYTES / MAX_FORWARDS_IN_FLIGHT;
+
+/// Submits commands in order; their outcomes arrive at one [`Outcomes`]. See [`RaftNode::pipeline`].
+#[derive(Debug)]
+pub struct Pipeline<S: StateMachine = DefaultStateMachine> {
+    node: RaftNode<S>,
+    outcomes: mpsc::UnboundedSender<(u64, Outcome<S>)>,
+    stream: Arc<OrderedStream>,
+}
+
+type Outcome<S> = Result<<S as StateMachine>::Response, ProposeError>;
+
+/// The outcomes of a [`Pipeline`]'s commands, each with the ticket that it was submitted with.
+#[derive(Debug)]
+pub struct Outcomes<S: StateMachine = DefaultStateMachine> {
+    outcomes: mpsc::UnboundedReceiver<(u64, Outcome<S>)>,
+}
+
+/// One command in a pipeline.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct PipelineTicket {
+    /// Returned with the outcome.
+    pub ticket: u64,
+    /// The session and the command's number in it, if it belongs to one.
+    pub session: Option<InSession>,
+    /// The command may enter the log although an earlier one of the pipeline did not.
+    pub unordered: bool,
+}
+
+/// # Pipelines
+impl<S: StateMachine> RaftNode<S> {
+    /// Opens a pipeline into this node. Its commands enter the log in the order in which they are submitted; after
+    /// one that did not, the rest are refused ([`ProposeError::Overtaking`]).
+    ///
+    /// The caller bounds how many are in flight: each takes memory until its outcome is received.
+    ///
+    /// ```
+    /// # #[cfg(feature = "testing")] conveyor_raft::testing::example::on_node(async |node| {
+    /// use conveyor_raft::node::PipelineTicket;
+    ///
+    /// let (pipeline, mut outcomes) = node.pipeline();
+    /// for ticket in 0..100 {
+    ///     let at = PipelineTicket { ticket, ..Default::default() };
+    ///     pipeline.submit(at, &(format!("key-{ticket}"), "value".into()), Default::default());
+    /// }
+    /// drop(pipeline);
+    ///
+    /// let mut received = Vec::new();
+    /// while outcomes.receive(&mut received, 64).await > 0 {}
+    /// assert_eq!(received.len(), 100);
+    /// assert!(received.iter().all(|(_ticket, outcome)| outcome.is_ok()));
+    /// # Ok(()) });
+    /// ```
+    pub fn pipeline(&self) -> (Pipeline<S>, Outcomes<S>) {
+        let (sender, outcomes) = mpsc::unbounded_channel();
+        let pipeline = Pipeline {
+            node: self.clone(),
+            outcomes: sender,
+            stream: Arc::default(),
+        };
+        (pipeline, Outcomes { outcomes })
+    }
+}
+
+impl<S: StateMachine> Pipeline<S> {
+    /// Submits a command. Its outcome arrives at the [`Outcomes`], also if it is refused.
+    ///
+    /// With [`ProposeOptions::forward`], a follower forwards it to the leader, in order: the leader appends nothing of
+    /// this pipeline after a command that did not arrive. If leadership changes while earlier commands are on their
+    /// way to the old leader, later ones are refused.
+    pub fn submit(&self, at: PipelineTicket, command: &S::Command, options: ProposeOptions) {
+        let payload = self.node.encode(at.session, command);
+        self.propose(at, S::command_kind(command), payload, options, None, true);
+    }
+
+    /// As [`submit`](Self::submit), but if the command is to be forwarded and too much is on its way to the leader
+    /// (4 MiB of all pipelines of this node, in units of 256 bytes), it waits for room until its deadline.
+    pub async fn submit_when_room(
+        &self,
+        at: PipelineTicket,
+        command: &S::Command,
+        options: ProposeOptions,
+    ) {
+        let payload = self.node.encode(at.session, command);
+        let kind = S::command_kind(command);
+        self.submit_encoded(at, kind, payload, options, true).await;
+    }
+
+    /// The same for the payload of a command of this [kind](StateMachine::command_kind). Without
+    /// `awaits_local_apply`, a follower passes on the leader's response at once, and its own state may lack the command.
+    pub(crate) async fn submit_encoded(
+        &self,
+        at: PipelineTicket,
+        kind: usize,
+        payload: Result<Bytes, CommandError>,
+        options: ProposeOptions,
+        awaits_local_apply: bool,
+    ) {
+        if !options.forward || self.node.is_leader() {
+            return self.propose(at, kind, payload, options, None, awaits_local_apply);
+        }
+        let len = payload.as_ref().map_or(0, Bytes::len);
+        let timeout = options.deadline.unwrap_or(DEFAULT_DEADLINE);
+        let end = Instant::now() + timeout.min(FOREVER);
+        let room = Arc::clone(&self.node.shared().forward_room);
+        let permit =
+            room.acquire_many_owned(
+                len.div_ceil(FORWARD_GRAIN).clamp(1, MAX_FORWARDS_IN_FLIGHT) as u32
+            );
+        // The semaphore is never closed. Without a permit the time is over.
+        let permit = tokio::time::timeout_at(end, permit).await;
+        let permit = permit.ok().and_then(Result::ok);
+        let deadline = Some(end.saturating_duration_since(Instant::now()));
+        let options = ProposeOptions {
+            deadline,
+            ..options
+        };
+        self.propose(at, kind, payload, options, permit, awaits_local_apply);
+    }
+
+    fn propose(
+        &self,
+        at: PipelineTicket,
+        kind: usize,
+        payload: Result<Bytes, CommandError>,
+        options: ProposeOptions,
+        permit: Option<OwnedSemaphorePermit>,
+        awaits_local_apply: bool,
+    ) {
+        let (payload, invalid) = match payload {
+            Ok(payload) => (payload, None),
+            Err(error) => (Bytes::new(), Some(error)),
+        };
+        let shared = self.node.shared();
+        let timer = shared.time_proposal(kind);
+        let trace = timer.trace();
+        let (outcomes, metrics) = (self.outcomes.clone(), Arc::clone(&shared.proposal_metrics));
+        let reply = PipelineReply::new(at.ticket, outcomes, Some((metrics, timer)), permit);
+        let deadline = self.node.deadline(options);
+        let (kind, reply) = (EntryKind::Command, Reply::Pipeline(reply));
+        let mut proposal = PendingProposal::new(kind, payload, reply, deadline);
+        proposal.forward = options.forward;
+        proposal.awaits_local_apply = awaits_local_apply;
+        proposal.trace = trace;
+        proposal.position = (!at.unordered).then(|| StreamPosition::next_of(&self.stream));
+        let position = proposal.position.as_ref();
+        if position.is_some_and(StreamPosition::is_overtaking) {
+            proposal.answer(Err(ProposeError::Overtaking));
+        } else if let Some(error) = invalid {
+            proposal.answer(Err(error.into()));
+        } else {
+            // One that is refused has its answer.
+            let _ = self.node.queue(proposal);
+        }
+    }
+
+    /// Refuses everything that is submitted from here on, except for unordered commands: for a caller that could not
+    /// submit one of its commands.
+    pub fn break_off(&self) {
+        self.stream.break_off();
+    }
+}
+
+impl<S: StateMachine> Outcomes<S> {
+    /// Waits for outcomes and appends up to `limit` of them to `into`. Returns their number; 0 once the pipeline is
+    /// dropped and every command has its outcome.
+    pub async fn receive(&mut self, into: &mut Vec<(u64, Outcome<S>)>, limit: usize) -> usize {
+        self.outcomes.recv_many(into, limit).await
+    }
+}

@@ -1,0 +1,147 @@
+//! Reads through the handle, each with its consistency.
+
+use std::sync::Arc;
+#[cfg(feature = "grpc")]
+use std::sync::atomic::Ordering;
+use std::time::Duration;
+
+use tokio::sync::oneshot;
+
+use super::{DEFAULT_DEADLINE, RaftNode, within};
+use crate::error::{ReadError, WaitError};
+use crate::node::apply::state_view::Applied;
+use crate::node::inbox::ReadWaiter;
+use crate::state_machine::StateMachine;
+use crate::types::LogIndex;
+
+/// What a read reflects. Every result has the index that it reflects ([`Applied::id`](crate::node::Applied)).
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub enum ReadConsistency {
+    /// What this node has applied; stale without a bound on a node that is cut off. Contacts no other node.
+    Local,
+    /// At least this index, such as that of the caller's own write.
+    AtLeast(LogIndex),
+    /// As `Linearizable`, but without contacting other nodes while this one leads and holds a lease. Relies on the
+    /// bound for clocks that [`NodeBuilder::lease_reads`](crate::node::NodeBuilder::lease_reads) describes.
+    Lease,
+    /// Everything acknowledged to any client before the read began. A quorum confirms the leader, in one round for
+    /// all reads that wait; a follower asks its leader.
+    #[default]
+    Linearizable,
+}
+
+impl ReadConsistency {
+    /// Its position among the labels of [`ReadMetrics`](crate::node::metrics::ReadMetrics).
+    fn metric(self) -> usize {
+        match self {
+            Self::Local => 0,
+            Self::AtLeast(_) => 1,
+            Self::Lease => 2,
+            Self::Linearizable => 3,
+        }
+    }
+}
+
+/// Options of one read.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct ReadOptions {
+    /// Which writes the read must reflect.
+    pub consistency: ReadConsistency,
+    /// How long to wait, by default 5 s. The answer arrives within a heartbeat of it.
+    pub deadline: Option<Duration>,
+}
+
+/// # Reading
+impl<S: StateMachine> RaftNode<S> {
+    /// Reads the state, with the index that it reflects, on any node. Waits 5 s at most.
+    ///
+    /// ```
+    /// # #[cfg(feature = "testing")] conveyor_raft::testing::example::on_cluster(3, async |cluster| {
+    /// use conveyor_raft::ReadConsistency;
+    /// # let leader = cluster.leader().await;
+    /// # let follower = cluster.node(leader.id() % 3 + 1);
+    ///
+    /// leader.propose(("colour".into(), "red".into())).await?;
+    /// let state = follower.read(ReadConsistency::Linearizable).await?;
+    /// assert_eq!(state.view["colour"], "red");
+    /// # Ok(()) });
+    /// ```
+    ///
+    /// # Errors
+    /// See [`ReadError`]. Nothing was read.
+    pub async fn read(
+        &self,
+        consistency: ReadConsistency,
+    ) -> Result<Arc<Applied<S::View>>, ReadError> {
+        let deadline = None;
+        self.read_with(ReadOptions {
+            consistency,
+            deadline,
+        })
+        .await
+    }
+
+    /// Reads the state as [`read`](Self::read) does, with a deadline of your choice.
+    ///
+    /// # Errors
+    /// As `read`.
+    pub async fn read_with(
+        &self,
+        options: ReadOptions,
+    ) -> Result<Arc<Applied<S::View>>, ReadError> {
+        let timeout = options.deadline.unwrap_or(DEFAULT_DEADLINE);
+        let shared = self.shared();
+        shared.read_metrics.count(options.consistency.metric());
+        let (index, left) = match options.consistency {
+            ReadConsistency::Local => (0, timeout),
+            ReadConsistency::AtLeast(index) => (index, timeout),
+            ReadConsistency::Lease => match shared.lease_index(|| shared.clock.now()) {
+                Some(index) => (index, timeout),
+                None => self.read_index(timeout).await?,
+            },
+            ReadConsistency::Linearizable => self.read_index(timeout).await?,
+        };
+        if shared.applied_index() >= index {
+            // After a panic of the state machine only an older state may be available.
+            let applied = within(left, shared.applied_async()).await;
+            let applied = applied
+                .ok_or(ReadError::Deadline)?
+                .map_err(|why| ReadError::Failed(why.to_string()))?;
+            let failed = || ReadError::Failed("its state machine panicked".to_owned());
+            let applied = Some(applied).filter(|applied| applied.id.index >= index);
+            return applied.ok_or_else(failed);
+        }
+        let applied = self.wait_applied(index, left).await;
+        applied.map_err(|error| match error {
+            WaitError::Deadline { .. } => ReadError::Deadline,
+            WaitError::Stopped => ReadError::Stopped,
+        })
+    }
+
+    /// Whether the state has everything that this node answered before its last start. After a crash
+    /// a leader has to confirm that.
+    #[cfg(feature = "grpc")]
+    pub(crate) fn is_confirmed(&self) -> bool {
+        self.shared().confirmed.load(Ordering::Relaxed)
+    }
+
+    /// The index that a linearizable read has to reflect, and the time that is left by then.
+    async fn read_index(&self, timeout: Duration) -> Result<(LogIndex, Duration), ReadError> {
+        let clock = self.shared().clock;
+        let deadline = clock.after(timeout);
+        let (reply, answer) = oneshot::channel();
+        let queued = self.shared().inbox.put(|queues| {
+            let room = queues.reads.len() < self.shared().budgets.queued;
+            if room {
+                queues.reads.push(ReadWaiter { reply, deadline });
+            }
+            room
+        });
+        if !queued {
+            return Err(ReadError::Overloaded { retry_after_ms: 10 });
+        }
+        let index = answer.await.unwrap_or(Err(ReadError::Stopped))?;
+        let left = deadline.saturating_sub(clock.now());
+        Ok((index, Duration::from_micros(left)))
+    }
+}

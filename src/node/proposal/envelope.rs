@@ -1,0 +1,224 @@
+//! The payload of a command entry: a header with the session, if any, then the state machine's bytes.
+//!
+//! ```text
+//! off size field
+//!   0    1 version, 1
+//!   1    1 flags: 1 = in a session
+//!   2   24 in a session: its ID, the command's number, and the floor; u64 each, little-endian
+//!          the command
+//! ```
+
+use std::cell::Cell;
+
+use bytes::{Bytes, BytesMut};
+
+use crate::config::limits;
+use crate::node::panics::{Panicked, guarded};
+use crate::state_machine::{CommandError, StateMachine};
+use crate::types::LogIndex;
+
+/// Bytes of the header outside of sessions.
+pub(crate) const LEN: usize = 2;
+/// Bytes that a session adds.
+pub(crate) const SESSION_LEN: usize = 24;
+const VERSION: u8 = 1;
+const PLAIN: u8 = 0;
+const IN_SESSION: u8 = 1;
+
+/// Identifies a command of a client session (section 6.3 of the Raft thesis).
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
+pub struct InSession {
+    /// The session's ID, which is the index of the entry that opened it.
+    pub session: LogIndex,
+    /// The command's sequence number, from 1 on. A command that is sent again keeps its number; no other command of the
+    /// session may use it.
+    pub seq: u64,
+    /// The client needs no more responses to commands with lower numbers. None of them takes effect from now on.
+    pub floor: u64,
+}
+
+impl InSession {
+    /// The command `count` numbers later, with the same floor.
+    pub fn after(self, count: u64) -> Self {
+        let seq = self.seq.saturating_add(count);
+        Self { seq, ..self }
+    }
+}
+
+/// Writes the header; the command's bytes follow.
+pub(crate) fn seal(session: Option<InSession>, out: &mut Vec<u8>) {
+    match session {
+        None => out.extend_from_slice(&[VERSION, PLAIN]),
+        Some(at) => {
+            out.extend_from_slice(&[VERSION, IN_SESSION]);
+            for word in [at.session, at.seq, at.floor] {
+                out.extend_from_slice(&word.to_le_bytes());
+            }
+        }
+    }
+}
+
+/// Splits a payload into its session and the command's bytes.
+///
+/// # Errors
+/// If a newer release wrote the payload.
+pub(crate) fn open(payload: &[u8]) -> Result<(Option<InSession>, &[u8]), CommandError> {
+    let read = match payload.split_first_chunk::<LEN>() {
+        Some(([VERSION, PLAIN], command)) => Some((None, command)),
+        Some(([VERSION, IN_SESSION], rest)) => in_session(rest),
+        _ => None,
+    };
+    read.ok_or_else(|| CommandError {
+        field: "envelope".to_owned(),
+        why: "unknown version or flags: written by a newer release".to_owned(),
+    })
+}
+
+/// The command in the payload of a command entry, for tools that read a log.
+///
+/// # Errors
+/// If this release or the state machine cannot read it.
+pub fn decode_command<S: StateMachine>(payload: &[u8]) -> Result<S::Command, CommandError> {
+    S::decode(open(payload)?.1)
+}
+
+fn in_session(rest: &[u8]) -> Option<(Option<InSession>, &[u8])> {
+    let (words, command) = rest.split_first_chunk::<SESSION_LEN>()?;
+    let (words, _) = words.as_chunks::<8>();
+    let [session, seq, floor] = words.try_into().ok()?;
+    let at = InSession {
+        session: u64::from_le_bytes(session),
+        seq: u64::from_le_bytes(seq),
+        floor: u64::from_le_bytes(floor),
+    };
+    Some((Some(at), command))
+}
+
+/// Decodes a command that is not in the log yet, so that a panic only refuses it.
+pub(crate) fn decode_proposed<S: StateMachine>(command: &[u8]) -> Result<S::Command, CommandError> {
+    guarded("decode", || S::decode(command)).map_err(refusal)?
+}
+
+fn refusal(panic: Panicked) -> CommandError {
+    CommandError {
+        field: "command".to_owned(),
+        why: panic.to_string(),
+    }
+}
+
+/// Encodes a command as the payload of an entry. One that does not decode is refused, since it would stop every
+/// replica.
+pub(crate) fn encode<S: StateMachine>(
+    session: Option<InSession>,
+    command: &S::Command,
+) -> Result<Bytes, CommandError> {
+    if S::ALWAYS_DECODES {
+        return encode_with(session, |payload| S::encode(command, payload));
+    }
+    encode_with(session, |payload| {
+        let head = payload.len();
+        guarded("encode", || S::encode(command, payload)).map_err(refusal)??;
+        let encoded = match open(payload) {
+            Ok((found, _)) if found == session => &payload[head..],
+            _ => {
+                return Err(CommandError {
+                    field: "command".to_owned(),
+                    why: "`encode` must only append to its buffer".to_owned(),
+                });
+            }
+        };
+        decode_proposed::<S>(encoded)
+            .map(drop)
+            .map_err(|error| CommandError {
+                why: format!("`decode` cannot read what `encode` wrote: {}", error.why),
+                ..error
+            })
+    })
+}
+
+/// Builds the payload of an entry from a command that `write` encodes.
+pub(crate) fn encode_with(
+    session: Option<InSession>,
+    write: impl FnOnce(&mut Vec<u8>) -> Result<(), CommandError>,
+) -> Result<Bytes, CommandError> {
+    let mut payload = DRAFT.take();
+    payload.clear();
+    seal(session, &mut payload);
+    let head = payload.len() - LEN;
+    write(&mut payload)?;
+    // The limit excludes the header of a session.
+    let len = payload.len() - head;
+    if len > limits::MAX_COMMAND {
+        let why = format!("{len} bytes encoded; at most {}", limits::MAX_COMMAND);
+        return Err(CommandError {
+            field: "command".to_owned(),
+            why,
+        });
+    }
+    if payload.len() > SHORT {
+        return Ok(Bytes::from(payload));
+    }
+    let mut room = ROOM.take();
+    room.reserve(payload.len());
+    room.extend_from_slice(&payload);
+    let exact = room.split().freeze();
+    ROOM.set(room);
+    DRAFT.set(payload);
+    Ok(exact)
+}
+
+thread_local! {
+    /// Buffer in which commands are encoded.
+    static DRAFT: Cell<Vec<u8>> = const { Cell::new(Vec::new()) };
+    /// Short payloads share an allocation, since another thread frees them, for which an allocator may need a lock. One
+    /// that is kept for long keeps the memory of its neighbours.
+    static ROOM: Cell<BytesMut> = Cell::new(BytesMut::with_capacity(8 << 10));
+}
+
+/// Payload bytes up to which a copy costs less than an allocation.
+const SHORT: usize = 1024;
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// These bytes are in logs. A change needs a new version.
+    #[test]
+    fn an_envelope_keeps_its_encoding() {
+        let mut payload = Vec::new();
+        seal(None, &mut payload);
+        assert_eq!(payload, [1, 0]);
+        assert_eq!(open(&[1, 0, 7, 8]), Ok((None, &[7, 8][..])));
+        let at = InSession {
+            session: 7,
+            seq: 8,
+            floor: 9,
+        };
+        let mut payload = Vec::new();
+        seal(Some(at), &mut payload);
+        let words = [7_u64, 8, 9].map(u64::to_le_bytes).concat();
+        assert_eq!(payload, [&[1, 1][..], &words].concat());
+    }
+
+    #[test]
+    fn an_envelope_opens_and_an_unknown_one_is_refused() {
+        let mut payload = Vec::new();
+        seal(None, &mut payload);
+        assert_eq!(payload, [1, 0], "outside of sessions nothing is added");
+        payload.extend_from_slice(b"command");
+        assert_eq!(open(&payload), Ok((None, b"command".as_slice())));
+        let at = InSession {
+            session: 7,
+            seq: 1 << 33,
+            floor: 5,
+        };
+        let mut payload = Vec::new();
+        seal(Some(at), &mut payload);
+        assert_eq!(payload.len(), LEN + SESSION_LEN);
+        assert_eq!(open(&payload), Ok((Some(at), b"".as_slice())));
+        let short = &payload[..payload.len() - 1];
+        for bad in [&b""[..], &[VERSION], &[2, 0, 1], &[VERSION, 2, 1], short] {
+            open(bad).expect_err("unknown");
+        }
+    }
+}

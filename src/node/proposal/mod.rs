@@ -1,0 +1,11 @@
+//! A proposal between its caller and its answer: its bytes, its order, and where it waits.
+
+pub(crate) mod envelope;
+pub(super) mod forwarded;
+pub(super) mod forwarded_change;
+pub(super) mod ordering;
+pub(crate) mod pending;
+pub(crate) mod system_entry;
+pub(crate) mod trace;
+
+use crate::concurrency as sync;

@@ -1,0 +1,532 @@
+//! [`NodeBuilder`]: options of a node, and its start.
+
+use std::net::SocketAddr;
+use std::panic::{AssertUnwindSafe, catch_unwind};
+use std::sync::Arc;
+use std::sync::atomic::AtomicBool;
+use std::sync::mpsc;
+use std::time::Duration;
+
+use super::founding::check_start;
+use super::restore::{Restored, restore_replica};
+use super::threads::{start_applier, start_snapshotters};
+use crate::config::{Budgets, Cluster, RaftConfig, limits};
+use crate::core::{BootstrapMembers, FEATURES, RaftCore, Settings};
+use crate::error::StartError;
+use crate::network::{EventSink, InProcessHub, LocalFacts, NetworkEvent, PeerAddress, RaftNetwork};
+use crate::node::apply::replica_state::ReplicaState;
+use crate::node::clock::Clock;
+use crate::node::context::NodeContext;
+use crate::node::driver::{Driver, Parts, SnapshotParts};
+use crate::node::event_loop;
+use crate::node::handle::RaftNode;
+use crate::node::inbox::Inbox;
+use crate::node::panics::panic_text;
+use crate::quic::{RaftTransport, TransportError, TransportObserver, TransportOptions};
+use crate::released::DefaultStateMachine;
+use crate::snapshot::{SnapshotFolder, SnapshotOptions};
+use crate::state_machine::StateMachine;
+use crate::types::{Incarnation, LogIndex, ReplicaId};
+use crate::wal::{self, LogIdentity, LogOptions, LogStorage, MappedDir, Medium, OpenError};
+
+/// A network, its listening address, and the observer of its statistics.
+type Bound<N> = (N, SocketAddr, TransportObserver);
+
+/// A node's network, and what handles may ask about its connections.
+pub(super) struct Attached<N> {
+    pub(crate) network: N,
+    pub(crate) listening: SocketAddr,
+    pub(crate) transport: Option<TransportObserver>,
+    pub(crate) hub: Option<InProcessHub>,
+}
+
+/// How often a start checks whether the log is applied.
+const REPLAY_POLL: Duration = Duration::from_millis(1);
+
+/// Options of a node beyond [`RaftConfig`]. [`RaftNode::builder`] creates one.
+#[derive(Clone, Debug)]
+pub struct NodeBuilder {
+    config: RaftConfig,
+    log: LogOptions,
+    lease_drift_ppm: Option<u32>,
+    snapshots: SnapshotOptions,
+    digest_every: u64,
+    auto_join: bool,
+    separate_driver: bool,
+    budgets: Budgets,
+}
+
+impl NodeBuilder {
+    /// Sets the options of the log, such as the segment size.
+    pub fn log(mut self, options: LogOptions) -> Self {
+        self.log = options;
+        self
+    }
+
+    /// Sets when snapshots are taken, how much of the log is kept before them, and the rates at which they are written
+    /// and sent.
+    pub fn snapshots(mut self, options: SnapshotOptions) -> Self {
+        self.snapshots = options;
+        self
+    }
+
+    /// Enables leases for [`ReadConsistency::Lease`](crate::node::ReadConsistency::Lease) (off by default): a leader that heard
+    /// from a quorum within an election timeout reads without contacting it. `drift_ppm` is the most, in millionths, by
+    /// which one member's clock may run faster than another's; 1000 (0.1 %) is ample for synchronized clocks. If clocks
+    /// drift more, lease reads can be stale; nothing else depends on it.
+    ///
+    /// The clock has to count the time that a machine is suspended. After a virtual machine was paused or migrated it may
+    /// not, and lease reads can then be stale until the wall clock is corrected: a leader that sees it jump ends its
+    /// lease.
+    ///
+    /// Set it on every member or on none: each tells the others how long it refuses votes.
+    pub fn lease_reads(mut self, drift_ppm: u32) -> Self {
+        self.lease_drift_ppm = Some(drift_ppm);
+        self
+    }
+
+    /// Members compare digests of their states every `entries` entries (65,536 by default, at least 1). A member whose
+    /// state differs from the majority's stops.
+    ///
+    /// Set it to the same value on every member, since only digests at the same index are compared.
+    pub fn digest_every(mut self, entries: u64) -> Self {
+        self.digest_every = entries.max(1);
+        self
+    }
+
+    /// While it leads, this node adds waiting nodes ([`RaftNode::waiting_nodes`]) as learners: at most one a second, and
+    /// none during a change of members. Off by default. The leader's setting counts, so set it to the same value on every
+    /// member.
+    ///
+    /// Any holder of a peer certificate of this cluster then gets a copy of the state. No member is replaced, no voter is
+    /// added, and a removed node is not added again.
+    pub fn auto_join(mut self, wanted: bool) -> Self {
+        self.auto_join = wanted;
+        self
+    }
+
+    /// Runs the driver on a thread of its own instead of the network's. Off by default, since each command then changes
+    /// threads four times. It may help on machines with many cores if one thread is busy all the time.
+    pub fn separate_driver(mut self, wanted: bool) -> Self {
+        self.separate_driver = wanted;
+        self
+    }
+
+    /// Sets how much may wait in memory before more is refused as overload.
+    pub fn budgets(mut self, budgets: Budgets) -> Self {
+        self.budgets = budgets;
+        self
+    }
+
+    /// Opens the log, binds the peer listener and starts the node.
+    ///
+    /// Recovery reads the log on another thread, and applies everything that the log proves committed. The node then
+    /// connects to its peers in the background; [`RaftNode::status`] shows the progress.
+    ///
+    /// # Errors
+    /// If a setting, the directory, the credentials or the listener cannot be used. The message says what to do, and
+    /// nothing on disk was damaged.
+    pub async fn start<S: StateMachine>(
+        self,
+        state_machine: S,
+        cluster: Cluster,
+    ) -> Result<RaftNode<S>, StartError> {
+        self.start_over(state_machine, cluster, |options, sink| {
+            let transport = RaftTransport::bind(options, sink)?;
+            let (address, observer) = (transport.local_addr(), transport.observer());
+            Ok((transport, address, observer))
+        })
+        .await
+    }
+
+    /// As [`start`](Self::start), with another network, for tests. `bind` gets the options of the node's transport.
+    #[doc(hidden)]
+    pub async fn start_over<S: StateMachine, N: RaftNetwork>(
+        self,
+        state_machine: S,
+        cluster: Cluster,
+        bind: impl FnOnce(TransportOptions, EventSink) -> Result<Bound<N>, TransportError>
+        + Send
+        + 'static,
+    ) -> Result<RaftNode<S>, StartError> {
+        let attach = |options, sink| {
+            let (network, listening, observer) = bind(options, sink)?;
+            Ok(Attached {
+                network,
+                listening,
+                transport: Some(observer),
+                hub: None,
+            })
+        };
+        let dir = cluster.data_dir.clone();
+        let open = move |sink, options: &LogOptions| MappedDir::open(&dir, sink, options);
+        self.start_on(state_machine, cluster, open, attach).await
+    }
+
+    /// Starts a node with its log on the medium that `open` returns, and on the network that `attach` returns.
+    pub(super) async fn start_on<S: StateMachine, M: Medium, N: RaftNetwork>(
+        self,
+        state_machine: S,
+        cluster: Cluster,
+        open: impl FnOnce(wal::EventSink, &LogOptions) -> Result<M, OpenError> + Send + 'static,
+        attach: impl FnOnce(TransportOptions, EventSink) -> Result<Attached<N>, TransportError>
+        + Send
+        + 'static,
+    ) -> Result<RaftNode<S>, StartError> {
+        self.config.validate()?;
+        self.snapshots.validate()?;
+        self.budgets.validate()?;
+        cluster.validate(self.config.node_id)?;
+        let (done, result) = tokio::sync::oneshot::channel();
+        let start = move || {
+            let start = || start_blocking(self, state_machine, cluster, open, attach);
+            let _ = done.send(
+                catch_unwind(AssertUnwindSafe(start)).unwrap_or_else(|panic| {
+                    let why = format!("opening the node failed: {}", panic_text(&panic));
+                    Err(StartError::Storage(why))
+                }),
+            );
+        };
+        let name = "raft-start".to_owned();
+        std::thread::Builder::new()
+            .name(name)
+            .spawn(start)
+            .map_err(StartError::Thread)?;
+        result.await.unwrap_or_else(|_| {
+            Err(StartError::Storage(
+                "opening the node ended without a result".to_owned(),
+            ))
+        })
+    }
+}
+
+/// # Starting
+impl RaftNode<DefaultStateMachine> {
+    /// Returns a builder for a node with options beyond [`RaftConfig`]. The node can run any state machine.
+    ///
+    /// ```no_run
+    /// # use conveyor_raft::{Cluster, RaftConfig, RaftNode, StartError, StateMachine};
+    /// # async fn start(machine: impl StateMachine, cluster: Cluster) -> Result<(), StartError> {
+    /// use conveyor_raft::snapshot::SnapshotOptions;
+    ///
+    /// let node = RaftNode::builder(RaftConfig { node_id: 2, ..Default::default() })
+    ///     .snapshots(SnapshotOptions { every_entries: 100_000, ..Default::default() })
+    ///     .start(machine, cluster)
+    ///     .await?;
+    /// # Ok(()) }
+    /// ```
+    pub fn builder(config: RaftConfig) -> NodeBuilder {
+        NodeBuilder {
+            config,
+            log: LogOptions::default(),
+            lease_drift_ppm: None,
+            snapshots: SnapshotOptions::default(),
+            digest_every: limits::DIGEST_EVERY,
+            auto_join: false,
+            separate_driver: false,
+            budgets: Budgets::default(),
+        }
+    }
+}
+
+impl<S: StateMachine> RaftNode<S> {
+    /// Opens the data directory and starts a node with the default options. The [front page](crate) has an example.
+    ///
+    /// # Errors
+    /// As [`NodeBuilder::start`].
+    pub async fn new(
+        config: RaftConfig,
+        state_machine: S,
+        peers: Cluster,
+    ) -> Result<Self, StartError> {
+        RaftNode::builder(config).start(state_machine, peers).await
+    }
+}
+
+fn start_blocking<S: StateMachine, M: Medium, N: RaftNetwork>(
+    builder: NodeBuilder,
+    machine: S,
+    cluster: Cluster,
+    open: impl FnOnce(wal::EventSink, &LogOptions) -> Result<M, OpenError>,
+    attach: impl FnOnce(TransportOptions, EventSink) -> Result<Attached<N>, TransportError>,
+) -> Result<RaftNode<S>, StartError> {
+    let config = &builder.config;
+    let inbox = Arc::new(Inbox::default());
+    let options = LogOptions {
+        election_timeout_min_ms: config.election_timeout_min_ms as u32,
+        ..builder.log.clone()
+    };
+    let identity = LogIdentity {
+        cluster: cluster.credentials.cluster(),
+        node: config.node_id,
+    };
+    let log = open_log(identity, open, options, Arc::clone(&inbox))?;
+    let mut state = ReplicaState::new(machine);
+    let restored = restore_replica(&log, &mut state, identity, FEATURES.1);
+    let restored = restored.map_err(|why| StartError::Storage(why.to_string()))?;
+    let me = ReplicaId::new(config.node_id, log.incarnation());
+    let transport = TransportOptions {
+        listen: cluster.listen,
+        credentials: cluster.credentials.clone(),
+        incarnation: log.incarnation(),
+        facts: cluster.facts(&log, &restored),
+        reset_key: log.reset_key(),
+        idle_timeout: idle_timeout(config),
+        election_timeout_min_ms: config.election_timeout_min_ms,
+        heartbeat_interval_ms: config.heartbeat_interval_ms,
+        seed: seed(me),
+        mtu: None,
+        strict_expiry: cluster.strict_expiry,
+    };
+    let sink = {
+        let inbox = Arc::clone(&inbox);
+        Arc::new(move |events: &mut Vec<NetworkEvent>| inbox.deliver(events))
+    };
+    let network =
+        attach(transport, sink).map_err(|error| StartError::Transport(error.to_string()))?;
+    let (files, transport) = (&**log.files(), network.transport.as_ref());
+    check_start(&cluster, me, &restored.recovered, files, transport)?;
+    launch(builder, &cluster, restored, state, log, network, inbox)
+}
+
+/// A dead connection is closed after three election timeouts. Elections do not depend on that.
+fn idle_timeout(config: &RaftConfig) -> Duration {
+    let timeout = Duration::from_millis(3 * config.election_timeout_max_ms);
+    timeout.clamp(Duration::from_millis(500), Duration::from_secs(10))
+}
+
+fn open_log<R: Send + 'static, M: Medium>(
+    identity: LogIdentity,
+    open: impl FnOnce(wal::EventSink, &LogOptions) -> Result<M, OpenError>,
+    options: LogOptions,
+    inbox: Arc<Inbox<R>>,
+) -> Result<LogStorage<M>, StartError> {
+    let storage = |error: OpenError| StartError::Storage(error.to_string());
+    let sink = Arc::new(move |event| inbox.put(|queues| queues.log.push(event)));
+    let medium = open(sink, &options).map_err(storage)?;
+    LogStorage::open(medium, identity, options).map_err(storage)
+}
+
+/// Starts the threads of a node.
+fn launch<S: StateMachine, M: Medium, N: RaftNetwork>(
+    builder: NodeBuilder,
+    cluster: &Cluster,
+    restored: Restored,
+    state: ReplicaState<S>,
+    log: LogStorage<M>,
+    attached: Attached<N>,
+    inbox: Arc<Inbox<S::Response>>,
+) -> Result<RaftNode<S>, StartError> {
+    let (network, listening) = (attached.network, attached.listening);
+    let mut facts = cluster.facts(&log, &restored);
+    if facts.peer_address.is_empty() {
+        facts.peer_address = listening.to_string();
+    }
+    let me = ReplicaId::new(builder.config.node_id, log.incarnation());
+    let (clock, applied) = (Clock::start(), restored.applied);
+    let cluster_id = cluster.credentials.cluster();
+    let mut shared = NodeContext::new(me, cluster_id, listening, clock, inbox, state, applied);
+    shared.digests.every = builder.digest_every;
+    shared.limit(builder.budgets, applied);
+    (shared.transport, shared.hub) = (attached.transport, attached.hub);
+    // After a crash or a repair the log may not prove all that was committed and answered.
+    let complete = log.closed_cleanly() || log.last().index == 0;
+    shared.confirmed = AtomicBool::new(complete && log.repairing().is_none());
+    let shared = Arc::new(shared);
+    let (jobs, queue) = mpsc::channel();
+    start_applier(Arc::clone(&shared), queue).map_err(StartError::Thread)?;
+    let folder = SnapshotFolder::new(log.files());
+    let (snapshot_jobs, snapshotters) =
+        start_snapshotters(&folder, &builder.snapshots, &shared).map_err(StartError::Thread)?;
+    let runtime = network.runtime().filter(|_| !builder.separate_driver);
+    let settings = Settings {
+        lease_drift_ppm: builder.lease_drift_ppm,
+        ..settings(&builder.config, me)
+    };
+    let listed = cluster.listed();
+    let founding = cluster.founding(&listed, &facts);
+    let core = restored.core(me, settings, founding, clock.now());
+    let replayed = replay_end(&core);
+    let parts = Parts {
+        core,
+        log,
+        network,
+        apply: {
+            let jobs = jobs.clone();
+            // The applier outlives the driver.
+            Box::new(move |job| drop(jobs.send(job)))
+        },
+        shared: Arc::clone(&shared),
+        facts,
+        listed,
+        snapshots: SnapshotParts {
+            options: builder.snapshots,
+            stored: restored.stored,
+            unused: restored.unused,
+            jobs: snapshot_jobs,
+        },
+        auto_join: builder.auto_join,
+    };
+    let (driver, context) = (move || Driver::new(parts), Arc::clone(&shared));
+    let started = event_loop::start(driver, context, jobs.clone(), snapshotters, runtime);
+    started.map_err(StartError::Thread)?;
+    replay(&shared, replayed);
+    Ok(RaftNode::from_parts(shared, jobs))
+}
+
+/// The last entry that can be applied without a leader. One whose skip is not known to be committed has to wait, and
+/// the other members may start only after this one.
+fn replay_end(core: &RaftCore) -> LogIndex {
+    let committed = core.committed_configuration();
+    let known = committed.map(|(_, committed)| committed.skipped.as_slice());
+    core.last_applicable(known.unwrap_or_default())
+}
+
+/// Waits until everything up to `last` is applied, so that reads reflect what an earlier process answered. Ends early
+/// if the replica fails.
+fn replay<S: StateMachine>(shared: &NodeContext<S>, last: LogIndex) {
+    let ended = || *shared.stopped.borrow() || shared.published().failure.is_some();
+    while shared.applied_index() < last && !ended() {
+        std::thread::sleep(REPLAY_POLL);
+    }
+}
+
+/// Differs for every node, so that their random timeouts do.
+fn seed(me: ReplicaId) -> u64 {
+    let Incarnation(bytes) = me.incarnation;
+    bytes
+        .iter()
+        .fold(me.node, |seed, byte| seed.rotate_left(8) ^ u64::from(*byte))
+}
+
+pub(crate) fn settings(config: &RaftConfig, me: ReplicaId) -> Settings {
+    Settings {
+        election_timeout_min: config.election_timeout_min_ms * 1000,
+        election_timeout_max: config.election_timeout_max_ms * 1000,
+        heartbeat_interval: config.heartbeat_interval_ms * 1000,
+        max_inflight_bytes: limits::MAX_INFLIGHT,
+        max_inflight_appends: limits::MAX_INFLIGHT_APPENDS,
+        max_append_bytes: limits::MAX_APPEND,
+        lease_drift_ppm: None,
+        seed: seed(me),
+    }
+}
+
+impl Cluster {
+    /// The other members in the settings.
+    fn listed(&self) -> Vec<PeerAddress> {
+        let me = self.credentials.node();
+        let others = self.members.iter().filter(|member| member.node != me);
+        let address = others.map(|member| PeerAddress {
+            node: member.node,
+            incarnation: None,
+            address: member.address.clone(),
+        });
+        address.collect()
+    }
+
+    fn founding(&self, listed: &[PeerAddress], facts: &LocalFacts) -> BootstrapMembers {
+        BootstrapMembers {
+            // A node that joins never founds a cluster.
+            others: match self.joins {
+                true => Vec::new(),
+                false => listed.iter().map(|peer| peer.node).collect(),
+            },
+            single: self.single,
+            peer_address: facts.peer_address.clone(),
+            client_endpoint: facts.client_endpoint.clone(),
+        }
+    }
+
+    /// The facts for the first hello to the peers.
+    fn facts<M: Medium>(&self, log: &LogStorage<M>, restored: &Restored) -> LocalFacts {
+        restored.facts(
+            log.meta_seq(),
+            self.advertised(),
+            self.client_endpoint.clone(),
+        )
+    }
+
+    /// The address that others dial; empty if it is known only once the listener is bound.
+    fn advertised(&self) -> String {
+        match &self.advertise {
+            Some(address) => address.clone(),
+            None if self.listen.port() == 0 || self.listen.ip().is_unspecified() => String::new(),
+            None => self.listen.to_string(),
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::core::{Configuration, Recovered};
+    use crate::types::LogId;
+
+    /// The first member to start would wait for a quorum.
+    #[test]
+    fn a_start_does_not_wait_for_an_entry_with_an_uncommitted_skip() {
+        let skips = Configuration {
+            skipped: vec![5],
+            ..Configuration::default()
+        };
+        let recovered = Recovered {
+            last: LogId::new(1, 9),
+            terms: vec![LogId::new(1, 1)],
+            configurations: vec![(1, Arc::default()), (9, Arc::new(skips))],
+            ..Recovered::default()
+        };
+        let me = ReplicaId::default();
+        let settings = settings(&RaftConfig::default(), me);
+        let mut core = RaftCore::new(me, settings, recovered, BootstrapMembers::default(), 0);
+        core.recover_commit(8);
+        assert_eq!(replay_end(&core), 4);
+        core.recover_commit(9);
+        assert_eq!(replay_end(&core), 9);
+    }
+
+    #[tokio::test]
+    async fn options_are_checked_and_reach_the_node() {
+        let certs = crate::quic::certs::generate("test", &[1], &[]).expect("certificates");
+        let dir = tempfile::tempdir().expect("a directory");
+        let cluster = Cluster::single(dir.path(), certs.credentials(1).expect("credentials"));
+        let mut valid = RaftNode::builder(RaftConfig::default());
+        let mut wrong = [valid.clone(), valid.clone(), valid.clone()];
+        wrong[0].config.heartbeat_interval_ms = 0;
+        wrong[1].snapshots.chunk_bytes = 0;
+        wrong[2].config.node_id = 2;
+        for builder in wrong {
+            let refused = builder.start(DefaultStateMachine::new(), cluster.clone());
+            assert!(matches!(refused.await, Err(StartError::Config(_))));
+        }
+        for (listen, advertised) in [
+            ("127.0.0.1:0", ""),
+            ("0.0.0.0:7", ""),
+            ("127.0.0.1:7", "127.0.0.1:7"),
+        ] {
+            let cluster = cluster.clone().listen(listen.parse().expect("an address"));
+            assert_eq!(cluster.advertised(), advertised);
+            assert_eq!(cluster.advertise("a:1").advertised(), "a:1");
+        }
+        valid = valid.log(LogOptions {
+            segment_bytes: 9 << 20,
+            allow_unsupported_fs: true,
+            ..LogOptions::default()
+        });
+        let builder = valid.digest_every(0).lease_reads(1000);
+        let node = builder.start(DefaultStateMachine::new(), cluster).await;
+        let node = node.expect("starts");
+        let leased = async {
+            while node.shared().lease_index(|| 0).is_none() {
+                tokio::time::sleep(REPLAY_POLL).await;
+            }
+        };
+        let leased = tokio::time::timeout(Duration::from_secs(30), leased).await;
+        leased.expect("it leads, with a lease");
+        assert_eq!(node.shared().digests.every, 1);
+        assert!(!node.status().certificates.is_empty());
+        node.shutdown().await;
+        let segment = dir.path().join("seg-0000000000000001.wal").metadata();
+        assert_eq!(segment.expect("a segment").len(), 9 << 20);
+    }
+}

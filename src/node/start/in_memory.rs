@@ -1,0 +1,54 @@
+//! The nodes of a test cluster: their log is in memory, their network is in the process, and they can be killed.
+
+use std::sync::atomic::Ordering;
+
+use super::builder::{Attached, NodeBuilder};
+use crate::config::Cluster;
+use crate::error::StartError;
+use crate::network::InProcessHub;
+use crate::node::handle::RaftNode;
+use crate::quic::TransportOptions;
+use crate::state_machine::StateMachine;
+use crate::types::ReplicaId;
+use crate::wal::{LogOptions, Memory, MemoryDisk};
+
+impl NodeBuilder {
+    /// As [`start`](Self::start), with the log on `disk` and the peers behind `hub`.
+    pub(crate) async fn start_in_memory<S: StateMachine>(
+        self,
+        state_machine: S,
+        cluster: Cluster,
+        disk: MemoryDisk,
+        hub: InProcessHub,
+    ) -> Result<RaftNode<S>, StartError> {
+        let open = move |sink, _: &LogOptions| Ok(Memory::new(&disk, sink));
+        let attach = move |options: TransportOptions, sink| {
+            let me = ReplicaId::new(options.credentials.node(), options.incarnation);
+            Ok(Attached {
+                network: hub.attach(me, options.facts, sink),
+                listening: options.listen,
+                transport: None,
+                hub: Some(hub),
+            })
+        };
+        let smallest = LogOptions {
+            segment_bytes: 8 << 20,
+            ..LogOptions::default()
+        };
+        let builder = self.log(smallest);
+        builder.start_on(state_machine, cluster, open, attach).await
+    }
+}
+
+impl<S: StateMachine> RaftNode<S> {
+    /// Makes the node stop at its next turn, without the steps of a clean shutdown.
+    pub(crate) fn kill(&self) {
+        self.shared().killed.store(true, Ordering::Relaxed);
+        self.shared().inbox.request_turn();
+    }
+
+    /// Whether the node has closed its log and its store.
+    pub(crate) fn has_stopped(&self) -> bool {
+        *self.shared().stopped.borrow()
+    }
+}

@@ -1,0 +1,11 @@
+//! Starting a node: its options, the state in its directory, and its threads.
+
+pub(crate) mod builder;
+pub(super) mod founding;
+#[cfg(feature = "testing")]
+mod in_memory;
+#[cfg(any(test, feature = "sim"))]
+pub(crate) mod one_thread;
+pub(crate) mod restore;
+pub(super) mod restore_error;
+pub(super) mod threads;

@@ -1,0 +1,182 @@
+//! A node on its caller's thread, in virtual time: for tests, and to count the instructions of a command.
+
+use std::collections::VecDeque;
+use std::sync::{Arc, Mutex};
+
+use super::builder::settings;
+use super::restore::restore_replica;
+use super::restore_error::ReplicaRestoreError;
+use crate::concurrency::lock;
+use crate::config::RaftConfig;
+use crate::core::{BootstrapMembers, FEATURES};
+use crate::network::{EventSink, LocalFacts, PeerAddress, RaftNetwork};
+use crate::node::apply::applier::{Applier, ApplyJob};
+use crate::node::apply::replica_state::ReplicaState;
+use crate::node::clock::Clock;
+use crate::node::context::NodeContext;
+use crate::node::driver::{Driver, Parts, SnapshotParts, SnapshotSink};
+use crate::node::inbox::{Inbox, Request};
+use crate::snapshot::SnapshotOptions;
+use crate::state_machine::StateMachine;
+use crate::types::{ClusterId, Micros, NodeId, ReplicaId};
+use crate::wal::{LogIdentity, LogStorage, Medium, MediumEvent};
+
+/// The cluster of these nodes.
+pub(crate) const CLUSTER: ClusterId = ClusterId([7; 16]);
+
+type Jobs<S> = Arc<Mutex<VecDeque<ApplyJob<S>>>>;
+
+/// The owner of the log of `node`.
+pub(crate) fn identity(node: NodeId) -> LogIdentity {
+    LogIdentity {
+        cluster: CLUSTER,
+        node,
+    }
+}
+
+/// Passes the events of a log to the inbox.
+pub(crate) fn log_sink<R: Send + 'static>(
+    inbox: &Arc<Inbox<R>>,
+) -> Arc<dyn Fn(MediumEvent) + Send + Sync> {
+    let inbox = Arc::clone(inbox);
+    Arc::new(move |event| inbox.put(|queues| queues.log.push(event)))
+}
+
+/// A driver, an applier and the jobs between them.
+pub(crate) struct OneThread<S: StateMachine, M: Medium, N: RaftNetwork> {
+    pub(crate) shared: Arc<NodeContext<S>>,
+    pub(crate) driver: Driver<S, M, N>,
+    applier: Applier<S>,
+    jobs: Jobs<S>,
+}
+
+impl<S: StateMachine, M: Medium, N: RaftNetwork> OneThread<S, M, N> {
+    /// Starts a node of a cluster of nodes 1 to `nodes`; `plug_in` makes its network. The caller runs the jobs for
+    /// snapshots.
+    ///
+    /// # Errors
+    /// If the log and its snapshots do not fit each other.
+    pub(crate) fn start(
+        log: LogStorage<M>,
+        machine: S,
+        inbox: Arc<Inbox<S::Response>>,
+        (node, nodes, now): (NodeId, NodeId, Micros),
+        (options, snapshot_jobs): (SnapshotOptions, SnapshotSink),
+        plug_in: impl FnOnce(ReplicaId, &LocalFacts, EventSink) -> N,
+    ) -> Result<Self, ReplicaRestoreError> {
+        let me = ReplicaId::new(node, log.incarnation());
+        let mut state = ReplicaState::new(machine);
+        let restored = restore_replica(&log, &mut state, identity(node), FEATURES.1)?;
+        let facts = restored.facts(0, address(node), String::new());
+        let sink: EventSink = {
+            let inbox = Arc::clone(&inbox);
+            Arc::new(move |events| inbox.deliver(events))
+        };
+        let network = plug_in(me, &facts, sink);
+        let (listen, clock) = (([127, 0, 0, 1], 1).into(), Clock::start());
+        let shared = NodeContext::new(me, CLUSTER, listen, clock, inbox, state, restored.applied);
+        let (shared, jobs) = (Arc::new(shared), Jobs::default());
+        let listed = listed(node, nodes);
+        let founding = BootstrapMembers {
+            single: listed.is_empty(),
+            peer_address: address(node),
+            others: listed.iter().map(|peer| peer.node).collect(),
+            ..BootstrapMembers::default()
+        };
+        let config = RaftConfig {
+            node_id: node,
+            ..RaftConfig::default()
+        };
+        let settings = settings(&config, me);
+        let driver = Driver::new(Parts {
+            core: restored.core(me, settings, founding, now),
+            log,
+            network,
+            apply: {
+                let jobs = Arc::clone(&jobs);
+                Box::new(move |job| lock(&jobs).push_back(job))
+            },
+            shared: Arc::clone(&shared),
+            facts,
+            listed,
+            snapshots: SnapshotParts {
+                options,
+                stored: restored.stored,
+                unused: restored.unused,
+                jobs: snapshot_jobs,
+            },
+            auto_join: false,
+        });
+        Ok(Self {
+            applier: Applier::alone(Arc::clone(&shared)),
+            shared,
+            driver,
+            jobs,
+        })
+    }
+
+    /// Closes the driver and does the jobs that it left, as the threads of a node do.
+    ///
+    /// # Errors
+    /// If the log does not close cleanly.
+    #[cfg(test)]
+    pub(crate) fn close(mut self) -> Result<(), crate::wal::LogFailure> {
+        let closed = self.driver.close();
+        let left = std::mem::take(&mut *lock(&self.jobs));
+        for job in left {
+            let _ = self.applier.run(job);
+        }
+        // Handles keep what is shared, so a caller that has no answer here would wait for ever.
+        assert!(self.shared.pending.is_empty(), "a caller has no answer");
+        closed
+    }
+
+    #[cfg(test)]
+    pub(crate) fn has_work(&self) -> bool {
+        !lock(&self.jobs).is_empty()
+    }
+
+    /// The number of entries in the applier's next job.
+    #[cfg(test)]
+    pub(crate) fn next_entries(&self) -> u64 {
+        match lock(&self.jobs).front() {
+            Some(ApplyJob::Entries { last, .. }) => last - self.shared.applied_index(),
+            _ => 0,
+        }
+    }
+
+    /// Bytes of entries that wait for the applier.
+    #[cfg(test)]
+    pub(crate) fn backlog(&self) -> usize {
+        let bytes = |job: &ApplyJob<S>| match job {
+            ApplyJob::Entries { runs, .. } => runs.iter().map(bytes::Bytes::len).sum(),
+            _ => 0,
+        };
+        lock(&self.jobs).iter().map(bytes).sum()
+    }
+
+    /// Does one job of the applier. Returns whether there was any.
+    pub(crate) fn work(&mut self) -> bool {
+        let Some(job) = lock(&self.jobs).pop_front() else {
+            return false;
+        };
+        if let Err(reason) = self.applier.run(job) {
+            self.shared.inbox.request(Request::Fail(reason.to_string()));
+        }
+        true
+    }
+}
+
+fn address(node: NodeId) -> String {
+    format!("node-{node}:1")
+}
+
+fn listed(node: NodeId, nodes: NodeId) -> Vec<PeerAddress> {
+    let others = (1..=nodes).filter(|other| *other != node);
+    let listed = others.map(|node| PeerAddress {
+        node,
+        incarnation: None,
+        address: address(node),
+    });
+    listed.collect()
+}

@@ -1,0 +1,204 @@
+//! Restoring a replica at its start, from its log and the snapshot before it.
+
+use std::sync::Arc;
+
+use super::restore_error::ReplicaRestoreError;
+use crate::core::{
+    BootstrapMembers, Configuration, Input, RaftCore, Recovered, Settings, SnapshotInput,
+    SnapshotMark, is_beyond,
+};
+use crate::network::LocalFacts;
+use crate::node::apply::replica_error::LoadError;
+use crate::node::apply::replica_state::ReplicaState;
+use crate::snapshot::{
+    ChooseError, Refusal, SnapshotFile, SnapshotFolder, SnapshotHead, StoredSnapshot,
+};
+use crate::state_machine::StateMachine;
+use crate::types::{ClusterId, Incarnation, LogId, LogIndex, Micros, ReplicaId};
+use crate::wal::{Files, LogIdentity, LogStorage, Medium};
+
+/// What a node starts from.
+#[derive(Debug, Default)]
+pub(crate) struct Restored {
+    /// What the core starts from.
+    pub(crate) recovered: Recovered,
+    /// The snapshot that the state was restored from.
+    pub(crate) stored: Option<StoredSnapshot>,
+    /// The other snapshots on the disk, newest first.
+    pub(crate) unused: Vec<LogId>,
+    /// The highest index that the log proves committed.
+    commit: LogIndex,
+    /// The entry that the state reflects, and log time there.
+    pub(crate) applied: (LogId, Micros),
+    /// The highest feature level that this release knows.
+    knows_level: u32,
+}
+
+/// Restores `state`, which is new, from the newest snapshot that the log continues, or from its store. `knows_level`:
+/// the highest feature level that this release knows.
+///
+/// # Errors
+/// If no usable snapshot covers the entries before the log's start, or this release cannot read a configuration.
+pub(crate) fn restore_replica<S: StateMachine, M: Medium>(
+    log: &LogStorage<M>,
+    state: &mut ReplicaState<S>,
+    LogIdentity { cluster, node }: LogIdentity,
+    knows_level: u32,
+) -> Result<Restored, ReplicaRestoreError> {
+    let folder = SnapshotFolder::new(log.files());
+    let fits = |last: LogId| log.term(last.index) == Some(last.term);
+    let owner = (cluster, log.genesis());
+    let (stored, head) = if S::ON_DISK {
+        let me = ReplicaId::new(node, log.incarnation());
+        (None, state.open_store(log, (cluster, me))?)
+    } else {
+        restore_snapshot(state, owner, &log.files().place(), |take| {
+            folder.choose(log.snapshot(), fits, take)
+        })?
+    };
+    let mut unused = folder.list().map_err(ChooseError::Io)?;
+    unused.retain(|last| stored.is_none_or(|stored| stored.last != *last));
+    Ok(Restored {
+        recovered: recovered(log, stored, &head, knows_level)?,
+        stored,
+        unused,
+        commit: log.commit(),
+        applied: (head.last, head.time_us),
+        knows_level,
+    })
+}
+
+/// Restores the state from a snapshot.
+type Take<'a, F> = &'a mut dyn FnMut(SnapshotFile<F>) -> Result<(), Refusal>;
+
+/// Restores `state`, which is new, from the snapshot that `choose` finds, and returns the snapshot and its head.
+/// `owner`: the cluster and its founder.
+pub(crate) fn restore_snapshot<S: StateMachine, F: Files>(
+    state: &mut ReplicaState<S>,
+    owner: (ClusterId, Incarnation),
+    place: &str,
+    choose: impl FnOnce(Take<'_, F>) -> Result<Option<StoredSnapshot>, ChooseError>,
+) -> Result<(Option<StoredSnapshot>, SnapshotHead), ReplicaRestoreError> {
+    let (mut head, mut incomplete) = (SnapshotHead::default(), None);
+    let stored = choose(&mut |mut file| {
+        if (file.head.cluster, file.head.genesis) != owner {
+            return Err(LoadError::OtherCluster.into());
+        }
+        incomplete = None;
+        match state.restore(&mut file) {
+            Ok(Ok(())) => head = file.head,
+            Ok(Err(why)) => return Err(why.into()),
+            Err(why) => {
+                incomplete = Some(why.clone());
+                return Err(why.into());
+            }
+        }
+        Ok(())
+    })?;
+    match incomplete {
+        None => Ok((stored, head)),
+        Some(why) => Err(ReplicaRestoreError::PartlyRestored {
+            place: place.to_owned(),
+            why,
+        }),
+    }
+}
+
+fn recovered<M: Medium>(
+    log: &LogStorage<M>,
+    stored: Option<StoredSnapshot>,
+    head: &SnapshotHead,
+    knows_level: u32,
+) -> Result<Recovered, ReplicaRestoreError> {
+    let read = |index: LogIndex, payload: &[u8]| {
+        let read = Configuration::decode(payload);
+        let read = read.map_err(|why| ReplicaRestoreError::Configuration { index, why })?;
+        Ok::<_, ReplicaRestoreError>((index, Arc::new(read)))
+    };
+    let mut configurations = Vec::new();
+    let (known, payload) = &head.configuration;
+    // A store is as a snapshot that cannot be sent.
+    let in_store = (head.last.index > 0).then_some(SnapshotMark {
+        last: head.last,
+        id: 0,
+    });
+    let stored = stored.map(|stored| stored.mark()).or(in_store);
+    if stored.is_some() {
+        configurations.push(read(*known, payload)?);
+    }
+    let in_log = log.configurations();
+    for entry in in_log.iter().filter(|entry| entry.id.index > *known) {
+        configurations.push(read(entry.id.index, &entry.payload)?);
+    }
+    let mut known = configurations.iter();
+    if let Some(why) = known.find_map(|(_, read)| is_beyond(read, knows_level)) {
+        return Err(why.into());
+    }
+    // A crash may leave the founder's ID without the first entry. Then the node belongs to no cluster.
+    let blank = configurations.is_empty();
+    Ok(Recovered {
+        hard_state: log.hard_state(),
+        told_election_timeout: Micros::from(log.told_election_timeout_ms()) * 1000,
+        genesis: if blank && log.repairing().is_none() {
+            Incarnation::NONE
+        } else {
+            log.genesis()
+        },
+        snapshot: log.snapshot(),
+        last: log.last(),
+        terms: log.term_runs(),
+        configurations,
+        repairing: log.repairing(),
+        stored,
+    })
+}
+
+impl Restored {
+    /// The core of the replica, which has committed all that the log proves.
+    pub(crate) fn core(
+        &self,
+        me: ReplicaId,
+        settings: Settings,
+        founding: BootstrapMembers,
+        now: Micros,
+    ) -> RaftCore {
+        let mut core = RaftCore::new(me, settings, self.recovered.clone(), founding, now);
+        core.recover_commit(self.commit);
+        if self.stored.is_none() {
+            core.step(
+                now,
+                Input::Snapshot(SnapshotInput::Stored(None)),
+                &mut Vec::new(),
+            );
+        }
+        core
+    }
+
+    /// The facts for the first hello to the peers.
+    pub(crate) fn facts(&self, meta_seq: u64, at: String, client_endpoint: String) -> LocalFacts {
+        LocalFacts {
+            blank: self.recovered.configurations.is_empty() && self.recovered.repairing.is_none(),
+            repairing: self.recovered.repairing.is_some(),
+            genesis: self.recovered.genesis,
+            knows_level: self.knows_level,
+            needs_level: self
+                .recovered
+                .configurations
+                .last()
+                .map_or(0, |(_, newest)| newest.feature_level),
+            meta_seq,
+            peer_address: at,
+            client_endpoint,
+        }
+    }
+}
+
+impl StoredSnapshot {
+    /// Identifies the snapshot for the core.
+    pub(crate) fn mark(&self) -> SnapshotMark {
+        SnapshotMark {
+            last: self.last,
+            id: self.sum.id(),
+        }
+    }
+}

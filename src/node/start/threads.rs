@@ -1,0 +1,135 @@
+//! The threads beside the event loop: the applier's and those for snapshots.
+
+use std::panic::{AssertUnwindSafe, catch_unwind};
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::mpsc;
+use std::thread::JoinHandle;
+use std::time::{Duration, Instant};
+
+use crate::node::apply::applier::{Applier, ApplyJob};
+use crate::node::apply::snapshotter::{SnapshotJob, Snapshotter};
+use crate::node::context::NodeContext;
+use crate::node::driver::SnapshotSink;
+use crate::node::inbox::Request;
+use crate::node::panics::panic_text;
+use crate::snapshot::{Pace, SnapshotFolder, SnapshotOptions};
+use crate::state_machine::StateMachine;
+use crate::wal::Files;
+
+/// Fails the replica after a panic that nothing else has caught, as in the `drop` of a response or a view. A thread
+/// that ended instead would leave a node that looks healthy and cannot be shut down.
+fn or_fail<S: StateMachine, T>(shared: &NodeContext<S>, work: impl FnOnce() -> T) -> Option<T> {
+    let fail = |panic| {
+        let why = format!(
+            "the state machine or its snapshot failed: {}",
+            panic_text(&panic)
+        );
+        shared.inbox.request(Request::Fail(why));
+    };
+    catch_unwind(AssertUnwindSafe(work)).map_err(fail).ok()
+}
+
+/// Runs the applier until [`ApplyJob::Stop`], then publishes that the node has stopped.
+pub(crate) fn start_applier<S: StateMachine>(
+    shared: Arc<NodeContext<S>>,
+    jobs: mpsc::Receiver<ApplyJob<S>>,
+) -> std::io::Result<()> {
+    let name = format!("raft-{}-apply", shared.me.node);
+    let mut applier = Applier::new(Arc::clone(&shared));
+    // Admission applies from the first command on.
+    shared.apply_time.add(Default::default());
+    std::thread::Builder::new().name(name).spawn(move || {
+        for job in jobs {
+            if matches!(job, ApplyJob::Stop) {
+                break;
+            }
+            if let Some(Err(reason)) = or_fail(&shared, || applier.run(job)) {
+                shared.inbox.request(Request::Fail(reason.to_string()));
+            }
+        }
+        // It may hold parts of the log.
+        or_fail(&shared, || applier.close());
+        shared.stopped.send_replace(true);
+    })?;
+    Ok(())
+}
+
+/// The threads that read and write snapshots. They end when the driver, which sends them jobs, is dropped.
+pub(crate) struct Snapshotters {
+    pub(crate) threads: Vec<JoinHandle<()>>,
+    /// Set to cancel a snapshot that is being written.
+    pub(crate) stop: Arc<AtomicBool>,
+}
+
+/// Starts two threads, so that a peer that waits for a chunk does not wait until a whole state is written.
+pub(super) fn start_snapshotters<S: StateMachine, F: Files>(
+    folder: &SnapshotFolder<F>,
+    options: &SnapshotOptions,
+    shared: &Arc<NodeContext<S>>,
+) -> std::io::Result<(SnapshotSink, Snapshotters)> {
+    let stop = Arc::new(AtomicBool::new(false));
+    let mut threads = Vec::new();
+    let mut start = |what: &str, pace: Box<Pace>| {
+        let (jobs, queue) = mpsc::channel();
+        let (mut snapshotter, shared) =
+            (Snapshotter::new(folder.clone(), pace), Arc::clone(shared));
+        let name = format!("raft-{}-{what}", shared.me.node);
+        let run = move || {
+            for job in queue {
+                snapshotter.push(job);
+                while !snapshotter.is_idle() {
+                    if let Some(Some(event)) = or_fail(&shared, || snapshotter.step()) {
+                        shared.inbox.put(|queues| queues.snapshots.push(event));
+                    }
+                }
+            }
+        };
+        threads.push(std::thread::Builder::new().name(name).spawn(run)?);
+        Ok::<_, std::io::Error>(jobs)
+    };
+    let writing = start("snapshot", pace(options.write_bytes_per_second, &stop))?;
+    let transfer = start("transfer", pace(u64::MAX, &stop))?;
+    let sink = Box::new(move |job: SnapshotJob| {
+        let to = if job.is_transfer() {
+            &transfer
+        } else {
+            &writing
+        };
+        drop(to.send(job));
+    });
+    Ok((sink, Snapshotters { threads, stop }))
+}
+
+/// Limits the rate of a writer, so that the log can use the disk, and cancels it on shutdown.
+fn pace(bytes_per_second: u64, stop: &Arc<AtomicBool>) -> Box<Pace> {
+    let stop = Arc::clone(stop);
+    let mut next = Instant::now();
+    Box::new(move |bytes| {
+        if stop.load(Ordering::Relaxed) {
+            return Err(std::io::Error::other("the node stops"));
+        }
+        let now = Instant::now();
+        std::thread::sleep(next.saturating_duration_since(now));
+        let nanos = bytes as u64 * 1_000_000_000 / bytes_per_second.max(1);
+        next = next.max(now) + Duration::from_nanos(nanos);
+        Ok(())
+    })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_writer_keeps_its_rate_after_a_pause_and_ends_at_a_stop() {
+        let stop = Arc::default();
+        let mut pace = pace(1_000_000, &stop);
+        std::thread::sleep(Duration::from_millis(30));
+        let begun = Instant::now();
+        (0..4).for_each(|_| pace(10_000).expect("it goes on"));
+        assert!(begun.elapsed() >= Duration::from_millis(30));
+        stop.store(true, Ordering::Relaxed);
+        pace(1).expect_err("the node stops");
+    }
+}

@@ -1,0 +1,196 @@
+//! Reloads credentials while the transport runs.
+//!
+//! Later handshakes use the new generation of credentials. Established connections are verified by it
+//! once, and stay open if it trusts them.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use quinn::{ServerConfig, TransportConfig};
+use rustls_pki_types::UnixTime;
+
+use super::credentials::Credentials;
+use crate::concurrency::lock;
+use crate::quic::handshake::chain_of;
+use crate::quic::limits::{Side, transport_config};
+use crate::quic::link::Link;
+use crate::quic::refusals::{Reason, Remote};
+use crate::quic::state::Shared;
+use crate::quic::tls::{TrustError, validity};
+use crate::types::{ClusterId, NodeId};
+use crate::wire::CloseCode;
+
+/// Pause between closing two connections of a retired CA: time for a handshake.
+const RECONNECT_PAUSE: Duration = Duration::from_millis(100);
+
+/// Why a transport refused new credentials; the old ones stay in force.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
+pub enum ReloadError {
+    /// They belong to another node or cluster.
+    #[error(
+        "the certificate is that of node {node} of cluster {cluster}, this is node {me}; the old \
+         one stays in force. Use this node's own peer.pem"
+    )]
+    Other {
+        /// Whose certificate it is.
+        node: NodeId,
+        /// The cluster that the certificate is for.
+        cluster: ClusterId,
+        /// This node.
+        me: NodeId,
+    },
+    /// The transport has ended.
+    #[error("the transport has ended")]
+    Stopped,
+}
+
+/// What a reload of credentials did to the connections.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct ReloadReport {
+    /// The generation of credentials now in force; the first one is 1.
+    pub generation: u64,
+    /// Connections that stay open.
+    pub kept: usize,
+    /// Connections closed because a revocation list names the peer's certificate.
+    pub revoked: usize,
+    /// Connections being closed because the new bundle does not trust the certificate that they began with.
+    /// The dialer reconnects at once, with its current certificate.
+    pub untrusted: usize,
+}
+
+/// The configuration for incoming connections.
+pub(crate) fn server_config(credentials: &Credentials, transport: TransportConfig) -> ServerConfig {
+    let mut server = ServerConfig::with_crypto(credentials.server());
+    server
+        .transport_config(Arc::new(transport))
+        .migration(false)
+        .max_incoming(64)
+        .incoming_buffer_size(64 << 10)
+        .incoming_buffer_size_total(1 << 20);
+    server
+}
+
+impl Shared {
+    /// The number of the generation in force.
+    pub(crate) fn generation(&self) -> u64 {
+        lock(&self.current).number
+    }
+
+    pub(crate) fn reload(&self, new: Credentials) -> Result<ReloadReport, ReloadError> {
+        let (cluster, node, me) = (new.cluster(), new.node(), self.me.node);
+        if cluster != self.cluster || node != me {
+            return Err(ReloadError::Other { node, cluster, me });
+        }
+        let mut report = ReloadReport::default();
+        {
+            let endpoint = lock(&self.endpoint);
+            let endpoint = endpoint.as_ref().ok_or(ReloadError::Stopped)?;
+            let transport = transport_config(Side::Accept, self.tuning);
+            // In this order, so that a task that reads the new generation also accepts by it.
+            endpoint.set_server_config(Some(server_config(&new, transport)));
+            let mut current = lock(&self.current);
+            current.number += 1;
+            current.credentials = new;
+            report.generation = current.number;
+        }
+        self.reverify_all(&mut report);
+        // A dialer that waits after a refusal may succeed now.
+        let peers: Vec<_> = lock(&self.peers).values().cloned().collect();
+        peers.iter().for_each(|peer| peer.wake());
+        self.reloaded.notify_one();
+        tracing::info!(
+            generation = report.generation,
+            kept = report.kept,
+            revoked = report.revoked,
+            untrusted = report.untrusted,
+            "reloaded peer credentials"
+        );
+        Ok(report)
+    }
+
+    fn reverify_all(&self, report: &mut ReloadReport) {
+        for link in self.open_links() {
+            match self.judge(&link, self.strict_expiry) {
+                Ok(()) => report.kept += 1,
+                Err(TrustError::Revoked) => {
+                    report.revoked += 1;
+                    self.disconnect(&link, &TrustError::Revoked);
+                }
+                Err(TrustError::Untrusted(_)) => report.untrusted += 1,
+            }
+        }
+        if report.untrusted > 0 {
+            self.untrusted.notify_one();
+        }
+    }
+
+    /// Closes connections of a retired CA one by one: all at once would cut a leader off from its quorum for longer
+    /// than an election timeout. Never returns.
+    pub(crate) async fn close_untrusted(&self) {
+        loop {
+            self.untrusted.notified().await;
+            for link in self.open_links() {
+                if link.is_open() && self.reverify(&link).is_err() {
+                    tokio::time::sleep(RECONNECT_PAUSE).await;
+                }
+            }
+        }
+    }
+
+    /// With `strict_expiry`, closes connections whose certificate has expired, and returns the time until
+    /// the next one expires.
+    pub(crate) fn cut_expired(&self, now: UnixTime) -> Option<Duration> {
+        if !self.strict_expiry {
+            return None;
+        }
+        for link in self.open_links() {
+            // Those of a retired CA wait for their turn.
+            if let Err(expired) = self.judge(&link, true)
+                && self.judge(&link, false).is_ok()
+            {
+                self.disconnect(&link, &expired);
+            }
+        }
+        let links = self.open_links();
+        let chains = links.iter().map(|link| chain_of(&link.connection));
+        let ends = chains.filter_map(|chain| Some(validity(chain.first()?)?.1.as_secs()));
+        // A certificate is valid through its last second.
+        let next = ends
+            .map(|end| end + 1)
+            .filter(|end| *end > now.as_secs())
+            .min()?;
+        Some(Duration::from_secs(next - now.as_secs()))
+    }
+
+    /// Judges a live connection by the credentials in force, and closes it if it falls.
+    pub(crate) fn reverify(&self, link: &Link) -> Result<(), TrustError> {
+        self.judge(link, self.strict_expiry)
+            .inspect_err(|error| self.disconnect(link, error))
+    }
+
+    fn judge(&self, link: &Link, with_dates: bool) -> Result<(), TrustError> {
+        let credentials = lock(&self.current).credentials.clone();
+        let chain = chain_of(&link.connection);
+        credentials.reverify(&chain, link.peer.node, link.dialled, with_dates)
+    }
+
+    fn disconnect(&self, link: &Link, error: &TrustError) {
+        let (code, why) = match error {
+            TrustError::Revoked => (CloseCode::Revoked, "its certificate was revoked"),
+            // The peer may have a newer certificate, which a new handshake shows.
+            TrustError::Untrusted(why) => (CloseCode::Rotating, why.as_str()),
+        };
+        link.close(code);
+        let who = match link.dialled {
+            true => Remote::Dialled(link.peer.node),
+            false => Remote::Node(link.peer.node),
+        };
+        let reason = Reason::Ours(code, why.to_owned());
+        let at = link.connection.remote_address();
+        if reason.is_refusal() {
+            self.refusals.record(who, Some(at), &reason);
+        } else {
+            tracing::info!(%who, %at, %reason, "connection closed to reconnect with current certificates");
+        }
+    }
+}

@@ -1,0 +1,62 @@
+//! The dialer's end of a forward connection: writes the queued proposals and reads their answers.
+
+use std::sync::atomic::Ordering;
+
+use bytes::Bytes;
+use quinn::{RecvStream, SendStream};
+
+use crate::quic::link::Link;
+use crate::quic::stream::{End, READ_CHUNKS, read_some, write_all};
+use crate::wire::{ForwardAssembler, ForwardFrame, FrameLimits, Kind, Malformed};
+
+/// Forwards proposals on a connection's only stream until it ends or is idle.
+pub(crate) async fn forward(
+    link: &Link,
+    limits: FrameLimits,
+    send: &mut SendStream,
+    recv: &mut RecvStream,
+) -> End {
+    tokio::select! {
+        end = write(link, send) => end,
+        end = read(link, limits, recv) => end,
+        () = link.peer.forwards.idle() => End::Stream("idle"),
+    }
+}
+
+async fn write(link: &Link, send: &mut SendStream) -> End {
+    let mut burst = Vec::new();
+    loop {
+        let frames = link.peer.forwards.take(&mut burst).await;
+        if let Err(end) = write_all(link, send, &mut burst, |_| ()).await {
+            return end;
+        }
+        link.frames_out.fetch_add(frames, Ordering::Relaxed);
+        link.peer.counters.sent(Kind::Forward, frames);
+    }
+}
+
+async fn read(link: &Link, limits: FrameLimits, recv: &mut RecvStream) -> End {
+    let mut frames = ForwardAssembler::new(link.class, true, limits);
+    let mut chunks = [const { Bytes::new() }; READ_CHUNKS];
+    loop {
+        match read_some(recv, &mut chunks).await {
+            Ok(read) => read.for_each(|chunk| frames.feed(chunk)),
+            Err(end) => return end,
+        }
+        loop {
+            let answered = match frames.next_frame() {
+                Ok(None) => break,
+                Ok(Some(ForwardFrame::Reply(id, outcome))) => {
+                    link.frames_in.fetch_add(1, Ordering::Relaxed);
+                    link.peer.counters.received(Kind::ForwardReply, 1);
+                    link.peer.forwards.answered(id, outcome)
+                }
+                Ok(Some(ForwardFrame::Request(..))) => Err(Malformed::Order),
+                Err(malformed) => Err(malformed),
+            };
+            if let Err(malformed) = answered {
+                return End::Malformed(malformed);
+            }
+        }
+    }
+}

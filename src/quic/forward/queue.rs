@@ -1,0 +1,650 @@
+//! Proposals that this node forwards to the leader, in a queue per peer.
+//!
+//! The queue outlives connections, but no proposal is sent twice. When a stream ends, a proposal that
+//! was written without an answer has an unknown outcome; one that was not written is reported as unsent.
+
+use std::collections::{HashMap, VecDeque};
+use std::sync::Mutex;
+use std::time::{Duration, Instant};
+
+use bytes::{Bytes, BytesMut};
+use tokio::sync::Notify;
+
+use crate::concurrency::lock;
+use crate::network::{Forward, ForwardOutcome, ForwardReply, Forwarded, Unsent};
+use crate::quic::limits::{
+    FORWARD_BYTES, FORWARD_GRACE, FORWARD_IDLE, FORWARDS, FORWARDS_IN_FLIGHT,
+};
+use crate::quic::send_queue::splice;
+use crate::wire::{ForwardRequest, Malformed};
+
+/// Suggested delay after a refusal because the queue is full.
+const RETRY_MS: u64 = 10;
+
+/// How long a former leader may be silent, besides three round trips, before its proposals are given up.
+const SILENCE: Duration = Duration::from_millis(500);
+/// The query for a node's status, which it answers without waiting for its disk or its state machine.
+const PROBE: &[u8] = &[0, 1];
+
+/// Proposals for one peer.
+#[derive(Debug, Default)]
+pub(crate) struct Forwards {
+    state: Mutex<State>,
+    /// Signals a proposal to write.
+    pushed: Notify,
+    /// Signals an earlier deadline.
+    earlier: Notify,
+    /// Signals that another node leads.
+    deposed: Notify,
+}
+
+#[derive(Debug, Default)]
+struct State {
+    waiting: VecDeque<(Forward, Instant)>,
+    in_flight: HashMap<u64, Sent>,
+    next_id: u64,
+    /// Payload bytes of both.
+    bytes: usize,
+    /// Payload bytes in flight.
+    sent_bytes: usize,
+    /// A connection is needed.
+    wanted: bool,
+    /// The last connection was closed because it was idle.
+    idle: bool,
+    /// The time of the last proposal or answer.
+    used: Option<Instant>,
+    /// The peer was not reached: until then proposals fail at once.
+    refused_until: Option<Instant>,
+    next_deadline: Option<Instant>,
+    /// Another node leads.
+    is_deposed: bool,
+    /// No answer has come since the last probe.
+    is_silent: bool,
+    ended: bool,
+}
+
+#[derive(Debug)]
+struct Sent {
+    reply: ForwardReply,
+    bytes: usize,
+    deadline: Instant,
+}
+
+/// Replies with their answers, sent after the lock is released.
+type Answers = Vec<(ForwardReply, Forwarded)>;
+
+fn tell(answers: Answers) {
+    for (reply, answer) in answers {
+        reply.answer(answer);
+    }
+}
+
+impl Forwards {
+    /// Queues a proposal or refuses it. True if it needs a new connection.
+    pub(crate) fn push(&self, forward: Forward) -> bool {
+        let now = Instant::now();
+        let mut state = lock(&self.state);
+        let (len, asks) = (forward.payload.len(), forward.is_question());
+        let refusal = if state.ended || state.refused_until.is_some_and(|until| now < until) {
+            Some(Err(Unsent))
+        } else if !forward.waits && !asks && state.is_full(len) {
+            let retry_after_ms = RETRY_MS;
+            Some(Ok(ForwardOutcome::Overloaded { retry_after_ms }))
+        } else {
+            None
+        };
+        if let Some(refusal) = refusal {
+            drop(state);
+            forward.reply.answer(refusal);
+            return false;
+        }
+        let deadline = now + forward.patience;
+        match asks {
+            true => state.waiting.push_front((forward, deadline)),
+            false => state.waiting.push_back((forward, deadline)),
+        }
+        state.bytes += len;
+        state.used = Some(now);
+        if state.next_deadline.is_none_or(|next| deadline < next) {
+            state.next_deadline = Some(deadline);
+            self.earlier.notify_one();
+        }
+        let dial = !std::mem::replace(&mut state.wanted, true);
+        drop(state);
+        self.pushed.notify_one();
+        dial
+    }
+
+    pub(crate) fn wanted(&self) -> bool {
+        lock(&self.state).wanted
+    }
+
+    /// Payload bytes queued and in flight.
+    pub(crate) fn queued(&self) -> usize {
+        lock(&self.state).bytes
+    }
+
+    /// Proposals and bytes, for the check that budgets are returned.
+    pub(crate) fn held(&self) -> usize {
+        let state = lock(&self.state);
+        state.waiting.len() + state.in_flight.len() + state.bytes + state.sent_bytes
+    }
+
+    /// Fails all proposals after a connection ended or could not be made, and new ones for `wait`.
+    pub(crate) fn down(&self, wait: Duration) {
+        let mut state = lock(&self.state);
+        if std::mem::take(&mut state.idle) {
+            // Proposals pushed since then leave on the next connection.
+            return;
+        }
+        state.refused_until = (!wait.is_zero()).then(|| Instant::now() + wait);
+        let answers = state.clear();
+        drop(state);
+        tell(answers);
+    }
+
+    /// Ends the wait after a failed connection.
+    pub(crate) fn try_again(&self) {
+        lock(&self.state).refused_until = None;
+    }
+
+    /// Fails all proposals, now and later: the transport ends.
+    pub(crate) fn end(&self) {
+        let mut state = lock(&self.state);
+        state.ended = true;
+        let answers = state.clear();
+        drop(state);
+        tell(answers);
+    }
+
+    /// Answers proposals whose deadline has passed. Never returns.
+    pub(crate) async fn watch_deadlines(&self) {
+        loop {
+            let now = Instant::now();
+            let (answers, next) = {
+                let mut state = lock(&self.state);
+                let answers = state.expire(now);
+                (answers, state.next_deadline)
+            };
+            if !answers.is_empty() {
+                // This may have made room for others.
+                self.pushed.notify_one();
+            }
+            tell(answers);
+            let earlier = self.earlier.notified();
+            match next {
+                Some(at) => {
+                    let wait = at.saturating_duration_since(now);
+                    let _ = tokio::time::timeout(wait, earlier).await;
+                }
+                None => earlier.await,
+            }
+        }
+    }
+
+    /// Notes whether another node than this peer leads.
+    pub(crate) fn set_deposed(&self, is_deposed: bool) {
+        lock(&self.state).is_deposed = is_deposed;
+        self.deposed.notify_one();
+    }
+
+    /// Returns once it has failed all proposals, because another node leads and the peer is silent. A peer that has
+    /// transferred its leadership answers probes, and may take as long as it needs for the real outcomes.
+    pub(crate) async fn until_abandoned(&self, round_trip: impl Fn() -> Duration) {
+        // A pause of this process ends only one of the steps.
+        const STEPS: u32 = 5;
+        loop {
+            if !lock(&self.state).begin_probe() {
+                self.deposed.notified().await;
+                continue;
+            }
+            let timeout = SILENCE + 3 * round_trip();
+            self.push(Forward::query(PROBE, timeout, drop));
+            for _ in 0..STEPS {
+                tokio::time::sleep(timeout / STEPS).await;
+            }
+            let mut state = lock(&self.state);
+            if state.is_deposed && state.is_silent {
+                let answers = state.clear();
+                drop(state);
+                return tell(answers);
+            }
+        }
+    }
+
+    /// Waits for proposals and encodes them into `burst`. Returns their number.
+    pub(crate) async fn take(&self, burst: &mut Vec<Bytes>) -> u64 {
+        loop {
+            let taken = lock(&self.state).take(burst, Instant::now());
+            if taken > 0 {
+                return taken;
+            }
+            self.pushed.notified().await;
+        }
+    }
+
+    pub(crate) fn answered(&self, id: u64, outcome: ForwardOutcome) -> Result<(), Malformed> {
+        let mut state = lock(&self.state);
+        if id >= state.next_id {
+            return Err(Malformed::Order);
+        }
+        let sent = state.in_flight.remove(&id);
+        let bytes = sent.as_ref().map_or(0, |sent| sent.bytes);
+        state.bytes -= bytes;
+        state.sent_bytes -= bytes;
+        state.used = Some(Instant::now());
+        state.is_silent = false;
+        let more = !state.waiting.is_empty();
+        drop(state);
+        if more {
+            self.pushed.notify_one();
+        }
+        // None if it was answered at its deadline.
+        if let Some(sent) = sent {
+            sent.reply.answer(Ok(outcome));
+        }
+        Ok(())
+    }
+
+    /// Returns once the connection was idle for a while, and marks it as not needed.
+    pub(crate) async fn idle(&self) {
+        loop {
+            let wait = {
+                let mut state = lock(&self.state);
+                let quiet = state.used.map_or(Duration::MAX, |used| used.elapsed());
+                let empty = state.waiting.is_empty() && state.in_flight.is_empty();
+                if empty && quiet >= FORWARD_IDLE {
+                    (state.wanted, state.idle) = (false, true);
+                    return;
+                }
+                FORWARD_IDLE.saturating_sub(quiet)
+            };
+            tokio::time::sleep(wait.max(Duration::from_millis(10))).await;
+        }
+    }
+}
+
+impl State {
+    /// Returns whether anything waits for a former leader.
+    fn begin_probe(&mut self) -> bool {
+        self.is_silent = true;
+        self.is_deposed && !(self.waiting.is_empty() && self.in_flight.is_empty())
+    }
+
+    fn is_full(&self, len: usize) -> bool {
+        let count = self.waiting.len() + self.in_flight.len();
+        count >= FORWARDS || (count > 0 && self.bytes + len > FORWARD_BYTES)
+    }
+
+    /// Dropping the reply of a written proposal reports an unknown outcome.
+    fn clear(&mut self) -> Answers {
+        self.in_flight.clear();
+        (self.bytes, self.sent_bytes) = (0, 0);
+        (self.wanted, self.next_deadline) = (false, None);
+        let waiting = self.waiting.drain(..);
+        waiting
+            .map(|(forward, _)| (forward.reply, Err(Unsent)))
+            .collect()
+    }
+
+    fn expire(&mut self, now: Instant) -> Answers {
+        let mut answers = Vec::new();
+        let mut bytes = 0;
+        let mut late = |reply, len, outcome| {
+            bytes += len;
+            answers.push((reply, Ok(outcome)));
+        };
+        for (forward, deadline) in std::mem::take(&mut self.waiting) {
+            match deadline <= now {
+                true => late(
+                    forward.reply,
+                    forward.payload.len(),
+                    ForwardOutcome::Deadline,
+                ),
+                false => self.waiting.push_back((forward, deadline)),
+            }
+        }
+        let overdue = |_: &u64, sent: &mut Sent| sent.deadline <= now;
+        for (_, sent) in self.in_flight.extract_if(overdue) {
+            let unknown = ForwardOutcome::Unknown { index: 0, term: 0 };
+            self.sent_bytes -= sent.bytes;
+            late(sent.reply, sent.bytes, unknown);
+        }
+        self.bytes -= bytes;
+        let waiting = self.waiting.iter().map(|(_, deadline)| *deadline);
+        let in_flight = self.in_flight.values().map(|sent| sent.deadline);
+        self.next_deadline = waiting.chain(in_flight).min();
+        answers
+    }
+
+    /// The next proposal, if the limit in flight has room. A question needs none: it may be asked because
+    /// proposals are stuck.
+    fn next_to_leave(&mut self) -> Option<(Forward, Instant)> {
+        let (forward, _) = self.waiting.front()?;
+        let (count, len) = (self.in_flight.len(), forward.payload.len());
+        let full =
+            count >= FORWARDS_IN_FLIGHT || (count > 0 && self.sent_bytes + len > FORWARD_BYTES);
+        match full && !forward.is_question() {
+            true => None,
+            false => self.waiting.pop_front(),
+        }
+    }
+
+    /// Encodes proposals. From here on each may have reached the leader.
+    fn take(&mut self, burst: &mut Vec<Bytes>, now: Instant) -> u64 {
+        let mut tail = BytesMut::new();
+        let mut taken = 0;
+        while let Some((forward, deadline)) = self.next_to_leave() {
+            let left = deadline.saturating_duration_since(now).as_millis();
+            let request = ForwardRequest {
+                term: forward.term,
+                id: self.next_id,
+                kind: forward.kind,
+                deadline_ms: u32::try_from(left).unwrap_or(u32::MAX),
+                sequenced: forward.line,
+            };
+            request.encode(forward.payload.len(), &mut tail);
+            splice(&forward.payload, burst, &mut tail);
+            let sent = Sent {
+                reply: forward.reply,
+                bytes: forward.payload.len(),
+                deadline: deadline + FORWARD_GRACE,
+            };
+            self.sent_bytes += sent.bytes;
+            self.in_flight.insert(self.next_id, sent);
+            self.next_id += 1;
+            taken += 1;
+        }
+        if !tail.is_empty() {
+            burst.push(tail.freeze());
+        }
+        taken
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::collections::BTreeMap;
+    use std::pin::pin;
+    use std::sync::mpsc::{Receiver, Sender, channel};
+    use std::task::{Context, Waker};
+
+    use super::*;
+    use crate::types::EntryKind;
+    use crate::types::random::Random;
+
+    /// Pushes a proposal. Returns whether it needs a connection, and its answer.
+    fn push(forwards: &Forwards) -> (bool, Receiver<Forwarded>) {
+        let (told, answer) = channel();
+        let dials = forwards.push(Forward {
+            term: 1,
+            kind: EntryKind::Command,
+            payload: Bytes::from_static(b"a"),
+            patience: Duration::from_secs(60),
+            line: None,
+            waits: false,
+            reply: ForwardReply::new(move |answer| drop(told.send(answer))),
+        });
+        (dials, answer)
+    }
+
+    #[test]
+    fn an_unreachable_peer_is_tried_again_once_it_is_there() {
+        let forwards = Forwards::default();
+        for _ in 0..2 {
+            let (dials, answer) = push(&forwards);
+            assert!(dials && answer.try_recv().is_err());
+            forwards.down(Duration::from_secs(30));
+            assert_eq!(answer.try_recv(), Ok(Err(Unsent)));
+            let (dials, answer) = push(&forwards);
+            assert_eq!((dials, answer.try_recv()), (false, Ok(Err(Unsent))));
+            forwards.try_again();
+        }
+    }
+
+    #[test]
+    fn all_the_room_is_there_again_after_each_connection() {
+        let forwards = Forwards::default();
+        let mut numbers = 0;
+        for _ in 0..3 {
+            let answers: Vec<_> = (0..FORWARDS).map(|_| push(&forwards).1).collect();
+            let over = push(&forwards).1.try_recv();
+            assert!(matches!(over, Ok(Ok(ForwardOutcome::Overloaded { .. }))));
+            let mut burst = Vec::new();
+            let sent = lock(&forwards.state).take(&mut burst, Instant::now());
+            assert_eq!(sent, FORWARDS as u64);
+            // Half have an answer when the connection ends.
+            for id in numbers..numbers + sent / 2 {
+                let answered = forwards.answered(id, ForwardOutcome::ShuttingDown);
+                assert_eq!(answered, Ok(()));
+            }
+            numbers += sent;
+            forwards.down(Duration::ZERO);
+            let unknown = ForwardOutcome::Unknown { index: 0, term: 0 };
+            let told = answers.iter().map(|answer| answer.try_recv());
+            let lost = told.filter(|told| *told == Ok(Ok(unknown.clone())));
+            assert_eq!(lost.count(), FORWARDS / 2);
+            assert_eq!(forwards.queued(), 0);
+            // A late answer changes nothing.
+            let late = forwards.answered(numbers - 1, ForwardOutcome::ShuttingDown);
+            assert_eq!((late, forwards.queued()), (Ok(()), 0));
+        }
+    }
+
+    /// One proposal waits for a connection, and one for its answer.
+    #[test]
+    fn all_the_room_is_there_again_after_a_deadline() {
+        let forwards = Forwards::default();
+        let answers = [push(&forwards).1, push(&forwards).1];
+        lock(&forwards.state).take(&mut Vec::new(), Instant::now());
+        let queued = push(&forwards).1;
+        let end = Instant::now() + Duration::from_secs(60) + FORWARD_GRACE;
+        let late = lock(&forwards.state).expire(end);
+        tell(late);
+        assert_eq!(queued.try_recv(), Ok(Ok(ForwardOutcome::Deadline)));
+        let unknown = ForwardOutcome::Unknown { index: 0, term: 0 };
+        for answer in answers {
+            assert_eq!(answer.try_recv(), Ok(Ok(unknown.clone())));
+        }
+        assert_eq!(forwards.held(), 0);
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn proposals_wait_for_a_former_leader_only_while_it_answers() {
+        let forwards = Forwards::default();
+        let write = || lock(&forwards.state).take(&mut Vec::new(), Instant::now());
+        let [slow, lost] = [(); 2].map(|()| push(&forwards).1);
+        write();
+        let mut abandoned = pin!(forwards.until_abandoned(|| Duration::ZERO));
+        let mut ends_within = async |time| tokio::time::timeout(time, &mut abandoned).await.is_ok();
+        assert!(!ends_within(10 * SILENCE).await, "it still leads");
+        forwards.set_deposed(true);
+        assert!(!ends_within(SILENCE / 2).await);
+        for probe in 2..6 {
+            assert_eq!(write(), 1);
+            assert_eq!(forwards.answered(probe, ForwardOutcome::Deadline), Ok(()));
+            assert!(!ends_within(SILENCE).await);
+        }
+        assert_eq!(forwards.answered(0, ForwardOutcome::Overtaking), Ok(()));
+        assert_eq!(slow.try_recv(), Ok(Ok(ForwardOutcome::Overtaking)));
+        let queued = push(&forwards).1;
+        assert!(ends_within(2 * SILENCE).await);
+        assert_eq!(lost.try_recv(), Ok(UNKNOWN));
+        assert_eq!(queued.try_recv(), Ok(Err(Unsent)));
+        assert_eq!(forwards.held(), 0);
+    }
+
+    const UNKNOWN: Forwarded = Ok(ForwardOutcome::Unknown { index: 0, term: 0 });
+    type Told = (u64, Forwarded);
+
+    struct Proposal {
+        number: u64,
+        len: usize,
+        asks: bool,
+        deadline: Instant,
+    }
+
+    /// A queue, and beside it what it must hold and answer. The model keeps no counts: they are recomputed.
+    #[derive(Default)]
+    struct Model {
+        real: Forwards,
+        waiting: VecDeque<Proposal>,
+        sent: BTreeMap<u64, Proposal>,
+        due: Vec<Told>,
+        numbers: u64,
+        ids: u64,
+        wanted: bool,
+        refuses: bool,
+        used: bool,
+    }
+
+    fn is_full<'a>(held: impl Iterator<Item = &'a Proposal>, len: usize, most: usize) -> bool {
+        let (count, bytes) = held.fold((0, len), |(count, sum), it| (count + 1, sum + it.len));
+        count >= most || (count > 0 && bytes > FORWARD_BYTES)
+    }
+
+    impl Model {
+        fn all(&self) -> impl Iterator<Item = &Proposal> {
+            self.waiting.iter().chain(self.sent.values())
+        }
+
+        /// A payload of zeros is a question if its kind is `System`.
+        fn push(&mut self, payload: Bytes, random: &mut Random, told: Sender<Told>) {
+            self.numbers += 1;
+            let (number, len) = (self.numbers, payload.len());
+            let (asks, waits) = (random.up_to(9) == 0, random.up_to(3) == 0);
+            let dials = self.real.push(Forward {
+                term: number,
+                kind: [EntryKind::Command, EntryKind::System][usize::from(asks)],
+                payload,
+                patience: Duration::from_secs(random.up_to(1000)),
+                line: None,
+                waits,
+                reply: ForwardReply::new(move |answer| drop(told.send((number, answer)))),
+            });
+            if self.refuses || (!asks && !waits && is_full(self.all(), len, FORWARDS)) {
+                let full = ForwardOutcome::Overloaded { retry_after_ms: 10 };
+                let refusal = if self.refuses { Err(Unsent) } else { Ok(full) };
+                assert!(!dials);
+                return self.due.push((number, refusal));
+            }
+            assert_eq!(dials, !self.wanted);
+            (self.wanted, self.used) = (true, true);
+            let place = if asks { 0 } else { self.waiting.len() };
+            let deadline = lock(&self.real.state).waiting[place].1;
+            self.waiting.insert(
+                place,
+                Proposal {
+                    number,
+                    len,
+                    asks,
+                    deadline,
+                },
+            );
+        }
+
+        fn take(&mut self) {
+            while let Some(next) = self.waiting.front()
+                && (next.asks || !is_full(self.sent.values(), next.len, FORWARDS_IN_FLIGHT))
+            {
+                let mut next = self.waiting.pop_front().expect("the first");
+                next.deadline += FORWARD_GRACE;
+                self.sent.insert(self.ids, next);
+                self.ids += 1;
+            }
+            lock(&self.real.state).take(&mut Vec::new(), Instant::now());
+        }
+
+        fn answer(&mut self, id: u64) {
+            let outcome = ForwardOutcome::SessionStale { floor: id };
+            let taken = self.real.answered(id, outcome.clone()).is_ok();
+            assert_eq!(taken, id < self.ids, "only what was sent has an answer");
+            self.used |= taken;
+            let sent = self.sent.remove(&id);
+            self.due.extend(sent.map(|it| (it.number, Ok(outcome))));
+        }
+
+        /// Removes the proposals that end, and notes their answers.
+        fn end(&mut self, ends: impl Fn(&Proposal) -> bool, unsent: &Forwarded) {
+            let waiting = self.waiting.iter().map(|it| (it, unsent.clone()));
+            let all = waiting.chain(self.sent.values().map(|it| (it, UNKNOWN)));
+            let ended = all.filter(|(it, _)| ends(it));
+            self.due.extend(ended.map(|(it, told)| (it.number, told)));
+            self.waiting.retain(|it| !ends(it));
+            self.sent.retain(|_, it| !ends(it));
+        }
+
+        fn expire(&mut self, now: Instant) {
+            self.end(|it| it.deadline <= now, &Ok(ForwardOutcome::Deadline));
+            let mut state = lock(&self.real.state);
+            tell(state.expire(now));
+            assert_eq!(state.next_deadline, self.all().map(|it| it.deadline).min());
+        }
+
+        /// Whether the connection closes as idle.
+        fn idles(&mut self) -> bool {
+            let mut context = Context::from_waker(Waker::noop());
+            let idle = pin!(self.real.idle()).poll(&mut context).is_ready();
+            assert_eq!(idle, !self.used && self.all().count() == 0);
+            self.wanted &= !idle;
+            idle
+        }
+    }
+
+    #[tokio::test]
+    async fn answers_and_counts_follow_a_model_after_random_operations() {
+        let (mut model, mut random) = (Model::default(), Random::new(1));
+        let (zeros, (told, answers)) = (Bytes::from(vec![0; FORWARD_BYTES + 1]), channel());
+        for step in 0..3000 {
+            let lengths = [1, 1, FORWARD_BYTES / 2, FORWARD_BYTES / 2, zeros.len()];
+            let payload = zeros.slice(..lengths[random.up_to(4) as usize]);
+            match random.up_to(99) {
+                0 => (0..2 * FORWARDS)
+                    .for_each(|_| model.push(zeros.slice(..1), &mut random, told.clone())),
+                1..=20 => model.push(payload, &mut random, told.clone()),
+                21..=40 => model.take(),
+                41..=55 => model.answer(model.ids.saturating_sub(random.up_to(3))),
+                56..=62 => {
+                    let one = model.all().nth(random.up_to(2) as usize);
+                    let at = one.map_or_else(Instant::now, |it| it.deadline);
+                    model.expire(at - FORWARD_GRACE * random.up_to(1) as u32);
+                }
+                63..=67 => {
+                    model.refuses = random.up_to(2) == 0;
+                    model
+                        .real
+                        .down(Duration::from_secs(3600) * model.refuses.into());
+                    model.end(|_| true, &Err(Unsent));
+                    model.wanted = false;
+                }
+                68..=73 => {
+                    model.real.try_again();
+                    model.refuses = false;
+                }
+                74..=85 => {
+                    lock(&model.real.state).used = Instant::now().checked_sub(FORWARD_IDLE);
+                    model.used = false;
+                }
+                // What is pushed while an idle connection closes waits for the next one.
+                _ if model.idles() => {
+                    model.push(payload, &mut random, told.clone());
+                    model.real.down(Duration::ZERO);
+                }
+                _ => {}
+            }
+            let got: BTreeMap<_, _> = answers.try_iter().collect();
+            assert_eq!(got, model.due.drain(..).collect(), "step {step}");
+            let bytes: usize = model.all().map(|it| it.len).sum();
+            let sent: usize = model.sent.values().map(|it| it.len).sum();
+            let recount = (bytes, model.all().count() + bytes + sent, model.wanted);
+            let real = &model.real;
+            assert_eq!((real.queued(), real.held(), real.wanted()), recount);
+            let wakes = lock(&real.state).next_deadline;
+            let in_time = |it: &Proposal| wakes.is_some_and(|at| at <= it.deadline);
+            assert!(model.all().all(in_time), "step {step}");
+        }
+        model.real.end();
+        model.real.try_again();
+        assert_eq!(push(&model.real).1.try_recv(), Ok(Err(Unsent)), "ended");
+    }
+}
