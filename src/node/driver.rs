@@ -30,28 +30,25 @@ use bytes::Bytes;
 use super::apply::applier::ApplyJob;
 use super::clock::{LogTime, Now};
 use super::context::NodeContext;
-use super::inbox::{Queues, TransferReply};
+use super::inbox::Queues;
 use super::metrics::DriverMetrics;
-use super::proposal::ordering::PeerStreams;
 use super::proposal::pending::PendingProposal;
-use crate::core::{ChangeError, Input, MemberInfo, Message, Output, RaftCore};
+use crate::core::{ChangeError, Input, Message, Output, RaftCore};
 use crate::entry::EntryBatch;
 use crate::error::{ProposeError, ReadError, TransferError};
 use crate::network::{LocalFacts, PeerAddress, RaftNetwork};
 use crate::state_machine::StateMachine;
-use crate::types::{LogId, LogIndex, Micros, NodeId, WriteId};
+use crate::types::{Micros, NodeId, WriteId};
 use crate::wal::{LogStorage, Medium, NewEntry};
-use apply::Skips;
-use health::Trouble;
-use membership::ChangeCaller;
-use membership::auto_join::AutoJoin;
-use membership::discovery::Discovery;
-use proposals::admission::Admission;
-use proposals::traces::Traces;
+use apply::Applying;
+use health::Health;
+use membership::Membership;
+use proposals::Proposals;
 use readiness::Readiness;
 use reads::Reads;
 use snapshots::Snapshots;
 pub(crate) use snapshots::{SnapshotParts, SnapshotSink};
+use transfer::Transfer;
 
 /// How often the part of the status that changes slowly is published.
 const STATUS_INTERVAL: Micros = 100_000;
@@ -73,68 +70,25 @@ pub(crate) struct Driver<S: StateMachine, M: Medium, N: RaftNetwork> {
     apply: ApplySink<S>,
     shared: Arc<NodeContext<S>>,
     metrics: DriverMetrics,
-    /// The longest queue of proposals since the metrics were updated.
-    most_queued: usize,
     facts: LocalFacts,
-    /// The first members, dialled until there is a configuration.
-    listed: Vec<PeerAddress>,
     outputs: VecDeque<Output>,
     scratch: Vec<Output>,
     /// Messages that must not leave before a write is durable.
     deferred: Vec<(WriteId, NodeId, Message)>,
-    /// Proposals that wait for room in the log, for the state machine, or for the end of a leadership transfer.
-    queued: VecDeque<PendingProposal<S::Response>>,
-    /// No deadline of the queued proposals is earlier.
-    queued_deadline: Micros,
-    peer_streams: PeerStreams,
-    /// The last entry that a leader reported as applied, in its answer to a forwarded proposal.
-    leader_applied: LogId,
-    discovery: Discovery,
-    admission: Admission,
     /// Scratch buffer, reused to avoid an allocation per turn.
     entries: Vec<NewEntry>,
+    proposals: Proposals<S::Response>,
+    applying: Applying,
+    membership: Membership,
+    transfer: Transfer,
+    health: Health,
     reads: Reads,
     readiness: Readiness,
     snapshots: Snapshots,
-    skips: Skips,
     log_time: LogTime,
-    next_due: Micros,
-    /// A write has been waiting for the disk for an election timeout.
-    disk_stalls: bool,
-    trouble: Trouble,
-    /// The caller of the present leadership transfer.
-    transfer: Option<TransferReply>,
-    /// A leadership transfer has begun, requested or not, and the new leader is not known yet.
-    transferring: bool,
-    /// The caller of the present change of members, and the entry that it began with.
-    change: Option<(LogId, ChangeCaller)>,
-    auto_join: AutoJoin,
-    /// This node in the configuration that it started with; none once that entry has changed.
-    entry_at_start: Option<MemberInfo>,
-    /// The write of this node's first configuration, until it is durable.
-    founding_write: Option<WriteId>,
-    /// When the leader may be asked again where a repair ends.
-    next_repair_query: Micros,
     next_status: Micros,
-    /// The last entry handed to the applier.
-    dispatched: LogIndex,
-    /// The last entry and the bytes of each job that the applier has not finished.
-    backlog: VecDeque<(LogIndex, usize)>,
-    /// Own proposals that are not committed.
-    uncommitted: VecDeque<Uncommitted>,
-    uncommitted_bytes: usize,
-    traces: Traces,
-    advice: Option<String>,
     failure: Option<String>,
     stopping: bool,
-}
-
-/// Proposals that were appended together.
-struct Uncommitted {
-    last: LogIndex,
-    bytes: usize,
-    /// When they were appended, monotonic time.
-    appended: Micros,
 }
 
 /// The parts of a driver.
@@ -186,7 +140,7 @@ impl<S: StateMachine, M: Medium, N: RaftNetwork> Driver<S, M, N> {
         } = parts;
         shared.declare();
         shared.set_commit(core.commit());
-        let dispatched = core.applied();
+        let applying = Applying::after(core.applied());
         let reads = Reads::new(log.meta_seq(), core.heartbeat_interval());
         let mut driver = Self {
             core,
@@ -194,48 +148,28 @@ impl<S: StateMachine, M: Medium, N: RaftNetwork> Driver<S, M, N> {
             network,
             apply,
             metrics: DriverMetrics::new(shared.labels()),
-            most_queued: 0,
             shared,
             facts,
-            discovery: Discovery::new(listed.len()),
-            listed,
             outputs: VecDeque::new(),
             scratch: Vec::new(),
             deferred: Vec::new(),
-            queued: VecDeque::new(),
-            queued_deadline: Micros::MAX,
-            peer_streams: PeerStreams::default(),
-            leader_applied: LogId::default(),
-            admission: Admission::default(),
             entries: Vec::new(),
+            proposals: Proposals::new(),
+            applying,
+            membership: Membership::new(listed, auto_join),
+            transfer: Transfer::default(),
+            health: Health::default(),
             reads,
             readiness: Readiness::default(),
             snapshots: Snapshots::new(snapshots),
-            skips: Skips::default(),
             log_time: LogTime::default(),
-            next_due: 0,
-            disk_stalls: false,
-            trouble: Trouble::default(),
-            transfer: None,
-            transferring: false,
-            change: None,
-            auto_join: AutoJoin::new(auto_join),
-            entry_at_start: None,
-            founding_write: None,
-            next_repair_query: 0,
             next_status: 0,
-            dispatched,
-            backlog: VecDeque::new(),
-            uncommitted: VecDeque::new(),
-            uncommitted_bytes: 0,
-            traces: Traces::default(),
-            advice: None,
             failure: None,
             stopping: false,
         };
         driver.note_opened_store();
         driver.restore_skips();
-        driver.entry_at_start = driver.own_entry().cloned();
+        driver.membership.entry_at_start = driver.own_entry().cloned();
         driver.check_own_address();
         driver.dial();
         driver.announce_facts();
@@ -306,7 +240,7 @@ impl<S: StateMachine, M: Medium, N: RaftNetwork> Driver<S, M, N> {
         let deadline = self.core.deadline().min(self.reads.deadline());
         let deadline = deadline.min(self.snapshots.deadline());
         let deadline = deadline.min(self.shared.pending.next_deadline());
-        deadline.min(self.queued_deadline).max(now)
+        deadline.min(self.proposals.queued_deadline).max(now)
     }
 
     /// Lets a simulation inspect the core.
@@ -319,12 +253,6 @@ impl<S: StateMachine, M: Medium, N: RaftNetwork> Driver<S, M, N> {
     #[cfg(test)]
     pub(crate) fn core_mut(&mut self) -> &mut RaftCore {
         &mut self.core
-    }
-
-    /// Sets whether this node adds waiting nodes while it leads.
-    #[cfg(test)]
-    pub(crate) fn set_auto_join(&mut self, wanted: bool) {
-        self.auto_join = AutoJoin::new(wanted);
     }
 
     /// Lets a simulation inspect the log.
@@ -343,8 +271,8 @@ impl<S: StateMachine, M: Medium, N: RaftNetwork> Driver<S, M, N> {
     #[cfg(any(test, feature = "sim"))]
     pub(crate) fn load(&self) -> Load {
         Load {
-            uncommitted: self.uncommitted_bytes,
-            backlog: self.backlog.iter().map(|(_, bytes)| bytes).sum(),
+            uncommitted: self.proposals.uncommitted_bytes,
+            backlog: self.applying.backlog.iter().map(|(_, bytes)| bytes).sum(),
             most_backlog: APPLY_BACKLOG,
         }
     }
@@ -359,10 +287,10 @@ impl<S: StateMachine, M: Medium, N: RaftNetwork> Driver<S, M, N> {
         self.reads.refuse(&ReadError::Stopped);
         self.fail_transfer(TransferError::Stopped);
         self.fail_change(ChangeError::Stopped);
-        for proposal in self.queued {
+        for proposal in self.proposals.queued {
             proposal.answer(Err(ProposeError::ShuttingDown));
         }
-        self.shared.pending.abandon_after(self.dispatched);
+        self.shared.pending.abandon_after(self.applying.dispatched);
         self.shared.publish_stop();
         self.shared.events.close();
         drop(self.network);
@@ -415,7 +343,7 @@ impl<S: StateMachine, M: Medium, N: RaftNetwork> Driver<S, M, N> {
             },
             Output::Commit { index } => self.committed(now, index),
             Output::ReadReady { id, index } => {
-                self.trouble.progress.note_commit(index);
+                self.health.progress.note_commit(index);
                 self.readiness.read_ready(id, index);
                 self.reads.ready(id, index);
             }

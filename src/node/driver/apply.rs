@@ -4,14 +4,36 @@
 //! reaches them: from the log, or from a snapshot. While a skip is in the log and not known to be committed, the node
 //! does not apply the entry.
 
+use std::collections::VecDeque;
+
 use super::{APPLY_BACKLOG, APPLY_PIECE, Cause, DUE_INTERVAL, Driver, Now};
 use crate::core::Input;
 use crate::network::RaftNetwork;
 use crate::node::apply::applier::ApplyJob;
 use crate::node::events::NodeEvent;
 use crate::state_machine::StateMachine;
-use crate::types::LogIndex;
+use crate::types::{LogIndex, Micros};
 use crate::wal::Medium;
+
+/// What the applier has been given.
+#[derive(Debug, Default)]
+pub(super) struct Applying {
+    /// The last entry handed to the applier.
+    pub(super) dispatched: LogIndex,
+    /// The last entry and the bytes of each job that the applier has not finished.
+    pub(super) backlog: VecDeque<(LogIndex, usize)>,
+    pub(super) skips: Skips,
+    pub(super) next_due: Micros,
+}
+
+impl Applying {
+    pub(super) fn after(applied: LogIndex) -> Self {
+        Self {
+            dispatched: applied,
+            ..Self::default()
+        }
+    }
+}
 
 /// The skips that the applier knows.
 #[derive(Debug, Default)]
@@ -31,10 +53,9 @@ impl Skips {
 impl<S: StateMachine, M: Medium, N: RaftNetwork> Driver<S, M, N> {
     pub(super) fn committed(&mut self, now: Now, index: LogIndex) {
         self.shared.set_commit(index);
-        self.traces.committed(&self.shared.pending, index);
-        while let Some(batch) = self.uncommitted.pop_front_if(|batch| batch.last <= index) {
-            self.uncommitted_bytes -= batch.bytes;
-            let took = now.mono.saturating_sub(batch.appended);
+        self.proposals.traces.committed(&self.shared.pending, index);
+        while let Some(appended) = self.proposals.pop_committed(index) {
+            let took = now.mono.saturating_sub(appended);
             self.shared.metrics.commits.record(took as f64 / 1e6);
         }
     }
@@ -43,27 +64,31 @@ impl<S: StateMachine, M: Medium, N: RaftNetwork> Driver<S, M, N> {
     pub(super) fn dispatch(&mut self, now: Now) {
         let applied = self.shared.applied_index();
         while self
+            .applying
             .backlog
             .pop_front_if(|(last, _)| *last <= applied)
             .is_some()
         {}
-        let mut bytes: usize = self.backlog.iter().map(|(_, bytes)| bytes).sum();
-        let end = self.core.last_applicable(&self.skips.known);
+        let mut bytes: usize = self.applying.backlog.iter().map(|(_, bytes)| bytes).sum();
+        let end = self.core.last_applicable(&self.applying.skips.known);
         // A store is never ahead of the durable log. It gets one job at a time, so that all that is
         // committed meanwhile shares a transaction.
         let (end, room) = match S::ON_DISK {
             true => (end.min(self.core.durable()), 1),
             false => (end, APPLY_BACKLOG),
         };
-        while self.dispatched < end
+        while self.applying.dispatched < end
             && bytes < room
             && self.failure.is_none()
             && !self.core.is_installing()
         {
-            match self.log.read(self.dispatched + 1, end, APPLY_PIECE) {
+            match self
+                .log
+                .read(self.applying.dispatched + 1, end, APPLY_PIECE)
+            {
                 Ok(read) => {
-                    self.dispatched = read.last;
-                    self.backlog.push_back((read.last, read.bytes));
+                    self.applying.dispatched = read.last;
+                    self.applying.backlog.push_back((read.last, read.bytes));
                     bytes += read.bytes;
                     self.snapshots.note_applying(read.last, read.bytes);
                     (self.apply)(ApplyJob::Entries {
@@ -77,17 +102,17 @@ impl<S: StateMachine, M: Medium, N: RaftNetwork> Driver<S, M, N> {
                 }
             }
         }
-        let behind = self.dispatched < self.core.commit() || self.is_catching_up();
-        let held_at = self.admission.held_at();
+        let behind = self.applying.dispatched < self.core.commit() || self.is_catching_up();
+        let held_at = self.proposals.admission.held_at();
         (self.shared).set_apply_is_behind(behind || held_at.is_some(), held_at.unwrap_or(applied));
     }
 
     /// Asks the state machine, once a second on the leader, for a command that log time makes due.
     pub(super) fn request_due_command(&mut self, now: Now) {
-        if now.mono < self.next_due || !self.core.is_leader() || self.stopping {
+        if now.mono < self.applying.next_due || !self.core.is_leader() || self.stopping {
             return;
         }
-        self.next_due = now.mono + DUE_INTERVAL;
+        self.applying.next_due = now.mono + DUE_INTERVAL;
         if self.log_time.is_paused() {
             return;
         }
@@ -102,14 +127,14 @@ impl<S: StateMachine, M: Medium, N: RaftNetwork> Driver<S, M, N> {
         // The newest committed configuration may be later than the snapshot.
         let mut newest_first = self.core.configurations().iter().rev();
         if let Some((_, known)) = newest_first.find(|(index, _)| *index <= applied) {
-            self.skips.known.clone_from(&known.skipped);
+            self.applying.skips.known.clone_from(&known.skipped);
         }
     }
 
     /// Whether the configuration at `applied` lists all entries that a store has skipped, also before this start.
     pub(super) fn skips_are_listed_at(&self, applied: LogIndex) -> bool {
-        self.skips.allow_snapshot(applied)
-            && applied <= self.core.last_applicable(&self.skips.known)
+        self.applying.skips.allow_snapshot(applied)
+            && applied <= self.core.last_applicable(&self.applying.skips.known)
     }
 
     /// Hands newly committed skips to the applier, before any entry.
@@ -122,9 +147,9 @@ impl<S: StateMachine, M: Medium, N: RaftNetwork> Driver<S, M, N> {
             return;
         };
         for skipped in &committed.skipped {
-            if !self.skips.known.contains(skipped) {
-                self.skips.known.push(*skipped);
-                self.skips.settled_at = index;
+            if !self.applying.skips.known.contains(skipped) {
+                self.applying.skips.known.push(*skipped);
+                self.applying.skips.settled_at = index;
                 (self.apply)(ApplyJob::Skip(*skipped));
                 if self.core.quarantined() == Some(*skipped) {
                     self.failure = Some(format!(
@@ -143,8 +168,8 @@ impl<S: StateMachine, M: Medium, N: RaftNetwork> Driver<S, M, N> {
         }
         let why = reason.clone();
         self.emit(NodeEvent::StateMachineStopped { index, why });
-        self.shared.pending.abandon_after(self.dispatched);
-        self.backlog.clear();
+        self.shared.pending.abandon_after(self.applying.dispatched);
+        self.applying.backlog.clear();
         self.failure = Some(format!(
             "{reason}; nothing is lost: mend the program and restart it, or have the cluster skip \
              entry {index} (`conveyor-raft members skip {index}`, or `RaftNode::skip_entry` on the \

@@ -24,8 +24,8 @@ impl<S: StateMachine, M: Medium, N: RaftNetwork> Driver<S, M, N> {
     pub(super) fn event(&mut self, now: Now, event: Event) {
         match event {
             Event::BecameLeader { term } => {
-                self.next_due = now.mono + DUE_INTERVAL;
-                self.transferring = false;
+                self.applying.next_due = now.mono + DUE_INTERVAL;
+                self.transfer.begun = false;
                 // The target of a transfer did not take over.
                 self.fail_transfer(TransferError::TimedOut);
                 // The former leader does not answer reads any more.
@@ -37,11 +37,10 @@ impl<S: StateMachine, M: Medium, N: RaftNetwork> Driver<S, M, N> {
             Event::SteppedDown { term, why } => {
                 self.emit(NodeEvent::SteppedDown { term, why });
                 // A successor has the whole log, and commits it in a moment.
-                if !self.transferring {
+                if !self.transfer.begun {
                     self.shared.pending.abandon_after(self.core.commit());
                 }
-                self.uncommitted.clear();
-                self.uncommitted_bytes = 0;
+                self.proposals.forget_uncommitted();
                 self.shared.set_lease(None);
                 self.reads.start_over();
                 // A leader steps down once its own removal is committed: that change has succeeded.
@@ -53,7 +52,7 @@ impl<S: StateMachine, M: Medium, N: RaftNetwork> Driver<S, M, N> {
                 self.fail_change(why);
             }
             Event::HandOverFailed { why } => {
-                self.transferring = false;
+                self.transfer.begun = false;
                 self.emit(NodeEvent::HandOverFailed { why });
                 self.fail_transfer(why);
             }
@@ -80,7 +79,7 @@ impl<S: StateMachine, M: Medium, N: RaftNetwork> Driver<S, M, N> {
             }
             Event::Advice(text) => {
                 self.emit(NodeEvent::Advice(text.clone()));
-                self.advice = Some(text);
+                self.health.advice = Some(text);
             }
             Event::Diverged { index, own, agreed } => self.diverged(index, own, agreed),
             Event::StatesDiffer { index, digests } => self.states_differ(index, &digests),
@@ -112,7 +111,7 @@ impl<S: StateMachine, M: Medium, N: RaftNetwork> Driver<S, M, N> {
             all.join(", ")
         );
         tracing::error!(node = self.shared.me.node, "{text}");
-        self.advice = Some(text);
+        self.health.advice = Some(text);
     }
 
     /// Takes the replica out of the cluster after a failure. The process continues and reports the reason.
@@ -126,7 +125,7 @@ impl<S: StateMachine, M: Medium, N: RaftNetwork> Driver<S, M, N> {
         self.emit(NodeEvent::Failed(reason.clone()));
         self.deferred.clear();
         self.shared.forwarded.stop();
-        self.shared.pending.abandon_after(self.dispatched);
+        self.shared.pending.abandon_after(self.applying.dispatched);
         self.fail_transfer(TransferError::Stopped);
         self.failure = Some(reason);
     }
@@ -162,7 +161,7 @@ impl<S: StateMachine, M: Medium, N: RaftNetwork> Driver<S, M, N> {
     /// The nodes of the settings, while there is no configuration.
     fn awaited(&self) -> Vec<PeerStatus> {
         let blank = self.core.configuration().is_none();
-        let listed = self.listed.iter().filter(|_| blank);
+        let listed = self.membership.listed.iter().filter(|_| blank);
         let awaited = listed.map(|peer| PeerStatus {
             node: peer.node,
             address: peer.address.clone(),
@@ -212,8 +211,8 @@ impl<S: StateMachine, M: Medium, N: RaftNetwork> Driver<S, M, N> {
             published.snapshots = self.snapshots.counters();
             published.stopping = self.stopping;
             published.disk_full = self.log.refuses_entries();
-            published.disk_stalls = self.disk_stalls;
-            published.advice.clone_from(&self.advice);
+            published.disk_stalls = self.health.disk_stalls;
+            published.advice.clone_from(&self.health.advice);
             published.failure.clone_from(&self.failure);
             let members = configuration.into_iter().flat_map(|c| c.members());
             let nodes = members.map(|member| member.replica.node);
@@ -228,18 +227,18 @@ impl<S: StateMachine, M: Medium, N: RaftNetwork> Driver<S, M, N> {
             if let Some(room) = self.log.disk_room() {
                 self.metrics.show_disk(room);
             }
-            let queued = std::mem::take(&mut self.most_queued);
+            let proposals = &mut self.proposals;
+            let queued = std::mem::take(&mut proposals.most_queued);
             node.proposals_queued.set(queued as f64);
-            node.uncommitted_bytes.set(self.uncommitted_bytes as f64);
+            (node.uncommitted_bytes).set(proposals.uncommitted_bytes as f64);
             node.snapshot_bytes
                 .set(self.snapshots.newest_bytes() as f64);
             let leads = published.role == RaftRole::Leader;
-            let stalled_for = |node| self.trouble.progress.follower_stalled_for(node);
+            let stalled_for = |node| self.health.progress.follower_stalled_for(node);
             (self.metrics.peers).show(leads, &published.peers, now.mono, stalled_for);
             let skew_us = if leads { self.log_time.skew(now) } else { 0 };
-            self.shared.metrics.log_time_skew.set(skew_us as f64 / 1e6);
-            let failed = published.failure.is_some();
-            self.shared.metrics.failed.set(f64::from(u8::from(failed)));
+            node.log_time_skew.set(skew_us as f64 / 1e6);
+            node.failed.set(f64::from(published.failure.is_some()));
         }
     }
 }

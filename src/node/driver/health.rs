@@ -13,26 +13,30 @@ use pause::Pause;
 use progress::Progress;
 use room::Room;
 
-/// What the driver saw at its last look.
+/// The condition of this node's disk and of the members' progress.
 #[derive(Debug, Default)]
-pub(super) struct Trouble {
-    pub(super) room: Room,
+pub(super) struct Health {
+    room: Room,
     pub(super) progress: Progress,
     pub(super) pause: Pause,
     /// When the disk last completed a write.
     pub(super) disk_answered_at: Micros,
-    pub(super) warned_of_single: bool,
+    /// A write has been waiting for the disk for an election timeout.
+    pub(super) disk_stalls: bool,
+    pub(super) advice: Option<String>,
+    /// When the leader may be asked again where a repair ends.
+    pub(super) next_repair_query: Micros,
     looked_at: Micros,
 }
 
 impl<S: StateMachine, M: Medium, N: RaftNetwork> Driver<S, M, N> {
     /// Looks a few times a second, so that a busy turn pays only for a comparison.
     pub(super) fn look_for_trouble(&mut self, now: Now) {
-        let elapsed = now.mono.saturating_sub(self.trouble.looked_at);
+        let elapsed = now.mono.saturating_sub(self.health.looked_at);
         if elapsed < STATUS_INTERVAL {
             return;
         }
-        self.trouble.looked_at = now.mono;
+        self.health.looked_at = now.mono;
         // Time in which the process was paused says nothing about its disk or its peers.
         let elapsed = elapsed.min(STATUS_INTERVAL + self.core.stall_limit());
         self.check_claims(now);

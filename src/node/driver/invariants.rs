@@ -78,7 +78,7 @@ impl DriverObserver {
             events: driver.shared.events.listen(),
             heard: Heard {
                 configured: driver.core.configured_at(),
-                advice: driver.advice.clone(),
+                advice: driver.health.advice.clone(),
                 ..Heard::default()
             },
             before: (driver.core.last(), SnapshotCounters::default()),
@@ -153,7 +153,7 @@ impl DriverObserver {
             || counters.installed > before.installed;
         let truncated = heard.truncated.is_some_and(|from| from <= last.index);
         // Advice ends with a repair. That about states that differ has no event.
-        let advised = driver.advice.as_ref().is_none_or(|text| {
+        let advised = driver.health.advice.as_ref().is_none_or(|text| {
             let repaired = self.repairing && !core.is_repairing();
             !repaired && (heard.advice.as_ref() == Some(text) || text.starts_with("the states"))
         });
@@ -162,7 +162,10 @@ impl DriverObserver {
             ("events of elections", heard.leads == leads),
             ("leading", leading.is_none() || heard.leading == leading),
             ("events of configurations", configured),
-            ("events of stalls", heard.disk_stalls == driver.disk_stalls),
+            (
+                "events of stalls",
+                heard.disk_stalls == driver.health.disk_stalls,
+            ),
             (
                 "events of failures",
                 heard.failed == driver.failure.is_some(),
@@ -180,7 +183,7 @@ impl<S: StateMachine, M: Medium, N: RaftNetwork> Driver<S, M, N> {
     pub(crate) fn awaits_applier(&self) -> bool {
         let runs = self.failure.is_none() && !self.stopping && !self.core.failed();
         let begins = self.core.is_leader() && self.shared.leading.borrow().is_none();
-        runs && (begins || self.dispatched < self.core.commit())
+        runs && (begins || self.applying.dispatched < self.core.commit())
     }
 
     /// The part of the status that every turn publishes.
@@ -224,7 +227,7 @@ impl<S: StateMachine, M: Medium, N: RaftNetwork> Driver<S, M, N> {
         let members = core.configuration().into_iter().flat_map(|c| c.members());
         let nodes = members.map(|member| member.replica.node);
         let peers = nodes.filter_map(|node| Some((node, core.peer(node)?)));
-        let listed = (self.listed.iter()).filter(|_| core.configuration().is_none());
+        let listed = (self.membership.listed.iter()).filter(|_| core.configuration().is_none());
         let connected = |node| core.peer(node).is_some_and(|peer| peer.connected);
         let listed = listed.map(|it| (it.node, &it.address, connected(it.node)));
         let awaited = (shown.awaited.iter()).map(|it| (it.node, &it.address, it.connected));
@@ -239,8 +242,11 @@ impl<S: StateMachine, M: Medium, N: RaftNetwork> Driver<S, M, N> {
             ("its snapshot", shown.snapshot == self.snapshots.newest()),
             ("its counters", shown.snapshots == self.snapshots.counters()),
             ("a full disk", shown.disk_full == self.log.refuses_entries()),
-            ("a stalled disk", shown.disk_stalls == self.disk_stalls),
-            ("its advice", shown.advice == self.advice),
+            (
+                "a stalled disk",
+                shown.disk_stalls == self.health.disk_stalls,
+            ),
+            ("its advice", shown.advice == self.health.advice),
         ])
     }
 
@@ -249,14 +255,19 @@ impl<S: StateMachine, M: Medium, N: RaftNetwork> Driver<S, M, N> {
         let in_log = (log.snapshot(), log.last(), log.hard_state());
         let in_core = (core.log_start(), core.last(), core.hard_state());
         let open = core.commit() + 1..=core.last().index;
-        let batches = || self.uncommitted.iter();
+        let batches = || self.proposals.uncommitted.iter();
         let uncommitted = batches().all(|it| it.bytes > 0 && open.contains(&it.last))
-            && batches().map(|it| it.bytes).sum::<usize>() == self.uncommitted_bytes;
-        let dispatched = self.dispatched <= core.commit()
-            && (self.backlog.back()).is_none_or(|(last, _)| *last == self.dispatched);
-        let awaited = self.transferring || self.transfer.is_some();
+            && batches().map(|it| it.bytes).sum::<usize>() == self.proposals.uncommitted_bytes;
+        let dispatched = self.applying.dispatched <= core.commit()
+            && (self.applying.backlog.back())
+                .is_none_or(|(last, _)| *last == self.applying.dispatched);
+        let awaited = self.transfer.begun || self.transfer.caller.is_some();
         let transfer = !core.is_leader() || !awaited || core.is_transferring();
-        let queued = self.queued.iter().map(|proposal| proposal.deadline);
+        let queued = self
+            .proposals
+            .queued
+            .iter()
+            .map(|proposal| proposal.deadline);
         let timers = [
             core.deadline(),
             self.reads.deadline(),
@@ -273,7 +284,10 @@ impl<S: StateMachine, M: Medium, N: RaftNetwork> Driver<S, M, N> {
             ),
             ("what is uncommitted", uncommitted),
             ("what the applier has", dispatched),
-            ("a change", self.change.is_none() || core.is_leader()),
+            (
+                "a change",
+                self.membership.change.is_none() || core.is_leader(),
+            ),
             ("a transfer", transfer),
             ("its next turn", wakes),
         ])

@@ -75,7 +75,7 @@ impl<S: StateMachine, M: Medium, N: RaftNetwork> Driver<S, M, N> {
                 facts,
             } => {
                 if !facts.facts.blank {
-                    self.discovery.met_member(now, peer.node);
+                    self.membership.discovery.met_member(now, peer.node);
                 }
                 let hello = PeerHello {
                     blank: facts.facts.blank,
@@ -177,7 +177,7 @@ impl<S: StateMachine, M: Medium, N: RaftNetwork> Driver<S, M, N> {
         };
         self.step(now, input, cause);
         if message.term() == self.core.term() {
-            self.trouble.progress.note_message(&message);
+            self.health.progress.note_message(&message);
         }
         if let Message::Heartbeat(_) = message {
             self.resume_early_offer(now);

@@ -1,28 +1,111 @@
 //! Proposals from the inbox into the log: which are appended, which wait and which are refused.
 
-pub(super) mod admission;
+mod admission;
 mod forwarding;
-pub(super) mod traces;
+mod traces;
 
+use std::collections::VecDeque;
 use std::sync::Arc;
 
-use super::{Cause, Driver, Now, Uncommitted};
+use super::{Cause, Driver, Now};
 use crate::core::Input;
 use crate::error::{Budget, ProposeError};
+use crate::in_use::Used;
 use crate::network::RaftNetwork;
+use crate::node::proposal::ordering::PeerStreams;
 use crate::node::proposal::pending::PendingProposal;
 use crate::node::status::leader_hint;
 use crate::state_machine::StateMachine;
 use crate::types::{LogId, LogIndex, Micros, Term};
 use crate::wal::{Medium, NewEntry};
+use admission::Admission;
+use traces::Traces;
+
+/// The proposals that the driver holds, from the inbox until they are committed.
+pub(super) struct Proposals<R> {
+    /// Proposals that wait for room in the log, for the state machine, or for the end of a leadership transfer.
+    pub(super) queued: VecDeque<PendingProposal<R>>,
+    /// No deadline of the queued proposals is earlier.
+    pub(super) queued_deadline: Micros,
+    /// The longest queue of proposals since the metrics were updated.
+    pub(super) most_queued: usize,
+    pub(super) admission: Admission,
+    peer_streams: PeerStreams,
+    /// The last entry that a leader reported as applied, in its answer to a forwarded proposal.
+    leader_applied: LogId,
+    /// Own proposals that are not committed.
+    pub(super) uncommitted: VecDeque<Uncommitted>,
+    pub(super) uncommitted_bytes: usize,
+    pub(super) traces: Traces,
+}
+
+/// Proposals that were appended together.
+pub(super) struct Uncommitted {
+    pub(super) last: LogIndex,
+    pub(super) bytes: usize,
+    /// When they were appended, monotonic time.
+    appended: Micros,
+}
+
+impl<R> Proposals<R> {
+    pub(super) fn new() -> Self {
+        Self {
+            queued: VecDeque::new(),
+            queued_deadline: Micros::MAX,
+            most_queued: 0,
+            admission: Admission::default(),
+            peer_streams: PeerStreams::default(),
+            leader_applied: LogId::default(),
+            uncommitted: VecDeque::new(),
+            uncommitted_bytes: 0,
+            traces: Traces::default(),
+        }
+    }
+
+    /// What is in use, by name. The pattern has no `..`, so that a new field has to be considered here.
+    pub(super) fn in_use(&self) -> [Used; 5] {
+        let Self {
+            queued,
+            queued_deadline: _,
+            most_queued: _,
+            admission: _,
+            peer_streams,
+            leader_applied: _,
+            uncommitted,
+            uncommitted_bytes,
+            traces,
+        } = self;
+        let sequences = peer_streams.held();
+        [
+            ("proposals that wait for room", queued.len()),
+            ("sequences of other nodes that proposals wait in", sequences),
+            ("uncommitted proposals", uncommitted.len()),
+            ("uncommitted bytes", *uncommitted_bytes),
+            ("spans of syncs", traces.syncing()),
+        ]
+    }
+
+    /// Removes the oldest batch if it is committed at `commit`, and returns when it was appended.
+    pub(super) fn pop_committed(&mut self, commit: LogIndex) -> Option<Micros> {
+        let batch = self.uncommitted.pop_front_if(|it| it.last <= commit)?;
+        self.uncommitted_bytes -= batch.bytes;
+        Some(batch.appended)
+    }
+
+    /// Stops counting the uncommitted entries, which are another leader's to commit or to drop.
+    pub(super) fn forget_uncommitted(&mut self) {
+        self.uncommitted.clear();
+        self.uncommitted_bytes = 0;
+    }
+}
 
 impl<S: StateMachine, M: Medium, N: RaftNetwork> Driver<S, M, N> {
     pub(super) fn propose(&mut self, now: Now, proposals: &mut Vec<PendingProposal<S::Response>>) {
         let applied = self.shared.applied_index();
         let (work, idle) = (self.shared.apply_time.take(), applied >= self.core.commit());
-        self.admission.measure(now.mono, work, idle);
+        self.proposals.admission.measure(now.mono, work, idle);
         let holds = self.place(now, applied, proposals);
-        self.admission.set_hold(holds, applied);
+        self.proposals.admission.set_hold(holds, applied);
     }
 
     /// Appends, queues, forwards or refuses each proposal. Returns whether commands wait for the state machine.
@@ -32,11 +115,11 @@ impl<S: StateMachine, M: Medium, N: RaftNetwork> Driver<S, M, N> {
         applied: LogIndex,
         proposals: &mut Vec<PendingProposal<S::Response>>,
     ) -> bool {
-        if proposals.is_empty() && self.queued.is_empty() {
+        if proposals.is_empty() && self.proposals.queued.is_empty() {
             return false;
         }
-        let waiting = self.queued.len() + proposals.len();
-        self.most_queued = self.most_queued.max(waiting);
+        let waiting = self.proposals.queued.len() + proposals.len();
+        self.proposals.most_queued = self.proposals.most_queued.max(waiting);
         if !self.core.is_leader() || self.stopping || self.failure.is_some() {
             self.pass_on(now, proposals);
             return false;
@@ -47,18 +130,20 @@ impl<S: StateMachine, M: Medium, N: RaftNetwork> Driver<S, M, N> {
             return false;
         }
         let unapplied = self.core.last().index.saturating_sub(applied);
-        if self.queued.is_empty()
+        if self.proposals.queued.is_empty()
             && self.all_fit(proposals)
-            && (self.admission).admitted(now.mono, unapplied, proposals.iter()) == proposals.len()
+            && (self.proposals.admission).admitted(now.mono, unapplied, proposals.iter())
+                == proposals.len()
         {
             self.append(now, proposals);
             return false;
         }
         self.queue_all(proposals);
-        (self.admission).refuse_late(now.mono, unapplied, &mut self.queued);
-        let admitted = (self.admission).admitted(now.mono, unapplied, self.queued.iter());
+        (self.proposals.admission).refuse_late(now.mono, unapplied, &mut self.proposals.queued);
+        let admitted =
+            (self.proposals.admission).admitted(now.mono, unapplied, self.proposals.queued.iter());
         let fitting = self.fitting(admitted + 1);
-        proposals.extend(self.queued.drain(..admitted.min(fitting)));
+        proposals.extend(self.proposals.queued.drain(..admitted.min(fitting)));
         self.append(now, proposals);
         if fitting <= admitted {
             self.shed();
@@ -72,7 +157,7 @@ impl<S: StateMachine, M: Medium, N: RaftNetwork> Driver<S, M, N> {
             return self.queue_all(proposals);
         }
         let error = Arc::new(self.refusal());
-        let queued = std::mem::take(&mut self.queued).into_iter();
+        let queued = std::mem::take(&mut self.proposals.queued).into_iter();
         for proposal in queued.chain(proposals.drain(..)) {
             self.forward_or_reject(now, proposal, &error);
         }
@@ -95,11 +180,12 @@ impl<S: StateMachine, M: Medium, N: RaftNetwork> Driver<S, M, N> {
     /// Leadership was transferred and the new leader is not known yet. Callers wait for its ID.
     fn awaits_successor(&self) -> bool {
         let runs = !self.stopping && self.failure.is_none();
-        runs && self.transferring && self.core.leader().is_none()
+        runs && self.transfer.begun && self.core.leader().is_none()
     }
 
     pub(super) fn room(&self) -> usize {
-        let budget = (self.shared.budgets.uncommitted_bytes).saturating_sub(self.uncommitted_bytes);
+        let budget = (self.shared.budgets.uncommitted_bytes)
+            .saturating_sub(self.proposals.uncommitted_bytes);
         self.log.ready_bytes().min(budget)
     }
 
@@ -112,11 +198,16 @@ impl<S: StateMachine, M: Medium, N: RaftNetwork> Driver<S, M, N> {
     /// bytes.
     pub(super) fn fitting(&self, most: usize) -> usize {
         let mut room = self.room();
-        let fits = self.queued.iter().take(most).take_while(|proposal| {
-            let left = room.checked_sub(proposal.frame_len());
-            room = left.unwrap_or(0);
-            left.is_some()
-        });
+        let fits = self
+            .proposals
+            .queued
+            .iter()
+            .take(most)
+            .take_while(|proposal| {
+                let left = room.checked_sub(proposal.frame_len());
+                room = left.unwrap_or(0);
+                left.is_some()
+            });
         fits.count()
     }
 
@@ -127,24 +218,24 @@ impl<S: StateMachine, M: Medium, N: RaftNetwork> Driver<S, M, N> {
     }
 
     pub(super) fn queue(&mut self, proposal: PendingProposal<S::Response>) {
-        if self.queued.len() >= self.shared.budgets.queued {
+        if self.proposals.queued.len() >= self.shared.budgets.queued {
             return proposal.answer(Err(Budget::QUEUE.used_up()));
         }
-        self.queued_deadline = self.queued_deadline.min(proposal.deadline);
-        self.queued.push_back(proposal);
+        self.proposals.queued_deadline = self.proposals.queued_deadline.min(proposal.deadline);
+        self.proposals.queued.push_back(proposal);
     }
 
     /// Refuses queued proposals whose deadline is over.
     pub(super) fn expire_queued(&mut self, now: Micros) {
-        if now < self.queued_deadline {
+        if now < self.proposals.queued_deadline {
             return;
         }
-        self.queued_deadline = Micros::MAX;
-        for proposal in std::mem::take(&mut self.queued) {
+        self.proposals.queued_deadline = Micros::MAX;
+        for proposal in std::mem::take(&mut self.proposals.queued) {
             if proposal.deadline > now {
                 self.queue(proposal);
             } else {
-                proposal.answer(Err(match self.disk_stalls {
+                proposal.answer(Err(match self.health.disk_stalls {
                     true => Budget::STALLED_DISK.used_up(),
                     false => ProposeError::Deadline,
                 }));
@@ -155,8 +246,8 @@ impl<S: StateMachine, M: Medium, N: RaftNetwork> Driver<S, M, N> {
     /// Proposals that do not fit wait until the log has prepared more room. If the disk is full or too much is
     /// uncommitted they are refused instead, so that they do not pile up in memory.
     pub(super) fn shed(&mut self) {
-        let much = self.uncommitted_bytes >= self.shared.budgets.uncommitted_bytes / 2;
-        let budget = match (self.log.disk_full(), self.disk_stalls) {
+        let much = self.proposals.uncommitted_bytes >= self.shared.budgets.uncommitted_bytes / 2;
+        let budget = match (self.log.disk_full(), self.health.disk_stalls) {
             (true, _) => Budget::DISK,
             (_, true) if much => Budget::STALLED_DISK,
             _ if much => Budget::UNCOMMITTED,
@@ -164,7 +255,7 @@ impl<S: StateMachine, M: Medium, N: RaftNetwork> Driver<S, M, N> {
             _ if self.core.is_out_of_room() => Budget::STALLED_DISK,
             _ => return,
         };
-        for proposal in self.queued.drain(..) {
+        for proposal in self.proposals.queued.drain(..) {
             proposal.answer(Err(budget.used_up()));
         }
     }
@@ -197,7 +288,7 @@ impl<S: StateMachine, M: Medium, N: RaftNetwork> Driver<S, M, N> {
         let time_us = self.log_time.at(now);
         let mut bytes = 0;
         let mut index = first;
-        let traces = &mut self.traces;
+        let traces = &mut self.proposals.traces;
         let appended = proposals.drain(..).map(|mut proposal| {
             proposal.id = LogId::new(term, index);
             if let Some(trace) = &mut proposal.trace {
@@ -213,11 +304,11 @@ impl<S: StateMachine, M: Medium, N: RaftNetwork> Driver<S, M, N> {
             proposal
         });
         self.shared.pending.add(appended);
-        self.uncommitted.push_back(Uncommitted {
+        self.proposals.uncommitted.push_back(Uncommitted {
             last: first + count - 1,
             bytes,
             appended: now.mono,
         });
-        self.uncommitted_bytes += bytes;
+        self.proposals.uncommitted_bytes += bytes;
     }
 }

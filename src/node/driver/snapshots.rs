@@ -274,7 +274,9 @@ impl<S: StateMachine, M: Medium, N: RaftNetwork> Driver<S, M, N> {
         let last = snapshots.stored.map_or(0, |stored| stored.sum.len);
         let worth_it = snapshots.bytes_since >= last.saturating_mul(options.times_last.into());
         let due = many && worth_it;
-        applied > 0 && self.skips.allow_snapshot(applied) && (snapshots.wanted || new > 0 && due)
+        applied > 0
+            && self.applying.skips.allow_snapshot(applied)
+            && (snapshots.wanted || new > 0 && due)
     }
 
     fn write_snapshot(&mut self, frozen: FrozenState, now: Now) -> Taking {

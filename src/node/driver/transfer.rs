@@ -10,23 +10,36 @@ use crate::state_machine::StateMachine;
 use crate::types::NodeId;
 use crate::wal::Medium;
 
+/// The present leadership transfer, if any.
+#[derive(Default)]
+pub(super) struct Transfer {
+    /// The caller of the present leadership transfer.
+    pub(super) caller: Option<TransferReply>,
+    /// A leadership transfer has begun, requested or not, and the new leader is not known yet.
+    pub(super) begun: bool,
+}
+
 impl<S: StateMachine, M: Medium, N: RaftNetwork> Driver<S, M, N> {
     pub(super) fn start_transfer(&mut self, now: Now, to: Option<NodeId>, reply: TransferReply) {
         // A failed core would not answer.
         let refused = match self.core.failed() {
             true => Some(TransferError::Stopped),
-            false => self.transfer.is_some().then_some(TransferError::UnderWay),
+            false => self
+                .transfer
+                .caller
+                .is_some()
+                .then_some(TransferError::UnderWay),
         };
         if let Some(why) = refused {
             let _ = reply.send(Err(why));
             return;
         }
-        self.transfer = Some(reply);
+        self.transfer.caller = Some(reply);
         self.step(now, Input::HandOver { to }, Cause::Other);
     }
 
     pub(super) fn fail_transfer(&mut self, why: TransferError) {
-        if let Some(reply) = self.transfer.take() {
+        if let Some(reply) = self.transfer.caller.take() {
             let _ = reply.send(Err(why));
         }
     }
@@ -37,19 +50,19 @@ impl<S: StateMachine, M: Medium, N: RaftNetwork> Driver<S, M, N> {
             .core
             .leader()
             .filter(|leader| *leader != self.shared.me.node);
-        self.transferring |= self.core.is_transferring();
+        self.transfer.begun |= self.core.is_transferring();
         let Some(to) = successor else {
             // No leader contacts a removed node, so its callers must not wait for one.
-            if self.transferring && !self.core.is_leader() && self.is_removed() {
-                self.transferring = false;
+            if self.transfer.begun && !self.core.is_leader() && self.is_removed() {
+                self.transfer.begun = false;
                 self.fail_transfer(TransferError::NotLeader);
             }
             return;
         };
-        if std::mem::take(&mut self.transferring) {
+        if std::mem::take(&mut self.transfer.begun) {
             self.emit(NodeEvent::HandedOver { to });
         }
-        if let Some(reply) = self.transfer.take() {
+        if let Some(reply) = self.transfer.caller.take() {
             let _ = reply.send(Ok(to));
         }
     }

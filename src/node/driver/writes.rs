@@ -71,7 +71,7 @@ impl<S: StateMachine, M: Medium, N: RaftNetwork> Driver<S, M, N> {
     pub(super) fn note_first_configuration(&mut self, write: WriteId) {
         let announced = !self.facts.blank && self.facts.genesis == self.core.genesis();
         if !announced && !self.core.is_blank() {
-            self.founding_write.get_or_insert(write);
+            self.membership.founding_write.get_or_insert(write);
         }
     }
 
@@ -82,10 +82,15 @@ impl<S: StateMachine, M: Medium, N: RaftNetwork> Driver<S, M, N> {
 
     fn trace_write(&mut self, first: Option<LogIndex>, suffix: &EntryBatch, write: WriteId) {
         match (first, suffix.terms().last()) {
-            (Some(first), _) => self.traces.appended(&self.shared.pending, first, write),
+            (Some(first), _) => self
+                .proposals
+                .traces
+                .appended(&self.shared.pending, first, write),
             (None, Some(run)) => {
                 let at = (run.term, suffix.first(), suffix.last_index());
-                self.traces.replicated(self.shared.me.node, at, write);
+                self.proposals
+                    .traces
+                    .replicated(self.shared.me.node, at, write);
             }
             (None, None) => {}
         }
@@ -143,12 +148,16 @@ impl<S: StateMachine, M: Medium, N: RaftNetwork> Driver<S, M, N> {
             Ok(Some(id)) => {
                 // Peers remember the highest update counter of META, and refuse a node with a lower one: it is
                 // announced only once it is durable.
-                if self.founding_write.is_some_and(|write| write <= id) {
-                    self.founding_write = None;
+                if self
+                    .membership
+                    .founding_write
+                    .is_some_and(|write| write <= id)
+                {
+                    self.membership.founding_write = None;
                     self.announce_facts();
                 }
-                self.traces.durable(id);
-                self.trouble.disk_answered_at = now.mono;
+                self.proposals.traces.durable(id);
+                self.health.disk_answered_at = now.mono;
                 self.step(now, Input::Durable { id }, Cause::Other);
                 self.send_deferred(id);
                 self.forget_old_snapshots(id);
@@ -163,10 +172,10 @@ impl<S: StateMachine, M: Medium, N: RaftNetwork> Driver<S, M, N> {
     pub(super) fn check_disk_stall(&mut self, now: Now) {
         let oldest = self.log.oldest_unsynced().unwrap_or(now.mono);
         // Under load a slow disk always has an old write, although it answers.
-        let since = oldest.max(self.trouble.disk_answered_at);
+        let since = oldest.max(self.health.disk_answered_at);
         let stalls = now.mono.saturating_sub(since) > self.core.stall_limit();
-        if stalls != self.disk_stalls {
-            self.disk_stalls = stalls;
+        if stalls != self.health.disk_stalls {
+            self.health.disk_stalls = stalls;
             self.emit(match stalls {
                 true => NodeEvent::DiskStalls,
                 false => NodeEvent::DiskAnswers,

@@ -33,17 +33,17 @@ pub(in crate::node::driver) struct Pause {
 impl<S: StateMachine, M: Medium, N: RaftNetwork> Driver<S, M, N> {
     pub(super) fn check_pause(&mut self, now: Now, elapsed: Micros) {
         let commit = self.core.commit();
-        let advanced = std::mem::replace(&mut self.trouble.pause.commit, commit) != commit;
+        let advanced = std::mem::replace(&mut self.health.pause.commit, commit) != commit;
         if !self.core.is_leader() {
-            self.trouble.pause.blocked_for = 0;
+            self.health.pause.blocked_for = 0;
             return;
         }
         let full = self.core.is_out_of_room() && self.log.ready_bytes() < ROOM_FOR_RENEWALS;
         let refuses = full || self.failure.is_some();
         let waits = commit < self.core.last().index;
         let blocked = !advanced && (refuses || waits);
-        self.trouble.pause.blocked_for = if blocked {
-            self.trouble.pause.blocked_for + elapsed
+        self.health.pause.blocked_for = if blocked {
+            self.health.pause.blocked_for + elapsed
         } else {
             0
         };
@@ -51,7 +51,7 @@ impl<S: StateMachine, M: Medium, N: RaftNetwork> Driver<S, M, N> {
             if !blocked && !refuses {
                 self.end_pause(now);
             }
-        } else if self.trouble.pause.blocked_for
+        } else if self.health.pause.blocked_for
             >= MIN_BLOCKED.max(BLOCKED_TIMEOUTS * self.core.stall_limit())
         {
             self.log_time.pause(now);

@@ -73,8 +73,8 @@ impl<S: StateMachine, M: Medium, N: RaftNetwork> Driver<S, M, N> {
         let mut stalls = self.stalled_followers(now, elapsed);
         let (node, stale) = (self.shared.me.node, self.staleness());
         let (applied, commit) = (
-            self.trouble.progress.applied,
-            self.trouble.progress.known_commit,
+            self.health.progress.applied,
+            self.health.progress.known_commit,
         );
         if stale == Some(Stale::Behind) {
             stalls.push(format!(
@@ -93,7 +93,7 @@ impl<S: StateMachine, M: Medium, N: RaftNetwork> Driver<S, M, N> {
     }
 
     fn follow_own_progress(&mut self, now: Now, elapsed: Micros) {
-        let (progress, applied) = (&mut self.trouble.progress, self.shared.applied_index());
+        let (progress, applied) = (&mut self.health.progress, self.shared.applied_index());
         let lasted = |holds: bool, before: Micros| if holds { before + elapsed } else { 0 };
         let heard = std::mem::take(&mut progress.heard);
         let led = heard || self.core.is_leader();
@@ -124,10 +124,10 @@ impl<S: StateMachine, M: Medium, N: RaftNetwork> Driver<S, M, N> {
         let timeout = MIN_LEADERLESS.max(LEADERLESS_TIMEOUTS * self.core.stall_limit());
         if self.failure.is_some() {
             Some(Stale::Failed)
-        } else if self.trouble.progress.leaderless_for >= timeout {
+        } else if self.health.progress.leaderless_for >= timeout {
             Some(Stale::NoLeader)
         } else {
-            (self.trouble.progress.stalled_for >= self.longest_stall()).then_some(Stale::Behind)
+            (self.health.progress.stalled_for >= self.longest_stall()).then_some(Stale::Behind)
         }
     }
 
@@ -145,8 +145,8 @@ impl<S: StateMachine, M: Medium, N: RaftNetwork> Driver<S, M, N> {
         );
         let chunks = self.snapshots.counters().chunks_sent;
         let sends_chunks =
-            std::mem::replace(&mut self.trouble.progress.chunks_sent, chunks) != chunks;
-        let before = std::mem::take(&mut self.trouble.progress.followers);
+            std::mem::replace(&mut self.health.progress.chunks_sent, chunks) != chunks;
+        let before = std::mem::take(&mut self.health.progress.followers);
         let mut stalls = Vec::new();
         for (follower, peer) in self.followers() {
             let known = before.get(&follower).copied().unwrap_or_default();
@@ -161,7 +161,7 @@ impl<S: StateMachine, M: Medium, N: RaftNetwork> Driver<S, M, N> {
                 match_index,
                 stalled_for,
             };
-            self.trouble.progress.followers.insert(follower, seen);
+            self.health.progress.followers.insert(follower, seen);
             if stalled_for >= limit {
                 let text = format!(
                     "node {follower} makes no progress: it has acknowledged entry {match_index} of {last}, \

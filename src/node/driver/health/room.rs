@@ -37,7 +37,7 @@ pub(super) struct Room {
 
 impl<S: StateMachine, M: Medium, N: RaftNetwork> Driver<S, M, N> {
     pub(super) fn check_room(&mut self, now: Now, elapsed: Micros) {
-        let (room, timeout) = (&mut self.trouble.room, self.core.stall_limit());
+        let (room, timeout) = (&mut self.health.room, self.core.stall_limit());
         let prepared = self.log.counters().entry_bytes + self.log.ready_bytes() as u64;
         let grew = prepared > std::mem::replace(&mut room.prepared, prepared);
         let short = !self.log.fits_largest_entry();
@@ -94,7 +94,8 @@ impl<S: StateMachine, M: Medium, N: RaftNetwork> Driver<S, M, N> {
     /// The answer to [`ROOM_QUERY`]. What is left of the current segment does not count if the next one cannot be made:
     /// leadership would only move from one full disk to the next.
     pub(in crate::node::driver) fn reported_room(&self) -> ForwardOutcome {
-        let writes = !self.log.has_shortage() && !self.core.is_out_of_room() && !self.disk_stalls;
+        let writes =
+            !self.log.has_shortage() && !self.core.is_out_of_room() && !self.health.disk_stalls;
         let has_room = writes && self.failure.is_none() && !self.stopping;
         ForwardOutcome::Applied {
             index: 0,

@@ -48,11 +48,17 @@ impl<S: StateMachine, M: Medium, N: RaftNetwork> Driver<S, M, N> {
                 let mut known = addresses.iter();
                 known.any(|it| it.node == listed.node && it.address != listed.address)
             };
-            moved = self.listed.iter().filter(differs).cloned().collect();
+            moved = self
+                .membership
+                .listed
+                .iter()
+                .filter(differs)
+                .cloned()
+                .collect();
             addresses
         });
         self.network
-            .set_peers(addresses.as_deref().unwrap_or(&self.listed));
+            .set_peers(addresses.as_deref().unwrap_or(&self.membership.listed));
         self.network.set_other_addresses(&moved);
     }
 
@@ -78,19 +84,19 @@ impl<S: StateMachine, M: Medium, N: RaftNetwork> Driver<S, M, N> {
                 mine.replica.node
             )
         });
-        if self.entry_at_start.as_ref() != Some(mine) {
-            self.entry_at_start = None;
+        if self.membership.entry_at_start.as_ref() != Some(mine) {
+            self.membership.entry_at_start = None;
         }
         if let Some(advice) = &advice {
             self.emit(NodeEvent::Advice(advice.clone()));
         }
         // What there was concerned joining the cluster.
-        self.advice = advice;
+        self.health.advice = advice;
     }
 
     /// The answer to [`ADDRESS_QUERY`].
     pub(in crate::node::driver) fn offered_address(&self) -> ForwardOutcome {
-        match self.entry_at_start {
+        match self.membership.entry_at_start {
             Some(_) => ForwardOutcome::Applied {
                 index: self.core.configured_at(),
                 term: 0,
@@ -119,7 +125,7 @@ impl<S: StateMachine, M: Medium, N: RaftNetwork> Driver<S, M, N> {
         let Some(new) = moved.into_iter().nth(turn) else {
             return;
         };
-        self.auto_join.next_look = now.mono + QUERY_TIMEOUT;
+        self.membership.auto_join.next_look = now.mono + QUERY_TIMEOUT;
         let (to, shared) = (new.replica.node, Arc::clone(&self.shared));
         let change = move |answer| {
             if let Ok(ForwardOutcome::Applied {

@@ -50,16 +50,20 @@ enum Fate {
 impl<S: StateMachine, M: Medium, N: RaftNetwork> Driver<S, M, N> {
     /// Updates the address of a member that has moved, or adds a waiting node, while no other change is in progress.
     pub(in crate::node::driver) fn drive_membership(&mut self, now: Now) {
-        if now.mono < self.auto_join.next_look || !self.core.is_leader() {
+        if now.mono < self.membership.auto_join.next_look || !self.core.is_leader() {
             return;
         }
-        self.auto_join.next_look = now.mono + LOOK_INTERVAL;
+        self.membership.auto_join.next_look = now.mono + LOOK_INTERVAL;
         let ends = self.stopping || self.failure.is_some();
-        if ends || self.change.is_some() || self.core.has_no_room() || !self.core.may_change() {
+        if ends
+            || self.membership.change.is_some()
+            || self.core.has_no_room()
+            || !self.core.may_change()
+        {
             return;
         }
         self.follow_moved_member(now);
-        if self.auto_join.wanted
+        if self.membership.auto_join.wanted
             && let Some(new) = self.next_to_join()
         {
             self.add_learner(now, new);
@@ -71,7 +75,10 @@ impl<S: StateMachine, M: Medium, N: RaftNetwork> Driver<S, M, N> {
         let current = self.core.configuration()?.clone();
         let waiting = self.network.blank_nodes();
         let still = |who: &ReplicaId| waiting.iter().any(|(other, _)| other == who);
-        self.auto_join.left_out.retain(|who, _| still(who));
+        self.membership
+            .auto_join
+            .left_out
+            .retain(|who, _| still(who));
         let mut first = None;
         for (who, facts) in &waiting {
             match fate(&current, &waiting, *who, facts) {
@@ -79,7 +86,7 @@ impl<S: StateMachine, M: Medium, N: RaftNetwork> Driver<S, M, N> {
                     first = first.or_else(|| Some(member_info(*who, facts)));
                 }
                 Fate::LeftOut(why) => {
-                    if self.auto_join.left_out.insert(*who, why) != Some(why) {
+                    if self.membership.auto_join.left_out.insert(*who, why) != Some(why) {
                         self.emit(NodeEvent::LeftOut { who: *who, why });
                     }
                 }
@@ -101,7 +108,7 @@ impl<S: StateMachine, M: Medium, N: RaftNetwork> Driver<S, M, N> {
             self.emit(NodeEvent::AddedByItself { who, address });
         } else {
             // An event has the reason.
-            self.auto_join.next_look = now.mono + AFTER_REFUSAL;
+            self.membership.auto_join.next_look = now.mono + AFTER_REFUSAL;
         }
     }
 }

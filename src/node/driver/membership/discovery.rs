@@ -51,14 +51,25 @@ impl Discovery {
 impl<S: StateMachine, M: Medium, N: RaftNetwork> Driver<S, M, N> {
     /// Asks one member after the other for its peers, while this node is blank.
     pub(in crate::node::driver) fn discover_members(&mut self, now: Now) {
-        let is_due = self.discovery.next_query.is_some_and(|at| at <= now.mono);
+        let is_due = self
+            .membership
+            .discovery
+            .next_query
+            .is_some_and(|at| at <= now.mono);
         if !is_due || !self.core.is_blank() {
             return;
         }
-        self.discovery.next_query = Some(now.mono + QUERY_INTERVAL);
-        self.discovery.members.rotate_left(1);
+        self.membership.discovery.next_query = Some(now.mono + QUERY_INTERVAL);
+        self.membership.discovery.members.rotate_left(1);
         let connected = |node: &&NodeId| self.core.peer(**node).is_some_and(|it| it.connected);
-        let Some(member) = self.discovery.members.iter().find(connected).copied() else {
+        let Some(member) = self
+            .membership
+            .discovery
+            .members
+            .iter()
+            .find(connected)
+            .copied()
+        else {
             return;
         };
         let inbox = Arc::clone(&self.shared.inbox);
@@ -84,9 +95,16 @@ impl<S: StateMachine, M: Medium, N: RaftNetwork> Driver<S, M, N> {
             return;
         }
         for peer in peers {
-            match self.listed.iter().position(|it| it.node == peer.node) {
-                Some(at) if at >= self.discovery.configured => self.listed[at] = peer,
-                None if peer.node != self.shared.me.node => self.listed.push(peer),
+            match self
+                .membership
+                .listed
+                .iter()
+                .position(|it| it.node == peer.node)
+            {
+                Some(at) if at >= self.membership.discovery.configured => {
+                    self.membership.listed[at] = peer
+                }
+                None if peer.node != self.shared.me.node => self.membership.listed.push(peer),
                 _ => {}
             }
         }

@@ -30,8 +30,8 @@ impl<S: StateMachine, M: Medium, N: RaftNetwork> Driver<S, M, N> {
     }
 
     pub(in crate::node::driver) fn warn_of_single(&mut self) {
-        if self.core.has_outgrown_single() && !self.trouble.warned_of_single {
-            self.trouble.warned_of_single = true;
+        if self.core.has_outgrown_single() && !self.membership.warned_of_single {
+            self.membership.warned_of_single = true;
             tracing::warn!(
                 node = self.shared.me.node,
                 "the cluster has other members, and this node still has `single`: set `join = true` and `list` \

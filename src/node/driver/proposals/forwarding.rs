@@ -100,14 +100,14 @@ impl<S: StateMachine, M: Medium, N: RaftNetwork> Driver<S, M, N> {
         }
         if !queues.leader_answers.is_empty()
             && let Some(last) = (self.shared.forwarded).answered(queues.leader_answers.drain(..))
-            && last.index > self.leader_applied.index
+            && last.index > self.proposals.leader_applied.index
         {
-            self.leader_applied = last;
+            self.proposals.leader_applied = last;
         }
         // The entries may arrive in a later turn than the answer.
-        if self.leader_applied.index > self.core.commit() {
+        if self.proposals.leader_applied.index > self.core.commit() {
             self.core
-                .learn_commit(self.leader_applied, &mut self.scratch);
+                .learn_commit(self.proposals.leader_applied, &mut self.scratch);
             self.outputs.extend(self.scratch.drain(..));
             self.execute_all(now, &mut Cause::Other);
         }
@@ -150,7 +150,7 @@ impl<S: StateMachine, M: Medium, N: RaftNetwork> Driver<S, M, N> {
             ..
         } = forward;
         let position = match line {
-            Some(at) => match self.peer_streams.enter(from.node, at) {
+            Some(at) => match self.proposals.peer_streams.enter(from.node, at) {
                 Some(position) => Some(position),
                 None => return reply.answer(Ok(ForwardOutcome::Overtaking)),
             },

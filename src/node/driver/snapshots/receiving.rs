@@ -204,9 +204,9 @@ impl<S: StateMachine, M: Medium, N: RaftNetwork> Driver<S, M, N> {
         }
         self.note_first_configuration(id);
         // The outcomes of entries that the snapshot covers are not known here.
-        self.shared.pending.abandon_after(self.dispatched);
-        self.backlog.clear();
-        self.dispatched = last.index;
+        self.shared.pending.abandon_after(self.applying.dispatched);
+        self.applying.backlog.clear();
+        self.applying.dispatched = last.index;
         self.restore_skips();
         let snapshots = &mut self.snapshots;
         (snapshots.cut_at, snapshots.bytes_since) = (last.index, 0);
