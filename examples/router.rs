@@ -37,7 +37,13 @@ pub(crate) async fn start(args: &[String]) -> Result<(RaftNode, Edge), Box<dyn E
         _ => Cluster::new(dir.join("log"), credentials, own.parse()?, peers),
     };
     let cluster = cluster.client_endpoint(format!("http://{}", listener.local_addr()?));
-    let node = RaftNode::new(config, RouterStateMachine::new(), cluster).await?;
+    // So that a trial runs in a container. Leave it out for real data.
+    let log = conveyor_raft::wal::LogOptions {
+        allow_unsupported_fs: true,
+        ..Default::default()
+    };
+    let builder = RaftNode::builder(config).log(log);
+    let node = builder.start(RouterStateMachine::new(), cluster).await?;
 
     let handle = node.clone();
     let sources = service_fn(move |call| {

@@ -22,6 +22,7 @@ const IDENTITY: LogIdentity = LogIdentity {
 fn options() -> LogOptions {
     LogOptions {
         segment_bytes: 8 << 20,
+        allow_unsupported_fs: true,
         ..LogOptions::default()
     }
 }

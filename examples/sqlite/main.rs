@@ -37,7 +37,12 @@ async fn serve(name: &str, node_id: u64, backup: Option<&&str>) -> Result<()> {
     (config.node_id, syncs.every_entries) = (node_id, 1_000);
     let builder = RaftNode::builder(config).snapshots(syncs).auto_join(true);
     let store = OnDisk::new(Sqlite::open(&dir)?)?;
-    let node = builder.start(store, cluster).await?;
+    // So that a trial runs in a container. Leave it out for real data.
+    let log = conveyor_raft::wal::LogOptions {
+        allow_unsupported_fs: true,
+        ..Default::default()
+    };
+    let node = builder.log(log).start(store, cluster).await?;
     let socket = UnixSocket::bind(format!("{name}-{node_id}.sock"))?;
     let edge =
         EdgeBuilder::new(options).serve_machine(node.clone(), socket, empty, |view, sql| {

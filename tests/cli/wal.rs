@@ -21,6 +21,7 @@ fn options() -> LogOptions {
     LogOptions {
         segment_bytes: 8 << 20,
         ready_window_bytes: 4 << 20,
+        allow_unsupported_fs: true,
         ..LogOptions::default()
     }
 }

@@ -310,7 +310,12 @@ mod tests {
             dir.path().join("data"),
             certs.credentials(1).expect("node 1"),
         );
-        let node = RaftNode::new(RaftConfig::default(), RouterStateMachine::new(), cluster).await;
+        let log = crate::wal::LogOptions {
+            allow_unsupported_fs: true,
+            ..Default::default()
+        };
+        let builder = RaftNode::builder(RaftConfig::default()).log(log);
+        let node = builder.start(RouterStateMachine::new(), cluster).await;
         let node = node.expect("starts");
         let (send, mut messages) = mpsc::channel(100);
         let leaked = LeakedRoom(Arc::default());

@@ -47,8 +47,11 @@ impl Place {
             keep_tail_entries: 5,
             ..SnapshotOptions::default()
         };
-        let builder = RaftNode::builder(RaftConfig::default()).snapshots(snapshots);
-        let node = builder.start(RouterStateMachine::new(), cluster).await;
+        let builder = builder().snapshots(snapshots);
+        let node = builder
+            .log(log)
+            .start(RouterStateMachine::new(), cluster)
+            .await;
         let node = node.expect("starts");
         while !node.is_leader() {
             tokio::time::sleep(Duration::from_millis(2)).await;
@@ -96,6 +99,13 @@ fn copy(from: &Path, to: &Path) {
     for (name, bytes) in bytes(from) {
         fs::write(to.join(name), bytes).expect("written");
     }
+}
+
+fn builder() -> crate::NodeBuilder {
+    RaftNode::builder(RaftConfig::default()).log(LogOptions {
+        allow_unsupported_fs: true,
+        ..LogOptions::default()
+    })
 }
 
 #[tokio::test]
@@ -177,7 +187,7 @@ async fn a_directory_in_use_damaged_or_without_state_is_refused() {
         ([127, 0, 0, 1], 0).into(),
         [],
     );
-    let node = RaftNode::new(RaftConfig::default(), RouterStateMachine::new(), waits).await;
+    let node = builder().start(RouterStateMachine::new(), waits).await;
     node.expect("starts").shutdown().await;
     assert!(refusal(&place.path("blank")).contains("never a member"));
 }
@@ -226,6 +236,7 @@ fn by_hand(dir: &Path, entries: &[NewEntry], snapshot: Option<LogId>) {
     let sink: EventSink = Arc::new(move |event| _ = sender.send(event));
     let options = LogOptions {
         segment_bytes: 8 << 20,
+        allow_unsupported_fs: true,
         ..LogOptions::default()
     };
     let medium = MappedDir::open(dir, sink, &options).expect("a directory");

@@ -16,6 +16,7 @@ async fn a_node_that_a_repair_left_without_entries_is_neither_blank_nor_confirme
     let certs = certs::generate("test", &[1], &[]).expect("certificates");
     let options = LogOptions {
         segment_bytes: 8 << 20,
+        allow_unsupported_fs: true,
         ..LogOptions::default()
     };
     let start = async || {

@@ -18,8 +18,10 @@ const SECOND: u64 = 1_000_000;
 fn open(dir: &Path) -> Result<(LogStorage<MappedDir>, Receiver<MediumEvent>), OpenError> {
     let (sender, events) = channel();
     let sink = Arc::new(move |event| _ = sender.send(event));
-    let medium = MappedDir::open(dir, sink, &small())?;
-    Ok((LogStorage::open_checked(medium, IDENTITY, small())?, events))
+    let mut options = small();
+    options.allow_unsupported_fs = true;
+    let medium = MappedDir::open(dir, sink, &options)?;
+    Ok((LogStorage::open_checked(medium, IDENTITY, options)?, events))
 }
 
 /// The looks at the disk that were begun since the last call.
