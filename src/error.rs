@@ -317,3 +317,15 @@ impl From<ForwardOutcome> for ProposeError {
         }
     }
 }
+
+/// Why [`RaftNode::finalize_upgrade`](crate::RaftNode::finalize_upgrade) has failed. The call is safe to repeat.
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+#[non_exhaustive]
+pub enum UpgradeError {
+    /// Members run an older program or are not connected, and the text names them. Nothing has changed.
+    #[error("the upgrade cannot be finalised: {0}")]
+    NotReady(String),
+    /// No leader has committed the upgrade in time. It may still take effect.
+    #[error("the upgrade was not committed in time, but may still be: try again")]
+    Unknown,
+}

@@ -137,7 +137,7 @@ pub use core::{RaftCore, RaftRole};
 #[doc(inline)]
 pub use error::{
     Certainty, ChangeError, LeaderHint, ProposeError, ReadError, SessionRefusal, StartError,
-    TransferError, WaitError,
+    TransferError, UpgradeError, WaitError,
 };
 pub use labels::label_cluster;
 pub use network::RaftNetwork;

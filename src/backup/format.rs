@@ -14,7 +14,8 @@
 //!  80    8 groups
 //!  88    8 bytes of the body
 //!  96    8 bytes of the state, which the body is when it is decompressed
-//! 104    4 feature level of the cluster
+//! 104    2 feature level of the cluster
+//! 106    2 version of the state machine, minus 1
 //! 108    4 0
 //! 112    4 crc-32 of the body
 //! 116    4 crc-32 of the bytes before
@@ -51,7 +52,8 @@ pub struct BackupInfo {
     pub sidecars: u64,
     /// Groups in the state.
     pub groups: u64,
-    /// Feature level of the cluster.
+    /// The feature level of the cluster, plus 65,536 for each [version](crate::StateMachine::VERSIONS) of the state
+    /// machine after the first.
     pub feature_level: u32,
 }
 

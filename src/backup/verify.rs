@@ -7,7 +7,8 @@ use std::path::Path;
 use super::compression::{BUFFER, BackupLimits, Compression, decompress, unwrap};
 use super::format::{BackupInfo, HEAD_LEN, Head};
 use super::job::Job;
-use crate::core::FEATURES;
+use crate::core::{FEATURES, Versions, digests_conflict};
+use crate::node::versions::check_versions;
 use crate::state_machine::{RestoreError, StateMachine};
 
 /// A backup that passed every check.
@@ -63,12 +64,8 @@ pub fn verify<S: StateMachine>(
     input.read_exact(&mut head).map_err(cut_short)?;
     let head = Head::open(&head).map_err(|error| invalid(error.to_string()))?;
     let (info, body) = (head.info(), head.body());
-    if info.feature_level > FEATURES.1 {
-        return Err(invalid(format!(
-            "its cluster was at feature level {}, this program supports {}: use a newer one",
-            info.feature_level, FEATURES.1
-        )));
-    }
+    let supported = check_versions::<S>(Versions::unpack(info.feature_level), FEATURES.1);
+    supported.map_err(|why| invalid(why.to_string()))?;
     limits.allow(body.state_len, body.len)?;
     let mut packed = Hashed::new((&mut *input).take(body.len));
     let mut state = Hashed::new(decompress(body.compression, &mut packed, limits)?);
@@ -91,7 +88,7 @@ pub fn verify<S: StateMachine>(
     if rest? > 0 || state_len != body.state_len || input.read(&mut [0])? > 0 {
         return Err(invalid("bytes are left over after its state"));
     }
-    if machine.digest() != info.digest {
+    if digests_conflict(machine.digest(), info.digest, S::DIGEST_TAG) {
         return Err(invalid("the digest of its state does not match"));
     }
     Ok(Verified {

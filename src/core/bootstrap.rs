@@ -8,6 +8,7 @@
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
+use super::features::Versions;
 use super::interface::BootstrapMembers;
 use super::message::{Found, FoundReply, FoundStatus, Message};
 use super::peer::Peer;
@@ -125,12 +126,15 @@ impl RaftCore {
             priority: 0,
         });
         // They may run different releases.
-        let known = members.iter().map(|member| member.features.1);
-        let level = known.min().unwrap_or(self.features.0);
+        let mut common = Versions::unpack(self.features.1);
+        for member in &mut members {
+            let newest = Versions::unpack(member.features.1);
+            (common, member.features.1) = (common.lowest(newest), newest.level);
+        }
         members.sort_by_key(|member| member.replica);
         let configuration = Arc::new(Configuration {
             incoming: members,
-            feature_level: level,
+            feature_level: common.pack(),
             ..Configuration::default()
         });
         self.genesis = self.me.incarnation;

@@ -140,7 +140,7 @@ impl Configuration {
             return Err("that data directory is a member already");
         }
         // It could not read the configuration.
-        if new.features.1 < self.feature_level {
+        if new.features.1 < self.versions().level {
             return Err("its release does not know the cluster's feature level; use a newer one");
         }
         self.learners.push(new.clone());

@@ -58,7 +58,8 @@ pub struct Configuration {
     pub promotions: Vec<Promotion>,
     /// Removed replicas, which can never be members again.
     pub tombstones: Vec<ReplicaId>,
-    /// Feature level of the replicated state.
+    /// The feature level of the replicated state, plus 65,536 for each [version](crate::StateMachine::VERSIONS) of the
+    /// state machine after the first.
     pub feature_level: u32,
     /// Entries that no state machine applies, ascending.
     pub skipped: Vec<LogIndex>,

@@ -13,6 +13,12 @@ use crate::types::{LogIndex, Micros, NodeId, ReplicaId};
 /// Digests kept. Replicas that are further apart are not compared.
 const KEPT: usize = 64;
 
+/// Whether two digests show different states. Those that differ in the bits of `tag` come from different programs, and
+/// show nothing.
+pub(crate) fn digests_conflict(one: u128, other: u128, tag: u128) -> bool {
+    one != other && (one ^ other) & tag == 0
+}
+
 /// Index and digest, oldest first.
 #[derive(Debug, Default)]
 #[cfg_attr(test, derive(Clone))]
@@ -56,6 +62,8 @@ pub(super) struct Digests {
     /// Digests of the other members, as leader.
     others: BTreeMap<LogIndex, BTreeMap<ReplicaId, u128>>,
     disagreement: Option<Disagreement>,
+    /// See [`digests_conflict`].
+    tag: u128,
 }
 
 impl Digests {
@@ -92,6 +100,11 @@ impl Digests {
 }
 
 impl RaftCore {
+    /// Sets the bits of a digest that name the program which made it.
+    pub(crate) fn set_digest_tag(&mut self, tag: u128) {
+        self.digests.tag = tag;
+    }
+
     /// The own state has this digest at `index`.
     pub(super) fn note_digest(
         &mut self,
@@ -159,7 +172,9 @@ impl RaftCore {
         let right = known.iter().map(|(_, digest)| *digest).find(|digest| {
             configuration.is_quorum(|who| self.digest_of(who, index) == Some(*digest))
         });
-        let differ = known.iter().any(|(_, digest)| *digest != known[0].1);
+        let conflicts =
+            |one| (known.iter()).any(|it| digests_conflict(one, it.1, self.digests.tag));
+        let differ = known.iter().any(|(_, digest)| conflicts(*digest));
         match right {
             Some(digest) => {
                 self.digests.agreed.add(index, digest);
@@ -183,13 +198,14 @@ impl RaftCore {
         let (Some(own), Some(agreed)) = (own, agreed) else {
             return;
         };
-        if own == agreed || self.failed {
+        if !digests_conflict(own, agreed, self.digests.tag) || self.failed {
             return;
         }
         out.push(Output::Event(Event::Diverged { index, own, agreed }));
         let text = format!(
-            "state digest differs from the quorum's at index {index}: memory, disk or program of this node \
-             is faulty; move its data directory away, start the node with an empty one, and `replace` it"
+            "state digest differs from the quorum's at index {index}: if this node runs another program \
+             than the others, restart it with theirs. Only if it still differs then, its stored state is wrong: \
+             move its data directory away, start the node with an empty one, and `replace` it"
         );
         self.fail(text, out);
     }

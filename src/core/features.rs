@@ -1,60 +1,203 @@
-//! The feature level of the cluster.
+//! The versions of the cluster: the feature level of this crate, and the version of the state machine.
 //!
-//! The level is part of the configuration. New kinds of entries and formats are used from their level on,
-//! when every member knows them: the leader raises the level once the hello of each connected member says
-//! that it knows the next one. The level never falls.
+//! Both are part of the configuration, and neither ever falls. The leader raises them once every member is connected
+//! and its hello states newer ones. If a hello says that its node holds upgrades, the leader waits for an operator. The
+//! hold needs no record in the log: nothing rises without that node's hello.
+//!
+//! Hellos, configurations and backups have one `u32` for all this. Earlier releases read it as a feature level, so they
+//! refuse a cluster whose state machine is beyond version 1.
+//!
+//! | bits | meaning |
+//! |---|---|
+//! | 0 to 14 | the feature level |
+//! | 15 | in a hello: the node holds upgrades |
+//! | 16 to 31 | the version of the state machine, minus 1 |
 
-use super::{Configuration, RaftCore};
+use std::fmt;
 
-/// A configuration is at a feature level that this release does not know.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
-#[error(
-    "the cluster is at feature level {level}, and this release knows levels up to {known}: \
-     start this node with a release that knows level {level}, as the other members do"
-)]
-pub(crate) struct UnknownLevel {
-    level: u32,
-    known: u32,
+use super::{Configuration, Output, RaftCore};
+use crate::types::{NodeId, ReplicaId};
+
+const HOLDS: u32 = 1 << 15;
+/// A hold keeps no cluster below this level, which the scheduler needs.
+const LOWEST_HELD: u32 = 2;
+
+/// The versions that a cluster is at, or the newest that a program supports.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) struct Versions {
+    pub(crate) level: u32,
+    pub(crate) machine: u16,
 }
 
-/// Why a release that knows levels up to `known` cannot use a configuration, if so.
-pub(crate) fn is_beyond(configuration: &Configuration, known: u32) -> Option<UnknownLevel> {
-    let level = configuration.feature_level;
-    (level > known).then_some(UnknownLevel { level, known })
+impl Versions {
+    pub(crate) fn unpack(word: u32) -> Self {
+        Self {
+            level: word & (HOLDS - 1),
+            machine: ((word >> 16) as u16).saturating_add(1),
+        }
+    }
+
+    pub(crate) fn pack(self) -> u32 {
+        self.level | u32::from(self.machine.saturating_sub(1)) << 16
+    }
+
+    /// Whether neither number is below that of `other`.
+    pub(crate) fn covers(self, other: Self) -> bool {
+        self.lowest(other) == other
+    }
+
+    pub(crate) fn lowest(self, other: Self) -> Self {
+        Self {
+            level: self.level.min(other.level),
+            machine: self.machine.min(other.machine),
+        }
+    }
+
+    pub(crate) fn highest(self, other: Self) -> Self {
+        Self {
+            level: self.level.max(other.level),
+            machine: self.machine.max(other.machine),
+        }
+    }
+
+    /// Checks that a program which supports up to `known` is not too old for these versions.
+    pub(crate) fn check(self, known: Self) -> Result<(), Unsupported> {
+        if self.level > known.level {
+            return Err(Unsupported::Level(self.level, known.level));
+        }
+        if self.machine > known.machine {
+            return Err(Unsupported::Newer(self.machine, known.machine));
+        }
+        Ok(())
+    }
+}
+
+impl fmt::Display for Versions {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match (self.level, self.machine) {
+            (level, 1) => write!(f, "feature level {level}"),
+            (level, machine) => write!(f, "version {machine} with feature level {level}"),
+        }
+    }
+}
+
+/// What a node says about upgrades in its hello.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) struct Support {
+    pub(crate) newest: Versions,
+    pub(crate) holds: bool,
+}
+
+impl Support {
+    fn unpack(word: u32) -> Self {
+        Self {
+            newest: Versions::unpack(word),
+            holds: word & HOLDS != 0,
+        }
+    }
+
+    pub(crate) fn pack(self) -> u32 {
+        self.newest.pack() | if self.holds { HOLDS } else { 0 }
+    }
+}
+
+/// This program cannot work with a cluster or its data. Each variant has their number, and then the program's.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
+pub(crate) enum Unsupported {
+    #[error(
+        "the cluster is at feature level {0}, and this release knows levels up to {1}: \
+         use a newer release, which knows level {0}"
+    )]
+    Level(u32, u32),
+    #[error(
+        "the cluster is at version {0} of the state machine, and this program supports versions up to {1}: \
+         use a newer program, which supports version {0}"
+    )]
+    Newer(u16, u16),
+    #[error(
+        "the data is of version {0} of the state machine, and this program supports versions from {1} on: \
+         use a program that supports both until the upgrade is finalised and a snapshot has replaced that data"
+    )]
+    Older(u16, u16),
+}
+
+impl Configuration {
+    pub(crate) fn versions(&self) -> Versions {
+        Versions::unpack(self.feature_level)
+    }
 }
 
 impl RaftCore {
-    /// The highest level that this release knows.
+    /// The packed [`Support`] of this node.
     pub(crate) fn knows_level(&self) -> u32 {
         self.features.1
     }
 
-    /// The level of the configuration in force; 0 without one.
+    /// The packed [`Versions`] of the configuration in force; 0 without one.
     pub(crate) fn feature_level(&self) -> u32 {
         self.configuration().map_or(0, |c| c.feature_level)
     }
 
-    /// Pretends to be another release.
-    #[cfg(any(test, feature = "sim"))]
+    /// Sets the lowest feature level of this node, and its packed [`Support`].
     pub(crate) fn set_features(&mut self, features: (u32, u32)) {
         self.features = features;
     }
 
-    /// Returns `current` at the highest level that all members know, if that is higher than its own.
-    pub(super) fn raised(&self, current: &Configuration) -> Option<Configuration> {
-        let knows = |who| {
-            if who == self.me {
-                return Some(self.features.1);
-            }
-            let peer = self.counted_peer(who).filter(|peer| peer.control.is_some());
-            peer.map(|peer| peer.hello.knows_level)
-        };
-        // `None` is the minimum: a member that is not connected holds the level back.
-        let level = current.members().map(|member| knows(member.replica));
-        let level = level.min().flatten()?;
-        (level > current.feature_level).then(|| Configuration {
-            feature_level: level,
-            ..current.clone()
-        })
+    /// What each member supports, if it is connected.
+    pub(crate) fn support(&self) -> impl Iterator<Item = (NodeId, Option<Support>)> {
+        let members = self.configuration().into_iter().flat_map(|it| it.members());
+        members.map(|member| (member.replica.node, self.support_of(member.replica)))
     }
+
+    fn support_of(&self, who: ReplicaId) -> Option<Support> {
+        if who == self.me {
+            return Some(Support::unpack(self.features.1));
+        }
+        let peer = self.counted_peer(who).filter(|peer| peer.control.is_some());
+        peer.map(|peer| Support::unpack(peer.hello.knows_level))
+    }
+
+    /// What all members support, and whether any holds upgrades. It is unknown while one is not connected.
+    fn common_support(&self) -> Option<Support> {
+        let mut all = Support::unpack(self.features.1);
+        for (_, one) in self.support() {
+            let one = one?;
+            all.newest = all.newest.lowest(one.newest);
+            all.holds |= one.holds;
+        }
+        Some(all)
+    }
+
+    /// Returns `current` at newer versions, if it can rise without an operator.
+    pub(super) fn raised(&self, current: &Configuration) -> Option<Configuration> {
+        if current.versions() == Versions::unpack(self.features.1) {
+            return None;
+        }
+        let all = self.common_support()?;
+        match all.holds {
+            true => raise(current, all.newest.lowest(Versions::unpack(LOWEST_HELD))),
+            false => raise(current, all.newest),
+        }
+    }
+
+    /// Raises the cluster to `target` despite any hold, if this node leads and all members support it. The caller
+    /// repeats this until it sees the result committed.
+    pub(crate) fn finalize_upgrade(&mut self, target: Versions, out: &mut Vec<Output>) {
+        if self.is_leader()
+            && self.is_voter()
+            && self.may_change()
+            && !self.no_room
+            && (self.common_support()).is_some_and(|all| all.newest.covers(target))
+            && let Some(next) = self.configuration().and_then(|it| raise(it, target))
+        {
+            self.append_configuration(next, out);
+        }
+    }
+}
+
+fn raise(current: &Configuration, to: Versions) -> Option<Configuration> {
+    (!current.versions().covers(to)).then(|| Configuration {
+        feature_level: current.versions().highest(to).pack(),
+        ..current.clone()
+    })
 }

@@ -78,7 +78,7 @@ pub struct PeerHello {
     pub repairing: bool,
     /// The incarnation that created its cluster.
     pub genesis: Incarnation,
-    /// The highest feature level that its release knows.
+    /// The newest versions that it supports, packed as in its hello.
     pub knows_level: u32,
     /// The address at which peers reach the node.
     pub peer_address: String,

@@ -60,7 +60,7 @@ impl RaftCore {
             && !self.is_transferring()
     }
 
-    fn append_configuration(&mut self, next: Configuration, out: &mut Vec<Output>) {
+    pub(super) fn append_configuration(&mut self, next: Configuration, out: &mut Vec<Output>) {
         let index = self.log.last().index + 1;
         let configuration = Arc::new(next);
         self.log.append(self.hard.term, 1);

@@ -129,8 +129,9 @@ use bootstrap::Bootstrap;
 pub(crate) use bootstrap::REMOVED;
 pub(crate) use configuration::FEATURES;
 use digests::Digests;
+pub(crate) use digests::digests_conflict;
 use election::Campaign;
-pub(crate) use features::{UnknownLevel, is_beyond};
+pub(crate) use features::{Support, Unsupported, Versions};
 use peer::Peer;
 use reads::Reads;
 use repair::Repair;
@@ -224,7 +225,7 @@ pub struct RaftCore {
     out_of_room: bool,
     /// The state machine stopped at this entry.
     quarantined: Option<LogIndex>,
-    /// Lowest and highest feature level of this release.
+    /// The lowest feature level of this release, and the packed [`Support`] of this node.
     features: (u32, u32),
     failed: bool,
 }

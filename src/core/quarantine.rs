@@ -6,7 +6,7 @@
 //! leadership to any voter whose state machine works. If all have stopped it must lead, or the entry that
 //! skips the poisoned one could never be committed.
 
-use super::{Change, Output, RaftCore, RaftRole, ReplicaState};
+use super::{Change, Output, RaftCore, RaftRole, ReplicaState, Versions};
 use crate::types::{LogIndex, Micros};
 
 /// Additional election timeouts before it campaigns.
@@ -77,6 +77,9 @@ impl RaftCore {
         if self.quarantined != Some(*index) {
             return Some("the leader's state machine has not stopped at that entry");
         }
+        if self.configurations.iter().any(|(at, _)| at == index) {
+            return Some("that entry is an upgrade, which later commands need: mend the program");
+        }
         let mut reachable = self
             .others
             .iter()
@@ -86,7 +89,7 @@ impl RaftCore {
                 "a member has applied that entry, so the others can too: mend them, or remove that member first",
             );
         }
-        let exact = self.feature_level() >= TELLS_STOP;
+        let exact = Versions::unpack(self.feature_level()).level >= TELLS_STOP;
         let quorum = self.is_quorum_with(|peer| match peer.applied {
             Some((applied, ReplicaState::Quarantined)) if exact => {
                 applied == index.saturating_sub(1)

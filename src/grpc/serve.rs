@@ -22,6 +22,7 @@ use crate::node::handle::intake::Intake;
 use crate::proto::backup_server::{self, BackupServer};
 use crate::proto::cluster_server::{self, ClusterServer};
 use crate::proto::machine_server::{self, Machine, MachineServer};
+use crate::proto::upgrade_server::{self, UpgradeServer};
 use crate::proto::{FILE_DESCRIPTOR_SET, MACHINE_DESCRIPTOR_SET};
 use crate::state_machine::StateMachine;
 use crate::types::ReplicaId;
@@ -346,6 +347,7 @@ impl EdgeBuilder {
             .register_encoded_file_descriptor_set(MACHINE_DESCRIPTOR_SET)
             .with_service_name(machine_server::SERVICE_NAME)
             .with_service_name(cluster_server::SERVICE_NAME)
+            .with_service_name(upgrade_server::SERVICE_NAME)
             .with_service_name(backup_server::SERVICE_NAME)
             .with_service_name(tonic_health::pb::health_server::SERVICE_NAME);
         let mut prepared = self.prepare(&node, listener.into(), reflection, empty)?;
@@ -377,7 +379,6 @@ impl EdgeBuilder {
         let connections = Arc::<Connections>::default();
         let security = self.secure(node, &address, &connections)?;
         let (trust, limits) = (security.trust(), self.options.limits);
-        let intake = Intake::new(node.clone());
         let roles = Roles::new(self.options.roles.clone());
         let routes = reflect(self.hosted.describe(reflection), &roles, limits)?;
         let mut routes = self.hosted.add_to(routes, &roles)?;
@@ -390,12 +391,14 @@ impl EdgeBuilder {
         } else {
             routes = routes.add_service(tonic_errors::NoBackups);
         }
-        let cluster = ClusterServer::new(ClusterService {
+        let cluster = Arc::new(ClusterService {
             node: node.clone(),
             roles: roles.clone(),
             questions: (node.budgets_in_use()).semaphore("questions to all members", MAX_QUESTIONS),
         });
-        let cluster = accepting!(cluster, limits.max_message_bytes);
+        let upgrade = UpgradeServer::from_arc(Arc::clone(&cluster));
+        routes = routes.add_service(accepting!(upgrade, limits.max_message_bytes));
+        let cluster = accepting!(ClusterServer::from_arc(cluster), limits.max_message_bytes);
         let names = health::Names {
             backup: backup.is_some(),
             itself_is_liveness: self.operator_pods,
@@ -415,7 +418,7 @@ impl EdgeBuilder {
         Ok(Prepared {
             ports,
             limits,
-            intake,
+            intake: Intake::new(node.clone()),
             direct: DirectMethods::default(),
             edge: Edge {
                 address,

@@ -115,9 +115,9 @@ pub struct LocalFacts {
     pub repairing: bool,
     /// Incarnation of the cluster's founder; none while blank.
     pub genesis: Incarnation,
-    /// The highest feature level that its release supports.
+    /// The newest feature level and state machine version that it supports, and whether it holds upgrades.
     pub knows_level: u32,
-    /// The cluster's feature level, which a peer must support; 0 while blank.
+    /// The cluster's feature level and state machine version, which a peer must support; 0 while blank.
     pub needs_level: u32,
     /// The update counter of META; if it falls, the directory was restored from an old copy.
     pub meta_seq: u64,

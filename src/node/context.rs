@@ -23,6 +23,7 @@ use super::proposal::envelope::encode;
 use super::proposal::forwarded::ForwardedProposals;
 use super::proposal::pending::{PendingProposal, PendingProposals, Reply};
 use super::status::{NodeView, PublishedStatus, Retried, Stale};
+use super::versions::needed_by;
 use super::watch::Feed;
 use crate::concurrency::lock;
 use crate::config::{Budgets, limits};
@@ -73,6 +74,8 @@ pub(crate) struct NodeContext<S: StateMachine> {
     lease: AtomicU64,
     /// The entry at which the state machine stopped; 0 while it runs.
     stopped_at: AtomicU64,
+    /// That entry could not be decoded.
+    pub(super) stopped_unread: AtomicBool,
     /// The highest index known committed. Raised before any peer hears of it.
     commit: AtomicU64,
     pub(crate) stopped: watch::Sender<bool>,
@@ -133,6 +136,7 @@ impl<S: StateMachine> NodeContext<S> {
             confirmed: AtomicBool::new(true),
             lease: AtomicU64::new(0),
             stopped_at: AtomicU64::new(0),
+            stopped_unread: AtomicBool::new(false),
             commit: AtomicU64::new(id.index),
             stopped: watch::Sender::new(false),
             leading: watch::Sender::new(None),
@@ -277,6 +281,7 @@ impl<S: StateMachine> NodeContext<S> {
 
     /// Proposes a command that is due by log time, and counts the leases that it ends.
     pub(super) fn propose_due(&self, command: &S::Command) -> Result<(), CommandError> {
+        needed_by::<S>(command)?;
         let payload = encode::<S>(None, command)?;
         let metrics = Arc::clone(&self.lease_metrics);
         let count = move |response| {

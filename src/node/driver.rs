@@ -19,6 +19,7 @@ mod snapshots;
 #[cfg(any(test, feature = "sim"))]
 mod statements;
 mod transfer;
+mod upgrades;
 mod writes;
 
 use std::collections::VecDeque;
@@ -168,6 +169,7 @@ impl<S: StateMachine, M: Medium, N: RaftNetwork> Driver<S, M, N> {
             stopping: false,
         };
         driver.note_opened_store();
+        driver.core.set_digest_tag(S::DIGEST_TAG);
         driver.restore_skips();
         driver.membership.entry_at_start = driver.own_entry().cloned();
         driver.check_own_address();
@@ -206,6 +208,7 @@ impl<S: StateMachine, M: Medium, N: RaftNetwork> Driver<S, M, N> {
             .for_each(|event| self.snapshot_event(now, event));
         self.pass_answers(now, queues);
         self.look_for_trouble(now);
+        self.gate(&mut queues.proposals);
         self.propose(now, &mut queues.proposals);
         self.read(now, &mut queues.reads);
         self.request_confirmation(now);

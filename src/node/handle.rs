@@ -1,6 +1,5 @@
 //! [`RaftNode`]: the handle to a node.
 
-mod feature_level;
 #[cfg(feature = "grpc")]
 pub(crate) mod intake;
 pub(super) mod leadership;
@@ -10,6 +9,7 @@ pub(crate) mod pipeline;
 pub(super) mod reads;
 pub(super) mod session;
 mod stale;
+mod upgrades;
 
 use std::future::poll_fn;
 use std::net::SocketAddr;

@@ -11,7 +11,7 @@ use super::apply::snapshotter::SnapshotEvent;
 use super::proposal::forwarded::LeaderAnswer;
 use super::proposal::pending::{PeerAnswer, PendingProposal};
 use super::sync::{AtomicBool, Mutex, MutexGuard, Ordering, PoisonError};
-use crate::core::Change;
+use crate::core::{Change, Versions};
 use crate::error::{ChangeError, ProposeError, ReadError, TransferError};
 use crate::in_use::Used;
 use crate::network::{Forward, ForwardOutcome, NetworkEvent, PeerAddress, Unsent};
@@ -53,6 +53,8 @@ pub(crate) enum Request {
         to: Option<NodeId>,
         reply: TransferReply,
     },
+    /// Have the leader raise the cluster to these versions despite a hold.
+    Finalize(Versions),
     /// Send a query to this member.
     Query(NodeId, Forward),
     /// A member has named its peers to this blank node.

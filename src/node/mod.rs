@@ -22,6 +22,7 @@ pub(crate) mod start;
 mod status;
 #[cfg(test)]
 mod tests;
+pub(crate) mod versions;
 mod watch;
 
 use crate::concurrency as sync;

@@ -36,7 +36,8 @@ use super::apply::replica_error::{ApplyError, EntryError};
 use super::apply::replica_state::ReplicaState;
 use super::panics::panic_text;
 use super::start::restore::restore_snapshot;
-use crate::core::{Configuration, FEATURES, MemberInfo, is_beyond};
+use crate::core::{Configuration, FEATURES, MemberInfo};
+use crate::node::versions::check_versions;
 use crate::snapshot::{SnapshotFolder, SnapshotHead};
 use crate::state_machine::{Changes, StateMachine};
 use crate::types::{ClusterId, Entry, LogId, LogIndex, Micros, ReplicaId, Term};
@@ -138,7 +139,7 @@ impl<S: StateMachine> Survivor<S> {
         });
         let (stored, head) = restored.map_err(|why| RecoverError::State(why.to_string()))?;
         let goes_on = stored.is_none() || log.term(head.last.index) == Some(head.last.term);
-        let newest = newest_configuration(&log, stored.map(|_| &head), goes_on)?;
+        let newest = newest_configuration::<S, _>(&log, stored.map(|_| &head), goes_on)?;
         let (index, configuration) = newest.ok_or(RecoverError::Blank { directory: place })?;
         let mut at = (head.last, head.time_us);
         if goes_on {
@@ -184,7 +185,7 @@ impl<S: StateMachine> Survivor<S> {
 }
 
 /// The newest configuration of the log if the log becomes part of the state, or that of the snapshot.
-fn newest_configuration<F: Files>(
+fn newest_configuration<S: StateMachine, F: Files>(
     log: &OfflineLog<'_, F>,
     head: Option<&SnapshotHead>,
     goes_on: bool,
@@ -192,7 +193,7 @@ fn newest_configuration<F: Files>(
     let read = |index: LogIndex, payload: &[u8]| {
         let wrong = |why: String| RecoverError::State(format!("entry {index}: {why}"));
         let read = Configuration::decode(payload).map_err(|error| wrong(error.to_string()))?;
-        match is_beyond(&read, FEATURES.1) {
+        match check_versions::<S>(read.versions(), FEATURES.1).err() {
             Some(why) => Err(RecoverError::State(why.to_string())),
             None => Ok((index, read)),
         }

@@ -5,8 +5,10 @@ mod proto;
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use crate::core::{Configuration, PeerProgress, RaftRole};
+use super::versions::MemberSupport;
+use crate::core::{Configuration, PeerProgress, RaftRole, Versions};
 use crate::error::LeaderHint;
+use crate::proto::UpgradeStatus;
 use crate::quic::PeerTransport;
 use crate::types::{ClusterId, LogId, LogIndex, Micros, NodeId, ReplicaId, Term};
 
@@ -175,6 +177,7 @@ pub(crate) struct PublishedStatus {
     /// The newest configuration known to be committed, and its index.
     pub(crate) committed: Option<(LogIndex, Arc<Configuration>)>,
     pub(crate) peers: Vec<(NodeId, PeerProgress)>,
+    pub(crate) support: MemberSupport,
     /// While there is no configuration, the nodes that are dialled.
     pub(crate) awaited: Vec<PeerStatus>,
     pub(crate) advice: Option<String>,
@@ -189,6 +192,15 @@ pub(crate) struct PublishedStatus {
 }
 
 impl PublishedStatus {
+    /// The versions that are known to be committed.
+    pub(crate) fn versions(&self) -> Option<Versions> {
+        self.committed.as_ref().map(|(_, it)| it.versions())
+    }
+
+    pub(crate) fn upgrade(&self) -> UpgradeStatus {
+        self.support.status(self.versions())
+    }
+
     /// Computes [`NodeStatus::to_restart`].
     pub(crate) fn to_restart(&self) -> bool {
         let skipped = |index| {

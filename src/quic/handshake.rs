@@ -15,7 +15,7 @@ use super::refusals::Reason;
 use super::state::{Claim, Shared};
 use crate::concurrency::lock;
 use crate::config::limits::MAX_INFLIGHT;
-use crate::core::FEATURES;
+use crate::core::{FEATURES, Versions};
 use crate::network::LinkClass;
 use crate::types::{ClusterId, NodeId, ReplicaId};
 use crate::wire::{CloseCode, HELLO_FIXED, Hello, PROTOCOL};
@@ -125,7 +125,11 @@ impl Shared {
         stated: &HashMap<ReplicaId, u64>,
     ) -> Result<(), Reason> {
         let (genesis, theirs) = (lock(&self.facts).genesis, hello.facts.genesis);
-        let needs = hello.facts.needs_level;
+        let known = Versions::unpack(lock(&self.facts).knows_level);
+        let known = Versions {
+            level: FEATURES.1,
+            ..known
+        };
         let expects_another =
             !hello.to_incarnation.is_none() && hello.to_incarnation != self.me.incarnation;
         let (code, why) = if !(hello.proto_min..=hello.proto_max).contains(&PROTOCOL) {
@@ -169,13 +173,9 @@ impl Shared {
         } else if hello.node == self.me.node {
             let why = "the peer has this node's own id".to_owned();
             (CloseCode::SecondIncarnation, why)
-        } else if needs > FEATURES.1 {
-            let why = format!(
-                "its cluster is at feature level {needs}, and this release knows levels up to {}: \
-                 start this node with a release that knows it",
-                FEATURES.1
-            );
-            (CloseCode::FeatureLevel, why)
+        } else if let Err(why) = Versions::unpack(hello.facts.needs_level).check(known) {
+            *lock(&self.unsupported) = Some(why);
+            (CloseCode::FeatureLevel, why.to_string())
         } else {
             return self.check_meta_seq(hello, stated);
         };

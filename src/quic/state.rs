@@ -17,6 +17,7 @@ use super::refusals::Refusals;
 use super::send_queue::SendQueue;
 use super::stats::{LinkId, PeerTransport, Totals};
 use crate::concurrency::lock;
+use crate::core::Unsupported;
 use crate::in_use::InUse;
 use crate::labels::NodeLabels;
 use crate::network::{EventSink, LinkClass, LocalFacts, NetworkEvent};
@@ -55,6 +56,8 @@ pub(super) struct Shared {
     pub(super) refusals: Refusals,
     /// The newest claim that the node has not seen yet.
     pub(super) claim: Mutex<Option<Claim>>,
+    /// Why this node is too old for the cluster of a peer, until the node has seen that.
+    pub(super) unsupported: Mutex<Option<Unsupported>>,
     /// Room for handshakes: for all, and reserved for members.
     pub(super) handshakes: [Arc<Semaphore>; 2],
     pub(super) in_use: InUse,
@@ -102,6 +105,7 @@ impl Shared {
             meta_seqs: Mutex::default(),
             refusals: Refusals::default(),
             claim: Mutex::default(),
+            unsupported: Mutex::default(),
             handshakes,
             in_use,
             tuning: tuning(options),

@@ -31,7 +31,7 @@ use super::state::{Claim, Shared};
 use super::stats::{PeerTransport, PeerTransportStats};
 use crate::concurrency::lock;
 use crate::config::limits::MAX_FRAME_BODY;
-use crate::core::{Class, Message};
+use crate::core::{Class, Message, Unsupported};
 use crate::network::{
     EventSink, Forward, LinkClass, LocalFacts, PeerAddress, RaftNetwork, SendOutcome, Unsent,
 };
@@ -374,6 +374,11 @@ impl TransportObserver {
     /// state.
     pub fn blank_nodes(&self) -> Vec<(ReplicaId, LocalFacts)> {
         self.hellos(|link| link.facts.blank)
+    }
+
+    /// Why this node has refused a peer of a newer cluster since the last call.
+    pub(crate) fn take_unsupported(&self) -> Option<Unsupported> {
+        lock(&self.0.unsupported).take()
     }
 
     /// The newest claim to this node's id since the last call.

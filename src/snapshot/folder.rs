@@ -54,8 +54,8 @@ pub(crate) enum ChooseError {
     #[error("reading the snapshots: {0}")]
     Io(#[from] io::Error),
     #[error("the log in {place} begins after entry {start}, and no snapshot that covers it can be used ({}): \
-         the state cannot be rebuilt here. Move this directory away and replace the node, or \
-         put the snapshot file back", troubles.join("; "))]
+         the state cannot be rebuilt here. If another version of the program wrote the snapshot, start that \
+         one. If the file is damaged or lost, put it back, or move this directory away and replace the node", troubles.join("; "))]
     NoneUsable {
         place: String,
         start: LogIndex,

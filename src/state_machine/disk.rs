@@ -2,6 +2,7 @@
 
 use std::fmt;
 use std::io::{self, Read, Write};
+use std::ops::RangeInclusive;
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::path::Path;
 use std::sync::Arc;
@@ -142,6 +143,20 @@ pub trait DiskStateMachine: Sized + Send + 'static {
     fn due(&self, _time_us: Micros) -> Result<Option<Self::Command>, StoreError> {
         Ok(None)
     }
+
+    /// The versions that this program can run, as [`StateMachine::VERSIONS`].
+    const VERSIONS: RangeInclusive<u16> = 1..=1;
+
+    /// Returns the version that a command needs, as [`StateMachine::command_version`] does.
+    fn command_version(_command: &Self::Command) -> u16 {
+        1
+    }
+
+    /// Returns the command that does the work of [`StateMachine::upgrade`]. It is applied as that of
+    /// [`begin_term`](Self::begin_term) is.
+    fn upgrade(_version: u16) -> Option<Self::Command> {
+        None
+    }
 }
 
 /// Applies a command within a transaction.
@@ -263,6 +278,12 @@ impl<D: DiskStateMachine> OnDisk<D> {
     }
 }
 
+/// The commands that a store applies for entries that carry none.
+pub struct Hooks<C> {
+    pub(crate) begin_term: fn() -> Option<C>,
+    pub(crate) upgrade: fn(u16) -> Option<C>,
+}
+
 /// An [`OnDisk`] as a node uses it. Other crates cannot name it.
 pub trait Store<C, R> {
     /// Calls [`DiskStateMachine::records`].
@@ -273,8 +294,8 @@ pub trait Store<C, R> {
     fn transact(&mut self, run: &mut Run<'_, C, R>) -> Result<(), StoreError>;
     /// Calls [`DiskStateMachine::sync`].
     fn sync(&mut self) -> Result<(), StoreError>;
-    /// Returns [`DiskStateMachine::begin_term`], to be called while a transaction borrows the store.
-    fn term_command(&self) -> fn() -> Option<C>;
+    /// Returns the functions that are called while a transaction borrows the store.
+    fn hooks(&self) -> Hooks<C>;
     /// Calls [`DiskStateMachine::due`].
     fn due_command(&self, time_us: Micros) -> Result<Option<C>, StoreError>;
     /// The current state.
@@ -308,8 +329,11 @@ impl<D: DiskStateMachine> Store<D::Command, D::Response> for OnDisk<D> {
         self.store()?.sync()
     }
 
-    fn term_command(&self) -> fn() -> Option<D::Command> {
-        D::begin_term
+    fn hooks(&self) -> Hooks<D::Command> {
+        Hooks {
+            begin_term: D::begin_term,
+            upgrade: D::upgrade,
+        }
     }
 
     fn due_command(&self, time_us: Micros) -> Result<Option<D::Command>, StoreError> {
@@ -352,6 +376,17 @@ impl<D: DiskStateMachine> StateMachine for OnDisk<D> {
     const ON_DISK: bool = true;
     const SHARES_VIEWS: bool = D::SHARES_VIEWS;
     const TELLS_CHANGES: bool = D::TELLS_CHANGES;
+    const VERSIONS: RangeInclusive<u16> = D::VERSIONS;
+
+    fn command_version(command: &D::Command) -> u16 {
+        D::command_version(command)
+    }
+
+    fn upgrade(&mut self, context: &ApplyContext, version: u16, changes: &mut Changes) {
+        if let Some(command) = D::upgrade(version) {
+            self.apply_and_tell(context, command, changes);
+        }
+    }
 
     fn disk_store(&mut self) -> Option<&mut dyn Store<D::Command, D::Response>> {
         Some(self)

@@ -1,6 +1,7 @@
 //! State machines whose state, commands and responses are encoded by serde.
 
 use std::io::{self, BufReader, BufWriter, Read, Write};
+use std::ops::RangeInclusive;
 use std::sync::Arc;
 
 use rmp_serde::{Deserializer, Serializer, decode, encode};
@@ -16,6 +17,8 @@ use crate::types::Micros;
 const COMMAND_DEPTH: usize = 128;
 /// The same for a snapshot or a response, which must have room for the deepest command.
 const STATE_DEPTH: usize = 1024;
+/// The bits of a digest that come from the state. The others hold the program's newest version.
+const DIGEST_BITS: u32 = 112;
 
 /// A state in memory that needs only [`apply`](Self::apply). Start a node with it in an [`InMemory`]. The
 /// [front page](crate) has an example.
@@ -37,6 +40,9 @@ pub trait SerdeStateMachine: Clone + Serialize + DeserializeOwned + Send + Sync 
     fn apply(&mut self, context: &ApplyContext, command: Self::Command) -> Self::Response;
 
     /// Returns a [digest](StateMachine::digest), such as a sum of hashes that `apply` keeps in a field of the state.
+    ///
+    /// It is compared only between programs with the same newest [version](Self::VERSIONS), so a new version may hash
+    /// new fields at once.
     fn digest(&self) -> u128 {
         0
     }
@@ -64,6 +70,17 @@ pub trait SerdeStateMachine: Clone + Serialize + DeserializeOwned + Send + Sync 
     fn due(&self, _time_us: Micros) -> Option<Self::Command> {
         None
     }
+
+    /// The versions that this program can run, as [`StateMachine::VERSIONS`].
+    const VERSIONS: RangeInclusive<u16> = 1..=1;
+
+    /// Returns the version that a command needs, as [`StateMachine::command_version`] does.
+    fn command_version(_command: &Self::Command) -> u16 {
+        1
+    }
+
+    /// Applies the entry at which the cluster rises to `version`, as [`StateMachine::upgrade`] does.
+    fn upgrade(&mut self, _context: &ApplyContext, _version: u16, _changes: &mut Changes) {}
 }
 
 /// A [`SerdeStateMachine`] as the [`StateMachine`] of a node.
@@ -85,6 +102,16 @@ impl<T: SerdeStateMachine> StateMachine for InMemory<T> {
     const TELLS_CHANGES: bool = T::TELLS_CHANGES;
     // A response may contain a hash map, which each node writes in another order.
     const COMPARES_SESSIONS: bool = false;
+    const DIGEST_TAG: u128 = u128::MAX << DIGEST_BITS;
+    const VERSIONS: RangeInclusive<u16> = T::VERSIONS;
+
+    fn command_version(command: &T::Command) -> u16 {
+        T::command_version(command)
+    }
+
+    fn upgrade(&mut self, context: &ApplyContext, version: u16, changes: &mut Changes) {
+        Arc::make_mut(&mut self.0).upgrade(context, version, changes);
+    }
 
     fn encode(command: &T::Command, out: &mut Vec<u8>) -> Result<(), CommandError> {
         write(command, out).map_err(invalid)
@@ -148,7 +175,8 @@ impl<T: SerdeStateMachine> StateMachine for InMemory<T> {
     }
 
     fn digest(&self) -> u128 {
-        self.0.digest()
+        let (own, tag) = (self.0.digest(), u128::from(T::VERSIONS.end() - 1));
+        ((own ^ (own >> DIGEST_BITS)) & !Self::DIGEST_TAG) | (tag << DIGEST_BITS)
     }
 }
 

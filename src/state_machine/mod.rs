@@ -7,13 +7,14 @@ mod in_memory;
 mod scratch;
 
 pub use change_feed::{Cause, Change, Changes, RecordEncoder};
-pub(crate) use disk::{Apply, ExportParts, Exported, PROGRESS, Store};
+pub(crate) use disk::{Apply, ExportParts, Exported, Hooks, PROGRESS, Store};
 pub use disk::{Batch, DiskStateMachine, OnDisk, RecordChange, StoreError};
 pub use in_memory::{InMemory, SerdeStateMachine};
 #[cfg(feature = "testing")]
 pub(crate) use scratch::ScratchDir;
 
 use std::io;
+use std::ops::RangeInclusive;
 use std::sync::Arc;
 
 #[doc(hidden)]
@@ -128,6 +129,12 @@ pub enum ResponseKind {
 /// `apply` has no clock, so time-outs are commands too. Return the command from [`due`](Self::due), and the leader
 /// proposes it. In [`begin_term`](Self::begin_term) you can extend leases by the time that the cluster had no leader.
 ///
+/// # Upgrades
+///
+/// Before you change what a command does or add one, raise [`VERSIONS`](Self::VERSIONS).
+/// [`command_version`](Self::command_version) then keeps new commands out of the log until all members can apply them,
+/// and [`upgrade`](Self::upgrade) tells the state from which entry on that is so.
+///
 /// # Metrics
 ///
 /// [`COMMANDS`](Self::COMMANDS), [`command_kind`](Self::command_kind) and [`response_kind`](Self::response_kind) label
@@ -160,8 +167,8 @@ pub trait StateMachine: Send + 'static {
     /// Applies one committed command and returns its response.
     ///
     /// It must be deterministic: take the time and random seeds from `context`. To refuse a command, return a response
-    /// that says so. A panic stops the state machine of every node at this entry, until an operator
-    /// [skips](crate::RaftNode::skip_entry) it.
+    /// that says so. A panic stops the state machine of every node at this entry, until the program is mended or an
+    /// operator [skips](crate::RaftNode::skip_entry) the entry.
     fn apply(&mut self, context: &ApplyContext, command: Self::Command) -> Self::Response;
 
     /// Returns the current state for readers, who may keep it as long as they like.
@@ -304,6 +311,28 @@ pub trait StateMachine: Send + 'static {
         None
     }
 
+    // Upgrades.
+
+    /// The versions that this program can run, counted from 1.
+    ///
+    /// The cluster rises to the newest version that all members support, unless one
+    /// [holds upgrades](crate::NodeBuilder::hold_upgrades). Until then, responses, snapshots and digests must be those
+    /// of the older version. A node refuses to start or join at a version outside this range.
+    const VERSIONS: RangeInclusive<u16> = 1..=1;
+
+    /// Returns the first version that applies `command` as it is meant. While the cluster is below it, the command is
+    /// refused as [invalid](crate::ProposeError::Invalid), and enters no log.
+    fn command_version(_command: &Self::Command) -> u16 {
+        1
+    }
+
+    /// Applies the entry at which the cluster rises to `version`. A new state is at version 1, and gets one call for
+    /// each later version, in order. Like `apply`, it must be deterministic.
+    ///
+    /// Convert the state here. If `apply`, snapshots or the digest depend on the version, store it in the state and in
+    /// its snapshots: the call is not repeated after [`restore`](Self::restore).
+    fn upgrade(&mut self, _context: &ApplyContext, _version: u16, _changes: &mut Changes) {}
+
     // Metrics.
 
     /// The names of the kinds of commands. They become labels of metrics, so keep the list short.
@@ -368,6 +397,10 @@ pub trait StateMachine: Send + 'static {
     /// Whether encoded responses are equal on all nodes, so that the digest can cover the sessions that store them.
     #[doc(hidden)]
     const COMPARES_SESSIONS: bool = true;
+
+    /// The bits of a digest that name the program which made it. Digests of different programs are not compared.
+    #[doc(hidden)]
+    const DIGEST_TAG: u128 = 0;
 
     /// As [`scan`](Self::scan), with the error of an [`OnDisk`].
     #[doc(hidden)]

@@ -3,23 +3,20 @@
 use std::collections::BTreeMap;
 use std::fmt::{self, Debug};
 use std::sync::Arc;
-use std::time::{Duration, Instant};
+use std::time::Instant;
 
 use xxhash_rust::xxh3::Xxh3;
 
+use super::hosts::{AnyNode, Host, Hosts, POLL, TIMEOUT, typed};
 use crate::config::{Cluster, RaftConfig};
-use crate::core::Change;
-use crate::error::{Certainty, ProposeError};
+use crate::core::{Change, RaftRole, digests_conflict};
+use crate::error::{Certainty, ProposeError, StartError};
 use crate::network::InProcessHub;
 use crate::node::{Applied, ChangeOptions, NodeBuilder, ProposeOptions, RaftNode};
 use crate::quic::{Credentials, Secret};
 use crate::state_machine::StateMachine;
 use crate::types::{LogIndex, NodeId};
-use crate::wal::{Crash, MemoryDisk};
-
-/// How long a call waits before it panics. A busy machine needs a fraction of it.
-const TIMEOUT: Duration = Duration::from_secs(30);
-const POLL: Duration = Duration::from_millis(2);
+use crate::wal::Crash;
 
 /// A cluster for tests. Its nodes are real [`RaftNode`]s with their own threads, numbered from 1. Their logs and
 /// snapshots are in memory and their network is in the process, so the cluster opens no port and writes no file.
@@ -45,17 +42,11 @@ const POLL: Duration = Duration::from_millis(2);
 /// ```
 pub struct TestCluster<S: StateMachine> {
     founders: NodeId,
-    hosts: BTreeMap<NodeId, Host<S>>,
+    hosts: Arc<Hosts>,
     hub: InProcessHub,
     secret: Secret,
-    builder: Box<dyn Fn(RaftConfig) -> NodeBuilder + Send + Sync>,
+    builder: Arc<dyn Fn(RaftConfig) -> NodeBuilder + Send + Sync>,
     machine: Box<dyn Fn(NodeId) -> S + Send + Sync>,
-}
-
-/// The log of a node, which outlives it, and the node unless it was killed.
-struct Host<S: StateMachine> {
-    disk: MemoryDisk,
-    node: Option<RaftNode<S>>,
 }
 
 impl<S: StateMachine> TestCluster<S> {
@@ -84,45 +75,90 @@ impl<S: StateMachine> TestCluster<S> {
         assert!(nodes > 0, "a cluster needs at least one node");
         let mut cluster = Self {
             founders: nodes,
-            hosts: BTreeMap::new(),
+            hosts: Arc::default(),
             hub: InProcessHub::default(),
             secret: Secret::generate().expect("the system has random numbers"),
-            builder: Box::new(builder),
+            builder: Arc::new(builder),
             machine: Box::new(machine),
         };
         for id in 1..=nodes {
-            cluster.launch(id).await;
+            started(id, cluster.launch(id).await);
         }
         cluster.settled().await;
         cluster
     }
 
+    /// Returns the same cluster as another version of your program sees it. A node that you [`restart`](Self::restart)
+    /// through the result runs `machine`, and one that you restart through `self` goes back. The nodes stop when both
+    /// are dropped.
+    ///
+    /// Methods that return nodes or states use only the nodes with their own type of state machine.
+    pub fn with_version<T: StateMachine>(
+        &self,
+        machine: impl Fn(NodeId) -> T + Send + Sync + 'static,
+    ) -> TestCluster<T> {
+        TestCluster {
+            founders: self.founders,
+            hosts: Arc::clone(&self.hosts),
+            hub: self.hub.clone(),
+            secret: self.secret.clone(),
+            builder: Arc::clone(&self.builder),
+            machine: Box::new(machine),
+        }
+    }
+
     /// A handle to a node. After a [`restart`](Self::restart), ask for a new one.
     ///
     /// # Panics
-    /// If there is no such node, or it was killed and not restarted.
+    /// If there is no such node, it was killed and not restarted, or it runs another version.
     #[track_caller]
     pub fn node(&self, id: NodeId) -> RaftNode<S> {
         match &self.host(id).node {
-            Some(node) => node.clone(),
+            Some(node) => typed(node).unwrap_or_else(|| panic!("node {id} runs another version")),
             None => panic!("node {id} was killed; restart it first"),
         }
     }
 
     /// The nodes that are running, ordered by ID.
     pub fn nodes(&self) -> Vec<RaftNode<S>> {
-        let started = self.hosts.values().filter_map(|host| host.node.clone());
-        started.filter(|node| !node.status().stopping).collect()
+        self.hosts.running().iter().filter_map(typed).collect()
     }
 
     /// Waits for a leader that a quorum can reach and follows. A former leader that is cut off is never returned,
-    /// even if it has not noticed yet.
+    /// even if it has not noticed yet. A leader of [another version](Self::with_version) is made to hand over.
     pub async fn leader(&self) -> RaftNode<S> {
-        self.wait("a leader", || self.find_leader()).await
+        let (begun, mut attempts) = (Instant::now(), 0);
+        loop {
+            let leader = self.wait("a leader", || self.find_leader()).await;
+            if let Some(leader) = typed(&leader) {
+                return leader;
+            }
+            assert!(
+                begun.elapsed() < TIMEOUT,
+                "no node of this version takes over: {self:#?}"
+            );
+            let nodes = self.nodes();
+            assert!(!nodes.is_empty(), "no node runs this version");
+            leader.hand_over(nodes[attempts % nodes.len()].id()).await;
+            attempts += 1;
+            tokio::time::sleep(POLL).await;
+        }
+    }
+
+    /// The leader, or a node that follows it if it runs another version.
+    async fn entrance(&self) -> RaftNode<S> {
+        self.wait("a leader, and a node of this version", || {
+            let leader = self.find_leader()?;
+            let id = leader.status().id.node;
+            let follows =
+                |it: &RaftNode<S>| it.leader_id() == Some(id) && self.hub.reaches(it.id(), id);
+            typed(&leader).or_else(|| self.nodes().into_iter().find(follows))
+        })
+        .await
     }
 
     /// Proposes a command at the leader. While it is refused without entering the log, as during an election, it
-    /// is proposed again.
+    /// is proposed again. If the leader runs another version, a follower forwards the command.
     ///
     /// # Errors
     /// Any other error of [`RaftNode::propose`].
@@ -130,14 +166,14 @@ impl<S: StateMachine> TestCluster<S> {
     where
         S::Command: Clone,
     {
-        let options = ProposeOptions {
-            deadline: Some(TIMEOUT),
-            forward: false,
-        };
         let begun = Instant::now();
         loop {
-            let leader = self.leader().await;
-            match leader.propose_with(command.clone(), options).await {
+            let node = self.entrance().await;
+            let options = ProposeOptions {
+                deadline: Some(TIMEOUT),
+                forward: !node.is_leader(),
+            };
+            match node.propose_with(command.clone(), options).await {
                 Err(error) if is_transient(&error) && begun.elapsed() < TIMEOUT => {}
                 outcome => return outcome,
             }
@@ -169,11 +205,12 @@ impl<S: StateMachine> TestCluster<S> {
     /// Stops a node as `kill -9` does: it sends nothing more, transfers no leadership, and leaves its log as after
     /// a crash. A store on disk is dropped without a sync, so it keeps whatever it keeps when it is dropped.
     pub async fn kill(&mut self, id: NodeId) {
-        let node = self.node(id);
+        let node = self.host(id).node;
+        let node = node.unwrap_or_else(|| panic!("node {id} was killed; restart it first"));
         self.hub.isolate(id, true);
         node.kill();
         node.shutdown().await;
-        self.hosts.entry(id).and_modify(|host| host.node = None);
+        self.hosts.set(id, None);
     }
 
     /// Starts a node again from its log, with a new state machine. A node that is still running is shut down
@@ -182,16 +219,24 @@ impl<S: StateMachine> TestCluster<S> {
     /// # Panics
     /// If there is no such node, or it refuses to start.
     pub async fn restart(&mut self, id: NodeId) {
-        if let Some(node) = &self.host(id).node {
+        started(id, self.try_restart(id).await);
+    }
+
+    /// As [`restart`](Self::restart), for a node that may refuse to start, such as one whose version is too old.
+    ///
+    /// # Errors
+    /// Those of [`NodeBuilder::start`]. The node then counts as killed.
+    pub async fn try_restart(&mut self, id: NodeId) -> Result<(), StartError> {
+        if let Some(node) = self.host(id).node {
             node.shutdown().await;
         }
-        self.launch(id).await;
+        self.launch(id).await.map(drop)
     }
 
     /// Starts a node with the next ID and an empty log, has the leader add it, and waits until it is a voter.
     pub async fn add(&mut self) -> RaftNode<S> {
-        let id = self.hosts.len() as NodeId + 1;
-        let node = self.launch(id).await;
+        let id = self.hosts.all().len() as NodeId + 1;
+        let node = started(id, self.launch(id).await);
         let (me, begun) = (node.status().id, Instant::now());
         let mut refusal = None;
         loop {
@@ -221,17 +266,23 @@ impl<S: StateMachine> TestCluster<S> {
     /// # Panics
     /// If the states differ, or a member does not catch up, for example because it is still cut off.
     pub async fn assert_converged(&self) {
+        let digests = self.digests().await;
+        let conflicts = |one| (digests.iter()).any(|it| digests_conflict(one, it.1, S::DIGEST_TAG));
+        if digests.iter().any(|it| conflicts(it.1)) {
+            assert_equal("digests", digests);
+        }
         let states = self.states().await;
-        let digests = states.iter().map(|(id, it)| (*id, it.digest));
-        assert_equal("digests", digests.collect());
-        if states.iter().any(|(_, state)| state.state_digest != 0) {
+        if states
+            .iter()
+            .any(|(_, state)| state.state_digest & !S::DIGEST_TAG != 0)
+        {
             return;
         }
         drop(states);
         let begun = Instant::now();
         loop {
             let (mut indexes, mut hashes) = (Vec::new(), Vec::new());
-            for node in self.settled().await {
+            for node in self.settled().await.iter().filter_map(typed::<S>) {
                 let cut = node.freeze().await.expect("the state machine runs");
                 let mut hash = Xxh3::new();
                 let written = cut.frozen.write(&mut hash);
@@ -257,24 +308,19 @@ impl<S: StateMachine> TestCluster<S> {
         let states = self.states().await;
         let found = states.iter().map(|(id, it)| (*id, read(&it.view)));
         assert_equal("states", found.collect());
-        read(&states[0].1.view)
+        read(&states.first().expect("a member runs this version").1.view)
     }
 
     #[track_caller]
-    fn host(&self, id: NodeId) -> &Host<S> {
-        let host = self.hosts.get(&id);
+    fn host(&self, id: NodeId) -> Host {
+        let host = self.hosts.all().remove(&id);
         host.unwrap_or_else(|| panic!("the cluster has no node {id}"))
     }
 
-    async fn launch(&mut self, id: NodeId) -> RaftNode<S> {
-        let settings = self.settings(id);
-        let host = self.hosts.entry(id).or_insert_with(|| Host {
-            disk: MemoryDisk::new(),
-            node: None,
-        });
+    async fn launch(&mut self, id: NodeId) -> Result<RaftNode<S>, StartError> {
         // The old node's last view may keep its store open.
-        host.node = None;
-        host.disk.crash(Crash::Kill);
+        let disk = self.hosts.set(id, None);
+        disk.crash(Crash::Kill);
         self.hub.isolate(id, false);
         let builder = (self.builder)(RaftConfig {
             node_id: id,
@@ -282,12 +328,11 @@ impl<S: StateMachine> TestCluster<S> {
             election_timeout_max_ms: 1_000,
             heartbeat_interval_ms: 50,
         });
-        let (disk, hub) = (host.disk.clone(), self.hub.clone());
+        let (settings, hub) = (self.settings(id), self.hub.clone());
         let started = builder.start_in_memory((self.machine)(id), settings, disk, hub);
-        match started.await {
-            Ok(node) => host.node.insert(node).clone(),
-            Err(error) => panic!("node {id} does not start: {error}"),
-        }
+        let node = started.await?;
+        self.hosts.set(id, Some(Arc::new(node.clone())));
+        Ok(node)
     }
 
     /// The directory, the credentials and the addresses are never used.
@@ -304,38 +349,54 @@ impl<S: StateMachine> TestCluster<S> {
         settings.advertise(address(id))
     }
 
-    fn find_leader(&self) -> Option<RaftNode<S>> {
-        let nodes = self.nodes();
-        let has_quorum = |leader: &RaftNode<S>| {
-            let follows = |node: &RaftNode<S>| {
-                (node.leader_id(), node.current_term())
-                    == (Some(leader.id()), leader.current_term())
-                    && self.hub.reaches(node.id(), leader.id())
+    fn find_leader(&self) -> Option<Arc<dyn AnyNode>> {
+        let nodes = self.hosts.running();
+        let all: Vec<_> = nodes.iter().map(|node| node.status()).collect();
+        nodes.into_iter().zip(&all).find_map(|(node, status)| {
+            let id = status.id.node;
+            let follows = |other| {
+                let mut seen = all.iter().map(|it| (it.id.node, it.leader.node, it.term));
+                seen.any(|it| it == (other, Some(id), status.term)) && self.hub.reaches(other, id)
             };
-            let has = |id| nodes.iter().any(|node| node.id() == id && follows(node));
-            let members = leader.membership();
-            members.is_some_and(|(_, members)| members.is_quorum(|who| has(who.node)))
-        };
-        let mut leaders = nodes.iter().filter(|node| node.is_leader());
-        leaders.find(|leader| has_quorum(leader)).cloned()
+            let leads = status.role == RaftRole::Leader;
+            (leads && node.members()?.is_quorum(|who| follows(who.node))).then_some(node)
+        })
     }
 
     /// Waits until the running members have applied everything in the leader's log, and returns them.
-    async fn settled(&self) -> Vec<RaftNode<S>> {
+    async fn settled(&self) -> Vec<Arc<dyn AnyNode>> {
         self.wait("all members to catch up", || {
             let leader = self.find_leader()?;
-            let (status, (_, members)) = (leader.status(), leader.membership()?);
-            let mut nodes = self.nodes();
-            nodes.retain(|node| members.member(node.id()).is_some());
-            for node in &nodes {
-                if let Some(why) = node.status().failure {
-                    panic!("node {} has failed: {why}", node.id());
+            let (status, members) = (leader.status(), leader.members()?);
+            let mut nodes = self.hosts.running();
+            nodes.retain(|node| members.member(node.status().id.node).is_some());
+            let mut has_all = status.last.term == status.term;
+            for node in nodes.iter().map(|node| node.status()) {
+                if let Some(why) = node.failure {
+                    panic!("node {} has failed: {why}", node.id.node);
                 }
+                has_all &= node.applied_index >= status.last.index;
             }
-            let has_all = |node: &RaftNode<S>| node.applied_index() >= status.last.index;
-            (status.last.term == status.term && nodes.iter().all(has_all)).then_some(nodes)
+            has_all.then_some(nodes)
         })
         .await
+    }
+
+    /// The digests of the running members of any version, all at one index.
+    async fn digests(&self) -> Vec<(NodeId, u128)> {
+        let begun = Instant::now();
+        loop {
+            let (mut indexes, mut digests) = (Vec::new(), Vec::new());
+            for node in self.settled().await {
+                let (index, digest) = node.digest().await;
+                indexes.push(index);
+                digests.push((node.status().id.node, digest));
+            }
+            if indexes.iter().all(|index| *index == indexes[0]) {
+                return digests;
+            }
+            assert!(begun.elapsed() < TIMEOUT, "commands keep coming: {self:#?}");
+        }
     }
 
     /// The states of the running members, all at one index.
@@ -343,7 +404,7 @@ impl<S: StateMachine> TestCluster<S> {
         let begun = Instant::now();
         loop {
             let mut states = Vec::new();
-            for node in self.settled().await {
+            for node in self.settled().await.iter().filter_map(typed::<S>) {
                 let state = node.applied_within(TIMEOUT).await;
                 states.push((node.id(), state.expect("the state machine runs")));
             }
@@ -370,6 +431,10 @@ impl<S: StateMachine> TestCluster<S> {
     }
 }
 
+fn started<T>(id: NodeId, result: Result<T, StartError>) -> T {
+    result.unwrap_or_else(|error| panic!("node {id} does not start: {error}"))
+}
+
 fn is_transient(error: &ProposeError) -> bool {
     let lasts = matches!(error, ProposeError::Invalid(_) | ProposeError::Failed(_));
     error.certainty() == Certainty::NotApplied && !lasts
@@ -386,7 +451,7 @@ fn assert_equal<T: PartialEq + Debug>(what: &str, found: Vec<(NodeId, T)>) {
 
 impl<S: StateMachine> Debug for TestCluster<S> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let describe = |node: &RaftNode<S>| {
+        let describe = |node: &Arc<dyn AnyNode>| {
             let status = node.status();
             let failure = status.failure.map(|why| format!(", failed: {why}"));
             format!(
@@ -398,21 +463,9 @@ impl<S: StateMachine> Debug for TestCluster<S> {
                 failure.unwrap_or_default()
             )
         };
-        let hosts = self.hosts.iter();
+        let hosts = self.hosts.all().into_iter();
         let nodes =
             hosts.map(|(id, host)| (id, host.node.as_ref().map_or("killed".into(), describe)));
         f.debug_map().entries(nodes).finish()
-    }
-}
-
-impl<S: StateMachine> Drop for TestCluster<S> {
-    /// Waits for the nodes' threads, so that the test can remove the files of their stores.
-    fn drop(&mut self) {
-        let nodes = self.hosts.values().filter_map(|host| host.node.as_ref());
-        nodes.clone().for_each(RaftNode::kill);
-        let begun = Instant::now();
-        while !nodes.clone().all(RaftNode::has_stopped) && begun.elapsed() < TIMEOUT {
-            std::thread::sleep(POLL);
-        }
     }
 }

@@ -17,7 +17,7 @@ const PAUSE: Duration = Duration::from_millis(10);
 const DOUBLINGS: u32 = 25;
 
 /// Checks a state machine against the rules of [`StateMachine`]: determinism, the encoding of commands and responses,
-/// views, snapshots, digests, watches and timers. It needs no node and no runtime.
+/// views, snapshots, digests, watches and timers. It runs the newest version, and needs no node and no runtime.
 ///
 /// `new` makes an empty state machine. `commands` are valid commands, which are applied in this order; include each
 /// kind, and some that the state machine rejects. `read` returns the whole state in a form that can be compared.
@@ -59,6 +59,21 @@ pub(super) struct Reference<'a, S: StateMachine, T> {
     pub(super) states: Vec<(T, u128)>,
 }
 
+/// The entry before the first command.
+const FOUNDING: ApplyContext = ApplyContext {
+    index: 1,
+    term: 1,
+    time_us: 1_700_000_000_000_000,
+};
+
+/// Takes a new state machine to its newest version, as the first entry of a cluster does.
+pub(super) fn upgraded<S: StateMachine>(mut machine: S) -> S {
+    for version in 2..=*S::VERSIONS.end() {
+        machine.upgrade(&FOUNDING, version, &mut Changes::disabled());
+    }
+    machine
+}
+
 /// The entry of the command at position `nth`, counted from 0. Log time advances by a second for each.
 pub(super) fn context(nth: usize) -> ApplyContext {
     let index = nth as u64 + 2;
@@ -95,7 +110,7 @@ where
         );
         std::thread::sleep(PAUSE);
         Rule::Determinism.guard("in a second run", || {
-            this.replay(&mut new()?, 0, Rule::Determinism, "in a second run")
+            this.replay(&mut this.after(0)?, 0, Rule::Determinism, "in a second run")
         })?;
         Rule::Encoding.guard("with the original commands", || this.originals(commands))?;
         Rule::Encoding.guard("with a response", || this.encoded_responses())?;
@@ -116,7 +131,7 @@ where
     }
 
     fn record(&mut self) -> Checked {
-        let mut machine = (self.new)()?;
+        let mut machine = self.after(0)?;
         self.states.push(self.state(&machine));
         for nth in 0..self.payloads.len() {
             self.responses.push(self.apply(&mut machine, nth)?);
@@ -160,7 +175,7 @@ where
     }
 
     fn originals(&self, commands: Vec<S::Command>) -> Checked {
-        let (mut machine, when) = ((self.new)()?, "with commands that were never encoded");
+        let (mut machine, when) = (self.after(0)?, "with commands that were never encoded");
         for (nth, command) in commands.into_iter().enumerate() {
             let response = machine.apply(&context(nth), command);
             let what = format!("{when}, the response to command {}", nth + 1);
@@ -197,13 +212,16 @@ where
 
     /// A new state machine that has applied `count` commands.
     fn after(&self, count: usize) -> Checked<S> {
-        let mut machine = (self.new)()?;
+        let mut machine = upgraded((self.new)()?);
         (0..count).try_for_each(|nth| self.apply(&mut machine, nth).map(drop))?;
         Ok(machine)
     }
 
     fn watch(&self) -> Checked {
         let mut watched = Watched::new((self.new)()?)?;
+        for version in 2..=*S::VERSIONS.end() {
+            watched.upgrade(&FOUNDING, version)?;
+        }
         for (nth, payload) in self.payloads.iter().enumerate() {
             let what = format!("command {}", nth + 1);
             let response = watched.apply(&context(nth), payload, &what)?;

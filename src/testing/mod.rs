@@ -7,6 +7,7 @@ mod cluster;
 mod conformance;
 #[doc(hidden)]
 pub mod example;
+mod hosts;
 mod rules;
 mod store_conformance;
 mod watched;

@@ -5,7 +5,7 @@ use std::fmt::Debug;
 use std::ops::Range;
 use std::path::Path;
 
-use super::conformance::{Reference, context};
+use super::conformance::{Reference, context, upgraded};
 use super::rules::{Checked, Rule, Violation};
 use crate::state_machine::{
     Apply, Changes, DiskStateMachine, OnDisk, RecordChange, ScratchDir, StateMachine, Store,
@@ -126,6 +126,7 @@ where
         Rule::Records.require(records(&mut store)?.is_empty(), "a new store has records")?;
         let empty = rule.works("is_empty", store.is_empty())?;
         rule.require(empty, "it is false for a new store")?;
+        let mut store = upgraded(store);
         let states = &self.reference.states;
         let changed = states.iter().position(|state| state.0 != states[0].0);
         self.commit(&mut store, 0..changed.unwrap_or_default(), Vec::new())?;
@@ -138,7 +139,7 @@ where
 
     fn transactions(&self) -> Checked {
         let (dir, rule, all) = (directory(), Rule::Transaction, 0..self.count());
-        let mut store = self.open(&dir)?;
+        let mut store = upgraded(self.open(&dir)?);
         self.commit(&mut store, 0..0, put(some_records(b"first")))?;
         let what = "after a batch without commands, the table of records";
         Rule::Records.equal(what, &records(&mut store)?, &some_records(b"first"))?;
@@ -166,7 +167,7 @@ where
 
     fn reopening(&self) -> Checked {
         let (dir, rule, half) = (directory(), Rule::Reopening, self.count().div_ceil(2));
-        let mut store = self.open(&dir)?;
+        let mut store = upgraded(self.open(&dir)?);
         self.commit(&mut store, 0..half, put(some_records(b"kept")))?;
         rule.works("sync", store.sync())?;
         drop(store);
@@ -179,7 +180,7 @@ where
 
     fn export_and_import(&self) -> Checked {
         let (dirs, rule) = ([directory(), directory()], Rule::Snapshot);
-        let (mut sender, mut receiver) = (self.open(&dirs[0])?, self.open(&dirs[1])?);
+        let (mut sender, mut receiver) = (upgraded(self.open(&dirs[0])?), self.open(&dirs[1])?);
         self.commit(&mut sender, 0..self.count(), put(some_records(MARK)))?;
         let (view, mut bytes) = (sender.view(), Vec::new());
         rule.works("export", D::export_stream(&view, &mut bytes))?;

@@ -41,6 +41,12 @@ impl<S: StateMachine> Watched<S> {
         })
     }
 
+    pub(super) fn upgrade(&mut self, at: &ApplyContext, version: u16) -> Checked {
+        self.follow(at, "`upgrade`", |machine, changes| {
+            machine.upgrade(at, version, changes)
+        })
+    }
+
     fn follow<R>(
         &mut self,
         at: &ApplyContext,

@@ -197,6 +197,15 @@ impl Site {
 
     /// The same with another build of the program.
     pub(crate) fn start_program(&self, program: &str, node: u64) -> Running {
+        let mut command = Command::new(program);
+        self.spawn(
+            command.args(["serve", "--config"]).arg(self.config(node)),
+            node,
+        )
+    }
+
+    /// Runs any command as a node.
+    pub(crate) fn spawn(&self, command: &mut Command, node: u64) -> Running {
         let log = File::options()
             .create(true)
             .append(true)
@@ -204,11 +213,8 @@ impl Site {
             .expect("log");
         let settings = fs::read_to_string(self.config(node)).unwrap_or_default();
         let patient = self.ports.len() > 1 && !settings.contains("[raft]");
-        let child = Command::new(program)
+        let child = command
             .envs(PATIENT_ELECTIONS.into_iter().filter(|_| patient))
-            .arg("serve")
-            .arg("--config")
-            .arg(self.config(node))
             .stdin(Stdio::null())
             .stdout(Stdio::null())
             .stderr(log)

@@ -20,7 +20,7 @@ use crate::support::tls_client;
 use crate::support::{One, propose};
 
 /// What each call needs; none: it is for everyone, certificate or not.
-const NEEDED: [(Option<Role>, &str, &[&str]); 7] = [
+const NEEDED: [(Option<Role>, &str, &[&str]); 8] = [
     // Probes have no certificate.
     (None, "grpc.health.v1.Health", &["Check", "Watch"]),
     (
@@ -37,6 +37,11 @@ const NEEDED: [(Option<Role>, &str, &[&str]); 7] = [
         Some(Role::Operator),
         "conveyor.raft.v1.Cluster",
         &["ChangeMembers", "TransferLeadership", "TriggerSnapshot"],
+    ),
+    (
+        Some(Role::Operator),
+        "conveyor.raft.v1.Upgrade",
+        &["Finalize"],
     ),
     (
         Some(Role::Operator),

@@ -8,6 +8,7 @@ mod resources;
 #[allow(dead_code, reason = "the program `serve` uses all of it")]
 mod support;
 mod torture;
+mod upgrades;
 
 // `torture` compiles the simulator's judges of histories, which name this module by its path in the crate.
 use conveyor_raft::types;

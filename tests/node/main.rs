@@ -45,3 +45,5 @@ mod toy_store;
 #[cfg(feature = "grpc")]
 mod traces;
 mod turns;
+#[cfg(all(feature = "backup", feature = "testing"))]
+mod upgrades;

@@ -63,15 +63,15 @@ impl Disks {
     }
 }
 
-/// Keeps each command as a note. With `STREAM` it exports a stream and shares no views.
-pub(crate) struct Toy<const STREAM: bool>(Arc<Mutex<Disk>>);
+/// Keeps each command as a note. With `STREAM` it exports a stream and shares no views. `V` is its newest version.
+pub(crate) struct Toy<const STREAM: bool, const V: u16 = 1>(pub(crate) Arc<Mutex<Disk>>);
 
 pub(crate) struct View {
     pub(crate) notes: Vec<String>,
     _open: Arc<()>,
 }
 
-impl<const STREAM: bool> Toy<STREAM> {
+impl<const STREAM: bool, const V: u16> Toy<STREAM, V> {
     fn disk(&self) -> MutexGuard<'_, Disk> {
         self.0.lock().expect("no panic")
     }
@@ -83,13 +83,22 @@ impl<const STREAM: bool> Toy<STREAM> {
     }
 }
 
-impl<const STREAM: bool> DiskStateMachine for Toy<STREAM> {
+impl<const STREAM: bool, const V: u16> DiskStateMachine for Toy<STREAM, V> {
     type Command = String;
     type Response = ();
     type View = View;
 
     const EXPORTS_STREAM: bool = STREAM;
     const SHARES_VIEWS: bool = !STREAM;
+    const VERSIONS: std::ops::RangeInclusive<u16> = 1..=V;
+
+    fn command_version(note: &String) -> u16 {
+        if note == "newest" { V } else { 1 }
+    }
+
+    fn upgrade(version: u16) -> Option<String> {
+        Some(format!("version {version}"))
+    }
 
     fn encode(command: &String, out: &mut Vec<u8>) -> Result<(), CommandError> {
         out.extend(command.bytes());

@@ -424,10 +424,11 @@ async fn an_entry_that_no_node_can_apply_is_skipped_on_request() {
     let shown = operator.runs(&["status"]);
     for wanted in [
         format!("stopped at  {index}:"),
-        format!("conveyor-raft members skip {index}"),
+        "a program that can apply".to_owned(),
     ] {
         assert!(shown.matches(&wanted).count() >= 3, "{wanted}: {shown}");
     }
+    assert!(!shown.contains("skip"), "{shown}");
     until("the entry is skipped", || {
         let skip = operator.program(&["members", "skip", &index.to_string()]);
         // The answer is lost if the leader restarts first.

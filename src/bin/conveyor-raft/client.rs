@@ -187,6 +187,25 @@ impl Client {
         Err(last)
     }
 
+    /// The failure of a call that followed a hint to the leader. The role that a unix socket gives ends at its node, so
+    /// a refusal by the leader would otherwise look like one by that socket.
+    pub(crate) async fn failure_at_leader(&self, error: ClientError) -> Failure {
+        let failed = failure(error);
+        if failed.exit() == Exit::Denied
+            && self.endpoints.iter().all(|it| it.starts_with("unix:"))
+            && let Ok(status) = self.at_any(async |node| self.status(node).await).await
+            && ![0, status.node_id].contains(&status.leader_id)
+        {
+            let (node, leader) = (status.node_id, status.leader_id);
+            let why = format!(
+                "this call needs the leader, and the socket of node {node} gives no role there: \
+                 run it at the operator socket of node {leader} ({failed})"
+            );
+            return Failure::new(why).with(Exit::Denied);
+        }
+        failed
+    }
+
     /// Calls every endpoint and prints each response, as JSON or by `text`.
     ///
     /// # Errors

@@ -6,7 +6,7 @@ use clap::Args;
 use conveyor_raft::proto::TransferLeadershipRequest;
 use conveyor_raft::proto::cluster_client::ClusterClient;
 
-use crate::client::{Client, ClientArgs, answer, failure};
+use crate::client::{Client, ClientArgs, answer};
 use crate::failure::{Exit, Failure};
 use crate::output::say;
 
@@ -59,7 +59,10 @@ pub(crate) async fn transfer(args: TransferArgs) -> Result<(), Failure> {
             .transfer_leadership(request)
             .await
     });
-    let transferred = transferred.await.map_err(failure)?.into_inner();
+    let transferred = match transferred.await {
+        Ok(answer) => answer.into_inner(),
+        Err(error) => return Err(client.failure_at_leader(error).await),
+    };
     client.print(&transferred, |it| say!("node {} leads", it.leader_id))
 }
 

@@ -25,6 +25,7 @@ mod snapshot;
 mod state;
 mod status;
 mod top;
+mod upgrade;
 mod wal;
 mod watch;
 mod yaml;
@@ -82,6 +83,7 @@ enum Command {
     Health(health::HealthArgs),
     Leave(leadership::LeaveArgs),
     Snapshot(snapshot::SnapshotArgs),
+    Upgrade(upgrade::UpgradeArgs),
     Backup(backup::BackupArgs),
     Import(import::ImportArgs),
     Wal(wal::WalArgs),
@@ -140,6 +142,7 @@ async fn run(Cli { command, log }: Cli) -> Result<(), Failure> {
         Command::Health(args) => health::run(args).await,
         Command::Leave(args) => leadership::leave(args).await,
         Command::Snapshot(args) => snapshot::run(args).await,
+        Command::Upgrade(args) => upgrade::run(args).await,
         Command::Backup(args) => backup::run(args).await,
         Command::Import(args) => import::run(args).await,
         Command::Wal(args) => wal::run(args),

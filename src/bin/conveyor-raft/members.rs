@@ -1,5 +1,6 @@
 //! `conveyor-raft members`.
 
+use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
 
 use clap::{Args, Subcommand};
@@ -7,15 +8,18 @@ use conveyor_raft::client::ClientError;
 use conveyor_raft::grpc::detail;
 use conveyor_raft::proto::cluster_client::ClusterClient;
 use conveyor_raft::proto::member_change::Change;
+use conveyor_raft::proto::member_status::Answer;
 use conveyor_raft::proto::{
     ChangeMembersRequest, ChangeRefused, Configuration, Member, MemberChange, MembershipRequest,
-    MembershipResponse, ReplaceMember, Standing,
+    MembershipResponse, ReplaceMember, Standing, StatusOfAllRequest,
 };
+use serde::Serialize;
 use tokio::task::JoinSet;
 
-use crate::client::{Client, ClientArgs, failure, read};
+use crate::client::{Client, ClientArgs, read};
 use crate::failure::{Context, Failure};
 use crate::output::{self, note, say};
+use crate::status::version;
 
 /// Interval of requests while a change is in progress.
 const POLL: Duration = Duration::from_millis(100);
@@ -32,7 +36,7 @@ pub(crate) struct MembersArgs {
 
 #[derive(Debug, Subcommand)]
 enum MembersCommand {
-    /// Show the members, and the nodes that wait to be added.
+    /// Show the members with their releases, and the nodes that wait to be added.
     ///
     /// Shows the configuration known to the leader, or to the first endpoint that answers if no leader is known.
     /// Waiting nodes are those with an empty directory that are connected to one of the endpoints; every endpoint
@@ -132,11 +136,13 @@ enum MembersCommand {
             conveyor-raft members update 2 --priority 10 \
             --endpoint https://10.0.0.1:50051 --certs certs")]
     Update(MembersUpdateArgs),
-    /// Skip a committed command that no state machine can apply.
+    /// Skip a committed command that no program can apply. This may undo an acknowledged command.
     ///
     /// For an entry at which the state machines of a majority, including the leader's, have stopped: `status`
     /// shows it as "stopped at". The entry stays in the log and never has an effect on any node. Restart the
     /// nodes that stopped there afterwards.
+    ///
+    /// It is the last resort. If another version of the program can apply the entry, start the nodes with that one.
     #[command(after_help = "Example:\n  \
             conveyor-raft members skip 4711 --endpoint https://10.0.0.1:50051 --certs certs")]
     Skip {
@@ -224,6 +230,9 @@ pub(crate) async fn run(args: MembersArgs) -> Result<(), Failure> {
         MembersCommand::Update(args) => return update(args).await,
         MembersCommand::Skip { entry, change } => {
             let client = Client::new(change.client)?;
+            note!(
+                "warning: a skip may undo an acknowledged command, if any node has ever applied entry {entry}"
+            );
             return make(&client, Change::Skip(entry), change.expected, None).await;
         }
         MembersCommand::Remove { node, change } => (change, Change::Remove(node), node),
@@ -432,26 +441,68 @@ fn new_member(
     })
 }
 
+/// The releases of the members, by node id.
+type Releases = BTreeMap<u64, String>;
+
+#[derive(Serialize)]
+struct Shown<'a> {
+    #[serde(flatten)]
+    view: &'a MembershipResponse,
+    versions: &'a Releases,
+}
+
+/// Has a node ask the members for their releases. Those that do not answer are left out.
+async fn releases(client: &Client) -> Releases {
+    let mut asking = JoinSet::new();
+    for endpoint in client.endpoints() {
+        let (client, endpoint) = (client.clone(), endpoint.clone());
+        asking.spawn(async move {
+            let mut node = ClusterClient::new(client.channel(&endpoint).await.ok()?);
+            node.status_of_all(client.request(StatusOfAllRequest {}))
+                .await
+                .ok()
+        });
+    }
+    let mut releases = Releases::new();
+    // A node that is cut off, or waits to be added, knows only its own.
+    while releases.len() < 2
+        && let Some(answer) = asking.join_next().await
+    {
+        for member in answer
+            .into_iter()
+            .flatten()
+            .flat_map(|it| it.into_inner().nodes)
+        {
+            if let Some(Answer::Status(status)) = member.answer {
+                releases.insert(member.node_id, version(&status).to_owned());
+            }
+        }
+    }
+    releases
+}
+
 async fn show(client: &Client) -> Result<(), Failure> {
     let view = look(client).await?;
+    let releases = releases(client).await;
     if client.json {
-        say!("{}", output::json(&view)?);
+        let (view, versions) = (&view, &releases);
+        say!("{}", output::json(&Shown { view, versions })?);
         return Ok(());
     }
     match &view.in_force {
-        Some(current) => print(&view, current),
+        Some(current) => print(&view, current, &releases),
         None => say!("node {} has no members yet", view.node_id),
     }
     if !view.waiting.is_empty() {
         say!("waits to be added");
     }
     for waiting in &view.waiting {
-        print_member(waiting, "");
+        print_member(waiting, None, "");
     }
     Ok(())
 }
 
-fn print(view: &MembershipResponse, current: &Configuration) {
+fn print(view: &MembershipResponse, current: &Configuration, releases: &Releases) {
     let committed = view.committed.as_ref().map(|it| it.index);
     let state = match committed == Some(current.index) {
         true => "committed",
@@ -464,7 +515,7 @@ fn print(view: &MembershipResponse, current: &Configuration) {
         } else {
             ""
         };
-        print_member(member, leads);
+        print_member(member, releases.get(&member.node_id), leads);
     }
     let removed: Vec<_> = current
         .old_voters
@@ -483,7 +534,8 @@ fn print(view: &MembershipResponse, current: &Configuration) {
     }
 }
 
-fn print_member(member: &Member, note: &str) {
+fn print_member(member: &Member, release: Option<&String>, note: &str) {
+    let release = release.map_or_else(String::new, |it| format!("version {it} "));
     let standing = match member.replaces {
         0 => member.standing().word().to_owned(),
         old => format!("joining for {old}"),
@@ -493,7 +545,7 @@ fn print_member(member: &Member, note: &str) {
         priority => format!("priority {priority} "),
     };
     let line = format!(
-        "  node {:<4} {standing:<13} {} {} {} {priority}{note}",
+        "  node {:<4} {standing:<13} {} {} {} {release}{priority}{note}",
         member.node_id, member.incarnation, member.address, member.client_endpoint
     );
     say!("{}", line.trim_end());
@@ -604,7 +656,7 @@ async fn propose(
         if busy.is_some_and(|it| it.reason == "Busy") && Instant::now() < give_up {
             tokio::time::sleep(POLL).await;
         } else {
-            return Err(failure(error));
+            return Err(client.failure_at_leader(error).await);
         }
     }
 }

@@ -8,6 +8,7 @@ use conveyor_raft::proto::{LinkState, PeerLink, PeerStatus, ReasonCount, StatusR
 use crate::client::{Client, ClientArgs, failure};
 use crate::failure::{Exit, Failure};
 use crate::output::{count, note, say, table};
+use crate::upgrade::in_use;
 
 /// Show the status of nodes.
 ///
@@ -147,6 +148,12 @@ fn print(endpoint: &str, status: &StatusResponse, links: bool) {
         digest => say!("  digest      {digest}"),
     }
     say!("  version     {}", version(status));
+    if let Some(upgrade) = &status.upgrade {
+        say!("  in use      {}", in_use(upgrade));
+        if let Some(pending) = &upgrade.pending {
+            say!("  upgrade     {pending}");
+        }
+    }
     say!("  cluster     {}", status.cluster_id);
     say!("  incarnation {}", status.incarnation);
     for peer in &status.peers {

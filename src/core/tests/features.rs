@@ -1,7 +1,8 @@
 //! Feature levels.
 
 use super::super::{
-    AppendSource, Change, ChangeError, Class, Event, Input, MemberInfo, PeerHello, is_beyond,
+    AppendSource, Change, ChangeError, Class, Event, Input, MemberInfo, PeerHello, Support,
+    Versions,
 };
 use super::script::{Script, replica, voters};
 use crate::types::NodeId;
@@ -128,7 +129,41 @@ fn a_member_that_is_not_connected_holds_the_level_back() {
 #[test]
 fn a_level_beyond_the_release_is_named() {
     let configuration = voters(3);
-    assert_eq!(is_beyond(&configuration, 1), None);
-    let why = is_beyond(&configuration, 0).expect("beyond").to_string();
+    assert_eq!(configuration.versions().check(Versions::unpack(1)), Ok(()));
+    let why = configuration
+        .versions()
+        .check(Versions::unpack(0))
+        .expect_err("beyond")
+        .to_string();
     assert!(why.contains("level 1") && why.contains("up to 0"), "{why}");
+}
+
+fn hello(level: u32, machine: u16, holds: bool) -> u32 {
+    let newest = Versions { level, machine };
+    Support { newest, holds }.pack()
+}
+
+#[test]
+fn each_number_rises_to_what_all_support() {
+    let mut one = newer();
+    one.core.set_features((1, hello(4, 3, false)));
+    one.knows(2, hello(3, 5, false));
+    one.knows(3, hello(4, 2, false));
+    assert_eq!(one.levels(), [0x1_0003]);
+}
+
+#[test]
+fn a_hold_keeps_all_but_level_1_until_it_is_finalised() {
+    assert_eq!(hello(3, 2, true), 0x1_8003, "these bits are on the wire");
+    let (mut one, target) = (newer(), Versions::unpack(0x1_0003));
+    one.core.set_features((1, hello(3, 2, false)));
+    one.knows(2, hello(3, 2, true));
+    one.knows(3, hello(3, 1, false));
+    one.sync();
+    one.acked(2);
+    one.core.finalize_upgrade(target, &mut one.out);
+    one.knows(3, hello(3, 2, false));
+    assert_eq!(one.levels(), [2]);
+    one.core.finalize_upgrade(target, &mut one.out);
+    assert_eq!(one.levels(), [2, 0x1_0003]);
 }

@@ -1,24 +1,26 @@
-//! The service `Cluster`.
+//! The services `Cluster` and `Upgrade`.
 
 use std::sync::Arc;
 use std::time::Duration;
 
 use tokio::sync::Semaphore;
-use tonic::{Request, Response, Status};
+use tonic::{Code, Request, Response, Status};
 
-use crate::error::{ChangeError, TransferError, WaitError};
+use crate::error::{ChangeError, TransferError, UpgradeError, WaitError};
 use crate::node::{ChangeOptions, RaftNode};
 use crate::proto::cluster_server::Cluster;
+use crate::proto::upgrade_server::Upgrade;
 use crate::proto::{
-    Certainty, ChangeMembersRequest, ChangeMembersResponse, MembershipRequest, MembershipResponse,
-    StatusOfAllRequest, StatusOfAllResponse, StatusRequest, StatusResponse,
-    TransferLeadershipRequest, TransferLeadershipResponse, TriggerSnapshotRequest,
-    TriggerSnapshotResponse,
+    Certainty, ChangeMembersRequest, ChangeMembersResponse, ChangeRefused, FinalizeRequest,
+    MembershipRequest, MembershipResponse, StatusOfAllRequest, StatusOfAllResponse, StatusRequest,
+    StatusResponse, TransferLeadershipRequest, TransferLeadershipResponse, TriggerSnapshotRequest,
+    TriggerSnapshotResponse, UpgradeStatus,
 };
 use crate::state_machine::StateMachine;
 
 use super::membership;
 use crate::grpc::deadline::Deadline;
+use crate::grpc::details::with_detail;
 use crate::grpc::identity::Role;
 use crate::grpc::server::authorize::Roles;
 use crate::grpc::status::{deadline_passed, gone, overloaded};
@@ -144,5 +146,35 @@ impl<S: StateMachine> Cluster for ClusterService<S> {
             index: last.index,
             term: last.term,
         }))
+    }
+}
+
+#[tonic::async_trait]
+impl<S: StateMachine> Upgrade for ClusterService<S> {
+    async fn finalize(
+        &self,
+        request: Request<FinalizeRequest>,
+    ) -> Result<Response<UpgradeStatus>, Status> {
+        self.roles.require(&request, Role::Operator)?;
+        let deadline = Deadline::of(&request);
+        tracing::info!("an operator finalises the upgrade");
+        match self.node.finalize_upgrade(deadline.left()).await {
+            Ok(status) => Ok(Response::new(status)),
+            Err(error @ UpgradeError::Unknown) => {
+                Err(deadline_passed(&error.to_string(), Certainty::Unknown))
+            }
+            Err(error @ UpgradeError::NotReady(_)) => {
+                let detail = ChangeRefused {
+                    reason: "NotReady".to_owned(),
+                    configuration_index: self.node.membership().map_or(0, |(index, _)| index),
+                    certainty: Certainty::NotApplied as i32,
+                };
+                Err(with_detail(
+                    Code::FailedPrecondition,
+                    error.to_string(),
+                    &detail,
+                ))
+            }
+        }
     }
 }

@@ -54,6 +54,8 @@ pub(crate) enum ApplyJob<S: StateMachine> {
     Show,
     /// Propose the command that is due at a log time.
     Due { time_us: Micros },
+    /// Note the digest of the state, at whichever index it is.
+    Digest,
     /// End the thread.
     Stop,
 }
@@ -235,6 +237,7 @@ impl<S: StateMachine> Applier<S> {
                     digest: current.state.machine.digest(),
                     frozen: current.state.machine.freeze(),
                     sessions: current.state.sessions.clone(),
+                    version: current.state.version,
                 };
                 reply(frozen);
             }
@@ -258,11 +261,20 @@ impl<S: StateMachine> Applier<S> {
                 self.publish(current);
                 self.shared.forwarded.applied(current.at.index, []);
             }
-            ApplyJob::Due { .. } if current.hidden => {}
+            ApplyJob::Due { .. } | ApplyJob::Digest if current.hidden => {}
+            ApplyJob::Digest => self.note_digest(current),
             ApplyJob::Due { time_us } => self.run_timers(&mut current.state.machine, time_us),
             ApplyJob::Stop => {}
         }
         Ok(())
+    }
+
+    fn note_digest(&self, current: &CurrentState<S>) {
+        let (begun, digests) = (Instant::now(), &self.shared.digests);
+        digests.note(current.at.index, current.state.digest());
+        if self.slow.is_some() {
+            digests.set_took(begun.elapsed());
+        }
     }
 
     /// A failure does not end the replica: the state is intact, and each new leader would fail in the same way.
@@ -440,6 +452,8 @@ impl<S: StateMachine> Applier<S> {
 
     /// Notes that the state machine has stopped at an entry, and returns the reason.
     fn stop_at(&self, index: LogIndex, why: EntryError) -> ApplyError {
+        let unread = !matches!(why, EntryError::Machine(_));
+        self.shared.stopped_unread.store(unread, Ordering::SeqCst);
         self.shared.set_stopped_at(index);
         ApplyError::Entry { index, why }
     }

@@ -1,10 +1,12 @@
 //! Digests of the state at certain indexes, from the applier to the driver.
 
 use std::sync::Mutex;
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::time::Duration;
 
 use crate::concurrency::lock;
 use crate::config::limits;
-use crate::types::LogIndex;
+use crate::types::{LogIndex, Micros};
 
 /// Digests that are kept; only the newest are compared.
 const KEPT: usize = 64;
@@ -14,6 +16,7 @@ pub(crate) struct StateDigests {
     /// There is a digest at each index that is a multiple of this. Members compare digests at the same index only.
     pub(crate) every: u64,
     noted: Mutex<Vec<(LogIndex, u128)>>,
+    took: AtomicU64,
 }
 
 impl Default for StateDigests {
@@ -21,6 +24,7 @@ impl Default for StateDigests {
         Self {
             every: limits::DIGEST_EVERY,
             noted: Mutex::default(),
+            took: AtomicU64::new(0),
         }
     }
 }
@@ -37,6 +41,16 @@ impl StateDigests {
         noted.push((index, digest));
         let surplus = noted.len().saturating_sub(KEPT);
         noted.drain(..surplus);
+    }
+
+    /// How long the last digest of an idle state took.
+    pub(crate) fn took(&self) -> Micros {
+        self.took.load(Ordering::Relaxed)
+    }
+
+    pub(crate) fn set_took(&self, took: Duration) {
+        self.took
+            .store(took.as_micros() as Micros, Ordering::Relaxed);
     }
 
     /// Takes the digests since the last call.

@@ -17,6 +17,7 @@ use crate::types::{LogId, LogIndex, Micros};
 pub(crate) struct RecoveryPoint {
     frozen: Box<dyn Frozen>,
     sessions: Sessions,
+    version: u16,
     at: LogId,
     time_us: Micros,
     /// The entries since, as they lie in the log.
@@ -46,6 +47,7 @@ impl RecoveryPoint {
         Self {
             frozen: machine.freeze(),
             sessions: sessions.clone(),
+            version: current.state.version,
             at: current.at,
             time_us: current.time_us,
             runs: Vec::new(),
@@ -78,6 +80,7 @@ impl RecoveryPoint {
         self.frozen.write(&mut bytes)?;
         current.state.machine.restore(&mut &bytes[..])?;
         current.state.sessions = self.sessions;
+        current.state.version = self.version;
         (current.at, current.time_us) = (self.at, self.time_us);
         for entry in self.runs.iter().flat_map(|run| entries_in(run)) {
             let entry = entry?;

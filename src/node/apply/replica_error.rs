@@ -4,6 +4,7 @@
 //! every caller that waits.
 
 use super::sessions::SessionsError;
+use crate::core::Unsupported;
 use crate::entry::FrameError;
 use crate::node::proposal::system_entry::SystemEntryError;
 use crate::snapshot::FileError;
@@ -41,6 +42,8 @@ pub(crate) enum EntryError {
     Command(#[from] CommandError),
     #[error(transparent)]
     System(#[from] SystemEntryError),
+    #[error(transparent)]
+    Unsupported(#[from] Unsupported),
     /// The state machine panicked, or its store refused the command.
     #[error("{0}")]
     Machine(String),
@@ -53,6 +56,8 @@ pub(crate) enum LoadError {
     File(#[from] FileError),
     #[error("it belongs to another cluster")]
     OtherCluster,
+    #[error(transparent)]
+    Unsupported(Unsupported),
     #[error("it is cut short within its sessions")]
     SessionsCutShort,
     #[error(transparent)]

@@ -5,12 +5,14 @@ use std::io::{self, Read, Write};
 use super::replica_error::{EntryError, LoadError};
 use super::sessions::{SessionLimits, Sessions, Verdict};
 use super::store_records::Progress;
+use crate::core::{FEATURES, digests_conflict};
 use crate::entry::EntryRef;
 use crate::error::{Budget, ProposeError, SessionRefusal};
 use crate::node::panics::guarded;
 use crate::node::proposal::envelope;
 use crate::node::proposal::pending::Outcome;
 use crate::node::proposal::system_entry::SystemEntry;
+use crate::node::versions::{check_versions, versions_in};
 use crate::snapshot::{FileError, SnapshotFile};
 use crate::state_machine::{ApplyContext, Changes, Frozen, StateMachine};
 use crate::types::{EntryKind, LogId, Micros};
@@ -23,6 +25,8 @@ const TOO_MANY_SESSIONS: ProposeError = Budget::SESSIONS.used_up();
 pub(crate) struct ReplicaState<S> {
     pub(crate) machine: S,
     pub(crate) sessions: Sessions,
+    /// The version that the state machine has been upgraded to.
+    pub(crate) version: u16,
     /// Records how far a state machine on disk has applied the log.
     pub(crate) progress: Progress,
 }
@@ -38,6 +42,7 @@ impl<S: StateMachine> ReplicaState<S> {
         Self {
             machine,
             sessions: Sessions::new(limits),
+            version: 1,
             progress: Progress::default(),
         }
     }
@@ -64,6 +69,10 @@ impl<S: StateMachine> ReplicaState<S> {
                 .begin_term_and_tell(&context_of(&entry), changes);
             changes.end();
         }
+        upgrade::<S>(&mut self.version, &entry, changes, |version, changes| {
+            self.machine.upgrade(&context_of(&entry), version, changes);
+            Ok(())
+        })?;
         apply_entry::<S>(&mut self.sessions, entry, before_us, |context, command| {
             changes.begin(context.index, context.time_us);
             let response = self.machine.apply_payload(context, command, changes);
@@ -82,6 +91,10 @@ impl<S: StateMachine> ReplicaState<S> {
         file: &mut SnapshotFile<F>,
     ) -> Result<Result<(), LoadError>, LoadError> {
         let (digest, len) = (file.head.digest, file.head.session_bytes);
+        let versions = versions_in(&file.head.configuration.1);
+        if let Err(why) = check_versions::<S>(versions, FEATURES.1) {
+            return Ok(Err(LoadError::Unsupported(why)));
+        }
         let mut table = Vec::new();
         let read = file.take(len).read_to_end(&mut table);
         let table = match read {
@@ -98,17 +111,39 @@ impl<S: StateMachine> ReplicaState<S> {
         if let Err(error) = self.machine.restore(file) {
             return Ok(Err(LoadError::Machine(error.to_string())));
         }
-        self.sessions = table;
+        (self.sessions, self.version) = (table, versions.machine);
         let rest = io::copy(file, &mut io::sink()).map_err(FileError::from)?;
         if rest > 0 || !file.is_read() {
             return Err(LoadError::LeftOver);
         }
         // On disk, digests are optional.
-        if self.digest() != digest && !(S::ON_DISK && self.machine.digest() == 0) {
+        if digests_conflict(self.digest(), digest, S::DIGEST_TAG)
+            && !(S::ON_DISK && self.machine.digest() == 0)
+        {
             return Err(LoadError::Digest);
         }
         Ok(Ok(()))
     }
+}
+
+/// If the entry raises the cluster above `version`, calls `step` for each version on the way.
+#[inline]
+pub(super) fn upgrade<S: StateMachine>(
+    version: &mut u16,
+    entry: &EntryRef<'_>,
+    changes: &mut Changes,
+    mut step: impl FnMut(u16, &mut Changes) -> Result<(), EntryError>,
+) -> Result<(), EntryError> {
+    if *S::VERSIONS.end() == 1 || entry.kind != EntryKind::Configuration {
+        return Ok(());
+    }
+    let target = versions_in(entry.payload);
+    check_versions::<S>(target, FEATURES.1)?;
+    changes.begin(entry.id.index, entry.time_us);
+    let done = (*version..target.machine).try_for_each(|before| step(before + 1, changes));
+    changes.end();
+    *version = target.machine;
+    done
 }
 
 /// Combines the digest of a state machine with that of its sessions.
@@ -204,6 +239,8 @@ pub struct FrozenState {
     pub digest: u128,
     /// The state, to be written on another thread.
     pub frozen: Box<dyn Frozen>,
+    /// The [version](StateMachine::VERSIONS) of the state.
+    pub version: u16,
     /// The client sessions, which belong to this cluster.
     pub(crate) sessions: Sessions,
 }

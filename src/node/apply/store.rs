@@ -7,16 +7,17 @@ use std::collections::BTreeSet;
 use std::panic::{AssertUnwindSafe, catch_unwind};
 
 use super::replica_error::{ApplyError, EntryError, LoadError, StoreFailure};
-use super::replica_state::{ReplicaState, apply_entry, context_of};
+use super::replica_state::{ReplicaState, apply_entry, context_of, upgrade};
 use super::sessions::Sessions;
 use super::store_records::Progress;
 use crate::entry::EntryRef;
 use crate::node::panics::panic_text;
 use crate::node::proposal::pending::Outcome;
 use crate::node::start::restore_error::ReplicaRestoreError;
+use crate::node::versions::versions_in;
 use crate::snapshot::{SnapshotFile, SnapshotFolder, SnapshotHead};
 use crate::state_machine::{
-    Apply, ApplyContext, Changes, Exported, StateMachine, Store, StoreError,
+    Apply, ApplyContext, Changes, Exported, Hooks, StateMachine, Store, StoreError,
 };
 use crate::types::{ClusterId, EntryKind, LogId, LogIndex, ReplicaId};
 use crate::wal::{Files, LogStorage, Medium};
@@ -81,6 +82,7 @@ impl<S: StateMachine> ReplicaState<S> {
             let why = format!("it belongs to replica {replica} of cluster {cluster}");
             return Err(refused(&why));
         }
+        self.version = versions_in(&self.progress.configuration.1).machine;
         let folder = SnapshotFolder::new(log.files());
         let fits = |last: LogId| log.term(last.index) == Some(last.term);
         if last.index < start.index {
@@ -102,6 +104,16 @@ impl<S: StateMachine> ReplicaState<S> {
         let removed = removed.and_then(|()| folder.sweep_exports());
         removed.map_err(ReplicaRestoreError::RemoveSnapshot)?;
         Ok(self.head())
+    }
+
+    /// The version that the records of a store name, if it has belonged to a replica.
+    pub(in crate::node) fn stored_version(&mut self) -> Result<Option<u16>, StoreFailure> {
+        if !S::ON_DISK {
+            return Ok(None);
+        }
+        let records = with_store(&mut self.machine, |store| store.records())?;
+        let found = Progress::decode(records.into_iter().collect(), self.sessions.limits);
+        Ok((found.ok().flatten()).map(|(it, _)| versions_in(&it.configuration.1).machine))
     }
 
     fn head(&self) -> SnapshotHead {
@@ -127,8 +139,9 @@ impl<S: StateMachine> ReplicaState<S> {
         mut outcome: impl FnMut(LogId, Outcome<S::Response>),
     ) -> Result<(), ApplyError> {
         let (mut progress, mut sessions) = (self.progress.clone(), self.sessions.clone());
+        let mut version = self.version;
         let stopped = with_store(&mut self.machine, |store| {
-            let (mut stopped, begin_term) = (None, store.term_command());
+            let (mut stopped, hooks) = (None, store.hooks());
             let done = store.transact(&mut |apply| {
                 for entry in entries {
                     let index = entry.id.index;
@@ -139,7 +152,8 @@ impl<S: StateMachine> ReplicaState<S> {
                             &mut sessions,
                             &progress,
                             *entry,
-                            begin_term,
+                            &mut version,
+                            &hooks,
                             changes,
                             apply,
                         );
@@ -165,7 +179,7 @@ impl<S: StateMachine> ReplicaState<S> {
             }
         });
         stopped?.map_or(Ok(()), Err)?;
-        (self.progress, self.sessions) = (progress, sessions);
+        (self.progress, self.sessions, self.version) = (progress, sessions, version);
         Ok(())
     }
 
@@ -217,19 +231,26 @@ fn apply_one<S: StateMachine>(
     sessions: &mut Sessions,
     before: &Progress,
     entry: EntryRef<'_>,
-    begin_term: fn() -> Option<S::Command>,
+    version: &mut u16,
+    hooks: &Hooks<S::Command>,
     changes: &mut Changes,
     apply: &mut Apply<'_, S::Command, S::Response>,
 ) -> Result<Outcome<S::Response>, EntryError> {
-    let mut apply = |context: &ApplyContext, command| {
-        changes.begin(context.index, context.time_us);
-        let response = apply(context, command, changes);
-        changes.end();
-        response.map_err(|error| EntryError::Machine(error.to_string()))
-    };
+    let failed = |error: StoreError| EntryError::Machine(error.to_string());
     let applied = catch_unwind(AssertUnwindSafe(|| {
+        upgrade::<S>(version, &entry, changes, |version, changes| {
+            let applied =
+                (hooks.upgrade)(version).map(|it| apply(&context_of(&entry), it, changes));
+            applied.transpose().map(drop).map_err(failed)
+        })?;
+        let mut apply = |context: &ApplyContext, command| {
+            changes.begin(context.index, context.time_us);
+            let response = apply(context, command, changes);
+            changes.end();
+            response.map_err(failed)
+        };
         if entry.kind == EntryKind::Noop
-            && let Some(command) = begin_term()
+            && let Some(command) = (hooks.begin_term)()
         {
             apply(&context_of(&entry), command)?;
         }

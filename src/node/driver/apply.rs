@@ -5,6 +5,7 @@
 //! does not apply the entry.
 
 use std::collections::VecDeque;
+use std::sync::atomic::Ordering;
 
 use super::{APPLY_BACKLOG, APPLY_PIECE, Cause, DUE_INTERVAL, Driver, Now};
 use crate::core::Input;
@@ -170,11 +171,18 @@ impl<S: StateMachine, M: Medium, N: RaftNetwork> Driver<S, M, N> {
         self.emit(NodeEvent::StateMachineStopped { index, why });
         self.shared.pending.abandon_after(self.applying.dispatched);
         self.applying.backlog.clear();
-        self.failure = Some(format!(
-            "{reason}; nothing is lost: mend the program and restart it, or have the cluster skip \
-             entry {index} (`conveyor-raft members skip {index}`, or `RaftNode::skip_entry` on the \
-             leader) and restart"
-        ));
+        let mut text = format!(
+            "{reason}; nothing is lost: restart this node with a program that can apply the entry"
+        );
+        // An entry that does not decode is almost always that of a newer program.
+        let is_upgrade = self.core.configurations().iter().any(|it| it.0 == index);
+        if !is_upgrade && !self.shared.stopped_unread.load(Ordering::SeqCst) {
+            text += &format!(
+                ". If there can be none, `conveyor-raft members skip {index}` (`RaftNode::skip_entry`) \
+                 discards it, which may undo an acknowledged command"
+            );
+        }
+        self.failure = Some(text);
         self.feed(now, Input::Quarantine { index });
     }
 }

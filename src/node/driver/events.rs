@@ -8,7 +8,7 @@ use crate::error::TransferError;
 use crate::network::RaftNetwork;
 use crate::node::events::NodeEvent;
 use crate::node::inbox::Request;
-use crate::node::status::PeerStatus;
+use crate::node::status::{PeerStatus, PublishedStatus};
 use crate::state_machine::StateMachine;
 use crate::types::{LogIndex, NodeId};
 use crate::wal::Medium;
@@ -106,8 +106,9 @@ impl<S: StateMachine, M: Medium, N: RaftNetwork> Driver<S, M, N> {
         let has = |(node, digest): &(NodeId, u128)| format!("node {node} has {digest:032x}");
         let all: Vec<_> = digests.iter().map(has).collect();
         let text = format!(
-            "the states of the members differ at index {index} and no majority agrees ({}): find out \
-             which is right, start another voter if one is down, and `replace` the wrong one",
+            "the states of the members differ at index {index} and no majority agrees ({}): start \
+             any voter that is down, and run the same program on all. Only if they still differ then, find out \
+             which is right and `replace` the wrong one",
             all.join(", ")
         );
         tracing::error!(node = self.shared.me.node, "{text}");
@@ -141,6 +142,7 @@ impl<S: StateMachine, M: Medium, N: RaftNetwork> Driver<S, M, N> {
                 changes,
                 reply,
             } => self.change(now, expected, changes, reply.into()),
+            Request::Finalize(target) => self.finalize_upgrade(now, target),
             Request::Discovered(peers) => self.discovered(peers),
             Request::Transfer { to, reply } => self.start_transfer(now, to, reply),
             Request::Fail(reason) => {
@@ -169,6 +171,16 @@ impl<S: StateMachine, M: Medium, N: RaftNetwork> Driver<S, M, N> {
             ..PeerStatus::default()
         });
         awaited.collect()
+    }
+
+    fn publish_peers(&self, published: &mut PublishedStatus) {
+        published.support.0.clear();
+        published.support.0.extend(self.core.support());
+        let nodes = published.support.0.iter().map(|(node, _)| *node);
+        let peers = nodes.filter_map(|node| Some((node, self.core.peer(node)?)));
+        published.peers.clear();
+        published.peers.extend(peers);
+        published.awaited = self.awaited();
     }
 
     fn publish_status(&mut self, now: Now) {
@@ -214,12 +226,7 @@ impl<S: StateMachine, M: Medium, N: RaftNetwork> Driver<S, M, N> {
             published.disk_stalls = self.health.disk_stalls;
             published.advice.clone_from(&self.health.advice);
             published.failure.clone_from(&self.failure);
-            let members = configuration.into_iter().flat_map(|c| c.members());
-            let nodes = members.map(|member| member.replica.node);
-            let peers = nodes.filter_map(|node| Some((node, self.core.peer(node)?)));
-            published.peers.clear();
-            published.peers.extend(peers);
-            published.awaited = self.awaited();
+            self.publish_peers(&mut published);
             let indexes = (self.core.commit(), self.core.applied());
             let node = &self.shared.metrics;
             node.show(&published, &self.shared.budgets, indexes);

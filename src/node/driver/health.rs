@@ -1,5 +1,6 @@
 //! Trouble that counts only if it lasts: a log without room, a member without progress, a leader without commits.
 
+mod idle_digest;
 mod pause;
 mod progress;
 pub(super) mod room;
@@ -9,6 +10,7 @@ use crate::network::RaftNetwork;
 use crate::state_machine::StateMachine;
 use crate::types::Micros;
 use crate::wal::Medium;
+use idle_digest::IdleDigest;
 use pause::Pause;
 use progress::Progress;
 use room::Room;
@@ -17,6 +19,7 @@ use room::Room;
 #[derive(Debug, Default)]
 pub(super) struct Health {
     room: Room,
+    idle_digest: IdleDigest,
     pub(super) progress: Progress,
     pub(super) pause: Pause,
     /// When the disk last completed a write.
@@ -41,6 +44,8 @@ impl<S: StateMachine, M: Medium, N: RaftNetwork> Driver<S, M, N> {
         let elapsed = elapsed.min(STATUS_INTERVAL + self.core.stall_limit());
         self.check_claims(now);
         self.warn_of_single();
+        self.advise_if_too_old();
+        self.request_idle_digest(now);
         self.check_room(now, elapsed);
         self.check_progress(now, elapsed);
         self.check_pause(now, elapsed);

@@ -107,7 +107,7 @@ impl<S: StateMachine, M: Medium, N: RaftNetwork> Driver<S, M, N> {
                 .is_some()
                 .then_some(ChangeError::Busy)
         };
-        if let Some(why) = refused {
+        if let Some(why) = refused.or_else(|| self.refuse_older_node(&changes)) {
             reply.send(Err(why));
             return;
         }

@@ -6,13 +6,12 @@ use bytes::Bytes;
 
 use super::{Cause, Driver, Now};
 use crate::config::limits;
-use crate::core::{
-    AppendEntries, Class, Configuration, EntrySummary, Input, Message, PeerHello, is_beyond,
-};
+use crate::core::{AppendEntries, Class, Configuration, EntrySummary, Input, Message, PeerHello};
 use crate::entry::EntryBatch;
 use crate::network::{NetworkEvent, RaftNetwork, SendOutcome};
 use crate::node::events::NodeEvent;
 use crate::node::proposal::trace;
+use crate::node::versions::check_versions;
 use crate::state_machine::StateMachine;
 use crate::types::{LogIndex, NodeId, ReplicaId};
 use crate::wal::Medium;
@@ -120,6 +119,8 @@ impl<S: StateMachine, M: Medium, N: RaftNetwork> Driver<S, M, N> {
         let connected = |this: &Self| this.core.peer(node).is_some_and(|peer| peer.connected);
         let before = connected(self);
         self.step(now, change, Cause::Other);
+        // The peer may have come back with another program.
+        self.next_status = now.mono;
         match (before, connected(self)) {
             (false, true) => self.emit(NodeEvent::PeerUp { node }),
             (true, false) => self.emit(NodeEvent::PeerDown { node }),
@@ -146,8 +147,11 @@ impl<S: StateMachine, M: Medium, N: RaftNetwork> Driver<S, M, N> {
             }
         };
         let known = self.core.knows_level();
-        let mut beyond = configurations.iter();
-        if let Some(why) = beyond.find_map(|(_, read)| is_beyond(read, known)) {
+        // A leader may repeat entries of a version that a snapshot has replaced here.
+        let mut new = (configurations.iter()).filter(|(index, _)| *index > self.core.commit());
+        if let Some(why) =
+            new.find_map(|(_, read)| check_versions::<S>(read.versions(), known).err())
+        {
             return self.step(
                 now,
                 Input::Fail {

@@ -8,7 +8,7 @@ use tokio::time::{Instant, timeout_at};
 
 use super::{DEFAULT_DEADLINE, FOREVER, RaftNode};
 use crate::config::limits;
-use crate::core::{Change, Configuration, FEATURES, MemberInfo};
+use crate::core::{Change, Configuration, FEATURES, MemberInfo, Versions};
 use crate::error::ChangeError;
 use crate::network::{Forward, LocalFacts};
 use crate::node::inbox::Request;
@@ -35,7 +35,10 @@ pub(crate) fn member_info(replica: ReplicaId, facts: &LocalFacts) -> MemberInfo 
         replica,
         peer_address: facts.peer_address.clone(),
         client_endpoint: facts.client_endpoint.clone(),
-        features: (FEATURES.0, facts.knows_level.max(FEATURES.0)),
+        features: (
+            FEATURES.0,
+            Versions::unpack(facts.knows_level).level.max(FEATURES.0),
+        ),
         priority: 0,
     }
 }
@@ -98,7 +101,10 @@ impl<S: StateMachine> RaftNode<S> {
     /// including the leader's, cannot apply, so that they stopped there
     /// ([`NodeStatus::failure`](crate::node::NodeStatus::failure) names it). It is refused if a reachable member has applied
     /// the entry. Call it on the leader, then restart the
-    /// stopped nodes: their state is that without the command, whose proposer got an unknown outcome.
+    /// stopped nodes: their state is that without the command.
+    ///
+    /// **This may undo an acknowledged command**, if a node applied it before it was rolled back or lost. If any version
+    /// of the program can apply the entry, start the nodes with that one instead.
     ///
     /// # Errors
     /// See [`ChangeError`]. After `Unknown` it may still take effect.

@@ -10,6 +10,7 @@
 //!          2: the address that the node offers; the answer names the configuration that it knows
 //!          3: whether the node's log has room; the answer is one byte, 1 if it has
 //!          4: a change of members, which the leader's driver answers; see `forwarded_change`
+//!          5: the leader is to finalise an upgrade; the packed versions follow, u32
 //! ```
 
 use std::time::Duration;

@@ -207,8 +207,8 @@ impl NodeMetrics {
         let leads = published.role == RaftRole::Leader;
         let in_force = published.configuration.as_ref();
         let members = in_force.map_or(0, |configuration| configuration.members().count());
-        let level = in_force.map_or(0, |configuration| configuration.feature_level);
-        self.feature_level.set(f64::from(level));
+        let versions = in_force.map(|configuration| configuration.versions());
+        self.feature_level.set(versions.map_or(0, |it| it.level));
         self.is_leader.set(f64::from(u8::from(leads)));
         self.leader.set(published.leader.unwrap_or_default() as f64);
         self.term.set(published.term as f64);

@@ -11,7 +11,7 @@ use std::sync::mpsc::{Receiver, channel};
 
 use super::{RecoverError, Survivor};
 use crate::config::Cluster;
-use crate::core::{Configuration, FEATURES, MemberInfo};
+use crate::core::{Configuration, FEATURES, MemberInfo, Versions};
 use crate::network::can_be_dialled;
 use crate::node::apply::replica_state::{FrozenReplica, ReplicaState};
 use crate::node::start::founding::{RECOVERED, mark};
@@ -123,7 +123,8 @@ pub struct SavedState<S> {
     pub last: LogId,
     /// Log time there.
     pub time_us: Micros,
-    /// The feature level of that cluster.
+    /// The [`Configuration::feature_level`] of that cluster at `last`, which includes the version of the state machine.
+    /// The store of a replica knows its version itself.
     pub feature_level: u32,
 }
 
@@ -150,12 +151,17 @@ impl<S: StateMachine> SavedState<S> {
         pace: &mut Pace,
     ) -> Result<ReplicaId, RecoverError> {
         new.check(self.cluster, into)?;
+        let mut state = ReplicaState::new(self.machine);
+        let stored = state.stored_version();
+        let stored = stored.map_err(|why| RecoverError::State(why.to_string()))?;
+        let mut versions = Versions::unpack(self.feature_level);
+        versions.machine = stored.unwrap_or(versions.machine);
         let origin = Origin {
-            state: &ReplicaState::new(self.machine),
+            state: &state,
             term: self.last.term,
             last: self.last,
             time_us: self.time_us,
-            feature_level: self.feature_level,
+            feature_level: versions.pack(),
             member: MemberInfo::default(),
         };
         origin.make(into, new, pace)
@@ -167,7 +173,7 @@ impl<S: StateMachine> SavedState<S> {
 /// `cluster` is the [`Cluster::single`] that the first node then starts with, with an address that other nodes can
 /// reach. The directory gets a snapshot of the state. At its first start the node restores its state machine from that,
 /// or imports it into its store, which may be a new one or the one that `machine` had. Nodes that join get the state
-/// from the leader.
+/// from the leader. The state counts as one of the oldest [version](StateMachine::VERSIONS), and is upgraded from there.
 ///
 /// ```
 /// # use conveyor_raft::{Cluster, Credentials, RouterStateMachine as Machine, Secret};
@@ -198,12 +204,16 @@ pub fn seed<S: StateMachine>(machine: S, cluster: &Cluster) -> Result<ReplicaId,
         client_endpoint: Some(cluster.client_endpoint.clone()),
         ..NewCluster::new(cluster.credentials.cluster(), cluster.credentials.node())
     };
+    let oldest = Versions {
+        level: FEATURES.0,
+        machine: *S::VERSIONS.start(),
+    };
     let saved = SavedState {
         machine,
         cluster: ClusterId::default(),
         last: LogId::new(1, 1),
         time_us: 0,
-        feature_level: FEATURES.0,
+        feature_level: oldest.pack(),
     };
     saved.found(&cluster.data_dir, &new)
 }

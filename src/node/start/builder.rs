@@ -11,7 +11,7 @@ use super::founding::check_start;
 use super::restore::{Restored, restore_replica};
 use super::threads::{start_applier, start_snapshotters};
 use crate::config::{Budgets, Cluster, RaftConfig, limits};
-use crate::core::{BootstrapMembers, FEATURES, RaftCore, Settings};
+use crate::core::{BootstrapMembers, RaftCore, Settings, Support};
 use crate::error::StartError;
 use crate::network::{EventSink, InProcessHub, LocalFacts, NetworkEvent, PeerAddress, RaftNetwork};
 use crate::node::apply::replica_state::ReplicaState;
@@ -22,6 +22,7 @@ use crate::node::event_loop;
 use crate::node::handle::RaftNode;
 use crate::node::inbox::Inbox;
 use crate::node::panics::panic_text;
+use crate::node::versions::newest;
 use crate::quic::{RaftTransport, TransportError, TransportObserver, TransportOptions};
 use crate::released::DefaultStateMachine;
 use crate::snapshot::{SnapshotFolder, SnapshotOptions};
@@ -52,6 +53,7 @@ pub struct NodeBuilder {
     snapshots: SnapshotOptions,
     digest_every: u64,
     auto_join: bool,
+    hold_upgrades: bool,
     separate_driver: bool,
     budgets: Budgets,
 }
@@ -85,8 +87,8 @@ impl NodeBuilder {
         self
     }
 
-    /// Members compare digests of their states every `entries` entries (65,536 by default, at least 1). A member whose
-    /// state differs from the majority's stops.
+    /// Members compare digests of their states every `entries` entries (65,536 by default, at least 1), and after
+    /// writes have paused for a second. A member whose state differs from the majority's stops.
     ///
     /// Set it to the same value on every member, since only digests at the same index are compared.
     pub fn digest_every(mut self, entries: u64) -> Self {
@@ -102,6 +104,17 @@ impl NodeBuilder {
     /// added, and a removed node is not added again.
     pub fn auto_join(mut self, wanted: bool) -> Self {
         self.auto_join = wanted;
+        self
+    }
+
+    /// Keeps the cluster at its feature level and at its [version](StateMachine::VERSIONS) of the state machine until
+    /// [`RaftNode::finalize_upgrade`], so that every node can go back to the previous program. Off by default: the
+    /// cluster then rises as soon as its last member is upgraded.
+    ///
+    /// One member with this option holds the whole cluster, but set it on all. A new cluster still starts at the newest
+    /// versions, and one at feature level 1 still rises to 2.
+    pub fn hold_upgrades(mut self, wanted: bool) -> Self {
+        self.hold_upgrades = wanted;
         self
     }
 
@@ -223,6 +236,7 @@ impl RaftNode<DefaultStateMachine> {
             snapshots: SnapshotOptions::default(),
             digest_every: limits::DIGEST_EVERY,
             auto_join: false,
+            hold_upgrades: false,
             separate_driver: false,
             budgets: Budgets::default(),
         }
@@ -262,7 +276,11 @@ fn start_blocking<S: StateMachine, M: Medium, N: RaftNetwork>(
     };
     let log = open_log(identity, open, options, Arc::clone(&inbox))?;
     let mut state = ReplicaState::new(machine);
-    let restored = restore_replica(&log, &mut state, identity, FEATURES.1);
+    let support = Support {
+        newest: newest::<S>(),
+        holds: builder.hold_upgrades,
+    };
+    let restored = restore_replica(&log, &mut state, identity, support.pack());
     let restored = restored.map_err(|why| StartError::Storage(why.to_string()))?;
     let me = ReplicaId::new(config.node_id, log.incarnation());
     let transport = TransportOptions {

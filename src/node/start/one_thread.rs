@@ -8,7 +8,7 @@ use super::restore::restore_replica;
 use super::restore_error::ReplicaRestoreError;
 use crate::concurrency::lock;
 use crate::config::RaftConfig;
-use crate::core::{BootstrapMembers, FEATURES};
+use crate::core::BootstrapMembers;
 use crate::network::{EventSink, LocalFacts, PeerAddress, RaftNetwork};
 use crate::node::apply::applier::{Applier, ApplyJob};
 use crate::node::apply::replica_state::ReplicaState;
@@ -16,6 +16,7 @@ use crate::node::clock::Clock;
 use crate::node::context::NodeContext;
 use crate::node::driver::{Driver, Parts, SnapshotParts, SnapshotSink};
 use crate::node::inbox::{Inbox, Request};
+use crate::node::versions::newest;
 use crate::snapshot::SnapshotOptions;
 use crate::state_machine::StateMachine;
 use crate::types::{ClusterId, Micros, NodeId, ReplicaId};
@@ -66,7 +67,7 @@ impl<S: StateMachine, M: Medium, N: RaftNetwork> OneThread<S, M, N> {
     ) -> Result<Self, ReplicaRestoreError> {
         let me = ReplicaId::new(node, log.incarnation());
         let mut state = ReplicaState::new(machine);
-        let restored = restore_replica(&log, &mut state, identity(node), FEATURES.1)?;
+        let restored = restore_replica(&log, &mut state, identity(node), newest::<S>().pack())?;
         let facts = restored.facts(0, address(node), String::new());
         let sink: EventSink = {
             let inbox = Arc::clone(&inbox);

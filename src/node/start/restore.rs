@@ -4,12 +4,13 @@ use std::sync::Arc;
 
 use super::restore_error::ReplicaRestoreError;
 use crate::core::{
-    BootstrapMembers, Configuration, Input, RaftCore, Recovered, Settings, SnapshotInput,
-    SnapshotMark, is_beyond,
+    BootstrapMembers, Configuration, FEATURES, Input, RaftCore, Recovered, Settings, SnapshotInput,
+    SnapshotMark,
 };
 use crate::network::LocalFacts;
 use crate::node::apply::replica_error::LoadError;
 use crate::node::apply::replica_state::ReplicaState;
+use crate::node::versions::check_versions;
 use crate::snapshot::{
     ChooseError, Refusal, SnapshotFile, SnapshotFolder, SnapshotHead, StoredSnapshot,
 };
@@ -30,12 +31,12 @@ pub(crate) struct Restored {
     commit: LogIndex,
     /// The entry that the state reflects, and log time there.
     pub(crate) applied: (LogId, Micros),
-    /// The highest feature level that this release knows.
+    /// What this node supports, as in its hello.
     knows_level: u32,
 }
 
 /// Restores `state`, which is new, from the newest snapshot that the log continues, or from its store. `knows_level`:
-/// the highest feature level that this release knows.
+/// what this node supports, as in its hello.
 ///
 /// # Errors
 /// If no usable snapshot covers the entries before the log's start, or this release cannot read a configuration.
@@ -59,7 +60,7 @@ pub(crate) fn restore_replica<S: StateMachine, M: Medium>(
     let mut unused = folder.list().map_err(ChooseError::Io)?;
     unused.retain(|last| stored.is_none_or(|stored| stored.last != *last));
     Ok(Restored {
-        recovered: recovered(log, stored, &head, knows_level)?,
+        recovered: recovered::<S, M>(log, stored, &head, knows_level)?,
         stored,
         unused,
         commit: log.commit(),
@@ -87,6 +88,8 @@ pub(crate) fn restore_snapshot<S: StateMachine, F: Files>(
         incomplete = None;
         match state.restore(&mut file) {
             Ok(Ok(())) => head = file.head,
+            // The file is intact, so no other is tried.
+            Ok(Err(why @ LoadError::Unsupported(_))) => incomplete = Some(why),
             Ok(Err(why)) => return Err(why.into()),
             Err(why) => {
                 incomplete = Some(why.clone());
@@ -97,6 +100,7 @@ pub(crate) fn restore_snapshot<S: StateMachine, F: Files>(
     })?;
     match incomplete {
         None => Ok((stored, head)),
+        Some(LoadError::Unsupported(why)) => Err(why.into()),
         Some(why) => Err(ReplicaRestoreError::PartlyRestored {
             place: place.to_owned(),
             why,
@@ -104,7 +108,7 @@ pub(crate) fn restore_snapshot<S: StateMachine, F: Files>(
     }
 }
 
-fn recovered<M: Medium>(
+fn recovered<S: StateMachine, M: Medium>(
     log: &LogStorage<M>,
     stored: Option<StoredSnapshot>,
     head: &SnapshotHead,
@@ -131,7 +135,9 @@ fn recovered<M: Medium>(
         configurations.push(read(entry.id.index, &entry.payload)?);
     }
     let mut known = configurations.iter();
-    if let Some(why) = known.find_map(|(_, read)| is_beyond(read, knows_level)) {
+    if let Some(why) =
+        known.find_map(|(_, read)| check_versions::<S>(read.versions(), knows_level).err())
+    {
         return Err(why.into());
     }
     // A crash may leave the founder's ID without the first entry. Then the node belongs to no cluster.
@@ -163,6 +169,7 @@ impl Restored {
         now: Micros,
     ) -> RaftCore {
         let mut core = RaftCore::new(me, settings, self.recovered.clone(), founding, now);
+        core.set_features((FEATURES.0, self.knows_level));
         core.recover_commit(self.commit);
         if self.stored.is_none() {
             core.step(

@@ -2,7 +2,7 @@
 
 use std::io;
 
-use crate::core::{ConfigurationError, UnknownLevel};
+use crate::core::{ConfigurationError, Unsupported};
 use crate::node::apply::replica_error::{LoadError, StoreFailure};
 use crate::snapshot::ChooseError;
 use crate::types::LogIndex;
@@ -14,7 +14,8 @@ pub(crate) enum ReplicaRestoreError {
     Snapshots(#[from] ChooseError),
     #[error(
         "the snapshot in {place} is damaged ({why}), and the state machine has restored a part of it: \
-         move the snap- files away and start again"
+         if another version of the program wrote it, start that one; otherwise move the snap- files away and \
+         start again"
     )]
     PartlyRestored { place: String, why: LoadError },
     #[error("removing a snapshot: {0}")]
@@ -25,7 +26,7 @@ pub(crate) enum ReplicaRestoreError {
         why: ConfigurationError,
     },
     #[error(transparent)]
-    Level(#[from] UnknownLevel),
+    Level(#[from] Unsupported),
     #[error(transparent)]
     Store(#[from] StoreFailure),
     #[error(

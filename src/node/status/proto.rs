@@ -22,6 +22,7 @@ impl<S: StateMachine> NodeContext<S> {
         }
         StatusResponse {
             digest: state.map_or_else(String::new, |state| format!("{:032x}", state.digest)),
+            upgrade: Some(self.published().upgrade()),
             ..encode(status)
         }
     }
@@ -57,7 +58,7 @@ impl<S: StateMachine> NodeContext<S> {
             feature_level: published
                 .configuration
                 .as_ref()
-                .map_or(0, |in_force| in_force.feature_level),
+                .map_or(0, |in_force| in_force.versions().level),
             snapshot: published.snapshot,
             snapshots: published.snapshots,
             advice: published.all_advice(),
@@ -134,6 +135,7 @@ fn encode(status: NodeStatus) -> StatusResponse {
         feature_level: status.feature_level,
         version: env!("CARGO_PKG_VERSION").to_owned(),
         digest: String::new(),
+        upgrade: None,
         peers: status
             .peers
             .into_iter()

@@ -27,7 +27,7 @@ fn a_release_that_lacks_the_level_refuses_to_start() {
     bed.crash(leader, Crash::PowerCut);
     let why = bed.begins(leader).expect_err("an older release");
     assert!(
-        why.contains("start this node with a release that knows level"),
+        why.contains("use a newer release, which knows level"),
         "{why}"
     );
 }

@@ -90,7 +90,7 @@ pub(crate) async fn call(
 
 /// Every call that the edge serves, with a message that it answers, as a person would type it: fields with
 /// their values, `$name` for what an earlier answer had under that name.
-const CALLS: [(&str, &str); 81] = [
+const CALLS: [(&str, &str); 82] = [
     ("grpc.health.v1.Health/Check", ""),
     (
         "grpc.health.v1.Health/Watch",
@@ -110,6 +110,7 @@ const CALLS: [(&str, &str); 81] = [
     ),
     ("conveyor.raft.v1.Cluster/TransferLeadership", "to=1"),
     ("conveyor.raft.v1.Cluster/TriggerSnapshot", ""),
+    ("conveyor.raft.v1.Upgrade/Finalize", ""),
     (
         "conveyor.raft.v1.Router/Propose",
         "command.create_pipeline.pipeline_id=orders",

@@ -1,4 +1,4 @@
-//! Variables and the notation of peers of Conveyor's present node, which are accepted too.
+//! Further variables for settings, most of them from Conveyor's present node, and its notation of peers.
 
 use toml::Value;
 
@@ -20,6 +20,13 @@ pub(super) fn setting(name: &str, value: &str) -> Result<Option<Setting>, String
         "GRPC_PORT" => match value.parse::<u16>() {
             Ok(port) => ("edge", "listen", format!("0.0.0.0:{port}").into()),
             Err(_) => return Err(format!("{value:?} is not a port")),
+        },
+        // Earlier releases refuse the key and its own variable. They ignore this one, so a rollback need not remove it.
+        "CONVEYOR_RAFT_HOLD_UPGRADES" => match value.trim().to_ascii_lowercase().as_str() {
+            "" => return Ok(None),
+            "true" | "1" => ("node", "hold_upgrades", true.into()),
+            "false" | "0" => ("node", "hold_upgrades", false.into()),
+            _ => return Err(format!("{value:?} is neither true nor false")),
         },
         _ => return Ok(None),
     }))

@@ -47,6 +47,9 @@ pub(crate) struct Node {
     /// As leader, adds waiting nodes as learners.
     #[serde(default)]
     pub(crate) auto_join: bool,
+    /// Keeps the feature level until `upgrade finalize`.
+    #[serde(default)]
+    pub(crate) hold_upgrades: bool,
     /// Runs the driver on its own thread instead of the network's.
     #[serde(default)]
     pub(crate) separate_driver: bool,

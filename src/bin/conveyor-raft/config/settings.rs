@@ -122,8 +122,10 @@ impl Settings {
 fn is_text(section: &str, key: &str) -> bool {
     !matches!(
         (section, key),
-        ("node", "id" | "auto_join" | "separate_driver")
-            | ("raft" | "wal" | "snapshots" | "limits", _)
+        (
+            "node",
+            "id" | "auto_join" | "hold_upgrades" | "separate_driver"
+        ) | ("raft" | "wal" | "snapshots" | "limits", _)
             | ("peers", "list" | "single" | "join" | "strict_expiry")
             | ("edge", "hosts" | "max_connection_age_s")
             | (

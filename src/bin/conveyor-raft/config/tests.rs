@@ -103,6 +103,7 @@ const ALL: &str = r#"
 id = 7
 data_dir = "/2026"
 auto_join = true
+hold_upgrades = true
 separate_driver = true
 [raft]
 election_timeout_min_ms = 1000

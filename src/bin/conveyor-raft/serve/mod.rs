@@ -222,6 +222,7 @@ async fn start(config: &Config) -> Result<(RaftNode, Edge), Failure> {
         .log(log_options(config))
         .snapshots(config.snapshots.clone())
         .auto_join(config.node.auto_join)
+        .hold_upgrades(config.node.hold_upgrades)
         .separate_driver(config.node.separate_driver)
         .budgets(config.limits.budgets())
         .start(

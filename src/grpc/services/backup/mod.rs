@@ -24,6 +24,7 @@ use crate::backup::{
     Automatic, BackupError, BackupId, BackupInfo, BackupLimits, BackupStore, Compression,
     FORMAT_VERSION, Job, Listed, Waiting,
 };
+use crate::core::Versions;
 use crate::error::ReadError;
 use crate::node::RaftNode;
 use crate::proto::backup_server::Backup;
@@ -196,7 +197,8 @@ impl<S: StateMachine> BackupServiceImpl<S> {
             return Err(failed.status("this node has no state yet; make the backup at a member"));
         }
         // The feature level never falls, so the current one covers the frozen state.
-        let feature_level = self.node.status().feature_level;
+        let (level, machine) = (self.node.status().feature_level, cut.version);
+        let feature_level = Versions { level, machine }.pack();
         let id = match id {
             Some(id) => id,
             None => errors::default_name(cut.id.index, cut.time_us)?,
@@ -441,7 +443,7 @@ fn metadata(listed: Listed) -> SnapshotMetadata {
         sidecar_count: listed.info.sidecars,
         group_count: listed.info.groups,
         state_format: FORMAT_VERSION,
-        feature_level: listed.info.feature_level,
+        feature_level: Versions::unpack(listed.info.feature_level).level,
         digest: format!("{:032x}", listed.info.digest),
         cluster_id: listed.info.cluster.to_string(),
         compression: listed.compression.to_string(),

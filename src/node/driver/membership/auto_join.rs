@@ -5,7 +5,7 @@
 
 use std::collections::BTreeMap;
 
-use crate::core::{Change, Configuration, Input, MemberInfo};
+use crate::core::{Change, Configuration, Input, MemberInfo, Versions};
 use crate::network::{LocalFacts, RaftNetwork, can_be_dialled};
 use crate::node::driver::{Cause, Driver, Now};
 use crate::node::events::NodeEvent;
@@ -143,8 +143,8 @@ fn fate(
             "it advertises the address of another member: correct its `advertise`",
         );
     }
-    if facts.knows_level < current.feature_level {
-        return Fate::LeftOut("its release does not know the cluster's feature level");
+    if !Versions::unpack(facts.knows_level).covers(current.versions()) {
+        return Fate::LeftOut("its program is too old for the cluster's version or feature level");
     }
     Fate::Joins
 }

@@ -14,6 +14,7 @@ use crate::network::{
 };
 use crate::node::driver::health::room::ROOM_QUERY;
 use crate::node::driver::membership::addresses::ADDRESS_QUERY;
+use crate::node::driver::upgrades::FINALIZE_QUERY;
 use crate::node::driver::{Cause, Driver, Now};
 use crate::node::inbox::Queues;
 use crate::node::panics::guarded;
@@ -136,6 +137,9 @@ impl<S: StateMachine, M: Medium, N: RaftNetwork> Driver<S, M, N> {
             let answer = match &*forward.payload {
                 ADDRESS_QUERY => self.offered_address(),
                 ROOM_QUERY => self.reported_room(),
+                query if query.starts_with(FINALIZE_QUERY) => {
+                    self.receive_finalize(now, from, query)
+                }
                 query => self.shared.answer_query(query),
             };
             return forward.reply.answer(Ok(answer));
@@ -169,6 +173,9 @@ impl<S: StateMachine, M: Medium, N: RaftNetwork> Driver<S, M, N> {
             let CommandError { field, why } = &error;
             tracing::warn!(%from, field, why, "a forwarded proposal is refused");
             return proposal.answer(Err(error.into()));
+        }
+        if let Err(error) = self.check_version(&proposal) {
+            return proposal.answer(Err(error));
         }
         proposal.trace = Trace::of_peer(self.shared.me.node, from);
         self.queue(proposal);

@@ -12,7 +12,7 @@ use bytes::Bytes;
 
 use crate::core::{
     Configuration, Input, Message, SnapshotChunk, SnapshotInput, SnapshotMark, SnapshotOffer,
-    SnapshotStatus, is_beyond,
+    SnapshotStatus,
 };
 use crate::entry::EntryBatch;
 use crate::network::RaftNetwork;
@@ -24,6 +24,7 @@ use crate::node::driver::{Cause, Driver, Now};
 use crate::node::events::NodeEvent;
 use crate::node::metrics::transfers::Transfer;
 use crate::node::status::Retried;
+use crate::node::versions::{check_versions, versions_in};
 use crate::snapshot::{REPLICA_FORMAT, SnapshotFolder, SnapshotHead, StoredSnapshot};
 use crate::state_machine::StateMachine;
 use crate::types::{LogId, ReplicaId, WriteId};
@@ -98,11 +99,12 @@ impl<S: StateMachine, M: Medium, N: RaftNetwork> Driver<S, M, N> {
         head: &SnapshotHead,
     ) {
         let (index, payload) = &head.configuration;
+        let supported = check_versions::<S>(versions_in(payload), self.core.knows_level());
+        if let Err(why) = supported {
+            self.shared.show_failure(Retried::Restore, &why.to_string());
+        }
         match Configuration::decode(payload) {
-            Ok(read)
-                if head.cluster == self.shared.cluster
-                    && is_beyond(&read, self.core.knows_level()).is_none() =>
-            {
+            Ok(read) if head.cluster == self.shared.cluster && supported.is_ok() => {
                 self.metrics.transfers.ended(Transfer::Received);
                 let whole = &mut self.snapshots.receiving.whole;
                 *whole = whole.or(Some(stored));

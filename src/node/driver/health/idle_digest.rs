@@ -1,0 +1,66 @@
+//! One digest after each pause of the writes. All members then rest at the same index, so their heartbeats can compare
+//! the states without an entry in the log.
+
+use crate::network::RaftNetwork;
+use crate::node::apply::applier::ApplyJob;
+use crate::node::driver::{Driver, Now};
+use crate::state_machine::StateMachine;
+use crate::types::{LogIndex, Micros};
+use crate::wal::Medium;
+
+/// How long nothing must have been applied.
+const PAUSE: Micros = 1_000_000;
+/// Two of these digests are this many times as far apart as one takes.
+const SPACING: Micros = 50;
+
+#[derive(Debug, Default)]
+pub(super) struct IdleDigest {
+    applied: LogIndex,
+    /// When that index was first seen, until its digest is requested.
+    since: Option<Micros>,
+    requested_at: Micros,
+}
+
+impl IdleDigest {
+    /// Whether to request a digest now, given the time that the last one took.
+    fn is_due(&mut self, now: Micros, applied: LogIndex, took: Micros) -> bool {
+        if applied != self.applied {
+            (self.applied, self.since) = (applied, Some(now));
+        }
+        let due = self.since.is_some_and(|since| now >= since + PAUSE)
+            && now >= self.requested_at + SPACING * took;
+        if due {
+            (self.since, self.requested_at) = (None, now);
+        }
+        due
+    }
+}
+
+impl<S: StateMachine, M: Medium, N: RaftNetwork> Driver<S, M, N> {
+    pub(super) fn request_idle_digest(&mut self, now: Now) {
+        let (applied, took) = (self.shared.applied_index(), self.shared.digests.took());
+        if applied == self.core.last().index
+            && self.failure.is_none()
+            && (self.core.configuration()).is_some_and(|it| it.members().nth(1).is_some())
+            && self.health.idle_digest.is_due(now.mono, applied, took)
+        {
+            (self.apply)(ApplyJob::Digest);
+        }
+    }
+}
+
+#[cfg(test)]
+#[test]
+fn each_pause_gets_one_digest_unless_digests_are_slow() {
+    // The digests of 100 s, with a write every so many tenths of a second.
+    let digests = |tenths: u64, took| {
+        let mut idle = IdleDigest::default();
+        (0..1000)
+            .filter(|at| idle.is_due(at * 100_000, 1 + at / tenths, took))
+            .count()
+    };
+    assert_eq!(digests(5, 0), 0);
+    assert_eq!(digests(20, 0), 50);
+    assert_eq!(digests(20, 400_000), 4);
+    assert_eq!(digests(1000, 0), 1);
+}

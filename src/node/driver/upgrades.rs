@@ -1,0 +1,130 @@
+//! Upgrades: keeps commands out of the log until every member can apply them, and ends a hold.
+
+use std::time::Duration;
+
+use super::{Cause, Driver, Now};
+use crate::core::{Change, ChangeError, Versions};
+use crate::error::ProposeError;
+use crate::network::{Forward, ForwardOutcome, RaftNetwork};
+use crate::node::events::NodeEvent;
+use crate::node::proposal::envelope;
+use crate::node::proposal::pending::PendingProposal;
+use crate::node::versions::{MemberSupport, needed_by};
+use crate::state_machine::StateMachine;
+use crate::types::{EntryKind, ReplicaId};
+use crate::wal::Medium;
+
+/// The first bytes of the query that finalises an upgrade. The packed versions follow.
+pub(super) const FINALIZE_QUERY: &[u8] = &[0, 5];
+const QUERY_TIMEOUT: Duration = Duration::from_secs(1);
+
+impl<S: StateMachine, M: Medium, N: RaftNetwork> Driver<S, M, N> {
+    /// Whether this program has commands that the cluster cannot apply yet. Only then does the gate cost anything.
+    #[inline]
+    fn is_ahead(&self) -> bool {
+        let newest = *S::VERSIONS.end();
+        newest > 1 && self.usable_versions().machine < newest
+    }
+
+    /// A leader appends a command behind its newest configuration. A follower's may be truncated, unless it is the
+    /// first, and a leader with an older program would not notice a new field in a forwarded command.
+    fn usable_versions(&self) -> Versions {
+        let usable = match self.core.is_leader() || self.core.configured_at() == 1 {
+            true => self.core.configuration(),
+            false => self.core.committed_configuration().map(|(_, it)| it),
+        };
+        Versions::unpack(usable.map_or(0, |it| it.feature_level))
+    }
+
+    /// Refuses those of this node's new proposals that need a later version.
+    #[inline]
+    pub(super) fn gate(&self, proposals: &mut Vec<PendingProposal<S::Response>>) {
+        if !self.is_ahead() || proposals.is_empty() {
+            return;
+        }
+        for proposal in std::mem::take(proposals) {
+            match self.check_version(&proposal) {
+                Ok(()) => proposals.push(proposal),
+                Err(error) => proposal.answer(Err(error)),
+            }
+        }
+    }
+
+    #[inline]
+    pub(super) fn check_version(
+        &self,
+        proposal: &PendingProposal<S::Response>,
+    ) -> Result<(), ProposeError> {
+        if !self.is_ahead() || proposal.kind != EntryKind::Command {
+            return Ok(());
+        }
+        let command = envelope::decode_proposed::<S>(envelope::open(&proposal.payload)?.1)?;
+        let (machine, current) = (needed_by::<S>(&command)?, self.usable_versions());
+        if machine <= current.machine {
+            return Ok(());
+        }
+        // A node that has just started or joined may not know the cluster's version, so its caller should try again.
+        let in_force = self.core.configuration().map(|it| it.versions().machine);
+        if self.core.leader().is_none() || in_force.is_none_or(|it| it >= machine) {
+            return Err(self.refusal());
+        }
+        let members = MemberSupport(self.core.support().collect());
+        Err(members
+            .refusal(Versions { machine, ..current }, current)
+            .into())
+    }
+
+    /// Makes one attempt to finalise an upgrade, here or at the leader.
+    pub(super) fn finalize_upgrade(&mut self, now: Now, target: Versions) {
+        if let Some(leader) = self.core.leader().filter(|_| !self.core.is_leader()) {
+            let query = [FINALIZE_QUERY, &target.pack().to_le_bytes()].concat();
+            self.query(leader, Forward::query(query, QUERY_TIMEOUT, drop));
+        } else if !self.stopping && self.failure.is_none() && self.log.has_reserve() {
+            self.core.finalize_upgrade(target, &mut self.scratch);
+            self.outputs.extend(self.scratch.drain(..));
+            self.execute_all(now, &mut Cause::Other);
+        }
+    }
+
+    /// Answers a [`FINALIZE_QUERY`]. The member that sent it sees the outcome in its own log.
+    pub(super) fn receive_finalize(
+        &mut self,
+        now: Now,
+        from: ReplicaId,
+        query: &[u8],
+    ) -> ForwardOutcome {
+        let led = self.core.configuration().filter(|_| self.core.is_leader());
+        if led.is_some_and(|it| it.members().any(|member| member.replica == from))
+            && let Some(Ok(word)) = query.strip_prefix(FINALIZE_QUERY).map(TryInto::try_into)
+        {
+            self.finalize_upgrade(now, Versions::unpack(u32::from_le_bytes(word)));
+        }
+        ForwardOutcome::Unknown { index: 0, term: 0 }
+    }
+
+    /// Refuses a change that adds a node whose hello shows that its state machine is too old.
+    pub(super) fn refuse_older_node(&self, changes: &[Change]) -> Option<ChangeError> {
+        let needed = self.core.configuration()?.versions().machine;
+        let mut older = self.network.blank_nodes();
+        older.retain(|(_, facts)| Versions::unpack(facts.knows_level).machine < needed);
+        let adds_older = |change: &Change| match change {
+            Change::AddLearner(new) | Change::AddVoter(new) | Change::Replace { new, .. } => {
+                older.iter().any(|(who, _)| *who == new.replica)
+            }
+            _ => false,
+        };
+        let why = "its program does not support the cluster's version; use a newer one";
+        (changes.iter().any(adds_older)).then_some(ChangeError::Invalid(why))
+    }
+
+    /// Shows in the status that this node refuses its peers because it is too old for their cluster.
+    pub(super) fn advise_if_too_old(&mut self) {
+        let transport = self.shared.transport.as_ref();
+        if let Some(why) = transport.and_then(|it| it.take_unsupported()) {
+            let text = why.to_string();
+            if self.health.advice.replace(text.clone()).as_ref() != Some(&text) {
+                self.emit(NodeEvent::Advice(text));
+            }
+        }
+    }
+}

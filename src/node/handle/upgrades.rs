@@ -1,0 +1,119 @@
+//! The versions of the cluster through the handle: their status, the end of a hold, and the checks of commands.
+
+use std::time::Duration;
+
+use bytes::Bytes;
+use tokio::time::{Instant, sleep};
+
+use super::{FOREVER, RaftNode};
+use crate::core::Versions;
+use crate::error::UpgradeError;
+use crate::node::inbox::Request;
+use crate::node::proposal::envelope::{InSession, encode};
+use crate::node::versions::needed_by;
+use crate::proto::member_status::Answer;
+use crate::proto::{MemberStatus, UpgradeStatus};
+use crate::state_machine::{CommandError, StateMachine};
+
+const POLL: Duration = Duration::from_millis(20);
+/// How long the members get to hear of a restart with a new program, and then of the finalised upgrade.
+const SPREAD: Duration = Duration::from_secs(1);
+
+/// # Upgrades
+impl<S: StateMachine> RaftNode<S> {
+    /// The versions that the cluster is at, those that each member supports, and what an upgrade waits for.
+    pub fn upgrade_status(&self) -> UpgradeStatus {
+        self.shared().published().upgrade()
+    }
+
+    /// Ends a [held](crate::NodeBuilder::hold_upgrades) upgrade: raises the cluster to the versions that its members
+    /// support, and waits until that is committed. After that no node can go back. The next upgrade is held again.
+    ///
+    /// It works at any member, and does nothing if no upgrade is pending.
+    ///
+    /// # Errors
+    /// If a member runs an older program than another, or if a member or a leader is missing until `timeout`.
+    pub async fn finalize_upgrade(&self, timeout: Duration) -> Result<UpgradeStatus, UpgradeError> {
+        let end = Instant::now() + timeout.min(FOREVER);
+        let (mut asked, begun) = (false, Instant::now());
+        loop {
+            let (members, committed, stopping) = {
+                let published = self.shared().published();
+                (
+                    published.support.clone(),
+                    published.versions(),
+                    published.stopping,
+                )
+            };
+            let waits_for = match members.newest() {
+                None => Some("this node is not a member".to_owned()),
+                Some(target) if committed.is_some_and(|it| it.covers(target)) => break,
+                Some(target) => match (members.behind(target), members.absent()) {
+                    (Some(why), _) if !asked && begun.elapsed() >= SPREAD => {
+                        return Err(UpgradeError::NotReady(why));
+                    }
+                    (None, None) => {
+                        self.shared().inbox.request(Request::Finalize(target));
+                        asked = true;
+                        None
+                    }
+                    (behind, absent) => behind.or(absent),
+                },
+            };
+            if stopping || Instant::now() + POLL >= end {
+                let certain = waits_for.filter(|_| !asked);
+                return Err(certain.map_or(UpgradeError::Unknown, UpgradeError::NotReady));
+            }
+            sleep(POLL).await;
+        }
+        if asked {
+            self.await_spread(end.min(Instant::now() + SPREAD)).await;
+        }
+        Ok(self.upgrade_status())
+    }
+
+    /// Waits for the members that answer, since the caller may send a new command to any of them next.
+    async fn await_spread(&self, end: Instant) {
+        let lags = |member: &MemberStatus| match &member.answer {
+            Some(Answer::Status(status)) => status.upgrade.iter().any(|it| it.pending.is_some()),
+            _ => false,
+        };
+        while let Some(left) = end.checked_duration_since(Instant::now() + POLL)
+            && self.status_of_all(left).await.iter().any(lags)
+        {
+            sleep(POLL).await;
+        }
+    }
+
+    /// The feature level that this node knows to be committed; 0 without a configuration.
+    pub(crate) fn committed_level(&self) -> u32 {
+        let committed = self.shared().published().versions();
+        committed.map_or(0, |it| it.level)
+    }
+
+    /// Refuses a command that would stop the members which still run an older release.
+    pub(crate) fn check_level(&self, command: &S::Command) -> Result<(), CommandError> {
+        let needed = S::feature_level(command);
+        if needed <= 1 {
+            return Ok(());
+        }
+        match self.committed_level() {
+            level if level >= needed => Ok(()),
+            level => {
+                let [needed, current] = [needed, level].map(Versions::unpack);
+                Err(self.shared().published().support.refusal(needed, current))
+            }
+        }
+    }
+
+    /// Encodes a command as the payload of an entry. The driver compares its version with the cluster's.
+    pub(crate) fn encode(
+        &self,
+        session: Option<InSession>,
+        command: &S::Command,
+    ) -> Result<Bytes, CommandError> {
+        self.check_level(command)?;
+        needed_by::<S>(command)?;
+        encode::<S>(session, command)
+    }
+}

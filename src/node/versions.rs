@@ -1,0 +1,142 @@
+//! Which versions a state machine supports, and what keeps a cluster from rising to newer ones.
+
+use super::panics::guarded;
+use crate::core::{Configuration, FEATURES, Support, Unsupported, Versions};
+use crate::proto::{MemberVersions, UpgradeStatus};
+use crate::state_machine::{CommandError, StateMachine};
+use crate::types::NodeId;
+
+/// The newest versions that this program supports.
+pub(crate) fn newest<S: StateMachine>() -> Versions {
+    const {
+        let (oldest, newest) = (*S::VERSIONS.start(), *S::VERSIONS.end());
+        assert!(
+            1 <= oldest && oldest <= newest,
+            "`VERSIONS` count from 1, and must not be empty"
+        );
+    }
+    Versions {
+        level: FEATURES.1,
+        machine: *S::VERSIONS.end(),
+    }
+}
+
+/// Checks that this program can use a log or a state of these versions. `knows_level` is as in its hello.
+pub(crate) fn check_versions<S: StateMachine>(
+    found: Versions,
+    knows_level: u32,
+) -> Result<(), Unsupported> {
+    let (level, oldest) = (Versions::unpack(knows_level).level, *S::VERSIONS.start());
+    found.check(Versions {
+        level,
+        ..newest::<S>()
+    })?;
+    match found.machine < oldest {
+        true => Err(Unsupported::Older(found.machine, oldest)),
+        false => Ok(()),
+    }
+}
+
+/// The versions in the payload of a configuration. A state that has none yet is at the first ones.
+pub(crate) fn versions_in(payload: &[u8]) -> Versions {
+    Configuration::decode(payload)
+        .unwrap_or_default()
+        .versions()
+}
+
+/// The version that a command needs, unless this program does not support it.
+#[inline]
+pub(crate) fn needed_by<S: StateMachine>(command: &S::Command) -> Result<u16, CommandError> {
+    match guarded("command_version", || S::command_version(command)) {
+        Ok(needed) if needed <= *S::VERSIONS.end() => Ok(needed),
+        Ok(needed) => Err(refusal(format!(
+            "needs version {needed}, which is beyond the state machine's `VERSIONS`"
+        ))),
+        Err(panic) => Err(refusal(panic.to_string())),
+    }
+}
+
+fn refusal(why: String) -> CommandError {
+    let field = "command".to_owned();
+    CommandError { field, why }
+}
+
+/// What each member supports, if this node is connected to it.
+#[derive(Clone, Debug, Default)]
+pub(crate) struct MemberSupport(pub(crate) Vec<(NodeId, Option<Support>)>);
+
+impl MemberSupport {
+    /// The newest versions that any member supports.
+    pub(crate) fn newest(&self) -> Option<Versions> {
+        let known = self.0.iter().filter_map(|(_, it)| *it);
+        known.map(|it| it.newest).reduce(Versions::highest)
+    }
+
+    /// Names the members that do not support `wanted`.
+    pub(crate) fn behind(&self, wanted: Versions) -> Option<String> {
+        let named = self.name(["runs", "run"], |it| {
+            it.is_some_and(|it| !it.newest.covers(wanted))
+        });
+        Some(named? + " an older program")
+    }
+
+    /// Names the members that are not connected.
+    pub(crate) fn absent(&self) -> Option<String> {
+        Some(self.name(["is", "are"], |it| it.is_none())? + " not connected or under repair")
+    }
+
+    /// Says why the cluster has not risen to `wanted`.
+    fn obstacles(&self, wanted: Versions) -> String {
+        let holders = self.name(["holds", "hold"], |it| it.is_some_and(|it| it.holds));
+        let held = holders.map(|named| named + " the upgrade until an operator finalises it");
+        let all = [self.behind(wanted), self.absent(), held];
+        let all: Vec<_> = all.into_iter().flatten().collect();
+        match all.is_empty() {
+            true => "this node has not seen a leader commit the upgrade yet".to_owned(),
+            false => all.join("; "),
+        }
+    }
+
+    /// The chosen members, followed by a verb in the singular or the plural.
+    fn name(
+        &self,
+        [one, many]: [&str; 2],
+        chosen: impl Fn(Option<Support>) -> bool,
+    ) -> Option<String> {
+        let nodes = self.0.iter().filter(|(_, it)| chosen(*it));
+        match &nodes.map(|it| it.0.to_string()).collect::<Vec<_>>()[..] {
+            [] => None,
+            [node] => Some(format!("node {node} {one}")),
+            nodes => Some(format!("nodes {} {many}", nodes.join(", "))),
+        }
+    }
+
+    /// The error for a command that needs more than the `current` versions.
+    pub(crate) fn refusal(&self, needed: Versions, current: Versions) -> CommandError {
+        let (what, needs, at) = match needed.level > current.level {
+            true => ("feature level", needed.level, current.level),
+            false => ("version", needed.machine.into(), current.machine.into()),
+        };
+        let why = self.obstacles(needed);
+        refusal(format!(
+            "needs {what} {needs}, and the cluster is at {at}: {why}"
+        ))
+    }
+
+    pub(crate) fn status(&self, committed: Option<Versions>) -> UpgradeStatus {
+        let members = self.0.iter().map(|(node_id, it)| MemberVersions {
+            node_id: *node_id,
+            feature_level: it.map_or(0, |it| it.newest.level),
+            machine_version: it.map_or(0, |it| it.newest.machine.into()),
+            holds_upgrades: it.is_some_and(|it| it.holds),
+        });
+        let is_newer = |newest: &Versions| committed.is_some_and(|it| !it.covers(*newest));
+        let pending = self.newest().filter(is_newer);
+        UpgradeStatus {
+            feature_level: committed.map_or(0, |it| it.level),
+            machine_version: committed.map_or(0, |it| it.machine.into()),
+            members: members.collect(),
+            pending: pending.map(|it| format!("{it} is pending: {}", self.obstacles(it))),
+        }
+    }
+}
