@@ -48,10 +48,7 @@ impl Place {
             ..SnapshotOptions::default()
         };
         let builder = builder().snapshots(snapshots);
-        let node = builder
-            .log(log)
-            .start(RouterStateMachine::new(), cluster)
-            .await;
+        let node = builder.start(RouterStateMachine::new(), cluster).await;
         let node = node.expect("starts");
         while !node.is_leader() {
             tokio::time::sleep(Duration::from_millis(2)).await;
