@@ -82,3 +82,39 @@ async fn events_and_the_status_at_a_unix_socket_show_a_peer_that_goes_and_return
     }
     edge.shutdown().await;
 }
+
+#[tokio::test]
+async fn a_transfer_at_the_operator_socket_of_a_follower_names_the_socket_that_works() {
+    let _turn = common::waiting_turn();
+    let places = Places::new(2);
+    let socket = |id| places.dir(id).with_extension("sock");
+    let (mut nodes, mut edges) = (Vec::new(), Vec::new());
+    for id in [1, 2] {
+        let listener = tokio::net::TcpListener::bind("127.0.0.1:0")
+            .await
+            .expect("a port");
+        let endpoint = format!("http://{}", listener.local_addr().expect("bound"));
+        let cluster = places.cluster(id).client_endpoint(endpoint);
+        let node = RaftNode::new(patient(id), RouterStateMachine::new(), cluster).await;
+        let node = watched(node.expect("starts"));
+        let edge = EdgeBuilder::new(EdgeOptions::new(EdgeSecurity::PlainLoopback {
+            role: Role::Writer,
+        }))
+        .operator_socket(Some(UnixSocket::bind(socket(id)).expect("bound")));
+        edges.push(edge.serve(node.clone(), listener).expect("serves"));
+        nodes.push(node);
+    }
+    let leader = leader(&nodes).await.id();
+    let mut transfer = tokio::process::Command::new(BINARY);
+    transfer.args(["transfer-leadership", "--timeout", "30", "--endpoint"]);
+    transfer.arg(format!("unix:{}", socket(3 - leader).display()));
+    let said = stderr(&transfer.output().await.expect("runs"));
+    assert!(
+        said.contains(&format!("operator socket of node {leader}")),
+        "{said}"
+    );
+    for (edge, node) in edges.into_iter().zip(nodes) {
+        edge.shutdown().await;
+        node.shutdown().await;
+    }
+}

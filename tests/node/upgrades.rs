@@ -13,7 +13,7 @@ use conveyor_raft::snapshot::SnapshotOptions;
 use conveyor_raft::state_machine::Changes;
 use conveyor_raft::testing::{TestCluster, check_state_machine};
 use conveyor_raft::{
-    ApplyContext, CommandError, Frozen, InMemory, LogId, NodeBuilder, OnDisk, ProposeError,
+    ApplyContext, Change, CommandError, Frozen, InMemory, LogId, NodeBuilder, OnDisk, ProposeError,
     ProposeOptions, RaftConfig, RaftNode, ReadConsistency, RestoreError, StateMachine,
     UpgradeError,
 };
@@ -409,4 +409,29 @@ fn the_conformance_test_runs_the_newest_version() {
         notes.clone()
     };
     check_state_machine(Notes::<1, 3>::default, [1, 3], read).expect("it conforms");
+}
+
+#[tokio::test]
+async fn a_waiting_node_that_is_too_old_is_not_added() {
+    let new = TestCluster::start(1, notes::<1, 2>).await;
+    let (mut old, leader) = (new.with_version(notes::<1, 1>), new.node(1));
+    let mut adding = std::pin::pin!(old.add());
+    tokio::select! {
+        _ = &mut adding => panic!("it was added"),
+        () = until("its hello", || !leader.waiting_nodes().is_empty()) => {}
+    }
+    let changes = Vec::from_iter(leader.waiting_nodes().pop().map(Change::AddVoter));
+    let refused = leader.change_members(changes, Default::default()).await;
+    says(refused.expect_err("too old"), "the cluster's version");
+}
+
+#[tokio::test]
+async fn an_upgrade_cannot_be_skipped() {
+    let old = TestCluster::start(1, notes::<1, 1>).await;
+    let mut faulty = old.with_version(notes::<1, 9>);
+    faulty.restart(1).await;
+    let node = faulty.node(1);
+    until("the stop", || node.status().stopped_at.is_some()).await;
+    let refused = node.skip_entry(node.status().stopped_at.unwrap_or(0)).await;
+    says(refused.expect_err("refused"), "is an upgrade");
 }
