@@ -43,9 +43,10 @@
 use std::sync::Arc;
 
 use conveyor_raft::core::{Configuration, Input, MemberInfo, RaftRole};
-use conveyor_raft::types::{HardState, Micros, NodeId, ReplicaId};
+use conveyor_raft::types::{Micros, NodeId, Term};
 
-use crate::disk::{Entry, Image, Payload, listed};
+use crate::disk::{Image, payload_of};
+use crate::entries::{listed, payload};
 use crate::show;
 use crate::world::{MS, T_MAX, World, replica};
 
@@ -118,7 +119,7 @@ impl Interpreter {
             *image = Image::default();
             return Ok(());
         }
-        let first = image.entries.first().cloned();
+        let first = image.configurations.first().map(|it| Arc::clone(&it.1));
         let mut first = first.ok_or("blank nodes have no start state")?;
         for option in options {
             let (key, value) = option
@@ -126,16 +127,16 @@ impl Interpreter {
                 .ok_or_else(|| format!("{option} is no key=value"))?;
             match key {
                 "voters" => {
-                    first.payload = configuration(value)?;
-                    image.entries[0] = first.clone();
+                    first = configuration(value)?;
+                    log(image, "1", &first)?;
                 }
-                "log" => image.entries = log(value, &first)?,
+                "log" => log(image, value, &first)?,
                 "term" => image.hard.term = number(value)?,
                 "vote" => image.hard.voted_for = replica(number(value)?),
                 _ => return Err(format!("unknown option {key}")),
             }
         }
-        let highest = image.entries.last().map_or(0, |entry| entry.term);
+        let highest = image.items.last().map_or(0, |entry| entry.term);
         image.hard.term = image.hard.term.max(highest);
         Ok(())
     }
@@ -147,15 +148,18 @@ fn founded(voters: &[NodeId]) -> Image {
         feature_level: 1,
         ..Configuration::default()
     };
-    let payload = Payload::Configuration(Arc::new(configuration));
-    Image {
-        hard: HardState {
-            term: 2,
-            voted_for: ReplicaId::default(),
-        },
+    let mut image = Image {
         genesis: replica(1).incarnation,
-        entries: vec![Entry { term: 1, payload }],
-    }
+        ..Image::default()
+    };
+    image.hard.term = 2;
+    push_configuration(&mut image, 1, Arc::new(configuration));
+    image
+}
+
+fn push_configuration(image: &mut Image, term: Term, configuration: Arc<Configuration>) {
+    image.push(term, payload_of(&configuration));
+    image.configurations.push((image.last(), configuration));
 }
 
 fn members(nodes: &[NodeId]) -> Vec<MemberInfo> {
@@ -167,7 +171,7 @@ fn members(nodes: &[NodeId]) -> Vec<MemberInfo> {
 }
 
 /// `{1,2,3}`, or joint, the old voters first: `{1,2,3}->{1,2,4}`.
-fn configuration(text: &str) -> Result<Payload, String> {
+fn configuration(text: &str) -> Result<Arc<Configuration>, String> {
     let set = |text: &str| -> Result<Vec<MemberInfo>, String> {
         let inner = text.trim_start_matches('{').trim_end_matches('}');
         let nodes: Result<Vec<_>, _> = inner.split(',').map(number).collect();
@@ -177,36 +181,34 @@ fn configuration(text: &str) -> Result<Payload, String> {
         Some((old, new)) => (set(old)?, set(new)?),
         None => (Vec::new(), set(text)?),
     };
-    Ok(Payload::Configuration(Arc::new(Configuration {
+    Ok(Arc::new(Configuration {
         incoming,
         outgoing,
         feature_level: 1,
         ..Configuration::default()
-    })))
+    }))
 }
 
 /// Entries by term, `1:x` with a payload; the first is the founding configuration unless it says
 /// otherwise.
-fn log(text: &str, first: &Entry) -> Result<Vec<Entry>, String> {
+fn log(image: &mut Image, text: &str, first: &Arc<Configuration>) -> Done {
     let mut depth = 0;
     let entries = text.split(|c: char| {
         depth += i32::from(c == '{') - i32::from(c == '}');
         c == ',' && depth == 0
     });
-    let mut log = Vec::new();
+    image.items.clear();
+    image.configurations.clear();
     for entry in entries {
-        let (term, payload) = entry.split_once(':').unwrap_or((entry, ""));
-        let payload = match payload {
-            "" if log.is_empty() => first.payload.clone(),
-            "" => Payload::Unnamed,
-            "noop" => Payload::Noop,
-            set if set.starts_with('{') => configuration(set)?,
-            text => Payload::Command(text.to_owned()),
-        };
+        let (term, name) = entry.split_once(':').unwrap_or((entry, ""));
         let term = number(term)?;
-        log.push(Entry { term, payload });
+        match name {
+            "" if image.items.is_empty() => push_configuration(image, term, Arc::clone(first)),
+            _ if name.starts_with('{') => push_configuration(image, term, configuration(name)?),
+            _ => _ = image.push(term, payload(name)?),
+        }
     }
-    Ok(log)
+    Ok(())
 }
 
 pub(crate) fn number(text: &str) -> Result<u64, String> {
@@ -327,7 +329,7 @@ fn disk(world: &mut World, node: &str, how: &str) -> Done {
     };
     for node in nodes {
         world.node_mut(node)?.manual = manual;
-        if !manual && world.node(node)?.disk.pending().next().is_some() {
+        if !manual && world.node(node)?.disk.pending() > 0 {
             persist(world, node, None)?;
         }
     }
@@ -367,7 +369,13 @@ fn run(world: &mut World, time: Micros) -> Done {
 }
 
 fn persist(world: &mut World, node: NodeId, id: Option<u64>) -> Done {
-    let pending: Vec<_> = world.node(node)?.disk.pending().collect();
+    let pending: Vec<_> = world
+        .node(node)?
+        .disk
+        .pending
+        .iter()
+        .map(|it| it.0)
+        .collect();
     let id = id.or(pending.last().copied()).unwrap_or_default();
     if !pending.contains(&id) {
         let pending = show::writes(pending.into_iter());
@@ -433,13 +441,21 @@ fn status(world: &mut World, node: NodeId) -> Done {
 /// The log, a bar after what is committed; and the disk, where it holds something else.
 fn show_log(world: &mut World, node: NodeId) -> Done {
     let state = world.node(node)?;
-    let (done, rest) = state.disk.live.entries.split_at(state.committed as usize);
-    let mut text = format!("{node}: {}", listed(done));
+    let (live, durable) = (&state.disk.live, &state.disk.durable);
+    let (done, rest) = live.items.split_at(state.committed as usize);
+    let mut text = format!("{node}: {}", listed(done, &live.configurations));
     if !rest.is_empty() {
-        text = format!("{} | {}", text.trim_end(), listed(rest));
+        text = format!(
+            "{} | {}",
+            text.trim_end(),
+            listed(rest, &live.configurations)
+        );
     }
-    if state.disk.durable.entries != state.disk.live.entries {
-        text += &format!("; on disk: {}", listed(&state.disk.durable.entries));
+    if durable.items != live.items {
+        text += &format!(
+            "; on disk: {}",
+            listed(&durable.items, &durable.configurations)
+        );
     }
     world.say(&text);
     Ok(())

@@ -5,8 +5,9 @@
 //! * `deliver 1<->2`: all that two nodes say to each other, until both are silent.
 
 use crate::command::links;
+use crate::disk::Envelope;
 use crate::show::{self, KINDS};
-use crate::world::{Envelope, World};
+use crate::world::World;
 
 type Done = Result<(), String>;
 

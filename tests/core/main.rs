@@ -7,14 +7,21 @@ mod change;
 mod check;
 mod command;
 mod deliver;
+#[path = "../../src/core/tests/disk.rs"]
 mod disk;
-mod drive;
+#[path = "../../src/core/tests/driver.rs"]
+mod driver;
+mod entries;
 mod file;
+mod harness;
 mod show;
 mod single_server;
 mod world;
 
 use std::path::{Path, PathBuf};
+
+// The files above that the unit tests share find these at the root of the crate.
+use conveyor_raft::{core, types};
 
 use command::Interpreter;
 

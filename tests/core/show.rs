@@ -5,8 +5,8 @@ use conveyor_raft::core::{
 };
 use conveyor_raft::types::{NodeId, WriteId};
 
-use crate::disk::{Write, listed};
-use crate::world::Envelope;
+use crate::disk::{Envelope, Write};
+use crate::entries::listed;
 
 /// The word that a message begins with, and by which `deliver` picks it.
 pub(crate) const fn kind(message: &Message) -> &'static str {
@@ -50,11 +50,12 @@ pub(crate) const KINDS: [&str; 14] = [
 
 /// `1->2 append #1.0 term 3, after 1.1: 3:noop, commit 0`.
 pub(crate) fn envelope(envelope: &Envelope) -> String {
+    let entries = || listed(&envelope.items, &envelope.configurations);
     let what = match &envelope.message {
         Message::Append(it) => {
-            let entries = match envelope.entries.is_empty() {
+            let entries = match envelope.items.is_empty() {
                 true => "nothing".to_owned(),
-                false => listed(&envelope.entries),
+                false => entries(),
             };
             format!(
                 "#{}.{} term {}, after {}: {entries}, commit {}",
@@ -81,7 +82,7 @@ pub(crate) fn envelope(envelope: &Envelope) -> String {
             let how = if it.accepted { "accepted" } else { "refused" };
             format!("term {}: {how}", it.term)
         }
-        Message::Found(it) => format!("term {}: {}", it.term, listed(&envelope.entries)),
+        Message::Found(it) => format!("term {}: {}", it.term, entries()),
         Message::FoundReply(it) => {
             let how = match it.status {
                 FoundStatus::Stored => "stored",
@@ -135,8 +136,9 @@ pub(crate) fn write(write: &Write) -> String {
     if let Some(from) = write.truncate_from {
         parts.push(format!("drop from {from}"));
     }
-    if !write.entries.is_empty() {
-        parts.push(format!("append {}", listed(&write.entries)));
+    if !write.items.is_empty() {
+        let entries = listed(&write.items, &write.configurations);
+        parts.push(format!("append {entries}"));
     }
     parts.join("; ")
 }

@@ -17,7 +17,7 @@ fn single_server_changes_lose_no_entry_in_the_three_known_counterexamples() {
         let ran = run(name, &text).unwrap_or_else(|error| panic!("{error}"));
         let world = ran.interpreter.world.expect("it ran");
         let committed = world.nodes.iter().map(|node| {
-            let up_to = node.disk.live.up_to(node.committed);
+            let up_to = node.disk.live.items.get(..node.committed as usize);
             up_to.unwrap_or_else(|| panic!("{name}: {} commits beyond its log", node.id.node))
         });
         let committed: Vec<_> = committed.collect();

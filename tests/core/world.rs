@@ -3,12 +3,12 @@
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
 use conveyor_raft::core::{
-    BootstrapMembers, Class, Input, Message, PeerHello, RaftCore, RaftRole, Settings,
+    BootstrapMembers, Class, Input, PeerHello, RaftCore, RaftRole, Settings,
 };
-use conveyor_raft::types::{Incarnation, LogIndex, Micros, NodeId, ReplicaId, Term, WriteId};
+use conveyor_raft::types::{Incarnation, LogIndex, Micros, NodeId, ReplicaId, Term};
 
 use crate::check::Check;
-use crate::disk::{Disk, Entry, Image};
+use crate::disk::{Disk, Envelope, Image};
 use crate::show;
 
 pub(crate) const MS: Micros = 1_000;
@@ -17,24 +17,6 @@ pub(crate) const T_MAX: Micros = 2_000 * MS;
 const HEARTBEAT: Micros = 100 * MS;
 /// What an entry weighs in a leader's window.
 pub(crate) const ENTRY_BYTES: usize = 100;
-
-/// A message on its way, with the entries beside it.
-#[derive(Clone, Debug)]
-pub(crate) struct Envelope {
-    pub(crate) from: ReplicaId,
-    pub(crate) to: NodeId,
-    pub(crate) message: Message,
-    pub(crate) first: LogIndex,
-    pub(crate) entries: Vec<Entry>,
-}
-
-/// A message that waits for a write, with what the log held when it was made.
-#[derive(Clone, Debug)]
-pub(crate) struct Held {
-    pub(crate) after: WriteId,
-    pub(crate) envelope: Envelope,
-    pub(crate) vouches: Option<Vec<Entry>>,
-}
 
 /// What a script sees of a node between two steps.
 pub(crate) type Face = (RaftRole, Term, Option<NodeId>);
@@ -46,9 +28,6 @@ pub(crate) struct Node {
     pub(crate) disk: Disk,
     /// Its writes become durable only when the script says so.
     pub(crate) manual: bool,
-    pub(crate) held: Vec<Held>,
-    /// The newest write that the core knows to be durable.
-    pub(crate) durable: WriteId,
     /// How far it has committed in this life.
     pub(crate) committed: LogIndex,
     pub(crate) face: Face,
@@ -61,6 +40,8 @@ pub(crate) struct World {
     pub(crate) nodes: Vec<Node>,
     /// In the order of sending.
     pub(crate) way: VecDeque<Envelope>,
+    /// The payloads of the commands that are being proposed.
+    pub(crate) commands: VecDeque<u64>,
     pub(crate) check: Check,
     pub(crate) said: Vec<String>,
     /// Lines under the one that says what is delivered.
@@ -85,8 +66,6 @@ impl World {
             core: None,
             disk: Disk::holding(image),
             manual: false,
-            held: Vec::new(),
-            durable: 0,
             committed: 0,
             face: Face::default(),
             lives: 0,
@@ -95,6 +74,7 @@ impl World {
             now: 0,
             nodes: nodes.collect(),
             way: VecDeque::new(),
+            commands: VecDeque::new(),
             check: Check::default(),
             said: Vec::new(),
             indent: 0,
@@ -156,7 +136,6 @@ impl World {
             return Err(format!("node {node} is up"));
         }
         state.lives += 1;
-        state.durable = 0;
         state.committed = 0;
         let settings = Settings {
             election_timeout_min: T_MIN,
@@ -184,10 +163,9 @@ impl World {
     pub(crate) fn crash(&mut self, node: NodeId) -> Result<(), String> {
         self.core(node)?;
         let state = self.node_mut(node)?;
-        let lost = show::writes(state.disk.pending());
+        let lost = show::writes(state.disk.pending.iter().map(|it| it.0));
         state.core = None;
-        state.held.clear();
-        state.disk.crash();
+        state.disk.crash(0);
         if !lost.is_empty() {
             self.say(&format!("{node} loses {lost}"));
         }
@@ -275,21 +253,7 @@ impl World {
         self.cuts.clear();
     }
 
-    /// A message leaves its node.
-    pub(crate) fn transmit(
-        &mut self,
-        envelope: Envelope,
-        vouches: Option<&[Entry]>,
-    ) -> Result<(), String> {
-        let (from, to) = (envelope.from.node, envelope.to);
-        let durable = &self.node(from)?.disk.durable;
-        self.check.leaves(&envelope, vouches, durable)?;
-        let lost = self.cuts.contains(&(from, to)) || !self.is_up(to);
-        let text = show::envelope(&envelope);
-        self.detail(&format!("{text}{}", if lost { " (lost)" } else { "" }));
-        if !lost {
-            self.way.push_back(envelope);
-        }
-        Ok(())
+    pub(crate) fn carries(&self, from: NodeId, to: NodeId) -> bool {
+        !self.cuts.contains(&(from, to)) && self.is_up(to)
     }
 }

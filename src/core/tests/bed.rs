@@ -3,13 +3,14 @@
 use std::collections::{BTreeMap, VecDeque};
 
 use super::super::{BootstrapMembers, Class, Input, PeerHello, RaftCore, Settings};
-use super::disk::{Disk, Image, mix};
-use super::drive::ENTRY_BYTES;
+use super::bed_harness::ENTRY_BYTES;
+use super::disk::{Disk, Envelope, Image, mix};
+use super::driver::send_deferred;
 use super::ghost::Ghost;
-use super::net::{Envelope, Faults, Net};
+use super::net::{Faults, Net};
 use crate::core::{ChangeError, TransferError};
 use crate::types::random::Random;
-use crate::types::{Incarnation, LogIndex, Micros, NodeId, ReplicaId, Term, WriteId};
+use crate::types::{Incarnation, LogIndex, Micros, NodeId, ReplicaId, WriteId};
 
 pub(super) const MS: Micros = 1_000;
 pub(super) const T_MIN: Micros = 150 * MS;
@@ -17,15 +18,6 @@ pub(super) const T_MAX: Micros = 300 * MS;
 pub(super) const HEARTBEAT: Micros = 50 * MS;
 /// All clocks here run at the same rate.
 pub(super) const LEASE_DRIFT_PPM: u32 = 1_000;
-/// A message that waits for a write.
-#[derive(Debug)]
-pub(super) struct Deferred {
-    pub(super) after: WriteId,
-    pub(super) term: Term,
-    pub(super) envelope: Envelope,
-    /// Hash of what the message vouches for.
-    pub(super) vouches: Option<u64>,
-}
 
 /// One node: a core, its log and what its driver keeps.
 #[derive(Debug)]
@@ -39,8 +31,6 @@ pub(super) struct Node {
     /// Added to every write.
     pub(super) disk_lag: Micros,
     pub(super) advice: Vec<String>,
-    pub(super) deferred: Vec<Deferred>,
-    pub(super) durable_fed: WriteId,
     /// Reads that were answered: attempt and index.
     pub(super) reads: Vec<(u64, LogIndex)>,
     /// Why members were not changed.
@@ -126,8 +116,6 @@ impl Bed {
             frozen_until: 0,
             disk_lag: 0,
             advice: Vec::new(),
-            deferred: Vec::new(),
-            durable_fed: 0,
             reads: Vec::new(),
             changes_refused: Vec::new(),
             transfers_failed: Vec::new(),
@@ -202,7 +190,6 @@ impl Bed {
             return;
         }
         state.life += 1;
-        state.durable_fed = 0;
         state.frozen_until = 0;
         let list = BootstrapMembers {
             single: others.is_empty(),
@@ -230,7 +217,6 @@ impl Bed {
         let kept = self.rng.between(0, pending + 1);
         let state = self.node_mut(node);
         state.core = None;
-        state.deferred.clear();
         state.disk.crash(kept as usize);
         let (id, image) = (state.id, state.disk.durable.clone());
         self.ghost.became_durable(id, &image);
@@ -438,18 +424,12 @@ impl Bed {
         }
         let state = self.node_mut(node);
         state.disk.complete(id);
-        state.durable_fed = state.durable_fed.max(id);
-        let (who, fed) = (state.id, state.durable_fed);
+        let who = state.id;
         let image = &self.nodes[node as usize - 1].disk.durable;
         self.ghost.became_durable(who, image);
         self.feed(node, Input::Durable { id }, None);
-        let waiting = std::mem::take(&mut self.node_mut(node).deferred);
-        let (ready, waiting) = waiting.into_iter().partition(|one| one.after <= fed);
-        self.node_mut(node).deferred = waiting;
-        let ready: Vec<Deferred> = ready;
-        for one in ready {
-            self.transmit(one.envelope, one.vouches);
-        }
+        let sent = send_deferred(self, node, id);
+        self.insist(sent);
         self.settle_or_burst(node);
     }
 

@@ -4,8 +4,8 @@ use super::super::{
     BootstrapMembers, Input, Message, RaftCore, SnapshotInput, SnapshotMark, SnapshotOffer,
 };
 use super::bed::{Bed, T_MIN, What, settings};
-use super::disk::Write;
-use super::net::Envelope;
+use super::disk::{Envelope, Write};
+use super::driver::{Checked, Harness, send_entries};
 use crate::types::{LogId, NodeId, WriteId};
 
 fn mark_of(envelope: &Envelope) -> SnapshotMark {
@@ -36,7 +36,12 @@ impl Bed {
         self.check_against_restart(node);
     }
 
-    pub(super) fn offer_snapshot(&mut self, node: NodeId, to: NodeId, mark: SnapshotMark) {
+    pub(super) fn offer_snapshot(
+        &mut self,
+        node: NodeId,
+        to: NodeId,
+        mark: SnapshotMark,
+    ) -> Checked {
         let (state, last) = (self.node(node), mark.last);
         let live = &state.disk.live;
         assert_eq!(Some(mark), live.stored, "node {node} offers another");
@@ -49,11 +54,7 @@ impl Bed {
             chunk: 1,
             format: 1,
         });
-        let mut envelope = Envelope::bare(state.id, to, offer);
-        envelope.items = live.items[..last.index as usize].to_vec();
-        envelope.configurations = live.configurations.clone();
-        envelope.configurations.retain(|(at, _)| *at <= last.index);
-        self.transmit(envelope, None);
+        send_entries(self, node, to, offer, 0, last.index)
     }
 
     pub(super) fn received(offer: &Envelope) -> Input {

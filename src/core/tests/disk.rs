@@ -1,16 +1,27 @@
-//! A simulated log: its content, and what would survive a power cut.
+//! A simulated log: its content, what would survive a power cut, and the messages that carry it or wait for it.
 
 use std::collections::VecDeque;
 use std::sync::Arc;
 
-use super::super::{Configuration, Recovered, SnapshotMark};
-use crate::types::{HardState, Incarnation, LogId, LogIndex, Term, WriteId};
+use crate::core::{Configuration, EntrySummary, Message, Recovered, SnapshotMark};
+use crate::types::{HardState, Incarnation, LogId, LogIndex, NodeId, ReplicaId, Term, WriteId};
 
-/// One entry as the bed knows it.
+pub(super) const NOOP: u64 = 0;
+
+/// The payload of a configuration's entry.
+pub(super) fn payload_of(configuration: &Configuration) -> u64 {
+    configuration
+        .encode()
+        .into_iter()
+        .map(u64::from)
+        .fold(0, mix)
+}
+
+/// One entry.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct Item {
     pub(super) term: Term,
-    /// Tells proposals apart; 0 for what the core makes itself.
+    /// Tells entries of the same term apart.
     pub(super) payload: u64,
     /// Over this entry and all before it, so that equal hashes mean equal logs.
     pub(super) hash: u64,
@@ -128,6 +139,55 @@ pub(super) struct Write {
     pub(super) snapshot: Option<SnapshotMark>,
 }
 
+/// A message on its way, with the entries beside it.
+#[derive(Clone, Debug)]
+pub(super) struct Envelope {
+    pub(super) from: ReplicaId,
+    pub(super) to: NodeId,
+    pub(super) message: Message,
+    pub(super) first: LogIndex,
+    pub(super) items: Vec<Item>,
+    pub(super) configurations: Vec<(LogIndex, Arc<Configuration>)>,
+}
+
+impl Envelope {
+    pub(super) fn bare(from: ReplicaId, to: NodeId, message: Message) -> Self {
+        Self {
+            from,
+            to,
+            message,
+            first: 0,
+            items: Vec::new(),
+            configurations: Vec::new(),
+        }
+    }
+
+    pub(super) fn summary(&self) -> EntrySummary {
+        let mut terms: Vec<LogId> = Vec::new();
+        for (item, index) in self.items.iter().zip(self.first..) {
+            if terms.last().is_none_or(|run| run.term != item.term) {
+                terms.push(LogId::new(item.term, index));
+            }
+        }
+        EntrySummary {
+            first: self.first,
+            count: self.items.len() as u32,
+            terms,
+            configurations: self.configurations.clone(),
+            fits: true,
+        }
+    }
+}
+
+/// A message that waits for a write.
+#[derive(Clone, Debug)]
+pub(super) struct Deferred {
+    pub(super) after: WriteId,
+    pub(super) envelope: Envelope,
+    /// Hash of what the message vouches for.
+    pub(super) vouches: Option<u64>,
+}
+
 /// A log over a disk that loses what was not synced.
 #[derive(Clone, Debug, Default)]
 pub(super) struct Disk {
@@ -136,6 +196,7 @@ pub(super) struct Disk {
     /// With every write proven durable.
     pub(super) durable: Image,
     pub(super) pending: VecDeque<(WriteId, Write)>,
+    pub(super) deferred: Vec<Deferred>,
 }
 
 impl Disk {
@@ -143,11 +204,15 @@ impl Disk {
         Self {
             live: image.clone(),
             durable: image,
-            pending: VecDeque::new(),
+            ..Self::default()
         }
     }
 
     pub(super) fn write(&mut self, id: WriteId, write: Write) {
+        if let Some(hard) = write.hard.filter(|hard| hard.term > self.live.hard.term) {
+            // Promises of an older term are void.
+            (self.deferred).retain(|it| it.envelope.message.term() >= hard.term);
+        }
         self.live.apply(write.clone());
         self.pending.push_back((id, write));
     }
@@ -171,6 +236,7 @@ impl Disk {
         for (_, write) in kept {
             self.durable.apply(write);
         }
+        self.deferred.clear();
         self.live = self.durable.clone();
     }
 }

@@ -3,13 +3,14 @@
 
 mod audit;
 mod bed;
+mod bed_harness;
 mod bed_snapshots;
 mod bootstrap;
 mod commit_notice;
 mod contract;
 mod digests;
 mod disk;
-mod drive;
+mod driver;
 mod election;
 mod features;
 mod ghost;

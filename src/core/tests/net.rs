@@ -1,51 +1,9 @@
 //! Simulated links: per class and pair a connection with an epoch, per direction a cut.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::sync::Arc;
 
-use super::super::{Class, Configuration, EntrySummary, Message};
-use super::disk::Item;
-use crate::types::{LogId, LogIndex, Micros, NodeId, ReplicaId};
-
-/// A message on its way, with the entries beside it.
-#[derive(Clone, Debug)]
-pub(super) struct Envelope {
-    pub(super) from: ReplicaId,
-    pub(super) to: NodeId,
-    pub(super) message: Message,
-    pub(super) first: LogIndex,
-    pub(super) items: Vec<Item>,
-    pub(super) configurations: Vec<(LogIndex, Arc<Configuration>)>,
-}
-
-impl Envelope {
-    pub(super) fn bare(from: ReplicaId, to: NodeId, message: Message) -> Self {
-        Self {
-            from,
-            to,
-            message,
-            first: 0,
-            items: Vec::new(),
-            configurations: Vec::new(),
-        }
-    }
-
-    pub(super) fn summary(&self) -> EntrySummary {
-        let mut terms: Vec<LogId> = Vec::new();
-        for (item, index) in self.items.iter().zip(self.first..) {
-            if terms.last().is_none_or(|run| run.term != item.term) {
-                terms.push(LogId::new(item.term, index));
-            }
-        }
-        EntrySummary {
-            first: self.first,
-            count: self.items.len() as u32,
-            terms,
-            configurations: self.configurations.clone(),
-            fits: true,
-        }
-    }
-}
+use super::super::Class;
+use crate::types::{Micros, NodeId};
 
 /// Rates of faults, per mille.
 #[derive(Clone, Copy, Debug)]

@@ -7,8 +7,7 @@
 
 use super::super::super::peer::{Peer, Progress};
 use super::super::super::{AppendStatus, Message, RaftRole};
-use super::super::disk::{Image, Item, mix};
-use super::super::net::Envelope;
+use super::super::disk::{Envelope, Image, Item, mix};
 use super::world::{Letter, NODES, Node, World, slot};
 use crate::types::{HardState, NodeId, WriteId};
 
@@ -163,10 +162,10 @@ fn of_node(node: &Node, name: Renaming) -> u128 {
         items(&mut print, &write.items);
     }
     let mut sum = 0_u128;
-    for one in &node.deferred {
+    for one in &node.disk.deferred {
         let mut waits = Print::new(7);
         waits.all(&[rank(Some(one.after)), one.vouches.unwrap_or(0)]);
-        let message = of_envelope(&one.letter.envelope, name);
+        let message = of_envelope(&one.envelope, name);
         waits.all(&[(message >> 64) as u64, message as u64]);
         sum = sum.wrapping_add(waits.end());
     }

@@ -3,9 +3,8 @@
 
 use std::rc::Rc;
 
-use super::super::super::{AppendStatus, Message, RaftRole};
+use super::super::super::RaftRole;
 use super::super::disk::Image;
-use super::super::net::Envelope;
 use super::FOUNDED;
 use super::world::{NODES, Node, Note, Start, World};
 use crate::types::{HardState, LogIndex, Term};
@@ -117,34 +116,6 @@ impl World {
                 at + 1,
                 before.term
             )
-        });
-    }
-
-    /// `single_vote`, `durable_promises`: a message's promises are durable when it leaves.
-    pub(super) fn check_promises(&mut self, at: usize, sent: &Envelope, vouches: Option<u64>) {
-        let durable = &self.nodes[at].disk.durable;
-        let would_be = matches!(sent.message, Message::PreVote(_) | Message::PreVoteReply(_));
-        let term_kept = would_be || durable.hard.term >= sent.message.term();
-        let (kept, name) = match &sent.message {
-            Message::AppendAck(ack) if ack.status == AppendStatus::Matched => {
-                let held = vouches.is_some() && durable.hash_at(ack.match_index) == vouches;
-                (held, "durable_promises: acknowledged")
-            }
-            Message::VoteReply(reply) if reply.granted => {
-                let vote = durable.hard.voted_for.node == sent.to;
-                (
-                    durable.hard.term == reply.term && vote,
-                    "single_vote: voted",
-                )
-            }
-            Message::Vote(_) => (durable.hard.voted_for == sent.from, "asked for votes"),
-            _ => (true, ""),
-        };
-        self.check(term_kept, || {
-            format!("node {} speaks of a term that is not durable", at + 1)
-        });
-        self.check(kept, || {
-            format!("{name} before it was durable, node {}", at + 1)
         });
     }
 

@@ -20,8 +20,8 @@
 //! new stream and the other does not. A planted commit of unverified entries is not found within
 //! the bounds; it has tests of its own.
 
-mod drive;
 mod fingerprint;
+mod harness;
 mod invariants;
 mod search;
 mod steps;

@@ -7,7 +7,7 @@ use super::super::super::{
     HeartbeatReply, Input, Message, RaftRole, ReplicaState, VoteReason, VoteReply,
 };
 use super::super::bed::{HEARTBEAT, T_MIN};
-use super::super::net::Envelope;
+use super::super::disk::Envelope;
 use super::world::{LONG, NODES, Note, World, open, replica, slot, third};
 use crate::types::{NodeId, Term};
 
@@ -247,7 +247,6 @@ impl World {
         let bounds = Rc::clone(&self.bounds);
         let node = self.node_mut(at);
         node.disk.crash(kept);
-        node.deferred.clear();
         node.unsettled = false;
         node.core = open(&bounds, node.id, &node.disk.live, node.clock);
         self.became_durable(at, before);

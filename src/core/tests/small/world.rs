@@ -4,11 +4,10 @@ use std::rc::Rc;
 
 use super::super::super::{BootstrapMembers, Class, Input, PeerHello, RaftCore, Settings};
 use super::super::bed::{HEARTBEAT, T_MAX, T_MIN, incarnation};
-use super::super::disk::{Disk, Image, Item, Write};
-use super::super::net::Envelope;
+use super::super::disk::{Disk, Envelope, Image};
 use super::super::script::image;
 use super::fingerprint::Prints;
-use crate::types::{LogIndex, Micros, NodeId, ReplicaId, Term, WriteId};
+use crate::types::{Micros, NodeId, ReplicaId, Term};
 
 /// How many nodes there are; a slot is a node's number less one.
 pub(super) const NODES: usize = 3;
@@ -65,15 +64,6 @@ pub(super) struct Letter {
     pub(super) prints: Prints,
 }
 
-/// A message that waits for a write.
-#[derive(Clone, Debug)]
-pub(super) struct Deferred {
-    pub(super) after: WriteId,
-    pub(super) letter: Rc<Letter>,
-    /// Hash of what the message vouches for.
-    pub(super) vouches: Option<u64>,
-}
-
 /// A core, its disk and what its driver keeps.
 #[derive(Clone, Debug)]
 pub(super) struct Node {
@@ -81,7 +71,6 @@ pub(super) struct Node {
     pub(super) core: RaftCore,
     pub(super) disk: Disk,
     pub(super) clock: Micros,
-    pub(super) deferred: Vec<Deferred>,
     /// A leader's burst has not ended.
     pub(super) unsettled: bool,
 }
@@ -176,7 +165,6 @@ impl World {
                 core: open(&bounds, replica(at), &image, 0),
                 disk: Disk::holding(image),
                 clock: 0,
-                deferred: Vec::new(),
                 unsettled: false,
             })
         };
@@ -250,25 +238,5 @@ impl World {
     pub(super) fn durable_quorum(&self, holds: impl Fn(&Image) -> bool) -> bool {
         let held = self.nodes.iter().filter(|node| holds(&node.disk.durable));
         held.count() * 2 > NODES
-    }
-}
-
-/// The entries of a write that follows `image`, and where they begin.
-pub(super) fn write_of(
-    image: &Image,
-    truncate_from: Option<LogIndex>,
-    new: impl Iterator<Item = (Term, u64)>,
-) -> Write {
-    let end = truncate_from.map_or(image.last(), |from| from - 1);
-    let mut previous = image.hash_at(end).unwrap_or(0);
-    let items = new.map(|(term, payload)| {
-        let item = Item::after(previous, term, payload);
-        previous = item.hash;
-        item
-    });
-    Write {
-        truncate_from,
-        items: items.collect(),
-        ..Write::default()
     }
 }
