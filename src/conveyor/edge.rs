@@ -160,7 +160,7 @@ mod tests {
     use crate::grpc::{EdgeSecurity, connect};
     use crate::testing::TestCluster;
 
-    /// Whether any of several calls takes the short way. On a busy machine a message may come too late for it.
+    /// Whether any of several calls takes the fast path. On a busy machine a message may come too late for it.
     async fn is_direct(edge: &Edge, path: &'static str) -> bool {
         let channel = connect(&format!("http://{}", edge.address()), None).await;
         let mut client = Grpc::new(channel.expect("a channel"));
@@ -176,7 +176,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn the_frequent_calls_take_the_short_way() {
+    async fn the_frequent_calls_take_the_fast_path() {
         let cluster = TestCluster::start(1, |_| RouterStateMachine::new()).await;
         let node = cluster.leader().await;
         let plain = || EdgeSecurity::PlainLoopback { role: Role::Writer };

@@ -243,7 +243,7 @@ async fn streams_over_the_offered_limit_are_refused() {
     one.stop().await;
 }
 
-/// A request in one piece takes the short way. The others go to tonic, with what was read of them.
+/// A request in one piece takes the fast path. The others go to tonic, with what was read of them.
 #[tokio::test]
 async fn a_proposal_is_applied_once_however_its_request_is_cut_or_delayed() {
     let one = One::start().await;
@@ -296,7 +296,7 @@ async fn a_call_that_is_already_cancelled_is_not_started() {
     let one = One::start().await;
     let edge = plain(&one, 8).await;
     let mut client = Rude::connect(&edge).await;
-    // A message in one piece takes the short way, and one in two pieces goes to tonic.
+    // A message in one piece takes the fast path, and one in two pieces goes to tonic.
     for (stream, cut, is_cancelled) in [(1, 0, true), (3, 9, true), (5, 9, false)] {
         let request = ProposeRequest {
             command: Some(sidecar(&format!("s{stream}")).into()),
@@ -320,7 +320,7 @@ async fn a_call_that_is_already_cancelled_is_not_started() {
     one.stop().await;
 }
 
-/// A compressed request goes to tonic, and a plain one takes the short way.
+/// A compressed request goes to tonic, and a plain one takes the fast path.
 #[tokio::test]
 async fn roles_and_sizes_hold_on_both_ways_of_a_proposal() {
     let one = One::start_with(|it| it.limits.max_message_bytes = 1000).await;

@@ -213,7 +213,7 @@ impl Services {
     }
 }
 
-/// Gives the calls that a fleet makes all day the short way.
+/// Gives the calls that a fleet makes all day the fast path.
 fn add_direct(
     direct: &mut DirectMethods,
     sidecars: &Arc<Sidecars>,

@@ -98,7 +98,7 @@ impl Script {
     }
 
     /// Whether an entry is committed once this node and `node` have it.
-    pub(super) fn commits_with(&mut self, node: NodeId) -> bool {
+    fn commits_with(&mut self, node: NodeId) -> bool {
         self.feed(Input::Propose { count: 1 });
         self.sync();
         self.takes(node);

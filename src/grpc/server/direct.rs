@@ -1,4 +1,4 @@
-//! The short way of the frequent calls: from the HTTP/2 stream straight to the method of the service.
+//! The fast path of the frequent calls: from the HTTP/2 stream straight to the method of the service.
 //!
 //! A direct call has no task and no layers, and a timer only if its caller sets a deadline. It takes only the usual
 //! form of a request, which is one small uncompressed message that can be decoded. Anything else goes to tonic with the
@@ -83,7 +83,7 @@ fn encode(message: &impl Message) -> Result<Bytes, Status> {
     Ok(encoded.into())
 }
 
-/// The methods that take the short way, with their paths. Each needs the role writer.
+/// The methods that take the fast path, with their paths. Each needs the role writer.
 #[derive(Clone, Default)]
 pub(crate) struct DirectMethods(Vec<(String, Arc<dyn Handler>)>);
 
@@ -135,7 +135,7 @@ impl DirectCalls {
         Self(methods.collect())
     }
 
-    /// The method of a request, if its headers allow the short way.
+    /// The method of a request, if its headers allow the fast path.
     pub(super) fn find(&self, request: &http::Request<RecvStream>) -> Option<&Method> {
         let encoding = request.headers().get(&GRPC_ENCODING);
         let method = self.0.get(request.uri().path());

@@ -1,4 +1,4 @@
-//! The general way of a call: a task that connects an HTTP/2 stream to tonic's services.
+//! The general path of a call: a task that connects an HTTP/2 stream to tonic's services.
 
 use std::future::poll_fn;
 use std::pin::{Pin, pin};
