@@ -17,6 +17,10 @@ impl<S: StateMachine, M: Medium, N: RaftNetwork> Driver<S, M, N> {
     /// Logs, counts and sends an event.
     pub(super) fn emit(&self, event: NodeEvent) {
         event.log(self.shared.me.node);
+        self.emit_unlogged(event);
+    }
+
+    pub(super) fn emit_unlogged(&self, event: NodeEvent) {
         self.shared.metrics.count(&event);
         self.shared.events.send(event);
     }

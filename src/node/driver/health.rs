@@ -1,5 +1,6 @@
 //! Trouble that counts only if it lasts: a log without room, a member without progress, a leader without commits.
 
+mod disk;
 mod idle_digest;
 mod pause;
 mod progress;
@@ -10,6 +11,7 @@ use crate::network::RaftNetwork;
 use crate::state_machine::StateMachine;
 use crate::types::Micros;
 use crate::wal::Medium;
+use disk::StallLog;
 use idle_digest::IdleDigest;
 use pause::Pause;
 use progress::Progress;
@@ -29,6 +31,7 @@ pub(super) struct Health {
     pub(super) advice: Option<String>,
     /// When the leader may be asked again where a repair ends.
     pub(super) next_repair_query: Micros,
+    stall_log: StallLog,
     looked_at: Micros,
 }
 

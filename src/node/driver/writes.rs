@@ -168,29 +168,6 @@ impl<S: StateMachine, M: Medium, N: RaftNetwork> Driver<S, M, N> {
         }
     }
 
-    /// Tells the core when the disk has not answered for an election timeout, and when it answers again.
-    pub(super) fn check_disk_stall(&mut self, now: Now) {
-        let oldest = self.log.oldest_unsynced().unwrap_or(now.mono);
-        // Under load a slow disk always has an old write, although it answers.
-        let since = oldest.max(self.health.disk_answered_at);
-        let stalls = now.mono.saturating_sub(since) > self.core.stall_limit();
-        if stalls != self.health.disk_stalls {
-            self.health.disk_stalls = stalls;
-            self.emit(match stalls {
-                true => NodeEvent::DiskStalls,
-                false => NodeEvent::DiskAnswers,
-            });
-            self.step(now, Input::DiskStalls(stalls), Cause::Other);
-            if stalls && self.core.is_leader() {
-                let node = self.shared.me.node;
-                tracing::warn!(
-                    node,
-                    "leads on and waits for its disk: no other voter could take over"
-                );
-            }
-        }
-    }
-
     pub(super) fn send_deferred(&mut self, durable: WriteId) {
         let mut deferred = std::mem::take(&mut self.deferred);
         deferred.retain(|(write, to, message)| {

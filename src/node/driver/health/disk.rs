@@ -1,0 +1,78 @@
+//! A disk that stalls: it has writes before it, and completes none for an election timeout.
+
+use crate::core::Input;
+use crate::network::RaftNetwork;
+use crate::node::driver::{Cause, Driver, Now};
+use crate::node::events::NodeEvent;
+use crate::state_machine::StateMachine;
+use crate::types::Micros;
+use crate::wal::Medium;
+
+/// A slow disk stalls at every sync, so the log reports only one stall in this time.
+const LOG_INTERVAL: Micros = 60_000_000;
+
+/// Decides which stalls are logged. Events and metrics show all of them.
+#[derive(Debug, Default)]
+pub(super) struct StallLog {
+    quiet_until: Micros,
+    /// The last line said that the disk stalls.
+    says_stalled: bool,
+}
+
+impl StallLog {
+    /// Whether to log the present condition. A stall that outlasts the quiet time is logged then.
+    fn is_due(&mut self, now: Micros, stalls: bool) -> bool {
+        if stalls == self.says_stalled || stalls && now < self.quiet_until {
+            return false;
+        }
+        if stalls {
+            self.quiet_until = now + LOG_INTERVAL;
+        }
+        self.says_stalled = stalls;
+        true
+    }
+}
+
+impl<S: StateMachine, M: Medium, N: RaftNetwork> Driver<S, M, N> {
+    /// Tells the core when the disk stalls, and when it answers again.
+    pub(in crate::node::driver) fn check_disk_stall(&mut self, now: Now) {
+        let oldest = self.log.oldest_unsynced().unwrap_or(now.mono);
+        // Under load a slow disk always has an old write, although it answers.
+        let since = oldest.max(self.health.disk_answered_at);
+        let stalls = now.mono.saturating_sub(since) > self.core.stall_limit();
+        let event = || match stalls {
+            true => NodeEvent::DiskStalls,
+            false => NodeEvent::DiskAnswers,
+        };
+        let node = self.shared.me.node;
+        let is_logged = self.health.stall_log.is_due(now.mono, stalls);
+        if is_logged {
+            event().log(node);
+        }
+        if stalls != self.health.disk_stalls {
+            self.health.disk_stalls = stalls;
+            self.emit_unlogged(event());
+            self.step(now, Input::DiskStalls(stalls), Cause::Other);
+        }
+        if is_logged && stalls && self.core.is_leader() {
+            tracing::warn!(
+                node,
+                "leads on and waits for its disk: no other voter could take over"
+            );
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_disk_that_stalls_at_every_sync_is_logged_once_a_minute() {
+        let mut log = StallLog::default();
+        // It hangs from second 100 on.
+        let stalls = |second: u64| second.is_multiple_of(2) || second >= 100;
+        let logged = (0..300).filter(|it| log.is_due(it * 1_000_000, stalls(*it)));
+        assert_eq!(Vec::from_iter(logged), [0, 1, 60, 61, 120]);
+    }
+}
