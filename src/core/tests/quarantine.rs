@@ -57,9 +57,12 @@ fn a_quarantined_leader_transfers_leadership_to_a_healthy_voter() {
     one.is(2, ReplicaState::Quarantined);
     one.beat();
     assert!(!one.core.is_transferring(), "no healthy voter");
+    one.acked(3);
     one.is(3, ReplicaState::Member);
     one.beat();
-    assert!(one.core.is_transferring());
+    let mut told = one.sends();
+    told.retain(|(_, message, _)| matches!(message, Message::TimeoutNow(_)));
+    assert!(!told.is_empty() && told.iter().all(|(to, ..)| *to == 3));
 }
 
 #[test]

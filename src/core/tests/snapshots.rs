@@ -2,8 +2,8 @@
 
 use super::super::{
     AppendAck, AppendStatus, BootstrapMembers, Class, Event, Input, Message, Output, PeerHello,
-    Recovered, ReplicaState, SnapshotAck, SnapshotInput, SnapshotMark, SnapshotOffer,
-    SnapshotStatus,
+    Recovered, ReplicaState, SnapshotAck, SnapshotChunk, SnapshotInput, SnapshotMark,
+    SnapshotOffer, SnapshotStatus,
 };
 use super::bed::{T_MAX, incarnation};
 use super::script::{Script, image, matched, replica, voters};
@@ -660,7 +660,21 @@ fn a_damaged_transfer_makes_the_leader_check_its_snapshot() {
 
 #[test]
 fn snapshots_travel_on_a_connection_of_their_own() {
-    assert_eq!(offer(3, LogId::new(3, 9)).class(), Class::Bulk);
+    let chunk = Message::SnapshotChunk(SnapshotChunk {
+        term: 3,
+        id: ID,
+        offset: 0,
+        crc: 0,
+    });
+    let ack = Message::SnapshotAck(SnapshotAck {
+        term: 3,
+        incarnation: incarnation(2, 1),
+        id: ID,
+        next_offset: 0,
+        status: SnapshotStatus::Receiving,
+    });
+    let all = [offer(3, LogId::new(3, 9)), chunk, ack];
+    assert_eq!(all.map(|it| it.class()), [Class::Bulk; 3]);
 }
 
 #[test]
