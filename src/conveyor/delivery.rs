@@ -85,7 +85,7 @@ impl Rotation {
         state: &RouterState,
         sidecar: &SidecarState,
         second: u64,
-    ) -> BTreeSet<Id> {
+    ) -> Vec<Id> {
         let elapsed = second.saturating_sub(std::mem::replace(&mut self.second, second));
         self.turn += ((elapsed + INTERVAL / 2) / INTERVAL).max(1);
         let slice = self.turn % SLICES;
@@ -94,7 +94,7 @@ impl Rotation {
         };
 
         let own = &sidecar.assignments;
-        let mut named: BTreeSet<Id> = own
+        let mut named: Vec<Id> = own
             .keys()
             .filter(|id| is_due(id, own.len()))
             .cloned()
@@ -124,10 +124,13 @@ impl Rotation {
             let after = self.swept.take().map_or(Bound::Unbounded, Bound::Excluded);
             let rest = all.range::<_, Id>((after, Bound::Unbounded));
             for (id, _) in rest.chain(all).take(SWEPT) {
-                named.insert(id.clone());
+                named.push(id.clone());
                 self.swept = Some(id.clone());
             }
         }
+        // The stable sort only merges these few ordered runs.
+        named.sort();
+        named.dedup();
         named
     }
 }

@@ -18,7 +18,7 @@ use super::watched::Watched;
 /// Time until a refused command is tried again.
 const RETRY: Duration = Duration::from_millis(100);
 /// The number of tables that the scheduler's commands in flight may derive. The commands of clients wait behind them.
-const TABLES_IN_FLIGHT: usize = 512;
+const TABLES_IN_FLIGHT: usize = 256;
 /// The scheduler lets the other tasks of its thread run after considering pipelines for so long.
 const TIME_SLICE: Duration = Duration::from_millis(2);
 /// What placement waits for in a cluster at feature level 1.

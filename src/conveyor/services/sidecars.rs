@@ -217,8 +217,13 @@ impl Sidecars {
     ) -> Vec<SidecarCommand> {
         let id = &sidecar.sidecar_id;
         let named = self.with_caller(state, id, |it| it.rotation.next(state, sidecar, second));
+        // Most of the named pipelines may be those of other sidecars, which need no look-up in the whole state.
+        let table = |pipeline: &Id| {
+            sidecar.assignments.get(pipeline)?;
+            assignment(state, id, pipeline)
+        };
         let commands = named.iter().map(|pipeline| SidecarCommand {
-            command: Some(match assignment(state, id, pipeline) {
+            command: Some(match table(pipeline) {
                 Some(assigned) => Command::Assign(assigned),
                 None => Command::Revoke(PipelineRevocation {
                     pipeline_id: pipeline.into(),

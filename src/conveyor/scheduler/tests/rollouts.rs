@@ -187,7 +187,7 @@ fn a_sinks_restart_is_applied_in_small_batches_and_then_costs_nothing_until_it_i
     world.schedule(None);
     start_at(&mut world, "shop/archive-0", "new:1", "sink");
     assert!(
-        (256..=512).contains(&world.largest_batch),
+        (128..=256).contains(&world.largest_batch),
         "{}",
         world.largest_batch
     );
