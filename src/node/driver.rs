@@ -351,7 +351,7 @@ impl<S: StateMachine, M: Medium, N: RaftNetwork> Driver<S, M, N> {
                 self.reads.ready(id, index);
             }
             Output::Event(event) => self.event(now, event),
-            Output::OfferSnapshot { to, mark } => self.offer_snapshot(to, mark),
+            Output::OfferSnapshot { to, mark } => self.offer_snapshot(now, to, mark),
             Output::SendChunks { to, id, offset } => self.send_chunks(now, to, id, offset),
             Output::CheckSnapshot { mark } => self.check_snapshot(mark),
             Output::TakeOffer { from, offer } => self.take_offer(now, from, offer),

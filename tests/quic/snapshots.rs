@@ -32,7 +32,7 @@ fn state_bytes() -> usize {
     set.map_or(16, |mib| mib.parse::<usize>().expect("MiB")) * MIB
 }
 
-/// Of a hundred pieces or more, since each cut may cost one.
+/// Of hundreds of chunks, since each cut may cost a window of them.
 fn options() -> SnapshotOptions {
     SnapshotOptions {
         every_entries: 0,
@@ -195,8 +195,11 @@ async fn a_snapshot_transfer_resumes_after_disconnections_under_load() {
         state_bytes() / MIB,
         cuts()
     );
-    // What has arrived before a cut is not sent again.
-    assert!(sent * 10 < chunks * 11, "{sent} chunks of {chunks}");
+    // What has arrived before a cut is not sent again, only a window of at most 64 chunks.
+    assert!(
+        sent <= chunks + (cuts() + 1) * 64,
+        "{sent} chunks of {chunks}"
+    );
     agree(&nodes).await;
     for node in &nodes {
         node.shutdown().await;

@@ -92,7 +92,7 @@ impl<S: StateMachine, M: Medium, N: RaftNetwork> Driver<S, M, N> {
                 };
                 self.stream_changed(now, peer.node, up);
                 if class == Class::Bulk {
-                    self.bulk_is_up(peer.node);
+                    self.bulk_is_up(now, peer.node);
                 }
             }
             NetworkEvent::Down {

@@ -209,6 +209,22 @@ fn transfers_keep_their_rate_get_over_trouble_and_are_counted() {
 }
 
 #[test]
+fn a_transfer_does_not_wait_for_the_answer_to_each_chunk() {
+    let (mut bed, leader) = led_with(&ALL, |it| it.chunk_bytes = 512);
+    let away = leader % 3 + 1;
+    bed.hub.isolate(away, true);
+    bed.snapshots_during(leader, 4, 20_000);
+    bed.request_snapshot(leader);
+    bed.run(5 * SECOND, |_| false);
+    bed.node_mut(away).pace = 30 * MILLI;
+    bed.hub.isolate(away, false);
+    let counters = |bed: &Bed, node| bed.node(node).driver.snapshot_counters();
+    assert!(bed.run(5 * SECOND, |bed| counters(bed, leader).chunks_sent > 0));
+    assert!(bed.run(SECOND, |bed| counters(bed, away).installed == 1));
+    assert!(counters(&bed, leader).chunks_sent > 150);
+}
+
+#[test]
 fn transfers_to_two_peers_share_the_rate() {
     let (mut bed, leader) = led_with(&[1, 2, 3, 4, 5], |it| {
         (it.chunk_bytes, it.send_bytes_per_second) = (512, 512 * 50);

@@ -1,4 +1,4 @@
-//! Sending a snapshot: an offer, then a chunk for each answer, at a limited rate.
+//! Sending a snapshot: an offer, then a window of chunks, at a limited rate.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::io;
@@ -11,18 +11,21 @@ use crate::node::apply::snapshotter::SnapshotJob;
 use crate::node::driver::Cause;
 use crate::node::driver::{Driver, Now};
 use crate::node::metrics::transfers::Transfer;
-use crate::snapshot::{REPLICA_FORMAT, SnapshotSum, StoredSnapshot};
+use crate::snapshot::{ChunkWindow, REPLICA_FORMAT, SnapshotSum, StoredSnapshot};
 use crate::state_machine::StateMachine;
 use crate::types::{LogId, Micros, NodeId};
 use crate::wal::Medium;
+
+/// A transfer that was held up, as by a late timer or a lost packet, may make up for this much time.
+const CATCH_UP: Micros = 100_000;
 
 /// Transfers in progress.
 #[derive(Debug, Default)]
 pub(super) struct Sending {
     /// The snapshot that each peer receives.
-    to: BTreeMap<NodeId, StoredSnapshot>,
-    /// Requests that the rate limit delays: the peer, the snapshot's ID and the offset.
-    waiting: VecDeque<(NodeId, u128, u64)>,
+    to: BTreeMap<NodeId, (StoredSnapshot, ChunkWindow)>,
+    /// The peers whose next chunk waits for the rate limit. They take turns.
+    waiting: VecDeque<NodeId>,
     /// When the next chunk may be sent.
     next_at: Micros,
 }
@@ -33,7 +36,7 @@ impl Sending {
     }
 
     pub(super) fn is_sent(&self, last: LogId) -> bool {
-        self.to.values().any(|sent| sent.last == last)
+        self.to.values().any(|(sent, _)| sent.last == last)
     }
 
     pub(super) fn deadline(&self) -> Micros {
@@ -46,14 +49,21 @@ impl Sending {
 
 impl<S: StateMachine, M: Medium, N: RaftNetwork> Driver<S, M, N> {
     /// Offers a snapshot. If the bulk connection has to be dialled first, the offer is repeated once it is open.
-    pub(in crate::node::driver) fn offer_snapshot(&mut self, to: NodeId, mark: SnapshotMark) {
-        let sent = self.snapshots.sending.to.get(&to).copied();
+    pub(in crate::node::driver) fn offer_snapshot(
+        &mut self,
+        now: Now,
+        to: NodeId,
+        mark: SnapshotMark,
+    ) {
+        let sent = self.snapshots.sending.to.get(&to).map(|(sent, _)| *sent);
         let export = self.snapshots.store.export().map(|export| export.snapshot);
         let known = sent.into_iter().chain(self.snapshots.stored).chain(export);
         let Some(stored) = known.into_iter().find(|stored| stored.mark() == mark) else {
             return;
         };
-        if let Some(before) = self.snapshots.sending.to.insert(to, stored) {
+        let chunk = self.snapshots.options.chunk_bytes;
+        let window = ChunkWindow::new(now.mono, stored.sum.len, chunk);
+        if let Some((before, _)) = self.snapshots.sending.to.insert(to, (stored, window)) {
             // This offer replaces that of an older one.
             self.release_sent(before);
         }
@@ -64,16 +74,16 @@ impl<S: StateMachine, M: Medium, N: RaftNetwork> Driver<S, M, N> {
             last: mark.last,
             len: stored.sum.len,
             hash: stored.sum.hash,
-            chunk: self.snapshots.options.chunk_bytes,
+            chunk,
             format: REPLICA_FORMAT,
         };
         self.send(to, &Message::SnapshotOffer(offer), &[]);
     }
 
     /// The bulk connection to a peer is open.
-    pub(in crate::node::driver) fn bulk_is_up(&mut self, to: NodeId) {
+    pub(in crate::node::driver) fn bulk_is_up(&mut self, now: Now, to: NodeId) {
         if let Some(mark) = self.core.snapshot_for(to) {
-            self.offer_snapshot(to, mark);
+            self.offer_snapshot(now, to, mark);
         }
     }
 
@@ -84,9 +94,17 @@ impl<S: StateMachine, M: Medium, N: RaftNetwork> Driver<S, M, N> {
         id: u128,
         offset: u64,
     ) {
-        let waiting = &mut self.snapshots.sending.waiting;
-        waiting.retain(|(node, ..)| *node != to);
-        waiting.push_back((to, id, offset));
+        let sending = &mut self.snapshots.sending;
+        let Some((_, window)) = sending.to.get_mut(&to).filter(|it| it.0.sum.id() == id) else {
+            return;
+        };
+        if !window.has_begun() {
+            sending.next_at = sending.next_at.max(now.mono);
+        }
+        window.answered(now.mono, offset);
+        if window.is_open() && !sending.waiting.contains(&to) {
+            sending.waiting.push_back(to);
+        }
         self.send_waiting_chunks(now);
     }
 
@@ -94,20 +112,23 @@ impl<S: StateMachine, M: Medium, N: RaftNetwork> Driver<S, M, N> {
         let snapshots = &mut self.snapshots;
         let sending = &mut snapshots.sending;
         while sending.next_at <= now.mono
-            && let Some((to, id, offset)) = sending.waiting.pop_front()
+            && let Some(to) = sending.waiting.pop_front()
         {
-            let stored = sending.to.get(&to).filter(|it| it.sum.id() == id);
-            let Some(stored) = stored.copied().filter(|it| offset < it.sum.len) else {
+            let Some(&mut (stored, ref mut window)) = sending.to.get_mut(&to) else {
                 continue;
             };
             let export = snapshots.store.export().filter(|it| it.snapshot == stored);
             if S::ON_DISK && export.is_none() {
                 continue;
             }
-            let rest = stored.sum.len - offset;
-            let len = rest.min(u64::from(snapshots.options.chunk_bytes)) as usize;
+            let Some((offset, len)) = window.take() else {
+                continue;
+            };
+            if window.is_open() {
+                sending.waiting.push_back(to);
+            }
             let time = len as u64 * 1_000_000 / snapshots.options.send_bytes_per_second.max(1);
-            sending.next_at = sending.next_at.max(now.mono) + time;
+            sending.next_at = sending.next_at.max(now.mono.saturating_sub(CATCH_UP)) + time;
             (snapshots.jobs)(SnapshotJob::Read {
                 to,
                 stored,
@@ -176,12 +197,12 @@ impl<S: StateMachine, M: Medium, N: RaftNetwork> Driver<S, M, N> {
     /// Ends transfers that the core does not want any more.
     pub(super) fn end_transfers(&mut self) {
         let sending = &self.snapshots.sending.to;
-        let ended = sending.iter().filter(|(to, stored)| {
+        let ended = sending.iter().filter(|(to, (stored, _))| {
             self.core
                 .snapshot_for(**to)
                 .is_none_or(|mark| mark != stored.mark())
         });
-        let ended: Vec<_> = ended.map(|(to, stored)| (*to, *stored)).collect();
+        let ended: Vec<_> = ended.map(|(to, (stored, _))| (*to, *stored)).collect();
         for (to, stored) in ended {
             let has_it = self.core.peer(to);
             let has_it = has_it.is_some_and(|peer| peer.match_index >= stored.last.index);
