@@ -4,7 +4,7 @@
 use std::net::SocketAddr;
 use std::path::PathBuf;
 
-use crate::quic::Credentials;
+use crate::quic::{CongestionControl, Credentials};
 use crate::types::NodeId;
 
 /// Identity and timing of the protocol.
@@ -159,6 +159,7 @@ pub struct Cluster {
     pub(crate) single: bool,
     pub(crate) joins: bool,
     pub(crate) strict_expiry: bool,
+    pub(crate) congestion_control: CongestionControl,
 }
 
 impl Cluster {
@@ -197,6 +198,7 @@ impl Cluster {
             single: false,
             joins: false,
             strict_expiry: false,
+            congestion_control: CongestionControl::default(),
         }
     }
 
@@ -257,6 +259,12 @@ impl Cluster {
     /// default: an expired certificate then only prevents new connections.
     pub fn strict_expiry(mut self, strict: bool) -> Self {
         self.strict_expiry = strict;
+        self
+    }
+
+    /// How this node adapts its sending rate to the network. The default tolerates stray loss.
+    pub fn congestion_control(mut self, control: CongestionControl) -> Self {
+        self.congestion_control = control;
         self
     }
 

@@ -599,7 +599,7 @@ mod tests {
         let credentials = certs.credentials(1).expect("credentials");
         let listen = SocketAddr::from(([127, 0, 0, 1], 0));
         let options = TransportOptions::new(listen, credentials, Incarnation([1; 16]));
-        let shared = Shared::new(&options, Arc::new(|_| ()));
+        let shared = Shared::new(&options, Default::default(), Arc::new(|_| ()));
         let (peer, class) = (shared.peer(2), LinkClass::Control);
         let at = |port: u16| PeerAddress {
             node: 2,

@@ -1,11 +1,12 @@
 //! The limits of the transport, and quinn's settings, several of which are unbounded by default.
 
-use std::sync::Arc;
 use std::time::Duration;
 
-use quinn::congestion::CubicConfig;
-use quinn::{Connection, IdleTimeout, MtuDiscoveryConfig, TransportConfig, VarInt};
+use quinn::{
+    AckFrequencyConfig, Connection, IdleTimeout, MtuDiscoveryConfig, TransportConfig, VarInt,
+};
 
+use super::congestion::CongestionControl;
 use crate::config::limits::{MAX_FRAME_BODY, MAX_INFLIGHT, MAX_INFLIGHT_APPENDS};
 use crate::network::LinkClass;
 
@@ -73,6 +74,10 @@ const INITIAL_RTT: Duration = Duration::from_millis(50);
 /// The initial congestion window in packets of the largest size (RFC 9002 has 10 of 1200).
 const INITIAL_WINDOW_PACKETS: u64 = 16;
 
+/// How long a peer may delay an acknowledgement. The repair of a last lost packet waits this long too, and QUIC's
+/// default is 25 ms.
+const ACK_DELAY: Duration = Duration::from_millis(2);
+
 /// The side and class of a connection, which set its limits. The acceptor learns the class from the
 /// hello, so it begins with the smallest windows.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -81,7 +86,7 @@ pub(super) enum Side {
     Accept,
 }
 
-/// Windows of small classes and of directions that carry only replies.
+/// Windows of small classes and of directions that carry only acknowledgements.
 const SMALL_CONNECTION_WINDOW: u32 = 160 * KIB;
 const SMALL_STREAM_WINDOW: u32 = 64 * KIB;
 /// Data: 10 Gbit/s for 0.5 ms are 0.6 MiB, 1 Gbit/s for 30 ms are 3.6 MiB.
@@ -89,13 +94,13 @@ const DATA_STREAM_WINDOW: u32 = 4 * MIB;
 /// More than two streams, so that an unread old epoch never blocks the new one.
 const DATA_CONNECTION_WINDOW: u32 = 9 * MIB;
 const DATA_SEND_WINDOW: u32 = 8 * MIB;
-/// Bulk: small, since bytes queued in the socket also delay heartbeats. Still 50 MiB a second at a round
-/// trip of 20 ms.
-const BULK_CONNECTION_WINDOW: u32 = MIB;
-const BULK_SEND_WINDOW: u32 = 2 * MIB;
+/// Bulk: all chunks that a sender may have in flight.
+const BULK_WINDOW: u32 = MAX_INFLIGHT as u32;
 /// Forward: two of the largest proposals, and a part of the next.
 const FORWARD_CONNECTION_WINDOW: u32 = 25 * MIB / 4;
 const FORWARD_SEND_WINDOW: u32 = 4 * MIB;
+/// Answers to forwarded proposals, which carry their responses.
+const ANSWER_WINDOW: u32 = RESPONSE_BYTES as u32;
 /// Proposals for one peer from which on those that do not wait for room are refused. A leader reads no more than this
 /// from an earlier release, which needs every response.
 pub(super) const FORWARDS: usize = crate::config::limits::MAX_FORWARDS;
@@ -119,6 +124,7 @@ const DATA_STREAMS: u32 = 2;
 pub(super) struct Tuning {
     pub(super) idle_timeout: Duration,
     pub(super) mtu: u16,
+    pub(super) congestion: CongestionControl,
     /// Whether the path is known to be the loopback interface, whose MTU one probe confirms.
     pub(super) loopback: bool,
 }
@@ -136,9 +142,11 @@ pub(super) fn transport_config(side: Side, tuning: Tuning) -> TransportConfig {
     config.initial_rtt(INITIAL_RTT);
     // MTU probes count against the congestion window: with quinn's default of ten small packets, the
     // first 64 KiB probe would delay the hello and every close frame.
-    let mut congestion = CubicConfig::default();
-    congestion.initial_window(u64::from(tuning.mtu) * INITIAL_WINDOW_PACKETS);
-    config.congestion_controller_factory(Arc::new(congestion));
+    let initial_window = u64::from(tuning.mtu) * INITIAL_WINDOW_PACKETS;
+    config.congestion_controller_factory(tuning.congestion.factory(initial_window));
+    let mut acks = AckFrequencyConfig::default();
+    acks.max_ack_delay(Some(ACK_DELAY));
+    config.ack_frequency_config(Some(acks));
     let mut discovery = MtuDiscoveryConfig::default();
     discovery.upper_bound(tuning.mtu);
     if tuning.loopback {
@@ -154,10 +162,13 @@ pub(super) fn transport_config(side: Side, tuning: Tuning) -> TransportConfig {
             let send = match class {
                 LinkClass::Control => SMALL_CONNECTION_WINDOW,
                 LinkClass::Data => DATA_SEND_WINDOW,
-                LinkClass::Bulk => BULK_SEND_WINDOW,
+                LinkClass::Bulk => BULK_WINDOW,
                 LinkClass::Forward => FORWARD_SEND_WINDOW,
             };
-            (0, SMALL_STREAM_WINDOW, SMALL_CONNECTION_WINDOW, send)
+            match class {
+                LinkClass::Forward => (0, ANSWER_WINDOW, ANSWER_WINDOW, send),
+                _ => (0, SMALL_STREAM_WINDOW, SMALL_CONNECTION_WINDOW, send),
+            }
         }
         Side::Accept => (
             1,
@@ -182,8 +193,11 @@ pub(super) fn widen(connection: &Connection, class: LinkClass) {
             connection.set_max_concurrent_bi_streams(VarInt::from_u32(DATA_STREAMS));
             DATA_CONNECTION_WINDOW
         }
-        LinkClass::Bulk => BULK_CONNECTION_WINDOW,
-        LinkClass::Forward => FORWARD_CONNECTION_WINDOW,
+        LinkClass::Bulk => BULK_WINDOW,
+        LinkClass::Forward => {
+            connection.set_send_window(ANSWER_WINDOW.into());
+            FORWARD_CONNECTION_WINDOW
+        }
     };
     connection.set_receive_window(VarInt::from_u32(window));
 }

@@ -9,6 +9,7 @@
 mod accept;
 mod backoff;
 pub mod certs;
+mod congestion;
 mod credit;
 #[cfg(test)]
 mod credit_tests;
@@ -49,6 +50,7 @@ pub use certs::credentials::{CredentialFiles, Credentials, check_key_file};
 pub use certs::credentials_error::CredentialsError;
 pub use certs::reload::{ReloadError, ReloadReport};
 pub use certs::{Secret, SecretError};
+pub use congestion::CongestionControl;
 pub use identity::{ClientRole, Identity, IdentityError, Role};
 pub use options::TransportOptions;
 pub(crate) use state::Claim;

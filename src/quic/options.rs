@@ -4,6 +4,7 @@ use std::net::SocketAddr;
 use std::time::Duration;
 
 use super::certs::credentials::Credentials;
+use super::congestion::CongestionControl;
 use super::limits::{ETHERNET_MTU, IDLE_TIMEOUT_MAX, IDLE_TIMEOUT_MIN, LOOPBACK_MTU, Tuning};
 use crate::network::LocalFacts;
 use crate::types::Incarnation;
@@ -68,12 +69,13 @@ impl TransportOptions {
     }
 }
 
-pub(super) fn tuning(options: &TransportOptions) -> Tuning {
+pub(super) fn tuning(options: &TransportOptions, congestion: CongestionControl) -> Tuning {
     Tuning {
         idle_timeout: options
             .idle_timeout
             .clamp(IDLE_TIMEOUT_MIN, IDLE_TIMEOUT_MAX),
         mtu: options.mtu(),
+        congestion,
         loopback: options.mtu.is_none() && options.listen.ip().is_loopback(),
     }
 }

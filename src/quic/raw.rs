@@ -46,7 +46,7 @@ impl RawEnd {
     /// # Errors
     /// If the endpoint cannot be set up.
     pub fn over(options: TransportOptions, socket: Arc<dyn AsyncUdpSocket>) -> io::Result<Self> {
-        let endpoint = new_endpoint(&options, socket)?;
+        let endpoint = new_endpoint(&options, Default::default(), socket)?;
         Ok(Self {
             options,
             endpoint,
@@ -67,7 +67,8 @@ impl RawEnd {
     /// Changes the settings of later connections.
     #[must_use]
     pub fn adjusted(mut self, adjust: Adjust) -> Self {
-        let mut transport = transport_config(Side::Accept, tuning(&self.options));
+        let mut transport =
+            transport_config(Side::Accept, tuning(&self.options, Default::default()));
         adjust(&mut transport);
         let server = server_config(&self.options.credentials, transport);
         self.endpoint.set_server_config(Some(server));
@@ -94,7 +95,8 @@ impl RawEnd {
         class: LinkClass,
     ) -> io::Result<Connection> {
         let credentials = &self.options.credentials;
-        let mut transport = transport_config(Side::Dial(class), tuning(&self.options));
+        let mut transport =
+            transport_config(Side::Dial(class), tuning(&self.options, Default::default()));
         (self.adjust)(&mut transport);
         let config = client_config(credentials.client(), transport);
         let name = peer_dns_name(credentials.cluster(), node);

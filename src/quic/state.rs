@@ -9,6 +9,7 @@ use quinn::Endpoint;
 use tokio::sync::{Notify, Semaphore};
 
 use super::certs::credentials::Credentials;
+use super::congestion::CongestionControl;
 use super::limits::{MAX_HANDSHAKES, MEMBER_HANDSHAKES, Tuning};
 use super::link::Link;
 use super::options::{TransportOptions, tuning};
@@ -81,7 +82,11 @@ impl Shared {
         NodeLabels::new(self.cluster, self.me.node)
     }
 
-    pub(super) fn new(options: &TransportOptions, sink: EventSink) -> Arc<Self> {
+    pub(super) fn new(
+        options: &TransportOptions,
+        congestion: CongestionControl,
+        sink: EventSink,
+    ) -> Arc<Self> {
         let in_use = InUse::default();
         let handshakes = [MAX_HANDSHAKES, MEMBER_HANDSHAKES]
             .map(|permits| in_use.semaphore("handshakes", permits));
@@ -108,7 +113,7 @@ impl Shared {
             unsupported: Mutex::default(),
             handshakes,
             in_use,
-            tuning: tuning(options),
+            tuning: tuning(options, congestion),
             frame_limits: FrameLimits::default(),
             heartbeat_ms: u32::try_from(options.heartbeat_interval_ms).unwrap_or(u32::MAX),
             election_min_ms: u32::try_from(options.election_timeout_min_ms).unwrap_or(u32::MAX),
@@ -244,7 +249,7 @@ mod tests {
         let certs = generate("test", &[1], &[]).expect("certificates");
         let credentials = certs.credentials(1).expect("credentials");
         let options = TransportOptions::new(at(0), credentials, Incarnation([1; 16]));
-        let shared = Shared::new(&options, Arc::new(|_| ()));
+        let shared = Shared::new(&options, Default::default(), Arc::new(|_| ()));
         let two = shared.peer(2);
         for _ in 0..2 {
             two.accepted_from(LinkClass::Control, at(1), "");

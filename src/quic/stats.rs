@@ -31,7 +31,7 @@ pub struct PeerTransportStats {
     pub cwnd: u64,
     /// Packets lost.
     pub lost_packets: u64,
-    /// How often the congestion window was reduced.
+    /// How often a loss or an ECN mark was reported to the congestion control.
     pub congestion_events: u64,
     /// How often the path stopped passing large packets.
     pub black_holes: u64,

@@ -251,7 +251,7 @@ impl Dialer {
 
 fn hello(certs: &GeneratedCerts, from: NodeId, to: NodeId, epoch: u64) -> Hello {
     let options = options(certs, from);
-    let shared = Shared::new(&options, Arc::new(|_| ()));
+    let shared = Shared::new(&options, Default::default(), Arc::new(|_| ()));
     let to = ReplicaId::new(to, Incarnation::NONE);
     shared.hello(LinkClass::Data, to, epoch)
 }
@@ -320,7 +320,7 @@ fn a_late_stream_of_a_replaced_connection_leaves_the_newer_one_alone() {
 fn nothing_of_a_connection_stays_registered() {
     let certs = generate("test", &[1, 2], &[]).expect("certificates");
     let (node, dialer) = (Node::start(options(&certs, 1)), Dialer::new(&certs, 2));
-    let shared = Shared::new(&options(&certs, 2), Arc::new(|_| ()));
+    let shared = Shared::new(&options(&certs, 2), Default::default(), Arc::new(|_| ()));
     let hello = hello(&certs, 1, 2, 7);
     let link = Link::new(shared.peer(1), dialer.dial(&node), 1, &hello, true, 7);
     let registered = Registered::new(&shared, &link);

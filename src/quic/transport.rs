@@ -20,6 +20,7 @@ use super::accept::RaftTransportService;
 use super::certs::credentials::Credentials;
 use super::certs::expiry::{ExpiryMonitor, LOOK};
 use super::certs::reload::{ReloadError, ReloadReport, server_config};
+use super::congestion::CongestionControl;
 use super::dial::Dialer;
 use super::limits::{Side, transport_config};
 use super::link::Link;
@@ -83,9 +84,23 @@ impl RaftTransport {
     /// # Errors
     /// If the address is taken or cannot be used, or the thread cannot be started.
     pub fn bind(options: TransportOptions, sink: EventSink) -> Result<Self, TransportError> {
+        Self::bind_with(options, CongestionControl::default(), sink)
+    }
+
+    /// As [`bind`](Self::bind), with the given congestion control.
+    ///
+    /// # Errors
+    /// As [`bind`](Self::bind).
+    pub fn bind_with(
+        options: TransportOptions,
+        congestion: CongestionControl,
+        sink: EventSink,
+    ) -> Result<Self, TransportError> {
         let socket = bind_udp(options.listen)?;
         let payload = payload(&options);
-        Self::start(options, sink, || Ok(SplitSocket::new(socket, payload)?))
+        Self::start(options, congestion, sink, || {
+            Ok(SplitSocket::new(socket, payload)?)
+        })
     }
 
     /// As [`bind`](Self::bind), over the given socket, for tests with a simulated network. Verification
@@ -96,11 +111,12 @@ impl RaftTransport {
         sink: EventSink,
         socket: Arc<dyn AsyncUdpSocket>,
     ) -> Result<Self, TransportError> {
-        Self::start(options, sink, || Ok(socket))
+        Self::start(options, CongestionControl::default(), sink, || Ok(socket))
     }
 
     fn start(
         options: TransportOptions,
+        congestion: CongestionControl,
         sink: EventSink,
         socket: impl FnOnce() -> io::Result<Arc<dyn AsyncUdpSocket>>,
     ) -> Result<Self, TransportError> {
@@ -111,10 +127,10 @@ impl RaftTransport {
             .enable_all()
             .build()?;
         let (handle, runtime) = (runtime.handle().clone(), OwnRuntime(Some(runtime)));
-        let shared = Shared::new(&options, sink);
+        let shared = Shared::new(&options, congestion, sink);
         let endpoint = {
             let _inside = handle.enter();
-            new_endpoint(&options, socket()?)?
+            new_endpoint(&options, congestion, socket()?)?
         };
         let local_addr = endpoint.local_addr()?;
         *lock(&shared.endpoint) = Some(endpoint.clone());
@@ -413,6 +429,7 @@ fn bind_udp(address: SocketAddr) -> Result<UdpSocket, TransportError> {
 
 pub(super) fn new_endpoint(
     options: &TransportOptions,
+    congestion: CongestionControl,
     socket: Arc<dyn AsyncUdpSocket>,
 ) -> io::Result<Endpoint> {
     let mut reset_key = options.reset_key;
@@ -433,7 +450,7 @@ pub(super) fn new_endpoint(
         .supported_versions(vec![1])
         .max_udp_payload_size(payload(options))
         .map_err(io::Error::other)?;
-    let transport = transport_config(Side::Accept, tuning(options));
+    let transport = transport_config(Side::Accept, tuning(options, congestion));
     let server = server_config(&options.credentials, transport);
     let runtime = Arc::new(TokioRuntime);
     Endpoint::new_with_abstract_socket(config, Some(server), socket, runtime)
@@ -525,7 +542,7 @@ mod tests {
         let listen = SocketAddr::from(([127, 0, 0, 1], 0));
         let options = TransportOptions::new(listen, credentials, Incarnation([1; 16]));
         let socket = || Err(io::Error::other("no socket"));
-        let started = RaftTransport::start(options, Arc::new(|_| ()), socket);
+        let started = RaftTransport::start(options, Default::default(), Arc::new(|_| ()), socket);
         assert!(matches!(started, Err(TransportError::Setup(_))));
     }
 

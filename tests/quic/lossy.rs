@@ -138,7 +138,10 @@ async fn commits(way: Way, lost: u64, bytes: usize, time: Duration) -> f64 {
     }
     let term = leads.current_term();
     // From here on the random losses are the same in every run.
-    net.set_all(Link { lost, ..link });
+    net.set_all(Link {
+        lost_ppm: lost * 1000,
+        ..link
+    });
     let took = load(&leads, bytes, time).await;
     let rate = took.len() as f64 / time.as_secs_f64();
     let at = |share: usize| took[took.len() * share / 100];

@@ -3,6 +3,7 @@
 mod certs;
 #[path = "../common/mod.rs"]
 mod common;
+mod distant;
 mod floods;
 mod forward;
 #[path = "../common/heap.rs"]

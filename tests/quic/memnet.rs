@@ -34,7 +34,7 @@ fn pair(net: &MemNet, mtu: u16) -> (Node, Node) {
 /// Returns how many datagrams were lost.
 fn appends_arrive_in_order(seed: u64) -> u64 {
     let link = Link {
-        lost: 30 + seed % 70,
+        lost_ppm: (30 + seed % 70) * 1000,
         twice: 50,
         delay: Duration::from_millis(1),
         jitter: Duration::from_millis(4),
@@ -142,7 +142,7 @@ impl Came {
 fn messages_of_every_class_arrive_in_order_and_once() {
     for seed in seeds().step_by(3) {
         let link = Link {
-            lost: 50,
+            lost_ppm: 50_000,
             twice: 200,
             delay: Duration::from_millis(1),
             jitter: Duration::from_millis(4),

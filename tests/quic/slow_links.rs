@@ -17,7 +17,7 @@ const KIB: u64 = 1 << 10;
 const TIMEOUT: Duration = Duration::from_secs(60);
 /// Before and after.
 const FAST: Link = Link {
-    lost: 0,
+    lost_ppm: 0,
     twice: 0,
     delay: Duration::from_millis(10),
     jitter: Duration::ZERO,

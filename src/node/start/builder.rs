@@ -144,8 +144,9 @@ impl NodeBuilder {
         state_machine: S,
         cluster: Cluster,
     ) -> Result<RaftNode<S>, StartError> {
-        self.start_over(state_machine, cluster, |options, sink| {
-            let transport = RaftTransport::bind(options, sink)?;
+        let congestion = cluster.congestion_control;
+        self.start_over(state_machine, cluster, move |options, sink| {
+            let transport = RaftTransport::bind_with(options, congestion, sink)?;
             let (address, observer) = (transport.local_addr(), transport.observer());
             Ok((transport, address, observer))
         })

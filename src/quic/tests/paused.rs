@@ -132,8 +132,9 @@ impl Bed {
         let sink = move |batch: &mut Vec<NetworkEvent>| {
             batch.drain(..).for_each(|it| drop(sender.send(it)))
         };
-        let shared = Shared::new(&options, Arc::new(sink));
-        let endpoint = new_endpoint(&options, socket(&net, 1)).expect("an endpoint");
+        let shared = Shared::new(&options, Default::default(), Arc::new(sink));
+        let endpoint =
+            new_endpoint(&options, Default::default(), socket(&net, 1)).expect("an endpoint");
         let peer = shared.peer(2);
         Self {
             certs,

@@ -8,19 +8,20 @@ use std::net::SocketAddr;
 use std::pin::Pin;
 use std::sync::{Arc, Mutex, MutexGuard};
 use std::task::{Context, Poll, Waker};
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use quinn::udp::{RecvMeta, Transmit};
 use quinn::{AsyncUdpSocket, UdpPoller};
-use tokio::time::Sleep;
+use tokio::time::{Instant, Sleep};
 
 use crate::common::random::Random;
 
 /// What becomes of datagrams on the way from one address to another.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Link {
-    /// Of a thousand datagrams, so many are lost, and so many arrive twice.
-    pub(crate) lost: u64,
+    /// Of a million datagrams, so many are lost.
+    pub(crate) lost_ppm: u64,
+    /// Of a thousand, so many arrive twice.
     pub(crate) twice: u64,
     /// How long each is on its way, and how much longer it may be: later ones overtake it.
     pub(crate) delay: Duration,
@@ -37,7 +38,7 @@ pub(crate) struct Link {
 impl Default for Link {
     fn default() -> Self {
         Self {
-            lost: 0,
+            lost_ppm: 0,
             twice: 0,
             delay: Duration::ZERO,
             jitter: Duration::ZERO,
@@ -77,7 +78,7 @@ struct State {
 impl State {
     fn carry(&mut self, from: SocketAddr, to: SocketAddr, bytes: &[u8]) {
         let link = *self.links.get(&(from, to)).unwrap_or(&self.all);
-        if link.cut || bytes.len() > link.mtu || self.random.below(1000) < link.lost {
+        if link.cut || bytes.len() > link.mtu || self.random.below(1_000_000) < link.lost_ppm {
             self.lost += 1;
             return;
         }
@@ -218,7 +219,7 @@ impl AsyncUdpSocket for MemSocket {
             let Some(((at, _), _)) = inbox.coming.first_key_value() else {
                 return Poll::Pending;
             };
-            let mut timer = Box::pin(tokio::time::sleep_until((*at).into()));
+            let mut timer = Box::pin(tokio::time::sleep_until(*at));
             if timer.as_mut().poll(cx).is_pending() {
                 inbox.timer = Some(timer);
                 return Poll::Pending;

@@ -105,6 +105,8 @@ pub(crate) struct Peers {
     /// Closes the connections to a peer when its certificate expires.
     #[serde(default)]
     pub(crate) strict_expiry: bool,
+    #[serde(default)]
+    pub(crate) congestion_control: conveyor_raft::CongestionControl,
     /// The name from which, with a secret, the cluster's id and CAs are derived.
     pub(crate) cluster: Option<String>,
     pub(crate) secret_file: Option<PathBuf>,

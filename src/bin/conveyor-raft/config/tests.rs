@@ -118,6 +118,7 @@ list = [{ id = 3, addr = "c:1" }, { id = 4, addr = "d:1" }]
 single = true
 join = true
 strict_expiry = true
+congestion_control = "cubic"
 cluster = "2026"
 secret_file = "/0"
 ca = "/1"

@@ -288,6 +288,7 @@ async fn cluster(config: &Config, id: u64, credentials: Credentials) -> Result<C
         (false, _, false) => Cluster::new(dir, credentials, listen, others),
     };
     let cluster = cluster.strict_expiry(peers.strict_expiry);
+    let cluster = cluster.congestion_control(peers.congestion_control);
     Ok(match advertise {
         Some(address) => cluster.advertise(address),
         None => cluster,
