@@ -39,12 +39,8 @@ type store interface {
 	raft.StableStore
 }
 
-// open makes the log of one node: in `folder`, synced, or in memory where there is none.
+// open makes the log of one node in `folder`.
 func open(folder string, node int) (raft.LogStore, raft.StableStore, error) {
-	if folder == "" {
-		kept := raft.NewInmemStore()
-		return kept, kept, nil
-	}
 	var kept store
 	kept, err := raftboltdb.NewBoltStore(filepath.Join(folder, fmt.Sprintf("node-%d.db", node)))
 	if err != nil {

@@ -1,4 +1,4 @@
-//! A network with a delay: one thread passes IPv4 packets between the hosts' TUN devices.
+//! A network with delay, loss and bottlenecks: one thread passes IPv4 packets between the hosts' TUN devices.
 
 use std::collections::VecDeque;
 use std::io;
@@ -11,35 +11,103 @@ use rustix::event::{PollFd, PollFlags, Timespec, poll};
 use rustix::time::{ClockId, clock_gettime};
 use tun_rs::SyncDevice;
 
+use crate::cases::Case;
 use crate::namespace::MTU;
+use crate::random::Random;
 
-/// Packets read from a device before the queue is served again.
+/// Packets read from a device before the queues are served again.
 const BURST: usize = 16;
-/// IP protocol numbers.
+/// The IP protocol number.
 const TCP: u8 = 6;
-const UDP: u8 = 17;
+/// The shortest sleep behind a bottleneck, which would otherwise cost a wake-up for each packet.
+const TICK: Duration = Duration::from_micros(500);
+
+/// What happens to the packets that a host sends.
+#[derive(Clone, Copy)]
+pub(crate) struct Link {
+    pub(crate) one_way: Duration,
+    pub(crate) lost_ppm: u64,
+    pub(crate) bottleneck: Option<Bottleneck>,
+}
+
+#[derive(Clone, Copy)]
+pub(crate) struct Bottleneck {
+    pub(crate) bits_per_second: u64,
+    /// A packet that would wait longer is dropped.
+    pub(crate) queue: Duration,
+}
+
+impl Link {
+    pub(crate) fn of(case: Case) -> Self {
+        Self {
+            one_way: Duration::from_millis(case.round_trip_ms) / 2,
+            lost_ppm: case.lost_ppm,
+            bottleneck: None,
+        }
+    }
+
+    /// When a packet arrives, unless it is lost. `previous` is the arrival of the host's last packet in flight.
+    fn arrival(
+        &self,
+        len: usize,
+        previous: Option<Instant>,
+        random: &mut Random,
+    ) -> Option<Instant> {
+        if random.below(1_000_000) < self.lost_ppm {
+            return None;
+        }
+        let earliest = Instant::now() + self.one_way;
+        let Some(bottleneck) = self.bottleneck else {
+            return Some(earliest);
+        };
+        let wait = previous.map_or(Duration::ZERO, |it| it.saturating_duration_since(earliest));
+        let takes = Duration::from_nanos(len as u64 * 8_000_000_000 / bottleneck.bits_per_second);
+        (wait <= bottleneck.queue).then_some(earliest + wait + takes)
+    }
+}
+
+#[derive(Clone, Copy, Default)]
+pub(crate) struct Traffic {
+    pub(crate) bytes: u64,
+    pub(crate) lost_bytes: u64,
+}
 
 /// What the forwarder has done since its start.
 #[derive(Clone, Copy, Default)]
 pub(crate) struct Totals {
-    pub(crate) packets: u64,
-    pub(crate) tcp_bytes: u64,
-    pub(crate) udp_bytes: u64,
-    /// The sum over all packets of the time by which they left late.
-    pub(crate) late: Duration,
+    pub(crate) tcp: Traffic,
+    pub(crate) udp: Traffic,
+    /// Bytes passed, by host.
+    pub(crate) tcp_to: [u64; 3],
+    pub(crate) udp_from: [u64; 3],
     /// It includes the receiving host's IP stack, which runs inside the write to its device.
     pub(crate) processor: Duration,
+}
+
+impl Totals {
+    fn count(&mut self, packet: &[u8], from: usize, to: usize, passed: bool) {
+        let (traffic, of_host) = match packet[9] {
+            TCP => (&mut self.tcp, &mut self.tcp_to[to]),
+            _ => (&mut self.udp, &mut self.udp_from[from]),
+        };
+        if passed {
+            traffic.bytes += packet.len() as u64;
+            *of_host += packet.len() as u64;
+        } else {
+            traffic.lost_bytes += packet.len() as u64;
+        }
+    }
 }
 
 pub(crate) struct Forwarder(Arc<Mutex<Totals>>);
 
 impl Forwarder {
     /// It runs until the process ends.
-    pub(crate) fn start(devices: Vec<(Ipv4Addr, SyncDevice)>, one_way: Duration) -> Self {
+    pub(crate) fn start(devices: Vec<(Ipv4Addr, SyncDevice)>, link: Link) -> Self {
         let totals = Arc::default();
         let published = Arc::clone(&totals);
         std::thread::spawn(move || {
-            forward(&devices, one_way, &published).expect("the forwarder works")
+            forward(&devices, link, &published).expect("the forwarder works")
         });
         Self(totals)
     }
@@ -57,7 +125,7 @@ fn destination(packet: &[u8]) -> Option<Ipv4Addr> {
 
 fn forward(
     devices: &[(Ipv4Addr, SyncDevice)],
-    one_way: Duration,
+    link: Link,
     published: &Mutex<Totals>,
 ) -> io::Result<()> {
     // By default timers may be 50 µs late, and the nodes' threads would hold up this one.
@@ -70,38 +138,38 @@ fn forward(
         device.set_nonblocking(true)?;
         polled.push(PollFd::new(device, PollFlags::IN));
     }
-    // The delay is constant, so packets are due in the order of their arrival.
-    let mut queue: VecDeque<(Instant, &SyncDevice, Vec<u8>)> = VecDeque::new();
+    // The packets of each host, with their arrival and receiver. They are due in order.
+    let mut queues = vec![VecDeque::<(Instant, usize, Vec<u8>)>::new(); devices.len()];
     let (mut totals, mut buffer) = (Totals::default(), [0; MTU as usize]);
+    let (mut random, tick) = (
+        Random::new(1),
+        link.bottleneck.map_or(Duration::ZERO, |_| TICK),
+    );
     loop {
-        let wait = queue
-            .front()
-            .map(|(due, ..)| due.saturating_duration_since(Instant::now()));
+        let due = queues.iter().filter_map(|it| Some(it.front()?.0)).min();
+        let wait = due.map(|due| due.saturating_duration_since(Instant::now()).max(tick));
         let wait = wait.and_then(|wait| Timespec::try_from(wait).ok());
         rustix::io::retry_on_intr(|| poll(&mut polled, wait.as_ref()))?;
-        let ready = devices.iter().zip(&polled);
-        for ((_, from), _) in ready.filter(|(_, it)| !it.revents().is_empty()) {
+        for from in (0..devices.len()).filter(|nth| !polled[*nth].revents().is_empty()) {
             for _ in 0..BURST {
-                let packet = match from.recv(&mut buffer) {
+                let packet = match devices[from].1.recv(&mut buffer) {
                     Err(error) if error.kind() == io::ErrorKind::WouldBlock => break,
                     length => &buffer[..length?],
                 };
                 let to = destination(packet);
-                if let Some((_, to)) = devices.iter().find(|(ip, _)| Some(*ip) == to) {
-                    queue.push_back((Instant::now() + one_way, to, packet.to_vec()));
+                if let Some(to) = devices.iter().position(|(ip, _)| Some(*ip) == to) {
+                    let previous = queues[from].back().map(|it| it.0);
+                    let arrival = link.arrival(packet.len(), previous, &mut random);
+                    totals.count(packet, from, to, arrival.is_some());
+                    queues[from].extend(arrival.map(|at| (at, to, packet.to_vec())));
                 }
             }
         }
         // Packets that become due meanwhile wait for the next pass, so that reading is not starved.
         let now = Instant::now();
-        while let Some((due, to, packet)) = queue.pop_front_if(|(due, ..)| *due <= now) {
-            totals.late += due.elapsed();
-            to.send(&packet)?;
-            totals.packets += 1;
-            match packet[9] {
-                TCP => totals.tcp_bytes += packet.len() as u64,
-                UDP => totals.udp_bytes += packet.len() as u64,
-                _ => {}
+        for queue in &mut queues {
+            while let Some((_, to, packet)) = queue.pop_front_if(|(due, ..)| *due <= now) {
+                devices[to].1.send(&packet)?;
             }
         }
         totals.processor = clock_gettime(ClockId::ThreadCPUTime)

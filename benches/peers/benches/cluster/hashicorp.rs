@@ -3,13 +3,11 @@
 
 use std::ffi::OsString;
 use std::io::{BufRead, BufReader, Write};
+use std::path::Path;
 use std::process::{Child, ChildStdin, ChildStdout, Command, Stdio};
 use std::time::Duration;
 
 use tempfile::TempDir;
-
-use crate::closed::{Came, LEAD, SPAN};
-use crate::common::medium::Medium;
 
 /// The program, where it could be built; why not otherwise.
 pub(crate) fn program() -> Result<OsString, &'static str> {
@@ -20,27 +18,20 @@ pub(crate) fn program() -> Result<OsString, &'static str> {
     )
 }
 
-/// Versions of what it was built from, as the script found them.
-pub(crate) fn versions() -> Option<String> {
-    std::env::var("PEERS_HASHICORP_VERSIONS").ok()
-}
-
 /// The process; it ends with this value.
 pub(crate) struct Hashicorp {
     process: Child,
     say: ChildStdin,
     hear: BufReader<ChildStdout>,
-    _folder: Option<TempDir>,
+    _folder: TempDir,
 }
 
 impl Hashicorp {
-    /// In memory, or with BoltDB on a medium.
-    pub(crate) fn start(program: &OsString, medium: Option<&Medium>, clients: usize) -> Self {
-        let folder = medium.map(|it| tempfile::tempdir_in(it.folder()).expect("a folder"));
-        let path = folder.as_ref().map(|it| it.path().as_os_str());
-        let mut process = Command::new(program)
+    pub(crate) fn start(folder: &Path, clients: usize) -> Self {
+        let folder = tempfile::tempdir_in(folder).expect("a folder");
+        let mut process = Command::new(program().expect("it was built"))
             .arg(clients.to_string())
-            .arg(path.unwrap_or_default())
+            .arg(folder.path())
             .stdin(Stdio::piped())
             .stdout(Stdio::piped())
             .spawn()
@@ -68,18 +59,17 @@ impl Hashicorp {
         self.line()
     }
 
-    /// One turn. Holds up the thread that calls it: nothing else is to run meanwhile.
-    pub(crate) fn run(&mut self) -> Came {
-        let answer = self.ask(&format!("run {} {}", LEAD.as_millis(), SPAN.as_millis()));
+    /// Returns the answers of one turn and their p99. It blocks, since nothing else is to run meanwhile.
+    pub(crate) fn run(&mut self, [lead, span]: [Duration; 2]) -> (usize, Duration) {
+        let answer = self.ask(&format!("run {} {}", lead.as_millis(), span.as_millis()));
         let figures: Vec<u64> = answer
             .split(' ')
             .map(|it| it.parse().expect("a figure; it says above what failed"))
             .collect();
-        let [answers, p50, p99] = figures[..] else {
+        let [answers, _, p99] = figures[..] else {
             panic!("hashicorp/raft says {answer:?}");
         };
-        let [p50, p99] = [p50, p99].map(Duration::from_nanos);
-        Came::new(answers as usize, p50, p99)
+        (answers as usize, Duration::from_nanos(p99))
     }
 
     /// Fails unless every node has applied every command that was answered.

@@ -11,11 +11,12 @@ use rustix::thread::{LinkNameSpaceType, move_into_link_name_space};
 use tun_rs::{DeviceBuilder, SyncDevice};
 
 pub(crate) const MTU: u16 = 1500;
+const DEVICE: &str = "bench";
 /// Packets that a device queues: enough that it drops none while the forwarder waits for a core.
 const QUEUE: u32 = 10_000;
 
-fn ip_netns(verb: &str, name: &str) -> io::Result<()> {
-    let output = Command::new("ip").args(["netns", verb, name]).output()?;
+fn ip(args: &[&str]) -> io::Result<()> {
+    let output = Command::new("ip").args(args).output()?;
     match output.status.success() {
         true => Ok(()),
         false => Err(io::Error::other(
@@ -33,11 +34,11 @@ pub(crate) struct Host {
 impl Host {
     /// The host with this number, from 1, and the device that its packets pass.
     pub(crate) fn new(number: u8) -> io::Result<(Self, SyncDevice)> {
-        let name = format!("conveyor-delayed-{}-{number}", std::process::id());
-        ip_netns("add", &name)?;
+        let name = format!("conveyor-bench-{}-{number}", std::process::id());
+        ip(&["netns", "add", &name])?;
         let namespace = File::open(format!("/run/netns/{name}"));
         // Without a name it ends with this process, however that ends.
-        ip_netns("delete", &name)?;
+        ip(&["netns", "delete", &name])?;
         let host = Self {
             // Reserved for benchmarks by RFC 2544.
             ip: Ipv4Addr::new(198, 18, 0, number),
@@ -45,9 +46,24 @@ impl Host {
         };
         let device = host.inside(|| {
             let device = DeviceBuilder::new().ipv4(host.ip, 24, None).mtu(MTU);
-            device.tx_queue_len(QUEUE).build_sync()
+            device.name(DEVICE).tx_queue_len(QUEUE).build_sync()
         })?;
         Ok((host, device))
+    }
+
+    /// Sets the congestion control of the host's new TCP connections.
+    pub(crate) fn use_for_tcp(&self, congestion: &str) {
+        let route = [
+            "route",
+            "replace",
+            "198.18.0.0/24",
+            "dev",
+            DEVICE,
+            "congctl",
+            congestion,
+        ];
+        self.inside(|| ip(&route))
+            .expect("the kernel has this congestion control");
     }
 
     pub(crate) fn address(&self, port: u16) -> SocketAddr {

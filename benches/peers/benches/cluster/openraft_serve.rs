@@ -3,57 +3,34 @@
 use std::io;
 
 use futures_util::{StreamExt, stream};
+use openraft::Raft;
 use openraft::alias::SnapshotOf;
-use openraft::storage::RaftStateMachine;
-use openraft::{Raft, ReadPolicy};
-use tokio::io::BufReader;
-use tokio::net::tcp::{OwnedReadHalf, OwnedWriteHalf};
 use tokio::net::{TcpListener, TcpStream};
 use tokio::sync::mpsc;
+use tokio_rustls::TlsAcceptor;
 
-use super::openraft_store::Types;
-use super::openraft_tcp::{Answer, Ask, Call, Transfer, receive, send, split};
+use super::openraft_store::{Machine, Types};
+use super::openraft_tcp::{Answer, Ask, ReadHalf, WriteHalf, connection, receive, send};
+
+type Node = Raft<Types, Machine>;
 
 /// Appends that were read and that the node has not taken yet.
 const WAITING: usize = 64;
 
-/// Answers whoever connects, for as long as the runtime is there.
-pub(super) async fn serve<M, D>(listener: TcpListener, node: Raft<Types, M>, spool: D::Spool)
-where
-    M: RaftStateMachine<Types, SnapshotData = D>,
-    D: Transfer,
-{
-    while let Ok((connection, _)) = listener.accept().await {
-        let (node, spool) = (node.clone(), spool.clone());
+/// Answers all connections, for as long as the runtime is there.
+pub(super) async fn serve(listener: TcpListener, node: Node, tls: Option<TlsAcceptor>) {
+    while let Ok((stream, _)) = listener.accept().await {
         // It ends with its connection, which is the other node's to close.
-        tokio::spawn(async move { serve_one(node, connection, spool).await });
+        tokio::spawn(serve_one(node.clone(), stream, tls.clone()));
     }
 }
 
-/// Runs a call on the leader, see [`Answer::Call`].
-pub(super) async fn call<M: RaftStateMachine<Types>>(
-    node: &Raft<Types, M>,
-    call: Call,
-) -> Option<u64> {
-    Some(match call {
-        Call::Write(command) => node.client_write(command).await.ok()?.log_id.index,
-        Call::ReadIndex => {
-            let confirmed = node.get_read_linearizer(ReadPolicy::ReadIndex).await;
-            confirmed.ok()?.read_log_id().index()
-        }
-    })
-}
-
-async fn serve_one<M, D>(
-    node: Raft<Types, M>,
-    connection: TcpStream,
-    spool: D::Spool,
-) -> io::Result<()>
-where
-    M: RaftStateMachine<Types, SnapshotData = D>,
-    D: Transfer,
-{
-    let (mut read, mut write) = split(connection)?;
+async fn serve_one(node: Node, stream: TcpStream, tls: Option<TlsAcceptor>) -> io::Result<()> {
+    stream.set_nodelay(true)?;
+    let (mut read, mut write) = match tls {
+        Some(tls) => connection(tokio::io::split(tls.accept(stream).await?)),
+        None => connection(stream.into_split()),
+    };
     loop {
         let answer = match receive(&mut read).await? {
             Ask::Next(first) => {
@@ -66,10 +43,8 @@ where
                 Answer::Append(answer.map_err(io::Error::other)?)
             }
             Ask::Vote(rpc) => Answer::Vote(node.vote(rpc).await.map_err(io::Error::other)?),
-            Ask::Call(it) => Answer::Call(call(&node, it).await),
-            Ask::Snapshot(vote, meta) => {
-                let snapshot = D::receive(&mut read, &spool).await?;
-                let snapshot = SnapshotOf::<Types, D> { meta, snapshot };
+            Ask::Snapshot(vote, meta, snapshot) => {
+                let snapshot = SnapshotOf::<Types, u64> { meta, snapshot };
                 let answer = node.install_full_snapshot(vote, snapshot).await;
                 Answer::Snapshot(answer.map_err(io::Error::other)?)
             }
@@ -79,11 +54,11 @@ where
 }
 
 /// Answers a row while the rest of it is read.
-async fn serve_row<M: RaftStateMachine<Types>>(
-    node: &Raft<Types, M>,
+async fn serve_row(
+    node: &Node,
     first: openraft::raft::AppendEntriesRequest<Types>,
-    read: &mut BufReader<OwnedReadHalf>,
-    write: &mut OwnedWriteHalf,
+    read: &mut ReadHalf,
+    write: &mut WriteHalf,
 ) -> io::Result<()> {
     let (sender, receiver) = mpsc::channel(WAITING);
     let row = stream::unfold(receiver, async |mut receiver| {

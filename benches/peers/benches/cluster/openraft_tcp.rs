@@ -1,10 +1,9 @@
 //! A network for openraft over TCP: frames of a length and a message, appends one behind the other without
-//! waiting for answers, as `stream_append` allows. Nothing is encrypted.
+//! waiting for answers, as `stream_append` allows. TLS is optional.
 
 use std::collections::BTreeMap;
 use std::future::Future;
 use std::io;
-use std::marker::PhantomData;
 use std::net::SocketAddr;
 use std::sync::Arc;
 
@@ -22,12 +21,12 @@ use openraft::raft::{
 };
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
-use tokio::io::{AsyncReadExt, AsyncWriteExt, BufReader};
-use tokio::net::tcp::{OwnedReadHalf, OwnedWriteHalf};
-use tokio::net::{TcpSocket, TcpStream};
+use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt, BufReader};
+use tokio::net::TcpSocket;
 use tokio::task::JoinHandle;
+use tokio_rustls::TlsConnector;
 
-use super::openraft_store::{Command, Types};
+use super::openraft_store::Types;
 
 #[derive(Serialize, Deserialize)]
 pub(super) enum Ask {
@@ -36,16 +35,7 @@ pub(super) enum Ask {
     Next(AppendEntriesRequest<Types>),
     End,
     Vote(VoteRequest<Types>),
-    /// Its data follows, see [`Transfer`].
-    Snapshot(VoteOf<Types>, SnapshotMetaOf<Types>),
-    /// A client's call to the leader, which may come from another node.
-    Call(Call),
-}
-
-#[derive(Serialize, Deserialize)]
-pub(super) enum Call {
-    Write(Command),
-    ReadIndex,
+    Snapshot(VoteOf<Types>, SnapshotMetaOf<Types>, u64),
 }
 
 #[derive(Serialize, Deserialize)]
@@ -55,126 +45,83 @@ pub(super) enum Answer {
     End,
     Vote(VoteResponse<Types>),
     Snapshot(SnapshotResponse<Types>),
-    /// The index of the write, or that a read has to wait for. None if the call failed.
-    Call(Option<u64>),
 }
 
-/// A snapshot's data on a connection.
-pub(crate) trait Transfer: Sized + Send + 'static {
-    /// Where a receiver keeps the data until it is installed.
-    type Spool: Clone + Send + Sync;
+pub(super) type ReadHalf = BufReader<Box<dyn AsyncRead + Send + Sync + Unpin>>;
+pub(super) type WriteHalf = Box<dyn AsyncWrite + Send + Sync + Unpin>;
+type Connection = (ReadHalf, WriteHalf);
 
-    fn send(self, to: &mut OwnedWriteHalf) -> impl Future<Output = io::Result<()>> + Send;
-
-    fn receive(
-        from: &mut BufReader<OwnedReadHalf>,
-        spool: &Self::Spool,
-    ) -> impl Future<Output = io::Result<Self>> + Send;
-}
-
-impl Transfer for u64 {
-    type Spool = ();
-
-    async fn send(self, to: &mut OwnedWriteHalf) -> io::Result<()> {
-        send(to, &self).await
-    }
-
-    async fn receive(from: &mut BufReader<OwnedReadHalf>, (): &()) -> io::Result<Self> {
-        receive(from).await
-    }
-}
-
-pub(super) async fn send<M: Serialize>(to: &mut OwnedWriteHalf, message: &M) -> io::Result<()> {
+pub(super) async fn send<M: Serialize>(to: &mut WriteHalf, message: &M) -> io::Result<()> {
     let mut frame = postcard::to_extend(message, vec![0; 4]).map_err(io::Error::other)?;
     let length = u32::try_from(frame.len() - 4).map_err(io::Error::other)?;
     frame[..4].copy_from_slice(&length.to_le_bytes());
-    to.write_all(&frame).await
+    to.write_all(&frame).await?;
+    to.flush().await
 }
 
-pub(super) async fn receive<M: DeserializeOwned>(
-    from: &mut BufReader<OwnedReadHalf>,
-) -> io::Result<M> {
+pub(super) async fn receive<M: DeserializeOwned>(from: &mut ReadHalf) -> io::Result<M> {
     let mut frame = vec![0; from.read_u32_le().await? as usize];
     from.read_exact(&mut frame).await?;
     postcard::from_bytes(&frame).map_err(io::Error::other)
 }
 
-/// Both directions of a connection.
-pub(super) fn split(stream: TcpStream) -> io::Result<(BufReader<OwnedReadHalf>, OwnedWriteHalf)> {
-    stream.set_nodelay(true)?;
-    let (read, write) = stream.into_split();
-    Ok((BufReader::with_capacity(1 << 16, read), write))
+pub(super) fn connection<R, W>((read, write): (R, W)) -> Connection
+where
+    R: AsyncRead + Send + Sync + Unpin + 'static,
+    W: AsyncWrite + Send + Sync + Unpin + 'static,
+{
+    (
+        BufReader::with_capacity(1 << 16, Box::new(read)),
+        Box::new(write),
+    )
 }
 
-/// Makes a node's sockets, which may belong to a network namespace.
-type NewSocket = Arc<dyn Fn() -> io::Result<TcpSocket> + Send + Sync>;
-
-/// A node's network, for snapshots with the data `D`.
-pub(crate) struct Tcp<D> {
-    addresses: BTreeMap<u64, SocketAddr>,
-    socket: NewSocket,
-    data: PhantomData<fn(D)>,
+/// A node's network.
+#[derive(Clone)]
+pub(crate) struct Tcp {
+    pub(super) addresses: BTreeMap<u64, SocketAddr>,
+    /// Makes the node's sockets, which may belong to a network namespace.
+    pub(super) socket: Arc<dyn Fn() -> io::Result<TcpSocket> + Send + Sync>,
+    pub(super) tls: Option<TlsConnector>,
 }
 
-impl<D> Tcp<D> {
-    pub(super) fn new(
-        addresses: BTreeMap<u64, SocketAddr>,
-        socket: impl Fn() -> io::Result<TcpSocket> + Send + Sync + 'static,
-    ) -> Self {
-        Self {
-            addresses,
-            socket: Arc::new(socket),
-            data: PhantomData,
-        }
-    }
+impl RaftNetworkFactory<Types> for Tcp {
+    type Network = Link;
 
-    pub(super) fn link(&self, target: u64) -> Link<D> {
+    async fn new_client(&mut self, target: u64, _: &EmptyNode) -> Link {
         Link {
             address: self.addresses[&target],
-            socket: Arc::clone(&self.socket),
+            network: self.clone(),
             connection: None,
-            data: PhantomData,
         }
     }
 }
-
-impl<D: Transfer> RaftNetworkFactory<Types> for Tcp<D> {
-    type Network = Link<D>;
-
-    async fn new_client(&mut self, target: u64, _: &EmptyNode) -> Link<D> {
-        self.link(target)
-    }
-}
-
-type Connection = (BufReader<OwnedReadHalf>, OwnedWriteHalf);
 
 /// The way to one node; connected when it is needed.
-pub(crate) struct Link<D> {
+pub(crate) struct Link {
     address: SocketAddr,
-    socket: NewSocket,
+    network: Tcp,
     connection: Option<Connection>,
-    data: PhantomData<fn(D)>,
 }
 
-impl<D: Transfer> Link<D> {
+impl Link {
     /// The connection, for as long as the caller needs it; put back when all is well.
     async fn take(&mut self) -> io::Result<Connection> {
-        match self.connection.take() {
-            Some(connection) => Ok(connection),
-            None => split((self.socket)()?.connect(self.address).await?),
+        if let Some(connection) = self.connection.take() {
+            return Ok(connection);
         }
+        let stream = (self.network.socket)()?.connect(self.address).await?;
+        stream.set_nodelay(true)?;
+        let name = crate::tls::NAME.try_into().map_err(io::Error::other)?;
+        Ok(match &self.network.tls {
+            Some(tls) => connection(tokio::io::split(tls.connect(name, stream).await?)),
+            None => connection(stream.into_split()),
+        })
     }
 
-    pub(super) async fn ask(&mut self, ask: Ask) -> io::Result<Answer> {
-        self.ask_with(ask, None).await
-    }
-
-    async fn ask_with(&mut self, ask: Ask, data: Option<D>) -> io::Result<Answer> {
+    async fn ask(&mut self, ask: Ask) -> io::Result<Answer> {
         let (mut read, mut write) = self.take().await?;
         send(&mut write, &ask).await?;
-        if let Some(data) = data {
-            data.send(&mut write).await?;
-        }
         let answer = receive(&mut read).await?;
         self.connection = Some((read, write));
         Ok(answer)
@@ -190,7 +137,7 @@ fn unexpected() -> Unreachable<Types> {
 }
 
 /// The task that writes a row; it ends with this value.
-struct Writer(JoinHandle<io::Result<OwnedWriteHalf>>);
+struct Writer(JoinHandle<io::Result<WriteHalf>>);
 
 impl Drop for Writer {
     fn drop(&mut self) {
@@ -198,7 +145,7 @@ impl Drop for Writer {
     }
 }
 
-async fn write_row<S>(mut row: S, mut write: OwnedWriteHalf) -> io::Result<OwnedWriteHalf>
+async fn write_row<S>(mut row: S, mut write: WriteHalf) -> io::Result<WriteHalf>
 where
     S: Stream<Item = AppendEntriesRequest<Types>> + Unpin,
 {
@@ -209,11 +156,11 @@ where
     Ok(write)
 }
 
-type Row<'s, D> = Option<(&'s mut Link<D>, BufReader<OwnedReadHalf>, Writer)>;
+type Row<'s> = Option<(&'s mut Link, ReadHalf, Writer)>;
 type RowAnswer = Result<StreamAppendResult<Types>, RPCError<Types>>;
 
 /// The next answer of a row.
-async fn next_answer<D>(row: Row<'_, D>) -> Option<(RowAnswer, Row<'_, D>)> {
+async fn next_answer(row: Row<'_>) -> Option<(RowAnswer, Row<'_>)> {
     let (link, mut read, mut writer) = row?;
     match receive(&mut read).await {
         Ok(Answer::Next(answer)) => Some((Ok(answer), Some((link, read, writer)))),
@@ -228,8 +175,8 @@ async fn next_answer<D>(row: Row<'_, D>) -> Option<(RowAnswer, Row<'_, D>)> {
     }
 }
 
-impl<D: Transfer> RaftNetworkV2<Types> for Link<D> {
-    type SnapshotData = D;
+impl RaftNetworkV2<Types> for Link {
+    type SnapshotData = u64;
 
     async fn append_entries(
         &mut self,
@@ -272,13 +219,13 @@ impl<D: Transfer> RaftNetworkV2<Types> for Link<D> {
     async fn full_snapshot(
         &mut self,
         vote: VoteOf<Types>,
-        snapshot: SnapshotOf<Types, D>,
+        snapshot: SnapshotOf<Types, u64>,
         cancel: impl Future<Output = ReplicationClosed> + Send + 'static,
         _: RPCOption,
     ) -> Result<SnapshotResponse<Types>, StreamingError<Types>> {
-        let ask = Ask::Snapshot(vote, snapshot.meta);
+        let ask = Ask::Snapshot(vote, snapshot.meta, snapshot.snapshot);
         let answer = tokio::select! {
-            answer = self.ask_with(ask, Some(snapshot.snapshot)) => answer,
+            answer = self.ask(ask) => answer,
             closed = cancel => return Err(closed.into()),
         };
         match answer.map_err(unreachable)? {

@@ -1,91 +1,59 @@
-//! The results as pictures, both axes logarithmic.
+//! Draws the commits a second of each library by the loss of the link.
 
 use std::error::Error;
-use std::ops::Range;
-use std::path::Path;
 
 use plotters::prelude::*;
 
-use crate::kept::{Measured, OfSide};
+use crate::cases::Case;
 
-const SIZE: (u32, u32) = (800, 480);
+const COLOURS: [RGBColor; 5] = [
+    RGBColor(0, 114, 178),
+    RGBColor(230, 159, 0),
+    RGBColor(213, 94, 0),
+    RGBColor(0, 158, 115),
+    RGBColor(150, 200, 235),
+];
 
-/// One line and its points.
-pub(crate) struct Line {
-    pub(crate) name: String,
-    pub(crate) points: Vec<(f64, f64)>,
-}
-
-/// A line for each library.
-fn by_side(all: &[Measured], point: impl Fn(&Measured, &OfSide) -> (f64, f64)) -> Vec<Line> {
-    let mut lines: Vec<Line> = Vec::new();
-    for measured in all {
-        for side in measured.sides.iter().filter(|it| !it.is_over_grpc()) {
-            let new = point(measured, side);
-            match lines.iter_mut().find(|line| line.name == side.name) {
-                Some(line) => line.points.push(new),
-                None => lines.push(Line {
-                    name: side.name.clone(),
-                    points: vec![new],
-                }),
-            }
-        }
-    }
-    lines
-}
-
-/// Commits per second by clients.
-pub(crate) fn throughput(file: &Path, all: &[Measured]) -> Result<(), Box<dyn Error>> {
-    let rate = |side: &OfSide| side.median(|it| it.per_second);
-    let lines = by_side(all, |it, side| (it.clients as f64, rate(side)));
-    draw(file, ["clients", "commits per second"], &lines)
-}
-
-/// The median time of a proposal by commits per second.
-pub(crate) fn latency(file: &Path, all: &[Measured]) -> Result<(), Box<dyn Error>> {
-    let point = |side: &OfSide| (side.median(|it| it.per_second), side.median(|it| it.p50));
-    let lines = by_side(all, |_, side| point(side));
-    let names = ["commits per second", "median time of a proposal, µs"];
-    draw(file, names, &lines)
-}
-
-/// From below the least to above the most.
-fn span(values: impl Iterator<Item = f64>) -> Range<f64> {
-    let (low, high) = values.fold((f64::MAX, f64::MIN), |(low, high), value| {
-        (low.min(value), high.max(value))
-    });
-    low * 0.7..high * 1.4
-}
-
+/// Each row has a rate for each name.
 pub(crate) fn draw(
-    file: &Path,
-    [x_name, y_name]: [&str; 2],
-    lines: &[Line],
+    file: &str,
+    names: &[&str],
+    rows: &[(Case, Vec<f64>)],
 ) -> Result<(), Box<dyn Error>> {
-    let area = SVGBackend::new(file, SIZE).into_drawing_area();
+    let area = SVGBackend::new(file, (800, 400)).into_drawing_area();
     area.fill(&WHITE)?;
-    let points = || lines.iter().flat_map(|line| &line.points);
-    let x = span(points().map(|it| it.0)).log_scale();
-    let y = span(points().map(|it| it.1)).log_scale();
-    let mut builder = ChartBuilder::on(&area);
-    builder
+    let rates = rows.iter().flat_map(|(_, rates)| rates);
+    // The legend needs room above the bars.
+    let top = rates.copied().fold(0.0, f64::max) * 1.45;
+    let mut chart = ChartBuilder::on(&area)
         .margin(16)
-        .x_label_area_size(40)
-        .y_label_area_size(80);
-    let mut chart = builder.build_cartesian_2d(x, y)?;
+        .x_label_area_size(30)
+        .y_label_area_size(70)
+        .build_cartesian_2d(-0.5..rows.len() as f64 - 0.5, 0.0..top)?;
     chart
         .configure_mesh()
-        .x_desc(x_name)
-        .y_desc(y_name)
+        .disable_x_mesh()
+        .max_light_lines(0)
+        .label_style(("sans-serif", 15))
+        .x_labels(rows.len())
+        .x_label_formatter(&|x| rows[*x as usize].0.to_string())
+        .y_label_formatter(&|y| format!("{y:.0}"))
+        .y_desc("commits a second")
         .draw()?;
-    for (nth, line) in lines.iter().enumerate() {
-        let colour = Palette99::pick(nth).stroke_width(2);
-        let drawn = LineSeries::new(line.points.iter().copied(), colour).point_size(4);
-        let drawn = chart.draw_series(drawn)?.label(line.name.as_str());
-        drawn.legend(move |(x, y)| PathElement::new([(x, y), (x + 20, y)], colour));
+    let width = 0.8 / names.len() as f64;
+    for (nth, (name, colour)) in names.iter().zip(COLOURS).enumerate() {
+        let bars = rows.iter().enumerate().map(|(row, (_, rates))| {
+            let left = row as f64 - 0.4 + nth as f64 * width;
+            Rectangle::new([(left, 0.0), (left + width, rates[nth])], colour.filled())
+        });
+        let key = move |(x, y)| Rectangle::new([(x, y - 5), (x + 15, y + 5)], colour.filled());
+        chart.draw_series(bars)?.label(*name).legend(key);
     }
-    let mut labels = chart.configure_series_labels();
-    labels.background_style(WHITE).border_style(BLACK).draw()?;
-    area.present()?;
-    Ok(())
+    chart
+        .configure_series_labels()
+        .position(SeriesLabelPosition::UpperRight)
+        .label_font(("sans-serif", 15))
+        .background_style(WHITE)
+        .draw()?;
+    Ok(area.present()?)
 }

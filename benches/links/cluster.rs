@@ -1,0 +1,197 @@
+//! Three counting nodes on any network.
+
+use std::net::SocketAddr;
+use std::path::Path;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::time::{Duration, Instant};
+
+use bytes::Bytes;
+use conveyor_raft::network::{EventSink, LinkClass};
+use conveyor_raft::quic::certs::{self, GeneratedCerts};
+use conveyor_raft::quic::{PeerTransportStats, RaftTransport, TransportError, TransportOptions};
+use conveyor_raft::snapshot::SnapshotOptions;
+use conveyor_raft::{Cluster, NodeId, ProposeOptions, RaftConfig, RaftNode};
+use tempfile::TempDir;
+
+use crate::clients::Propose;
+use crate::counter::Counter;
+
+const TIMEOUT: Duration = Duration::from_secs(60);
+
+type Bound = Result<RaftTransport, TransportError>;
+
+/// What the nodes are started with.
+pub(crate) struct Setup {
+    addresses: [SocketAddr; 3],
+    bind: Arc<dyn Fn(TransportOptions, EventSink) -> Bound + Send + Sync>,
+    pub(crate) timing: RaftConfig,
+    snapshots: SnapshotOptions,
+    padding: u64,
+}
+
+impl Setup {
+    pub(crate) fn new(
+        addresses: [SocketAddr; 3],
+        bind: impl Fn(TransportOptions, EventSink) -> Bound + Send + Sync + 'static,
+    ) -> Self {
+        Self {
+            addresses,
+            bind: Arc::new(bind),
+            // A shared machine may hold a process up for longer than the default timeouts.
+            timing: RaftConfig {
+                node_id: 0,
+                election_timeout_min_ms: 1000,
+                election_timeout_max_ms: 2000,
+                heartbeat_interval_ms: 100,
+            },
+            snapshots: SnapshotOptions::default(),
+            padding: 0,
+        }
+    }
+
+    /// Gives snapshots this size, and keeps no log before them.
+    pub(crate) fn with_state(mut self, bytes: u64) -> Self {
+        self.snapshots.keep_tail_entries = 0;
+        self.snapshots.keep_for_peers_entries = 0;
+        self.padding = bytes;
+        self
+    }
+}
+
+pub(crate) struct Nodes {
+    nodes: Vec<RaftNode<Counter>>,
+    setup: Setup,
+    certificates: GeneratedCerts,
+    answered: Arc<AtomicU64>,
+    folder: TempDir,
+}
+
+impl Nodes {
+    pub(crate) async fn start(folder: &Path, setup: Setup) -> Self {
+        let mut this = Self {
+            nodes: Vec::new(),
+            setup,
+            certificates: certs::generate("bench", &[1, 2, 3], &[]).expect("certificates"),
+            answered: Arc::default(),
+            folder: tempfile::tempdir_in(folder).expect("a folder"),
+        };
+        for id in 1..=3 {
+            this.nodes.push(this.start_node(id).await);
+        }
+        for node in &this.nodes {
+            node.wait_for_leader().await.expect("it runs");
+        }
+        this
+    }
+
+    async fn start_node(&self, id: NodeId) -> RaftNode<Counter> {
+        let setup = &self.setup;
+        let members = (1..).zip(setup.addresses.map(|it| it.to_string()));
+        let credentials = self.certificates.credentials(id).expect("credentials");
+        let data = self.folder.path().join(format!("node-{id}"));
+        let cluster = Cluster::new(data, credentials, setup.addresses[id as usize - 1], members);
+        let config = RaftConfig {
+            node_id: id,
+            ..setup.timing
+        };
+        let builder = RaftNode::builder(config).snapshots(setup.snapshots.clone());
+        let (bind, padding) = (Arc::clone(&setup.bind), setup.padding);
+        let counter = Counter { count: 0, padding };
+        let node = builder.start_over(counter, cluster, move |options, sink| {
+            let transport = bind(options, sink)?;
+            let (address, observer) = (transport.local_addr(), transport.observer());
+            Ok((transport, address, observer))
+        });
+        node.await.expect("the node starts")
+    }
+
+    pub(crate) fn leader(&self) -> &RaftNode<Counter> {
+        let leader = self.nodes.iter().find(|node| node.is_leader());
+        leader.expect("a leader")
+    }
+
+    pub(crate) fn follower(&self) -> &RaftNode<Counter> {
+        &self.nodes[self.leader().id() as usize % 3]
+    }
+
+    /// Starts the follower after its shutdown.
+    pub(crate) async fn restart_follower(&mut self) {
+        let id = self.follower().id();
+        self.nodes[id as usize - 1] = self.start_node(id).await;
+    }
+
+    /// Proposes commands of `bytes` at `node`.
+    pub(crate) fn proposer(&self, node: &RaftNode<Counter>, bytes: usize) -> Arc<Proposer> {
+        Arc::new(Proposer {
+            node: node.clone(),
+            command: vec![0x5a; bytes].into(),
+            answered: Arc::clone(&self.answered),
+        })
+    }
+
+    /// Fills the log until its files are reused, since new pages cost more. Gives up on a link that is too slow.
+    pub(crate) async fn warm_up(&self) {
+        let (leader, begun) = (self.proposer(self.leader(), 16 << 10), Instant::now());
+        while self.leader().applied_index() < 20_000 && begun.elapsed().as_secs() < 6 {
+            crate::clients::run(&leader, 256, [Duration::from_millis(250); 2]).await;
+        }
+    }
+
+    /// Leaves the follower behind the log's start. Returns the time from the offer of its snapshot until it has
+    /// installed it.
+    pub(crate) async fn send_snapshot(&mut self) -> Duration {
+        let leader = self.leader().clone();
+        self.follower().shutdown().await;
+        self.proposer(&leader, 1).propose().await;
+        let taken = leader.take_snapshot(TIMEOUT).await.expect("a snapshot");
+        until(|| leader.status().log_start >= taken).await;
+        let is_bulk = |link: &PeerTransportStats| link.class == LinkClass::Bulk;
+        let connected = || leader.transport_stats().iter().any(is_bulk);
+        until(|| !connected()).await;
+        self.restart_follower().await;
+        until(connected).await;
+        until(|| self.follower().applied_index() >= taken.index).await
+    }
+
+    /// Fails unless every node has counted every answer.
+    pub(crate) async fn finish(self) {
+        let last = self.leader().applied_index();
+        for node in &self.nodes {
+            let applied = node.wait_applied(last, TIMEOUT).await;
+            let count = *applied.expect("every node applies everything").view;
+            assert_eq!(count, self.answered.load(Ordering::Relaxed));
+        }
+        for node in &self.nodes {
+            node.shutdown().await;
+        }
+    }
+}
+
+/// Waits for a condition, and returns how long that took.
+pub(crate) async fn until(done: impl Fn() -> bool) -> Duration {
+    let begun = Instant::now();
+    while !done() {
+        assert!(begun.elapsed() < TIMEOUT, "timed out");
+        tokio::time::sleep(Duration::from_millis(2)).await;
+    }
+    begun.elapsed()
+}
+
+pub(crate) struct Proposer {
+    node: RaftNode<Counter>,
+    command: Bytes,
+    answered: Arc<AtomicU64>,
+}
+
+impl Propose for Proposer {
+    async fn propose(&self) {
+        let options = ProposeOptions {
+            deadline: Some(TIMEOUT),
+            forward: true,
+        };
+        let answer = self.node.propose_with(self.command.clone(), options).await;
+        answer.expect("the leader keeps leading and takes every command");
+        self.answered.fetch_add(1, Ordering::Relaxed);
+    }
+}

@@ -1,0 +1,73 @@
+//! A state machine that only counts, as those of the other libraries do.
+
+use std::io::{self, Read, Write};
+use std::sync::Arc;
+
+use bytes::Bytes;
+use conveyor_raft::StateMachine;
+use conveyor_raft::state_machine::{ApplyContext, CommandError, Frozen, RestoreError};
+
+/// Bytes of a response that is sent to a follower.
+const RESPONSE: usize = 128;
+
+#[derive(Clone)]
+pub(crate) struct Counter {
+    pub(crate) count: u64,
+    /// Bytes that are added to its snapshots.
+    pub(crate) padding: u64,
+}
+
+impl StateMachine for Counter {
+    type Command = Bytes;
+    type Response = u64;
+    type View = u64;
+
+    fn encode(command: &Bytes, out: &mut Vec<u8>) -> Result<(), CommandError> {
+        out.extend_from_slice(command);
+        Ok(())
+    }
+
+    fn decode(payload: &[u8]) -> Result<Bytes, CommandError> {
+        Ok(Bytes::copy_from_slice(payload))
+    }
+
+    fn encode_response(count: &u64) -> Option<Vec<u8>> {
+        Some(count.to_le_bytes().repeat(RESPONSE / 8))
+    }
+
+    fn decode_response(bytes: &[u8]) -> Option<u64> {
+        bytes.first_chunk().copied().map(u64::from_le_bytes)
+    }
+
+    fn apply(&mut self, _: &ApplyContext, _: Bytes) -> u64 {
+        self.count += 1;
+        self.count
+    }
+
+    fn view(&self) -> Arc<u64> {
+        Arc::new(self.count)
+    }
+
+    fn freeze(&self) -> Box<dyn Frozen> {
+        Box::new(self.clone())
+    }
+
+    fn restore(&mut self, reader: &mut dyn Read) -> Result<(), RestoreError> {
+        let mut bytes = [0; 8];
+        reader.read_exact(&mut bytes)?;
+        io::copy(reader, &mut io::sink())?;
+        self.count = u64::from_le_bytes(bytes);
+        Ok(())
+    }
+
+    fn digest(&self) -> u128 {
+        self.count.into()
+    }
+}
+
+impl Frozen for Counter {
+    fn write(self: Box<Self>, out: &mut dyn Write) -> io::Result<()> {
+        out.write_all(&self.count.to_le_bytes())?;
+        io::copy(&mut io::repeat(0x5a).take(self.padding), out).map(drop)
+    }
+}

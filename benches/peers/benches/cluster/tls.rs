@@ -1,0 +1,35 @@
+//! TLS for openraft's connections, with the library and the cipher that conveyor-raft uses.
+
+use std::sync::Arc;
+
+use conveyor_raft::quic::certs;
+use tokio_rustls::rustls::crypto::{CryptoProvider, ring};
+use tokio_rustls::rustls::pki_types::pem::PemObject;
+use tokio_rustls::rustls::pki_types::{CertificateDer, PrivateKeyDer};
+use tokio_rustls::rustls::{ClientConfig, RootCertStore, ServerConfig};
+use tokio_rustls::{TlsAcceptor, TlsConnector};
+
+/// The name in the certificate that all nodes share.
+pub(crate) const NAME: &str = "localhost";
+
+pub(crate) fn ends() -> Result<(TlsConnector, TlsAcceptor), Box<dyn std::error::Error>> {
+    let provider = Arc::new(CryptoProvider {
+        cipher_suites: vec![ring::cipher_suite::TLS13_AES_128_GCM_SHA256],
+        ..ring::default_provider()
+    });
+    let made = certs::generate("bench", &[1], &[NAME.to_owned()])?;
+    let (mut roots, own) = (RootCertStore::empty(), &made.nodes[0].edge);
+    roots.add(CertificateDer::from_pem_slice(
+        made.ca.client_ca().cert.as_bytes(),
+    )?)?;
+    let client = ClientConfig::builder_with_provider(Arc::clone(&provider))
+        .with_safe_default_protocol_versions()?
+        .with_root_certificates(roots)
+        .with_no_client_auth();
+    let chain = vec![CertificateDer::from_pem_slice(own.cert.as_bytes())?];
+    let server = ServerConfig::builder_with_provider(provider)
+        .with_safe_default_protocol_versions()?
+        .with_no_client_auth()
+        .with_single_cert(chain, PrivateKeyDer::from_pem_slice(own.key.as_bytes())?)?;
+    Ok((Arc::new(client).into(), Arc::new(server).into()))
+}
