@@ -1,14 +1,11 @@
-//! The log under measurement and the raw work it is measured against, each as a [`Side`] that
-//! appends the same groups of entries.
+//! A log that appends groups of entries and drops its front, as under a node.
+
 #![allow(dead_code, reason = "each bench uses a part of it")]
 
-use std::fs::File;
-use std::hint::black_box;
-use std::os::unix::fs::FileExt;
 use std::path::Path;
 use std::sync::Arc;
 use std::sync::mpsc::{Receiver, channel};
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use bytes::Bytes;
 use conveyor_raft::types::{ClusterId, EntryKind, LogId, LogIndex, WriteId};
@@ -31,8 +28,6 @@ const TIMEOUT: Duration = Duration::from_secs(60);
 pub(crate) struct Group {
     pub(crate) size: usize,
     pub(crate) entries: Vec<NewEntry>,
-    /// All payloads one after the other.
-    pub(crate) bytes: Vec<u8>,
 }
 
 impl Group {
@@ -57,59 +52,12 @@ impl Group {
                 payload: payload(),
             })
             .collect();
-        let bytes = entries.iter().flat_map(|it| it.payload.to_vec()).collect();
-        Self {
-            size,
-            entries,
-            bytes,
-        }
+        Self { size, entries }
     }
 
     pub(crate) fn len(&self) -> usize {
         self.entries.len()
     }
-}
-
-/// Something that appends groups.
-pub(crate) trait Side {
-    /// Appends one group; on return it is as durable as this side was made to be.
-    fn append(&mut self, group: &Group);
-
-    /// Gives room back; called now and then, outside of the clock.
-    fn tidy(&mut self) {}
-}
-
-/// What some groups took.
-#[derive(Clone, Copy, Debug, Default)]
-pub(crate) struct Took {
-    pub(crate) wall: Duration,
-    /// Processor time of all threads of this process: what is left of the figure when others keep
-    /// the machine busy.
-    pub(crate) cpu: Duration,
-}
-
-fn cpu_time() -> Duration {
-    let time = rustix::time::clock_gettime(rustix::time::ClockId::ProcessCPUTime);
-    Duration::new(time.tv_sec as u64, time.tv_nsec as u32)
-}
-
-/// The time of `count` groups.
-pub(crate) fn run(side: &mut dyn Side, group: &Group, count: u64) -> Took {
-    let slice = (KEEP / group.bytes.len()) as u64;
-    let (mut left, mut took) = (count, Took::default());
-    while left > 0 {
-        let now = left.min(slice);
-        let (start, cpu) = (Instant::now(), cpu_time());
-        (0..now).for_each(|_| side.append(group));
-        took.wall += start.elapsed();
-        took.cpu += cpu_time() - cpu;
-        left -= now;
-        if left > 0 {
-            side.tidy();
-        }
-    }
-    side.tidy();
-    took
 }
 
 /// [`MappedDir`] with everything on the caller's thread.
@@ -181,23 +129,8 @@ pub(crate) struct OwnLog<M: Medium = MappedDir> {
 impl OwnLog {
     /// A new log in a folder of its own, which goes with it.
     pub(crate) fn new(folder: &Path, sync: SyncPolicy) -> Self {
-        Self::with(folder, options(sync))
-    }
-
-    /// Its syncs are on the caller's thread.
-    pub(crate) fn inline(folder: &Path, sync: SyncPolicy) -> Self {
         let dir = tempfile::tempdir_in(folder).expect("a folder");
-        let (sink, events) = sink();
-        let options = options(sync);
-        let medium = MappedDir::open(dir.path(), sink, &options).expect("the directory opens");
-        let mut own = Self::over(medium.with_syncs_on_caller(), events, options);
-        own.dir = Some(dir);
-        own
-    }
-
-    fn with(folder: &Path, options: LogOptions) -> Self {
-        let dir = tempfile::tempdir_in(folder).expect("a folder");
-        let mut own = Self::open(dir.path(), options);
+        let mut own = Self::open(dir.path(), options(sync));
         own.dir = Some(dir);
         own
     }
@@ -319,10 +252,9 @@ impl<M: Medium> OwnLog<M> {
     pub(crate) fn close(self) {
         self.log.close().expect("closes");
     }
-}
 
-impl<M: Medium> Side for OwnLog<M> {
-    fn append(&mut self, group: &Group) {
+    /// Appends one group, and waits until it is durable if the log syncs.
+    pub(crate) fn append(&mut self, group: &Group) {
         self.write(&group.entries);
         self.compact();
         self.log.pump();
@@ -331,78 +263,6 @@ impl<M: Medium> Side for OwnLog<M> {
         }
         while let Ok(event) = self.events.try_recv() {
             self.take(event);
-        }
-    }
-}
-
-/// Copies each payload into memory and takes its CRC-32.
-pub(crate) struct MemoryFloor {
-    memory: Vec<u8>,
-    at: usize,
-}
-
-impl MemoryFloor {
-    /// As much memory as the log's segments in rotation have, touched before.
-    pub(crate) fn new() -> Self {
-        Self {
-            memory: vec![0x5a; 256 << 20],
-            at: 0,
-        }
-    }
-}
-
-impl Side for MemoryFloor {
-    fn append(&mut self, group: &Group) {
-        if self.at + group.bytes.len() > self.memory.len() {
-            self.at = 0;
-        }
-        for entry in &group.entries {
-            let payload = &entry.payload[..];
-            black_box(crc32fast::hash(payload));
-            self.memory[self.at..self.at + payload.len()].copy_from_slice(payload);
-            self.at += payload.len();
-        }
-    }
-}
-
-/// Writes the payloads of a group with one `pwrite` to blocks the file has already; then
-/// `fdatasync` or a CRC-32 of each, as set.
-pub(crate) struct FileFloor {
-    file: File,
-    at: u64,
-    sync: bool,
-}
-
-const FLOOR_FILE: u64 = 64 << 20;
-
-impl FileFloor {
-    pub(crate) fn new(folder: &Path, sync: bool) -> Self {
-        let file = tempfile::tempfile_in(folder).expect("a file");
-        let piece = vec![0x5a; 1 << 20];
-        for nth in 0..FLOOR_FILE >> 20 {
-            file.write_all_at(&piece, nth << 20).expect("written");
-        }
-        file.sync_all().expect("synced");
-        Self { file, at: 0, sync }
-    }
-}
-
-impl Side for FileFloor {
-    fn append(&mut self, group: &Group) {
-        if self.at + group.bytes.len() as u64 > FLOOR_FILE {
-            self.at = 0;
-        }
-        if !self.sync {
-            for entry in &group.entries {
-                black_box(crc32fast::hash(&entry.payload));
-            }
-        }
-        self.file
-            .write_all_at(&group.bytes, self.at)
-            .expect("written");
-        self.at += group.bytes.len() as u64;
-        if self.sync {
-            self.file.sync_data().expect("synced");
         }
     }
 }

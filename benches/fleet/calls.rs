@@ -25,6 +25,9 @@ pub(crate) enum Kind {
     SourceOffset,
     Watermark,
     Checkpoint,
+    /// The two calls with which the operator reconciles a pipeline.
+    Update,
+    Enable,
 }
 
 /// Each kind of call, how many of them a sidecar repeats, and after how many seconds.
@@ -52,13 +55,15 @@ pub(crate) fn rate_of_sidecar(counts: impl Fn(Kind) -> bool) -> f64 {
         .sum()
 }
 
-/// A call that a sidecar or one of its services repeats.
+/// A call that a sidecar, one of its services or the operator repeats.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) struct Call {
     pub(crate) sidecar: u32,
     pub(crate) kind: Kind,
-    /// The service or the partition.
+    /// The service, the partition or the pipeline.
     nth: u32,
+    /// The pool of services that the sidecar belongs to, or that the pipeline uses.
+    pool: u32,
     /// Numbers the calls of the whole fleet without gaps.
     pub(crate) number: u32,
 }
@@ -72,14 +77,49 @@ impl Call {
             sidecar,
             kind,
             nth,
+            pool: pool_of(sidecar),
             // The rotation keeps a kind of call from always going to the same node.
             number: sidecar * count + (slot + sidecar) % count,
         })
     }
 
-    /// The seconds after which it is usually repeated.
+    /// The heartbeat of a sidecar without services, in a fleet that offers the stages of `pools` different pipelines.
+    pub(crate) fn heartbeat(sidecar: u32, pools: u32) -> Self {
+        Self {
+            sidecar,
+            kind: Kind::Heartbeat,
+            nth: 0,
+            pool: pool_of(sidecar) % pools,
+            number: sidecar,
+        }
+    }
+
+    pub(crate) fn reconcile(pipeline: u32, pools: u32) -> [Self; 2] {
+        [(Kind::Update, 0), (Kind::Enable, 1)].map(|(kind, slot)| Self {
+            sidecar: 0,
+            kind,
+            nth: pipeline,
+            pool: pipeline % pools,
+            number: 2 * pipeline + slot,
+        })
+    }
+
+    /// The seconds after which it is repeated at a pace of 1.
     pub(crate) fn period(self) -> f64 {
-        MIXTURE[self.kind as usize].2
+        MIXTURE.get(self.kind as usize).map_or(1.0, |it| it.2)
+    }
+
+    /// The operator makes all its calls on one connection.
+    pub(crate) fn connection(self) -> usize {
+        match self.kind {
+            Kind::Update | Kind::Enable => 0,
+            _ => self.number as usize,
+        }
+    }
+
+    /// The registration of the sidecar that makes this call.
+    pub(crate) fn registration(self) -> Request {
+        register_pod(self.sidecar, offered(self.sidecar, self.pool), self.sidecar)
     }
 
     /// The call to conveyor-raft. `position` must rise from one call to the next.
@@ -87,18 +127,9 @@ impl Call {
         let (number, nth) = (self.sidecar, self.nth);
         let source_id = format!("shop/orders-{number}");
         match self.kind {
-            Kind::Heartbeat => unary(
-                "/conveyor_etl.sidecar.SidecarCoordinator/Heartbeat",
-                &sidecar::SidecarHeartbeatRequest {
-                    sidecar_id: sidecar_id(number),
-                    service_health: vec![sidecar::LocalServiceHealth {
-                        service_name: offered(number).0,
-                        healthy: true,
-                        active_requests: 1,
-                    }],
-                    load: None,
-                },
-            ),
+            Kind::Heartbeat => heartbeat(number, self.pool),
+            Kind::Update => update_pipeline(nth, self.pool),
+            Kind::Enable => enable_pipeline(nth),
             Kind::Renewal => Request {
                 stream: Some(self.number),
                 ..unary(
@@ -209,15 +240,33 @@ fn type_of(stage: usize) -> i32 {
     stage as i32 + 1
 }
 
+fn pool_of(sidecar: u32) -> u32 {
+    sidecar / REPLICAS.len() as u32
+}
+
 /// The name and the type of the service that a sidecar offers to pipelines.
-fn offered(sidecar: u32) -> (String, i32) {
-    let pipeline = sidecar as usize / REPLICAS.len();
+fn offered(sidecar: u32, pool: u32) -> (String, i32) {
     let stage = REPLICAS[sidecar as usize % REPLICAS.len()];
-    (format!("{}-{pipeline}", SERVICES[stage]), type_of(stage))
+    (format!("{}-{pool}", SERVICES[stage]), type_of(stage))
 }
 
 pub(crate) fn register_sidecar(number: u32) -> Request {
-    register_pod(number, offered(number), number)
+    register_pod(number, offered(number, pool_of(number)), number)
+}
+
+fn heartbeat(number: u32, pool: u32) -> Request {
+    unary(
+        "/conveyor_etl.sidecar.SidecarCoordinator/Heartbeat",
+        &sidecar::SidecarHeartbeatRequest {
+            sidecar_id: sidecar_id(number),
+            service_health: vec![sidecar::LocalServiceHealth {
+                service_name: offered(number, pool).0,
+                healthy: true,
+                active_requests: 1,
+            }],
+            load: None,
+        },
+    )
 }
 
 /// Registers a sidecar that offers a stage of the first pipeline, at the address with this number.
@@ -280,16 +329,43 @@ pub(crate) fn join_group(sidecar: u32) -> Request {
     )
 }
 
-/// Creates an enabled pipeline of three stages in a chain, as Conveyor's operator does. Pipelines with the same number
-/// of `services` share their sidecars.
-pub(crate) fn create_pipeline(number: u32, services: u32) -> Request {
+pub(crate) fn create_pipeline(number: u32, pool: u32) -> Request {
+    let config = Some(pipeline(number, pool));
+    unary(
+        "/conveyor_etl.router.RouterAdmin/CreatePipeline",
+        &router::CreatePipelineRequest { config },
+    )
+}
+
+fn update_pipeline(number: u32, pool: u32) -> Request {
+    let request = router::UpdatePipelineRequest {
+        pipeline_id: pipeline_id(number),
+        config: Some(pipeline(number, pool)),
+    };
+    unary("/conveyor_etl.router.RouterAdmin/UpdatePipeline", &request)
+}
+
+fn enable_pipeline(number: u32) -> Request {
+    let request = router::EnablePipelineRequest {
+        pipeline_id: pipeline_id(number),
+    };
+    unary("/conveyor_etl.router.RouterAdmin/EnablePipeline", &request)
+}
+
+fn pipeline_id(number: u32) -> String {
+    format!("shop/flow-{number}")
+}
+
+/// An enabled pipeline of three stages in a chain, as Conveyor's operator makes it. Pipelines with the same `pool` share
+/// their sidecars.
+fn pipeline(number: u32, pool: u32) -> router::PipelineConfig {
     let id = |stage: usize| format!("flow-{number}-{}", SERVICES[stage]);
     let stages = (0..SERVICES.len()).map(|stage| router::Stage {
         id: id(stage),
         name: id(stage),
         stage_type: type_of(stage),
         service_selector: Some(router::ServiceSelector {
-            service_name: format!("{}-{services}", SERVICES[stage]),
+            service_name: format!("{}-{pool}", SERVICES[stage]),
             ..Default::default()
         }),
         routing_rules: Vec::new(),
@@ -300,19 +376,14 @@ pub(crate) fn create_pipeline(number: u32, services: u32) -> Request {
         to_stage: id(stage),
         condition: None,
     });
-    unary(
-        "/conveyor_etl.router.RouterAdmin/CreatePipeline",
-        &router::CreatePipelineRequest {
-            config: Some(router::PipelineConfig {
-                id: format!("shop/flow-{number}"),
-                name: format!("flow-{number}"),
-                stages: stages.collect(),
-                edges: edges.collect(),
-                enabled: true,
-                ..Default::default()
-            }),
-        },
-    )
+    router::PipelineConfig {
+        id: pipeline_id(number),
+        name: format!("flow-{number}"),
+        stages: stages.collect(),
+        edges: edges.collect(),
+        enabled: true,
+        ..Default::default()
+    }
 }
 
 pub(crate) fn get_metrics() -> Request {

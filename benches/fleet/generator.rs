@@ -15,7 +15,9 @@ use crate::servers::{NODES, Servers};
 use crate::sockets::Sockets;
 
 /// The seconds after which a step of the set-up has failed.
-pub(crate) const SET_UP_TIMEOUT: f64 = 120.0;
+const SET_UP_TIMEOUT: f64 = 120.0;
+/// The seconds between two counts of the assignments. A count takes a node time for each sidecar.
+const COUNT_INTERVAL: f64 = 0.02;
 /// The seconds before a refused call of the set-up is repeated.
 const RETRY_DELAY: f64 = 0.05;
 /// The seconds that a run waits for late answers. The nodes' own deadline for a call is 5 s.
@@ -74,9 +76,11 @@ pub(crate) struct Fleet {
     pub(crate) is_etcd: bool,
     start: Instant,
     pub(crate) sidecars: u32,
+    /// Shifts the load by this many connections. Neighbouring connections lead to different nodes.
+    pub(crate) moved: usize,
     /// Heartbeats and renewals. They go on at their usual pace whatever else the fleet does.
     liveness: Schedule,
-    /// Offsets, watermarks and checkpoints.
+    /// Offsets, watermarks and checkpoints, or the operator's calls.
     progress: Schedule,
     /// The calls of the load since the last [`Fleet::finish`], and the number of those before.
     outcomes: Vec<Outcome>,
@@ -97,6 +101,7 @@ impl Fleet {
             is_etcd: side.is_etcd,
             start: Instant::now(),
             sidecars: 0,
+            moved: 0,
             liveness: Schedule {
                 pace: 1.0,
                 ..Schedule::default()
@@ -123,13 +128,36 @@ impl Fleet {
         self.start.elapsed().as_secs_f64()
     }
 
-    /// Registers sidecars without services, which then send heartbeats.
-    pub(crate) fn add_bare_sidecars(&mut self, count: u32) {
-        for first in (0..count).step_by(4 * BATCH as usize) {
-            let new = first..count.min(first + 4 * BATCH);
-            self.command(new.clone().map(calls::register_sidecar), usize::MAX);
-            self.keep_alive(new, |kind| kind == Kind::Heartbeat);
+    /// Registers sidecars without services, which then send heartbeats on the same connection.
+    pub(crate) fn add_bare_sidecars(&mut self, count: u32, pools: u32) {
+        let all: Vec<_> = (0..count).map(|it| Call::heartbeat(it, pools)).collect();
+        for new in all.chunks(4 * BATCH as usize) {
+            let requests = new.iter().map(|it| (it.connection(), it.registration()));
+            let responses = self.complete(requests.collect(), usize::MAX);
+            assert!(responses.iter().all(|it| calls::is_success(it)));
+            let now = self.now();
+            new.iter().for_each(|call| self.liveness.add(*call, now));
         }
+        self.sidecars = count;
+    }
+
+    pub(crate) fn await_assignments(&mut self, wanted: u32) {
+        let timeout = self.now() + SET_UP_TIMEOUT;
+        for node in 0..NODES {
+            while let count = self.metric(node, "assignments")
+                && count != u64::from(wanted)
+            {
+                assert!(self.now() < timeout, "{count} of {wanted} assignments");
+                self.run_for(COUNT_INTERVAL);
+            }
+        }
+    }
+
+    /// From now on, makes each of the operator's calls once in `period` seconds.
+    pub(crate) fn repeat(&mut self, calls: impl Iterator<Item = Call>, period: f64) {
+        let now = self.now();
+        self.progress.pace = 1.0 / period;
+        calls.for_each(|call| self.progress.add(call, now));
     }
 
     /// Adds sidecars with their services and groups, until their usual calls come to `rate` a second.
@@ -290,7 +318,7 @@ impl Fleet {
                 ended: f64::INFINITY,
                 code: None,
             });
-            self.send(call.number as usize, self.request(call), tag);
+            self.send(call.connection() + self.moved, self.request(call), tag);
         }
         let answers = self.sockets.poll(wait);
         let (now, mut of_set_up) = (self.now(), Vec::new());

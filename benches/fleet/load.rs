@@ -11,10 +11,10 @@ pub(crate) struct Point {
     pub(crate) sidecars: u32,
     pub(crate) calls: Summary,
     /// The processors that each node and the generator kept busy.
-    nodes: [f64; NODES],
+    pub(crate) nodes: [f64; NODES],
     generator: f64,
     /// The bytes of the largest node.
-    memory: f64,
+    pub(crate) memory: f64,
     /// The terms that began meanwhile.
     terms: u64,
 }
@@ -99,7 +99,10 @@ pub(crate) fn sweep(side: &Side, options: &Options) -> Sweep {
     );
     let mut points: Vec<Point> = Vec::new();
     for &rate in &options.rates {
-        let point = measure(&mut fleet, rate, options);
+        fleet.grow_to(rate);
+        fleet.offer(rate);
+        fleet.run_for(options.warm_up());
+        let point = observe(&mut fleet, rate, options.seconds);
         point.print();
         // A single stall can spoil a rate below the cluster's limit, so one such rate does not end the sweep.
         let is_second = !point.is_sustained() && points.last().is_some_and(|it| !it.is_sustained());
@@ -117,7 +120,8 @@ pub(crate) fn sweep(side: &Side, options: &Options) -> Sweep {
     }
 }
 
-fn measure(fleet: &mut Fleet, rate: f64, options: &Options) -> Point {
+/// Measures a fleet that offers `rate` calls a second, and then ends that load.
+pub(crate) fn observe(fleet: &mut Fleet, rate: f64, seconds: f64) -> Point {
     let term = |fleet: &mut Fleet| match fleet.is_etcd {
         true => 0,
         false => fleet.metric(0, "term"),
@@ -126,12 +130,9 @@ fn measure(fleet: &mut Fleet, rate: f64, options: &Options) -> Point {
         let own = processor_seconds(std::process::id());
         (fleet.now(), fleet.servers.processor_seconds(), own)
     };
-    fleet.grow_to(rate);
     let first_term = term(fleet);
-    fleet.offer(rate);
-    fleet.run_for(options.warm_up());
     let (start, nodes_before, own_before) = read_clocks(fleet);
-    fleet.run_for(options.seconds);
+    fleet.run_for(seconds);
     let (end, nodes, own) = read_clocks(fleet);
     let memory = fleet.servers.memory().into_iter().fold(0.0, f64::max);
     Point {

@@ -1,15 +1,17 @@
 //! A fleet of Conveyor's sidecars against three `serve` processes with their default settings, and beside etcd.
 //!
-//! `cargo bench --bench fleet -- [load] [overload] [placement] [write]` runs the parts that are named, or all three.
+//! `cargo bench --bench fleet -- [shipped] [load] [overload] [placement] [write]` runs the parts that are named, or all.
 //! `write` also puts the results into `docs/benchmarks.md`, with a plot and a page of details.
 //!
-//! * `load` offers rising rates, until the cluster is saturated. The fleet grows with the rate, so each sidecar keeps
+//! * `shipped` makes the calls of Conveyor's own programs, with a sidecar on each connection and a pipeline for every 20.
+//! * `load` assumes services that commit offsets.
+//!   It offers rising rates, until the cluster is saturated. The fleet grows with the rate, so each sidecar keeps
 //!   its usual mixture of calls. The calls are spread over all connections and timed from when they were due.
 //! * `overload` offers 1.5 times the most that `load` saw answered.
 //! * `placement` creates pipelines for a fleet of five sidecars for each pipeline. It then restarts a sink that half
 //!   as many pipelines on 100 sources share, and times unrelated commits meanwhile.
 //!
-//! The last two use the first side that is not etcd. The variables below start with `CONVEYOR_FLEET_`. Each connection
+//! All but `load` use the first side that is not etcd. The variables below start with `CONVEYOR_FLEET_`. Each connection
 //! needs an open file, and the nodes inherit variables such as `CONVEYOR_RAFT__RAFT__HEARTBEAT_INTERVAL_MS`.
 //!
 //! | variable | meaning | default |
@@ -37,6 +39,7 @@ mod overload;
 mod placement;
 mod report;
 mod servers;
+mod shipped;
 mod sockets;
 
 use std::fs;
@@ -46,7 +49,7 @@ use rustix::process::{Resource, getrlimit, setrlimit};
 
 use options::Options;
 
-const PARTS: [&str; 3] = ["load", "overload", "placement"];
+const PARTS: [&str; 4] = ["shipped", "load", "overload", "placement"];
 
 fn main() {
     let has = |word: &str| std::env::args().any(|argument| argument == word);
@@ -57,50 +60,51 @@ fn main() {
     // Cargo passes a filter that is meant for another bench to this one too.
     let mut filters = std::env::args().skip(1);
     let is_filtered = filters.any(|it| !it.starts_with('-') && it != "write");
-    let [load, overload, placement] = PARTS.map(|part| !is_filtered || has(part));
-    if !(load || overload || placement) {
+    let [shipped, load, overload, placement] = PARTS.map(|part| !is_filtered || has(part));
+    if !(shipped || load || overload || placement) {
         return println!("fleet has the parts {}", PARTS.join(", "));
     }
-    assert!(load || !has("write"), "write needs the part load");
     let options = Options::read(has("--test"));
     allow_open_files(options.connections as u64 + 100);
     hpack::check();
 
-    let mut sweeps = Vec::new();
-    if load {
-        sweeps = load::run(&options);
-        println!("\n{}", report::summary(&sweeps));
-    }
-    let mut parts = Vec::new();
-    let mut add = |title, table| {
-        println!("\n{table}");
-        parts.push((title, table));
-    };
-    if let Some(at) = options.sides.iter().position(|it| !it.is_etcd) {
-        let side = &options.sides[at];
-        if overload {
-            let capacity = options.capacity.unwrap_or_else(|| match sweeps.get(at) {
-                Some(sweep) => sweep.peak(),
-                None => load::sweep(side, &options).peak(),
-            });
-            add("Overload", overload::run(side, capacity, &options));
-        }
-        if placement {
-            add("Placement", placement::run(side, &options));
-        }
-    }
-    let docs = Path::new(env!("CARGO_MANIFEST_DIR")).join("docs");
-    if options.is_test && load {
-        let copy = tempfile::tempdir().expect("a directory");
+    let mut docs = Path::new(env!("CARGO_MANIFEST_DIR")).join("docs");
+    let copy = tempfile::tempdir().expect("a directory");
+    if options.is_test || !has("write") {
         fs::create_dir(copy.path().join("benchmarks")).expect("a directory");
         fs::copy(
             docs.join("benchmarks.md"),
             copy.path().join("benchmarks.md"),
         )
         .expect("a copy");
-        report::write(copy.path(), &options, &sweeps, &parts).expect("the results are written");
-    } else if has("write") {
-        report::write(&docs, &options, &sweeps, &parts).expect("the results are written");
+        docs = copy.path().to_owned();
+    }
+
+    let mut sweeps = Vec::new();
+    if load {
+        sweeps = load::run(&options);
+        println!("\n{}", report::summary(&sweeps));
+        report::write_load(&docs, &options, &sweeps).expect("the results are written");
+    }
+    let add = |part, table| {
+        println!("\n{table}");
+        report::write_part(&docs, part, table).expect("the results are written");
+    };
+    if let Some(at) = options.sides.iter().position(|it| !it.is_etcd) {
+        let side = &options.sides[at];
+        if shipped {
+            add("shipped", shipped::run(side, &options));
+        }
+        if overload {
+            let capacity = options.capacity.unwrap_or_else(|| match sweeps.get(at) {
+                Some(sweep) => sweep.peak(),
+                None => load::sweep(side, &options).peak(),
+            });
+            add("overload", overload::run(side, capacity, &options));
+        }
+        if placement {
+            add("placement", placement::run(side, &options));
+        }
     }
 }
 

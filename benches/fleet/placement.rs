@@ -1,19 +1,16 @@
 //! The time in which new pipelines are placed on a registered fleet, and what a sink's restart costs other callers.
 
 use crate::calls::{Call, Kind, REPLICAS, create_pipeline, register_replica};
-use crate::generator::{Fleet, IN_FLIGHT, SET_UP_TIMEOUT};
+use crate::generator::{Fleet, IN_FLIGHT};
 use crate::options::{Options, Side};
 use crate::report::{Table, thousands};
 use crate::servers::NODES;
-
-/// The seconds between two counts of the assignments. A count takes a node time for each sidecar.
-const INTERVAL: f64 = 0.02;
 
 pub(crate) fn run(side: &Side, options: &Options) -> Table {
     let sidecars = options.pipelines * REPLICAS.len() as u32;
     let mut fleet = Fleet::start(side, options);
     let start = fleet.now();
-    fleet.add_bare_sidecars(sidecars);
+    fleet.add_bare_sidecars(sidecars, options.pipelines);
     let registered = fleet.now() - start;
     fleet.run_for(options.warm_up());
 
@@ -24,7 +21,7 @@ pub(crate) fn run(side: &Side, options: &Options) -> Table {
     );
     let created = fleet.now() - start;
     // Every sidecar offers a service that exactly one pipeline needs.
-    await_assignments(&mut fleet, sidecars);
+    fleet.await_assignments(sidecars);
     let placed = fleet.now() - start;
     drop(fleet);
 
@@ -47,18 +44,6 @@ pub(crate) fn run(side: &Side, options: &Options) -> Table {
     )
 }
 
-fn await_assignments(fleet: &mut Fleet, wanted: u32) {
-    let timeout = fleet.now() + SET_UP_TIMEOUT;
-    for node in 0..NODES {
-        while let count = fleet.metric(node, "assignments")
-            && count != u64::from(wanted)
-        {
-            assert!(fleet.now() < timeout, "{count} of {wanted} assignments");
-            fleet.run_for(INTERVAL);
-        }
-    }
-}
-
 /// All pipelines share 100 sources, a transform and 16 sinks, one of which returns at a new address.
 fn restart(side: &Side, options: &Options) -> [(String, String); 2] {
     let stages = [[0; 100].as_slice(), &[1], &[2; 16]].concat();
@@ -70,7 +55,7 @@ fn restart(side: &Side, options: &Options) -> [(String, String); 2] {
     fleet.command(replicas, IN_FLIGHT);
     fleet.keep_alive(0..sidecars, |kind| kind == Kind::Heartbeat);
     fleet.command((0..pipelines).map(|it| create_pipeline(it, 0)), IN_FLIGHT);
-    await_assignments(&mut fleet, sidecars * pipelines);
+    fleet.await_assignments(sidecars * pipelines);
 
     // The old address is forgotten after two heartbeats, which changes each placement once more.
     let seconds = if options.is_test { 0.2 } else { 30.0 };

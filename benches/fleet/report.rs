@@ -10,8 +10,7 @@ use crate::load::{Point, Sweep};
 use crate::options::Options;
 use crate::outcomes::LATENCY_LIMIT;
 
-/// The summary stands between these lines of `docs/benchmarks.md`.
-const START: &str = "<!-- `cargo bench --bench fleet` writes from here -->";
+/// The line that ends the results of a part in the manual.
 const END: &str = "<!-- to here -->";
 
 /// Colours that readers with a colour vision deficiency can tell apart.
@@ -38,7 +37,7 @@ impl Table {
         Self::new(&heading, rows)
     }
 
-    fn new(heading: &[&str], rows: impl Iterator<Item = Vec<String>>) -> Self {
+    pub(crate) fn new(heading: &[&str], rows: impl Iterator<Item = Vec<String>>) -> Self {
         let heading = heading.iter().map(|it| (*it).to_owned()).collect();
         Self(std::iter::once(heading).chain(rows).collect())
     }
@@ -121,13 +120,28 @@ fn machine() -> String {
     )
 }
 
-/// Writes `benchmarks/fleet.md` and its plot below `docs`, and the summary between the marks in `benchmarks.md`. Each of
-/// `parts` is a title with its table.
-pub(crate) fn write(
+/// Replaces the results of a part in `benchmarks.md` below `docs`.
+pub(crate) fn write_part(
+    docs: &Path,
+    part: &str,
+    results: impl Display,
+) -> Result<(), Box<dyn Error>> {
+    let start = format!("<!-- `cargo bench --bench fleet -- {part} write` writes from here -->");
+    let file = docs.join("benchmarks.md");
+    let page = std::fs::read_to_string(&file)?;
+    let (before, rest) = page.split_once(&start).ok_or(start.as_str())?;
+    let (_, after) = rest.split_once(END).ok_or(END)?;
+    Ok(std::fs::write(
+        file,
+        format!("{before}{start}\n\n{results}\n{END}{after}"),
+    )?)
+}
+
+/// Writes the summary of the part `load`, and `benchmarks/fleet.md` with its plot.
+pub(crate) fn write_load(
     docs: &Path,
     options: &Options,
     sweeps: &[Sweep],
-    parts: &[(&str, Table)],
 ) -> Result<(), Box<dyn Error>> {
     let mut setting = format!(
         "Three nodes and the load generator shared {} and one disk.\n\
@@ -139,27 +153,20 @@ pub(crate) fn write(
     if options.rounds > 1 {
         setting += &format!(" Each side shows the median of {} rounds.", options.rounds);
     }
-    let overview = std::fs::read_to_string(docs.join("benchmarks.md"))?;
-    let (before, rest) = overview.split_once(START).ok_or(START)?;
-    let (_, after) = rest.split_once(END).ok_or(END)?;
     let summary = summary(sweeps);
     let overview = format!(
-        "{before}{START}\n\n{summary}\n![p99 latency against load](benchmarks/fleet.svg)\n\n{setting}\n\
-         [A fleet's calls](benchmarks/fleet.md) has the other results.\n\n{END}{after}"
+        "{summary}\n![p99 latency against load](benchmarks/fleet.svg)\n\n{setting}\n\
+         [A fleet's calls](benchmarks/fleet.md) has the results at each rate.\n"
     );
-    std::fs::write(docs.join("benchmarks.md"), overview)?;
+    write_part(docs, "load", overview)?;
 
     let mut page = format!(
         "# A fleet's calls\n\n\
-         `cargo bench --bench fleet -- write` writes this page. [Benchmarks](../benchmarks.md#a-fleet-of-sidecars) \
+         `cargo bench --bench fleet -- load write` writes this page. [Benchmarks](../benchmarks.md#services-that-commit-offsets) \
          describes the\nload and has the main figures.\n\n{setting}\n"
     );
-    for (title, table) in parts {
-        page += &format!("\n## {title}\n\n{table}");
-    }
-    page += "\n## Each rate\n";
     for sweep in sweeps {
-        page += &format!("\n### {}\n\n{}", sweep.side, details(sweep));
+        page += &format!("\n## {}\n\n{}", sweep.side, details(sweep));
     }
     std::fs::write(docs.join("benchmarks/fleet.md"), page)?;
     plot(&docs.join("benchmarks/fleet.svg"), sweeps)

@@ -74,12 +74,12 @@ impl Servers {
         std::array::from_fn(|node| processor_seconds(self.processes[node].id()))
     }
 
-    /// The resident bytes of each node, without mapped files.
+    /// The resident bytes of each node.
     pub(crate) fn memory(&self) -> [f64; NODES] {
         std::array::from_fn(|node| {
             let status = fs::read_to_string(format!("/proc/{}/status", self.processes[node].id()));
             let status = status.expect("the node's status");
-            let line = status.lines().find_map(|it| it.strip_prefix("RssAnon:"));
+            let line = status.lines().find_map(|it| it.strip_prefix("VmRSS:"));
             let kib = line.and_then(|it| it.trim_end_matches("kB").trim().parse::<f64>().ok());
             kib.expect("the node runs") * 1024.0
         })

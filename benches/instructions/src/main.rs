@@ -17,16 +17,16 @@
 mod common {
     pub(crate) mod log;
     pub(crate) mod medium;
-    pub(crate) mod router;
 }
+mod router;
 
 use std::hint::black_box;
 
-use common::log::{Group, Inline, OwnLog, Side, single_threaded_options};
+use common::log::{Group, Inline, OwnLog, single_threaded_options};
 use common::medium::media;
-use common::router::{KINDS, Router, encode};
 use conveyor_raft::sim::SteadyCluster;
 use conveyor_raft::{RouterCommand as Command, RouterStateMachine};
+use router::{KINDS, Router, encode};
 
 const SIZES: [usize; 4] = [16, 128, 1024, 16384];
 const NODES: [u64; 3] = [1, 3, 5];
@@ -34,7 +34,7 @@ const NODES: [u64; 3] = [1, 3, 5];
 // What is counted. Never inlined, so that callgrind can tell when it begins and ends.
 
 #[inline(never)]
-fn counted_appends(own: &mut dyn Side, group: &Group, groups: u64) {
+fn counted_appends(own: &mut OwnLog<Inline>, group: &Group, groups: u64) {
     (0..groups).for_each(|_| own.append(group));
 }
 

@@ -1,6 +1,5 @@
 //! The router's state machine with the state of a thousand sidecars, and the commands that such a
 //! fleet sends all day.
-#![allow(dead_code, reason = "each bench uses a part of it")]
 
 use std::collections::BTreeMap;
 

@@ -1,0 +1,135 @@
+//! Committed commands a second of three nodes in one process, with their logs and QUIC.
+//!
+//! Each client is a task with one of the router's commands in flight. On the RAM file system every sync call is issued
+//! but nothing is kept, so those figures show the software alone.
+//!
+//! * `cluster_commit/{ram,disk}/N` has N clients at the leader, with commands of 128 bytes.
+//! * `cluster_payload/{ram,disk}/BYTES` varies the size of a command, with 64 clients, or 8 for 1 MiB.
+//! * `-- follower` prints the table of `docs/benchmarks.md`, for which the leader and a follower take turns.
+//! * `-- turns MEDIUM CLIENTS BYTES leader|follower` works for half a second for each line of standard input, and prints
+//!   its rate and processor time. `benches/turns` uses this to compare two builds.
+
+#[path = "../common/mod.rs"]
+mod common;
+mod load;
+
+use std::time::Duration;
+
+use common::log::short;
+use common::medium::{Medium, media};
+use criterion::{BenchmarkId, Criterion, SamplingMode, Throughput};
+use load::{Load, Role, Sample};
+use tokio::runtime::Runtime;
+
+/// Numbers of clients, each with the bytes of a command.
+const CLIENTS: [(usize, usize); 4] = [(1, 128), (64, 128), (1024, 128), (4096, 128)];
+const PAYLOADS: [(usize, usize); 3] = [(64, 1 << 10), (64, 16 << 10), (8, 1 << 20)];
+const ROUNDS: usize = 7;
+const TURN: Duration = Duration::from_millis(500);
+
+/// Each case starts a cluster, so a run that only shows that the bench works takes one.
+fn cases<T: Copy>(all: &[T]) -> impl Iterator<Item = T> {
+    let count = if short() { 1 } else { all.len() };
+    all.iter().copied().take(count)
+}
+
+fn track(criterion: &mut Criterion, runtime: &Runtime, varies_size: bool) {
+    let (name, all) = match varies_size {
+        true => ("cluster_payload", &PAYLOADS[..]),
+        false => ("cluster_commit", &CLIENTS[..]),
+    };
+    let mut group = criterion.benchmark_group(name);
+    group
+        .warm_up_time(Duration::from_secs(1))
+        .measurement_time(Duration::from_secs(4));
+    group.sample_size(20).sampling_mode(SamplingMode::Flat);
+    for medium in media() {
+        for (clients, bytes) in cases(all) {
+            group.throughput(Throughput::ElementsAndBytes {
+                elements: 1,
+                bytes: bytes as u64,
+            });
+            // Started by the first sample, so that a list or a filter starts nothing.
+            let mut load = None;
+            let id = BenchmarkId::new(medium.name, if varies_size { bytes } else { clients });
+            group.bench_function(id, |bencher| {
+                let start = || runtime.block_on(Load::start(&medium, clients, bytes));
+                let load = load.get_or_insert_with(start);
+                bencher.iter_custom(|count| runtime.block_on(load.run(count)));
+            });
+            if let Some(load) = load {
+                runtime.block_on(load.finish());
+                medium.print_floor();
+            }
+        }
+    }
+    group.finish();
+}
+
+async fn compare_roles(disk: &Medium) {
+    let mut table =
+        "| clients | at the leader | through a follower | ratio | processor time a command, µs |\n\
+        |---|---|---|---|---|"
+            .to_owned();
+    for (clients, bytes) in cases(&CLIENTS[..3]) {
+        let mut load = Load::start(disk, clients, bytes).await;
+        let mut rounds = Vec::new();
+        for _ in 0..if short() { 1 } else { ROUNDS } {
+            let at_leader = load.run_for(Role::Leader, TURN).await;
+            rounds.push((at_leader, load.run_for(Role::Follower, TURN).await));
+        }
+        load.finish().await;
+        let median = |figure: fn(&(Sample, Sample)) -> f64| {
+            let mut all: Vec<_> = rounds.iter().map(figure).collect();
+            all.sort_by(f64::total_cmp);
+            all[all.len() / 2]
+        };
+        table += &format!(
+            "\n| {clients} | {:.0} | {:.0} | {:.2} | {:.1} and {:.1} |",
+            median(|it| it.0.rate),
+            median(|it| it.1.rate),
+            median(|it| it.1.rate / it.0.rate),
+            median(|it| it.0.processor_us),
+            median(|it| it.1.processor_us),
+        );
+    }
+    disk.print_floor();
+    println!("{table}");
+}
+
+async fn take_turns(medium: &str, clients: &str, bytes: &str, role: &str) {
+    let medium = media().into_iter().find(|known| known.name == medium);
+    let [clients, bytes] = [clients, bytes].map(|it| it.parse().expect("a number"));
+    let role = match role {
+        "leader" => Role::Leader,
+        "follower" => Role::Follower,
+        _ => panic!("{role:?} is neither leader nor follower"),
+    };
+    let mut load = Load::start(&medium.expect("ram or disk"), clients, bytes).await;
+    for line in std::io::stdin().lines() {
+        line.expect("standard input");
+        let Sample { rate, processor_us } = load.run_for(role, TURN).await;
+        println!("rate {rate:.0} {processor_us:.2}");
+    }
+    load.finish().await;
+}
+
+fn main() {
+    let runtime = Runtime::new().expect("a runtime");
+    let args: Vec<String> = std::env::args().skip(1).collect();
+    let args: Vec<&str> = args.iter().map(String::as_str).collect();
+    if let ["turns", medium, clients, bytes, role, ..] = args[..] {
+        return runtime.block_on(take_turns(medium, clients, bytes, role));
+    }
+    let mut criterion = Criterion::default().configure_from_args();
+    track(&mut criterion, &runtime, false);
+    track(&mut criterion, &runtime, true);
+    criterion.final_summary();
+    if args
+        .iter()
+        .all(|it| ["--bench", "--test", "follower"].contains(it))
+    {
+        let [_, disk] = media();
+        runtime.block_on(compare_roles(&disk));
+    }
+}
