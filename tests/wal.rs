@@ -360,6 +360,54 @@ fn a_write_through_log_keeps_bounded_memory() {
 }
 
 #[test]
+fn a_log_gives_its_memory_back_once_it_is_quiet() {
+    if !in_own_process() {
+        return;
+    }
+    const MIB: u64 = 1 << 20;
+    let options = LogOptions {
+        write_mode: WriteMode::Through,
+        ..options()
+    };
+    let dir = tempfile::tempdir_in(env!("CARGO_TARGET_TMPDIR")).expect("a folder");
+    let mut node = try_open(dir.path(), IDENTITY, options).expect("opens");
+    let batch = vec![command(50_000, 1); 20];
+    for _ in 0..30 {
+        let id = node.append(1, &batch);
+        node.wait(id);
+    }
+    let first = |node: &Node| node.log.read(1, 1, 1).expect("readable").runs.remove(0);
+    let (held, busy) = (first(&node), anonymous_memory());
+    let expected = held.to_vec();
+    for second in 1..=30 {
+        node.log.tick(second * 1_000_000);
+    }
+    assert_eq!(first(&node).as_ptr(), held.as_ptr(), "still mapped");
+
+    node.log.tick(31_000_000);
+    // A new segment may be prepared meanwhile.
+    while anonymous_memory() > busy - 12 * MIB {
+        node.step();
+    }
+    assert_ne!(first(&node).as_ptr(), held.as_ptr(), "read and verified");
+    assert_eq!(held, expected);
+
+    // Pages that are not in the file yet must stay, however many they are.
+    let unwritten = vec![command(50_000, 2); 110];
+    let id = node.append(1, &unwritten);
+    node.log.tick(32_000_000);
+    node.wait(id);
+    let written = batch.iter().cycle().take(600).chain(&unwritten);
+    let found = node.all();
+    assert!(
+        found
+            .iter()
+            .map(|it| &it.payload)
+            .eq(written.map(|it| &it.payload))
+    );
+}
+
+#[test]
 fn syncs_on_the_caller_are_done_when_pump_returns() {
     let dir = tempfile::tempdir_in(env!("CARGO_TARGET_TMPDIR")).expect("a folder");
     let (sender, events) = channel();

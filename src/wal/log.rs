@@ -26,6 +26,8 @@ pub(super) struct Segment {
     pub(super) map: Option<Arc<Mapping>>,
     /// Tells whether readers hold bytes of a segment that was unmapped.
     pub(super) pinned: Weak<Mapping>,
+    /// The memory below this offset was released, so entries there are read from the file.
+    pub(super) released: u32,
     pub(super) index: SegmentIndex,
 }
 
@@ -38,8 +40,14 @@ impl Segment {
             base,
             map: None,
             pinned: Weak::new(),
+            released: 0,
             index: SegmentIndex::default(),
         }
+    }
+
+    /// The mapping, if the bytes from `at` on are in memory.
+    pub(super) fn map_at(&self, at: u32) -> Option<&Arc<Mapping>> {
+        self.map.as_ref().filter(|_| at >= self.released)
     }
 
     pub(super) fn set_map(&mut self, map: &Arc<Mapping>) {
@@ -175,6 +183,15 @@ pub(super) struct Disk {
     pub(super) looking: bool,
 }
 
+/// How fast the log grows.
+#[derive(Debug, Default)]
+pub(super) struct Activity {
+    pub(super) measured_at: Micros,
+    /// The bytes that were written until then, with their padding.
+    pub(super) written: u64,
+    pub(super) busy_until: Micros,
+}
+
 /// The log of one replica: entries, term, vote and log start.
 ///
 /// It is synchronous and has one owner. Only [`open`](Self::open), [`close`](Self::close) and reads of
@@ -227,6 +244,7 @@ pub struct LogStorage<M: Medium> {
     pub(super) shortage: bool,
     pub(super) disk_full: bool,
     pub(super) disk: Disk,
+    pub(super) activity: Activity,
     pub(super) poison: Option<String>,
     pub(super) counters: LogCounters,
 }

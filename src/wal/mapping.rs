@@ -6,6 +6,8 @@
 //!   stores into that range again, and everything in it was stored before `readable` was raised;
 //! * the writer stores through raw pointers, so that no `&mut [u8]` overlaps a reader's slice.
 //!
+//! Pages are released only after the log has written them to the file, from which readers then get the same bytes.
+//!
 //! Another process that changed a mapped file would break them. The directory's lock file prevents that.
 #![allow(unsafe_code)]
 
@@ -16,7 +18,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering};
 
 use bytes::Bytes;
-use memmap2::{MmapMut, MmapOptions, MmapRaw};
+use memmap2::{MmapMut, MmapOptions, MmapRaw, UncheckedAdvice};
 
 use super::layout::BATCH_HEADER;
 use super::published::Published;
@@ -28,6 +30,7 @@ use crate::os;
 #[derive(Debug)]
 pub struct Mapping {
     raw: MmapRaw,
+    has_file: bool,
     marks: Published,
     writer_taken: AtomicBool,
     /// Runs of bytes that readers hold.
@@ -52,7 +55,7 @@ impl Mapping {
     ) -> io::Result<Arc<Self>> {
         let mut memory = MmapMut::map_anon(len)?;
         fill(&mut memory);
-        Ok(Self::new(MmapRaw::from(memory), 0))
+        Ok(Self::new(MmapRaw::from(memory), false, 0))
     }
 
     /// Maps all of `file`, shared: a store changes the file.
@@ -60,7 +63,7 @@ impl Mapping {
     /// # Errors
     /// Those of `mmap`.
     pub fn of_file(file: &File) -> io::Result<Arc<Self>> {
-        Ok(Self::new(MmapRaw::map_raw(file)?, 0))
+        Ok(Self::new(MmapRaw::map_raw(file)?, true, 0))
     }
 
     /// Maps all of `file`, private: a store changes the process's copy of the page, which is to be written to
@@ -72,7 +75,7 @@ impl Mapping {
         // SAFETY: only this process writes to the file (see the directory's lock file), only bytes that were
         // stored here before, and the file is never truncated.
         let copy = unsafe { MmapOptions::new().map_copy(file)? };
-        Ok(Self::new(MmapRaw::from(copy), 0))
+        Ok(Self::new(MmapRaw::from(copy), true, 0))
     }
 
     /// Resets the mapping for the reuse of its file: nothing is published, as if it was just mapped. The sole
@@ -81,13 +84,19 @@ impl Mapping {
     /// # Errors
     /// The unchanged mapping, if it has other holders.
     pub(crate) fn renew(self: Arc<Self>) -> Result<Arc<Self>, Arc<Self>> {
-        let Self { raw, touched, .. } = Arc::try_unwrap(self)?;
-        Ok(Self::new(raw, touched.into_inner()))
+        let Self {
+            raw,
+            has_file,
+            touched,
+            ..
+        } = Arc::try_unwrap(self)?;
+        Ok(Self::new(raw, has_file, touched.into_inner()))
     }
 
-    fn new(raw: MmapRaw, touched: usize) -> Arc<Self> {
+    fn new(raw: MmapRaw, has_file: bool, touched: usize) -> Arc<Self> {
         Arc::new(Self {
             raw,
+            has_file,
             marks: Published::nothing(),
             writer_taken: AtomicBool::new(false),
             runs: AtomicUsize::new(0),
@@ -193,10 +202,26 @@ impl Mapping {
                 Ok(())
             };
         }
-        if range.start <= self.touched.load(Ordering::Relaxed) {
-            self.touched.fetch_max(range.end, Ordering::Relaxed);
-        }
+        let extend = |touched| (range.start <= touched).then_some(range.end.max(touched));
+        let _ = (self.touched).fetch_update(Ordering::Relaxed, Ordering::Relaxed, extend);
         Ok(())
+    }
+
+    pub(super) fn has_file(&self) -> bool {
+        self.has_file
+    }
+
+    /// Frees the pages below `end`, which must have been written to the file. A reader that still holds such bytes gets
+    /// them from the page cache.
+    pub(super) fn release(&self, end: usize) {
+        let end = end - end % rustix::param::page_size();
+        if !self.has_file || self.final_bytes(0..end).is_none() {
+            return;
+        }
+        self.touched.store(0, Ordering::Relaxed);
+        // SAFETY: these are whole pages of the mapping that are never stored to again, as was just checked. The file has the
+        // same bytes, and is not reused while readers hold any, so no slice changes. After an error the pages merely stay.
+        let _ = unsafe { (self.raw).unchecked_advise_range(UncheckedAdvice::DontNeed, 0, end) };
     }
 
     /// Whether all pages below `end` were made writable once. Private pages and those of a RAM file system stay

@@ -44,6 +44,7 @@ mod prepare;
 mod published;
 mod read;
 mod recovery;
+mod release;
 mod repair;
 mod replay;
 mod rewrite;

@@ -45,7 +45,7 @@ pub enum WriteMode {
     /// faults when it is written again.
     Mapped,
     /// The mapping is private; the sync lane writes closed batches to the file and calls `fdatasync`. The private
-    /// pages take memory: up to `hot_bytes` and four segments.
+    /// pages take memory: up to `hot_bytes` and four segments under heavy load.
     Through,
 }
 
@@ -71,7 +71,8 @@ pub struct LogOptions {
     pub early_close_bytes: usize,
     /// Memory made writable ahead of the append position, bytes. At least twice the largest entry. Default 8 MiB.
     pub ready_window_bytes: usize,
-    /// The newest bytes that stay mapped. Older segments are read with `pread`. Default 128 MiB.
+    /// The newest bytes that stay mapped while the log grows by 16 MiB a second or more. A quieter log keeps about
+    /// 4 MiB. Older entries are read with `pread`. Default 128 MiB.
     pub hot_bytes: u64,
     /// Segment files kept for reuse. Default 2.
     pub pool_segments: usize,

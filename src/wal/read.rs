@@ -31,7 +31,7 @@ pub struct Runs {
 impl<M: Medium> LogStorage<M> {
     /// Reads entries `first..=last`, as many as fit into `max_bytes`, but at least one.
     ///
-    /// The newest segments are mapped. Older ones are read from their files, which may block, and verified.
+    /// The newest entries are mapped. Older ones are read from their files, which may block, and verified.
     ///
     /// # Errors
     /// [`ReadError`], also for entries that do not exist or were compacted.
@@ -207,7 +207,7 @@ impl<'a, F: Files> BatchReader<'a, F> {
 
     fn header_at(&self, position: Position) -> Result<EntryHeader, ReadError> {
         let at = position.at as usize;
-        if let Some(map) = &self.segment.map {
+        if let Some(map) = self.segment.map_at(position.at) {
             let bytes = map.bytes(at..at + FRAME_HEADER).unwrap_or_default();
             return EntryHeader::read_from_bytes(bytes).map_err(|_| self.damaged(position));
         }
@@ -219,7 +219,7 @@ impl<'a, F: Files> BatchReader<'a, F> {
     /// The frames from `begin` to the offset `end`.
     fn bytes_of(&self, begin: Position, end: u32) -> Result<Bytes, ReadError> {
         let span: Range<usize> = begin.at as usize..end as usize;
-        if let Some(map) = &self.segment.map {
+        if let Some(map) = self.segment.map_at(begin.at) {
             return map.run(span).ok_or_else(|| self.damaged(begin));
         }
         let mut bytes = vec![0; span.len()];

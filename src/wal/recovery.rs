@@ -9,7 +9,7 @@ use std::time::Duration;
 
 use super::io::{Files, FreeSegment, Medium};
 use super::layout::{HINT_FILE, HintRecord, MetaSlot, pool_name};
-use super::log::{Disk, LogStorage, Segment, Tail, Trim};
+use super::log::{Activity, Disk, LogStorage, Segment, Tail, Trim};
 use super::options::{LogIdentity, LogOptions};
 use super::replay::{Recovered, Replayer};
 use super::rewrite::Recovery;
@@ -123,6 +123,7 @@ impl<M: Medium> LogStorage<M> {
             shortage: false,
             disk_full: false,
             disk: Disk::default(),
+            activity: Activity::default(),
             poison: None,
             counters: LogCounters::default(),
         };

@@ -211,11 +211,12 @@ impl<M: Medium> LogStorage<M> {
         }
     }
 
-    /// Does what is due by time; call it regularly. It looks at the disk, and once a second has passed
+    /// Does what is due by time; call it regularly. It looks at the disk and releases memory. Once a second has passed
     /// since the last write, it records that everything is durable, so that fewer bytes are in doubt after
     /// a crash. That costs one sync and takes effect with the next [`pump`](Self::pump).
     pub fn tick(&mut self, now: Micros) {
         self.look_at_disk(now);
+        self.release_if_quiet(now);
         let idle = now.saturating_sub(self.last_write_at) >= IDLE;
         if !idle || self.idle_marked || self.poison.is_some() || self.unsynced() {
             return;

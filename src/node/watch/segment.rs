@@ -9,6 +9,10 @@ use crate::types::LogIndex;
 /// Changes that were published together.
 pub(super) type Segment = Arc<Changes>;
 
+/// What a segment takes besides its changes: its counts, its place in the queue, and the allocator's share of its
+/// buffers. At a low rate most segments hold one change, and this is a quarter of their memory.
+const OVERHEAD: usize = 64;
+
 /// The newest changes, up to a limit in bytes.
 pub(super) struct History {
     limit: usize,
@@ -42,12 +46,12 @@ impl History {
     /// Adds a segment and returns its number.
     pub(super) fn push(&mut self, changes: Changes) -> u64 {
         let number = self.next();
-        self.bytes += changes.size();
+        self.bytes += changes.size() + OVERHEAD;
         self.segments.push_back(Arc::new(changes));
         while self.bytes > self.limit
             && let Some(oldest) = self.segments.pop_front()
         {
-            self.bytes -= oldest.size();
+            self.bytes -= oldest.size() + OVERHEAD;
             self.first += 1;
             self.start = oldest.last_index().unwrap_or(self.start);
         }
