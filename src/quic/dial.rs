@@ -380,7 +380,12 @@ impl Dialer {
     fn connect(&self, address: SocketAddr) -> Result<Connecting, Reason> {
         let shared = &self.shared;
         let client = lock(&shared.current).credentials.client();
-        let transport = transport_config(Side::Dial(self.class), shared.tuning);
+        // Of both ends' idle timeouts the shorter one applies, and the peer's follows from its heartbeats.
+        let mut tuning = shared.tuning;
+        if let Some(theirs) = *lock(&self.peer.heartbeat_ms) {
+            tuning.heartbeat_ms = tuning.heartbeat_ms.min(theirs.into());
+        }
+        let transport = transport_config(Side::Dial(self.class), tuning);
         let name = peer_dns_name(shared.cluster, self.peer.node);
         let config = client_config(client, transport);
         let connecting = self.endpoint.connect_with(config, address, &name);
@@ -466,6 +471,7 @@ impl Dialer {
             return Err(Reason::Ours(CloseCode::WrongDestination, why));
         }
         shared.warn_of_differences(&hello);
+        *lock(&self.peer.heartbeat_ms) = Some(hello.heartbeat_ms);
         let (peer, generation) = (Arc::clone(&self.peer), attempt.generation);
         let link = Link::new(peer, connection, generation, &hello, true, epoch);
         Ok((link, send, recv))

@@ -122,11 +122,21 @@ const DATA_STREAMS: u32 = 2;
 /// The settings that options change.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Tuning {
+    pub(super) heartbeat_ms: u64,
     pub(super) idle_timeout: Duration,
     pub(super) mtu: u16,
     pub(super) congestion: CongestionControl,
     /// Whether the path is known to be the loopback interface, whose MTU one probe confirms.
     pub(super) loopback: bool,
+}
+
+impl Tuning {
+    /// The silence after which a dialer sends a packet. Most connections of an idle cluster carry nothing else. Three
+    /// heartbeats are at most an election timeout, in which a peer's restart should be noticed.
+    pub(super) fn keep_alive(&self) -> Duration {
+        Duration::from_millis(self.heartbeat_ms.saturating_mul(3))
+            .clamp(IDLE_TIMEOUT_MIN / 4, self.idle_timeout / 4)
+    }
 }
 
 /// quinn's settings for one side of a connection.
@@ -157,8 +167,7 @@ pub(super) fn transport_config(side: Side, tuning: Tuning) -> TransportConfig {
     config.mtu_discovery_config(Some(discovery));
     let (streams, stream, connection, send) = match side {
         Side::Dial(class) => {
-            // Of both ends' idle timeouts the shorter one applies, which the dialer does not know.
-            config.keep_alive_interval(Some(IDLE_TIMEOUT_MIN / 4));
+            config.keep_alive_interval(Some(tuning.keep_alive()));
             let send = match class {
                 LinkClass::Control => SMALL_CONNECTION_WINDOW,
                 LinkClass::Data => DATA_SEND_WINDOW,

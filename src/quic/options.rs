@@ -71,6 +71,7 @@ impl TransportOptions {
 
 pub(super) fn tuning(options: &TransportOptions, congestion: CongestionControl) -> Tuning {
     Tuning {
+        heartbeat_ms: options.heartbeat_interval_ms,
         idle_timeout: options
             .idle_timeout
             .clamp(IDLE_TIMEOUT_MIN, IDLE_TIMEOUT_MAX),

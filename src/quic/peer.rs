@@ -35,6 +35,8 @@ pub(super) struct Peer {
     /// The source address of the last accepted connection. Peers dial from their listening port, so it
     /// survives a restart.
     pub(super) last_address: Mutex<Option<SocketAddr>>,
+    /// The heartbeat interval in the last hello with which the peer answered.
+    pub(super) heartbeat_ms: Mutex<Option<u32>>,
     /// A snapshot is being sent, which needs the bulk connection.
     pub(super) bulk: AtomicBool,
     /// Proposals forwarded to the peer.
@@ -55,6 +57,7 @@ impl Peer {
             names: Names::default(),
             changed: Default::default(),
             last_address: Mutex::default(),
+            heartbeat_ms: Mutex::default(),
             bulk: AtomicBool::new(false),
             forwards: Forwards::default(),
             counters: PeerCounters::default(),

@@ -90,18 +90,42 @@ impl Node {
     }
 }
 
+/// A keep-alive every 125 ms was most of what an idle node did, however rare its heartbeats were.
+#[test]
+fn idle_connections_are_silent_between_slow_heartbeats() {
+    let certs = generate("test", &[1, 2], &[]).expect("certificates");
+    let [mut one, two] = [1, 2].map(|id| {
+        Node::start(TransportOptions {
+            heartbeat_interval_ms: 1000,
+            ..options(&certs, id)
+        })
+    });
+    one.transport.set_peers(&[two.peer()]);
+    one.up(vec![2]);
+    let observer = one.transport.observer();
+    let sent = || -> u64 { observer.stats().iter().map(|it| it.datagrams_sent).sum() };
+    assert!((0..20).any(|_| {
+        let before = sent();
+        std::thread::sleep(Duration::from_millis(500));
+        before > 0 && sent() == before
+    }));
+}
+
 /// With the dialer's own timeout as measure the connection would end after every `short`.
 #[test]
 fn idle_connections_survive_different_idle_timeouts() {
     let certs = generate("test", &[1, 2], &[]).expect("certificates");
     let short = Duration::from_secs(1);
-    let mut one = Node::start(options(&certs, 1));
+    let mut one = Node::start(TransportOptions {
+        heartbeat_interval_ms: 1000,
+        ..options(&certs, 1)
+    });
     let two = Node::start(TransportOptions {
         idle_timeout: short,
         ..options(&certs, 2)
     });
     one.transport.set_peers(&[two.peer()]);
-    // A busy machine may end one as well, but not every time.
+    // The first one ends, since the peer's settings were unknown. A busy machine may end others, but not every one.
     let survived = (0..10).any(|_| {
         one.up(vec![2]);
         let end = Instant::now() + 3 * short;
