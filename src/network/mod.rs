@@ -276,4 +276,11 @@ pub trait RaftNetwork: Send + 'static {
         let _ = to;
         forward.reply.answer(Err(Unsent));
     }
+
+    /// Forwards the proposals of one turn in their order, each as by [`forward`](Self::forward).
+    fn forward_all(&mut self, to: NodeId, forwards: Vec<Forward>) {
+        for forward in forwards {
+            self.forward(to, forward);
+        }
+    }
 }

@@ -94,9 +94,9 @@ impl Peer {
         self.send_queue(class.messages()?, false).unanswered_for()
     }
 
-    /// Queues a proposal, and wakes the dialer if there is no connection.
-    pub(super) fn forward(&self, forward: Forward) {
-        if self.forwards.push(forward) {
+    /// Queues proposals, and wakes the dialer if there is no connection.
+    pub(super) fn forward(&self, forwards: impl IntoIterator<Item = Forward>) {
+        if self.forwards.push(forwards) {
             self.changed(LinkClass::Forward).notify_one();
         }
     }

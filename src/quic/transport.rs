@@ -338,10 +338,16 @@ impl RaftNetwork for RaftTransport {
     }
 
     fn forward(&mut self, to: NodeId, forward: Forward) {
+        self.forward_all(to, vec![forward]);
+    }
+
+    fn forward_all(&mut self, to: NodeId, forwards: Vec<Forward>) {
         // Only a peer to dial has a task that sends what is queued.
         match self.peer(to).filter(|peer| lock(&peer.target).is_some()) {
-            Some(peer) => peer.forward(forward),
-            None => forward.reply.answer(Err(Unsent)),
+            Some(peer) => peer.forward(forwards),
+            None => forwards
+                .into_iter()
+                .for_each(|it| it.reply.answer(Err(Unsent))),
         }
     }
 }

@@ -2,13 +2,19 @@
 
 use std::collections::VecDeque;
 
-use bytes::Bytes;
+use bytes::{Buf, Bytes, BytesMut};
+
+/// Copies up to this length share allocations of [`SHARED`] bytes.
+const SHORT: usize = 1 << 10;
+const SHARED: usize = 8 << 10;
 
 /// Bytes received but not consumed.
 #[derive(Debug, Default)]
 pub(super) struct Chunks {
     chunks: VecDeque<Bytes>,
     len: usize,
+    /// The rest of the allocation that short copies share.
+    spare: BytesMut,
 }
 
 impl Chunks {
@@ -34,16 +40,30 @@ impl Chunks {
             let Some(chunk) = self.chunks.front_mut() else {
                 return false;
             };
-            let piece = chunk.split_to(chunk.len().min(rest.len()));
-            let (now, later) = std::mem::take(&mut rest).split_at_mut(piece.len());
-            now.copy_from_slice(&piece);
-            self.len -= piece.len();
+            let len = chunk.len().min(rest.len());
+            let (now, later) = std::mem::take(&mut rest).split_at_mut(len);
+            chunk.copy_to_slice(now);
+            self.len -= len;
             rest = later;
             if chunk.is_empty() {
                 self.chunks.pop_front();
             }
         }
         true
+    }
+
+    /// A copy of the next `len` bytes, which must be available.
+    pub(super) fn take_copy(&mut self, len: usize) -> Bytes {
+        if len == 0 || len > SHORT {
+            return self.take(len).concat().into();
+        }
+        if self.spare.capacity() < len {
+            self.spare = BytesMut::with_capacity(SHARED);
+        }
+        self.spare.resize(len, 0);
+        let mut copy = self.spare.split();
+        self.copy(&mut copy);
+        copy.freeze()
     }
 
     /// The next `len` bytes, which must be available, without copying.

@@ -204,9 +204,7 @@ impl ForwardAssembler {
         let Some((head, len)) = self.take_fixed()? else {
             return Ok(None);
         };
-        let mut body = vec![0; len];
-        self.chunks.copy(&mut body);
-        let body = Bytes::from(body);
+        let body = self.chunks.take_copy(len);
         Ok(Some(match head {
             ForwardHead::Request(request) => ForwardFrame::Request(request, body),
             ForwardHead::Reply(head) => ForwardFrame::Reply(head.id, outcome(head, body)?),

@@ -5,7 +5,6 @@ mod forwarding;
 mod traces;
 
 use std::collections::VecDeque;
-use std::sync::Arc;
 
 use super::{Cause, Driver, Now};
 use crate::core::Input;
@@ -156,11 +155,9 @@ impl<S: StateMachine, M: Medium, N: RaftNetwork> Driver<S, M, N> {
         if self.awaits_successor() {
             return self.queue_all(proposals);
         }
-        let error = Arc::new(self.refusal());
+
         let queued = std::mem::take(&mut self.proposals.queued).into_iter();
-        for proposal in queued.chain(proposals.drain(..)) {
-            self.forward_or_reject(now, proposal, &error);
-        }
+        self.forward_or_reject(now, queued.chain(proposals.drain(..)));
     }
 
     /// Why this node appends nothing.

@@ -4,30 +4,123 @@
 //! out of their answers, and the peer takes those of its own state machine. An earlier release cannot do that, and is
 //! limited to few proposals at a time instead.
 
-use std::sync::Arc;
 use std::sync::atomic::Ordering;
+use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use bytes::{Bytes, BytesMut};
 use quinn::{RecvStream, SendStream};
-use tokio::sync::mpsc;
+use tokio::sync::Notify;
 
+use crate::concurrency::lock;
 use crate::network::{
-    Forward, ForwardOutcome, ForwardReply, Forwarded, NetworkEvent, TAKES_OWN_RESPONSE, is_question,
+    Forward, ForwardOutcome, ForwardReply, NetworkEvent, TAKES_OWN_RESPONSE, is_question,
 };
-use crate::quic::credit::{Credits, Room};
 use crate::quic::limits::{FORWARD_BYTES, FORWARDS, FORWARDS_IN_FLIGHT, QUESTIONS, RESPONSE_BYTES};
 use crate::quic::link::Link;
 use crate::quic::send_queue::splice;
 use crate::quic::state::Shared;
 use crate::quic::stream::{End, READ_CHUNKS, read_some, write_all};
-use crate::wire::{ForwardAssembler, ForwardFrame, ForwardRequest, Kind, Malformed, encode_reply};
+use crate::wire::{
+    ForwardAssembler, ForwardFrame, ForwardRequest, FrameLimits, Kind, Malformed, encode_reply,
+};
 
-struct Answer {
-    id: u64,
-    answer: Forwarded,
-    /// The shares of the request and of its response, held until the answer is written.
-    rooms: (Room, Option<Room>),
+/// What a stream limits. Queries have a budget of their own, so that they do not wait for proposals.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Budget {
+    Proposals,
+    OfEarlierRelease,
+    Queries,
+    Responses,
+}
+
+/// A count and bytes for each [`Budget`].
+#[derive(Clone, Copy, Default)]
+struct Usage([(usize, usize); 4]);
+
+impl Usage {
+    fn add(&mut self, budget: Budget, len: usize) {
+        let (count, bytes) = &mut self.0[budget as usize];
+        *count += 1;
+        *bytes += len;
+    }
+
+    /// Adds `len` bytes if they fit. A single request or response always does.
+    fn try_add(&mut self, budget: Budget, len: usize) -> bool {
+        let (most, most_bytes) = match budget {
+            Budget::Proposals => (FORWARDS_IN_FLIGHT, FORWARD_BYTES),
+            Budget::OfEarlierRelease => (FORWARDS, FORWARD_BYTES),
+            Budget::Queries => (QUESTIONS, FORWARD_BYTES),
+            Budget::Responses => (FORWARDS_IN_FLIGHT, RESPONSE_BYTES),
+        };
+        let (count, bytes) = self.0[budget as usize];
+        let fits = count == 0 || (count < most && bytes + len <= most_bytes);
+        if fits {
+            self.add(budget, len);
+        }
+        fits
+    }
+
+    fn subtract(&mut self, other: Self) {
+        for (own, (count, bytes)) in self.0.iter_mut().zip(other.0) {
+            *own = (own.0 - count, own.1 - bytes);
+        }
+    }
+}
+
+/// Encoded answers that are written together.
+#[derive(Default)]
+struct Batch {
+    burst: Vec<Bytes>,
+    tail: BytesMut,
+    frames: u64,
+    /// What their requests and responses take of the budgets.
+    usage: Usage,
+}
+
+#[derive(Default)]
+struct State {
+    /// A request counts from when it is read until its answer is written.
+    usage: Usage,
+    batch: Batch,
+}
+
+/// The answers of one stream. Those that come after its end are dropped with it, and the peer takes their outcomes as
+/// unknown.
+struct Answers {
+    state: Mutex<State>,
+    limits: FrameLimits,
+    /// Signals the first answer of a batch.
+    ready: Notify,
+    written: Notify,
+}
+
+impl Answers {
+    fn held(&self, budget: Budget) -> usize {
+        let (count, bytes) = lock(&self.state).usage.0[budget as usize];
+        count + bytes
+    }
+
+    /// Adds the answer to request `id`, which took `len` bytes of `budget`.
+    fn add(&self, id: u64, budget: Budget, len: usize, mut outcome: ForwardOutcome) {
+        let State { usage, batch } = &mut *lock(&self.state);
+        if let ForwardOutcome::Applied { response, .. } = &mut outcome
+            && budget == Budget::Proposals
+            && !response.is_empty()
+        {
+            match usage.try_add(Budget::Responses, response.len()) {
+                true => batch.usage.add(Budget::Responses, response.len()),
+                false => *response = Bytes::new(),
+            }
+        }
+        let body = encode_reply(id, &outcome, &self.limits, &mut batch.tail);
+        splice(&body, &mut batch.burst, &mut batch.tail);
+        batch.usage.add(budget, len);
+        batch.frames += 1;
+        if batch.frames == 1 {
+            self.ready.notify_one();
+        }
+    }
 }
 
 /// Serves one stream until it ends.
@@ -37,11 +130,25 @@ pub(crate) async fn answer(
     send: &mut SendStream,
     recv: &mut RecvStream,
 ) -> End {
-    // Bounded by the limits on proposals and questions.
-    let (answers, mut queue) = mpsc::unbounded_channel();
+    let answers = Arc::new(Answers {
+        state: Mutex::default(),
+        limits: shared.frame_limits,
+        ready: Notify::new(),
+        written: Notify::new(),
+    });
+    let in_use = &shared.in_use;
+    in_use.declare("proposals that peers passed on", &answers, |it| {
+        it.held(Budget::Proposals) + it.held(Budget::OfEarlierRelease)
+    });
+    in_use.declare("questions of peers", &answers, |it| {
+        it.held(Budget::Queries)
+    });
+    in_use.declare("responses that peers have not read", &answers, |it| {
+        it.held(Budget::Responses)
+    });
     tokio::select! {
         end = take_requests(shared, link, recv, &answers) => end,
-        end = send_answers(shared, link, send, &mut queue) => end,
+        end = send_answers(link, send, &answers) => end,
     }
 }
 
@@ -49,24 +156,17 @@ async fn take_requests(
     shared: &Shared,
     link: &Link,
     recv: &mut RecvStream,
-    answers: &mpsc::UnboundedSender<Answer>,
+    answers: &Arc<Answers>,
 ) -> End {
-    // From when they are read until their answers are written. Questions do not wait for proposals.
-    let proposals = Credits::new(FORWARDS_IN_FLIGHT, FORWARD_BYTES);
-    let of_earlier_release = Credits::new(FORWARDS, FORWARD_BYTES);
-    let questions = Credits::new(QUESTIONS, FORWARD_BYTES);
-    let responses = Credits::new(FORWARDS_IN_FLIGHT, RESPONSE_BYTES);
-    for (what, credits) in [
-        ("proposals that peers passed on", &proposals),
-        ("proposals that peers passed on", &of_earlier_release),
-        ("questions of peers", &questions),
-        ("responses that peers have not read", &responses),
-    ] {
-        shared.in_use.declare(what, credits, Credits::held);
-    }
     let mut frames = ForwardAssembler::new(link.class, false, shared.frame_limits);
     let mut chunks = [const { Bytes::new() }; READ_CHUNKS];
     let (mut next_id, mut events) = (0, Vec::new());
+    let deliver = |events: &mut Vec<NetworkEvent>| {
+        let count = events.len() as u64;
+        link.frames_in.fetch_add(count, Ordering::Relaxed);
+        link.peer.counters.received(Kind::Forward, count);
+        shared.deliver(events);
+    };
     loop {
         match read_some(recv, &mut chunks).await {
             Ok(read) => read.for_each(|chunk| frames.feed(chunk)),
@@ -83,49 +183,34 @@ async fn take_requests(
                 Err(malformed) => break Some(End::Malformed(malformed)),
             };
             next_id = request.id.saturating_add(1);
-            link.frames_in.fetch_add(1, Ordering::Relaxed);
-            link.peer.counters.received(Kind::Forward, 1);
-            let (credits, responses) = match request.term {
-                _ if is_question(request.kind, &payload) => (&questions, None),
-                TAKES_OWN_RESPONSE => (&proposals, Some(Arc::clone(&responses))),
-                _ => (&of_earlier_release, None),
+            let budget = match request.term {
+                _ if is_question(request.kind, &payload) => Budget::Queries,
+                TAKES_OWN_RESPONSE => Budget::Proposals,
+                _ => Budget::OfEarlierRelease,
             };
-            let room = match credits.try_take(payload.len()) {
-                Some(room) => room,
-                None => {
-                    // Room is made by answers to what was read before.
-                    shared.deliver(&mut events);
-                    credits.take(payload.len()).await
-                }
-            };
-            let forward = forward_of(request, payload, room, responses, answers.clone());
+            while !lock(&answers.state).usage.try_add(budget, payload.len()) {
+                // Only answers to what was read before can free the budget.
+                deliver(&mut events);
+                answers.written.notified().await;
+            }
+            let forward = forward_of(request, payload, budget, Arc::clone(answers));
             let from = link.replica;
             events.push(NetworkEvent::Forward { from, forward });
         };
-        shared.deliver(&mut events);
+        deliver(&mut events);
         if let Some(end) = end {
             return end;
         }
     }
 }
 
-/// `responses` is the budget for its response, if that may be left out.
 fn forward_of(
     request: ForwardRequest,
     payload: Bytes,
-    room: Room,
-    responses: Option<Arc<Credits>>,
-    answers: mpsc::UnboundedSender<Answer>,
+    budget: Budget,
+    answers: Arc<Answers>,
 ) -> Forward {
-    let id = request.id;
-    let told = move |mut answer| {
-        let rooms = (
-            room,
-            responses.and_then(|it| fit_response(&mut answer, &it)),
-        );
-        // Fails if the stream has ended, which tells the peer that the outcome is unknown.
-        let _ = answers.send(Answer { id, answer, rooms });
-    };
+    let (id, len) = (request.id, payload.len());
     Forward {
         term: request.term,
         kind: request.kind,
@@ -133,53 +218,26 @@ fn forward_of(
         patience: Duration::from_millis(request.deadline_ms.into()),
         line: request.sequenced,
         waits: false,
-        reply: ForwardReply::new(told),
-    }
-}
-
-/// Takes room for the answer's response, or leaves the response out.
-fn fit_response(answer: &mut Forwarded, budget: &Arc<Credits>) -> Option<Room> {
-    match answer {
-        Ok(ForwardOutcome::Applied { response, .. }) if !response.is_empty() => {
-            let room = budget.try_take(response.len());
-            if room.is_none() {
-                *response = Bytes::new();
-            }
-            room
-        }
-        _ => None,
-    }
-}
-
-async fn send_answers(
-    shared: &Shared,
-    link: &Link,
-    send: &mut SendStream,
-    queue: &mut mpsc::UnboundedReceiver<Answer>,
-) -> End {
-    let mut burst = Vec::new();
-    loop {
-        let mut known = Vec::new();
-        if queue.recv_many(&mut known, FORWARDS_IN_FLIGHT).await == 0 {
-            return End::Stream("no answers");
-        }
-        // Holds the room until the answers are written.
-        let mut held = Vec::with_capacity(known.len());
-        let mut tail = BytesMut::new();
-        for Answer { id, answer, rooms } in known {
+        reply: ForwardReply::new(move |answer| {
             let outcome = answer.unwrap_or(ForwardOutcome::ShuttingDown);
-            let body = encode_reply(id, &outcome, &shared.frame_limits, &mut tail);
-            splice(&body, &mut burst, &mut tail);
-            held.push(rooms);
+            answers.add(id, budget, len, outcome);
+        }),
+    }
+}
+
+async fn send_answers(link: &Link, send: &mut SendStream, answers: &Answers) -> End {
+    loop {
+        answers.ready.notified().await;
+        let mut batch = std::mem::take(&mut lock(&answers.state).batch);
+        if !batch.tail.is_empty() {
+            batch.burst.push(batch.tail.freeze());
         }
-        if !tail.is_empty() {
-            burst.push(tail.freeze());
-        }
-        if let Err(end) = write_all(link, send, &mut burst, |_| ()).await {
+        if let Err(end) = write_all(link, send, &mut batch.burst, |_| ()).await {
             return end;
         }
-        let frames = held.len() as u64;
-        link.frames_out.fetch_add(frames, Ordering::Relaxed);
-        link.peer.counters.sent(Kind::ForwardReply, frames);
+        lock(&answers.state).usage.subtract(batch.usage);
+        answers.written.notify_one();
+        link.frames_out.fetch_add(batch.frames, Ordering::Relaxed);
+        link.peer.counters.sent(Kind::ForwardReply, batch.frames);
     }
 }

@@ -37,26 +37,26 @@ async fn write(link: &Link, send: &mut SendStream) -> End {
 
 async fn read(link: &Link, limits: FrameLimits, recv: &mut RecvStream) -> End {
     let mut frames = ForwardAssembler::new(link.class, true, limits);
+    let mut outcomes = Vec::new();
     let mut chunks = [const { Bytes::new() }; READ_CHUNKS];
     loop {
         match read_some(recv, &mut chunks).await {
             Ok(read) => read.for_each(|chunk| frames.feed(chunk)),
             Err(end) => return end,
         }
-        loop {
-            let answered = match frames.next_frame() {
-                Ok(None) => break,
-                Ok(Some(ForwardFrame::Reply(id, outcome))) => {
-                    link.frames_in.fetch_add(1, Ordering::Relaxed);
-                    link.peer.counters.received(Kind::ForwardReply, 1);
-                    link.peer.forwards.answered(id, outcome)
-                }
-                Ok(Some(ForwardFrame::Request(..))) => Err(Malformed::Order),
-                Err(malformed) => Err(malformed),
-            };
-            if let Err(malformed) = answered {
-                return End::Malformed(malformed);
+        let parsed = loop {
+            match frames.next_frame() {
+                Ok(None) => break Ok(()),
+                Ok(Some(ForwardFrame::Reply(id, outcome))) => outcomes.push((id, outcome)),
+                Ok(Some(ForwardFrame::Request(..))) => break Err(Malformed::Order),
+                Err(malformed) => break Err(malformed),
             }
+        };
+        let count = outcomes.len() as u64;
+        link.frames_in.fetch_add(count, Ordering::Relaxed);
+        link.peer.counters.received(Kind::ForwardReply, count);
+        if let Err(malformed) = link.peer.forwards.answered(outcomes.drain(..)).and(parsed) {
+            return End::Malformed(malformed);
         }
     }
 }

@@ -3,11 +3,12 @@
 //! The queue outlives connections, but no proposal is sent twice. When a stream ends, a proposal that
 //! was written without an answer has an unknown outcome; one that was not written is reported as unsent.
 
-use std::collections::{HashMap, VecDeque};
+use std::collections::VecDeque;
 use std::sync::Mutex;
 use std::time::{Duration, Instant};
 
 use bytes::{Bytes, BytesMut};
+use hashbrown::HashMap;
 use tokio::sync::Notify;
 
 use crate::concurrency::lock;
@@ -80,38 +81,24 @@ fn tell(answers: Answers) {
 }
 
 impl Forwards {
-    /// Queues a proposal or refuses it. True if it needs a new connection.
-    pub(crate) fn push(&self, forward: Forward) -> bool {
-        let now = Instant::now();
+    /// Queues or refuses each proposal. True if they need a new connection.
+    pub(crate) fn push(&self, forwards: impl IntoIterator<Item = Forward>) -> bool {
+        let (now, mut refused) = (Instant::now(), Answers::new());
         let mut state = lock(&self.state);
-        let (len, asks) = (forward.payload.len(), forward.is_question());
-        let refusal = if state.ended || state.refused_until.is_some_and(|until| now < until) {
-            Some(Err(Unsent))
-        } else if !forward.waits && !asks && state.is_full(len) {
-            let retry_after_ms = RETRY_MS;
-            Some(Ok(ForwardOutcome::Overloaded { retry_after_ms }))
-        } else {
-            None
-        };
-        if let Some(refusal) = refusal {
-            drop(state);
-            forward.reply.answer(refusal);
-            return false;
+        let (was_wanted, deadline) = (state.wanted, state.next_deadline);
+        for forward in forwards {
+            match state.refusal(&forward, now) {
+                Some(refusal) => refused.push((forward.reply, refusal)),
+                None => state.queue(forward, now),
+            }
         }
-        let deadline = now + forward.patience;
-        match asks {
-            true => state.waiting.push_front((forward, deadline)),
-            false => state.waiting.push_back((forward, deadline)),
-        }
-        state.bytes += len;
-        state.used = Some(now);
-        if state.next_deadline.is_none_or(|next| deadline < next) {
-            state.next_deadline = Some(deadline);
+        if state.next_deadline != deadline {
             self.earlier.notify_one();
         }
-        let dial = !std::mem::replace(&mut state.wanted, true);
+        let dial = state.wanted && !was_wanted;
         drop(state);
         self.pushed.notify_one();
+        tell(refused);
         dial
     }
 
@@ -199,7 +186,7 @@ impl Forwards {
                 continue;
             }
             let timeout = SILENCE + 3 * round_trip();
-            self.push(Forward::query(PROBE, timeout, drop));
+            self.push([Forward::query(PROBE, timeout, drop)]);
             for _ in 0..STEPS {
                 tokio::time::sleep(timeout / STEPS).await;
             }
@@ -223,27 +210,33 @@ impl Forwards {
         }
     }
 
-    pub(crate) fn answered(&self, id: u64, outcome: ForwardOutcome) -> Result<(), Malformed> {
+    pub(crate) fn answered(
+        &self,
+        outcomes: impl IntoIterator<Item = (u64, ForwardOutcome)>,
+    ) -> Result<(), Malformed> {
+        let (now, mut outcomes) = (Instant::now(), outcomes.into_iter());
+        let mut answers = Answers::with_capacity(outcomes.size_hint().0);
         let mut state = lock(&self.state);
-        if id >= state.next_id {
-            return Err(Malformed::Order);
-        }
-        let sent = state.in_flight.remove(&id);
-        let bytes = sent.as_ref().map_or(0, |sent| sent.bytes);
-        state.bytes -= bytes;
-        state.sent_bytes -= bytes;
-        state.used = Some(Instant::now());
-        state.is_silent = false;
+        let result = outcomes.try_for_each(|(id, outcome)| {
+            if id >= state.next_id {
+                return Err(Malformed::Order);
+            }
+            (state.used, state.is_silent) = (Some(now), false);
+            // None if it was answered at its deadline.
+            if let Some(sent) = state.in_flight.remove(&id) {
+                state.bytes -= sent.bytes;
+                state.sent_bytes -= sent.bytes;
+                answers.push((sent.reply, Ok(outcome)));
+            }
+            Ok(())
+        });
         let more = !state.waiting.is_empty();
         drop(state);
         if more {
             self.pushed.notify_one();
         }
-        // None if it was answered at its deadline.
-        if let Some(sent) = sent {
-            sent.reply.answer(Ok(outcome));
-        }
-        Ok(())
+        tell(answers);
+        result
     }
 
     /// Returns once the connection was idle for a while, and marks it as not needed.
@@ -265,6 +258,30 @@ impl Forwards {
 }
 
 impl State {
+    fn refusal(&self, forward: &Forward, now: Instant) -> Option<Forwarded> {
+        if self.ended || self.refused_until.is_some_and(|until| now < until) {
+            return Some(Err(Unsent));
+        }
+        let is_over =
+            !forward.waits && !forward.is_question() && self.is_full(forward.payload.len());
+        is_over.then_some(Ok(ForwardOutcome::Overloaded {
+            retry_after_ms: RETRY_MS,
+        }))
+    }
+
+    fn queue(&mut self, forward: Forward, now: Instant) {
+        let deadline = now + forward.patience;
+        self.bytes += forward.payload.len();
+        match forward.is_question() {
+            true => self.waiting.push_front((forward, deadline)),
+            false => self.waiting.push_back((forward, deadline)),
+        }
+        (self.used, self.wanted) = (Some(now), true);
+        if self.next_deadline.is_none_or(|next| deadline < next) {
+            self.next_deadline = Some(deadline);
+        }
+    }
+
     /// Returns whether anything waits for a former leader.
     fn begin_probe(&mut self) -> bool {
         self.is_silent = true;
@@ -376,7 +393,7 @@ mod tests {
     /// Pushes a proposal. Returns whether it needs a connection, and its answer.
     fn push(forwards: &Forwards) -> (bool, Receiver<Forwarded>) {
         let (told, answer) = channel();
-        let dials = forwards.push(Forward {
+        let dials = forwards.push([Forward {
             term: 1,
             kind: EntryKind::Command,
             payload: Bytes::from_static(b"a"),
@@ -384,7 +401,7 @@ mod tests {
             line: None,
             waits: false,
             reply: ForwardReply::new(move |answer| drop(told.send(answer))),
-        });
+        }]);
         (dials, answer)
     }
 
@@ -415,7 +432,7 @@ mod tests {
             assert_eq!(sent, FORWARDS as u64);
             // Half have an answer when the connection ends.
             for id in numbers..numbers + sent / 2 {
-                let answered = forwards.answered(id, ForwardOutcome::ShuttingDown);
+                let answered = forwards.answered([(id, ForwardOutcome::ShuttingDown)]);
                 assert_eq!(answered, Ok(()));
             }
             numbers += sent;
@@ -426,7 +443,7 @@ mod tests {
             assert_eq!(lost.count(), FORWARDS / 2);
             assert_eq!(forwards.queued(), 0);
             // A late answer changes nothing.
-            let late = forwards.answered(numbers - 1, ForwardOutcome::ShuttingDown);
+            let late = forwards.answered([(numbers - 1, ForwardOutcome::ShuttingDown)]);
             assert_eq!((late, forwards.queued()), (Ok(()), 0));
         }
     }
@@ -462,10 +479,13 @@ mod tests {
         assert!(!ends_within(SILENCE / 2).await);
         for probe in 2..6 {
             assert_eq!(write(), 1);
-            assert_eq!(forwards.answered(probe, ForwardOutcome::Deadline), Ok(()));
+            assert_eq!(
+                forwards.answered([(probe, ForwardOutcome::Deadline)]),
+                Ok(())
+            );
             assert!(!ends_within(SILENCE).await);
         }
-        assert_eq!(forwards.answered(0, ForwardOutcome::Overtaking), Ok(()));
+        assert_eq!(forwards.answered([(0, ForwardOutcome::Overtaking)]), Ok(()));
         assert_eq!(slow.try_recv(), Ok(Ok(ForwardOutcome::Overtaking)));
         let queued = push(&forwards).1;
         assert!(ends_within(2 * SILENCE).await);
@@ -513,7 +533,7 @@ mod tests {
             self.numbers += 1;
             let (number, len) = (self.numbers, payload.len());
             let (asks, waits) = (random.up_to(9) == 0, random.up_to(3) == 0);
-            let dials = self.real.push(Forward {
+            let dials = self.real.push([Forward {
                 term: number,
                 kind: [EntryKind::Command, EntryKind::System][usize::from(asks)],
                 payload,
@@ -521,7 +541,7 @@ mod tests {
                 line: None,
                 waits,
                 reply: ForwardReply::new(move |answer| drop(told.send((number, answer)))),
-            });
+            }]);
             if self.refuses || (!asks && !waits && is_full(self.all(), len, FORWARDS)) {
                 let full = ForwardOutcome::Overloaded { retry_after_ms: 10 };
                 let refusal = if self.refuses { Err(Unsent) } else { Ok(full) };
@@ -557,7 +577,7 @@ mod tests {
 
         fn answer(&mut self, id: u64) {
             let outcome = ForwardOutcome::SessionStale { floor: id };
-            let taken = self.real.answered(id, outcome.clone()).is_ok();
+            let taken = self.real.answered([(id, outcome.clone())]).is_ok();
             assert_eq!(taken, id < self.ids, "only what was sent has an answer");
             self.used |= taken;
             let sent = self.sent.remove(&id);

@@ -29,22 +29,38 @@ use crate::types::{EntryKind, Micros, NodeId, ReplicaId};
 use crate::wal::Medium;
 
 impl<S: StateMachine, M: Medium, N: RaftNetwork> Driver<S, M, N> {
-    /// Forwards a proposal that cannot be appended here, if its caller wants that and there is a leader.
+    /// Forwards the proposals that cannot be appended here, if their callers want that and there is a leader.
     pub(super) fn forward_or_reject(
         &mut self,
         now: Now,
-        mut proposal: PendingProposal<S::Response>,
-        error: &Arc<ProposeError>,
+        proposals: impl Iterator<Item = PendingProposal<S::Response>>,
     ) {
-        let leader = match &**error {
-            ProposeError::NotLeader(hint) if proposal.forward => {
-                hint.node.filter(|node| *node != self.shared.me.node)
-            }
+        let error = Arc::new(self.refusal());
+        let leader = match &*error {
+            ProposeError::NotLeader(hint) => hint.node.filter(|node| *node != self.shared.me.node),
             _ => None,
         };
-        let Some(leader) = leader else {
-            return proposal.answer(Err(ProposeError::clone(error)));
-        };
+        let mut batch = Vec::with_capacity(proposals.size_hint().0);
+        for proposal in proposals {
+            match leader.filter(|_| proposal.forward) {
+                Some(leader) => self.add_forward(now, leader, proposal, &error, &mut batch),
+                None => proposal.answer(Err(ProposeError::clone(&error))),
+            }
+        }
+        if let Some(leader) = leader.filter(|_| !batch.is_empty()) {
+            self.network.forward_all(leader, batch);
+        }
+    }
+
+    /// Adds a proposal to the batch for the leader, or refuses it. Its caller gets `error` if it cannot be sent.
+    fn add_forward(
+        &self,
+        now: Now,
+        leader: NodeId,
+        mut proposal: PendingProposal<S::Response>,
+        error: &Arc<ProposeError>,
+        batch: &mut Vec<Forward>,
+    ) {
         let left = proposal.deadline.saturating_sub(now.mono);
         if left == 0 {
             return proposal.answer(Err(ProposeError::Deadline));
@@ -87,7 +103,7 @@ impl<S: StateMachine, M: Medium, N: RaftNetwork> Driver<S, M, N> {
                 inbox.put(|queues| queues.leader_answers.push(answer));
             }),
         };
-        self.network.forward(leader, forward);
+        batch.push(forward);
     }
 
     /// Sends the applier's answers to other nodes, and takes those of the leader, which also say what is committed.
