@@ -101,6 +101,15 @@ fn snapshots_follow_the_thresholds_and_leave_a_tail() {
     assert_eq!(bed.snapshots_during(node, 6, 1), [12]);
 }
 
+/// The log waited for an eighth of `keep_tail_entries`, however large they were.
+#[test]
+fn a_few_large_entries_are_compacted() {
+    let (mut bed, node) = led_with(&[1], |it| it.keep_tail_bytes = 1 << 20);
+    bed.snapshots_during(node, 5, 1_800_000);
+    bed.request_snapshot(node);
+    assert_eq!(bed.log_start(node), 7);
+}
+
 #[test]
 fn a_snapshot_that_cannot_be_written_is_tried_again_each_second() {
     let (mut bed, node) = led_with(&[1], |it| it.every_entries = 3);

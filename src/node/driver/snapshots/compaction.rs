@@ -11,6 +11,8 @@ use crate::wal::Medium;
 
 /// Bytes of entries that are counted together.
 const PIECE: u64 = 64 << 10;
+/// Bytes of entries that are worth a compaction, however few they are. No segment is smaller.
+const STEP_BYTES: u64 = 8 << 20;
 /// Election timeouts after which a silent peer does not delay compaction any more.
 const SILENCE: Micros = 10;
 
@@ -76,7 +78,8 @@ impl<S: StateMachine, M: Medium, N: RaftNetwork> Driver<S, M, N> {
         let wanted = wanted.min(needed.max(least)).min(exported);
         let start = self.core.log_start().index;
         // Each step updates META.
-        if wanted < start + (options.keep_tail_entries / 8).max(1) {
+        let are_few = wanted < start + options.keep_tail_entries / 8;
+        if wanted <= start || (are_few && self.snapshots.tail.begins(wanted, STEP_BYTES) <= start) {
             return;
         }
         let Some(term) = self.core.term_at(wanted) else {
