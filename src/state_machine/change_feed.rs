@@ -2,6 +2,8 @@
 //!
 //! It stands beside the state: neither a response nor the digest depends on whether changes are recorded.
 
+pub(super) mod packed;
+
 use std::borrow::Cow;
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt::{self, Display, Write};
@@ -279,6 +281,11 @@ impl Changes {
     /// Index of the last entry that changed anything.
     pub(crate) fn last_index(&self) -> Option<LogIndex> {
         self.recorded.last().map(|record| record.at.0)
+    }
+
+    /// Log time of that entry.
+    pub(crate) fn last_time_us(&self) -> Option<Micros> {
+        self.recorded.last().map(|record| record.at.1)
     }
 
     /// Keys and values of the records that were [`put`](Self::put).

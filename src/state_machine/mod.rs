@@ -6,6 +6,7 @@ mod disk;
 mod in_memory;
 mod scratch;
 
+pub(crate) use change_feed::packed::PackedChanges;
 pub use change_feed::{Cause, Change, Changes, RecordEncoder};
 pub(crate) use disk::{Apply, ExportParts, Exported, Hooks, PROGRESS, Store};
 pub use disk::{Batch, DiskStateMachine, OnDisk, RecordChange, StoreError};

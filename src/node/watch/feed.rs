@@ -159,7 +159,7 @@ impl Feed {
         match state.topics.take(cursor.topic, &mut cursor.at) {
             NextSegment::None => Next::Nothing(state.index, state.time_us),
             NextSegment::Segment(number) => match state.history.get(number) {
-                Some(segment) => Next::Segment(Arc::clone(segment)),
+                Some(segment) => Next::Segment(segment),
                 None => Next::Behind,
             },
             NextSegment::Behind => Next::Behind,
@@ -201,7 +201,7 @@ impl Feed {
         match state.history.get(next) {
             Some(segment) => {
                 *number = Some(next + 1);
-                Next::Segment(Arc::clone(segment))
+                Next::Segment(segment)
             }
             None => Next::Behind,
         }

@@ -3,22 +3,38 @@
 use std::collections::VecDeque;
 use std::sync::Arc;
 
-use crate::state_machine::Changes;
-use crate::types::LogIndex;
+use crate::state_machine::{Changes, PackedChanges};
+use crate::types::{LogIndex, Micros};
 
 /// Changes that were published together.
 pub(super) type Segment = Arc<Changes>;
 
-/// What a segment takes besides its changes: its counts, its place in the queue, and the allocator's share of its
-/// buffers. At a low rate most segments hold one change, and this is a quarter of their memory.
-const OVERHEAD: usize = 64;
+/// Segments of this age are packed, since only a watcher that resumes still reads them. Under heavy load the history
+/// does not reach back that far, so packing costs no throughput.
+const PACKED_AFTER: Micros = 30_000_000;
+/// Larger segments are not packed, because that happens under the feed's lock.
+const LARGEST_PACKED: usize = 64 << 10;
+
+struct Kept {
+    form: Form,
+    last_index: Option<LogIndex>,
+    /// What it counts towards the limit, which packing does not change.
+    bytes: usize,
+}
+
+enum Form {
+    Whole(Segment),
+    Packed(PackedChanges),
+}
 
 /// The newest changes, up to a limit in bytes.
 pub(super) struct History {
     limit: usize,
     /// The history has every change after this index.
     start: LogIndex,
-    segments: VecDeque<Segment>,
+    segments: VecDeque<Kept>,
+    /// How many of the first segments are past the age for packing.
+    aged: usize,
     /// The number of the first segment.
     first: u64,
     bytes: usize,
@@ -30,6 +46,7 @@ impl History {
             limit,
             start,
             segments: VecDeque::new(),
+            aged: 0,
             first: 0,
             bytes: 0,
         }
@@ -40,22 +57,43 @@ impl History {
         self.start = start;
         self.first = self.next();
         self.segments.clear();
-        self.bytes = 0;
+        (self.bytes, self.aged) = (0, 0);
     }
 
     /// Adds a segment and returns its number.
     pub(super) fn push(&mut self, changes: Changes) -> u64 {
         let number = self.next();
-        self.bytes += changes.size() + OVERHEAD;
-        self.segments.push_back(Arc::new(changes));
+        let (bytes, now) = (changes.size(), changes.last_time_us().unwrap_or_default());
+        self.bytes += bytes;
+        self.segments.push_back(Kept {
+            last_index: changes.last_index(),
+            form: Form::Whole(Arc::new(changes)),
+            bytes,
+        });
         while self.bytes > self.limit
             && let Some(oldest) = self.segments.pop_front()
         {
-            self.bytes -= oldest.size() + OVERHEAD;
+            self.bytes -= oldest.bytes;
+            self.aged = self.aged.saturating_sub(1);
             self.first += 1;
-            self.start = oldest.last_index().unwrap_or(self.start);
+            self.start = oldest.last_index.unwrap_or(self.start);
         }
+        self.pack_before(now.saturating_sub(PACKED_AFTER));
         number
+    }
+
+    /// Packs two segments for each new one at most, which catches up without a long pause.
+    fn pack_before(&mut self, time: Micros) {
+        for kept in self.segments.range_mut(self.aged..).take(2) {
+            match &kept.form {
+                Form::Whole(changes) if changes.last_time_us() >= Some(time) => return,
+                Form::Whole(changes) if kept.bytes <= LARGEST_PACKED => {
+                    kept.form = Form::Packed(PackedChanges::new(changes));
+                }
+                _ => {}
+            }
+            self.aged += 1;
+        }
     }
 
     /// The number of the next segment.
@@ -68,14 +106,17 @@ impl History {
     }
 
     /// `None` if the segment was dropped, or does not exist yet.
-    pub(super) fn get(&self, number: u64) -> Option<&Segment> {
+    pub(super) fn get(&self, number: u64) -> Option<Segment> {
         let nth = number.checked_sub(self.first)?;
-        self.segments.get(usize::try_from(nth).ok()?)
+        Some(match &self.segments.get(usize::try_from(nth).ok()?)?.form {
+            Form::Whole(segment) => Arc::clone(segment),
+            Form::Packed(packed) => Arc::new(packed.unpack()),
+        })
     }
 
     /// The number of the first segment with a change after `index`.
     pub(super) fn after(&self, index: LogIndex) -> u64 {
-        let older = |segment: &Segment| segment.last_index() <= Some(index);
+        let older = |kept: &Kept| kept.last_index <= Some(index);
         self.first + self.segments.partition_point(older) as u64
     }
 }
@@ -93,6 +134,29 @@ mod tests {
             changes.end();
         }
         changes
+    }
+
+    #[test]
+    fn old_segments_are_packed_and_still_found() {
+        // Their time is their index.
+        let nth = |nth: u64| changes(nth * PACKED_AFTER / 2..=nth * PACKED_AFTER / 2, 10);
+        let mut history = History::new(0, 8 * nth(0).size());
+        for number in 0..12 {
+            history.push(nth(number));
+        }
+        let is_packed = |kept: &&Kept| matches!(kept.form, Form::Packed(_));
+        assert_eq!(history.segments.iter().filter(is_packed).count(), 5);
+        assert!(history.get(3).is_none());
+        for number in 4..12 {
+            assert_eq!(history.after(number * PACKED_AFTER / 2 - 1), number);
+            assert!(
+                history
+                    .get(number)
+                    .expect("kept")
+                    .iter()
+                    .eq(nth(number).iter())
+            );
+        }
     }
 
     #[test]
