@@ -29,8 +29,9 @@ use crate::types::{LogId, LogIndex, Micros};
 /// expensive, see [`state_view`].
 const RECOVERY_BYTES: usize = 8 << 20;
 
-/// Capacity for changes that is kept for the next entries, bytes.
-const KEPT_CHANGES: usize = 1 << 20;
+/// Capacity for changes that is kept for the next entries, bytes. It holds a batch of large commands, for each of which
+/// the buffers would otherwise grow again.
+const KEPT_CHANGES: usize = 16 << 20;
 
 /// If an entry takes longer than this on average, a view is offered after each batch, so that readers need not wait
 /// for the next slow command.
