@@ -23,7 +23,7 @@ const STANDING: u32 = 3;
 /// The window does not grow while packets wait this long in a queue: the link is full, and heartbeats wait there too.
 const LONG_QUEUE: Duration = Duration::from_millis(10);
 /// A smaller window grows despite such a queue, so that other traffic cannot starve the cluster.
-const SMALL_WINDOW: u64 = 256 << 10;
+const SMALL_WINDOW: u64 = 128 << 10;
 /// No window grows at this wait, which comes close to the default election timeout.
 const LONGEST_QUEUE: Duration = Duration::from_millis(100);
 /// No connection can use more, and it would take many round trips to shrink once there is congestion.

@@ -85,7 +85,7 @@ async fn events_and_the_status_at_a_unix_socket_show_a_peer_that_goes_and_return
 
 #[tokio::test]
 async fn a_transfer_at_the_operator_socket_of_a_follower_names_the_socket_that_works() {
-    let _turn = common::waiting_turn();
+    let _turn = waiting_turn();
     let places = Places::new(2);
     let socket = |id| places.dir(id).with_extension("sock");
     let (mut nodes, mut edges) = (Vec::new(), Vec::new());
@@ -95,7 +95,12 @@ async fn a_transfer_at_the_operator_socket_of_a_follower_names_the_socket_that_w
             .expect("a port");
         let endpoint = format!("http://{}", listener.local_addr().expect("bound"));
         let cluster = places.cluster(id).client_endpoint(endpoint);
-        let node = RaftNode::new(patient(id), RouterStateMachine::new(), cluster).await;
+        let node = RaftNode::new(
+            patient(id),
+            conveyor_raft::RouterStateMachine::new(),
+            cluster,
+        )
+        .await;
         let node = watched(node.expect("starts"));
         let edge = EdgeBuilder::new(EdgeOptions::new(EdgeSecurity::PlainLoopback {
             role: Role::Writer,

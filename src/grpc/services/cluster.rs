@@ -161,7 +161,7 @@ impl<S: StateMachine> Upgrade for ClusterService<S> {
         match self.node.finalize_upgrade(deadline.left()).await {
             Ok(status) => Ok(Response::new(status)),
             Err(error @ UpgradeError::Unknown) => {
-                Err(deadline_passed(&error.to_string(), Certainty::Unknown))
+                Err(deadline_passed(error.to_string(), Certainty::Unknown))
             }
             Err(error @ UpgradeError::NotReady(_)) => {
                 let detail = ChangeRefused {

@@ -85,6 +85,10 @@ impl OpenraftCluster {
             let led = node.wait(TIMEOUT).current_leader(0, "it leads").await;
             led.expect("the first node leads");
         }
+        // It refuses commands until a quorum has answered it.
+        let leader = nodes[0].0.wait(TIMEOUT);
+        let applied = leader.applied_index_at_least(Some(1), "it commits").await;
+        applied.expect("the leader commits its first entry");
         Self {
             nodes,
             command: Command(vec![0x5a; bytes].into()),
