@@ -4,6 +4,9 @@
 //! answer to the one before, but at most for a fraction of the mean round trip: a near peer gets one large
 //! append at a time, a distant one a pipeline. Under load the pipeline thins out, since large appends cost less
 //! processor time. Entries that did not fit an append follow at once.
+//!
+//! A peer stores an append only once all of it has arrived. So a distant peer gets a burst in small appends, and syncs
+//! the first while the others travel. They grow with the bytes in flight, so that the window can still fill.
 
 use std::collections::VecDeque;
 
@@ -17,6 +20,10 @@ const DEPTH: Micros = 16;
 const PACE: Micros = 2_000;
 /// A peer is near if it has ever answered in less than this time, in microseconds.
 const NEAR: Micros = 1_000;
+/// A peer is distant if it has never answered in less than this time, in microseconds. Its pipeline is twice as deep.
+const DISTANT: Micros = 10_000;
+/// An append to a distant peer may have this many bytes, or the fraction `1 / DEPTH` of those in flight.
+const DISTANT_APPEND: usize = 32 << 10;
 /// A peer is busy while its answers take more than so many times as long as its fastest.
 const BUSY: Micros = 2;
 /// The weight of one answer in the moving mean is 1 / SMOOTHING.
@@ -58,7 +65,10 @@ impl Window {
 
     /// Limit on entry bytes of the next append; none while the window is full.
     pub(super) fn room(&self, settings: &Settings) -> Option<usize> {
-        let room = settings.max_inflight_bytes.saturating_sub(self.bytes);
+        let mut room = settings.max_inflight_bytes.saturating_sub(self.bytes);
+        if self.least_answer_time >= Some(DISTANT) {
+            room = room.min(DISTANT_APPEND.max(self.bytes / DEPTH as usize));
+        }
         (self.appends.len() < settings.max_inflight_appends && room > 0).then_some(room)
     }
 
@@ -74,6 +84,7 @@ impl Window {
     fn pace(&self) -> Micros {
         let mean = self.mean_answer_time;
         match self.least_answer_time {
+            Some(least) if least >= DISTANT && mean <= BUSY * least => mean / (2 * DEPTH),
             Some(least) if least >= NEAR && mean <= BUSY * least => mean / DEPTH,
             _ => PACE.max(mean / DEPTH),
         }

@@ -76,9 +76,9 @@ fn the_pace_follows_the_time_that_answers_take() {
         (100, 100, 10_000, 0),
         (500, 500, 2_000, 250),
         (2_000, 2_000, 5_000, 50),
-        (20_000, 20_000, 800, 600),
-        (50_000, 50_000, 330, 1_600),
-        (200_000, 200_000, 90, 6_300),
+        (20_000, 20_000, 1_600, 300),
+        (50_000, 50_000, 660, 800),
+        (200_000, 200_000, 180, 3_150),
         // Load, and not distance, makes these answers slow.
         (900, 1_600, 625, 800),
         (2_000, 5_000, 500, 1_000),
@@ -110,6 +110,28 @@ fn a_peer_is_busy_once_its_mean_answer_takes_more_than_twice_its_fastest() {
         window.answered(2_000, 0);
         window.answered(second, 1);
         assert_eq!(window.next_send_at(), pace, "after {second} us");
+    }
+}
+
+#[test]
+fn a_distant_peer_gets_small_appends_that_still_fill_the_window() {
+    let mut settings = settings();
+    settings.max_inflight_bytes = 4 << 20;
+    for (answer, first) in [(9_999, 4 << 20), (10_000, 32 << 10)] {
+        let mut window = Window::default();
+        window.sent(empty_append(0), false);
+        window.answered(answer, 0);
+        assert_eq!(window.room(&settings), Some(first));
+        while let Some(bytes) = window.room(&settings) {
+            window.sent(
+                Inflight {
+                    bytes,
+                    ..empty_append(1)
+                },
+                true,
+            );
+        }
+        assert_eq!(window.bytes(), 4 << 20);
     }
 }
 

@@ -17,7 +17,7 @@ use crate::network::Network;
 const BITS_PER_SECOND: u64 = 100_000_000;
 const QUEUES_MS: [usize; 2] = [5, 120];
 const LEAD: Duration = Duration::from_secs(3);
-const SPAN: Duration = Duration::from_secs(30);
+const SPAN: Duration = Duration::from_secs(60);
 
 /// A TCP flow that sends as fast as it can until it is dropped.
 struct Flow(TcpStream);
