@@ -37,9 +37,8 @@ pub(crate) async fn start(args: &[String]) -> Result<(RaftNode, Edge), Box<dyn E
         _ => Cluster::new(dir.join("log"), credentials, own.parse()?, peers),
     };
     let cluster = cluster.client_endpoint(format!("http://{}", listener.local_addr()?));
-    // So that a trial runs in a container. Leave it out for real data.
     let log = conveyor_raft::wal::LogOptions {
-        allow_unsupported_fs: true,
+        allow_unsupported_fs: true, // For a trial in a container. Leave it out for real data.
         ..Default::default()
     };
     let builder = RaftNode::builder(config).log(log);

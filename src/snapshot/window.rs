@@ -81,6 +81,11 @@ impl ChunkWindow {
         self.has_begun() && self.next < self.len && self.next - self.needed < size
     }
 
+    /// Sends no more chunks for this offer.
+    pub(crate) fn close(&mut self) {
+        self.len = 0;
+    }
+
     /// Takes the offset and length of the next chunk.
     pub(crate) fn take(&mut self) -> Option<(u64, usize)> {
         self.is_open().then(|| {

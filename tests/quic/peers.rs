@@ -463,7 +463,7 @@ fn streams_beyond_the_limit_are_not_granted() {
 fn every_class_gets_its_window_with_the_hello() {
     let bed = Bed::new();
     let bytes = vec![0; 8 << 20];
-    for (class, kib) in LinkClass::ALL.into_iter().zip([160, 4096, 1024, 4096]) {
+    for (class, kib) in LinkClass::ALL.into_iter().zip([160, 4096, 4096, 4096]) {
         let mut hello = bed.hello();
         hello.class = class as u8;
         let mut peer = bed.greet(&hello).expect("let in");

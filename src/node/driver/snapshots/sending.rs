@@ -164,6 +164,10 @@ impl<S: StateMachine, M: Medium, N: RaftNetwork> Driver<S, M, N> {
             Err(error) => {
                 let why = error.to_string();
                 tracing::error!(node = self.shared.me.node, why, "a snapshot cannot be read");
+                // The peer would drop the chunks behind this one.
+                if let Some((_, window)) = self.snapshots.sending.to.get_mut(&to) {
+                    window.close();
+                }
                 self.snapshots.wanted = true;
             }
         }
