@@ -1,12 +1,14 @@
 //! The load of Conveyor as it is shipped: a heartbeat of each sidecar every 10 s, and the operator's reconciles.
 
-use crate::calls::{Call, create_pipeline};
+use crate::calls::{Call, REPLICAS, create_pipeline};
 use crate::generator::{Fleet, IN_FLIGHT};
 use crate::load::observe;
 use crate::options::{Options, Side};
 use crate::report::{Table, thousands};
 
 const SIDECARS_PER_PIPELINE: u32 = 20;
+/// The most replicas that a stage behind the source gets.
+const TARGETS: u32 = 16;
 /// The seconds between two heartbeats, in which the whole fleet is heard once.
 const PERIOD: f64 = 10.0;
 
@@ -20,7 +22,7 @@ const SITUATIONS: [(&str, f64, usize); 3] = [
 
 pub(crate) fn run(side: &Side, options: &Options) -> Table {
     let heading = [
-        "pipelines a sidecar",
+        "pipelines with the same sidecars",
         "situation",
         "calls a second",
         "refused",
@@ -34,7 +36,20 @@ pub(crate) fn run(side: &Side, options: &Options) -> Table {
     Table::new(&heading, rows)
 }
 
-/// Each sidecar runs a stage of `sharing` pipelines.
+/// The assignments of one pipeline on each pool.
+fn assignments(sidecars: u32, pools: u32) -> u32 {
+    let mut replicas = vec![[0; 3]; pools as usize];
+    for sidecar in 0..sidecars as usize {
+        let pool = sidecar / REPLICAS.len() % pools as usize;
+        replicas[pool][REPLICAS[sidecar % REPLICAS.len()]] += 1;
+    }
+    let used = |[sources, transforms, sinks]: [u32; 3]| {
+        sources + transforms.min(TARGETS) + sinks.min(TARGETS)
+    };
+    replicas.into_iter().map(used).sum()
+}
+
+/// Each pool of sidecars offers the stages of `sharing` pipelines.
 fn measure(side: &Side, sharing: u32, options: &Options) -> [Vec<String>; 3] {
     let sidecars = options.connections as u32;
     let pools = sidecars.div_ceil(SIDECARS_PER_PIPELINE * sharing);
@@ -43,7 +58,7 @@ fn measure(side: &Side, sharing: u32, options: &Options) -> [Vec<String>; 3] {
     fleet.add_bare_sidecars(sidecars, pools);
     let creations = pipelines.clone().map(|it| create_pipeline(it, it % pools));
     fleet.command(creations, IN_FLIGHT);
-    fleet.await_assignments(sidecars * sharing);
+    fleet.await_assignments(assignments(sidecars, pools) * sharing);
     let seconds = if options.is_test {
         options.seconds
     } else {
