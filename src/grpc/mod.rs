@@ -6,8 +6,8 @@
 //! | | reads, lists, watches | reader |
 //! | `conveyor.raft.v1.Machine` | in its place [for other state machines](EdgeBuilder::serve_machine): commands and queries as bytes | writer, reader |
 //! | `conveyor.raft.v1.Cluster` | status, members | reader |
-//! | `conveyor.raft.v1.Upgrade` | finalising a held upgrade | operator |
 //! | | membership changes, leadership transfer, snapshots | operator |
+//! | `conveyor.raft.v1.Upgrade` | finalising a held upgrade | operator |
 //! | `conveyor.raft.v1.Backup` | backups of the state | operator |
 //! | [`conveyor_etl.*`](crate::conveyor), `conveyor.raft.v1.Fleet` | the control plane of Conveyor's own programs | writer, backups operator |
 //! | [your own](EdgeBuilder::add_service) | | your choice |
