@@ -125,15 +125,18 @@ fn idle_connections_survive_different_idle_timeouts() {
         ..options(&certs, 2)
     });
     one.transport.set_peers(&[two.peer()]);
-    // The first one ends, since the peer's settings were unknown. A busy machine may end others, but not every one.
+    one.up(vec![2]);
+    let observer = one.transport.observer();
+    // One that was dialled before the peer's settings were known ends. A busy machine may end others, but not every one.
     let survived = (0..10).any(|_| {
-        one.up(vec![2]);
+        let were_up = observer.stats().len() >= 2;
         let end = Instant::now() + 3 * short;
-        let mut events = std::iter::from_fn(|| {
+        let events = std::iter::from_fn(|| {
             let left = end.saturating_duration_since(Instant::now());
             one.events.recv_timeout(left).ok()
         });
-        !events.any(|event| matches!(event, NetworkEvent::Down { .. }))
+        let downs = events.filter(|it| matches!(it, NetworkEvent::Down { .. }));
+        downs.count() == 0 && were_up
     });
     assert!(survived);
 }

@@ -76,8 +76,10 @@ async fn start() -> (Three, Faults) {
 async fn a_join_that_a_silent_leader_holds_is_repeated_at_the_next_one() {
     let _turn = waiting_turn();
     let (three, faults) = start().await;
-    let follower = three.followers().await[0];
-    let (edge, channel) = three.edge_of(follower, ClientRole::Writer).await;
+    let followers = three.followers().await;
+    let (edge, channel) = three.edge_of(followers[0], ClientRole::Writer).await;
+    // A leader without an edge assigns no partitions, for which the join waits.
+    let (other, _) = three.edge_of(followers[1], ClientRole::Writer).await;
     let mut registry = ServiceRegistryClient::new(channel);
     register(&mut registry, "a").await;
     faults.hide(three.settle().await.id(), |_| true);
@@ -85,6 +87,7 @@ async fn a_join_that_a_silent_leader_holds_is_repeated_at_the_next_one() {
     request.set_timeout(Duration::from_secs(60));
     registry.join_group(request).await.expect("joined");
     faults.heal();
+    other.shutdown().await;
     edge.shutdown().await;
     three.stop().await;
 }
