@@ -33,13 +33,10 @@ pub(super) fn failure(bed: &Bed, node: NodeId) -> Option<String> {
 
 /// Proposes `command`, which makes state machines panic, until those of `nodes` have stopped. Its index.
 pub(super) fn poison(bed: &mut Bed, leader: NodeId, command: &str, nodes: &[NodeId]) -> LogIndex {
-    let hook = std::panic::take_hook();
-    std::panic::set_hook(Box::new(|_| ()));
     let mut answer = bed.propose(leader, command);
     let outcome = outcome(bed, &mut answer);
     let stopped = |bed: &Bed| nodes.iter().all(|node| failure(bed, *node).is_some());
     let all = bed.run(5 * SECOND, stopped);
-    std::panic::set_hook(hook);
     assert!(all, "all have stopped");
     match outcome {
         Some(Err(ProposeError::Unknown { index, .. })) => index,
@@ -82,12 +79,9 @@ fn a_poisoned_command_is_skipped_by_consensus_and_all_go_on() {
     let index = poison(&mut bed, leader, "panic", &ALL);
 
     // Restarted without more, they come to the same entry and stop again.
-    let hook = std::panic::take_hook();
-    std::panic::set_hook(Box::new(|_| ()));
     restart(&mut bed, &ALL);
     let stopped = |bed: &Bed| ALL.iter().all(|node| failure(bed, *node).is_some());
     let again = bed.run(20 * SECOND, stopped);
-    std::panic::set_hook(hook);
     assert!(again);
 
     for node in ALL {

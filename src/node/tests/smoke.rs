@@ -137,15 +137,12 @@ fn a_wiped_directory_neither_votes_nor_counts() {
 fn a_panic_in_apply_quarantines_the_replica_and_says_where() {
     let mut bed = Bed::new(1, SyncPolicy::Sync);
     commit(&mut bed, "a");
-    let hook = std::panic::take_hook();
-    std::panic::set_hook(Box::new(|_| ()));
     let mut answer = bed.propose(1, "panic");
     let mut outcome = None;
     bed.run(SECOND, |_| {
         outcome = outcome.take().or_else(|| answered(&mut answer));
         outcome.is_some()
     });
-    std::panic::set_hook(hook);
     assert!(
         matches!(outcome, Some(Err(ProposeError::Unknown { index: 4, .. }))),
         "{outcome:?}"
