@@ -52,7 +52,10 @@ impl Host {
         let host = Self { dir, address };
         finish(host.shell("conveyor-raft certs secret --out secret")).await;
         let (node, edge) = example::start(&args).await.expect("started");
-        node.wait_for_leader().await.expect("a leader");
+        // The edge updates its health only four times a second.
+        let probe = || host.shell("conveyor-raft health").wait_with_output();
+        let ready = async { while !probe().await.expect("it ends").status.success() {} };
+        tokio::time::timeout(PATIENCE, ready).await.expect("ready");
         (host, node, edge)
     }
 
