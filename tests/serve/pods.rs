@@ -107,6 +107,7 @@ impl StatefulSet {
             .env("REPLICAS", replicas.to_string())
             .env("HEADLESS_SERVICE", "shop-headless")
             .env("CONVEYOR_RAFT_SECRET", &self.secret)
+            .env("CONVEYOR_RAFT__WAL__ALLOW_UNSUPPORTED_FS", "true")
             .kill_on_drop(true);
         command
     }
@@ -139,7 +140,6 @@ impl StatefulSet {
             .env("CONVEYOR_RAFT__METRICS__LISTEN", at(METRICS))
             .env("CONVEYOR_RAFT__BACKUP__PLAINTEXT_LISTEN", at(BACKUPS))
             .env("CONVEYOR_RAFT__WAL__SEGMENT_BYTES", "8388608")
-            .env("CONVEYOR_RAFT__WAL__ALLOW_UNSUPPORTED_FS", "true")
             .arg("serve")
             .stderr(log.expect("log"))
             .spawn()
