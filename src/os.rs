@@ -5,6 +5,7 @@
 
 use std::fs::{File, Metadata};
 use std::io;
+use std::net::SocketAddr;
 use std::ops::Range;
 
 use memmap2::MmapRaw;
@@ -69,6 +70,12 @@ pub(crate) fn is_mount_root(path: &std::path::Path) -> bool {
     either! { linux: linux::is_mount_root(path), portable: false }
 }
 
+/// The MTU of the route to an address, if the system tells. No packet is sent.
+#[cfg_attr(not(target_os = "linux"), allow(unused_variables))]
+pub(crate) fn route_mtu(to: SocketAddr) -> Option<u32> {
+    either! { linux: linux::route_mtu(to).ok(), portable: None }
+}
+
 /// Makes the pages of a range present and writable. In the portable form the first store into each page does that.
 #[cfg_attr(not(target_os = "linux"), allow(unused_variables))]
 pub(crate) fn populate(map: &MmapRaw, range: &Range<usize>) -> io::Result<()> {
@@ -90,10 +97,12 @@ pub(crate) fn is_fatal(error: &io::Error) -> bool {
 #[cfg(target_os = "linux")]
 mod linux {
     use std::fs::{self, File, Metadata};
+    use std::net::{Ipv4Addr, Ipv6Addr, SocketAddr, UdpSocket};
     use std::os::unix::fs::MetadataExt;
     use std::path::PathBuf;
 
     use rustix::fs::{major, minor};
+    use rustix::net::sockopt::{ip_mtu, ipv6_mtu};
 
     pub(super) fn boot_id() -> Option<[u8; 16]> {
         let text = fs::read_to_string("/proc/sys/kernel/random/boot_id").ok()?;
@@ -120,6 +129,17 @@ mod linux {
         use rustix::fs::{AtFlags, CWD, StatxAttributes, StatxFlags, statx};
         let found = statx(CWD, path, AtFlags::empty(), StatxFlags::empty());
         found.is_ok_and(|found| found.stx_attributes.contains(StatxAttributes::MOUNT_ROOT))
+    }
+
+    /// Only a connected socket has a route, see ip(7).
+    pub(super) fn route_mtu(to: SocketAddr) -> std::io::Result<u32> {
+        let socket = match to {
+            SocketAddr::V4(_) => UdpSocket::bind((Ipv4Addr::UNSPECIFIED, 0))?,
+            SocketAddr::V6(_) => UdpSocket::bind((Ipv6Addr::UNSPECIFIED, 0))?,
+        };
+        socket.connect(to)?;
+        let mtu = if to.is_ipv4() { ip_mtu } else { ipv6_mtu };
+        Ok(mtu(socket)?)
     }
 
     pub(super) fn lock_holder(file: &Metadata) -> Option<u32> {

@@ -18,7 +18,7 @@ use super::backoff::Backoff;
 use super::forward::dialer::forward;
 use super::handshake::{Opened, in_time, peer_node, read_hello, refuse, send_hello};
 use super::identity::{IdentityError, peer_dns_name};
-use super::limits::{HELLO_TIMEOUT, STALLS, Side, transport_config};
+use super::limits::{HELLO_TIMEOUT, STALLS, Side, discover_up_to, transport_config};
 use super::link::Link;
 use super::metrics::record_handshake;
 use super::names::{LookUp, Name};
@@ -31,6 +31,7 @@ use super::stream::{End, Io};
 use crate::concurrency::lock;
 use crate::core::Class;
 use crate::network::{LinkClass, NetworkEvent, PeerAddress, PeerFacts};
+use crate::os;
 use crate::types::ReplicaId;
 use crate::wire::{CloseCode, PROTOCOL};
 
@@ -385,7 +386,14 @@ impl Dialer {
         if let Some(theirs) = *lock(&self.peer.heartbeat_ms) {
             tuning.heartbeat_ms = tuning.heartbeat_ms.min(theirs.into());
         }
-        let transport = transport_config(Side::Dial(self.class), tuning);
+        let mut transport = transport_config(Side::Dial(self.class), tuning);
+        // Heartbeats and votes are small.
+        if tuning.jumbo
+            && self.class != LinkClass::Control
+            && let Some(mtu) = os::route_mtu(address)
+        {
+            discover_up_to(mtu, &mut transport);
+        }
         let name = peer_dns_name(shared.cluster, self.peer.node);
         let config = client_config(client, transport);
         let connecting = self.endpoint.connect_with(config, address, &name);

@@ -67,6 +67,10 @@ pub(super) const SOCKET_BUFFER: usize = 4 << 20;
 pub(super) const LOOPBACK_MTU: u16 = 65_500;
 /// Ethernet's MTU less headers, quinn's default.
 pub(super) const ETHERNET_MTU: u16 = 1452;
+/// The usual MTU of jumbo frames less headers.
+pub(super) const JUMBO_MTU: u16 = 9000 - HEADERS;
+/// Bytes of the headers of IPv6 and UDP.
+const HEADERS: u16 = 48;
 
 /// The round trip assumed before one is measured. With quinn's 333 ms a first packet that is lost while
 /// the peer starts would be repeated only after a second.
@@ -128,6 +132,8 @@ pub(super) struct Tuning {
     pub(super) congestion: CongestionControl,
     /// Whether the path is known to be the loopback interface, whose MTU one probe confirms.
     pub(super) loopback: bool,
+    /// Whether a route with jumbo frames raises `mtu` for the connections that take it.
+    pub(super) jumbo: bool,
 }
 
 impl Tuning {
@@ -192,6 +198,15 @@ pub(super) fn transport_config(side: Side, tuning: Tuning) -> TransportConfig {
         .receive_window(VarInt::from_u32(connection))
         .send_window(send.into());
     config
+}
+
+/// Lets a connection probe for packets as large as its route allows, since most of QUIC's cost is for each packet.
+/// The initial window stays, because a later hop may allow less.
+pub(super) fn discover_up_to(route_mtu: u32, config: &mut TransportConfig) {
+    let payload = u16::try_from(route_mtu).map_or(u16::MAX, |mtu| mtu.saturating_sub(HEADERS));
+    let mut discovery = MtuDiscoveryConfig::default();
+    discovery.upper_bound(payload.clamp(ETHERNET_MTU, JUMBO_MTU));
+    config.mtu_discovery_config(Some(discovery));
 }
 
 /// Sets the acceptor's windows once the hello has stated the class.

@@ -5,7 +5,9 @@ use std::time::Duration;
 
 use super::certs::credentials::Credentials;
 use super::congestion::CongestionControl;
-use super::limits::{ETHERNET_MTU, IDLE_TIMEOUT_MAX, IDLE_TIMEOUT_MIN, LOOPBACK_MTU, Tuning};
+use super::limits::{
+    ETHERNET_MTU, IDLE_TIMEOUT_MAX, IDLE_TIMEOUT_MIN, JUMBO_MTU, LOOPBACK_MTU, Tuning,
+};
 use crate::network::LocalFacts;
 use crate::types::Incarnation;
 
@@ -33,7 +35,7 @@ pub struct TransportOptions {
     /// Seeds the jitter of retry delays.
     pub seed: u64,
     /// Upper bound of path MTU discovery as UDP payload in bytes (1200 to 65 500). None: 65 500 on the
-    /// loopback interface, else 1452.
+    /// loopback interface, else 1452, or up to 8952 where the route to a peer has jumbo frames.
     pub mtu: Option<u16>,
     /// Whether to close established connections when the peer's certificate expires. Without it an
     /// expired certificate only prevents new connections, so that a cluster whose certificates were
@@ -59,6 +61,11 @@ impl TransportOptions {
         }
     }
 
+    /// Whether the route to each peer decides how large packets may get.
+    pub(super) fn allows_jumbo(&self) -> bool {
+        self.mtu.is_none() && !self.listen.ip().is_loopback()
+    }
+
     fn mtu(&self) -> u16 {
         let fitting = if self.listen.ip().is_loopback() {
             LOOPBACK_MTU
@@ -78,10 +85,14 @@ pub(super) fn tuning(options: &TransportOptions, congestion: CongestionControl) 
         mtu: options.mtu(),
         congestion,
         loopback: options.mtu.is_none() && options.listen.ip().is_loopback(),
+        jumbo: options.allows_jumbo(),
     }
 }
 
 /// The largest datagram that can be received.
 pub(super) fn payload(options: &TransportOptions) -> u16 {
-    options.mtu().saturating_add(27).max(1472)
+    match options.allows_jumbo() {
+        true => JUMBO_MTU,
+        false => options.mtu().saturating_add(27).max(1472),
+    }
 }

@@ -4,7 +4,8 @@ use std::time::Duration;
 
 use quinn::Connection;
 
-/// The smallest progress that counts, in bytes; keep-alives and MTU probes add up to less.
+/// The smallest progress that counts, in bytes. Keep-alives add up to less. The probes for a large MTU may count,
+/// but they are few, and each waits for an acknowledgement.
 const STEP: u64 = 16 << 10;
 /// The interval between two checks.
 pub(super) const LOOK: Duration = Duration::from_millis(500);

@@ -90,6 +90,36 @@ impl Node {
     }
 }
 
+/// A node that listens on every address asks for the route, and that to 127.0.0.1 has room for jumbo frames.
+#[test]
+fn packets_grow_to_jumbo_frames_unless_either_end_has_a_limit() {
+    let certs = generate("test", &[1, 2], &[]).expect("certificates");
+    let largest = if crate::os::PORTABLE { 1452 } else { 8952 };
+    for (dialer, acceptor, bound) in [
+        (None, None, largest),
+        (Some(1400), None, 1400),
+        // As an earlier release, which receives 27 bytes more than it sends.
+        (None, Some(1452), largest.min(1479)),
+    ] {
+        let [mut one, two] = [(1, dialer), (2, acceptor)].map(|(id, mtu)| {
+            Node::start(TransportOptions {
+                listen: ([0, 0, 0, 0], 0).into(),
+                mtu,
+                ..options(&certs, id)
+            })
+        });
+        let address = ([127, 0, 0, 1], two.transport.local_addr().port());
+        one.transport.set_peers(&[two.at(address.into())]);
+        let (observer, end) = (one.transport.observer(), Instant::now() + TIMEOUT);
+        // quinn's search ends within 20 bytes of the bound.
+        let found = |mtu| (bound - 20..=bound).contains(&mtu);
+        while !(observer.stats().iter()).any(|it| it.class == LinkClass::Data && found(it.mtu)) {
+            assert!(Instant::now() < end, "not {bound}: {:?}", observer.stats());
+            std::thread::sleep(Duration::from_millis(5));
+        }
+    }
+}
+
 /// A keep-alive every 125 ms was most of what an idle node did, however rare its heartbeats were.
 #[test]
 fn idle_connections_are_silent_between_slow_heartbeats() {

@@ -22,7 +22,7 @@ use super::certs::expiry::{ExpiryMonitor, LOOK};
 use super::certs::reload::{ReloadError, ReloadReport, server_config};
 use super::congestion::CongestionControl;
 use super::dial::Dialer;
-use super::limits::{Side, transport_config};
+use super::limits::{ETHERNET_MTU, Side, transport_config};
 use super::link::Link;
 use super::metrics::{EXPORT_INTERVAL, Exporter};
 use super::options::{TransportOptions, payload, tuning};
@@ -107,10 +107,14 @@ impl RaftTransport {
     /// is the same.
     #[doc(hidden)]
     pub fn bind_over(
-        options: TransportOptions,
+        mut options: TransportOptions,
         sink: EventSink,
         socket: Arc<dyn AsyncUdpSocket>,
     ) -> Result<Self, TransportError> {
+        if options.allows_jumbo() {
+            // This machine's routes say nothing about that network.
+            options.mtu = Some(ETHERNET_MTU);
+        }
         Self::start(options, CongestionControl::default(), sink, || Ok(socket))
     }
 
