@@ -88,7 +88,7 @@ async fn bbr(link: Link) -> String {
 }
 
 /// Measures with queues of so many milliseconds, or with a short and a long one.
-pub(crate) async fn measure(folder: &Path, queues: &[usize]) {
+pub(crate) async fn measure(folder: &Path, queues: &[usize], mtu: u16) {
     for &ms in if queues.is_empty() {
         &QUEUES_MS
     } else {
@@ -100,6 +100,7 @@ pub(crate) async fn measure(folder: &Path, queues: &[usize]) {
         });
         let link = Link {
             bottleneck,
+            mtu,
             ..Link::of(DISTANT)
         };
         // Each has a network of its own, and needs a fraction of a core.

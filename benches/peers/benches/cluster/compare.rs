@@ -6,19 +6,21 @@ use std::time::Duration;
 use conveyor_raft::CongestionControl::{Cubic, LossTolerant};
 use tokio::runtime::Runtime;
 
-use crate::cases::{CASES, Case, case};
+use crate::cases::{CASES, Case, DISTANT, case};
+use crate::forwarder::{JUMBO_MTU, MTU};
 use crate::sides::{Library, Side, Turn};
 
-type Named = (&'static str, Library);
+/// A side's name, its library, and the MTU of its network.
+type Named = (&'static str, Library, u16);
 
-const OURS: Named = ("conveyor-raft", Library::Ours(LossTolerant));
-const OPENRAFT: Named = ("openraft, TCP Cubic", openraft("cubic", false));
+const OURS: Named = ("conveyor-raft", Library::Ours(LossTolerant), MTU);
+const OPENRAFT: Named = ("openraft, TCP Cubic", openraft("cubic", false), MTU);
 const OVER_NETWORK: [Named; 5] = [
     OURS,
     OPENRAFT,
-    ("openraft, TCP Cubic, TLS", openraft("cubic", true)),
-    ("openraft, TCP BBR", openraft("bbr", false)),
-    ("conveyor-raft, plain Cubic", Library::Ours(Cubic)),
+    ("openraft, TCP Cubic, TLS", openraft("cubic", true), MTU),
+    ("openraft, TCP BBR", openraft("bbr", false), MTU),
+    ("conveyor-raft, plain Cubic", Library::Ours(Cubic), MTU),
 ];
 
 const fn openraft(tcp: &'static str, tls: bool) -> Library {
@@ -40,8 +42,8 @@ async fn in_turns(servers: &Runtime, folder: &Path, libraries: &[Named], case: C
         _ => [500, 1500],
     };
     let (turn, mut sides) = (turn.map(Duration::from_millis), Vec::new());
-    for (_, library) in libraries {
-        let mut side = Side::start(servers, folder, *library, case).await;
+    for (_, library, mtu) in libraries {
+        let mut side = Side::start(servers, folder, *library, case, *mtu).await;
         // The first turn warms up.
         side.run(turn).await;
         sides.push((side, Vec::new()));
@@ -53,7 +55,7 @@ async fn in_turns(servers: &Runtime, folder: &Path, libraries: &[Named], case: C
         }
     }
     let mut rates = Vec::new();
-    for ((name, library), (side, turns)) in libraries.iter().zip(sides) {
+    for ((name, library, _), (side, turns)) in libraries.iter().zip(sides) {
         let [low, rate, high] = spread(&turns, |it| it.per_second);
         let [_, p99, _] = spread(&turns, |it| it.p99_ms);
         print!("{case}: {name}: {rate:.0} commits/s ({low:.0} to {high:.0}), p99 {p99:.1} ms");
@@ -92,10 +94,34 @@ pub(crate) async fn network(servers: &Runtime, folder: &Path, rows: &[usize]) {
     }
 }
 
+/// The rows of the table with jumbo frames, beside conveyor-raft without them.
+pub(crate) async fn jumbo(servers: &Runtime, folder: &Path) {
+    let libraries = [
+        OURS,
+        ("conveyor-raft, jumbo", OURS.1, JUMBO_MTU),
+        ("openraft, TCP Cubic, jumbo", OPENRAFT.1, JUMBO_MTU),
+    ];
+    for case in CASES {
+        in_turns(servers, folder, &libraries, case).await;
+    }
+}
+
+/// Tells a limit of the protocol from one of the machine: fewer clients and a longer round trip both take less
+/// processor time, but the latter keeps as many bytes in flight.
+pub(crate) async fn limit(servers: &Runtime, folder: &Path) {
+    for (round_trip_ms, clients) in [(30, 256), (30, 512), (30, 1024), (60, 1024)] {
+        let case = case(round_trip_ms, 0, clients, DISTANT.bytes);
+        let rates = in_turns(servers, folder, &[OURS, OPENRAFT], case).await;
+        let limit = clients as f64 * 1e3 / round_trip_ms as f64;
+        let [ours, theirs] = [0, 1].map(|nth| rates[nth] / limit * 100.0);
+        println!("{case}: {ours:.0} % and {theirs:.0} % of the limit of {limit:.0}");
+    }
+}
+
 pub(crate) async fn loopback(servers: &Runtime, folder: &Path) {
-    let mut libraries = vec![OURS, ("openraft", OPENRAFT.1)];
+    let mut libraries = vec![OURS, ("openraft", OPENRAFT.1, MTU)];
     match crate::hashicorp::program() {
-        Ok(_) => libraries.push(("hashicorp/raft", Library::Hashicorp)),
+        Ok(_) => libraries.push(("hashicorp/raft", Library::Hashicorp, MTU)),
         Err(why) => eprintln!("hashicorp/raft is skipped: it {why}"),
     }
     for clients in [1, 64, 1024] {

@@ -12,9 +12,10 @@ use rustix::time::{ClockId, clock_gettime};
 use tun_rs::SyncDevice;
 
 use crate::cases::Case;
-use crate::namespace::MTU;
 use crate::random::Random;
 
+pub(crate) const MTU: u16 = 1500;
+pub(crate) const JUMBO_MTU: u16 = 9000;
 /// Packets read from a device before the queues are served again.
 const BURST: usize = 16;
 /// The IP protocol number.
@@ -27,6 +28,7 @@ const TICK: Duration = Duration::from_micros(500);
 pub(crate) struct Link {
     pub(crate) one_way: Duration,
     pub(crate) lost_ppm: u64,
+    pub(crate) mtu: u16,
     pub(crate) bottleneck: Option<Bottleneck>,
 }
 
@@ -42,6 +44,7 @@ impl Link {
         Self {
             one_way: Duration::from_millis(case.round_trip_ms) / 2,
             lost_ppm: case.lost_ppm,
+            mtu: MTU,
             bottleneck: None,
         }
     }
@@ -140,7 +143,7 @@ fn forward(
     }
     // The packets of each host, with their arrival and receiver. They are due in order.
     let mut queues = vec![VecDeque::<(Instant, usize, Vec<u8>)>::new(); devices.len()];
-    let (mut totals, mut buffer) = (Totals::default(), [0; MTU as usize]);
+    let (mut totals, mut buffer) = (Totals::default(), vec![0; link.mtu.into()]);
     let (mut random, tick) = (
         Random::new(1),
         link.bottleneck.map_or(Duration::ZERO, |_| TICK),

@@ -30,6 +30,7 @@ mod plot;
 mod sides;
 mod tls;
 
+use forwarder::{JUMBO_MTU, MTU};
 use tokio::runtime::Builder;
 
 /// Workers of its servers' runtime in openraft's own minimal benchmark.
@@ -50,11 +51,17 @@ fn main() {
     let folder = &disk.folder();
     match args.first().map(String::as_str) {
         Some("network") => clients.block_on(compare::network(&servers, folder, &numbers)),
+        Some("jumbo") => clients.block_on(compare::jumbo(&servers, folder)),
+        Some("limit") => clients.block_on(compare::limit(&servers, folder)),
         Some("loopback") => clients.block_on(compare::loopback(&servers, folder)),
         Some("followers") => clients.block_on(followers::measure(folder)),
-        Some("bottleneck") => clients.block_on(bottleneck::measure(folder, &numbers)),
+        Some("bottleneck") => {
+            let jumbo = args.iter().any(|it| it == "jumbo");
+            let mtu = if jumbo { JUMBO_MTU } else { MTU };
+            clients.block_on(bottleneck::measure(folder, &numbers, mtu));
+        }
         _ => {
-            eprintln!("name a part: network, bottleneck, followers or loopback");
+            eprintln!("name a part: network, jumbo, limit, bottleneck, followers or loopback");
             std::process::exit(2);
         }
     }

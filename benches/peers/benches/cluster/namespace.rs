@@ -10,7 +10,6 @@ use std::sync::Arc;
 use rustix::thread::{LinkNameSpaceType, move_into_link_name_space};
 use tun_rs::{DeviceBuilder, SyncDevice};
 
-pub(crate) const MTU: u16 = 1500;
 const DEVICE: &str = "bench";
 /// Packets that a device queues: enough that it drops none while the forwarder waits for a core.
 const QUEUE: u32 = 10_000;
@@ -33,7 +32,7 @@ pub(crate) struct Host {
 
 impl Host {
     /// The host with this number, from 1, and the device that its packets pass.
-    pub(crate) fn new(number: u8) -> io::Result<(Self, SyncDevice)> {
+    pub(crate) fn new(number: u8, mtu: u16) -> io::Result<(Self, SyncDevice)> {
         let name = format!("conveyor-bench-{}-{number}", std::process::id());
         ip(&["netns", "add", &name])?;
         let namespace = File::open(format!("/run/netns/{name}"));
@@ -45,7 +44,7 @@ impl Host {
             namespace: Arc::new(namespace?),
         };
         let device = host.inside(|| {
-            let device = DeviceBuilder::new().ipv4(host.ip, 24, None).mtu(MTU);
+            let device = DeviceBuilder::new().ipv4(host.ip, 24, None).mtu(mtu);
             device.name(DEVICE).tx_queue_len(QUEUE).build_sync()
         })?;
         Ok((host, device))

@@ -15,7 +15,7 @@ impl Network {
     pub(crate) fn new(link: Link) -> Self {
         let mut devices = Vec::new();
         let hosts = [1, 2, 3].map(|number| {
-            let (host, device) = Host::new(number).unwrap_or_else(|error| {
+            let (host, device) = Host::new(number, link.mtu).unwrap_or_else(|error| {
                 eprintln!("cannot make network namespaces; this needs root, `ip` (iproute2) and /dev/net/tun: {error}");
                 std::process::exit(1)
             });

@@ -62,8 +62,13 @@ impl Side {
         folder: &Path,
         library: Library,
         case: Case,
+        mtu: u16,
     ) -> Self {
-        let network = (case.round_trip_ms > 0).then(|| Network::new(Link::of(case)));
+        let link = Link {
+            mtu,
+            ..Link::of(case)
+        };
+        let network = (case.round_trip_ms > 0).then(|| Network::new(link));
         let cluster = match library {
             Library::Ours(congestion) => {
                 let setup = network.as_ref().map(|it| it.setup(congestion));
