@@ -381,7 +381,8 @@ impl Dialer {
     fn connect(&self, address: SocketAddr) -> Result<Connecting, Reason> {
         let shared = &self.shared;
         let client = lock(&shared.current).credentials.client();
-        // Of both ends' idle timeouts the shorter one applies, and the peer's follows from its heartbeats.
+        // Of both ends' idle timeouts the shorter one applies, and the peer's follows from its heartbeats. An
+        // earlier release sends no keep-alives on connections that it has accepted.
         let mut tuning = shared.tuning;
         if let Some(theirs) = *lock(&self.peer.heartbeat_ms) {
             tuning.heartbeat_ms = tuning.heartbeat_ms.min(theirs.into());

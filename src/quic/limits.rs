@@ -185,12 +185,12 @@ pub(super) fn transport_config(side: Side, tuning: Tuning) -> TransportConfig {
                 _ => (0, SMALL_STREAM_WINDOW, SMALL_CONNECTION_WINDOW, send),
             }
         }
-        Side::Accept => (
-            1,
-            DATA_STREAM_WINDOW,
-            SMALL_CONNECTION_WINDOW,
-            SMALL_CONNECTION_WINDOW,
-        ),
+        Side::Accept => {
+            // Due only if the dialer's is late, as when it dialled before it knew of this node's shorter timeout.
+            config.keep_alive_interval(Some(tuning.idle_timeout / 3));
+            let window = SMALL_CONNECTION_WINDOW;
+            (1, DATA_STREAM_WINDOW, window, window)
+        }
     };
     config
         .max_concurrent_bidi_streams(VarInt::from_u32(streams))

@@ -157,7 +157,7 @@ fn idle_connections_survive_different_idle_timeouts() {
     one.transport.set_peers(&[two.peer()]);
     one.up(vec![2]);
     let observer = one.transport.observer();
-    // One that was dialled before the peer's settings were known ends. A busy machine may end others, but not every one.
+    // A busy machine may end some connections, but not every one.
     let survived = (0..10).any(|_| {
         let were_up = observer.stats().len() >= 2;
         let end = Instant::now() + 3 * short;

@@ -575,3 +575,15 @@ async fn connections_are_listed_in_order_and_a_dialer_says_why_it_closes_one() {
             .is_some_and(|code| code != CloseCode::Shutdown)
     );
 }
+
+#[tokio::test(start_paused = true)]
+async fn an_acceptor_keeps_a_connection_whose_dialer_is_too_quiet() {
+    let bed = Bed::new();
+    bed.accept();
+    let end = bed.listen(2).adjusted(|config| {
+        config.keep_alive_interval(None);
+    });
+    let call = bed.greet(connect(&end).await, 2).await;
+    sleep(MINUTE).await;
+    assert_eq!(call.connection.close_reason(), None);
+}
