@@ -24,6 +24,7 @@ const ELSEWHERE: &[(&str, &str)] = &[
     ("core::str::traits::", "std::str::"),
     ("prost::message::", "prost::"),
     ("prost::name::", "prost::"),
+    ("prost_types::protobuf::", "prost_types::"),
     ("rcgen::error::", "rcgen::"),
     ("rustls::error::", "rustls::"),
     ("serde_core::de::", "serde::"),
@@ -545,7 +546,7 @@ impl<'a> Api<'a> {
     /// Uses what an `impl` brings, or notes which trait the type has.
     fn implemented(&mut self, inner: &Value) -> Option<()> {
         let of = self.ty(&inner["for"])?;
-        if of.starts_with("c::proto::") && inner["trait"].is_null() {
+        if is_of_a_service(&of) {
             return None;
         }
         let mut generics = self.generics(&inner["generics"])?;
@@ -585,14 +586,13 @@ impl<'a> Api<'a> {
 
     fn program(mut self) -> String {
         let mut uses = BTreeSet::new();
-        // What is generated from the protocol changes with it, and is compared by its descriptors.
-        let is_generated = |path: &str| path.starts_with("c::proto::");
         for (id, paths) in self.paths.clone() {
             let id = id.parse::<u64>().map_or(Value::Null, Value::from);
             let Some(path) = self.path(&id).map(str::to_owned) else {
                 continue;
             };
-            if is_generated(&path) {
+            if is_of_a_service(&path) {
+                uses.extend(paths);
                 continue;
             }
             uses.extend(paths.into_iter().filter(|other| *other != path));
@@ -606,11 +606,7 @@ impl<'a> Api<'a> {
                 self.implemented(kind(item).1);
             }
         }
-        for ((of, generics), mut traits) in std::mem::take(&mut self.traits) {
-            traits.retain(|name| !is_generated(&of) || name.contains("<c::"));
-            if traits.is_empty() {
-                continue;
-            }
+        for ((of, generics), traits) in std::mem::take(&mut self.traits) {
             let traits = joined(traits, " + ");
             self.add(generics, &format!("(it: {of}) -> impl {traits}"), "it");
         }
@@ -627,6 +623,11 @@ impl<'a> Api<'a> {
         }
         out
     }
+}
+
+/// Whether an item is a generated client or server. Their methods follow from the descriptors, which `proto.rs` compares.
+fn is_of_a_service(path: &str) -> bool {
+    path.starts_with("c::proto::") && (path.contains("_client::") || path.contains("_server::"))
 }
 
 /// The type parameters of a call, if no argument names any of them, so that the compiler may not infer them.

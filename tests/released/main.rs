@@ -17,12 +17,16 @@ mod flags;
 mod program;
 mod promised;
 mod proto;
+#[path = "007c756/mod.rs"]
+mod r007c756;
 #[path = "9a610d3/mod.rs"]
 mod r9a610d3;
 mod store;
 mod told;
 #[allow(dead_code, reason = "a program of its own, run by `make`")]
 mod write;
+#[allow(dead_code, reason = "a program of its own, run by `make`")]
+mod write_serde;
 #[allow(dead_code, reason = "a program of its own, run by `make`")]
 mod write_store;
 

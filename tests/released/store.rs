@@ -1,4 +1,4 @@
-//! A store that a release wrote continues, and a secret gives the certificates that it gave.
+//! A store or a serde state that a release wrote continues, and a secret gives the certificates that it gave.
 
 use std::fs;
 
@@ -8,6 +8,7 @@ use redb::ReadableTable;
 use crate::common;
 use crate::data::extracted;
 use crate::told::{promised, releases};
+use crate::write_serde;
 use crate::write_store::{COMMANDS, derived, put, start};
 
 #[test]
@@ -36,6 +37,28 @@ async fn a_released_store_goes_on_with_its_state_and_sessions() {
             assert!(put(&node, session, seq).await.expect("an answer"), "{seq}");
         }
         drop(state);
+        node.shutdown().await;
+    }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_released_serde_state_goes_on_and_is_encoded_as_before() {
+    let _turn = common::waiting_turn();
+    for release in releases().filter(|release| release.has("serde.tar.gz")) {
+        let dir = extracted(&release.kept("serde.tar.gz"));
+        let session = fs::read_to_string(dir.path().join("session")).expect("it is there");
+        let session = session.parse().expect("a number");
+        let node = common::rest::watched(write_serde::start(dir.path()).await.expect("it opens"));
+        let commands = write_serde::commands();
+        for seq in 1..=commands.len() {
+            let again = write_serde::send(&node, session, seq).await;
+            assert_eq!(again.expect("an answer"), seq);
+        }
+        let state = node.read(ReadConsistency::Linearizable).await;
+        let state = state.expect("it leads").view;
+        assert_eq!((&state.all, &state.upgrades), (&commands, &vec![2]));
+        let before = fs::read(dir.path().join("encoded")).expect("it is there");
+        assert_eq!(write_serde::encoded(&state).expect("it encodes"), before);
         node.shutdown().await;
     }
 }

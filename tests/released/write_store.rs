@@ -50,6 +50,11 @@ pub(crate) fn derived() -> Done<String> {
     Ok(format!("{}\n{peer}{client}", ca.cluster()))
 }
 
+/// The credentials of node 1.
+pub(crate) fn credentials() -> Done<Credentials> {
+    Ok(Credentials::from_secret(&secret()?, CLUSTER, 1)?)
+}
+
 /// Starts the only member of a cluster, with its log and its store in `dir`.
 pub(crate) async fn start(dir: &Path) -> Done<RaftNode<OnDisk<Map>>> {
     let log = LogOptions {
@@ -63,8 +68,7 @@ pub(crate) async fn start(dir: &Path) -> Done<RaftNode<OnDisk<Map>>> {
         ..SnapshotOptions::default()
     };
     let map = OnDisk::new(Map::open(&dir.join("map.redb"))?)?;
-    let credentials = Credentials::from_secret(&secret()?, CLUSTER, 1)?;
-    let cluster = Cluster::single(dir.join("log"), credentials);
+    let cluster = Cluster::single(dir.join("log"), credentials()?);
     let builder = RaftNode::builder(RaftConfig::default()).log(log);
     let node = builder.snapshots(snapshots).start(map, cluster).await?;
     node.wait_until_leading().await?;
