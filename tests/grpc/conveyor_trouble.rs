@@ -6,19 +6,23 @@ use std::time::Duration;
 use conveyor_raft::core::Message;
 use conveyor_raft::network::{EventSink, NetworkEvent};
 use conveyor_raft::proto::ProposeRequest;
+use conveyor_raft::proto::conveyor_etl::registry::router_command::Command;
 use conveyor_raft::proto::conveyor_etl::registry::service_registry_client::ServiceRegistryClient;
+use conveyor_raft::proto::conveyor_etl::registry::{HeartbeatRequest, HeartbeatResponse};
+use conveyor_raft::proto::conveyor_etl::router::router_admin_client::RouterAdminClient;
 use conveyor_raft::proto::conveyor_etl::sidecar::SidecarHeartbeatRequest;
 use conveyor_raft::proto::conveyor_etl::sidecar::sidecar_coordinator_client::SidecarCoordinatorClient;
 use conveyor_raft::proto::router_client::RouterClient;
 use conveyor_raft::quic::{ClientRole, RaftTransport};
 use conveyor_raft::{NodeId, RaftNode, RouterCommand, RouterStateMachine};
+use tokio_stream::wrappers::UnboundedReceiverStream;
 use tonic::{Code, Request};
 
-use crate::common::bed::{Places, patient};
+use crate::common::bed::{Places, patient, until};
 use crate::common::rest::watched;
 use crate::common::three::{Three, cluster};
 use crate::common::waiting_turn;
-use crate::conveyor::{join, register, sidecar};
+use crate::conveyor::{join, pipeline, register, sidecar};
 
 /// Keeps the events that a node is not to see, while its connections stay up.
 struct Fault {
@@ -54,6 +58,16 @@ impl Faults {
             sink(events);
         })
     }
+}
+
+fn is_append(event: &NetworkEvent) -> bool {
+    matches!(
+        event,
+        NetworkEvent::Message {
+            message: Message::Append(_),
+            ..
+        }
+    )
 }
 
 async fn start() -> (Three, Faults) {
@@ -103,15 +117,7 @@ async fn a_follower_without_entries_passes_heartbeats_on_and_says_why_it_has_no_
         .register_sidecar(sidecar("a", &[]))
         .await
         .expect("registered");
-    faults.hide(follower.id(), |event| {
-        matches!(
-            event,
-            NetworkEvent::Message {
-                message: Message::Append(_),
-                ..
-            }
-        )
-    });
+    faults.hide(follower.id(), is_append);
     let heartbeat = RouterCommand::UpdateSidecarHeartbeat {
         sidecar_id: "a".to_owned(),
         timestamp: 1,
@@ -146,15 +152,7 @@ async fn heartbeats_that_a_follower_cannot_answer_do_not_confirm_a_table() {
         .register_sidecar(sidecar("a", &["mask"]))
         .await
         .expect("registered");
-    faults.hide(follower.id(), |event| {
-        matches!(
-            event,
-            NetworkEvent::Message {
-                message: Message::Append(_),
-                ..
-            }
-        )
-    });
+    faults.hide(follower.id(), is_append);
     let assign = RouterCommand::assign_pipeline("p", "a", ["mask"]);
     leader.propose(assign).await.expect("applied");
     let mut leases = Vec::new();
@@ -174,5 +172,67 @@ async fn heartbeats_that_a_follower_cannot_answer_do_not_confirm_a_table() {
     assert_eq!(leases, [leases[0]; 3]);
     faults.heal();
     edge.shutdown().await;
+    three.stop().await;
+}
+
+/// The answer to a service's heartbeat has every revocation that precedes it in the log. A second heartbeat that was
+/// already waiting says nothing of that answer, and so releases nothing.
+#[tokio::test]
+async fn a_follower_that_lags_tells_of_a_revocation_and_only_a_later_heartbeat_releases_it() {
+    let _turn = waiting_turn();
+    let (three, faults) = start().await;
+    let (leader, follower) = (three.settle().await, three.followers().await[0]);
+    let (first, at_leader) = three.edge_of(leader, ClientRole::Writer).await;
+    let (second, at_follower) = three.edge_of(follower, ClientRole::Writer).await;
+    let mut admin = RouterAdminClient::new(at_leader.clone());
+    admin
+        .create_pipeline(pipeline("flow", &["mask"]))
+        .await
+        .expect("created");
+    let [mut at_leader, mut at_follower] = [at_leader, at_follower].map(ServiceRegistryClient::new);
+    register(&mut at_follower, "a").await;
+    at_follower.join_group(join("a")).await.expect("joined");
+    register(&mut at_leader, "b").await;
+
+    let (beats, stream) = tokio::sync::mpsc::unbounded_channel();
+    let answers = at_follower
+        .heartbeat(UnboundedReceiverStream::new(stream))
+        .await;
+    let mut answers = answers.expect("a stream").into_inner();
+    let mut answer = async || answers.message().await.expect("an answer").expect("one");
+    let beat = || {
+        let request = HeartbeatRequest {
+            service_id: "a".to_owned(),
+            ..HeartbeatRequest::default()
+        };
+        beats.send(request).expect("open");
+    };
+    beat();
+    answer().await;
+
+    faults.hide(follower.id(), is_append);
+    at_leader.join_group(join("b")).await.expect("joined");
+    let lease = || leader.applied().view.services["a"].lease;
+    let before = lease();
+    beat();
+    beat();
+    until("the renewal", || lease() != before).await;
+    tokio::time::sleep(Duration::from_millis(100)).await;
+    faults.heal();
+    // The next entry shows the follower what it lacks.
+    leader.propose(RouterCommand::Noop).await.expect("applied");
+    let HeartbeatResponse { commands, .. } = answer().await;
+    let told = commands.first().and_then(|it| it.command.as_ref());
+    assert!(matches!(told, Some(Command::Revoke(_))), "{commands:?}");
+
+    answer().await;
+    tokio::time::sleep(Duration::from_millis(600)).await;
+    let has_moved = || !leader.applied().view.groups["g"].members["b"].is_empty();
+    assert!(!has_moved(), "the early heartbeat released the partitions");
+    beat();
+    until("the move", has_moved).await;
+    drop((beats, answers));
+    second.shutdown().await;
+    first.shutdown().await;
     three.stop().await;
 }
