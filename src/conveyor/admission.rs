@@ -18,8 +18,11 @@ pub(super) fn after_registration(
     let mut others = state.sidecars_at(&sidecar.endpoint);
     others.retain(|it| **it != id);
     if !state.level2.uses_level3 {
-        // The state cannot yet mark them as displaced.
-        others.retain(|it| Heard::of(state, &state.sidecars[*it], lost_us) != Heard::Lost);
+        // The state cannot yet mark them as displaced. A lost one matters only while it has tables.
+        others.retain(|it| {
+            let other = &state.sidecars[*it];
+            !other.assignments.is_empty() || Heard::of(state, other, lost_us) != Heard::Lost
+        });
         commands.extend(
             others
                 .into_iter()
@@ -50,6 +53,8 @@ pub(super) fn after_registration(
 pub(super) fn longest_lost(state: &RouterState, lost_us: Micros) -> Option<&Id> {
     // A sidecar without a lease was registered to stay.
     let leased = state.sidecars.values().filter(|it| it.lease.lease_ms > 0);
-    let oldest = leased.min_by_key(|it| it.lease.renewed_us)?;
-    (Heard::of(state, oldest, lost_us) == Heard::Lost).then_some(&oldest.sidecar_id)
+    let lost = leased.filter(|it| Heard::of(state, it, lost_us) == Heard::Lost);
+    // One that has tables may still pass records.
+    let oldest = lost.min_by_key(|it| (!it.assignments.is_empty(), it.lease.renewed_us))?;
+    Some(&oldest.sidecar_id)
 }

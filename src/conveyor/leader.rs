@@ -108,7 +108,7 @@ async fn lead(node: &RaftNode, options: Options) -> Option<()> {
             failed
                 .into_iter()
                 .for_each(|it| scheduler.failed(&state, it));
-            report.update(&state, &plan);
+            report.update(&state, &plan, options.lost_us());
         }
     }
 }

@@ -28,6 +28,8 @@
 
 #[cfg(feature = "conveyor")]
 mod admission;
+#[cfg(feature = "conveyor")]
+mod answers;
 mod api;
 #[cfg(feature = "conveyor")]
 mod delivery;

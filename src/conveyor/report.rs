@@ -4,13 +4,15 @@ use std::collections::{HashMap, HashSet};
 
 use metrics::{Counter, Gauge, counter, describe_counter, describe_gauge, gauge};
 
-use super::scheduler::{Plan, running_version};
+use super::scheduler::{Plan, rests_on, running_version};
 use super::selector::Selector;
 use crate::labels::NodeLabels;
 use crate::router::{Id, RouterState, Wait};
+use crate::types::Micros;
 
 const UNPLACED: &str = "conveyor_raft_pipelines_unplaced";
 const OUTDATED: &str = "conveyor_raft_pipelines_outdated";
+const SILENT: &str = "conveyor_raft_pipelines_silent";
 const WAITING: &str = "conveyor_raft_stage_waiting";
 const LOST: &str = "conveyor_raft_sidecars_lost";
 const MOVES: &str = "conveyor_raft_stage_moves_total";
@@ -25,6 +27,9 @@ pub(super) struct Report {
     series: HashSet<[Id; 3]>,
     /// The services of each pipeline that are kept in other namespaces.
     kept: HashMap<Id, Vec<Id>>,
+    /// The pipelines with a stage that only lost sidecars run.
+    resting: HashSet<Id>,
+    silent: Gauge,
     unplaced: Gauge,
     outdated: Gauge,
     lost: Gauge,
@@ -42,16 +47,19 @@ impl Report {
     pub(super) fn new(node: NodeLabels) -> Self {
         describe_gauge!(UNPLACED, "enabled pipelines that take no records");
         describe_gauge!(OUTDATED, "pipelines that run an earlier version");
+        describe_gauge!(SILENT, "pipelines with a stage that only lost sidecars run");
         describe_gauge!(WAITING, "1 while a stage waits for a sidecar");
         describe_gauge!(LOST, "registered sidecars whose heartbeats have ended");
         describe_counter!(MOVES, "times that stages moved to another sidecar");
-        let [unplaced, outdated, lost] =
-            [UNPLACED, OUTDATED, LOST].map(|it| gauge!(it, &node.with(&[])));
+        let [unplaced, outdated, silent, lost] =
+            [UNPLACED, OUTDATED, SILENT, LOST].map(|it| gauge!(it, &node.with(&[])));
         Self {
             node,
             behind: HashMap::new(),
             series: HashSet::new(),
             kept: HashMap::new(),
+            resting: HashSet::new(),
+            silent,
             unplaced,
             outdated,
             lost,
@@ -64,11 +72,12 @@ impl Report {
     }
 
     /// Reports the pipelines of a plan that was applied.
-    pub(super) fn update(&mut self, state: &RouterState, plan: &Plan) {
+    pub(super) fn update(&mut self, state: &RouterState, plan: &Plan, lost_us: Micros) {
         self.moves[0].increment(plan.lost_moves);
         self.moves[1].increment(plan.planned_moves);
         for id in &plan.pipelines {
             self.log_kept(state, id);
+            self.note_silent(state, id, lost_us);
             let enabled = state.pipelines.get(id).filter(|it| it.enabled);
             let behind = enabled.and_then(|pipeline| {
                 let running_version = running_version(state, pipeline);
@@ -105,6 +114,21 @@ impl Report {
                 (None, None) => {}
             }
         }
+    }
+
+    fn note_silent(&mut self, state: &RouterState, id: &Id, lost_us: Micros) {
+        let (node, lost) = (self.node.node, rests_on(state, id, lost_us));
+        match lost.first() {
+            Some(sidecar) if self.resting.insert(id.clone()) => {
+                tracing::warn!(node, pipeline = ?id, ?sidecar, others = lost.len() - 1,
+                    "the pipeline rests on a silent sidecar. Its routes stay, because no live sidecar can take the stage");
+            }
+            None if self.resting.remove(id) => {
+                tracing::info!(node, pipeline = ?id, "the pipeline no longer rests on a silent sidecar");
+            }
+            _ => return,
+        }
+        self.silent.set(self.resting.len() as f64);
     }
 
     fn log_kept(&mut self, state: &RouterState, id: &Id) {
@@ -158,6 +182,7 @@ impl Drop for Report {
         for (id, behind) in std::mem::take(&mut self.behind) {
             self.count(&id, &behind, -1.0);
         }
+        self.silent.set(0.0);
         self.lost.set(0.0);
     }
 }

@@ -148,7 +148,7 @@ async fn sidecars_get_the_stages_that_they_can_run() {
     // A target has no route back to the entry.
     assert_eq!((local(assigned), assigned.stages.len()), (vec!["mask"], 1));
 
-    // Heartbeats repeat what has changed.
+    // On a shared connection, heartbeats repeat what has changed.
     let answer = heartbeat(&mut sidecars, "b").await;
     assert!(
         matches!(&answer.commands[..], [one] if matches!(one.command, Some(Command::Assign(_))))

@@ -14,7 +14,6 @@ use conveyor_raft::proto::conveyor_etl::router::router_admin_client::RouterAdmin
 use conveyor_raft::proto::conveyor_etl::router::{
     DeletePipelineRequest, EnablePipelineRequest, ServiceSelector, UpdatePipelineRequest,
 };
-use conveyor_raft::proto::conveyor_etl::sidecar::sidecar_command::Command;
 use conveyor_raft::proto::conveyor_etl::sidecar::sidecar_coordinator_client::SidecarCoordinatorClient;
 use conveyor_raft::proto::fleet_client::FleetClient;
 use conveyor_raft::proto::router_client::RouterClient;
@@ -242,31 +241,6 @@ async fn readers_see_the_fleet_and_writers_drain_it() {
         ("mask", false, true)
     );
     assert_eq!([found.pipelines, found.unconfirmed], [["runs"]; 2]);
-    one.stop().await;
-}
-
-#[tokio::test]
-async fn heartbeats_go_on_repeating_a_table_and_its_revocation() {
-    let one = One::start().await;
-    let mut sidecars = SidecarCoordinatorClient::new(one.channel(ClientRole::Writer).await);
-    sidecars
-        .register_sidecar(sidecar("a", &["mask"]))
-        .await
-        .expect("registered");
-    let assign = RouterCommand::assign_pipeline("theirs", "a", ["mask"]);
-    for (command, assigns) in [
-        (assign, true),
-        (RouterCommand::revoke_pipeline("theirs", "a"), false),
-    ] {
-        one.node.propose(command).await.expect("applied");
-        for _ in 0..10 {
-            let answer = heartbeat(&mut sidecars, "a").await;
-            assert_eq!(
-                matches!(answer.commands[0].command, Some(Command::Assign(_))),
-                assigns
-            );
-        }
-    }
     one.stop().await;
 }
 

@@ -21,6 +21,8 @@ mod conveyor_failover;
 #[cfg(feature = "conveyor")]
 mod conveyor_operator;
 #[cfg(feature = "conveyor")]
+mod conveyor_tables;
+#[cfg(feature = "conveyor")]
 mod conveyor_trouble;
 #[cfg(feature = "conveyor")]
 mod conveyor_views;

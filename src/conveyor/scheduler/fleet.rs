@@ -3,7 +3,8 @@
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 
 use super::matching::{Need, Offer};
-use crate::router::Id;
+use super::silence::Silent;
+use crate::router::{Id, Runner};
 
 /// How fit a live sidecar is for new work, the fittest first.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -40,9 +41,19 @@ pub(super) struct Match {
     worst: Standing,
 }
 
+impl Match {
+    /// The match of a stage that only silent sidecars run.
+    pub(super) const NONE: Self = Self {
+        offers: Vec::new(),
+        worst: Standing::Fresh,
+    };
+}
+
 #[derive(Debug, Default)]
 pub(super) struct Fleet {
     members: HashMap<Id, Member>,
+    /// An overdue sidecar is both here and a member. A lost one is only here, and so gets no new work.
+    silent: HashMap<Id, Silent>,
     loads: HashMap<Id, usize>,
     ranks: HashMap<Offer, BTreeSet<Rank>>,
 }
@@ -52,8 +63,27 @@ impl Fleet {
         self.members.get(id)
     }
 
-    pub(super) fn is_overdue(&self, id: &str) -> bool {
-        self.members.get(id).is_some_and(|it| it.is_overdue)
+    /// Whether a sidecar is a member that has missed no heartbeat.
+    pub(super) fn is_heard(&self, id: &str) -> bool {
+        self.members.get(id).is_some_and(|it| !it.is_overdue)
+    }
+
+    pub(super) fn silent(&self, id: &str) -> Option<&Silent> {
+        self.silent.get(id)
+    }
+
+    /// Whether silence is all that speaks against a runner. Its services are not asked for, since their registrations
+    /// may have expired for the same cause.
+    pub(super) fn is_only_silent(&self, runner: &Runner) -> bool {
+        let silent = self.silent(&runner.sidecar_id);
+        silent.is_some_and(|it| it.endpoint == runner.endpoint)
+    }
+
+    pub(super) fn set_silent(&mut self, id: &Id, silent: Option<Silent>) {
+        match silent {
+            Some(silent) => self.silent.insert(id.clone(), silent),
+            None => self.silent.remove(id),
+        };
     }
 
     pub(super) fn rank(&self, id: &Id) -> Option<Rank> {

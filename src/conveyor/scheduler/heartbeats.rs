@@ -25,18 +25,24 @@ impl Heard {
 }
 
 /// A sidecar is lost after three heartbeats, so this is one heartbeat and a fifth.
-fn overdue_us(lost_us: Micros) -> Micros {
+pub(crate) fn overdue_us(lost_us: Micros) -> Micros {
     lost_us / 5 * 2
+}
+
+/// Whether a sidecar has been silent for 40 times as long as makes it lost, by default 20 minutes. Linux gives up a dead
+/// connection after about 15, so a sidecar that only hung in a heartbeat is back by then.
+pub(super) fn is_long_lost(state: &RouterState, sidecar: &SidecarState, lost_us: Micros) -> bool {
+    Heard::of(state, sidecar, lost_us.saturating_mul(40)) == Heard::Lost
 }
 
 #[derive(Debug, Default)]
 pub(super) struct Heartbeats {
-    lost_us: Micros,
+    pub(super) lost_us: Micros,
     /// The sidecars that were heard from lately, by a time at or before their last heartbeat.
     queue: BTreeSet<(Micros, Id)>,
     queued: HashSet<Id>,
-    /// The sidecars that are overdue or lost.
-    silent: BTreeMap<Id, Heard>,
+    /// The sidecars that are overdue or lost, and whether each is long lost.
+    silent: BTreeMap<Id, (Heard, bool)>,
     /// The earliest last heartbeat of an overdue sidecar, or an earlier time.
     longest_overdue: Option<Micros>,
 }
@@ -60,7 +66,8 @@ impl Heartbeats {
             sidecar.lease.renewed_us,
         );
         if heard != Heard::Lately {
-            self.silent.insert(id.clone(), heard);
+            let is_long = is_long_lost(state, sidecar, self.lost_us);
+            self.silent.insert(id.clone(), (heard, is_long));
         } else if self.queued.insert(id.clone()) {
             self.queue.insert((at_us, id.clone()));
         }
@@ -74,12 +81,14 @@ impl Heartbeats {
     pub(super) fn changed(&mut self, state: &RouterState) -> Vec<Id> {
         let mut changed = Vec::new();
         self.longest_overdue = None;
-        for (id, before) in &self.silent {
+        for (id, (before, was_long)) in &self.silent {
             let Some(sidecar) = state.sidecars.get(id) else {
                 continue;
             };
             let at_us = sidecar.lease.renewed_us;
-            if Heard::of(state, sidecar, self.lost_us) != *before {
+            if Heard::of(state, sidecar, self.lost_us) != *before
+                || is_long_lost(state, sidecar, self.lost_us) != *was_long
+            {
                 changed.push(id.clone());
             } else if *before == Heard::Overdue {
                 self.longest_overdue = Some(at_us.min(self.longest_overdue.unwrap_or(at_us)));
@@ -111,6 +120,6 @@ impl Heartbeats {
 
     pub(super) fn lost(&self) -> usize {
         let silent = self.silent.values();
-        silent.filter(|heard| **heard == Heard::Lost).count()
+        silent.filter(|(heard, _)| *heard == Heard::Lost).count()
     }
 }

@@ -2,6 +2,7 @@
 
 use std::borrow::Cow;
 
+use super::fleet::Fleet;
 use super::settling::has_confirmed;
 use crate::conveyor::delivery::predecessors;
 use crate::router::{Id, PipelineState, Placement, RouterState, Runner, RunnerState, StageTarget};
@@ -43,6 +44,57 @@ impl<'a> Known<'a> {
     pub(super) fn has_table(&self, sidecar: &str) -> bool {
         let sidecar = self.state.sidecars.get(sidecar);
         sidecar.is_some_and(|it| it.assignments.contains_key(self.pipeline))
+    }
+
+    /// The silent runners on which these stages can rest while no other sidecar is heard from.
+    ///
+    /// Replicas that share a dead router fall silent a few seconds apart, so routes can have moved to one that never
+    /// got its table. They then return to the one that is leaving.
+    pub(super) fn silent_runners(&self, fleet: &Fleet, entry: bool, stages: &[Id]) -> Vec<Id> {
+        let silent = self.placement.runners.iter().filter(|it| {
+            (it.state.is_routed() || (it.state == RunnerState::Leaving && self.has_one_version))
+                && it.stages == stages
+                && fleet.is_only_silent(it)
+                && !self.conflicts(&it.sidecar_id, entry, stages)
+        });
+        let rank = |it: &Runner| {
+            let heartbeats = self
+                .state
+                .level2
+                .heartbeats_since(&it.sidecar_id, self.pipeline);
+            (heartbeats == Some(0), !it.state.is_routed())
+        };
+        let best = silent.clone().map(rank).min();
+        let best = silent.filter(|it| Some(rank(it)) == best);
+        best.map(|it| it.sidecar_id.clone()).collect()
+    }
+
+    /// Whether a silent member of a pool runs all of these stages.
+    pub(super) fn has_silent_entry(&self, fleet: &Fleet, stages: &[&Id]) -> bool {
+        let sources = self.placement.sources.iter();
+        let sources = sources.filter(|it| stages.iter().all(|stage| it.stages.contains(stage)));
+        let pools = sources.filter_map(|it| self.state.level2.pools.get(&it.pool_id));
+        pools
+            .flat_map(|it| it.keys())
+            .any(|id| fleet.silent(id).is_some())
+    }
+
+    /// Whether a silent sidecar runs a stage.
+    pub(super) fn has_silent(&self, fleet: &Fleet, stage: &Id) -> bool {
+        let mut routed = self
+            .placement
+            .runners
+            .iter()
+            .filter(|it| it.state.is_routed());
+        routed.any(|it| it.stages.contains(stage) && fleet.is_only_silent(it))
+            || self.has_silent_entry(fleet, &[stage])
+    }
+
+    /// The number of members of the largest pool, silent ones included.
+    pub(super) fn entries(&self) -> usize {
+        let sources = self.placement.sources.iter();
+        let pools = sources.filter_map(|it| self.state.level2.pools.get(&it.pool_id));
+        pools.map(|it| it.len()).max().unwrap_or(0)
     }
 
     /// Whether a sidecar must first give up its earlier role, or wait for that of its address to end. While some

@@ -18,6 +18,8 @@ struct Part {
     entry: bool,
     stages: Vec<usize>,
     sidecars: Vec<Id>,
+    /// Whether it stays as it is on silent sidecars.
+    rests: bool,
 }
 
 pub(super) struct Layout<'a> {
@@ -31,7 +33,9 @@ pub(super) struct Layout<'a> {
     sources: Vec<Vec<usize>>,
     parts: Vec<Part>,
     used: BTreeSet<Id>,
-    /// Whether a part has an overdue sidecar, or fewer than the replicas of the sources could use.
+    /// Whether the stages are the placed ones. Only those can rest on silent sidecars, which would hear of no others.
+    is_placed: bool,
+    /// Whether a part has a silent sidecar, or fewer than the replicas of the sources could use.
     pub(super) is_short: bool,
 }
 
@@ -53,9 +57,13 @@ impl<'a> Layout<'a> {
         let namespace = namespace_of(known.pipeline);
         let needs: Vec<_> = stages.iter().map(|it| Need::new(it, namespace)).collect();
         let (mut matches, mut waits) = (Vec::new(), Vec::new());
+        let is_placed = known.placement.stages == stages;
         for (stage, need) in stages.iter().zip(&needs) {
             match fleet.find(need) {
                 Some(found) => matches.push(found),
+                None if is_placed && known.has_silent(fleet, &stage.stage_id) => {
+                    matches.push(Match::NONE)
+                }
                 None => waits.push(wait(stage, looked_for(stage, namespace))),
             }
         }
@@ -68,11 +76,12 @@ impl<'a> Layout<'a> {
             known,
             stages,
             needs,
+            is_short: matches.contains(&Match::NONE),
             matches,
             sources: sources.map(|nth| vec![nth]).collect(),
             parts: Vec::new(),
             used: BTreeSet::new(),
-            is_short: false,
+            is_placed,
         };
         layout.cut().map_err(|stage| {
             let reason =
@@ -111,7 +120,8 @@ impl<'a> Layout<'a> {
                 || self.extend_part(stage, kept)
                 || self.add_part(false, vec![stage], &mut left)
                 || self.extend_part(stage, 0)
-                || self.run_at_entries(stage, false);
+                || self.run_at_entries(stage, false)
+                || self.rest(false, &[stage], &mut left);
             is_placed.then_some(()).ok_or(stage)?;
         }
         Ok(())
@@ -136,13 +146,25 @@ impl<'a> Layout<'a> {
             entry,
             stages,
             sidecars: Vec::new(),
+            rests: false,
         };
         let holder = self.holders(&part).into_iter().next();
         // A pod that is replaced says no goodbye, so a missed heartbeat is the first sign of it.
         let is_overdue = |it: &Rank| !entry && it.standing == Standing::Overdue;
         let overdue = holder.as_ref().filter(|it| is_overdue(it));
         let successor = overdue.and_then(|_| self.idlest(&part, usize::MAX));
-        let Some(sidecar) = successor.or(holder).or_else(|| self.pick(&part)) else {
+        let found = successor.or(holder).or_else(|| self.pick(&part));
+        let is_heard = |it: &Rank| self.fleet.is_heard(&it.id);
+        let has_live = match &found {
+            Some(sidecar) => is_heard(sidecar),
+            // Live sidecars may take the stages in other parts.
+            None => (part.stages.iter())
+                .all(|it| self.fleet.candidates(&self.matches[*it]).any(is_heard)),
+        };
+        if !has_live && self.rest(entry, &part.stages, left) {
+            return true;
+        }
+        let Some(sidecar) = found else {
             return false;
         };
         self.is_short |= is_overdue(&sidecar);
@@ -153,10 +175,32 @@ impl<'a> Layout<'a> {
         true
     }
 
+    /// Leaves stages with the silent sidecars that run them, if there are any.
+    fn rest(&mut self, entry: bool, stages: &[usize], left: &mut BTreeSet<usize>) -> bool {
+        let mut sidecars = self
+            .known
+            .silent_runners(self.fleet, entry, &self.ids(stages));
+        sidecars.retain(|id| !self.used.contains(id) && !self.is_source(id));
+        if !self.is_placed || sidecars.is_empty() {
+            return false;
+        }
+        self.is_short = true;
+        left.retain(|stage| !stages.contains(stage));
+        self.used.extend(sidecars.iter().cloned());
+        self.parts.push(Part {
+            entry,
+            stages: stages.to_vec(),
+            sidecars,
+            rests: true,
+        });
+        true
+    }
+
     /// Adds a stage to one of the parts from `first` on whose sidecar can run it.
     fn extend_part(&mut self, stage: usize, first: usize) -> bool {
         let found = self.parts[first..].iter().position(|part| {
-            self.can_run(&part.sidecars[0], stage)
+            !part.rests
+                && self.can_run(&part.sidecars[0], stage)
                 && self.stages[part.stages[0]].fed_by == self.stages[stage].fed_by
         });
         found
@@ -172,17 +216,19 @@ impl<'a> Layout<'a> {
     /// Has the entries run a stage themselves, if all replicas can, or else if some can and the others are left out.
     fn run_at_entries(&mut self, stage: usize, by_all: bool) -> bool {
         if self.sources.is_empty() {
-            let can = self.can_run(&self.parts[0].sidecars[0], stage);
+            let can = !self.parts[0].rests && self.can_run(&self.parts[0].sidecars[0], stage);
             return can.then(|| self.add_stage(0, stage)).is_some();
         }
         let fed_by = &self.stages[stage].fed_by;
         let feeds =
             |own: &[usize]| fed_by.is_empty() || fed_by.contains(&self.stages[own[0]].stage_id);
         let can = self.sources.iter().filter(|own| feeds(own)).all(|own| {
-            let mut replicas = self.replicas(own);
-            match by_all {
+            let mut replicas = self.replicas(own).peekable();
+            let both = [own[0], stage].map(|it| &self.stages[it].stage_id);
+            let rests = || self.is_placed && self.known.has_silent_entry(self.fleet, &both);
+            match by_all && replicas.peek().is_some() {
                 true => replicas.all(|id| self.can_run(id, stage)),
-                false => replicas.any(|id| self.can_run(id, stage)),
+                false => replicas.any(|id| self.can_run(id, stage)) || rests(),
             }
         });
         if can {
@@ -205,9 +251,13 @@ impl<'a> Layout<'a> {
         all.filter(|id| own[1..].iter().all(|stage| self.can_run(id, *stage)))
     }
 
-    /// Gives each part as many sidecars as a source has replicas, as far as there are any.
+    /// Gives each part as many sidecars as a source has replicas, as far as there are any. It gives up none for
+    /// a silent replica, whose routes may lead there.
     fn add_replicas(&mut self) {
         for nth in 0..self.parts.len() {
+            if self.parts[nth].rests {
+                continue;
+            }
             let stages = self.parts[nth].stages.iter();
             let most = stages
                 .map(|it| self.stages[*it].replicas)
@@ -217,11 +267,16 @@ impl<'a> Layout<'a> {
                 .sources
                 .iter()
                 .map(|own| self.replicas(own).take(most as usize).count());
-            let wanted = counts.max().unwrap_or(1);
             let mut holders = self.holders(&self.parts[nth]);
-            if !self.fleet.is_overdue(&self.parts[nth].sidecars[0]) {
-                holders.retain(|it| !self.fleet.is_overdue(&it.id));
+            if self.fleet.is_heard(&self.parts[nth].sidecars[0]) {
+                holders.retain(|it| self.fleet.is_heard(&it.id));
             }
+            let kept = self
+                .known
+                .entries()
+                .min(most as usize)
+                .min(1 + holders.len());
+            let wanted = counts.max().map_or(1, |live| live.max(kept));
             let mut holders = holders.into_iter();
             while self.parts[nth].sidecars.len() < wanted {
                 let Some(next) = holders
@@ -333,6 +388,12 @@ impl<'a> Layout<'a> {
     pub(super) fn goal(&self, version: u64) -> Placement {
         let runners = self.parts.iter().flat_map(|part| {
             part.sidecars.iter().filter_map(|id| {
+                if part.rests {
+                    return Some(Runner {
+                        state: RunnerState::Active,
+                        ..self.known.placement.runner(id)?.clone()
+                    });
+                }
                 let endpoint =
                     |stage: &usize| self.fleet.endpoint(id, &self.matches[*stage]).cloned();
                 Some(Runner {

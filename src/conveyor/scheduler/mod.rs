@@ -14,6 +14,7 @@ mod matching;
 mod near_misses;
 mod pools;
 mod settling;
+mod silence;
 #[cfg(test)]
 mod tests;
 mod transition;
@@ -29,8 +30,8 @@ use crate::types::Micros;
 use fleet::{Fleet, Member, Rank, Standing};
 use groups::Groups;
 pub(super) use groups::spread_command;
-pub(super) use heartbeats::Heard;
 use heartbeats::Heartbeats;
+pub(super) use heartbeats::{Heard, overdue_us};
 pub(super) use kept::placed_stages;
 use known::Known;
 pub(super) use known::running_version;
@@ -39,6 +40,8 @@ use matching::{Need, Offer};
 pub(super) use near_misses::near_misses;
 use pools::Pools;
 use settling::Retiring;
+use silence::Silent;
+pub(super) use silence::rests_on;
 use transition::Step;
 
 /// The time between two calls of [`Scheduler::tick`].
@@ -232,6 +235,15 @@ impl Scheduler {
         }
         // A pool has its members before a placement names it, and keeps them until none does.
         let [used, unused] = self.pools.plan(state, &self.fleet);
+        for command in &used {
+            // A smaller pool may need fewer targets.
+            if let RouterCommand::UpdatePool { pool_id, left, .. } = command
+                && !left.is_empty()
+            {
+                self.settling
+                    .extend(state.level2.indexes.pool_users.of(pool_id).cloned());
+            }
+        }
         plan.commands.splice(..0, used);
         plan.commands.extend(unused);
         self.groups.plan(state, &mut plan.commands);
@@ -244,7 +256,7 @@ impl Scheduler {
             && state.holder_of(&sidecar.endpoint) == Some(&sidecar.sidecar_id)
         {
             for other in state.sidecars_at(&sidecar.endpoint) {
-                if self.fleet.member(other).is_some() {
+                if self.fleet.member(other).is_some() || self.fleet.silent(other).is_some() {
                     self.note_sidecar(state, other, false);
                 }
             }
@@ -254,6 +266,7 @@ impl Scheduler {
     /// If the sidecar's record `has_changed`, it may have left its placements and pools although it looks the same.
     fn note_sidecar(&mut self, state: &RouterState, id: &Id, has_changed: bool) {
         let heard = self.heartbeats.note(state, id);
+        self.note_silence(state, id);
         let standing = match heard {
             Heard::Lost => None,
             _ if state.level2.draining.contains_key(id) => Some(Standing::Draining),
@@ -288,6 +301,21 @@ impl Scheduler {
             self.uneven.insert(offer);
         }
         self.dirty.extend(state.level2.indexes.runs.of(id).cloned());
+    }
+
+    /// A lost sidecar is under no key, so the pipelines that rest on it are found by its placements and pools.
+    fn note_silence(&mut self, state: &RouterState, id: &Id) {
+        let sidecar = state.sidecars.get(id);
+        let new = sidecar.and_then(|it| Silent::of(state, it, self.heartbeats.lost_us));
+        let (old, indexes) = (self.fleet.silent(id), &state.level2.indexes);
+        if old.is_none() && new.is_none() {
+            return;
+        }
+        for pool in old.into_iter().chain(&new).flat_map(|it| &it.pools) {
+            self.dirty.extend(indexes.pool_users.of(pool).cloned());
+        }
+        self.dirty.extend(indexes.runs.of(id).cloned());
+        self.fleet.set_silent(id, new);
     }
 
     fn note_service(&mut self, state: &RouterState, id: Id) {

@@ -1,4 +1,4 @@
-//! Keeps the members of each pool equal to the live replicas of its source.
+//! Keeps the members of each pool equal to the live replicas of its source, and the silent ones that may still run.
 
 use std::collections::{BTreeSet, HashMap};
 
@@ -28,6 +28,70 @@ struct Pool {
     /// The sidecars that the needs found last time. While they stay the same, only changed sidecars join or leave.
     matches: Option<Vec<Match>>,
     users: BTreeSet<Id>,
+    /// The members that stay although they are silent.
+    silent: BTreeSet<Id>,
+    /// The latest log time at which a live replica has registered.
+    newest_ms: u64,
+}
+
+impl Pool {
+    fn is_excluded(&self, fleet: &Fleet, sidecar: &str) -> bool {
+        self.excluded.iter().any(|it| fleet.satisfies(sidecar, it))
+    }
+
+    /// The local endpoints of a live replica.
+    fn endpoints(&self, fleet: &Fleet, sidecar: &str) -> Option<Vec<Id>> {
+        let matches = self.matches.as_ref();
+        let each = matches
+            .filter(|_| !self.is_excluded(fleet, sidecar))?
+            .iter();
+        each.map(|it| fleet.endpoint(sidecar, it).cloned())
+            .collect()
+    }
+
+    /// The sidecars that can run the source.
+    fn candidates<'a>(&'a self, fleet: &'a Fleet) -> impl Iterator<Item = &'a Id> {
+        let source = self.matches.iter().flatten().take(1);
+        source.flat_map(|it| fleet.candidates(it)).map(|it| &it.id)
+    }
+
+    /// Whether a silent member stays. Taking it out changes the routes of a live one, and its own when it returns. But
+    /// the slots of dead members spread the routes unevenly, so it gives way to a successor, or once it is long lost.
+    fn keeps(&self, fleet: &Fleet, sidecar: &str) -> bool {
+        let is_live = |id: &Id| fleet.is_heard(id) && self.endpoints(fleet, id).is_some();
+        fleet.silent(sidecar).is_some_and(|it| {
+            let seems_dead = it.is_long_lost || self.newest_ms > it.succeeded_after_ms;
+            !(self.is_excluded(fleet, sidecar)
+                || (seems_dead && self.candidates(fleet).any(is_live)))
+        })
+    }
+
+    /// The local endpoints that these sidecars and the silent members should have. Members that stay are left out.
+    fn wanted(
+        &mut self,
+        state: &RouterState,
+        fleet: &Fleet,
+        pool: &Id,
+        mut sidecars: BTreeSet<Id>,
+    ) -> Vec<(Id, Option<Vec<Id>>)> {
+        sidecars.append(&mut self.silent);
+        let mut wanted = Vec::new();
+        for id in sidecars {
+            let endpoints = self.endpoints(fleet, &id);
+            if let Some(sidecar) = state.sidecars.get(&id).filter(|_| endpoints.is_some()) {
+                self.newest_ms = self.newest_ms.max(sidecar.registered_at_ms);
+            }
+            wanted.push((id, endpoints));
+        }
+        let members = state.level2.pools.get(pool);
+        let staying = wanted.extract_if(.., |(id, endpoints)| {
+            endpoints.is_none()
+                && members.is_some_and(|it| it.contains_key(&*id))
+                && self.keeps(fleet, id)
+        });
+        self.silent = staying.map(|(id, _)| id).collect();
+        wanted
+    }
 }
 
 impl Pools {
@@ -72,6 +136,8 @@ impl Pools {
                     excluded: others.map(|it| Need::new(it, namespace_of(id))).collect(),
                     matches: None,
                     users: BTreeSet::new(),
+                    silent: BTreeSet::new(),
+                    newest_ms: 0,
                 });
             pool.users.insert(id.clone());
             self.touched.insert(source.pool_id.clone());
@@ -104,44 +170,41 @@ impl Pools {
                 .flat_map(|it| it.keys());
             let Some(pool) = self.pools.get_mut(&id).filter(|it| !it.users.is_empty()) else {
                 self.pools.remove(&id);
-                update(state, &id, members.map(|it| (it, None)), &mut unused);
+                update(
+                    state,
+                    &id,
+                    members.map(|it| (it.clone(), None)),
+                    &mut unused,
+                );
                 continue;
             };
-            let matches: Option<Vec<_>> = pool.needs.iter().map(|it| fleet.find(it)).collect();
-            let sidecars: BTreeSet<&Id> = if matches.is_some() && matches == pool.matches {
+            let matches = pool.needs.iter().map(|it| fleet.find(it)).collect();
+            let before = std::mem::replace(&mut pool.matches, matches);
+            let sidecars = if before.is_some() && before == pool.matches {
                 let offers = pool.needs.iter().take(1).flat_map(Need::offers);
-                offers.filter_map(|it| changed.get(it)).flatten().collect()
+                offers
+                    .filter_map(|it| changed.get(it))
+                    .flatten()
+                    .cloned()
+                    .collect()
             } else {
-                let replicas = matches.iter().flatten().take(1);
-                let replicas = replicas.flat_map(|it| fleet.candidates(it));
-                replicas
-                    .map(|it| &it.id)
-                    .chain(members.collect::<Vec<_>>())
+                pool.candidates(fleet)
+                    .cloned()
+                    .chain(members.cloned())
                     .collect()
             };
-            let endpoints = |sidecar: &Id| {
-                let is_excluded = pool.excluded.iter().any(|it| fleet.satisfies(sidecar, it));
-                let each = matches.as_ref().filter(|_| !is_excluded)?.iter();
-                each.map(|it| fleet.endpoint(sidecar, it).cloned())
-                    .collect()
-            };
-            update(
-                state,
-                &id,
-                sidecars.into_iter().map(|it| (it, endpoints(it))),
-                &mut used,
-            );
-            pool.matches = matches;
+            let wanted = pool.wanted(state, fleet, &id, sidecars);
+            update(state, &id, wanted.into_iter(), &mut used);
         }
         [used, unused]
     }
 }
 
 /// Adds the commands that give these sidecars these local endpoints in a pool, or take them out of it.
-fn update<'a>(
+fn update(
     state: &RouterState,
     pool: &Id,
-    sidecars: impl Iterator<Item = (&'a Id, Option<Vec<Id>>)>,
+    sidecars: impl Iterator<Item = (Id, Option<Vec<Id>>)>,
     commands: &mut Vec<RouterCommand>,
 ) {
     let members = state.level2.pools.get(pool);
@@ -154,10 +217,10 @@ fn update<'a>(
         for (id, wanted) in chunk {
             match wanted.clone() {
                 Some(local_endpoints) => joined.push(Replica {
-                    sidecar_id: Id::clone(id),
+                    sidecar_id: id.clone(),
                     local_endpoints,
                 }),
-                None => left.push(String::from(*id)),
+                None => left.push(String::from(id)),
             }
         }
         commands.push(RouterCommand::UpdatePool {

@@ -1,10 +1,12 @@
-//! Finds out when no live entry has a route to a former target any more.
+//! Finds out when no entry has a route to a former target any more.
 //!
 //! The leader keeps this in memory. A new leader starts from the changes that are unconfirmed then, which can only
 //! make it wait longer.
 
 use super::fleet::Fleet;
-use crate::router::{CONFIRMED, Id, RouterState, Runner, RunnerState};
+use super::matching::Need;
+use crate::conveyor::description::namespace_of;
+use crate::router::{CONFIRMED, Id, Placement, RouterState, Runner, RunnerState};
 
 /// Whether a sidecar has received the last change of its table.
 pub(super) fn has_confirmed(state: &RouterState, sidecar: &str, pipeline: &str) -> bool {
@@ -18,15 +20,19 @@ pub(super) fn has_confirmed(state: &RouterState, sidecar: &str, pipeline: &str) 
 pub(super) struct Retiring(Vec<(Runner, Vec<Id>)>);
 
 impl Retiring {
-    /// Returns the runners whose last step every live sidecar has heard of. It must see each placement before the
-    /// next one is planned.
+    /// Returns the runners whose last step every live sidecar has heard of, and that no silent entry needs. It must see
+    /// each placement before the next one is planned.
     pub(super) fn settled(
         &mut self,
         state: &RouterState,
         fleet: &Fleet,
         pipeline: &str,
     ) -> Vec<Id> {
-        let runners = state.placement(pipeline).map_or(&[][..], |it| &it.runners);
+        let Some(placement) = state.placement(pipeline) else {
+            self.0.clear();
+            return Vec::new();
+        };
+        let runners = &placement.runners;
         self.0.retain(|(runner, _)| runners.contains(runner));
         for runner in runners.iter().filter(|it| it.state >= RunnerState::Leaving) {
             if !self.0.iter().any(|(known, _)| known == runner) {
@@ -44,8 +50,37 @@ impl Retiring {
                 is_settled = is_settled && (!stays || fleet.member(id).is_none());
                 stays
             });
-            settled.extend(is_settled.then(|| runner.sidecar_id.clone()));
+            let is_needed = || {
+                runner.state == RunnerState::Leaving
+                    && !state.level2.draining.contains_key(&runner.sidecar_id)
+                    && awaited.iter().any(|id| may_send(fleet, placement, id))
+                    && is_replica(fleet, pipeline, placement, runner)
+            };
+            if is_settled && !is_needed() {
+                settled.push(runner.sidecar_id.clone());
+            }
         }
         settled
+    }
+}
+
+/// Whether a silent sidecar may still send batches along its old routes.
+fn may_send(fleet: &Fleet, placement: &Placement, sidecar: &str) -> bool {
+    fleet.silent(sidecar).is_some_and(|it| {
+        let is_entry = placement.runner(sidecar).is_some_and(|it| it.entry);
+        is_entry || !it.pools.is_empty() || (it.has_source && !it.is_long_lost)
+    })
+}
+
+/// Whether a target could go on with its stages, so that it leaves only for balance or because it is silent. An update
+/// does not wait for silent entries, which may be dead.
+fn is_replica(fleet: &Fleet, pipeline: &str, placement: &Placement, runner: &Runner) -> bool {
+    let id = &runner.sidecar_id;
+    match fleet.silent(id) {
+        Some(silent) => !silent.is_long_lost,
+        None => runner.stages.iter().all(|own| {
+            let stage = placement.stages.iter().find(|it| it.stage_id == *own);
+            stage.is_some_and(|it| fleet.satisfies(id, &Need::new(it, namespace_of(pipeline))))
+        }),
     }
 }

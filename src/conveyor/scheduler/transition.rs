@@ -65,7 +65,7 @@ impl<'a> Step<'a> {
                 lost.extend(runner.state.is_routed().then(|| runner.stages.clone()));
                 self.next.runners[nth].state = Revoked;
             } else if runner.state.is_routed()
-                && self.fleet.is_overdue(&runner.sidecar_id)
+                && !self.fleet.is_heard(&runner.sidecar_id)
                 && goal.runner(&runner.sidecar_id).is_none()
             {
                 lost.push(runner.stages.clone());
@@ -103,8 +103,11 @@ impl<'a> Step<'a> {
         }
     }
 
-    /// Whether a runner is alive and, if records pass it, still has the services of its stages.
+    /// Whether a runner may be alive and, if records pass it, still has the services of its stages.
     fn still_runs(&self, runner: &Runner) -> bool {
+        if self.fleet.is_only_silent(runner) {
+            return true;
+        }
         let (id, namespace) = (&runner.sidecar_id, namespace_of(self.known.pipeline));
         let own = self.next.stages.iter();
         let mut own =
@@ -152,7 +155,8 @@ impl<'a> Step<'a> {
         let is_ready = |wanted: &Runner| {
             let id = &wanted.sidecar_id;
             let has_table = self.next.runner(id).is_some_and(|it| it.state != Revoked);
-            wanted.entry || (has_table && self.known.has_confirmed(id))
+            wanted.entry
+                || (has_table && (self.known.has_confirmed(id) || self.fleet.member(id).is_none()))
         };
         // Other parts begin all at once: an entry cannot route to some of the old and some of the new ones.
         let switches =
@@ -194,7 +198,7 @@ impl<'a> Step<'a> {
                 let replacement = joining.iter().position(|it| it.stages == runner.stages);
                 replacement.map(|nth| joining.swap_remove(nth)).is_some()
             };
-            let is_deserted = self.fleet.is_overdue(&runner.sidecar_id)
+            let is_deserted = !self.fleet.is_heard(&runner.sidecar_id)
                 && wanted
                     .iter()
                     .any(|it| it.state == Active && it.stages == runner.stages);

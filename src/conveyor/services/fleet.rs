@@ -97,6 +97,7 @@ impl Fleet for FleetService {
         let is_single = !request.get_ref().id.is_empty();
         let describe = move |state: &_, pipeline: &_| {
             let mut description = describe_pipeline(state, pipeline, node.committed_level());
+            mark_silent(state, &mut description.stages, lost_us);
             if is_single {
                 add_near_misses(state, pipeline, &mut description.waits, lost_us);
             }
@@ -174,6 +175,16 @@ pub(super) fn describe_pipeline(
         running_version: running_version(state, pipeline),
         stages,
         waits,
+    }
+}
+
+fn mark_silent(state: &RouterState, stages: &mut [StageDescription], lost_us: Micros) {
+    let sidecars = stages.iter_mut().flat_map(|it| &mut it.sidecars);
+    for shown in sidecars.filter(|it| it.state == "active") {
+        let sidecar = state.sidecars.get(shown.sidecar_id.as_str());
+        if sidecar.is_some_and(|it| Heard::of(state, it, lost_us) == Heard::Lost) {
+            "silent".clone_into(&mut shown.state);
+        }
     }
 }
 

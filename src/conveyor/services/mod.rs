@@ -1,6 +1,7 @@
 //! The gRPC services of Conveyor's programs. They translate calls into commands and reads, and decide nothing.
 
 mod backups;
+mod callers;
 mod calls;
 mod checkpoints;
 pub(super) mod convert;
@@ -90,7 +91,7 @@ impl Services {
         self
     }
 
-    /// A sidecar without a heartbeat for so long loses its stages to others. Default 30 s, three heartbeats.
+    /// A sidecar without a heartbeat for so long loses the stages that others can run. Default 30 s, three heartbeats.
     pub fn lost_after(mut self, lost_after: Duration) -> Self {
         self.planner.lost_after = lost_after;
         self

@@ -3,7 +3,7 @@
 use std::collections::{BTreeSet, HashMap};
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, Weak};
-use std::time::{Duration, SystemTime, UNIX_EPOCH};
+use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::{Request, Response, Status};
@@ -12,16 +12,19 @@ use crate::grpc::deadline::Deadline;
 use crate::grpc::services::watch::refused as watch_refused;
 use crate::node::Stale;
 use crate::router::{
-    CommandOutput, Health, Id, LocalService, Outcome, Rejection, RouterCommand, RouterResponse,
+    CommandOutput, Health, LocalService, Outcome, Rejection, RouterCommand, RouterResponse,
     RouterState, SidecarState, StateKey,
 };
 
+use super::callers::{Callers, call_of};
 use super::calls::Calls;
 use super::convert;
 use crate::concurrency::lock;
 use crate::conveyor::admission::{after_registration, longest_lost};
-use crate::conveyor::delivery::{Rotation, is_withheld};
+use crate::conveyor::answers::{Answers, Call, may_regain};
+use crate::conveyor::delivery::is_withheld;
 use crate::conveyor::description::SIDECAR_LEASE_MS;
+use crate::conveyor::scheduler::Heard;
 use crate::conveyor::watched::Watched;
 use crate::proto::conveyor_etl::sidecar::sidecar_command::Command;
 use crate::proto::conveyor_etl::sidecar::sidecar_coordinator_server::SidecarCoordinator;
@@ -36,6 +39,8 @@ use crate::types::{LogIndex, Micros};
 const FIRST: Duration = Duration::from_millis(250);
 /// How long heartbeats share a view of the state. Each new view makes the applier copy what it changes next.
 const SHARED: Duration = Duration::from_millis(250);
+/// How long the heartbeat of a sidecar that returns waits for its earlier tables.
+const RETURN: Duration = Duration::from_secs(2);
 /// The seconds between two warnings about one displaced sidecar.
 const WARNING_INTERVAL: u64 = 60;
 
@@ -43,20 +48,12 @@ const WARNING_INTERVAL: u64 = 60;
 pub(super) struct Sidecars {
     calls: Calls,
     lost_us: Micros,
-    callers: Mutex<HashMap<Id, Caller>>,
+    callers: Mutex<Callers>,
     shared: Mutex<Weak<RouterState>>,
     /// The highest index that the answer to a heartbeat has had to wait for.
     awaited: AtomicU64,
     /// Registrations at the limit take turns, or they would all remove the same lost sidecar.
     at_limit: tokio::sync::Mutex<()>,
-}
-
-/// What this node remembers of a sidecar that calls it.
-#[derive(Debug, Default)]
-struct Caller {
-    rotation: Rotation,
-    /// The second of the last warning that it is displaced.
-    warned: u64,
 }
 
 impl Sidecars {
@@ -77,19 +74,6 @@ impl Sidecars {
             self.calls.level2(deadline).await?;
         }
         Ok(())
-    }
-
-    fn with_caller<T>(
-        &self,
-        state: &RouterState,
-        id: &Id,
-        action: impl FnOnce(&mut Caller) -> T,
-    ) -> T {
-        let mut callers = lock(&self.callers);
-        if callers.len() > 2 * state.sidecars.len() {
-            callers.retain(|id, _| state.sidecars.contains_key(id));
-        }
-        action(callers.entry(id.clone()).or_default())
     }
 
     /// Proposes a registration. At the limit of sidecars, a lost one gives way.
@@ -140,14 +124,21 @@ impl Sidecars {
 
     /// What a sidecar has to do. The leader assigns soon after a registration, so this waits for a moment if there is
     /// nothing yet.
-    async fn first_assignments(&self, sidecar: &str) -> Result<Vec<PipelineAssignment>, Status> {
+    async fn first_assignments(
+        &self,
+        sidecar: &str,
+        call: Call,
+    ) -> Result<Vec<PipelineAssignment>, Status> {
         let watched = Watched::new(self.calls.node.clone(), assignments_of(sidecar));
         let mut watched = watched.map_err(|error| watch_refused(&error))?;
         // Without any in time the heartbeats bring them.
         let _ = tokio::time::timeout(FIRST, watched.next()).await;
         let state = self.calls.node.state().await;
-        let rotation = Rotation::registered(&state, sidecar);
-        self.with_caller(&state, &sidecar.into(), |it| it.rotation = rotation);
+        if let Some((id, record)) = state.sidecars.get_key_value(sidecar) {
+            let mut callers = lock(&self.callers);
+            let call = callers.note(id, call);
+            callers.get(&state, id).answers = Answers::registered(&state, record, call);
+        }
         let own = state.assignments(sidecar);
         let own = own.filter_map(|it| assignment(&state, sidecar, &it.pipeline_id));
         Ok(own.collect())
@@ -190,6 +181,39 @@ impl Sidecars {
         Ok(Arc::clone(&self.calls.read_at(index, deadline).await?.view))
     }
 
+    /// When a sidecar's lease would expire without its present heartbeat, and how lately it was heard.
+    async fn last_heard(&self, sidecar: &str) -> Option<(Option<u64>, Heard)> {
+        let state = self.shared_state().await?;
+        let sidecar = state.sidecars.get(sidecar)?;
+        Some((
+            sidecar.lease.expires_at_ms(),
+            Heard::of(&state, sidecar, self.lost_us),
+        ))
+    }
+
+    /// Gives the leader a moment to see that a sidecar is back. It would otherwise be told to drop tables that it gets
+    /// again with its next heartbeat, and refuse records in between.
+    async fn after_return(
+        &self,
+        mut state: Arc<RouterState>,
+        sidecar: &str,
+        deadline: Deadline,
+    ) -> Arc<RouterState> {
+        let interval = Duration::from_micros(self.lost_us / 3);
+        let longest = RETURN.min(interval).min(deadline.left() / 2);
+        let begun = Instant::now();
+        while may_regain(&state, sidecar) && begun.elapsed() + SHARED <= longest {
+            let index = state.index();
+            drop(state);
+            tokio::time::sleep(SHARED).await;
+            state = match self.shared_state().await.filter(|it| it.index() >= index) {
+                Some(state) => state,
+                None => self.calls.node.state().await,
+            };
+        }
+        state
+    }
+
     async fn shared_state(&self) -> Option<Arc<RouterState>> {
         let shared = lock(&self.shared).upgrade();
         if shared.is_some() {
@@ -213,17 +237,17 @@ impl Sidecars {
         &self,
         state: &RouterState,
         sidecar: &SidecarState,
-        second: u64,
+        call: Call,
     ) -> Vec<SidecarCommand> {
         let id = &sidecar.sidecar_id;
-        let named = self.with_caller(state, id, |it| it.rotation.next(state, sidecar, second));
-        // Most of the named pipelines may be those of other sidecars, which need no look-up in the whole state.
-        let table = |pipeline: &Id| {
-            sidecar.assignments.get(pipeline)?;
-            assignment(state, id, pipeline)
+        let named = {
+            let mut callers = lock(&self.callers);
+            let call = callers.note(id, call);
+            let answers = &mut callers.get(state, id).answers;
+            answers.next(state, sidecar, call, self.lost_us)
         };
         let commands = named.iter().map(|pipeline| SidecarCommand {
-            command: Some(match table(pipeline) {
+            command: Some(match assignment(state, id, pipeline) {
                 Some(assigned) => Command::Assign(assigned),
                 None => Command::Revoke(PipelineRevocation {
                     pipeline_id: pipeline.into(),
@@ -250,12 +274,12 @@ impl Sidecars {
                 if_vacant: true,
             });
         }
-        self.with_caller(state, id, |caller| {
-            if second.abs_diff(caller.warned) >= WARNING_INTERVAL {
-                caller.warned = second;
-                tracing::warn!(node = self.calls.node.id(), sidecar = ?id, displaced_by = ?holder, endpoint = ?sidecar.endpoint, "a displaced sidecar still sends heartbeats, and gets no stages: give each sidecar an endpoint of its own");
-            }
-        });
+        let mut callers = lock(&self.callers);
+        let caller = callers.get(state, id);
+        if second.abs_diff(caller.warned) >= WARNING_INTERVAL {
+            caller.warned = second;
+            tracing::warn!(node = self.calls.node.id(), sidecar = ?id, displaced_by = ?holder, endpoint = ?sidecar.endpoint, "a displaced sidecar still sends heartbeats, and gets no stages: give each sidecar an endpoint of its own");
+        }
         None
     }
 }
@@ -294,7 +318,7 @@ impl SidecarCoordinator for Sidecars {
         &self,
         request: Request<RegisterSidecarRequest>,
     ) -> Result<Response<RegisterSidecarResponse>, Status> {
-        let deadline = Deadline::of(&request);
+        let (deadline, call) = (Deadline::of(&request), call_of(&request));
         let request = request.into_inner();
         self.use_levels(deadline).await?;
         let services = request.local_services.into_iter().map(|it| LocalService {
@@ -327,7 +351,7 @@ impl SidecarCoordinator for Sidecars {
             success: true,
             error: String::new(),
             registration_id: revision.to_string(),
-            initial_assignments: self.first_assignments(&request.sidecar_id).await?,
+            initial_assignments: self.first_assignments(&request.sidecar_id, call).await?,
         }))
     }
 
@@ -335,11 +359,12 @@ impl SidecarCoordinator for Sidecars {
         &self,
         request: Request<SidecarHeartbeatRequest>,
     ) -> Result<Response<HeartbeatResponse>, Status> {
-        let deadline = Deadline::of(&request);
+        let (deadline, mut call) = (Deadline::of(&request), call_of(&request));
         let request = request.into_inner();
         self.use_levels(deadline).await?;
         self.until_able_to_answer(deadline).await?;
         let sidecar_id = request.sidecar_id;
+        let before = self.last_heard(&sidecar_id).await;
         // Comparing with the state first would make the applier copy parts of it for each heartbeat.
         let named = request
             .service_health
@@ -363,19 +388,26 @@ impl SidecarCoordinator for Sidecars {
         let index = response.index;
         let Ok(CommandOutput::Heartbeat {
             assignments_revision,
-            ..
+            expires_at_ms,
         }) = response.into_result()
         else {
             return Ok(Response::new(HeartbeatResponse::default()));
         };
-        let state = self
+        let mut state = self
             .state_for(&sidecar_id, index, assignments_revision, deadline)
             .await?;
+        if before.is_some_and(|(_, heard)| heard != Heard::Lately) {
+            state = Box::pin(self.after_return(state, &sidecar_id, deadline)).await;
+        }
         let Some(sidecar) = state.sidecars.get(sidecar_id.as_str()) else {
             return Ok(Response::new(HeartbeatResponse::default()));
         };
-        let commands = self.commands(&state, sidecar, timestamp);
         let claim = self.check_endpoint(&state, sidecar, timestamp);
+        call.previous_expiry_ms = before.and_then(|(expiry_ms, _)| expiry_ms);
+        call.expiry_ms = expires_at_ms;
+        // The call can still be cancelled during a claim.
+        call.waits &= claim.is_none();
+        let commands = self.commands(&state, sidecar, call);
         drop(state);
         if let Some(claim) = claim {
             // If this fails, the next heartbeat tries again.

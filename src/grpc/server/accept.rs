@@ -5,6 +5,7 @@ use std::future::Future;
 use std::io;
 use std::net::{IpAddr, SocketAddr};
 use std::pin::Pin;
+use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex};
 use std::task::{Context, Poll};
 use std::time::{Duration, Instant};
@@ -84,6 +85,19 @@ pub(crate) struct EdgeIo {
 #[derive(Clone, Debug)]
 pub(super) struct ConnectInfo {
     pub(crate) caller: Arc<Caller>,
+    /// No other connection of this process has this number.
+    #[cfg_attr(not(feature = "conveyor"), allow(dead_code))]
+    serial: u64,
+}
+
+/// Identifies the connection of a request. A tonic server of the user's own tells only the client's address and port.
+#[cfg(feature = "conveyor")]
+pub(crate) fn connection_of<T>(request: &tonic::Request<T>) -> Option<u64> {
+    use std::hash::{BuildHasher, BuildHasherDefault, DefaultHasher};
+    match request.extensions().get::<ConnectInfo>() {
+        Some(info) => Some(info.serial),
+        None => Some(BuildHasherDefault::<DefaultHasher>::new().hash_one(request.remote_addr()?)),
+    }
 }
 
 /// When a connection last received anything.
@@ -97,8 +111,11 @@ impl LastRead {
 }
 
 impl EdgeIo {
+    /// Numbers the connection, so it is called only once.
     pub(super) fn info(&self) -> ConnectInfo {
+        static SERIAL: AtomicU64 = AtomicU64::new(0);
         ConnectInfo {
+            serial: SERIAL.fetch_add(1, Ordering::Relaxed),
             caller: self.caller.clone(),
         }
     }

@@ -11,7 +11,7 @@ use crate::types::{LogIndex, Micros, Term};
 /// A sidecar has had a change after so many heartbeats: the answer to the first carries it, and the second shows that
 /// the sidecar went on.
 pub(crate) const CONFIRMED: u8 = 2;
-/// A change is in each of this many answers. After that it takes turns with the sidecar's other tables.
+/// A change is in this many answers, unless one of them is proved to have arrived.
 pub(crate) const REPEATED: u8 = 6;
 /// The label that tells one registration of a service from the next.
 pub(crate) const REGISTRATION_LABEL: &str = "conveyor-etl/registration";

@@ -1,9 +1,11 @@
 //! The scheduler over a state machine and modelled sidecars.
 
+mod answers;
 mod members;
 mod namespaces;
 mod rollouts;
 mod seeds;
+mod silence;
 mod world;
 
 use std::collections::BTreeSet;
@@ -105,18 +107,19 @@ fn neither_a_type_alone_nor_a_pod_of_another_namespace_gets_a_stage() {
 #[test]
 fn a_pipeline_stops_without_a_stage_and_resumes_at_once_when_it_returns() {
     let mut world = running();
-    world
-        .sidecars
-        .get_mut("shop/mask-0")
-        .expect("runs")
-        .silent_until = 100;
+    let report = |health: &str| RouterCommand::UpdateSidecarHeartbeat {
+        sidecar_id: "shop/mask-0".into(),
+        timestamp: 0,
+        health: [("transform".into(), health.into())].into(),
+    };
+    world.apply(report("unhealthy"));
     world.run(60, |_| {});
     assert_eq!(
         (version(&world), waits(&world)),
         (0, vec![("stage-1", "mask")])
     );
     assert!(world.sidecars["shop/orders-0"].tables.is_empty());
-    world.heartbeat("shop/mask-0", true);
+    world.apply(report("healthy"));
     world.tick();
     assert_eq!((version(&world), waits(&world)), (1, vec![]));
 }
@@ -206,10 +209,10 @@ fn the_replicas_of_a_source_spread_over_those_behind_it_also_after_some_have_gon
     let mut world = running();
     (1..6).for_each(|nth| world.start(&format!("shop/orders-{nth}"), [generic("source")]));
     (1..3).for_each(|nth| world.start(&format!("shop/mask-{nth}"), [generic("transform")]));
-    for (gone, each) in [(&[][..], 2), (&[1, 2, 4], 1)] {
+    for (gone, seconds, each) in [(&[][..], 50, 2), (&[1, 2, 4], 1220, 1)] {
         gone.iter()
             .for_each(|nth| drop(world.sidecars.remove(&format!("shop/orders-{nth}"))));
-        world.run(50, |_| {});
+        world.run(seconds, |_| {});
         let sources = world.sidecars.keys().filter(|id| id.contains("orders"));
         let masks: Vec<_> = sources
             .map(|id| world.path(id, DAILY).expect("acknowledged")[1])

@@ -5,25 +5,25 @@ use super::{DAILY, daily};
 use crate::conveyor::admission::longest_lost;
 use crate::router::RouterCommand;
 
-fn running() -> World {
+pub(super) fn running() -> World {
     let mut world = super::running();
     world.apply(RouterCommand::UseLevel3 {});
     world
 }
 
-fn start_at(world: &mut World, id: &str, endpoint: &str, kind: &str) {
+pub(super) fn start_at(world: &mut World, id: &str, endpoint: &str, kind: &str) {
     world.sidecars.retain(|_, it| it.endpoint != endpoint);
     world.register_at(id, endpoint, vec![generic(kind)]);
     world.schedule(None);
     world.answer_registration(id);
 }
 
-fn drain(world: &mut World, id: &str) {
+pub(super) fn drain(world: &mut World, id: &str) {
     let (sidecar_id, undo) = (id.to_owned(), false);
     world.apply(RouterCommand::DrainSidecar { sidecar_id, undo });
 }
 
-fn pipelines(world: &mut World, count: usize, sink: &str) {
+pub(super) fn pipelines(world: &mut World, count: usize, sink: &str) {
     for nth in 0..count {
         world.put(&chain(&format!("shop/p{nth}"), &["orders", sink]));
     }
@@ -147,7 +147,7 @@ fn only_a_lost_sidecar_gives_way() {
 }
 
 #[test]
-fn five_small_answers_mend_all_tables_after_lost_answers_and_a_restore() {
+fn a_round_of_checks_mends_all_tables_after_lost_answers_and_a_restore() {
     let mut world = running();
     world.start("shop/lake-0", [generic("sink")]);
     pipelines(&mut world, 150, "archive");
@@ -159,7 +159,7 @@ fn five_small_answers_mend_all_tables_after_lost_answers_and_a_restore() {
             world.shown("shop/orders-0")
         );
         for id in &ids {
-            (0..5).for_each(|_| assert!(world.heartbeat(id, true) < 64));
+            (0..151).for_each(|_| assert!(world.heartbeat(id, true) <= 1));
             assert_eq!(world.sidecars[id].tables, world.shown(id), "{id}");
         }
     };
@@ -218,4 +218,16 @@ fn a_sidecar_for_a_stage_that_only_some_sources_could_run_brings_the_others_in()
     world.start("sink", ["archive"]);
     world.run(35, |_| {});
     assert_eq!(world.path("plain", DAILY), Some(vec!["plain", "sink"]));
+}
+
+/// Nodes of an earlier release must come to the same state, so only level 3 keeps a revocation after its repetitions.
+#[test]
+fn the_state_keeps_revocations_only_from_level_3_on() {
+    for (mut world, is_kept) in [(super::running(), false), (running(), true)] {
+        let pipeline_id = DAILY.into();
+        world.apply(RouterCommand::DeletePipeline { pipeline_id });
+        world.run(80, |_| {});
+        let count = world.state().level2.heartbeats_since("shop/mask-0", DAILY);
+        assert_eq!(count.is_some(), is_kept);
+    }
 }

@@ -5,7 +5,8 @@
 //! This rests on the assumptions that `docs/placement.md` states:
 //!
 //! 1. The batch's entry is not lost, or has had an answer since.
-//! 2. No sidecar that the batch reaches has missed the answers to its last two counted heartbeats.
+//! 2. No sidecar that the batch reaches has missed the answers to its last two counted heartbeats. One that has
+//!    missed six in a row has had a round of checks since.
 //! 3. A sidecar that is removed or displaced has stopped.
 //!
 //! The tables converge without the first two.
@@ -16,7 +17,7 @@ use super::world::{World, chain, edge, generic};
 use crate::conveyor::delivery::is_withheld;
 use crate::conveyor::description::{namespace_of, service_of};
 use crate::proto::conveyor_etl::router::{PipelineConfig, StageType};
-use crate::router::{LocalService, RouterCommand};
+use crate::router::{LocalService, REPEATED, RouterCommand};
 use crate::sim::Random;
 use crate::types::test_tier::by_tier;
 
@@ -38,6 +39,8 @@ struct Run {
     addresses: Vec<String>,
     /// The second until which all answers to a sidecar are lost.
     deaf_until: BTreeMap<String, u64>,
+    /// The sidecars that may have missed all repetitions of a change, until their tables are right again.
+    unchecked: BTreeSet<String>,
     /// Every version of each pipeline.
     versions: BTreeMap<&'static str, Vec<PipelineConfig>>,
     acknowledged: usize,
@@ -120,6 +123,8 @@ impl Run {
         self.stop(&id);
         let address = self.any_address();
         self.world.register_at(&id, &address, local);
+        self.world.sidecars.get_mut(&id).expect("runs").has_deadline = self.pods.is_multiple_of(3);
+        self.unchecked.remove(&id);
         // The answer does not always wait for the leader.
         if self.below(3) > 0 {
             self.world.schedule(None);
@@ -171,7 +176,7 @@ impl Run {
                 self.world.apply(RouterCommand::deregister_sidecar(id));
             }
             (9..=11, Some(id)) => {
-                let until = self.world.second + self.below(60) as u64;
+                let until = self.world.second + self.below(120) as u64;
                 self.world.sidecars.get_mut(&id).expect("runs").silent_until = until;
             }
             (12, Some(sidecar_id)) => {
@@ -187,6 +192,7 @@ impl Run {
                 let until = self.world.second + self.below(150) as u64;
                 self.deaf_until.insert(id, until);
             }
+            (20..=21, Some(id)) => self.world.sidecars.get_mut(&id).expect("runs").connection += 1,
             (13..=14, _) => self.put_pipeline(pipeline),
             (15, _) if self.below(2) == 0 => {
                 _ = self
@@ -209,10 +215,9 @@ impl Run {
         for (id, sidecar) in sidecars {
             for pipeline in sidecar.tables.keys() {
                 let (passed, is_acknowledged) = self.world.push(id, pipeline);
-                if passed
-                    .iter()
-                    .any(|(_, at)| self.world.sidecars[*at].missed >= 2)
-                {
+                if passed.iter().any(|(_, at)| {
+                    self.world.sidecars[*at].missed >= 2 || self.unchecked.contains(*at)
+                }) {
                     continue;
                 }
                 let is_inside = passed
@@ -261,14 +266,16 @@ impl Run {
             let is_lost = !is_calm && (is_deaf || self.below(10) == 0);
             let before = self.world.sidecars[&id].tables.clone();
             self.world.heartbeat(&id, !is_lost);
+            if self.world.sidecars[&id].missed >= REPEATED.into() {
+                self.unchecked.insert(id.clone());
+            }
             if !is_lost {
-                // With so few pipelines, one answer has them all.
                 let mut shown = self.world.shown(&id);
                 shown.retain(|it, _| !is_withheld(self.world.state(), &id, it));
-                assert_eq!(
-                    self.world.sidecars[&id].tables, shown,
-                    "{id} keeps wrong tables"
-                );
+                match self.world.sidecars[&id].tables == shown {
+                    true => _ = self.unchecked.remove(&id),
+                    false => assert!(self.unchecked.contains(&id), "{id} keeps wrong tables"),
+                }
             } else if self.below(8) == 0 {
                 self.world.elect();
             }
@@ -295,7 +302,7 @@ impl Run {
                 undo: true,
             });
         }
-        (0..200).for_each(|_| self.second(true));
+        (0..240).for_each(|_| self.second(true));
         let commands = self.world.commands;
         (0..20).for_each(|_| self.second(true));
         assert_eq!(self.world.commands, commands, "it goes on moving");
@@ -320,6 +327,30 @@ impl Run {
             }
         }
     }
+
+    /// A router's machine dies, and its sidecars hang in a heartbeat while they go on passing records. Once the routes
+    /// have moved, every batch that was acknowledged before is acknowledged again, also at a silent source.
+    fn hang(&mut self) {
+        let mut working = Vec::new();
+        let until = self.world.second + 200;
+        for id in self.world.sidecars.keys().cloned().collect::<Vec<_>>() {
+            for (pipeline, versions) in &self.versions {
+                let stages = expected(versions.last().expect("a version"), &self.offers[&id]);
+                if !stages.is_empty() && self.world.path(&id, pipeline).is_some() {
+                    working.push((id.clone(), *pipeline, stages.len()));
+                }
+            }
+            if self.below(2) == 0 {
+                self.world.sidecars.get_mut(&id).expect("runs").silent_until = until;
+            }
+        }
+        (0..90).for_each(|_| self.second(true));
+        for (id, pipeline, stages) in working {
+            let placement = self.world.state().placement(pipeline);
+            let passed = self.world.path(&id, pipeline).map(|it| it.len());
+            assert_eq!(passed, Some(stages), "{pipeline} at {id}: {placement:?}");
+        }
+    }
 }
 
 #[test]
@@ -338,6 +369,7 @@ fn a_batch_passes_every_stage_once_or_is_refused() {
             versions: BTreeMap::new(),
             addresses: Vec::new(),
             deaf_until: BTreeMap::new(),
+            unchecked: BTreeSet::new(),
             acknowledged: 0,
         };
         if seed % 3 > 0 {
@@ -348,6 +380,9 @@ fn a_batch_passes_every_stage_once_or_is_refused() {
         (0..300).for_each(|_| run.second(false));
         acknowledged += run.acknowledged;
         run.settle();
+        if run.is_real {
+            run.hang();
+        }
     }
     assert!(acknowledged > 100 * seeds as usize, "{acknowledged}");
 }

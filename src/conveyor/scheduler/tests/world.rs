@@ -6,7 +6,8 @@ use std::collections::BTreeMap;
 use prost::Message;
 
 use crate::conveyor::admission::after_registration;
-use crate::conveyor::delivery::{Rotation, is_withheld};
+use crate::conveyor::answers::{Answers, Call, may_regain};
+use crate::conveyor::delivery::is_withheld;
 use crate::conveyor::description::SIDECAR_LEASE_MS;
 use crate::conveyor::leader::batches;
 use crate::conveyor::scheduler::{Heard, Plan, Scheduler};
@@ -31,8 +32,22 @@ pub(super) struct Sidecar {
     phase: u64,
     /// The number of answers in a row that were lost.
     pub(super) missed: u32,
-    /// What its node remembers of it.
-    rotation: Rotation,
+    /// It sets deadlines, so it can miss an answer and keep its connection.
+    pub(super) has_deadline: bool,
+    /// The number of its connection. It goes through the three nodes in turn.
+    pub(super) connection: u64,
+    /// What each node remembers of it.
+    answers: [Answers; 3],
+}
+
+impl Sidecar {
+    fn call(&self) -> Call {
+        Call {
+            connection: Some(self.connection),
+            waits: !self.has_deadline,
+            ..Call::default()
+        }
+    }
 }
 
 pub(super) struct World {
@@ -189,7 +204,7 @@ impl World {
         self.machine.begin_term(&self.next_entry());
         self.elect();
         for sidecar in self.sidecars.values_mut() {
-            sidecar.rotation = Rotation::default();
+            sidecar.answers = Default::default();
         }
     }
 
@@ -260,7 +275,7 @@ impl World {
         tables.retain(|pipeline, _| !is_withheld(state, id, pipeline));
         let sidecar = self.sidecars.get_mut(id).expect("runs");
         sidecar.tables = tables;
-        sidecar.rotation = Rotation::registered(state, id);
+        sidecar.answers[0] = Answers::registered(state, &state.sidecars[id], sidecar.call());
     }
 
     /// The tables that the cluster shows for a sidecar.
@@ -280,18 +295,30 @@ impl World {
 
     /// A heartbeat, whose answer may be lost. Returns the number of its commands.
     pub(super) fn heartbeat(&mut self, id: &str, is_answered: bool) -> usize {
+        let before = &self.state().sidecars[id];
+        let previous_expiry_ms = before.lease.expires_at_ms();
+        let was_silent = Heard::of(self.state(), before, LOST_US) != Heard::Lately;
         self.apply(RouterCommand::UpdateSidecarHeartbeat {
             sidecar_id: id.into(),
             timestamp: 0,
             health: BTreeMap::new(),
         });
+        if was_silent && may_regain(self.state(), id) {
+            self.scheduler.tick(self.machine.state());
+            self.schedule(None);
+        }
         let (state, sidecar) = (
             self.machine.state(),
             self.sidecars.get_mut(id).expect("runs"),
         );
-        let named = sidecar
-            .rotation
-            .next(state, &state.sidecars[id], self.second);
+        let call = Call {
+            previous_expiry_ms,
+            expiry_ms: state.sidecars[id].lease.expires_at_ms(),
+            ..sidecar.call()
+        };
+        let answers = &mut sidecar.answers[sidecar.connection as usize % 3];
+        let named = answers.next(state, &state.sidecars[id], call, LOST_US);
+        sidecar.connection += u64::from(!is_answered && call.waits);
         sidecar.is_stale &= !is_answered;
         sidecar.missed = if is_answered { 0 } else { sidecar.missed + 1 };
         for pipeline in named.iter().filter(|_| is_answered) {
