@@ -173,6 +173,14 @@ groups:
         annotations:
           summary: "Enabled pipelines that take no records: {{ $value }}."
           description: Run `conveyor-raft pipelines list --state unplaced`. `pipelines describe` says what a stage waits for.
+      - alert: ConveyorRaftPipelinesSilent
+        expr: max by (job, namespace, cluster) (max_over_time(conveyor_raft_pipelines_silent[1m])) > 0
+        for: 5m
+        labels:
+          severity: page
+        annotations:
+          summary: "Pipelines with a stage whose sidecars are all silent: {{ $value }}."
+          description: Run `conveyor-raft pipelines list`, and check the pods that it names. Records pass only if they still run.
       - alert: ConveyorRaftPipelinesOutdated
         expr: max by (job, namespace, cluster) (max_over_time(conveyor_raft_pipelines_outdated[1m])) > 0
         for: 15m

@@ -145,6 +145,20 @@ tests:
             exp_annotations:
               summary: "Pipelines that run an earlier version, since their update is not placed: 2."
               description: Run `conveyor-raft pipelines list --state outdated`. `pipelines describe` says what a stage waits for.
+  - name: a pipeline rests on a silent sidecar, which then returns
+    interval: 1m
+    input_series:
+      - {series: 'conveyor_raft_pipelines_silent{node="1"}', values: 1x8 0x10}
+    alert_rule_test:
+      - {eval_time: 4m, alertname: ConveyorRaftPipelinesSilent}
+      - eval_time: 6m
+        alertname: ConveyorRaftPipelinesSilent
+        exp_alerts:
+          - exp_labels: {severity: page}
+            exp_annotations:
+              summary: "Pipelines with a stage whose sidecars are all silent: 1."
+              description: Run `conveyor-raft pipelines list`, and check the pods that it names. Records pass only if they still run.
+      - {eval_time: 12m, alertname: ConveyorRaftPipelinesSilent}
   - name: a sidecar is lost with its stages in one cluster, and after a drain in another
     interval: 1m
     input_series:

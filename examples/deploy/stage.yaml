@@ -2,7 +2,8 @@
 #
 # A pod that is deleted must go on working until its stages have moved. Kubernetes stops ordinary containers all at
 # once, so the service and Conveyor's sidecar are init containers that keep running: they start in order, and they stop
-# only after the container `drain`, whose hook waits for the move.
+# only after the container `drain`, whose hook waits for the move. The hook is required: an address that vanishes
+# without it stops all pipelines of its sources for about 150 s.
 apiVersion: apps/v1
 kind: Deployment
 metadata:
@@ -45,6 +46,10 @@ spec:
               value: shop:50051 # The sidecar adds http:// itself.
             - name: CONVEYOR_LOCAL_PORTS
               value: "8080"
+            # Give each workload another port, here and in the probe. A source that hangs in a heartbeat keeps its old
+            # routes. If a pod of another stage got the same address and port, it would acknowledge those records.
+            - name: CONVEYOR_SIDECAR_LISTEN
+              value: 0.0.0.0:9101
             - name: CONVEYOR_NAMESPACE
               valueFrom: { fieldRef: { fieldPath: metadata.namespace } }
             - name: CONVEYOR_POD_NAME
@@ -53,7 +58,7 @@ spec:
               valueFrom: { fieldRef: { fieldPath: status.podIP } }
           # The sidecar opens its port once it has registered.
           startupProbe:
-            tcpSocket: { port: 50053 }
+            tcpSocket: { port: 9101 }
             periodSeconds: 1
             failureThreshold: 120
       containers:

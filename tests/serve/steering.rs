@@ -237,6 +237,10 @@ async fn apply_and_place(cluster: &Cluster) {
     cluster.wait_for("running");
     let shown = cluster.runs("pipelines describe shop/orders");
     assert!(shown.contains("  |   on shop/mask-0\n  v\n"), "{shown}");
+    assert!(
+        shown.contains("archive, kafka, mask share the port 50053"),
+        "{shown}"
+    );
     let stages = cluster.json("sidecars describe mask-0 -n shop")["stages"].take();
     assert_eq!(stages[0]["stage"], "orders-transform-0");
 }

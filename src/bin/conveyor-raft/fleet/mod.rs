@@ -8,6 +8,7 @@ pub(crate) mod groups;
 mod names;
 pub(crate) mod offsets;
 pub(crate) mod pipelines;
+mod ports;
 mod positions;
 mod reads;
 pub(crate) mod sidecars;

@@ -14,6 +14,7 @@ use super::changes::{Change, ChangeArgs, Editor, Step};
 use super::differences::service_of;
 use super::drawing::{Stage, draw};
 use super::names::NamespaceArgs;
+use super::ports::{SharedPort, shared_ports};
 use super::reads::{self, ALL};
 use super::view::{ListViewArgs, View, ViewArgs, contains, passes, word};
 use crate::client::Client;
@@ -156,6 +157,10 @@ struct Pipeline {
     running_stages: Vec<Stage>,
     /// Reasons for not being placed that concern no single stage.
     waits_for: Vec<String>,
+    /// The sidecars of the stages that only silent ones run.
+    rests_on: BTreeSet<String>,
+    /// The ports on which sidecars of several stages listen, which only `describe` reads.
+    shared_ports: Vec<SharedPort>,
 }
 
 impl From<PipelineDescription> for Pipeline {
@@ -179,6 +184,7 @@ impl From<PipelineDescription> for Pipeline {
             _ if waits.is_empty() => State::Updating,
             _ => State::Outdated,
         };
+        let rests_on = rests_on(&description.stages);
         let mut placed: Vec<_> = description.stages.into_iter().map(placed_stage).collect();
         let mut stages: Vec<_> = (config.stages.iter())
             .map(|it| described_stage(it, &config))
@@ -211,9 +217,18 @@ impl From<PipelineDescription> for Pipeline {
             updated_at: output::time(record.updated_at_ms),
             stages,
             running_stages: placed,
+            rests_on,
+            shared_ports: Vec::new(),
             waits_for: waits.into_iter().map(|it| it.reason).collect(),
         }
     }
+}
+
+fn rests_on(stages: &[StageDescription]) -> BTreeSet<String> {
+    let stages = stages.iter().map(|it| &it.sidecars);
+    let resting = stages.filter(|sidecars| sidecars.iter().all(|it| it.state != "active"));
+    let silent = resting.flatten().filter(|it| it.state == "silent");
+    silent.map(|it| it.sidecar_id.clone()).collect()
 }
 
 fn placed_stage(stage: StageDescription) -> Stage {
@@ -258,8 +273,16 @@ pub(crate) async fn run(args: PipelinesArgs) -> Result<(), Failure> {
         } => {
             let (view, names) = (View::new(view)?, [pipeline]);
             let show = async || {
-                let found = find(&view.client, &namespace, &names).await?;
-                (found.iter()).try_for_each(|it| view.print(it, |it| describe(it, &view)))
+                for mut found in find(&view.client, &namespace, &names).await? {
+                    let sidecars = reads::sidecars(&view.client, ALL).await?;
+                    let records = sidecars.iter().filter_map(|it| it.sidecar.as_ref());
+                    found.shared_ports = shared_ports(
+                        found.stages.iter().chain(&found.running_stages),
+                        records.map(|it| (&*it.sidecar_id, &*it.endpoint)),
+                    );
+                    view.print(&found, |it| describe(it, &view))?;
+                }
+                Ok(())
             };
             view.run(show).await
         }
@@ -323,8 +346,9 @@ async fn list(args: &ListArgs, view: &View) -> Result<(), Failure> {
         let sidecars = stages.flat_map(|it| &it.sidecars).map(|it| &it.sidecar_id);
         let waiting = it.stages.iter().filter(|it| it.waits_for.is_some());
         let waiting = waiting
-            .map(|it| &*it.service)
-            .chain(it.waits_for.iter().map(|it| &**it));
+            .map(|it| it.service.clone())
+            .chain(it.waits_for.iter().cloned())
+            .chain(it.rests_on.iter().map(|id| format!("{id} (silent)")));
         [
             it.id.clone(),
             word(&it.state),
@@ -362,6 +386,22 @@ fn describe(pipeline: &Pipeline, view: &View) {
     view.field("Pipeline", &pipeline.id);
     view.field("State", &state);
     view.field("Waits for", &pipeline.waits_for.join("; "));
+    if let Some(first) = pipeline.rests_on.first() {
+        let sidecars = match pipeline.rests_on.len() - 1 {
+            0 => format!("the silent sidecar {first}"),
+            more => format!("the silent sidecar {first} and {more} more"),
+        };
+        let text = format!("{sidecars}; records pass only if such a sidecar still runs");
+        view.field("Rests on", &text);
+    }
+    for SharedPort { port, services } in &pipeline.shared_ports {
+        let text = format!(
+            "the sidecars of {} share the port {port}, so records can skip a stage when an address is reused; give \
+             each workload its own port in CONVEYOR_SIDECAR_LISTEN",
+            services.join(", ")
+        );
+        view.field("Warning", &text);
+    }
     view.field("Labels", &labels.collect::<Vec<_>>().join(", "));
     view.field("Created", &pipeline.created_at);
     view.field("Updated", &pipeline.updated_at);

@@ -136,7 +136,7 @@ enum State {
     Draining,
     /// The sidecar has no routes and gets none
     Drained,
-    /// The sidecar has been silent for so long that its stages go to others
+    /// The sidecar has been silent for so long that it keeps only the stages that no other can run
     Lost,
     /// Another sidecar has registered at its endpoint, so it gets no stages
     Displaced,
