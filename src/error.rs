@@ -322,7 +322,8 @@ impl From<ForwardOutcome> for ProposeError {
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[non_exhaustive]
 pub enum UpgradeError {
-    /// Members run an older program or are not connected, and the text names them. Nothing has changed.
+    /// Members run an older program, are not connected, or have a state machine that is stopped or still catching up.
+    /// The text names them. Nothing has changed.
     #[error("the upgrade cannot be finalised: {0}")]
     NotReady(String),
     /// No leader has committed the upgrade in time. It may still take effect.

@@ -4,6 +4,10 @@
 //! and its hello states newer ones. If a hello says that its node holds upgrades, the leader waits for an operator. The
 //! hold needs no record in the log: nothing rises without that node's hello.
 //!
+//! A rise ends the way back to the old program, so the new one must first prove that it works: each member's state
+//! machine runs, and has applied what the leader's log held when the member connected. That goal stays fixed, so it is
+//! reached under load. Every release reports both facts in its answers to heartbeats.
+//!
 //! Hellos, configurations and backups have one `u32` for all this. Earlier releases read it as a feature level, so they
 //! refuse a cluster whose state machine is beyond version 1.
 //!
@@ -15,8 +19,8 @@
 
 use std::fmt;
 
-use super::{Configuration, Output, RaftCore};
-use crate::types::{NodeId, ReplicaId};
+use super::{Configuration, Output, RaftCore, ReplicaState};
+use crate::types::{Micros, NodeId, ReplicaId};
 
 const HOLDS: u32 = 1 << 15;
 /// A hold keeps no cluster below this level, which the scheduler needs.
@@ -101,6 +105,15 @@ impl Support {
     }
 }
 
+/// Why a member's state machine keeps the versions from rising.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Unproven {
+    Stopped,
+    /// The member answers no heartbeats. A replica that has failed stays connected, but is silent.
+    Silent,
+    CatchingUp,
+}
+
 /// This program cannot work with a cluster or its data. Each variant has their number, and then the program's.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub(crate) enum Unsupported {
@@ -168,26 +181,61 @@ impl RaftCore {
         Some(all)
     }
 
+    /// The members whose state machines keep the versions from rising. A follower knows only whether its own has stopped.
+    pub(crate) fn unproven(&self, now: Micros) -> impl Iterator<Item = (NodeId, Unproven)> {
+        let peers = self.others.iter().filter(|_| self.is_leader());
+        let peers = peers.filter_map(move |who| Some((who.node, self.unproven_peer(now, *who)?)));
+        let own = self.unproven_self().map(|why| (self.me.node, why));
+        own.into_iter().chain(peers)
+    }
+
+    fn unproven_self(&self) -> Option<Unproven> {
+        if self.quarantined.is_some() || self.failed {
+            return Some(Unproven::Stopped);
+        }
+        let lags = self.is_leader() && self.term_at(self.applied) != Some(self.term());
+        lags.then_some(Unproven::CatchingUp)
+    }
+
+    fn unproven_peer(&self, now: Micros, who: ReplicaId) -> Option<Unproven> {
+        let peer = self.active_peer(now, who);
+        match peer.and_then(|peer| peer.applied.zip(peer.must_apply)) {
+            None => Some(Unproven::Silent),
+            Some(((_, ReplicaState::Quarantined), _)) => Some(Unproven::Stopped),
+            Some(((applied, _), goal)) => (applied < goal).then_some(Unproven::CatchingUp),
+        }
+    }
+
+    /// What the cluster can rise to now, and whether any member holds upgrades.
+    fn proven_support(&self, now: Micros) -> Option<Support> {
+        (self.common_support()).filter(|_| self.unproven(now).next().is_none())
+    }
+
     /// Returns `current` at newer versions, if it can rise without an operator.
-    pub(super) fn raised(&self, current: &Configuration) -> Option<Configuration> {
+    pub(super) fn raised(&self, now: Micros, current: &Configuration) -> Option<Configuration> {
         if current.versions() == Versions::unpack(self.features.1) {
             return None;
         }
-        let all = self.common_support()?;
+        let all = self.proven_support(now)?;
         match all.holds {
             true => raise(current, all.newest.lowest(Versions::unpack(LOWEST_HELD))),
             false => raise(current, all.newest),
         }
     }
 
-    /// Raises the cluster to `target` despite any hold, if this node leads and all members support it. The caller
+    /// Raises the cluster to `target` despite any hold, if this node leads and all members are ready. The caller
     /// repeats this until it sees the result committed.
-    pub(crate) fn finalize_upgrade(&mut self, target: Versions, out: &mut Vec<Output>) {
+    pub(crate) fn finalize_upgrade(
+        &mut self,
+        now: Micros,
+        target: Versions,
+        out: &mut Vec<Output>,
+    ) {
         if self.is_leader()
             && self.is_voter()
             && self.may_change()
             && !self.no_room
-            && (self.common_support()).is_some_and(|all| all.newest.covers(target))
+            && (self.proven_support(now)).is_some_and(|all| all.newest.covers(target))
             && let Some(next) = self.configuration().and_then(|it| raise(it, target))
         {
             self.append_configuration(next, out);

@@ -189,6 +189,7 @@ impl RaftCore {
         if reply.term == self.hard.term && self.role == RaftRole::Leader {
             self.time_heartbeat(now, from.node, reply.sent_at);
         }
+        let last = self.log.last().index;
         let round = self.reads.round();
         let promised = Micros::from(reply.election_timeout_min_ms) * 1000;
         // From when the heartbeat was sent: the promise began later.
@@ -203,6 +204,7 @@ impl RaftCore {
             peer.applied = Some((reply.applied, reply.state));
             peer.read_round = peer.read_round.max(reply.read_id.min(round));
             peer.lease_until = peer.lease_until.max(lease_until);
+            peer.must_apply.get_or_insert(last);
             self.confirm_reads(out);
             let (index, digest) = (reply.digest_index, reply.digest);
             self.on_member_digest(now, from, index, digest, out);

@@ -93,7 +93,7 @@ impl RaftCore {
         {
             let next = current.promoted(&promotion);
             self.append_configuration(current.towards(next), out);
-        } else if let Some(next) = self.raised(&current)
+        } else if let Some(next) = self.raised(now, &current)
             && self.may_change()
         {
             self.append_configuration(next, out);

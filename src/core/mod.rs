@@ -131,7 +131,7 @@ pub(crate) use configuration::FEATURES;
 use digests::Digests;
 pub(crate) use digests::digests_conflict;
 use election::Campaign;
-pub(crate) use features::{Support, Unsupported, Versions};
+pub(crate) use features::{Support, Unproven, Unsupported, Versions};
 use peer::Peer;
 use reads::Reads;
 use repair::Repair;

@@ -61,6 +61,8 @@ pub(super) struct Peer {
     pub(super) state: Option<ReplicaState>,
     /// Its applied index, and its state at that time, from the last answer to a heartbeat in this term.
     pub(super) applied: Option<(LogIndex, ReplicaState)>,
+    /// The leader's last index at the first such answer on this stream. No version rises before the peer has applied it.
+    pub(super) must_apply: Option<LogIndex>,
     /// Since when it has lacked entries and answered only heartbeats.
     pub(super) unanswered_since: Option<Micros>,
     /// Snapshot offers since it last accepted entries.
@@ -94,6 +96,7 @@ impl Default for Peer {
             last_contact: 0,
             state: None,
             applied: None,
+            must_apply: None,
             unanswered_since: None,
             snapshot_offers: 0,
             told_commit: 0,
@@ -118,6 +121,8 @@ impl Peer {
             Class::Control => {
                 self.control = Some(epoch);
                 self.control_seq = 0;
+                // The peer may run another program now.
+                self.must_apply = None;
             }
             Class::Data => {
                 self.data = Some(epoch);
@@ -151,6 +156,7 @@ impl Peer {
         self.last_contact = now;
         self.state = None;
         self.applied = None;
+        self.must_apply = None;
         self.unanswered_since = None;
         self.snapshot_offers = 0;
         self.refused = false;

@@ -208,6 +208,7 @@ impl<S: StateMachine, M: Medium, N: RaftNetwork> Driver<S, M, N> {
             .for_each(|event| self.snapshot_event(now, event));
         self.pass_answers(now, queues);
         self.look_for_trouble(now);
+        self.raise_alone(now);
         self.gate(&mut queues.proposals);
         self.propose(now, &mut queues.proposals);
         self.read(now, &mut queues.reads);

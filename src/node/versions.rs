@@ -1,10 +1,10 @@
 //! Which versions a state machine supports, and what keeps a cluster from rising to newer ones.
 
 use super::panics::guarded;
-use crate::core::{Configuration, FEATURES, Support, Unsupported, Versions};
+use crate::core::{Configuration, FEATURES, RaftCore, Support, Unproven, Unsupported, Versions};
 use crate::proto::{MemberVersions, UpgradeStatus};
 use crate::state_machine::{CommandError, StateMachine};
-use crate::types::NodeId;
+use crate::types::{Micros, NodeId};
 
 /// The newest versions that this program supports.
 pub(crate) fn newest<S: StateMachine>() -> Versions {
@@ -61,14 +61,40 @@ fn refusal(why: String) -> CommandError {
     CommandError { field, why }
 }
 
-/// What each member supports, if this node is connected to it.
+/// The nodes, followed by a verb in the singular or the plural.
+fn name(nodes: impl Iterator<Item = NodeId>, [one, many]: [&str; 2]) -> Option<String> {
+    match &nodes.map(|it| it.to_string()).collect::<Vec<_>>()[..] {
+        [] => None,
+        [node] => Some(format!("node {node} {one}")),
+        nodes => Some(format!("nodes {} {many}", nodes.join(", "))),
+    }
+}
+
+fn joined(reasons: impl IntoIterator<Item = Option<String>>) -> Option<String> {
+    (reasons.into_iter().flatten()).reduce(|all, next| all + "; " + &next)
+}
+
+/// What this node knows about the members' readiness for an upgrade.
 #[derive(Clone, Debug, Default)]
-pub(crate) struct MemberSupport(pub(crate) Vec<(NodeId, Option<Support>)>);
+pub(crate) struct MemberSupport {
+    /// What each member supports, if this node is connected to it.
+    pub(crate) members: Vec<(NodeId, Option<Support>)>,
+    unproven: Vec<(NodeId, Unproven)>,
+}
 
 impl MemberSupport {
+    pub(crate) fn update(&mut self, core: &RaftCore, now: Micros) {
+        self.members.clear();
+        self.members.extend(core.support());
+        self.unproven.clear();
+        let connected = (core.unproven(now)).filter(|it| !self.members.contains(&(it.0, None)));
+        self.unproven.extend(connected);
+        self.unproven.sort_by_key(|it| it.0);
+    }
+
     /// The newest versions that any member supports.
     pub(crate) fn newest(&self) -> Option<Versions> {
-        let known = self.0.iter().filter_map(|(_, it)| *it);
+        let known = self.members.iter().filter_map(|(_, it)| *it);
         known.map(|it| it.newest).reduce(Versions::highest)
     }
 
@@ -85,30 +111,31 @@ impl MemberSupport {
         Some(self.name(["is", "are"], |it| it.is_none())? + " not connected or under repair")
     }
 
+    /// Names the members whose state machines keep the versions from rising.
+    pub(crate) fn unproven(&self) -> Option<String> {
+        let reasons = [
+            (Unproven::Stopped, " a stopped state machine"),
+            (Unproven::Silent, " not answered the leader lately"),
+            (Unproven::CatchingUp, " not applied the log yet"),
+        ];
+        joined(reasons.map(|(why, text)| {
+            let nodes = self.unproven.iter().filter(|it| it.1 == why);
+            Some(name(nodes.map(|it| it.0), ["has", "have"])? + text)
+        }))
+    }
+
     /// Says why the cluster has not risen to `wanted`.
     fn obstacles(&self, wanted: Versions) -> String {
         let holders = self.name(["holds", "hold"], |it| it.is_some_and(|it| it.holds));
         let held = holders.map(|named| named + " the upgrade until an operator finalises it");
-        let all = [self.behind(wanted), self.absent(), held];
-        let all: Vec<_> = all.into_iter().flatten().collect();
-        match all.is_empty() {
-            true => "this node has not seen a leader commit the upgrade yet".to_owned(),
-            false => all.join("; "),
-        }
+        let unknown = "this node has not seen a leader commit the upgrade yet; if that lasts, the leader's status says why";
+        joined([self.behind(wanted), self.absent(), held, self.unproven()])
+            .unwrap_or_else(|| unknown.to_owned())
     }
 
-    /// The chosen members, followed by a verb in the singular or the plural.
-    fn name(
-        &self,
-        [one, many]: [&str; 2],
-        chosen: impl Fn(Option<Support>) -> bool,
-    ) -> Option<String> {
-        let nodes = self.0.iter().filter(|(_, it)| chosen(*it));
-        match &nodes.map(|it| it.0.to_string()).collect::<Vec<_>>()[..] {
-            [] => None,
-            [node] => Some(format!("node {node} {one}")),
-            nodes => Some(format!("nodes {} {many}", nodes.join(", "))),
-        }
+    fn name(&self, verb: [&str; 2], chosen: impl Fn(Option<Support>) -> bool) -> Option<String> {
+        let nodes = self.members.iter().filter(|(_, it)| chosen(*it));
+        name(nodes.map(|it| it.0), verb)
     }
 
     /// The error for a command that needs more than the `current` versions.
@@ -124,7 +151,7 @@ impl MemberSupport {
     }
 
     pub(crate) fn status(&self, committed: Option<Versions>) -> UpgradeStatus {
-        let members = self.0.iter().map(|(node_id, it)| MemberVersions {
+        let members = self.members.iter().map(|(node_id, it)| MemberVersions {
             node_id: *node_id,
             feature_level: it.map_or(0, |it| it.newest.level),
             machine_version: it.map_or(0, |it| it.newest.machine.into()),

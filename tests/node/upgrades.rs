@@ -29,7 +29,8 @@ const FORWARD: ProposeOptions = ProposeOptions {
     deadline: Some(TIMEOUT),
 };
 
-/// Records each command, which is the version that it needs, and ten times each version that it rises to.
+/// Records each command, which is the version that it needs, and ten times each version that it rises to. The
+/// program of version 8 can apply no command, and that of version 9 no upgrade.
 #[derive(Clone, Default)]
 struct Notes<const OLDEST: u16, const NEWEST: u16> {
     notes: Vec<u8>,
@@ -63,6 +64,7 @@ impl<const OLDEST: u16, const NEWEST: u16> StateMachine for Notes<OLDEST, NEWEST
     }
 
     fn apply(&mut self, _: &ApplyContext, command: u8) {
+        assert!(NEWEST != 8, "a mistake");
         self.notes.push(command);
     }
 
@@ -129,18 +131,15 @@ async fn compact<S: StateMachine>(node: &RaftNode<S>) {
 #[test]
 fn the_example_runs_and_is_that_of_its_page() {
     example::main().expect("it runs");
-    let code = [
-        include_str!("../../examples/upgrade/main.rs"),
-        include_str!("../../examples/upgrade/v2.rs"),
-    ];
+    let code = include_str!("../../examples/upgrade/v2.rs");
     let page = include_str!("../../docs/upgrading.md");
     let blocks: Vec<_> = page
         .split("```")
         .filter_map(|it| it.strip_prefix("rust\n"))
         .collect();
-    assert_eq!(blocks.len(), 2);
+    assert_eq!(blocks.len(), 1);
     for block in blocks {
-        assert!(code.concat().contains(block), "{block}");
+        assert!(code.contains(block), "{block}");
     }
 }
 
@@ -434,4 +433,64 @@ async fn an_upgrade_cannot_be_skipped() {
     until("the stop", || node.status().stopped_at.is_some()).await;
     let refused = node.skip_entry(node.status().stopped_at.unwrap_or(0)).await;
     says(refused.expect_err("refused"), "is an upgrade");
+}
+
+#[tokio::test]
+async fn a_stopped_state_machine_keeps_the_way_back_open_and_every_member_names_it() {
+    let mut old = TestCluster::start(3, notes::<1, 1>).await;
+    old.propose(1).await.expect("applied");
+    let mut new = old.with_version(notes::<1, 8>);
+    old.assert_converged().await;
+    new.restart(3).await;
+    for id in [1, 2] {
+        // The snapshot spares these two the command.
+        old.node(id).take_snapshot(TIMEOUT).await.expect("taken");
+        new.restart(id).await;
+    }
+    let reason = "node 3 has a stopped state machine";
+    for id in [1, 2] {
+        let named = async {
+            loop {
+                let refused = new
+                    .node(id)
+                    .finalize_upgrade(Duration::from_millis(200))
+                    .await;
+                if refused.expect_err("stopped") == UpgradeError::NotReady(reason.into()) {
+                    break;
+                }
+            }
+        };
+        tokio::time::timeout(TIMEOUT, named).await.expect(reason);
+    }
+    says(
+        new.node(3).upgrade_status().pending.expect("pending"),
+        reason,
+    );
+    old.restart(3).await;
+    assert_eq!(old.assert_converged_by(Vec::clone).await, [1]);
+}
+
+#[tokio::test]
+async fn one_snapshot_lets_a_quiet_cluster_drop_its_old_version() {
+    let old = TestCluster::start(1, notes::<1, 1>).await;
+    let (mut new, mut newest) = (
+        old.with_version(notes::<1, 2>),
+        old.with_version(notes::<2, 2>),
+    );
+    old.propose(1).await.expect("applied");
+    new.restart(1).await;
+    let node = new.node(1);
+    node.wait_until_leading().await.expect("it leads");
+    node.propose(2)
+        .await
+        .expect("a sole member has risen by now");
+    let upgrade = node.membership().expect("a member").0;
+    node.take_snapshot(TIMEOUT).await.expect("taken");
+    newest.restart(1).await;
+    until("compaction", || {
+        newest.node(1).status().log_start.index == upgrade
+    })
+    .await;
+    newest.add().await;
+    assert_eq!(newest.assert_converged_by(Vec::clone).await, [1, 20, 2]);
 }

@@ -5,7 +5,7 @@ use std::sync::Arc;
 
 use super::super::{
     AppendAck, AppendStatus, Change, Class, Configuration, Input, MemberInfo, Message, Output,
-    PeerHello, RaftRole, ReadIndex, ReplicaState, TimeoutNowReply,
+    RaftRole, ReadIndex, ReplicaState, TimeoutNowReply,
 };
 use super::bed::{T_MAX, T_MIN};
 use super::script::{Script, beat_reply, grant, image, matched, replica};
@@ -319,18 +319,10 @@ fn any_voter_or_learner_holds_the_feature_level_back() {
     for last in PEERS {
         let mut one = with_learners();
         one.core.set_features((1, 2));
+        one.feed(Input::Applied { index: 3 });
         for node in PEERS.into_iter().filter(|node| *node != last).chain([last]) {
             assert_eq!(one.core.feature_level(), 1, "before node {node}");
-            one.feed(Input::PeerUp {
-                peer: replica(node),
-                class: Class::Control,
-                epoch: 8,
-                hello: PeerHello {
-                    knows_level: 2,
-                    ..PeerHello::default()
-                },
-            });
-            one.settle();
+            one.knows(node, 2);
         }
         assert_eq!(one.core.feature_level(), 2);
     }

@@ -177,10 +177,9 @@ impl<S: StateMachine, M: Medium, N: RaftNetwork> Driver<S, M, N> {
         awaited.collect()
     }
 
-    fn publish_peers(&self, published: &mut PublishedStatus) {
-        published.support.0.clear();
-        published.support.0.extend(self.core.support());
-        let nodes = published.support.0.iter().map(|(node, _)| *node);
+    fn publish_peers(&self, now: Now, published: &mut PublishedStatus) {
+        published.support.update(&self.core, now.mono);
+        let nodes = published.support.members.iter().map(|(node, _)| *node);
         let peers = nodes.filter_map(|node| Some((node, self.core.peer(node)?)));
         published.peers.clear();
         published.peers.extend(peers);
@@ -230,7 +229,7 @@ impl<S: StateMachine, M: Medium, N: RaftNetwork> Driver<S, M, N> {
             published.disk_stalls = self.health.disk_stalls;
             published.advice.clone_from(&self.health.advice);
             published.failure.clone_from(&self.failure);
-            self.publish_peers(&mut published);
+            self.publish_peers(now, &mut published);
             let indexes = (self.core.commit(), self.core.applied());
             let node = &self.shared.metrics;
             node.show(&published, &self.shared.budgets, indexes);

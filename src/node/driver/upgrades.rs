@@ -3,15 +3,15 @@
 use std::time::Duration;
 
 use super::{Cause, Driver, Now};
-use crate::core::{Change, ChangeError, Versions};
+use crate::core::{Change, ChangeError, Input, Versions};
 use crate::error::ProposeError;
 use crate::network::{Forward, ForwardOutcome, RaftNetwork};
 use crate::node::events::NodeEvent;
 use crate::node::proposal::envelope;
 use crate::node::proposal::pending::PendingProposal;
-use crate::node::versions::{MemberSupport, needed_by};
+use crate::node::versions::{MemberSupport, needed_by, versions_in};
 use crate::state_machine::StateMachine;
-use crate::types::{EntryKind, ReplicaId};
+use crate::types::{EntryKind, LogIndex, ReplicaId};
 use crate::wal::Medium;
 
 /// The first bytes of the query that finalises an upgrade. The packed versions follow.
@@ -68,10 +68,26 @@ impl<S: StateMachine, M: Medium, N: RaftNetwork> Driver<S, M, N> {
         if self.core.leader().is_none() || in_force.is_none_or(|it| it >= machine) {
             return Err(self.refusal());
         }
-        let members = MemberSupport(self.core.support().collect());
+        let members = self.member_support();
         Err(members
             .refusal(Versions { machine, ..current }, current)
             .into())
+    }
+
+    fn member_support(&self) -> MemberSupport {
+        let mut support = self.shared.published().support.clone();
+        support.members = self.core.support().collect();
+        support
+    }
+
+    /// Lets a sole member rise before it checks new proposals, whose caller may have waited for it to apply its log.
+    #[inline]
+    pub(super) fn raise_alone(&mut self, now: Now) {
+        if self.is_ahead() && self.core.support().count() == 1 {
+            let index = self.shared.applied_index();
+            self.step(now, Input::Applied { index }, Cause::Other);
+            self.step(now, Input::Settle, Cause::Other);
+        }
     }
 
     /// Makes one attempt to finalise an upgrade, here or at the leader.
@@ -80,7 +96,8 @@ impl<S: StateMachine, M: Medium, N: RaftNetwork> Driver<S, M, N> {
             let query = [FINALIZE_QUERY, &target.pack().to_le_bytes()].concat();
             self.query(leader, Forward::query(query, QUERY_TIMEOUT, drop));
         } else if !self.stopping && self.failure.is_none() && self.log.has_reserve() {
-            self.core.finalize_upgrade(target, &mut self.scratch);
+            self.core
+                .finalize_upgrade(now.mono, target, &mut self.scratch);
             self.outputs.extend(self.scratch.drain(..));
             self.execute_all(now, &mut Cause::Other);
         }
@@ -100,6 +117,23 @@ impl<S: StateMachine, M: Medium, N: RaftNetwork> Driver<S, M, N> {
             self.finalize_upgrade(now, Versions::unpack(u32::from_le_bytes(word)));
         }
         ForwardOutcome::Unknown { index: 0, term: 0 }
+    }
+
+    /// The newest entry up to `covered` that raised the state machine's version, or 0 if the log shows none. Compaction
+    /// keeps no tail before it, because a program that has dropped the old version could not join from there.
+    pub(super) fn last_upgrade(&self, covered: LogIndex) -> LogIndex {
+        if *S::VERSIONS.end() == 1 {
+            return 0;
+        }
+        // After a start, the core knows no configuration before that of the snapshot.
+        let known = self.core.configurations();
+        let mut earlier = self.log.configurations();
+        earlier.retain(|entry| known.first().is_some_and(|it| entry.id.index < it.0));
+        let earlier = (earlier.iter()).map(|it| (it.id.index, versions_in(&it.payload)));
+        let all = earlier.chain(known.iter().map(|(index, it)| (*index, it.versions())));
+        let all: Vec<_> = all.filter(|it| it.0 <= covered).collect();
+        let rise = all.windows(2).rfind(|it| it[0].1.machine < it[1].1.machine);
+        rise.map_or(0, |it| it[1].0)
     }
 
     /// Refuses a change that adds a node whose hello shows that its state machine is too old.

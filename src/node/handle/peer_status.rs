@@ -11,6 +11,7 @@
 //!          3: whether the node's log has room; the answer is one byte, 1 if it has
 //!          4: a change of members, which the leader's driver answers; see `forwarded_change`
 //!          5: the leader is to finalise an upgrade; the packed versions follow, u32
+//!          6: whose state machines keep the versions from rising; the answer is a text, empty if there are none
 //! ```
 
 use std::time::Duration;
@@ -29,6 +30,7 @@ use crate::state_machine::StateMachine;
 use crate::types::NodeId;
 
 pub(crate) const STATUS_QUERY: &[u8] = &[0, 1];
+pub(super) const UNPROVEN_QUERY: &[u8] = &[0, 6];
 
 const NO_ANSWER: &str = "it does not answer in time";
 
@@ -40,6 +42,13 @@ impl<S: StateMachine> NodeContext<S> {
                 index: 0,
                 term: 0,
                 response: self.status_proto(self.view.latest()).encode_to_vec().into(),
+            },
+            UNPROVEN_QUERY => ForwardOutcome::Applied {
+                index: 0,
+                term: 0,
+                response: (self.published().support.unproven())
+                    .unwrap_or_default()
+                    .into(),
             },
             _ => ForwardOutcome::Invalid {
                 field: "question".to_owned(),
@@ -62,7 +71,7 @@ impl<S: StateMachine> RaftNode<S> {
         let mine = self.shared().status_proto(self.shared().view.latest());
         let queried = mine.peers.iter().map(|peer| {
             let node = peer.node_id;
-            (node, self.query(node, timeout))
+            (node, self.query(node, STATUS_QUERY, timeout))
         });
         let queried: Vec<_> = queried.collect();
         let mut all = vec![member(self.id(), Answer::Status(mine))];
@@ -78,10 +87,15 @@ impl<S: StateMachine> RaftNode<S> {
         all
     }
 
-    fn query(&self, node: NodeId, timeout: Duration) -> oneshot::Receiver<Forwarded> {
+    pub(super) fn query(
+        &self,
+        node: NodeId,
+        query: &'static [u8],
+        timeout: Duration,
+    ) -> oneshot::Receiver<Forwarded> {
         let (reply, answer) = oneshot::channel();
         let reply = move |answer| drop(reply.send(answer));
-        let query = Forward::query(STATUS_QUERY, timeout, reply);
+        let query = Forward::query(query, timeout, reply);
         self.shared().inbox.request(Request::Query(node, query));
         answer
     }

@@ -3,11 +3,13 @@
 use std::time::Duration;
 
 use bytes::Bytes;
-use tokio::time::{Instant, sleep};
+use tokio::time::{Instant, sleep, timeout_at};
 
+use super::peer_status::UNPROVEN_QUERY;
 use super::{FOREVER, RaftNode};
 use crate::core::Versions;
 use crate::error::UpgradeError;
+use crate::network::ForwardOutcome;
 use crate::node::inbox::Request;
 use crate::node::proposal::envelope::{InSession, encode};
 use crate::node::versions::needed_by;
@@ -32,10 +34,11 @@ impl<S: StateMachine> RaftNode<S> {
     /// It works at any member, and does nothing if no upgrade is pending.
     ///
     /// # Errors
-    /// If a member runs an older program than another, or if a member or a leader is missing until `timeout`.
+    /// If a member runs an older program than another. Also if, until `timeout`, a member or a leader is missing, or a
+    /// member's state machine is stopped or has not applied what was committed when that member connected.
     pub async fn finalize_upgrade(&self, timeout: Duration) -> Result<UpgradeStatus, UpgradeError> {
         let end = Instant::now() + timeout.min(FOREVER);
-        let (mut asked, begun) = (false, Instant::now());
+        let (mut asked, mut unproven, begun) = (false, None, Instant::now());
         loop {
             let (members, committed, stopping) = {
                 let published = self.shared().published();
@@ -53,9 +56,16 @@ impl<S: StateMachine> RaftNode<S> {
                         return Err(UpgradeError::NotReady(why));
                     }
                     (None, None) => {
-                        self.shared().inbox.request(Request::Finalize(target));
-                        asked = true;
-                        None
+                        // A query that the deadline cuts short must not pass for consent.
+                        if let Some(answer) = self.unproven_members(end).await {
+                            unproven = Some(answer).filter(|it| !it.is_empty());
+                        }
+                        let unproven = unproven.clone().or_else(|| members.unproven());
+                        if unproven.is_none() {
+                            self.shared().inbox.request(Request::Finalize(target));
+                            asked = true;
+                        }
+                        unproven
                     }
                     (behind, absent) => behind.or(absent),
                 },
@@ -70,6 +80,34 @@ impl<S: StateMachine> RaftNode<S> {
             self.await_spread(end.min(Instant::now() + SPREAD)).await;
         }
         Ok(self.upgrade_status())
+    }
+
+    /// Asks the leader whose state machines it waits for. This only explains a refusal, since the leader checks again.
+    async fn unproven_members(&self, end: Instant) -> Option<String> {
+        let leader = self.leader_id()?;
+        if leader == self.id() {
+            return Some(
+                self.shared()
+                    .published()
+                    .support
+                    .unproven()
+                    .unwrap_or_default(),
+            );
+        }
+        let answer = self.query(leader, UNPROVEN_QUERY, SPREAD);
+        match timeout_at(end.min(Instant::now() + SPREAD), answer)
+            .await
+            .ok()?
+            .ok()?
+            .ok()?
+        {
+            ForwardOutcome::Applied { response, .. } => {
+                Some(String::from_utf8_lossy(&response).into())
+            }
+            // The leader's release does not know the query.
+            ForwardOutcome::Invalid { .. } => Some(String::new()),
+            _ => None,
+        }
     }
 
     /// Waits for the members that answer, since the caller may send a new command to any of them next.

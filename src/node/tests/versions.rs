@@ -1,10 +1,21 @@
-//! Releases that know different feature levels.
+//! Releases that know different feature levels, and the gate for commands of a newer version.
+
+use std::ops::RangeInclusive;
+use std::time::Duration;
+
+use tokio::sync::oneshot;
 
 use super::bed::{Bed, arrival, led, with_leader};
-use crate::core::{AppendEntries, Configuration, FEATURES, Message};
+use crate::core::{AppendEntries, Configuration, FEATURES, Message, Support};
 use crate::entry::{EntryBatch, frame};
-use crate::types::{EntryKind, LogId};
-use crate::wal::{Crash, SyncPolicy};
+use crate::error::ProposeError;
+use crate::network::{Forward, ForwardOutcome, NetworkEvent};
+use crate::node::proposal::envelope::encode;
+use crate::node::proposal::pending::PendingProposal;
+use crate::node::versions::newest;
+use crate::state_machine::{ApplyContext, InMemory, SerdeStateMachine, StateMachine};
+use crate::types::{EntryKind, LogId, NodeId, ReplicaId};
+use crate::wal::{Crash, LogOptions, SyncPolicy};
 
 const SECOND: u64 = 1_000_000;
 
@@ -32,13 +43,16 @@ fn a_release_that_lacks_the_level_refuses_to_start() {
     );
 }
 
-#[test]
-fn a_configuration_of_an_unknown_level_stops_a_node() {
-    let (mut bed, leader) = led();
-    let node = leader % 3 + 1;
+/// Gives a follower a configuration with these packed versions, as if from its leader.
+fn send_uncommitted<S: StateMachine>(
+    bed: &Bed<S>,
+    leader: NodeId,
+    node: NodeId,
+    feature_level: u32,
+) {
     let published = bed.node(leader).shared.published().clone();
     let newer = Configuration {
-        feature_level: FEATURES.1 + 1,
+        feature_level,
         ..Configuration::clone(&published.configuration.expect("one"))
     };
     let prev = published.last;
@@ -60,6 +74,13 @@ fn a_configuration_of_an_unknown_level_stops_a_node() {
     );
     let inbox = &bed.node(node).shared.inbox;
     inbox.put(|queues| queues.network.push(event));
+}
+
+#[test]
+fn a_configuration_of_an_unknown_level_stops_a_node() {
+    let (mut bed, leader) = led();
+    let node = leader % 3 + 1;
+    send_uncommitted(&bed, leader, node, FEATURES.1 + 1);
     bed.run(SECOND, |_| false);
     let why = bed.node(node).shared.published().failure.clone();
     let why = why.expect("it stopped");
@@ -67,4 +88,102 @@ fn a_configuration_of_an_unknown_level_stops_a_node() {
         why.contains(&format!("feature level {}", FEATURES.1 + 1)),
         "{why}"
     );
+}
+
+/// Each command is the version that it needs.
+#[derive(Clone, Default, serde::Serialize, serde::Deserialize)]
+struct Versioned;
+
+impl SerdeStateMachine for Versioned {
+    type Command = u16;
+    type Response = ();
+
+    const VERSIONS: RangeInclusive<u16> = 1..=2;
+
+    fn command_version(command: &u16) -> u16 {
+        *command
+    }
+
+    fn apply(&mut self, _: &ApplyContext, _: u16) {}
+}
+
+type Ahead = InMemory<Versioned>;
+
+/// A cluster at version 1 whose program supports version 2, and its leader.
+fn at_version_1(nodes: usize) -> (Bed<Ahead>, NodeId) {
+    let options = LogOptions {
+        segment_bytes: 8 << 20,
+        ..LogOptions::default()
+    };
+    let mut bed = Bed::of(Ahead::default, nodes, options, |_| ());
+    (1..=nodes as NodeId).for_each(|node| bed.node_mut(node).upgrade(FEATURES));
+    bed.run(3 * SECOND, |_| false);
+    let leader = bed.leader().expect("a leader");
+    (bed, leader)
+}
+
+fn deliver(bed: &mut Bed<Ahead>, from: ReplicaId, to: NodeId, forward: Forward) {
+    let event = NetworkEvent::Forward { from, forward };
+    (bed.node(to).shared.inbox).put(|queues| queues.network.push(event));
+    bed.run(SECOND, |_| false);
+}
+
+#[test]
+fn a_leader_checks_the_version_of_a_forwarded_command_itself() {
+    let (mut bed, leader) = at_version_1(3);
+    let from = bed.node(leader % 3 + 1).shared.me;
+    for version in [1, 2] {
+        let (reply, mut answer) = oneshot::channel();
+        let payload = encode::<Ahead>(None, &version).expect("encoded");
+        let mut forward =
+            Forward::query(payload, Duration::from_secs(1), |it| drop(reply.send(it)));
+        forward.kind = EntryKind::Command;
+        deliver(&mut bed, from, leader, forward);
+        let refused = matches!(answer.try_recv(), Ok(Ok(ForwardOutcome::Invalid { .. })));
+        assert_eq!(refused, version == 2);
+    }
+}
+
+/// The rise may be truncated, and a leader with the old program would drop the command's new fields.
+#[test]
+fn a_follower_forwards_no_new_command_until_the_rise_is_committed() {
+    let (mut bed, leader) = at_version_1(3);
+    let node = leader % 3 + 1;
+    send_uncommitted(&bed, leader, node, newest::<Ahead>().pack());
+    let (reply, mut answer) = oneshot::channel::<Result<(), ProposeError>>();
+    let payload = encode::<Ahead>(None, &2).expect("encoded");
+    let mut proposal = PendingProposal::new(EntryKind::Command, payload, reply, bed.now + SECOND);
+    proposal.forward = true;
+    bed.submit(node, proposal);
+    bed.run(SECOND, |_| false);
+    let answer = answer.try_recv();
+    assert!(
+        matches!(answer, Ok(Err(ProposeError::NotLeader(_)))),
+        "{answer:?}"
+    );
+}
+
+#[test]
+fn only_a_member_can_ask_the_leader_to_finalise() {
+    let (mut bed, leader) = at_version_1(1);
+    let (newest, holds) = (newest::<Ahead>(), true);
+    bed.node_mut(leader)
+        .upgrade((1, Support { newest, holds }.pack()));
+    for (from, version) in [(ReplicaId::default(), 1), (bed.node(leader).shared.me, 2)] {
+        let query = [&[0, 5][..], &newest.pack().to_le_bytes()].concat();
+        deliver(
+            &mut bed,
+            from,
+            leader,
+            Forward::query(query, Duration::ZERO, drop),
+        );
+        assert_eq!(
+            bed.node(leader)
+                .shared
+                .published()
+                .upgrade()
+                .machine_version,
+            version
+        );
+    }
 }

@@ -68,6 +68,8 @@ impl<S: StateMachine, M: Medium, N: RaftNetwork> Driver<S, M, N> {
         let wanted = newest
             .saturating_sub(options.keep_tail_entries)
             .max(by_bytes);
+        let upgrade = self.last_upgrade(newest);
+        let wanted = wanted.max(upgrade);
         let (needed, store) = (self.needed_by_peers(now.mono), &self.snapshots.store);
         let mut least = newest.saturating_sub(options.keep_for_peers_entries);
         if needed < least && store.export_bytes > 0 {
@@ -78,7 +80,7 @@ impl<S: StateMachine, M: Medium, N: RaftNetwork> Driver<S, M, N> {
         let wanted = wanted.min(needed.max(least)).min(exported);
         let start = self.core.log_start().index;
         // Each step updates META.
-        let are_few = wanted < start + options.keep_tail_entries / 8;
+        let are_few = wanted < start + options.keep_tail_entries / 8 && upgrade <= start;
         if wanted <= start || (are_few && self.snapshots.tail.begins(wanted, STEP_BYTES) <= start) {
             return;
         }
