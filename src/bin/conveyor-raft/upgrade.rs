@@ -1,13 +1,15 @@
 //! `conveyor-raft upgrade`.
 
 use clap::{Args, Subcommand};
+use conveyor_raft::proto::cluster_client::ClusterClient;
+use conveyor_raft::proto::member_status::Answer;
 use conveyor_raft::proto::upgrade_client::UpgradeClient;
-use conveyor_raft::proto::{FinalizeRequest, UpgradeStatus};
-use tonic::Code;
+use conveyor_raft::proto::{FinalizeRequest, MemberStatus, StatusOfAllRequest, UpgradeStatus};
+use serde::Serialize;
 
-use crate::client::{Client, ClientArgs, answer};
+use crate::client::{Client, ClientArgs, answer, read};
 use crate::failure::{Exit, Failure};
-use crate::output::{say, table};
+use crate::output::{note, printable, say, table};
 
 /// Show or finalise an upgrade.
 ///
@@ -21,20 +23,29 @@ pub(crate) struct UpgradeArgs {
 
 #[derive(Debug, Subcommand)]
 enum UpgradeCommand {
-    /// Show the versions of the cluster, what each member supports, and what an upgrade waits for.
+    /// Show the versions of the cluster, what each member supports, what an upgrade waits for, and the members' advice.
     #[command(after_help = "Example:\n  \
             conveyor-raft upgrade status --endpoint https://10.0.0.1:50051 --certs certs")]
     Status(ClientArgs),
     /// End a held upgrade. Afterwards no node can go back.
     ///
-    /// All members must be connected and run the new program. Works at any member, and is safe to repeat. Needs an
-    /// operator certificate.
+    /// All members must be connected, run the new program and have applied the log with it. Advice, such as that about
+    /// differing digests, is shown but prevents nothing, so read `upgrade status` first. Works at any member, and is safe
+    /// to repeat. Needs an operator certificate.
     #[command(
         visible_alias = "finalise",
         after_help = "Example:\n  \
             conveyor-raft upgrade finalize --endpoint https://10.0.0.1:50051 --certs certs"
     )]
     Finalize(ClientArgs),
+}
+
+#[derive(Serialize)]
+struct Report {
+    #[serde(flatten)]
+    status: UpgradeStatus,
+    /// What the members have to say, each line with the member's ID.
+    advice: Vec<String>,
 }
 
 pub(crate) async fn run(args: UpgradeArgs) -> Result<(), Failure> {
@@ -46,17 +57,59 @@ pub(crate) async fn run(args: UpgradeArgs) -> Result<(), Failure> {
         let why = "that node runs a release before 0.1.3: upgrade it, or ask another member";
         Failure::new(why).with(Exit::Unavailable)
     };
-    let status = client.at_any(async |node| {
-        if !finalizes {
-            return client.status(node).await?.upgrade.ok_or_else(too_old);
+    let report = client.at_any(async |node| {
+        let mut status = client
+            .status(node.clone())
+            .await?
+            .upgrade
+            .ok_or_else(too_old)?;
+        // This comes first, because finalising ends the advice about a held upgrade.
+        let request = client.request(StatusOfAllRequest {});
+        let all = read(
+            ClusterClient::new(node.clone())
+                .status_of_all(request)
+                .await,
+        );
+        let all = all.inspect_err(|why| note!("the members' advice is not known: {why}"));
+        let members = all.unwrap_or_default().nodes;
+        let advice: Vec<_> = members.iter().flat_map(advice_of).collect();
+        if finalizes {
+            let request = client.request(FinalizeRequest {});
+            let done = answer(UpgradeClient::new(node).finalize(request).await);
+            status =
+                done.inspect_err(|_| advice.iter().for_each(|it| note!("{}", printable(it))))?;
+        } else if status.pending.is_some() {
+            status.pending = members
+                .iter()
+                .find_map(pending_at_leader)
+                .or(status.pending);
         }
-        let request = client.request(FinalizeRequest {});
-        match UpgradeClient::new(node).finalize(request).await {
-            Err(status) if status.code() == Code::Unimplemented => Err(too_old()),
-            other => answer(other),
-        }
+        Ok(Report { status, advice })
     });
-    client.print(&status.await?, print)
+    client.print(&report.await?, print)
+}
+
+fn advice_of(member: &MemberStatus) -> Vec<String> {
+    let node = member.node_id;
+    match &member.answer {
+        Some(Answer::Status(it)) => (it.failure.iter().chain(&it.advice))
+            .map(|text| format!("node {node}: {text}"))
+            .collect(),
+        Some(Answer::Unreachable(why)) => {
+            vec![format!("node {node}: its advice is not known: {why}")]
+        }
+        None => Vec::new(),
+    }
+}
+
+/// Only the leader knows whose state machine an upgrade waits for.
+fn pending_at_leader(member: &MemberStatus) -> Option<String> {
+    match &member.answer {
+        Some(Answer::Status(it)) if it.leader_id == it.node_id => {
+            it.upgrade.as_ref()?.pending.clone()
+        }
+        _ => None,
+    }
 }
 
 /// The versions that the cluster is at.
@@ -67,7 +120,7 @@ pub(crate) fn in_use(status: &UpgradeStatus) -> String {
     }
 }
 
-fn print(status: &UpgradeStatus) {
+fn print(Report { status, advice }: &Report) {
     say!("in use: {}", in_use(status));
     let rows = status.members.iter().map(|it| {
         let known = |text: String| {
@@ -90,4 +143,35 @@ fn print(status: &UpgradeStatus) {
         "{}",
         status.pending.as_deref().unwrap_or("no upgrade is pending")
     );
+    for line in advice {
+        say!("{}", printable(line));
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use conveyor_raft::proto::StatusResponse;
+
+    use super::*;
+
+    #[test]
+    fn a_members_failure_advice_and_silence_are_all_shown() {
+        let lines = |answer| {
+            advice_of(&MemberStatus {
+                node_id: 2,
+                answer: Some(answer),
+            })
+        };
+        let mut status = StatusResponse::default();
+        assert!(lines(Answer::Status(status.clone())).is_empty());
+        (status.failure, status.advice) = (Some("stopped".into()), Some("digests differ".into()));
+        assert_eq!(
+            lines(Answer::Status(status)),
+            ["node 2: stopped", "node 2: digests differ"]
+        );
+        assert_eq!(
+            lines(Answer::Unreachable("down".into())),
+            ["node 2: its advice is not known: down"]
+        );
+    }
 }
