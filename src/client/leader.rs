@@ -1,5 +1,6 @@
 //! Finds the leader and follows the hints of followers.
 
+use std::collections::BTreeSet;
 use std::sync::atomic::{AtomicBool, AtomicU32, Ordering};
 use std::sync::{Arc, Mutex as StdMutex};
 use std::time::Duration;
@@ -32,6 +33,10 @@ pub(super) struct Connection {
     stream: OnceCell<ProposeStream>,
     /// Set if the connection was given up while a search held the lock.
     left: AtomicBool,
+    /// The node before this one had no sessions and may be the leader, so this one is asked to forward.
+    pub(super) is_detour: bool,
+    /// The cluster's version according to a node that does not check versions itself, or 0.
+    pub(super) reported_version: AtomicU32,
 }
 
 impl Connection {
@@ -51,6 +56,8 @@ pub(super) struct Leader {
     follow_hints: bool,
     in_use: InUse,
     state: Mutex<State>,
+    /// Whether the next connection is a detour.
+    needs_detour: AtomicBool,
     /// Failures in a row.
     failures: AtomicU32,
     /// The last error, reported at the deadline.
@@ -71,6 +78,7 @@ impl Leader {
             follow_hints,
             in_use,
             state: Mutex::default(),
+            needs_detour: AtomicBool::new(false),
             failures: AtomicU32::new(0),
             why: StdMutex::new("no node answered".to_owned()),
         }
@@ -150,6 +158,8 @@ impl Leader {
                         channel,
                         stream: OnceCell::new(),
                         left: AtomicBool::new(false),
+                        is_detour: self.needs_detour.swap(false, Ordering::Relaxed),
+                        reported_version: AtomicU32::new(0),
                     }));
                 }
                 Err(why) => {
@@ -189,6 +199,35 @@ impl Leader {
         };
         self.leave(connection, endpoint, why).await;
         true
+    }
+
+    /// Gives up a connection to a node without sessions, and adds it to those that the call has `met`. Any newer node
+    /// can forward to it.
+    ///
+    /// # Errors
+    /// If every endpoint is such a node.
+    pub(super) async fn go_around(
+        &self,
+        connection: &Arc<Connection>,
+        met: &mut BTreeSet<String>,
+        refusal: &Status,
+    ) -> Result<(), ClientError> {
+        let endpoint = &connection.endpoint;
+        let why = format!(
+            "{endpoint} offers no sessions: for a state machine other than the router's they need release 0.1.4"
+        );
+        self.needs_detour.store(true, Ordering::Relaxed);
+        self.leave(connection, "", &why).await;
+        met.insert(endpoint.clone());
+        if !self.nodes.are_among(met) {
+            return Ok(());
+        }
+        let details = refusal.details().to_vec().into();
+        Err(ClientError::Refused(Box::new(Status::with_details(
+            refusal.code(),
+            why,
+            details,
+        ))))
     }
 
     /// Gives up a connection that is broken.
@@ -277,6 +316,8 @@ mod tests {
             channel: lazy.expect("a URL").connect_lazy(),
             stream: OnceCell::new(),
             left: AtomicBool::new(false),
+            is_detour: false,
+            reported_version: AtomicU32::new(0),
         }
     }
 

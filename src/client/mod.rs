@@ -31,7 +31,7 @@
 //! # }
 //! ```
 //!
-//! For a cluster of your own state machine, use [`Client::propose_to`] and [`Client::query`].
+//! For a cluster of your own state machine, use [`Client::propose_to`], [`Session::propose_to`] and [`Client::query`].
 //!
 //! # Retries
 //! | call | retried |
@@ -50,6 +50,8 @@ mod error;
 mod interleavings;
 mod leader;
 mod machine;
+mod machine_attempts;
+mod machine_session;
 mod nodes;
 mod numbers;
 mod pages;
@@ -70,6 +72,7 @@ use tokio::sync::Semaphore;
 use tokio::time::Instant;
 
 pub use error::ClientError;
+pub use machine_session::NumberedCommand;
 pub use numbers::BATCH;
 pub use pages::{Pages, ReadCall};
 pub use reads::StateAt;

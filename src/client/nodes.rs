@@ -1,6 +1,6 @@
 //! The known nodes and the connections to them.
 
-use std::collections::HashMap;
+use std::collections::{BTreeSet, HashMap};
 use std::sync::Mutex;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
@@ -40,6 +40,11 @@ impl Nodes {
         u32::try_from(self.endpoints.len())
             .unwrap_or(u32::MAX)
             .max(1)
+    }
+
+    /// Whether `some` includes every endpoint.
+    pub(super) fn are_among(&self, some: &BTreeSet<String>) -> bool {
+        self.endpoints.iter().all(|it| some.contains(it))
     }
 
     /// The next endpoint, round-robin.

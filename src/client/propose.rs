@@ -1,12 +1,15 @@
 //! Proposes commands, and retries them until the outcome is known.
 
+use std::collections::BTreeSet;
 use std::future::Future;
 use std::sync::Arc;
 use std::time::Duration;
 
+use prost::Message;
 use tokio::time::{Instant, timeout_at};
 use tonic::transport::Channel;
 use tonic::{Code, Request, Status};
+use tonic_prost::ProstCodec;
 
 use super::Client;
 use super::error::ClientError;
@@ -100,26 +103,47 @@ impl Client {
         false
     }
 
-    /// Calls the leader with an idempotent method.
-    pub(super) async fn repeat_at_leader<T, F>(
+    /// Opens, renews or closes a session, all of which are safe to repeat. `message` is told whether to ask for forwarding.
+    pub(super) async fn session_call<Q, A>(
         &self,
-        until: Instant,
-        mut call: impl FnMut(Channel, Duration) -> F,
-    ) -> Result<T, ClientError>
+        method: &str,
+        message: impl Fn(bool) -> Q,
+    ) -> Result<A, ClientError>
     where
-        F: Future<Output = Result<T, Status>>,
+        Q: Message + Copy + 'static,
+        A: Message + Default + 'static,
     {
-        let leader = &self.inner.leader;
+        let (leader, until, mut older) = (&self.inner.leader, self.until(), BTreeSet::new());
         loop {
             let connection = leader.connection(until).await?;
             let timeout = attempt_timeout(until);
-            let called = call(connection.channel(), timeout);
+            let message = message(self.inner.forward || connection.is_detour);
+            let call = |service| {
+                unary(
+                    connection.channel(),
+                    service,
+                    method,
+                    request(message, timeout),
+                )
+            };
+            // A node has one of these two services.
+            let called = async {
+                match call("Router").await {
+                    Err(status) if status.code() == Code::Unimplemented => {
+                        call("MachineCommands").await
+                    }
+                    answer => answer,
+                }
+            };
             match tokio::time::timeout(timeout + GRACE, called).await {
                 Ok(Ok(answer)) => {
                     leader.served();
                     return Ok(answer);
                 }
                 Ok(Err(status)) if self.went_elsewhere(&connection, &status).await => {}
+                Ok(Err(status)) if status.code() == Code::Unimplemented => {
+                    leader.go_around(&connection, &mut older, &status).await?;
+                }
                 Ok(Err(status)) if is_final(&status) || refused(&status).is_some() => {
                     return Err(ClientError::Refused(Box::new(status)));
                 }
@@ -243,6 +267,26 @@ impl Client {
     }
 }
 
+async fn unary<Q: Message + 'static, A: Message + Default + 'static>(
+    channel: Channel,
+    service: &str,
+    method: &str,
+    request: Request<Q>,
+) -> Result<A, Status> {
+    let path = format!("/conveyor.raft.v1.{service}/{method}");
+    let path = path
+        .try_into()
+        .expect("names of methods are valid in a path");
+    let mut grpc = tonic::client::Grpc::new(channel);
+    grpc.ready()
+        .await
+        .map_err(|error| Status::unavailable(error.to_string()))?;
+    Ok(grpc
+        .unary(request, path, ProstCodec::default())
+        .await?
+        .into_inner())
+}
+
 /// The error at the deadline, which depends on earlier attempts.
 pub(super) fn late(why: &str, unknown: &Option<String>) -> ClientError {
     match unknown {
@@ -287,7 +331,7 @@ pub(super) fn decided(outcome: Outcome, unknown: bool) -> Result<ProposeResponse
 }
 
 /// Only the client knows about earlier attempts.
-fn session_over(refused: SessionRefused, unknown: bool) -> ClientError {
+pub(super) fn session_over(refused: SessionRefused, unknown: bool) -> ClientError {
     match (refused.certainty(), unknown) {
         (Certainty::Applied, _) => ClientError::AnswerNotKept,
         (_, true) => ClientError::SessionOver {

@@ -5,6 +5,7 @@ use std::time::Duration;
 
 use tokio::task::AbortHandle;
 use tokio::time::Instant;
+use tonic::Code;
 
 use super::Client;
 use super::error::ClientError;
@@ -15,8 +16,9 @@ use crate::config::limits;
 use crate::proto::propose_outcome::Outcome;
 use crate::proto::router_client::RouterClient;
 use crate::proto::{
-    self, Certainty, CloseSessionRequest, InSession, KeepAliveRequest, OpenSessionRequest,
-    ProposeBatchRequest, ProposeResponse,
+    self, Certainty, CloseSessionRequest, CloseSessionResponse, InSession, KeepAliveRequest,
+    KeepAliveResponse, OpenSessionRequest, OpenSessionResponse, ProposeBatchRequest,
+    ProposeResponse,
 };
 use crate::router::RouterCommand;
 
@@ -34,7 +36,7 @@ const MIN_PAUSE: Duration = Duration::from_millis(1);
 /// without a command or keep-alive, not counting time without a leader.
 #[derive(Debug)]
 pub struct Session {
-    client: Client,
+    pub(super) client: Client,
     id: u64,
     numbers: Arc<SequenceNumbers>,
     _keeper: Option<KeepAliveTask>,
@@ -51,18 +53,14 @@ impl Drop for KeepAliveTask {
 }
 
 impl Client {
-    /// Opens a session.
+    /// Opens a session, with the router or with [your own state machine](Session::propose_to).
     ///
     /// # Errors
-    /// As [`propose`](Self::propose). An unused session may be left behind; it expires.
+    /// As [`propose`](Self::propose). An unused session may be left behind; it expires. With your own state machine,
+    /// [`ClientError::Refused`] if every endpoint runs a release before 0.1.4.
     pub async fn open_session(&self) -> Result<Session, ClientError> {
-        let forward = self.inner.forward;
-        let open = |channel, timeout| async move {
-            let mut router = RouterClient::new(channel);
-            let opened = router.open_session(request(OpenSessionRequest { forward }, timeout));
-            Ok(opened.await?.into_inner().session)
-        };
-        let id = self.repeat_at_leader(self.until(), open).await?;
+        let open = |forward| OpenSessionRequest { forward };
+        let OpenSessionResponse { session: id } = self.session_call("OpenSession", open).await?;
         let numbers: Arc<SequenceNumbers> = Arc::default();
         let open = SequenceNumbers::open;
         (self.inner.in_use).declare("numbers of sessions' commands", &numbers, open);
@@ -87,14 +85,12 @@ impl Client {
             if next != before {
                 continue;
             }
-            let forward = self.inner.forward;
-            let keep = |channel, timeout| async move {
-                let message = request(KeepAliveRequest { session, forward }, timeout);
-                RouterClient::new(channel).keep_alive(message).await
-            };
-            let kept = self.repeat_at_leader(self.until(), keep).await;
+            let keep = |forward| KeepAliveRequest { session, forward };
+            let kept = self
+                .session_call::<_, KeepAliveResponse>("KeepAlive", keep)
+                .await;
             // The next command gets the refusal. Other errors are retried at the next check.
-            if matches!(kept, Err(ClientError::Refused(_))) {
+            if matches!(kept, Err(ClientError::Refused(it)) if it.code() != Code::Unimplemented) {
                 return;
             }
         }
@@ -213,28 +209,27 @@ impl Session {
     /// # Errors
     /// As [`Client::open_session`]; the session then expires.
     pub async fn close(self) -> Result<(), ClientError> {
-        let (session, forward) = (self.id, self.client.inner.forward);
-        let close = |channel, timeout| async move {
-            let mut router = RouterClient::new(channel);
-            let message = request(CloseSessionRequest { session, forward }, timeout);
-            match router.close_session(message).await {
-                // Closed by an earlier attempt, or expired.
-                Err(status) if refused(&status).is_some() => Ok(()),
-                closed => closed.map(drop),
-            }
-        };
-        let until = self.client.until();
-        self.client.repeat_at_leader(until, close).await
+        let session = self.id;
+        let close = |forward| CloseSessionRequest { session, forward };
+        match self.client.session_call("CloseSession", close).await {
+            // Closed by an earlier attempt, or expired.
+            Err(ClientError::Refused(status)) if refused(&status).is_some() => Ok(()),
+            closed => closed.map(|CloseSessionResponse {}| ()),
+        }
     }
 
-    async fn reserve(&self, count: u64, until: Instant) -> Result<Reservation, ClientError> {
+    pub(super) async fn reserve(
+        &self,
+        count: u64,
+        until: Instant,
+    ) -> Result<Reservation, ClientError> {
         let reserved = tokio::time::timeout_at(until, self.numbers.take(count)).await;
         reserved.map_err(|_| ClientError::Deadline {
             why: "too many commands of the session are in flight".to_owned(),
         })
     }
 
-    fn at(&self, seq: u64) -> InSession {
+    pub(super) fn at(&self, seq: u64) -> InSession {
         InSession {
             session: self.id,
             seq,

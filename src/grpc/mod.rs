@@ -5,6 +5,7 @@
 //! | `conveyor.raft.v1.Router` | proposals (single, batch, stream), sessions | writer |
 //! | | reads, lists, watches | reader |
 //! | `conveyor.raft.v1.Machine` | in its place [for other state machines](EdgeBuilder::serve_machine): commands and queries as bytes | writer, reader |
+//! | `conveyor.raft.v1.MachineCommands` | beside `Machine`: commands with a session or a version | writer |
 //! | `conveyor.raft.v1.Cluster` | status, members | reader |
 //! | | membership changes, leadership transfer, snapshots | operator |
 //! | `conveyor.raft.v1.Upgrade` | finalising a held upgrade | operator |

@@ -21,6 +21,7 @@ use crate::node::RaftNode;
 use crate::node::handle::intake::Intake;
 use crate::proto::backup_server::{self, BackupServer};
 use crate::proto::cluster_server::{self, ClusterServer};
+use crate::proto::machine_commands_server::{self, MachineCommands, MachineCommandsServer};
 use crate::proto::machine_server::{self, Machine, MachineServer};
 use crate::proto::upgrade_server::{self, UpgradeServer};
 use crate::proto::{FILE_DESCRIPTOR_SET, MACHINE_DESCRIPTOR_SET};
@@ -328,7 +329,7 @@ impl EdgeBuilder {
     }
 
     /// Serves a node of any state machine: `Cluster`, `Backup` and health, which the program's commands for operators
-    /// call, and `conveyor.raft.v1.Machine` with commands and queries as bytes. Needs a tokio runtime.
+    /// call, and `Machine` and `MachineCommands` with commands and queries as bytes. Needs a tokio runtime.
     ///
     /// `empty` makes a new state machine that shares nothing with the node's: each backup is checked by restoring it
     /// into one. For a store on disk, use [`OnDisk::scratch`](crate::OnDisk::scratch). `answer` answers the query of a `Read`. Both may block.
@@ -346,6 +347,7 @@ impl EdgeBuilder {
         let reflection = (self.hosted.listed())
             .register_encoded_file_descriptor_set(MACHINE_DESCRIPTOR_SET)
             .with_service_name(machine_server::SERVICE_NAME)
+            .with_service_name(machine_commands_server::SERVICE_NAME)
             .with_service_name(cluster_server::SERVICE_NAME)
             .with_service_name(upgrade_server::SERVICE_NAME)
             .with_service_name(backup_server::SERVICE_NAME)
@@ -357,14 +359,19 @@ impl EdgeBuilder {
             intake: Arc::clone(&prepared.intake),
             roles: prepared.roles.clone(),
             answer: Arc::new(answer),
+            reached: 1_u32.into(),
         });
         let path = format!("/{}/Propose", machine_server::SERVICE_NAME);
         (prepared.direct).add(path, &machine, |it, request| it.propose(request));
+        let path = format!("/{}/Submit", machine_commands_server::SERVICE_NAME);
+        (prepared.direct).add(path, &machine, |it, request| it.submit(request));
+        let commands = MachineCommandsServer::from_arc(Arc::clone(&machine));
+        let commands = accepting!(commands, prepared.limits.max_message_bytes);
         let machine = accepting!(
             MachineServer::from_arc(machine),
             prepared.limits.max_message_bytes
         );
-        prepared.routes = prepared.routes.add_service(machine);
+        prepared.routes = prepared.routes.add_service(machine).add_service(commands);
         Ok(prepared.start())
     }
 

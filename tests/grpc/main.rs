@@ -39,6 +39,8 @@ mod limits;
 mod lost_quorum;
 #[cfg(feature = "cli")]
 mod machine;
+#[cfg(feature = "testing")]
+mod machine_commands;
 mod names;
 mod ordinary_clients;
 mod permissions;

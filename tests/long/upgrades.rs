@@ -11,7 +11,7 @@ use std::process::{Command, Output};
 use std::time::{Duration, Instant};
 
 use conveyor_raft::backup::verify_file;
-use conveyor_raft::client::{Client, ClientOptions};
+use conveyor_raft::client::{Client, ClientError, ClientOptions};
 use conveyor_raft::grpc::{
     BackupOptions, EdgeBuilder, EdgeOptions, EdgeSecurity, Role, UnixSocket,
 };
@@ -222,18 +222,17 @@ async fn serve<T: SerdeStateMachine + Default>(id: u64, peers: &[u64]) {
     edge.shutdown().await;
 }
 
-/// Pushes jobs, every other one of which needs version 2. Returns those that were acknowledged.
+/// Pushes jobs, every other one of which needs version 2. Returns those that were not refused as too early.
 async fn push(client: Client, stopped: watch::Receiver<bool>) -> Vec<String> {
-    let mut acknowledged = Vec::new();
+    let (session, mut acknowledged) = (client.open_session().await.expect("open"), Vec::new());
     for nth in (0_u64..).take_while(|_| !*stopped.borrow()) {
         let (job, urgent) = (nth.to_string(), nth % 2 == 1);
         let command = v2::Command::Push { job, urgent };
-        if client
-            .propose_to::<InMemory<v2::Queue>>(&command)
-            .await
-            .is_ok()
-        {
-            acknowledged.push(nth.to_string());
+        match session.propose_to::<InMemory<v2::Queue>>(&command).await {
+            Ok(()) | Err(ClientError::AnswerNotKept) => acknowledged.push(nth.to_string()),
+            // A refusal after a lost answer leaves the outcome unknown.
+            Err(ClientError::Invalid { .. } | ClientError::Unknown { .. }) if urgent => {}
+            Err(error) => panic!("{error}"),
         }
         tokio::time::sleep(Duration::from_millis(5)).await;
     }
@@ -273,7 +272,7 @@ async fn a_service_goes_back_to_version_1_until_it_is_finalised() {
     };
     rollout.ask(1, "health");
     let mut options = ClientOptions::new((1..=3).map(endpoint), None);
-    options.forward = true;
+    (options.forward, options.deadline) = (true, 2 * TIMEOUT);
     let (client, (stop, stopped)) = (
         Client::new(options).expect("a client"),
         watch::channel(false),
@@ -289,7 +288,15 @@ async fn a_service_goes_back_to_version_1_until_it_is_finalised() {
     let state: v2::Queue = serde_json::from_slice(&state.expect("read").answer).expect("JSON");
     let jobs = BTreeSet::from_iter(state.jobs.values());
     assert!(acknowledged.len() > 20 && acknowledged.iter().all(|job| jobs.contains(job)));
-    assert_eq!(jobs.len(), state.jobs.len(), "none is repeated");
+    assert_eq!(acknowledged.len(), state.jobs.len(), "each is applied once");
+    let is_urgent = |job: &str| job.ends_with(['1', '3', '5', '7', '9']);
+    assert!(
+        state
+            .jobs
+            .iter()
+            .all(|(place, job)| (*place < 0) == is_urgent(job)),
+        "no field is dropped"
+    );
     let read = |file| {
         verify_file(
             &site.path(file),

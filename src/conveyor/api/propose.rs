@@ -17,6 +17,7 @@ use crate::router::{
 use crate::state_machine::{CommandError as ShapeError, StateMachine};
 
 use crate::grpc::Role;
+use crate::grpc::services::sessions;
 use crate::grpc::status::{failure_at, invalid, of_item};
 
 /// Most commands in a batch, or in a message of a stream.
@@ -193,21 +194,7 @@ pub(super) fn allow(role: Role, needs_operator: bool) -> Result<(), CommandError
 
 /// The command's position in its session, if it has one.
 pub(super) fn in_session(at: Option<proto::InSession>) -> Result<Option<InSession>, CommandError> {
-    let Some(at) = at else { return Ok(None) };
-    let floor = match at.floor {
-        0 => at.seq,
-        floor => floor,
-    };
-    match (at.session, at.seq) {
-        (0, _) => Err(shape("session.session", "is missing")),
-        (_, 0) => Err(shape("session.seq", "must be at least 1")),
-        (_, seq) if floor > seq => Err(shape("session.floor", "must not be above seq")),
-        (session, seq) => Ok(Some(InSession {
-            session,
-            seq,
-            floor,
-        })),
-    }
+    sessions::position(at).map_err(CommandError::Shape)
 }
 
 fn shape(field: &str, why: &str) -> CommandError {

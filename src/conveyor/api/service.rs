@@ -10,7 +10,6 @@ use tokio_stream::Empty;
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::{Request, Response, Status, Streaming};
 
-use crate::config::limits;
 use crate::error::{ProposeError, ReadError};
 use crate::node::handle::intake::Intake;
 use crate::node::{PipelineTicket, ProposeOptions, RaftNode, Stale, WatchFrom};
@@ -35,6 +34,7 @@ use crate::grpc::Role;
 use crate::grpc::deadline::Deadline;
 use crate::grpc::server::authorize::Roles;
 use crate::grpc::services::consistency::{at, check_confirmed, read, read_as};
+use crate::grpc::services::sessions;
 use crate::grpc::services::watch as watching;
 use crate::grpc::status::{failure_at, invalid, overloaded, rejected, status, unread};
 
@@ -300,11 +300,7 @@ impl Router for RouterService {
         request: Request<OpenSessionRequest>,
     ) -> Result<Response<OpenSessionResponse>, Status> {
         self.roles.require(&request, Role::Writer)?;
-        let deadline = Deadline::of(&request);
-        let options = options(deadline, request.into_inner().forward);
-        let opened = self.node.open_session(options).await;
-        let session = opened.map_err(|error| self.failure(error, deadline))?;
-        Ok(Response::new(OpenSessionResponse { session }))
+        sessions::open(&self.node, request).await
     }
 
     async fn keep_alive(
@@ -312,13 +308,7 @@ impl Router for RouterService {
         request: Request<KeepAliveRequest>,
     ) -> Result<Response<KeepAliveResponse>, Status> {
         self.roles.require(&request, Role::Writer)?;
-        let deadline = Deadline::of(&request);
-        let request = request.into_inner();
-        let options = options(deadline, request.forward);
-        let kept = self.node.keep_session(request.session, options).await;
-        kept.map_err(|error| self.failure(error, deadline))?;
-        let idle_ms = limits::SESSION_IDLE_US / 1000;
-        Ok(Response::new(KeepAliveResponse { idle_ms }))
+        sessions::keep_alive(&self.node, request).await
     }
 
     async fn close_session(
@@ -326,12 +316,7 @@ impl Router for RouterService {
         request: Request<CloseSessionRequest>,
     ) -> Result<Response<CloseSessionResponse>, Status> {
         self.roles.require(&request, Role::Writer)?;
-        let deadline = Deadline::of(&request);
-        let request = request.into_inner();
-        let options = options(deadline, request.forward);
-        let closed = self.node.close_session(request.session, options).await;
-        closed.map_err(|error| self.failure(error, deadline))?;
-        Ok(Response::new(CloseSessionResponse {}))
+        sessions::close(&self.node, request).await
     }
 
     type GetStateStream = ReceiverStream<Result<StatePart, Status>>;

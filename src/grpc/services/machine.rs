@@ -1,25 +1,30 @@
-//! The service `Machine`: commands and queries of any state machine, as bytes.
+//! The services `Machine` and `MachineCommands`: commands and queries of any state machine, as bytes.
 
 use std::sync::Arc;
+use std::sync::atomic::{AtomicU32, Ordering};
 
 use tokio::sync::Semaphore;
 use tonic::{Request, Response, Status};
 
+use crate::node::RaftNode;
 use crate::node::handle::intake::{Handling, Intake};
 use crate::node::panics::guarded;
 use crate::node::proposal::envelope::decode_proposed;
-use crate::node::{ProposeOptions, RaftNode};
+use crate::proto::machine_commands_server::MachineCommands;
 use crate::proto::machine_server::Machine;
 use crate::proto::{
+    CloseSessionRequest, CloseSessionResponse, KeepAliveRequest, KeepAliveResponse,
     MachineProposeRequest, MachineProposeResponse, MachineReadRequest, MachineReadResponse,
+    MachineSubmitRequest, OpenSessionRequest, OpenSessionResponse,
 };
 use crate::state_machine::StateMachine;
 
 use super::consistency::{self, at};
+use super::sessions;
 use crate::grpc::deadline::Deadline;
 use crate::grpc::identity::Role;
 use crate::grpc::server::authorize::Roles;
-use crate::grpc::status::{failure_at, invalid, status};
+use crate::grpc::status::invalid;
 
 /// Queries answered at a time; each has a thread.
 pub(crate) const QUERIES: usize = 64;
@@ -33,6 +38,77 @@ pub(crate) struct MachineService<S: StateMachine> {
     pub(crate) answer: Arc<Answer<S::View>>,
     /// The budget of queries.
     pub(crate) queries: Arc<Semaphore>,
+    /// A version that the cluster has reached. Versions never fall, so commands up to it need no check.
+    pub(crate) reached: AtomicU32,
+}
+
+impl<S: StateMachine> MachineService<S> {
+    async fn replicate(
+        &self,
+        request: Request<MachineSubmitRequest>,
+    ) -> Result<Response<MachineProposeResponse>, Status> {
+        self.roles.require(&request, Role::Writer)?;
+        let deadline = Deadline::of(&request);
+        let failed = |error| sessions::failed(&self.node, error, deadline);
+        let request = request.into_inner();
+        let session = sessions::position(request.session).map_err(|error| failed(error.into()))?;
+        // This comes before decoding, which an older program would do without the new fields.
+        if request.version > self.reached.load(Ordering::Relaxed) {
+            let version = u16::try_from(request.version)
+                .map_err(|_| invalid("version", "must be at most 65535"))?;
+            self.node.check_reached(version).map_err(failed)?;
+            self.reached.fetch_max(request.version, Ordering::Relaxed);
+        }
+        // Bytes that cannot be decoded would stop every replica once they are in the log.
+        let command =
+            decode_proposed::<S>(&request.command).map_err(|error| failed(error.into()))?;
+        let options = sessions::options(deadline, request.forward);
+        let kind = guarded("command_kind", || S::command_kind(&command)).unwrap_or(0);
+        let encoded = (kind, self.node.encode(session, &command));
+        drop(command);
+        let handling = Handling {
+            may_refuse: true,
+            awaits_local_apply: true,
+        };
+        let proposed = self.intake.propose(encoded, options, handling).await;
+        let (index, response) = proposed.map_err(failed)?;
+        let response = guarded("encode_response", || S::encode_response(&response)).unwrap_or(None);
+        Ok(Response::new(MachineProposeResponse { response, index }))
+    }
+}
+
+#[tonic::async_trait]
+impl<S: StateMachine> MachineCommands for MachineService<S> {
+    async fn submit(
+        &self,
+        request: Request<MachineSubmitRequest>,
+    ) -> Result<Response<MachineProposeResponse>, Status> {
+        self.replicate(request).await
+    }
+
+    async fn open_session(
+        &self,
+        request: Request<OpenSessionRequest>,
+    ) -> Result<Response<OpenSessionResponse>, Status> {
+        self.roles.require(&request, Role::Writer)?;
+        sessions::open(&self.node, request).await
+    }
+
+    async fn keep_alive(
+        &self,
+        request: Request<KeepAliveRequest>,
+    ) -> Result<Response<KeepAliveResponse>, Status> {
+        self.roles.require(&request, Role::Writer)?;
+        sessions::keep_alive(&self.node, request).await
+    }
+
+    async fn close_session(
+        &self,
+        request: Request<CloseSessionRequest>,
+    ) -> Result<Response<CloseSessionResponse>, Status> {
+        self.roles.require(&request, Role::Writer)?;
+        sessions::close(&self.node, request).await
+    }
 }
 
 #[tonic::async_trait]
@@ -41,28 +117,12 @@ impl<S: StateMachine> Machine for MachineService<S> {
         &self,
         request: Request<MachineProposeRequest>,
     ) -> Result<Response<MachineProposeResponse>, Status> {
-        self.roles.require(&request, Role::Writer)?;
-        let deadline = Deadline::of(&request);
-        let MachineProposeRequest { command, forward } = request.into_inner();
-        // Bytes that cannot be decoded would stop every replica once they are in the log.
-        let command =
-            decode_proposed::<S>(&command).map_err(|error| invalid(&error.field, error.why))?;
-        let options = ProposeOptions {
-            deadline: Some(deadline.left()),
+        let plain = |MachineProposeRequest { command, forward }| MachineSubmitRequest {
+            command,
             forward,
+            ..Default::default()
         };
-        let kind = guarded("command_kind", || S::command_kind(&command)).unwrap_or(0);
-        let encoded = (kind, self.node.encode(None, &command));
-        drop(command);
-        let handling = Handling {
-            may_refuse: true,
-            awaits_local_apply: true,
-        };
-        let proposed = self.intake.propose(encoded, options, handling).await;
-        let failed = |error| status(failure_at(&self.node, error), deadline.is_missed());
-        let (index, response) = proposed.map_err(failed)?;
-        let response = guarded("encode_response", || S::encode_response(&response)).unwrap_or(None);
-        Ok(Response::new(MachineProposeResponse { response, index }))
+        self.replicate(request.map(plain)).await
     }
 
     async fn read(

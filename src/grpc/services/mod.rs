@@ -7,4 +7,5 @@ pub(crate) mod consistency;
 pub(super) mod health;
 pub(super) mod machine;
 mod membership;
+pub(crate) mod sessions;
 pub(crate) mod watch;

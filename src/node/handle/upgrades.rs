@@ -144,6 +144,25 @@ impl<S: StateMachine> RaftNode<S> {
         }
     }
 
+    /// Refuses a remote client's command unless the version that it states is committed.
+    #[cfg(feature = "grpc")]
+    pub(crate) fn check_reached(&self, machine: u16) -> Result<(), crate::error::ProposeError> {
+        use crate::error::ProposeError;
+
+        let published = self.shared().published();
+        let in_force = published.configuration.as_ref().map(|it| it.versions());
+        match (published.versions(), in_force, &published.failure) {
+            (Some(committed), ..) if committed.machine >= machine => Ok(()),
+            (.., Some(why)) => Err(ProposeError::Failed(why.clone())),
+            (_, Some(current), _) if current.machine < machine && published.leader.is_some() => {
+                let needed = Versions { machine, ..current };
+                Err(published.support.refusal(needed, current).into())
+            }
+            // This node does not know the cluster's version at the moment, so the client should try again.
+            _ => Err(ProposeError::NotLeader(published.leader_hint())),
+        }
+    }
+
     /// Encodes a command as the payload of an entry. The driver compares its version with the cluster's.
     pub(crate) fn encode(
         &self,
