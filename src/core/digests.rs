@@ -4,6 +4,9 @@
 //! indexes, its own included. The digest of a quorum is correct and goes out with the next heartbeats; a
 //! replica with another digest at that index fails, even if it is the leader. So a minority can never stop
 //! a majority. If no quorum has the same digest, no replica stops, and the operator is informed.
+//!
+//! The serde adapter tags a digest with its program's newest version. Such a digest stops a replica only from the entry
+//! on at which the cluster reached that version. Before it, the program may already use a new digest function.
 
 use std::collections::{BTreeMap, VecDeque};
 
@@ -14,7 +17,7 @@ use crate::types::{LogIndex, Micros, NodeId, ReplicaId};
 const KEPT: usize = 64;
 
 /// Whether two digests show different states. Those that differ in the bits of `tag` come from different programs, and
-/// show nothing.
+/// prove nothing.
 pub(crate) fn digests_conflict(one: u128, other: u128, tag: u128) -> bool {
     one != other && (one ^ other) & tag == 0
 }
@@ -174,7 +177,7 @@ impl RaftCore {
         });
         let conflicts =
             |one| (known.iter()).any(|it| digests_conflict(one, it.1, self.digests.tag));
-        let differ = known.iter().any(|(_, digest)| conflicts(*digest));
+        let differ = (known.iter()).any(|it| conflicts(it.1) && self.is_binding(index, it.1));
         match right {
             Some(digest) => {
                 self.digests.agreed.add(index, digest);
@@ -192,9 +195,50 @@ impl RaftCore {
         }
     }
 
+    /// The state machine's version at `index`, unless the log has dropped the configuration.
+    fn version_at(&self, index: LogIndex) -> Option<u16> {
+        let in_force = self.configurations().iter().rfind(|it| it.0 <= index);
+        in_force.map(|(_, it)| it.versions().machine)
+    }
+
+    /// Whether the cluster had reached, at `index`, the version of the program that made this digest.
+    fn is_binding(&self, index: LogIndex, digest: u128) -> bool {
+        let tag = self.digests.tag;
+        // The tag is the version minus 1.
+        digest & tag == 0
+            || (digest & tag) >> tag.trailing_zeros() < self.version_at(index).unwrap_or(1).into()
+    }
+
+    /// Whether the newest digest that can be compared with one of `other` differs in a way that stops no replica.
+    fn differs_in_upgrade(&self, other: impl Fn(LogIndex) -> Option<u128>) -> bool {
+        let mut own = self.digests.own.0.iter().rev();
+        let newest = own.find_map(|&(index, own)| Some((index, own, other(index)?)));
+        newest.is_some_and(|(index, own, other)| {
+            (own ^ other) & !self.digests.tag != 0
+                && !(self.is_binding(index, own) && self.is_binding(index, other))
+                && self.version_at(index) == self.version_at(self.commit())
+        })
+    }
+
+    /// The members whose digests differ from this leader's during an upgrade. A follower that differs from the quorum
+    /// gets an empty list.
+    pub(crate) fn digests_differ_in_upgrade(&self) -> Option<Vec<NodeId>> {
+        if !self.is_leader() {
+            return self
+                .differs_in_upgrade(|index| self.digests.agreed.at(index))
+                .then(Vec::new);
+        }
+        let members = self.configuration()?.members().map(|it| it.replica);
+        let differing =
+            members.filter(|who| self.differs_in_upgrade(|index| self.digest_of(*who, index)));
+        let nodes: Vec<_> = differing.map(|who| who.node).collect();
+        (!nodes.is_empty()).then_some(nodes)
+    }
+
     /// Fails if the own digest differs from the quorum's.
     fn check_own_digest(&mut self, index: LogIndex, out: &mut Vec<Output>) {
         let (own, agreed) = (self.digests.own.at(index), self.digests.agreed.at(index));
+        let own = own.filter(|own| self.is_binding(index, *own));
         let (Some(own), Some(agreed)) = (own, agreed) else {
             return;
         };

@@ -13,7 +13,8 @@ use super::apply::replica_error::ViewError;
 use super::apply::replica_state::ReplicaState;
 use super::apply::state_view::{Applied, StateView, Summary, ViewResult};
 use super::clock::Clock;
-use super::events::EventSink;
+use super::events::{EventSink, NodeEvent};
+use super::findings::{Check, Finding, SerdeChecks};
 use super::inbox::{Inbox, Request};
 use super::metrics::leases::LeaseMetrics;
 use super::metrics::proposals::{ProposalMetrics, ProposalTimer};
@@ -50,6 +51,7 @@ pub(crate) struct NodeContext<S: StateMachine> {
     pub(super) apply_time: ApplyTime,
     pub(crate) in_use: InUse,
     pub(crate) digests: StateDigests,
+    pub(super) serde_checks: SerdeChecks,
     pub(super) budgets: Budgets,
     /// Statistics of the connections; none over a network without them.
     pub(crate) transport: Option<TransportObserver>,
@@ -123,6 +125,7 @@ impl<S: StateMachine> NodeContext<S> {
             apply_time: ApplyTime::default(),
             in_use,
             digests: StateDigests::default(),
+            serde_checks: SerdeChecks::ALL,
             budgets: Budgets::default(),
             transport: None,
             hub: None,
@@ -277,6 +280,25 @@ impl<S: StateMachine> NodeContext<S> {
 
     pub(super) fn clear_failure(&self, work: Retried) {
         self.published().retried.remove(&work);
+    }
+
+    /// Shows the latest result of a check in the status. A new finding is also logged, counted and sent as an event.
+    pub(super) fn advise(&self, check: Check, finding: Option<Finding>) {
+        let Some(text) = finding.map(|it| it.to_string()) else {
+            self.published().findings.remove(&check);
+            return;
+        };
+        let before = self.published().findings.insert(check, text.clone());
+        if before.as_ref() != Some(&text) {
+            let event = NodeEvent::Advice(text);
+            event.log(self.me.node);
+            self.metrics.count(&event);
+            self.events.send(event);
+        }
+    }
+
+    pub(super) fn takes_fingerprints(&self) -> bool {
+        S::DIGEST_TAG != 0 && self.serde_checks.fingerprints
     }
 
     /// Proposes a command that is due by log time, and counts the leases that it ends.

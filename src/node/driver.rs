@@ -143,6 +143,7 @@ impl<S: StateMachine, M: Medium, N: RaftNetwork> Driver<S, M, N> {
         shared.set_commit(core.commit());
         let applying = Applying::after(core.applied());
         let reads = Reads::new(log.meta_seq(), core.heartbeat_interval());
+        let snapshots = Snapshots::new(snapshots, shared.labels());
         let mut driver = Self {
             core,
             log,
@@ -162,7 +163,7 @@ impl<S: StateMachine, M: Medium, N: RaftNetwork> Driver<S, M, N> {
             health: Health::default(),
             reads,
             readiness: Readiness::default(),
-            snapshots: Snapshots::new(snapshots),
+            snapshots,
             log_time: LogTime::default(),
             next_status: 0,
             failure: None,

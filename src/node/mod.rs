@@ -12,6 +12,7 @@ pub(crate) mod context;
 pub(crate) mod driver;
 mod event_loop;
 mod events;
+mod findings;
 pub(crate) mod handle;
 pub(crate) mod inbox;
 mod metrics;

@@ -5,6 +5,7 @@ mod proto;
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
+use super::findings::Check;
 use super::versions::MemberSupport;
 use crate::core::{Configuration, PeerProgress, RaftRole, Versions};
 use crate::error::LeaderHint;
@@ -185,6 +186,8 @@ pub(crate) struct PublishedStatus {
     pub(crate) stalls: Vec<String>,
     /// A sentence about each kind of work whose last attempt failed, which the status also adds to the advice.
     pub(crate) retried: BTreeMap<Retried, String>,
+    /// What the checks of a serde state have found, which is advice too.
+    pub(crate) findings: BTreeMap<Check, String>,
     pub(crate) failure: Option<String>,
     pub(crate) stopping: bool,
     pub(crate) disk_full: bool,
@@ -213,7 +216,11 @@ impl PublishedStatus {
     /// Computes [`NodeStatus::advice`].
     pub(crate) fn all_advice(&self) -> Option<String> {
         let all = self.advice.iter().chain(&self.stalls);
-        let all: Vec<_> = all.chain(self.retried.values()).cloned().collect();
+        let all: Vec<_> = all
+            .chain(self.retried.values())
+            .chain(self.findings.values())
+            .cloned()
+            .collect();
         (!all.is_empty()).then(|| all.join("; "))
     }
 

@@ -48,6 +48,11 @@ pub(crate) struct StoredSnapshot {
 /// Why the caller of [`SnapshotFolder::choose`] does not accept a snapshot.
 pub(crate) type Refusal = Box<dyn std::error::Error>;
 
+/// The refusal of a snapshot whose checksums are all correct.
+#[derive(Debug, thiserror::Error)]
+#[error("{0}")]
+pub(crate) struct Intact(pub(crate) Refusal);
+
 /// Why a node has no snapshot to start from.
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum ChooseError {
@@ -59,6 +64,13 @@ pub(crate) enum ChooseError {
     NoneUsable {
         place: String,
         start: LogIndex,
+        troubles: Vec<String>,
+    },
+    #[error("the snapshot in {place} is intact, but this program cannot restore it ({}): correct the state's type or \
+         its `restore`, for example with `#[serde(default)]` on a missing field, or start the version of the program \
+         that wrote it. Keep this directory, since no data is lost", troubles.join("; "))]
+    NotUnderstood {
+        place: String,
         troubles: Vec<String>,
     },
 }
@@ -124,6 +136,16 @@ impl<F: Files> SnapshotFolder<F> {
         written.inspect_err(|_| {
             let _ = self.files.remove(WRITING);
         })
+    }
+
+    /// Lets `check` read the file of step 1, and removes the file if that fails.
+    pub(crate) fn check_written<T>(
+        &self,
+        check: impl FnOnce(&mut SnapshotFile<F>) -> io::Result<T>,
+    ) -> io::Result<T> {
+        let file = SnapshotFile::open(&self.files, WRITING).map_err(io::Error::other);
+        file.and_then(|mut file| check(&mut file))
+            .inspect_err(|_| drop(self.sweep()))
     }
 
     /// Step 2: syncs the file.
@@ -197,7 +219,7 @@ impl<F: Files> SnapshotFolder<F> {
         fits: impl Fn(LogId) -> bool,
         mut restore: impl FnMut(SnapshotFile<F>) -> Result<(), Refusal>,
     ) -> Result<Option<StoredSnapshot>, ChooseError> {
-        let mut troubles = Vec::new();
+        let (mut troubles, mut intact) = (Vec::new(), false);
         for last in self.list()? {
             if last.index < start.index || !fits(last) {
                 troubles.push(format!(
@@ -216,14 +238,19 @@ impl<F: Files> SnapshotFolder<F> {
                     return Ok(Some(StoredSnapshot { last, time_us, sum }));
                 }
                 Err(why) => {
+                    intact |= why.is::<Intact>();
                     let why = why.to_string();
-                    tracing::error!(snapshot = name_of(last), why, "a snapshot is damaged");
+                    tracing::error!(snapshot = name_of(last), why, "a snapshot cannot be used");
                     troubles.push(format!("{}: {why}", name_of(last)));
                 }
             }
         }
         if start == LogId::default() {
             return Ok(None);
+        }
+        if intact {
+            let place = self.files.place();
+            return Err(ChooseError::NotUnderstood { place, troubles });
         }
         if troubles.is_empty() {
             troubles.push("there is none".to_owned());

@@ -12,7 +12,7 @@ mod window;
 
 pub(crate) use export::Export;
 pub(crate) use file::{FileError, Pace, REPLICA_FORMAT, SnapshotFile, SnapshotHead, SnapshotSum};
-pub(crate) use folder::{ChooseError, Refusal, SnapshotFolder, StoredSnapshot};
+pub(crate) use folder::{ChooseError, Intact, Refusal, SnapshotFolder, StoredSnapshot};
 pub use options::SnapshotOptions;
 pub(crate) use receive::{Offered, Receiver, Taken};
 pub(crate) use window::ChunkWindow;

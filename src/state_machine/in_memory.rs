@@ -1,17 +1,28 @@
 //! State machines whose state, commands and responses are encoded by serde.
 
+mod copies;
+mod fields;
+mod fingerprint;
+#[cfg(test)]
+mod tests;
+
 use std::io::{self, BufReader, BufWriter, Read, Write};
+use std::marker::PhantomData;
 use std::ops::RangeInclusive;
 use std::sync::Arc;
 
 use rmp_serde::{Deserializer, Serializer, decode, encode};
 use serde::Serialize;
-use serde::de::{DeserializeOwned, IgnoredAny};
+use serde::de::{DeserializeOwned, DeserializeSeed, IgnoredAny};
 
 use super::{
     ApplyContext, Changes, CommandError, Frozen, RecordVisitor, RestoreError, StateMachine,
 };
 use crate::types::Micros;
+use copies::Copies;
+use fields::Tracker;
+pub(crate) use fingerprint::Fingerprint;
+use fingerprint::Observer;
 
 /// The nesting at which a command is refused, so that decoding it cannot overflow the stack.
 const COMMAND_DEPTH: usize = 128;
@@ -29,7 +40,9 @@ const DIGEST_BITS: u32 = 112;
 /// Commands, responses and snapshots are stored as MessagePack, with the names of fields and variants and every bit of
 /// a float. As in JSON, `Some(None)` and `Some(())` are read as `None`, so use an enum in their place.
 ///
-/// **There is no digest** unless you implement [`digest`](Self::digest), so the nodes do not compare their states.
+/// A node [reads each snapshot back](crate::NodeBuilder::read_back_snapshots), and
+/// [compares its state](crate::NodeBuilder::compare_fingerprints) with the others' when writes pause. What it finds is
+/// advice in its status. A replica that differs stops only if you implement [`digest`](Self::digest).
 pub trait SerdeStateMachine: Clone + Serialize + DeserializeOwned + Send + Sync + 'static {
     /// A request to change the state.
     type Command: Serialize + DeserializeOwned + Send + 'static;
@@ -41,8 +54,8 @@ pub trait SerdeStateMachine: Clone + Serialize + DeserializeOwned + Send + Sync 
 
     /// Returns a [digest](StateMachine::digest), such as a sum of hashes that `apply` keeps in a field of the state.
     ///
-    /// It is compared only between programs with the same newest [version](Self::VERSIONS), so a new version may hash
-    /// new fields at once.
+    /// Add or change it only in a new [version](Self::VERSIONS), and compute it afresh in [`upgrade`](Self::upgrade).
+    /// Until the cluster has reached that version, a difference is advice and stops no node of the new program.
     fn digest(&self) -> u128 {
         0
     }
@@ -85,12 +98,25 @@ pub trait SerdeStateMachine: Clone + Serialize + DeserializeOwned + Send + Sync 
 
 /// A [`SerdeStateMachine`] as the [`StateMachine`] of a node.
 #[derive(Debug, Default)]
-pub struct InMemory<T>(Arc<T>);
+pub struct InMemory<T> {
+    state: Arc<T>,
+    /// The stored fields with values that the last restore ignored.
+    ignored: Vec<String>,
+    copies: Copies,
+}
 
 impl<T: SerdeStateMachine> InMemory<T> {
     /// Takes the state before the first command, which must be the same on every node.
     pub fn new(state: T) -> Self {
-        Self(Arc::new(state))
+        Self {
+            state: Arc::new(state),
+            ignored: Vec::new(),
+            copies: Copies::default(),
+        }
+    }
+
+    fn state_mut(&mut self) -> &mut T {
+        self.copies.make_mut(&mut self.state)
     }
 }
 
@@ -110,7 +136,7 @@ impl<T: SerdeStateMachine> StateMachine for InMemory<T> {
     }
 
     fn upgrade(&mut self, context: &ApplyContext, version: u16, changes: &mut Changes) {
-        Arc::make_mut(&mut self.0).upgrade(context, version, changes);
+        self.state_mut().upgrade(context, version, changes);
     }
 
     fn encode(command: &T::Command, out: &mut Vec<u8>) -> Result<(), CommandError> {
@@ -133,7 +159,7 @@ impl<T: SerdeStateMachine> StateMachine for InMemory<T> {
     }
 
     fn apply(&mut self, context: &ApplyContext, command: T::Command) -> T::Response {
-        Arc::make_mut(&mut self.0).apply(context, command)
+        self.state_mut().apply(context, command)
     }
 
     fn apply_and_tell(
@@ -142,7 +168,7 @@ impl<T: SerdeStateMachine> StateMachine for InMemory<T> {
         command: T::Command,
         changes: &mut Changes,
     ) -> T::Response {
-        Arc::make_mut(&mut self.0).apply_and_tell(context, command, changes)
+        self.state_mut().apply_and_tell(context, command, changes)
     }
 
     fn scan(view: &T, prefix: &str, after: Option<&str>, visit: &mut RecordVisitor<'_>) {
@@ -154,15 +180,15 @@ impl<T: SerdeStateMachine> StateMachine for InMemory<T> {
     }
 
     fn begin_term_and_tell(&mut self, context: &ApplyContext, changes: &mut Changes) {
-        Arc::make_mut(&mut self.0).begin_term(context, changes);
+        self.state_mut().begin_term(context, changes);
     }
 
     fn due(&self, time_us: Micros) -> Option<T::Command> {
-        self.0.due(time_us)
+        self.state.due(time_us)
     }
 
     fn view(&self) -> Arc<T> {
-        Arc::clone(&self.0)
+        Arc::clone(&self.state)
     }
 
     fn freeze(&self) -> Box<dyn Frozen> {
@@ -170,13 +196,57 @@ impl<T: SerdeStateMachine> StateMachine for InMemory<T> {
     }
 
     fn restore(&mut self, reader: &mut dyn Read) -> Result<(), RestoreError> {
-        self.0 = Arc::new(read(BufReader::new(reader), STATE_DEPTH)?);
+        let (state, tracker) =
+            read_state::<T>(reader).map_err(|(kind, why)| io::Error::new(kind, why))?;
+        let mut ignored = tracker.ignored_by(&state);
+        if ignored.values().any(|had_values| *had_values) {
+            // The restore of a backup has no status that could say so.
+            tracing::warn!(fields = ?ignored.keys(), "stored values are ignored");
+        } else if !ignored.is_empty() {
+            tracing::info!(fields = ?ignored.keys(), "empty stored fields are ignored");
+        }
+        ignored.retain(|_, had_values| *had_values);
+        (self.state, self.ignored) = (Arc::new(state), ignored.into_keys().collect());
         Ok(())
     }
 
+    fn fields_ignored_by_restore(&self) -> &[String] {
+        &self.ignored
+    }
+
     fn digest(&self) -> u128 {
-        let (own, tag) = (self.0.digest(), u128::from(T::VERSIONS.end() - 1));
+        let (own, tag) = (self.state.digest(), u128::from(T::VERSIONS.end() - 1));
         ((own ^ (own >> DIGEST_BITS)) & !Self::DIGEST_TAG) | (tag << DIGEST_BITS)
+    }
+}
+
+/// A frozen state that the node can check without knowing its type.
+pub trait SerdeState: Send {
+    /// Returns `None` if `Serialize` fails or the observer cancels.
+    fn fingerprint(&self, observer: Observer<'_>) -> Option<Fingerprint>;
+
+    /// Returns the state that a restore would make of what this one has written.
+    ///
+    /// # Errors
+    /// If a restore would fail.
+    fn read_back(self: Box<Self>, from: &mut dyn Read) -> Result<Box<dyn SerdeState>, Unreadable>;
+}
+
+/// Why a snapshot cannot be restored as the state's type.
+#[derive(Clone, Debug, thiserror::Error)]
+#[error("{why}{}", if .field.is_empty() { String::new() } else { format!(" (at `{}`)", .field) })]
+pub struct Unreadable {
+    /// The path of the field, or nothing for the state as a whole.
+    pub(crate) field: String,
+    why: String,
+}
+
+impl Unreadable {
+    pub(crate) fn as_a_whole(why: impl ToString) -> Self {
+        Self {
+            field: String::new(),
+            why: why.to_string(),
+        }
     }
 }
 
@@ -188,6 +258,29 @@ impl<T: SerdeStateMachine> Frozen for FrozenState<T> {
         write(&*self.0, &mut out)?;
         out.into_inner()?;
         Ok(())
+    }
+
+    fn as_serde_state(&self) -> Option<Box<dyn SerdeState>> {
+        Some(Box::new(Self(Arc::clone(&self.0))))
+    }
+}
+
+impl<T: SerdeStateMachine> SerdeState for FrozenState<T> {
+    fn fingerprint(&self, observer: Observer<'_>) -> Option<Fingerprint> {
+        fingerprint::of(&*self.0, observer)
+    }
+
+    fn read_back(self: Box<Self>, from: &mut dyn Read) -> Result<Box<dyn SerdeState>, Unreadable> {
+        let digest = self.0.digest();
+        // Commands may have copied the state by now, and a third copy is not needed.
+        drop(self);
+        let (state, _) = read_state::<T>(from).map_err(|(_, why)| why)?;
+        if state.digest() != digest {
+            return Err(Unreadable::as_a_whole(
+                "`digest` depends on a field that is skipped or changes when it is stored",
+            ));
+        }
+        Ok(Box::new(Self(Arc::new(state))))
     }
 }
 
@@ -203,15 +296,45 @@ fn write(value: &impl Serialize, out: impl Write) -> io::Result<()> {
         })
 }
 
+fn read_state<T: DeserializeOwned>(
+    from: &mut dyn Read,
+) -> Result<(T, Tracker), (io::ErrorKind, Unreadable)> {
+    let mut tracker = Tracker::default();
+    match read_with(
+        tracker.follow(PhantomData),
+        BufReader::new(from),
+        STATE_DEPTH,
+    ) {
+        Ok(state) => Ok((state, tracker)),
+        Err(error) => {
+            let why = error.to_string();
+            let field = tracker.failed_field(&why).escape_debug().to_string();
+            Err((error.kind(), Unreadable { field, why }))
+        }
+    }
+}
+
+fn read<V: DeserializeOwned>(from: &[u8], depth: usize) -> io::Result<V> {
+    read_with(PhantomData, from, depth)
+}
+
 /// Reads one value, which must take all of the input.
-fn read<V: DeserializeOwned>(mut from: impl io::BufRead, depth: usize) -> io::Result<V> {
+fn read_with<V>(
+    seed: impl DeserializeSeed<'static, Value = V>,
+    mut from: impl io::BufRead,
+    depth: usize,
+) -> io::Result<V> {
     let malformed = |why: &str| io::Error::new(io::ErrorKind::InvalidData, why);
     let mut deserializer = Deserializer::new(&mut from).with_human_readable();
     deserializer.set_max_depth(depth);
-    let value = V::deserialize(&mut deserializer).map_err(|error| match error {
-        decode::Error::InvalidMarkerRead(error) | decode::Error::InvalidDataRead(error) => error,
-        other => malformed(&other.to_string()),
-    })?;
+    let value = seed
+        .deserialize(&mut deserializer)
+        .map_err(|error| match error {
+            decode::Error::InvalidMarkerRead(error) | decode::Error::InvalidDataRead(error) => {
+                error
+            }
+            other => malformed(&other.to_string()),
+        })?;
     match from.fill_buf()? {
         [] => Ok(value),
         _ => Err(malformed("bytes are left over after its end")),

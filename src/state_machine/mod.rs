@@ -10,6 +10,7 @@ pub(crate) use change_feed::packed::PackedChanges;
 pub use change_feed::{Cause, Change, Changes, RecordEncoder};
 pub(crate) use disk::{Apply, ExportParts, Exported, Hooks, PROGRESS, Store};
 pub use disk::{Batch, DiskStateMachine, OnDisk, RecordChange, StoreError};
+pub(crate) use in_memory::{Fingerprint, SerdeState, Unreadable};
 pub use in_memory::{InMemory, SerdeStateMachine};
 #[cfg(feature = "testing")]
 pub(crate) use scratch::ScratchDir;
@@ -72,6 +73,12 @@ pub trait Frozen: Send + 'static {
     /// # Errors
     /// If writing to `out` fails.
     fn write(self: Box<Self>, out: &mut dyn io::Write) -> io::Result<()>;
+
+    /// The state of an [`InMemory`], for the checks that need its type.
+    #[doc(hidden)]
+    fn as_serde_state(&self) -> Option<Box<dyn SerdeState>> {
+        None
+    }
 }
 
 /// The callback of [`StateMachine::scan`]. It takes a record's key and a function that appends the record's value,
@@ -399,9 +406,15 @@ pub trait StateMachine: Send + 'static {
     #[doc(hidden)]
     const COMPARES_SESSIONS: bool = true;
 
-    /// The bits of a digest that name the program which made it. Digests of different programs are not compared.
+    /// The bits of a digest that name the program which made it. Only an [`InMemory`] has them.
     #[doc(hidden)]
     const DIGEST_TAG: u128 = 0;
+
+    /// The stored fields with values that an [`InMemory`] ignored in its last restore.
+    #[doc(hidden)]
+    fn fields_ignored_by_restore(&self) -> &[String] {
+        &[]
+    }
 
     /// As [`scan`](Self::scan), with the error of an [`OnDisk`].
     #[doc(hidden)]

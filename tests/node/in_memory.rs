@@ -5,10 +5,16 @@ use std::net::IpAddr;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
 
+use conveyor_raft::snapshot::SnapshotOptions;
 use conveyor_raft::testing::{TestCluster, check_state_machine};
-use conveyor_raft::{ApplyContext, InMemory, SerdeStateMachine, StateMachine};
+use conveyor_raft::{ApplyContext, InMemory, RaftNode, SerdeStateMachine, StateMachine};
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
+
+use crate::common::bed::until;
+use crate::common::rest::Rest;
+
+const TIMEOUT: Duration = Duration::from_secs(30);
 
 /// Keeps each command, and answers with it.
 #[derive(Clone, Serialize, Deserialize)]
@@ -171,4 +177,105 @@ async fn a_state_without_readers_is_not_copied_for_each_command() {
         }
         assert!(COPIES.load(Ordering::Relaxed) <= 2, "{COPIES:?}");
     }
+}
+
+/// It cannot be decoded if the list is empty.
+#[derive(Clone, Serialize, Deserialize)]
+struct Item {
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    tags: Vec<u8>,
+}
+
+#[tokio::test]
+async fn an_intact_snapshot_that_was_not_read_back_needs_only_a_corrected_type() {
+    let unchecked = |config| {
+        RaftNode::builder(config)
+            .read_back_snapshots(false)
+            .snapshots(no_tail())
+    };
+    let mut cluster = TestCluster::start_with(1, unchecked, |_| empty::<Item>()).await;
+    cluster
+        .propose(Item { tags: vec![1] })
+        .await
+        .expect("applied");
+    let mut lenient = cluster.with_version(|_| empty::<BTreeMap<String, Vec<u8>>>());
+    let mut mistaken = cluster.with_version(|_| InMemory::new(List(vec![Item { tags: vec![] }])));
+    mistaken.restart(1).await;
+    compact(mistaken.leader().await).await;
+    let why = cluster
+        .try_restart(1)
+        .await
+        .expect_err("unreadable")
+        .to_string();
+    assert!(
+        why.contains("`tags`") && why.contains("correct the state's type"),
+        "{why}"
+    );
+    assert!(!why.contains("replace"), "{why}");
+    lenient.restart(1).await;
+    assert_eq!(lenient.assert_converged_by(|list| list.0.len()).await, 2);
+    drop(Rest::of(&lenient.node(1)));
+}
+
+fn no_tail() -> SnapshotOptions {
+    SnapshotOptions {
+        keep_tail_entries: 0,
+        ..SnapshotOptions::default()
+    }
+}
+
+async fn compact<S: StateMachine>(node: RaftNode<S>) {
+    let last = node.take_snapshot(TIMEOUT).await.expect("taken");
+    until("compaction", || node.status().log_start == last).await;
+}
+
+/// A program whose digest function is `DIGEST`.
+#[derive(Clone, Default, Serialize, Deserialize)]
+struct Program<const NEWEST: u16, const DIGEST: u128>;
+
+impl<const NEWEST: u16, const DIGEST: u128> SerdeStateMachine for Program<NEWEST, DIGEST> {
+    type Command = ();
+    type Response = ();
+
+    const VERSIONS: std::ops::RangeInclusive<u16> = 1..=NEWEST;
+
+    fn apply(&mut self, _: &ApplyContext, (): ()) {}
+
+    fn digest(&self) -> u128 {
+        DIGEST
+    }
+}
+
+#[tokio::test]
+async fn a_changed_digest_is_advice_until_the_upgrade_is_finalised() {
+    let held = |config| {
+        RaftNode::builder(config)
+            .hold_upgrades(true)
+            .digest_every(1)
+            .snapshots(no_tail())
+    };
+    let old = TestCluster::start_with(3, held, |_| InMemory::new(Program::<1, 0>)).await;
+    let mut draft = old.with_version(|_| InMemory::new(Program::<2, 1>));
+    let mut new = old.with_version(|_| InMemory::new(Program::<2, 2>));
+    draft.restart(3).await;
+    old.propose(()).await.expect("applied");
+    let advice = || draft.node(3).status().advice.unwrap_or_default();
+    until("advice", || advice().contains("changed digest function")).await;
+    compact(draft.node(3)).await;
+    for id in [3, 2, 1] {
+        new.restart(id).await;
+    }
+    new.leader()
+        .await
+        .finalize_upgrade(TIMEOUT)
+        .await
+        .expect("finalised");
+    new.assert_converged().await;
+    until("no advice", || {
+        new.nodes().iter().all(|it| it.status().advice.is_none())
+    })
+    .await;
+    compact(new.node(3)).await;
+    let why = draft.try_restart(3).await.expect_err("refused").to_string();
+    assert!(why.contains("another digest"), "{why}");
 }

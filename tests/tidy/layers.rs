@@ -60,6 +60,9 @@ const NOT_IN_STATE_MACHINE: &[&str] = &[
 /// Except here, where a key is looked up by hash and nothing goes through all of them.
 const HASHES: &str = "src/conveyor/router/collections/hash_index.rs";
 
+/// And here, where the adapter only observes a user's state: it hashes its floats, and times its copies.
+const OBSERVERS: &str = "src/state_machine/in_memory/";
+
 fn layer(module: &str) -> Option<usize> {
     LAYERS.iter().position(|row| row.contains(&module))
 }
@@ -119,6 +122,7 @@ fn refusal(module: &str, own: usize, used: &str) -> Option<String> {
 fn forbidden_words(source: &Source, module: &str, found: &mut Vec<String>) {
     let forbidden = match module {
         "core" => NOT_IN_CORE,
+        _ if source.path.starts_with(OBSERVERS) => return,
         "state_machine" | "router" if source.path != HASHES => NOT_IN_STATE_MACHINE,
         _ => return,
     };

@@ -229,3 +229,70 @@ fn a_difference_is_settled_by_a_quorum_at_its_index_or_later() {
         assert_eq!(one.told_of_a_difference(), differences, "at {index}");
     }
 }
+
+/// The tag of a program whose newest version is 2.
+const NEW: u128 = 1 << 112;
+
+impl Script {
+    fn with_tags(mut self) -> Self {
+        self.core.set_digest_tag(u128::MAX << 112);
+        self
+    }
+
+    fn hears_agreed(&mut self, index: LogIndex, digest: u128) {
+        let mut beat = heartbeat(3, 0);
+        (beat.digest_index, beat.digest) = (index, digest);
+        self.tell(1, Message::Heartbeat(beat));
+    }
+}
+
+#[test]
+fn before_a_program_s_version_is_reached_a_difference_is_advice() {
+    for (own, agreed, advised, stops) in [
+        (NEW | 5, 5, false, false),
+        (NEW | 6, 5, true, false),
+        (6, NEW | 5, true, false),
+        (NEW | 6, NEW | 5, true, false),
+        (6, 5, false, true),
+    ] {
+        let mut three = Script::new(3, 3, &[1, 2], 2).with_tags();
+        three.core.recover_commit(1);
+        three.has(64, own);
+        three.hears_agreed(64, agreed);
+        let advice = three.core.digests_differ_in_upgrade();
+        assert_eq!((advice.is_some(), three.core.failed()), (advised, stops));
+    }
+}
+
+#[test]
+fn a_leader_names_the_members_that_differ_in_an_upgrade_until_they_agree() {
+    let mut one = leading(5).with_tags();
+    one.core.recover_commit(1);
+    one.has(64, NEW | 5);
+    one.reports(2, 64, 5);
+    one.reports(3, 64, NEW | 6);
+    assert_eq!(one.core.digests_differ_in_upgrade(), Some(vec![3]));
+    let mut reported = Vec::new();
+    one.core
+        .report_disagreement(one.now + 2 * T_MAX, &mut reported);
+    assert!(reported.is_empty(), "it advises no replacement");
+    one.has(128, NEW | 7);
+    one.reports(3, 128, NEW | 7);
+    assert_eq!(one.core.digests_differ_in_upgrade(), None);
+}
+
+#[test]
+fn digests_bind_from_the_entry_of_the_upgrade_on() {
+    let mut three = Script::new(3, 3, &[1, 2], 2).with_tags();
+    let mut risen = three.core.configuration().expect("members").clone();
+    std::sync::Arc::make_mut(&mut risen).feature_level |= 1 << 16;
+    three.core.configurations.push((2, risen));
+    three.core.recover_commit(2);
+    let mut out = Vec::new();
+    for (index, stops) in [(1, false), (2, true)] {
+        three.core.note_digest(0, index, NEW | 6, &mut out);
+        three.core.on_agreed_digest(index, NEW | 5, &mut out);
+        assert_eq!(three.core.failed(), stops);
+        assert_eq!(three.core.digests_differ_in_upgrade(), None);
+    }
+}

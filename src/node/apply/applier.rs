@@ -14,10 +14,11 @@ use super::apply_time::{Slice, Work};
 use super::recovery_point::RecoveryPoint;
 use super::replica_error::{ApplyError, EntryError, LoadError};
 use super::replica_state::{FrozenState, ReplicaState};
-use super::snapshotter::SnapshotEvent;
+use super::snapshotter::{RestingState, SnapshotEvent};
 use super::state_view::{self, CurrentState};
 use crate::entry::{EntryRef, FrameError, entries_in};
 use crate::node::context::NodeContext;
+use crate::node::findings::{Check, Finding};
 use crate::node::panics::{guarded, panic_text};
 use crate::node::proposal::pending::{Outcome, PendingProposal};
 use crate::node::proposal::trace::{self, Trace};
@@ -57,6 +58,8 @@ pub(crate) enum ApplyJob<S: StateMachine> {
     Due { time_us: Micros },
     /// Note the digest of the state, at whichever index it is.
     Digest,
+    /// Pass a serde state on for its fingerprint. Unlike `Freeze`, this does not make a later command copy the state.
+    Fingerprint,
     /// End the thread.
     Stop,
 }
@@ -105,6 +108,7 @@ pub(crate) struct Applier<S: StateMachine> {
 
 impl<S: StateMachine> Applier<S> {
     pub(crate) fn new(shared: Arc<NodeContext<S>>) -> Self {
+        advise_of_ignored_fields(&shared, &shared.view.current().state.machine);
         Self {
             shared,
             first_pending: None,
@@ -264,6 +268,7 @@ impl<S: StateMachine> Applier<S> {
             }
             ApplyJob::Due { .. } | ApplyJob::Digest if current.hidden => {}
             ApplyJob::Digest => self.note_digest(current),
+            ApplyJob::Fingerprint => self.report(resting(current)),
             ApplyJob::Due { time_us } => self.run_timers(&mut current.state.machine, time_us),
             ApplyJob::Stop => {}
         }
@@ -370,6 +375,7 @@ impl<S: StateMachine> Applier<S> {
             Ok(Ok(())) => {
                 (current.at, current.time_us) = (last, time_us);
                 self.restored = true;
+                advise_of_ignored_fields(&self.shared, &current.state.machine);
                 Ok(())
             }
             Ok(Err(_)) => {
@@ -551,6 +557,25 @@ impl<S: StateMachine> Applier<S> {
                 self.changes = Changes::disabled();
             }
         }
+    }
+}
+
+fn advise_of_ignored_fields<S: StateMachine>(shared: &NodeContext<S>, restored: &S) {
+    let fields = restored.fields_ignored_by_restore();
+    let finding = (!fields.is_empty()).then(|| Finding::Ignored(fields.to_vec()));
+    shared.advise(Check::Restore, finding);
+}
+
+/// The answer to [`ApplyJob::Fingerprint`].
+fn resting<S: StateMachine>(current: &CurrentState<S>) -> SnapshotEvent {
+    let frozen = (!current.hidden).then(|| current.state.machine.freeze());
+    match frozen.and_then(|it| it.as_serde_state()) {
+        Some(state) => SnapshotEvent::Resting(RestingState {
+            index: current.at.index,
+            digest: current.state.digest(),
+            state,
+        }),
+        None => SnapshotEvent::Fingerprinted(None),
     }
 }
 

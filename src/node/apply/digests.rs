@@ -11,6 +11,34 @@ use crate::types::{LogIndex, Micros};
 /// Digests that are kept; only the newest are compared.
 const KEPT: usize = 64;
 
+/// The digest and the fingerprint of a serde state.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) struct StateHashes {
+    pub(crate) index: LogIndex,
+    pub(crate) digest: u128,
+    pub(crate) fingerprint: u64,
+}
+
+impl StateHashes {
+    /// The body of a reply to a peer, whose head has the index.
+    pub(crate) fn encode(self) -> Vec<u8> {
+        [
+            &self.digest.to_le_bytes()[..],
+            &self.fingerprint.to_le_bytes(),
+        ]
+        .concat()
+    }
+
+    pub(crate) fn decode(index: LogIndex, body: &[u8]) -> Option<Self> {
+        let (digest, fingerprint) = body.split_first_chunk()?;
+        Some(Self {
+            index,
+            digest: u128::from_le_bytes(*digest),
+            fingerprint: u64::from_le_bytes(fingerprint.try_into().ok()?),
+        })
+    }
+}
+
 /// Carries digests of the state from the applier to the driver.
 pub(crate) struct StateDigests {
     /// There is a digest at each index that is a multiple of this. Members compare digests at the same index only.

@@ -120,7 +120,12 @@ impl<S: StateMachine> ReplicaState<S> {
         if digests_conflict(self.digest(), digest, S::DIGEST_TAG)
             && !(S::ON_DISK && self.machine.digest() == 0)
         {
-            return Err(LoadError::Digest);
+            if S::DIGEST_TAG == 0 || self.version == *S::VERSIONS.end() {
+                return Err(LoadError::Digest);
+            }
+            tracing::warn!(
+                "a snapshot from before the upgrade has another digest now: the digest function may have changed"
+            );
         }
         Ok(Ok(()))
     }

@@ -3,27 +3,40 @@
 //! A job is done in steps, so that a simulation can put a crash or anything else between any two.
 
 use std::collections::VecDeque;
-use std::io;
+use std::io::{self, Read};
 use std::sync::Arc;
 
 use bytes::Bytes;
 
+use super::digests::StateHashes;
+use super::memory::Memory;
+use super::read_back::{ReadBack, fingerprint};
 use super::replica_error::LoadError;
 use super::replica_state::{FrozenReplica, FrozenState};
 use super::store::StoreCut;
 use crate::core::{SnapshotChunk, SnapshotOffer, SnapshotStatus};
+use crate::node::findings::Finding;
 use crate::snapshot::{
     Export, Offered, Pace, Receiver, SnapshotFolder, SnapshotHead, SnapshotSum, StoredSnapshot,
     Taken,
 };
-use crate::state_machine::Exported;
-use crate::types::{LogId, Micros, NodeId, ReplicaId};
+use crate::state_machine::{Exported, SerdeState};
+use crate::types::{LogId, LogIndex, Micros, NodeId, ReplicaId};
 use crate::wal::Files;
+
+/// A serde state in a pause of the writes.
+pub(crate) struct RestingState {
+    pub(super) index: LogIndex,
+    pub(super) digest: u128,
+    pub(super) state: Box<dyn SerdeState>,
+}
 
 /// A job of the [`Snapshotter`].
 pub(crate) enum SnapshotJob {
     /// Write a snapshot.
     Write(Box<(FrozenState, SnapshotHead)>),
+    /// Take a fingerprint.
+    Fingerprint(RestingState),
     /// Prepare the state of a store for peers.
     Export(Box<StoreCut>),
     /// Drop an export, and so remove its file.
@@ -58,7 +71,10 @@ impl SnapshotJob {
     /// Whether it belongs on the thread for transfers, where it does not wait until a whole state is written. Removals are
     /// done there in order, since a refused snapshot may be received again under the same name.
     pub(crate) fn is_transfer(&self) -> bool {
-        !matches!(self, Self::Write(_) | Self::Export(_) | Self::Discard(_))
+        !matches!(
+            self,
+            Self::Write(_) | Self::Fingerprint(_) | Self::Export(_) | Self::Discard(_)
+        )
     }
 }
 
@@ -66,6 +82,12 @@ impl SnapshotJob {
 pub(crate) enum SnapshotEvent {
     /// The applier has frozen the state.
     Frozen(FrozenState),
+    /// The applier has frozen the state for a fingerprint.
+    Resting(RestingState),
+    /// A fingerprint was taken, or could not be.
+    Fingerprinted(Option<StateHashes>),
+    /// The snapshot that is being written may be used, with this advice.
+    ReadBack(Option<Finding>),
     /// The applier has synced the store at this entry and log time.
     Synced(LogId, Micros),
     /// The applier has taken a view of the store.
@@ -138,6 +160,7 @@ pub(crate) struct Snapshotter<F> {
     pace: Box<Pace>,
     /// The number of streams that were exported.
     streams: u64,
+    read_back: Option<ReadBack>,
 }
 
 impl<F: Files> Snapshotter<F> {
@@ -148,7 +171,14 @@ impl<F: Files> Snapshotter<F> {
             steps: VecDeque::new(),
             pace,
             streams: 0,
+            read_back: Some(ReadBack::new(Memory::now)),
         }
+    }
+
+    /// Sets whether new snapshots of a serde state are read back, as they are by default.
+    pub(crate) fn reading_back(mut self, wanted: bool) -> Self {
+        self.read_back = self.read_back.filter(|_| wanted);
+        self
     }
 
     pub(crate) fn push(&mut self, job: SnapshotJob) {
@@ -202,6 +232,7 @@ impl<F: Files> Snapshotter<F> {
     fn job(&mut self, job: SnapshotJob) -> Option<SnapshotEvent> {
         match job {
             SnapshotJob::Write(work) => self.write(*work),
+            SnapshotJob::Fingerprint(resting) => Some(self.fingerprint(resting)),
             SnapshotJob::Export(cut) => Some(self.export(*cut)),
             SnapshotJob::Discard(export) => {
                 drop(export);
@@ -285,19 +316,41 @@ impl<F: Files> Snapshotter<F> {
         }
     }
 
+    fn fingerprint(&mut self, resting: RestingState) -> SnapshotEvent {
+        let found = fingerprint(&*resting.state, &mut self.pace);
+        SnapshotEvent::Fingerprinted(found.map(|found| StateHashes {
+            index: resting.index,
+            digest: resting.digest,
+            fingerprint: found.hash,
+        }))
+    }
+
     fn write(&mut self, (frozen, head): (FrozenState, SnapshotHead)) -> Option<SnapshotEvent> {
+        let check = self.read_back.as_mut().zip(frozen.frozen.as_serde_state());
         let state = Box::new(FrozenReplica {
             sessions: frozen.sessions,
             machine: frozen.frozen,
         });
-        let sum = self.folder.write(&head, state, &mut self.pace);
-        let stored = |sum| StoredSnapshot {
-            last: head.last,
-            time_us: head.time_us,
-            sum,
-        };
-        match sum {
-            Ok(sum) => self.written(Ok(()), stored(sum), Step::SyncWritten),
+        let written = self
+            .folder
+            .write(&head, state, &mut self.pace)
+            .and_then(|sum| {
+                let Some((read_back, state)) = check else {
+                    return Ok((sum, None));
+                };
+                let finding = self.folder.check_written(|file| {
+                    io::copy(&mut file.take(head.session_bytes), &mut io::sink())?;
+                    read_back.check(state, (file, sum.len), &mut self.pace)
+                })?;
+                Ok((sum, Some(SnapshotEvent::ReadBack(finding))))
+            });
+        match written {
+            Ok((sum, event)) => {
+                let (last, time_us) = (head.last, head.time_us);
+                let stored = StoredSnapshot { last, time_us, sum };
+                self.steps.push_front(Step::SyncWritten(stored));
+                event
+            }
             Err(error) => Some(SnapshotEvent::Written(Err(error))),
         }
     }

@@ -1,6 +1,7 @@
 //! Trouble that counts only if it lasts: a log without room, a member without progress, a leader without commits.
 
 mod disk;
+pub(super) mod fingerprints;
 mod idle_digest;
 mod pause;
 mod progress;
@@ -12,6 +13,7 @@ use crate::state_machine::StateMachine;
 use crate::types::Micros;
 use crate::wal::Medium;
 use disk::StallLog;
+use fingerprints::Fingerprints;
 use idle_digest::IdleDigest;
 use pause::Pause;
 use progress::Progress;
@@ -22,6 +24,7 @@ use room::Room;
 pub(super) struct Health {
     room: Room,
     idle_digest: IdleDigest,
+    pub(super) fingerprints: Fingerprints,
     pub(super) progress: Progress,
     pub(super) pause: Pause,
     /// When the disk last completed a write.
@@ -49,6 +52,7 @@ impl<S: StateMachine, M: Medium, N: RaftNetwork> Driver<S, M, N> {
         self.warn_of_single();
         self.advise_if_too_old();
         self.request_idle_digest(now);
+        self.compare_serde_states(now);
         self.check_room(now, elapsed);
         self.check_progress(now, elapsed);
         self.check_pause(now, elapsed);

@@ -34,7 +34,7 @@ struct Heard {
     configured: LogIndex,
     disk_stalls: bool,
     failed: bool,
-    advice: Option<String>,
+    advice: Vec<String>,
     taken: u64,
     installed: u64,
     /// The lowest index that was dropped in this turn.
@@ -61,7 +61,7 @@ impl Heard {
             NodeEvent::StateMachineStopped { .. } => {
                 return !std::mem::replace(&mut self.failed, true);
             }
-            NodeEvent::Advice(ref text) => self.advice = Some(text.clone()),
+            NodeEvent::Advice(ref text) => self.advice.push(text.clone()),
             NodeEvent::Failed(_) => self.failed = true,
             _ => {}
         }
@@ -78,7 +78,7 @@ impl DriverObserver {
             events: driver.shared.events.listen(),
             heard: Heard {
                 configured: driver.core.configured_at(),
-                advice: driver.health.advice.clone(),
+                advice: Vec::from_iter(driver.health.advice.clone()),
                 ..Heard::default()
             },
             before: (driver.core.last(), SnapshotCounters::default()),
@@ -155,7 +155,7 @@ impl DriverObserver {
         // Advice ends with a repair. That about states that differ has no event.
         let advised = driver.health.advice.as_ref().is_none_or(|text| {
             let repaired = self.repairing && !core.is_repairing();
-            !repaired && (heard.advice.as_ref() == Some(text) || text.starts_with("the states"))
+            !repaired && (heard.advice.contains(text) || text.starts_with("the states"))
         });
         first_false([
             ("its advice", advised),

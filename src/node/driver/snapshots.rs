@@ -9,19 +9,22 @@ mod invariants;
 mod receiving;
 mod sending;
 mod store;
+mod unreadable;
 
 use super::{Driver, Now};
 use crate::core::{Input, SnapshotInput, SnapshotStatus};
+use crate::labels::NodeLabels;
 use crate::network::RaftNetwork;
 use crate::node::apply::applier::ApplyJob;
 use crate::node::apply::replica_state::{FrozenState, replica_digest};
 use crate::node::apply::snapshotter::{SnapshotEvent, SnapshotJob};
 use crate::node::driver::Cause;
 use crate::node::events::NodeEvent;
+use crate::node::findings::Check;
 use crate::node::metrics::transfers::Transfer;
 use crate::node::status::{Retried, SnapshotCounters};
 use crate::snapshot::{SnapshotHead, SnapshotOptions, StoredSnapshot};
-use crate::state_machine::StateMachine;
+use crate::state_machine::{StateMachine, Unreadable};
 use crate::types::{LogId, LogIndex, Micros};
 use crate::wal::Medium;
 use compaction::Tail;
@@ -30,6 +33,7 @@ pub(super) use invariants::SnapshotObserver;
 use receiving::Receiving;
 use sending::Sending;
 use store::StoreSnapshots;
+use unreadable::UnreadableSnapshots;
 
 /// Pause after a snapshot that could not be written.
 const RETRY: Micros = 1_000_000;
@@ -59,6 +63,7 @@ pub(super) struct Snapshots {
     /// passed it: after a loss of quorum it may be the best copy.
     unused: Option<LogId>,
     taking: Taking,
+    unreadable: UnreadableSnapshots,
     /// Snapshots that are being removed. One that was taken and one that was received at the same entry have the same
     /// file name.
     removing: Vec<LogId>,
@@ -87,7 +92,7 @@ enum Taking {
 }
 
 impl Snapshots {
-    pub(super) fn new(parts: SnapshotParts) -> Self {
+    pub(super) fn new(parts: SnapshotParts, labels: NodeLabels) -> Self {
         let SnapshotParts {
             options,
             stored,
@@ -102,6 +107,7 @@ impl Snapshots {
             store: StoreSnapshots::default(),
             unused: unused.next(),
             taking: Taking::Not(0),
+            unreadable: UnreadableSnapshots::new(labels),
             removing: Vec::new(),
             cut_at: stored.map_or(0, |stored| stored.last.index),
             bytes_since: 0,
@@ -149,9 +155,13 @@ impl Snapshots {
         self.counters
     }
 
+    pub(super) fn is_taking(&self) -> bool {
+        !matches!(self.taking, Taking::Not(_))
+    }
+
     /// Snapshots that are being taken, sent, received or removed.
     pub(super) fn under_way(&self) -> usize {
-        let taken = usize::from(!matches!(self.taking, Taking::Not(_)));
+        let taken = usize::from(self.is_taking());
         taken + self.removing.len() + self.sending.len() + self.receiving.len()
     }
 
@@ -185,6 +195,9 @@ impl<S: StateMachine, M: Medium, N: RaftNetwork> Driver<S, M, N> {
                 self.snapshots.bytes_since = 0;
                 self.snapshots.taking = Taking::WaitsForTheLog(frozen);
             }
+            SnapshotEvent::Resting(state) => (self.snapshots.jobs)(SnapshotJob::Fingerprint(state)),
+            SnapshotEvent::Fingerprinted(own) => self.health.fingerprints.finish(now.mono, own),
+            SnapshotEvent::ReadBack(finding) => self.shared.advise(Check::ReadBack, finding),
             SnapshotEvent::Synced(last, time_us) => self.synced(now, last, time_us),
             SnapshotEvent::Cut(cut) => self.export(cut),
             SnapshotEvent::Exported(export) => self.exported(now, export),
@@ -261,6 +274,10 @@ impl<S: StateMachine, M: Medium, N: RaftNetwork> Driver<S, M, N> {
         let newest = snapshots.newest().map_or(0, |last| last.index);
         if newest < index && matches!(snapshots.taking, Taking::Not(_)) {
             snapshots.wanted = true;
+            // A command may have removed the value that could not be read, so the caller need not wait out the pause.
+            if snapshots.unreadable.any() && index > snapshots.cut_at {
+                snapshots.taking = Taking::Not(0);
+            }
         }
     }
 
@@ -304,6 +321,7 @@ impl<S: StateMachine, M: Medium, N: RaftNetwork> Driver<S, M, N> {
         match written {
             Ok(stored) => {
                 self.shared.clear_failure(Retried::Snapshot);
+                self.snapshots.unreadable.clear();
                 if let Taking::Writing(_, begun) = self.snapshots.taking {
                     let took = now.mono.saturating_sub(begun);
                     let snapshots = &self.shared.metrics.snapshots_took;
@@ -321,10 +339,19 @@ impl<S: StateMachine, M: Medium, N: RaftNetwork> Driver<S, M, N> {
                 self.store(now, stored);
             }
             Err(error) => {
-                let why = error.to_string();
+                let cause = error
+                    .get_ref()
+                    .and_then(|it| it.downcast_ref::<Unreadable>());
+                let (why, pause) = match cause {
+                    Some(cause) => (
+                        format!("the state cannot be read back, so correct its type: {cause}"),
+                        self.snapshots.unreadable.add(&cause.field),
+                    ),
+                    None => (error.to_string(), RETRY),
+                };
                 self.shared.show_failure(Retried::Snapshot, &why);
                 self.emit(NodeEvent::SnapshotFailed { why });
-                self.snapshots.taking = Taking::Not(now.mono + RETRY);
+                self.snapshots.taking = Taking::Not(now.mono + pause);
                 self.snapshots.wanted = true;
             }
         }

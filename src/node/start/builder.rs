@@ -19,6 +19,7 @@ use crate::node::clock::Clock;
 use crate::node::context::NodeContext;
 use crate::node::driver::{Driver, Parts, SnapshotParts};
 use crate::node::event_loop;
+use crate::node::findings::SerdeChecks;
 use crate::node::handle::RaftNode;
 use crate::node::inbox::Inbox;
 use crate::node::panics::panic_text;
@@ -52,6 +53,7 @@ pub struct NodeBuilder {
     lease_drift_ppm: Option<u32>,
     snapshots: SnapshotOptions,
     digest_every: u64,
+    serde_checks: SerdeChecks,
     auto_join: bool,
     hold_upgrades: bool,
     separate_driver: bool,
@@ -93,6 +95,34 @@ impl NodeBuilder {
     /// Set it to the same value on every member, since only digests at the same index are compared.
     pub fn digest_every(mut self, entries: u64) -> Self {
         self.digest_every = entries.max(1);
+        self
+    }
+
+    /// Decodes each new snapshot of a [`SerdeStateMachine`](crate::SerdeStateMachine) before it replaces the log. On by
+    /// default. If decoding fails, the log stays and the status names the field.
+    ///
+    /// This needs a second copy of the state for a moment. If memory lacks the room, it is skipped with advice.
+    ///
+    /// ```
+    /// # use conveyor_raft::{RaftConfig, RaftNode};
+    /// let builder = RaftNode::builder(RaftConfig::default()).read_back_snapshots(false);
+    /// ```
+    pub fn read_back_snapshots(mut self, wanted: bool) -> Self {
+        self.serde_checks.read_back = wanted;
+        self
+    }
+
+    /// Compares a hash of a [`SerdeStateMachine`](crate::SerdeStateMachine)'s whole state with those of the voters when
+    /// writes pause. On by default. A difference is advice in the status.
+    ///
+    /// The order of maps and sequences does not count. Turn it off if equal states serialise differently in another way.
+    ///
+    /// ```
+    /// # use conveyor_raft::{RaftConfig, RaftNode};
+    /// let builder = RaftNode::builder(RaftConfig::default()).compare_fingerprints(false);
+    /// ```
+    pub fn compare_fingerprints(mut self, wanted: bool) -> Self {
+        self.serde_checks.fingerprints = wanted;
         self
     }
 
@@ -236,6 +266,7 @@ impl RaftNode<DefaultStateMachine> {
             lease_drift_ppm: None,
             snapshots: SnapshotOptions::default(),
             digest_every: limits::DIGEST_EVERY,
+            serde_checks: SerdeChecks::ALL,
             auto_join: false,
             hold_upgrades: false,
             separate_driver: false,
@@ -346,6 +377,7 @@ fn launch<S: StateMachine, M: Medium, N: RaftNetwork>(
     let cluster_id = cluster.credentials.cluster();
     let mut shared = NodeContext::new(me, cluster_id, listening, clock, inbox, state, applied);
     shared.digests.every = builder.digest_every;
+    shared.serde_checks = builder.serde_checks;
     shared.limit(builder.budgets, applied);
     (shared.transport, shared.hub) = (attached.transport, attached.hub);
     // After a crash or a repair the log may not prove all that was committed and answered.

@@ -1,5 +1,6 @@
 //! Restoring a replica at its start, from its log and the snapshot before it.
 
+use std::io;
 use std::sync::Arc;
 
 use super::restore_error::ReplicaRestoreError;
@@ -12,7 +13,7 @@ use crate::node::apply::replica_error::LoadError;
 use crate::node::apply::replica_state::ReplicaState;
 use crate::node::versions::check_versions;
 use crate::snapshot::{
-    ChooseError, Refusal, SnapshotFile, SnapshotFolder, SnapshotHead, StoredSnapshot,
+    ChooseError, Intact, Refusal, SnapshotFile, SnapshotFolder, SnapshotHead, StoredSnapshot,
 };
 use crate::state_machine::StateMachine;
 use crate::types::{ClusterId, Incarnation, LogId, LogIndex, Micros, ReplicaId};
@@ -90,10 +91,10 @@ pub(crate) fn restore_snapshot<S: StateMachine, F: Files>(
             Ok(Ok(())) => head = file.head,
             // The file is intact, so no other is tried.
             Ok(Err(why @ LoadError::Unsupported(_))) => incomplete = Some(why),
-            Ok(Err(why)) => return Err(why.into()),
+            Ok(Err(why)) => return Err(refusal(why, file)),
             Err(why) => {
                 incomplete = Some(why.clone());
-                return Err(why.into());
+                return Err(refusal(why, file));
             }
         }
         Ok(())
@@ -105,6 +106,18 @@ pub(crate) fn restore_snapshot<S: StateMachine, F: Files>(
             place: place.to_owned(),
             why,
         }),
+    }
+}
+
+/// Reads the rest of a file that the state machine has refused, to tell a mistake in the program from damage.
+fn refusal<F: Files>(why: LoadError, mut file: SnapshotFile<F>) -> Refusal {
+    let by_machine = matches!(
+        why,
+        LoadError::Machine(_) | LoadError::Digest | LoadError::LeftOver
+    );
+    match by_machine && io::copy(&mut file, &mut io::sink()).is_ok() && file.is_read() {
+        true => Intact(why.into()).into(),
+        false => why.into(),
     }
 }
 

@@ -17,6 +17,9 @@ use crate::snapshot::{Pace, SnapshotFolder, SnapshotOptions};
 use crate::state_machine::StateMachine;
 use crate::wal::Files;
 
+/// Decoding a deep state takes far more stack than writing it, and reading it back must not end the process.
+const SNAPSHOT_STACK: usize = 32 << 20;
+
 /// Fails the replica after a panic that nothing else has caught, as in the `drop` of a response or a view. A thread
 /// that ended instead would leave a node that looks healthy and cannot be shut down.
 fn or_fail<S: StateMachine, T>(shared: &NodeContext<S>, work: impl FnOnce() -> T) -> Option<T> {
@@ -72,8 +75,9 @@ pub(super) fn start_snapshotters<S: StateMachine, F: Files>(
     let mut threads = Vec::new();
     let mut start = |what: &str, pace: Box<Pace>| {
         let (jobs, queue) = mpsc::channel();
-        let (mut snapshotter, shared) =
-            (Snapshotter::new(folder.clone(), pace), Arc::clone(shared));
+        let shared = Arc::clone(shared);
+        let mut snapshotter =
+            Snapshotter::new(folder.clone(), pace).reading_back(shared.serde_checks.read_back);
         let name = format!("raft-{}-{what}", shared.me.node);
         let run = move || {
             for job in queue {
@@ -85,7 +89,8 @@ pub(super) fn start_snapshotters<S: StateMachine, F: Files>(
                 }
             }
         };
-        threads.push(std::thread::Builder::new().name(name).spawn(run)?);
+        let thread = std::thread::Builder::new().stack_size(SNAPSHOT_STACK);
+        threads.push(thread.name(name).spawn(run)?);
         Ok::<_, std::io::Error>(jobs)
     };
     let writing = start("snapshot", pace(options.write_bytes_per_second, &stop))?;

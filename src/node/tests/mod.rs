@@ -21,6 +21,7 @@ mod pending;
 mod pipelines;
 mod quarantine;
 mod reporting;
+mod serde_states;
 mod sessions;
 mod slow;
 mod smoke;

@@ -23,25 +23,34 @@ pub(super) struct IdleDigest {
 
 impl IdleDigest {
     /// Whether to request a digest now, given the time that the last one took.
-    fn is_due(&mut self, now: Micros, applied: LogIndex, took: Micros) -> bool {
+    pub(super) fn is_due(&mut self, now: Micros, applied: LogIndex, took: Micros) -> bool {
         if applied != self.applied {
             (self.applied, self.since) = (applied, Some(now));
         }
         let due = self.since.is_some_and(|since| now >= since + PAUSE)
             && now >= self.requested_at + SPACING * took;
         if due {
-            (self.since, self.requested_at) = (None, now);
+            self.note_request(now);
         }
         due
+    }
+
+    pub(super) fn note_request(&mut self, now: Micros) {
+        (self.since, self.requested_at) = (None, now);
     }
 }
 
 impl<S: StateMachine, M: Medium, N: RaftNetwork> Driver<S, M, N> {
-    pub(super) fn request_idle_digest(&mut self, now: Now) {
-        let (applied, took) = (self.shared.applied_index(), self.shared.digests.took());
-        if applied == self.core.last().index
+    /// Whether a running state machine has applied the whole log, and there are other members to compare it with.
+    pub(super) fn rests_among_others(&self, applied: LogIndex) -> bool {
+        applied == self.core.last().index
             && self.failure.is_none()
             && (self.core.configuration()).is_some_and(|it| it.members().nth(1).is_some())
+    }
+
+    pub(super) fn request_idle_digest(&mut self, now: Now) {
+        let (applied, took) = (self.shared.applied_index(), self.shared.digests.took());
+        if self.rests_among_others(applied)
             && self.health.idle_digest.is_due(now.mono, applied, took)
         {
             (self.apply)(ApplyJob::Digest);

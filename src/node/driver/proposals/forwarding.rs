@@ -12,6 +12,7 @@ use crate::error::ProposeError;
 use crate::network::{
     Forward, ForwardOutcome, ForwardReply, RaftNetwork, TAKES_OWN_RESPONSE, Unsent,
 };
+use crate::node::driver::health::fingerprints::FINGERPRINT_QUERY;
 use crate::node::driver::health::room::ROOM_QUERY;
 use crate::node::driver::membership::addresses::ADDRESS_QUERY;
 use crate::node::driver::upgrades::FINALIZE_QUERY;
@@ -153,6 +154,11 @@ impl<S: StateMachine, M: Medium, N: RaftNetwork> Driver<S, M, N> {
             let answer = match &*forward.payload {
                 ADDRESS_QUERY => self.offered_address(),
                 ROOM_QUERY => self.reported_room(),
+                query
+                    if query.starts_with(FINGERPRINT_QUERY) && self.shared.takes_fingerprints() =>
+                {
+                    self.health.fingerprints.answer(query)
+                }
                 query if query.starts_with(FINALIZE_QUERY) => {
                     self.receive_finalize(now, from, query)
                 }

@@ -1,0 +1,131 @@
+//! Decodes a new snapshot of a serde state, before it may replace the log.
+
+use std::collections::BTreeSet;
+use std::io::{self, Read};
+
+use super::memory::Memory;
+use crate::node::findings::Finding;
+use crate::node::panics::guarded;
+use crate::snapshot::Pace;
+use crate::state_machine::{Fingerprint, SerdeState, Unreadable};
+
+/// A generous estimate of the memory for one scalar besides its bytes: its allocation, and its share of a collection.
+const SCALAR_BYTES: u64 = 128;
+/// Reading stops if less memory is free. The estimate may be too low, and other nodes of the machine read back too.
+const RESERVE: u64 = 32 << 20;
+/// Bytes that are read between two looks at the memory.
+const STRIDE: usize = 1 << 20;
+
+/// Returns `None` if the node stops, or if `Serialize` fails, which the next snapshot reports.
+pub(super) fn fingerprint(state: &dyn SerdeState, pace: &mut Pace) -> Option<Fingerprint> {
+    let mut seen = 0_u16;
+    let mut goes_on = |_| {
+        seen = seen.wrapping_add(1);
+        seen != 0 || pace(0).is_ok()
+    };
+    guarded("serialize", || state.fingerprint(&mut goes_on)).ok()?
+}
+
+/// Checks the snapshots of one node.
+pub(super) struct ReadBack {
+    memory: fn() -> Option<Memory>,
+    /// Why the last snapshot that was read could not be decoded.
+    unreadable: Option<Unreadable>,
+}
+
+impl ReadBack {
+    pub(super) fn new(memory: fn() -> Option<Memory>) -> Self {
+        Self {
+            memory,
+            unreadable: None,
+        }
+    }
+
+    /// Reads what `state` has written to `file`, which has about `len` bytes.
+    ///
+    /// # Errors
+    /// If the snapshot must not be used. The error holds an [`Unreadable`] if the state's type is the cause.
+    pub(super) fn check(
+        &mut self,
+        state: Box<dyn SerdeState>,
+        (file, len): (&mut dyn Read, u64),
+        pace: &mut Pace,
+    ) -> io::Result<Option<Finding>> {
+        let before = fingerprint(&*state, pace);
+        let needed = len + before.as_ref().map_or(0, |it| it.scalars) * SCALAR_BYTES;
+        // A collection that grows holds its old and its new table for a moment.
+        if (self.memory)().is_some_and(|it| it.free < needed.min(it.heap) / 2 * 3) {
+            return self.skip();
+        }
+        let mut input = Input {
+            file,
+            pace,
+            memory: self.memory,
+            unchecked: 0,
+            error: None,
+        };
+        let read = guarded("deserialize", || state.read_back(&mut input));
+        match input.error {
+            Some(error) if error.kind() == io::ErrorKind::OutOfMemory => return self.skip(),
+            Some(error) => return Err(error),
+            None => {}
+        }
+        let read = read.unwrap_or_else(|panic| Err(Unreadable::as_a_whole(panic)));
+        self.unreadable = read.as_ref().err().cloned();
+        let after = fingerprint(&*read.map_err(io::Error::other)?, pace);
+        let changed = before
+            .zip(after)
+            .filter(|(before, after)| before.hash != after.hash);
+        Ok(changed.map(|(before, after)| {
+            let [before, after] = [before, after].map(|it| BTreeSet::from_iter(it.fields));
+            let mut names: Vec<_> = (&before ^ &after)
+                .iter()
+                .map(|it| it.0.to_owned())
+                .collect();
+            names.dedup();
+            Finding::ReadsBackChanged(names)
+        }))
+    }
+
+    /// A lack of memory lets no snapshot pass after one that could not be decoded.
+    fn skip(&self) -> io::Result<Option<Finding>> {
+        match &self.unreadable {
+            Some(why) => Err(io::Error::other(why.clone())),
+            None => Ok(Some(Finding::NoMemory)),
+        }
+    }
+}
+
+/// A snapshot's file, which fails if the node stops or memory runs out.
+struct Input<'a> {
+    file: &'a mut dyn Read,
+    pace: &'a mut Pace,
+    memory: fn() -> Option<Memory>,
+    unchecked: usize,
+    /// It is kept here so that it is not taken for an error in decoding.
+    error: Option<io::Error>,
+}
+
+impl Input<'_> {
+    fn checked_read(&mut self, out: &mut [u8]) -> io::Result<usize> {
+        if self.unchecked >= STRIDE {
+            self.unchecked = 0;
+            (self.pace)(0)?;
+            if (self.memory)().is_some_and(|it| it.free < RESERVE) {
+                return Err(io::ErrorKind::OutOfMemory.into());
+            }
+        }
+        self.file.read(out).inspect(|len| self.unchecked += len)
+    }
+}
+
+impl Read for Input<'_> {
+    fn read(&mut self, out: &mut [u8]) -> io::Result<usize> {
+        let read = self.checked_read(out);
+        read.map_err(|error| self.error.insert(error).kind().into())
+    }
+}
+
+#[cfg(test)]
+#[path = "read_back_tests.rs"]
+mod tests;

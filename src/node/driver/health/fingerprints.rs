@@ -1,0 +1,227 @@
+//! Compares the fingerprints of serde states when writes pause.
+//!
+//! A fingerprint takes a pass over the whole state, so a large state gets one only in some pauses. The member whose
+//! turn comes first asks the voters for theirs, and that makes them choose the same pause. A fingerprint travels only
+//! in the answer, so no release gets one that does not know it.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::{Arc, Mutex};
+use std::time::Duration;
+
+use super::idle_digest::IdleDigest;
+use crate::concurrency::lock;
+use crate::network::{Forward, ForwardOutcome, Forwarded, RaftNetwork};
+use crate::node::apply::applier::ApplyJob;
+use crate::node::apply::digests::StateHashes;
+use crate::node::driver::{Driver, Now};
+use crate::node::findings::{Check, Finding};
+use crate::state_machine::StateMachine;
+use crate::types::{LogIndex, Micros, NodeId};
+use crate::wal::Medium;
+
+/// The first bytes of the query for a fingerprint. The index follows.
+pub(in crate::node::driver) const FINGERPRINT_QUERY: &[u8] = &[0, 7];
+const QUERY_INTERVAL: Micros = 1_000_000;
+const QUERY_TIMEOUT: Duration = Duration::from_secs(5);
+/// How long slower members are still asked after writes have resumed.
+const GRACE: Micros = 10_000_000;
+/// Fingerprints that others ask for are at least this many times as far apart as one takes.
+const ASKED_SPACING: Micros = 20;
+
+/// This node's newest fingerprint, and how it compares.
+#[derive(Debug, Default)]
+pub(in crate::node::driver) struct Fingerprints {
+    idle: IdleDigest,
+    /// The index of the newest fingerprint that was begun.
+    index: LogIndex,
+    begun_at: Micros,
+    running: bool,
+    took: Micros,
+    own: Option<StateHashes>,
+    /// The highest index that a member has asked for.
+    asked: LogIndex,
+    next_query: Micros,
+    /// The answers since the last look. A member that takes no fingerprints has `None`.
+    answers: Arc<Mutex<BTreeMap<NodeId, Option<StateHashes>>>>,
+    /// The members that need not be asked again for this index.
+    settled: BTreeSet<NodeId>,
+    /// The members that differed when they were last compared, and the index at which they first did.
+    differing: BTreeMap<NodeId, LogIndex>,
+    /// The cluster's version of the state machine.
+    version: u16,
+}
+
+impl Fingerprints {
+    /// Whether to take a fingerprint now of a state that rests at `applied`.
+    fn begin(&mut self, now: Micros, applied: LogIndex) -> bool {
+        if self.running || self.index == applied {
+            return false;
+        }
+        let asked = self.asked == applied && now >= self.begun_at + ASKED_SPACING * self.took;
+        // The time counts twice, because a command that arrives meanwhile has to copy the state.
+        if self.idle.is_due(now, applied, 2 * self.took) || asked {
+            self.idle.note_request(now);
+            (self.index, self.begun_at, self.next_query) = (applied, now, now);
+            self.settled.clear();
+            self.running = true;
+        }
+        self.running
+    }
+
+    pub(in crate::node::driver) fn finish(&mut self, now: Micros, own: Option<StateHashes>) {
+        (self.running, self.took) = (false, now.saturating_sub(self.begun_at));
+        (self.own, self.next_query) = (own, now);
+    }
+
+    fn compare(&mut self) {
+        let Some(own) = self.own.filter(|_| !self.running) else {
+            return;
+        };
+        for (node, answer) in std::mem::take(&mut *lock(&self.answers)) {
+            match answer {
+                Some(other) if other.index != own.index => {}
+                // Another digest means another program, or a difference that the digests report.
+                Some(other) if other.digest == own.digest && other != own => {
+                    self.differing.entry(node).or_insert(own.index);
+                }
+                _ => {
+                    self.differing.remove(&node);
+                    self.settled.insert(node);
+                }
+            }
+        }
+    }
+
+    fn finding(&self) -> Option<Finding> {
+        Some(Finding::Fingerprints {
+            since: *self.differing.values().min()?,
+            others: self.differing.keys().copied().collect(),
+        })
+    }
+
+    fn query(&self, node: NodeId) -> Forward {
+        let answers = Arc::clone(&self.answers);
+        let note = move |answer: Forwarded| {
+            let hashes = match answer {
+                Ok(ForwardOutcome::Applied {
+                    index, response, ..
+                }) if index > 0 => StateHashes::decode(index, &response),
+                Ok(ForwardOutcome::Invalid { .. }) => None,
+                _ => return,
+            };
+            lock(&answers).insert(node, hashes);
+        };
+        let query = [FINGERPRINT_QUERY, &self.index.to_le_bytes()].concat();
+        Forward::query(query, QUERY_TIMEOUT, note)
+    }
+
+    /// Answers a [`FINGERPRINT_QUERY`] with the newest fingerprint. The sender asks again if it needs a later one.
+    pub(in crate::node::driver) fn answer(&mut self, query: &[u8]) -> ForwardOutcome {
+        if let Some(Ok(index)) = query.strip_prefix(FINGERPRINT_QUERY).map(TryInto::try_into) {
+            self.asked = self.asked.max(LogIndex::from_le_bytes(index));
+        }
+        ForwardOutcome::Applied {
+            index: self.own.map_or(0, |own| own.index),
+            term: 0,
+            response: self.own.map(StateHashes::encode).unwrap_or_default().into(),
+        }
+    }
+}
+
+impl<S: StateMachine, M: Medium, N: RaftNetwork> Driver<S, M, N> {
+    /// Makes the comparisons of a serde state that lead to advice.
+    pub(super) fn compare_serde_states(&mut self, now: Now) {
+        if S::DIGEST_TAG == 0 {
+            return;
+        }
+        let digests = self.core.digests_differ_in_upgrade();
+        self.shared
+            .advise(Check::Digests, digests.map(Finding::Digests));
+        if self.shared.takes_fingerprints() && self.failure.is_none() && !self.stopping {
+            self.compare_fingerprints(now.mono);
+        }
+    }
+
+    fn compare_fingerprints(&mut self, now: Micros) {
+        let Some(members) = self.core.configuration().cloned() else {
+            return;
+        };
+        let (applied, version) = (self.shared.applied_index(), members.versions().machine);
+        // Behind a snapshot, a fingerprint would hold one more copy of the state while it waits.
+        let rests = self.rests_among_others(applied) && !self.snapshots.is_taking();
+        let others = members.members().map(|member| member.replica);
+        let voters = others.filter(|it| it.node != self.shared.me.node && members.is_voter(*it));
+        let mut voters: Vec<_> = voters.map(|it| it.node).collect();
+        let prints = &mut self.health.fingerprints;
+        if std::mem::replace(&mut prints.version, version) != version {
+            // `upgrade` may fill in the fields that differed.
+            prints.differing.clear();
+            prints.own = None;
+        }
+        prints.compare();
+        prints.differing.retain(|node, _| voters.contains(node));
+        self.shared.advise(Check::Fingerprints, prints.finding());
+        if rests && prints.begin(now, applied) {
+            (self.apply)(ApplyJob::Fingerprint);
+        }
+        let current = prints.index == applied || now < prints.begun_at + prints.took + GRACE;
+        if (prints.running || prints.own.is_some()) && current && now >= prints.next_query {
+            prints.next_query = now + QUERY_INTERVAL;
+            voters.retain(|node| !prints.settled.contains(node));
+            for node in voters {
+                self.query(node, self.health.fingerprints.query(node));
+            }
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_slow_fingerprint_is_rare_even_if_others_ask_in_each_pause() {
+        // The fingerprints of 100 s, with a write every 2 s.
+        let taken = |took, asked: bool| {
+            let (mut prints, mut count) = (Fingerprints::default(), 0);
+            for tenth in 0..1000_u64 {
+                let (now, applied) = (tenth * 100_000, 1 + tenth / 20);
+                if asked && tenth % 20 >= 10 {
+                    prints.answer(&[FINGERPRINT_QUERY, &applied.to_le_bytes()].concat());
+                }
+                if prints.begin(now, applied) {
+                    prints.finish(now + took, None);
+                    count += 1;
+                }
+            }
+            count
+        };
+        assert_eq!([taken(0, false), taken(0, true)], [50, 50]);
+        assert_eq!([taken(500_000, false), taken(500_000, true)], [2, 10]);
+    }
+
+    #[test]
+    fn only_fingerprints_of_the_same_index_and_digest_are_compared() {
+        let hashes = |index, digest, fingerprint| {
+            Some(StateHashes {
+                index,
+                digest,
+                fingerprint,
+            })
+        };
+        let mut prints = Fingerprints::default();
+        prints.finish(0, hashes(5, 1, 1));
+        for (answer, differs) in [
+            (hashes(4, 1, 2), false),
+            (hashes(5, 2, 2), false),
+            (hashes(5, 1, 2), true),
+            (hashes(6, 1, 1), true),
+            (hashes(5, 1, 1), false),
+            (None, false),
+        ] {
+            lock(&prints.answers).insert(2, answer);
+            prints.compare();
+            assert_eq!(prints.finding().is_some(), differs, "{answer:?}");
+        }
+    }
+}

@@ -1,0 +1,267 @@
+//! A hash of what `Serialize` shows of a state, which is equal for equal states.
+//!
+//! It ignores the order of maps and of sequences, since serde shows a hash set as a sequence. Tuples keep their order.
+//! An empty value has the hash 0, and a field with that hash counts as absent, so a program may gain a field.
+//!
+//! Peers compare these hashes, so a change of the function needs a new query.
+
+use rmp_serde::encode::Error;
+use serde::ser::{self, Error as _, Serialize, Serializer};
+use xxhash_rust::xxh3::xxh3_64;
+
+/// Keeps `Some(x)` apart from `x`.
+const SOME: u64 = 1;
+/// Keeps a float apart from the integer with the same bits.
+const FLOAT: u64 = 2;
+
+/// Gets the hash of each name and each scalar, and returns whether to continue.
+pub(crate) type Observer<'a> = &'a mut dyn FnMut(u64) -> bool;
+
+/// The hash of a state, and what else the pass over it has found.
+#[derive(Debug, Default)]
+pub struct Fingerprint {
+    pub(crate) hash: u64,
+    /// The hashes of the state's own fields, which show where two states differ.
+    pub(crate) fields: Vec<(&'static str, u64)>,
+    /// The number of scalars other than bytes, for an estimate of the state's memory.
+    pub(crate) scalars: u64,
+}
+
+/// Returns `None` if `Serialize` fails or the observer cancels.
+pub(super) fn of(state: &impl Serialize, observer: Observer<'_>) -> Option<Fingerprint> {
+    let mut hasher = Hasher {
+        observer,
+        depth: 0,
+        found: Fingerprint::default(),
+    };
+    hasher.found.hash = state.serialize(&mut hasher).ok()?;
+    Some(hasher.found)
+}
+
+#[inline]
+pub(super) fn of_bytes(bytes: impl AsRef<[u8]>) -> u64 {
+    match bytes.as_ref() {
+        [] => 0,
+        bytes => xxh3_64(bytes),
+    }
+}
+
+/// The width does not count, since MessagePack does not keep it.
+#[inline]
+pub(super) fn of_integer(value: impl Into<i128>) -> u64 {
+    match value.into() {
+        0 => 0,
+        value => xxh3_64(&value.to_le_bytes()),
+    }
+}
+
+/// All NaNs are equal, since their bits depend on the processor.
+pub(super) fn of_float(value: impl Into<f64>) -> u64 {
+    match value.into() {
+        0.0 => 0,
+        value if value.is_nan() => FLOAT,
+        value => pair(FLOAT, value.to_bits()),
+    }
+}
+
+#[inline]
+fn pair(first: u64, second: u64) -> u64 {
+    xxh3_64(&((u128::from(first) << 64) | u128::from(second)).to_le_bytes())
+}
+
+struct Hasher<'a> {
+    observer: Observer<'a>,
+    depth: usize,
+    found: Fingerprint,
+}
+
+type Hashed = Result<u64, Error>;
+
+impl<'a> Hasher<'a> {
+    #[inline]
+    fn observe(&mut self, hash: u64) -> Hashed {
+        match (self.observer)(hash) {
+            true => Ok(hash),
+            false => Err(Error::custom("cancelled")),
+        }
+    }
+
+    #[inline]
+    fn scalar(&mut self, hash: u64) -> Hashed {
+        self.found.scalars += 1;
+        self.observe(hash)
+    }
+
+    /// Begins a value that has parts. `variant` is empty unless it belongs to an enum.
+    #[inline]
+    fn begin<'h>(&'h mut self, variant: &str) -> Result<Parts<'h, 'a>, Error> {
+        self.depth += 1;
+        Ok(Parts {
+            sum: self.observe(of_bytes(variant))?,
+            key: 0,
+            hasher: self,
+        })
+    }
+}
+
+macro_rules! scalars {
+    ($($method:ident($($argument:tt: $type:ty),*) => $hash:expr;)*) => {$(
+        #[inline]
+        fn $method(self, $($argument: $type),*) -> Hashed {
+            self.scalar($hash)
+        }
+    )*};
+}
+
+macro_rules! compounds {
+    ($($method:ident($($argument:tt: $type:ty),*) => $variant:expr;)*) => {$(
+        #[inline]
+        fn $method(self, $($argument: $type),*) -> Result<Self::SerializeSeq, Error> {
+            self.begin($variant)
+        }
+    )*};
+}
+
+type Name = &'static str;
+
+impl<'h, 'a> Serializer for &'h mut Hasher<'a> {
+    type Ok = u64;
+    type Error = Error;
+    type SerializeSeq = Parts<'h, 'a>;
+    type SerializeTuple = Parts<'h, 'a>;
+    type SerializeTupleStruct = Parts<'h, 'a>;
+    type SerializeTupleVariant = Parts<'h, 'a>;
+    type SerializeMap = Parts<'h, 'a>;
+    type SerializeStruct = Parts<'h, 'a>;
+    type SerializeStructVariant = Parts<'h, 'a>;
+
+    scalars! {
+        serialize_bool(value: bool) => of_integer(value);
+        serialize_i8(value: i8) => of_integer(value);
+        serialize_i16(value: i16) => of_integer(value);
+        serialize_i32(value: i32) => of_integer(value);
+        serialize_i64(value: i64) => of_integer(value);
+        serialize_i128(value: i128) => of_integer(value);
+        serialize_u16(value: u16) => of_integer(value);
+        serialize_u32(value: u32) => of_integer(value);
+        serialize_u64(value: u64) => of_integer(value);
+        serialize_u128(value: u128) => of_integer(value.cast_signed());
+        serialize_f32(value: f32) => of_float(value);
+        serialize_f64(value: f64) => of_float(value);
+        serialize_char(value: char) => of_bytes(value.encode_utf8(&mut [0; 4]));
+        serialize_str(value: &str) => of_bytes(value);
+        serialize_bytes(value: &[u8]) => of_bytes(value);
+        serialize_none() => 0;
+        serialize_unit() => 0;
+        serialize_unit_struct(_: Name) => 0;
+        serialize_unit_variant(_: Name, _: u32, variant: Name) => of_bytes(variant);
+    }
+
+    compounds! {
+        serialize_seq(_: Option<usize>) => "";
+        serialize_map(_: Option<usize>) => "";
+        serialize_tuple(_: usize) => "";
+        serialize_tuple_struct(_: Name, _: usize) => "";
+        serialize_struct(_: Name, _: usize) => "";
+        serialize_tuple_variant(_: Name, _: u32, variant: Name, _: usize) => variant;
+        serialize_struct_variant(_: Name, _: u32, variant: Name, _: usize) => variant;
+    }
+
+    #[inline]
+    fn serialize_u8(self, value: u8) -> Hashed {
+        self.observe(of_integer(value))
+    }
+
+    fn serialize_some<T: Serialize + ?Sized>(self, value: &T) -> Hashed {
+        Ok(pair(SOME, value.serialize(self)?))
+    }
+
+    fn serialize_newtype_struct<T: Serialize + ?Sized>(self, _: Name, value: &T) -> Hashed {
+        value.serialize(self)
+    }
+
+    fn serialize_newtype_variant<T: Serialize + ?Sized>(
+        self,
+        _: Name,
+        _: u32,
+        variant: Name,
+        value: &T,
+    ) -> Hashed {
+        Ok(pair(
+            self.observe(of_bytes(variant))?,
+            value.serialize(self)?,
+        ))
+    }
+}
+
+/// Adds up the parts of a value. Each is hashed together with its key, so that no part can move to another unnoticed.
+struct Parts<'h, 'a> {
+    hasher: &'h mut Hasher<'a>,
+    sum: u64,
+    /// The hash of the current key of a map, the position in a tuple, or 0 in a sequence.
+    key: u64,
+}
+
+impl Parts<'_, '_> {
+    fn key(&mut self, key: &(impl Serialize + ?Sized)) -> Result<(), Error> {
+        self.key = key.serialize(&mut *self.hasher)?;
+        Ok(())
+    }
+
+    fn element(&mut self, value: &(impl Serialize + ?Sized)) -> Result<(), Error> {
+        let hash = value.serialize(&mut *self.hasher)?;
+        self.sum = self.sum.wrapping_add(pair(self.key, hash));
+        Ok(())
+    }
+
+    fn unless_empty(&mut self, value: &(impl Serialize + ?Sized)) -> Hashed {
+        let hash = value.serialize(&mut *self.hasher)?;
+        if hash != 0 {
+            self.sum = self.sum.wrapping_add(pair(self.key, hash));
+        }
+        Ok(hash)
+    }
+
+    fn positional(&mut self, value: &(impl Serialize + ?Sized)) -> Result<(), Error> {
+        self.key += 1;
+        self.unless_empty(value).map(drop)
+    }
+
+    fn named(&mut self, name: Name, value: &(impl Serialize + ?Sized)) -> Result<(), Error> {
+        self.key = self.hasher.observe(of_bytes(name))?;
+        let hash = self.unless_empty(value)?;
+        if self.hasher.depth == 1 {
+            self.hasher.found.fields.push((name, hash));
+        }
+        Ok(())
+    }
+}
+
+macro_rules! parts {
+    ($($kind:ident: $($method:ident($($name:ident)?) => $add:ident),*;)*) => {$(
+        impl ser::$kind for Parts<'_, '_> {
+            type Ok = u64;
+            type Error = Error;
+
+            $(fn $method<T: Serialize + ?Sized>(&mut self, $($name: Name,)? value: &T) -> Result<(), Error> {
+                self.$add($($name,)? value)
+            })*
+
+            #[inline]
+            fn end(self) -> Hashed {
+                self.hasher.depth -= 1;
+                Ok(self.sum)
+            }
+        }
+    )*};
+}
+
+parts! {
+    SerializeSeq: serialize_element() => element;
+    SerializeMap: serialize_key() => key, serialize_value() => element;
+    SerializeTuple: serialize_element() => positional;
+    SerializeTupleStruct: serialize_field() => positional;
+    SerializeTupleVariant: serialize_field() => positional;
+    SerializeStruct: serialize_field(name) => named;
+    SerializeStructVariant: serialize_field(name) => named;
+}

@@ -1,0 +1,213 @@
+//! Fingerprints, the fields that a restore names, and the adapter's digest.
+
+use std::collections::{BTreeMap, BTreeSet, HashMap, HashSet};
+use std::time::{Duration, Instant};
+
+use serde::Deserialize;
+use serde_json::{Value, json};
+
+use super::*;
+
+fn hash(value: impl Serialize) -> u64 {
+    fingerprint::of(&value, &mut |_| true).expect("hashed").hash
+}
+
+#[derive(Clone, Default, Serialize, Deserialize)]
+struct User {
+    name: String,
+    #[serde(alias = "tel")]
+    phone: Option<String>,
+}
+
+#[derive(Clone, Serialize, Deserialize)]
+enum Plain {
+    Ann,
+    Bob,
+    One(User),
+    Two(User),
+    Pair(u8, u8),
+    Named { age: u8 },
+}
+
+#[derive(Clone, Serialize, Deserialize)]
+#[serde(tag = "kind")]
+enum Tagged {
+    One(User),
+}
+
+#[derive(Clone, Serialize, Deserialize)]
+struct Flat {
+    #[serde(flatten)]
+    user: User,
+}
+
+#[derive(Clone, Default, Serialize, Deserialize)]
+#[serde(default)]
+struct State {
+    users: BTreeMap<(u8, u8), User>,
+    plain: Vec<Plain>,
+    tagged: Vec<Tagged>,
+    flat: Option<Flat>,
+    any: Value,
+    digest: u128,
+}
+
+impl SerdeStateMachine for State {
+    type Command = ();
+    type Response = ();
+
+    const VERSIONS: RangeInclusive<u16> = 1..=3;
+
+    fn apply(&mut self, _: &ApplyContext, (): ()) {}
+
+    fn digest(&self) -> u128 {
+        self.digest
+    }
+}
+
+/// Restores a state that has one field, and returns the ignored fields.
+fn restore(field: &str, value: impl Serialize) -> Result<String, RestoreError> {
+    let (mut bytes, mut machine) = (Vec::new(), InMemory::<State>::default());
+    write(&BTreeMap::from([(field, value)]), &mut bytes).expect("written");
+    machine.restore(&mut &*bytes)?;
+    Ok(machine.fields_ignored_by_restore().join(" "))
+}
+
+#[test]
+fn a_fingerprint_ignores_order_widths_and_empty_fields() {
+    let sets = || HashMap::<u8, HashSet<u8>>::from_iter((0..20).map(|it| (it, (0..it).collect())));
+    assert_eq!(hash(sets()), hash(sets()));
+    assert_eq!(hash(vec![1_u8, 2]), hash(vec![2_i64, 1]));
+    assert_eq!(hash(f64::NAN), hash(-f32::NAN));
+    let (name, phone) = ("a".to_owned(), None);
+    assert_eq!(hash(User { name, phone }), hash(json!({"name": "a"})));
+}
+
+#[test]
+fn different_values_have_different_fingerprints() {
+    let all = [
+        hash(None::<Value>),
+        hash(Some(Value::Null)),
+        hash(Some(Some(()))),
+        hash(1),
+        hash(-1),
+        hash(1.0),
+        hash("1"),
+        hash(1_u128 << 100),
+        hash(vec![0]),
+        hash(vec![0, 0]),
+        hash(vec![0, 0, 0]),
+        hash(json!([[1, 2], [3]])),
+        hash(json!([[1], [2, 3]])),
+        hash(json!({"a": 1, "b": 2})),
+        hash(json!({"a": 2, "b": 1})),
+        hash(json!({"a": 0})),
+        hash((1, 2)),
+        hash((2, 1)),
+        hash(Plain::Pair(1, 2)),
+        hash(Plain::Ann),
+        hash(Plain::Bob),
+        hash(Plain::One(User::default())),
+        hash(Plain::Two(User::default())),
+        hash(Plain::Named { age: 0 }),
+        hash(Plain::Named { age: 1 }),
+    ];
+    assert_eq!(BTreeSet::from(all).len(), all.len(), "{all:?}");
+    // Peers of other releases compare it.
+    assert_eq!(hash(all), 14_695_480_515_272_558_289);
+}
+
+#[test]
+fn a_restore_names_ignored_fields_that_held_values() {
+    let empty = json!({"a": 0, "b": "", "c": [], "d": null, "e": false, "f": [0.0]});
+    for (field, value, lost) in [
+        ("mobile", json!("123"), true),
+        ("mobile", json!([0, 7, 0]), true),
+        ("mobile", empty, false),
+        ("tel", json!("123"), false),
+    ] {
+        let user = json!({"name": "ann", field: value});
+        let other = json!({"name": "bob", field: null});
+        let tagged = json!({"kind": "One", "name": "ann", field: value});
+        for (found, path) in [
+            (
+                restore("users", BTreeMap::from([((1, 2), &user), ((3, 4), &other)])),
+                "users.mobile",
+            ),
+            (
+                restore("plain", json!(["Ann", {"One": user}])),
+                "plain.One.mobile",
+            ),
+            (restore("tagged", [tagged]), "tagged.mobile"),
+            (restore("flat", &user), "flat.mobile"),
+            (restore("any", &user), ""),
+        ] {
+            assert_eq!(
+                found.expect("restored"),
+                if lost { path } else { "" },
+                "{user}"
+            );
+        }
+    }
+    assert_eq!(restore("sum", 0_u128).expect("restored"), "");
+    assert_eq!(restore("sum", 1_u128).expect("restored"), "sum");
+    assert_eq!(
+        restore("old", json!({"a": 1, "b": 0})).expect("restored"),
+        "old"
+    );
+}
+
+#[test]
+fn an_error_in_decoding_names_the_field() {
+    for (value, path) in [
+        (json!(["Ann", {"One": {"phone": "1"}}]), "`plain.One.name`"),
+        (json!([{"Named": {"age": "old"}}]), "`plain.Named.age`"),
+    ] {
+        let why = restore("plain", value).expect_err("refused").to_string();
+        assert!(why.contains(path), "{why}");
+    }
+}
+
+fn with_digest(digest: u128) -> InMemory<State> {
+    InMemory::new(State {
+        digest,
+        ..State::default()
+    })
+}
+
+#[test]
+fn a_digest_names_the_program_and_depends_on_every_bit() {
+    for bit in 0..128 {
+        let own = 1 << (bit % 112);
+        assert_eq!(with_digest(1 << bit).digest(), (2 << 112) | own);
+    }
+}
+
+#[test]
+fn a_snapshot_is_written_and_restored_whole_or_not_at_all() {
+    let (mut bytes, mut machine) = (Vec::new(), with_digest(7));
+    with_digest(8).freeze().write(&mut bytes).expect("written");
+    let full = machine.freeze().write(&mut &mut [0; 9][..]);
+    assert_eq!(full.expect_err("no room").kind(), io::ErrorKind::WriteZero);
+    let full = write(&"beyond the buffer", &mut [0_u8; 9][..]);
+    assert_eq!(full.expect_err("no room").kind(), io::ErrorKind::WriteZero);
+    for mut wrong in [&bytes[..bytes.len() - 1], &[&bytes[..], &[0]].concat()] {
+        machine.restore(&mut wrong).expect_err("refused");
+        assert_eq!(machine.view().digest, 7);
+    }
+}
+
+#[test]
+fn copies_get_one_warning_if_they_are_slow_and_take_much_of_the_time() {
+    let warnings = |count, every_us, took_us| {
+        let (mut copies, start) = (Copies::default(), Instant::now());
+        let [every, took] = [every_us, took_us].map(Duration::from_micros);
+        (0..count)
+            .filter_map(|at| copies.add(start + every * at, took))
+            .count()
+    };
+    assert_eq!(warnings(100, 160_000, 100_000), 1);
+    assert_eq!(warnings(100, 2_000_000, 100_000), 0);
+    assert_eq!(warnings(3, 1_000_000, 1_000_000), 0);
+    assert_eq!(warnings(10_000, 500, 400), 0);
+}
