@@ -51,7 +51,8 @@
 //!
 //! | To | See |
 //! |---|---|
-//! | run several nodes | [`Cluster::new`], [`Credentials::from_secret`] |
+//! | run a service in production, with settings, probes and backups | the module `server` |
+//! | run several nodes without it | [`Cluster::new`], [`Credentials::from_secret`] |
 //! | write | [`RaftNode::propose`]; [`RaftNode::submit`] and [`RaftNode::pipeline`] keep many commands in flight |
 //! | apply a command exactly once, although it is retried | [`RaftNode::session`] |
 //! | read | [`RaftNode::read`] is linearizable on any node; [`RaftNode::state`] is local |
@@ -83,6 +84,7 @@
 //! | `client` | through `grpc` | the Rust client, without the servers |
 //! | `backup` | through `grpc` | backup files |
 //! | `conveyor` | through `cli` | the gRPC services that Conveyor's own programs call |
+//! | `server` | through `cli` | a node with the settings, probes and commands of the program; includes `grpc` |
 //! | `sim` | no | the deterministic simulator |
 //!
 //! With `default-features = false`, the crate depends on neither tonic nor clap.
@@ -115,6 +117,8 @@ mod released;
 // Its files lie with the rest of Conveyor's control plane, and the released path leads to them.
 #[path = "conveyor/router/mod.rs"]
 pub mod router;
+#[cfg(feature = "server")]
+pub mod server;
 #[cfg(any(test, feature = "sim"))]
 pub mod sim;
 pub mod snapshot;

@@ -29,6 +29,8 @@ pub use format::{BackupInfo, FORMAT_VERSION};
 pub use id::{BackupId, BackupIdError};
 pub use job::{CancelOnDrop, Job};
 pub use listing::{Damaged, Listed, Listing};
+#[cfg(feature = "server")]
+pub(crate) use restore::replace_blank;
 pub use restore::{RestoreError, Waiting, restored_directory, take_up};
 pub use store::{BackupReader, BackupStore};
 pub use uploads::{Sum, Upload};

@@ -11,7 +11,7 @@ use std::path::{Path, PathBuf};
 
 use super::job::Job;
 use super::verify::Verified;
-use crate::node::recover::{NewCluster, RecoverError, SavedState, Survivor, aside};
+use crate::node::recover::{NewCluster, RecoverError, SavedState, aside, is_blank};
 use crate::state_machine::StateMachine;
 use crate::types::ReplicaId;
 use crate::wal::{DirReader, META_FILE, OpenError};
@@ -130,11 +130,17 @@ fn io_error(path: &Path) -> impl FnOnce(io::Error) -> RestoreError + use<> {
 }
 
 /// Puts a restored directory in place of the blank one at `data_dir`, and removes one that a crash left incomplete.
-/// Returns whether there was one. Call it before the node starts, with a new `machine`, which is only used to check.
+/// Returns whether there was one. Call it before the node starts. `machine` is not used.
 ///
 /// # Errors
 /// If the directory at `data_dir` is not blank or in use, or on an error of the file system.
 pub fn take_up<S: StateMachine>(data_dir: &Path, machine: S) -> Result<bool, RestoreError> {
+    drop(machine);
+    replace_blank(data_dir)
+}
+
+/// [`take_up`] before there is a state machine, whose store may lie in the directory.
+pub(crate) fn replace_blank(data_dir: &Path) -> Result<bool, RestoreError> {
     let restored = restored_directory(data_dir);
     let begun = aside(&restored);
     let exists = |path: &Path| path.try_exists().map_err(io_error(path));
@@ -145,17 +151,12 @@ pub fn take_up<S: StateMachine>(data_dir: &Path, machine: S) -> Result<bool, Res
         return Ok(false);
     }
     let within = restored.starts_with(data_dir);
-    if exists(&data_dir.join(META_FILE))? || (!within && exists(data_dir)?) {
-        match Survivor::read(data_dir, machine) {
-            Err(RecoverError::Blank { .. }) => {}
-            // The blank one was replaced, and a crash left an empty directory behind.
-            Ok(_) if within && !exists(&restored.join(META_FILE))? => {}
-            Err(error) => return Err(error.into()),
-            Ok(_) => {
-                let data_dir = data_dir.to_owned();
-                return Err(RestoreError::NotBlank { restored, data_dir });
-            }
-        }
+    let has_log = exists(&data_dir.join(META_FILE))? || (!within && exists(data_dir)?);
+    // The blank one was replaced, and a crash left an empty directory behind.
+    let is_done = within && !exists(&restored.join(META_FILE))?;
+    if has_log && !is_blank(data_dir)? && !is_done {
+        let data_dir = data_dir.to_owned();
+        return Err(RestoreError::NotBlank { restored, data_dir });
     }
     if within {
         replace_content(data_dir, &restored).map_err(io_error(data_dir))?;

@@ -28,6 +28,7 @@ mod tests;
 
 use std::fmt;
 use std::fs::File;
+use std::io;
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -124,9 +125,19 @@ impl<S: StateMachine> Survivor<S> {
             let why = "a state machine on disk is recovered from its store, with `SavedState`";
             return Err(RecoverError::State(why.to_owned()));
         }
-        let files = Arc::new(DirReader::open(dir.as_ref()).map_err(RecoverError::of)?);
+        Self::read_with(dir.as_ref(), || Ok(machine))
+    }
+
+    /// As [`read`](Self::read), also for a state machine on disk. `make` is called under the directory's lock, and then
+    /// returns a copy of the replica's store, since the rest of the log is applied to it.
+    pub(crate) fn read_with(
+        dir: &Path,
+        make: impl FnOnce() -> io::Result<S>,
+    ) -> Result<Self, RecoverError> {
+        let files = Arc::new(DirReader::open(dir).map_err(RecoverError::of)?);
         let lock = files.lock().map_err(RecoverError::of)?;
         let log = OfflineLog::read(&*files, false).map_err(RecoverError::of)?;
+        let machine = make().map_err(RecoverError::io("making the state machine"))?;
         let mut state = ReplicaState::new(machine);
         let place = files.place();
         let owner = (log.verified.cluster, log.genesis());
@@ -134,12 +145,16 @@ impl<S: StateMachine> Survivor<S> {
         let folder = SnapshotFolder::new(&files);
         // Entries that a snapshot covers were committed: the newest one is used even if the log is shorter, or has
         // other entries there.
-        let restored = restore_snapshot(&mut state, owner, &place, |take| {
-            folder.pick(start, |_| true, take)
-        });
+        let restored = match resume_store(&mut state, &log)? {
+            Some(head) => Ok((None, head)),
+            None => restore_snapshot(&mut state, owner, &place, |take| {
+                folder.pick(start, |_| true, take)
+            }),
+        };
         let (stored, head) = restored.map_err(|why| RecoverError::State(why.to_string()))?;
         let goes_on = stored.is_none() || log.term(head.last.index) == Some(head.last.term);
-        let newest = newest_configuration::<S, _>(&log, stored.map(|_| &head), goes_on)?;
+        let newest =
+            newest_configuration::<S, _>(&log, (head.last.index > 0).then_some(&head), goes_on)?;
         let (index, configuration) = newest.ok_or(RecoverError::Blank { directory: place })?;
         let mut at = (head.last, head.time_us);
         if goes_on {
@@ -149,7 +164,7 @@ impl<S: StateMachine> Survivor<S> {
             .map_err(|why| RecoverError::State(why.to_string()))?;
         }
         let members = (index, configuration.members().cloned().collect());
-        let mut plan = plan(dir.as_ref(), &log.verified, members);
+        let mut plan = plan(dir, &log.verified, members);
         plan.snapshot = stored.map(|stored| stored.last);
         plan.committed = plan.committed.max(head.last.index).min(at.0.index);
         plan.last = at.0;
@@ -182,6 +197,40 @@ impl<S: StateMachine> Survivor<S> {
         let same = all.find(|member| member.replica == me);
         same.or_else(|| self.configuration.member(me.node))
     }
+}
+
+/// Whether the replica in a directory that no process uses has never been a member.
+#[cfg(feature = "backup")]
+pub(crate) fn is_blank(dir: &Path) -> Result<bool, RecoverError> {
+    let files = Arc::new(DirReader::open(dir).map_err(RecoverError::of)?);
+    let _lock = files.lock().map_err(RecoverError::of)?;
+    let log = OfflineLog::read(&*files, false).map_err(RecoverError::of)?;
+    let snapshots = SnapshotFolder::new(&files).list();
+    let snapshots = snapshots.map_err(RecoverError::io("listing the snapshots"))?;
+    Ok(log.verified.last.index == 0 && snapshots.is_empty())
+}
+
+/// Where the state of a store on disk is, if the log continues from there. Otherwise a snapshot has to replace it.
+fn resume_store<S: StateMachine, F: Files>(
+    state: &mut ReplicaState<S>,
+    log: &OfflineLog<'_, F>,
+) -> Result<Option<SnapshotHead>, RecoverError> {
+    let head = state.resume_store();
+    let Some(head) = head.map_err(|why| RecoverError::State(why.to_string()))? else {
+        return Ok(None);
+    };
+    let (last, found) = (head.last, &log.verified);
+    let why =
+        if state.progress.owner != (found.cluster, ReplicaId::new(found.node, found.incarnation)) {
+            "the store belongs to another replica than the log".to_owned()
+        } else if last.index < found.start.index {
+            return Ok(None);
+        } else if last != found.start && log.term(last.index) != Some(last.term) {
+            format!("the store is ahead of the log, which lacks entry {last}")
+        } else {
+            return Ok(Some(head));
+        };
+    Err(RecoverError::State(why))
 }
 
 /// The newest configuration of the log if the log becomes part of the state, or that of the snapshot.

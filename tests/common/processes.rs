@@ -21,8 +21,20 @@ const PATIENT_ELECTIONS: [(&str, &str); 3] = [
     ("CONVEYOR_RAFT__RAFT__ELECTION_TIMEOUT_MAX_MS", "1300"),
 ];
 
+/// Names a host of the router, which then runs the commands that it shares with the program.
+pub(crate) const HOST_VARIABLE: &str = "CONVEYOR_TEST_HOST";
+
+/// The program that runs the nodes.
+pub(crate) fn host() -> String {
+    std::env::var(HOST_VARIABLE).unwrap_or_else(|_| BINARY.to_owned())
+}
+
 pub(crate) fn run(args: &[&str]) -> Output {
-    Command::new(BINARY)
+    let program = match args {
+        ["config" | "recover", ..] | ["backup", "verify" | "restore", ..] => host(),
+        _ => BINARY.to_owned(),
+    };
+    Command::new(program)
         .args(args)
         .stdin(Stdio::null())
         .output()
@@ -192,7 +204,7 @@ impl Site {
 
     /// Starts a node; its output is appended to the node's log.
     pub(crate) fn start(&self, node: u64) -> Running {
-        self.start_program(BINARY, node)
+        self.start_program(&host(), node)
     }
 
     /// The same with another build of the program.
@@ -228,7 +240,7 @@ impl Site {
 
     /// Runs a node that is expected to end by itself, and returns what it said.
     pub(crate) fn refused(&self, node: u64) -> String {
-        let mut child = Command::new(BINARY)
+        let mut child = Command::new(host())
             .arg("serve")
             .arg("--config")
             .arg(self.config(node))

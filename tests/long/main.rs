@@ -2,6 +2,7 @@
 
 #[path = "../common/mod.rs"]
 mod common;
+mod hosts;
 mod pages;
 mod resources;
 #[path = "../serve/support/mod.rs"]

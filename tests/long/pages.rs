@@ -31,6 +31,12 @@ fn blocks<'a>(page: &'a str, language: &str) -> Vec<&'a str> {
     texts.map(|(_, text)| text).collect()
 }
 
+/// Moves the pages' fixed ports to a loopback address that only this process uses.
+fn at_own_address(text: &str) -> String {
+    let [low, high, ..] = std::process::id().to_le_bytes();
+    text.replace("127.0.0.1", &format!("127.{high}.{low}.2"))
+}
+
 fn output_of(command: &mut Command) -> String {
     let output = command.output().expect("it starts");
     assert!(output.status.success(), "{command:?}: {}", stderr(&output));
@@ -49,7 +55,7 @@ fn build(dir: &Path) {
     }
     let package = "[package]\nname = \"shop\"\nedition = \"2024\"\n";
     let manifest = package.to_owned() + &dependencies.replace("../conveyor-raft", ROOT);
-    let readme = blocks(README, "rust").concat();
+    let readme = blocks(README, "rust")[0];
     let (machine, _) = readme.split_once("#[tokio::main]").expect("a program");
     let pasted = PAGES.iter().flat_map(|page| blocks(page, "rust"));
     let (methods, items): (Vec<_>, Vec<_>) =
@@ -57,16 +63,12 @@ fn build(dir: &Path) {
     let opening = format!("{IMPL} {{\n");
     let mut shop = machine.replace(&opening, &(opening.clone() + &methods.concat()));
     shop += &(items.concat() + include_str!("pages/calls.rs"));
-    for port in 17001..=17005 {
-        let free = common::ports::reserve();
-        shop = shop.replace(&format!(":{port}"), &format!(":{free}"));
-    }
     fs::create_dir_all(dir.join("src/bin")).expect("a folder");
     for (name, text) in [
         ("Cargo.toml", &*manifest),
         ("Cargo.lock", include_str!("../../Cargo.lock")),
-        ("src/bin/readme.rs", &readme),
-        ("src/main.rs", &shop),
+        ("src/bin/readme.rs", readme),
+        ("src/main.rs", &at_own_address(&shop)),
     ] {
         fs::write(dir.join(name), text).expect("written");
     }
@@ -92,17 +94,21 @@ impl Drop for KilledOnDrop {
     }
 }
 
-fn command(dir: &Path, program: &str, args: &str) -> Command {
-    let mut command = Command::new(Path::new(TARGET).join("debug").join(program));
-    command.args(args.split_whitespace()).current_dir(dir);
-    command
+/// A shell that finds the program and what the pages have built.
+fn shell(dir: &Path, script: &str) -> Command {
+    let program = Path::new(BINARY).parent().expect("a directory").display();
+    let path = std::env::var("PATH").unwrap_or_default();
+    let mut shell = Command::new("sh");
+    shell.args(["-ec", script]).current_dir(dir);
+    shell.env("PATH", format!("{TARGET}/debug:{program}:{path}"));
+    shell
 }
 
-/// Runs the program until it succeeds and prints what is `wanted`. A reader waits for the nodes between two commands.
+/// Runs a command until it succeeds and prints what is `wanted`. A reader waits for the nodes between two commands.
 fn repeat_until(dir: &Path, args: &str, wanted: impl Fn(&str) -> bool) {
     let begun = Instant::now();
     loop {
-        let output = command(dir, BINARY, args).output().expect("it starts");
+        let output = shell(dir, args).output().expect("it starts");
         if output.status.success() && wanted(&stdout(&output)) {
             return;
         }
@@ -111,18 +117,18 @@ fn repeat_until(dir: &Path, args: &str, wanted: impl Fn(&str) -> bool) {
     }
 }
 
-/// Types the shell blocks of a page, and returns the nodes that they start.
-fn type_commands(dir: &Path, page: &str) -> Vec<KilledOnDrop> {
+/// Types shell blocks, and returns the nodes that they start.
+fn type_commands(dir: &Path, text: &str) -> Vec<KilledOnDrop> {
     let mut nodes = Vec::new();
-    let shell = blocks(page, "sh").concat();
-    for line in shell.lines().map(str::trim).filter(|line| !line.is_empty()) {
-        if let Some(args) = line.strip_prefix("cargo run -- ") {
-            let mut node = command(dir, "shop", args.trim_end_matches('&'));
-            let node = node.stdout(Stdio::null()).spawn().expect("it starts");
-            nodes.push(KilledOnDrop(node));
+    let text = at_own_address(text).replace("cargo run --", "shop");
+    for line in text.replace("\\\n", "").lines() {
+        if let Some(node) = line.strip_suffix('&') {
+            let node = shell(dir, &format!("exec {node}"))
+                .stderr(Stdio::null())
+                .spawn();
+            nodes.push(KilledOnDrop(node.expect("it starts")));
         } else {
-            let args = line.strip_prefix("conveyor-raft ").expect(line);
-            repeat_until(dir, args, |_| true);
+            repeat_until(dir, line, |_| true);
         }
     }
     nodes
@@ -135,17 +141,21 @@ fn the_pasted_blocks_run_a_node_and_then_a_cluster() {
     let dir = folder.path();
     build(dir);
     for printed in blocks(README, "text")[0].lines() {
-        assert_eq!(
-            output_of(&mut command(dir, "readme", "")).trim_end(),
-            printed
-        );
+        assert_eq!(output_of(&mut shell(dir, "readme")).trim_end(), printed);
     }
 
-    let nodes = type_commands(dir, EMBEDDING);
+    let (embedding, operations) = (blocks(EMBEDDING, "sh"), blocks(OPERATIONS, "sh"));
+    output_of(&mut shell(dir, &at_own_address(embedding[0])));
+    let nodes = type_commands(dir, &embedding[1..].concat());
     let five_voters = |members: &str| members.matches(" voter ").count() == 5;
-    repeat_until(dir, "members list --endpoint unix:shop-1.sock", five_voters);
-    type_commands(dir, OPERATIONS);
+    repeat_until(
+        dir,
+        "conveyor-raft members list -e unix:1.sock",
+        five_voters,
+    );
+    type_commands(dir, &operations[..2].concat());
     drop(nodes);
+    type_commands(dir, &operations[2..].concat());
 
     let tested = cargo(dir, &["test", "--bin", "shop"]);
     assert!(tested.contains("ok. 4 passed"), "{tested}");

@@ -9,12 +9,13 @@ use std::path::Path;
 use std::process::Stdio;
 use std::time::Duration;
 
-use conveyor_raft::RaftNode;
-use conveyor_raft::grpc::{Edge, EdgeBuilder, EdgeOptions, EdgeSecurity, Role, connect};
+use conveyor_raft::RouterStateMachine;
+use conveyor_raft::grpc::{EdgeBuilder, EdgeOptions, EdgeSecurity, Role, connect};
 use conveyor_raft::proto::conveyor_etl::sidecar::sidecar_coordinator_client::SidecarCoordinatorClient;
 use conveyor_raft::proto::conveyor_etl::sidecar::{
     LocalService, RegisterSidecarRequest, SidecarHeartbeatRequest,
 };
+use conveyor_raft::server::Server;
 use prost::Message;
 use serde_json::{Value, json};
 use tokio::io::{AsyncBufReadExt, BufReader};
@@ -36,27 +37,33 @@ struct Host {
 }
 
 impl Host {
-    async fn start() -> (Self, RaftNode, Edge) {
-        let [address, peer] = [(); 2].map(|()| format!("127.0.0.1:{}", ports::reserve()));
+    async fn start() -> (Self, Server<RouterStateMachine>) {
+        let address = format!("127.0.0.1:{}", ports::reserve());
         let dir = tempfile::tempdir().expect("a directory");
         let path = |name| dir.path().join(name).display().to_string();
-        let args = [
-            path("secret"),
-            path("data"),
-            "1".into(),
-            address.clone(),
-            peer,
-        ];
+        let settings = format!(
+            "node = {{ id = 1, data_dir = 'data' }}
+             peers = {{ single = true, cluster = 'router', secret_file = 'secret' }}
+             edge = {{ listen = '{address}', plaintext = 'loopback', operator_socket = 'operator.sock' }}
+             backup.dir = 'backups'
+             wal.allow_unsupported_fs = true"
+        );
+        fs::write(path("node.toml"), settings).expect("written");
         let manifest = "kind: Pipeline\nmetadata: {name: orders, namespace: shop}\nspec: {source: read, sink: write}";
         fs::write(path("orders.yaml"), manifest).expect("written");
         let host = Self { dir, address };
         finish(host.shell("conveyor-raft certs secret --out secret")).await;
-        let (node, edge) = example::start(&args).await.expect("started");
+        let server = host.serve().await;
         // The edge updates its health only four times a second.
         let probe = || host.shell("conveyor-raft health").wait_with_output();
         let ready = async { while !probe().await.expect("it ends").status.success() {} };
         tokio::time::timeout(PATIENCE, ready).await.expect("ready");
-        (host, node, edge)
+        (host, server)
+    }
+
+    async fn serve(&self) -> Server<RouterStateMachine> {
+        let router = example::router().settings_file(self.dir.path().join("node.toml"));
+        router.start().await.expect("started")
     }
 
     /// Starts a command with the variables of the pod `shop/write-0`.
@@ -135,11 +142,11 @@ async fn read_until(child: &mut Child, text: &str) {
 }
 
 async fn call<A: Message + Default + 'static>(
-    edge: &Edge,
+    address: impl std::fmt::Display,
     path: &str,
     message: impl Message + 'static,
 ) -> Result<A, Code> {
-    let channel = connect(&format!("http://{}", edge.address()), None).await;
+    let channel = connect(&format!("http://{address}"), None).await;
     let mut client = tonic::client::Grpc::new(channel.expect("connected"));
     client.ready().await.expect("ready");
     let (path, codec) = (
@@ -159,8 +166,8 @@ fn for_writers() -> EdgeBuilder {
 #[tokio::test]
 async fn the_commands_and_the_hosts_service_share_a_port() {
     let _turn = common::waiting_turn();
-    assert!(include_str!("../../examples/router.rs").lines().count() < 80);
-    let (host, node, edge) = Host::start().await;
+    assert!(include_str!("../../examples/router.rs").lines().count() <= 50);
+    let (host, server) = Host::start().await;
     let commit =
         json!({ "CommitSourceOffset": { "source_id": "no", "partition": 3, "offset": 7 } });
     for (args, said) in [
@@ -172,18 +179,12 @@ async fn the_commands_and_the_hosts_service_share_a_port() {
         ("pipelines list -A -n other", "shop/orders"),
         ("groups list -o yaml", "---\n[]\n"),
         ("offsets list -o yaml > saved", ""),
+        ("offsets delete --source no -e unix:operator.sock", "was 7"),
         (
-            "offsets delete --source no -e unix:data/operator.sock",
-            "was 7",
-        ),
-        (
-            "offsets reset --from-file saved -e unix:data/operator.sock",
+            "offsets reset --from-file saved -e unix:operator.sock",
             "reset to 7",
         ),
-        (
-            "backup create nightly -e unix:data/operator.sock",
-            "nightly",
-        ),
+        ("backup create nightly -e unix:operator.sock", "nightly"),
     ] {
         let output = host.runs(args).await;
         assert!(output.contains(said), "{args}: {output}");
@@ -193,17 +194,21 @@ async fn the_commands_and_the_hosts_service_share_a_port() {
         .wait()
         .await;
     assert_eq!(refused.expect("it ends").code(), Some(4));
+    let node = server.node().await.expect("it runs");
     node.read(conveyor_raft::ReadConsistency::Linearizable)
         .await
         .expect("current");
-    let partitions = call(&edge, "/example.Sources/Partitions", "no".to_owned());
+    let partitions = call(
+        &host.address,
+        "/example.Sources/Partitions",
+        "no".to_owned(),
+    );
     assert_eq!(partitions.await, Ok(1_u64));
-    edge.shutdown().await;
-    node.shutdown().await;
+    server.stop().await.expect("stopped");
 }
 
 #[tokio::test]
-async fn the_hook_of_a_pod_and_a_watch_outlast_a_restart_of_the_edge() {
+async fn the_hook_of_a_pod_and_a_watch_outlast_a_restart_of_the_server() {
     let _turn = common::waiting_turn();
     let deployment = include_str!("../../examples/deploy/stage.yaml");
     let deployment: Value = serde_yaml_ng::from_str(deployment).expect("YAML");
@@ -215,7 +220,7 @@ async fn the_hook_of_a_pod_and_a_watch_outlast_a_restart_of_the_edge() {
         .filter_map(|it| it.parse::<u64>().ok());
     assert!(pod["terminationGracePeriodSeconds"].as_u64() > Some(seconds.sum()));
 
-    let (host, node, edge) = Host::start().await;
+    let (host, server) = Host::start().await;
     host.sidecar("read-0", "read").await;
     host.sidecar("write-0", "write").await;
     host.runs("pipelines apply -f orders.yaml").await;
@@ -225,10 +230,9 @@ async fn the_hook_of_a_pod_and_a_watch_outlast_a_restart_of_the_edge() {
     let mut watch = host.shell("conveyor-raft sidecars list -w -o json --timeout 30");
     read_until(&mut watch, r#""state":"draining""#).await;
 
-    edge.shutdown().await;
+    server.stop().await.expect("stopped");
     tokio::time::sleep(Duration::from_millis(1500)).await;
-    let listener = TcpListener::bind(&host.address).await.expect("the port");
-    let edge = for_writers().serve(node.clone(), listener).expect("served");
+    let server = host.serve().await;
     assert_eq!(hook.try_wait().expect("a process"), None);
     host.sidecar("write-1", "write").await;
     finish(hook).await;
@@ -238,15 +242,14 @@ async fn the_hook_of_a_pod_and_a_watch_outlast_a_restart_of_the_edge() {
         "{shown}"
     );
     read_until(&mut watch, "drained").await;
-    edge.shutdown().await;
-    node.shutdown().await;
+    server.stop().await.expect("stopped");
 }
 
 #[tokio::test]
 async fn a_hosts_services_have_roles_and_keep_their_errors() {
     let _turn = common::waiting_turn();
-    let (_host, node, first) = Host::start().await;
-    first.shutdown().await;
+    let (_host, server) = Host::start().await;
+    let node = server.node().await.expect("it runs");
     let service = tower::service_fn(|_| async {
         Ok(Status::out_of_range("past the end").into_http::<tonic::body::Body>())
     });
@@ -283,7 +286,7 @@ async fn a_hosts_services_have_roles_and_keep_their_errors() {
             ("/host.Shut/Get", Code::PermissionDenied),
             ("/host.Other/Get", Code::Unimplemented),
         ] {
-            assert_eq!(call::<()>(&edge, path, ()).await, Err(code));
+            assert_eq!(call::<()>(edge.address(), path, ()).await, Err(code));
         }
         let list = ServerReflectionRequest {
             host: String::new(),
@@ -292,7 +295,7 @@ async fn a_hosts_services_have_roles_and_keep_their_errors() {
         let path = "/grpc.reflection.v1.ServerReflection/ServerReflectionInfo";
         let listed = format!(
             "{:?}",
-            call::<ServerReflectionResponse>(&edge, path, list).await
+            call::<ServerReflectionResponse>(edge.address(), path, list).await
         );
         assert!(
             listed.contains("host.Open") && listed.contains("v1.Cluster"),
@@ -300,5 +303,5 @@ async fn a_hosts_services_have_roles_and_keep_their_errors() {
         );
         edge.shutdown().await;
     }
-    node.shutdown().await;
+    server.stop().await.expect("stopped");
 }

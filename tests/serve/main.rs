@@ -17,6 +17,7 @@ mod python;
 mod refusals;
 mod repair;
 mod rolling_restart;
+mod server;
 mod shortages;
 mod shutdown;
 mod status;

@@ -14,7 +14,7 @@ use tonic_health::pb::health_check_response::ServingStatus;
 use tonic_health::pb::health_client::HealthClient;
 
 use crate::common;
-use crate::common::processes::{BINARY, TIMEOUT, run, stderr, stdout};
+use crate::common::processes::{TIMEOUT, host, run, stderr, stdout};
 
 const PROBE: &str = "grpc.health.v1.Health";
 const CONFIG_MAP: &str =
@@ -99,7 +99,7 @@ impl StatefulSet {
     fn container(&self, pod: usize, replicas: usize) -> Command {
         let mut command = Command::new("unshare");
         command
-            .args(["-rm", "sh", "-ec", CONTAINER, BINARY])
+            .args(["-rm", "sh", "-ec", CONTAINER, &host()])
             .current_dir(self.dir.path().join(pod.to_string()))
             .env("POD_NAME", format!("shop-{pod}"))
             .env("NAMESPACE", "etl")
@@ -166,7 +166,7 @@ impl StatefulSet {
     }
 
     async fn can_run(&self) -> bool {
-        let output = self.container(0, 3).arg("--version").output().await;
+        let output = self.container(0, 3).arg("--help").output().await;
         common::needs(
             "a mount namespace",
             output.is_ok_and(|it| it.status.success()),

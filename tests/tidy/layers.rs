@@ -21,6 +21,7 @@ const LAYERS: &[&[&str]] = &[
     &["backup"],
     &["grpc", "sim", "testing"],
     &["client", "conveyor"],
+    &["server"],
     &["released"],
 ];
 

@@ -1,6 +1,5 @@
 //! `conveyor-raft certs`.
 
-use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
 use std::time::{SystemTime, UNIX_EPOCH};
 
@@ -10,14 +9,12 @@ use conveyor_raft::quic::certs::{
     self, CertificateInfo, CertsReport, ClusterCa, InitOptions, LEAF_DAYS, Revoke, Rotation,
     RotationStep,
 };
+use conveyor_raft::server::program::{SECRET_VARIABLE, edge_hosts};
 use serde_json::json;
 
-use crate::config::SECRET_VARIABLE;
 use crate::failure::{Context, Failure};
 use crate::output::{self, FormatArgs, say};
 
-/// Names of every node on its own machine.
-const LOCAL: [&str; 3] = ["localhost", "127.0.0.1", "::1"];
 const COPY: &str =
     "Copy node-N/, peer-ca.pem, peer-ca.crl, client-ca.pem and client-ca.crl to node N.";
 const DAY: i64 = 24 * 60 * 60;
@@ -219,15 +216,6 @@ impl NewNodes {
     fn hosts(&self) -> Vec<String> {
         edge_hosts(self.hosts.iter().map(String::as_str))
     }
-}
-
-/// The names in an edge certificate: the local ones and `others`, each once.
-pub(crate) fn edge_hosts<'a>(others: impl Iterator<Item = &'a str>) -> Vec<String> {
-    let mut seen = BTreeSet::new();
-    let all = LOCAL.into_iter().chain(others);
-    all.filter(|host| seen.insert(*host))
-        .map(str::to_owned)
-        .collect()
 }
 
 impl FromSecret {

@@ -4,23 +4,17 @@ mod backup;
 mod certs;
 mod client;
 mod completions;
-mod config;
-mod config_check;
 mod dev;
-mod failure;
 mod fleet;
 mod health;
 mod import;
 mod input;
 mod leadership;
-mod logging;
 mod manifest;
 mod members;
 mod output;
 mod pace;
 mod propose;
-mod recover;
-mod serve;
 mod snapshot;
 mod state;
 mod status;
@@ -28,14 +22,14 @@ mod top;
 mod upgrade;
 mod wal;
 mod watch;
-mod yaml;
 
 use std::process::ExitCode;
 
 use clap::{CommandFactory, FromArgMatches, Parser, Subcommand};
+use conveyor_raft::server::ServerBuilder;
+use conveyor_raft::server::program::{ServeArgs, config_check, failure, process, recover, serve};
 
-use failure::{Context, Failure};
-use logging::Format;
+use failure::Failure;
 
 /// A replicated log and state machine for Conveyor's router cluster.
 ///
@@ -57,17 +51,15 @@ struct Cli {
     #[command(subcommand)]
     command: Command,
 
-    /// Log filter for standard error: error, warn, info, debug, or by module, such as
-    /// `warn,conveyor_raft::node=debug`
-    #[arg(long, global = true, value_name = "FILTER", env = "CONVEYOR_RAFT_LOG")]
-    log: Option<String>,
+    #[command(flatten)]
+    log: process::LogArgs,
 }
 
 #[derive(Debug, Subcommand)]
 enum Command {
     Dev(dev::DevArgs),
     Certs(certs::CertsArgs),
-    Serve(config::ServeArgs),
+    Serve(ServeArgs),
     Propose(propose::ProposeArgs),
     State(state::StateArgs),
     Watch(watch::WatchArgs),
@@ -94,40 +86,16 @@ enum Command {
 }
 
 fn main() -> ExitCode {
-    let _flush = logging::FlushOnDrop;
     let matches = Cli::command().get_matches();
     let cli = Cli::from_arg_matches(&matches).unwrap_or_else(|error| error.exit());
-    output::choose_format(&matches);
-    match start(cli).and_then(|()| output::finish()) {
-        Ok(()) => ExitCode::SUCCESS,
-        Err(failure) => {
-            logging::print_error(&failure);
-            ExitCode::from(failure.exit() as u8)
-        }
-    }
-}
-
-fn start(cli: Cli) -> Result<(), Failure> {
-    let runtime = tokio::runtime::Builder::new_multi_thread()
-        .enable_all()
-        .build()
-        .context("cannot start the runtime")?;
-    let result = runtime.block_on(run(cli));
-    // A host name may still be being resolved, which cannot be cancelled.
-    runtime.shutdown_background();
-    result
+    process::run(&matches, run(cli))
 }
 
 async fn run(Cli { command, log }: Cli) -> Result<(), Failure> {
-    // The settings of `serve` may have the filter and the format.
-    if !matches!(command, Command::Serve(_)) {
-        let filter = logging::filter(log.as_deref().unwrap_or("error"))?;
-        logging::init(filter, Format::Text)?;
-    }
     match command {
         Command::Dev(args) => dev::run(args).await,
         Command::Certs(args) => certs::run(args),
-        Command::Serve(args) => serve::run(args, log).await,
+        Command::Serve(args) => serve::run(ServerBuilder::router(), args, log.log).await,
         Command::Propose(args) => propose::run(args).await,
         Command::State(args) => state::run(args).await,
         Command::Watch(args) => watch::run(args).await,
@@ -146,8 +114,8 @@ async fn run(Cli { command, log }: Cli) -> Result<(), Failure> {
         Command::Backup(args) => backup::run(args).await,
         Command::Import(args) => import::run(args).await,
         Command::Wal(args) => wal::run(args),
-        Command::Recover(args) => recover::run(args),
-        Command::Config(args) => config_check::run(args).await,
+        Command::Recover(args) => recover::run(&ServerBuilder::router(), args),
+        Command::Config(args) => config_check::run(&ServerBuilder::router(), args).await,
         Command::Completions(args) => completions::completions(&args),
         Command::Man(args) => completions::man(&args),
     }

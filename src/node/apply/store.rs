@@ -116,6 +116,24 @@ impl<S: StateMachine> ReplicaState<S> {
         Ok((found.ok().flatten()).map(|(it, _)| versions_in(&it.configuration.1).machine))
     }
 
+    /// Continues from the records of a store without a node, if it has belonged to a replica. Returns where the state is.
+    pub(in crate::node) fn resume_store(&mut self) -> Result<Option<SnapshotHead>, StoreFailure> {
+        if !S::ON_DISK {
+            return Ok(None);
+        }
+        let records = with_store(&mut self.machine, |store| store.records())?;
+        if records.is_empty() {
+            return Ok(None);
+        }
+        let found = Progress::decode(records.into_iter().collect(), self.sessions.limits);
+        let Some(found) = found.map_err(|why| StoreFailure::Failed(why.to_owned()))? else {
+            return Ok(None);
+        };
+        (self.progress, self.sessions) = found;
+        self.version = versions_in(&self.progress.configuration.1).machine;
+        Ok(Some(self.head()))
+    }
+
     fn head(&self) -> SnapshotHead {
         SnapshotHead {
             cluster: self.progress.owner.0,

@@ -52,16 +52,19 @@ mod calls {
         Ok(())
     }
 
+    /// Gives a node the settings for another cluster.
+    fn settings(name: &str, node: u64) -> std::io::Result<String> {
+        let text = std::fs::read_to_string(format!("{node}.toml"))?;
+        let file = format!("{name}-{node}.toml");
+        std::fs::write(&file, text.replace("shop", name)).map(|()| file)
+    }
+
     /// Starts a cluster from the first directory that was made for it, and has a second node join.
-    async fn grown(
-        name: &str,
-        first: u64,
-        second: u64,
-    ) -> Result<imbl::OrdMap<String, String>, Box<dyn Error>> {
-        let (first, second) = (
-            start(name, first, false).await?,
-            start(name, second, true).await?,
-        );
+    async fn grown(name: &str) -> Result<imbl::OrdMap<String, String>, Box<dyn Error>> {
+        serve_until(&settings(name, 1)?, async {}).await?;
+        let start = |file| ServerBuilder::new(Shop::default).settings_file(file).start();
+        let servers = [start(settings(name, 1)?).await?, start(settings(name, 2)?).await?];
+        let (first, second) = (servers[0].node().await?, servers[1].node().await?);
         until("it is added", async || {
             add_voter(&first, second.id()).await.is_ok()
         })
@@ -71,25 +74,18 @@ mod calls {
         })
         .await;
         let state = second.state().await.0.clone();
-        tokio::join!(first.shutdown(), second.shutdown());
+        tokio::try_join!(servers[0].stop(), servers[1].stop())?;
         Ok(state)
     }
 
-    /// Uses the backup and the directories that the cluster of five has left.
+    /// Uses the directories that the page's commands have made.
     #[tokio::test]
     async fn new_clusters_start_from_a_backup_a_survivor_and_a_seed() -> Outcome {
-        restore("nightly.backup", "copy")?;
-        assert!(grown("copy", 1, 2).await?.values().any(|it| it == "hello"));
-        recover("shop-2", "rescued")?;
-        assert!(
-            grown("rescued", 2, 1)
-                .await?
-                .values()
-                .any(|it| it == "hello")
-        );
-        let loaded = imbl::OrdMap::unit("a".to_owned(), "b".to_owned());
-        seed(Map(loaded.clone()), "seeded")?;
-        assert_eq!(grown("seeded", 1, 2).await?, loaded);
+        for name in ["copy", "rescued"] {
+            assert_eq!(grown(name).await?["node-1"], "hello");
+        }
+        seed(Map(imbl::OrdMap::unit("a".into(), "b".into())), "seeded")?;
+        assert_eq!(grown("seeded").await?["a"], "b");
         Ok(())
     }
 }

@@ -1,6 +1,5 @@
 //! `conveyor-raft backup`.
 
-mod local;
 mod transfer;
 
 use clap::{Args, Subcommand};
@@ -10,6 +9,8 @@ use conveyor_raft::proto::{
     CreateSnapshotRequest, DeleteSnapshotRequest, GetStateMetadataRequest, ListSnapshotsRequest,
     ListSnapshotsResponse, RestoreSnapshotRequest, SnapshotMetadata,
 };
+use conveyor_raft::server::ServerBuilder;
+use conveyor_raft::server::program::backup as local;
 use serde_json::json;
 use tonic::transport::Channel;
 
@@ -137,8 +138,8 @@ pub(crate) async fn run(args: BackupArgs) -> Result<(), Failure> {
         BackupCommand::Describe { client, id } => describe(client, id).await,
         BackupCommand::Fetch(args) => transfer::fetch(args).await,
         BackupCommand::Upload(args) => transfer::upload(args).await,
-        BackupCommand::Verify(args) => local::verify(&args),
-        BackupCommand::Restore(args) => local::restore(&args),
+        BackupCommand::Verify(args) => local::verify(&ServerBuilder::router(), &args),
+        BackupCommand::Restore(args) => local::restore(&ServerBuilder::router(), &args),
         BackupCommand::RestoreNode {
             client,
             id,

@@ -1,7 +1,6 @@
 //! The one reader of what people hand to the program: commands, lists for `import`, manifests, settings.
 
 mod problems;
-mod text;
 mod values;
 
 use std::fs::File;
@@ -13,6 +12,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::{fmt, iter};
 
 use conveyor_raft::router::json::{self, Line};
+use conveyor_raft::server::program::text;
 use serde::Serialize;
 use serde_json::Value;
 use tokio::sync::mpsc;
@@ -21,14 +21,12 @@ use crate::failure::{Context, Failure};
 use crate::output::note;
 
 pub(crate) use problems::Problems;
-use text::{Bytes, NOT_UTF8};
+use text::{Bytes, MAX_VALUE, NOT_UTF8, unreadable};
 pub(crate) use text::{parse_toml, pasted_character, read_standard_input, read_text};
 use values::Values;
 
 /// Commands parsed ahead.
 const AHEAD: usize = 1024;
-/// Longest value. No valid command is longer, even with escapes and base64.
-const MAX_VALUE: u64 = 16 << 20;
 
 /// Where a value begins, counted from 1.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize)]
@@ -214,10 +212,6 @@ impl Read for Counted {
         self.1.fetch_add(read as u64, Ordering::Relaxed);
         Ok(read)
     }
-}
-
-fn unreadable(why: impl Into<String>) -> io::Error {
-    io::Error::new(io::ErrorKind::InvalidData, why.into())
 }
 
 #[cfg(test)]

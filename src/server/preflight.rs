@@ -6,12 +6,9 @@ use std::net::{SocketAddr, UdpSocket};
 use std::os::unix::fs::FileTypeExt;
 use std::path::Path;
 
-use conveyor_raft::wal::check_writable;
-
-use crate::config::{Config, UNIX};
-use crate::failure::{Context, Failure};
-
-use super::resolve;
+use super::config::{Config, UNIX, resolve};
+use super::program::failure::{Context, Failure};
+use crate::wal::check_writable;
 
 pub(super) async fn check(config: &Config) -> Result<(), Failure> {
     if let Some(dir) = &config.backup.dir {

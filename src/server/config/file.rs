@@ -4,16 +4,15 @@ use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-use conveyor_raft::Budgets;
-use conveyor_raft::backup::{Automatic, BackupLimits};
-use conveyor_raft::grpc::{BackupOptions, EdgeLimits};
-use conveyor_raft::quic::Secret;
-use conveyor_raft::snapshot::SnapshotOptions;
 use serde::{Deserialize, Serialize};
 
-use crate::logging::Format;
-
 use super::origins::{FROM_KUBERNETES, Origins};
+use crate::backup::{Automatic, BackupLimits};
+use crate::config::Budgets;
+use crate::grpc::{BackupOptions, EdgeLimits};
+use crate::quic::Secret;
+use crate::server::program::logging::Format;
+use crate::snapshot::SnapshotOptions;
 
 /// All settings of a node. Unknown keys are errors, so that a misspelt one does not silently leave the default.
 #[derive(Clone, Debug, Deserialize, Serialize)]
@@ -76,7 +75,7 @@ pub(crate) struct Raft {
 
 impl Default for Raft {
     fn default() -> Self {
-        let config = conveyor_raft::config::RaftConfig::default();
+        let config = crate::config::RaftConfig::default();
         Self {
             election_timeout_min_ms: config.election_timeout_min_ms,
             election_timeout_max_ms: config.election_timeout_max_ms,
@@ -106,7 +105,7 @@ pub(crate) struct Peers {
     #[serde(default)]
     pub(crate) strict_expiry: bool,
     #[serde(default)]
-    pub(crate) congestion_control: conveyor_raft::CongestionControl,
+    pub(crate) congestion_control: crate::quic::CongestionControl,
     /// The name from which, with a secret, the cluster's id and CAs are derived.
     pub(crate) cluster: Option<String>,
     pub(crate) secret_file: Option<PathBuf>,

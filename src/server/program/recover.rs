@@ -1,15 +1,18 @@
-//! `conveyor-raft recover`.
+//! `recover`.
 
 use std::path::PathBuf;
 
 use clap::{ArgGroup, Args};
-use conveyor_raft::node::recover::{NewCluster, RecoveryPlan, Survivor};
-use conveyor_raft::quic::CredentialFiles;
-use conveyor_raft::{Credentials, LogId, RouterStateMachine};
 use serde_json::{Value, json};
 
-use crate::failure::Failure;
-use crate::output::{self, FormatArgs, count, say};
+use super::failure::Failure;
+use super::output::{self, FormatArgs, count, say};
+use crate::node::recover::{NewCluster, RecoveryPlan, Survivor};
+use crate::quic::CredentialFiles;
+use crate::quic::Credentials;
+use crate::server::ServerBuilder;
+use crate::state_machine::StateMachine;
+use crate::types::LogId;
 
 const QUESTION: &str = "Is a majority of the old cluster lost for good? Type yes to recover: ";
 
@@ -33,7 +36,7 @@ const QUESTION: &str = "Is a majority of the old cluster lost for good? Type yes
         conveyor-raft recover /var/lib/conveyor-raft --into /var/lib/conveyor-raft-2 \
         --certs new-certs\n\
         All steps: docs/recovery.md")]
-pub(crate) struct RecoverArgs {
+pub struct RecoverArgs {
     /// Data directory of a stopped node, or a copy of it
     dir: PathBuf,
 
@@ -70,8 +73,12 @@ pub(crate) struct RecoverArgs {
     format: FormatArgs,
 }
 
-pub(crate) fn run(args: RecoverArgs) -> Result<(), Failure> {
-    let survivor = Survivor::read(&args.dir, RouterStateMachine::new())?;
+pub fn run<S: StateMachine>(host: &ServerBuilder<S>, args: RecoverArgs) -> Result<(), Failure> {
+    let copy = || {
+        host.machines
+            .temporary(&std::env::temp_dir(), Some(&args.dir))
+    };
+    let survivor = Survivor::read_with(&args.dir, copy)?;
     let target = target(&args, survivor.plan())?;
     if let Some((into, new)) = &target {
         survivor.check(into, new)?;
@@ -111,9 +118,9 @@ pub(crate) fn run(args: RecoverArgs) -> Result<(), Failure> {
 }
 
 /// Prints one JSON object and asks nothing.
-fn run_for_programs(
+fn run_for_programs<S: StateMachine>(
     args: &RecoverArgs,
-    survivor: Survivor<RouterStateMachine>,
+    survivor: Survivor<S>,
     target: Option<(PathBuf, NewCluster)>,
 ) -> Result<(), Failure> {
     let target = target.filter(|_| !args.dry_run);

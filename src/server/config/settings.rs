@@ -1,9 +1,9 @@
 //! The table of settings while its sources are merged.
 
-use conveyor_raft::quic::Secret;
 use toml::{Table, Value};
 
 use super::origins::Origins;
+use crate::quic::Secret;
 
 pub(super) const PREFIX: &str = "CONVEYOR_RAFT__";
 
@@ -111,11 +111,17 @@ impl Settings {
         let (section, key) = path
             .split_once("__")
             .ok_or("write CONVEYOR_RAFT__SECTION__KEY")?;
-        let parsed = format!("value = {value}").parse::<Table>().ok();
-        let parsed = parsed.filter(|_| !is_text(section, key));
-        let parsed = parsed.and_then(|mut table| table.remove("value"));
+        let parsed = as_toml(value).filter(|_| !is_text(section, key));
         self.set(section, key, parsed.unwrap_or_else(|| value.into()), name)
     }
+}
+
+/// The value of a variable, if it is valid TOML.
+pub(super) fn as_toml(text: &str) -> Option<Value> {
+    format!("value = {text}")
+        .parse::<Table>()
+        .ok()?
+        .remove("value")
 }
 
 /// Whether a key is text, also where its value looks like a number, such as a directory `2026`.

@@ -6,16 +6,20 @@ use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-use conveyor_raft::RaftNode;
-use conveyor_raft::grpc::Edge;
 use ring::digest::{SHA256, digest};
-use tokio::signal::unix::Signal;
+use tokio::sync::{mpsc, oneshot};
 
 use super::certificates::Certificates;
-use crate::failure::Failure;
+use super::program::failure::Failure;
+use crate::grpc::Edge;
+use crate::node::RaftNode;
+use crate::state_machine::StateMachine;
 
 /// Interval at which the files are checked.
 const INTERVAL: Duration = Duration::from_secs(2);
+
+/// Asks for a reload at once, and takes its result.
+pub(super) type Request = oneshot::Sender<Result<(), Failure>>;
 
 /// Fingerprints of the files. Contents are compared, as modification times may be misleading; no key is kept.
 #[derive(Clone, PartialEq, Eq)]
@@ -45,30 +49,34 @@ fn content(path: &Path) -> Content {
 }
 
 /// Checks the files every two seconds. Changed files are loaded once they have been stable for that long, so that a
-/// certificate is not loaded without its key. SIGHUP loads all files at once.
-pub(super) async fn run(
+/// certificate is not loaded without its key. A request loads all files at once.
+pub(super) async fn run<S: StateMachine>(
     certificates: &Certificates,
     started_with: Seen,
-    hangup: &mut Signal,
-    node: &RaftNode,
+    requests: &mut mpsc::Receiver<Request>,
+    node: &RaftNode<S>,
     edge: &Edge,
 ) -> Infallible {
     let mut before = started_with.clone();
     let mut peers = Watched::new("peers", started_with.peers);
     let mut clients = Watched::new("clients", started_with.edge);
     loop {
-        let at_once = tokio::select! {
-            () = tokio::time::sleep(INTERVAL) => false,
-            _ = hangup.recv() => true,
+        let request = tokio::select! {
+            () = tokio::time::sleep(INTERVAL) => None,
+            Some(request) = requests.recv() => Some(request),
         };
+        let at_once = request.is_some();
         let now = Seen::now(certificates);
         let settled = now == before;
         before = now.clone();
         if !at_once && !settled {
             continue;
         }
-        peers.reload(now.peers, at_once, || reload_peers(certificates, node));
-        clients.reload(now.edge, at_once, || reload_edge(certificates, edge));
+        let peers = peers.reload(now.peers, at_once, || reload_peers(certificates, node));
+        let clients = clients.reload(now.edge, at_once, || reload_edge(certificates, edge));
+        if let Some(request) = request {
+            let _ = request.send(peers.and(clients));
+        }
     }
 }
 
@@ -95,20 +103,24 @@ impl Watched {
         now: Vec<Content>,
         at_once: bool,
         reload: impl FnOnce() -> Result<(), E>,
-    ) {
+    ) -> Result<(), E> {
         let new = at_once || now != self.last;
         if !new && !self.refused {
-            return;
+            return Ok(());
         }
         let result = reload();
         (self.last, self.refused) = (now, result.is_err());
-        if let (true, Err(why)) = (new, result) {
+        if let (true, Err(why)) = (new, &result) {
             tracing::error!(of = self.of, %why, "certificates refused: the old ones stay in force");
         }
+        result
     }
 }
 
-fn reload_peers(certificates: &Certificates, node: &RaftNode) -> Result<(), Failure> {
+fn reload_peers<S: StateMachine>(
+    certificates: &Certificates,
+    node: &RaftNode<S>,
+) -> Result<(), Failure> {
     node.reload_credentials(certificates.peers()?)?;
     Ok(())
 }
@@ -130,7 +142,7 @@ mod tests {
         let mut watched = Watched::new("peers", content(1));
         let mut reloads = |byte, at_once, result: Result<(), &'static str>| {
             let mut tried = false;
-            watched.reload(content(byte), at_once, || {
+            let _ = watched.reload(content(byte), at_once, || {
                 tried = true;
                 result
             });

@@ -7,22 +7,28 @@ use std::path::Path;
 use flate2::read::MultiGzDecoder;
 use serde::de::DeserializeOwned;
 
-use super::{MAX_VALUE, unreadable};
-use crate::failure::{Context, Failure};
+use super::failure::{Context, Failure};
 
-pub(super) const NOT_UTF8: &str = "not UTF-8: save the whole file as UTF-8";
+/// Longest value. No valid command is longer, even with escapes and base64.
+pub const MAX_VALUE: u64 = 16 << 20;
 
-pub(super) type Bytes = Box<dyn Read + Send>;
+pub const NOT_UTF8: &str = "not UTF-8: save the whole file as UTF-8";
+
+pub type Bytes = Box<dyn Read + Send>;
 
 /// The text of a small file, such as settings.
-pub(crate) fn read_text(path: &Path) -> Result<String, Failure> {
+pub fn read_text(path: &Path) -> Result<String, Failure> {
     let text = File::open(path).and_then(|file| whole_text(Box::new(file)));
     text.context(format!("cannot read {}", path.display()))
 }
 
 /// All of standard input, as [`read_text`] reads a file.
-pub(crate) fn read_standard_input() -> Result<String, Failure> {
+pub fn read_standard_input() -> Result<String, Failure> {
     whole_text(Box::new(io::stdin())).context("cannot read standard input")
+}
+
+pub fn unreadable(why: impl Into<String>) -> io::Error {
+    io::Error::new(io::ErrorKind::InvalidData, why.into())
 }
 
 fn whole_text(saved: Bytes) -> io::Result<String> {
@@ -38,7 +44,7 @@ fn whole_text(saved: Bytes) -> io::Result<String> {
 }
 
 /// Parses settings. An error names a [pasted character](pasted_character) of its line.
-pub(crate) fn parse_toml<T: DeserializeOwned>(text: &str) -> Result<T, Failure> {
+pub fn parse_toml<T: DeserializeOwned>(text: &str) -> Result<T, Failure> {
     toml::from_str(text).map_err(|error| {
         let before = error.span().and_then(|span| text.get(..span.start));
         let line = before.and_then(|before| text.lines().nth(before.matches('\n').count()));
@@ -48,7 +54,7 @@ pub(crate) fn parse_toml<T: DeserializeOwned>(text: &str) -> Result<T, Failure> 
 }
 
 /// Names a character of `line` that comes with pasting and looks like a valid one.
-pub(crate) fn pasted_character(line: &str) -> Option<String> {
+pub fn pasted_character(line: &str) -> Option<String> {
     let is_odd = |it: &char| {
         matches!(
             it,
@@ -62,12 +68,12 @@ pub(crate) fn pasted_character(line: &str) -> Option<String> {
 }
 
 /// Zero bytes are valid UTF-8, but come from UTF-16 that was appended, as by PowerShell's `>>`.
-pub(super) fn as_text(line: &[u8]) -> Option<&str> {
+pub fn as_text(line: &[u8]) -> Option<&str> {
     str::from_utf8(line).ok().filter(|_| !line.contains(&0))
 }
 
 /// Recognises compression and encoding by the first bytes, and waits for no more than these.
-pub(super) fn decode(bytes: Bytes) -> io::Result<Bytes> {
+pub fn decode(bytes: Bytes) -> io::Result<Bytes> {
     let (start, bytes) = peek(bytes)?;
     let (start, mut bytes) = match start[..] {
         [0x1f, 0x8b, ..] => peek(Box::new(Gzip(MultiGzDecoder::new(bytes))))?,

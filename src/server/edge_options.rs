@@ -3,16 +3,14 @@
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
 
-use conveyor_raft::grpc::{
+use tokio::net::TcpListener;
+
+use super::config::{Config, Plaintext, UNIX, resolve};
+use super::program::failure::{Context, Failure};
+use crate::grpc::{
     EdgeAddress, EdgeError, EdgeIdentity, EdgeLimits, EdgeListener, EdgeOptions, EdgeSecurity,
     Role, UnixSocket,
 };
-use tokio::net::TcpListener;
-
-use crate::config::{Config, Plaintext, UNIX};
-use crate::failure::{Context, Failure};
-
-use super::resolve;
 
 /// Listens at `HOST:PORT` or `unix:PATH`.
 pub(super) async fn listen(at: &str) -> Result<EdgeListener, Failure> {
@@ -37,6 +35,7 @@ pub(super) fn operator_socket(config: &Config) -> Result<Option<UnixSocket>, Fai
 }
 
 /// The listener for backups in plain text, if one is set.
+#[cfg(feature = "conveyor")]
 pub(super) async fn backup_listener(config: &Config) -> Result<Option<TcpListener>, Failure> {
     let Some(address) = backup_address(config).await? else {
         return Ok(None);

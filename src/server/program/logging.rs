@@ -11,12 +11,13 @@ use std::io::{self, IsTerminal, Write};
 use std::sync::{Condvar, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
+use tracing::subscriber::NoSubscriber;
 use tracing::{Level, Metadata};
 use tracing_subscriber::EnvFilter;
 use tracing_subscriber::fmt::MakeWriter;
 use tracing_subscriber::fmt::format::FmtSpan;
 
-use crate::failure::{Context, Failure};
+use super::failure::{Context, Failure};
 
 /// Bytes of waiting lines of each severity.
 const CAPACITY: usize = 1 << 20;
@@ -28,7 +29,7 @@ static QUEUE: Queue = Queue::new();
 /// How events are written.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, serde::Deserialize, serde::Serialize)]
 #[serde(rename_all = "lowercase")]
-pub(crate) enum Format {
+pub enum Format {
     /// For people.
     #[default]
     Text,
@@ -37,13 +38,16 @@ pub(crate) enum Format {
 }
 
 /// Parses a filter of events, such as `info` or `conveyor_raft=debug`.
-pub(crate) fn filter(text: &str) -> Result<EnvFilter, Failure> {
+pub fn filter(text: &str) -> Result<EnvFilter, Failure> {
     let parsed = EnvFilter::builder().parse(text);
     parsed.context(format!("{text:?} is not a log filter"))
 }
 
-/// Logs events that pass `filter`, and panics of any thread.
-pub(crate) fn init(filter: EnvFilter, format: Format) -> Result<(), Failure> {
+/// Logs events that pass `filter`, and panics of any thread, unless the host has installed a subscriber.
+pub fn init(filter: EnvFilter, format: Format) -> Result<(), Failure> {
+    if tracing::dispatcher::get_default(|it| !it.is::<NoSubscriber>()) {
+        return Ok(());
+    }
     let resumed = |dropped| {
         tracing::warn!(
             dropped,
@@ -61,11 +65,11 @@ pub(crate) fn init(filter: EnvFilter, format: Format) -> Result<(), Failure> {
         .with_span_events(FmtSpan::CLOSE)
         .with_writer(&QUEUE)
         .with_ansi(io::stderr().is_terminal());
-    let result = match format {
+    // This fails if the host has a logger of the crate `log`, but only after it has installed the subscriber.
+    let _ = match format {
         Format::Text => builder.try_init(),
         Format::Json => builder.json().try_init(),
     };
-    result.map_err(|error| Failure::new(error.to_string()))?;
     std::panic::set_hook(Box::new(|panic| {
         let why = panic.payload_as_str().unwrap_or("unknown cause");
         let at = panic
@@ -89,7 +93,7 @@ pub(crate) fn init(filter: EnvFilter, format: Format) -> Result<(), Failure> {
 }
 
 /// Prints the reason why the program ends, behind all log lines.
-pub(crate) fn print_error(failure: &Failure) {
+pub fn print_error(failure: &Failure) {
     let line = format!("error: {failure}\n");
     if QUEUE.lock().started {
         QUEUE.push_last(line.into_bytes());
@@ -100,7 +104,7 @@ pub(crate) fn print_error(failure: &Failure) {
 }
 
 /// Waits for the last lines when it is dropped, also by a panic, but not for long.
-pub(crate) struct FlushOnDrop;
+pub struct FlushOnDrop;
 
 impl Drop for FlushOnDrop {
     fn drop(&mut self) {

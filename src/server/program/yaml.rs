@@ -50,6 +50,7 @@ fn string(text: &str) -> String {
     quoted
 }
 
+#[cfg(feature = "cli")]
 #[cfg(test)]
 #[test]
 fn a_document_reads_back_and_quotes_what_is_ambiguous() {

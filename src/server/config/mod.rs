@@ -6,28 +6,33 @@ mod file;
 mod kubernetes;
 mod operator;
 mod origins;
+mod section;
 mod settings;
 mod sources;
 #[cfg(test)]
 mod tests;
 
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 
 use clap::Args;
 use toml::Value;
 
-use crate::failure::Failure;
+use crate::server::program::failure::Failure;
 
+pub(crate) use address::resolve;
 pub(crate) use file::{Config, Plaintext, UNIX};
-use origins::Origins;
-pub(crate) use sources::SECRET_VARIABLE;
+pub(crate) use origins::Origins;
+pub(crate) use section::Section;
+pub use sources::SECRET_VARIABLE;
+
+const FILE_VARIABLE: &str = "CONVEYOR_RAFT_CONFIG";
 
 /// Run one node of a cluster.
 ///
 /// Settings come from a TOML file. Environment variables (CONVEYOR_RAFT__SECTION__KEY) override the file, flags
 /// override both. Unknown keys are errors. SIGTERM and Ctrl-C shut the node down cleanly, SIGHUP reloads
 /// certificates.
-#[derive(Debug, Args)]
+#[derive(Debug, Default, Args)]
 #[command(
     after_help = "Settings for node 1 of three, with certificates from `certs init`:\n\n  \
 [node]\n  id = 1\n  data_dir = \"/var/lib/conveyor-raft\"\n\n  \
@@ -41,9 +46,9 @@ cert = \"certs/node-1/edge.pem\"\n  key = \"certs/node-1/edge.key\"\n\n\
     With a secret from `certs secret`, two keys of [peers] replace the eight files: cluster and secret_file.\n\
     Paths in the file are relative to it. All keys: docs/configuration.md"
 )]
-pub(crate) struct ServeArgs {
+pub struct ServeArgs {
     /// Settings file (TOML)
-    #[arg(short, long, value_name = "FILE", env = "CONVEYOR_RAFT_CONFIG")]
+    #[arg(short, long, value_name = "FILE", env = FILE_VARIABLE)]
     config: Option<PathBuf>,
 
     /// [node] id; also RAFT_NODE_ID
@@ -68,8 +73,21 @@ pub(crate) struct ServeArgs {
 }
 
 impl ServeArgs {
+    /// What a command line without flags gives.
+    pub(crate) fn without_flags() -> Self {
+        let file = std::env::var_os(FILE_VARIABLE).filter(|it| !it.is_empty());
+        Self {
+            config: file.map(PathBuf::from),
+            ..Self::default()
+        }
+    }
+
     /// The settings, and where each of them comes from.
-    pub(crate) fn load(self) -> Result<(Config, Origins), Failure> {
+    pub(crate) fn load(
+        self,
+        default_file: Option<&Path>,
+        sections: &[Section],
+    ) -> Result<(Config, Origins), Failure> {
         let mut flags = Vec::new();
         let id = self.node_id.as_deref().map(aliases::node_id);
         flags.extend(id.map(|id| ("node", "id", id)));
@@ -84,6 +102,11 @@ impl ServeArgs {
             let peers = peers.map_err(|why| Failure::new(format!("--peers {why}")))?;
             flags.push(("peers", "list", peers));
         }
-        sources::load(self.config.as_deref(), std::env::vars_os(), flags)
+        sources::load(
+            self.config.as_deref().or(default_file),
+            std::env::vars_os(),
+            flags,
+            sections,
+        )
     }
 }

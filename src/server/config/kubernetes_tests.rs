@@ -19,7 +19,7 @@ fn from(variables: &Variables) -> Result<(Config, Origins), String> {
     let env = variables
         .iter()
         .map(|(name, value)| (name.into(), value.into()));
-    load(None, env, vec![]).map_err(|failure| failure.to_string())
+    load(None, env, vec![], &[]).map_err(|failure| failure.to_string())
 }
 
 fn origin<'a>(origins: &'a Origins, section: &str, key: &str) -> &'a str {
@@ -174,7 +174,7 @@ fn each_variable_that_is_missing_or_makes_no_sense_is_named() {
 
 #[test]
 fn a_secret_replaces_the_files_and_keeps_tls() {
-    let secret = conveyor_raft::quic::Secret::generate().expect("random");
+    let secret = crate::quic::Secret::generate().expect("random");
     let mut variables = pod("conveyor-raft-0");
     variables.push(("CONVEYOR_RAFT_SECRET", secret.expose().leak()));
     let (config, _) = from(&variables).expect("settings");

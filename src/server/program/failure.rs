@@ -6,7 +6,7 @@ use std::fmt;
 /// The exit code of a failure. Code 2 is clap's, for an invalid command line.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[repr(u8)]
-pub(crate) enum Exit {
+pub enum Exit {
     /// A permanent error; see the text.
     Failed = 1,
     /// Unavailable, and nothing was done: retry later.
@@ -18,14 +18,14 @@ pub(crate) enum Exit {
 }
 
 /// Why a command failed, in one line.
-#[derive(Debug)]
-pub(crate) struct Failure {
+#[derive(Clone, Debug)]
+pub struct Failure {
     text: String,
     exit: Exit,
 }
 
 impl Failure {
-    pub(crate) fn new(text: impl Into<String>) -> Self {
+    pub fn new(text: impl Into<String>) -> Self {
         // Texts of causes may contain line breaks.
         let text = text.into();
         Self {
@@ -35,11 +35,11 @@ impl Failure {
     }
 
     /// Sets the exit code.
-    pub(crate) fn with(self, exit: Exit) -> Self {
+    pub fn with(self, exit: Exit) -> Self {
         Self { exit, ..self }
     }
 
-    pub(crate) fn exit(&self) -> Exit {
+    pub fn exit(&self) -> Exit {
         self.exit
     }
 }
@@ -67,7 +67,7 @@ impl<E: Error> From<E> for Failure {
 }
 
 /// Adds what was being done to an error.
-pub(crate) trait Context<T> {
+pub trait Context<T> {
     fn context(self, what: impl fmt::Display) -> Result<T, Failure>;
 }
 

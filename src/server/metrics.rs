@@ -4,8 +4,6 @@ use std::convert::Infallible;
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::{Duration, Instant};
 
-use conveyor_raft::RaftNode;
-use conveyor_raft::grpc::Probe;
 use http_body_util::Full;
 use hyper::body::{Bytes, Incoming};
 use hyper::header::{ALLOW, CONTENT_TYPE};
@@ -14,9 +12,17 @@ use hyper::{Method, Request, Response, StatusCode};
 use hyper_util::rt::{TokioIo, TokioTimer};
 use metrics_exporter_prometheus::{Matcher, PrometheusBuilder, PrometheusHandle};
 use tokio::net::TcpListener;
-use tokio::sync::Semaphore;
+use tokio::task::JoinSet;
+use tracing::Instrument;
 
-use crate::failure::Failure;
+use super::builder::ServerBuilder;
+use super::config::{Config, resolve};
+use super::program::failure::{Context, Failure};
+use crate::grpc::Probe;
+use crate::labels::Labels;
+use crate::node::RaftNode;
+use crate::state_machine::StateMachine;
+use crate::types::NodeId;
 
 /// Interval of health checks.
 const CHECK_INTERVAL: Duration = Duration::from_millis(250);
@@ -40,7 +46,21 @@ pub(super) fn install() -> Result<PrometheusHandle, Failure> {
     let builder = PrometheusBuilder::new();
     let builder = builder.set_buckets_for_metric(Matcher::Suffix("_seconds".into()), &SECONDS)?;
     let builder = builder.set_buckets_for_metric(Matcher::Suffix("_entries".into()), &ENTRIES)?;
-    Ok(builder.install_recorder()?)
+    let recorder = builder.install_recorder();
+    let recorder = recorder
+        .context("[metrics] listen: pass the program's own recorder to `ServerBuilder::metrics`")?;
+    tokio::spawn(upkeep(recorder.clone()));
+    Ok(recorder)
+}
+
+/// Binds the listener, if one is set.
+pub(super) async fn listen(config: &Config) -> Result<Option<TcpListener>, Failure> {
+    let Some(address) = &config.metrics.listen else {
+        return Ok(None);
+    };
+    let address = resolve("[metrics] listen", address).await?;
+    let listener = TcpListener::bind(address).await.map(Some);
+    listener.context(format!("[metrics] listen: cannot listen on {address}"))
 }
 
 /// The current health.
@@ -68,22 +88,36 @@ impl Health {
     }
 }
 
-/// Serves until the task is aborted.
-pub(super) async fn serve(
-    listener: Arc<TcpListener>,
-    node: RaftNode,
+/// Serves until the future is dropped. That also closes its connections, which would go on reporting a closed node.
+pub(super) async fn serve<S: StateMachine>(
+    listener: Option<&TcpListener>,
+    host: &Arc<ServerBuilder<S>>,
+    node: &RaftNode<S>,
     probe: Probe,
-    recorder: PrometheusHandle,
-) {
+) -> Infallible {
+    // A host that exports the metrics itself does not tell when it is scraped.
+    let updating = async {
+        loop {
+            update_state_metrics(host, node).await;
+            tokio::time::sleep(UPKEEP).await;
+        }
+    };
+    let Some(listener) = listener else {
+        return updating.await;
+    };
     let health = Arc::<Mutex<Health>>::default();
-    tokio::join!(
-        check_health(&node, probe, &health),
-        upkeep(&recorder),
-        accept(&listener, &node, &recorder, &health)
-    );
+    tokio::select! {
+        never = updating, if host.render.is_none() => never,
+        never = check_health(node, probe, &health) => never,
+        never = accept(listener, node, host, &health) => never,
+    }
 }
 
-async fn check_health(node: &RaftNode, mut probe: Probe, health: &Mutex<Health>) {
+async fn check_health<S: StateMachine>(
+    node: &RaftNode<S>,
+    mut probe: Probe,
+    health: &Mutex<Health>,
+) -> Infallible {
     loop {
         let (live, ready) = probe.look(node, Instant::now());
         let why_not = probe.why_not();
@@ -96,25 +130,26 @@ async fn check_health(node: &RaftNode, mut probe: Probe, health: &Mutex<Health>)
     }
 }
 
-async fn upkeep(recorder: &PrometheusHandle) {
+async fn upkeep(recorder: PrometheusHandle) {
     loop {
         recorder.run_upkeep();
         tokio::time::sleep(UPKEEP).await;
     }
 }
 
-async fn accept(
+async fn accept<S: StateMachine>(
     listener: &TcpListener,
-    node: &RaftNode,
-    recorder: &PrometheusHandle,
+    node: &RaftNode<S>,
+    host: &Arc<ServerBuilder<S>>,
     health: &Arc<Mutex<Health>>,
-) {
-    let room = Arc::new(Semaphore::new(CONNECTIONS));
+) -> Infallible {
+    let mut connections = JoinSet::new();
     let mut failing = false;
     loop {
-        let Ok(permit) = Arc::clone(&room).acquire_owned().await else {
-            return;
-        };
+        // The set also counts connections that have ended.
+        if connections.len() >= CONNECTIONS {
+            connections.join_next().await;
+        }
         let stream = match listener.accept().await {
             Ok((stream, _)) => {
                 failing = false;
@@ -128,16 +163,13 @@ async fn accept(
                 continue;
             }
         };
-        let (node, recorder, health) = (node.clone(), recorder.clone(), Arc::clone(health));
-        tokio::spawn(async move {
+        let (node, host, health) = (node.clone(), Arc::clone(host), Arc::clone(health));
+        let serving = async move {
             let answers = service_fn(|request: Request<Incoming>| {
                 let health = *health.lock().unwrap_or_else(PoisonError::into_inner);
-                let (node, recorder) = (&node, &recorder);
+                let (node, host) = (&node, &host);
                 async move {
-                    let render = async || {
-                        update_state_metrics(node).await;
-                        without_former_peers(recorder.render(), node)
-                    };
+                    let render = render(host, node);
                     let path = request.uri().path();
                     Ok::<_, Infallible>(answer(request.method(), path, render, health).await)
                 }
@@ -149,50 +181,66 @@ async fn accept(
             if let Err(error) = connection.await {
                 tracing::debug!(%error, "a connection for metrics failed");
             }
-            drop(permit);
-        });
+        };
+        connections.spawn(serving.in_current_span());
     }
 }
 
-/// Leaves out the series of nodes that are neither members nor waiting, since the recorder cannot remove a series.
-fn without_former_peers(text: String, node: &RaftNode) -> String {
+async fn render<S: StateMachine>(host: &ServerBuilder<S>, node: &RaftNode<S>) -> Option<String> {
+    let render = host.render.as_ref()?;
+    update_state_metrics(host, node).await;
+    let text = render();
     let Some((_, members)) = node.membership() else {
-        return text;
+        return Some(text);
     };
     let waiting = node.waiting_nodes();
     let is_peer =
         |id| members.member(id).is_some() || waiting.iter().any(|it| it.replica.node == id);
+    Some(without_former_peers(
+        &text,
+        node.labels().with(&[]),
+        is_peer,
+    ))
+}
+
+/// Leaves out the series about former peers of the node with these labels, since the recorder cannot remove a series.
+fn without_former_peers(text: &str, own: Labels, is_peer: impl Fn(NodeId) -> bool) -> String {
+    fn label<'a>(line: &'a str, key: &str) -> Option<&'a str> {
+        let mut labels = line.split(['{', ',', '}']);
+        labels.find_map(|it| it.strip_prefix(key)?.strip_prefix("=\"")?.strip_suffix('"'))
+    }
+    let own = |key| own.iter().find(|it| it.0 == key).map(|it| it.1.as_str());
     let lines = text.split_inclusive('\n').filter(|line| {
-        let label = line
-            .split_once(",peer=\"")
-            .and_then(|(_, rest)| rest.split_once('"'));
-        label
-            .and_then(|(id, _)| id.parse().ok())
-            .is_none_or(is_peer)
+        let peer = label(line, "peer").and_then(|id| id.parse().ok());
+        peer.is_none_or(&is_peer)
+            || !line.starts_with("conveyor_raft_")
+            || ["cluster", "node"]
+                .into_iter()
+                .any(|key| label(line, key) != own(key))
     });
     lines.collect()
 }
 
 /// Updates the gauges that are computed on request only.
-async fn update_state_metrics(node: &RaftNode) {
-    let number = node.id().to_string();
-    if let Some(applied) = node.applied_within(STATE_TIMEOUT).await {
-        for (section, count) in applied.view.summary().counts {
-            let section = section.to_owned();
-            metrics::gauge!("conveyor_raft_state_entries", "node" => number.clone(), "section" => section)
-                .set(count as f64);
+async fn update_state_metrics<S: StateMachine>(host: &ServerBuilder<S>, node: &RaftNode<S>) {
+    let labels = node.labels().with(&[]);
+    if let Some(router) = &host.router
+        && let Some(applied) = node.applied_within(STATE_TIMEOUT).await
+    {
+        for (section, count) in (router.counts)(&applied.view) {
+            let labels = node.labels().with(&[("section", section)]);
+            metrics::gauge!("conveyor_raft_state_entries", &labels).set(count as f64);
         }
-        let bytes = applied.view.approximate_bytes();
-        metrics::gauge!("conveyor_raft_state_bytes", "node" => number.clone()).set(bytes as f64);
+        metrics::gauge!("conveyor_raft_state_bytes", &labels).set((router.bytes)(&applied.view));
     }
-    metrics::gauge!("conveyor_raft_sessions", "node" => number.clone()).set(node.sessions() as f64);
-    metrics::gauge!("conveyor_raft_watchers", "node" => number).set(node.watchers() as f64);
+    metrics::gauge!("conveyor_raft_sessions", &labels).set(node.sessions() as f64);
+    metrics::gauge!("conveyor_raft_watchers", &labels).set(node.watchers() as f64);
 }
 
 async fn answer(
     method: &Method,
     path: &str,
-    render: impl AsyncFnOnce() -> String,
+    render: impl Future<Output = Option<String>>,
     health: Health,
 ) -> Response<Full<Bytes>> {
     let (mut status, mut kind) = (StatusCode::OK, "text/plain; charset=utf-8");
@@ -202,10 +250,16 @@ async fn answer(
             status = StatusCode::METHOD_NOT_ALLOWED;
             "GET or HEAD\n".to_owned()
         }
-        "/metrics" => {
-            kind = "text/plain; version=0.0.4; charset=utf-8";
-            render().await
-        }
+        "/metrics" => match render.await {
+            Some(text) => {
+                kind = "text/plain; version=0.0.4; charset=utf-8";
+                text
+            }
+            None => {
+                status = StatusCode::NOT_FOUND;
+                "this program has not passed its recorder to `ServerBuilder::metrics`\n".to_owned()
+            }
+        },
         "/live" | "/ready" => {
             let (code, text) = health.answer(path);
             status = code;
@@ -224,4 +278,17 @@ async fn answer(
         headers.insert(ALLOW, hyper::header::HeaderValue::from_static("GET, HEAD"));
     }
     response
+}
+
+#[cfg(test)]
+#[test]
+fn a_node_hides_only_its_own_former_peers() {
+    let kept = r#"conveyor_raft_lag{node="1",peer="2"} 0
+conveyor_raft_lag{node="2",peer="3"} 0
+conveyor_raft_lag{cluster="b",node="1",peer="3"} 0
+shop_lag{node="1",peer="3"} 0
+"#;
+    let all = kept.to_owned() + r#"conveyor_raft_lag{node="1",peer="3"} 0"#;
+    let own = vec![("node", "1".to_owned())];
+    assert_eq!(without_former_peers(&all, own, |id| id == 2), kept);
 }

@@ -1,15 +1,15 @@
 //! Where the certificates of a node come from: files, or a secret.
 
+use std::collections::BTreeSet;
 use std::path::PathBuf;
 
-use conveyor_raft::grpc::{EdgeFiles, EdgeIdentity};
-use conveyor_raft::quic::certs::ClusterCa;
-use conveyor_raft::quic::{CredentialFiles, Secret};
-use conveyor_raft::{Credentials, NodeId};
-
-use crate::certs::edge_hosts;
-use crate::config::{Config, Plaintext};
-use crate::failure::{Context, Failure};
+use super::config::{Config, Plaintext};
+use super::program::failure::{Context, Failure};
+use crate::grpc::{EdgeFiles, EdgeIdentity};
+use crate::quic::Credentials;
+use crate::quic::certs::ClusterCa;
+use crate::quic::{CredentialFiles, Secret};
+use crate::types::NodeId;
 
 /// The sources of a node's certificates. Files are read anew at each use.
 pub(super) struct Certificates {
@@ -148,6 +148,15 @@ fn hosts(config: &Config, node: NodeId) -> Vec<String> {
     let addresses = addresses.chain(&peers.advertise).chain(&edge.advertise);
     let own = addresses.filter_map(|address| host_of(address));
     edge_hosts(own.chain(edge.hosts.iter().map(String::as_str)))
+}
+
+/// The names in an edge certificate: the local ones and `others`, each once.
+pub fn edge_hosts<'a>(others: impl Iterator<Item = &'a str>) -> Vec<String> {
+    let mut seen = BTreeSet::new();
+    let all = ["localhost", "127.0.0.1", "::1"].into_iter().chain(others);
+    all.filter(|host| seen.insert(*host))
+        .map(str::to_owned)
+        .collect()
 }
 
 /// The host of an address or URL, if a certificate can name it.

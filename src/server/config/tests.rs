@@ -36,7 +36,7 @@ fn from(text: &str, env: &[(&str, &str)], flags: Vec<Setting>) -> Result<Config,
     let mut file = tempfile::NamedTempFile::new().expect("file");
     file.write_all(text.as_bytes()).expect("write");
     let env = env.iter().map(|(name, value)| (name.into(), value.into()));
-    let loaded = load(Some(file.path()), env, flags);
+    let loaded = load(Some(file.path()), env, flags, &[]);
     loaded
         .map(|(config, _)| config)
         .map_err(|failure| failure.to_string())
@@ -180,7 +180,7 @@ format = "json"
 #[test]
 fn every_key_can_be_given_by_its_variable_and_is_in_the_documents() {
     let all: Table = ALL.parse().expect("TOML");
-    let documented = include_str!("../../../../docs/configuration.md");
+    let documented = include_str!("../../../docs/configuration.md");
     let sections = known("CONVEYOR_RAFT__NOWHERE__AT_ALL");
     assert_eq!(sections.len(), all.len(), "{sections:?}");
     for section in sections {
@@ -268,7 +268,7 @@ fn unknown_keys_of_every_source_are_named() {
 fn a_path_that_is_not_utf_8_is_refused() {
     for name in ["DATA_DIR", "CONVEYOR_RAFT__NODE__DATA_DIR"] {
         let path = OsString::from_vec(b"/data\xff".to_vec());
-        let refused = load(None, [(name.into(), path)], vec![]).map(drop);
+        let refused = load(None, [(name.into(), path)], vec![], &[]).map(drop);
         let error = refused.expect_err("refused").to_string();
         assert!(error.contains(name) && error.contains("UTF-8"), "{error}");
     }
@@ -351,7 +351,7 @@ fn settings_without_effect_are_named() {
         format!("{FILE}[edge]\nplaintext = \"loopback\"\ncert = \"c\"\n[backup]\nkeep = 3\n");
     let mut file = tempfile::NamedTempFile::new().expect("file");
     file.write_all(text.as_bytes()).expect("write");
-    let (config, origins) = load(Some(file.path()), [], vec![]).expect("config");
+    let (config, origins) = load(Some(file.path()), [], vec![], &[]).expect("config");
     let notes = config.without_effect(&origins).join("; ");
     assert!(
         notes.contains("[edge] cert") && notes.contains("[backup] keep"),
@@ -360,7 +360,7 @@ fn settings_without_effect_are_named() {
     let mut pod = POD.to_vec();
     pod.push(("CONVEYOR_RAFT__EDGE__PLAINTEXT", "loopback"));
     let env = pod.iter().map(|(name, value)| (name.into(), value.into()));
-    let (config, origins) = load(None, env, vec![]).expect("config");
+    let (config, origins) = load(None, env, vec![], &[]).expect("config");
     assert_eq!(config.without_effect(&origins), [""; 0]);
 }
 
@@ -388,16 +388,14 @@ fn settings_are_read_as_windows_saves_them() {
     ] {
         let mut file = tempfile::NamedTempFile::new().expect("file");
         file.write_all(&bytes).expect("write");
-        let (config, _) = load(Some(file.path()), [], vec![]).expect("config");
+        let (config, _) = load(Some(file.path()), [], vec![], &[]).expect("config");
         assert_eq!(config.peers.list[0].addr, "b:50052");
     }
 }
 
 #[test]
 fn a_misplaced_or_damaged_secret_is_refused_and_not_shown() {
-    let secret = conveyor_raft::quic::Secret::generate()
-        .expect("random")
-        .expose();
+    let secret = crate::quic::Secret::generate().expect("random").expose();
     let part = &secret[..secret.len() - 1];
     for refused in [
         from(&secret, &[], vec![]),
@@ -415,4 +413,53 @@ fn a_misplaced_or_damaged_secret_is_refused_and_not_shown() {
             "{why}"
         );
     }
+}
+
+#[test]
+fn a_host_gets_its_section_and_other_unknown_keys_are_refused() {
+    #[derive(Default, serde::Deserialize)]
+    #[serde(default, deny_unknown_fields)]
+    struct Shop {
+        name: String,
+        tills: u32,
+    }
+    let shop = |section: &str, more: &str, env: &[(&str, &str)]| {
+        let mut file = tempfile::NamedTempFile::new().expect("file");
+        write!(file, "{FILE}{more}").expect("write");
+        let (send, given) = std::sync::mpsc::channel();
+        let section = Section::new(section, move |it: Shop| {
+            send.send((it.name, it.tills)).expect("sent")
+        });
+        let env = env
+            .iter()
+            .map(|(key, value)| (format!("CONVEYOR_RAFT__SHOP__{key}").into(), value.into()));
+        let loaded = load(Some(file.path()), env, vec![], &[section]);
+        loaded
+            .map(|_| Vec::from_iter(given.try_iter()))
+            .map_err(|it| it.to_string())
+    };
+    assert_eq!(shop("shop", "", &[]), Ok(vec![(String::new(), 0)]));
+    let file = "[shop]\nname = 'a'\ntills = 1";
+    assert_eq!(shop("shop", file, &[]), Ok(vec![("a".into(), 1)]));
+    let overridden = shop("shop", file, &[("NAME", "2026"), ("TILLS", "7")]);
+    assert_eq!(overridden, Ok(vec![("2026".into(), 7)]));
+    for (refused, words) in [
+        (shop("shop", "", &[("TILLS", "many")]), "SHOP__TILLS: "),
+        (shop("shop", "", &[("TILS", "1")]), "SHOP__TILS: "),
+        (
+            shop("shop", "[shop]\ntills = '1'", &[]),
+            "[shop]: invalid type",
+        ),
+        (shop("shop", "[shopp]", &[]), "`shopp`"),
+        (
+            shop("shop", "[wal]\nsegment_byte = 1", &[]),
+            "`segment_byte`",
+        ),
+        (shop("log", "", &[]), "the node uses that name"),
+    ] {
+        let refused = refused.expect_err(words);
+        assert!(refused.contains(words), "{refused}");
+    }
+    let all = Table::try_from(from(FILE, &[], vec![]).expect("valid")).expect("a table");
+    assert!(all.keys().all(|it| section::OURS.contains(&it.as_str())));
 }

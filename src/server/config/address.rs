@@ -1,8 +1,10 @@
 //! Checks of addresses and paths, which are plain text in the settings file.
 
+use std::net::SocketAddr;
 use std::path::Path;
 
 use super::file::{Config, UNIX};
+use crate::server::program::failure::{Context, Failure};
 
 /// Checks the addresses and directories of the settings.
 ///
@@ -36,6 +38,14 @@ pub(super) fn check(config: &Config) -> Result<(), String> {
     path_text("[node] data_dir", &config.node.data_dir)?;
     let backups = config.backup.dir.as_deref();
     backups.map_or(Ok(()), |dir| path_text("[backup] dir", dir))
+}
+
+/// The socket address of a listener's `HOST:PORT`.
+pub(crate) async fn resolve(key: &str, address: &str) -> Result<SocketAddr, Failure> {
+    let found = tokio::net::lookup_host(address).await;
+    let mut found = found.context(format!("{key}: cannot resolve {address:?}"))?;
+    let none = || Failure::new(format!("{key}: {address:?} has no address"));
+    found.next().ok_or_else(none)
 }
 
 /// The address of a URL, which may leave the port to its scheme.

@@ -6,7 +6,7 @@ use std::collections::BTreeMap;
 pub(super) const FROM_KUBERNETES: &str = "from = \"kubernetes\"";
 
 /// Where each key that is set comes from, by section and key.
-pub(super) type Origins = BTreeMap<(String, String), String>;
+pub(crate) type Origins = BTreeMap<(String, String), String>;
 
 /// The origin of the key that a parse error names.
 pub(super) fn origin_of<'a>(origins: &'a Origins, error: &str) -> Option<&'a str> {

@@ -1,17 +1,19 @@
-//! `conveyor-raft config check`.
+//! `config check`.
 
 use clap::{Args, Subcommand};
 use serde_json::json;
 use toml::{Table, Value};
 
-use crate::config::ServeArgs;
-use crate::failure::{Context, Failure};
-use crate::output::{self, FormatArgs, note, say};
-use crate::serve;
+use super::failure::{Context, Failure};
+use super::output::{self, FormatArgs, note, say};
+use crate::server::ServerBuilder;
+use crate::server::config::ServeArgs;
+use crate::server::start::dry_run;
+use crate::state_machine::StateMachine;
 
 /// Check the settings of a node.
 #[derive(Debug, Args)]
-pub(crate) struct ConfigArgs {
+pub struct ConfigArgs {
     #[command(subcommand)]
     command: ConfigCommand,
 }
@@ -35,9 +37,12 @@ enum ConfigCommand {
     },
 }
 
-pub(crate) async fn run(args: ConfigArgs) -> Result<(), Failure> {
+pub async fn run<S: StateMachine>(
+    host: &ServerBuilder<S>,
+    args: ConfigArgs,
+) -> Result<(), Failure> {
     let ConfigCommand::Check { settings, format } = args.command;
-    let (config, origins) = settings.load()?;
+    let (config, origins) = host.load(settings)?;
     let mut all = Table::try_from(&config).context("the settings")?;
     if let (Some(_), Some(Value::Table(peers))) = (&config.peers.secret, all.get_mut("peers")) {
         peers.insert("secret".to_owned(), "<redacted>".into());
@@ -57,5 +62,5 @@ pub(crate) async fn run(args: ConfigArgs) -> Result<(), Failure> {
     for setting in config.without_effect(&origins) {
         note!("note: {setting}");
     }
-    serve::dry_run(&config).await
+    dry_run(&config).await
 }

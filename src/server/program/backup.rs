@@ -3,23 +3,26 @@
 use std::path::PathBuf;
 
 use clap::Args;
-use conveyor_raft::backup::{BackupLimits, Verified, verify_file};
-use conveyor_raft::node::recover::NewCluster;
-use conveyor_raft::quic::CredentialFiles;
-use conveyor_raft::{Credentials, RouterStateMachine, StateMachine};
 use serde_json::{Value, json};
 
-use crate::failure::{Context, Failure};
-use crate::output::{self, FormatArgs, count, say};
+use super::failure::{Context, Failure};
+use super::output::{self, FormatArgs, count, say};
+use crate::backup::{BackupLimits, Verified, verify_file};
+use crate::node::recover::NewCluster;
+use crate::quic::CredentialFiles;
+use crate::quic::Credentials;
+use crate::server::ServerBuilder;
+use crate::state_machine::StateMachine;
 
-type Backup = Verified<RouterStateMachine>;
+/// The sections of the router's state whose records are counted.
+const COUNTED: [&str; 4] = ["services", "sidecars", "pipelines", "groups"];
 
 /// Verify a backup file by restoring it into a temporary state.
 ///
 /// Needs no cluster. The exit code is 0 only if the file can be restored.
 #[derive(Debug, Args)]
 #[command(after_help = "Example:\n  conveyor-raft backup verify nightly-1.snapshot")]
-pub(super) struct FileArgs {
+pub struct FileArgs {
     /// Backup file
     file: PathBuf,
 
@@ -44,7 +47,7 @@ pub(super) struct FileArgs {
         --certs new-certs --node 1 --address 10.0.0.1:50052 \
         --client-endpoint https://10.0.0.1:50051\n\
         All steps: docs/backups.md")]
-pub(super) struct RestoreArgs {
+pub struct RestoreArgs {
     #[command(flatten)]
     file: FileArgs,
 
@@ -74,20 +77,23 @@ pub(super) struct RestoreArgs {
     dry_run: bool,
 }
 
-pub(super) fn verify(args: &FileArgs) -> Result<(), Failure> {
-    let backup = args.read()?;
+pub fn verify<S: StateMachine>(host: &ServerBuilder<S>, args: &FileArgs) -> Result<(), Failure> {
+    let backup = args.read(host)?;
     match args.format.json() {
-        true => say!("{}", output::json(&fields(&backup))?),
+        true => say!("{}", output::json(&fields(host, &backup))?),
         false => {
-            args.print(&backup);
+            args.print(host, &backup);
             say!("All checks passed.");
         }
     }
     Ok(())
 }
 
-pub(super) fn restore(args: &RestoreArgs) -> Result<(), Failure> {
-    let backup = args.file.read()?;
+pub fn restore<S: StateMachine>(
+    host: &ServerBuilder<S>,
+    args: &RestoreArgs,
+) -> Result<(), Failure> {
+    let backup = args.file.read(host)?;
     let credentials = Credentials::load(&CredentialFiles::in_dir(&args.certs, args.node))?;
     let new = NewCluster {
         peer_address: Some(args.address.clone()),
@@ -95,9 +101,9 @@ pub(super) fn restore(args: &RestoreArgs) -> Result<(), Failure> {
         ..NewCluster::new(credentials.cluster(), credentials.node())
     };
     backup.check(&args.data_dir, &new)?;
-    let mut fields = fields(&backup);
+    let mut fields = fields(host, &backup);
     if !args.file.format.json() {
-        args.file.print(&backup);
+        args.file.print(host, &backup);
     }
     let me = match args.dry_run {
         true => None,
@@ -125,17 +131,18 @@ pub(super) fn restore(args: &RestoreArgs) -> Result<(), Failure> {
 }
 
 impl FileArgs {
-    fn read(&self) -> Result<Backup, Failure> {
+    fn read<S: StateMachine>(&self, host: &ServerBuilder<S>) -> Result<Verified<S>, Failure> {
         let limits = BackupLimits {
             max_bytes: self.max_bytes,
             ..BackupLimits::default()
         };
-        let backup = verify_file(&self.file, RouterStateMachine::new(), limits);
+        let machine = host.machines.temporary(&std::env::temp_dir(), None)?;
+        let backup = verify_file(&self.file, machine, limits);
         backup.context(self.file.display())
     }
 
-    fn print(&self, backup: &Backup) {
-        let (info, view) = (&backup.info, backup.machine.view());
+    fn print<S: StateMachine>(&self, host: &ServerBuilder<S>, backup: &Verified<S>) {
+        let info = &backup.info;
         say!("{}", self.file.display());
         let size = count(backup.size);
         say!("  size        {size} bytes, {}", backup.compression);
@@ -143,17 +150,16 @@ impl FileArgs {
         say!("  log time    {}", output::time(info.time_us / 1000));
         say!("  digest      {:032x}", info.digest);
         say!("  cluster     {}", info.cluster);
-        say!("  services    {}", count(view.services.len() as u64));
-        say!("  sidecars    {}", count(view.sidecars.len() as u64));
-        say!("  pipelines   {}", count(view.pipelines.len() as u64));
-        say!("  groups      {}", count(view.groups.len() as u64));
+        for (section, records) in counts(host, backup) {
+            say!("  {section:<11} {}", count(records));
+        }
     }
 }
 
 /// What is printed as JSON.
-fn fields(backup: &Backup) -> Value {
-    let (info, view) = (&backup.info, backup.machine.view());
-    json!({
+fn fields<S: StateMachine>(host: &ServerBuilder<S>, backup: &Verified<S>) -> Value {
+    let info = &backup.info;
+    let mut fields = json!({
         "size_bytes": backup.size,
         "compression": backup.compression.to_string(),
         "commit_index": info.applied.index,
@@ -162,9 +168,17 @@ fn fields(backup: &Backup) -> Value {
         "digest": format!("{:032x}", info.digest),
         "cluster_id": info.cluster.to_string(),
         "feature_level": info.feature_level,
-        "services": view.services.len(),
-        "sidecars": view.sidecars.len(),
-        "pipelines": view.pipelines.len(),
-        "groups": view.groups.len(),
-    })
+    });
+    for (section, records) in counts(host, backup) {
+        fields[section] = records.into();
+    }
+    fields
+}
+
+fn counts<S: StateMachine>(
+    host: &ServerBuilder<S>,
+    backup: &Verified<S>,
+) -> impl Iterator<Item = (&'static str, u64)> {
+    let sections = COUNTED.into_iter().filter(|_| host.router.is_some());
+    sections.map(|it| (it, S::count_records(&backup.machine.view(), it)))
 }

@@ -4,24 +4,26 @@ use std::collections::BTreeMap;
 use std::ffi::OsString;
 use std::path::Path;
 
-use conveyor_raft::quic::Secret;
 use toml::Table;
-
-use crate::failure::{Context, Failure};
-use crate::input::read_text;
 
 use super::file::Config;
 use super::origins::{Origins, origin_of};
+use super::section::Section;
 use super::settings::{MISPLACED_SECRET, PREFIX, Settings, secret_key, unquoted};
 use super::{address, aliases, kubernetes};
+use crate::quic::Secret;
+use crate::server::program::failure::{Context, Failure};
+use crate::server::program::text::read_text;
 
-pub(crate) const SECRET_VARIABLE: &str = "CONVEYOR_RAFT_SECRET";
+/// The variable that holds the secret of a cluster.
+pub const SECRET_VARIABLE: &str = "CONVEYOR_RAFT_SECRET";
 
-/// Merges `file`, the variables `env` and `flags`, and checks the values.
+/// Merges `file`, the variables `env` and `flags`, and checks the values. The host gets its `sections`.
 pub(super) fn load(
     file: Option<&Path>,
     env: impl IntoIterator<Item = (OsString, OsString)>,
     flags: Vec<aliases::Setting>,
+    sections: &[Section],
 ) -> Result<(Config, Origins), Failure> {
     let (table, source) = match file {
         Some(path) => (read(path)?, path.display().to_string()),
@@ -56,9 +58,11 @@ pub(super) fn load(
         set.map_err(|why| Failure::new(format!("environment: {name}: {why}")))?;
     }
     for (section, key, value) in flags {
-        settings
-            .set(section, key, value, "a flag")
-            .map_err(Failure::new)?;
+        let set = settings.set(section, key, value, "a flag");
+        set.map_err(Failure::new)?;
+    }
+    for section in sections {
+        section.take(&mut settings, &source)?;
     }
     settings.drop_empty_addresses();
     kubernetes::fill(&mut settings, &pod, file.is_some()).map_err(Failure::new)?;
@@ -91,7 +95,7 @@ fn read(path: &Path) -> Result<Table, Failure> {
     if text.contains(Secret::PREFIX) {
         return Err(Failure::new(MISPLACED_SECRET)).context(path.display());
     }
-    crate::input::parse_toml(&text).context(path.display())
+    crate::server::program::text::parse_toml(&text).context(path.display())
 }
 
 fn is_own(name: &OsString) -> bool {

@@ -1,0 +1,125 @@
+//! The command line of a host.
+
+use std::ffi::OsString;
+use std::panic::resume_unwind;
+use std::path::Path;
+use std::process::ExitCode;
+
+use clap::{CommandFactory, FromArgMatches, Parser, Subcommand};
+
+use super::builder::ServerBuilder;
+use super::config::ServeArgs;
+use super::program::failure::Failure;
+use super::program::{backup, config_check, process, recover, serve};
+use crate::state_machine::StateMachine;
+
+/// Run a node of this service, or work on its files.
+#[derive(Parser)]
+#[command(
+    after_help = "The program conveyor-raft makes certificates, and manages the running cluster."
+)]
+struct Cli {
+    #[command(subcommand)]
+    command: Command,
+
+    #[command(flatten)]
+    log: process::LogArgs,
+}
+
+#[derive(Subcommand)]
+enum Command {
+    Serve(ServeArgs),
+    Config(config_check::ConfigArgs),
+    /// Verify and restore backup files.
+    #[command(subcommand)]
+    Backup(Backup),
+    Recover(recover::RecoverArgs),
+}
+
+#[derive(Subcommand)]
+enum Backup {
+    Verify(backup::FileArgs),
+    Restore(backup::RestoreArgs),
+}
+
+impl<S: StateMachine> ServerBuilder<S> {
+    /// Runs the command that the process's arguments name, and returns the exit code for `main`, as in the
+    /// [module's example](super). The commands are `serve`, `config check`, `backup verify`, `backup restore` and
+    /// `recover`, with the flags and the output of the `conveyor-raft` program. Without arguments it prints its help.
+    ///
+    /// It blocks, and has a runtime of its own. It logs to standard error, unless you have installed a subscriber. `serve`
+    /// also raises the limit of open files, stops on SIGTERM and Ctrl-C, and reloads on SIGHUP. To keep these things to
+    /// yourself, use [`start`](Self::start).
+    pub fn run(self) -> ExitCode {
+        self.run_with(std::env::args_os().skip(1))
+    }
+
+    /// As [`run`](Self::run), for a program that has further commands. `args` begin with the name of the command.
+    ///
+    /// ```no_run
+    /// # use {conveyor_raft::{RouterStateMachine, server::ServerBuilder}, std::process::ExitCode};
+    /// # fn example(builder: ServerBuilder<RouterStateMachine>, report: fn() -> ExitCode) -> ExitCode {
+    /// #[derive(clap::Parser)]
+    /// #[command(after_help = "Further commands: serve, config, backup, recover")]
+    /// enum Cli {
+    ///     Report,
+    ///     #[command(external_subcommand)]
+    ///     Node(Vec<std::ffi::OsString>),
+    /// }
+    ///
+    /// match <Cli as clap::Parser>::parse() {
+    ///     Cli::Report => report(),
+    ///     Cli::Node(args) => builder.run_with(args),
+    /// }
+    /// # }
+    /// ```
+    pub fn run_with(self, args: impl IntoIterator<Item = impl Into<OsString>>) -> ExitCode {
+        let (matches, cli) = match parse(args.into_iter().map(Into::into).collect()) {
+            Ok(parsed) => parsed,
+            Err(error) => {
+                let _ = error.print();
+                return ExitCode::from(error.exit_code() as u8);
+            }
+        };
+        let run = move || process::run(&matches, self.execute(cli));
+        if tokio::runtime::Handle::try_current().is_err() {
+            return run();
+        }
+        // A thread of one runtime cannot run another, and many hosts have an asynchronous `main`.
+        std::thread::spawn(run)
+            .join()
+            .unwrap_or_else(|panic| resume_unwind(panic))
+    }
+
+    async fn execute(self, Cli { command, log }: Cli) -> Result<(), Failure> {
+        match command {
+            Command::Serve(args) => serve::run(self, args, log.log).await,
+            Command::Config(args) => config_check::run(&self, args).await,
+            Command::Backup(Backup::Verify(args)) => backup::verify(&self, &args),
+            Command::Backup(Backup::Restore(args)) => backup::restore(&self, &args),
+            Command::Recover(args) => recover::run(&self, args),
+        }
+    }
+}
+
+fn parse(mut args: Vec<OsString>) -> Result<(clap::ArgMatches, Cli), clap::Error> {
+    if args.is_empty() {
+        args.push("help".into());
+    }
+    let program = std::env::args_os().next().unwrap_or_default();
+    let name = Path::new(&program).file_name().unwrap_or_default();
+    let command = with_examples_of(&name.to_string_lossy(), Cli::command());
+    let matches = command.try_get_matches_from([program].into_iter().chain(args))?;
+    Cli::from_arg_matches(&matches).map(|cli| (matches, cli))
+}
+
+/// Names the host in the examples of its commands, since `conveyor-raft` cannot read the host's state.
+fn with_examples_of(host: &str, mut command: clap::Command) -> clap::Command {
+    if let Some(mut text) = command.get_after_help().map(ToString::to_string) {
+        for name in ["config", "backup", "recover"] {
+            text = text.replace(&format!("conveyor-raft {name}"), &format!("{host} {name}"));
+        }
+        command = command.after_help(text);
+    }
+    command.mut_subcommands(|it| with_examples_of(host, it))
+}

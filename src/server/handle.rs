@@ -1,0 +1,197 @@
+//! [`Server`]: the handle of a server that runs on the host's runtime.
+
+use std::fmt;
+use std::sync::Arc;
+
+use tokio::sync::{mpsc, oneshot, watch};
+
+use super::builder::ServerBuilder;
+use super::certificates::Certificates;
+use super::config::{Config, Origins, ServeArgs};
+use super::program::failure::Failure;
+use super::reload;
+use super::start::node_id;
+use super::supervisor::{Phase, Supervisor};
+use crate::labels::label_cluster;
+use crate::node::RaftNode;
+use crate::state_machine::StateMachine;
+
+/// Why a server did not start, did not reload, or has ended. Its text is one line for an operator.
+#[derive(Clone, Debug, thiserror::Error)]
+#[error("{0}")]
+#[non_exhaustive]
+pub struct ServerError(Failure);
+
+fn has_stopped() -> ServerError {
+    ServerError(Failure::new("the server has stopped"))
+}
+
+/// A running server, from [`ServerBuilder::start`], which has an example. Clones share the server. Dropping the last one
+/// stops it in the background.
+#[must_use = "the server stops when its handle is dropped"]
+pub struct Server<S: StateMachine> {
+    phase: watch::Receiver<Phase<S>>,
+    stop: watch::Sender<()>,
+    reloads: mpsc::Sender<reload::Request>,
+}
+
+impl<S: StateMachine> Clone for Server<S> {
+    fn clone(&self) -> Self {
+        Self {
+            phase: self.phase.clone(),
+            stop: self.stop.clone(),
+            reloads: self.reloads.clone(),
+        }
+    }
+}
+
+impl<S: StateMachine> fmt::Debug for Server<S> {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("Server").finish_non_exhaustive()
+    }
+}
+
+impl<S: StateMachine> ServerBuilder<S> {
+    /// Starts the server on the caller's runtime, and returns once it listens. The cluster may have no leader yet.
+    ///
+    /// The process stays yours: this installs no signal handler, subscriber or recorder, changes no limit, and never
+    /// exits. The settings of `[log]` therefore have no effect. Variables apply to every server of the process.
+    ///
+    /// ```no_run
+    /// # async fn example(builder: conveyor_raft::server::ServerBuilder<conveyor_raft::RouterStateMachine>)
+    /// # -> Result<(), Box<dyn std::error::Error>> {
+    /// use tokio::signal::unix::{SignalKind, signal};
+    ///
+    /// let (mut terminate, mut hangup) = (signal(SignalKind::terminate())?, signal(SignalKind::hangup())?);
+    /// let server = builder.settings_file("shop.toml").start().await?;
+    /// println!("node {} is up", server.node().await?.id());
+    /// loop {
+    ///     tokio::select! {
+    ///         _ = hangup.recv() => println!("reloaded: {:?}", server.reload().await),
+    ///         _ = terminate.recv() => break server.stop().await?,
+    ///         ended = server.wait() => break ended?,
+    ///     }
+    /// }
+    /// # Ok(()) }
+    /// ```
+    ///
+    /// # Errors
+    /// If a setting, a certificate, a directory or an address cannot be used.
+    pub async fn start(self) -> Result<Server<S>, ServerError> {
+        let loaded = self.load(ServeArgs::without_flags());
+        let server = loaded.and_then(|(config, origins)| Server::spawn(self, config, &origins));
+        let server = server.map_err(ServerError)?;
+        server.node().await?;
+        Ok(server)
+    }
+}
+
+impl<S: StateMachine> Server<S> {
+    pub(super) fn spawn(
+        host: ServerBuilder<S>,
+        config: Config,
+        origins: &Origins,
+    ) -> Result<Self, Failure> {
+        let certificates = Certificates::new(&config, node_id(&config)?)?;
+        let cluster = certificates.peers()?.cluster();
+        if let Some(name) = &host.label {
+            label_cluster(cluster, name);
+        }
+        for setting in config.without_effect(origins) {
+            tracing::warn!("{setting}");
+        }
+        let (publish, phase) = watch::channel(Phase::Starting);
+        let (stop, stopped) = watch::channel(());
+        let (reloads, requests) = mpsc::channel(1);
+        let supervisor = Supervisor {
+            host: Arc::new(host),
+            config,
+            certificates,
+            phase: publish.clone(),
+            stop: stopped,
+            reloads: requests,
+        };
+        let running = tokio::spawn(supervisor.run());
+        // A second task, so that a panic in a function of the host is reported too.
+        tokio::spawn(async move {
+            let ended = running.await.unwrap_or_else(|panic| Err(panic.into()));
+            publish.send_replace(Phase::Ended(ended));
+        });
+        Ok(Self {
+            phase,
+            stop,
+            reloads,
+        })
+    }
+
+    /// Returns the current node. The server replaces its node after a restore and after a skipped entry, and this call
+    /// then waits for the new one. So ask again for each piece of work, instead of keeping the node.
+    ///
+    /// # Errors
+    /// If the server has stopped or failed.
+    pub async fn node(&self) -> Result<RaftNode<S>, ServerError> {
+        self.until(|phase| match phase {
+            Phase::Starting | Phase::Changing => None,
+            Phase::Running(node) => Some(Ok(node.clone())),
+            Phase::Ended(Ok(())) => Some(Err(has_stopped())),
+            Phase::Ended(Err(why)) => Some(Err(ServerError(why.clone()))),
+        })
+        .await
+    }
+
+    /// Loads secrets, certificates and revocation lists at once, as SIGHUP does for [`ServerBuilder::run`]. The server
+    /// also notices changed files by itself, within a few seconds. The settings are not read again.
+    ///
+    /// # Errors
+    /// If the server has ended, or if files were refused. The listener that they are for then keeps the old ones.
+    pub async fn reload(&self) -> Result<(), ServerError> {
+        let (request, answer) = oneshot::channel();
+        self.reloads
+            .send(request)
+            .await
+            .map_err(|_| has_stopped())?;
+        answer
+            .await
+            .map_err(|_| has_stopped())?
+            .map_err(ServerError)
+    }
+
+    /// Transfers leadership, lets running calls finish, and closes the node. Its directory and ports are then free.
+    ///
+    /// # Errors
+    /// If the server had failed, or its disk or state machine hangs.
+    pub async fn stop(&self) -> Result<(), ServerError> {
+        self.stop.send_replace(());
+        self.wait().await
+    }
+
+    /// Waits until the server has failed or was stopped.
+    ///
+    /// # Errors
+    /// The failure. End the process then, or start a new server.
+    pub async fn wait(&self) -> Result<(), ServerError> {
+        self.until(|phase| match phase {
+            Phase::Ended(ended) => Some(ended.clone().map_err(ServerError)),
+            _ => None,
+        })
+        .await
+    }
+
+    pub(super) fn is_starting(&self) -> bool {
+        matches!(*self.phase.borrow(), Phase::Starting)
+    }
+
+    async fn until<T>(
+        &self,
+        result: impl Fn(&Phase<S>) -> Option<Result<T, ServerError>>,
+    ) -> Result<T, ServerError> {
+        let mut phase = self.phase.clone();
+        loop {
+            if let Some(result) = result(&phase.borrow_and_update()) {
+                return result;
+            }
+            // The channel closes early if the server's runtime is shut down.
+            phase.changed().await.map_err(|_| has_stopped())?;
+        }
+    }
+}

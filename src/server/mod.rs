@@ -1,0 +1,47 @@
+//! Runs a node as `conveyor-raft serve` does, for Conveyor's router or for your own state machine.
+//!
+//! Your program, the *host*, gets the same settings file and variables (`docs/configuration.md`), identity in
+//! Kubernetes, TLS, reload of certificates, probes, metrics, automatic backups and graceful stop. This is a whole service:
+//!
+//! ```no_run
+//! use conveyor_raft::{ApplyContext, InMemory, SerdeStateMachine, server::ServerBuilder};
+//!
+//! #[derive(Clone, Default, serde::Serialize, serde::Deserialize)]
+//! struct Total(u64);
+//!
+//! impl SerdeStateMachine for Total {
+//!     type Command = u64;
+//!     type Response = ();
+//!
+//!     fn apply(&mut self, _: &ApplyContext, amount: u64) {
+//!         self.0 = self.0.saturating_add(amount);
+//!     }
+//! }
+//!
+//! fn main() -> std::process::ExitCode {
+//!     ServerBuilder::new(InMemory::<Total>::default)
+//!         .queries(|total, _| Ok(total.0.to_string().into_bytes()))
+//!         .run()
+//! }
+//! ```
+//!
+//! [`ServerBuilder::run`] takes over the process, and gives it the commands `serve`, `config check`, `backup verify`,
+//! `backup restore` and `recover`. [`ServerBuilder::start`] only starts a [`Server`] on your runtime.
+
+mod builder;
+mod certificates;
+mod command_line;
+mod config;
+mod edge_options;
+mod handle;
+mod machines;
+mod metrics;
+mod preflight;
+#[doc(hidden)]
+pub mod program;
+mod reload;
+mod start;
+mod supervisor;
+
+pub use builder::ServerBuilder;
+pub use handle::{Server, ServerError};

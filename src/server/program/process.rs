@@ -1,0 +1,50 @@
+//! The runtime, the log and the exit code of a command.
+
+use std::process::ExitCode;
+
+use clap::{ArgMatches, Args};
+
+use super::failure::{Context, Failure};
+use super::logging::{self, Format};
+use super::output;
+
+// A doc comment here would become the help of the program.
+#[derive(Debug, Args)]
+pub struct LogArgs {
+    /// Log filter for standard error: error, warn, info, debug, or by module, such as
+    /// `warn,conveyor_raft::node=debug`
+    #[arg(long, global = true, value_name = "FILTER", env = "CONVEYOR_RAFT_LOG")]
+    pub log: Option<String>,
+}
+
+/// Runs the command that was parsed from `matches` on a runtime of its own, and prints its error.
+pub fn run(matches: &ArgMatches, command: impl Future<Output = Result<(), Failure>>) -> ExitCode {
+    let _flush = logging::FlushOnDrop;
+    output::choose_format(matches);
+    match block_on(matches, command).and_then(|()| output::finish()) {
+        Ok(()) => ExitCode::SUCCESS,
+        Err(failure) => {
+            logging::print_error(&failure);
+            ExitCode::from(failure.exit() as u8)
+        }
+    }
+}
+
+fn block_on(
+    matches: &ArgMatches,
+    command: impl Future<Output = Result<(), Failure>>,
+) -> Result<(), Failure> {
+    // The settings of `serve` may have the filter and the format.
+    if matches.subcommand_name() != Some("serve") {
+        let filter = matches.get_one("log").map_or("error", String::as_str);
+        logging::init(logging::filter(filter)?, Format::Text)?;
+    }
+    let runtime = tokio::runtime::Builder::new_multi_thread()
+        .enable_all()
+        .build()
+        .context("cannot start the runtime")?;
+    let result = runtime.block_on(command);
+    // A host name may still be being resolved, which cannot be cancelled.
+    runtime.shutdown_background();
+    result
+}

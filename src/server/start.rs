@@ -1,0 +1,198 @@
+//! Checks the settings, and starts a node and its edge from them.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use super::builder::ServerBuilder;
+use super::certificates::Certificates;
+use super::config::{Config, resolve};
+use super::program::failure::{Context, Failure};
+use super::program::logging;
+use super::{edge_options, preflight};
+use crate::backup::{Waiting, replace_blank};
+use crate::config::{Cluster, RaftConfig};
+use crate::grpc::{Edge, EdgeBuilder, EdgeOptions};
+use crate::node::{NodeBuilder, RaftNode};
+use crate::quic::Credentials;
+use crate::state_machine::StateMachine;
+use crate::wal::{LogIdentity, LogOptions, check_directory};
+
+/// Closing waits for the disk and the state machine, for this long at most.
+pub(super) const CLOSE_TIMEOUT: Duration = Duration::from_secs(5);
+
+/// The settings as the library takes them.
+struct Checked {
+    raft: RaftConfig,
+    cluster: Cluster,
+    edge: EdgeOptions,
+}
+
+/// Checks everything that can be checked before anything is opened.
+async fn check(config: &Config) -> Result<Checked, Failure> {
+    let id = node_id(config)?;
+    let certificates = Certificates::new(config, id)?;
+    let cluster = cluster(config, id, certificates.peers()?).await?;
+    cluster.validate(id)?;
+    let raft = RaftConfig {
+        node_id: id,
+        election_timeout_min_ms: config.raft.election_timeout_min_ms,
+        election_timeout_max_ms: config.raft.election_timeout_max_ms,
+        heartbeat_interval_ms: config.raft.heartbeat_interval_ms,
+    };
+    raft.validate().context("[raft]")?;
+    config.snapshots.validate().context("[snapshots]")?;
+    log_options(config).validate().context("[wal]")?;
+    config.limits.budgets().validate().context("[limits]")?;
+    logging::filter(&config.log.filter).context("[log] filter")?;
+    if let Some(address) = &config.metrics.listen {
+        resolve("[metrics] listen", address).await?;
+    }
+    Ok(Checked {
+        raft,
+        cluster,
+        edge: edge_options::options(config, certificates.edge()?).await?,
+    })
+}
+
+/// Also checks what `serve` finds out by opening its directories and listeners.
+pub(crate) async fn dry_run(config: &Config) -> Result<(), Failure> {
+    let node = check(config).await?.raft.node_id;
+    let cluster = Certificates::new(config, node)?.peers()?.cluster();
+    let identity = LogIdentity { cluster, node };
+    check_directory(&config.node.data_dir, identity, &log_options(config))?;
+    preflight::check(config).await
+}
+
+/// `opened` is called when the log is applied, before any client is served.
+pub(super) async fn start<S: StateMachine>(
+    host: &ServerBuilder<S>,
+    config: &Config,
+    opened: impl FnOnce(),
+) -> Result<(RaftNode<S>, Edge), Failure> {
+    let Checked {
+        raft,
+        cluster,
+        edge: mut options,
+    } = check(config).await?;
+    let id = raft.node_id;
+    let listener = edge_options::listen(&config.edge.listen).await?;
+    let operators = edge_options::operator_socket(config)?;
+    #[cfg(feature = "conveyor")]
+    let backups = edge_options::backup_listener(config).await?;
+    let endpoint = edge_options::endpoint(config, &listener.address()?);
+    if endpoint.is_empty() {
+        tracing::warn!(
+            "followers cannot tell clients the address of this node: set [edge] advertise"
+        );
+    }
+    let builder = (host.node_options)(node_builder(config, raft));
+    let machine = open(host, config).await?;
+    let node = builder
+        .start(machine, cluster.client_endpoint(&endpoint))
+        .await?;
+    opened();
+    if let Some(backup) = &mut options.backup {
+        let listening = node.peer_address().to_string();
+        backup.waiting = Some(Waiting {
+            data_dir: config.node.data_dir.clone(),
+            peer_address: config.peers.advertise.clone().unwrap_or(listening),
+            client_endpoint: endpoint.clone(),
+        });
+    }
+    let edge = EdgeBuilder::new(options)
+        .plaintext_anywhere(config.edge.allow_plaintext_anywhere)
+        .max_connection_age(config.edge.max_connection_age_s.map(Duration::from_secs))
+        .operator_pods(config.peers.in_operator_pod())
+        .operator_socket(operators);
+    #[cfg(feature = "conveyor")]
+    let edge = edge.plaintext_backups(backups);
+    let edge = match host.serve(edge, &node, listener, config) {
+        Ok(edge) => edge,
+        Err(error) => {
+            // Frees the directory and the port for the host's next attempt.
+            let _ = tokio::time::timeout(CLOSE_TIMEOUT, node.shutdown()).await;
+            return Err(error.into());
+        }
+    };
+    tracing::info!(
+        node_id = id,
+        cluster = %node.status().cluster,
+        peers = %node.peer_address(),
+        clients = %edge.address(),
+        %endpoint,
+        "node is up"
+    );
+    Ok((node, edge))
+}
+
+/// Puts a restored data directory in place, and makes the state machine. Both may block.
+async fn open<S: StateMachine>(host: &ServerBuilder<S>, config: &Config) -> Result<S, Failure> {
+    let (machines, dir) = (Arc::clone(&host.machines), config.node.data_dir.clone());
+    let span = tracing::Span::current();
+    let open = move || {
+        if replace_blank(&dir)? {
+            tracing::info!("the data directory was replaced by the restored one");
+        }
+        Ok(machines.of_node(&dir)?)
+    };
+    tokio::task::spawn_blocking(move || span.in_scope(open)).await?
+}
+
+fn node_builder(config: &Config, raft: RaftConfig) -> NodeBuilder {
+    let mut builder = RaftNode::builder(raft);
+    if let Some(ppm) = config.raft.lease_drift_ppm {
+        builder = builder.lease_reads(ppm);
+    }
+    builder
+        .log(log_options(config))
+        .snapshots(config.snapshots.clone())
+        .auto_join(config.node.auto_join)
+        .hold_upgrades(config.node.hold_upgrades)
+        .separate_driver(config.node.separate_driver)
+        .budgets(config.limits.budgets())
+}
+
+fn log_options(config: &Config) -> LogOptions {
+    let defaults = LogOptions::default();
+    LogOptions {
+        segment_bytes: config.wal.segment_bytes.unwrap_or(defaults.segment_bytes),
+        allow_unsupported_fs: config.wal.allow_unsupported_fs,
+        ..defaults
+    }
+}
+
+async fn cluster(config: &Config, id: u64, credentials: Credentials) -> Result<Cluster, Failure> {
+    let peers = &config.peers;
+    let dir = &config.node.data_dir;
+    let listen = resolve("[peers] listen", &peers.listen).await?;
+    let others = peers.list.iter().filter(|peer| peer.id != id);
+    let others = others.map(|peer| (peer.id, peer.addr.clone()));
+    // A listener on all addresses has none that others could dial; the list may name this node.
+    let own = peers
+        .list
+        .iter()
+        .find(|peer| peer.id == id && listen.ip().is_unspecified());
+    let advertise = peers.advertise.as_ref().or(own.map(|peer| &peer.addr));
+    let cluster = match (peers.single, peers.list.is_empty(), peers.join) {
+        (true, true, false) => Cluster::single(dir, credentials).listen(listen),
+        (true, ..) => {
+            return Err(Failure::new(
+                "[peers] single = true contradicts [peers] list and join: drop one of them",
+            ));
+        }
+        (false, _, true) => Cluster::joining(dir, credentials, listen, others),
+        (false, _, false) => Cluster::new(dir, credentials, listen, others),
+    };
+    let cluster = cluster.strict_expiry(peers.strict_expiry);
+    let cluster = cluster.congestion_control(peers.congestion_control);
+    Ok(match advertise {
+        Some(address) => cluster.advertise(address),
+        None => cluster,
+    })
+}
+
+pub(super) fn node_id(config: &Config) -> Result<u64, Failure> {
+    let host = rustix::system::uname();
+    let id = config.node.id.resolve(&host.nodename().to_string_lossy());
+    id.map_err(Failure::new)
+}

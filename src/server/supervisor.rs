@@ -1,0 +1,149 @@
+//! The task that owns a node and its edge: it reloads, restarts and closes them.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use tokio::net::TcpListener;
+use tokio::sync::{mpsc, watch};
+
+use super::builder::ServerBuilder;
+use super::certificates::Certificates;
+use super::config::Config;
+use super::program::failure::Failure;
+use super::reload::Seen;
+use super::start::{CLOSE_TIMEOUT, start};
+use super::{metrics, reload};
+use crate::grpc::Edge;
+use crate::node::RaftNode;
+use crate::state_machine::StateMachine;
+
+/// How often the status of the node is checked for a failure.
+const STATUS_INTERVAL: Duration = Duration::from_millis(200);
+/// How often a leaving leader checks whether any peer is left.
+const PEERS_INTERVAL: Duration = Duration::from_millis(20);
+const CLOSE_TIMED_OUT: &str = "the node did not close within 5 s, since its disk or its state machine hangs; \
+                               acknowledged commands are in the log";
+
+/// What the handle sees.
+pub(super) enum Phase<S: StateMachine> {
+    /// The log is being opened and applied, which may take long.
+    Starting,
+    /// The node is open, but is about to serve or to close.
+    Changing,
+    Running(RaftNode<S>),
+    Ended(Result<(), Failure>),
+}
+
+/// Why the node is closed.
+enum End {
+    Stopped,
+    /// A backup was restored: the node restarts as the first member of a new cluster.
+    Restored,
+    /// The cluster skips the entry at which the state machine had stopped: the node restarts without it.
+    Skipped,
+}
+
+pub(super) struct Supervisor<S: StateMachine> {
+    pub(super) host: Arc<ServerBuilder<S>>,
+    pub(super) config: Config,
+    pub(super) certificates: Certificates,
+    pub(super) phase: watch::Sender<Phase<S>>,
+    /// Changes when the handle stops the server, and closes when it is dropped.
+    pub(super) stop: watch::Receiver<()>,
+    pub(super) reloads: mpsc::Receiver<reload::Request>,
+}
+
+impl<S: StateMachine> Supervisor<S> {
+    /// Runs one node after the other, until the server is stopped or fails.
+    pub(super) async fn run(mut self) -> Result<(), Failure> {
+        let listener = metrics::listen(&self.config).await?;
+        loop {
+            self.phase.send_replace(Phase::Starting);
+            // Read before use: a change in between is then noticed by the reload.
+            let seen = Seen::now(&self.certificates);
+            let opened = || drop(self.phase.send_replace(Phase::Changing));
+            // A stop waits for the start, whose thread would otherwise keep the directory locked.
+            let (node, edge) = start(&self.host, &self.config, opened).await?;
+            self.phase.send_replace(Phase::Running(node.clone()));
+            match self.serve(node, edge, seen, listener.as_ref()).await? {
+                End::Stopped => return Ok(()),
+                End::Restored => {}
+                End::Skipped => {
+                    tracing::info!("restarting without the entry that the cluster skips")
+                }
+            }
+        }
+    }
+
+    /// Returns when the node is closed. Probes are answered until then.
+    async fn serve(
+        &mut self,
+        node: RaftNode<S>,
+        edge: Edge,
+        seen: Seen,
+        listener: Option<&TcpListener>,
+    ) -> Result<End, Failure> {
+        let probes = metrics::serve(listener, &self.host, &node, edge.probe());
+        let life = async {
+            let ended = tokio::select! {
+                _ = self.stop.changed() => Ok(End::Stopped),
+                ended = ended(&node) => ended,
+                _ = edge.restored() => Ok(End::Restored),
+                never = reload::run(&self.certificates, seen, &mut self.reloads, &node, &edge) => match never {},
+            };
+            match ended {
+                Ok(End::Stopped) => leave(&node).await,
+                _ => drop(self.phase.send_replace(Phase::Changing)),
+            }
+            // Calls end before the log closes.
+            edge.shutdown().await;
+            let closed = tokio::time::timeout(CLOSE_TIMEOUT, node.shutdown()).await;
+            let ended = ended?;
+            closed.map_err(|_| Failure::new(CLOSE_TIMED_OUT))?;
+            Ok(ended)
+        };
+        tokio::select! {
+            ended = life => ended,
+            never = probes => match never {},
+        }
+    }
+}
+
+/// Transfers leadership, so that clients find a leader when this node is gone.
+async fn leave<S: StateMachine>(node: &RaftNode<S>) {
+    // If all nodes stop together, the successor ends before it is elected.
+    let alone = async {
+        while !node.transport_stats().is_empty() {
+            tokio::time::sleep(PEERS_INTERVAL).await;
+        }
+    };
+    let left = tokio::select! {
+        biased;
+        left = node.leave() => left,
+        () = alone => return tracing::info!("no peer is connected to take over leadership"),
+    };
+    match left {
+        Ok(Some(to)) => tracing::info!(to, "another leads"),
+        Ok(None) => {}
+        Err(error) => tracing::info!(%error, "no other node took over leadership"),
+    }
+}
+
+/// Waits until the node ends by itself. A stopped state machine does not end it: the log continues, and the
+/// cluster may need this node's vote to skip the entry.
+async fn ended<S: StateMachine>(node: &RaftNode<S>) -> Result<End, Failure> {
+    loop {
+        let status = node.status();
+        if status.to_restart {
+            return Ok(End::Skipped);
+        }
+        if let (Some(why), None) = (status.failure, status.stopped_at) {
+            return Err(Failure::new(format!("the replica has failed: {why}")));
+        }
+        // The host has shut the node itself down.
+        if status.stopping {
+            return Ok(End::Stopped);
+        }
+        tokio::time::sleep(STATUS_INTERVAL).await;
+    }
+}

@@ -1,0 +1,216 @@
+//! The examples that use the module `server`, as processes.
+
+#[path = "../../examples/service.rs"]
+#[allow(dead_code, reason = "the test is only its client")]
+mod service;
+
+use std::fs;
+use std::process::{Command, Output};
+
+use conveyor_raft::client::{Client, ClientOptions};
+use conveyor_raft::{InMemory, ReadConsistency};
+
+use crate::common::processes::{BINARY, HOST_VARIABLE, Running, Site, stderr, stdout};
+use crate::common::{self, files_of};
+use crate::support::metrics::until;
+
+fn cargo(args: &str) -> Command {
+    let mut cargo = Command::new(env!("CARGO"));
+    cargo.arg("--offline").args(args.split(' '));
+    // Build scripts watch the variables that describe this package, and would run again.
+    for (name, _) in std::env::vars() {
+        if name.starts_with("CARGO_PKG_") || name.starts_with("CARGO_MANIFEST_") {
+            cargo.env_remove(name);
+        }
+    }
+    cargo
+}
+
+fn succeeded(output: std::io::Result<Output>) -> String {
+    let output = output.expect("it starts");
+    assert!(
+        output.status.success(),
+        "{}{}",
+        stdout(&output),
+        stderr(&output)
+    );
+    stdout(&output)
+}
+
+/// Builds an example, and returns its path.
+fn example(name: &str) -> String {
+    let built = succeeded(
+        cargo("build --message-format json --example")
+            .arg(name)
+            .output(),
+    );
+    let path = built.lines().rev().find_map(|line| {
+        let message: serde_json::Value = serde_json::from_str(line).ok()?;
+        message["executable"].as_str().map(str::to_owned)
+    });
+    path.expect("a program")
+}
+
+#[test]
+fn the_programs_tests_of_pods_reload_shutdown_and_restore_pass_with_the_router_example() {
+    let modules = [
+        "pods::",
+        "certs::",
+        "shutdown::",
+        "backup::",
+        "lost_quorum::",
+    ];
+    let mut tests = cargo("test --test serve --");
+    tests.args(modules).env(HOST_VARIABLE, example("router"));
+    let ran = succeeded(tests.output());
+    assert!(modules.iter().all(|it| ran.contains(it)), "{ran}");
+}
+
+/// The clusters of one example, which follow each other at the same addresses.
+struct Service {
+    site: Site,
+    program: String,
+}
+
+impl Service {
+    fn new(name: &str) -> Self {
+        let (program, site) = (example(name), Site::new(3));
+        Self { site, program }
+    }
+
+    fn command(&self, program: &str, args: &str) -> Command {
+        let mut command = Command::new(program);
+        command.args(args.split(' ')).current_dir(&self.site.dir);
+        command
+    }
+
+    fn own(&self, args: &str) -> String {
+        succeeded(self.command(&self.program, args).output())
+    }
+
+    /// Repeats a command of `conveyor-raft` until it succeeds.
+    fn operate(&self, args: &str) {
+        until(args, || {
+            let output = self.command(BINARY, args).output().expect("it starts");
+            eprint!("{}", stderr(&output));
+            output.status.success().then_some(())
+        });
+    }
+
+    fn address(&self, node: u64) -> String {
+        format!("127.0.0.1:{}", self.site.ports[node as usize - 1].0)
+    }
+
+    fn endpoint(&self, node: u64) -> String {
+        format!("unix:{}/{node}.sock", self.site.dir.path().display())
+    }
+
+    /// Starts three nodes. With `join`, the first has a directory already, and adds the others.
+    fn start(&self, cluster: &str, join: bool) -> [Running; 3] {
+        let list = [1, 2, 3].map(|id| format!("{{ id = {id}, addr = '{}' }}", self.address(id)));
+        let nodes = [1, 2, 3].map(|node| {
+            let (list, listen) = (list.join(", "), self.address(node));
+            let settings = format!(
+                "node = {{ id = {node}, data_dir = '{cluster}-{node}' }}
+                 peers = {{ cluster = '{cluster}', secret_file = 'secret', listen = '{listen}', list = [{list}], join = {join} }}
+                 edge = {{ listen = 'unix:{node}.sock', plaintext = 'unix', plaintext_role = 'operator' }}
+                 wal = {{ segment_bytes = 8388608, allow_unsupported_fs = true }}
+                 backup.dir = 'backups-{node}'"
+            );
+            fs::write(self.site.config(node), settings).expect("written");
+            self.own(&format!("config check -c node-{node}.toml"));
+            let mut serve = self.command(&self.program, &format!("serve -c node-{node}.toml"));
+            self.site.spawn(&mut serve, node)
+        });
+        for node in 1..=3 {
+            if join && node > 1 {
+                self.operate(&format!("members add {node} --wait -e unix:1.sock"));
+            }
+            self.operate(&format!("health -e unix:{node}.sock"));
+        }
+        nodes
+    }
+
+    /// `write` stores a word, and `holds` tells whether a node has it.
+    fn survives_disasters(&self, write: impl Fn(&str), holds: impl Fn(u64, &str) -> bool) {
+        let words = |node| ["early", "late", "restored"].map(|word| holds(node, word));
+        self.operate("certs secret --out secret");
+        for name in ["copy", "rescued"] {
+            self.operate(&format!(
+                "certs add --dir {name} --cluster {name} --node 1 --secret-file secret"
+            ));
+        }
+        let nodes = self.start("shop", false);
+        write("early");
+        assert_eq!(words(2), [true, false, false]);
+        self.operate("backup create nightly -e unix:2.sock");
+        self.operate("backup fetch nightly --out nightly -e unix:2.sock");
+        write("late");
+        assert!(nodes.into_iter().all(|it| it.terminate().success()));
+
+        let verified = self.own("backup verify nightly");
+        assert!(verified.contains("passed") && !verified.contains("sidecars"));
+        let (address, endpoint) = (self.address(1), self.endpoint(1));
+        self.own(&format!("backup restore nightly --data-dir copy-1 --certs copy --node 1 --address {address} --client-endpoint {endpoint}"));
+        self.own("recover copy-1 --dry-run");
+        let nodes = self.start("copy", true);
+        write("restored");
+        assert_eq!([1, 3].map(words), [[true, false, true]; 2]);
+        drop(nodes);
+
+        let store = self.site.path("copy-1/store");
+        let stored = || store.exists().then(|| files_of(&store));
+        let before = stored();
+        self.own("recover copy-1 --into rescued-1 --certs rescued --yes");
+        assert!(stored() == before, "the old store is only read");
+        let _nodes = self.start("rescued", true);
+        assert_eq!(words(3), [true, false, true]);
+        write("late");
+        assert_eq!(words(2), [true; 3]);
+    }
+}
+
+#[test]
+fn a_serde_service_is_backed_up_restored_and_recovered_by_commands() {
+    let service = Service::new("service");
+    let _turn = common::real_time_turn();
+    let runtime = tokio::runtime::Runtime::new().expect("a runtime");
+    let _inside = runtime.enter();
+    let client =
+        |node| Client::new(ClientOptions::new([service.endpoint(node)], None)).expect("a client");
+    service.survives_disasters(
+        |word| {
+            let command = (word.to_owned(), "stored".to_owned());
+            let done = runtime.block_on(client(1).propose_to::<InMemory<service::Map>>(&command));
+            done.expect("applied");
+        },
+        |node, word| {
+            let read = runtime.block_on(client(node).query(word, ReadConsistency::Linearizable));
+            read.expect("answered").answer == b"stored"
+        },
+    );
+}
+
+#[test]
+fn a_store_on_disk_is_backed_up_restored_and_recovered_by_commands() {
+    let service = Service::new("sqlite");
+    let _turn = common::real_time_turn();
+    let sql = |args: &str, sql: &str| {
+        succeeded(service.command(&service.program, args).arg(sql).output())
+    };
+    service.survives_disasters(
+        |word| {
+            drop(sql(
+                "write unix:1.sock",
+                &format!("CREATE TABLE {word} (a)"),
+            ))
+        },
+        |node, word| {
+            sql(
+                &format!("read unix:{node}.sock"),
+                "SELECT name FROM sqlite_schema",
+            )
+            .contains(word)
+        },
+    );
+}
