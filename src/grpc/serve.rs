@@ -15,6 +15,7 @@ use tonic::service::interceptor::InterceptedService;
 use tonic::service::{Interceptor, Routes};
 use tonic::{Request, Status};
 use tonic_reflection::server::Builder as Reflection;
+use tracing::Instrument;
 
 use crate::config::limits::MAX_QUESTIONS;
 use crate::node::RaftNode;
@@ -172,6 +173,7 @@ impl<S: StateMachine> Prepared<S> {
             connections,
             serve,
         );
+        let accepting = accepting.instrument(self.intake.node.labels().span());
         self.edge.accepting.push(tokio::spawn(accepting));
     }
 
@@ -414,7 +416,7 @@ impl EdgeBuilder {
         let go_away = GoAway::new(node.labels(), self.max_connection_age);
         let (health, reporting) =
             health::start(node, trust.clone(), names, go_away.clone(), &closing);
-        let mut helpers = background(trust.clone(), backup.clone());
+        let mut helpers = background(trust.clone(), backup.clone(), node.labels().span());
         helpers.push(reporting);
         let mut ports = vec![Port {
             listener,
@@ -529,9 +531,11 @@ fn reflect(
 fn background<S: StateMachine>(
     trust: Option<Arc<Trust>>,
     backup: Option<BackupServiceImpl<S>>,
+    span: tracing::Span,
 ) -> Vec<AbortHandle> {
-    let trust = trust.map(|trust| tokio::spawn(async move { trust.watch_expiry().await }));
-    let backup = backup.map(|backup| tokio::spawn(backup.run()));
+    let trust = trust.map(|trust| async move { trust.watch_expiry().await });
+    let trust = trust.map(|watch| tokio::spawn(watch.instrument(span.clone())));
+    let backup = backup.map(|backup| tokio::spawn(backup.run().instrument(span)));
     let running = trust.into_iter().chain(backup);
     running.map(|task| task.abort_handle()).collect()
 }

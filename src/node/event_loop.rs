@@ -52,6 +52,7 @@ pub(super) fn start<S: StateMachine, M: Medium, N: RaftNetwork>(
     };
     let name = format!("raft-{}-driver", shared.me.node);
     std::thread::Builder::new().name(name).spawn(move || {
+        let _cluster = shared.labels().span().entered();
         let event_loop = EventLoop {
             driver: driver(),
             shared: Arc::clone(&shared),

@@ -142,7 +142,8 @@ impl RaftTransport {
         let epochs = Random::new(random_epoch()?);
         let work = {
             let shared = Arc::clone(&shared);
-            move || run(&runtime, shared, endpoint, stopped)
+            let span = crate::labels::cluster_span(options.credentials.cluster());
+            move || span.in_scope(|| run(&runtime, shared, endpoint, stopped))
         };
         let thread = std::thread::Builder::new()
             .name(format!("raft-quic-{}", options.credentials.node()))

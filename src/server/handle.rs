@@ -4,6 +4,7 @@ use std::fmt;
 use std::sync::Arc;
 
 use tokio::sync::{mpsc, oneshot, watch};
+use tracing::Instrument;
 
 use super::builder::ServerBuilder;
 use super::certificates::Certificates;
@@ -12,7 +13,7 @@ use super::program::failure::Failure;
 use super::reload;
 use super::start::node_id;
 use super::supervisor::{Phase, Supervisor};
-use crate::labels::label_cluster;
+use crate::labels::{cluster_span, label_cluster};
 use crate::node::RaftNode;
 use crate::state_machine::StateMachine;
 
@@ -97,8 +98,9 @@ impl<S: StateMachine> Server<S> {
         if let Some(name) = &host.label {
             label_cluster(cluster, name);
         }
+        let span = cluster_span(cluster);
         for setting in config.without_effect(origins) {
-            tracing::warn!("{setting}");
+            tracing::warn!(parent: &span, "{setting}");
         }
         let (publish, phase) = watch::channel(Phase::Starting);
         let (stop, stopped) = watch::channel(());
@@ -111,7 +113,7 @@ impl<S: StateMachine> Server<S> {
             stop: stopped,
             reloads: requests,
         };
-        let running = tokio::spawn(supervisor.run());
+        let running = tokio::spawn(supervisor.run().instrument(span));
         // A second task, so that a panic in a function of the host is reported too.
         tokio::spawn(async move {
             let ended = running.await.unwrap_or_else(|panic| Err(panic.into()));

@@ -36,9 +36,11 @@ impl<T: Send + 'static> Worker<T> {
         };
         let shared = Arc::new((Mutex::new(queue), Condvar::new()));
         let theirs = Arc::clone(&shared);
+        let span = tracing::Span::current();
         let thread = thread::Builder::new()
             .name(name.to_owned())
             .spawn(move || {
+                let _cluster = span.entered();
                 while let Some(task) = next_task(&theirs, finish) {
                     run(task);
                 }

@@ -133,3 +133,54 @@ async fn a_started_server_leaves_the_process_to_its_host() {
     server.wait().await.expect("it ends with its node");
     assert_eq!(get(port, "GET /live"), None);
 }
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 1)]
+async fn log_lines_and_metrics_name_their_cluster() {
+    if !in_own_process() {
+        return;
+    }
+    let _turn = common::waiting_turn();
+    let sites = [("east", Site::new(1)), ("west", Site::new(1))];
+    let log = tempfile::NamedTempFile::new().expect("a file");
+    let subscriber = tracing_subscriber::fmt().with_writer(log.reopen().expect("a file"));
+    subscriber
+        .with_ansi(false)
+        .with_env_filter("conveyor_raft=debug")
+        .init();
+    let recorder = metrics_exporter_prometheus::PrometheusBuilder::new().install_recorder();
+    let recorder = recorder.expect("the first");
+    let mut servers = Vec::new();
+    for (name, site) in &sites {
+        site.add_settings(1, "[backup]\ndir = 'backups'\n");
+        let (port, recorder) = (scraped(site, 1), recorder.clone());
+        let builder = ServerBuilder::router().settings_file(site.config(1));
+        let builder = builder
+            .label_cluster(*name)
+            .metrics(move || recorder.render());
+        servers.push(builder.start().await.expect("started"));
+        for args in [r#"propose {"Noop":{}}"#, "snapshot", "backup create b"] {
+            operate(site, args).await;
+        }
+        let (_, metrics) = get(port, "GET /metrics").expect("an answer");
+        assert!(
+            metrics.contains(&format!("state_bytes{{cluster={name:?}")),
+            "{metrics}"
+        );
+    }
+    for server in servers {
+        server.stop().await.expect("stopped");
+    }
+    let log = fs::read_to_string(log).expect("readable");
+    let unnamed = Vec::from_iter(
+        log.lines()
+            .filter(|it| it.matches("raft{cluster=").count() != 1),
+    );
+    assert!(unnamed.is_empty(), "{unnamed:#?}");
+    for (name, _) in sites {
+        assert!(
+            log.lines()
+                .any(|it| it.contains(name) && it.contains("became leader")),
+            "{log}"
+        );
+    }
+}

@@ -7,6 +7,7 @@ use std::sync::{Arc, Mutex};
 use tokio::sync::{Notify, mpsc};
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::{Status, Streaming};
+use tracing::Instrument;
 
 use super::calls::{AHEAD, Calls, refused};
 use super::convert::{duration, health};
@@ -92,7 +93,7 @@ impl HeartbeatStream {
         mut requests: Streaming<HeartbeatRequest>,
     ) -> ReceiverStream<Result<HeartbeatResponse, Status>> {
         let (send, receive) = mpsc::channel(AHEAD);
-        tokio::spawn(async move {
+        let answering = async move {
             let mut end = pin!(self.calls.streams_end());
             // A heartbeat that arrived before the last commands were sent, and so says nothing of them.
             let mut early = None;
@@ -131,7 +132,8 @@ impl HeartbeatStream {
                     }
                 }
             }
-        });
+        };
+        tokio::spawn(answering.in_current_span());
         ReceiverStream::new(receive)
     }
 

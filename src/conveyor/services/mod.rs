@@ -18,6 +18,7 @@ use std::time::Duration;
 use tokio::sync::{Semaphore, watch};
 use tonic::service::interceptor::InterceptedService;
 use tonic::service::{Interceptor, Routes};
+use tracing::Instrument;
 
 use super::leader;
 use crate::grpc::server::direct::DirectMethods;
@@ -169,6 +170,7 @@ impl Services {
         let planner = leader::run(self.node.clone(), self.planner);
         let listeners = Arc::<Listeners>::default();
         let woken = heartbeats::wake_owners(self.node.clone(), Arc::clone(&listeners));
+        let planner = planner.instrument(self.node.labels().span());
         let background = [tokio::spawn(planner), tokio::spawn(woken)];
         let in_use = self.node.budgets_in_use();
         let calls = Calls {

@@ -12,6 +12,7 @@ use std::time::{Duration, Instant};
 
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
+use tracing::Instrument;
 
 use crate::concurrency::lock;
 
@@ -155,7 +156,7 @@ pub(crate) async fn accept<F: Future<Output = ()> + Send>(
         };
         let (security, refusals, serve) = (security.clone(), refusals.clone(), serve.clone());
         let (connections, newcomer) = (connections.clone(), newcomer.clone());
-        tokio::spawn(async move {
+        let connection = async move {
             // Boxed, so that the task does not keep the memory of a TLS handshake.
             match Box::pin(handshake(accepted, &security, &connections, &newcomer)).await {
                 Ok((stream, caller, registration)) => {
@@ -180,7 +181,8 @@ pub(crate) async fn accept<F: Future<Output = ()> + Send>(
                 Err(Some(why)) => refusals.log(from, &why),
                 Err(None) => tracing::debug!(?from, "connection closed before its TLS handshake"),
             }
-        });
+        };
+        tokio::spawn(connection.in_current_span());
     }
 }
 

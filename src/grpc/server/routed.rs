@@ -13,6 +13,7 @@ use tonic::body::Body;
 use tonic::codegen::http::{Request, Response};
 use tonic::service::Routes;
 use tower::ServiceExt;
+use tracing::Instrument;
 
 use super::accept::ConnectInfo;
 use super::metrics::CallMetrics;
@@ -57,7 +58,7 @@ impl RoutedCalls {
         request.extensions_mut().insert(info);
         let request = request.map(|stream| Body::new(RequestBody { read, stream }));
         let answer = self.routes.clone().oneshot(request);
-        self.runtime.spawn(async move {
+        let answering = async move {
             let response = tokio::select! {
                 biased;
                 // First, since a node that has stalled finds a call together with its cancellation.
@@ -68,7 +69,8 @@ impl RoutedCalls {
             if let Err(error) = send(respond, call.measure(response)).await {
                 tracing::debug!(%error, "a response was cut off");
             }
-        });
+        };
+        self.runtime.spawn(answering.in_current_span());
     }
 }
 

@@ -20,6 +20,7 @@ use tonic::{Request, Response, Status};
 use tonic_health::pb::health_check_response::ServingStatus;
 use tonic_health::pb::health_server::{Health, HealthServer};
 use tonic_health::pb::{HealthCheckRequest, HealthCheckResponse};
+use tracing::Instrument;
 
 use super::catching_up::CatchingUp;
 use crate::core::REMOVED;
@@ -93,7 +94,8 @@ pub(crate) fn start<S: StateMachine>(
     let (sender, health) = watch::channel(probe.verdict(node));
     let start = (names.itself_is_liveness).then(|| CatchingUp::since(Instant::now()));
     let closing = closing.subscribe();
-    let reporting = tokio::spawn(report(node.clone(), probe, start, sender, go_away, closing));
+    let reporting = report(node.clone(), probe, start, sender, go_away, closing);
+    let reporting = tokio::spawn(reporting.instrument(node.labels().span()));
     let service = HealthServer::new(HealthService { health, names });
     (service, reporting.abort_handle())
 }

@@ -223,6 +223,7 @@ impl NodeBuilder {
         cluster.validate(self.config.node_id)?;
         let (done, result) = tokio::sync::oneshot::channel();
         let start = move || {
+            let _cluster = crate::labels::cluster_span(cluster.credentials.cluster()).entered();
             let start = || start_blocking(self, state_machine, cluster, open, attach);
             let _ = done.send(
                 catch_unwind(AssertUnwindSafe(start)).unwrap_or_else(|panic| {

@@ -43,6 +43,7 @@ pub(crate) fn start_applier<S: StateMachine>(
     // Admission applies from the first command on.
     shared.apply_time.add(Default::default());
     std::thread::Builder::new().name(name).spawn(move || {
+        let _cluster = shared.labels().span().entered();
         for job in jobs {
             if matches!(job, ApplyJob::Stop) {
                 break;
@@ -80,6 +81,7 @@ pub(super) fn start_snapshotters<S: StateMachine, F: Files>(
             Snapshotter::new(folder.clone(), pace).reading_back(shared.serde_checks.read_back);
         let name = format!("raft-{}-{what}", shared.me.node);
         let run = move || {
+            let _cluster = shared.labels().span().entered();
             for job in queue {
                 snapshotter.push(job);
                 while !snapshotter.is_idle() {

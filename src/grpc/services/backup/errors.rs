@@ -63,7 +63,8 @@ pub(super) fn parse_id(text: &str) -> Result<BackupId, Status> {
 pub(super) async fn blocking<T: Send + 'static>(
     work: impl FnOnce() -> Result<T, BackupError> + Send + 'static,
 ) -> Result<T, Status> {
-    let done = tokio::task::spawn_blocking(work).await;
+    let span = tracing::Span::current();
+    let done = tokio::task::spawn_blocking(move || span.in_scope(work)).await;
     done.map_err(|panic| internal(&panic))?
         .map_err(|error| explain(&error))
 }

@@ -27,8 +27,9 @@ impl JobCall {
     ) -> Result<T, Status> {
         let Self { permit, job, until } = self;
         let waits = job.cancel_on_drop();
+        let span = tracing::Span::current();
         let work = tokio::task::spawn_blocking(move || {
-            let done = work(&job);
+            let done = span.in_scope(|| work(&job));
             drop(permit);
             done
         });

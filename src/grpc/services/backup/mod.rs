@@ -19,6 +19,7 @@ use std::time::{Duration, Instant};
 
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, mpsc, watch};
 use tonic::{Code, Request, Response, Status, Streaming};
+use tracing::Instrument;
 
 use crate::backup::{
     Automatic, BackupError, BackupId, BackupInfo, BackupLimits, BackupStore, Compression,
@@ -372,10 +373,11 @@ impl<S: StateMachine> Backup for BackupServiceImpl<S> {
         tracing::info!(caller, snapshot = %id, offset = request.offset, "audit: StreamSnapshot");
         let (send, receive) = mpsc::channel(streaming::AHEAD);
         let (job, idle_timeout) = (self.job.another(), self.idle_timeout);
-        tokio::spawn(async move {
+        let sending = async move {
             streaming::send(id, reader, request.offset, job, (send, idle_timeout)).await;
             drop(permit);
-        });
+        };
+        tokio::spawn(sending.in_current_span());
         Ok(Response::new(streaming::Sending::new(
             receive,
             idle_timeout,
