@@ -45,6 +45,7 @@ use apply::Applying;
 use health::Health;
 use membership::Membership;
 use proposals::Proposals;
+pub(crate) use proposals::decoding::Decoder;
 use readiness::Readiness;
 use reads::Reads;
 use snapshots::Snapshots;
@@ -210,7 +211,7 @@ impl<S: StateMachine, M: Medium, N: RaftNetwork> Driver<S, M, N> {
         self.pass_answers(now, queues);
         self.look_for_trouble(now);
         self.raise_alone(now);
-        self.gate(&mut queues.proposals);
+        self.gate(now, &mut queues.proposals);
         self.propose(now, &mut queues.proposals);
         self.read(now, &mut queues.reads);
         self.request_confirmation(now);

@@ -15,7 +15,7 @@ use tokio::time::{Instant, sleep_until};
 use super::apply::applier::ApplyJob;
 use super::clock::Now;
 use super::context::NodeContext;
-use super::driver::Driver;
+use super::driver::{Decoder, Driver};
 use super::inbox::Queues;
 use super::start::threads::Snapshotters;
 use crate::network::RaftNetwork;
@@ -50,11 +50,14 @@ pub(super) fn start<S: StateMachine, M: Medium, N: RaftNetwork>(
             (Some(own), runtime)
         }
     };
+    let decoder = Decoder::start(&shared)?;
     let name = format!("raft-{}-driver", shared.me.node);
     std::thread::Builder::new().name(name).spawn(move || {
         let _cluster = shared.labels().span().entered();
+        let mut driver = driver();
+        driver.set_decoder(decoder);
         let event_loop = EventLoop {
-            driver: driver(),
+            driver,
             shared: Arc::clone(&shared),
             queues: Queues::default(),
             stop_at: Micros::MAX,

@@ -173,8 +173,10 @@ impl Files for DirFiles {
     }
 
     fn remove(&self, name: &str) -> io::Result<()> {
-        lock(&self.open).remove(name);
-        fs::remove_file(self.path(name))
+        // The name goes first, or a read could open the file again and keep its space.
+        let removed = fs::remove_file(self.path(name));
+        let _closed_without_the_lock = lock(&self.open).remove(name);
+        removed
     }
 
     fn sync_dir(&self) -> io::Result<()> {
@@ -265,6 +267,7 @@ pub struct MappedDir {
     sync: Worker<Task>,
     prepare: Worker<Task>,
     warm: Worker<Task>,
+    read: Worker<Task>,
 }
 
 impl MappedDir {
@@ -329,6 +332,7 @@ impl MappedDir {
             sync: spawn("wal-sync", true)?,
             prepare: spawn("wal-prepare", false)?,
             warm: spawn("wal-warm", false)?,
+            read: spawn("wal-read", false)?,
             sink,
         })
     }
@@ -388,11 +392,16 @@ impl Medium for MappedDir {
         }
     }
 
+    fn submit_read(&mut self, task: Task) {
+        self.read.submit(Duration::ZERO, task);
+    }
+
     fn stop(&mut self) {
         self.files.stopping.store(true, Ordering::Relaxed);
         self.sync.stop();
         self.prepare.stop();
         self.warm.stop();
+        self.read.stop();
     }
 }
 

@@ -161,7 +161,7 @@ impl<M: Medium> LogStorage<M> {
             }
             Event::Trimmed(result) => self.trimmed(result).map(|()| None),
             Event::Disk { room, replaced } => self.looked_at_disk(room, replaced).map(|()| None),
-            Event::Unmapped => Ok(None),
+            Event::Unmapped | Event::Fetched => Ok(None),
         }
     }
 

@@ -116,6 +116,23 @@ impl SegmentIndex {
         Position { index, at }
     }
 
+    /// The batches from that of `first` on, as long as they start within `bytes` and their start is `wanted`.
+    pub(crate) fn excerpt(
+        &self,
+        first: LogIndex,
+        bytes: u32,
+        wanted: impl Fn(u32) -> bool,
+    ) -> Self {
+        let after = self.batches.partition_point(|batch| batch.first <= first);
+        let rest = &self.batches[after.saturating_sub(1)..];
+        let count = rest.partition_point(|it| it.start - rest[0].start < bytes && wanted(it.start));
+        Self {
+            batches: rest[..count].to_vec(),
+            mark_first: self.mark_first,
+            marks: self.marks.clone(),
+        }
+    }
+
     /// Drops `from` and everything after it.
     pub(crate) fn truncate(&mut self, from: LogIndex) {
         let keep = self.batches.partition_point(|batch| batch.first < from);

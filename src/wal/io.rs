@@ -105,6 +105,11 @@ pub trait Medium: Send + 'static {
     /// Runs `task` on `lane`, after `delay`, and passes its event to the sink.
     fn submit(&mut self, lane: Lane, delay: Duration, task: Task);
 
+    /// Runs a task that reads old entries, and passes its event to the sink.
+    fn submit_read(&mut self, task: Task) {
+        self.submit(Lane::Prepare, Duration::ZERO, task);
+    }
+
     /// Finishes the tasks of the sync lane, drops those of the others that have not begun, and returns
     /// when no task runs.
     fn stop(&mut self);
@@ -137,6 +142,7 @@ pub(super) enum Event {
         replaced: Option<String>,
     },
     Unmapped,
+    Fetched,
 }
 
 /// A segment file without entries.

@@ -1,11 +1,13 @@
 //! [`LogStorage`]: the state of an open log, and queries on it.
 
-use std::collections::VecDeque;
+use std::collections::{BTreeMap, VecDeque};
 use std::io;
 use std::sync::{Arc, OnceLock, Weak};
 use std::time::Duration;
 
-use super::error::FlushError;
+use bytes::Bytes;
+
+use super::error::{FlushError, ReadError};
 use super::index::SegmentIndex;
 use super::io::{DiskRoom, FreeSegment, Medium, PreparedSegment};
 use super::layout::{Lsn, MetaSlot, SegmentHeader, segment_name};
@@ -183,6 +185,20 @@ pub(super) struct Disk {
     pub(super) looking: bool,
 }
 
+/// Entries that are read from their file for one reader.
+#[derive(Debug)]
+pub(super) struct Fetch {
+    pub(super) segment: u64,
+    /// The first entry that the reader has not taken.
+    pub(super) first: LogIndex,
+    /// No entry after this one is read.
+    pub(super) last: LogIndex,
+    pub(super) last_term: Option<u64>,
+    /// The verified frames from `first` on.
+    pub(super) result: Arc<OnceLock<Result<Bytes, ReadError>>>,
+    pub(super) unused_since: Option<Micros>,
+}
+
 /// How fast the log grows.
 #[derive(Debug, Default)]
 pub(super) struct Activity {
@@ -244,6 +260,8 @@ pub struct LogStorage<M: Medium> {
     pub(super) shortage: bool,
     pub(super) disk_full: bool,
     pub(super) disk: Disk,
+    /// The newest fetch of each reader.
+    pub(super) fetches: BTreeMap<u64, Fetch>,
     pub(super) activity: Activity,
     pub(super) poison: Option<String>,
     pub(super) counters: LogCounters,

@@ -23,6 +23,7 @@
 mod directory;
 mod disk;
 mod error;
+mod fetch;
 mod file_system;
 mod flush;
 #[cfg(any(test, feature = "sim"))]

@@ -15,7 +15,7 @@ use crate::entry::{EntryHeader, FRAME_HEADER, verify_frame};
 use crate::types::{LogIndex, Micros};
 
 /// Largest run, unless a single entry is larger.
-const RUN_BYTES: usize = 256 << 10;
+pub(super) const RUN_BYTES: usize = 256 << 10;
 
 /// Entries in the log's own format.
 #[derive(Clone, Debug, Default)]
@@ -41,6 +41,11 @@ impl<M: Medium> LogStorage<M> {
         last: LogIndex,
         max_bytes: usize,
     ) -> Result<Runs, ReadError> {
+        self.check_range(first, last)?;
+        read(&*self.files, &self.segments, first, last, max_bytes)
+    }
+
+    pub(super) fn check_range(&self, first: LogIndex, last: LogIndex) -> Result<(), ReadError> {
         if first <= last && first < self.first_index() {
             return Err(ReadError::Compacted {
                 wanted: first,
@@ -53,7 +58,7 @@ impl<M: Medium> LogStorage<M> {
                 last: self.last().index,
             });
         }
-        read(&*self.files, &self.segments, first, last, max_bytes)
+        Ok(())
     }
 
     /// The log time of an entry; `None` if the log does not hold it.
@@ -81,6 +86,25 @@ pub(super) fn read<F: Files>(
     last: LogIndex,
     max_bytes: usize,
 ) -> Result<Runs, ReadError> {
+    read_from(Source::Anywhere, files, segments, first, last, max_bytes)
+}
+
+/// Where entries may be read from.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum Source {
+    Memory,
+    Anywhere,
+}
+
+/// As [`read`], but ends before the first entry that `source` does not have.
+pub(super) fn read_from<F: Files>(
+    source: Source,
+    files: &F,
+    segments: &VecDeque<Segment>,
+    first: LogIndex,
+    last: LogIndex,
+    max_bytes: usize,
+) -> Result<Runs, ReadError> {
     let mut found = Runs {
         last: first.saturating_sub(1),
         ..Runs::default()
@@ -91,6 +115,9 @@ pub(super) fn read<F: Files>(
             wanted: index,
             last: found.last,
         })?;
+        if source == Source::Memory && batch.segment.map_at(batch.near.at).is_none() {
+            break;
+        }
         let left = max_bytes - found.bytes;
         let Some((run, upto)) = batch.run(index, last, left, found.bytes == 0)? else {
             break;

@@ -3,7 +3,7 @@
 //! Nothing is changed before damage is told from a torn tail, and a crash at any step leaves a log that
 //! opens to the same result.
 
-use std::collections::VecDeque;
+use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -123,6 +123,7 @@ impl<M: Medium> LogStorage<M> {
             shortage: false,
             disk_full: false,
             disk: Disk::default(),
+            fetches: BTreeMap::new(),
             activity: Activity::default(),
             poison: None,
             counters: LogCounters::default(),

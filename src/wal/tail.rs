@@ -217,6 +217,7 @@ impl<M: Medium> LogStorage<M> {
     pub fn tick(&mut self, now: Micros) {
         self.look_at_disk(now);
         self.release_if_quiet(now);
+        self.drop_unused_fetches(now);
         let idle = now.saturating_sub(self.last_write_at) >= IDLE;
         if !idle || self.idle_marked || self.poison.is_some() || self.unsynced() {
             return;

@@ -83,11 +83,14 @@ impl<S: StateMachine, M: Medium, N: RaftNetwork> Driver<S, M, N> {
             && self.failure.is_none()
             && !self.core.is_installing()
         {
-            match self
-                .log
-                .read(self.applying.dispatched + 1, end, APPLY_PIECE)
-            {
-                Ok(read) => {
+            let (me, first) = (self.shared.me.node, self.applying.dispatched + 1);
+            match self.log.try_read(me, first, end, APPLY_PIECE) {
+                Ok(None) => {
+                    // The log's event causes the next turn.
+                    self.log.fetch(me, first, || ());
+                    break;
+                }
+                Ok(Some(read)) => {
                     self.applying.dispatched = read.last;
                     self.applying.backlog.push_back((read.last, read.bytes));
                     bytes += read.bytes;

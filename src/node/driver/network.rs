@@ -38,7 +38,10 @@ impl<S: StateMachine, M: Medium, N: RaftNetwork> Driver<S, M, N> {
         let last = last.min(append.prev.index + u64::from(limits::MAX_FRAME_ENTRIES));
         let seq = append.seq;
         let read = if first <= last {
-            Some(self.log.read(first, last, max_bytes))
+            let Some(read) = self.log.try_read(to, first, last, max_bytes).transpose() else {
+                return self.fetch_for(now, to, &append);
+            };
+            Some(read)
         } else {
             None
         };
@@ -53,6 +56,15 @@ impl<S: StateMachine, M: Medium, N: RaftNetwork> Driver<S, M, N> {
         append.count = (end - append.prev.index) as u32;
         let outcome = self.network.send(to, &Message::Append(append), &runs);
         let sent = (outcome == SendOutcome::Sent).then_some((end, bytes));
+        self.feed(now, Input::Replicated { to, seq, sent });
+    }
+
+    /// Has the entries of an append read from the disk. The core waits for them as it does for room in the peer's queue.
+    fn fetch_for(&mut self, now: Now, to: NodeId, append: &AppendEntries) {
+        let (inbox, epoch) = (Arc::clone(&self.shared.inbox), append.epoch);
+        let resume = move || inbox.deliver(&mut vec![NetworkEvent::Writable { node: to, epoch }]);
+        self.log.fetch(to, append.prev.index + 1, resume);
+        let (seq, sent) = (append.seq, None);
         self.feed(now, Input::Replicated { to, seq, sent });
     }
 

@@ -1,6 +1,7 @@
 //! Proposals from the inbox into the log: which are appended, which wait and which are refused.
 
 mod admission;
+pub(super) mod decoding;
 mod forwarding;
 mod traces;
 
@@ -18,17 +19,19 @@ use crate::state_machine::StateMachine;
 use crate::types::{LogId, LogIndex, Micros, Term};
 use crate::wal::{Medium, NewEntry};
 use admission::Admission;
+use decoding::Decoding;
 use traces::Traces;
 
 /// The proposals that the driver holds, from the inbox until they are committed.
 pub(super) struct Proposals<R> {
     /// Proposals that wait for room in the log, for the state machine, or for the end of a leadership transfer.
     pub(super) queued: VecDeque<PendingProposal<R>>,
-    /// No deadline of the queued proposals is earlier.
+    /// No deadline of the queued proposals, or of those being decoded, is earlier.
     pub(super) queued_deadline: Micros,
     /// The longest queue of proposals since the metrics were updated.
     pub(super) most_queued: usize,
     pub(super) admission: Admission,
+    decoding: Decoding<R>,
     peer_streams: PeerStreams,
     /// The last entry that a leader reported as applied, in its answer to a forwarded proposal.
     leader_applied: LogId,
@@ -53,6 +56,7 @@ impl<R> Proposals<R> {
             queued_deadline: Micros::MAX,
             most_queued: 0,
             admission: Admission::default(),
+            decoding: Decoding::new(),
             peer_streams: PeerStreams::default(),
             leader_applied: LogId::default(),
             uncommitted: VecDeque::new(),
@@ -62,12 +66,13 @@ impl<R> Proposals<R> {
     }
 
     /// What is in use, by name. The pattern has no `..`, so that a new field has to be considered here.
-    pub(super) fn in_use(&self) -> [Used; 5] {
+    pub(super) fn in_use(&self) -> [Used; 6] {
         let Self {
             queued,
             queued_deadline: _,
             most_queued: _,
             admission: _,
+            decoding,
             peer_streams,
             leader_applied: _,
             uncommitted,
@@ -77,6 +82,7 @@ impl<R> Proposals<R> {
         let sequences = peer_streams.held();
         [
             ("proposals that wait for room", queued.len()),
+            ("proposals that wait to be decoded", decoding.held()),
             ("sequences of other nodes that proposals wait in", sequences),
             ("uncommitted proposals", uncommitted.len()),
             ("uncommitted bytes", *uncommitted_bytes),
@@ -227,7 +233,8 @@ impl<S: StateMachine, M: Medium, N: RaftNetwork> Driver<S, M, N> {
         if now < self.proposals.queued_deadline {
             return;
         }
-        self.proposals.queued_deadline = Micros::MAX;
+        self.proposals.queued_deadline =
+            (self.proposals.decoding).refuse_until(now, &ProposeError::Deadline);
         for proposal in std::mem::take(&mut self.proposals.queued) {
             if proposal.deadline > now {
                 self.queue(proposal);

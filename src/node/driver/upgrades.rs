@@ -7,11 +7,9 @@ use crate::core::{Change, ChangeError, Input, Versions};
 use crate::error::ProposeError;
 use crate::network::{Forward, ForwardOutcome, RaftNetwork};
 use crate::node::events::NodeEvent;
-use crate::node::proposal::envelope;
-use crate::node::proposal::pending::PendingProposal;
-use crate::node::versions::{MemberSupport, needed_by, versions_in};
+use crate::node::versions::{MemberSupport, versions_in};
 use crate::state_machine::StateMachine;
-use crate::types::{EntryKind, LogIndex, ReplicaId};
+use crate::types::{LogIndex, ReplicaId};
 use crate::wal::Medium;
 
 /// The first bytes of the query that finalises an upgrade. The packed versions follow.
@@ -21,7 +19,7 @@ const QUERY_TIMEOUT: Duration = Duration::from_secs(1);
 impl<S: StateMachine, M: Medium, N: RaftNetwork> Driver<S, M, N> {
     /// Whether this program has commands that the cluster cannot apply yet. Only then does the gate cost anything.
     #[inline]
-    fn is_ahead(&self) -> bool {
+    pub(super) fn is_ahead(&self) -> bool {
         let newest = *S::VERSIONS.end();
         newest > 1 && self.usable_versions().machine < newest
     }
@@ -36,30 +34,13 @@ impl<S: StateMachine, M: Medium, N: RaftNetwork> Driver<S, M, N> {
         Versions::unpack(usable.map_or(0, |it| it.feature_level))
     }
 
-    /// Refuses those of this node's new proposals that need a later version.
+    /// Refuses a command that needs a later version than the cluster has.
     #[inline]
-    pub(super) fn gate(&self, proposals: &mut Vec<PendingProposal<S::Response>>) {
-        if !self.is_ahead() || proposals.is_empty() {
-            return;
-        }
-        for proposal in std::mem::take(proposals) {
-            match self.check_version(&proposal) {
-                Ok(()) => proposals.push(proposal),
-                Err(error) => proposal.answer(Err(error)),
-            }
-        }
-    }
-
-    #[inline]
-    pub(super) fn check_version(
-        &self,
-        proposal: &PendingProposal<S::Response>,
-    ) -> Result<(), ProposeError> {
-        if !self.is_ahead() || proposal.kind != EntryKind::Command {
+    pub(super) fn check_version(&self, machine: u16) -> Result<(), ProposeError> {
+        if !self.is_ahead() {
             return Ok(());
         }
-        let command = envelope::decode_proposed::<S>(envelope::open(&proposal.payload)?.1)?;
-        let (machine, current) = (needed_by::<S>(&command)?, self.usable_versions());
+        let current = self.usable_versions();
         if machine <= current.machine {
             return Ok(());
         }

@@ -15,6 +15,7 @@ mod forwarding;
 mod handle;
 mod installs;
 mod interleavings;
+mod long_work;
 mod members;
 mod ordering;
 mod pending;

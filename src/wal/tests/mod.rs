@@ -1,6 +1,7 @@
 //! The log over memory: crashes of every kind, damage of every bit.
 
 mod basics;
+mod cold;
 mod crashes;
 mod damage;
 mod directory;

@@ -5,8 +5,6 @@ use std::panic::catch_unwind;
 use std::sync::Arc;
 use std::time::Duration;
 
-use bytes::Bytes;
-
 use crate::config::limits;
 use crate::error::ProposeError;
 use crate::network::{
@@ -19,14 +17,12 @@ use crate::node::driver::upgrades::FINALIZE_QUERY;
 use crate::node::driver::{Cause, Driver, Now};
 use crate::node::inbox::Queues;
 use crate::node::panics::guarded;
-use crate::node::proposal::envelope;
 use crate::node::proposal::forwarded::LeaderAnswer;
 use crate::node::proposal::forwarded_change::CHANGE_QUERY;
 use crate::node::proposal::pending::{PendingProposal, Reply};
-use crate::node::proposal::system_entry::SystemEntry;
 use crate::node::proposal::trace::Trace;
-use crate::state_machine::{CommandError, StateMachine};
-use crate::types::{EntryKind, Micros, NodeId, ReplicaId};
+use crate::state_machine::StateMachine;
+use crate::types::{Micros, NodeId, ReplicaId};
 use crate::wal::Medium;
 
 impl<S: StateMachine, M: Medium, N: RaftNetwork> Driver<S, M, N> {
@@ -182,7 +178,6 @@ impl<S: StateMachine, M: Medium, N: RaftNetwork> Driver<S, M, N> {
             },
             None => None,
         };
-        let valid = check::<S>(kind, &payload);
         let timeout = Micros::try_from(timeout.as_micros()).unwrap_or(Micros::MAX);
         let deadline = now.mono.saturating_add(timeout);
         let reply = match term {
@@ -191,44 +186,10 @@ impl<S: StateMachine, M: Medium, N: RaftNetwork> Driver<S, M, N> {
         };
         let mut proposal = PendingProposal::new(kind, payload, reply, deadline);
         proposal.position = position;
-        if let Err(error) = valid {
-            let CommandError { field, why } = &error;
-            tracing::warn!(%from, field, why, "a forwarded proposal is refused");
-            return proposal.answer(Err(error.into()));
-        }
-        if let Err(error) = self.check_version(&proposal) {
-            return proposal.answer(Err(error));
-        }
         proposal.trace = Trace::of_peer(self.shared.me.node, from);
-        self.queue(proposal);
-    }
-}
-
-/// Nothing may enter the log that this release cannot apply, since it would stop every replica. A node of
-/// a newer release may have made it.
-fn check<S: StateMachine>(kind: EntryKind, payload: &Bytes) -> Result<(), CommandError> {
-    let wrong = |field: &str, why: String| CommandError {
-        field: field.to_owned(),
-        why,
-    };
-    match kind {
-        EntryKind::Command => {
-            let (session, command) = envelope::open(payload)?;
-            let head = session.map_or(0, |_| envelope::SESSION_LEN);
-            if payload.len() - head > limits::MAX_COMMAND {
-                let why = format!("over {} bytes encoded", limits::MAX_COMMAND);
-                return Err(wrong("command", why));
-            }
-            envelope::decode_proposed::<S>(command).map(drop)
+        if let Some(proposal) = self.decode(now, proposal, Some(from)) {
+            self.queue(proposal);
         }
-        EntryKind::System => match SystemEntry::decode(payload) {
-            Ok(_) => Ok(()),
-            Err(why) => Err(wrong("entry", why.to_string())),
-        },
-        EntryKind::Noop | EntryKind::Configuration => Err(wrong(
-            "entry",
-            "of a kind that is never proposed".to_owned(),
-        )),
     }
 }
 

@@ -1,0 +1,148 @@
+//! Reads that never wait for the disk: entries that are not in memory are fetched on another thread.
+
+use std::collections::VecDeque;
+use std::sync::{Arc, OnceLock};
+
+use bytes::Bytes;
+use zerocopy::FromBytes;
+
+use super::ReadError;
+use super::io::{Event, Medium, MediumEvent};
+use super::log::{Fetch, LogStorage, Segment};
+use super::read::{RUN_BYTES, Runs, Source, read, read_from};
+use crate::entry::EntryHeader;
+use crate::types::{LogIndex, Micros};
+
+/// The part of a file that one fetch covers. Small batches lie far apart, so their bytes alone would not bound its time.
+const FETCH_BYTES: u32 = 2 << 20;
+/// How long fetched entries are kept for a reader that does not take them.
+const KEPT_FOR: Micros = 5_000_000;
+
+impl<M: Medium> LogStorage<M> {
+    /// As [`read`](Self::read), for entries that are in memory or were fetched for `reader`, which is any number. Returns
+    /// `None` if `first` needs a [`fetch`](Self::fetch).
+    pub(crate) fn try_read(
+        &mut self,
+        reader: u64,
+        first: LogIndex,
+        last: LogIndex,
+        max_bytes: usize,
+    ) -> Result<Option<Runs>, ReadError> {
+        self.check_range(first, last)?;
+        let (files, segments) = (&*self.files, &self.segments);
+        let found = read_from(Source::Memory, files, segments, first, last, max_bytes)?;
+        if found.bytes > 0 || first > last {
+            return Ok(Some(found));
+        }
+        if !self.is_fetching(reader, first) {
+            return Ok(None);
+        }
+        let fetch = self.fetches.get_mut(&reader).expect("it was just found");
+        let Some(result) = Arc::get_mut(&mut fetch.result).and_then(OnceLock::take) else {
+            return Ok(None);
+        };
+        let mut rest = Bytes::new();
+        let found = result.map(|frames| {
+            rest = frames;
+            split_runs(&mut rest, first, last, max_bytes)
+        });
+        match &found {
+            Ok(found) if !rest.is_empty() => {
+                (fetch.first, fetch.unused_since) = (found.last + 1, None);
+                fetch.result.get_or_init(|| Ok(rest));
+            }
+            _ => drop(self.fetches.remove(&reader)),
+        }
+        found.map(Some)
+    }
+
+    /// Begins to read from `first` on, unless that is under way for `reader`. At the end it calls `done`, and the medium
+    /// reports an event.
+    pub(crate) fn fetch(
+        &mut self,
+        reader: u64,
+        first: LogIndex,
+        done: impl FnOnce() + Send + 'static,
+    ) {
+        if self.is_fetching(reader, first) {
+            return;
+        }
+        let Some(excerpt) = self.segment_of(first).map(|it| excerpt(it, first)) else {
+            return;
+        };
+        let Some((_, last)) = excerpt.index.range() else {
+            return;
+        };
+        let fetch = Fetch {
+            segment: excerpt.seq,
+            first,
+            last,
+            last_term: self.term(last),
+            result: Arc::default(),
+            unused_since: None,
+        };
+        let (files, wanted) = (Arc::clone(&self.files), Arc::downgrade(&fetch.result));
+        self.fetches.insert(reader, fetch);
+        self.medium.submit_read(Box::new(move || {
+            if let Some(result) = wanted.upgrade() {
+                let segments = VecDeque::from([excerpt]);
+                let found = read(&*files, &segments, first, last, FETCH_BYTES as usize);
+                result.get_or_init(|| found.map(|found| found.runs.concat().into()));
+            }
+            // The reader can take the result only as its sole holder.
+            drop(wanted);
+            done();
+            MediumEvent(Event::Fetched)
+        }));
+    }
+
+    /// Whether the reader's fetch begins at `first`, and no truncation or snapshot has replaced any of its entries.
+    fn is_fetching(&self, reader: u64, first: LogIndex) -> bool {
+        self.fetches.get(&reader).is_some_and(|fetch| {
+            fetch.first == first
+                && self.term(fetch.last) == fetch.last_term
+                && self.segment_of(first).map(|it| it.seq) == Some(fetch.segment)
+        })
+    }
+
+    fn segment_of(&self, index: LogIndex) -> Option<&Segment> {
+        (self.segments.iter()).rfind(|segment| segment.index.seek(index).is_some())
+    }
+
+    pub(super) fn drop_unused_fetches(&mut self, now: Micros) {
+        self.fetches.retain(|_, fetch| {
+            fetch.result.get().is_none() || now < *fetch.unused_since.get_or_insert(now) + KEPT_FOR
+        });
+    }
+}
+
+/// An unmapped copy of a segment with the batches of one fetch. Those that are still mapped may not be in the file yet.
+fn excerpt(segment: &Segment, first: LogIndex) -> Segment {
+    let is_in_file = |start| segment.map_at(start).is_none();
+    Segment {
+        index: segment.index.excerpt(first, FETCH_BYTES, is_in_file),
+        ..Segment::new(segment.seq, segment.size, segment.base)
+    }
+}
+
+/// Takes entries `first..=last` off verified frames, as many as fit into `max_bytes`, but at least one.
+fn split_runs(frames: &mut Bytes, first: LogIndex, last: LogIndex, max_bytes: usize) -> Runs {
+    let mut found = Runs {
+        last: first - 1,
+        ..Runs::default()
+    };
+    let mut run = 0;
+    while found.last < last
+        && let Ok((header, _)) = EntryHeader::read_from_prefix(&frames[run..])
+        && (found.bytes == 0 || found.bytes + header.frame_len() <= max_bytes)
+    {
+        if run > 0 && run + header.frame_len() > RUN_BYTES {
+            found.runs.push(frames.split_to(std::mem::take(&mut run)));
+        }
+        run += header.frame_len();
+        found.bytes += header.frame_len();
+        found.last += 1;
+    }
+    found.runs.push(frames.split_to(run));
+    found
+}
