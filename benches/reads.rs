@@ -26,7 +26,10 @@ const DRIFT_PPM: u32 = 1000;
 
 async fn start() -> BenchCluster {
     let [ram, _] = media();
-    BenchCluster::start(&ram.folder(), |builder| builder.lease_reads(DRIFT_PPM)).await
+    BenchCluster::start(&ram.folder(), Default::default(), |builder| {
+        builder.lease_reads(DRIFT_PPM)
+    })
+    .await
 }
 
 /// `count` reads over so many tasks. Each reflects what was applied before the first.

@@ -4,7 +4,7 @@
 use std::net::SocketAddr;
 use std::path::PathBuf;
 
-use crate::quic::{CongestionControl, Credentials};
+use crate::quic::{CongestionControl, Credentials, PeerCompression};
 use crate::types::NodeId;
 
 /// Identity and timing of the protocol.
@@ -160,6 +160,7 @@ pub struct Cluster {
     pub(crate) joins: bool,
     pub(crate) strict_expiry: bool,
     pub(crate) congestion_control: CongestionControl,
+    pub(crate) compression: PeerCompression,
 }
 
 impl Cluster {
@@ -199,6 +200,7 @@ impl Cluster {
             joins: false,
             strict_expiry: false,
             congestion_control: CongestionControl::default(),
+            compression: PeerCompression::default(),
         }
     }
 
@@ -265,6 +267,21 @@ impl Cluster {
     /// How this node adapts its sending rate to the network. The default tolerates stray loss.
     pub fn congestion_control(mut self, control: CongestionControl) -> Self {
         self.congestion_control = control;
+        self
+    }
+
+    /// How this node compresses what it sends to other nodes. By default it does not, since compression takes processor
+    /// time and lets the lengths of packets reveal something of their content. Nothing changes on disk.
+    ///
+    /// ```
+    /// use conveyor_raft::{Cluster, PeerCompression};
+    ///
+    /// fn across_regions(cluster: Cluster) -> Cluster {
+    ///     cluster.compression(PeerCompression::Lz4)
+    /// }
+    /// ```
+    pub fn compression(mut self, compression: PeerCompression) -> Self {
+        self.compression = compression;
         self
     }
 

@@ -152,7 +152,7 @@ pub use node::{
     Session, SessionError, StateWatch, WatchFrom, WatchOptions,
 };
 #[doc(inline)]
-pub use quic::{CongestionControl, Credentials, Secret};
+pub use quic::{CongestionControl, Credentials, PeerCompression, Secret};
 pub use quic::{RaftTransport, RaftTransportService};
 #[doc(hidden)]
 pub use released::error::*;

@@ -5,6 +5,7 @@
 mod assemble;
 mod chunks;
 mod close_code;
+mod compression;
 mod forward;
 #[cfg(test)]
 mod forward_tests;
@@ -25,9 +26,13 @@ pub(crate) use assemble::Assembler;
 #[cfg(any(test, feature = "sim"))]
 pub(crate) use assemble::{Received, carry};
 pub(crate) use close_code::{CloseCode, Redial, SLOW_RETRY};
-pub(crate) use forward::{ForwardAssembler, ForwardFrame, ForwardRequest, encode_reply};
+pub(crate) use compression::Compressor;
+pub(crate) use forward::{
+    ForwardAssembler, ForwardBatch, ForwardFrame, ForwardRequest, encode_reply,
+};
 pub(crate) use frame::{Kind, MAX_FIXED, encode_into};
-pub(crate) use hello::{HELLO_FIXED, Hello, HelloError, addresses_fit};
+pub(crate) use header::mark_compressed;
+pub(crate) use hello::{HELLO_FIXED, Hello, HelloError, addresses_fit, extensions_fit};
 
 use crate::config::limits;
 use crate::entry::FrameError;
@@ -41,6 +46,20 @@ pub(crate) const PROTOCOL: u16 = 1;
 
 /// The highest index on the wire, so that arithmetic on indices cannot overflow.
 pub(crate) const MAX_INDEX: LogIndex = 1 << 62;
+
+/// The additions to the protocol that a node announces in its hello. A connection uses those that both ends know.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub(crate) struct Extensions {
+    pub(crate) lz4: bool,
+    pub(crate) forward_batches: bool,
+}
+
+impl Extensions {
+    pub(crate) const ALL: Self = Self {
+        lz4: true,
+        forward_batches: true,
+    };
+}
 
 /// A receiver's limits. Both sides send within the smaller ones.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

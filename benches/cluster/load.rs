@@ -5,7 +5,9 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 
 use conveyor_raft::router::Outcome;
-use conveyor_raft::{LogIndex, ProposeOptions, RouterCommand, RouterStateMachine, StateMachine};
+use conveyor_raft::{
+    LogIndex, PeerCompression, ProposeOptions, RouterCommand, RouterStateMachine, StateMachine,
+};
 use rustix::time::{ClockId, clock_gettime};
 use tokio::task::JoinSet;
 
@@ -20,6 +22,9 @@ const FORWARD: ProposeOptions = ProposeOptions {
     deadline: None,
     forward: true,
 };
+
+/// Configurations are cut from these, so that they compress as real records do.
+static RECORDS: &[u8] = include_bytes!("../../examples/conveyor-day.ndjson");
 
 /// The node at which the clients propose.
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -37,6 +42,7 @@ pub(crate) struct Sample {
 
 /// Changes a record of its own, so that each of its commands is applied.
 struct Client {
+    nth: usize,
     id: String,
     config_bytes: Option<usize>,
     applied: u64,
@@ -49,6 +55,7 @@ impl Client {
             _ => (String::new(), Some(padding)),
         };
         Self {
+            nth,
             id: format!("bench/{nth:05}{suffix}"),
             config_bytes,
             applied: 0,
@@ -65,7 +72,8 @@ impl Client {
                 rewind: false,
             };
         };
-        let mut config = vec![7; len];
+        let start = (self.nth * 7919 + self.applied as usize) * len % (RECORDS.len() - len);
+        let mut config = RECORDS[start..start + len].to_vec();
         config[..8].copy_from_slice(&offset.to_le_bytes());
         RouterCommand::UpdatePipeline {
             pipeline_id: self.id.clone(),
@@ -95,8 +103,13 @@ pub(crate) struct Load {
 }
 
 impl Load {
-    pub(crate) async fn start(medium: &Medium, clients: usize, bytes: usize) -> Self {
-        let cluster = BenchCluster::start(&medium.folder(), |builder| builder).await;
+    pub(crate) async fn start(
+        medium: &Medium,
+        clients: usize,
+        bytes: usize,
+        compression: PeerCompression,
+    ) -> Self {
+        let cluster = BenchCluster::start(&medium.folder(), compression, |builder| builder).await;
         let (leader, padding) = (cluster.leader().await, padding(bytes));
         let clients: Vec<_> = (0..clients)
             .map(|nth| Client::new(nth, bytes, padding))

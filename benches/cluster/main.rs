@@ -5,6 +5,7 @@
 //!
 //! * `cluster_commit/{ram,disk}/N` has N clients at the leader, with commands of 128 bytes.
 //! * `cluster_payload/{ram,disk}/BYTES` varies the size of a command, with 64 clients, or 8 for 1 MiB.
+//! * `cluster_lz4/{ram,disk}/BYTES` is the same with compression. Both send records of the example day.
 //! * `-- follower` prints the table of `docs/benchmarks.md`, for which the leader and a follower take turns.
 //! * `-- turns MEDIUM CLIENTS BYTES leader|follower` works for half a second for each line of standard input, and prints
 //!   its rate and processor time. `benches/turns` uses this to compare two builds.
@@ -17,6 +18,7 @@ use std::time::Duration;
 
 use common::log::short;
 use common::medium::{Medium, media};
+use conveyor_raft::PeerCompression;
 use criterion::{BenchmarkId, Criterion, SamplingMode, Throughput};
 use load::{Load, Role, Sample};
 use tokio::runtime::Runtime;
@@ -33,11 +35,14 @@ fn cases<T: Copy>(all: &[T]) -> impl Iterator<Item = T> {
     all.iter().copied().take(count)
 }
 
-fn track(criterion: &mut Criterion, runtime: &Runtime, varies_size: bool) {
-    let (name, all) = match varies_size {
-        true => ("cluster_payload", &PAYLOADS[..]),
-        false => ("cluster_commit", &CLIENTS[..]),
-    };
+fn track(
+    criterion: &mut Criterion,
+    runtime: &Runtime,
+    name: &str,
+    all: &[(usize, usize)],
+    compression: PeerCompression,
+) {
+    let varies_size = all == PAYLOADS;
     let mut group = criterion.benchmark_group(name);
     group
         .warm_up_time(Duration::from_secs(1))
@@ -53,7 +58,7 @@ fn track(criterion: &mut Criterion, runtime: &Runtime, varies_size: bool) {
             let mut load = None;
             let id = BenchmarkId::new(medium.name, if varies_size { bytes } else { clients });
             group.bench_function(id, |bencher| {
-                let start = || runtime.block_on(Load::start(&medium, clients, bytes));
+                let start = || runtime.block_on(Load::start(&medium, clients, bytes, compression));
                 let load = load.get_or_insert_with(start);
                 bencher.iter_custom(|count| runtime.block_on(load.run(count)));
             });
@@ -72,7 +77,7 @@ async fn compare_roles(disk: &Medium) {
         |---|---|---|---|---|"
             .to_owned();
     for (clients, bytes) in cases(&CLIENTS[..3]) {
-        let mut load = Load::start(disk, clients, bytes).await;
+        let mut load = Load::start(disk, clients, bytes, PeerCompression::None).await;
         let mut rounds = Vec::new();
         for _ in 0..if short() { 1 } else { ROUNDS } {
             let at_leader = load.run_for(Role::Leader, TURN).await;
@@ -105,7 +110,13 @@ async fn take_turns(medium: &str, clients: &str, bytes: &str, role: &str) {
         "follower" => Role::Follower,
         _ => panic!("{role:?} is neither leader nor follower"),
     };
-    let mut load = Load::start(&medium.expect("ram or disk"), clients, bytes).await;
+    let mut load = Load::start(
+        &medium.expect("ram or disk"),
+        clients,
+        bytes,
+        PeerCompression::None,
+    )
+    .await;
     for line in std::io::stdin().lines() {
         line.expect("standard input");
         let Sample { rate, processor_us } = load.run_for(role, TURN).await;
@@ -122,8 +133,13 @@ fn main() {
         return runtime.block_on(take_turns(medium, clients, bytes, role));
     }
     let mut criterion = Criterion::default().configure_from_args();
-    track(&mut criterion, &runtime, false);
-    track(&mut criterion, &runtime, true);
+    for (name, all, compression) in [
+        ("cluster_commit", &CLIENTS[..], PeerCompression::None),
+        ("cluster_payload", &PAYLOADS, PeerCompression::None),
+        ("cluster_lz4", &PAYLOADS, PeerCompression::Lz4),
+    ] {
+        track(&mut criterion, &runtime, name, all, compression);
+    }
     criterion.final_summary();
     if args
         .iter()

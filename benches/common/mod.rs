@@ -10,7 +10,9 @@ use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
 use conveyor_raft::quic::certs::{self, GeneratedCerts};
-use conveyor_raft::{Cluster, NodeBuilder, RaftConfig, RaftNode, RouterStateMachine};
+use conveyor_raft::{
+    Cluster, NodeBuilder, PeerCompression, RaftConfig, RaftNode, RouterStateMachine,
+};
 use tempfile::TempDir;
 
 const TIMEOUT: Duration = Duration::from_secs(30);
@@ -51,7 +53,11 @@ pub(crate) struct BenchCluster {
 
 impl BenchCluster {
     /// Returns once every node knows the leader.
-    pub(crate) async fn start(folder: &Path, configure: fn(NodeBuilder) -> NodeBuilder) -> Self {
+    pub(crate) async fn start(
+        folder: &Path,
+        compression: PeerCompression,
+        configure: fn(NodeBuilder) -> NodeBuilder,
+    ) -> Self {
         let certificates = certs::generate("bench", &[1, 2, 3], &[]).expect("certificates");
         let dir = tempfile::tempdir_in(folder).expect("a folder");
         let (addresses, mut nodes) = (free_addresses(3), Vec::new());
@@ -59,7 +65,8 @@ impl BenchCluster {
             let members = (1..).zip(addresses.iter().map(ToString::to_string));
             let credentials = certificates.credentials(node_id).expect("credentials");
             let data = dir.path().join(format!("node-{node_id}"));
-            let cluster = Cluster::new(data, credentials, *listen, members);
+            let cluster =
+                Cluster::new(data, credentials, *listen, members).compression(compression);
             // A shared machine may pause a process for longer than the default timeouts.
             let builder = RaftNode::builder(RaftConfig {
                 node_id,

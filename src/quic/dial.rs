@@ -532,7 +532,10 @@ impl Dialer {
     /// Begins the epoch of a stream.
     fn up(&self, class: Class, link: &Link) {
         let epoch = link.epoch();
-        self.peer.send_queue(class, false).open(epoch);
+        let compresses = self.shared.sends_with(link).lz4;
+        self.peer
+            .send_queue(class, false)
+            .open_with(epoch, compresses);
         tracing::debug!(peer = %link.replica, ?class, epoch, "up");
         self.shared.emit(NetworkEvent::Up {
             peer: link.replica,
@@ -566,7 +569,7 @@ impl Dialer {
         let frames = async {
             match self.class.messages() {
                 Some(class) => Io::new(shared, link, class).run(send, recv).await,
-                None => forward(link, shared.frame_limits, send, recv).await,
+                None => forward(shared, link, send, recv).await,
             }
         };
         tokio::select! {

@@ -18,7 +18,7 @@ use crate::config::limits::MAX_INFLIGHT;
 use crate::core::{FEATURES, Versions};
 use crate::network::LinkClass;
 use crate::types::{ClusterId, NodeId, ReplicaId};
-use crate::wire::{CloseCode, HELLO_FIXED, Hello, PROTOCOL};
+use crate::wire::{CloseCode, Extensions, HELLO_FIXED, Hello, PROTOCOL};
 
 /// An established connection with its first stream, both hellos exchanged.
 pub(super) type Opened = (Arc<Link>, SendStream, RecvStream);
@@ -109,6 +109,7 @@ impl Shared {
             wall_ms: wall_ms.map_or(0, |since| since.as_millis() as u64),
             election_min_ms: self.election_min_ms,
             facts: lock(&self.facts).clone(),
+            extensions: Extensions::ALL,
         }
     }
 

@@ -11,7 +11,7 @@ use super::peer::Peer;
 use super::stats::{LinkId, PeerTransportStats};
 use crate::network::{LinkClass, LocalFacts};
 use crate::types::ReplicaId;
-use crate::wire::{CloseCode, Hello};
+use crate::wire::{CloseCode, Extensions, Hello};
 
 #[derive(Debug)]
 pub(super) struct Link {
@@ -25,6 +25,8 @@ pub(super) struct Link {
     pub(super) generation: u64,
     pub(super) connection: Connection,
     pub(super) facts: LocalFacts,
+    /// What the peer has announced.
+    pub(super) extensions: Extensions,
     pub(super) epoch: AtomicU64,
     pub(super) frames_in: AtomicU64,
     pub(super) frames_out: AtomicU64,
@@ -50,6 +52,7 @@ impl Link {
             generation,
             connection,
             facts: hello.facts.clone(),
+            extensions: hello.extensions,
             epoch: AtomicU64::new(epoch),
             frames_in: AtomicU64::new(0),
             frames_out: AtomicU64::new(0),

@@ -9,6 +9,7 @@
 mod accept;
 mod backoff;
 pub mod certs;
+mod compression;
 mod congestion;
 mod credit;
 #[cfg(test)]
@@ -50,6 +51,7 @@ pub use certs::credentials::{CredentialFiles, Credentials, check_key_file};
 pub use certs::credentials_error::CredentialsError;
 pub use certs::reload::{ReloadError, ReloadReport};
 pub use certs::{Secret, SecretError};
+pub use compression::PeerCompression;
 pub use congestion::CongestionControl;
 pub use identity::{ClientRole, Identity, IdentityError, Role};
 pub use options::TransportOptions;

@@ -17,7 +17,7 @@ use super::limits::{
 use crate::concurrency::lock;
 use crate::core::{Class, Message};
 use crate::network::SendOutcome;
-use crate::wire::{HEADER, Kind, MAX_FIXED, encode_into};
+use crate::wire::{Compressor, HEADER, Kind, MAX_FIXED, encode_into, mark_compressed};
 
 #[derive(Debug)]
 pub(super) struct SendQueue {
@@ -30,6 +30,7 @@ pub(super) struct SendQueue {
 #[derive(Debug, Default)]
 struct State {
     epoch: Option<u64>,
+    compresses: bool,
     reopen: bool,
     /// Data: whole chunks, then a tail that collects small frames.
     chunks: Vec<Bytes>,
@@ -78,9 +79,15 @@ impl SendQueue {
 
     /// Begins `epoch` with an empty queue.
     pub(super) fn open(&self, epoch: u64) {
+        self.open_with(epoch, false);
+    }
+
+    /// As [`open`](Self::open), for a stream whose bodies may be compressed.
+    pub(super) fn open_with(&self, epoch: u64, compresses: bool) {
         let mut state = lock(&self.state);
         *state = State {
             epoch: Some(epoch),
+            compresses,
             ..State::default()
         };
         drop(state);
@@ -106,7 +113,12 @@ impl SendQueue {
     }
 
     /// Queues a frame if there is room. Wakes the writer once per burst.
-    pub(super) fn push(&self, message: &Message, body: &[Bytes]) -> SendOutcome {
+    pub(super) fn push_with(
+        &self,
+        message: &Message,
+        body: &[Bytes],
+        compressor: &mut Compressor,
+    ) -> SendOutcome {
         let mut state = lock(&self.state);
         let Some(epoch) = state.epoch else {
             return SendOutcome::Down;
@@ -116,7 +128,9 @@ impl SendQueue {
             return SendOutcome::Down;
         }
         let taken = match self.class {
-            Class::Data | Class::Bulk => state.push_data(message, body, self.frame_limit()),
+            Class::Data | Class::Bulk => {
+                state.push_data(message, body, self.frame_limit(), compressor)
+            }
             Class::Control => state.push_control(message, body, self.replies),
         };
         if !taken {
@@ -229,14 +243,28 @@ impl State {
         self.unanswered.push_back((seq, Instant::now()));
     }
 
-    fn push_data(&mut self, message: &Message, body: &[Bytes], frames: usize) -> bool {
+    fn push_data(
+        &mut self,
+        message: &Message,
+        body: &[Bytes],
+        frames: usize,
+        compressor: &mut Compressor,
+    ) -> bool {
         let len: usize = body.iter().map(Bytes::len).sum();
         // An empty queue takes a frame of any size, so that the largest entry can be sent.
         if self.frames >= frames || (self.bytes + len > QUEUE_BYTES && self.bytes > 0) {
             return false;
         }
-        let before = self.tail.len();
+        let compressed = self
+            .compresses
+            .then(|| compressor.message(message, body))
+            .flatten();
+        let body = compressed.as_deref().unwrap_or(body);
+        let (before, len) = (self.tail.len(), body.iter().map(Bytes::len).sum());
         encode_into(message, len, &mut self.tail);
+        if compressed.is_some() {
+            mark_compressed(&mut self.tail[before..]);
+        }
         self.bytes += self.tail.len() - before + len;
         self.frames += 1;
         for run in body {
@@ -295,6 +323,12 @@ mod tests {
     use crate::core::{AppendAck, AppendEntries, AppendStatus, Heartbeat, VoteRequest};
     use crate::types::random::Random;
     use crate::types::{Incarnation, LogId};
+
+    impl SendQueue {
+        pub(in crate::quic) fn push(&self, message: &Message, body: &[Bytes]) -> SendOutcome {
+            self.push_with(message, body, &mut Compressor::default())
+        }
+    }
 
     fn append(epoch: u64) -> Message {
         Message::Append(AppendEntries {

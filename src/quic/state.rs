@@ -9,6 +9,7 @@ use quinn::Endpoint;
 use tokio::sync::{Notify, Semaphore};
 
 use super::certs::credentials::Credentials;
+use super::compression::PeerCompression;
 use super::congestion::CongestionControl;
 use super::limits::{MAX_HANDSHAKES, MEMBER_HANDSHAKES, Tuning};
 use super::link::Link;
@@ -24,7 +25,7 @@ use crate::labels::NodeLabels;
 use crate::network::{EventSink, LinkClass, LocalFacts, NetworkEvent};
 use crate::types::random::Random;
 use crate::types::{ClusterId, Incarnation, NodeId, ReplicaId};
-use crate::wire::FrameLimits;
+use crate::wire::{Extensions, FrameLimits, extensions_fit};
 
 /// A peer has shown that this node's id belongs to another data directory, in a cluster with another founding.
 #[derive(Clone, Copy, Debug)]
@@ -63,6 +64,7 @@ pub(super) struct Shared {
     pub(super) handshakes: [Arc<Semaphore>; 2],
     pub(super) in_use: InUse,
     pub(super) tuning: Tuning,
+    pub(super) compression: Mutex<PeerCompression>,
     pub(super) frame_limits: FrameLimits,
     pub(super) heartbeat_ms: u32,
     pub(super) election_min_ms: u32,
@@ -114,6 +116,7 @@ impl Shared {
             handshakes,
             in_use,
             tuning: tuning(options, congestion),
+            compression: Mutex::default(),
             frame_limits: FrameLimits::default(),
             heartbeat_ms: u32::try_from(options.heartbeat_interval_ms).unwrap_or(u32::MAX),
             election_min_ms: u32::try_from(options.election_timeout_min_ms).unwrap_or(u32::MAX),
@@ -167,6 +170,17 @@ impl Shared {
         let room = self.handshakes.iter().map(|room| room.available_permits());
         let accepted = MAX_HANDSHAKES + MEMBER_HANDSHAKES - room.sum::<usize>();
         open.saturating_sub(dialled + accepted + lock(&self.links).len())
+    }
+
+    /// The extensions with which this node sends on a connection that it has dialled.
+    pub(super) fn sends_with(&self, link: &Link) -> Extensions {
+        if !extensions_fit(&lock(&self.facts)) {
+            return Extensions::default();
+        }
+        Extensions {
+            lz4: link.extensions.lz4 && *lock(&self.compression) == PeerCompression::Lz4,
+            ..link.extensions
+        }
     }
 
     pub(super) fn emit(&self, event: NetworkEvent) {

@@ -1,5 +1,6 @@
 //! [`RaftTransport`], the handle that a node's driver owns.
 
+use std::collections::hash_map::Entry;
 use std::collections::{BTreeMap, HashMap};
 use std::io;
 use std::net::{SocketAddr, UdpSocket};
@@ -20,6 +21,7 @@ use super::accept::RaftTransportService;
 use super::certs::credentials::Credentials;
 use super::certs::expiry::{ExpiryMonitor, LOOK};
 use super::certs::reload::{ReloadError, ReloadReport, server_config};
+use super::compression::PeerCompression;
 use super::congestion::CongestionControl;
 use super::dial::Dialer;
 use super::limits::{ETHERNET_MTU, Side, transport_config};
@@ -38,7 +40,7 @@ use crate::network::{
 };
 use crate::types::random::Random;
 use crate::types::{NodeId, ReplicaId};
-use crate::wire::{CloseCode, Kind, addresses_fit};
+use crate::wire::{CloseCode, Compressor, Kind, addresses_fit};
 
 /// Why a transport did not start.
 #[derive(Debug, thiserror::Error)]
@@ -69,6 +71,7 @@ pub struct RaftTransport {
     shared: Arc<Shared>,
     /// A cache that spares `send` the lock of the shared map.
     known: HashMap<NodeId, Arc<Peer>>,
+    compressor: Compressor,
     local_addr: SocketAddr,
     dialers: JoinSet<()>,
     /// Draws the first epoch of each dialer at random, so that it differs from those of earlier processes.
@@ -151,6 +154,7 @@ impl RaftTransport {
         Ok(Self {
             shared,
             known: HashMap::new(),
+            compressor: Compressor::default(),
             local_addr,
             dialers: JoinSet::new(),
             epochs,
@@ -202,11 +206,7 @@ impl RaftTransport {
     }
 
     fn peer(&mut self, node: NodeId) -> Option<&Peer> {
-        if !self.known.contains_key(&node) {
-            let peer = self.shared.known_peer(node)?;
-            self.known.insert(node, peer);
-        }
-        self.known.get(&node).map(Arc::as_ref)
+        cached_peer(&mut self.known, &self.shared, node)
     }
 
     fn dial(&mut self, peer: &Arc<Peer>) {
@@ -223,6 +223,17 @@ impl RaftTransport {
             let dialer = Dialer::new(shared, endpoint.clone(), peer, class, epoch);
             self.dialers.spawn_on(dialer.run(), &self.runtime);
         }
+    }
+}
+
+fn cached_peer<'a>(
+    known: &'a mut HashMap<NodeId, Arc<Peer>>,
+    shared: &Shared,
+    node: NodeId,
+) -> Option<&'a Peer> {
+    match known.entry(node) {
+        Entry::Occupied(entry) => Some(entry.into_mut()),
+        Entry::Vacant(entry) => Some(entry.insert(shared.known_peer(node)?)),
     }
 }
 
@@ -246,10 +257,10 @@ impl RaftNetwork for RaftTransport {
             tracing::error!(to, len, "a frame over the limit was not sent");
             return SendOutcome::Down;
         }
-        match self.peer(to) {
+        match cached_peer(&mut self.known, &self.shared, to) {
             Some(peer) => {
                 let queue = peer.send_queue(message.class(), message.is_reply());
-                let outcome = queue.push(message, body);
+                let outcome = queue.push_with(message, body, &mut self.compressor);
                 if outcome == SendOutcome::Sent {
                     peer.counters.sent(Kind::of(message), 1);
                 }
@@ -387,6 +398,12 @@ impl TransportObserver {
     /// As [`RaftTransport::reload`].
     pub fn reload(&self, credentials: Credentials) -> Result<ReloadReport, ReloadError> {
         self.0.reload(credentials)
+    }
+
+    /// Sets the compression of later streams. A node takes it from [`Cluster::compression`](crate::Cluster::compression).
+    #[doc(hidden)]
+    pub fn set_compression(&self, compression: PeerCompression) {
+        *lock(&self.0.compression) = compression;
     }
 
     /// When each certificate in force expires: `peer`, `peer-ca` and so on, in Unix time.

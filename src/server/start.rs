@@ -185,6 +185,7 @@ async fn cluster(config: &Config, id: u64, credentials: Credentials) -> Result<C
     };
     let cluster = cluster.strict_expiry(peers.strict_expiry);
     let cluster = cluster.congestion_control(peers.congestion_control);
+    let cluster = cluster.compression(peers.compression);
     Ok(match advertise {
         Some(address) => cluster.advertise(address),
         None => cluster,

@@ -1,12 +1,13 @@
-//! Splits a stream into frames without copying their bodies.
+//! Splits a stream into frames without copying their bodies, unless those are compressed.
 
 use bytes::Bytes;
 
 use super::chunks::Chunks;
+use super::compression::decompress;
 #[cfg(any(test, feature = "sim"))]
 use super::frame::encode_into;
 use super::frame::{Fixed, Head, MAX_FIXED};
-use super::{FrameLimits, HEADER, Malformed};
+use super::{Extensions, FrameLimits, HEADER, Malformed};
 use crate::core::Message;
 use crate::entry::EntryBatch;
 use crate::network::LinkClass;
@@ -42,11 +43,14 @@ pub(crate) fn carry(message: &Message, body: &[Bytes]) -> Result<Received, Malfo
 pub(crate) struct FrameAssembler<F> {
     class: LinkClass,
     replies: bool,
+    extensions: Extensions,
     pub(super) limits: FrameLimits,
     pub(super) chunks: Chunks,
     head: Option<Head>,
     /// The fixed part and the length of the body.
     fixed: Option<(F, usize)>,
+    /// Set while that body is still compressed.
+    unpacked_limit: Option<usize>,
 }
 
 /// Assembles the core's messages.
@@ -58,11 +62,18 @@ impl<F: Fixed> FrameAssembler<F> {
         Self {
             class: class.into(),
             replies,
+            extensions: Extensions::default(),
             limits,
             chunks: Chunks::default(),
             head: None,
             fixed: None,
+            unpacked_limit: None,
         }
+    }
+
+    /// Also accepts the frames of these extensions.
+    pub(crate) fn with(self, extensions: Extensions) -> Self {
+        Self { extensions, ..self }
     }
 
     /// Adds the next chunk of the stream.
@@ -90,8 +101,21 @@ impl<F: Fixed> FrameAssembler<F> {
         Ok(self.fixed.take_if(complete))
     }
 
-    /// Parses header and fixed part once they are complete.
+    /// Parses as much of the next frame as has arrived, and replaces a complete compressed body by its plain bytes.
     fn advance(&mut self) -> Result<(), Malformed> {
+        self.parse_head()?;
+        if let Some((_, len)) = &mut self.fixed
+            && let Some(limit) = self.unpacked_limit.take_if(|_| *len <= self.chunks.len())
+        {
+            let plain = decompress(&self.chunks.take_copy(*len), limit)?;
+            *len = plain.len();
+            self.chunks.put_back(plain);
+        }
+        Ok(())
+    }
+
+    /// Parses header and fixed part once they are complete.
+    fn parse_head(&mut self) -> Result<(), Malformed> {
         if self.fixed.is_some() {
             return Ok(());
         }
@@ -102,9 +126,13 @@ impl<F: Fixed> FrameAssembler<F> {
                 if !self.chunks.copy(&mut bytes) {
                     return Ok(());
                 }
-                *self
-                    .head
-                    .insert(Head::decode(&bytes, self.class, self.replies)?)
+                *self.head.insert(Head::decode(
+                    &bytes,
+                    self.class,
+                    self.replies,
+                    self.extensions,
+                    &self.limits,
+                )?)
             }
         };
         let mut scratch = [0; MAX_FIXED];
@@ -115,7 +143,7 @@ impl<F: Fixed> FrameAssembler<F> {
             return Ok(());
         }
         self.fixed = Some((F::decode(&head, fixed, &self.limits)?, head.body_len));
-        self.head = None;
+        (self.head, self.unpacked_limit) = (None, head.unpacked_limit);
         Ok(())
     }
 }

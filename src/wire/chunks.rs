@@ -30,6 +30,16 @@ impl Chunks {
         }
     }
 
+    /// Puts a chunk before all others.
+    pub(super) fn put_back(&mut self, chunk: Bytes) {
+        self.len += chunk.len();
+        self.chunks.push_front(chunk);
+    }
+
+    pub(super) fn iter(&self) -> impl Iterator<Item = &Bytes> {
+        self.chunks.iter()
+    }
+
     /// Moves `out.len()` bytes out of the chunks, if there are enough.
     pub(super) fn copy(&mut self, out: &mut [u8]) -> bool {
         if self.len < out.len() {

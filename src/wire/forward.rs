@@ -1,13 +1,14 @@
 //! Frames of the forward class: forwarded proposals and their outcomes.
 
-use bytes::{BufMut, Bytes, BytesMut};
+use bytes::{Buf, BufMut, Bytes, BytesMut};
 use zerocopy::byteorder::little_endian::{U16, U32, U64};
 use zerocopy::{FromBytes, IntoBytes};
 
 use super::assemble::FrameAssembler;
-use super::frame::{Fixed, Head, ReplyPart, RequestPart};
+use super::frame::{BatchPart, BatchedPart, Fixed, Head, ReplyPart, RequestPart};
 use super::header::{index, part_of, zero};
 use super::{FrameLimits, Kind, Malformed};
+use crate::config::limits::MAX_FRAME_ENTRIES;
 use crate::network::{ForwardOutcome, InLine};
 use crate::types::{EntryKind, LogIndex, Term};
 
@@ -29,6 +30,7 @@ pub(crate) struct ForwardRequest {
 #[derive(Debug, PartialEq, Eq)]
 pub(crate) enum ForwardFrame {
     Request(ForwardRequest, Bytes),
+    Batch(Vec<(ForwardRequest, Bytes)>),
     Reply(u64, ForwardOutcome),
 }
 
@@ -46,6 +48,94 @@ impl ForwardRequest {
         };
         Kind::Forward.encode_header(self.term, payload_len, out);
         out.put_slice(part.as_bytes());
+    }
+}
+
+/// Collects commands with the same term and consecutive ids for one frame.
+#[derive(Debug, Default)]
+pub(crate) struct ForwardBatch {
+    head: Option<BatchHead>,
+    body: BytesMut,
+}
+
+impl ForwardBatch {
+    /// Adds a command. Returns the length of the body.
+    pub(crate) fn push(&mut self, request: &ForwardRequest, payload: &[u8]) -> usize {
+        let head = self.head.get_or_insert(BatchHead {
+            term: request.term,
+            first_id: request.id,
+            count: 0,
+        });
+        debug_assert_eq!(request.id, head.first_id + u64::from(head.count));
+        head.count += 1;
+        let (sequence, number) = request.sequenced.map_or((0, 0), |it| (it.number, it.place));
+        let part = BatchedPart {
+            sequence: U64::new(sequence),
+            sequence_number: U64::new(number),
+            deadline_ms: U32::new(request.deadline_ms),
+            len: U32::new(payload.len() as u32),
+        };
+        self.body.put_slice(part.as_bytes());
+        self.body.put_slice(payload);
+        self.body.len()
+    }
+
+    /// Takes the commands that were added, if there are any.
+    pub(crate) fn take(&mut self) -> Option<(BatchHead, Bytes)> {
+        Some((self.head.take()?, self.body.split().freeze()))
+    }
+}
+
+/// A batch without its body.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct BatchHead {
+    term: Term,
+    first_id: u64,
+    count: u32,
+}
+
+impl BatchHead {
+    /// Writes header and fixed part; `body_len` bytes follow.
+    pub(crate) fn encode(&self, body_len: usize, out: &mut BytesMut) {
+        let part = BatchPart {
+            first_id: U64::new(self.first_id),
+            count: U32::new(self.count),
+            zero: [0; 4],
+        };
+        Kind::ForwardBatch.encode_header(self.term, body_len, out);
+        out.put_slice(part.as_bytes());
+    }
+
+    fn decode(term: Term, raw: BatchPart) -> Result<Self, Malformed> {
+        zero(&raw.zero)?;
+        let (first_id, count) = (index(raw.first_id)?, raw.count.get());
+        if !(1..=MAX_FRAME_ENTRIES).contains(&count) {
+            return Err(Malformed::Field("a count of commands out of range"));
+        }
+        Ok(Self {
+            term,
+            first_id,
+            count,
+        })
+    }
+
+    fn split(self, mut body: Bytes) -> Result<Vec<(ForwardRequest, Bytes)>, Malformed> {
+        const MISFIT: Malformed = Malformed::Field("the count does not fit the body");
+        let mut commands = Vec::with_capacity(self.count as usize);
+        for id in self.first_id..self.first_id + u64::from(self.count) {
+            let (raw, rest) = BatchedPart::read_from_prefix(&body).map_err(|_| MISFIT)?;
+            let len = rest.get(..raw.len.get() as usize).ok_or(MISFIT)?.len();
+            let request = ForwardRequest {
+                term: self.term,
+                id,
+                kind: EntryKind::Command,
+                deadline_ms: raw.deadline_ms.get(),
+                sequenced: sequenced(raw.sequence, raw.sequence_number)?,
+            };
+            body.advance(size_of::<BatchedPart>());
+            commands.push((request, body.split_to(len)));
+        }
+        body.is_empty().then_some(commands).ok_or(MISFIT)
     }
 }
 
@@ -175,6 +265,7 @@ pub(crate) struct ReplyHead {
 #[derive(Clone, Copy, Debug)]
 pub(crate) enum ForwardHead {
     Request(ForwardRequest),
+    Batch(BatchHead),
     Reply(ReplyHead),
 }
 
@@ -185,6 +276,10 @@ impl Fixed for ForwardHead {
                 let request = request(head.term, part_of(fixed)?)?;
                 (Self::Request(request), limits.entry)
             }
+            Kind::ForwardBatch => (
+                Self::Batch(BatchHead::decode(head.term, part_of(fixed)?)?),
+                limits.entry,
+            ),
             _ => (Self::Reply(reply(head.term, part_of(fixed)?)?), limits.body),
         };
         head.check_body(limit)?;
@@ -207,6 +302,7 @@ impl ForwardAssembler {
         let body = self.chunks.take_copy(len);
         Ok(Some(match head {
             ForwardHead::Request(request) => ForwardFrame::Request(request, body),
+            ForwardHead::Batch(head) => ForwardFrame::Batch(head.split(body)?),
             ForwardHead::Reply(head) => ForwardFrame::Reply(head.id, outcome(head, body)?),
         }))
     }
@@ -218,18 +314,21 @@ fn request(term: Term, raw: RequestPart) -> Result<ForwardRequest, Malformed> {
         Some(kind @ (EntryKind::Command | EntryKind::System)) => kind,
         _ => return Err(Malformed::Field("the entry kind cannot be proposed")),
     };
-    let sequenced = match (raw.sequence.get(), raw.sequence_number.get()) {
-        (0, 0) => None,
-        (0, _) => return Err(Malformed::Field("a sequence number without a sequence")),
-        (number, place) => Some(InLine { number, place }),
-    };
     Ok(ForwardRequest {
         term,
         id: raw.id.get(),
         kind,
         deadline_ms: raw.deadline_ms.get(),
-        sequenced,
+        sequenced: sequenced(raw.sequence, raw.sequence_number)?,
     })
+}
+
+fn sequenced(sequence: U64, sequence_number: U64) -> Result<Option<InLine>, Malformed> {
+    match (sequence.get(), sequence_number.get()) {
+        (0, 0) => Ok(None),
+        (0, _) => Err(Malformed::Field("a sequence number without a sequence")),
+        (number, place) => Ok(Some(InLine { number, place })),
+    }
 }
 
 fn reply(term: Term, raw: ReplyPart) -> Result<ReplyHead, Malformed> {

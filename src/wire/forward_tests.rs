@@ -82,7 +82,27 @@ pub(super) fn samples() -> Vec<(bool, Bytes, ForwardFrame)> {
         let bytes = reply_bytes(&outcome);
         (true, bytes, ForwardFrame::Reply(0x73, outcome))
     });
-    std::iter::once(request).chain(replies).collect()
+    std::iter::once(request)
+        .chain(replies)
+        .chain([batch()])
+        .collect()
+}
+
+fn batch() -> (bool, Bytes, ForwardFrame) {
+    let second = ForwardRequest {
+        id: 0x72,
+        sequenced: None,
+        ..request()
+    };
+    let commands = vec![(request(), Bytes::from("commands")), (second, "b".into())];
+    let (mut batch, mut out) = (ForwardBatch::default(), BytesMut::new());
+    for (request, payload) in &commands {
+        batch.push(request, payload);
+    }
+    let (head, body) = batch.take().expect("two commands");
+    head.encode(body.len(), &mut out);
+    out.extend_from_slice(&body);
+    (false, out.freeze(), ForwardFrame::Batch(commands))
 }
 
 fn decode(replies: bool, bytes: impl Into<Bytes>) -> Result<Option<ForwardFrame>, Malformed> {
@@ -96,7 +116,8 @@ fn every_frame_comes_back_wherever_it_is_cut() {
     for (replies, bytes, expected) in samples() {
         for cut in 0..=bytes.len() {
             let mut frames =
-                ForwardAssembler::new(LinkClass::Forward, replies, FrameLimits::default());
+                ForwardAssembler::new(LinkClass::Forward, replies, FrameLimits::default())
+                    .with(Extensions::ALL);
             frames.feed(bytes.slice(..cut));
             let early = frames.next_frame().expect("valid so far");
             assert_eq!(early.is_some(), cut == bytes.len());
@@ -138,6 +159,9 @@ fn golden_forward_frames() {
          8300000000000000 8400000000000000",
         "3d00180000000000 0000000000000000 7300000000000000 0000000000000000 0b02000000000000",
         "3d00180000000000 0000000000000000 7300000000000000 0000000000000000 0c00000000000000",
+        "3e00100039000000 0900000000000000 7100000000000000 0200000000000000 7400000000000000 \
+         7500000000000000 7200000008000000 636f6d6d616e6473 0000000000000000 0000000000000000 \
+         7200000001000000 62",
     ];
     let samples = samples();
     assert_eq!(samples.len(), expected.len());
@@ -154,6 +178,7 @@ fn every_malformed_field_of_a_forward_is_refused() {
     for (at, value, expected) in [
         (0, 0x00, Malformed::UnknownKind(0)),
         (0, 0x34, Malformed::UnknownKind(0x34)),
+        (0, 0x3e, Malformed::UnknownKind(0x3e)),
         (0, 0x3d, Malformed::WrongStream(0x3d)),
         (0, 0x10, Malformed::WrongStream(0x10)),
         (1, 1, Malformed::Reserved),

@@ -4,8 +4,8 @@ use bytes::{BufMut, BytesMut};
 use zerocopy::byteorder::little_endian::{U16, U32, U64, U128};
 use zerocopy::{FromBytes, Immutable, IntoBytes, KnownLayout, Unaligned};
 
-use super::header::{HeaderPart, index, offset, part, part_of, term, zero};
-use super::{FrameLimits, HEADER, Malformed};
+use super::header::{COMPRESSED, HeaderPart, index, offset, part, part_of, term, zero};
+use super::{Extensions, FrameLimits, HEADER, Malformed};
 use crate::config::limits::{MAX_FRAME_ENTRIES, MAX_SNAPSHOT_CHUNK};
 use crate::core::{
     AppendAck, AppendEntries, AppendStatus, Found, FoundReply, FoundStatus, Heartbeat,
@@ -110,6 +110,7 @@ kinds! {
     forwarded {
         Forward = 0x3c, "forward", RequestPart;
         ForwardReply = 0x3d, "forward_reply", ReplyPart;
+        ForwardBatch = 0x3e, "forward_batch", BatchPart;
     }
 }
 
@@ -133,6 +134,16 @@ impl Kind {
         };
         out.reserve(HEADER + self.fixed_len());
         out.put_slice(header.as_bytes());
+    }
+
+    /// The largest unpacked body, if the body of this kind may be compressed.
+    fn unpacked_limit(self, limits: &FrameLimits) -> Option<usize> {
+        match self {
+            Self::Append => Some(limits.body),
+            Self::SnapshotChunk => Some(limits.body.min(MAX_SNAPSHOT_CHUNK)),
+            Self::Forward | Self::ForwardBatch => Some(limits.entry),
+            _ => None,
+        }
     }
 
     const fn has_body(self) -> bool {
@@ -387,6 +398,17 @@ part!(RequestPart, 32 {
     entry_kind: u8,
     zero: [u8; 3],
 });
+part!(BatchPart, 16 {
+    first_id: U64,
+    count: U32,
+    zero: [u8; 4],
+});
+part!(BatchedPart, 24 {
+    sequence: U64,
+    sequence_number: U64,
+    deadline_ms: U32,
+    len: U32,
+});
 part!(ReplyPart, 24 {
     id: U64,
     index: U64,
@@ -401,6 +423,8 @@ pub(crate) struct Head {
     pub(super) kind: Kind,
     pub(super) body_len: usize,
     pub(super) term: Term,
+    /// If the body is compressed, the most bytes that it may unpack to.
+    pub(super) unpacked_limit: Option<usize>,
 }
 
 impl Head {
@@ -411,22 +435,31 @@ impl Head {
         bytes: &[u8; HEADER],
         class: LinkClass,
         replies: bool,
+        extensions: Extensions,
+        limits: &FrameLimits,
     ) -> Result<Self, Malformed> {
         let raw: HeaderPart = zerocopy::transmute!(*bytes);
-        let kind = Kind::from_number(raw.kind).ok_or(Malformed::UnknownKind(raw.kind))?;
+        let kind = Kind::from_number(raw.kind)
+            .filter(|kind| *kind != Kind::ForwardBatch || extensions.forward_batches)
+            .ok_or(Malformed::UnknownKind(raw.kind))?;
         if kind.class() != class || kind.is_reply() != replies {
             return Err(Malformed::WrongStream(raw.kind));
         }
         if usize::from(raw.fixed_len.get()) != kind.fixed_len() {
             return Err(Malformed::Field("fixed_len is not that of the kind"));
         }
-        if raw.flags != 0 {
-            return Err(Malformed::Reserved);
-        }
+        let unpacked_limit = match raw.flags {
+            0 => None,
+            COMPRESSED if extensions.lz4 && raw.body_len.get() > 0 => {
+                Some(kind.unpacked_limit(limits).ok_or(Malformed::Reserved)?)
+            }
+            _ => return Err(Malformed::Reserved),
+        };
         Ok(Self {
             kind,
             body_len: raw.body_len.get() as usize,
             term: term(raw.term)?,
+            unpacked_limit,
         })
     }
 

@@ -6,8 +6,8 @@ use super::assemble::FrameAssembler;
 use super::frame::Fixed;
 use super::hello::HELLO_MAX;
 use super::{
-    Assembler, ForwardAssembler, ForwardFrame, FrameLimits, HELLO_FIXED, Hello, Malformed,
-    encode_into, encode_reply,
+    Assembler, Extensions, ForwardAssembler, ForwardBatch, ForwardFrame, FrameLimits, HELLO_FIXED,
+    Hello, Malformed, encode_into, encode_reply,
 };
 use crate::network::LinkClass;
 
@@ -43,8 +43,9 @@ pub fn hello(bytes: &[u8]) -> Result<(), String> {
     }
 }
 
-/// Decodes a stream, whose first byte selects class and direction and whose second one seeds the chunk
-/// boundaries. Boundaries must not matter, and accepted frames must encode to the same bytes.
+/// Decodes a stream, whose first byte selects class, direction and compression, and whose second one seeds the chunk
+/// boundaries. Boundaries must not matter, and accepted frames must encode to the same bytes. With compression,
+/// they must encode to plain frames with the same content.
 ///
 /// # Errors
 /// The violated property.
@@ -59,16 +60,29 @@ pub fn stream(bytes: &[u8], limit: usize) -> Result<(), String> {
     let replies = which & 4 != 0;
     let class = LinkClass::ALL.get(usize::from(which & 3)).copied();
     let class = class.unwrap_or(LinkClass::Control);
+    let extensions = Extensions {
+        lz4: which & 8 != 0,
+        ..Extensions::ALL
+    };
     let read = |pieces: &[Bytes]| match class {
         LinkClass::Forward => {
             let frames = ForwardAssembler::new(class, replies, limits);
-            read(frames, next_forward, pieces)
+            read(frames, extensions, next_forward, pieces)
         }
-        _ => read(Assembler::new(class, replies, limits), next_message, pieces),
+        _ => read(
+            Assembler::new(class, replies, limits),
+            extensions,
+            next_message,
+            pieces,
+        ),
     };
     let stream = Bytes::copy_from_slice(stream);
     let whole = read(std::slice::from_ref(&stream))?;
-    if whole.again != stream.get(..whole.again.len()).unwrap_or_default() {
+    let is_same = match extensions.lz4 {
+        true => read(&[whole.again.clone().into()])?.again == whole.again,
+        false => stream.starts_with(&whole.again),
+    };
+    if !is_same {
         return Err(format!(
             "{} frames are written differently: {stream:x?}",
             whole.frames
@@ -102,7 +116,8 @@ fn pieces(stream: &Bytes, seed: u8) -> Vec<Bytes> {
 type Next<F> = fn(&mut FrameAssembler<F>, &mut Vec<u8>) -> Result<bool, Malformed>;
 
 fn read<F: Fixed>(
-    mut frames: FrameAssembler<F>,
+    frames: FrameAssembler<F>,
+    extensions: Extensions,
     next: Next<F>,
     pieces: &[Bytes],
 ) -> Result<Came, String> {
@@ -111,7 +126,7 @@ fn read<F: Fixed>(
         frames: 0,
         end: None,
     };
-    let mut fed = 0;
+    let (mut frames, mut fed) = (frames.with(extensions), 0);
     for piece in pieces {
         fed += piece.len();
         frames.feed(piece.clone());
@@ -125,7 +140,7 @@ fn read<F: Fixed>(
                 }
             }
         }
-        if came.again.len() > fed {
+        if came.again.len() > fed && !extensions.lz4 {
             return Err(format!("{fed} bytes give {}", came.again.len()));
         }
     }
@@ -157,6 +172,16 @@ fn next_forward(frames: &mut ForwardAssembler, again: &mut Vec<u8>) -> Result<bo
             request.encode(payload.len(), &mut out);
             again.extend_from_slice(&out);
             again.extend_from_slice(&payload);
+        }
+        Some(ForwardFrame::Batch(commands)) => {
+            let (mut batch, mut out) = (ForwardBatch::default(), BytesMut::new());
+            for (request, payload) in &commands {
+                batch.push(request, payload);
+            }
+            let (head, body) = batch.take().expect("a batch has a command");
+            head.encode(body.len(), &mut out);
+            again.extend_from_slice(&out);
+            again.extend_from_slice(&body);
         }
         Some(ForwardFrame::Reply(id, outcome)) => {
             let limits = FrameLimits::default();

@@ -25,7 +25,21 @@ fn corpus() -> Vec<Vec<u8>> {
         let which = which(LinkClass::Forward, *replies);
         [&[which, 0][..], bytes].concat()
     });
-    messages.chain(forwards).collect()
+    let plain: Vec<_> = messages.chain(forwards).collect();
+    let compressed = plain.iter().filter_map(|it| compressed(it));
+    compressed.chain(plain.clone()).collect()
+}
+
+/// An item of the corpus with its body as one block, if it is a request with a body.
+fn compressed(item: &[u8]) -> Option<Vec<u8>> {
+    let (head, body) = item.split_at(2 + super::HEADER + usize::from(item[4]));
+    let lz4 = lz4_flex::block::compress(body);
+    let data = if lz4.len() < body.len() { &lz4 } else { body };
+    let word = |len: usize| (len as u32).to_le_bytes();
+    let mut out = [head, &word(body.len()), &word(data.len()), data].concat();
+    (out[0], out[3]) = (out[0] | 8, 1);
+    out[6..10].copy_from_slice(&word(8 + data.len()));
+    (item[0] & 4 == 0 && !body.is_empty()).then_some(out)
 }
 
 fn mutate(bytes: &mut Vec<u8>, rng: &mut Random, spare: usize) {
@@ -71,7 +85,7 @@ fn arbitrary_streams_decode_the_same_whole_and_in_pieces() {
         }
         bytes[1] = rng.index(256) as u8;
         if rng.index(16) == 0 {
-            bytes[0] = rng.index(8) as u8;
+            bytes[0] = rng.index(16) as u8;
         }
         mutate(&mut bytes, &mut rng, 2);
         fuzz::stream(&bytes, LIMIT).unwrap_or_else(|why| panic!("{why}"));

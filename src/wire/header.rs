@@ -29,6 +29,14 @@ part!(HeaderPart, 16 {
 
 const _: () = assert!(size_of::<HeaderPart>() == HEADER);
 
+/// The flag of a frame whose body is compressed.
+pub(super) const COMPRESSED: u8 = 1;
+
+/// Sets that flag in an encoded frame.
+pub(crate) fn mark_compressed(frame: &mut [u8]) {
+    frame[std::mem::offset_of!(HeaderPart, flags)] = COMPRESSED;
+}
+
 pub(super) fn part_of<T: FromBytes + Unaligned>(fixed: &[u8]) -> Result<T, Malformed> {
     T::read_from_bytes(fixed).map_err(|_| Malformed::Field("the fixed part is cut off"))
 }

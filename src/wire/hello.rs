@@ -6,6 +6,7 @@ use bytes::{BufMut, Bytes, BytesMut};
 use zerocopy::byteorder::little_endian::{U16, U32, U64};
 use zerocopy::{FromBytes, Immutable, IntoBytes, KnownLayout, Unaligned};
 
+use super::Extensions;
 use crate::network::{LinkClass, LocalFacts};
 use crate::types::{ClusterId, Incarnation, NodeId};
 
@@ -16,6 +17,8 @@ pub(crate) const HELLO_MAX: usize = 512;
 const MAGIC: [u8; 8] = *b"cnvyraft";
 const FLAG_BLANK: u8 = 1;
 const FLAG_REPAIRING: u8 = 2;
+const EXTENSION_LZ4: u8 = 1;
+const EXTENSION_FORWARD_BATCHES: u8 = 2;
 
 #[derive(Clone, Copy, FromBytes, IntoBytes, Immutable, KnownLayout, Unaligned)]
 #[repr(C)]
@@ -24,7 +27,7 @@ struct Start {
     len: U16,
 }
 
-/// The fixed part; both addresses follow.
+/// The fixed part; both addresses and the extensions follow.
 #[derive(Clone, Copy, FromBytes, IntoBytes, Immutable, KnownLayout, Unaligned)]
 #[repr(C)]
 struct Raw {
@@ -73,6 +76,7 @@ pub(crate) struct Hello {
     pub(crate) wall_ms: u64,
     pub(crate) election_min_ms: u32,
     pub(crate) facts: LocalFacts,
+    pub(crate) extensions: Extensions,
 }
 
 /// Why a hello is malformed.
@@ -151,6 +155,12 @@ impl Hello {
                 peer_address: take_text(&mut tail)?,
                 client_endpoint: take_text(&mut tail)?,
             },
+            extensions: tail
+                .first()
+                .map_or_else(Extensions::default, |bits| Extensions {
+                    lz4: bits & EXTENSION_LZ4 != 0,
+                    forward_batches: bits & EXTENSION_FORWARD_BATCHES != 0,
+                }),
         })
     }
 
@@ -163,6 +173,10 @@ impl Hello {
             ("", "")
         };
         let len = size_of::<Raw>() + 4 + peer.len() + client.len();
+        let bits = (u8::from(self.extensions.lz4) * EXTENSION_LZ4)
+            | (u8::from(self.extensions.forward_batches) * EXTENSION_FORWARD_BATCHES);
+        let extensions = (bits != 0 && extensions_fit(facts)).then_some(bits);
+        let len = len + extensions.as_slice().len();
         let mut flags = if facts.blank { FLAG_BLANK } else { 0 };
         flags |= if facts.repairing { FLAG_REPAIRING } else { 0 };
         let raw = Raw {
@@ -198,6 +212,7 @@ impl Hello {
             out.put_u16_le(text.len() as u16);
             out.put_slice(text.as_bytes());
         }
+        out.put_slice(extensions.as_slice());
         out.freeze()
     }
 }
@@ -206,6 +221,11 @@ impl Hello {
 pub(crate) fn addresses_fit(facts: &LocalFacts) -> bool {
     let room = HELLO_MAX - size_of::<Raw>() - 4;
     facts.peer_address.len() + facts.client_endpoint.len() <= room
+}
+
+/// Whether the addresses leave room for the extensions. Otherwise the node's connections do without them.
+pub(crate) fn extensions_fit(facts: &LocalFacts) -> bool {
+    size_of::<Raw>() + 4 + facts.peer_address.len() + facts.client_endpoint.len() < HELLO_MAX
 }
 
 fn take_text(tail: &mut &[u8]) -> Result<String, HelloError> {

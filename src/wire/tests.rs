@@ -591,6 +591,7 @@ pub(super) fn hello() -> Hello {
         heartbeat_ms: 15,
         wall_ms: 16,
         election_min_ms: 17,
+        extensions: Extensions::default(),
         facts: LocalFacts {
             blank: true,
             repairing: true,
@@ -635,10 +636,27 @@ fn hello_is_pinned_and_comes_back() {
 #[test]
 fn hello_tail_of_a_newer_version_is_ignored() {
     let mut bytes = hello().encode().to_vec();
-    bytes.extend_from_slice(b"something new");
+    bytes.extend_from_slice(b"\xfcsomething new");
     let len = bytes.len() as u16;
     bytes[8..10].copy_from_slice(&len.to_le_bytes());
     assert_eq!(Hello::decode(&bytes), Ok(hello()));
+}
+
+#[test]
+fn extensions_follow_the_addresses() {
+    for (lz4, forward_batches, bits) in [(true, false, 1), (false, true, 2)] {
+        let extensions = Extensions {
+            lz4,
+            forward_batches,
+        };
+        let extended = Hello {
+            extensions,
+            ..hello()
+        };
+        let bytes = extended.encode();
+        assert_eq!(bytes[10..], [&hello().encode()[10..], &[bits]].concat());
+        assert_eq!(Hello::decode(&bytes), Ok(extended));
+    }
 }
 
 #[test]

@@ -4,6 +4,7 @@ mod certs;
 #[path = "../common/mod.rs"]
 mod common;
 mod distant;
+mod extensions;
 mod floods;
 mod forward;
 #[path = "../common/heap.rs"]

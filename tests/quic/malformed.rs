@@ -392,7 +392,7 @@ fn every_malformed_field_of_a_request_is_refused() {
         let _inside = runtime.enter();
         client_endpoint()
     };
-    let send = |class: u8, frame: &[u8], closes: bool| {
+    let send = |(class, extensions), frame: &[u8], closes: bool| {
         runtime.block_on(async {
             let pair = &certs.nodes[1].peer;
             let tls = client_tls(&certs.ca.peer_ca().cert, Some(pair));
@@ -400,6 +400,7 @@ fn every_malformed_field_of_a_request_is_refused() {
             let connection = connect_in_time(&endpoint, &tls, node.address, &to).await;
             let hello = RawHello {
                 class,
+                extensions,
                 ..RawHello::new(cluster, 2, 1)
             };
             let (mut send, _recv, _) = greet(&connection, &hello).await.expect("let in");
@@ -418,16 +419,73 @@ fn every_malformed_field_of_a_request_is_refused() {
     };
     let mut cases = 0;
     for kind in KINDS.iter().filter(|kind| !kind.reply) {
-        send(kind.class, &kind.good(), false);
+        send((kind.class, None), &kind.good(), false);
         for (what, frame, code) in kind.cases() {
             let before = counted(&node, code);
-            assert_eq!(send(kind.class, &frame, true), Some(code), "{what}");
+            assert_eq!(send((kind.class, None), &frame, true), Some(code), "{what}");
             wait_counted(&node, code, before + 1, &what);
             assert_eq!(arrived(&node), 0, "{what}");
             cases += 1;
         }
     }
     assert!(cases > 150, "{cases}");
+    for (class, good, unannounced, faults) in extended_frames() {
+        send((class, Some(3)), &good, false);
+        assert_eq!(send((class, None), &good, true), Some(unannounced));
+        for &(at, value, code) in faults {
+            let mut frame = good.clone();
+            frame[at] = value;
+            let closed = send((class, Some(3)), &frame, true);
+            assert_eq!((closed, arrived(&node)), (Some(code), 0), "{frame:x?}");
+        }
+    }
+}
+
+/// The place of a wrong byte, its value, and the code.
+type Fault = (usize, u8, u64);
+
+/// Frames of extensions, each with its class, the code if the hello has not announced it, and its faults.
+fn extended_frames() -> [(u8, Vec<u8>, u64, &'static [Fault]); 3] {
+    let compressed = |number| {
+        let kind = KINDS.iter().find(|it| it.kind == number).expect("listed");
+        // A literal, a match of 14 bytes and five literals.
+        let block = b"\x14\0\0\0\x0a\0\0\0\x1aa\x01\0\x50aaaaa";
+        let mut frame = [&kind.good()[..48], block].concat();
+        (frame[1], frame[4]) = (1, block.len() as u8);
+        frame
+    };
+    let of_block = &[
+        (1, 3, 0x24),     // an unknown flag
+        (4, 0, 0x24),     // no body
+        (4, 7, 0x20),     // half of the lengths
+        (48, 9, 0x20),    // shorter than its data
+        (48, 19, 0x20),   // it unpacks to more
+        (48, 21, 0x20),   // it unpacks to less
+        (50, 0x21, 0x21), // over the limit of its kind
+        (51, 0xff, 0x21), // over every limit
+        (52, 0, 0x20),    // no data
+        (52, 11, 0x20),   // data beyond the body
+        (58, 2, 0x20),    // a match before the start
+    ];
+    let mut batch = vec![0; 57];
+    (batch[0], batch[2], batch[4]) = (0x3e, 16, 25);
+    (batch[24], batch[52]) = (1, 1);
+    let of_batch = &[
+        (7, 1, 0x21),     // the length of the body
+        (23, 0xff, 0x20), // the first number
+        (24, 0, 0x20),    // no command
+        (24, 2, 0x20),    // a missing command
+        (27, 1, 0x20),    // too many commands
+        (28, 1, 0x24),    // reserved
+        (40, 1, 0x20),    // a sequence number without a sequence
+        (52, 0, 0x20),    // bytes behind the last command
+        (52, 2, 0x20),    // a command beyond the body
+    ];
+    [
+        (2, compressed(0x41), 0x24, of_block),
+        (3, compressed(0x3c), 0x24, of_block),
+        (3, batch, 0x22, of_batch),
+    ]
 }
 
 /// What the hand-made acceptor answers next: on a connection of that class, these bytes.

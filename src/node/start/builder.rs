@@ -193,8 +193,10 @@ impl NodeBuilder {
         + Send
         + 'static,
     ) -> Result<RaftNode<S>, StartError> {
-        let attach = |options, sink| {
+        let compression = cluster.compression;
+        let attach = move |options, sink| {
             let (network, listening, observer) = bind(options, sink)?;
+            observer.set_compression(compression);
             Ok(Attached {
                 network,
                 listening,

@@ -4,6 +4,7 @@
 //! out of their answers, and the peer takes those of its own state machine. An earlier release cannot do that, and is
 //! limited to few proposals at a time instead.
 
+use std::collections::VecDeque;
 use std::sync::atomic::Ordering;
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
@@ -158,12 +159,12 @@ async fn take_requests(
     recv: &mut RecvStream,
     answers: &Arc<Answers>,
 ) -> End {
-    let mut frames = ForwardAssembler::new(link.class, false, shared.frame_limits);
+    let frames = ForwardAssembler::new(link.class, false, shared.frame_limits);
+    let mut frames = frames.with(link.extensions);
     let mut chunks = [const { Bytes::new() }; READ_CHUNKS];
-    let (mut next_id, mut events) = (0, Vec::new());
+    let (mut next_id, mut events, mut requests) = (0, Vec::new(), VecDeque::new());
     let deliver = |events: &mut Vec<NetworkEvent>| {
         let count = events.len() as u64;
-        link.frames_in.fetch_add(count, Ordering::Relaxed);
         link.peer.counters.received(Kind::Forward, count);
         shared.deliver(events);
     };
@@ -172,36 +173,61 @@ async fn take_requests(
             Ok(read) => read.for_each(|chunk| frames.feed(chunk)),
             Err(end) => return end,
         }
-        let end = loop {
-            let (request, payload) = match frames.next_frame() {
+        let malformed = loop {
+            match frames.next_frame() {
                 Ok(None) => break None,
-                // A repeated id would be a repeated proposal.
-                Ok(Some(ForwardFrame::Request(request, payload))) if request.id >= next_id => {
-                    (request, payload)
+                Ok(Some(ForwardFrame::Request(request, payload))) => {
+                    requests.push_back((request, payload))
                 }
-                Ok(Some(_)) => break Some(End::Malformed(Malformed::Order)),
-                Err(malformed) => break Some(End::Malformed(malformed)),
+                Ok(Some(ForwardFrame::Batch(commands))) => {
+                    link.peer.counters.received(Kind::ForwardBatch, 1);
+                    requests = commands.into();
+                }
+                Ok(Some(ForwardFrame::Reply(..))) => {}
+                Err(malformed) => break Some(malformed),
+            }
+            // A repeated id would be a repeated proposal.
+            let Some((first, _)) = requests.front().filter(|(it, _)| it.id >= next_id) else {
+                break Some(Malformed::Order);
             };
-            next_id = request.id.saturating_add(1);
-            let budget = match request.term {
-                _ if is_question(request.kind, &payload) => Budget::Queries,
-                TAKES_OWN_RESPONSE => Budget::Proposals,
-                _ => Budget::OfEarlierRelease,
-            };
-            while !lock(&answers.state).usage.try_add(budget, payload.len()) {
+            next_id = first.id.saturating_add(requests.len() as u64);
+            link.frames_in.fetch_add(1, Ordering::Relaxed);
+            while !admit(link, answers, &mut requests, &mut events) {
                 // Only answers to what was read before can free the budget.
                 deliver(&mut events);
                 answers.written.notified().await;
             }
-            let forward = forward_of(request, payload, budget, Arc::clone(answers));
-            let from = link.replica;
-            events.push(NetworkEvent::Forward { from, forward });
         };
         deliver(&mut events);
-        if let Some(end) = end {
-            return end;
+        if let Some(malformed) = malformed {
+            return End::Malformed(malformed);
         }
     }
+}
+
+/// Turns requests into events while their budgets have room. Returns whether none is left.
+fn admit(
+    link: &Link,
+    answers: &Arc<Answers>,
+    requests: &mut VecDeque<(ForwardRequest, Bytes)>,
+    events: &mut Vec<NetworkEvent>,
+) -> bool {
+    let usage = &mut lock(&answers.state).usage;
+    while let Some((request, payload)) = requests.pop_front() {
+        let budget = match request.term {
+            _ if is_question(request.kind, &payload) => Budget::Queries,
+            TAKES_OWN_RESPONSE => Budget::Proposals,
+            _ => Budget::OfEarlierRelease,
+        };
+        if !usage.try_add(budget, payload.len()) {
+            requests.push_front((request, payload));
+            return false;
+        }
+        let forward = forward_of(request, payload, budget, Arc::clone(answers));
+        let from = link.replica;
+        events.push(NetworkEvent::Forward { from, forward });
+    }
+    true
 }
 
 fn forward_of(

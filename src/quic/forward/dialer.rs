@@ -5,33 +5,37 @@ use std::sync::atomic::Ordering;
 use bytes::Bytes;
 use quinn::{RecvStream, SendStream};
 
+use super::burst::Burst;
 use crate::quic::link::Link;
+use crate::quic::state::Shared;
 use crate::quic::stream::{End, READ_CHUNKS, read_some, write_all};
-use crate::wire::{ForwardAssembler, ForwardFrame, FrameLimits, Kind, Malformed};
+use crate::wire::{Extensions, ForwardAssembler, ForwardFrame, FrameLimits, Kind, Malformed};
 
 /// Forwards proposals on a connection's only stream until it ends or is idle.
 pub(crate) async fn forward(
+    shared: &Shared,
     link: &Link,
-    limits: FrameLimits,
     send: &mut SendStream,
     recv: &mut RecvStream,
 ) -> End {
     tokio::select! {
-        end = write(link, send) => end,
-        end = read(link, limits, recv) => end,
+        end = write(link, shared.sends_with(link), send) => end,
+        end = read(link, shared.frame_limits, recv) => end,
         () = link.peer.forwards.idle() => End::Stream("idle"),
     }
 }
 
-async fn write(link: &Link, send: &mut SendStream) -> End {
-    let mut burst = Vec::new();
+async fn write(link: &Link, extensions: Extensions, send: &mut SendStream) -> End {
+    let mut burst = Burst::new(extensions.forward_batches, extensions.lz4);
     loop {
-        let frames = link.peer.forwards.take(&mut burst).await;
-        if let Err(end) = write_all(link, send, &mut burst, |_| ()).await {
+        let proposals = link.peer.forwards.take(&mut burst).await;
+        if let Err(end) = write_all(link, send, &mut burst.chunks, |_| ()).await {
             return end;
         }
+        let [frames, batches] = [&mut burst.frames, &mut burst.batches].map(std::mem::take);
         link.frames_out.fetch_add(frames, Ordering::Relaxed);
-        link.peer.counters.sent(Kind::Forward, frames);
+        link.peer.counters.sent(Kind::Forward, proposals);
+        link.peer.counters.sent(Kind::ForwardBatch, batches);
     }
 }
 
@@ -48,7 +52,7 @@ async fn read(link: &Link, limits: FrameLimits, recv: &mut RecvStream) -> End {
             match frames.next_frame() {
                 Ok(None) => break Ok(()),
                 Ok(Some(ForwardFrame::Reply(id, outcome))) => outcomes.push((id, outcome)),
-                Ok(Some(ForwardFrame::Request(..))) => break Err(Malformed::Order),
+                Ok(Some(_)) => break Err(Malformed::Order),
                 Err(malformed) => break Err(malformed),
             }
         };

@@ -7,16 +7,15 @@ use std::collections::VecDeque;
 use std::sync::Mutex;
 use std::time::{Duration, Instant};
 
-use bytes::{Bytes, BytesMut};
 use hashbrown::HashMap;
 use tokio::sync::Notify;
 
+use super::burst::Burst;
 use crate::concurrency::lock;
 use crate::network::{Forward, ForwardOutcome, ForwardReply, Forwarded, Unsent};
 use crate::quic::limits::{
     FORWARD_BYTES, FORWARD_GRACE, FORWARD_IDLE, FORWARDS, FORWARDS_IN_FLIGHT,
 };
-use crate::quic::send_queue::splice;
 use crate::wire::{ForwardRequest, Malformed};
 
 /// Suggested delay after a refusal because the queue is full.
@@ -200,7 +199,7 @@ impl Forwards {
     }
 
     /// Waits for proposals and encodes them into `burst`. Returns their number.
-    pub(crate) async fn take(&self, burst: &mut Vec<Bytes>) -> u64 {
+    pub(crate) async fn take(&self, burst: &mut Burst) -> u64 {
         loop {
             let taken = lock(&self.state).take(burst, Instant::now());
             if taken > 0 {
@@ -348,8 +347,7 @@ impl State {
     }
 
     /// Encodes proposals. From here on each may have reached the leader.
-    fn take(&mut self, burst: &mut Vec<Bytes>, now: Instant) -> u64 {
-        let mut tail = BytesMut::new();
+    fn take(&mut self, burst: &mut Burst, now: Instant) -> u64 {
         let mut taken = 0;
         while let Some((forward, deadline)) = self.next_to_leave() {
             let left = deadline.saturating_duration_since(now).as_millis();
@@ -360,8 +358,7 @@ impl State {
                 deadline_ms: u32::try_from(left).unwrap_or(u32::MAX),
                 sequenced: forward.line,
             };
-            request.encode(forward.payload.len(), &mut tail);
-            splice(&forward.payload, burst, &mut tail);
+            burst.add(&request, &forward.payload);
             let sent = Sent {
                 reply: forward.reply,
                 bytes: forward.payload.len(),
@@ -372,9 +369,7 @@ impl State {
             self.next_id += 1;
             taken += 1;
         }
-        if !tail.is_empty() {
-            burst.push(tail.freeze());
-        }
+        burst.finish();
         taken
     }
 }
@@ -385,6 +380,8 @@ mod tests {
     use std::pin::pin;
     use std::sync::mpsc::{Receiver, Sender, channel};
     use std::task::{Context, Waker};
+
+    use bytes::Bytes;
 
     use super::*;
     use crate::types::EntryKind;
@@ -427,7 +424,7 @@ mod tests {
             let answers: Vec<_> = (0..FORWARDS).map(|_| push(&forwards).1).collect();
             let over = push(&forwards).1.try_recv();
             assert!(matches!(over, Ok(Ok(ForwardOutcome::Overloaded { .. }))));
-            let mut burst = Vec::new();
+            let mut burst = Burst::default();
             let sent = lock(&forwards.state).take(&mut burst, Instant::now());
             assert_eq!(sent, FORWARDS as u64);
             // Half have an answer when the connection ends.
@@ -453,7 +450,7 @@ mod tests {
     fn all_the_room_is_there_again_after_a_deadline() {
         let forwards = Forwards::default();
         let answers = [push(&forwards).1, push(&forwards).1];
-        lock(&forwards.state).take(&mut Vec::new(), Instant::now());
+        lock(&forwards.state).take(&mut Burst::default(), Instant::now());
         let queued = push(&forwards).1;
         let end = Instant::now() + Duration::from_secs(60) + FORWARD_GRACE;
         let late = lock(&forwards.state).expire(end);
@@ -469,7 +466,7 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn proposals_wait_for_a_former_leader_only_while_it_answers() {
         let forwards = Forwards::default();
-        let write = || lock(&forwards.state).take(&mut Vec::new(), Instant::now());
+        let write = || lock(&forwards.state).take(&mut Burst::default(), Instant::now());
         let [slow, lost] = [(); 2].map(|()| push(&forwards).1);
         write();
         let mut abandoned = pin!(forwards.until_abandoned(|| Duration::ZERO));
@@ -572,7 +569,7 @@ mod tests {
                 self.sent.insert(self.ids, next);
                 self.ids += 1;
             }
-            lock(&self.real.state).take(&mut Vec::new(), Instant::now());
+            lock(&self.real.state).take(&mut Burst::default(), Instant::now());
         }
 
         fn answer(&mut self, id: u64) {

@@ -106,6 +106,8 @@ pub(crate) struct Peers {
     pub(crate) strict_expiry: bool,
     #[serde(default)]
     pub(crate) congestion_control: crate::quic::CongestionControl,
+    #[serde(default)]
+    pub(crate) compression: crate::quic::PeerCompression,
     /// The name from which, with a secret, the cluster's id and CAs are derived.
     pub(crate) cluster: Option<String>,
     pub(crate) secret_file: Option<PathBuf>,

@@ -119,6 +119,7 @@ single = true
 join = true
 strict_expiry = true
 congestion_control = "cubic"
+compression = "lz4"
 cluster = "2026"
 secret_file = "/0"
 ca = "/1"

@@ -122,6 +122,7 @@ pub(crate) struct RawHello {
     pub(crate) epoch: u64,
     pub(crate) genesis: Incarnation,
     pub(crate) meta_seq: u64,
+    pub(crate) extensions: Option<u8>,
 }
 
 impl RawHello {
@@ -138,12 +139,13 @@ impl RawHello {
             epoch: 1000,
             genesis: Incarnation::NONE,
             meta_seq: 0,
+            extensions: None,
         }
     }
 
     pub(crate) fn bytes(&self) -> Vec<u8> {
         let mut out = b"cnvyraft".to_vec();
-        out.extend(156u16.to_le_bytes());
+        out.extend((156 + u16::from(self.extensions.is_some())).to_le_bytes());
         out.extend(self.proto.0.to_le_bytes());
         out.extend(self.proto.1.to_le_bytes());
         out.extend([self.class, 0]);
@@ -166,6 +168,7 @@ impl RawHello {
         out.extend(self.genesis.0);
         out.extend(self.meta_seq.to_le_bytes());
         out.extend([0; 4]);
+        out.extend(self.extensions);
         out
     }
 }

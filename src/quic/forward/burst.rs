@@ -1,0 +1,77 @@
+//! Encodes the proposals of one write, in the forms that the peer understands.
+
+use bytes::{Bytes, BytesMut};
+
+use crate::network::TAKES_OWN_RESPONSE;
+use crate::quic::limits::COPY_BELOW;
+use crate::quic::send_queue::splice;
+use crate::types::EntryKind;
+use crate::wire::{Compressor, ForwardBatch, ForwardRequest, mark_compressed};
+
+/// A batch ends at this length, since the leader can use none of it until all has arrived.
+const BATCH_BYTES: usize = 32 << 10;
+
+/// The frames of one write.
+#[derive(Default)]
+pub(crate) struct Burst {
+    pub(super) chunks: Vec<Bytes>,
+    /// The frames among them, and how many of those are batches.
+    pub(super) frames: u64,
+    pub(super) batches: u64,
+    tail: BytesMut,
+    /// `None` if the peer takes no batches.
+    batch: Option<ForwardBatch>,
+    compressor: Option<Compressor>,
+}
+
+impl Burst {
+    pub(super) fn new(batches: bool, compresses: bool) -> Self {
+        Self {
+            batch: batches.then(ForwardBatch::default),
+            compressor: compresses.then(Compressor::default),
+            ..Self::default()
+        }
+    }
+
+    /// Adds the request with the next number. A large payload gets a frame of its own, which needs no copy.
+    pub(super) fn add(&mut self, request: &ForwardRequest, payload: &Bytes) {
+        if let Some(batch) = &mut self.batch
+            && (request.kind, request.term) == (EntryKind::Command, TAKES_OWN_RESPONSE)
+            && payload.len() < COPY_BELOW
+        {
+            if batch.push(request, payload) >= BATCH_BYTES {
+                self.close_batch();
+            }
+        } else {
+            self.close_batch();
+            self.frame(payload, |len, out| request.encode(len, out));
+        }
+    }
+
+    /// Moves everything that was added into `chunks`.
+    pub(super) fn finish(&mut self) {
+        self.close_batch();
+        if !self.tail.is_empty() {
+            self.chunks.push(self.tail.split().freeze());
+        }
+    }
+
+    fn close_batch(&mut self) {
+        if let Some((head, body)) = self.batch.as_mut().and_then(ForwardBatch::take) {
+            self.frame(&body, |len, out| head.encode(len, out));
+            self.batches += 1;
+        }
+    }
+
+    fn frame(&mut self, plain: &Bytes, encode_head: impl FnOnce(usize, &mut BytesMut)) {
+        let compressor = self.compressor.as_mut();
+        let compressed = compressor.and_then(|it| it.whole(std::slice::from_ref(plain)));
+        let (body, start) = (compressed.as_ref().unwrap_or(plain), self.tail.len());
+        encode_head(body.len(), &mut self.tail);
+        if compressed.is_some() {
+            mark_compressed(&mut self.tail[start..]);
+        }
+        splice(body, &mut self.chunks, &mut self.tail);
+        self.frames += 1;
+    }
+}

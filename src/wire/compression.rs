@@ -1,0 +1,299 @@
+//! Compressed bodies: a sequence of blocks, each of which holds LZ4 or its bytes as they are.
+
+use std::collections::{BTreeMap, VecDeque};
+
+use bytes::{Bytes, BytesMut};
+use lz4_flex::block::{compress_into, decompress_into, get_maximum_output_size};
+use zerocopy::byteorder::little_endian::U32;
+use zerocopy::{FromBytes, Immutable, IntoBytes, KnownLayout, Unaligned};
+
+use super::Malformed;
+use super::chunks::Chunks;
+use super::header::part;
+use crate::config::limits::{MAX_INFLIGHT, MAX_SNAPSHOT_CHUNK};
+use crate::core::{AppendEntries, Message, SnapshotChunk};
+use crate::entry::EntryHeader;
+use crate::types::{LogIndex, Term};
+
+/// Shorter bodies are sent as they are, since compression would save no packet.
+const SHORTEST: usize = 256;
+/// A block of entries ends at this length. LZ4 looks no further back.
+const BLOCK: usize = 64 << 10;
+/// The most blocks that are kept for other peers.
+const KEPT_BLOCKS: usize = 4096;
+
+part!(BlockPart, 8 {
+    plain_len: U32,
+    stored_len: U32,
+});
+
+/// Compresses the bodies that a node sends.
+///
+/// Followers get the same entries, but in appends that begin and end at different places. So the newest blocks are kept by
+/// their first index, and the append for a second follower is put together from them.
+#[derive(Debug, Default)]
+pub(crate) struct Compressor {
+    /// Within its term, a leader never replaces an entry.
+    term: Term,
+    blocks: BTreeMap<LogIndex, Block>,
+    kept_bytes: usize,
+    /// The newest chunks of snapshots, for a second transfer at the same time.
+    chunks: VecDeque<(SnapshotChunk, Option<Bytes>)>,
+    scratch: Vec<u8>,
+}
+
+#[derive(Clone, Debug)]
+struct Block {
+    entries: u64,
+    plain_len: usize,
+    /// Its lengths and its LZ4 data, or only its lengths if it does not shrink.
+    encoded: Bytes,
+}
+
+impl Block {
+    fn write(&self, plain: &[Bytes], out: &mut Vec<Bytes>) {
+        out.push(self.encoded.clone());
+        if self.encoded.len() == size_of::<BlockPart>() {
+            out.extend_from_slice(plain);
+        }
+    }
+}
+
+fn length(pieces: &[Bytes]) -> usize {
+    pieces.iter().map(Bytes::len).sum()
+}
+
+impl Compressor {
+    /// The compressed body of a message, if that is shorter.
+    pub(crate) fn message(&mut self, message: &Message, body: &[Bytes]) -> Option<Vec<Bytes>> {
+        match message {
+            Message::Append(append) if length(body) >= SHORTEST => self.entries(append, body),
+            Message::SnapshotChunk(chunk) => self.chunk(chunk, body).map(|block| vec![block]),
+            _ => None,
+        }
+    }
+
+    /// A body as one block, if that is shorter.
+    pub(crate) fn whole(&mut self, body: &[Bytes]) -> Option<Bytes> {
+        let encoded = (length(body) >= SHORTEST).then(|| self.encode(body))?;
+        (encoded.len() > size_of::<BlockPart>()).then_some(encoded)
+    }
+
+    fn chunk(&mut self, chunk: &SnapshotChunk, body: &[Bytes]) -> Option<Bytes> {
+        if let Some((_, block)) = self.chunks.iter().find(|(kept, _)| kept == chunk) {
+            return block.clone();
+        }
+        let block = self.whole(body);
+        self.chunks.push_front((*chunk, block.clone()));
+        self.chunks.truncate(MAX_INFLIGHT / MAX_SNAPSHOT_CHUNK);
+        block
+    }
+
+    fn entries(&mut self, append: &AppendEntries, body: &[Bytes]) -> Option<Vec<Bytes>> {
+        if append.term != self.term {
+            (self.term, self.kept_bytes) = (append.term, 0);
+            self.blocks.clear();
+        }
+        let (mut rest, mut out) = (Chunks::default(), Vec::new());
+        body.iter().for_each(|run| rest.feed(run.clone()));
+        let mut index = append.prev.index + 1;
+        while rest.len() > 0 {
+            let kept = self.blocks.get(&index);
+            if let Some(block) = kept.filter(|block| block.plain_len <= rest.len()) {
+                block.write(&rest.take(block.plain_len), &mut out);
+                index += block.entries;
+                continue;
+            }
+            let next_kept = self.blocks.range(index + 1..).next();
+            let most = next_kept.map_or(u64::MAX, |(first, _)| first - index);
+            let (entries, plain_len) = next_block(&rest, most)?;
+            let plain = rest.take(plain_len);
+            let block = Block {
+                entries,
+                plain_len,
+                encoded: self.encode(&plain),
+            };
+            block.write(&plain, &mut out);
+            self.keep(index, block);
+            index += entries;
+        }
+        (length(&out) < length(body)).then_some(out)
+    }
+
+    fn keep(&mut self, first: LogIndex, block: Block) {
+        self.kept_bytes += block.encoded.len();
+        let replaced = self.blocks.insert(first, block);
+        self.kept_bytes -= replaced.map_or(0, |it| it.encoded.len());
+        while (self.kept_bytes > MAX_INFLIGHT || self.blocks.len() > KEPT_BLOCKS)
+            && let Some((_, oldest)) = self.blocks.pop_first()
+        {
+            self.kept_bytes -= oldest.encoded.len();
+        }
+    }
+
+    fn encode(&mut self, pieces: &[Bytes]) -> Bytes {
+        let plain = match pieces {
+            [only] => only,
+            _ => &Bytes::from(pieces.concat()),
+        };
+        let room = get_maximum_output_size(plain.len());
+        if self.scratch.len() < room {
+            self.scratch = vec![0; room];
+        }
+        let len = compress_into(plain, &mut self.scratch).ok();
+        let len = len.filter(|len| len + size_of::<BlockPart>() < plain.len());
+        let part = BlockPart {
+            plain_len: U32::new(plain.len() as u32),
+            stored_len: U32::new(len.unwrap_or(plain.len()) as u32),
+        };
+        let data = &self.scratch[..len.unwrap_or(0)];
+        [part.as_bytes(), data].concat().into()
+    }
+}
+
+/// The number and the bytes of up to `most` entries that fill a block. `None` unless each run holds whole entries.
+fn next_block(runs: &Chunks, most: u64) -> Option<(u64, usize)> {
+    let (mut entries, mut len) = (0, 0);
+    for run in runs.iter() {
+        let mut rest = &run[..];
+        while !rest.is_empty() {
+            if entries == most || len >= BLOCK {
+                return Some((entries, len));
+            }
+            let (header, _) = EntryHeader::read_from_prefix(rest).ok()?;
+            rest = rest.get(header.frame_len()..)?;
+            (entries, len) = (entries + 1, len + header.frame_len());
+        }
+    }
+    Some((entries, len))
+}
+
+/// Takes a block off a body. Returns its plain length and its data.
+fn take_block<'a>(body: &mut &'a [u8]) -> Result<(usize, &'a [u8]), Malformed> {
+    const CUT: Malformed = Malformed::Field("a block is cut short");
+    let (part, rest) = BlockPart::read_from_prefix(body).map_err(|_| CUT)?;
+    let [plain_len, stored_len] = [part.plain_len, part.stored_len].map(|it| it.get() as usize);
+    if !(1..=plain_len).contains(&stored_len) {
+        return Err(Malformed::Field("the lengths of a block do not fit"));
+    }
+    let (data, rest) = rest.split_at_checked(stored_len).ok_or(CUT)?;
+    *body = rest;
+    Ok((plain_len, data))
+}
+
+/// Unpacks a body of at most `limit` plain bytes. All lengths are checked before anything is allocated.
+pub(super) fn decompress(mut body: &[u8], limit: usize) -> Result<Bytes, Malformed> {
+    let (mut unchecked, mut len) = (body, 0_usize);
+    while !unchecked.is_empty() {
+        len = len.saturating_add(take_block(&mut unchecked)?.0);
+    }
+    if len > limit {
+        return Err(Malformed::TooLarge { len, limit });
+    }
+    let (mut plain, mut at) = (BytesMut::zeroed(len), 0);
+    while !body.is_empty() {
+        let (plain_len, data) = take_block(&mut body)?;
+        let out = &mut plain[at..at + plain_len];
+        if data.len() == plain_len {
+            out.copy_from_slice(data);
+        } else if decompress_into(data, out).ok() != Some(plain_len) {
+            return Err(Malformed::Field("a block does not unpack to its length"));
+        }
+        at += plain_len;
+    }
+    Ok(plain.freeze())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::entry::frame;
+    use crate::types::random::Random;
+    use crate::types::{EntryKind, LogId};
+
+    /// Entries `first..=last`, of which those from 200 on are noise.
+    fn append(term: Term, first: LogIndex, last: LogIndex) -> (Message, Vec<Bytes>) {
+        let entry = |index| {
+            let mut random = Random::new(index);
+            let payload: Vec<u8> = match index {
+                ..200 => format!("{term} {index:8}").repeat(200).into(),
+                _ => (0..1000)
+                    .flat_map(|_| random.next().to_le_bytes())
+                    .collect(),
+            };
+            frame(LogId::new(term, index), EntryKind::Command, 0, &payload)
+        };
+        let append = AppendEntries {
+            term,
+            epoch: 0,
+            seq: 0,
+            prev: LogId::new(term, first - 1),
+            commit: 0,
+            sent_at: 0,
+            count: (last + 1 - first) as u32,
+        };
+        (Message::Append(append), (first..=last).map(entry).collect())
+    }
+
+    #[test]
+    fn appends_come_back_however_they_overlap_and_in_any_term() {
+        let (mut compressor, mut random) = (Compressor::default(), Random::new(1));
+        for round in 0..90 {
+            let first = 120 + random.below(80);
+            let (message, body) = append(1 + round / 30, first, first + random.below(45));
+            let packed = compressor.message(&message, &body).expect("it shrinks");
+            let plain = decompress(&packed.concat(), length(&body));
+            assert!(plain.expect("valid") == body.concat(), "round {round}");
+        }
+    }
+
+    #[test]
+    fn entries_are_compressed_once_for_peers_whose_appends_differ() {
+        let mut compressor = Compressor::default();
+        let sent = [(1, 5), (6, 9), (1, 12), (10, 12)].map(|(first, last)| {
+            let (message, body) = append(1, first, last);
+            compressor.message(&message, &body).expect("it shrinks")
+        });
+        let first_peer = [&sent[0], &sent[1], &sent[3]].into_iter().flatten();
+        let place = |block: &Bytes| block.as_ptr();
+        assert!(first_peer.map(place).eq(sent[2].iter().map(place)));
+    }
+
+    #[test]
+    fn a_chunk_is_compressed_once_for_two_transfers() {
+        let mut compressor = Compressor::default();
+        let [first, next, again] = [0, 1, 0].map(|offset| {
+            let chunk = SnapshotChunk {
+                term: 1,
+                id: 1,
+                offset,
+                crc: 0,
+            };
+            compressor
+                .chunk(&chunk, &[vec![offset as u8; 999].into()])
+                .expect("it shrinks")
+        });
+        assert!(first != next && first.as_ptr() == again.as_ptr());
+    }
+
+    #[test]
+    fn what_does_not_shrink_is_left_as_it_is() {
+        let (mut compressor, (message, body)) = (Compressor::default(), append(1, 200, 200));
+        assert_eq!(compressor.message(&message, &body), None);
+        assert_eq!(compressor.whole(&body), None);
+    }
+
+    #[test]
+    fn kept_blocks_are_bounded_in_number_and_bytes() {
+        for (len, kept) in [(8, KEPT_BLOCKS), (MAX_INFLIGHT / 4, 4)] {
+            let mut compressor = Compressor::default();
+            let block = Block {
+                entries: 1,
+                plain_len: len,
+                encoded: vec![0; len].into(),
+            };
+            (0..9000).for_each(|nth| compressor.keep(nth / 2, block.clone()));
+            assert_eq!(compressor.blocks.len(), kept);
+        }
+    }
+}
