@@ -1,4 +1,4 @@
-//! A replicated SQL database. `docs/state-machines.md` shows how to run it.
+//! A replicated SQL database. `examples/sqlite/README.md` shows how to run it.
 mod store;
 
 use std::process::ExitCode;
