@@ -124,6 +124,13 @@ groups:
           severity: warn
         annotations:
           summary: Node {{ $labels.node }} cannot write snapshots, so its log grows.
+      - alert: ConveyorRaftSnapshotUnreadable
+        expr: conveyor_raft_snapshot_unreadable > 0
+        labels:
+          severity: warn
+        annotations:
+          summary: Node {{ $labels.node }} cannot read its snapshots back at the field "{{ $labels.field }}", so its log grows.
+          description: Correct the state's type before the disk is full. The node's status has the error.
       - alert: ConveyorRaftBackupsFail
         expr: increase(conveyor_raft_backup_failures_total[1h]) > 0
         labels:
