@@ -9,12 +9,14 @@ const PEAK_LASTS: Micros = 10_000_000;
 #[derive(Clone, Debug, Default)]
 pub(super) struct Latency {
     /// When the newest answered heartbeat was sent.
-    heartbeat_sent: Micros,
+    pub(super) heartbeat_sent: Micros,
     /// What the leader adds to its timeouts for the round trip to this peer, once that is known.
     pub(super) allowance: Option<Micros>,
     /// The entry that was timed last, and since when the peer has lacked it if it still does.
     timed: LogIndex,
     lacks_since: Option<Micros>,
+    /// How long the last acknowledged one of those entries took.
+    took: Micros,
     /// The longest recent time until an entry was acknowledged, and when that was measured.
     pub(super) store_time: Micros,
     measured_at: Micros,
@@ -34,11 +36,18 @@ impl Latency {
         if self.lacks_since.is_none() && last > self.timed {
             (self.timed, self.lacks_since) = (last, Some(now));
         }
-        if let Some(since) = self.lacks_since.take_if(|_| matched >= self.timed)
-            && (now - since >= self.store_time || now > self.measured_at + PEAK_LASTS)
-        {
-            (self.store_time, self.measured_at) = (now - since, now);
+        if let Some(since) = self.lacks_since.take_if(|_| matched >= self.timed) {
+            self.took = now - since;
+            if self.took >= self.store_time || now > self.measured_at + PEAK_LASTS {
+                (self.store_time, self.measured_at) = (self.took, now);
+            }
         }
+    }
+
+    /// How long the peer takes at present to reach the end of the leader's log.
+    pub(super) fn lag(&self, now: Micros) -> Micros {
+        self.took
+            .max(self.lacks_since.map_or(0, |since| now - since))
     }
 
     /// Time in which the peer does not answer says nothing about its disk.

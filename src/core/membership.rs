@@ -17,13 +17,14 @@ impl RaftCore {
         changes: &[Change],
         out: &mut Vec<Output>,
     ) {
-        match self.next_configuration(now, expected, changes) {
+        let next = self.next_configuration(now, expected, changes);
+        match next.and_then(|next| self.check_quorum_of(now, &next).map(|()| next)) {
             Ok(next) => self.append_configuration(next, out),
             Err(why) => out.push(Output::Event(Event::ChangeRefused { why })),
         }
     }
 
-    fn next_configuration(
+    pub(super) fn next_configuration(
         &self,
         now: Micros,
         expected: Option<LogIndex>,
@@ -91,8 +92,10 @@ impl RaftCore {
         } else if let Some(promotion) = self.caught_up(now, &current)
             && self.may_change()
         {
-            let next = current.promoted(&promotion);
-            self.append_configuration(current.towards(next), out);
+            let next = current.towards(current.promoted(&promotion));
+            if self.check_quorum_of(now, &next).is_ok() {
+                self.append_configuration(next, out);
+            }
         } else if let Some(next) = self.raised(now, &current)
             && self.may_change()
         {

@@ -69,7 +69,8 @@
 //! * Replication: `leader` sends and commits, `follower` appends and acknowledges, `peer` and `window`
 //!   track each follower, `snapshots` replaces a log that is too far behind.
 //! * Reads: `reads` (ReadIndex) and `leader_lease`.
-//! * Members: `bootstrap` creates a cluster, `membership` changes it by joint consensus.
+//! * Members: `bootstrap` creates a cluster, `membership` changes it by joint consensus, and
+//!   `silent_voters` keeps a change from ending the quorum.
 //! * Faults: `repair` (a log that lost entries), `lost_data` (an older copy of a directory), `quarantine`
 //!   (a state machine that stopped), `digests` (states that differ).
 //!
@@ -99,6 +100,7 @@ mod quarantine;
 mod reads;
 mod repair;
 mod resources;
+mod silent_voters;
 mod snapshots;
 mod stalled_leader;
 mod stretch;

@@ -1,5 +1,5 @@
-//! The operator changes members, skips poisoned entries, upgrades nodes and repairs logs, and always
-//! leaves a majority that can vote.
+//! The operator changes members, skips poisoned entries, upgrades nodes and repairs logs, and during
+//! the faults always leaves a majority that can vote.
 
 use std::sync::Arc;
 
@@ -70,7 +70,7 @@ impl<W: Workload> World<W> {
     }
 
     /// Whether a configuration after the one at `committed` may still be committed: it is in a log that
-    /// can win an election, or a paused leader was asked for it.
+    /// can win an election, or a leader was asked for it and is paused or waits for voters.
     pub(crate) fn change_in_flight(&self, committed: LogIndex) -> bool {
         let (_, current) = self
             .invariants
@@ -78,7 +78,8 @@ impl<W: Workload> World<W> {
             .unwrap_or_default();
         let beyond = |host: &Host<W::Machine>| {
             let process = host.process.as_deref();
-            let asked = process.is_some_and(|process| process.change_pending_until >= self.now);
+            let asked = process
+                .is_some_and(|it| it.change_pending_until >= self.now || it.driver.holds_change());
             // The next leader has the newest committed entry.
             let last = process.map(|process| process.driver.core().last());
             let lost = last.is_some_and(|last| last.term < self.invariants.committed_term());

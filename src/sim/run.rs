@@ -1,7 +1,8 @@
 //! The phases of a run: faults; then a random quorum must serve while the other nodes are down; then all
 //! nodes are healed and must converge. In some runs the leader is then stalled, so
 //! that it sends heartbeats and cannot replicate, and another node must take over. Some runs end on slow
-//! disks or long links, where a new leader must be elected and stay.
+//! disks or long links, where a new leader must be elected and stay. Others end with voters that are down
+//! for good, while the operator changes the members.
 
 use std::panic::{AssertUnwindSafe, catch_unwind};
 
@@ -10,8 +11,8 @@ use super::options::SimOptions;
 use super::plan::Plan;
 use super::report::{Failure, Report};
 use super::workload::Workload;
-use super::world::{Event, World};
-use crate::core::{Configuration, MemberInfo};
+use super::world::{Event, World, process_on};
+use crate::core::{Change, Configuration, MemberInfo};
 use crate::types::{Micros, NodeId, ReplicaId};
 use crate::wal::Crash;
 
@@ -21,6 +22,10 @@ const AFTERMATH: Micros = 3_000_000;
 const LIVENESS_TIMEOUT: Micros = 30 * ELECTION_MAX;
 /// One seed in so many ends with a stalled leader.
 const STALL_LEADER_EVERY: u64 = 3;
+/// One seed in so many ends with voters that are down for good.
+const LOSE_VOTERS_EVERY: u64 = 2;
+/// A leader has appended or refused a change after this time.
+const CHANGE_DECIDED: Micros = 1_500_000;
 /// Terms that recovery may take.
 const TERMS: u64 = 20;
 /// A cluster on slow disks or long links answers commands this long after it has lost its leader.
@@ -77,6 +82,9 @@ impl<W: Workload> World<W> {
         self.check_feature_level()?;
         if self.rates.slow_sync + self.rates.slow_round_trip > 0 {
             self.check_slow_failover()?;
+        }
+        if self.plan.seed.is_multiple_of(LOSE_VOTERS_EVERY) {
+            self.check_changes_keep_quorum()?;
         }
         self.clients.check_history(&self.invariants)
     }
@@ -142,18 +150,16 @@ impl<W: Workload> World<W> {
         self.check_soon(what, raised)
     }
 
-    fn check_quorum_serves(&mut self) -> Result<(), String> {
-        self.check_changes_finish()?;
-        let Some((_, configuration)) = self.invariants.committed_configuration() else {
-            return Ok(());
-        };
+    /// Keeps all nodes down but a random majority of the voters, which it returns.
+    fn keep_bare_quorum(&mut self) -> Option<Vec<NodeId>> {
+        let (_, configuration) = self.invariants.committed_configuration()?;
         let voters = configuration.incoming.iter().map(|one| one.replica);
         let sound = voters.filter(|who| self.is_intact(*who));
         let mut serving: Vec<_> = sound.map(|who| who.node).collect();
         let majority = configuration.incoming.len() / 2 + 1;
         // After losses and removals every voter may be needed, and so may a learner that is about to vote.
         if serving.len() < majority || !configuration.promotions.is_empty() {
-            return Ok(());
+            return None;
         }
         while serving.len() > majority {
             let nth = self.chooser.below(serving.len() as u64) as usize;
@@ -166,12 +172,72 @@ impl<W: Workload> World<W> {
             }
         }
         self.record(|| format!("only nodes {serving:?} run"));
+        Some(serving)
+    }
+
+    fn check_quorum_serves(&mut self) -> Result<(), String> {
+        self.check_changes_finish()?;
+        if self.keep_bare_quorum().is_none() {
+            return Ok(());
+        }
         self.check_serves("quorum_serves: a quorum")?;
         let back = std::mem::take(&mut self.kept_down);
         for node in back {
             self.schedule.add(self.now + 1, Event::Start(node));
         }
         Ok(())
+    }
+
+    /// `changes_keep_quorum`: with voters down for good, the operator removes or demotes a living one by mistake. The
+    /// cluster must go on serving, and the lost voters can be removed.
+    fn check_changes_keep_quorum(&mut self) -> Result<(), String> {
+        self.check_changes_finish()?;
+        let Some(living) = self.keep_bare_quorum() else {
+            return Ok(());
+        };
+        let wrong = living[self.chooser.below(living.len() as u64) as usize];
+        let mistake = [Change::Remove, Change::Demote][self.chooser.below(2) as usize];
+        self.try_change(mistake(wrong))?;
+        for lost in self.kept_down.clone() {
+            let give_up = self.now + LIVENESS_TIMEOUT;
+            let is_member = |world: &Self| {
+                let configuration = world.invariants.committed_configuration();
+                configuration.is_some_and(|(_, it)| it.member(lost).is_some())
+            };
+            while is_member(self) {
+                if self.now > give_up {
+                    let roles = self.roles();
+                    return Err(format!(
+                        "changes_keep_quorum: node {lost} is not removed: {roles}"
+                    ));
+                }
+                self.try_change(Change::Remove(lost))?;
+            }
+        }
+        self.proposing = true;
+        self.check_answers_within(LIVENESS_TIMEOUT, "changes_keep_quorum: the rest")?;
+        self.proposing = false;
+        self.check_soon(
+            "convergence: the nodes do not become equal",
+            Self::has_converged,
+        )
+    }
+
+    /// Requests a change as soon as a leader takes one, and gives it time to decide.
+    fn try_change(&mut self, change: Change) -> Result<(), String> {
+        let takes_changes = |world: &Self| {
+            let leader = world.leader().and_then(|it| process_on(&world.hosts, it));
+            leader.is_some_and(|(_, process)| process.driver.core().may_change())
+        };
+        self.check_soon(
+            "changes_keep_quorum: no leader takes changes",
+            takes_changes,
+        )?;
+        if let Some(leader) = self.leader() {
+            self.record(|| format!("node {leader} is asked for {change:?}"));
+            self.request_change(leader, None, change);
+        }
+        self.run(self.now + CHANGE_DECIDED, |_| false).map(drop)
     }
 
     /// `changes_finish`: the leader finishes a pending change of members.

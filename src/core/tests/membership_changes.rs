@@ -705,3 +705,37 @@ fn a_change_whose_promotion_would_be_invalid_is_refused() {
     assert_eq!(one.refusals(), [ChangeError::Invalid(why)]);
     assert_eq!(one.core.last().index, 3, "nothing was appended");
 }
+
+#[test]
+fn a_change_needs_a_quorum_of_voters_that_have_answered_lately_in_this_term() {
+    let mut one = Script::new(1, 3, &[1, 2], 2);
+    one.lead_connected();
+    one.takes(2);
+    one.change(vec![Change::Remove(2)]);
+    one.now += 2 * T_MAX;
+    one.tell(2, Message::HeartbeatReply(beat_reply(2, 3, 7)));
+    one.change(vec![Change::Remove(2)]);
+    let refused = one.refusals();
+    assert!(
+        matches!(refused[..], [ChangeError::Busy, ChangeError::Invalid(_)]),
+        "{refused:?}"
+    );
+    one.change(vec![Change::Remove(3)]);
+    assert!(one.is_joint());
+}
+
+#[test]
+fn a_silent_learner_is_not_promoted_if_the_quorum_would_need_it() {
+    let mut one = leading();
+    one.change(vec![Change::Demote(2), Change::Demote(3)]);
+    one.finish(&[2, 3]);
+    one.change(vec![Change::Promote(2)]);
+    one.takes(2);
+    one.now += 2 * T_MAX;
+    one.sync();
+    one.settle();
+    assert_eq!(one.voters(), (vec![1], vec![]));
+    one.tell(2, Message::HeartbeatReply(beat_reply(2, 3, 7)));
+    one.settle();
+    assert_eq!(one.voters(), (vec![1, 2], vec![1]));
+}

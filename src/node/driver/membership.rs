@@ -8,10 +8,11 @@ mod founder;
 use super::{Cause, Driver, Now};
 use crate::core::{Change, ChangeError, Input, MemberInfo};
 use crate::network::{Forward, ForwardReply, PeerAddress, RaftNetwork};
+use crate::node::events::NodeEvent;
 use crate::node::inbox::ChangeReply;
 use crate::node::proposal::forwarded_change;
 use crate::state_machine::StateMachine;
-use crate::types::{LogId, LogIndex, ReplicaId, WriteId};
+use crate::types::{LogId, LogIndex, Micros, NodeId, ReplicaId, WriteId};
 use crate::wal::Medium;
 use auto_join::AutoJoin;
 use discovery::Discovery;
@@ -23,6 +24,8 @@ pub(super) struct Membership {
     pub(super) discovery: Discovery,
     /// The caller of the present change of members, and the entry that it began with.
     pub(super) change: Option<(LogId, ChangeCaller)>,
+    /// A change that is not appended yet, because the voters that it needs have not answered.
+    held: Option<ChangeRequest>,
     auto_join: AutoJoin,
     /// This node in the configuration that it started with; none once that entry has changed.
     pub(super) entry_at_start: Option<MemberInfo>,
@@ -37,12 +40,26 @@ impl Membership {
             discovery: Discovery::new(listed.len()),
             listed,
             change: None,
+            held: None,
             auto_join: AutoJoin::new(auto_join),
             entry_at_start: None,
             founding_write: None,
             warned_of_single: false,
         }
     }
+
+    /// Whether a caller waits for a change.
+    pub(super) fn is_changing(&self) -> bool {
+        self.change.is_some() || self.held.is_some()
+    }
+}
+
+/// A change as its caller has requested it.
+struct ChangeRequest {
+    at: Micros,
+    expected: Option<LogIndex>,
+    changes: Vec<Change>,
+    reply: ChangeCaller,
 }
 
 /// Where the result of a change goes.
@@ -94,22 +111,56 @@ impl<S: StateMachine, M: Medium, N: RaftNetwork> Driver<S, M, N> {
         changes: Vec<Change>,
         reply: ChangeCaller,
     ) {
+        let request = ChangeRequest {
+            at: now.mono,
+            expected,
+            changes,
+            reply,
+        };
+        self.begin_change(now, request);
+    }
+
+    /// Lets a simulation see that a change may still be appended.
+    #[cfg(any(test, feature = "sim"))]
+    pub(crate) fn holds_change(&self) -> bool {
+        self.membership.held.is_some()
+    }
+
+    /// Why this node takes no such change now, beside the reasons of the core.
+    fn change_refusal(&self, changes: &[Change]) -> Option<ChangeError> {
         // A leader whose state machine has stopped takes skips only.
         let skips = changes
             .iter()
             .all(|change| matches!(change, Change::Skip(_)));
         let failed = self.failure.is_some() && (self.core.failed() || !skips);
-        let refused = if self.stopping || failed {
+        if self.stopping || failed {
             Some(ChangeError::Stopped)
+        } else if self.membership.is_changing() {
+            Some(ChangeError::Busy)
         } else {
-            self.membership
-                .change
-                .is_some()
-                .then_some(ChangeError::Busy)
-        };
-        if let Some(why) = refused.or_else(|| self.refuse_older_node(&changes)) {
-            reply.send(Err(why));
+            self.refuse_older_node(changes)
+        }
+    }
+
+    /// Appends, holds or refuses a change. Only answers from after the request count, since a voter may have been
+    /// stopped a moment before.
+    fn begin_change(&mut self, now: Now, request: ChangeRequest) {
+        if let Some(why) = self.change_refusal(&request.changes) {
+            return request.reply.send(Err(why));
+        }
+        let (at, expected) = (request.at, request.expected);
+        let silent = (self.core).silent_voters(now.mono, at, expected, &request.changes);
+        if !silent.is_empty() && now.mono < at + self.core.time_for_voters() {
+            self.membership.held = Some(request);
             return;
+        }
+        let ChangeRequest { changes, reply, .. } = request;
+        if !silent.is_empty() {
+            let text = no_quorum_without(&silent);
+            tracing::warn!(node = self.shared.me.node, "{text}");
+            let why = ChangeError::Invalid(forwarded_change::keep(text));
+            self.emit_unlogged(NodeEvent::ChangeRefused { why });
+            return reply.send(Err(why));
         }
         self.membership.change = Some((LogId::default(), reply));
         self.step(now, Input::Change { expected, changes }, Cause::Other);
@@ -141,4 +192,13 @@ impl<S: StateMachine, M: Medium, N: RaftNetwork> Driver<S, M, N> {
             reply.send(Ok(index));
         }
     }
+}
+
+fn no_quorum_without(silent: &[NodeId]) -> String {
+    let names: Vec<_> = silent.iter().map(|node| format!("node {node}")).collect();
+    format!(
+        "the change of members would leave no quorum, because the leader cannot count on {} (silent, under repair \
+         or being replaced): first bring back, replace or remove the voters that are lost",
+        names.join(", ")
+    )
 }

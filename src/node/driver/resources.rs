@@ -56,7 +56,7 @@ impl<S: StateMachine, M: Medium, N: RaftNetwork> Driver<S, M, N> {
             ),
             (
                 "changes that are waited for",
-                membership.change.iter().count(),
+                usize::from(membership.is_changing()),
             ),
             ("entries for the applier", applying.backlog.len()),
             ("writes that wait for the disk", writes),

@@ -17,7 +17,7 @@ use crate::types::{Incarnation, LogIndex, ReplicaId};
 pub(crate) const CHANGE_QUERY: &[u8] = &[0, 4];
 
 /// Different reasons of leaders that a process keeps.
-const MAX_REASONS: usize = 64;
+const MAX_REASONS: usize = 256;
 
 #[derive(Clone, PartialEq, Message)]
 struct ChangeMessage {
@@ -166,8 +166,8 @@ pub(crate) fn result(answer: Forwarded) -> Result<LogIndex, ChangeError> {
     })
 }
 
-/// [`ChangeError::Invalid`] has a static text. A release has few reasons, so each is allocated once and never freed.
-fn keep(why: String) -> &'static str {
+/// [`ChangeError::Invalid`] has a static text. A cluster has few reasons, so each is allocated once and never freed.
+pub(crate) fn keep(why: String) -> &'static str {
     static KEPT: Mutex<BTreeSet<&'static str>> = Mutex::new(BTreeSet::new());
     let mut kept = lock(&KEPT);
     if let Some(known) = kept.get(why.as_str()) {

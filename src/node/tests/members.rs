@@ -10,7 +10,7 @@ use crate::error::{ChangeError, ProposeError, TransferError};
 use crate::network::LocalFacts;
 use crate::node::inbox::Request;
 use crate::sim::invariants::node_state::dials_members;
-use crate::types::{EntryKind, LogId, LogIndex, NodeId};
+use crate::types::{EntryKind, Incarnation, LogId, LogIndex, NodeId, ReplicaId};
 use crate::wal::{Crash, MemoryDisk};
 
 const SECOND: u64 = 1_000_000;
@@ -63,7 +63,7 @@ fn a_change_that_the_next_leader_drops_does_not_succeed() {
     let (reply, mut answer) = oneshot::channel();
     let request = Request::Change {
         expected: None,
-        changes: vec![Change::Remove(next)],
+        changes: vec![Change::AddLearner(blank(4))],
         reply,
     };
     let (term, prev) = {
@@ -347,4 +347,74 @@ fn advice_disappears_once_followed() {
     };
     assert!(bed.run(5 * SECOND, votes), "it votes again");
     assert_eq!(bed.node(wiped).shared.published().advice, None);
+}
+
+/// A node with a new data directory.
+fn blank(node: NodeId) -> MemberInfo {
+    MemberInfo {
+        replica: ReplicaId::new(node, Incarnation([77; 16])),
+        ..MemberInfo::default()
+    }
+}
+
+/// The voter is lost at the moment of the request, so its last answer is recent.
+#[test]
+fn a_change_that_needs_a_lost_voter_is_refused_and_names_it() {
+    for case in 0..4 {
+        let (mut bed, leader) = led();
+        let (living, lost) = (leader % 3 + 1, (leader + 1) % 3 + 1);
+        let mistake = match case {
+            0 => Change::Remove(living),
+            1 => Change::Demote(living),
+            2 => Change::Remove(leader),
+            _ => Change::Replace {
+                old: living,
+                new: blank(living),
+            },
+        };
+        let last = bed.node(leader).driver.core().last();
+        bed.crash(lost, Crash::Kill);
+        let refused = change(&mut bed, leader, mistake);
+        let name = format!("node {lost}");
+        assert!(
+            matches!(refused, Some(Err(ChangeError::Invalid(why))) if why.contains(&name)),
+            "{case}: {refused:?}"
+        );
+        assert_eq!(bed.node(leader).driver.core().last(), last);
+        let removed = change(&mut bed, leader, Change::Remove(lost));
+        assert!(matches!(removed, Some(Ok(_))), "{removed:?}");
+    }
+}
+
+#[test]
+fn a_change_right_after_an_election_waits_for_the_voter_that_it_needs() {
+    let (mut bed, first) = led();
+    let (next, late) = (first % 3 + 1, (first + 1) % 3 + 1);
+    bed.node_mut(late).next_turn = bed.now + SECOND / 2;
+    bed.transfer(first, Some(next));
+    let leads = |bed: &Bed| bed.node(next).shared.leading.borrow().is_some();
+    assert!(bed.run(SECOND / 4, leads));
+    let removed = change(&mut bed, next, Change::Remove(first));
+    assert!(matches!(removed, Some(Ok(_))), "{removed:?}");
+}
+
+#[test]
+fn a_held_change_is_refused_for_certain_once_its_leader_steps_down() {
+    let (mut bed, leader) = led();
+    bed.hub.isolate(leader, true);
+    let refused = change(&mut bed, leader, Change::Remove(leader % 3 + 1));
+    assert_eq!(refused, Some(Err(ChangeError::NotLeader)));
+}
+
+/// The preferred voter is not part of the fastest quorum, so it nearly always lacks a committed entry.
+#[test]
+fn the_preferred_voter_takes_over_while_commands_flow() {
+    let (mut bed, leader) = led();
+    let preferred = leader % 3 + 1;
+    update(&mut bed, leader, preferred, |member| member.priority = 1);
+    bed.node_mut(preferred).pace = 37_000;
+    assert!((0..400).any(|_| {
+        drop(bed.propose(leader, "busy"));
+        bed.run(10_000, |bed| bed.leader() == Some(preferred))
+    }));
 }

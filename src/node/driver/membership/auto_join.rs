@@ -48,15 +48,19 @@ enum Fate {
 }
 
 impl<S: StateMachine, M: Medium, N: RaftNetwork> Driver<S, M, N> {
-    /// Updates the address of a member that has moved, or adds a waiting node, while no other change is in progress.
+    /// Continues a held change. While no change is in progress, updates the address of a member that has moved, or adds
+    /// a waiting node.
     pub(in crate::node::driver) fn drive_membership(&mut self, now: Now) {
+        if let Some(request) = self.membership.held.take() {
+            self.begin_change(now, request);
+        }
         if now.mono < self.membership.auto_join.next_look || !self.core.is_leader() {
             return;
         }
         self.membership.auto_join.next_look = now.mono + LOOK_INTERVAL;
         let ends = self.stopping || self.failure.is_some();
         if ends
-            || self.membership.change.is_some()
+            || self.membership.is_changing()
             || self.core.has_no_room()
             || !self.core.may_change()
         {

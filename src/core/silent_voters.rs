@@ -1,0 +1,86 @@
+//! A leader changes the voters only if those that it hears are a quorum afterwards.
+//!
+//! A configuration takes effect when it is appended. If its quorum needs a lost voter, nothing is committed any more,
+//! not even a change that would undo it.
+
+use super::RaftCore;
+use super::change::Change;
+use super::configuration::{Configuration, MemberInfo};
+use super::interface::ChangeError;
+use super::peer::Peer;
+use crate::types::{LogIndex, Micros, NodeId, ReplicaId};
+
+/// How long voters have to answer before a change is refused, beyond two heartbeats and their round trip.
+const ANSWER_TIME: Micros = 1_000_000;
+
+impl RaftCore {
+    /// Refuses a configuration that the voters which have answered lately could not commit.
+    pub(super) fn check_quorum_of(
+        &self,
+        now: Micros,
+        next: &Configuration,
+    ) -> Result<(), ChangeError> {
+        if !self.missing_voters(now, next, |_| true).is_empty() {
+            return Err(ChangeError::Invalid(
+                "the voters that answer would be no quorum after this change",
+            ));
+        }
+        // A new leader counts the start of its term as a contact with every member.
+        let awaited = self.missing_voters(now, next, |peer| peer.state.is_some());
+        awaited.is_empty().then_some(()).ok_or(ChangeError::Busy)
+    }
+
+    /// The voters that have answered no heartbeat sent from `since` on, if a change would leave no quorum without them.
+    /// It is empty for a change that is refused for another reason.
+    pub(crate) fn silent_voters(
+        &self,
+        now: Micros,
+        since: Micros,
+        expected: Option<LogIndex>,
+        changes: &[Change],
+    ) -> Vec<NodeId> {
+        let answered = |peer: &Peer| peer.latency.heartbeat_sent >= since;
+        let next = self.next_configuration(now, expected, changes);
+        next.map_or(Vec::new(), |next| self.missing_voters(now, &next, answered))
+    }
+
+    /// How long a change may wait for [silent voters](Self::silent_voters).
+    pub(crate) fn time_for_voters(&self) -> Micros {
+        let slowest = self.peers.values().map(|it| self.allowance_for(it)).max();
+        ANSWER_TIME + 2 * self.settings.heartbeat_interval + slowest.unwrap_or(0)
+    }
+
+    /// The voters of `next` that are not heard, unless it has a quorum without them or leaves the voters as they are.
+    fn missing_voters(
+        &self,
+        now: Micros,
+        next: &Configuration,
+        answered: impl Fn(&Peer) -> bool,
+    ) -> Vec<NodeId> {
+        let horizon = now.saturating_sub(self.settings.election_timeout_max);
+        let is_recent = |peer: &&Peer| peer.last_contact + self.allowance_for(peer) >= horizon;
+        let is_heard = |who: ReplicaId| {
+            let peer = self.counted_peer(who).filter(is_recent);
+            !next.is_displaced(who) && (who == self.me || peer.is_some_and(&answered))
+        };
+        let voters = || (next.incoming.iter().chain(&next.outgoing)).map(|it| it.replica);
+        let was_displaced = |who| self.configuration().is_some_and(|it| it.is_displaced(who));
+        let displaces = voters().any(|who| next.is_displaced(who) && !was_displaced(who));
+        if next.outgoing.is_empty() && !displaces || next.is_quorum(is_heard) {
+            return Vec::new();
+        }
+        let missing = voters().filter(|who| !is_heard(*who));
+        let mut missing: Vec<_> = missing.map(|who| who.node).collect();
+        missing.sort_unstable();
+        missing.dedup();
+        missing
+    }
+}
+
+impl Configuration {
+    /// Whether a learner has the node id of this voter. Members then connect to the learner instead.
+    fn is_displaced(&self, voter: ReplicaId) -> bool {
+        let displaces = |it: &MemberInfo| it.replica.node == voter.node && it.replica != voter;
+        self.learners.iter().any(displaces)
+    }
+}
