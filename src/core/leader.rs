@@ -116,6 +116,12 @@ impl RaftCore {
         }
     }
 
+    /// The highest index that a follower which answers has applied.
+    pub(crate) fn applied_by_followers(&self, now: Micros) -> Option<LogIndex> {
+        let applied = |who: &ReplicaId| Some(self.active_peer(now, *who)?.applied?.0);
+        self.others.iter().filter_map(applied).max()
+    }
+
     pub(super) fn time_peers(&mut self, now: Micros) {
         let horizon = now.saturating_sub(self.settings.election_timeout_max);
         let last = self.log.last().index;

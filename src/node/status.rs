@@ -123,8 +123,9 @@ pub enum Stale {
     /// It has heard from no leader for five election timeouts, and at least 3 s.
     #[error("this node hears no leader: it is cut off or was removed, or there is no quorum")]
     NoLeader,
-    /// It knows of committed entries, and has applied none of them for ten election timeouts, and at least 5 s.
-    #[error("this node is behind the leader and makes no progress")]
+    /// An entry that it knows to be committed has stayed unapplied for 5 s, and at least an election timeout. Lag that
+    /// the other nodes share does not count, unless the state machine hangs.
+    #[error("this node is behind: committed entries have waited too long to be applied")]
     Behind,
     /// Its replica has failed, or its state machine has stopped.
     #[error("the replica or the state machine of this node has failed")]
@@ -156,6 +157,16 @@ pub(crate) enum Retried {
     Export,
     #[error("the leader's snapshot could not be restored")]
     Restore,
+}
+
+/// How a node compares with its leader, for its probes.
+#[derive(Clone, Copy, Debug, Default)]
+#[cfg_attr(not(feature = "grpc"), allow(dead_code))]
+pub(crate) struct Standing {
+    /// Since its start, the node has applied what a leader had committed by then.
+    pub(crate) caught_up: bool,
+    /// Its disk is full, and its leader has reported room.
+    pub(crate) leader_has_room: bool,
 }
 
 /// What the driver publishes after each turn. [`NodeStatus`] and [`NodeView`] are made from it on demand.
@@ -192,6 +203,7 @@ pub(crate) struct PublishedStatus {
     pub(crate) stopping: bool,
     pub(crate) disk_full: bool,
     pub(crate) disk_stalls: bool,
+    pub(crate) standing: Standing,
 }
 
 impl PublishedStatus {

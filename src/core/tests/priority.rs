@@ -103,7 +103,7 @@ fn a_member_that_cannot_lead_does_not_hide_the_next_best_voter() {
         one.feed(Input::Propose { count: 1 });
         one.sync();
         let append = one.last_append_to(3);
-        one.tell(3, Message::AppendAck(matched(3, append, append.prev.index)));
+        one.tell(3, Message::AppendAck(matched(3, append, 3)));
         one.acked(2);
     };
     let repairs: Trouble = |one| {

@@ -1,8 +1,8 @@
 //! Health of a node: [`Probe`] for this process, and the service `grpc.health.v1.Health`.
 //!
 //! Live: the driver runs and the replica has not failed. A lost quorum, a disk that hangs or a command that the
-//! state machine cannot apply do not count, since a restart would not help. Ready: a leader is heard, committed
-//! commands are being applied, the log is not under repair, and neither the disk nor an expired certificate of its own
+//! state machine cannot apply do not count, since a restart would not help. Ready: a leader is heard, the node has
+//! caught up and does not lag, the log is not under repair, and neither the disk nor an expired certificate of its own
 //! stops the node.
 
 use std::fmt;
@@ -34,6 +34,7 @@ pub const HEALTH_REASON: &str = "conveyor-raft-reason";
 const CATCHING_UP: &str = "the node has just started and is catching up";
 const SHUTTING_DOWN: &str = "the node is shutting down";
 const EXPIRED: &str = "a certificate of the node has expired";
+const DISK_FULL: &str = "the disk is full";
 const NO_LEADER: &str = "no leader is known";
 
 /// The service name for liveness.
@@ -51,7 +52,6 @@ const ITSELF: &str = "grpc.health.v1.Health";
 const BACKUP: &str = "conveyor.raft.v1.Backup";
 
 const INTERVAL: Duration = Duration::from_millis(250);
-const MAX_APPLY_LAG: Duration = Duration::from_secs(5);
 /// How long a disk may stall writes beyond an election timeout before the node is unready.
 const MAX_STALL: Duration = Duration::from_secs(5);
 /// How long the driver may take for an iteration; it wakes up once a second.
@@ -178,7 +178,7 @@ async fn report<S: StateMachine>(
             ..probe.verdict(&node)
         };
         health.send_if_modified(|last| std::mem::replace(last, now) != now);
-        go_away.sweep(probe.why_clients_leave(), Instant::now());
+        go_away.sweep(probe.why_clients_leave, Instant::now());
         let waited = tokio::time::timeout(INTERVAL, closing.changed()).await;
         if matches!(waited, Ok(Err(_))) {
             // The edge was dropped.
@@ -192,18 +192,22 @@ async fn report<S: StateMachine>(
 /// [`Edge::probe`](crate::grpc::Edge::probe) includes the certificate of the client edge.
 #[derive(Default)]
 pub struct Probe {
-    apply: ApplyLag,
     turns: Turns,
     stall: Stall,
     stale: Option<Stale>,
+    /// The node has not caught up since its start.
+    starts: bool,
+    /// The node's disk is full, and its leader's is not.
+    leader_has_room: bool,
     why_not: Option<&'static str>,
+    /// Why clients are better off at another node.
+    why_clients_leave: Option<&'static str>,
     edge: Option<Arc<Trust>>,
 }
 
 impl fmt::Debug for Probe {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_struct("Probe")
-            .field("apply", &self.apply)
             .field("turns", &self.turns)
             .field("why_not", &self.why_not)
             .finish_non_exhaustive()
@@ -216,6 +220,8 @@ impl Probe {
     /// Never waits, even if the state machine hangs.
     pub fn look<S: StateMachine>(&mut self, node: &RaftNode<S>, now: Instant) -> (bool, bool) {
         let edge = self.edge.as_ref().and_then(|trust| trust.own_end());
+        let standing = node.standing();
+        (self.starts, self.leader_has_room) = (!standing.caught_up, standing.leader_has_room);
         self.stale = node.stale();
         self.judge(&node.status(), edge, now, UnixTime::now().as_secs())
     }
@@ -225,10 +231,12 @@ impl Probe {
         self.why_not
     }
 
-    /// Why clients are better off at another node. They wait for an ordinary election here. Certificates tend to expire
-    /// on all nodes together, and then only the open connections still work.
-    fn why_clients_leave(&self) -> Option<&'static str> {
-        (self.why_not).filter(|why| self.stale.is_some() || ![NO_LEADER, EXPIRED].contains(why))
+    /// Which of the reasons to be unready sends clients away. They wait here for an ordinary election or start. Disks
+    /// tend to fill, and certificates to expire, on all nodes together, and then only the open connections still work.
+    fn reason_to_leave(&self, unready: &[(bool, &'static str)]) -> Option<&'static str> {
+        let mut reasons = unready.iter().filter(|it| it.0).map(|it| it.1);
+        let why = reasons.find(|why| *why != DISK_FULL || self.leader_has_room)?;
+        (self.stale.is_some() || ![NO_LEADER, CATCHING_UP, EXPIRED].contains(&why)).then_some(why)
     }
 
     fn verdict<S: StateMachine>(&mut self, node: &RaftNode<S>) -> Verdict {
@@ -256,7 +264,6 @@ impl Probe {
         today: u64,
     ) -> (bool, bool) {
         let silence = self.turns.observe(status.turns, now);
-        let lag = self.apply.observe(status, now);
         let stall = self.stall.observe(status.disk_stalls, now);
         let stopped = status.stopped_at.is_some();
         // The driver has ended while the log still closes.
@@ -272,27 +279,29 @@ impl Probe {
         let mut own = peer.map(|(_, end)| *end).into_iter().chain(edge);
         // A node that cannot campaign, such as a learner, keeps the name of its last leader.
         let leaderless = status.leader.node.is_none() || self.stale == Some(Stale::NoLeader);
-        let lacks_entries =
-            self.stale == Some(Stale::Behind) && status.commit_index <= status.applied_index;
-        let unready = first(&[
+        let unready = [
             (status.stopping || status.leaving, SHUTTING_DOWN),
-            (status.advice.as_deref() == Some(REMOVED), REMOVED),
+            (
+                (status.advice.as_ref()).is_some_and(|it| it.contains(REMOVED)),
+                REMOVED,
+            ),
             (
                 stopped,
                 "the state machine has stopped at a command: see the status",
             ),
             (own.any(|end| end < today), EXPIRED),
-            (status.disk_full, "the disk is full"),
+            (status.disk_full, DISK_FULL),
             (stall >= MAX_STALL, "the disk does not answer"),
             (leaderless, NO_LEADER),
-            (lag >= MAX_APPLY_LAG, "commands wait to be applied"),
             (status.repairing, "the log is under repair"),
+            (self.starts, CATCHING_UP),
             (
-                lacks_entries,
-                "the node is behind the leader and makes no progress",
+                self.stale == Some(Stale::Behind),
+                "the node is behind: committed commands wait to be applied",
             ),
-        ]);
-        self.why_not = dead.or(unready);
+        ];
+        self.why_not = dead.or(first(&unready));
+        self.why_clients_leave = dead.or(self.reason_to_leave(&unready));
         (dead.is_none(), self.why_not.is_none())
     }
 }
@@ -334,27 +343,6 @@ impl Turns {
             self.silence += now.duration_since(before).min(MAX_SILENCE_PER_LOOK);
         }
         self.silence
-    }
-}
-
-/// How long a committed entry has been waiting to be applied.
-#[derive(Debug, Default)]
-struct ApplyLag {
-    /// A commit index above the applied index, and when it was first seen.
-    waiting: Option<(u64, Instant)>,
-}
-
-impl ApplyLag {
-    fn observe(&mut self, status: &NodeStatus, now: Instant) -> Duration {
-        match self.waiting {
-            Some((index, since)) if status.applied_index < index => {
-                return now.duration_since(since);
-            }
-            _ => {}
-        }
-        self.waiting =
-            (status.commit_index > status.applied_index).then_some((status.commit_index, now));
-        Duration::ZERO
     }
 }
 
@@ -411,7 +399,7 @@ mod tests {
     fn a_node_that_cannot_keep_up_is_unready_and_not_dead() {
         for (stale, repairing, words) in [
             (Some(Stale::NoLeader), false, "no leader"),
-            (Some(Stale::Behind), false, "no progress"),
+            (Some(Stale::Behind), false, "behind"),
             (None, true, "under repair"),
         ] {
             let (mut probe, mut status) = (Probe::default(), healthy(1));
@@ -429,15 +417,43 @@ mod tests {
                 ..Probe::default()
             };
             assert!(!probe.judge(status, None, Instant::now(), today).1);
-            probe.why_clients_leave().is_some()
+            probe.why_clients_leave.is_some()
         };
         assert!(!leave(&status(9, 9), None, 0));
         assert!(!leave(&healthy(1), None, 1001));
         assert!(leave(&status(9, 9), Some(Stale::NoLeader), 0));
         assert!(leave(&healthy(1), Some(Stale::Behind), 0));
-        let mut full = healthy(1);
-        full.disk_full = true;
-        assert!(leave(&full, None, 0));
+    }
+
+    #[test]
+    fn a_full_node_sends_clients_away_only_to_a_leader_with_room_or_for_another_cause() {
+        let leave = |leader_has_room, stale, repairing| {
+            let (mut probe, mut full) = (Probe::default(), healthy(1));
+            (probe.leader_has_room, probe.stale) = (leader_has_room, stale);
+            (full.disk_full, full.repairing) = (true, repairing);
+            probe.judge(&full, None, Instant::now(), 0);
+            assert_eq!(probe.why_not(), Some(DISK_FULL));
+            probe.why_clients_leave.is_some()
+        };
+        assert!(!leave(false, None, false));
+        assert!(leave(true, None, false));
+        assert!(leave(false, Some(Stale::NoLeader), false));
+        assert!(leave(false, Some(Stale::Behind), false));
+        assert!(leave(false, None, true));
+    }
+
+    #[test]
+    fn a_node_that_catches_up_after_its_start_is_unready_and_keeps_its_clients() {
+        let mut probe = Probe {
+            starts: true,
+            ..Probe::default()
+        };
+        assert_eq!(
+            probe.judge(&healthy(1), None, Instant::now(), 0),
+            (true, false)
+        );
+        assert_eq!(probe.why_not(), Some(CATCHING_UP));
+        assert_eq!(probe.why_clients_leave, None);
     }
 
     #[test]
@@ -559,19 +575,6 @@ mod tests {
             };
             assert_eq!(look(&goes), (true, false));
         }
-    }
-
-    #[test]
-    fn lag_is_the_age_of_the_oldest_waiting_entry() {
-        let mut lag = ApplyLag::default();
-        let start = Instant::now();
-        let at = |s| start + Duration::from_secs(s);
-        assert_eq!(lag.observe(&status(10, 10), at(0)), Duration::ZERO);
-        assert_eq!(lag.observe(&status(20, 10), at(1)), Duration::ZERO);
-        assert_eq!(lag.observe(&status(90, 19), at(4)), Duration::from_secs(3));
-        // The waiting entry was applied: a busy node is not stuck.
-        assert_eq!(lag.observe(&status(90, 20), at(5)), Duration::ZERO);
-        assert_eq!(lag.observe(&status(99, 89), at(7)), Duration::from_secs(2));
     }
 
     #[test]

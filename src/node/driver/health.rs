@@ -3,6 +3,8 @@
 mod disk;
 pub(super) mod fingerprints;
 mod idle_digest;
+mod lag;
+mod leader_query;
 mod pause;
 mod progress;
 pub(super) mod room;
@@ -54,6 +56,7 @@ impl<S: StateMachine, M: Medium, N: RaftNetwork> Driver<S, M, N> {
         self.request_idle_digest(now);
         self.compare_serde_states(now);
         self.check_room(now, elapsed);
+        self.ask_leader_for_room(now);
         self.check_progress(now, elapsed);
         self.check_pause(now, elapsed);
         if let Some((by, why)) = self.core.take_stretch() {

@@ -1,5 +1,5 @@
-//! When the state has caught up: a new leader's with earlier terms, and after a crash any node's with what it had
-//! answered before.
+//! When the state has caught up: a new leader's with earlier terms, and a started node's with the leader's commit
+//! index. After a crash, that also confirms that the state has all that the node answered before.
 
 use std::sync::atomic::Ordering;
 
@@ -11,7 +11,7 @@ use crate::state_machine::StateMachine;
 use crate::types::{LogIndex, Micros, Term};
 use crate::wal::Medium;
 
-/// Tracks whether the state has caught up after an election or a crash.
+/// Tracks whether the state has caught up after an election or a start.
 #[derive(Debug, Default)]
 pub(super) struct Readiness {
     /// The term that was announced as [`NodeEvent::Leading`], while it lasts.
@@ -21,6 +21,8 @@ pub(super) struct Readiness {
     next_read: Micros,
     /// The state is confirmed once this entry is applied.
     confirmed_at: Option<LogIndex>,
+    /// The state has reached a commit index that a leader had after this start.
+    caught_up: bool,
 }
 
 impl Readiness {
@@ -42,7 +44,7 @@ impl<S: StateMachine, M: Medium, N: RaftNetwork> Driver<S, M, N> {
     /// Asks the leader for the index that confirms the state, until that is known.
     pub(super) fn request_confirmation(&mut self, now: Now) {
         let readiness = &mut self.readiness;
-        if self.shared.confirmed.load(Ordering::Relaxed)
+        if readiness.caught_up && self.shared.confirmed.load(Ordering::Relaxed)
             || readiness.confirmed_at.is_some()
             || now.mono < readiness.next_read
             || self.core.leader().is_none()
@@ -55,17 +57,24 @@ impl<S: StateMachine, M: Medium, N: RaftNetwork> Driver<S, M, N> {
         self.step(now, Input::Read { id }, Cause::Other);
     }
 
+    fn note_caught_up(&mut self) {
+        self.readiness.caught_up = true;
+        self.shared.published().standing.caught_up = true;
+    }
+
     pub(super) fn publish_readiness(&mut self) {
         let applied = self.shared.applied_index();
         let confirmed_at = &mut self.readiness.confirmed_at;
         if confirmed_at.take_if(|index| *index <= applied).is_some() {
             self.shared.confirmed.store(true, Ordering::Relaxed);
+            self.note_caught_up();
         }
         let term = Some(self.core.term());
         let leads = self.core.is_leader() && self.failure.is_none() && !self.stopping;
         let caught_up = || self.readiness.leading == term || self.core.term_at(applied) == term;
         let leading = term.filter(|_| leads && caught_up());
         if leading != self.readiness.leading {
+            self.note_caught_up();
             self.readiness.leading = leading;
             self.shared.leading.send_replace(leading);
             if let Some(term) = leading {

@@ -12,6 +12,11 @@ impl<S: StateMachine> RaftNode<S> {
         stopped.or(*self.shared().stale.borrow())
     }
 
+    #[cfg(feature = "grpc")]
+    pub(crate) fn standing(&self) -> crate::node::status::Standing {
+        self.shared().published().standing
+    }
+
     /// Completes once this node is [`stale`](Self::stale). It does not keep the node alive.
     ///
     /// A [`StateWatch`](crate::node::StateWatch) stays open on such a node and continues when the node does. A server that

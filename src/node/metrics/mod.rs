@@ -52,6 +52,7 @@ figures! {
     gauge Gauge commit_index, "commit_index", "highest index known committed";
     gauge Gauge applied_index, "applied_index", "highest index applied";
     gauge Gauge apply_lag, "apply_lag", "entries committed and not yet applied";
+    gauge Gauge lag, "lag_seconds", "time for which a known commit index has stayed unapplied";
     gauge Gauge last_index, "last_index", "last index in the log";
     gauge Gauge durable_index, "durable_index", "highest own index known durable";
     gauge Gauge log_start_index, "log_start_index", "the log begins after this index";

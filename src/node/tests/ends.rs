@@ -48,11 +48,11 @@ impl Bed {
         answer
     }
 
-    fn ask_to_remove(&self, at: NodeId, member: NodeId) -> Caller {
+    fn ask_for_change(&self, at: NodeId, change: Change) -> Caller {
         let (reply, answer) = oneshot::channel();
         self.node(at).shared.inbox.request(Request::Change {
             expected: None,
-            changes: vec![Change::Remove(member)],
+            changes: vec![change],
             reply,
         });
         caller(answer)
@@ -63,7 +63,7 @@ impl Bed {
         [0, 1, 2, 3, 4].map(|nth| {
             let asked = match nth {
                 0 | 3 => caller(self.propose(at, "a")),
-                1 => self.ask_to_remove(at, at % 3 + 1),
+                1 => self.ask_for_change(at, Change::AddLearner(super::members::blank(4))),
                 2 => {
                     let (reply, answer) = oneshot::channel();
                     let request = Request::Transfer { to: None, reply };
@@ -132,9 +132,9 @@ fn a_leader_that_is_removed_under_load_lets_no_proposal_expire() {
     for other in (1..=3).filter(|node| *node != leader) {
         bed.node_mut(other).pace = 5 * MILLI;
     }
-    let mut removal = bed.ask_to_remove(leader, leader);
+    let mut removal = bed.ask_for_change(leader, Change::Remove(leader));
     let mut answers = Vec::new();
-    for _ in 0..60 {
+    for _ in 0..110 {
         answers.push(bed.propose(leader, "a"));
         bed.run(MILLI, |_| false);
     }
@@ -153,6 +153,7 @@ fn reads_share_few_requests_and_expire_while_the_leader_is_slow() {
     let follower = leader % 3 + 1;
     let mut earlier = 0;
     for _ in 0..2 {
+        bed.requested_reads(follower);
         bed.node_mut(leader).next_turn = bed.now + 80 * MILLI;
         let mut callers = [1, 900, 900, 900, 1, 900].map(|timeout| {
             let asked = caller(bed.ask_to_read(follower, timeout * MILLI));
@@ -167,7 +168,7 @@ fn reads_share_few_requests_and_expire_while_the_leader_is_slow() {
         assert_eq!(outcomes(&mut callers), expired);
         let last = bed.requested_reads(follower);
         assert_eq!(last.len(), 1, "in place of the expired one: {last:?}");
-        bed.run(SECOND, |_| false);
+        bed.run(100 * MILLI, |_| false);
         assert_eq!(outcomes(&mut callers), "Closed Ok Ok Ok Closed Ok");
         earlier = last[0];
     }
@@ -189,7 +190,7 @@ fn a_state_is_confirmed_as_soon_as_the_committed_entries_are_applied() {
         if applies {
             let applied = |bed: &Bed| bed.node(node).shared.applied_index() >= committed;
             assert!(bed.run(SECOND, applied) && confirmed(&bed));
-            bed.run(SECOND, |_| false);
+            bed.run(SECOND / 2, |_| false);
             assert_eq!(bed.requested_reads(node), [0; 0]);
         }
         bed.stop(node);
@@ -210,6 +211,7 @@ fn a_request_to_confirm_a_state_is_repeated_every_other_heartbeat() {
         bed.requested_reads(node).len()
     };
     commit(&mut bed, leader, "a");
+    bed.requested_reads(node);
     bed.node_mut(leader).next_turn = bed.now + 130 * MILLI;
     (bed.node(node).shared.confirmed).store(false, Ordering::Relaxed);
     let requests = [99, 1, 10].map(|millis| turn(&mut bed, millis));

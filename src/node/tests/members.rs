@@ -350,7 +350,7 @@ fn advice_disappears_once_followed() {
 }
 
 /// A node with a new data directory.
-fn blank(node: NodeId) -> MemberInfo {
+pub(super) fn blank(node: NodeId) -> MemberInfo {
     MemberInfo {
         replica: ReplicaId::new(node, Incarnation([77; 16])),
         ..MemberInfo::default()

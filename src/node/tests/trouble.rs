@@ -168,7 +168,7 @@ fn a_follower_that_makes_no_progress_is_stale_and_both_statuses_name_it() {
     }
     bed.pass(8 * SECOND);
     assert_eq!(bed.stale(full), Some(Stale::Behind));
-    assert!(bed.advice(full).contains("this node makes no progress"));
+    assert!(bed.advice(full).contains("this node lags by"));
     let advice = bed.advice(leader);
     assert!(
         advice.starts_with(&format!("node {full} makes no progress")),
@@ -180,6 +180,69 @@ fn a_follower_that_makes_no_progress_is_stale_and_both_statuses_name_it() {
     bed.pass(5 * SECOND);
     assert_eq!(bed.stale(full), None);
     assert_eq!([bed.advice(full), bed.advice(leader)], ["", ""]);
+}
+
+/// Commits ten commands a second, of which the `slow` nodes apply two. Returns the nodes that were stale at any time.
+fn stale_under_load(bed: &mut Bed, leader: NodeId, slow: &[NodeId]) -> Vec<NodeId> {
+    for node in slow {
+        bed.node_mut(*node).apply_pace = SECOND / 2;
+    }
+    let mut stale = std::collections::BTreeSet::new();
+    for _ in 0..120 {
+        drop(bed.propose(leader, "load"));
+        bed.pass(SECOND / 10);
+        stale.extend((1..=3).filter(|node| bed.stale(*node).is_some()));
+    }
+    for node in slow {
+        let shared = &bed.node(*node).shared;
+        assert!(shared.commit_index() > shared.applied_index() + 80);
+    }
+    Vec::from_iter(stale)
+}
+
+#[test]
+fn a_node_that_falls_behind_while_it_applies_is_stale_until_it_has_caught_up() {
+    for leads in [false, true] {
+        let (mut bed, leader) = led();
+        let slow = if leads { leader } else { others(leader)[0] };
+        assert_eq!(stale_under_load(&mut bed, leader, &[slow]), [slow]);
+        assert_eq!(bed.stale(slow), Some(Stale::Behind));
+        bed.node_mut(slow).apply_pace = 0;
+        assert!(bed.run(SECOND, |bed| bed.stale(slow).is_none()));
+    }
+}
+
+#[test]
+fn a_load_that_slows_all_nodes_alike_makes_none_stale() {
+    let (mut bed, leader) = led();
+    assert_eq!(stale_under_load(&mut bed, leader, &[1, 2, 3]), [0; 0]);
+}
+
+#[test]
+fn a_started_node_has_caught_up_once_it_has_applied_what_the_leader_had_committed() {
+    let (mut bed, leader) = led();
+    let [late, _] = others(leader);
+    let caught_up = |bed: &Bed| bed.node(late).shared.published().standing.caught_up;
+    bed.stop(late);
+    bed.command(leader, "missed").expect("a quorum");
+    bed.start(late);
+    bed.node_mut(late).next_work = bed.now + 2 * SECOND;
+    assert!(!bed.run(SECOND, caught_up));
+    assert!(bed.run(2 * SECOND, caught_up));
+    assert_eq!(bed.applied(late), ["missed"]);
+}
+
+#[test]
+fn a_full_follower_knows_whether_its_leader_has_room() {
+    let (mut bed, leader) = led_with_small_logs();
+    let room = |bed: &Bed, node| bed.node(node).shared.published().standing.leader_has_room;
+    bed.set_full(&[1, 2, 3], true);
+    bed.fill(leader);
+    bed.pass(SECOND);
+    assert!((1..=3).all(|node| bed.node(node).shared.status().disk_full && !room(&bed, node)));
+    bed.set_full(&[leader], false);
+    assert!(bed.run(3 * SECOND, |bed| room(bed, others(leader)[0])));
+    bed.set_full(&[1, 2, 3], false);
 }
 
 #[test]

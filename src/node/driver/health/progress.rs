@@ -2,10 +2,16 @@
 
 use std::collections::BTreeMap;
 
+use prost::Message as _;
+
+use super::lag::Lag;
+use super::leader_query::LeaderQuery;
 use crate::core::{Input, Message, PeerProgress};
 use crate::network::RaftNetwork;
 use crate::node::driver::{Cause, Driver, Now};
+use crate::node::handle::peer_status::STATUS_QUERY;
 use crate::node::status::{Retried, Stale};
+use crate::proto::StatusResponse;
 use crate::state_machine::StateMachine;
 use crate::types::{LogIndex, Micros, NodeId};
 use crate::wal::Medium;
@@ -16,11 +22,13 @@ const MIN_LEADERLESS: Micros = 3_000_000;
 /// Election timeouts after which a member that lacks entries and gets none has stalled, and the shortest such time.
 const STALL_TIMEOUTS: Micros = 10;
 const MIN_STALL: Micros = 5_000_000;
-/// A follower that applies nothing for this long asks for the leader's commit index. Heartbeats do not tell it: they
-/// carry only what the follower has acknowledged.
-const ASK_AFTER: Micros = 2_000_000;
+/// The [lag](Lag) at which a node is behind, unless an election timeout is longer.
+const MAX_LAG: Micros = 5_000_000;
+/// How often a follower asks for the leader's commit index. Heartbeats carry only what the follower has acknowledged,
+/// and appends may be late or missing.
+const ASK_INTERVAL: Micros = 2_000_000;
 
-/// Measures how long this node, and each follower of a leader, has made no progress.
+/// Measures the lag of this node, and how long each follower of a leader has made no progress.
 #[derive(Debug, Default)]
 pub(in crate::node::driver) struct Progress {
     /// A leader was heard since the last look.
@@ -28,12 +36,10 @@ pub(in crate::node::driver) struct Progress {
     leaderless_for: Micros,
     /// The highest commit index that a leader has named.
     known_commit: LogIndex,
-    /// The applied index at the last look.
-    applied: LogIndex,
-    /// How long the applied index has stayed below `known_commit`.
-    stalled_for: Micros,
-    /// How long the applied index has not changed, since the leader was last asked.
-    idle_for: Micros,
+    /// The time since the leader was last asked for it.
+    unasked_for: Micros,
+    lag: Lag,
+    leader_status: LeaderQuery,
     /// The leader's view of the other members.
     followers: BTreeMap<NodeId, Follower>,
     /// Chunks of snapshots that were sent until the last look.
@@ -69,31 +75,35 @@ impl Progress {
 
 impl<S: StateMachine, M: Medium, N: RaftNetwork> Driver<S, M, N> {
     pub(super) fn check_progress(&mut self, now: Now, elapsed: Micros) {
-        self.follow_own_progress(now, elapsed);
+        self.follow_leader(now, elapsed);
+        let is_behind = self.check_lag(now, elapsed);
         let mut stalls = self.stalled_followers(now, elapsed);
-        let (node, stale) = (self.shared.me.node, self.staleness());
-        let (applied, commit) = (
-            self.health.progress.applied,
-            self.health.progress.known_commit,
-        );
+        let (node, stale) = (self.shared.me.node, self.staleness(is_behind));
+        let Progress {
+            lag, known_commit, ..
+        } = &self.health.progress;
+        let (applied, commit, lag_seconds) = (lag.applied(), *known_commit, lag.own() / 1_000_000);
+        self.shared.metrics.lag.set(lag.own() as f64 / 1e6);
         if stale == Some(Stale::Behind) {
             stalls.push(format!(
-                "this node makes no progress: it has applied entry {applied}, and {commit} is committed"
+                "this node lags by {lag_seconds} s: it has applied entry {applied}, and {commit} is committed"
             ));
         }
         self.shared.published().stalls = stalls;
         let differs = |shown: &mut Option<Stale>| std::mem::replace(shown, stale) != stale;
         if self.shared.stale.send_if_modified(differs) {
             match stale {
-                Some(why @ Stale::Behind) => tracing::warn!(node, applied, commit, "{why}"),
+                Some(why @ Stale::Behind) => {
+                    tracing::warn!(node, lag_seconds, applied, commit, "{why}")
+                }
                 Some(why) => tracing::info!(node, %why, "the state is no longer kept current"),
-                None => tracing::info!(node, "the state is kept current again"),
+                None => tracing::info!(node, lag_seconds, "the state is kept current again"),
             }
         }
     }
 
-    fn follow_own_progress(&mut self, now: Now, elapsed: Micros) {
-        let (progress, applied) = (&mut self.health.progress, self.shared.applied_index());
+    fn follow_leader(&mut self, now: Now, elapsed: Micros) {
+        let progress = &mut self.health.progress;
         let lasted = |holds: bool, before: Micros| if holds { before + elapsed } else { 0 };
         let heard = std::mem::take(&mut progress.heard);
         let led = heard || self.core.is_leader();
@@ -102,32 +112,53 @@ impl<S: StateMachine, M: Medium, N: RaftNetwork> Driver<S, M, N> {
             // No successor has come to commit the last proposals of this node.
             self.shared.pending.abandon_after(self.core.commit());
         }
-        progress.note_commit(self.core.commit());
-        let idle = std::mem::replace(&mut progress.applied, applied) == applied;
-        if !idle {
-            self.shared.clear_failure(Retried::Restore);
-        }
         if !self.core.is_leader() {
             self.shared.clear_failure(Retried::Timers);
         }
-        let behind = applied < progress.known_commit;
-        progress.stalled_for = lasted(idle && behind, progress.stalled_for);
-        progress.idle_for = lasted(idle && !behind, progress.idle_for);
-        if heard && progress.idle_for >= ASK_AFTER {
-            progress.idle_for = 0;
+        progress.unasked_for += elapsed;
+        if heard && progress.unasked_for >= ASK_INTERVAL {
+            progress.unasked_for = 0;
             let id = self.reads.next_attempt();
             self.step(now, Input::Read { id }, Cause::Other);
         }
     }
 
-    fn staleness(&self) -> Option<Stale> {
+    /// Returns whether this node is behind.
+    fn check_lag(&mut self, now: Now, elapsed: Micros) -> bool {
+        let (progress, applied) = (&mut self.health.progress, self.shared.applied_index());
+        if applied != progress.lag.applied() {
+            self.shared.clear_failure(Retried::Restore);
+        }
+        progress.note_commit(self.core.commit());
+        progress
+            .lag
+            .observe(elapsed, progress.known_commit, applied);
+        let (leads, limit) = (self.core.is_leader(), MAX_LAG.max(self.core.stall_limit()));
+        let status = progress.leader_status.take_response();
+        let other = match leads {
+            true => self.core.applied_by_followers(now.mono),
+            false => status.and_then(|it| Some(StatusResponse::decode(it).ok()?.applied_index)),
+        };
+        if let Some(applied) = other {
+            progress.lag.compare_with(applied);
+        }
+        if let Some(leader) = self.core.leader().filter(|_| !leads)
+            && progress.lag.own() >= limit / 2
+            && let Some(query) = progress.leader_status.due(now.mono, STATUS_QUERY)
+        {
+            self.query(leader, query);
+        }
+        self.health.progress.lag.judge(limit, leads)
+    }
+
+    fn staleness(&self, is_behind: bool) -> Option<Stale> {
         let timeout = MIN_LEADERLESS.max(LEADERLESS_TIMEOUTS * self.core.stall_limit());
         if self.failure.is_some() {
             Some(Stale::Failed)
         } else if self.health.progress.leaderless_for >= timeout {
             Some(Stale::NoLeader)
         } else {
-            (self.health.progress.stalled_for >= self.longest_stall()).then_some(Stale::Behind)
+            is_behind.then_some(Stale::Behind)
         }
     }
 

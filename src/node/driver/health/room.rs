@@ -9,6 +9,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use tokio::sync::oneshot;
 
+use super::leader_query::LeaderQuery;
 use crate::network::{Forward, ForwardOutcome, RaftNetwork};
 use crate::node::driver::{Driver, Now};
 use crate::node::inbox::Request;
@@ -33,6 +34,7 @@ pub(super) struct Room {
     stuck_for: Micros,
     next_query: Micros,
     warned: bool,
+    of_leader: LeaderQuery,
 }
 
 impl<S: StateMachine, M: Medium, N: RaftNetwork> Driver<S, M, N> {
@@ -63,6 +65,23 @@ impl<S: StateMachine, M: Medium, N: RaftNetwork> Driver<S, M, N> {
             for voter in self.possible_successors() {
                 self.transfer_if_room(voter);
             }
+        }
+    }
+
+    /// Publishes whether the clients of a follower with a full disk would find room at the leader.
+    pub(super) fn ask_leader_for_room(&mut self, now: Now) {
+        let query = &mut self.health.room.of_leader;
+        let response = query.take_response();
+        let asks = self.log.refuses_entries() && !self.core.is_leader();
+        let Some(leader) = self.core.leader().filter(|_| asks) else {
+            self.shared.published().standing.leader_has_room = false;
+            return;
+        };
+        if let Some(response) = response {
+            self.shared.published().standing.leader_has_room = response == HAS_ROOM;
+        }
+        if let Some(query) = query.due(now.mono, ROOM_QUERY) {
+            self.query(leader, query);
         }
     }
 
