@@ -8,6 +8,31 @@ use crate::common::processes::{BINARY, Site, run, stderr, stdout};
 use crate::node::{command, exits, json, patient, single, until};
 
 #[test]
+fn a_default_cluster_of_one_says_what_it_needs_to_grow() {
+    let _turn = crate::common::waiting_turn();
+    let site = Site::growing(1, 2);
+    let address = format!("127.0.0.1:{}", site.ports[0].0);
+    site.reset(1, &format!("listen = {address:?}"), "");
+    let list = format!("list = [{{ id = 1, addr = {address:?} }}]");
+    site.reset(1, &list, "single = true");
+    let first = site.start(1);
+    until(&site, "health", |output| output.status.success());
+    let said = stderr(&exits(&site, "members add 2", 1));
+    assert!(
+        said.contains("restart node 1 with [peers] advertise"),
+        "{said}"
+    );
+
+    first.kill();
+    let reachable = format!("single = true\nlisten = {address:?}\nadvertise = {address:?}");
+    site.reset(1, "single = true", &reachable);
+    let _nodes = [site.start(1), site.start(2)];
+    until(&site, "health", |output| output.status.success());
+    exits(&site, &format!("members update 1 --address {address}"), 0);
+    until(&site, "members add 2 --wait", |it| it.status.success());
+}
+
+#[test]
 fn a_cluster_of_one_grows_to_three_by_members_add_alone() {
     let _turn = crate::common::waiting_turn();
     let site = patient(Site::growing(1, 3));

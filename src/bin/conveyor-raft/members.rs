@@ -1,6 +1,7 @@
 //! `conveyor-raft members`.
 
 use std::collections::BTreeMap;
+use std::net::SocketAddr;
 use std::time::{Duration, Instant};
 
 use clap::{Args, Subcommand};
@@ -423,9 +424,10 @@ fn new_member(
         },
         (None, [one]) => (*one).clone(),
         (None, []) => {
+            let first = loopback_advice(view).map_or(String::new(), |it| format!("{it}; then "));
             return Err(Failure::new(format!(
-                "node {node} does not wait at any of the endpoints: start it with an empty directory, join = true and \
-                 these members in its list; or identify it with --incarnation and --address"
+                "node {node} does not wait at any of the endpoints: {first}start node {node} with an empty directory, \
+                 join = true and these members in its list; or identify it with --incarnation and --address"
             )));
         }
         (None, _) => {
@@ -434,10 +436,38 @@ fn new_member(
             )));
         }
     };
+    let address = args.address.unwrap_or(reported.address);
+    if let Some(advice) = loopback_advice(view).filter(|_| !is_loopback(&address)) {
+        note!("warning: {advice}");
+    }
     Ok(Member {
-        address: args.address.unwrap_or(reported.address),
+        address,
         client_endpoint: args.client_endpoint.unwrap_or(reported.client_endpoint),
         ..reported
+    })
+}
+
+fn is_loopback(address: &str) -> bool {
+    let address = address.parse::<SocketAddr>();
+    address.is_ok_and(|it| it.ip().is_loopback())
+}
+
+/// What a cluster of one needs before it can grow, if it still has a loopback address, as it does by default.
+fn loopback_advice(view: &MembershipResponse) -> Option<String> {
+    let [
+        Member {
+            node_id, address, ..
+        },
+    ] = &view.in_force.as_ref()?.members[..]
+    else {
+        return None;
+    };
+    is_loopback(address).then(|| {
+        format!(
+            "the only member, node {node_id}, has the loopback address {address}. Unless the new node can dial that, \
+             restart node {node_id} with [peers] advertise = \"HOST:PORT\" and run `conveyor-raft members update \
+             {node_id} --address HOST:PORT`"
+        )
     })
 }
 
