@@ -8,7 +8,7 @@ use std::io;
 use std::time::{Duration, Instant};
 
 use crate::config::Cluster;
-use crate::core::{Configuration, Recovered};
+use crate::core::{Configuration, RaftCore, Recovered};
 use crate::error::StartError;
 use crate::quic::{Claim, TransportObserver};
 use crate::types::{Incarnation, NodeId, ReplicaId};
@@ -23,13 +23,18 @@ const LISTEN: Duration = Duration::from_secs(3);
 const POLL: Duration = Duration::from_millis(10);
 
 /// Whether this replica has founded a cluster that has never grown. Any other cluster may be the real one.
-pub(crate) fn is_lone_founder(
-    me: ReplicaId,
-    genesis: Incarnation,
-    members: &Configuration,
-) -> bool {
+fn is_lone_founder(me: ReplicaId, genesis: Incarnation, members: &Configuration) -> bool {
     let mut voters = members.incoming.iter().chain(&members.outgoing);
     genesis == me.incarnation && members.tombstones.is_empty() && voters.all(|it| it.replica == me)
+}
+
+/// Whether a running node has to [give way](give_way) to a claim. If its directory cannot be listed now, the peer's next
+/// hello decides.
+pub(crate) fn yields_to_claims(core: &RaftCore, files: &impl Files) -> bool {
+    let members = core.configuration();
+    !core.failed()
+        && members.is_some_and(|it| is_lone_founder(core.me(), core.genesis(), it))
+        && has_mark(files, RECOVERED).is_ok_and(|recovered| !recovered)
 }
 
 pub(crate) fn has_mark(files: &impl Files, name: &str) -> io::Result<bool> {
@@ -72,8 +77,19 @@ pub(super) fn check_start(
     files: &impl Files,
     transport: Option<&TransportObserver>,
 ) -> Result<(), StartError> {
-    let founds = cluster.single && recovered.genesis.is_none();
-    if !founds && recovered.genesis != me.incarnation {
+    let listen = |time| wait_for_claim(transport?, me.node, time);
+    check_founder(cluster, me, recovered.genesis, files, listen)
+}
+
+fn check_founder(
+    cluster: &Cluster,
+    me: ReplicaId,
+    genesis: Incarnation,
+    files: &impl Files,
+    listen: impl FnOnce(Duration) -> Option<Claim>,
+) -> Result<(), StartError> {
+    let founds = cluster.single && genesis.is_none();
+    if !founds && genesis != me.incarnation {
         return Ok(());
     }
     let unreadable = |error| StartError::Storage(format!("cannot list {}: {error}", files.place()));
@@ -82,20 +98,144 @@ pub(super) fn check_start(
         return Err(StartError::Storage(text));
     }
     // No peer knows a port that the system has just chosen.
-    let Some(transport) = transport.filter(|_| founds && cluster.listen.port() != 0) else {
-        return Ok(());
-    };
-    let node = me.node;
-    tracing::info!(
-        node,
-        "listening for {LISTEN:?} for members of an existing cluster before founding one"
-    );
-    let begun = Instant::now();
-    while begun.elapsed() < LISTEN {
-        std::thread::sleep(POLL);
-        if let Some(claim) = transport.take_claim() {
-            return Err(StartError::Storage(give_way(files, node, claim)));
-        }
+    if founds
+        && cluster.listen.port() != 0
+        && let Some(claim) = listen(LISTEN)
+    {
+        return Err(StartError::Storage(give_way(files, me.node, claim)));
     }
     Ok(())
+}
+
+fn wait_for_claim(transport: &TransportObserver, node: NodeId, time: Duration) -> Option<Claim> {
+    tracing::info!(
+        node,
+        "listening for {time:?} for members of an existing cluster before founding one"
+    );
+    let begun = Instant::now();
+    while begun.elapsed() < time {
+        std::thread::sleep(POLL);
+        if let Some(claim) = transport.take_claim() {
+            return Some(claim);
+        }
+    }
+    None
+}
+
+#[cfg(test)]
+mod tests {
+    use std::sync::Arc;
+
+    use super::*;
+    use crate::core::{Input, MemberInfo, Settings};
+    use crate::quic::certs;
+    use crate::wal::{DirReader, MemoryDisk};
+
+    const BLANK: Incarnation = Incarnation([0; 16]);
+    const OWN: Incarnation = Incarnation([1; 16]);
+    const OTHER: Incarnation = Incarnation([2; 16]);
+    const CLAIM: Claim = Claim {
+        by: 2,
+        genesis: OTHER,
+    };
+
+    fn member(node: NodeId) -> MemberInfo {
+        MemberInfo {
+            replica: ReplicaId::new(node, OWN),
+            ..MemberInfo::default()
+        }
+    }
+
+    /// Node 1, which is the only member until `edit`.
+    fn running(genesis: Incarnation, edit: fn(&mut Configuration)) -> RaftCore {
+        let mut members = Configuration::default();
+        members.incoming.push(member(1));
+        edit(&mut members);
+        let recovered = Recovered {
+            genesis,
+            configurations: vec![(1, Arc::new(members))],
+            ..Recovered::default()
+        };
+        let settings = Settings {
+            election_timeout_min: 150_000,
+            election_timeout_max: 300_000,
+            heartbeat_interval: 50_000,
+            max_inflight_bytes: 1 << 20,
+            max_inflight_appends: 64,
+            max_append_bytes: 1 << 18,
+            lease_drift_ppm: None,
+            seed: 1,
+        };
+        RaftCore::new(
+            member(1).replica,
+            settings,
+            recovered,
+            Default::default(),
+            0,
+        )
+    }
+
+    /// Whether node 1 starts, while a peer's claim arrives after the longest pause between its packets.
+    fn starts(single: bool, port: u16, genesis: Incarnation, files: &impl Files) -> bool {
+        let certs = certs::generate("test", &[1], &[]).expect("certificates");
+        let mut cluster = Cluster::single("unused", certs.credentials(1).expect("credentials"));
+        cluster.single = single;
+        cluster.listen.set_port(port);
+        let listen = |time| (time >= Duration::from_secs(3)).then_some(CLAIM);
+        check_founder(&cluster, member(1).replica, genesis, files, listen).is_ok()
+    }
+
+    #[test]
+    fn only_the_founder_of_a_cluster_that_has_never_grown_yields() {
+        let yields = |core| yields_to_claims(&core, &MemoryDisk::new());
+        assert!(yields(running(OWN, |_| ())));
+        assert!(yields(running(OWN, |it| it.learners.push(member(2)))));
+        assert!(!yields(running(OTHER, |_| ())));
+        assert!(!yields(running(OWN, |it| it.incoming.push(member(2)))));
+        assert!(!yields(running(OWN, |it| it.outgoing.push(member(2)))));
+        assert!(!yields(running(OWN, |it| it
+            .tombstones
+            .push(member(2).replica))));
+    }
+
+    #[test]
+    fn a_recovered_or_failed_founder_does_not_yield() {
+        let (mut core, recovered) = (running(OWN, |_| ()), MemoryDisk::new());
+        mark(&recovered, RECOVERED, "by an operator").expect("written");
+        assert!(!yields_to_claims(&core, &recovered.after_power_cut()));
+        let reason = "its disk".to_owned();
+        core.step(0, Input::Fail { reason }, &mut Vec::new());
+        assert!(!yields_to_claims(&core, &MemoryDisk::new()));
+    }
+
+    #[test]
+    fn a_founder_that_cannot_list_its_directory_neither_yields_nor_starts() {
+        let dir = tempfile::tempdir().expect("a directory");
+        let files = DirReader::open(dir.path()).expect("it exists");
+        dir.close().expect("removed");
+        assert!(!yields_to_claims(&running(OWN, |_| ()), &files));
+        assert!(!starts(true, 0, OWN, &files));
+    }
+
+    #[test]
+    fn only_a_node_that_is_about_to_found_alone_on_a_fixed_port_listens() {
+        assert!(!starts(true, 7000, BLANK, &MemoryDisk::new()));
+        assert!(starts(true, 0, BLANK, &MemoryDisk::new()));
+        assert!(starts(true, 7000, OWN, &MemoryDisk::new()));
+        assert!(starts(false, 7000, BLANK, &MemoryDisk::new()));
+    }
+
+    #[test]
+    fn a_stray_stays_refused_after_a_power_cut_unless_it_joins_another_cluster() {
+        let disk = MemoryDisk::new();
+        assert!(!starts(true, 7000, BLANK, &disk));
+        let disk = disk.after_power_cut();
+        assert!(disk.size(STRAY).is_ok_and(|size| size > 0));
+        for (single, genesis) in [(true, BLANK), (true, OWN), (false, OWN)] {
+            assert!(!starts(single, 0, genesis, &disk));
+        }
+        for (single, genesis) in [(false, BLANK), (false, OTHER), (true, OTHER)] {
+            assert!(starts(single, 7000, genesis, &disk));
+        }
+    }
 }

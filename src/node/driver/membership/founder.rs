@@ -3,7 +3,7 @@
 use crate::core::Input;
 use crate::network::RaftNetwork;
 use crate::node::driver::{Cause, Driver, Now};
-use crate::node::start::founding::{RECOVERED, give_way, has_mark, is_lone_founder};
+use crate::node::start::founding::{give_way, yields_to_claims};
 use crate::state_machine::StateMachine;
 use crate::wal::Medium;
 
@@ -15,16 +15,9 @@ impl<S: StateMachine, M: Medium, N: RaftNetwork> Driver<S, M, N> {
             .transport
             .as_ref()
             .and_then(|it| it.take_claim());
-        let (Some(claim), Some(members)) = (claim, self.core.configuration()) else {
-            return;
-        };
-        let (me, files) = (self.shared.me, &**self.log.files());
-        // If the directory cannot be listed now, the peer's next hello decides.
-        if !self.core.failed()
-            && is_lone_founder(me, self.core.genesis(), members)
-            && has_mark(files, RECOVERED).is_ok_and(|recovered| !recovered)
-        {
-            let reason = give_way(files, me.node, claim);
+        let files = &**self.log.files();
+        if let Some(claim) = claim.filter(|_| yields_to_claims(&self.core, files)) {
+            let reason = give_way(files, self.shared.me.node, claim);
             self.step(now, Input::Fail { reason }, Cause::Other);
         }
     }
