@@ -6,7 +6,7 @@ use prost::Message as _;
 
 use super::lag::Lag;
 use super::leader_query::LeaderQuery;
-use crate::core::{Input, Message, PeerProgress};
+use crate::core::{Input, Message, PeerProgress, RaftCore};
 use crate::network::RaftNetwork;
 use crate::node::driver::{Cause, Driver, Now};
 use crate::node::handle::peer_status::STATUS_QUERY;
@@ -71,18 +71,77 @@ impl Progress {
     pub(in crate::node::driver) fn follower_stalled_for(&self, node: NodeId) -> Micros {
         self.followers.get(&node).map_or(0, |it| it.stalled_for)
     }
+
+    fn staleness(&self, core: &RaftCore, is_behind: bool) -> Option<Stale> {
+        let timeout = MIN_LEADERLESS.max(LEADERLESS_TIMEOUTS * core.stall_limit());
+        if self.leaderless_for >= timeout {
+            Some(Stale::NoLeader)
+        } else {
+            is_behind.then_some(Stale::Behind)
+        }
+    }
+
+    /// Logs each follower that begins or ends a stall. Returns a sentence about each stalled one that still answers:
+    /// the status shows the others as unreachable.
+    fn stalled_followers(
+        &mut self,
+        core: &RaftCore,
+        chunks: u64,
+        now: Now,
+        elapsed: Micros,
+    ) -> Vec<String> {
+        let (node, last, limit) = (
+            core.me().node,
+            core.last().index,
+            MIN_STALL.max(STALL_TIMEOUTS * core.stall_limit()),
+        );
+        let sends_chunks = std::mem::replace(&mut self.chunks_sent, chunks) != chunks;
+        let before = std::mem::take(&mut self.followers);
+        let mut stalls = Vec::new();
+        for (follower, peer) in followers(core) {
+            let known = before.get(&follower).copied().unwrap_or_default();
+            let match_index = peer.match_index;
+            let advances =
+                match_index != known.match_index || peer.snapshot.is_some() && sends_chunks;
+            let stalled_for = match advances || match_index >= last {
+                true => 0,
+                false => known.stalled_for + elapsed,
+            };
+            let seen = Follower {
+                match_index,
+                stalled_for,
+            };
+            self.followers.insert(follower, seen);
+            if stalled_for >= limit {
+                let text = format!(
+                    "node {follower} makes no progress: it has acknowledged entry {match_index} of {last}, \
+                     so check its status, its disk and its connections"
+                );
+                if known.stalled_for < limit {
+                    tracing::warn!(node, follower, "{text}");
+                }
+                if now.mono.saturating_sub(peer.last_contact) <= core.stall_limit() {
+                    stalls.push(text);
+                }
+            } else if known.stalled_for >= limit {
+                tracing::info!(node, follower, "a follower makes progress again");
+            }
+        }
+        stalls
+    }
 }
 
 impl<S: StateMachine, M: Medium, N: RaftNetwork> Driver<S, M, N> {
     pub(super) fn check_progress(&mut self, now: Now, elapsed: Micros) {
         self.follow_leader(now, elapsed);
         let is_behind = self.check_lag(now, elapsed);
-        let mut stalls = self.stalled_followers(now, elapsed);
-        let (node, stale) = (self.shared.me.node, self.staleness(is_behind));
-        let Progress {
-            lag, known_commit, ..
-        } = &self.health.progress;
-        let (applied, commit, lag_seconds) = (lag.applied(), *known_commit, lag.own() / 1_000_000);
+        let (progress, node) = (&mut self.health.progress, self.shared.me.node);
+        let chunks = self.snapshots.counters().chunks_sent;
+        let mut stalls = progress.stalled_followers(&self.core, chunks, now, elapsed);
+        let failed = self.failure.as_ref().map(|_| Stale::Failed);
+        let stale = failed.or(progress.staleness(&self.core, is_behind));
+        let (lag, commit) = (&progress.lag, progress.known_commit);
+        let (applied, lag_seconds) = (lag.applied(), lag.own() / 1_000_000);
         self.shared.metrics.lag.set(lag.own() as f64 / 1e6);
         if stale == Some(Stale::Behind) {
             stalls.push(format!(
@@ -150,73 +209,13 @@ impl<S: StateMachine, M: Medium, N: RaftNetwork> Driver<S, M, N> {
         }
         self.health.progress.lag.judge(limit, leads)
     }
+}
 
-    fn staleness(&self, is_behind: bool) -> Option<Stale> {
-        let timeout = MIN_LEADERLESS.max(LEADERLESS_TIMEOUTS * self.core.stall_limit());
-        if self.failure.is_some() {
-            Some(Stale::Failed)
-        } else if self.health.progress.leaderless_for >= timeout {
-            Some(Stale::NoLeader)
-        } else {
-            is_behind.then_some(Stale::Behind)
-        }
-    }
-
-    fn longest_stall(&self) -> Micros {
-        MIN_STALL.max(STALL_TIMEOUTS * self.core.stall_limit())
-    }
-
-    /// Logs each follower that begins or ends a stall. Returns a sentence about each stalled one that still answers:
-    /// the status shows the others as unreachable.
-    fn stalled_followers(&mut self, now: Now, elapsed: Micros) -> Vec<String> {
-        let (node, last, limit) = (
-            self.shared.me.node,
-            self.core.last().index,
-            self.longest_stall(),
-        );
-        let chunks = self.snapshots.counters().chunks_sent;
-        let sends_chunks =
-            std::mem::replace(&mut self.health.progress.chunks_sent, chunks) != chunks;
-        let before = std::mem::take(&mut self.health.progress.followers);
-        let mut stalls = Vec::new();
-        for (follower, peer) in self.followers() {
-            let known = before.get(&follower).copied().unwrap_or_default();
-            let match_index = peer.match_index;
-            let advances =
-                match_index != known.match_index || peer.snapshot.is_some() && sends_chunks;
-            let stalled_for = match advances || match_index >= last {
-                true => 0,
-                false => known.stalled_for + elapsed,
-            };
-            let seen = Follower {
-                match_index,
-                stalled_for,
-            };
-            self.health.progress.followers.insert(follower, seen);
-            if stalled_for >= limit {
-                let text = format!(
-                    "node {follower} makes no progress: it has acknowledged entry {match_index} of {last}, \
-                     so check its status, its disk and its connections"
-                );
-                if known.stalled_for < limit {
-                    tracing::warn!(node, follower, "{text}");
-                }
-                if now.mono.saturating_sub(peer.last_contact) <= self.core.stall_limit() {
-                    stalls.push(text);
-                }
-            } else if known.stalled_for >= limit {
-                tracing::info!(node, follower, "a follower makes progress again");
-            }
-        }
-        stalls
-    }
-
-    /// The other members, if this node leads.
-    fn followers(&self) -> BTreeMap<NodeId, PeerProgress> {
-        let led = self.core.configuration().filter(|_| self.core.is_leader());
-        let members = led.into_iter().flat_map(|it| it.members());
-        let nodes = members.map(|member| member.replica.node);
-        let peers = nodes.filter_map(|node| Some((node, self.core.peer(node)?)));
-        peers.collect()
-    }
+/// The other members, if this node leads.
+fn followers(core: &RaftCore) -> BTreeMap<NodeId, PeerProgress> {
+    let led = core.configuration().filter(|_| core.is_leader());
+    let members = led.into_iter().flat_map(|it| it.members());
+    let nodes = members.map(|member| member.replica.node);
+    let peers = nodes.filter_map(|node| Some((node, core.peer(node)?)));
+    peers.collect()
 }

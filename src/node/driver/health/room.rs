@@ -10,12 +10,13 @@ use bytes::Bytes;
 use tokio::sync::oneshot;
 
 use super::leader_query::LeaderQuery;
+use crate::core::RaftCore;
 use crate::network::{Forward, ForwardOutcome, RaftNetwork};
 use crate::node::driver::{Driver, Now};
 use crate::node::inbox::Request;
 use crate::state_machine::StateMachine;
 use crate::types::{Micros, NodeId};
-use crate::wal::Medium;
+use crate::wal::{LogStorage, Medium};
 
 /// Asks a member whether its log has room; see [`peer_status`](crate::node::handle::peer_status).
 pub(in crate::node::driver) const ROOM_QUERY: &[u8] = &[0, 3];
@@ -37,19 +38,31 @@ pub(super) struct Room {
     of_leader: LeaderQuery,
 }
 
-impl<S: StateMachine, M: Medium, N: RaftNetwork> Driver<S, M, N> {
-    pub(super) fn check_room(&mut self, now: Now, elapsed: Micros) {
-        let (room, timeout) = (&mut self.health.room, self.core.stall_limit());
-        let prepared = self.log.counters().entry_bytes + self.log.ready_bytes() as u64;
-        let grew = prepared > std::mem::replace(&mut room.prepared, prepared);
-        let short = !self.log.fits_largest_entry();
-        room.stuck_for = if short && !grew {
-            room.stuck_for + elapsed
+impl Room {
+    /// Whether the log is short of room and prepares no more. `timeout` is the election timeout.
+    fn is_exhausted(
+        &mut self,
+        log: &LogStorage<impl Medium>,
+        timeout: Micros,
+        elapsed: Micros,
+    ) -> bool {
+        let prepared = log.counters().entry_bytes + log.ready_bytes() as u64;
+        let grew = prepared > std::mem::replace(&mut self.prepared, prepared);
+        let short = !log.fits_largest_entry();
+        self.stuck_for = if short && !grew {
+            self.stuck_for + elapsed
         } else {
             0
         };
-        let exhausted =
-            short && self.log.has_shortage() || room.stuck_for >= HANG_TIMEOUTS * timeout;
+
+        short && log.has_shortage() || self.stuck_for >= HANG_TIMEOUTS * timeout
+    }
+}
+
+impl<S: StateMachine, M: Medium, N: RaftNetwork> Driver<S, M, N> {
+    pub(super) fn check_room(&mut self, now: Now, elapsed: Micros) {
+        let (room, timeout) = (&mut self.health.room, self.core.stall_limit());
+        let exhausted = room.is_exhausted(&self.log, timeout, elapsed);
         self.core.set_out_of_room(exhausted);
         if !exhausted || !self.core.is_leader() {
             room.warned = false;
@@ -62,7 +75,7 @@ impl<S: StateMachine, M: Medium, N: RaftNetwork> Driver<S, M, N> {
                      refuses commands while there is none"
                 );
             }
-            for voter in self.possible_successors() {
+            for voter in possible_successors(&self.core) {
                 self.transfer_if_room(voter);
             }
         }
@@ -83,17 +96,6 @@ impl<S: StateMachine, M: Medium, N: RaftNetwork> Driver<S, M, N> {
         if let Some(query) = query.due(now.mono, ROOM_QUERY) {
             self.query(leader, query);
         }
-    }
-
-    /// The other voters that hold all committed entries.
-    fn possible_successors(&self) -> Vec<NodeId> {
-        let voters = self.core.configuration().into_iter();
-        let voters = voters.flat_map(|it| &it.incoming).map(|it| it.replica.node);
-        let current = |node: &NodeId| {
-            let peer = self.core.peer(*node);
-            peer.is_some_and(|peer| peer.match_index >= self.core.commit())
-        };
-        voters.filter(current).collect()
     }
 
     /// The first voter that reports room gets leadership. Later requests find a transfer under way.
@@ -122,4 +124,15 @@ impl<S: StateMachine, M: Medium, N: RaftNetwork> Driver<S, M, N> {
             response: Bytes::from_static(if has_room { HAS_ROOM } else { &[0] }),
         }
     }
+}
+
+/// The other voters that hold all committed entries.
+fn possible_successors(core: &RaftCore) -> Vec<NodeId> {
+    let voters = core.configuration().into_iter();
+    let voters = voters.flat_map(|it| &it.incoming).map(|it| it.replica.node);
+    let current = |node: &NodeId| {
+        let peer = core.peer(*node);
+        peer.is_some_and(|peer| peer.match_index >= core.commit())
+    };
+    voters.filter(current).collect()
 }

@@ -6,6 +6,7 @@ use std::time::Duration;
 
 use prost::Message;
 
+use crate::core::RaftCore;
 use crate::network::{Forward, ForwardOutcome, PeerAddress, RaftNetwork};
 use crate::node::driver::{Driver, Now};
 use crate::node::handle::peer_status::STATUS_QUERY;
@@ -46,30 +47,34 @@ impl Discovery {
         }
         self.next_query.get_or_insert(now.mono + FIRST_QUERY);
     }
+
+    /// The member whose turn it is, if a query is due.
+    fn next_to_ask(&mut self, now: Now, core: &RaftCore) -> Option<NodeId> {
+        if self.next_query? > now.mono || !core.is_blank() {
+            return None;
+        }
+        self.next_query = Some(now.mono + QUERY_INTERVAL);
+        self.members.rotate_left(1);
+        let connected = |node: &NodeId| core.peer(*node).is_some_and(|it| it.connected);
+        self.members.iter().copied().find(connected)
+    }
+
+    /// Adds reported peers to the listed ones. An address in the settings stands.
+    fn add(&self, peers: impl Iterator<Item = PeerAddress>, listed: &mut Vec<PeerAddress>) {
+        for peer in peers {
+            match listed.iter().position(|it| it.node == peer.node) {
+                Some(at) if at >= self.configured => listed[at] = peer,
+                Some(_) => {}
+                None => listed.push(peer),
+            }
+        }
+    }
 }
 
 impl<S: StateMachine, M: Medium, N: RaftNetwork> Driver<S, M, N> {
     /// Asks one member after the other for its peers, while this node is blank.
     pub(in crate::node::driver) fn discover_members(&mut self, now: Now) {
-        let is_due = self
-            .membership
-            .discovery
-            .next_query
-            .is_some_and(|at| at <= now.mono);
-        if !is_due || !self.core.is_blank() {
-            return;
-        }
-        self.membership.discovery.next_query = Some(now.mono + QUERY_INTERVAL);
-        self.membership.discovery.members.rotate_left(1);
-        let connected = |node: &&NodeId| self.core.peer(**node).is_some_and(|it| it.connected);
-        let Some(member) = self
-            .membership
-            .discovery
-            .members
-            .iter()
-            .find(connected)
-            .copied()
-        else {
+        let Some(member) = self.membership.discovery.next_to_ask(now, &self.core) else {
             return;
         };
         let inbox = Arc::clone(&self.shared.inbox);
@@ -89,25 +94,14 @@ impl<S: StateMachine, M: Medium, N: RaftNetwork> Driver<S, M, N> {
         self.query(member, Forward::query(STATUS_QUERY, timeout, report));
     }
 
-    /// Dials the peers of a member too. An address in the settings stands.
+    /// Dials the peers of a member too.
     pub(in crate::node::driver) fn discovered(&mut self, peers: Vec<PeerAddress>) {
-        if !self.core.is_blank() {
-            return;
+        if self.core.is_blank() {
+            let others = peers
+                .into_iter()
+                .filter(|it| it.node != self.shared.me.node);
+            (self.membership.discovery).add(others, &mut self.membership.listed);
+            self.dial();
         }
-        for peer in peers {
-            match self
-                .membership
-                .listed
-                .iter()
-                .position(|it| it.node == peer.node)
-            {
-                Some(at) if at >= self.membership.discovery.configured => {
-                    self.membership.listed[at] = peer
-                }
-                None if peer.node != self.shared.me.node => self.membership.listed.push(peer),
-                _ => {}
-            }
-        }
-        self.dial();
     }
 }
