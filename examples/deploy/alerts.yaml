@@ -95,22 +95,14 @@ groups:
         annotations:
           summary: The states of members differ, as detected by node {{ $labels.node }}.
           description: Make a backup of every member that serves. The log has the index, and the status says what to do.
-      - alert: ConveyorRaftApplyLag
-        expr: conveyor_raft_apply_lag > 100000
+      - alert: ConveyorRaftFollowerBehind
+        expr: conveyor_raft_lag_seconds > 5
         for: 1m
         labels:
           severity: warn
         annotations:
-          summary: Node {{ $labels.node }} applies commands more slowly than they are committed.
-      - alert: ConveyorRaftFollowerBehind
-        expr: >-
-          max by (job, namespace, cluster) (conveyor_raft_commit_index)
-          - on (job, namespace, cluster) group_right () conveyor_raft_commit_index > 500000
-        for: 5m
-        labels:
-          severity: warn
-        annotations:
-          summary: Node {{ $labels.node }} is far behind the others.
+          summary: Node {{ $labels.node }} lags by {{ $value | printf "%.0f" }} s.
+          description: Check its link, its disk and its processor. If all nodes lag, the state machine is too slow for the load.
       - alert: ConveyorRaftFollowerStalled
         expr: conveyor_raft_peer_stalled_seconds > 60
         labels:

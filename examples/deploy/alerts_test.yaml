@@ -9,8 +9,8 @@ tests:
       - {series: 'conveyor_raft_is_leader{node="2"}', values: 0x40}
       - {series: 'conveyor_raft_term{node="1"}', values: 3x40}
       - {series: 'conveyor_raft_term{node="2"}', values: 3x40}
-      - {series: 'conveyor_raft_commit_index{node="1"}', values: 900000x40}
-      - {series: 'conveyor_raft_commit_index{node="2"}', values: 899000x40}
+      - {series: 'conveyor_raft_lag_seconds{node="1"}', values: 0x40}
+      - {series: 'conveyor_raft_lag_seconds{node="2"}', values: 0.2x40}
       - {series: 'conveyor_raft_grpc_requests_total{method="Router/Propose",code="INTERNAL"}', values: 0x40}
     alert_rule_test:
       - {eval_time: 9m, alertname: ConveyorRaftNoLeader}
@@ -23,8 +23,6 @@ tests:
       - {series: 'conveyor_raft_is_leader{namespace="shop",node="1"}', values: 1x20}
       - {series: 'conveyor_raft_is_leader{namespace="bank",node="1"}', values: 0x20}
       - {series: 'conveyor_raft_is_leader{namespace="gone",node="1"}', values: 1x2 stale}
-      - {series: 'conveyor_raft_commit_index{namespace="shop",node="1"}', values: 900000x20}
-      - {series: 'conveyor_raft_commit_index{namespace="bank",node="1"}', values: 10x20}
       - {series: 'conveyor_raft_elections_won_total{namespace="shop",node="1"}', values: 0x10 4x9}
       - {series: 'conveyor_raft_proposals_total{namespace="shop",node="1",outcome="overloaded"}', values: 0+45x20}
       - {series: 'conveyor_raft_elections_won_total{namespace="bank",node="1"}', values: 0x10 4x9}
@@ -36,7 +34,6 @@ tests:
       - {series: 'conveyor_raft_log_sync_duration_seconds_bucket{namespace="bank",node="1",le="1"}', values: 0+10x20}
       - {series: 'conveyor_raft_log_sync_duration_seconds_bucket{namespace="bank",node="1",le="+Inf"}', values: 0+10x20}
     alert_rule_test:
-      - {eval_time: 15m, alertname: ConveyorRaftFollowerBehind}
       - {eval_time: 15m, alertname: ConveyorRaftLeaderChanges}
       - {eval_time: 15m, alertname: ConveyorRaftOverloaded}
       - eval_time: 15m
@@ -106,15 +103,17 @@ tests:
   - name: one follower is far behind, and a first internal error occurs
     interval: 15s
     input_series:
-      - {series: 'conveyor_raft_commit_index{node="1"}', values: 900000x40}
-      - {series: 'conveyor_raft_commit_index{node="2"}', values: 1000x40}
+      - {series: 'conveyor_raft_lag_seconds{node="1"}', values: 0x40}
+      - {series: 'conveyor_raft_lag_seconds{node="2"}', values: 17.2x40}
       - {series: 'conveyor_raft_grpc_requests_total{method="Router/Propose",code="INTERNAL"}', values: 0x20 1x20}
     alert_rule_test:
       - eval_time: 9m
         alertname: ConveyorRaftFollowerBehind
         exp_alerts:
           - exp_labels: {severity: warn, node: "2"}
-            exp_annotations: {summary: Node 2 is far behind the others.}
+            exp_annotations:
+              summary: Node 2 lags by 17 s.
+              description: Check its link, its disk and its processor. If all nodes lag, the state machine is too slow for the load.
       - eval_time: 9m
         alertname: ConveyorRaftCallsFail
         exp_alerts:
