@@ -16,8 +16,6 @@ mod reads;
 mod repair;
 mod resources;
 mod snapshots;
-#[cfg(any(test, feature = "sim"))]
-mod statements;
 mod transfer;
 mod upgrades;
 mod writes;
@@ -142,6 +140,7 @@ impl<S: StateMachine, M: Medium, N: RaftNetwork> Driver<S, M, N> {
         } = parts;
         shared.declare();
         shared.set_commit(core.commit());
+        let proposals = Proposals::new(shared.budgets.queued);
         let applying = Applying::after(core.applied());
         let reads = Reads::new(log.meta_seq(), core.heartbeat_interval());
         let snapshots = Snapshots::new(snapshots, shared.labels());
@@ -157,7 +156,7 @@ impl<S: StateMachine, M: Medium, N: RaftNetwork> Driver<S, M, N> {
             scratch: Vec::new(),
             deferred: Vec::new(),
             entries: Vec::new(),
-            proposals: Proposals::new(),
+            proposals,
             applying,
             membership: Membership::new(listed, auto_join),
             transfer: Transfer::default(),
@@ -191,7 +190,8 @@ impl<S: StateMachine, M: Medium, N: RaftNetwork> Driver<S, M, N> {
             self.step(now, Input::Tick, Cause::Other);
         }
         self.shared.pending.expire(now.mono);
-        self.expire_queued(now.mono);
+        self.proposals
+            .expire_queued(now.mono, self.health.disk_stalls);
         queues
             .requests
             .drain(..)
@@ -236,7 +236,7 @@ impl<S: StateMachine, M: Medium, N: RaftNetwork> Driver<S, M, N> {
         self.publish(now);
         self.publish_readiness();
         self.complete_transfer();
-        self.complete_change();
+        self.membership.complete_change(&self.core);
         let forwarded = self.shared.forwarded.expire(now.mono);
         self.next_deadline(now.mono).min(forwarded)
     }
@@ -292,7 +292,7 @@ impl<S: StateMachine, M: Medium, N: RaftNetwork> Driver<S, M, N> {
     pub(crate) fn close(mut self) -> Result<(), crate::wal::LogFailure> {
         self.reads.refuse(&ReadError::Stopped);
         self.fail_transfer(TransferError::Stopped);
-        self.fail_change(ChangeError::Stopped);
+        self.membership.fail_change(ChangeError::Stopped);
         for proposal in self.proposals.queued {
             proposal.answer(Err(ProposeError::ShuttingDown));
         }

@@ -8,7 +8,7 @@ use crate::error::TransferError;
 use crate::network::RaftNetwork;
 use crate::node::events::NodeEvent;
 use crate::node::inbox::Request;
-use crate::node::status::{PeerStatus, PublishedStatus};
+use crate::node::status::PublishedStatus;
 use crate::state_machine::StateMachine;
 use crate::types::{LogIndex, NodeId};
 use crate::wal::Medium;
@@ -48,12 +48,12 @@ impl<S: StateMachine, M: Medium, N: RaftNetwork> Driver<S, M, N> {
                 self.shared.set_lease(None);
                 self.reads.start_over();
                 // A leader steps down once its own removal is committed: that change has succeeded.
-                self.complete_change();
-                self.fail_change(ChangeError::Unknown);
+                self.membership.complete_change(&self.core);
+                self.membership.fail_change(ChangeError::Unknown);
             }
             Event::ChangeRefused { why } => {
                 self.emit(NodeEvent::ChangeRefused { why });
-                self.fail_change(why);
+                self.membership.fail_change(why);
             }
             Event::HandOverFailed { why } => {
                 self.transfer.begun = false;
@@ -164,26 +164,13 @@ impl<S: StateMachine, M: Medium, N: RaftNetwork> Driver<S, M, N> {
         self.shared.refresh_views();
     }
 
-    /// The nodes of the settings, while there is no configuration.
-    fn awaited(&self) -> Vec<PeerStatus> {
-        let blank = self.core.configuration().is_none();
-        let listed = self.membership.listed.iter().filter(|_| blank);
-        let awaited = listed.map(|peer| PeerStatus {
-            node: peer.node,
-            address: peer.address.clone(),
-            connected: self.core.peer(peer.node).is_some_and(|it| it.connected),
-            ..PeerStatus::default()
-        });
-        awaited.collect()
-    }
-
     fn publish_peers(&self, now: Now, published: &mut PublishedStatus) {
         published.support.update(&self.core, now.mono);
         let nodes = published.support.members.iter().map(|(node, _)| *node);
         let peers = nodes.filter_map(|node| Some((node, self.core.peer(node)?)));
         published.peers.clear();
         published.peers.extend(peers);
-        published.awaited = self.awaited();
+        published.awaited = self.membership.awaited(&self.core);
     }
 
     fn publish_status(&mut self, now: Now) {

@@ -51,7 +51,7 @@ impl<S: StateMachine, M: Medium, N: RaftNetwork> Driver<S, M, N> {
         // Time in which the process was paused says nothing about its disk or its peers.
         let elapsed = elapsed.min(STATUS_INTERVAL + self.core.stall_limit());
         self.check_claims(now);
-        self.warn_of_single();
+        self.membership.warn_of_single(&self.core);
         self.advise_if_too_old();
         self.request_idle_digest(now);
         self.compare_serde_states(now);

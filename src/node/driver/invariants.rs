@@ -5,7 +5,6 @@ use std::pin::pin;
 use std::task::{Context, Poll, Waker};
 
 use super::snapshots::SnapshotObserver;
-use super::statements::first_false;
 use super::{Driver, STATUS_INTERVAL};
 use crate::network::RaftNetwork;
 use crate::node::events::{EventsError, NodeEvent, NodeEvents};
@@ -108,7 +107,7 @@ impl DriverObserver {
         let wrong = driver.wrong_status().or(stale);
         let mut wrong = wrong.or_else(|| self.wrong_events(driver));
         if !driver.core.failed() {
-            let wrong_snapshots = self.snapshots.check(driver, now);
+            let wrong_snapshots = first_false(self.snapshots.check(driver, now));
             wrong = (wrong.or(wrong_snapshots)).or_else(|| driver.wrong_memory(now, deadline));
         }
         self.repairing = driver.core.is_repairing();
@@ -292,4 +291,9 @@ impl<S: StateMachine, M: Medium, N: RaftNetwork> Driver<S, M, N> {
             ("its next turn", wakes),
         ])
     }
+}
+
+/// The first of these statements that is false.
+fn first_false<const N: usize>(all: [(&'static str, bool); N]) -> Option<&'static str> {
+    all.into_iter().find(|(_, holds)| !holds).map(|it| it.0)
 }

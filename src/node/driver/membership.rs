@@ -6,11 +6,12 @@ pub(super) mod discovery;
 mod founder;
 
 use super::{Cause, Driver, Now};
-use crate::core::{Change, ChangeError, Input, MemberInfo};
+use crate::core::{Change, ChangeError, Input, MemberInfo, RaftCore};
 use crate::network::{Forward, ForwardReply, PeerAddress, RaftNetwork};
 use crate::node::events::NodeEvent;
 use crate::node::inbox::ChangeReply;
 use crate::node::proposal::forwarded_change;
+use crate::node::status::PeerStatus;
 use crate::state_machine::StateMachine;
 use crate::types::{LogId, LogIndex, Micros, NodeId, ReplicaId, WriteId};
 use crate::wal::Medium;
@@ -51,6 +52,55 @@ impl Membership {
     /// Whether a caller waits for a change.
     pub(super) fn is_changing(&self) -> bool {
         self.change.is_some() || self.held.is_some()
+    }
+
+    pub(super) fn fail_change(&mut self, why: ChangeError) {
+        if let Some((_, reply)) = self.change.take() {
+            reply.send(Err(why));
+        }
+    }
+
+    /// Answers the caller of a change once its configuration is committed and, if it was joint, the one after it. (A
+    /// later promotion is a change of its own.) The entry is compared, since another leader may have dropped the change
+    /// in this step.
+    pub(super) fn complete_change(&mut self, core: &RaftCore) {
+        let Some((began, _)) = &self.change else {
+            return;
+        };
+        let compacted = began.index <= core.log_start().index;
+        let kept = compacted || core.term_at(began.index) == Some(began.term);
+        let settled = core.settled_configuration().filter(|_| kept);
+        if let Some(index) = settled
+            && let Some((_, reply)) = self.change.take()
+        {
+            reply.send(Ok(index));
+        }
+    }
+
+    /// The nodes of the settings, while there is no configuration.
+    pub(super) fn awaited(&self, core: &RaftCore) -> Vec<PeerStatus> {
+        let blank = core.configuration().is_none();
+        let listed = self.listed.iter().filter(|_| blank);
+        let awaited = listed.map(|peer| PeerStatus {
+            node: peer.node,
+            address: peer.address.clone(),
+            connected: core.peer(peer.node).is_some_and(|it| it.connected),
+            ..PeerStatus::default()
+        });
+        awaited.collect()
+    }
+
+    /// Warns once if the cluster has outgrown the setting `single`.
+    pub(super) fn warn_of_single(&mut self, core: &RaftCore) {
+        if core.has_outgrown_single() && !self.warned_of_single {
+            self.warned_of_single = true;
+            tracing::warn!(
+                node = core.me().node,
+                "the cluster has other members, and this node still has `single`: set `join = true` and `list` \
+                 instead (`Cluster::joining`), or it founds a second cluster if it loses its data directory while \
+                 they cannot reach it"
+            );
+        }
     }
 }
 
@@ -167,29 +217,6 @@ impl<S: StateMachine, M: Medium, N: RaftNetwork> Driver<S, M, N> {
         let began = LogId::new(self.core.term(), self.core.configured_at());
         if let Some((at, _)) = &mut self.membership.change {
             *at = began;
-        }
-    }
-
-    pub(super) fn fail_change(&mut self, why: ChangeError) {
-        if let Some((_, reply)) = self.membership.change.take() {
-            reply.send(Err(why));
-        }
-    }
-
-    /// Answers the caller of a change once its configuration is committed and, if it was joint, the one after it. (A
-    /// later promotion is a change of its own.) The entry is compared, since another leader may have dropped the change
-    /// in this step.
-    pub(super) fn complete_change(&mut self) {
-        let Some((began, _)) = &self.membership.change else {
-            return;
-        };
-        let compacted = began.index <= self.core.log_start().index;
-        let kept = compacted || self.core.term_at(began.index) == Some(began.term);
-        let settled = self.core.settled_configuration().filter(|_| kept);
-        if let Some(index) = settled
-            && let Some((_, reply)) = self.membership.change.take()
-        {
-            reply.send(Ok(index));
         }
     }
 }

@@ -28,6 +28,7 @@ pub(super) struct Proposals<R> {
     pub(super) queued: VecDeque<PendingProposal<R>>,
     /// No deadline of the queued proposals, or of those being decoded, is earlier.
     pub(super) queued_deadline: Micros,
+    queue_limit: usize,
     /// The longest queue of proposals since the metrics were updated.
     pub(super) most_queued: usize,
     pub(super) admission: Admission,
@@ -50,10 +51,11 @@ pub(super) struct Uncommitted {
 }
 
 impl<R> Proposals<R> {
-    pub(super) fn new() -> Self {
+    pub(super) fn new(queue_limit: usize) -> Self {
         Self {
             queued: VecDeque::new(),
             queued_deadline: Micros::MAX,
+            queue_limit,
             most_queued: 0,
             admission: Admission::default(),
             decoding: Decoding::new(),
@@ -70,6 +72,7 @@ impl<R> Proposals<R> {
         let Self {
             queued,
             queued_deadline: _,
+            queue_limit: _,
             most_queued: _,
             admission: _,
             decoding,
@@ -88,6 +91,48 @@ impl<R> Proposals<R> {
             ("uncommitted bytes", *uncommitted_bytes),
             ("spans of syncs", traces.syncing()),
         ]
+    }
+
+    /// How many of the first `most` queued proposals fit into `room` bytes.
+    pub(super) fn fitting(&self, most: usize, mut room: usize) -> usize {
+        let fits = self.queued.iter().take(most).take_while(|proposal| {
+            let left = room.checked_sub(proposal.frame_len());
+            room = left.unwrap_or(0);
+            left.is_some()
+        });
+        fits.count()
+    }
+
+    fn queue_all(&mut self, proposals: &mut Vec<PendingProposal<R>>) {
+        for proposal in proposals.drain(..) {
+            self.queue(proposal);
+        }
+    }
+
+    pub(super) fn queue(&mut self, proposal: PendingProposal<R>) {
+        if self.queued.len() >= self.queue_limit {
+            return proposal.answer(Err(Budget::QUEUE.used_up()));
+        }
+        self.queued_deadline = self.queued_deadline.min(proposal.deadline);
+        self.queued.push_back(proposal);
+    }
+
+    /// Refuses queued proposals whose deadline is over.
+    pub(super) fn expire_queued(&mut self, now: Micros, disk_stalls: bool) {
+        if now < self.queued_deadline {
+            return;
+        }
+        self.queued_deadline = self.decoding.refuse_until(now, &ProposeError::Deadline);
+        for proposal in std::mem::take(&mut self.queued) {
+            if proposal.deadline > now {
+                self.queue(proposal);
+            } else {
+                proposal.answer(Err(match disk_stalls {
+                    true => Budget::STALLED_DISK.used_up(),
+                    false => ProposeError::Deadline,
+                }));
+            }
+        }
     }
 
     /// Removes the oldest batch if it is committed at `commit`, and returns when it was appended.
@@ -131,7 +176,7 @@ impl<S: StateMachine, M: Medium, N: RaftNetwork> Driver<S, M, N> {
         }
         if self.core.is_transferring() {
             // An entry that is appended now would delay the successor.
-            self.queue_all(proposals);
+            self.proposals.queue_all(proposals);
             return false;
         }
         let unapplied = self.core.last().index.saturating_sub(applied);
@@ -143,11 +188,11 @@ impl<S: StateMachine, M: Medium, N: RaftNetwork> Driver<S, M, N> {
             self.append(now, proposals);
             return false;
         }
-        self.queue_all(proposals);
+        self.proposals.queue_all(proposals);
         (self.proposals.admission).refuse_late(now.mono, unapplied, &mut self.proposals.queued);
         let admitted =
             (self.proposals.admission).admitted(now.mono, unapplied, self.proposals.queued.iter());
-        let fitting = self.fitting(admitted + 1);
+        let fitting = self.proposals.fitting(admitted + 1, self.room());
         proposals.extend(self.proposals.queued.drain(..admitted.min(fitting)));
         self.append(now, proposals);
         if fitting <= admitted {
@@ -159,7 +204,7 @@ impl<S: StateMachine, M: Medium, N: RaftNetwork> Driver<S, M, N> {
     /// Forwards or refuses the proposals of a node that appends nothing.
     fn pass_on(&mut self, now: Now, proposals: &mut Vec<PendingProposal<S::Response>>) {
         if self.awaits_successor() {
-            return self.queue_all(proposals);
+            return self.proposals.queue_all(proposals);
         }
 
         let queued = std::mem::take(&mut self.proposals.queued).into_iter();
@@ -195,56 +240,6 @@ impl<S: StateMachine, M: Medium, N: RaftNetwork> Driver<S, M, N> {
     pub(super) fn all_fit(&self, proposals: &[PendingProposal<S::Response>]) -> bool {
         let bytes: usize = proposals.iter().map(PendingProposal::frame_len).sum();
         bytes <= self.room()
-    }
-
-    /// How many of the first `most` queued proposals fit the prepared part of the log and the limit of uncommitted
-    /// bytes.
-    pub(super) fn fitting(&self, most: usize) -> usize {
-        let mut room = self.room();
-        let fits = self
-            .proposals
-            .queued
-            .iter()
-            .take(most)
-            .take_while(|proposal| {
-                let left = room.checked_sub(proposal.frame_len());
-                room = left.unwrap_or(0);
-                left.is_some()
-            });
-        fits.count()
-    }
-
-    fn queue_all(&mut self, proposals: &mut Vec<PendingProposal<S::Response>>) {
-        for proposal in proposals.drain(..) {
-            self.queue(proposal);
-        }
-    }
-
-    pub(super) fn queue(&mut self, proposal: PendingProposal<S::Response>) {
-        if self.proposals.queued.len() >= self.shared.budgets.queued {
-            return proposal.answer(Err(Budget::QUEUE.used_up()));
-        }
-        self.proposals.queued_deadline = self.proposals.queued_deadline.min(proposal.deadline);
-        self.proposals.queued.push_back(proposal);
-    }
-
-    /// Refuses queued proposals whose deadline is over.
-    pub(super) fn expire_queued(&mut self, now: Micros) {
-        if now < self.proposals.queued_deadline {
-            return;
-        }
-        self.proposals.queued_deadline =
-            (self.proposals.decoding).refuse_until(now, &ProposeError::Deadline);
-        for proposal in std::mem::take(&mut self.proposals.queued) {
-            if proposal.deadline > now {
-                self.queue(proposal);
-            } else {
-                proposal.answer(Err(match self.health.disk_stalls {
-                    true => Budget::STALLED_DISK.used_up(),
-                    false => ProposeError::Deadline,
-                }));
-            }
-        }
     }
 
     /// Proposals that do not fit wait until the log has prepared more room. If the disk is full or too much is

@@ -21,16 +21,4 @@ impl<S: StateMachine, M: Medium, N: RaftNetwork> Driver<S, M, N> {
             self.step(now, Input::Fail { reason }, Cause::Other);
         }
     }
-
-    pub(in crate::node::driver) fn warn_of_single(&mut self) {
-        if self.core.has_outgrown_single() && !self.membership.warned_of_single {
-            self.membership.warned_of_single = true;
-            tracing::warn!(
-                node = self.shared.me.node,
-                "the cluster has other members, and this node still has `single`: set `join = true` and `list` \
-                 instead (`Cluster::joining`), or it founds a second cluster if it loses its data directory while \
-                 they cannot reach it"
-            );
-        }
-    }
 }

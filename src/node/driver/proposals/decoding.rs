@@ -117,7 +117,7 @@ impl<S: StateMachine, M: Medium, N: RaftNetwork> Driver<S, M, N> {
     ) {
         while let Some((decoded, verdict)) = self.proposals.decoding.pop_decoded() {
             if let Some(proposal) = self.accept(decoded.proposal, decoded.from, verdict) {
-                self.queue(proposal);
+                self.proposals.queue(proposal);
             }
         }
         // An upgrade may end while this node's own proposals wait, and later ones must not overtake them.

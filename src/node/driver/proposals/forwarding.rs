@@ -188,7 +188,7 @@ impl<S: StateMachine, M: Medium, N: RaftNetwork> Driver<S, M, N> {
         proposal.position = position;
         proposal.trace = Trace::of_peer(self.shared.me.node, from);
         if let Some(proposal) = self.decode(now, proposal, Some(from)) {
-            self.queue(proposal);
+            self.proposals.queue(proposal);
         }
     }
 }

@@ -3,7 +3,6 @@
 use crate::core::SnapshotMark;
 use crate::network::RaftNetwork;
 use crate::node::driver::Driver;
-use crate::node::driver::statements::first_false;
 use crate::state_machine::StateMachine;
 use crate::types::{LogIndex, Micros, NodeId};
 use crate::wal::Medium;
@@ -19,12 +18,12 @@ pub(in crate::node::driver) struct SnapshotObserver {
 }
 
 impl SnapshotObserver {
-    /// Returns what is wrong, if anything.
+    /// Returns each subject, and whether the driver is right about it.
     pub(in crate::node::driver) fn check<S: StateMachine, M: Medium, N: RaftNetwork>(
         &mut self,
         driver: &Driver<S, M, N>,
         now: Micros,
-    ) -> Option<&'static str> {
+    ) -> [(&'static str, bool); 5] {
         let (core, snapshots) = (&driver.core, &driver.snapshots);
         let offered = |(node, _)| Some((node, core.snapshot_for(node)?));
         let current = Self {
@@ -50,13 +49,13 @@ impl SnapshotObserver {
         let usable = |after| after >= before.start && driver.shared.applied_index() <= after + kept;
         let cut_off = receives && self.exported.is_none() && before.exported.is_some_and(usable);
         let installs = snapshots.receiving.whole.is_some();
-        first_false([
+        [
             ("its newest snapshot", covers),
             ("the snapshots that it offers", offers),
             ("an install's end", installs == core.is_installing()),
             ("an export's begin", !begins || wanted || !core.is_leader()),
             ("an export's end", !cut_off),
-        ])
+        ]
     }
 }
 
