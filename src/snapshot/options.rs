@@ -20,6 +20,9 @@ pub struct SnapshotOptions {
     pub keep_tail_bytes: u64,
     /// Entries that the log keeps at most before the newest snapshot for a reachable peer that is further behind, or that
     /// is receiving a snapshot. Default 400,000.
+    ///
+    /// They are also limited in bytes: the whole log then holds at most the bytes between two snapshots, plus
+    /// `keep_tail_bytes` or the size of the snapshot, whichever is larger.
     pub keep_for_peers_entries: u64,
     /// Limit of the rate at which a snapshot is written to disk, bytes a second. Default 256 MiB.
     pub write_bytes_per_second: u64,
@@ -65,6 +68,19 @@ impl SnapshotOptions {
             }
         }
         Ok(())
+    }
+
+    /// The bytes of entries up to which the log may grow for a peer, beside a snapshot of this size.
+    ///
+    /// A snapshot may be a whole interval old when its transfer begins. If the peer's link is faster than the writes,
+    /// the entries that arrive during the transfer are smaller than the snapshot. Such a peer therefore catches up.
+    pub(crate) fn max_log_bytes(&self, snapshot_bytes: u64) -> u64 {
+        let every_bytes = match self.every_bytes {
+            0 => Self::default().every_bytes,
+            bytes => bytes,
+        };
+        let interval = every_bytes.max(snapshot_bytes.saturating_mul(self.times_last.into()));
+        interval.saturating_add(self.keep_tail_bytes.max(snapshot_bytes))
     }
 }
 

@@ -8,6 +8,7 @@ use crate::node::inbox::Request;
 use crate::node::proposal::envelope::encode;
 use crate::node::proposal::pending::PendingProposal;
 use crate::sim::{DiskLedger, DiskLedgerWorkload, Workload};
+use crate::snapshot::SnapshotOptions;
 use crate::state_machine::OnDisk;
 use crate::types::{EntryKind, Micros, NodeId};
 use crate::wal::{Crash, LogOptions};
@@ -28,6 +29,12 @@ struct Transfer {
 
 impl Transfer {
     fn begin(voters: usize, keep_for_peers_entries: u64) -> Self {
+        Self::begin_with(voters, |it| {
+            it.keep_for_peers_entries = keep_for_peers_entries
+        })
+    }
+
+    fn begin_with(voters: usize, edit: impl FnOnce(&mut SnapshotOptions)) -> Self {
         let options = LogOptions {
             segment_bytes: 8 << 20,
             ..LogOptions::default()
@@ -35,7 +42,7 @@ impl Transfer {
         let machine = || DiskLedgerWorkload.machine();
         let mut bed = Bed::of(machine, voters, options, |it| {
             (it.chunk_bytes, it.send_bytes_per_second) = (64, 12);
-            it.keep_for_peers_entries = keep_for_peers_entries;
+            edit(it);
         });
         bed.run(2 * SECOND, |_| false);
         let leader = bed.leader().expect("a leader");
@@ -163,6 +170,19 @@ fn an_export_is_replaced_once_the_entries_since_outgrow_it_in_number_and_bytes()
     assert_eq!(transfer.exports_after(1), [false, true], "few bytes");
     transfer.commit(3, LARGE);
     assert_eq!(transfer.exports_after(1), [false, false, true]);
+    transfer.abandon();
+}
+
+#[test]
+fn an_export_is_replaced_once_few_entries_exceed_the_size_of_the_log() {
+    let mut transfer = Transfer::begin_with(1, |it| {
+        (it.every_bytes, it.keep_tail_bytes) = (20_000, 0);
+        it.keep_for_peers_entries = 1000;
+    });
+    transfer.commit(20, LARGE);
+    assert_eq!(transfer.exports_after(1), [true]);
+    transfer.commit(30, LARGE);
+    assert_eq!(transfer.exports_after(1), [false, true]);
     transfer.abandon();
 }
 

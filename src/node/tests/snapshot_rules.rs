@@ -149,6 +149,31 @@ fn only_a_leader_keeps_entries_for_a_silent_peer_and_not_for_long() {
     assert_eq!(bed.log_start(leader), held + 2);
 }
 
+/// The log may hold the bytes between two snapshots, and as many again as the snapshot has.
+#[test]
+fn the_entries_for_a_slow_peer_are_limited_in_bytes() {
+    const COMMAND: usize = 70_000;
+    let (mut bed, leader) = led_with(&ALL, |it| {
+        (it.every_bytes, it.times_last) = (COMMAND as u64, 1);
+        (it.keep_tail_bytes, it.keep_for_peers_entries) = (0, 1000);
+    });
+    let slow = leader % 3 + 1;
+    bed.run(SECOND, |_| false);
+    let held = bed.node(slow).shared.applied_index();
+    bed.node_mut(slow).disk_stalls = true;
+    bed.snapshots_during(leader, 3, COMMAND);
+    bed.request_snapshot(leader);
+    // The state has every command, so the limit stays as it is only without further snapshots.
+    bed.node_mut(leader).writing_stalls = true;
+    bed.snapshots_during(leader, 2, COMMAND);
+    assert_eq!(bed.log_start(leader), held);
+    bed.snapshots_during(leader, 2, COMMAND);
+    assert!(bed.log_start(leader) > held);
+    bed.node_mut(leader).writing_stalls = false;
+    bed.node_mut(slow).disk_stalls = false;
+    assert!(bed.run(20 * SECOND, |bed| bed.applied(slow).len() == 7));
+}
+
 #[derive(Clone, Copy, Debug, PartialEq)]
 enum Trouble {
     Nothing,

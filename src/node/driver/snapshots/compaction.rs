@@ -76,6 +76,11 @@ impl<S: StateMachine, M: Medium, N: RaftNetwork> Driver<S, M, N> {
             // Many entries come while a large store is sent. They are kept until they outgrow it.
             least = least.min(self.snapshots.tail.begins(newest, store.export_bytes));
         }
+        if needed < wanted {
+            // A peer that is slower than the writes must not fill this node's disk.
+            let most = options.max_log_bytes(self.snapshots.newest_bytes().max(store.export_bytes));
+            least = least.max(self.snapshots.tail.begins(LogIndex::MAX, most));
+        }
         let exported = store.exporting.as_ref().map_or(newest, |it| it.after);
         let wanted = wanted.min(needed.max(least)).min(exported);
         let start = self.core.log_start().index;

@@ -105,8 +105,10 @@ impl<S: StateMachine, M: Medium, N: RaftNetwork> Driver<S, M, N> {
         let Some(export) = &exporting.ready else {
             return;
         };
-        let outgrown = exporting.bytes_since > export.snapshot.sum.len
-            && applied - exporting.after > self.snapshots.options.keep_for_peers_entries;
+        let (options, size) = (&self.snapshots.options, export.snapshot.sum.len);
+        let are_many = applied - exporting.after > options.keep_for_peers_entries;
+        let outgrown = are_many && exporting.bytes_since > size
+            || exporting.bytes_since > options.max_log_bytes(size);
         let unneeded = !needed && all_served || now.mono > exporting.needed + LINGER;
         if outgrown || unneeded || exporting.after < start {
             let ended = self.snapshots.store.exporting.take();
