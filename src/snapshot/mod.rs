@@ -8,6 +8,7 @@ mod file;
 mod folder;
 mod options;
 mod receive;
+mod verify;
 mod window;
 
 pub(crate) use export::Export;
@@ -15,4 +16,5 @@ pub(crate) use file::{FileError, Pace, REPLICA_FORMAT, SnapshotFile, SnapshotHea
 pub(crate) use folder::{ChooseError, Intact, Refusal, SnapshotFolder, StoredSnapshot};
 pub use options::SnapshotOptions;
 pub(crate) use receive::{Offered, Receiver, Taken};
+pub use verify::{VerifyError, verify};
 pub(crate) use window::ChunkWindow;

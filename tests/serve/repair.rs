@@ -76,3 +76,49 @@ async fn a_node_with_a_damaged_log_is_repaired_and_catches_up() {
     history.send_many(&mut caller, 20).await;
     assert!(back.terminate().success());
 }
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn verify_refuses_a_directory_whose_snapshot_is_damaged_or_missing() {
+    let _turn = common::waiting_turn();
+    let site = Site::new(1);
+    site.snapshots_every(10);
+    let (node, dir) = (site.start(1), site.path("data-1"));
+    let mut caller = Caller::new(&site);
+    History::begin(&mut caller)
+        .await
+        .send_many(&mut caller, 12)
+        .await;
+    crate::support::metrics::until("a compacted log", || {
+        let said = stdout(&wal("verify", &dir, &[]));
+        (said.contains("  snapshot ") && !said.contains("log start   0.0")).then_some(())
+    });
+    assert!(node.terminate().success());
+    assert!(wal("verify", &dir, &[]).status.success());
+
+    let (name, whole) = common::files_of(&dir)
+        .into_iter()
+        .rfind(|(name, _)| name.starts_with("snap-0"))
+        .expect("a snapshot");
+    let flipped = |at: usize| {
+        let mut bytes = whole.clone();
+        bytes[at] ^= 1;
+        bytes
+    };
+    let end = whole.len();
+    for bytes in [
+        flipped(20),
+        flipped(end - 20),
+        flipped(end - 1),
+        whole[..end - 8].to_vec(),
+        [&whole[..], &[0]].concat(),
+    ] {
+        std::fs::write(dir.join(&name), bytes).expect("written");
+        let found = wal("verify", &dir, &["--json"]);
+        assert_eq!(found.status.code(), Some(1));
+        assert!(stderr(&found).contains(&name) && stdout(&found).contains("refused"));
+    }
+    std::fs::remove_file(dir.join(&name)).expect("removed");
+    let found = wal("verify", &dir, &[]);
+    assert_eq!(found.status.code(), Some(1));
+    assert!(stderr(&found).contains("no snapshot covers"));
+}

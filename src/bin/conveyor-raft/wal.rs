@@ -2,16 +2,17 @@
 
 use std::io::Write;
 use std::ops::ControlFlow;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use clap::{ArgGroup, Args, Subcommand, ValueEnum};
 use conveyor_raft::node::decode_command;
+use conveyor_raft::snapshot::{self, VerifyError};
 use conveyor_raft::wal::{
     BatchItem, DirReader, EntryItem, HeaderItem, Item, LogEnd, LogOptions, MappedDir, Medium,
     MetaItem, OpenError, RepairPlan, StopItem, Verified, inspect, plan_repair, repair, verify,
 };
-use conveyor_raft::{RouterCommand, RouterStateMachine};
+use conveyor_raft::{LogId, RouterCommand, RouterStateMachine};
 use jiff::Timestamp;
 
 use crate::failure::Failure;
@@ -84,10 +85,10 @@ enum PayloadForm {
     Text,
 }
 
-/// Check whether a log would open.
+/// Check whether a log would open, and whether its snapshot is whole.
 ///
 /// Runs the checks of a starting node without changing anything. The exit code is 0 if the log would open, 1 if it
-/// would be refused.
+/// would be refused or if its snapshot is damaged or missing. The store of a state machine on disk is not checked.
 ///
 /// The log of a running node may change during the check; a write in progress is not reported as damage. Such a log
 /// is reported as unclean, because it has not been closed.
@@ -357,14 +358,69 @@ fn check(args: &WalVerifyArgs) -> Result<(), Failure> {
     let files = DirReader::open(&args.dir)?;
     let live = note_use(&files);
     let verified = verify(&files, false);
+    let snapshot = match &verified {
+        Ok(log) => check_snapshot(&args.dir, &files, log),
+        Err(_) => Ok(None),
+    };
     if args.format.json() {
-        say!("{}", output::document(verdict_json(&verified, live)));
+        let mut verdict = verdict_json(&verified, live);
+        match &snapshot {
+            Ok(last) => verdict["snapshot_index"] = last.map(|it| it.index).into(),
+            Err(why) => {
+                verdict["verdict"] = "refused".into();
+                verdict["what"] = why.to_string().into();
+            }
+        }
+        say!("{}", output::document(verdict));
     }
-    let verified = verified?;
+    let (verified, snapshot) = (verified?, snapshot?);
     if !args.format.json() {
-        print_verified(&verified, live);
+        print_verified(&verified, snapshot, live);
     }
     Ok(())
+}
+
+/// Returns the last entry of the snapshot that the node would start from.
+fn check_snapshot(dir: &Path, files: &DirReader, log: &Verified) -> Result<Option<LogId>, Failure> {
+    let start = log.start.index;
+    let advice = match start {
+        0 => "the log still has every entry, so move that file away while the node is stopped",
+        _ => "put the file back from a copy, or move this directory away and replace the node",
+    };
+    match snapshot::verify(dir) {
+        Err(damage @ VerifyError::Damaged { .. }) => {
+            Err(Failure::new(format!("{damage}; {advice}")))
+        }
+        Ok(None) if start > 0 => {
+            let missing =
+                format!("the log begins after entry {start}, and no snapshot covers that entry");
+            if is_of_router(files) {
+                return Err(Failure::new(format!("{missing}; {advice}")));
+            }
+            note!(
+                "warning: {missing}; the node starts only if its state machine has a store on disk"
+            );
+            Ok(None)
+        }
+        found => Ok(found?),
+    }
+}
+
+/// Whether the log has commands, and only the router's. Nothing else in a directory tells its state machine.
+fn is_of_router(files: &DirReader) -> bool {
+    let mut is_router = false;
+    let read = inspect(files, 0..=u64::MAX, &mut |item| {
+        if let Item::Entry(entry) = item
+            && entry.kind == "command"
+        {
+            is_router = command(&entry).is_some();
+            if !is_router {
+                return ControlFlow::Break(());
+            }
+        }
+        ControlFlow::Continue(())
+    });
+    read.is_ok() && is_router
 }
 
 fn verdict_json(verified: &Result<Verified, OpenError>, live: bool) -> serde_json::Value {
@@ -397,7 +453,7 @@ fn verdict_json(verified: &Result<Verified, OpenError>, live: bool) -> serde_jso
     })
 }
 
-fn print_verified(log: &Verified, live: bool) {
+fn print_verified(log: &Verified, snapshot: Option<LogId>, live: bool) {
     let verdict = match (&log.end, live) {
         (LogEnd::Clean, _) => "clean: it was closed, and everything in it is whole".to_owned(),
         (LogEnd::Unclean { torn_bytes: 0, .. }, true) => {
@@ -417,6 +473,9 @@ fn print_verified(log: &Verified, live: bool) {
     say!("  node        {}, cluster {}", log.node, log.cluster);
     say!("  incarnation {}", log.incarnation);
     say!("  term        {}", log.hard_state.term);
+    if let Some(last) = snapshot {
+        say!("  snapshot    {last}");
+    }
     say!("  log start   {}", log.start);
     say!("  last entry  {}", log.last);
     say!("  committed   {} at least", log.commit);
