@@ -40,6 +40,11 @@ impl Watched {
         Some(found)
     }
 
+    /// See [`StateWatch::until_stalled`].
+    pub(super) async fn until_stalled(&self) {
+        self.watch.until_stalled().await;
+    }
+
     fn take(
         &mut self,
         event: Result<WatchEvent, WatchEnded>,

@@ -1,6 +1,7 @@
 //! Clusters of real `conveyor-raft` processes.
 #![cfg(feature = "cli")]
 
+mod audit;
 mod automatic_backups;
 mod backup;
 mod certs;

@@ -1,5 +1,6 @@
 //! The service `conveyor.raft.v1.Router`: the router's commands, reads and watches for any client.
 
+pub(super) mod audit;
 mod pagination;
 pub(super) mod propose;
 mod propose_codec;

@@ -16,8 +16,10 @@ use crate::router::{
 };
 use crate::state_machine::{CommandError as ShapeError, StateMachine};
 
+use super::audit;
 use crate::grpc::Role;
 use crate::grpc::services::sessions;
+use crate::grpc::server::audit::{Audit, Origin};
 use crate::grpc::status::{failure_at, invalid, of_item};
 
 /// Most commands in a batch, or in a message of a stream.
@@ -51,6 +53,15 @@ impl Command<'_> {
             ) => *rewind,
             Self::Frequent(_) => false,
             Self::Other(command) => command.needs_operator(),
+        }
+    }
+
+    pub(super) fn audit(&self, origin: &Origin) -> Option<Box<Audit>> {
+        match self {
+            Self::Frequent(command) => self
+                .needs_operator()
+                .then(|| audit::with_fields(origin, command)),
+            Self::Other(command) => audit::begin(origin, command),
         }
     }
 

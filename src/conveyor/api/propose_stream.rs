@@ -18,10 +18,12 @@ use crate::node::{Outcomes, Pipeline, PipelineTicket, ProposeOptions, RaftNode};
 use crate::proto::ProposeOutcome;
 use crate::router::RouterResponse;
 
+use super::audit::PendingAudits;
 use super::propose::{CommandError, MAX_BATCH, allow, in_session};
 use super::propose_codec::{self, Item, Outcomes as OutcomeMessage};
 use crate::grpc::Role;
 use crate::grpc::deadline;
+use crate::grpc::server::audit::Origin;
 use crate::grpc::server::tonic_errors::with_details;
 use crate::grpc::status::{invalid, stopping};
 
@@ -41,6 +43,8 @@ type Settled = (u64, Result<RouterResponse, ProposeError>);
 pub(super) struct ProposalStream {
     node: RaftNode,
     role: Role,
+    origin: Origin,
+    audits: PendingAudits,
     /// None once the stream accepts no more commands.
     pipeline: Option<Pipeline>,
     settled: Outcomes,
@@ -107,6 +111,7 @@ impl ProposalStream {
     pub(super) fn new(
         node: RaftNode,
         role: Role,
+        origin: Origin,
         send: mpsc::Sender<Result<Vec<u8>, Status>>,
         leaked: LeakedRoom,
     ) -> Self {
@@ -114,6 +119,8 @@ impl ProposalStream {
         Self {
             node,
             role,
+            origin,
+            audits: PendingAudits::default(),
             pipeline: Some(pipeline),
             settled,
             in_flight: InFlight::default(),
@@ -224,6 +231,7 @@ impl ProposalStream {
             deadline: Some(item_timeout(item.timeout_ms)),
             forward: item.forward,
         };
+        self.audits.add(place.ticket, command.audit(&self.origin));
         let (kind, payload) = command.encode(session);
         let waits = command.awaits_local_apply();
         pipeline
@@ -239,6 +247,7 @@ impl ProposalStream {
             let Some(id) = self.in_flight.remove(ticket) else {
                 continue;
             };
+            self.audits.end(ticket, &result);
             outcomes.push_result(&self.node, id, result);
             if outcomes.0.len() >= MESSAGE_BYTES {
                 self.send(std::mem::take(&mut outcomes)).await?;
@@ -319,7 +328,8 @@ mod tests {
         let node = node.expect("starts");
         let (send, mut messages) = mpsc::channel(100);
         let leaked = LeakedRoom(Arc::default());
-        let mut stream = ProposalStream::new(node.clone(), Role::Writer, send, leaked);
+        let mut stream =
+            ProposalStream::new(node.clone(), Role::Writer, Origin::default(), send, leaked);
         let large = ProposeError::Overloaded {
             budget: "x".repeat(10_000).leak(),
             retry_after_ms: 1,

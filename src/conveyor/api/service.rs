@@ -23,6 +23,7 @@ use crate::proto::{
 };
 use crate::router::RouterStateMachine;
 
+use super::audit::{self, PendingAudits};
 use super::pagination::{self, AppliedState, Page, PinnedStates};
 use super::propose::{
     self, CommandError, MAX_BATCH, answer, awaits_local_apply, command, in_session,
@@ -32,6 +33,7 @@ use super::reads::{self, List, Single};
 use crate::grpc::EdgeLimits;
 use crate::grpc::Role;
 use crate::grpc::deadline::Deadline;
+use crate::grpc::server::audit::Origin;
 use crate::grpc::server::authorize::Roles;
 use crate::grpc::services::consistency::{at, check_confirmed, read, read_as};
 use crate::grpc::services::sessions;
@@ -140,7 +142,8 @@ impl RouterService {
             return Err(overloaded("the count of proposal streams", 1000));
         };
         let (send, receive) = mpsc::channel(AHEAD);
-        let stream = ProposalStream::new(self.node.clone(), role, send, self.leaked_room.clone());
+        let (origin, leaked) = (Origin::of(&request), self.leaked_room.clone());
+        let stream = ProposalStream::new(self.node.clone(), role, origin, send, leaked);
         let closing = self.closing.clone();
         tokio::spawn(async move {
             stream.run(request.into_inner(), closing).await;
@@ -184,6 +187,7 @@ impl RouterService {
     async fn propose_all(
         &self,
         role: Role,
+        origin: &Origin,
         request: ProposeBatchRequest,
         deadline: Deadline,
     ) -> Result<Vec<ProposeOutcome>, CommandError> {
@@ -191,6 +195,7 @@ impl RouterService {
         let count = request.commands.len();
         let mut outcomes = vec![ProposeOutcome::default(); count];
         let (pipeline, mut results) = self.node.pipeline();
+        let mut audits = PendingAudits::default();
         for (item, message) in (0u32..).zip(request.commands) {
             match command(&self.node, role, Some(message)).await {
                 Ok(command) => {
@@ -202,6 +207,7 @@ impl RouterService {
                     let options = options(deadline, request.forward);
                     let (kind, payload) =
                         propose::encode_command(&self.node, place.session, &command);
+                    audits.add(place.ticket, audit::begin(origin, &command));
                     let waits = awaits_local_apply(&command);
                     pipeline
                         .submit_encoded(place, kind, payload, options, waits)
@@ -217,6 +223,7 @@ impl RouterService {
         let mut known = Vec::with_capacity(count);
         while results.receive(&mut known, count.max(1)).await > 0 {
             for (item, result) in known.drain(..) {
+                audits.end(item, &result);
                 let outcome = propose::outcome(&self.node, item as u32, result);
                 outcomes[item as usize] = outcome;
             }
@@ -256,14 +263,16 @@ impl Router for RouterService {
     ) -> Result<Response<ProposeResponse>, Status> {
         let role = self.roles.require(&request, Role::Writer)?;
         let deadline = Deadline::of(&request);
-        let request = request.into_inner();
+        let (origin, request) = (Origin::of(&request), request.into_inner());
         let at = in_session(request.session).map_err(CommandError::status)?;
         let command = command(&self.node, role, request.command).await;
         let command = command.map_err(CommandError::status)?;
         let options = options(deadline, request.forward);
+        let mut audit = audit::begin(&origin, &command);
         let proposed = propose::propose_one(&self.intake, at, &command, options).await;
-        let response = proposed.map_err(|error| self.failure(error, deadline))?;
-        answer(response)
+        let response = proposed.map_err(|error| self.failure(error, deadline));
+        audit::settle(audit.as_deref_mut(), &response);
+        answer(response?)
             .map(Response::new)
             .map_err(|refusal| rejected(&refusal))
     }
@@ -274,13 +283,13 @@ impl Router for RouterService {
     ) -> Result<Response<ProposeBatchResponse>, Status> {
         let role = self.roles.require(&request, Role::Writer)?;
         let deadline = Deadline::of(&request);
-        let request = request.into_inner();
+        let (origin, request) = (Origin::of(&request), request.into_inner());
         let count = request.commands.len();
         if count > MAX_BATCH {
             let why = format!("are {count}, at most {MAX_BATCH} fit in a batch");
             return Err(invalid("commands", why));
         }
-        let outcomes = self.propose_all(role, request, deadline).await;
+        let outcomes = self.propose_all(role, &origin, request, deadline).await;
         let outcomes = outcomes.map_err(CommandError::status)?;
         Ok(Response::new(ProposeBatchResponse { outcomes }))
     }
@@ -334,9 +343,18 @@ impl Router for RouterService {
         };
         let state = read(&self.node, consistency, index, deadline).await?;
         let (send, receive) = mpsc::channel(AHEAD);
+        let (node, runtime) = (self.node.clone(), tokio::runtime::Handle::current());
         // Converting a large state would block other calls.
         tokio::task::spawn_blocking(move || {
-            reads::state_parts(&state, |part| send.blocking_send(Ok(part)).is_ok());
+            reads::state_parts(&state, |part| {
+                let slot = watching::reserve(&send, node.until_outdated(state.id.index));
+                let Some(slot) = runtime.block_on(slot) else {
+                    watching::end_stalled(&send);
+                    return false;
+                };
+                slot.send(Ok(part));
+                true
+            });
             drop(permit);
         });
         Ok(Response::new(ReceiverStream::new(receive)))

@@ -10,10 +10,12 @@ use tokio::task::AbortHandle;
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::{Code, Request, Status};
 
+use crate::conveyor::api::audit;
 use crate::conveyor::api::propose::{check_names, is_heartbeat, is_position, propose_one};
 use crate::error::{Certainty, ProposeError};
 use crate::grpc::deadline::Deadline;
-use crate::grpc::services::watch::refused as watch_refused;
+use crate::grpc::server::audit::{Audit, Origin};
+use crate::grpc::services::watch::{end_stalled, refused as watch_refused, reserve};
 use crate::grpc::status::{
     BEHIND, deadline_passed, failure_at, gone, invalid, overloaded, rejected, status, unread,
 };
@@ -178,8 +180,9 @@ impl Calls {
                 // A slow caller must not hold the state.
                 let events = events(&*calls.node.state().await, &keys);
                 for event in events {
-                    if send.send(Ok(event)).await.is_err() {
-                        return;
+                    match reserve(&send, watched.until_stalled()).await {
+                        Some(slot) => slot.send(Ok(event)),
+                        None => return end_stalled(&send),
                     }
                 }
                 keys = tokio::select! {
@@ -191,6 +194,7 @@ impl Calls {
                     },
                 };
             };
+            drop((watched, events));
             // An error means that the caller is gone.
             let _ = send.send(Err(status)).await;
         });
@@ -204,6 +208,29 @@ impl Calls {
         deadline: Deadline,
     ) -> Result<Result<CommandOutput, Rejection>, Status> {
         Ok(self.respond(command, deadline).await?.into_result())
+    }
+
+    /// Proposes the commands of a call that enters the audit log, in order and up to the first that is rejected.
+    pub(super) async fn propose_audited(
+        &self,
+        origin: &Origin,
+        commands: impl IntoIterator<Item = RouterCommand>,
+        deadline: Deadline,
+    ) -> Result<Result<Vec<CommandOutput>, Rejection>, Status> {
+        let (mut outputs, mut line) = (Vec::new(), None::<Box<Audit>>);
+        for command in commands {
+            let earlier = std::mem::replace(&mut line, audit::begin(origin, &command));
+            let response = self.respond(command, deadline).await;
+            audit::settle(line.as_deref_mut(), &response);
+            if let (Some(line), Some(earlier)) = (&mut line, earlier) {
+                line.include(*earlier);
+            }
+            match response?.into_result() {
+                Ok(output) => outputs.push(output),
+                Err(rejection) => return Ok(Err(rejection)),
+            }
+        }
+        Ok(Ok(outputs))
     }
 
     /// [`propose`](Self::propose) for calls that fail if the command is rejected.

@@ -14,6 +14,7 @@ use crate::conveyor::pods::workload;
 use crate::conveyor::scheduler::{Heard, near_misses, placed_stages, running_version};
 use crate::conveyor::selector::Selector;
 use crate::grpc::deadline::Deadline;
+use crate::grpc::services::watch::{end_stalled, reserve};
 use crate::grpc::status::{overloaded, unread};
 use crate::node::{RaftNode, ReadConsistency, ReadOptions};
 use crate::proto::fleet_server::Fleet;
@@ -73,11 +74,13 @@ impl FleetService {
             false => all.get(id.as_str()).into_iter().cloned().collect(),
         };
         let (send, receive) = mpsc::channel(AHEAD);
+        let node = self.node.clone();
         tokio::spawn(async move {
             let _permit = permit;
             for record in found {
-                if send.send(Ok(describe(&state.view, &record))).await.is_err() {
-                    return;
+                match reserve(&send, node.until_outdated(state.id.index)).await {
+                    Some(slot) => slot.send(Ok(describe(&state.view, &record))),
+                    None => return end_stalled(&send),
                 }
             }
         });

@@ -8,6 +8,7 @@ use prost::Message;
 use tonic::{Request, Response, Status};
 
 use crate::grpc::deadline::Deadline;
+use crate::grpc::server::audit::Origin;
 use crate::grpc::status::invalid;
 use crate::proto::member_status::Answer;
 use crate::proto::{MemberStatus, Role, StatusResponse};
@@ -102,18 +103,19 @@ impl Pipelines {
     /// Proposes commands in order, up to the first that is rejected. Returns the last version that they state.
     async fn all(
         &self,
+        origin: &Origin,
         commands: impl IntoIterator<Item = RouterCommand>,
         deadline: Deadline,
     ) -> Result<Result<Option<u64>, Rejection>, Status> {
-        let mut last = None;
-        for command in commands {
-            match self.calls.propose(command, deadline).await? {
-                Ok(CommandOutput::Pipeline { version }) => last = Some(version),
-                Ok(_) => {}
-                Err(rejection) => return Ok(Err(rejection)),
-            }
-        }
-        Ok(Ok(last))
+        let outputs = self
+            .calls
+            .propose_audited(origin, commands, deadline)
+            .await?;
+        let version = |output| match output {
+            CommandOutput::Pipeline { version } => Some(version),
+            _ => None,
+        };
+        Ok(outputs.map(|all| all.into_iter().rev().find_map(version)))
     }
 
     /// The record of a pipeline, by a linearizable read. Conveyor's operator repeats its calls three times a second,
@@ -135,6 +137,7 @@ impl Pipelines {
     /// Creates or replaces a pipeline, and returns its version.
     async fn put(
         &self,
+        origin: &Origin,
         config: PipelineConfig,
         deadline: Deadline,
     ) -> Result<Result<u64, Rejection>, Status> {
@@ -163,7 +166,8 @@ impl Pipelines {
             } else {
                 [switched, change]
             };
-            match self.all(commands.into_iter().flatten(), deadline).await? {
+            let commands = commands.into_iter().flatten();
+            match self.all(origin, commands, deadline).await? {
                 // Another caller came between the read and the command.
                 Err(Rejection::AlreadyExists { .. } | Rejection::NotFound { .. })
                     if !deadline.passed() => {}
@@ -175,6 +179,7 @@ impl Pipelines {
     /// Enables or disables a pipeline. Returns why not, or an empty text.
     async fn set_enabled(
         &self,
+        origin: &Origin,
         id: String,
         enabled: bool,
         deadline: Deadline,
@@ -186,8 +191,7 @@ impl Pipelines {
             }),
             Some(old) if old.enabled == enabled => None,
             Some(_) => self
-                .calls
-                .propose(switch(id, enabled), deadline)
+                .all(origin, [switch(id, enabled)], deadline)
                 .await?
                 .err(),
         };
@@ -233,11 +237,11 @@ impl RouterAdmin for Pipelines {
         &self,
         request: Request<CreatePipelineRequest>,
     ) -> Result<Response<CreatePipelineResponse>, Status> {
-        let deadline = Deadline::of(&request);
+        let (origin, deadline) = (Origin::of(&request), Deadline::of(&request));
         let config = request.into_inner().config;
         let config = config.ok_or_else(|| invalid("config", "is missing"))?;
         let pipeline_id = config.id.clone();
-        let done = self.put(config, deadline).await?;
+        let done = self.put(&origin, config, deadline).await?;
         Ok(Response::new(CreatePipelineResponse {
             success: done.is_ok(),
             pipeline_id,
@@ -249,7 +253,7 @@ impl RouterAdmin for Pipelines {
         &self,
         request: Request<UpdatePipelineRequest>,
     ) -> Result<Response<UpdatePipelineResponse>, Status> {
-        let deadline = Deadline::of(&request);
+        let (origin, deadline) = (Origin::of(&request), Deadline::of(&request));
         let UpdatePipelineRequest {
             pipeline_id,
             config,
@@ -259,7 +263,7 @@ impl RouterAdmin for Pipelines {
             id: pipeline_id,
             ..config
         };
-        let done = self.put(config, deadline).await?;
+        let done = self.put(&origin, config, deadline).await?;
         Ok(Response::new(UpdatePipelineResponse {
             success: done.is_ok(),
             version: *done.as_ref().unwrap_or(&0),
@@ -271,7 +275,7 @@ impl RouterAdmin for Pipelines {
         &self,
         request: Request<DeletePipelineRequest>,
     ) -> Result<Response<DeletePipelineResponse>, Status> {
-        let deadline = Deadline::of(&request);
+        let (origin, deadline) = (Origin::of(&request), Deadline::of(&request));
         let state = self.calls.read(&request).await?;
         let DeletePipelineRequest { pipeline_id, force } = request.into_inner();
         let pipeline = state.view.pipelines.get(pipeline_id.as_str());
@@ -286,7 +290,7 @@ impl RouterAdmin for Pipelines {
             }
             _ => {
                 let delete = RouterCommand::DeletePipeline { pipeline_id };
-                text(self.calls.propose(delete, deadline).await?.err())
+                text(self.all(&origin, [delete], deadline).await?.err())
             }
         };
         Ok(Response::new(DeletePipelineResponse {
@@ -335,9 +339,9 @@ impl RouterAdmin for Pipelines {
         &self,
         request: Request<EnablePipelineRequest>,
     ) -> Result<Response<EnablePipelineResponse>, Status> {
-        let deadline = Deadline::of(&request);
+        let (origin, deadline) = (Origin::of(&request), Deadline::of(&request));
         let error = self
-            .set_enabled(request.into_inner().pipeline_id, true, deadline)
+            .set_enabled(&origin, request.into_inner().pipeline_id, true, deadline)
             .await?;
         Ok(Response::new(EnablePipelineResponse {
             success: error.is_empty(),
@@ -349,9 +353,9 @@ impl RouterAdmin for Pipelines {
         &self,
         request: Request<DisablePipelineRequest>,
     ) -> Result<Response<DisablePipelineResponse>, Status> {
-        let deadline = Deadline::of(&request);
+        let (origin, deadline) = (Origin::of(&request), Deadline::of(&request));
         let error = self
-            .set_enabled(request.into_inner().pipeline_id, false, deadline)
+            .set_enabled(&origin, request.into_inner().pipeline_id, false, deadline)
             .await?;
         Ok(Response::new(DisablePipelineResponse {
             success: error.is_empty(),

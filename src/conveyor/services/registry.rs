@@ -6,7 +6,7 @@ use std::sync::Arc;
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::{Request, Response, Status, Streaming};
 
-use super::calls::Calls;
+use super::calls::{Calls, refused};
 use super::convert::{
     address, duration, health_status, labels, milliseconds, partitions, registered, type_word,
     weight,
@@ -17,6 +17,7 @@ use crate::conveyor::partitions::{held, is_ours};
 use crate::conveyor::told::is_any_registration;
 use crate::conveyor::watched::Watched;
 use crate::grpc::deadline::Deadline;
+use crate::grpc::server::audit::Origin;
 use crate::grpc::status::invalid;
 use crate::node::RaftNode;
 use crate::proto::conveyor_etl::common::{ServiceIdentity, ServiceType};
@@ -119,7 +120,7 @@ impl ServiceRegistry for Registry {
         &self,
         request: Request<DeregisterRequest>,
     ) -> Result<Response<DeregisterResponse>, Status> {
-        let deadline = Deadline::of(&request);
+        let (origin, deadline) = (Origin::of(&request), Deadline::of(&request));
         let service_id = request.get_ref().service_id.clone();
         let registration_id = request.get_ref().registration_id.clone();
         let command = if is_any_registration(&service_id, &registration_id) {
@@ -134,9 +135,8 @@ impl ServiceRegistry for Registry {
             let is_current = state.view.has_registration(&service_id, &registration_id);
             is_current.then_some(RouterCommand::DeregisterService { service_id })
         };
-        if let Some(command) = command {
-            self.calls.apply(command, deadline).await?;
-        }
+        let done = self.calls.propose_audited(&origin, command, deadline);
+        done.await?.map_err(|rejection| refused(&rejection))?;
         Ok(Response::new(DeregisterResponse {
             success: true,
             pending_records: 0,
@@ -264,13 +264,14 @@ impl ServiceRegistry for Registry {
         &self,
         request: Request<LeaveGroupRequest>,
     ) -> Result<Response<LeaveGroupResponse>, Status> {
-        let deadline = Deadline::of(&request);
+        let (origin, deadline) = (Origin::of(&request), Deadline::of(&request));
         let request = request.into_inner();
         let command = RouterCommand::LeaveGroup {
             service_id: request.service_id,
             group_id: request.group_id,
         };
-        self.calls.apply(command, deadline).await?;
+        let done = self.calls.propose_audited(&origin, [command], deadline);
+        done.await?.map_err(|rejection| refused(&rejection))?;
         Ok(Response::new(LeaveGroupResponse { success: true }))
     }
 }

@@ -86,6 +86,8 @@ pub(crate) struct EdgeIo {
 #[derive(Clone, Debug)]
 pub(super) struct ConnectInfo {
     pub(crate) caller: Arc<Caller>,
+    /// None on a unix socket.
+    pub(super) from: Option<SocketAddr>,
     /// No other connection of this process has this number.
     #[cfg_attr(not(feature = "conveyor"), allow(dead_code))]
     serial: u64,
@@ -118,6 +120,7 @@ impl EdgeIo {
         ConnectInfo {
             serial: SERIAL.fetch_add(1, Ordering::Relaxed),
             caller: self.caller.clone(),
+            from: self.from,
         }
     }
 

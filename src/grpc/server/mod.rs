@@ -1,6 +1,7 @@
 //! The server of the client edge: from a listener, through TLS and HTTP/2, to the method of a service.
 
 pub(crate) mod accept;
+pub(crate) mod audit;
 pub(crate) mod authorize;
 pub(super) mod connection;
 mod connection_waker;

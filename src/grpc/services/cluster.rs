@@ -22,6 +22,7 @@ use super::membership;
 use crate::grpc::deadline::Deadline;
 use crate::grpc::details::with_detail;
 use crate::grpc::identity::Role;
+use crate::grpc::server::audit::Origin;
 use crate::grpc::server::authorize::Roles;
 use crate::grpc::status::{deadline_passed, gone, overloaded};
 
@@ -78,23 +79,28 @@ impl<S: StateMachine> Cluster for ClusterService<S> {
         request: Request<ChangeMembersRequest>,
     ) -> Result<Response<ChangeMembersResponse>, Status> {
         self.roles.require(&request, Role::Operator)?;
-        let deadline = Deadline::of(&request);
+        let (origin, deadline) = (Origin::of(&request), Deadline::of(&request));
         let asked = request.into_inner();
         let changes = membership::changes(asked.changes)?;
-        tracing::info!(?changes, "an operator changes the members");
+        let mut audit = origin.audit("ChangeMembers", &membership::in_words(&changes));
+        let before = self.node.committed_membership().map(|(_, members)| members);
         let options = ChangeOptions {
             expected: asked.expected_index,
             deadline: Some(deadline.left()),
         };
-        match self.node.change_members(changes, options).await {
-            Ok(index) => Ok(Response::new(ChangeMembersResponse { index })),
-            Err(ChangeError::Stopped) => Err(gone(&self.node)),
-            Err(error) => Err(membership::change_failed(
-                error,
-                self.node.leader(),
-                deadline.is_missed(),
-            )),
+        let changed = self.node.change_members(changes, options).await;
+        let changed = changed.map_err(|error| match error {
+            ChangeError::Stopped => gone(&self.node),
+            error => membership::change_failed(error, self.node.leader(), deadline.is_missed()),
+        });
+        let index = changed.inspect_err(|status| audit.failed(status))?;
+        match self.node.committed_membership() {
+            Some((at, after)) if at == index && before.as_ref() == Some(&after) => {
+                audit.unchanged()
+            }
+            _ => audit.changed(format!("done at index {index}")),
         }
+        Ok(Response::new(ChangeMembersResponse { index }))
     }
 
     async fn transfer_leadership(
@@ -102,14 +108,15 @@ impl<S: StateMachine> Cluster for ClusterService<S> {
         request: Request<TransferLeadershipRequest>,
     ) -> Result<Response<TransferLeadershipResponse>, Status> {
         self.roles.require(&request, Role::Operator)?;
-        let deadline = Deadline::of(&request);
+        let (origin, deadline) = (Origin::of(&request), Deadline::of(&request));
         let to = Some(request.into_inner().to).filter(|to| *to != 0);
         let leads = self.node.is_leader();
         if let Some(leader_id) = to.filter(|to| leads && *to == self.node.id()) {
             return Ok(Response::new(TransferLeadershipResponse { leader_id }));
         }
-        tracing::info!(?to, "an operator transfers leadership");
-        match self.node.transfer_within(to, deadline.left()).await {
+        let target = to.map_or("any voter".to_owned(), |to| format!("node {to}"));
+        let audit = origin.audit("TransferLeadership", &target);
+        let result = match self.node.transfer_within(to, deadline.left()).await {
             Ok(leader_id) => Ok(Response::new(TransferLeadershipResponse { leader_id })),
             Err(TransferError::Stopped) => Err(gone(&self.node)),
             // One that has failed does not lead, and its operator needs the reason.
@@ -124,7 +131,8 @@ impl<S: StateMachine> Cluster for ClusterService<S> {
                     deadline.is_missed(),
                 ))
             }
-        }
+        };
+        audit.end(result)
     }
 
     async fn trigger_snapshot(
@@ -156,9 +164,16 @@ impl<S: StateMachine> Upgrade for ClusterService<S> {
         request: Request<FinalizeRequest>,
     ) -> Result<Response<UpgradeStatus>, Status> {
         self.roles.require(&request, Role::Operator)?;
-        let deadline = Deadline::of(&request);
-        tracing::info!("an operator finalises the upgrade");
-        match self.node.finalize_upgrade(deadline.left()).await {
+        let (origin, deadline) = (Origin::of(&request), Deadline::of(&request));
+        let versions = |it: &UpgradeStatus| {
+            format!(
+                "feature level {}, version {}",
+                it.feature_level, it.machine_version
+            )
+        };
+        let before = versions(&self.node.upgrade_status());
+        let mut audit = origin.audit("FinalizeUpgrade", &before);
+        let result = match self.node.finalize_upgrade(deadline.left()).await {
             Ok(status) => Ok(Response::new(status)),
             Err(error @ UpgradeError::Unknown) => {
                 Err(deadline_passed(error.to_string(), Certainty::Unknown))
@@ -175,6 +190,12 @@ impl<S: StateMachine> Upgrade for ClusterService<S> {
                     &detail,
                 ))
             }
+        };
+        match result.as_ref().map(|status| versions(status.get_ref())) {
+            Ok(after) if after == before => audit.unchanged(),
+            Ok(after) => audit.changed(format!("done: {after}")),
+            Err(status) => audit.failed(status),
         }
+        result
     }
 }

@@ -114,6 +114,27 @@ fn info(member: Member) -> Result<MemberInfo, Status> {
     })
 }
 
+/// Describes changes for the audit log.
+pub(super) fn in_words(changes: &[Change]) -> String {
+    let node = |it: &MemberInfo| format!("node {} at {:?}", it.replica.node, it.peer_address);
+    let each = changes.iter().map(|change| match change {
+        Change::AddLearner(new) => format!("add {} as a learner", node(new)),
+        Change::AddVoter(new) => format!("add {} as a voter", node(new)),
+        Change::Promote(id) => format!("promote node {id}"),
+        Change::Demote(id) => format!("demote node {id}"),
+        Change::Remove(id) => format!("remove node {id}"),
+        Change::Replace { old, new } => format!("replace node {old} with {}", node(new)),
+        Change::Update(it) => format!(
+            "update {} with endpoint {:?} and priority {}",
+            node(it),
+            it.client_endpoint,
+            it.priority
+        ),
+        Change::Skip(index) => format!("skip entry {index}"),
+    });
+    each.collect::<Vec<_>>().join(", ")
+}
+
 /// The status of a refused membership change.
 pub(super) fn change_failed(error: ChangeError, leader: LeaderHint, late: bool) -> Status {
     let refused = |reason: &str, configuration_index, code, text: String| {

@@ -1,7 +1,7 @@
 //! Watches of the state, as streams of messages.
 //!
-//! A task per caller takes from the node's change feed only what the caller reads. The feed ends a caller that falls
-//! behind.
+//! A task per caller takes from the node's change feed only what the caller reads. A watch ends when its caller falls
+//! behind, even if that caller never reads again.
 
 use std::pin::pin;
 
@@ -22,13 +22,13 @@ use crate::proto::{
 use crate::state_machine::Cause;
 
 use crate::grpc::details::with_detail;
-use crate::grpc::status::{invalid, unsupported};
+use crate::grpc::status::{invalid, overloaded, unsupported};
 
 /// Bytes of changes after which a message is sent.
 const MESSAGE: usize = 256 << 10;
 
 /// Receives encoded messages.
-type Send = mpsc::Sender<Result<Vec<u8>, Status>>;
+type Sender = mpsc::Sender<Result<Vec<u8>, Status>>;
 
 /// The options of a request.
 pub(crate) fn options(request: WatchRequest) -> WatchOptions {
@@ -54,17 +54,47 @@ pub(crate) fn refused(error: &WatchError) -> Status {
     }
 }
 
+/// Waits for room in the queue of a stream. Returns nothing if its caller is gone, or once `stalled` completes.
+pub(crate) async fn reserve<T>(
+    send: &mpsc::Sender<T>,
+    stalled: impl Future<Output = ()>,
+) -> Option<mpsc::Permit<'_, T>> {
+    tokio::select! {
+        biased;
+        slot = send.reserve() => slot.ok(),
+        () = stalled => None,
+    }
+}
+
+/// Ends a stream that had no room. Its caller finds the status behind the queued messages, if it reads again. That waits
+/// in a task of its own, so that everything else of the stream can be dropped.
+pub(crate) fn end_stalled<T: Send + 'static>(send: &mpsc::Sender<Result<T, Status>>) {
+    let (send, status) = (
+        send.clone(),
+        overloaded("the memory for a client that does not read", 1000),
+    );
+    tokio::spawn(async move { send.send(Err(status)).await.is_ok() });
+}
+
 /// Sends changes until the caller is gone or falls behind, the edge closes, or the node turns stale.
 pub(crate) async fn send_events(
     mut watch: StateWatch,
-    send: Send,
+    send: Sender,
     mut closing: watch::Receiver<bool>,
     until_stale: impl Future<Output = Stale>,
-    _permit: OwnedSemaphorePermit,
+    permit: OwnedSemaphorePermit,
 ) {
     let mut until_stale = pin!(until_stale);
     let (mut next, mut stale) = (None, None);
     loop {
+        let Some(slot) = reserve(&send, watch.until_stalled()).await else {
+            let resume_from = watch.resume_from();
+            drop((watch, permit));
+            let behind = encode(Told::End(end(WatchEnded::Behind { resume_from })));
+            // An error means that the caller is gone.
+            let _ = send.send(Ok(behind)).await;
+            return;
+        };
         let told = match next.take() {
             Some(told) => told,
             None => tokio::select! {
@@ -94,10 +124,12 @@ pub(crate) async fn send_events(
             Ok(WatchEvent::Reset { index }) => encode(Told::Reset(WatchReset { index })),
             Err(ended) => encode(Told::End(end(ended))),
         };
-        if send.send(Ok(message)).await.is_err() || ended {
+        slot.send(Ok(message));
+        if ended {
             break;
         }
     }
+    drop((watch, permit));
     if let Some(stale) = stale {
         // An error means that the caller is gone.
         let _ = send.send(Err(stale.into())).await;

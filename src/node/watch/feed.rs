@@ -178,6 +178,12 @@ impl Feed {
         }
     }
 
+    /// Whether more changes wait for a watcher than its topic keeps.
+    #[cfg(feature = "grpc")]
+    pub(super) fn is_behind(&self, cursor: &Cursor) -> bool {
+        self.state().topics.is_behind(cursor.topic, cursor.at)
+    }
+
     /// Takes the segment `number` of the history, or without a number the first with a change after `index`. After
     /// [`Next::Nothing`] the watcher has caught up, and continues with [`take`](Self::take).
     pub(super) fn replay(

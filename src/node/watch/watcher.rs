@@ -154,7 +154,8 @@ impl ChangedEntry {
 
 /// Reports changes in parts of the state. See [`RaftNode::watch`].
 ///
-/// It does not keep the node alive. Dropping it ends the watch.
+/// It does not keep the node alive. Dropping it ends the watch. Until it has delivered the whole state, it holds a view of
+/// that state, so drop a watch that you no longer read.
 pub struct StateWatch<S: StateMachine = DefaultStateMachine> {
     shared: Arc<NodeContext<S>>,
     stopped: watch::Receiver<bool>,
@@ -546,6 +547,39 @@ impl<S: StateMachine> StateWatch<S> {
             complete,
             records,
         }))
+    }
+}
+
+/// How long a client may read nothing while it holds on to memory. A slow link causes shorter pauses.
+#[cfg(feature = "grpc")]
+const STALL: Duration = Duration::from_secs(10);
+
+#[cfg(feature = "grpc")]
+impl<S: StateMachine> StateWatch<S> {
+    /// Waits until a watch from which nothing is taken meanwhile has to end, and counts it as behind. It polls, so that
+    /// changes do not wake stalled watchers.
+    pub(crate) async fn until_stalled(&self) {
+        let feed = &self.shared.feed;
+        loop {
+            tokio::time::sleep(STALL).await;
+            // The view also holds the records that are not watched, so changes of any key make it cost memory.
+            let is_outdated = matches!(&self.phase, Phase::Reading { state, .. } if state.id.index < feed.start());
+            if is_outdated || feed.is_behind(&self.cursor) {
+                return self.shared.metrics.watches_behind.increment(1);
+            }
+        }
+    }
+}
+
+#[cfg(feature = "grpc")]
+impl<S: StateMachine> RaftNode<S> {
+    /// Waits until a client that reads nothing meanwhile has to give up its view of the state at `index`. That is when
+    /// the changes since then exceed the history, whose size thus limits what all such views cost together.
+    pub(crate) async fn until_outdated(&self, index: LogIndex) {
+        tokio::time::sleep(STALL).await;
+        while self.shared().feed.start() <= index {
+            tokio::time::sleep(STALL).await;
+        }
     }
 }
 
