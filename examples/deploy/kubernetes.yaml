@@ -116,7 +116,9 @@ data:
     # Fetch backups regularly: those on the node's volume are lost with it.
     dir = "/var/lib/conveyor-raft/backups"
     every_s = 3600
-    keep = 24
+    # They share the volume with the log, whose space comes first: the node keeps fewer if it must. The 10 GiB below hold
+    # the log and six backups for a state of up to 500 MB.
+    keep = 6
 
     [metrics]
     # /metrics, /live and /ready.

@@ -100,17 +100,66 @@ impl Automatic {
     /// # Errors
     /// If the directory cannot be read, or on an error of the file system.
     pub fn prune(&self, store: &BackupStore) -> Result<Vec<BackupId>, BackupError> {
-        let mut deleted = Vec::new();
-        for id in outdated(own(store)?, self.keep.max(1)) {
-            match store.delete(&id) {
-                Ok(()) => deleted.push(id),
-                // Another node that shares the directory was faster.
-                Err(BackupError::NotFound(_)) => {}
-                Err(error) => return Err(error),
-            }
-        }
-        Ok(deleted)
+        delete(store, outdated(own(store)?, self.keep.max(1)))
     }
+}
+
+#[cfg(feature = "grpc")]
+impl Automatic {
+    /// Whether an unconfirmed backup of the state at `index` is due.
+    pub(crate) fn unconfirmed_is_due(
+        &self,
+        store: &BackupStore,
+        cluster: ClusterId,
+        index: LogIndex,
+    ) -> Result<bool, BackupError> {
+        let now = SystemTime::now();
+        let due = self.due_after(&of_both_kinds(store, cluster)?, store, index, now)?;
+        Ok(due.next.is_some_and(|next| next <= now))
+    }
+
+    /// Deletes the unconfirmed backups whose commands another automatic one holds too, and returns them.
+    pub(crate) fn prune_unconfirmed(
+        store: &BackupStore,
+        cluster: ClusterId,
+    ) -> Result<Vec<BackupId>, BackupError> {
+        let mut all = of_both_kinds(store, cluster)?;
+        all.sort_by_key(|one| (one.info.applied.index, !one.id.is_unconfirmed()));
+        all.pop();
+        let older = all.into_iter().map(|one| one.id);
+        delete(store, older.filter(BackupId::is_unconfirmed).collect())
+    }
+
+    /// Whether this is the name of an automatic backup, confirmed or not.
+    pub(crate) fn is_name(name: &str) -> bool {
+        let name = name.strip_prefix(BackupId::UNCONFIRMED).unwrap_or(name);
+        name.starts_with(PREFIX)
+    }
+
+    /// The backups that may be deleted for the sake of the log, oldest first.
+    pub(crate) fn dispensable(store: &BackupStore) -> Result<Vec<Listed>, BackupError> {
+        Ok(all_but_newest(own(store)?, 1))
+    }
+}
+
+#[cfg(feature = "grpc")]
+fn of_both_kinds(store: &BackupStore, cluster: ClusterId) -> Result<Vec<Listed>, BackupError> {
+    let mut all = store.list()?.whole;
+    all.retain(|one| Automatic::is_name(one.id.as_str()) && one.info.cluster == cluster);
+    Ok(all)
+}
+
+fn delete(store: &BackupStore, ids: Vec<BackupId>) -> Result<Vec<BackupId>, BackupError> {
+    let mut deleted = Vec::new();
+    for id in ids {
+        match store.delete(&id) {
+            Ok(()) => deleted.push(id),
+            // Another node that shares the directory was faster.
+            Err(BackupError::NotFound(_)) => {}
+            Err(error) => return Err(error),
+        }
+    }
+    Ok(deleted)
 }
 
 fn own(store: &BackupStore) -> Result<Vec<Listed>, BackupError> {
@@ -120,12 +169,19 @@ fn own(store: &BackupStore) -> Result<Vec<Listed>, BackupError> {
 }
 
 /// All but the newest `keep`, the oldest first. They are sorted by log time, since a restored cluster has lower indexes
-/// than the last backups of the old one.
-pub fn outdated(mut all: Vec<Listed>, keep: usize) -> Vec<BackupId> {
+/// than the last backups of the old one. [Unconfirmed](BackupId::is_unconfirmed) backups are counted separately, and follow
+/// the others.
+pub fn outdated(all: Vec<Listed>, keep: usize) -> Vec<BackupId> {
+    let (confirmed, unconfirmed) = all.into_iter().partition(|one| !one.id.is_unconfirmed());
+    let old = [confirmed, unconfirmed].map(|kind| all_but_newest(kind, keep));
+    old.into_iter().flatten().map(|one| one.id).collect()
+}
+
+fn all_but_newest(mut all: Vec<Listed>, keep: usize) -> Vec<Listed> {
     all.sort_by_key(|one| (one.info.time_us, one.info.applied.index, one.id.clone()));
     let old = all.len().saturating_sub(keep);
     all.truncate(old);
-    all.into_iter().map(|one| one.id).collect()
+    all
 }
 
 #[cfg(test)]
@@ -193,6 +249,36 @@ mod tests {
             [1, 11, 100].iter().all(|index| indexes.contains(index)),
             "{indexes:?}"
         );
+    }
+
+    #[cfg(feature = "grpc")]
+    #[test]
+    fn unconfirmed_backups_neither_put_off_nor_displace_confirmed_ones() {
+        let dir = tempfile::tempdir().expect("directory");
+        let store = BackupStore::open(dir.path(), BackupLimits::default()).expect("store");
+        let (every, cluster) = (Duration::ZERO, ClusterId([7; 16]));
+        let automatic = Automatic { every, keep: 1 };
+        let id = |name: &str| name.parse::<BackupId>().expect("id");
+        make(&store, &id("auto-5"), 5);
+        make(&store, &id("unconfirmed-auto-6"), 6);
+        make(&store, &id("unconfirmed-auto-7"), 7);
+        let due = automatic.due_in(&store, cluster, 7, SystemTime::now());
+        assert!(due.expect("readable").next.is_some());
+        let is_due = |index| {
+            automatic
+                .unconfirmed_is_due(&store, cluster, index)
+                .expect("readable")
+        };
+        assert!(!is_due(7) && is_due(8));
+        assert_eq!(automatic.prune(&store).expect("pruned"), []);
+        assert_eq!(
+            outdated(store.list().expect("list").whole, 1),
+            [id("unconfirmed-auto-6")]
+        );
+        let pruned = || Automatic::prune_unconfirmed(&store, cluster).expect("pruned");
+        assert_eq!(pruned(), [id("unconfirmed-auto-6")]);
+        make(&store, &id("auto-7"), 7);
+        assert_eq!(pruned(), [id("unconfirmed-auto-7")]);
     }
 
     #[test]

@@ -22,6 +22,20 @@ pub struct BackupId(String);
 pub struct BackupIdError;
 
 impl BackupId {
+    /// The prefix of backups that no quorum has confirmed, and which may therefore lack acknowledged commands.
+    pub const UNCONFIRMED: &str = "unconfirmed-";
+
+    /// Whether the name starts with [`UNCONFIRMED`](Self::UNCONFIRMED).
+    ///
+    /// ```
+    /// let id: conveyor_raft::backup::BackupId = "unconfirmed-nightly".parse()?;
+    /// assert!(id.is_unconfirmed());
+    /// # Ok::<_, conveyor_raft::backup::BackupIdError>(())
+    /// ```
+    pub fn is_unconfirmed(&self) -> bool {
+        self.0.starts_with(Self::UNCONFIRMED)
+    }
+
     /// The id as text.
     pub fn as_str(&self) -> &str {
         &self.0

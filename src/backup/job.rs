@@ -1,7 +1,8 @@
 //! Jobs on backups: limited to a rate, and cancelled with their caller.
 
 use std::io::{self, Read};
-use std::sync::atomic::{AtomicBool, Ordering};
+use std::panic::RefUnwindSafe;
+use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
@@ -17,11 +18,27 @@ struct Gate {
     next: Mutex<Instant>,
 }
 
+/// Bytes after which a job repeats its [`Check`].
+const CHECK_BYTES: usize = 1 << 20;
+
+/// A condition that must hold for as long as a job writes.
+struct Check {
+    holds: Box<dyn Fn() -> io::Result<()> + Send + Sync + RefUnwindSafe>,
+    written: AtomicUsize,
+}
+
+impl std::fmt::Debug for Check {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.debug_struct("Check").finish_non_exhaustive()
+    }
+}
+
 /// A job on a backup.
 #[derive(Clone, Debug)]
 pub struct Job {
     gate: Arc<Gate>,
     cancelled: Arc<AtomicBool>,
+    check: Option<Arc<Check>>,
 }
 
 impl Job {
@@ -32,6 +49,7 @@ impl Job {
                 bytes_per_second: bytes_per_second.max(1),
                 next: Mutex::new(Instant::now()),
             }),
+            check: None,
             cancelled: Arc::default(),
         }
     }
@@ -40,8 +58,19 @@ impl Job {
     pub fn another(&self) -> Self {
         Self {
             gate: Arc::clone(&self.gate),
+            check: None,
             cancelled: Arc::default(),
         }
+    }
+
+    /// Makes the job fail once `holds` does.
+    #[cfg(feature = "grpc")]
+    pub(crate) fn only_while(
+        &mut self,
+        holds: impl Fn() -> io::Result<()> + Send + Sync + RefUnwindSafe + 'static,
+    ) {
+        let (holds, written) = (Box::new(holds), AtomicUsize::new(0));
+        self.check = Some(Arc::new(Check { holds, written }));
     }
 
     /// Cancels the job when the result is dropped.
@@ -70,6 +99,13 @@ impl Job {
     /// # Errors
     /// If the job was cancelled.
     pub fn step(&self, bytes: usize) -> io::Result<()> {
+        if let Some(check) = &self.check {
+            let before = check.written.fetch_add(bytes, Ordering::Relaxed);
+            // A step of no bytes precedes the naming of the file.
+            if bytes == 0 || before % CHECK_BYTES + bytes >= CHECK_BYTES {
+                (check.holds)()?;
+            }
+        }
         let until = {
             let mut next = lock(&self.gate.next);
             let begins = (*next).max(Instant::now());

@@ -283,7 +283,8 @@ impl<'a, W> Checked<'a, W> {
 
 impl<W: Write> Write for Checked<'_, W> {
     fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
-        let n = self.out.write(bytes)?;
+        // In pieces, so that the job can stop a state that writes itself in one call.
+        let n = self.out.write(bytes.get(..BUFFER).unwrap_or(bytes))?;
         self.crc.update(bytes.get(..n).unwrap_or_default());
         self.len += n as u64;
         self.job.step(n)?;

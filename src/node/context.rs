@@ -53,6 +53,8 @@ pub(crate) struct NodeContext<S: StateMachine> {
     pub(crate) digests: StateDigests,
     pub(super) serde_checks: SerdeChecks,
     pub(super) budgets: Budgets,
+    #[cfg(feature = "grpc")]
+    pub(super) footprint: super::footprint::Footprint,
     /// Statistics of the connections; none over a network without them.
     pub(crate) transport: Option<TransportObserver>,
     /// The network of a test cluster.
@@ -127,6 +129,8 @@ impl<S: StateMachine> NodeContext<S> {
             digests: StateDigests::default(),
             serde_checks: SerdeChecks::ALL,
             budgets: Budgets::default(),
+            #[cfg(feature = "grpc")]
+            footprint: Default::default(),
             transport: None,
             hub: None,
             published: Mutex::default(),

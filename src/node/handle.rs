@@ -141,6 +141,11 @@ impl<S: StateMachine> RaftNode<S> {
         &self.inner.shared
     }
 
+    #[cfg(feature = "grpc")]
+    pub(crate) fn footprint(&self) -> super::footprint::Footprint {
+        self.shared().footprint.clone()
+    }
+
     pub(super) fn shared_handle(&self) -> Arc<NodeContext<S>> {
         Arc::clone(&self.inner.shared)
     }

@@ -13,6 +13,8 @@ pub(crate) mod driver;
 mod event_loop;
 mod events;
 mod findings;
+#[cfg(feature = "grpc")]
+pub(crate) mod footprint;
 pub(crate) mod handle;
 pub(crate) mod inbox;
 mod metrics;

@@ -49,16 +49,6 @@ impl Roles {
     }
 }
 
-/// The caller's name, for the log.
-pub(crate) fn name_of<T>(request: &Request<T>) -> String {
-    let info = request.extensions().get::<ConnectInfo>();
-    match info.map(|info| &*info.caller) {
-        Some(Caller::Client { name, .. }) => name.clone(),
-        Some(Caller::Plain { .. }) => "the plain listener".to_owned(),
-        _ => "unknown".to_owned(),
-    }
-}
-
 #[cfg(test)]
 mod tests {
     use tonic::Code;

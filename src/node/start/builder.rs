@@ -20,6 +20,8 @@ use crate::node::context::NodeContext;
 use crate::node::driver::{Driver, Parts, SnapshotParts};
 use crate::node::event_loop;
 use crate::node::findings::SerdeChecks;
+#[cfg(feature = "grpc")]
+use crate::node::footprint::Footprint;
 use crate::node::handle::RaftNode;
 use crate::node::inbox::Inbox;
 use crate::node::panics::panic_text;
@@ -382,6 +384,10 @@ fn launch<S: StateMachine, M: Medium, N: RaftNetwork>(
     shared.digests.every = builder.digest_every;
     shared.serde_checks = builder.serde_checks;
     shared.limit(builder.budgets, applied);
+    #[cfg(feature = "grpc")]
+    {
+        shared.footprint = Footprint::new(cluster, &builder.log, &builder.snapshots);
+    }
     (shared.transport, shared.hub) = (attached.transport, attached.hub);
     // After a crash or a repair the log may not prove all that was committed and answered.
     let complete = log.closed_cleanly() || log.last().index == 0;

@@ -113,6 +113,21 @@ pub(super) fn damaged(id: &BackupId, text: impl Into<String>) -> Status {
         .status(text)
 }
 
+pub(super) fn no_state() -> Status {
+    let failed = ErrorBuilder::new(Code::FailedPrecondition, "Refused").for_now();
+    failed.status("this node has no state yet; make the backup at a member")
+}
+
+/// The node cannot tell whether it has every acknowledged command.
+pub(super) fn unconfirmed(why: &str) -> Status {
+    let failed = ErrorBuilder::new(Code::Unavailable, "Unconfirmed").for_now();
+    failed.status(format!(
+        "this node cannot confirm that it has every acknowledged command ({why}); make the backup at another node, \
+         or save what this one has with `conveyor-raft backup create {}NAME`",
+        BackupId::UNCONFIRMED
+    ))
+}
+
 /// The disk is full.
 pub(super) fn full(text: String) -> Status {
     let failed = ErrorBuilder::new(Code::ResourceExhausted, "DiskFull");

@@ -8,6 +8,7 @@ mod errors;
 mod job;
 mod restore;
 mod schedule;
+mod space;
 mod streaming;
 #[cfg(feature = "conveyor")]
 mod unannounced;
@@ -18,7 +19,8 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, mpsc, watch};
-use tonic::{Code, Request, Response, Status, Streaming};
+use tonic::metadata::MetadataValue;
+use tonic::{Request, Response, Status, Streaming};
 use tracing::Instrument;
 
 use crate::backup::{
@@ -27,7 +29,7 @@ use crate::backup::{
 };
 use crate::core::Versions;
 use crate::error::ReadError;
-use crate::node::RaftNode;
+use crate::node::{DEFAULT_DEADLINE, RaftNode, ReadConsistency, ReadOptions};
 use crate::proto::backup_server::Backup;
 use crate::proto::{
     CreateSnapshotRequest, DamagedSnapshot, DeleteSnapshotRequest, DeleteSnapshotResponse,
@@ -41,10 +43,11 @@ use crate::types::ReplicaId;
 
 use crate::grpc::deadline::{self, Deadline};
 use crate::grpc::identity::Role;
+use crate::grpc::server::audit::Origin;
 use crate::grpc::server::authorize::Roles;
 use crate::grpc::status::{invalid, overloaded, unread, wait};
 
-use errors::{ErrorBuilder, blocking, explain, parse_id};
+use errors::{blocking, explain, parse_id};
 use job::JobCall;
 
 /// Backups created, received or restored at a time; each holds a state in memory.
@@ -171,11 +174,13 @@ impl<S: StateMachine> BackupServiceImpl<S> {
         self.restored.subscribe()
     }
 
-    /// Writes the state at the applied index to a new backup, and returns once it is on disk. Works on any node,
-    /// which continues to serve. If the future is dropped, nothing is left behind.
+    /// Writes a backup with everything that was acknowledged before this call, and returns once it is on disk. Works on
+    /// any node, which continues to serve. If the future is dropped, nothing is left behind.
+    ///
+    /// A name that starts with [`BackupId::UNCONFIRMED`] needs no quorum. That backup has what this node has applied.
     ///
     /// # Errors
-    /// If the node has stopped, the name is taken, or the disk fails.
+    /// If a quorum does not confirm the state within 5 s, the node has stopped, the name is taken, or the disk fails.
     pub async fn create(
         &self,
         id: Option<BackupId>,
@@ -191,11 +196,42 @@ impl<S: StateMachine> BackupServiceImpl<S> {
         compression: Compression,
         until: Option<Instant>,
     ) -> Result<Listed, Status> {
-        let call = self.call(until)?;
+        if !id.as_ref().is_some_and(BackupId::is_unconfirmed) {
+            self.confirm(until).await?;
+        }
+        self.write(id, compression, self.call(until)?).await
+    }
+
+    /// Waits until this node has applied everything that was acknowledged before.
+    async fn confirm(&self, until: Option<Instant>) -> Result<(), Status> {
+        if self.node.membership().is_none() {
+            return Err(errors::no_state());
+        }
+        let left = until.map(|until| until.saturating_duration_since(Instant::now()));
+        let options = ReadOptions {
+            consistency: ReadConsistency::Linearizable,
+            deadline: left.map(|left| left.min(DEFAULT_DEADLINE)),
+        };
+        match self.node.read_with(options).await {
+            Ok(_) => Ok(()),
+            Err(ReadError::Deadline) => Err(errors::unconfirmed(
+                "it reaches no quorum, or is far behind",
+            )),
+            Err(error @ ReadError::Failed(_)) => Err(errors::unconfirmed(&error.to_string())),
+            Err(error) => Err(unread(&error, &self.node)),
+        }
+    }
+
+    /// Writes the state at the applied index.
+    async fn write(
+        &self,
+        id: Option<BackupId>,
+        compression: Compression,
+        call: JobCall,
+    ) -> Result<Listed, Status> {
         let cut = self.node.freeze().await.map_err(|error| wait(&error))?;
         if cut.id.index == 0 {
-            let failed = ErrorBuilder::new(Code::FailedPrecondition, "Refused").for_now();
-            return Err(failed.status("this node has no state yet; make the backup at a member"));
+            return Err(errors::no_state());
         }
         // The feature level never falls, so the current one covers the frozen state.
         let (level, machine) = (self.node.status().feature_level, cut.version);
@@ -225,6 +261,9 @@ impl<S: StateMachine> BackupServiceImpl<S> {
         };
         let made = call.run(create).await?;
         tracing::info!(snapshot = %made.id, index = applied.index, size = made.size, "snapshot made");
+        if made.id.is_unconfirmed() {
+            tracing::warn!(snapshot = %made.id, "no quorum has confirmed this backup, so it may lack acknowledged commands");
+        }
         Ok(made)
     }
 
@@ -240,7 +279,7 @@ impl<S: StateMachine> BackupServiceImpl<S> {
     /// The caller's name, if it is an operator.
     fn operator<T>(&self, request: &Request<T>) -> Result<String, Status> {
         self.roles.require(request, Role::Operator)?;
-        Ok(crate::grpc::server::authorize::name_of(request))
+        Ok(Origin::of(request).to_string())
     }
 }
 
@@ -333,7 +372,18 @@ impl<S: StateMachine> Backup for BackupServiceImpl<S> {
             "audit: CreateSnapshot"
         );
         let made = self.create_until(id, compression, until).await?;
-        Ok(Response::new(metadata(made)))
+        // Earlier releases confirm no backup, which a client can tell by the absence of this header.
+        let confirmed = if made.id.is_unconfirmed() {
+            "false"
+        } else {
+            "true"
+        };
+        let mut response = Response::new(metadata(made));
+        response.metadata_mut().insert(
+            "conveyor-raft-confirmed",
+            MetadataValue::from_static(confirmed),
+        );
+        Ok(response)
     }
 
     async fn list_snapshots(
@@ -388,11 +438,11 @@ impl<S: StateMachine> Backup for BackupServiceImpl<S> {
         &self,
         request: Request<DeleteSnapshotRequest>,
     ) -> Result<Response<DeleteSnapshotResponse>, Status> {
-        let caller = self.operator(&request)?;
-        let id = parse_id(&request.into_inner().snapshot_id)?;
-        tracing::info!(caller, snapshot = %id, "audit: DeleteSnapshot");
+        self.operator(&request)?;
+        let id = parse_id(&request.get_ref().snapshot_id)?;
+        let audit = Origin::of(&request).audit("DeleteSnapshot", id.as_str());
         let store = self.store.clone();
-        blocking(move || store.delete(&id)).await?;
+        audit.end(blocking(move || store.delete(&id)).await)?;
         Ok(Response::new(DeleteSnapshotResponse {}))
     }
 
@@ -428,9 +478,10 @@ impl<S: StateMachine> Backup for BackupServiceImpl<S> {
         &self,
         request: Request<RestoreSnapshotRequest>,
     ) -> Result<Response<RestoreSnapshotResponse>, Status> {
-        let caller = self.operator(&request)?;
+        self.operator(&request)?;
+        let origin = Origin::of(&request);
         let call = self.call(deadline::asked(&request))?;
-        let answer = self.restore(request.into_inner(), &caller, call).await?;
+        let answer = self.restore(request.into_inner(), &origin, call).await?;
         Ok(Response::new(answer))
     }
 }

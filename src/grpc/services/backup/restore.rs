@@ -9,6 +9,7 @@ use tonic::{Code, Status};
 use crate::backup::{
     BackupId, BackupInfo, Job, Listed, RestoreError, Verified, Waiting, restored_directory,
 };
+use crate::grpc::server::audit::Origin;
 use crate::node::recover::{NewCluster, RecoverError};
 use crate::proto::{RestoreSnapshotRequest, RestoreSnapshotResponse};
 use crate::state_machine::StateMachine;
@@ -22,7 +23,7 @@ impl<S: StateMachine> BackupServiceImpl<S> {
     pub(super) async fn restore(
         &self,
         request: RestoreSnapshotRequest,
-        caller: &str,
+        origin: &Origin,
         call: JobCall,
     ) -> Result<RestoreSnapshotResponse, Status> {
         let id = parse_id(&request.snapshot_id)?;
@@ -30,10 +31,10 @@ impl<S: StateMachine> BackupServiceImpl<S> {
             true => None,
             false => Some(self.target(&request.target_cluster_id)?),
         };
-        if target.is_some() {
-            tracing::info!(caller, snapshot = %id, "audit: RestoreSnapshot");
-        }
         let (store, machine) = (self.store.clone(), self.scratch().await?);
+        let audit = target
+            .is_some()
+            .then(|| origin.audit("RestoreSnapshot", id.as_str()));
         let restore = move |job: &Job| {
             let verified = store.verify(&id, job, machine);
             let verified = verified.map_err(|error| explain(&error))?;
@@ -45,7 +46,11 @@ impl<S: StateMachine> BackupServiceImpl<S> {
             }
             Ok(answer)
         };
-        call.run(restore).await
+        let result = call.run(restore).await;
+        match audit {
+            Some(audit) => audit.end(result),
+            None => result,
+        }
     }
 
     /// Prepares this node to become the first member of the cluster that the caller names.

@@ -5,10 +5,11 @@ use std::time::{Duration, SystemTime};
 use metrics::{counter, gauge};
 use tonic::{Code, Status};
 
-use crate::backup::{Automatic, Compression};
+use crate::backup::{Automatic, BackupId, Compression};
 use crate::state_machine::StateMachine;
 
-use super::errors::internal;
+use super::errors::{internal, parse_id};
+use super::space::make_space;
 use super::{BackupServiceImpl, blocking};
 
 /// Longest interval between two checks whether a backup is due.
@@ -16,7 +17,7 @@ const LOOK: Duration = Duration::from_secs(10);
 /// Shortest interval; also the delay of the first check after the start.
 const REST: Duration = Duration::from_millis(200);
 const LAST_SUCCESS: &str = "conveyor_raft_backup_last_success_timestamp_seconds";
-/// 0 while the state has not changed since the last backup.
+/// 0 while the state is confirmed not to have changed since the last backup.
 const DUE: &str = "conveyor_raft_backup_due_timestamp_seconds";
 const FAILURES: &str = "conveyor_raft_backup_failures_total";
 
@@ -61,7 +62,7 @@ impl<S: StateMachine> BackupServiceImpl<S> {
                         dir = %self.store.dir().display(),
                         again_in_s = look.as_secs_f64(),
                         "no backup was made by itself; see that the directory of [backup] is there, can be \
-                         written and has room"
+                         written and has room beside what the log needs"
                     );
                     look
                 }
@@ -69,49 +70,93 @@ impl<S: StateMachine> BackupServiceImpl<S> {
         }
     }
 
-    /// Returns the time until the next backup is due; none while the state is unchanged. `since` is when the
-    /// first backup was due, while there is none or the directory cannot be read.
+    /// Returns the time until the next backup is due, if that is known. `since` is when a backup became due, while the
+    /// directory does not show that.
     async fn make_if_due(
         &self,
         automatic: Automatic,
         since: &mut Option<SystemTime>,
     ) -> Result<Option<Duration>, Status> {
         let (index, now) = (self.node.applied_index(), SystemTime::now());
-        let (store, cluster) = (self.store.clone(), self.node.status().cluster);
-        let looked = blocking(move || automatic.due_in(&store, cluster, index, now)).await;
-        let next = match &looked {
-            Ok(due) if due.newest.is_some() || due.next.is_none() => {
-                *since = None;
-                due.next
-            }
-            _ => Some(*since.get_or_insert(now)),
-        };
-        self.set_timestamp(DUE, next.unwrap_or(SystemTime::UNIX_EPOCH));
-        if let Some(newest) = looked?.newest {
+        let (store, cluster, log) = (
+            self.store.clone(),
+            self.node.status().cluster,
+            self.node.footprint(),
+        );
+        let looked = blocking(move || {
+            // The log's needs grow with the state, also between backups. The next backup reports a lack of space.
+            let _ = make_space(&store, &log, true);
+            automatic.due_in(&store, cluster, index, now)
+        });
+        let looked = looked.await;
+        let mut mark_due = || self.set_timestamp(DUE, *since.get_or_insert(now));
+        let due = looked.inspect_err(|_| mark_due())?;
+        if let Some(newest) = due.newest {
             self.set_timestamp(LAST_SUCCESS, newest);
         }
-        match next.map(|next| next.duration_since(now).unwrap_or_default()) {
-            Some(wait) if wait.is_zero() => {}
-            later => return Ok(later),
+        let is_old = |newest| {
+            now.duration_since(newest)
+                .is_ok_and(|age| age >= automatic.every)
+        };
+        match (due.newest, due.next) {
+            (None, Some(_)) => mark_due(),
+            // The state of a node that is cut off only seems unchanged.
+            (Some(newest), None) if is_old(newest) && self.confirm(None).await.is_err() => {
+                mark_due()
+            }
+            (_, next) => {
+                *since = None;
+                self.set_timestamp(DUE, next.unwrap_or(SystemTime::UNIX_EPOCH));
+            }
         }
-        let now = self.node.status();
-        let id = Automatic::name(now.applied_index, now.log_time_us);
-        let id = id.map_err(|error| internal(&error))?;
-        match self.create(Some(id.clone()), Compression::Zstd).await {
+        match due
+            .next
+            .map(|next| next.duration_since(now).unwrap_or_default())
+        {
+            Some(wait) if wait.is_zero() => self.make(automatic).await,
+            later => Ok(later),
+        }
+    }
+
+    /// Makes the backup that is due, or an unconfirmed one, after which it stays due.
+    async fn make(&self, automatic: Automatic) -> Result<Option<Duration>, Status> {
+        let confirmed = self.confirm(None).await.is_ok();
+        let status = self.node.status();
+        let (cluster, index) = (status.cluster, status.applied_index);
+        let mut id =
+            Automatic::name(index, status.log_time_us).map_err(|error| internal(&error))?;
+        if !confirmed {
+            let store = self.store.clone();
+            if !blocking(move || automatic.unconfirmed_is_due(&store, cluster, index)).await? {
+                return Ok(None);
+            }
+            id = parse_id(&format!("{}{id}", BackupId::UNCONFIRMED))?;
+        }
+        let (mut call, store, log) = (self.call(None)?, self.store.clone(), self.node.footprint());
+        call.job
+            .only_while(move || make_space(&store, &log, confirmed));
+        match self.write(Some(id.clone()), Compression::Zstd, call).await {
             // Another member that shares the directory is making the same one.
             Err(status) if status.code() == Code::AlreadyExists && !self.store.is_damaged(&id) => {
                 return Ok(None);
             }
             made => made?,
         };
-        self.set_timestamp(LAST_SUCCESS, SystemTime::now());
-        self.set_timestamp(DUE, SystemTime::UNIX_EPOCH);
+        if confirmed {
+            self.set_timestamp(LAST_SUCCESS, SystemTime::now());
+            self.set_timestamp(DUE, SystemTime::UNIX_EPOCH);
+        }
         let store = self.store.clone();
-        let gone = blocking(move || automatic.prune(&store)).await?;
-        for snapshot in gone {
+        let prune = move || {
+            Ok([
+                automatic.prune(&store)?,
+                Automatic::prune_unconfirmed(&store, cluster)?,
+            ])
+        };
+        for snapshot in blocking(prune).await?.concat() {
             tracing::info!(%snapshot, "an old backup was removed");
         }
-        Ok(Some(automatic.every))
+        Ok(confirmed.then_some(automatic.every))
     }
 
     /// Sets a timestamp gauge; the Unix epoch is 0.
