@@ -9,6 +9,7 @@ use tokio_stream::wrappers::ReceiverStream;
 use tonic::{Request, Response, Status};
 
 use crate::grpc::deadline::Deadline;
+use crate::grpc::server::audit::Origin;
 use crate::grpc::services::watch::refused as watch_refused;
 use crate::node::Stale;
 use crate::router::{
@@ -23,6 +24,7 @@ use crate::concurrency::lock;
 use crate::conveyor::admission::{after_registration, longest_lost};
 use crate::conveyor::answers::{Answers, Call, may_regain};
 use crate::conveyor::delivery::is_withheld;
+use crate::conveyor::api::audit;
 use crate::conveyor::description::SIDECAR_LEASE_MS;
 use crate::conveyor::scheduler::Heard;
 use crate::conveyor::watched::Watched;
@@ -79,6 +81,7 @@ impl Sidecars {
     /// Proposes a registration. At the limit of sidecars, a lost one gives way.
     async fn register(
         &self,
+        origin: &Origin,
         command: RouterCommand,
         deadline: Deadline,
     ) -> Result<RouterResponse, Status> {
@@ -98,13 +101,27 @@ impl Sidecars {
             };
             let remove = RouterCommand::deregister_sidecar(lost.as_str());
             drop(state);
-            self.calls.respond(remove, deadline).await?;
+            self.respond_audited(origin, remove, deadline).await?;
         }
+    }
+
+    /// Proposes a step by which a registration removes or displaces another sidecar, or ends a drain.
+    async fn respond_audited(
+        &self,
+        origin: &Origin,
+        command: RouterCommand,
+        deadline: Deadline,
+    ) -> Result<RouterResponse, Status> {
+        let mut line = audit::begin(origin, &command);
+        let response = self.calls.respond(command, deadline).await;
+        audit::settle(line.as_deref_mut(), &response);
+        response
     }
 
     /// Completes the registration at `index`, and waits until the local state has all of it.
     async fn admit(
         &self,
+        origin: &Origin,
         sidecar: &str,
         index: LogIndex,
         deadline: Deadline,
@@ -116,7 +133,7 @@ impl Sidecars {
             if let RouterCommand::DeregisterSidecar { sidecar_id } = &command {
                 tracing::warn!(node = self.calls.node.id(), sidecar = ?sidecar_id, displaced_by = ?sidecar, "a sidecar is removed, because another has registered at its endpoint");
             }
-            let index = self.calls.respond(command, deadline).await?.index;
+            let index = self.respond_audited(origin, command, deadline).await?.index;
             self.calls.read_at(index, deadline).await?;
         }
         Ok(())
@@ -319,6 +336,7 @@ impl SidecarCoordinator for Sidecars {
         request: Request<RegisterSidecarRequest>,
     ) -> Result<Response<RegisterSidecarResponse>, Status> {
         let (deadline, call) = (Deadline::of(&request), call_of(&request));
+        let origin = Origin::of(&request);
         let request = request.into_inner();
         self.use_levels(deadline).await?;
         let services = request.local_services.into_iter().map(|it| LocalService {
@@ -334,7 +352,7 @@ impl SidecarCoordinator for Sidecars {
             namespace: request.namespace,
             lease_ms: SIDECAR_LEASE_MS,
         };
-        let response = self.register(command, deadline).await?;
+        let response = self.register(&origin, command, deadline).await?;
         let index = response.index;
         let revision = match response.into_result() {
             Ok(CommandOutput::SidecarRegistered { revision, .. }) => revision,
@@ -346,7 +364,8 @@ impl SidecarCoordinator for Sidecars {
                 }));
             }
         };
-        self.admit(&request.sidecar_id, index, deadline).await?;
+        self.admit(&origin, &request.sidecar_id, index, deadline)
+            .await?;
         Ok(Response::new(RegisterSidecarResponse {
             success: true,
             error: String::new(),
