@@ -1,10 +1,12 @@
 //! Tests that only the long tier runs: `cargo test-long`, or these alone with `cargo test --test long`.
 
+mod backups;
 #[path = "../common/mod.rs"]
 mod common;
 mod hosts;
 mod pages;
 mod resources;
+mod stalled_streams;
 #[path = "../serve/support/mod.rs"]
 #[allow(dead_code, reason = "the program `serve` uses all of it")]
 mod support;

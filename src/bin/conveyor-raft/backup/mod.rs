@@ -1,9 +1,10 @@
 //! `conveyor-raft backup`.
 
+mod nodes;
 mod transfer;
 
 use clap::{Args, Subcommand};
-use conveyor_raft::backup::Compression;
+use conveyor_raft::backup::{BackupId, Compression};
 use conveyor_raft::proto::backup_client::BackupClient;
 use conveyor_raft::proto::{
     CreateSnapshotRequest, DeleteSnapshotRequest, GetStateMetadataRequest, ListSnapshotsRequest,
@@ -21,7 +22,8 @@ use crate::output::{self, count, note, say};
 /// Create, list, fetch, verify and restore backups of the state.
 ///
 /// A backup is one checksummed file on the node that is asked. The node needs [backup] dir; a follower can be used.
-/// Fetch the file and keep it elsewhere. The first endpoint that answers is used. Needs an operator certificate,
+/// Fetch the file and keep it elsewhere. create, fetch and describe choose among the endpoints, and the other commands
+/// use the first that answers. Needs an operator certificate,
 /// except for verify and restore, which work on local files. --timeout does not apply to the transfer or creation of
 /// a backup.
 #[derive(Debug, Args)]
@@ -32,7 +34,10 @@ pub(crate) struct BackupArgs {
 
 #[derive(Debug, Subcommand)]
 enum BackupCommand {
-    /// Create a backup of the node's current state.
+    /// Create a backup with everything that the cluster has acknowledged.
+    ///
+    /// Uses the first endpoint whose state a quorum confirms. If there is none, it warns and saves the newest state
+    /// that it finds as unconfirmed-NAME.
     ///
     /// The node continues to serve meanwhile. Returns when the file is on disk and has been read back. An
     /// interrupted command leaves nothing behind.
@@ -98,6 +103,8 @@ enum BackupCommand {
         id: String,
     },
     /// Delete all but the newest backups of a node, by the log time of their state.
+    ///
+    /// Unconfirmed backups are counted separately, so they displace no confirmed one.
     #[command(after_help = "Example:\n  \
         conveyor-raft backup cleanup --keep 24 --dry-run --endpoint https://10.0.0.2:50051 --certs certs")]
     Cleanup {
@@ -125,13 +132,12 @@ pub(crate) async fn run(args: BackupArgs) -> Result<(), Failure> {
             id,
             compression,
         } => {
-            let (client, mut backup) = open(client).await?;
+            let client = Client::new(client)?;
             let request = CreateSnapshotRequest {
                 snapshot_id: id.unwrap_or_default(),
                 compression: compression.to_string(),
             };
-            // No timeout, here and below: the duration depends on the size of the state.
-            let made = answer(backup.create_snapshot(request).await)?;
+            let made = nodes::create(&client, request).await?;
             client.print(&made, show)
         }
         BackupCommand::List(client) => list(client).await,
@@ -238,8 +244,9 @@ async fn list(args: ClientArgs) -> Result<(), Failure> {
 }
 
 async fn describe(args: ClientArgs, id: Option<String>) -> Result<(), Failure> {
-    let (client, mut backup) = open(args).await?;
+    let client = Client::new(args)?;
     let Some(id) = id else {
+        let mut backup = BackupClient::new(client.any().await?);
         let state = read(backup.get_state_metadata(GetStateMetadataRequest {}).await)?;
         let state = SnapshotMetadata {
             snapshot_id: "the current state".to_owned(),
@@ -257,6 +264,7 @@ async fn describe(args: ClientArgs, id: Option<String>) -> Result<(), Failure> {
         };
         return client.print(&state, show);
     };
+    let (mut backup, id) = nodes::find(&client, &id).await?;
     let list = backups(&mut backup).await?;
     if let Some(damaged) = list.damaged.iter().find(|one| one.snapshot_id == id) {
         return Err(Failure::new(format!("{id} is damaged: {}", damaged.why)));
@@ -271,6 +279,7 @@ async fn describe(args: ClientArgs, id: Option<String>) -> Result<(), Failure> {
 
 async fn restore_node(args: ClientArgs, request: RestoreSnapshotRequest) -> Result<(), Failure> {
     let (client, mut backup) = open(args).await?;
+    // No timeout, since the duration depends on the size of the state.
     let done = answer(backup.restore_snapshot(request).await)?;
     client.print(&done, |done| {
         done.snapshot.iter().for_each(show);
@@ -313,9 +322,17 @@ fn print_deleted(client: &Client, id: &str, deleted: bool) {
 
 async fn cleanup(args: ClientArgs, keep: u64, prefix: &str, dry_run: bool) -> Result<(), Failure> {
     let (client, mut backup) = open(args).await?;
-    let mut all = backups(&mut backup).await?.snapshots;
-    all.retain(|one| one.snapshot_id.starts_with(prefix));
-    let (there, old) = (all.len(), outdated(all, keep));
+    let (mut confirmed, mut unconfirmed) = (Vec::new(), Vec::new());
+    for one in backups(&mut backup).await?.snapshots {
+        let matches = one.snapshot_id.starts_with(prefix);
+        match one.snapshot_id.strip_prefix(BackupId::UNCONFIRMED) {
+            Some(name) if matches || name.starts_with(prefix) => unconfirmed.push(one),
+            None if matches => confirmed.push(one),
+            _ => {}
+        }
+    }
+    let there = confirmed.len() + unconfirmed.len();
+    let old = [outdated(confirmed, keep), outdated(unconfirmed, keep)].concat();
     if old.is_empty() {
         note!("nothing to delete: the node has {there} of these backups");
     }

@@ -17,7 +17,7 @@ use ring::digest::{Context as Hash, SHA256};
 use tonic::Status;
 use tonic::transport::Channel;
 
-use super::{open, show};
+use super::{nodes, show};
 use crate::client::{Client, ClientArgs, failure, unread};
 use crate::failure::{Context, Exit, Failure};
 use crate::output::{self, count, note, say};
@@ -30,7 +30,7 @@ const PAUSE: Duration = Duration::from_millis(500);
 
 // ---- download ----
 
-/// Download a backup from a node.
+/// Download a backup from the endpoint that has it.
 ///
 /// A broken connection is resumed automatically, until two minutes pass without progress. An interrupted download is
 /// kept in FILE.part, and the same command resumes it. FILE is created once its hash has been verified. Existing
@@ -52,15 +52,16 @@ pub(super) struct FetchArgs {
 }
 
 pub(super) async fn fetch(args: FetchArgs) -> Result<(), Failure> {
-    let (client, backup) = open(args.client).await?;
+    let client = Client::new(args.client)?;
+    let (backup, id) = nodes::find(&client, &args.id).await?;
     let out = args
         .out
         .unwrap_or_else(|| format!("{}.snapshot", args.id).into());
     if out == Path::new("-") {
         let none = (0, Hash::new(&SHA256));
-        let fetched = Fetching::new(backup, &args.id, io::stdout(), none).run();
+        let fetched = Fetching::new(backup, &id, io::stdout(), none).run();
         let size = fetched.await?;
-        note!("{} bytes of {}", count(size), args.id);
+        note!("{} bytes of {id}", count(size));
         return Ok(());
     }
     if out.symlink_metadata().is_ok() {
@@ -88,7 +89,7 @@ pub(super) async fn fetch(args: FetchArgs) -> Result<(), Failure> {
         hash.update(buffer.get(..got).unwrap_or_default());
         had += got as u64;
     }
-    let fetched = Fetching::new(backup, &args.id, &file, (had, hash)).run();
+    let fetched = Fetching::new(backup, &id, &file, (had, hash)).run();
     let size = fetched.await.inspect_err(|_| {
         // An empty part is of no use for another attempt.
         if file.metadata().is_ok_and(|part| part.len() == 0) {
@@ -100,10 +101,8 @@ pub(super) async fn fetch(args: FetchArgs) -> Result<(), Failure> {
     fs::hard_link(&part, &out).context(out.display())?;
     fs::remove_file(&part).context(part.display())?;
     let file = out.to_string_lossy();
-    let fetched = serde_json::json!({ "snapshot_id": args.id, "file": file, "size_bytes": size });
-    client.print(&fetched, |_| {
-        say!("{file}: {} bytes of {}", count(size), args.id)
-    })
+    let fetched = serde_json::json!({ "snapshot_id": id, "file": file, "size_bytes": size });
+    client.print(&fetched, |_| say!("{file}: {} bytes of {id}", count(size)))
 }
 
 /// A download in progress.
