@@ -18,8 +18,8 @@ use crate::state_machine::{CommandError as ShapeError, StateMachine};
 
 use super::audit;
 use crate::grpc::Role;
-use crate::grpc::services::sessions;
 use crate::grpc::server::audit::{Audit, Origin};
+use crate::grpc::services::sessions;
 use crate::grpc::status::{failure_at, invalid, of_item};
 
 /// Most commands in a batch, or in a message of a stream.
