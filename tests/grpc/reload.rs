@@ -228,6 +228,7 @@ fn probed(one: &One) -> (bool, bool) {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn an_expired_edge_certificate_makes_a_node_unready_until_a_reload() {
     let one = One::start().await;
+    one.node.wait_until_leading().await.expect("it leads");
     assert_eq!(probed(&one), (true, true));
     let authority = one.certs.ca.client_ca();
     let short = edge_leaf(&one.certs, 1).signed_for(&ca_of(authority), 3);
