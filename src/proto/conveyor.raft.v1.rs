@@ -9839,6 +9839,7 @@ pub mod router_server {
     }
 }
 #[derive(serde::Serialize)]
+#[non_exhaustive]
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct MachineSubmitRequest {
     /// What StateMachine::decode reads.
