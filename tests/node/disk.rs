@@ -297,8 +297,8 @@ async fn a_cluster_is_seeded_from_an_exported_state() {
     assert!(refusal.to_string().contains("belongs to no replica"));
 }
 
-/// The store was not synced during an export: it reused no space, and its next sync held commands up for seconds.
-/// Here the export begins during a sync, which does not cover its view.
+/// Syncs continue during an export, so that the store reuses space and no later sync holds commands up for long. Here
+/// the export begins during a sync, which does not cover its view.
 #[tokio::test]
 async fn a_store_is_synced_while_it_is_sent() {
     const EVERY: u64 = 20;

@@ -126,7 +126,7 @@ async fn a_session_continues_at_any_node() {
     three.stop().await;
 }
 
-/// Commands at both followers while leadership moves again and again, and at last its holder stops.
+/// Both followers forward commands while leadership moves repeatedly, and finally the leader stops.
 #[tokio::test]
 async fn forwarded_commands_are_applied_once_across_leader_changes() {
     let _turn = common::waiting_turn();

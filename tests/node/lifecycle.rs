@@ -24,8 +24,7 @@ fn service(id: &str) -> RouterCommand {
     RouterCommand::register_service(id, "transform", "10.0.1.5:8081")
 }
 
-/// A proposal was answered before its effect could be read, and a node that was shut down still reported
-/// itself as leader.
+/// A proposal is answered only once its effect can be read, and a node that is shut down does not claim to lead.
 #[tokio::test]
 async fn a_stopped_node_refuses_calls_and_restarts_with_its_state() {
     let _turn = common::waiting_turn();
@@ -53,7 +52,7 @@ async fn a_stopped_node_refuses_calls_and_restarts_with_its_state() {
     again.shutdown().await;
 }
 
-/// What probes call hanging: an idle driver wakes once a second, and one that is gone does not.
+/// Probes detect a hanging driver by its turns, so an idle driver takes one each second and a stopped one takes none.
 #[tokio::test]
 async fn an_idle_driver_counts_its_turns_until_it_stops() {
     let _turn = common::waiting_turn();

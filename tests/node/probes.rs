@@ -108,8 +108,8 @@ async fn start() -> (TestCluster<Hanging>, RaftNode<Hanging>, Arc<AtomicBool>) {
     (cluster, node, hangs)
 }
 
-/// On one thread, so that one blocked call blocks all. Scrapes and the status waited for the command in
-/// progress.
+/// Scrapes and the status do not wait for the command in progress. The test has one thread, so one blocked call would
+/// block all.
 #[tokio::test]
 async fn a_hanging_state_machine_blocks_no_other_call() {
     let _turn = common::waiting_turn();
@@ -150,7 +150,7 @@ async fn a_hanging_state_machine_blocks_no_other_call() {
     assert_eq!(*node.state().await, 2);
 }
 
-/// Probes waited for the command in progress: with a hanging state machine, `/ready` kept its last answer.
+/// Probes do not wait for the command in progress, so `/ready` changes its answer while the state machine hangs.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_hanging_state_machine_makes_a_node_unready_but_live() {
     let _turn = common::waiting_turn();

@@ -101,7 +101,7 @@ async fn transfer(nodes: &[RaftNode]) -> (NodeId, Duration, Result<NodeId, Trans
     }
 }
 
-/// `transfer_leadership` returned while the node still showed itself as the leader.
+/// `transfer_leadership` returns only after the node has ceased to show itself as the leader.
 #[tokio::test(flavor = "multi_thread")]
 async fn leadership_is_transferred_on_request_and_at_shutdown() {
     let _turn = common::real_time_turn();

@@ -258,8 +258,7 @@ async fn a_new_member_joins_by_a_snapshot_under_load() {
     }
 }
 
-/// A node asked before it had applied anything waited until the deadline for a snapshot of index 0, which
-/// never exists.
+/// There is no snapshot of index 0, so a node that has applied nothing waits for its first entry.
 #[tokio::test]
 async fn a_snapshot_requested_before_the_first_entry_is_taken_after_it() {
     let _turn = common::waiting_turn();

@@ -24,7 +24,7 @@ fn item(number: u64) -> Item {
     }
 }
 
-/// Regression: a proposal submitted while the log was closing had no outcome.
+/// Each proposal gets an outcome, even one that is submitted while the log is closing.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_lost_leader_changes_no_order_and_repeats_nothing() {
     let folder = Folder::open(None, 3).expect("folder");
