@@ -1,23 +1,15 @@
 //! Three nodes over a network with loss and delay: commits per second, and no election.
 
-mod carrier;
-
-use std::path::Path;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 
-use carrier::Carriers;
-use conveyor_raft::quic::{RaftTransport, TransportOptions};
 use conveyor_raft::snapshot::SnapshotOptions;
-use conveyor_raft::{
-    NodeId, ProposeOptions, RaftConfig, RaftNode, RouterCommand, RouterStateMachine,
-};
-use tokio::runtime::Handle;
+use conveyor_raft::{NodeId, ProposeOptions, RaftConfig, RaftNode, RouterCommand};
 
 use crate::common;
 use crate::common::bed::leader;
-use crate::support::cluster::{clusters, place, start};
+use crate::support::cluster::start;
 use crate::support::memnet::{Link, MemNet};
 
 /// One way, on every link.
@@ -28,17 +20,6 @@ const CALLERS: usize = 64;
 /// Longer than any repair takes.
 const TIMEOUT: Duration = Duration::from_secs(30);
 
-/// What the messages travel by.
-#[derive(Clone, Copy, Debug)]
-enum Way {
-    /// The transport as it is.
-    Transport,
-    /// Bare connections, one for each class.
-    Apart,
-    /// Bare connections, one for all classes.
-    Together,
-}
-
 /// Times that lost datagrams alone do not exceed, nor a busy machine.
 fn config(node_id: NodeId) -> RaftConfig {
     RaftConfig {
@@ -47,34 +28,6 @@ fn config(node_id: NodeId) -> RaftConfig {
         election_timeout_max_ms: 1_200,
         ..RaftConfig::default()
     }
-}
-
-async fn start_nodes(dir: &Path, net: &MemNet, way: Way) -> Vec<RaftNode> {
-    let together = match way {
-        Way::Transport => return start(dir, net, config, &SnapshotOptions::default()).await,
-        Way::Apart => false,
-        Way::Together => true,
-    };
-    let carriers = Carriers::new((1..=3).map(|id| (id, place(id))).collect(), together);
-    let starting = clusters(dir).map(|(id, cluster)| {
-        let (net, carriers, runtime) = (net.clone(), carriers.clone(), Handle::current());
-        let bind = move |options: TransportOptions, sink| {
-            // Never dialled: it is there to be observed.
-            let idle = net.socket(place(100 + id));
-            let idle = RaftTransport::bind_over(options.clone(), Arc::new(|_| {}), idle)?;
-            let socket = net.socket(place(id));
-            let carrier = runtime.block_on(carriers.plug(options, sink, socket));
-            Ok((carrier, place(id), idle.observer()))
-        };
-        let builder = RaftNode::builder(config(id));
-        tokio::spawn(builder.start_over(RouterStateMachine::new(), cluster, bind))
-    });
-    let mut nodes = Vec::new();
-    for node in starting.collect::<Vec<_>>() {
-        let node = node.await.expect("no panic");
-        nodes.push(common::rest::watched(node.expect("starts")));
-    }
-    nodes
 }
 
 fn pipeline(caller: usize) -> String {
@@ -119,14 +72,14 @@ async fn load(leads: &RaftNode, bytes: usize, time: Duration) -> Vec<Duration> {
 }
 
 /// What three nodes commit a second at a loss of so many in a thousand.
-async fn commits(way: Way, lost: u64, bytes: usize, time: Duration) -> f64 {
+async fn commits(lost: u64, bytes: usize, time: Duration) -> f64 {
     let dir = common::bed::folder();
     let link = Link {
         delay: DELAY,
         ..Link::default()
     };
     let net = MemNet::new(7, link);
-    let nodes = start_nodes(dir.path(), &net, way).await;
+    let nodes = start(dir.path(), &net, config, &SnapshotOptions::default()).await;
     let leads = leader(&nodes).await;
     for caller in 0..CALLERS {
         let create = RouterCommand::CreatePipeline {
@@ -146,14 +99,14 @@ async fn commits(way: Way, lost: u64, bytes: usize, time: Duration) -> f64 {
     let rate = took.len() as f64 / time.as_secs_f64();
     let at = |share: usize| took[took.len() * share / 100];
     println!(
-        "{bytes} B, {lost} of 1000 lost, {way:?}: {rate:.0} commits/s, p50 {:.1?}, p99 {:.1?}",
+        "{bytes} B, {lost} of 1000 lost: {rate:.0} commits/s, p50 {:.1?}, p99 {:.1?}",
         at(50),
         at(99)
     );
     assert!(net.lost() > 0, "nothing was lost");
     for node in &nodes {
-        assert_eq!(node.current_term(), term, "{way:?}: an election");
-        assert_eq!(node.leader_id(), Some(leads.id()), "{way:?}");
+        assert_eq!(node.current_term(), term, "an election");
+        assert_eq!(node.leader_id(), Some(leads.id()));
     }
     net.set_all(link);
     for node in &nodes {
@@ -162,23 +115,15 @@ async fn commits(way: Way, lost: u64, bytes: usize, time: Duration) -> f64 {
     rate
 }
 
-/// `CONVEYOR_LOSSY_SECS`: how long each run lasts, 1 s without it, and then also over bare connections, apart
-/// and together.
+/// `CONVEYOR_LOSSY_SECS` is how long each run lasts, 1 s without it.
 async fn runs(runs: &[(u64, usize)]) {
-    let set = std::env::var("CONVEYOR_LOSSY_SECS").ok();
-    let ways: &[Way] = match set {
-        Some(_) => &[Way::Transport, Way::Apart, Way::Together],
-        None => &[Way::Transport],
-    };
-    let secs = set.map_or(1, |secs| secs.parse().expect("seconds"));
+    let secs = std::env::var("CONVEYOR_LOSSY_SECS").map_or(1, |it| it.parse().expect("seconds"));
     for &(lost, bytes) in runs {
-        for &way in ways {
-            let rate = commits(way, lost, bytes, Duration::from_secs(secs)).await;
-            // Each caller waits for a round trip, 40 ms, now and then for a repair, and with large
-            // commands for those of the others.
-            let least = CALLERS as f64 / if bytes < 1024 { 1.0 } else { 16.0 };
-            assert!(rate > least, "{way:?}: {rate} commits/s");
-        }
+        let rate = commits(lost, bytes, Duration::from_secs(secs)).await;
+        // Each caller waits for a round trip, 40 ms, now and then for a repair, and with large
+        // commands for those of the others.
+        let least = CALLERS as f64 / if bytes < 1024 { 1.0 } else { 16.0 };
+        assert!(rate > least, "{rate} commits/s");
     }
 }
 
@@ -188,8 +133,8 @@ async fn loss_and_delay_cause_no_election() {
     runs(&[(10, 128), (50, 128)]).await;
 }
 
-/// What 64 callers have under way takes seconds over such a link, longer than every timeout. Appends were
-/// sent again behind themselves without end, and nothing was committed.
+/// What 64 callers have under way takes seconds over such a link, longer than every timeout. Appends must
+/// not be sent again behind themselves.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn commands_slower_than_every_timeout_are_committed() {
     let _turn = common::waiting_turn();

@@ -17,7 +17,7 @@ pub(crate) fn place(id: NodeId) -> SocketAddr {
 }
 
 /// What each of three nodes is started with.
-pub(crate) fn clusters(dir: &Path) -> impl Iterator<Item = (NodeId, Cluster)> {
+fn clusters(dir: &Path) -> impl Iterator<Item = (NodeId, Cluster)> {
     let certs = certs(&[1, 2, 3]);
     (1..=3).map(move |id| {
         let others = (1..=3).map(|other| (other, place(other).to_string()));
