@@ -18,7 +18,7 @@ use super::backoff::Backoff;
 use super::forward::dialer::forward;
 use super::handshake::{Opened, in_time, peer_node, read_hello, refuse, send_hello};
 use super::identity::{IdentityError, peer_dns_name};
-use super::limits::{HELLO_TIMEOUT, STALLS, Side, discover_up_to, transport_config};
+use super::limits::{HELLO_TIMEOUT, Mtu, STALLS, Side, discover_up_to, transport_config};
 use super::link::Link;
 use super::metrics::record_handshake;
 use super::names::{LookUp, Name};
@@ -389,7 +389,7 @@ impl Dialer {
         }
         let mut transport = transport_config(Side::Dial(self.class), tuning);
         // Heartbeats and votes are small.
-        if tuning.jumbo
+        if tuning.mtu == Mtu::Route
             && self.class != LinkClass::Control
             && let Some(mtu) = os::route_mtu(address)
         {

@@ -64,7 +64,7 @@ pub(super) const CHUNK: usize = 256 << 10;
 /// The requested size of the socket's buffers.
 pub(super) const SOCKET_BUFFER: usize = 4 << 20;
 /// The loopback interface's MTU less headers, rounded.
-pub(super) const LOOPBACK_MTU: u16 = 65_500;
+const LOOPBACK_MTU: u16 = 65_500;
 /// Ethernet's MTU less headers, quinn's default.
 pub(super) const ETHERNET_MTU: u16 = 1452;
 /// The usual MTU of jumbo frames less headers.
@@ -123,17 +123,35 @@ pub(super) const FORWARD_GRACE: Duration = Duration::from_millis(100);
 /// Open streams of a data connection: an old epoch and the new one.
 const DATA_STREAMS: u32 = 2;
 
+/// What bounds the discovery of a path's MTU.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Mtu {
+    /// The loopback interface, whose MTU one probe confirms.
+    Loopback,
+    /// The route to each peer, which may have jumbo frames.
+    Route,
+    /// A configured UDP payload.
+    Fixed(u16),
+}
+
+impl Mtu {
+    /// The largest UDP payload, unless a route raises it.
+    pub(super) fn bound(self) -> u16 {
+        match self {
+            Self::Loopback => LOOPBACK_MTU,
+            Self::Route => ETHERNET_MTU,
+            Self::Fixed(payload) => payload.clamp(1200, LOOPBACK_MTU),
+        }
+    }
+}
+
 /// The settings that options change.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Tuning {
     pub(super) heartbeat_ms: u64,
     pub(super) idle_timeout: Duration,
-    pub(super) mtu: u16,
+    pub(super) mtu: Mtu,
     pub(super) congestion: CongestionControl,
-    /// Whether the path is known to be the loopback interface, whose MTU one probe confirms.
-    pub(super) loopback: bool,
-    /// Whether a route with jumbo frames raises `mtu` for the connections that take it.
-    pub(super) jumbo: bool,
 }
 
 impl Tuning {
@@ -158,14 +176,14 @@ pub(super) fn transport_config(side: Side, tuning: Tuning) -> TransportConfig {
     config.initial_rtt(INITIAL_RTT);
     // MTU probes count against the congestion window: with quinn's default of ten small packets, the
     // first 64 KiB probe would delay the hello and every close frame.
-    let initial_window = u64::from(tuning.mtu) * INITIAL_WINDOW_PACKETS;
+    let initial_window = u64::from(tuning.mtu.bound()) * INITIAL_WINDOW_PACKETS;
     config.congestion_controller_factory(tuning.congestion.factory(initial_window));
     let mut acks = AckFrequencyConfig::default();
     acks.max_ack_delay(Some(ACK_DELAY));
     config.ack_frequency_config(Some(acks));
     let mut discovery = MtuDiscoveryConfig::default();
-    discovery.upper_bound(tuning.mtu);
-    if tuning.loopback {
+    discovery.upper_bound(tuning.mtu.bound());
+    if tuning.mtu == Mtu::Loopback {
         // With a least step of more than half the range, quinn probes only the upper bound. A search would send a dozen
         // probes full of padding, which the receiver parses byte by byte: a second's work in a debug build.
         discovery.minimum_change(LOOPBACK_MTU / 3 * 2);
@@ -224,4 +242,23 @@ pub(super) fn widen(connection: &Connection, class: LinkClass) {
         }
     };
     connection.set_receive_window(VarInt::from_u32(window));
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn jumbo_frames_are_probed_only_as_far_as_the_route_allows() {
+        for (route, bound) in [(1280, 1452), (1500, 1452), (4000, 3952), (65_536, 8952)] {
+            let mut config = TransportConfig::default();
+            discover_up_to(route, &mut config);
+            // quinn's settings have no getters.
+            let shown = format!("{config:?}");
+            assert!(
+                shown.contains(&format!("upper_bound: {bound},")),
+                "{route}: {shown}"
+            );
+        }
+    }
 }

@@ -5,9 +5,7 @@ use std::time::Duration;
 
 use super::certs::credentials::Credentials;
 use super::congestion::CongestionControl;
-use super::limits::{
-    ETHERNET_MTU, IDLE_TIMEOUT_MAX, IDLE_TIMEOUT_MIN, JUMBO_MTU, LOOPBACK_MTU, Tuning,
-};
+use super::limits::{IDLE_TIMEOUT_MAX, IDLE_TIMEOUT_MIN, JUMBO_MTU, Mtu, Tuning};
 use crate::network::LocalFacts;
 use crate::types::Incarnation;
 
@@ -61,18 +59,12 @@ impl TransportOptions {
         }
     }
 
-    /// Whether the route to each peer decides how large packets may get.
-    pub(super) fn allows_jumbo(&self) -> bool {
-        self.mtu.is_none() && !self.listen.ip().is_loopback()
-    }
-
-    fn mtu(&self) -> u16 {
-        let fitting = if self.listen.ip().is_loopback() {
-            LOOPBACK_MTU
-        } else {
-            ETHERNET_MTU
-        };
-        self.mtu.unwrap_or(fitting).clamp(1200, LOOPBACK_MTU)
+    pub(super) fn mtu(&self) -> Mtu {
+        match self.mtu {
+            Some(payload) => Mtu::Fixed(payload),
+            None if self.listen.ip().is_loopback() => Mtu::Loopback,
+            None => Mtu::Route,
+        }
     }
 }
 
@@ -84,15 +76,13 @@ pub(super) fn tuning(options: &TransportOptions, congestion: CongestionControl) 
             .clamp(IDLE_TIMEOUT_MIN, IDLE_TIMEOUT_MAX),
         mtu: options.mtu(),
         congestion,
-        loopback: options.mtu.is_none() && options.listen.ip().is_loopback(),
-        jumbo: options.allows_jumbo(),
     }
 }
 
 /// The largest datagram that can be received.
 pub(super) fn payload(options: &TransportOptions) -> u16 {
-    match options.allows_jumbo() {
-        true => JUMBO_MTU,
-        false => options.mtu().saturating_add(27).max(1472),
+    match options.mtu() {
+        Mtu::Route => JUMBO_MTU,
+        other => other.bound().saturating_add(27).max(1472),
     }
 }

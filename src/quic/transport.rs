@@ -24,7 +24,7 @@ use super::certs::reload::{ReloadError, ReloadReport, server_config};
 use super::compression::PeerCompression;
 use super::congestion::CongestionControl;
 use super::dial::Dialer;
-use super::limits::{ETHERNET_MTU, Side, transport_config};
+use super::limits::{ETHERNET_MTU, Mtu, Side, transport_config};
 use super::link::Link;
 use super::metrics::{EXPORT_INTERVAL, Exporter};
 use super::options::{TransportOptions, payload, tuning};
@@ -114,7 +114,7 @@ impl RaftTransport {
         sink: EventSink,
         socket: Arc<dyn AsyncUdpSocket>,
     ) -> Result<Self, TransportError> {
-        if options.allows_jumbo() {
+        if options.mtu() == Mtu::Route {
             // This machine's routes say nothing about that network.
             options.mtu = Some(ETHERNET_MTU);
         }
