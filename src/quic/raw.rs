@@ -14,7 +14,7 @@ use super::dial::client_config;
 use super::identity::peer_dns_name;
 use super::limits::{Side, transport_config, widen};
 use super::options::{payload, tuning};
-use super::socket::SplitSocket;
+use super::socket::BatchSocket;
 use super::transport::new_endpoint;
 use crate::network::LinkClass;
 use crate::types::NodeId;
@@ -37,7 +37,7 @@ impl RawEnd {
     /// If it cannot listen on the address.
     pub fn bind(options: TransportOptions) -> io::Result<Self> {
         let socket = UdpSocket::bind(options.listen)?;
-        let socket = SplitSocket::new(socket, payload(&options))?;
+        let socket = BatchSocket::new(socket, payload(&options))?;
         Self::over(options, socket)
     }
 

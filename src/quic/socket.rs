@@ -1,7 +1,12 @@
-//! A UDP socket for quinn that splits large batches.
+//! A UDP socket for quinn that fits its batches of datagrams to a system call, which takes 64 KiB.
 //!
-//! quinn passes up to ten datagrams to one system call, which takes 64 KiB. Above an MTU of 6550 the
-//! call fails with EMSGSIZE, quinn ignores the error, and black-hole detection drops the MTU to 1200.
+//! quinn passes up to ten datagrams at once. On Ethernet they fill a quarter of a call, so batches are joined. Above
+//! an MTU of 6550 they are split: the call would fail with EMSGSIZE, quinn would ignore the error, and black-hole
+//! detection would drop the MTU to 1200.
+
+mod join;
+#[cfg(test)]
+mod tests;
 
 use std::io::{self, IoSliceMut};
 use std::net::{SocketAddr, UdpSocket};
@@ -11,30 +16,46 @@ use std::task::{Context, Poll};
 
 use quinn::udp::{RecvMeta, Transmit, UdpSocketState};
 use quinn::{AsyncUdpSocket, Runtime, TokioRuntime, UdpPoller};
+use tokio::task::JoinHandle;
 
+use self::join::{Joiner, MAX_BATCH};
 use super::limits::SOCKET_BUFFER;
 
-/// The limit of one system call: 65 535 bytes less the headers of IPv6 and UDP.
-const MAX_BATCH: usize = 65_487;
 /// The size of a receive buffer that never truncates a batch from the kernel.
 const RECEIVE_BATCH: usize = 65_536;
 
 #[derive(Debug)]
-pub(super) struct SplitSocket {
+pub(super) struct BatchSocket {
     inner: Arc<dyn AsyncUdpSocket>,
+    joiner: Arc<Joiner>,
+    flusher: JoinHandle<()>,
     /// Datagrams that one receive buffer must be able to hold.
     receive_segments: usize,
 }
 
-impl SplitSocket {
+impl BatchSocket {
     /// Wraps a bound socket; `payload` is the largest datagram that will be received. Must be
     /// called within a tokio runtime.
     pub(super) fn new(socket: UdpSocket, payload: u16) -> io::Result<Arc<Self>> {
         enlarge_buffers(&socket)?;
-        Ok(Arc::new(Self {
-            inner: TokioRuntime.wrap_udp_socket(socket)?,
+        Ok(Self::over(TokioRuntime.wrap_udp_socket(socket)?, payload))
+    }
+
+    fn over(inner: Arc<dyn AsyncUdpSocket>, payload: u16) -> Arc<Self> {
+        let joiner = Arc::new(Joiner::new(Arc::clone(&inner)));
+        Arc::new(Self {
+            inner,
+            flusher: tokio::spawn(Arc::clone(&joiner).flush()),
+            joiner,
             receive_segments: RECEIVE_BATCH.div_ceil(usize::from(payload).max(1)),
-        }))
+        })
+    }
+}
+
+impl Drop for BatchSocket {
+    fn drop(&mut self) {
+        // The task keeps the socket open.
+        self.flusher.abort();
     }
 }
 
@@ -55,12 +76,15 @@ fn enlarge_buffers(socket: &UdpSocket) -> io::Result<()> {
     Ok(())
 }
 
-impl AsyncUdpSocket for SplitSocket {
+impl AsyncUdpSocket for BatchSocket {
     fn create_io_poller(self: Arc<Self>) -> Pin<Box<dyn UdpPoller>> {
         Arc::clone(&self.inner).create_io_poller()
     }
 
     fn try_send(&self, transmit: &Transmit<'_>) -> io::Result<()> {
+        if self.joiner.take(transmit)? {
+            return Ok(());
+        }
         let Some(segment) = transmit.segment_size else {
             return self.inner.try_send(transmit);
         };

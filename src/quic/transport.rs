@@ -29,7 +29,7 @@ use super::link::Link;
 use super::metrics::{EXPORT_INTERVAL, Exporter};
 use super::options::{TransportOptions, payload, tuning};
 use super::peer::Peer;
-use super::socket::SplitSocket;
+use super::socket::BatchSocket;
 use super::state::{Claim, Shared};
 use super::stats::{PeerTransport, PeerTransportStats};
 use crate::concurrency::lock;
@@ -102,7 +102,7 @@ impl RaftTransport {
         let socket = bind_udp(options.listen)?;
         let payload = payload(&options);
         Self::start(options, congestion, sink, || {
-            Ok(SplitSocket::new(socket, payload)?)
+            Ok(BatchSocket::new(socket, payload)?)
         })
     }
 
