@@ -3,6 +3,11 @@
 //! Cubic takes every loss for a full queue. Between regions, one lost packet in a thousand then holds its window at a
 //! twentieth of what replication needs. A full queue also shows in the round trip or, if it is very short, in the
 //! rate of loss. The filter hides a loss from Cubic when neither sign is there.
+//!
+//! Delay also varies by itself, so some stray losses pass for congestion. The next loss tells: a real queue drains
+//! after a reduction, and has to fill again before it drops another packet. A loss without that undoes the reduction.
+
+mod delay;
 
 use std::any::Any;
 use std::sync::Arc;
@@ -12,24 +17,20 @@ use quinn::congestion::{Controller, ControllerFactory, CubicConfig};
 use quinn_proto::RttEstimator;
 use serde::{Deserialize, Serialize};
 
+use self::delay::{Delay, PATH_MEMORY};
+
 /// Loss is congestion if it exceeds one byte in so many.
 const STRAY_ONE_IN: u64 = 100;
-/// Packets that may be lost at once. quinn sends ten in one system call, and they are often lost together.
+/// Packets that may be lost beyond that.
 const STRAY_BURST: u64 = 16;
-/// Loss is congestion if a standing queue adds more than this fraction to the round trip.
-const QUEUE_FRACTION: u32 = 10;
-/// A queue stands once it has lasted for so many round trips, or at most twice as many.
-const STANDING: u32 = 3;
-/// The window does not grow while packets wait this long in a queue: the link is full, and heartbeats wait there too.
-const LONG_QUEUE: Duration = Duration::from_millis(10);
-/// A smaller window grows despite such a queue, so that other traffic cannot starve the cluster.
-const SMALL_WINDOW: u64 = 128 << 10;
-/// No window grows at this wait, which comes close to the default election timeout.
-const LONGEST_QUEUE: Duration = Duration::from_millis(100);
+/// The packets of one system call are often lost together, so they count as at most so many.
+const BATCH_PACKETS: u64 = 10;
+/// The most bytes of one system call.
+const BATCH_BYTES: u64 = 64 << 10;
+/// The time in which its packets are made.
+const BATCH_TIME: Duration = Duration::from_millis(1);
 /// No connection can use more, and it would take many round trips to shrink once there is congestion.
 const LARGEST_WINDOW: u64 = 8 << 20;
-/// The path's own round trip is remembered for once to twice this time, since routes change.
-const PATH_MEMORY: Duration = Duration::from_secs(10);
 
 /// How a node adapts its sending rate to the network. Members may differ in this.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Deserialize, Serialize)]
@@ -55,83 +56,32 @@ impl CongestionControl {
     }
 }
 
-/// The least sample of the current period and the one before.
+/// The rate of loss.
 #[derive(Clone, Copy)]
-struct Least {
-    since: Instant,
-    samples: [Duration; 2],
-}
-
-impl Least {
-    fn add(&mut self, now: Instant, sample: Duration, period: Duration) {
-        let [current, previous] = self.samples;
-        if now - self.since > period {
-            (self.since, self.samples) = (now, [sample, current]);
-        } else {
-            self.samples = [current.min(sample), previous];
-        }
-    }
-
-    fn get(&self) -> Duration {
-        self.samples[0].min(self.samples[1])
-    }
-}
-
-/// The signs of congestion on a path.
-#[derive(Clone, Copy)]
-struct Signs {
-    /// The round trip without a queue.
-    path: Least,
-    /// The round trip now. A queue delays every packet, and a busy peer only some, so the least one counts.
-    recent: Least,
-    /// The same over several round trips, which outlast a burst of appends or a pause of either process.
-    standing: Least,
+struct Losses {
     /// Bytes that have to be delivered to make up for the recent losses.
     debt: u64,
-    mtu: u16,
+    /// When the last batch with a loss was sent.
+    batch_sent: Instant,
+    /// The bytes lost of it, which quinn may report in parts.
+    batch_lost: u64,
 }
 
-impl Signs {
-    fn new(now: Instant, mtu: u16) -> Self {
-        let unknown = Least {
-            since: now,
-            samples: [Duration::MAX; 2],
-        };
-        Self {
-            path: unknown,
-            recent: unknown,
-            standing: unknown,
-            debt: 0,
-            mtu,
+impl Losses {
+    /// Counts a loss, and returns whether there are too many to be stray.
+    fn add(&mut self, sent: Instant, bytes: u64, mtu: u64) -> bool {
+        if sent > self.batch_sent + BATCH_TIME {
+            (self.batch_sent, self.batch_lost) = (sent, 0);
         }
-    }
-
-    fn delivered(&mut self, now: Instant, round_trip: Duration, bytes: u64) {
-        self.path.add(now, round_trip, PATH_MEMORY);
-        self.recent.add(now, round_trip, self.path.get() / 2);
-        self.standing
-            .add(now, round_trip, self.path.get() * STANDING);
-        self.debt = self.debt.saturating_sub(bytes);
-    }
-
-    fn queue(&self, by: Least) -> Duration {
-        by.get().saturating_sub(self.path.get())
-    }
-
-    /// Counts a loss, and returns whether it is stray.
-    fn lost(&mut self, bytes: u64) -> bool {
-        let most = STRAY_BURST * u64::from(self.mtu) * STRAY_ONE_IN;
-        self.debt = most.min(self.debt + bytes * STRAY_ONE_IN);
-        self.debt < most && self.queue(self.standing) <= self.path.get() / QUEUE_FRACTION
-    }
-
-    fn may_grow(&self, window: u64) -> bool {
-        let longest = match window {
-            ..SMALL_WINDOW => LONGEST_QUEUE,
-            SMALL_WINDOW..LARGEST_WINDOW => LONG_QUEUE,
-            _ => return false,
+        let weight = |lost: u64| match lost {
+            ..=BATCH_BYTES => lost.min(BATCH_PACKETS * mtu),
+            _ => lost,
         };
-        self.queue(self.recent) < longest
+        let added = weight(self.batch_lost + bytes) - weight(self.batch_lost);
+        self.batch_lost += bytes;
+        let most = STRAY_BURST * mtu * STRAY_ONE_IN;
+        self.debt = most.min(self.debt + added * STRAY_ONE_IN);
+        self.debt == most
     }
 }
 
@@ -139,16 +89,63 @@ struct Factory(Arc<CubicConfig>);
 
 impl ControllerFactory for Factory {
     fn build(self: Arc<Self>, now: Instant, mtu: u16) -> Box<dyn Controller> {
-        Box::new(LossTolerant {
-            cubic: Arc::clone(&self.0).build(now, mtu),
-            signs: Signs::new(now, mtu),
-        })
+        let cubic = Arc::clone(&self.0).build(now, mtu);
+        Box::new(LossTolerant::new(cubic, now, mtu))
     }
 }
 
 struct LossTolerant {
     cubic: Box<dyn Controller>,
-    signs: Signs,
+    /// Cubic as it was before the reductions that may be undone, and the time of the first.
+    unreduced: Option<(Arc<dyn Controller>, Instant)>,
+    /// When the window was last reduced for a queue, or restored. Earlier packets say nothing about the result.
+    changed: Instant,
+    delay: Delay,
+    losses: Losses,
+    /// The bytes of the acknowledgement being processed, and when its newest packet was sent.
+    acked: Option<(u64, Instant)>,
+    may_grow: bool,
+    mtu: u16,
+}
+
+impl LossTolerant {
+    fn new(cubic: Box<dyn Controller>, now: Instant, mtu: u16) -> Self {
+        Self {
+            cubic,
+            unreduced: None,
+            changed: now,
+            delay: Delay::new(now),
+            losses: Losses {
+                debt: 0,
+                batch_sent: now,
+                batch_lost: 0,
+            },
+            acked: None,
+            may_grow: true,
+            mtu,
+        }
+    }
+
+    /// Judges a loss that is rare enough to be stray. It is isolated if earlier ones have been made up for.
+    fn on_rare_loss(&mut self, now: Instant, sent: Instant, lost: u64, isolated: bool) {
+        let window = self.cubic.window();
+        self.unreduced
+            .take_if(|(old, since)| old.window() <= window || now - *since > PATH_MEMORY);
+        if self.delay.queue_stands() {
+            self.unreduced
+                .get_or_insert_with(|| (self.cubic.clone_box().into(), now));
+            self.cubic.on_congestion_event(now, sent, false, lost);
+            self.delay.reduced(now);
+            self.changed = now;
+        } else if isolated
+            && self.delay.queue_is_empty()
+            && let Some((old, _)) = self.unreduced.take()
+        {
+            self.cubic = old.clone_box();
+            self.cubic.on_mtu_update(self.mtu);
+            self.changed = now;
+        }
+    }
 }
 
 impl Controller for LossTolerant {
@@ -160,31 +157,49 @@ impl Controller for LossTolerant {
         app_limited: bool,
         rtt: &RttEstimator,
     ) {
-        self.signs.delivered(now, now - sent, bytes);
-        let holds = app_limited || !self.signs.may_grow(self.window());
+        self.acked = Some((self.acked.map_or(0, |it| it.0) + bytes, sent));
+        let holds = app_limited || !self.may_grow;
         self.cubic.on_ack(now, sent, bytes, holds, rtt);
     }
 
+    fn on_end_acks(&mut self, now: Instant, in_flight: u64, app_limited: bool, _: Option<u64>) {
+        let Some((bytes, sent)) = self.acked.take() else {
+            return;
+        };
+        self.losses.debt = self.losses.debt.saturating_sub(bytes);
+        let window = self.cubic.window();
+        // The window also sets the pace, so it limits a sender whose timers are late long before it is full.
+        let flight = Some(in_flight + bytes).filter(|it| !app_limited && *it >= window / 4);
+        self.may_grow = self.delay.acked(now, sent, window, flight) && window < LARGEST_WINDOW;
+    }
+
     fn on_congestion_event(&mut self, now: Instant, sent: Instant, persistent: bool, lost: u64) {
+        let isolated = self.losses.debt == 0;
         // Without lost bytes, a router has reported congestion by ECN.
-        if !self.signs.lost(lost) || persistent || lost == 0 {
+        if self.losses.add(sent, lost, self.mtu.into()) || persistent || lost == 0 {
+            self.unreduced = None;
             self.cubic.on_congestion_event(now, sent, persistent, lost);
+        } else if sent > self.changed {
+            self.on_rare_loss(now, sent, lost, isolated);
         }
     }
 
     fn on_mtu_update(&mut self, mtu: u16) {
-        self.signs.mtu = mtu;
+        self.mtu = mtu;
         self.cubic.on_mtu_update(mtu);
     }
 
     fn window(&self) -> u64 {
-        self.cubic.window()
+        let cut = self.delay.probe_window().unwrap_or(u64::MAX);
+        // quinn sends nothing unless the window exceeds a packet.
+        self.cubic.window().min(cut.max(2 * u64::from(self.mtu)))
     }
 
     fn clone_box(&self) -> Box<dyn Controller> {
         Box::new(Self {
             cubic: self.cubic.clone_box(),
-            signs: self.signs,
+            unreduced: self.unreduced.clone(),
+            ..*self
         })
     }
 
@@ -202,55 +217,100 @@ mod tests {
     use super::*;
 
     const PACKET: u64 = 1452;
+    const WINDOW: u64 = 1 << 20;
 
-    struct Path(Signs, Instant);
+    /// A connection with a full window. Cubic sees no acknowledgements, so only losses change the window.
+    struct Path(LossTolerant, Instant);
 
     impl Path {
-        fn of_30_ms() -> Self {
-            let now = Instant::now();
-            let mut path = Self(Signs::new(now, PACKET as u16), now);
+        fn of_30_ms(window: u64) -> Self {
+            let (now, mtu) = (Instant::now(), PACKET as u16);
+            let cubic = CongestionControl::Cubic.factory(window).build(now, mtu);
+            let mut path = Self(LossTolerant::new(cubic, now, mtu), now);
             path.deliver(100, 30);
             path
         }
 
         /// Delivers a packet each millisecond.
-        fn deliver(&mut self, packets: u64, round_trip_ms: u64) -> &mut Signs {
+        fn deliver(&mut self, packets: u64, round_trip_ms: u64) -> &mut Self {
             for _ in 0..packets {
                 self.1 += Duration::from_millis(1);
-                self.0
-                    .delivered(self.1, Duration::from_millis(round_trip_ms), PACKET);
+                self.0.acked = Some((PACKET, self.1 - Duration::from_millis(round_trip_ms)));
+                self.0.on_end_acks(self.1, self.0.window(), false, None);
             }
-            &mut self.0
+            self
+        }
+
+        /// Returns the percentage of `WINDOW` that is left.
+        fn lose(&mut self, packets: u64) -> u64 {
+            let sent = self.1 - Duration::from_millis(30);
+            self.0
+                .on_congestion_event(self.1, sent, false, packets * PACKET);
+            (self.0.cubic.window() * 100).div_ceil(WINDOW)
         }
     }
 
     #[test]
     fn loss_is_stray_while_it_is_rare() {
-        let mut path = Path::of_30_ms();
-        assert!((0..50).all(|_| path.deliver(200, 31).lost(PACKET)));
-        assert!(!(0..50).all(|_| path.deliver(50, 30).lost(PACKET)));
-        assert!(path.deliver(2000, 30).lost(10 * PACKET));
-        assert!(!path.deliver(2000, 30).lost(20 * PACKET));
+        let mut path = Path::of_30_ms(WINDOW);
+        assert!((0..50).all(|_| path.deliver(200, 31).lose(1) == 100));
+        assert_eq!(path.deliver(2000, 30).lose(20), 100);
+        assert_eq!(path.lose(20), 100, "the rest of one batch");
+        assert!((0..50).any(|_| path.deliver(50, 30).lose(1) < 100));
     }
 
     #[test]
     fn a_queue_makes_loss_congestion_but_a_few_late_packets_do_not() {
-        let mut path = Path::of_30_ms();
-        assert!(path.deliver(80, 50).lost(PACKET));
-        assert!(!path.deliver(200, 35).lost(PACKET));
-        assert!(path.deliver(1, 30).lost(PACKET));
+        let mut path = Path::of_30_ms(WINDOW);
+        assert_eq!(path.deliver(40, 50).lose(1), 100);
+        assert_eq!(path.deliver(200, 35).lose(1), 70);
+        assert_eq!(
+            path.deliver(10, 35).lose(1),
+            70,
+            "sent before the reduction"
+        );
+        assert_eq!(path.deliver(200, 30).deliver(200, 35).lose(1), 49);
+    }
+
+    #[test]
+    fn a_loss_without_a_new_queue_undoes_a_recent_reduction_for_delay() {
+        for (lost, packets, ms, left) in [
+            (1, 200, 35, 100),
+            (1, 200, 30, 100),
+            (5, 200, 30, 70),
+            (1, 11_000, 30, 70),
+            (50, 2000, 30, 70),
+        ] {
+            let mut path = Path::of_30_ms(WINDOW);
+            assert_eq!(path.deliver(200, 35).lose(lost), 70);
+            assert_eq!(path.deliver(packets, ms).lose(1), left);
+        }
     }
 
     #[test]
     fn a_long_queue_stops_growth_but_a_longer_route_does_not() {
-        let mut path = Path::of_30_ms();
-        assert!(!path.0.may_grow(LARGEST_WINDOW));
-        assert!(path.deliver(100, 35).may_grow(1 << 20));
-        assert!(!path.deliver(100, 80).may_grow(1 << 20));
-        assert!(path.0.may_grow(10 * PACKET));
-        assert!(!path.deliver(100, 140).may_grow(10 * PACKET));
-        assert!(path.deliver(21_000, 80).may_grow(1 << 20));
-        assert!(path.0.lost(PACKET));
+        let grows = |window, packets, ms| Path::of_30_ms(window).deliver(packets, ms).0.may_grow;
+        assert!(!grows(LARGEST_WINDOW, 100, 30));
+        assert!(grows(WINDOW, 100, 35) && !grows(WINDOW, 100, 80));
+        assert!(grows(10 * PACKET, 100, 80) && !grows(10 * PACKET, 100, 140));
+        assert!(grows(WINDOW, 1000, 80) && grows(10 * PACKET, 1500, 140));
+        let mut path = Path::of_30_ms(WINDOW);
+        path.deliver(100, 80);
+        for _ in 0..50 {
+            // This connection has a quarter of the link.
+            let ms = 60 + 20 * path.0.window() / WINDOW;
+            assert!(!path.deliver(100, ms).0.may_grow);
+        }
+    }
+
+    #[test]
+    fn a_longer_route_is_recognised_although_most_packets_are_later_still() {
+        let mut path = Path::of_30_ms(WINDOW);
+        path.deliver(100, 2);
+        for _ in 0..40 {
+            path.deliver(37, 88).deliver(1, 80);
+        }
+        assert!(path.0.may_grow);
     }
 
     #[test]
@@ -263,7 +323,7 @@ mod tests {
         };
         let default = CongestionControl::default();
         assert!(!shrinks(default, false, PACKET));
-        assert!(shrinks(default, false, 20 * PACKET));
+        assert!(shrinks(default, false, 50 * PACKET));
         assert!(shrinks(default, true, PACKET));
         assert!(shrinks(default, false, 0), "ECN");
         assert!(shrinks(CongestionControl::Cubic, false, PACKET));

@@ -82,6 +82,12 @@ const INITIAL_WINDOW_PACKETS: u64 = 16;
 /// default is 25 ms.
 const ACK_DELAY: Duration = Duration::from_millis(2);
 
+/// A packet is lost once so many later ones have arrived. QUIC's default of 3 takes a slightly late packet for lost,
+/// and unlike TCP, quinn neither adapts that number nor takes the verdict back.
+const LOST_AFTER_PACKETS: u32 = 32;
+/// An overtaken packet is also lost after so many round trips. QUIC's default is 9/8.
+const LOST_AFTER_ROUND_TRIPS: f32 = 1.5;
+
 /// The side and class of a connection, which set its limits. The acceptor learns the class from the
 /// hello, so it begins with the smallest windows.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -180,7 +186,12 @@ pub(super) fn transport_config(side: Side, tuning: Tuning) -> TransportConfig {
     config.congestion_controller_factory(tuning.congestion.factory(initial_window));
     let mut acks = AckFrequencyConfig::default();
     acks.max_ack_delay(Some(ACK_DELAY));
-    config.ack_frequency_config(Some(acks));
+    // A late packet is acknowledged at once, before it counts as lost.
+    acks.reordering_threshold(VarInt::from_u32(1));
+    config
+        .ack_frequency_config(Some(acks))
+        .packet_threshold(LOST_AFTER_PACKETS)
+        .time_threshold(LOST_AFTER_ROUND_TRIPS);
     let mut discovery = MtuDiscoveryConfig::default();
     discovery.upper_bound(tuning.mtu.bound());
     if tuning.mtu == Mtu::Loopback {

@@ -1,12 +1,16 @@
-//! The transport's windows and congestion control over a round trip of 30 ms, in virtual time.
+//! The transport's windows and congestion control over long round trips, in virtual time.
 
+use std::sync::Arc;
 use std::time::Duration;
 
 use conveyor_raft::network::LinkClass;
 use conveyor_raft::quic::raw::RawEnd;
+use quinn::congestion::CubicConfig;
 use quinn::{Connection, RecvStream, SendStream};
-use tokio::time::{Instant, sleep};
+use tokio::time::{Instant, sleep, sleep_until, timeout};
 
+use crate::common::random::Random;
+use crate::common::test_tier::by_tier;
 use crate::support::cluster::place;
 use crate::support::memnet::{Link, MemNet};
 use crate::support::{certs, options};
@@ -34,23 +38,138 @@ impl Way {
         read.expect("read");
         begun.elapsed()
     }
+
+    /// Offers so many bytes each millisecond. Returns how late they were at worst in the last third of the time.
+    async fn lag(&mut self, bytes: usize, secs: u64) -> Duration {
+        let (begun, sent, mut received) =
+            (Instant::now(), vec![7; 10 * bytes], vec![0; 10 * bytes]);
+        let (ticks, mut worst) = (secs * 100, Duration::ZERO);
+        let due = |tick| begun + Duration::from_millis(10 * tick);
+        let write = async {
+            for tick in 0..ticks {
+                sleep_until(due(tick)).await;
+                self.0.write_all(&sent).await.expect("written");
+            }
+        };
+        tokio::join!(write, async {
+            for tick in 0..ticks {
+                self.1.read_exact(&mut received).await.expect("read");
+                if tick > ticks / 3 * 2 {
+                    worst = worst.max(due(tick).elapsed());
+                }
+            }
+        });
+        worst
+    }
 }
 
-/// The network, the dialer's connection, and the ways of requests and replies.
-async fn connect(class: LinkClass) -> (MemNet, Connection, [Way; 2]) {
-    let (net, certs) = (MemNet::new(1, distant()), certs(&[1, 2]));
-    let [one, two] = [1, 2].map(|id| {
+fn ends(link: Link) -> (MemNet, [RawEnd; 2]) {
+    let (net, certs) = (MemNet::new(1, link), certs(&[1, 2]));
+    let ends = [1, 2].map(|id| {
         let mut options = options(&certs, id);
         options.listen = place(id);
         RawEnd::over(options, net.socket(place(id))).expect("an endpoint")
     });
+    (net, ends)
+}
+
+/// The dialer's connection, and the ways of requests and replies.
+async fn dial([one, two]: &[RawEnd; 2], class: LinkClass) -> (Connection, [Way; 2]) {
     let (dialled, accepted) = tokio::join!(one.dial(place(2), 2, class), two.accept(class));
     let (dialled, accepted) = (dialled.expect("dialled"), accepted.expect("accepted"));
     let (mut ask, answers) = dialled.open_bi().await.expect("a stream");
     ask.write_all(&[0]).await.expect("written");
     let (answer, mut asked) = accepted.accept_bi().await.expect("a stream");
     asked.read_exact(&mut [0]).await.expect("read");
-    (net, dialled, [Way(ask, asked), Way(answer, answers)])
+    (dialled, [Way(ask, asked), Way(answer, answers)])
+}
+
+async fn connect(class: LinkClass) -> (MemNet, Connection, [Way; 2]) {
+    let (net, ends) = ends(distant());
+    let (connection, ways) = dial(&ends, class).await;
+    (net, connection, ways)
+}
+
+fn round_trip(ms: u64) -> Link {
+    Link {
+        delay: Duration::from_millis(ms) / 2,
+        ..Link::default()
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn the_rate_lasts_on_a_lossy_link_whose_delay_wanders() {
+    let links = [(30, 10, 3000), (2, 4, 5000), (10, 4, 1000), (100, 20, 1000)];
+    for &(ms, wander, lost_ppm) in &links[..by_tier(1, links.len())] {
+        let (net, ends) = ends(round_trip(ms));
+        let (_, [mut appends, _replies]) = dial(&ends, LinkClass::Data).await;
+        let wandering = tokio::spawn(async move {
+            let mut random = Random::new(1);
+            loop {
+                let link = round_trip(ms + random.below(wander + 1));
+                net.set_all(Link { lost_ppm, ..link });
+                sleep(Duration::from_millis(500)).await;
+            }
+        });
+        let lag = appends
+            .lag(200_000 / (ms as usize + 20), by_tier(6, 120))
+            .await;
+        assert!(
+            lag < Duration::from_millis(100 + 6 * ms),
+            "{ms} ms: {lag:?}"
+        );
+        wandering.abort();
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn packets_out_of_order_do_not_collapse_the_window() {
+    let (net, _, [mut appends, _replies]) = connect(LinkClass::Data).await;
+    net.set_all(Link {
+        jitter: Duration::from_millis(2),
+        ..distant()
+    });
+    let lag = appends.lag(2000, by_tier(2, 60)).await;
+    assert!(lag < 4 * ROUND_TRIP, "{lag:?}");
+}
+
+#[tokio::test(start_paused = true)]
+async fn the_window_follows_a_route_that_gets_longer() {
+    let (net, ends) = ends(round_trip(2));
+    let (_, [mut appends, _replies]) = dial(&ends, LinkClass::Data).await;
+    appends.lag(100, 1).await;
+    net.set_all(round_trip(100));
+    let lag = appends.lag(2000, 4).await;
+    assert!(lag < Duration::from_millis(200), "{lag:?}");
+}
+
+#[tokio::test(start_paused = true)]
+async fn cubic_keeps_its_share_of_a_bottleneck() {
+    let links = [(30, 20), (2, 20), (30, 120), (100, 30)];
+    for &(ms, queue) in &links[..by_tier(1, links.len())] {
+        let (_, ends) = ends(Link {
+            rate: 2 * MIB as u64,
+            queue: Duration::from_millis(queue),
+            ..round_trip(ms)
+        });
+        let (ours, [mut first, _replies]) = dial(&ends, LinkClass::Data).await;
+        let ends = ends.map(|end| {
+            end.adjusted(|config| {
+                config.congestion_controller_factory(Arc::new(CubicConfig::default()));
+            })
+        });
+        let (cubic, [mut second, _replies]) = dial(&ends, LinkClass::Data).await;
+        let secs = by_tier(8, 120);
+        let both = async { tokio::join!(first.lag(4000, secs), second.lag(4000, secs)) };
+        let ended = timeout(Duration::from_secs(secs), both).await;
+        ended.expect_err("each offers more than the link carries");
+        let [ours, cubic] =
+            [ours, cubic].map(|it| it.stats().udp_tx.bytes * 100 / (2 * MIB as u64 * secs));
+        assert!(
+            cubic >= 33 && ours >= 20 && ours + cubic >= 85,
+            "{ms} ms, queue of {queue} ms: {ours} % and {cubic} %"
+        );
+    }
 }
 
 #[tokio::test(start_paused = true)]
