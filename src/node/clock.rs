@@ -134,7 +134,7 @@ impl LogTime {
 mod tests {
     use super::*;
 
-    /// The microseconds of 2^60 seconds were cut off to 0: the deadline was over at once.
+    /// A timeout of 2^60 seconds saturates when it is converted to microseconds.
     #[test]
     fn a_deadline_beyond_the_clock_is_its_end() {
         let clock = Clock::start();

@@ -605,7 +605,7 @@ pub(crate) enum Event {
     Room(NodeId),
     /// A node is given an old copy of its directory.
     PutBack(Box<OldCopy>),
-    /// It should have noticed by now.
+    /// Checks that the node has detected its lost data.
     CheckLoss(NodeId),
     /// The operator checks on the nodes.
     Operate,

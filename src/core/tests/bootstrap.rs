@@ -189,7 +189,7 @@ fn offer(one: &mut Script, from: ReplicaId, voters_of: usize) -> FoundStatus {
     }
 }
 
-/// A member that was not the founder advised deleting a directory that may hold committed entries.
+/// The directory of a member that is not the founder may hold committed entries.
 #[test]
 fn a_member_does_not_advise_to_delete_what_may_be_committed() {
     let mut one = blank(2);
@@ -326,7 +326,7 @@ fn a_cluster_of_one_needs_confirmation() {
     assert!(sure.core.is_leader());
 }
 
-/// A blank node that had voted in a later term could found a cluster in term 1, and its term fell.
+/// A cluster is founded in term 1, and a node's term must never fall.
 #[test]
 fn a_blank_node_that_knows_of_a_later_term_does_not_found() {
     let mut one = blank(1);

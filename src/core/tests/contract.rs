@@ -297,7 +297,7 @@ fn what_a_snapshot_covers_agrees_by_itself() {
     }
 }
 
-/// An entry that contradicted the last one covered by the snapshot was skipped, and the replica went on.
+/// The last entry that the snapshot covers is committed, so it is compared and not skipped.
 #[test]
 fn an_entry_that_contradicts_the_snapshot_stops_this_replica() {
     let mut one = behind_a_snapshot();

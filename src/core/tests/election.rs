@@ -198,7 +198,7 @@ fn replies_to_an_earlier_round_do_not_count() {
     assert!(one.core.is_leader(), "late replies change nothing");
 }
 
-/// A pre-candidate that had voted for another candidate still campaigned when late replies arrived.
+/// Replies that arrive after its vote for another candidate start no campaign.
 #[test]
 fn a_pre_candidate_that_votes_for_another_ends_its_own_round() {
     let mut one = Script::new(1, 3, &[1, 2], 2);
@@ -214,7 +214,7 @@ fn a_pre_candidate_that_votes_for_another_ends_its_own_round() {
     assert_eq!(one.core.term(), 2);
 }
 
-/// A heartbeat shortened the time for which a voter refuses votes after its start.
+/// A heartbeat does not shorten the time for which a voter refuses votes after its start.
 #[test]
 fn a_voter_that_just_started_refuses_for_an_election_timeout() {
     for hears_a_leader in [false, true] {

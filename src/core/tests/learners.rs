@@ -56,8 +56,8 @@ fn a_round_that_began_before_a_repair_does_not_promote_a_learner() {
     assert!(one.is_joint(), "it has finished a new round");
 }
 
-/// Voters, learners and removed nodes once all promotions are made. The promotion of one learner cancelled
-/// those of the others, which stayed learners.
+/// The promotion of one learner leaves those of the others in place. Each case lists the voters, learners and removed
+/// nodes once all promotions are made.
 #[test]
 fn every_promotion_is_made_unless_its_learner_or_its_voter_is_gone() {
     use Change::{Demote, Promote, Remove};

@@ -443,7 +443,7 @@ fn a_removed_replica_gets_no_vote_and_gives_advice() {
     assert!(one.events().iter().any(advice));
 }
 
-/// A process gave advice only once: a node that had waited to be added never reported its removal.
+/// A node that has advised to add it still reports its later removal.
 #[test]
 fn each_advice_is_given_once() {
     let mut four = Script::open(4, &Image::default());
@@ -469,8 +469,7 @@ fn each_advice_is_given_once() {
     assert!(advice(&four)[1].contains("removed"));
 }
 
-/// A voter refused its vote because of a removal that was not committed. The other two could not win without
-/// it, and the cluster stayed without a leader.
+/// An uncommitted removal may be undone, and the cluster may need that election to get a leader.
 #[test]
 fn only_a_committed_removal_costs_a_vote() {
     let mut two = removed_one(false);
@@ -657,7 +656,7 @@ fn invalid_changes_are_refused_without_effect() {
     assert_eq!(one.refusals(), [], "another directory of that number may");
 }
 
-/// Such a member was written to the log, where neither followers nor a restart could read the entry.
+/// Followers and restarted nodes must be able to decode every configuration in the log.
 #[test]
 fn members_that_could_not_be_read_back_are_refused() {
     let mut one = leading();
@@ -673,8 +672,7 @@ fn members_that_could_not_be_read_back_are_refused() {
     assert_eq!(one.core.last().index, 3, "nothing was appended");
 }
 
-/// The replacement became a voter beside the incarnation it replaces. No follower could read that
-/// configuration, and nothing was committed any more.
+/// Two incarnations of one node are never voters of one set, since no follower could read that configuration.
 #[test]
 fn a_promoted_replacement_replaces_its_voter() {
     let mut one = leading();

@@ -216,8 +216,7 @@ fn a_hello_or_any_reply_that_tells_of_a_repair_voids_all_promises() {
     }
 }
 
-/// A replica damaged again during its repair received nothing more: the leader continued from what it had
-/// acknowledged before.
+/// The leader forgets what a replica has acknowledged each time that the replica begins a repair.
 #[test]
 fn a_replica_repaired_twice_gets_the_entries_of_its_second_loss() {
     let mut one = leading_beside_a_damaged();

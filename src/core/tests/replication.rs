@@ -395,7 +395,7 @@ fn commit_stays_within_what_was_verified() {
     assert_eq!((one.core.commit(), one.terms()), (3, vec![1, 2, 4]));
 }
 
-/// A failed core kept a deadline in the past, which made its driver spin.
+/// A failed core also has no deadline, so that its driver does not spin.
 #[test]
 fn a_leader_that_contradicts_the_committed_stops_this_replica() {
     let mut one = Script::new(1, 3, &[1, 2], 2);
@@ -495,7 +495,7 @@ fn silence(one: &mut Script, time: Micros) -> Vec<AppendEntries> {
     asked.into_iter().map(|(append, _)| append).collect()
 }
 
-/// An append slower than the election timeout was sent again and again, and its answer ignored.
+/// On a slow link, a repeated append would only add to the queue.
 #[test]
 fn an_append_slower_than_every_timeout_is_not_sent_again_and_counts_when_it_arrives() {
     let mut one = leading(&[1, 2]);
@@ -552,8 +552,7 @@ fn lost_entries_are_sent_again_after_an_answered_probe() {
     assert_eq!(one.core.match_of(2), 4);
 }
 
-/// An append refused by the transport was retried only when the transport reported again, which it may never
-/// do.
+/// The transport may never report that it has room again.
 #[test]
 fn a_refused_append_is_retried_without_an_event_of_the_transport() {
     let mut one = Script::new(1, 3, &[1, 2], 2);
@@ -580,7 +579,7 @@ fn a_refused_append_is_retried_without_an_event_of_the_transport() {
     assert_eq!(one.appends_to(2).len(), 1);
 }
 
-/// A conflict below the acknowledged index made leader and follower exchange probes without a pause.
+/// After a conflict below the acknowledged index, the leader pauses before its next probe.
 #[test]
 fn a_follower_that_lost_acknowledged_entries_is_not_asked_in_a_tight_loop() {
     let mut one = leading(&[1, 2]);
@@ -610,8 +609,8 @@ fn a_follower_that_lost_acknowledged_entries_is_not_asked_in_a_tight_loop() {
     );
 }
 
-/// A follower that missed heartbeats forgot what it had verified with its leader, and on an idle cluster
-/// never learned the commit index again.
+/// A follower that misses heartbeats keeps what it has verified with its leader, since an idle leader sends no entries
+/// again.
 #[test]
 fn a_quiet_follower_learns_the_commit_after_a_lapse() {
     // It missed heartbeats and began to campaign; nothing new is ever appended.

@@ -3,8 +3,7 @@
 use super::script::{Script, grant};
 use crate::core::{Input, Message, RaftRole};
 
-/// A replica on a full disk won an election, could not write the entry that opens its term, and failed for
-/// good.
+/// A leader must be able to write the entry that opens its term.
 #[test]
 fn a_node_without_room_does_not_campaign() {
     let mut one = Script::new(1, 3, &[1, 2], 2);

@@ -68,8 +68,7 @@ fn one_follower_that_answers_is_enough() {
     assert!(one.core.commit() < one.core.last().index);
 }
 
-/// A leader on a slow link took a long transfer for a failure to replicate, and stepped down before the entry
-/// could arrive.
+/// A long transfer on a slow link is no failure to replicate.
 #[test]
 fn a_transport_that_makes_progress_keeps_the_leader() {
     let mut one = leading();

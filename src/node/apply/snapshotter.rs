@@ -444,7 +444,7 @@ mod tests {
     use super::*;
     use crate::wal::MemoryDisk;
 
-    /// A leader repeated its offer while a chunk was in flight, and was asked for the next chunk twice.
+    /// The next chunk is requested once, even if the leader repeats its offer while a chunk is in flight.
     #[test]
     fn a_repeated_chunk_is_answered_once() {
         let folder = SnapshotFolder::new(&Arc::new(MemoryDisk::new()));

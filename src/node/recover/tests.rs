@@ -372,8 +372,7 @@ fn a_newer_snapshot_counts_more_than_the_log() {
     }
 }
 
-/// The second caller took the directory that the first was writing for its own failed attempt, and removed
-/// it.
+/// The second caller leaves alone the directory that the first is writing.
 #[test]
 fn only_one_of_two_concurrent_recoveries_creates_the_directory() {
     let place = Place::new();

@@ -139,7 +139,7 @@ pub(super) type Dialled = Arc<Mutex<Vec<PeerAddress>>>;
 /// Peers that leaders find at new addresses, each once.
 pub(super) type Moved = Arc<Mutex<Vec<(ReplicaId, LocalFacts)>>>;
 
-/// Passes everything on and remembers it.
+/// A network that records the calls that it passes on.
 pub(super) struct Recording {
     inner: InProcessNetwork,
     moved: Moved,
@@ -200,7 +200,7 @@ impl RaftNetwork for Recording {
 
 /// How long a proposer waits.
 const TIMEOUT: Micros = 5_000_000;
-/// By then whatever was asked for has come, or is given up.
+/// Every request is answered or has expired after this time.
 const REST: Micros = 60_000_000;
 
 pub(super) type Answer = oneshot::Receiver<Result<usize, ProposeError>>;
@@ -222,20 +222,20 @@ pub(super) struct Node<S: StateMachine = Journal> {
     deadline: Micros,
     /// Syncs do not happen while set.
     pub(super) disk_stalls: bool,
-    /// Nor is new room prepared while this is.
+    /// The log prepares no new room while this is set.
     pub(super) room_stalls: bool,
     prepared_at: Micros,
-    /// Nor is a snapshot of its own written, which waits in `stalled`.
+    /// The node's own snapshot waits in `stalled` while this is set.
     pub(super) writing_stalls: bool,
     stalled: Option<SnapshotJob>,
-    /// Writing one fails while this is set.
+    /// Writing a snapshot fails while this is set.
     pub(super) writing_fails: bool,
-    /// It looks at what came in, and its disk syncs, once in so long.
+    /// The time between two turns of the driver, and between two syncs.
     pub(super) pace: Micros,
     pub(super) next_turn: Micros,
-    /// Its state machine does one piece of work in so long.
+    /// The time between two steps of the applier.
     pub(super) apply_pace: Micros,
-    /// And none before then.
+    /// The earliest time of the applier's next step.
     pub(super) next_work: Micros,
 }
 
@@ -254,7 +254,7 @@ impl<S: StateMachine> DerefMut for Node<S> {
 }
 
 impl<S: StateMachine> Node<S> {
-    /// It is of a release that knows these feature levels from now on.
+    /// Makes the node behave as a release that knows these feature levels.
     pub(super) fn upgrade(&mut self, features: (u32, u32)) {
         self.driver.core_mut().set_features(features);
     }
@@ -344,7 +344,7 @@ pub(super) struct Bed<S: StateMachine = Journal> {
     pub(super) snapshots: SnapshotOptions,
 }
 
-/// Each test ends so: with nothing in the way, nodes have nothing in use any more.
+/// Ends all faults after a test, and checks that the nodes release their resources.
 impl<S: StateMachine> Drop for Bed<S> {
     fn drop(&mut self) {
         if std::thread::panicking() {
@@ -596,7 +596,7 @@ impl<S: StateMachine> Bed<S> {
         node.node.close().expect("the log closes");
     }
 
-    /// The power goes at one node.
+    /// Crashes one node.
     pub(super) fn crash(&mut self, id: NodeId, crash: Crash) {
         self.nodes[id as usize - 1] = None;
         self.disks[id as usize - 1].crash(crash);

@@ -99,7 +99,7 @@ fn no_ack_and_no_answer_before_the_sync() {
     assert_eq!(outcome, Some(Ok(1)));
 }
 
-/// The negative control: with the sync taken out, the same check turns red.
+/// This is the negative control: without the sync, the same check fails.
 #[test]
 fn an_ack_without_a_sync_is_detected() {
     assert!(propose_while_disks_stall(SyncPolicy::UnsafeNoSync).promised_early());
@@ -186,7 +186,7 @@ fn waiting_reads_are_limited() {
     assert!(refused.iter().all(full));
 }
 
-/// A newer leader may have replaced by then what it is about, and the old one still counts.
+/// A newer leader may have replaced the acknowledged entries, and the old leader would still count them.
 #[test]
 fn promises_of_an_older_term_are_void() {
     let Stalled {
@@ -305,7 +305,7 @@ fn a_leader_whose_disk_stalls_for_an_election_timeout_leads_no_more() {
     assert_eq!(applied(leader), applied(successor), "but it follows");
 }
 
-/// The leader stepped down, and clients were told that the outcome is unknown.
+/// A sole voter keeps leading while its disk stalls.
 #[test]
 fn a_cluster_of_one_waits_for_its_disk() {
     let mut bed = Bed::new(1, SyncPolicy::Sync);
@@ -353,7 +353,7 @@ fn uncommitted_bytes_are_limited() {
     );
 }
 
-/// They named the budget for uncommitted entries, or only the deadline.
+/// A refusal names the stalled disk, and not the budget or deadline that runs out because of it.
 #[test]
 fn refusals_name_a_disk_that_does_not_answer() {
     for room_stalls in [false, true] {
@@ -382,7 +382,7 @@ fn refusals_name_a_disk_that_does_not_answer() {
     }
 }
 
-/// A proposal that found no prepared room in the log had no deadline.
+/// A proposal keeps its deadline while it waits for prepared room in the log.
 #[test]
 fn a_proposal_without_room_expires_and_is_not_applied() {
     let (mut bed, leader) = led();
@@ -413,8 +413,7 @@ fn a_proposal_without_room_expires_and_is_not_applied() {
     );
 }
 
-/// An expired proposal was answered with the next heartbeat, when the caller's own timer had already ended
-/// the call.
+/// The driver wakes at a proposal's deadline, so that it answers before the caller's own timer ends the call.
 #[test]
 fn an_expired_proposal_is_answered_before_the_next_heartbeat() {
     let (mut bed, leader) = led();
@@ -443,8 +442,7 @@ fn an_expired_proposal_is_answered_before_the_next_heartbeat() {
     assert!(appended > 0 && waited > 0, "{appended} and {waited}");
 }
 
-/// Peers learned the update counter of META before it was durable, and refused the node as rolled back after
-/// a crash.
+/// Peers learn only a durable update counter of META, or they would refuse the node as rolled back after a crash.
 #[test]
 fn the_first_configuration_is_announced_once_durable() {
     let mut bed = Bed::new(1, SyncPolicy::Sync);

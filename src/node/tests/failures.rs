@@ -43,7 +43,7 @@ fn failure(bed: &mut Bed, node: NodeId) -> Option<String> {
     bed.node(node).shared.published().failure.clone()
 }
 
-/// The driver retried the same failing read for ever within one turn: the replica hung instead of failing.
+/// A failed read ends the replica, and is not retried.
 #[test]
 fn a_node_that_cannot_read_committed_entries_fails() {
     let (mut bed, leader) = with_leader(Bed::with_options(
@@ -270,7 +270,7 @@ fn restore(
     (ApplyJob::Restore(restoring), hears)
 }
 
-/// The second time, after one that was taken.
+/// The refused snapshot follows one that was installed.
 #[test]
 fn readers_see_new_entries_after_a_refused_snapshot() {
     let alone = Alone::new();
@@ -286,7 +286,7 @@ fn readers_see_new_entries_after_a_refused_snapshot() {
     assert_eq!(alone.shows(), (6, vec!["a".into()]));
 }
 
-/// Refused, it left a replica behind a compacted log without a way back: each restart stopped at the same entry.
+/// Behind a compacted log, only a snapshot gets a replica past the entry at which it stops.
 #[test]
 fn a_stopped_state_machine_takes_a_snapshot_and_applies_nothing_more() {
     let alone = Alone::new();
@@ -299,7 +299,7 @@ fn a_stopped_state_machine_takes_a_snapshot_and_applies_nothing_more() {
     assert_eq!(alone.shared.applied_index(), 0);
 }
 
-/// The driver waited for ever, and its log took nothing more.
+/// The driver waits for that answer, and its log takes nothing meanwhile.
 #[test]
 fn a_stopped_state_machine_answers_if_it_cannot_take_a_snapshot() {
     let alone = Alone::new();
@@ -331,7 +331,7 @@ fn unknown(index: LogIndex) -> Option<Outcome> {
     Some(Err(ProposeError::Unknown { index, term: 1 }))
 }
 
-/// After a panic, readers saw half of the failed entry under the index before it.
+/// After a panic, readers see no part of the failed entry.
 #[test]
 fn index_and_state_are_shown_together_and_no_entry_is_applied_twice() {
     let mut alone = Alone::new();
@@ -377,7 +377,7 @@ fn a_state_is_made_again_after_more_entries_than_are_kept() {
     );
 }
 
-/// A client of a deposed leader received the response to another leader's entry at the same index.
+/// After a change of leader, another entry may be applied at the proposal's index.
 #[test]
 fn a_proposal_never_gets_the_response_of_another_entry() {
     let mut alone = Alone::new();
@@ -424,7 +424,7 @@ fn a_system_entry_of_an_unknown_kind_is_refused_not_skipped() {
     assert_eq!(alone.shows().0, 0);
 }
 
-/// It asked after the driver had looked for the last time.
+/// The request arrives after the driver's last turn.
 #[test]
 fn a_request_during_a_shutdown_is_answered() {
     let inbox = Inbox::<usize>::default();
@@ -449,7 +449,7 @@ fn reported(shared: &NodeContext<Journal>) -> Option<String> {
     None
 }
 
-/// Proposals behind the entry at which the state machine panicked were never answered.
+/// That includes the proposals behind the entry at which the state machine panics.
 #[test]
 fn a_panic_of_the_state_machine_is_reported_and_all_proposals_are_answered() {
     let reason = "the state machine cannot apply entry 2: it panicked: ";
@@ -482,8 +482,7 @@ fn a_panic_of_the_state_machine_is_reported_and_all_proposals_are_answered() {
     }
 }
 
-/// A panic outside `apply` ended the thread of the state machine: the node applied nothing more, reported
-/// nothing, and could not be shut down.
+/// After a panic outside `apply`, the node reports its failure and can be shut down.
 #[test]
 fn a_panic_while_making_a_view_is_reported() {
     let mut alone = Alone::new();
@@ -628,7 +627,7 @@ fn a_node_with_a_failed_state_machine_refuses_proposals() {
     }
 }
 
-/// A failed replica ignored deadlines, and callers waited for its slow state machine.
+/// Deadlines also hold after the replica has failed.
 #[test]
 fn a_failed_node_with_a_slow_state_machine_answers_by_the_deadline() {
     let (mut bed, leader) = with_leader(Bed::new(1, SyncPolicy::Sync));
@@ -651,7 +650,7 @@ fn a_failed_node_with_a_slow_state_machine_answers_by_the_deadline() {
     assert!(outcomes[1].as_ref().is_some_and(Result::is_err), "it waits");
 }
 
-/// Deadlines were checked only when a timer ran out, and every heartbeat of the new leader postponed it.
+/// Deadlines do not depend on the election timer, which every heartbeat of the new leader postpones.
 #[test]
 fn a_deposed_leader_with_a_slow_state_machine_answers_by_the_deadline() {
     let (mut bed, leader) = led();
@@ -672,7 +671,7 @@ fn a_deposed_leader_with_a_slow_state_machine_answers_by_the_deadline() {
     );
 }
 
-/// One slow command kept all proposals behind it from being answered by their deadlines.
+/// One slow command does not delay the answers to the expired proposals behind it.
 #[test]
 fn deadlines_hold_while_a_command_is_being_applied() {
     let mut alone = Alone::new();

@@ -20,7 +20,7 @@ use crate::wal::Memory;
 const SECOND: u64 = 1_000_000;
 const HOUR: u64 = 3600 * SECOND;
 
-/// `conveyor_raft_failed` stayed 0 when the state machine panicked, at an entry or when its view was taken.
+/// `conveyor_raft_failed` is 1 after a panic of the state machine, at an entry or while its view is taken.
 #[test]
 fn every_kind_of_failure_sets_the_metric() {
     for poison in ["panic", "blind"] {
@@ -38,7 +38,7 @@ fn every_kind_of_failure_sets_the_metric() {
     }
 }
 
-/// `conveyor_raft_failed` stayed 0 when the driver had panicked.
+/// `conveyor_raft_failed` is 1 after a panic of the driver.
 #[test]
 fn a_panic_of_the_driver_sets_the_metric() {
     let figures = Figures::default();
@@ -55,7 +55,7 @@ fn a_panic_of_the_driver_sets_the_metric() {
     assert_eq!(figures.gauge("failed", 1), 1.0);
 }
 
-/// They kept their last values, and nothing told a former member from one that is far behind.
+/// With its last values, a former member would look like one that is far behind.
 #[test]
 fn the_metrics_of_a_removed_member_end_on_all_others() {
     let figures = Figures::default();

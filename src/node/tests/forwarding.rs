@@ -519,8 +519,7 @@ fn nothing_is_appended_after_an_unknown_outcome() {
     assert_eq!(lined.outcomes[&1], Err(ProposeError::Overtaking));
 }
 
-/// An immediate refusal counted as an answer in its turn: commands before it were refused too, or overtook
-/// each other at another leader.
+/// The commands before a refused one are not refused with it, and keep their order at another leader.
 #[test]
 fn an_immediate_refusal_does_not_affect_earlier_proposals() {
     let (mut bed, _, follower) = started();

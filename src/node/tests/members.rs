@@ -36,7 +36,7 @@ pub(super) fn change(
     outcome
 }
 
-/// The removal of the leader was answered with an unknown outcome, although it was committed.
+/// A leader answers its committed removal with success, although it steps down.
 #[test]
 fn removing_the_leader_succeeds() {
     let (mut bed, leader) = led();
@@ -54,7 +54,7 @@ fn removing_the_leader_succeeds() {
     assert_eq!(committed.members().count(), 2);
 }
 
-/// The first word of the next leader is an append that takes the change's place in the log.
+/// The first message of the next leader is an append that takes the change's place in the log.
 #[test]
 fn a_change_that_the_next_leader_drops_does_not_succeed() {
     let (mut bed, leader) = led();
@@ -322,7 +322,7 @@ fn an_update_during_the_query_stands() {
     assert_eq!(addresses, ("old:1", "https://planned:2"));
 }
 
-/// The advice to add this node stayed in its status after it was added.
+/// The advice to add a node leaves its status once it is added.
 #[test]
 fn advice_disappears_once_followed() {
     let (mut bed, leader) = led();

@@ -98,7 +98,7 @@ fn idle_streams_continue_while_there_is_room() {
     }
 }
 
-/// A thread took its position before another, and reached the driver after it: the difference underflowed.
+/// A thread may take its position before another, and reach the driver after it.
 #[test]
 fn a_position_that_arrives_late_is_refused() {
     let stream = Arc::<OrderedStream>::default();

@@ -55,7 +55,7 @@ impl Commands {
     }
 }
 
-/// Commands behind one that expired in the same pipeline were still appended.
+/// A later command of the pipeline would overtake the expired one.
 #[test]
 fn after_a_command_expires_nothing_of_its_pipeline_is_appended() {
     let (mut bed, leader) = led();
@@ -91,8 +91,7 @@ fn after_a_command_expires_nothing_of_its_pipeline_is_appended() {
     assert!(!bed.applied(leader).contains(&"behind it".to_owned()));
 }
 
-/// Behind a command with an unknown outcome, the next one of its pipeline entered the log of a new leader,
-/// although the first was lost.
+/// The command with the unknown outcome may be lost, so the next one must not enter the log of a new leader.
 #[test]
 fn after_an_unknown_outcome_nothing_of_the_pipeline_is_appended() {
     let (mut bed, leader) = led();

@@ -53,7 +53,7 @@ fn three_drivers_in_one_thread_and_virtual_time() {
     )));
 }
 
-/// A node showed an empty state after a restart until a leader spoke to it.
+/// A log that was closed cleanly proves its commit index.
 #[test]
 fn after_a_clean_restart_everything_acknowledged_is_applied_without_a_leader() {
     let mut bed = Bed::new(3, SyncPolicy::Sync);
@@ -162,7 +162,7 @@ fn a_panic_in_apply_quarantines_the_replica_and_says_where() {
     assert_eq!(bed.applied(1), ["a"]);
 }
 
-/// An append carried more entries than a frame may, and the receiver closed the connection each time.
+/// A receiver closes the connection if an append has more entries than a frame may carry.
 #[test]
 fn more_small_entries_than_fit_a_frame_go_in_several() {
     let mut bed = Bed::new(3, SyncPolicy::Sync);

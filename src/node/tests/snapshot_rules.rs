@@ -101,7 +101,7 @@ fn snapshots_follow_the_thresholds_and_leave_a_tail() {
     assert_eq!(bed.snapshots_during(node, 6, 1), [12]);
 }
 
-/// The log waited for an eighth of `keep_tail_entries`, however large they were.
+/// The bytes of the entries trigger a compaction, however few they are.
 #[test]
 fn a_few_large_entries_are_compacted() {
     let (mut bed, node) = led_with(&[1], |it| it.keep_tail_bytes = 1 << 20);

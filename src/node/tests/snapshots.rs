@@ -63,7 +63,7 @@ fn install(disk: &MemoryDisk, head: &SnapshotHead) {
     log.close().expect("closes");
 }
 
-/// The leader stamped entries with its own clock, which may lag: log time fell, and sessions ended early.
+/// A leader's own clock may lag behind the snapshot's log time, which must never fall.
 #[test]
 fn log_time_continues_after_a_snapshot_with_an_empty_log() {
     let mut bed = Bed::new(1, SyncPolicy::Sync);
@@ -92,7 +92,7 @@ fn log_time_continues_after_a_snapshot_with_an_empty_log() {
     );
 }
 
-/// The applier was told to skip an entry that the snapshot covers, and the replica failed at each start.
+/// The applier is not told to skip an entry that the snapshot covers, since that would fail the replica.
 #[test]
 fn a_skip_before_the_snapshot_is_known_although_a_later_configuration_is_committed() {
     let mut bed = Bed::new(1, SyncPolicy::Sync);

@@ -35,7 +35,7 @@ fn a_failed_replica_refuses_a_transfer_at_once() {
     }
 }
 
-/// The caller was told that a transfer is under way, which was its own.
+/// The caller gets the result of its own transfer, and the shutdown begins no second one.
 #[test]
 fn a_shutdown_leaves_a_transfer_that_is_under_way_to_its_caller() {
     let (mut bed, leader) = led();

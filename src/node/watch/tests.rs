@@ -410,7 +410,7 @@ fn after_a_snapshot_a_watcher_gets_one_reset_and_the_state() {
     assert_eq!(words(&mut ahead), ["up to 100"]);
 }
 
-/// It had resumed ahead of this node, so the snapshot was no reason for a reset, and it skipped the dropped changes.
+/// The watcher resumes ahead of this node, so only the dropped changes are a reason for the reset.
 #[test]
 fn a_slow_watcher_ahead_of_a_snapshot_is_reset_if_later_changes_were_dropped() {
     let mut alone = Alone::with_limits(64 << 20, 1);
