@@ -464,7 +464,7 @@ fn pinned_bytes_do_not_change_when_their_segment_is_recycled() {
     assert_eq!(open(dir.path()).all(), before);
 }
 
-/// A running node acknowledged commands in a directory that had been deleted.
+/// A node must not acknowledge commands in a directory that has been deleted.
 #[test]
 fn a_log_fails_once_its_directory_or_an_open_file_is_gone() {
     use std::fs::{remove_dir_all, remove_file, rename};

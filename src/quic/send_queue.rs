@@ -464,7 +464,7 @@ mod tests {
         assert!(burst.is_empty());
     }
 
-    /// After an epoch that was closed as well as after one that was not.
+    /// This holds whether or not the previous epoch was closed.
     #[test]
     fn every_epoch_begins_with_nothing_of_those_before() {
         let queue = SendQueue::new(Class::Data, false);

@@ -120,7 +120,7 @@ fn packets_grow_to_jumbo_frames_unless_either_end_has_a_limit() {
     }
 }
 
-/// A keep-alive every 125 ms was most of what an idle node did, however rare its heartbeats were.
+/// Keep-alives follow the heartbeat interval, since they are most of what an idle node does.
 #[test]
 fn idle_connections_are_silent_between_slow_heartbeats() {
     let certs = generate("test", &[1, 2], &[]).expect("certificates");

@@ -55,8 +55,7 @@ fn a_state_of_any_length_comes_back_with_its_head() {
     }
 }
 
-/// A writer that is dropped with a full buffer ignores the error of the last write, and the snapshot without those
-/// bytes replaced the log.
+/// A buffered writer ignores an error when it is dropped, and an incomplete snapshot must not replace the log.
 #[test]
 fn an_error_that_the_state_ignores_fails_the_snapshot() {
     struct Careless;
@@ -148,7 +147,7 @@ fn every_damaged_byte_is_noticed_before_anything_behind_it_is_given_out() {
     assert!(read(&Arc::new(MemoryDisk::from_image(&long))).is_err());
 }
 
-/// After an error, the next read returned the bytes of the damaged chunk.
+/// A read after an error must not return the bytes of the damaged chunk.
 #[test]
 fn nothing_is_read_behind_a_damaged_chunk() {
     let disk = Arc::new(MemoryDisk::new());

@@ -211,7 +211,7 @@ fn what_a_power_cut_tore_is_noticed_and_begun_anew() {
     assert_eq!(disk.list().expect("names"), [name_of(from.0.last)]);
 }
 
-/// A single sync of gigabytes at the end stalled the logs on the same disk for seconds.
+/// A single sync of gigabytes at the end would stall the logs on the same disk.
 #[test]
 fn a_large_snapshot_is_synced_while_it_arrives_and_dropped_if_that_fails() {
     let bytes = vec![7; SYNC_EVERY as usize / 2];

@@ -376,7 +376,7 @@ impl Drop for Writer {
 mod tests {
     use super::*;
 
-    /// Every error of populating pages was ignored, and the next store killed the process.
+    /// Populating fails for pages beyond the end of the file, since a store there would raise SIGBUS.
     #[test]
     fn pages_that_would_kill_the_process_are_reported() {
         let file = tempfile::tempfile().expect("a file");

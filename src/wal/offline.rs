@@ -243,7 +243,7 @@ impl<'a, F: Files> OfflineLog<'a, F> {
 mod tests {
     use super::*;
 
-    /// A child process held a copy of a closed log's lock for a moment, and reading that log was refused.
+    /// A child process may hold a copy of a closed log's lock for a moment.
     #[test]
     fn a_held_lock_is_waited_for_before_it_is_refused() {
         let dir = tempfile::tempdir().expect("directory");

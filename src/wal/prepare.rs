@@ -214,7 +214,7 @@ mod tests {
     use super::*;
     use crate::wal::{DirReader, MemoryDisk};
 
-    /// Preparing pages was released as a matter of speed only, and then any error of it failed the log.
+    /// A released implementation of `Files::warm` may return any error, and only a fatal one counts.
     #[test]
     fn pages_that_cannot_be_prepared_are_used_all_the_same() {
         let dir = tempfile::tempdir().expect("directory");
@@ -224,7 +224,7 @@ mod tests {
         assert!(make_writable(&files, &map, 0..4096).is_ok());
     }
 
-    /// Each attempt to map a new segment wrote all its zeros again, and its file stayed when another was taken.
+    /// A later attempt does not write the zeros again, and leaves no unused file behind.
     #[test]
     fn a_file_that_could_not_be_mapped_is_used_or_removed() {
         let request = |reuse: Option<&str>| PrepareRequest {

@@ -527,7 +527,7 @@ mod tests {
     use crate::wal::layout::segment_name;
     use zerocopy::{FromZeros, IntoBytes};
 
-    /// After a failed sync, a full segment of the largest size was copied to one that the next open refused.
+    /// Recovery copies a whole segment after a failed sync, and the next open must accept the copy's size.
     #[test]
     fn a_copy_of_the_largest_segment_belongs_to_the_log() {
         let dir = tempfile::tempdir().expect("directory");

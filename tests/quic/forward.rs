@@ -97,7 +97,7 @@ fn questions_beyond_the_limit_are_read_as_earlier_ones_are_answered() {
     assert!(answers.iter().all(|it| told(it) == Ok(applied(1, b""))));
 }
 
-/// Before it is one and after it was one.
+/// This holds before the node becomes a peer, and after it has ceased to be one.
 #[test]
 fn proposals_to_a_node_that_is_no_peer_are_unsent() {
     let certs = certs(&[1, 2]);
@@ -152,7 +152,7 @@ fn proposals_in_flight_on_a_lost_connection_are_unknown_and_not_repeated() {
     assert_eq!(told(&next), Ok(applied(2, b"")));
 }
 
-/// Of two connections that end one after the other, and whose answers come when there is a third.
+/// Two connections end one after the other, and their answers come during a third.
 #[test]
 fn a_late_answer_of_an_earlier_connection_is_dropped() {
     let (mut one, two) = pair();

@@ -161,8 +161,7 @@ fn no_event(node: &Node) {
     );
 }
 
-/// The first MTU probe filled quinn's first congestion window, and held back the hello and the frame that
-/// closes a connection with its reason.
+/// The hello and the reason for a refusal must get through beside the first MTU probe.
 #[test]
 fn a_dialer_accepts_only_the_expected_identity() {
     let log = logs();

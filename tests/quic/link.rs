@@ -342,7 +342,7 @@ fn replies_of_an_ended_epoch_are_dropped() {
     }
 }
 
-/// At its address, then at another one, then there in another life.
+/// The peer returns at its address, then at another one, and then there as another incarnation.
 #[test]
 fn a_restarted_peer_reconnects_with_new_epochs() {
     let certs = certs(&[1, 2]);

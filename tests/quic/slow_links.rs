@@ -117,8 +117,7 @@ async fn carry(rate: u64, bytes: usize, commands: usize, (time, least): (Duratio
     }
 }
 
-/// The entry is under way for several of the longest election timeouts. The leader stepped down before it
-/// could arrive.
+/// The leader keeps leading while the entry is under way for several of the longest election timeouts.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn an_entry_in_transit_for_longer_than_the_election_timeout_is_committed() {
     carry(
@@ -130,8 +129,7 @@ async fn an_entry_in_transit_for_longer_than_the_election_timeout_is_committed()
     .await;
 }
 
-/// The peer makes room in steps that each take longer than a peer may take nothing. The stream was given up,
-/// and all that was under way on it sent again.
+/// The stream stays while bytes get through, even if the peer opens its window less often than the stall timeout.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_slow_peer_is_not_treated_as_stalled() {
     let (secs, least) = by_tier((8, 0), (15, 1));

@@ -25,7 +25,7 @@ fn appended_is_readable_at_once_and_durable_later() {
     assert_eq!((rig.log.durable(), rig.log.oldest_unsynced()), (3, None));
 }
 
-/// Its length was cut to 32 bits, so a restarted node never had room to write.
+/// A window that exceeds 32 bits still gives a restarted log room to write.
 #[test]
 fn a_window_above_4_gib_prepares_the_rest_of_the_segment() {
     let disk = MemoryDisk::new();

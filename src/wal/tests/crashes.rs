@@ -61,7 +61,7 @@ fn acknowledged_entries_written_through_survive_any_crash_and_any_fault() {
     search(fuzz::model_written_through);
 }
 
-/// The first test has teeth: without syncs it fails.
+/// Shows that the first test can fail.
 #[test]
 fn without_syncs_acknowledged_entries_are_lost() {
     let lost = (0..20).filter(|&seed| fuzz::model_without_syncs(&work(seed)).is_err());

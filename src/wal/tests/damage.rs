@@ -291,7 +291,7 @@ fn a_tail_that_vanished_below_hint_is_refused() {
     assert_eq!(open(&hintless).expect("opens"), 2);
 }
 
-/// Nothing read what the header of a new tail records, so damage in acknowledged entries was taken for a torn end.
+/// The header of a new tail proves the copied entries durable, so damage there is no torn end.
 #[test]
 fn damage_in_entries_that_an_earlier_start_copied_is_refused() {
     let (image, all) = image(false);

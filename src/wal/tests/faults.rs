@@ -84,8 +84,7 @@ fn a_failed_sync_then_a_power_cut_loses_nothing_acknowledged() {
     }
 }
 
-/// A sync that lost its pages reported success, and the error came with the next one. The restart did not
-/// write anew what was acknowledged in between, and the next power cut lost it.
+/// A kernel may report lost pages only at the next sync. What was acknowledged in between must survive a power cut.
 #[test]
 fn what_a_late_error_lost_is_written_anew_after_the_restart() {
     for nth in 0..6 {
@@ -212,7 +211,7 @@ fn fill(rig: &mut Rig<Memory>, stepper: &Stepper) {
     panic!("there was always room");
 }
 
-/// With more clients than descriptors, the log could not open its next segment and failed for good.
+/// The log tries its next segment again, since clients may use up all descriptors for a while.
 #[test]
 fn a_shortage_of_descriptors_or_memory_is_waited_out() {
     for number in [Errno::MFILE, Errno::NFILE, Errno::NOMEM, Errno::AGAIN] {
@@ -241,7 +240,7 @@ fn any_other_error_of_a_new_segment_is_final() {
     assert!(rig.try_settle().is_err() && rig.log.poisoned().is_some());
 }
 
-/// Errors of preparing pages were ignored, and the next store could kill the process.
+/// A store into such a page would kill the process.
 #[test]
 fn pages_that_cannot_be_written_are_not_stored_to() {
     for first in 0..7 {
@@ -341,7 +340,7 @@ fn a_disk_too_full_to_open_is_refused_and_nothing_is_damaged() {
     assert_eq!(open(&disk).read_all(), before);
 }
 
-/// Each start left a segment of a few entries behind, until the disk was too full to open the log.
+/// Recovery must not leave a nearly empty segment behind at each start.
 #[test]
 fn a_log_that_crashes_again_and_again_does_not_fill_its_disk() {
     let disk = MemoryDisk::new();
@@ -376,7 +375,7 @@ fn an_entry_of_a_newer_term_holds_that_term() {
     assert_eq!(rig.log.last(), LogId::new(6, 1));
 }
 
-/// A term that only an entry held was forgotten when that entry was truncated: a durable term fell.
+/// A durable term never falls, even if only an entry has recorded it.
 #[test]
 fn a_term_that_an_entry_held_stays_when_the_entry_is_truncated() {
     for crash in (0..40).map(Crash::Subset).chain([Crash::PowerCut]) {
@@ -424,8 +423,7 @@ fn a_vote_is_durable_in_both_slots_before_it_is_reported() {
     }
 }
 
-/// After a kill in the middle of a founding, the log held the first entry without its founder's name, and the
-/// node refused the founding for ever.
+/// A node that is killed during a founding needs the founder's name to accept that founding again.
 #[test]
 fn the_first_entry_is_never_there_without_its_founder() {
     let founder = Incarnation([9; 16]);
@@ -468,8 +466,7 @@ fn the_first_entry_is_never_there_without_its_founder() {
     }
 }
 
-/// Where the place of a truncation could not be read, the truncated entries stayed in the index, and a
-/// follower applied entries that were never committed.
+/// Truncated entries must leave the index, or a follower could apply entries that were never committed.
 #[test]
 fn a_truncation_whose_place_cannot_be_read_still_truncates() {
     let cold = LogOptions {

@@ -204,8 +204,7 @@ fn a_snapshot_ahead_of_the_log_begins_it_anew() {
     assert_eq!(open(&disk).read_all(), found);
 }
 
-/// Entries behind a log start in the start's own term had no term in the index: compaction was refused, and a
-/// truncation lost the term of the remaining entries.
+/// Compaction and truncation need the term of entries that follow the log start in its own term.
 #[test]
 fn entries_of_the_snapshots_own_term_have_a_term() {
     let disk = MemoryDisk::new();
@@ -281,8 +280,7 @@ fn an_install_crashed_at_every_step_is_there_or_not() {
     }
 }
 
-/// A truncation reached back to the entry before the first segment, and the log start moved to its
-/// replacement. The next open took the log for another history's and dropped acknowledged entries.
+/// A truncation replaces the entry before the first segment, and the log start moves there. The log stays valid.
 #[test]
 fn a_log_start_that_replaced_what_the_first_segment_follows_keeps_the_log() {
     for crash in [Crash::Kill, Crash::PowerCut] {
@@ -304,8 +302,7 @@ fn a_log_start_that_replaced_what_the_first_segment_follows_keeps_the_log() {
     }
 }
 
-/// The files of unsynced segments were removed before the new log began: their sync failed, and a crash left
-/// a log that was refused.
+/// Unsynced segments keep their files, so that their syncs succeed and the log opens after a crash.
 #[test]
 fn an_install_over_several_unsynced_segments_keeps_them_until_the_new_log_begins() {
     let start = LogId::new(7, 1000);
@@ -395,8 +392,7 @@ fn damage_below_the_snapshot_is_stepped_over() {
     assert!(try_open(&MemoryDisk::from_image(&image), options).is_err());
 }
 
-/// After a second unclean end, the newest segment was written anew with a link past the segments before it,
-/// and the next open dropped the whole log.
+/// After a second crash, the rewritten newest segment still links to the segments before it.
 #[test]
 fn damage_below_the_snapshot_in_an_older_segment_breaks_no_link_to_what_follows_it() {
     let disk = MemoryDisk::new();

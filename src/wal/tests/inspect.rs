@@ -90,7 +90,7 @@ fn what_lies_behind_damage_is_shown_too() {
     assert_eq!(seen.behind.first(), Some(&7));
 }
 
-/// `wal dump` reported a segment as damaged that the running node had removed between listing and reading it.
+/// A running node may remove a segment after `wal dump` has listed it.
 #[test]
 fn a_segment_taken_away_meanwhile_is_no_damage() {
     let image = image();

@@ -242,7 +242,7 @@ fn a_repair_ends_only_when_everything_up_to_its_floor_is_durable() {
         .expect_err("none any more");
 }
 
-/// Of two slots with one number, the one without the flag could be taken for the newer.
+/// The slot with the repair's flag needs a higher number, so that it counts as the newer one.
 #[test]
 fn a_repair_is_a_new_update_of_meta() {
     let (_, damaged) = damages(&image().0).remove(0);

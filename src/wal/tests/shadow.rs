@@ -383,7 +383,7 @@ fn what_real_mappings_left_unsynced_in_any_subset_keeps_what_was_acknowledged() 
     }
 }
 
-/// The test above has teeth: without syncs it fails.
+/// Shows that the test above can fail.
 #[test]
 fn real_mappings_without_syncs_lose_what_was_acknowledged() {
     for mode in [WriteMode::Mapped, WriteMode::Through] {

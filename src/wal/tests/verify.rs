@@ -145,7 +145,7 @@ fn a_segment_that_says_it_follows_itself_is_refused() {
     assert!(!same_as_opening(&image, "a circle"));
 }
 
-/// Those of truncated batches were missing.
+/// The remaining frames of a truncated batch count too.
 #[test]
 fn all_frames_are_counted_after_a_truncation() {
     let disk = MemoryDisk::new();
@@ -160,7 +160,7 @@ fn all_frames_are_counted_after_a_truncation() {
     assert_eq!(rig.log.extent(), (1, bytes));
 }
 
-/// It was called damaged, although a node starts there with a new log.
+/// A node starts there with a new log, so the directory does not count as damaged.
 #[test]
 fn a_log_that_was_never_completely_created_is_none() {
     let image = Image::from([("META".to_owned(), vec![0; 100])]);

@@ -26,11 +26,11 @@ pub(crate) struct Link {
     /// How long each is on its way, and how much longer it may be: later ones overtake it.
     pub(crate) delay: Duration,
     pub(crate) jitter: Duration,
-    /// So many bytes a second get on their way, one datagram behind the other, and no more wait for that than
-    /// take so long: later ones are lost. 0: any number.
+    /// The rate in bytes a second, or 0 for no limit, and the longest wait in the link's queue. A datagram that would
+    /// wait longer is lost.
     pub(crate) rate: u64,
     pub(crate) queue: Duration,
-    /// Longer ones vanish.
+    /// Datagrams above this length are dropped.
     pub(crate) mtu: usize,
     pub(crate) cut: bool,
 }
@@ -57,7 +57,7 @@ struct Datagram {
 
 #[derive(Default)]
 struct Inbox {
-    /// By when it arrives, and in the order sent.
+    /// Ordered by the time of arrival, and then by the order of sending.
     coming: BTreeMap<(Instant, u64), Datagram>,
     waker: Option<Waker>,
     timer: Option<Pin<Box<Sleep>>>,
@@ -128,7 +128,7 @@ impl MemNet {
         self.0.lock().expect("no panic")
     }
 
-    /// Of links that are not set by themselves.
+    /// Applies to every link that has no settings of its own.
     pub(crate) fn set_all(&self, link: Link) {
         self.lock().all = link;
     }
