@@ -40,9 +40,10 @@ struct Job {
 impl Decoder {
     pub(crate) fn start<S: StateMachine>(shared: &NodeContext<S>) -> std::io::Result<Self> {
         let (jobs, queue) = mpsc::channel::<Weak<Job>>();
-        let inbox = Arc::clone(&shared.inbox);
+        let (inbox, span) = (Arc::clone(&shared.inbox), shared.labels().span());
         let name = format!("raft-{}-decode", shared.me.node);
         std::thread::Builder::new().name(name).spawn(move || {
+            let _cluster = span.entered();
             // The job of a proposal that was refused meanwhile is gone.
             for job in queue.iter().filter_map(|job| job.upgrade()) {
                 (job.verdict).get_or_init(|| check::<S>(EntryKind::Command, &job.payload));
