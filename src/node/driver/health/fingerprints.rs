@@ -49,6 +49,8 @@ pub(in crate::node::driver) struct Fingerprints {
     differing: BTreeMap<NodeId, LogIndex>,
     /// The cluster's version of the state machine.
     version: u16,
+    /// The index of the configuration in which that version was first seen. Earlier fingerprints do not count.
+    version_since: LogIndex,
 }
 
 impl Fingerprints {
@@ -70,7 +72,8 @@ impl Fingerprints {
 
     pub(in crate::node::driver) fn finish(&mut self, now: Micros, own: Option<StateHashes>) {
         (self.running, self.took) = (false, now.saturating_sub(self.begun_at));
-        (self.own, self.next_query) = (own, now);
+        self.own = own.filter(|it| it.index >= self.version_since);
+        self.next_query = now;
     }
 
     fn compare(&mut self) {
@@ -157,6 +160,7 @@ impl<S: StateMachine, M: Medium, N: RaftNetwork> Driver<S, M, N> {
             // `upgrade` may fill in the fields that differed.
             prints.differing.clear();
             prints.own = None;
+            prints.version_since = self.core.configured_at();
         }
         prints.compare();
         prints.differing.retain(|node, _| voters.contains(node));
@@ -222,6 +226,18 @@ mod tests {
             lock(&prints.answers).insert(2, answer);
             prints.compare();
             assert_eq!(prints.finding().is_some(), differs, "{answer:?}");
+        }
+    }
+
+    #[test]
+    fn a_fingerprint_from_before_an_upgrade_is_dropped() {
+        let mut prints = Fingerprints {
+            version_since: 5,
+            ..Fingerprints::default()
+        };
+        for (index, kept) in [(4, false), (5, true)] {
+            prints.finish(0, StateHashes::decode(index, &[0; 24]));
+            assert_eq!(prints.own.is_some(), kept);
         }
     }
 }
