@@ -115,14 +115,16 @@ impl Peer {
         if hello.repairing {
             self.record_state(ReplicaState::Repairing);
         }
+        if class == Class::Control || hello.knows_level != self.hello.knows_level {
+            // The peer may run another program now.
+            self.must_apply = None;
+        }
         self.answered = Some(peer);
         self.hello = hello;
         match class {
             Class::Control => {
                 self.control = Some(epoch);
                 self.control_seq = 0;
-                // The peer may run another program now.
-                self.must_apply = None;
             }
             Class::Data => {
                 self.data = Some(epoch);

@@ -21,7 +21,7 @@ fn newer() -> Script {
 impl Script {
     /// `node` answers with a release that knows levels up to this, and has applied the whole log.
     pub(super) fn knows(&mut self, node: NodeId, knows_level: u32) {
-        self.greets(node, knows_level);
+        self.greets(node, Class::Control, knows_level);
         self.replays(node, self.core.last().index, ReplicaState::Member);
     }
 
@@ -48,10 +48,10 @@ impl Script {
         assert_eq!(Vec::from_iter(self.core.unproven(self.now)), [(node, why)]);
     }
 
-    fn greets(&mut self, node: NodeId, knows_level: u32) {
+    fn greets(&mut self, node: NodeId, class: Class, knows_level: u32) {
         self.feed(Input::PeerUp {
             peer: replica(node),
-            class: Class::Control,
+            class,
             epoch: 8,
             hello: PeerHello {
                 knows_level,
@@ -202,7 +202,7 @@ fn a_hold_keeps_all_but_level_1_until_it_is_finalised() {
 fn a_member_must_apply_the_log_that_it_found_but_not_what_came_later() {
     let mut one = newer();
     one.knows(2, 2);
-    one.greets(3, 2);
+    one.greets(3, Class::Control, 2);
     one.replays(3, 2, ReplicaState::Member);
     one.waits_for(3, Unproven::CatchingUp);
     one.feed(Input::Propose { count: 5 });
@@ -214,11 +214,13 @@ fn a_member_must_apply_the_log_that_it_found_but_not_what_came_later() {
 
 #[test]
 fn what_a_member_applied_before_it_reconnected_proves_nothing() {
-    let mut one = newer();
-    one.knows(2, 2);
-    one.knows(3, 1);
-    one.greets(3, 2);
-    one.waits_for(3, Unproven::Silent);
+    for (class, before) in [(Class::Control, 2), (Class::Data, 1)] {
+        let mut one = newer();
+        one.knows(3, before);
+        one.greets(3, class, 2);
+        one.knows(2, 2);
+        one.waits_for(3, Unproven::Silent);
+    }
 }
 
 #[test]
