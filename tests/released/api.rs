@@ -13,6 +13,8 @@ use serde_json::Value;
 const ELSEWHERE: &[(&str, &str)] = &[
     ("alloc::collections::btree::map::", "std::collections::"),
     ("alloc::collections::btree::set::", "std::collections::"),
+    ("bytes::buf::buf_impl::", "bytes::"),
+    ("bytes::buf::buf_mut::", "bytes::"),
     ("bytes::bytes::", "bytes::"),
     ("core::future::future::", "std::future::"),
     ("core::net::ip_addr::", "std::net::"),
@@ -22,6 +24,8 @@ const ELSEWHERE: &[(&str, &str)] = &[
     ("core::ops::index::", "std::ops::"),
     ("core::ops::range::", "std::ops::"),
     ("core::str::traits::", "std::str::"),
+    ("http::", "tonic::codegen::http::"),
+    ("prost::error::", "prost::"),
     ("prost::message::", "prost::"),
     ("prost::name::", "prost::"),
     ("prost_types::protobuf::", "prost_types::"),
@@ -36,6 +40,7 @@ const ELSEWHERE: &[(&str, &str)] = &[
     ("tonic::response::", "tonic::"),
     ("tonic::service::router::", "tonic::service::"),
     ("tonic::status::", "tonic::"),
+    ("tower_service::", "tower::"),
     ("alloc::", "std::"),
     ("core::", "std::"),
 ];
@@ -287,6 +292,8 @@ impl<'a> Api<'a> {
                 let name = text(&inner["name"]);
                 match &inner["trait"] {
                     Value::Null => format!("{of}::{name}"),
+                    // rustdoc leaves out the argument of this trait.
+                    from if self.resolved(from)? == "tower::Service" => format!("{of}::{name}"),
                     from => format!("<{of} as {}>::{name}", self.resolved(from)?),
                 }
             }

@@ -55,7 +55,7 @@ async fn a_released_serde_state_goes_on_and_is_encoded_as_before() {
             assert_eq!(again.expect("an answer"), seq);
         }
         let state = node.read(ReadConsistency::Linearizable).await;
-        let state = state.expect("it leads").view;
+        let state = state.expect("it leads").view.clone();
         assert_eq!((&state.all, &state.upgrades), (&commands, &vec![2]));
         let before = fs::read(dir.path().join("encoded")).expect("it is there");
         assert_eq!(write_serde::encoded(&state).expect("it encodes"), before);

@@ -2,8 +2,8 @@
 #![allow(warnings, reason = "kept as they were")]
 
 #[rustfmt::skip]
-#[path = "examples/embedding.rs"]
-mod embedding;
+#[path = "examples/kv.rs"]
+mod kv;
 #[rustfmt::skip]
 #[path = "examples/router.rs"]
 mod router;
