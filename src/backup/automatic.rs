@@ -202,8 +202,7 @@ mod tests {
             .expect("made");
     }
 
-    /// The alert on the newest backup's age fired for an idle cluster, and never for a node that had made
-    /// none since its start.
+    /// An idle cluster needs no further backup. One that is due stays due until it is made.
     #[test]
     fn one_is_due_after_a_while_and_if_there_is_something_new() {
         let dir = tempfile::tempdir().expect("directory");

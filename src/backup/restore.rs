@@ -244,7 +244,7 @@ mod tests {
         assert_eq!(restored_directory(Path::new("/proc")), within);
     }
 
-    /// A mount point cannot be renamed: the restore was reported as done, and every later start failed.
+    /// A mount point cannot be renamed, so a restore replaces its content.
     #[test]
     fn the_log_in_a_mount_point_is_replaced_after_a_crash_at_any_step() {
         let old = ["HINT", "pool-1", "seg-1", "META"];

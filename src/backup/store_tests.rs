@@ -154,7 +154,7 @@ fn leftovers_of_a_crash_are_removed_at_the_next_start() {
     assert_eq!(files(&store), ["a.snapshot"]);
 }
 
-/// A node that started removed the backup that another one was writing to their common directory.
+/// A starting node leaves alone the backup that another one is writing to their common directory.
 #[test]
 fn what_another_node_is_writing_stays() {
     let (_dir, one) = store();
@@ -212,7 +212,7 @@ fn a_symbolic_link_is_not_followed() {
     assert_eq!((list.whole.len(), list.damaged.len()), (0, 1));
 }
 
-/// Nodes that started together could remove each other's new file, or fail to start.
+/// Nodes that start together must not remove each other's new files.
 #[test]
 fn a_new_file_of_the_same_name_is_told_from_the_open_one() {
     let (dir, _store) = store();

@@ -163,7 +163,7 @@ fn the_stateful_set_gives_each_node_its_own_certificates() {
     assert_eq!(check("conveyor-raft-0").status.code(), Some(1));
 }
 
-/// Settings, container, annotations and policy agree on where figures are told and probes are answered.
+/// The settings, the container, the annotations and the policy agree on where metrics and probes are served.
 #[test]
 fn probes_and_scrapes_use_the_port_and_paths_that_a_node_serves() {
     let settings: toml::Table = settings().parse().expect("TOML");
@@ -277,7 +277,7 @@ fn alerts_and_dashboard_are_complete() {
     }
 }
 
-/// On a machine without its tools: people are told, CI fails.
+/// Without its tools, the check prints a notice on a developer's machine and fails in CI.
 #[test]
 fn ci_never_skips_the_check_of_deployment_files() {
     let dir = tempfile::tempdir().expect("directory");

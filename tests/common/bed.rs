@@ -86,12 +86,12 @@ impl Places {
         self.addresses[id as usize - 1]
     }
 
-    /// What node `id` is started with.
+    /// The cluster settings of node `id`.
     pub(crate) fn cluster(&self, id: NodeId) -> Cluster {
         self.cluster_in(self.dir(id), id)
     }
 
-    /// The same with its data elsewhere.
+    /// The cluster settings of node `id`, with its data in `dir`.
     pub(crate) fn cluster_in(&self, dir: PathBuf, id: NodeId) -> Cluster {
         let credentials = self.certs.credentials(id).expect("credentials");
         let founders = (1..=self.founders).map(|id| (id, self.address(id).to_string()));
@@ -121,7 +121,7 @@ pub(crate) async fn until(what: &str, mut reached: impl FnMut() -> bool) {
     }
 }
 
-/// Waits until one of them leads.
+/// Waits until one of the nodes leads.
 pub(crate) async fn leader<S: StateMachine>(nodes: &[RaftNode<S>]) -> RaftNode<S> {
     let mut leader = None;
     until("a leader", || {

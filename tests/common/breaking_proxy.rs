@@ -24,7 +24,7 @@ impl Cutting {
         Self::of(to, after, false).await
     }
 
-    /// The same by what comes back from `to`.
+    /// Starts a proxy that cuts connections by the bytes that come back from `to`.
     pub(crate) async fn behind(to: SocketAddr, after: Vec<u64>) -> Self {
         Self::of(to, after, true).await
     }
@@ -50,7 +50,7 @@ impl Cutting {
         }
     }
 
-    /// Bytes that went the way that breaks.
+    /// The bytes carried in the direction that is cut.
     pub(crate) fn carried(&self) -> u64 {
         self.carried.load(Ordering::Relaxed)
     }

@@ -27,7 +27,7 @@ pub(crate) struct Leaf {
     pub(crate) uris: Vec<String>,
     pub(crate) dns: Vec<String>,
     pub(crate) usages: Vec<ExtendedKeyUsagePurpose>,
-    /// Days from now.
+    /// The start and the end of its validity, in days from now.
     pub(crate) valid: (i64, i64),
     pub(crate) serial: u64,
 }
@@ -82,7 +82,7 @@ impl Leaf {
         Self::sign(&self.params(), ca)
     }
 
-    /// One that is good for a few seconds.
+    /// Signs a certificate that expires after `seconds`.
     pub(crate) fn signed_for(&self, ca: &Ca, seconds: u64) -> PemPair {
         let mut params = self.params();
         // `not_before` is whole days ago.

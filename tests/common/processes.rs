@@ -65,7 +65,7 @@ pub(crate) struct Site {
     pub(crate) dir: tempfile::TempDir,
     /// By node, from 1: the peer port and the client port.
     pub(crate) ports: Vec<(u16, u16)>,
-    /// The same: where its peers find it, if not at its own port.
+    /// By node, from 1: the port at which peers reach it, if that is not its own.
     fronts: Vec<u16>,
 }
 
@@ -189,7 +189,7 @@ impl Site {
         format!("https://127.0.0.1:{}", self.ports[node as usize - 1].1)
     }
 
-    /// Puts something else into a node's settings.
+    /// Replaces the text `from` by `to` in a node's settings.
     pub(crate) fn reset(&self, node: u64, from: &str, to: &str) {
         let text = fs::read_to_string(self.config(node)).expect("settings");
         assert!(text.contains(from), "{text}");
@@ -207,7 +207,7 @@ impl Site {
         self.start_program(&host(), node)
     }
 
-    /// The same with another build of the program.
+    /// Starts a node with another build of the program.
     pub(crate) fn start_program(&self, program: &str, node: u64) -> Running {
         let mut command = Command::new(program);
         self.spawn(
@@ -270,7 +270,7 @@ pub(crate) struct Running {
 }
 
 impl Running {
-    /// As a crash: no handler runs, nothing is closed.
+    /// Kills the process, so that no handler runs and nothing is closed.
     pub(crate) fn kill(mut self) {
         if let Some(mut child) = self.child.take() {
             child.kill().expect("kill");
@@ -282,17 +282,17 @@ impl Running {
         Pid::from_child(self.child.as_ref().expect("runs"))
     }
 
-    /// Has it take up its certificates at once.
+    /// Sends SIGHUP, which reloads the certificates at once.
     pub(crate) fn hang_up(&self) {
         kill_process(self.pid(), Signal::HUP).expect("signal");
     }
 
-    /// Stops the process without a word to its peers.
+    /// Pauses the process without closing its connections.
     pub(crate) fn freeze(&self) {
         kill_process(self.pid(), Signal::STOP).expect("signal");
     }
 
-    /// It goes on where it was.
+    /// Resumes a frozen process.
     pub(crate) fn thaw(&self) {
         kill_process(self.pid(), Signal::CONT).expect("signal");
     }
@@ -307,7 +307,7 @@ impl Running {
         kib.expect(figure).parse::<u64>().expect("a number") << 10
     }
 
-    /// As an operator or a supervisor does.
+    /// Sends SIGTERM, and waits for the process to exit.
     pub(crate) fn terminate(mut self) -> ExitStatus {
         kill_process(self.pid(), Signal::TERM).expect("signal");
         let mut child = self.child.take().expect("runs");

@@ -27,7 +27,7 @@ pub(crate) struct Rest {
 }
 
 impl Rest {
-    /// Of a node, its transport and its client edges.
+    /// Checks a node, its transport and its client edges for leaks.
     pub(crate) fn of<S: StateMachine>(node: &RaftNode<S>) -> Self {
         Self::by(node.in_use())
     }
@@ -41,7 +41,7 @@ impl Rest {
         }
     }
 
-    /// These are held on purpose when the test ends.
+    /// Exempts resources that are held on purpose when the test ends.
     pub(crate) fn but(&mut self, held: &[&'static str]) {
         self.held.extend(held);
     }

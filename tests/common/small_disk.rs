@@ -7,7 +7,7 @@ use std::process::Command;
 
 const MIB: u64 = 1 << 20;
 
-/// Goes with its last owner.
+/// A small file system, which is unmounted when this is dropped.
 pub(crate) struct SmallDisk {
     at: tempfile::TempDir,
     /// What fills most of it until it grows; on the RAM file system nothing does.
@@ -66,12 +66,12 @@ impl SmallDisk {
         self.at.path()
     }
 
-    /// Mounts it anew: `ro` or `rw`.
+    /// Remounts the file system with an option such as `ro` or `size=50m`.
     pub(crate) fn remount(&self, how: &str) -> bool {
         run("mount", &["-o", &format!("remount,{how}")], &[self.path()])
     }
 
-    /// Makes room.
+    /// Adds free space to the file system.
     pub(crate) fn grow(&self) {
         match &self.ballast {
             Some(ballast) => std::fs::remove_file(ballast).expect("removed"),

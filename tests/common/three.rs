@@ -20,7 +20,7 @@ pub(crate) fn told_endpoint(node: u64) -> String {
     format!("https://node-{node}.example:50051")
 }
 
-/// What node `id` is started with.
+/// The cluster settings of node `id`.
 pub(crate) fn cluster(places: &Places, id: NodeId) -> Cluster {
     places.cluster(id).client_endpoint(told_endpoint(id))
 }
@@ -36,7 +36,7 @@ impl Three {
         Self::start_with(RaftConfig::default()).await
     }
 
-    /// With the times of `config`.
+    /// Starts the nodes with the timeouts of `config`.
     pub(crate) async fn start_with(config: RaftConfig) -> Self {
         let places = Places::new(3);
         let mut nodes = Vec::new();

@@ -300,8 +300,7 @@ async fn fill_large(one: &One) -> u64 {
     made.expect("made").into_inner().size_bytes
 }
 
-/// Each that is being sent holds a file open and chunks in memory: the ninth waits until one is through, and
-/// is told so.
+/// Each download holds an open file and chunks in memory, so only eight run at a time.
 #[tokio::test]
 async fn the_ninth_concurrent_download_is_refused() {
     let one = One::start().await;
@@ -338,8 +337,7 @@ async fn the_ninth_concurrent_download_is_refused() {
     one.stop().await;
 }
 
-/// Index and digest were of one state and the counts of a later one. While nothing but sidecars is
-/// registered, there are as many as entries since.
+/// The index, the digest and the counts belong to one state. Every entry here registers one sidecar.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn state_metadata_is_consistent_under_concurrent_writes() {
     const WRITERS: usize = 32;
@@ -457,7 +455,7 @@ async fn backup_refusals_have_reason_advice_and_certainty() {
     one.stop().await;
 }
 
-/// Without its directory a node answered every call with "no such backup", also one that creates a backup.
+/// A missing directory is reported as such, and not as a missing backup.
 #[tokio::test]
 async fn every_call_reports_an_unusable_backup_directory() {
     let one = One::start().await;
@@ -527,8 +525,7 @@ async fn a_failed_backup_on_a_full_or_read_only_disk_leaves_no_file() {
     one.stop().await;
 }
 
-/// The stream was ended without an error, which most clients take for the end of the file: a part looked like
-/// a whole backup.
+/// Clients take a stream that ends without an error for a complete file.
 #[tokio::test]
 async fn an_unread_download_is_ended_with_an_error() {
     let one = One::start_with(|options| {

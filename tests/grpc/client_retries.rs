@@ -353,7 +353,7 @@ async fn each_command_of_a_batch_remembers_its_own_unknown_outcomes() {
     }
 }
 
-/// A command was reported as not applied after a call that had been cancelled, or had returned its response.
+/// A command is not reported as unapplied if an earlier call was cancelled or has returned its response.
 #[tokio::test(start_paused = true)]
 async fn a_command_that_is_sent_again_remembers_its_earlier_calls() {
     let (mut node, _client, session) = Player::start("ProposeStream").await;

@@ -156,7 +156,7 @@ async fn the_pauses_of_a_watch_begin_short_in_every_outage() {
     }
 }
 
-/// Watchers took their nodes from one count, and one of them failed without having asked every node.
+/// Each watcher goes through the nodes by itself, and fails only after it has asked all of them.
 #[tokio::test(start_paused = true)]
 async fn a_watcher_asks_every_node_whatever_other_watchers_do() {
     let mut nodes = Scripted::start(2);
@@ -172,7 +172,7 @@ async fn a_watcher_asks_every_node_whatever_other_watchers_do() {
     assert_ne!(nodes.call("Watch").await.node, asked);
 }
 
-/// Each cancelled call began the pause, the connection and the wait for a silent node anew.
+/// A cancelled call does not restart the pause, the connection attempt or the wait for a silent node.
 #[tokio::test(start_paused = true)]
 async fn a_watcher_whose_calls_are_cancelled_still_reconnects() {
     let mut nodes = Scripted::start(1);

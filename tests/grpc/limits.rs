@@ -602,7 +602,7 @@ async fn is_closed(mut stream: TcpStream) -> bool {
     read.await.is_ok()
 }
 
-/// A client that never sent the HTTP/2 preface kept its slot for ever.
+/// Even a client that never sends the HTTP/2 preface must give up its slot.
 #[tokio::test]
 async fn a_client_that_falls_silent_at_any_step_is_disconnected() {
     let one = One::start().await;
@@ -675,7 +675,7 @@ enum End {
     ConnectionLost,
 }
 
-/// Each time what it held is free again while the edge serves on.
+/// The budget is free again while the edge still serves.
 #[tokio::test]
 async fn every_way_to_end_a_call_frees_its_budget() {
     let one = One::start().await;

@@ -199,8 +199,8 @@ async fn commands_appended_before_the_majority_is_lost_have_an_unknown_outcome()
     leader.shutdown().await;
 }
 
-/// Proposals and `TransferLeadership` were answered after the call's deadline: the client's own timer ended
-/// the call first, and the outcome was lost.
+/// Proposals and `TransferLeadership` are answered before the client's own timer ends the call, so that it learns the
+/// outcome.
 #[tokio::test]
 async fn proposals_during_a_transfer_end_at_their_deadline_as_not_appended() {
     let _turn = common::waiting_turn();

@@ -257,7 +257,7 @@ async fn a_closed_node_refuses_every_call_that_needs_the_driver() {
     one.edge.shutdown().await;
 }
 
-/// Changes of members, transfers and snapshots were refused as if the node were shutting down.
+/// Changes of members, transfers and snapshots are refused with the failure as the reason, and not with a shutdown.
 #[tokio::test]
 async fn a_node_with_a_stopped_state_machine_refuses_every_call_that_needs_it() {
     let (certs, dir) = (certificates(), common::bed::folder());

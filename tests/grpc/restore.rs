@@ -388,8 +388,8 @@ async fn late<M: Default>(mut call: impl AsyncFnMut(tonic::Request<M>) -> Result
     panic!("no answer in time");
 }
 
-/// The calls would take over ten seconds. A cancelled one gave back its place before its work had ended, and
-/// more states than allowed were in memory.
+/// The calls would take over ten seconds. A cancelled one keeps its slot until its work has ended, which limits the
+/// states in memory.
 #[tokio::test]
 async fn cancelled_and_late_backups_leave_no_file_and_free_their_slot() {
     if !in_own_process() {
@@ -493,7 +493,7 @@ async fn waiting(
     (node, edge, BackupClient::new(channel))
 }
 
-/// The second restore removed the directory that the first was still writing.
+/// The second restore leaves alone the directory that the first is writing.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_concurrent_restore_is_refused_without_effect_on_the_first() {
     let old = One::start().await;
@@ -589,7 +589,7 @@ async fn a_cancelled_or_late_restore_leaves_the_node_uninitialized() {
     old.stop().await;
 }
 
-/// The half-made directory that a crash left made every later restore fail, also after a restart.
+/// An incomplete directory from before a crash does not prevent a later restore.
 #[tokio::test]
 async fn a_restore_interrupted_by_a_crash_is_discarded_at_the_next_start() {
     let (certs, dir) = (certificates(), tempfile::tempdir().expect("directory"));
@@ -730,8 +730,7 @@ async fn an_operator_can_trigger_a_snapshot() {
     one.stop().await;
 }
 
-/// The digest of `GetStateMetadata` covered the clients' sessions too, and differed from a backup's while one
-/// was open.
+/// The digest of `GetStateMetadata` equals that of a backup, even while a session is open.
 #[tokio::test]
 async fn sessions_do_not_change_the_content_of_a_backup() {
     let one = One::start().await;

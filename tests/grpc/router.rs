@@ -192,7 +192,7 @@ async fn state_and_summary_each_reflect_one_index() {
     one.stop().await;
 }
 
-/// Just after a command was answered, the status could show a commit index below the applied one.
+/// The commit index is never below the applied one, even just after a command was answered.
 #[tokio::test]
 async fn status_reports_the_leader_and_all_indexes() {
     let one = One::start().await;

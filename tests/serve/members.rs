@@ -393,8 +393,8 @@ async fn a_fourth_node_joins_automatically_where_allowed() {
     operator.wait_for_voters(&[1, 2, 3, 4]);
 }
 
-/// All three logs hold a command that no node can read, as after a faulty release. Every process ended at it,
-/// and none was left to vote for skipping it.
+/// All three logs hold a command that no node can read, as after a faulty release. The processes keep running, so that
+/// they can agree to skip it.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn an_entry_that_no_node_can_apply_is_skipped_on_request() {
     let _turn = common::waiting_turn();

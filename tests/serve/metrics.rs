@@ -326,8 +326,8 @@ impl Hanging {
     }
 }
 
-/// All at once, since it takes ten seconds until a driver is given up. With a hanging state machine, neither
-/// `/metrics` nor SIGTERM was answered.
+/// The cases run together, since a driver counts as hanging only after ten seconds. A node whose state machine hangs
+/// still answers `/metrics` and SIGTERM.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_hanging_disk_or_state_machine_makes_a_node_unready_and_a_hanging_driver_not_live() {
     let _turn = common::waiting_turn();
