@@ -6,6 +6,7 @@ use std::os::unix::fs::{DirBuilderExt, PermissionsExt};
 use std::path::Path;
 
 use crate::state_machine::{DiskStateMachine, OnDisk, StoreError};
+use crate::wal::{DirReader, OpenError};
 
 /// The directory of a store. It lies within the data directory, because a store is of no use without its log.
 const STORE: &str = "store";
@@ -40,6 +41,11 @@ where
     F: Fn(&Path) -> Result<D, StoreError> + Send + Sync,
 {
     fn of_node(&self, data_dir: &Path) -> io::Result<OnDisk<D>> {
+        // The log is locked only later, and a store may have no lock of its own.
+        let locked = DirReader::open(data_dir).and_then(|dir| dir.lock().map(drop));
+        if let Err(error @ OpenError::Locked { .. }) = locked {
+            return Err(io::Error::other(error.to_string()));
+        }
         let dir = data_dir.join(STORE);
         let open = || {
             DirBuilder::new().recursive(true).mode(0o700).create(&dir)?;

@@ -44,6 +44,11 @@ async fn the_handle_gives_the_new_node_after_a_restore() {
     new.add_settings(1, &backups);
     let server = host(&old).start().await.expect("started");
     assert!(put(&server, "a").await);
+    // A second server is refused before it touches the store.
+    let other = Site::new(1);
+    other.reset(1, "\"data-1\"", &format!("{:?}", old.path("data-1")));
+    let refused = host(&other).start().await.expect_err("it is in use");
+    assert!(!refused.to_string().contains("open the store"), "{refused}");
     operate(&old, "backup create nightly").await;
     server.stop().await.expect("stopped");
 
