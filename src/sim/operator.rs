@@ -96,7 +96,9 @@ impl<W: Workload> World<W> {
             replica.is_some_and(|who| current.members().any(|one| one.replica == who))
         };
         let mut beyond = self.hosts.iter().filter(|host| host.configured > committed);
-        !current.outgoing.is_empty() || beyond.any(belongs)
+        let mut processes = self.hosts.iter().filter_map(|host| host.process.as_deref());
+        let is_held = processes.any(|process| process.driver.holds_change());
+        !current.outgoing.is_empty() || is_held || beyond.any(belongs)
     }
 
     /// A change that adds a node.
