@@ -64,7 +64,7 @@ impl<S: StateMachine> ServerBuilder<S> {
     /// enum Cli {
     ///     Report,
     ///     #[command(external_subcommand)]
-    ///     Node(Vec<std::ffi::OsString>),
+    ///     Node(Vec<String>),
     /// }
     ///
     /// match <Cli as clap::Parser>::parse() {
