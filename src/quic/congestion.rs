@@ -4,8 +4,9 @@
 //! twentieth of what replication needs. A full queue also shows in the round trip or, if it is very short, in the
 //! rate of loss. The filter hides a loss from Cubic when neither sign is there.
 //!
-//! Delay also varies by itself, so some stray losses pass for congestion. The next loss tells: a real queue drains
-//! after a reduction, and has to fill again before it drops another packet. A loss without that undoes the reduction.
+//! Delay also varies by itself, so some stray losses pass for congestion. A real queue drains after a reduction, and
+//! has to fill again before it drops another packet. So reductions are undone if one does not shorten the round trip,
+//! or if a loss comes without a new queue. Once nearly every one shortens it, the queue is real, and they stay.
 
 mod delay;
 
@@ -31,6 +32,14 @@ const BATCH_BYTES: u64 = 64 << 10;
 const BATCH_TIME: Duration = Duration::from_millis(1);
 /// No connection can use more, and it would take many round trips to shrink once there is congestion.
 const LARGEST_WINDOW: u64 = 8 << 20;
+/// The round trips in which a reduction has to show its effect.
+const TRIAL_LENGTH: u32 = 2;
+/// It has an effect if the round trip falls by this fraction.
+const LEAST_EFFECT: u32 = 64;
+/// So many reductions with an effect are no chance, even on a busy host.
+const PROOF: u32 = 8;
+/// One without an effect cancels so many of them. It can also miss a real queue, if that is still growing.
+const SETBACK: u32 = 3;
 
 /// How a node adapts its sending rate to the network. Members may differ in this.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Deserialize, Serialize)]
@@ -98,12 +107,18 @@ struct LossTolerant {
     cubic: Box<dyn Controller>,
     /// Cubic as it was before the reductions that may be undone, and the time of the first.
     unreduced: Option<(Arc<dyn Controller>, Instant)>,
+    /// The round trip before the last reduction, until its effect is known.
+    trial: Option<Duration>,
+    /// The reductions that have shortened the round trip, less the setbacks.
+    effective: u32,
     /// When the window was last reduced for a queue, or restored. Earlier packets say nothing about the result.
     changed: Instant,
     delay: Delay,
     losses: Losses,
     /// The bytes of the acknowledgement being processed, and when its newest packet was sent.
     acked: Option<(u64, Instant)>,
+    /// The bytes in flight before the last acknowledgement.
+    flight: u64,
     may_grow: bool,
     mtu: u16,
 }
@@ -113,6 +128,8 @@ impl LossTolerant {
         Self {
             cubic,
             unreduced: None,
+            trial: None,
+            effective: 0,
             changed: now,
             delay: Delay::new(now),
             losses: Losses {
@@ -121,6 +138,7 @@ impl LossTolerant {
                 batch_lost: 0,
             },
             acked: None,
+            flight: 0,
             may_grow: true,
             mtu,
         }
@@ -128,19 +146,42 @@ impl LossTolerant {
 
     /// Judges a loss that is rare enough to be stray. It is isolated if earlier ones have been made up for.
     fn on_rare_loss(&mut self, now: Instant, sent: Instant, lost: u64, isolated: bool) {
-        let window = self.cubic.window();
         self.unreduced
-            .take_if(|(old, since)| old.window() <= window || now - *since > PATH_MEMORY);
+            .take_if(|(_, since)| now - *since > PATH_MEMORY);
         if self.delay.queue_stands() {
             self.unreduced
                 .get_or_insert_with(|| (self.cubic.clone_box().into(), now));
             self.cubic.on_congestion_event(now, sent, false, lost);
             self.delay.reduced(now);
             self.changed = now;
-        } else if isolated
-            && self.delay.queue_is_empty()
-            && let Some((old, _)) = self.unreduced.take()
-        {
+            // A window that is not used up holds nothing back, so there is no effect to wait for.
+            match self.flight >= self.cubic.window() {
+                true => self.trial = Some(self.delay.drained()),
+                false => self.effective = 0,
+            }
+        } else if isolated && self.delay.queue_is_empty() {
+            self.undo(now);
+        }
+    }
+
+    /// Judges the last reduction, once a packet that was sent long enough after it has arrived.
+    fn follow_trial(&mut self, now: Instant, sent: Instant) {
+        let ended = |before: &mut Duration| sent > self.changed + *before * TRIAL_LENGTH;
+        let Some(before) = self.trial.take_if(ended) else {
+            return;
+        };
+        if self.delay.drained() > before - before / LEAST_EFFECT {
+            self.effective = self.effective.saturating_sub(SETBACK);
+            return self.undo(now);
+        }
+        self.effective = PROOF.min(self.effective + 1);
+        if self.effective == PROOF {
+            self.unreduced = None;
+        }
+    }
+
+    fn undo(&mut self, now: Instant) {
+        if let Some((old, _)) = self.unreduced.take() {
             self.cubic = old.clone_box();
             self.cubic.on_mtu_update(self.mtu);
             self.changed = now;
@@ -167,9 +208,11 @@ impl Controller for LossTolerant {
             return;
         };
         self.losses.debt = self.losses.debt.saturating_sub(bytes);
+        self.flight = in_flight + bytes;
+        self.follow_trial(now, sent);
         let window = self.cubic.window();
         // The window also sets the pace, so it limits a sender whose timers are late long before it is full.
-        let flight = Some(in_flight + bytes).filter(|it| !app_limited && *it >= window / 4);
+        let flight = Some(self.flight).filter(|it| !app_limited && *it >= window / 4);
         self.may_grow = self.delay.acked(now, sent, window, flight) && window < LARGEST_WINDOW;
     }
 
@@ -177,9 +220,9 @@ impl Controller for LossTolerant {
         let isolated = self.losses.debt == 0;
         // Without lost bytes, a router has reported congestion by ECN.
         if self.losses.add(sent, lost, self.mtu.into()) || persistent || lost == 0 {
-            self.unreduced = None;
+            (self.unreduced, self.trial) = (None, None);
             self.cubic.on_congestion_event(now, sent, persistent, lost);
-        } else if sent > self.changed {
+        } else if sent > self.changed && self.trial.is_none() {
             self.on_rare_loss(now, sent, lost, isolated);
         }
     }
@@ -246,6 +289,10 @@ mod tests {
             let sent = self.1 - Duration::from_millis(30);
             self.0
                 .on_congestion_event(self.1, sent, false, packets * PACKET);
+            self.left()
+        }
+
+        fn left(&self) -> u64 {
             (self.0.cubic.window() * 100).div_ceil(WINDOW)
         }
     }
@@ -285,6 +332,29 @@ mod tests {
             assert_eq!(path.deliver(200, 35).lose(lost), 70);
             assert_eq!(path.deliver(packets, ms).lose(1), left);
         }
+    }
+
+    #[test]
+    fn a_reduction_is_undone_unless_it_shortens_the_round_trip() {
+        for (ms, left) in [(35, 100), (40, 100), (34, 70)] {
+            let mut path = Path::of_30_ms(WINDOW);
+            assert_eq!(path.deliver(200, 35).lose(1), 70);
+            assert_eq!(path.deliver(90, ms).left(), 70, "too early to tell");
+            assert_eq!(path.deliver(30, ms).left(), left);
+        }
+    }
+
+    #[test]
+    fn reductions_stay_once_nearly_every_one_shortens_the_round_trip() {
+        let mut path = Path::of_30_ms(WINDOW);
+        let mut left_after = |ms| {
+            assert_eq!(path.deliver(200, 30).deliver(200, 35).lose(1), 70);
+            path.deliver(200, ms).lose(1)
+        };
+        assert!((1..PROOF).all(|_| left_after(30) == 100));
+        assert_eq!(left_after(35), 100);
+        assert!((0..SETBACK).all(|_| left_after(30) == 100));
+        assert_eq!(left_after(30), 70);
     }
 
     #[test]

@@ -99,7 +99,13 @@ fn round_trip(ms: u64) -> Link {
 
 #[tokio::test(start_paused = true)]
 async fn the_rate_lasts_on_a_lossy_link_whose_delay_wanders() {
-    let links = [(30, 10, 3000), (2, 4, 5000), (10, 4, 1000), (100, 20, 1000)];
+    let links = [
+        (30, 10, 3000),
+        (2, 4, 5000),
+        (10, 4, 1000),
+        (100, 20, 1000),
+        (30, 20, 100),
+    ];
     for &(ms, wander, lost_ppm) in &links[..by_tier(1, links.len())] {
         let (net, ends) = ends(round_trip(ms));
         let (_, [mut appends, _replies]) = dial(&ends, LinkClass::Data).await;
@@ -200,6 +206,33 @@ async fn a_bottleneck_is_filled_with_little_loss_and_no_long_queue() {
         assert!(lost * 1452 < 4 * MIB / 50, "{queue:?}: {lost} lost");
         assert!(connection.rtt() < 7 * ROUND_TRIP, "{:?}", connection.rtt());
     }
+}
+
+#[tokio::test(start_paused = true)]
+async fn stray_loss_at_a_bottleneck_leaves_no_standing_queue() {
+    let (_, ends) = ends(Link {
+        rate: 2 * MIB as u64,
+        queue: Duration::from_millis(120),
+        lost_ppm: 4000,
+        ..distant()
+    });
+    let (connection, [mut appends, _replies]) = dial(&ends, LinkClass::Data).await;
+    // Half a minute, in which reductions show that the queue is real.
+    appends.carry(60 * MIB).await;
+    let (mebibytes, mut took, mut round_trips) = (by_tier(8, 240), Duration::ZERO, Vec::new());
+    for _ in 0..mebibytes {
+        took += appends.carry(MIB).await;
+        round_trips.push(connection.rtt());
+    }
+    round_trips.sort();
+    assert!(
+        round_trips[mebibytes / 2] < ROUND_TRIP * 4 / 3,
+        "{round_trips:?}"
+    );
+    assert!(
+        took.as_secs_f64() < mebibytes as f64 / 2.0 / 0.7,
+        "{took:?}"
+    );
 }
 
 #[tokio::test(start_paused = true)]

@@ -169,6 +169,11 @@ impl Delay {
         self.drained = Least::new(now, self.standing.get());
     }
 
+    /// The least round trip since the last reduction.
+    pub(super) fn drained(&self) -> Duration {
+        self.drained.get()
+    }
+
     pub(super) fn queue_stands(&self) -> bool {
         self.has_risen(self.standing, QUEUE_FRACTION)
     }
