@@ -224,6 +224,8 @@ async fn health_and_reflection_services_answer() {
     for name in [
         "",
         "conveyor.raft.v1.Router",
+        "conveyor.raft.v1.MachineCommands",
+        "conveyor.raft.v1.Upgrade",
         "conveyor.raft.v1.Live",
         "grpc.health.v1.Health",
     ] {

@@ -40,11 +40,13 @@ const NO_LEADER: &str = "no leader is known";
 /// The service name for liveness.
 const LIVE: &str = "conveyor.raft.v1.Live";
 /// The service names for readiness, the same for every state machine.
-const READY: [&str; 4] = [
+const READY: [&str; 6] = [
     "",
     "conveyor.raft.v1.Router",
     "conveyor.raft.v1.Machine",
+    "conveyor.raft.v1.MachineCommands",
     "conveyor.raft.v1.Cluster",
+    "conveyor.raft.v1.Upgrade",
 ];
 /// Some probes ask for the health service itself.
 const ITSELF: &str = "grpc.health.v1.Health";
@@ -582,7 +584,9 @@ mod tests {
         let names = [
             "",
             "conveyor.raft.v1.Router",
+            "conveyor.raft.v1.MachineCommands",
             "conveyor.raft.v1.Cluster",
+            "conveyor.raft.v1.Upgrade",
             BACKUP,
         ];
         let with_backup = Names {
