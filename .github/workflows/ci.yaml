@@ -26,7 +26,7 @@ jobs:
       - name: Install the tools
         run: |
           sudo apt-get update
-          sudo apt-get install --yes --no-install-recommends prometheus python3-venv valgrind
+          sudo apt-get install --yes --no-install-recommends iproute2 prometheus python3-venv valgrind
           version="$(sed -n 's/^rust-version = "\(.*\)"/\1/p' Cargo.toml)"
           rustup toolchain install "$version" --profile minimal --component clippy,rustfmt
           rustup default "$version"

@@ -7,12 +7,19 @@ const VARIABLE: &str = "CONVEYOR_TEST_IN_OWN_PROCESS";
 /// `true` in a process that runs only the calling test. Elsewhere it runs the test in such a process, fails if
 /// that fails, and returns `false`: the caller returns then.
 pub(crate) fn in_own_process() -> bool {
+    in_own_process_under(&[])
+}
+
+/// The same in a process that this command starts, such as one that makes a namespace.
+pub(crate) fn in_own_process_under(command: &[&str]) -> bool {
     if std::env::var_os(VARIABLE).is_some() {
         return true;
     }
     let thread = std::thread::current();
     let test = thread.name().expect("the test runner names its threads");
-    let output = Command::new(std::env::current_exe().expect("this program"))
+    let output = Command::new("env")
+        .args(command)
+        .arg(std::env::current_exe().expect("this program"))
         .args(["--exact", test, "--nocapture"])
         .env(VARIABLE, "1")
         .stdin(Stdio::null())

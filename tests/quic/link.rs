@@ -2,6 +2,7 @@
 
 use std::collections::HashSet;
 use std::net::UdpSocket;
+use std::process::Command;
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
@@ -15,6 +16,8 @@ use conveyor_raft::network::{
 use conveyor_raft::quic::TransportOptions;
 use conveyor_raft::types::{Incarnation, LogId};
 
+use crate::common::needs;
+use crate::common::own_process::in_own_process_under;
 use crate::support;
 use crate::support::logs::logs;
 use crate::support::{Node, WAIT, ack, append, certs, loopback, mesh, options, run_of};
@@ -523,6 +526,36 @@ fn jumbo_batches_are_split() {
         .expect("data link");
     assert!(data.mtu > 60_000, "the loopback MTU is found: {data:?}");
     assert_eq!(data.black_holes, 0, "{data:?}");
+}
+
+/// quinn's probes ignore the route's MTU, so they would grow to what the device takes.
+#[test]
+fn packets_stay_within_the_mtu_of_the_route() {
+    const NARROW: &str = "ip link set lo up && \
+        ip route replace local 127.0.0.1 dev lo table local mtu 4000 && exec \"$@\"";
+    let namespace = ["unshare", "-rn", "sh", "-c", NARROW, "sh"];
+    let possible = Command::new("env").args(namespace).arg("true").output();
+    let possible = possible.is_ok_and(|output| output.status.success());
+    if !needs("a network namespace and ip", possible) || !in_own_process_under(&namespace) {
+        return;
+    }
+    let certs = certs(&[1, 2]);
+    // A node on a loopback address would not ask for the route.
+    let [mut one, mut two] = [1, 2].map(|id| {
+        Node::with(TransportOptions {
+            listen: ([0, 0, 0, 0], 0).into(),
+            ..options(&certs, id)
+        })
+    });
+    two.address.set_ip(loopback().ip());
+    one.transport.set_peers(&[two.peer()]);
+    let portable = option_env!("CONVEYOR_PORTABLE").is_some();
+    let bound = if portable { 1452 } else { 4000 - 48 };
+    // quinn's search ends within 20 bytes of the bound.
+    support::until("packets as large as the route allows", || {
+        let mut links = one.transport.stats().into_iter();
+        links.any(|it| it.class == LinkClass::Data && (bound - 20..=bound).contains(&it.mtu))
+    });
 }
 
 #[test]
