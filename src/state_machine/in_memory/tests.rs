@@ -197,6 +197,50 @@ fn a_snapshot_is_written_and_restored_whole_or_not_at_all() {
     }
 }
 
+/// Remembers the term in a field that it does not store.
+#[derive(Clone, Default, Serialize, Deserialize)]
+struct Forgetful {
+    #[serde(skip)]
+    term: u64,
+}
+
+impl SerdeStateMachine for Forgetful {
+    type Command = ();
+    type Response = ();
+
+    fn apply(&mut self, _: &ApplyContext, (): ()) {}
+
+    fn begin_term(&mut self, context: &ApplyContext, _: &mut Changes) {
+        self.term = context.term;
+    }
+
+    fn digest(&self) -> u128 {
+        self.term.into()
+    }
+}
+
+#[test]
+fn the_state_learns_of_a_new_term() {
+    let mut machine = InMemory::<Forgetful>::default();
+    machine.begin_term(&ApplyContext {
+        index: 3,
+        term: 2,
+        time_us: 0,
+    });
+    assert_eq!(machine.view().term, 2);
+}
+
+/// A node that restored such a snapshot would differ from the others, and stop.
+#[test]
+fn a_snapshot_does_not_read_back_if_its_digest_changes() {
+    for (term, reads_back) in [(0, true), (1, false)] {
+        let (frozen, mut bytes) = (InMemory::new(Forgetful { term }).freeze(), Vec::new());
+        let state = frozen.as_serde_state().expect("a serde state");
+        frozen.write(&mut bytes).expect("written");
+        assert_eq!(state.read_back(&mut &*bytes).is_ok(), reads_back);
+    }
+}
+
 #[test]
 fn copies_get_one_warning_if_they_are_slow_and_take_much_of_the_time() {
     let warnings = |count, every_us, took_us| {
