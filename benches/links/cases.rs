@@ -10,12 +10,17 @@ pub(crate) struct Case {
     pub(crate) clients: usize,
     /// Bytes of a command.
     pub(crate) bytes: usize,
+    pub(crate) nodes: u8,
 }
 
-pub(crate) const CASES: [Case; 6] = [
+pub(crate) const CASES: [Case; 7] = [
     case(1, 0, 1024, 128),
     case(1, 0, 1024, 1 << 10),
     case(1, 0, 256, 16 << 10),
+    Case {
+        nodes: 5,
+        ..case(1, 0, 1024, 1 << 10)
+    },
     DISTANT,
     case(30, 100, 1024, 1 << 10),
     case(30, 1000, 1024, 1 << 10),
@@ -30,6 +35,7 @@ pub(crate) const fn case(round_trip_ms: u64, lost_ppm: u64, clients: usize, byte
         lost_ppm,
         clients,
         bytes,
+        nodes: 3,
     }
 }
 
@@ -40,6 +46,10 @@ impl fmt::Display for Case {
             f,
             "{ms} ms, {lost} % lost, {} x {} B",
             self.clients, self.bytes
-        )
+        )?;
+        match self.nodes {
+            3 => Ok(()),
+            nodes => write!(f, ", {nodes} nodes"),
+        }
     }
 }

@@ -1,4 +1,4 @@
-//! Three counting nodes on any network.
+//! Counting nodes on any network.
 
 use std::net::SocketAddr;
 use std::path::Path;
@@ -6,15 +6,15 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 
-use bytes::Bytes;
 use conveyor_raft::network::{EventSink, LinkClass};
 use conveyor_raft::quic::certs::{self, GeneratedCerts};
 use conveyor_raft::quic::{PeerTransportStats, RaftTransport, TransportError, TransportOptions};
 use conveyor_raft::snapshot::SnapshotOptions;
-use conveyor_raft::{Cluster, NodeId, ProposeOptions, RaftConfig, RaftNode};
+use conveyor_raft::{Cluster, NodeId, PeerCompression, ProposeOptions, RaftConfig, RaftNode};
 use tempfile::TempDir;
 
 use crate::clients::Propose;
+use crate::commands::Commands;
 use crate::counter::Counter;
 
 const TIMEOUT: Duration = Duration::from_secs(60);
@@ -23,20 +23,21 @@ type Bound = Result<RaftTransport, TransportError>;
 
 /// What the nodes are started with.
 pub(crate) struct Setup {
-    addresses: [SocketAddr; 3],
+    addresses: Vec<SocketAddr>,
     bind: Arc<dyn Fn(TransportOptions, EventSink) -> Bound + Send + Sync>,
     pub(crate) timing: RaftConfig,
+    pub(crate) compression: PeerCompression,
     snapshots: SnapshotOptions,
     padding: u64,
 }
 
 impl Setup {
     pub(crate) fn new(
-        addresses: [SocketAddr; 3],
+        addresses: impl IntoIterator<Item = SocketAddr>,
         bind: impl Fn(TransportOptions, EventSink) -> Bound + Send + Sync + 'static,
     ) -> Self {
         Self {
-            addresses,
+            addresses: addresses.into_iter().collect(),
             bind: Arc::new(bind),
             // A shared machine may hold a process up for longer than the default timeouts.
             timing: RaftConfig {
@@ -45,6 +46,7 @@ impl Setup {
                 election_timeout_max_ms: 2000,
                 heartbeat_interval_ms: 100,
             },
+            compression: PeerCompression::None,
             snapshots: SnapshotOptions::default(),
             padding: 0,
         }
@@ -69,14 +71,15 @@ pub(crate) struct Nodes {
 
 impl Nodes {
     pub(crate) async fn start(folder: &Path, setup: Setup) -> Self {
+        let ids: Vec<NodeId> = (1..).take(setup.addresses.len()).collect();
         let mut this = Self {
             nodes: Vec::new(),
             setup,
-            certificates: certs::generate("bench", &[1, 2, 3], &[]).expect("certificates"),
+            certificates: certs::generate("bench", &ids, &[]).expect("certificates"),
             answered: Arc::default(),
             folder: tempfile::tempdir_in(folder).expect("a folder"),
         };
-        for id in 1..=3 {
+        for id in ids {
             this.nodes.push(this.start_node(id).await);
         }
         for node in &this.nodes {
@@ -87,10 +90,11 @@ impl Nodes {
 
     async fn start_node(&self, id: NodeId) -> RaftNode<Counter> {
         let setup = &self.setup;
-        let members = (1..).zip(setup.addresses.map(|it| it.to_string()));
+        let members = (1..).zip(setup.addresses.iter().map(ToString::to_string));
         let credentials = self.certificates.credentials(id).expect("credentials");
         let data = self.folder.path().join(format!("node-{id}"));
-        let cluster = Cluster::new(data, credentials, setup.addresses[id as usize - 1], members);
+        let cluster = Cluster::new(data, credentials, setup.addresses[id as usize - 1], members)
+            .compression(setup.compression);
         let config = RaftConfig {
             node_id: id,
             ..setup.timing
@@ -112,7 +116,7 @@ impl Nodes {
     }
 
     pub(crate) fn follower(&self) -> &RaftNode<Counter> {
-        &self.nodes[self.leader().id() as usize % 3]
+        &self.nodes[self.leader().id() as usize % self.nodes.len()]
     }
 
     /// Starts the follower after its shutdown.
@@ -121,18 +125,27 @@ impl Nodes {
         self.nodes[id as usize - 1] = self.start_node(id).await;
     }
 
-    /// Proposes commands of `bytes` at `node`.
-    pub(crate) fn proposer(&self, node: &RaftNode<Counter>, bytes: usize) -> Arc<Proposer> {
+    /// The applied index of the slowest node and of the fastest.
+    #[allow(dead_code, reason = "benches/peers uses it")]
+    pub(crate) fn progress(&self) -> [u64; 2] {
+        let applied = || self.nodes.iter().map(RaftNode::applied_index);
+        [applied().min(), applied().max()].map(Option::unwrap_or_default)
+    }
+
+    pub(crate) fn proposer(&self, node: &RaftNode<Counter>, commands: Commands) -> Arc<Proposer> {
         Arc::new(Proposer {
             node: node.clone(),
-            command: vec![0x5a; bytes].into(),
+            commands,
             answered: Arc::clone(&self.answered),
         })
     }
 
     /// Fills the log until its files are reused, since new pages cost more. Gives up on a link that is too slow.
     pub(crate) async fn warm_up(&self) {
-        let (leader, begun) = (self.proposer(self.leader(), 16 << 10), Instant::now());
+        let (leader, begun) = (
+            self.proposer(self.leader(), Commands::of(16 << 10)),
+            Instant::now(),
+        );
         while self.leader().applied_index() < 20_000 && begun.elapsed().as_secs() < 6 {
             crate::clients::run(&leader, 256, [Duration::from_millis(250); 2]).await;
         }
@@ -143,7 +156,7 @@ impl Nodes {
     pub(crate) async fn send_snapshot(&mut self) -> Duration {
         let leader = self.leader().clone();
         self.follower().shutdown().await;
-        self.proposer(&leader, 1).propose().await;
+        self.proposer(&leader, Commands::of(128)).propose().await;
         let taken = leader.take_snapshot(TIMEOUT).await.expect("a snapshot");
         until(|| leader.status().log_start >= taken).await;
         let is_bulk = |link: &PeerTransportStats| link.class == LinkClass::Bulk;
@@ -180,7 +193,7 @@ pub(crate) async fn until(done: impl Fn() -> bool) -> Duration {
 
 pub(crate) struct Proposer {
     node: RaftNode<Counter>,
-    command: Bytes,
+    commands: Commands,
     answered: Arc<AtomicU64>,
 }
 
@@ -190,7 +203,7 @@ impl Propose for Proposer {
             deadline: Some(TIMEOUT),
             forward: true,
         };
-        let answer = self.node.propose_with(self.command.clone(), options).await;
+        let answer = self.node.propose_with(self.commands.next(), options).await;
         answer.expect("the leader keeps leading and takes every command");
         self.answered.fetch_add(1, Ordering::Relaxed);
     }

@@ -7,6 +7,7 @@
 mod cases;
 mod clients;
 mod cluster;
+mod commands;
 mod counter;
 #[path = "../common/medium.rs"]
 mod medium;
@@ -28,6 +29,7 @@ use std::time::Duration;
 
 use cases::{CASES, Case, DISTANT};
 use cluster::{Nodes, Setup};
+use commands::Commands;
 use conveyor_raft::RaftTransport;
 use criterion::{Criterion, SamplingMode, Throughput, criterion_group, criterion_main};
 use memnet::{Link, MemNet};
@@ -48,7 +50,7 @@ fn setup(case: Case) -> Setup {
         ..Link::default()
     };
     let net = MemNet::new(1, link);
-    let addresses = [1, 2, 3].map(|id| SocketAddr::from(([198, 18, 0, id], 7000)));
+    let addresses = (1..=case.nodes).map(|id| SocketAddr::from(([198, 18, 0, id], 7000)));
     Setup::new(addresses, move |options, sink| {
         let socket = net.socket(options.listen);
         RaftTransport::bind_over(options, sink, socket)
@@ -94,7 +96,8 @@ fn commits(criterion: &mut Criterion) {
                 _ => nodes.follower(),
             };
             let clients = if short() { 4 } else { case.clients };
-            let answers = clients::run(&nodes.proposer(node, case.bytes), clients, TURN).await;
+            let proposer = nodes.proposer(node, Commands::of(case.bytes));
+            let answers = clients::run(&proposer, clients, TURN).await;
             TURN[1] / answers.len().max(1) as u32
         };
         bench(

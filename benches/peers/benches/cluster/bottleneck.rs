@@ -5,13 +5,16 @@ use std::net::{Shutdown, TcpListener, TcpStream};
 use std::path::Path;
 use std::time::Duration;
 
-use conveyor_raft::{CongestionControl, RaftConfig};
+use bytes::Bytes;
+use conveyor_raft::router::json::parse_line;
+use conveyor_raft::{PeerCompression, RaftConfig, RouterStateMachine, StateMachine};
 use tokio::time::sleep;
 
-use crate::cases::DISTANT;
+use crate::cases::{DISTANT, case};
 use crate::clients;
 use crate::cluster::Nodes;
-use crate::forwarder::{Bottleneck, Link};
+use crate::commands::{Commands, DAY};
+use crate::forwarder::{Bottleneck, JUMBO_MTU, Link};
 use crate::network::Network;
 
 const BITS_PER_SECOND: u64 = 100_000_000;
@@ -59,14 +62,14 @@ async fn shares(network: &Network, from: usize, to: usize) -> (f64, f64) {
 }
 
 async fn ours(folder: &Path, link: Link, beside_cubic: bool) -> String {
-    let network = Network::new(link);
-    let mut setup = network.setup(CongestionControl::default());
+    let network = Network::new(3, link);
+    let mut setup = network.setup();
     setup.timing = RaftConfig::default();
     let nodes = Nodes::start(folder, setup).await;
     let (leader, term) = (nodes.leader(), nodes.leader().current_term());
     let [from, to] = [leader, nodes.follower()].map(|node| node.id() as usize - 1);
     let flow = beside_cubic.then(|| Flow::start(&network, from, to, "cubic").expect("a flow"));
-    let proposer = nodes.proposer(leader, DISTANT.bytes);
+    let proposer = nodes.proposer(leader, Commands::of(DISTANT.bytes));
     let load = clients::run(&proposer, DISTANT.clients, [LEAD, SPAN]);
     let (answers, (own, cubic)) = tokio::join!(load, shares(&network, from, to));
     drop(flow);
@@ -80,29 +83,58 @@ async fn ours(folder: &Path, link: Link, beside_cubic: bool) -> String {
 }
 
 async fn bbr(link: Link) -> String {
-    let network = Network::new(link);
+    let network = Network::new(3, link);
     let start = |(to, congestion)| Flow::start(&network, 0, to, congestion).expect("a flow");
     let _flows = [(1, "cubic"), (2, "bbr")].map(start);
     let ((_, cubic), (_, bbr)) = tokio::join!(shares(&network, 0, 1), shares(&network, 0, 2));
     format!("TCP BBR {bbr:.1} %, TCP Cubic {cubic:.1} %")
 }
 
+fn with_queue(ms: usize) -> Bottleneck {
+    Bottleneck {
+        bits_per_second: BITS_PER_SECOND,
+        queue: Duration::from_millis(ms as u64),
+    }
+}
+
+/// The commands of the example day, as the router encodes them for its log.
+fn router_commands() -> Commands {
+    let encode = |line| {
+        let (line, mut encoded) = (parse_line(line).ok()??, Vec::new());
+        RouterStateMachine::encode(&line.command, &mut encoded).ok()?;
+        Some(Bytes::from(encoded))
+    };
+    let lines = str::from_utf8(DAY).expect("text").lines();
+    lines.filter_map(encode).collect()
+}
+
+/// The router's commits through a short link of that rate, without compression and with it.
+pub(crate) async fn compression(folder: &Path) {
+    let case = case(1, 0, 1024, 0);
+    for compression in [PeerCompression::None, PeerCompression::Lz4] {
+        let link = Link::of(case).behind(with_queue(QUEUES_MS[1]));
+        let mut setup = Network::new(case.nodes, link).setup();
+        setup.compression = compression;
+        let nodes = Nodes::start(folder, setup).await;
+        let (proposer, span) = (nodes.proposer(nodes.leader(), router_commands()), SPAN / 6);
+        let answers = clients::run(&proposer, case.clients, [LEAD, span]).await;
+        let rate = answers.len() as f64 / span.as_secs_f64();
+        println!("compression {compression:?}: {rate:.0} commits/s");
+        nodes.finish().await;
+    }
+}
+
 /// Measures with queues of so many milliseconds, or with a short and a long one.
-pub(crate) async fn measure(folder: &Path, queues: &[usize], mtu: u16) {
+pub(crate) async fn measure(folder: &Path, queues: &[usize], jumbo: bool) {
     for &ms in if queues.is_empty() {
         &QUEUES_MS
     } else {
         queues
     } {
-        let bottleneck = Some(Bottleneck {
-            bits_per_second: BITS_PER_SECOND,
-            queue: Duration::from_millis(ms as u64),
-        });
-        let link = Link {
-            bottleneck,
-            mtu,
-            ..Link::of(DISTANT)
-        };
+        let mut link = Link::of(DISTANT).behind(with_queue(ms));
+        if jumbo {
+            link.mtu = JUMBO_MTU;
+        }
         // Each has a network of its own, and needs a fraction of a core.
         let lines = tokio::join!(
             ours(folder, link, false),

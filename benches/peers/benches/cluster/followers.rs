@@ -3,11 +3,10 @@
 use std::path::Path;
 use std::time::Duration;
 
-use conveyor_raft::CongestionControl;
-
 use crate::cases::{Case, DISTANT};
 use crate::clients;
 use crate::cluster::{Nodes, until};
+use crate::commands::Commands;
 use crate::forwarder::Link;
 use crate::network::Network;
 
@@ -23,10 +22,10 @@ pub(crate) async fn measure(folder: &Path) {
             lost_ppm,
             ..DISTANT
         };
-        let setup = || Network::new(Link::of(case)).setup(CongestionControl::default());
+        let setup = || Network::new(case.nodes, Link::of(case)).setup();
         let mut nodes = Nodes::start(folder, setup()).await;
         nodes.warm_up().await;
-        let follower = nodes.proposer(nodes.follower(), case.bytes);
+        let follower = nodes.proposer(nodes.follower(), Commands::of(case.bytes));
         let answers = clients::run(&follower, case.clients, TURN).await.len();
         let rate = answers as f64 / TURN[1].as_secs_f64();
         println!("{case}: {rate:.0} commits/s through a follower");
@@ -41,7 +40,10 @@ pub(crate) async fn measure(folder: &Path) {
 
 /// Stops a follower for a while, under the load of half of the clients.
 async fn catch_up(nodes: &mut Nodes, case: Case) {
-    let (leader, clients) = (nodes.proposer(nodes.leader(), case.bytes), case.clients / 2);
+    let (leader, clients) = (
+        nodes.proposer(nodes.leader(), Commands::of(case.bytes)),
+        case.clients / 2,
+    );
     nodes.follower().shutdown().await;
     let come_back = async {
         tokio::time::sleep(AWAY).await;

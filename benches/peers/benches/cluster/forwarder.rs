@@ -9,12 +9,12 @@ use std::time::{Duration, Instant};
 
 use rustix::event::{PollFd, PollFlags, Timespec, poll};
 use rustix::time::{ClockId, clock_gettime};
-use tun_rs::SyncDevice;
+use tun_rs::{SyncDevice, VIRTIO_NET_HDR_LEN};
 
 use crate::cases::Case;
 use crate::random::Random;
 
-pub(crate) const MTU: u16 = 1500;
+const MTU: u16 = 1500;
 pub(crate) const JUMBO_MTU: u16 = 9000;
 /// Packets read from a device before the queues are served again.
 const BURST: usize = 16;
@@ -23,12 +23,21 @@ const TCP: u8 = 6;
 /// The shortest sleep behind a bottleneck, which would otherwise cost a wake-up for each packet.
 const TICK: Duration = Duration::from_micros(500);
 
+/// How long a wandering delay stays the same.
+const WANDER_STEP: Duration = Duration::from_millis(500);
+const MOST_HOSTS: usize = 5;
+
 /// What happens to the packets that a host sends.
 #[derive(Clone, Copy)]
 pub(crate) struct Link {
     pub(crate) one_way: Duration,
+    /// The delay wanders between `one_way` and so much more. Packets keep their order.
+    pub(crate) wander: Duration,
     pub(crate) lost_ppm: u64,
     pub(crate) mtu: u16,
+    /// Whether the devices segment and join packets, as network cards do. The forwarder then passes whole batches, so
+    /// a link that drops single packets has no offloads.
+    pub(crate) offloads: bool,
     pub(crate) bottleneck: Option<Bottleneck>,
 }
 
@@ -43,23 +52,40 @@ impl Link {
     pub(crate) fn of(case: Case) -> Self {
         Self {
             one_way: Duration::from_millis(case.round_trip_ms) / 2,
+            wander: Duration::ZERO,
             lost_ppm: case.lost_ppm,
             mtu: MTU,
+            offloads: case.lost_ppm == 0,
             bottleneck: None,
         }
+    }
+
+    pub(crate) fn behind(self, bottleneck: Bottleneck) -> Self {
+        Self {
+            offloads: false,
+            bottleneck: Some(bottleneck),
+            ..self
+        }
+    }
+
+    /// The delay at this time after the forwarder's start, which is the same for every side.
+    fn delay(&self, at: Duration) -> Duration {
+        let step = at.div_duration_f64(WANDER_STEP) as u64;
+        let extra = Random::new(step).below(self.wander.as_micros() as u64 + 1);
+        self.one_way + Duration::from_micros(extra)
     }
 
     /// When a packet arrives, unless it is lost. `previous` is the arrival of the host's last packet in flight.
     fn arrival(
         &self,
         len: usize,
+        earliest: Instant,
         previous: Option<Instant>,
         random: &mut Random,
     ) -> Option<Instant> {
         if random.below(1_000_000) < self.lost_ppm {
             return None;
         }
-        let earliest = Instant::now() + self.one_way;
         let Some(bottleneck) = self.bottleneck else {
             return Some(earliest);
         };
@@ -81,8 +107,8 @@ pub(crate) struct Totals {
     pub(crate) tcp: Traffic,
     pub(crate) udp: Traffic,
     /// Bytes passed, by host.
-    pub(crate) tcp_to: [u64; 3],
-    pub(crate) udp_from: [u64; 3],
+    pub(crate) tcp_to: [u64; MOST_HOSTS],
+    pub(crate) udp_from: [u64; MOST_HOSTS],
     /// It includes the receiving host's IP stack, which runs inside the write to its device.
     pub(crate) processor: Duration,
 }
@@ -141,9 +167,11 @@ fn forward(
         device.set_nonblocking(true)?;
         polled.push(PollFd::new(device, PollFlags::IN));
     }
-    // The packets of each host, with their arrival and receiver. They are due in order.
+    // The packets of each host, with their arrival and receiver. They leave in order.
     let mut queues = vec![VecDeque::<(Instant, usize, Vec<u8>)>::new(); devices.len()];
-    let (mut totals, mut buffer) = (Totals::default(), vec![0; link.mtu.into()]);
+    let (mut totals, mut buffer) = (Totals::default(), vec![0; VIRTIO_NET_HDR_LEN + (64 << 10)]);
+    let header = if link.offloads { VIRTIO_NET_HDR_LEN } else { 0 };
+    let begun = Instant::now();
     let (mut random, tick) = (
         Random::new(1),
         link.bottleneck.map_or(Duration::ZERO, |_| TICK),
@@ -153,17 +181,19 @@ fn forward(
         let wait = due.map(|due| due.saturating_duration_since(Instant::now()).max(tick));
         let wait = wait.and_then(|wait| Timespec::try_from(wait).ok());
         rustix::io::retry_on_intr(|| poll(&mut polled, wait.as_ref()))?;
+        let delay = link.delay(begun.elapsed());
         for from in (0..devices.len()).filter(|nth| !polled[*nth].revents().is_empty()) {
             for _ in 0..BURST {
                 let packet = match devices[from].1.recv(&mut buffer) {
                     Err(error) if error.kind() == io::ErrorKind::WouldBlock => break,
                     length => &buffer[..length?],
                 };
-                let to = destination(packet);
+                let to = destination(&packet[header..]);
                 if let Some(to) = devices.iter().position(|(ip, _)| Some(*ip) == to) {
                     let previous = queues[from].back().map(|it| it.0);
-                    let arrival = link.arrival(packet.len(), previous, &mut random);
-                    totals.count(packet, from, to, arrival.is_some());
+                    let arrival =
+                        link.arrival(packet.len(), Instant::now() + delay, previous, &mut random);
+                    totals.count(&packet[header..], from, to, arrival.is_some());
                     queues[from].extend(arrival.map(|at| (at, to, packet.to_vec())));
                 }
             }

@@ -7,6 +7,8 @@ mod cases;
 mod clients;
 #[path = "../../../links/cluster.rs"]
 mod cluster;
+#[path = "../../../links/commands.rs"]
+mod commands;
 #[path = "../../../links/counter.rs"]
 mod counter;
 #[path = "../../../common/medium.rs"]
@@ -18,19 +20,21 @@ mod bottleneck;
 mod compare;
 mod followers;
 mod forwarder;
-mod hashicorp;
 mod namespace;
 mod network;
 mod openraft_cluster;
+mod openraft_durable;
+mod openraft_grpc;
+mod openraft_network;
 mod openraft_serve;
 mod openraft_store;
 mod openraft_synced;
 mod openraft_tcp;
 mod plot;
 mod sides;
+mod threads;
 mod tls;
 
-use forwarder::{JUMBO_MTU, MTU};
 use tokio::runtime::Builder;
 
 /// Workers of its servers' runtime in openraft's own minimal benchmark.
@@ -52,16 +56,17 @@ fn main() {
     match args.first().map(String::as_str) {
         Some("network") => clients.block_on(compare::network(&servers, folder, &numbers)),
         Some("jumbo") => clients.block_on(compare::jumbo(&servers, folder)),
-        Some("limit") => clients.block_on(compare::limit(&servers, folder)),
+        Some("compression") => clients.block_on(bottleneck::compression(folder)),
         Some("loopback") => clients.block_on(compare::loopback(&servers, folder)),
         Some("followers") => clients.block_on(followers::measure(folder)),
         Some("bottleneck") => {
             let jumbo = args.iter().any(|it| it == "jumbo");
-            let mtu = if jumbo { JUMBO_MTU } else { MTU };
-            clients.block_on(bottleneck::measure(folder, &numbers, mtu));
+            clients.block_on(bottleneck::measure(folder, &numbers, jumbo));
         }
         _ => {
-            eprintln!("name a part: network, jumbo, limit, bottleneck, followers or loopback");
+            eprintln!(
+                "name a part: network, jumbo, bottleneck, compression, followers or loopback"
+            );
             std::process::exit(2);
         }
     }

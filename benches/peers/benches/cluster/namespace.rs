@@ -10,6 +10,8 @@ use std::sync::Arc;
 use rustix::thread::{LinkNameSpaceType, move_into_link_name_space};
 use tun_rs::{DeviceBuilder, SyncDevice};
 
+use crate::forwarder::Link;
+
 const DEVICE: &str = "bench";
 /// Packets that a device queues: enough that it drops none while the forwarder waits for a core.
 const QUEUE: u32 = 10_000;
@@ -32,7 +34,7 @@ pub(crate) struct Host {
 
 impl Host {
     /// The host with this number, from 1, and the device that its packets pass.
-    pub(crate) fn new(number: u8, mtu: u16) -> io::Result<(Self, SyncDevice)> {
+    pub(crate) fn new(number: u8, link: Link) -> io::Result<(Self, SyncDevice)> {
         let name = format!("conveyor-bench-{}-{number}", std::process::id());
         ip(&["netns", "add", &name])?;
         let namespace = File::open(format!("/run/netns/{name}"));
@@ -44,8 +46,9 @@ impl Host {
             namespace: Arc::new(namespace?),
         };
         let device = host.inside(|| {
-            let device = DeviceBuilder::new().ipv4(host.ip, 24, None).mtu(mtu);
-            device.name(DEVICE).tx_queue_len(QUEUE).build_sync()
+            let device = DeviceBuilder::new().ipv4(host.ip, 24, None).mtu(link.mtu);
+            let device = device.name(DEVICE).tx_queue_len(QUEUE);
+            device.offload(link.offloads).build_sync()
         })?;
         Ok((host, device))
     }

@@ -1,38 +1,39 @@
-//! Three hosts and the forwarder between them.
+//! Hosts and the forwarder between them.
 
-use conveyor_raft::{CongestionControl, RaftTransport};
+use conveyor_raft::RaftTransport;
 
 use crate::cluster::Setup;
 use crate::forwarder::{Forwarder, Link};
 use crate::namespace::Host;
 
 pub(crate) struct Network {
-    pub(crate) hosts: [Host; 3],
+    pub(crate) hosts: Vec<Host>,
     pub(crate) forwarder: Forwarder,
 }
 
 impl Network {
-    pub(crate) fn new(link: Link) -> Self {
+    pub(crate) fn new(nodes: u8, link: Link) -> Self {
         let mut devices = Vec::new();
-        let hosts = [1, 2, 3].map(|number| {
-            let (host, device) = Host::new(number, link.mtu).unwrap_or_else(|error| {
+        let hosts = (1..=nodes).map(|number| {
+            let (host, device) = Host::new(number, link).unwrap_or_else(|error| {
                 eprintln!("cannot make network namespaces; this needs root, `ip` (iproute2) and /dev/net/tun: {error}");
                 std::process::exit(1)
             });
             devices.push((host.ip, device));
             host
         });
+        let hosts = hosts.collect();
         let forwarder = Forwarder::start(devices, link);
         Self { hosts, forwarder }
     }
 
     /// For a node of conveyor-raft on each host.
-    pub(crate) fn setup(&self, congestion: CongestionControl) -> Setup {
+    pub(crate) fn setup(&self) -> Setup {
         let hosts = self.hosts.clone();
-        let addresses = hosts.each_ref().map(|host| host.address(50052));
+        let addresses = self.hosts.iter().map(|host| host.address(50052));
         Setup::new(addresses, move |options, sink| {
             let host = &hosts[options.credentials.node() as usize - 1];
-            host.inside(|| RaftTransport::bind_with(options, congestion, sink))
+            host.inside(|| RaftTransport::bind(options, sink))
         })
     }
 }

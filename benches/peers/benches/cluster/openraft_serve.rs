@@ -1,53 +1,37 @@
-//! The other end of openraft's network over TCP: what a node answers.
+//! The other end of the bench's own transport for openraft: what a node answers.
 
 use std::io;
 
 use futures_util::{StreamExt, stream};
-use openraft::Raft;
-use openraft::alias::SnapshotOf;
 use tokio::net::{TcpListener, TcpStream};
 use tokio::sync::mpsc;
 use tokio_rustls::TlsAcceptor;
 
-use super::openraft_store::{Machine, Types};
-use super::openraft_tcp::{Answer, Ask, ReadHalf, WriteHalf, connection, receive, send};
-
-type Node = Raft<Types, Machine>;
+use crate::openraft_network::{Answer, Ask, Node, answer};
+use crate::openraft_store::Types;
+use crate::openraft_tcp::{ReadHalf, WriteHalf, connection, receive, send};
 
 /// Appends that were read and that the node has not taken yet.
 const WAITING: usize = 64;
 
 /// Answers all connections, for as long as the runtime is there.
-pub(super) async fn serve(listener: TcpListener, node: Node, tls: Option<TlsAcceptor>) {
+pub(super) async fn serve(listener: TcpListener, node: Node, tls: TlsAcceptor) {
     while let Ok((stream, _)) = listener.accept().await {
         // It ends with its connection, which is the other node's to close.
         tokio::spawn(serve_one(node.clone(), stream, tls.clone()));
     }
 }
 
-async fn serve_one(node: Node, stream: TcpStream, tls: Option<TlsAcceptor>) -> io::Result<()> {
+async fn serve_one(node: Node, stream: TcpStream, tls: TlsAcceptor) -> io::Result<()> {
     stream.set_nodelay(true)?;
-    let (mut read, mut write) = match tls {
-        Some(tls) => connection(tokio::io::split(tls.accept(stream).await?)),
-        None => connection(stream.into_split()),
-    };
+    let (mut read, mut write) = connection(tokio::io::split(tls.accept(stream).await?));
     loop {
         let answer = match receive(&mut read).await? {
             Ask::Next(first) => {
                 serve_row(&node, first, &mut read, &mut write).await?;
                 Answer::End
             }
-            Ask::End => Answer::End,
-            Ask::Append(rpc) => {
-                let answer = node.append_entries(rpc).await;
-                Answer::Append(answer.map_err(io::Error::other)?)
-            }
-            Ask::Vote(rpc) => Answer::Vote(node.vote(rpc).await.map_err(io::Error::other)?),
-            Ask::Snapshot(vote, meta, snapshot) => {
-                let snapshot = SnapshotOf::<Types, u64> { meta, snapshot };
-                let answer = node.install_full_snapshot(vote, snapshot).await;
-                Answer::Snapshot(answer.map_err(io::Error::other)?)
-            }
+            ask => answer(&node, ask).await?,
         };
         send(&mut write, &answer).await?;
     }

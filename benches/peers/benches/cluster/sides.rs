@@ -1,37 +1,68 @@
 //! The clusters that are compared.
 
+use std::collections::VecDeque;
 use std::net::UdpSocket;
 use std::path::Path;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use conveyor_raft::{CongestionControl, RaftTransport};
+use conveyor_raft::{PeerCompression, RaftTransport};
 use rustix::time::{ClockId, clock_gettime};
 use tokio::runtime::Runtime;
 
 use crate::cases::Case;
 use crate::clients;
 use crate::cluster::{Nodes, Setup};
+use crate::commands::Commands;
 use crate::forwarder::{Link, Totals};
-use crate::hashicorp::Hashicorp;
 use crate::network::Network;
-use crate::openraft_cluster::OpenraftCluster;
+use crate::openraft_cluster::{OpenraftCluster, Parts};
+use crate::threads::Threads;
+
+/// How often the progress of the nodes is sampled.
+const SAMPLE: Duration = Duration::from_millis(50);
 
 #[derive(Clone, Copy)]
 pub(crate) enum Library {
-    Ours(CongestionControl),
-    /// `tcp` names the kernel's congestion control.
-    Openraft {
-        tcp: &'static str,
-        tls: bool,
-    },
-    Hashicorp,
+    Ours(PeerCompression),
+    /// With the name of the kernel's congestion control.
+    Openraft(Parts, &'static str),
 }
 
 enum Cluster {
     Ours(Box<Nodes>),
     Openraft(Arc<OpenraftCluster>),
-    Hashicorp(Hashicorp),
+}
+
+impl Cluster {
+    /// The longest time within the span that the slowest node was behind the fastest.
+    async fn lag(&self, [lead, span]: [Duration; 2]) -> Duration {
+        let (begun, mut unapplied, mut longest) = (Instant::now(), VecDeque::new(), Duration::ZERO);
+        while begun.elapsed() < lead + span {
+            let [slowest, fastest] = match self {
+                Self::Ours(it) => it.progress(),
+                Self::Openraft(it) => it.progress(),
+            };
+            unapplied.push_back((fastest, Instant::now()));
+            unapplied.retain(|(index, _)| *index > slowest);
+            if let Some((_, since)) = unapplied.front().filter(|_| begun.elapsed() > lead) {
+                longest = longest.max(since.elapsed());
+            }
+            tokio::time::sleep(SAMPLE).await;
+        }
+        longest
+    }
+
+    /// The latencies of the commands that were answered within the span.
+    async fn load(&self, case: Case, turn: [Duration; 2]) -> Vec<Duration> {
+        match self {
+            Self::Ours(nodes) => {
+                let leader = nodes.proposer(nodes.leader(), Commands::of(case.bytes));
+                clients::run(&leader, case.clients, turn).await
+            }
+            Self::Openraft(it) => clients::run(it, case.clients, turn).await,
+        }
+    }
 }
 
 /// The result of one turn.
@@ -40,6 +71,10 @@ pub(crate) struct Turn {
     pub(crate) p99_ms: f64,
     /// The processor time of this process for a commit, without the forwarder's.
     pub(crate) processor_us: f64,
+    /// That of conveyor-raft's busiest thread.
+    pub(crate) busiest_us: f64,
+    /// How far the slowest follower was behind at most.
+    pub(crate) lag_secs: f64,
 }
 
 pub(crate) struct Side {
@@ -62,28 +97,24 @@ impl Side {
         folder: &Path,
         library: Library,
         case: Case,
-        mtu: u16,
+        link: Link,
     ) -> Self {
-        let link = Link {
-            mtu,
-            ..Link::of(case)
-        };
-        let network = (case.round_trip_ms > 0).then(|| Network::new(link));
+        let network = (case.round_trip_ms > 0).then(|| Network::new(case.nodes, link));
         let cluster = match library {
-            Library::Ours(congestion) => {
-                let setup = network.as_ref().map(|it| it.setup(congestion));
-                let nodes = Nodes::start(folder, setup.unwrap_or_else(on_loopback)).await;
+            Library::Ours(compression) => {
+                let mut setup = network.as_ref().map_or_else(on_loopback, Network::setup);
+                setup.compression = compression;
+                let nodes = Nodes::start(folder, setup).await;
                 nodes.warm_up().await;
                 Cluster::Ours(Box::new(nodes))
             }
-            Library::Openraft { tcp, tls } => {
-                let hosts = network.as_ref().map_or(Vec::new(), |it| it.hosts.to_vec());
+            Library::Openraft(parts, tcp) => {
+                let hosts = network.as_ref().map_or(Vec::new(), |it| it.hosts.clone());
                 hosts.iter().for_each(|host| host.use_for_tcp(tcp));
                 let folder = tempfile::tempdir_in(folder).expect("a folder");
-                let started = servers.spawn(OpenraftCluster::start(case.bytes, folder, hosts, tls));
+                let started = servers.spawn(OpenraftCluster::start(case, parts, folder, hosts));
                 Cluster::Openraft(Arc::new(started.await.expect("openraft starts")))
             }
-            Library::Hashicorp => Cluster::Hashicorp(Hashicorp::start(folder, case.clients)),
         };
         Self {
             case,
@@ -97,43 +128,44 @@ impl Side {
         self.network.as_ref().map(|it| it.forwarder.totals())
     }
 
-    fn processor_time(&self) -> Duration {
-        let all = Duration::try_from(clock_gettime(ClockId::ProcessCPUTime));
-        all.expect("not negative") - self.forwarded().unwrap_or_default().processor
+    /// The cores that the process and the busiest thread use within the span.
+    async fn cores(&self, [lead, span]: [Duration; 2]) -> [f64; 2] {
+        let used = || {
+            let all = Duration::try_from(clock_gettime(ClockId::ProcessCPUTime));
+            all.expect("not negative") - self.forwarded().unwrap_or_default().processor
+        };
+        tokio::time::sleep(lead).await;
+        let (threads, before, begun) = (Threads::now(), used(), Instant::now());
+        tokio::time::sleep(span).await;
+        let (process, elapsed) = (used().saturating_sub(before), begun.elapsed());
+        [process, threads.busiest_since()].map(|it| it.div_duration_f64(elapsed))
     }
 
     /// Takes a turn with this lead and span.
     pub(crate) async fn run(&mut self, turn: [Duration; 2]) -> Turn {
-        let (begun, used, case) = (Instant::now(), self.processor_time(), self.case);
-        let summary = |mut times: Vec<Duration>| {
-            times.sort_unstable();
-            (
-                times.len(),
-                *times.get(times.len() * 99 / 100).unwrap_or(&turn[1]),
-            )
-        };
-        let (answers, p99) = match &mut self.cluster {
-            Cluster::Ours(nodes) => {
-                let leader = nodes.proposer(nodes.leader(), case.bytes);
-                summary(clients::run(&leader, case.clients, turn).await)
-            }
-            Cluster::Openraft(it) => summary(clients::run(it, case.clients, turn).await),
-            Cluster::Hashicorp(it) => it.run(turn),
-        };
-        self.commits += answers;
-        let per_second = answers as f64 / turn[1].as_secs_f64();
-        let cores = (self.processor_time() - used).div_duration_f64(begun.elapsed());
+        let (mut times, lag, [process, busiest]) = tokio::join!(
+            self.cluster.load(self.case, turn),
+            self.cluster.lag(turn),
+            self.cores(turn)
+        );
+        times.sort_unstable();
+        self.commits += times.len();
+        let per_second = times.len() as f64 / turn[1].as_secs_f64();
+        let p99 = times.get(times.len() * 99 / 100).unwrap_or(&turn[1]);
         Turn {
             per_second,
             p99_ms: p99.as_secs_f64() * 1e3,
-            processor_us: cores * 1e6 / per_second,
+            processor_us: process * 1e6 / per_second,
+            busiest_us: busiest * 1e6 / per_second,
+            lag_secs: lag.as_secs_f64(),
         }
     }
 
     /// Fails unless every node has everything that was answered.
     pub(crate) async fn finish(self) {
         if let Some(Totals { tcp, udp, .. }) = self.forwarded() {
-            let least = (self.commits * self.case.bytes) as u64;
+            // Each command goes to several followers, and may be compressed.
+            let least = (self.commits * self.case.bytes / 4) as u64;
             assert!(
                 tcp.bytes + udp.bytes >= least,
                 "traffic bypassed the forwarder"
@@ -142,7 +174,6 @@ impl Side {
         match self.cluster {
             Cluster::Ours(it) => it.finish().await,
             Cluster::Openraft(it) => it.finish().await,
-            Cluster::Hashicorp(it) => it.finish(),
         }
     }
 }

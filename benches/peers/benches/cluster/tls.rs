@@ -1,23 +1,42 @@
-//! TLS for openraft's connections, with the library and the cipher that conveyor-raft uses.
+//! TLS for openraft's connections, with the library that conveyor-raft uses.
 
 use std::sync::Arc;
 
-use conveyor_raft::quic::certs;
+use conveyor_raft::quic::certs::{self, GeneratedCerts};
 use tokio_rustls::rustls::crypto::{CryptoProvider, ring};
 use tokio_rustls::rustls::pki_types::pem::PemObject;
 use tokio_rustls::rustls::pki_types::{CertificateDer, PrivateKeyDer};
 use tokio_rustls::rustls::{ClientConfig, RootCertStore, ServerConfig};
 use tokio_rustls::{TlsAcceptor, TlsConnector};
+use tonic::transport::{Certificate, ClientTlsConfig, Identity, ServerTlsConfig};
 
 /// The name in the certificate that all nodes share.
 pub(crate) const NAME: &str = "localhost";
 
-pub(crate) fn ends() -> Result<(TlsConnector, TlsAcceptor), Box<dyn std::error::Error>> {
+pub(crate) fn certificates() -> GeneratedCerts {
+    certs::generate("bench", &[1], &[NAME.to_owned()]).expect("certificates")
+}
+
+/// For tonic, which chooses the cipher itself.
+pub(crate) fn for_tonic(made: &GeneratedCerts) -> (ClientTlsConfig, ServerTlsConfig) {
+    let (ca, own) = (
+        Certificate::from_pem(&made.ca.client_ca().cert),
+        &made.nodes[0].edge,
+    );
+    (
+        ClientTlsConfig::new().ca_certificate(ca).domain_name(NAME),
+        ServerTlsConfig::new().identity(Identity::from_pem(&own.cert, &own.key)),
+    )
+}
+
+/// For the bench's own transport, with the cipher that conveyor-raft uses.
+pub(crate) fn ends(
+    made: &GeneratedCerts,
+) -> Result<(TlsConnector, TlsAcceptor), Box<dyn std::error::Error>> {
     let provider = Arc::new(CryptoProvider {
         cipher_suites: vec![ring::cipher_suite::TLS13_AES_128_GCM_SHA256],
         ..ring::default_provider()
     });
-    let made = certs::generate("bench", &[1], &[NAME.to_owned()])?;
     let (mut roots, own) = (RootCertStore::empty(), &made.nodes[0].edge);
     roots.add(CertificateDer::from_pem_slice(
         made.ca.client_ca().cert.as_bytes(),

@@ -1,0 +1,168 @@
+//! openraft's network over either transport: its messages, how a node sends them, and how it answers.
+
+use std::future::Future;
+use std::io;
+use std::net::SocketAddr;
+
+use futures_util::Stream;
+use openraft::alias::{SnapshotMetaOf, SnapshotOf, VoteOf};
+use openraft::base::{BoxFuture, BoxStream};
+use openraft::errors::{RPCError, ReplicationClosed, StreamingError, Unreachable};
+use openraft::impls::EmptyNode;
+use openraft::network::RPCOption;
+use openraft::network::v2::RaftNetworkV2;
+use openraft::raft::{
+    AppendEntriesRequest, AppendEntriesResponse, SnapshotResponse, StreamAppendResult, VoteRequest,
+    VoteResponse,
+};
+use openraft::{Raft, RaftNetworkFactory};
+use serde::{Deserialize, Serialize};
+use tokio::net::{TcpSocket, TcpStream};
+
+use crate::namespace::Host;
+use crate::openraft_store::{Machine, Types};
+
+pub(crate) type Node = Raft<Types, Machine>;
+pub(crate) type RowAnswer = Result<StreamAppendResult<Types>, RPCError<Types>>;
+pub(crate) type Answers<'s> = BoxStream<'s, RowAnswer>;
+
+#[derive(Serialize, Deserialize)]
+pub(crate) enum Ask {
+    Append(AppendEntriesRequest<Types>),
+    /// One of a row whose answers come in the same order; [`Ask::End`] ends the row.
+    Next(AppendEntriesRequest<Types>),
+    End,
+    Vote(VoteRequest<Types>),
+    Snapshot(VoteOf<Types>, SnapshotMetaOf<Types>, u64),
+}
+
+#[derive(Serialize, Deserialize)]
+pub(crate) enum Answer {
+    Append(AppendEntriesResponse<Types>),
+    Next(StreamAppendResult<Types>),
+    End,
+    Vote(VoteResponse<Types>),
+    Snapshot(SnapshotResponse<Types>),
+}
+
+/// A socket on a host, or on loopback.
+pub(crate) fn socket(host: Option<&Host>) -> io::Result<TcpSocket> {
+    host.map_or_else(TcpSocket::new_v4, |it| it.inside(TcpSocket::new_v4))
+}
+
+/// The way from a node's host to another node.
+#[derive(Clone)]
+pub(crate) struct Route {
+    pub(crate) from: Option<Host>,
+    pub(crate) to: SocketAddr,
+}
+
+impl Route {
+    pub(crate) async fn connect(self) -> io::Result<TcpStream> {
+        let stream = socket(self.from.as_ref())?.connect(self.to).await?;
+        stream.set_nodelay(true)?;
+        Ok(stream)
+    }
+}
+
+/// What carries messages to one node.
+pub(crate) trait Transport: Send + Sync + 'static {
+    fn ask(&mut self, ask: Ask) -> impl Future<Output = io::Result<Answer>> + Send;
+
+    /// Sends appends without waiting for their answers.
+    fn append(
+        &mut self,
+        row: impl Stream<Item = AppendEntriesRequest<Types>> + Send + Unpin + 'static,
+    ) -> impl Future<Output = io::Result<Answers<'_>>> + Send;
+}
+
+/// Makes the transport to the node with a given id.
+pub(crate) struct Peers<T>(pub(crate) Box<dyn Fn(u64) -> T + Send + Sync>);
+
+impl<T: Transport> RaftNetworkFactory<Types> for Peers<T> {
+    type Network = Peer<T>;
+
+    async fn new_client(&mut self, target: u64, _: &EmptyNode) -> Peer<T> {
+        Peer(self.0(target))
+    }
+}
+
+pub(crate) struct Peer<T>(T);
+
+pub(crate) fn unreachable(error: io::Error) -> Unreachable<Types> {
+    Unreachable::new(&error)
+}
+
+pub(crate) fn unexpected() -> Unreachable<Types> {
+    unreachable(io::ErrorKind::InvalidData.into())
+}
+
+impl<T: Transport> RaftNetworkV2<Types> for Peer<T> {
+    type SnapshotData = u64;
+
+    async fn append_entries(
+        &mut self,
+        rpc: AppendEntriesRequest<Types>,
+        _: RPCOption,
+    ) -> Result<AppendEntriesResponse<Types>, RPCError<Types>> {
+        match self.0.ask(Ask::Append(rpc)).await.map_err(unreachable)? {
+            Answer::Append(answer) => Ok(answer),
+            _ => Err(unexpected().into()),
+        }
+    }
+
+    fn stream_append<'s, S>(
+        &'s mut self,
+        input: S,
+        _: RPCOption,
+    ) -> BoxFuture<'s, Result<Answers<'s>, RPCError<Types>>>
+    where
+        S: Stream<Item = AppendEntriesRequest<Types>> + Send + Unpin + 'static,
+    {
+        Box::pin(async move { Ok(self.0.append(input).await.map_err(unreachable)?) })
+    }
+
+    async fn vote(
+        &mut self,
+        rpc: VoteRequest<Types>,
+        _: RPCOption,
+    ) -> Result<VoteResponse<Types>, RPCError<Types>> {
+        match self.0.ask(Ask::Vote(rpc)).await.map_err(unreachable)? {
+            Answer::Vote(answer) => Ok(answer),
+            _ => Err(unexpected().into()),
+        }
+    }
+
+    async fn full_snapshot(
+        &mut self,
+        vote: VoteOf<Types>,
+        snapshot: SnapshotOf<Types, u64>,
+        cancel: impl Future<Output = ReplicationClosed> + Send + 'static,
+        _: RPCOption,
+    ) -> Result<SnapshotResponse<Types>, StreamingError<Types>> {
+        let ask = Ask::Snapshot(vote, snapshot.meta, snapshot.snapshot);
+        let answer = tokio::select! {
+            answer = self.0.ask(ask) => answer,
+            closed = cancel => return Err(closed.into()),
+        };
+        match answer.map_err(unreachable)? {
+            Answer::Snapshot(answer) => Ok(answer),
+            _ => Err(unexpected().into()),
+        }
+    }
+}
+
+/// Answers a message that is not part of a row.
+pub(crate) async fn answer(node: &Node, ask: Ask) -> io::Result<Answer> {
+    let answer = match ask {
+        Ask::Next(_) | Ask::End => Ok(Answer::End),
+        Ask::Append(rpc) => node.append_entries(rpc).await.map(Answer::Append),
+        Ask::Vote(rpc) => node.vote(rpc).await.map(Answer::Vote),
+        Ask::Snapshot(vote, meta, snapshot) => {
+            let snapshot = SnapshotOf::<Types, u64> { meta, snapshot };
+            let answer = node.install_full_snapshot(vote, snapshot).await;
+            answer.map(Answer::Snapshot).map_err(Into::into)
+        }
+    };
+    answer.map_err(io::Error::other)
+}
