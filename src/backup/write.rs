@@ -79,7 +79,7 @@ impl BackupStore {
         let (mut arrived, under_way) = self.open_upload(id, from, expected)?;
         let taken = arrived.take(input, job);
         let taken = taken.map_err(|error| self.explain(id, &path, error));
-        let taken = taken.and_then(|()| self.take_up(id, arrived.file(), job, machine));
+        let taken = taken.and_then(|()| self.verify_and_publish(id, arrived.file(), job, machine));
         match &taken {
             Ok((listed, _)) => under_way.finished(arrived, listed),
             Err(BackupError::Cancelled(_)) => under_way.broke_off(arrived, limits),
@@ -106,7 +106,7 @@ impl BackupStore {
     }
 
     /// Checks a complete file and gives it its name.
-    fn take_up<S: StateMachine>(
+    fn verify_and_publish<S: StateMachine>(
         &self,
         id: &BackupId,
         arrived: &File,

@@ -126,7 +126,7 @@ impl Watcher {
     /// See [`WatchFailure`]. Another call tries the nodes again.
     pub async fn next(&mut self) -> Result<WatchNews, WatchFailure> {
         loop {
-            if let Some(news) = self.hand_on() {
+            if let Some(news) = self.pop_news() {
                 return Ok(news);
             }
             let Some(stream) = &mut self.stream else {
@@ -165,7 +165,7 @@ impl Watcher {
         &self.client.inner.watched
     }
 
-    fn hand_on(&mut self) -> Option<WatchNews> {
+    fn pop_news(&mut self) -> Option<WatchNews> {
         let entry = self.received.pop()?;
         self.seen = self.seen.max(Some(entry.index));
         Some(WatchNews::Changes(entry))
@@ -262,7 +262,7 @@ impl Watcher {
             Told::Changes(WatchChanges { mut entries }) => {
                 entries.reverse();
                 self.received = entries;
-                self.hand_on()
+                self.pop_news()
             }
             Told::Progress(progress) => {
                 self.seen = self.seen.max(Some(progress.index));

@@ -22,7 +22,7 @@ struct Used {
 
 /// The share of a frame, returned when dropped.
 #[derive(Debug)]
-pub(super) struct Room {
+pub(super) struct Permit {
     credits: Arc<Credits>,
     bytes: usize,
 }
@@ -42,7 +42,7 @@ impl Credits {
     }
 
     /// Takes room for a frame of `bytes`. A single frame always fits.
-    pub(super) fn try_take(self: &Arc<Self>, bytes: usize) -> Option<Room> {
+    pub(super) fn try_take(self: &Arc<Self>, bytes: usize) -> Option<Permit> {
         let mut used = self.used();
         let fits = used.bytes + bytes <= self.bytes && used.frames < self.frames;
         if used.frames > 0 && !fits {
@@ -52,7 +52,7 @@ impl Credits {
         used.bytes += bytes;
         used.frames += 1;
         let credits = Arc::clone(self);
-        Some(Room { credits, bytes })
+        Some(Permit { credits, bytes })
     }
 
     /// Frames and bytes held.
@@ -62,7 +62,7 @@ impl Credits {
     }
 
     /// Waits for room.
-    pub(super) async fn take(self: &Arc<Self>, bytes: usize) -> Room {
+    pub(super) async fn take(self: &Arc<Self>, bytes: usize) -> Permit {
         if let Some(held) = self.try_take(bytes) {
             return held;
         }
@@ -77,7 +77,7 @@ impl Credits {
     }
 }
 
-impl Drop for Room {
+impl Drop for Permit {
     fn drop(&mut self) {
         let mut used = self.credits.used();
         used.bytes -= self.bytes;

@@ -370,7 +370,7 @@ fn the_nodes_of_the_compose_file_have_valid_settings_and_their_own_ports() {
     let secret = Secret::generate().expect("a secret").expose();
     for node in 1..=3 {
         let (dir, service) = (
-            common::bed::folder(),
+            common::clusters::folder(),
             &compose["services"][format!("node-{node}")],
         );
         let volume = dir.path().to_str().expect("UTF-8");

@@ -1,9 +1,9 @@
-//! What the integration test programs share: turns of real-time tests, skipped tests, and test beds.
+//! What the integration test programs share: turns of real-time tests, skipped tests, and clusters.
 #![allow(dead_code, reason = "each test program uses a part of it")]
 
-pub(crate) mod bed;
 pub(crate) mod breaking_proxy;
 pub(crate) mod certs;
+pub(crate) mod clusters;
 pub(crate) mod counters;
 pub(crate) mod noise;
 pub(crate) mod own_process;

@@ -71,7 +71,7 @@ pub(crate) struct Site {
 
 impl Site {
     pub(crate) fn new(nodes: u64) -> Self {
-        let dir = super::bed::folder();
+        let dir = super::clusters::folder();
         let all: Vec<u64> = (1..=nodes).collect();
         certs_init(&dir.path().join("certs"), &all);
         let site = Self {

@@ -18,7 +18,7 @@ pub(crate) const CONNECTIONS: &str = "connections of clients";
 
 type InUse = Vec<(&'static str, usize)>;
 
-/// Looks when it is dropped, which is when the test ends, or its bed: waits until nothing is in use, and names
+/// When it is dropped, at the end of a test or its cluster, it waits until nothing is in use, and names
 /// what still is. A client edge gives back only while its runtime runs, so it is shut down before.
 #[must_use = "it looks when it is dropped"]
 pub(crate) struct Rest {

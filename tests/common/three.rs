@@ -7,7 +7,7 @@ use conveyor_raft::{Cluster, NodeId, RaftConfig, RaftNode, RouterStateMachine};
 use tokio::net::TcpListener;
 use tonic::transport::Channel;
 
-use super::bed::{Places, until};
+use super::clusters::{Places, until};
 use super::rest::watched;
 
 pub(crate) struct Three {

@@ -9,7 +9,7 @@ use conveyor_raft::grpc::{BackupOptions, Edge, EdgeOptions, EdgeSecurity, Role, 
 use metrics_exporter_prometheus::{PrometheusBuilder, PrometheusRecorder};
 use tokio::net::TcpListener;
 
-use crate::common::bed::until;
+use crate::common::clusters::until;
 use crate::support::{One, settled};
 
 const LAST_SUCCESS: &str = "conveyor_raft_backup_last_success_timestamp_seconds";

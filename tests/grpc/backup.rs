@@ -20,8 +20,8 @@ use tonic::transport::Channel;
 use tonic::{Code, Response, Status};
 
 use crate::common;
-use crate::common::bed::lasting;
-use crate::common::bed::until;
+use crate::common::clusters::lasting;
+use crate::common::clusters::until;
 use crate::common::small_disk::SmallDisk;
 use crate::common::test_tier::by_tier;
 use crate::support::{One, propose, sidecar};

@@ -33,7 +33,7 @@ use tonic::transport::Channel;
 use tonic::{Code, Request, Status};
 
 use crate::common;
-use crate::common::bed;
+use crate::common::clusters;
 use crate::common::small_disk::SmallDisk;
 use crate::common::three::{self, Three, edge_of, told_endpoint};
 use crate::support::answer_at;
@@ -80,7 +80,7 @@ fn names_the_leader(call: &str, status: &Status, leader: &RaftNode) {
 #[tokio::test]
 async fn a_follower_forwards_membership_changes_and_answers_transfers_with_the_leader() {
     let _turn = common::waiting_turn();
-    let three = Three::start_with(bed::patient(1)).await;
+    let three = Three::start_with(clusters::patient(1)).await;
     let (leader, follower) = (three.settle().await, three.followers().await[0]);
     let (edge, channel) = three.edge_of(follower, ClientRole::Operator).await;
     let mut cluster = ClusterClient::new(channel);
@@ -210,7 +210,7 @@ async fn single_on(data: &Path, certs: &GeneratedCerts, snapshots: SnapshotOptio
         ..LogOptions::default()
     };
     let credentials = certs.credentials(1).expect("node 1");
-    let node = RaftNode::builder(bed::patient(1))
+    let node = RaftNode::builder(clusters::patient(1))
         .log(log)
         .snapshots(snapshots)
         .start(
@@ -496,15 +496,16 @@ struct Mixed {
     hangs: Arc<AtomicBool>,
     edge: Edge,
     cluster: ClusterClient<Channel>,
-    _places: bed::Places,
+    _places: clusters::Places,
 }
 
 impl Mixed {
     async fn start() -> Self {
-        let places = bed::Places::new(3);
+        let places = clusters::Places::new(3);
         let start = async |id| {
             let cluster = three::cluster(&places, id);
-            let node = RaftNode::new(bed::patient(id), RouterStateMachine::new(), cluster).await;
+            let node =
+                RaftNode::new(clusters::patient(id), RouterStateMachine::new(), cluster).await;
             common::rest::watched(node.expect("starts"))
         };
         let nodes = [start(1).await, start(2).await];
@@ -513,7 +514,7 @@ impl Mixed {
             inner: RouterStateMachine::new(),
             hangs: Arc::clone(&hangs),
         };
-        let third = RaftNode::new(bed::patient(3), machine, three::cluster(&places, 3)).await;
+        let third = RaftNode::new(clusters::patient(3), machine, three::cluster(&places, 3)).await;
         let (edge, channel) = edge_of(&places.certs, &nodes[0], ClientRole::Reader).await;
         Self {
             nodes,

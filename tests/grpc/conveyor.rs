@@ -41,7 +41,7 @@ use tokio_stream::wrappers::TcpListenerStream;
 use tonic::Code;
 use tonic::transport::{Channel, Endpoint as Address, Server};
 
-use crate::common::bed::until;
+use crate::common::clusters::until;
 use crate::support::{One, certificates, single_node};
 
 pub(crate) fn sidecar(id: &str, services: &[&str]) -> RegisterSidecarRequest {

@@ -19,7 +19,7 @@ use tokio_stream::wrappers::{ReceiverStream, TcpListenerStream};
 use tonic::transport::{Channel, Endpoint, Server};
 use tonic::{Status, Streaming};
 
-use crate::common::bed::{patient, until};
+use crate::common::clusters::{patient, until};
 use crate::common::three::Three;
 use crate::common::waiting_turn;
 use crate::support::dynamic::{self, TIMEOUT};

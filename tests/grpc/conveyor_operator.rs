@@ -22,7 +22,7 @@ use conveyor_raft::quic::ClientRole;
 use conveyor_raft::{ProposeError, RaftNode, RouterStateMachine};
 use tonic::Code;
 
-use crate::common::bed::{Places, config, until};
+use crate::common::clusters::{Places, config, until};
 use crate::common::rest::watched;
 use crate::common::three::cluster;
 use crate::common::waiting_turn;

@@ -12,7 +12,7 @@ use tokio_stream::wrappers::TcpListenerStream;
 use tonic::Request;
 use tonic::transport::{Endpoint, Server};
 
-use crate::common::bed::until;
+use crate::common::clusters::until;
 use crate::conveyor::{heartbeat, sidecar};
 use crate::support::{One, certificates, single_node};
 

@@ -18,7 +18,7 @@ use conveyor_raft::{NodeId, RaftNode, RouterCommand, RouterStateMachine};
 use tokio_stream::wrappers::UnboundedReceiverStream;
 use tonic::{Code, Request};
 
-use crate::common::bed::{Places, patient, until};
+use crate::common::clusters::{Places, patient, until};
 use crate::common::rest::watched;
 use crate::common::three::{Three, cluster};
 use crate::common::waiting_turn;

@@ -10,7 +10,7 @@ use tokio::time::timeout;
 use tonic::transport::Channel;
 use tonic::{Request, Status};
 
-use crate::common::bed::{Places, config};
+use crate::common::clusters::{Places, config};
 use crate::common::rest::watched;
 use crate::common::three::{cluster, edge_of};
 use crate::common::waiting_turn;

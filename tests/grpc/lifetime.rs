@@ -10,7 +10,7 @@ use tonic_health::pb::HealthCheckRequest;
 use tonic_health::pb::health_check_response::ServingStatus;
 use tonic_health::pb::health_client::HealthClient;
 
-use crate::common::bed::until;
+use crate::common::clusters::until;
 use crate::support::dynamic::TIMEOUT;
 use crate::support::long_calls::Call;
 use crate::support::{certificates, identity, settled, single_node};

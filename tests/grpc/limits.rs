@@ -359,7 +359,7 @@ async fn roles_and_sizes_hold_on_both_ways_of_a_proposal() {
 /// This client does not give up by itself, as tonic's does.
 #[tokio::test]
 async fn a_deadline_ends_a_call_on_both_ways_while_the_node_hangs() {
-    let (certs, dir) = (certificates(), crate::common::bed::folder());
+    let (certs, dir) = (certificates(), crate::common::clusters::folder());
     let (node, held) = held_up(&certs, &dir).await;
     let one = One::over(node, certs, dir, |_| {}).await;
     let edge = plain(&one, 8).await;

@@ -344,7 +344,7 @@ async fn an_overloaded_leader_refuses_every_call_with_a_retry_delay() {
 #[tokio::test]
 async fn a_follower_answers_proposals_and_session_calls_with_the_leader() {
     let _turn = common::waiting_turn();
-    let three = Three::start_with(common::bed::patient(1)).await;
+    let three = Three::start_with(common::clusters::patient(1)).await;
     let (leader, follower) = (three.settle().await, three.followers().await[0]);
     let (edge, channel) = three.edge_of(follower, ClientRole::Writer).await;
     let mut router = RouterClient::new(channel.clone());

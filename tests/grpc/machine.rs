@@ -17,7 +17,7 @@ use conveyor_raft::state_machine::{ApplyContext, CommandError, Frozen, RestoreEr
 use conveyor_raft::{NodeId, RaftNode, ReadConsistency, StateMachine};
 use tokio::net::TcpListener;
 
-use crate::common::bed::{Places, config, leader, patient};
+use crate::common::clusters::{Places, config, leader, patient};
 use crate::common::processes::{BINARY, TIMEOUT, stderr, stdout};
 use crate::common::rest::watched;
 use crate::common::waiting_turn;

@@ -12,7 +12,7 @@ use tonic_health::pb::HealthCheckRequest;
 use tonic_health::pb::health_check_response::ServingStatus;
 use tonic_health::pb::health_client::HealthClient;
 
-use crate::common::bed::{Places, patient};
+use crate::common::clusters::{Places, patient};
 use crate::common::waiting_turn;
 use crate::support::{certificates, dynamic, single_node};
 

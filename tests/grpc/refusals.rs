@@ -260,7 +260,7 @@ async fn a_closed_node_refuses_every_call_that_needs_the_driver() {
 /// Changes of members, transfers and snapshots are refused with the failure as the reason, and not with a shutdown.
 #[tokio::test]
 async fn a_node_with_a_stopped_state_machine_refuses_every_call_that_needs_it() {
-    let (certs, dir) = (certificates(), common::bed::folder());
+    let (certs, dir) = (certificates(), common::clusters::folder());
     let one = One::start().await;
     settled(&one.node).await;
     let mut caller = Learnt::from(one.channel(ClientRole::Operator).await).await;
@@ -277,7 +277,7 @@ async fn a_node_with_a_stopped_state_machine_refuses_every_call_that_needs_it() 
 #[tokio::test]
 async fn a_node_with_a_panicked_driver_refuses_every_call_that_needs_it() {
     let _turn = common::waiting_turn();
-    let (certs, dir) = (certificates(), common::bed::folder());
+    let (certs, dir) = (certificates(), common::clusters::folder());
     let (node, held) = failing_nodes::held_up(&certs, &dir).await;
     let one = One::over(node, certs, dir, |_| {}).await;
     settled(&one.node).await;
@@ -298,7 +298,7 @@ fn reads(name: &str) -> bool {
 #[tokio::test]
 async fn reads_are_refused_while_the_queue_is_full() {
     let _turn = common::waiting_turn();
-    let (certs, dir) = (certificates(), common::bed::folder());
+    let (certs, dir) = (certificates(), common::clusters::folder());
     let (node, held) = failing_nodes::held_up(&certs, &dir).await;
     let one = One::over(node, certs, dir, |_| {}).await;
     settled(&one.node).await;

@@ -24,8 +24,8 @@ use tokio_stream::wrappers::ReceiverStream;
 use tonic::transport::Channel;
 use tonic::{Status, Streaming};
 
-use crate::common::bed::until;
 use crate::common::certs::{Ca, ClientAuth, Leaf, ServerAuth, ca_of, crl};
+use crate::common::clusters::until;
 use crate::common::counters::counters;
 use crate::common::own_process::in_own_process;
 use crate::common::rest::CONNECTIONS;

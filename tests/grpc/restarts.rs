@@ -17,7 +17,7 @@ use tonic_health::pb::HealthCheckRequest;
 use tonic_health::pb::health_client::HealthClient;
 
 use crate::common;
-use crate::common::bed::config;
+use crate::common::clusters::config;
 use crate::common::rest::watched;
 use crate::common::three::{Three, cluster, edge_of};
 use crate::support::sidecar;
@@ -61,7 +61,7 @@ fn copy(from: &Path, to: &Path) {
 #[tokio::test]
 async fn after_a_crash_local_reads_wait_for_a_leader() {
     let _turn = common::waiting_turn();
-    let three = Three::start_with(common::bed::patient(1)).await;
+    let three = Three::start_with(common::clusters::patient(1)).await;
     let leader = three.settle().await;
     let response = leader.propose(sidecar("shop/a")).await.expect("applied");
     let deadline = std::time::Duration::from_secs(20);

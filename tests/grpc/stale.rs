@@ -32,7 +32,7 @@ async fn a_watch_outlasts_an_election_and_ends_with_its_resume_point_without_a_l
     first.shutdown().await;
     let rest = [watched.clone(), other.clone()];
     let command = || crate::support::sidecar("after-the-election");
-    while common::bed::leader(&rest)
+    while common::clusters::leader(&rest)
         .await
         .propose(command())
         .await

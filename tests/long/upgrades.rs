@@ -201,7 +201,7 @@ async fn serve<T: SerdeStateMachine + Default>(id: u64, peers: &[u64]) {
     );
     let socket = std::path::absolute(format!("{id}.sock")).expect("a path");
     let cluster = cluster.client_endpoint(format!("unix:{}", socket.display()));
-    let builder = RaftNode::builder(common::bed::patient(id))
+    let builder = RaftNode::builder(common::clusters::patient(id))
         .hold_upgrades(true)
         .digest_every(16);
     let node = builder.start(InMemory::<T>::default(), cluster).await;

@@ -26,7 +26,7 @@ use redb::ReadableTable;
 use rustix::process::{Signal, getpid, kill_process};
 
 use crate::common;
-use crate::common::bed::{Places, config, until};
+use crate::common::clusters::{Places, config, until};
 use crate::common::rest::watched;
 use crate::common::test_tier::by_tier;
 

@@ -13,7 +13,7 @@ use conveyor_raft::{Certainty, ProposeError, RaftNode, RouterCommand, RouterStat
 use tokio::runtime::Handle;
 
 use crate::common;
-use crate::common::bed::{Places, config, leader, until};
+use crate::common::clusters::{Places, config, leader, until};
 
 /// A transport that panics in the driver's face once it is told to.
 struct Brittle {

@@ -9,7 +9,7 @@ use conveyor_raft::{
 };
 
 use crate::common;
-use crate::common::bed::{Places, patient, until};
+use crate::common::clusters::{Places, patient, until};
 use crate::common::rest::watched;
 
 const TIMEOUT: Option<Duration> = Some(Duration::from_secs(30));

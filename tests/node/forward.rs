@@ -46,7 +46,7 @@ fn taken(id: &str) -> RouterCommand {
 #[tokio::test]
 async fn a_follower_forwards_proposals_on_request() {
     let _turn = common::waiting_turn();
-    let three = Three::start_with(common::bed::patient(1)).await;
+    let three = Three::start_with(common::clusters::patient(1)).await;
     let followers = three.followers().await;
     let leader = three.settle().await;
     for (nth, node) in followers.iter().enumerate() {
@@ -98,7 +98,7 @@ async fn a_follower_forwards_proposals_on_request() {
 #[tokio::test]
 async fn a_session_continues_at_any_node() {
     let _turn = common::waiting_turn();
-    let three = Three::start_with(common::bed::patient(1)).await;
+    let three = Three::start_with(common::clusters::patient(1)).await;
     let followers = three.followers().await;
     let id = followers[0].open_session(PASS_ON).await.expect("opened");
     let mut session = followers[0].resume_session(id, 1);
@@ -130,7 +130,7 @@ async fn a_session_continues_at_any_node() {
 #[tokio::test]
 async fn forwarded_commands_are_applied_once_across_leader_changes() {
     let _turn = common::waiting_turn();
-    let three = Three::start_with(common::bed::patient(1)).await;
+    let three = Three::start_with(common::clusters::patient(1)).await;
     let (mut sure, mut unknown, mut refused) = (BTreeSet::new(), BTreeSet::new(), BTreeSet::new());
     let begun = Instant::now();
     let mut nth = 0;
@@ -183,7 +183,7 @@ async fn forwarded_commands_are_applied_once_across_leader_changes() {
         assert!(begun.elapsed() < Duration::from_secs(60), "it ends");
     }
     change.await.expect("joined");
-    let living = common::bed::leader(&three.nodes).await;
+    let living = common::clusters::leader(&three.nodes).await;
     let last = living.propose(pipeline("last")).await.expect("applied");
     // Each stands in the log once: beside them only the first entry of each term, and the members.
     let most = sure.len() + unknown.len() + 1;
@@ -210,7 +210,7 @@ async fn forwarded_commands_are_applied_once_across_leader_changes() {
 #[tokio::test]
 async fn a_client_call_at_a_follower_is_forwarded_to_the_leader() {
     let _turn = common::waiting_turn();
-    let three = Three::start_with(common::bed::patient(1)).await;
+    let three = Three::start_with(common::clusters::patient(1)).await;
     let follower = three.followers().await[0];
     let (edge, channel) = three.edge_of(follower, ClientRole::Writer).await;
     let mut router = RouterClient::new(channel);
@@ -270,7 +270,7 @@ fn item(id: u64, command: RouterCommand) -> ProposeItem {
 async fn a_stream_to_a_follower_is_forwarded_in_order_and_once() {
     const ITEMS: u64 = 3000;
     let _turn = common::waiting_turn();
-    let three = Three::start_with(common::bed::patient(1)).await;
+    let three = Three::start_with(common::clusters::patient(1)).await;
     let follower = three.followers().await[0];
     let (edge, channel) = three.edge_of(follower, ClientRole::Writer).await;
     let mut router = RouterClient::new(channel);
@@ -336,7 +336,7 @@ async fn a_stream_to_a_follower_is_forwarded_in_order_and_once() {
 #[tokio::test]
 async fn batches_and_the_client_work_through_a_follower() {
     let _turn = common::waiting_turn();
-    let three = Three::start_with(common::bed::patient(1)).await;
+    let three = Three::start_with(common::clusters::patient(1)).await;
     let follower = three.followers().await[0];
     let (edge, channel) = three.edge_of(follower, ClientRole::Writer).await;
     let mut router = RouterClient::new(channel);

@@ -8,7 +8,7 @@ use conveyor_raft::quic::{RaftTransport, TransportOptions};
 use conveyor_raft::types::Incarnation;
 use conveyor_raft::{Cluster, RaftNode, RouterCommand, RouterStateMachine, StartError};
 
-use crate::common::bed::{Places, leader, patient, until};
+use crate::common::clusters::{Places, leader, patient, until};
 use crate::common::rest::watched;
 use crate::common::waiting_turn;
 

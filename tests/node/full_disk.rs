@@ -8,7 +8,7 @@ use conveyor_raft::{
 };
 
 use crate::common;
-use crate::common::bed::{Places, leader, patient};
+use crate::common::clusters::{Places, leader, patient};
 use crate::common::small_disk::SmallDisk;
 
 /// Node `id` with its log on `disk`.

@@ -11,7 +11,7 @@ use conveyor_raft::{ApplyContext, InMemory, RaftNode, SerdeStateMachine, StateMa
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 
-use crate::common::bed::until;
+use crate::common::clusters::until;
 use crate::common::rest::Rest;
 
 const TIMEOUT: Duration = Duration::from_secs(30);

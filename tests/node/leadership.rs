@@ -10,7 +10,7 @@ use conveyor_raft::{Certainty, NodeEvent, ProposeOptions, RaftNode, StateMachine
 use tokio::time::timeout;
 
 use crate::common;
-use crate::common::bed::{Places, config};
+use crate::common::clusters::{Places, config};
 
 const TIMEOUT: Duration = Duration::from_secs(60);
 const MOMENT: Duration = Duration::from_millis(100);

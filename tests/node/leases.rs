@@ -15,7 +15,7 @@ use conveyor_raft::{
 };
 use serde::{Deserialize, Serialize};
 
-use crate::common::bed::{folder, until};
+use crate::common::clusters::{folder, until};
 use crate::common::rest::Rest;
 
 type Result<T, E = StoreError> = std::result::Result<T, E>;

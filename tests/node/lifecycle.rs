@@ -10,7 +10,7 @@ use conveyor_raft::{
 };
 
 use crate::common;
-use crate::common::bed::{Places, config, leader};
+use crate::common::clusters::{Places, config, leader};
 
 async fn start(places: &Places) -> Result<RaftNode, StartError> {
     places.start(config(1)).await

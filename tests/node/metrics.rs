@@ -3,7 +3,7 @@
 use conveyor_raft::RouterCommand;
 
 use crate::common;
-use crate::common::bed::{Places, leader, patient};
+use crate::common::clusters::{Places, leader, patient};
 use crate::common::counters::counters;
 use crate::common::own_process::in_own_process;
 use crate::common::rest::watched;

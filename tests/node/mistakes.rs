@@ -13,7 +13,7 @@ use conveyor_raft::{
     RestoreError, StateMachine,
 };
 
-use crate::common::bed::until;
+use crate::common::clusters::until;
 use crate::common::rest::Rest;
 
 const TIMEOUT: Duration = Duration::from_secs(30);

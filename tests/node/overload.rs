@@ -8,7 +8,7 @@ use conveyor_raft::testing::TestCluster;
 use conveyor_raft::{Certainty, DiskStateMachine, OnDisk, ProposeOptions, RaftNode};
 
 use crate::common;
-use crate::common::bed::patient;
+use crate::common::clusters::patient;
 use crate::common::rest::watched;
 
 /// Each command takes 10 ms, and responds with its position in its transaction.

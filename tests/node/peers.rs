@@ -3,7 +3,7 @@
 use conveyor_raft::grpc::{EdgeBuilder, EdgeOptions, EdgeSecurity, Role, UnixSocket};
 use conveyor_raft::{NodeEvent, NodeEvents, RaftNode};
 
-use crate::common::bed::{Places, folder, leader, patient, until};
+use crate::common::clusters::{Places, folder, leader, patient, until};
 use crate::common::processes::{BINARY, TIMEOUT, stderr, stdout};
 use crate::common::rest::watched;
 use crate::common::waiting_turn;

@@ -9,7 +9,7 @@ use conveyor_raft::{
 };
 
 use crate::common;
-use crate::common::bed::{config, leader, patient};
+use crate::common::clusters::{config, leader, patient};
 use crate::common::rest::watched;
 
 /// Clocks of one machine: they are the same.

@@ -9,7 +9,7 @@ use conveyor_raft::wal::{DirReader, LogOptions, MappedDir, Medium, plan_repair, 
 use conveyor_raft::{RaftNode, RouterCommand};
 
 use crate::common;
-use crate::common::bed::{Places, leader, patient, until};
+use crate::common::clusters::{Places, leader, patient, until};
 
 async fn fill(nodes: &[RaftNode], from: u32) -> u64 {
     let leads = leader(nodes).await;

@@ -15,7 +15,7 @@ use conveyor_raft::{NodeId, RaftNode, RouterCommand, RouterStateMachine};
 use tokio::runtime::Handle;
 
 use crate::common;
-use crate::common::bed::{Places, agree, lasting, leader, patient, until};
+use crate::common::clusters::{Places, agree, lasting, leader, patient, until};
 use crate::common::counters::counters;
 use crate::common::own_process::in_own_process;
 use crate::common::test_tier::by_tier;

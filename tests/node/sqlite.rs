@@ -11,7 +11,7 @@ use conveyor_raft::testing::{TestCluster, check_store};
 use conveyor_raft::{OnDisk, ProposeError, RaftNode, ReadConsistency};
 use store::{Sqlite, query};
 
-use crate::common::bed::{folder, until};
+use crate::common::clusters::{folder, until};
 use crate::common::rest::Rest;
 
 const CREATE: &str = "CREATE TABLE t (k INTEGER PRIMARY KEY, v)";
@@ -141,7 +141,7 @@ async fn a_backup_is_restored_as_a_new_cluster_and_leaves_no_scratch_store() {
     use conveyor_raft::node::recover::NewCluster;
     use conveyor_raft::proto::{CreateSnapshotRequest, backup_client::BackupClient};
 
-    use crate::common::bed::{Places, config};
+    use crate::common::clusters::{Places, config};
 
     let (dir, places) = (folder(), Places::new(1));
     let cluster = start(1, dir.path()).await;

@@ -11,7 +11,7 @@ use conveyor_raft::{
 };
 
 use crate::common;
-use crate::common::bed::{Places, patient, until};
+use crate::common::clusters::{Places, patient, until};
 use crate::common::rest::{Rest, watched};
 use crate::toy_store::{Disks, Toy};
 

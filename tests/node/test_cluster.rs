@@ -11,7 +11,7 @@ use conveyor_raft::testing::TestCluster;
 use conveyor_raft::{ProposeOptions, RaftNode};
 use example::{Command, Map};
 
-use crate::common::bed::until;
+use crate::common::clusters::until;
 use crate::common::own_process::in_own_process;
 use crate::common::rest::Rest;
 use crate::toy_store::Disks;

@@ -176,7 +176,7 @@ async fn spans_cover_a_command_from_proposal_to_response() {
     let keep = Keep::default();
     let subscriber = tracing_subscriber::registry().with(keep.clone());
     tracing::subscriber::set_global_default(subscriber).expect("the first");
-    let three = Three::start_with(common::bed::patient(1)).await;
+    let three = Three::start_with(common::clusters::patient(1)).await;
     let leader = three.settle().await;
 
     // Where it was proposed, how it went, and where it stands.

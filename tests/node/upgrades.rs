@@ -19,7 +19,7 @@ use conveyor_raft::{
 };
 use example::{v1, v2};
 
-use crate::common::bed::{Places, config, until};
+use crate::common::clusters::{Places, config, until};
 use crate::common::{self, rest::watched};
 use crate::toy_store::{Disks, Toy};
 

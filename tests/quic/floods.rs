@@ -37,14 +37,14 @@ fn resident() -> usize {
 }
 
 /// Nodes 1 and 3 that are well, and node 2 made by hand.
-struct Bed {
+struct Flooded {
     certs: GeneratedCerts,
     one: Node,
     three: Node,
     runtime: Runtime,
 }
 
-impl Bed {
+impl Flooded {
     fn new() -> Self {
         let certs = certs(&[1, 2, 3]);
         let mut nodes = support::mesh(&certs, &[1, 3]);
@@ -202,7 +202,7 @@ fn a_peer_that_takes_its_own_responses_and_reads_slowly_uses_bounded_memory() {
 }
 
 fn read_no_answers(term: u64) {
-    let mut bed = Bed::new();
+    let mut bed = Flooded::new();
     let (connection, mut send, _recv) = bed.peer(3);
     // Asks without a pause and reads no answer.
     let flood = bed.runtime.spawn(async move {
@@ -233,7 +233,7 @@ fn a_frame_with_a_huge_length_allocates_little() {
     if !in_own_process() {
         return;
     }
-    let mut bed = Bed::new();
+    let mut bed = Flooded::new();
     let announced = (2 * MIB + (64 << 10)) as u32;
     // A link of node 1 takes one connection of a peer, so the announcement is looked at one by one.
     for _ in 0..3 {
@@ -271,7 +271,7 @@ fn frames_sent_byte_by_byte_use_bounded_memory() {
     if !in_own_process() {
         return;
     }
-    let mut bed = Bed::new();
+    let mut bed = Flooded::new();
     let mut floods = Vec::new();
     for class in [0, 1, 2, 3] {
         let (_connection, mut send, recv) = bed.peer(class);
@@ -312,7 +312,7 @@ fn a_flood_of_handshakes_uses_bounded_memory() {
         return;
     }
     let _turn = crate::common::real_time_turn();
-    let mut bed = Bed::new();
+    let mut bed = Flooded::new();
     // The healthy link is there before.
     bed.meanwhile(0, || true);
     let (floods, begun) = bed.flood_of_handshakes(Duration::from_millis(200));
@@ -339,11 +339,11 @@ fn a_restarted_member_connects_during_a_flood_of_handshakes() {
         return;
     }
     let _turn = crate::common::real_time_turn();
-    let mut bed = Bed::new();
+    let mut bed = Flooded::new();
     bed.meanwhile(0, || true);
     // Each place is taken until the node gives up on it, and then by the next of many.
     let (floods, _) = bed.flood_of_handshakes(WAIT);
-    let refused = |bed: &Bed| {
+    let refused = |bed: &Flooded| {
         let refusals = bed.one.transport.refusals();
         let full = refusals.iter().find(|(why, _)| *why == "overloaded");
         full.map_or(0, |(_, count)| *count)
@@ -379,7 +379,7 @@ fn a_repeated_sequence_number_is_out_of_order() {
     if !in_own_process() {
         return;
     }
-    let bed = Bed::new();
+    let bed = Flooded::new();
     for (numbers, closes) in [(&[7, 8][..], false), (&[7, 7], true), (&[7, 6], true)] {
         let (connection, mut send, _recv) = bed.peer(3);
         let bytes: Vec<_> = numbers

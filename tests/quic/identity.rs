@@ -20,14 +20,14 @@ const REVOKED: u64 = 4242;
 
 /// What both directions need: the cluster of node 1, whose CRL names one serial number, and the
 /// CAs in hand to sign anything.
-struct Bed {
+struct Authorities {
     certs: GeneratedCerts,
     ca: Ca,
     client_ca: Ca,
     other: GeneratedCerts,
 }
 
-impl Bed {
+impl Authorities {
     fn new() -> Self {
         let certs = certs(&[1, 2, 3]);
         Self {
@@ -165,7 +165,7 @@ fn no_event(node: &Node) {
 #[test]
 fn a_dialer_accepts_only_the_expected_identity() {
     let log = logs();
-    let bed = Bed::new();
+    let bed = Authorities::new();
     let cluster = bed.certs.ca.cluster();
     let ca = bed.certs.ca.peer_ca().cert.clone();
     let runtime = runtime();
@@ -209,7 +209,7 @@ fn a_dialer_accepts_only_the_expected_identity() {
 
 #[test]
 fn a_peer_without_a_certificate_is_refused() {
-    let bed = Bed::new();
+    let bed = Authorities::new();
     let node = bed.node();
     let cluster = bed.certs.ca.cluster();
     let runtime = runtime();
@@ -232,7 +232,7 @@ fn a_peer_without_a_certificate_is_refused() {
 #[test]
 fn an_acceptor_accepts_only_identities_of_its_cluster() {
     let log = logs();
-    let bed = Bed::new();
+    let bed = Authorities::new();
     let ca = bed.certs.ca.peer_ca().cert.clone();
     let runtime = runtime();
     let _inside = runtime.enter();
@@ -300,7 +300,7 @@ fn said_by_identity(word: &str) -> String {
 /// Two dials from one address: an accepted one must not vouch for the next.
 #[test]
 fn without_extended_key_usage_the_uri_decides() {
-    let bed = Bed::new();
+    let bed = Authorities::new();
     let cluster = bed.certs.ca.cluster();
     let ca = &bed.certs.ca.peer_ca().cert;
     let runtime = runtime();
@@ -332,7 +332,7 @@ fn a_link_is_up_only_after_the_hello() {
     // The line is logged once in 10 s, so the collector must be installed before.
     logs();
     // The acceptor refuses the dialer's certificate after the dialer's handshake is done.
-    let bed = Bed::new();
+    let bed = Authorities::new();
     let mine = &bed.certs.nodes[1].peer;
     let server = {
         let runtime = runtime();
@@ -360,7 +360,7 @@ fn a_link_is_up_only_after_the_hello() {
 
 #[test]
 fn early_data_and_tickets_are_off_and_alpn_is_pinned() {
-    let bed = Bed::new();
+    let bed = Authorities::new();
     let cluster = bed.certs.ca.cluster();
     let ca = &bed.certs.ca.peer_ca().cert;
     let pair = bed.good().signed_by(&bed.ca);
@@ -416,7 +416,7 @@ fn early_data_and_tickets_are_off_and_alpn_is_pinned() {
 #[test]
 fn nodes_of_another_cluster_are_refused() {
     // Two whole clusters, each with its own CA, pointed at each other by mistake.
-    let bed = Bed::new();
+    let bed = Authorities::new();
     let mut one = Node::with(options(&bed.certs, 1));
     let mut two = Node::with(options(&bed.other, 2));
     one.transport.set_peers(&[two.peer()]);

@@ -8,7 +8,7 @@ use conveyor_raft::snapshot::SnapshotOptions;
 use conveyor_raft::{NodeId, ProposeOptions, RaftConfig, RaftNode, RouterCommand};
 
 use crate::common;
-use crate::common::bed::leader;
+use crate::common::clusters::leader;
 use crate::support::cluster::start;
 use crate::support::memnet::{Link, MemNet};
 
@@ -73,7 +73,7 @@ async fn load(leads: &RaftNode, bytes: usize, time: Duration) -> Vec<Duration> {
 
 /// What three nodes commit a second at a loss of so many in a thousand.
 async fn commits(lost: u64, bytes: usize, time: Duration) -> f64 {
-    let dir = common::bed::folder();
+    let dir = common::clusters::folder();
     let link = Link {
         delay: DELAY,
         ..Link::default()

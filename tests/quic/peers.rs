@@ -21,7 +21,7 @@ use crate::support::{Node, certs, loopback, options};
 const GENESIS: Incarnation = Incarnation([0xee; 16]);
 
 /// A node, and node 2 made by hand beside it.
-struct Bed {
+struct WithRawPeer {
     certs: GeneratedCerts,
     node: Node,
     runtime: Runtime,
@@ -30,7 +30,7 @@ struct Bed {
     nowhere: UdpSocket,
 }
 
-impl Bed {
+impl WithRawPeer {
     fn new() -> Self {
         let certs = certs(&[1, 2, 3]);
         let mut options = options(&certs, 1);
@@ -126,7 +126,7 @@ fn no_message(node: &Node) {
 #[test]
 fn invalid_hellos_are_refused_with_a_code_and_one_log_line() {
     let log = logs();
-    let bed = Bed::new();
+    let bed = WithRawPeer::new();
     let with = |change: &dyn Fn(&mut RawHello)| {
         let mut hello = bed.hello();
         change(&mut hello);
@@ -166,7 +166,7 @@ fn invalid_hellos_are_refused_with_a_code_and_one_log_line() {
 
 #[test]
 fn a_rolled_back_directory_is_refused() {
-    let bed = Bed::new();
+    let bed = WithRawPeer::new();
     let with = |meta_seq| {
         let mut hello = bed.hello();
         hello.meta_seq = meta_seq;
@@ -186,7 +186,7 @@ fn a_rolled_back_directory_is_refused() {
 
 #[test]
 fn a_second_live_incarnation_is_refused_unless_named() {
-    let mut bed = Bed::new();
+    let mut bed = WithRawPeer::new();
     let of = |life: u8, class| {
         let mut hello = bed.hello();
         (hello.incarnation, hello.class) = (Incarnation([life; 16]), class);
@@ -197,7 +197,7 @@ fn a_second_live_incarnation_is_refused_unless_named() {
         0,
         [2, 0x77, 0x78].map(|life| [0, 1, 2, 3].map(|c| of(life, c))),
     );
-    let all = |bed: &Bed, hellos: &[RawHello]| -> Vec<Peer> {
+    let all = |bed: &WithRawPeer, hellos: &[RawHello]| -> Vec<Peer> {
         let peers = hellos.iter().map(|hello| bed.greet(hello).expect("let in"));
         peers.collect()
     };
@@ -231,7 +231,7 @@ fn a_second_live_incarnation_is_refused_unless_named() {
 
 #[test]
 fn a_newer_connection_replaces_the_former_one() {
-    let bed = Bed::new();
+    let bed = WithRawPeer::new();
     let mut before = bed.greet(&bed.hello()).expect("first");
     for epoch in [2000, 3000] {
         let mut newer = bed.hello();
@@ -259,7 +259,7 @@ fn a_newer_connection_replaces_the_former_one() {
 #[test]
 fn every_new_connection_of_a_class_is_guarded_like_the_first() {
     for class in LinkClass::ALL {
-        let bed = Bed::new();
+        let bed = WithRawPeer::new();
         let (mut hello, mut before) = (bed.hello(), None);
         hello.class = class as u8;
         for _ in 0..3 {
@@ -280,7 +280,7 @@ fn every_new_connection_of_a_class_is_guarded_like_the_first() {
 fn the_number_of_concurrent_handshakes_is_bounded() {
     let _turn = crate::common::real_time_turn();
     const MOST: usize = 32;
-    let bed = Bed::new();
+    let bed = WithRawPeer::new();
     let dial = || {
         let pair = &bed.certs.nodes[1].peer;
         let tls = client_tls(&bed.certs.ca.peer_ca().cert, Some(pair));
@@ -315,7 +315,7 @@ fn the_number_of_concurrent_handshakes_is_bounded() {
 
 #[test]
 fn malformed_frames_close_with_their_code_and_change_nothing() {
-    let bed = Bed::new();
+    let bed = WithRawPeer::new();
     let good = probe(1000, 1);
     let with = |at: usize, value: u8| {
         let mut bytes = good.clone();
@@ -384,7 +384,7 @@ fn malformed_frames_close_with_their_code_and_change_nothing() {
 
 #[test]
 fn epochs_follow_the_streams_of_a_connection() {
-    let bed = Bed::new();
+    let bed = WithRawPeer::new();
     let mut peer = bed.greet(&bed.hello()).expect("let in");
     let got = |epoch: u64, seq: u64| {
         let found = bed.node.wait(|event| match event {
@@ -415,7 +415,7 @@ fn epochs_follow_the_streams_of_a_connection() {
 
 #[test]
 fn a_silent_dialer_times_out() {
-    let bed = Bed::new();
+    let bed = WithRawPeer::new();
     let silent = bed.connect();
     let trickling = bed.connect();
     let since = Instant::now();
@@ -438,7 +438,7 @@ fn a_silent_dialer_times_out() {
 
 #[test]
 fn streams_beyond_the_limit_are_not_granted() {
-    let bed = Bed::new();
+    let bed = WithRawPeer::new();
     let mut control = bed.hello();
     control.class = 0;
     let peer = bed.greet(&control).expect("let in");
@@ -461,7 +461,7 @@ fn streams_beyond_the_limit_are_not_granted() {
 /// slow between distant nodes only.
 #[test]
 fn every_class_gets_its_window_with_the_hello() {
-    let bed = Bed::new();
+    let bed = WithRawPeer::new();
     let bytes = vec![0; 8 << 20];
     for (class, kib) in LinkClass::ALL.into_iter().zip([160, 4096, 4096, 4096]) {
         let mut hello = bed.hello();
@@ -581,7 +581,7 @@ fn a_peer_with_another_history_is_refused_both_ways() {
 
 #[test]
 fn an_overtaken_hello_is_not_a_rollback() {
-    let bed = Bed::new();
+    let bed = WithRawPeer::new();
     let with = |meta_seq| {
         let mut hello = bed.hello();
         hello.meta_seq = meta_seq;

@@ -32,13 +32,13 @@ fn serial(node: NodeId) -> u64 {
     4000 + node
 }
 
-struct Bed {
+struct Issued {
     certs: GeneratedCerts,
     ca: Ca,
     pairs: Vec<PemPair>,
 }
 
-impl Bed {
+impl Issued {
     fn new(nodes: &[NodeId]) -> Self {
         let certs = certs(nodes);
         let ca = ca_of(certs.ca.peer_ca());
@@ -123,7 +123,7 @@ fn pass_on(from: &mut Node, to: NodeId) -> Receiver<Forwarded> {
 #[test]
 fn a_revoked_peer_is_disconnected() {
     let logs = logs();
-    let bed = Bed::new(&[1, 2, 3]);
+    let bed = Issued::new(&[1, 2, 3]);
     let mut nodes = bed.start(&[1, 2]);
     let two = nodes.pop().expect("two");
     let mut one = nodes.pop().expect("one");
@@ -173,7 +173,7 @@ fn a_revoked_peer_is_disconnected() {
 /// An attempt that began with the old credentials might be refused, and the next one is far away then.
 #[test]
 fn a_reload_during_a_dial_applies_to_that_connection() {
-    let bed = Bed::new(&[1, 2]);
+    let bed = Issued::new(&[1, 2]);
     let runtime = runtime();
     let _inside = runtime.enter();
     let server = server_endpoint(server_tls(&bed.certs.ca.peer_ca().cert, &bed.pairs[1]));
@@ -198,7 +198,7 @@ fn a_reload_during_a_dial_applies_to_that_connection() {
 
 #[test]
 fn a_peer_revoked_between_handshake_and_hello_is_disconnected() {
-    let bed = Bed::new(&[1, 2]);
+    let bed = Issued::new(&[1, 2]);
     let node = bed.start(&[1]).remove(0);
     let cluster = bed.certs.ca.cluster();
     let tls = client_tls(&bed.certs.ca.peer_ca().cert, Some(&bed.pairs[1]));
@@ -220,7 +220,7 @@ fn a_peer_revoked_between_handshake_and_hello_is_disconnected() {
 
 #[test]
 fn peers_that_are_not_revoked_stay_connected() {
-    let bed = Bed::new(&[1, 2, 3]);
+    let bed = Issued::new(&[1, 2, 3]);
     let nodes = bed.start(&[1, 2, 3]);
     nodes[0].both_up(2);
     nodes[1].both_up(1);
@@ -240,7 +240,7 @@ fn peers_that_are_not_revoked_stay_connected() {
 
 #[test]
 fn an_invalid_reload_keeps_the_former_credentials() {
-    let bed = Bed::new(&[1, 2]);
+    let bed = Issued::new(&[1, 2]);
     let other = generate("other", &[1], &[]).expect("certificates");
     let nodes = bed.start(&[1, 2]);
     all_up(&nodes);
@@ -276,7 +276,7 @@ fn an_invalid_reload_keeps_the_former_credentials() {
 
 #[test]
 fn new_credentials_apply_from_the_next_handshake() {
-    let bed = Bed::new(&[1, 2, 3]);
+    let bed = Issued::new(&[1, 2, 3]);
     let nodes = bed.start(&[1, 2]);
     all_up(&nodes);
     let renew = |serial| {
@@ -318,7 +318,7 @@ fn new_credentials_apply_from_the_next_handshake() {
 /// From one CA to the next and on to a third, each time by a bundle with both.
 #[test]
 fn after_two_rotations_no_former_ca_is_trusted() {
-    let bed = Bed::new(&[1, 2, 3]);
+    let bed = Issued::new(&[1, 2, 3]);
     let cas = ["second", "third"].map(|label| generate(label, &[1], &[]).expect("certificates"));
     let cas = [&bed.certs, &cas[0], &cas[1]].map(|certs| certs.ca.peer_ca());
     let of = |id: NodeId, signer: &PemPair, trusted: &[&PemPair]| {
@@ -363,7 +363,7 @@ fn after_two_rotations_no_former_ca_is_trusted() {
 
 #[test]
 fn an_expired_certificate_is_refused_for_new_connections_only() {
-    let bed = Bed::new(&[1, 2, 3]);
+    let bed = Issued::new(&[1, 2, 3]);
     let seconds = Arc::new(AtomicU64::new(0));
     let clock = {
         let seconds = Arc::clone(&seconds);
@@ -420,7 +420,7 @@ fn an_expired_certificate_is_refused_for_new_connections_only() {
 #[test]
 fn strict_expiry_closes_connections_of_expired_certificates() {
     const LEFT: u64 = 4;
-    let bed = Bed::new(&[1, 2, 3]);
+    let bed = Issued::new(&[1, 2, 3]);
     let ahead = Duration::from_secs(30 * 24 * 60 * 60 - LEFT);
     let pairs = [1, 2, 3].map(|node| match node {
         2 => bed.pairs[1].clone(),
@@ -474,7 +474,7 @@ fn strict_expiry_closes_connections_of_expired_certificates() {
 /// connection is accepted.
 #[test]
 fn a_peer_revoked_during_its_handshake_is_disconnected() {
-    let bed = Bed::new(&[1, 2]);
+    let bed = Issued::new(&[1, 2]);
     let node = bed.start(&[1]).remove(0);
     let thread = node.transport.runtime().expect("it has one thread");
     let (held, holds) = channel();

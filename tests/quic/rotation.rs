@@ -9,8 +9,8 @@ use conveyor_raft::quic::{Credentials, ReloadReport};
 use conveyor_raft::{NodeId, RaftConfig, RaftNode, RouterCommand};
 
 use crate::common;
-use crate::common::bed::{Places, leader, patient, until};
 use crate::common::certs::{Ca, Leaf, ca_of, crl};
+use crate::common::clusters::{Places, leader, patient, until};
 
 /// The serial number of no certificate.
 const UNUSED: u64 = 1;
@@ -22,14 +22,14 @@ const MET: u32 = 10;
 const TIMEOUT: Duration = Duration::from_secs(25);
 
 /// Two CAs of one cluster. The certificates of the generated one have other serial numbers.
-struct Bed {
+struct Rotation {
     places: Places,
     old: Ca,
     new_pem: String,
     new: Ca,
 }
 
-impl Bed {
+impl Rotation {
     fn new() -> Self {
         let places = Places::new(3);
         let other = generate("other", &[1], &[]).expect("certificates");
@@ -117,7 +117,7 @@ async fn retire(node: &RaftNode, credentials: Credentials) {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn certificates_keys_cas_and_crls_are_rotated_under_load() {
     let _turn = common::waiting_turn();
-    let bed = Bed::new();
+    let bed = Rotation::new();
     let mut nodes = Vec::new();
     for id in 1..=3 {
         // The founder campaigns at once, and a busy machine causes no election after that.

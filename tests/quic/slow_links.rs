@@ -7,7 +7,7 @@ use conveyor_raft::snapshot::SnapshotOptions;
 use conveyor_raft::{NodeId, ProposeOptions, RaftConfig, RaftNode, RouterCommand};
 
 use crate::common;
-use crate::common::bed::leader;
+use crate::common::clusters::leader;
 use crate::common::test_tier::by_tier;
 use crate::support::cluster::start;
 use crate::support::memnet::{Link, MemNet};
@@ -58,7 +58,7 @@ fn update(caller: usize, bytes: usize) -> RouterCommand {
 /// which then are as fast as before. At least so many are applied until then.
 async fn carry(rate: u64, bytes: usize, commands: usize, (time, least): (Duration, u64)) {
     let _turn = common::waiting_turn();
-    let dir = common::bed::folder();
+    let dir = common::clusters::folder();
     let net = MemNet::new(7, FAST);
     let nodes = start(dir.path(), &net, config, &SnapshotOptions::default()).await;
     let leads = leader(&nodes).await;

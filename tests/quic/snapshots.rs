@@ -9,7 +9,7 @@ use conveyor_raft::snapshot::SnapshotOptions;
 use conveyor_raft::{NodeId, RaftConfig, RaftNode, RouterCommand};
 
 use crate::common;
-use crate::common::bed::{agree, leader};
+use crate::common::clusters::{agree, leader};
 use crate::common::test_tier::by_tier;
 use crate::support::cluster::{place, start};
 use crate::support::memnet::{Link, MemNet};
@@ -156,7 +156,7 @@ async fn cut_again_and_again(net: &MemNet, leads: &RaftNode, behind: &RaftNode, 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_snapshot_transfer_resumes_after_disconnections_under_load() {
     let _turn = common::real_time_turn();
-    let dir = common::bed::folder();
+    let dir = common::clusters::folder();
     let net = MemNet::new(1, Link::default());
     let nodes = start(dir.path(), &net, config, &options()).await;
     let leads = leader(&nodes).await;

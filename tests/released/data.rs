@@ -18,8 +18,8 @@ use conveyor_raft::{
 use flate2::read::GzDecoder;
 use tempfile::TempDir;
 
-use crate::common::bed::leader;
 use crate::common::certs::{Leaf, ca_of};
+use crate::common::clusters::leader;
 use crate::told::{Release, releases};
 use crate::{common, told, write};
 

@@ -13,7 +13,7 @@ use rustix::process::{Resource, getrlimit, setrlimit};
 use tokio::process::Command;
 
 use crate::common::processes::{BINARY, Site, stderr};
-use crate::common::{self, bed::until, own_process::in_own_process};
+use crate::common::{self, clusters::until, own_process::in_own_process};
 use crate::support::metrics::{get, scraped};
 
 fn host(site: &Site) -> ServerBuilder<OnDisk<disk::Map>> {

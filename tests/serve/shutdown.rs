@@ -9,7 +9,7 @@ use conveyor_raft::client::Client;
 use tokio::sync::watch;
 
 use crate::common;
-use crate::common::bed::until;
+use crate::common::clusters::until;
 use crate::common::processes::{Site, TIMEOUT, run, stderr};
 use crate::support::client::{Caller, library};
 use crate::support::metrics;

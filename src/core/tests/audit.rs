@@ -1,4 +1,4 @@
-//! Rules that every step of one core must keep, in scripts and on the test bed.
+//! Rules that every step of one core must keep, in scripts and in the simulated cluster.
 
 use super::super::TransferError::{NoTarget, NotLeader, UnderWay};
 use super::super::peer::{Peer, Progress};

@@ -6,7 +6,7 @@ use super::super::{
     BootstrapMembers, Class, EntrySummary, Event, Found, FoundReply, FoundStatus, Input, Message,
     Output, PeerHello, RaftRole, Recovered,
 };
-use super::bed::{Bed, HEARTBEAT, MS, T_MAX, incarnation};
+use super::cores::{Cores, HEARTBEAT, MS, T_MAX, incarnation};
 use super::disk::mix;
 use super::election::led;
 use super::script::{Script, beat_reply, grant, replica, request, summary, voters};
@@ -353,7 +353,7 @@ const ORDERS: [[NodeId; 3]; 6] = [
 fn every_order_of_starts_founds_one_cluster() {
     for order in ORDERS {
         for gap in [0, 3 * MS, 20 * MS, 3 * T_MAX] {
-            let mut bed = Bed::dormant(order[0] * 10 + order[1], 3);
+            let mut bed = Cores::dormant(order[0] * 10 + order[1], 3);
             for node in order {
                 bed.start(node);
                 bed.run_for(gap);
@@ -365,7 +365,7 @@ fn every_order_of_starts_founds_one_cluster() {
 }
 
 /// One of six: start or crash node 1..=3, or wipe it. Whether a life ended that others may have met.
-fn act(bed: &mut Bed, action: u64) -> bool {
+fn act(bed: &mut Cores, action: u64) -> bool {
     let node = action % 3 + 1;
     if action >= 3 {
         let was_up = bed.is_up(node);
@@ -390,7 +390,7 @@ fn no_order_of_starts_crashes_and_wipes_creates_two_clusters() {
     for (nth, order) in ORDERS.into_iter().enumerate() {
         // The quick tier spreads the sequences of faults over the orders.
         for code in (by_tier(nth as u64, 0)..6_u64.pow(3)).step_by(by_tier(5, 1)) {
-            let mut bed = Bed::dormant(mix(order[0] * 10 + order[1], code), 3);
+            let mut bed = Cores::dormant(mix(order[0] * 10 + order[1], code), 3);
             for node in order {
                 bed.start(node);
                 let pause = bed.rng.between(0, 3 * MS);
@@ -416,7 +416,7 @@ fn no_order_of_starts_crashes_and_wipes_creates_two_clusters() {
 }
 
 /// After a loss the cluster works or a node gives advice; without a loss it must work.
-fn ends_well(bed: &mut Bed, lost: bool) -> bool {
+fn ends_well(bed: &mut Cores, lost: bool) -> bool {
     heal(bed);
     let elected = bed.run_while(10 * T_MAX, |bed| leader(bed).is_some());
     if elected {
@@ -535,7 +535,7 @@ fn amnesia_does_not_lose_a_committed_entry() {
 #[test]
 fn amnesia_does_not_vote_twice_in_a_term() {
     for seed in 0..20 {
-        let mut bed = Bed::with_images(seed, vec![super::script::image(3, &[1], 2); 3]);
+        let mut bed = Cores::with_images(seed, vec![super::script::image(3, &[1], 2); 3]);
         bed.crash(3);
         assert!(bed.run_while(10 * T_MAX, |bed| leader(bed).is_some()));
         let first = leader(&bed).expect("just seen");

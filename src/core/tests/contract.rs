@@ -4,7 +4,7 @@ use super::super::{
     AppendEntries, AppendStatus, BootstrapMembers, Class, EntrySummary, Event, Found, FoundReply,
     FoundStatus, Input, Message, Output, RaftRole, Recovered, ReplicaState,
 };
-use super::bed::{HEARTBEAT, T_MIN, incarnation, settings};
+use super::cores::{HEARTBEAT, T_MIN, incarnation, settings};
 use super::script::{
     PACED, Script, beat_reply, grant, heartbeat, image, matched, replica, request, summary, voters,
 };

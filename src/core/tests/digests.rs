@@ -1,7 +1,7 @@
 //! Comparison of state digests.
 
 use super::super::{Event, Input, Message};
-use super::bed::T_MAX;
+use super::cores::T_MAX;
 use super::script::{Script, beat_reply, grant, heartbeat};
 use crate::types::{LogIndex, NodeId};
 

@@ -1,7 +1,7 @@
 //! Elections.
 
 use super::super::{Event, Input, Message, RaftRole, VoteReason};
-use super::bed::{Bed, HEARTBEAT, MS, T_MAX, T_MIN};
+use super::cores::{Cores, HEARTBEAT, MS, T_MAX, T_MIN};
 use super::script::{Script, beat_reply, grant, heartbeat, image, reject, replica, request};
 use super::seeds::{leader, recovers};
 use crate::types::test_tier::by_tier;
@@ -87,7 +87,7 @@ fn one_vote_per_term_and_the_same_again_for_the_same_candidate() {
         assert_eq!(one.last_vote_reply().0.granted, granted, "node {from}");
     }
     let mut other_life = replica(2);
-    other_life.incarnation = super::bed::incarnation(2, 9);
+    other_life.incarnation = super::cores::incarnation(2, 9);
     one.tell_as(other_life, Message::Vote(request(2, 4, LogId::new(2, 2))));
     assert!(
         !one.last_vote_reply().0.granted,
@@ -162,7 +162,7 @@ fn every_start_state_of_three_nodes_elects() {
             let mine = state / 9_usize.pow(node) % 9;
             image(3, logs[mine / 3], [2, 3, 5][mine % 3])
         });
-        let mut bed = Bed::with_images(state as u64, images.collect());
+        let mut bed = Cores::with_images(state as u64, images.collect());
         let elected = bed.run_while(10 * T_MAX, |bed| leader(bed).is_some());
         assert!(elected, "state {state}: no leader");
     }
@@ -312,7 +312,7 @@ fn a_late_tick_steps_down_first() {
 
 #[test]
 fn a_paused_single_voter_starts_a_new_term() {
-    let mut bed = Bed::blank(10, 1);
+    let mut bed = Cores::blank(10, 1);
     assert!(bed.run_while(T_MAX, |bed| leader(bed).is_some()));
     let term = bed.core(1).term();
     bed.node_mut(1).frozen_until = bed.now + 3 * T_MAX;
@@ -363,8 +363,8 @@ fn time_to_leader(seed: u64) -> u64 {
 }
 
 /// A cluster that has a leader.
-pub(super) fn led(seed: u64, count: usize) -> Bed {
-    let mut bed = Bed::with_images(seed, vec![image(count, &[1], 2); count]);
+pub(super) fn led(seed: u64, count: usize) -> Cores {
+    let mut bed = Cores::with_images(seed, vec![image(count, &[1], 2); count]);
     let elected = bed.run_while(10 * T_MAX, |bed| leader(bed).is_some());
     assert!(elected, "seed {seed}: no leader");
     bed

@@ -4,7 +4,7 @@ use super::super::{
     AppendSource, Change, ChangeError, Class, Event, HeartbeatReply, Input, MemberInfo, Message,
     PeerHello, ReplicaState, Support, Unproven, Versions,
 };
-use super::bed::T_MIN;
+use super::cores::T_MIN;
 use super::script::{Script, beat_reply, replica, voters};
 use crate::types::{LogIndex, NodeId};
 

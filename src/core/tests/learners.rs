@@ -1,7 +1,7 @@
 //! Learners, and their promotion to voters.
 
 use super::super::{Change, Input, Message, ReplicaState};
-use super::bed::T_MIN;
+use super::cores::T_MIN;
 use super::membership_changes::{info, leading, nodes, reborn};
 use super::script::{matched, replica, voters};
 use crate::types::NodeId;

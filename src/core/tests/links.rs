@@ -3,14 +3,14 @@
 //! If a node with an up-to-date log reaches a quorum in both directions, such a node becomes the leader and
 //! stays it. Otherwise nothing is committed and the terms do not rise.
 
-use super::bed::{Bed, T_MAX};
+use super::cores::{Cores, T_MAX};
 use super::election::led;
 use super::seeds::{leader, recovers};
 use crate::types::NodeId;
 use crate::types::test_tier::by_tier;
 
 /// Nodes with a link both ways to a quorum, themselves counted.
-fn centres(bed: &Bed, open: impl Fn(NodeId, NodeId) -> bool) -> Vec<NodeId> {
+fn centres(bed: &Cores, open: impl Fn(NodeId, NodeId) -> bool) -> Vec<NodeId> {
     let reaches = |a: NodeId| {
         let both = |b: &NodeId| *b == a || open(a, *b) && open(*b, a);
         bed.ids().filter(both).count() * 2 > bed.nodes.len()
@@ -19,7 +19,7 @@ fn centres(bed: &Bed, open: impl Fn(NodeId, NodeId) -> bool) -> Vec<NodeId> {
 }
 
 /// Cuts what is not open, waits, and checks that leadership is stable or rightly absent.
-fn check(mut bed: Bed, what: u32, open: impl Fn(NodeId, NodeId) -> bool) {
+fn check(mut bed: Cores, what: u32, open: impl Fn(NodeId, NodeId) -> bool) {
     for a in bed.ids() {
         for b in bed.ids().filter(|b| *b != a && !open(a, *b)) {
             bed.net.cut(a, b);

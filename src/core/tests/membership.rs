@@ -5,7 +5,7 @@ use std::sync::Arc;
 use super::super::{
     AppendEntries, Configuration, EntrySummary, Event, Input, MemberInfo, Message, Output, RaftRole,
 };
-use super::bed::T_MAX;
+use super::cores::T_MAX;
 use super::script::{Script, beat_reply, grant, image, matched, replica, request, summary, voters};
 use crate::types::{LogId, LogIndex, NodeId, Term};
 

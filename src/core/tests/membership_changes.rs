@@ -6,7 +6,7 @@ use super::super::{
     AppendSource, Change, Class, Configuration, Event, Input, MemberInfo, Message, Output,
     PeerHello, RaftRole, TimeoutNowReply, VoteReason,
 };
-use super::bed::{T_MAX, T_MIN, incarnation};
+use super::cores::{T_MAX, T_MIN, incarnation};
 use super::disk::Image;
 use super::script::{Script, beat_reply, image, matched, replica, request, voters};
 use crate::core::ChangeError;

@@ -2,12 +2,12 @@
 //! event, and a seed replays a whole run.
 
 mod audit;
-mod bed;
-mod bed_harness;
-mod bed_snapshots;
 mod bootstrap;
 mod commit_notice;
 mod contract;
+mod cores;
+mod cores_harness;
+mod cores_snapshots;
 mod digests;
 mod disk;
 mod driver;

@@ -3,7 +3,7 @@
 use std::sync::Arc;
 
 use super::super::{Change, Class, Configuration, Event, Input, Message, ReplicaState, TimeoutNow};
-use super::bed::{HEARTBEAT, T_MAX};
+use super::cores::{HEARTBEAT, T_MAX};
 use super::script::{Script, beat_reply, image, matched, voters};
 use crate::core::TransferError;
 use crate::types::{Micros, NodeId};

@@ -1,7 +1,7 @@
 //! Replicas whose state machine stopped.
 
 use super::super::{AppendSource, Change, ChangeError, Event, Input, Message, ReplicaState};
-use super::bed::{HEARTBEAT, T_MAX};
+use super::cores::{HEARTBEAT, T_MAX};
 use super::script::{Script, beat_reply, heartbeat};
 use crate::types::NodeId;
 

@@ -7,7 +7,7 @@ use super::super::{
     AppendAck, AppendStatus, Change, Class, Configuration, Input, MemberInfo, Message, Output,
     RaftRole, ReadIndex, ReplicaState, TimeoutNowReply,
 };
-use super::bed::{T_MAX, T_MIN};
+use super::cores::{T_MAX, T_MIN};
 use super::script::{Script, beat_reply, grant, image, matched, replica};
 use crate::types::NodeId;
 

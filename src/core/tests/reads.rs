@@ -1,7 +1,7 @@
 //! Linearizable reads and leases.
 
 use super::super::{Event, Input, Message, Output, ReadIndex, ReadIndexReply};
-use super::bed::{HEARTBEAT, T_MAX, T_MIN, incarnation};
+use super::cores::{HEARTBEAT, T_MAX, T_MIN, incarnation};
 use super::script::{Script, beat_reply, replica};
 use crate::types::{LogIndex, Micros, NodeId, Term};
 
@@ -294,7 +294,7 @@ fn leases_are_off_by_default_and_need_an_entry_of_the_term() {
     assert!(one.core.lease().is_some());
     let settings = super::super::Settings {
         lease_drift_ppm: None,
-        ..super::bed::settings(1)
+        ..super::cores::settings(1)
     };
     let image = super::script::image(1, &[1, 2], 2);
     let mut alone = Script::with_settings(1, &image, settings);

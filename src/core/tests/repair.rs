@@ -4,7 +4,7 @@ use super::super::{
     AppendStatus, BootstrapMembers, Class, Event, Input, Message, Output, PeerHello, RaftRole,
     ReadIndexReply, Recovered, ReplicaState, TimeoutNow, TransferError, VoteReason,
 };
-use super::bed::{HEARTBEAT, T_MAX, incarnation};
+use super::cores::{HEARTBEAT, T_MAX, incarnation};
 use super::script::{Script, beat_reply, heartbeat, image, matched, replica, request};
 use crate::types::{LogId, LogIndex, NodeId, Term, WriteId};
 

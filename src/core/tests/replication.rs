@@ -3,7 +3,7 @@
 use super::super::{
     AppendEntries, AppendStatus, Class, EntrySummary, Event, Input, Message, Output,
 };
-use super::bed::{Bed, HEARTBEAT, T_MAX, T_MIN, incarnation, settings};
+use super::cores::{Cores, HEARTBEAT, T_MAX, T_MIN, incarnation, settings};
 use super::election::led;
 use super::net::Faults;
 use super::script::{PACED, Script, beat_reply, heartbeat, image, matched, replica, summary};
@@ -63,7 +63,7 @@ fn figure_8_with_every_order_of_leaders() {
     for seed in 0..30 {
         let logs: [&[Term]; 5] = [&[1, 2], &[1, 2], &[1], &[1], &[1, 3]];
         let images = logs.map(|terms| image(5, terms, 3));
-        let mut bed = Bed::with_images(seed, images.to_vec());
+        let mut bed = Cores::with_images(seed, images.to_vec());
         for _ in 0..6 {
             let node = bed.rng.between(1, 6);
             if bed.is_up(node) {
@@ -233,7 +233,7 @@ fn an_ack_of_no_pending_append_does_not_count() {
 #[test]
 fn any_order_and_duplication_is_safe() {
     for seed in 0..25 {
-        let mut bed = Bed::blank(seed, 3);
+        let mut bed = Cores::blank(seed, 3);
         bed.faults = Faults {
             duplicate: 500,
             reorder: 500,

@@ -8,7 +8,7 @@ use super::super::{
     RaftCore, Recovered, ReplicaState, Settings, VoteReason, VoteReply, VoteRequest,
 };
 use super::audit;
-use super::bed::{T_MAX, incarnation, settings};
+use super::cores::{T_MAX, incarnation, settings};
 use super::disk::Image;
 use crate::types::{HardState, LogId, LogIndex, Micros, NodeId, ReplicaId, Term, WriteId};
 

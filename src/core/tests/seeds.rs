@@ -4,7 +4,7 @@
 //! `CONVEYOR_SIM_TRACE=1` prints every event.
 
 use super::super::{Change, Class, Input};
-use super::bed::{Bed, MS, T_MAX};
+use super::cores::{Cores, MS, T_MAX};
 use super::net::Faults;
 use crate::types::test_tier::by_tier;
 use crate::types::{Micros, NodeId};
@@ -35,9 +35,10 @@ fn for_seeds(from: u64, count: u64, mut run: impl FnMut(u64)) {
     }
 }
 
-fn faults(bed: &mut Bed) -> Faults {
-    let pick =
-        |bed: &mut Bed, choices: &[u64]| choices[bed.rng.between(0, choices.len() as u64) as usize];
+fn faults(bed: &mut Cores) -> Faults {
+    let pick = |bed: &mut Cores, choices: &[u64]| {
+        choices[bed.rng.between(0, choices.len() as u64) as usize]
+    };
     Faults {
         drop: pick(bed, &[0, 0, 20, 200]),
         duplicate: pick(bed, &[0, 100, 500]),
@@ -55,7 +56,7 @@ struct Nemesis {
 }
 
 impl Nemesis {
-    fn strike(&mut self, bed: &mut Bed) {
+    fn strike(&mut self, bed: &mut Cores) {
         let count = bed.nodes.len() as u64;
         let node = self.target(bed);
         let other = bed.rng.between(1, count + 1);
@@ -89,14 +90,14 @@ impl Nemesis {
     }
 
     /// Half of the faults hit the leader.
-    fn target(&self, bed: &mut Bed) -> NodeId {
+    fn target(&self, bed: &mut Cores) -> NodeId {
         let leads = |node: &NodeId| bed.is_up(*node) && bed.core(*node).is_leader();
         let leader = bed.ids().find(leads);
         let any = bed.rng.between(1, bed.nodes.len() as u64 + 1);
         leader.filter(|_| bed.chance(500)).unwrap_or(any)
     }
 
-    fn toggle(&mut self, bed: &mut Bed, node: NodeId) {
+    fn toggle(&mut self, bed: &mut Cores, node: NodeId) {
         if bed.is_up(node) {
             bed.crash(node);
         } else {
@@ -104,7 +105,7 @@ impl Nemesis {
         }
     }
 
-    fn wipe(&mut self, bed: &mut Bed, node: NodeId) {
+    fn wipe(&mut self, bed: &mut Cores, node: NodeId) {
         if self.wipes_left > 0 && bed.ghost.committed() > 0 {
             self.wipes_left -= 1;
             bed.wipe(node);
@@ -113,7 +114,7 @@ impl Nemesis {
     }
 
     /// Restarts nodes, so that most of them run.
-    fn revive(&mut self, bed: &mut Bed) {
+    fn revive(&mut self, bed: &mut Cores) {
         for node in bed.ids() {
             if !bed.is_up(node) && bed.chance(400) {
                 bed.start(node);
@@ -126,7 +127,7 @@ impl Nemesis {
 }
 
 /// Proposals and faults for some time, with `operate` between them.
-fn chaos(bed: &mut Bed, time: Micros, wipes_left: usize, operate: fn(&mut Bed)) {
+fn chaos(bed: &mut Cores, time: Micros, wipes_left: usize, operate: fn(&mut Cores)) {
     let end = bed.now + time;
     let mut nemesis = Nemesis { wipes_left };
     let pace = [60, 150, 400][bed.rng.between(0, 3) as usize] * MS;
@@ -146,7 +147,7 @@ fn chaos(bed: &mut Bed, time: Micros, wipes_left: usize, operate: fn(&mut Bed)) 
     }
 }
 
-pub(super) fn heal(bed: &mut Bed) {
+pub(super) fn heal(bed: &mut Cores) {
     bed.faults = Faults::NONE;
     bed.net.mend();
     for node in bed.ids() {
@@ -162,7 +163,7 @@ pub(super) fn heal(bed: &mut Bed) {
 }
 
 /// The leader, if a quorum follows it.
-pub(super) fn leader(bed: &Bed) -> Option<NodeId> {
+pub(super) fn leader(bed: &Cores) -> Option<NodeId> {
     bed.ids().find(|node| {
         let Some(core) = bed
             .node(*node)
@@ -184,12 +185,12 @@ pub(super) fn leader(bed: &Bed) -> Option<NodeId> {
     })
 }
 
-fn voters(bed: &Bed) -> Vec<NodeId> {
+fn voters(bed: &Cores) -> Vec<NodeId> {
     let member = |node: &NodeId| !bed.core(*node).is_blank();
     bed.ids().filter(member).collect()
 }
 
-pub(super) fn converged(bed: &Bed) -> bool {
+pub(super) fn converged(bed: &Cores) -> bool {
     let Some(leader) = leader(bed) else {
         return false;
     };
@@ -203,7 +204,7 @@ pub(super) fn converged(bed: &Bed) -> bool {
 }
 
 /// Without faults: a leader, equal logs, and a new proposal commits.
-pub(super) fn recovers(bed: &mut Bed) {
+pub(super) fn recovers(bed: &mut Cores) {
     heal(bed);
     let elected = bed.run_while(10 * T_MAX, |bed| leader(bed).is_some());
     assert!(elected, "no leader within 10 election timeouts");
@@ -224,8 +225,8 @@ pub(super) fn recovers(bed: &mut Bed) {
     );
 }
 
-fn run(seed: u64) -> Bed {
-    let mut bed = Bed::blank(seed, [3, 3, 3, 5, 1][(seed % 5) as usize]);
+fn run(seed: u64) -> Cores {
+    let mut bed = Cores::blank(seed, [3, 3, 3, 5, 1][(seed % 5) as usize]);
     bed.faults = faults(&mut bed);
     let wipes = bed.rng.between(0, (bed.nodes.len() as u64).div_ceil(2)) as usize;
     chaos(&mut bed, 3_000 * MS, wipes, |_| ());
@@ -246,7 +247,7 @@ fn s_invariants_hold_and_the_cluster_recovers_on_every_seed() {
 }
 
 /// Something that an operator, a client or a driver tells a node, mostly the leader.
-fn operate(bed: &mut Bed) {
+fn operate(bed: &mut Cores) {
     let [any, other] = [(); 2].map(|()| bed.rng.between(1, bed.nodes.len() as u64 + 1));
     let node = leader(bed).filter(|_| bed.chance(700)).unwrap_or(any);
     let core = bed.node(node).core.as_ref();
@@ -280,7 +281,7 @@ fn operate(bed: &mut Bed) {
 }
 
 /// All logs are equal, a voter of the highest priority leads, and no work is pending.
-fn at_rest(bed: &Bed) -> bool {
+fn at_rest(bed: &Cores) -> bool {
     let idle = |node| bed.core(node).in_use().iter().all(|(_, count)| *count == 0);
     let Some(core) = leader(bed).map(|node| bed.core(node)) else {
         return false;
@@ -296,7 +297,7 @@ fn at_rest(bed: &Bed) -> bool {
 fn s_the_cluster_comes_to_rest_after_snapshots_transfers_and_changes_of_members() {
     let mut installs = 0;
     for_seeds(15_000, 18, |seed| {
-        let mut bed = Bed::blank(seed, [3, 4, 5][(seed % 3) as usize]);
+        let mut bed = Cores::blank(seed, [3, 4, 5][(seed % 3) as usize]);
         bed.audited = true;
         bed.run_for(T_MAX);
         bed.faults = faults(&mut bed);
@@ -317,7 +318,7 @@ fn s_the_cluster_comes_to_rest_after_snapshots_transfers_and_changes_of_members(
         for node in bed.ids() {
             let (id, index) = (bed.now, bed.ghost.committed());
             bed.feed(node, Input::Read { id }, None);
-            let served = |bed: &Bed| bed.node(node).reads.contains(&(id, index));
+            let served = |bed: &Cores| bed.node(node).reads.contains(&(id, index));
             assert!(bed.run_while(T_MAX, served), "node {node} serves no read");
         }
         installs += bed.installs;
@@ -331,7 +332,7 @@ fn a_crash_after_every_event_breaks_no_promise() {
     for node in 1..=3 {
         for event in 0..120 {
             let _named = Named(event);
-            let mut bed = Bed::blank(2, 3);
+            let mut bed = Cores::blank(2, 3);
             bed.faults.disk = (3 * MS, 6 * MS);
             bed.run_while(3 * T_MAX, |bed| bed.events == event / 2);
             bed.ids().for_each(|leader| bed.propose(leader, 2));
@@ -353,7 +354,7 @@ fn a_seed_replays_exactly() {
 #[test]
 fn a_leader_that_is_cut_off_while_it_leaves_is_elected_to_finish_that() {
     for leave in [Change::Demote, Change::Remove] {
-        let mut bed = Bed::blank(1, 2);
+        let mut bed = Cores::blank(1, 2);
         bed.run_for(3 * T_MAX);
         let first = leader(&bed).expect("a leader");
         let (other, joint) = (3 - first, bed.core(first).last().index + 1);

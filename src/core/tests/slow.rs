@@ -2,7 +2,7 @@
 
 use super::super::stretch::{MAX_STRETCH, StretchCause};
 use super::super::{AppendAck, AppendStatus, Input, Message, RaftRole, VoteReason};
-use super::bed::{Bed, MS, T_MAX, T_MIN};
+use super::cores::{Cores, MS, T_MAX, T_MIN};
 use super::election::led;
 use super::script::{Script, grant, heartbeat, matched, request};
 use super::seeds::leader;
@@ -19,7 +19,7 @@ const SLOW: [(Micros, Micros); 5] = [
 ];
 
 /// Three or five nodes that have just become slow. With some seeds, every other disk stays fast.
-fn slowed(seed: u64, (write, round_trip): (Micros, Micros)) -> Bed {
+fn slowed(seed: u64, (write, round_trip): (Micros, Micros)) -> Cores {
     let mut bed = led(seed, 3 + 2 * (seed as usize % 2));
     bed.audited = false;
     bed.run_for(T_MAX);
@@ -31,8 +31,8 @@ fn slowed(seed: u64, (write, round_trip): (Micros, Micros)) -> Bed {
 }
 
 /// Waits for a leader that has committed its whole log.
-fn serving(bed: &mut Bed, within: Micros) -> NodeId {
-    let serves = |bed: &Bed| {
+fn serving(bed: &mut Cores, within: Micros) -> NodeId {
+    let serves = |bed: &Cores| {
         leader(bed).filter(|node| bed.core(*node).commit() == bed.core(*node).last().index)
     };
     bed.run_while(within, |bed| serves(bed).is_some());

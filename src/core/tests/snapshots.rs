@@ -5,7 +5,7 @@ use super::super::{
     Recovered, ReplicaState, SnapshotAck, SnapshotChunk, SnapshotInput, SnapshotMark,
     SnapshotOffer, SnapshotStatus,
 };
-use super::bed::{T_MAX, incarnation};
+use super::cores::{T_MAX, incarnation};
 use super::script::{Script, image, matched, replica, voters};
 use crate::types::{LogId, LogIndex, NodeId, ReplicaId, WriteId};
 

@@ -1,7 +1,7 @@
 //! A leader whose heartbeats arrive and whose entries do not.
 
 use super::super::{AppendAck, AppendStatus, Event, Input, Message, RaftRole};
-use super::bed::T_MAX;
+use super::cores::T_MAX;
 use super::script::{Script, beat_reply, matched};
 use crate::types::{LogId, Micros, NodeId};
 

@@ -4,7 +4,7 @@ use super::super::{
     AppendEntries, Heartbeat, Input, Message, Output, RaftRole, ReadIndex, ReadIndexReply,
     SnapshotAck, SnapshotChunk, SnapshotStatus, TimeoutNow, TimeoutNowReply, VoteRequest,
 };
-use super::bed::incarnation;
+use super::cores::incarnation;
 use super::script::{Script, beat_reply, grant, heartbeat, matched, reject, replica, request};
 use super::snapshots::offer;
 use crate::types::{Incarnation, LogId, ReplicaId, Term};

@@ -2,7 +2,7 @@
 
 use super::super::peer::Progress;
 use super::super::{AppendAck, AppendStatus, Input, Message, VoteReason};
-use super::bed::{HEARTBEAT, T_MAX, T_MIN};
+use super::cores::{HEARTBEAT, T_MAX, T_MIN};
 use super::quorums::promoting;
 use super::script::{PACED, Script, beat_reply, heartbeat, matched, request};
 use super::snapshots::offer;

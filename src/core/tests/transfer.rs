@@ -1,7 +1,7 @@
 //! Leadership transfer.
 
 use super::super::{Event, Input, Message, RaftRole, TimeoutNow, TimeoutNowReply, VoteReason};
-use super::bed::{Bed, HEARTBEAT, MS, T_MAX, incarnation};
+use super::cores::{Cores, HEARTBEAT, MS, T_MAX, incarnation};
 use super::script::{Script, beat_reply, heartbeat, replica, request};
 use super::seeds::leader;
 use crate::core::TransferError;
@@ -205,7 +205,7 @@ fn a_voter_that_hears_its_leader_votes_in_a_transfer() {
 #[test]
 fn a_transfer_takes_less_than_a_heartbeat() {
     for seed in 0..20 {
-        let mut bed = Bed::blank(seed, 3);
+        let mut bed = Cores::blank(seed, 3);
         bed.run_for(5_000 * MS);
         let first = leader(&bed).expect("a leader");
         let to = bed.ids().find(|node| *node != first).expect("another");

@@ -1,13 +1,13 @@
 //! The window of unacknowledged appends.
 
-use super::bed;
+use super::cores;
 use super::script::Script;
 use crate::core::interface::Settings;
 use crate::core::window::{Inflight, Window};
 use crate::types::Micros;
 
 fn settings() -> Settings {
-    let mut settings = bed::settings(1);
+    let mut settings = cores::settings(1);
     settings.max_inflight_appends = 64;
     settings.max_inflight_bytes = 1 << 20;
     settings

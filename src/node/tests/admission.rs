@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use super::bed::{Answer, Bed, led};
+use super::drivers::{Answer, Drivers, led};
 use crate::error::ProposeError;
 use crate::node::apply::apply_time::Work;
 use crate::types::{Micros, NodeId};
@@ -10,7 +10,7 @@ use crate::types::{Micros, NodeId};
 const MILLISECOND: Micros = 1_000;
 
 /// Three nodes whose leader admits by the time that it is told, and applies only in [`work`].
-fn measured() -> (Bed, NodeId) {
+fn measured() -> (Drivers, NodeId) {
     let (mut bed, leader) = led();
     bed.node(leader).shared.apply_time.add(Work::default());
     bed.node_mut(leader).next_work = Micros::MAX;
@@ -18,7 +18,7 @@ fn measured() -> (Bed, NodeId) {
 }
 
 /// Lets the leader apply for `time`, at `cost` for each entry. It shows a job's entries when their time is over.
-fn work(bed: &mut Bed, leader: NodeId, cost: Micros, time: Micros) {
+fn work(bed: &mut Drivers, leader: NodeId, cost: Micros, time: Micros) {
     let end = bed.now + time;
     while bed.now < end {
         let entries = bed.node(leader).next_entries();
@@ -33,7 +33,7 @@ fn work(bed: &mut Bed, leader: NodeId, cost: Micros, time: Micros) {
     }
 }
 
-fn unapplied(bed: &Bed, leader: NodeId) -> u64 {
+fn unapplied(bed: &Drivers, leader: NodeId) -> u64 {
     let shared = &bed.node(leader).shared;
     let last = shared.published().last.index;
     last - shared.applied_index()

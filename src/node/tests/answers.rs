@@ -4,7 +4,7 @@ use std::sync::Arc;
 
 use tokio::sync::oneshot;
 
-use super::bed::{Answer, Journal};
+use super::drivers::{Answer, Journal};
 use super::failures::Alone;
 use crate::entry::frame;
 use crate::error::{ProposeError, SessionRefusal};

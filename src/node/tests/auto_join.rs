@@ -1,6 +1,6 @@
 //! Nodes that a leader adds by itself.
 
-use super::bed::Bed;
+use super::drivers::Drivers;
 use super::members::change;
 use super::watching::drain;
 use crate::core::{Change, Configuration};
@@ -11,8 +11,8 @@ use crate::wal::{Crash, MemoryDisk, SyncPolicy};
 const SECOND: u64 = 1_000_000;
 
 /// Three nodes, which add waiting nodes if `wanted`, and their leader.
-fn led(wanted: bool) -> (Bed, NodeId) {
-    let mut bed = Bed::new(3, SyncPolicy::Sync);
+fn led(wanted: bool) -> (Drivers, NodeId) {
+    let mut bed = Drivers::new(3, SyncPolicy::Sync);
     for node in 1..=3 {
         bed.node_mut(node).driver.set_auto_join(wanted);
     }
@@ -22,16 +22,16 @@ fn led(wanted: bool) -> (Bed, NodeId) {
 }
 
 /// What is committed as far as a node knows.
-fn committed(bed: &Bed, at: NodeId) -> Configuration {
+fn committed(bed: &Drivers, at: NodeId) -> Configuration {
     let committed = bed.node(at).shared.published().committed.clone();
     committed.map_or_else(Configuration::default, |(_, it)| Configuration::clone(&it))
 }
 
-fn me(bed: &Bed, node: NodeId) -> ReplicaId {
+fn me(bed: &Drivers, node: NodeId) -> ReplicaId {
     bed.node(node).shared.me
 }
 
-fn learns(bed: &Bed, at: NodeId, who: ReplicaId) -> bool {
+fn learns(bed: &Drivers, at: NodeId, who: ReplicaId) -> bool {
     let mut learners = committed(bed, at).learners.into_iter();
     learners.any(|one| one.replica == who)
 }
@@ -51,7 +51,7 @@ fn told(events: &mut NodeEvents) -> Vec<NodeEvent> {
 }
 
 /// Its power goes, and it comes back with an empty disk.
-fn wipe(bed: &mut Bed, node: NodeId) {
+fn wipe(bed: &mut Drivers, node: NodeId) {
     bed.crash(node, Crash::PowerCut);
     bed.disks[node as usize - 1] = MemoryDisk::new();
     bed.start(node);
@@ -63,7 +63,7 @@ fn nodes_that_wait_become_learners_one_after_the_other_and_do_not_vote() {
     let mut events = bed.node(leader).shared.events.listen();
     let new = [bed.start_another(), bed.start_another()];
     let whose = new.map(|node| me(&bed, node));
-    let all = |bed: &Bed| whose.iter().all(|who| learns(bed, leader, *who));
+    let all = |bed: &Drivers| whose.iter().all(|who| learns(bed, leader, *who));
     assert!(bed.run(5 * SECOND, all));
     let added = |who| {
         let address = format!("node-{who}:1");
@@ -73,7 +73,7 @@ fn nodes_that_wait_become_learners_one_after_the_other_and_do_not_vote() {
         }
     };
     assert_eq!(told(&mut events), new.map(added));
-    let caught_up = |bed: &Bed| new.iter().all(|node| !bed.applied(*node).is_empty());
+    let caught_up = |bed: &Drivers| new.iter().all(|node| !bed.applied(*node).is_empty());
     let _answer = bed.propose(leader, "for all");
     assert!(bed.run(5 * SECOND, caught_up));
     bed.run(20 * SECOND, |_| false);
@@ -137,7 +137,7 @@ fn the_next_leader_continues() {
     bed.hub.isolate(leader, true);
     let node = bed.start_another();
     let who = me(&bed, node);
-    let another = |bed: &Bed| bed.leader().is_some_and(|now| now != leader);
+    let another = |bed: &Drivers| bed.leader().is_some_and(|now| now != leader);
     assert!(bed.run(5 * SECOND, another));
     let now = bed.leader().expect("just seen");
     assert!(bed.run(5 * SECOND, |bed| learns(bed, now, who)));

@@ -1,8 +1,8 @@
-//! Nothing leaves before the sync that it waits for: the disks of this bed sync when told to.
+//! Nothing leaves before the sync that it waits for: the disks of these nodes sync when told to.
 
 use tokio::sync::oneshot;
 
-use super::bed::{Answer, Bed, arrival, led};
+use super::drivers::{Answer, Drivers, arrival, led};
 use super::quarantine::restart;
 use crate::config::limits;
 use crate::core::{AppendStatus, Heartbeat, Message, ReadIndexReply};
@@ -15,7 +15,7 @@ use crate::wal::{MemoryDisk, SyncPolicy};
 const SECOND: u64 = 1_000_000;
 
 struct Stalled {
-    bed: Bed,
+    bed: Drivers,
     leader: NodeId,
     answer: Answer,
     before: LogIndex,
@@ -24,7 +24,7 @@ struct Stalled {
 
 /// A healthy cluster whose disks all stop syncing, if they ever do; then a proposal comes.
 fn propose_while_disks_stall(sync: SyncPolicy) -> Stalled {
-    let mut bed = Bed::new(3, sync);
+    let mut bed = Drivers::new(3, sync);
     assert!(bed.run(5 * SECOND, |bed| {
         bed.leader()
             .is_some_and(|leader| bed.node(leader).shared.commit_index() >= 2)
@@ -58,7 +58,7 @@ impl Stalled {
     }
 }
 
-fn acks_beyond(bed: &Bed, node: NodeId, index: LogIndex) -> bool {
+fn acks_beyond(bed: &Drivers, node: NodeId, index: LogIndex) -> bool {
     bed.node(node)
         .sent
         .lock()
@@ -114,7 +114,7 @@ fn a_late_answer_to_a_read_counts() {
     // What it says goes nowhere, and what it hears comes from here.
     bed.hub.isolate(node, true);
     bed.node(node).sent.lock().expect("sent").clear();
-    let hears = |bed: &mut Bed, message| {
+    let hears = |bed: &mut Drivers, message| {
         let event = arrival(from, message, EntryBatch::default());
         let inbox = &bed.node(node).shared.inbox;
         inbox.put(|queues| queues.network.push(event));
@@ -160,7 +160,7 @@ fn a_late_answer_to_a_read_counts() {
 #[test]
 fn waiting_reads_are_limited() {
     const AT_ONCE: usize = 1 << 10;
-    let mut bed = Bed::new(3, SyncPolicy::Sync);
+    let mut bed = Drivers::new(3, SyncPolicy::Sync);
     assert!(bed.run(5 * SECOND, |bed| bed.leader().is_some()));
     (1..=3).for_each(|node| bed.hub.isolate(node, true));
     assert!(bed.run(5 * SECOND, |bed| {
@@ -211,7 +211,7 @@ fn promises_of_an_older_term_are_void() {
     );
     let inbox = &bed.node(node).shared.inbox;
     inbox.put(|queues| queues.network.push(event));
-    let follows = |bed: &Bed| bed.node(node).shared.published().term == term;
+    let follows = |bed: &Drivers| bed.node(node).shared.published().term == term;
     assert!(bed.run(1_000, follows));
     bed.node(node).sent.lock().expect("sent").clear();
     bed.node_mut(node).disk_stalls = false;
@@ -235,7 +235,7 @@ fn no_vote_leaves_before_it_is_durable() {
         bed.node(*node).sent.lock().expect("sent").clear();
     }
     bed.run(3 * SECOND, |_| false);
-    let votes = |bed: &Bed| {
+    let votes = |bed: &Drivers| {
         let of = |node: &NodeId| {
             let sent = bed.node(*node).sent.lock().expect("sent").clone();
             sent.into_iter().filter(|(_, message)| {
@@ -261,7 +261,7 @@ fn no_vote_leaves_before_it_is_durable() {
 }
 
 /// Three nodes, one leads, and its disk stops answering.
-fn leader_with_a_stalled_disk() -> (Bed, NodeId) {
+fn leader_with_a_stalled_disk() -> (Drivers, NodeId) {
     let (mut bed, leader) = led();
     bed.node_mut(leader).disk_stalls = true;
     (bed, leader)
@@ -292,7 +292,7 @@ fn a_short_disk_stall_does_not_interrupt_a_leader() {
 fn a_leader_whose_disk_stalls_for_an_election_timeout_leads_no_more() {
     let (mut bed, leader) = leader_with_a_stalled_disk();
     let mut answer = bed.propose(leader, "x");
-    let another = |bed: &Bed| bed.leader().is_some_and(|who| who != leader);
+    let another = |bed: &Drivers| bed.leader().is_some_and(|who| who != leader);
     assert!(bed.run(2 * SECOND, another), "the others go on");
     assert_eq!(answer.try_recv().expect("answered"), Ok(1));
     let successor = bed.leader().expect("a leader");
@@ -308,7 +308,7 @@ fn a_leader_whose_disk_stalls_for_an_election_timeout_leads_no_more() {
 /// A sole voter keeps leading while its disk stalls.
 #[test]
 fn a_cluster_of_one_waits_for_its_disk() {
-    let mut bed = Bed::new(1, SyncPolicy::Sync);
+    let mut bed = Drivers::new(1, SyncPolicy::Sync);
     assert!(bed.run(5 * SECOND, |bed| bed.leader().is_some()));
     bed.run(SECOND, |_| false);
     let term = bed.node(1).shared.published().term;
@@ -357,7 +357,7 @@ fn uncommitted_bytes_are_limited() {
 #[test]
 fn refusals_name_a_disk_that_does_not_answer() {
     for room_stalls in [false, true] {
-        let mut bed = Bed::new(1, SyncPolicy::Sync);
+        let mut bed = Drivers::new(1, SyncPolicy::Sync);
         assert!(bed.run(5 * SECOND, |bed| bed.leader().is_some()));
         bed.run(SECOND, |_| false);
         (bed.node_mut(1).disk_stalls, bed.node_mut(1).room_stalls) = (true, room_stalls);
@@ -445,7 +445,7 @@ fn an_expired_proposal_is_answered_before_the_next_heartbeat() {
 /// Peers learn only a durable update counter of META, or they would refuse the node as rolled back after a crash.
 #[test]
 fn the_first_configuration_is_announced_once_durable() {
-    let mut bed = Bed::new(1, SyncPolicy::Sync);
+    let mut bed = Drivers::new(1, SyncPolicy::Sync);
     bed.node_mut(1).disk_stalls = true;
     bed.run(SECOND, |_| false);
     assert_eq!(
@@ -453,7 +453,7 @@ fn the_first_configuration_is_announced_once_durable() {
         1,
         "entry 1 is in the log"
     );
-    let members = |bed: &Bed| {
+    let members = |bed: &Drivers| {
         let told = bed.node(1).told.lock().expect("told");
         told.iter().filter(|facts| !facts.blank).count()
     };

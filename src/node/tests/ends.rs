@@ -5,7 +5,7 @@ use std::sync::atomic::Ordering;
 
 use tokio::sync::oneshot;
 
-use super::bed::{Bed, led};
+use super::drivers::{Drivers, led};
 use super::quarantine::{commit, equal, failure, restart};
 use crate::core::{Change, Message};
 use crate::error::{ProposeError, ReadError};
@@ -35,7 +35,7 @@ fn outcomes(callers: &mut [Caller]) -> String {
     all.join(" ")
 }
 
-impl Bed {
+impl Drivers {
     fn ask_to_read(
         &self,
         at: NodeId,
@@ -180,7 +180,7 @@ fn a_state_is_confirmed_as_soon_as_the_committed_entries_are_applied() {
     let node = leader % 3 + 1;
     commit(&mut bed, leader, "a");
     let committed = bed.node(leader).shared.commit_index();
-    let confirmed = |bed: &Bed| bed.node(node).shared.confirmed.load(Ordering::Relaxed);
+    let confirmed = |bed: &Drivers| bed.node(node).shared.confirmed.load(Ordering::Relaxed);
     for applies in [false, true] {
         restart(&mut bed, &[node]);
         (bed.node(node).shared.confirmed).store(false, Ordering::Relaxed);
@@ -188,7 +188,7 @@ fn a_state_is_confirmed_as_soon_as_the_committed_entries_are_applied() {
         assert!(!bed.run(SECOND, confirmed), "nothing is applied");
         assert_eq!(bed.requested_reads(node).len(), 1);
         if applies {
-            let applied = |bed: &Bed| bed.node(node).shared.applied_index() >= committed;
+            let applied = |bed: &Drivers| bed.node(node).shared.applied_index() >= committed;
             assert!(bed.run(SECOND, applied) && confirmed(&bed));
             bed.run(SECOND / 2, |_| false);
             assert_eq!(bed.requested_reads(node), [0; 0]);
@@ -204,8 +204,8 @@ fn a_state_is_confirmed_as_soon_as_the_committed_entries_are_applied() {
 fn a_request_to_confirm_a_state_is_repeated_every_other_heartbeat() {
     let (mut bed, leader) = led();
     let node = leader % 3 + 1;
-    let confirmed = |bed: &Bed| bed.node(node).shared.confirmed.load(Ordering::Relaxed);
-    let turn = |bed: &mut Bed, millis| {
+    let confirmed = |bed: &Drivers| bed.node(node).shared.confirmed.load(Ordering::Relaxed);
+    let turn = |bed: &mut Drivers, millis| {
         bed.node(node).shared.inbox.request_turn();
         bed.run(millis * MILLI, |_| false);
         bed.requested_reads(node).len()
@@ -247,7 +247,7 @@ fn proposals_that_wait_for_a_transfer_are_limited() {
     }
     bed.transfer(leader, None);
     let most = bed.node(leader).shared.budgets.queued;
-    let ask = |bed: &Bed| {
+    let ask = |bed: &Drivers| {
         let (reply, answer) = oneshot::channel();
         bed.propose_with(leader, "", reply, 10 * MILLI);
         answer
@@ -289,7 +289,7 @@ fn a_node_whose_log_write_fails_acknowledges_nothing_more_until_its_restart() {
         restart(&mut bed, &[broken]);
         let applied = bed.applied(leader);
         let applied: Vec<_> = applied.iter().map(String::as_str).collect();
-        let caught_up = |bed: &Bed| equal(bed, &[1, 2, 3], &applied);
+        let caught_up = |bed: &Drivers| equal(bed, &[1, 2, 3], &applied);
         assert!(bed.run(5 * SECOND, caught_up), "{case}");
     }
 }

@@ -2,7 +2,7 @@
 
 use tokio::sync::oneshot;
 
-use super::bed::Bed;
+use super::drivers::Drivers;
 use crate::core::{Change, MemberInfo};
 use crate::node::inbox::Request;
 use crate::node::proposal::envelope::encode;
@@ -22,7 +22,7 @@ type Store = OnDisk<DiskLedger>;
 
 /// A learner receives an export, which takes more than a minute.
 struct Transfer {
-    bed: Bed<Store>,
+    bed: Drivers<Store>,
     leader: NodeId,
     learner: NodeId,
 }
@@ -40,7 +40,7 @@ impl Transfer {
             ..LogOptions::default()
         };
         let machine = || DiskLedgerWorkload.machine();
-        let mut bed = Bed::of(machine, voters, options, |it| {
+        let mut bed = Drivers::of(machine, voters, options, |it| {
             (it.chunk_bytes, it.send_bytes_per_second) = (64, 12);
             edit(it);
         });
@@ -113,7 +113,7 @@ impl Transfer {
 fn one_export_serves_a_long_transfer_and_the_log_continues_from_it() {
     let mut transfer = Transfer::begin(1, 0);
     let (leader, learner) = (transfer.leader, transfer.learner);
-    let installed = |bed: &Bed<Store>| bed.node(learner).driver.snapshot_counters().installed;
+    let installed = |bed: &Drivers<Store>| bed.node(learner).driver.snapshot_counters().installed;
     for _ in 0..3 {
         transfer.commit(1, SMALL);
         transfer.compact();

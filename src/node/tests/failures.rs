@@ -7,7 +7,7 @@ use std::time::{Duration, Instant};
 use bytes::Bytes;
 use tokio::sync::oneshot;
 
-use super::bed::{Answer, BEGUN, Bed, Journal, LET_GO, arrival, led, with_leader};
+use super::drivers::{Answer, BEGUN, Drivers, Journal, LET_GO, arrival, led, with_leader};
 use crate::core::{Message, RaftRole, TimeoutNow};
 use crate::entry::{EntryBatch, frame};
 use crate::error::ProposeError;
@@ -29,7 +29,7 @@ const SECOND: u64 = 1_000_000;
 type Outcome = Result<usize, ProposeError>;
 
 /// Runs until it is answered, at most for `limit`.
-fn outcome(bed: &mut Bed, limit: u64, answer: &mut Answer) -> Option<Outcome> {
+fn outcome(bed: &mut Drivers, limit: u64, answer: &mut Answer) -> Option<Outcome> {
     let mut outcome = None;
     bed.run(limit, |_| {
         outcome = outcome.take().or_else(|| answer.try_recv().ok());
@@ -38,7 +38,7 @@ fn outcome(bed: &mut Bed, limit: u64, answer: &mut Answer) -> Option<Outcome> {
     outcome
 }
 
-fn failure(bed: &mut Bed, node: NodeId) -> Option<String> {
+fn failure(bed: &mut Drivers, node: NodeId) -> Option<String> {
     bed.run(SECOND / 10, |_| false);
     bed.node(node).shared.published().failure.clone()
 }
@@ -46,7 +46,7 @@ fn failure(bed: &mut Bed, node: NodeId) -> Option<String> {
 /// A failed read ends the replica, and is not retried.
 #[test]
 fn a_node_that_cannot_read_committed_entries_fails() {
-    let (mut bed, leader) = with_leader(Bed::with_options(
+    let (mut bed, leader) = with_leader(Drivers::with_options(
         3,
         LogOptions {
             segment_bytes: 8 << 20,
@@ -78,7 +78,7 @@ fn a_node_that_cannot_read_committed_entries_fails() {
 
 #[test]
 fn a_leader_that_cannot_read_its_log_fails_and_sends_no_empty_append() {
-    let (mut bed, leader) = with_leader(Bed::with_options(
+    let (mut bed, leader) = with_leader(Drivers::with_options(
         3,
         LogOptions {
             segment_bytes: 8 << 20,
@@ -119,7 +119,7 @@ fn a_leader_that_cannot_read_its_log_fails_and_sends_no_empty_append() {
     let mut late = bed.propose(leader, "late");
     let late = outcome(&mut bed, SECOND, &mut late);
     assert!(matches!(late, Some(Err(ProposeError::Failed(_)))));
-    let caught_up = |bed: &Bed| bed.applied(behind).len() == 30;
+    let caught_up = |bed: &Drivers| bed.applied(behind).len() == 30;
     assert!(
         bed.run(10 * SECOND, caught_up),
         "another one leads, and can read"
@@ -132,7 +132,7 @@ fn a_leader_that_cannot_read_its_log_fails_and_sends_no_empty_append() {
 fn a_new_leader_answers_reads_that_waited_there() {
     let (mut bed, leader) = led();
     let next = leader % 3 + 1;
-    let read = |bed: &mut Bed| {
+    let read = |bed: &mut Drivers| {
         let (reply, answer) = oneshot::channel();
         let deadline = bed.now + 5 * SECOND;
         let inbox = &bed.node(next).shared.inbox;
@@ -167,7 +167,7 @@ fn a_new_leader_answers_reads_that_waited_there() {
 #[test]
 fn after_a_crash_before_or_inside_apply_each_command_is_there_once() {
     for applied in 0..=4 {
-        let (mut bed, leader) = with_leader(Bed::new(1, SyncPolicy::Sync));
+        let (mut bed, leader) = with_leader(Drivers::new(1, SyncPolicy::Sync));
         for nth in 0..applied {
             let mut answer = bed.propose(leader, &format!("{nth}"));
             let done = outcome(&mut bed, SECOND, &mut answer);
@@ -630,7 +630,7 @@ fn a_node_with_a_failed_state_machine_refuses_proposals() {
 /// Deadlines also hold after the replica has failed.
 #[test]
 fn a_failed_node_with_a_slow_state_machine_answers_by_the_deadline() {
-    let (mut bed, leader) = with_leader(Bed::new(1, SyncPolicy::Sync));
+    let (mut bed, leader) = with_leader(Drivers::new(1, SyncPolicy::Sync));
     bed.node_mut(leader).apply_pace = 60 * SECOND;
     let mut answers: Vec<Answer> = Vec::new();
     for command in ["a", "b"] {

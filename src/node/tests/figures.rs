@@ -3,7 +3,7 @@
 use std::sync::atomic::AtomicBool;
 use std::sync::{Arc, mpsc};
 
-use super::bed::{Bed, Journal, Recording, led};
+use super::drivers::{Drivers, Journal, Recording, led};
 use super::failures::Alone;
 use super::members::change;
 use super::watching::{Figures, drain};
@@ -74,7 +74,7 @@ fn the_metrics_of_a_removed_member_end_on_all_others() {
 }
 
 /// Transfers leadership. Returns how far the new leader's clock is from log time, if it reports that.
-fn next_leader(bed: &mut Bed, leader: NodeId) -> (NodeId, Option<i64>) {
+fn next_leader(bed: &mut Drivers, leader: NodeId) -> (NodeId, Option<i64>) {
     let next = leader % 3 + 1;
     let mut events = bed.node(next).shared.events.listen();
     bed.transfer(leader, Some(next));
@@ -141,7 +141,7 @@ fn gauges_of_waiting_proposals_rise_and_fall_each_time() {
     let (mut bed, leader) = metrics::with_local_recorder(&figures, led);
     let gauges = || ["proposals_queued", "uncommitted_bytes"].map(|it| figures.gauge(it, leader));
     for count in [3, 2] {
-        let written = |bed: &Bed| bed.node(leader).driver.log().counters().entry_bytes;
+        let written = |bed: &Drivers| bed.node(leader).driver.log().counters().entry_bytes;
         let before = written(&bed);
         (1..=3).for_each(|node| bed.node_mut(node).disk_stalls = true);
         (0..count).for_each(|_| drop(bed.propose(leader, "a")));

@@ -4,7 +4,7 @@ use std::sync::Arc;
 
 use tokio::sync::oneshot;
 
-use super::bed::{Bed, Journal, led};
+use super::drivers::{Drivers, Journal, led};
 use crate::config::limits::MAX_FRAME_BODY;
 use crate::core::{Change, Message};
 use crate::error::{Certainty, ChangeError};
@@ -16,14 +16,14 @@ use crate::types::{EntryKind, Micros, NodeId};
 use crate::wal::LogOptions;
 
 /// Runs until just after a regular heartbeat, and forgets what the leader has sent.
-fn after_a_heartbeat(bed: &mut Bed, leader: NodeId) {
+fn after_a_heartbeat(bed: &mut Drivers, leader: NodeId) {
     bed.node(leader).sent.lock().expect("sent").clear();
     assert!(bed.run(1_000_000, |bed| heartbeats(bed, leader) > 0));
     bed.run(1, |_| false);
     bed.node(leader).sent.lock().expect("sent").clear();
 }
 
-fn heartbeats(bed: &Bed, leader: NodeId) -> usize {
+fn heartbeats(bed: &Drivers, leader: NodeId) -> usize {
     let sent = bed.node(leader).sent.lock().expect("sent");
     let is_heartbeat = |(_, message): &&(NodeId, Message)| matches!(message, Message::Heartbeat(_));
     sent.iter().filter(is_heartbeat).count()
@@ -37,7 +37,7 @@ fn followers_apply_a_commit_within_a_millisecond_by_one_heartbeat_each() {
     after_a_heartbeat(&mut bed, leader);
     let mut answer = bed.propose(leader, "one");
     assert_eq!(bed.settle(&mut answer), Ok(1));
-    let everywhere = |bed: &Bed| (1..=3).all(|node| bed.applied(node) == ["one"]);
+    let everywhere = |bed: &Drivers| (1..=3).all(|node| bed.applied(node) == ["one"]);
     assert!(bed.run(MILLISECOND, everywhere));
     bed.run(20 * MILLISECOND, |_| false);
     assert_eq!(heartbeats(&bed, leader), 2);
@@ -87,7 +87,7 @@ fn a_follower_that_lags_says_applied_at_the_deadline_unless_the_call_need_not_wa
     let (mut bed, leader) = led();
     let follower = leader % 3 + 1;
     bed.node_mut(follower).next_work = Micros::MAX;
-    let ask = |bed: &mut Bed, awaits_local_apply| {
+    let ask = |bed: &mut Drivers, awaits_local_apply| {
         let (reply, mut answer) = oneshot::channel();
         let payload = encode::<Journal>(None, &"one".to_owned()).expect("a command");
         let mut proposal = bed.proposal(EntryKind::Command, payload, reply);
@@ -186,7 +186,7 @@ fn a_forwarded_response_arrives_whatever_its_size() {
         segment_bytes: 8 << 20,
         ..LogOptions::default()
     };
-    let mut bed = Bed::of(|| Filler, 3, options, |_| ());
+    let mut bed = Drivers::of(|| Filler, 3, options, |_| ());
     bed.run(3_000_000, |_| false);
     let follower = bed.leader().expect("a leader") % 3 + 1;
     for awaits_local_apply in [true, false] {

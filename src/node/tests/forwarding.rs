@@ -7,7 +7,7 @@ use bytes::Bytes;
 use prost::Message;
 use tokio::sync::{mpsc, oneshot};
 
-use super::bed::{Answer, Bed, Journal};
+use super::drivers::{Answer, Drivers, Journal};
 use crate::error::{ProposeError, SessionRefusal};
 use crate::network::{Forward, ForwardReply, NetworkEvent};
 use crate::network::{ForwardOutcome, Forwarded, Unsent};
@@ -23,7 +23,7 @@ use crate::wal::{Crash, SyncPolicy};
 
 const SECOND: u64 = 1_000_000;
 
-impl Bed {
+impl Drivers {
     pub(super) fn ask(&self, to: NodeId, command: &str) -> Answer {
         self.ask_in(to, None, command)
     }
@@ -71,8 +71,8 @@ impl Bed {
     }
 }
 
-fn started() -> (Bed, NodeId, NodeId) {
-    let mut bed = Bed::new(3, SyncPolicy::default());
+fn started() -> (Drivers, NodeId, NodeId) {
+    let mut bed = Drivers::new(3, SyncPolicy::default());
     let leader = bed.leader_soon();
     let follower = bed.follower_of(leader);
     // It learns the leader.
@@ -120,7 +120,7 @@ fn sessions_work_through_a_follower() {
         assert_eq!(bed.settle(&mut answer), Ok(1), "the first answer at {node}");
     }
     assert_eq!(bed.applied(leader), ["one"]);
-    let refused = |bed: &mut Bed, at| {
+    let refused = |bed: &mut Drivers, at| {
         let mut answer = bed.ask_in(follower, Some(at), "no");
         match bed.settle(&mut answer) {
             Err(ProposeError::Session(refusal)) => refusal,
@@ -172,7 +172,7 @@ fn a_change_of_leader_in_between_leaves_it_unknown_and_applies_it_at_most_once()
     for other in (1..=3).filter(|node| *node != leader) {
         bed.node_mut(other).disk_stalls = false;
     }
-    let elsewhere = |bed: &Bed| bed.leader().is_some_and(|other| other != leader);
+    let elsewhere = |bed: &Drivers| bed.leader().is_some_and(|other| other != leader);
     assert!(bed.run(10 * SECOND, elsewhere));
     bed.hub.isolate(leader, false);
     bed.node_mut(leader).disk_stalls = false;
@@ -232,7 +232,7 @@ fn a_proposal_is_answered_when_the_leader_cannot_be_reached() {
 fn a_forwarded_proposal_takes_the_rest_of_its_deadline_to_the_leader() {
     let (mut bed, leader, follower) = started();
     bed.run(SECOND, |_| false);
-    let ask = |bed: &Bed, command: &str, timeout| {
+    let ask = |bed: &Drivers, command: &str, timeout| {
         let (reply, answer) = oneshot::channel();
         let payload = encode::<Journal>(None, &command.to_owned()).expect("a command");
         let mut proposal = bed.proposal(EntryKind::Command, payload, reply);
@@ -300,7 +300,7 @@ fn a_query_is_answered_by_its_receiver_and_enters_no_log() {
 #[test]
 fn a_query_is_sent_to_connected_members_only() {
     let (mut bed, leader, follower) = started();
-    let ask = |bed: &Bed| {
+    let ask = |bed: &Drivers| {
         let (told, answer) = oneshot::channel();
         let question = Forward {
             term: 0,
@@ -326,7 +326,7 @@ fn a_query_is_sent_to_connected_members_only() {
 #[test]
 fn a_query_waits_neither_for_the_state_machine_nor_for_a_configuration() {
     let (mut bed, leader, follower) = started();
-    let status_of = |bed: &mut Bed, node| {
+    let status_of = |bed: &mut Drivers, node| {
         let mut told = bed.hand_in(node, EntryKind::System, STATUS_QUERY);
         told_status(bed.settle(&mut told))
     };
@@ -340,7 +340,7 @@ fn a_query_waits_neither_for_the_state_machine_nor_for_a_configuration() {
     let before = bed.node(follower).shared.commit_index();
     let mut answer = bed.propose(leader, "one");
     assert_eq!(bed.settle(&mut answer), Ok(1));
-    let hears = |bed: &Bed| bed.node(follower).shared.commit_index() > before;
+    let hears = |bed: &Drivers| bed.node(follower).shared.commit_index() > before;
     assert!(bed.run(SECOND, hears));
     let told = status_of(&mut bed, follower);
     assert!(told.applied_index < told.commit_index, "{told:?}");
@@ -372,14 +372,14 @@ impl Lined {
         }
     }
 
-    fn ask(&self, bed: &Bed, to: NodeId, ticket: u64, payload: Bytes, ordered: bool) {
+    fn ask(&self, bed: &Drivers, to: NodeId, ticket: u64, payload: Bytes, ordered: bool) {
         let proposal = self.proposal(bed, ticket, payload, ordered);
         bed.submit(to, proposal);
     }
 
     fn proposal(
         &self,
-        bed: &Bed,
+        bed: &Drivers,
         ticket: u64,
         payload: Bytes,
         ordered: bool,
@@ -391,7 +391,7 @@ impl Lined {
         proposal
     }
 
-    fn command(&self, bed: &Bed, to: NodeId, ticket: u64) {
+    fn command(&self, bed: &Drivers, to: NodeId, ticket: u64) {
         let payload = encode::<Journal>(None, &format!("c{ticket}")).expect("a command");
         self.ask(bed, to, ticket, payload, true);
     }
@@ -470,7 +470,7 @@ fn a_stream_continues_at_the_next_leader_once_all_is_answered() {
     bed.run(SECOND, |_| false);
     let third = (1..=3).find(|node| ![leader, follower].contains(node));
     bed.transfer(leader, third);
-    let heard = |bed: &Bed| bed.node(follower).shared.published().leader == third;
+    let heard = |bed: &Drivers| bed.node(follower).shared.published().leader == third;
     assert!(bed.run(10 * SECOND, heard));
     for ticket in 3..6 {
         lined.command(&bed, follower, ticket);
@@ -508,7 +508,7 @@ fn nothing_is_appended_after_an_unknown_outcome() {
     for node in (1..=3).filter(|node| *node != leader) {
         bed.node_mut(node).disk_stalls = false;
     }
-    let elsewhere = |bed: &Bed| bed.leader().is_some_and(|other| other != leader);
+    let elsewhere = |bed: &Drivers| bed.leader().is_some_and(|other| other != leader);
     assert!(bed.run(10 * SECOND, elsewhere));
     bed.run(SECOND, |_| false);
     lined.command(&bed, follower, 1);

@@ -3,7 +3,7 @@
 
 use tokio::sync::oneshot;
 
-use super::bed::{Bed, led, with_leader};
+use super::drivers::{Drivers, led, with_leader};
 use super::members::change;
 use super::quarantine::{commit, equal, failure, poison, restart, skip};
 use crate::core::{Change, MemberInfo};
@@ -17,7 +17,7 @@ fn others_than(away: NodeId) -> Vec<NodeId> {
     ALL.into_iter().filter(|node| *node != away).collect()
 }
 
-impl Bed {
+impl Drivers {
     /// Whether its log begins behind everything that it has applied.
     fn is_compacted(&self, node: NodeId) -> bool {
         let node = self.node(node);
@@ -116,7 +116,7 @@ fn a_panic_after_a_snapshot_was_installed_leaves_the_acknowledged_state() {
     commit(&mut bed, leader, "c");
     // Without a look at the state, so that there is no view of it yet.
     let last = bed.node(leader).shared.applied_index();
-    let applied = |bed: &Bed, node: &NodeId| bed.node(*node).shared.applied_index() >= last;
+    let applied = |bed: &Drivers, node: &NodeId| bed.node(*node).shared.applied_index() >= last;
     assert!(bed.run(SECOND, |bed| ALL.iter().all(|node| applied(bed, node))));
     poison(&mut bed, leader, "half", &ALL);
     assert!(equal(&bed, &ALL, &["a", "b", "c"]));
@@ -153,7 +153,7 @@ fn a_stopped_node_has_answered_committed_commands_too() {
         let (reply, answer) = oneshot::channel();
         bed.propose_with(leader, &large, reply, 60 * SECOND);
         answers.push(answer);
-        let committed = |bed: &Bed| {
+        let committed = |bed: &Drivers| {
             let core = bed.node(leader).driver.core();
             core.commit() == core.last().index && core.last().index > answers.len() as u64
         };

@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use tokio::sync::oneshot;
 
-use super::bed::{Bed, Journal, with_leader};
+use super::drivers::{Drivers, Journal, with_leader};
 use crate::error::ProposeError;
 use crate::node::driver::Decoder;
 use crate::node::proposal::envelope::seal;
@@ -27,8 +27,8 @@ fn small_log() -> LogOptions {
 
 #[test]
 fn a_leader_commits_while_its_disk_reads_old_entries_for_a_follower() {
-    let (mut bed, leader) = with_leader(Bed::with_options(3, small_log()));
-    let commit = |bed: &mut Bed| {
+    let (mut bed, leader) = with_leader(Drivers::with_options(3, small_log()));
+    let commit = |bed: &mut Drivers| {
         let mut answer = bed.propose(leader, "a");
         bed.settle(&mut answer).expect("it leads")
     };
@@ -42,7 +42,7 @@ fn a_leader_commits_while_its_disk_reads_old_entries_for_a_follower() {
     bed.run(1_000_000, |_| false);
     assert_eq!((commit(&mut bed), bed.applied(behind).len()), (201, 0));
     bed.node_mut(leader).room_stalls = false;
-    let caught_up = |bed: &Bed| bed.applied(behind).len() == 201;
+    let caught_up = |bed: &Drivers| bed.applied(behind).len() == 201;
     assert!(bed.run(60_000, caught_up), "no fetch awaits a heartbeat");
 }
 
@@ -93,7 +93,7 @@ impl StateMachine for SlowDecode {
 
 #[test]
 fn a_leader_commits_while_it_decodes_and_forwarded_commands_keep_their_order() {
-    let mut bed = Bed::of(SlowDecode::default, 3, small_log(), |_| ());
+    let mut bed = Drivers::of(SlowDecode::default, 3, small_log(), |_| ());
     bed.run(2_000_000, |_| false);
     let leader = bed.leader().expect("a leader");
     let (follower, node) = (leader % 3 + 1, bed.node_mut(leader));

@@ -2,7 +2,7 @@
 
 use tokio::sync::oneshot;
 
-use super::bed::{Bed, arrival, led};
+use super::drivers::{Drivers, arrival, led};
 use crate::config::limits;
 use crate::core::{AppendEntries, Change, MemberInfo, Message};
 use crate::entry::{EntryBatch, frame};
@@ -16,7 +16,7 @@ use crate::wal::{Crash, MemoryDisk};
 const SECOND: u64 = 1_000_000;
 
 pub(super) fn change(
-    bed: &mut Bed,
+    bed: &mut Drivers,
     at: NodeId,
     change: Change,
 ) -> Option<Result<LogIndex, ChangeError>> {
@@ -42,7 +42,7 @@ fn removing_the_leader_succeeds() {
     let (mut bed, leader) = led();
     let through = change(&mut bed, leader, Change::Remove(leader));
     assert!(matches!(through, Some(Ok(_))), "{through:?}");
-    let another = |bed: &Bed| bed.leader().is_some_and(|now| now != leader);
+    let another = |bed: &Drivers| bed.leader().is_some_and(|now| now != leader);
     assert!(bed.run(SECOND, another));
     let (_, committed) = bed
         .node(leader)
@@ -72,7 +72,7 @@ fn a_change_that_the_next_leader_drops_does_not_succeed() {
     };
     let inbox = &bed.node(leader).shared.inbox;
     inbox.request(request);
-    let begun = |bed: &Bed| bed.node(leader).shared.published().last.index > prev.index;
+    let begun = |bed: &Drivers| bed.node(leader).shared.published().last.index > prev.index;
     assert!(bed.run(1_000, begun));
 
     let noop = frame(LogId::new(term, prev.index + 1), EntryKind::Noop, 1, &[]);
@@ -119,7 +119,7 @@ fn a_proposal_during_a_transfer_gets_the_new_leader() {
 fn a_failed_transfer_can_be_repeated() {
     let (mut bed, leader) = led();
     let (gone, behind) = (leader % 3 + 1, (leader + 1) % 3 + 1);
-    let transfer = |bed: &Bed, to| {
+    let transfer = |bed: &Drivers, to| {
         let (reply, answer) = oneshot::channel();
         let request = Request::Transfer {
             to: Some(to),
@@ -174,7 +174,7 @@ fn leadership_goes_to_the_preferred_member_and_comes_back() {
     };
     let through = change(&mut bed, leader, Change::Update(preferred));
     assert!(matches!(through, Some(Ok(_))), "{through:?}");
-    let leads = |bed: &Bed| bed.leader() == Some(wanted);
+    let leads = |bed: &Drivers| bed.leader() == Some(wanted);
     assert!(
         !bed.run(SECOND, leads),
         "not before it has been fit for a while"
@@ -189,14 +189,14 @@ fn leadership_goes_to_the_preferred_member_and_comes_back() {
     );
 
     bed.crash(wanted, Crash::PowerCut);
-    let another = |bed: &Bed| bed.leader().is_some();
+    let another = |bed: &Drivers| bed.leader().is_some();
     assert!(bed.run(SECOND, another), "elections do not wait for it");
     bed.start(wanted);
     assert!(bed.run(6 * SECOND, leads), "it gets leadership back");
 }
 
 /// A member as the newest configuration of a node has it.
-fn entry(bed: &Bed, at: NodeId, member: NodeId) -> MemberInfo {
+fn entry(bed: &Drivers, at: NodeId, member: NodeId) -> MemberInfo {
     let configuration = bed.node(at).shared.published().configuration.clone();
     let entry = configuration.expect("one").member(member).cloned();
     entry.expect("a member")
@@ -204,7 +204,7 @@ fn entry(bed: &Bed, at: NodeId, member: NodeId) -> MemberInfo {
 
 /// Changes a member as `members update` does.
 pub(super) fn update(
-    bed: &mut Bed,
+    bed: &mut Drivers,
     leader: NodeId,
     member: NodeId,
     edit: impl FnOnce(&mut MemberInfo),
@@ -217,13 +217,13 @@ pub(super) fn update(
 
 /// Three nodes, their leader, and a member that was started after it got another address in the configuration than it
 /// advertises. The member takes its turn before the leader.
-fn with_moved_member() -> (Bed, NodeId, NodeId) {
+fn with_moved_member() -> (Drivers, NodeId, NodeId) {
     let (mut bed, first) = led();
     let (leader, member) = (3, 1);
     bed.transfer(first, Some(leader));
     assert!(bed.run(5 * SECOND, |bed| bed.leader() == Some(leader)));
     bed.run(SECOND, |_| false);
-    // A network may keep only the last address that it is given for a node; the bed's checks that there is one.
+    // A network may keep only the last address that it is given for a node; this one checks that there is one.
     update(&mut bed, leader, member, |it| {
         it.peer_address = "old:1".to_owned();
         it.client_endpoint = "https://old:2".to_owned();
@@ -235,7 +235,7 @@ fn with_moved_member() -> (Bed, NodeId, NodeId) {
 }
 
 /// The leader reaches a member only at the address that it advertises.
-fn find_moved(bed: &Bed, member: NodeId) {
+fn find_moved(bed: &Drivers, member: NodeId) {
     let facts = LocalFacts {
         peer_address: format!("node-{member}:1"),
         client_endpoint: "https://new:2".to_owned(),
@@ -249,11 +249,12 @@ fn find_moved(bed: &Bed, member: NodeId) {
 fn the_configuration_follows_a_member_that_is_found_at_its_new_address_only() {
     let (mut bed, leader, member) = with_moved_member();
     let command = format!("members update {member} --address node-{member}:1");
-    let advice = |bed: &Bed| bed.node(member).shared.published().advice.clone();
-    let moved = |bed: &Bed| entry(bed, leader, member).peer_address == format!("node-{member}:1");
+    let advice = |bed: &Drivers| bed.node(member).shared.published().advice.clone();
+    let moved =
+        |bed: &Drivers| entry(bed, leader, member).peer_address == format!("node-{member}:1");
     assert!(!bed.run(20 * SECOND, moved), "not before it is found there");
     assert!(advice(&bed).is_some_and(|advice| advice.contains(&command)));
-    let alternatives = |bed: &Bed| {
+    let alternatives = |bed: &Drivers| {
         let all = bed.node(leader).alternatives.lock().expect("alternatives");
         all.iter().map(|it| it.address.clone()).collect::<Vec<_>>()
     };
@@ -310,7 +311,7 @@ fn a_member_that_stays_does_not_keep_another_from_moving() {
 fn an_update_during_the_query_stands() {
     let (mut bed, leader, member) = with_moved_member();
     find_moved(&bed, member);
-    let asked = |bed: &Bed| bed.moved.lock().expect("moved").is_empty();
+    let asked = |bed: &Drivers| bed.moved.lock().expect("moved").is_empty();
     assert!(bed.run(10 * SECOND, asked));
     bed.node_mut(member).next_turn = bed.now + SECOND / 10;
     update(&mut bed, leader, member, |it| {
@@ -330,7 +331,7 @@ fn advice_disappears_once_followed() {
     bed.crash(wiped, Crash::PowerCut);
     bed.disks[wiped as usize - 1] = MemoryDisk::new();
     bed.start(wiped);
-    let advised = |bed: &Bed| bed.node(wiped).shared.published().advice.is_some();
+    let advised = |bed: &Drivers| bed.node(wiped).shared.published().advice.is_some();
     assert!(bed.run(5 * SECOND, advised), "it waits, and says for what");
     let new = MemberInfo {
         replica: bed.node(wiped).shared.me,
@@ -340,7 +341,7 @@ fn advice_disappears_once_followed() {
     let replace = Change::Replace { old: wiped, new };
     let through = change(&mut bed, leader, replace);
     assert!(matches!(through, Some(Ok(_))), "{through:?}");
-    let votes = |bed: &Bed| {
+    let votes = |bed: &Drivers| {
         let committed = bed.node(wiped).shared.published().committed.clone();
         committed
             .is_some_and(|(_, it)| it.outgoing.is_empty() && it.is_voter(bed.node(wiped).shared.me))
@@ -392,7 +393,7 @@ fn a_change_right_after_an_election_waits_for_the_voter_that_it_needs() {
     let (next, late) = (first % 3 + 1, (first + 1) % 3 + 1);
     bed.node_mut(late).next_turn = bed.now + SECOND / 2;
     bed.transfer(first, Some(next));
-    let leads = |bed: &Bed| bed.node(next).shared.leading.borrow().is_some();
+    let leads = |bed: &Drivers| bed.node(next).shared.leading.borrow().is_some();
     assert!(bed.run(SECOND / 4, leads));
     let removed = change(&mut bed, next, Change::Remove(first));
     assert!(matches!(removed, Some(Ok(_))), "{removed:?}");

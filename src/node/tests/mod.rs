@@ -4,7 +4,7 @@ mod admission;
 mod answers;
 mod applying;
 mod auto_join;
-mod bed;
+mod drivers;
 mod durability;
 mod ends;
 mod exports;

@@ -5,7 +5,7 @@ use std::sync::Arc;
 
 use tokio::sync::mpsc;
 
-use super::bed::{Bed, Journal, led};
+use super::drivers::{Drivers, Journal, led};
 use crate::error::ProposeError;
 use crate::node::proposal::envelope::encode;
 use crate::node::proposal::ordering::{OrderedStream, StreamPosition};
@@ -32,14 +32,14 @@ impl Commands {
         (Self { stream, outcomes }, receiver)
     }
 
-    fn propose(&self, bed: &Bed, to: NodeId, ticket: u64, command: &str, timeout: Micros) {
+    fn propose(&self, bed: &Drivers, to: NodeId, ticket: u64, command: &str, timeout: Micros) {
         let position = StreamPosition::next_of(&self.stream);
         self.propose_at(bed, to, ticket, command, timeout, Some(position));
     }
 
     fn propose_at(
         &self,
-        bed: &Bed,
+        bed: &Drivers,
         to: NodeId,
         ticket: u64,
         command: &str,

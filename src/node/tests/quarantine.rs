@@ -1,6 +1,6 @@
 //! A command that no state machine can apply, and how the cluster gets past it.
 
-use super::bed::{Answer, Bed, led, with_leader};
+use super::drivers::{Answer, Drivers, led, with_leader};
 use super::members::change;
 use crate::core::Change;
 use crate::error::{ChangeError, ProposeError};
@@ -12,7 +12,7 @@ const ALL: [NodeId; 3] = [1, 2, 3];
 
 type Outcome = Result<usize, ProposeError>;
 
-fn outcome(bed: &mut Bed, answer: &mut Answer) -> Option<Outcome> {
+fn outcome(bed: &mut Drivers, answer: &mut Answer) -> Option<Outcome> {
     let mut outcome = None;
     bed.run(5 * SECOND, |_| {
         outcome = outcome.take().or_else(|| answer.try_recv().ok());
@@ -21,21 +21,26 @@ fn outcome(bed: &mut Bed, answer: &mut Answer) -> Option<Outcome> {
     outcome
 }
 
-pub(super) fn commit(bed: &mut Bed, leader: NodeId, command: &str) {
+pub(super) fn commit(bed: &mut Drivers, leader: NodeId, command: &str) {
     let mut answer = bed.propose(leader, command);
     let outcome = outcome(bed, &mut answer);
     assert!(matches!(outcome, Some(Ok(_))), "{outcome:?}");
 }
 
-pub(super) fn failure(bed: &Bed, node: NodeId) -> Option<String> {
+pub(super) fn failure(bed: &Drivers, node: NodeId) -> Option<String> {
     bed.node(node).shared.published().failure.clone()
 }
 
 /// Proposes `command`, which makes state machines panic, until those of `nodes` have stopped. Its index.
-pub(super) fn poison(bed: &mut Bed, leader: NodeId, command: &str, nodes: &[NodeId]) -> LogIndex {
+pub(super) fn poison(
+    bed: &mut Drivers,
+    leader: NodeId,
+    command: &str,
+    nodes: &[NodeId],
+) -> LogIndex {
     let mut answer = bed.propose(leader, command);
     let outcome = outcome(bed, &mut answer);
-    let stopped = |bed: &Bed| nodes.iter().all(|node| failure(bed, *node).is_some());
+    let stopped = |bed: &Drivers| nodes.iter().all(|node| failure(bed, *node).is_some());
     let all = bed.run(5 * SECOND, stopped);
     assert!(all, "all have stopped");
     match outcome {
@@ -45,7 +50,7 @@ pub(super) fn poison(bed: &mut Bed, leader: NodeId, command: &str, nodes: &[Node
 }
 
 /// An operator tries until it is through.
-pub(super) fn skip(bed: &mut Bed, index: LogIndex) {
+pub(super) fn skip(bed: &mut Drivers, index: LogIndex) {
     for _ in 0..20 {
         let leader = bed.leader();
         let done = leader.and_then(|leader| change(bed, leader, Change::Skip(index)));
@@ -57,7 +62,7 @@ pub(super) fn skip(bed: &mut Bed, index: LogIndex) {
     panic!("the entry is not skipped");
 }
 
-pub(super) fn equal(bed: &Bed, nodes: &[NodeId], commands: &[&str]) -> bool {
+pub(super) fn equal(bed: &Drivers, nodes: &[NodeId], commands: &[&str]) -> bool {
     let first = bed.node(nodes[0]).shared.applied();
     nodes.iter().all(|node| {
         let shown = bed.node(*node).shared.applied();
@@ -65,7 +70,7 @@ pub(super) fn equal(bed: &Bed, nodes: &[NodeId], commands: &[&str]) -> bool {
     })
 }
 
-pub(super) fn restart(bed: &mut Bed, nodes: &[NodeId]) {
+pub(super) fn restart(bed: &mut Drivers, nodes: &[NodeId]) {
     nodes
         .iter()
         .for_each(|node| bed.crash(*node, Crash::PowerCut));
@@ -80,7 +85,7 @@ fn a_poisoned_command_is_skipped_by_consensus_and_all_go_on() {
 
     // Restarted without more, they come to the same entry and stop again.
     restart(&mut bed, &ALL);
-    let stopped = |bed: &Bed| ALL.iter().all(|node| failure(bed, *node).is_some());
+    let stopped = |bed: &Drivers| ALL.iter().all(|node| failure(bed, *node).is_some());
     let again = bed.run(20 * SECOND, stopped);
     assert!(again);
 

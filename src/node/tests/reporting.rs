@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use super::bed::Bed;
+use super::drivers::Drivers;
 use super::failures::Alone;
 use super::watching::Figures;
 use crate::config::Budgets;
@@ -114,9 +114,9 @@ fn each_event_and_transfer_has_its_own_counter() {
 #[test]
 fn a_segment_that_finds_no_room_is_counted() {
     let figures = Figures::default();
-    let mut bed = metrics::with_local_recorder(&figures, || Bed::new(1, SyncPolicy::Sync));
+    let mut bed = metrics::with_local_recorder(&figures, || Drivers::new(1, SyncPolicy::Sync));
     bed.disks[0].set_quota(Some(12 << 20));
-    let failed = |bed: &Bed| bed.node(1).driver.log().counters().disk_full;
+    let failed = |bed: &Drivers| bed.node(1).driver.log().counters().disk_full;
     assert!(bed.run(1_000_000, |bed| failed(bed) > 0));
     bed.disks[0].set_quota(None);
     bed.run(2_000_000, |_| false);

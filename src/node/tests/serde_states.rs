@@ -4,7 +4,7 @@ use std::collections::{HashMap, HashSet};
 
 use serde::{Deserialize, Serialize};
 
-use super::bed::Bed;
+use super::drivers::Drivers;
 use crate::node::inbox::Request;
 use crate::state_machine::{ApplyContext, InMemory, SerdeStateMachine};
 use crate::types::{Micros, NodeId};
@@ -77,7 +77,7 @@ impl SerdeStateMachine for Shop {
     }
 }
 
-type Shops = Bed<InMemory<Shop>>;
+type Shops = Drivers<InMemory<Shop>>;
 
 impl Shops {
     fn after(nodes: usize, command: Command) -> Self {

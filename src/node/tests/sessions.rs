@@ -4,7 +4,7 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 
-use super::bed::{Answer, Bed, Journal};
+use super::drivers::{Answer, Drivers, Journal};
 use crate::config::limits;
 use crate::error::{ProposeError, SessionRefusal};
 use crate::node::apply::replica_state::{FrozenReplica, ReplicaState};
@@ -29,7 +29,7 @@ fn at(session: LogIndex, seq: u64) -> InSession {
     }
 }
 
-impl Bed {
+impl Drivers {
     pub(super) fn settle<T>(&mut self, answer: &mut tokio::sync::oneshot::Receiver<T>) -> T {
         let mut told = None;
         self.run(10 * SECOND, |_| {
@@ -59,7 +59,7 @@ impl Bed {
 
 #[test]
 fn a_command_sent_again_after_a_change_of_leader_and_a_power_cut_is_applied_once() {
-    let mut bed = Bed::new(3, SyncPolicy::default());
+    let mut bed = Drivers::new(3, SyncPolicy::default());
     let leader = bed.leader_soon();
     let mut opened = bed.open_session(leader);
     let session = bed.settle(&mut opened).expect("it leads");

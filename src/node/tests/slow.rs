@@ -1,6 +1,6 @@
 //! Slow nodes and state machines delay no other node and take limited memory.
 
-use super::bed::{Bed, led, with_leader};
+use super::drivers::{Drivers, led, with_leader};
 use crate::types::Micros;
 use crate::wal::SyncPolicy;
 
@@ -10,7 +10,7 @@ const MIB: usize = 1 << 20;
 
 #[test]
 fn a_state_machine_a_hundred_times_slower_has_a_bounded_backlog() {
-    let (mut bed, leader) = with_leader(Bed::new(1, SyncPolicy::Sync));
+    let (mut bed, leader) = with_leader(Drivers::new(1, SyncPolicy::Sync));
     // One command comes in a millisecond, and one piece of work of up to 4 MiB is done in 400.
     bed.node_mut(leader).apply_pace = 400 * MILLI;
     let large = "x".repeat(MIB);
@@ -20,7 +20,7 @@ fn a_state_machine_a_hundred_times_slower_has_a_bounded_backlog() {
         bed.run(MILLI, |_| false);
         largest = largest.max(bed.node(leader).backlog());
     }
-    let applied = |bed: &Bed| bed.node(leader).shared.applied_index();
+    let applied = |bed: &Drivers| bed.node(leader).shared.applied_index();
     let last = bed.node(leader).shared.published().last.index;
     let commit = bed.node(leader).shared.commit_index();
     assert_eq!(commit, last, "the log goes on without it");

@@ -1,6 +1,6 @@
 //! Three drivers, cores and logs found a cluster, replicate, lose a leader and agree again.
 
-use super::bed::{Answer, Bed};
+use super::drivers::{Answer, Drivers};
 use crate::config::limits;
 use crate::error::ProposeError;
 use crate::types::NodeId;
@@ -12,7 +12,7 @@ fn answered(answer: &mut Answer) -> Option<Result<usize, ProposeError>> {
     answer.try_recv().ok()
 }
 
-fn commit(bed: &mut Bed, command: &str) {
+fn commit(bed: &mut Drivers, command: &str) {
     assert!(
         bed.run(5 * SECOND, |bed| bed.leader().is_some()),
         "a leader within 5 s"
@@ -27,13 +27,13 @@ fn commit(bed: &mut Bed, command: &str) {
     outcome.expect("answered").expect("applied");
 }
 
-fn all_have(bed: &Bed, nodes: &[NodeId], commands: &[&str]) -> bool {
+fn all_have(bed: &Drivers, nodes: &[NodeId], commands: &[&str]) -> bool {
     nodes.iter().all(|node| bed.applied(*node) == commands)
 }
 
 #[test]
 fn three_drivers_in_one_thread_and_virtual_time() {
-    let mut bed = Bed::new(3, SyncPolicy::Sync);
+    let mut bed = Drivers::new(3, SyncPolicy::Sync);
     commit(&mut bed, "a");
     commit(&mut bed, "b");
     assert!(bed.run(SECOND, |bed| all_have(bed, &[1, 2, 3], &["a", "b"])));
@@ -41,7 +41,7 @@ fn three_drivers_in_one_thread_and_virtual_time() {
     let old = bed.leader().expect("a leader");
     bed.hub.isolate(old, true);
     let others: Vec<NodeId> = (1..=3).filter(|node| *node != old).collect();
-    let elsewhere = |bed: &Bed| bed.leader().is_some_and(|leader| leader != old);
+    let elsewhere = |bed: &Drivers| bed.leader().is_some_and(|leader| leader != old);
     assert!(bed.run(2 * SECOND, elsewhere), "the others elect a leader");
     commit(&mut bed, "c");
     assert!(bed.run(SECOND, |bed| all_have(bed, &others, &["a", "b", "c"])));
@@ -56,7 +56,7 @@ fn three_drivers_in_one_thread_and_virtual_time() {
 /// A log that was closed cleanly proves its commit index.
 #[test]
 fn after_a_clean_restart_everything_acknowledged_is_applied_without_a_leader() {
-    let mut bed = Bed::new(3, SyncPolicy::Sync);
+    let mut bed = Drivers::new(3, SyncPolicy::Sync);
     for command in ["a", "b", "c"] {
         commit(&mut bed, command);
     }
@@ -73,7 +73,7 @@ fn after_a_clean_restart_everything_acknowledged_is_applied_without_a_leader() {
 
 /// Three acknowledged commands, a power cut of all disks, a fourth command: does anyone miss one?
 fn keeps_what_it_acknowledged(sync: SyncPolicy) -> bool {
-    let mut bed = Bed::new(3, sync);
+    let mut bed = Drivers::new(3, sync);
     for command in ["a", "b", "c"] {
         commit(&mut bed, command);
     }
@@ -96,7 +96,7 @@ fn all_killed_at_once_and_restarted_have_everything_acknowledged() {
 
 #[test]
 fn a_cluster_of_one_serves() {
-    let mut bed = Bed::new(1, SyncPolicy::Sync);
+    let mut bed = Drivers::new(1, SyncPolicy::Sync);
     commit(&mut bed, "a");
     bed.crash(1, Crash::PowerCut);
     bed.start(1);
@@ -106,7 +106,7 @@ fn a_cluster_of_one_serves() {
 
 #[test]
 fn a_wiped_directory_neither_votes_nor_counts() {
-    let mut bed = Bed::new(3, SyncPolicy::Sync);
+    let mut bed = Drivers::new(3, SyncPolicy::Sync);
     commit(&mut bed, "a");
     assert!(bed.run(SECOND, |bed| all_have(bed, &[1, 2, 3], &["a"])));
     let leader = bed.leader().expect("a leader");
@@ -135,7 +135,7 @@ fn a_wiped_directory_neither_votes_nor_counts() {
 
 #[test]
 fn a_panic_in_apply_quarantines_the_replica_and_says_where() {
-    let mut bed = Bed::new(1, SyncPolicy::Sync);
+    let mut bed = Drivers::new(1, SyncPolicy::Sync);
     commit(&mut bed, "a");
     let mut answer = bed.propose(1, "panic");
     let mut outcome = None;
@@ -165,12 +165,12 @@ fn a_panic_in_apply_quarantines_the_replica_and_says_where() {
 /// A receiver closes the connection if an append has more entries than a frame may carry.
 #[test]
 fn more_small_entries_than_fit_a_frame_go_in_several() {
-    let mut bed = Bed::new(3, SyncPolicy::Sync);
+    let mut bed = Drivers::new(3, SyncPolicy::Sync);
     commit(&mut bed, "a");
     let leader = bed.leader().expect("a leader");
     let count = limits::MAX_FRAME_ENTRIES as usize + 1000;
     let answers: Vec<Answer> = (0..count).map(|_| bed.propose(leader, "x")).collect();
-    let applied = |bed: &Bed| (1..=3).all(|node| bed.applied(node).len() == count + 1);
+    let applied = |bed: &Drivers| (1..=3).all(|node| bed.applied(node).len() == count + 1);
     assert!(bed.run(5 * SECOND, applied), "every node has them");
     for mut answer in answers {
         assert!(matches!(answered(&mut answer), Some(Ok(_))));

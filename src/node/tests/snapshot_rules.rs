@@ -1,6 +1,6 @@
 //! When snapshots are taken, what the log keeps, and how transfers go.
 
-use super::bed::{Bed, arrival, led, with_leader};
+use super::drivers::{Drivers, arrival, led, with_leader};
 use super::quarantine::{commit, equal, restart};
 use super::snapshots::receive;
 use super::watching::{Figures, drain};
@@ -21,14 +21,14 @@ const MILLI: Micros = 1_000;
 const SECOND: Micros = 1_000_000;
 const ALL: [NodeId; 3] = [1, 2, 3];
 
-fn led_with(nodes: &[NodeId], edit: impl FnOnce(&mut SnapshotOptions)) -> (Bed, NodeId) {
-    let mut bed = Bed::new(nodes.len(), SyncPolicy::Sync);
+fn led_with(nodes: &[NodeId], edit: impl FnOnce(&mut SnapshotOptions)) -> (Drivers, NodeId) {
+    let mut bed = Drivers::new(nodes.len(), SyncPolicy::Sync);
     edit(&mut bed.snapshots);
     restart(&mut bed, nodes);
     with_leader(bed)
 }
 
-impl Bed {
+impl Drivers {
     fn request_snapshot(&mut self, node: NodeId) {
         let shared = &self.node(node).shared;
         (shared.inbox).request(Request::Snapshot(shared.applied_index()));
@@ -206,7 +206,7 @@ fn transfers_keep_their_rate_get_over_trouble_and_are_counted() {
             FileLost => disk.remove(&name).expect("a file"),
             Nothing | Reconnect => {}
         }
-        let chunks = |bed: &Bed| bed.node(leader).driver.snapshot_counters().chunks_sent;
+        let chunks = |bed: &Drivers| bed.node(leader).driver.snapshot_counters().chunks_sent;
         let first = chunks(&bed);
         bed.hub.isolate(away, false);
         assert!(
@@ -219,7 +219,7 @@ fn transfers_keep_their_rate_get_over_trouble_and_are_counted() {
             bed.hub.isolate(away, true);
             bed.hub.isolate(away, false);
         }
-        let installed = |bed: &Bed| bed.node(away).driver.snapshot_counters().installed == nth;
+        let installed = |bed: &Drivers| bed.node(away).driver.snapshot_counters().installed == nth;
         assert!(bed.run(5 * SECOND, installed), "{trouble:?}");
         if trouble != FileDamaged {
             let count = len.div_ceil(512);
@@ -252,7 +252,7 @@ fn a_transfer_does_not_wait_for_the_answer_to_each_chunk() {
     bed.run(5 * SECOND, |_| false);
     bed.node_mut(away).pace = 30 * MILLI;
     bed.hub.isolate(away, false);
-    let counters = |bed: &Bed, node| bed.node(node).driver.snapshot_counters();
+    let counters = |bed: &Drivers, node| bed.node(node).driver.snapshot_counters();
     assert!(bed.run(5 * SECOND, |bed| counters(bed, leader).chunks_sent > 0));
     assert!(bed.run(SECOND, |bed| counters(bed, away).installed == 1));
     assert!(counters(&bed, leader).chunks_sent > 150);
@@ -269,11 +269,11 @@ fn transfers_to_two_peers_share_the_rate() {
     bed.snapshots_during(leader, 4, 1_000);
     let name = bed.snapshot_file(leader);
     let len = bed.disks[leader as usize - 1].size(&name).expect("a file");
-    let counters = |bed: &Bed, node| bed.node(node).driver.snapshot_counters();
+    let counters = |bed: &Drivers, node| bed.node(node).driver.snapshot_counters();
     away.iter().for_each(|node| bed.hub.isolate(*node, false));
     assert!(bed.run(5 * SECOND, |bed| counters(bed, leader).chunks_sent > 0));
     let begun = bed.now;
-    let installed = |bed: &Bed| away.iter().all(|node| counters(bed, *node).installed == 1);
+    let installed = |bed: &Drivers| away.iter().all(|node| counters(bed, *node).installed == 1);
     assert!(bed.run(5 * SECOND, installed));
     let count = 2 * len.div_ceil(512);
     assert_eq!(counters(&bed, leader).chunks_sent, count);
@@ -301,7 +301,7 @@ fn a_replaced_snapshot_stays_until_its_last_receiver_has_it() {
     }
     bed.snapshots_during(leader, 2, 1);
     bed.request_snapshot(leader);
-    let counters = |bed: &Bed, node| bed.node(node).driver.snapshot_counters();
+    let counters = |bed: &Drivers, node| bed.node(node).driver.snapshot_counters();
     assert_eq!(counters(&bed, leader).taken, 2);
     for node in away {
         assert_eq!(counters(&bed, node).installed, 0);
@@ -421,7 +421,7 @@ fn an_offer_is_repeated_whenever_the_bulk_connection_of_its_receiver_opens() {
     bed.snapshots_during(leader, 2, 1);
     bed.node_mut(away).disk_stalls = true;
     bed.hub.isolate(away, false);
-    let offered = |bed: &Bed| bed.node(leader).driver.core().snapshot_for(away);
+    let offered = |bed: &Drivers| bed.node(leader).driver.core().snapshot_for(away);
     assert!(bed.run(5 * SECOND, |bed| offered(bed).is_some()));
     let id = offered(&bed).expect("just seen").id;
     for (node, expected) in [

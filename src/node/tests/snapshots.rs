@@ -3,7 +3,7 @@
 use std::collections::VecDeque;
 use std::sync::{Arc, Mutex};
 
-use super::bed::{Bed, Journal};
+use super::drivers::{Drivers, Journal};
 use super::members::change;
 use crate::core::{Change, Configuration, MemberInfo};
 use crate::node::apply::replica_state::FrozenReplica;
@@ -66,7 +66,7 @@ fn install(disk: &MemoryDisk, head: &SnapshotHead) {
 /// A leader's own clock may lag behind the snapshot's log time, which must never fall.
 #[test]
 fn log_time_continues_after_a_snapshot_with_an_empty_log() {
-    let mut bed = Bed::new(1, SyncPolicy::Sync);
+    let mut bed = Drivers::new(1, SyncPolicy::Sync);
     assert!(bed.run(5 * SECOND, |bed| bed.node(1).shared.applied_index() >= 2));
     let core = bed.node(1).driver.core();
     let (index, configuration) = core.configurations().last().expect("its own");
@@ -95,7 +95,7 @@ fn log_time_continues_after_a_snapshot_with_an_empty_log() {
 /// The applier is not told to skip an entry that the snapshot covers, since that would fail the replica.
 #[test]
 fn a_skip_before_the_snapshot_is_known_although_a_later_configuration_is_committed() {
-    let mut bed = Bed::new(1, SyncPolicy::Sync);
+    let mut bed = Drivers::new(1, SyncPolicy::Sync);
     assert!(bed.run(5 * SECOND, |bed| bed.node(1).shared.applied_index() >= 2));
     let core = bed.node(1).driver.core();
     let (index, founding) = core.configurations().last().expect("its own");
@@ -128,7 +128,7 @@ fn a_skip_before_the_snapshot_is_known_although_a_later_configuration_is_committ
 /// A node that crashes at each install, as for lack of memory, would fill its disk with snapshots.
 #[test]
 fn of_the_snapshots_whose_install_was_cut_off_one_stays_until_the_state_passes_it() {
-    let mut bed = Bed::new(1, SyncPolicy::Sync);
+    let mut bed = Drivers::new(1, SyncPolicy::Sync);
     assert!(bed.run(5 * SECOND, |bed| bed.node(1).shared.applied_index() >= 2));
     bed.crash(1, Crash::PowerCut);
     let heads = [20, 30].map(|index| SnapshotHead {

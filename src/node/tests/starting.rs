@@ -3,7 +3,7 @@
 use std::sync::atomic::Ordering;
 use std::sync::{Arc, mpsc};
 
-use super::bed::Journal;
+use super::drivers::Journal;
 use crate::config::{Cluster, RaftConfig};
 use crate::node::RaftNode;
 use crate::quic::{RaftTransport, certs};

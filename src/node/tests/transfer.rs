@@ -3,13 +3,13 @@
 use tokio::sync::oneshot;
 use tokio::sync::oneshot::error::TryRecvError;
 
-use super::bed::{Bed, led};
+use super::drivers::{Drivers, led};
 use crate::error::TransferError;
 use crate::node::inbox::Request;
 use crate::types::{Micros, NodeId};
 
 const MILLI: Micros = 1_000;
-impl Bed {
+impl Drivers {
     fn transfer_soon(
         &mut self,
         leader: NodeId,

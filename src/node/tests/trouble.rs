@@ -2,7 +2,7 @@
 
 use tokio::sync::oneshot;
 
-use super::bed::{Bed, Journal, led};
+use super::drivers::{Drivers, Journal, led};
 use super::members::update;
 use crate::config::limits::SESSION_IDLE_US;
 use crate::error::{ProposeError, SessionRefusal};
@@ -14,20 +14,20 @@ use crate::wal::{Crash, LogOptions};
 const SECOND: Micros = 1_000_000;
 
 /// As [`led`], with small segments and entries, so that disks fill up soon.
-fn led_with_small_logs() -> (Bed, NodeId) {
+fn led_with_small_logs() -> (Drivers, NodeId) {
     let options = LogOptions {
         segment_bytes: 1 << 20,
         max_entry_bytes: 128 << 10,
         ..LogOptions::default()
     };
-    super::bed::with_leader(Bed::with_options(3, options))
+    super::drivers::with_leader(Drivers::with_options(3, options))
 }
 
 fn others(node: NodeId) -> [NodeId; 2] {
     [1 + node % 3, 1 + (node + 1) % 3]
 }
 
-impl Bed {
+impl Drivers {
     fn pass(&mut self, time: Micros) {
         self.run(time, |_| false);
     }
@@ -90,7 +90,7 @@ fn a_leader_with_a_full_disk_transfers_leadership_and_its_priority_does_not_brin
     // Only the largest commands are refused, so the node keeps up as a follower.
     let large = "x".repeat(120_000);
     assert!((0..100).any(|_| bed.command(full, &large).is_err()));
-    let another = |bed: &Bed| bed.leader().is_some_and(|leader| leader != full);
+    let another = |bed: &Drivers| bed.leader().is_some_and(|leader| leader != full);
     assert!(bed.run(2 * SECOND, another));
     let leader = bed.leader_soon();
     let term = bed.term(leader);
@@ -142,7 +142,7 @@ fn without_a_voter_with_room_the_leader_stays_and_refusals_name_its_disk() {
 fn a_node_that_is_cut_off_turns_stale_and_an_election_does_not_count() {
     let (mut bed, lone) = led();
     bed.hub.isolate(lone, true);
-    let others_stale = |bed: &Bed| others(lone).iter().any(|it| bed.stale(*it).is_some());
+    let others_stale = |bed: &Drivers| others(lone).iter().any(|it| bed.stale(*it).is_some());
     assert!(!bed.run(2 * SECOND, |bed| others_stale(bed)
         || bed.stale(lone).is_some()));
     assert!(!bed.run(3 * SECOND, others_stale));
@@ -183,7 +183,7 @@ fn a_follower_that_makes_no_progress_is_stale_and_both_statuses_name_it() {
 }
 
 /// Commits ten commands a second, of which the `slow` nodes apply two. Returns the nodes that were stale at any time.
-fn stale_under_load(bed: &mut Bed, leader: NodeId, slow: &[NodeId]) -> Vec<NodeId> {
+fn stale_under_load(bed: &mut Drivers, leader: NodeId, slow: &[NodeId]) -> Vec<NodeId> {
     for node in slow {
         bed.node_mut(*node).apply_pace = SECOND / 2;
     }
@@ -222,7 +222,7 @@ fn a_load_that_slows_all_nodes_alike_makes_none_stale() {
 fn a_started_node_has_caught_up_once_it_has_applied_what_the_leader_had_committed() {
     let (mut bed, leader) = led();
     let [late, _] = others(leader);
-    let caught_up = |bed: &Bed| bed.node(late).shared.published().standing.caught_up;
+    let caught_up = |bed: &Drivers| bed.node(late).shared.published().standing.caught_up;
     bed.stop(late);
     bed.command(leader, "missed").expect("a quorum");
     bed.start(late);
@@ -235,7 +235,7 @@ fn a_started_node_has_caught_up_once_it_has_applied_what_the_leader_had_committe
 #[test]
 fn a_full_follower_knows_whether_its_leader_has_room() {
     let (mut bed, leader) = led_with_small_logs();
-    let room = |bed: &Bed, node| bed.node(node).shared.published().standing.leader_has_room;
+    let room = |bed: &Drivers, node| bed.node(node).shared.published().standing.leader_has_room;
     bed.set_full(&[1, 2, 3], true);
     bed.fill(leader);
     bed.pass(SECOND);
@@ -257,7 +257,7 @@ fn a_follower_on_an_old_copy_repairs_itself_across_a_crash_and_counts_again() {
     bed.crash(restored, Crash::Kill);
     bed.disks[restored as usize - 1] = copy;
     bed.start(restored);
-    let repairing = |bed: &Bed| bed.node(restored).driver.core().announces_repair();
+    let repairing = |bed: &Drivers| bed.node(restored).driver.core().announces_repair();
     assert!(bed.run(SECOND, repairing));
 
     // The repair outlasts a power cut, after which a new leader could not reveal the loss.
@@ -306,7 +306,7 @@ fn nothing_is_due_during_a_pause_and_time_counts_again_after_it() {
         bed.node_mut(follower).disk_stalls = true;
     }
     bed.pass(3 * SECOND);
-    let last = |bed: &Bed| bed.node(leader).driver.core().last();
+    let last = |bed: &Drivers| bed.node(leader).driver.core().last();
     let paused_at = last(&bed);
     bed.pass(20 * SECOND);
     assert_eq!(last(&bed), paused_at);

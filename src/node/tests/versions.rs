@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use tokio::sync::oneshot;
 
-use super::bed::{Bed, arrival, led, with_leader};
+use super::drivers::{Drivers, arrival, led, with_leader};
 use crate::core::{AppendEntries, Configuration, FEATURES, Message, Support};
 use crate::entry::{EntryBatch, frame};
 use crate::error::ProposeError;
@@ -21,13 +21,13 @@ const SECOND: u64 = 1_000_000;
 
 #[test]
 fn a_release_that_lacks_the_level_refuses_to_start() {
-    let (mut bed, leader) = with_leader(Bed::new(1, SyncPolicy::Sync));
+    let (mut bed, leader) = with_leader(Drivers::new(1, SyncPolicy::Sync));
     bed.crash(leader, Crash::PowerCut);
     assert_eq!(bed.begins(leader), Ok(()));
     bed.start(leader);
     assert!(bed.run(5 * SECOND, |bed| bed.leader().is_some()));
     bed.node_mut(leader).upgrade((1, FEATURES.1 + 1));
-    let raised = |bed: &Bed| {
+    let raised = |bed: &Drivers| {
         let committed = bed.node(leader).shared.published().committed.clone();
         committed.is_some_and(|(_, it)| it.feature_level == FEATURES.1 + 1)
     };
@@ -45,7 +45,7 @@ fn a_release_that_lacks_the_level_refuses_to_start() {
 
 /// Gives a follower a configuration with these packed versions, as if from its leader.
 fn send_uncommitted<S: StateMachine>(
-    bed: &Bed<S>,
+    bed: &Drivers<S>,
     leader: NodeId,
     node: NodeId,
     feature_level: u32,
@@ -110,19 +110,19 @@ impl SerdeStateMachine for Versioned {
 type Ahead = InMemory<Versioned>;
 
 /// A cluster at version 1 whose program supports version 2, and its leader.
-fn at_version_1(nodes: usize) -> (Bed<Ahead>, NodeId) {
+fn at_version_1(nodes: usize) -> (Drivers<Ahead>, NodeId) {
     let options = LogOptions {
         segment_bytes: 8 << 20,
         ..LogOptions::default()
     };
-    let mut bed = Bed::of(Ahead::default, nodes, options, |_| ());
+    let mut bed = Drivers::of(Ahead::default, nodes, options, |_| ());
     (1..=nodes as NodeId).for_each(|node| bed.node_mut(node).upgrade(FEATURES));
     bed.run(3 * SECOND, |_| false);
     let leader = bed.leader().expect("a leader");
     (bed, leader)
 }
 
-fn deliver(bed: &mut Bed<Ahead>, from: ReplicaId, to: NodeId, forward: Forward) {
+fn deliver(bed: &mut Drivers<Ahead>, from: ReplicaId, to: NodeId, forward: Forward) {
     let event = NetworkEvent::Forward { from, forward };
     (bed.node(to).shared.inbox).put(|queues| queues.network.push(event));
     bed.run(SECOND, |_| false);

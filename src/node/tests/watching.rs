@@ -8,7 +8,7 @@ use std::task::{Context, Poll, Waker};
 
 use metrics::{Counter, Gauge, Histogram, Key, KeyName, Metadata, SharedString, Unit};
 
-use super::bed::{Bed, led};
+use super::drivers::{Drivers, led};
 use crate::core::RaftRole;
 use crate::node::events::{EventSink, EventsError, KEPT, NodeEvent, NodeEvents};
 use crate::node::metrics::leases::LEASES_NAME;
@@ -70,7 +70,7 @@ fn a_watch_reports_every_kind_of_change() {
     assert_eq!(change(&mut watch), None, "it was seen");
 
     bed.hub.isolate(leader, true);
-    let another = |bed: &Bed| bed.leader().is_some_and(|now| now != leader);
+    let another = |bed: &Drivers| bed.leader().is_some_and(|now| now != leader);
     assert!(bed.run(2 * SECOND, another));
     bed.run(SECOND, |_| false);
     let third = change(&mut watch).expect("a change");
@@ -87,7 +87,7 @@ fn a_watch_reports_applied_entries_at_once() {
     let mut watch = bed.node(follower).shared.watch_status();
     let before = watch.current().applied;
     drop(bed.propose(leader, "a"));
-    let applied = |bed: &Bed| bed.node(follower).shared.applied_index() > before;
+    let applied = |bed: &Drivers| bed.node(follower).shared.applied_index() > before;
     assert!(bed.run(SECOND, applied));
     let view = change(&mut watch).expect("a change");
     assert_eq!(view.applied, before + 1);

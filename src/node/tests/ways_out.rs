@@ -1,11 +1,11 @@
-//! Whatever is waited for, however the wait ends: nothing stays in use. That is what the end of each [`Bed`] looks
+//! Whatever is waited for, however the wait ends: nothing stays in use. That is what the end of each [`Drivers`] looks
 //! at; here something is held on purpose, and then comes to every end that there is.
 
 use std::collections::BTreeMap;
 
 use tokio::sync::oneshot;
 
-use super::bed::{Bed, Journal, led};
+use super::drivers::{Drivers, Journal, led};
 use crate::core::Change;
 use crate::node::inbox::{ReadWaiter, Request};
 use crate::node::proposal::envelope::encode;
@@ -56,7 +56,7 @@ enum End {
 /// Keeps the asker's side, if there is one.
 type Waits = Box<dyn std::any::Any>;
 
-impl Bed {
+impl Drivers {
     fn ask_for(&self, asked: Asked, leader: NodeId, follower: NodeId) -> Waits {
         let request = |at: NodeId, request| {
             let inbox = &self.node(at).shared.inbox;

@@ -46,7 +46,7 @@ fn dates<T>(ca: &str, all: &[T], date: impl Fn(&T) -> Option<UnixTime>) -> Vec<(
 
 /// How soon a certificate expires.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub(crate) enum Nearness {
+pub(crate) enum ExpiryLevel {
     Far,
     Month,
     Week,
@@ -57,7 +57,7 @@ pub(crate) enum Nearness {
 /// Watches the certificates of one node, and warns once per threshold.
 #[derive(Debug, Default)]
 pub(crate) struct ExpiryMonitor {
-    said: BTreeMap<String, (u64, Nearness)>,
+    said: BTreeMap<String, (u64, ExpiryLevel)>,
     /// The names of certificates and of lists that have a gauge.
     shown: [BTreeSet<String>; 2],
 }
@@ -90,7 +90,7 @@ impl ExpiryMonitor {
         let [shown, _] = &mut self.shown;
         show(node, (GAUGE, "cert"), values, shown);
         for (cert, near, left) in self.due(ends, now) {
-            if near == Nearness::Expired {
+            if near == ExpiryLevel::Expired {
                 tracing::error!(
                     cert,
                     "certificate expired: new connections fail; issue another (docs/certificates.md)"
@@ -121,13 +121,20 @@ impl ExpiryMonitor {
     }
 
     /// The warnings due now: the certificate, how soon it expires, and the seconds left.
-    fn due(&mut self, ends: &[(String, UnixTime)], now: UnixTime) -> Vec<(String, Nearness, u64)> {
+    fn due(
+        &mut self,
+        ends: &[(String, UnixTime)],
+        now: UnixTime,
+    ) -> Vec<(String, ExpiryLevel, u64)> {
         let mut due = Vec::new();
         for (cert, until) in ends {
-            let (end, near) = (until.as_secs(), nearness(until.as_secs(), now.as_secs()));
+            let (end, near) = (
+                until.as_secs(),
+                expiry_level(until.as_secs(), now.as_secs()),
+            );
             let before = match self.said.get(cert) {
                 Some((of, said)) if *of == end => *said,
-                _ => Nearness::Far,
+                _ => ExpiryLevel::Far,
             };
             if near > before {
                 due.push((cert.clone(), near, end.saturating_sub(now.as_secs())));
@@ -140,13 +147,13 @@ impl ExpiryMonitor {
     }
 }
 
-fn nearness(until: u64, now: u64) -> Nearness {
+fn expiry_level(until: u64, now: u64) -> ExpiryLevel {
     match until.checked_sub(now) {
-        None => Nearness::Expired,
-        Some(left) if left <= DAY => Nearness::Day,
-        Some(left) if left <= 7 * DAY => Nearness::Week,
-        Some(left) if left <= 30 * DAY => Nearness::Month,
-        Some(_) => Nearness::Far,
+        None => ExpiryLevel::Expired,
+        Some(left) if left <= DAY => ExpiryLevel::Day,
+        Some(left) if left <= 7 * DAY => ExpiryLevel::Week,
+        Some(left) if left <= 30 * DAY => ExpiryLevel::Month,
+        Some(_) => ExpiryLevel::Far,
     }
 }
 
@@ -178,10 +185,10 @@ mod tests {
             }
         }
         let wanted = [
-            (335, Nearness::Month, 30),
-            (358, Nearness::Week, 7),
-            (364, Nearness::Day, 1),
-            (366, Nearness::Expired, 0),
+            (335, ExpiryLevel::Month, 30),
+            (358, ExpiryLevel::Week, 7),
+            (364, ExpiryLevel::Day, 1),
+            (366, ExpiryLevel::Expired, 0),
         ];
         assert_eq!(said, wanted);
     }

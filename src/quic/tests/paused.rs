@@ -106,7 +106,7 @@ impl AsyncUdpSocket for Socket {
 }
 
 /// Node 1, at port 1.
-struct Bed {
+struct LocalNode {
     certs: GeneratedCerts,
     net: Arc<Net>,
     shared: Arc<Shared>,
@@ -122,7 +122,7 @@ struct Call {
     hello: Hello,
 }
 
-impl Bed {
+impl LocalNode {
     fn new() -> Self {
         let certs = generate("test", &[1, 2], &[]).expect("certificates");
         let (net, mut options) = (Arc::default(), options(&certs, 1));
@@ -285,7 +285,7 @@ async fn a_dialer_checks_every_field_of_the_answering_hello() {
         (|it| it.to_incarnation = OTHER, CloseCode::WrongDestination),
         (|it| it.facts.needs_level = 99, CloseCode::FeatureLevel),
     ];
-    let bed = Bed::new();
+    let bed = LocalNode::new();
     let (two, class) = (bed.listen(2), LinkClass::Control);
     let shown = || bed.peer.counters.class(class).clone();
     bed.dial(class, 2);
@@ -314,7 +314,7 @@ async fn a_dialer_checks_every_field_of_the_answering_hello() {
 
 #[tokio::test(start_paused = true)]
 async fn the_backoff_grows_at_one_address_and_begins_anew_at_the_next() {
-    let bed = Bed::new();
+    let bed = LocalNode::new();
     bed.dial(LinkClass::Control, 2);
     for port in 2..5 {
         let two = bed.listen(port);
@@ -356,7 +356,7 @@ async fn only_consecutive_stalls_close_a_data_connection_and_any_stall_the_other
         (LinkClass::Control, "s", CloseCode::Shutdown),
         (LinkClass::Bulk, "s", CloseCode::Shutdown),
     ] {
-        let mut bed = Bed::new();
+        let mut bed = LocalNode::new();
         let (two, peer) = (bed.listen(2), Arc::clone(&bed.peer));
         let queue = peer.send_queue(class.messages().expect("of the core"), false);
         bed.dial(class, 2);
@@ -394,7 +394,7 @@ async fn only_consecutive_stalls_close_a_data_connection_and_any_stall_the_other
 #[tokio::test(start_paused = true)]
 async fn a_peer_has_moved_if_it_advertises_the_address_and_until_it_answers_at_the_old_one() {
     for advertised in [3, 4] {
-        let bed = Bed::new();
+        let bed = LocalNode::new();
         let moved = || bed.shared.open_links()[0].moved.load(Ordering::Relaxed);
         *lock(&bed.peer.other_addresses) = vec![at(3).to_string()];
         let new = bed.listen(3);
@@ -417,7 +417,7 @@ async fn a_peer_has_moved_if_it_advertises_the_address_and_until_it_answers_at_t
 
 #[tokio::test(start_paused = true)]
 async fn a_busy_acceptor_validates_addresses_and_a_full_one_admits_only_members() {
-    let bed = Bed::new();
+    let bed = LocalNode::new();
     bed.accept();
     bed.configure(2);
     bed.peer.accepted_from(LinkClass::Control, at(2), "");
@@ -452,7 +452,7 @@ fn of_another_ca() -> Credentials {
 
 #[tokio::test(start_paused = true)]
 async fn with_too_many_connections_only_a_member_is_admitted_until_its_certificate_is_refused() {
-    let bed = Bed::new();
+    let bed = LocalNode::new();
     bed.accept();
     bed.configure(2);
     bed.peer.accepted_from(LinkClass::Control, at(2), "");
@@ -484,7 +484,7 @@ async fn with_too_many_connections_only_a_member_is_admitted_until_its_certifica
 #[tokio::test(start_paused = true)]
 async fn a_connection_whose_hello_spans_a_reload_is_verified_by_the_new_credentials() {
     for trusted in [true, false] {
-        let bed = Bed::new();
+        let bed = LocalNode::new();
         let two = bed.listen(2);
         bed.accept();
         bed.dial(LinkClass::Control, 2);
@@ -511,7 +511,7 @@ async fn a_connection_whose_hello_spans_a_reload_is_verified_by_the_new_credenti
 
 #[tokio::test(start_paused = true)]
 async fn an_expired_certificate_is_cut_at_once_and_one_of_a_retired_ca_is_not() {
-    let bed = Bed::new();
+    let bed = LocalNode::new();
     let two = bed.listen(2);
     bed.accept();
     let call = bed.greet(connect(&two).await, 2).await;
@@ -528,7 +528,7 @@ async fn an_expired_certificate_is_cut_at_once_and_one_of_a_retired_ca_is_not() 
 
 #[tokio::test(start_paused = true)]
 async fn a_closed_connection_that_is_still_registered_does_not_keep_out_another_incarnation() {
-    let bed = Bed::new();
+    let bed = LocalNode::new();
     let two = bed.listen(2);
     bed.accept();
     let _old = bed.greet(connect(&two).await, 2).await;
@@ -541,7 +541,7 @@ async fn a_closed_connection_that_is_still_registered_does_not_keep_out_another_
 
 #[tokio::test(start_paused = true)]
 async fn connections_are_listed_in_order_and_a_dialer_says_why_it_closes_one() {
-    let bed = Bed::new();
+    let bed = LocalNode::new();
     let two = bed.listen(2);
     bed.accept();
     let _accepted = bed.greet(connect(&two).await, 2).await;
@@ -578,7 +578,7 @@ async fn connections_are_listed_in_order_and_a_dialer_says_why_it_closes_one() {
 
 #[tokio::test(start_paused = true)]
 async fn an_acceptor_keeps_a_connection_whose_dialer_is_too_quiet() {
-    let bed = Bed::new();
+    let bed = LocalNode::new();
     bed.accept();
     let end = bed.listen(2).adjusted(|config| {
         config.keep_alive_interval(None);

@@ -18,7 +18,7 @@ use conveyor_raft::types::{NodeId, ReplicaId};
 use conveyor_raft::{Cluster, RaftConfig, RaftNode, RouterStateMachine, StateMachine};
 use tokio::runtime::Handle;
 
-use crate::common::bed::until;
+use crate::common::clusters::until;
 
 fn cluster(certs: &GeneratedCerts, dir: &tempfile::TempDir) -> Cluster {
     let credentials = certs.credentials(1).expect("node 1");

@@ -23,7 +23,7 @@ use tokio::net::TcpListener;
 use tonic::Status;
 use tonic::transport::Channel;
 
-use crate::common::bed::{folder, until};
+use crate::common::clusters::{folder, until};
 use crate::common::rest::{CONNECTIONS, Rest, at_rest};
 
 /// Budgets that vanish with the edge, and a leak with them: they are checked before it closes.

@@ -7,9 +7,9 @@ use std::time::{Duration, Instant};
 use conveyor_raft::RouterCommand;
 use conveyor_raft::proto::{Role, StatusResponse};
 
-use super::bed::text;
 use super::faults::World;
 use super::piece::scaled;
+use super::processes::text;
 
 /// Each step of a drill is done by then, on a machine that does nothing else.
 const STEP_WITHIN: Duration = Duration::from_secs(30);

@@ -13,9 +13,9 @@ use tokio::sync::{Mutex as Turn, MutexGuard};
 use tokio::task::JoinSet;
 use tonic::Request;
 
-use super::bed::{Bed, FOUNDERS, NODES, Node};
 use super::disk::Kind;
 use super::load::update;
+use super::processes::{FOUNDERS, NODES, Node, Processes};
 use crate::common::random::Random;
 use crate::support::network::{ALL, Link, Wires};
 
@@ -124,7 +124,7 @@ impl Strike {
 pub(crate) struct World {
     /// A strike at a process has it for itself. They end before their disks go.
     nodes: Vec<Turn<Node>>,
-    pub(crate) bed: Arc<Bed>,
+    pub(crate) bed: Arc<Processes>,
     net: Wires,
     pub(crate) members: Mutex<Vec<u64>>,
     /// A member is replaced or removed, never both at once.
@@ -134,7 +134,7 @@ pub(crate) struct World {
 
 impl World {
     /// Starts the cluster as the last run left it, which may have been in the middle of anything.
-    pub(crate) async fn start(bed: Arc<Bed>) -> Self {
+    pub(crate) async fn start(bed: Arc<Processes>) -> Self {
         let there = |node: &u64| match bed.is_founded() {
             true => bed.disk(*node).data().exists(),
             false => *node <= FOUNDERS,

@@ -11,9 +11,9 @@ use conveyor_raft::node::ReadConsistency;
 use conveyor_raft::proto::{Certainty, ProposeResponse};
 use tokio::task::JoinSet;
 
-use super::bed::Bed;
 use super::faults::World;
 use super::linear::{Action, Answer};
+use super::processes::Processes;
 use super::story::{Story, value_of};
 use crate::common::random::Random;
 
@@ -41,7 +41,7 @@ fn add(count: &AtomicU64) {
 
 /// What all clients of a piece share.
 pub(crate) struct Load {
-    bed: Arc<Bed>,
+    bed: Arc<Processes>,
     piece: u64,
     pub(crate) members: Vec<u64>,
     pub(crate) story: Story,

@@ -5,13 +5,13 @@
 //! each other for `CONVEYOR_TORTURE_SECS`; the cluster, the number of the next piece and the results are kept in
 //! the directory, and the next call continues there.
 
-mod bed;
 mod disk;
 mod drills;
 mod faults;
 mod linear;
 mod load;
 mod piece;
+mod processes;
 mod record;
 mod story;
 
@@ -21,10 +21,10 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use crate::common::random::Random;
-use bed::{Bed, Ports, Usage};
 use faults::World;
 use load::Load;
 use piece::Plan;
+use processes::{Ports, Processes, Usage};
 use record::{Line, State};
 
 use crate::common;
@@ -50,7 +50,7 @@ impl Run {
             State::new(seed, Ports::draw(|| random.next()))
         });
         state.save(dir);
-        let bed = Arc::new(Bed::open(dir, state.ports.clone(), lasting));
+        let bed = Arc::new(Processes::open(dir, state.ports.clone(), lasting));
         let world = World::start(Arc::clone(&bed)).await;
         let finished = piece::finished(&world).await;
         bed.founded();
@@ -187,7 +187,7 @@ async fn a_cluster_keeps_its_guarantees_under_many_simultaneous_faults() {
 /// One piece with a fixed seed, in memory where that can be.
 async fn short() {
     let _turn = common::real_time_turn();
-    let dir = common::bed::folder();
+    let dir = common::clusters::folder();
     let mut run = Run::open(dir.path(), SHORT, false).await;
     common::needs("root, to mount small file systems", run.world.fills());
     let line = run.piece(2, 2500).await;

@@ -14,10 +14,10 @@ use conveyor_raft::proto::state_record::Record;
 use conveyor_raft::proto::watched_value::Value;
 use tokio::task::JoinSet;
 
-use super::bed::{NODES, Usage};
 use super::drills;
 use super::faults::{FAULTS, Fault, Strike, World};
 use super::load::{Added, Load, Worked, Working, create, update};
+use super::processes::{NODES, Usage};
 use super::story::value_of;
 use crate::common::random::Random;
 use crate::support::watchers::{Seen, Watching};
@@ -342,7 +342,7 @@ pub(crate) fn complaints(world: &World) -> Vec<String> {
     let mut found = Vec::new();
     for node in 1..=NODES {
         let log = fs::read(world.bed.log(node)).unwrap_or_default();
-        let log = super::bed::text(&log);
+        let log = super::processes::text(&log);
         let wrong = |line: &&str| line.contains(" ERROR ") || line.contains("panicked");
         let lines = log.lines().filter(wrong);
         found.extend(lines.map(|line| format!("node {node}: {line}")));

@@ -7,8 +7,8 @@ use std::path::Path;
 
 use serde::{Deserialize, Serialize};
 
-use super::bed::{Ports, Usage};
 use super::piece;
+use super::processes::{Ports, Usage};
 
 /// Where a run stands.
 #[derive(Debug, Serialize, Deserialize)]
@@ -121,6 +121,6 @@ pub(crate) fn commit() -> String {
     let mut git = std::process::Command::new("git");
     git.current_dir(env!("CARGO_MANIFEST_DIR"));
     let output = git.args(["describe", "--always", "--dirty"]).output();
-    let said = output.map(|output| super::bed::text(&output.stdout));
+    let said = output.map(|output| super::processes::text(&output.stdout));
     said.unwrap_or_default().trim().to_owned()
 }

@@ -8,7 +8,7 @@ use conveyor_raft::snapshot::SnapshotOptions;
 use conveyor_raft::{LogIndex, NodeId, RaftConfig, StartError};
 
 use super::machine::Ledger;
-use crate::common::bed::Places;
+use crate::common::clusters::Places;
 use crate::common::random::Random;
 
 pub(crate) type Node = conveyor_raft::RaftNode<Ledger>;

@@ -10,7 +10,7 @@ use conveyor_raft::proto::watched_value::Value;
 use conveyor_raft::proto::{WatchedChange, WatchedValue};
 use tokio::task::JoinHandle;
 
-use crate::common::bed::lasting;
+use crate::common::clusters::lasting;
 
 /// Commands in an order that lets each change something.
 #[derive(Default)]

@@ -6,7 +6,7 @@ use std::rc::Rc;
 use super::super::super::{
     HeartbeatReply, Input, Message, RaftRole, ReplicaState, VoteReason, VoteReply,
 };
-use super::super::bed::{HEARTBEAT, T_MIN};
+use super::super::cores::{HEARTBEAT, T_MIN};
 use super::super::disk::Envelope;
 use super::world::{LONG, NODES, Note, World, open, replica, slot, third};
 use crate::types::{NodeId, Term};

@@ -3,7 +3,7 @@
 use std::rc::Rc;
 
 use super::super::super::{BootstrapMembers, Class, Input, PeerHello, RaftCore, Settings};
-use super::super::bed::{HEARTBEAT, T_MAX, T_MIN, incarnation};
+use super::super::cores::{HEARTBEAT, T_MAX, T_MIN, incarnation};
 use super::super::disk::{Disk, Envelope, Image};
 use super::super::script::image;
 use super::fingerprint::Prints;

@@ -6,7 +6,7 @@ use std::task::{Context, Poll, Waker};
 
 use crate::concurrency::modelled as sync;
 use crate::node::apply::{replica_error, replica_state, store_views};
-use crate::node::tests::bed::Journal;
+use crate::node::tests::drivers::Journal;
 use crate::state_machine::{ApplyContext, StateMachine};
 use crate::types::{LogId, LogIndex};
 use replica_state::ReplicaState;

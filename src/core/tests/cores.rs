@@ -1,9 +1,9 @@
-//! The test bed: real cores under a driver that keeps the contract, in virtual time.
+//! Real cores under a driver that keeps the contract, in virtual time.
 
 use std::collections::{BTreeMap, VecDeque};
 
 use super::super::{BootstrapMembers, Class, Input, PeerHello, RaftCore, Settings};
-use super::bed_harness::ENTRY_BYTES;
+use super::cores_harness::ENTRY_BYTES;
 use super::disk::{Disk, Envelope, Image, mix};
 use super::driver::send_deferred;
 use super::ghost::Ghost;
@@ -53,7 +53,7 @@ pub(super) enum What {
 }
 
 /// N cores, their logs, links and time.
-pub(super) struct Bed {
+pub(super) struct Cores {
     pub(super) now: Micros,
     pub(super) rng: Random,
     pub(super) seed: u64,
@@ -96,7 +96,7 @@ pub(super) fn settings(seed: u64) -> Settings {
 }
 
 // ---- set-up and faults ----
-impl Bed {
+impl Cores {
     /// Nodes 1..=images.len() with these logs, started and about to connect.
     pub(super) fn with_images(seed: u64, images: Vec<Image>) -> Self {
         let mut bed = Self::holding(seed, images);
@@ -271,7 +271,7 @@ impl Bed {
 }
 
 // ---- time ----
-impl Bed {
+impl Cores {
     /// The next thing that happens: queued, or a node's timer.
     pub(super) fn next_at(&self) -> Micros {
         let queued = self.queue.first_key_value().map(|((at, _), _)| *at);

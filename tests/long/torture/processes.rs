@@ -66,7 +66,7 @@ impl Ports {
     }
 }
 
-pub(crate) struct Bed {
+pub(crate) struct Processes {
     pub(crate) dir: PathBuf,
     pub(crate) ports: Vec<Ports>,
     disks: Vec<Disk>,
@@ -74,7 +74,7 @@ pub(crate) struct Bed {
     lives: Vec<AtomicU64>,
 }
 
-impl Bed {
+impl Processes {
     /// Makes the directory, or takes up the one that is there.
     pub(crate) fn open(dir: &Path, ports: Vec<Ports>, lasting: bool) -> Self {
         end_orphans(dir);
@@ -319,7 +319,7 @@ impl Node {
         self.child.is_some()
     }
 
-    pub(crate) fn start(&mut self, bed: &Bed) {
+    pub(crate) fn start(&mut self, bed: &Processes) {
         assert!(self.child.is_none(), "node {} runs", self.id);
         let log = File::options()
             .create(true)
@@ -346,7 +346,7 @@ impl Node {
     }
 
     /// No process ends before it is told to, unless it found no room to start: then another one tries.
-    pub(crate) fn supervise(&mut self, bed: &Bed) {
+    pub(crate) fn supervise(&mut self, bed: &Processes) {
         let ended = (self.child.as_mut()).and_then(|child| child.try_wait().expect("wait"));
         if let Some(status) = ended {
             let refused = self.found_no_room(bed, status);
@@ -357,7 +357,7 @@ impl Node {
     }
 
     /// Whether the process ended before it was up, since its disk was full.
-    fn found_no_room(&self, bed: &Bed, status: ExitStatus) -> bool {
+    fn found_no_room(&self, bed: &Processes, status: ExitStatus) -> bool {
         let log = text(&fs::read(bed.log(self.id)).unwrap_or_default());
         let refused = |(_, own): (&str, &str)| {
             let last = own.lines().last().unwrap_or_default();
@@ -367,7 +367,7 @@ impl Node {
     }
 
     /// As a crash: no handler runs, nothing is closed.
-    pub(crate) fn kill(&mut self, bed: &Bed) {
+    pub(crate) fn kill(&mut self, bed: &Processes) {
         self.supervise(bed);
         if let Some(mut child) = self.child.take() {
             child.kill().expect("kill");
@@ -376,7 +376,7 @@ impl Node {
     }
 
     /// As an operator or a supervisor does.
-    pub(crate) async fn terminate(&mut self, bed: &Bed) {
+    pub(crate) async fn terminate(&mut self, bed: &Processes) {
         self.supervise(bed);
         if self.child.is_none() {
             return;

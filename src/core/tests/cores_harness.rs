@@ -1,7 +1,7 @@
-//! What the test bed adds to the driver: seeded delays and faults, and the observer of all disks.
+//! What the simulated cluster adds to the driver: seeded delays and faults, and the observer of all disks.
 
 use super::audit;
-use super::bed::{Bed, MS, What};
+use super::cores::{Cores, MS, What};
 use super::disk::{Disk, Envelope, Write, mix};
 use super::driver::{Checked, Harness, drive};
 use crate::core::{Class, Event, Input, Message, Output};
@@ -10,7 +10,7 @@ use crate::types::{LogIndex, NodeId, ReplicaId, WriteId};
 /// Bytes that every entry counts for in windows.
 pub(super) const ENTRY_BYTES: usize = 40;
 
-impl Bed {
+impl Cores {
     pub(super) fn settle(&mut self, node: NodeId) {
         self.feed(node, Input::Settle, None);
     }
@@ -86,7 +86,7 @@ impl Bed {
     }
 }
 
-impl Harness for Bed {
+impl Harness for Cores {
     const ENTRY_BYTES: usize = ENTRY_BYTES;
 
     fn replica(&self, node: NodeId) -> ReplicaId {

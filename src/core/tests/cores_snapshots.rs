@@ -1,9 +1,9 @@
-//! Snapshots on the test bed. An offer carries the whole snapshot, as the entries that it covers.
+//! Snapshots in the simulated cluster. An offer carries the whole snapshot, as the entries that it covers.
 
 use super::super::{
     BootstrapMembers, Input, Message, RaftCore, SnapshotInput, SnapshotMark, SnapshotOffer,
 };
-use super::bed::{Bed, T_MIN, What, settings};
+use super::cores::{Cores, T_MIN, What, settings};
 use super::disk::{Envelope, Write};
 use super::driver::{Checked, Harness, send_entries};
 use crate::types::{LogId, NodeId, WriteId};
@@ -15,7 +15,7 @@ fn mark_of(envelope: &Envelope) -> SnapshotMark {
     SnapshotMark { last, id }
 }
 
-impl Bed {
+impl Cores {
     /// Stores a snapshot of what is committed and durable, and compacts the log up to shortly before it.
     pub(super) fn take_snapshot(&mut self, node: NodeId) {
         let core = self.core(node);

@@ -328,7 +328,7 @@ impl<S: StateMachine> Node<S> {
     }
 }
 
-pub(super) struct Bed<S: StateMachine = Journal> {
+pub(super) struct Drivers<S: StateMachine = Journal> {
     pub(super) now: Micros,
     /// The clock on the wall when `now` was 0.
     pub(super) wall: Micros,
@@ -345,7 +345,7 @@ pub(super) struct Bed<S: StateMachine = Journal> {
 }
 
 /// Ends all faults after a test, and checks that the nodes release their resources.
-impl<S: StateMachine> Drop for Bed<S> {
+impl<S: StateMachine> Drop for Drivers<S> {
     fn drop(&mut self) {
         if std::thread::panicking() {
             return;
@@ -389,19 +389,19 @@ pub(super) fn arrival(from: ReplicaId, message: Message, entries: EntryBatch) ->
 }
 
 /// Three nodes and their leader, whose term has begun.
-pub(super) fn led() -> (Bed, NodeId) {
-    with_leader(Bed::new(3, SyncPolicy::Sync))
+pub(super) fn led() -> (Drivers, NodeId) {
+    with_leader(Drivers::new(3, SyncPolicy::Sync))
 }
 
 /// Runs until there is a leader whose term has begun.
-pub(super) fn with_leader(mut bed: Bed) -> (Bed, NodeId) {
+pub(super) fn with_leader(mut bed: Drivers) -> (Drivers, NodeId) {
     assert!(bed.run(5_000_000, |bed| bed.leader().is_some()));
     bed.run(1_000_000, |_| false);
     let leader = bed.leader().expect("a leader");
     (bed, leader)
 }
 
-impl Bed {
+impl Drivers {
     pub(super) fn new(nodes: usize, sync: SyncPolicy) -> Self {
         let options = LogOptions {
             segment_bytes: 8 << 20,
@@ -494,7 +494,7 @@ impl Bed {
     }
 }
 
-impl<S: StateMachine> Bed<S> {
+impl<S: StateMachine> Drivers<S> {
     /// Each start of a node takes a new `machine`. `edit` changes the options for snapshots.
     pub(super) fn of(
         machine: fn() -> S,
