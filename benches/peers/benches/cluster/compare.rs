@@ -13,7 +13,7 @@ use crate::sides::{Library, Side, Turn};
 
 type Named = (&'static str, Library);
 
-const SIDES: [Named; 5] = [
+const SIDES: [Named; 4] = [
     ("conveyor-raft", Library::Ours(PeerCompression::None)),
     ("conveyor-raft, LZ4", Library::Ours(PeerCompression::Lz4)),
     (
@@ -21,11 +21,13 @@ const SIDES: [Named; 5] = [
         Library::Openraft(Deployed, "cubic"),
     ),
     ("openraft, minimal", Library::Openraft(Minimal, "cubic")),
-    (
-        "openraft, minimal, TCP BBR",
-        Library::Openraft(Minimal, "bbr"),
-    ),
 ];
+/// Between regions the minimal side gets the congestion control that suits such links best.
+const WITH_BBR: Named = (
+    "openraft, minimal, TCP BBR",
+    Library::Openraft(Minimal, "bbr"),
+);
+const DISTANT_SIDES: [Named; 4] = [SIDES[0], SIDES[1], SIDES[2], WITH_BBR];
 /// What the delay between regions adds in each direction, at most.
 const WANDER: Duration = Duration::from_millis(2);
 /// The lead and the span on a lossy link, where congestion control takes long to settle.
@@ -109,7 +111,7 @@ pub(crate) async fn network(servers: &Runtime, folder: &Path, rows: &[usize]) {
     for (_, case) in (1..).zip(CASES).filter(chosen) {
         let link = Link::of(case);
         if is_distant(&case) {
-            let sides = SIDES.map(|it| {
+            let sides = DISTANT_SIDES.map(|it| {
                 (
                     it,
                     Link {
@@ -124,8 +126,7 @@ pub(crate) async fn network(servers: &Runtime, folder: &Path, rows: &[usize]) {
             };
             distant.push((case, rates));
         } else {
-            // On the short link the processor is the limit, so one kind of congestion control is enough.
-            in_turns(servers, folder, &SIDES.map(|it| (it, link))[..4], case).await;
+            in_turns(servers, folder, &SIDES.map(|it| (it, link)), case).await;
         }
     }
     if distant.len() == CASES.into_iter().filter(is_distant).count() {
@@ -133,7 +134,7 @@ pub(crate) async fn network(servers: &Runtime, folder: &Path, rows: &[usize]) {
             env!("CARGO_MANIFEST_DIR"),
             "/../../docs/benchmarks/network.svg"
         );
-        crate::plot::draw(file, &SIDES.map(|it| it.0), &distant).expect("a plot");
+        crate::plot::draw(file, &DISTANT_SIDES.map(|it| it.0), &distant).expect("a plot");
     }
 }
 

@@ -6,12 +6,11 @@ use plotters::prelude::*;
 
 use crate::cases::Case;
 
-const COLOURS: [RGBColor; 5] = [
+const COLOURS: [RGBColor; 4] = [
     RGBColor(0, 114, 178),
+    RGBColor(150, 200, 235),
     RGBColor(230, 159, 0),
     RGBColor(213, 94, 0),
-    RGBColor(0, 158, 115),
-    RGBColor(150, 200, 235),
 ];
 
 /// Each row has a rate for each name.
