@@ -53,10 +53,11 @@ impl RaftCore {
 
     /// Whether this node is the founder and has work to do.
     pub(super) fn drives_bootstrap(&self) -> bool {
+        // A seeded cluster of one begins at entry 1 too, whatever its settings say about founders.
         self.role == RaftRole::Follower
             && !self.is_repairing()
             && (self.bootstrap_is_incomplete() || self.is_blank())
-            && self.is_founder()
+            && (self.is_founder() || !self.is_blank() && self.others.is_empty())
     }
 
     /// Whether the settings still ask for a cluster of one, although there are other members.

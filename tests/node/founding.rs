@@ -113,6 +113,20 @@ async fn old_members_do_not_stop_a_cluster_made_from_saved_state() {
 }
 
 #[tokio::test]
+async fn a_seeded_node_leads_with_the_settings_of_a_node_that_joins() {
+    let _turn = waiting_turn();
+    let places = Places::growing(1, 3);
+    seed(RouterStateMachine::new(), &reachable(&places)).expect("seeded");
+    let credentials = places.certs.credentials(1).expect("credentials");
+    let members = (1..=3).map(|id| (id, places.address(id).to_string()));
+    let cluster = Cluster::joining(places.dir(1), credentials, places.address(1), members);
+    let node = start(cluster).await.expect("starts");
+    until("it leads", || node.is_leader()).await;
+    assert!(takes_commands(&node).await);
+    node.shutdown().await;
+}
+
+#[tokio::test]
 async fn a_stray_does_not_stop_the_founder_of_a_cluster_of_several() {
     let _turn = waiting_turn();
     let places = Places::growing(2, 3);
