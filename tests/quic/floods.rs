@@ -202,10 +202,10 @@ fn a_peer_that_takes_its_own_responses_and_reads_slowly_uses_bounded_memory() {
 }
 
 fn read_no_answers(term: u64) {
-    let mut bed = Flooded::new();
-    let (connection, mut send, _recv) = bed.peer(3);
+    let mut flooded = Flooded::new();
+    let (connection, mut send, _recv) = flooded.peer(3);
     // Asks without a pause and reads no answer.
-    let flood = bed.runtime.spawn(async move {
+    let flood = flooded.runtime.spawn(async move {
         for id in 0.. {
             if send
                 .write_all(&request(term, id, &[1; 1000], 1000))
@@ -217,8 +217,8 @@ fn read_no_answers(term: u64) {
         }
         connection.closed().await
     });
-    let (most, longest) = bed.meanwhile(64 << 10, || flood.is_finished());
-    let closed = bed.runtime.block_on(flood).expect("joined");
+    let (most, longest) = flooded.meanwhile(64 << 10, || flood.is_finished());
+    let closed = flooded.runtime.block_on(flood).expect("joined");
     assert_eq!(close_code(&closed), Some(0x00), "given up: {closed}");
     println!(
         "slow reader: {} KiB more, longest answer {longest:?}",
@@ -233,13 +233,14 @@ fn a_frame_with_a_huge_length_allocates_little() {
     if !in_own_process() {
         return;
     }
-    let mut bed = Flooded::new();
+    let mut flooded = Flooded::new();
     let announced = (2 * MIB + (64 << 10)) as u32;
     // A link of node 1 takes one connection of a peer, so the announcement is looked at one by one.
     for _ in 0..3 {
-        let (_connection, mut send, _recv) = bed.peer(3);
+        let (_connection, mut send, _recv) = flooded.peer(3);
         let before = allocated();
-        bed.runtime
+        flooded
+            .runtime
             .block_on(send.write_all(&request(1, 0, &[], announced)))
             .expect("taken");
         let end = Instant::now() + Duration::from_millis(200);
@@ -250,14 +251,15 @@ fn a_frame_with_a_huge_length_allocates_little() {
         }
         assert!(held < MIB, "reserved for what is announced: {held}");
     }
-    let (_connection, mut send, _recv) = bed.peer(3);
+    let (_connection, mut send, _recv) = flooded.peer(3);
     // All but the last byte of it.
     let almost = request(1, 0, &vec![1; announced as usize - 1], announced);
-    bed.runtime
+    flooded
+        .runtime
         .block_on(send.write_all(&almost))
         .expect("taken");
     let end = Instant::now() + Duration::from_secs(2);
-    let (most, longest) = bed.meanwhile(0, || Instant::now() > end);
+    let (most, longest) = flooded.meanwhile(0, || Instant::now() > end);
     println!(
         "huge length: {} KiB more, longest answer {longest:?}",
         most >> 10
@@ -271,12 +273,12 @@ fn frames_sent_byte_by_byte_use_bounded_memory() {
     if !in_own_process() {
         return;
     }
-    let mut bed = Flooded::new();
+    let mut flooded = Flooded::new();
     let mut floods = Vec::new();
     for class in [0, 1, 2, 3] {
-        let (_connection, mut send, recv) = bed.peer(class);
+        let (_connection, mut send, recv) = flooded.peer(class);
         // A byte at a time, for as long as it is let.
-        floods.push(bed.runtime.spawn(async move {
+        floods.push(flooded.runtime.spawn(async move {
             let first = [0x30, 0x10, 0x40, 0x3c][usize::from(class)];
             for nth in 0..1500 {
                 let byte = if nth == 0 { first } else { 0 };
@@ -288,7 +290,7 @@ fn frames_sent_byte_by_byte_use_bounded_memory() {
             drop(recv);
         }));
     }
-    let (most, longest) = bed.meanwhile(0, || floods.iter().all(|flood| flood.is_finished()));
+    let (most, longest) = flooded.meanwhile(0, || floods.iter().all(|flood| flood.is_finished()));
     println!(
         "trickle: {} KiB more, longest answer {longest:?}",
         most >> 10
@@ -296,12 +298,12 @@ fn frames_sent_byte_by_byte_use_bounded_memory() {
     assert!(most < 16 * MIB, "{most}");
     assert!(longest < HEALTHY, "{longest:?}");
     // The peer can connect again after all violations.
-    bed.one.transport.set_peers(&[PeerAddress {
+    flooded.one.transport.set_peers(&[PeerAddress {
         node: 3,
         incarnation: None,
-        address: bed.three.address.to_string(),
+        address: flooded.three.address.to_string(),
     }]);
-    let (_connection, _send, _recv) = bed.peer(3);
+    let (_connection, _send, _recv) = flooded.peer(3);
 }
 
 /// Dialers that open connection after connection without a hello, with a valid certificate and without one. The
@@ -312,15 +314,15 @@ fn a_flood_of_handshakes_uses_bounded_memory() {
         return;
     }
     let _turn = crate::common::real_time_turn();
-    let mut bed = Flooded::new();
+    let mut flooded = Flooded::new();
     // The healthy link is there before.
-    bed.meanwhile(0, || true);
-    let (floods, begun) = bed.flood_of_handshakes(Duration::from_millis(200));
+    flooded.meanwhile(0, || true);
+    let (floods, begun) = flooded.flood_of_handshakes(Duration::from_millis(200));
     let end = Instant::now() + Duration::from_secs(3);
-    let (most, longest) = bed.meanwhile(0, || Instant::now() > end);
+    let (most, longest) = flooded.meanwhile(0, || Instant::now() > end);
     floods.iter().for_each(tokio::task::JoinHandle::abort);
     let begun = begun.load(Ordering::Relaxed);
-    let refusals = bed.one.transport.refusals();
+    let refusals = flooded.one.transport.refusals();
     println!(
         "handshakes: {begun} begun, {} KiB more, longest answer {longest:?}, {refusals:?}",
         most >> 10
@@ -339,33 +341,33 @@ fn a_restarted_member_connects_during_a_flood_of_handshakes() {
         return;
     }
     let _turn = crate::common::real_time_turn();
-    let mut bed = Flooded::new();
-    bed.meanwhile(0, || true);
+    let mut flooded = Flooded::new();
+    flooded.meanwhile(0, || true);
     // Each place is taken until the node gives up on it, and then by the next of many.
-    let (floods, _) = bed.flood_of_handshakes(WAIT);
-    let refused = |bed: &Flooded| {
-        let refusals = bed.one.transport.refusals();
+    let (floods, _) = flooded.flood_of_handshakes(WAIT);
+    let refused = |flooded: &Flooded| {
+        let refusals = flooded.one.transport.refusals();
         let full = refusals.iter().find(|(why, _)| *why == "overloaded");
         full.map_or(0, |(_, count)| *count)
     };
     let begun = Instant::now();
-    while refused(&bed) < 100 {
+    while refused(&flooded) < 100 {
         assert!(begun.elapsed() < 3 * WAIT, "there is room for all of them");
         std::thread::sleep(Duration::from_millis(5));
     }
-    let (one, address) = (bed.one.peer(), bed.three.address);
-    let mut options = support::options(&bed.certs, 3);
+    let (one, address) = (flooded.one.peer(), flooded.three.address);
+    let mut options = support::options(&flooded.certs, 3);
     options.listen = address;
-    let certs = support::options(&bed.certs, 2);
-    drop(std::mem::replace(&mut bed.three, Node::with(certs)));
+    let certs = support::options(&flooded.certs, 2);
+    drop(std::mem::replace(&mut flooded.three, Node::with(certs)));
     let begun = Instant::now();
     let mut again = Node::with(options);
     again.transport.set_peers(&[one]);
     again.up(1, Class::Control);
     let took = begun.elapsed();
-    let before = refused(&bed);
+    let before = refused(&flooded);
     let end = Instant::now() + WAIT;
-    while refused(&bed) == before {
+    while refused(&flooded) == before {
         assert!(Instant::now() < end, "the flood is over");
         std::thread::sleep(Duration::from_millis(5));
     }
@@ -379,21 +381,21 @@ fn a_repeated_sequence_number_is_out_of_order() {
     if !in_own_process() {
         return;
     }
-    let bed = Flooded::new();
+    let flooded = Flooded::new();
     for (numbers, closes) in [(&[7, 8][..], false), (&[7, 7], true), (&[7, 6], true)] {
-        let (connection, mut send, _recv) = bed.peer(3);
+        let (connection, mut send, _recv) = flooded.peer(3);
         let bytes: Vec<_> = numbers
             .iter()
             .flat_map(|&id| request(1, id, b"x", 1))
             .collect();
-        bed.runtime.block_on(async {
+        flooded.runtime.block_on(async {
             send.write_all(&bytes).await.expect("sent");
             let wait = if closes { WAIT } else { WAIT / 20 };
             let closed = tokio::time::timeout(wait, connection.closed()).await;
             let code = closed.ok().map(|closed| close_code(&closed));
             assert_eq!(code, closes.then_some(Some(0x25)), "{numbers:?}");
         });
-        let arrived = bed.one.events.try_iter();
+        let arrived = flooded.one.events.try_iter();
         let arrived = arrived.filter(|event| matches!(event, NetworkEvent::Forward { .. }));
         assert_eq!(arrived.count(), if closes { 1 } else { 2 });
     }

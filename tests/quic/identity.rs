@@ -165,27 +165,27 @@ fn no_event(node: &Node) {
 #[test]
 fn a_dialer_accepts_only_the_expected_identity() {
     let log = logs();
-    let bed = Authorities::new();
-    let cluster = bed.certs.ca.cluster();
-    let ca = bed.certs.ca.peer_ca().cert.clone();
+    let cas = Authorities::new();
+    let cluster = cas.certs.ca.cluster();
+    let ca = cas.certs.ca.peer_ca().cert.clone();
     let runtime = runtime();
     let _inside = runtime.enter();
     let endpoint = client_endpoint();
-    let mut cases: Vec<_> = bed
+    let mut cases: Vec<_> = cas
         .bad()
         .into_iter()
         .map(|(name, pair, word)| (name, Some(pair), word))
         .collect();
-    let mut server_only = bed.good();
+    let mut server_only = cas.good();
     server_only.usages = vec![ServerAuth];
     cases.push((
         "server-only EKU",
-        Some(server_only.signed_by(&bed.ca)),
+        Some(server_only.signed_by(&cas.ca)),
         "extended key usage",
     ));
     for (name, pair, word) in cases {
         // A node of its own per case: lines are limited per reason and address.
-        let node = bed.node();
+        let node = cas.node();
         let tls = client_tls(&ca, pair.as_ref());
         let to = peer_name(cluster, 1);
         let refused = runtime.block_on(async {
@@ -209,12 +209,12 @@ fn a_dialer_accepts_only_the_expected_identity() {
 
 #[test]
 fn a_peer_without_a_certificate_is_refused() {
-    let bed = Authorities::new();
-    let node = bed.node();
-    let cluster = bed.certs.ca.cluster();
+    let cas = Authorities::new();
+    let node = cas.node();
+    let cluster = cas.certs.ca.cluster();
     let runtime = runtime();
     let _inside = runtime.enter();
-    let tls = client_tls(&bed.certs.ca.peer_ca().cert, None);
+    let tls = client_tls(&cas.certs.ca.peer_ca().cert, None);
     let refused = runtime.block_on(async {
         let to = peer_name(cluster, 1);
         let connection = connect(&client_endpoint(), tls, node.address, &to).await?;
@@ -232,26 +232,26 @@ fn a_peer_without_a_certificate_is_refused() {
 #[test]
 fn an_acceptor_accepts_only_identities_of_its_cluster() {
     let log = logs();
-    let bed = Authorities::new();
-    let ca = bed.certs.ca.peer_ca().cert.clone();
+    let cas = Authorities::new();
+    let ca = cas.certs.ca.peer_ca().cert.clone();
     let runtime = runtime();
     let _inside = runtime.enter();
-    let mut cases = bed.bad();
-    let mut client_only = bed.good();
+    let mut cases = cas.bad();
+    let mut client_only = cas.good();
     client_only.usages = vec![ClientAuth];
     cases.push((
         "client-only EKU",
-        client_only.signed_by(&bed.ca),
+        client_only.signed_by(&cas.ca),
         "extended key usage",
     ));
-    let mut unnamed = bed.good();
+    let mut unnamed = cas.good();
     unnamed.dns.clear();
     cases.push((
         "no DNS name",
-        unnamed.signed_by(&bed.ca),
+        unnamed.signed_by(&cas.ca),
         "not valid for name",
     ));
-    let another = Leaf::peer(bed.certs.ca.cluster(), 3).signed_by(&bed.ca);
+    let another = Leaf::peer(cas.certs.ca.cluster(), 3).signed_by(&cas.ca);
     cases.push(("another node", another, "not valid for name"));
     for (name, pair, word) in cases {
         let server = server_endpoint(server_tls(&ca, &pair));
@@ -263,7 +263,7 @@ fn an_acceptor_accepts_only_identities_of_its_cluster() {
             let mut bytes = [0; 1];
             recv.read(&mut bytes).await.ok().flatten()
         });
-        let mut node = bed.node();
+        let mut node = cas.node();
         node.transport.set_peers(&[PeerAddress {
             node: 2,
             incarnation: None,
@@ -300,18 +300,18 @@ fn said_by_identity(word: &str) -> String {
 /// Two dials from one address: an accepted one must not vouch for the next.
 #[test]
 fn without_extended_key_usage_the_uri_decides() {
-    let bed = Authorities::new();
-    let cluster = bed.certs.ca.cluster();
-    let ca = &bed.certs.ca.peer_ca().cert;
+    let cas = Authorities::new();
+    let cluster = cas.certs.ca.cluster();
+    let ca = &cas.certs.ca.peer_ca().cert;
     let runtime = runtime();
     let _inside = runtime.enter();
-    let (node, endpoint) = (bed.node(), client_endpoint());
+    let (node, endpoint) = (cas.node(), client_endpoint());
     let to = peer_name(cluster, 1);
     let greeted = |uri: String| {
-        let mut leaf = bed.good();
+        let mut leaf = cas.good();
         leaf.usages.clear();
         leaf.uris = vec![uri];
-        let tls = client_tls(ca, Some(&leaf.signed_by(&bed.ca)));
+        let tls = client_tls(ca, Some(&leaf.signed_by(&cas.ca)));
         runtime.block_on(async {
             let connection = connect(&endpoint, tls, node.address, &to).await?;
             let (_, _, answer) = greet(&connection, &RawHello::new(cluster, 2, 1)).await?;
@@ -332,12 +332,12 @@ fn a_link_is_up_only_after_the_hello() {
     // The line is logged once in 10 s, so the collector must be installed before.
     logs();
     // The acceptor refuses the dialer's certificate after the dialer's handshake is done.
-    let bed = Authorities::new();
-    let mine = &bed.certs.nodes[1].peer;
+    let cas = Authorities::new();
+    let mine = &cas.certs.nodes[1].peer;
     let server = {
         let runtime = runtime();
         let _inside = runtime.enter();
-        let server = server_endpoint(server_tls(&bed.other.ca.peer_ca().cert, mine));
+        let server = server_endpoint(server_tls(&cas.other.ca.peer_ca().cert, mine));
         let accepting = server.clone();
         runtime.spawn(async move {
             while let Some(incoming) = accepting.accept().await {
@@ -346,7 +346,7 @@ fn a_link_is_up_only_after_the_hello() {
         });
         (server, runtime)
     };
-    let mut node = bed.node();
+    let mut node = cas.node();
     node.transport.set_peers(&[PeerAddress {
         node: 2,
         incarnation: None,
@@ -360,11 +360,11 @@ fn a_link_is_up_only_after_the_hello() {
 
 #[test]
 fn early_data_and_tickets_are_off_and_alpn_is_pinned() {
-    let bed = Authorities::new();
-    let cluster = bed.certs.ca.cluster();
-    let ca = &bed.certs.ca.peer_ca().cert;
-    let pair = bed.good().signed_by(&bed.ca);
-    let node = bed.node();
+    let cas = Authorities::new();
+    let cluster = cas.certs.ca.cluster();
+    let ca = &cas.certs.ca.peer_ca().cert;
+    let pair = cas.good().signed_by(&cas.ca);
+    let node = cas.node();
     let runtime = runtime();
     let _inside = runtime.enter();
     let endpoint = client_endpoint();
@@ -416,9 +416,9 @@ fn early_data_and_tickets_are_off_and_alpn_is_pinned() {
 #[test]
 fn nodes_of_another_cluster_are_refused() {
     // Two whole clusters, each with its own CA, pointed at each other by mistake.
-    let bed = Authorities::new();
-    let mut one = Node::with(options(&bed.certs, 1));
-    let mut two = Node::with(options(&bed.other, 2));
+    let cas = Authorities::new();
+    let mut one = Node::with(options(&cas.certs, 1));
+    let mut two = Node::with(options(&cas.other, 2));
     one.transport.set_peers(&[two.peer()]);
     two.transport.set_peers(&[one.peer()]);
     for node in [&one, &two] {

@@ -126,11 +126,11 @@ fn no_message(node: &Node) {
 #[test]
 fn invalid_hellos_are_refused_with_a_code_and_one_log_line() {
     let log = logs();
-    let bed = WithRawPeer::new();
+    let ends = WithRawPeer::new();
     let with = |change: &dyn Fn(&mut RawHello)| {
-        let mut hello = bed.hello();
+        let mut hello = ends.hello();
         change(&mut hello);
-        bed.refused(&hello)
+        ends.refused(&hello)
     };
     assert_eq!(with(&|h| h.proto = (2, 9)), Some(0x11));
     assert_eq!(with(&|h| h.proto = (0, 0)), Some(0x11));
@@ -154,41 +154,41 @@ fn invalid_hellos_are_refused_with_a_code_and_one_log_line() {
         ("wrong destination", 2),
         ("feature level too low", 1),
     ] {
-        assert_eq!(bed.count(word), count, "{word}");
+        assert_eq!(ends.count(word), count, "{word}");
         assert_eq!(log.with(&["WARN", "who=node 2 ", word]).len(), 1, "{word}");
     }
-    assert!(bed.node.events.try_recv().is_err(), "nothing happened");
-    let mut good = bed.hello();
+    assert!(ends.node.events.try_recv().is_err(), "nothing happened");
+    let mut good = ends.hello();
     good.genesis = GENESIS;
-    good.to_incarnation = bed.node.incarnation;
-    bed.greet(&good).expect("a good one is let in");
+    good.to_incarnation = ends.node.incarnation;
+    ends.greet(&good).expect("a good one is let in");
 }
 
 #[test]
 fn a_rolled_back_directory_is_refused() {
-    let bed = WithRawPeer::new();
+    let ends = WithRawPeer::new();
     let with = |meta_seq| {
-        let mut hello = bed.hello();
+        let mut hello = ends.hello();
         hello.meta_seq = meta_seq;
         hello
     };
-    bed.greet(&with(7)).expect("first");
-    bed.greet(&with(7)).expect("same");
-    assert_eq!(bed.refused(&with(6)), Some(0x17));
-    let _later = bed.greet(&with(8)).expect("later");
+    ends.greet(&with(7)).expect("first");
+    ends.greet(&with(7)).expect("same");
+    assert_eq!(ends.refused(&with(6)), Some(0x17));
+    let _later = ends.greet(&with(8)).expect("later");
     // What was good before is too old by now.
-    assert_eq!(bed.refused(&with(7)), Some(0x17));
+    assert_eq!(ends.refused(&with(7)), Some(0x17));
     let mut other_life = with(1);
     other_life.incarnation = Incarnation([0x55; 16]);
     // Another life counts for itself; while the old one is connected, it is a second one.
-    assert_eq!(bed.refused(&other_life), Some(0x1a));
+    assert_eq!(ends.refused(&other_life), Some(0x1a));
 }
 
 #[test]
 fn a_second_live_incarnation_is_refused_unless_named() {
-    let mut bed = WithRawPeer::new();
+    let mut ends = WithRawPeer::new();
     let of = |life: u8, class| {
-        let mut hello = bed.hello();
+        let mut hello = ends.hello();
         (hello.incarnation, hello.class) = (Incarnation([life; 16]), class);
         hello.epoch = u64::from(life) << 32;
         hello
@@ -197,53 +197,55 @@ fn a_second_live_incarnation_is_refused_unless_named() {
         0,
         [2, 0x77, 0x78].map(|life| [0, 1, 2, 3].map(|c| of(life, c))),
     );
-    let all = |bed: &WithRawPeer, hellos: &[RawHello]| -> Vec<Peer> {
-        let peers = hellos.iter().map(|hello| bed.greet(hello).expect("let in"));
+    let all = |ends: &WithRawPeer, hellos: &[RawHello]| -> Vec<Peer> {
+        let peers = hellos
+            .iter()
+            .map(|hello| ends.greet(hello).expect("let in"));
         peers.collect()
     };
-    let mut before = all(&bed, &lives[0]);
+    let mut before = all(&ends, &lives[0]);
     for life in &lives[1..] {
         for hello in life {
-            assert_eq!(bed.refused(hello), Some(0x1a));
+            assert_eq!(ends.refused(hello), Some(0x1a));
         }
         let ended = before.iter().map(|it| it.connection.close_reason());
         let ended: Vec<_> = ended.collect();
         assert!(ended.iter().all(Option::is_none), "{ended:?}");
         // Once the configuration names the second, it takes the first one's place.
-        bed.node.transport.set_peers(&[PeerAddress {
+        ends.node.transport.set_peers(&[PeerAddress {
             node: 2,
             incarnation: Some(life[control].incarnation),
-            address: bed.nowhere.local_addr().expect("address").to_string(),
+            address: ends.nowhere.local_addr().expect("address").to_string(),
         }]);
-        let first = bed.greet(&life[control]).expect("named");
+        let first = ends.greet(&life[control]).expect("named");
         for gone in before {
-            let closed = bed.runtime.block_on(gone.connection.closed());
+            let closed = ends.runtime.block_on(gone.connection.closed());
             assert_eq!(close_code(&closed), Some(0x01), "replaced, of every class");
         }
-        before = all(&bed, &life[1..]);
+        before = all(&ends, &life[1..]);
         before.push(first);
     }
     // Of those that had to go none comes back.
     for life in &lives[..2] {
-        assert_eq!(bed.refused(&life[control]), Some(0x1a));
+        assert_eq!(ends.refused(&life[control]), Some(0x1a));
     }
 }
 
 #[test]
 fn a_newer_connection_replaces_the_former_one() {
-    let bed = WithRawPeer::new();
-    let mut before = bed.greet(&bed.hello()).expect("first");
+    let ends = WithRawPeer::new();
+    let mut before = ends.greet(&ends.hello()).expect("first");
     for epoch in [2000, 3000] {
-        let mut newer = bed.hello();
+        let mut newer = ends.hello();
         newer.epoch = epoch;
-        let mut second = bed.greet(&newer).expect("another");
-        let closed = bed.runtime.block_on(before.connection.closed());
+        let mut second = ends.greet(&newer).expect("another");
+        let closed = ends.runtime.block_on(before.connection.closed());
         assert_eq!(close_code(&closed), Some(0x01), "replaced");
-        bed.runtime.block_on(async {
+        ends.runtime.block_on(async {
             let _ = before.send.write_all(&probe(epoch - 1000, 1)).await;
             second.send.write_all(&probe(epoch, 1)).await.expect("sent");
         });
-        let got = bed.node.wait(|event| match event {
+        let got = ends.node.wait(|event| match event {
             NetworkEvent::Message {
                 message: Message::Append(m),
                 ..
@@ -259,18 +261,18 @@ fn a_newer_connection_replaces_the_former_one() {
 #[test]
 fn every_new_connection_of_a_class_is_guarded_like_the_first() {
     for class in LinkClass::ALL {
-        let bed = WithRawPeer::new();
-        let (mut hello, mut before) = (bed.hello(), None);
+        let ends = WithRawPeer::new();
+        let (mut hello, mut before) = (ends.hello(), None);
         hello.class = class as u8;
         for _ in 0..3 {
             hello.epoch += 1000;
-            if let Some(former) = before.replace(bed.greet(&hello).expect("let in")) {
-                let closed = bed.runtime.block_on(former.connection.closed());
+            if let Some(former) = before.replace(ends.greet(&hello).expect("let in")) {
+                let closed = ends.runtime.block_on(former.connection.closed());
                 assert_eq!(close_code(&closed), Some(0x01), "{class:?} is replaced");
             }
             let mut other_life = hello.clone();
             other_life.incarnation = Incarnation([0x55; 16]);
-            assert_eq!(bed.refused(&other_life), Some(0x1a), "{class:?}");
+            assert_eq!(ends.refused(&other_life), Some(0x1a), "{class:?}");
         }
     }
 }
@@ -280,24 +282,24 @@ fn every_new_connection_of_a_class_is_guarded_like_the_first() {
 fn the_number_of_concurrent_handshakes_is_bounded() {
     let _turn = crate::common::real_time_turn();
     const MOST: usize = 32;
-    let bed = WithRawPeer::new();
+    let ends = WithRawPeer::new();
     let dial = || {
-        let pair = &bed.certs.nodes[1].peer;
-        let tls = client_tls(&bed.certs.ca.peer_ca().cert, Some(pair));
-        let to = peer_name(bed.cluster(), 1);
-        bed.runtime
-            .block_on(connect(&bed.endpoint, tls, bed.node.address, &to))
+        let pair = &ends.certs.nodes[1].peer;
+        let tls = client_tls(&ends.certs.ca.peer_ca().cert, Some(pair));
+        let to = peer_name(ends.cluster(), 1);
+        ends.runtime
+            .block_on(connect(&ends.endpoint, tls, ends.node.address, &to))
     };
     let mut rounds = 0;
     for _ in 0..40 {
-        let (begun, refused) = (Instant::now(), bed.count("overloaded"));
+        let (begun, refused) = (Instant::now(), ends.count("overloaded"));
         let under_way: Vec<_> = (0..MOST).map_while(|_| dial().ok()).collect();
         let over = dial();
         // On a busy machine the node gives the first ones up before the last has come.
         if begun.elapsed() < Duration::from_millis(1500) {
             assert_eq!(under_way.len(), MOST, "there is room for each");
             assert!(over.is_err(), "one too many");
-            assert_eq!(bed.count("overloaded"), refused + 1);
+            assert_eq!(ends.count("overloaded"), refused + 1);
             rounds += 1;
         }
         if rounds == 2 {
@@ -315,7 +317,7 @@ fn the_number_of_concurrent_handshakes_is_bounded() {
 
 #[test]
 fn malformed_frames_close_with_their_code_and_change_nothing() {
-    let bed = WithRawPeer::new();
+    let ends = WithRawPeer::new();
     let good = probe(1000, 1);
     let with = |at: usize, value: u8| {
         let mut bytes = good.clone();
@@ -355,28 +357,28 @@ fn malformed_frames_close_with_their_code_and_change_nothing() {
         ("entry checksum", 0x26, damaged),
     ];
     for (name, code, bytes) in cases {
-        let before = bed.count(name);
-        let mut peer = bed.greet(&bed.hello()).expect("let in");
-        assert_eq!(bed.closed_after(&mut peer, &bytes), Some(code), "{name}");
+        let before = ends.count(name);
+        let mut peer = ends.greet(&ends.hello()).expect("let in");
+        assert_eq!(ends.closed_after(&mut peer, &bytes), Some(code), "{name}");
         let end = Instant::now() + Duration::from_secs(5);
-        while bed.count(name) == before {
+        while ends.count(name) == before {
             assert!(Instant::now() < end, "{name} is counted");
         }
     }
     // Of all that, only the one good probe before the gap was a message.
     let mut messages = 0;
-    let _ = bed.node.wait_for(Duration::from_millis(50), |event| {
+    let _ = ends.node.wait_for(Duration::from_millis(50), |event| {
         if let NetworkEvent::Message { .. } = event {
             messages += 1;
         }
         None::<()>
     });
     assert_eq!(messages, 1);
-    let mut peer = bed.greet(&bed.hello()).expect("let in again");
-    bed.runtime
+    let mut peer = ends.greet(&ends.hello()).expect("let in again");
+    ends.runtime
         .block_on(peer.send.write_all(&probe(1000, 5)))
         .expect("sent");
-    bed.node.wait(|event| match event {
+    ends.node.wait(|event| match event {
         NetworkEvent::Message { .. } => Some(()),
         _ => None,
     });
@@ -384,10 +386,10 @@ fn malformed_frames_close_with_their_code_and_change_nothing() {
 
 #[test]
 fn epochs_follow_the_streams_of_a_connection() {
-    let bed = WithRawPeer::new();
-    let mut peer = bed.greet(&bed.hello()).expect("let in");
+    let ends = WithRawPeer::new();
+    let mut peer = ends.greet(&ends.hello()).expect("let in");
     let got = |epoch: u64, seq: u64| {
-        let found = bed.node.wait(|event| match event {
+        let found = ends.node.wait(|event| match event {
             NetworkEvent::Message {
                 message: Message::Append(m),
                 ..
@@ -396,13 +398,13 @@ fn epochs_follow_the_streams_of_a_connection() {
         });
         assert_eq!(found, (epoch, seq));
     };
-    bed.runtime.block_on(async {
+    ends.runtime.block_on(async {
         peer.send.write_all(&probe(1000, 1)).await.expect("sent");
     });
     got(1000, 1);
     for nth in 1..4 {
         let _ = peer.send.reset(VarInt::from_u32(0));
-        let (send, _recv) = bed.runtime.block_on(async {
+        let (send, _recv) = ends.runtime.block_on(async {
             let (mut send, recv) = peer.connection.open_bi().await.expect("opened");
             let bytes = probe(1000 + nth, 10 * nth);
             send.write_all(&bytes).await.expect("sent");
@@ -415,13 +417,13 @@ fn epochs_follow_the_streams_of_a_connection() {
 
 #[test]
 fn a_silent_dialer_times_out() {
-    let bed = WithRawPeer::new();
-    let silent = bed.connect();
-    let trickling = bed.connect();
+    let ends = WithRawPeer::new();
+    let silent = ends.connect();
+    let trickling = ends.connect();
     let since = Instant::now();
-    bed.runtime.block_on(async {
+    ends.runtime.block_on(async {
         let (mut send, _recv) = trickling.open_bi().await.expect("opened");
-        for byte in bed.hello().bytes() {
+        for byte in ends.hello().bytes() {
             if send.write_all(&[byte]).await.is_err() {
                 break;
             }
@@ -432,17 +434,17 @@ fn a_silent_dialer_times_out() {
         silent.closed().await;
     });
     assert!(since.elapsed() < Duration::from_secs(8));
-    assert_eq!(bed.count("timeout"), 2);
-    no_message(&bed.node);
+    assert_eq!(ends.count("timeout"), 2);
+    no_message(&ends.node);
 }
 
 #[test]
 fn streams_beyond_the_limit_are_not_granted() {
-    let bed = WithRawPeer::new();
-    let mut control = bed.hello();
+    let ends = WithRawPeer::new();
+    let mut control = ends.hello();
     control.class = 0;
-    let peer = bed.greet(&control).expect("let in");
-    bed.runtime.block_on(async {
+    let peer = ends.greet(&control).expect("let in");
+    ends.runtime.block_on(async {
         let wait = Duration::from_millis(300);
         let second = tokio::time::timeout(wait, peer.connection.open_bi());
         second
@@ -461,14 +463,14 @@ fn streams_beyond_the_limit_are_not_granted() {
 /// slow between distant nodes only.
 #[test]
 fn every_class_gets_its_window_with_the_hello() {
-    let bed = WithRawPeer::new();
+    let ends = WithRawPeer::new();
     let bytes = vec![0; 8 << 20];
     for (class, kib) in LinkClass::ALL.into_iter().zip([160, 4096, 4096, 4096]) {
-        let mut hello = bed.hello();
+        let mut hello = ends.hello();
         hello.class = class as u8;
-        let mut peer = bed.greet(&hello).expect("let in");
+        let mut peer = ends.greet(&hello).expect("let in");
         // One write takes what the windows allow.
-        let taken = bed.runtime.block_on(peer.send.write(&bytes));
+        let taken = ends.runtime.block_on(peer.send.write(&bytes));
         assert_eq!(taken.expect("written").div_ceil(1024), kib, "{class:?}");
     }
 }
@@ -581,16 +583,16 @@ fn a_peer_with_another_history_is_refused_both_ways() {
 
 #[test]
 fn an_overtaken_hello_is_not_a_rollback() {
-    let bed = WithRawPeer::new();
+    let ends = WithRawPeer::new();
     let with = |meta_seq| {
-        let mut hello = bed.hello();
+        let mut hello = ends.hello();
         hello.meta_seq = meta_seq;
         hello
     };
-    let slow = bed.connect();
-    let _later = bed.greet(&with(7)).expect("it came first");
-    let overtaken = bed.runtime.block_on(greet(&slow, &with(6)));
+    let slow = ends.connect();
+    let _later = ends.greet(&with(7)).expect("it came first");
+    let overtaken = ends.runtime.block_on(greet(&slow, &with(6)));
     overtaken.expect("it was true when it was said");
-    assert_eq!(bed.refused(&with(6)), Some(0x17), "now it is not");
-    assert_eq!(bed.count("rolled back"), 1);
+    assert_eq!(ends.refused(&with(6)), Some(0x17), "now it is not");
+    assert_eq!(ends.count("rolled back"), 1);
 }

@@ -123,17 +123,17 @@ fn pass_on(from: &mut Node, to: NodeId) -> Receiver<Forwarded> {
 #[test]
 fn a_revoked_peer_is_disconnected() {
     let logs = logs();
-    let bed = Issued::new(&[1, 2, 3]);
-    let mut nodes = bed.start(&[1, 2]);
+    let issued = Issued::new(&[1, 2, 3]);
+    let mut nodes = issued.start(&[1, 2]);
     let two = nodes.pop().expect("two");
     let mut one = nodes.pop().expect("one");
     // It comes later, so that the events of the others do not mix.
-    let third = bed.start(&[3]);
+    let third = issued.start(&[3]);
     one.both_up(2);
     two.both_up(1);
     // Two classes, dialled and accepted; then also what a proposal went by.
     for (generation, links) in [(2, 4), (4, 5)] {
-        let report = one.transport.reload(bed.credentials(1, serial(2)));
+        let report = one.transport.reload(issued.credentials(1, serial(2)));
         let report = report.expect("taken up");
         let closed = (report.kept, report.revoked, report.untrusted);
         assert_eq!((report.generation, closed), (generation, (0, links, 0)));
@@ -152,7 +152,7 @@ fn a_revoked_peer_is_disconnected() {
         assert_eq!(back, None);
         assert!(one.transport.stats().is_empty());
         // With a list that does not name it, all reconnects at once, long before the next attempt is due.
-        let again = one.transport.reload(bed.credentials(1, serial(3)));
+        let again = one.transport.reload(issued.credentials(1, serial(3)));
         assert_eq!(again.expect("taken up").generation, generation + 1);
         one.both_up(2);
         two.both_up(1);
@@ -173,12 +173,15 @@ fn a_revoked_peer_is_disconnected() {
 /// An attempt that began with the old credentials might be refused, and the next one is far away then.
 #[test]
 fn a_reload_during_a_dial_applies_to_that_connection() {
-    let bed = Issued::new(&[1, 2]);
+    let issued = Issued::new(&[1, 2]);
     let runtime = runtime();
     let _inside = runtime.enter();
-    let server = server_endpoint(server_tls(&bed.certs.ca.peer_ca().cert, &bed.pairs[1]));
-    let mut one = bed.start(&[1]).remove(0);
-    let fresh = bed.credentials(1, 1);
+    let server = server_endpoint(server_tls(
+        &issued.certs.ca.peer_ca().cert,
+        &issued.pairs[1],
+    ));
+    let mut one = issued.start(&[1]).remove(0);
+    let fresh = issued.credentials(1, 1);
     one.transport.set_peers(&[PeerAddress {
         node: 2,
         incarnation: None,
@@ -198,10 +201,10 @@ fn a_reload_during_a_dial_applies_to_that_connection() {
 
 #[test]
 fn a_peer_revoked_between_handshake_and_hello_is_disconnected() {
-    let bed = Issued::new(&[1, 2]);
-    let node = bed.start(&[1]).remove(0);
-    let cluster = bed.certs.ca.cluster();
-    let tls = client_tls(&bed.certs.ca.peer_ca().cert, Some(&bed.pairs[1]));
+    let issued = Issued::new(&[1, 2]);
+    let node = issued.start(&[1]).remove(0);
+    let cluster = issued.certs.ca.cluster();
+    let tls = client_tls(&issued.certs.ca.peer_ca().cert, Some(&issued.pairs[1]));
     let runtime = runtime();
     let _inside = runtime.enter();
     let closed = runtime.block_on(async {
@@ -209,7 +212,7 @@ fn a_peer_revoked_between_handshake_and_hello_is_disconnected() {
         let connection = connect(&client_endpoint(), tls, node.address, &to).await?;
         // Time for the last flight of the handshake to be judged.
         tokio::time::sleep(Duration::from_millis(200)).await;
-        let report = node.transport.reload(bed.credentials(1, serial(2)));
+        let report = node.transport.reload(issued.credentials(1, serial(2)));
         assert_eq!(report.expect("taken up").revoked, 0, "it is no link yet");
         greet(&connection, &RawHello::new(cluster, 2, 1)).await?;
         Err::<(), _>(connection.closed().await)
@@ -220,39 +223,39 @@ fn a_peer_revoked_between_handshake_and_hello_is_disconnected() {
 
 #[test]
 fn peers_that_are_not_revoked_stay_connected() {
-    let bed = Issued::new(&[1, 2, 3]);
-    let nodes = bed.start(&[1, 2, 3]);
+    let issued = Issued::new(&[1, 2, 3]);
+    let nodes = issued.start(&[1, 2, 3]);
     nodes[0].both_up(2);
     nodes[1].both_up(1);
     // Every node takes it up: the own transport of node 3 refuses to go on with it.
     for node in &nodes[..2] {
         node.transport
-            .reload(bed.credentials(node.id, serial(3)))
+            .reload(issued.credentials(node.id, serial(3)))
             .expect("taken up");
     }
     stays(&nodes[0], 2);
     stays(&nodes[1], 1);
-    let own = bed
-        .with_pair(&bed.pairs[2], serial(3))
+    let own = issued
+        .with_pair(&issued.pairs[2], serial(3))
         .expect_err("revoked");
     assert!(own.to_string().contains("evoked"), "{own}");
 }
 
 #[test]
 fn an_invalid_reload_keeps_the_former_credentials() {
-    let bed = Issued::new(&[1, 2]);
+    let issued = Issued::new(&[1, 2]);
     let other = generate("other", &[1], &[]).expect("certificates");
-    let nodes = bed.start(&[1, 2]);
+    let nodes = issued.start(&[1, 2]);
     all_up(&nodes);
     // Each between two that are good.
     let good = |generation| {
-        let report = nodes[0].transport.reload(bed.credentials(1, generation));
+        let report = nodes[0].transport.reload(issued.credentials(1, generation));
         let report = report.expect("taken up");
         assert_eq!((report.generation, report.kept), (generation, 4));
     };
     good(2);
     for (generation, wrong) in [
-        (3, bed.credentials(2, 1)),
+        (3, issued.credentials(2, 1)),
         (4, other.credentials(1).expect("another cluster's")),
     ] {
         let error = nodes[0].transport.reload(wrong).expect_err("not its own");
@@ -269,20 +272,22 @@ fn an_invalid_reload_keeps_the_former_credentials() {
     };
     drop(rest.remove(0));
     first.down(2, Class::Control);
-    let mut again = bed.start(&[2]).remove(0);
+    let mut again = issued.start(&[2]).remove(0);
     again.transport.set_peers(&[first.peer()]);
     again.both_up(1);
 }
 
 #[test]
 fn new_credentials_apply_from_the_next_handshake() {
-    let bed = Issued::new(&[1, 2, 3]);
-    let nodes = bed.start(&[1, 2]);
+    let issued = Issued::new(&[1, 2, 3]);
+    let nodes = issued.start(&[1, 2]);
     all_up(&nodes);
     let renew = |serial| {
-        let mut leaf = Leaf::peer(bed.certs.ca.cluster(), 1);
+        let mut leaf = Leaf::peer(issued.certs.ca.cluster(), 1);
         leaf.serial = serial;
-        let fresh = bed.with_pair(&leaf.signed_by(&bed.ca), 1).expect("fresh");
+        let fresh = issued
+            .with_pair(&leaf.signed_by(&issued.ca), 1)
+            .expect("fresh");
         let report = nodes[0].transport.reload(fresh).expect("taken up");
         assert_eq!((report.revoked, report.untrusted), (0, 0));
         report.kept
@@ -291,8 +296,8 @@ fn new_credentials_apply_from_the_next_handshake() {
     stays(&nodes[0], 2);
     stays(&nodes[1], 1);
     // One that has the new certificate revoked refuses it, and would let the old one in.
-    let mut third = options(&bed.certs, 3);
-    third.credentials = bed.credentials(3, 9001);
+    let mut third = options(&issued.certs, 3);
+    third.credentials = issued.credentials(3, 9001);
     let mut third = Node::with(third);
     third.transport.set_peers(&[nodes[0].peer()]);
     let met = third.wait_for(QUIET, |event| match event {
@@ -303,32 +308,32 @@ fn new_credentials_apply_from_the_next_handshake() {
     // With what it then takes up it needs not wait until it dials again by itself.
     third
         .transport
-        .reload(bed.credentials(3, 1))
+        .reload(issued.credentials(3, 1))
         .expect("taken up");
     third.both_up(1);
     // Renewed again, and the one before revoked: what stands began with that, what begins now does not.
     assert_eq!(renew(9002), 6);
-    let report = third.transport.reload(bed.credentials(3, 9001));
+    let report = third.transport.reload(issued.credentials(3, 9001));
     assert_eq!(report.expect("taken up").revoked, 2);
     third.both_up(1);
-    let report = third.transport.reload(bed.credentials(3, 9002));
+    let report = third.transport.reload(issued.credentials(3, 9002));
     assert_eq!(report.expect("taken up").revoked, 2);
 }
 
 /// From one CA to the next and on to a third, each time by a bundle with both.
 #[test]
 fn after_two_rotations_no_former_ca_is_trusted() {
-    let bed = Issued::new(&[1, 2, 3]);
+    let issued = Issued::new(&[1, 2, 3]);
     let cas = ["second", "third"].map(|label| generate(label, &[1], &[]).expect("certificates"));
-    let cas = [&bed.certs, &cas[0], &cas[1]].map(|certs| certs.ca.peer_ca());
+    let cas = [&issued.certs, &cas[0], &cas[1]].map(|certs| certs.ca.peer_ca());
     let of = |id: NodeId, signer: &PemPair, trusted: &[&PemPair]| {
         let bundle: String = trusted.iter().map(|ca| ca.cert.as_str()).collect();
         let lists: String = trusted.iter().map(|ca| crl(&ca_of(ca), 1)).collect();
-        let pair = Leaf::peer(bed.certs.ca.cluster(), id).signed_by(&ca_of(signer));
+        let pair = Leaf::peer(issued.certs.ca.cluster(), id).signed_by(&ca_of(signer));
         let (cert, key) = (pair.cert.as_bytes(), pair.key.as_bytes());
         Credentials::from_pem(bundle.as_bytes(), cert, key, lists.as_bytes()).expect("credentials")
     };
-    let nodes = bed.start(&[1, 2]);
+    let nodes = issued.start(&[1, 2]);
     all_up(&nodes);
     for pair in cas.windows(2) {
         let (old, new) = (pair[0], pair[1]);
@@ -349,7 +354,7 @@ fn after_two_rotations_no_former_ca_is_trusted() {
         }
     }
     for gone in &cas[..2] {
-        let mut options = options(&bed.certs, 3);
+        let mut options = options(&issued.certs, 3);
         options.credentials = of(3, gone, &cas);
         let mut late = Node::with(options);
         late.transport.set_peers(&[nodes[0].peer()]);
@@ -363,7 +368,7 @@ fn after_two_rotations_no_former_ca_is_trusted() {
 
 #[test]
 fn an_expired_certificate_is_refused_for_new_connections_only() {
-    let bed = Issued::new(&[1, 2, 3]);
+    let issued = Issued::new(&[1, 2, 3]);
     let seconds = Arc::new(AtomicU64::new(0));
     let clock = {
         let seconds = Arc::clone(&seconds);
@@ -372,16 +377,16 @@ fn an_expired_certificate_is_refused_for_new_connections_only() {
     };
     let of = |pair: &PemPair, revoked: u64| {
         Credentials::from_pem_with_clock(
-            bed.certs.ca.peer_ca().cert.as_bytes(),
+            issued.certs.ca.peer_ca().cert.as_bytes(),
             pair.cert.as_bytes(),
             pair.key.as_bytes(),
-            crl(&bed.ca, revoked).as_bytes(),
+            crl(&issued.ca, revoked).as_bytes(),
             clock.clone(),
         )
     };
     let start = |id: NodeId| {
-        let mut options = options(&bed.certs, id);
-        options.credentials = of(&bed.pairs[id as usize - 1], 1).expect("not expired yet");
+        let mut options = options(&issued.certs, id);
+        options.credentials = of(&issued.pairs[id as usize - 1], 1).expect("not expired yet");
         Node::with(options)
     };
     let mut nodes: Vec<_> = [1, 2, 3].map(start).into();
@@ -390,12 +395,12 @@ fn an_expired_certificate_is_refused_for_new_connections_only() {
         node.transport.set_peers(&peers[..2]);
     }
     all_up(&nodes[..2]);
-    let mut longer = Leaf::peer(bed.certs.ca.cluster(), 1);
+    let mut longer = Leaf::peer(issued.certs.ca.cluster(), 1);
     (longer.valid, longer.serial) = ((-1, 300), 5);
-    let longer = longer.signed_by(&bed.ca);
+    let longer = longer.signed_by(&issued.ca);
     let days = 40;
     seconds.store(days * 24 * 60 * 60, Ordering::Relaxed);
-    let expired = of(&bed.pairs[0], 1).expect_err("expired").to_string();
+    let expired = of(&issued.pairs[0], 1).expect_err("expired").to_string();
     assert!(expired.contains("expired"), "{expired}");
     // Those that stand go on, also when they are verified again.
     let renewed = of(&longer, 1).expect("good");
@@ -420,26 +425,26 @@ fn an_expired_certificate_is_refused_for_new_connections_only() {
 #[test]
 fn strict_expiry_closes_connections_of_expired_certificates() {
     const LEFT: u64 = 4;
-    let bed = Issued::new(&[1, 2, 3]);
+    let issued = Issued::new(&[1, 2, 3]);
     let ahead = Duration::from_secs(30 * 24 * 60 * 60 - LEFT);
     let pairs = [1, 2, 3].map(|node| match node {
-        2 => bed.pairs[1].clone(),
+        2 => issued.pairs[1].clone(),
         _ => {
-            let mut leaf = Leaf::peer(bed.certs.ca.cluster(), node);
+            let mut leaf = Leaf::peer(issued.certs.ca.cluster(), node);
             leaf.valid = (-1, 300);
-            leaf.signed_by(&bed.ca)
+            leaf.signed_by(&issued.ca)
         }
     });
     let start = |id: NodeId| {
         let pair = &pairs[id as usize - 1];
         let credentials = Credentials::from_pem_with_clock(
-            bed.certs.ca.peer_ca().cert.as_bytes(),
+            issued.certs.ca.peer_ca().cert.as_bytes(),
             pair.cert.as_bytes(),
             pair.key.as_bytes(),
-            crl(&bed.ca, 1).as_bytes(),
+            crl(&issued.ca, 1).as_bytes(),
             Arc::new(move || SystemTime::now() + ahead),
         );
-        let mut options = options(&bed.certs, id);
+        let mut options = options(&issued.certs, id);
         options.credentials = credentials.expect("not expired yet");
         // Only node 1 is strict: 3 keeps what it has with 2.
         options.strict_expiry = id == 1;
@@ -474,8 +479,8 @@ fn strict_expiry_closes_connections_of_expired_certificates() {
 /// connection is accepted.
 #[test]
 fn a_peer_revoked_during_its_handshake_is_disconnected() {
-    let bed = Issued::new(&[1, 2]);
-    let node = bed.start(&[1]).remove(0);
+    let issued = Issued::new(&[1, 2]);
+    let node = issued.start(&[1]).remove(0);
     let thread = node.transport.runtime().expect("it has one thread");
     let (held, holds) = channel();
     let (go_on, waits) = channel::<()>();
@@ -500,8 +505,8 @@ fn a_peer_revoked_during_its_handshake_is_disconnected() {
         hold();
     });
     holds.recv().expect("it stands still");
-    let cluster = bed.certs.ca.cluster();
-    let tls = client_tls(&bed.certs.ca.peer_ca().cert, Some(&bed.pairs[1]));
+    let cluster = issued.certs.ca.cluster();
+    let tls = client_tls(&issued.certs.ca.peer_ca().cert, Some(&issued.pairs[1]));
     let (runtime, address) = (runtime(), node.address);
     let ended = runtime.spawn(async move {
         let to = peer_name(cluster, 1);
@@ -513,7 +518,7 @@ fn a_peer_revoked_during_its_handshake_is_disconnected() {
     std::thread::sleep(Duration::from_millis(100));
     go_on.send(()).expect("it waits");
     holds.recv().expect("it stands still");
-    let report = node.transport.reload(bed.credentials(1, serial(2)));
+    let report = node.transport.reload(issued.credentials(1, serial(2)));
     assert_eq!(report.expect("taken up").revoked, 0, "it is no link yet");
     go_on.send(()).expect("it waits");
     let ended = runtime.block_on(async { tokio::time::timeout(5 * QUIET, ended).await });

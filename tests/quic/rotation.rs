@@ -117,7 +117,7 @@ async fn retire(node: &RaftNode, credentials: Credentials) {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn certificates_keys_cas_and_crls_are_rotated_under_load() {
     let _turn = common::waiting_turn();
-    let bed = Rotation::new();
+    let rotation = Rotation::new();
     let mut nodes = Vec::new();
     for id in 1..=3 {
         // The founder campaigns at once, and a busy machine causes no election after that.
@@ -126,7 +126,7 @@ async fn certificates_keys_cas_and_crls_are_rotated_under_load() {
             election_timeout_max_ms: 15_000,
             ..patient(id)
         };
-        nodes.push(bed.places.start(config).await.expect("starts"));
+        nodes.push(rotation.places.start(config).await.expect("starts"));
     }
     let leads = leader(&nodes).await;
     let first = leads.propose(service(0)).await.expect("applied");
@@ -145,8 +145,11 @@ async fn certificates_keys_cas_and_crls_are_rotated_under_load() {
     };
     settled(&nodes, &applied).await;
     let step = async |of: &dyn Fn(NodeId) -> Credentials| step(&nodes, &applied, of).await;
-    let old = (bed.places.certs.ca.peer_ca().cert.as_str(), &bed.old);
-    let new = (bed.new_pem.as_str(), &bed.new);
+    let old = (
+        rotation.places.certs.ca.peer_ca().cert.as_str(),
+        &rotation.old,
+    );
+    let new = (rotation.new_pem.as_str(), &rotation.new);
     let untouched = |reports: &[ReloadReport]| {
         let closed = |report: &ReloadReport| report.revoked + report.untrusted;
         assert_eq!(reports.iter().map(closed).sum::<usize>(), 0, "{reports:?}");
@@ -156,17 +159,17 @@ async fn certificates_keys_cas_and_crls_are_rotated_under_load() {
         );
     };
     // A new certificate and key, a revocation list, a second CA, certificates of that CA: no connection closes.
-    let pairs = [1, 2, 3].map(|node| bed.leaf(node, &bed.old));
+    let pairs = [1, 2, 3].map(|node| rotation.leaf(node, &rotation.old));
     let pair = |node: NodeId| &pairs[node as usize - 1];
-    untouched(&step(&|id| bed.credentials(&[old], pair(id), UNUSED)).await);
-    untouched(&step(&|id| bed.credentials(&[old], pair(id), UNUSED + 1)).await);
-    untouched(&step(&|id| bed.credentials(&[old, new], pair(id), UNUSED)).await);
-    let pairs = [1, 2, 3].map(|node| bed.leaf(node, &bed.new));
+    untouched(&step(&|id| rotation.credentials(&[old], pair(id), UNUSED)).await);
+    untouched(&step(&|id| rotation.credentials(&[old], pair(id), UNUSED + 1)).await);
+    untouched(&step(&|id| rotation.credentials(&[old, new], pair(id), UNUSED)).await);
+    let pairs = [1, 2, 3].map(|node| rotation.leaf(node, &rotation.new));
     let pair = |node: NodeId| &pairs[node as usize - 1];
-    untouched(&step(&|id| bed.credentials(&[old, new], pair(id), UNUSED)).await);
+    untouched(&step(&|id| rotation.credentials(&[old, new], pair(id), UNUSED)).await);
     // Without the old CA: connections that began under it begin anew.
     for node in &nodes {
-        retire(node, bed.credentials(&[new], pair(node.id()), UNUSED)).await;
+        retire(node, rotation.credentials(&[new], pair(node.id()), UNUSED)).await;
         settled(&nodes, &applied).await;
     }
     stop.store(true, Ordering::Relaxed);

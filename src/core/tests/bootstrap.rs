@@ -353,32 +353,32 @@ const ORDERS: [[NodeId; 3]; 6] = [
 fn every_order_of_starts_founds_one_cluster() {
     for order in ORDERS {
         for gap in [0, 3 * MS, 20 * MS, 3 * T_MAX] {
-            let mut bed = Cores::dormant(order[0] * 10 + order[1], 3);
+            let mut cores = Cores::dormant(order[0] * 10 + order[1], 3);
             for node in order {
-                bed.start(node);
-                bed.run_for(gap);
+                cores.start(node);
+                cores.run_for(gap);
             }
-            recovers(&mut bed);
-            assert_eq!(bed.ghost.elections(), 1, "the founder needs one campaign");
+            recovers(&mut cores);
+            assert_eq!(cores.ghost.elections(), 1, "the founder needs one campaign");
         }
     }
 }
 
 /// One of six: start or crash node 1..=3, or wipe it. Whether a life ended that others may have met.
-fn act(bed: &mut Cores, action: u64) -> bool {
+fn act(cores: &mut Cores, action: u64) -> bool {
     let node = action % 3 + 1;
     if action >= 3 {
-        let was_up = bed.is_up(node);
-        bed.wipe(node);
+        let was_up = cores.is_up(node);
+        cores.wipe(node);
         if was_up {
-            bed.start(node);
+            cores.start(node);
         }
         return true;
     }
-    if bed.is_up(node) {
-        bed.crash(node);
+    if cores.is_up(node) {
+        cores.crash(node);
     } else {
-        bed.start(node);
+        cores.start(node);
     }
     false
 }
@@ -390,20 +390,20 @@ fn no_order_of_starts_crashes_and_wipes_creates_two_clusters() {
     for (nth, order) in ORDERS.into_iter().enumerate() {
         // The quick tier spreads the sequences of faults over the orders.
         for code in (by_tier(nth as u64, 0)..6_u64.pow(3)).step_by(by_tier(5, 1)) {
-            let mut bed = Cores::dormant(mix(order[0] * 10 + order[1], code), 3);
+            let mut cores = Cores::dormant(mix(order[0] * 10 + order[1], code), 3);
             for node in order {
-                bed.start(node);
-                let pause = bed.rng.between(0, 3 * MS);
-                bed.run_for(pause);
+                cores.start(node);
+                let pause = cores.rng.between(0, 3 * MS);
+                cores.run_for(pause);
             }
-            let _named = Named(bed.seed);
+            let _named = Named(cores.seed);
             let mut lost = false;
             for at in 0..3 {
-                lost |= act(&mut bed, code / 6_u64.pow(at) % 6);
-                let pause = bed.rng.between(0, 6 * MS);
-                bed.run_for(pause);
+                lost |= act(&mut cores, code / 6_u64.pow(at) % 6);
+                let pause = cores.rng.between(0, 6 * MS);
+                cores.run_for(pause);
             }
-            let ended = if ends_well(&mut bed, lost) {
+            let ended = if ends_well(&mut cores, lost) {
                 &mut founded
             } else {
                 &mut stuck
@@ -416,14 +416,14 @@ fn no_order_of_starts_crashes_and_wipes_creates_two_clusters() {
 }
 
 /// After a loss the cluster works or a node gives advice; without a loss it must work.
-fn ends_well(bed: &mut Cores, lost: bool) -> bool {
-    heal(bed);
-    let elected = bed.run_while(10 * T_MAX, |bed| leader(bed).is_some());
+fn ends_well(cores: &mut Cores, lost: bool) -> bool {
+    heal(cores);
+    let elected = cores.run_while(10 * T_MAX, |cores| leader(cores).is_some());
     if elected {
-        recovers(bed);
+        recovers(cores);
     } else {
         assert!(lost, "nothing was lost, and there is no leader");
-        let advised = bed.nodes.iter().any(|node| !node.advice.is_empty());
+        let advised = cores.nodes.iter().any(|node| !node.advice.is_empty());
         assert!(advised, "no node gives advice");
     }
     elected
@@ -511,46 +511,50 @@ fn a_wiped_node_never_campaigns() {
 #[test]
 fn amnesia_does_not_lose_a_committed_entry() {
     for seed in 0..20 {
-        let mut bed = led(seed, 3);
-        let first = leader(&bed).expect("led");
+        let mut cores = led(seed, 3);
+        let first = leader(&cores).expect("led");
         let (wiped, away) = (1 + first % 3, 1 + (first + 1) % 3);
-        bed.crash(away);
-        bed.propose(first, 3);
-        bed.run_for(T_MAX);
-        let committed = bed.ghost.committed();
+        cores.crash(away);
+        cores.propose(first, 3);
+        cores.run_for(T_MAX);
+        let committed = cores.ghost.committed();
         assert!(committed >= 4);
-        bed.wipe(wiped);
-        bed.start(wiped);
-        bed.crash(first);
-        bed.start(away);
-        let elections = bed.ghost.elections();
-        bed.run_for(10 * T_MAX);
-        assert_eq!(bed.ghost.elections(), elections, "{away} and an empty disk");
-        bed.start(first);
-        recovers(&mut bed);
-        assert!(bed.ghost.committed() > committed && converged(&bed));
+        cores.wipe(wiped);
+        cores.start(wiped);
+        cores.crash(first);
+        cores.start(away);
+        let elections = cores.ghost.elections();
+        cores.run_for(10 * T_MAX);
+        assert_eq!(
+            cores.ghost.elections(),
+            elections,
+            "{away} and an empty disk"
+        );
+        cores.start(first);
+        recovers(&mut cores);
+        assert!(cores.ghost.committed() > committed && converged(&cores));
     }
 }
 
 #[test]
 fn amnesia_does_not_vote_twice_in_a_term() {
     for seed in 0..20 {
-        let mut bed = Cores::with_images(seed, vec![super::script::image(3, &[1], 2); 3]);
-        bed.crash(3);
-        assert!(bed.run_while(10 * T_MAX, |bed| leader(bed).is_some()));
-        let first = leader(&bed).expect("just seen");
+        let mut cores = Cores::with_images(seed, vec![super::script::image(3, &[1], 2); 3]);
+        cores.crash(3);
+        assert!(cores.run_while(10 * T_MAX, |cores| leader(cores).is_some()));
+        let first = leader(&cores).expect("just seen");
         let other = 3 - first;
-        bed.partition(&[first]);
-        bed.wipe(other);
-        bed.start(other);
-        bed.start(3);
-        let elections = bed.ghost.elections();
-        bed.run_for(10 * T_MAX);
+        cores.partition(&[first]);
+        cores.wipe(other);
+        cores.start(other);
+        cores.start(3);
+        let elections = cores.ghost.elections();
+        cores.run_for(10 * T_MAX);
         assert_eq!(
-            bed.ghost.elections(),
+            cores.ghost.elections(),
             elections,
             "its second vote counts nowhere"
         );
-        recovers(&mut bed);
+        recovers(&mut cores);
     }
 }

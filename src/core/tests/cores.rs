@@ -99,12 +99,12 @@ pub(super) fn settings(seed: u64) -> Settings {
 impl Cores {
     /// Nodes 1..=images.len() with these logs, started and about to connect.
     pub(super) fn with_images(seed: u64, images: Vec<Image>) -> Self {
-        let mut bed = Self::holding(seed, images);
-        for node in bed.ids() {
-            bed.register(node);
-            bed.start(node);
+        let mut cores = Self::holding(seed, images);
+        for node in cores.ids() {
+            cores.register(node);
+            cores.start(node);
         }
-        bed
+        cores
     }
 
     fn holding(seed: u64, images: Vec<Image>) -> Self {

@@ -97,19 +97,23 @@ fn one_vote_per_term_and_the_same_again_for_the_same_candidate() {
 
 #[test]
 fn an_isolated_node_does_not_depose_the_leader() {
-    let mut bed = led(4, 3);
-    let leads = leader(&bed).expect("led");
-    let term = bed.core(leads).term();
-    let lonely = bed.ids().find(|node| *node != leads).expect("a follower");
+    let mut cores = led(4, 3);
+    let leads = leader(&cores).expect("led");
+    let term = cores.core(leads).term();
+    let lonely = cores.ids().find(|node| *node != leads).expect("a follower");
     for _ in 0..10 {
-        bed.partition(&[lonely]);
-        bed.run_for(5 * T_MAX);
-        assert_eq!(bed.core(lonely).term(), term, "a pre-vote changes no term");
-        bed.propose(leads, 3);
-        bed.net.mend();
-        bed.run_for(2 * T_MAX);
-        assert_eq!(leader(&bed), Some(leads));
-        assert_eq!(bed.core(leads).term(), term);
+        cores.partition(&[lonely]);
+        cores.run_for(5 * T_MAX);
+        assert_eq!(
+            cores.core(lonely).term(),
+            term,
+            "a pre-vote changes no term"
+        );
+        cores.propose(leads, 3);
+        cores.net.mend();
+        cores.run_for(2 * T_MAX);
+        assert_eq!(leader(&cores), Some(leads));
+        assert_eq!(cores.core(leads).term(), term);
     }
 }
 
@@ -162,8 +166,8 @@ fn every_start_state_of_three_nodes_elects() {
             let mine = state / 9_usize.pow(node) % 9;
             image(3, logs[mine / 3], [2, 3, 5][mine % 3])
         });
-        let mut bed = Cores::with_images(state as u64, images.collect());
-        let elected = bed.run_while(10 * T_MAX, |bed| leader(bed).is_some());
+        let mut cores = Cores::with_images(state as u64, images.collect());
+        let elected = cores.run_while(10 * T_MAX, |cores| leader(cores).is_some());
         assert!(elected, "state {state}: no leader");
     }
 }
@@ -251,19 +255,19 @@ fn a_voter_counts_once() {
 #[test]
 fn a_leader_without_replies_steps_down() {
     for deaf in [true, false] {
-        let mut bed = led(8, 3);
-        let leads = leader(&bed).expect("led");
-        for other in bed.ids().filter(|node| *node != leads) {
+        let mut cores = led(8, 3);
+        let leads = leader(&cores).expect("led");
+        for other in cores.ids().filter(|node| *node != leads) {
             let way = if deaf { (other, leads) } else { (leads, other) };
-            bed.net.cut(way.0, way.1);
+            cores.net.cut(way.0, way.1);
         }
-        let stepped = bed.run_while(2 * T_MAX, |bed| !bed.core(leads).is_leader());
+        let stepped = cores.run_while(2 * T_MAX, |cores| !cores.core(leads).is_leader());
         assert!(stepped, "deaf {deaf}: it leads on");
-        let next = bed.run_while(10 * T_MAX, |bed| {
-            leader(bed).is_some_and(|new| new != leads)
+        let next = cores.run_while(10 * T_MAX, |cores| {
+            leader(cores).is_some_and(|new| new != leads)
         });
         assert!(next, "deaf {deaf}: the others elect no leader");
-        recovers(&mut bed);
+        recovers(&mut cores);
     }
 }
 
@@ -312,28 +316,28 @@ fn a_late_tick_steps_down_first() {
 
 #[test]
 fn a_paused_single_voter_starts_a_new_term() {
-    let mut bed = Cores::blank(10, 1);
-    assert!(bed.run_while(T_MAX, |bed| leader(bed).is_some()));
-    let term = bed.core(1).term();
-    bed.node_mut(1).frozen_until = bed.now + 3 * T_MAX;
-    assert!(bed.run_while(8 * T_MAX, |bed| bed.core(1).term() > term));
-    recovers(&mut bed);
+    let mut cores = Cores::blank(10, 1);
+    assert!(cores.run_while(T_MAX, |cores| leader(cores).is_some()));
+    let term = cores.core(1).term();
+    cores.node_mut(1).frozen_until = cores.now + 3 * T_MAX;
+    assert!(cores.run_while(8 * T_MAX, |cores| cores.core(1).term() > term));
+    recovers(&mut cores);
 }
 
 #[test]
 fn a_frozen_leader_does_not_disturb_when_it_wakes() {
     for seed in 0..20 {
-        let mut bed = led(seed, 3);
-        let leads = leader(&bed).expect("led");
-        bed.propose(leads, 3);
-        bed.node_mut(leads).frozen_until = bed.now + 5 * T_MAX;
-        bed.run_for(4 * T_MAX);
-        let next = leader(&bed).expect("another one leads");
-        let term = bed.core(next).term();
-        bed.propose(next, 2);
-        bed.run_for(5 * T_MAX);
-        assert_eq!(leader(&bed), Some(next), "seed {seed}");
-        assert_eq!(bed.core(leads).term(), term, "seed {seed}");
+        let mut cores = led(seed, 3);
+        let leads = leader(&cores).expect("led");
+        cores.propose(leads, 3);
+        cores.node_mut(leads).frozen_until = cores.now + 5 * T_MAX;
+        cores.run_for(4 * T_MAX);
+        let next = leader(&cores).expect("another one leads");
+        let term = cores.core(next).term();
+        cores.propose(next, 2);
+        cores.run_for(5 * T_MAX);
+        assert_eq!(leader(&cores), Some(next), "seed {seed}");
+        assert_eq!(cores.core(leads).term(), term, "seed {seed}");
     }
 }
 
@@ -352,22 +356,22 @@ fn a_new_leader_comes_soon_on_many_seeds() {
 }
 
 fn time_to_leader(seed: u64) -> u64 {
-    let mut bed = led(seed, 3 + 2 * (seed as usize % 2));
-    let leads = leader(&bed).expect("led");
-    bed.run_for(2 * T_MAX + seed % HEARTBEAT);
-    bed.crash(leads);
-    let start = bed.now;
-    let elected = bed.run_while(20 * T_MAX, |bed| leader(bed).is_some());
+    let mut cores = led(seed, 3 + 2 * (seed as usize % 2));
+    let leads = leader(&cores).expect("led");
+    cores.run_for(2 * T_MAX + seed % HEARTBEAT);
+    cores.crash(leads);
+    let start = cores.now;
+    let elected = cores.run_while(20 * T_MAX, |cores| leader(cores).is_some());
     assert!(elected, "seed {seed}: no leader");
-    bed.now - start
+    cores.now - start
 }
 
 /// A cluster that has a leader.
 pub(super) fn led(seed: u64, count: usize) -> Cores {
-    let mut bed = Cores::with_images(seed, vec![image(count, &[1], 2); count]);
-    let elected = bed.run_while(10 * T_MAX, |bed| leader(bed).is_some());
+    let mut cores = Cores::with_images(seed, vec![image(count, &[1], 2); count]);
+    let elected = cores.run_while(10 * T_MAX, |cores| leader(cores).is_some());
     assert!(elected, "seed {seed}: no leader");
-    bed
+    cores
 }
 
 #[test]

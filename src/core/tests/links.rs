@@ -10,26 +10,26 @@ use crate::types::NodeId;
 use crate::types::test_tier::by_tier;
 
 /// Nodes with a link both ways to a quorum, themselves counted.
-fn centres(bed: &Cores, open: impl Fn(NodeId, NodeId) -> bool) -> Vec<NodeId> {
+fn centres(cores: &Cores, open: impl Fn(NodeId, NodeId) -> bool) -> Vec<NodeId> {
     let reaches = |a: NodeId| {
         let both = |b: &NodeId| *b == a || open(a, *b) && open(*b, a);
-        bed.ids().filter(both).count() * 2 > bed.nodes.len()
+        cores.ids().filter(both).count() * 2 > cores.nodes.len()
     };
-    bed.ids().filter(|node| reaches(*node)).collect()
+    cores.ids().filter(|node| reaches(*node)).collect()
 }
 
 /// Cuts what is not open, waits, and checks that leadership is stable or rightly absent.
-fn check(mut bed: Cores, what: u32, open: impl Fn(NodeId, NodeId) -> bool) {
-    for a in bed.ids() {
-        for b in bed.ids().filter(|b| *b != a && !open(a, *b)) {
-            bed.net.cut(a, b);
+fn check(mut cores: Cores, what: u32, open: impl Fn(NodeId, NodeId) -> bool) {
+    for a in cores.ids() {
+        for b in cores.ids().filter(|b| *b != a && !open(a, *b)) {
+            cores.net.cut(a, b);
         }
     }
-    let centres = centres(&bed, &open);
-    bed.run_for(12 * T_MAX);
-    let before = (leader(&bed), bed.ghost.elections());
-    bed.run_for(6 * T_MAX);
-    let after = (leader(&bed), bed.ghost.elections());
+    let centres = centres(&cores, &open);
+    cores.run_for(12 * T_MAX);
+    let before = (leader(&cores), cores.ghost.elections());
+    cores.run_for(6 * T_MAX);
+    let after = (leader(&cores), cores.ghost.elections());
     if centres.is_empty() {
         assert_eq!(after.0, None, "graph {what:b}: it leads without a quorum");
         assert_eq!(before.1, after.1, "graph {what:b}");
@@ -39,12 +39,12 @@ fn check(mut bed: Cores, what: u32, open: impl Fn(NodeId, NodeId) -> bool) {
             .unwrap_or_else(|| panic!("graph {what:b}: no leader"));
         assert!(centres.contains(&leads), "graph {what:b}");
         assert_eq!(before, after, "graph {what:b}: leadership changes for ever");
-        let committed = bed.ghost.committed();
-        bed.propose(leads, 1);
-        bed.run_for(T_MAX);
-        assert!(bed.ghost.committed() > committed, "graph {what:b}");
+        let committed = cores.ghost.committed();
+        cores.propose(leads, 1);
+        cores.run_for(T_MAX);
+        assert!(cores.ghost.committed() > committed, "graph {what:b}");
     }
-    recovers(&mut bed);
+    recovers(&mut cores);
 }
 
 #[test]

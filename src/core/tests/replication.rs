@@ -63,17 +63,17 @@ fn figure_8_with_every_order_of_leaders() {
     for seed in 0..30 {
         let logs: [&[Term]; 5] = [&[1, 2], &[1, 2], &[1], &[1], &[1, 3]];
         let images = logs.map(|terms| image(5, terms, 3));
-        let mut bed = Cores::with_images(seed, images.to_vec());
+        let mut cores = Cores::with_images(seed, images.to_vec());
         for _ in 0..6 {
-            let node = bed.rng.between(1, 6);
-            if bed.is_up(node) {
-                bed.crash(node);
+            let node = cores.rng.between(1, 6);
+            if cores.is_up(node) {
+                cores.crash(node);
             }
-            let pause = bed.rng.between(0, 2 * T_MAX);
-            bed.run_for(pause);
-            bed.start(node);
+            let pause = cores.rng.between(0, 2 * T_MAX);
+            cores.run_for(pause);
+            cores.start(node);
         }
-        recovers(&mut bed);
+        recovers(&mut cores);
     }
 }
 
@@ -233,8 +233,8 @@ fn an_ack_of_no_pending_append_does_not_count() {
 #[test]
 fn any_order_and_duplication_is_safe() {
     for seed in 0..25 {
-        let mut bed = Cores::blank(seed, 3);
-        bed.faults = Faults {
+        let mut cores = Cores::blank(seed, 3);
+        cores.faults = Faults {
             duplicate: 500,
             reorder: 500,
             drop: [0, 100][seed as usize % 2],
@@ -242,15 +242,15 @@ fn any_order_and_duplication_is_safe() {
             ..Faults::NONE
         };
         for _ in 0..60 {
-            bed.run_for(T_MAX / 10);
-            bed.ids().for_each(|node| bed.propose(node, 5));
+            cores.run_for(T_MAX / 10);
+            cores.ids().for_each(|node| cores.propose(node, 5));
         }
         assert!(
-            bed.ghost.committed() > 30,
+            cores.ghost.committed() > 30,
             "seed {seed}: {} only",
-            bed.ghost.committed()
+            cores.ghost.committed()
         );
-        recovers(&mut bed);
+        recovers(&mut cores);
     }
 }
 
@@ -629,23 +629,23 @@ fn a_quiet_follower_learns_the_commit_after_a_lapse() {
 #[test]
 fn an_idle_cluster_converges_after_every_cut() {
     for seed in 0..by_tier(20, 60) {
-        let mut bed = led(seed, 3);
-        let leads = leader(&bed).expect("led");
+        let mut cores = led(seed, 3);
+        let leads = leader(&cores).expect("led");
         let other = 1 + leads % 3;
         let ways = [(leads, other), (other, leads)].into_iter().enumerate();
-        let which = bed.rng.between(1, 16) as usize;
+        let which = cores.rng.between(1, 16) as usize;
         for (at, (from, to)) in ways {
             for (class, bit) in [(Class::Control, 0), (Class::Data, 2)] {
                 if which >> (at + bit) & 1 == 1 {
-                    bed.net.cut_class(from, to, class);
+                    cores.net.cut_class(from, to, class);
                 }
             }
         }
-        bed.propose(leads, 4);
-        let pause = bed.rng.between(0, 3 * T_MAX);
-        bed.run_for(pause);
-        bed.net.mend();
-        let equal = bed.run_while(6 * T_MAX, converged);
+        cores.propose(leads, 4);
+        let pause = cores.rng.between(0, 3 * T_MAX);
+        cores.run_for(pause);
+        cores.net.mend();
+        let equal = cores.run_while(6 * T_MAX, converged);
         assert!(
             equal,
             "seed {seed}: the logs stay unequal without a new command"
@@ -656,22 +656,22 @@ fn an_idle_cluster_converges_after_every_cut() {
 #[test]
 fn a_disk_slower_than_every_timeout_makes_progress() {
     for seed in 0..10 {
-        let mut bed = led(seed, 3);
-        let leads = leader(&bed).expect("led");
-        bed.crash(1 + leads % 3);
+        let mut cores = led(seed, 3);
+        let leads = leader(&cores).expect("led");
+        cores.crash(1 + leads % 3);
         let slow = 1 + (leads + 1) % 3;
-        bed.node_mut(slow).disk_lag = 2 * T_MAX;
-        let before = bed.ghost.committed();
+        cores.node_mut(slow).disk_lag = 2 * T_MAX;
+        let before = cores.ghost.committed();
         for _ in 0..100 {
-            bed.run_for(T_MAX / 10);
-            bed.propose(leads, 1);
+            cores.run_for(T_MAX / 10);
+            cores.propose(leads, 1);
         }
         assert_eq!(
-            leader(&bed),
+            leader(&cores),
             Some(leads),
             "seed {seed}: a slow disk is no dead node"
         );
-        let done = bed.ghost.committed() - before;
+        let done = cores.ghost.committed() - before;
         assert!(
             done >= 10,
             "seed {seed}: {done} of 100 in 100 tenths of a timeout"

@@ -35,18 +35,18 @@ fn for_seeds(from: u64, count: u64, mut run: impl FnMut(u64)) {
     }
 }
 
-fn faults(bed: &mut Cores) -> Faults {
-    let pick = |bed: &mut Cores, choices: &[u64]| {
-        choices[bed.rng.between(0, choices.len() as u64) as usize]
+fn faults(cores: &mut Cores) -> Faults {
+    let pick = |cores: &mut Cores, choices: &[u64]| {
+        choices[cores.rng.between(0, choices.len() as u64) as usize]
     };
     Faults {
-        drop: pick(bed, &[0, 0, 20, 200]),
-        duplicate: pick(bed, &[0, 100, 500]),
-        reorder: pick(bed, &[0, 100, 500]),
-        replay: pick(bed, &[0, 0, 100]),
-        refuse: pick(bed, &[0, 100, 500]),
-        delay: (200, pick(bed, &[1, 5, 30]) * MS),
-        disk: (100, pick(bed, &[1, 5, 100]) * MS),
+        drop: pick(cores, &[0, 0, 20, 200]),
+        duplicate: pick(cores, &[0, 100, 500]),
+        reorder: pick(cores, &[0, 100, 500]),
+        replay: pick(cores, &[0, 0, 100]),
+        refuse: pick(cores, &[0, 100, 500]),
+        delay: (200, pick(cores, &[1, 5, 30]) * MS),
+        disk: (100, pick(cores, &[1, 5, 100]) * MS),
     }
 }
 
@@ -56,116 +56,116 @@ struct Nemesis {
 }
 
 impl Nemesis {
-    fn strike(&mut self, bed: &mut Cores) {
-        let count = bed.nodes.len() as u64;
-        let node = self.target(bed);
-        let other = bed.rng.between(1, count + 1);
-        match bed.rng.between(0, 14) {
-            0..=2 => self.toggle(bed, node),
-            3 => bed
+    fn strike(&mut self, cores: &mut Cores) {
+        let count = cores.nodes.len() as u64;
+        let node = self.target(cores);
+        let other = cores.rng.between(1, count + 1);
+        match cores.rng.between(0, 14) {
+            0..=2 => self.toggle(cores, node),
+            3 => cores
                 .ids()
-                .filter(|id| bed.is_up(*id))
+                .filter(|id| cores.is_up(*id))
                 .collect::<Vec<_>>()
                 .into_iter()
-                .for_each(|id| bed.crash(id)),
-            4 => bed.partition(&[node]),
-            5 => bed.partition(&[node, other]),
-            6 | 7 => match bed.rng.between(0, 4) {
-                0 => bed.net.cut_class(node, other, Class::Control),
-                1 => bed.net.cut_class(node, other, Class::Data),
-                _ => bed.net.cut(node, other),
+                .for_each(|id| cores.crash(id)),
+            4 => cores.partition(&[node]),
+            5 => cores.partition(&[node, other]),
+            6 | 7 => match cores.rng.between(0, 4) {
+                0 => cores.net.cut_class(node, other, Class::Control),
+                1 => cores.net.cut_class(node, other, Class::Data),
+                _ => cores.net.cut(node, other),
             },
-            8 | 9 => bed.net.mend(),
+            8 | 9 => cores.net.mend(),
             10 => {
-                bed.hang_up(node, other);
+                cores.hang_up(node, other);
                 if node != other {
-                    bed.connect_soon(node, other);
+                    cores.connect_soon(node, other);
                 }
             }
-            11 => bed.node_mut(node).disk_lag = bed.rng.between(0, 2 * T_MAX),
-            12 => bed.node_mut(node).frozen_until = bed.now + bed.rng.between(0, 3 * T_MAX),
-            _ => self.wipe(bed, node),
+            11 => cores.node_mut(node).disk_lag = cores.rng.between(0, 2 * T_MAX),
+            12 => cores.node_mut(node).frozen_until = cores.now + cores.rng.between(0, 3 * T_MAX),
+            _ => self.wipe(cores, node),
         }
-        self.revive(bed);
+        self.revive(cores);
     }
 
     /// Half of the faults hit the leader.
-    fn target(&self, bed: &mut Cores) -> NodeId {
-        let leads = |node: &NodeId| bed.is_up(*node) && bed.core(*node).is_leader();
-        let leader = bed.ids().find(leads);
-        let any = bed.rng.between(1, bed.nodes.len() as u64 + 1);
-        leader.filter(|_| bed.chance(500)).unwrap_or(any)
+    fn target(&self, cores: &mut Cores) -> NodeId {
+        let leads = |node: &NodeId| cores.is_up(*node) && cores.core(*node).is_leader();
+        let leader = cores.ids().find(leads);
+        let any = cores.rng.between(1, cores.nodes.len() as u64 + 1);
+        leader.filter(|_| cores.chance(500)).unwrap_or(any)
     }
 
-    fn toggle(&mut self, bed: &mut Cores, node: NodeId) {
-        if bed.is_up(node) {
-            bed.crash(node);
+    fn toggle(&mut self, cores: &mut Cores, node: NodeId) {
+        if cores.is_up(node) {
+            cores.crash(node);
         } else {
-            bed.start(node);
+            cores.start(node);
         }
     }
 
-    fn wipe(&mut self, bed: &mut Cores, node: NodeId) {
-        if self.wipes_left > 0 && bed.ghost.committed() > 0 {
+    fn wipe(&mut self, cores: &mut Cores, node: NodeId) {
+        if self.wipes_left > 0 && cores.ghost.committed() > 0 {
             self.wipes_left -= 1;
-            bed.wipe(node);
-            bed.start(node);
+            cores.wipe(node);
+            cores.start(node);
         }
     }
 
     /// Restarts nodes, so that most of them run.
-    fn revive(&mut self, bed: &mut Cores) {
-        for node in bed.ids() {
-            if !bed.is_up(node) && bed.chance(400) {
-                bed.start(node);
+    fn revive(&mut self, cores: &mut Cores) {
+        for node in cores.ids() {
+            if !cores.is_up(node) && cores.chance(400) {
+                cores.start(node);
             }
-            if bed.node(node).disk_lag > 0 && bed.chance(300) {
-                bed.node_mut(node).disk_lag = 0;
+            if cores.node(node).disk_lag > 0 && cores.chance(300) {
+                cores.node_mut(node).disk_lag = 0;
             }
         }
     }
 }
 
 /// Proposals and faults for some time, with `operate` between them.
-fn chaos(bed: &mut Cores, time: Micros, wipes_left: usize, operate: fn(&mut Cores)) {
-    let end = bed.now + time;
+fn chaos(cores: &mut Cores, time: Micros, wipes_left: usize, operate: fn(&mut Cores)) {
+    let end = cores.now + time;
     let mut nemesis = Nemesis { wipes_left };
-    let pace = [60, 150, 400][bed.rng.between(0, 3) as usize] * MS;
-    let mut strike_at = bed.now;
-    while bed.now < end {
-        let pause = bed.rng.between(0, 40 * MS);
-        bed.run_for(pause);
-        for node in bed.ids() {
-            let count = bed.rng.between(1, 8) as u32;
-            bed.propose(node, count);
+    let pace = [60, 150, 400][cores.rng.between(0, 3) as usize] * MS;
+    let mut strike_at = cores.now;
+    while cores.now < end {
+        let pause = cores.rng.between(0, 40 * MS);
+        cores.run_for(pause);
+        for node in cores.ids() {
+            let count = cores.rng.between(1, 8) as u32;
+            cores.propose(node, count);
         }
-        operate(bed);
-        if bed.now >= strike_at {
-            strike_at = bed.now + bed.rng.between(0, 2 * pace);
-            nemesis.strike(bed);
+        operate(cores);
+        if cores.now >= strike_at {
+            strike_at = cores.now + cores.rng.between(0, 2 * pace);
+            nemesis.strike(cores);
         }
     }
 }
 
-pub(super) fn heal(bed: &mut Cores) {
-    bed.faults = Faults::NONE;
-    bed.net.mend();
-    for node in bed.ids() {
-        bed.node_mut(node).disk_lag = 0;
-        bed.node_mut(node).frozen_until = 0;
-        bed.start(node);
+pub(super) fn heal(cores: &mut Cores) {
+    cores.faults = Faults::NONE;
+    cores.net.mend();
+    for node in cores.ids() {
+        cores.node_mut(node).disk_lag = 0;
+        cores.node_mut(node).frozen_until = 0;
+        cores.start(node);
     }
-    for a in bed.ids() {
-        for b in a + 1..=bed.nodes.len() as NodeId {
-            bed.connect_soon(a, b);
+    for a in cores.ids() {
+        for b in a + 1..=cores.nodes.len() as NodeId {
+            cores.connect_soon(a, b);
         }
     }
 }
 
 /// The leader, if a quorum follows it.
-pub(super) fn leader(bed: &Cores) -> Option<NodeId> {
-    bed.ids().find(|node| {
-        let Some(core) = bed
+pub(super) fn leader(cores: &Cores) -> Option<NodeId> {
+    cores.ids().find(|node| {
+        let Some(core) = cores
             .node(*node)
             .core
             .as_ref()
@@ -174,7 +174,7 @@ pub(super) fn leader(bed: &Cores) -> Option<NodeId> {
             return false;
         };
         let follows = |who: crate::types::ReplicaId| {
-            let other = bed.node(who.node);
+            let other = cores.node(who.node);
             other.id == who
                 && other.core.as_ref().is_some_and(|other| {
                     other.leader() == Some(*node) && other.term() == core.term()
@@ -185,72 +185,72 @@ pub(super) fn leader(bed: &Cores) -> Option<NodeId> {
     })
 }
 
-fn voters(bed: &Cores) -> Vec<NodeId> {
-    let member = |node: &NodeId| !bed.core(*node).is_blank();
-    bed.ids().filter(member).collect()
+fn voters(cores: &Cores) -> Vec<NodeId> {
+    let member = |node: &NodeId| !cores.core(*node).is_blank();
+    cores.ids().filter(member).collect()
 }
 
-pub(super) fn converged(bed: &Cores) -> bool {
-    let Some(leader) = leader(bed) else {
+pub(super) fn converged(cores: &Cores) -> bool {
+    let Some(leader) = leader(cores) else {
         return false;
     };
-    let last = bed.core(leader).last().index;
-    voters(bed).iter().all(|node| {
-        let (core, disk) = (bed.core(*node), &bed.node(*node).disk);
+    let last = cores.core(leader).last().index;
+    voters(cores).iter().all(|node| {
+        let (core, disk) = (cores.core(*node), &cores.node(*node).disk);
         core.commit() == last
-            && disk.durable.hash_at(last) == bed.node(leader).disk.live.hash_at(last)
+            && disk.durable.hash_at(last) == cores.node(leader).disk.live.hash_at(last)
             && core.last().index == last
     })
 }
 
 /// Without faults: a leader, equal logs, and a new proposal commits.
-pub(super) fn recovers(bed: &mut Cores) {
-    heal(bed);
-    let elected = bed.run_while(10 * T_MAX, |bed| leader(bed).is_some());
+pub(super) fn recovers(cores: &mut Cores) {
+    heal(cores);
+    let elected = cores.run_while(10 * T_MAX, |cores| leader(cores).is_some());
     assert!(elected, "no leader within 10 election timeouts");
-    assert!(bed.run_while(10 * T_MAX, converged), "logs stay unequal");
-    let leads = leader(bed).expect("just seen");
-    let before = bed.ghost.committed();
-    bed.propose(leads, 1);
-    let done = bed.run_while(10 * T_MAX, |bed| {
-        bed.ghost.committed() > before && converged(bed)
+    assert!(cores.run_while(10 * T_MAX, converged), "logs stay unequal");
+    let leads = leader(cores).expect("just seen");
+    let before = cores.ghost.committed();
+    cores.propose(leads, 1);
+    let done = cores.run_while(10 * T_MAX, |cores| {
+        cores.ghost.committed() > before && converged(cores)
     });
     assert!(done, "a fresh proposal does not commit");
-    let term = bed.core(leads).term();
-    bed.run_for(3 * T_MAX);
+    let term = cores.core(leads).term();
+    cores.run_for(3 * T_MAX);
     assert_eq!(
-        bed.core(leads).term(),
+        cores.core(leads).term(),
         term,
         "leadership changes without a cause"
     );
 }
 
 fn run(seed: u64) -> Cores {
-    let mut bed = Cores::blank(seed, [3, 3, 3, 5, 1][(seed % 5) as usize]);
-    bed.faults = faults(&mut bed);
-    let wipes = bed.rng.between(0, (bed.nodes.len() as u64).div_ceil(2)) as usize;
-    chaos(&mut bed, 3_000 * MS, wipes, |_| ());
-    recovers(&mut bed);
-    bed
+    let mut cores = Cores::blank(seed, [3, 3, 3, 5, 1][(seed % 5) as usize]);
+    cores.faults = faults(&mut cores);
+    let wipes = cores.rng.between(0, (cores.nodes.len() as u64).div_ceil(2)) as usize;
+    chaos(&mut cores, 3_000 * MS, wipes, |_| ());
+    recovers(&mut cores);
+    cores
 }
 
 #[test]
 fn s_invariants_hold_and_the_cluster_recovers_on_every_seed() {
     let (mut events, mut committed, mut elections) = (0, 0, 0);
     for_seeds(0, by_tier(30, 300), |seed| {
-        let bed = run(seed);
-        events += bed.events;
-        committed += bed.ghost.committed();
-        elections += bed.ghost.elections();
+        let cores = run(seed);
+        events += cores.events;
+        committed += cores.ghost.committed();
+        elections += cores.ghost.elections();
     });
     eprintln!("{events} events, {committed} committed, {elections} elections");
 }
 
 /// Something that an operator, a client or a driver tells a node, mostly the leader.
-fn operate(bed: &mut Cores) {
-    let [any, other] = [(); 2].map(|()| bed.rng.between(1, bed.nodes.len() as u64 + 1));
-    let node = leader(bed).filter(|_| bed.chance(700)).unwrap_or(any);
-    let core = bed.node(node).core.as_ref();
+fn operate(cores: &mut Cores) {
+    let [any, other] = [(); 2].map(|()| cores.rng.between(1, cores.nodes.len() as u64 + 1));
+    let node = leader(cores).filter(|_| cores.chance(700)).unwrap_or(any);
+    let core = cores.node(node).core.as_ref();
     let Some(members) = core.and_then(|core| core.configuration()).cloned() else {
         return;
     };
@@ -258,70 +258,76 @@ fn operate(bed: &mut Cores) {
         expected: None,
         changes: vec![change],
     };
-    let input = match bed.rng.between(0, 16) {
+    let input = match cores.rng.between(0, 16) {
         0..=2 => {
             let mut member = members.member(other).expect("none is removed").clone();
-            member.priority = bed.rng.between(0, 4) as u32;
+            member.priority = cores.rng.between(0, 4) as u32;
             change(Change::Update(member))
         }
         3 | 4 if members.incoming.len() > 2 => change(Change::Demote(other)),
         5 => change(Change::Promote(other)),
         6 | 7 => Input::HandOver {
-            to: bed.chance(700).then_some(other),
+            to: cores.chance(700).then_some(other),
         },
-        8 | 9 => Input::Read { id: bed.now },
-        10 => Input::DiskStalls(bed.chance(300)),
-        11 => Input::NoRoom(bed.chance(200)),
-        12 if bed.chance(300) => Input::Quarantine { index: 1 },
-        _ => return bed.take_snapshot(node),
+        8 | 9 => Input::Read { id: cores.now },
+        10 => Input::DiskStalls(cores.chance(300)),
+        11 => Input::NoRoom(cores.chance(200)),
+        12 if cores.chance(300) => Input::Quarantine { index: 1 },
+        _ => return cores.take_snapshot(node),
     };
-    bed.feed(node, input, None);
-    bed.settle_or_burst(node);
-    bed.check_against_restart(node);
+    cores.feed(node, input, None);
+    cores.settle_or_burst(node);
+    cores.check_against_restart(node);
 }
 
 /// All logs are equal, a voter of the highest priority leads, and no work is pending.
-fn at_rest(bed: &Cores) -> bool {
-    let idle = |node| bed.core(node).in_use().iter().all(|(_, count)| *count == 0);
-    let Some(core) = leader(bed).map(|node| bed.core(node)) else {
+fn at_rest(cores: &Cores) -> bool {
+    let idle = |node| {
+        cores
+            .core(node)
+            .in_use()
+            .iter()
+            .all(|(_, count)| *count == 0)
+    };
+    let Some(core) = leader(cores).map(|node| cores.core(node)) else {
         return false;
     };
     let members = core.configuration().expect("a leader has one");
     let highest = members.incoming.iter().map(|voter| voter.priority).max();
     let own = members.incoming.iter().find(|it| it.replica == core.me());
     let settled = members.promotions.is_empty() && members.outgoing.is_empty();
-    settled && own.map(|own| own.priority) == highest && converged(bed) && bed.ids().all(idle)
+    settled && own.map(|own| own.priority) == highest && converged(cores) && cores.ids().all(idle)
 }
 
 #[test]
 fn s_the_cluster_comes_to_rest_after_snapshots_transfers_and_changes_of_members() {
     let mut installs = 0;
     for_seeds(15_000, 18, |seed| {
-        let mut bed = Cores::blank(seed, [3, 4, 5][(seed % 3) as usize]);
-        bed.audited = true;
-        bed.run_for(T_MAX);
-        bed.faults = faults(&mut bed);
-        chaos(&mut bed, 3_000 * MS, 0, operate);
-        for node in bed.ids() {
-            if bed.is_up(node) && bed.core(node).quarantined().is_some() {
-                bed.crash(node);
+        let mut cores = Cores::blank(seed, [3, 4, 5][(seed % 3) as usize]);
+        cores.audited = true;
+        cores.run_for(T_MAX);
+        cores.faults = faults(&mut cores);
+        chaos(&mut cores, 3_000 * MS, 0, operate);
+        for node in cores.ids() {
+            if cores.is_up(node) && cores.core(node).quarantined().is_some() {
+                cores.crash(node);
             }
         }
-        heal(&mut bed);
-        for node in bed.ids() {
-            bed.feed(node, Input::DiskStalls(false), None);
-            bed.feed(node, Input::NoRoom(false), None);
+        heal(&mut cores);
+        for node in cores.ids() {
+            cores.feed(node, Input::DiskStalls(false), None);
+            cores.feed(node, Input::NoRoom(false), None);
         }
-        bed.run_for(2 * T_MAX);
-        assert!(bed.run_while(60 * T_MAX, at_rest), "it never rests");
-        recovers(&mut bed);
-        for node in bed.ids() {
-            let (id, index) = (bed.now, bed.ghost.committed());
-            bed.feed(node, Input::Read { id }, None);
-            let served = |bed: &Cores| bed.node(node).reads.contains(&(id, index));
-            assert!(bed.run_while(T_MAX, served), "node {node} serves no read");
+        cores.run_for(2 * T_MAX);
+        assert!(cores.run_while(60 * T_MAX, at_rest), "it never rests");
+        recovers(&mut cores);
+        for node in cores.ids() {
+            let (id, index) = (cores.now, cores.ghost.committed());
+            cores.feed(node, Input::Read { id }, None);
+            let served = |cores: &Cores| cores.node(node).reads.contains(&(id, index));
+            assert!(cores.run_while(T_MAX, served), "node {node} serves no read");
         }
-        installs += bed.installs;
+        installs += cores.installs;
     });
     assert!(installs > 0 || number("CONVEYOR_SIM_SEED").is_some());
 }
@@ -332,15 +338,15 @@ fn a_crash_after_every_event_breaks_no_promise() {
     for node in 1..=3 {
         for event in 0..120 {
             let _named = Named(event);
-            let mut bed = Cores::blank(2, 3);
-            bed.faults.disk = (3 * MS, 6 * MS);
-            bed.run_while(3 * T_MAX, |bed| bed.events == event / 2);
-            bed.ids().for_each(|leader| bed.propose(leader, 2));
-            bed.run_while(3 * T_MAX, |bed| bed.events == event);
-            bed.crash(node);
-            bed.run_for(T_MAX / 3);
-            bed.start(node);
-            recovers(&mut bed);
+            let mut cores = Cores::blank(2, 3);
+            cores.faults.disk = (3 * MS, 6 * MS);
+            cores.run_while(3 * T_MAX, |cores| cores.events == event / 2);
+            cores.ids().for_each(|leader| cores.propose(leader, 2));
+            cores.run_while(3 * T_MAX, |cores| cores.events == event);
+            cores.crash(node);
+            cores.run_for(T_MAX / 3);
+            cores.start(node);
+            recovers(&mut cores);
         }
     }
 }
@@ -354,24 +360,24 @@ fn a_seed_replays_exactly() {
 #[test]
 fn a_leader_that_is_cut_off_while_it_leaves_is_elected_to_finish_that() {
     for leave in [Change::Demote, Change::Remove] {
-        let mut bed = Cores::blank(1, 2);
-        bed.run_for(3 * T_MAX);
-        let first = leader(&bed).expect("a leader");
-        let (other, joint) = (3 - first, bed.core(first).last().index + 1);
+        let mut cores = Cores::blank(1, 2);
+        cores.run_for(3 * T_MAX);
+        let first = leader(&cores).expect("a leader");
+        let (other, joint) = (3 - first, cores.core(first).last().index + 1);
         let change = Input::Change {
             expected: None,
             changes: vec![leave(first)],
         };
-        bed.feed(first, change, None);
-        assert!(bed.run_while(T_MAX, |bed| bed.node(other).disk.live.last() == joint));
-        bed.net.cut(first, other);
-        bed.run_for(3 * T_MAX);
-        assert_eq!(bed.core(first).last().index, joint + 1);
-        heal(&mut bed);
-        assert!(bed.run_while(100 * T_MAX, |bed| leader(bed) == Some(other)));
+        cores.feed(first, change, None);
+        assert!(cores.run_while(T_MAX, |cores| cores.node(other).disk.live.last() == joint));
+        cores.net.cut(first, other);
+        cores.run_for(3 * T_MAX);
+        assert_eq!(cores.core(first).last().index, joint + 1);
+        heal(&mut cores);
+        assert!(cores.run_while(100 * T_MAX, |cores| leader(cores) == Some(other)));
         // It knows now that it has left.
-        bed.net.cut(first, other);
-        bed.run_for(3 * T_MAX);
-        assert!(!bed.core(first).may_campaign());
+        cores.net.cut(first, other);
+        cores.run_for(3 * T_MAX);
+        assert!(!cores.core(first).may_campaign());
     }
 }

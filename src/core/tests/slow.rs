@@ -20,40 +20,41 @@ const SLOW: [(Micros, Micros); 5] = [
 
 /// Three or five nodes that have just become slow. With some seeds, every other disk stays fast.
 fn slowed(seed: u64, (write, round_trip): (Micros, Micros)) -> Cores {
-    let mut bed = led(seed, 3 + 2 * (seed as usize % 2));
-    bed.audited = false;
-    bed.run_for(T_MAX);
-    bed.faults.delay = (round_trip / 2, round_trip / 2 + MS);
-    for node in bed.ids().filter(|node| seed % 3 != 2 || node % 2 == 1) {
-        bed.node_mut(node).disk_lag = write;
+    let mut cores = led(seed, 3 + 2 * (seed as usize % 2));
+    cores.audited = false;
+    cores.run_for(T_MAX);
+    cores.faults.delay = (round_trip / 2, round_trip / 2 + MS);
+    for node in cores.ids().filter(|node| seed % 3 != 2 || node % 2 == 1) {
+        cores.node_mut(node).disk_lag = write;
     }
-    bed
+    cores
 }
 
 /// Waits for a leader that has committed its whole log.
-fn serving(bed: &mut Cores, within: Micros) -> NodeId {
-    let serves = |bed: &Cores| {
-        leader(bed).filter(|node| bed.core(*node).commit() == bed.core(*node).last().index)
+fn serving(cores: &mut Cores, within: Micros) -> NodeId {
+    let serves = |cores: &Cores| {
+        leader(cores).filter(|node| cores.core(*node).commit() == cores.core(*node).last().index)
     };
-    bed.run_while(within, |bed| serves(bed).is_some());
-    serves(bed).unwrap_or_else(|| panic!("seed {}: no leader with {:?}", bed.seed, bed.faults))
+    cores.run_while(within, |cores| serves(cores).is_some());
+    serves(cores)
+        .unwrap_or_else(|| panic!("seed {}: no leader with {:?}", cores.seed, cores.faults))
 }
 
 #[test]
 fn a_leader_is_elected_within_ten_seconds_and_stays() {
     for slow in SLOW {
         for seed in 0..24 {
-            let mut bed = slowed(seed, slow);
-            let old = leader(&bed).expect("led");
-            bed.crash(old);
+            let mut cores = slowed(seed, slow);
+            let old = leader(&cores).expect("led");
+            cores.crash(old);
             if seed % 4 == 3 {
-                bed.crash(1 + old % 5);
+                cores.crash(1 + old % 5);
             }
-            let new = serving(&mut bed, 10 * SECOND);
-            let term = bed.core(new).term();
-            bed.propose(new, 1);
-            bed.run_for(3 * SECOND);
-            let stays = serving(&mut bed, 0) == new && bed.core(new).term() == term;
+            let new = serving(&mut cores, 10 * SECOND);
+            let term = cores.core(new).term();
+            cores.propose(new, 1);
+            cores.run_for(3 * SECOND);
+            let stays = serving(&mut cores, 0) == new && cores.core(new).term() == term;
             assert!(stays, "seed {seed}, {slow:?}");
         }
     }
@@ -62,32 +63,32 @@ fn a_leader_is_elected_within_ten_seconds_and_stays() {
 #[test]
 fn a_transfer_reaches_its_target() {
     for slow in SLOW {
-        let mut bed = slowed(0, slow);
-        bed.run_for(SECOND);
-        let old = serving(&mut bed, 10 * SECOND);
-        bed.propose(old, 1);
-        bed.run_for(2 * SECOND);
-        bed.propose(old, 1);
+        let mut cores = slowed(0, slow);
+        cores.run_for(SECOND);
+        let old = serving(&mut cores, 10 * SECOND);
+        cores.propose(old, 1);
+        cores.run_for(2 * SECOND);
+        cores.propose(old, 1);
         let to = Some(1 + old % 3);
-        bed.feed(old, Input::HandOver { to }, None);
-        bed.run_for(5 * SECOND);
-        assert_eq!(leader(&bed), to, "{slow:?}");
-        assert_eq!(bed.node(old).transfers_failed, [], "{slow:?}");
+        cores.feed(old, Input::HandOver { to }, None);
+        cores.run_for(5 * SECOND);
+        assert_eq!(leader(&cores), to, "{slow:?}");
+        assert_eq!(cores.node(old).transfers_failed, [], "{slow:?}");
     }
 }
 
 /// A refusal counts only if it arrives before its probe has timed out.
 #[test]
 fn a_distant_follower_that_lacks_entries_catches_up() {
-    let mut bed = led(1, 3);
-    let old = serving(&mut bed, SECOND);
-    bed.partition(&[1 + old % 3]);
-    bed.propose(old, 3);
-    serving(&mut bed, SECOND);
-    bed.crash(old);
-    bed.net.mend();
-    bed.faults.delay = (200 * MS, 201 * MS);
-    serving(&mut bed, 10 * SECOND);
+    let mut cores = led(1, 3);
+    let old = serving(&mut cores, SECOND);
+    cores.partition(&[1 + old % 3]);
+    cores.propose(old, 3);
+    serving(&mut cores, SECOND);
+    cores.crash(old);
+    cores.net.mend();
+    cores.faults.delay = (200 * MS, 201 * MS);
+    serving(&mut cores, 10 * SECOND);
 }
 
 #[test]

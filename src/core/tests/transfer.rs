@@ -205,13 +205,13 @@ fn a_voter_that_hears_its_leader_votes_in_a_transfer() {
 #[test]
 fn a_transfer_takes_less_than_a_heartbeat() {
     for seed in 0..20 {
-        let mut bed = Cores::blank(seed, 3);
-        bed.run_for(5_000 * MS);
-        let first = leader(&bed).expect("a leader");
-        let to = bed.ids().find(|node| *node != first).expect("another");
-        bed.feed(first, Input::HandOver { to: Some(to) }, None);
-        let took_over = bed.run_while(HEARTBEAT, |bed| bed.core(to).is_leader());
+        let mut cores = Cores::blank(seed, 3);
+        cores.run_for(5_000 * MS);
+        let first = leader(&cores).expect("a leader");
+        let to = cores.ids().find(|node| *node != first).expect("another");
+        cores.feed(first, Input::HandOver { to: Some(to) }, None);
+        let took_over = cores.run_while(HEARTBEAT, |cores| cores.core(to).is_leader());
         assert!(took_over, "seed {seed}");
-        assert_eq!(bed.node(first).transfers_failed, []);
+        assert_eq!(cores.node(first).transfers_failed, []);
     }
 }

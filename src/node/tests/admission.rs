@@ -11,20 +11,20 @@ const MILLISECOND: Micros = 1_000;
 
 /// Three nodes whose leader admits by the time that it is told, and applies only in [`work`].
 fn measured() -> (Drivers, NodeId) {
-    let (mut bed, leader) = led();
-    bed.node(leader).shared.apply_time.add(Work::default());
-    bed.node_mut(leader).next_work = Micros::MAX;
-    (bed, leader)
+    let (mut drivers, leader) = led();
+    drivers.node(leader).shared.apply_time.add(Work::default());
+    drivers.node_mut(leader).next_work = Micros::MAX;
+    (drivers, leader)
 }
 
 /// Lets the leader apply for `time`, at `cost` for each entry. It shows a job's entries when their time is over.
-fn work(bed: &mut Drivers, leader: NodeId, cost: Micros, time: Micros) {
-    let end = bed.now + time;
-    while bed.now < end {
-        let entries = bed.node(leader).next_entries();
-        bed.run((entries * cost).max(MILLISECOND), |_| false);
+fn work(drivers: &mut Drivers, leader: NodeId, cost: Micros, time: Micros) {
+    let end = drivers.now + time;
+    while drivers.now < end {
+        let entries = drivers.node(leader).next_entries();
+        drivers.run((entries * cost).max(MILLISECOND), |_| false);
         let took = Duration::from_micros(entries * cost);
-        let node = bed.node_mut(leader);
+        let node = drivers.node_mut(leader);
         node.shared.apply_time.add(Work { entries, took });
         // A job that came meanwhile has not had its time.
         if entries > 0 || node.next_entries() == 0 {
@@ -33,8 +33,8 @@ fn work(bed: &mut Drivers, leader: NodeId, cost: Micros, time: Micros) {
     }
 }
 
-fn unapplied(bed: &Drivers, leader: NodeId) -> u64 {
-    let shared = &bed.node(leader).shared;
+fn unapplied(drivers: &Drivers, leader: NodeId) -> u64 {
+    let shared = &drivers.node(leader).shared;
     let last = shared.published().last.index;
     last - shared.applied_index()
 }
@@ -55,63 +55,63 @@ fn outcomes(answers: &mut [Answer]) -> [usize; 3] {
 #[test]
 fn of_three_times_what_fits_the_deadline_the_excess_is_refused_before_it_is_appended() {
     for forwarded in [false, true] {
-        let (mut bed, leader) = measured();
+        let (mut drivers, leader) = measured();
         let propose = |_| match forwarded {
-            true => bed.ask(leader % 3 + 1, "slow"),
-            false => bed.propose(leader, "slow"),
+            true => drivers.ask(leader % 3 + 1, "slow"),
+            false => drivers.propose(leader, "slow"),
         };
         let mut answers: Vec<_> = (0..1500).map(propose).collect();
-        work(&mut bed, leader, 10 * MILLISECOND, 2_000 * MILLISECOND);
+        work(&mut drivers, leader, 10 * MILLISECOND, 2_000 * MILLISECOND);
         let [_, refused_early, _] = outcomes(&mut answers[500..]);
         assert_eq!(refused_early, 1000, "long before their deadline");
-        work(&mut bed, leader, 10 * MILLISECOND, 4_000 * MILLISECOND);
+        work(&mut drivers, leader, 10 * MILLISECOND, 4_000 * MILLISECOND);
         let [applied, refused, unknown] = outcomes(&mut answers[..500]);
         assert!(
             applied >= 400 && unknown == 0,
             "{applied} {refused} {unknown}"
         );
-        assert_eq!(bed.applied(leader).len(), applied);
+        assert_eq!(drivers.applied(leader).len(), applied);
     }
 }
 
 #[test]
 fn a_burst_of_fast_commands_is_appended_within_a_few_rounds_and_none_is_refused() {
-    let (mut bed, leader) = measured();
+    let (mut drivers, leader) = measured();
     // One command that took long says nothing about the next ones.
-    let _slow = bed.propose(leader, "slow");
-    work(&mut bed, leader, 2_000 * MILLISECOND, 2 * MILLISECOND);
-    assert_eq!(bed.applied(leader).len(), 1);
-    let mut answers: Vec<_> = (0..5000).map(|_| bed.propose(leader, "fast")).collect();
-    work(&mut bed, leader, 1, 20 * MILLISECOND);
+    let _slow = drivers.propose(leader, "slow");
+    work(&mut drivers, leader, 2_000 * MILLISECOND, 2 * MILLISECOND);
+    assert_eq!(drivers.applied(leader).len(), 1);
+    let mut answers: Vec<_> = (0..5000).map(|_| drivers.propose(leader, "fast")).collect();
+    work(&mut drivers, leader, 1, 20 * MILLISECOND);
     assert_eq!(outcomes(&mut answers), [5000, 0, 0]);
 }
 
 #[test]
 fn an_idle_leader_admits_a_command_that_will_be_late_and_a_busy_one_admits_sessions() {
-    let (mut bed, leader) = measured();
+    let (mut drivers, leader) = measured();
     let (entries, took) = (1, Duration::from_secs(60));
     for _ in 0..2 {
-        (bed.node(leader).shared.apply_time).add(Work { entries, took });
-        bed.run(100 * MILLISECOND, |_| false);
+        (drivers.node(leader).shared.apply_time).add(Work { entries, took });
+        drivers.run(100 * MILLISECOND, |_| false);
     }
-    let mut answers = ["first", "second"].map(|command| bed.propose(leader, command));
-    bed.run(MILLISECOND, |_| false);
-    assert_eq!(unapplied(&bed, leader), 1);
-    let _session = bed.open_session(leader);
-    bed.run(100 * MILLISECOND, |_| false);
-    assert_eq!(unapplied(&bed, leader), 2);
-    let [first, second] = answers.each_mut().map(|answer| bed.settle(answer));
+    let mut answers = ["first", "second"].map(|command| drivers.propose(leader, command));
+    drivers.run(MILLISECOND, |_| false);
+    assert_eq!(unapplied(&drivers, leader), 1);
+    let _session = drivers.open_session(leader);
+    drivers.run(100 * MILLISECOND, |_| false);
+    assert_eq!(unapplied(&drivers, leader), 2);
+    let [first, second] = answers.each_mut().map(|answer| drivers.settle(answer));
     assert!(matches!(first, Err(ProposeError::Unknown { .. })));
     assert_eq!(second, Err(ProposeError::Deadline));
 }
 
 #[test]
 fn an_idle_leader_forgets_one_slow_measurement_and_appends_a_first_window() {
-    let (mut bed, leader) = measured();
+    let (mut drivers, leader) = measured();
     let (entries, took) = (1, Duration::from_secs(1));
-    (bed.node(leader).shared.apply_time).add(Work { entries, took });
-    bed.run(1_000 * MILLISECOND, |_| false);
-    let _answers: Vec<_> = (0..100).map(|_| bed.propose(leader, "next")).collect();
-    bed.run(MILLISECOND, |_| false);
-    assert_eq!(unapplied(&bed, leader), 64);
+    (drivers.node(leader).shared.apply_time).add(Work { entries, took });
+    drivers.run(1_000 * MILLISECOND, |_| false);
+    let _answers: Vec<_> = (0..100).map(|_| drivers.propose(leader, "next")).collect();
+    drivers.run(MILLISECOND, |_| false);
+    assert_eq!(unapplied(&drivers, leader), 64);
 }

@@ -12,27 +12,27 @@ const SECOND: u64 = 1_000_000;
 
 /// Three nodes, which add waiting nodes if `wanted`, and their leader.
 fn led(wanted: bool) -> (Drivers, NodeId) {
-    let mut bed = Drivers::new(3, SyncPolicy::Sync);
+    let mut drivers = Drivers::new(3, SyncPolicy::Sync);
     for node in 1..=3 {
-        bed.node_mut(node).driver.set_auto_join(wanted);
+        drivers.node_mut(node).driver.set_auto_join(wanted);
     }
-    assert!(bed.run(5 * SECOND, |bed| bed.leader().is_some()));
-    let leader = bed.leader().expect("just seen");
-    (bed, leader)
+    assert!(drivers.run(5 * SECOND, |drivers| drivers.leader().is_some()));
+    let leader = drivers.leader().expect("just seen");
+    (drivers, leader)
 }
 
 /// What is committed as far as a node knows.
-fn committed(bed: &Drivers, at: NodeId) -> Configuration {
-    let committed = bed.node(at).shared.published().committed.clone();
+fn committed(drivers: &Drivers, at: NodeId) -> Configuration {
+    let committed = drivers.node(at).shared.published().committed.clone();
     committed.map_or_else(Configuration::default, |(_, it)| Configuration::clone(&it))
 }
 
-fn me(bed: &Drivers, node: NodeId) -> ReplicaId {
-    bed.node(node).shared.me
+fn me(drivers: &Drivers, node: NodeId) -> ReplicaId {
+    drivers.node(node).shared.me
 }
 
-fn learns(bed: &Drivers, at: NodeId, who: ReplicaId) -> bool {
-    let mut learners = committed(bed, at).learners.into_iter();
+fn learns(drivers: &Drivers, at: NodeId, who: ReplicaId) -> bool {
+    let mut learners = committed(drivers, at).learners.into_iter();
     learners.any(|one| one.replica == who)
 }
 
@@ -51,94 +51,97 @@ fn told(events: &mut NodeEvents) -> Vec<NodeEvent> {
 }
 
 /// Its power goes, and it comes back with an empty disk.
-fn wipe(bed: &mut Drivers, node: NodeId) {
-    bed.crash(node, Crash::PowerCut);
-    bed.disks[node as usize - 1] = MemoryDisk::new();
-    bed.start(node);
+fn wipe(drivers: &mut Drivers, node: NodeId) {
+    drivers.crash(node, Crash::PowerCut);
+    drivers.disks[node as usize - 1] = MemoryDisk::new();
+    drivers.start(node);
 }
 
 #[test]
 fn nodes_that_wait_become_learners_one_after_the_other_and_do_not_vote() {
-    let (mut bed, leader) = led(true);
-    let mut events = bed.node(leader).shared.events.listen();
-    let new = [bed.start_another(), bed.start_another()];
-    let whose = new.map(|node| me(&bed, node));
-    let all = |bed: &Drivers| whose.iter().all(|who| learns(bed, leader, *who));
-    assert!(bed.run(5 * SECOND, all));
+    let (mut drivers, leader) = led(true);
+    let mut events = drivers.node(leader).shared.events.listen();
+    let new = [drivers.start_another(), drivers.start_another()];
+    let whose = new.map(|node| me(&drivers, node));
+    let all = |drivers: &Drivers| whose.iter().all(|who| learns(drivers, leader, *who));
+    assert!(drivers.run(5 * SECOND, all));
     let added = |who| {
         let address = format!("node-{who}:1");
         NodeEvent::AddedByItself {
-            who: me(&bed, who),
+            who: me(&drivers, who),
             address,
         }
     };
     assert_eq!(told(&mut events), new.map(added));
-    let caught_up = |bed: &Drivers| new.iter().all(|node| !bed.applied(*node).is_empty());
-    let _answer = bed.propose(leader, "for all");
-    assert!(bed.run(5 * SECOND, caught_up));
-    bed.run(20 * SECOND, |_| false);
-    assert!(all(&bed), "they are not promoted");
-    assert_eq!(committed(&bed, leader).incoming.len(), 3);
+    let caught_up = |drivers: &Drivers| new.iter().all(|node| !drivers.applied(*node).is_empty());
+    let _answer = drivers.propose(leader, "for all");
+    assert!(drivers.run(5 * SECOND, caught_up));
+    drivers.run(20 * SECOND, |_| false);
+    assert!(all(&drivers), "they are not promoted");
+    assert_eq!(committed(&drivers, leader).incoming.len(), 3);
     assert_eq!(told(&mut events), []);
 }
 
 #[test]
 fn without_the_word_they_wait() {
-    let (mut bed, leader) = led(false);
-    bed.start_another();
-    bed.run(20 * SECOND, |_| false);
-    assert!(committed(&bed, leader).learners.is_empty());
+    let (mut drivers, leader) = led(false);
+    drivers.start_another();
+    drivers.run(20 * SECOND, |_| false);
+    assert!(committed(&drivers, leader).learners.is_empty());
 }
 
 #[test]
 fn a_member_that_lost_its_disk_is_not_added_anew() {
-    let (mut bed, leader) = led(true);
-    let learner = bed.start_another();
-    let who = me(&bed, learner);
-    assert!(bed.run(5 * SECOND, |bed| learns(bed, leader, who)));
+    let (mut drivers, leader) = led(true);
+    let learner = drivers.start_another();
+    let who = me(&drivers, learner);
+    assert!(drivers.run(5 * SECOND, |drivers| learns(drivers, leader, who)));
     let voter = leader % 3 + 1;
-    let before = committed(&bed, leader);
-    wipe(&mut bed, voter);
-    wipe(&mut bed, learner);
-    bed.run(20 * SECOND, |_| false);
-    assert_eq!(committed(&bed, bed.leader().expect("it leads")), before);
+    let before = committed(&drivers, leader);
+    wipe(&mut drivers, voter);
+    wipe(&mut drivers, learner);
+    drivers.run(20 * SECOND, |_| false);
+    assert_eq!(
+        committed(&drivers, drivers.leader().expect("it leads")),
+        before
+    );
 }
 
 #[test]
 fn a_removed_node_is_not_added_and_reported_once() {
-    let (mut bed, leader) = led(true);
-    let node = bed.start_another();
-    let who = me(&bed, node);
-    assert!(bed.run(5 * SECOND, |bed| learns(bed, leader, who)));
-    let through = change(&mut bed, leader, Change::Remove(node));
+    let (mut drivers, leader) = led(true);
+    let node = drivers.start_another();
+    let who = me(&drivers, node);
+    assert!(drivers.run(5 * SECOND, |drivers| learns(drivers, leader, who)));
+    let through = change(&mut drivers, leader, Change::Remove(node));
     assert!(matches!(through, Some(Ok(_))), "{through:?}");
-    let mut events = bed.node(leader).shared.events.listen();
-    bed.run(20 * SECOND, |_| false);
+    let mut events = drivers.node(leader).shared.events.listen();
+    drivers.run(20 * SECOND, |_| false);
     assert_eq!(told(&mut events), [], "as it was");
-    wipe(&mut bed, node);
-    bed.run(20 * SECOND, |_| false);
-    assert!(committed(&bed, leader).learners.is_empty());
+    wipe(&mut drivers, node);
+    drivers.run(20 * SECOND, |_| false);
+    assert!(committed(&drivers, leader).learners.is_empty());
     let first = told(&mut events);
-    let wiped = me(&bed, node);
+    let wiped = me(&drivers, node);
     assert!(
         matches!(&first[..], [NodeEvent::LeftOut { who, .. }] if *who == wiped),
         "{first:?}"
     );
     for isolated in [true, false] {
-        bed.hub.isolate(node, isolated);
-        bed.run(3 * SECOND, |_| false);
+        drivers.hub.isolate(node, isolated);
+        drivers.run(3 * SECOND, |_| false);
     }
     assert_eq!(told(&mut events), first, "once more after it was away");
 }
 
 #[test]
 fn the_next_leader_continues() {
-    let (mut bed, leader) = led(true);
-    bed.hub.isolate(leader, true);
-    let node = bed.start_another();
-    let who = me(&bed, node);
-    let another = |bed: &Drivers| bed.leader().is_some_and(|now| now != leader);
-    assert!(bed.run(5 * SECOND, another));
-    let now = bed.leader().expect("just seen");
-    assert!(bed.run(5 * SECOND, |bed| learns(bed, now, who)));
+    let (mut drivers, leader) = led(true);
+    drivers.hub.isolate(leader, true);
+    let node = drivers.start_another();
+    let who = me(&drivers, node);
+    let another = |drivers: &Drivers| drivers.leader().is_some_and(|now| now != leader);
+    assert!(drivers.run(5 * SECOND, another));
+    let now = drivers.leader().expect("just seen");
+    assert!(drivers.run(5 * SECOND, |drivers| learns(drivers, now, who)));
 }

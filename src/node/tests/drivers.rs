@@ -361,8 +361,8 @@ impl<S: StateMachine> Drop for Drivers<S> {
             (node.pace, node.apply_pace, node.next_work) = (0, 0, 0);
         }
         let mut resting: BTreeMap<NodeId, Resting> = BTreeMap::new();
-        let rested = self.run(REST, |bed| {
-            let looked = bed.nodes.iter().flatten().map(|node| {
+        let rested = self.run(REST, |drivers| {
+            let looked = drivers.nodes.iter().flatten().map(|node| {
                 let resting = resting.entry(node.shared.me.node).or_default();
                 let bulk = node.bulk.lock().expect("bulk").len();
                 let mut in_use = node.driver.in_use();
@@ -394,11 +394,11 @@ pub(super) fn led() -> (Drivers, NodeId) {
 }
 
 /// Runs until there is a leader whose term has begun.
-pub(super) fn with_leader(mut bed: Drivers) -> (Drivers, NodeId) {
-    assert!(bed.run(5_000_000, |bed| bed.leader().is_some()));
-    bed.run(1_000_000, |_| false);
-    let leader = bed.leader().expect("a leader");
-    (bed, leader)
+pub(super) fn with_leader(mut drivers: Drivers) -> (Drivers, NodeId) {
+    assert!(drivers.run(5_000_000, |drivers| drivers.leader().is_some()));
+    drivers.run(1_000_000, |_| false);
+    let leader = drivers.leader().expect("a leader");
+    (drivers, leader)
 }
 
 impl Drivers {
@@ -502,7 +502,7 @@ impl<S: StateMachine> Drivers<S> {
         options: LogOptions,
         edit: impl FnOnce(&mut SnapshotOptions),
     ) -> Self {
-        let mut bed = Self {
+        let mut drivers = Self {
             now: 1,
             wall: 1_000_000_000,
             hub: InProcessHub::default(),
@@ -518,9 +518,9 @@ impl<S: StateMachine> Drivers<S> {
                 ..SnapshotOptions::default()
             },
         };
-        edit(&mut bed.snapshots);
-        (1..=nodes as NodeId).for_each(|node| bed.start(node));
-        bed
+        edit(&mut drivers.snapshots);
+        (1..=nodes as NodeId).for_each(|node| drivers.start(node));
+        drivers
     }
 
     pub(super) fn start(&mut self, id: NodeId) {

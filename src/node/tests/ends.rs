@@ -105,40 +105,40 @@ fn each_caller_is_told_how_its_leader_ended() {
             "Failed Stopped Stopped Failed Failed",
         ),
     ] {
-        let (mut bed, leader) = led();
+        let (mut drivers, leader) = led();
         for other in (1..=3).filter(|node| *node != leader) {
-            bed.node_mut(other).next_turn = bed.now + 100 * MILLI;
+            drivers.node_mut(other).next_turn = drivers.now + 100 * MILLI;
         }
-        let mut callers = bed.ask_for_everything(leader);
+        let mut callers = drivers.ask_for_everything(leader);
         assert_eq!(outcomes(&mut callers), "Empty Empty Empty Empty Empty");
-        let shared = std::sync::Arc::clone(&bed.node(leader).shared);
+        let shared = std::sync::Arc::clone(&drivers.node(leader).shared);
         let Some(request) = end else {
-            bed.stop(leader);
+            drivers.stop(leader);
             assert_eq!(outcomes(&mut callers), waiting);
             assert!(shared.published().stopping && shared.leading.borrow().is_none());
             continue;
         };
         shared.inbox.request(request);
-        bed.run(MILLI, |_| false);
+        drivers.run(MILLI, |_| false);
         assert_eq!(outcomes(&mut callers), waiting);
-        assert_eq!(outcomes(&mut bed.ask_for_everything(leader)), later);
+        assert_eq!(outcomes(&mut drivers.ask_for_everything(leader)), later);
     }
 }
 
 /// No successor contacts it, so its callers must not wait for one.
 #[test]
 fn a_leader_that_is_removed_under_load_lets_no_proposal_expire() {
-    let (mut bed, leader) = led();
+    let (mut drivers, leader) = led();
     for other in (1..=3).filter(|node| *node != leader) {
-        bed.node_mut(other).pace = 5 * MILLI;
+        drivers.node_mut(other).pace = 5 * MILLI;
     }
-    let mut removal = bed.ask_for_change(leader, Change::Remove(leader));
+    let mut removal = drivers.ask_for_change(leader, Change::Remove(leader));
     let mut answers = Vec::new();
     for _ in 0..110 {
-        answers.push(bed.propose(leader, "a"));
-        bed.run(MILLI, |_| false);
+        answers.push(drivers.propose(leader, "a"));
+        drivers.run(MILLI, |_| false);
     }
-    bed.run(100 * MILLI, |_| false);
+    drivers.run(100 * MILLI, |_| false);
     assert_eq!(removal(), "Ok");
     let all = answers
         .iter_mut()
@@ -149,26 +149,26 @@ fn a_leader_that_is_removed_under_load_lets_no_proposal_expire() {
 
 #[test]
 fn reads_share_few_requests_and_expire_while_the_leader_is_slow() {
-    let (mut bed, leader) = led();
+    let (mut drivers, leader) = led();
     let follower = leader % 3 + 1;
     let mut earlier = 0;
     for _ in 0..2 {
-        bed.requested_reads(follower);
-        bed.node_mut(leader).next_turn = bed.now + 80 * MILLI;
+        drivers.requested_reads(follower);
+        drivers.node_mut(leader).next_turn = drivers.now + 80 * MILLI;
         let mut callers = [1, 900, 900, 900, 1, 900].map(|timeout| {
-            let asked = caller(bed.ask_to_read(follower, timeout * MILLI));
-            bed.run(MILLI, |_| false);
+            let asked = caller(drivers.ask_to_read(follower, timeout * MILLI));
+            drivers.run(MILLI, |_| false);
             asked
         });
-        let ids = bed.requested_reads(follower);
+        let ids = drivers.requested_reads(follower);
         assert!(ids.len() == 4 && ids[0] > earlier, "{ids:?}");
         assert!(ids.is_sorted_by(|one, next| one < next), "{ids:?}");
-        bed.run(60 * MILLI, |_| false);
+        drivers.run(60 * MILLI, |_| false);
         let expired = "Deadline Empty Empty Empty Deadline Empty";
         assert_eq!(outcomes(&mut callers), expired);
-        let last = bed.requested_reads(follower);
+        let last = drivers.requested_reads(follower);
         assert_eq!(last.len(), 1, "in place of the expired one: {last:?}");
-        bed.run(100 * MILLI, |_| false);
+        drivers.run(100 * MILLI, |_| false);
         assert_eq!(outcomes(&mut callers), "Closed Ok Ok Ok Closed Ok");
         earlier = last[0];
     }
@@ -176,90 +176,91 @@ fn reads_share_few_requests_and_expire_while_the_leader_is_slow() {
 
 #[test]
 fn a_state_is_confirmed_as_soon_as_the_committed_entries_are_applied() {
-    let (mut bed, leader) = led();
+    let (mut drivers, leader) = led();
     let node = leader % 3 + 1;
-    commit(&mut bed, leader, "a");
-    let committed = bed.node(leader).shared.commit_index();
-    let confirmed = |bed: &Drivers| bed.node(node).shared.confirmed.load(Ordering::Relaxed);
+    commit(&mut drivers, leader, "a");
+    let committed = drivers.node(leader).shared.commit_index();
+    let confirmed = |drivers: &Drivers| drivers.node(node).shared.confirmed.load(Ordering::Relaxed);
     for applies in [false, true] {
-        restart(&mut bed, &[node]);
-        (bed.node(node).shared.confirmed).store(false, Ordering::Relaxed);
-        bed.node_mut(node).next_work = bed.now + SECOND + 7;
-        assert!(!bed.run(SECOND, confirmed), "nothing is applied");
-        assert_eq!(bed.requested_reads(node).len(), 1);
+        restart(&mut drivers, &[node]);
+        (drivers.node(node).shared.confirmed).store(false, Ordering::Relaxed);
+        drivers.node_mut(node).next_work = drivers.now + SECOND + 7;
+        assert!(!drivers.run(SECOND, confirmed), "nothing is applied");
+        assert_eq!(drivers.requested_reads(node).len(), 1);
         if applies {
-            let applied = |bed: &Drivers| bed.node(node).shared.applied_index() >= committed;
-            assert!(bed.run(SECOND, applied) && confirmed(&bed));
-            bed.run(SECOND / 2, |_| false);
-            assert_eq!(bed.requested_reads(node), [0; 0]);
+            let applied =
+                |drivers: &Drivers| drivers.node(node).shared.applied_index() >= committed;
+            assert!(drivers.run(SECOND, applied) && confirmed(&drivers));
+            drivers.run(SECOND / 2, |_| false);
+            assert_eq!(drivers.requested_reads(node), [0; 0]);
         }
-        bed.stop(node);
-        bed.start(node);
-        assert_eq!(bed.node(node).driver.log().closed_cleanly(), applies);
+        drivers.stop(node);
+        drivers.start(node);
+        assert_eq!(drivers.node(node).driver.log().closed_cleanly(), applies);
     }
 }
 
 /// The request or its answer may be lost.
 #[test]
 fn a_request_to_confirm_a_state_is_repeated_every_other_heartbeat() {
-    let (mut bed, leader) = led();
+    let (mut drivers, leader) = led();
     let node = leader % 3 + 1;
-    let confirmed = |bed: &Drivers| bed.node(node).shared.confirmed.load(Ordering::Relaxed);
-    let turn = |bed: &mut Drivers, millis| {
-        bed.node(node).shared.inbox.request_turn();
-        bed.run(millis * MILLI, |_| false);
-        bed.requested_reads(node).len()
+    let confirmed = |drivers: &Drivers| drivers.node(node).shared.confirmed.load(Ordering::Relaxed);
+    let turn = |drivers: &mut Drivers, millis| {
+        drivers.node(node).shared.inbox.request_turn();
+        drivers.run(millis * MILLI, |_| false);
+        drivers.requested_reads(node).len()
     };
-    commit(&mut bed, leader, "a");
-    bed.requested_reads(node);
-    bed.node_mut(leader).next_turn = bed.now + 130 * MILLI;
-    (bed.node(node).shared.confirmed).store(false, Ordering::Relaxed);
-    let requests = [99, 1, 10].map(|millis| turn(&mut bed, millis));
+    commit(&mut drivers, leader, "a");
+    drivers.requested_reads(node);
+    drivers.node_mut(leader).next_turn = drivers.now + 130 * MILLI;
+    (drivers.node(node).shared.confirmed).store(false, Ordering::Relaxed);
+    let requests = [99, 1, 10].map(|millis| turn(&mut drivers, millis));
     assert_eq!(requests, [1, 0, 1]);
-    assert!(!confirmed(&bed) && bed.run(100 * MILLI, confirmed));
+    assert!(!confirmed(&drivers) && drivers.run(100 * MILLI, confirmed));
 }
 
 #[test]
 fn each_leader_proposes_what_is_due_once_a_second() {
-    let (mut bed, first) = led();
-    commit(&mut bed, first, "due");
+    let (mut drivers, first) = led();
+    commit(&mut drivers, first, "due");
     for leader in [first % 3 + 1, first] {
-        let former = bed.leader().expect("a leader");
-        let before = bed.applied(former).len();
-        bed.transfer(former, Some(leader));
+        let former = drivers.leader().expect("a leader");
+        let before = drivers.applied(former).len();
+        drivers.transfer(former, Some(leader));
         for seconds in 0..3 {
-            bed.run(SECOND / 2, |_| false);
-            assert_eq!(bed.applied(leader).len(), before + seconds);
-            bed.run(SECOND / 2, |_| false);
+            drivers.run(SECOND / 2, |_| false);
+            assert_eq!(drivers.applied(leader).len(), before + seconds);
+            drivers.run(SECOND / 2, |_| false);
         }
-        bed.run(SECOND / 2, |_| false);
-        let due = bed.applied(leader).pop().expect("a command");
-        let log_time = bed.node(leader).shared.applied().time_us;
+        drivers.run(SECOND / 2, |_| false);
+        let due = drivers.applied(leader).pop().expect("a command");
+        let log_time = drivers.node(leader).shared.applied().time_us;
         assert_eq!(due, format!("due {log_time}"));
     }
 }
 
 #[test]
 fn proposals_that_wait_for_a_transfer_are_limited() {
-    let (mut bed, leader) = led();
+    let (mut drivers, leader) = led();
     for other in (1..=3).filter(|node| *node != leader) {
-        bed.node_mut(other).next_turn = bed.now + 100 * MILLI;
+        drivers.node_mut(other).next_turn = drivers.now + 100 * MILLI;
     }
-    bed.transfer(leader, None);
-    let most = bed.node(leader).shared.budgets.queued;
-    let ask = |bed: &Drivers| {
+    drivers.transfer(leader, None);
+    let most = drivers.node(leader).shared.budgets.queued;
+    let ask = |drivers: &Drivers| {
         let (reply, answer) = oneshot::channel();
-        bed.propose_with(leader, "", reply, 10 * MILLI);
+        drivers.propose_with(leader, "", reply, 10 * MILLI);
         answer
     };
-    let mut answers: Vec<_> = (0..most + 2).map(|_| ask(&bed)).collect();
-    bed.run(20 * MILLI, |_| false);
+    let mut answers: Vec<_> = (0..most + 2).map(|_| ask(&drivers)).collect();
+    drivers.run(20 * MILLI, |_| false);
     let mut beyond: Vec<_> = answers.drain(most..).map(caller).collect();
     assert_eq!(outcomes(&mut beyond), "Overloaded Overloaded");
     let expired = Ok(Err(ProposeError::Deadline));
     assert!(answers.iter_mut().all(|it| it.try_recv() == expired));
-    let mut next = caller(ask(&bed));
-    bed.run(20 * MILLI, |_| false);
+    let mut next = caller(ask(&drivers));
+    drivers.run(20 * MILLI, |_| false);
     assert_eq!(next(), "Deadline", "there is room again");
 }
 
@@ -267,29 +268,29 @@ fn proposals_that_wait_for_a_transfer_are_limited() {
 #[test]
 fn a_node_whose_log_write_fails_acknowledges_nothing_more_until_its_restart() {
     for (leads, election) in [(false, false), (false, true), (true, false), (true, true)] {
-        let (mut bed, first) = led();
+        let (mut drivers, first) = led();
         let broken = if leads { first } else { first % 3 + 1 };
-        commit(&mut bed, first, "a");
-        bed.run(3 * SECOND, |_| false);
-        let durable = bed.node(broken).driver.core().durable();
-        bed.disks[broken as usize - 1].fail_sync(0, SyncFault::Revert);
+        commit(&mut drivers, first, "a");
+        drivers.run(3 * SECOND, |_| false);
+        let durable = drivers.node(broken).driver.core().durable();
+        drivers.disks[broken as usize - 1].fail_sync(0, SyncFault::Revert);
         match election {
-            true => bed.transfer(first, Some((first + 1) % 3 + 1)),
-            false => drop(bed.propose(first, "b")),
+            true => drivers.transfer(first, Some((first + 1) % 3 + 1)),
+            false => drop(drivers.propose(first, "b")),
         }
-        bed.run(2 * SECOND, |_| false);
+        drivers.run(2 * SECOND, |_| false);
         let case = format!("leads: {leads}, election: {election}");
-        assert!(failure(&bed, broken).is_some(), "{case}");
-        let leader = bed.leader().expect("a leader");
+        assert!(failure(&drivers, broken).is_some(), "{case}");
+        let leader = drivers.leader().expect("a leader");
         assert_ne!(leader, broken, "{case}");
-        commit(&mut bed, leader, "c");
-        bed.run(SECOND, |_| false);
-        let peer = bed.node(leader).driver.core().peer(broken);
+        commit(&mut drivers, leader, "c");
+        drivers.run(SECOND, |_| false);
+        let peer = drivers.node(leader).driver.core().peer(broken);
         assert!(peer.expect("a member").match_index <= durable, "{case}");
-        restart(&mut bed, &[broken]);
-        let applied = bed.applied(leader);
+        restart(&mut drivers, &[broken]);
+        let applied = drivers.applied(leader);
         let applied: Vec<_> = applied.iter().map(String::as_str).collect();
-        let caught_up = |bed: &Drivers| equal(bed, &[1, 2, 3], &applied);
-        assert!(bed.run(5 * SECOND, caught_up), "{case}");
+        let caught_up = |drivers: &Drivers| equal(drivers, &[1, 2, 3], &applied);
+        assert!(drivers.run(5 * SECOND, caught_up), "{case}");
     }
 }

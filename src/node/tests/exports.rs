@@ -22,7 +22,7 @@ type Store = OnDisk<DiskLedger>;
 
 /// A learner receives an export, which takes more than a minute.
 struct Transfer {
-    bed: Drivers<Store>,
+    drivers: Drivers<Store>,
     leader: NodeId,
     learner: NodeId,
 }
@@ -40,27 +40,27 @@ impl Transfer {
             ..LogOptions::default()
         };
         let machine = || DiskLedgerWorkload.machine();
-        let mut bed = Drivers::of(machine, voters, options, |it| {
+        let mut drivers = Drivers::of(machine, voters, options, |it| {
             (it.chunk_bytes, it.send_bytes_per_second) = (64, 12);
             edit(it);
         });
-        bed.run(2 * SECOND, |_| false);
-        let leader = bed.leader().expect("a leader");
-        let learner = bed.start_another();
+        drivers.run(2 * SECOND, |_| false);
+        let leader = drivers.leader().expect("a leader");
+        let learner = drivers.start_another();
         let mut transfer = Self {
-            bed,
+            drivers,
             leader,
             learner,
         };
         transfer.commit(100, SMALL);
         transfer.compact();
         let member = MemberInfo {
-            replica: transfer.bed.node(learner).shared.me,
+            replica: transfer.drivers.node(learner).shared.me,
             peer_address: "learner".into(),
             ..MemberInfo::default()
         };
         transfer
-            .bed
+            .drivers
             .node(leader)
             .shared
             .inbox
@@ -70,42 +70,42 @@ impl Transfer {
                 reply: oneshot::channel().0,
             });
         assert_eq!(transfer.exports_after(2), [true]);
-        let counters = transfer.bed.node(leader).driver.snapshot_counters();
+        let counters = transfer.drivers.node(leader).driver.snapshot_counters();
         assert!(counters.chunks_sent > 0);
         assert_eq!(counters.taken, 2, "the store is synced for an export");
         transfer
     }
 
     fn commit(&mut self, count: u64, command: u64) {
-        let last = self.bed.node(self.leader).shared.applied_index() + count;
+        let last = self.drivers.node(self.leader).shared.applied_index() + count;
         for _ in 0..count {
             let payload = encode::<Store>(None, &command).expect("a command");
-            let (reply, deadline) = (oneshot::channel().0, self.bed.now + SECOND);
+            let (reply, deadline) = (oneshot::channel().0, self.drivers.now + SECOND);
             let reply: oneshot::Sender<Result<u64, _>> = reply;
             let proposal = PendingProposal::new(EntryKind::Command, payload, reply, deadline);
-            self.bed.submit(self.leader, proposal);
+            self.drivers.submit(self.leader, proposal);
         }
-        self.bed.run(SECOND / 2, |_| false);
-        assert_eq!(self.bed.node(self.leader).shared.applied_index(), last);
+        self.drivers.run(SECOND / 2, |_| false);
+        assert_eq!(self.drivers.node(self.leader).shared.applied_index(), last);
     }
 
     /// The leader syncs its store and drops the entries that no peer needs.
     fn compact(&mut self) {
-        let shared = &self.bed.node(self.leader).shared;
+        let shared = &self.drivers.node(self.leader).shared;
         (shared.inbox).request(Request::Snapshot(shared.applied_index()));
-        self.bed.run(SECOND / 2, |_| false);
+        self.drivers.run(SECOND / 2, |_| false);
     }
 
     /// For each export that the first leader has made, whether it still holds it after that time.
     fn exports_after(&mut self, seconds: u64) -> Vec<bool> {
-        self.bed.run(seconds * SECOND, |_| false);
-        let exports = self.bed.node(self.leader).exports.iter();
+        self.drivers.run(seconds * SECOND, |_| false);
+        let exports = self.drivers.node(self.leader).exports.iter();
         exports.map(|export| export.strong_count() > 0).collect()
     }
 
     /// Takes all nodes down, since they would not come to rest in time.
     fn abandon(mut self) {
-        self.bed.nodes.clear();
+        self.drivers.nodes.clear();
     }
 }
 
@@ -113,21 +113,26 @@ impl Transfer {
 fn one_export_serves_a_long_transfer_and_the_log_continues_from_it() {
     let mut transfer = Transfer::begin(1, 0);
     let (leader, learner) = (transfer.leader, transfer.learner);
-    let installed = |bed: &Drivers<Store>| bed.node(learner).driver.snapshot_counters().installed;
+    let installed =
+        |drivers: &Drivers<Store>| drivers.node(learner).driver.snapshot_counters().installed;
     for _ in 0..3 {
         transfer.commit(1, SMALL);
         transfer.compact();
         assert_eq!(transfer.exports_after(20), [true]);
     }
-    assert_eq!(installed(&transfer.bed), 0, "it is still under way");
-    assert!(transfer.bed.run(60 * SECOND, |bed| installed(bed) > 0));
+    assert_eq!(installed(&transfer.drivers), 0, "it is still under way");
+    assert!(
+        transfer
+            .drivers
+            .run(60 * SECOND, |drivers| installed(drivers) > 0)
+    );
     assert_eq!(transfer.exports_after(1), [false]);
     let state = |node| {
-        let applied = transfer.bed.node(node).shared.applied();
+        let applied = transfer.drivers.node(node).shared.applied();
         (applied.id, applied.digest)
     };
     assert_eq!(
-        (state(learner), installed(&transfer.bed)),
+        (state(learner), installed(&transfer.drivers)),
         (state(leader), 1)
     );
 }
@@ -141,10 +146,10 @@ fn an_export_is_kept_for_a_minute_after_its_receiver_was_last_heard() {
         (true, 59, true),
         (true, 6, false),
     ] {
-        transfer.bed.hub.isolate(transfer.learner, silent);
+        transfer.drivers.hub.isolate(transfer.learner, silent);
         assert_eq!(transfer.exports_after(seconds), [kept], "{seconds} s");
     }
-    transfer.bed.hub.isolate(transfer.learner, false);
+    transfer.drivers.hub.isolate(transfer.learner, false);
     assert_eq!(transfer.exports_after(2), [false, true]);
     transfer.abandon();
 }
@@ -152,9 +157,9 @@ fn an_export_is_kept_for_a_minute_after_its_receiver_was_last_heard() {
 #[test]
 fn an_export_is_kept_for_a_minute_while_another_node_leads() {
     let mut transfer = Transfer::begin(2, 0);
-    transfer.bed.transfer(transfer.leader, None);
+    transfer.drivers.transfer(transfer.leader, None);
     assert_eq!(transfer.exports_after(59), [true]);
-    assert_eq!(transfer.bed.leader(), Some(3 - transfer.leader));
+    assert_eq!(transfer.drivers.leader(), Some(3 - transfer.leader));
     assert_eq!(transfer.exports_after(2), [false]);
     transfer.abandon();
 }
@@ -190,21 +195,21 @@ fn an_export_is_replaced_once_few_entries_exceed_the_size_of_the_log() {
 #[test]
 fn an_export_is_dropped_when_its_node_installs_a_newer_snapshot() {
     let mut transfer = Transfer::begin(3, 0);
-    let (bed, first) = (&mut transfer.bed, transfer.leader);
-    bed.hub.isolate(first, true);
-    bed.snapshots.send_bytes_per_second = 1 << 20;
+    let (drivers, first) = (&mut transfer.drivers, transfer.leader);
+    drivers.hub.isolate(first, true);
+    drivers.snapshots.send_bytes_per_second = 1 << 20;
     for other in (1..=3).filter(|node| *node != first) {
-        bed.crash(other, Crash::Kill);
-        bed.start(other);
+        drivers.crash(other, Crash::Kill);
+        drivers.start(other);
     }
-    bed.run(2 * SECOND, |_| false);
-    transfer.leader = bed.leader().expect("a leader");
+    drivers.run(2 * SECOND, |_| false);
+    transfer.leader = drivers.leader().expect("a leader");
     transfer.commit(1, SMALL);
     transfer.compact();
     transfer.leader = first;
     assert_eq!(transfer.exports_after(1), [true]);
-    transfer.bed.hub.isolate(first, false);
+    transfer.drivers.hub.isolate(first, false);
     assert_eq!(transfer.exports_after(2), [false]);
-    let counters = transfer.bed.node(first).driver.snapshot_counters();
+    let counters = transfer.drivers.node(first).driver.snapshot_counters();
     assert_eq!(counters.installed, 1);
 }

@@ -29,24 +29,24 @@ const SECOND: u64 = 1_000_000;
 type Outcome = Result<usize, ProposeError>;
 
 /// Runs until it is answered, at most for `limit`.
-fn outcome(bed: &mut Drivers, limit: u64, answer: &mut Answer) -> Option<Outcome> {
+fn outcome(drivers: &mut Drivers, limit: u64, answer: &mut Answer) -> Option<Outcome> {
     let mut outcome = None;
-    bed.run(limit, |_| {
+    drivers.run(limit, |_| {
         outcome = outcome.take().or_else(|| answer.try_recv().ok());
         outcome.is_some()
     });
     outcome
 }
 
-fn failure(bed: &mut Drivers, node: NodeId) -> Option<String> {
-    bed.run(SECOND / 10, |_| false);
-    bed.node(node).shared.published().failure.clone()
+fn failure(drivers: &mut Drivers, node: NodeId) -> Option<String> {
+    drivers.run(SECOND / 10, |_| false);
+    drivers.node(node).shared.published().failure.clone()
 }
 
 /// A failed read ends the replica, and is not retried.
 #[test]
 fn a_node_that_cannot_read_committed_entries_fails() {
-    let (mut bed, leader) = with_leader(Drivers::with_options(
+    let (mut drivers, leader) = with_leader(Drivers::with_options(
         3,
         LogOptions {
             segment_bytes: 8 << 20,
@@ -56,29 +56,29 @@ fn a_node_that_cannot_read_committed_entries_fails() {
     ));
     let large = "x".repeat(1 << 20);
     for _ in 0..20 {
-        let mut answer = bed.propose(leader, &large);
+        let mut answer = drivers.propose(leader, &large);
         assert!(matches!(
-            outcome(&mut bed, SECOND, &mut answer),
+            outcome(&mut drivers, SECOND, &mut answer),
             Some(Ok(_))
         ));
     }
     let other = leader % 3 + 1;
-    bed.crash(other, Crash::Kill);
-    bed.start(other);
-    bed.disks[other as usize - 1].fail_reads();
-    bed.run(SECOND, |_| false);
-    let why = failure(&mut bed, other).expect("it has failed");
+    drivers.crash(other, Crash::Kill);
+    drivers.start(other);
+    drivers.disks[other as usize - 1].fail_reads();
+    drivers.run(SECOND, |_| false);
+    let why = failure(&mut drivers, other).expect("it has failed");
     assert!(why.contains("cannot read committed entries"), "{why}");
-    let mut answer = bed.propose(leader, "the others go on");
+    let mut answer = drivers.propose(leader, "the others go on");
     assert!(matches!(
-        outcome(&mut bed, SECOND, &mut answer),
+        outcome(&mut drivers, SECOND, &mut answer),
         Some(Ok(_))
     ));
 }
 
 #[test]
 fn a_leader_that_cannot_read_its_log_fails_and_sends_no_empty_append() {
-    let (mut bed, leader) = with_leader(Drivers::with_options(
+    let (mut drivers, leader) = with_leader(Drivers::with_options(
         3,
         LogOptions {
             segment_bytes: 8 << 20,
@@ -87,27 +87,30 @@ fn a_leader_that_cannot_read_its_log_fails_and_sends_no_empty_append() {
         },
     ));
     let behind = leader % 3 + 1;
-    bed.hub.isolate(behind, true);
+    drivers.hub.isolate(behind, true);
     let large = "x".repeat(1 << 20);
     for _ in 0..30 {
-        let mut answer = bed.propose(leader, &large);
+        let mut answer = drivers.propose(leader, &large);
         assert!(matches!(
-            outcome(&mut bed, SECOND, &mut answer),
+            outcome(&mut drivers, SECOND, &mut answer),
             Some(Ok(_))
         ));
     }
-    let last = bed.node(leader).shared.published().last;
-    bed.node(leader).sent.lock().expect("sent").clear();
-    bed.disks[leader as usize - 1].fail_reads();
-    bed.hub.isolate(behind, false);
-    bed.run(SECOND / 10, |_| false);
-    let why = failure(&mut bed, leader).expect("it has failed");
+    let last = drivers.node(leader).shared.published().last;
+    drivers.node(leader).sent.lock().expect("sent").clear();
+    drivers.disks[leader as usize - 1].fail_reads();
+    drivers.hub.isolate(behind, false);
+    drivers.run(SECOND / 10, |_| false);
+    let why = failure(&mut drivers, leader).expect("it has failed");
     assert!(
         why.contains(&format!("cannot read entries for node {behind}")),
         "{why}"
     );
-    assert_ne!(bed.node(leader).shared.published().role, RaftRole::Leader);
-    for (to, message) in bed.node(leader).sent.lock().expect("sent").iter() {
+    assert_ne!(
+        drivers.node(leader).shared.published().role,
+        RaftRole::Leader
+    );
+    for (to, message) in drivers.node(leader).sent.lock().expect("sent").iter() {
         if let Message::Append(append) = message {
             assert!(
                 append.count > 0 || append.prev.index >= last.index,
@@ -116,12 +119,12 @@ fn a_leader_that_cannot_read_its_log_fails_and_sends_no_empty_append() {
             );
         }
     }
-    let mut late = bed.propose(leader, "late");
-    let late = outcome(&mut bed, SECOND, &mut late);
+    let mut late = drivers.propose(leader, "late");
+    let late = outcome(&mut drivers, SECOND, &mut late);
     assert!(matches!(late, Some(Err(ProposeError::Failed(_)))));
-    let caught_up = |bed: &Drivers| bed.applied(behind).len() == 30;
+    let caught_up = |drivers: &Drivers| drivers.applied(behind).len() == 30;
     assert!(
-        bed.run(10 * SECOND, caught_up),
+        drivers.run(10 * SECOND, caught_up),
         "another one leads, and can read"
     );
 }
@@ -130,34 +133,34 @@ fn a_leader_that_cannot_read_its_log_fails_and_sends_no_empty_append() {
 /// hears anything.
 #[test]
 fn a_new_leader_answers_reads_that_waited_there() {
-    let (mut bed, leader) = led();
+    let (mut drivers, leader) = led();
     let next = leader % 3 + 1;
-    let read = |bed: &mut Drivers| {
+    let read = |drivers: &mut Drivers| {
         let (reply, answer) = oneshot::channel();
-        let deadline = bed.now + 5 * SECOND;
-        let inbox = &bed.node(next).shared.inbox;
+        let deadline = drivers.now + 5 * SECOND;
+        let inbox = &drivers.node(next).shared.inbox;
         inbox.put(|queues| queues.reads.push(ReadWaiter { reply, deadline }));
-        bed.run(1_000, |_| false);
+        drivers.run(1_000, |_| false);
         answer
     };
-    bed.hub.isolate(leader, true);
-    let mut answers: Vec<_> = (0..4).map(|_| read(&mut bed)).collect();
+    drivers.hub.isolate(leader, true);
+    let mut answers: Vec<_> = (0..4).map(|_| read(&mut drivers)).collect();
     let (term, last) = {
-        let published = bed.node(next).shared.published();
+        let published = drivers.node(next).shared.published();
         (published.term, published.last)
     };
-    let target = bed.node(next).shared.me.incarnation;
+    let target = drivers.node(next).shared.me.incarnation;
     let urge = TimeoutNow { term, target, last };
     let event = arrival(
-        bed.node(leader).shared.me,
+        drivers.node(leader).shared.me,
         Message::TimeoutNow(urge),
         EntryBatch::default(),
     );
-    let inbox = &bed.node(next).shared.inbox;
+    let inbox = &drivers.node(next).shared.inbox;
     inbox.put(|queues| queues.network.push(event));
-    assert!(bed.run(SECOND / 20, |bed| bed.leader() == Some(next)));
-    answers.push(read(&mut bed));
-    bed.run(SECOND, |_| false);
+    assert!(drivers.run(SECOND / 20, |drivers| drivers.leader() == Some(next)));
+    answers.push(read(&mut drivers));
+    drivers.run(SECOND, |_| false);
     for mut answer in answers {
         let answer = answer.try_recv();
         assert!(matches!(answer, Ok(Ok(_))), "{answer:?}");
@@ -167,24 +170,24 @@ fn a_new_leader_answers_reads_that_waited_there() {
 #[test]
 fn after_a_crash_before_or_inside_apply_each_command_is_there_once() {
     for applied in 0..=4 {
-        let (mut bed, leader) = with_leader(Drivers::new(1, SyncPolicy::Sync));
+        let (mut drivers, leader) = with_leader(Drivers::new(1, SyncPolicy::Sync));
         for nth in 0..applied {
-            let mut answer = bed.propose(leader, &format!("{nth}"));
-            let done = outcome(&mut bed, SECOND, &mut answer);
+            let mut answer = drivers.propose(leader, &format!("{nth}"));
+            let done = outcome(&mut drivers, SECOND, &mut answer);
             assert_eq!(done, Some(Ok(nth + 1)));
         }
         // The rest is committed, and handed to a state machine that gets to none of it.
-        bed.node_mut(leader).next_work = u64::MAX;
-        let rest = (applied..5).map(|nth| bed.propose(leader, &format!("{nth}")));
+        drivers.node_mut(leader).next_work = u64::MAX;
+        let rest = (applied..5).map(|nth| drivers.propose(leader, &format!("{nth}")));
         let mut rest: Vec<Answer> = rest.collect();
-        bed.run(SECOND, |_| false);
+        drivers.run(SECOND, |_| false);
         assert!(rest.iter_mut().all(|one| one.try_recv().is_err()));
-        assert!(bed.node(leader).shared.commit_index() >= 7);
-        bed.crash(leader, Crash::PowerCut);
-        bed.start(leader);
+        assert!(drivers.node(leader).shared.commit_index() >= 7);
+        drivers.crash(leader, Crash::PowerCut);
+        drivers.start(leader);
         let all = ["0", "1", "2", "3", "4"];
-        let replayed = bed.run(5 * SECOND, |bed| bed.applied(leader) == all);
-        assert!(replayed, "{:?}", bed.applied(leader));
+        let replayed = drivers.run(5 * SECOND, |drivers| drivers.applied(leader) == all);
+        assert!(replayed, "{:?}", drivers.applied(leader));
     }
 }
 
@@ -601,25 +604,28 @@ fn a_read_while_the_state_is_frozen_is_answered_afterwards() {
 #[test]
 fn a_node_with_a_failed_state_machine_refuses_proposals() {
     for poison in ["panic", "half", "blind"] {
-        let (mut bed, leader) = led();
+        let (mut drivers, leader) = led();
         let mut answers: Vec<Answer> = ["a", poison, "c"]
-            .map(|command| bed.propose(leader, command))
+            .map(|command| drivers.propose(leader, command))
             .into();
         let each = answers.iter_mut();
         let outcomes: Vec<_> = each
-            .map(|answer| outcome(&mut bed, SECOND, answer))
+            .map(|answer| outcome(&mut drivers, SECOND, answer))
             .collect();
         assert!(outcomes.iter().all(Option::is_some), "{outcomes:?}");
         // What panics only when it is looked at.
-        bed.applied(leader);
-        let why = failure(&mut bed, leader).expect("it has failed");
+        drivers.applied(leader);
+        let why = failure(&mut drivers, leader).expect("it has failed");
         assert!(why.contains("the state machine"), "{why}");
         if poison == "blind" {
             // No entry that could be skipped.
-            assert_ne!(bed.node(leader).shared.published().role, RaftRole::Leader);
+            assert_ne!(
+                drivers.node(leader).shared.published().role,
+                RaftRole::Leader
+            );
         }
-        let mut later = bed.propose(leader, "later");
-        let later = outcome(&mut bed, SECOND, &mut later);
+        let mut later = drivers.propose(leader, "later");
+        let later = outcome(&mut drivers, SECOND, &mut later);
         assert!(
             matches!(later, Some(Err(ProposeError::Failed(_)))),
             "{later:?}"
@@ -630,18 +636,18 @@ fn a_node_with_a_failed_state_machine_refuses_proposals() {
 /// Deadlines also hold after the replica has failed.
 #[test]
 fn a_failed_node_with_a_slow_state_machine_answers_by_the_deadline() {
-    let (mut bed, leader) = with_leader(Drivers::new(1, SyncPolicy::Sync));
-    bed.node_mut(leader).apply_pace = 60 * SECOND;
+    let (mut drivers, leader) = with_leader(Drivers::new(1, SyncPolicy::Sync));
+    drivers.node_mut(leader).apply_pace = 60 * SECOND;
     let mut answers: Vec<Answer> = Vec::new();
     for command in ["a", "b"] {
-        answers.push(bed.propose(leader, command));
-        bed.run(SECOND / 10, |_| false);
+        answers.push(drivers.propose(leader, command));
+        drivers.run(SECOND / 10, |_| false);
     }
-    bed.disks[leader as usize - 1].fail_sync(0, SyncFault::Keep);
-    answers.push(bed.propose(leader, "c"));
-    let why = failure(&mut bed, leader);
+    drivers.disks[leader as usize - 1].fail_sync(0, SyncFault::Keep);
+    answers.push(drivers.propose(leader, "c"));
+    let why = failure(&mut drivers, leader);
     assert!(why.is_some(), "its log is broken");
-    bed.run(6 * SECOND, |_| false);
+    drivers.run(6 * SECOND, |_| false);
     let outcomes: Vec<_> = answers.iter_mut().map(|one| one.try_recv().ok()).collect();
     let given_up = |outcome: &Option<Outcome>| {
         matches!(outcome, Some(Ok(_) | Err(ProposeError::Unknown { .. })))
@@ -653,17 +659,17 @@ fn a_failed_node_with_a_slow_state_machine_answers_by_the_deadline() {
 /// Deadlines do not depend on the election timer, which every heartbeat of the new leader postpones.
 #[test]
 fn a_deposed_leader_with_a_slow_state_machine_answers_by_the_deadline() {
-    let (mut bed, leader) = led();
-    bed.node_mut(leader).apply_pace = 60 * SECOND;
+    let (mut drivers, leader) = led();
+    drivers.node_mut(leader).apply_pace = 60 * SECOND;
     let mut answers: Vec<Answer> = Vec::new();
     for command in ["a", "b"] {
-        answers.push(bed.propose(leader, command));
-        bed.run(SECOND / 10, |_| false);
+        answers.push(drivers.propose(leader, command));
+        drivers.run(SECOND / 10, |_| false);
     }
     let to = 1 + leader % 3;
-    bed.transfer(leader, Some(to));
-    assert!(bed.run(SECOND, |bed| bed.leader() == Some(to)));
-    bed.run(5 * SECOND, |_| false);
+    drivers.transfer(leader, Some(to));
+    assert!(drivers.run(SECOND, |drivers| drivers.leader() == Some(to)));
+    drivers.run(5 * SECOND, |_| false);
     let waits = answers.pop().expect("two").try_recv();
     assert!(
         matches!(waits, Ok(Err(ProposeError::Unknown { .. }))),

@@ -26,13 +26,13 @@ fn every_kind_of_failure_sets_the_metric() {
     for poison in ["panic", "blind"] {
         let figures = Figures::default();
         metrics::with_local_recorder(&figures, || {
-            let (mut bed, leader) = led();
+            let (mut drivers, leader) = led();
             assert_eq!(figures.gauge("failed", leader), 0.0);
-            drop(bed.propose(leader, poison));
-            bed.run(SECOND, |_| false);
-            bed.applied(leader);
-            bed.run(SECOND, |_| false);
-            assert!(bed.node(leader).shared.published().failure.is_some());
+            drop(drivers.propose(leader, poison));
+            drivers.run(SECOND, |_| false);
+            drivers.applied(leader);
+            drivers.run(SECOND, |_| false);
+            assert!(drivers.node(leader).shared.published().failure.is_some());
             assert_eq!(figures.gauge("failed", leader), 1.0, "{poison}");
         });
     }
@@ -60,26 +60,26 @@ fn a_panic_of_the_driver_sets_the_metric() {
 fn the_metrics_of_a_removed_member_end_on_all_others() {
     let figures = Figures::default();
     metrics::with_local_recorder(&figures, || {
-        let (mut bed, leader) = led();
-        bed.run(SECOND, |_| false);
+        let (mut drivers, leader) = led();
+        drivers.run(SECOND, |_| false);
         let (gone, stays) = (leader % 3 + 1, (leader + 1) % 3 + 1);
         let shown = |node, peer| figures.gauge("peer_match_index", format!("{node}/{peer}"));
         assert!(shown(leader, gone) > 0.0 && shown(stays, gone) == 0.0);
-        let removed = change(&mut bed, leader, Change::Remove(gone));
+        let removed = change(&mut drivers, leader, Change::Remove(gone));
         assert!(matches!(removed, Some(Ok(_))), "{removed:?}");
-        bed.run(SECOND, |_| false);
+        drivers.run(SECOND, |_| false);
         assert!(shown(leader, gone).is_nan() && shown(stays, gone).is_nan());
         assert!(shown(leader, stays) > 0.0 && shown(stays, leader) == 0.0);
     });
 }
 
 /// Transfers leadership. Returns how far the new leader's clock is from log time, if it reports that.
-fn next_leader(bed: &mut Drivers, leader: NodeId) -> (NodeId, Option<i64>) {
+fn next_leader(drivers: &mut Drivers, leader: NodeId) -> (NodeId, Option<i64>) {
     let next = leader % 3 + 1;
-    let mut events = bed.node(next).shared.events.listen();
-    bed.transfer(leader, Some(next));
-    assert!(bed.run(SECOND, |bed| bed.leader() == Some(next)));
-    bed.run(SECOND, |_| false);
+    let mut events = drivers.node(next).shared.events.listen();
+    drivers.transfer(leader, Some(next));
+    assert!(drivers.run(SECOND, |drivers| drivers.leader() == Some(next)));
+    drivers.run(SECOND, |_| false);
     let jump = drain(&mut events)
         .into_iter()
         .find_map(|event| match event {
@@ -93,20 +93,20 @@ fn next_leader(bed: &mut Drivers, leader: NodeId) -> (NodeId, Option<i64>) {
 fn a_new_leader_reports_a_clock_far_from_log_time() {
     let figures = Figures::default();
     metrics::with_local_recorder(&figures, || {
-        let (mut bed, leader) = led();
+        let (mut drivers, leader) = led();
         let jumps = |node| figures.of("log_time_jumps_total", node);
-        bed.wall += HOUR / 2;
-        let (leader, jump) = next_leader(&mut bed, leader);
+        drivers.wall += HOUR / 2;
+        let (leader, jump) = next_leader(&mut drivers, leader);
         assert_eq!((jump, jumps(leader)), (None, 0));
 
-        bed.wall += 2 * HOUR;
-        let (leader, jump) = next_leader(&mut bed, leader);
+        drivers.wall += 2 * HOUR;
+        let (leader, jump) = next_leader(&mut drivers, leader);
         assert_eq!((jump, jumps(leader)), (Some(7200), 1));
         assert_eq!(figures.gauge("log_time_skew_seconds", leader), 0.0);
 
         // Log time goes on from where it was: ahead of all clocks that are right.
-        bed.wall -= 2 * HOUR;
-        let (leader, jump) = next_leader(&mut bed, leader);
+        drivers.wall -= 2 * HOUR;
+        let (leader, jump) = next_leader(&mut drivers, leader);
         assert_eq!((jump, jumps(leader)), (Some(-7200), 1));
         for node in 1..=3 {
             let skew = figures.gauge("log_time_skew_seconds", node);
@@ -138,18 +138,18 @@ fn leases_that_ran_out_are_counted_by_kind() {
 #[test]
 fn gauges_of_waiting_proposals_rise_and_fall_each_time() {
     let figures = Figures::default();
-    let (mut bed, leader) = metrics::with_local_recorder(&figures, led);
+    let (mut drivers, leader) = metrics::with_local_recorder(&figures, led);
     let gauges = || ["proposals_queued", "uncommitted_bytes"].map(|it| figures.gauge(it, leader));
     for count in [3, 2] {
-        let written = |bed: &Drivers| bed.node(leader).driver.log().counters().entry_bytes;
-        let before = written(&bed);
-        (1..=3).for_each(|node| bed.node_mut(node).disk_stalls = true);
-        (0..count).for_each(|_| drop(bed.propose(leader, "a")));
-        assert!(bed.run(SECOND / 5, |_| gauges() != [0.0; 2]));
-        let bytes = written(&bed) - before;
+        let written = |drivers: &Drivers| drivers.node(leader).driver.log().counters().entry_bytes;
+        let before = written(&drivers);
+        (1..=3).for_each(|node| drivers.node_mut(node).disk_stalls = true);
+        (0..count).for_each(|_| drop(drivers.propose(leader, "a")));
+        assert!(drivers.run(SECOND / 5, |_| gauges() != [0.0; 2]));
+        let bytes = written(&drivers) - before;
         assert_eq!(gauges(), [f64::from(count), bytes as f64]);
-        (1..=3).for_each(|node| bed.node_mut(node).disk_stalls = false);
-        bed.run(SECOND, |_| false);
+        (1..=3).for_each(|node| drivers.node_mut(node).disk_stalls = false);
+        drivers.run(SECOND, |_| false);
         assert_eq!(gauges(), [0.0; 2]);
     }
 }
@@ -157,7 +157,7 @@ fn gauges_of_waiting_proposals_rise_and_fall_each_time() {
 #[test]
 fn elections_and_refusals_are_counted_where_they_happen() {
     let figures = Figures::default();
-    let (mut bed, leader) = metrics::with_local_recorder(&figures, led);
+    let (mut drivers, leader) = metrics::with_local_recorder(&figures, led);
     let (next, voter) = (leader % 3 + 1, (leader + 1) % 3 + 1);
     let names = [
         "elections_started_total",
@@ -167,9 +167,9 @@ fn elections_and_refusals_are_counted_where_they_happen() {
     ];
     let counted = |node| names.map(|name| figures.of(name, node));
     let before = [leader, next, voter].map(counted);
-    next_leader(&mut bed, leader);
-    bed.transfer(voter, None);
-    let refused = change(&mut bed, voter, Change::Remove(next));
+    next_leader(&mut drivers, leader);
+    drivers.transfer(voter, None);
+    let refused = change(&mut drivers, voter, Change::Remove(next));
     assert_eq!(refused, Some(Err(ChangeError::NotLeader)));
     let after = [leader, next, voter].map(counted);
     let rise = [0, 1, 2].map(|node| [0, 1, 2, 3].map(|nth| after[node][nth] - before[node][nth]));
@@ -179,12 +179,12 @@ fn elections_and_refusals_are_counted_where_they_happen() {
 #[test]
 fn states_without_a_majority_are_reported_by_the_leader_and_stop_no_node() {
     let figures = Figures::default();
-    let (mut bed, leader) = metrics::with_local_recorder(&figures, led);
-    let index = bed.node(leader).shared.commit_index();
-    (1..=3).for_each(|node| bed.node(node).shared.digests.note(index, node.into()));
-    bed.run(2 * SECOND, |_| false);
+    let (mut drivers, leader) = metrics::with_local_recorder(&figures, led);
+    let index = drivers.node(leader).shared.commit_index();
+    (1..=3).for_each(|node| drivers.node(node).shared.digests.note(index, node.into()));
+    drivers.run(2 * SECOND, |_| false);
     for node in 1..=3 {
-        let (shown, leads) = (bed.node(node).shared.published(), node == leader);
+        let (shown, leads) = (drivers.node(node).shared.published(), node == leader);
         let mismatches = figures.of("digest_mismatches_total", node);
         assert_eq!(mismatches, u64::from(leads));
         assert_eq!((shown.advice.is_some(), &shown.failure), (leads, &None));

@@ -16,15 +16,15 @@ use crate::types::{EntryKind, Micros, NodeId};
 use crate::wal::LogOptions;
 
 /// Runs until just after a regular heartbeat, and forgets what the leader has sent.
-fn after_a_heartbeat(bed: &mut Drivers, leader: NodeId) {
-    bed.node(leader).sent.lock().expect("sent").clear();
-    assert!(bed.run(1_000_000, |bed| heartbeats(bed, leader) > 0));
-    bed.run(1, |_| false);
-    bed.node(leader).sent.lock().expect("sent").clear();
+fn after_a_heartbeat(drivers: &mut Drivers, leader: NodeId) {
+    drivers.node(leader).sent.lock().expect("sent").clear();
+    assert!(drivers.run(1_000_000, |drivers| heartbeats(drivers, leader) > 0));
+    drivers.run(1, |_| false);
+    drivers.node(leader).sent.lock().expect("sent").clear();
 }
 
-fn heartbeats(bed: &Drivers, leader: NodeId) -> usize {
-    let sent = bed.node(leader).sent.lock().expect("sent");
+fn heartbeats(drivers: &Drivers, leader: NodeId) -> usize {
+    let sent = drivers.node(leader).sent.lock().expect("sent");
     let is_heartbeat = |(_, message): &&(NodeId, Message)| matches!(message, Message::Heartbeat(_));
     sent.iter().filter(is_heartbeat).count()
 }
@@ -33,105 +33,111 @@ const MILLISECOND: Micros = 1_000;
 
 #[test]
 fn followers_apply_a_commit_within_a_millisecond_by_one_heartbeat_each() {
-    let (mut bed, leader) = led();
-    after_a_heartbeat(&mut bed, leader);
-    let mut answer = bed.propose(leader, "one");
-    assert_eq!(bed.settle(&mut answer), Ok(1));
-    let everywhere = |bed: &Drivers| (1..=3).all(|node| bed.applied(node) == ["one"]);
-    assert!(bed.run(MILLISECOND, everywhere));
-    bed.run(20 * MILLISECOND, |_| false);
-    assert_eq!(heartbeats(&bed, leader), 2);
+    let (mut drivers, leader) = led();
+    after_a_heartbeat(&mut drivers, leader);
+    let mut answer = drivers.propose(leader, "one");
+    assert_eq!(drivers.settle(&mut answer), Ok(1));
+    let everywhere = |drivers: &Drivers| (1..=3).all(|node| drivers.applied(node) == ["one"]);
+    assert!(drivers.run(MILLISECOND, everywhere));
+    drivers.run(20 * MILLISECOND, |_| false);
+    assert_eq!(heartbeats(&drivers, leader), 2);
 }
 
 #[test]
 fn a_follower_that_acknowledges_after_the_commit_hears_of_it_too() {
-    let (mut bed, leader) = led();
-    after_a_heartbeat(&mut bed, leader);
+    let (mut drivers, leader) = led();
+    after_a_heartbeat(&mut drivers, leader);
     let slow = leader % 3 + 1;
-    bed.node_mut(slow).disk_stalls = true;
-    let mut answer = bed.propose(leader, "one");
-    assert_eq!(bed.settle(&mut answer), Ok(1));
-    bed.run(5 * MILLISECOND, |_| false);
-    bed.node_mut(slow).disk_stalls = false;
-    assert!(bed.run(MILLISECOND, |bed| bed.applied(slow) == ["one"]));
+    drivers.node_mut(slow).disk_stalls = true;
+    let mut answer = drivers.propose(leader, "one");
+    assert_eq!(drivers.settle(&mut answer), Ok(1));
+    drivers.run(5 * MILLISECOND, |_| false);
+    drivers.node_mut(slow).disk_stalls = false;
+    assert!(drivers.run(MILLISECOND, |drivers| drivers.applied(slow) == ["one"]));
 }
 
 #[test]
 fn appends_carry_the_commit_index_while_commands_follow_each_other() {
-    let (mut bed, leader) = led();
-    after_a_heartbeat(&mut bed, leader);
+    let (mut drivers, leader) = led();
+    after_a_heartbeat(&mut drivers, leader);
     for count in 1..=50 {
-        let mut answer = bed.propose(leader, "next");
-        assert_eq!(bed.settle(&mut answer), Ok(count));
-        bed.run(MILLISECOND / 5, |_| false);
-        assert_eq!(bed.applied(leader % 3 + 1).len(), count - 1);
+        let mut answer = drivers.propose(leader, "next");
+        assert_eq!(drivers.settle(&mut answer), Ok(count));
+        drivers.run(MILLISECOND / 5, |_| false);
+        assert_eq!(drivers.applied(leader % 3 + 1).len(), count - 1);
     }
-    assert_eq!(heartbeats(&bed, leader), 0);
+    assert_eq!(heartbeats(&drivers, leader), 0);
 }
 
 #[test]
 fn a_follower_has_applied_what_it_answers_and_waits_for_no_timer() {
-    let (mut bed, leader) = led();
-    after_a_heartbeat(&mut bed, leader);
-    let (follower, begun) = (leader % 3 + 1, bed.now);
+    let (mut drivers, leader) = led();
+    after_a_heartbeat(&mut drivers, leader);
+    let (follower, begun) = (leader % 3 + 1, drivers.now);
     for count in 1..=50 {
-        let mut answer = bed.ask(follower, "next");
-        assert_eq!(bed.settle(&mut answer), Ok(count));
-        assert_eq!(bed.applied(follower).len(), count);
+        let mut answer = drivers.ask(follower, "next");
+        assert_eq!(drivers.settle(&mut answer), Ok(count));
+        assert_eq!(drivers.applied(follower).len(), count);
     }
-    assert_eq!((bed.now - begun, heartbeats(&bed, leader)), (0, 0));
+    assert_eq!((drivers.now - begun, heartbeats(&drivers, leader)), (0, 0));
 }
 
 #[test]
 fn a_follower_that_lags_says_applied_at_the_deadline_unless_the_call_need_not_wait() {
-    let (mut bed, leader) = led();
+    let (mut drivers, leader) = led();
     let follower = leader % 3 + 1;
-    bed.node_mut(follower).next_work = Micros::MAX;
-    let ask = |bed: &mut Drivers, awaits_local_apply| {
+    drivers.node_mut(follower).next_work = Micros::MAX;
+    let ask = |drivers: &mut Drivers, awaits_local_apply| {
         let (reply, mut answer) = oneshot::channel();
         let payload = encode::<Journal>(None, &"one".to_owned()).expect("a command");
-        let mut proposal = bed.proposal(EntryKind::Command, payload, reply);
+        let mut proposal = drivers.proposal(EntryKind::Command, payload, reply);
         (proposal.forward, proposal.awaits_local_apply) = (true, awaits_local_apply);
-        let begun = bed.now;
-        bed.submit(follower, proposal);
-        let answer = bed.settle(&mut answer);
-        (answer.map_err(|error| error.certainty()), bed.now - begun)
+        let begun = drivers.now;
+        drivers.submit(follower, proposal);
+        let answer = drivers.settle(&mut answer);
+        (
+            answer.map_err(|error| error.certainty()),
+            drivers.now - begun,
+        )
     };
-    assert_eq!(ask(&mut bed, false), (Ok(1), 0));
-    assert_eq!(ask(&mut bed, true), (Err(Certainty::Applied), 5_000_000));
+    assert_eq!(ask(&mut drivers, false), (Ok(1), 0));
+    assert_eq!(
+        ask(&mut drivers, true),
+        (Err(Certainty::Applied), 5_000_000)
+    );
 }
 
 #[test]
 fn thousands_of_forwarded_commands_share_an_append_and_one_turn_answers_them() {
-    let (mut bed, leader) = led();
-    after_a_heartbeat(&mut bed, leader);
+    let (mut drivers, leader) = led();
+    after_a_heartbeat(&mut drivers, leader);
     let follower = leader % 3 + 1;
-    bed.node_mut(leader).next_work = Micros::MAX;
-    let mut answers: Vec<_> = (0..3000).map(|_| bed.ask(follower, "many")).collect();
-    bed.run(5 * MILLISECOND, |_| false);
-    let sent = bed.node(leader).sent.lock().expect("sent").clone();
+    drivers.node_mut(leader).next_work = Micros::MAX;
+    let mut answers: Vec<_> = (0..3000).map(|_| drivers.ask(follower, "many")).collect();
+    drivers.run(5 * MILLISECOND, |_| false);
+    let sent = drivers.node(leader).sent.lock().expect("sent").clone();
     let counts = sent.iter().filter_map(|(to, message)| match message {
         Message::Append(append) if *to == follower => Some(append.count),
         _ => None,
     });
     assert_eq!(counts.collect::<Vec<_>>(), [3000]);
-    while bed.node_mut(leader).work() {}
-    let inbox = &bed.node(leader).shared.inbox;
+    while drivers.node_mut(leader).work() {}
+    let inbox = &drivers.node(leader).shared.inbox;
     assert_eq!(inbox.put(|queues| queues.peer_answers.len()), 3000);
     for (count, answer) in (1..).zip(&mut answers) {
-        assert_eq!(bed.settle(answer), Ok(count));
+        assert_eq!(drivers.settle(answer), Ok(count));
     }
 }
 
 #[test]
 fn a_leader_takes_no_forwarded_change_from_a_node_that_is_no_voter() {
-    let (mut bed, leader) = led();
-    let before = bed.node(leader).shared.published().configured;
+    let (mut drivers, leader) = led();
+    let before = drivers.node(leader).shared.published().configured;
     let query = forwarded_change::encode(None, &[Change::Remove(leader % 3 + 1)]);
-    let mut answer = bed.hand_in(leader, EntryKind::System, query);
-    let result = forwarded_change::result(bed.settle(&mut answer));
+    let mut answer = drivers.hand_in(leader, EntryKind::System, query);
+    let result = forwarded_change::result(drivers.settle(&mut answer));
     assert_eq!(result, Err(ChangeError::NotLeader));
-    assert_eq!(bed.node(leader).shared.published().configured, before);
+    assert_eq!(drivers.node(leader).shared.published().configured, before);
 }
 
 /// Responds with as many bytes as the command says. Its codec reads no bytes as a valid response.
@@ -186,18 +192,18 @@ fn a_forwarded_response_arrives_whatever_its_size() {
         segment_bytes: 8 << 20,
         ..LogOptions::default()
     };
-    let mut bed = Drivers::of(|| Filler, 3, options, |_| ());
-    bed.run(3_000_000, |_| false);
-    let follower = bed.leader().expect("a leader") % 3 + 1;
+    let mut drivers = Drivers::of(|| Filler, 3, options, |_| ());
+    drivers.run(3_000_000, |_| false);
+    let follower = drivers.leader().expect("a leader") % 3 + 1;
     for awaits_local_apply in [true, false] {
         for len in [0, 1, MAX_FRAME_BODY, MAX_FRAME_BODY + 1] {
             let (reply, mut answer) = oneshot::channel();
             let payload = encode::<Filler>(None, &len).expect("a command");
-            let deadline = bed.now + 1_000_000;
+            let deadline = drivers.now + 1_000_000;
             let mut proposal = PendingProposal::new(EntryKind::Command, payload, reply, deadline);
             (proposal.forward, proposal.awaits_local_apply) = (true, awaits_local_apply);
-            bed.submit(follower, proposal);
-            bed.run(MILLISECOND, |_| false);
+            drivers.submit(follower, proposal);
+            drivers.run(MILLISECOND, |_| false);
             let response = answer.try_recv().expect("it is answered");
             assert_eq!(response.map(|bytes| bytes.len()), Ok(len));
         }

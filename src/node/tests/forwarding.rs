@@ -72,43 +72,43 @@ impl Drivers {
 }
 
 fn started() -> (Drivers, NodeId, NodeId) {
-    let mut bed = Drivers::new(3, SyncPolicy::default());
-    let leader = bed.leader_soon();
-    let follower = bed.follower_of(leader);
+    let mut drivers = Drivers::new(3, SyncPolicy::default());
+    let leader = drivers.leader_soon();
+    let follower = drivers.follower_of(leader);
     // It learns the leader.
-    bed.run(SECOND, |bed| {
-        bed.node(follower).shared.published().leader == Some(leader)
+    drivers.run(SECOND, |drivers| {
+        drivers.node(follower).shared.published().leader == Some(leader)
     });
-    (bed, leader, follower)
+    (drivers, leader, follower)
 }
 
 #[test]
 fn a_follower_forwards_a_proposal_and_returns_the_response() {
-    let (mut bed, leader, follower) = started();
-    let mut answer = bed.ask(follower, "one");
-    assert_eq!(bed.settle(&mut answer), Ok(1));
-    let mut answer = bed.ask(leader, "two");
+    let (mut drivers, leader, follower) = started();
+    let mut answer = drivers.ask(follower, "one");
+    assert_eq!(drivers.settle(&mut answer), Ok(1));
+    let mut answer = drivers.ask(leader, "two");
     assert_eq!(
-        bed.settle(&mut answer),
+        drivers.settle(&mut answer),
         Ok(2),
         "the leader forwards nothing"
     );
-    let mut answer = bed.propose(follower, "three");
-    let refused = bed
+    let mut answer = drivers.propose(follower, "three");
+    let refused = drivers
         .settle(&mut answer)
         .expect_err("it is not to be forwarded");
     assert!(
         matches!(&refused, ProposeError::NotLeader(hint) if hint.node == Some(leader)),
         "{refused}"
     );
-    assert_eq!(bed.applied(leader), ["one", "two"]);
+    assert_eq!(drivers.applied(leader), ["one", "two"]);
 }
 
 #[test]
 fn sessions_work_through_a_follower() {
-    let (mut bed, leader, follower) = started();
-    let mut opened = bed.ask_for_session(follower);
-    let session = bed.settle(&mut opened).expect("opened");
+    let (mut drivers, leader, follower) = started();
+    let mut opened = drivers.ask_for_session(follower);
+    let session = drivers.settle(&mut opened).expect("opened");
     let at = |seq, floor| InSession {
         session,
         seq,
@@ -116,13 +116,17 @@ fn sessions_work_through_a_follower() {
     };
     let third = (1..=3).find(|node| ![leader, follower].contains(node));
     for node in [follower, third.expect("of three"), leader] {
-        let mut answer = bed.ask_in(node, Some(at(1, 1)), "one");
-        assert_eq!(bed.settle(&mut answer), Ok(1), "the first answer at {node}");
+        let mut answer = drivers.ask_in(node, Some(at(1, 1)), "one");
+        assert_eq!(
+            drivers.settle(&mut answer),
+            Ok(1),
+            "the first answer at {node}"
+        );
     }
-    assert_eq!(bed.applied(leader), ["one"]);
-    let refused = |bed: &mut Drivers, at| {
-        let mut answer = bed.ask_in(follower, Some(at), "no");
-        match bed.settle(&mut answer) {
+    assert_eq!(drivers.applied(leader), ["one"]);
+    let refused = |drivers: &mut Drivers, at| {
+        let mut answer = drivers.ask_in(follower, Some(at), "no");
+        match drivers.settle(&mut answer) {
             Err(ProposeError::Session(refusal)) => refusal,
             other => panic!("{other:?}"),
         }
@@ -131,63 +135,65 @@ fn sessions_work_through_a_follower() {
         floor: 1,
         window: 256,
     };
-    assert_eq!(refused(&mut bed, at(257, 1)), far);
-    let mut answer = bed.ask_in(follower, Some(at(5, 5)), "five");
-    assert_eq!(bed.settle(&mut answer), Ok(2));
+    assert_eq!(refused(&mut drivers, at(257, 1)), far);
+    let mut answer = drivers.ask_in(follower, Some(at(5, 5)), "five");
+    assert_eq!(drivers.settle(&mut answer), Ok(2));
     let stale = SessionRefusal::Stale { floor: 5 };
-    assert_eq!(refused(&mut bed, at(4, 4)), stale);
+    assert_eq!(refused(&mut drivers, at(4, 4)), stale);
     let other = InSession {
         session: session + 99,
         ..at(1, 1)
     };
-    assert_eq!(refused(&mut bed, other), SessionRefusal::Expired);
+    assert_eq!(refused(&mut drivers, other), SessionRefusal::Expired);
 }
 
 #[test]
 fn a_forwarded_proposal_is_not_forwarded_again() {
-    let (mut bed, leader, follower) = started();
+    let (mut drivers, leader, follower) = started();
     let payload = encode::<Journal>(None, &"one".to_owned()).expect("a command");
-    let mut told = bed.hand_in(follower, EntryKind::Command, payload);
-    match bed.settle(&mut told) {
+    let mut told = drivers.hand_in(follower, EntryKind::Command, payload);
+    match drivers.settle(&mut told) {
         Ok(ForwardOutcome::NotLeader { leader: hint, .. }) => assert_eq!(hint, leader),
         other => panic!("{other:?}"),
     }
-    bed.run(SECOND, |_| false);
-    assert!(bed.applied(leader).is_empty());
+    drivers.run(SECOND, |_| false);
+    assert!(drivers.applied(leader).is_empty());
 }
 
 #[test]
 fn a_change_of_leader_in_between_leaves_it_unknown_and_applies_it_at_most_once() {
-    let (mut bed, leader, follower) = started();
-    let mut before = bed.ask(follower, "before");
-    assert_eq!(bed.settle(&mut before), Ok(1));
+    let (mut drivers, leader, follower) = started();
+    let mut before = drivers.ask(follower, "before");
+    assert_eq!(drivers.settle(&mut before), Ok(1));
     // It gets as far as the leader's log, and no further.
-    bed.node_mut(leader).disk_stalls = true;
+    drivers.node_mut(leader).disk_stalls = true;
     for other in (1..=3).filter(|node| *node != leader) {
-        bed.node_mut(other).disk_stalls = true;
+        drivers.node_mut(other).disk_stalls = true;
     }
-    let mut answer = bed.ask(follower, "between");
-    bed.run(SECOND / 50, |_| false);
-    bed.hub.isolate(leader, true);
+    let mut answer = drivers.ask(follower, "between");
+    drivers.run(SECOND / 50, |_| false);
+    drivers.hub.isolate(leader, true);
     for other in (1..=3).filter(|node| *node != leader) {
-        bed.node_mut(other).disk_stalls = false;
+        drivers.node_mut(other).disk_stalls = false;
     }
-    let elsewhere = |bed: &Drivers| bed.leader().is_some_and(|other| other != leader);
-    assert!(bed.run(10 * SECOND, elsewhere));
-    bed.hub.isolate(leader, false);
-    bed.node_mut(leader).disk_stalls = false;
-    let told = bed.settle(&mut answer).expect_err("its outcome is unknown");
+    let elsewhere = |drivers: &Drivers| drivers.leader().is_some_and(|other| other != leader);
+    assert!(drivers.run(10 * SECOND, elsewhere));
+    drivers.hub.isolate(leader, false);
+    drivers.node_mut(leader).disk_stalls = false;
+    let told = drivers
+        .settle(&mut answer)
+        .expect_err("its outcome is unknown");
     assert!(matches!(told, ProposeError::Unknown { .. }), "{told}");
-    bed.run(SECOND, |_| false);
-    let now = bed.leader_soon();
-    let applied = bed.applied(now);
+    drivers.run(SECOND, |_| false);
+    let now = drivers.leader_soon();
+    let applied = drivers.applied(now);
     let times = applied.iter().filter(|it| *it == "between").count();
     assert!(times <= 1, "{applied:?}");
 }
 
 #[test]
 fn an_unreadable_entry_does_not_enter_the_log() {
-    let (mut bed, leader, _) = started();
+    let (mut drivers, leader, _) = started();
     let sealed = |command: &[u8]| Bytes::from([&[1, 0], command].concat());
     let large = sealed(&vec![b'x'; crate::config::limits::MAX_COMMAND]);
     for (kind, payload) in [
@@ -200,28 +206,28 @@ fn an_unreadable_entry_does_not_enter_the_log() {
         (EntryKind::Configuration, Bytes::from_static(b"x")),
         (EntryKind::Noop, Bytes::new()),
     ] {
-        let mut told = bed.hand_in(leader, kind, payload);
-        let told = bed.settle(&mut told);
+        let mut told = drivers.hand_in(leader, kind, payload);
+        let told = drivers.settle(&mut told);
         assert!(
             matches!(told, Ok(ForwardOutcome::Invalid { .. })),
             "{told:?}"
         );
     }
-    let mut told = bed.hand_in(leader, EntryKind::Command, sealed(b"fine"));
-    let told = bed.settle(&mut told);
+    let mut told = drivers.hand_in(leader, EntryKind::Command, sealed(b"fine"));
+    let told = drivers.settle(&mut told);
     assert!(
         matches!(told, Ok(ForwardOutcome::Applied { .. })),
         "{told:?}"
     );
-    assert_eq!(bed.applied(leader), ["fine"]);
+    assert_eq!(drivers.applied(leader), ["fine"]);
 }
 
 #[test]
 fn a_proposal_is_answered_when_the_leader_cannot_be_reached() {
-    let (mut bed, leader, follower) = started();
-    bed.hub.isolate(leader, true);
-    let mut answer = bed.ask(follower, "lost");
-    let told = bed.settle(&mut answer).expect_err("there is no way");
+    let (mut drivers, leader, follower) = started();
+    drivers.hub.isolate(leader, true);
+    let mut answer = drivers.ask(follower, "lost");
+    let told = drivers.settle(&mut answer).expect_err("there is no way");
     assert!(
         matches!(&told, ProposeError::NotLeader(hint) if hint.node == Some(leader)),
         "{told}"
@@ -230,32 +236,32 @@ fn a_proposal_is_answered_when_the_leader_cannot_be_reached() {
 
 #[test]
 fn a_forwarded_proposal_takes_the_rest_of_its_deadline_to_the_leader() {
-    let (mut bed, leader, follower) = started();
-    bed.run(SECOND, |_| false);
-    let ask = |bed: &Drivers, command: &str, timeout| {
+    let (mut drivers, leader, follower) = started();
+    drivers.run(SECOND, |_| false);
+    let ask = |drivers: &Drivers, command: &str, timeout| {
         let (reply, answer) = oneshot::channel();
         let payload = encode::<Journal>(None, &command.to_owned()).expect("a command");
-        let mut proposal = bed.proposal(EntryKind::Command, payload, reply);
-        (proposal.forward, proposal.deadline) = (true, bed.now + timeout);
-        bed.submit(follower, proposal);
+        let mut proposal = drivers.proposal(EntryKind::Command, payload, reply);
+        (proposal.forward, proposal.deadline) = (true, drivers.now + timeout);
+        drivers.submit(follower, proposal);
         answer
     };
-    let mut answer = ask(&bed, "expired", 0);
-    assert_eq!(bed.settle(&mut answer), Err(ProposeError::Deadline));
-    (1..=3).for_each(|node| bed.node_mut(node).disk_stalls = true);
+    let mut answer = ask(&drivers, "expired", 0);
+    assert_eq!(drivers.settle(&mut answer), Err(ProposeError::Deadline));
+    (1..=3).for_each(|node| drivers.node_mut(node).disk_stalls = true);
     // A part of its time passes before the follower sees it.
-    let begun = bed.now;
-    bed.node_mut(follower).next_turn = begun + 20_000;
-    let mut answer = ask(&bed, "slow", 70_000);
-    let told = bed.settle(&mut answer);
+    let begun = drivers.now;
+    drivers.node_mut(follower).next_turn = begun + 20_000;
+    let mut answer = ask(&drivers, "slow", 70_000);
+    let told = drivers.settle(&mut answer);
     assert!(
         matches!(told, Err(ProposeError::Unknown { .. })),
         "{told:?}"
     );
-    assert_eq!(bed.now - begun, 70_000);
-    (1..=3).for_each(|node| bed.node_mut(node).disk_stalls = false);
-    bed.run(SECOND, |_| false);
-    assert_eq!(bed.applied(leader), ["slow"]);
+    assert_eq!(drivers.now - begun, 70_000);
+    (1..=3).for_each(|node| drivers.node_mut(node).disk_stalls = false);
+    drivers.run(SECOND, |_| false);
+    assert_eq!(drivers.applied(leader), ["slow"]);
 }
 
 fn told_status(told: Forwarded) -> StatusResponse {
@@ -273,34 +279,34 @@ const STATUS_QUERY: Bytes = Bytes::from_static(&[0, 1]);
 
 #[test]
 fn a_query_is_answered_by_its_receiver_and_enters_no_log() {
-    let (mut bed, leader, follower) = started();
-    let mut answer = bed.propose(leader, "one");
-    assert_eq!(bed.settle(&mut answer), Ok(1));
-    bed.run(SECOND, |bed| bed.applied(follower).len() == 1);
-    let last = bed.node(leader).shared.published().last;
+    let (mut drivers, leader, follower) = started();
+    let mut answer = drivers.propose(leader, "one");
+    assert_eq!(drivers.settle(&mut answer), Ok(1));
+    drivers.run(SECOND, |drivers| drivers.applied(follower).len() == 1);
+    let last = drivers.node(leader).shared.published().last;
     for node in 1..=3 {
-        let mut told = bed.hand_in(node, EntryKind::System, STATUS_QUERY);
-        let told = told_status(bed.settle(&mut told));
+        let mut told = drivers.hand_in(node, EntryKind::System, STATUS_QUERY);
+        let told = told_status(drivers.settle(&mut told));
         assert_eq!((told.node_id, told.leader_id), (node, leader));
         let leads = told.role() == crate::proto::Role::Leader;
         assert_eq!((leads, told.peers.len()), (node == leader, 2));
     }
     // As a release that knows no question at all answers this one.
     let newer = Bytes::from_static(&[0, 2]);
-    let mut told = bed.hand_in(follower, EntryKind::System, newer);
-    let told = bed.settle(&mut told);
+    let mut told = drivers.hand_in(follower, EntryKind::System, newer);
+    let told = drivers.settle(&mut told);
     assert!(
         matches!(told, Ok(ForwardOutcome::Invalid { .. })),
         "{told:?}"
     );
-    bed.run(SECOND, |_| false);
-    assert_eq!(bed.node(leader).shared.published().last, last);
+    drivers.run(SECOND, |_| false);
+    assert_eq!(drivers.node(leader).shared.published().last, last);
 }
 
 #[test]
 fn a_query_is_sent_to_connected_members_only() {
-    let (mut bed, leader, follower) = started();
-    let ask = |bed: &Drivers| {
+    let (mut drivers, leader, follower) = started();
+    let ask = |drivers: &Drivers| {
         let (told, answer) = oneshot::channel();
         let question = Forward {
             term: 0,
@@ -311,41 +317,41 @@ fn a_query_is_sent_to_connected_members_only() {
             waits: false,
             reply: ForwardReply::new(move |answer| drop(told.send(answer))),
         };
-        let inbox = &bed.node(leader).shared.inbox;
+        let inbox = &drivers.node(leader).shared.inbox;
         inbox.put(|queues| queues.requests.push(Request::Query(follower, question)));
         answer
     };
-    let mut answer = ask(&bed);
-    assert_eq!(told_status(bed.settle(&mut answer)).node_id, follower);
-    bed.hub.isolate(follower, true);
-    bed.run(SECOND / 50, |_| false);
-    let mut answer = ask(&bed);
-    assert_eq!(bed.settle(&mut answer), Err(Unsent));
+    let mut answer = ask(&drivers);
+    assert_eq!(told_status(drivers.settle(&mut answer)).node_id, follower);
+    drivers.hub.isolate(follower, true);
+    drivers.run(SECOND / 50, |_| false);
+    let mut answer = ask(&drivers);
+    assert_eq!(drivers.settle(&mut answer), Err(Unsent));
 }
 
 #[test]
 fn a_query_waits_neither_for_the_state_machine_nor_for_a_configuration() {
-    let (mut bed, leader, follower) = started();
-    let status_of = |bed: &mut Drivers, node| {
-        let mut told = bed.hand_in(node, EntryKind::System, STATUS_QUERY);
-        told_status(bed.settle(&mut told))
+    let (mut drivers, leader, follower) = started();
+    let status_of = |drivers: &mut Drivers, node| {
+        let mut told = drivers.hand_in(node, EntryKind::System, STATUS_QUERY);
+        told_status(drivers.settle(&mut told))
     };
     // A read makes the digest known.
-    let digest = bed.node(follower).shared.applied().digest;
+    let digest = drivers.node(follower).shared.applied().digest;
     assert_eq!(
-        status_of(&mut bed, follower).digest,
+        status_of(&mut drivers, follower).digest,
         format!("{digest:032x}")
     );
-    bed.node_mut(follower).next_work = u64::MAX;
-    let before = bed.node(follower).shared.commit_index();
-    let mut answer = bed.propose(leader, "one");
-    assert_eq!(bed.settle(&mut answer), Ok(1));
-    let hears = |bed: &Drivers| bed.node(follower).shared.commit_index() > before;
-    assert!(bed.run(SECOND, hears));
-    let told = status_of(&mut bed, follower);
+    drivers.node_mut(follower).next_work = u64::MAX;
+    let before = drivers.node(follower).shared.commit_index();
+    let mut answer = drivers.propose(leader, "one");
+    assert_eq!(drivers.settle(&mut answer), Ok(1));
+    let hears = |drivers: &Drivers| drivers.node(follower).shared.commit_index() > before;
+    assert!(drivers.run(SECOND, hears));
+    let told = status_of(&mut drivers, follower);
     assert!(told.applied_index < told.commit_index, "{told:?}");
-    let new = bed.start_another();
-    let told = status_of(&mut bed, new);
+    let new = drivers.start_another();
+    let told = status_of(&mut drivers, new);
     assert_eq!((told.node_id, told.feature_level), (new, 0));
     let awaited: Vec<_> = told.peers.iter().map(|peer| peer.node_id).collect();
     assert_eq!(awaited, [1, 2, 3]);
@@ -372,28 +378,28 @@ impl Lined {
         }
     }
 
-    fn ask(&self, bed: &Drivers, to: NodeId, ticket: u64, payload: Bytes, ordered: bool) {
-        let proposal = self.proposal(bed, ticket, payload, ordered);
-        bed.submit(to, proposal);
+    fn ask(&self, drivers: &Drivers, to: NodeId, ticket: u64, payload: Bytes, ordered: bool) {
+        let proposal = self.proposal(drivers, ticket, payload, ordered);
+        drivers.submit(to, proposal);
     }
 
     fn proposal(
         &self,
-        bed: &Drivers,
+        drivers: &Drivers,
         ticket: u64,
         payload: Bytes,
         ordered: bool,
     ) -> PendingProposal<usize> {
         let reply = PipelineReply::new(ticket, self.sender.clone(), None, None);
-        let mut proposal = bed.proposal(EntryKind::Command, payload, Reply::Pipeline(reply));
+        let mut proposal = drivers.proposal(EntryKind::Command, payload, Reply::Pipeline(reply));
         proposal.forward = true;
         proposal.position = ordered.then(|| StreamPosition::next_of(&self.stream));
         proposal
     }
 
-    fn command(&self, bed: &Drivers, to: NodeId, ticket: u64) {
+    fn command(&self, drivers: &Drivers, to: NodeId, ticket: u64) {
         let payload = encode::<Journal>(None, &format!("c{ticket}")).expect("a command");
-        self.ask(bed, to, ticket, payload, true);
+        self.ask(drivers, to, ticket, payload, true);
     }
 
     fn known(&mut self) -> &Outcomes {
@@ -413,20 +419,20 @@ impl Lined {
 
 #[test]
 fn forwarded_proposals_keep_their_order_and_stop_at_a_refusal() {
-    let (mut bed, leader, follower) = started();
+    let (mut drivers, leader, follower) = started();
     let mut lined = Lined::new();
     for ticket in 0..50 {
-        lined.command(&bed, follower, ticket);
+        lined.command(&drivers, follower, ticket);
     }
     // What the leader cannot read, in the midst of what it can: all are on their way at once.
     let broken = Bytes::from_static(&[1, 0, 0xff, 0xfe]);
-    lined.ask(&bed, follower, 50, broken, true);
+    lined.ask(&drivers, follower, 50, broken, true);
     for ticket in 51..60 {
-        lined.command(&bed, follower, ticket);
+        lined.command(&drivers, follower, ticket);
     }
     let apart = encode::<Journal>(None, &"apart".to_owned()).expect("a command");
-    lined.ask(&bed, follower, 60, apart, false);
-    bed.run(SECOND, |_| false);
+    lined.ask(&drivers, follower, 60, apart, false);
+    drivers.run(SECOND, |_| false);
     assert_eq!(lined.known().len(), 61);
     let all: Vec<_> = (0..50).chain([60]).collect();
     assert_eq!(lined.appended(), all, "{:?}", lined.outcomes);
@@ -440,21 +446,21 @@ fn forwarded_proposals_keep_their_order_and_stop_at_a_refusal() {
     }
     let mut expected: Vec<_> = (0..50).map(|ticket| format!("c{ticket}")).collect();
     expected.push("apart".to_owned());
-    assert_eq!(bed.applied(leader), expected);
+    assert_eq!(drivers.applied(leader), expected);
 }
 
 #[test]
 fn nothing_is_appended_after_a_lost_proposal() {
-    let (mut bed, leader, follower) = started();
+    let (mut drivers, leader, follower) = started();
     let mut lined = Lined::new();
-    lined.command(&bed, follower, 0);
-    bed.run(SECOND, |_| false);
-    bed.hub.isolate(leader, true);
-    lined.command(&bed, follower, 1);
-    bed.run(SECOND / 50, |_| false);
-    bed.hub.isolate(leader, false);
-    lined.command(&bed, follower, 2);
-    bed.run(5 * SECOND, |_| false);
+    lined.command(&drivers, follower, 0);
+    drivers.run(SECOND, |_| false);
+    drivers.hub.isolate(leader, true);
+    lined.command(&drivers, follower, 1);
+    drivers.run(SECOND / 50, |_| false);
+    drivers.hub.isolate(leader, false);
+    lined.command(&drivers, follower, 2);
+    drivers.run(5 * SECOND, |_| false);
     lined.known();
     assert_eq!(lined.appended(), [0], "{:?}", lined.outcomes);
     assert_eq!(lined.outcomes[&2], Err(ProposeError::Overtaking));
@@ -462,27 +468,27 @@ fn nothing_is_appended_after_a_lost_proposal() {
 
 #[test]
 fn a_stream_continues_at_the_next_leader_once_all_is_answered() {
-    let (mut bed, leader, follower) = started();
+    let (mut drivers, leader, follower) = started();
     let mut lined = Lined::new();
     for ticket in 0..3 {
-        lined.command(&bed, follower, ticket);
+        lined.command(&drivers, follower, ticket);
     }
-    bed.run(SECOND, |_| false);
+    drivers.run(SECOND, |_| false);
     let third = (1..=3).find(|node| ![leader, follower].contains(node));
-    bed.transfer(leader, third);
-    let heard = |bed: &Drivers| bed.node(follower).shared.published().leader == third;
-    assert!(bed.run(10 * SECOND, heard));
+    drivers.transfer(leader, third);
+    let heard = |drivers: &Drivers| drivers.node(follower).shared.published().leader == third;
+    assert!(drivers.run(10 * SECOND, heard));
     for ticket in 3..6 {
-        lined.command(&bed, follower, ticket);
+        lined.command(&drivers, follower, ticket);
     }
-    bed.run(SECOND, |_| false);
-    bed.transfer(third.expect("of three"), Some(follower));
-    assert!(bed.run(10 * SECOND, |bed| bed.leader() == Some(follower)));
-    bed.run(SECOND, |_| false);
+    drivers.run(SECOND, |_| false);
+    drivers.transfer(third.expect("of three"), Some(follower));
+    assert!(drivers.run(10 * SECOND, |drivers| drivers.leader() == Some(follower)));
+    drivers.run(SECOND, |_| false);
     for ticket in 6..9 {
-        lined.command(&bed, follower, ticket);
+        lined.command(&drivers, follower, ticket);
     }
-    bed.run(SECOND, |_| false);
+    drivers.run(SECOND, |_| false);
     lined.known();
     assert_eq!(
         lined.appended(),
@@ -491,28 +497,28 @@ fn a_stream_continues_at_the_next_leader_once_all_is_answered() {
         lined.outcomes
     );
     let expected: Vec<_> = (0..9).map(|ticket| format!("c{ticket}")).collect();
-    assert_eq!(bed.applied(follower), expected);
+    assert_eq!(drivers.applied(follower), expected);
 }
 
 #[test]
 fn nothing_is_appended_after_an_unknown_outcome() {
-    let (mut bed, leader, follower) = started();
+    let (mut drivers, leader, follower) = started();
     let mut lined = Lined::new();
     for node in 1..=3 {
-        bed.node_mut(node).disk_stalls = true;
+        drivers.node_mut(node).disk_stalls = true;
     }
-    lined.command(&bed, follower, 0);
-    bed.run(SECOND / 50, |_| false);
+    lined.command(&drivers, follower, 0);
+    drivers.run(SECOND / 50, |_| false);
     assert!(lined.known().is_empty(), "it is under way");
-    bed.crash(leader, Crash::Kill);
+    drivers.crash(leader, Crash::Kill);
     for node in (1..=3).filter(|node| *node != leader) {
-        bed.node_mut(node).disk_stalls = false;
+        drivers.node_mut(node).disk_stalls = false;
     }
-    let elsewhere = |bed: &Drivers| bed.leader().is_some_and(|other| other != leader);
-    assert!(bed.run(10 * SECOND, elsewhere));
-    bed.run(SECOND, |_| false);
-    lined.command(&bed, follower, 1);
-    bed.run(SECOND, |_| false);
+    let elsewhere = |drivers: &Drivers| drivers.leader().is_some_and(|other| other != leader);
+    assert!(drivers.run(10 * SECOND, elsewhere));
+    drivers.run(SECOND, |_| false);
+    lined.command(&drivers, follower, 1);
+    drivers.run(SECOND, |_| false);
     lined.known();
     let unknown = ProposeError::Unknown { index: 0, term: 0 };
     assert_eq!(lined.outcomes.get(&0), Some(&Err(unknown)));
@@ -522,14 +528,14 @@ fn nothing_is_appended_after_an_unknown_outcome() {
 /// The commands before a refused one are not refused with it, and keep their order at another leader.
 #[test]
 fn an_immediate_refusal_does_not_affect_earlier_proposals() {
-    let (mut bed, _, follower) = started();
+    let (mut drivers, _, follower) = started();
     let mut lined = Lined::new();
-    lined.command(&bed, follower, 0);
-    lined.command(&bed, follower, 1);
+    lined.command(&drivers, follower, 0);
+    lined.command(&drivers, follower, 1);
     // Refused before the driver has seen those two, as a command that cannot be encoded is.
-    let refused = lined.proposal(&bed, 2, Bytes::new(), true);
+    let refused = lined.proposal(&drivers, 2, Bytes::new(), true);
     refused.answer(Err(ProposeError::Deadline));
-    bed.run(SECOND, |_| false);
+    drivers.run(SECOND, |_| false);
     lined.known();
     assert_eq!(lined.appended(), [0, 1], "{:?}", lined.outcomes);
 }

@@ -31,14 +31,14 @@ impl Drivers {
             let request = Request::Snapshot(shared.applied_index());
             shared.inbox.request(request);
         }
-        let done = |bed: &Self| nodes.iter().all(|node| bed.is_compacted(*node));
+        let done = |drivers: &Self| nodes.iter().all(|node| drivers.is_compacted(*node));
         assert!(self.run(5 * SECOND, done), "no snapshot");
     }
 
     /// A node that was cut off is back, and has everything by a snapshot.
     fn come_back(&mut self, away: NodeId, commands: &[&str]) {
         self.hub.isolate(away, false);
-        assert!(self.run(20 * SECOND, |bed| equal(bed, &ALL, commands)));
+        assert!(self.run(20 * SECOND, |drivers| equal(drivers, &ALL, commands)));
         let installed = self.node(away).driver.snapshot_counters().installed;
         assert_eq!(installed, 1);
     }
@@ -47,32 +47,32 @@ impl Drivers {
 #[test]
 fn the_log_is_kept_for_a_member_that_lags_until_it_is_too_far_behind() {
     const KEPT: u64 = 5;
-    let (mut bed, _) = led();
-    bed.snapshots.keep_for_peers_entries = KEPT;
-    restart(&mut bed, &ALL);
-    let (mut bed, leader) = with_leader(bed);
-    let learner = bed.start_another();
+    let (mut drivers, _) = led();
+    drivers.snapshots.keep_for_peers_entries = KEPT;
+    restart(&mut drivers, &ALL);
+    let (mut drivers, leader) = with_leader(drivers);
+    let learner = drivers.start_another();
     let member = MemberInfo {
-        replica: bed.node(learner).shared.me,
+        replica: drivers.node(learner).shared.me,
         peer_address: "learner".into(),
         ..MemberInfo::default()
     };
-    let added = change(&mut bed, leader, Change::AddLearner(member));
+    let added = change(&mut drivers, leader, Change::AddLearner(member));
     assert!(matches!(added, Some(Ok(_))), "{added:?}");
     for lagging in [leader % 3 + 1, learner] {
         for behind in [KEPT, KEPT + 1] {
-            bed.run(SECOND, |_| false);
-            bed.node_mut(lagging).disk_stalls = true;
-            (0..behind).for_each(|_| commit(&mut bed, leader, "a"));
-            let shared = &bed.node(leader).shared;
+            drivers.run(SECOND, |_| false);
+            drivers.node_mut(lagging).disk_stalls = true;
+            (0..behind).for_each(|_| commit(&mut drivers, leader, "a"));
+            let shared = &drivers.node(leader).shared;
             let last = shared.applied_index();
             shared.inbox.request(Request::Snapshot(last));
-            bed.run(SECOND, |_| false);
-            let start = bed.node(leader).driver.core().log_start().index;
+            drivers.run(SECOND, |_| false);
+            let start = drivers.node(leader).driver.core().log_start().index;
             let kept = start <= last - behind;
             assert_eq!(kept, behind <= KEPT, "node {lagging} is {behind} behind");
-            bed.node_mut(lagging).disk_stalls = false;
-            assert!(bed.run(5 * SECOND, |bed| bed.is_compacted(leader)));
+            drivers.node_mut(lagging).disk_stalls = false;
+            assert!(drivers.run(5 * SECOND, |drivers| drivers.is_compacted(leader)));
         }
     }
 }
@@ -80,86 +80,89 @@ fn the_log_is_kept_for_a_member_that_lags_until_it_is_too_far_behind() {
 /// Its log cannot be opened without the newer one.
 #[test]
 fn an_own_snapshot_that_ends_after_an_install_is_dropped() {
-    let (mut bed, leader) = led();
+    let (mut drivers, leader) = led();
     let away = leader % 3 + 1;
-    commit(&mut bed, leader, "a");
-    assert!(bed.run(SECOND, |bed| equal(bed, &ALL, &["a"])));
-    bed.hub.isolate(away, true);
-    commit(&mut bed, leader, "b");
-    bed.compact(&others_than(away));
-    bed.node_mut(away).writing_stalls = true;
-    let shared = &bed.node(away).shared;
+    commit(&mut drivers, leader, "a");
+    assert!(drivers.run(SECOND, |drivers| equal(drivers, &ALL, &["a"])));
+    drivers.hub.isolate(away, true);
+    commit(&mut drivers, leader, "b");
+    drivers.compact(&others_than(away));
+    drivers.node_mut(away).writing_stalls = true;
+    let shared = &drivers.node(away).shared;
     let request = Request::Snapshot(shared.applied_index());
     shared.inbox.request(request);
-    bed.run(SECOND, |_| false);
-    bed.come_back(away, &["a", "b"]);
-    bed.node_mut(away).writing_stalls = false;
-    bed.run(SECOND, |_| false);
-    let in_use = bed.node(away).driver.in_use();
+    drivers.run(SECOND, |_| false);
+    drivers.come_back(away, &["a", "b"]);
+    drivers.node_mut(away).writing_stalls = false;
+    drivers.run(SECOND, |_| false);
+    let in_use = drivers.node(away).driver.in_use();
     let busy = |(what, used): &(&str, usize)| what.contains("snapshot") && *used > 0;
     assert!(!in_use.iter().any(busy), "{in_use:?}");
-    restart(&mut bed, &[away]);
-    assert!(bed.run(5 * SECOND, |bed| equal(bed, &ALL, &["a", "b"])));
+    restart(&mut drivers, &[away]);
+    assert!(drivers.run(5 * SECOND, |drivers| equal(drivers, &ALL, &["a", "b"])));
 }
 
 /// The applier keeps an earlier state in case of a panic: not one from before the snapshot.
 #[test]
 fn a_panic_after_a_snapshot_was_installed_leaves_the_acknowledged_state() {
-    let (mut bed, leader) = led();
-    commit(&mut bed, leader, "a");
+    let (mut drivers, leader) = led();
+    commit(&mut drivers, leader, "a");
     let away = leader % 3 + 1;
-    bed.hub.isolate(away, true);
-    commit(&mut bed, leader, "b");
-    bed.compact(&others_than(away));
-    bed.come_back(away, &["a", "b"]);
-    let leader = bed.leader().expect("a leader");
-    commit(&mut bed, leader, "c");
+    drivers.hub.isolate(away, true);
+    commit(&mut drivers, leader, "b");
+    drivers.compact(&others_than(away));
+    drivers.come_back(away, &["a", "b"]);
+    let leader = drivers.leader().expect("a leader");
+    commit(&mut drivers, leader, "c");
     // Without a look at the state, so that there is no view of it yet.
-    let last = bed.node(leader).shared.applied_index();
-    let applied = |bed: &Drivers, node: &NodeId| bed.node(*node).shared.applied_index() >= last;
-    assert!(bed.run(SECOND, |bed| ALL.iter().all(|node| applied(bed, node))));
-    poison(&mut bed, leader, "half", &ALL);
-    assert!(equal(&bed, &ALL, &["a", "b", "c"]));
+    let last = drivers.node(leader).shared.applied_index();
+    let applied =
+        |drivers: &Drivers, node: &NodeId| drivers.node(*node).shared.applied_index() >= last;
+    assert!(drivers.run(SECOND, |drivers| {
+        ALL.iter().all(|node| applied(drivers, node))
+    }));
+    poison(&mut drivers, leader, "half", &ALL);
+    assert!(equal(&drivers, &ALL, &["a", "b", "c"]));
 }
 
 /// An applier that is told to skip an entry after it has the state behind it fails the replica.
 #[test]
 fn a_skip_comes_with_the_snapshot() {
-    let (mut bed, leader) = led();
-    commit(&mut bed, leader, "a");
+    let (mut drivers, leader) = led();
+    commit(&mut drivers, leader, "a");
     let away = leader % 3 + 1;
     let here = others_than(away);
-    bed.hub.isolate(away, true);
-    let index = poison(&mut bed, leader, "panic", &here);
-    skip(&mut bed, index);
-    restart(&mut bed, &here);
-    let (mut bed, leader) = with_leader(bed);
-    commit(&mut bed, leader, "b");
-    bed.compact(&here);
-    bed.come_back(away, &["a", "b"]);
-    commit(&mut bed, leader, "c");
-    assert!(bed.run(SECOND, |bed| equal(bed, &ALL, &["a", "b", "c"])));
-    assert_eq!(failure(&bed, away), None);
+    drivers.hub.isolate(away, true);
+    let index = poison(&mut drivers, leader, "panic", &here);
+    skip(&mut drivers, index);
+    restart(&mut drivers, &here);
+    let (mut drivers, leader) = with_leader(drivers);
+    commit(&mut drivers, leader, "b");
+    drivers.compact(&here);
+    drivers.come_back(away, &["a", "b"]);
+    commit(&mut drivers, leader, "c");
+    assert!(drivers.run(SECOND, |drivers| equal(drivers, &ALL, &["a", "b", "c"])));
+    assert_eq!(failure(&drivers, away), None);
 }
 
 /// The node stops while its state machine is far behind.
 #[test]
 fn a_stopped_node_has_answered_committed_commands_too() {
-    let (mut bed, leader) = led();
-    bed.node_mut(leader).next_work = u64::MAX;
+    let (mut drivers, leader) = led();
+    drivers.node_mut(leader).next_work = u64::MAX;
     let large = "x".repeat(1 << 20);
     let mut answers = Vec::new();
     for _ in 0..36 {
         let (reply, answer) = oneshot::channel();
-        bed.propose_with(leader, &large, reply, 60 * SECOND);
+        drivers.propose_with(leader, &large, reply, 60 * SECOND);
         answers.push(answer);
-        let committed = |bed: &Drivers| {
-            let core = bed.node(leader).driver.core();
+        let committed = |drivers: &Drivers| {
+            let core = drivers.node(leader).driver.core();
             core.commit() == core.last().index && core.last().index > answers.len() as u64
         };
-        assert!(bed.run(5 * SECOND, committed));
+        assert!(drivers.run(5 * SECOND, committed));
     }
-    bed.stop(leader);
+    drivers.stop(leader);
     let told = answers.iter_mut().map(|answer| answer.try_recv());
     let told: Vec<_> = told.map(|answer| answer.expect("answered")).collect();
     assert!(told.first().is_some_and(Result::is_ok), "{told:?}");

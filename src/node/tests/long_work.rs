@@ -27,23 +27,29 @@ fn small_log() -> LogOptions {
 
 #[test]
 fn a_leader_commits_while_its_disk_reads_old_entries_for_a_follower() {
-    let (mut bed, leader) = with_leader(Drivers::with_options(3, small_log()));
-    let commit = |bed: &mut Drivers| {
-        let mut answer = bed.propose(leader, "a");
-        bed.settle(&mut answer).expect("it leads")
+    let (mut drivers, leader) = with_leader(Drivers::with_options(3, small_log()));
+    let commit = |drivers: &mut Drivers| {
+        let mut answer = drivers.propose(leader, "a");
+        drivers.settle(&mut answer).expect("it leads")
     };
     let behind = leader % 3 + 1;
-    bed.hub.isolate(behind, true);
-    while commit(&mut bed) < 200 {}
-    bed.run(100_000, |_| false);
+    drivers.hub.isolate(behind, true);
+    while commit(&mut drivers) < 200 {}
+    drivers.run(100_000, |_| false);
     // A disk in memory reads on the lane that prepares room.
-    bed.node_mut(leader).room_stalls = true;
-    bed.hub.isolate(behind, false);
-    bed.run(1_000_000, |_| false);
-    assert_eq!((commit(&mut bed), bed.applied(behind).len()), (201, 0));
-    bed.node_mut(leader).room_stalls = false;
-    let caught_up = |bed: &Drivers| bed.applied(behind).len() == 201;
-    assert!(bed.run(60_000, caught_up), "no fetch awaits a heartbeat");
+    drivers.node_mut(leader).room_stalls = true;
+    drivers.hub.isolate(behind, false);
+    drivers.run(1_000_000, |_| false);
+    assert_eq!(
+        (commit(&mut drivers), drivers.applied(behind).len()),
+        (201, 0)
+    );
+    drivers.node_mut(leader).room_stalls = false;
+    let caught_up = |drivers: &Drivers| drivers.applied(behind).len() == 201;
+    assert!(
+        drivers.run(60_000, caught_up),
+        "no fetch awaits a heartbeat"
+    );
 }
 
 /// Blocks `decode` of long commands while it is locked.
@@ -93,20 +99,24 @@ impl StateMachine for SlowDecode {
 
 #[test]
 fn a_leader_commits_while_it_decodes_and_forwarded_commands_keep_their_order() {
-    let mut bed = Drivers::of(SlowDecode::default, 3, small_log(), |_| ());
-    bed.run(2_000_000, |_| false);
-    let leader = bed.leader().expect("a leader");
-    let (follower, node) = (leader % 3 + 1, bed.node_mut(leader));
+    let mut drivers = Drivers::of(SlowDecode::default, 3, small_log(), |_| ());
+    drivers.run(2_000_000, |_| false);
+    let leader = drivers.leader().expect("a leader");
+    let (follower, node) = (leader % 3 + 1, drivers.node_mut(leader));
     let decoder = Decoder::start(&node.shared).expect("a thread");
     node.driver.set_decoder(decoder);
     let submit = |to, command: &[u8], timeout| {
         let (mut payload, (reply, answer)) = (Vec::new(), oneshot::channel());
         seal(None, &mut payload);
         payload.extend_from_slice(command);
-        let mut proposal =
-            PendingProposal::new(EntryKind::Command, payload.into(), reply, bed.now + timeout);
+        let mut proposal = PendingProposal::new(
+            EntryKind::Command,
+            payload.into(),
+            reply,
+            drivers.now + timeout,
+        );
         proposal.forward = true;
-        bed.submit(to, proposal);
+        drivers.submit(to, proposal);
         answer
     };
     let (blocked, long) = (DECODING.write(), 100_000_000);
@@ -115,14 +125,14 @@ fn a_leader_commits_while_it_decodes_and_forwarded_commands_keep_their_order() {
     let mut hurried = submit(follower, b"hurried", 500_000);
     let mut small = submit(follower, b"small", long);
     let mut own = submit(leader, b"own", long);
-    bed.run(1_000_000, |_| false);
+    drivers.run(1_000_000, |_| false);
     assert_eq!(own.try_recv(), Ok(Ok(1)));
     assert_eq!(hurried.try_recv(), Ok(Err(ProposeError::Deadline)));
     assert!(large.is_empty() && small.is_empty());
     drop(blocked);
     while small.is_empty() {
         std::thread::sleep(Duration::from_millis(1));
-        bed.run(5_000, |_| false);
+        drivers.run(5_000, |_| false);
     }
     assert_eq!([large.try_recv(), small.try_recv()], [Ok(Ok(2)), Ok(Ok(3))]);
     assert!(matches!(

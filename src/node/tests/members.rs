@@ -16,7 +16,7 @@ use crate::wal::{Crash, MemoryDisk};
 const SECOND: u64 = 1_000_000;
 
 pub(super) fn change(
-    bed: &mut Drivers,
+    drivers: &mut Drivers,
     at: NodeId,
     change: Change,
 ) -> Option<Result<LogIndex, ChangeError>> {
@@ -26,10 +26,10 @@ pub(super) fn change(
         changes: vec![change],
         reply,
     };
-    let inbox = &bed.node(at).shared.inbox;
+    let inbox = &drivers.node(at).shared.inbox;
     inbox.request(request);
     let mut outcome = None;
-    bed.run(5 * SECOND, |_| {
+    drivers.run(5 * SECOND, |_| {
         outcome = outcome.take().or_else(|| answer.try_recv().ok());
         outcome.is_some()
     });
@@ -39,12 +39,12 @@ pub(super) fn change(
 /// A leader answers its committed removal with success, although it steps down.
 #[test]
 fn removing_the_leader_succeeds() {
-    let (mut bed, leader) = led();
-    let through = change(&mut bed, leader, Change::Remove(leader));
+    let (mut drivers, leader) = led();
+    let through = change(&mut drivers, leader, Change::Remove(leader));
     assert!(matches!(through, Some(Ok(_))), "{through:?}");
-    let another = |bed: &Drivers| bed.leader().is_some_and(|now| now != leader);
-    assert!(bed.run(SECOND, another));
-    let (_, committed) = bed
+    let another = |drivers: &Drivers| drivers.leader().is_some_and(|now| now != leader);
+    assert!(drivers.run(SECOND, another));
+    let (_, committed) = drivers
         .node(leader)
         .shared
         .published()
@@ -57,9 +57,9 @@ fn removing_the_leader_succeeds() {
 /// The first message of the next leader is an append that takes the change's place in the log.
 #[test]
 fn a_change_that_the_next_leader_drops_does_not_succeed() {
-    let (mut bed, leader) = led();
+    let (mut drivers, leader) = led();
     let next = leader % 3 + 1;
-    bed.hub.isolate(leader, true);
+    drivers.hub.isolate(leader, true);
     let (reply, mut answer) = oneshot::channel();
     let request = Request::Change {
         expected: None,
@@ -67,13 +67,13 @@ fn a_change_that_the_next_leader_drops_does_not_succeed() {
         reply,
     };
     let (term, prev) = {
-        let published = bed.node(leader).shared.published();
+        let published = drivers.node(leader).shared.published();
         (published.term + 1, published.last)
     };
-    let inbox = &bed.node(leader).shared.inbox;
+    let inbox = &drivers.node(leader).shared.inbox;
     inbox.request(request);
-    let begun = |bed: &Drivers| bed.node(leader).shared.published().last.index > prev.index;
-    assert!(bed.run(1_000, begun));
+    let begun = |drivers: &Drivers| drivers.node(leader).shared.published().last.index > prev.index;
+    assert!(drivers.run(1_000, begun));
 
     let noop = frame(LogId::new(term, prev.index + 1), EntryKind::Noop, 1, &[]);
     let entries = EntryBatch::verify(vec![noop], prev, 1, limits::MAX_ENTRY);
@@ -87,24 +87,24 @@ fn a_change_that_the_next_leader_drops_does_not_succeed() {
         count: 1,
     };
     let event = arrival(
-        bed.node(next).shared.me,
+        drivers.node(next).shared.me,
         Message::Append(append),
         entries.expect("an entry"),
     );
-    let inbox = &bed.node(leader).shared.inbox;
+    let inbox = &drivers.node(leader).shared.inbox;
     inbox.put(|queues| queues.network.push(event));
-    bed.run(1_000, |_| false);
+    drivers.run(1_000, |_| false);
     assert_eq!(answer.try_recv(), Ok(Err(ChangeError::Unknown)));
 }
 
 #[test]
 fn a_proposal_during_a_transfer_gets_the_new_leader() {
-    let (mut bed, leader) = led();
+    let (mut drivers, leader) = led();
     let next = leader % 3 + 1;
-    bed.transfer(leader, Some(next));
-    let mut answer = bed.propose(leader, "late");
+    drivers.transfer(leader, Some(next));
+    let mut answer = drivers.propose(leader, "late");
     let mut outcome = None;
-    bed.run(SECOND, |_| {
+    drivers.run(SECOND, |_| {
         outcome = outcome.take().or_else(|| answer.try_recv().ok());
         outcome.is_some()
     });
@@ -117,40 +117,40 @@ fn a_proposal_during_a_transfer_gets_the_new_leader() {
 /// The target is gone before it takes over, and the old leader is elected again.
 #[test]
 fn a_failed_transfer_can_be_repeated() {
-    let (mut bed, leader) = led();
+    let (mut drivers, leader) = led();
     let (gone, behind) = (leader % 3 + 1, (leader + 1) % 3 + 1);
-    let transfer = |bed: &Drivers, to| {
+    let transfer = |drivers: &Drivers, to| {
         let (reply, answer) = oneshot::channel();
         let request = Request::Transfer {
             to: Some(to),
             reply,
         };
-        let inbox = &bed.node(leader).shared.inbox;
+        let inbox = &drivers.node(leader).shared.inbox;
         inbox.request(request);
         answer
     };
     // So that only the old leader can be elected afterwards.
-    bed.hub.isolate(behind, true);
-    let mut applied = bed.propose(leader, "a");
-    assert!(bed.run(SECOND / 10, |_| applied.try_recv().is_ok()));
-    bed.crash(gone, Crash::PowerCut);
+    drivers.hub.isolate(behind, true);
+    let mut applied = drivers.propose(leader, "a");
+    assert!(drivers.run(SECOND / 10, |_| applied.try_recv().is_ok()));
+    drivers.crash(gone, Crash::PowerCut);
     // No member answers any more before the attempt has had its time.
-    bed.run(SECOND / 100, |_| false);
-    let mut first = transfer(&bed, gone);
-    assert!(bed.run(SECOND, |bed| bed.leader().is_none()));
-    bed.hub.isolate(behind, false);
-    assert!(bed.run(5 * SECOND, |bed| bed.leader() == Some(leader)));
+    drivers.run(SECOND / 100, |_| false);
+    let mut first = transfer(&drivers, gone);
+    assert!(drivers.run(SECOND, |drivers| drivers.leader().is_none()));
+    drivers.hub.isolate(behind, false);
+    assert!(drivers.run(5 * SECOND, |drivers| drivers.leader() == Some(leader)));
     assert_eq!(first.try_recv(), Ok(Err(TransferError::TimedOut)));
 
-    bed.run(SECOND, |_| false);
-    let in_use = bed.node(leader).driver.in_use();
+    drivers.run(SECOND, |_| false);
+    let in_use = drivers.node(leader).driver.in_use();
     assert!(
         in_use.contains(&("leadership transfers under way", 0)),
         "{in_use:?}"
     );
-    let mut second = transfer(&bed, behind);
+    let mut second = transfer(&drivers, behind);
     let mut outcome = None;
-    bed.run(SECOND, |_| {
+    drivers.run(SECOND, |_| {
         outcome = outcome.take().or_else(|| second.try_recv().ok());
         outcome.is_some()
     });
@@ -159,9 +159,9 @@ fn a_failed_transfer_can_be_repeated() {
 
 #[test]
 fn leadership_goes_to_the_preferred_member_and_comes_back() {
-    let (mut bed, leader) = led();
+    let (mut drivers, leader) = led();
     let wanted = leader % 3 + 1;
-    let (_, current) = bed
+    let (_, current) = drivers
         .node(leader)
         .shared
         .published()
@@ -172,105 +172,116 @@ fn leadership_goes_to_the_preferred_member_and_comes_back() {
         priority: 5,
         ..current.member(wanted).expect("a member").clone()
     };
-    let through = change(&mut bed, leader, Change::Update(preferred));
+    let through = change(&mut drivers, leader, Change::Update(preferred));
     assert!(matches!(through, Some(Ok(_))), "{through:?}");
-    let leads = |bed: &Drivers| bed.leader() == Some(wanted);
+    let leads = |drivers: &Drivers| drivers.leader() == Some(wanted);
     assert!(
-        !bed.run(SECOND, leads),
+        !drivers.run(SECOND, leads),
         "not before it has been fit for a while"
     );
-    assert!(bed.run(4 * SECOND, leads));
-    let term = bed.node(wanted).shared.published().term;
-    bed.run(20 * SECOND, |_| false);
+    assert!(drivers.run(4 * SECOND, leads));
+    let term = drivers.node(wanted).shared.published().term;
+    drivers.run(20 * SECOND, |_| false);
     assert_eq!(
-        bed.node(wanted).shared.published().term,
+        drivers.node(wanted).shared.published().term,
         term,
         "and stays there"
     );
 
-    bed.crash(wanted, Crash::PowerCut);
-    let another = |bed: &Drivers| bed.leader().is_some();
-    assert!(bed.run(SECOND, another), "elections do not wait for it");
-    bed.start(wanted);
-    assert!(bed.run(6 * SECOND, leads), "it gets leadership back");
+    drivers.crash(wanted, Crash::PowerCut);
+    let another = |drivers: &Drivers| drivers.leader().is_some();
+    assert!(drivers.run(SECOND, another), "elections do not wait for it");
+    drivers.start(wanted);
+    assert!(drivers.run(6 * SECOND, leads), "it gets leadership back");
 }
 
 /// A member as the newest configuration of a node has it.
-fn entry(bed: &Drivers, at: NodeId, member: NodeId) -> MemberInfo {
-    let configuration = bed.node(at).shared.published().configuration.clone();
+fn entry(drivers: &Drivers, at: NodeId, member: NodeId) -> MemberInfo {
+    let configuration = drivers.node(at).shared.published().configuration.clone();
     let entry = configuration.expect("one").member(member).cloned();
     entry.expect("a member")
 }
 
 /// Changes a member as `members update` does.
 pub(super) fn update(
-    bed: &mut Drivers,
+    drivers: &mut Drivers,
     leader: NodeId,
     member: NodeId,
     edit: impl FnOnce(&mut MemberInfo),
 ) {
-    let mut new = entry(bed, leader, member);
+    let mut new = entry(drivers, leader, member);
     edit(&mut new);
-    let through = change(bed, leader, Change::Update(new));
+    let through = change(drivers, leader, Change::Update(new));
     assert!(matches!(through, Some(Ok(_))), "{through:?}");
 }
 
 /// Three nodes, their leader, and a member that was started after it got another address in the configuration than it
 /// advertises. The member takes its turn before the leader.
 fn with_moved_member() -> (Drivers, NodeId, NodeId) {
-    let (mut bed, first) = led();
+    let (mut drivers, first) = led();
     let (leader, member) = (3, 1);
-    bed.transfer(first, Some(leader));
-    assert!(bed.run(5 * SECOND, |bed| bed.leader() == Some(leader)));
-    bed.run(SECOND, |_| false);
+    drivers.transfer(first, Some(leader));
+    assert!(drivers.run(5 * SECOND, |drivers| drivers.leader() == Some(leader)));
+    drivers.run(SECOND, |_| false);
     // A network may keep only the last address that it is given for a node; this one checks that there is one.
-    update(&mut bed, leader, member, |it| {
+    update(&mut drivers, leader, member, |it| {
         it.peer_address = "old:1".to_owned();
         it.client_endpoint = "https://old:2".to_owned();
     });
-    bed.crash(member, Crash::PowerCut);
-    bed.start(member);
-    bed.run(SECOND, |_| false);
-    (bed, leader, member)
+    drivers.crash(member, Crash::PowerCut);
+    drivers.start(member);
+    drivers.run(SECOND, |_| false);
+    (drivers, leader, member)
 }
 
 /// The leader reaches a member only at the address that it advertises.
-fn find_moved(bed: &Drivers, member: NodeId) {
+fn find_moved(drivers: &Drivers, member: NodeId) {
     let facts = LocalFacts {
         peer_address: format!("node-{member}:1"),
         client_endpoint: "https://new:2".to_owned(),
         ..LocalFacts::default()
     };
-    let found = (bed.node(member).shared.me, facts);
-    bed.moved.lock().expect("moved").push(found);
+    let found = (drivers.node(member).shared.me, facts);
+    drivers.moved.lock().expect("moved").push(found);
 }
 
 #[test]
 fn the_configuration_follows_a_member_that_is_found_at_its_new_address_only() {
-    let (mut bed, leader, member) = with_moved_member();
+    let (mut drivers, leader, member) = with_moved_member();
     let command = format!("members update {member} --address node-{member}:1");
-    let advice = |bed: &Drivers| bed.node(member).shared.published().advice.clone();
-    let moved =
-        |bed: &Drivers| entry(bed, leader, member).peer_address == format!("node-{member}:1");
-    assert!(!bed.run(20 * SECOND, moved), "not before it is found there");
-    assert!(advice(&bed).is_some_and(|advice| advice.contains(&command)));
-    let alternatives = |bed: &Drivers| {
-        let all = bed.node(leader).alternatives.lock().expect("alternatives");
+    let advice = |drivers: &Drivers| drivers.node(member).shared.published().advice.clone();
+    let moved = |drivers: &Drivers| {
+        entry(drivers, leader, member).peer_address == format!("node-{member}:1")
+    };
+    assert!(
+        !drivers.run(20 * SECOND, moved),
+        "not before it is found there"
+    );
+    assert!(advice(&drivers).is_some_and(|advice| advice.contains(&command)));
+    let alternatives = |drivers: &Drivers| {
+        let all = drivers
+            .node(leader)
+            .alternatives
+            .lock()
+            .expect("alternatives");
         all.iter().map(|it| it.address.clone()).collect::<Vec<_>>()
     };
-    assert_eq!(alternatives(&bed), [format!("node-{member}:1")]);
-    find_moved(&bed, member);
-    bed.moved.lock().expect("moved")[0].1.peer_address = "other:1".to_owned();
-    bed.run(10 * SECOND, |_| false);
-    let address = entry(&bed, leader, member).peer_address;
+    assert_eq!(alternatives(&drivers), [format!("node-{member}:1")]);
+    find_moved(&drivers, member);
+    drivers.moved.lock().expect("moved")[0].1.peer_address = "other:1".to_owned();
+    drivers.run(10 * SECOND, |_| false);
+    let address = entry(&drivers, leader, member).peer_address;
     assert_eq!(address, "old:1", "the member does not offer that one");
-    find_moved(&bed, member);
-    assert!(bed.run(10 * SECOND, moved));
-    assert!(alternatives(&bed).is_empty());
-    assert_eq!(entry(&bed, leader, member).client_endpoint, "https://new:2");
-    assert!(bed.run(SECOND, |bed| advice(bed).is_none()));
+    find_moved(&drivers, member);
+    assert!(drivers.run(10 * SECOND, moved));
+    assert!(alternatives(&drivers).is_empty());
+    assert_eq!(
+        entry(&drivers, leader, member).client_endpoint,
+        "https://new:2"
+    );
+    assert!(drivers.run(SECOND, |drivers| advice(drivers).is_none()));
     for id in 1..=3 {
-        let (core, dialled) = (bed.node(id).driver.core(), &bed.node(id).dialled);
+        let (core, dialled) = (drivers.node(id).driver.core(), &drivers.node(id).dialled);
         let dials = dials_members(core, 3, &dialled.lock().expect("dialled"));
         assert_eq!(dials, Ok(()), "node {id}");
     }
@@ -278,47 +289,50 @@ fn the_configuration_follows_a_member_that_is_found_at_its_new_address_only() {
 
 #[test]
 fn a_later_update_by_an_operator_stands() {
-    let (mut bed, leader, member) = with_moved_member();
-    update(&mut bed, leader, member, |it| {
+    let (mut drivers, leader, member) = with_moved_member();
+    update(&mut drivers, leader, member, |it| {
         it.peer_address = "planned:1".to_owned();
     });
-    find_moved(&bed, member);
-    bed.run(20 * SECOND, |_| false);
-    assert!(bed.moved.lock().expect("moved").is_empty(), "it was asked");
-    assert_eq!(entry(&bed, leader, member).peer_address, "planned:1");
+    find_moved(&drivers, member);
+    drivers.run(20 * SECOND, |_| false);
+    assert!(
+        drivers.moved.lock().expect("moved").is_empty(),
+        "it was asked"
+    );
+    assert_eq!(entry(&drivers, leader, member).peer_address, "planned:1");
 }
 
 /// Both are found again and again, and the first offers nothing.
 #[test]
 fn a_member_that_stays_does_not_keep_another_from_moving() {
-    let (mut bed, leader, member) = with_moved_member();
+    let (mut drivers, leader, member) = with_moved_member();
     let stays = 2;
-    update(&mut bed, leader, stays, |it| {
+    update(&mut drivers, leader, stays, |it| {
         it.peer_address = "planned:1".to_owned();
     });
     for _ in 0..12 {
-        bed.moved.lock().expect("moved").clear();
-        find_moved(&bed, stays);
-        find_moved(&bed, member);
-        bed.run(SECOND, |_| false);
+        drivers.moved.lock().expect("moved").clear();
+        find_moved(&drivers, stays);
+        find_moved(&drivers, member);
+        drivers.run(SECOND, |_| false);
     }
-    let addresses = [stays, member].map(|node| entry(&bed, leader, node).peer_address);
+    let addresses = [stays, member].map(|node| entry(&drivers, leader, node).peer_address);
     assert_eq!(addresses, ["planned:1", "node-1:1"]);
 }
 
 /// The member has offered its address before it knows of the change.
 #[test]
 fn an_update_during_the_query_stands() {
-    let (mut bed, leader, member) = with_moved_member();
-    find_moved(&bed, member);
-    let asked = |bed: &Drivers| bed.moved.lock().expect("moved").is_empty();
-    assert!(bed.run(10 * SECOND, asked));
-    bed.node_mut(member).next_turn = bed.now + SECOND / 10;
-    update(&mut bed, leader, member, |it| {
+    let (mut drivers, leader, member) = with_moved_member();
+    find_moved(&drivers, member);
+    let asked = |drivers: &Drivers| drivers.moved.lock().expect("moved").is_empty();
+    assert!(drivers.run(10 * SECOND, asked));
+    drivers.node_mut(member).next_turn = drivers.now + SECOND / 10;
+    update(&mut drivers, leader, member, |it| {
         it.client_endpoint = "https://planned:2".to_owned();
     });
-    bed.run(SECOND, |_| false);
-    let stands = entry(&bed, leader, member);
+    drivers.run(SECOND, |_| false);
+    let stands = entry(&drivers, leader, member);
     let addresses = (&*stands.peer_address, &*stands.client_endpoint);
     assert_eq!(addresses, ("old:1", "https://planned:2"));
 }
@@ -326,28 +340,32 @@ fn an_update_during_the_query_stands() {
 /// The advice to add a node leaves its status once it is added.
 #[test]
 fn advice_disappears_once_followed() {
-    let (mut bed, leader) = led();
+    let (mut drivers, leader) = led();
     let wiped = leader % 3 + 1;
-    bed.crash(wiped, Crash::PowerCut);
-    bed.disks[wiped as usize - 1] = MemoryDisk::new();
-    bed.start(wiped);
-    let advised = |bed: &Drivers| bed.node(wiped).shared.published().advice.is_some();
-    assert!(bed.run(5 * SECOND, advised), "it waits, and says for what");
+    drivers.crash(wiped, Crash::PowerCut);
+    drivers.disks[wiped as usize - 1] = MemoryDisk::new();
+    drivers.start(wiped);
+    let advised = |drivers: &Drivers| drivers.node(wiped).shared.published().advice.is_some();
+    assert!(
+        drivers.run(5 * SECOND, advised),
+        "it waits, and says for what"
+    );
     let new = MemberInfo {
-        replica: bed.node(wiped).shared.me,
+        replica: drivers.node(wiped).shared.me,
         peer_address: format!("node-{wiped}:1"),
         ..MemberInfo::default()
     };
     let replace = Change::Replace { old: wiped, new };
-    let through = change(&mut bed, leader, replace);
+    let through = change(&mut drivers, leader, replace);
     assert!(matches!(through, Some(Ok(_))), "{through:?}");
-    let votes = |bed: &Drivers| {
-        let committed = bed.node(wiped).shared.published().committed.clone();
-        committed
-            .is_some_and(|(_, it)| it.outgoing.is_empty() && it.is_voter(bed.node(wiped).shared.me))
+    let votes = |drivers: &Drivers| {
+        let committed = drivers.node(wiped).shared.published().committed.clone();
+        committed.is_some_and(|(_, it)| {
+            it.outgoing.is_empty() && it.is_voter(drivers.node(wiped).shared.me)
+        })
     };
-    assert!(bed.run(5 * SECOND, votes), "it votes again");
-    assert_eq!(bed.node(wiped).shared.published().advice, None);
+    assert!(drivers.run(5 * SECOND, votes), "it votes again");
+    assert_eq!(drivers.node(wiped).shared.published().advice, None);
 }
 
 /// A node with a new data directory.
@@ -362,7 +380,7 @@ pub(super) fn blank(node: NodeId) -> MemberInfo {
 #[test]
 fn a_change_that_needs_a_lost_voter_is_refused_and_names_it() {
     for case in 0..4 {
-        let (mut bed, leader) = led();
+        let (mut drivers, leader) = led();
         let (living, lost) = (leader % 3 + 1, (leader + 1) % 3 + 1);
         let mistake = match case {
             0 => Change::Remove(living),
@@ -373,49 +391,51 @@ fn a_change_that_needs_a_lost_voter_is_refused_and_names_it() {
                 new: blank(living),
             },
         };
-        let last = bed.node(leader).driver.core().last();
-        bed.crash(lost, Crash::Kill);
-        let refused = change(&mut bed, leader, mistake);
+        let last = drivers.node(leader).driver.core().last();
+        drivers.crash(lost, Crash::Kill);
+        let refused = change(&mut drivers, leader, mistake);
         let name = format!("node {lost}");
         assert!(
             matches!(refused, Some(Err(ChangeError::Invalid(why))) if why.contains(&name)),
             "{case}: {refused:?}"
         );
-        assert_eq!(bed.node(leader).driver.core().last(), last);
-        let removed = change(&mut bed, leader, Change::Remove(lost));
+        assert_eq!(drivers.node(leader).driver.core().last(), last);
+        let removed = change(&mut drivers, leader, Change::Remove(lost));
         assert!(matches!(removed, Some(Ok(_))), "{removed:?}");
     }
 }
 
 #[test]
 fn a_change_right_after_an_election_waits_for_the_voter_that_it_needs() {
-    let (mut bed, first) = led();
+    let (mut drivers, first) = led();
     let (next, late) = (first % 3 + 1, (first + 1) % 3 + 1);
-    bed.node_mut(late).next_turn = bed.now + SECOND / 2;
-    bed.transfer(first, Some(next));
-    let leads = |bed: &Drivers| bed.node(next).shared.leading.borrow().is_some();
-    assert!(bed.run(SECOND / 4, leads));
-    let removed = change(&mut bed, next, Change::Remove(first));
+    drivers.node_mut(late).next_turn = drivers.now + SECOND / 2;
+    drivers.transfer(first, Some(next));
+    let leads = |drivers: &Drivers| drivers.node(next).shared.leading.borrow().is_some();
+    assert!(drivers.run(SECOND / 4, leads));
+    let removed = change(&mut drivers, next, Change::Remove(first));
     assert!(matches!(removed, Some(Ok(_))), "{removed:?}");
 }
 
 #[test]
 fn a_held_change_is_refused_for_certain_once_its_leader_steps_down() {
-    let (mut bed, leader) = led();
-    bed.hub.isolate(leader, true);
-    let refused = change(&mut bed, leader, Change::Remove(leader % 3 + 1));
+    let (mut drivers, leader) = led();
+    drivers.hub.isolate(leader, true);
+    let refused = change(&mut drivers, leader, Change::Remove(leader % 3 + 1));
     assert_eq!(refused, Some(Err(ChangeError::NotLeader)));
 }
 
 /// The preferred voter is not part of the fastest quorum, so it nearly always lacks a committed entry.
 #[test]
 fn the_preferred_voter_takes_over_while_commands_flow() {
-    let (mut bed, leader) = led();
+    let (mut drivers, leader) = led();
     let preferred = leader % 3 + 1;
-    update(&mut bed, leader, preferred, |member| member.priority = 1);
-    bed.node_mut(preferred).pace = 37_000;
+    update(&mut drivers, leader, preferred, |member| {
+        member.priority = 1
+    });
+    drivers.node_mut(preferred).pace = 37_000;
     assert!((0..400).any(|_| {
-        drop(bed.propose(leader, "busy"));
-        bed.run(10_000, |bed| bed.leader() == Some(preferred))
+        drop(drivers.propose(leader, "busy"));
+        drivers.run(10_000, |drivers| drivers.leader() == Some(preferred))
     }));
 }

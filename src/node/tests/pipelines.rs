@@ -32,14 +32,14 @@ impl Commands {
         (Self { stream, outcomes }, receiver)
     }
 
-    fn propose(&self, bed: &Drivers, to: NodeId, ticket: u64, command: &str, timeout: Micros) {
+    fn propose(&self, drivers: &Drivers, to: NodeId, ticket: u64, command: &str, timeout: Micros) {
         let position = StreamPosition::next_of(&self.stream);
-        self.propose_at(bed, to, ticket, command, timeout, Some(position));
+        self.propose_at(drivers, to, ticket, command, timeout, Some(position));
     }
 
     fn propose_at(
         &self,
-        bed: &Drivers,
+        drivers: &Drivers,
         to: NodeId,
         ticket: u64,
         command: &str,
@@ -48,30 +48,30 @@ impl Commands {
     ) {
         let payload = encode::<Journal>(None, &command.to_owned()).expect("a command");
         let reply = PipelineReply::new(ticket, self.outcomes.clone(), None, None);
-        let mut proposal = bed.proposal(EntryKind::Command, payload, Reply::Pipeline(reply));
-        proposal.deadline = bed.now + timeout;
+        let mut proposal = drivers.proposal(EntryKind::Command, payload, Reply::Pipeline(reply));
+        proposal.deadline = drivers.now + timeout;
         proposal.position = position;
-        bed.submit(to, proposal);
+        drivers.submit(to, proposal);
     }
 }
 
 /// A later command of the pipeline would overtake the expired one.
 #[test]
 fn after_a_command_expires_nothing_of_its_pipeline_is_appended() {
-    let (mut bed, leader) = led();
+    let (mut drivers, leader) = led();
     let (commands, mut receiver) = Commands::new();
     // The log has no room for so much until its disk prepares more.
-    bed.node_mut(leader).room_stalls = true;
+    drivers.node_mut(leader).room_stalls = true;
     let large = "x".repeat(1 << 20);
     for ticket in 0..40 {
         let timeout = if ticket == 30 { SECOND } else { 60 * SECOND };
-        commands.propose(&bed, leader, ticket, &large, timeout);
+        commands.propose(&drivers, leader, ticket, &large, timeout);
     }
-    bed.run(2 * SECOND, |_| false);
-    commands.propose(&bed, leader, 40, "behind it", 60 * SECOND);
-    commands.propose_at(&bed, leader, 41, "unordered", 60 * SECOND, None);
-    bed.node_mut(leader).room_stalls = false;
-    bed.run(20 * SECOND, |_| false);
+    drivers.run(2 * SECOND, |_| false);
+    commands.propose(&drivers, leader, 40, "behind it", 60 * SECOND);
+    commands.propose_at(&drivers, leader, 41, "unordered", 60 * SECOND, None);
+    drivers.node_mut(leader).room_stalls = false;
+    drivers.run(20 * SECOND, |_| false);
     let mut outcomes = Outcomes::new();
     while let Ok((ticket, outcome)) = receiver.try_recv() {
         assert!(outcomes.insert(ticket, outcome).is_none(), "answered twice");
@@ -87,37 +87,37 @@ fn after_a_command_expires_nothing_of_its_pipeline_is_appended() {
     let appended: Vec<_> = appended.map(|(ticket, _)| *ticket).collect();
     let all_before: Vec<_> = (0..30).chain([41]).collect();
     assert_eq!(appended, all_before, "those before it are");
-    assert_eq!(bed.applied(leader).len(), 31);
-    assert!(!bed.applied(leader).contains(&"behind it".to_owned()));
+    assert_eq!(drivers.applied(leader).len(), 31);
+    assert!(!drivers.applied(leader).contains(&"behind it".to_owned()));
 }
 
 /// The command with the unknown outcome may be lost, so the next one must not enter the log of a new leader.
 #[test]
 fn after_an_unknown_outcome_nothing_of_the_pipeline_is_appended() {
-    let (mut bed, leader) = led();
+    let (mut drivers, leader) = led();
     let (commands, mut receiver) = Commands::new();
     for follower in (1..=3).filter(|node| *node != leader) {
-        bed.node_mut(follower).disk_stalls = true;
+        drivers.node_mut(follower).disk_stalls = true;
     }
-    commands.propose(&bed, leader, 0, "a", SECOND / 10);
-    bed.run(SECOND / 5, |_| false);
+    commands.propose(&drivers, leader, 0, "a", SECOND / 10);
+    drivers.run(SECOND / 5, |_| false);
     let first = receiver.try_recv();
     let unknown = matches!(
         first,
         Ok((0, Err(ProposeError::Unknown { index: 1.., .. })))
     );
     assert!(unknown, "appended, and not committed in time: {first:?}");
-    commands.propose(&bed, leader, 1, "b", SECOND);
-    bed.run(SECOND / 10, |_| false);
+    commands.propose(&drivers, leader, 1, "b", SECOND);
+    drivers.run(SECOND / 10, |_| false);
     assert_eq!(receiver.try_recv(), Ok((1, Err(ProposeError::Overtaking))));
 }
 
 #[test]
 fn a_crashed_node_leaves_no_command_without_an_outcome() {
-    let (mut bed, leader) = led();
+    let (mut drivers, leader) = led();
     let (commands, mut receiver) = Commands::new();
-    commands.propose(&bed, leader, 7, "a", SECOND);
-    bed.crash(leader, Crash::Kill);
+    commands.propose(&drivers, leader, 7, "a", SECOND);
+    drivers.crash(leader, Crash::Kill);
     let unknown = ProposeError::Unknown { index: 0, term: 0 };
     assert_eq!(receiver.try_recv(), Ok((7, Err(unknown))));
 }

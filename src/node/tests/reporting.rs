@@ -114,11 +114,11 @@ fn each_event_and_transfer_has_its_own_counter() {
 #[test]
 fn a_segment_that_finds_no_room_is_counted() {
     let figures = Figures::default();
-    let mut bed = metrics::with_local_recorder(&figures, || Drivers::new(1, SyncPolicy::Sync));
-    bed.disks[0].set_quota(Some(12 << 20));
-    let failed = |bed: &Drivers| bed.node(1).driver.log().counters().disk_full;
-    assert!(bed.run(1_000_000, |bed| failed(bed) > 0));
-    bed.disks[0].set_quota(None);
-    bed.run(2_000_000, |_| false);
-    assert_eq!(figures.of("log_disk_full_total", 1), failed(&bed));
+    let mut drivers = metrics::with_local_recorder(&figures, || Drivers::new(1, SyncPolicy::Sync));
+    drivers.disks[0].set_quota(Some(12 << 20));
+    let failed = |drivers: &Drivers| drivers.node(1).driver.log().counters().disk_full;
+    assert!(drivers.run(1_000_000, |drivers| failed(drivers) > 0));
+    drivers.disks[0].set_quota(None);
+    drivers.run(2_000_000, |_| false);
+    assert_eq!(figures.of("log_disk_full_total", 1), failed(&drivers));
 }

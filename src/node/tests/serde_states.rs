@@ -85,13 +85,13 @@ impl Shops {
             segment_bytes: 8 << 20,
             ..LogOptions::default()
         };
-        let mut bed = Self::of(InMemory::default, nodes, options, |_| ());
-        bed.commit_command(command);
-        bed
+        let mut drivers = Self::of(InMemory::default, nodes, options, |_| ());
+        drivers.commit_command(command);
+        drivers
     }
 
     fn commit_command(&mut self, command: Command) {
-        assert!(self.run(10 * SECOND, |bed| bed.leader().is_some()));
+        assert!(self.run(10 * SECOND, |drivers| drivers.leader().is_some()));
         self.run(SECOND / 5, |_| false);
         let leader = self.node(self.leader().expect("a leader"));
         leader.shared.propose_due(&command).expect("valid");
@@ -102,8 +102,8 @@ impl Shops {
     fn try_snapshot(&mut self, id: NodeId) -> bool {
         let index = self.node(id).shared.applied_index();
         self.node(id).shared.inbox.request(Request::Snapshot(index));
-        self.run(SECOND / 2, |bed| {
-            bed.node(id).shared.published().log_start.index == index
+        self.run(SECOND / 2, |drivers| {
+            drivers.node(id).shared.published().log_start.index == index
         })
     }
 
@@ -131,73 +131,76 @@ impl Shops {
 
 #[test]
 fn an_unreadable_snapshot_keeps_the_log_and_is_retried_ever_more_rarely() {
-    let mut bed = Shops::after(1, Command::Tags(0));
-    assert!(!bed.try_snapshot(1));
-    bed.assert_advice(1, "missing field `tags` (at `items.tags`)");
-    bed.stop(1);
-    bed.start(1);
-    bed.commit_command(Command::Null(false));
+    let mut drivers = Shops::after(1, Command::Tags(0));
+    assert!(!drivers.try_snapshot(1));
+    drivers.assert_advice(1, "missing field `tags` (at `items.tags`)");
+    drivers.stop(1);
+    drivers.start(1);
+    drivers.commit_command(Command::Null(false));
     PASSES.set(0);
-    assert!((0..40).all(|_| !bed.try_snapshot(1)));
+    assert!((0..40).all(|_| !drivers.try_snapshot(1)));
     assert_eq!(PASSES.get(), 2 * 4, "attempts after 0, 2, 6 and 14 s");
-    bed.commit_command(Command::Tags(1));
-    assert!(bed.try_snapshot(1));
-    assert_eq!(bed.advice_of(1), "");
+    drivers.commit_command(Command::Tags(1));
+    assert!(drivers.try_snapshot(1));
+    assert_eq!(drivers.advice_of(1), "");
 }
 
 #[test]
 fn a_snapshot_that_would_restore_with_another_digest_keeps_the_log() {
-    let mut bed = Shops::after(1, Command::Digest);
-    assert!(!bed.try_snapshot(1));
-    bed.assert_advice(1, "`digest` depends on");
+    let mut drivers = Shops::after(1, Command::Digest);
+    assert!(!drivers.try_snapshot(1));
+    drivers.assert_advice(1, "`digest` depends on");
 }
 
 #[test]
 fn a_snapshot_that_changes_a_value_is_used_with_advice() {
-    let mut bed = Shops::after(1, Command::Null(true));
-    assert!(bed.try_snapshot(1));
-    bed.assert_advice(1, "reads back as another state (`note`)");
-    bed.commit_command(Command::Null(false));
-    assert!(bed.try_snapshot(1));
-    assert_eq!(bed.advice_of(1), "");
+    let mut drivers = Shops::after(1, Command::Null(true));
+    assert!(drivers.try_snapshot(1));
+    drivers.assert_advice(1, "reads back as another state (`note`)");
+    drivers.commit_command(Command::Null(false));
+    assert!(drivers.try_snapshot(1));
+    assert_eq!(drivers.advice_of(1), "");
 }
 
 #[test]
 fn replicas_that_differ_get_advice_until_they_are_equal() {
-    let mut bed = Shops::after(3, Command::Null(true));
-    let odd = bed.restore_follower();
-    bed.assert_advice(odd, "differs from that of nodes ");
-    bed.assert_advice(odd % 3 + 1, &format!("differs from that of node {odd},"));
-    bed.commit_command(Command::Null(false));
-    bed.run(3 * SECOND, |_| false);
-    assert_eq!([1, 2, 3].map(|id| bed.advice_of(id)), ["", "", ""]);
+    let mut drivers = Shops::after(3, Command::Null(true));
+    let odd = drivers.restore_follower();
+    drivers.assert_advice(odd, "differs from that of nodes ");
+    drivers.assert_advice(odd % 3 + 1, &format!("differs from that of node {odd},"));
+    drivers.commit_command(Command::Null(false));
+    drivers.run(3 * SECOND, |_| false);
+    assert_eq!([1, 2, 3].map(|id| drivers.advice_of(id)), ["", "", ""]);
 }
 
 #[test]
 fn a_correct_state_gets_no_advice_and_one_fingerprint_in_a_pause() {
-    let mut bed = Shops::after(3, Command::Tags(9));
-    bed.restore_follower();
+    let mut drivers = Shops::after(3, Command::Tags(9));
+    drivers.restore_follower();
     PASSES.set(0);
-    (1..9).for_each(|count| bed.commit_command(Command::Tags(count)));
+    (1..9).for_each(|count| drivers.commit_command(Command::Tags(count)));
     assert_eq!(PASSES.get(), 0);
-    assert!(!bed.run(5 * SECOND, |bed| {
-        (1..=3).any(|id| !bed.advice_of(id).is_empty())
+    assert!(!drivers.run(5 * SECOND, |drivers| {
+        (1..=3).any(|id| !drivers.advice_of(id).is_empty())
     }));
     assert_eq!(PASSES.get(), 3);
 }
 
 #[test]
 fn ignored_fields_are_advice_after_a_start_and_after_an_install() {
-    let mut bed = Shops::after(3, Command::Forgotten);
-    let (leader, started) = (bed.leader().expect("a leader"), bed.restore_follower());
+    let mut drivers = Shops::after(3, Command::Forgotten);
+    let (leader, started) = (
+        drivers.leader().expect("a leader"),
+        drivers.restore_follower(),
+    );
     let behind = 6 - leader - started;
-    bed.stop(behind);
-    bed.commit_command(Command::Forgotten);
-    assert!(bed.try_snapshot(leader));
-    bed.start(behind);
-    bed.run(3 * SECOND, |_| false);
+    drivers.stop(behind);
+    drivers.commit_command(Command::Forgotten);
+    assert!(drivers.try_snapshot(leader));
+    drivers.start(behind);
+    drivers.run(3 * SECOND, |_| false);
     for id in [started, behind] {
-        bed.assert_advice(id, "ignored stored fields that held values (`forgotten`)");
+        drivers.assert_advice(id, "ignored stored fields that held values (`forgotten`)");
     }
 }
 
@@ -205,14 +208,14 @@ fn ignored_fields_are_advice_after_a_start_and_after_an_install() {
 #[test]
 fn a_pause_compares_the_digest_of_a_state_unless_it_is_hidden() {
     for hidden in [false, true] {
-        let mut bed = Shops::after(3, Command::Digest);
-        let odd = bed.leader().expect("a leader") % 3 + 1;
-        let mut current = bed.node(odd).shared.view.current();
+        let mut drivers = Shops::after(3, Command::Digest);
+        let odd = drivers.leader().expect("a leader") % 3 + 1;
+        let mut current = drivers.node(odd).shared.view.current();
         (current.state.machine, current.hidden) = (InMemory::default(), hidden);
         drop(current);
         PASSES.set(0);
-        bed.run(3 * SECOND, |_| false);
-        let failed = [1, 2, 3].map(|id| bed.node(id).shared.published().failure.is_some());
+        drivers.run(3 * SECOND, |_| false);
+        let failed = [1, 2, 3].map(|id| drivers.node(id).shared.published().failure.is_some());
         assert_eq!(failed, [1, 2, 3].map(|id| id == odd && !hidden));
         assert_eq!(PASSES.get(), 3 - u32::from(hidden));
     }
@@ -222,27 +225,28 @@ fn a_pause_compares_the_digest_of_a_state_unless_it_is_hidden() {
 fn a_state_does_not_rest_alone_or_before_the_end_of_its_log() {
     PASSES.set(0);
     Shops::after(1, Command::Tags(1)).run(3 * SECOND, |_| false);
-    let mut bed = Shops::after(3, Command::Tags(1));
-    (1..=3).for_each(|id| bed.node_mut(id).next_work = bed.now + 9 * SECOND);
-    bed.commit_command(Command::Tags(2));
-    bed.run(3 * SECOND, |_| false);
-    (1..=3).for_each(|id| bed.node_mut(id).next_work = 0);
-    bed.run(SECOND / 2, |_| false);
+    let mut drivers = Shops::after(3, Command::Tags(1));
+    (1..=3).for_each(|id| drivers.node_mut(id).next_work = drivers.now + 9 * SECOND);
+    drivers.commit_command(Command::Tags(2));
+    drivers.run(3 * SECOND, |_| false);
+    (1..=3).for_each(|id| drivers.node_mut(id).next_work = 0);
+    drivers.run(SECOND / 2, |_| false);
     assert_eq!(PASSES.get(), 0);
 }
 
 #[test]
 fn a_replica_that_has_failed_is_asked_for_no_digest() {
-    let mut bed = Shops::after(3, Command::Tags(1));
-    let failed = bed.leader().expect("a leader") % 3 + 1;
-    bed.node(failed)
+    let mut drivers = Shops::after(3, Command::Tags(1));
+    let failed = drivers.leader().expect("a leader") % 3 + 1;
+    drivers
+        .node(failed)
         .shared
         .inbox
         .request(Request::Fail("told to".to_owned()));
-    bed.node_mut(failed).next_work = bed.now + 9 * SECOND;
+    drivers.node_mut(failed).next_work = drivers.now + 9 * SECOND;
     for _ in 0..20 {
-        bed.node(failed).shared.inbox.request_turn();
-        bed.run(SECOND / 10, |_| false);
+        drivers.node(failed).shared.inbox.request_turn();
+        drivers.run(SECOND / 10, |_| false);
     }
-    assert!(!bed.node(failed).has_work());
+    assert!(!drivers.node(failed).has_work());
 }

@@ -40,7 +40,7 @@ impl Drivers {
     }
 
     pub(super) fn leader_soon(&mut self) -> NodeId {
-        assert!(self.run(10 * SECOND, |bed| bed.leader().is_some()));
+        assert!(self.run(10 * SECOND, |drivers| drivers.leader().is_some()));
         self.leader().expect("there is one")
     }
 
@@ -59,27 +59,31 @@ impl Drivers {
 
 #[test]
 fn a_command_sent_again_after_a_change_of_leader_and_a_power_cut_is_applied_once() {
-    let mut bed = Drivers::new(3, SyncPolicy::default());
-    let leader = bed.leader_soon();
-    let mut opened = bed.open_session(leader);
-    let session = bed.settle(&mut opened).expect("it leads");
-    assert_eq!(bed.send(at(session, 1), "one"), Ok(1));
-    assert_eq!(bed.send(at(session, 2), "two"), Ok(2));
-    bed.crash(leader, Crash::PowerCut);
-    assert!(bed.run(10 * SECOND, |bed| {
-        bed.leader().is_some_and(|other| other != leader)
+    let mut drivers = Drivers::new(3, SyncPolicy::default());
+    let leader = drivers.leader_soon();
+    let mut opened = drivers.open_session(leader);
+    let session = drivers.settle(&mut opened).expect("it leads");
+    assert_eq!(drivers.send(at(session, 1), "one"), Ok(1));
+    assert_eq!(drivers.send(at(session, 2), "two"), Ok(2));
+    drivers.crash(leader, Crash::PowerCut);
+    assert!(drivers.run(10 * SECOND, |drivers| {
+        drivers.leader().is_some_and(|other| other != leader)
     }));
-    assert_eq!(bed.send(at(session, 1), "one"), Ok(1), "the first answer");
+    assert_eq!(
+        drivers.send(at(session, 1), "one"),
+        Ok(1),
+        "the first answer"
+    );
     for node in (1..=3).filter(|node| *node != leader) {
-        bed.crash(node, Crash::PowerCut);
+        drivers.crash(node, Crash::PowerCut);
     }
-    (1..=3).for_each(|node| bed.start(node));
-    assert_eq!(bed.send(at(session, 2), "two"), Ok(2), "from the log");
-    assert_eq!(bed.send(at(session, 3), "three"), Ok(3));
+    (1..=3).for_each(|node| drivers.start(node));
+    assert_eq!(drivers.send(at(session, 2), "two"), Ok(2), "from the log");
+    assert_eq!(drivers.send(at(session, 3), "three"), Ok(3));
     let expired = ProposeError::Session(SessionRefusal::Expired);
-    assert_eq!(bed.send(at(session + 99, 1), "no"), Err(expired));
-    let leader = bed.leader_soon();
-    assert_eq!(bed.applied(leader), ["one", "two", "three"]);
+    assert_eq!(drivers.send(at(session + 99, 1), "no"), Err(expired));
+    let leader = drivers.leader_soon();
+    assert_eq!(drivers.applied(leader), ["one", "two", "three"]);
 }
 
 /// A replica's state, and the next entries.

@@ -10,28 +10,28 @@ const MIB: usize = 1 << 20;
 
 #[test]
 fn a_state_machine_a_hundred_times_slower_has_a_bounded_backlog() {
-    let (mut bed, leader) = with_leader(Drivers::new(1, SyncPolicy::Sync));
+    let (mut drivers, leader) = with_leader(Drivers::new(1, SyncPolicy::Sync));
     // One command comes in a millisecond, and one piece of work of up to 4 MiB is done in 400.
-    bed.node_mut(leader).apply_pace = 400 * MILLI;
+    drivers.node_mut(leader).apply_pace = 400 * MILLI;
     let large = "x".repeat(MIB);
     let (count, mut largest) = (60, 0);
     for _ in 0..count {
-        drop(bed.propose(leader, &large));
-        bed.run(MILLI, |_| false);
-        largest = largest.max(bed.node(leader).backlog());
+        drop(drivers.propose(leader, &large));
+        drivers.run(MILLI, |_| false);
+        largest = largest.max(drivers.node(leader).backlog());
     }
-    let applied = |bed: &Drivers| bed.node(leader).shared.applied_index();
-    let last = bed.node(leader).shared.published().last.index;
-    let commit = bed.node(leader).shared.commit_index();
+    let applied = |drivers: &Drivers| drivers.node(leader).shared.applied_index();
+    let last = drivers.node(leader).shared.published().last.index;
+    let commit = drivers.node(leader).shared.commit_index();
     assert_eq!(commit, last, "the log goes on without it");
-    let behind = last - applied(&bed);
+    let behind = last - applied(&drivers);
     assert!(behind > 50, "it is slow: {behind} to go");
-    let all = bed.run(60 * SECOND, |bed| {
-        largest = largest.max(bed.node(leader).backlog());
-        applied(bed) == last
+    let all = drivers.run(60 * SECOND, |drivers| {
+        largest = largest.max(drivers.node(leader).backlog());
+        applied(drivers) == last
     });
-    assert!(all, "{} of {last} applied", applied(&bed));
-    assert_eq!(bed.applied(leader).len(), count, "each of them once");
+    assert!(all, "{} of {last} applied", applied(&drivers));
+    assert_eq!(drivers.applied(leader).len(), count, "each of them once");
     assert!(largest <= 36 * MIB, "{largest} bytes waited");
     assert!(largest >= 28 * MIB, "the bound was never met: {largest}");
 }
@@ -39,21 +39,21 @@ fn a_state_machine_a_hundred_times_slower_has_a_bounded_backlog() {
 /// The commit latency of each of many commands, one after another, of three nodes of which one may
 /// be slower than the others.
 fn latencies(slow_pace: Micros) -> Vec<Micros> {
-    let (mut bed, leader) = led();
+    let (mut drivers, leader) = led();
     for node in 1..=3 {
-        bed.node_mut(node).pace = MILLI;
+        drivers.node_mut(node).pace = MILLI;
     }
-    bed.node_mut(leader % 3 + 1).pace = slow_pace;
+    drivers.node_mut(leader % 3 + 1).pace = slow_pace;
     let mut times: Vec<Micros> = Vec::new();
     for nth in 0..400 {
-        bed.run(1 + nth * 37 % MILLI, |_| false);
-        let start = bed.now;
-        let mut answer = bed.propose(leader, "x");
-        let done = bed.run(SECOND, |_| answer.try_recv().is_ok());
+        drivers.run(1 + nth * 37 % MILLI, |_| false);
+        let start = drivers.now;
+        let mut answer = drivers.propose(leader, "x");
+        let done = drivers.run(SECOND, |_| answer.try_recv().is_ok());
         assert!(done, "command {nth} is not committed within a second");
-        times.push(bed.now - start);
+        times.push(drivers.now - start);
     }
-    assert_eq!(bed.leader(), Some(leader));
+    assert_eq!(drivers.leader(), Some(leader));
     times.sort_unstable();
     times
 }

@@ -22,10 +22,10 @@ const SECOND: Micros = 1_000_000;
 const ALL: [NodeId; 3] = [1, 2, 3];
 
 fn led_with(nodes: &[NodeId], edit: impl FnOnce(&mut SnapshotOptions)) -> (Drivers, NodeId) {
-    let mut bed = Drivers::new(nodes.len(), SyncPolicy::Sync);
-    edit(&mut bed.snapshots);
-    restart(&mut bed, nodes);
-    with_leader(bed)
+    let mut drivers = Drivers::new(nodes.len(), SyncPolicy::Sync);
+    edit(&mut drivers.snapshots);
+    restart(&mut drivers, nodes);
+    with_leader(drivers)
 }
 
 impl Drivers {
@@ -82,96 +82,96 @@ fn snapshots_follow_the_thresholds_and_leave_a_tail() {
         (9, 35_000, 0, &[6, 10, 14]),
         (3, 0, 2, &[3, 6, 15]),
     ] {
-        let (mut bed, node) = led_with(&[1], |it| {
+        let (mut drivers, node) = led_with(&[1], |it| {
             (it.every_entries, it.every_bytes) = (entries, bytes);
             (it.times_last, it.keep_tail_entries) = (times_last, 2);
         });
-        assert_eq!(bed.snapshots_during(node, 14, 10_000), expected);
+        assert_eq!(drivers.snapshots_during(node, 14, 10_000), expected);
         let start = expected.last().map_or(0, |last| last - 2);
-        assert_eq!(bed.log_start(node), start);
+        assert_eq!(drivers.log_start(node), start);
     }
-    let (mut bed, node) = led_with(&[1], |it| {
+    let (mut drivers, node) = led_with(&[1], |it| {
         (it.every_entries, it.times_last) = (6, 0);
         (it.keep_tail_entries, it.keep_tail_bytes) = (5, 150_000);
     });
-    assert_eq!(bed.snapshots_during(node, 4, 70_000), [6]);
-    assert_eq!(bed.log_start(node), 4, "two commands fit the tail");
-    restart(&mut bed, &[node]);
-    let (mut bed, node) = with_leader(bed);
-    assert_eq!(bed.snapshots_during(node, 6, 1), [12]);
+    assert_eq!(drivers.snapshots_during(node, 4, 70_000), [6]);
+    assert_eq!(drivers.log_start(node), 4, "two commands fit the tail");
+    restart(&mut drivers, &[node]);
+    let (mut drivers, node) = with_leader(drivers);
+    assert_eq!(drivers.snapshots_during(node, 6, 1), [12]);
 }
 
 /// The bytes of the entries trigger a compaction, however few they are.
 #[test]
 fn a_few_large_entries_are_compacted() {
-    let (mut bed, node) = led_with(&[1], |it| it.keep_tail_bytes = 1 << 20);
-    bed.snapshots_during(node, 5, 1_800_000);
-    bed.request_snapshot(node);
-    assert_eq!(bed.log_start(node), 7);
+    let (mut drivers, node) = led_with(&[1], |it| it.keep_tail_bytes = 1 << 20);
+    drivers.snapshots_during(node, 5, 1_800_000);
+    drivers.request_snapshot(node);
+    assert_eq!(drivers.log_start(node), 7);
 }
 
 #[test]
 fn a_snapshot_that_cannot_be_written_is_tried_again_each_second() {
-    let (mut bed, node) = led_with(&[1], |it| it.every_entries = 3);
-    let mut events = bed.node(node).shared.events.listen();
+    let (mut drivers, node) = led_with(&[1], |it| it.every_entries = 3);
+    let mut events = drivers.node(node).shared.events.listen();
     for requested in [false, true] {
-        bed.node_mut(node).writing_fails = true;
-        assert_eq!(bed.snapshots_during(node, 1, 1), [0; 0]);
+        drivers.node_mut(node).writing_fails = true;
+        assert_eq!(drivers.snapshots_during(node, 1, 1), [0; 0]);
         if requested {
-            bed.request_snapshot(node);
+            drivers.request_snapshot(node);
         }
-        bed.run(2 * SECOND + 200 * MILLI, |_| false);
+        drivers.run(2 * SECOND + 200 * MILLI, |_| false);
         let failed = |event: &NodeEvent| matches!(event, NodeEvent::SnapshotFailed { .. });
         let heard = drain(&mut events);
         assert!(heard.len() == 3 && heard.iter().all(failed), "{heard:?}");
-        bed.node_mut(node).writing_fails = false;
-        bed.run(3 * SECOND, |_| false);
-        let last = bed.node(node).shared.applied().id;
+        drivers.node_mut(node).writing_fails = false;
+        drivers.run(3 * SECOND, |_| false);
+        let last = drivers.node(node).shared.applied().id;
         // The state has that snapshot already.
-        bed.request_snapshot(node);
+        drivers.request_snapshot(node);
         assert_eq!(drain(&mut events), [NodeEvent::SnapshotTaken { last }]);
     }
 }
 
 #[test]
 fn only_a_leader_keeps_entries_for_a_silent_peer_and_not_for_long() {
-    let (mut bed, leader) = led_with(&ALL, |it| it.keep_for_peers_entries = 100);
+    let (mut drivers, leader) = led_with(&ALL, |it| it.keep_for_peers_entries = 100);
     let (away, follower) = (leader % 3 + 1, (leader + 1) % 3 + 1);
-    let held = bed.node(away).shared.applied_index();
-    bed.hub.isolate(away, true);
-    bed.snapshots_during(leader, 2, 1);
-    bed.request_snapshot(follower);
-    assert_eq!(bed.log_start(follower), held + 2);
-    bed.request_snapshot(leader);
-    bed.run(2 * SECOND, |_| false);
-    assert_eq!(bed.log_start(leader), held);
-    bed.run(SECOND, |_| false);
-    assert_eq!(bed.log_start(leader), held + 2);
+    let held = drivers.node(away).shared.applied_index();
+    drivers.hub.isolate(away, true);
+    drivers.snapshots_during(leader, 2, 1);
+    drivers.request_snapshot(follower);
+    assert_eq!(drivers.log_start(follower), held + 2);
+    drivers.request_snapshot(leader);
+    drivers.run(2 * SECOND, |_| false);
+    assert_eq!(drivers.log_start(leader), held);
+    drivers.run(SECOND, |_| false);
+    assert_eq!(drivers.log_start(leader), held + 2);
 }
 
 /// The log may hold the bytes between two snapshots, and as many again as the snapshot has.
 #[test]
 fn the_entries_for_a_slow_peer_are_limited_in_bytes() {
     const COMMAND: usize = 70_000;
-    let (mut bed, leader) = led_with(&ALL, |it| {
+    let (mut drivers, leader) = led_with(&ALL, |it| {
         (it.every_bytes, it.times_last) = (COMMAND as u64, 1);
         (it.keep_tail_bytes, it.keep_for_peers_entries) = (0, 1000);
     });
     let slow = leader % 3 + 1;
-    bed.run(SECOND, |_| false);
-    let held = bed.node(slow).shared.applied_index();
-    bed.node_mut(slow).disk_stalls = true;
-    bed.snapshots_during(leader, 3, COMMAND);
-    bed.request_snapshot(leader);
+    drivers.run(SECOND, |_| false);
+    let held = drivers.node(slow).shared.applied_index();
+    drivers.node_mut(slow).disk_stalls = true;
+    drivers.snapshots_during(leader, 3, COMMAND);
+    drivers.request_snapshot(leader);
     // The state has every command, so the limit stays as it is only without further snapshots.
-    bed.node_mut(leader).writing_stalls = true;
-    bed.snapshots_during(leader, 2, COMMAND);
-    assert_eq!(bed.log_start(leader), held);
-    bed.snapshots_during(leader, 2, COMMAND);
-    assert!(bed.log_start(leader) > held);
-    bed.node_mut(leader).writing_stalls = false;
-    bed.node_mut(slow).disk_stalls = false;
-    assert!(bed.run(20 * SECOND, |bed| bed.applied(slow).len() == 7));
+    drivers.node_mut(leader).writing_stalls = true;
+    drivers.snapshots_during(leader, 2, COMMAND);
+    assert_eq!(drivers.log_start(leader), held);
+    drivers.snapshots_during(leader, 2, COMMAND);
+    assert!(drivers.log_start(leader) > held);
+    drivers.node_mut(leader).writing_stalls = false;
+    drivers.node_mut(slow).disk_stalls = false;
+    assert!(drivers.run(20 * SECOND, |drivers| drivers.applied(slow).len() == 7));
 }
 
 #[derive(Clone, Copy, Debug, PartialEq)]
@@ -187,7 +187,7 @@ enum Trouble {
 fn transfers_keep_their_rate_get_over_trouble_and_are_counted() {
     use Trouble::{FileDamaged, FileLost, Nothing, Reconnect};
     let figures = Figures::default();
-    let (mut bed, leader) = metrics::with_local_recorder(&figures, || {
+    let (mut drivers, leader) = metrics::with_local_recorder(&figures, || {
         led_with(&ALL, |it| {
             (it.chunk_bytes, it.send_bytes_per_second) = (512, 512 * 50);
             (it.every_entries, it.every_bytes, it.times_last) = (2, 0, 0);
@@ -196,39 +196,44 @@ fn transfers_keep_their_rate_get_over_trouble_and_are_counted() {
     let away = leader % 3 + 1;
     let ended = |node, how| figures.of("snapshot_transfers_total", format!("{node}/{how}"));
     for (nth, trouble) in (1..).zip([Nothing, Reconnect, FileDamaged, FileLost]) {
-        bed.hub.isolate(away, true);
-        let before = bed.node(away).driver.snapshot_counters();
-        bed.snapshots_during(leader, 2, 1_000);
-        let (name, disk) = (bed.snapshot_file(leader), &bed.disks[leader as usize - 1]);
+        drivers.hub.isolate(away, true);
+        let before = drivers.node(away).driver.snapshot_counters();
+        drivers.snapshots_during(leader, 2, 1_000);
+        let (name, disk) = (
+            drivers.snapshot_file(leader),
+            &drivers.disks[leader as usize - 1],
+        );
         let len = disk.size(&name).expect("a file");
         match trouble {
             FileDamaged => assert!(disk.rot(&name, len / 2, 1)),
             FileLost => disk.remove(&name).expect("a file"),
             Nothing | Reconnect => {}
         }
-        let chunks = |bed: &Drivers| bed.node(leader).driver.snapshot_counters().chunks_sent;
-        let first = chunks(&bed);
-        bed.hub.isolate(away, false);
+        let chunks =
+            |drivers: &Drivers| drivers.node(leader).driver.snapshot_counters().chunks_sent;
+        let first = chunks(&drivers);
+        drivers.hub.isolate(away, false);
         assert!(
-            bed.run(5 * SECOND, |bed| chunks(bed) > first),
+            drivers.run(5 * SECOND, |drivers| chunks(drivers) > first),
             "{trouble:?}"
         );
-        let begun = bed.now;
+        let begun = drivers.now;
         if trouble == Reconnect {
-            bed.run(30 * MILLI, |_| false);
-            bed.hub.isolate(away, true);
-            bed.hub.isolate(away, false);
+            drivers.run(30 * MILLI, |_| false);
+            drivers.hub.isolate(away, true);
+            drivers.hub.isolate(away, false);
         }
-        let installed = |bed: &Drivers| bed.node(away).driver.snapshot_counters().installed == nth;
-        assert!(bed.run(5 * SECOND, installed), "{trouble:?}");
+        let installed =
+            |drivers: &Drivers| drivers.node(away).driver.snapshot_counters().installed == nth;
+        assert!(drivers.run(5 * SECOND, installed), "{trouble:?}");
         if trouble != FileDamaged {
             let count = len.div_ceil(512);
-            assert_eq!(chunks(&bed) - first, count, "{trouble:?}");
-            assert_eq!(bed.now - begun, (count - 1) * 20 * MILLI, "{trouble:?}");
+            assert_eq!(chunks(&drivers) - first, count, "{trouble:?}");
+            assert_eq!(drivers.now - begun, (count - 1) * 20 * MILLI, "{trouble:?}");
         }
-        bed.run(SECOND, |_| false);
-        assert_eq!(bed.snapshot_file(away), name);
-        let after = bed.node(away).driver.snapshot_counters();
+        drivers.run(SECOND, |_| false);
+        assert_eq!(drivers.snapshot_file(away), name);
+        let after = drivers.node(away).driver.snapshot_counters();
         assert_eq!(
             after.taken, before.taken,
             "thresholds count from the install"
@@ -238,90 +243,109 @@ fn transfers_keep_their_rate_get_over_trouble_and_are_counted() {
         assert_eq!(figures.gauge("snapshot_bytes", away), len as f64);
     }
     assert_eq!(ended(away, "damaged"), 1);
-    let taken = bed.node(leader).driver.snapshot_counters().taken;
+    let taken = drivers.node(leader).driver.snapshot_counters().taken;
     assert_eq!(figures.of("snapshot_duration_seconds", leader), taken);
 }
 
 #[test]
 fn a_transfer_does_not_wait_for_the_answer_to_each_chunk() {
-    let (mut bed, leader) = led_with(&ALL, |it| it.chunk_bytes = 512);
+    let (mut drivers, leader) = led_with(&ALL, |it| it.chunk_bytes = 512);
     let away = leader % 3 + 1;
-    bed.hub.isolate(away, true);
-    bed.snapshots_during(leader, 4, 20_000);
-    bed.request_snapshot(leader);
-    bed.run(5 * SECOND, |_| false);
-    bed.node_mut(away).pace = 30 * MILLI;
-    bed.hub.isolate(away, false);
-    let counters = |bed: &Drivers, node| bed.node(node).driver.snapshot_counters();
-    assert!(bed.run(5 * SECOND, |bed| counters(bed, leader).chunks_sent > 0));
-    assert!(bed.run(SECOND, |bed| counters(bed, away).installed == 1));
-    assert!(counters(&bed, leader).chunks_sent > 150);
+    drivers.hub.isolate(away, true);
+    drivers.snapshots_during(leader, 4, 20_000);
+    drivers.request_snapshot(leader);
+    drivers.run(5 * SECOND, |_| false);
+    drivers.node_mut(away).pace = 30 * MILLI;
+    drivers.hub.isolate(away, false);
+    let counters = |drivers: &Drivers, node| drivers.node(node).driver.snapshot_counters();
+    assert!(
+        drivers.run(5 * SECOND, |drivers| counters(drivers, leader).chunks_sent
+            > 0)
+    );
+    assert!(drivers.run(SECOND, |drivers| counters(drivers, away).installed == 1));
+    assert!(counters(&drivers, leader).chunks_sent > 150);
 }
 
 #[test]
 fn transfers_to_two_peers_share_the_rate() {
-    let (mut bed, leader) = led_with(&[1, 2, 3, 4, 5], |it| {
+    let (mut drivers, leader) = led_with(&[1, 2, 3, 4, 5], |it| {
         (it.chunk_bytes, it.send_bytes_per_second) = (512, 512 * 50);
         (it.every_entries, it.every_bytes, it.times_last) = (2, 0, 0);
     });
     let away = [leader % 5 + 1, (leader + 1) % 5 + 1];
-    away.iter().for_each(|node| bed.hub.isolate(*node, true));
-    bed.snapshots_during(leader, 4, 1_000);
-    let name = bed.snapshot_file(leader);
-    let len = bed.disks[leader as usize - 1].size(&name).expect("a file");
-    let counters = |bed: &Drivers, node| bed.node(node).driver.snapshot_counters();
-    away.iter().for_each(|node| bed.hub.isolate(*node, false));
-    assert!(bed.run(5 * SECOND, |bed| counters(bed, leader).chunks_sent > 0));
-    let begun = bed.now;
-    let installed = |bed: &Drivers| away.iter().all(|node| counters(bed, *node).installed == 1);
-    assert!(bed.run(5 * SECOND, installed));
+    away.iter()
+        .for_each(|node| drivers.hub.isolate(*node, true));
+    drivers.snapshots_during(leader, 4, 1_000);
+    let name = drivers.snapshot_file(leader);
+    let len = drivers.disks[leader as usize - 1]
+        .size(&name)
+        .expect("a file");
+    let counters = |drivers: &Drivers, node| drivers.node(node).driver.snapshot_counters();
+    away.iter()
+        .for_each(|node| drivers.hub.isolate(*node, false));
+    assert!(
+        drivers.run(5 * SECOND, |drivers| counters(drivers, leader).chunks_sent
+            > 0)
+    );
+    let begun = drivers.now;
+    let installed = |drivers: &Drivers| {
+        away.iter()
+            .all(|node| counters(drivers, *node).installed == 1)
+    };
+    assert!(drivers.run(5 * SECOND, installed));
     let count = 2 * len.div_ceil(512);
-    assert_eq!(counters(&bed, leader).chunks_sent, count);
+    assert_eq!(counters(&drivers, leader).chunks_sent, count);
     // The last chunk of each is shorter.
     let at_the_rate = (count - 2) * 20 * MILLI..=(count - 1) * 20 * MILLI;
-    assert!(at_the_rate.contains(&(bed.now - begun)));
+    assert!(at_the_rate.contains(&(drivers.now - begun)));
 }
 
 /// The second receiver begins later, so the file is still needed when the first has it.
 #[test]
 fn a_replaced_snapshot_stays_until_its_last_receiver_has_it() {
-    let (mut bed, leader) = led_with(&[1, 2, 3, 4, 5], |it| {
+    let (mut drivers, leader) = led_with(&[1, 2, 3, 4, 5], |it| {
         (it.chunk_bytes, it.send_bytes_per_second) = (512, 512 * 10);
         it.keep_for_peers_entries = 2;
     });
     let away = [leader % 5 + 1, (leader + 1) % 5 + 1];
-    away.iter().for_each(|node| bed.hub.isolate(*node, true));
-    bed.snapshots_during(leader, 8, 1_000);
-    bed.request_snapshot(leader);
-    let name = bed.snapshot_file(leader);
-    let len = bed.disks[leader as usize - 1].size(&name).expect("a file");
+    away.iter()
+        .for_each(|node| drivers.hub.isolate(*node, true));
+    drivers.snapshots_during(leader, 8, 1_000);
+    drivers.request_snapshot(leader);
+    let name = drivers.snapshot_file(leader);
+    let len = drivers.disks[leader as usize - 1]
+        .size(&name)
+        .expect("a file");
     for node in away {
-        bed.hub.isolate(node, false);
-        bed.run(600 * MILLI, |_| false);
+        drivers.hub.isolate(node, false);
+        drivers.run(600 * MILLI, |_| false);
     }
-    bed.snapshots_during(leader, 2, 1);
-    bed.request_snapshot(leader);
-    let counters = |bed: &Drivers, node| bed.node(node).driver.snapshot_counters();
-    assert_eq!(counters(&bed, leader).taken, 2);
+    drivers.snapshots_during(leader, 2, 1);
+    drivers.request_snapshot(leader);
+    let counters = |drivers: &Drivers, node| drivers.node(node).driver.snapshot_counters();
+    assert_eq!(counters(&drivers, leader).taken, 2);
     for node in away {
-        assert_eq!(counters(&bed, node).installed, 0);
-        assert!(bed.run(5 * SECOND, |bed| counters(bed, node).installed == 1));
+        assert_eq!(counters(&drivers, node).installed, 0);
+        assert!(drivers.run(5 * SECOND, |drivers| counters(drivers, node).installed == 1));
     }
-    bed.run(SECOND, |_| false);
-    assert_eq!(counters(&bed, leader).chunks_sent, 2 * len.div_ceil(512));
-    assert_ne!(bed.snapshot_file(leader), name);
+    drivers.run(SECOND, |_| false);
+    assert_eq!(
+        counters(&drivers, leader).chunks_sent,
+        2 * len.div_ceil(512)
+    );
+    assert_ne!(drivers.snapshot_file(leader), name);
     for node in away {
-        assert_eq!(bed.snapshot_file(node), name);
-        assert_eq!(bed.applied(node), bed.applied(leader));
+        assert_eq!(drivers.snapshot_file(node), name);
+        assert_eq!(drivers.applied(node), drivers.applied(leader));
     }
 }
 
 #[test]
 fn a_received_snapshot_that_is_not_installed_is_answered_and_removed() {
     use SnapshotStatus::{Installed, Refused};
-    let (mut bed, leader) = led();
-    let (from, node) = (bed.node(leader).shared.me, leader % 3 + 1);
-    let core = bed.node(node).driver.core();
+    let (mut drivers, leader) = led();
+    let (from, node) = (drivers.node(leader).shared.me, leader % 3 + 1);
+    let core = drivers.node(node).driver.core();
     let (held, current) = (core.last(), core.configuration().expect("one"));
     let newer = Configuration {
         feature_level: FEATURES.1 + 1,
@@ -352,15 +376,15 @@ fn a_received_snapshot_that_is_not_installed_is_answered_and_removed() {
             "held" => head.last = held,
             _ => {}
         }
-        let disk = bed.disks[node as usize - 1].clone();
+        let disk = drivers.disks[node as usize - 1].clone();
         let (folder, last, time_us) = (receive(&disk, &head), head.last, 0);
         let sum = folder.sum(last).expect("a file");
-        assert!(case != "file" || disk.rot(&bed.snapshot_file(node), 0, 1));
+        assert!(case != "file" || disk.rot(&drivers.snapshot_file(node), 0, 1));
         let stored = StoredSnapshot { last, time_us, sum };
         let event = SnapshotEvent::Received { from, stored, head };
-        (bed.node(node).shared.inbox).put(|queues| queues.snapshots.push(event));
-        bed.run(MILLI, |_| false);
-        let sent = std::mem::take(&mut *bed.node(node).sent.lock().expect("sent"));
+        (drivers.node(node).shared.inbox).put(|queues| queues.snapshots.push(event));
+        drivers.run(MILLI, |_| false);
+        let sent = std::mem::take(&mut *drivers.node(node).sent.lock().expect("sent"));
         let answer = sent.iter().rev().find_map(|(_, message)| match message {
             Message::SnapshotAck(ack) => Some((ack.id, ack.status)),
             _ => None,
@@ -368,23 +392,23 @@ fn a_received_snapshot_that_is_not_installed_is_answered_and_removed() {
         assert_eq!(answer, Some((sum.id(), expected)), "{case}");
         assert_eq!(folder.list().expect("names"), [], "{case}");
     }
-    commit(&mut bed, leader, "a");
-    assert!(bed.run(SECOND, |bed| equal(bed, &ALL, &["a"])));
+    commit(&mut drivers, leader, "a");
+    assert!(drivers.run(SECOND, |drivers| equal(drivers, &ALL, &["a"])));
 }
 
 /// The snapshot would hide that the follower runs on an older copy of its directory.
 #[test]
 fn a_restarted_follower_takes_an_offer_only_after_a_heartbeat_has_checked_its_log() {
     for has_lost in [false, true] {
-        let (mut bed, leader) = led();
-        let (node, from) = (leader % 3 + 1, bed.node(leader).shared.me);
-        bed.hub.isolate(node, true);
-        restart(&mut bed, &[node]);
-        bed.hub.isolate(node, true);
-        let held = bed.node(node).driver.core().last();
+        let (mut drivers, leader) = led();
+        let (node, from) = (leader % 3 + 1, drivers.node(leader).shared.me);
+        drivers.hub.isolate(node, true);
+        restart(&mut drivers, &[node]);
+        drivers.hub.isolate(node, true);
+        let held = drivers.node(node).driver.core().last();
         let mut is_taken_after = |message| {
             let event = arrival(from, message, EntryBatch::default());
-            let sent = bed.reaction(node, event);
+            let sent = drivers.reaction(node, event);
             sent.iter().any(|(_, message)| {
                 matches!(message, Message::SnapshotAck(ack) if ack.status == SnapshotStatus::Receiving)
             })
@@ -408,31 +432,37 @@ fn a_restarted_follower_takes_an_offer_only_after_a_heartbeat_has_checked_its_lo
             digest_index: 0,
             digest: 0,
         })));
-        assert_eq!(bed.node(node).driver.core().is_repairing(), has_lost);
+        assert_eq!(drivers.node(node).driver.core().is_repairing(), has_lost);
     }
 }
 
 /// The first offer is lost if that connection has to be dialled.
 #[test]
 fn an_offer_is_repeated_whenever_the_bulk_connection_of_its_receiver_opens() {
-    let (mut bed, leader) = led_with(&ALL, |it| (it.every_entries, it.times_last) = (2, 0));
+    let (mut drivers, leader) = led_with(&ALL, |it| (it.every_entries, it.times_last) = (2, 0));
     let (away, other) = (leader % 3 + 1, (leader + 1) % 3 + 1);
-    bed.hub.isolate(away, true);
-    bed.snapshots_during(leader, 2, 1);
-    bed.node_mut(away).disk_stalls = true;
-    bed.hub.isolate(away, false);
-    let offered = |bed: &Drivers| bed.node(leader).driver.core().snapshot_for(away);
-    assert!(bed.run(5 * SECOND, |bed| offered(bed).is_some()));
-    let id = offered(&bed).expect("just seen").id;
+    drivers.hub.isolate(away, true);
+    drivers.snapshots_during(leader, 2, 1);
+    drivers.node_mut(away).disk_stalls = true;
+    drivers.hub.isolate(away, false);
+    let offered = |drivers: &Drivers| drivers.node(leader).driver.core().snapshot_for(away);
+    assert!(drivers.run(5 * SECOND, |drivers| offered(drivers).is_some()));
+    let id = offered(&drivers).expect("just seen").id;
     for (node, expected) in [
         (away, &[(away, id)][..]),
         (other, &[]),
         (away, &[(away, id)]),
     ] {
-        let told = bed.node(node).told.lock().expect("told").last().cloned();
+        let told = drivers
+            .node(node)
+            .told
+            .lock()
+            .expect("told")
+            .last()
+            .cloned();
         let facts: LocalFacts = told.expect("its facts");
         let up = NetworkEvent::Up {
-            peer: bed.node(node).shared.me,
+            peer: drivers.node(node).shared.me,
             class: Class::Bulk,
             epoch: 1,
             facts: PeerFacts {
@@ -444,7 +474,7 @@ fn an_offer_is_repeated_whenever_the_bulk_connection_of_its_receiver_opens() {
             Message::SnapshotOffer(offer) => Some((to, offer.id)),
             _ => None,
         };
-        let sent = bed.reaction(leader, up).into_iter();
+        let sent = drivers.reaction(leader, up).into_iter();
         assert_eq!(sent.filter_map(offer).collect::<Vec<_>>(), expected);
     }
 }
@@ -452,9 +482,9 @@ fn an_offer_is_repeated_whenever_the_bulk_connection_of_its_receiver_opens() {
 #[test]
 fn an_offer_in_a_newer_format_is_refused_and_counted() {
     let figures = Figures::default();
-    let (mut bed, leader) = metrics::with_local_recorder(&figures, led);
+    let (mut drivers, leader) = metrics::with_local_recorder(&figures, led);
     let node = leader % 3 + 1;
-    let term = bed.node(leader).driver.core().term();
+    let term = drivers.node(leader).driver.core().term();
     for (id, newer) in [(1, 1), (2, 9)] {
         let offer = SnapshotOffer {
             term,
@@ -466,7 +496,7 @@ fn an_offer_in_a_newer_format_is_refused_and_counted() {
             format: REPLICA_FORMAT + newer,
         };
         let event = arrival(
-            bed.node(leader).shared.me,
+            drivers.node(leader).shared.me,
             Message::SnapshotOffer(offer),
             EntryBatch::default(),
         );
@@ -474,7 +504,7 @@ fn an_offer_in_a_newer_format_is_refused_and_counted() {
             Message::SnapshotAck(ack) => Some((to, ack.id, ack.status)),
             _ => None,
         };
-        let sent = bed.reaction(node, event).into_iter();
+        let sent = drivers.reaction(node, event).into_iter();
         let answers: Vec<_> = sent.filter_map(answer).collect();
         assert_eq!(answers, [(leader, id, SnapshotStatus::Refused)]);
     }

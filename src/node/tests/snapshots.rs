@@ -66,9 +66,12 @@ fn install(disk: &MemoryDisk, head: &SnapshotHead) {
 /// A leader's own clock may lag behind the snapshot's log time, which must never fall.
 #[test]
 fn log_time_continues_after_a_snapshot_with_an_empty_log() {
-    let mut bed = Drivers::new(1, SyncPolicy::Sync);
-    assert!(bed.run(5 * SECOND, |bed| bed.node(1).shared.applied_index() >= 2));
-    let core = bed.node(1).driver.core();
+    let mut drivers = Drivers::new(1, SyncPolicy::Sync);
+    assert!(
+        drivers.run(5 * SECOND, |drivers| drivers.node(1).shared.applied_index()
+            >= 2)
+    );
+    let core = drivers.node(1).driver.core();
     let (index, configuration) = core.configurations().last().expect("its own");
     // Later than this node's clock will be.
     let time_us = 1_000_000_000 + 3_600 * SECOND;
@@ -80,11 +83,14 @@ fn log_time_continues_after_a_snapshot_with_an_empty_log() {
         configuration: (*index, configuration.encode()),
         ..SnapshotHead::default()
     };
-    bed.crash(1, Crash::PowerCut);
-    install(&bed.disks[0], &head);
-    bed.start(1);
-    assert!(bed.run(5 * SECOND, |bed| bed.node(1).shared.applied_index() > 50));
-    let applied = bed.node(1).shared.applied();
+    drivers.crash(1, Crash::PowerCut);
+    install(&drivers.disks[0], &head);
+    drivers.start(1);
+    assert!(
+        drivers.run(5 * SECOND, |drivers| drivers.node(1).shared.applied_index()
+            > 50)
+    );
+    let applied = drivers.node(1).shared.applied();
     assert!(
         applied.time_us > time_us,
         "log time fell to {}",
@@ -95,9 +101,12 @@ fn log_time_continues_after_a_snapshot_with_an_empty_log() {
 /// The applier is not told to skip an entry that the snapshot covers, since that would fail the replica.
 #[test]
 fn a_skip_before_the_snapshot_is_known_although_a_later_configuration_is_committed() {
-    let mut bed = Drivers::new(1, SyncPolicy::Sync);
-    assert!(bed.run(5 * SECOND, |bed| bed.node(1).shared.applied_index() >= 2));
-    let core = bed.node(1).driver.core();
+    let mut drivers = Drivers::new(1, SyncPolicy::Sync);
+    assert!(
+        drivers.run(5 * SECOND, |drivers| drivers.node(1).shared.applied_index()
+            >= 2)
+    );
+    let core = drivers.node(1).driver.core();
     let (index, founding) = core.configurations().last().expect("its own");
     let mut configuration = Configuration::clone(founding);
     configuration.skipped = vec![7];
@@ -108,39 +117,45 @@ fn a_skip_before_the_snapshot_is_known_although_a_later_configuration_is_committ
         configuration: (*index, configuration.encode()),
         ..SnapshotHead::default()
     };
-    bed.crash(1, Crash::PowerCut);
-    install(&bed.disks[0], &head);
-    bed.start(1);
-    assert!(bed.run(5 * SECOND, |bed| bed.node(1).shared.applied_index() > 50));
+    drivers.crash(1, Crash::PowerCut);
+    install(&drivers.disks[0], &head);
+    drivers.start(1);
+    assert!(
+        drivers.run(5 * SECOND, |drivers| drivers.node(1).shared.applied_index()
+            > 50)
+    );
     let preferred = MemberInfo {
         priority: 1,
         ..configuration.incoming[0].clone()
     };
-    let changed = change(&mut bed, 1, Change::Update(preferred));
+    let changed = change(&mut drivers, 1, Change::Update(preferred));
     assert!(matches!(changed, Some(Ok(51..))), "{changed:?}");
-    bed.run(SECOND, |_| false);
-    bed.stop(1);
-    bed.start(1);
-    bed.run(SECOND, |_| false);
-    assert_eq!(bed.node(1).shared.published().failure, None);
+    drivers.run(SECOND, |_| false);
+    drivers.stop(1);
+    drivers.start(1);
+    drivers.run(SECOND, |_| false);
+    assert_eq!(drivers.node(1).shared.published().failure, None);
 }
 
 /// A node that crashes at each install, as for lack of memory, would fill its disk with snapshots.
 #[test]
 fn of_the_snapshots_whose_install_was_cut_off_one_stays_until_the_state_passes_it() {
-    let mut bed = Drivers::new(1, SyncPolicy::Sync);
-    assert!(bed.run(5 * SECOND, |bed| bed.node(1).shared.applied_index() >= 2));
-    bed.crash(1, Crash::PowerCut);
+    let mut drivers = Drivers::new(1, SyncPolicy::Sync);
+    assert!(
+        drivers.run(5 * SECOND, |drivers| drivers.node(1).shared.applied_index()
+            >= 2)
+    );
+    drivers.crash(1, Crash::PowerCut);
     let heads = [20, 30].map(|index| SnapshotHead {
         last: LogId::new(1, index),
         ..SnapshotHead::default()
     });
-    receive(&bed.disks[0], &heads[0]);
-    let folder = receive(&bed.disks[0], &heads[1]);
-    bed.start(1);
-    bed.run(5 * SECOND, |_| false);
+    receive(&drivers.disks[0], &heads[0]);
+    let folder = receive(&drivers.disks[0], &heads[1]);
+    drivers.start(1);
+    drivers.run(5 * SECOND, |_| false);
     assert_eq!(folder.list().expect("names"), [heads[1].last]);
-    let _answers: Vec<_> = (0..30).map(|_| bed.propose(1, "more")).collect();
-    bed.run(5 * SECOND, |_| false);
+    let _answers: Vec<_> = (0..30).map(|_| drivers.propose(1, "more")).collect();
+    drivers.run(5 * SECOND, |_| false);
     assert_eq!(folder.list().expect("names"), []);
 }

@@ -24,12 +24,12 @@ impl Drivers {
 
 #[test]
 fn a_failed_replica_refuses_a_transfer_at_once() {
-    let (mut bed, leader) = led();
-    bed.isolate_others(leader, true);
-    let mut first = bed.transfer_soon(leader);
-    let inbox = &bed.node(leader).shared.inbox;
+    let (mut drivers, leader) = led();
+    drivers.isolate_others(leader, true);
+    let mut first = drivers.transfer_soon(leader);
+    let inbox = &drivers.node(leader).shared.inbox;
     inbox.put(|queues| queues.requests.push(Request::Fail("told to".to_owned())));
-    let mut second = bed.transfer_soon(leader);
+    let mut second = drivers.transfer_soon(leader);
     for asked in [&mut first, &mut second] {
         assert_eq!(asked.try_recv(), Ok(Err(TransferError::Stopped)));
     }
@@ -38,20 +38,20 @@ fn a_failed_replica_refuses_a_transfer_at_once() {
 /// The caller gets the result of its own transfer, and the shutdown begins no second one.
 #[test]
 fn a_shutdown_leaves_a_transfer_that_is_under_way_to_its_caller() {
-    let (mut bed, leader) = led();
+    let (mut drivers, leader) = led();
     let others = (1..=3).filter(|node| *node != leader);
     // No other node gets the whole log for a moment.
     others
         .clone()
-        .for_each(|node| bed.node_mut(node).disk_stalls = true);
-    let _waits = bed.propose(leader, "a");
-    let mut asked = bed.transfer_soon(leader);
-    bed.node(leader).shared.inbox.request(Request::Shutdown);
-    bed.run(MILLI, |_| false);
+        .for_each(|node| drivers.node_mut(node).disk_stalls = true);
+    let _waits = drivers.propose(leader, "a");
+    let mut asked = drivers.transfer_soon(leader);
+    drivers.node(leader).shared.inbox.request(Request::Shutdown);
+    drivers.run(MILLI, |_| false);
     assert_eq!(asked.try_recv(), Err(TryRecvError::Empty));
-    others.for_each(|node| bed.node_mut(node).disk_stalls = false);
-    bed.run(1_000 * MILLI, |_| false);
-    let successor = bed.leader().expect("a leader");
+    others.for_each(|node| drivers.node_mut(node).disk_stalls = false);
+    drivers.run(1_000 * MILLI, |_| false);
+    let successor = drivers.leader().expect("a leader");
     assert_ne!(successor, leader);
     assert_eq!(asked.try_recv(), Ok(Ok(successor)));
 }
@@ -59,23 +59,23 @@ fn a_shutdown_leaves_a_transfer_that_is_under_way_to_its_caller() {
 #[test]
 fn a_command_that_only_the_successor_has_stored_gets_its_real_outcome() {
     for is_cut_off in [false, true] {
-        let (mut bed, leader) = led();
-        bed.run(100 * MILLI, |_| false);
+        let (mut drivers, leader) = led();
+        drivers.run(100 * MILLI, |_| false);
         let successor = leader % 3 + 1;
         let slow = [leader, successor % 3 + 1];
         for node in slow {
-            bed.node_mut(node).disk_stalls = true;
+            drivers.node_mut(node).disk_stalls = true;
         }
-        let mut answer = bed.propose(leader, "a");
-        bed.run(MILLI, |_| false);
-        bed.transfer(leader, Some(successor));
-        assert!(bed.run(100 * MILLI, |bed| bed.leader().is_none()));
+        let mut answer = drivers.propose(leader, "a");
+        drivers.run(MILLI, |_| false);
+        drivers.transfer(leader, Some(successor));
+        assert!(drivers.run(100 * MILLI, |drivers| drivers.leader().is_none()));
         assert_eq!(answer.try_recv(), Err(TryRecvError::Empty));
-        bed.isolate_others(leader, is_cut_off);
+        drivers.isolate_others(leader, is_cut_off);
         for node in slow {
-            bed.node_mut(node).disk_stalls = false;
+            drivers.node_mut(node).disk_stalls = false;
         }
-        bed.run(2_000 * MILLI, |_| false);
+        drivers.run(2_000 * MILLI, |_| false);
         let outcome = answer.try_recv().expect("long before its deadline");
         assert_eq!(outcome.is_err(), is_cut_off, "{outcome:?}");
     }

@@ -84,117 +84,131 @@ impl Drivers {
 
 #[test]
 fn a_leader_with_a_full_disk_transfers_leadership_and_its_priority_does_not_bring_it_back() {
-    let (mut bed, full) = led_with_small_logs();
-    update(&mut bed, full, full, |member| member.priority = 5);
-    bed.set_full(&[full], true);
+    let (mut drivers, full) = led_with_small_logs();
+    update(&mut drivers, full, full, |member| member.priority = 5);
+    drivers.set_full(&[full], true);
     // Only the largest commands are refused, so the node keeps up as a follower.
     let large = "x".repeat(120_000);
-    assert!((0..100).any(|_| bed.command(full, &large).is_err()));
-    let another = |bed: &Drivers| bed.leader().is_some_and(|leader| leader != full);
-    assert!(bed.run(2 * SECOND, another));
-    let leader = bed.leader_soon();
-    let term = bed.term(leader);
-    bed.pass(30 * SECOND);
-    assert_eq!((bed.leader(), bed.term(leader)), (Some(leader), term));
-    bed.command(leader, &large).expect("two have room");
+    assert!((0..100).any(|_| drivers.command(full, &large).is_err()));
+    let another = |drivers: &Drivers| drivers.leader().is_some_and(|leader| leader != full);
+    assert!(drivers.run(2 * SECOND, another));
+    let leader = drivers.leader_soon();
+    let term = drivers.term(leader);
+    drivers.pass(30 * SECOND);
+    assert_eq!(
+        (drivers.leader(), drivers.term(leader)),
+        (Some(leader), term)
+    );
+    drivers.command(leader, &large).expect("two have room");
 
-    bed.set_full(&[full], false);
-    assert!(bed.run(60 * SECOND, |bed| bed.leader() == Some(full)));
+    drivers.set_full(&[full], false);
+    assert!(drivers.run(60 * SECOND, |drivers| drivers.leader() == Some(full)));
 }
 
 #[test]
 fn a_leader_whose_log_prepares_no_more_room_transfers_leadership() {
-    let (mut bed, hanging) = led_with_small_logs();
-    bed.node_mut(hanging).room_stalls = true;
-    bed.fill(hanging);
-    let leader = bed.leader_soon();
+    let (mut drivers, hanging) = led_with_small_logs();
+    drivers.node_mut(hanging).room_stalls = true;
+    drivers.fill(hanging);
+    let leader = drivers.leader_soon();
     assert_ne!(leader, hanging);
-    bed.command(leader, "more").expect("two have room");
+    drivers.command(leader, "more").expect("two have room");
 }
 
 #[test]
 fn without_a_voter_with_room_the_leader_stays_and_refusals_name_its_disk() {
-    let (mut bed, leader) = led_with_small_logs();
-    let term = bed.term(leader);
-    bed.set_full(&[1, 2, 3], true);
-    let refusal = bed.fill(leader).to_string();
+    let (mut drivers, leader) = led_with_small_logs();
+    let term = drivers.term(leader);
+    drivers.set_full(&[1, 2, 3], true);
+    let refusal = drivers.fill(leader).to_string();
     assert!(refusal.contains("the disk is used up"), "{refusal}");
-    bed.pass(20 * SECOND);
-    assert_eq!((bed.leader(), bed.term(leader)), (Some(leader), term));
+    drivers.pass(20 * SECOND);
+    assert_eq!(
+        (drivers.leader(), drivers.term(leader)),
+        (Some(leader), term)
+    );
 
     let (reply, mut answer) = oneshot::channel();
     let payload = encode::<Journal>(None, &"x".repeat(100)).expect("a command");
-    bed.pass_on(others(leader)[0], EntryKind::Command, payload, reply);
-    let refusal = bed.settle(&mut answer).expect_err("no room").to_string();
+    drivers.pass_on(others(leader)[0], EntryKind::Command, payload, reply);
+    let refusal = drivers
+        .settle(&mut answer)
+        .expect_err("no room")
+        .to_string();
     assert!(
         refusal.contains("the leader's disk is used up"),
         "{refusal}"
     );
 
-    bed.set_full(&others(leader), false);
-    assert!(bed.run(5 * SECOND, |bed| {
-        bed.leader().is_some_and(|it| it != leader)
+    drivers.set_full(&others(leader), false);
+    assert!(drivers.run(5 * SECOND, |drivers| {
+        drivers.leader().is_some_and(|it| it != leader)
     }));
-    bed.set_full(&[leader], false);
+    drivers.set_full(&[leader], false);
 }
 
 #[test]
 fn a_node_that_is_cut_off_turns_stale_and_an_election_does_not_count() {
-    let (mut bed, lone) = led();
-    bed.hub.isolate(lone, true);
-    let others_stale = |bed: &Drivers| others(lone).iter().any(|it| bed.stale(*it).is_some());
-    assert!(!bed.run(2 * SECOND, |bed| others_stale(bed)
-        || bed.stale(lone).is_some()));
-    assert!(!bed.run(3 * SECOND, others_stale));
-    assert_eq!(bed.stale(lone), Some(Stale::NoLeader));
-    bed.hub.isolate(lone, false);
-    assert!(bed.run(SECOND, |bed| bed.stale(lone).is_none()));
+    let (mut drivers, lone) = led();
+    drivers.hub.isolate(lone, true);
+    let others_stale =
+        |drivers: &Drivers| others(lone).iter().any(|it| drivers.stale(*it).is_some());
+    assert!(!drivers.run(2 * SECOND, |drivers| others_stale(drivers)
+        || drivers.stale(lone).is_some()));
+    assert!(!drivers.run(3 * SECOND, others_stale));
+    assert_eq!(drivers.stale(lone), Some(Stale::NoLeader));
+    drivers.hub.isolate(lone, false);
+    assert!(drivers.run(SECOND, |drivers| drivers.stale(lone).is_none()));
 }
 
 #[test]
 fn a_pause_of_the_process_does_not_make_a_node_stale() {
-    let (mut bed, _) = led();
-    bed.now += 60 * SECOND;
-    assert!(!bed.run(5 * SECOND, |bed| (1..=3).any(|it| bed.stale(it).is_some())));
+    let (mut drivers, _) = led();
+    drivers.now += 60 * SECOND;
+    assert!(!drivers.run(5 * SECOND, |drivers| {
+        (1..=3).any(|it| drivers.stale(it).is_some())
+    }));
 }
 
 #[test]
 fn a_follower_that_makes_no_progress_is_stale_and_both_statuses_name_it() {
-    let (mut bed, leader) = led_with_small_logs();
+    let (mut drivers, leader) = led_with_small_logs();
     let [full, sound] = others(leader);
-    bed.set_full(&[full], true);
+    drivers.set_full(&[full], true);
     for _ in 0..40 {
-        bed.command(leader, &"x".repeat(60_000)).expect("a quorum");
+        drivers
+            .command(leader, &"x".repeat(60_000))
+            .expect("a quorum");
     }
-    bed.pass(8 * SECOND);
-    assert_eq!(bed.stale(full), Some(Stale::Behind));
-    assert!(bed.advice(full).contains("this node lags by"));
-    let advice = bed.advice(leader);
+    drivers.pass(8 * SECOND);
+    assert_eq!(drivers.stale(full), Some(Stale::Behind));
+    assert!(drivers.advice(full).contains("this node lags by"));
+    let advice = drivers.advice(leader);
     assert!(
         advice.starts_with(&format!("node {full} makes no progress")),
         "{advice}"
     );
-    assert_eq!((bed.stale(sound), bed.stale(leader)), (None, None));
+    assert_eq!((drivers.stale(sound), drivers.stale(leader)), (None, None));
 
-    bed.set_full(&[full], false);
-    bed.pass(5 * SECOND);
-    assert_eq!(bed.stale(full), None);
-    assert_eq!([bed.advice(full), bed.advice(leader)], ["", ""]);
+    drivers.set_full(&[full], false);
+    drivers.pass(5 * SECOND);
+    assert_eq!(drivers.stale(full), None);
+    assert_eq!([drivers.advice(full), drivers.advice(leader)], ["", ""]);
 }
 
 /// Commits ten commands a second, of which the `slow` nodes apply two. Returns the nodes that were stale at any time.
-fn stale_under_load(bed: &mut Drivers, leader: NodeId, slow: &[NodeId]) -> Vec<NodeId> {
+fn stale_under_load(drivers: &mut Drivers, leader: NodeId, slow: &[NodeId]) -> Vec<NodeId> {
     for node in slow {
-        bed.node_mut(*node).apply_pace = SECOND / 2;
+        drivers.node_mut(*node).apply_pace = SECOND / 2;
     }
     let mut stale = std::collections::BTreeSet::new();
     for _ in 0..120 {
-        drop(bed.propose(leader, "load"));
-        bed.pass(SECOND / 10);
-        stale.extend((1..=3).filter(|node| bed.stale(*node).is_some()));
+        drop(drivers.propose(leader, "load"));
+        drivers.pass(SECOND / 10);
+        stale.extend((1..=3).filter(|node| drivers.stale(*node).is_some()));
     }
     for node in slow {
-        let shared = &bed.node(*node).shared;
+        let shared = &drivers.node(*node).shared;
         assert!(shared.commit_index() > shared.applied_index() + 80);
     }
     Vec::from_iter(stale)
@@ -203,138 +217,147 @@ fn stale_under_load(bed: &mut Drivers, leader: NodeId, slow: &[NodeId]) -> Vec<N
 #[test]
 fn a_node_that_falls_behind_while_it_applies_is_stale_until_it_has_caught_up() {
     for leads in [false, true] {
-        let (mut bed, leader) = led();
+        let (mut drivers, leader) = led();
         let slow = if leads { leader } else { others(leader)[0] };
-        assert_eq!(stale_under_load(&mut bed, leader, &[slow]), [slow]);
-        assert_eq!(bed.stale(slow), Some(Stale::Behind));
-        bed.node_mut(slow).apply_pace = 0;
-        assert!(bed.run(SECOND, |bed| bed.stale(slow).is_none()));
+        assert_eq!(stale_under_load(&mut drivers, leader, &[slow]), [slow]);
+        assert_eq!(drivers.stale(slow), Some(Stale::Behind));
+        drivers.node_mut(slow).apply_pace = 0;
+        assert!(drivers.run(SECOND, |drivers| drivers.stale(slow).is_none()));
     }
 }
 
 #[test]
 fn a_load_that_slows_all_nodes_alike_makes_none_stale() {
-    let (mut bed, leader) = led();
-    assert_eq!(stale_under_load(&mut bed, leader, &[1, 2, 3]), [0; 0]);
+    let (mut drivers, leader) = led();
+    assert_eq!(stale_under_load(&mut drivers, leader, &[1, 2, 3]), [0; 0]);
 }
 
 #[test]
 fn a_started_node_has_caught_up_once_it_has_applied_what_the_leader_had_committed() {
-    let (mut bed, leader) = led();
+    let (mut drivers, leader) = led();
     let [late, _] = others(leader);
-    let caught_up = |bed: &Drivers| bed.node(late).shared.published().standing.caught_up;
-    bed.stop(late);
-    bed.command(leader, "missed").expect("a quorum");
-    bed.start(late);
-    bed.node_mut(late).next_work = bed.now + 2 * SECOND;
-    assert!(!bed.run(SECOND, caught_up));
-    assert!(bed.run(2 * SECOND, caught_up));
-    assert_eq!(bed.applied(late), ["missed"]);
+    let caught_up = |drivers: &Drivers| drivers.node(late).shared.published().standing.caught_up;
+    drivers.stop(late);
+    drivers.command(leader, "missed").expect("a quorum");
+    drivers.start(late);
+    drivers.node_mut(late).next_work = drivers.now + 2 * SECOND;
+    assert!(!drivers.run(SECOND, caught_up));
+    assert!(drivers.run(2 * SECOND, caught_up));
+    assert_eq!(drivers.applied(late), ["missed"]);
 }
 
 #[test]
 fn a_full_follower_knows_whether_its_leader_has_room() {
-    let (mut bed, leader) = led_with_small_logs();
-    let room = |bed: &Drivers, node| bed.node(node).shared.published().standing.leader_has_room;
-    bed.set_full(&[1, 2, 3], true);
-    bed.fill(leader);
-    bed.pass(SECOND);
-    assert!((1..=3).all(|node| bed.node(node).shared.status().disk_full && !room(&bed, node)));
-    bed.set_full(&[leader], false);
-    assert!(bed.run(3 * SECOND, |bed| room(bed, others(leader)[0])));
-    bed.set_full(&[1, 2, 3], false);
+    let (mut drivers, leader) = led_with_small_logs();
+    let room = |drivers: &Drivers, node| {
+        drivers
+            .node(node)
+            .shared
+            .published()
+            .standing
+            .leader_has_room
+    };
+    drivers.set_full(&[1, 2, 3], true);
+    drivers.fill(leader);
+    drivers.pass(SECOND);
+    assert!(
+        (1..=3).all(|node| drivers.node(node).shared.status().disk_full && !room(&drivers, node))
+    );
+    drivers.set_full(&[leader], false);
+    assert!(drivers.run(3 * SECOND, |drivers| room(drivers, others(leader)[0])));
+    drivers.set_full(&[1, 2, 3], false);
 }
 
 #[test]
 fn a_follower_on_an_old_copy_repairs_itself_across_a_crash_and_counts_again() {
-    let (mut bed, leader) = led();
+    let (mut drivers, leader) = led();
     let [restored, other] = others(leader);
-    let copy = bed.disks[restored as usize - 1].after_power_cut();
+    let copy = drivers.disks[restored as usize - 1].after_power_cut();
     for _ in 0..5 {
-        bed.command(leader, "lost").expect("committed");
+        drivers.command(leader, "lost").expect("committed");
     }
-    bed.pass(SECOND);
-    bed.crash(restored, Crash::Kill);
-    bed.disks[restored as usize - 1] = copy;
-    bed.start(restored);
-    let repairing = |bed: &Drivers| bed.node(restored).driver.core().announces_repair();
-    assert!(bed.run(SECOND, repairing));
+    drivers.pass(SECOND);
+    drivers.crash(restored, Crash::Kill);
+    drivers.disks[restored as usize - 1] = copy;
+    drivers.start(restored);
+    let repairing = |drivers: &Drivers| drivers.node(restored).driver.core().announces_repair();
+    assert!(drivers.run(SECOND, repairing));
 
     // The repair outlasts a power cut, after which a new leader could not reveal the loss.
-    bed.crash(restored, Crash::PowerCut);
-    bed.transfer(leader, Some(other));
-    assert!(bed.run(SECOND, |bed| bed.leader() == Some(other)));
-    bed.start(restored);
-    assert!(repairing(&bed));
-    assert!(bed.run(2 * SECOND, |bed| !repairing(bed)));
-    bed.crash(leader, Crash::Kill);
-    assert_eq!(bed.command(other, "it counts again"), Ok(6));
-    bed.pass(SECOND);
-    assert_eq!(bed.applied(restored), bed.applied(other));
-    bed.start(leader);
+    drivers.crash(restored, Crash::PowerCut);
+    drivers.transfer(leader, Some(other));
+    assert!(drivers.run(SECOND, |drivers| drivers.leader() == Some(other)));
+    drivers.start(restored);
+    assert!(repairing(&drivers));
+    assert!(drivers.run(2 * SECOND, |drivers| !repairing(drivers)));
+    drivers.crash(leader, Crash::Kill);
+    assert_eq!(drivers.command(other, "it counts again"), Ok(6));
+    drivers.pass(SECOND);
+    assert_eq!(drivers.applied(restored), drivers.applied(other));
+    drivers.start(leader);
 }
 
 #[test]
 fn time_in_which_the_leader_commits_nothing_does_not_count_against_sessions() {
     for only_followers in [true, false] {
-        let (mut bed, leader) = led_with_small_logs();
-        let (session, term) = (bed.session(leader), bed.term(leader));
-        bed.set_full(&others(leader), true);
-        bed.set_full(&[leader], !only_followers);
-        bed.fill(leader);
+        let (mut drivers, leader) = led_with_small_logs();
+        let (session, term) = (drivers.session(leader), drivers.term(leader));
+        drivers.set_full(&others(leader), true);
+        drivers.set_full(&[leader], !only_followers);
+        drivers.fill(leader);
         // Entries with the times of the outage would leave no gap in the log.
         for _ in 0..2 {
-            bed.pass(SESSION_IDLE_US / 2 + SECOND);
-            assert!(bed.command(leader, "during the outage").is_err());
+            drivers.pass(SESSION_IDLE_US / 2 + SECOND);
+            assert!(drivers.command(leader, "during the outage").is_err());
         }
-        assert_eq!(bed.term(leader), term);
-        bed.set_full(&[leader], false);
-        bed.pass(2 * SECOND);
-        bed.set_full(&[1, 2, 3], false);
-        bed.pass(3 * SECOND);
-        assert!(bed.use_session(session, 1).is_ok(), "{only_followers}");
-        assert_eq!(bed.term(leader), term);
+        assert_eq!(drivers.term(leader), term);
+        drivers.set_full(&[leader], false);
+        drivers.pass(2 * SECOND);
+        drivers.set_full(&[1, 2, 3], false);
+        drivers.pass(3 * SECOND);
+        assert!(drivers.use_session(session, 1).is_ok(), "{only_followers}");
+        assert_eq!(drivers.term(leader), term);
     }
 }
 
 #[test]
 fn nothing_is_due_during_a_pause_and_time_counts_again_after_it() {
-    let (mut bed, leader) = led();
-    let session = bed.session(leader);
-    bed.command(leader, "due").expect("committed");
+    let (mut drivers, leader) = led();
+    let session = drivers.session(leader);
+    drivers.command(leader, "due").expect("committed");
     for follower in others(leader) {
-        bed.node_mut(follower).disk_stalls = true;
+        drivers.node_mut(follower).disk_stalls = true;
     }
-    bed.pass(3 * SECOND);
-    let last = |bed: &Drivers| bed.node(leader).driver.core().last();
-    let paused_at = last(&bed);
-    bed.pass(20 * SECOND);
-    assert_eq!(last(&bed), paused_at);
+    drivers.pass(3 * SECOND);
+    let last = |drivers: &Drivers| drivers.node(leader).driver.core().last();
+    let paused_at = last(&drivers);
+    drivers.pass(20 * SECOND);
+    assert_eq!(last(&drivers), paused_at);
     for follower in others(leader) {
-        bed.node_mut(follower).disk_stalls = false;
+        drivers.node_mut(follower).disk_stalls = false;
     }
-    bed.pass(3 * SECOND);
-    assert!(last(&bed).index > paused_at.index + 1 && last(&bed).term == paused_at.term);
+    drivers.pass(3 * SECOND);
+    assert!(last(&drivers).index > paused_at.index + 1 && last(&drivers).term == paused_at.term);
 
-    bed.command(leader, "no more").expect("committed");
-    bed.pass(SESSION_IDLE_US + SECOND);
+    drivers.command(leader, "no more").expect("committed");
+    drivers.pass(SESSION_IDLE_US + SECOND);
     let expired = ProposeError::Session(SessionRefusal::Expired);
-    assert_eq!(bed.use_session(session, 1), Err(expired));
+    assert_eq!(drivers.use_session(session, 1), Err(expired));
 }
 
 #[test]
 fn a_leader_that_commits_slowly_makes_no_pause() {
-    let (mut bed, leader) = led();
-    let first = bed.node(leader).driver.core().last().index;
+    let (mut drivers, leader) = led();
+    let first = drivers.node(leader).driver.core().last().index;
     for follower in others(leader) {
-        bed.node_mut(follower).pace = 100_000;
+        drivers.node_mut(follower).pace = 100_000;
     }
     // There are uncommitted entries at every moment.
     for _ in 0..250 {
-        drop(bed.propose(leader, "busy"));
-        bed.pass(20_000);
+        drop(drivers.propose(leader, "busy"));
+        drivers.pass(20_000);
     }
-    bed.pass(2 * SECOND);
-    let last = bed.node(leader).driver.core().last().index;
+    drivers.pass(2 * SECOND);
+    let last = drivers.node(leader).driver.core().last().index;
     assert_eq!(last, first + 250, "no no-op was appended");
 }

@@ -21,22 +21,25 @@ const SECOND: u64 = 1_000_000;
 
 #[test]
 fn a_release_that_lacks_the_level_refuses_to_start() {
-    let (mut bed, leader) = with_leader(Drivers::new(1, SyncPolicy::Sync));
-    bed.crash(leader, Crash::PowerCut);
-    assert_eq!(bed.begins(leader), Ok(()));
-    bed.start(leader);
-    assert!(bed.run(5 * SECOND, |bed| bed.leader().is_some()));
-    bed.node_mut(leader).upgrade((1, FEATURES.1 + 1));
-    let raised = |bed: &Drivers| {
-        let committed = bed.node(leader).shared.published().committed.clone();
+    let (mut drivers, leader) = with_leader(Drivers::new(1, SyncPolicy::Sync));
+    drivers.crash(leader, Crash::PowerCut);
+    assert_eq!(drivers.begins(leader), Ok(()));
+    drivers.start(leader);
+    assert!(drivers.run(5 * SECOND, |drivers| drivers.leader().is_some()));
+    drivers.node_mut(leader).upgrade((1, FEATURES.1 + 1));
+    let raised = |drivers: &Drivers| {
+        let committed = drivers.node(leader).shared.published().committed.clone();
         committed.is_some_and(|(_, it)| it.feature_level == FEATURES.1 + 1)
     };
-    assert!(bed.run(2 * SECOND, raised), "all members know the level");
-    let told = bed.node(leader).told.lock().expect("told").clone();
+    assert!(
+        drivers.run(2 * SECOND, raised),
+        "all members know the level"
+    );
+    let told = drivers.node(leader).told.lock().expect("told").clone();
     let newest = told.last().expect("facts");
     assert_eq!(newest.needs_level, FEATURES.1 + 1);
-    bed.crash(leader, Crash::PowerCut);
-    let why = bed.begins(leader).expect_err("an older release");
+    drivers.crash(leader, Crash::PowerCut);
+    let why = drivers.begins(leader).expect_err("an older release");
     assert!(
         why.contains("use a newer release, which knows level"),
         "{why}"
@@ -45,12 +48,12 @@ fn a_release_that_lacks_the_level_refuses_to_start() {
 
 /// Gives a follower a configuration with these packed versions, as if from its leader.
 fn send_uncommitted<S: StateMachine>(
-    bed: &Drivers<S>,
+    drivers: &Drivers<S>,
     leader: NodeId,
     node: NodeId,
     feature_level: u32,
 ) {
-    let published = bed.node(leader).shared.published().clone();
+    let published = drivers.node(leader).shared.published().clone();
     let newer = Configuration {
         feature_level,
         ..Configuration::clone(&published.configuration.expect("one"))
@@ -68,21 +71,21 @@ fn send_uncommitted<S: StateMachine>(
         count: 1,
     };
     let event = arrival(
-        bed.node(leader).shared.me,
+        drivers.node(leader).shared.me,
         Message::Append(append),
         EntryBatch::verify(vec![bytes], prev, 1, 1 << 20).expect("an entry"),
     );
-    let inbox = &bed.node(node).shared.inbox;
+    let inbox = &drivers.node(node).shared.inbox;
     inbox.put(|queues| queues.network.push(event));
 }
 
 #[test]
 fn a_configuration_of_an_unknown_level_stops_a_node() {
-    let (mut bed, leader) = led();
+    let (mut drivers, leader) = led();
     let node = leader % 3 + 1;
-    send_uncommitted(&bed, leader, node, FEATURES.1 + 1);
-    bed.run(SECOND, |_| false);
-    let why = bed.node(node).shared.published().failure.clone();
+    send_uncommitted(&drivers, leader, node, FEATURES.1 + 1);
+    drivers.run(SECOND, |_| false);
+    let why = drivers.node(node).shared.published().failure.clone();
     let why = why.expect("it stopped");
     assert!(
         why.contains(&format!("feature level {}", FEATURES.1 + 1)),
@@ -115,30 +118,30 @@ fn at_version_1(nodes: usize) -> (Drivers<Ahead>, NodeId) {
         segment_bytes: 8 << 20,
         ..LogOptions::default()
     };
-    let mut bed = Drivers::of(Ahead::default, nodes, options, |_| ());
-    (1..=nodes as NodeId).for_each(|node| bed.node_mut(node).upgrade(FEATURES));
-    bed.run(3 * SECOND, |_| false);
-    let leader = bed.leader().expect("a leader");
-    (bed, leader)
+    let mut drivers = Drivers::of(Ahead::default, nodes, options, |_| ());
+    (1..=nodes as NodeId).for_each(|node| drivers.node_mut(node).upgrade(FEATURES));
+    drivers.run(3 * SECOND, |_| false);
+    let leader = drivers.leader().expect("a leader");
+    (drivers, leader)
 }
 
-fn deliver(bed: &mut Drivers<Ahead>, from: ReplicaId, to: NodeId, forward: Forward) {
+fn deliver(drivers: &mut Drivers<Ahead>, from: ReplicaId, to: NodeId, forward: Forward) {
     let event = NetworkEvent::Forward { from, forward };
-    (bed.node(to).shared.inbox).put(|queues| queues.network.push(event));
-    bed.run(SECOND, |_| false);
+    (drivers.node(to).shared.inbox).put(|queues| queues.network.push(event));
+    drivers.run(SECOND, |_| false);
 }
 
 #[test]
 fn a_leader_checks_the_version_of_a_forwarded_command_itself() {
-    let (mut bed, leader) = at_version_1(3);
-    let from = bed.node(leader % 3 + 1).shared.me;
+    let (mut drivers, leader) = at_version_1(3);
+    let from = drivers.node(leader % 3 + 1).shared.me;
     for version in [1, 2] {
         let (reply, mut answer) = oneshot::channel();
         let payload = encode::<Ahead>(None, &version).expect("encoded");
         let mut forward =
             Forward::query(payload, Duration::from_secs(1), |it| drop(reply.send(it)));
         forward.kind = EntryKind::Command;
-        deliver(&mut bed, from, leader, forward);
+        deliver(&mut drivers, from, leader, forward);
         let refused = matches!(answer.try_recv(), Ok(Ok(ForwardOutcome::Invalid { .. })));
         assert_eq!(refused, version == 2);
     }
@@ -147,15 +150,16 @@ fn a_leader_checks_the_version_of_a_forwarded_command_itself() {
 /// The rise may be truncated, and a leader with the old program would drop the command's new fields.
 #[test]
 fn a_follower_forwards_no_new_command_until_the_rise_is_committed() {
-    let (mut bed, leader) = at_version_1(3);
+    let (mut drivers, leader) = at_version_1(3);
     let node = leader % 3 + 1;
-    send_uncommitted(&bed, leader, node, newest::<Ahead>().pack());
+    send_uncommitted(&drivers, leader, node, newest::<Ahead>().pack());
     let (reply, mut answer) = oneshot::channel::<Result<(), ProposeError>>();
     let payload = encode::<Ahead>(None, &2).expect("encoded");
-    let mut proposal = PendingProposal::new(EntryKind::Command, payload, reply, bed.now + SECOND);
+    let mut proposal =
+        PendingProposal::new(EntryKind::Command, payload, reply, drivers.now + SECOND);
     proposal.forward = true;
-    bed.submit(node, proposal);
-    bed.run(SECOND, |_| false);
+    drivers.submit(node, proposal);
+    drivers.run(SECOND, |_| false);
     let answer = answer.try_recv();
     assert!(
         matches!(answer, Ok(Err(ProposeError::NotLeader(_)))),
@@ -165,20 +169,25 @@ fn a_follower_forwards_no_new_command_until_the_rise_is_committed() {
 
 #[test]
 fn only_a_member_can_ask_the_leader_to_finalise() {
-    let (mut bed, leader) = at_version_1(1);
+    let (mut drivers, leader) = at_version_1(1);
     let (newest, holds) = (newest::<Ahead>(), true);
-    bed.node_mut(leader)
+    drivers
+        .node_mut(leader)
         .upgrade((1, Support { newest, holds }.pack()));
-    for (from, version) in [(ReplicaId::default(), 1), (bed.node(leader).shared.me, 2)] {
+    for (from, version) in [
+        (ReplicaId::default(), 1),
+        (drivers.node(leader).shared.me, 2),
+    ] {
         let query = [&[0, 5][..], &newest.pack().to_le_bytes()].concat();
         deliver(
-            &mut bed,
+            &mut drivers,
             from,
             leader,
             Forward::query(query, Duration::ZERO, drop),
         );
         assert_eq!(
-            bed.node(leader)
+            drivers
+                .node(leader)
                 .shared
                 .published()
                 .upgrade()

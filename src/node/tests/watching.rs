@@ -42,9 +42,9 @@ pub(super) fn drain(events: &mut NodeEvents) -> Vec<NodeEvent> {
 
 #[test]
 fn a_watch_reports_every_kind_of_change() {
-    let (mut bed, leader) = led();
+    let (mut drivers, leader) = led();
     let follower = leader % 3 + 1;
-    let mut watch = bed.node(follower).shared.watch_status();
+    let mut watch = drivers.node(follower).shared.watch_status();
     let first = watch.current();
     assert_eq!(
         (first.role, first.leader),
@@ -56,11 +56,11 @@ fn a_watch_reports_every_kind_of_change() {
         .expect("a configuration")
         .members();
     assert_eq!((members.count(), first.configured), (3, 1));
-    bed.run(SECOND, |_| false);
+    drivers.run(SECOND, |_| false);
     assert_eq!(change(&mut watch), None, "nothing but heartbeats");
 
-    drop(bed.propose(leader, "a"));
-    bed.run(SECOND, |_| false);
+    drop(drivers.propose(leader, "a"));
+    drivers.run(SECOND, |_| false);
     let second = change(&mut watch).expect("a change");
     assert_eq!(
         (second.commit, second.applied),
@@ -69,43 +69,43 @@ fn a_watch_reports_every_kind_of_change() {
     assert_eq!(second.commit, second.applied);
     assert_eq!(change(&mut watch), None, "it was seen");
 
-    bed.hub.isolate(leader, true);
-    let another = |bed: &Drivers| bed.leader().is_some_and(|now| now != leader);
-    assert!(bed.run(2 * SECOND, another));
-    bed.run(SECOND, |_| false);
+    drivers.hub.isolate(leader, true);
+    let another = |drivers: &Drivers| drivers.leader().is_some_and(|now| now != leader);
+    assert!(drivers.run(2 * SECOND, another));
+    drivers.run(SECOND, |_| false);
     let third = change(&mut watch).expect("a change");
     assert!(third.term > second.term, "{third:?}");
-    assert_eq!(third.leader, bed.leader());
+    assert_eq!(third.leader, drivers.leader());
 }
 
 /// Before the driver's next turn, which on an idle node may be a while.
 #[test]
 fn a_watch_reports_applied_entries_at_once() {
-    let (mut bed, leader) = led();
+    let (mut drivers, leader) = led();
     let follower = leader % 3 + 1;
-    bed.node_mut(follower).apply_pace = SECOND / 1000;
-    let mut watch = bed.node(follower).shared.watch_status();
+    drivers.node_mut(follower).apply_pace = SECOND / 1000;
+    let mut watch = drivers.node(follower).shared.watch_status();
     let before = watch.current().applied;
-    drop(bed.propose(leader, "a"));
-    let applied = |bed: &Drivers| bed.node(follower).shared.applied_index() > before;
-    assert!(bed.run(SECOND, applied));
+    drop(drivers.propose(leader, "a"));
+    let applied = |drivers: &Drivers| drivers.node(follower).shared.applied_index() > before;
+    assert!(drivers.run(SECOND, applied));
     let view = change(&mut watch).expect("a change");
     assert_eq!(view.applied, before + 1);
 }
 
 #[test]
 fn listeners_get_events_of_leadership_and_the_disk() {
-    let (mut bed, leader) = led();
-    let mut events = bed.node(leader).shared.events.listen();
-    drop(bed.propose(leader, "a"));
-    bed.run(SECOND, |_| false);
+    let (mut drivers, leader) = led();
+    let mut events = drivers.node(leader).shared.events.listen();
+    drop(drivers.propose(leader, "a"));
+    drivers.run(SECOND, |_| false);
     assert_eq!(drain(&mut events), [], "a command is no event");
-    let term = bed.node(leader).shared.published().term;
-    bed.node_mut(leader).disk_stalls = true;
-    drop(bed.propose(leader, "b"));
-    bed.run(SECOND, |_| false);
-    bed.node_mut(leader).disk_stalls = false;
-    bed.run(SECOND, |_| false);
+    let term = drivers.node(leader).shared.published().term;
+    drivers.node_mut(leader).disk_stalls = true;
+    drop(drivers.propose(leader, "b"));
+    drivers.run(SECOND, |_| false);
+    drivers.node_mut(leader).disk_stalls = false;
+    drivers.run(SECOND, |_| false);
     let heard = drain(&mut events);
     let stepped_down =
         |event: &NodeEvent| matches!(event, NodeEvent::SteppedDown { term: of, .. } if *of == term);
@@ -116,13 +116,13 @@ fn listeners_get_events_of_leadership_and_the_disk() {
 
 #[test]
 fn a_transfer_event_names_the_new_leader() {
-    let (mut bed, leader) = led();
+    let (mut drivers, leader) = led();
     let to = leader % 3 + 1;
-    let mut events = bed.node(leader).shared.events.listen();
-    let mut elsewhere = bed.node(to).shared.events.listen();
-    bed.transfer(leader, Some(to));
-    assert!(bed.run(SECOND, |bed| bed.leader() == Some(to)));
-    bed.run(SECOND, |_| false);
+    let mut events = drivers.node(leader).shared.events.listen();
+    let mut elsewhere = drivers.node(to).shared.events.listen();
+    drivers.transfer(leader, Some(to));
+    assert!(drivers.run(SECOND, |drivers| drivers.leader() == Some(to)));
+    drivers.run(SECOND, |_| false);
     let heard = drain(&mut events);
     assert_eq!(
         heard.last(),
@@ -220,17 +220,17 @@ impl metrics::Recorder for Figures {
 #[test]
 fn metrics_equal_the_status() {
     let figures = Figures::default();
-    let (mut bed, leader) = metrics::with_local_recorder(&figures, led);
+    let (mut drivers, leader) = metrics::with_local_recorder(&figures, led);
     for command in ["a", "b", "c"] {
-        drop(bed.propose(leader, command));
+        drop(drivers.propose(leader, command));
     }
-    bed.run(SECOND, |_| false);
+    drivers.run(SECOND, |_| false);
     for node in 1..=3 {
         let leads = node == leader;
         assert_eq!(figures.gauge("is_leader", node) == 1.0, leads);
         assert_eq!(figures.of("elections_won_total", node), u64::from(leads));
         assert_eq!(figures.gauge("leader", node), leader as f64);
-        let shared = &bed.node(node).shared;
+        let shared = &drivers.node(node).shared;
         let published = shared.published();
         assert_eq!(figures.gauge("term", node), published.term as f64);
         let commit = shared.commit_index() as f64;
@@ -263,9 +263,9 @@ fn metrics_equal_the_status() {
         assert!(synced > figures.of("log_entry_bytes_total", node));
         assert!((1..20).contains(&figures.of("log_meta_updates_total", node)));
     }
-    bed.node_mut(leader).disk_stalls = true;
-    drop(bed.propose(leader, "d"));
-    bed.run(SECOND, |_| false);
+    drivers.node_mut(leader).disk_stalls = true;
+    drop(drivers.propose(leader, "d"));
+    drivers.run(SECOND, |_| false);
     let waited = figures.gauge("log_oldest_unsynced_seconds", leader);
     assert!((0.5..=1.0).contains(&waited), "{waited}");
 }
@@ -273,14 +273,14 @@ fn metrics_equal_the_status() {
 #[test]
 fn states_that_differ_are_counted_where_that_is_seen() {
     let figures = Figures::default();
-    let (mut bed, leader) = metrics::with_local_recorder(&figures, led);
+    let (mut drivers, leader) = metrics::with_local_recorder(&figures, led);
     let wrong = leader % 3 + 1;
-    let index = bed.node(leader).shared.commit_index();
+    let index = drivers.node(leader).shared.commit_index();
     for node in 1..=3 {
         let digest = u128::from(node == wrong);
-        bed.node(node).shared.digests.note(index, digest);
+        drivers.node(node).shared.digests.note(index, digest);
     }
-    bed.run(2 * SECOND, |_| false);
+    drivers.run(2 * SECOND, |_| false);
     for node in 1..=3 {
         let seen = figures.of("digest_mismatches_total", node);
         assert_eq!(seen, u64::from(node == wrong), "{node}");
@@ -291,9 +291,9 @@ fn states_that_differ_are_counted_where_that_is_seen() {
 fn a_leader_shows_how_far_each_peer_is_until_it_leads_no_more() {
     let figures = Figures::default();
     metrics::with_local_recorder(&figures, || {
-        let (mut bed, leader) = led();
-        bed.run(SECOND, |_| false);
-        let commit = bed.node(leader).shared.commit_index() as f64;
+        let (mut drivers, leader) = led();
+        drivers.run(SECOND, |_| false);
+        let commit = drivers.node(leader).shared.commit_index() as f64;
         let of = |peer| format!("{leader}/{peer}");
         let others = (1..=3).filter(|node| *node != leader);
         for peer in others.clone() {
@@ -303,14 +303,14 @@ fn a_leader_shows_how_far_each_peer_is_until_it_leads_no_more() {
             assert!(at("peer_last_contact_seconds") < 1.0);
         }
         let lost = others.clone().next().expect("one");
-        bed.hub.isolate(lost, true);
-        bed.run(2 * SECOND, |_| false);
+        drivers.hub.isolate(lost, true);
+        drivers.run(2 * SECOND, |_| false);
         assert!(figures.gauge("peer_last_contact_seconds", of(lost)) > 1.0);
-        bed.hub.isolate(leader, true);
-        bed.run(5 * SECOND, |bed| {
-            bed.node(leader).shared.published().role != RaftRole::Leader
+        drivers.hub.isolate(leader, true);
+        drivers.run(5 * SECOND, |drivers| {
+            drivers.node(leader).shared.published().role != RaftRole::Leader
         });
-        bed.run(SECOND, |_| false);
+        drivers.run(SECOND, |_| false);
         for peer in others {
             assert_eq!(figures.gauge("peer_match_index", of(peer)), 0.0);
             assert_eq!(figures.gauge("peer_last_contact_seconds", of(peer)), 0.0);

@@ -126,33 +126,35 @@ fn every_way_to_end_a_wait_releases_its_budget() {
             E::LeaderLost,
             E::LeaderRestarts,
         ] {
-            let (mut bed, leader) = led();
+            let (mut drivers, leader) = led();
             let follower = leader % 3 + 1;
             // Nothing is durable at the others, and a moment later nothing gets to them.
             for node in (1..=3).filter(|node| *node != leader) {
-                bed.node_mut(node).disk_stalls = true;
+                drivers.node_mut(node).disk_stalls = true;
             }
-            bed.isolate_others(leader, matches!(asked, A::Read));
-            let waits = bed.ask_for(asked, leader, follower);
-            let held = bed.run(20 * MILLI, |bed| bed.held().contains_key(asked.holds()));
-            assert!(held, "{asked:?} holds {:?}", bed.held());
+            drivers.isolate_others(leader, matches!(asked, A::Read));
+            let waits = drivers.ask_for(asked, leader, follower);
+            let held = drivers.run(20 * MILLI, |drivers| {
+                drivers.held().contains_key(asked.holds())
+            });
+            assert!(held, "{asked:?} holds {:?}", drivers.held());
             match end {
-                E::Answered => bed.isolate_others(leader, false),
+                E::Answered => drivers.isolate_others(leader, false),
                 E::AskerGone => drop(waits),
                 E::Deadline => {
-                    bed.run(6 * SECOND, |_| false);
+                    drivers.run(6 * SECOND, |_| false);
                 }
                 E::LeaderLost => {
-                    bed.hub.isolate(leader, true);
-                    bed.run(2 * SECOND, |_| false);
+                    drivers.hub.isolate(leader, true);
+                    drivers.run(2 * SECOND, |_| false);
                 }
                 E::LeaderRestarts => {
-                    bed.crash(leader, Crash::Kill);
-                    bed.start(leader);
+                    drivers.crash(leader, Crash::Kill);
+                    drivers.start(leader);
                 }
             }
             // Dropped, it heals, and has to come to rest.
-            drop(bed);
+            drop(drivers);
         }
     }
 }

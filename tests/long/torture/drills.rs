@@ -34,14 +34,14 @@ pub(crate) async fn fill_the_leaders_disk(world: &World) {
     let full = leader(world).await.node_id;
     println!("  the disk of leader {full} is full");
     let others = others(world, full);
-    let client = &world.bed.client(&others, Duration::from_millis(500));
+    let client = &world.processes.client(&others, Duration::from_millis(500));
     until("a leader with a full disk hands over", || async {
         world.use_up_room(&[full], client).await;
         (leader(world).await.node_id != full).then_some(())
     })
     .await;
     commit(world, &others).await;
-    world.bed.disk(full).make_room();
+    world.processes.disk(full).make_room();
 }
 
 /// A follower starts from an older copy of its directory. If the leader is still the same, the follower must warn. In
@@ -52,22 +52,22 @@ pub(crate) async fn restore_an_older_copy(world: &World) {
     let followers = others(world, first.node_id);
     let id = followers[first.last_index as usize % followers.len()];
     println!("  follower {id} gets an older copy of its directory");
-    let (bed, others) = (&world.bed, others(world, id));
+    let (processes, others) = (&world.processes, others(world, id));
     let mut node = world.node(id).await;
 
-    node.kill(bed);
-    bed.disk(id).copy_data();
+    node.kill(processes);
+    processes.disk(id).copy_data();
     let missing = commit(world, &others).await;
-    node.start(bed);
+    node.start(processes);
     let witness = caught_up(world, id, missing).await;
 
-    node.kill(bed);
+    node.kill(processes);
     // A new leader cannot detect the loss, and a busy machine may elect one at any time. After this commit a majority
     // without the follower holds all that it acknowledged, so nothing may be lost even then.
     let last = commit(world, &others).await;
-    bed.disk(id).restore_copy();
+    processes.disk(id).restore_copy();
     let warned = warnings(world, id);
-    node.start(bed);
+    node.start(processes);
     if caught_up(world, id, last).await.term == witness.term {
         until("the follower warns of its loss", || async {
             (warnings(world, id) > warned).then_some(())
@@ -88,13 +88,15 @@ fn others(world: &World, node: u64) -> Vec<u64> {
 }
 
 fn warnings(world: &World, node: u64) -> usize {
-    let log = fs::read(world.bed.log(node)).expect("its log");
+    let log = fs::read(world.processes.log(node)).expect("its log");
     text(&log).matches(LOST_DATA).count()
 }
 
 /// Of the members that answer and are `wanted`, the status of the one in the highest term.
 async fn status(world: &World, wanted: impl Fn(&StatusResponse) -> bool) -> Option<StatusResponse> {
-    let client = world.bed.client(&world.members(), Duration::from_secs(2));
+    let client = world
+        .processes
+        .client(&world.members(), Duration::from_secs(2));
     let nodes = client.status_of_all().await.ok()?.nodes.into_iter();
     let answers = nodes.filter_map(|node| Some(*node.status.ok()?));
     answers.filter(wanted).max_by_key(|status| status.term)
@@ -119,7 +121,7 @@ async fn caught_up(world: &World, node: u64, index: u64) -> StatusResponse {
 
 /// Commits a command through these nodes, and returns its index.
 async fn commit(world: &World, nodes: &[u64]) -> u64 {
-    let client = &world.bed.client(nodes, Duration::from_secs(2));
+    let client = &world.processes.client(nodes, Duration::from_secs(2));
     until("a command is committed", || async {
         Some(client.propose(RouterCommand::Noop).await.ok()?.index)
     })

@@ -124,7 +124,7 @@ impl Strike {
 pub(crate) struct World {
     /// A strike at a process has it for itself. They end before their disks go.
     nodes: Vec<Turn<Node>>,
-    pub(crate) bed: Arc<Processes>,
+    pub(crate) processes: Arc<Processes>,
     net: Wires,
     pub(crate) members: Mutex<Vec<u64>>,
     /// A member is replaced or removed, never both at once.
@@ -134,26 +134,26 @@ pub(crate) struct World {
 
 impl World {
     /// Starts the cluster as the last run left it, which may have been in the middle of anything.
-    pub(crate) async fn start(bed: Arc<Processes>) -> Self {
-        let there = |node: &u64| match bed.is_founded() {
-            true => bed.disk(*node).data().exists(),
+    pub(crate) async fn start(processes: Arc<Processes>) -> Self {
+        let there = |node: &u64| match processes.is_founded() {
+            true => processes.disk(*node).data().exists(),
             false => *node <= FOUNDERS,
         };
         let world = Self {
             net: Wires::at(&Vec::from_iter(
-                bed.ports.iter().map(|it| (it.peers, it.front)),
+                processes.ports.iter().map(|it| (it.peers, it.front)),
             ))
             .await,
             nodes: (1..=NODES).map(|id| Turn::new(Node::new(id))).collect(),
             members: Mutex::new((1..=NODES).filter(there).collect()),
             leaving: Turn::new(()),
             struck: Mutex::default(),
-            bed,
+            processes,
         };
         for node in world.members() {
-            world.node(node).await.start(&world.bed);
+            world.node(node).await.start(&world.processes);
         }
-        if world.bed.is_founded() {
+        if world.processes.is_founded() {
             world.settle().await;
         }
         world
@@ -161,22 +161,26 @@ impl World {
 
     /// Ends a change of members that was under way.
     async fn settle(&self) {
-        let client = self.bed.client(&self.members(), CHANGED_WITHIN);
+        let client = self.processes.client(&self.members(), CHANGED_WITHIN);
         let all = client.status_of_all().await.expect("a node answers");
         let members = all.membership.in_force.expect("founded").members;
         for id in 1..=NODES {
             let mut node = self.node(id).await;
             if !members.iter().any(|it| it.node_id == id) {
                 node.end();
-                let _ = std::fs::remove_dir_all(self.bed.disk(id).data());
+                let _ = std::fs::remove_dir_all(self.processes.disk(id).data());
                 continue;
             }
             if !node.runs() {
-                node.start(&self.bed);
+                node.start(&self.processes);
             }
             drop(node);
             // A node with an empty directory has another life.
-            let own = self.bed.client(&[id], CHANGED_WITHIN).status_of_all().await;
+            let own = self
+                .processes
+                .client(&[id], CHANGED_WITHIN)
+                .status_of_all()
+                .await;
             let blank = own.is_ok_and(|own| own.membership.in_force.is_none());
             let how = if blank { "replace" } else { "promote" };
             let args = ["members", how, &id.to_string(), "--wait"];
@@ -209,7 +213,7 @@ impl World {
         loop {
             tokio::time::sleep(Duration::from_millis(500)).await;
             for mut node in self.nodes.iter().filter_map(|node| node.try_lock().ok()) {
-                node.supervise(&self.bed);
+                node.supervise(&self.processes);
             }
         }
     }
@@ -217,7 +221,7 @@ impl World {
     /// All nodes end as an operator ends them.
     pub(crate) async fn stop(&self) {
         for node in &self.nodes {
-            node.lock().await.terminate(&self.bed).await;
+            node.lock().await.terminate(&self.processes).await;
         }
     }
 
@@ -252,9 +256,9 @@ impl World {
 
     async fn kill(&self, nodes: &[u64], down: Duration) {
         let mut held = self.running(nodes).await;
-        held.iter_mut().for_each(|node| node.kill(&self.bed));
+        held.iter_mut().for_each(|node| node.kill(&self.processes));
         tokio::time::sleep(down / 2).await;
-        held.iter_mut().for_each(|node| node.start(&self.bed));
+        held.iter_mut().for_each(|node| node.start(&self.processes));
     }
 
     async fn pause(&self, nodes: &[u64], lasts: Duration) {
@@ -267,27 +271,31 @@ impl World {
     async fn restart(&self, nodes: &[u64]) {
         for id in nodes {
             for mut node in self.running(&[*id]).await {
-                node.terminate(&self.bed).await;
-                node.start(&self.bed);
+                node.terminate(&self.processes).await;
+                node.start(&self.processes);
             }
             tokio::time::sleep(Duration::from_millis(500)).await;
         }
     }
 
     async fn fill(&self, nodes: &[u64], lasts: Duration) {
-        let client = self.bed.client(&self.members(), Duration::from_millis(500));
+        let client = self
+            .processes
+            .client(&self.members(), Duration::from_millis(500));
         let begun = Instant::now();
         while begun.elapsed() < lasts {
             self.use_up_room(nodes, &client).await;
         }
         nodes
             .iter()
-            .for_each(|node| self.bed.disk(*node).make_room());
+            .for_each(|node| self.processes.disk(*node).make_room());
     }
 
     /// Fills the disks, and uses up some of what their logs have prepared with large commands that change nothing.
     pub(crate) async fn use_up_room(&self, nodes: &[u64], client: &Client) {
-        nodes.iter().for_each(|node| self.bed.disk(*node).fill());
+        nodes
+            .iter()
+            .for_each(|node| self.processes.disk(*node).fill());
         let mut bulk = JoinSet::new();
         for _ in 0..8 {
             let client = client.clone();
@@ -325,7 +333,9 @@ impl World {
 
     /// It may be refused, or find no leader.
     async fn transfer(&self, to: u64) {
-        let client = self.bed.client(&self.members(), Duration::from_secs(3));
+        let client = self
+            .processes
+            .client(&self.members(), Duration::from_secs(3));
         let transferred = client.at_leader(|channel| async move {
             let request = TransferLeadershipRequest { to };
             ClusterClient::new(channel)
@@ -339,8 +349,8 @@ impl World {
 
     async fn snapshot(&self, nodes: &[u64]) {
         for node in nodes {
-            let identity = self.bed.identity();
-            if let Ok(channel) = connect(&self.bed.endpoint(*node), Some(&identity)).await {
+            let identity = self.processes.identity();
+            if let Ok(channel) = connect(&self.processes.endpoint(*node), Some(&identity)).await {
                 let mut request = Request::new(TriggerSnapshotRequest {});
                 request.set_timeout(Duration::from_secs(3));
                 let _ = ClusterClient::new(channel).trigger_snapshot(request).await;
@@ -350,8 +360,8 @@ impl World {
 
     async fn renew(&self, id: u64) {
         for node in self.running(&[id]).await {
-            let bed = Arc::clone(&self.bed);
-            let renewed = tokio::task::spawn_blocking(move || bed.renew(id));
+            let processes = Arc::clone(&self.processes);
+            let renewed = tokio::task::spawn_blocking(move || processes.renew(id));
             renewed.await.expect("renewed");
             node.hang_up();
         }
@@ -363,9 +373,9 @@ impl World {
             return;
         }
         for mut node in self.running(&[id]).await {
-            node.kill(&self.bed);
-            std::fs::remove_dir_all(self.bed.disk(id).data()).expect("its directory");
-            node.start(&self.bed);
+            node.kill(&self.processes);
+            std::fs::remove_dir_all(self.processes.disk(id).data()).expect("its directory");
+            node.start(&self.processes);
         }
         let number = id.to_string();
         self.change(id, true, &["members", "replace", &number, "--wait"])
@@ -376,10 +386,10 @@ impl World {
     /// call that did it may have been lost.
     async fn change(&self, id: u64, votes: bool, args: &[&str]) {
         let others: Vec<_> = self.members().into_iter().filter(|it| *it != id).collect();
-        let client = self.bed.client(&others, Duration::from_secs(5));
+        let client = self.processes.client(&others, Duration::from_secs(5));
         let begun = Instant::now();
         loop {
-            let asked = self.bed.operate(&others, args).await;
+            let asked = self.processes.operate(&others, args).await;
             if Some(votes) == self.votes(id, &client).await {
                 return;
             }
@@ -406,7 +416,7 @@ impl World {
     pub(crate) async fn grow(&self) {
         self.count("grow");
         for id in FOUNDERS + 1..=NODES {
-            self.node(id).await.start(&self.bed);
+            self.node(id).await.start(&self.processes);
             let number = id.to_string();
             self.change(id, true, &["members", "add", &number, "--wait"])
                 .await;
@@ -426,21 +436,21 @@ impl World {
                 .retain(|it| *it != id);
             self.change(id, false, &["members", "remove", &number])
                 .await;
-            self.node(id).await.terminate(&self.bed).await;
-            std::fs::remove_dir_all(self.bed.disk(id).data()).expect("its directory");
+            self.node(id).await.terminate(&self.processes).await;
+            std::fs::remove_dir_all(self.processes.disk(id).data()).expect("its directory");
         }
     }
 
     /// Whether disks can be filled.
     pub(crate) fn fills(&self) -> bool {
-        self.bed.disk(1).kind() != Kind::Plain
+        self.processes.disk(1).kind() != Kind::Plain
     }
 
     /// A client of each member alone.
     pub(crate) fn pinned(&self, deadline: Duration) -> Vec<(u64, Client)> {
         let members = self.members().into_iter();
         members
-            .map(|node| (node, self.bed.client(&[node], deadline)))
+            .map(|node| (node, self.processes.client(&[node], deadline)))
             .collect()
     }
 }

@@ -41,7 +41,7 @@ fn add(count: &AtomicU64) {
 
 /// What all clients of a piece share.
 pub(crate) struct Load {
-    bed: Arc<Processes>,
+    processes: Arc<Processes>,
     piece: u64,
     pub(crate) members: Vec<u64>,
     pub(crate) story: Story,
@@ -88,7 +88,7 @@ impl Outcomes {
 impl Load {
     pub(crate) fn new(world: &World, piece: u64) -> Self {
         Self {
-            bed: Arc::clone(&world.bed),
+            processes: Arc::clone(&world.processes),
             piece,
             members: world.members(),
             story: Story::default(),
@@ -226,7 +226,7 @@ impl Load {
 
     /// A read of what one node has, which may be old.
     async fn look(&self, key: u64, (node, at): &(u64, Client)) {
-        let life = self.bed.life(*node);
+        let life = self.processes.life(*node);
         let floor = self.story.floor((*node, life));
         let answer = at.get_pipeline(self.register(key), ReadConsistency::Local);
         let Ok(answer) = answer.await else {
@@ -235,7 +235,7 @@ impl Load {
         };
         add(&self.outcomes.reads);
         let index = answer.at.expect("where").index;
-        if self.bed.life(*node) == life {
+        if self.processes.life(*node) == life {
             self.story.never_goes_back((*node, life), floor, index);
         }
         // A node that is behind may not have the register yet.
@@ -253,12 +253,12 @@ struct Clients {
 
 impl Clients {
     fn new(load: &Load, deadline: Duration) -> Self {
-        let (bed, members) = (&load.bed, &load.members);
+        let (processes, members) = (&load.processes, &load.members);
         let pinned = members
             .iter()
-            .map(|node| (*node, bed.client(&[*node], deadline)));
+            .map(|node| (*node, processes.client(&[*node], deadline)));
         Self {
-            any: bed.client(members, deadline),
+            any: processes.client(members, deadline),
             pinned: pinned.collect(),
         }
     }
@@ -371,9 +371,9 @@ pub(crate) struct Worked {
 
 impl Working {
     pub(crate) async fn begin(load: &Arc<Load>, seed: u64) -> Self {
-        let (bed, members) = (&load.bed, &load.members);
-        let long = bed.client(members, DECIDED_WITHIN);
-        let short = bed.client(members, Duration::from_millis(700));
+        let (processes, members) = (&load.processes, &load.members);
+        let long = processes.client(members, DECIDED_WITHIN);
+        let short = processes.client(members, Duration::from_millis(700));
         let mut working = Self {
             registers: JoinSet::new(),
             counting: JoinSet::new(),

@@ -50,10 +50,10 @@ impl Run {
             State::new(seed, Ports::draw(|| random.next()))
         });
         state.save(dir);
-        let bed = Arc::new(Processes::open(dir, state.ports.clone(), lasting));
-        let world = World::start(Arc::clone(&bed)).await;
+        let processes = Arc::new(Processes::open(dir, state.ports.clone(), lasting));
+        let world = World::start(Arc::clone(&processes)).await;
         let finished = piece::finished(&world).await;
-        bed.founded();
+        processes.founded();
         // The end of a run between the two leaves the cluster one ahead.
         let (kept, next) = (state.finished, Some(state.next));
         assert!(
@@ -101,7 +101,7 @@ impl Run {
             self.put_aside(&load).await;
         } else {
             self.state.finished = Some(plan.number);
-            self.world.bed.begin_logs();
+            self.world.processes.begin_logs();
         }
         self.state.save(&self.dir);
         record::append(&self.dir, &line);
@@ -134,7 +134,7 @@ impl Run {
     async fn put_aside(&mut self, load: &Load) {
         self.world.kill_all().await;
         let to = self.dir.join(format!("failed-{}", self.state.next - 1));
-        self.world.bed.put_aside(&to);
+        self.world.processes.put_aside(&to);
         fs::write(to.join("history.txt"), load.story.print()).expect("written");
         println!("logs, data and history are in {}", to.display());
         self.state.finished = None;

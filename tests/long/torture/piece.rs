@@ -83,7 +83,9 @@ impl Plan {
 
 /// Runs a piece; panics at the first thing that cannot be.
 pub(crate) async fn run(world: Arc<World>, load: Arc<Load>, plan: Plan) -> Result {
-    let all = world.bed.client(&load.members, Duration::from_secs(60));
+    let all = world
+        .processes
+        .client(&load.members, Duration::from_secs(60));
     let session = all.open_session().await.expect("a session");
     clean(&session, &all).await;
     let counters = ["once", "batch"].map(|name| create(load.counter(name)));
@@ -159,14 +161,14 @@ async fn serves_again(world: &World) -> Duration {
     let (begun, most) = (Instant::now(), scaled(SERVES_WITHIN));
     for (node, client) in world.pinned(Duration::from_secs(1)) {
         loop {
-            world.node(node).await.supervise(&world.bed);
+            world.node(node).await.supervise(&world.processes);
             let read = client.summary(ReadConsistency::Linearizable).await;
             let Err(why) = read else { break };
             let waited = begun.elapsed();
             assert!(waited < most, "node {node} does not serve: {why}");
         }
     }
-    let client = world.bed.client(&world.members(), most);
+    let client = world.processes.client(&world.members(), most);
     // Its outcome may be unknown where leadership moves once more; then it is another command's turn.
     while let Err(why) = client.propose(RouterCommand::Noop).await {
         let waited = begun.elapsed();
@@ -181,7 +183,7 @@ impl World {
         let mut usage = Vec::new();
         for node in self.members() {
             let mut node = self.node(node).await;
-            node.supervise(&self.bed);
+            node.supervise(&self.processes);
             usage.push(node.usage());
         }
         usage
@@ -341,7 +343,7 @@ async fn judge_watching(
 pub(crate) fn complaints(world: &World) -> Vec<String> {
     let mut found = Vec::new();
     for node in 1..=NODES {
-        let log = fs::read(world.bed.log(node)).unwrap_or_default();
+        let log = fs::read(world.processes.log(node)).unwrap_or_default();
         let log = super::processes::text(&log);
         let wrong = |line: &&str| line.contains(" ERROR ") || line.contains("panicked");
         let lines = log.lines().filter(wrong);
@@ -352,7 +354,9 @@ pub(crate) fn complaints(world: &World) -> Vec<String> {
 
 /// The piece that the cluster finished last, as it says itself.
 pub(crate) async fn finished(world: &World) -> Option<u64> {
-    let client = world.bed.client(&world.members(), scaled(STARTS_WITHIN));
+    let client = world
+        .processes
+        .client(&world.members(), scaled(STARTS_WITHIN));
     let session = client.open_session().await.expect("a session");
     match session.propose(create(FINISHED.into())).await {
         Err(ClientError::Rejected(why)) if why.reason == "AlreadyExists" => {}

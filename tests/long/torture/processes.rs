@@ -79,20 +79,20 @@ impl Processes {
     pub(crate) fn open(dir: &Path, ports: Vec<Ports>, lasting: bool) -> Self {
         end_orphans(dir);
         let disks = (1..=NODES).map(|node| Disk::open(dir, &format!("disk-{node}"), lasting));
-        let bed = Self {
+        let processes = Self {
             dir: dir.to_owned(),
             disks: disks.collect(),
             lives: (0..NODES).map(|_| AtomicU64::new(0)).collect(),
             ports,
         };
-        if !bed.certs().exists() {
+        if !processes.certs().exists() {
             let mut args = vec!["init".into(), "--cluster".into(), "torture".into()];
             args.extend((1..=NODES).flat_map(|node| ["--node".into(), node.to_string()]));
-            let made = bed.program_certs(&args);
+            let made = processes.program_certs(&args);
             assert!(made.status.success(), "{}", text(&made.stderr));
         }
-        (1..=NODES).for_each(|node| bed.write_settings(node));
-        bed
+        (1..=NODES).for_each(|node| processes.write_settings(node));
+        processes
     }
 
     fn certs(&self) -> PathBuf {
@@ -319,24 +319,24 @@ impl Node {
         self.child.is_some()
     }
 
-    pub(crate) fn start(&mut self, bed: &Processes) {
+    pub(crate) fn start(&mut self, processes: &Processes) {
         assert!(self.child.is_none(), "node {} runs", self.id);
         let log = File::options()
             .create(true)
             .append(true)
-            .open(bed.log(self.id));
+            .open(processes.log(self.id));
         let mut log = log.expect("a log");
         writeln!(log, "{STARTED}").expect("written");
         let child = program()
             .args(["serve", "--config"])
-            .arg(bed.settings(self.id))
+            .arg(processes.settings(self.id))
             .stdin(Stdio::null())
             .stdout(Stdio::null())
             .stderr(log)
             .spawn()
             .expect("the program runs");
-        fs::write(bed.pid_file(self.id), child.id().to_string()).expect("a file");
-        bed.lives[self.id as usize - 1].fetch_add(1, Ordering::SeqCst);
+        fs::write(processes.pid_file(self.id), child.id().to_string()).expect("a file");
+        processes.lives[self.id as usize - 1].fetch_add(1, Ordering::SeqCst);
         (self.child, self.started) = (Some(child), Instant::now());
     }
 
@@ -346,19 +346,19 @@ impl Node {
     }
 
     /// No process ends before it is told to, unless it found no room to start: then another one tries.
-    pub(crate) fn supervise(&mut self, bed: &Processes) {
+    pub(crate) fn supervise(&mut self, processes: &Processes) {
         let ended = (self.child.as_mut()).and_then(|child| child.try_wait().expect("wait"));
         if let Some(status) = ended {
-            let refused = self.found_no_room(bed, status);
+            let refused = self.found_no_room(processes, status);
             assert!(refused, "node {} ended by itself: {status}", self.id);
             self.child = None;
-            self.start(bed);
+            self.start(processes);
         }
     }
 
     /// Whether the process ended before it was up, since its disk was full.
-    fn found_no_room(&self, bed: &Processes, status: ExitStatus) -> bool {
-        let log = text(&fs::read(bed.log(self.id)).unwrap_or_default());
+    fn found_no_room(&self, processes: &Processes, status: ExitStatus) -> bool {
+        let log = text(&fs::read(processes.log(self.id)).unwrap_or_default());
         let refused = |(_, own): (&str, &str)| {
             let last = own.lines().last().unwrap_or_default();
             !own.contains("node is up") && last.contains("No space left on device")
@@ -367,8 +367,8 @@ impl Node {
     }
 
     /// As a crash: no handler runs, nothing is closed.
-    pub(crate) fn kill(&mut self, bed: &Processes) {
-        self.supervise(bed);
+    pub(crate) fn kill(&mut self, processes: &Processes) {
+        self.supervise(processes);
         if let Some(mut child) = self.child.take() {
             child.kill().expect("kill");
             child.wait().expect("wait");
@@ -376,8 +376,8 @@ impl Node {
     }
 
     /// As an operator or a supervisor does.
-    pub(crate) async fn terminate(&mut self, bed: &Processes) {
-        self.supervise(bed);
+    pub(crate) async fn terminate(&mut self, processes: &Processes) {
+        self.supervise(processes);
         if self.child.is_none() {
             return;
         }
@@ -390,9 +390,10 @@ impl Node {
                 // Before it has begun to listen to signals, this one ends it at once.
                 let early = asked < LISTENS_WITHIN && status.signal() == Some(15);
                 // Where the machine is too busy it says so, and ends all the same.
-                let log = fs::read(bed.log(self.id)).unwrap_or_default();
+                let log = fs::read(processes.log(self.id)).unwrap_or_default();
                 let late = status.code() == Some(1) && text(&log).contains(CLOSES_LATE);
-                let ended = status.success() || early || late || self.found_no_room(bed, status);
+                let ended =
+                    status.success() || early || late || self.found_no_room(processes, status);
                 assert!(ended, "node {} at SIGTERM: {status}", self.id);
                 self.child = None;
                 return;
