@@ -6,7 +6,8 @@
 //!
 //! Delay also varies by itself, so some stray losses pass for congestion. A real queue drains after a reduction, and
 //! has to fill again before it drops another packet. So reductions are undone if one does not shorten the round trip,
-//! or if a loss comes without a new queue. Once nearly every one shortens it, the queue is real, and they stay.
+//! or if a loss comes without a new queue. Once nearly every one shortens it, or two do so by far, the queue is real,
+//! and they stay.
 
 mod delay;
 
@@ -18,7 +19,7 @@ use quinn::congestion::{Controller, ControllerFactory, CubicConfig};
 use quinn_proto::RttEstimator;
 use serde::{Deserialize, Serialize};
 
-use self::delay::{Delay, PATH_MEMORY};
+use self::delay::{Delay, LONG_QUEUE, PATH_MEMORY};
 
 /// Loss is congestion if it exceeds one byte in so many.
 const STRAY_ONE_IN: u64 = 100;
@@ -38,7 +39,9 @@ const TRIAL_LENGTH: u32 = 2;
 const LEAST_EFFECT: u32 = 64;
 /// So many reductions with an effect are no chance, even on a busy host.
 const PROOF: u32 = 8;
-/// One without an effect cancels so many of them. It can also miss a real queue, if that is still growing.
+/// A fall by this fraction, and by a long queue, is half the proof. Each undo would fill that queue again.
+const CLEAR_EFFECT: u32 = 5;
+/// A reduction without an effect cancels so many with one. It can also miss a real queue, if that is still growing.
 const SETBACK: u32 = 3;
 
 /// How a node adapts its sending rate to the network. Members may differ in this.
@@ -174,7 +177,8 @@ impl LossTolerant {
             self.effective = self.effective.saturating_sub(SETBACK);
             return self.undo(now);
         }
-        self.effective = PROOF.min(self.effective + 1);
+        let clear = before - self.delay.drained() >= LONG_QUEUE.max(before / CLEAR_EFFECT);
+        self.effective = PROOF.min(self.effective + if clear { PROOF / 2 } else { 1 });
         if self.effective == PROOF {
             self.unreduced = None;
         }
@@ -355,6 +359,23 @@ mod tests {
         assert_eq!(left_after(35), 100);
         assert!((0..SETBACK).all(|_| left_after(30) == 100));
         assert_eq!(left_after(30), 70);
+    }
+
+    #[test]
+    fn reductions_stay_once_two_have_drained_a_long_queue() {
+        for (path_ms, queued_ms, left) in [(30, 45, 70), (30, 39, 100), (60, 72, 100)] {
+            let mut path = Path::of_30_ms(WINDOW);
+            path.deliver(21_000, path_ms);
+            let mut left_after_draining = || {
+                assert_eq!(
+                    path.deliver(400, path_ms).deliver(400, queued_ms).lose(1),
+                    70
+                );
+                path.deliver(400, path_ms).lose(1)
+            };
+            assert_eq!(left_after_draining(), 100);
+            assert_eq!(left_after_draining(), left, "{queued_ms} ms");
+        }
     }
 
     #[test]

@@ -46,7 +46,27 @@ impl RawEnd {
     /// # Errors
     /// If the endpoint cannot be set up.
     pub fn over(options: TransportOptions, socket: Arc<dyn AsyncUdpSocket>) -> io::Result<Self> {
-        let endpoint = new_endpoint(&options, Default::default(), socket)?;
+        Self::new(options, socket, None)
+    }
+
+    /// As [`over`](Self::over), but quinn's random choices repeat, so that a run on a simulated network does too.
+    ///
+    /// # Errors
+    /// If the endpoint cannot be set up.
+    pub fn seeded(
+        options: TransportOptions,
+        socket: Arc<dyn AsyncUdpSocket>,
+        seed: u8,
+    ) -> io::Result<Self> {
+        Self::new(options, socket, Some([seed; 32]))
+    }
+
+    fn new(
+        options: TransportOptions,
+        socket: Arc<dyn AsyncUdpSocket>,
+        seed: Option<[u8; 32]>,
+    ) -> io::Result<Self> {
+        let endpoint = new_endpoint(&options, Default::default(), socket, seed)?;
         Ok(Self {
             options,
             endpoint,

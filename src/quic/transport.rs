@@ -137,7 +137,7 @@ impl RaftTransport {
         let shared = Shared::new(&options, congestion, sink);
         let endpoint = {
             let _inside = handle.enter();
-            new_endpoint(&options, congestion, socket()?)?
+            new_endpoint(&options, congestion, socket()?, None)?
         };
         let local_addr = endpoint.local_addr()?;
         *lock(&shared.endpoint) = Some(endpoint.clone());
@@ -459,6 +459,7 @@ pub(super) fn new_endpoint(
     options: &TransportOptions,
     congestion: CongestionControl,
     socket: Arc<dyn AsyncUdpSocket>,
+    seed: Option<[u8; 32]>,
 ) -> io::Result<Endpoint> {
     let mut reset_key = options.reset_key;
     if reset_key == [0; 32] {
@@ -475,6 +476,7 @@ pub(super) fn new_endpoint(
     let mut config = EndpointConfig::new(Arc::new(key));
     config
         .cid_generator(move || Box::new(HashedConnectionIdGenerator::from_key(cid_key)))
+        .rng_seed(seed)
         .supported_versions(vec![1])
         .max_udp_payload_size(payload(options))
         .map_err(io::Error::other)?;

@@ -68,7 +68,7 @@ fn ends(link: Link) -> (MemNet, [RawEnd; 2]) {
     let ends = [1, 2].map(|id| {
         let mut options = options(&certs, id);
         options.listen = place(id);
-        RawEnd::over(options, net.socket(place(id))).expect("an endpoint")
+        RawEnd::seeded(options, net.socket(place(id)), id as u8).expect("an endpoint")
     });
     (net, ends)
 }
@@ -217,9 +217,9 @@ async fn stray_loss_at_a_bottleneck_leaves_no_standing_queue() {
         ..distant()
     });
     let (connection, [mut appends, _replies]) = dial(&ends, LinkClass::Data).await;
-    // Half a minute, in which reductions show that the queue is real.
-    appends.carry(60 * MIB).await;
-    let (mebibytes, mut took, mut round_trips) = (by_tier(8, 240), Duration::ZERO, Vec::new());
+    // Ten seconds, in which reductions show that the queue is real.
+    appends.carry(20 * MIB).await;
+    let (mebibytes, mut took, mut round_trips) = (by_tier(16, 240), Duration::ZERO, Vec::new());
     for _ in 0..mebibytes {
         took += appends.carry(MIB).await;
         round_trips.push(connection.rtt());

@@ -8,7 +8,7 @@ use std::time::{Duration, Instant};
 /// is no queue.
 const QUEUE_FRACTION: u32 = 16;
 /// The window does not grow while packets wait this long in a queue: the link is full, and heartbeats wait there too.
-const LONG_QUEUE: Duration = Duration::from_millis(10);
+pub(super) const LONG_QUEUE: Duration = Duration::from_millis(10);
 /// A smaller window grows despite such a queue, so that other traffic cannot starve the cluster.
 const SMALL_WINDOW: u64 = 128 << 10;
 /// No window grows at this wait, which comes close to the default election timeout.

@@ -134,7 +134,7 @@ impl LocalNode {
         };
         let shared = Shared::new(&options, Default::default(), Arc::new(sink));
         let endpoint =
-            new_endpoint(&options, Default::default(), socket(&net, 1)).expect("an endpoint");
+            new_endpoint(&options, Default::default(), socket(&net, 1), None).expect("an endpoint");
         let peer = shared.peer(2);
         Self {
             certs,
@@ -285,15 +285,15 @@ async fn a_dialer_checks_every_field_of_the_answering_hello() {
         (|it| it.to_incarnation = OTHER, CloseCode::WrongDestination),
         (|it| it.facts.needs_level = 99, CloseCode::FeatureLevel),
     ];
-    let bed = LocalNode::new();
-    let (two, class) = (bed.listen(2), LinkClass::Control);
-    let shown = || bed.peer.counters.class(class).clone();
-    bed.dial(class, 2);
+    let local = LocalNode::new();
+    let (two, class) = (local.listen(2), LinkClass::Control);
+    let shown = || local.peer.counters.class(class).clone();
+    local.dial(class, 2);
     sleep(MOMENT).await;
     assert_eq!(shown().state, LinkState::Dialling);
     let mut call = Call::next(&two).await;
     assert_eq!(shown().state, LinkState::Hello);
-    bed.answer(&mut call, |_| ()).await;
+    local.answer(&mut call, |_| ()).await;
     assert_eq!((shown().state, call.code()), (LinkState::Up, None));
     let mut epochs = HashSet::from([call.hello.epoch]);
     drop(call);
@@ -302,36 +302,36 @@ async fn a_dialer_checks_every_field_of_the_answering_hello() {
         let mut call = Call::next(&two).await;
         assert_eq!(since.elapsed() > SLOW_RETRY / 2, nth > 0, "after a refusal");
         assert!(epochs.insert(call.hello.epoch), "an epoch is used once");
-        bed.answer(&mut call, change).await;
+        local.answer(&mut call, change).await;
         assert_eq!(call.code(), Some(code), "case {nth}");
         assert_eq!((shown().state, shown().connects), (LinkState::Down, 1));
     }
     let mut refusals = shown().downs;
     refusals.retain(|down| *down != ("shutdown", 1));
-    assert_eq!(refusals, bed.shared.refusals.counts());
+    assert_eq!(refusals, local.shared.refusals.counts());
     assert_eq!(refusals.iter().map(|(_, count)| count).sum::<u64>(), 12);
 }
 
 #[tokio::test(start_paused = true)]
 async fn the_backoff_grows_at_one_address_and_begins_anew_at_the_next() {
-    let bed = LocalNode::new();
-    bed.dial(LinkClass::Control, 2);
+    let local = LocalNode::new();
+    local.dial(LinkClass::Control, 2);
     for port in 2..5 {
-        let two = bed.listen(port);
-        bed.configure(port);
+        let two = local.listen(port);
+        local.configure(port);
         let (mut call, mut backoff) = (Call::next(&two).await, Backoff::default());
         for failure in 0..7 {
             // Neither a short connection nor a hello that a newer one has overtaken resets it.
             let mut code = CloseCode::Overloaded;
             match failure {
-                3 => bed.answer(&mut call, |_| ()).await,
+                3 => local.answer(&mut call, |_| ()).await,
                 5 => {
-                    lock(&bed.shared.facts).meta_seq += 1;
+                    lock(&local.shared.facts).meta_seq += 1;
                     code = CloseCode::RolledBack;
                 }
                 _ => {}
             }
-            let mut random = lock(&bed.shared.random).clone();
+            let mut random = lock(&local.shared.random).clone();
             let wait = backoff.after(&Reason::Timeout, |limit| random.up_to(limit));
             close(&call.connection, code);
             let since = Instant::now();
@@ -356,15 +356,15 @@ async fn only_consecutive_stalls_close_a_data_connection_and_any_stall_the_other
         (LinkClass::Control, "s", CloseCode::Shutdown),
         (LinkClass::Bulk, "s", CloseCode::Shutdown),
     ] {
-        let mut bed = LocalNode::new();
-        let (two, peer) = (bed.listen(2), Arc::clone(&bed.peer));
+        let mut local = LocalNode::new();
+        let (two, peer) = (local.listen(2), Arc::clone(&local.peer));
         let queue = peer.send_queue(class.messages().expect("of the core"), false);
-        bed.dial(class, 2);
+        local.dial(class, 2);
         for round in 1..=2 {
             let mut call = Call::next(&two).await;
-            bed.answer(&mut call, |_| ()).await;
+            local.answer(&mut call, |_| ()).await;
             for (epoch, end) in (call.hello.epoch..).zip(ends.chars()) {
-                assert_eq!(bed.next().await, (epoch, "up".to_owned()));
+                assert_eq!(local.next().await, (epoch, "up".to_owned()));
                 let (since, stalls) = (Instant::now(), end == 's');
                 let body = Bytes::from(vec![0; usize::from(stalls) << 16]);
                 assert_eq!(queue.push(&chunk, &[body]), SendOutcome::Sent);
@@ -377,7 +377,7 @@ async fn only_consecutive_stalls_close_a_data_connection_and_any_stall_the_other
                     queue.reopen();
                 }
                 let reason = if stalls { "stalled" } else { "reopened" };
-                assert_eq!(bed.next().await, (epoch, reason.to_owned()));
+                assert_eq!(local.next().await, (epoch, reason.to_owned()));
                 let limit = (QUICK + STALL) * stalls.into();
                 assert!(since.elapsed().abs_diff(limit) < MOMENT);
             }
@@ -394,18 +394,18 @@ async fn only_consecutive_stalls_close_a_data_connection_and_any_stall_the_other
 #[tokio::test(start_paused = true)]
 async fn a_peer_has_moved_if_it_advertises_the_address_and_until_it_answers_at_the_old_one() {
     for advertised in [3, 4] {
-        let bed = LocalNode::new();
-        let moved = || bed.shared.open_links()[0].moved.load(Ordering::Relaxed);
-        *lock(&bed.peer.other_addresses) = vec![at(3).to_string()];
-        let new = bed.listen(3);
-        bed.dial(LinkClass::Control, 2);
+        let local = LocalNode::new();
+        let moved = || local.shared.open_links()[0].moved.load(Ordering::Relaxed);
+        *lock(&local.peer.other_addresses) = vec![at(3).to_string()];
+        let new = local.listen(3);
+        local.dial(LinkClass::Control, 2);
         let mut call = Call::next(&new).await;
         let advertise = |it: &mut Hello| it.facts.peer_address = at(advertised).to_string();
-        bed.answer(&mut call, advertise).await;
+        local.answer(&mut call, advertise).await;
         assert!(!moved(), "the old address is still being asked");
         sleep(HELLO_TIMEOUT).await;
         assert_eq!(moved(), advertised == 3);
-        let (old, since) = (bed.listen(2), Instant::now());
+        let (old, since) = (local.listen(2), Instant::now());
         // The end of the first question may still arrive.
         let asked = || timeout(MINUTE, old.accept(LinkClass::Control));
         while asked().await.expect("asked again").is_err() {}
@@ -417,11 +417,11 @@ async fn a_peer_has_moved_if_it_advertises_the_address_and_until_it_answers_at_t
 
 #[tokio::test(start_paused = true)]
 async fn a_busy_acceptor_validates_addresses_and_a_full_one_admits_only_members() {
-    let bed = LocalNode::new();
-    bed.accept();
-    bed.configure(2);
-    bed.peer.accepted_from(LinkClass::Control, at(2), "");
-    let (member, stranger) = (bed.listen(2), bed.listen(3));
+    let local = LocalNode::new();
+    local.accept();
+    local.configure(2);
+    local.peer.accepted_from(LinkClass::Control, at(2), "");
+    let (member, stranger) = (local.listen(2), local.listen(3));
     for (pending, from, admitted, retries) in [
         (RETRY_FROM - 1, &stranger, true, 0),
         (RETRY_FROM, &stranger, true, 1),
@@ -429,14 +429,14 @@ async fn a_busy_acceptor_validates_addresses_and_a_full_one_admits_only_members(
         (MAX_HANDSHAKES, &stranger, false, 0),
         (MAX_HANDSHAKES, &member, true, 1),
     ] {
-        let room = bed.shared.handshakes[0].try_acquire_many(pending as u32);
+        let room = local.shared.handshakes[0].try_acquire_many(pending as u32);
         let _taken = room.expect("every handshake has returned its permit");
         let dialled = from.dial(at(1), 1, LinkClass::Control).await;
-        let retried = bed.net.retries.swap(0, Ordering::Relaxed);
+        let retried = local.net.retries.swap(0, Ordering::Relaxed);
         assert_eq!((dialled.is_ok(), retried), (admitted, retries), "{pending}");
         sleep(HELLO_TIMEOUT + MOMENT).await;
     }
-    let refusals = bed.shared.refusals.counts();
+    let refusals = local.shared.refusals.counts();
     assert_eq!(refusals, [("overloaded", 1), ("timeout", 4)]);
 }
 
@@ -452,15 +452,19 @@ fn of_another_ca() -> Credentials {
 
 #[tokio::test(start_paused = true)]
 async fn with_too_many_connections_only_a_member_is_admitted_until_its_certificate_is_refused() {
-    let bed = LocalNode::new();
-    bed.accept();
-    bed.configure(2);
-    bed.peer.accepted_from(LinkClass::Control, at(2), "");
-    let (member, stranger) = (bed.listen(2), bed.listen(3));
+    let local = LocalNode::new();
+    local.accept();
+    local.configure(2);
+    local.peer.accepted_from(LinkClass::Control, at(2), "");
+    let (member, stranger) = (local.listen(2), local.listen(3));
     // Attempts that get no answer fill all places but one.
-    let credentials = bed.certs.credentials(1).expect("credentials");
+    let credentials = local.certs.credentials(1).expect("credentials");
     let config = client_config(credentials.client(), Default::default());
-    let attempt = |_| bed.endpoint.connect_with(config.clone(), at(9), "nowhere");
+    let attempt = |_| {
+        local
+            .endpoint
+            .connect_with(config.clone(), at(9), "nowhere")
+    };
     let places = 2 * (2 * CONNECTIONS_PER_PEER + CONNECTIONS_OVER);
     let attempts: Result<Vec<_>, _> = (1..places).map(attempt).collect();
     let (_attempts, mut open) = (attempts.expect("begun"), Vec::new());
@@ -470,12 +474,12 @@ async fn with_too_many_connections_only_a_member_is_admitted_until_its_certifica
         (&member, true, 1),
     ] {
         let dialled = from.dial(at(1), 1, LinkClass::Control).await;
-        let retried = bed.net.retries.swap(0, Ordering::Relaxed);
+        let retried = local.net.retries.swap(0, Ordering::Relaxed);
         assert_eq!((dialled.is_ok(), retried), (admitted, retries));
         open.push(dialled);
     }
-    let server = server_config(&bed.in_a_century(), Default::default());
-    bed.endpoint.set_server_config(Some(server));
+    let server = server_config(&local.in_a_century(), Default::default());
+    local.endpoint.set_server_config(Some(server));
     connect(&member).await.closed().await;
     sleep(MOMENT).await;
     assert!(member.dial(at(1), 1, LinkClass::Control).await.is_err());
@@ -484,18 +488,18 @@ async fn with_too_many_connections_only_a_member_is_admitted_until_its_certifica
 #[tokio::test(start_paused = true)]
 async fn a_connection_whose_hello_spans_a_reload_is_verified_by_the_new_credentials() {
     for trusted in [true, false] {
-        let bed = LocalNode::new();
-        let two = bed.listen(2);
-        bed.accept();
-        bed.dial(LinkClass::Control, 2);
+        let local = LocalNode::new();
+        let two = local.listen(2);
+        local.accept();
+        local.dial(LinkClass::Control, 2);
         let (mut dialled, accepted) = (Call::next(&two).await, connect(&two).await);
-        bed.trust(match trusted {
-            true => bed.certs.credentials(1).expect("credentials"),
+        local.trust(match trusted {
+            true => local.certs.credentials(1).expect("credentials"),
             false => of_another_ca(),
         });
-        bed.answer(&mut dialled, |_| ()).await;
+        local.answer(&mut dialled, |_| ()).await;
         let mut streams = accepted.open_bi().await.expect("a stream");
-        let mut hello = hello(&bed.certs, 2, 1, 7);
+        let mut hello = hello(&local.certs, 2, 1, 7);
         hello.facts.meta_seq = 5;
         send_hello(&mut streams.0, &hello).await.expect("sent");
         sleep(MOMENT).await;
@@ -511,16 +515,16 @@ async fn a_connection_whose_hello_spans_a_reload_is_verified_by_the_new_credenti
 
 #[tokio::test(start_paused = true)]
 async fn an_expired_certificate_is_cut_at_once_and_one_of_a_retired_ca_is_not() {
-    let bed = LocalNode::new();
-    let two = bed.listen(2);
-    bed.accept();
-    let call = bed.greet(connect(&two).await, 2).await;
+    let local = LocalNode::new();
+    let two = local.listen(2);
+    local.accept();
+    let call = local.greet(connect(&two).await, 2).await;
     for (credentials, code) in [
         (of_another_ca(), None),
-        (bed.in_a_century(), Some(CloseCode::Rotating)),
+        (local.in_a_century(), Some(CloseCode::Rotating)),
     ] {
-        bed.trust(credentials);
-        bed.shared.cut_expired(UnixTime::now());
+        local.trust(credentials);
+        local.shared.cut_expired(UnixTime::now());
         sleep(MOMENT).await;
         assert_eq!(call.code(), code);
     }
@@ -528,31 +532,31 @@ async fn an_expired_certificate_is_cut_at_once_and_one_of_a_retired_ca_is_not() 
 
 #[tokio::test(start_paused = true)]
 async fn a_closed_connection_that_is_still_registered_does_not_keep_out_another_incarnation() {
-    let bed = LocalNode::new();
-    let two = bed.listen(2);
-    bed.accept();
-    let _old = bed.greet(connect(&two).await, 2).await;
-    let link = bed.shared.open_links().remove(0);
+    let local = LocalNode::new();
+    let two = local.listen(2);
+    local.accept();
+    let _old = local.greet(connect(&two).await, 2).await;
+    let link = local.shared.open_links().remove(0);
     link.close(CloseCode::Shutdown);
     sleep(MOMENT).await;
-    lock(&bed.shared.accepted).insert((2, link.class), link);
-    assert_eq!(bed.greet(connect(&two).await, 3).await.code(), None);
+    lock(&local.shared.accepted).insert((2, link.class), link);
+    assert_eq!(local.greet(connect(&two).await, 3).await.code(), None);
 }
 
 #[tokio::test(start_paused = true)]
 async fn connections_are_listed_in_order_and_a_dialer_says_why_it_closes_one() {
-    let bed = LocalNode::new();
-    let two = bed.listen(2);
-    bed.accept();
-    let _accepted = bed.greet(connect(&two).await, 2).await;
+    let local = LocalNode::new();
+    let two = local.listen(2);
+    local.accept();
+    let _accepted = local.greet(connect(&two).await, 2).await;
     let mut calls = Vec::new();
     for class in [LinkClass::Data, LinkClass::Control] {
-        bed.dial(class, 2);
+        local.dial(class, 2);
         let mut call = Call::next(&two).await;
-        bed.answer(&mut call, |_| ()).await;
+        local.answer(&mut call, |_| ()).await;
         calls.push(call);
     }
-    let links = bed.shared.peer_transport(2).links;
+    let links = local.shared.peer_transport(2).links;
     let listed: Vec<_> = links.iter().map(|it| (it.class, it.dialled)).collect();
     let (control, data) = (LinkClass::Control, LinkClass::Data);
     assert_eq!(listed, [(control, true), (data, true), (data, false)]);
@@ -564,7 +568,7 @@ async fn connections_are_listed_in_order_and_a_dialer_says_why_it_closes_one() {
         .expect("sent");
     // Node 2 ends no stream, so that node 1 cannot open a third one.
     for _ in 0..2 {
-        bed.peer.send_queue(Class::Data, false).reopen();
+        local.peer.send_queue(Class::Data, false).reopen();
         sleep(MOMENT).await;
     }
     sleep(HELLO_TIMEOUT).await;
@@ -578,12 +582,12 @@ async fn connections_are_listed_in_order_and_a_dialer_says_why_it_closes_one() {
 
 #[tokio::test(start_paused = true)]
 async fn an_acceptor_keeps_a_connection_whose_dialer_is_too_quiet() {
-    let bed = LocalNode::new();
-    bed.accept();
-    let end = bed.listen(2).adjusted(|config| {
+    let local = LocalNode::new();
+    local.accept();
+    let end = local.listen(2).adjusted(|config| {
         config.keep_alive_interval(None);
     });
-    let call = bed.greet(connect(&end).await, 2).await;
+    let call = local.greet(connect(&end).await, 2).await;
     sleep(MINUTE).await;
     assert_eq!(call.connection.close_reason(), None);
 }
