@@ -83,8 +83,8 @@ impl DurableLog {
         let mut config = Config::new(folder.display());
         // As large as conveyor-raft's segments.
         config.wal.chunk_max_size = Some(64 << 20);
-        // By default each sync first waits a millisecond for more writes, which pays only with many clients.
-        config.wal.flush_batch_wait = (clients <= 64).then_some(Duration::ZERO);
+        // By default each sync first waits a millisecond for more writes, which a lone client never sends.
+        config.wal.flush_batch_wait = (clients == 1).then_some(Duration::ZERO);
         let log = RaftLog::open(Arc::new(config))?;
         Ok(Self(Arc::new(RwLock::new(log))))
     }
