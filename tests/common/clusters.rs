@@ -5,13 +5,15 @@ use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
 use conveyor_raft::quic::certs::{GeneratedCerts, generate};
+use conveyor_raft::wal::LogOptions;
 use conveyor_raft::{
-    Cluster, NodeId, RaftConfig, RaftNode, RouterCommand, RouterStateMachine, StartError,
-    StateMachine,
+    Cluster, NodeBuilder, NodeId, RaftConfig, RaftNode, RouterCommand, RouterStateMachine,
+    StartError, StateMachine,
 };
 use tempfile::TempDir;
 
 use super::rest::watched;
+use super::test_tier::by_tier;
 
 /// Enough for a loaded machine; a healthy one needs a fraction.
 const TIMEOUT: Duration = Duration::from_secs(30);
@@ -41,6 +43,15 @@ pub(crate) fn patient(node_id: NodeId) -> RaftConfig {
         heartbeat_interval_ms: 100,
         node_id,
     }
+}
+
+/// With small segments in the quick tier, because a node fills two of them with zeros as it starts.
+pub(crate) fn builder(config: RaftConfig) -> NodeBuilder {
+    let defaults = LogOptions::default();
+    RaftNode::builder(config).log(LogOptions {
+        segment_bytes: by_tier(8 << 20, defaults.segment_bytes),
+        ..defaults
+    })
 }
 
 /// A registration without a lease, so that it outlasts the test on a slow machine.
@@ -107,8 +118,8 @@ impl Places {
     /// Starts a node of the router, [watched] until the test's turn ends.
     pub(crate) async fn start(&self, config: RaftConfig) -> Result<RaftNode, StartError> {
         let cluster = self.cluster(config.node_id);
-        let node = RaftNode::new(config, RouterStateMachine::new(), cluster).await;
-        node.map(watched)
+        let node = builder(config).start(RouterStateMachine::new(), cluster);
+        node.await.map(watched)
     }
 }
 

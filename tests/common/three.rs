@@ -7,7 +7,7 @@ use conveyor_raft::{Cluster, NodeId, RaftConfig, RaftNode, RouterStateMachine};
 use tokio::net::TcpListener;
 use tonic::transport::Channel;
 
-use super::clusters::{Places, until};
+use super::clusters::{Places, builder, until};
 use super::rest::watched;
 
 pub(crate) struct Three {
@@ -46,8 +46,8 @@ impl Three {
                 ..config.clone()
             };
             let cluster = cluster(&places, node_id);
-            let node = RaftNode::new(config, RouterStateMachine::new(), cluster).await;
-            nodes.push(watched(node.expect("starts")));
+            let node = builder(config).start(RouterStateMachine::new(), cluster);
+            nodes.push(watched(node.await.expect("starts")));
         }
         let three = Self { nodes, places };
         three.settle().await;

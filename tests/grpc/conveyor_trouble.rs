@@ -14,11 +14,11 @@ use conveyor_raft::proto::conveyor_etl::sidecar::SidecarHeartbeatRequest;
 use conveyor_raft::proto::conveyor_etl::sidecar::sidecar_coordinator_client::SidecarCoordinatorClient;
 use conveyor_raft::proto::router_client::RouterClient;
 use conveyor_raft::quic::{ClientRole, RaftTransport};
-use conveyor_raft::{NodeId, RaftNode, RouterCommand, RouterStateMachine};
+use conveyor_raft::{NodeId, RouterCommand, RouterStateMachine};
 use tokio_stream::wrappers::UnboundedReceiverStream;
 use tonic::{Code, Request};
 
-use crate::common::clusters::{Places, patient, until};
+use crate::common::clusters::{self, Places, patient, until};
 use crate::common::rest::watched;
 use crate::common::three::{Three, cluster};
 use crate::common::waiting_turn;
@@ -79,7 +79,7 @@ async fn start() -> (Three, Faults) {
             let (address, observer) = (transport.local_addr(), transport.observer());
             Ok((transport, address, observer))
         };
-        let builder = RaftNode::builder(patient(id));
+        let builder = clusters::builder(patient(id));
         let node = builder.start_over(RouterStateMachine::new(), cluster(&places, id), bind);
         nodes.push(watched(node.await.expect("starts")));
     }

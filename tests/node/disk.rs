@@ -26,7 +26,7 @@ use redb::ReadableTable;
 use rustix::process::{Signal, getpid, kill_process};
 
 use crate::common;
-use crate::common::clusters::{Places, config, until};
+use crate::common::clusters::{self, Places, config, until};
 use crate::common::rest::watched;
 use crate::common::test_tier::by_tier;
 
@@ -113,7 +113,7 @@ async fn start_hooked(
         chunk_bytes: 16 << 10,
         ..SnapshotOptions::default()
     };
-    let builder = RaftNode::builder(config(id)).snapshots(snapshots);
+    let builder = clusters::builder(config(id)).snapshots(snapshots);
     let machine = OnDisk::new(Hooked(map, hook)).expect("a view");
     builder.auto_join(true).start(machine, cluster).await
 }
@@ -325,7 +325,7 @@ async fn a_store_is_synced_while_it_is_sent() {
         };
         let map = Map::open(&store_of(&places.dir(id))).expect("opens");
         let machine = OnDisk::new(Hooked(map, hook)).expect("a view");
-        let builder = RaftNode::builder(config(id)).snapshots(snapshots);
+        let builder = clusters::builder(config(id)).snapshots(snapshots);
         let node = builder.auto_join(true).start(machine, cluster);
         watched(node.await.expect("starts"))
     };

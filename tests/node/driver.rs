@@ -13,7 +13,7 @@ use conveyor_raft::{Certainty, ProposeError, RaftNode, RouterCommand, RouterStat
 use tokio::runtime::Handle;
 
 use crate::common;
-use crate::common::clusters::{Places, config, leader, until};
+use crate::common::clusters::{self, Places, config, leader, until};
 
 /// A transport that panics in the driver's face once it is told to.
 struct Brittle {
@@ -57,7 +57,7 @@ impl RaftNetwork for Brittle {
 async fn start(places: &Places, separate: bool) -> (RaftNode, Arc<AtomicBool>) {
     let broken = Arc::new(AtomicBool::new(false));
     let breaks = Arc::clone(&broken);
-    let builder = RaftNode::builder(config(1)).separate_driver(separate);
+    let builder = clusters::builder(config(1)).separate_driver(separate);
     let node = builder.auto_join(true).start_over(
         RouterStateMachine::new(),
         places.cluster(1),

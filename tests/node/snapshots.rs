@@ -15,7 +15,7 @@ use conveyor_raft::{NodeId, RaftNode, RouterCommand, RouterStateMachine};
 use tokio::runtime::Handle;
 
 use crate::common;
-use crate::common::clusters::{Places, agree, lasting, leader, patient, until};
+use crate::common::clusters::{self, Places, agree, lasting, leader, patient, until};
 use crate::common::counters::counters;
 use crate::common::own_process::in_own_process;
 use crate::common::test_tier::by_tier;
@@ -75,7 +75,7 @@ async fn start(places: &Places, id: NodeId) -> RaftNode {
 
 /// Over a network that loses snapshots while `loses` is set.
 async fn start_over(places: &Places, id: NodeId, loses: Arc<AtomicBool>) -> RaftNode {
-    let builder = RaftNode::builder(patient(id)).snapshots(options());
+    let builder = clusters::builder(patient(id)).snapshots(options());
     let bind = move |options, sink| {
         let inner = RaftTransport::bind(options, sink)?;
         let (address, observer) = (inner.local_addr(), inner.observer());
@@ -282,7 +282,7 @@ async fn a_large_state_is_snapshotted_again_only_after_the_log_outgrows_it() {
         times_last: 4,
         ..options()
     };
-    let builder = RaftNode::builder(patient(1)).snapshots(often);
+    let builder = clusters::builder(patient(1)).snapshots(often);
     let node = builder.start(RouterStateMachine::new(), places.cluster(1));
     let node = common::rest::watched(node.await.expect("starts"));
     let taken = || node.status().snapshots.taken;

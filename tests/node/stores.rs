@@ -11,7 +11,7 @@ use conveyor_raft::{
 };
 
 use crate::common;
-use crate::common::clusters::{Places, patient, until};
+use crate::common::clusters::{self, Places, patient, until};
 use crate::common::rest::{Rest, watched};
 use crate::toy_store::{Disks, Toy};
 
@@ -35,7 +35,7 @@ fn without_tail() -> SnapshotOptions {
 async fn start<const STREAM: bool>(nodes: u64) -> (Cluster<STREAM>, Disks) {
     let disks = Disks::default();
     let builder =
-        |config: RaftConfig| RaftNode::builder(patient(config.node_id)).snapshots(without_tail());
+        |config: RaftConfig| clusters::builder(patient(config.node_id)).snapshots(without_tail());
     let cluster = TestCluster::start_with(nodes, builder, disks.opener()).await;
     (cluster, disks)
 }
@@ -206,7 +206,7 @@ async fn a_store_with_data_is_refused_until_it_has_seeded_a_cluster_that_others_
     let _turn = common::waiting_turn();
     let (places, disks) = (Places::growing(1, 2), Disks::default());
     let start = async |id, cluster| {
-        let builder = RaftNode::builder(patient(id)).auto_join(true);
+        let builder = clusters::builder(patient(id)).auto_join(true);
         builder.start(disks.opener::<true>()(id), cluster).await
     };
     disks.with(1, |disk| disk.notes.push("old".into()));

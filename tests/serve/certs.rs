@@ -113,7 +113,7 @@ async fn a_ca_is_rotated_across_three_processes_under_load() {
         let (site, stop, renew) = (Arc::clone(&site), Arc::clone(&stop), Arc::clone(&renew));
         tokio::spawn(async move {
             while !stop.load(Ordering::SeqCst) || history.acknowledged.len() <= 100 {
-                history.send(&mut caller).await;
+                history.send_and_pause(&mut caller).await;
                 // Clients have their own copies, and connect anew with them.
                 if renew.swap(false, Ordering::SeqCst) {
                     caller = Caller::new(&site);

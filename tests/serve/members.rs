@@ -130,7 +130,7 @@ async fn load(mut caller: Caller, mut stop: watch::Receiver<bool>) -> (History, 
     let (mut last, mut longest) = (Instant::now(), Duration::ZERO);
     while !*stop.borrow_and_update() || history.acknowledged.len() <= 100 {
         let before = history.acknowledged.len();
-        history.send(&mut caller).await;
+        history.send_and_pause(&mut caller).await;
         if history.acknowledged.len() > before {
             longest = longest.max(last.elapsed());
             last = Instant::now();

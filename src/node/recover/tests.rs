@@ -100,6 +100,7 @@ fn copy(from: &Path, to: &Path) {
 
 fn builder() -> crate::NodeBuilder {
     RaftNode::builder(RaftConfig::default()).log(LogOptions {
+        segment_bytes: 8 << 20,
         allow_unsupported_fs: true,
         ..LogOptions::default()
     })

@@ -8,7 +8,7 @@ use conveyor_raft::snapshot::SnapshotOptions;
 use conveyor_raft::{LogIndex, NodeId, RaftConfig, StartError};
 
 use super::machine::Ledger;
-use crate::common::clusters::Places;
+use crate::common::clusters::{self, Places};
 use crate::common::random::Random;
 
 pub(crate) type Node = conveyor_raft::RaftNode<Ledger>;
@@ -99,7 +99,7 @@ impl Site {
             chunk_bytes: 512,
             ..SnapshotOptions::default()
         };
-        let builder = conveyor_raft::RaftNode::builder(config).snapshots(snapshots);
+        let builder = clusters::builder(config).snapshots(snapshots);
         let node = builder.lease_reads(1000);
         ends(
             "a start",

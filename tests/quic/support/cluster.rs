@@ -9,6 +9,7 @@ use conveyor_raft::{Cluster, NodeId, RaftConfig, RaftNode, RouterStateMachine};
 
 use super::certs;
 use super::memnet::MemNet;
+use crate::common::clusters;
 use crate::common::rest::watched;
 
 /// The address of a node in that network.
@@ -41,7 +42,7 @@ pub(crate) async fn start(
             let observer = transport.observer();
             Ok((transport, place(id), observer))
         };
-        let builder = RaftNode::builder(config(id)).snapshots(snapshots.clone());
+        let builder = clusters::builder(config(id)).snapshots(snapshots.clone());
         tokio::spawn(builder.start_over(RouterStateMachine::new(), cluster, bind))
     });
     let mut nodes = Vec::new();

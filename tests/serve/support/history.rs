@@ -1,6 +1,7 @@
 //! The commands of a client with their outcomes, compared with the state of the cluster.
 
 use std::collections::BTreeMap;
+use std::time::Duration;
 
 use conveyor_raft::RouterCommand;
 use conveyor_raft::proto::state_record::Record;
@@ -8,6 +9,7 @@ use conveyor_raft::proto::{GetStateRequest, ProposeResponse};
 
 use super::client::{Caller, Fate};
 use crate::common::processes::Site;
+use crate::common::test_tier::by_tier;
 
 const PIPELINE: &str = "counter";
 /// Command `n`: even ones register a sidecar that no other does, odd ones change a pipeline, whose
@@ -66,6 +68,12 @@ impl History {
             }
             Fate::Unknown => self.unknown.push(n),
         }
+    }
+
+    /// For a load that lasts while its test waits for timers, and would take the processors from other tests.
+    pub(crate) async fn send_and_pause(&mut self, caller: &mut Caller) {
+        self.send(caller).await;
+        tokio::time::sleep(Duration::from_millis(by_tier(25, 0))).await;
     }
 
     pub(crate) async fn send_many(&mut self, caller: &mut Caller, count: u64) {
