@@ -88,8 +88,10 @@ impl Node {
         self.goes_on().await;
         // Not the first only: it tries again.
         until(why, || (self.failures() >= before + 2.0).then_some(()));
-        let log = self.site.log(1);
-        assert!(log.matches(ADVICE).count() >= said + 2, "{log}");
+        // A try can fail between the readings of the counter and of the log.
+        let log = until("the advice is repeated", || {
+            Some(self.site.log(1)).filter(|log| log.matches(ADVICE).count() >= said + 2)
+        });
         assert!(log.contains(why), "{why}: {log}");
         assert!(
             log.contains(&format!("dir={}", self.dir.display())),
