@@ -31,6 +31,10 @@ const ELSEWHERE: &[(&str, &str)] = &[
     ("prost_types::protobuf::", "prost_types::"),
     ("rcgen::error::", "rcgen::"),
     ("rustls::error::", "rustls::"),
+    (
+        "serde_core::de::DeserializeOwned",
+        "serde::de::DeserializeOwned",
+    ),
     ("serde_core::de::", "serde::"),
     ("serde_core::ser::", "serde::"),
     ("std::io::error::", "std::io::"),

@@ -19,6 +19,8 @@ mod promised;
 mod proto;
 #[path = "007c756/mod.rs"]
 mod r007c756;
+#[path = "6d8aa05/mod.rs"]
+mod r6d8aa05;
 #[path = "9a610d3/mod.rs"]
 mod r9a610d3;
 mod store;

@@ -31,7 +31,7 @@ pub(crate) fn promised(name: &str) -> PathBuf {
 }
 
 /// The oldest first.
-const RELEASES: &[&str] = &["a817cce", "c6da588", "9a610d3", "007c756"];
+const RELEASES: &[&str] = &["a817cce", "c6da588", "9a610d3", "007c756", "6d8aa05"];
 
 /// The directory of a release.
 pub(crate) struct Release(PathBuf);
