@@ -103,7 +103,8 @@ impl NodeBuilder {
     /// Decodes each new snapshot of a [`SerdeStateMachine`](crate::SerdeStateMachine) before it replaces the log. On by
     /// default. If decoding fails, the log stays and the status names the field.
     ///
-    /// This needs a second copy of the state for a moment. If memory lacks the room, it is skipped with advice.
+    /// This needs a second copy of the state, whose memory stays resident afterwards. If memory lacks the room, the check
+    /// is skipped with advice.
     ///
     /// ```
     /// # use conveyor_raft::{RaftConfig, RaftNode};

@@ -1,8 +1,72 @@
 //! The invariants, checked on what every disk and every message of the cluster shows.
 //!
-//! A failure begins with the name of its invariant, such as `election_safety`. `docs/testing.md` lists them all.
-//!
 //! `observer` runs the checks after every step; `node_state` has those on the memory of one node.
+//!
+//! A failure begins with the name of its invariant. These are all of them, each with when or how it is checked:
+//!
+//! * `election_safety`: Each term has at most one leader (at every election).
+//! * `single_vote`: A node votes once in a term, and its vote is durable (on the disks, at every election).
+//! * `leader_append_only`: A leader only appends to its log (entry by entry).
+//! * `log_matching`: Two logs with the same index and term have the same history (by a hash of each log up to each
+//!   entry).
+//! * `leader_completeness`: A leader has every committed entry (at every election).
+//! * `committed_immutable`: A committed entry never changes (at every commit of every node, across restarts).
+//! * `commit_rule`: A leader commits only by Raft's commit rule (on the disks of a quorum).
+//! * `committed_durable`: No quorum lacks a committed entry (after each crash).
+//! * `monotonic_state`, `index_order`: Term, commit index and applied index never fall, and applied ≤ commit ≤ last
+//!   (after every turn).
+//! * `state_machine_safety`: Entries are applied once and in order, and digests are equal at equal indexes (after every
+//!   step of an applier).
+//! * `quorum_overlap`: At most one configuration is uncommitted, and all quorums of two successive ones intersect (in
+//!   the leader's log).
+//! * `stale_messages`: Messages of older terms change nothing (in the small worlds).
+//! * `read_consistency`: A local read shows a prefix of the log, never goes back, and includes what the node has
+//!   answered (at local reads).
+//! * `read_consistency`: A linearizable read shows everything that was acknowledged or shown before it began (at quorum
+//!   and lease reads, with drifting clocks).
+//! * `client_answers`: A command is in the log at most once, at the index that its answer names, and never if it was
+//!   refused (for every client).
+//! * `linearizability`: Histories of operations on registers are linearizable (by the two checkers).
+//! * `client_answers`: A session's command takes effect once, and all its answers are equal (against a reference
+//!   table).
+//! * `snapshot_integrity`: A whole snapshot reaches the log's start, with the right digest and configuration. Entries
+//!   that a log has dropped are committed (whenever a disk is read).
+//! * `snapshot_integrity`: A snapshot covers only durable entries, and stays while the log or a transfer needs it
+//!   (before one is written or removed).
+//! * `durable_promises`: Votes, acknowledgements and founding replies are durable when they are sent (on the sender's
+//!   disk).
+//! * `log_recovery`: A log opens with exactly its content, or is refused (whenever a log is opened).
+//! * `bounded_memory`: Uncommitted bytes, bytes in flight, the applier's backlog and sessions stay within their limits
+//!   (after every turn and every step of an applier).
+//! * `no_panic`, `termination`: Nothing panics, and every call ends (one second after its deadline).
+//! * `determinism`: A seed always gives the same run (by a hash of all events in a second run).
+//! * `dialled_peers`: A node dials exactly the other members, or while it is blank the other founders (after every
+//!   turn).
+//! * `hello_facts`: A hello states the right founder, feature level and state of repair (after every turn).
+//! * `leader_state`: A leader's reads, transfer, lease and proposals end with its term, and its count of bytes in
+//!   flight is exact (after every turn).
+//! * `verified_prefix`: What a follower has verified matches the log of its leader (after every turn).
+//! * `match_index`: What a leader counts as stored at a peer is durable there (after every turn).
+//! * `lease_safety`: A voter refuses votes while its leader's lease depends on it (after every turn, with drifting
+//!   clocks).
+//! * `no_leaks`: An idle node uses none of its budgets, and keeps no export and at most one snapshot (on the healed
+//!   cluster).
+//! * `status_consistency`: Status, lease, events, deadlines and snapshot transfers agree with the core and the log
+//!   (after every turn).
+//! * `divergence_detected`: A diverged state is found, and no correct replica stops (by changing one state, in a third
+//!   of the seeds without snapshots).
+//! * `poison_skipped`: A command that no state machine can apply is skipped, and all nodes continue (in a fifth of the
+//!   seeds).
+//! * `feature_level`: The feature level never falls, never exceeds what a replica supports, and rises once all support
+//!   it (by upgrades and downgrades, in a third of the seeds).
+//! * `quorum_serves`: A quorum serves while the other nodes are down (after the faults).
+//! * `changes_keep_quorum`: No change of members ends the quorum (with lost voters, in every second seed).
+//! * `liveness`: The healed cluster serves, also on slow disks and long links (at the end of each seed).
+//! * `changes_finish`, `convergence`, `bounded_terms`: The healed cluster finishes changes of members and converges,
+//!   within 20 terms (at the end of each seed).
+//! * `stable_leader`: A slow cluster keeps its leader under load (in a quarter of the seeds).
+//! * `stalled_leader`: A leader that has only its control connections is replaced, and the cluster serves (in every
+//!   third seed).
 
 pub(crate) mod disk_image;
 pub(crate) mod node_state;
