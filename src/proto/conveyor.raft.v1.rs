@@ -442,7 +442,9 @@ pub mod backup_client {
                 .insert(GrpcMethod::new("conveyor.raft.v1.Backup", "GetStateMetadata"));
             self.inner.unary(req, path, codec).await
         }
-        /// Writes the state at the applied index to a new file; returns once it is durable.
+        /// Writes a state with every acknowledged command to a new file; returns once it is durable. An id that starts
+        /// with "unconfirmed-" needs no quorum, and saves what this node has applied. A snapshot NAME replaces
+        /// unconfirmed-NAME.
         pub async fn create_snapshot(
             &mut self,
             request: impl tonic::IntoRequest<super::CreateSnapshotRequest>,
@@ -644,7 +646,9 @@ pub mod backup_server {
             &self,
             request: tonic::Request<super::GetStateMetadataRequest>,
         ) -> std::result::Result<tonic::Response<super::StateMetadata>, tonic::Status>;
-        /// Writes the state at the applied index to a new file; returns once it is durable.
+        /// Writes a state with every acknowledged command to a new file; returns once it is durable. An id that starts
+        /// with "unconfirmed-" needs no quorum, and saves what this node has applied. A snapshot NAME replaces
+        /// unconfirmed-NAME.
         async fn create_snapshot(
             &self,
             request: tonic::Request<super::CreateSnapshotRequest>,
@@ -4564,15 +4568,15 @@ impl ::prost::Name for Overloaded {
         "/conveyor.raft.v1.Overloaded".into()
     }
 }
-/// The command is in the log, but the deadline passed (DEADLINE_EXCEEDED) or leadership was lost (UNKNOWN)
+/// The command may be in the log, but the deadline passed (DEADLINE_EXCEEDED) or the leader was lost (UNKNOWN)
 /// before its outcome was known.
 #[derive(serde::Serialize)]
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct OutcomeUnknown {
-    /// Its index in the log.
+    /// Its index in the log; 0 if no answer has named one, as when a forwarded command was lost.
     #[prost(uint64, tag = "1")]
     pub index: u64,
-    /// Its term.
+    /// Its term; 0 if the index is.
     #[prost(uint64, tag = "2")]
     pub term: u64,
     #[prost(enumeration = "Certainty", tag = "3")]
@@ -4664,14 +4668,15 @@ impl ::prost::Name for NotAppended {
         "/conveyor.raft.v1.NotAppended".into()
     }
 }
-/// The deadline of a call other than a proposal passed (DEADLINE_EXCEEDED).
+/// The deadline of a call passed (DEADLINE_EXCEEDED). A proposal gets this too, if the node could not tell in time
+/// what became of it.
 #[derive(serde::Serialize)]
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct DeadlinePassed {
-    /// The operation that took too long, and whether it continues.
+    /// What took too long.
     #[prost(string, tag = "1")]
     pub why: ::prost::alloc::string::String,
-    /// Not applied: nothing was read. Unknown: the operation continues and may still succeed.
+    /// Not applied: a read or a wait ended without an effect. Unknown: the call may have taken effect, or still may.
     #[prost(enumeration = "Certainty", tag = "2")]
     pub certainty: i32,
 }
@@ -4685,13 +4690,16 @@ impl ::prost::Name for DeadlinePassed {
         "/conveyor.raft.v1.DeadlinePassed".into()
     }
 }
-/// The session does not accept the command (FAILED_PRECONDITION).
+/// The session does not accept the command, or the node has no response to a command that was applied
+/// (FAILED_PRECONDITION; DEADLINE_EXCEEDED for AnswerNotKept once the deadline has passed).
 #[derive(serde::Serialize)]
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct SessionRefused {
     /// Expired: the session does not exist, or no longer. Stale: the number is below the floor that the caller
     /// stated. TooFarAhead: the number is above the accepted range; wait for the response to the oldest
-    /// command. AnswerNotKept: an earlier attempt was applied, and its response was too large to store.
+    /// command. AnswerNotKept: the command was applied once. Either it was repeated, and its response had found no
+    /// room in the session or has no encoding. Or, also outside of sessions, a follower has forwarded it and did not
+    /// get its response: the deadline or a shutdown came first, or the command arrived within a snapshot.
     #[prost(string, tag = "1")]
     pub reason: ::prost::alloc::string::String,
     /// The lowest accepted number; 0 unless Stale or TooFarAhead.
@@ -4769,7 +4777,8 @@ pub struct BackupFailed {
     /// NotFound, Exists, Damaged, TooLarge, DiskFull, Internal. Directory: the node's backup directory cannot
     /// be used. Late: the caller's deadline passed. Silent: the caller sent or received nothing for too long.
     /// Cancelled: the caller disconnected. Restoring: a restore is in progress, or its result is pending.
-    /// Refused: the snapshot cannot be restored on this node or cluster.
+    /// Refused: the snapshot cannot be restored on this node or cluster. NoMemory: the node lacks the memory to
+    /// read the backup back. Unconfirmed: no quorum confirms the state of the node.
     #[prost(string, tag = "1")]
     pub reason: ::prost::alloc::string::String,
     /// The snapshot; empty if it has no id yet.
@@ -5055,6 +5064,8 @@ pub struct PipelineRecord {
     pub pipeline_id: ::prost::alloc::string::String,
     #[prost(string, tag = "2")]
     pub name: ::prost::alloc::string::String,
+    /// For a pipeline of Conveyor's RouterAdmin, an encoded conveyor_etl.router.PipelineConfig whose own field
+    /// `enabled` is never set.
     #[prost(bytes = "vec", tag = "3")]
     #[serde(serialize_with = "super::bytes_as_text")]
     pub config: ::prost::alloc::vec::Vec<u8>,
@@ -9909,6 +9920,7 @@ impl ::prost::Name for MachineProposeResponse {
 #[derive(serde::Serialize)]
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct MachineReadRequest {
+    /// What the service's function for queries reads. Typed queries and their answers are MessagePack with named fields.
     #[prost(bytes = "vec", tag = "1")]
     pub query: ::prost::alloc::vec::Vec<u8>,
     #[prost(message, optional, tag = "2")]
@@ -10401,6 +10413,9 @@ pub mod machine_commands_client {
         }
         /// Returns once the command is applied. After a lost or unknown outcome, send a command of a session again with
         /// the same number, to any node: it is applied once, and each attempt gets the same response.
+        ///
+        /// A session stores 16 KiB of responses in all, for its commands from the floor on. If a response finds no room,
+        /// a repetition fails with AnswerNotKept. So give each concurrent caller a session of its own if responses are large.
         pub async fn submit(
             &mut self,
             request: impl tonic::IntoRequest<super::MachineSubmitRequest>,
@@ -10524,6 +10539,9 @@ pub mod machine_commands_server {
     pub trait MachineCommands: std::marker::Send + std::marker::Sync + 'static {
         /// Returns once the command is applied. After a lost or unknown outcome, send a command of a session again with
         /// the same number, to any node: it is applied once, and each attempt gets the same response.
+        ///
+        /// A session stores 16 KiB of responses in all, for its commands from the floor on. If a response finds no room,
+        /// a repetition fails with AnswerNotKept. So give each concurrent caller a session of its own if responses are large.
         async fn submit(
             &self,
             request: tonic::Request<super::MachineSubmitRequest>,

@@ -13,6 +13,7 @@ pub struct PipelineConfig {
     pub edges: ::prost::alloc::vec::Vec<Edge>,
     #[prost(bool, tag = "6")]
     pub enabled: bool,
+    /// A pipeline with "conveyor-raft/run-by" = "host" is not placed on sidecars, since the router's host runs it.
     #[prost(btree_map = "string, string", tag = "7")]
     pub metadata: ::prost::alloc::collections::BTreeMap<
         ::prost::alloc::string::String,
