@@ -64,12 +64,12 @@ pub enum ProposeError {
     /// The command is malformed or too large; nothing entered the log.
     #[error("invalid command: {0}")]
     Invalid(#[from] CommandError),
-    /// The command entered the log, but leadership or time ran out before its outcome was known.
-    #[error("outcome unknown: appended at index {index} in term {term}; it may still be applied")]
+    /// The command may have entered the log, but leadership or time ran out before its outcome was known.
+    #[error("outcome unknown: {}; it may still be applied", unknown_text(*.index, *.term))]
     Unknown {
-        /// The index of the command's entry.
+        /// The index of the command's entry; 0 if no answer has named one, as when a forwarded command was lost.
         index: LogIndex,
-        /// The term of the command's entry.
+        /// The term of the command's entry; 0 if the index is.
         term: Term,
     },
     /// The deadline passed before the command entered the log.
@@ -212,6 +212,14 @@ impl ProposeError {
             Self::Session(SessionRefusal::AnswerNotKept) => Certainty::Applied,
             _ => Certainty::NotApplied,
         }
+    }
+}
+
+/// What is known of a command whose outcome is not.
+pub(crate) fn unknown_text(index: LogIndex, term: Term) -> String {
+    match index {
+        0 => "the command was passed on, and no answer came".to_owned(),
+        _ => format!("appended at index {index} in term {term}"),
     }
 }
 

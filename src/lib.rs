@@ -53,8 +53,8 @@
 //! |---|---|
 //! | run a service in production, with settings, probes and backups | the module `server` |
 //! | run several nodes without it | [`Cluster::new`], [`Credentials::from_secret`] |
-//! | write | [`RaftNode::propose`]; [`RaftNode::submit`] and [`RaftNode::pipeline`] keep many commands in flight |
-//! | apply a command exactly once, although it is retried | [`RaftNode::session`] |
+//! | write, at any node and exactly once | [`RaftNode::propose_once`] |
+//! | keep many commands in flight, in their order | [`RaftNode::submit`], [`RaftNode::pipeline`] |
 //! | read | [`RaftNode::read`] is linearizable on any node; [`RaftNode::state`] is local |
 //! | follow changes of the state | [`RaftNode::watch`] |
 //! | do work on the leader only | [`RaftNode::wait_until_leading`] |

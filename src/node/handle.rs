@@ -4,10 +4,12 @@
 pub(crate) mod intake;
 pub(super) mod leadership;
 pub(super) mod members;
+mod once;
 pub(super) mod peer_status;
 pub(crate) mod pipeline;
 pub(super) mod reads;
 pub(super) mod session;
+pub(crate) mod session_pool;
 mod stale;
 mod upgrades;
 
@@ -33,7 +35,7 @@ use super::metrics::proposals::{ProposalMetrics, ProposalTimer};
 use super::proposal::pending::{PendingProposal, Reply, UNANSWERED};
 use super::status::NodeStatus;
 use crate::core::RaftRole;
-use crate::error::{LeaderHint, ProposeError, TransferError, WaitError};
+use crate::error::{Budget, LeaderHint, ProposeError, TransferError, WaitError};
 #[cfg(feature = "grpc")]
 use crate::in_use::InUse;
 #[cfg(feature = "grpc")]
@@ -42,6 +44,7 @@ use crate::quic::{Credentials, PeerTransportStats, ReloadError, ReloadReport, Tr
 use crate::released::DefaultStateMachine;
 use crate::state_machine::{CommandError, StateMachine};
 use crate::types::{EntryKind, LogId, LogIndex, Micros, NodeId, Term};
+use session_pool::SessionPool;
 
 /// How long a call may take unless it says otherwise.
 pub const DEFAULT_DEADLINE: Duration = Duration::from_secs(5);
@@ -51,11 +54,6 @@ pub(super) const FOREVER: Duration = Duration::from_secs(100 * 366 * 24 * 60 * 6
 
 /// How often [`RaftNode::take_snapshot`] checks whether the snapshot is there.
 const SNAPSHOT_POLL: Duration = Duration::from_millis(5);
-
-const QUEUE_FULL: ProposeError = ProposeError::Overloaded {
-    budget: "the queue of proposals",
-    retry_after_ms: 10,
-};
 
 /// Options of one proposal.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -79,10 +77,11 @@ pub struct ProposeOptions {
 /// When the last handle is dropped, the node closes in the background: it answers pending proposals with
 /// "unknown", then syncs and closes its log. [`shutdown`](Self::shutdown) does the same and waits for it.
 ///
-/// The methods are grouped by subject: [starting](#starting), [proposing](#proposing), [reading](#reading),
-/// [the local state](#the-local-state), [sessions](#sessions), [pipelines](#pipelines), [watches](#watches),
-/// [leadership](#leadership), [members](#members), [status](#status) and [maintenance](#maintenance). In their examples,
-/// `node` runs a map whose command is a key with its value, and `cluster` is a `testing::TestCluster` of such nodes.
+/// The methods are grouped by subject: [starting](#starting), [exactly once](#exactly-once), [proposing](#proposing),
+/// [reading](#reading), [the local state](#the-local-state), [sessions](#sessions), [pipelines](#pipelines),
+/// [watches](#watches), [leadership](#leadership), [members](#members), [status](#status) and
+/// [maintenance](#maintenance). In their examples, `node` runs a map whose command is a key with its value, and
+/// `cluster` is a `testing::TestCluster` of such nodes.
 pub struct RaftNode<S: StateMachine = DefaultStateMachine> {
     inner: Arc<Inner<S>>,
 }
@@ -90,6 +89,7 @@ pub struct RaftNode<S: StateMachine = DefaultStateMachine> {
 struct Inner<S: StateMachine> {
     shared: Arc<NodeContext<S>>,
     jobs: mpsc::Sender<ApplyJob<S>>,
+    sessions: Arc<SessionPool>,
 }
 
 impl<S: StateMachine> Drop for Inner<S> {
@@ -118,7 +118,11 @@ impl<S: StateMachine> std::fmt::Debug for RaftNode<S> {
 impl<S: StateMachine> RaftNode<S> {
     pub(super) fn from_parts(shared: Arc<NodeContext<S>>, jobs: mpsc::Sender<ApplyJob<S>>) -> Self {
         Self {
-            inner: Arc::new(Inner { shared, jobs }),
+            inner: Arc::new(Inner {
+                shared,
+                jobs,
+                sessions: Arc::default(),
+            }),
         }
     }
 
@@ -261,7 +265,7 @@ impl<S: StateMachine> RaftNode<S> {
 impl<S: StateMachine> RaftNode<S> {
     /// Proposes a command and waits, 5 s at most, until the leader has applied it.
     ///
-    /// A follower refuses the command and names the leader. [`propose_with`](Self::propose_with) can forward it instead.
+    /// A follower refuses the command and names the leader. [`propose_once`](Self::propose_once) works at any node.
     ///
     /// ```
     /// # #[cfg(feature = "testing")] conveyor_raft::testing::example::on_node(async |node| {
@@ -430,20 +434,9 @@ impl<S: StateMachine> RaftNode<S> {
         known: (Term, Option<NodeId>),
         timeout: Duration,
     ) {
-        let other = async {
-            loop {
-                let changed = self.shared().leader_changed.notified();
-                let (term, leader) = self.term_and_leader();
-                if leader.is_some() && (term, leader) != known {
-                    return;
-                }
-                changed.await;
-            }
-        };
-        let _ = tokio::time::timeout(timeout, other).await;
+        let _ = tokio::time::timeout(timeout, session::other_leader(self.shared(), known)).await;
     }
 
-    #[cfg(feature = "conveyor")]
     pub(crate) fn term_and_leader(&self) -> (Term, Option<NodeId>) {
         let published = self.shared().published();
         (published.term, published.leader)
@@ -466,7 +459,7 @@ impl<S: StateMachine> RaftNode<S> {
         let queued = leads.and_then(|()| {
             shared.inbox.put(|queues| {
                 if queues.proposals.len() >= shared.budgets.queued {
-                    return Err(QUEUE_FULL);
+                    return Err(Budget::QUEUE.used_up());
                 }
                 queues.proposals.extend(proposal.take());
                 Ok(())

@@ -1,5 +1,6 @@
 //! Client sessions through the handle: commands that take effect once, however often they are sent.
 
+use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
@@ -7,15 +8,19 @@ use tokio::sync::oneshot;
 
 use super::{DEFAULT_DEADLINE, FOREVER, ProposeOptions, RaftNode};
 use crate::error::{Certainty, ProposeError, SessionRefusal};
+use crate::node::context::NodeContext;
 use crate::node::proposal::envelope::InSession;
 use crate::node::proposal::pending::{PendingProposal, Reply, UNANSWERED};
 use crate::node::proposal::system_entry::SystemEntry;
 use crate::released::DefaultStateMachine;
 use crate::state_machine::StateMachine;
-use crate::types::{EntryKind, LogIndex};
+use crate::types::{EntryKind, LogIndex, NodeId, Term};
 
 /// Pause between two attempts at one command.
 const PAUSE: Duration = Duration::from_millis(10);
+/// How long a former leader's answer is awaited once another leader is known. One that has handed over still answers,
+/// and the cluster may not have stored that response.
+const FORMER_LEADER_GRACE: Duration = Duration::from_millis(500);
 
 /// A session works at any node: a forwarded command whose answer is lost is safe to send again.
 const FORWARD: ProposeOptions = ProposeOptions {
@@ -31,7 +36,7 @@ impl<S: StateMachine> RaftNode<S> {
     /// # Errors
     /// As [`propose`](Self::propose). After `Unknown` there may be an unused session; it expires.
     pub async fn open_session(&self, options: ProposeOptions) -> Result<LogIndex, ProposeError> {
-        self.propose_system(SystemEntry::OpenSession, options).await
+        self.submit_system(SystemEntry::OpenSession, options).await
     }
 
     /// Closes a session and forgets its responses.
@@ -44,7 +49,7 @@ impl<S: StateMachine> RaftNode<S> {
         options: ProposeOptions,
     ) -> Result<(), ProposeError> {
         let entry = SystemEntry::CloseSession(session);
-        let closed = self.propose_system(entry, options);
+        let closed = self.submit_system(entry, options);
         closed.await.map(drop)
     }
 
@@ -58,29 +63,33 @@ impl<S: StateMachine> RaftNode<S> {
         options: ProposeOptions,
     ) -> Result<(), ProposeError> {
         let entry = SystemEntry::KeepAlive(session);
-        let kept = self.propose_system(entry, options);
+        let kept = self.submit_system(entry, options);
         kept.await.map(drop)
     }
 
-    async fn propose_system(
+    /// Queues an entry at once. The future returns its index, and does not keep the node open.
+    pub(super) fn submit_system(
         &self,
         entry: SystemEntry,
         options: ProposeOptions,
-    ) -> Result<LogIndex, ProposeError> {
-        let shared = self.shared();
-        let timer = shared.proposal_metrics.start_system(&entry);
+    ) -> impl Future<Output = Result<LogIndex, ProposeError>> + Send + use<S> {
+        let metrics = Arc::clone(&self.shared().proposal_metrics);
+        let timer = metrics.start_system(&entry);
         let (reply, answer) = oneshot::channel();
         let (payload, reply) = (entry.encode(), Reply::System(reply));
         let deadline = self.deadline(options);
         let mut proposal = PendingProposal::new(EntryKind::System, payload, reply, deadline);
         proposal.forward = options.forward;
         proposal.trace = timer.trace();
-        let result = match self.queue(proposal) {
-            Ok(()) => answer.await.unwrap_or(Err(UNANSWERED)),
-            Err(error) => Err(error),
-        };
-        shared.proposal_metrics.finish(&timer, &result);
-        result
+        let queued = self.queue(proposal);
+        async move {
+            let result = match queued {
+                Ok(()) => answer.await.unwrap_or(Err(UNANSWERED)),
+                Err(error) => Err(error),
+            };
+            metrics.finish(&timer, &result);
+            result
+        }
     }
 
     /// Proposes a command of a session, once. If its outcome is unknown, propose it again, here or at another node,
@@ -119,6 +128,7 @@ impl<S: StateMachine> RaftNode<S> {
     /// leader.
     ///
     /// The session repeats a command until its outcome is known, and the cluster applies it only once.
+    /// [`propose_once`](Self::propose_once) does the same without a session of your own, but cannot be resumed.
     ///
     /// ```
     /// # #[cfg(feature = "testing")] conveyor_raft::testing::example::on_node(async |node| {
@@ -157,6 +167,132 @@ impl<S: StateMachine> RaftNode<S> {
             node: self.clone(),
             id: session,
             next,
+        }
+    }
+
+    /// Sends an encoded command of a session until its outcome is known. The error is that of the last attempt.
+    pub(super) async fn repeat_command(
+        &self,
+        kind: usize,
+        payload: &Bytes,
+        attempts: &mut Attempts,
+    ) -> Result<S::Response, ProposeError> {
+        loop {
+            let timer = self.shared().time_proposal(kind);
+            let attempt = self.propose_encoded(timer, Ok(payload.clone()), attempts.options());
+            let error = match self.unless_leader_is_replaced(attempt).await {
+                Ok(response) => return Ok(response),
+                Err(error) => error,
+            };
+            if error.certainty() == Certainty::Unknown {
+                attempts.unknown = Some(error.clone());
+            }
+            let pause = self.pause_after(&error, attempts.forward);
+            match pause.filter(|pause| *pause < attempts.left()) {
+                Some(pause) => tokio::time::sleep(pause).await,
+                None => return Err(error),
+            }
+        }
+    }
+
+    /// Gives up a forwarded attempt soon after another leader is known. The connection to a dead leader may take
+    /// longer to fail than the caller waits.
+    pub(super) fn unless_leader_is_replaced<T, F>(
+        &self,
+        attempt: F,
+    ) -> impl Future<Output = Result<T, ProposeError>> + use<S, T, F>
+    where
+        F: Future<Output = Result<T, ProposeError>>,
+    {
+        let known = self.term_and_leader();
+        let follower = (known.1 != Some(self.id())).then(|| self.shared_handle());
+        async move {
+            let Some(shared) = follower else {
+                return attempt.await;
+            };
+            let replaced = async {
+                other_leader(&shared, known).await;
+                tokio::time::sleep(FORMER_LEADER_GRACE).await;
+            };
+            tokio::select! {
+                biased;
+                outcome = attempt => outcome,
+                () = replaced => Err(UNANSWERED),
+            }
+        }
+    }
+
+    /// How long to wait before the next attempt at this node; `None` if it would be useless.
+    pub(super) fn pause_after(&self, error: &ProposeError, forward: bool) -> Option<Duration> {
+        match error {
+            ProposeError::Unknown { .. } => Some(PAUSE),
+            ProposeError::Overloaded { retry_after_ms, .. } => {
+                Some(Duration::from_millis(*retry_after_ms))
+            }
+            // This node may lead again, or reach the leader by then.
+            ProposeError::NotLeader(hint) => {
+                let elsewhere = hint.node.is_some_and(|node| node != self.id());
+                (forward || !elsewhere).then_some(PAUSE)
+            }
+            // If this node runs, the refusal is that of a leader, which will be replaced.
+            ProposeError::ShuttingDown | ProposeError::Failed(_) => {
+                (forward && self.is_running()).then_some(PAUSE)
+            }
+            _ => None,
+        }
+    }
+
+    fn is_running(&self) -> bool {
+        let stopped = *self.shared().stopped.borrow();
+        let published = self.shared().published();
+        !stopped && !published.stopping && published.failure.is_none()
+    }
+}
+
+/// Waits until the node knows another leader or term than `known`.
+pub(super) async fn other_leader<S: StateMachine>(
+    shared: &NodeContext<S>,
+    known: (Term, Option<NodeId>),
+) {
+    let is_known = || {
+        let published = shared.published();
+        published.leader.is_none() || (published.term, published.leader) == known
+    };
+    loop {
+        let changed = shared.leader_changed.notified();
+        if !is_known() {
+            return;
+        }
+        changed.await;
+    }
+}
+
+/// What the attempts of one call have in common.
+pub(super) struct Attempts {
+    end: Instant,
+    forward: bool,
+    /// The error of the last attempt whose outcome is unknown.
+    pub(super) unknown: Option<ProposeError>,
+}
+
+impl Attempts {
+    pub(super) fn new(timeout: Duration, forward: bool) -> Self {
+        Self {
+            end: Instant::now() + timeout.min(FOREVER),
+            forward,
+            unknown: None,
+        }
+    }
+
+    pub(super) fn left(&self) -> Duration {
+        self.end.saturating_duration_since(Instant::now())
+    }
+
+    /// The options of the next attempt.
+    pub(super) fn options(&self) -> ProposeOptions {
+        ProposeOptions {
+            deadline: Some(self.left()),
+            forward: self.forward,
         }
     }
 }
@@ -222,65 +358,22 @@ impl<S: StateMachine> Session<S> {
             seq,
             floor: seq,
         };
-        let mut unknown = false;
+        let timeout = options.deadline.unwrap_or(DEFAULT_DEADLINE);
+        let mut attempts = Attempts::new(timeout, options.forward);
         let result = match self.node.encode(Some(at), &command) {
             Ok(payload) => {
                 let kind = S::command_kind(&command);
-                self.retry(kind, &payload, options, &mut unknown).await
+                self.node
+                    .repeat_command(kind, &payload, &mut attempts)
+                    .await
             }
             Err(error) => Err(error.into()),
         };
         result.map_err(|cause| SessionError {
             seq,
-            certainty: certainty(&cause, unknown),
+            certainty: certainty(&cause, attempts.unknown.is_some()),
             cause,
         })
-    }
-
-    async fn retry(
-        &self,
-        kind: usize,
-        payload: &Bytes,
-        options: ProposeOptions,
-        unknown: &mut bool,
-    ) -> Result<S::Response, ProposeError> {
-        let timeout = options.deadline.unwrap_or(DEFAULT_DEADLINE);
-        let end = Instant::now() + timeout.min(FOREVER);
-        loop {
-            let deadline = Some(end.saturating_duration_since(Instant::now()));
-            let options = ProposeOptions {
-                deadline,
-                ..options
-            };
-            let timer = self.node.shared().time_proposal(kind);
-            let payload = Ok(payload.clone());
-            let error = match self.node.propose_encoded(timer, payload, options).await {
-                Ok(response) => return Ok(response),
-                Err(error) => error,
-            };
-            *unknown |= error.certainty() == Certainty::Unknown;
-            let pause = self.pause_after(&error, options.forward);
-            match pause.filter(|pause| Instant::now() + *pause < end) {
-                Some(pause) => tokio::time::sleep(pause).await,
-                None => return Err(error),
-            }
-        }
-    }
-
-    /// How long to wait before the next attempt at this node; `None` if it would be useless.
-    fn pause_after(&self, error: &ProposeError, forward: bool) -> Option<Duration> {
-        match error {
-            ProposeError::Unknown { .. } => Some(PAUSE),
-            ProposeError::Overloaded { retry_after_ms, .. } => {
-                Some(Duration::from_millis(*retry_after_ms))
-            }
-            // This node may lead again, or reach the leader by then.
-            ProposeError::NotLeader(hint) => {
-                let elsewhere = hint.node.is_some_and(|node| node != self.node.id());
-                (forward || !elsewhere).then_some(PAUSE)
-            }
-            _ => None,
-        }
     }
 }
 

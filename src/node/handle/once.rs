@@ -1,0 +1,107 @@
+//! [`RaftNode::propose_once`]: exactly once, without a session of the caller's.
+
+use std::time::Duration;
+
+use super::session::Attempts;
+use super::session_pool::PooledSession;
+use super::{DEFAULT_DEADLINE, RaftNode};
+use crate::error::{Certainty, ProposeError, SessionRefusal, WaitError};
+use crate::node::proposal::system_entry::SystemEntry;
+use crate::state_machine::StateMachine;
+
+/// # Exactly once
+impl<S: StateMachine> RaftNode<S> {
+    /// Applies a command exactly once, and returns its response when this node has applied it. The call works at any
+    /// node and from any number of tasks. It repeats the command through elections and lost answers, for 5 s at most.
+    ///
+    /// The node keeps a session for each call in progress, and beyond 1,024 further calls wait. If you drop the future,
+    /// the command is applied once or not at all.
+    ///
+    /// ```
+    /// # #[cfg(feature = "testing")] conveyor_raft::testing::example::on_cluster(3, async |cluster| {
+    /// # let node = cluster.node(cluster.leader().await.id() % 3 + 1);
+    /// let previous = node.propose_once(("colour".into(), "red".into())).await?;
+    /// assert_eq!(previous, None);
+    /// assert_eq!(node.state().await["colour"], "red");
+    /// # Ok(()) });
+    /// ```
+    ///
+    /// # Errors
+    /// The error's [`certainty`](ProposeError::certainty) covers all attempts. It is `Unknown` only if no attempt could
+    /// tell the outcome before the deadline or this node's shutdown; another call would then be another command. It is
+    /// `Applied` if this node was too late to apply the command, or if the response was lost and the cluster had not
+    /// stored it: it stores up to 16 KiB of what [`StateMachine::encode_response`] returns.
+    pub async fn propose_once(&self, command: S::Command) -> Result<S::Response, ProposeError> {
+        self.propose_once_within(command, DEFAULT_DEADLINE).await
+    }
+
+    /// As [`propose_once`](Self::propose_once), with a deadline of your choice for all attempts together.
+    ///
+    /// ```
+    /// # #[cfg(feature = "testing")] conveyor_raft::testing::example::on_node(async |node| {
+    /// let minute = std::time::Duration::from_secs(60);
+    /// node.propose_once_within(("colour".into(), "red".into()), minute).await?;
+    /// # Ok(()) });
+    /// ```
+    ///
+    /// # Errors
+    /// As `propose_once`.
+    pub async fn propose_once_within(
+        &self,
+        command: S::Command,
+        deadline: Duration,
+    ) -> Result<S::Response, ProposeError> {
+        let mut attempts = Attempts::new(deadline, true);
+        loop {
+            let session = self.pooled_session(&attempts).await?;
+            let payload = self.encode(Some(session.at()), &command)?;
+            let kind = S::command_kind(&command);
+            let error = match self.repeat_command(kind, &payload, &mut attempts).await {
+                Ok(response) => {
+                    session.renew();
+                    return Ok(response);
+                }
+                Err(error) => error,
+            };
+            if let ProposeError::Session(SessionRefusal::Expired | SessionRefusal::Stale { .. }) =
+                error
+            {
+                session.discard();
+                if attempts.unknown.is_none() {
+                    continue;
+                }
+            }
+            // A refusal says nothing about an earlier attempt.
+            let is_refusal = error.certainty() == Certainty::NotApplied;
+            return Err(attempts.unknown.filter(|_| is_refusal).unwrap_or(error));
+        }
+    }
+
+    async fn pooled_session(&self, attempts: &Attempts) -> Result<PooledSession, ProposeError> {
+        // The command has not been sent, whatever became of an entry that opens a session.
+        let mut refusal = ProposeError::Deadline;
+        let open = || {
+            let opened = self.submit_system(SystemEntry::OpenSession, attempts.options());
+            self.unless_leader_is_replaced(opened)
+        };
+        let pause_after = |error: &ProposeError| {
+            if error.certainty() == Certainty::NotApplied {
+                refusal = error.clone();
+            }
+            self.pause_after(error, true)
+        };
+        let taking = self.inner.sessions.take(open, pause_after);
+        let taken = tokio::time::timeout(attempts.left(), taking).await;
+        let session = taken.unwrap_or(Err(refusal))?;
+        // A follower that has just started may not know yet which commands the cluster's version allows.
+        let opened_at = session.at().session;
+        if self.applied_index() < opened_at {
+            let applied = self.wait_applied(opened_at, attempts.left()).await;
+            applied.map_err(|error| match error {
+                WaitError::Deadline { .. } => ProposeError::Deadline,
+                WaitError::Stopped => ProposeError::ShuttingDown,
+            })?;
+        }
+        Ok(session)
+    }
+}

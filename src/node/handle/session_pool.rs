@@ -1,0 +1,172 @@
+//! The sessions that `propose_once` keeps, on a node and in the Rust client.
+//!
+//! A session carries one command at a time, whose number is also its floor. So the response has all of the session's
+//! room, and a command whose call was cancelled can no longer be applied once the next one has been.
+
+use std::hash::{BuildHasher, RandomState};
+use std::sync::{Arc, Mutex};
+use std::time::Duration;
+
+use tokio::sync::{OwnedSemaphorePermit, Semaphore};
+use tokio::time::Instant;
+
+use crate::concurrency::lock;
+use crate::config::limits::SESSION_IDLE_US;
+use crate::node::proposal::envelope::InSession;
+use crate::types::LogIndex;
+
+/// The sessions of one pool. The cluster's limit is shared by all nodes and clients, so further calls wait.
+const MAX_SESSIONS: usize = 1024;
+/// A session is not used after this idle time. If it expired under a command whose first attempt was lost, the outcome
+/// could not be learnt.
+const MAX_IDLE: Duration = Duration::from_micros(SESSION_IDLE_US / 2);
+
+/// Lends sessions, and opens another one when all are in use. Those that it no longer needs expire in the cluster.
+#[derive(Debug)]
+pub(crate) struct SessionPool {
+    /// The last one is taken first, so that the surplus of a burst stays idle.
+    idle: Mutex<Vec<OpenSession>>,
+    /// A permit for each idle session, which makes callers wait in turn.
+    idle_permits: Semaphore,
+    /// A permit for each session that may still be opened.
+    room: Arc<Semaphore>,
+}
+
+#[derive(Debug)]
+struct OpenSession {
+    id: LogIndex,
+    /// The number of its current or last command.
+    seq: u64,
+    /// The cluster has seen the session at this time or later.
+    renewed: Instant,
+    _room: OwnedSemaphorePermit,
+}
+
+/// A session that is lent for one command. It returns to its pool when it is dropped.
+#[derive(Debug)]
+pub(crate) struct PooledSession {
+    pool: Arc<SessionPool>,
+    /// `None` once it is discarded.
+    session: Option<OpenSession>,
+    at: InSession,
+    lent: Instant,
+}
+
+impl Default for SessionPool {
+    fn default() -> Self {
+        Self {
+            idle: Mutex::default(),
+            idle_permits: Semaphore::new(0),
+            room: Arc::new(Semaphore::new(MAX_SESSIONS)),
+        }
+    }
+}
+
+impl SessionPool {
+    /// Lends an idle session, or one that `open` opens. If that fails, `pause_after` says when to try again, and a
+    /// session that becomes idle meanwhile is taken instead. The caller limits the time.
+    pub(crate) async fn take<E, F>(
+        self: &Arc<Self>,
+        open: impl Fn() -> F,
+        mut pause_after: impl FnMut(&E) -> Option<Duration>,
+    ) -> Result<PooledSession, E>
+    where
+        E: Send + 'static,
+        F: Future<Output = Result<LogIndex, E>> + Send + 'static,
+    {
+        loop {
+            let room = tokio::select! {
+                biased;
+                session = self.next_idle() => return Ok(session),
+                Ok(room) = Arc::clone(&self.room).acquire_owned() => room,
+            };
+            let (pool, opening, begun) = (Arc::clone(self), open(), Instant::now());
+            // In a task, so that the session reaches the pool even if this call is cancelled.
+            let opened = tokio::spawn(async move {
+                opening
+                    .await
+                    .map(|id| pool.lend(OpenSession::new(id, begun, room)))
+            });
+            let error = match opened.await {
+                Ok(Ok(session)) => return Ok(session),
+                Ok(Err(error)) => error,
+                // The runtime is shutting down.
+                Err(_) => std::future::pending().await,
+            };
+            let pause = pause_after(&error).ok_or(error)?;
+            if let Ok(session) = tokio::time::timeout(pause, self.next_idle()).await {
+                return Ok(session);
+            }
+        }
+    }
+
+    async fn next_idle(self: &Arc<Self>) -> PooledSession {
+        loop {
+            let permit = self.idle_permits.acquire().await;
+            permit.expect("it is never closed").forget();
+            let session = lock(&self.idle).pop();
+            if let Some(session) = session.filter(|it| it.renewed.elapsed() < MAX_IDLE) {
+                return self.lend(session);
+            }
+        }
+    }
+
+    fn lend(self: &Arc<Self>, mut session: OpenSession) -> PooledSession {
+        session.seq += 1;
+        PooledSession {
+            pool: Arc::clone(self),
+            at: InSession {
+                session: session.id,
+                seq: session.seq,
+                floor: session.seq,
+            },
+            session: Some(session),
+            lent: Instant::now(),
+        }
+    }
+}
+
+impl OpenSession {
+    fn new(id: LogIndex, renewed: Instant, room: OwnedSemaphorePermit) -> Self {
+        Self {
+            id,
+            // A cluster that was restored or founded anew may give the same ID to another client. With a random start,
+            // one of the two is refused, and neither takes the other's response for its own.
+            seq: RandomState::new().hash_one(id) >> 32,
+            renewed,
+            _room: room,
+        }
+    }
+}
+
+impl PooledSession {
+    /// The session fields of the command.
+    pub(crate) fn at(&self) -> InSession {
+        self.at
+    }
+
+    /// Returns the session after its command was answered, which has put off its expiry.
+    pub(crate) fn renew(mut self) {
+        if let Some(session) = &mut self.session {
+            session.renewed = self.lent;
+        }
+    }
+
+    /// Forgets a session that the cluster refuses. The idle ones are most likely gone too.
+    pub(crate) fn discard(mut self) {
+        self.session = None;
+        while let Ok(permit) = self.pool.idle_permits.try_acquire() {
+            permit.forget();
+            lock(&self.pool.idle).pop();
+        }
+    }
+}
+
+impl Drop for PooledSession {
+    fn drop(&mut self) {
+        if let Some(session) = self.session.take() {
+            lock(&self.pool.idle).push(session);
+            self.pool.idle_permits.add_permits(1);
+        }
+    }
+}
