@@ -11,7 +11,7 @@ pub enum ClientError {
     /// The command was committed, and rejected by the state machine.
     #[error("{}: {}", .0.reason, .0.message)]
     Rejected(Rejected),
-    /// The command is malformed or too large, and entered no log.
+    /// The command is malformed or too large, and entered no log. Or a typed query or its answer does not fit its type.
     #[error("{field}: {why}")]
     Invalid {
         /// Name of the field.
@@ -35,6 +35,9 @@ pub enum ClientError {
     #[error("applied; its answer was not kept")]
     AnswerNotKept,
     /// The session does not accept the command, usually because it has expired. Open another one.
+    ///
+    /// Any refusal that follows an attempt with an unknown outcome also ends this way, with its reason and the certainty
+    /// `Unknown`.
     #[error("{why}")]
     SessionOver {
         /// Why the session is over.

@@ -11,11 +11,15 @@ use tonic::transport::Channel;
 use tonic::{Code, Status};
 
 use super::error::ClientError;
+use super::link::{Link, PATIENCE};
 use super::nodes::Nodes;
 use super::propose_stream::ProposeStream;
+use super::retry::{self, Attempt, Attempted, NO_ANSWER, PendingAttempt};
 use crate::concurrency::lock;
+use crate::grpc::{certainty, detail};
 use crate::in_use::InUse;
 use crate::proto::propose_outcome::Outcome;
+use crate::proto::{Certainty, Invalid, NotLeader, Overloaded, ReplicaFailed, SessionRefused};
 
 /// First pause after a failure; doubled by each further failure in a row.
 const PAUSE: Duration = Duration::from_millis(5);
@@ -24,11 +28,14 @@ const DOUBLINGS: u32 = 5;
 /// this long for the lock.
 const BRIEFLY: Duration = Duration::from_millis(10);
 
+/// The endpoints without sessions that one call has met.
+pub(super) type OlderNodes = Arc<StdMutex<BTreeSet<String>>>;
+
 /// A connection to the presumed leader.
 #[derive(Debug)]
 pub(super) struct Connection {
     endpoint: String,
-    channel: Channel,
+    link: Link,
     /// Opened by the first command.
     stream: OnceCell<ProposeStream>,
     /// Set if the connection was given up while a search held the lock.
@@ -41,11 +48,16 @@ pub(super) struct Connection {
 
 impl Connection {
     pub(super) fn channel(&self) -> Channel {
-        self.channel.clone()
+        self.link.channel()
     }
 
     fn is_open(&self) -> bool {
         !self.left.load(Ordering::Relaxed) && self.stream.get().is_none_or(ProposeStream::is_open)
+    }
+
+    /// Notes that a call begins, unless the connection is of no more use.
+    fn begin_call(&self) -> bool {
+        self.is_open() && self.link.begin_call()
     }
 }
 
@@ -88,10 +100,10 @@ impl Leader {
     pub(super) async fn connection(&self, until: Instant) -> Result<Arc<Connection>, ClientError> {
         // A timeout alone would return an open connection at any time.
         if Instant::now() >= until {
-            return Err(self.late());
+            return Err(self.deadline_error());
         }
         let found = tokio::time::timeout_at(until, self.find()).await;
-        found.unwrap_or_else(|_| Err(self.late()))
+        found.unwrap_or_else(|_| Err(self.deadline_error()))
     }
 
     /// The stream of the current connection, or a new one.
@@ -114,7 +126,7 @@ impl Leader {
             let open = connection
                 .stream
                 .get_or_try_init(|| ProposeStream::open(connection.channel(), &self.in_use));
-            match tokio::time::timeout_at(until, open).await {
+            match tokio::time::timeout_at(until.min(Instant::now() + PATIENCE), open).await {
                 Ok(Ok(stream)) => {
                     let stream = stream.clone();
                     return Ok((connection, stream));
@@ -123,7 +135,7 @@ impl Leader {
                     return Err(ClientError::Refused(Box::new(status)));
                 }
                 Ok(Err(status)) => self.leave(&connection, "", status.message()).await,
-                Err(_) => return Err(self.late()),
+                Err(_) => self.lost(&connection, NO_ANSWER).await,
             }
         }
     }
@@ -131,7 +143,7 @@ impl Leader {
     /// The open stream, without a timer: this is the path of nearly every command.
     fn open_stream(&self) -> Option<(Arc<Connection>, ProposeStream)> {
         let state = self.state.try_lock().ok()?;
-        let connection = state.current.as_ref().filter(|it| it.is_open())?;
+        let connection = state.current.as_ref().filter(|it| it.begin_call())?;
         let stream = connection.stream.get()?;
         Some((Arc::clone(connection), stream.clone()))
     }
@@ -141,21 +153,23 @@ impl Leader {
         let mut state = self.state.lock().await;
         loop {
             if let Some(connection) = &state.current {
-                if connection.is_open() {
+                if connection.begin_call() {
                     return Ok(Arc::clone(connection));
                 }
                 self.nodes.forget(&connection.endpoint);
-                self.note("the stream to the leader broke");
+                self.note("the connection to the leader broke or fell silent");
                 state.current = None;
             }
             let failures = self.failures.load(Ordering::Relaxed);
             tokio::time::sleep(pause(failures, state.hint.is_some())).await;
-            let endpoint = state.hint.take().unwrap_or_else(|| self.nodes.next());
-            match self.nodes.channel(&endpoint).await {
-                Ok(channel) => {
+            // Followers name a dead leader until they have elected another.
+            let hint = state.hint.take().filter(|hint| !self.nodes.avoids(hint));
+            let endpoint = hint.unwrap_or_else(|| self.nodes.next());
+            match self.nodes.link(&endpoint).await {
+                Ok(link) => {
                     state.current = Some(Arc::new(Connection {
                         endpoint,
-                        channel,
+                        link,
                         stream: OnceCell::new(),
                         left: AtomicBool::new(false),
                         is_detour: self.needs_detour.swap(false, Ordering::Relaxed),
@@ -190,15 +204,97 @@ impl Leader {
         self.note(why);
     }
 
-    /// Gives up a connection to a node that refuses commands by this outcome. Returns whether it does.
-    pub(super) async fn redirected(&self, connection: &Arc<Connection>, by: &Outcome) -> bool {
-        let (endpoint, why) = match by {
+    /// Evaluates the outcome of a command that entered no log and may be sent again. Returns `None` for any other.
+    pub(super) async fn after_refusal<T>(
+        &self,
+        connection: &Arc<Connection>,
+        outcome: &Outcome,
+    ) -> Option<Attempt<T>> {
+        let (endpoint, why) = match outcome {
             Outcome::NotLeader(hint) => (&hint.leader_endpoint, &hint.why),
             Outcome::ReplicaFailed(failed) => (&failed.leader_endpoint, &failed.what_to_do),
-            _ => return false,
+            Outcome::Overloaded(overloaded) => {
+                let why = format!("overloaded: {} is used up", overloaded.budget);
+                return Some(Attempt::again(why, overloaded.retry_after_ms));
+            }
+            Outcome::NotAppended(refusal) => return Some(Attempt::again(&refusal.why, 0)),
+            _ => return None,
         };
         self.leave(connection, endpoint, why).await;
-        true
+        Some(Attempt::elsewhere(why))
+    }
+
+    /// Gives up the connection if the node refuses such calls. Returns whether the call certainly had no effect.
+    pub(super) async fn follow_redirect(
+        &self,
+        connection: &Arc<Connection>,
+        status: &Status,
+    ) -> bool {
+        if let Some(hint) = detail::<NotLeader>(status) {
+            let endpoint = &hint.leader_endpoint;
+            self.leave(connection, endpoint, &hint.why).await;
+            return true;
+        }
+        if let Some(failed) = detail::<ReplicaFailed>(status) {
+            let endpoint = &failed.leader_endpoint;
+            self.leave(connection, endpoint, &failed.what_to_do).await;
+            return failed.certainty() == Certainty::NotApplied;
+        }
+        false
+    }
+
+    /// Evaluates the error of a call that proposes something.
+    pub(super) async fn after_failure<T>(
+        &self,
+        connection: &Arc<Connection>,
+        status: Status,
+    ) -> Attempted<T> {
+        if self.follow_redirect(connection, &status).await {
+            return Ok(Attempt::elsewhere(status.message()));
+        }
+        if let Some(Invalid { field, why, .. }) = detail(&status) {
+            return Err(ClientError::Invalid { field, why });
+        }
+        if is_final(&status) {
+            return Err(ClientError::Refused(Box::new(status)));
+        }
+        if let Some(refusal) = detail::<SessionRefused>(&status) {
+            return Err(refusal_of_session(refusal));
+        }
+        let why = status.message();
+        if status.details().is_empty() {
+            // A status without a detail means that the connection broke.
+            self.lost(connection, why).await;
+        }
+        match certainty(&status) {
+            Certainty::NotApplied => {
+                let overloaded = detail::<Overloaded>(&status).unwrap_or_default();
+                Ok(Attempt::again(why, overloaded.retry_after_ms))
+            }
+            Certainty::Applied => Err(ClientError::AnswerNotKept),
+            _ => Ok(Attempt::Unknown(why.to_owned())),
+        }
+    }
+
+    /// Waits for an attempt that is safe to repeat, and leaves its node if it becomes overdue.
+    pub(super) async fn or_overdue<T>(
+        &self,
+        connection: &Arc<Connection>,
+        attempt: PendingAttempt<T>,
+    ) -> Attempted<T> {
+        let attempted = retry::or_overdue(attempt).await;
+        if matches!(attempted, Ok(Attempt::Overdue(_))) {
+            self.leave_overdue(connection).await;
+        }
+        attempted
+    }
+
+    /// Gives up a connection on which an attempt is overdue. If the node is only slow, a follower leads back to it.
+    pub(super) async fn leave_overdue(&self, connection: &Arc<Connection>) {
+        if connection.link.is_silent() {
+            self.nodes.note_silent(&connection.endpoint);
+        }
+        self.leave(connection, "", NO_ANSWER).await;
     }
 
     /// Gives up a connection to a node without sessions, and adds it to those that the call has `met`. Any newer node
@@ -206,21 +302,22 @@ impl Leader {
     ///
     /// # Errors
     /// If every endpoint is such a node.
-    pub(super) async fn go_around(
+    pub(super) async fn go_around<T>(
         &self,
         connection: &Arc<Connection>,
-        met: &mut BTreeSet<String>,
+        met: &OlderNodes,
         refusal: &Status,
-    ) -> Result<(), ClientError> {
+    ) -> Attempted<T> {
         let endpoint = &connection.endpoint;
         let why = format!(
             "{endpoint} offers no sessions: for a state machine other than the router's they need release 0.1.4"
         );
         self.needs_detour.store(true, Ordering::Relaxed);
         self.leave(connection, "", &why).await;
+        let mut met = lock(met);
         met.insert(endpoint.clone());
-        if !self.nodes.are_among(met) {
-            return Ok(());
+        if !self.nodes.are_among(&met) {
+            return Ok(Attempt::elsewhere(why));
         }
         let details = refusal.details().to_vec().into();
         Err(ClientError::Refused(Box::new(Status::with_details(
@@ -244,7 +341,7 @@ impl Leader {
     }
 
     /// The error when nothing was done before the deadline.
-    pub(super) fn late(&self) -> ClientError {
+    pub(super) fn deadline_error(&self) -> ClientError {
         let why = lock(&self.why);
         ClientError::Deadline { why: why.clone() }
     }
@@ -262,6 +359,18 @@ fn pause(failures: u32, hinted: bool) -> Duration {
         // Two nodes may each take the other for the leader, so only the first hint is followed at once.
         (0, _) | (1, true) => Duration::ZERO,
         _ => PAUSE * (1 << (failures - 1).min(DOUBLINGS)),
+    }
+}
+
+/// The error of one attempt that a session refuses. The node's certainty allows for earlier attempts, of which only the
+/// client knows.
+pub(super) fn refusal_of_session(refusal: SessionRefused) -> ClientError {
+    match refusal.certainty() {
+        Certainty::Applied => ClientError::AnswerNotKept,
+        _ => ClientError::SessionOver {
+            why: refusal.message,
+            certainty: Certainty::NotApplied,
+        },
     }
 }
 
@@ -310,10 +419,9 @@ mod tests {
 
     /// A connection that is never made.
     fn unused(endpoint: &str) -> Connection {
-        let lazy = tonic::transport::Endpoint::from_shared(endpoint.to_owned());
         Connection {
             endpoint: endpoint.to_owned(),
-            channel: lazy.expect("a URL").connect_lazy(),
+            link: Link::unused(endpoint),
             stream: OnceCell::new(),
             left: AtomicBool::new(false),
             is_detour: false,

@@ -2,21 +2,23 @@
 
 use std::error::Error as _;
 
+use serde::Serialize;
+use serde::de::DeserializeOwned;
 use tonic::{Code, Status};
 
 use super::Client;
 use super::error::ClientError;
 use super::machine_attempts::{Encoded, decode, machine};
-use super::propose::request;
-use super::reads::asked;
+use super::reads::read_options;
+use super::retry::request;
 use crate::node::ReadConsistency;
-use crate::proto::{MachineProposeResponse, MachineReadRequest, MachineReadResponse, ReadOptions};
-use crate::state_machine::StateMachine;
+use crate::proto::{MachineProposeResponse, MachineReadRequest, MachineReadResponse};
+use crate::state_machine::{StateMachine, read_response, to_bytes};
 use crate::types::LogIndex;
 
 impl Client {
     /// Replicates a command of the state machine `S`, whose nodes serve it with `EdgeBuilder::serve_machine`, and
-    /// returns its response. The command is applied at most once; [`Session::propose_to`](super::Session::propose_to)
+    /// returns its response. The command is applied at most once; [`propose_once_to`](Self::propose_once_to)
     /// applies it exactly once.
     ///
     /// # Errors
@@ -41,7 +43,10 @@ impl Client {
         command: &S::Command,
     ) -> Result<(LogIndex, S::Response), ClientError> {
         let command = Encoded::of::<S>(command)?;
-        decode::<S>(self.submit(&command, || None, &mut None).await?)
+        decode::<S>(
+            self.submit(&command, || None, self.until(), &mut None)
+                .await?,
+        )
     }
 
     /// As [`propose_to`](Self::propose_to), for a program without the state machine's types. It takes what
@@ -55,8 +60,13 @@ impl Client {
         command: impl Into<Vec<u8>>,
     ) -> Result<MachineProposeResponse, ClientError> {
         let (bytes, version) = (command.into(), 1);
-        self.submit(&Encoded { bytes, version }, || None, &mut None)
-            .await
+        self.submit(
+            &Encoded { bytes, version },
+            || None,
+            self.until(),
+            &mut None,
+        )
+        .await
     }
 
     /// Asks any node a query, which the function that was given to `EdgeBuilder::serve_machine` answers. The result
@@ -70,25 +80,49 @@ impl Client {
         query: impl Into<Vec<u8>>,
         consistency: ReadConsistency,
     ) -> Result<MachineReadResponse, ClientError> {
-        let (consistency, at_least_index) = asked(consistency);
-        let message = &MachineReadRequest {
+        let message = MachineReadRequest {
             query: query.into(),
-            read: Some(ReadOptions {
-                consistency: consistency as i32,
-                at_least_index,
-            }),
+            read: Some(read_options(consistency)),
         };
-        let answered = self.at_any(|channel, timeout| async move {
-            match machine(channel)
-                .read(request(message.clone(), timeout))
-                .await
-            {
-                Err(status) if is_about_the_query(&status) => Ok(Err(status)),
-                answer => answer.map(|answer| Ok(answer.into_inner())),
+        let answered = self.at_any(move |channel, timeout| {
+            let request = request(message.clone(), timeout);
+            async move {
+                match machine(channel).read(request).await {
+                    Err(status) if is_about_the_query(&status) => Ok(Err(status)),
+                    answer => answer.map(|answer| Ok(answer.into_inner())),
+                }
             }
         });
         let refused = |status| ClientError::Refused(Box::new(status));
         answered.await?.map_err(refused)
+    }
+
+    /// As [`query`](Self::query), for a server with `ServerBuilder::typed_queries`. Serde encodes the query and decodes
+    /// the answer, which is returned with the index of the state that it reflects.
+    ///
+    /// ```no_run
+    /// # use conveyor_raft::{ReadConsistency, client::{Client, ClientError}};
+    /// # async fn run(client: Client) -> Result<(), ClientError> {
+    /// let (index, stock) = client.typed_query::<Option<u64>>("nails", ReadConsistency::Linearizable).await?;
+    /// # Ok(()) }
+    /// ```
+    ///
+    /// # Errors
+    /// As `query`. The server refuses a query that is not of its type. [`ClientError::Invalid`] means that the query
+    /// cannot be encoded, or that the answer is not an `A`.
+    pub async fn typed_query<A: DeserializeOwned>(
+        &self,
+        query: &(impl Serialize + ?Sized),
+        consistency: ReadConsistency,
+    ) -> Result<(LogIndex, A), ClientError> {
+        let invalid = |field: &str, error: std::io::Error| ClientError::Invalid {
+            field: field.to_owned(),
+            why: error.to_string(),
+        };
+        let query = to_bytes(&query).map_err(|error| invalid("query", error))?;
+        let read = self.query(query, consistency).await?;
+        let answer = read_response(&read.answer).map_err(|error| invalid("answer", error))?;
+        Ok((read.at.unwrap_or_default().index, answer))
     }
 }
 

@@ -3,33 +3,31 @@
 //! Sessions and versions travel in the service `MachineCommands`, which nodes before 0.1.4 refuse as a whole. A command
 //! of a session never takes another way. For any other command, the client checks the version in place of such a node.
 
-use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
-use std::time::Duration;
 
-use tokio::time::{Instant, timeout_at};
+use tokio::time::Instant;
 use tonic::transport::Channel;
 use tonic::{Code, Status};
 
 use super::Client;
 use super::error::ClientError;
-use super::leader::{Connection, is_final};
-use super::propose::{GRACE, attempt_timeout, late, pause, refused, request, session_over};
-use crate::grpc::{certainty, detail};
+use super::leader::{Connection, OlderNodes, is_final};
+use super::link::PATIENCE;
+use super::retry::{
+    Attempt, Attempted, NO_ANSWER, answer_by, considering, request, retry, time_left,
+};
 use crate::proto::cluster_client::ClusterClient;
 use crate::proto::machine_client::MachineClient;
 use crate::proto::machine_commands_client::MachineCommandsClient;
 use crate::proto::{
-    Certainty, InSession, Invalid, MachineProposeRequest, MachineProposeResponse,
-    MachineSubmitRequest, Overloaded, StatusRequest,
+    InSession, MachineProposeRequest, MachineProposeResponse, MachineSubmitRequest, StatusRequest,
 };
 use crate::state_machine::{CommandError, StateMachine};
 use crate::types::LogIndex;
 
 /// The largest response or answer that the client reads.
 const MAX_ANSWER: usize = 256 << 20;
-const NO_ANSWER: &str = "the node does not answer";
 
 /// A command, and the version of the state machine that it needs.
 #[derive(Debug)]
@@ -72,110 +70,56 @@ impl Client {
         &self,
         command: &Encoded,
         session: impl Fn() -> Option<InSession>,
+        until: Instant,
         unknown: &mut Option<String>,
     ) -> Result<MachineProposeResponse, ClientError> {
-        match self.attempts(command, session, unknown).await {
-            // The refusal of a later attempt does not decide the outcome of an earlier one.
-            Err(error) if unknown.is_some() && error.certainty() == Certainty::NotApplied => {
-                Err(late("", unknown))
-            }
-            outcome => outcome,
-        }
+        let room = self.room(until).await;
+        let _room = room.map_err(|error| considering(unknown.as_deref(), error))?;
+        let (repeatable, older) = (session().is_some(), OlderNodes::default());
+        let attempt = || self.machine_attempt(command, session(), older.clone(), until);
+        let result = retry(until, repeatable, unknown, attempt).await;
+        result.map_err(|error| considering(unknown.as_deref(), error))
     }
 
-    async fn attempts(
+    /// Sends a command once.
+    async fn machine_attempt(
         &self,
-        command: &Encoded,
-        session: impl Fn() -> Option<InSession>,
-        unknown: &mut Option<String>,
-    ) -> Result<MachineProposeResponse, ClientError> {
-        let (leader, until, mut older) = (&self.inner.leader, self.until(), BTreeSet::new());
-        let room = timeout_at(until, self.inner.room.acquire()).await;
-        let _room = room.map_err(|_| late("too many commands are in flight", unknown))?;
-        loop {
-            let (connection, session) = (leader.connection(until).await?, session());
-            let plain = session.is_none() && command.is_safe_at(&connection);
-            let status = match self
-                .attempt(&connection, command, session, plain, until)
-                .await
-            {
-                Ok(applied) => {
-                    leader.served();
-                    return Ok(applied);
-                }
-                Err(status) => status,
-            };
-            if status.code() == Code::Unimplemented && !plain {
-                match session {
-                    Some(_) => leader.go_around(&connection, &mut older, &status).await?,
-                    None => {
-                        self.check_version(&connection, command.version, until)
-                            .await?
-                    }
-                }
-                continue;
-            }
-            if self.went_elsewhere(&connection, &status).await {
-                continue;
-            }
-            if let Some(Invalid { field, why, .. }) = detail(&status) {
-                return Err(ClientError::Invalid { field, why });
-            }
-            if is_final(&status) {
-                return Err(ClientError::Refused(Box::new(status)));
-            }
-            if let Some(refusal) = refused(&status) {
-                return Err(session_over(refusal, unknown.is_some()));
-            }
-            let why = status.message();
-            if status.details().is_empty() {
-                // A status without a detail means that the connection broke.
-                leader.lost(&connection, why).await;
-            }
-            match certainty(&status) {
-                Certainty::NotApplied => {}
-                Certainty::Applied => return Err(ClientError::AnswerNotKept),
-                _ if session.is_some() => *unknown = Some(why.into()),
-                _ => return Err(ClientError::Unknown { why: why.into() }),
-            }
-            wait_to_retry(&status, until).await?;
-        }
-    }
-
-    /// Sends a command once. A `plain` one takes the call that every release has.
-    async fn attempt(
-        &self,
-        to: &Connection,
         command: &Encoded,
         session: Option<InSession>,
-        plain: bool,
+        older: OlderNodes,
         until: Instant,
-    ) -> Result<MachineProposeResponse, Status> {
-        let timeout = match session {
-            Some(_) => attempt_timeout(until),
-            None => until.saturating_duration_since(Instant::now()),
+    ) -> Attempted<MachineProposeResponse> {
+        let leader = &self.inner.leader;
+        let connection = leader.connection(until).await?;
+        let plain = session.is_none() && command.is_safe_at(&connection);
+        let (client, to, version) = (self.clone(), Arc::clone(&connection), command.version);
+        let message = MachineSubmitRequest {
+            command: command.bytes.clone(),
+            forward: self.inner.forward || connection.is_detour,
+            session,
+            version: version.into(),
         };
-        let forward = self.inner.forward || to.is_detour;
-        let (command, version) = (command.bytes.clone(), command.version.into());
-        let call = async {
-            if plain {
-                let message = request(MachineProposeRequest { command, forward }, timeout);
-                return machine(to.channel()).propose(message).await;
+        let attempt = Box::pin(async move {
+            let leader = &client.inner.leader;
+            match answer_by(until, send(to.channel(), message, plain, until)).await {
+                Ok(applied) => {
+                    leader.served();
+                    Ok(Attempt::Answered(applied))
+                }
+                Err(status) if status.code() != Code::Unimplemented || plain => {
+                    leader.after_failure(&to, status).await
+                }
+                Err(status) if session.is_some() => leader.go_around(&to, &older, &status).await,
+                Err(status) => {
+                    client.check_version(&to, version, until).await?;
+                    Ok(Attempt::elsewhere(status.message()))
+                }
             }
-            let message = MachineSubmitRequest {
-                command,
-                forward,
-                session,
-                version,
-            };
-            let mut service =
-                MachineCommandsClient::new(to.channel()).max_decoding_message_size(MAX_ANSWER);
-            service.submit(request(message, timeout)).await
-        };
-        let answer = tokio::time::timeout(timeout + GRACE, call).await;
-        Ok(answer
-            .map_err(|_| Status::deadline_exceeded(NO_ANSWER))??
-            .into_inner())
+        });
+        match session {
+            Some(_) => leader.or_overdue(&connection, attempt).await,
+            None => attempt.await,
+        }
     }
 
     /// Notes the committed version from a node's status, or leaves a node that cannot tell it. Versions never fall, so
@@ -189,15 +133,15 @@ impl Client {
         needed: u16,
         until: Instant,
     ) -> Result<(), ClientError> {
-        let (leader, timeout) = (&self.inner.leader, attempt_timeout(until));
+        let (leader, until) = (&self.inner.leader, until.min(Instant::now() + PATIENCE));
         let mut cluster = ClusterClient::new(at.channel());
-        let call = cluster.status(request(StatusRequest {}, timeout));
-        let status = match tokio::time::timeout(timeout + GRACE, call).await {
-            Ok(Ok(status)) => status.into_inner(),
-            Ok(Err(status)) if is_final(&status) => {
+        let call = cluster.status(request(StatusRequest {}, time_left(until)));
+        let status = match answer_by(until, call).await {
+            Ok(status) => status.into_inner(),
+            Err(status) if is_final(&status) => {
                 return Err(ClientError::Refused(Box::new(status)));
             }
-            _ => {
+            Err(_) => {
                 leader.lost(at, NO_ANSWER).await;
                 return Ok(());
             }
@@ -220,16 +164,21 @@ impl Client {
     }
 }
 
-async fn wait_to_retry(status: &Status, until: Instant) -> Result<(), ClientError> {
-    match detail::<Overloaded>(status) {
-        Some(overloaded) => {
-            let wait = tokio::time::sleep(Duration::from_millis(overloaded.retry_after_ms));
-            let _ = timeout_at(until, wait).await;
-        }
-        None => pause(until).await,
-    }
-    match Instant::now() < until {
-        true => Ok(()),
-        false => Err(late(status.message(), &None)),
-    }
+/// Makes the call. A `plain` command takes the one that every release has.
+async fn send(
+    channel: Channel,
+    message: MachineSubmitRequest,
+    plain: bool,
+    until: Instant,
+) -> Result<MachineProposeResponse, Status> {
+    let timeout = time_left(until);
+    let answer = if plain {
+        let (command, forward) = (message.command, message.forward);
+        let message = MachineProposeRequest { command, forward };
+        machine(channel).propose(request(message, timeout)).await?
+    } else {
+        let mut service = MachineCommandsClient::new(channel).max_decoding_message_size(MAX_ANSWER);
+        service.submit(request(message, timeout)).await?
+    };
+    Ok(answer.into_inner())
 }

@@ -32,7 +32,8 @@ impl Session {
         Ok(self.number_to::<S>(command).await?.send().await?.1)
     }
 
-    /// Assigns a sequence number to a command of `S`, which can then be sent until its outcome is known.
+    /// Assigns a sequence number to a command of `S`, which can then be sent until its outcome is known. The two errors in
+    /// this loop come only at the deadline, and a refusal ends it.
     ///
     /// ```no_run
     /// # use conveyor_raft::{StateMachine, client::{Client, ClientError}};
@@ -86,7 +87,12 @@ impl Session {
         let reserved = self.reserve(1, self.client.until()).await?;
         let at = || Some(self.at(reserved.first));
         self.client
-            .submit(&Encoded { bytes, version }, at, &mut None)
+            .submit(
+                &Encoded { bytes, version },
+                at,
+                self.client.until(),
+                &mut None,
+            )
             .await
     }
 }
@@ -115,10 +121,9 @@ impl<S: StateMachine> NumberedCommand<'_, S> {
         let mut unknown =
             earlier.then(|| "an earlier call may have applied the command".to_owned());
         let at = || Some(self.session.at(self.reserved.first));
-        let result = self
-            .session
-            .client
-            .submit(&self.command, at, &mut unknown)
+        let client = &self.session.client;
+        let result = client
+            .submit(&self.command, at, client.until(), &mut unknown)
             .await;
         self.maybe_applied = !matches!(&result, Err(it) if it.certainty() == Certainty::NotApplied);
         decode::<S>(result?)

@@ -16,13 +16,9 @@
 //! let endpoints = ["https://host-1:50051", "https://host-2:50051", "https://host-3:50051"];
 //! let client = Client::new(ClientOptions::new(endpoints, Some(identity)))?;
 //!
-//! // Applied at most once. If the outcome is unknown, the error says so.
-//! let register = RouterCommand::register_service("mask-0", "transform", "10.0.1.5:8081");
-//! let answer = client.propose(register).await?;
-//!
 //! // Applied exactly once: retried until the outcome is known, whichever node leads.
-//! let session = client.open_session().await?;
-//! session.propose(RouterCommand::Noop).await?;
+//! let register = RouterCommand::register_service("mask-0", "transform", "10.0.1.5:8081");
+//! let answer = client.propose_once(register).await?;
 //!
 //! // Any node may answer; the response includes every command acknowledged before.
 //! let summary = client.summary(ReadConsistency::Linearizable).await?;
@@ -31,36 +27,42 @@
 //! # }
 //! ```
 //!
-//! For a cluster of your own state machine, use [`Client::propose_to`], [`Session::propose_to`] and [`Client::query`].
+//! For a cluster of your own state machine, use [`Client::propose_once_to`] and [`Client::typed_query`].
 //!
 //! # Retries
 //! | call | retried |
 //! |---|---|
 //! | command | while it has certainly entered no log: the node was not the leader, was overloaded or unreachable |
-//! | command of a [`Session`] | also when its outcome is unknown |
+//! | command of [`Client::propose_once`] or of a [`Session`] | also when its outcome is unknown |
 //! | read | always |
 //! | [watch](Client::watch) | continues at another node |
 //! | upload of a backup ([`upload_backup`]) | continues at the last received offset |
 //!
-//! All attempts end at the deadline of [`ClientOptions`]. A [`Client`] is cheap to clone, needs a tokio runtime, and
-//! connects with its first call.
+//! All attempts end at the deadline of [`ClientOptions`]. If one that is safe to repeat takes 2 s, the next is made beside
+//! it. A node that has not even answered pings in that time is avoided until it answers again.
+//!
+//! A [`Client`] is cheap to clone, needs a tokio runtime, and connects with its first call.
 
 mod error;
 #[cfg(test)]
 mod interleavings;
 mod leader;
+mod link;
 mod machine;
 mod machine_attempts;
 mod machine_session;
 mod nodes;
 mod numbers;
+mod once;
 mod pages;
 mod propose;
 mod propose_codec;
 mod propose_stream;
 mod reads;
 mod records;
+mod retry;
 mod session;
+mod session_calls;
 mod status;
 mod upload;
 mod watch;
@@ -84,6 +86,7 @@ pub use watch::{WatchFailure, WatchNews, Watcher};
 use crate::concurrency as sync;
 use crate::grpc::{ConnectError, EdgeIdentity, check};
 use crate::in_use::InUse;
+use crate::node::handle::session_pool::SessionPool;
 use leader::Leader;
 use nodes::Nodes;
 
@@ -139,8 +142,9 @@ struct Inner {
     forward: bool,
     nodes: Arc<Nodes>,
     /// Connections for watches, so that a slow watcher does not block commands.
-    watched: Nodes,
+    watched: Arc<Nodes>,
     leader: Leader,
+    sessions: Arc<SessionPool>,
     /// A permit for each command in flight.
     room: Arc<Semaphore>,
     in_use: InUse,
@@ -169,7 +173,8 @@ impl Client {
                 forward: options.forward,
                 leader: Leader::new(Arc::clone(&nodes), !options.forward, in_use.clone()),
                 nodes,
-                watched,
+                watched: Arc::new(watched),
+                sessions: Arc::default(),
                 room: in_use.semaphore("commands under way", under_way),
                 in_use,
             }),

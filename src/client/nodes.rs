@@ -1,24 +1,33 @@
-//! The known nodes and the connections to them.
+//! The known nodes, the links to them, and which of them to avoid.
 
 use std::collections::{BTreeSet, HashMap};
-use std::sync::Mutex;
 use std::sync::atomic::{AtomicUsize, Ordering};
+use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
-use tonic::transport::Channel;
+use tokio::time::Instant;
 
 use super::error::ClientError;
+use super::link::{Link, PATIENCE};
 use crate::concurrency::lock;
-use crate::grpc::{ConnectError, EdgeIdentity, connect};
+use crate::grpc::{ConnectError, EdgeIdentity};
 
-/// Connect timeout; after it another node is tried.
-const CONNECT: Duration = Duration::from_secs(2);
+/// While calls pass over a silent node, it is dialled this often in the background.
+const PROBE_INTERVAL: Duration = Duration::from_secs(1);
+/// A dial that takes this long to fail counts as silence. A router reports a dead machine only after a while.
+const SLOW_FAILURE: Duration = Duration::from_millis(500);
+/// For so long, no read begins at a node that another has overtaken.
+const OVERTAKEN_FOR: Duration = Duration::from_secs(10);
 
 #[derive(Debug)]
 pub(super) struct Nodes {
     endpoints: Vec<String>,
     identity: Option<EdgeIdentity>,
-    channels: Mutex<HashMap<String, Channel>>,
+    links: Mutex<HashMap<String, Link>>,
+    /// The silent nodes, each with the earliest time of its next probe.
+    silent: Mutex<HashMap<String, Instant>>,
+    /// When a node that answers pings was last overtaken by another. It may be cut off from its cluster.
+    overtaken: Mutex<HashMap<String, Instant>>,
     next: AtomicUsize,
     /// Certificate errors in a row, and the last one.
     not_accepted: Mutex<(u32, String)>,
@@ -29,7 +38,9 @@ impl Nodes {
         Self {
             endpoints,
             identity,
-            channels: Mutex::default(),
+            links: Mutex::default(),
+            silent: Mutex::default(),
+            overtaken: Mutex::default(),
             next: AtomicUsize::new(0),
             not_accepted: Mutex::default(),
         }
@@ -48,7 +59,7 @@ impl Nodes {
     }
 
     /// The next endpoint, round-robin.
-    pub(super) fn next(&self) -> String {
+    pub(super) fn next(self: &Arc<Self>) -> String {
         self.nth(self.turn())
     }
 
@@ -57,10 +68,59 @@ impl Nodes {
         self.next.fetch_add(1, Ordering::Relaxed)
     }
 
-    /// An endpoint, counted round and round.
-    pub(super) fn nth(&self, nth: usize) -> String {
-        let endpoint = self.endpoints.get(nth % self.endpoints.len().max(1));
-        endpoint.cloned().unwrap_or_default()
+    /// An endpoint, counted round and round. Silent ones count only if there is no other.
+    pub(super) fn nth(self: &Arc<Self>, nth: usize) -> String {
+        let endpoint = self.nth_best(nth, |endpoint| Some(self.avoids(endpoint)));
+        endpoint.unwrap_or_default()
+    }
+
+    /// The next endpoint for a read that `is_first` tried now, or that still waits at the endpoints in `busy`.
+    pub(super) fn next_for_read(self: &Arc<Self>, is_first: bool, busy: &[&str]) -> Option<String> {
+        self.nth_best(self.turn(), |endpoint| {
+            let overtaken = lock(&self.overtaken).get(endpoint).copied();
+            let is_behind = is_first && overtaken.is_some_and(|it| it.elapsed() < OVERTAKEN_FOR);
+            (!busy.contains(&endpoint)).then(|| (self.avoids(endpoint), is_behind))
+        })
+    }
+
+    /// Counts round and round among the endpoints with the lowest rank. Those without a rank are left out.
+    fn nth_best<R: Ord + Copy>(
+        &self,
+        nth: usize,
+        rank: impl Fn(&str) -> Option<R>,
+    ) -> Option<String> {
+        let ranked = self.endpoints.iter().filter_map(|it| Some((rank(it)?, it)));
+        let mut ranked: Vec<_> = ranked.collect();
+        let best = ranked.iter().map(|(rank, _)| *rank).min()?;
+        ranked.retain(|(rank, _)| *rank == best);
+        Some(ranked[nth % ranked.len()].1.clone())
+    }
+
+    /// Whether the node is silent. If so, it is probed in the background, so that no call has to find out when it is back.
+    pub(super) fn avoids(self: &Arc<Self>, endpoint: &str) -> bool {
+        let mut silent = lock(&self.silent);
+        let Some(next_probe) = silent.get_mut(endpoint) else {
+            return false;
+        };
+        if *next_probe <= Instant::now() {
+            *next_probe = Instant::now() + PROBE_INTERVAL;
+            tokio::spawn(Arc::clone(self).dial(endpoint.to_owned()));
+        }
+        true
+    }
+
+    /// Drops the link to a silent node, and avoids that node.
+    pub(super) fn note_silent(&self, endpoint: &str) {
+        lock(&self.links).remove(endpoint);
+        let mut silent = lock(&self.silent);
+        silent
+            .entry(endpoint.to_owned())
+            .or_insert_with(Instant::now);
+    }
+
+    /// Notes that a node which was asked later has answered a read before this one.
+    pub(super) fn note_overtaken(&self, endpoint: &str) {
+        lock(&self.overtaken).insert(endpoint.to_owned(), Instant::now());
     }
 
     /// Whether to follow a hint to this endpoint. A client with a certificate is not redirected to a listener without
@@ -69,21 +129,42 @@ impl Nodes {
         !endpoint.is_empty() && (self.identity.is_none() || !is_plain(endpoint))
     }
 
-    /// The open connection to `endpoint`, or a new one.
-    pub(super) async fn channel(&self, endpoint: &str) -> Result<Channel, String> {
-        if let Some(channel) = lock(&self.channels).get(endpoint) {
-            lock(&self.not_accepted).0 = 0;
-            return Ok(channel.clone());
+    /// The link to `endpoint` for a call that begins now.
+    pub(super) async fn link(self: &Arc<Self>, endpoint: &str) -> Result<Link, String> {
+        let open = lock(&self.links).get(endpoint).cloned();
+        match open {
+            Some(link) if link.begin_call() => {
+                lock(&self.not_accepted).0 = 0;
+                Ok(link)
+            }
+            Some(_) => {
+                self.note_silent(endpoint);
+                Err(no_answer(endpoint))
+            }
+            // In a task, so that silence is also noticed if the caller gives up sooner.
+            None => {
+                let dialled = tokio::spawn(Arc::clone(self).dial(endpoint.to_owned())).await;
+                dialled.unwrap_or_else(|error| Err(error.to_string()))
+            }
         }
-        let opened = tokio::time::timeout(CONNECT, connect(endpoint, self.identity.as_ref())).await;
+    }
+
+    async fn dial(self: Arc<Self>, endpoint: String) -> Result<Link, String> {
+        let (begun, opening) = (
+            Instant::now(),
+            Link::open(&endpoint, self.identity.as_ref()),
+        );
+        let opened = tokio::time::timeout(PATIENCE, opening).await;
         self.note(&opened);
-        let channel = match opened {
-            Ok(Ok(channel)) => channel,
-            Ok(Err(error)) => return Err(error.to_string()),
-            Err(_) => return Err(format!("{endpoint} does not answer")),
-        };
-        lock(&self.channels).insert(endpoint.to_owned(), channel.clone());
-        Ok(channel)
+        if matches!(opened, Ok(Ok(_) | Err(ConnectError::Certificate { .. }))) {
+            lock(&self.silent).remove(&endpoint);
+        } else if begun.elapsed() >= SLOW_FAILURE && !lock(&self.links).contains_key(&endpoint) {
+            self.note_silent(&endpoint);
+        }
+        let opened = opened.map_err(|_| no_answer(&endpoint))?;
+        let link = opened.map_err(|error| error.to_string())?;
+        lock(&self.links).insert(endpoint.clone(), link.clone());
+        Ok(link)
     }
 
     fn note<T, E>(&self, opened: &Result<Result<T, ConnectError>, E>) {
@@ -99,16 +180,23 @@ impl Nodes {
     /// The error once every endpoint has failed because of a certificate, so that retrying does not help.
     pub(super) fn not_accepted(&self) -> Option<ClientError> {
         let noted = lock(&self.not_accepted);
-        let all = noted.0 >= self.count();
+        let all = noted.0 >= self.count() && lock(&self.silent).is_empty();
         all.then(|| ClientError::Certificate {
             why: noted.1.clone(),
         })
     }
 
-    /// Drops the connection to `endpoint`.
+    /// Drops the link to `endpoint` after a failure.
     pub(super) fn forget(&self, endpoint: &str) {
-        lock(&self.channels).remove(endpoint);
+        let link = lock(&self.links).remove(endpoint);
+        if link.is_some_and(|link| link.ignores_calls()) {
+            self.note_silent(endpoint);
+        }
     }
+}
+
+pub(super) fn no_answer(endpoint: &str) -> String {
+    format!("{endpoint} does not answer")
 }
 
 /// Whether the endpoint has no TLS.
@@ -123,10 +211,10 @@ mod tests {
 
     #[test]
     fn endpoints_take_turns() {
-        let nodes = Nodes::new(vec!["a:1".into(), "b:1".into()], None);
+        let nodes = Arc::new(Nodes::new(vec!["a:1".into(), "b:1".into()], None));
         let asked: Vec<_> = (0..3).map(|_| nodes.next()).collect();
         assert_eq!(asked, ["a:1", "b:1", "a:1"]);
-        assert_eq!(Nodes::new(Vec::new(), None).next(), "");
+        assert_eq!(Arc::new(Nodes::new(Vec::new(), None)).next(), "");
     }
 
     fn refused() -> Result<Result<(), ConnectError>, ()> {
@@ -139,11 +227,10 @@ mod tests {
     #[tokio::test]
     async fn a_member_with_a_bad_certificate_does_not_count_for_a_connected_endpoint() {
         let endpoint = "http://127.0.0.1:1";
-        let nodes = Nodes::new(vec![endpoint.into()], None);
-        let open = tonic::transport::Endpoint::from_static(endpoint).connect_lazy();
-        lock(&nodes.channels).insert(endpoint.to_owned(), open);
+        let nodes = Arc::new(Nodes::new(vec![endpoint.into()], None));
+        lock(&nodes.links).insert(endpoint.to_owned(), Link::unused(endpoint));
         nodes.note(&refused());
-        nodes.channel(endpoint).await.expect("it is open");
+        nodes.link(endpoint).await.expect("it is open");
         assert!(nodes.not_accepted().is_none());
     }
 

@@ -9,11 +9,11 @@ use tonic::{Code, Request, Response, Status};
 use super::Client;
 use super::error::ClientError;
 use super::leader::is_final;
-use super::propose::{GRACE, attempt_timeout, pause, request};
-use super::reads::asked;
+use super::reads::read_options;
+use super::retry::{NO_ANSWER, answer_by, pause, request, time_left};
 use crate::node::ReadConsistency;
 use crate::proto::router_client::RouterClient;
-use crate::proto::{self, ListAnswer, ListRequest, PageRequest, ReadOptions, ReadRequest};
+use crate::proto::{self, ListAnswer, ListRequest, PageRequest, ReadRequest};
 
 /// A read request with its method. Only implemented by this crate.
 pub trait ReadCall: ReadRequest {
@@ -56,15 +56,6 @@ calls! {
     GetPipelineCheckpointsRequest: get_pipeline_checkpoints;
 }
 
-/// Converts a consistency level to its protobuf form.
-fn options(consistency: ReadConsistency) -> Option<ReadOptions> {
-    let (consistency, at_least_index) = asked(consistency);
-    Some(ReadOptions {
-        at_least_index,
-        consistency: consistency as i32,
-    })
-}
-
 impl Client {
     /// Reads a single response from any node.
     pub(super) async fn read_one<Q: ReadCall>(
@@ -72,7 +63,7 @@ impl Client {
         mut question: Q,
         consistency: ReadConsistency,
     ) -> Result<Q::Answer, ClientError> {
-        *question.read() = options(consistency);
+        *question.read() = Some(read_options(consistency));
         let (answer, _) = self.ask(&question, self.until()).await?;
         Ok(answer)
     }
@@ -108,7 +99,7 @@ pub struct Pages<Q: ListRequest> {
 
 impl<Q: ReadCall + ListRequest> Pages<Q> {
     pub(super) fn new(client: &Client, mut request: Q, consistency: ReadConsistency) -> Self {
-        *request.read() = options(consistency);
+        *request.read() = Some(read_options(consistency));
         Self {
             client: client.clone(),
             request,
@@ -162,22 +153,25 @@ impl<Q: ReadCall + ListRequest> Pages<Q> {
             why: why.to_owned(),
         };
         let nodes = &self.client.inner.nodes;
-        let timeout = attempt_timeout(until);
         let tried = async {
-            let channel = nodes.channel(endpoint).await.map_err(Status::unavailable)?;
-            let asked = request(self.request.clone(), timeout);
-            Q::call(&mut RouterClient::new(channel), asked).await
+            let link = nodes.link(endpoint).await.map_err(Status::unavailable)?;
+            let mut router = RouterClient::new(link.channel());
+            let call = Q::call(&mut router, request(self.request.clone(), time_left(until)));
+            let answer = link.unless_silent(Instant::now(), call).await;
+            answer.unwrap_or_else(|| {
+                nodes.note_silent(endpoint);
+                Err(Status::unavailable(NO_ANSWER))
+            })
         };
-        match tokio::time::timeout(timeout + GRACE, tried).await {
-            Ok(Ok(answer)) => Ok(answer.into_inner()),
-            Ok(Err(status)) if is_final(&status) => Err(ClientError::Refused(Box::new(status))),
-            Ok(Err(status)) => {
+        match answer_by(until, tried).await {
+            Ok(answer) => Ok(answer.into_inner()),
+            Err(status) if is_final(&status) => Err(ClientError::Refused(Box::new(status))),
+            Err(status) => {
                 if status.code() != Code::OutOfRange {
                     nodes.forget(endpoint);
                 }
                 Err(gone(status.message()))
             }
-            Err(_) => Err(gone("the node does not answer")),
         }
     }
 

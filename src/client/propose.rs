@@ -1,42 +1,30 @@
 //! Proposes commands, and retries them until the outcome is known.
 
-use std::collections::BTreeSet;
-use std::future::Future;
 use std::sync::Arc;
-use std::time::Duration;
 
-use prost::Message;
+use tokio::sync::SemaphorePermit;
 use tokio::time::{Instant, timeout_at};
+use tonic::Status;
 use tonic::transport::Channel;
-use tonic::{Code, Request, Status};
-use tonic_prost::ProstCodec;
 
 use super::Client;
 use super::error::ClientError;
-use super::leader::{Connection, is_final};
+use super::leader::{Connection, refusal_of_session};
+use super::link::PATIENCE;
 use super::propose_codec::Item;
 use super::propose_stream::StreamOutcome;
-use crate::grpc::detail;
+use super::retry::{Attempt, Attempted, GRACE, NO_ANSWER, considering, retry};
+use crate::error::unknown_text;
 use crate::proto::propose_outcome::Outcome;
-use crate::proto::{
-    Certainty, InSession, NotLeader, ProposeResponse, ReplicaFailed, SessionRefused,
-};
+use crate::proto::{InSession, ProposeResponse};
 use crate::router::RouterCommand;
-
-/// Timeout of one attempt that can be repeated: longer than an election, and short enough that a node that hangs does
-/// not use up the deadline.
-const TRY: Duration = Duration::from_secs(2);
-/// Time for the response of a node to arrive after its own timeout.
-pub(super) const GRACE: Duration = Duration::from_millis(250);
-/// Pause before a command of a session is retried after an unknown outcome.
-const PAUSE: Duration = Duration::from_millis(5);
 
 impl Client {
     /// Replicates a command and returns its response. The command is applied at most once.
     ///
     /// # Errors
     /// See [`ClientError`]; its [`certainty`](ClientError::certainty) says whether the command may have taken effect.
-    /// Use a [`Session`](super::Session) to avoid unknown outcomes.
+    /// Use [`propose_once`](Self::propose_once) to avoid unknown outcomes.
     pub async fn propose(&self, command: RouterCommand) -> Result<ProposeResponse, ClientError> {
         let mut unknown = None;
         self.settle(&command, || None, self.until(), &mut unknown)
@@ -56,25 +44,24 @@ impl Client {
     where
         F: Future<Output = Result<T, Status>>,
     {
-        let until = self.until();
+        let (leader, until) = (&self.inner.leader, self.until());
         loop {
-            let connection = self.inner.leader.connection(until).await?;
+            let connection = leader.connection(until).await?;
             let called = call(connection.channel());
             let Ok(called) = timeout_at(until + GRACE, called).await else {
-                let why = "the node does not answer";
-                self.inner.leader.lost(&connection, why).await;
-                return Err(ClientError::Unknown { why: why.into() });
+                leader.lost(&connection, NO_ANSWER).await;
+                let why = NO_ANSWER.to_owned();
+                return Err(ClientError::Unknown { why });
             };
             match called {
                 Ok(answer) => {
-                    self.inner.leader.served();
+                    leader.served();
                     return Ok(answer);
                 }
-                Err(status) if self.went_elsewhere(&connection, &status).await => {}
+                Err(status) if leader.follow_redirect(&connection, &status).await => {}
                 Err(status) => {
                     if status.details().is_empty() {
                         // A status without a detail means that the connection broke.
-                        let leader = &self.inner.leader;
                         leader.lost(&connection, status.message()).await;
                     }
                     return Err(ClientError::Refused(Box::new(status)));
@@ -83,74 +70,17 @@ impl Client {
         }
     }
 
-    /// Gives up the connection if the node refuses such calls. Returns whether the call certainly had no effect.
-    pub(super) async fn went_elsewhere(
-        &self,
-        connection: &Arc<Connection>,
-        status: &Status,
-    ) -> bool {
-        let leader = &self.inner.leader;
-        if let Some(hint) = detail::<NotLeader>(status) {
-            let endpoint = &hint.leader_endpoint;
-            leader.leave(connection, endpoint, &hint.why).await;
-            return true;
+    /// Waits until fewer than [`under_way`](super::ClientOptions::under_way) commands are in flight.
+    pub(super) async fn room(&self, until: Instant) -> Result<SemaphorePermit<'_>, ClientError> {
+        if let Ok(room) = self.inner.room.try_acquire() {
+            return Ok(room);
         }
-        if let Some(failed) = detail::<ReplicaFailed>(status) {
-            let endpoint = &failed.leader_endpoint;
-            leader.leave(connection, endpoint, &failed.what_to_do).await;
-            return failed.certainty() == Certainty::NotApplied;
-        }
-        false
-    }
-
-    /// Opens, renews or closes a session, all of which are safe to repeat. `message` is told whether to ask for forwarding.
-    pub(super) async fn session_call<Q, A>(
-        &self,
-        method: &str,
-        message: impl Fn(bool) -> Q,
-    ) -> Result<A, ClientError>
-    where
-        Q: Message + Copy + 'static,
-        A: Message + Default + 'static,
-    {
-        let (leader, until, mut older) = (&self.inner.leader, self.until(), BTreeSet::new());
-        loop {
-            let connection = leader.connection(until).await?;
-            let timeout = attempt_timeout(until);
-            let message = message(self.inner.forward || connection.is_detour);
-            let call = |service| {
-                unary(
-                    connection.channel(),
-                    service,
-                    method,
-                    request(message, timeout),
-                )
-            };
-            // A node has one of these two services.
-            let called = async {
-                match call("Router").await {
-                    Err(status) if status.code() == Code::Unimplemented => {
-                        call("MachineCommands").await
-                    }
-                    answer => answer,
-                }
-            };
-            match tokio::time::timeout(timeout + GRACE, called).await {
-                Ok(Ok(answer)) => {
-                    leader.served();
-                    return Ok(answer);
-                }
-                Ok(Err(status)) if self.went_elsewhere(&connection, &status).await => {}
-                Ok(Err(status)) if status.code() == Code::Unimplemented => {
-                    leader.go_around(&connection, &mut older, &status).await?;
-                }
-                Ok(Err(status)) if is_final(&status) || refused(&status).is_some() => {
-                    return Err(ClientError::Refused(Box::new(status)));
-                }
-                Ok(Err(status)) if status.code() == Code::ResourceExhausted => pause(until).await,
-                Ok(Err(status)) => leader.lost(&connection, status.message()).await,
-                Err(_) => leader.lost(&connection, "the node does not answer").await,
-            }
+        // Only a call that has to wait needs a timer.
+        match Box::pin(timeout_at(until, self.inner.room.acquire())).await {
+            Ok(Ok(room)) => Ok(room),
+            _ => Err(ClientError::Deadline {
+                why: "too many commands are in flight".to_owned(),
+            }),
         }
     }
 
@@ -164,161 +94,102 @@ impl Client {
         until: Instant,
         unknown: &mut Option<String>,
     ) -> Result<ProposeResponse, ClientError> {
-        let _room = match self.inner.room.try_acquire() {
-            Ok(room) => Ok(room),
-            // Only a call that has to wait needs a timer.
-            Err(_) => Box::pin(timeout_at(until, self.inner.room.acquire()))
-                .await
-                .map_err(|_| late("too many commands are in flight", unknown))?,
-        };
-        loop {
-            let session = session();
-            let repeatable = session.is_some();
-            match self.try_once(command, session, until).await {
-                Ok(Attempt::Applied(response)) => return Ok(response),
-                Ok(Attempt::Decided(outcome)) => return decided(*outcome, unknown.is_some()),
-                Ok(Attempt::Again) => {}
-                Ok(Attempt::Unknown(why)) => {
-                    *unknown = Some(why);
-                    if !repeatable {
-                        return Err(late("", unknown));
-                    }
-                    Box::pin(pause(until)).await;
-                }
-                // An error of a later attempt does not decide the outcome of an earlier one.
-                Err(_) if unknown.is_some() => return Err(late("", unknown)),
-                Err(error) => return Err(error),
-            }
-        }
+        let room = self.room(until).await;
+        let _room = room.map_err(|error| considering(unknown.as_deref(), error))?;
+        let repeatable = session().is_some();
+        let attempt = || self.stream_attempt(command, session(), until);
+        let result = retry(until, repeatable, unknown, attempt).await;
+        result.map_err(|error| considering(unknown.as_deref(), error))
     }
 
     /// Sends a command once.
-    async fn try_once(
+    async fn stream_attempt(
         &self,
         command: &RouterCommand,
         session: Option<InSession>,
         until: Instant,
-    ) -> Result<Attempt, ClientError> {
+    ) -> Attempted<ProposeResponse> {
         let leader = &self.inner.leader;
         let (connection, stream) = leader.stream(until).await?;
-        let now = Instant::now();
-        if now >= until {
-            return Err(leader.late());
-        }
-        let left = until - now;
-        let timeout = match session {
-            Some(_) => left.min(TRY),
-            None => left,
+        let sent = {
+            let now = Instant::now();
+            if now >= until {
+                return Err(leader.deadline_error());
+            }
+            let millis = (until - now).as_millis();
+            let item = Item {
+                command,
+                session,
+                timeout_ms: millis.try_into().unwrap_or(u32::MAX).max(1),
+                forward: self.inner.forward,
+            };
+            stream.send(item, session.map(|_| now + PATIENCE), until + GRACE)
         };
-        let item = Item {
-            command,
-            session,
-            timeout_ms: timeout.as_millis().try_into().unwrap_or(u32::MAX).max(1),
-            forward: self.inner.forward,
-        };
-        Ok(match stream.send(item, now + timeout + GRACE).await {
+        let evaluating = match sent.outcome().await {
             StreamOutcome::Applied(response) => {
                 leader.served();
-                Attempt::Applied(response)
+                return Ok(Attempt::Answered(response));
             }
-            outcome => Box::pin(self.after_attempt(outcome, &connection, until)).await,
-        })
+            outcome => Box::pin(self.clone().after_stream_attempt(outcome, connection)),
+        };
+        evaluating.await
     }
 
-    /// Evaluates an attempt.
-    async fn after_attempt(
-        &self,
+    async fn after_stream_attempt(
+        self,
         outcome: StreamOutcome,
-        to: &Arc<Connection>,
-        until: Instant,
-    ) -> Attempt {
+        to: Arc<Connection>,
+    ) -> Attempted<ProposeResponse> {
+        if !matches!(outcome, StreamOutcome::Overdue(_)) {
+            return self.evaluate(outcome, to).await;
+        }
+        self.inner.leader.leave_overdue(&to).await;
+        Ok(Attempt::Overdue(Box::pin(self.evaluate(outcome, to))))
+    }
+
+    /// Evaluates the outcome of an attempt, and first waits for it if it is overdue.
+    async fn evaluate(
+        self,
+        mut outcome: StreamOutcome,
+        to: Arc<Connection>,
+    ) -> Attempted<ProposeResponse> {
         let leader = &self.inner.leader;
-        let outcome = match outcome {
-            StreamOutcome::Applied(response) => return Attempt::Applied(response),
-            StreamOutcome::Other(outcome) => outcome,
-            StreamOutcome::NotSent(why) => {
-                leader.lost(to, &why).await;
-                return Attempt::Again;
-            }
-            StreamOutcome::Lost(why) => {
-                leader.lost(to, &why).await;
-                return Attempt::Unknown(why);
+        let outcome = loop {
+            match outcome {
+                StreamOutcome::Overdue(later) => outcome = later.outcome().await,
+                StreamOutcome::Applied(response) => break Outcome::Response(response),
+                StreamOutcome::Other(outcome) => break *outcome,
+                StreamOutcome::NotSent(why) => {
+                    leader.lost(&to, &why).await;
+                    return Ok(Attempt::elsewhere(why));
+                }
+                StreamOutcome::Lost(why) => {
+                    leader.lost(&to, &why).await;
+                    return Ok(Attempt::Unknown(why));
+                }
             }
         };
-        if leader.redirected(to, &outcome).await {
-            return Attempt::Again;
+        if let Some(again) = leader.after_refusal(&to, &outcome).await {
+            return Ok(again);
         }
-        match outcome.as_ref() {
-            Outcome::Overloaded(overloaded) => {
-                let wait = Duration::from_millis(overloaded.retry_after_ms);
-                let _ = timeout_at(until, tokio::time::sleep(wait)).await;
-                Attempt::Again
-            }
-            Outcome::NotAppended(_) => Attempt::Again,
-            Outcome::Unknown(entry) => Attempt::Unknown(format!(
-                "appended at index {} in term {}",
-                entry.index, entry.term
-            )),
-            _ => {
-                leader.served();
-                Attempt::Decided(outcome)
-            }
+        if let Outcome::Unknown(entry) = outcome {
+            return Ok(Attempt::Unknown(unknown_text(entry.index, entry.term)));
         }
+        leader.served();
+        decided(outcome).map(Attempt::Answered)
     }
 }
 
-async fn unary<Q: Message + 'static, A: Message + Default + 'static>(
-    channel: Channel,
-    service: &str,
-    method: &str,
-    request: Request<Q>,
-) -> Result<A, Status> {
-    let path = format!("/conveyor.raft.v1.{service}/{method}");
-    let path = path
-        .try_into()
-        .expect("names of methods are valid in a path");
-    let mut grpc = tonic::client::Grpc::new(channel);
-    grpc.ready()
-        .await
-        .map_err(|error| Status::unavailable(error.to_string()))?;
-    Ok(grpc
-        .unary(request, path, ProstCodec::default())
-        .await?
-        .into_inner())
-}
-
-/// The error at the deadline, which depends on earlier attempts.
-pub(super) fn late(why: &str, unknown: &Option<String>) -> ClientError {
-    match unknown {
-        Some(why) => ClientError::Unknown { why: why.clone() },
-        None => ClientError::Deadline {
-            why: why.to_owned(),
-        },
-    }
-}
-
-enum Attempt {
-    Applied(ProposeResponse),
-    Decided(Box<Outcome>),
-    /// Retry: the command entered no log.
-    Again,
-    Unknown(String),
-}
-
-/// The result of a command by a final outcome. `unknown`: whether an earlier attempt may have been applied.
-pub(super) fn decided(outcome: Outcome, unknown: bool) -> Result<ProposeResponse, ClientError> {
+/// The result of an attempt by a final outcome.
+pub(super) fn decided(outcome: Outcome) -> Result<ProposeResponse, ClientError> {
     match outcome {
         Outcome::Response(response) => Ok(response),
         Outcome::Rejected(refusal) => Err(ClientError::Rejected(refusal)),
-        // Checked before proposing, so it does not decide the outcome of an earlier attempt.
-        Outcome::Invalid(invalid) if unknown => Err(ClientError::Unknown {
-            why: format!("{}: {}", invalid.field, invalid.why),
-        }),
         Outcome::Invalid(invalid) => Err(ClientError::Invalid {
             field: invalid.field,
             why: invalid.why,
         }),
-        Outcome::SessionRefused(refused) => Err(session_over(refused, unknown)),
+        Outcome::SessionRefused(refusal) => Err(refusal_of_session(refusal)),
         // Not final: callers retry after these.
         Outcome::NotLeader(_)
         | Outcome::Overloaded(_)
@@ -330,45 +201,13 @@ pub(super) fn decided(outcome: Outcome, unknown: bool) -> Result<ProposeResponse
     }
 }
 
-/// Only the client knows about earlier attempts.
-pub(super) fn session_over(refused: SessionRefused, unknown: bool) -> ClientError {
-    match (refused.certainty(), unknown) {
-        (Certainty::Applied, _) => ClientError::AnswerNotKept,
-        (_, true) => ClientError::SessionOver {
-            why: refused.message,
-            certainty: Certainty::Unknown,
-        },
-        (_, false) => ClientError::SessionOver {
-            why: refused.message,
-            certainty: Certainty::NotApplied,
-        },
-    }
-}
-
-pub(super) fn refused(status: &Status) -> Option<SessionRefused> {
-    detail(status)
-}
-
-/// Timeout of one attempt that can be repeated.
-pub(super) fn attempt_timeout(until: Instant) -> Duration {
-    until.saturating_duration_since(Instant::now()).min(TRY)
-}
-
-pub(super) async fn pause(until: Instant) {
-    let _ = timeout_at(until, tokio::time::sleep(PAUSE)).await;
-}
-
-pub(super) fn request<T>(message: T, timeout: Duration) -> Request<T> {
-    let mut request = Request::new(message);
-    request.set_timeout(timeout);
-    request
-}
-
 #[cfg(test)]
 mod tests {
+    use std::time::Duration;
+
     use super::*;
     use crate::client::ClientOptions;
-    use crate::proto::Invalid;
+    use crate::proto::{Certainty, Invalid, SessionRefused};
 
     /// Thousands of callers may each keep such a future.
     #[test]
@@ -389,9 +228,9 @@ mod tests {
 
     #[test]
     fn a_refusal_does_not_settle_an_earlier_attempt() {
-        let certainty = |outcome, unknown| match decided(outcome, unknown) {
+        let certainty = |outcome, unknown: bool| match decided(outcome) {
             Ok(_) => panic!("no response"),
-            Err(error) => error.certainty(),
+            Err(error) => considering(unknown.then_some("lost"), error).certainty(),
         };
         let refused = |reason: &str, certainty: Certainty| {
             Outcome::SessionRefused(SessionRefused {

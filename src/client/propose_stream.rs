@@ -1,7 +1,6 @@
 //! A stream of proposals to one node.
 
 use std::collections::VecDeque;
-use std::future::Future;
 use std::pin::Pin;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard};
@@ -16,6 +15,7 @@ use tonic::transport::Channel;
 use tonic::{Status, Streaming};
 
 use super::propose_codec::{Item, Items, open};
+use super::retry::NO_ANSWER;
 use crate::concurrency::lock;
 use crate::in_use::InUse;
 use crate::proto::propose_outcome::Outcome;
@@ -23,7 +23,6 @@ use crate::proto::{ProposeResponse, ProposeStreamResponse};
 
 /// Interval at which deadlines are checked while commands wait for an outcome.
 const LOOK: Duration = Duration::from_millis(50);
-const NO_ANSWER: &str = "the node does not answer";
 
 /// The result of sending a command once.
 #[derive(Debug)]
@@ -35,6 +34,19 @@ pub(super) enum StreamOutcome {
     Lost(String),
     /// The stream broke before the command was sent.
     NotSent(String),
+    /// There is no outcome yet, and the caller has asked to be told so by now.
+    Overdue(SentCommand),
+}
+
+/// A command that waits for its outcome.
+#[derive(Debug)]
+pub(super) struct SentCommand(oneshot::Receiver<StreamOutcome>);
+
+impl SentCommand {
+    pub(super) async fn outcome(self) -> StreamOutcome {
+        let gone = |_| StreamOutcome::Lost("the stream has ended".to_owned());
+        self.0.await.unwrap_or_else(gone)
+    }
 }
 
 /// A handle to a stream, which ends when the last clone is dropped.
@@ -85,6 +97,7 @@ struct State {
 #[derive(Debug)]
 struct Waiter {
     reply: oneshot::Sender<StreamOutcome>,
+    overdue: Option<Instant>,
     until: Instant,
 }
 
@@ -102,18 +115,23 @@ impl ProposeStream {
         !self.0.0.broken.load(Ordering::Acquire)
     }
 
-    /// Sends a command. The future resolves at the latest [`LOOK`] after `until`.
+    /// Sends a command. Its wait ends at the latest [`LOOK`] after `until`, and is interrupted once at `overdue`.
     pub(super) fn send(
         &self,
         item: Item<'_>,
+        overdue: Option<Instant>,
         until: Instant,
-    ) -> impl Future<Output = StreamOutcome> + use<> {
+    ) -> SentCommand {
         let (reply, fate) = oneshot::channel();
-        self.0.0.submit(item, Waiter { reply, until });
-        async {
-            let gone = || StreamOutcome::Lost("the stream has ended".to_owned());
-            fate.await.unwrap_or_else(|_| gone())
-        }
+        self.0.0.submit(
+            item,
+            Waiter {
+                reply,
+                overdue,
+                until,
+            },
+        );
+        SentCommand(fate)
     }
 }
 
@@ -228,12 +246,20 @@ impl Shared {
         }
     }
 
-    /// Ends the wait of commands whose deadline has passed.
+    /// Ends the wait of commands whose deadline has passed or whose caller has left, and reports those that are overdue.
     fn sweep(&self, now: Instant) {
         let mut state = self.state();
-        let late = state.waiting.extract_if(|_, waiter| waiter.until <= now);
+        let is_over = |waiter: &Waiter| waiter.until <= now || waiter.reply.is_closed();
+        let late = state.waiting.extract_if(|_, waiter| is_over(waiter));
         for (_, waiter) in late {
             let _ = waiter.reply.send(StreamOutcome::Lost(NO_ANSWER.to_owned()));
+        }
+        for waiter in state.waiting.values_mut() {
+            if waiter.overdue.take_if(|overdue| *overdue <= now).is_some() {
+                let (reply, fate) = oneshot::channel();
+                let first = std::mem::replace(&mut waiter.reply, reply);
+                let _ = first.send(StreamOutcome::Overdue(SentCommand(fate)));
+            }
         }
     }
 
@@ -299,7 +325,14 @@ mod tests {
             timeout_ms: 1,
             forward: false,
         };
-        shared.submit(item, Waiter { reply, until });
+        shared.submit(
+            item,
+            Waiter {
+                reply,
+                overdue: None,
+                until,
+            },
+        );
         fate
     }
 

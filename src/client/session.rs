@@ -9,16 +9,19 @@ use tonic::Code;
 
 use super::Client;
 use super::error::ClientError;
-use super::leader::is_final;
+use super::leader::{Connection, is_final};
 use super::numbers::{BATCH, Reservation, SequenceNumbers};
-use super::propose::{GRACE, attempt_timeout, decided, late, pause, refused, request};
+use super::propose::decided;
+use super::retry::{Attempt, Attempted, answer_by, considering, pause, request, retry, time_left};
+use super::session_calls::OnOverload;
 use crate::config::limits;
+use crate::error::unknown_text;
+use crate::grpc::detail;
 use crate::proto::propose_outcome::Outcome;
 use crate::proto::router_client::RouterClient;
 use crate::proto::{
     self, Certainty, CloseSessionRequest, CloseSessionResponse, InSession, KeepAliveRequest,
-    KeepAliveResponse, OpenSessionRequest, OpenSessionResponse, ProposeBatchRequest,
-    ProposeResponse,
+    KeepAliveResponse, ProposeBatchRequest, ProposeResponse, SessionRefused,
 };
 use crate::router::RouterCommand;
 
@@ -29,7 +32,7 @@ const MIN_PAUSE: Duration = Duration::from_millis(1);
 
 /// A session: each of its commands is applied exactly once, however often it is sent, despite lost responses, leader
 /// changes and restarts. It can be shared by any number of tasks; at most 100 ([`BATCH`]) commands are in flight, and
-/// further ones wait.
+/// further ones wait. Their responses share 16 KiB in the cluster, so prefer [`Client::propose_once`] if they are large.
 ///
 /// It is kept alive until it is dropped, also without commands
 /// ([`ClientOptions::keep_sessions`](super::ClientOptions::keep_sessions)). A session expires after ten minutes
@@ -59,8 +62,7 @@ impl Client {
     /// As [`propose`](Self::propose). An unused session may be left behind; it expires. With your own state machine,
     /// [`ClientError::Refused`] if every endpoint runs a release before 0.1.4.
     pub async fn open_session(&self) -> Result<Session, ClientError> {
-        let open = |forward| OpenSessionRequest { forward };
-        let OpenSessionResponse { session: id } = self.session_call("OpenSession", open).await?;
+        let id = self.open_session_id(self.until(), OnOverload::Wait).await?;
         let numbers: Arc<SequenceNumbers> = Arc::default();
         let open = SequenceNumbers::open;
         (self.inner.in_use).declare("numbers of sessions' commands", &numbers, open);
@@ -87,7 +89,12 @@ impl Client {
             }
             let keep = |forward| KeepAliveRequest { session, forward };
             let kept = self
-                .session_call::<_, KeepAliveResponse>("KeepAlive", keep)
+                .session_call::<_, KeepAliveResponse>(
+                    "KeepAlive",
+                    keep,
+                    self.until(),
+                    OnOverload::Wait,
+                )
                 .await;
             // The next command gets the refusal. Other errors are retried at the next check.
             if matches!(kept, Err(ClientError::Refused(it)) if it.code() != Code::Unimplemented) {
@@ -174,34 +181,57 @@ impl Session {
         reserved: &Reservation,
         until: Instant,
     ) -> Result<(), ClientError> {
+        let (commands, first) = (&batch.commands[open..], reserved.first + open as u64);
+        let mut unknown = None;
+        let attempt = || self.batch_attempt(commands, first, until);
+        let answered = retry(until, true, &mut unknown, attempt).await;
+        if unknown.is_some() {
+            batch.unknown[open..].fill(unknown);
+        }
+        let ((connection, outcomes), leader) = (answered?, &self.client.inner.leader);
+        match batch.settle(open, outcomes) {
+            None => leader.served(),
+            Some(outcome) => {
+                leader.after_refusal::<()>(&connection, &outcome).await;
+                pause(until).await;
+            }
+        }
+        Ok(())
+    }
+
+    /// Sends commands once, numbered from `first`. Returns their outcomes, unless the node has taken none of them.
+    async fn batch_attempt(
+        &self,
+        commands: &[proto::RouterCommand],
+        first: u64,
+        until: Instant,
+    ) -> Attempted<(Arc<Connection>, Vec<proto::ProposeOutcome>)> {
         let leader = &self.client.inner.leader;
         let connection = leader.connection(until).await?;
-        let timeout = attempt_timeout(until);
         let message = ProposeBatchRequest {
-            commands: batch.commands[open..].to_vec(),
-            session: Some(self.at(reserved.first + open as u64)),
+            commands: commands.to_vec(),
+            session: Some(self.at(first)),
             forward: self.client.inner.forward,
         };
-        let mut router = RouterClient::new(connection.channel());
-        let call = router.propose_batch(request(message, timeout));
-        let why = match tokio::time::timeout(timeout + GRACE, call).await {
-            Ok(Ok(answer)) => {
-                match batch.settle(open, answer.into_inner().outcomes) {
-                    None => leader.served(),
-                    Some(outcome) if leader.redirected(&connection, &outcome).await => {}
-                    Some(_) => pause(until).await,
+        let (client, to) = (self.client.clone(), Arc::clone(&connection));
+        let attempt = async move {
+            let (leader, mut router) = (&client.inner.leader, RouterClient::new(to.channel()));
+            let call = router.propose_batch(request(message, time_left(until)));
+            let outcomes = match answer_by(until, call).await {
+                Ok(answer) => answer.into_inner().outcomes,
+                Err(status) if is_final(&status) => {
+                    return Err(ClientError::Refused(Box::new(status)));
                 }
-                return Ok(());
+                Err(status) => return leader.after_failure(&to, status).await,
+            };
+            if let Some(refusal) = refusal_of_all(&outcomes)
+                && let Some(again) = leader.after_refusal(&to, refusal).await
+            {
+                return Ok(again);
             }
-            Ok(Err(status)) if is_final(&status) => {
-                return Err(ClientError::Refused(Box::new(status)));
-            }
-            Ok(Err(status)) => status.message().to_owned(),
-            Err(_) => "the node does not answer".to_owned(),
+            Ok(Attempt::Answered((to, outcomes)))
         };
-        leader.lost(&connection, &why).await;
-        batch.unknown[open..].fill(Some(why));
-        Ok(())
+        leader.or_overdue(&connection, Box::pin(attempt)).await
     }
 
     /// Closes the session, and discards what the cluster remembers of it.
@@ -211,9 +241,15 @@ impl Session {
     pub async fn close(self) -> Result<(), ClientError> {
         let session = self.id;
         let close = |forward| CloseSessionRequest { session, forward };
-        match self.client.session_call("CloseSession", close).await {
+        let (client, until) = (&self.client, self.client.until());
+        match client
+            .session_call("CloseSession", close, until, OnOverload::Wait)
+            .await
+        {
             // Closed by an earlier attempt, or expired.
-            Err(ClientError::Refused(status)) if refused(&status).is_some() => Ok(()),
+            Err(ClientError::Refused(status)) if detail::<SessionRefused>(&status).is_some() => {
+                Ok(())
+            }
             closed => closed.map(|CloseSessionResponse {}| ()),
         }
     }
@@ -277,6 +313,23 @@ impl Numbered<'_> {
     }
 }
 
+/// Whether the command entered no log, and may be sent again.
+fn is_transient(outcome: &Outcome) -> bool {
+    matches!(
+        outcome,
+        Outcome::NotLeader(_)
+            | Outcome::Overloaded(_)
+            | Outcome::NotAppended(_)
+            | Outcome::ReplicaFailed(_)
+    )
+}
+
+/// The first outcome of a batch, if all of them are transient.
+fn refusal_of_all(outcomes: &[proto::ProposeOutcome]) -> Option<&Outcome> {
+    let all = (outcomes.iter()).all(|it| it.outcome.as_ref().is_some_and(is_transient));
+    outcomes.first().filter(|_| all)?.outcome.as_ref()
+}
+
 /// A batch and the results so far.
 struct Batch {
     commands: Vec<proto::RouterCommand>,
@@ -296,21 +349,16 @@ impl Batch {
         for (at, outcome) in (open..self.results.len()).zip(outcomes) {
             match outcome {
                 Some(Outcome::Unknown(entry)) => {
-                    let (index, term) = (entry.index, entry.term);
-                    let why = format!("appended at index {index} in term {term}");
-                    self.unknown[at] = Some(why);
+                    self.unknown[at] = Some(unknown_text(entry.index, entry.term));
                     again.get_or_insert(Outcome::Unknown(entry));
                 }
-                Some(
-                    open @ (Outcome::NotLeader(_)
-                    | Outcome::Overloaded(_)
-                    | Outcome::NotAppended(_)
-                    | Outcome::ReplicaFailed(_)),
-                ) => {
+                Some(open) if is_transient(&open) => {
                     again.get_or_insert(open);
                 }
                 Some(outcome) if self.results[at].is_none() => {
-                    self.results[at] = Some(decided(outcome, self.unknown[at].is_some()));
+                    let unknown = self.unknown[at].as_deref();
+                    let result = decided(outcome).map_err(|error| considering(unknown, error));
+                    self.results[at] = Some(result);
                 }
                 Some(_) => {}
                 // A kind of outcome that this release does not know.
@@ -326,11 +374,7 @@ impl Batch {
     /// Ends all commands without a result.
     fn give_up(&mut self, error: &ClientError) {
         for (result, unknown) in self.results.iter_mut().zip(&self.unknown) {
-            result.get_or_insert_with(|| match (error, unknown) {
-                (ClientError::Deadline { why }, _) => Err(late(why, unknown)),
-                (_, Some(_)) => Err(late("", unknown)),
-                (error, None) => Err(error.clone()),
-            });
+            result.get_or_insert_with(|| Err(considering(unknown.as_deref(), error.clone())));
         }
     }
 }

@@ -6,7 +6,7 @@ use tokio::task::JoinSet;
 use tokio::time::Instant;
 use tonic::Status;
 
-use super::propose::request;
+use super::retry::request;
 use super::{Client, ClientError};
 use crate::proto::cluster_client::ClusterClient;
 use crate::proto::member_status::Answer;
@@ -83,7 +83,7 @@ impl Client {
             return None;
         }
         let ask = async {
-            let mut cluster = ClusterClient::new(nodes.channel(endpoint).await.ok()?);
+            let mut cluster = ClusterClient::new(nodes.link(endpoint).await.ok()?.channel());
             let left = until.saturating_duration_since(Instant::now());
             cluster
                 .status_of_all(request(StatusOfAllRequest {}, left))
@@ -125,7 +125,7 @@ impl Client {
             if !nodes.may_follow(&endpoint) {
                 return Err("its listener has no TLS, and this client has a certificate".into());
             }
-            let mut cluster = ClusterClient::new(nodes.channel(&endpoint).await?);
+            let mut cluster = ClusterClient::new(nodes.link(&endpoint).await?.channel());
             let asked = cluster.status(request(StatusRequest {}, timeout)).await;
             let why = |status: Status| format!("{:?}: {}", status.code(), status.message());
             let status = asked.map_err(why)?.into_inner();

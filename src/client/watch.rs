@@ -1,5 +1,6 @@
 //! Watches of the state that continue across nodes.
 
+use std::sync::Arc;
 use std::time::Duration;
 
 use tokio::task::JoinSet;
@@ -9,7 +10,9 @@ use tonic::{Code, Status, Streaming};
 use super::Client;
 use super::error::ClientError;
 use super::leader::is_final;
+use super::link::Link;
 use super::nodes::Nodes;
+use super::retry::NO_ANSWER;
 use crate::grpc::detail;
 use crate::node::{WatchFrom, WatchOptions};
 use crate::proto::router_client::RouterClient;
@@ -18,13 +21,16 @@ use crate::proto::{
     Compacted, WatchChanges, WatchRequest, WatchResponse, WatchState, WatchedEntry, WatchedRecord,
 };
 
-/// Longest silence of a node, which reports its progress every 5 s.
-const SILENCE: Duration = Duration::from_secs(15);
+/// Longest wait for a message from a node that answers pings. It reports its progress every 5 s.
+const MAX_WAIT: Duration = Duration::from_secs(15);
 /// First pause after all nodes have failed; doubled by each further round.
 const PAUSE: Duration = Duration::from_millis(10);
 const DOUBLINGS: u32 = 6;
 /// Largest message: the changes of one entry are never split.
 const MAX_MESSAGE: usize = 64 << 20;
+
+/// The messages of a watch, and the link on which they arrive.
+type WatchStream = (Streaming<WatchResponse>, Link);
 
 /// An event of a watch.
 #[derive(Clone, Debug, PartialEq)]
@@ -74,13 +80,13 @@ pub enum WatchFailure {
 pub struct Watcher {
     client: Client,
     options: WatchOptions,
-    stream: Option<Streaming<WatchResponse>>,
+    stream: Option<WatchStream>,
     endpoint: String,
     /// The next node to ask. Its own count, so that it asks each one whatever other watchers do.
     turn: usize,
     /// The attempt to connect, and since when a message is awaited. Both outlast a cancelled [`next`](Self::next):
     /// a caller with a short timeout would otherwise never reconnect.
-    attempt: JoinSet<Result<Streaming<WatchResponse>, Status>>,
+    attempt: JoinSet<Result<WatchStream, Status>>,
     waits_since: Option<Instant>,
     /// Received changes that were not returned yet, in reverse order.
     received: Vec<WatchedEntry>,
@@ -129,24 +135,24 @@ impl Watcher {
             if let Some(news) = self.pop_news() {
                 return Ok(news);
             }
-            let Some(stream) = &mut self.stream else {
+            let Some((stream, link)) = &mut self.stream else {
                 if let Some(news) = self.open().await? {
                     return Ok(news);
                 }
                 continue;
             };
             let since = *self.waits_since.get_or_insert_with(Instant::now);
-            let message = tokio::time::timeout_at(since + SILENCE, stream.message()).await;
+            let (nodes, endpoint) = (&self.client.inner.watched, &self.endpoint);
+            let message = await_node(nodes, endpoint, link, since, stream.message()).await;
             self.waits_since = None;
             match message {
-                Ok(Ok(Some(message))) => {
+                Ok(Some(message)) => {
                     if let Some(news) = self.take(message) {
                         return Ok(news);
                     }
                 }
-                Ok(Ok(None)) => self.stream = None,
-                Ok(Err(status)) => self.lost(&status)?,
-                Err(_) => self.lost(&Status::unavailable("the node is silent"))?,
+                Ok(None) => self.stream = None,
+                Err(status) => self.lost(&status)?,
             }
         }
     }
@@ -161,7 +167,7 @@ impl Watcher {
         self.stream.is_some().then_some(self.endpoint.as_str())
     }
 
-    fn nodes(&self) -> &Nodes {
+    fn watched(&self) -> &Arc<Nodes> {
         &self.client.inner.watched
     }
 
@@ -173,29 +179,27 @@ impl Watcher {
 
     /// Starts to connect to the next node, after a pause if all have failed.
     fn start_attempt(&mut self) {
-        let (failures, count) = (self.failures, self.nodes().count());
+        let (failures, count) = (self.failures, self.watched().count());
         let pause = (failures > 0 && failures.is_multiple_of(count))
             .then(|| PAUSE * (1 << (failures / count - 1).min(DOUBLINGS)));
-        self.endpoint = self.nodes().nth(self.turn);
+        self.endpoint = self.watched().nth(self.turn);
         self.turn = self.turn.wrapping_add(1);
         let request = WatchRequest {
             prefixes: self.options.prefixes.clone(),
             from: self.seen,
             renewals: self.options.renewals,
         };
-        let (client, endpoint) = (self.client.clone(), self.endpoint.clone());
-        let asked = async move {
-            let channel = client.inner.watched.channel(&endpoint).await;
-            let channel = channel.map_err(Status::unavailable)?;
-            let mut router = RouterClient::new(channel).max_decoding_message_size(MAX_MESSAGE);
-            Ok(router.watch(request).await?.into_inner())
-        };
+        let (nodes, endpoint) = (Arc::clone(self.watched()), self.endpoint.clone());
         self.attempt.spawn(async move {
             if let Some(pause) = pause {
                 tokio::time::sleep(pause).await;
             }
-            let asked = tokio::time::timeout(SILENCE, asked).await;
-            asked.unwrap_or_else(|_| Err(Status::unavailable("the node does not answer")))
+            let link = nodes.link(&endpoint).await.map_err(Status::unavailable)?;
+            let mut router =
+                RouterClient::new(link.channel()).max_decoding_message_size(MAX_MESSAGE);
+            let call = router.watch(request);
+            let stream = await_node(&nodes, &endpoint, &link, Instant::now(), call).await?;
+            Ok((stream.into_inner(), link))
         });
     }
 
@@ -224,7 +228,7 @@ impl Watcher {
             let (count, lowest) = self.compacted.unwrap_or((0, u64::MAX));
             let (count, lowest) = (count + 1, lowest.min(oldest));
             self.compacted = Some((count, lowest));
-            if count >= self.nodes().count() {
+            if count >= self.watched().count() {
                 self.compacted = None;
                 return Err(WatchFailure::Compacted { oldest: lowest });
             }
@@ -234,10 +238,10 @@ impl Watcher {
             let refused = ClientError::Refused(Box::new(status.clone()));
             return Err(WatchFailure::Refused(refused));
         }
-        if let Some(error) = self.nodes().not_accepted() {
+        if let Some(error) = self.watched().not_accepted() {
             return Err(WatchFailure::Refused(error));
         }
-        self.nodes().forget(&self.endpoint);
+        self.watched().forget(&self.endpoint);
         Ok(())
     }
 
@@ -280,6 +284,22 @@ impl Watcher {
             }
         }
     }
+}
+
+/// Awaits what has been expected from a node `since` then, unless the node falls silent or takes too long.
+async fn await_node<T>(
+    nodes: &Nodes,
+    endpoint: &str,
+    link: &Link,
+    since: Instant,
+    expected: impl Future<Output = Result<T, Status>>,
+) -> Result<T, Status> {
+    match tokio::time::timeout_at(since + MAX_WAIT, link.unless_silent(since, expected)).await {
+        Ok(Some(answer)) => return answer,
+        Ok(None) => nodes.note_silent(endpoint),
+        Err(_) => {}
+    }
+    Err(Status::unavailable(NO_ANSWER))
 }
 
 fn compacted(status: &Status) -> Option<Compacted> {

@@ -26,7 +26,8 @@ use crate::types::ClusterId;
 
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
 const KEEPALIVE_INTERVAL: Duration = Duration::from_secs(15);
-const KEEPALIVE_TIMEOUT: Duration = Duration::from_secs(5);
+/// A connection with open calls fails after this silence.
+const MAX_SILENCE: Duration = Duration::from_secs(20);
 
 /// Buffer for the server's first frame. Later reads are larger and bypass it.
 const FIRST_WORD: usize = 64;
@@ -78,12 +79,27 @@ pub async fn connect(
     endpoint: &str,
     identity: Option<&EdgeIdentity>,
 ) -> Result<Channel, ConnectError> {
+    connect_with(endpoint, identity, KEEPALIVE_INTERVAL, Arc::new(|it| it)).await
+}
+
+/// Wraps the byte stream of a new connection.
+type Wrap = Arc<dyn Fn(Box<dyn Stream>) -> Box<dyn Stream> + Send + Sync>;
+
+/// As [`connect`]. While calls are open, the node gets a ping after each `ping_interval` in which it has sent nothing.
+pub(crate) async fn connect_with(
+    endpoint: &str,
+    identity: Option<&EdgeIdentity>,
+    ping_interval: Duration,
+    wrap: Wrap,
+) -> Result<Channel, ConnectError> {
     let (uri, way) = prepare(endpoint, identity)?;
     let settings = Endpoint::from(uri)
         .connect_timeout(CONNECT_TIMEOUT)
-        .http2_keep_alive_interval(KEEPALIVE_INTERVAL)
-        .keep_alive_timeout(KEEPALIVE_TIMEOUT);
-    let connected = settings.connect_with_connector(Connector { way }).await;
+        .http2_keep_alive_interval(ping_interval)
+        .keep_alive_timeout(MAX_SILENCE - ping_interval);
+    let connected = settings
+        .connect_with_connector(Connector { way, wrap })
+        .await;
     connected.map_err(|error| {
         let endpoint = endpoint.to_owned();
         match not_accepted(&error) {
@@ -222,7 +238,7 @@ fn innermost(error: &dyn Error) -> String {
 }
 
 /// A byte stream, encrypted or not.
-pub(super) trait Stream: AsyncRead + AsyncWrite + Send + Unpin {}
+pub(crate) trait Stream: AsyncRead + AsyncWrite + Send + Unpin {}
 
 impl<T: AsyncRead + AsyncWrite + Send + Unpin> Stream for T {}
 
@@ -243,6 +259,7 @@ enum Way {
 #[derive(Clone)]
 struct Connector {
     way: Way,
+    wrap: Wrap,
 }
 
 impl Service<Uri> for Connector {
@@ -255,8 +272,8 @@ impl Service<Uri> for Connector {
     }
 
     fn call(&mut self, uri: Uri) -> Self::Future {
-        let way = self.way.clone();
-        Box::pin(async move { dial(&uri, way).await.map(TokioIo::new) })
+        let Self { way, wrap } = self.clone();
+        Box::pin(async move { dial(&uri, way).await.map(|it| TokioIo::new(wrap(it))) })
     }
 }
 

@@ -29,6 +29,8 @@ mod identity;
 #[cfg(feature = "grpc")]
 mod options;
 #[cfg(feature = "grpc")]
+mod queries;
+#[cfg(feature = "grpc")]
 pub(crate) mod serve;
 #[cfg(feature = "grpc")]
 pub(crate) mod server;
@@ -41,12 +43,14 @@ mod tls;
 
 #[cfg(feature = "grpc")]
 pub use crate::released::grpc::*;
-pub(crate) use connect::check;
 pub use connect::{ConnectError, connect};
+pub(crate) use connect::{Stream, check, connect_with};
 pub use details::{certainty, detail};
 pub use identity::{ParseRoleError, Role};
 #[cfg(feature = "grpc")]
 pub use options::{EdgeError, EdgeLimits, EdgeOptions, EdgeSecurity};
+#[cfg(feature = "grpc")]
+pub use queries::typed_queries;
 #[cfg(feature = "grpc")]
 pub use serve::{Edge, EdgeBuilder};
 #[cfg(feature = "grpc")]

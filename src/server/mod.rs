@@ -39,6 +39,7 @@ mod metrics;
 mod preflight;
 #[doc(hidden)]
 pub mod program;
+mod queries;
 mod reload;
 mod start;
 mod supervisor;

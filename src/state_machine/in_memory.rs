@@ -144,18 +144,15 @@ impl<T: SerdeStateMachine> StateMachine for InMemory<T> {
     }
 
     fn decode(payload: &[u8]) -> Result<T::Command, CommandError> {
-        // The decoder counts the levels of enums only when it skips them.
-        read::<IgnoredAny>(payload, COMMAND_DEPTH).map_err(invalid)?;
-        read(payload, COMMAND_DEPTH).map_err(invalid)
+        read_request(payload).map_err(invalid)
     }
 
     fn encode_response(response: &T::Response) -> Option<Vec<u8>> {
-        let mut bytes = Vec::new();
-        write(response, &mut bytes).ok().map(|()| bytes)
+        to_bytes(response).ok()
     }
 
     fn decode_response(bytes: &[u8]) -> Option<T::Response> {
-        read(bytes, STATE_DEPTH).ok()
+        read_response(bytes).ok()
     }
 
     fn apply(&mut self, context: &ApplyContext, command: T::Command) -> T::Response {
@@ -282,6 +279,24 @@ impl<T: SerdeStateMachine> SerdeState for FrozenState<T> {
         }
         Ok(Box::new(Self(Arc::new(state))))
     }
+}
+
+/// Encodes a response, a query or its answer.
+pub(crate) fn to_bytes(value: &impl Serialize) -> io::Result<Vec<u8>> {
+    let mut bytes = Vec::new();
+    write(value, &mut bytes).map(|()| bytes)
+}
+
+/// Decodes a command or a query, which any client may have sent.
+pub(crate) fn read_request<V: DeserializeOwned>(bytes: &[u8]) -> io::Result<V> {
+    // The decoder counts the levels of enums only when it skips them.
+    read::<IgnoredAny>(bytes, COMMAND_DEPTH)?;
+    read(bytes, COMMAND_DEPTH)
+}
+
+/// Decodes a response, or the answer to a query.
+pub(crate) fn read_response<V: DeserializeOwned>(bytes: &[u8]) -> io::Result<V> {
+    read(bytes, STATE_DEPTH)
 }
 
 /// Types such as addresses take their readable form, the only one that serde reads within `flatten` and `tag`.

@@ -41,7 +41,9 @@ async fn status_at_leader(client: &Client) -> Result<(), ClientError> {
 /// Answers the next call with an empty message, and returns its request. The node must learn how long the client waits.
 async fn asked<M: prost::Message + Default>(nodes: &mut Scripted, method: &str) -> M {
     let mut call = nodes.call(method).await;
-    assert_eq!(call.timeout.take().expect("a timeout"), "2000000u");
+    let timeout = call.timeout.take().expect("a timeout");
+    let micros = timeout.to_str().expect("text").trim_end_matches('u');
+    assert!(micros.parse::<u64>().expect("a number") > 4_900_000);
     let request = call.read().await;
     call.send(&());
     request
@@ -129,10 +131,8 @@ async fn a_session_states_its_numbers_and_is_kept_alive_only_while_idle() {
                 .await
                 .items
                 .remove(0);
-            assert_eq!(
-                (item.session, item.timeout_ms, item.forward),
-                (at(1), 2000, forward)
-            );
+            assert_eq!((item.session, item.forward), (at(1), forward));
+            assert!((4900..=5000).contains(&item.timeout_ms));
             let used: Vec<_> = client.in_use().iter().map(|it| it.1).collect();
             assert_eq!(used, [1; 3], "a permit, a waiting command and a number");
             settle(&mut stream, item.id, applied());

@@ -87,11 +87,15 @@ async fn every_call_is_repeated_on_a_new_connection_after_silence() {
             let (failed, ()) = join!(in_time(method, fails()), async {
                 let mut silent = nodes.call(method).await;
                 silent.accept();
+                nodes.freeze(0, true);
+                sleep(Duration::from_millis(2500)).await;
+                nodes.freeze(0, false);
                 let again = nodes.call(method).await;
                 assert!(again.connections > silent.connections, "{method}");
                 again.fail(Status::permission_denied("enough"));
             });
             assert!(failed, "{method}");
+            sleep(Duration::from_millis(100)).await;
             assert_idle(&client);
         }
     }

@@ -8,6 +8,7 @@ mod client;
 mod client_calls;
 mod client_load;
 mod client_retries;
+mod client_silence;
 mod client_watches;
 mod cluster;
 #[path = "../common/mod.rs"]
@@ -46,6 +47,8 @@ mod ordinary_clients;
 mod permissions;
 #[cfg(feature = "conveyor")]
 mod pods;
+#[cfg(feature = "testing")]
+mod propose_once;
 mod reads;
 mod reflection;
 mod refusals;

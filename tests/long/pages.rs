@@ -13,6 +13,7 @@ const TARGET: &str = concat!(env!("CARGO_TARGET_TMPDIR"), "/pages");
 const README: &str = include_str!("../../README.md");
 const EMBEDDING: &str = include_str!("../../docs/embedding.md");
 const OPERATIONS: &str = include_str!("../../docs/embedded-operations.md");
+const CLIENT: &str = include_str!("../../docs/client.md");
 /// The pages whose Rust blocks continue the README's state machine.
 const PAGES: [&str; 6] = [
     EMBEDDING,
@@ -63,6 +64,9 @@ fn build(dir: &Path) {
     let opening = format!("{IMPL} {{\n");
     let mut shop = machine.replace(&opening, &(opening.clone() + &methods.concat()));
     shop += &(items.concat() + include_str!("pages/calls.rs"));
+    // The client is another program, with imports of its own.
+    let client = blocks(CLIENT, "rust").concat() + include_str!("pages/client.rs");
+    shop += &format!("mod client_page {{\nuse super::Shop;\n{client}}}\n");
     fs::create_dir_all(dir.join("src/bin")).expect("a folder");
     for (name, text) in [
         ("Cargo.toml", &*manifest),
@@ -153,10 +157,15 @@ fn the_pasted_blocks_run_a_node_and_then_a_cluster() {
         "conveyor-raft members list -e unix:1.sock",
         five_voters,
     );
+    let called = cargo(dir, &["test", "--bin", "shop", "client_page"]);
+    assert!(called.contains("ok. 1 passed"), "{called}");
     type_commands(dir, &operations[..2].concat());
     drop(nodes);
     type_commands(dir, &operations[2..].concat());
 
-    let tested = cargo(dir, &["test", "--bin", "shop"]);
+    let tested = cargo(
+        dir,
+        &["test", "--bin", "shop", "--", "--skip", "client_page"],
+    );
     assert!(tested.contains("ok. 4 passed"), "{tested}");
 }

@@ -11,8 +11,9 @@ use std::time::Duration;
 use bytes::Bytes;
 use conveyor_raft::client::{Client, ClientOptions};
 use prost::{Message, Name};
-use tokio::net::UnixListener;
-use tokio::sync::{mpsc, oneshot};
+use tokio::io::DuplexStream;
+use tokio::net::{UnixListener, UnixStream};
+use tokio::sync::{mpsc, oneshot, watch};
 use tokio::task::JoinSet;
 use tokio_stream::StreamExt;
 use tokio_stream::wrappers::{UnboundedReceiverStream, UnixListenerStream};
@@ -32,6 +33,7 @@ pub(crate) struct Scripted {
     pub(crate) endpoints: Vec<String>,
     pub(crate) dir: tempfile::TempDir,
     calls: mpsc::UnboundedReceiver<Call>,
+    frozen: Vec<watch::Sender<bool>>,
     _tasks: JoinSet<()>,
 }
 
@@ -55,10 +57,11 @@ impl Scripted {
         let dir = tempfile::tempdir().expect("directory");
         let (send, calls) = mpsc::unbounded_channel();
         let (mut tasks, mut endpoints) = (JoinSet::new(), Vec::new());
-        for node in 0..nodes {
+        let frozen: Vec<_> = (0..nodes).map(|_| watch::Sender::new(false)).collect();
+        for (node, frozen) in frozen.iter().enumerate() {
             let path = dir.path().join(node.to_string());
             let listener = UnixListener::bind(&path).expect("listener");
-            tasks.spawn(serve(node, listener, send.clone()));
+            tasks.spawn(serve(node, listener, frozen.subscribe(), send.clone()));
             endpoints.push(format!("unix:{}", path.display()));
         }
         // A paused clock jumps to the next timer also while sockets are ready. This keeps the jumps short.
@@ -71,6 +74,7 @@ impl Scripted {
             endpoints,
             dir,
             calls,
+            frozen,
             _tasks: tasks,
         }
     }
@@ -81,6 +85,11 @@ impl Scripted {
 
     pub(crate) fn client(&self) -> Client {
         Client::new(self.options()).expect("a client")
+    }
+
+    /// A frozen node accepts connections, as its kernel would, but reads and writes nothing.
+    pub(crate) fn freeze(&self, node: usize, frozen: bool) {
+        self.frozen[node].send_replace(frozen);
     }
 
     /// No call comes for so long.
@@ -141,12 +150,37 @@ pub(crate) async fn in_time<T>(what: &str, future: impl Future<Output = T>) -> T
     ended.unwrap_or_else(|_| panic!("not in time: {what}"))
 }
 
-async fn serve(node: usize, listener: UnixListener, calls: mpsc::UnboundedSender<Call>) {
+/// Carries the bytes of a connection while its node is not frozen.
+async fn carry(
+    mut socket: UnixStream,
+    mut server: DuplexStream,
+    mut frozen: watch::Receiver<bool>,
+) {
+    let mut copying = std::pin::pin!(tokio::io::copy_bidirectional(&mut socket, &mut server));
+    while frozen.wait_for(|frozen| !frozen).await.is_ok() {
+        tokio::select! {
+            biased;
+            changed = frozen.changed() => if changed.is_err() {
+                return;
+            },
+            _ = &mut copying => return,
+        }
+    }
+}
+
+async fn serve(
+    node: usize,
+    listener: UnixListener,
+    frozen: watch::Receiver<bool>,
+    calls: mpsc::UnboundedSender<Call>,
+) {
     let accepted = Arc::new(AtomicUsize::new(0));
     let counted = Arc::clone(&accepted);
     let incoming = UnixListenerStream::new(listener).map(move |connection| {
         counted.fetch_add(1, Ordering::Relaxed);
-        connection
+        let (near, far) = tokio::io::duplex(1 << 20);
+        tokio::spawn(carry(connection?, near, frozen.clone()));
+        std::io::Result::Ok(far)
     });
     let service = service_fn(move |request: http::Request<Body>| {
         let (calls, connections) = (calls.clone(), accepted.load(Ordering::Relaxed));

@@ -24,8 +24,8 @@ mod calls {
         let cluster = TestCluster::start(3, |_| Shop::default()).await;
         let leader = cluster.leader().await;
         let follower = cluster.node(leader.id() % 3 + 1);
-        assert_eq!(paint(&follower, "red").await?, None);
-        assert_eq!(paint(&follower, "blue").await?.as_deref(), Some("red"));
+        greet(&follower).await;
+        assert_eq!(follower.state().await.0[&format!("node-{}", follower.id())], "hello");
 
         // More than one part of a watch's state, so that `scan` has to continue.
         let row = |nth| (format!("stock/{nth}"), "x".repeat(1000));

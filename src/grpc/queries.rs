@@ -1,0 +1,30 @@
+//! Queries and answers that serde encodes.
+
+use serde::Serialize;
+use serde::de::DeserializeOwned;
+use tonic::Status;
+
+use super::status::invalid;
+use crate::state_machine::{read_request, to_bytes};
+
+/// Turns a function of typed queries into the `answer` of [`EdgeBuilder::serve_machine`](super::EdgeBuilder::serve_machine).
+/// Clients ask with [`Client::typed_query`](crate::client::Client::typed_query).
+///
+/// Queries and answers travel as MessagePack with named fields. A query that is not a `Q` is refused as invalid.
+///
+/// ```
+/// use std::collections::BTreeMap;
+///
+/// let answer = conveyor_raft::grpc::typed_queries(|stock: &BTreeMap<String, u64>, item: String| {
+///     Ok(stock.get(&item).copied())
+/// });
+/// ```
+pub fn typed_queries<V, Q: DeserializeOwned, A: Serialize>(
+    answer: impl Fn(&V, Q) -> Result<A, Status>,
+) -> impl Fn(&V, &[u8]) -> Result<Vec<u8>, Status> {
+    move |view, query| {
+        let query = read_request(query).map_err(|error| invalid("query", error.to_string()))?;
+        to_bytes(&answer(view, query)?)
+            .map_err(|error| Status::internal(format!("the answer cannot be encoded: {error}")))
+    }
+}
