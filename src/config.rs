@@ -117,6 +117,15 @@ impl Default for Budgets {
     }
 }
 
+pub(crate) fn validate_network_threads(count: Option<usize>) -> Result<(), ConfigError> {
+    let most = limits::MAX_NETWORK_THREADS;
+    if count.is_none_or(|count| (1..=most).contains(&count)) {
+        return Ok(());
+    }
+    let why = format!("must be from 1 to {most}, or left out to follow the machine's cores");
+    Err(ConfigError::new("network_threads", why))
+}
+
 impl Budgets {
     /// Checks the budgets.
     ///
@@ -389,6 +398,8 @@ pub mod limits {
     pub const WATCH_PREFIX_BYTES: usize = 4096;
     /// Proposals waiting to be appended; more are refused as overload.
     pub const MAX_SUBMITTED: usize = 65_536;
+    /// Threads for the connections to peers.
+    pub(crate) const MAX_NETWORK_THREADS: usize = 32;
 
     // Each limit fits into the next, so that every command that is accepted can also be replicated.
     const _: () = assert!(MAX_COMMAND < MAX_ENTRY);

@@ -23,7 +23,7 @@ use crate::types::{NodeId, ReplicaId};
 use crate::wire::{CloseCode, Hello};
 
 /// Accepts peers and receives their requests. A [`RaftTransport`](super::RaftTransport) runs it on
-/// its own thread.
+/// one of its threads.
 pub struct RaftTransportService {
     shared: Arc<Shared>,
     endpoint: Endpoint,

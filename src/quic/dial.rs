@@ -533,9 +533,10 @@ impl Dialer {
     fn up(&self, class: Class, link: &Link) {
         let epoch = link.epoch();
         let compresses = self.shared.sends_with(link).lz4;
+        let compressor = compresses.then(|| Arc::clone(&self.shared.compressor));
         self.peer
             .send_queue(class, false)
-            .open_with(epoch, compresses);
+            .open_with(epoch, compressor);
         tracing::debug!(peer = %link.replica, ?class, epoch, "up");
         self.shared.emit(NetworkEvent::Up {
             peer: link.replica,

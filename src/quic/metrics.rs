@@ -97,7 +97,10 @@ impl Exporter {
     pub(super) fn show(&mut self, shared: &Shared) {
         describe();
         let node = shared.labels();
-        let (links, mut totals) = (lock(&shared.links).clone(), lock(&shared.ended).clone());
+        let (mut totals, links) = {
+            let ended = lock(&shared.ended);
+            (ended.clone(), lock(&shared.links).clone())
+        };
         for &id in totals.keys() {
             if !links.iter().any(|link| link.id() == id) {
                 show_link(&labels(node, id), id, None);

@@ -39,8 +39,10 @@ mod socket;
 mod state;
 mod stats;
 mod stream;
+mod tasks;
 #[cfg(test)]
 mod tests;
+mod threads;
 pub(crate) mod tls;
 mod transport;
 
@@ -57,4 +59,5 @@ pub use identity::{ClientRole, Identity, IdentityError, Role};
 pub use options::TransportOptions;
 pub(crate) use state::Claim;
 pub use stats::{DialledClass, FrameCount, LinkState, PeerTransport, PeerTransportStats};
+pub(crate) use threads::default_threads;
 pub use transport::{RaftTransport, TransportError, TransportObserver};

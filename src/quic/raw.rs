@@ -7,6 +7,7 @@ use std::net::{SocketAddr, UdpSocket};
 use std::sync::Arc;
 
 use quinn::{AsyncUdpSocket, Connection, Endpoint, Runtime as _, TokioRuntime, TransportConfig};
+use tokio::runtime::Handle;
 
 use super::TransportOptions;
 use super::certs::reload::server_config;
@@ -37,7 +38,7 @@ impl RawEnd {
     /// If it cannot listen on the address.
     pub fn bind(options: TransportOptions) -> io::Result<Self> {
         let socket = UdpSocket::bind(options.listen)?;
-        let socket = BatchSocket::new(socket, payload(&options))?;
+        let socket = BatchSocket::new(socket, payload(&options), [&Handle::current()])?;
         Self::over(options, socket)
     }
 

@@ -31,10 +31,11 @@ impl<'a> Registered<'a> {
 impl Drop for Registered<'_> {
     fn drop(&mut self) {
         let others = |other: &Arc<Link>| !Arc::ptr_eq(other, self.link);
-        lock(&self.shared.links).retain(others);
         lock(&self.shared.accepted).retain(|_, other| others(other));
+        let stats = self.link.stats();
+        // The export of metrics runs on another thread, and must find the link's counts in exactly one place.
         let mut ended = lock(&self.shared.ended);
-        let totals = ended.entry(self.link.id()).or_default();
-        totals.add(&self.link.stats());
+        ended.entry(self.link.id()).or_default().add(&stats);
+        lock(&self.shared.links).retain(others);
     }
 }

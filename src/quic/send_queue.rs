@@ -1,11 +1,11 @@
 //! The frames that wait to be written to one peer, per class and direction.
 //!
-//! The driver pushes frames; the stream's task takes all of them at once. A queue outlives its
-//! streams: each stream opens it with its epoch, and frames still queued at the end of that epoch are
-//! dropped, since the core repeats them.
+//! The driver pushes frames; the stream's task takes all of them at once, and compresses them if that is wanted.
+//! A queue outlives its streams: each stream opens it with its epoch, and frames still queued at the end of that epoch
+//! are dropped, since the core repeats them.
 
 use std::collections::VecDeque;
-use std::sync::Mutex;
+use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
 use bytes::{Bytes, BytesMut};
@@ -30,11 +30,13 @@ pub(super) struct SendQueue {
 #[derive(Debug, Default)]
 struct State {
     epoch: Option<u64>,
-    compresses: bool,
+    compressor: Option<Arc<Mutex<Compressor>>>,
     reopen: bool,
     /// Data: whole chunks, then a tail that collects small frames.
     chunks: Vec<Bytes>,
     tail: BytesMut,
+    /// Data that the stream's task compresses, so that the driver's thread does not.
+    plain: Vec<(Message, Vec<Bytes>)>,
     /// Control: one frame each, so that a newer one can replace an older one.
     slots: Vec<(Kind, Bytes)>,
     bytes: usize,
@@ -79,15 +81,15 @@ impl SendQueue {
 
     /// Begins `epoch` with an empty queue.
     pub(super) fn open(&self, epoch: u64) {
-        self.open_with(epoch, false);
+        self.open_with(epoch, None);
     }
 
     /// As [`open`](Self::open), for a stream whose bodies may be compressed.
-    pub(super) fn open_with(&self, epoch: u64, compresses: bool) {
+    pub(super) fn open_with(&self, epoch: u64, compressor: Option<Arc<Mutex<Compressor>>>) {
         let mut state = lock(&self.state);
         *state = State {
             epoch: Some(epoch),
-            compresses,
+            compressor,
             ..State::default()
         };
         drop(state);
@@ -113,12 +115,7 @@ impl SendQueue {
     }
 
     /// Queues a frame if there is room. Wakes the writer once per burst.
-    pub(super) fn push_with(
-        &self,
-        message: &Message,
-        body: &[Bytes],
-        compressor: &mut Compressor,
-    ) -> SendOutcome {
+    pub(super) fn push(&self, message: &Message, body: &[Bytes]) -> SendOutcome {
         let mut state = lock(&self.state);
         let Some(epoch) = state.epoch else {
             return SendOutcome::Down;
@@ -128,9 +125,7 @@ impl SendQueue {
             return SendOutcome::Down;
         }
         let taken = match self.class {
-            Class::Data | Class::Bulk => {
-                state.push_data(message, body, self.frame_limit(), compressor)
-            }
+            Class::Data | Class::Bulk => state.push_data(message, body, self.frame_limit()),
             Class::Control => state.push_control(message, body, self.replies),
         };
         if !taken {
@@ -185,7 +180,37 @@ impl SendQueue {
         }
         burst.extend(state.slots.drain(..).map(|(_, bytes)| bytes));
         state.writer_waits = false;
-        Some(Dequeued::Frames(std::mem::take(&mut state.frames)))
+        let frames = std::mem::take(&mut state.frames);
+        if let Some(compressor) = state.compressor.clone() {
+            let plain = std::mem::take(&mut state.plain);
+            drop(state);
+            self.compress(epoch, &plain, &compressor, burst);
+        }
+        Some(Dequeued::Frames(frames))
+    }
+
+    /// Encodes frames into `burst`. From then on they count with their length on the wire.
+    fn compress(
+        &self,
+        epoch: u64,
+        plain: &[(Message, Vec<Bytes>)],
+        compressor: &Mutex<Compressor>,
+        burst: &mut Vec<Bytes>,
+    ) {
+        let (mut tail, mut counted, mut encoded) = (BytesMut::new(), 0, 0);
+        for (message, body) in plain {
+            let compressed = lock(compressor).message(message, body);
+            let sent = compressed.as_deref().unwrap_or(body);
+            counted += length(body);
+            encoded += encode(message, sent, compressed.is_some(), burst, &mut tail);
+        }
+        if !tail.is_empty() {
+            burst.push(tail.freeze());
+        }
+        let mut state = lock(&self.state);
+        if state.epoch == Some(epoch) {
+            state.bytes = (state.bytes + encoded).saturating_sub(counted);
+        }
     }
 
     /// Records that quinn took `bytes`. True once there is room again after a refusal.
@@ -225,7 +250,7 @@ impl SendQueue {
     /// Queued bytes and frames, for the check that budgets are returned.
     pub(super) fn held(&self) -> usize {
         let state = lock(&self.state);
-        state.bytes + state.frames + state.chunks.len() + state.slots.len()
+        state.bytes + state.frames + state.chunks.len() + state.plain.len() + state.slots.len()
     }
 
     /// The number of unanswered appends and heartbeats.
@@ -243,32 +268,18 @@ impl State {
         self.unanswered.push_back((seq, Instant::now()));
     }
 
-    fn push_data(
-        &mut self,
-        message: &Message,
-        body: &[Bytes],
-        frames: usize,
-        compressor: &mut Compressor,
-    ) -> bool {
-        let len: usize = body.iter().map(Bytes::len).sum();
+    fn push_data(&mut self, message: &Message, body: &[Bytes], frames: usize) -> bool {
+        let len = length(body);
         // An empty queue takes a frame of any size, so that the largest entry can be sent.
         if self.frames >= frames || (self.bytes + len > QUEUE_BYTES && self.bytes > 0) {
             return false;
         }
-        let compressed = self
-            .compresses
-            .then(|| compressor.message(message, body))
-            .flatten();
-        let body = compressed.as_deref().unwrap_or(body);
-        let (before, len) = (self.tail.len(), body.iter().map(Bytes::len).sum());
-        encode_into(message, len, &mut self.tail);
-        if compressed.is_some() {
-            mark_compressed(&mut self.tail[before..]);
-        }
-        self.bytes += self.tail.len() - before + len;
         self.frames += 1;
-        for run in body {
-            splice(run, &mut self.chunks, &mut self.tail);
+        if self.compressor.is_some() {
+            self.plain.push((*message, body.to_vec()));
+            self.bytes += len;
+        } else {
+            self.bytes += encode(message, body, false, &mut self.chunks, &mut self.tail);
         }
         true
     }
@@ -276,7 +287,7 @@ impl State {
     /// Keeps the newest request of each kind, since a stale heartbeat is useless; a reply over the limit
     /// replaces the oldest.
     fn push_control(&mut self, message: &Message, body: &[Bytes], replies: bool) -> bool {
-        let len: usize = body.iter().map(Bytes::len).sum();
+        let len = length(body);
         let kind = Kind::of(message);
         let old = if replies {
             (self.slots.len() >= QUEUE_CONTROL).then_some(0)
@@ -300,6 +311,30 @@ impl State {
     }
 }
 
+fn length(body: &[Bytes]) -> usize {
+    body.iter().map(Bytes::len).sum()
+}
+
+/// Appends a frame behind `chunks` and `tail`, and returns its length.
+fn encode(
+    message: &Message,
+    body: &[Bytes],
+    is_compressed: bool,
+    chunks: &mut Vec<Bytes>,
+    tail: &mut BytesMut,
+) -> usize {
+    let (start, len) = (tail.len(), length(body));
+    encode_into(message, len, tail);
+    if is_compressed {
+        mark_compressed(&mut tail[start..]);
+    }
+    let head = tail.len() - start;
+    for run in body {
+        splice(run, chunks, tail);
+    }
+    head + len
+}
+
 /// Appends `run` behind `chunks` and `tail`: copies a short run and shares a longer one.
 pub(super) fn splice(run: &Bytes, chunks: &mut Vec<Bytes>, tail: &mut BytesMut) {
     if run.len() < COPY_BELOW {
@@ -321,14 +356,9 @@ mod tests {
     use super::*;
     use crate::config::limits::MAX_FRAME_BODY;
     use crate::core::{AppendAck, AppendEntries, AppendStatus, Heartbeat, VoteRequest};
+    use crate::entry::frame;
     use crate::types::random::Random;
-    use crate::types::{Incarnation, LogId};
-
-    impl SendQueue {
-        pub(in crate::quic) fn push(&self, message: &Message, body: &[Bytes]) -> SendOutcome {
-            self.push_with(message, body, &mut Compressor::default())
-        }
-    }
+    use crate::types::{EntryKind, Incarnation, LogId};
 
     fn append(epoch: u64) -> Message {
         Message::Append(AppendEntries {
@@ -413,6 +443,22 @@ mod tests {
         );
         assert_eq!(burst[1].as_ptr(), long.as_ptr(), "spliced, not copied");
         assert_eq!(queue.queued(), lengths.iter().sum::<usize>());
+    }
+
+    #[test]
+    fn bodies_are_compressed_when_they_are_taken_and_then_count_as_they_are_sent() {
+        let queue = SendQueue::new(Class::Data, false);
+        queue.open_with(7, Some(Arc::default()));
+        let entry = frame(LogId::new(1, 1), EntryKind::Command, 0, &[7; 50_000]);
+        for body in [std::slice::from_ref(&entry), &[]] {
+            assert_eq!(queue.push(&append(7), body), SendOutcome::Sent);
+        }
+        assert_eq!(queue.queued(), entry.len(), "the driver compresses nothing");
+        let (frames, burst) = take_all(&queue);
+        assert!(frames == 2 && length(&burst) < 1000);
+        assert_eq!(queue.queued(), length(&burst));
+        queue.written(7, length(&burst));
+        assert_eq!(queue.held(), 0);
     }
 
     #[test]

@@ -16,7 +16,8 @@ use std::task::{Context, Poll};
 
 use quinn::udp::{RecvMeta, Transmit, UdpSocketState};
 use quinn::{AsyncUdpSocket, Runtime, TokioRuntime, UdpPoller};
-use tokio::task::JoinHandle;
+use tokio::runtime::{self, Handle};
+use tokio::task::JoinSet;
 
 use self::join::{Joiner, MAX_BATCH};
 use super::limits::SOCKET_BUFFER;
@@ -27,53 +28,83 @@ const RECEIVE_BATCH: usize = 65_536;
 #[derive(Debug)]
 pub(super) struct BatchSocket {
     inner: Arc<dyn AsyncUdpSocket>,
-    joiner: Arc<Joiner>,
-    flusher: JoinHandle<()>,
+    /// One for each runtime: a joiner is locked during its system calls, and waits for the tasks of its own thread.
+    joiners: Vec<(runtime::Id, Arc<Joiner>)>,
+    /// They keep the socket open, and are aborted when this is dropped.
+    _flushers: JoinSet<()>,
     /// Datagrams that one receive buffer must be able to hold.
     receive_segments: usize,
 }
 
 impl BatchSocket {
-    /// Wraps a bound socket; `payload` is the largest datagram that will be received. Must be
-    /// called within a tokio runtime.
-    pub(super) fn new(socket: UdpSocket, payload: u16) -> io::Result<Arc<Self>> {
-        enlarge_buffers(&socket)?;
-        Ok(Self::over(TokioRuntime.wrap_udp_socket(socket)?, payload))
+    /// Wraps a bound socket, on which the `runtimes` will send. `payload` is the largest datagram that will be received.
+    /// Must be called within the tokio runtime that is to poll the socket.
+    pub(super) fn new<'a>(
+        socket: UdpSocket,
+        payload: u16,
+        runtimes: impl IntoIterator<Item = &'a Handle>,
+    ) -> io::Result<Arc<Self>> {
+        enlarge_buffers(&socket, SOCKET_BUFFER)?;
+        let inner = TokioRuntime.wrap_udp_socket(socket)?;
+        Ok(Self::over(inner, payload, runtimes))
     }
 
-    fn over(inner: Arc<dyn AsyncUdpSocket>, payload: u16) -> Arc<Self> {
-        let joiner = Arc::new(Joiner::new(Arc::clone(&inner)));
+    fn over<'a>(
+        inner: Arc<dyn AsyncUdpSocket>,
+        payload: u16,
+        runtimes: impl IntoIterator<Item = &'a Handle>,
+    ) -> Arc<Self> {
+        let (mut joiners, mut flushers) = (Vec::new(), JoinSet::new());
+        for runtime in runtimes {
+            let joiner = Arc::new(Joiner::new(Arc::clone(&inner)));
+            flushers.spawn_on(Arc::clone(&joiner).flush(), runtime);
+            joiners.push((runtime.id(), joiner));
+        }
         Arc::new(Self {
             inner,
-            flusher: tokio::spawn(Arc::clone(&joiner).flush()),
-            joiner,
+            joiners,
+            _flushers: flushers,
             receive_segments: RECEIVE_BATCH.div_ceil(usize::from(payload).max(1)),
         })
     }
-}
 
-impl Drop for BatchSocket {
-    fn drop(&mut self) {
-        // The task keeps the socket open.
-        self.flusher.abort();
+    /// That of the calling thread.
+    fn joiner(&self) -> Option<&Joiner> {
+        let current = Handle::try_current().ok()?.id();
+        let own = self.joiners.iter().find(|(id, _)| *id == current);
+        own.map(|(_, joiner)| &**joiner)
     }
 }
 
-/// Asks for larger buffers, since small ones lose packets when both ends share few cores. A refusal is no
-/// error.
-fn enlarge_buffers(socket: &UdpSocket) -> io::Result<()> {
+/// Asks for buffers of `wanted` bytes, and logs if the kernel allows less. Returns whether it allows them.
+///
+/// A small receive buffer loses packets. A small send buffer fills with the packets to one slow peer, and then holds up
+/// the heartbeats to all others.
+fn enlarge_buffers(socket: &UdpSocket, wanted: usize) -> io::Result<bool> {
     let state = UdpSocketState::new(socket.into())?;
-    let _ = state.set_send_buffer_size(socket.into(), SOCKET_BUFFER);
-    let _ = state.set_recv_buffer_size(socket.into(), SOCKET_BUFFER);
-    let got = state.recv_buffer_size(socket.into())?;
-    if got < SOCKET_BUFFER {
-        tracing::debug!(
-            got,
-            wanted = SOCKET_BUFFER,
-            "small UDP receive buffer; raise net.core.rmem_max for fewer lost packets"
-        );
+    let _ = state.set_send_buffer_size(socket.into(), wanted);
+    let _ = state.set_recv_buffer_size(socket.into(), wanted);
+    // Linux reports twice the size that it has granted: see socket(7).
+    let factor = if cfg!(target_os = "linux") { 2 } else { 1 };
+    let receive = state.recv_buffer_size(socket.into())? / factor;
+    let send = state.send_buffer_size(socket.into())? / factor;
+    if receive.min(send) >= wanted {
+        return Ok(true);
     }
-    Ok(())
+    let advice = format!(
+        "the kernel allows UDP buffers of only {} KiB to receive and {} KiB to send, so replication is slower and one \
+         slow peer can delay all heartbeats: run `sysctl -w net.core.rmem_max={wanted} net.core.wmem_max={wanted}` \
+         on the host",
+        receive >> 10,
+        send >> 10,
+    );
+    // A cluster on loopback is a trial, and has no slow links.
+    if socket.local_addr()?.ip().is_loopback() {
+        tracing::info!("{advice}");
+    } else {
+        tracing::warn!("{advice}");
+    }
+    Ok(false)
 }
 
 impl AsyncUdpSocket for BatchSocket {
@@ -82,7 +113,9 @@ impl AsyncUdpSocket for BatchSocket {
     }
 
     fn try_send(&self, transmit: &Transmit<'_>) -> io::Result<()> {
-        if self.joiner.take(transmit)? {
+        if let Some(joiner) = self.joiner()
+            && joiner.take(transmit)?
+        {
             return Ok(());
         }
         let Some(segment) = transmit.segment_size else {

@@ -3,7 +3,7 @@
 use std::collections::{BTreeMap, HashMap};
 use std::fmt;
 use std::net::SocketAddr;
-use std::sync::{Arc, Mutex};
+use std::sync::{Arc, Mutex, OnceLock};
 
 use quinn::Endpoint;
 use tokio::sync::{Notify, Semaphore};
@@ -25,7 +25,7 @@ use crate::labels::NodeLabels;
 use crate::network::{EventSink, LinkClass, LocalFacts, NetworkEvent};
 use crate::types::random::Random;
 use crate::types::{ClusterId, Incarnation, NodeId, ReplicaId};
-use crate::wire::{Extensions, FrameLimits, extensions_fit};
+use crate::wire::{Compressor, Extensions, FrameLimits, extensions_fit};
 
 /// A peer has shown that this node's id belongs to another data directory, in a cluster with another founding.
 #[derive(Clone, Copy, Debug)]
@@ -48,10 +48,12 @@ pub(super) struct Shared {
     pub(super) untrusted: Notify,
     pub(super) facts: Mutex<LocalFacts>,
     pub(super) sink: EventSink,
+    /// Takes the reason why the transport no longer works.
+    pub(super) on_failure: OnceLock<Box<dyn Fn(String) + Send + Sync>>,
     pub(super) peers: Mutex<BTreeMap<NodeId, Arc<Peer>>>,
     pub(super) accepted: Mutex<HashMap<(NodeId, LinkClass), Arc<Link>>>,
     pub(super) links: Mutex<Vec<Arc<Link>>>,
-    /// Totals of connections that have ended.
+    /// Totals of connections that have ended. Locked before `links`.
     pub(super) ended: Mutex<HashMap<LinkId, Totals>>,
     /// The highest META counter that each incarnation stated.
     pub(super) meta_seqs: Mutex<HashMap<ReplicaId, u64>>,
@@ -65,6 +67,8 @@ pub(super) struct Shared {
     pub(super) in_use: InUse,
     pub(super) tuning: Tuning,
     pub(super) compression: Mutex<PeerCompression>,
+    /// One for all peers, so that their entries are compressed once.
+    pub(super) compressor: Arc<Mutex<Compressor>>,
     pub(super) frame_limits: FrameLimits,
     pub(super) heartbeat_ms: u32,
     pub(super) election_min_ms: u32,
@@ -105,6 +109,7 @@ impl Shared {
             untrusted: Notify::new(),
             facts: Mutex::new(options.facts.clone()),
             sink,
+            on_failure: OnceLock::new(),
             peers: Mutex::default(),
             accepted: Mutex::default(),
             links: Mutex::default(),
@@ -117,6 +122,7 @@ impl Shared {
             in_use,
             tuning: tuning(options, congestion),
             compression: Mutex::default(),
+            compressor: Arc::default(),
             frame_limits: FrameLimits::default(),
             heartbeat_ms: u32::try_from(options.heartbeat_interval_ms).unwrap_or(u32::MAX),
             election_min_ms: u32::try_from(options.election_timeout_min_ms).unwrap_or(u32::MAX),

@@ -6,32 +6,31 @@ use std::io;
 use std::net::{SocketAddr, UdpSocket};
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
-use std::thread::JoinHandle;
 use std::time::Duration;
 
 use bytes::Bytes;
 use quinn::crypto::HmacKey;
-use quinn::{AsyncUdpSocket, Endpoint, EndpointConfig, TokioRuntime, VarInt};
+use quinn::{AsyncUdpSocket, Endpoint, EndpointConfig, TokioRuntime};
 use quinn_proto::HashedConnectionIdGenerator;
-use tokio::runtime::{Handle, Runtime};
+use tokio::runtime::Handle;
 use tokio::sync::oneshot;
 use tokio::task::JoinSet;
 
 use super::accept::RaftTransportService;
 use super::certs::credentials::Credentials;
-use super::certs::expiry::{ExpiryMonitor, LOOK};
 use super::certs::reload::{ReloadError, ReloadReport, server_config};
 use super::compression::PeerCompression;
 use super::congestion::CongestionControl;
 use super::dial::Dialer;
 use super::limits::{ETHERNET_MTU, Mtu, Side, transport_config};
 use super::link::Link;
-use super::metrics::{EXPORT_INTERVAL, Exporter};
 use super::options::{TransportOptions, payload, tuning};
 use super::peer::Peer;
 use super::socket::BatchSocket;
 use super::state::{Claim, Shared};
 use super::stats::{PeerTransport, PeerTransportStats};
+use super::tasks::{close, periodic_work, watched};
+use super::threads::{Threads, default_threads};
 use crate::concurrency::lock;
 use crate::config::limits::MAX_FRAME_BODY;
 use crate::core::{Class, Message, Unsupported};
@@ -40,7 +39,7 @@ use crate::network::{
 };
 use crate::types::random::Random;
 use crate::types::{NodeId, ReplicaId};
-use crate::wire::{CloseCode, Compressor, Kind, addresses_fit};
+use crate::wire::{CloseCode, Kind, addresses_fit};
 
 /// Why a transport did not start.
 #[derive(Debug, thiserror::Error)]
@@ -64,28 +63,29 @@ pub enum TransportError {
 /// The QUIC transport of a node: dials peers and sends messages. Its [`RaftTransportService`]
 /// receives on the same socket.
 ///
-/// It has its own thread and runtime, so that a busy host program causes no election; the node's
-/// driver runs there too. Dropping it closes every connection and waits for the thread.
+/// It has threads of its own, so that a busy host program causes no election; the node's driver runs on the first.
+/// Their number follows the [machine's cores](crate::NodeBuilder::network_threads). Dropping it closes every connection
+/// and waits for the threads.
 #[derive(Debug)]
 pub struct RaftTransport {
     shared: Arc<Shared>,
     /// A cache that spares `send` the lock of the shared map.
     known: HashMap<NodeId, Arc<Peer>>,
-    compressor: Compressor,
     local_addr: SocketAddr,
-    dialers: JoinSet<()>,
+    /// The dialers, and the periodic work.
+    tasks: JoinSet<()>,
     /// Draws the first epoch of each dialer at random, so that it differs from those of earlier processes.
     epochs: Random,
+    /// The endpoint is closed when this is dropped.
     stop: Option<oneshot::Sender<()>>,
-    thread: Option<JoinHandle<()>>,
-    runtime: Handle,
+    threads: Threads,
 }
 
 impl RaftTransport {
     /// Starts to accept peers. Dials none until [`set_peers`](RaftNetwork::set_peers).
     ///
     /// # Errors
-    /// If the address is taken or cannot be used, or the thread cannot be started.
+    /// If the address is taken or cannot be used, or a thread cannot be started.
     pub fn bind(options: TransportOptions, sink: EventSink) -> Result<Self, TransportError> {
         Self::bind_with(options, CongestionControl::default(), sink)
     }
@@ -99,10 +99,22 @@ impl RaftTransport {
         congestion: CongestionControl,
         sink: EventSink,
     ) -> Result<Self, TransportError> {
+        Self::bind_on_threads(options, congestion, default_threads(), sink)
+    }
+
+    /// As [`bind_with`](Self::bind_with), on so many threads. A node takes their number from
+    /// [`NodeBuilder::network_threads`](crate::NodeBuilder::network_threads).
+    #[doc(hidden)]
+    pub fn bind_on_threads(
+        options: TransportOptions,
+        congestion: CongestionControl,
+        threads: usize,
+        sink: EventSink,
+    ) -> Result<Self, TransportError> {
         let socket = bind_udp(options.listen)?;
         let payload = payload(&options);
-        Self::start(options, congestion, sink, || {
-            Ok(BatchSocket::new(socket, payload)?)
+        Self::start(options, congestion, threads, sink, |threads| {
+            Ok(BatchSocket::new(socket, payload, threads.all())?)
         })
     }
 
@@ -118,49 +130,45 @@ impl RaftTransport {
             // This machine's routes say nothing about that network.
             options.mtu = Some(ETHERNET_MTU);
         }
-        Self::start(options, CongestionControl::default(), sink, || Ok(socket))
+        let congestion = CongestionControl::default();
+        Self::start(options, congestion, default_threads(), sink, |_| Ok(socket))
     }
 
     fn start(
         options: TransportOptions,
         congestion: CongestionControl,
+        threads: usize,
         sink: EventSink,
-        socket: impl FnOnce() -> io::Result<Arc<dyn AsyncUdpSocket>>,
+        socket: impl FnOnce(&Threads) -> io::Result<Arc<dyn AsyncUdpSocket>>,
     ) -> Result<Self, TransportError> {
         if !addresses_fit(&options.facts) {
             return Err(TransportError::Addresses);
         }
-        let runtime = tokio::runtime::Builder::new_current_thread()
-            .enable_all()
-            .build()?;
-        let (handle, runtime) = (runtime.handle().clone(), OwnRuntime(Some(runtime)));
+        let span = crate::labels::cluster_span(options.credentials.cluster());
+        let mut threads = Threads::start(threads, options.credentials.node(), &span)?;
         let shared = Shared::new(&options, congestion, sink);
         let endpoint = {
-            let _inside = handle.enter();
-            new_endpoint(&options, congestion, socket()?, None)?
+            let (_inside, _cluster) = (threads.reading().enter(), span.enter());
+            new_endpoint(&options, congestion, socket(&threads)?, None)?
         };
-        let local_addr = endpoint.local_addr()?;
+        let (local_addr, epochs) = (endpoint.local_addr()?, Random::new(random_epoch()?));
         *lock(&shared.endpoint) = Some(endpoint.clone());
+        let service = RaftTransportService::new(Arc::clone(&shared), endpoint.clone());
+        let (accepting, mut tasks) = (threads.accepting(), JoinSet::new());
+        accepting.spawn(watched(Arc::clone(&shared), service.run()));
+        // It locks every connection, so it must not hold up a leader's heartbeats on the first thread.
+        let periodic = periodic_work(Arc::clone(&shared));
+        tasks.spawn_on(watched(Arc::clone(&shared), periodic), accepting);
         let (stop, stopped) = oneshot::channel();
-        let epochs = Random::new(random_epoch()?);
-        let work = {
-            let shared = Arc::clone(&shared);
-            let span = crate::labels::cluster_span(options.credentials.cluster());
-            move || span.in_scope(|| run(&runtime, shared, endpoint, stopped))
-        };
-        let thread = std::thread::Builder::new()
-            .name(format!("raft-quic-{}", options.credentials.node()))
-            .spawn(work)?;
+        threads.finish_with(close(Arc::clone(&shared), endpoint, stopped));
         Ok(Self {
             shared,
             known: HashMap::new(),
-            compressor: Compressor::default(),
             local_addr,
-            dialers: JoinSet::new(),
+            tasks,
             epochs,
             stop: Some(stop),
-            thread: Some(thread),
-            runtime: handle,
+            threads,
         })
     }
 
@@ -199,7 +207,7 @@ impl RaftTransport {
         self.shared.reload(credentials)
     }
 
-    /// Closes every connection and waits for the thread, after which the sink is not called again.
+    /// Closes every connection and waits for the threads, after which the sink is not called again.
     /// Dropping does the same.
     pub fn shutdown(self) {
         drop(self);
@@ -209,11 +217,12 @@ impl RaftTransport {
         cached_peer(&mut self.known, &self.shared, node)
     }
 
-    fn dial(&mut self, peer: &Arc<Peer>) {
-        // None only when the thread has ended.
+    fn dial(&mut self, peer: &Arc<Peer>, peers: &[PeerAddress]) {
+        // None only when the transport has ended.
         let Some(endpoint) = lock(&self.shared.endpoint).clone() else {
             return;
         };
+        let sender = self.threads.assign(peer.node, peers);
         for class in LinkClass::ALL {
             let (shared, peer, epoch) = (
                 Arc::clone(&self.shared),
@@ -221,7 +230,12 @@ impl RaftTransport {
                 self.epochs.next(),
             );
             let dialer = Dialer::new(shared, endpoint.clone(), peer, class, epoch);
-            self.dialers.spawn_on(dialer.run(), &self.runtime);
+            let runtime = match class {
+                LinkClass::Control => self.threads.first(),
+                _ => &sender,
+            };
+            let task = watched(Arc::clone(&self.shared), dialer.run());
+            self.tasks.spawn_on(task, runtime);
         }
     }
 }
@@ -239,14 +253,9 @@ fn cached_peer<'a>(
 
 impl Drop for RaftTransport {
     fn drop(&mut self) {
-        self.dialers.abort_all();
+        self.tasks.abort_all();
+        // Dropping the field `threads` then waits until the endpoint is closed.
         drop(self.stop.take());
-        // A driver that panics drops the transport in the transport's own thread, which cannot join itself.
-        let elsewhere = |it: &JoinHandle<()>| it.thread().id() != std::thread::current().id();
-        if let Some(thread) = self.thread.take().filter(elsewhere) {
-            // The panic hook has reported a panic of that thread.
-            let _ = thread.join();
-        }
     }
 }
 
@@ -260,7 +269,7 @@ impl RaftNetwork for RaftTransport {
         match cached_peer(&mut self.known, &self.shared, to) {
             Some(peer) => {
                 let queue = peer.send_queue(message.class(), message.is_reply());
-                let outcome = queue.push_with(message, body, &mut self.compressor);
+                let outcome = queue.push(message, body);
                 if outcome == SendOutcome::Sent {
                     peer.counters.sent(Kind::of(message), 1);
                 }
@@ -271,7 +280,7 @@ impl RaftNetwork for RaftTransport {
     }
 
     fn runtime(&self) -> Option<Handle> {
-        Some(self.runtime.clone())
+        Some(self.threads.first().clone())
     }
 
     fn blank_nodes(&self) -> Vec<(ReplicaId, LocalFacts)> {
@@ -292,7 +301,7 @@ impl RaftNetwork for RaftTransport {
                 peer.wake();
             }
             if !peer.dialling.swap(true, Ordering::Relaxed) {
-                self.dial(&peer);
+                self.dial(&peer, peers);
             }
         }
         let all: Vec<_> = lock(&self.shared.peers).values().cloned().collect();
@@ -425,6 +434,11 @@ impl TransportObserver {
         lock(&self.0.unsupported).take()
     }
 
+    /// Has `report` called if a panic ends a task that the transport cannot work without.
+    pub(crate) fn on_failure(&self, report: impl Fn(String) + Send + Sync + 'static) {
+        let _ = self.0.on_failure.set(Box::new(report));
+    }
+
     /// The newest claim to this node's id since the last call.
     pub(crate) fn take_claim(&self) -> Option<Claim> {
         lock(&self.0.claim).take()
@@ -432,8 +446,9 @@ impl TransportObserver {
 
     /// The hellos of some connections, one of each node.
     fn hellos(&self, wanted: impl Fn(&Link) -> bool) -> Vec<(ReplicaId, LocalFacts)> {
-        let links = self.0.open_links();
-        let wanted = links.iter().filter(|link| wanted(link));
+        // The driver asks this. `is_open` comes last, since it waits while another thread encrypts for that connection.
+        let links = lock(&self.0.links).clone();
+        let wanted = links.iter().filter(|link| wanted(link) && link.is_open());
         let told = wanted.map(|link| (link.replica, link.facts.clone()));
         let nodes: BTreeMap<_, _> = told.collect();
         nodes.into_iter().collect()
@@ -492,73 +507,6 @@ fn random_epoch() -> io::Result<u64> {
     Ok(u64::from_le_bytes(bytes))
 }
 
-/// Warns before certificates expire, and closes connections of expired ones if `strict_expiry` is
-/// set. Never returns.
-async fn watch_expiry(shared: &Shared) {
-    let mut expiry = ExpiryMonitor::default();
-    loop {
-        let credentials = lock(&shared.current).credentials.clone();
-        let now = credentials.clock().now();
-        expiry.look(shared.labels(), credentials.ends(), now);
-        expiry.look_at_lists(shared.labels(), credentials.lists(), now);
-        let next = shared.cut_expired(now).unwrap_or(LOOK).min(LOOK);
-        let reloaded = shared.reloaded.notified();
-        // Earlier if the credentials change.
-        let _ = tokio::time::timeout(next, reloaded).await;
-    }
-}
-
-/// Exports metrics periodically. Never returns.
-async fn export_metrics(shared: &Shared) {
-    let mut figures = Exporter::default();
-    loop {
-        figures.show(shared);
-        tokio::time::sleep(EXPORT_INTERVAL).await;
-    }
-}
-
-/// Shuts down in the background when dropped: a plain runtime would wait for a hanging name lookup, and panic
-/// in an async context.
-struct OwnRuntime(Option<Runtime>);
-
-impl Drop for OwnRuntime {
-    fn drop(&mut self) {
-        if let Some(runtime) = self.0.take() {
-            runtime.shutdown_background();
-        }
-    }
-}
-
-/// The transport's thread: serves until `stopped`, then closes the endpoint.
-fn run(
-    runtime: &OwnRuntime,
-    shared: Arc<Shared>,
-    endpoint: Endpoint,
-    stopped: oneshot::Receiver<()>,
-) {
-    let Some(runtime) = &runtime.0 else {
-        return;
-    };
-    runtime.block_on(async {
-        tokio::spawn(RaftTransportService::new(Arc::clone(&shared), endpoint.clone()).run());
-        tokio::select! {
-            () = watch_expiry(&shared) => {}
-            () = shared.close_untrusted() => {}
-            () = export_metrics(&shared) => {}
-            _ = stopped => {}
-        }
-        for peer in lock(&shared.peers).values() {
-            peer.forwards.end();
-        }
-        // An observer that outlives the transport must not keep the socket open.
-        drop(lock(&shared.endpoint).take());
-        let shutdown = CloseCode::Shutdown;
-        endpoint.close(VarInt::from(shutdown.number()), shutdown.name().as_bytes());
-        // Time for the close frames to leave.
-        let _ = tokio::time::timeout(Duration::from_millis(100), endpoint.wait_idle()).await;
-    });
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -571,8 +519,9 @@ mod tests {
         let credentials = certs.credentials(1).expect("credentials");
         let listen = SocketAddr::from(([127, 0, 0, 1], 0));
         let options = TransportOptions::new(listen, credentials, Incarnation([1; 16]));
-        let socket = || Err(io::Error::other("no socket"));
-        let started = RaftTransport::start(options, Default::default(), Arc::new(|_| ()), socket);
+        let socket = |_: &Threads| Err(io::Error::other("no socket"));
+        let sink: EventSink = Arc::new(|_| ());
+        let started = RaftTransport::start(options, Default::default(), 3, sink, socket);
         assert!(matches!(started, Err(TransportError::Setup(_))));
     }
 

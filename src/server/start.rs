@@ -40,6 +40,7 @@ async fn check(config: &Config) -> Result<Checked, Failure> {
         heartbeat_interval_ms: config.raft.heartbeat_interval_ms,
     };
     raft.validate().context("[raft]")?;
+    crate::config::validate_network_threads(config.node.network_threads).context("[node]")?;
     config.snapshots.validate().context("[snapshots]")?;
     log_options(config).validate().context("[wal]")?;
     config.limits.budgets().validate().context("[limits]")?;
@@ -142,6 +143,9 @@ fn node_builder(config: &Config, raft: RaftConfig) -> NodeBuilder {
     let mut builder = RaftNode::builder(raft);
     if let Some(ppm) = config.raft.lease_drift_ppm {
         builder = builder.lease_reads(ppm);
+    }
+    if let Some(count) = config.node.network_threads {
+        builder = builder.network_threads(count);
     }
     builder
         .log(log_options(config))

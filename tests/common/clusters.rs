@@ -4,7 +4,9 @@ use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
+use conveyor_raft::network::EventSink;
 use conveyor_raft::quic::certs::{GeneratedCerts, generate};
+use conveyor_raft::quic::{RaftTransport, TransportError, TransportOptions};
 use conveyor_raft::wal::LogOptions;
 use conveyor_raft::{
     Cluster, NodeBuilder, NodeId, RaftConfig, RaftNode, RouterCommand, RouterStateMachine,
@@ -17,6 +19,10 @@ use super::test_tier::by_tier;
 
 /// Enough for a loaded machine; a healthy one needs a fraction.
 const TIMEOUT: Duration = Duration::from_secs(30);
+
+/// Tests run with several network threads on any machine, since that is where races would show. Nodes with the default
+/// options, and most in the unit tests, have one on a small machine.
+pub(crate) const NETWORK_THREADS: usize = 4;
 
 /// On the RAM disk where there is one: elections then do not wait for a busy disk.
 pub(crate) fn folder() -> TempDir {
@@ -45,10 +51,23 @@ pub(crate) fn patient(node_id: NodeId) -> RaftConfig {
     }
 }
 
+/// The default options, but for [`NETWORK_THREADS`].
+pub(crate) fn threaded(config: RaftConfig) -> NodeBuilder {
+    RaftNode::builder(config).network_threads(NETWORK_THREADS)
+}
+
+/// A transport with [`NETWORK_THREADS`].
+pub(crate) fn bind(
+    options: TransportOptions,
+    sink: EventSink,
+) -> Result<RaftTransport, TransportError> {
+    RaftTransport::bind_on_threads(options, Default::default(), NETWORK_THREADS, sink)
+}
+
 /// With small segments in the quick tier, because a node fills two of them with zeros as it starts.
 pub(crate) fn builder(config: RaftConfig) -> NodeBuilder {
     let defaults = LogOptions::default();
-    RaftNode::builder(config).log(LogOptions {
+    threaded(config).log(LogOptions {
         segment_bytes: by_tier(8 << 20, defaults.segment_bytes),
         ..defaults
     })

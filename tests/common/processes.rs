@@ -7,6 +7,7 @@ use std::time::{Duration, Instant};
 
 use rustix::process::{Pid, Signal, kill_process};
 
+use super::clusters::NETWORK_THREADS;
 use super::ports::reserve;
 
 pub(crate) const BINARY: &str = env!("CARGO_BIN_EXE_conveyor-raft");
@@ -210,6 +211,11 @@ impl Site {
     /// Starts a node with another build of the program.
     pub(crate) fn start_program(&self, program: &str, node: u64) -> Running {
         let mut command = Command::new(program);
+        // An earlier release refuses the key.
+        if program == BINARY || program == host() {
+            let threads = NETWORK_THREADS.to_string();
+            command.env("CONVEYOR_RAFT__NODE__NETWORK_THREADS", threads);
+        }
         self.spawn(
             command.args(["serve", "--config"]).arg(self.config(node)),
             node,

@@ -13,7 +13,7 @@ use conveyor_raft::proto::conveyor_etl::router::router_admin_client::RouterAdmin
 use conveyor_raft::proto::conveyor_etl::sidecar::SidecarHeartbeatRequest;
 use conveyor_raft::proto::conveyor_etl::sidecar::sidecar_coordinator_client::SidecarCoordinatorClient;
 use conveyor_raft::proto::router_client::RouterClient;
-use conveyor_raft::quic::{ClientRole, RaftTransport};
+use conveyor_raft::quic::ClientRole;
 use conveyor_raft::{NodeId, RouterCommand, RouterStateMachine};
 use tokio_stream::wrappers::UnboundedReceiverStream;
 use tonic::{Code, Request};
@@ -75,7 +75,7 @@ async fn start() -> (Three, Faults) {
     for id in 1..=3 {
         let faults = faults.clone();
         let bind = move |options, sink| {
-            let transport = RaftTransport::bind(options, faults.before(id, sink))?;
+            let transport = clusters::bind(options, faults.before(id, sink))?;
             let (address, observer) = (transport.local_addr(), transport.observer());
             Ok((transport, address, observer))
         };

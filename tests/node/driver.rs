@@ -1,12 +1,15 @@
-//! The driver as a task of the network's runtime and on a thread of its own, also when it panics.
+//! The driver as a task of the network's runtime and on a thread of its own, also when it or a network thread
+//! panics.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
-use conveyor_raft::core::Message;
-use conveyor_raft::network::{LocalFacts, PeerAddress, RaftNetwork, SendOutcome};
+use conveyor_raft::core::{Class, Message};
+use conveyor_raft::network::{
+    EventSink, LocalFacts, NetworkEvent, PeerAddress, RaftNetwork, SendOutcome,
+};
 use conveyor_raft::quic::RaftTransport;
 use conveyor_raft::types::{NodeId, ReplicaId};
 use conveyor_raft::{Certainty, ProposeError, RaftNode, RouterCommand, RouterStateMachine};
@@ -62,7 +65,7 @@ async fn start(places: &Places, separate: bool) -> (RaftNode, Arc<AtomicBool>) {
         RouterStateMachine::new(),
         places.cluster(1),
         |options, sink| {
-            let inner = RaftTransport::bind(options, sink)?;
+            let inner = clusters::bind(options, sink)?;
             let (address, observer) = (inner.local_addr(), inner.observer());
             let broken = breaks;
             Ok((Brittle { inner, broken }, address, observer))
@@ -142,4 +145,38 @@ async fn a_panicking_driver_answers_all_callers_and_frees_its_directory() {
     let view = &applied.expect("applied again").view;
     assert!(view.services.contains_key("kept"));
     node.shutdown().await;
+}
+
+/// Node 1 would otherwise answer heartbeats and never send an entry to node 2.
+#[tokio::test]
+async fn a_panic_on_a_network_thread_fails_the_node() {
+    let _turn = common::waiting_turn();
+    let places = Places::new(2);
+    let other = places.start(config(2)).await.expect("starts");
+    let bind = |options, sink: EventSink| {
+        let brittle = move |events: &mut Vec<NetworkEvent>| {
+            let is_data = |it: &NetworkEvent| {
+                matches!(
+                    it,
+                    NetworkEvent::Up {
+                        class: Class::Data,
+                        ..
+                    }
+                )
+            };
+            assert!(!events.iter().any(is_data), "on purpose");
+            sink(events);
+        };
+        let transport = clusters::bind(options, Arc::new(brittle))?;
+        let (address, observer) = (transport.local_addr(), transport.observer());
+        Ok((transport, address, observer))
+    };
+    let builder = clusters::builder(config(1));
+    let node = builder.start_over(RouterStateMachine::new(), places.cluster(1), bind);
+    let node = common::rest::watched(node.await.expect("starts"));
+    until("the failure", || node.status().failure.is_some()).await;
+    let why = node.status().failure.unwrap_or_default();
+    assert!(why.contains("a network thread panicked"), "{why}");
+    node.shutdown().await;
+    other.shutdown().await;
 }

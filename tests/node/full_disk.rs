@@ -18,7 +18,7 @@ async fn start(places: &Places, id: u64, disk: &SmallDisk) -> RaftNode {
         ..LogOptions::default()
     };
     let cluster = places.cluster_in(disk.path().join("log"), id);
-    let node = RaftNode::builder(patient(id))
+    let node = crate::common::clusters::threaded(patient(id))
         .log(log)
         .start(RouterStateMachine::new(), cluster);
     common::rest::watched(node.await.expect("starts"))

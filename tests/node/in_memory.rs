@@ -189,7 +189,7 @@ struct Item {
 #[tokio::test]
 async fn an_intact_snapshot_that_was_not_read_back_needs_only_a_corrected_type() {
     let unchecked = |config| {
-        RaftNode::builder(config)
+        crate::common::clusters::threaded(config)
             .read_back_snapshots(false)
             .snapshots(no_tail())
     };
@@ -249,7 +249,7 @@ impl<const NEWEST: u16, const DIGEST: u128> SerdeStateMachine for Program<NEWEST
 #[tokio::test]
 async fn a_changed_digest_is_advice_until_the_upgrade_is_finalised() {
     let held = |config| {
-        RaftNode::builder(config)
+        crate::common::clusters::threaded(config)
             .hold_upgrades(true)
             .digest_every(1)
             .snapshots(no_tail())

@@ -330,7 +330,8 @@ where
         keep_for_peers_entries: 0,
         ..Default::default()
     };
-    let builder = move |config| RaftNode::builder(config).snapshots(snapshots.clone());
+    let builder =
+        move |config| crate::common::clusters::threaded(config).snapshots(snapshots.clone());
     let cluster = TestCluster::start_with(3, builder, machine).await;
     let late = cluster.node(cluster.leader().await.id() % 3 + 1);
     let mut mirror = Mirror::of(&late);

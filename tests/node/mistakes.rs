@@ -287,7 +287,8 @@ async fn a_snapshot_that_a_follower_cannot_restore_shows_in_its_status() {
             keep_for_peers_entries: 0,
             ..Default::default()
         };
-        let builder = move |config| RaftNode::builder(config).snapshots(snapshots.clone());
+        let builder =
+            move |config| crate::common::clusters::threaded(config).snapshots(snapshots.clone());
         let mut cluster = TestCluster::start_with(3, builder, |_| Faulty::default()).await;
         let late = cluster.leader().await.id() % 3 + 1;
         cluster.kill(late).await;

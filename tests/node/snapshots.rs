@@ -77,7 +77,7 @@ async fn start(places: &Places, id: NodeId) -> RaftNode {
 async fn start_over(places: &Places, id: NodeId, loses: Arc<AtomicBool>) -> RaftNode {
     let builder = clusters::builder(patient(id)).snapshots(options());
     let bind = move |options, sink| {
-        let inner = RaftTransport::bind(options, sink)?;
+        let inner = clusters::bind(options, sink)?;
         let (address, observer) = (inner.local_addr(), inner.observer());
         Ok((Lossy { inner, loses }, address, observer))
     };

@@ -24,7 +24,8 @@ async fn start(nodes: u64, dir: &Path) -> Cluster {
         keep_tail_entries: 0,
         ..SnapshotOptions::default()
     };
-    let builder = move |config| RaftNode::builder(config).snapshots(snapshots.clone());
+    let builder =
+        move |config| crate::common::clusters::threaded(config).snapshots(snapshots.clone());
     let dir = dir.to_owned();
     let cluster = TestCluster::start_with(nodes, builder, move |id| {
         let dir = dir.join(id.to_string());

@@ -107,7 +107,7 @@ fn held(config: RaftConfig) -> NodeBuilder {
         keep_tail_entries: 0,
         ..SnapshotOptions::default()
     };
-    RaftNode::builder(config)
+    crate::common::clusters::threaded(config)
         .hold_upgrades(true)
         .snapshots(snapshots)
         .digest_every(1)

@@ -319,7 +319,9 @@ fn a_flood_of_handshakes_uses_bounded_memory() {
     flooded.meanwhile(0, || true);
     let (floods, begun) = flooded.flood_of_handshakes(Duration::from_millis(200));
     let end = Instant::now() + Duration::from_secs(3);
-    let (most, longest) = flooded.meanwhile(0, || Instant::now() > end);
+    // A slow machine needs longer for a flood that is worth the name.
+    let is_over = |now| now > end && (begun.load(Ordering::Relaxed) > 200 || now > end + WAIT);
+    let (most, longest) = flooded.meanwhile(0, || is_over(Instant::now()));
     floods.iter().for_each(tokio::task::JoinHandle::abort);
     let begun = begun.load(Ordering::Relaxed);
     let refusals = flooded.one.transport.refusals();

@@ -24,3 +24,4 @@ mod secret;
 mod slow_links;
 mod snapshots;
 mod support;
+mod threads;

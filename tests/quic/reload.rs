@@ -480,7 +480,9 @@ fn strict_expiry_closes_connections_of_expired_certificates() {
 #[test]
 fn a_peer_revoked_during_its_handshake_is_disconnected() {
     let issued = Issued::new(&[1, 2]);
-    let node = issued.start(&[1]).remove(0);
+    let mut options = options(&issued.certs, 1);
+    options.credentials = issued.credentials(1, 1);
+    let node = Node::on_one_thread(options);
     let thread = node.transport.runtime().expect("it has one thread");
     let (held, holds) = channel();
     let (go_on, waits) = channel::<()>();

@@ -6,6 +6,7 @@ use super::source::Source;
 const STARTS: &[&str] = &[
     "RaftNode::new(",
     "RaftNode::builder(",
+    "clusters::threaded(",
     "RaftTransport::bind,",
 ];
 /// Ways to have it looked at.

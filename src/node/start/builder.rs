@@ -10,7 +10,7 @@ use std::time::Duration;
 use super::founding::check_start;
 use super::restore::{Restored, restore_replica};
 use super::threads::{start_applier, start_snapshotters};
-use crate::config::{Budgets, Cluster, RaftConfig, limits};
+use crate::config::{Budgets, Cluster, RaftConfig, limits, validate_network_threads};
 use crate::core::{BootstrapMembers, RaftCore, Settings, Support};
 use crate::error::StartError;
 use crate::network::{EventSink, InProcessHub, LocalFacts, NetworkEvent, PeerAddress, RaftNetwork};
@@ -23,10 +23,12 @@ use crate::node::findings::SerdeChecks;
 #[cfg(feature = "grpc")]
 use crate::node::footprint::Footprint;
 use crate::node::handle::RaftNode;
-use crate::node::inbox::Inbox;
+use crate::node::inbox::{Inbox, Request};
 use crate::node::panics::panic_text;
 use crate::node::versions::newest;
-use crate::quic::{RaftTransport, TransportError, TransportObserver, TransportOptions};
+use crate::quic::{
+    RaftTransport, TransportError, TransportObserver, TransportOptions, default_threads,
+};
 use crate::released::DefaultStateMachine;
 use crate::snapshot::{SnapshotFolder, SnapshotOptions};
 use crate::state_machine::StateMachine;
@@ -59,6 +61,7 @@ pub struct NodeBuilder {
     auto_join: bool,
     hold_upgrades: bool,
     separate_driver: bool,
+    network_threads: Option<usize>,
     budgets: Budgets,
 }
 
@@ -151,10 +154,25 @@ impl NodeBuilder {
         self
     }
 
-    /// Runs the driver on a thread of its own instead of the network's. Off by default, since each command then changes
+    /// Runs the driver on a thread of its own instead of the network's first. Off by default, since each command then changes
     /// threads four times. It may help on machines with many cores if one thread is busy all the time.
     pub fn separate_driver(mut self, wanted: bool) -> Self {
         self.separate_driver = wanted;
+        self
+    }
+
+    /// Sets the number of threads for the connections to peers, from 1 to 32. By default a node has one for each core that
+    /// it may use, up to 8, but only one if it has fewer than 4 cores.
+    ///
+    /// The first thread runs the driver. The others read the socket, decrypt, encrypt and compress, so a leader is fastest
+    /// with three, and one more for each follower. At a light load they cost processor time and gain nothing.
+    ///
+    /// ```
+    /// # use conveyor_raft::{RaftConfig, RaftNode};
+    /// let builder = RaftNode::builder(RaftConfig::default()).network_threads(1);
+    /// ```
+    pub fn network_threads(mut self, count: usize) -> Self {
+        self.network_threads = Some(count);
         self
     }
 
@@ -178,15 +196,17 @@ impl NodeBuilder {
         cluster: Cluster,
     ) -> Result<RaftNode<S>, StartError> {
         let congestion = cluster.congestion_control;
+        let threads = self.network_threads.unwrap_or_else(default_threads);
         self.start_over(state_machine, cluster, move |options, sink| {
-            let transport = RaftTransport::bind_with(options, congestion, sink)?;
+            let transport = RaftTransport::bind_on_threads(options, congestion, threads, sink)?;
             let (address, observer) = (transport.local_addr(), transport.observer());
             Ok((transport, address, observer))
         })
         .await
     }
 
-    /// As [`start`](Self::start), with another network, for tests. `bind` gets the options of the node's transport.
+    /// As [`start`](Self::start), with another network, for tests. `bind` gets the options of the node's transport,
+    /// and chooses its threads.
     #[doc(hidden)]
     pub async fn start_over<S: StateMachine, N: RaftNetwork>(
         self,
@@ -225,6 +245,7 @@ impl NodeBuilder {
         self.config.validate()?;
         self.snapshots.validate()?;
         self.budgets.validate()?;
+        validate_network_threads(self.network_threads)?;
         cluster.validate(self.config.node_id)?;
         let (done, result) = tokio::sync::oneshot::channel();
         let start = move || {
@@ -276,6 +297,7 @@ impl RaftNode<DefaultStateMachine> {
             auto_join: false,
             hold_upgrades: false,
             separate_driver: false,
+            network_threads: None,
             budgets: Budgets::default(),
         }
     }
@@ -341,6 +363,10 @@ fn start_blocking<S: StateMachine, M: Medium, N: RaftNetwork>(
     let network =
         attach(transport, sink).map_err(|error| StartError::Transport(error.to_string()))?;
     let (files, transport) = (&**log.files(), network.transport.as_ref());
+    if let Some(transport) = transport {
+        let inbox = Arc::clone(&inbox);
+        transport.on_failure(move |why| inbox.request(Request::Fail(why)));
+    }
     check_start(&cluster, me, &restored.recovered, files, transport)?;
     launch(builder, &cluster, restored, state, log, network, inbox)
 }
@@ -556,7 +582,8 @@ mod tests {
         wrong[0].config.heartbeat_interval_ms = 0;
         wrong[1].snapshots.chunk_bytes = 0;
         wrong[2].config.node_id = 2;
-        for builder in wrong {
+        let threads = [0, 33].map(|count| valid.clone().network_threads(count));
+        for builder in wrong.into_iter().chain(threads) {
             let refused = builder.start(DefaultStateMachine::new(), cluster.clone());
             assert!(matches!(refused.await, Err(StartError::Config(_))));
         }

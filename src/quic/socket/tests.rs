@@ -31,7 +31,7 @@ impl Recorder {
         let recorder = Self::default();
         (
             recorder.clone(),
-            BatchSocket::over(Arc::new(recorder), 1472),
+            BatchSocket::over(Arc::new(recorder), 1472, [&Handle::current()]),
         )
     }
 
@@ -142,6 +142,42 @@ async fn only_full_batches_wait_and_not_for_a_timer() {
     drop(socket);
     turns(3).await;
     assert_eq!(Arc::strong_count(&recorder.0), 1, "the socket is closed");
+}
+
+#[test]
+fn each_runtime_joins_and_flushes_only_its_own_batches() {
+    let runtimes = [(); 2].map(|()| {
+        runtime::Builder::new_current_thread()
+            .build()
+            .expect("a runtime")
+    });
+    let recorder = Recorder::default();
+    let handles = runtimes.iter().map(runtime::Runtime::handle);
+    let socket = BatchSocket::over(Arc::new(recorder.clone()), 1472, handles);
+    for (runtime, batches) in runtimes.iter().zip([1, 2]) {
+        let _inside = runtime.enter();
+        (0..batches).for_each(|_| send(&socket, 1, 10 * MTU));
+    }
+    assert!(recorder.calls().is_empty());
+    for (runtime, datagrams) in runtimes.iter().zip([10, 20]) {
+        runtime.block_on(turns(3));
+        assert_eq!(recorder.calls(), [datagrams]);
+    }
+    send(&socket, 1, 10 * MTU);
+    assert_eq!(recorder.calls(), [10], "no task would flush it");
+}
+
+#[cfg(target_os = "linux")]
+#[test]
+fn buffers_are_too_small_from_one_step_above_the_kernels_limit() {
+    let limit = |key| {
+        let text = std::fs::read_to_string(format!("/proc/sys/net/core/{key}"));
+        text.expect("a setting").trim().parse::<usize>()
+    };
+    let [receive, send] = ["rmem_max", "wmem_max"].map(|key| limit(key).expect("a number"));
+    let socket = UdpSocket::bind("127.0.0.1:0").expect("a socket");
+    let allows = |wanted| enlarge_buffers(&socket, wanted).expect("sizes");
+    assert!(allows(receive.min(send)) && !allows(receive.min(send) + 1));
 }
 
 #[tokio::test]

@@ -52,6 +52,8 @@ pub(crate) struct Node {
     /// Runs the driver on its own thread instead of the network's.
     #[serde(default)]
     pub(crate) separate_driver: bool,
+    /// The threads for the connections to peers. By default their number follows the machine's cores.
+    pub(crate) network_threads: Option<usize>,
 }
 
 /// A node id, or `"ordinal+1"`: the number at the end of the host name plus one, for the pods of a Kubernetes

@@ -105,6 +105,7 @@ data_dir = "/2026"
 auto_join = true
 hold_upgrades = true
 separate_driver = true
+network_threads = 3
 [raft]
 election_timeout_min_ms = 1000
 election_timeout_max_ms = 2000

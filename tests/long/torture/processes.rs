@@ -15,6 +15,7 @@ use rustix::process::{Pid, Signal, kill_process};
 use serde::{Deserialize, Serialize};
 
 use super::disk::Disk;
+use crate::common::clusters::NETWORK_THREADS;
 
 /// The program: that of this build, or another one, say of a release.
 fn program() -> Command {
@@ -129,7 +130,7 @@ impl Processes {
         let list = list.collect::<Vec<_>>().join(", ");
         let data = self.disk(node).data();
         let text = format!(
-            "[node]\nid = {node}\ndata_dir = {data:?}\n\
+            "[node]\nid = {node}\ndata_dir = {data:?}\nnetwork_threads = {NETWORK_THREADS}\n\
              [raft]\nelection_timeout_min_ms = 400\nelection_timeout_max_ms = 800\n\
              heartbeat_interval_ms = 100\nlease_drift_ppm = 1000\n\
              [peers]\nlisten = \"127.0.0.1:{peers}\"\nadvertise = \"127.0.0.1:{front}\"\n\

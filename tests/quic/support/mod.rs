@@ -15,6 +15,7 @@ use conveyor_raft::quic::{RaftTransport, TransportError, TransportObserver, Tran
 use conveyor_raft::types::{EntryKind, Incarnation, LogId, NodeId};
 use quinn::AsyncUdpSocket;
 
+use crate::common::clusters;
 use crate::common::rest::Rest;
 
 pub(crate) mod cluster;
@@ -92,7 +93,13 @@ impl Node {
     }
 
     pub(crate) fn with(options: TransportOptions) -> Self {
-        Self::made(options, RaftTransport::bind)
+        Self::made(options, clusters::bind)
+    }
+
+    pub(crate) fn on_one_thread(options: TransportOptions) -> Self {
+        Self::made(options, |options, sink| {
+            RaftTransport::bind_on_threads(options, Default::default(), 1, sink)
+        })
     }
 
     /// Over a network in memory.
