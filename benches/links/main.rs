@@ -3,6 +3,10 @@
 //! The logs are on disk and the peers use QUIC, over the tests' network in memory, so this needs no root. That network
 //! makes no system calls, and its timers add up to a millisecond each way. `benches/peers/run network` sends the same
 //! loads through the kernel.
+//!
+//! The group `busiest_thread` tracks what limits a machine with cores to spare: the processor time that the busiest
+//! thread of any node spends on a command, with the network threads on. Its nodes use real sockets on loopback, with the
+//! packets of Ethernet. It needs Linux.
 
 mod cases;
 mod clients;
@@ -16,6 +20,7 @@ mod medium;
 mod memnet;
 #[path = "../../src/types/random.rs"]
 mod random;
+mod threads;
 
 /// Where `memnet` finds its generator.
 mod common {
@@ -24,19 +29,23 @@ mod common {
     }
 }
 
-use std::net::SocketAddr;
+use std::net::{SocketAddr, UdpSocket};
 use std::time::Duration;
 
-use cases::{CASES, Case, DISTANT};
+use cases::{CASES, Case, DISTANT, ENOUGH_THREADS};
 use cluster::{Nodes, Setup};
 use commands::Commands;
 use conveyor_raft::RaftTransport;
 use criterion::{Criterion, SamplingMode, Throughput, criterion_group, criterion_main};
 use memnet::{Link, MemNet};
+use threads::Threads;
 use tokio::runtime::Runtime;
 
 /// The lead and the span of a sample.
 const TURN: [Duration; 2] = [Duration::from_millis(200), Duration::from_millis(800)];
+
+/// The bytes of UDP in a frame of Ethernet.
+const ETHERNET_PAYLOAD: u16 = 1452;
 
 /// Whether each benchmark only has to run once.
 fn short() -> bool {
@@ -54,6 +63,18 @@ fn setup(case: Case) -> Setup {
     Setup::new(addresses, move |options, sink| {
         let socket = net.socket(options.listen);
         RaftTransport::bind_over(options, sink, socket)
+    })
+}
+
+fn on_loopback(case: Case) -> Setup {
+    let bind = |_| UdpSocket::bind("127.0.0.1:0").expect("a UDP port");
+    let sockets: Vec<_> = (0..case.nodes).map(bind).collect();
+    let addresses = sockets
+        .iter()
+        .map(|it| it.local_addr().expect("its address"));
+    Setup::new(addresses, |mut options, sink| {
+        options.mtu = Some(ETHERNET_PAYLOAD);
+        RaftTransport::bind_on_threads(options, Default::default(), ENOUGH_THREADS, sink)
     })
 }
 
@@ -110,6 +131,27 @@ fn commits(criterion: &mut Criterion) {
     }
 }
 
+fn busiest_thread(criterion: &mut Criterion) {
+    let near = CASES.into_iter().filter(|case| case.round_trip_ms == 1);
+    let count = if short() { 1 } else { CASES.len() };
+    for mut case in near.take(count).filter(|_| cfg!(target_os = "linux")) {
+        case.round_trip_ms = 0;
+        let sample = async |nodes: &mut Nodes| {
+            if !short() {
+                nodes.warm_up().await;
+            }
+            let clients = if short() { 4 } else { case.clients };
+            let proposer = nodes.proposer(nodes.leader(), Commands::of(case.bytes));
+            let (threads, first) = (Threads::now(), nodes.leader().applied_index());
+            clients::run(&proposer, clients, TURN).await;
+            let commands = nodes.leader().applied_index() - first;
+            threads.busiest_since() / commands.max(1) as u32
+        };
+        let (name, amount) = (("busiest_thread", case), Throughput::Elements(1));
+        bench(criterion, name, amount, on_loopback, sample);
+    }
+}
+
 fn snapshot(criterion: &mut Criterion) {
     let bytes = if short() { 1 << 20 } else { 256 << 20 };
     let setup = |case| setup(case).with_state(bytes);
@@ -123,5 +165,5 @@ fn snapshot(criterion: &mut Criterion) {
     );
 }
 
-criterion_group!(benches, commits, snapshot);
+criterion_group!(benches, commits, busiest_thread, snapshot);
 criterion_main!(benches);

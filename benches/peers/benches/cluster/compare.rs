@@ -6,16 +6,20 @@ use std::time::Duration;
 use conveyor_raft::PeerCompression;
 use tokio::runtime::Runtime;
 
-use crate::cases::{CASES, Case, case};
+use crate::cases::{CASES, Case, ENOUGH_THREADS, case};
 use crate::forwarder::{JUMBO_MTU, Link};
 use crate::openraft_cluster::Parts::{Deployed, Minimal};
 use crate::sides::{Library, Side, Turn};
+use crate::slowed::Slowed;
 
 type Named = (&'static str, Library);
 
 const SIDES: [Named; 4] = [
-    ("conveyor-raft", Library::Ours(PeerCompression::None)),
-    ("conveyor-raft, LZ4", Library::Ours(PeerCompression::Lz4)),
+    ("conveyor-raft", Library::Ours(PeerCompression::None, None)),
+    (
+        "conveyor-raft, LZ4",
+        Library::Ours(PeerCompression::Lz4, None),
+    ),
     (
         "openraft, tonic and raft-log",
         Library::Openraft(Deployed, "cubic"),
@@ -28,6 +32,19 @@ const WITH_BBR: Named = (
     Library::Openraft(Minimal, "bbr"),
 );
 const DISTANT_SIDES: [Named; 4] = [SIDES[0], SIDES[1], SIDES[2], WITH_BBR];
+const THREAD_SIDES: [Named; 3] = [
+    ("one thread", Library::Ours(PeerCompression::None, Some(1))),
+    (
+        "threads",
+        Library::Ours(PeerCompression::None, Some(ENOUGH_THREADS)),
+    ),
+    (
+        "threads, LZ4",
+        Library::Ours(PeerCompression::Lz4, Some(ENOUGH_THREADS)),
+    ),
+];
+/// A slowed thread pauses for up to 10 ms, so it needs so many times the clients to be kept busy.
+const SLOWED_CLIENTS: usize = 3;
 /// What the delay between regions adds in each direction, at most.
 const WANDER: Duration = Duration::from_millis(2);
 /// The lead and the span on a lossy link, where congestion control takes long to settle.
@@ -48,7 +65,7 @@ fn report(case: Case, (name, library): Named, turns: &[Turn]) -> f64 {
         spread(|it| it.processor_us)[1],
     );
     match library {
-        Library::Ours(_) => println!(", {:.1} in one thread", spread(|it| it.busiest_us)[1]),
+        Library::Ours(..) => println!(", {:.1} in one thread", spread(|it| it.busiest_us)[1]),
         // Its tasks move between threads.
         Library::Openraft(..) => println!(),
     }
@@ -62,30 +79,53 @@ async fn in_turns(
     libraries: &[(Named, Link)],
     case: Case,
 ) -> Vec<f64> {
-    let rounds = std::env::var("PEERS_ROUNDS").map_or(9, |it| it.parse().expect("a number"));
     let turn = match case.round_trip_ms {
         0 | 1 => [150, 500],
         _ => [400, 800],
     };
-    let (turn, mut sides) = (turn.map(Duration::from_millis), Vec::new());
-    for ((_, library), link) in libraries {
-        let mut side = Side::start(servers, folder, *library, case, *link).await;
-        // The first turn warms up.
+    let turn = turn.map(Duration::from_millis);
+    let mut sides = start(servers, folder, libraries, case, turn).await;
+    let rates = take_turns(&mut sides, case, turn).await;
+    finish(sides).await;
+    rates
+}
+
+/// Starts the sides, and warms each up with a turn.
+async fn start(
+    servers: &Runtime,
+    folder: &Path,
+    libraries: &[(Named, Link)],
+    case: Case,
+    turn: [Duration; 2],
+) -> Vec<(Named, Side)> {
+    let mut sides = Vec::new();
+    for (named, link) in libraries {
+        let mut side = Side::start(servers, folder, named.1, case, *link).await;
         side.run(turn).await;
-        sides.push((side, Vec::new()));
+        sides.push((*named, side));
     }
+    sides
+}
+
+/// Prints the sides' figures, and returns their median rates.
+async fn take_turns(sides: &mut [(Named, Side)], case: Case, turn: [Duration; 2]) -> Vec<f64> {
+    let rounds = std::env::var("PEERS_ROUNDS").map_or(9, |it| it.parse().expect("a number"));
+    let mut turns: Vec<_> = sides.iter().map(|_| Vec::new()).collect();
     for round in 0..usize::max(rounds, 1) {
-        for nth in 0..libraries.len() {
-            let (side, turns) = &mut sides[(nth + round) % libraries.len()];
-            turns.push(side.run(turn).await);
+        for nth in 0..sides.len() {
+            let nth = (nth + round) % sides.len();
+            turns[nth].push(sides[nth].1.run(turn).await);
         }
     }
-    let mut rates = Vec::new();
-    for ((named, _), (side, turns)) in libraries.iter().zip(sides) {
-        rates.push(report(case, *named, &turns));
+    let all = sides.iter().zip(&turns);
+    all.map(|((named, _), turns)| report(case, *named, turns))
+        .collect()
+}
+
+async fn finish(sides: Vec<(Named, Side)>) {
+    for (_, side) in sides {
         side.finish().await;
     }
-    rates
 }
 
 /// Each side has one long turn. Returns their rates at its end.
@@ -135,6 +175,27 @@ pub(crate) async fn network(servers: &Runtime, folder: &Path, rows: &[usize]) {
             "/../../docs/benchmarks/network.svg"
         );
         crate::plot::draw(file, &DISTANT_SIDES.map(|it| it.0), &distant).expect("a plot");
+    }
+}
+
+/// One network thread beside several in these rows of the table, or in all at 1 ms: first on the machine as it is, and
+/// then with each thread slowed.
+pub(crate) async fn slowed(servers: &Runtime, folder: &Path, rows: &[usize]) {
+    let chosen = |(row, case): &(usize, Case)| {
+        case.round_trip_ms == 1 && (rows.is_empty() || rows.contains(row))
+    };
+    for (_, mut case) in (1..).zip(CASES).filter(chosen) {
+        case.clients *= SLOWED_CLIENTS;
+        let libraries = THREAD_SIDES.map(|it| (it, Link::of(case)));
+        let turn = [150, 500].map(Duration::from_millis);
+        let mut sides = start(servers, folder, &libraries, case, turn).await;
+        println!("at full speed:");
+        take_turns(&mut sides, case, turn).await;
+        println!("with a tenth of a core for each thread:");
+        let slowed = Slowed::start();
+        take_turns(&mut sides, case, [700, 1500].map(Duration::from_millis)).await;
+        drop(slowed);
+        finish(sides).await;
     }
 }
 

@@ -15,6 +15,8 @@ mod counter;
 mod medium;
 #[path = "../../../../src/types/random.rs"]
 mod random;
+#[path = "../../../links/threads.rs"]
+mod threads;
 
 mod bottleneck;
 mod compare;
@@ -32,7 +34,7 @@ mod openraft_synced;
 mod openraft_tcp;
 mod plot;
 mod sides;
-mod threads;
+mod slowed;
 mod tls;
 
 use tokio::runtime::Builder;
@@ -55,6 +57,7 @@ fn main() {
     let folder = &disk.folder();
     match args.first().map(String::as_str) {
         Some("network") => clients.block_on(compare::network(&servers, folder, &numbers)),
+        Some("slowed") => clients.block_on(compare::slowed(&servers, folder, &numbers)),
         Some("jumbo") => clients.block_on(compare::jumbo(&servers, folder)),
         Some("compression") => clients.block_on(bottleneck::compression(folder)),
         Some("loopback") => clients.block_on(compare::loopback(&servers, folder)),
@@ -65,7 +68,7 @@ fn main() {
         }
         _ => {
             eprintln!(
-                "name a part: network, jumbo, bottleneck, compression, followers or loopback"
+                "name a part: network, slowed, jumbo, bottleneck, compression, followers or loopback"
             );
             std::process::exit(2);
         }

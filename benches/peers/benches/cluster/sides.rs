@@ -6,7 +6,7 @@ use std::path::Path;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use conveyor_raft::{PeerCompression, RaftTransport};
+use conveyor_raft::PeerCompression;
 use rustix::time::{ClockId, clock_gettime};
 use tokio::runtime::Runtime;
 
@@ -15,7 +15,7 @@ use crate::clients;
 use crate::cluster::{Nodes, Setup};
 use crate::commands::Commands;
 use crate::forwarder::{Link, Totals};
-use crate::network::Network;
+use crate::network::{Network, bind};
 use crate::openraft_cluster::{OpenraftCluster, Parts};
 use crate::threads::Threads;
 
@@ -24,7 +24,8 @@ const SAMPLE: Duration = Duration::from_millis(50);
 
 #[derive(Clone, Copy)]
 pub(crate) enum Library {
-    Ours(PeerCompression),
+    /// With its number of network threads, unless that is the default.
+    Ours(PeerCompression, Option<usize>),
     /// With the name of the kernel's congestion control.
     Openraft(Parts, &'static str),
 }
@@ -85,10 +86,10 @@ pub(crate) struct Side {
     commits: usize,
 }
 
-fn on_loopback() -> Setup {
+fn on_loopback(threads: Option<usize>) -> Setup {
     let sockets = [(); 3].map(|()| UdpSocket::bind("127.0.0.1:0").expect("a UDP port"));
     let addresses = sockets.map(|it| it.local_addr().expect("its address"));
-    Setup::new(addresses, RaftTransport::bind)
+    Setup::new(addresses, move |options, sink| bind(options, threads, sink))
 }
 
 impl Side {
@@ -101,8 +102,11 @@ impl Side {
     ) -> Self {
         let network = (case.round_trip_ms > 0).then(|| Network::new(case.nodes, link));
         let cluster = match library {
-            Library::Ours(compression) => {
-                let mut setup = network.as_ref().map_or_else(on_loopback, Network::setup);
+            Library::Ours(compression, threads) => {
+                let mut setup = match &network {
+                    Some(network) => network.setup_with(threads),
+                    None => on_loopback(threads),
+                };
                 setup.compression = compression;
                 let nodes = Nodes::start(folder, setup).await;
                 nodes.warm_up().await;
