@@ -251,15 +251,15 @@ impl Dialer {
         }
     }
 
-    /// The source of the peer's own connection to this node, if its address is a name. Peers dial from their listening
-    /// port, so a restarted peer is found there while DNS still has its old address, or none.
+    /// The source of the peer's own connection to this node. Peers dial from their listening port, so a restarted peer is
+    /// found there while DNS has its old address or none, or while a NAT still forwards to its old container.
     ///
     /// A peer that advertises another address than the configured one has moved. It is dialled at that address, which
     /// the leader has to verify before it updates the configuration.
     fn hint(&self, attempt: &Attempt<'_>) -> Option<SocketAddr> {
         let configured = &attempt.target.address;
         let stated = lock(&self.peer.stated_address).clone();
-        if configured.parse::<SocketAddr>().is_ok() || stated.is_some_and(|it| it != *configured) {
+        if stated.is_some_and(|it| it != *configured) {
             return None;
         }
         let key = (self.peer.node, LinkClass::Control);

@@ -203,6 +203,22 @@ fn a_peer_is_dialled_where_it_last_answered_whatever_dns_says() {
     assert!(downs.any(|(why, _)| why == "DNS failure"));
 }
 
+/// As a container whose published port still leads to its old inner address.
+#[test]
+fn a_peer_that_is_listed_by_ip_address_is_dialled_where_it_connects_from() {
+    let certs = generate("test", &[1, 2], &[]).expect("certificates");
+    let silent = UdpSocket::bind(("127.0.0.1", 0)).expect("bound");
+    let published = silent.local_addr().expect("address");
+    let [mut one, mut two] = [1, 2].map(|id| Node::start(options(&certs, id)));
+    two.transport.set_local(&LocalFacts {
+        peer_address: published.to_string(),
+        ..LocalFacts::default()
+    });
+    two.transport.set_peers(&[one.peer()]);
+    one.transport.set_peers(&[two.at(published)]);
+    one.up(vec![2]);
+}
+
 #[test]
 fn moved_peers_are_found_at_listed_and_stated_addresses() {
     let certs = generate("test", &[1, 2, 3, 4], &[]).expect("certificates");
