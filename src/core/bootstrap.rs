@@ -53,11 +53,10 @@ impl RaftCore {
 
     /// Whether this node is the founder and has work to do.
     pub(super) fn drives_bootstrap(&self) -> bool {
-        // A seeded cluster of one begins at entry 1 too, whatever its settings say about founders.
         self.role == RaftRole::Follower
             && !self.is_repairing()
             && (self.bootstrap_is_incomplete() || self.is_blank())
-            && (self.is_founder() || !self.is_blank() && self.others.is_empty())
+            && self.is_founder()
     }
 
     /// Whether the settings still ask for a cluster of one, although there are other members.
@@ -68,7 +67,13 @@ impl RaftCore {
     fn is_founder(&self) -> bool {
         let members = &self.bootstrap.members;
         let lowest = members.others.iter().all(|other| self.me.node < *other);
-        lowest && (members.single || !members.others.is_empty())
+        lowest && (members.single || !members.others.is_empty() || self.is_seeded())
+    }
+
+    /// A seeded cluster of one begins at entry 1 too. Its node goes on from there unless its founding list has a lower
+    /// id: if every listed node was seeded, each would lead a cluster of its own.
+    fn is_seeded(&self) -> bool {
+        self.bootstrap_is_incomplete() && self.others.is_empty()
     }
 
     pub(super) fn bootstrap_link_up(
@@ -186,6 +191,15 @@ impl RaftCore {
              wait if the cluster is being created right now"
         );
         self.advise(text, out);
+    }
+
+    pub(super) fn advise_if_seeded_twice(&mut self, out: &mut Vec<Output>) {
+        if self.is_seeded() && !self.is_founder() {
+            let text = "this node was seeded, but does not lead because its list has a lower id: if another node was \
+                        seeded too, start this one with an empty data directory and `join = true` \
+                        (`Cluster::joining`), and add it there; otherwise only set `join = true`";
+            self.advise(text.to_owned(), out);
+        }
     }
 
     pub(super) fn advise_removed(&mut self, out: &mut Vec<Output>) {

@@ -3,13 +3,13 @@
 use std::sync::Arc;
 
 use super::super::{
-    BootstrapMembers, Class, EntrySummary, Event, Found, FoundReply, FoundStatus, Input, Message,
-    Output, PeerHello, RaftRole, Recovered,
+    BootstrapMembers, Class, Configuration, EntrySummary, Event, Found, FoundReply, FoundStatus,
+    Input, Message, Output, PeerHello, RaftRole, Recovered,
 };
 use super::cores::{Cores, HEARTBEAT, MS, T_MAX, incarnation};
 use super::disk::mix;
 use super::election::led;
-use super::script::{Script, beat_reply, grant, replica, request, summary, voters};
+use super::script::{Script, beat_reply, grant, image, replica, request, summary, voters};
 use super::seeds::{Named, converged, heal, leader, recovers};
 use crate::types::test_tier::by_tier;
 use crate::types::{LogId, NodeId, ReplicaId};
@@ -556,5 +556,34 @@ fn amnesia_does_not_vote_twice_in_a_term() {
             "its second vote counts nowhere"
         );
         recovers(&mut cores);
+    }
+}
+
+#[test]
+fn a_seeded_node_leads_unless_its_founding_list_has_a_lower_id() {
+    for (others, single, leads) in [
+        (vec![], true, true),
+        (vec![], false, true),
+        (vec![3], false, true),
+        (vec![1, 3], false, false),
+    ] {
+        let mut alone = Configuration::clone(&voters(2));
+        alone.incoming.remove(0);
+        let mut seeded = image(2, &[1], 1);
+        seeded.genesis = incarnation(2, 1);
+        seeded.configurations = vec![(1, Arc::new(alone))];
+        let list = BootstrapMembers {
+            others,
+            single,
+            ..BootstrapMembers::default()
+        };
+        let mut two = Script::start(2, seeded.recovered(), list);
+        for _ in 0..5 {
+            two.time_out();
+            two.sync();
+        }
+        assert_eq!(two.core.is_leader(), leads);
+        let advises = |it: &Event| matches!(it, Event::Advice(text) if text.contains("seeded"));
+        assert_eq!(two.events().iter().any(advises), !leads);
     }
 }

@@ -175,6 +175,11 @@ impl<S: StateMachine> SavedState<S> {
 /// or imports it into its store, which may be a new one or the one that `machine` had. Nodes that join get the state
 /// from the leader. The state counts as one of the oldest [version](StateMachine::VERSIONS), and is upgraded from there.
 ///
+/// **Seed one node only.** Each call makes a cluster of its own, even from the same state and with the same name. A
+/// seeded node that starts with [`Cluster::single`] or [`Cluster::joining`] leads and takes commands by itself, and the
+/// histories of two such nodes can never be merged. With the founding list of [`Cluster::new`], only the node with the
+/// lowest id does, and the others wait.
+///
 /// ```
 /// # use conveyor_raft::{Cluster, Credentials, RouterStateMachine as Machine, Secret};
 /// # let (dir, loaded) = (tempfile::tempdir()?, Machine::new());
