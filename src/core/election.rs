@@ -45,6 +45,7 @@ impl RaftCore {
             self.ask_for_terms(out);
             self.advise_repair(out);
         } else {
+            self.advise_if_seeded_twice(out);
             self.advise_if_left_out(out);
             if self.was_removed(self.me) {
                 self.advise_removed(out);
@@ -82,6 +83,7 @@ impl RaftCore {
             term: self.hard.term + 1,
             voted_for: self.me,
         };
+        self.note_campaign(now, self.me, transfer);
         self.campaign.begin();
         self.campaign.transfer = transfer;
         self.restart_election_timer(now);
@@ -188,6 +190,9 @@ impl RaftCore {
             // This also ends its own pre-vote round: late replies could depose the new leader.
             self.step_down(now, "it voted for another", out);
             self.restart_election_timer(now);
+        }
+        if request.term == self.hard.term {
+            self.note_campaign(now, from, request.transfer);
         }
         let reply = VoteReply {
             term: self.hard.term,

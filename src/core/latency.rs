@@ -17,6 +17,8 @@ pub(super) struct Latency {
     lacks_since: Option<Micros>,
     /// How long the last acknowledged one of those entries took.
     took: Micros,
+    /// The peer has connected anew, so the next of those entries waits behind all that it has missed.
+    pub(super) catches_up: bool,
     /// The longest recent time until an entry was acknowledged, and when that was measured.
     pub(super) store_time: Micros,
     measured_at: Micros,
@@ -37,10 +39,13 @@ impl Latency {
             (self.timed, self.lacks_since) = (last, Some(now));
         }
         if let Some(since) = self.lacks_since.take_if(|_| matched >= self.timed) {
-            self.took = now - since;
-            if self.took >= self.store_time || now > self.measured_at + PEAK_LASTS {
-                (self.store_time, self.measured_at) = (self.took, now);
+            let took = now - since;
+            if took >= self.store_time || now > self.measured_at + PEAK_LASTS {
+                (self.store_time, self.measured_at) = (took, now);
             }
+            // An idle cluster would never replace the time of catching up.
+            let caught_up = std::mem::take(&mut self.catches_up);
+            self.took = if caught_up { 0 } else { took };
         }
     }
 
@@ -50,8 +55,10 @@ impl Latency {
             .max(self.lacks_since.map_or(0, |since| now - since))
     }
 
-    /// Time in which the peer does not answer says nothing about its disk.
+    /// Time in which the peer does not answer says nothing about its disk. The entry is timed anew once it answers.
     pub(super) fn skip_entry(&mut self) {
-        self.lacks_since = None;
+        if self.lacks_since.take().is_some() {
+            self.timed = 0;
+        }
     }
 }

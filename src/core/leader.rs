@@ -158,7 +158,7 @@ impl RaftCore {
                 self.send_heartbeat(now, member.node, out);
             }
         }
-        self.send_timeout_now(out);
+        self.send_timeout_now(now, out);
         self.report_disagreement(now, out);
         self.transfer_to_healthy_voter(now, out);
     }
@@ -300,7 +300,7 @@ impl RaftCore {
         self.commit_by_count(out);
         self.settle_reads(now, out);
         if self.target_lags() {
-            self.send_timeout_now(out);
+            self.send_timeout_now(now, out);
         }
         self.settle_membership(now, out);
         if self.role != RaftRole::Leader {

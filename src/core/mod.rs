@@ -135,6 +135,7 @@ pub(crate) use digests::digests_conflict;
 use election::Campaign;
 pub(crate) use features::{Support, Unproven, Unsupported, Versions};
 use peer::Peer;
+use priority::Backoff;
 use reads::Reads;
 use repair::Repair;
 use snapshots::Snapshots;
@@ -195,6 +196,7 @@ pub struct RaftCore {
     peers: BTreeMap<NodeId, Peer>,
     reads: Reads,
     transfer: Transfer,
+    backoff: Backoff,
     snapshots: Snapshots,
     digests: Digests,
     /// Set while the log lacks entries after a repair: until then this replica does not count.
@@ -262,6 +264,7 @@ impl RaftCore {
             peers: BTreeMap::new(),
             reads: Reads::default(),
             transfer: Transfer::default(),
+            backoff: Backoff::default(),
             snapshots: Snapshots::new(recovered.stored),
             digests: Digests::default(),
             repair: recovered.repairing.map(Repair::new),

@@ -131,6 +131,7 @@ impl Peer {
                 self.data_seq = 0;
                 // The peer may have moved, so its answer times are measured anew.
                 self.window = Window::default();
+                self.latency.catches_up = true;
                 if self.hello.repairing {
                     // A second repair may have lost what it acknowledged after the first one.
                     self.start_term(self.next, self.last_contact);

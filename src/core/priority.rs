@@ -2,60 +2,105 @@
 //!
 //! Elections ignore priorities. A leader transfers leadership to a voter of a higher priority that has
 //! been ready to lead for some time, so that an unstable node moves leadership rarely.
+//!
+//! A transfer that fails late, or whose target cannot keep leadership, costs an election, which any voter may win. So
+//! every voter counts the attempts, and the count outlasts the term.
+
+use std::collections::BTreeMap;
 
 use super::peer::Peer;
-use super::transfer::Transfer;
 use super::{Output, RaftCore};
-use crate::types::{Micros, ReplicaId};
+use crate::types::{Micros, NodeId, ReplicaId, Term};
 
 /// Election timeouts for which a voter must have been ready.
 const SETTLE_TIMEOUTS: Micros = 10;
 /// Each failed attempt doubles the wait, at most this many times.
 const MAX_DOUBLINGS: u32 = 6;
+/// Election timeouts for which a preferred voter must lead before its attempts are forgotten.
+const PROVEN_TIMEOUTS: Micros = 50;
+
+/// The attempts to move leadership to voters of a higher priority than this replica's.
+#[derive(Clone, Debug, Default)]
+pub(super) struct Backoff {
+    /// The attempts of each voter since it last kept leadership.
+    attempts: BTreeMap<NodeId, u32>,
+    /// The term of the last campaign that was noted.
+    term: Term,
+    /// The candidate and the time of that campaign, if it was such an attempt.
+    takeover: Option<(NodeId, Micros)>,
+}
 
 impl RaftCore {
     pub(super) fn tick_priority(&mut self, now: Micros, out: &mut Vec<Output>) {
-        let preferred = self.preferred_leader(now);
-        let Transfer { priority, .. } = &mut self.transfer;
-        let Some(who) = preferred else {
-            priority.ready = None;
+        let Some(who) = self.preferred_leader(now) else {
+            self.transfer.preferred = None;
             return;
         };
-        let since = match priority.ready {
+        let since = match self.transfer.preferred {
             Some((before, since)) if before == who => since,
             _ => now,
         };
-        priority.ready = Some((who, since));
+        self.transfer.preferred = Some((who, since));
+        let attempts = self.backoff.attempts.get(&who.node).copied();
         let wait = SETTLE_TIMEOUTS * self.settings.election_timeout_max;
-        if now - since >= wait << priority.attempts.min(MAX_DOUBLINGS) {
-            priority.ready = None;
-            priority.attempts += 1;
+        if now - since >= wait << attempts.unwrap_or(0) {
+            self.transfer.preferred = None;
             self.begin_transfer(now, Some(who.node), out);
         }
     }
 
-    /// The voter of the highest priority above this node's that answers and keeps up with the log,
+    /// The voter of the highest priority above this node's that answers and could win in time,
     /// if no transfer or change of members is in progress.
     fn preferred_leader(&self, now: Micros) -> Option<ReplicaId> {
-        let configuration = self.configuration()?;
-        let voters = &configuration.incoming;
-        let own = voters.iter().find(|voter| voter.replica == self.me)?;
-        let preferred = voters.iter().filter(|voter| voter.priority > own.priority);
-        let ready = |peer: &&Peer| self.keeps_up(now, peer);
-        let ready = preferred.filter_map(|voter| {
-            let peer = self.active_peer(now, voter.replica).filter(ready)?;
-            Some((voter.priority, peer.match_index, voter.replica))
+        let ready = |peer: &&Peer| self.can_win_in_time(now, peer);
+        let ready = self.preferred_voters().filter_map(|(priority, who)| {
+            let peer = self.active_peer(now, who).filter(ready)?;
+            Some((priority, peer.match_index, who))
         });
         let (_, _, best) = ready.max()?;
         let idle = self.settled_configuration().is_some() && !self.is_transferring();
         idle.then_some(best)
     }
 
-    /// Whether a peer could get the whole log within the time of a transfer. While commands flow, only the fastest
-    /// quorum holds all committed entries.
-    fn keeps_up(&self, now: Micros, peer: &Peer) -> bool {
-        let stretch = self.allowance_for(peer) + self.allowance_for_commit(now);
-        let is_close = peer.latency.lag(now) <= self.settings.election_timeout_max + stretch;
-        peer.data.is_some() && (peer.match_index >= self.commit || is_close)
+    /// The voters whose priority is above this node's, with that priority.
+    fn preferred_voters(&self) -> impl Iterator<Item = (u32, ReplicaId)> {
+        let voters = self.configuration().map_or(&[][..], |it| &it.incoming);
+        let own = voters.iter().find(|voter| voter.replica == self.me);
+        let own = own.map_or(u32::MAX, |own| own.priority);
+        let preferred = voters.iter().filter(move |voter| voter.priority > own);
+        preferred.map(|voter| (voter.priority, voter.replica))
+    }
+
+    /// Whether a peer could store its vote, which takes two syncs, within the time of a transfer. It need not hold all
+    /// committed entries: while commands flow, only the fastest quorum does.
+    fn can_win_in_time(&self, now: Micros, peer: &Peer) -> bool {
+        peer.data.is_some() && 2 * peer.latency.lag(now) < self.time_for_transfer(now, peer)
+    }
+
+    /// Counts an attempt to transfer leadership to `target`. Returns whether that is a preferred voter.
+    pub(super) fn count_attempt(&mut self, target: ReplicaId) -> bool {
+        let is_preferred = self.preferred_voters().any(|(_, who)| who == target);
+        if is_preferred {
+            let attempts = self.backoff.attempts.entry(target.node).or_default();
+            *attempts = MAX_DOUBLINGS.min(*attempts + 1);
+        }
+        is_preferred
+    }
+
+    /// Notes a campaign for the current term, which ends the term of the last takeover. That has succeeded if its
+    /// voter has led for long, or hands leadership on by itself.
+    pub(super) fn note_campaign(&mut self, now: Micros, candidate: ReplicaId, transfer: bool) {
+        if std::mem::replace(&mut self.backoff.term, self.hard.term) == self.hard.term {
+            return;
+        }
+        let proven = PROVEN_TIMEOUTS * self.settings.election_timeout_max;
+        if let Some((node, since)) = self.backoff.takeover.take()
+            && (transfer || now >= since + proven)
+        {
+            self.backoff.attempts.remove(&node);
+        }
+        if transfer && self.count_attempt(candidate) {
+            self.backoff.takeover = Some((candidate.node, now));
+        }
     }
 }

@@ -2,6 +2,7 @@
 
 use super::interface::TransferError;
 use super::message::{Message, TimeoutNow, TimeoutNowReply};
+use super::peer::Peer;
 use super::stretch::MAX_STRETCH;
 use super::{Event, Output, RaftCore, RaftRole};
 use crate::types::{Micros, NodeId, ReplicaId};
@@ -14,21 +15,15 @@ pub(super) struct Transfer {
     /// A target may campaign in this term although its voters hear a leader, so leases are void for the
     /// rest of the term.
     pub(super) attempted: bool,
-    pub(super) priority: Priority,
-}
-
-/// The voter that a leader is about to transfer leadership to.
-#[derive(Clone, Copy, Debug, Default)]
-pub(super) struct Priority {
-    /// The preferred voter, and since when it has been ready.
-    pub(super) ready: Option<(ReplicaId, Micros)>,
-    /// Failed attempts in this term.
-    pub(super) attempts: u32,
+    /// The voter of a higher priority that is to lead next, and since when it has been ready.
+    pub(super) preferred: Option<(ReplicaId, Micros)>,
 }
 
 #[derive(Clone, Copy, Debug)]
 struct Attempt {
     target: ReplicaId,
+    /// The target has this long to get the whole log, and as long again to store its vote.
+    time: Micros,
     deadline: Micros,
     timeout_now_sent: bool,
 }
@@ -49,33 +44,35 @@ impl RaftCore {
             self.transfer_target(now, to).ok_or(TransferError::NoTarget)
         };
         match target {
-            Ok(target) => {
-                // The target stores the last entries, and then its vote.
-                let link = self
-                    .counted_peer(target)
-                    .map_or(0, |it| self.allowance_for(it));
-                let stretch = (link + 2 * self.allowance_for_commit(now)).min(MAX_STRETCH);
+            Ok((target, peer)) => {
+                let time = self.time_for_transfer(now, peer);
                 self.transfer.attempt = Some(Attempt {
                     target,
-                    deadline: now + self.settings.election_timeout_max + stretch,
+                    time,
+                    deadline: now + time,
                     timeout_now_sent: false,
                 });
-                self.send_timeout_now(out);
+                self.send_timeout_now(now, out);
             }
             Err(why) => out.push(Output::Event(Event::HandOverFailed { why })),
         }
     }
 
-    fn transfer_target(&self, now: Micros, to: Option<NodeId>) -> Option<ReplicaId> {
+    /// How long each step of a transfer to this peer may take.
+    pub(super) fn time_for_transfer(&self, now: Micros, target: &Peer) -> Micros {
+        let stretch = self.allowance_for(target) + 2 * self.allowance_for_commit(now);
+        self.settings.election_timeout_max + stretch.min(MAX_STRETCH)
+    }
+
+    fn transfer_target(&self, now: Micros, to: Option<NodeId>) -> Option<(ReplicaId, &Peer)> {
         let configuration = self.configuration()?;
         let voters = self
             .others
             .iter()
             .filter(|who| configuration.is_voter(**who));
         let wanted = voters.filter(|who| to.is_none_or(|to| to == who.node));
-        let active =
-            wanted.filter_map(|who| Some((self.active_peer(now, *who)?.match_index, *who)));
-        active.max_by_key(|(held, _)| *held).map(|(_, who)| who)
+        let active = wanted.filter_map(|who| Some((*who, self.active_peer(now, *who)?)));
+        active.max_by_key(|(_, peer)| peer.match_index)
     }
 
     /// Whether leadership is being transferred. New commands should wait: they would delay it.
@@ -102,7 +99,7 @@ impl RaftCore {
 
     /// Tells the target to campaign once it holds the whole log. Repeated with every heartbeat, since the
     /// message may be lost.
-    pub(super) fn send_timeout_now(&mut self, out: &mut Vec<Output>) {
+    pub(super) fn send_timeout_now(&mut self, now: Micros, out: &mut Vec<Output>) {
         let last = self.log.last();
         let Some(attempt) = &mut self.transfer.attempt else {
             return;
@@ -113,7 +110,10 @@ impl RaftCore {
             .get(&target.node)
             .is_some_and(|peer| peer.match_index == last.index);
         if holds_all {
-            attempt.timeout_now_sent = true;
+            if !std::mem::replace(&mut attempt.timeout_now_sent, true) {
+                // Commands that were appended before its request arrives would turn the transfer into an election.
+                attempt.deadline = now + attempt.time;
+            }
             self.transfer.attempted = true;
             let request = TimeoutNow {
                 term: self.hard.term,
@@ -136,7 +136,8 @@ impl RaftCore {
     }
 
     fn abort_transfer(&mut self, why: TransferError, out: &mut Vec<Output>) {
-        if self.transfer.attempt.take().is_some() {
+        if let Some(attempt) = self.transfer.attempt.take() {
+            self.count_attempt(attempt.target);
             out.push(Output::Event(Event::HandOverFailed { why }));
         }
     }

@@ -150,7 +150,7 @@ fn check_output(before: &RaftCore, core: &RaftCore, input: &Input, output: &Outp
 /// Only the streams of a peer outlive a term, a membership or an incarnation. A new field joins this check
 /// unless it is listed.
 fn assert_untracked(peer: &Peer) {
-    let untracked = Peer {
+    let mut untracked = Peer {
         control: peer.control,
         data: peer.data,
         answered: peer.answered,
@@ -165,6 +165,7 @@ fn assert_untracked(peer: &Peer) {
         state: peer.state.filter(|state| *state == ReplicaState::Repairing),
         ..Peer::default()
     };
+    untracked.latency.catches_up = peer.latency.catches_up;
     assert_eq!(format!("{peer:?}"), format!("{untracked:?}"));
     assert_eq!((peer.window.len(), peer.window.late()), (0, None));
 }

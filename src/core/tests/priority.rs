@@ -3,10 +3,12 @@
 use std::sync::Arc;
 
 use super::super::{Change, Class, Configuration, Event, Input, Message, ReplicaState, TimeoutNow};
-use super::cores::{HEARTBEAT, T_MAX};
-use super::script::{Script, beat_reply, image, matched, voters};
+use super::cores::{Cores, HEARTBEAT, MS, T_MAX};
+use super::election::led;
+use super::script::{Script, beat_reply, image, matched, request, voters};
+use super::seeds::leader;
 use crate::core::TransferError;
-use crate::types::{Micros, NodeId};
+use crate::types::{LogId, Micros, NodeId};
 
 const NONE: [NodeId; 0] = [];
 
@@ -199,4 +201,85 @@ fn after_a_failed_attempt_the_next_one_waits_longer() {
         waited[0] >= 20 * T_MAX && waited[1] >= 40 * T_MAX,
         "{waited:?}"
     );
+}
+
+/// Three nodes whose disks take `lags` for a write: the leader, the preferred voter and the third. Returns the terms of
+/// 25 s with a command every `interval`, and whether the preferred voter leads then.
+fn terms_with(seed: u64, lags: [Micros; 3], interval: Micros) -> (u64, bool) {
+    let mut cores = led(seed, 3);
+    cores.audited = false;
+    cores.run_for(T_MAX);
+    let first = leader(&cores).expect("led");
+    let preferred = first % 3 + 1;
+    for (node, lag) in [first, preferred, preferred % 3 + 1].into_iter().zip(lags) {
+        cores.node_mut(node).disk_lag = lag;
+    }
+    let configuration = cores.core(first).configuration().expect("founded");
+    let mut member = configuration.member(preferred).expect("a voter").clone();
+    member.priority = 1;
+    let (expected, changes) = (None, vec![Change::Update(member)]);
+    cores.feed(first, Input::Change { expected, changes }, None);
+    let term = |cores: &Cores| cores.ids().map(|node| cores.core(node).term()).max();
+    let before = term(&cores).expect("nodes");
+    for _ in 0..25_000 * MS / interval {
+        if let Some(node) = leader(&cores).filter(|it| !cores.core(*it).is_transferring()) {
+            cores.propose(node, 1);
+        }
+        cores.run_for(interval);
+    }
+    let terms = term(&cores).expect("nodes") - before;
+    (terms, leader(&cores) == Some(preferred))
+}
+
+#[test]
+fn a_preferred_voter_wins_at_its_first_attempt_or_is_not_asked() {
+    for (seed, interval) in [(0, 20 * MS), (1, 1_000 * MS), (2, 25_000 * MS)] {
+        for (lags, expected) in [
+            ([1, 1, 1], (1, true)),
+            ([1, 60, 1], (1, true)),
+            ([200, 200, 200], (1, true)),
+            ([1, 240, 1], (0, false)),
+            ([1, 800, 1], (0, false)),
+        ] {
+            let got = terms_with(seed, lags.map(|lag| lag * MS), interval);
+            assert_eq!(got, expected, "{lags:?} ms, every {interval} us");
+        }
+    }
+}
+
+/// Node 3 has taken over, and has lost its term `after` that time. Returns for how many election
+/// timeouts node 1 then leads until it asks node 3.
+fn wait_after_a_term_of(after: Micros, takeovers: u64) -> Micros {
+    let mut one = leading([0, 0, 1]);
+    for _ in 0..takeovers {
+        let mut vote = request(3, one.core.term() + 1, LogId::new(9, 9));
+        vote.transfer = true;
+        one.tell(3, Message::Vote(vote));
+        one.sync();
+        one.now += after;
+        one.lead(2);
+        one.sync();
+    }
+    one.out.clear();
+    for node in [2, 3] {
+        one.connect(node, 8);
+        one.settle();
+        one.acked(node);
+    }
+    let (begun, term) = (one.now, one.core.term());
+    while !one.core.is_transferring() {
+        for node in [2, 3] {
+            one.tell(node, Message::HeartbeatReply(beat_reply(node, term, 8)));
+        }
+        one.time_out();
+        assert!(one.core.is_leader());
+    }
+    (one.now - begun) / T_MAX
+}
+
+#[test]
+fn the_wait_doubles_with_each_short_term_of_the_preferred_voter() {
+    let waits = [1, 2, 3].map(|takeovers| wait_after_a_term_of(T_MAX, takeovers));
+    assert_eq!(waits, [20, 40, 80]);
+    assert_eq!(wait_after_a_term_of(50 * T_MAX, 3), 10);
 }

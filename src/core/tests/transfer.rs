@@ -215,3 +215,23 @@ fn a_transfer_takes_less_than_a_heartbeat() {
         assert_eq!(cores.node(first).transfers_failed, []);
     }
 }
+
+#[test]
+fn a_target_that_was_slow_to_get_the_log_has_a_whole_timeout_for_its_vote() {
+    let mut one = leading();
+    one.feed(Input::HandOver { to: Some(3) });
+    let run = |one: &mut Script, time| {
+        let end = one.now + time;
+        while one.now < end {
+            one.tell(2, Message::HeartbeatReply(beat_reply(2, 3, 7)));
+            one.time_out();
+            one.settle();
+        }
+    };
+    run(&mut one, T_MAX / 2);
+    acked_anew(&mut one, 3);
+    run(&mut one, T_MAX - HEARTBEAT);
+    assert_eq!(failures(&one), []);
+    run(&mut one, HEARTBEAT);
+    assert_eq!(failures(&one), [TransferError::TimedOut]);
+}
