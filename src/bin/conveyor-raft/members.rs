@@ -12,7 +12,7 @@ use conveyor_raft::proto::member_change::Change;
 use conveyor_raft::proto::member_status::Answer;
 use conveyor_raft::proto::{
     ChangeMembersRequest, ChangeRefused, Configuration, Member, MemberChange, MembershipRequest,
-    MembershipResponse, ReplaceMember, Standing, StatusOfAllRequest,
+    MembershipResponse, ReplaceMember, Standing, StatusOfAllRequest, StatusResponse,
 };
 use serde::Serialize;
 use tokio::task::JoinSet;
@@ -24,6 +24,8 @@ use crate::status::version;
 
 /// Interval of requests while a change is in progress.
 const POLL: Duration = Duration::from_millis(100);
+/// How long to wait for the status of all members. A node gives its peers one second.
+const STATUS_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// Show and change the members of the cluster.
 ///
@@ -251,7 +253,11 @@ async fn add(
     change: ChangeArgs,
 ) -> Result<(), Failure> {
     let client = Client::new(change.client)?;
-    let added = async |view: &MembershipResponse| known_member(view, node, &new);
+    let added = async |view: &MembershipResponse| {
+        let member = known_member(view, node, &new)?;
+        let must_run = new.wait && member.standing() == Standing::Voter;
+        (!must_run || runs(&client, view, &member).await).then_some(member)
+    };
     let (view, added) = look_for(&client, node, &new, added).await?;
     if let Some(member) = added {
         if member.standing() == Standing::Learner && !learner {
@@ -279,9 +285,11 @@ async fn replace(
     let client = Client::new(change.client)?;
     let added = async |view: &MembershipResponse| {
         let member = known_member(view, with, &new)?;
-        replaces(&client, view, &member, old)
-            .await
-            .then_some(member)
+        // A voter of that id may also be the lost one, whose successor has not connected yet.
+        let must_run = (new.wait || with == old) && member.standing() == Standing::Voter;
+        let is_done =
+            replaces(view, &member, old) && (!must_run || runs(&client, view, &member).await);
+        is_done.then_some(member)
     };
     let (view, added) = look_for(&client, with, &new, added).await?;
     if let Some(member) = added {
@@ -481,31 +489,30 @@ struct Shown<'a> {
     versions: &'a Releases,
 }
 
-/// Has a node ask the members for their releases. Those that do not answer are left out.
+/// Has the node at `endpoint` ask the members for their status. Those that do not answer are left out.
+async fn statuses(client: Client, endpoint: String) -> Option<Vec<StatusResponse>> {
+    let mut node = ClusterClient::new(client.channel(&endpoint).await.ok()?);
+    let all = node.status_of_all(client.request(StatusOfAllRequest {}));
+    let all = all.await.ok()?.into_inner().nodes.into_iter();
+    let answered = all.filter_map(|member| match member.answer? {
+        Answer::Status(status) => Some(status),
+        Answer::Unreachable(_) => None,
+    });
+    Some(answered.collect())
+}
+
 async fn releases(client: &Client) -> Releases {
     let mut asking = JoinSet::new();
     for endpoint in client.endpoints() {
-        let (client, endpoint) = (client.clone(), endpoint.clone());
-        asking.spawn(async move {
-            let mut node = ClusterClient::new(client.channel(&endpoint).await.ok()?);
-            node.status_of_all(client.request(StatusOfAllRequest {}))
-                .await
-                .ok()
-        });
+        asking.spawn(statuses(client.clone(), endpoint.clone()));
     }
     let mut releases = Releases::new();
     // A node that is cut off, or waits to be added, knows only its own.
     while releases.len() < 2
         && let Some(answer) = asking.join_next().await
     {
-        for member in answer
-            .into_iter()
-            .flatten()
-            .flat_map(|it| it.into_inner().nodes)
-        {
-            if let Some(Answer::Status(status)) = member.answer {
-                releases.insert(member.node_id, version(&status).to_owned());
-            }
+        for status in answer.ok().flatten().unwrap_or_default() {
+            releases.insert(status.node_id, version(&status).to_owned());
         }
     }
     releases
@@ -594,21 +601,37 @@ fn known_member(view: &MembershipResponse, node: u64, args: &NewMemberArgs) -> O
 }
 
 /// Whether `member` has replaced, or is replacing, the voter `old`.
-async fn replaces(client: &Client, view: &MembershipResponse, member: &Member, old: u64) -> bool {
+fn replaces(view: &MembershipResponse, member: &Member, old: u64) -> bool {
     if member.standing() != Standing::Voter {
         return member.replaces == old;
     }
     if member.node_id != old {
         return self::member(view, old).is_err();
     }
-    // With the same id, the member may also be the lost one that is still to be replaced.
     let mut removed = view.in_force.iter().flat_map(|it| &it.removed);
-    let replaced = removed.any(|replica| replica.starts_with(&format!("{old}@")));
-    let answers = async {
-        let answer = ask(client.clone(), member.client_endpoint.clone()).await;
-        answer.is_ok_and(|answer| answer.node_id == old)
-    };
-    replaced && answers.await
+    removed.any(|replica| replica.starts_with(&format!("{old}@")))
+}
+
+/// Whether `member` runs with the data directory that the configuration names. Its own endpoint may be out of reach from
+/// here, so the other members ask it.
+async fn runs(client: &Client, view: &MembershipResponse, member: &Member) -> bool {
+    let leader = Some(&view.leader_endpoint).filter(|it| !client.endpoints().contains(it));
+    let mut asking = JoinSet::new();
+    for endpoint in client.endpoints().iter().chain(leader) {
+        asking.spawn(statuses(client.clone(), endpoint.clone()));
+    }
+    let is_it = |it: &StatusResponse| it.incarnation == member.incarnation;
+    let give_up = tokio::time::Instant::now() + STATUS_TIMEOUT;
+    while let Ok(Some(answer)) = tokio::time::timeout_at(give_up, asking.join_next()).await {
+        if answer
+            .ok()
+            .flatten()
+            .is_some_and(|all| all.iter().any(is_it))
+        {
+            return true;
+        }
+    }
+    false
 }
 
 /// Reports a change that was made before.
@@ -619,7 +642,7 @@ async fn already_done(
     wait: bool,
 ) -> Result<(), Failure> {
     let votes = member.standing() == Standing::Voter;
-    if wait && !votes {
+    if wait {
         wait_until_it_votes(client, &member, Instant::now() + client.timeout()).await?;
     }
     let index = view.in_force.as_ref().map_or(0, |it| it.index);
