@@ -24,7 +24,8 @@ impl RaftCore {
         }
     }
 
-    pub(super) fn next_configuration(
+    /// The configuration that a change would append, or why it is refused.
+    pub(crate) fn next_configuration(
         &self,
         now: Micros,
         expected: Option<LogIndex>,

@@ -1,7 +1,8 @@
 //! A leader changes the voters only if those that it hears are a quorum afterwards.
 //!
 //! A configuration takes effect when it is appended. If its quorum needs a lost voter, nothing is committed any more,
-//! not even a change that would undo it.
+//! not even a change that would undo it. The same holds for a voter that is heard and stores nothing, which only the
+//! driver can find out.
 
 use super::RaftCore;
 use super::change::Change;
@@ -12,6 +13,8 @@ use crate::types::{LogIndex, Micros, NodeId, ReplicaId};
 
 /// How long voters have to answer before a change is refused, beyond two heartbeats and their round trip.
 const ANSWER_TIME: Micros = 1_000_000;
+/// How long a voter that lacks entries may store none and still count, where disks and links are fast.
+const STORE_TIME: Micros = 2_000_000;
 
 impl RaftCore {
     /// Refuses a configuration that the voters which have answered lately could not commit.
@@ -50,6 +53,38 @@ impl RaftCore {
         ANSWER_TIME + 2 * self.settings.heartbeat_interval + slowest.unwrap_or(0)
     }
 
+    /// How long a voter that lacks entries may store none before a change stops counting on it.
+    pub(crate) fn time_to_store(&self, now: Micros) -> Micros {
+        STORE_TIME.max(self.settings.election_timeout_max) + self.allowance_for_commit(now)
+    }
+
+    /// Whether `next` takes the vote from a voter that works, and has no quorum without the `failed` and the `doubtful`
+    /// voters. To take it from a failed voter makes nothing worse, and is the way out if all disks are full.
+    pub(crate) fn rests_on(
+        &self,
+        now: Micros,
+        next: &Configuration,
+        failed: &[NodeId],
+        doubtful: &[NodeId],
+    ) -> bool {
+        let works = |who: ReplicaId| {
+            let is_recent = |peer| self.has_answered_lately(now, peer);
+            let answers = who == self.me || self.counted_peer(who).is_some_and(is_recent);
+            answers && !failed.contains(&who.node)
+        };
+        let stays = |who| next.incoming.iter().any(|it| it.replica == who);
+        let loses_vote = |who| !stays(who) || next.is_displaced(who);
+        let counts =
+            |who: ReplicaId| works(who) && !next.is_displaced(who) && !doubtful.contains(&who.node);
+        let mut voters = self.configuration().into_iter().flat_map(|it| &it.incoming);
+        voters.any(|it| works(it.replica) && loses_vote(it.replica)) && !next.is_quorum(counts)
+    }
+
+    fn has_answered_lately(&self, now: Micros, peer: &Peer) -> bool {
+        let horizon = now.saturating_sub(self.settings.election_timeout_max);
+        peer.last_contact + self.allowance_for(peer) >= horizon
+    }
+
     /// The voters of `next` that are not heard, unless it has a quorum without them or leaves the voters as they are.
     fn missing_voters(
         &self,
@@ -57,8 +92,7 @@ impl RaftCore {
         next: &Configuration,
         answered: impl Fn(&Peer) -> bool,
     ) -> Vec<NodeId> {
-        let horizon = now.saturating_sub(self.settings.election_timeout_max);
-        let is_recent = |peer: &&Peer| peer.last_contact + self.allowance_for(peer) >= horizon;
+        let is_recent = |peer: &&Peer| self.has_answered_lately(now, peer);
         let is_heard = |who: ReplicaId| {
             let peer = self.counted_peer(who).filter(is_recent);
             !next.is_displaced(who) && (who == self.me || peer.is_some_and(&answered))

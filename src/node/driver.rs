@@ -209,9 +209,9 @@ impl<S: StateMachine, M: Medium, N: RaftNetwork> Driver<S, M, N> {
             .drain(..)
             .for_each(|event| self.snapshot_event(now, event));
         self.pass_answers(now, queues);
-        self.look_for_trouble(now);
-        self.raise_alone(now);
-        self.gate(now, &mut queues.proposals);
+        self.check_health(now);
+        self.raise_version_if_sole_member(now);
+        self.decode_proposals(now, &mut queues.proposals);
         self.propose(now, &mut queues.proposals);
         self.read(now, &mut queues.reads);
         self.request_confirmation(now);

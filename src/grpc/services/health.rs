@@ -31,7 +31,7 @@ use crate::state_machine::StateMachine;
 
 /// The metadata key under which a health check that answers `NOT_SERVING` has [the reason](Probe::why_not).
 pub const HEALTH_REASON: &str = "conveyor-raft-reason";
-const CATCHING_UP: &str = "the node has just started and is catching up";
+const CATCHING_UP: &str = "the node has just started or found its leader again, and is catching up";
 const SHUTTING_DOWN: &str = "the node is shutting down";
 const EXPIRED: &str = "a certificate of the node has expired";
 const DISK_FULL: &str = "the disk is full";
@@ -197,7 +197,7 @@ pub struct Probe {
     turns: Turns,
     stall: Stall,
     stale: Option<Stale>,
-    /// The node has not caught up since its start.
+    /// The node has not caught up since its start or its return.
     starts: bool,
     /// The node's disk is full, and its leader's is not.
     leader_has_room: bool,
@@ -222,10 +222,11 @@ impl Probe {
     /// Never waits, even if the state machine hangs.
     pub fn look<S: StateMachine>(&mut self, node: &RaftNode<S>, now: Instant) -> (bool, bool) {
         let edge = self.edge.as_ref().and_then(|trust| trust.own_end());
-        let standing = node.standing();
+        // In this order, a node that has just found its leader again is seen to catch up.
+        let (status, stale, standing) = (node.status(), node.stale(), node.standing());
         (self.starts, self.leader_has_room) = (!standing.caught_up, standing.leader_has_room);
-        self.stale = node.stale();
-        self.judge(&node.status(), edge, now, UnixTime::now().as_secs())
+        self.stale = stale;
+        self.judge(&status, edge, now, UnixTime::now().as_secs())
     }
 
     /// Why the node was not live, or else not ready, at the last look. Contains no data of the cluster.

@@ -180,6 +180,7 @@ impl<S: StateMachine, M: Medium, N: RaftNetwork> Driver<S, M, N> {
             self.shared.leader_changed.notify_waiters();
             if let Some(leader) = self.core.leader() {
                 self.network.set_leader(leader);
+                (self.readiness).note_leader(self.core.term(), &mut published.standing);
             }
         }
         published.role = self.core.role();

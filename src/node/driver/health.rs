@@ -42,7 +42,7 @@ pub(super) struct Health {
 
 impl<S: StateMachine, M: Medium, N: RaftNetwork> Driver<S, M, N> {
     /// Looks a few times a second, so that a busy turn pays only for a comparison.
-    pub(super) fn look_for_trouble(&mut self, now: Now) {
+    pub(super) fn check_health(&mut self, now: Now) {
         let elapsed = now.mono.saturating_sub(self.health.looked_at);
         if elapsed < STATUS_INTERVAL {
             return;

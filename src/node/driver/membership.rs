@@ -3,6 +3,7 @@
 pub(super) mod addresses;
 mod auto_join;
 pub(super) mod discovery;
+mod failed_disks;
 mod founder;
 
 use super::{Cause, Driver, Now};
@@ -17,6 +18,11 @@ use crate::types::{LogId, LogIndex, Micros, NodeId, ReplicaId, WriteId};
 use crate::wal::Medium;
 use auto_join::AutoJoin;
 use discovery::Discovery;
+use failed_disks::RoomReports;
+
+/// Why a leader cannot count on a voter.
+const SILENT: &str = "silent, under repair or being replaced";
+const NOT_STORING: &str = "its disk is full, or it has stored no entry for seconds";
 
 /// What the driver knows of the members beside the configuration, which the core has.
 pub(super) struct Membership {
@@ -25,7 +31,7 @@ pub(super) struct Membership {
     pub(super) discovery: Discovery,
     /// The caller of the present change of members, and the entry that it began with.
     pub(super) change: Option<(LogId, ChangeCaller)>,
-    /// A change that is not appended yet, because the voters that it needs have not answered.
+    /// A change that is not appended yet, because it is not known whether the voters that it needs work.
     held: Option<ChangeRequest>,
     auto_join: AutoJoin,
     /// This node in the configuration that it started with; none once that entry has changed.
@@ -110,6 +116,7 @@ struct ChangeRequest {
     expected: Option<LogIndex>,
     changes: Vec<Change>,
     reply: ChangeCaller,
+    reports: RoomReports,
 }
 
 /// Where the result of a change goes.
@@ -166,6 +173,7 @@ impl<S: StateMachine, M: Medium, N: RaftNetwork> Driver<S, M, N> {
             expected,
             changes,
             reply,
+            reports: RoomReports::default(),
         };
         self.begin_change(now, request);
     }
@@ -194,19 +202,27 @@ impl<S: StateMachine, M: Medium, N: RaftNetwork> Driver<S, M, N> {
 
     /// Appends, holds or refuses a change. Only answers from after the request count, since a voter may have been
     /// stopped a moment before.
-    fn begin_change(&mut self, now: Now, request: ChangeRequest) {
+    fn begin_change(&mut self, now: Now, mut request: ChangeRequest) {
         if let Some(why) = self.change_refusal(&request.changes) {
             return request.reply.send(Err(why));
         }
         let (at, expected) = (request.at, request.expected);
-        let silent = (self.core).silent_voters(now.mono, at, expected, &request.changes);
-        if !silent.is_empty() && now.mono < at + self.core.time_for_voters() {
-            self.membership.held = Some(request);
-            return;
-        }
+        let (changes, reports) = (&request.changes, &mut request.reports);
+        let silent = self.core.silent_voters(now.mono, at, expected, changes);
+        let failed = self.needed_failed_disks(now, at, expected, changes, reports);
+        let awaits_answers = now.mono < at + self.core.time_for_voters();
+        let refusal = match failed {
+            _ if !silent.is_empty() && !awaits_answers => Some(no_quorum_without(&silent, SILENT)),
+            Some(failed) if silent.is_empty() => {
+                (!failed.is_empty()).then(|| no_quorum_without(&failed, NOT_STORING))
+            }
+            _ => {
+                self.membership.held = Some(request);
+                return;
+            }
+        };
         let ChangeRequest { changes, reply, .. } = request;
-        if !silent.is_empty() {
-            let text = no_quorum_without(&silent);
+        if let Some(text) = refusal {
             tracing::warn!(node = self.shared.me.node, "{text}");
             let why = ChangeError::Invalid(forwarded_change::keep(text));
             self.emit_unlogged(NodeEvent::ChangeRefused { why });
@@ -221,11 +237,11 @@ impl<S: StateMachine, M: Medium, N: RaftNetwork> Driver<S, M, N> {
     }
 }
 
-fn no_quorum_without(silent: &[NodeId]) -> String {
-    let names: Vec<_> = silent.iter().map(|node| format!("node {node}")).collect();
+fn no_quorum_without(voters: &[NodeId], cause: &str) -> String {
+    let names: Vec<_> = voters.iter().map(|node| format!("node {node}")).collect();
     format!(
-        "the change of members would leave no quorum, because the leader cannot count on {} (silent, under repair \
-         or being replaced): first bring back, replace or remove the voters that are lost",
+        "the change of members would leave no quorum, because the leader cannot count on {} ({cause}): first bring \
+         back, replace or remove the voters that are lost",
         names.join(", ")
     )
 }

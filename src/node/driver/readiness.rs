@@ -1,5 +1,5 @@
-//! When the state has caught up: a new leader's with earlier terms, and a started node's with the leader's commit
-//! index. After a crash, that also confirms that the state has all that the node answered before.
+//! When the state has caught up: a new leader's with earlier terms, and that of a node that starts or returns with the
+//! leader's commit index. After a crash, that also confirms that the state has all that the node answered before.
 
 use std::sync::atomic::Ordering;
 
@@ -7,11 +7,12 @@ use super::{Cause, Driver, Now};
 use crate::core::Input;
 use crate::network::RaftNetwork;
 use crate::node::events::NodeEvent;
+use crate::node::status::Standing;
 use crate::state_machine::StateMachine;
 use crate::types::{LogIndex, Micros, Term};
 use crate::wal::Medium;
 
-/// Tracks whether the state has caught up after an election or a start.
+/// Tracks whether the state has caught up after an election, a start or a return.
 #[derive(Debug, Default)]
 pub(super) struct Readiness {
     /// The term that was announced as [`NodeEvent::Leading`], while it lasts.
@@ -21,11 +22,26 @@ pub(super) struct Readiness {
     next_read: Micros,
     /// The state is confirmed once this entry is applied.
     confirmed_at: Option<LogIndex>,
-    /// The state has reached a commit index that a leader had after this start.
+    /// The state has reached a commit index that a leader had after this start or return.
     caught_up: bool,
+    /// The last term in which a leader was known.
+    led_term: Term,
 }
 
 impl Readiness {
+    /// The cluster may have gone on without this node, which has to catch up as it does after a start.
+    pub(super) fn start_over(&mut self, standing: &mut Standing) {
+        (self.first_read, self.confirmed_at) = (None, None);
+        (self.caught_up, standing.caught_up) = (false, false);
+    }
+
+    /// A leader has become known. If the node had lost it in the same term, there was no election to hold up commits.
+    pub(super) fn note_leader(&mut self, term: Term, standing: &mut Standing) {
+        if std::mem::replace(&mut self.led_term, term) == term {
+            self.start_over(standing);
+        }
+    }
+
     /// All answers before the crash came from committed entries, which a linearizable read reflects.
     pub(super) fn read_ready(&mut self, id: u64, index: LogIndex) {
         if self.first_read.take_if(|first| *first <= id).is_some() {
@@ -74,7 +90,9 @@ impl<S: StateMachine, M: Medium, N: RaftNetwork> Driver<S, M, N> {
         let caught_up = || self.readiness.leading == term || self.core.term_at(applied) == term;
         let leading = term.filter(|_| leads && caught_up());
         if leading != self.readiness.leading {
-            self.note_caught_up();
+            if leading.is_some() {
+                self.note_caught_up();
+            }
             self.readiness.leading = leading;
             self.shared.leading.send_replace(leading);
             if let Some(term) = leading {

@@ -63,7 +63,7 @@ impl<S: StateMachine, M: Medium, N: RaftNetwork> Driver<S, M, N> {
 
     /// Lets a sole member rise before it checks new proposals, whose caller may have waited for it to apply its log.
     #[inline]
-    pub(super) fn raise_alone(&mut self, now: Now) {
+    pub(super) fn raise_version_if_sole_member(&mut self, now: Now) {
         if self.is_ahead() && self.core.support().count() == 1 {
             let index = self.shared.applied_index();
             self.step(now, Input::Applied { index }, Cause::Other);

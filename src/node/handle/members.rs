@@ -116,8 +116,8 @@ impl<S: StateMachine> RaftNode<S> {
 
     /// Makes all of `changes` in one step and waits until they are committed. Returns the index of the configuration
     /// then in force. Voters change by joint consensus. A member that is added, or replaces another, starts as a
-    /// learner; the leader promotes it to a voter once it has caught up. If the voters that answer the leader would be
-    /// no quorum afterwards, the error is [`ChangeError::Invalid`] and names the others.
+    /// learner; the leader promotes it to a voter once it has caught up. If the quorum would afterwards need voters
+    /// that are silent, or whose disks are full or hang, the error is [`ChangeError::Invalid`] and names them.
     ///
     /// A follower forwards the changes to the leader, and waits within the deadline until it knows the new members
     /// itself. The leader takes them from voters only; a learner gets [`ChangeError::NotLeader`].

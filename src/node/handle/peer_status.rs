@@ -8,7 +8,7 @@
 //!   0    1 0: a query, not an entry
 //!   1    1 1: the node's status; the answer is a `StatusResponse` in protobuf
 //!          2: the address that the node offers; the answer names the configuration that it knows
-//!          3: whether the node's log has room; the answer is one byte, 1 if it has
+//!          3: whether the node's log has room; the answer is one byte: 0 if not, 1 if so, 2 if so but it should not lead
 //!          4: a change of members, which the leader's driver answers; see `forwarded_change`
 //!          5: the leader is to finalise an upgrade; the packed versions follow, u32
 //!          6: whose state machines keep the versions from rising; the answer is a text, empty if there are none

@@ -15,19 +15,27 @@ use crate::wal::{Crash, MemoryDisk};
 
 const SECOND: u64 = 1_000_000;
 
-pub(super) fn change(
-    drivers: &mut Drivers,
+pub(super) fn request(
+    drivers: &Drivers,
     at: NodeId,
     change: Change,
-) -> Option<Result<LogIndex, ChangeError>> {
-    let (reply, mut answer) = oneshot::channel();
+) -> oneshot::Receiver<Result<LogIndex, ChangeError>> {
+    let (reply, answer) = oneshot::channel();
     let request = Request::Change {
         expected: None,
         changes: vec![change],
         reply,
     };
-    let inbox = &drivers.node(at).shared.inbox;
-    inbox.request(request);
+    drivers.node(at).shared.inbox.request(request);
+    answer
+}
+
+pub(super) fn change(
+    drivers: &mut Drivers,
+    at: NodeId,
+    change: Change,
+) -> Option<Result<LogIndex, ChangeError>> {
+    let mut answer = request(drivers, at, change);
     let mut outcome = None;
     drivers.run(5 * SECOND, |_| {
         outcome = outcome.take().or_else(|| answer.try_recv().ok());
@@ -438,4 +446,21 @@ fn the_preferred_voter_takes_over_while_commands_flow() {
         drop(drivers.propose(leader, "busy"));
         drivers.run(10_000, |drivers| drivers.leader() == Some(preferred))
     }));
+}
+
+#[test]
+fn the_preferred_voter_takes_over_in_an_idle_cluster_soon_after_it_has_caught_up_slowly() {
+    let (mut drivers, leader) = led();
+    let preferred = leader % 3 + 1;
+    update(&mut drivers, leader, preferred, |member| {
+        member.priority = 1
+    });
+    drivers.stop(preferred);
+    drivers.pass(SECOND);
+    drivers.command(leader, "missed").expect("a quorum");
+    drivers.start(preferred);
+    drivers.node_mut(preferred).disk_stalls = true;
+    drivers.pass(SECOND);
+    drivers.node_mut(preferred).disk_stalls = false;
+    assert!(drivers.run(4 * SECOND, |drivers| drivers.leader() == Some(preferred)));
 }

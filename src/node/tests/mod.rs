@@ -8,6 +8,7 @@ mod drivers;
 mod durability;
 mod ends;
 mod exports;
+mod failed_disks;
 mod failures;
 mod figures;
 mod followers;

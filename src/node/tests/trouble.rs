@@ -5,6 +5,7 @@ use tokio::sync::oneshot;
 use super::drivers::{Drivers, Journal, led};
 use super::members::update;
 use crate::config::limits::SESSION_IDLE_US;
+use crate::core::Message;
 use crate::error::{ProposeError, SessionRefusal};
 use crate::node::Stale;
 use crate::node::proposal::envelope::{InSession, encode};
@@ -14,7 +15,7 @@ use crate::wal::{Crash, LogOptions};
 const SECOND: Micros = 1_000_000;
 
 /// As [`led`], with small segments and entries, so that disks fill up soon.
-fn led_with_small_logs() -> (Drivers, NodeId) {
+pub(super) fn led_with_small_logs() -> (Drivers, NodeId) {
     let options = LogOptions {
         segment_bytes: 1 << 20,
         max_entry_bytes: 128 << 10,
@@ -23,21 +24,21 @@ fn led_with_small_logs() -> (Drivers, NodeId) {
     super::drivers::with_leader(Drivers::with_options(3, options))
 }
 
-fn others(node: NodeId) -> [NodeId; 2] {
+pub(super) fn others(node: NodeId) -> [NodeId; 2] {
     [1 + node % 3, 1 + (node + 1) % 3]
 }
 
 impl Drivers {
-    fn pass(&mut self, time: Micros) {
+    pub(super) fn pass(&mut self, time: Micros) {
         self.run(time, |_| false);
     }
 
-    fn command(&mut self, to: NodeId, command: &str) -> Result<usize, ProposeError> {
+    pub(super) fn command(&mut self, to: NodeId, command: &str) -> Result<usize, ProposeError> {
         let mut answer = self.propose(to, command);
         self.settle(&mut answer)
     }
 
-    fn set_full(&self, nodes: &[NodeId], full: bool) {
+    pub(super) fn set_full(&self, nodes: &[NodeId], full: bool) {
         for node in nodes {
             self.disks[*node as usize - 1].set_quota(full.then_some(0));
         }
@@ -56,6 +57,10 @@ impl Drivers {
 
     fn stale(&self, node: NodeId) -> Option<Stale> {
         *self.node(node).shared.stale.borrow()
+    }
+
+    fn has_caught_up(&self, node: NodeId) -> bool {
+        self.node(node).shared.published().standing.caught_up
     }
 
     fn advice(&self, node: NodeId) -> String {
@@ -236,7 +241,7 @@ fn a_load_that_slows_all_nodes_alike_makes_none_stale() {
 fn a_started_node_has_caught_up_once_it_has_applied_what_the_leader_had_committed() {
     let (mut drivers, leader) = led();
     let [late, _] = others(leader);
-    let caught_up = |drivers: &Drivers| drivers.node(late).shared.published().standing.caught_up;
+    let caught_up = |drivers: &Drivers| drivers.has_caught_up(late);
     drivers.stop(late);
     drivers.command(leader, "missed").expect("a quorum");
     drivers.start(late);
@@ -244,6 +249,79 @@ fn a_started_node_has_caught_up_once_it_has_applied_what_the_leader_had_committe
     assert!(!drivers.run(SECOND, caught_up));
     assert!(drivers.run(2 * SECOND, caught_up));
     assert_eq!(drivers.applied(late), ["missed"]);
+}
+
+#[test]
+fn a_node_that_returns_has_to_catch_up_like_one_that_starts() {
+    for (leads, paused, away) in [
+        (false, false, SECOND),
+        (false, false, 5 * SECOND),
+        (true, false, 5 * SECOND),
+        (false, true, 5 * SECOND),
+        (true, true, 5 * SECOND),
+    ] {
+        let (mut drivers, leader) = led();
+        let late = if leads { leader } else { others(leader)[0] };
+        let back = drivers.now + away;
+        drivers.hub.isolate(late, true);
+        drivers.node_mut(late).next_turn = if paused { back } else { 0 };
+        drivers.node_mut(late).next_work = back + 2 * SECOND;
+        drivers.pass(away);
+        let leader = drivers.leader().expect("a leader");
+        drivers.command(leader, "missed").expect("a quorum");
+        drivers.hub.isolate(late, false);
+        let follows = |drivers: &Drivers| drivers.node(late).driver.core().leader() == Some(leader);
+        assert!(drivers.run(SECOND, follows));
+        let caught_up = |drivers: &Drivers| drivers.has_caught_up(late);
+        let case = format!("leads: {leads}, paused: {paused}, for {away}");
+        assert!(!caught_up(&drivers), "{case}");
+        assert!(!drivers.run(SECOND, caught_up), "{case}");
+        assert!(drivers.run(2 * SECOND, caught_up), "{case}");
+        assert_eq!(drivers.applied(late), ["missed"]);
+    }
+}
+
+#[test]
+fn nobody_has_to_catch_up_after_an_ordinary_election_and_all_do_after_an_outage() {
+    let (mut drivers, leader) = led();
+    drivers.crash(leader, Crash::Kill);
+    let count = |drivers: &Drivers| {
+        let rest = others(leader).into_iter();
+        rest.filter(|it| drivers.has_caught_up(*it)).count()
+    };
+    assert!(!drivers.run(5 * SECOND, |drivers| count(drivers) < 2));
+    drivers.hub.isolate(others(leader)[0], true);
+    assert!(drivers.run(5 * SECOND, |drivers| count(drivers) == 0));
+    drivers.hub.isolate(others(leader)[0], false);
+    assert!(drivers.run(2 * SECOND, |drivers| count(drivers) == 2));
+    drivers.start(leader);
+}
+
+/// A command is committed while the request for the digest waits for the applier.
+#[test]
+fn an_idle_digest_is_noted_at_the_index_of_its_state() {
+    let (mut drivers, leader) = led();
+    let [slow, _] = others(leader);
+    drivers.command(leader, "first").expect("committed");
+    drivers.pass(SECOND / 2);
+    let (index, digest) = {
+        let applied = drivers.node(slow).shared.applied();
+        (drivers.node(slow).shared.applied_index(), applied.digest)
+    };
+    drivers.node_mut(slow).next_work = drivers.now + 2 * SECOND;
+    drivers.pass(SECOND);
+    drivers.command(leader, "second").expect("committed");
+    drivers.pass(SECOND / 2);
+    let shared = &drivers.node(slow).shared;
+    let indexes = (shared.applied_index(), shared.commit_index());
+    assert_eq!(indexes, (index, index + 1));
+    drivers.pass(SECOND);
+    let sent = drivers.node(slow).sent.lock().expect("sent").clone();
+    let reported = sent.iter().rev().find_map(|(_, message)| match message {
+        Message::HeartbeatReply(reply) => Some((reply.digest_index, reply.digest)),
+        _ => None,
+    });
+    assert_eq!(reported, Some((index, digest)));
 }
 
 #[test]

@@ -34,12 +34,18 @@ impl StallLog {
 }
 
 impl<S: StateMachine, M: Medium, N: RaftNetwork> Driver<S, M, N> {
-    /// Tells the core when the disk stalls, and when it answers again.
-    pub(in crate::node::driver) fn check_disk_stall(&mut self, now: Now) {
+    /// How long the disk has had writes before it and completed none.
+    #[inline]
+    pub(in crate::node::driver) fn disk_silent_for(&self, now: Now) -> Micros {
         let oldest = self.log.oldest_unsynced().unwrap_or(now.mono);
         // Under load a slow disk always has an old write, although it answers.
         let since = oldest.max(self.health.disk_answered_at);
-        let stalls = now.mono.saturating_sub(since) > self.core.stall_limit();
+        now.mono.saturating_sub(since)
+    }
+
+    /// Tells the core when the disk stalls, and when it answers again.
+    pub(in crate::node::driver) fn check_disk_stall(&mut self, now: Now) {
+        let stalls = self.disk_silent_for(now) > self.core.stall_limit();
         let event = || match stalls {
             true => NodeEvent::DiskStalls,
             false => NodeEvent::DiskAnswers,

@@ -34,6 +34,8 @@ pub(in crate::node::driver) struct Progress {
     /// A leader was heard since the last look.
     heard: bool,
     leaderless_for: Micros,
+    /// The last look at which there was a leader.
+    led_at: Micros,
     /// The highest commit index that a leader has named.
     known_commit: LogIndex,
     /// The time since the leader was last asked for it.
@@ -73,8 +75,7 @@ impl Progress {
     }
 
     fn staleness(&self, core: &RaftCore, is_behind: bool) -> Option<Stale> {
-        let timeout = MIN_LEADERLESS.max(LEADERLESS_TIMEOUTS * core.stall_limit());
-        if self.leaderless_for >= timeout {
+        if self.leaderless_for >= longest_election(core) {
             Some(Stale::NoLeader)
         } else {
             is_behind.then_some(Stale::Behind)
@@ -174,6 +175,13 @@ impl<S: StateMachine, M: Medium, N: RaftNetwork> Driver<S, M, N> {
         if !self.core.is_leader() {
             self.shared.clear_failure(Retried::Timers);
         }
+        // Unlike staleness, this counts a pause of the process: the others have gone on meanwhile.
+        if now.mono >= progress.led_at + longest_election(&self.core) {
+            (self.readiness).start_over(&mut self.shared.published().standing);
+        }
+        if led {
+            progress.led_at = now.mono;
+        }
         progress.unasked_for += elapsed;
         if heard && progress.unasked_for >= ASK_INTERVAL {
             progress.unasked_for = 0;
@@ -209,6 +217,11 @@ impl<S: StateMachine, M: Medium, N: RaftNetwork> Driver<S, M, N> {
         }
         self.health.progress.lag.judge(limit, leads)
     }
+}
+
+/// The time without a leader that is more than an ordinary election.
+fn longest_election(core: &RaftCore) -> Micros {
+    MIN_LEADERLESS.max(LEADERLESS_TIMEOUTS * core.stall_limit())
 }
 
 /// The other members, if this node leads.

@@ -20,7 +20,10 @@ use crate::wal::{LogStorage, Medium};
 
 /// Asks a member whether its log has room; see [`peer_status`](crate::node::handle::peer_status).
 pub(in crate::node::driver) const ROOM_QUERY: &[u8] = &[0, 3];
+/// The answers. Before 0.1.5, a node that is unfit to lead answers that it has no room.
+pub(in crate::node::driver) const NO_ROOM: &[u8] = &[0];
 const HAS_ROOM: &[u8] = &[1];
+const UNFIT_TO_LEAD: &[u8] = &[2];
 /// Election timeouts without new room after which the disk is taken to hang.
 const HANG_TIMEOUTS: Micros = 10;
 /// Election timeouts between two rounds of queries.
@@ -112,16 +115,25 @@ impl<S: StateMachine, M: Medium, N: RaftNetwork> Driver<S, M, N> {
         self.query(voter, Forward::query(ROOM_QUERY, timeout, transfer));
     }
 
-    /// The answer to [`ROOM_QUERY`]. What is left of the current segment does not count if the next one cannot be made:
+    /// Whether the log has no room. What is left of the current segment does not count if the next one cannot be made:
     /// leadership would only move from one full disk to the next.
+    pub(in crate::node::driver) fn lacks_room(&self) -> bool {
+        self.log.has_shortage() || self.core.is_out_of_room()
+    }
+
+    /// The answer to [`ROOM_QUERY`].
     pub(in crate::node::driver) fn reported_room(&self) -> ForwardOutcome {
-        let writes =
-            !self.log.has_shortage() && !self.core.is_out_of_room() && !self.health.disk_stalls;
-        let has_room = writes && self.failure.is_none() && !self.stopping;
+        let answer = if self.lacks_room() {
+            NO_ROOM
+        } else if self.health.disk_stalls || self.failure.is_some() || self.stopping {
+            UNFIT_TO_LEAD
+        } else {
+            HAS_ROOM
+        };
         ForwardOutcome::Applied {
             index: 0,
             term: 0,
-            response: Bytes::from_static(if has_room { HAS_ROOM } else { &[0] }),
+            response: Bytes::from_static(answer),
         }
     }
 }

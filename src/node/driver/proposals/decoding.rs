@@ -111,7 +111,7 @@ impl<S: StateMachine, M: Medium, N: RaftNetwork> Driver<S, M, N> {
     }
 
     /// Queues the proposals that are decoded by now, and leaves those of this node's new ones that may go on at once.
-    pub(in crate::node::driver) fn gate(
+    pub(in crate::node::driver) fn decode_proposals(
         &mut self,
         now: Now,
         proposals: &mut Vec<PendingProposal<S::Response>>,
