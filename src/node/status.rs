@@ -163,7 +163,7 @@ pub(crate) enum Retried {
 #[derive(Clone, Copy, Debug, Default)]
 #[cfg_attr(not(feature = "grpc"), allow(dead_code))]
 pub(crate) struct Standing {
-    /// Since its start, or its return after a time without a leader, the node has applied what a leader had committed by then.
+    /// Since it started or last returned to a leader, the node has applied what a leader had committed by then.
     pub(crate) caught_up: bool,
     /// Its disk is full, and its leader has reported room.
     pub(crate) leader_has_room: bool,
