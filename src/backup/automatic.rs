@@ -64,9 +64,7 @@ impl Automatic {
         index: LogIndex,
         now: SystemTime,
     ) -> Result<Due, BackupError> {
-        let mut own = own(store)?;
-        own.retain(|one| one.info.cluster == cluster);
-        self.due_after(&own, store, index, now)
+        self.due_after(&own_in(store, cluster)?, store, index, now)
     }
 
     fn due_after(
@@ -106,6 +104,15 @@ impl Automatic {
 
 #[cfg(feature = "grpc")]
 impl Automatic {
+    /// [`prune`](Self::prune), counting only backups of this cluster. Those of another may be all that is left of it.
+    pub(crate) fn prune_in(
+        &self,
+        store: &BackupStore,
+        cluster: ClusterId,
+    ) -> Result<Vec<BackupId>, BackupError> {
+        delete(store, outdated(own_in(store, cluster)?, self.keep.max(1)))
+    }
+
     /// Whether an unconfirmed backup of the state at `index` is due.
     pub(crate) fn unconfirmed_is_due(
         &self,
@@ -131,14 +138,17 @@ impl Automatic {
     }
 
     /// Whether this is the name of an automatic backup, confirmed or not.
-    pub(crate) fn is_name(name: &str) -> bool {
+    fn is_name(name: &str) -> bool {
         let name = name.strip_prefix(BackupId::UNCONFIRMED).unwrap_or(name);
         name.starts_with(PREFIX)
     }
 
     /// The backups that may be deleted for the sake of the log, oldest first.
-    pub(crate) fn dispensable(store: &BackupStore) -> Result<Vec<Listed>, BackupError> {
-        Ok(all_but_newest(own(store)?, 1))
+    pub(crate) fn dispensable(
+        store: &BackupStore,
+        cluster: ClusterId,
+    ) -> Result<Vec<Listed>, BackupError> {
+        Ok(all_but_newest(own_in(store, cluster)?, 1))
     }
 }
 
@@ -166,6 +176,12 @@ fn own(store: &BackupStore) -> Result<Vec<Listed>, BackupError> {
     let mut all = store.list()?.whole;
     all.retain(|one| one.id.as_str().starts_with(PREFIX));
     Ok(all)
+}
+
+fn own_in(store: &BackupStore, cluster: ClusterId) -> Result<Vec<Listed>, BackupError> {
+    let mut own = own(store)?;
+    own.retain(|one| one.info.cluster == cluster);
+    Ok(own)
 }
 
 /// All but the newest `keep`, the oldest first. They are sorted by log time, since a restored cluster has lower indexes

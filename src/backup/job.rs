@@ -2,7 +2,7 @@
 
 use std::io::{self, Read};
 use std::panic::RefUnwindSafe;
-use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
@@ -18,18 +18,33 @@ struct Gate {
     next: Mutex<Instant>,
 }
 
-/// Bytes after which a job repeats its [`Check`].
-const CHECK_BYTES: usize = 1 << 20;
+/// Bytes after which a job looks at its [`Space`] again.
+const CHECK_BYTES: u64 = 1 << 20;
 
-/// A condition that must hold for as long as a job writes.
-struct Check {
-    holds: Box<dyn Fn() -> io::Result<()> + Send + Sync + RefUnwindSafe>,
-    written: AtomicUsize,
+/// The disk space that a job takes.
+struct Space {
+    /// Tells from the written bytes whether the job may continue.
+    allows: Box<dyn Fn(u64) -> bool + Send + Sync + RefUnwindSafe>,
+    written: AtomicU64,
+    /// Bytes written or read. Reading fills the disk too, if the state is checked in a temporary store.
+    passed: AtomicU64,
+    refused: AtomicBool,
 }
 
-impl std::fmt::Debug for Check {
+impl Space {
+    fn note(&self, written: usize, read: usize) {
+        let bytes = (written + read) as u64;
+        let written = self.written.fetch_add(written as u64, Ordering::Relaxed) + written as u64;
+        let before = self.passed.fetch_add(bytes, Ordering::Relaxed);
+        if before % CHECK_BYTES + bytes >= CHECK_BYTES && !(self.allows)(written) {
+            self.refused.store(true, Ordering::Relaxed);
+        }
+    }
+}
+
+impl std::fmt::Debug for Space {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.debug_struct("Check").finish_non_exhaustive()
+        f.debug_struct("Space").finish_non_exhaustive()
     }
 }
 
@@ -38,7 +53,7 @@ impl std::fmt::Debug for Check {
 pub struct Job {
     gate: Arc<Gate>,
     cancelled: Arc<AtomicBool>,
-    check: Option<Arc<Check>>,
+    space: Option<Arc<Space>>,
 }
 
 impl Job {
@@ -49,7 +64,7 @@ impl Job {
                 bytes_per_second: bytes_per_second.max(1),
                 next: Mutex::new(Instant::now()),
             }),
-            check: None,
+            space: None,
             cancelled: Arc::default(),
         }
     }
@@ -58,19 +73,41 @@ impl Job {
     pub fn another(&self) -> Self {
         Self {
             gate: Arc::clone(&self.gate),
-            check: None,
+            space: None,
             cancelled: Arc::default(),
         }
     }
 
-    /// Makes the job fail once `holds` does.
+    /// This job, which counts the bytes that it writes, and fails with `StorageFull` once `allows` refuses them.
     #[cfg(feature = "grpc")]
-    pub(crate) fn only_while(
-        &mut self,
-        holds: impl Fn() -> io::Result<()> + Send + Sync + RefUnwindSafe + 'static,
-    ) {
-        let (holds, written) = (Box::new(holds), AtomicUsize::new(0));
-        self.check = Some(Arc::new(Check { holds, written }));
+    pub(crate) fn within(
+        &self,
+        allows: impl Fn(u64) -> bool + Send + Sync + RefUnwindSafe + 'static,
+    ) -> Self {
+        let space = Space {
+            allows: Box::new(allows),
+            written: AtomicU64::new(0),
+            passed: AtomicU64::new(0),
+            refused: AtomicBool::new(false),
+        };
+        Self {
+            space: Some(Arc::new(space)),
+            ..self.clone()
+        }
+    }
+
+    /// The bytes that a job [`within`](Self::within) a limit has tried to write.
+    #[cfg(feature = "grpc")]
+    pub(crate) fn written(&self) -> u64 {
+        (self.space.as_ref()).map_or(0, |it| it.written.load(Ordering::Relaxed))
+    }
+
+    /// This job, for steps that take no disk space.
+    pub(super) fn without_files(&self) -> Self {
+        Self {
+            space: None,
+            ..self.clone()
+        }
     }
 
     /// Cancels the job when the result is dropped.
@@ -78,14 +115,19 @@ impl Job {
         CancelOnDrop(Arc::clone(&self.cancelled))
     }
 
-    /// Checks that the job was not cancelled.
+    /// Checks that the job was not cancelled, by its caller or for lack of disk space.
     ///
     /// # Errors
     /// If it was.
     pub fn go_on(&self) -> io::Result<()> {
-        match self.cancelled.load(Ordering::Relaxed) {
-            true => Err(cancelled()),
-            false => Ok(()),
+        if self.cancelled.load(Ordering::Relaxed) {
+            return Err(cancelled());
+        }
+        match &self.space {
+            Some(it) if it.refused.load(Ordering::Relaxed) => {
+                Err(io::ErrorKind::StorageFull.into())
+            }
+            _ => Ok(()),
         }
     }
 
@@ -99,12 +141,8 @@ impl Job {
     /// # Errors
     /// If the job was cancelled.
     pub fn step(&self, bytes: usize) -> io::Result<()> {
-        if let Some(check) = &self.check {
-            let before = check.written.fetch_add(bytes, Ordering::Relaxed);
-            // A step of no bytes precedes the naming of the file.
-            if bytes == 0 || before % CHECK_BYTES + bytes >= CHECK_BYTES {
-                (check.holds)()?;
-            }
+        if let Some(space) = &self.space {
+            space.note(bytes, 0);
         }
         let until = {
             let mut next = lock(&self.gate.next);
@@ -141,7 +179,11 @@ pub(super) struct Watched<'a, R> {
 impl<R: Read> Read for Watched<'_, R> {
     fn read(&mut self, out: &mut [u8]) -> io::Result<usize> {
         self.job.go_on()?;
-        self.input.read(out)
+        let got = self.input.read(out)?;
+        if let Some(space) = &self.job.space {
+            space.note(0, got);
+        }
+        Ok(got)
     }
 }
 

@@ -13,6 +13,7 @@ mod format;
 mod id;
 mod job;
 mod listing;
+mod memory;
 mod partial;
 mod restore;
 mod store;

@@ -137,6 +137,12 @@ impl BackupStore {
         matches!(self.open_file(id), Err(BackupError::Damaged { .. }))
     }
 
+    /// The bytes of a backup's state without compression.
+    #[cfg(feature = "grpc")]
+    pub(crate) fn state_bytes(&self, id: &BackupId) -> Result<u64, BackupError> {
+        Ok(self.open_file(id)?.1.body().state_len)
+    }
+
     /// When a backup was written.
     ///
     /// # Errors

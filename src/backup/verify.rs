@@ -7,6 +7,7 @@ use std::path::Path;
 use super::compression::{BUFFER, BackupLimits, Compression, decompress, unwrap};
 use super::format::{BackupInfo, HEAD_LEN, Head};
 use super::job::Job;
+use super::memory::WithinMemory;
 use crate::core::{FEATURES, Versions, digests_conflict};
 use crate::node::versions::check_versions;
 use crate::state_machine::{RestoreError, StateMachine};
@@ -27,7 +28,8 @@ pub struct Verified<S> {
 /// Restores a backup from a file, which may be compressed as a whole, into `machine`, which is new.
 ///
 /// # Errors
-/// `InvalidData` if it is damaged, `FileTooLarge` if it exceeds the limits, otherwise those of the file.
+/// `InvalidData` if it is damaged, `FileTooLarge` if it exceeds the limits, `OutOfMemory` if its state does not fit into
+/// memory, otherwise those of the file.
 pub fn verify_file<S: StateMachine>(
     path: &Path,
     machine: S,
@@ -69,7 +71,9 @@ pub fn verify<S: StateMachine>(
     limits.allow(body.state_len, body.len)?;
     let mut packed = Hashed::new((&mut *input).take(body.len));
     let mut state = Hashed::new(decompress(body.compression, &mut packed, limits)?);
-    let restored = machine.restore(&mut state);
+    let mut watched = WithinMemory::new(&mut state);
+    let restored = machine.restore(&mut watched);
+    watched.had_enough()?;
     let rest = match &restored {
         Ok(()) => io::copy(&mut state, &mut io::sink()),
         Err(_) => Ok(0),

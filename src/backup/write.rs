@@ -14,6 +14,7 @@ use super::format::{BackupInfo, Body, HEAD_LEN, Head};
 use super::id::BackupId;
 use super::job::Job;
 use super::listing::Listed;
+use super::memory::WithinMemory;
 use super::partial::{PACKING, PARTIAL, Partial, create_locked};
 use super::store::{BackupStore, SUFFIX};
 use super::uploads::{Arrived, Sum, UnderWay};
@@ -27,8 +28,8 @@ impl BackupStore {
     /// contents. The state stays uncompressed if its compression exceeds the limits for reading.
     ///
     /// # Errors
-    /// If the name is taken, on an error of the disk or of `check`, or if the job is cancelled. Nothing is left behind
-    /// then.
+    /// If the name is taken, on an error of the disk or of `check`, if `check` runs short of memory, or if the job is
+    /// cancelled. Nothing is left behind then.
     pub fn create(
         &self,
         id: &BackupId,
@@ -204,8 +205,9 @@ fn write_state(
 ) -> io::Result<(BackupInfo, Body)> {
     file.write_all(&[0; HEAD_LEN])?;
     let mut out = Checked::new(BufWriter::with_capacity(BUFFER, file), job);
-    state.write(&mut out)?;
-    out.flush()?;
+    let written = state.write(&mut out).and_then(|()| out.flush());
+    // A serializer may hide why the job has ended.
+    job.go_on().and(written)?;
     limits.allow(out.len, out.len)?;
     let body = Body {
         compression: Compression::None,
@@ -213,8 +215,10 @@ fn write_state(
         state_len: out.len,
         crc: out.crc.finalize(),
     };
-    let mut written = BufReader::with_capacity(BUFFER, job.watched(body_of(file)?));
+    let written = WithinMemory::new(job.watched(body_of(file)?));
+    let mut written = BufReader::with_capacity(BUFFER, written);
     let info = check(&mut written);
+    written.get_ref().had_enough()?;
     // A cancelled job looks like a file that ends too early.
     Ok((job.go_on().and(info)?, body))
 }
@@ -244,7 +248,8 @@ fn pack(
         ..BackupLimits::default()
     };
     let packed = BufReader::with_capacity(BUFFER, body_of(into)?);
-    let mut again = Checked::new(io::sink(), job);
+    let reading = job.without_files();
+    let mut again = Checked::new(io::sink(), &reading);
     io::copy(&mut decompress(how, packed, unbounded)?, &mut again)?;
     match (again.len, again.crc.finalize()) == (plain.state_len, plain.crc) {
         true => Ok(body),
@@ -284,11 +289,12 @@ impl<'a, W> Checked<'a, W> {
 impl<W: Write> Write for Checked<'_, W> {
     fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
         // In pieces, so that the job can stop a state that writes itself in one call.
-        let n = self.out.write(bytes.get(..BUFFER).unwrap_or(bytes))?;
-        self.crc.update(bytes.get(..n).unwrap_or_default());
-        self.len += n as u64;
-        self.job.step(n)?;
-        Ok(n)
+        let piece = bytes.get(..BUFFER).unwrap_or(bytes);
+        self.job.step(piece.len())?;
+        self.out.write_all(piece)?;
+        self.crc.update(piece);
+        self.len += piece.len() as u64;
+        Ok(piece.len())
     }
 
     fn flush(&mut self) -> io::Result<()> {

@@ -1,34 +1,70 @@
 //! The disk space that a node's log and snapshots may come to need.
 
 use std::path::PathBuf;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
 
 use crate::config::Cluster;
 use crate::snapshot::SnapshotOptions;
 use crate::wal::LogOptions;
 
-/// A data directory, and the settings that decide its size.
+/// A data directory, and what decides its size.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Footprint {
     pub(crate) dir: PathBuf,
+    pub(crate) segment_bytes: u64,
+    /// Whether the state is a store on disk.
+    pub(crate) on_disk: bool,
     snapshots: SnapshotOptions,
-    segment_bytes: u64,
+    /// Whether a peer needs an export of the store.
+    exporting: Arc<AtomicBool>,
 }
 
 impl Footprint {
-    pub(super) fn new(cluster: &Cluster, log: &LogOptions, snapshots: &SnapshotOptions) -> Self {
+    pub(super) fn new(
+        cluster: &Cluster,
+        log: &LogOptions,
+        snapshots: &SnapshotOptions,
+        on_disk: bool,
+    ) -> Self {
         Self {
             dir: cluster.data_dir.clone(),
-            snapshots: snapshots.clone(),
             segment_bytes: log.segment_bytes,
+            on_disk,
+            snapshots: snapshots.clone(),
+            exporting: Arc::default(),
         }
     }
 
-    /// The free bytes that the directory needs, if it takes `used` now and a snapshot takes `snapshot`.
-    pub(crate) fn reserve(&self, used: u64, snapshot: u64) -> u64 {
-        let log = self.snapshots.max_log_bytes(snapshot);
-        let peak = log.saturating_add(3 * snapshot + 5 * self.segment_bytes);
+    pub(super) fn set_exporting(&self, exporting: bool) {
+        self.exporting.store(exporting, Ordering::Relaxed);
+    }
+
+    /// The free bytes that the directory needs, if its log and snapshots take `used` now and the state takes `state`.
+    pub(crate) fn reserve(&self, used: u64, state: u64) -> u64 {
+        // A store writes no snapshots, and its log grows with it only while a peer needs an export.
+        let snapshot = if self.on_disk { 0 } else { state };
+        let exporting = self.exporting.load(Ordering::Relaxed);
+        let export = if exporting { state } else { 0 };
+        let log = self.snapshots.max_log_bytes(snapshot.max(export));
+        let peak = log.saturating_add(3 * snapshot + export + 5 * self.segment_bytes);
         // Padding can take the log beyond that peak, and it must still be able to continue.
         let next = snapshot + 2 * self.segment_bytes;
         peak.saturating_sub(used).max(next)
     }
+}
+
+#[cfg(test)]
+#[test]
+fn the_size_of_a_store_counts_only_during_an_export() {
+    let reserve = |it: &Footprint| it.reserve(8 << 20, 100 << 20) >> 20;
+    let mut footprint = Footprint {
+        segment_bytes: 8 << 20,
+        ..Footprint::default()
+    };
+    assert_eq!(reserve(&footprint), 400 + 100 + 300 + 32);
+    footprint.on_disk = true;
+    assert_eq!(reserve(&footprint), 64 + 16 + 32);
+    footprint.clone().set_exporting(true);
+    assert_eq!(reserve(&footprint), 400 + 100 + 100 + 32);
 }

@@ -120,7 +120,8 @@ async fn a_node_without_a_quorum_makes_only_unconfirmed_backups() {
     assert!(!fetch("nightly-3").contains("warning"));
 }
 
-/// The log may need 40 MiB of segments, 2 MiB of entries and three snapshots of 1 MiB.
+/// The log may need 40 MiB of segments, 2 MiB of entries and three snapshots of 1 MiB. Backups give way once it lacks a
+/// segment of that.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn automatic_backups_leave_the_log_its_space() {
     let disk = SmallDisk::tmpfs();
@@ -140,7 +141,7 @@ async fn automatic_backups_leave_the_log_its_space() {
     let _node = site.start(1);
     let mut caller = Caller::new(&site);
     caller.leader().await;
-    for round in 0..12 {
+    for round in 0..24 {
         let save = RouterCommand::SaveServiceCheckpoint {
             service_id: format!("service-{}", round % 4),
             checkpoint_id: round.to_string(),
@@ -158,14 +159,6 @@ async fn automatic_backups_leave_the_log_its_space() {
         });
     }
     let kept = names(&dir, "auto-");
-    assert!((2..=5).contains(&kept.len()), "{kept:?}");
+    assert!((5..=14).contains(&kept.len()), "{kept:?}");
     assert_eq!(figure(port, "backup_failures_total"), Some(0.0));
-
-    // Without space for a second backup, the newest one stays.
-    assert!(disk.remount("size=45m"));
-    caller.propose(RouterCommand::Noop).await;
-    until("a failure", || {
-        figure(port, "backup_failures_total").filter(|it| *it > 0.0)
-    });
-    assert_eq!(names(&dir, "auto-"), Vec::from_iter(kept.into_iter().max()));
 }

@@ -4,6 +4,8 @@
 mod audit;
 mod automatic_backups;
 mod backup;
+mod backup_names;
+mod backup_resources;
 mod certs;
 mod client;
 mod cluster;

@@ -4,7 +4,7 @@ mod applied_index;
 pub(crate) mod applier;
 pub(super) mod apply_time;
 pub(super) mod digests;
-mod memory;
+pub(crate) mod memory;
 mod read_back;
 mod recovery_point;
 pub(super) mod replica_error;

@@ -413,7 +413,7 @@ fn launch<S: StateMachine, M: Medium, N: RaftNetwork>(
     shared.limit(builder.budgets, applied);
     #[cfg(feature = "grpc")]
     {
-        shared.footprint = Footprint::new(cluster, &builder.log, &builder.snapshots);
+        shared.footprint = Footprint::new(cluster, &builder.log, &builder.snapshots, S::ON_DISK);
     }
     (shared.transport, shared.hub) = (attached.transport, attached.hub);
     // After a crash or a repair the log may not prove all that was committed and answered.

@@ -22,10 +22,9 @@ use crate::output::{self, count, note, say};
 /// Create, list, fetch, verify and restore backups of the state.
 ///
 /// A backup is one checksummed file on the node that is asked. The node needs [backup] dir; a follower can be used.
-/// Fetch the file and keep it elsewhere. create, fetch and describe choose among the endpoints, and the other commands
-/// use the first that answers. Needs an operator certificate,
-/// except for verify and restore, which work on local files. --timeout does not apply to the transfer or creation of
-/// a backup.
+/// Fetch the file and keep it elsewhere. create, fetch, describe and delete choose among the endpoints, and the other
+/// commands use the first that answers. Needs an operator certificate, except for verify and restore, which work on
+/// local files. --timeout does not apply to the transfer or creation of a backup.
 #[derive(Debug, Args)]
 pub(crate) struct BackupArgs {
     #[command(subcommand)]
@@ -37,7 +36,7 @@ enum BackupCommand {
     /// Create a backup with everything that the cluster has acknowledged.
     ///
     /// Uses the first endpoint whose state a quorum confirms. If there is none, it warns and saves the newest state
-    /// that it finds as unconfirmed-NAME.
+    /// that it finds as unconfirmed-NAME, unless a backup NAME exists. A confirmed backup replaces unconfirmed-NAME.
     ///
     /// The node continues to serve meanwhile. Returns when the file is on disk and has been read back. An
     /// interrupted command leaves nothing behind.
@@ -94,7 +93,9 @@ enum BackupCommand {
         #[arg(long, conflicts_with = "cluster")]
         validate_only: bool,
     },
-    /// Delete a backup from a node.
+    /// Delete a backup.
+    ///
+    /// If the first endpoint that answers has no backup of this exact name, deletes the one that `fetch` would take.
     Delete {
         #[command(flatten)]
         client: ClientArgs,
@@ -160,8 +161,9 @@ pub(crate) async fn run(args: BackupArgs) -> Result<(), Failure> {
             restore_node(client, request).await
         }
         BackupCommand::Delete { client, id } => {
-            let (client, mut backup) = open(client).await?;
-            delete(&client, &mut backup, &id).await
+            let client = Client::new(client)?;
+            print_deleted(&client, &nodes::delete(&client, &id).await?, true);
+            Ok(())
         }
         BackupCommand::Cleanup {
             client,
@@ -296,18 +298,6 @@ async fn restore_node(args: ClientArgs, request: RestoreSnapshotRequest) -> Resu
     })
 }
 
-async fn delete(
-    client: &Client,
-    backup: &mut BackupClient<Channel>,
-    id: &str,
-) -> Result<(), Failure> {
-    let snapshot_id = id.to_owned();
-    let request = DeleteSnapshotRequest { snapshot_id };
-    answer(backup.delete_snapshot(request).await)?;
-    print_deleted(client, id, true);
-    Ok(())
-}
-
 /// Prints a deleted backup, or one that a dry run would delete.
 fn print_deleted(client: &Client, id: &str, deleted: bool) {
     match (client.json, deleted) {
@@ -337,10 +327,12 @@ async fn cleanup(args: ClientArgs, keep: u64, prefix: &str, dry_run: bool) -> Re
         note!("nothing to delete: the node has {there} of these backups");
     }
     for id in old {
-        match dry_run {
-            true => print_deleted(&client, &id, false),
-            false => delete(&client, &mut backup, &id).await?,
+        if !dry_run {
+            let snapshot_id = id.clone();
+            let request = DeleteSnapshotRequest { snapshot_id };
+            answer(backup.delete_snapshot(request).await)?;
         }
+        print_deleted(&client, &id, !dry_run);
     }
     Ok(())
 }

@@ -5,9 +5,10 @@ use conveyor_raft::grpc::detail;
 use conveyor_raft::proto::backup_client::BackupClient;
 use conveyor_raft::proto::router_client::RouterClient;
 use conveyor_raft::proto::{
-    BackupFailed, Consistency, CreateSnapshotRequest, GetStateMetadataRequest,
-    ListSnapshotsRequest, SnapshotMetadata, StateMetadata, SummaryRequest,
+    BackupFailed, Consistency, CreateSnapshotRequest, DeleteSnapshotRequest,
+    GetStateMetadataRequest, ListSnapshotsRequest, SnapshotMetadata, StateMetadata, SummaryRequest,
 };
+use futures_util::future::join_all;
 use tonic::Code;
 use tonic::transport::Channel;
 
@@ -16,7 +17,7 @@ use crate::failure::{Exit, Failure};
 use crate::output::note;
 
 /// Creates a backup at the first endpoint that can confirm it. If none can, the one with the newest state makes an
-/// unconfirmed backup.
+/// unconfirmed backup, unless a confirmed one has the name.
 pub(super) async fn create(
     client: &Client,
     mut request: CreateSnapshotRequest,
@@ -40,6 +41,7 @@ pub(super) async fn create(
             if nth > 0 {
                 note!("note: the backup is at {endpoint}");
             }
+            delete_replaced(client, &made).await;
             return Ok(made);
         }
         unconfirmed.push((endpoint, node, state));
@@ -51,11 +53,47 @@ pub(super) async fn create(
     let (endpoint, node, state) = newest.ok_or(last)?;
     if request.snapshot_id.is_empty() {
         request.snapshot_id = format!("at-{:015}-index-{}", state.timestamp, state.commit_index);
+    } else if !request.snapshot_id.starts_with(BackupId::UNCONFIRMED) {
+        refuse_if_taken(client, &request.snapshot_id).await?;
     }
     request.snapshot_id = unconfirmed_name(&request.snapshot_id);
     let made = answer(BackupClient::new(node).create_snapshot(request).await)?;
     warn_if_unconfirmed(&made.snapshot_id, endpoint);
     Ok(made)
+}
+
+/// The node that makes `unconfirmed-NAME` would not notice that `NAME` is taken.
+async fn refuse_if_taken(client: &Client, name: &str) -> Result<(), Failure> {
+    let found = named(client, &[name]).await;
+    let Some(Found { endpoint, .. }) = found.first() else {
+        return Ok(());
+    };
+    Err(Failure::new(format!(
+        "backup {name} exists already at {endpoint}, and no quorum confirms a new one; choose another id"
+    )))
+}
+
+/// Deletes the unconfirmed backups of this name whose commands `made` holds too. The node has done so in its own
+/// directory, unless its release is 0.1.4 or earlier.
+async fn delete_replaced(client: &Client, made: &SnapshotMetadata) {
+    for mut old in named(client, &[&unconfirmed_name(&made.snapshot_id)]).await {
+        if old.backup.cluster_id != made.cluster_id || old.backup.commit_index > made.commit_index {
+            continue;
+        }
+        let (name, endpoint) = (&old.backup.snapshot_id, old.endpoint);
+        let request = client.request(DeleteSnapshotRequest {
+            snapshot_id: name.clone(),
+        });
+        match old.node.delete_snapshot(request).await {
+            Ok(_) => note!("note: the backup replaces {name} at {endpoint}"),
+            // Several nodes share the directory.
+            Err(status) if status.code() == Code::NotFound => {}
+            Err(status) => note!(
+                "warning: {name} remains at {endpoint}: {}",
+                status.message()
+            ),
+        }
+    }
 }
 
 async fn state_at(client: &Client, endpoint: &str) -> Result<(Channel, StateMetadata), Failure> {
@@ -106,33 +144,71 @@ async fn create_confirmed(
     answer(made).map(Some)
 }
 
-/// Finds the newest backup of this name at any endpoint, or else the unconfirmed one that [`create`] made in its place.
-/// Returns its node and its name there. If there is none, it returns the first node that responds, which can tell why.
+/// Finds the backup that a name means, and returns its node and its name there. If there is none, it returns the first
+/// node that responds, which can tell why.
 pub(super) async fn find(
     client: &Client,
     name: &str,
 ) -> Result<(BackupClient<Channel>, String), Failure> {
-    let (names, mut found) = ([name.to_owned(), unconfirmed_name(name)], Vec::new());
-    for endpoint in client.endpoints() {
-        if let Ok(mut node) = client.channel(endpoint).await.map(BackupClient::new)
-            && let Ok(list) = node
-                .list_snapshots(client.request(ListSnapshotsRequest {}))
-                .await
-        {
-            let all = list.into_inner().snapshots.into_iter();
-            let named = all.filter(|it| names.contains(&it.snapshot_id));
-            found.extend(named.map(|it| (it, endpoint, node.clone())));
-        }
-    }
-    let newest = found
-        .into_iter()
-        .rev()
-        .max_by_key(|(it, ..)| (it.snapshot_id == name, it.timestamp, it.commit_index));
-    let Some((backup, endpoint, node)) = newest else {
+    let Some(found) = newest(client, name).await else {
         return Ok((BackupClient::new(client.any().await?), name.to_owned()));
     };
-    warn_if_unconfirmed(&backup.snapshot_id, endpoint);
-    Ok((node, backup.snapshot_id))
+    warn_if_unconfirmed(&found.backup.snapshot_id, found.endpoint);
+    Ok((found.node, found.backup.snapshot_id))
+}
+
+/// Deletes the backup of this exact name at the first endpoint that responds, or else the one that [`find`] finds.
+/// Returns the name of the deleted backup.
+pub(super) async fn delete(client: &Client, name: &str) -> Result<String, Failure> {
+    let request = |name: &str| DeleteSnapshotRequest {
+        snapshot_id: name.to_owned(),
+    };
+    let mut first = BackupClient::new(client.any().await?);
+    let deleted = first.delete_snapshot(request(name)).await;
+    // A node without a directory for backups answers `UNIMPLEMENTED`.
+    if let Err(status) = &deleted
+        && matches!(status.code(), Code::NotFound | Code::Unimplemented)
+        && let Some(mut found) = newest(client, name).await
+    {
+        let name = found.backup.snapshot_id;
+        answer(found.node.delete_snapshot(request(&name)).await)?;
+        note!("note: the backup was {name} at {}", found.endpoint);
+        return Ok(name);
+    }
+    answer(deleted).map(|_| name.to_owned())
+}
+
+/// A backup, and the node that has it.
+struct Found<'a> {
+    backup: SnapshotMetadata,
+    endpoint: &'a str,
+    node: BackupClient<Channel>,
+}
+
+/// The newest backup of this name or of its unconfirmed form. Of two with the same state, it takes the confirmed one.
+async fn newest<'a>(client: &'a Client, name: &str) -> Option<Found<'a>> {
+    let found = named(client, &[name, &unconfirmed_name(name)]).await;
+    found.into_iter().rev().max_by_key(|Found { backup, .. }| {
+        let is_exact = backup.snapshot_id == name;
+        (backup.timestamp, backup.commit_index, is_exact)
+    })
+}
+
+/// The backups with one of these names at the endpoints that respond, in the order of the endpoints.
+async fn named<'a>(client: &'a Client, names: &[&str]) -> Vec<Found<'a>> {
+    let list = |endpoint: &'a String| async move {
+        let mut node = BackupClient::new(client.channel(endpoint).await.ok()?);
+        let request = client.request(ListSnapshotsRequest {});
+        let all = node.list_snapshots(request).await.ok()?.into_inner();
+        let named = (all.snapshots.into_iter()).filter(|it| names.contains(&&*it.snapshot_id));
+        Some(Vec::from_iter(named.map(|backup| Found {
+            backup,
+            endpoint: endpoint.as_str(),
+            node: node.clone(),
+        })))
+    };
+    let lists = join_all(client.endpoints().iter().map(list)).await;
+    lists.into_iter().flatten().flatten().collect()
 }
 
 fn unconfirmed_name(name: &str) -> String {

@@ -32,6 +32,8 @@ const PAUSE: Duration = Duration::from_millis(500);
 
 /// Download a backup from the endpoint that has it.
 ///
+/// Of the backups ID and unconfirmed-ID at all endpoints, it takes the one with the newest state.
+///
 /// A broken connection is resumed automatically, until two minutes pass without progress. An interrupted download is
 /// kept in FILE.part, and the same command resumes it. FILE is created once its hash has been verified. Existing
 /// files are never overwritten. `-` writes to standard output, for use in a pipe; check the exit code then.

@@ -99,6 +99,12 @@ pub(super) fn explain(error: &BackupError) -> Status {
             let failed = ErrorBuilder::new(Code::Cancelled, "Cancelled").of(id);
             failed.for_now().status(text)
         }
+        BackupError::Io { source, .. } if source.kind() == io::ErrorKind::OutOfMemory => {
+            let failed = ErrorBuilder::new(Code::ResourceExhausted, "NoMemory").for_now();
+            failed.status(format!(
+                "{source}; give the node more memory, or use another node"
+            ))
+        }
         BackupError::Io { source, .. } => {
             // Paths are for the log of the node, not for the caller.
             tracing::error!(error = %text, "backup failed");

@@ -29,7 +29,7 @@ use crate::backup::{
 };
 use crate::core::Versions;
 use crate::error::ReadError;
-use crate::node::{DEFAULT_DEADLINE, RaftNode, ReadConsistency, ReadOptions};
+use crate::node::{DEFAULT_DEADLINE, FrozenState, RaftNode, ReadConsistency, ReadOptions};
 use crate::proto::backup_server::Backup;
 use crate::proto::{
     CreateSnapshotRequest, DamagedSnapshot, DeleteSnapshotRequest, DeleteSnapshotResponse,
@@ -49,12 +49,21 @@ use crate::grpc::status::{invalid, overloaded, unread, wait};
 
 use errors::{blocking, explain, parse_id};
 use job::JobCall;
+use space::Disk;
 
 /// Backups created, received or restored at a time; each holds a state in memory.
 const JOBS: usize = 2;
 /// Backups sent at a time.
 const SENDINGS: usize = 8;
 const RETRY_MS: u64 = 1000;
+
+/// Why a backup is made.
+#[derive(Clone, Copy)]
+enum Trigger {
+    Call,
+    /// It is automatic, so it has to leave the log its space.
+    Schedule,
+}
 
 /// Settings of the service `Backup`.
 #[derive(Clone, Debug)]
@@ -178,9 +187,11 @@ impl<S: StateMachine> BackupServiceImpl<S> {
     /// any node, which continues to serve. If the future is dropped, nothing is left behind.
     ///
     /// A name that starts with [`BackupId::UNCONFIRMED`] needs no quorum. That backup has what this node has applied.
+    /// A later backup of this cluster whose name lacks only that prefix replaces it.
     ///
     /// # Errors
-    /// If a quorum does not confirm the state within 5 s, the node has stopped, the name is taken, or the disk fails.
+    /// If a quorum does not confirm the state within 5 s, the node has stopped, the name is taken, or disk space or
+    /// memory is short.
     pub async fn create(
         &self,
         id: Option<BackupId>,
@@ -199,7 +210,12 @@ impl<S: StateMachine> BackupServiceImpl<S> {
         if !id.as_ref().is_some_and(BackupId::is_unconfirmed) {
             self.confirm(until).await?;
         }
-        self.write(id, compression, self.call(until)?).await
+        let (call, cut) = (self.call(until)?, self.freeze().await?);
+        let id = match id {
+            Some(id) => id,
+            None => errors::default_name(cut.id.index, cut.time_us)?,
+        };
+        self.write(id, cut, compression, call, Trigger::Call).await
     }
 
     /// Waits until this node has applied everything that was acknowledged before.
@@ -222,28 +238,30 @@ impl<S: StateMachine> BackupServiceImpl<S> {
         }
     }
 
-    /// Writes the state at the applied index.
-    async fn write(
-        &self,
-        id: Option<BackupId>,
-        compression: Compression,
-        call: JobCall,
-    ) -> Result<Listed, Status> {
+    /// The state at the applied index.
+    async fn freeze(&self) -> Result<FrozenState, Status> {
         let cut = self.node.freeze().await.map_err(|error| wait(&error))?;
         if cut.id.index == 0 {
             return Err(errors::no_state());
         }
+        Ok(cut)
+    }
+
+    /// Writes a frozen state, and reads it back.
+    async fn write(
+        &self,
+        id: BackupId,
+        cut: FrozenState,
+        compression: Compression,
+        call: JobCall,
+        trigger: Trigger,
+    ) -> Result<Listed, Status> {
         // The feature level never falls, so the current one covers the frozen state.
         let (level, machine) = (self.node.status().feature_level, cut.version);
         let feature_level = Versions { level, machine }.pack();
-        let id = match id {
-            Some(id) => id,
-            None => errors::default_name(cut.id.index, cut.time_us)?,
-        };
-        let (store, cluster) = (self.store.clone(), self.node.status().cluster);
-        let (applied, time_us, digest) = (cut.id, cut.time_us, cut.digest);
-        let scratch = self.scratch().await?;
-        let check = move |written: &mut dyn io::Read| {
+        let (disk, empty) = (self.disk(), Arc::clone(&self.empty));
+        let (cluster, applied, time_us, digest) = (disk.cluster, cut.id, cut.time_us, cut.digest);
+        let check = move |scratch: S, written: &mut dyn io::Read| {
             let counts = read_back(scratch, written, digest)?;
             Ok(BackupInfo {
                 cluster,
@@ -256,8 +274,19 @@ impl<S: StateMachine> BackupServiceImpl<S> {
             })
         };
         let create = move |job: &Job| {
-            let made = store.create(&id, cut.frozen, compression, job, check);
-            made.map_err(|error| explain(&error))
+            let job = match trigger {
+                Trigger::Call => job.within(|_| true),
+                Trigger::Schedule => disk.sparing_the_log(job, &id),
+            };
+            let scratch = empty().map_err(|it| disk.explain(errors::internal(&it), &job, false))?;
+            let check = |written: &mut dyn io::Read| check(scratch, written);
+            let made = disk.store.create(&id, cut.frozen, compression, &job, check);
+            let made = made.map_err(|error| {
+                let lacks_space = matches!(error, BackupError::Full { .. });
+                disk.explain(explain(&error), &job, lacks_space)
+            })?;
+            remove_replaced(&disk.store, &made);
+            Ok(made)
         };
         let made = call.run(create).await?;
         tracing::info!(snapshot = %made.id, index = applied.index, size = made.size, "snapshot made");
@@ -265,6 +294,14 @@ impl<S: StateMachine> BackupServiceImpl<S> {
             tracing::warn!(snapshot = %made.id, "no quorum has confirmed this backup, so it may lack acknowledged commands");
         }
         Ok(made)
+    }
+
+    fn disk(&self) -> Disk {
+        Disk {
+            store: self.store.clone(),
+            cluster: self.node.status().cluster,
+            log: self.node.footprint(),
+        }
     }
 
     /// A job for a call, if there is a permit.
@@ -316,6 +353,22 @@ fn read_back<S: StateMachine>(
     match scratch.digest() == digest {
         true => Ok(Counts::of::<S>(&scratch.view())),
         false => Err("the written state differs from the frozen one".to_owned()),
+    }
+}
+
+/// Deletes the unconfirmed backup of the same name, if the one that was `made` holds all its commands.
+fn remove_replaced(store: &BackupStore, made: &Listed) {
+    let is_replaced = |old: &Listed| {
+        old.id.as_str().strip_prefix(BackupId::UNCONFIRMED) == Some(made.id.as_str())
+            && old.info.cluster == made.info.cluster
+            && old.info.applied.index <= made.info.applied.index
+    };
+    let all = store.list().unwrap_or_default().whole;
+    if let Some(Listed { id, .. }) = all.into_iter().find(is_replaced) {
+        match store.delete(&id) {
+            Ok(()) => tracing::info!(snapshot = %id, "a confirmed backup has replaced this one"),
+            Err(error) => tracing::warn!(%error, "a replaced backup was not removed"),
+        }
     }
 }
 

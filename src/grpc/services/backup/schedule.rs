@@ -9,8 +9,7 @@ use crate::backup::{Automatic, BackupId, Compression};
 use crate::state_machine::StateMachine;
 
 use super::errors::{internal, parse_id};
-use super::space::make_space;
-use super::{BackupServiceImpl, blocking};
+use super::{BackupServiceImpl, Trigger, blocking};
 
 /// Longest interval between two checks whether a backup is due.
 const LOOK: Duration = Duration::from_secs(10);
@@ -78,15 +77,11 @@ impl<S: StateMachine> BackupServiceImpl<S> {
         since: &mut Option<SystemTime>,
     ) -> Result<Option<Duration>, Status> {
         let (index, now) = (self.node.applied_index(), SystemTime::now());
-        let (store, cluster, log) = (
-            self.store.clone(),
-            self.node.status().cluster,
-            self.node.footprint(),
-        );
+        let disk = self.disk();
         let looked = blocking(move || {
             // The log's needs grow with the state, also between backups. The next backup reports a lack of space.
-            let _ = make_space(&store, &log, true);
-            automatic.due_in(&store, cluster, index, now)
+            disk.relieve_log();
+            automatic.due_in(&disk.store, disk.cluster, index, now)
         });
         let looked = looked.await;
         let mut mark_due = || self.set_timestamp(DUE, *since.get_or_insert(now));
@@ -123,19 +118,21 @@ impl<S: StateMachine> BackupServiceImpl<S> {
         let confirmed = self.confirm(None).await.is_ok();
         let status = self.node.status();
         let (cluster, index) = (status.cluster, status.applied_index);
-        let mut id =
-            Automatic::name(index, status.log_time_us).map_err(|error| internal(&error))?;
         if !confirmed {
             let store = self.store.clone();
             if !blocking(move || automatic.unconfirmed_is_due(&store, cluster, index)).await? {
                 return Ok(None);
             }
+        }
+        let (call, cut) = (self.call(None)?, self.freeze().await?);
+        // Commands may have been applied since `status`, so only the frozen state can give the name.
+        let mut id =
+            Automatic::name(cut.id.index, cut.time_us).map_err(|error| internal(&error))?;
+        if !confirmed {
             id = parse_id(&format!("{}{id}", BackupId::UNCONFIRMED))?;
         }
-        let (mut call, store, log) = (self.call(None)?, self.store.clone(), self.node.footprint());
-        call.job
-            .only_while(move || make_space(&store, &log, confirmed));
-        match self.write(Some(id.clone()), Compression::Zstd, call).await {
+        let written = self.write(id.clone(), cut, Compression::Zstd, call, Trigger::Schedule);
+        match written.await {
             // Another member that shares the directory is making the same one.
             Err(status) if status.code() == Code::AlreadyExists && !self.store.is_damaged(&id) => {
                 return Ok(None);
@@ -149,7 +146,7 @@ impl<S: StateMachine> BackupServiceImpl<S> {
         let store = self.store.clone();
         let prune = move || {
             Ok([
-                automatic.prune(&store)?,
+                automatic.prune_in(&store, cluster)?,
                 Automatic::prune_unconfirmed(&store, cluster)?,
             ])
         };

@@ -1,48 +1,52 @@
-//! Keeps automatic backups from taking the disk space that the log needs.
+//! Keeps automatic backups from taking the disk space that the log needs, and says what a backup lacks.
+//!
+//! The log takes space a segment at a time. So no backup is deleted or refused for less than a segment.
 
 use std::os::unix::fs::MetadataExt;
 use std::path::Path;
+use std::sync::Arc;
 use std::{fs, io};
 
-use crate::backup::{Automatic, BackupError, BackupStore, Listed};
+use tonic::{Code, Status};
+
+use crate::backup::{Automatic, BackupError, BackupId, BackupStore, Job, Listed};
 use crate::node::footprint::Footprint;
+use crate::types::ClusterId;
 
-/// Backups may always take the free space divided by this, since deleting so little would not help the log.
-const NEGLIGIBLE: u64 = 100;
+use super::errors::full;
 
-/// Deletes the oldest automatic backups until the log has its reserve, if both share a file system. Without
-/// `may_delete` it only checks.
-///
-/// # Errors
-/// `StorageFull` if the log still lacks space, or an error of the file system.
-pub(super) fn make_space(store: &BackupStore, log: &Footprint, may_delete: bool) -> io::Result<()> {
-    let device = fs::metadata(store.dir())?.dev();
-    if !fs::metadata(&log.dir).is_ok_and(|it| it.dev() == device) {
-        return Ok(());
-    }
-    let disk = rustix::fs::statvfs(store.dir())?;
-    let free = disk.f_bavail.saturating_mul(disk.f_frsize);
-    let backups = sizes(store.dir(), Automatic::is_name)?;
-    let snapshots = sizes(&log.dir, |name| name.starts_with("snap-"))?;
-    let segments = sizes(&log.dir, |name| name.ends_with(".wal"))?;
-    // Before the first snapshot, only a backup shows the size of the state.
-    let state = snapshots.iter().max().or(backups.iter().max());
-    let used = segments.iter().chain(&snapshots).sum();
-    let reserve = log.reserve(used, state.copied().unwrap_or(0));
-    let taken = backups
-        .iter()
-        .sum::<u64>()
-        .saturating_sub(free / NEGLIGIBLE);
-    let mut lacking = reserve.saturating_sub(free).min(taken);
-    if lacking > 0 && may_delete {
-        for Listed { id, size, .. } in Automatic::dispensable(store).map_err(io::Error::other)? {
-            match store.delete(&id) {
+/// No file takes less.
+const BLOCK: u64 = 4096;
+/// An error names so many backups of other clusters.
+const NAMED: usize = 3;
+
+/// The file system of a node's backups, which its log may share. All calls block.
+#[derive(Clone)]
+pub(super) struct Disk {
+    pub(super) store: Arc<BackupStore>,
+    pub(super) cluster: ClusterId,
+    pub(super) log: Footprint,
+}
+
+impl Disk {
+    /// Deletes this cluster's oldest automatic backups, but not its newest, until the log has its reserve.
+    pub(super) fn relieve_log(&self) {
+        let mut lacking = self.lacking();
+        if lacking < self.log.segment_bytes {
+            return;
+        }
+        let dispensable = self.dispensable();
+        if total(&dispensable) < self.log.segment_bytes {
+            return;
+        }
+        for Listed { id, size, .. } in dispensable {
+            match self.store.delete(&id) {
                 Ok(()) => {
-                    tracing::warn!(snapshot = %id, "an old backup was removed early, because the log needs the space")
+                    tracing::warn!(snapshot = %id, "an old backup was removed early, because the log needs the space");
                 }
                 // Another node that shares the directory was faster.
                 Err(BackupError::NotFound(_)) => {}
-                Err(error) => return Err(io::Error::other(error)),
+                Err(error) => return tracing::warn!(%error, "an old backup was not removed"),
             }
             lacking = lacking.saturating_sub(size);
             if lacking == 0 {
@@ -50,17 +54,123 @@ pub(super) fn make_space(store: &BackupStore, log: &Footprint, may_delete: bool)
             }
         }
     }
-    match lacking {
-        0 => Ok(()),
-        _ => Err(io::ErrorKind::StorageFull.into()),
+
+    /// The job of an automatic backup, which fails before it takes a segment from the log's reserve.
+    pub(super) fn sparing_the_log(&self, job: &Job, id: &BackupId) -> Job {
+        let (disk, segment) = (self.clone(), self.log.segment_bytes);
+        let room = self.free().unwrap_or(0) + total(&self.dispensable()) + segment;
+        // Older backups give way neither to an unconfirmed one, nor to one that would fail even without them.
+        let may_delete = !id.is_unconfirmed() && self.reserve() + self.expected_bytes() < room;
+        job.within(move |written| {
+            if may_delete {
+                disk.relieve_log();
+            }
+            written < segment || disk.lacking() < segment
+        })
+    }
+
+    /// Adds the needed and the free bytes to the failure of a backup's `job`, if it lacked space.
+    pub(super) fn explain(&self, failure: Status, job: &Job, lacks_space: bool) -> Status {
+        let needed = self.expected_bytes().max(job.written());
+        // A temporary store reports a full disk in its own words.
+        let store_lacks_space = self.log.on_disk
+            && matches!(failure.code(), Code::Internal | Code::DataLoss)
+            && self.free().is_some_and(|free| free < needed);
+        if !lacks_space && !store_lacks_space {
+            return failure;
+        }
+        let was_refused = (job.go_on()).is_err_and(|it| it.kind() == io::ErrorKind::StorageFull);
+        self.too_full(needed, was_refused.then(|| self.reserve()))
+    }
+
+    /// The status of a backup of `needed` bytes that does not fit, perhaps beside the `reserve` of the log.
+    pub(super) fn too_full(&self, needed: u64, reserve: Option<u64>) -> Status {
+        let dir = self.store.dir().to_owned();
+        let (needed, free) = (needed.max(BLOCK), self.free().unwrap_or(0));
+        let log = reserve.map_or(String::new(), |it| format!(" and the log {it}"));
+        let mut text = format!(
+            "{}. The backup needs about {needed} bytes{log}, and {free} are free",
+            BackupError::Full { dir }
+        );
+        let mut others = self.backups();
+        others.retain(|it| it.info.cluster != self.cluster);
+        if !others.is_empty() {
+            let names = Vec::from_iter(others.iter().take(NAMED).map(|it| it.id.as_str()));
+            let (bytes, names) = (total(&others), names.join(", "));
+            text += &format!(". Backups of other clusters take {bytes} bytes: {names}");
+            if others.len() > NAMED {
+                text += &format!(" and {} more", others.len() - NAMED);
+            }
+        }
+        full(text)
+    }
+
+    /// The bytes by which the free space falls short of the log's reserve.
+    fn lacking(&self) -> u64 {
+        let lacking = |free| self.reserve().saturating_sub(free);
+        self.free().map_or(0, lacking)
+    }
+
+    /// The free bytes that the log needs; 0 if it is on another file system.
+    fn reserve(&self) -> u64 {
+        let device = |dir: &Path| fs::metadata(dir).map(|it| it.dev()).ok();
+        if device(&self.log.dir).is_none_or(|it| device(self.store.dir()) != Some(it)) {
+            return 0;
+        }
+        let used = self.log_files(|name| is_snapshot(name) || name.ends_with(".wal"));
+        self.log.reserve(used.sum(), self.state_bytes())
+    }
+
+    /// What a backup takes while it is made: the plain state, beside the compressed one or a temporary store.
+    fn expected_bytes(&self) -> u64 {
+        let state = self.state_bytes();
+        if self.log.on_disk {
+            return 2 * state;
+        }
+        state + self.newest().map_or(0, |it| it.size.min(state))
+    }
+
+    /// The size of a snapshot. Before the first one, and for a store, only a backup shows it.
+    fn state_bytes(&self) -> u64 {
+        let snapshot = self.log_files(is_snapshot).max();
+        let backup = || self.store.state_bytes(&self.newest()?.id).ok();
+        let known = snapshot.filter(|_| !self.log.on_disk).or_else(backup);
+        known.unwrap_or(0)
+    }
+
+    fn newest(&self) -> Option<Listed> {
+        let all = self.backups().into_iter();
+        let own = all.filter(|it| it.info.cluster == self.cluster);
+        own.max_by_key(|it| it.info.applied.index)
+    }
+
+    /// A directory that cannot be read seems empty here. Writing a backup reports it.
+    fn backups(&self) -> Vec<Listed> {
+        self.store.list().unwrap_or_default().whole
+    }
+
+    fn dispensable(&self) -> Vec<Listed> {
+        Automatic::dispensable(&self.store, self.cluster).unwrap_or_default()
+    }
+
+    fn free(&self) -> Option<u64> {
+        let disk = rustix::fs::statvfs(self.store.dir()).ok()?;
+        Some(disk.f_bavail.saturating_mul(disk.f_frsize))
+    }
+
+    /// The disk space of each file in the data directory whose name is `wanted`.
+    fn log_files(&self, wanted: fn(&str) -> bool) -> impl Iterator<Item = u64> {
+        let entries = fs::read_dir(&self.log.dir).into_iter().flatten().flatten();
+        let named = entries.filter(move |it| it.file_name().to_str().is_some_and(wanted));
+        // A file may have been removed since the directory was read.
+        named.filter_map(|it| Some(it.metadata().ok()?.blocks() * 512))
     }
 }
 
-/// The disk space of each file in `dir` whose name is `wanted`.
-fn sizes(dir: &Path, wanted: fn(&str) -> bool) -> io::Result<Vec<u64>> {
-    let entries = fs::read_dir(dir)?.flatten();
-    let named = entries.filter(|it| it.file_name().to_str().is_some_and(wanted));
-    // A file may have been removed since the directory was read.
-    let found = named.filter_map(|it| it.metadata().ok());
-    Ok(found.map(|it| it.blocks() * 512).collect())
+fn is_snapshot(name: &str) -> bool {
+    name.starts_with("snap-")
+}
+
+fn total(backups: &[Listed]) -> u64 {
+    backups.iter().map(|it| it.size).sum()
 }

@@ -136,18 +136,20 @@ impl<S: StateMachine> BackupServiceImpl<S> {
         tracing::info!(caller, snapshot = %id, size = expected.len, "audit: UploadSnapshot");
         let (from, machine) = (first.offset, self.scratch().await?);
         let (send, chunks) = mpsc::channel(AHEAD);
-        let (store, job) = (self.store.clone(), self.job.another());
+        let (disk, job) = (self.disk(), self.job.another());
         let _waits = job.cancel_on_drop();
         let mut work = std::pin::pin!(blocking(move || {
             let mut arriving = Arriving::new(&id, from, chunks);
-            let taken = store.receive(&id, (from, &mut arriving), expected, &job, machine);
+            let taken = disk
+                .store
+                .receive(&id, (from, &mut arriving), expected, &job, machine);
             // The permit is held until the check has ended, also if the caller is gone.
             drop(permit);
-            Ok(match arriving.wrong {
-                Some(wrong) => Err(wrong),
-                None => taken
-                    .map(|(listed, _)| listed)
-                    .map_err(|error| no_backup(&error)),
+            Ok(match (arriving.wrong, taken) {
+                (Some(wrong), _) => Err(wrong),
+                (None, Ok((listed, _))) => Ok(listed),
+                (None, Err(BackupError::Full { .. })) => Err(disk.too_full(expected.len, None)),
+                (None, Err(error)) => Err(no_backup(&error)),
             })
         }));
         let forward = async move {

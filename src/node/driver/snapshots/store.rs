@@ -81,6 +81,8 @@ impl<S: StateMachine, M: Medium, N: RaftNetwork> Driver<S, M, N> {
         let (applied, start) = (self.shared.applied_index(), self.core.log_start().index);
         let needed = (self.live_peers(now.mono)).any(|(node, _)| self.core.needs_snapshot(node));
         let all_served = self.core.is_leader() && self.peers().all(|it| it.1.match_index >= start);
+        #[cfg(feature = "grpc")]
+        (self.shared.footprint).set_exporting(self.snapshots.store.exporting.is_some());
         let Some(exporting) = &mut self.snapshots.store.exporting else {
             if !needed {
                 self.shared.clear_failure(Retried::Export);

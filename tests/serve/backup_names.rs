@@ -1,0 +1,185 @@
+//! What the name of a backup means with a quorum and without one.
+
+use std::fs;
+use std::process::Output;
+
+use conveyor_raft::RouterCommand;
+use conveyor_raft::grpc::{connect, detail};
+use conveyor_raft::proto::backup_client::BackupClient;
+use conveyor_raft::proto::conveyor_etl::backup as conveyor;
+use conveyor_raft::proto::conveyor_etl::backup::backup_service_client::BackupServiceClient;
+use conveyor_raft::proto::{BackupFailed, CreateSnapshotRequest};
+use serde_json::Value;
+use tonic::Code;
+use tonic::transport::Channel;
+
+use crate::common;
+use crate::common::processes::{self, Running, Site, stderr, stdout};
+use crate::support::client::{Caller, Fate, operator};
+use crate::support::metrics::until;
+
+/// Two nodes, so that one alone has no quorum.
+async fn start() -> (Site, [Running; 2]) {
+    let site = Site::new(2);
+    for node in [1, 2] {
+        site.add_settings(node, &format!("[backup]\ndir = \"backups-{node}\"\n"));
+    }
+    let nodes = [1, 2].map(|node| site.start(node));
+    apply_everywhere(&site).await;
+    (site, nodes)
+}
+
+async fn apply_everywhere(site: &Site) {
+    let mut caller = Caller::new(site);
+    loop {
+        if let Fate::Applied(it) = caller.propose(RouterCommand::Noop).await {
+            caller.agree(it.index).await;
+            return;
+        }
+    }
+}
+
+/// Runs a command of `backup` with these nodes as its endpoints.
+fn call(site: &Site, nodes: &[u64], args: &str, timeout: &str) -> Output {
+    let endpoints = Vec::from_iter(nodes.iter().map(|it| site.endpoint(*it))).join(",");
+    let certs = site.path("certs").display().to_string();
+    let mut all = vec!["backup"];
+    all.extend(args.split(' '));
+    all.extend([
+        "--json",
+        "-e",
+        &endpoints,
+        "--certs",
+        &certs,
+        "--timeout",
+        timeout,
+    ]);
+    tokio::task::block_in_place(|| processes::run(&all))
+}
+
+/// The name of the backup that a command has acted on.
+#[track_caller]
+fn acts_on(site: &Site, nodes: &[u64], args: &str) -> String {
+    let output = call(site, nodes, args, "30");
+    assert!(output.status.success(), "{args}: {}", stderr(&output));
+    let answer: Value = serde_json::from_str(&stdout(&output)).expect("JSON");
+    answer["snapshot_id"].as_str().expect("a name").to_owned()
+}
+
+/// Runs `create` at node 1 alone, which waits out its timeout for a quorum. A busy machine may need several attempts.
+fn create_alone(site: &Site, args: &str) -> Output {
+    until(args, || {
+        Some(call(site, &[1], args, "1")).filter(|it| it.status.code() != Some(3))
+    })
+}
+
+fn names(site: &Site, node: u64) -> Vec<String> {
+    let entries = fs::read_dir(site.path(&format!("backups-{node}"))).expect("a directory");
+    let names = entries.map(|it| it.expect("an entry").file_name());
+    let mut names = Vec::from_iter(names.map(|it| it.to_string_lossy().replace(".snapshot", "")));
+    names.sort();
+    names
+}
+
+async fn channel(site: &Site) -> Channel {
+    let connected = connect(&site.endpoint(1), Some(&operator(site))).await;
+    connected.expect("a channel")
+}
+
+fn named(name: &str) -> CreateSnapshotRequest {
+    CreateSnapshotRequest {
+        snapshot_id: name.to_owned(),
+        ..CreateSnapshotRequest::default()
+    }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn without_a_quorum_a_node_makes_only_backups_whose_names_say_so() {
+    let _turn = common::waiting_turn();
+    let (site, [_first, second]) = start().await;
+    second.kill();
+    let channel = channel(&site).await;
+    let own = async |name| {
+        let mut backup = BackupClient::new(channel.clone());
+        let refused = backup.create_snapshot(named(name)).await.expect_err(name);
+        let reason = detail::<BackupFailed>(&refused).map(|it| it.reason);
+        assert_eq!(reason.as_deref(), Some("Unconfirmed"), "{refused}");
+    };
+    let conveyors = async {
+        let request = conveyor::CreateSnapshotRequest::default();
+        let mut backup = BackupServiceClient::new(channel.clone());
+        let refused = backup
+            .create_snapshot(request)
+            .await
+            .expect_err("no quorum");
+        assert_eq!(refused.code(), Code::Unavailable, "{refused}");
+    };
+    tokio::join!(own(""), own("nightly"), own("unconfirmed"), conveyors);
+    assert_eq!(names(&site, 1), [""; 0]);
+
+    let made = create_alone(&site, "create");
+    assert!(
+        stderr(&made).contains("no quorum has confirmed"),
+        "{made:?}"
+    );
+    let names = names(&site, 1);
+    assert!(
+        matches!(&names[..], [name] if name.starts_with("unconfirmed-at-")),
+        "{names:?}"
+    );
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn without_a_quorum_a_name_means_the_backup_that_was_made_last() {
+    let _turn = common::waiting_turn();
+    let (site, [_first, second]) = start().await;
+    assert_eq!(acts_on(&site, &[1], "create last"), "last");
+    apply_everywhere(&site).await;
+    second.kill();
+
+    let refused = create_alone(&site, "create last");
+    assert_eq!(refused.status.code(), Some(1), "{refused:?}");
+    assert!(stderr(&refused).contains("exists already"), "{refused:?}");
+    for night in [1, 2] {
+        assert!(create_alone(&site, "create copy").status.success());
+        let out = site.path(&format!("night-{night}"));
+        for args in [
+            &format!("fetch copy --out {}", out.display()),
+            "delete copy",
+        ] {
+            assert_eq!(acts_on(&site, &[1], args), "unconfirmed-copy");
+        }
+    }
+    assert_eq!(names(&site, 1), ["last"]);
+
+    // A name with the prefix is taken as it is.
+    acts_on(&site, &[1], "create unconfirmed-last");
+    assert_eq!(acts_on(&site, &[1], "describe last"), "unconfirmed-last");
+    assert_eq!(acts_on(&site, &[1], "delete last"), "last");
+    assert_eq!(names(&site, 1), ["unconfirmed-last"]);
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_confirmed_backup_replaces_an_unconfirmed_one_and_is_deleted_where_it_is() {
+    let _turn = common::waiting_turn();
+    let (site, _nodes) = start().await;
+    for node in [1, 2] {
+        acts_on(&site, &[node], "create unconfirmed-a");
+        acts_on(&site, &[node], "create unconfirmed-b");
+    }
+    let mut backup = BackupClient::new(channel(&site).await);
+    backup.create_snapshot(named("a")).await.expect("made");
+    assert_eq!(acts_on(&site, &[2, 1], "create b"), "b");
+    assert_eq!(names(&site, 1), ["a"]);
+    assert_eq!(names(&site, 2), ["b", "unconfirmed-a"]);
+    assert_eq!(acts_on(&site, &[2, 1], "describe a"), "a");
+
+    apply_everywhere(&site).await;
+    acts_on(&site, &[2], "create a");
+    assert_eq!(acts_on(&site, &[1, 2], "delete a"), "a");
+    assert_eq!(acts_on(&site, &[1, 2], "delete b"), "b");
+    assert_eq!(names(&site, 1), [""; 0]);
+    assert_eq!(names(&site, 2), ["a"]);
+    let missing = call(&site, &[1, 2], "delete b", "30");
+    assert_eq!(missing.status.code(), Some(1), "{missing:?}");
+}
