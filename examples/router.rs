@@ -1,5 +1,6 @@
-//! Conveyor's control plane and a gRPC service of the host on one port. `router serve` takes the settings of
-//! `conveyor-raft serve`, and `router help` lists the other commands.
+//! Conveyor's control plane and a gRPC service of the host on one port, and a task that follows the host's own
+//! pipelines. `router serve` takes the settings of `conveyor-raft serve`, and `router help` lists the other commands.
+use conveyor_raft::node::{WatchEnded, WatchError, WatchEvent, WatchFrom};
 use conveyor_raft::{RaftNode, RouterStateMachine, grpc::Role, server::ServerBuilder};
 use tonic::{Request, Response, body::Body, codegen::http, server::Grpc};
 use tower::service_fn;
@@ -15,8 +16,32 @@ async fn partitions(node: RaftNode, call: http::Request<Body>) -> http::Response
     Grpc::new(codec).unary(answer, call).await
 }
 
+/// Follows the pipelines with the label `conveyor-raft/run-by: host`, at each node. A real host starts and stops its
+/// workers where this one prints.
+async fn run_pipelines(node: RaftNode) -> Result<(), WatchError> {
+    let watch_all = || node.watch(["/pipelines/"], WatchFrom::State);
+    let (mut watch, mut running) = (watch_all()?, Vec::new());
+    loop {
+        match watch.next().await {
+            Ok(WatchEvent::Progress { .. }) => continue,
+            Ok(_) => {}
+            Err(WatchEnded::Behind { .. }) => watch = watch_all()?,
+            Err(WatchEnded::Stopped { .. }) => return Ok(()),
+        }
+        let state = node.state().await;
+        let all = state.pipelines.values().filter_map(|it| it.description());
+        let own = Vec::from_iter(all.filter(|it| it.enabled && it.is_run_by_host()));
+        if own != running {
+            running = own;
+            let ids = Vec::from_iter(running.iter().map(|it| &it.id));
+            println!("running {ids:?}");
+        }
+    }
+}
+
 pub(crate) fn router() -> ServerBuilder<RouterStateMachine> {
     ServerBuilder::router().services(|edge, node| {
+        tokio::spawn(run_pipelines(node.clone()));
         let node = node.clone();
         let sources = service_fn(move |call| {
             let answer = partitions(node.clone(), call);

@@ -4,6 +4,7 @@ use std::collections::BTreeSet;
 
 use prost::Message;
 
+use crate::proto::PipelineRecord;
 use crate::proto::conveyor_etl::router::{PipelineConfig, Stage, StageType};
 use crate::router::{Id, PipelineState, PlacedStage, ServiceState};
 pub(super) use crate::router::{SIDECAR_LABEL, namespace_of};
@@ -13,15 +14,64 @@ pub(super) use crate::router::{SIDECAR_LABEL, namespace_of};
 pub(super) const SIDECAR_LEASE_MS: u32 = 24 * 60 * 60 * 1000 + 53;
 /// The label that every service of Conveyor's registry has.
 pub(super) const WEIGHT_LABEL: &str = "conveyor-etl/weight";
+/// The key of a pipeline's metadata that says who runs it. It is a valid label in Kubernetes.
+const RUN_BY: &str = "conveyor-raft/run-by";
 /// The routes of one pipeline spread over so many replicas of a stage, or over its parallelism if that is higher. The
 /// limit keeps a placement small in a fleet of any size.
 const REPLICAS: u32 = 16;
 const MOST_REPLICAS: u32 = 256;
 
-/// Conveyor's description of a pipeline; `None` if the pipeline's config is something else.
-pub(super) fn described(pipeline: &PipelineState) -> Option<PipelineConfig> {
-    let config = PipelineConfig::decode(&*pipeline.config).ok()?;
-    (*config.id == *pipeline.pipeline_id).then_some(config)
+impl PipelineState {
+    /// The description that `RouterAdmin` or `pipelines apply` has stored, with the pipeline's present `enabled`. It is
+    /// `None` if the config is something else.
+    ///
+    /// ```
+    /// # fn example(state: &conveyor_raft::RouterState) {
+    /// let described = state.pipelines.values().filter_map(|it| it.description());
+    /// for pipeline in described.filter(|it| it.enabled && it.is_run_by_host()) {
+    ///     println!("{} has {} stages", pipeline.id, pipeline.stages.len());
+    /// }
+    /// # }
+    /// ```
+    pub fn description(&self) -> Option<PipelineConfig> {
+        decode(&self.pipeline_id, &self.config, self.enabled)
+    }
+}
+
+impl PipelineRecord {
+    /// [`PipelineState::description`] for a record that a client has read or watched.
+    ///
+    /// ```
+    /// let record = conveyor_raft::proto::PipelineRecord { pipeline_id: "orders".into(), ..Default::default() };
+    /// assert_eq!(record.description(), None);
+    /// ```
+    pub fn description(&self) -> Option<PipelineConfig> {
+        decode(&self.pipeline_id, &self.config, self.enabled)
+    }
+}
+
+impl PipelineConfig {
+    /// Whether its metadata has `conveyor-raft/run-by` = `host`, which says that the program around the router runs the
+    /// pipeline. The leader then places it on no sidecar, and does not count it as unplaced.
+    ///
+    /// ```
+    /// let mut pipeline = conveyor_raft::proto::conveyor_etl::router::PipelineConfig::default();
+    /// pipeline.metadata.insert("conveyor-raft/run-by".into(), "host".into());
+    /// assert!(pipeline.is_run_by_host());
+    /// ```
+    pub fn is_run_by_host(&self) -> bool {
+        self.metadata.get(RUN_BY).is_some_and(|it| it == "host")
+    }
+}
+
+/// The stored bytes never say `enabled`, so that switching a pipeline on or off makes no new version.
+fn decode(id: &str, config: &[u8], enabled: bool) -> Option<PipelineConfig> {
+    let config = PipelineConfig::decode(config).ok()?;
+    (config.id == id).then_some(PipelineConfig { enabled, ..config })
+}
+
+pub(super) fn is_run_by_host(pipeline: &PipelineState) -> bool {
+    pipeline.description().is_some_and(|it| it.is_run_by_host())
 }
 
 /// The service that runs a stage.

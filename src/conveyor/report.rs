@@ -4,6 +4,7 @@ use std::collections::{HashMap, HashSet};
 
 use metrics::{Counter, Gauge, counter, describe_counter, describe_gauge, gauge};
 
+use super::description::is_run_by_host;
 use super::scheduler::{Plan, rests_on, running_version};
 use super::selector::Selector;
 use crate::labels::NodeLabels;
@@ -22,7 +23,7 @@ const WAITING_SERIES: usize = 1000;
 /// What was last reported. Its gauges return to 0 when it is dropped.
 pub(super) struct Report {
     node: NodeLabels,
-    /// The enabled pipelines that do not run their current version.
+    /// The enabled pipelines for sidecars that do not run their current version.
     behind: HashMap<Id, Behind>,
     series: HashSet<[Id; 3]>,
     /// The services of each pipeline that are kept in other namespaces.
@@ -78,7 +79,7 @@ impl Report {
         for id in &plan.pipelines {
             self.log_kept(state, id);
             self.note_silent(state, id, lost_us);
-            let enabled = state.pipelines.get(id).filter(|it| it.enabled);
+            let enabled = (state.pipelines.get(id)).filter(|it| it.enabled && !is_run_by_host(it));
             let behind = enabled.and_then(|pipeline| {
                 let running_version = running_version(state, pipeline);
                 let waits = state.placement(id).map(|it| it.waits.clone());

@@ -166,7 +166,7 @@ fn for_writers() -> EdgeBuilder {
 #[tokio::test]
 async fn the_commands_and_the_hosts_service_share_a_port() {
     let _turn = common::waiting_turn();
-    assert!(include_str!("../../examples/router.rs").lines().count() <= 50);
+    assert!(include_str!("../../examples/router.rs").lines().count() <= 60);
     let (host, server) = Host::start().await;
     let commit =
         json!({ "CommitSourceOffset": { "source_id": "no", "partition": 3, "offset": 7 } });

@@ -23,6 +23,7 @@ mod rolling_restart;
 mod server;
 mod shortages;
 mod shutdown;
+mod silent_source;
 mod status;
 mod steering;
 mod support;

@@ -14,13 +14,15 @@ use serde_json::{Value, json};
 use crate::common;
 use crate::common::processes::{BINARY, Running, Site, stderr, stdout};
 use crate::support::client::operator;
-use crate::support::metrics::until;
+use crate::support::metrics::{get, scraped, until, value};
 
 const PAGE: &str = include_str!("../../docs/pipelines.md");
 
 struct Cluster {
     _nodes: Vec<Running>,
     site: Site,
+    /// The port of the leader's metrics.
+    metrics: u16,
 }
 
 impl Cluster {
@@ -30,6 +32,7 @@ impl Cluster {
         let raft = "[raft]\nelection_timeout_min_ms = 2000\nelection_timeout_max_ms = 2500\n";
         (1..=3).for_each(|node| site.add_settings(node, raft));
         let cluster = Self {
+            metrics: scraped(&site, 1),
             _nodes: (1..=3).map(|node| site.start(node)).collect(),
             site,
         };
@@ -168,6 +171,7 @@ async fn a_pipeline_is_applied_placed_moved_and_deleted() {
         let said = cluster.runs(&format!("pipelines {verb} shop/orders"));
         assert_eq!(said, format!("pipeline shop/orders: {action}\n"));
     }
+    hand_over_to_the_host(&cluster);
     let deleted = json!([{ "kind": "pipeline", "id": "shop/orders", "action": "deleted" }]);
     for (flag, dry_run) in [("--dry-run", true), ("", false)] {
         let report = cluster.json(&format!("pipelines delete shop/orders --force {flag}"));
@@ -243,6 +247,33 @@ async fn apply_and_place(cluster: &Cluster) {
     );
     let stages = cluster.json("sidecars describe mask-0 -n shop")["stages"].take();
     assert_eq!(stages[0]["stage"], "orders-transform-0");
+}
+
+/// The pipeline is unplaced at first. Then it has stages that sidecars could run, and the label of the manual.
+fn hand_over_to_the_host(cluster: &Cluster) {
+    let unplaced = |count: f64| {
+        until("the count of unplaced pipelines", || {
+            let (_, metrics) = get(cluster.metrics, "GET /metrics")?;
+            value(&metrics, "conveyor_raft_pipelines_unplaced").filter(|it| *it == count)
+        })
+    };
+    cluster.runs("pipelines disable shop/orders");
+    until("no sidecar runs it", || {
+        (cluster.json("sidecars list --pipeline shop/orders") == json!([])).then_some(())
+    });
+    cluster.runs("pipelines enable shop/orders");
+    unplaced(1.0);
+    let label = "conveyor-raft/run-by: host";
+    assert!(PAGE.contains(label));
+    let labelled = block("yaml").replace("spec:", &format!("  labels: {{{label}}}\nspec:"));
+    cluster.save("hosted.yaml", &labelled);
+    cluster.runs("pipelines apply -f hosted.yaml");
+    unplaced(0.0);
+    assert_eq!(cluster.column("pipelines list", "state"), json!(["hosted"]));
+    assert_eq!(
+        cluster.json("sidecars list --pipeline shop/orders"),
+        json!([])
+    );
 }
 
 async fn drain_and_remove(cluster: &Cluster) {

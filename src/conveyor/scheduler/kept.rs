@@ -6,7 +6,7 @@ use std::collections::BTreeSet;
 use super::fleet::Fleet;
 use super::known::Known;
 use super::matching::Need;
-use crate::conveyor::description::{self, described, namespace_of};
+use crate::conveyor::description::{self, namespace_of};
 use crate::conveyor::selector::Selector;
 use crate::router::{Id, PlacedStage, RouterState, Runner, StageTarget};
 
@@ -15,7 +15,10 @@ fn is_kept(stage: &PlacedStage) -> bool {
 }
 
 fn configured(state: &RouterState, pipeline: &str) -> Vec<PlacedStage> {
-    let config = state.pipelines.get(pipeline).and_then(|it| described(it));
+    let config = state
+        .pipelines
+        .get(pipeline)
+        .and_then(|it| it.description());
     config
         .map(|it| description::stages(&it))
         .unwrap_or_default()

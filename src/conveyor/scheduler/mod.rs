@@ -22,7 +22,7 @@ mod transition;
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::time::Duration;
 
-use super::description::{self, SIDECAR_LABEL, described, namespace_of};
+use super::description::{self, SIDECAR_LABEL, namespace_of};
 use crate::router::{
     Id, PlacedStage, Placement, RouterCommand, RouterState, RunnerState, StateKey,
 };
@@ -78,7 +78,7 @@ pub(super) struct Scheduler {
 
 #[derive(Debug, Default)]
 struct Pipeline {
-    /// The pipeline's version and stages, while it is enabled and has Conveyor's form of configuration.
+    /// The pipeline's version and stages, while it is enabled and Conveyor has described it for sidecars.
     wanted: Option<(u64, Vec<PlacedStage>)>,
     /// The sidecars whose load includes this pipeline.
     sidecars: BTreeSet<Id>,
@@ -336,7 +336,7 @@ impl Scheduler {
 
     fn note_pipeline(&mut self, state: &RouterState, id: &Id) {
         let record = state.pipelines.get(id);
-        let config = record.and_then(|record| described(record));
+        let config = record.and_then(|record| record.description());
         // Other programs assign their own pipelines.
         if config.is_none() && state.placement(id).is_none() && !self.pipelines.contains_key(id) {
             return;
@@ -344,7 +344,9 @@ impl Scheduler {
         let enabled = record.zip(config).filter(|(record, _)| record.enabled);
         self.groups
             .note_pipeline(id, enabled.as_ref().map(|(_, config)| config));
-        let wanted = enabled.map(|(record, config)| (record.version, description::stages(&config)));
+        let for_sidecars = enabled.filter(|(_, config)| !config.is_run_by_host());
+        let wanted =
+            for_sidecars.map(|(record, config)| (record.version, description::stages(&config)));
         self.pipelines.entry(id.clone()).or_default().wanted = wanted;
         self.dirty.insert(id.clone());
     }

@@ -6,7 +6,7 @@ use std::sync::{Arc, Mutex};
 use tonic::{Request, Response, Status};
 
 use crate::concurrency::lock;
-use crate::conveyor::description::{self, described, namespace_of};
+use crate::conveyor::description::{self, namespace_of};
 use crate::conveyor::pods::{belongs_to, cut_workload};
 use crate::conveyor::scheduler::{placed_stages, spread_command};
 use crate::conveyor::selector::Selector;
@@ -58,7 +58,10 @@ fn to_proto(
 
 /// The stages of a pipeline, in its running and its current version.
 fn all_stages(state: &RouterState, pipeline: &str) -> Vec<PlacedStage> {
-    let config = state.pipelines.get(pipeline).and_then(|it| described(it));
+    let config = state
+        .pipelines
+        .get(pipeline)
+        .and_then(|it| it.description());
     let mut stages = placed_stages(state, pipeline);
     stages.extend(config.iter().flat_map(description::stages));
     stages

@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use prost_types::Timestamp;
 
-use crate::conveyor::description::{WEIGHT_LABEL, described};
+use crate::conveyor::description::WEIGHT_LABEL;
 use crate::router::{
     EventTime, GlobalWatermark, Health, RouterState, ServiceState, StageAssignment, StageTarget,
 };
@@ -240,7 +240,10 @@ pub(super) fn assignment(
         Some(placement) if placement.runner(sidecar).is_some_and(|it| !it.entry) => Some(0),
         Some(placement) => Some(placement.stages.len()),
         None => {
-            let config = state.pipelines.get(pipeline).and_then(|it| described(it));
+            let config = state
+                .pipelines
+                .get(pipeline)
+                .and_then(|it| it.description());
             config.map(|config| config.stages.len())
         }
     };

@@ -8,7 +8,7 @@ use tokio_stream::wrappers::ReceiverStream;
 use tonic::{Request, Response, Status};
 
 use super::calls::AHEAD;
-use crate::conveyor::description::{self, described};
+use crate::conveyor::description::{self, is_run_by_host};
 use crate::conveyor::leader::LEVEL_2;
 use crate::conveyor::pods::workload;
 use crate::conveyor::scheduler::{Heard, near_misses, placed_stages, running_version};
@@ -170,7 +170,9 @@ pub(super) fn describe_pipeline(
     let stages: Vec<_> = stages.collect();
     let waits = match placement {
         Some(placement) => placement.waits.iter().map(Into::into).collect(),
-        None if feature_level < 2 && pipeline.enabled => waits_at_level1(state, pipeline, &stages),
+        None if feature_level < 2 && pipeline.enabled && !is_run_by_host(pipeline) => {
+            waits_at_level1(state, pipeline, &stages)
+        }
         None => Vec::new(),
     };
     PipelineDescription {
@@ -199,7 +201,7 @@ fn add_near_misses(
 ) {
     let id = &pipeline.pipeline_id;
     let placed = state.placement(id).map_or(&[][..], |it| &it.stages);
-    for wanted in described(pipeline).iter().flat_map(description::stages) {
+    for wanted in pipeline.description().iter().flat_map(description::stages) {
         let is_same = |it: &&PlacedStage| {
             wanted.service == Selector::parse(&it.service).name
                 && wanted.service_type == it.service_type

@@ -20,7 +20,7 @@ use crate::types::NodeId;
 use super::calls::Calls;
 use super::convert::timestamp;
 use super::fleet::describe_pipeline;
-use crate::conveyor::description::{described, service_of};
+use crate::conveyor::description::service_of;
 use crate::node::ReadConsistency;
 use crate::proto::conveyor_etl::router::router_admin_server::RouterAdmin;
 use crate::proto::conveyor_etl::router::{
@@ -56,12 +56,10 @@ fn config(pipeline: &PipelineState) -> PipelineConfig {
     let other = || PipelineConfig {
         id: (&pipeline.pipeline_id).into(),
         name: (&pipeline.name).into(),
+        enabled: pipeline.enabled,
         ..PipelineConfig::default()
     };
-    PipelineConfig {
-        enabled: pipeline.enabled,
-        ..described(pipeline).unwrap_or_else(other)
-    }
+    pipeline.description().unwrap_or_else(other)
 }
 
 /// Refuses stages that could not be assigned, as `CreatePipeline` and `UpdatePipeline` do.

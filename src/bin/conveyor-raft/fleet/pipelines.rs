@@ -6,7 +6,6 @@ use clap::{Args, Subcommand, ValueEnum};
 use conveyor_raft::RouterCommand;
 use conveyor_raft::proto::conveyor_etl::router::{self as described, PipelineConfig, StageType};
 use conveyor_raft::proto::{PipelineDescription, StageDescription};
-use prost::Message;
 use serde::Serialize;
 
 use super::apply::{self, ApplyArgs};
@@ -137,6 +136,8 @@ enum State {
     Outdated,
     /// The pipeline is enabled and takes no records
     Unplaced,
+    /// The pipeline is enabled, and the router's host runs it instead of sidecars
+    Hosted,
     /// The pipeline is disabled
     Disabled,
 }
@@ -159,6 +160,8 @@ struct Pipeline {
     waits_for: Vec<String>,
     /// The sidecars of the stages that only silent ones run.
     rests_on: BTreeSet<String>,
+    /// All silent sidecars that have routes, also beside live replicas. They hear of no change of those routes.
+    silent: BTreeSet<String>,
     /// The ports on which sidecars of several stages listen, which only `describe` reads.
     shared_ports: Vec<SharedPort>,
 }
@@ -172,19 +175,19 @@ impl From<PipelineDescription> for Pipeline {
         } = description;
         let record = description.pipeline.unwrap_or_default();
         // A pipeline that was proposed as a command may have any bytes as its configuration.
-        let config = PipelineConfig::decode(&*record.config).ok();
-        let config = config
-            .filter(|it| it.id == record.pipeline_id)
-            .unwrap_or_default();
+        let config = record.description().unwrap_or_default();
         let is_behind = (1..record.version).contains(&running_version);
         let state = match running_version {
             _ if !record.enabled => State::Disabled,
+            0 if config.is_run_by_host() => State::Hosted,
             0 => State::Unplaced,
             _ if !is_behind => State::Running,
             _ if waits.is_empty() => State::Updating,
             _ => State::Outdated,
         };
-        let rests_on = rests_on(&description.stages);
+        let is_resting = |it: &&StageDescription| it.sidecars.iter().all(|it| it.state != "active");
+        let rests_on = silent(description.stages.iter().filter(is_resting));
+        let silent = silent(description.stages.iter());
         let mut placed: Vec<_> = description.stages.into_iter().map(placed_stage).collect();
         let mut stages: Vec<_> = (config.stages.iter())
             .map(|it| described_stage(it, &config))
@@ -218,17 +221,26 @@ impl From<PipelineDescription> for Pipeline {
             stages,
             running_stages: placed,
             rests_on,
+            silent,
             shared_ports: Vec::new(),
             waits_for: waits.into_iter().map(|it| it.reason).collect(),
         }
     }
 }
 
-fn rests_on(stages: &[StageDescription]) -> BTreeSet<String> {
-    let stages = stages.iter().map(|it| &it.sidecars);
-    let resting = stages.filter(|sidecars| sidecars.iter().all(|it| it.state != "active"));
-    let silent = resting.flatten().filter(|it| it.state == "silent");
+fn silent<'a>(stages: impl Iterator<Item = &'a StageDescription>) -> BTreeSet<String> {
+    let sidecars = stages.flat_map(|it| &it.sidecars);
+    let silent = sidecars.filter(|it| it.state == "silent");
     silent.map(|it| it.sidecar_id.clone()).collect()
+}
+
+/// Names the first of some silent sidecars, and counts the others.
+fn name_silent<'a>(mut sidecars: impl Iterator<Item = &'a String>) -> Option<String> {
+    let first = sidecars.next()?;
+    Some(match sidecars.count() {
+        0 => format!("the silent sidecar {first}"),
+        more => format!("the silent sidecar {first} and {more} more"),
+    })
 }
 
 fn placed_stage(stage: StageDescription) -> Stage {
@@ -348,7 +360,7 @@ async fn list(args: &ListArgs, view: &View) -> Result<(), Failure> {
         let waiting = waiting
             .map(|it| it.service.clone())
             .chain(it.waits_for.iter().cloned())
-            .chain(it.rests_on.iter().map(|id| format!("{id} (silent)")));
+            .chain(it.silent.iter().map(|id| format!("{id} (silent)")));
         [
             it.id.clone(),
             word(&it.state),
@@ -373,6 +385,7 @@ fn describe(pipeline: &Pipeline, view: &View) {
     } = pipeline;
     let state = match pipeline.state {
         State::Unplaced => "unplaced: it takes no records".to_owned(),
+        State::Hosted => "hosted: the router's host runs it instead of sidecars".to_owned(),
         State::Updating => format!("updating: version {running_version} still takes records"),
         State::Outdated => {
             format!("outdated: version {running_version} runs until version {version} is placed")
@@ -386,13 +399,14 @@ fn describe(pipeline: &Pipeline, view: &View) {
     view.field("Pipeline", &pipeline.id);
     view.field("State", &state);
     view.field("Waits for", &pipeline.waits_for.join("; "));
-    if let Some(first) = pipeline.rests_on.first() {
-        let sidecars = match pipeline.rests_on.len() - 1 {
-            0 => format!("the silent sidecar {first}"),
-            more => format!("the silent sidecar {first} and {more} more"),
-        };
+    if let Some(sidecars) = name_silent(pipeline.rests_on.iter()) {
         let text = format!("{sidecars}; records pass only if such a sidecar still runs");
         view.field("Rests on", &text);
+    }
+    if let Some(sidecars) = name_silent(pipeline.silent.difference(&pipeline.rests_on)) {
+        let text =
+            format!("{sidecars} may have missed a change of the routes, and then refuses records");
+        view.field("Warning", &text);
     }
     for SharedPort { port, services } in &pipeline.shared_ports {
         let text = format!(

@@ -231,7 +231,8 @@ pub struct PipelineState {
     pub pipeline_id: Id,
     /// The name of the pipeline.
     pub name: Id,
-    /// Opaque bytes.
+    /// The bytes that the pipeline was stored with. With the feature `conveyor`, `description` decodes those of
+    /// Conveyor's pipelines.
     #[serde(serialize_with = "super::json::bytes")]
     pub config: Arc<[u8]>,
     /// Whether it should run.

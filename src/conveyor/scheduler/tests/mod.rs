@@ -105,6 +105,20 @@ fn neither_a_type_alone_nor_a_pod_of_another_namespace_gets_a_stage() {
 }
 
 #[test]
+fn sidecars_give_a_pipeline_up_while_the_host_runs_it() {
+    let mut world = running();
+    let mut config = chain(DAILY, &["orders", "mask", "archive"]);
+    for (runner, expected) in [("host", None), ("sidecars", Some("shop/mask-0"))] {
+        config.metadata = [("conveyor-raft/run-by".into(), runner.into())].into();
+        world.put(&config);
+        world.run(60, |_| {});
+        assert_eq!((daily(&world), waits(&world)), (expected, vec![]));
+        let described = world.state().pipelines[DAILY].description();
+        assert!(described.is_some_and(|it| it.enabled && it.stages == config.stages));
+    }
+}
+
+#[test]
 fn a_pipeline_stops_without_a_stage_and_resumes_at_once_when_it_returns() {
     let mut world = running();
     let report = |health: &str| RouterCommand::UpdateSidecarHeartbeat {
