@@ -106,7 +106,7 @@ impl Client {
         T: Send + 'static,
         F: Future<Output = Result<T, Status>> + Send + 'static,
     {
-        let read = Arc::new(Read {
+        let read = Arc::new(ReadAttempts {
             nodes: Arc::clone(&self.inner.nodes),
             until,
             overdue: Mutex::default(),
@@ -117,7 +117,7 @@ impl Client {
 }
 
 /// What the attempts of one read have in common.
-struct Read {
+struct ReadAttempts {
     nodes: Arc<Nodes>,
     until: Instant,
     /// The nodes that still work on it, in the order in which they were asked; `None` before the first attempt. They are
@@ -125,7 +125,7 @@ struct Read {
     overdue: Mutex<Option<Vec<(String, Link)>>>,
 }
 
-impl Read {
+impl ReadAttempts {
     async fn attempt<T, F>(
         self: Arc<Self>,
         call: &impl Fn(Channel, Duration) -> F,

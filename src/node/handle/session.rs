@@ -254,13 +254,13 @@ pub(super) async fn other_leader<S: StateMachine>(
     shared: &NodeContext<S>,
     known: (Term, Option<NodeId>),
 ) {
-    let is_known = || {
+    let is_unchanged = || {
         let published = shared.published();
         published.leader.is_none() || (published.term, published.leader) == known
     };
     loop {
         let changed = shared.leader_changed.notified();
-        if !is_known() {
+        if !is_unchanged() {
             return;
         }
         changed.await;
