@@ -84,7 +84,7 @@ async fn every_call_is_repeated_on_a_new_connection_after_silence() {
             _ => client.watch(WatchOptions::default()).next().await.is_err(),
         };
         for _ in 0..2 {
-            let (failed, ()) = join!(in_time(method, fails()), async {
+            let (failed, _silent) = join!(in_time(method, fails()), async {
                 let mut silent = nodes.call(method).await;
                 silent.accept();
                 nodes.freeze(0, true);
@@ -93,6 +93,8 @@ async fn every_call_is_repeated_on_a_new_connection_after_silence() {
                 let again = nodes.call(method).await;
                 assert!(again.connections > silent.connections, "{method}");
                 again.fail(Status::permission_denied("enough"));
+                // The client still waits for the first attempt too, so that must not end.
+                silent
             });
             assert!(failed, "{method}");
             sleep(Duration::from_millis(100)).await;
