@@ -7,8 +7,8 @@ use std::sync::Arc;
 use serde::de::DeserializeOwned;
 
 use super::config::{Config, Origins, Section, ServeArgs};
+use super::failure::Failure;
 use super::machines::{Machines, Make, Open};
-use super::program::failure::Failure;
 use crate::grpc::{Edge, EdgeBuilder, EdgeError, EdgeListener, Status};
 use crate::node::{NodeBuilder, RaftNode};
 

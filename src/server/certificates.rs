@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 use std::path::PathBuf;
 
 use super::config::{Config, Plaintext};
-use super::program::failure::{Context, Failure};
+use super::failure::{Context, Failure};
 use crate::grpc::{EdgeFiles, EdgeIdentity};
 use crate::quic::Credentials;
 use crate::quic::certs::ClusterCa;

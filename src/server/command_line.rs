@@ -9,7 +9,7 @@ use clap::{CommandFactory, FromArgMatches, Parser, Subcommand};
 
 use super::builder::ServerBuilder;
 use super::config::ServeArgs;
-use super::program::failure::Failure;
+use super::failure::Failure;
 use super::program::{backup, config_check, process, recover, serve};
 use crate::state_machine::StateMachine;
 

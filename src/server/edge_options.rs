@@ -6,7 +6,7 @@ use std::net::SocketAddr;
 use tokio::net::TcpListener;
 
 use super::config::{Config, Plaintext, UNIX, resolve};
-use super::program::failure::{Context, Failure};
+use super::failure::{Context, Failure};
 use crate::grpc::{
     EdgeAddress, EdgeError, EdgeIdentity, EdgeLimits, EdgeListener, EdgeOptions, EdgeSecurity,
     Role, UnixSocket,

@@ -9,7 +9,7 @@ use tracing::Instrument;
 use super::builder::ServerBuilder;
 use super::certificates::Certificates;
 use super::config::{Config, Origins, ServeArgs};
-use super::program::failure::Failure;
+use super::failure::Failure;
 use super::reload;
 use super::start::node_id;
 use super::supervisor::{Phase, Supervisor};

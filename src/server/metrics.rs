@@ -17,7 +17,7 @@ use tracing::Instrument;
 
 use super::builder::ServerBuilder;
 use super::config::{Config, resolve};
-use super::program::failure::{Context, Failure};
+use super::failure::{Context, Failure};
 use crate::grpc::Probe;
 use crate::labels::Labels;
 use crate::node::RaftNode;

@@ -33,7 +33,10 @@ mod certificates;
 mod command_line;
 mod config;
 mod edge_options;
+#[doc(hidden)]
+pub mod failure;
 mod handle;
+mod logging;
 mod machines;
 mod metrics;
 mod preflight;
@@ -43,6 +46,8 @@ mod queries;
 mod reload;
 mod start;
 mod supervisor;
+#[doc(hidden)]
+pub mod text;
 
 pub use builder::ServerBuilder;
 pub use handle::{Server, ServerError};

@@ -7,7 +7,7 @@ use std::os::unix::fs::FileTypeExt;
 use std::path::Path;
 
 use super::config::{Config, UNIX, resolve};
-use super::program::failure::{Context, Failure};
+use super::failure::{Context, Failure};
 use crate::wal::check_writable;
 
 pub(super) async fn check(config: &Config) -> Result<(), Failure> {

@@ -10,7 +10,7 @@ use ring::digest::{SHA256, digest};
 use tokio::sync::{mpsc, oneshot};
 
 use super::certificates::Certificates;
-use super::program::failure::Failure;
+use super::failure::Failure;
 use crate::grpc::Edge;
 use crate::node::RaftNode;
 use crate::state_machine::StateMachine;

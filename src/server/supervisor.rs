@@ -9,7 +9,7 @@ use tokio::sync::{mpsc, watch};
 use super::builder::ServerBuilder;
 use super::certificates::Certificates;
 use super::config::Config;
-use super::program::failure::Failure;
+use super::failure::Failure;
 use super::reload::Seen;
 use super::start::{CLOSE_TIMEOUT, start};
 use super::{metrics, reload};

@@ -64,6 +64,13 @@ const HASHES: &str = "src/conveyor/router/collections/hash_index.rs";
 /// And here, where the adapter only observes a user's state: it hashes its floats, and times its copies.
 const OBSERVERS: &str = "src/state_machine/in_memory/";
 
+/// In `server`, only these files know of the commands.
+const COMMANDS: [&str; 3] = [
+    "src/server/program/",
+    "src/server/command_line.rs",
+    "src/server/mod.rs",
+];
+
 fn layer(module: &str) -> Option<usize> {
     LAYERS.iter().position(|row| row.contains(&module))
 }
@@ -123,6 +130,7 @@ fn refusal(module: &str, own: usize, used: &str) -> Option<String> {
 fn forbidden_words(source: &Source, module: &str, found: &mut Vec<String>) {
     let forbidden = match module {
         "core" => NOT_IN_CORE,
+        "server" if !COMMANDS.iter().any(|it| source.path.starts_with(it)) => &["program"],
         _ if source.path.starts_with(OBSERVERS) => return,
         "state_machine" | "router" if source.path != HASHES => NOT_IN_STATE_MACHINE,
         _ => return,
@@ -188,6 +196,7 @@ mod tests {
             ),
             ("src/node/mod.rs", "use crate::RaftConfig;"),
             ("src/grpc/serve.rs", "use crate::router::RouterState;"),
+            ("src/server/start.rs", "use super::program::output;"),
             ("src/novel.rs", ""),
         ] {
             assert_eq!(of(path, text).len(), 1, "{path}: {text}");

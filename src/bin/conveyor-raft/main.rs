@@ -26,8 +26,8 @@ mod watch;
 use std::process::ExitCode;
 
 use clap::{CommandFactory, FromArgMatches, Parser, Subcommand};
-use conveyor_raft::server::ServerBuilder;
-use conveyor_raft::server::program::{ServeArgs, config_check, failure, process, recover, serve};
+use conveyor_raft::server::program::{ServeArgs, config_check, process, recover, serve};
+use conveyor_raft::server::{ServerBuilder, failure};
 
 use failure::Failure;
 

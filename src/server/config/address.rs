@@ -4,7 +4,7 @@ use std::net::SocketAddr;
 use std::path::Path;
 
 use super::file::{Config, UNIX};
-use crate::server::program::failure::{Context, Failure};
+use crate::server::failure::{Context, Failure};
 
 /// Checks the addresses and directories of the settings.
 ///

@@ -11,7 +11,7 @@ use crate::backup::{Automatic, BackupLimits};
 use crate::config::Budgets;
 use crate::grpc::{BackupOptions, EdgeLimits};
 use crate::quic::Secret;
-use crate::server::program::logging::Format;
+use crate::server::logging::Format;
 use crate::snapshot::SnapshotOptions;
 
 /// All settings of a node. Unknown keys are errors, so that a misspelt one does not silently leave the default.

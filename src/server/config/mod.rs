@@ -17,7 +17,7 @@ use std::path::{Path, PathBuf};
 use clap::Args;
 use toml::Value;
 
-use crate::server::program::failure::Failure;
+use crate::server::failure::Failure;
 
 pub(crate) use address::resolve;
 pub(crate) use file::{Config, Plaintext, UNIX};

@@ -4,7 +4,7 @@ use serde::de::DeserializeOwned;
 use toml::{Table, Value};
 
 use super::settings::{PREFIX, Settings, as_toml};
-use crate::server::program::failure::{Context, Failure};
+use crate::server::failure::{Context, Failure};
 
 /// The sections of [`Config`](super::Config).
 pub(super) const OURS: [&str; 10] = [

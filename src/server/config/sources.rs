@@ -12,8 +12,8 @@ use super::section::Section;
 use super::settings::{MISPLACED_SECRET, PREFIX, Settings, secret_key, unquoted};
 use super::{address, aliases, kubernetes};
 use crate::quic::Secret;
-use crate::server::program::failure::{Context, Failure};
-use crate::server::program::text::read_text;
+use crate::server::failure::{Context, Failure};
+use crate::server::text::read_text;
 
 /// The variable that holds the secret of a cluster.
 pub const SECRET_VARIABLE: &str = "CONVEYOR_RAFT_SECRET";
@@ -95,7 +95,7 @@ fn read(path: &Path) -> Result<Table, Failure> {
     if text.contains(Secret::PREFIX) {
         return Err(Failure::new(MISPLACED_SECRET)).context(path.display());
     }
-    crate::server::program::text::parse_toml(&text).context(path.display())
+    crate::server::text::parse_toml(&text).context(path.display())
 }
 
 fn is_own(name: &OsString) -> bool {

@@ -5,13 +5,13 @@ use std::path::PathBuf;
 use clap::Args;
 use serde_json::{Value, json};
 
-use super::failure::{Context, Failure};
 use super::output::{self, FormatArgs, count, say};
 use crate::backup::{BackupLimits, Verified, verify_file};
 use crate::node::recover::NewCluster;
 use crate::quic::CredentialFiles;
 use crate::quic::Credentials;
 use crate::server::ServerBuilder;
+use crate::server::failure::{Context, Failure};
 use crate::state_machine::StateMachine;
 
 /// The sections of the router's state whose records are counted.

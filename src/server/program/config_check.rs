@@ -4,10 +4,10 @@ use clap::{Args, Subcommand};
 use serde_json::json;
 use toml::{Table, Value};
 
-use super::failure::{Context, Failure};
 use super::output::{self, FormatArgs, note, say};
 use crate::server::ServerBuilder;
 use crate::server::config::ServeArgs;
+use crate::server::failure::{Context, Failure};
 use crate::server::start::dry_run;
 use crate::state_machine::StateMachine;
 

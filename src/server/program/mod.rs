@@ -5,13 +5,10 @@
 
 pub mod backup;
 pub mod config_check;
-pub mod failure;
-pub mod logging;
 pub mod output;
 pub mod process;
 pub mod recover;
 pub mod serve;
-pub mod text;
 mod yaml;
 
 pub use super::certificates::edge_hosts;

@@ -8,7 +8,7 @@ use clap::{ArgMatches, Args, ValueEnum};
 use serde::Serialize;
 use serde_json::Value;
 
-use super::failure::Failure;
+use crate::server::failure::Failure;
 
 // The flags of every command that reports. A doc comment here would become the help of commands.
 #[derive(Debug, Args)]

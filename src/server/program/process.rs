@@ -4,9 +4,9 @@ use std::process::ExitCode;
 
 use clap::{ArgMatches, Args};
 
-use super::failure::{Context, Failure};
-use super::logging::{self, Format};
 use super::output;
+use crate::server::failure::{Context, Failure};
+use crate::server::logging::{self, Format};
 
 // A doc comment here would become the help of the program.
 #[derive(Debug, Args)]

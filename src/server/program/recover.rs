@@ -5,12 +5,12 @@ use std::path::PathBuf;
 use clap::{ArgGroup, Args};
 use serde_json::{Value, json};
 
-use super::failure::Failure;
 use super::output::{self, FormatArgs, count, say};
 use crate::node::recover::{NewCluster, RecoveryPlan, Survivor};
 use crate::quic::CredentialFiles;
 use crate::quic::Credentials;
 use crate::server::ServerBuilder;
+use crate::server::failure::Failure;
 use crate::state_machine::StateMachine;
 use crate::types::LogId;
 

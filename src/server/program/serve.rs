@@ -3,9 +3,9 @@
 use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 use tokio::signal::unix::{Signal, SignalKind, signal};
 
-use super::failure::{Context, Failure};
-use super::logging;
 use crate::server::config::ServeArgs;
+use crate::server::failure::{Context, Failure};
+use crate::server::logging;
 use crate::server::{Server, ServerBuilder, metrics};
 use crate::state_machine::StateMachine;
 

@@ -12,7 +12,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::{fmt, iter};
 
 use conveyor_raft::router::json::{self, Line};
-use conveyor_raft::server::program::text;
+use conveyor_raft::server::text;
 use serde::Serialize;
 use serde_json::Value;
 use tokio::sync::mpsc;

@@ -29,7 +29,7 @@ static QUEUE: Queue = Queue::new();
 /// How events are written.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, serde::Deserialize, serde::Serialize)]
 #[serde(rename_all = "lowercase")]
-pub enum Format {
+pub(crate) enum Format {
     /// For people.
     #[default]
     Text,
@@ -38,13 +38,13 @@ pub enum Format {
 }
 
 /// Parses a filter of events, such as `info` or `conveyor_raft=debug`.
-pub fn filter(text: &str) -> Result<EnvFilter, Failure> {
+pub(crate) fn filter(text: &str) -> Result<EnvFilter, Failure> {
     let parsed = EnvFilter::builder().parse(text);
     parsed.context(format!("{text:?} is not a log filter"))
 }
 
 /// Logs events that pass `filter`, and panics of any thread, unless the host has installed a subscriber.
-pub fn init(filter: EnvFilter, format: Format) -> Result<(), Failure> {
+pub(crate) fn init(filter: EnvFilter, format: Format) -> Result<(), Failure> {
     if tracing::dispatcher::get_default(|it| !it.is::<NoSubscriber>()) {
         return Ok(());
     }
@@ -93,7 +93,7 @@ pub fn init(filter: EnvFilter, format: Format) -> Result<(), Failure> {
 }
 
 /// Prints the reason why the program ends, behind all log lines.
-pub fn print_error(failure: &Failure) {
+pub(crate) fn print_error(failure: &Failure) {
     let line = format!("error: {failure}\n");
     if QUEUE.lock().started {
         QUEUE.push_last(line.into_bytes());
@@ -104,7 +104,7 @@ pub fn print_error(failure: &Failure) {
 }
 
 /// Waits for the last lines when it is dropped, also by a panic, but not for long.
-pub struct FlushOnDrop;
+pub(crate) struct FlushOnDrop;
 
 impl Drop for FlushOnDrop {
     fn drop(&mut self) {

@@ -1,4 +1,4 @@
-//! Turns files as editors and shells save them into UTF-8 with `\n` line ends.
+//! Turns files as editors and shells save them into UTF-8 with `\n` line ends. This is no part of the API.
 
 use std::fs::File;
 use std::io::{self, BufRead, BufReader, Cursor, Read};

@@ -1,4 +1,4 @@
-//! Errors of commands: one line of text, and an exit code for scripts.
+//! Errors of servers and commands: one line of text, and an exit code for scripts. This is no part of the API.
 
 use std::error::Error;
 use std::fmt;
