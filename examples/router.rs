@@ -40,8 +40,11 @@ async fn run_pipelines(node: RaftNode) -> Result<(), WatchError> {
 }
 
 pub(crate) fn router() -> ServerBuilder<RouterStateMachine> {
-    ServerBuilder::router().services(|edge, node| {
-        tokio::spawn(run_pipelines(node.clone()));
+    let server = ServerBuilder::router().task(|node, stop| async move {
+        let ended = stop.until_requested(run_pipelines(node)).await;
+        Ok(ended.unwrap_or(Ok(()))?)
+    });
+    server.services(|edge, node| {
         let node = node.clone();
         let sources = service_fn(move |call| {
             let answer = partitions(node.clone(), call);

@@ -145,6 +145,7 @@ pub use error::{
 };
 pub use labels::label_cluster;
 pub use network::RaftNetwork;
+pub use node::metrics::buckets::histogram_buckets;
 #[doc(inline)]
 pub use node::{
     Change, ChangeOptions, EventsError, InSession, Leadership, NodeBuilder, NodeEvent, NodeEvents,

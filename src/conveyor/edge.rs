@@ -67,7 +67,11 @@ impl EdgeBuilder {
     /// This is not generic, so that the services are compiled once.
     fn serve_router(mut self, node: RaftNode, listener: EdgeListener) -> Result<Edge, EdgeError> {
         #[cfg(feature = "conveyor")]
-        self.hosted.check(is_control_plane)?;
+        {
+            self.further_services = conveyor_services(self.options.backup.is_some());
+            let taken = conveyor_services(true);
+            (self.hosted).check(|name| taken.iter().any(|it| it == name))?;
+        }
         let reflection = Reflection::configure();
         #[cfg(feature = "conveyor")]
         let reflection = reflection
@@ -124,17 +128,20 @@ impl EdgeBuilder {
     }
 }
 
-/// Whether the edge has this service of Conveyor. A host may serve the others, such as `SourceRouter`.
+/// The services that the edge has for Conveyor. A host may serve the others, such as `SourceRouter`.
 #[cfg(feature = "conveyor")]
-fn is_control_plane(service: &str) -> bool {
+fn conveyor_services(has_backups: bool) -> Vec<String> {
     let served = [
-        "backup.BackupService",
         "checkpoint.CheckpointService",
         "registry.ServiceRegistry",
         "router.RouterAdmin",
         "sidecar.SidecarCoordinator",
     ];
-    matches!(service.split_once('.'), Some(("conveyor" | "conveyor_etl", name)) if served.contains(&name))
+    let backups = has_backups.then_some("backup.BackupService");
+    let both_names = |name| [format!("conveyor_etl.{name}"), format!("conveyor.{name}")];
+    let names = served.into_iter().chain(backups).flat_map(both_names);
+    let fleet = crate::proto::fleet_server::SERVICE_NAME.to_owned();
+    names.chain([fleet]).collect()
 }
 
 #[cfg(feature = "conveyor")]

@@ -61,9 +61,9 @@ impl FromStr for Role {
     }
 }
 
-/// The other end of a connection.
+/// What the other end of a connection has proved.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(crate) enum Caller {
+pub(crate) enum Authentication {
     /// A client with a verified certificate.
     Client { name: String, role: Role },
     /// A client of the plain listener, with the role from the settings.
@@ -74,7 +74,7 @@ pub(crate) enum Caller {
     Refused { why: String },
 }
 
-impl Caller {
+impl Authentication {
     /// Reads the verified end-entity certificate of a client of `cluster`.
     pub(crate) fn of_certificate(certificate: &CertificateDer<'_>, cluster: ClusterId) -> Self {
         let why = match Identity::of_certificate(certificate) {
@@ -118,9 +118,9 @@ mod tests {
         let (cluster, node) = (certs.ca.cluster(), &certs.nodes[0]);
         let caller = |pem: &str, cluster| {
             let certificate = CertificateDer::from_pem_slice(pem.as_bytes());
-            Caller::of_certificate(&certificate.expect("PEM"), cluster)
+            Authentication::of_certificate(&certificate.expect("PEM"), cluster)
         };
-        let operator = Caller::Client {
+        let operator = Authentication::Client {
             name: "operator".to_owned(),
             role: Role::Operator,
         };
@@ -131,7 +131,10 @@ mod tests {
             (&node.peer.cert, cluster),
             (&certs.ca.client_ca().cert, cluster),
         ] {
-            assert!(matches!(caller(pem, cluster), Caller::Refused { .. }));
+            assert!(matches!(
+                caller(pem, cluster),
+                Authentication::Refused { .. }
+            ));
         }
     }
 }

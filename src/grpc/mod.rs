@@ -54,6 +54,8 @@ pub use queries::typed_queries;
 #[cfg(feature = "grpc")]
 pub use serve::{Edge, EdgeBuilder};
 #[cfg(feature = "grpc")]
+pub use server::caller::Caller;
+#[cfg(feature = "grpc")]
 pub use server::listener::{EdgeAddress, EdgeListener, UnixSocket};
 #[cfg(feature = "grpc")]
 pub use services::backup::{BackupOptions, BackupServiceImpl};

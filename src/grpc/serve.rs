@@ -47,7 +47,7 @@ use super::server::trust::Trust;
 use super::services::backup::BackupServiceImpl;
 use super::services::cluster::ClusterService;
 use super::services::health::{self, Probe};
-use super::services::machine::{MachineService, QUERIES};
+use super::services::machine::{Answer, Authorize, MachineService, QUERIES};
 use super::tls::{EdgeIdentity, EdgeReload, EdgeTlsError};
 
 /// Name of the budget in [`RaftNode::budgets_in_use`].
@@ -228,6 +228,8 @@ pub struct EdgeBuilder {
     pub(crate) operator_pods: bool,
     operator_socket: Option<UnixSocket>,
     pub(crate) hosted: Hosted,
+    /// The services that the state machine adds to those of every edge, for health checks.
+    pub(crate) further_services: Vec<String>,
     #[cfg(feature = "conveyor")]
     pub(crate) plaintext_backups: Option<EdgeListener>,
 }
@@ -259,6 +261,7 @@ impl EdgeBuilder {
             operator_pods: false,
             operator_socket: None,
             hosted: Hosted::default(),
+            further_services: Vec::new(),
             #[cfg(feature = "conveyor")]
             plaintext_backups: None,
         }
@@ -311,6 +314,9 @@ impl EdgeBuilder {
     /// 0.12 or later. It shares the edge's listeners, TLS and limits of connections, and keeps its own limit on the size
     /// of messages. The metrics count its calls under the method `other`. `examples/router.rs` is a whole program.
     ///
+    /// Each request has its [`Caller`](super::Caller) among its extensions. With this crate's version of tonic,
+    /// `Request::remote_addr` works too. A health check for `name` reports the node's readiness.
+    ///
     /// The edge does not start if the name is malformed, is added twice, or belongs to one of its own services.
     pub fn add_service<S, B>(mut self, name: &str, role: Role, service: S) -> Self
     where
@@ -339,11 +345,23 @@ impl EdgeBuilder {
     /// # Errors
     /// See [`EdgeError`]; the listener is then closed.
     pub fn serve_machine<S: StateMachine>(
-        mut self,
+        self,
         node: RaftNode<S>,
         listener: impl Into<EdgeListener>,
         empty: impl Fn() -> io::Result<S> + Send + Sync + 'static,
         answer: impl Fn(&S::View, &[u8]) -> Result<Vec<u8>, Status> + Send + Sync + 'static,
+    ) -> Result<Edge, EdgeError> {
+        self.serve_authorized(node, listener.into(), empty, Arc::new(answer), None)
+    }
+
+    /// As [`serve_machine`](Self::serve_machine), with the host's check of commands.
+    pub(crate) fn serve_authorized<S: StateMachine>(
+        mut self,
+        node: RaftNode<S>,
+        listener: EdgeListener,
+        empty: impl Fn() -> io::Result<S> + Send + Sync + 'static,
+        answer: Arc<Answer<S::View>>,
+        authorize: Option<Arc<Authorize<S::Command>>>,
     ) -> Result<Edge, EdgeError> {
         // By name, since the descriptors have `Router` too.
         let reflection = (self.hosted.listed())
@@ -354,13 +372,14 @@ impl EdgeBuilder {
             .with_service_name(upgrade_server::SERVICE_NAME)
             .with_service_name(backup_server::SERVICE_NAME)
             .with_service_name(tonic_health::pb::health_server::SERVICE_NAME);
-        let mut prepared = self.prepare(&node, listener.into(), reflection, empty)?;
+        let mut prepared = self.prepare(&node, listener, reflection, empty)?;
         let machine = Arc::new(MachineService {
             queries: node.budgets_in_use().semaphore("queries", QUERIES),
             node,
             intake: Arc::clone(&prepared.intake),
             roles: prepared.roles.clone(),
-            answer: Arc::new(answer),
+            answer,
+            authorize,
             reached: 1_u32.into(),
         });
         let path = format!("/{}/Propose", machine_server::SERVICE_NAME);
@@ -408,10 +427,7 @@ impl EdgeBuilder {
         let upgrade = UpgradeServer::from_arc(Arc::clone(&cluster));
         routes = routes.add_service(accepting!(upgrade, limits.max_message_bytes));
         let cluster = accepting!(ClusterServer::from_arc(cluster), limits.max_message_bytes);
-        let names = health::Names {
-            backup: backup.is_some(),
-            itself_is_liveness: self.operator_pods,
-        };
+        let names = self.health_names();
         let closing = watch::Sender::new(false);
         let go_away = GoAway::new(node.labels(), self.max_connection_age);
         let (health, reporting) =
@@ -446,6 +462,15 @@ impl EdgeBuilder {
             roles,
             backup,
         })
+    }
+
+    fn health_names(&self) -> health::Names {
+        let further = self.further_services.iter().cloned();
+        health::Names {
+            backup: self.options.backup.is_some(),
+            itself_is_liveness: self.operator_pods,
+            further: further.chain(self.hosted.names()).collect(),
+        }
     }
 
     fn secure<S: StateMachine>(

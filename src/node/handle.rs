@@ -11,6 +11,8 @@ pub(super) mod reads;
 pub(super) mod session;
 pub(crate) mod session_pool;
 mod stale;
+#[cfg(feature = "server")]
+pub(crate) mod store;
 mod upgrades;
 
 use std::future::poll_fn;

@@ -17,7 +17,7 @@ mod findings;
 pub(crate) mod footprint;
 pub(crate) mod handle;
 pub(crate) mod inbox;
-mod metrics;
+pub(crate) mod metrics;
 pub(crate) mod panics;
 pub(crate) mod proposal;
 pub mod recover;

@@ -9,14 +9,16 @@ use serde::de::DeserializeOwned;
 use super::config::{Config, Origins, Section, ServeArgs};
 use super::failure::Failure;
 use super::machines::{Machines, Make, Open};
-use crate::grpc::{Edge, EdgeBuilder, EdgeError, EdgeListener, Status};
+use super::tasks::{StopSignal, TaskError, TaskFuture};
+use crate::grpc::services::machine::{Answer, Authorize};
+use crate::grpc::{Caller, Edge, EdgeBuilder, EdgeError, EdgeListener, Status};
 use crate::node::{NodeBuilder, RaftNode};
 
 #[cfg(feature = "conveyor")]
 use crate::router::RouterStateMachine;
 use crate::state_machine::{DiskStateMachine, OnDisk, StateMachine, StoreError};
 
-type Answer<V> = dyn Fn(&V, &[u8]) -> Result<Vec<u8>, Status> + Send + Sync;
+type Task<S> = dyn Fn(RaftNode<S>, StopSignal) -> TaskFuture + Send + Sync;
 type Services<S> = dyn Fn(EdgeBuilder, &RaftNode<S>) -> EdgeBuilder + Send + Sync;
 /// The number of records in each section of a state.
 type Counts = Vec<(&'static str, u64)>;
@@ -28,7 +30,9 @@ pub struct ServerBuilder<S: StateMachine> {
     pub(super) machines: Arc<dyn Machines<S>>,
     pub(super) router: Option<Router<S>>,
     answer: Arc<Answer<S::View>>,
+    authorize: Option<Arc<Authorize<S::Command>>>,
     services: Vec<Box<Services<S>>>,
+    pub(super) tasks: Vec<Box<Task<S>>>,
     pub(super) node_options: Box<dyn Fn(NodeBuilder) -> NodeBuilder + Send + Sync>,
     file: Option<PathBuf>,
     sections: Vec<Section>,
@@ -104,7 +108,9 @@ impl<S: StateMachine> ServerBuilder<S> {
             machines,
             router: None,
             answer: Arc::new(|_, _| Err(Status::unimplemented("this service answers no queries"))),
+            authorize: None,
             services: Vec::new(),
+            tasks: Vec::new(),
             node_options: Box::new(|node| node),
             file: None,
             sections: Vec::new(),
@@ -123,8 +129,79 @@ impl<S: StateMachine> ServerBuilder<S> {
         self
     }
 
+    /// Checks each command that a client sends to this node, before it reaches the log. If `check` returns an error, the
+    /// client gets `PERMISSION_DENIED` with that text. A panic refuses the command too. If you add several checks, all
+    /// must pass.
+    ///
+    /// `check` must not block. It does not see the commands that your own services and tasks propose. Conveyor's router
+    /// does not start with a check, because its services make commands that no client has sent.
+    ///
+    /// ```no_run
+    /// # use conveyor_raft::{StateMachine, grpc::Role, server::ServerBuilder};
+    /// enum Command { Order(u64), ExpireOrders }
+    ///
+    /// # fn example<S: StateMachine<Command = Command>>(builder: ServerBuilder<S>) {
+    /// let builder = builder.authorize(|caller, command| match command {
+    ///     Command::ExpireOrders if caller.role() < Role::Operator => Err("only operators may expire orders".into()),
+    ///     _ => Ok(()),
+    /// });
+    /// # }
+    /// ```
+    pub fn authorize(
+        mut self,
+        check: impl Fn(&Caller, &S::Command) -> Result<(), String> + Send + Sync + 'static,
+    ) -> Self {
+        let earlier = self.authorize.take();
+        self.authorize = Some(Arc::new(move |caller, command| {
+            if let Some(earlier) = &earlier {
+                earlier(caller, command)?;
+            }
+            check(caller, command)
+        }));
+        self
+    }
+
+    /// Adds a task of your own, such as an HTTP API or work of the leader. `task` is spawned for each node that the
+    /// server starts, so it runs again after a restore and after a skipped entry. It may end early.
+    ///
+    /// When the server stops or replaces its node, it first lets the calls at its edge end. It then tells all tasks to
+    /// stop, and gives them 10 s before it cancels them and closes the node. A server that stops has transferred its
+    /// leadership by then, so propose in a way that works at a follower.
+    ///
+    /// If a task returns an error or panics, the server stops and fails with that error. Once the server is stopping or
+    /// replacing its node, the error is only logged. `examples/jobs` is a whole program.
+    ///
+    /// ```no_run
+    /// # use conveyor_raft::{RaftNode, RouterStateMachine, server::{ServerBuilder, TaskError}};
+    /// # async fn write_out_buffer(_: &RaftNode) -> Result<(), TaskError> { Ok(()) }
+    /// # fn example(builder: ServerBuilder<RouterStateMachine>) {
+    /// let builder = builder.task(|node, stop| async move {
+    ///     let mut seconds = tokio::time::interval(std::time::Duration::from_secs(1));
+    ///     while stop.until_requested(seconds.tick()).await.is_some() {
+    ///         write_out_buffer(&node).await?;
+    ///     }
+    ///     write_out_buffer(&node).await
+    /// });
+    /// # }
+    /// ```
+    pub fn task<F>(
+        mut self,
+        task: impl Fn(RaftNode<S>, StopSignal) -> F + Send + Sync + 'static,
+    ) -> Self
+    where
+        F: Future<Output = Result<(), TaskError>> + Send + 'static,
+    {
+        let task = Arc::new(task);
+        self.tasks.push(Box::new(move |node, stop| {
+            let task = Arc::clone(&task);
+            // A panic before the first `await` must not unwind through the server.
+            Box::pin(async move { task(node, stop).await })
+        }));
+        self
+    }
+
     /// Adds your gRPC services to the client edge, or sets other options of it. `add` is called on the runtime for each
-    /// node that the server starts, so it can also spawn tasks that end with that node.
+    /// node that the server starts. The server does not end tasks that `add` spawns, so use [`task`](Self::task) for those.
     ///
     /// ```no_run
     /// # fn example(builder: conveyor_raft::server::ServerBuilder<conveyor_raft::RouterStateMachine>) {
@@ -213,12 +290,13 @@ impl<S: StateMachine> ServerBuilder<S> {
     }
 
     /// Has `/metrics` show the text of your own Prometheus recorder. Without this, [`run`](Self::run) installs a recorder,
-    /// while after [`start`](Self::start) only `/live` and `/ready` are served.
+    /// while after [`start`](Self::start) only `/live` and `/ready` are served. The alerts need a recorder that has the
+    /// [`histogram_buckets`](crate::histogram_buckets).
     ///
     /// ```no_run
     /// # fn example(builder: conveyor_raft::server::ServerBuilder<conveyor_raft::RouterStateMachine>) {
-    /// let recorder = metrics_exporter_prometheus::PrometheusBuilder::new().install_recorder();
-    /// let recorder = recorder.expect("the first recorder");
+    /// # let with_buckets = metrics_exporter_prometheus::PrometheusBuilder::new();
+    /// let recorder = with_buckets.install_recorder().expect("the first recorder");
     /// let builder = builder.metrics(move || recorder.render());
     /// # }
     /// ```
@@ -232,6 +310,11 @@ impl<S: StateMachine> ServerBuilder<S> {
         if self.router.is_none() && config.backup.plaintext_listen.is_some() {
             return Err(Failure::new(
                 "[backup] plaintext_listen is for Conveyor's router only: use [edge] operator_socket",
+            ));
+        }
+        if self.router.is_some() && self.authorize.is_some() {
+            return Err(Failure::new(
+                "`ServerBuilder::authorize` cannot check the commands of Conveyor's router: use roles",
             ));
         }
         Ok((config, origins))
@@ -252,8 +335,12 @@ impl<S: StateMachine> ServerBuilder<S> {
         let (machines, answer) = (Arc::clone(&self.machines), Arc::clone(&self.answer));
         let parent = config.backup.dir.clone().unwrap_or_else(std::env::temp_dir);
         let empty = move || machines.temporary(&parent, None);
-        edge.serve_machine(node.clone(), listener, empty, move |view, query| {
-            answer(view, query)
-        })
+        edge.serve_authorized(
+            node.clone(),
+            listener,
+            empty,
+            answer,
+            self.authorize.clone(),
+        )
     }
 }

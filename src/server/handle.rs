@@ -11,10 +11,11 @@ use super::certificates::Certificates;
 use super::config::{Config, Origins, ServeArgs};
 use super::failure::Failure;
 use super::reload;
-use super::start::node_id;
+use super::start::{node_id, release};
 use super::supervisor::{Phase, Supervisor};
 use crate::labels::{cluster_span, label_cluster};
 use crate::node::RaftNode;
+use crate::node::handle::store::ReleaseStore;
 use crate::state_machine::StateMachine;
 
 /// Why a server did not start, did not reload, or has ended. Its text is one line for an operator.
@@ -127,7 +128,8 @@ impl<S: StateMachine> Server<S> {
     }
 
     /// Returns the current node. The server replaces its node after a restore and after a skipped entry, and this call
-    /// then waits for the new one. So ask again for each piece of work, instead of keeping the node.
+    /// then waits for the new one. So ask again for each piece of work, instead of keeping the node, or do the
+    /// work in a [task](ServerBuilder::task).
     ///
     /// # Errors
     /// If the server has stopped or failed.
@@ -135,7 +137,7 @@ impl<S: StateMachine> Server<S> {
         self.until(|phase| match phase {
             Phase::Starting | Phase::Changing => None,
             Phase::Running(node) => Some(Ok(node.clone())),
-            Phase::Ended(Ok(())) => Some(Err(has_stopped())),
+            Phase::Ended(Ok(_)) => Some(Err(has_stopped())),
             Phase::Ended(Err(why)) => Some(Err(ServerError(why.clone()))),
         })
         .await
@@ -158,13 +160,18 @@ impl<S: StateMachine> Server<S> {
             .map_err(ServerError)
     }
 
-    /// Transfers leadership, lets running calls finish, and closes the node. Its directory and ports are then free.
+    /// Transfers leadership, lets running calls and then the [tasks](ServerBuilder::task) finish, and closes the node.
+    /// Its directory and ports are then free.
+    ///
+    /// A store on disk can be opened again, unless you still hold a view of it. A [`RaftNode`] that you have kept can
+    /// therefore no longer read that store, and its `state` panics. A state in memory stays readable.
     ///
     /// # Errors
     /// If the server had failed, or its disk or state machine hangs.
     pub async fn stop(&self) -> Result<(), ServerError> {
         self.stop.send_replace(());
-        self.wait().await
+        release(self.ended().await?).await;
+        Ok(())
     }
 
     /// Waits until the server has failed or was stopped.
@@ -172,6 +179,10 @@ impl<S: StateMachine> Server<S> {
     /// # Errors
     /// The failure. End the process then, or start a new server.
     pub async fn wait(&self) -> Result<(), ServerError> {
+        self.ended().await.map(drop)
+    }
+
+    async fn ended(&self) -> Result<Option<ReleaseStore>, ServerError> {
         self.until(|phase| match phase {
             Phase::Ended(ended) => Some(ended.clone().map_err(ServerError)),
             _ => None,

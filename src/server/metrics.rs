@@ -1,9 +1,10 @@
 //! The HTTP listener for Prometheus and probes: `/metrics`, `/live`, `/ready`.
 
 use std::convert::Infallible;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::{Arc, Mutex, Once, PoisonError};
 use std::time::{Duration, Instant};
 
+use futures_util::future::BoxFuture;
 use http_body_util::Full;
 use hyper::body::{Bytes, Incoming};
 use hyper::header::{ALLOW, CONTENT_TYPE};
@@ -21,6 +22,7 @@ use super::failure::{Context, Failure};
 use crate::grpc::Probe;
 use crate::labels::Labels;
 use crate::node::RaftNode;
+use crate::node::metrics::buckets::{ENTRIES, SECONDS};
 use crate::state_machine::StateMachine;
 use crate::types::NodeId;
 
@@ -34,18 +36,17 @@ const STATE_TIMEOUT: Duration = Duration::from_millis(100);
 /// Concurrent connections; a scraper and a few probes need no more.
 const CONNECTIONS: usize = 64;
 
-/// Histogram buckets in seconds.
-const SECONDS: [f64; 16] = [
-    0.0001, 0.00025, 0.0005, 0.001, 0.0025, 0.005, 0.01, 0.025, 0.05, 0.1, 0.25, 0.5, 1.0, 2.5,
-    5.0, 10.0,
-];
-const ENTRIES: [f64; 8] = [1.0, 4.0, 16.0, 64.0, 256.0, 1024.0, 4096.0, 16_384.0];
+/// What a recorder without buckets writes in place of the histogram that an alert needs.
+const SUMMARY: &str = "# TYPE conveyor_raft_log_sync_duration_seconds summary";
+
+/// Returns the text of `/metrics`, if there is a recorder.
+type Render = Arc<dyn Fn() -> BoxFuture<'static, Option<String>> + Send + Sync>;
 
 /// Installs the recorder. Must be called before the node starts.
 pub(super) fn install() -> Result<PrometheusHandle, Failure> {
     let builder = PrometheusBuilder::new();
-    let builder = builder.set_buckets_for_metric(Matcher::Suffix("_seconds".into()), &SECONDS)?;
-    let builder = builder.set_buckets_for_metric(Matcher::Suffix("_entries".into()), &ENTRIES)?;
+    let builder = builder.set_buckets_for_metric(Matcher::Suffix("_seconds".into()), SECONDS)?;
+    let builder = builder.set_buckets_for_metric(Matcher::Suffix("_entries".into()), ENTRIES)?;
     let recorder = builder.install_recorder();
     let recorder = recorder
         .context("[metrics] listen: pass the program's own recorder to `ServerBuilder::metrics`")?;
@@ -91,14 +92,14 @@ impl Health {
 /// Serves until the future is dropped. That also closes its connections, which would go on reporting a closed node.
 pub(super) async fn serve<S: StateMachine>(
     listener: Option<&TcpListener>,
-    host: &Arc<ServerBuilder<S>>,
-    node: &RaftNode<S>,
+    host: Arc<ServerBuilder<S>>,
+    node: RaftNode<S>,
     probe: Probe,
 ) -> Infallible {
     // A host that exports the metrics itself does not tell when it is scraped.
     let updating = async {
         loop {
-            update_state_metrics(host, node).await;
+            update_state_metrics(&host, &node).await;
             tokio::time::sleep(UPKEEP).await;
         }
     };
@@ -106,10 +107,15 @@ pub(super) async fn serve<S: StateMachine>(
         return updating.await;
     };
     let health = Arc::<Mutex<Health>>::default();
+    let scraped = (Arc::clone(&host), node.clone());
+    let render: Render = Arc::new(move || {
+        let (host, node) = scraped.clone();
+        Box::pin(async move { render(&host, &node).await })
+    });
     tokio::select! {
         never = updating, if host.render.is_none() => never,
-        never = check_health(node, probe, &health) => never,
-        never = accept(listener, node, host, &health) => never,
+        never = check_health(&node, probe, &health) => never,
+        never = answer_requests(listener, render, &health) => never,
     }
 }
 
@@ -137,12 +143,16 @@ async fn upkeep(recorder: PrometheusHandle) {
     }
 }
 
-async fn accept<S: StateMachine>(
-    listener: &TcpListener,
-    node: &RaftNode<S>,
-    host: &Arc<ServerBuilder<S>>,
-    health: &Arc<Mutex<Health>>,
-) -> Infallible {
+/// Boxes the HTTP server, so that it is compiled once and not for each state machine.
+fn answer_requests<'a>(
+    listener: &'a TcpListener,
+    render: Render,
+    health: &'a Arc<Mutex<Health>>,
+) -> BoxFuture<'a, Infallible> {
+    Box::pin(accept(listener, render, health))
+}
+
+async fn accept(listener: &TcpListener, render: Render, health: &Arc<Mutex<Health>>) -> Infallible {
     let mut connections = JoinSet::new();
     let mut failing = false;
     loop {
@@ -163,13 +173,12 @@ async fn accept<S: StateMachine>(
                 continue;
             }
         };
-        let (node, host, health) = (node.clone(), Arc::clone(host), Arc::clone(health));
+        let (render, health) = (Arc::clone(&render), Arc::clone(health));
         let serving = async move {
             let answers = service_fn(|request: Request<Incoming>| {
                 let health = *health.lock().unwrap_or_else(PoisonError::into_inner);
-                let (node, host) = (&node, &host);
+                let render = render();
                 async move {
-                    let render = render(host, node);
                     let path = request.uri().path();
                     Ok::<_, Infallible>(answer(request.method(), path, render, health).await)
                 }
@@ -190,6 +199,7 @@ async fn render<S: StateMachine>(host: &ServerBuilder<S>, node: &RaftNode<S>) ->
     let render = host.render.as_ref()?;
     update_state_metrics(host, node).await;
     let text = render();
+    warn_of_summaries(&text);
     let Some((_, members)) = node.membership() else {
         return Some(text);
     };
@@ -201,6 +211,19 @@ async fn render<S: StateMachine>(host: &ServerBuilder<S>, node: &RaftNode<S>) ->
         node.labels().with(&[]),
         is_peer,
     ))
+}
+
+/// Looks only at the first scrape, since a process has one recorder.
+fn warn_of_summaries(text: &str) {
+    static LOOKED: Once = Once::new();
+    LOOKED.call_once(|| {
+        if text.contains(SUMMARY) {
+            tracing::warn!(
+                "the recorder exports summaries, but the alerts and the dashboard need histograms: give it the \
+                 buckets of `conveyor_raft::histogram_buckets`"
+            );
+        }
+    });
 }
 
 /// Leaves out the series about former peers of the node with these labels, since the recorder cannot remove a series.

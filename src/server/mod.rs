@@ -27,6 +27,7 @@
 //!
 //! [`ServerBuilder::run`] takes over the process, and gives it the commands `serve`, `config check`, `backup verify`,
 //! `backup restore` and `recover`. [`ServerBuilder::start`] only starts a [`Server`] on your runtime.
+//! [`ServerBuilder::task`] adds work of your own, such as an HTTP API.
 
 mod builder;
 mod certificates;
@@ -46,8 +47,10 @@ mod queries;
 mod reload;
 mod start;
 mod supervisor;
+mod tasks;
 #[doc(hidden)]
 pub mod text;
 
 pub use builder::ServerBuilder;
 pub use handle::{Server, ServerError};
+pub use tasks::{StopSignal, TaskError};

@@ -12,6 +12,7 @@ use super::{edge_options, preflight};
 use crate::backup::{Waiting, replace_blank};
 use crate::config::{Cluster, RaftConfig};
 use crate::grpc::{Edge, EdgeBuilder, EdgeOptions};
+use crate::node::handle::store::ReleaseStore;
 use crate::node::{NodeBuilder, RaftNode};
 use crate::quic::Credentials;
 use crate::state_machine::StateMachine;
@@ -44,6 +45,8 @@ async fn check(config: &Config) -> Result<Checked, Failure> {
     config.snapshots.validate().context("[snapshots]")?;
     log_options(config).validate().context("[wal]")?;
     config.limits.budgets().validate().context("[limits]")?;
+    let builder = node_builder(config, raft.clone());
+    builder.validate().context("[raft]")?;
     logging::filter(&config.log.filter).context("[log] filter")?;
     if let Some(address) = &config.metrics.listen {
         resolve("[metrics] listen", address).await?;
@@ -111,7 +114,8 @@ pub(super) async fn start<S: StateMachine>(
         Ok(edge) => edge,
         Err(error) => {
             // Frees the directory and the port for the host's next attempt.
-            let _ = tokio::time::timeout(CLOSE_TIMEOUT, node.shutdown()).await;
+            let closed = tokio::time::timeout(CLOSE_TIMEOUT, node.shutdown()).await;
+            release(closed.ok().and(node.store_release())).await;
             return Err(error.into());
         }
     };
@@ -124,6 +128,19 @@ pub(super) async fn start<S: StateMachine>(
         "node is up"
     );
     Ok((node, edge))
+}
+
+/// Lets the store of a closed node be opened again, although the host may still have handles of that node.
+pub(super) async fn release(store: Option<ReleaseStore>) {
+    if let Some(release) = store {
+        let released = tokio::task::spawn_blocking(move || release());
+        if !matches!(
+            tokio::time::timeout(CLOSE_TIMEOUT, released).await,
+            Ok(Ok(()))
+        ) {
+            tracing::error!("the last view of the store did not close");
+        }
+    }
 }
 
 /// Puts a restored data directory in place, and makes the state machine. Both may block.
@@ -146,6 +163,9 @@ fn node_builder(config: &Config, raft: RaftConfig) -> NodeBuilder {
     }
     if let Some(count) = config.node.network_threads {
         builder = builder.network_threads(count);
+    }
+    if let Some(term) = config.raft.start_above_term {
+        builder = builder.start_above_term(term);
     }
     builder
         .log(log_options(config))

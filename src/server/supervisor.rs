@@ -1,4 +1,4 @@
-//! The task that owns a node and its edge: it reloads, restarts and closes them.
+//! The task that owns a node, its edge and the host's tasks: it reloads, restarts and closes them.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -11,10 +11,12 @@ use super::certificates::Certificates;
 use super::config::Config;
 use super::failure::Failure;
 use super::reload::Seen;
-use super::start::{CLOSE_TIMEOUT, start};
+use super::start::{CLOSE_TIMEOUT, release, start};
+use super::tasks::{Tasks, log_late_failure};
 use super::{metrics, reload};
 use crate::grpc::Edge;
-use crate::node::RaftNode;
+use crate::node::handle::store::ReleaseStore;
+use crate::node::{NodeStatus, RaftNode};
 use crate::state_machine::StateMachine;
 
 /// How often the status of the node is checked for a failure.
@@ -31,12 +33,16 @@ pub(super) enum Phase<S: StateMachine> {
     /// The node is open, but is about to serve or to close.
     Changing,
     Running(RaftNode<S>),
-    Ended(Result<(), Failure>),
+    /// A node that the host has shut down keeps its store for readers, until the handle stops the server.
+    Ended(Result<Option<ReleaseStore>, Failure>),
 }
 
 /// Why the node is closed.
 enum End {
     Stopped,
+    TaskFailed(Failure),
+    /// The host has shut the node itself down.
+    ShutDown,
     /// A backup was restored: the node restarts as the first member of a new cluster.
     Restored,
     /// The cluster skips the entry at which the state machine had stopped: the node restarts without it.
@@ -55,7 +61,7 @@ pub(super) struct Supervisor<S: StateMachine> {
 
 impl<S: StateMachine> Supervisor<S> {
     /// Runs one node after the other, until the server is stopped or fails.
-    pub(super) async fn run(mut self) -> Result<(), Failure> {
+    pub(super) async fn run(mut self) -> Result<Option<ReleaseStore>, Failure> {
         let listener = metrics::listen(&self.config).await?;
         loop {
             self.phase.send_replace(Phase::Starting);
@@ -65,8 +71,10 @@ impl<S: StateMachine> Supervisor<S> {
             // A stop waits for the start, whose thread would otherwise keep the directory locked.
             let (node, edge) = start(&self.host, &self.config, opened).await?;
             self.phase.send_replace(Phase::Running(node.clone()));
-            match self.serve(node, edge, seen, listener.as_ref()).await? {
-                End::Stopped => return Ok(()),
+            match self.serve(&node, edge, seen, listener.as_ref()).await? {
+                End::Stopped => return Ok(None),
+                End::TaskFailed(failure) => return Err(failure),
+                End::ShutDown => return Ok(node.store_release()),
                 End::Restored => {}
                 End::Skipped => {
                     tracing::info!("restarting without the entry that the cluster skips")
@@ -78,26 +86,36 @@ impl<S: StateMachine> Supervisor<S> {
     /// Returns when the node is closed. Probes are answered until then.
     async fn serve(
         &mut self,
-        node: RaftNode<S>,
+        node: &RaftNode<S>,
         edge: Edge,
         seen: Seen,
         listener: Option<&TcpListener>,
     ) -> Result<End, Failure> {
-        let probes = metrics::serve(listener, &self.host, &node, edge.probe());
+        let probes = metrics::serve(listener, Arc::clone(&self.host), node.clone(), edge.probe());
+        let mut tasks = Tasks::default();
+        for task in &self.host.tasks {
+            tasks.spawn(task(node.clone(), tasks.signal()));
+        }
         let life = async {
             let ended = tokio::select! {
+                biased;
                 _ = self.stop.changed() => Ok(End::Stopped),
-                ended = ended(&node) => ended,
+                ended = ended(node) => ended,
                 _ = edge.restored() => Ok(End::Restored),
-                never = reload::run(&self.certificates, seen, &mut self.reloads, &node, &edge) => match never {},
+                failure = tasks.failed() => end_after_task(node.status(), failure),
+                never = reload::run(&self.certificates, seen, &mut self.reloads, node, &edge) => match never {},
             };
             match ended {
-                Ok(End::Stopped) => leave(&node).await,
+                Ok(End::Stopped | End::TaskFailed(_) | End::ShutDown) => leave(node).await,
                 _ => drop(self.phase.send_replace(Phase::Changing)),
             }
-            // Calls end before the log closes.
+            // Calls may hand work to the tasks until they end, and both need the node.
             edge.shutdown().await;
+            tasks.finish().await;
             let closed = tokio::time::timeout(CLOSE_TIMEOUT, node.shutdown()).await;
+            if closed.is_ok() && !matches!(ended, Ok(End::ShutDown)) {
+                release(node.store_release()).await;
+            }
             let ended = ended?;
             closed.map_err(|_| Failure::new(CLOSE_TIMED_OUT))?;
             Ok(ended)
@@ -129,21 +147,33 @@ async fn leave<S: StateMachine>(node: &RaftNode<S>) {
     }
 }
 
-/// Waits until the node ends by itself. A stopped state machine does not end it: the log continues, and the
-/// cluster may need this node's vote to skip the entry.
+/// Waits until the node ends by itself.
 async fn ended<S: StateMachine>(node: &RaftNode<S>) -> Result<End, Failure> {
     loop {
-        let status = node.status();
-        if status.to_restart {
-            return Ok(End::Skipped);
-        }
-        if let (Some(why), None) = (status.failure, status.stopped_at) {
-            return Err(Failure::new(format!("the replica has failed: {why}")));
-        }
-        // The host has shut the node itself down.
-        if status.stopping {
-            return Ok(End::Stopped);
+        if let Some(ended) = end_of(node.status()) {
+            return ended;
         }
         tokio::time::sleep(STATUS_INTERVAL).await;
     }
+}
+
+/// Why a node has ended by itself, if it has. A stopped state machine does not end it: the log continues, and the
+/// cluster may need this node's vote to skip the entry.
+fn end_of(status: NodeStatus) -> Option<Result<End, Failure>> {
+    if status.to_restart {
+        return Some(Ok(End::Skipped));
+    }
+    if let (Some(why), None) = (status.failure, status.stopped_at) {
+        return Some(Err(Failure::new(format!("the replica has failed: {why}"))));
+    }
+    status.stopping.then_some(Ok(End::ShutDown))
+}
+
+/// A task may notice the end of its node before the server does, and its failure is then only the effect.
+fn end_after_task(status: NodeStatus, failure: Failure) -> Result<End, Failure> {
+    let Some(ended) = end_of(status) else {
+        return Ok(End::TaskFailed(failure));
+    };
+    log_late_failure(&failure);
+    ended
 }

@@ -304,6 +304,8 @@ pub trait Store<C, R> {
     fn import(&mut self, parts: &mut dyn Read) -> Result<(), StoreError>;
     /// Drops the store; later calls fail.
     fn close(&mut self);
+    /// Drops the view that `close` has kept for readers.
+    fn drop_last_view(&mut self);
 }
 
 impl<D: DiskStateMachine> Store<D::Command, D::Response> for OnDisk<D> {
@@ -365,6 +367,10 @@ impl<D: DiskStateMachine> Store<D::Command, D::Response> for OnDisk<D> {
             let last = catch_unwind(AssertUnwindSafe(|| store.view()));
             self.last = last.ok().and_then(Result::ok).map(Arc::new);
         }
+    }
+
+    fn drop_last_view(&mut self) {
+        self.last = None;
     }
 }
 

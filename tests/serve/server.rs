@@ -5,15 +5,26 @@
 mod disk;
 
 use std::fs;
+use std::path::Path;
 use std::process::ExitCode;
+use std::sync::{Arc, Weak};
 
+use conveyor_raft::grpc::{Role, connect};
 use conveyor_raft::server::{Server, ServerBuilder};
 use conveyor_raft::{OnDisk, ReadConsistency};
+use metrics_exporter_prometheus::{Matcher, PrometheusBuilder};
+use redb::ReadableTable;
 use rustix::process::{Resource, getrlimit, setrlimit};
 use tokio::process::Command;
+use tonic_health::pb::{HealthCheckRequest, health_client::HealthClient};
+use tonic_reflection::pb::v1::ServerReflectionRequest;
+use tonic_reflection::pb::v1::server_reflection_client::ServerReflectionClient;
+use tonic_reflection::pb::v1::server_reflection_request::MessageRequest;
+use tonic_reflection::pb::v1::server_reflection_response::MessageResponse;
 
-use crate::common::processes::{BINARY, Site, stderr};
+use crate::common::processes::{BINARY, Site, TIMEOUT, stderr};
 use crate::common::{self, clusters::until, own_process::in_own_process};
+use crate::support::client::operator;
 use crate::support::metrics::{get, scraped};
 
 fn host(site: &Site) -> ServerBuilder<OnDisk<disk::Map>> {
@@ -25,6 +36,11 @@ async fn put(server: &Server<OnDisk<disk::Map>>, key: &str) -> bool {
     node.wait_until_leading().await.expect("it leads");
     let is_new = node.propose(disk::Put(key.into(), Vec::new())).await;
     is_new.expect("applied")
+}
+
+async fn term(server: &Server<OnDisk<disk::Map>>) -> u64 {
+    let node = server.node().await.expect("it runs");
+    node.wait_until_leading().await.expect("it leads").term()
 }
 
 async fn operate(site: &Site, args: &str) {
@@ -42,6 +58,7 @@ async fn the_handle_gives_the_new_node_after_a_restore() {
     let backups = format!("[backup]\ndir = {:?}\n", old.path("backups"));
     old.add_settings(1, &backups);
     new.add_settings(1, &backups);
+    new.add_settings(1, "[raft]\nstart_above_term = 700\n");
     let server = host(&old).start().await.expect("started");
     assert!(put(&server, "a").await);
     // A second server is refused before it touches the store.
@@ -54,7 +71,7 @@ async fn the_handle_gives_the_new_node_after_a_restore() {
 
     let (served, nodes) = std::sync::mpsc::channel();
     let builder = host(&new).services(move |edge, node| {
-        served.send(node.id()).expect("sent");
+        served.send(node.clone()).expect("sent");
         edge
     });
     let server = builder.start().await.expect("started");
@@ -66,6 +83,7 @@ async fn the_handle_gives_the_new_node_after_a_restore() {
     .await;
     assert!(!put(&server, "a").await);
     assert_eq!(nodes.try_iter().count(), 2, "each node gets the services");
+    assert!(term(&server).await > 700);
     server.stop().await.expect("stopped");
     server.node().await.expect_err("it has stopped");
 }
@@ -90,7 +108,154 @@ async fn recovery_applies_the_entries_that_a_store_had_lost() {
     assert_eq!(host(&old).run_with(args.split(' ')), ExitCode::SUCCESS);
     let server = host(&new).start().await.expect("started");
     assert!(!put(&server, "a").await && !put(&server, "b").await);
+    let mut seen = term(&server).await;
     server.stop().await.expect("stopped");
+
+    // The option raises the term, and then never lowers it.
+    for above in [5_000, 5_000, 1] {
+        let builder = host(&new).node_options(move |node| node.start_above_term(above));
+        let server = builder.start().await.expect("started");
+        let now = term(&server).await;
+        assert!(now > above.max(seen), "{now} after {seen}");
+        seen = now;
+        server.stop().await.expect("stopped");
+    }
+    new.add_settings(1, &format!("[raft]\nstart_above_term = {}\n", 1_u64 << 48));
+    let refused = host(&new).start().await.expect_err("no terms are left");
+    assert!(refused.to_string().contains("at most"), "{refused}");
+}
+
+#[tokio::test]
+async fn a_stop_releases_the_store_although_the_host_keeps_the_node() {
+    let _turn = common::waiting_turn();
+    let site = Site::new(1);
+    let open = || disk::Map::open(&site.path("data-1/store/map")).map(drop);
+    for is_shut_down in [false, true] {
+        let server = host(&site).start().await.expect("started");
+        put(&server, "a").await;
+        let kept = server.node().await.expect("it runs");
+        let mut last_view = Weak::new();
+        if is_shut_down {
+            kept.shutdown().await;
+            server.wait().await.expect("it ends with its node");
+            let view = kept.state().await;
+            assert!(view.get(&b"a"[..]).expect("read").is_some());
+            last_view = Arc::downgrade(&view);
+        }
+        assert_eq!(last_view.strong_count(), usize::from(is_shut_down));
+        server.stop().await.expect("stopped");
+        assert_eq!(last_view.strong_count(), 0, "a view may hold a lock");
+        open().expect("it is free");
+        assert!(kept.applied_within(TIMEOUT).await.is_none());
+    }
+}
+
+#[tokio::test]
+async fn data_dir_does_not_lead_away_from_a_log() {
+    let _turn = common::waiting_turn();
+    let site = Site::new(1);
+    let (own, other) = (site.path("data-1"), site.path("other"));
+    let run = async |args: &[&str], data_dir: &Path| {
+        let mut command = Command::new(BINARY);
+        command.args(args).arg("--config").arg(site.config(1));
+        let output = command
+            .env("DATA_DIR", data_dir)
+            .kill_on_drop(true)
+            .output();
+        let output = tokio::time::timeout(TIMEOUT, output).await;
+        let output = output.expect("it ends").expect("it runs");
+        (!output.status.success()).then(|| stderr(&output))
+    };
+    let check = ["config", "check"];
+    assert_eq!(run(&check, &other).await, None, "there is no log yet");
+    let server = host(&site).start().await.expect("started");
+    server.stop().await.expect("stopped");
+
+    for command in [&check[..], &["serve"]] {
+        let refused = run(command, &other).await.expect("refused");
+        let names = |dir: &Path| refused.contains(&format!("{},", dir.display()));
+        assert!(names(&own) && names(&other), "{refused}");
+    }
+    assert!(!other.exists());
+    assert_eq!(run(&check, &own).await, None);
+    let chosen = ["config", "check", "--data-dir", "other"];
+    assert_eq!(run(&chosen, &other).await, None, "a flag is meant for us");
+    fs::rename(&own, &other).expect("moved");
+    fs::create_dir(&own).expect("made");
+    fs::copy(other.join("META"), own.join("META")).expect("copied");
+    assert_eq!(run(&check, &other).await, None, "both have a log");
+}
+
+#[tokio::test]
+async fn health_answers_for_every_service_that_is_served() {
+    let _turn = common::waiting_turn();
+    let site = Site::new(1);
+    site.add_settings(1, "[backup]\ndir = 'backups'\n");
+    let builder = ServerBuilder::router().settings_file(site.config(1));
+    let builder = builder.services(|edge, _| {
+        edge.add_service(
+            "shop.Orders",
+            Role::Reader,
+            tonic::service::Routes::default(),
+        )
+    });
+    let server = builder.start().await.expect("started");
+    let channel = connect(&site.endpoint(1), Some(&operator(&site))).await;
+    let channel = channel.expect("a channel");
+    let list = ServerReflectionRequest {
+        message_request: Some(MessageRequest::ListServices(String::new())),
+        ..Default::default()
+    };
+    let mut reflection = ServerReflectionClient::new(channel.clone());
+    let answers = reflection.server_reflection_info(tokio_stream::once(list));
+    let mut answers = answers.await.expect("a stream").into_inner();
+    let answer = answers.message().await.expect("read").expect("an answer");
+    let Some(MessageResponse::ListServicesResponse(listed)) = answer.message_response else {
+        panic!("no list");
+    };
+    let unlisted = ["shop.Orders", "conveyor.registry.ServiceRegistry"].map(String::from);
+    let mut health = HealthClient::new(channel);
+    let mut unknown = Vec::new();
+    let names = listed.service.into_iter().map(|it| it.name).chain(unlisted);
+    for service in names.chain(["shop.Nothing".to_owned()]) {
+        let request = HealthCheckRequest { service };
+        if health.check(request.clone()).await.is_err() {
+            unknown.push(request.service);
+        }
+    }
+    assert_eq!(unknown, ["shop.Nothing"]);
+    server.stop().await.expect("stopped");
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 1)]
+async fn a_recorder_of_the_host_with_our_buckets_exports_only_histograms() {
+    if !in_own_process() {
+        return;
+    }
+    let _turn = common::waiting_turn();
+    let mut recorder = PrometheusBuilder::new();
+    for (name, buckets) in conveyor_raft::histogram_buckets() {
+        let matcher = Matcher::Full(name.into());
+        recorder = recorder
+            .set_buckets_for_metric(matcher, buckets)
+            .expect("buckets");
+    }
+    let recorder = recorder.install_recorder().expect("the first");
+    let (site, mut servers) = (Site::new(2), Vec::new());
+    for node in [1, 2] {
+        let builder = ServerBuilder::router().settings_file(site.config(node));
+        servers.push(builder.start().await.expect("started"));
+    }
+    operate(&site, r#"propose {"Noop":{}}"#).await;
+    let text = recorder.render();
+    let summaries = Vec::from_iter(text.lines().filter(|it| it.ends_with(" summary")));
+    assert!(summaries.is_empty(), "{summaries:?}");
+    for (name, _) in conveyor_raft::histogram_buckets() {
+        assert!(text.contains(&format!("{name}_bucket{{")), "{name}");
+    }
+    for server in servers {
+        server.stop().await.expect("stopped");
+    }
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 1)]
@@ -152,7 +317,7 @@ async fn log_lines_and_metrics_name_their_cluster() {
         .with_ansi(false)
         .with_env_filter("conveyor_raft=debug")
         .init();
-    let recorder = metrics_exporter_prometheus::PrometheusBuilder::new().install_recorder();
+    let recorder = PrometheusBuilder::new().install_recorder();
     let recorder = recorder.expect("the first");
     let mut servers = Vec::new();
     for (name, site) in &sites {
@@ -181,6 +346,8 @@ async fn log_lines_and_metrics_name_their_cluster() {
             .filter(|it| it.matches("raft{cluster=").count() != 1),
     );
     assert!(unnamed.is_empty(), "{unnamed:#?}");
+    let warnings = log.matches("histogram_buckets").count();
+    assert_eq!(warnings, 1, "the recorder has no buckets");
     for (name, _) in sites {
         assert!(
             log.lines()

@@ -16,7 +16,7 @@ use crate::support::metrics;
 use crate::support::metrics::{get, scraped};
 
 /// The founder campaigns at once, and a busy machine causes no election after that.
-const STEADY_LEADER: &str =
+pub(crate) const STEADY_LEADER: &str =
     "[raft]\nelection_timeout_min_ms = 20000\nelection_timeout_max_ms = 25000\n";
 
 /// Sends commands until `stop`, and counts them.

@@ -22,7 +22,7 @@ use super::frames::{Farewell, SocketAuthority};
 use super::listener::{Accepted, EdgeListener, is_own_user};
 use super::trust::Trust;
 use crate::grpc::connect::Stream;
-use crate::grpc::identity::{Caller, Role};
+use crate::grpc::identity::{Authentication, Role};
 
 /// The time limit of the TLS handshake, and then of the HTTP/2 preface.
 const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(5);
@@ -66,7 +66,7 @@ impl Newcomer {
 /// A client connection with its caller.
 pub(crate) struct EdgeIo {
     stream: Box<dyn Stream>,
-    caller: Arc<Caller>,
+    caller: Arc<Authentication>,
     /// Cuts the connection if it floods the server with control frames.
     frames: FrameLimiter,
     farewell: Farewell,
@@ -85,7 +85,7 @@ pub(crate) struct EdgeIo {
 /// What a request knows about its connection.
 #[derive(Clone, Debug)]
 pub(super) struct ConnectInfo {
-    pub(crate) caller: Arc<Caller>,
+    pub(crate) caller: Arc<Authentication>,
     /// None on a unix socket.
     pub(super) from: Option<SocketAddr>,
     /// No other connection of this process has this number.
@@ -163,7 +163,7 @@ pub(crate) async fn accept<F: Future<Output = ()> + Send>(
             // Boxed, so that the task does not keep the memory of a TLS handshake.
             match Box::pin(handshake(accepted, &security, &connections, &newcomer)).await {
                 Ok((stream, caller, registration)) => {
-                    if let Caller::Refused { why } = &caller {
+                    if let Authentication::Refused { why } = &caller {
                         refusals.log(from, why);
                     }
                     let io = EdgeIo {
@@ -196,7 +196,7 @@ async fn handshake(
     security: &Security,
     connections: &Arc<Connections>,
     newcomer: &Newcomer,
-) -> Result<(Box<dyn Stream>, Caller, Registration), Option<String>> {
+) -> Result<(Box<dyn Stream>, Authentication, Registration), Option<String>> {
     let (stream, from) = match accepted {
         Accepted::Tcp(stream, from) => (stream, from),
         Accepted::Unix(stream) => {
@@ -204,7 +204,7 @@ async fn handshake(
             let Security::Plain { role } = *security else {
                 return Err(Some("a unix socket has no TLS".to_owned()));
             };
-            let caller = Caller::Plain { role };
+            let caller = Authentication::Plain { role };
             return Ok((Box::new(stream), caller, connections.add(None)));
         }
     };
@@ -213,7 +213,7 @@ async fn handshake(
         .map_err(|error| error.to_string())?;
     let trust = match security {
         Security::Plain { role } => {
-            let caller = Caller::Plain { role: *role };
+            let caller = Authentication::Plain { role: *role };
             return Ok((Box::new(stream), caller, connections.add(None)));
         }
         Security::Tls(trust) => trust,
@@ -231,12 +231,12 @@ async fn handshake(
     let chain = tls.get_ref().1.peer_certificates().unwrap_or_default();
     let chain: Vec<_> = chain.iter().map(|der| der.clone().into_owned()).collect();
     let caller = match chain.first() {
-        Some(certificate) => Caller::of_certificate(certificate, trust.cluster),
+        Some(certificate) => Authentication::of_certificate(certificate, trust.cluster),
         // Health probes have no certificate, and are frequent.
-        None => Caller::Anonymous,
+        None => Authentication::Anonymous,
     };
     let name = match &caller {
-        Caller::Client { name, .. } => name.clone(),
+        Authentication::Client { name, .. } => name.clone(),
         _ => "without a certificate".to_owned(),
     };
     let registration = trust.admit(generation, Client { chain, name, from })?;

@@ -8,7 +8,7 @@ use tonic::{Request, Status};
 
 use super::accept::ConnectInfo;
 use crate::grpc::details::certainty;
-use crate::grpc::identity::Caller;
+use crate::grpc::identity::Authentication;
 use crate::proto::Certainty;
 
 /// An object is cut off after this many characters, since a command may list thousands of partitions.
@@ -18,7 +18,7 @@ const OBJECT_CHARS: usize = 1000;
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Origin {
     /// None on a server that is not the edge.
-    caller: Option<Arc<Caller>>,
+    caller: Option<Arc<Authentication>>,
     from: Option<SocketAddr>,
 }
 
@@ -49,9 +49,9 @@ impl Origin {
 impl fmt::Display for Origin {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str(match (self.caller.as_deref(), self.from) {
-            (Some(Caller::Client { name, .. }), _) => name,
-            (Some(Caller::Plain { .. }), Some(_)) => "a client in plain text",
-            (Some(Caller::Plain { .. }), None) => "a client of the unix socket",
+            (Some(Authentication::Client { name, .. }), _) => name,
+            (Some(Authentication::Plain { .. }), Some(_)) => "a client in plain text",
+            (Some(Authentication::Plain { .. }), None) => "a client of the unix socket",
             _ => "an unknown client",
         })?;
         self.from.map_or(Ok(()), |from| write!(f, " at {from}"))

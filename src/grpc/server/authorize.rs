@@ -1,11 +1,13 @@
 //! Authorization of calls by role.
 
 use std::collections::BTreeMap;
+use std::sync::Arc;
 
 use tonic::{Request, Status};
 
 use super::accept::ConnectInfo;
-use crate::grpc::identity::{Caller, Role};
+use super::caller::Caller;
+use crate::grpc::identity::{Authentication, Role};
 use crate::grpc::status::{permission_denied, unauthenticated};
 
 /// Roles by client name that are lower than those in the certificates.
@@ -24,23 +26,30 @@ impl Roles {
     /// # Errors
     /// If it is below `needed`.
     pub(crate) fn require<T>(&self, request: &Request<T>, needed: Role) -> Result<Role, Status> {
-        match request.extensions().get::<ConnectInfo>() {
-            Some(info) => self.check(&info.caller, needed),
-            None => Err(unauthenticated(needed, "the connection is unknown")),
-        }
+        self.check(&connection(request, needed)?.caller, needed)
     }
 
-    pub(crate) fn check(&self, caller: &Caller, needed: Role) -> Result<Role, Status> {
+    /// As [`require`](Self::require), and returns all that a host may know of the caller.
+    pub(crate) fn caller<T>(&self, request: &Request<T>, needed: Role) -> Result<Caller, Status> {
+        let info = connection(request, needed)?;
+        Ok(Caller {
+            role: self.check(&info.caller, needed)?,
+            authentication: Arc::clone(&info.caller),
+            address: info.from,
+        })
+    }
+
+    pub(crate) fn check(&self, caller: &Authentication, needed: Role) -> Result<Role, Status> {
         let has = match caller {
-            Caller::Plain { role } => *role,
-            Caller::Client { name, role } => match self.lowered.get(name) {
+            Authentication::Plain { role } => *role,
+            Authentication::Client { name, role } => match self.lowered.get(name) {
                 Some(lowered) => *role.min(lowered),
                 None => *role,
             },
-            Caller::Anonymous => {
+            Authentication::Anonymous => {
                 return Err(unauthenticated(needed, "no certificate was shown"));
             }
-            Caller::Refused { why } => return Err(unauthenticated(needed, why)),
+            Authentication::Refused { why } => return Err(unauthenticated(needed, why)),
         };
         match has >= needed {
             true => Ok(has),
@@ -49,20 +58,25 @@ impl Roles {
     }
 }
 
+fn connection<T>(request: &Request<T>, needed: Role) -> Result<&ConnectInfo, Status> {
+    let info = request.extensions().get();
+    info.ok_or_else(|| unauthenticated(needed, "the connection is unknown"))
+}
+
 #[cfg(test)]
 mod tests {
     use tonic::Code;
 
     use super::*;
 
-    fn client(role: Role) -> Caller {
-        Caller::Client {
+    fn client(role: Role) -> Authentication {
+        Authentication::Client {
             name: "shop".into(),
             role,
         }
     }
 
-    fn code(roles: &Roles, caller: &Caller, needed: Role) -> Code {
+    fn code(roles: &Roles, caller: &Authentication, needed: Role) -> Code {
         match roles.check(caller, needed) {
             Ok(_) => Code::Ok,
             Err(status) => status.code(),
@@ -80,7 +94,10 @@ mod tests {
                     false => Code::PermissionDenied,
                 };
                 assert_eq!(code(&roles, &client(has), needed), expected);
-                assert_eq!(code(&roles, &Caller::Plain { role: has }, needed), expected);
+                assert_eq!(
+                    code(&roles, &Authentication::Plain { role: has }, needed),
+                    expected
+                );
             }
         }
     }
@@ -88,10 +105,10 @@ mod tests {
     #[test]
     fn nothing_is_allowed_without_a_valid_certificate() {
         let roles = Roles::default();
-        let invalid = Caller::Refused {
+        let invalid = Authentication::Refused {
             why: "other cluster".into(),
         };
-        for caller in [Caller::Anonymous, invalid] {
+        for caller in [Authentication::Anonymous, invalid] {
             assert_eq!(code(&roles, &caller, Role::Reader), Code::Unauthenticated);
         }
     }

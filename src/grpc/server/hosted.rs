@@ -10,6 +10,7 @@ use tonic::codegen::StdError;
 use tonic::codegen::http::{Request, Response};
 use tonic::service::Routes;
 use tonic::service::interceptor::InterceptedService;
+use tonic::transport::server::TcpConnectInfo;
 use tonic_reflection::server::Builder as Reflection;
 use tower::util::BoxCloneSyncService;
 use tower::{Service, ServiceExt};
@@ -66,18 +67,31 @@ impl Hosted {
         Ok(())
     }
 
-    /// Adds each service behind the check of its role.
+    /// Adds each service behind the check of its role, and tells it its callers.
     pub(crate) fn add_to(&self, routes: Routes, roles: &Roles) -> Result<Routes, EdgeError> {
         self.check(|name| RESERVED.iter().any(|it| name.starts_with(it)))?;
         let mut router = routes.into_axum_router();
         for (name, role, service) in self.services.iter().cloned() {
             let roles = roles.clone();
-            let check = move |call: tonic::Request<()>| roles.require(&call, role).map(|_| call);
+            let check = move |mut call: tonic::Request<()>| {
+                let caller = roles.caller(&call, role)?;
+                // This is where `Request::remote_addr` looks.
+                call.extensions_mut().insert(TcpConnectInfo {
+                    local_addr: None,
+                    remote_addr: caller.address(),
+                });
+                call.extensions_mut().insert(caller);
+                Ok(call)
+            };
             let service = InterceptedService::new(service, check)
                 .map_request(|request: Request<_>| request.map(Body::new));
             router = router.route_service(&format!("/{name}/{{*method}}"), service);
         }
         Ok(router.into())
+    }
+
+    pub(crate) fn names(&self) -> impl Iterator<Item = String> {
+        self.services.iter().map(|(name, ..)| name.clone())
     }
 
     pub(crate) fn describe(&self, reflection: Reflection<'static>) -> Reflection<'static> {

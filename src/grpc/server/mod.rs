@@ -3,6 +3,7 @@
 pub(crate) mod accept;
 pub(crate) mod audit;
 pub(crate) mod authorize;
+pub(super) mod caller;
 pub(super) mod connection;
 mod connection_waker;
 pub(super) mod connections;

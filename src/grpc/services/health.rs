@@ -40,13 +40,15 @@ const NO_LEADER: &str = "no leader is known";
 /// The service name for liveness.
 const LIVE: &str = "conveyor.raft.v1.Live";
 /// The service names for readiness, the same for every state machine.
-const READY: [&str; 6] = [
+const READY: [&str; 8] = [
     "",
     "conveyor.raft.v1.Router",
     "conveyor.raft.v1.Machine",
     "conveyor.raft.v1.MachineCommands",
     "conveyor.raft.v1.Cluster",
     "conveyor.raft.v1.Upgrade",
+    "grpc.reflection.v1.ServerReflection",
+    "grpc.reflection.v1alpha.ServerReflection",
 ];
 /// Some probes ask for the health service itself.
 const ITSELF: &str = "grpc.health.v1.Health";
@@ -78,10 +80,12 @@ struct Verdict {
 }
 
 /// The service names whose meaning depends on the settings.
-#[derive(Clone, Copy, Debug, Default)]
+#[derive(Clone, Debug, Default)]
 pub(crate) struct Names {
     pub(crate) backup: bool,
     pub(crate) itself_is_liveness: bool,
+    /// The services of Conveyor and of the host, which report readiness.
+    pub(crate) further: Arc<[String]>,
 }
 
 /// The service, and the task that updates it until the edge closes.
@@ -103,7 +107,7 @@ pub(crate) fn start<S: StateMachine>(
 }
 
 /// The status of a service; none if it is unknown.
-fn serving(service: &str, names: Names, verdict: Verdict) -> Option<ServingStatus> {
+fn serving(service: &str, names: &Names, verdict: Verdict) -> Option<ServingStatus> {
     let (live, ready) = (verdict.live, verdict.why_not.is_none());
     let healthy = match service {
         LIVE => live,
@@ -111,6 +115,7 @@ fn serving(service: &str, names: Names, verdict: Verdict) -> Option<ServingStatu
         ITSELF => ready,
         BACKUP if names.backup => ready,
         service if READY.contains(&service) => ready,
+        service if names.further.iter().any(|it| it == service) => ready,
         _ => return None,
     };
     Some(match healthy {
@@ -133,7 +138,7 @@ impl Health for HealthService {
     ) -> Result<Response<HealthCheckResponse>, Status> {
         let service = request.into_inner().service;
         let verdict = *self.health.borrow();
-        let status = serving(&service, self.names, verdict);
+        let status = serving(&service, &self.names, verdict);
         let status = status.ok_or_else(|| Status::not_found("unknown service"))?;
         let mut response = Response::new(response(status));
         if status == ServingStatus::NotServing {
@@ -150,10 +155,10 @@ impl Health for HealthService {
         &self,
         request: Request<HealthCheckRequest>,
     ) -> Result<Response<Self::WatchStream>, Status> {
-        let (service, names) = (request.into_inner().service, self.names);
+        let (service, names) = (request.into_inner().service, self.names.clone());
         let mut last = None;
         let changes = WatchStream::new(self.health.clone()).filter_map(move |health| {
-            let status = serving(&service, names, health);
+            let status = serving(&service, &names, health);
             let status = status.unwrap_or(ServingStatus::ServiceUnknown);
             (last.replace(status) != Some(status)).then(|| Ok(response(status)))
         });
@@ -469,7 +474,7 @@ mod tests {
             catches_up: true,
             ..live(None)
         };
-        let statuses = [ITSELF, LIVE].map(|name| serving(name, names, verdict));
+        let statuses = [ITSELF, LIVE].map(|name| serving(name, &names, verdict));
         let expected = [ServingStatus::NotServing, ServingStatus::Serving];
         assert_eq!(statuses, expected.map(Some));
     }
@@ -595,7 +600,7 @@ mod tests {
             ..Names::default()
         };
         for name in names {
-            let status = |why_not| serving(name, with_backup, live(why_not));
+            let status = |why_not| serving(name, &with_backup, live(why_not));
             assert_eq!(status(None), Some(ServingStatus::Serving), "{name}");
             assert_eq!(
                 status(Some("busy")),
@@ -604,10 +609,10 @@ mod tests {
             );
         }
         assert_eq!(
-            serving(LIVE, Names::default(), live(Some("busy"))),
+            serving(LIVE, &Names::default(), live(Some("busy"))),
             Some(ServingStatus::Serving)
         );
-        assert_eq!(serving(BACKUP, Names::default(), live(None)), None);
+        assert_eq!(serving(BACKUP, &Names::default(), live(None)), None);
     }
 
     #[tokio::test]

@@ -24,18 +24,23 @@ use super::sessions;
 use crate::grpc::deadline::Deadline;
 use crate::grpc::identity::Role;
 use crate::grpc::server::authorize::Roles;
+use crate::grpc::server::caller::Caller;
 use crate::grpc::status::invalid;
 
 /// Queries answered at a time; each has a thread.
 pub(crate) const QUERIES: usize = 64;
+const CHECK_PANICKED: &str = "the check of the command panicked; see the log of the node";
 
-type Answer<V> = dyn Fn(&V, &[u8]) -> Result<Vec<u8>, Status> + Send + Sync;
+pub(crate) type Answer<V> = dyn Fn(&V, &[u8]) -> Result<Vec<u8>, Status> + Send + Sync;
+/// The host's check of a client's command. Its error is the reason for a refusal.
+pub(crate) type Authorize<C> = dyn Fn(&Caller, &C) -> Result<(), String> + Send + Sync;
 
 pub(crate) struct MachineService<S: StateMachine> {
     pub(crate) node: RaftNode<S>,
     pub(crate) intake: Arc<Intake<S>>,
     pub(crate) roles: Roles,
     pub(crate) answer: Arc<Answer<S::View>>,
+    pub(crate) authorize: Option<Arc<Authorize<S::Command>>>,
     /// The budget of queries.
     pub(crate) queries: Arc<Semaphore>,
     /// A version that the cluster has reached. Versions never fall, so commands up to it need no check.
@@ -47,7 +52,7 @@ impl<S: StateMachine> MachineService<S> {
         &self,
         request: Request<MachineSubmitRequest>,
     ) -> Result<Response<MachineProposeResponse>, Status> {
-        self.roles.require(&request, Role::Writer)?;
+        let caller = self.roles.caller(&request, Role::Writer)?;
         let deadline = Deadline::of(&request);
         let failed = |error| sessions::failed(&self.node, error, deadline);
         let request = request.into_inner();
@@ -62,6 +67,12 @@ impl<S: StateMachine> MachineService<S> {
         // Bytes that cannot be decoded would stop every replica once they are in the log.
         let command =
             decode_proposed::<S>(&request.command).map_err(|error| failed(error.into()))?;
+        if let Some(authorize) = &self.authorize {
+            // Clients of every release take this code as final, and as proof that nothing was applied.
+            guarded("authorize", || authorize(&caller, &command))
+                .unwrap_or_else(|_| Err(CHECK_PANICKED.to_owned()))
+                .map_err(Status::permission_denied)?;
+        }
         let options = sessions::options(deadline, request.forward);
         let kind = guarded("command_kind", || S::command_kind(&command)).unwrap_or(0);
         let encoded = (kind, self.node.encode(session, &command));

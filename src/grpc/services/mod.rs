@@ -5,7 +5,7 @@ mod catching_up;
 pub(super) mod cluster;
 pub(crate) mod consistency;
 pub(super) mod health;
-pub(super) mod machine;
+pub(crate) mod machine;
 mod membership;
 pub(crate) mod sessions;
 pub(crate) mod watch;

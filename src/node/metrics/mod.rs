@@ -1,5 +1,6 @@
 //! Metrics of a node, through the `metrics` facade. `docs/metrics.md` describes them.
 
+pub(crate) mod buckets;
 pub(crate) mod leases;
 pub(crate) mod peers;
 pub(crate) mod proposals;

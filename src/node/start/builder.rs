@@ -7,10 +7,10 @@ use std::sync::atomic::AtomicBool;
 use std::sync::mpsc;
 use std::time::Duration;
 
-use super::founding::check_start;
+use super::founding::{check_start, raise_term};
 use super::restore::{Restored, restore_replica};
 use super::threads::{start_applier, start_snapshotters};
-use crate::config::{Budgets, Cluster, RaftConfig, limits, validate_network_threads};
+use crate::config::{Budgets, Cluster, ConfigError, RaftConfig, limits, validate_network_threads};
 use crate::core::{BootstrapMembers, RaftCore, Settings, Support};
 use crate::error::StartError;
 use crate::network::{EventSink, InProcessHub, LocalFacts, NetworkEvent, PeerAddress, RaftNetwork};
@@ -32,7 +32,7 @@ use crate::quic::{
 use crate::released::DefaultStateMachine;
 use crate::snapshot::{SnapshotFolder, SnapshotOptions};
 use crate::state_machine::StateMachine;
-use crate::types::{Incarnation, LogIndex, ReplicaId};
+use crate::types::{Incarnation, LogIndex, MAX_TERM, ReplicaId, Term};
 use crate::wal::{self, LogIdentity, LogOptions, LogStorage, MappedDir, Medium, OpenError};
 
 /// A network, its listening address, and the observer of its statistics.
@@ -62,6 +62,7 @@ pub struct NodeBuilder {
     hold_upgrades: bool,
     separate_driver: bool,
     network_threads: Option<usize>,
+    start_above_term: Option<Term>,
     budgets: Budgets,
 }
 
@@ -154,6 +155,36 @@ impl NodeBuilder {
         self
     }
 
+    /// Makes a restored, recovered or seeded cluster lead in terms above `term`, which may be at most 2^47.
+    ///
+    /// Such a cluster continues from the term of its backup or directory, so it may repeat terms of the old cluster. If
+    /// other systems use [terms](crate::Leadership::term) as fencing tokens, pass the highest that they have seen. Set it
+    /// on the first node, before that has other voters. It does nothing once the term is higher, so it can stay.
+    ///
+    /// ```
+    /// # use conveyor_raft::{RaftConfig, RaftNode};
+    /// let builder = RaftNode::builder(RaftConfig::default()).start_above_term(5_000);
+    /// ```
+    pub fn start_above_term(mut self, term: Term) -> Self {
+        self.start_above_term = Some(term);
+        self
+    }
+
+    /// Checks the options that do not depend on the cluster.
+    pub(crate) fn validate(&self) -> Result<(), ConfigError> {
+        self.config.validate()?;
+        self.snapshots.validate()?;
+        self.budgets.validate()?;
+        validate_network_threads(self.network_threads)?;
+        // Half of the terms are left for elections.
+        let most = MAX_TERM.div_ceil(2);
+        if self.start_above_term.is_some_and(|term| term > most) {
+            let why = format!("must be at most {most}");
+            return Err(ConfigError::new("start_above_term", why));
+        }
+        Ok(())
+    }
+
     /// Runs the driver on a thread of its own instead of the network's first. Off by default, since each command then changes
     /// threads four times. It may help on machines with many cores if one thread is busy all the time.
     pub fn separate_driver(mut self, wanted: bool) -> Self {
@@ -242,10 +273,7 @@ impl NodeBuilder {
         + Send
         + 'static,
     ) -> Result<RaftNode<S>, StartError> {
-        self.config.validate()?;
-        self.snapshots.validate()?;
-        self.budgets.validate()?;
-        validate_network_threads(self.network_threads)?;
+        self.validate()?;
         cluster.validate(self.config.node_id)?;
         let (done, result) = tokio::sync::oneshot::channel();
         let start = move || {
@@ -298,6 +326,7 @@ impl RaftNode<DefaultStateMachine> {
             hold_upgrades: false,
             separate_driver: false,
             network_threads: None,
+            start_above_term: None,
             budgets: Budgets::default(),
         }
     }
@@ -341,7 +370,7 @@ fn start_blocking<S: StateMachine, M: Medium, N: RaftNetwork>(
         holds: builder.hold_upgrades,
     };
     let restored = restore_replica(&log, &mut state, identity, support.pack());
-    let restored = restored.map_err(|why| StartError::Storage(why.to_string()))?;
+    let mut restored = restored.map_err(|why| StartError::Storage(why.to_string()))?;
     let me = ReplicaId::new(config.node_id, log.incarnation());
     let transport = TransportOptions {
         listen: cluster.listen,
@@ -368,6 +397,9 @@ fn start_blocking<S: StateMachine, M: Medium, N: RaftNetwork>(
         transport.on_failure(move |why| inbox.request(Request::Fail(why)));
     }
     check_start(&cluster, me, &restored.recovered, files, transport)?;
+    if let Some(term) = builder.start_above_term {
+        raise_term(&cluster, me, &mut restored.recovered, term);
+    }
     launch(builder, &cluster, restored, state, log, network, inbox)
 }
 

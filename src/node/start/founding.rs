@@ -11,7 +11,7 @@ use crate::config::Cluster;
 use crate::core::{Configuration, RaftCore, Recovered};
 use crate::error::StartError;
 use crate::quic::{Claim, TransportObserver};
-use crate::types::{Incarnation, NodeId, ReplicaId};
+use crate::types::{HardState, Incarnation, NodeId, ReplicaId, Term};
 use crate::wal::Files;
 
 /// The file that marks the directory of a node whose id belongs to another cluster.
@@ -26,6 +26,30 @@ const POLL: Duration = Duration::from_millis(10);
 fn is_lone_founder(me: ReplicaId, genesis: Incarnation, members: &Configuration) -> bool {
     let mut voters = members.incoming.iter().chain(&members.outgoing);
     genesis == me.incarnation && members.tombstones.is_empty() && voters.all(|it| it.replica == me)
+}
+
+/// Raises the term of a replica that is about to start, so that it leads in a term above `seen`.
+pub(super) fn raise_term(cluster: &Cluster, me: ReplicaId, recovered: &mut Recovered, seen: Term) {
+    let members = recovered.configurations.last();
+    // A node that joins gets its term from the leader.
+    if recovered.hard_state.term > seen || (members.is_none() && cluster.joins) {
+        return;
+    }
+    // The new term is not durable before the node campaigns. That is safe only if no other node can lead meanwhile.
+    if !members.is_some_and(|(_, it)| is_lone_founder(me, recovered.genesis, it)) {
+        return tracing::warn!(
+            node = me.node,
+            term = recovered.hard_state.term,
+            "start_above_term = {seen} has no effect: it is for the first node of a restored, recovered or seeded \
+             cluster, before that has other voters"
+        );
+    }
+    if recovered.hard_state.term < seen {
+        recovered.hard_state = HardState {
+            term: seen,
+            voted_for: ReplicaId::default(),
+        };
+    }
 }
 
 /// Whether a running node has to [give way](give_way) to a claim. If its directory cannot be listed now, the peer's next

@@ -2,6 +2,9 @@
 
 use toml::Value;
 
+/// Many programs read a variable of this name, so it may be set for another one.
+pub(super) const DATA_DIR: &str = "DATA_DIR";
+
 /// Section, key and value.
 pub(super) type Setting = (&'static str, &'static str, Value);
 
@@ -13,7 +16,7 @@ pub(super) fn setting(name: &str, value: &str) -> Result<Option<Setting>, String
     let text = || Value::String(value.to_owned());
     Ok(Some(match name {
         "RAFT_NODE_ID" => ("node", "id", node_id(value)),
-        "DATA_DIR" => ("node", "data_dir", text()),
+        DATA_DIR => ("node", "data_dir", text()),
         "RAFT_PEERS" => ("peers", "list", peers(value.split(','))?),
         // Kubernetes sets this variable to `tcp://ADDRESS:PORT` if there is a service named grpc.
         "GRPC_PORT" if value.starts_with("tcp://") => return Ok(None),

@@ -73,6 +73,8 @@ pub(crate) struct Raft {
     pub(crate) heartbeat_interval_ms: u64,
     /// Enables lease reads, with the most by which one clock may run faster than another.
     pub(crate) lease_drift_ppm: Option<u32>,
+    /// The highest term that others have seen of the cluster that this one was restored or recovered from.
+    pub(crate) start_above_term: Option<u64>,
 }
 
 impl Default for Raft {
@@ -83,6 +85,7 @@ impl Default for Raft {
             election_timeout_max_ms: config.election_timeout_max_ms,
             heartbeat_interval_ms: config.heartbeat_interval_ms,
             lease_drift_ppm: None,
+            start_above_term: None,
         }
     }
 }

@@ -1,5 +1,7 @@
 //! The table of settings while its sources are merged.
 
+use std::collections::BTreeMap;
+
 use toml::{Table, Value};
 
 use super::origins::Origins;
@@ -26,6 +28,8 @@ pub(super) fn unquoted(text: &str) -> &str {
 pub(super) struct Settings {
     pub(super) table: Table,
     pub(super) origins: Origins,
+    /// The value that each key would have without the source that sets it.
+    overridden: BTreeMap<(String, String), Value>,
 }
 
 impl Settings {
@@ -36,11 +40,22 @@ impl Settings {
                 origins.insert((section.clone(), key.clone()), source.to_owned());
             }
         }
-        Self { table, origins }
+        Self {
+            table,
+            origins,
+            overridden: BTreeMap::new(),
+        }
     }
 
     pub(super) fn get(&self, section: &str, key: &str) -> Option<&Value> {
         self.table.get(section)?.get(key)
+    }
+
+    /// The value that `from` hides, if the key comes from there.
+    pub(super) fn overridden_by(&self, from: &str, section: &str, key: &str) -> Option<&Value> {
+        let at = (section.to_owned(), key.to_owned());
+        let is_from = self.origins.get(&at).is_some_and(|origin| origin == from);
+        self.overridden.get(&at).filter(|_| is_from)
     }
 
     pub(super) fn has_secret(&self) -> bool {
@@ -85,9 +100,11 @@ impl Settings {
         if value.to_string().contains(Secret::PREFIX) {
             return Err(MISPLACED_SECRET.to_owned());
         }
-        keys.insert(key.to_owned(), value);
-        self.origins
-            .insert((section.to_owned(), key.to_owned()), from.to_owned());
+        let at = (section.to_owned(), key.to_owned());
+        if let Some(earlier) = keys.insert(key.to_owned(), value) {
+            self.overridden.insert(at.clone(), earlier);
+        }
+        self.origins.insert(at, from.to_owned());
         Ok(())
     }
 
@@ -99,10 +116,12 @@ impl Settings {
         value: impl Into<Value>,
         from: &str,
     ) -> Result<(), String> {
-        match self.get(section, key) {
-            Some(_) => Ok(()),
-            None => self.set(section, key, value, from),
+        if self.get(section, key).is_none() {
+            return self.set(section, key, value, from);
         }
+        let at = (section.to_owned(), key.to_owned());
+        self.overridden.entry(at).or_insert_with(|| value.into());
+        Ok(())
     }
 
     /// `CONVEYOR_RAFT__SECTION__KEY`. Values of keys that are not text are parsed as TOML.

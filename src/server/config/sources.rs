@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 use std::ffi::OsString;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 
 use toml::Table;
 
@@ -11,9 +11,11 @@ use super::origins::{Origins, origin_of};
 use super::section::Section;
 use super::settings::{MISPLACED_SECRET, PREFIX, Settings, secret_key, unquoted};
 use super::{address, aliases, kubernetes};
+use crate::backup::restored_directory;
 use crate::quic::Secret;
 use crate::server::failure::{Context, Failure};
 use crate::server::text::read_text;
+use crate::wal::META_FILE;
 
 /// The variable that holds the secret of a cluster.
 pub const SECRET_VARIABLE: &str = "CONVEYOR_RAFT_SECRET";
@@ -76,18 +78,49 @@ pub(super) fn load(
             "no settings: name a file with --config; `conveyor-raft help serve` shows an example",
         ));
     }
+    parse(settings, secret, &source, file.and_then(Path::parent))
+}
+
+/// Checks the merged settings. Relative paths start at `base`.
+fn parse(
+    settings: Settings,
+    secret: Option<Secret>,
+    source: &str,
+    base: Option<&Path>,
+) -> Result<(Config, Origins), Failure> {
+    let hidden = settings.overridden_by(aliases::DATA_DIR, "node", "data_dir");
+    let hidden = hidden.and_then(|it| it.as_str()).map(PathBuf::from);
     let parsed: Result<Config, _> = settings.table.try_into();
     let mut config = parsed.map_err(|error| {
         let error = error.to_string();
-        let at = origin_of(&settings.origins, &error).unwrap_or(&source);
+        let at = origin_of(&settings.origins, &error).unwrap_or(source);
         Failure::new(format!("{at}: {error}"))
     })?;
     config.peers.secret = secret;
     address::check(&config).map_err(Failure::new)?;
-    if let Some(base) = file.and_then(Path::parent) {
-        config.rebase(base);
+    let base = base.unwrap_or(Path::new(""));
+    config.rebase(base);
+    if let Some(hidden) = hidden {
+        check_no_log_is_left(&base.join(hidden), &config.node.data_dir)?;
     }
     Ok((config, settings.origins))
+}
+
+/// Refuses a `DATA_DIR` that would start a node without its log. A cluster of one would begin again with no state.
+fn check_no_log_is_left(hidden: &Path, chosen: &Path) -> Result<(), Failure> {
+    let has_log = |dir: &Path| {
+        let places = [dir.to_owned(), restored_directory(dir)];
+        places.iter().any(|it| it.join(META_FILE).exists())
+    };
+    if !has_log(hidden) || has_log(chosen) {
+        return Ok(());
+    }
+    Err(Failure::new(format!(
+        "the variable DATA_DIR leads away from {}, which has a log, to {}, which has none: unset it, or name the \
+         directory that you want with --data-dir or CONVEYOR_RAFT__NODE__DATA_DIR",
+        hidden.display(),
+        chosen.display()
+    )))
 }
 
 fn read(path: &Path) -> Result<Table, Failure> {

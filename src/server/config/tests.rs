@@ -110,6 +110,7 @@ network_threads = 3
 election_timeout_min_ms = 1000
 election_timeout_max_ms = 2000
 heartbeat_interval_ms = 100
+start_above_term = 9
 lease_drift_ppm = 1000
 [peers]
 listen = "0.0.0.0:1"

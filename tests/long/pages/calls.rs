@@ -6,6 +6,7 @@ mod calls {
     use std::time::{Duration, Instant};
 
     use conveyor_raft::testing::TestCluster;
+    use conveyor_raft::{Change, ChangeOptions};
 
     use super::*;
 
@@ -57,6 +58,13 @@ mod calls {
         let text = std::fs::read_to_string(format!("{node}.toml"))?;
         let file = format!("{name}-{node}.toml");
         std::fs::write(&file, text.replace("shop", name)).map(|()| file)
+    }
+
+    async fn add_voter(node: &RaftNode<Shop>, node_id: u64) -> Outcome {
+        let waiting = node.waiting_nodes().into_iter().find(|new| new.replica.node == node_id);
+        let new = waiting.ok_or("that node has not announced itself yet")?;
+        node.change_members(vec![Change::AddVoter(new)], ChangeOptions::default()).await?;
+        Ok(())
     }
 
     /// Starts a cluster from the first directory that was made for it, and has a second node join.
