@@ -284,6 +284,32 @@ async fn joining_nodes_bootstrap_no_cluster() {
     drop(nodes);
 }
 
+/// No command says that the `lost` voter votes, while its successor answers clients and reaches no member.
+fn stays_outside(site: &Site, lost: u64) {
+    let settings = std::fs::read_to_string(site.config(lost)).expect("settings");
+    let list = settings.lines().find(|line| line.starts_with("list = "));
+    let nowhere = format!("127.0.0.1:{}", common::ports::reserve());
+    let alone = format!("list = [{{ id = 9, addr = {nowhere:?} }}]");
+    site.reset(lost, list.expect("a list"), &alone);
+    site.reset(lost, "join = false", "join = true");
+    let successor = site.start(lost);
+    let asked = Operator {
+        site,
+        nodes: vec![lost],
+    };
+    asked.members();
+    let (endpoint, certs) = (site.endpoint(lost % 3 + 1), site.path("certs"));
+    let (node, certs) = (lost.to_string(), certs.to_str().expect("UTF-8"));
+    for verb in ["replace", "add"] {
+        let command = ["members", verb, &node, "--wait", "--timeout", "1"];
+        let args = [&command[..], &["--endpoint", &endpoint, "--certs", certs]].concat();
+        let output = tokio::task::block_in_place(|| processes::run(&args));
+        assert!(!output.status.success(), "{verb}: {}", stdout(&output));
+    }
+    successor.kill();
+    std::fs::write(site.config(lost), settings).expect("settings");
+}
+
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_node_that_lost_its_directory_is_replaced_and_votes_again() {
     let _turn = common::waiting_turn();
@@ -298,11 +324,14 @@ async fn a_node_that_lost_its_directory_is_replaced_and_votes_again() {
         nodes: (1..=3).filter(|node| *node != lost).collect(),
     };
     // And once more, in its second life.
-    for _ in 0..2 {
+    for was_replaced in [false, true] {
         let at = nodes.iter().position(|running| running.node == lost);
         nodes.swap_remove(at.expect("runs")).kill();
         std::fs::remove_dir_all(site.path(&format!("data-{lost}"))).expect("its directory");
         history.send_many(&mut caller, 20).await;
+        if was_replaced {
+            stays_outside(&site, lost);
+        }
         nodes.push(site.start(lost));
         operator.wait_for(lost);
         let lost = lost.to_string();
