@@ -26,8 +26,8 @@ pub(crate) const CASES: [Case; 7] = [
     case(30, 1000, 1024, 1 << 10),
 ];
 
-/// The network threads that give each of four followers one, beside those that run the driver, read and accept.
-pub(crate) const ENOUGH_THREADS: usize = 7;
+/// The network threads that give each of four followers one, beside the first and the accepting one.
+pub(crate) const ENOUGH_THREADS: usize = 6;
 
 /// Between regions, without loss.
 pub(crate) const DISTANT: Case = case(30, 0, 1024, 1 << 10);

@@ -1,8 +1,8 @@
 //! The threads of a transport, and which of them serves a connection.
 //!
-//! The first thread runs the driver and the dialled control connections. The second reads the socket. The third serves all
+//! The first thread reads the socket, and runs the driver and the dialled control connections. The second serves all
 //! accepted connections, because their class is known only after the hello. Each peer's other dialled connections stay
-//! on one thread after the first. With fewer threads, the last one also does the work of those that are missing.
+//! on one thread after the first. A transport with a single thread does everything there.
 //!
 //! quinn runs a connection on the runtime that made it, so one task orders all events of a connection.
 
@@ -19,11 +19,8 @@ use crate::types::NodeId;
 
 /// With fewer cores, the driver, the applier and the log leave no room for further threads.
 const FEWEST_CORES: usize = 4;
-/// Enough for a thread to each follower of seven voters, one of which also accepts.
+/// Enough for a thread to each follower of seven voters.
 const MOST_BY_DEFAULT: usize = 8;
-
-const READING: usize = 1;
-const ACCEPTING: usize = 2;
 
 /// The number of threads that suits the cores that this process may use.
 pub(crate) fn default_threads() -> usize {
@@ -50,23 +47,17 @@ pub(super) struct Threads {
 impl Threads {
     /// Starts at least one thread. They log within `span`.
     pub(super) fn start(count: usize, node: NodeId, span: &Span) -> io::Result<Self> {
-        let last = count.saturating_sub(1);
-        let start = |nth: usize| {
+        let first = Builder::new_current_thread().enable_all().build()?;
+        let name = format!("raft-quic-{node}");
+        let mut threads = vec![NetworkThread::start(first, name, span)?];
+        for nth in 1..count {
+            // The first thread polls the socket and wakes these tasks. By default, a task that another thread wakes
+            // waits for 31 busy ones, so a heartbeat would wait behind appends.
             let mut builder = Builder::new_current_thread();
-            builder.enable_time();
-            // The others sleep and wake more cheaply without it.
-            if nth == READING.min(last) {
-                builder.enable_io();
-            }
-            if nth == 0 {
-                return NetworkThread::start(builder.build()?, format!("raft-quic-{node}"), span);
-            }
-            // The reading thread wakes these tasks. By default, a task that another thread wakes waits for 31 busy ones,
-            // so a heartbeat would wait behind appends.
-            builder.global_queue_interval(2);
-            NetworkThread::start(builder.build()?, format!("raft-net{nth}-{node}"), span)
-        };
-        let threads = (0..=last).map(start).collect::<io::Result<_>>()?;
+            let runtime = builder.enable_time().global_queue_interval(2).build()?;
+            let name = format!("raft-net{nth}-{node}");
+            threads.push(NetworkThread::start(runtime, name, span)?);
+        }
         let senders = HashMap::new();
         Ok(Self { threads, senders })
     }
@@ -79,18 +70,13 @@ impl Threads {
         &self.threads[0].runtime
     }
 
-    /// The runtime that polls the socket.
-    pub(super) fn reading(&self) -> &Handle {
-        &self.threads[READING.min(self.threads.len() - 1)].runtime
-    }
-
     /// The runtime of accepted connections.
     pub(super) fn accepting(&self) -> &Handle {
-        &self.threads[ACCEPTING.min(self.threads.len() - 1)].runtime
+        &self.threads.get(1).unwrap_or(&self.threads[0]).runtime
     }
 
-    /// Gives a new peer the thread that sends to the fewest of the current `peers`. Among equals, those that accept and
-    /// read come last.
+    /// Gives a new peer the thread that sends to the fewest of the current `peers`. Among equals, the accepting thread
+    /// comes last.
     pub(super) fn assign(&mut self, node: NodeId, peers: &[PeerAddress]) -> Handle {
         let load = |nth: &usize| {
             let senders = peers.iter().map(|peer| self.senders.get(&peer.node));

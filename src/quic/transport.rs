@@ -148,7 +148,7 @@ impl RaftTransport {
         let mut threads = Threads::start(threads, options.credentials.node(), &span)?;
         let shared = Shared::new(&options, congestion, sink);
         let endpoint = {
-            let (_inside, _cluster) = (threads.reading().enter(), span.enter());
+            let (_inside, _cluster) = (threads.first().enter(), span.enter());
             new_endpoint(&options, congestion, socket(&threads)?, None)?
         };
         let (local_addr, epochs) = (endpoint.local_addr()?, Random::new(random_epoch()?));

@@ -83,6 +83,6 @@ fn a_sink_may_drop_its_transport() {
     sender.transport.set_peers(&[address]);
     let epoch = sender.up(2, Class::Data);
     sender.send(2, &append(epoch, 1, LogId::default(), 0), &[]);
-    assert_eq!(dropped_on.recv_timeout(WAIT).as_deref(), Ok("raft-net2-2"));
+    assert_eq!(dropped_on.recv_timeout(WAIT).as_deref(), Ok("raft-net1-2"));
     sender.transport.set_peers(&[]);
 }

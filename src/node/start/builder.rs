@@ -195,8 +195,8 @@ impl NodeBuilder {
     /// Sets the number of threads for the connections to peers, from 1 to 32. By default a node has one for each core that
     /// it may use, up to 8, but only one if it has fewer than 4 cores.
     ///
-    /// The first thread runs the driver. The others read the socket, decrypt, encrypt and compress, so a leader is fastest
-    /// with three, and one more for each follower. At a light load they cost processor time and gain nothing.
+    /// The first thread reads the socket and runs the driver. The others decrypt, encrypt and compress, so a leader is
+    /// fastest with two, and one more for each follower. At a light load they cost processor time and gain nothing.
     ///
     /// ```
     /// # use conveyor_raft::{RaftConfig, RaftNode};
