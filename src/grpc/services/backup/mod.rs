@@ -420,6 +420,7 @@ impl<S: StateMachine> Backup for BackupServiceImpl<S> {
                 .map_err(|_| invalid("compression", "must be none, gzip or zstd"))?,
         };
         tracing::info!(
+            target: "conveyor_raft::audit",
             caller,
             snapshot = request.snapshot_id,
             "audit: CreateSnapshot"
@@ -473,7 +474,7 @@ impl<S: StateMachine> Backup for BackupServiceImpl<S> {
             let why = format!("is beyond the end, the file has {} bytes", reader.size());
             return Err(invalid("offset", why));
         }
-        tracing::info!(caller, snapshot = %id, offset = request.offset, "audit: StreamSnapshot");
+        tracing::info!(target: "conveyor_raft::audit", caller, snapshot = %id, offset = request.offset, "audit: StreamSnapshot");
         let (send, receive) = mpsc::channel(streaming::AHEAD);
         let (job, idle_timeout) = (self.job.another(), self.idle_timeout);
         let sending = async move {

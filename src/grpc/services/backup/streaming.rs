@@ -133,7 +133,7 @@ impl<S: StateMachine> BackupServiceImpl<S> {
             len: first.total_size,
             sha256,
         };
-        tracing::info!(caller, snapshot = %id, size = expected.len, "audit: UploadSnapshot");
+        tracing::info!(target: "conveyor_raft::audit", caller, snapshot = %id, size = expected.len, "audit: UploadSnapshot");
         let (from, machine) = (first.offset, self.scratch().await?);
         let (send, chunks) = mpsc::channel(AHEAD);
         let (disk, job) = (self.disk(), self.job.another());
