@@ -17,7 +17,7 @@ pub(super) struct Latency {
     lacks_since: Option<Micros>,
     /// How long the last acknowledged one of those entries took.
     took: Micros,
-    /// The peer has connected anew, so the next of those entries waits behind all that it has missed.
+    /// The peer has connected anew or lacks earlier entries, so the next of those entries waits behind all that it has missed.
     pub(super) catches_up: bool,
     /// The longest recent time until an entry was acknowledged, and when that was measured.
     pub(super) store_time: Micros,

@@ -266,6 +266,7 @@ impl RaftCore {
             return;
         }
         peer.note_answer();
+        peer.latency.catches_up |= ack.status == AppendStatus::Conflict;
         if ack.status == AppendStatus::Busy && peer.window.awaits(ack.seq) {
             peer.last_contact = now;
             peer.record_state(ack.state);
