@@ -8,6 +8,7 @@
 
 use std::collections::HashMap;
 use std::io;
+use std::sync::Arc;
 use std::thread::JoinHandle;
 
 use tokio::runtime::{Builder, Handle, Runtime};
@@ -38,8 +39,10 @@ fn threads_for(cores: usize) -> usize {
 /// The runtimes of a transport, each on a thread of its own. Dropping this ends the threads and waits for them.
 #[derive(Debug)]
 pub(super) struct Threads {
-    /// Never empty. They end in this order, so the others still send close frames while the first closes the endpoint.
+    /// Never empty.
     threads: Vec<NetworkThread>,
+    /// The threads end when these are dropped.
+    stops: Vec<Arc<oneshot::Sender<()>>>,
     /// The index of the thread that sends to each peer.
     senders: HashMap<NodeId, usize>,
 }
@@ -47,19 +50,39 @@ pub(super) struct Threads {
 impl Threads {
     /// Starts at least one thread. They log within `span`.
     pub(super) fn start(count: usize, node: NodeId, span: &Span) -> io::Result<Self> {
+        let mut this = Self {
+            threads: Vec::new(),
+            stops: Vec::new(),
+            senders: HashMap::new(),
+        };
         let first = Builder::new_current_thread().enable_all().build()?;
-        let name = format!("raft-quic-{node}");
-        let mut threads = vec![NetworkThread::start(first, name, span)?];
+        this.add(first, format!("raft-quic-{node}"), span)?;
         for nth in 1..count {
             // The first thread polls the socket and wakes these tasks. By default, a task that another thread wakes
             // waits for 31 busy ones, so a heartbeat would wait behind appends.
             let mut builder = Builder::new_current_thread();
             let runtime = builder.enable_time().global_queue_interval(2).build()?;
-            let name = format!("raft-net{nth}-{node}");
-            threads.push(NetworkThread::start(runtime, name, span)?);
+            this.add(runtime, format!("raft-net{nth}-{node}"), span)?;
         }
-        let senders = HashMap::new();
-        Ok(Self { threads, senders })
+        Ok(this)
+    }
+
+    fn add(&mut self, runtime: Runtime, name: String, span: &Span) -> io::Result<()> {
+        let (stop, stopped) = oneshot::channel();
+        let (handle, span) = (runtime.handle().clone(), span.clone());
+        let runtime = OwnRuntime(Some(runtime));
+        // The socket belongs to the first runtime, and sending fails once that has ended. So it outlives the others.
+        let keeps_first = self.stops.first().cloned();
+        let run = move || {
+            span.in_scope(|| runtime.run_until(stopped));
+            drop(keeps_first);
+        };
+        self.threads.push(NetworkThread {
+            runtime: handle,
+            thread: std::thread::Builder::new().name(name).spawn(run)?,
+        });
+        self.stops.push(Arc::new(stop));
+        Ok(())
     }
 
     pub(super) fn all(&self) -> impl Iterator<Item = &Handle> {
@@ -89,11 +112,24 @@ impl Threads {
 
     /// Has the first thread finish `work` before any thread ends.
     pub(super) fn finish_with(&mut self, work: impl Future<Output = ()> + Send + 'static) {
-        if let Some(stop) = self.threads[0].stop.take() {
-            self.first().spawn(async move {
-                work.await;
-                drop(stop);
-            });
+        let stops = std::mem::take(&mut self.stops);
+        self.first().spawn(async move {
+            work.await;
+            drop(stops);
+        });
+    }
+}
+
+impl Drop for Threads {
+    fn drop(&mut self) {
+        self.stops.clear();
+        // A driver that panics drops the transport on one of these threads, which cannot wait for its own end.
+        let current = std::thread::current().id();
+        if (self.threads.iter()).all(|it| it.thread.thread().id() != current) {
+            for it in self.threads.drain(..) {
+                // The panic hook has reported a panic of that thread.
+                let _ = it.thread.join();
+            }
         }
     }
 }
@@ -101,35 +137,7 @@ impl Threads {
 #[derive(Debug)]
 struct NetworkThread {
     runtime: Handle,
-    /// The thread ends when this is dropped.
-    stop: Option<oneshot::Sender<()>>,
-    thread: Option<JoinHandle<()>>,
-}
-
-impl NetworkThread {
-    fn start(runtime: Runtime, name: String, span: &Span) -> io::Result<Self> {
-        let (stop, stopped) = oneshot::channel();
-        let (handle, span) = (runtime.handle().clone(), span.clone());
-        let runtime = OwnRuntime(Some(runtime));
-        let run = move || span.in_scope(|| runtime.run_until(stopped));
-        Ok(Self {
-            runtime: handle,
-            stop: Some(stop),
-            thread: Some(std::thread::Builder::new().name(name).spawn(run)?),
-        })
-    }
-}
-
-impl Drop for NetworkThread {
-    fn drop(&mut self) {
-        drop(self.stop.take());
-        // A driver that panics drops the transport on the first thread, which cannot join itself.
-        let elsewhere = |it: &JoinHandle<()>| it.thread().id() != std::thread::current().id();
-        if let Some(thread) = self.thread.take().filter(elsewhere) {
-            // The panic hook has reported a panic of that thread.
-            let _ = thread.join();
-        }
-    }
+    thread: JoinHandle<()>,
 }
 
 /// Shuts down in the background when dropped: a plain runtime would wait for a hanging name lookup, and panic
@@ -160,6 +168,33 @@ mod tests {
     fn small_machines_keep_one_thread_and_large_ones_a_bounded_number() {
         let cores = [1, 2, 3, 4, 6, 8, 128];
         assert_eq!(cores.map(threads_for), [1, 1, 1, 4, 6, 8, 8]);
+    }
+
+    /// Reports the end of its runtime, after a pause in which another runtime could end first.
+    struct Ends(usize, std::sync::mpsc::Sender<usize>);
+
+    impl Drop for Ends {
+        fn drop(&mut self) {
+            std::thread::sleep(std::time::Duration::from_millis(20 * self.0 as u64));
+            let _ = self.1.send(self.0);
+        }
+    }
+
+    #[test]
+    fn the_runtime_of_the_socket_ends_last() {
+        let mut threads = Threads::start(3, 1, &Span::none()).expect("threads");
+        let (ended, order) = std::sync::mpsc::channel();
+        for (nth, runtime) in threads.all().enumerate() {
+            let ends = Ends(nth, ended.clone());
+            runtime.spawn(async move {
+                let _ends = ends;
+                std::future::pending::<()>().await;
+            });
+        }
+        threads.finish_with(async {});
+        drop(threads);
+        let order: Vec<_> = order.try_iter().collect();
+        assert_eq!((order.len(), order.last()), (3, Some(&0)));
     }
 
     /// The index of the thread that each new peer gets while `nodes` are the peers.
