@@ -40,7 +40,10 @@ impl RaftCore {
             return;
         }
         if self.may_campaign() {
-            self.pre_campaign(now, out);
+            // Its own vote would break a promise too, on which the lease of another node may rest.
+            if now >= self.promised_until || self.is_quorum_alone() {
+                self.pre_campaign(now, out);
+            }
         } else if self.is_repairing() {
             self.ask_for_terms(out);
             self.advise_repair(out);
@@ -58,6 +61,11 @@ impl RaftCore {
     pub(super) fn may_campaign(&self) -> bool {
         let able = !self.disk_stalls && !self.no_room;
         self.is_electable() && !self.is_repairing() && !self.bootstrap_is_incomplete() && able
+    }
+
+    fn is_quorum_alone(&self) -> bool {
+        self.configuration()
+            .is_some_and(|configuration| configuration.is_quorum(|who| who == self.me))
     }
 
     fn pre_campaign(&mut self, now: Micros, out: &mut Vec<Output>) {

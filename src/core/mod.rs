@@ -218,6 +218,8 @@ pub struct RaftCore {
     heartbeat_due: Micros,
     /// Votes are refused until then: a leader was heard from, or may exist after a restart.
     sticky_until: Micros,
+    /// A promise from before the start may last until then. It is longer than a timeout if the settings have changed.
+    promised_until: Micros,
     /// Heartbeats sent until then grant no lease.
     clock_jumped_at: Option<Micros>,
     /// The disk has not answered for an election timeout, and when that was reported.
@@ -285,6 +287,7 @@ impl RaftCore {
                     .election_timeout_max
                     .max(recovered.told_election_timeout)
             },
+            promised_until: now + recovered.told_election_timeout,
             clock_jumped_at: None,
             disk_stalls: false,
             stall_reported_at: 0,

@@ -1,6 +1,6 @@
 //! Elections.
 
-use super::super::{Event, Input, Message, RaftRole, VoteReason};
+use super::super::{BootstrapMembers, Event, Input, Message, RaftRole, Recovered, VoteReason};
 use super::cores::{Cores, HEARTBEAT, MS, T_MAX, T_MIN};
 use super::script::{Script, beat_reply, grant, heartbeat, image, reject, replica, request};
 use super::seeds::{leader, recovers};
@@ -239,6 +239,26 @@ fn a_voter_that_just_started_refuses_for_an_election_timeout() {
             }
         }
     }
+}
+
+#[test]
+fn a_voter_that_restarts_with_shorter_timeouts_keeps_its_promise_against_its_own_vote() {
+    let first_campaign = |voters, told_election_timeout| {
+        let recovered = Recovered {
+            told_election_timeout,
+            ..image(voters, &[1, 2], 2).recovered()
+        };
+        let mut one = Script::start(1, recovered, BootstrapMembers::default());
+        one.now = 0;
+        while one.core.role() == RaftRole::Follower {
+            one.time_out();
+        }
+        one.now
+    };
+    let promised = 10 * T_MAX;
+    assert!((promised..=promised + T_MAX).contains(&first_campaign(3, promised)));
+    assert!(first_campaign(3, T_MIN) <= T_MAX, "the same settings");
+    assert!(first_campaign(1, promised) <= T_MAX, "no other can lead");
 }
 
 #[test]
