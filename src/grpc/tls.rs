@@ -51,13 +51,13 @@ pub enum EdgeTlsError {
         path: PathBuf,
         /// What was looked for.
         what: &'static str,
-        /// Why it is none.
+        /// Why it could not be parsed.
         why: String,
     },
     /// A key that others can read.
     #[error(
         "{path} can be read by others (mode {mode:04o}); \
-         run `chmod 600 {path}` and consider the key known"
+         run `chmod 600 {path}` and replace the key, since others may have read it"
     )]
     KeyMode {
         /// The path of the file.

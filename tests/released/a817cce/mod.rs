@@ -2,9 +2,6 @@
 #![allow(warnings, reason = "kept as they were")]
 
 #[rustfmt::skip]
-#[path = "examples/conveyor_day/main.rs"]
-mod conveyor_day;
-#[rustfmt::skip]
 #[path = "examples/embedded.rs"]
 mod embedded;
 #[rustfmt::skip]

@@ -11,7 +11,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::failure::{Context, Failure};
 
-const NOTE: &str = "dev.toml";
+const DEV_FILE: &str = "dev.toml";
 const SECRET: &str = "secret";
 const CERTS: &str = "certs";
 const CLUSTER: &str = "dev";
@@ -33,7 +33,7 @@ pub(super) struct Ports {
 
 #[derive(Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
-struct Note {
+struct DevFile {
     nodes: Vec<Ports>,
 }
 
@@ -45,17 +45,19 @@ impl Folder {
                 .prefix("conveyor-raft-dev-")
                 .tempdir()
                 .context("cannot make a temporary directory")?;
-            let ports = make(temporary.path(), nodes)?;
+            let ports = create_cluster_dir(temporary.path(), nodes)?;
             return Ok(Self {
                 path: temporary.path().to_owned(),
                 ports,
                 _temporary: Some(temporary),
             });
         };
-        let ports = match fs::read_to_string(dir.join(NOTE)) {
-            Ok(text) => again(dir, &text, nodes)?,
-            Err(error) if error.kind() == std::io::ErrorKind::NotFound => make(dir, nodes)?,
-            Err(error) => return Err(error).context(dir.join(NOTE).display()),
+        let ports = match fs::read_to_string(dir.join(DEV_FILE)) {
+            Ok(text) => read_ports(dir, &text, nodes)?,
+            Err(error) if error.kind() == std::io::ErrorKind::NotFound => {
+                create_cluster_dir(dir, nodes)?
+            }
+            Err(error) => return Err(error).context(dir.join(DEV_FILE).display()),
         };
         Ok(Self {
             path: dir.to_owned(),
@@ -82,20 +84,20 @@ impl Folder {
     }
 }
 
-fn again(dir: &Path, text: &str, nodes: u64) -> Result<Vec<Ports>, Failure> {
-    let note: Note = toml::from_str(text).context(dir.join(NOTE).display())?;
-    match note.nodes.len() as u64 == nodes {
-        true => Ok(note.nodes),
+fn read_ports(dir: &Path, text: &str, nodes: u64) -> Result<Vec<Ports>, Failure> {
+    let file: DevFile = toml::from_str(text).context(dir.join(DEV_FILE).display())?;
+    match file.nodes.len() as u64 == nodes {
+        true => Ok(file.nodes),
         false => Err(Failure::new(format!(
             "{} holds a cluster of {} nodes: use --nodes {}, or another directory",
             dir.display(),
-            note.nodes.len(),
-            note.nodes.len()
+            file.nodes.len(),
+            file.nodes.len()
         ))),
     }
 }
 
-fn make(dir: &Path, nodes: u64) -> Result<Vec<Ports>, Failure> {
+fn create_cluster_dir(dir: &Path, nodes: u64) -> Result<Vec<Ports>, Failure> {
     let what = || format!("cannot use {}", dir.display());
     fs::create_dir_all(dir).context(what())?;
     if fs::read_dir(dir).context(what())?.next().is_some() {
@@ -109,11 +111,11 @@ fn make(dir: &Path, nodes: u64) -> Result<Vec<Ports>, Failure> {
     // For scripts that give `--certs` to every cluster.
     let ca = ClusterCa::from_secret(&secret, CLUSTER)?;
     ca.export_client(dir.join(CERTS), ClientRole::Operator, "operator")?;
-    let note = Note {
+    let file = DevFile {
         nodes: free_ports(nodes).context("cannot find free ports")?,
     };
-    fs::write(dir.join(NOTE), toml::to_string(&note)?).context(what())?;
-    Ok(note.nodes)
+    fs::write(dir.join(DEV_FILE), toml::to_string(&file)?).context(what())?;
+    Ok(file.nodes)
 }
 
 /// Free ports. All are held until the last one is found, so that none is returned twice.
@@ -178,7 +180,7 @@ mod tests {
     fn a_temporary_directory_is_removed() {
         let folder = Folder::open(None, 1).expect("folder");
         let path = folder.path.clone();
-        assert!(path.join(NOTE).exists());
+        assert!(path.join(DEV_FILE).exists());
         drop(folder);
         assert!(!path.exists());
     }
