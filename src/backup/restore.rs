@@ -9,9 +9,12 @@ use std::io;
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 
+use super::format::BackupInfo;
 use super::job::Job;
 use super::verify::Verified;
+use crate::node::apply::replica_state::ReplicaState;
 use crate::node::recover::{NewCluster, RecoverError, SavedState, aside, is_blank};
+use crate::node::untyped::machine::DynMachine;
 use crate::state_machine::StateMachine;
 use crate::types::ReplicaId;
 use crate::wal::{DirReader, META_FILE, OpenError};
@@ -60,7 +63,7 @@ impl<S: StateMachine> Verified<S> {
     /// # Errors
     /// If the cluster is the backup's own, or `into` is in use.
     pub fn check(&self, into: &Path, new: &NewCluster) -> Result<(), RestoreError> {
-        Ok(new.check(self.info.cluster, &new_directory(into))?)
+        self.info.check_restore(into, new)
     }
 
     /// Creates `into`, the data directory of a new cluster with one member. An empty mount point may exist already;
@@ -82,15 +85,38 @@ impl<S: StateMachine> Verified<S> {
         new: &NewCluster,
         job: &Job,
     ) -> Result<ReplicaId, RestoreError> {
+        self.info
+            .found(&mut ReplicaState::new(self.machine), into, new, job)
+    }
+}
+
+impl BackupInfo {
+    /// [`Verified::check`] for any state machine.
+    pub(crate) fn check_restore(&self, into: &Path, new: &NewCluster) -> Result<(), RestoreError> {
+        Ok(new.check(self.cluster, &new_directory(into))?)
+    }
+
+    /// [`Verified::found_for`] for any `state` that this backup was restored into.
+    pub(crate) fn found(
+        &self,
+        state: &mut ReplicaState<dyn DynMachine>,
+        into: &Path,
+        new: &NewCluster,
+        job: &Job,
+    ) -> Result<ReplicaId, RestoreError> {
         let saved = SavedState {
-            machine: self.machine,
-            cluster: self.info.cluster,
-            last: self.info.applied,
-            time_us: self.info.time_us,
-            feature_level: self.info.feature_level,
+            machine: (),
+            cluster: self.cluster,
+            last: self.applied,
+            time_us: self.time_us,
+            feature_level: self.feature_level,
         };
         let job = job.clone();
-        Ok(saved.found_at(&new_directory(into), new, &mut move |bytes| job.step(bytes))?)
+        Ok(
+            saved.found_at(state, &new_directory(into), new, &mut move |bytes| {
+                job.step(bytes)
+            })?,
+        )
     }
 }
 

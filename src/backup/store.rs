@@ -18,6 +18,7 @@ use super::listing::{Damaged, Listed, Listing};
 use super::partial::{PACKING, PARTIAL, remove_unlocked};
 use super::uploads::{Upload, Uploads};
 use super::verify::{Verified, verify_for};
+use crate::node::untyped::machine::DynMachine;
 use crate::state_machine::StateMachine;
 
 pub(super) const SUFFIX: &str = ".snapshot";
@@ -125,8 +126,18 @@ impl BackupStore {
         &self,
         id: &BackupId,
         job: &Job,
-        machine: S,
+        mut machine: S,
     ) -> Result<Verified<S>, BackupError> {
+        Ok(self.verify_into(id, job, &mut machine)?.with(machine))
+    }
+
+    /// [`verify`](Self::verify) for any state machine.
+    pub(crate) fn verify_into(
+        &self,
+        id: &BackupId,
+        job: &Job,
+        machine: &mut dyn DynMachine,
+    ) -> Result<Verified<()>, BackupError> {
         let (file, _, _) = self.open_file(id)?;
         let verified = verify_for(&file, job, machine, self.limits);
         verified.map_err(|error| self.explain(id, &self.path(id, SUFFIX), error))

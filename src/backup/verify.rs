@@ -9,7 +9,7 @@ use super::format::{BackupInfo, HEAD_LEN, Head};
 use super::job::Job;
 use super::memory::WithinMemory;
 use crate::core::{FEATURES, Versions, digests_conflict};
-use crate::node::versions::check_versions;
+use crate::node::untyped::machine::DynMachine;
 use crate::state_machine::{RestoreError, StateMachine};
 
 /// A backup that passed every check.
@@ -25,6 +25,18 @@ pub struct Verified<S> {
     pub machine: S,
 }
 
+impl Verified<()> {
+    /// Adds the state machine that the backup was restored into.
+    pub(super) fn with<S>(self, machine: S) -> Verified<S> {
+        Verified {
+            info: self.info,
+            compression: self.compression,
+            size: self.size,
+            machine,
+        }
+    }
+}
+
 /// Restores a backup from a file, which may be compressed as a whole, into `machine`, which is new.
 ///
 /// # Errors
@@ -32,23 +44,32 @@ pub struct Verified<S> {
 /// memory, otherwise those of the file.
 pub fn verify_file<S: StateMachine>(
     path: &Path,
-    machine: S,
+    mut machine: S,
     limits: BackupLimits,
 ) -> io::Result<Verified<S>> {
+    Ok(verify_file_into(path, &mut machine, limits)?.with(machine))
+}
+
+/// [`verify_file`] for any state machine.
+pub(crate) fn verify_file_into(
+    path: &Path,
+    machine: &mut dyn DynMachine,
+    limits: BackupLimits,
+) -> io::Result<Verified<()>> {
     let (_, mut plain) = unwrap(File::open(path)?, limits)?;
-    verify(&mut plain, machine, limits)
+    verify_into(&mut plain, machine, limits)
 }
 
 /// [`verify`] for a job, of a whole file.
-pub(super) fn verify_for<S: StateMachine>(
+pub(super) fn verify_for(
     mut file: &File,
     job: &Job,
-    machine: S,
+    machine: &mut dyn DynMachine,
     limits: BackupLimits,
-) -> io::Result<Verified<S>> {
+) -> io::Result<Verified<()>> {
     file.seek(SeekFrom::Start(0))?;
     let mut input = BufReader::with_capacity(BUFFER, job.watched(file));
-    let verified = verify(&mut input, machine, limits);
+    let verified = verify_into(&mut input, machine, limits);
     // A cancelled job looks like a file that ends too early.
     job.go_on().and(verified)
 }
@@ -62,11 +83,20 @@ pub fn verify<S: StateMachine>(
     mut machine: S,
     limits: BackupLimits,
 ) -> io::Result<Verified<S>> {
+    Ok(verify_into(input, &mut machine, limits)?.with(machine))
+}
+
+fn verify_into(
+    input: &mut dyn Read,
+    machine: &mut dyn DynMachine,
+    limits: BackupLimits,
+) -> io::Result<Verified<()>> {
     let mut head = [0; HEAD_LEN];
     input.read_exact(&mut head).map_err(cut_short)?;
     let head = Head::open(&head).map_err(|error| invalid(error.to_string()))?;
     let (info, body) = (head.info(), head.body());
-    let supported = check_versions::<S>(Versions::unpack(info.feature_level), FEATURES.1);
+    let versions = Versions::unpack(info.feature_level);
+    let supported = machine.info().check_versions(versions, FEATURES.1);
     supported.map_err(|why| invalid(why.to_string()))?;
     limits.allow(body.state_len, body.len)?;
     let mut packed = Hashed::new((&mut *input).take(body.len));
@@ -92,14 +122,14 @@ pub fn verify<S: StateMachine>(
     if rest? > 0 || state_len != body.state_len || input.read(&mut [0])? > 0 {
         return Err(invalid("bytes are left over after its state"));
     }
-    if digests_conflict(machine.digest(), info.digest, S::DIGEST_TAG) {
+    if digests_conflict(machine.digest(), info.digest, machine.info().digest_tag) {
         return Err(invalid("the digest of its state does not match"));
     }
     Ok(Verified {
         info,
         compression: body.compression,
         size: HEAD_LEN as u64 + body.len,
-        machine,
+        machine: (),
     })
 }
 

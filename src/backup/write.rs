@@ -19,6 +19,7 @@ use super::partial::{PACKING, PARTIAL, Partial, create_locked};
 use super::store::{BackupStore, SUFFIX};
 use super::uploads::{Arrived, Sum, UnderWay};
 use super::verify::{Verified, invalid, verify_for};
+use crate::node::untyped::machine;
 use crate::state_machine::{Frozen, StateMachine};
 
 impl BackupStore {
@@ -70,8 +71,22 @@ impl BackupStore {
         (from, input): (u64, &mut dyn Read),
         expected: Sum,
         job: &Job,
-        machine: S,
+        mut machine: S,
     ) -> Result<(Listed, Verified<S>), BackupError> {
+        let (listed, verified) =
+            self.receive_into(id, (from, input), expected, job, &mut machine)?;
+        Ok((listed, verified.with(machine)))
+    }
+
+    /// [`receive`](Self::receive) for any state machine.
+    pub(crate) fn receive_into(
+        &self,
+        id: &BackupId,
+        (from, input): (u64, &mut dyn Read),
+        expected: Sum,
+        job: &Job,
+        machine: &mut dyn machine::DynMachine,
+    ) -> Result<(Listed, Verified<()>), BackupError> {
         let limits = self.limits();
         let path = self.path(id, PARTIAL);
         limits
@@ -107,13 +122,13 @@ impl BackupStore {
     }
 
     /// Checks a complete file and gives it its name.
-    fn verify_and_publish<S: StateMachine>(
+    fn verify_and_publish(
         &self,
         id: &BackupId,
         arrived: &File,
         job: &Job,
-        machine: S,
-    ) -> Result<(Listed, Verified<S>), BackupError> {
+        machine: &mut dyn machine::DynMachine,
+    ) -> Result<(Listed, Verified<()>), BackupError> {
         let (limits, path) = (self.limits(), self.path(id, PARTIAL));
         let explain = |error| self.explain(id, &path, error);
         let (how, plain) = unwrap(rewound(arrived).map_err(explain)?, limits).map_err(explain)?;

@@ -14,12 +14,15 @@ use crate::backup::BackupError;
 #[cfg(feature = "conveyor")]
 use crate::grpc::serve::{Port, Prepared, require};
 use crate::grpc::server::authorize::Roles;
+use crate::grpc::services::backup::MakeReplica;
 use crate::grpc::{
     BackupOptions, BackupServiceImpl, Edge, EdgeBuilder, EdgeError, EdgeListener, EdgeOptions,
 };
 #[cfg(feature = "conveyor")]
 use crate::grpc::{EdgeAddress, Role};
 use crate::node::RaftNode;
+use crate::node::handle::intake::Intake;
+use crate::node::untyped::replica::any_replica;
 use crate::proto::router_server::{self, Router};
 use crate::router::RouterStateMachine;
 
@@ -45,10 +48,12 @@ impl BackupServiceImpl {
     /// # Errors
     /// If the directory cannot be created or read.
     pub fn new(node: RaftNode, options: BackupOptions) -> Result<Self, BackupError> {
-        Self::of_machine(node, options, Roles::default(), || {
-            Ok(RouterStateMachine::new())
-        })
+        Self::of_machine(node, options, Roles::default(), empty_router())
     }
+}
+
+fn empty_router() -> Arc<MakeReplica> {
+    Arc::new(|| Ok(any_replica(RouterStateMachine::new())))
 }
 
 impl EdgeBuilder {
@@ -77,13 +82,14 @@ impl EdgeBuilder {
         let reflection = reflection
             .register_encoded_file_descriptor_set(crate::proto::conveyor_etl::FILE_DESCRIPTOR_SET)
             .register_encoded_file_descriptor_set(crate::proto::FLEET_DESCRIPTOR_SET);
-        let empty = || Ok(RouterStateMachine::new());
-        let mut prepared = self.prepare(&node, listener, reflection, empty)?;
+        let (intake, node) = (Intake::new(node.clone()), node.untyped());
+        let mut prepared =
+            self.prepare(&node, &intake.callers, listener, reflection, empty_router())?;
         let limits = self.options.limits;
         #[cfg(feature = "conveyor")]
-        self.add_conveyor(&node, &mut prepared)?;
+        self.add_conveyor(&intake, &mut prepared)?;
         let router = Arc::new(RouterService::new(
-            Arc::clone(&prepared.intake),
+            intake,
             prepared.roles.clone(),
             limits,
             prepared.edge.closing.subscribe(),
@@ -99,11 +105,11 @@ impl EdgeBuilder {
     #[cfg(feature = "conveyor")]
     fn add_conveyor(
         self,
-        node: &RaftNode,
-        to: &mut Prepared<RouterStateMachine>,
+        intake: &Arc<Intake<RouterStateMachine>>,
+        to: &mut Prepared,
     ) -> Result<(), EdgeError> {
         let limits = self.options.limits;
-        let services = super::Services::new(node.clone())
+        let services = super::Services::new(intake.node.clone())
             .max_message_bytes(limits.max_message_bytes)
             .max_watches(limits.max_watches)
             .pod_ordinals(self.operator_pods);
@@ -122,7 +128,7 @@ impl EdgeBuilder {
         }
         let closing = Some(to.edge.closing.subscribe());
         let routes = services.add_fleet(routes, require(&to.roles, Role::Reader));
-        let (intake, writer) = (Arc::clone(&to.intake), require(&to.roles, Role::Writer));
+        let (intake, writer) = (Arc::clone(intake), require(&to.roles, Role::Writer));
         to.routes = services.add_to((routes, &mut to.direct), intake, closing, writer);
         Ok(())
     }

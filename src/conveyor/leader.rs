@@ -7,7 +7,6 @@ use std::time::{Duration, Instant};
 use crate::error::ProposeError;
 use crate::node::OwnWatch;
 use crate::node::{NodeView, Proposal, ProposeOptions, RaftNode, RaftRole};
-use crate::router::RouterStateMachine;
 use crate::router::{Outcome, RouterCommand, RouterState};
 use crate::types::Micros;
 
@@ -137,7 +136,7 @@ async fn await_level2(node: &RaftNode) -> Option<()> {
 struct Input<'a> {
     node: &'a RaftNode,
     /// Made after the watch, and dropped before it: a caller's watch is never taken for this one.
-    _own: OwnWatch<RouterStateMachine>,
+    _own: OwnWatch,
     watched: Watched,
     tick: tokio::time::Interval,
     /// The newest entry that was seen, and when.

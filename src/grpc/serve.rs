@@ -18,8 +18,10 @@ use tonic_reflection::server::Builder as Reflection;
 use tracing::Instrument;
 
 use crate::config::limits::MAX_QUESTIONS;
-use crate::node::RaftNode;
-use crate::node::handle::intake::Intake;
+use crate::labels::NodeLabels;
+use crate::node::handle::intake::{Callers, Intake};
+use crate::node::untyped::replica::any_replica;
+use crate::node::{AnyNode, RaftNode, Untyped};
 use crate::proto::backup_server::{self, BackupServer};
 use crate::proto::cluster_server::{self, ClusterServer};
 use crate::proto::machine_commands_server::{self, MachineCommands, MachineCommandsServer};
@@ -44,10 +46,11 @@ use super::server::requests::{V1Alpha, accepting};
 use super::server::routed::RoutedCalls;
 use super::server::tonic_errors;
 use super::server::trust::Trust;
-use super::services::backup::BackupServiceImpl;
+use super::services::backup::{BackupServiceImpl, MakeReplica};
 use super::services::cluster::ClusterService;
+use super::services::handlers::Handlers;
 use super::services::health::{self, Probe};
-use super::services::machine::{Answer, Authorize, MachineService, QUERIES};
+use super::services::machine::{MachineService, QUERIES};
 use super::tls::{EdgeIdentity, EdgeReload, EdgeTlsError};
 
 /// Name of the budget in [`RaftNode::budgets_in_use`].
@@ -145,17 +148,17 @@ impl Edge {
     }
 }
 
-impl<S: StateMachine> Prepared<S> {
+impl Prepared {
     /// Serves these services on a port.
     pub(crate) fn listen(&mut self, port: Port, routes: Routes, direct: DirectMethods) {
         if let Err(error) = port.listener.lengthen_queue() {
             tracing::warn!(%error, "the listen queue stays short, so a burst of new clients has to wait");
         }
-        let metrics = CallMetrics::new(self.intake.node.labels());
+        let metrics = CallMetrics::new(self.labels);
         let server = Arc::new(Server {
             limits: self.limits,
             roles: self.roles.clone(),
-            callers: Arc::clone(&self.intake.callers),
+            callers: Arc::clone(&self.callers),
             go_away: Arc::clone(&self.edge.go_away),
             direct: DirectCalls::new(direct, &metrics, self.limits.max_message_bytes),
             routed: RoutedCalls::new(routes, metrics),
@@ -173,7 +176,7 @@ impl<S: StateMachine> Prepared<S> {
             connections,
             serve,
         );
-        let accepting = accepting.instrument(self.intake.node.labels().span());
+        let accepting = accepting.instrument(self.labels.span());
         self.edge.accepting.push(tokio::spawn(accepting));
     }
 
@@ -235,11 +238,12 @@ pub struct EdgeBuilder {
 }
 
 /// An edge that does not listen yet.
-pub(crate) struct Prepared<S: StateMachine> {
+pub(crate) struct Prepared {
     pub(crate) edge: Edge,
     ports: Vec<Port>,
     limits: EdgeLimits,
-    pub(crate) intake: Arc<Intake<S>>,
+    labels: NodeLabels,
+    callers: Arc<Callers>,
     pub(crate) direct: DirectMethods,
     /// The services that every state machine has.
     pub(crate) routes: Routes,
@@ -248,7 +252,7 @@ pub(crate) struct Prepared<S: StateMachine> {
         not(feature = "conveyor"),
         allow(dead_code, reason = "Conveyor's services use it")
     )]
-    pub(crate) backup: Option<BackupServiceImpl<S>>,
+    pub(crate) backup: Option<BackupServiceImpl<Untyped>>,
 }
 
 impl EdgeBuilder {
@@ -351,17 +355,19 @@ impl EdgeBuilder {
         empty: impl Fn() -> io::Result<S> + Send + Sync + 'static,
         answer: impl Fn(&S::View, &[u8]) -> Result<Vec<u8>, Status> + Send + Sync + 'static,
     ) -> Result<Edge, EdgeError> {
-        self.serve_authorized(node, listener.into(), empty, Arc::new(answer), None)
+        let mut handlers = Handlers::of::<S>();
+        handlers.answer_with::<S>(answer);
+        let empty = Arc::new(move || empty().map(any_replica));
+        self.serve_untyped(node.untyped(), listener.into(), empty, handlers)
     }
 
-    /// As [`serve_machine`](Self::serve_machine), with the host's check of commands.
-    pub(crate) fn serve_authorized<S: StateMachine>(
+    /// As [`serve_machine`](Self::serve_machine), for any state machine.
+    pub(crate) fn serve_untyped(
         mut self,
-        node: RaftNode<S>,
+        node: AnyNode,
         listener: EdgeListener,
-        empty: impl Fn() -> io::Result<S> + Send + Sync + 'static,
-        answer: Arc<Answer<S::View>>,
-        authorize: Option<Arc<Authorize<S::Command>>>,
+        empty: Arc<MakeReplica>,
+        handlers: Handlers,
     ) -> Result<Edge, EdgeError> {
         // By name, since the descriptors have `Router` too.
         let reflection = (self.hosted.listed())
@@ -372,14 +378,14 @@ impl EdgeBuilder {
             .with_service_name(upgrade_server::SERVICE_NAME)
             .with_service_name(backup_server::SERVICE_NAME)
             .with_service_name(tonic_health::pb::health_server::SERVICE_NAME);
-        let mut prepared = self.prepare(&node, listener, reflection, empty)?;
+        let intake = Intake::new(node.clone());
+        let mut prepared = self.prepare(&node, &intake.callers, listener, reflection, empty)?;
         let machine = Arc::new(MachineService {
             queries: node.budgets_in_use().semaphore("queries", QUERIES),
             node,
-            intake: Arc::clone(&prepared.intake),
+            intake,
             roles: prepared.roles.clone(),
-            answer,
-            authorize,
+            handlers,
             reached: 1_u32.into(),
         });
         let path = format!("/{}/Propose", machine_server::SERVICE_NAME);
@@ -396,13 +402,15 @@ impl EdgeBuilder {
         Ok(prepared.start())
     }
 
-    pub(crate) fn prepare<S: StateMachine>(
+    /// Opens what every edge has. Its connections count as `callers`.
+    pub(crate) fn prepare(
         &mut self,
-        node: &RaftNode<S>,
+        node: &AnyNode,
+        callers: &Arc<Callers>,
         listener: EdgeListener,
         reflection: Reflection<'static>,
-        empty: impl Fn() -> io::Result<S> + Send + Sync + 'static,
-    ) -> Result<Prepared<S>, EdgeError> {
+        empty: Arc<MakeReplica>,
+    ) -> Result<Prepared, EdgeError> {
         let address = listener.address().map_err(EdgeError::Listener)?;
         let connections = Arc::<Connections>::default();
         let security = self.secure(node, &address, &connections)?;
@@ -443,7 +451,8 @@ impl EdgeBuilder {
         Ok(Prepared {
             ports,
             limits,
-            intake: Intake::new(node.clone()),
+            labels: node.labels(),
+            callers: Arc::clone(callers),
             direct: DirectMethods::default(),
             edge: Edge {
                 address,
@@ -473,9 +482,9 @@ impl EdgeBuilder {
         }
     }
 
-    fn secure<S: StateMachine>(
+    fn secure(
         &self,
-        node: &RaftNode<S>,
+        node: &AnyNode,
         address: &EdgeAddress,
         connections: &Arc<Connections>,
     ) -> Result<Security, EdgeError> {
@@ -507,8 +516,8 @@ pub(crate) fn require(roles: &Roles, role: Role) -> impl Interceptor + Clone + S
 }
 
 /// The budget of connections.
-fn connection_permits<S: StateMachine>(
-    node: &RaftNode<S>,
+fn connection_permits(
+    node: &AnyNode,
     limits: EdgeLimits,
     connections: &Arc<Connections>,
 ) -> Arc<Semaphore> {
@@ -553,9 +562,9 @@ fn reflect(
 }
 
 /// Starts the background tasks.
-fn background<S: StateMachine>(
+fn background(
     trust: Option<Arc<Trust>>,
-    backup: Option<BackupServiceImpl<S>>,
+    backup: Option<BackupServiceImpl<Untyped>>,
     span: tracing::Span,
 ) -> Vec<AbortHandle> {
     let trust = trust.map(|trust| async move { trust.watch_expiry().await });

@@ -11,7 +11,6 @@ use crate::proto::{
     Certainty, DeadlinePassed, Invalid, NotAppended, NotLeader, OutcomeUnknown, Overloaded,
     Rejected, ReplicaFailed, RoleRequired, SessionRefused, Unsupported,
 };
-use crate::state_machine::StateMachine;
 
 use super::details::{RetryDelay, RetryInfo, any, with_detail, with_details};
 use super::identity::Role;
@@ -88,7 +87,7 @@ pub(crate) fn failure(error: ProposeError, leader: impl FnOnce() -> LeaderHint) 
 }
 
 /// Describes a command without a response, using the leader and the failure that `node` knows.
-pub(crate) fn failure_at<S: StateMachine>(node: &RaftNode<S>, error: ProposeError) -> Outcome {
+pub(crate) fn failure_at<S>(node: &RaftNode<S>, error: ProposeError) -> Outcome {
     let error = match error {
         ProposeError::ShuttingDown => {
             let failure = node.status().failure;
@@ -100,7 +99,7 @@ pub(crate) fn failure_at<S: StateMachine>(node: &RaftNode<S>, error: ProposeErro
 }
 
 /// The node has failed or was closed.
-pub(crate) fn gone<S: StateMachine>(node: &RaftNode<S>) -> Status {
+pub(crate) fn gone<S>(node: &RaftNode<S>) -> Status {
     status(failure_at(node, ProposeError::ShuttingDown), false)
 }
 
@@ -315,7 +314,7 @@ fn role_required(code: Code, text: String, needed: Role, has: &str) -> Status {
 }
 
 /// A read failed.
-pub(crate) fn unread<S: StateMachine>(error: &ReadError, node: &RaftNode<S>) -> Status {
+pub(crate) fn unread<S>(error: &ReadError, node: &RaftNode<S>) -> Status {
     match error {
         ReadError::Deadline => deadline_passed(error.to_string(), Certainty::NotApplied),
         ReadError::Overloaded { retry_after_ms } => overloaded(READS, *retry_after_ms),

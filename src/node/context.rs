@@ -1,5 +1,6 @@
 //! What a node's threads and handles share.
 
+use std::any::Any;
 use std::net::SocketAddr;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard};
@@ -9,9 +10,8 @@ use tokio::sync::{Notify, Semaphore, watch};
 
 use super::apply::apply_time::ApplyTime;
 use super::apply::digests::StateDigests;
-use super::apply::replica_error::ViewError;
-use super::apply::replica_state::ReplicaState;
 use super::apply::state_view::{Applied, StateView, Summary, ViewResult};
+use super::apply::store_views::Opened;
 use super::clock::Clock;
 use super::events::{EventSink, NodeEvent};
 use super::findings::{Check, Finding, SerdeChecks};
@@ -24,6 +24,11 @@ use super::proposal::envelope::encode;
 use super::proposal::forwarded::ForwardedProposals;
 use super::proposal::pending::{PendingProposal, PendingProposals, Reply};
 use super::status::{NodeView, PublishedStatus, Retried, Stale};
+use super::untyped::info::MachineInfo;
+use super::untyped::response::AnyResponse;
+#[cfg(feature = "grpc")]
+use super::untyped::view::AnyView;
+use super::untyped::view::DynView;
 use super::versions::needed_by;
 use super::watch::Feed;
 use crate::concurrency::lock;
@@ -36,16 +41,19 @@ use crate::quic::TransportObserver;
 use crate::state_machine::{CommandError, StateMachine};
 use crate::types::{ClusterId, EntryKind, LogId, LogIndex, Micros, ReplicaId, Term};
 
+const OTHER_MACHINE: &str = "a node has one type of state machine";
+
 /// Shared by the driver, the applier and every handle.
-pub(crate) struct NodeContext<S: StateMachine> {
+pub(crate) struct NodeContext {
+    pub(crate) machine: &'static MachineInfo,
     pub(crate) me: ReplicaId,
     pub(crate) cluster: ClusterId,
     pub(crate) peer_address: SocketAddr,
     pub(crate) clock: Clock,
-    pub(crate) inbox: Arc<Inbox<S::Response>>,
+    pub(crate) inbox: Arc<Inbox>,
     /// Appended proposals.
-    pub(crate) pending: PendingProposals<S::Response>,
-    pub(super) forwarded: ForwardedProposals<S::Response>,
+    pub(crate) pending: PendingProposals,
+    pub(super) forwarded: ForwardedProposals,
     /// What pipelines may have on the way to the leader while this node does not lead.
     pub(super) forward_room: Arc<Semaphore>,
     pub(super) apply_time: ApplyTime,
@@ -60,7 +68,7 @@ pub(crate) struct NodeContext<S: StateMachine> {
     /// The network of a test cluster.
     pub(super) hub: Option<InProcessHub>,
     published: Mutex<PublishedStatus>,
-    pub(crate) view: StateView<S>,
+    pub(crate) view: Arc<dyn DynView>,
     /// Sessions that are open in the applied state.
     sessions: AtomicU64,
     /// Turns that the event loop has finished. A count and not a time: neither a clock that jumps nor a machine
@@ -99,27 +107,28 @@ pub(crate) struct NodeContext<S: StateMachine> {
     lease_metrics: Arc<LeaseMetrics>,
 }
 
-impl<S: StateMachine> NodeContext<S> {
-    /// Creates the context. `applied` is the entry that `state` reflects, with the log time there.
+impl NodeContext {
+    /// Creates the context. `applied` is the entry that `view` reflects, with the log time there.
     pub(crate) fn new(
         me: ReplicaId,
         cluster: ClusterId,
         peer_address: SocketAddr,
         clock: Clock,
-        inbox: Arc<Inbox<S::Response>>,
-        state: ReplicaState<S>,
+        inbox: Arc<Inbox>,
+        view: Arc<dyn DynView>,
         applied: (LogId, Micros),
     ) -> Self {
-        let (id, time_us) = applied;
+        let ((id, time_us), machine) = (applied, view.machine());
         let (in_use, labels) = (InUse::default(), NodeLabels::new(cluster, me.node));
         Self {
+            machine,
             me,
             cluster,
             peer_address,
             clock,
             inbox,
             pending: PendingProposals::default(),
-            forwarded: ForwardedProposals::new(S::response_from_peer),
+            forwarded: ForwardedProposals::new(machine.response_from_peer),
             forward_room: in_use.semaphore(
                 "pipelined proposals on their way to the leader",
                 limits::MAX_FORWARDS_IN_FLIGHT,
@@ -134,9 +143,9 @@ impl<S: StateMachine> NodeContext<S> {
             transport: None,
             hub: None,
             published: Mutex::default(),
-            sessions: AtomicU64::new(state.sessions.len() as u64),
+            sessions: AtomicU64::new(view.count_sessions() as u64),
             turns: AtomicU64::new(0),
-            view: StateView::new(state, applied),
+            view,
             leaving: AtomicBool::new(false),
             halt_at: AtomicU64::new(0),
             killed: AtomicBool::new(false),
@@ -159,8 +168,8 @@ impl<S: StateMachine> NodeContext<S> {
             ),
             metrics: NodeMetrics::new(labels),
             read_metrics: ReadMetrics::new(labels),
-            proposal_metrics: ProposalMetrics::new(labels, clock, S::COMMANDS),
-            lease_metrics: Arc::new(LeaseMetrics::new(labels, S::LEASES)),
+            proposal_metrics: ProposalMetrics::new(labels, clock, machine),
+            lease_metrics: Arc::new(LeaseMetrics::new(labels, machine.leases)),
         }
     }
 
@@ -186,8 +195,8 @@ impl<S: StateMachine> NodeContext<S> {
     }
 
     /// Starts the timer of a command of this kind that is proposed here.
-    pub(super) fn time_proposal(&self, kind: usize) -> ProposalTimer<S::Response> {
-        self.proposal_metrics.start(kind, S::response_kind)
+    pub(super) fn time_proposal(&self, kind: usize) -> ProposalTimer {
+        self.proposal_metrics.start(kind)
     }
 
     /// The driver's status as of its last turn.
@@ -210,7 +219,7 @@ impl<S: StateMachine> NodeContext<S> {
 
     /// Publishes that everything up to `index`, with this log time, is applied and visible to readers.
     pub(crate) fn publish_applied(&self, index: LogIndex, time_us: Micros) {
-        let driver_waits = self.view.reached.raise(index, time_us);
+        let driver_waits = self.view.reached().raise(index, time_us);
         self.refresh_views();
         if driver_waits {
             self.inbox.request_turn();
@@ -270,7 +279,7 @@ impl<S: StateMachine> NodeContext<S> {
 
     /// Records whether the driver holds committed entries back, having seen the applier at `applied`.
     pub(crate) fn set_apply_is_behind(&self, behind: bool, applied: LogIndex) {
-        if self.view.reached.set_driver_waits(behind, applied) {
+        if self.view.reached().set_driver_waits(behind, applied) {
             self.inbox.request_turn();
         }
     }
@@ -302,16 +311,20 @@ impl<S: StateMachine> NodeContext<S> {
     }
 
     pub(super) fn takes_fingerprints(&self) -> bool {
-        S::DIGEST_TAG != 0 && self.serde_checks.fingerprints
+        self.machine.digest_tag != 0 && self.serde_checks.fingerprints
     }
 
     /// Proposes a command that is due by log time, and counts the leases that it ends.
-    pub(super) fn propose_due(&self, command: &S::Command) -> Result<(), CommandError> {
+    pub(super) fn propose_due<S: StateMachine>(
+        &self,
+        command: &S::Command,
+    ) -> Result<(), CommandError> {
         needed_by::<S>(command)?;
         let payload = encode::<S>(None, command)?;
         let metrics = Arc::clone(&self.lease_metrics);
-        let count = move |response| {
-            metrics.count(&guarded("expired", || S::expired(&response)).unwrap_or_default());
+        let count = move |response: AnyResponse| {
+            let expired = guarded("expired", || S::expired(response.typed()));
+            metrics.count(&expired.unwrap_or_default());
         };
         let (kind, reply) = (EntryKind::Command, Reply::Callback(Box::new(count)));
         self.inbox
@@ -319,31 +332,56 @@ impl<S: StateMachine> NodeContext<S> {
         Ok(())
     }
 
+    /// The view with its type. `S` has to be the node's state machine.
+    pub(crate) fn typed_view<S: StateMachine>(&self) -> &StateView<S> {
+        let view: &dyn Any = &*self.view;
+        view.downcast_ref().expect(OTHER_MACHINE)
+    }
+
+    /// As [`typed_view`](Self::typed_view), to keep.
+    pub(crate) fn typed_view_handle<S: StateMachine>(&self) -> Arc<StateView<S>> {
+        let view: Arc<dyn Any + Send + Sync> = self.view.clone();
+        view.downcast().expect(OTHER_MACHINE)
+    }
+
     /// The applied state. See [`StateView::applied`]. Panics if a store on disk opens no view.
-    pub(crate) fn applied(&self) -> Arc<Applied<S::View>> {
-        self.try_applied().unwrap_or_else(|why| panic!("{why}"))
+    pub(crate) fn applied<S: StateMachine>(&self) -> Arc<Applied<S::View>> {
+        self.try_applied::<S>()
+            .unwrap_or_else(|why| panic!("{why}"))
     }
 
     /// Returns the applied state, or an error if a store on disk opens no view.
-    pub(super) fn try_applied(&self) -> Result<Arc<Applied<S::View>>, ViewError> {
-        self.or_older(self.view.applied())
+    pub(super) fn try_applied<S: StateMachine>(&self) -> Opened<Applied<S::View>> {
+        self.or_older(self.typed_view::<S>().applied())
     }
 
     /// Returns the applied state without blocking a thread, or an error if a store on disk opens no view.
-    pub(crate) async fn applied_async(&self) -> Result<Arc<Applied<S::View>>, ViewError> {
+    pub(crate) async fn applied_async<S: StateMachine>(&self) -> Opened<Applied<S::View>> {
+        self.or_older(self.typed_view::<S>().applied_async().await)
+    }
+
+    /// As [`applied_async`](Self::applied_async), for any state machine.
+    #[cfg(feature = "grpc")]
+    pub(crate) async fn applied_untyped(&self) -> Opened<Applied<AnyView>> {
         self.or_older(self.view.applied_async().await)
     }
 
-    /// The index and digest of the applied state. It opens no view of a store.
-    pub(crate) async fn summary(&self) -> Summary {
+    /// The index and digest of the applied state. It opens no view of a store, and so awaits `applied` only for a state
+    /// in memory.
+    pub(crate) async fn summary<V>(
+        &self,
+        applied: impl Future<Output = Opened<Applied<V>>>,
+    ) -> Summary {
         if let Some(summary) = self.view.latest() {
             return summary;
         }
-        let applied = self.applied_async().await;
-        applied.expect("a state in memory has a view").summary()
+        applied
+            .await
+            .expect("a state in memory has a view")
+            .summary()
     }
 
-    fn or_older(&self, view: ViewResult<S>) -> Result<Arc<Applied<S::View>>, ViewError> {
+    fn or_older<V>(&self, view: ViewResult<V>) -> Opened<Applied<V>> {
         view.or_else(|(older, why)| match older {
             Some(older) => {
                 self.inbox.request(Request::Fail(why.to_string()));
@@ -367,6 +405,6 @@ impl<S: StateMachine> NodeContext<S> {
     }
 
     pub(crate) fn applied_index(&self) -> LogIndex {
-        self.view.index()
+        self.view.reached().get()
     }
 }

@@ -36,7 +36,6 @@ use crate::core::{ChangeError, Input, Message, Output, RaftCore};
 use crate::entry::EntryBatch;
 use crate::error::{ProposeError, ReadError, TransferError};
 use crate::network::{LocalFacts, PeerAddress, RaftNetwork};
-use crate::state_machine::StateMachine;
 use crate::types::{Micros, NodeId, WriteId};
 use crate::wal::{LogStorage, Medium, NewEntry};
 use apply::Applying;
@@ -60,15 +59,15 @@ const APPLY_BACKLOG: usize = 32 << 20;
 const APPLY_PIECE: usize = 4 << 20;
 
 /// Queues jobs for the applier.
-pub(crate) type ApplySink<S> = Box<dyn FnMut(ApplyJob<S>) + Send>;
+pub(crate) type ApplySink = Box<dyn FnMut(ApplyJob) + Send>;
 
 /// Passes each event to the protocol core, and carries out its decisions on the log, the network and the applier.
-pub(crate) struct Driver<S: StateMachine, M: Medium, N: RaftNetwork> {
+pub(crate) struct Driver<M: Medium, N: RaftNetwork> {
     core: RaftCore,
     log: LogStorage<M>,
     network: N,
-    apply: ApplySink<S>,
-    shared: Arc<NodeContext<S>>,
+    apply: ApplySink,
+    shared: Arc<NodeContext>,
     metrics: DriverMetrics,
     facts: LocalFacts,
     outputs: VecDeque<Output>,
@@ -77,7 +76,7 @@ pub(crate) struct Driver<S: StateMachine, M: Medium, N: RaftNetwork> {
     deferred: Vec<(WriteId, NodeId, Message)>,
     /// Scratch buffer, reused to avoid an allocation per turn.
     entries: Vec<NewEntry>,
-    proposals: Proposals<S::Response>,
+    proposals: Proposals,
     applying: Applying,
     membership: Membership,
     transfer: Transfer,
@@ -92,12 +91,12 @@ pub(crate) struct Driver<S: StateMachine, M: Medium, N: RaftNetwork> {
 }
 
 /// The parts of a driver.
-pub(crate) struct Parts<S: StateMachine, M: Medium, N: RaftNetwork> {
+pub(crate) struct Parts<M: Medium, N: RaftNetwork> {
     pub(crate) core: RaftCore,
     pub(crate) log: LogStorage<M>,
     pub(crate) network: N,
-    pub(crate) apply: ApplySink<S>,
-    pub(crate) shared: Arc<NodeContext<S>>,
+    pub(crate) apply: ApplySink,
+    pub(crate) shared: Arc<NodeContext>,
     pub(crate) facts: LocalFacts,
     /// The first members, dialled until there is a configuration.
     pub(crate) listed: Vec<PeerAddress>,
@@ -118,15 +117,15 @@ pub(crate) struct Load {
 }
 
 /// The data that belongs to the input whose outputs are being executed.
-enum Cause<'a, R> {
+enum Cause<'a> {
     Entries(&'a EntryBatch),
-    Proposals(&'a mut Vec<PendingProposal<R>>),
+    Proposals(&'a mut Vec<PendingProposal>),
     Chunk(&'a [Bytes]),
     Other,
 }
 
-impl<S: StateMachine, M: Medium, N: RaftNetwork> Driver<S, M, N> {
-    pub(crate) fn new(parts: Parts<S, M, N>) -> Self {
+impl<M: Medium, N: RaftNetwork> Driver<M, N> {
+    pub(crate) fn new(parts: Parts<M, N>) -> Self {
         let Parts {
             core,
             log,
@@ -170,7 +169,7 @@ impl<S: StateMachine, M: Medium, N: RaftNetwork> Driver<S, M, N> {
             stopping: false,
         };
         driver.note_opened_store();
-        driver.core.set_digest_tag(S::DIGEST_TAG);
+        driver.core.set_digest_tag(driver.shared.machine.digest_tag);
         driver.restore_skips();
         driver.membership.entry_at_start = driver.own_entry().cloned();
         driver.check_own_address();
@@ -181,7 +180,7 @@ impl<S: StateMachine, M: Medium, N: RaftNetwork> Driver<S, M, N> {
     }
 
     /// Handles everything in `queues`, and timers. Returns when to call again at the latest.
-    pub(crate) fn turn(&mut self, now: Now, queues: &mut Queues<S::Response>) -> Micros {
+    pub(crate) fn turn(&mut self, now: Now, queues: &mut Queues) -> Micros {
         if self.log_time.clock_jumped(now) {
             self.core.clock_jumped(now.mono);
         }
@@ -307,7 +306,7 @@ impl<S: StateMachine, M: Medium, N: RaftNetwork> Driver<S, M, N> {
         }
     }
 
-    fn step(&mut self, now: Now, input: Input, mut cause: Cause<'_, S::Response>) {
+    fn step(&mut self, now: Now, input: Input, mut cause: Cause<'_>) {
         let no_room = !self.log.has_reserve();
         if no_room != self.core.has_no_room() {
             self.feed(now, Input::NoRoom(no_room));
@@ -322,13 +321,13 @@ impl<S: StateMachine, M: Medium, N: RaftNetwork> Driver<S, M, N> {
         self.outputs.extend(self.scratch.drain(..));
     }
 
-    fn execute_all(&mut self, now: Now, cause: &mut Cause<'_, S::Response>) {
+    fn execute_all(&mut self, now: Now, cause: &mut Cause<'_>) {
         while let Some(output) = self.outputs.pop_front() {
             self.execute(now, output, cause);
         }
     }
 
-    fn execute(&mut self, now: Now, output: Output, cause: &mut Cause<'_, S::Response>) {
+    fn execute(&mut self, now: Now, output: Output, cause: &mut Cause<'_>) {
         match output {
             Output::Persist(persist) => self.persist(now, persist, cause),
             Output::Send { to, message, after } => match after {

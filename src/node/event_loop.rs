@@ -19,7 +19,6 @@ use super::driver::{Decoder, Driver};
 use super::inbox::Queues;
 use super::start::threads::Snapshotters;
 use crate::network::RaftNetwork;
-use crate::state_machine::StateMachine;
 use crate::types::Micros;
 use crate::wal::Medium;
 
@@ -35,10 +34,10 @@ const PANICKED: &str = "the driver panicked, which is a bug: acknowledged comman
 
 /// Runs the driver until the node stops, in `runtime` if there is one. The driver is made and closed on a thread of its
 /// own, since both block.
-pub(super) fn start<S: StateMachine, M: Medium, N: RaftNetwork>(
-    driver: impl FnOnce() -> Driver<S, M, N> + Send + 'static,
-    shared: Arc<NodeContext<S>>,
-    jobs: mpsc::Sender<ApplyJob<S>>,
+pub(super) fn start<M: Medium, N: RaftNetwork>(
+    driver: impl FnOnce() -> Driver<M, N> + Send + 'static,
+    shared: Arc<NodeContext>,
+    jobs: mpsc::Sender<ApplyJob>,
     snapshotters: Snapshotters,
     runtime: Option<Handle>,
 ) -> std::io::Result<()> {
@@ -74,11 +73,11 @@ pub(super) fn start<S: StateMachine, M: Medium, N: RaftNetwork>(
 }
 
 /// Answers everything that waits, closes the log and ends the other threads. `driver` is `None` if it panicked.
-pub(super) fn stop<S: StateMachine, M: Medium, N: RaftNetwork>(
-    driver: Option<Driver<S, M, N>>,
-    shared: &NodeContext<S>,
+pub(super) fn stop<M: Medium, N: RaftNetwork>(
+    driver: Option<Driver<M, N>>,
+    shared: &NodeContext,
     snapshotters: Snapshotters,
-    jobs: &mpsc::Sender<ApplyJob<S>>,
+    jobs: &mpsc::Sender<ApplyJob>,
 ) {
     if driver.is_none() {
         {
@@ -108,17 +107,17 @@ pub(super) fn stop<S: StateMachine, M: Medium, N: RaftNetwork>(
     let _ = jobs.send(ApplyJob::Stop);
 }
 
-struct EventLoop<S: StateMachine, M: Medium, N: RaftNetwork> {
-    driver: Driver<S, M, N>,
-    shared: Arc<NodeContext<S>>,
+struct EventLoop<M: Medium, N: RaftNetwork> {
+    driver: Driver<M, N>,
+    shared: Arc<NodeContext>,
     /// Scratch queues, reused to avoid allocations in each turn.
-    queues: Queues<S::Response>,
+    queues: Queues,
     /// When a shutdown waits no longer for pending proposals.
     stop_at: Micros,
 }
 
-impl<S: StateMachine, M: Medium, N: RaftNetwork> EventLoop<S, M, N> {
-    async fn run(mut self) -> Driver<S, M, N> {
+impl<M: Medium, N: RaftNetwork> EventLoop<M, N> {
+    async fn run(mut self) -> Driver<M, N> {
         self.shared.inbox.attach().await;
         let mut timer = pin!(sleep_until(Instant::now()));
         while let Some(sleep) = self.turn() {
@@ -174,7 +173,7 @@ mod tests {
     use crate::types::{EntryKind, NodeId};
     use crate::wal::{LogOptions, LogStorage, Memory, MemoryDisk};
 
-    type Looping = EventLoop<Router, Memory, InProcessNetwork>;
+    type Looping = EventLoop<Memory, InProcessNetwork>;
 
     /// One of two nodes, whose applier does nothing.
     fn node(hub: &InProcessHub, id: NodeId) -> Looping {

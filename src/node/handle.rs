@@ -7,6 +7,7 @@ pub(super) mod members;
 mod once;
 pub(super) mod peer_status;
 pub(crate) mod pipeline;
+mod queue;
 pub(super) mod reads;
 pub(super) mod session;
 pub(crate) mod session_pool;
@@ -16,6 +17,7 @@ pub(crate) mod store;
 mod upgrades;
 
 use std::future::poll_fn;
+use std::marker::PhantomData;
 use std::net::SocketAddr;
 use std::pin::{Pin, pin};
 use std::sync::Arc;
@@ -30,14 +32,15 @@ use tokio::sync::oneshot;
 use super::apply::applier::ApplyJob;
 use super::apply::replica_state::FrozenState;
 use super::apply::state_view::Applied;
+use super::apply::store_views::Opened;
 use super::context::NodeContext;
 use super::events::NodeEvents;
 use super::inbox::Request;
 use super::metrics::proposals::{ProposalMetrics, ProposalTimer};
-use super::proposal::pending::{PendingProposal, Reply, UNANSWERED};
+use super::proposal::UNANSWERED;
 use super::status::NodeStatus;
 use crate::core::RaftRole;
-use crate::error::{Budget, LeaderHint, ProposeError, TransferError, WaitError};
+use crate::error::{LeaderHint, ProposeError, TransferError, WaitError};
 #[cfg(feature = "grpc")]
 use crate::in_use::InUse;
 #[cfg(feature = "grpc")]
@@ -45,7 +48,7 @@ use crate::proto::StatusResponse;
 use crate::quic::{Credentials, PeerTransportStats, ReloadError, ReloadReport, TransportObserver};
 use crate::released::DefaultStateMachine;
 use crate::state_machine::{CommandError, StateMachine};
-use crate::types::{EntryKind, LogId, LogIndex, Micros, NodeId, Term};
+use crate::types::{LogId, LogIndex, NodeId, Term};
 use session_pool::SessionPool;
 
 /// How long a call may take unless it says otherwise.
@@ -84,31 +87,53 @@ pub struct ProposeOptions {
 /// [watches](#watches), [leadership](#leadership), [members](#members), [status](#status) and
 /// [maintenance](#maintenance). In their examples, `node` runs a map whose command is a key with its value, and
 /// `cluster` is a `testing::TestCluster` of such nodes.
-pub struct RaftNode<S: StateMachine = DefaultStateMachine> {
-    inner: Arc<Inner<S>>,
+pub struct RaftNode<S = DefaultStateMachine> {
+    inner: Arc<Inner>,
+    machine: PhantomData<fn() -> S>,
 }
 
-struct Inner<S: StateMachine> {
-    shared: Arc<NodeContext<S>>,
-    jobs: mpsc::Sender<ApplyJob<S>>,
+/// Stands for whichever state machine a node has. It is none itself, so the methods that need one are not available.
+pub(crate) enum Untyped {}
+
+/// The handle for code that is compiled once for all state machines.
+pub(crate) type AnyNode = RaftNode<Untyped>;
+
+struct Inner {
+    shared: Arc<NodeContext>,
+    jobs: mpsc::Sender<ApplyJob>,
     sessions: Arc<SessionPool>,
 }
 
-impl<S: StateMachine> Drop for Inner<S> {
+impl Drop for Inner {
     fn drop(&mut self) {
         self.shared.inbox.request(Request::Shutdown);
     }
 }
 
-impl<S: StateMachine> Clone for RaftNode<S> {
-    fn clone(&self) -> Self {
-        Self {
-            inner: Arc::clone(&self.inner),
-        }
+impl AnyNode {
+    pub(super) fn from_parts(shared: Arc<NodeContext>, jobs: mpsc::Sender<ApplyJob>) -> Self {
+        Self::of(Arc::new(Inner {
+            shared,
+            jobs,
+            sessions: Arc::default(),
+        }))
+    }
+
+    /// The handle with its type. `S` has to be the node's state machine.
+    pub(crate) fn into_typed<S: StateMachine>(self) -> RaftNode<S> {
+        // A mistake shows here, and not at some later call.
+        self.shared().typed_view::<S>();
+        RaftNode::of(self.inner)
     }
 }
 
-impl<S: StateMachine> std::fmt::Debug for RaftNode<S> {
+impl<S> Clone for RaftNode<S> {
+    fn clone(&self) -> Self {
+        Self::of(Arc::clone(&self.inner))
+    }
+}
+
+impl<S> std::fmt::Debug for RaftNode<S> {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         f.debug_struct("RaftNode")
             .field("id", &self.shared().me)
@@ -117,15 +142,15 @@ impl<S: StateMachine> std::fmt::Debug for RaftNode<S> {
 }
 
 /// # Status
-impl<S: StateMachine> RaftNode<S> {
-    pub(super) fn from_parts(shared: Arc<NodeContext<S>>, jobs: mpsc::Sender<ApplyJob<S>>) -> Self {
-        Self {
-            inner: Arc::new(Inner {
-                shared,
-                jobs,
-                sessions: Arc::default(),
-            }),
-        }
+impl<S> RaftNode<S> {
+    fn of(inner: Arc<Inner>) -> Self {
+        let machine = PhantomData;
+        Self { inner, machine }
+    }
+
+    #[cfg(feature = "grpc")]
+    pub(crate) fn untyped(&self) -> AnyNode {
+        RaftNode::of(Arc::clone(&self.inner))
     }
 
     /// The registry for the budgets of what is built on this node.
@@ -143,7 +168,7 @@ impl<S: StateMachine> RaftNode<S> {
         self.shared().transport.as_ref()
     }
 
-    pub(super) fn shared(&self) -> &NodeContext<S> {
+    pub(super) fn shared(&self) -> &NodeContext {
         &self.inner.shared
     }
 
@@ -152,7 +177,7 @@ impl<S: StateMachine> RaftNode<S> {
         self.shared().footprint.clone()
     }
 
-    pub(super) fn shared_handle(&self) -> Arc<NodeContext<S>> {
+    pub(super) fn shared_handle(&self) -> Arc<NodeContext> {
         Arc::clone(&self.inner.shared)
     }
 
@@ -258,8 +283,9 @@ impl<S: StateMachine> RaftNode<S> {
     /// longer than `timeout`.
     #[cfg(feature = "grpc")]
     pub(crate) async fn status_proto(&self, timeout: Duration) -> StatusResponse {
-        let summary = within(timeout, self.shared().summary()).await;
-        self.shared().status_proto(summary)
+        let shared = self.shared();
+        let summary = within(timeout, shared.summary(shared.applied_untyped())).await;
+        shared.status_proto(summary)
     }
 }
 
@@ -333,7 +359,8 @@ impl<S: StateMachine> RaftNode<S> {
         let payload = self.encode(None, &command);
         drop(command);
         let queue = |proposal| self.queue(proposal);
-        self.propose_payload(timer, payload, options, queue).await
+        let (index, response) = self.propose_payload(timer, payload, options, queue).await?;
+        Ok((index, response.into_typed()))
     }
 
     /// Proposes a command without waiting for its response: when this returns, the command is queued behind all that
@@ -375,140 +402,13 @@ impl<S: StateMachine> RaftNode<S> {
     /// Proposes a command that was encoded, and waits for its response.
     pub(super) async fn propose_encoded(
         &self,
-        timer: ProposalTimer<S::Response>,
+        timer: ProposalTimer,
         payload: Result<Bytes, CommandError>,
         options: ProposeOptions,
     ) -> Result<S::Response, ProposeError> {
         let queue = |proposal| self.queue(proposal);
         let proposed = self.propose_payload(timer, payload, options, queue).await;
-        proposed.map(|(_, response)| response)
-    }
-
-    /// Proposes an encoded command by way of `queue`, and waits for its index and response.
-    pub(super) async fn propose_payload(
-        &self,
-        timer: ProposalTimer<S::Response>,
-        payload: Result<Bytes, CommandError>,
-        options: ProposeOptions,
-        queue: impl FnOnce(PendingProposal<S::Response>) -> Result<(), ProposeError>,
-    ) -> Result<(LogIndex, S::Response), ProposeError> {
-        let (reply, answer) = oneshot::channel();
-        let proposal = self.command_proposal(&timer, payload, Reply::Indexed(reply), options);
-        let answer = match proposal.and_then(queue) {
-            Ok(()) => answer.await.unwrap_or(Err(UNANSWERED)),
-            Err(error) => Err(error),
-        };
-        let index = answer.as_ref().map_or(0, |(index, _)| *index);
-        let result = answer.map(|(_, response)| response);
-        self.shared().proposal_metrics.finish(&timer, &result);
-        result.map(|response| (index, response))
-    }
-
-    fn queue_command(
-        &self,
-        timer: &ProposalTimer<S::Response>,
-        payload: Result<Bytes, CommandError>,
-        options: ProposeOptions,
-    ) -> Result<Answer<S::Response>, ProposeError> {
-        let (reply, answer) = oneshot::channel();
-        self.queue(self.command_proposal(timer, payload, reply.into(), options)?)?;
-        Ok(answer)
-    }
-
-    fn command_proposal(
-        &self,
-        timer: &ProposalTimer<S::Response>,
-        payload: Result<Bytes, CommandError>,
-        reply: Reply<S::Response>,
-        options: ProposeOptions,
-    ) -> Result<PendingProposal<S::Response>, ProposeError> {
-        let deadline = self.deadline(options);
-        let mut proposal = PendingProposal::new(EntryKind::Command, payload?, reply, deadline);
-        proposal.forward = options.forward;
-        proposal.trace = timer.trace();
-        Ok(proposal)
-    }
-
-    /// Waits until this node knows another leader or term than `known`, for `timeout` at most.
-    #[cfg(feature = "conveyor")]
-    pub(crate) async fn await_other_leader(
-        &self,
-        known: (Term, Option<NodeId>),
-        timeout: Duration,
-    ) {
-        let _ = tokio::time::timeout(timeout, session::other_leader(self.shared(), known)).await;
-    }
-
-    pub(crate) fn term_and_leader(&self) -> (Term, Option<NodeId>) {
-        let published = self.shared().published();
-        (published.term, published.leader)
-    }
-
-    /// When the driver is to answer a proposal at the latest.
-    pub(super) fn deadline(&self, options: ProposeOptions) -> Micros {
-        let timeout = options.deadline.unwrap_or(DEFAULT_DEADLINE);
-        self.shared().clock.after(timeout)
-    }
-
-    /// Hands a proposal to the driver.
-    ///
-    /// # Errors
-    /// If it is refused at once; its reply says the same.
-    pub(super) fn queue(&self, proposal: PendingProposal<S::Response>) -> Result<(), ProposeError> {
-        let shared = self.shared();
-        let leads = self.check_leader(proposal.forward);
-        let mut proposal = Some(proposal);
-        let queued = leads.and_then(|()| {
-            shared.inbox.put(|queues| {
-                if queues.proposals.len() >= shared.budgets.queued {
-                    return Err(Budget::QUEUE.used_up());
-                }
-                queues.proposals.extend(proposal.take());
-                Ok(())
-            })
-        });
-        if let (Err(error), Some(refused)) = (&queued, proposal) {
-            refused.answer(Err(error.clone()));
-        }
-        queued
-    }
-
-    /// Hands all of `proposals` to the driver at once, so that one turn takes them. Refusals go to their replies.
-    #[cfg(feature = "grpc")]
-    pub(super) fn queue_all(&self, proposals: &mut Vec<PendingProposal<S::Response>>) {
-        if proposals.is_empty() {
-            return;
-        }
-        let shared = self.shared();
-        if (self.check_leader(proposals.iter().all(|it| it.forward))).is_ok() {
-            shared.inbox.put(|queues| {
-                if queues.proposals.len() + proposals.len() <= shared.budgets.queued {
-                    queues.proposals.append(proposals);
-                }
-            });
-        }
-        for proposal in proposals.drain(..) {
-            let _ = self.queue(proposal);
-        }
-    }
-
-    /// Checks that this node leads or, with `forward`, that it knows a leader.
-    fn check_leader(&self, forward: bool) -> Result<(), ProposeError> {
-        let published = self.shared().published();
-        if published.role == RaftRole::Leader {
-            return Ok(());
-        }
-        let error = match &published.failure {
-            Some(why) => ProposeError::Failed(why.clone()),
-            None if published.stopping => ProposeError::ShuttingDown,
-            None if forward && published.leader.is_some() => return Ok(()),
-            None => ProposeError::NotLeader(published.leader_hint()),
-        };
-        drop(published);
-        match *self.shared().stopped.borrow() {
-            true => Err(ProposeError::ShuttingDown),
-            false => Err(error),
-        }
+        proposed.map(|(_, response)| response.into_typed())
     }
 }
 
@@ -536,7 +436,7 @@ impl<S: StateMachine> RaftNode<S> {
     /// # Panics
     /// If a store on disk cannot open a view. [`read`](Self::read) returns an error instead.
     pub async fn state(&self) -> Arc<S::View> {
-        let applied = self.shared().applied_async().await;
+        let applied = self.shared().applied_async::<S>().await;
         Arc::clone(&applied.unwrap_or_else(|why| panic!("{why}")).view)
     }
 
@@ -546,18 +446,21 @@ impl<S: StateMachine> RaftNode<S> {
     /// # Panics
     /// As [`state`](Self::state).
     pub fn applied(&self) -> Arc<Applied<S::View>> {
-        self.shared().applied()
+        self.shared().applied::<S>()
     }
 
     /// [`applied`](Self::applied) without blocking, or `None` if the command that is being applied takes longer than
     /// `timeout`, or a store on disk cannot open a view.
     pub async fn applied_within(&self, timeout: Duration) -> Option<Arc<Applied<S::View>>> {
-        within(timeout, self.shared().applied_async()).await?.ok()
+        within(timeout, self.shared().applied_async::<S>())
+            .await?
+            .ok()
     }
 
     /// Returns the applied index and the digest of the state there. All nodes have the same digest at the same index.
     pub async fn digest(&self) -> (LogIndex, u128) {
-        let applied = self.shared().summary().await;
+        let shared = self.shared();
+        let applied = shared.summary(shared.applied_async::<S>()).await;
         (applied.id.index, applied.digest)
     }
 
@@ -571,16 +474,29 @@ impl<S: StateMachine> RaftNode<S> {
         index: LogIndex,
         deadline: Duration,
     ) -> Result<Arc<Applied<S::View>>, WaitError> {
+        let applied = self.shared().applied_async::<S>();
+        self.wait_for_view(index, deadline, applied).await
+    }
+}
+
+impl<S> RaftNode<S> {
+    /// Waits until `index` is applied, and only then awaits `applied`.
+    async fn wait_for_view<V>(
+        &self,
+        index: LogIndex,
+        deadline: Duration,
+        applied: impl Future<Output = Opened<Applied<V>>>,
+    ) -> Result<Arc<Applied<V>>, WaitError> {
         let shared = self.shared();
         let mut stopped = shared.stopped.subscribe();
         let reached = async {
             tokio::select! {
                 biased;
-                () = shared.view.reached.reach(index) => {}
+                () = shared.view.reached().reach(index) => {}
                 _ = stopped.wait_for(|stopped| *stopped) => return Err(WaitError::Stopped),
             }
             // After a panic of the state machine only an older state may be available.
-            let applied = shared.applied_async().await.ok();
+            let applied = applied.await.ok();
             let applied = applied.filter(|applied| applied.id.index >= index);
             applied.ok_or(WaitError::Stopped)
         };
@@ -596,7 +512,7 @@ impl<S: StateMachine> RaftNode<S> {
 }
 
 /// # Maintenance
-impl<S: StateMachine> RaftNode<S> {
+impl<S> RaftNode<S> {
     /// Captures the state at one index, so that it can be written out while the node continues.
     ///
     /// # Errors
@@ -751,7 +667,7 @@ type Answer<R> = oneshot::Receiver<Result<R, ProposeError>>;
 pub struct Proposal<S: StateMachine = DefaultStateMachine> {
     answer: Answer<S::Response>,
     metrics: Arc<ProposalMetrics>,
-    timer: ProposalTimer<S::Response>,
+    timer: ProposalTimer,
 }
 
 impl<S: StateMachine> Future for Proposal<S> {
@@ -760,7 +676,8 @@ impl<S: StateMachine> Future for Proposal<S> {
     fn poll(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<Self::Output> {
         Pin::new(&mut self.answer).poll(context).map(|answer| {
             let answer = answer.unwrap_or(Err(UNANSWERED));
-            self.metrics.finish(&self.timer, &answer);
+            self.metrics
+                .finish_as(&self.timer, &answer, S::response_kind);
             answer
         })
     }

@@ -68,12 +68,13 @@ pub(crate) enum Request {
 }
 
 /// What has arrived since the driver's last turn.
-pub(crate) struct Queues<R> {
+#[derive(Default)]
+pub(crate) struct Queues {
     pub(crate) network: Vec<NetworkEvent>,
     pub(crate) log: Vec<MediumEvent>,
-    pub(crate) proposals: Vec<PendingProposal<R>>,
+    pub(crate) proposals: Vec<PendingProposal>,
     /// The leader's answers to proposals that this node forwarded.
-    pub(crate) leader_answers: Vec<LeaderAnswer<R>>,
+    pub(crate) leader_answers: Vec<LeaderAnswer>,
     /// The applier's answers to other nodes. The driver sends them, so that those of a batch leave together.
     pub(crate) peer_answers: Vec<PeerAnswer>,
     pub(crate) reads: Vec<ReadWaiter>,
@@ -85,24 +86,7 @@ pub(crate) struct Queues<R> {
     closed: bool,
 }
 
-impl<R> Default for Queues<R> {
-    fn default() -> Self {
-        Self {
-            network: Vec::new(),
-            log: Vec::new(),
-            proposals: Vec::new(),
-            leader_answers: Vec::new(),
-            peer_answers: Vec::new(),
-            reads: Vec::new(),
-            requests: Vec::new(),
-            snapshots: Vec::new(),
-            turn: false,
-            closed: false,
-        }
-    }
-}
-
-impl<R> Queues<R> {
+impl Queues {
     /// Whether there is nothing to take a turn for.
     pub(crate) fn is_empty(&self) -> bool {
         !self.turn && self.len() == 0
@@ -150,31 +134,22 @@ impl<R> Queues<R> {
 }
 
 /// Collects the driver's input under one lock, so that everything that arrives during a turn costs one wake-up.
-pub(crate) struct Inbox<R> {
-    queues: Mutex<Queues<R>>,
+#[derive(Default)]
+pub(crate) struct Inbox {
+    queues: Mutex<Queues>,
     /// The driver sleeps, or is about to: the next arrival wakes it.
     sleeping: AtomicBool,
     driver: OnceLock<Waker>,
 }
 
-impl<R> Default for Inbox<R> {
-    fn default() -> Self {
-        Self {
-            queues: Mutex::default(),
-            sleeping: AtomicBool::new(false),
-            driver: OnceLock::new(),
-        }
-    }
-}
-
-impl<R> Inbox<R> {
-    fn queues(&self) -> MutexGuard<'_, Queues<R>> {
+impl Inbox {
+    fn queues(&self) -> MutexGuard<'_, Queues> {
         // A panic while the lock was held cannot leave the vectors half changed.
         self.queues.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     /// Adds to the queues and wakes the driver if it sleeps. Once the driver has stopped, what was added is refused.
-    pub(crate) fn put<T>(&self, put: impl FnOnce(&mut Queues<R>) -> T) -> T {
+    pub(crate) fn put<T>(&self, put: impl FnOnce(&mut Queues) -> T) -> T {
         let mut queues = self.queues();
         let result = put(&mut queues);
         let late = queues.closed.then(|| queues.take_all());
@@ -186,7 +161,7 @@ impl<R> Inbox<R> {
         result
     }
 
-    pub(crate) fn propose(&self, proposal: PendingProposal<R>) {
+    pub(crate) fn propose(&self, proposal: PendingProposal) {
         self.put(|queues| queues.proposals.push(proposal));
     }
 
@@ -224,7 +199,7 @@ impl<R> Inbox<R> {
     }
 
     /// Refuses everything from here on, and returns what the driver has not taken.
-    pub(crate) fn close(&self) -> Queues<R> {
+    pub(crate) fn close(&self) -> Queues {
         let mut queues = self.queues();
         queues.closed = true;
         queues.take_all()
@@ -235,7 +210,7 @@ impl<R> Inbox<R> {
     }
 
     /// Takes everything, and leaves the emptied vectors of `into` behind for reuse.
-    pub(crate) fn take(&self, into: &mut Queues<R>) {
+    pub(crate) fn take(&self, into: &mut Queues) {
         into.turn = false;
         debug_assert!(into.is_empty());
         std::mem::swap(&mut *self.queues(), into);

@@ -25,6 +25,7 @@ pub(crate) mod start;
 mod status;
 #[cfg(test)]
 mod tests;
+pub(crate) mod untyped;
 pub(crate) mod versions;
 mod watch;
 
@@ -51,6 +52,6 @@ pub use watch::{
 #[doc(hidden)]
 pub use crate::released::node::*;
 #[cfg(feature = "grpc")]
-pub(crate) use handle::within;
+pub(crate) use handle::{AnyNode, Untyped, within};
 #[cfg(feature = "conveyor")]
 pub(crate) use watch::OwnWatch;

@@ -37,10 +37,12 @@ use super::apply::replica_error::{ApplyError, EntryError};
 use super::apply::replica_state::ReplicaState;
 use super::panics::panic_text;
 use super::start::restore::restore_snapshot;
+use super::untyped::info::MachineInfo;
+use super::untyped::machine::DynMachine;
+use super::untyped::replica::DynReplica;
 use crate::core::{Configuration, FEATURES, MemberInfo};
-use crate::node::versions::check_versions;
 use crate::snapshot::{SnapshotFolder, SnapshotHead};
-use crate::state_machine::{Changes, StateMachine};
+use crate::state_machine::StateMachine;
 use crate::types::{ClusterId, Entry, LogId, LogIndex, Micros, ReplicaId, Term};
 use crate::wal::{DirReader, Files, OfflineLog, Verified};
 
@@ -97,11 +99,16 @@ impl RecoveryPlan {
 
 /// A surviving data directory, locked and read into a state machine.
 pub struct Survivor<S> {
-    state: ReplicaState<S>,
+    state: Box<ReplicaState<S>>,
+    directory: SurvivingDirectory,
+}
+
+/// The part of a [`Survivor`] that is the same for every state machine.
+pub(crate) struct SurvivingDirectory {
     /// Log time at the last entry.
     time_us: Micros,
     configuration: Configuration,
-    plan: RecoveryPlan,
+    pub(crate) plan: RecoveryPlan,
     /// Keeps other processes out of the directory.
     _lock: File,
 }
@@ -109,7 +116,7 @@ pub struct Survivor<S> {
 impl<S> fmt::Debug for Survivor<S> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_struct("Survivor")
-            .field("plan", &self.plan)
+            .field("plan", &self.directory.plan)
             .finish_non_exhaustive()
     }
 }
@@ -125,41 +132,55 @@ impl<S: StateMachine> Survivor<S> {
             let why = "a state machine on disk is recovered from its store, with `SavedState`";
             return Err(RecoverError::State(why.to_owned()));
         }
-        Self::read_with(dir.as_ref(), || Ok(machine))
+        let make = || Ok(Box::new(ReplicaState::new(machine)));
+        let (directory, state) = SurvivingDirectory::read(dir.as_ref(), make)?;
+        Ok(Self { state, directory })
     }
 
-    /// As [`read`](Self::read), also for a state machine on disk. `make` is called under the directory's lock, and then
+    /// What recovery would do.
+    pub fn plan(&self) -> &RecoveryPlan {
+        &self.directory.plan
+    }
+
+    /// The state machine of the new cluster.
+    pub fn machine(&self) -> &S {
+        &self.state.machine
+    }
+}
+
+impl SurvivingDirectory {
+    /// As [`Survivor::read`], also for a state machine on disk. `make` is called under the directory's lock, and then
     /// returns a copy of the replica's store, since the rest of the log is applied to it.
-    pub(crate) fn read_with(
+    pub(crate) fn read<R: DynReplica + ?Sized>(
         dir: &Path,
-        make: impl FnOnce() -> io::Result<S>,
-    ) -> Result<Self, RecoverError> {
+        make: impl FnOnce() -> io::Result<Box<R>>,
+    ) -> Result<(Self, Box<R>), RecoverError> {
         let files = Arc::new(DirReader::open(dir).map_err(RecoverError::of)?);
         let lock = files.lock().map_err(RecoverError::of)?;
         let log = OfflineLog::read(&*files, false).map_err(RecoverError::of)?;
-        let machine = make().map_err(RecoverError::io("making the state machine"))?;
-        let mut state = ReplicaState::new(machine);
+        let mut replica = make().map_err(RecoverError::io("making the state machine"))?;
+        let state = replica.state();
         let place = files.place();
         let owner = (log.verified.cluster, log.genesis());
         let start = log.verified.start;
         let folder = SnapshotFolder::new(&files);
         // Entries that a snapshot covers were committed: the newest one is used even if the log is shorter, or has
         // other entries there.
-        let restored = match resume_store(&mut state, &log)? {
+        let restored = match resume_store(state, &log)? {
             Some(head) => Ok((None, head)),
-            None => restore_snapshot(&mut state, owner, &place, |take| {
+            None => restore_snapshot(state, owner, &place, |take| {
                 folder.pick(start, |_| true, take)
             }),
         };
         let (stored, head) = restored.map_err(|why| RecoverError::State(why.to_string()))?;
         let goes_on = stored.is_none() || log.term(head.last.index) == Some(head.last.term);
-        let newest =
-            newest_configuration::<S, _>(&log, (head.last.index > 0).then_some(&head), goes_on)?;
+        let restored = (head.last.index > 0).then_some(&head);
+        let newest = newest_configuration(state.machine.info(), &log, restored, goes_on)?;
         let (index, configuration) = newest.ok_or(RecoverError::Blank { directory: place })?;
         let mut at = (head.last, head.time_us);
         if goes_on {
             log.entries_after(head.last.index, |entry| {
-                apply(&mut state, &configuration.skipped, &mut at, &entry)
+                apply(&mut *replica, &configuration.skipped, &mut at, &entry)
             })
             .map_err(|why| RecoverError::State(why.to_string()))?;
         }
@@ -168,26 +189,16 @@ impl<S: StateMachine> Survivor<S> {
         plan.snapshot = stored.map(|stored| stored.last);
         plan.committed = plan.committed.max(head.last.index).min(at.0.index);
         plan.last = at.0;
-        plan.digest = state.digest();
+        plan.digest = replica.state().digest();
         let skipped = configuration.skipped.iter().copied();
         plan.skipped = skipped.filter(|skipped| *skipped <= at.0.index).collect();
-        Ok(Self {
-            state,
+        let directory = Self {
             time_us: at.1,
             configuration,
             plan,
             _lock: lock,
-        })
-    }
-
-    /// What recovery would do.
-    pub fn plan(&self) -> &RecoveryPlan {
-        &self.plan
-    }
-
-    /// The state machine of the new cluster.
-    pub fn machine(&self) -> &S {
-        &self.state.machine
+        };
+        Ok((directory, replica))
     }
 
     /// This replica in its newest configuration.
@@ -211,8 +222,8 @@ pub(crate) fn is_blank(dir: &Path) -> Result<bool, RecoverError> {
 }
 
 /// Where the state of a store on disk is, if the log continues from there. Otherwise a snapshot has to replace it.
-fn resume_store<S: StateMachine, F: Files>(
-    state: &mut ReplicaState<S>,
+fn resume_store<F: Files>(
+    state: &mut ReplicaState<dyn DynMachine>,
     log: &OfflineLog<'_, F>,
 ) -> Result<Option<SnapshotHead>, RecoverError> {
     let head = state.resume_store();
@@ -234,7 +245,8 @@ fn resume_store<S: StateMachine, F: Files>(
 }
 
 /// The newest configuration of the log if the log becomes part of the state, or that of the snapshot.
-fn newest_configuration<S: StateMachine, F: Files>(
+fn newest_configuration<F: Files>(
+    machine: &MachineInfo,
     log: &OfflineLog<'_, F>,
     head: Option<&SnapshotHead>,
     goes_on: bool,
@@ -242,7 +254,7 @@ fn newest_configuration<S: StateMachine, F: Files>(
     let read = |index: LogIndex, payload: &[u8]| {
         let wrong = |why: String| RecoverError::State(format!("entry {index}: {why}"));
         let read = Configuration::decode(payload).map_err(|error| wrong(error.to_string()))?;
-        match check_versions::<S>(read.versions(), FEATURES.1).err() {
+        match machine.check_versions(read.versions(), FEATURES.1).err() {
             Some(why) => Err(RecoverError::State(why.to_string())),
             None => Ok((index, read)),
         }
@@ -256,8 +268,8 @@ fn newest_configuration<S: StateMachine, F: Files>(
     }
 }
 
-fn apply<S: StateMachine>(
-    state: &mut ReplicaState<S>,
+fn apply(
+    replica: &mut (impl DynReplica + ?Sized),
     skipped: &[LogIndex],
     at: &mut (LogId, Micros),
     entry: &Entry,
@@ -265,13 +277,9 @@ fn apply<S: StateMachine>(
     let index = entry.id.index;
     if skipped.binary_search(&index).is_err() {
         let before_us = at.1;
-        let applied = catch_unwind(AssertUnwindSafe(|| {
-            state.apply(entry.into(), before_us, &mut Changes::disabled())
-        }));
+        let applied = catch_unwind(AssertUnwindSafe(|| replica.replay(entry.into(), before_us)));
         let applied = applied.unwrap_or_else(|panic| Err(EntryError::Machine(panic_text(&panic))));
-        let applied = applied.map_err(|why| ApplyError::Entry { index, why })?;
-        // The proposer is gone.
-        drop(applied);
+        applied.map_err(|why| ApplyError::Entry { index, why })?;
     }
     *at = (entry.id, entry.time_us);
     Ok(())

@@ -1,41 +1,10 @@
 //! Which versions a state machine supports, and what keeps a cluster from rising to newer ones.
 
 use super::panics::guarded;
-use crate::core::{Configuration, FEATURES, RaftCore, Support, Unproven, Unsupported, Versions};
+use crate::core::{Configuration, RaftCore, Support, Unproven, Versions};
 use crate::proto::{MemberVersions, UpgradeStatus};
 use crate::state_machine::{CommandError, StateMachine};
 use crate::types::{Micros, NodeId};
-
-/// The newest versions that this program supports.
-pub(crate) fn newest<S: StateMachine>() -> Versions {
-    const {
-        let (oldest, newest) = (*S::VERSIONS.start(), *S::VERSIONS.end());
-        assert!(
-            1 <= oldest && oldest <= newest,
-            "`VERSIONS` count from 1, and must not be empty"
-        );
-    }
-    Versions {
-        level: FEATURES.1,
-        machine: *S::VERSIONS.end(),
-    }
-}
-
-/// Checks that this program can use a log or a state of these versions. `knows_level` is as in its hello.
-pub(crate) fn check_versions<S: StateMachine>(
-    found: Versions,
-    knows_level: u32,
-) -> Result<(), Unsupported> {
-    let (level, oldest) = (Versions::unpack(knows_level).level, *S::VERSIONS.start());
-    found.check(Versions {
-        level,
-        ..newest::<S>()
-    })?;
-    match found.machine < oldest {
-        true => Err(Unsupported::Older(found.machine, oldest)),
-        false => Ok(()),
-    }
-}
 
 /// The versions in the payload of a configuration. A state that has none yet is at the first ones.
 pub(crate) fn versions_in(payload: &[u8]) -> Versions {

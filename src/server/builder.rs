@@ -1,56 +1,35 @@
 //! [`ServerBuilder`]: what a host adds to the settings.
 
 use std::fmt;
+use std::marker::PhantomData;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use serde::de::DeserializeOwned;
 
-use super::config::{Config, Origins, Section, ServeArgs};
-use super::failure::Failure;
+use super::config::Section;
+use super::host::Host;
 use super::machines::{Machines, Make, Open};
-use super::tasks::{StopSignal, TaskError, TaskFuture};
-use crate::grpc::services::machine::{Answer, Authorize};
-use crate::grpc::{Caller, Edge, EdgeBuilder, EdgeError, EdgeListener, Status};
+use super::tasks::{StopSignal, TaskError};
+use crate::grpc::services::handlers::Handlers;
+use crate::grpc::{Caller, EdgeBuilder, Status};
 use crate::node::{NodeBuilder, RaftNode};
-
 #[cfg(feature = "conveyor")]
 use crate::router::RouterStateMachine;
 use crate::state_machine::{DiskStateMachine, OnDisk, StateMachine, StoreError};
-
-type Task<S> = dyn Fn(RaftNode<S>, StopSignal) -> TaskFuture + Send + Sync;
-type Services<S> = dyn Fn(EdgeBuilder, &RaftNode<S>) -> EdgeBuilder + Send + Sync;
-/// The number of records in each section of a state.
-type Counts = Vec<(&'static str, u64)>;
 
 /// Describes a server: its state machine, and what your program adds to it. [`run`](Self::run) or
 /// [`start`](Self::start) then reads the settings. The [module](super) has a whole program.
 #[must_use]
 pub struct ServerBuilder<S: StateMachine> {
-    pub(super) machines: Arc<dyn Machines<S>>,
-    pub(super) router: Option<Router<S>>,
-    answer: Arc<Answer<S::View>>,
-    authorize: Option<Arc<Authorize<S::Command>>>,
-    services: Vec<Box<Services<S>>>,
-    pub(super) tasks: Vec<Box<Task<S>>>,
-    pub(super) node_options: Box<dyn Fn(NodeBuilder) -> NodeBuilder + Send + Sync>,
-    file: Option<PathBuf>,
-    sections: Vec<Section>,
-    pub(super) label: Option<String>,
-    pub(super) render: Option<Box<dyn Fn() -> String + Send + Sync>>,
-}
-
-/// What the server does for Conveyor's router only.
-pub(super) struct Router<S: StateMachine> {
-    serve: fn(EdgeBuilder, RaftNode<S>, EdgeListener) -> Result<Edge, EdgeError>,
-    pub(super) counts: fn(&S::View) -> Counts,
-    pub(super) bytes: fn(&S::View) -> f64,
+    pub(super) host: Host,
+    machine: PhantomData<fn() -> S>,
 }
 
 impl<S: StateMachine> fmt::Debug for ServerBuilder<S> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_struct("ServerBuilder")
-            .field("file", &self.file)
+            .field("file", &self.host.file)
             .finish_non_exhaustive()
     }
 }
@@ -65,14 +44,9 @@ impl ServerBuilder<RouterStateMachine> {
     /// }
     /// ```
     pub fn router() -> Self {
-        let router = Router::<RouterStateMachine> {
-            serve: EdgeBuilder::serve,
-            counts: |state| state.summary().counts.into_iter().collect(),
-            bytes: |state| state.approximate_bytes() as f64,
-        };
         Self {
-            router: Some(router),
-            ..Self::new(RouterStateMachine::new)
+            host: Host::router(),
+            machine: PhantomData,
         }
     }
 }
@@ -103,19 +77,10 @@ impl<S: StateMachine> ServerBuilder<S> {
         Self::of(Arc::new(Make(make)))
     }
 
-    fn of(machines: Arc<dyn Machines<S>>) -> Self {
+    fn of(machines: Arc<dyn Machines>) -> Self {
         Self {
-            machines,
-            router: None,
-            answer: Arc::new(|_, _| Err(Status::unimplemented("this service answers no queries"))),
-            authorize: None,
-            services: Vec::new(),
-            tasks: Vec::new(),
-            node_options: Box::new(|node| node),
-            file: None,
-            sections: Vec::new(),
-            label: None,
-            render: None,
+            host: Host::new(machines, Handlers::of::<S>()),
+            machine: PhantomData,
         }
     }
 
@@ -125,7 +90,7 @@ impl<S: StateMachine> ServerBuilder<S> {
         mut self,
         answer: impl Fn(&S::View, &[u8]) -> Result<Vec<u8>, Status> + Send + Sync + 'static,
     ) -> Self {
-        self.answer = Arc::new(answer);
+        self.host.handlers.answer_with::<S>(answer);
         self
     }
 
@@ -151,13 +116,7 @@ impl<S: StateMachine> ServerBuilder<S> {
         mut self,
         check: impl Fn(&Caller, &S::Command) -> Result<(), String> + Send + Sync + 'static,
     ) -> Self {
-        let earlier = self.authorize.take();
-        self.authorize = Some(Arc::new(move |caller, command| {
-            if let Some(earlier) = &earlier {
-                earlier(caller, command)?;
-            }
-            check(caller, command)
-        }));
+        self.host.handlers.add_check::<S>(check);
         self
     }
 
@@ -192,10 +151,10 @@ impl<S: StateMachine> ServerBuilder<S> {
         F: Future<Output = Result<(), TaskError>> + Send + 'static,
     {
         let task = Arc::new(task);
-        self.tasks.push(Box::new(move |node, stop| {
+        self.host.tasks.push(Box::new(move |node, stop| {
             let task = Arc::clone(&task);
             // A panic before the first `await` must not unwind through the server.
-            Box::pin(async move { task(node, stop).await })
+            Box::pin(async move { task(node.into_typed(), stop).await })
         }));
         self
     }
@@ -215,7 +174,9 @@ impl<S: StateMachine> ServerBuilder<S> {
         mut self,
         add: impl Fn(EdgeBuilder, &RaftNode<S>) -> EdgeBuilder + Send + Sync + 'static,
     ) -> Self {
-        self.services.push(Box::new(add));
+        self.host
+            .services
+            .push(Box::new(move |edge, node| add(edge, &node.into_typed())));
         self
     }
 
@@ -231,8 +192,7 @@ impl<S: StateMachine> ServerBuilder<S> {
         mut self,
         change: impl Fn(NodeBuilder) -> NodeBuilder + Send + Sync + 'static,
     ) -> Self {
-        let earlier = self.node_options;
-        self.node_options = Box::new(move |node| change(earlier(node)));
+        self.host.node_options.push(Box::new(change));
         self
     }
 
@@ -245,7 +205,7 @@ impl<S: StateMachine> ServerBuilder<S> {
     /// # }
     /// ```
     pub fn settings_file(mut self, path: impl Into<PathBuf>) -> Self {
-        self.file = Some(path.into());
+        self.host.file = Some(path.into());
         self
     }
 
@@ -272,7 +232,7 @@ impl<S: StateMachine> ServerBuilder<S> {
         name: &str,
         accept: impl Fn(T) + Send + Sync + 'static,
     ) -> Self {
-        self.sections.push(Section::new(name, accept));
+        self.host.sections.push(Section::new(name, accept));
         self
     }
 
@@ -285,7 +245,7 @@ impl<S: StateMachine> ServerBuilder<S> {
     /// # }
     /// ```
     pub fn label_cluster(mut self, name: impl Into<String>) -> Self {
-        self.label = Some(name.into());
+        self.host.label = Some(name.into());
         self
     }
 
@@ -301,46 +261,7 @@ impl<S: StateMachine> ServerBuilder<S> {
     /// # }
     /// ```
     pub fn metrics(mut self, render: impl Fn() -> String + Send + Sync + 'static) -> Self {
-        self.render = Some(Box::new(render));
+        self.host.render = Some(Box::new(render));
         self
-    }
-
-    pub(super) fn load(&self, args: ServeArgs) -> Result<(Config, Origins), Failure> {
-        let (config, origins) = args.load(self.file.as_deref(), &self.sections)?;
-        if self.router.is_none() && config.backup.plaintext_listen.is_some() {
-            return Err(Failure::new(
-                "[backup] plaintext_listen is for Conveyor's router only: use [edge] operator_socket",
-            ));
-        }
-        if self.router.is_some() && self.authorize.is_some() {
-            return Err(Failure::new(
-                "`ServerBuilder::authorize` cannot check the commands of Conveyor's router: use roles",
-            ));
-        }
-        Ok((config, origins))
-    }
-
-    /// Starts the edge, with the host's services.
-    pub(super) fn serve(
-        &self,
-        edge: EdgeBuilder,
-        node: &RaftNode<S>,
-        listener: EdgeListener,
-        config: &Config,
-    ) -> Result<Edge, EdgeError> {
-        let edge = self.services.iter().fold(edge, |edge, add| add(edge, node));
-        if let Some(router) = &self.router {
-            return (router.serve)(edge, node.clone(), listener);
-        }
-        let (machines, answer) = (Arc::clone(&self.machines), Arc::clone(&self.answer));
-        let parent = config.backup.dir.clone().unwrap_or_else(std::env::temp_dir);
-        let empty = move || machines.temporary(&parent, None);
-        edge.serve_authorized(
-            node.clone(),
-            listener,
-            empty,
-            answer,
-            self.authorize.clone(),
-        )
     }
 }

@@ -10,6 +10,7 @@ use clap::{CommandFactory, FromArgMatches, Parser, Subcommand};
 use super::builder::ServerBuilder;
 use super::config::ServeArgs;
 use super::failure::Failure;
+use super::host::Host;
 use super::program::{backup, config_check, process, recover, serve};
 use crate::state_machine::StateMachine;
 
@@ -74,7 +75,13 @@ impl<S: StateMachine> ServerBuilder<S> {
     /// # }
     /// ```
     pub fn run_with(self, args: impl IntoIterator<Item = impl Into<OsString>>) -> ExitCode {
-        let (matches, cli) = match parse(args.into_iter().map(Into::into).collect()) {
+        self.host.run(args.into_iter().map(Into::into).collect())
+    }
+}
+
+impl Host {
+    fn run(self, args: Vec<OsString>) -> ExitCode {
+        let (matches, cli) = match parse(args) {
             Ok(parsed) => parsed,
             Err(error) => {
                 let _ = error.print();

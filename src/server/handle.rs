@@ -1,6 +1,7 @@
 //! [`Server`]: the handle of a server that runs on the host's runtime.
 
 use std::fmt;
+use std::marker::PhantomData;
 use std::sync::Arc;
 
 use tokio::sync::{mpsc, oneshot, watch};
@@ -10,12 +11,13 @@ use super::builder::ServerBuilder;
 use super::certificates::Certificates;
 use super::config::{Config, Origins, ServeArgs};
 use super::failure::Failure;
+use super::host::Host;
 use super::reload;
 use super::start::{node_id, release};
 use super::supervisor::{Phase, Supervisor};
 use crate::labels::{cluster_span, label_cluster};
-use crate::node::RaftNode;
 use crate::node::handle::store::ReleaseStore;
+use crate::node::{AnyNode, RaftNode, Untyped};
 use crate::state_machine::StateMachine;
 
 /// Why a server did not start, did not reload, or has ended. Its text is one line for an operator.
@@ -31,23 +33,25 @@ fn has_stopped() -> ServerError {
 /// A running server, from [`ServerBuilder::start`], which has an example. Clones share the server. Dropping the last one
 /// stops it in the background.
 #[must_use = "the server stops when its handle is dropped"]
-pub struct Server<S: StateMachine> {
-    phase: watch::Receiver<Phase<S>>,
+pub struct Server<S> {
+    phase: watch::Receiver<Phase>,
     stop: watch::Sender<()>,
     reloads: mpsc::Sender<reload::Request>,
+    machine: PhantomData<fn() -> S>,
 }
 
-impl<S: StateMachine> Clone for Server<S> {
+impl<S> Clone for Server<S> {
     fn clone(&self) -> Self {
         Self {
             phase: self.phase.clone(),
             stop: self.stop.clone(),
             reloads: self.reloads.clone(),
+            machine: PhantomData,
         }
     }
 }
 
-impl<S: StateMachine> fmt::Debug for Server<S> {
+impl<S> fmt::Debug for Server<S> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_struct("Server").finish_non_exhaustive()
     }
@@ -80,20 +84,22 @@ impl<S: StateMachine> ServerBuilder<S> {
     /// # Errors
     /// If a setting, a certificate, a directory or an address cannot be used.
     pub async fn start(self) -> Result<Server<S>, ServerError> {
-        let loaded = self.load(ServeArgs::without_flags());
-        let server = loaded.and_then(|(config, origins)| Server::spawn(self, config, &origins));
+        let loaded = self.host.load(ServeArgs::without_flags());
+        let server =
+            loaded.and_then(|(config, origins)| Server::spawn(self.host, config, &origins));
         let server = server.map_err(ServerError)?;
-        server.node().await?;
-        Ok(server)
+        server.untyped_node().await?;
+        Ok(Server {
+            phase: server.phase,
+            stop: server.stop,
+            reloads: server.reloads,
+            machine: PhantomData,
+        })
     }
 }
 
-impl<S: StateMachine> Server<S> {
-    pub(super) fn spawn(
-        host: ServerBuilder<S>,
-        config: Config,
-        origins: &Origins,
-    ) -> Result<Self, Failure> {
+impl Server<Untyped> {
+    pub(super) fn spawn(host: Host, config: Config, origins: &Origins) -> Result<Self, Failure> {
         let certificates = Certificates::new(&config, node_id(&config)?)?;
         let cluster = certificates.peers()?.cluster();
         if let Some(name) = &host.label {
@@ -124,16 +130,26 @@ impl<S: StateMachine> Server<S> {
             phase,
             stop,
             reloads,
+            machine: PhantomData,
         })
     }
+}
 
+impl<S> Server<S> {
     /// Returns the current node. The server replaces its node after a restore and after a skipped entry, and this call
     /// then waits for the new one. So ask again for each piece of work, instead of keeping the node, or do the
     /// work in a [task](ServerBuilder::task).
     ///
     /// # Errors
     /// If the server has stopped or failed.
-    pub async fn node(&self) -> Result<RaftNode<S>, ServerError> {
+    pub async fn node(&self) -> Result<RaftNode<S>, ServerError>
+    where
+        S: StateMachine,
+    {
+        self.untyped_node().await.map(AnyNode::into_typed)
+    }
+
+    async fn untyped_node(&self) -> Result<AnyNode, ServerError> {
         self.until(|phase| match phase {
             Phase::Starting | Phase::Changing => None,
             Phase::Running(node) => Some(Ok(node.clone())),
@@ -196,7 +212,7 @@ impl<S: StateMachine> Server<S> {
 
     async fn until<T>(
         &self,
-        result: impl Fn(&Phase<S>) -> Option<Result<T, ServerError>>,
+        result: impl Fn(&Phase) -> Option<Result<T, ServerError>>,
     ) -> Result<T, ServerError> {
         let mut phase = self.phase.clone();
         loop {

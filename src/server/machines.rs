@@ -5,42 +5,43 @@ use std::io;
 use std::os::unix::fs::{DirBuilderExt, PermissionsExt};
 use std::path::Path;
 
-use crate::state_machine::{DiskStateMachine, OnDisk, StoreError};
+use crate::node::untyped::replica::{AnyReplica, any_replica};
+use crate::state_machine::{DiskStateMachine, OnDisk, StateMachine, StoreError};
 use crate::wal::{DirReader, OpenError};
 
 /// The directory of a store. It lies within the data directory, because a store is of no use without its log.
 const STORE: &str = "store";
 
-pub(super) trait Machines<S>: Send + Sync {
+pub(super) trait Machines: Send + Sync {
     /// The state machine of the node that has this data directory.
-    fn of_node(&self, data_dir: &Path) -> io::Result<S>;
+    fn of_node(&self, data_dir: &Path) -> io::Result<AnyReplica>;
 
     /// A temporary state machine. A store lies below `parent`, and is empty or a copy of that in a data directory.
-    fn temporary(&self, parent: &Path, copy_of: Option<&Path>) -> io::Result<S>;
+    fn temporary(&self, parent: &Path, copy_of: Option<&Path>) -> io::Result<AnyReplica>;
 }
 
 /// A function that makes an empty state machine in memory.
 pub(super) struct Make<F>(pub(super) F);
 
-impl<S, F: Fn() -> S + Send + Sync> Machines<S> for Make<F> {
-    fn of_node(&self, _: &Path) -> io::Result<S> {
-        Ok(self.0())
+impl<S: StateMachine, F: Fn() -> S + Send + Sync> Machines for Make<F> {
+    fn of_node(&self, _: &Path) -> io::Result<AnyReplica> {
+        Ok(any_replica(self.0()))
     }
 
-    fn temporary(&self, _: &Path, _: Option<&Path>) -> io::Result<S> {
-        Ok(self.0())
+    fn temporary(&self, _: &Path, _: Option<&Path>) -> io::Result<AnyReplica> {
+        Ok(any_replica(self.0()))
     }
 }
 
 /// A function that opens a store in a directory.
 pub(super) struct Open<F>(pub(super) F);
 
-impl<D, F> Machines<OnDisk<D>> for Open<F>
+impl<D, F> Machines for Open<F>
 where
     D: DiskStateMachine,
     F: Fn(&Path) -> Result<D, StoreError> + Send + Sync,
 {
-    fn of_node(&self, data_dir: &Path) -> io::Result<OnDisk<D>> {
+    fn of_node(&self, data_dir: &Path) -> io::Result<AnyReplica> {
         // The log is locked only later, and a store may have no lock of its own.
         let locked = DirReader::open(data_dir).and_then(|dir| dir.lock().map(drop));
         if let Err(error @ OpenError::Locked { .. }) = locked {
@@ -55,12 +56,12 @@ where
             File::open(data_dir)?.sync_all()?;
             OnDisk::new(store)
         };
-        open().map_err(|why| {
+        open().map(any_replica).map_err(|why| {
             io::Error::other(format!("cannot open the store in {}: {why}", dir.display()))
         })
     }
 
-    fn temporary(&self, parent: &Path, copy_of: Option<&Path>) -> io::Result<OnDisk<D>> {
+    fn temporary(&self, parent: &Path, copy_of: Option<&Path>) -> io::Result<AnyReplica> {
         let opened = OnDisk::scratch(parent, |dir| {
             // Other users may be able to read `parent`. Some file systems for backups have no modes.
             let _ = fs::set_permissions(dir, Permissions::from_mode(0o700));
@@ -72,7 +73,7 @@ where
             }
             self.0(dir)
         });
-        opened.map_err(|why| {
+        opened.map(any_replica).map_err(|why| {
             let text = format!(
                 "cannot make a temporary store in {}: {why}",
                 parent.display()

@@ -16,14 +16,13 @@ use tokio::net::TcpListener;
 use tokio::task::JoinSet;
 use tracing::Instrument;
 
-use super::builder::ServerBuilder;
 use super::config::{Config, resolve};
 use super::failure::{Context, Failure};
+use super::host::Host;
 use crate::grpc::Probe;
 use crate::labels::Labels;
-use crate::node::RaftNode;
+use crate::node::AnyNode;
 use crate::node::metrics::buckets::{ENTRIES, SECONDS};
-use crate::state_machine::StateMachine;
 use crate::types::NodeId;
 
 /// Interval of health checks.
@@ -90,10 +89,10 @@ impl Health {
 }
 
 /// Serves until the future is dropped. That also closes its connections, which would go on reporting a closed node.
-pub(super) async fn serve<S: StateMachine>(
+pub(super) async fn serve(
     listener: Option<&TcpListener>,
-    host: Arc<ServerBuilder<S>>,
-    node: RaftNode<S>,
+    host: Arc<Host>,
+    node: AnyNode,
     probe: Probe,
 ) -> Infallible {
     // A host that exports the metrics itself does not tell when it is scraped.
@@ -119,11 +118,7 @@ pub(super) async fn serve<S: StateMachine>(
     }
 }
 
-async fn check_health<S: StateMachine>(
-    node: &RaftNode<S>,
-    mut probe: Probe,
-    health: &Mutex<Health>,
-) -> Infallible {
+async fn check_health(node: &AnyNode, mut probe: Probe, health: &Mutex<Health>) -> Infallible {
     loop {
         let (live, ready) = probe.look(node, Instant::now());
         let why_not = probe.why_not();
@@ -195,7 +190,7 @@ async fn accept(listener: &TcpListener, render: Render, health: &Arc<Mutex<Healt
     }
 }
 
-async fn render<S: StateMachine>(host: &ServerBuilder<S>, node: &RaftNode<S>) -> Option<String> {
+async fn render(host: &Host, node: &AnyNode) -> Option<String> {
     let render = host.render.as_ref()?;
     update_state_metrics(host, node).await;
     let text = render();
@@ -245,10 +240,10 @@ fn without_former_peers(text: &str, own: Labels, is_peer: impl Fn(NodeId) -> boo
 }
 
 /// Updates the gauges that are computed on request only.
-async fn update_state_metrics<S: StateMachine>(host: &ServerBuilder<S>, node: &RaftNode<S>) {
+async fn update_state_metrics(host: &Host, node: &AnyNode) {
     let labels = node.labels().with(&[]);
     if let Some(router) = &host.router
-        && let Some(applied) = node.applied_within(STATE_TIMEOUT).await
+        && let Some(applied) = node.untyped_within(STATE_TIMEOUT).await
     {
         for (section, count) in (router.counts)(&applied.view) {
             let labels = node.labels().with(&[("section", section)]);

@@ -37,6 +37,7 @@ mod edge_options;
 #[doc(hidden)]
 pub mod failure;
 mod handle;
+mod host;
 mod logging;
 mod machines;
 mod metrics;

@@ -12,8 +12,7 @@ use tokio::sync::{mpsc, oneshot};
 use super::certificates::Certificates;
 use super::failure::Failure;
 use crate::grpc::Edge;
-use crate::node::RaftNode;
-use crate::state_machine::StateMachine;
+use crate::node::AnyNode;
 
 /// Interval at which the files are checked.
 const INTERVAL: Duration = Duration::from_secs(2);
@@ -50,11 +49,11 @@ fn content(path: &Path) -> Content {
 
 /// Checks the files every two seconds. Changed files are loaded once they have been stable for that long, so that a
 /// certificate is not loaded without its key. A request loads all files at once.
-pub(super) async fn run<S: StateMachine>(
+pub(super) async fn run(
     certificates: &Certificates,
     started_with: Seen,
     requests: &mut mpsc::Receiver<Request>,
-    node: &RaftNode<S>,
+    node: &AnyNode,
     edge: &Edge,
 ) -> Infallible {
     let mut before = started_with.clone();
@@ -117,10 +116,7 @@ impl Watched {
     }
 }
 
-fn reload_peers<S: StateMachine>(
-    certificates: &Certificates,
-    node: &RaftNode<S>,
-) -> Result<(), Failure> {
+fn reload_peers(certificates: &Certificates, node: &AnyNode) -> Result<(), Failure> {
     node.reload_credentials(certificates.peers()?)?;
     Ok(())
 }

@@ -3,19 +3,19 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use super::builder::ServerBuilder;
 use super::certificates::Certificates;
 use super::config::{Config, resolve};
 use super::failure::{Context, Failure};
+use super::host::Host;
 use super::logging;
 use super::{edge_options, preflight};
 use crate::backup::{Waiting, replace_blank};
 use crate::config::{Cluster, RaftConfig};
 use crate::grpc::{Edge, EdgeBuilder, EdgeOptions};
 use crate::node::handle::store::ReleaseStore;
-use crate::node::{NodeBuilder, RaftNode};
+use crate::node::untyped::replica::AnyReplica;
+use crate::node::{AnyNode, NodeBuilder, RaftNode};
 use crate::quic::Credentials;
-use crate::state_machine::StateMachine;
 use crate::wal::{LogIdentity, LogOptions, check_directory};
 
 /// Closing waits for the disk and the state machine, for this long at most.
@@ -68,11 +68,11 @@ pub(crate) async fn dry_run(config: &Config) -> Result<(), Failure> {
 }
 
 /// `opened` is called when the log is applied, before any client is served.
-pub(super) async fn start<S: StateMachine>(
-    host: &ServerBuilder<S>,
+pub(super) async fn start(
+    host: &Host,
     config: &Config,
     opened: impl FnOnce(),
-) -> Result<(RaftNode<S>, Edge), Failure> {
+) -> Result<(AnyNode, Edge), Failure> {
     let Checked {
         raft,
         cluster,
@@ -89,10 +89,13 @@ pub(super) async fn start<S: StateMachine>(
             "followers cannot tell clients the address of this node: set [edge] advertise"
         );
     }
-    let builder = (host.node_options)(node_builder(config, raft));
-    let machine = open(host, config).await?;
+    let changes = host.node_options.iter();
+    let builder = changes.fold(node_builder(config, raft), |builder, change| {
+        change(builder)
+    });
+    let replica = open(host, config).await?;
     let node = builder
-        .start(machine, cluster.client_endpoint(&endpoint))
+        .start_untyped(replica, cluster.client_endpoint(&endpoint))
         .await?;
     opened();
     if let Some(backup) = &mut options.backup {
@@ -144,7 +147,7 @@ pub(super) async fn release(store: Option<ReleaseStore>) {
 }
 
 /// Puts a restored data directory in place, and makes the state machine. Both may block.
-async fn open<S: StateMachine>(host: &ServerBuilder<S>, config: &Config) -> Result<S, Failure> {
+async fn open(host: &Host, config: &Config) -> Result<AnyReplica, Failure> {
     let (machines, dir) = (Arc::clone(&host.machines), config.node.data_dir.clone());
     let span = tracing::Span::current();
     let open = move || {

@@ -6,18 +6,17 @@ use std::time::Duration;
 use tokio::net::TcpListener;
 use tokio::sync::{mpsc, watch};
 
-use super::builder::ServerBuilder;
 use super::certificates::Certificates;
 use super::config::Config;
 use super::failure::Failure;
+use super::host::Host;
 use super::reload::Seen;
 use super::start::{CLOSE_TIMEOUT, release, start};
 use super::tasks::{Tasks, log_late_failure};
 use super::{metrics, reload};
 use crate::grpc::Edge;
 use crate::node::handle::store::ReleaseStore;
-use crate::node::{NodeStatus, RaftNode};
-use crate::state_machine::StateMachine;
+use crate::node::{AnyNode, NodeStatus};
 
 /// How often the status of the node is checked for a failure.
 const STATUS_INTERVAL: Duration = Duration::from_millis(200);
@@ -27,12 +26,12 @@ const CLOSE_TIMED_OUT: &str = "the node did not close within 5 s, since its disk
                                acknowledged commands are in the log";
 
 /// What the handle sees.
-pub(super) enum Phase<S: StateMachine> {
+pub(super) enum Phase {
     /// The log is being opened and applied, which may take long.
     Starting,
     /// The node is open, but is about to serve or to close.
     Changing,
-    Running(RaftNode<S>),
+    Running(AnyNode),
     /// A node that the host has shut down keeps its store for readers, until the handle stops the server.
     Ended(Result<Option<ReleaseStore>, Failure>),
 }
@@ -49,17 +48,17 @@ enum End {
     Skipped,
 }
 
-pub(super) struct Supervisor<S: StateMachine> {
-    pub(super) host: Arc<ServerBuilder<S>>,
+pub(super) struct Supervisor {
+    pub(super) host: Arc<Host>,
     pub(super) config: Config,
     pub(super) certificates: Certificates,
-    pub(super) phase: watch::Sender<Phase<S>>,
+    pub(super) phase: watch::Sender<Phase>,
     /// Changes when the handle stops the server, and closes when it is dropped.
     pub(super) stop: watch::Receiver<()>,
     pub(super) reloads: mpsc::Receiver<reload::Request>,
 }
 
-impl<S: StateMachine> Supervisor<S> {
+impl Supervisor {
     /// Runs one node after the other, until the server is stopped or fails.
     pub(super) async fn run(mut self) -> Result<Option<ReleaseStore>, Failure> {
         let listener = metrics::listen(&self.config).await?;
@@ -86,7 +85,7 @@ impl<S: StateMachine> Supervisor<S> {
     /// Returns when the node is closed. Probes are answered until then.
     async fn serve(
         &mut self,
-        node: &RaftNode<S>,
+        node: &AnyNode,
         edge: Edge,
         seen: Seen,
         listener: Option<&TcpListener>,
@@ -128,7 +127,7 @@ impl<S: StateMachine> Supervisor<S> {
 }
 
 /// Transfers leadership, so that clients find a leader when this node is gone.
-async fn leave<S: StateMachine>(node: &RaftNode<S>) {
+async fn leave(node: &AnyNode) {
     // If all nodes stop together, the successor ends before it is elected.
     let alone = async {
         while !node.transport_stats().is_empty() {
@@ -148,7 +147,7 @@ async fn leave<S: StateMachine>(node: &RaftNode<S>) {
 }
 
 /// Waits until the node ends by itself.
-async fn ended<S: StateMachine>(node: &RaftNode<S>) -> Result<End, Failure> {
+async fn ended(node: &AnyNode) -> Result<End, Failure> {
     loop {
         if let Some(ended) = end_of(node.status()) {
             return ended;

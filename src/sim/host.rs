@@ -16,6 +16,7 @@ use crate::node::SnapshotCounters;
 use crate::node::apply::applier::{Applier, ApplyJob};
 use crate::node::apply::replica_state::ReplicaState;
 use crate::node::apply::snapshotter::{SnapshotJob, Snapshotter};
+use crate::node::apply::state_view::StateView;
 use crate::node::clock::{Clock, Now};
 use crate::node::context::NodeContext;
 use crate::node::driver::invariants::DriverObserver;
@@ -30,6 +31,7 @@ use crate::types::random::Random;
 use crate::types::{Incarnation, LogId, LogIndex, Micros, NodeId, ReplicaId, Term};
 use crate::wal::{Crash, Lane, LogStorage, Medium, Memory, MemoryDisk, OpenError, Stepper};
 
+pub(crate) const ELECTION_MIN: Micros = 150_000;
 pub(crate) const ELECTION_MAX: Micros = 300_000;
 const MILLION: u128 = 1_000_000;
 /// The drift between the fastest and the slowest clock of a plan.
@@ -44,7 +46,7 @@ const DIGEST_EVERY: u64 = 16;
 /// The wall clock at the start of the simulation.
 const EPOCH: Micros = 1_700_000_000_000_000;
 
-type Jobs<S> = Queue<ApplyJob<S>>;
+type Jobs = Queue<ApplyJob>;
 type Queue<T> = Arc<Mutex<VecDeque<T>>>;
 
 fn into_queue<T: Send + 'static>(queue: &Queue<T>) -> Box<dyn FnMut(T) + Send> {
@@ -55,13 +57,13 @@ fn into_queue<T: Send + 'static>(queue: &Queue<T>) -> Box<dyn FnMut(T) + Send> {
 /// A running process.
 pub(crate) struct Process<S: StateMachine> {
     pub(crate) me: ReplicaId,
-    pub(crate) shared: Arc<NodeContext<S>>,
-    pub(crate) driver: Driver<S, Memory, Endpoint>,
+    pub(crate) shared: Arc<NodeContext>,
+    pub(crate) driver: Driver<Memory, Endpoint>,
     observer: DriverObserver,
     applier: Applier<S>,
     /// Its state was corrupted on purpose.
     pub(crate) diverged: bool,
-    jobs: Jobs<S>,
+    jobs: Jobs,
     snapshots: Queue<SnapshotJob>,
     /// One writes states, one transfers them.
     snapshotters: [Snapshotter<<Memory as Medium>::Files>; 2],
@@ -220,7 +222,7 @@ impl<S: StateMachine> Host<S> {
         rates: &Rates,
     ) -> Result<(), StartFailure> {
         let (id, life) = (self.node, self.life + 1);
-        let inbox: Arc<Inbox<S::Response>> = Arc::default();
+        let inbox: Arc<Inbox> = Arc::default();
         let medium = Memory::stepped(&self.disk, log_sink(&inbox));
         let stepper = medium.stepper();
         let log = LogStorage::open_checked(medium, identity(id), log_options());
@@ -251,7 +253,7 @@ impl<S: StateMachine> Host<S> {
             knows_level: self.knows_level,
         };
         let shared = made.shared(inbox, state);
-        let (jobs, snapshots) = (Jobs::<S>::default(), Queue::default());
+        let (jobs, snapshots) = (Jobs::default(), Queue::default());
         let folder = SnapshotFolder::new(made.log.files());
         let driver = made.driver(&shared, into_queue(&jobs), into_queue(&snapshots), rates);
         self.process = Some(Box::new(Process {
@@ -380,23 +382,24 @@ struct NodeParts {
 impl NodeParts {
     fn shared<S: StateMachine>(
         &self,
-        inbox: Arc<Inbox<S::Response>>,
+        inbox: Arc<Inbox>,
         state: ReplicaState<S>,
-    ) -> Arc<NodeContext<S>> {
+    ) -> Arc<NodeContext> {
         let (address, clock) = (([127, 0, 0, 1], 1).into(), Clock::start());
         let applied = self.restored.applied;
-        let mut shared = NodeContext::new(self.me, CLUSTER, address, clock, inbox, state, applied);
+        let view = Arc::new(StateView::new(state, applied));
+        let mut shared = NodeContext::new(self.me, CLUSTER, address, clock, inbox, view, applied);
         shared.digests.every = DIGEST_EVERY;
         Arc::new(shared)
     }
 
-    fn driver<S: StateMachine>(
+    fn driver(
         self,
-        shared: &Arc<NodeContext<S>>,
-        apply: ApplySink<S>,
+        shared: &Arc<NodeContext>,
+        apply: ApplySink,
         jobs: SnapshotSink,
         rates: &Rates,
-    ) -> Driver<S, Memory, Endpoint> {
+    ) -> Driver<Memory, Endpoint> {
         let others: Vec<_> = (1..=self.nodes as NodeId)
             .filter(|other| *other != self.me.node)
             .collect();
@@ -460,7 +463,7 @@ impl<S: StateMachine> Process<S> {
 
     /// The number of sessions in its state.
     pub(crate) fn sessions(&self) -> usize {
-        self.shared.view.current().state.sessions.len()
+        self.shared.view.count_sessions()
     }
 
     /// Runs the driver on everything in its inbox.
@@ -507,7 +510,7 @@ impl<S: StateMachine> Process<S> {
 
     /// Corrupts the state, if `spoil` can do that.
     pub(crate) fn diverge(&mut self, spoil: impl FnOnce(&mut S) -> bool) -> bool {
-        let diverges = spoil(&mut self.shared.view.current().state.machine);
+        let diverges = spoil(&mut self.shared.typed_view::<S>().current().state.machine);
         self.diverged |= diverges;
         diverges
     }

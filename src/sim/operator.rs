@@ -14,7 +14,7 @@ use super::workload::Workload;
 use super::world::{At, Event, OPERATOR_INTERVAL, World, process_on};
 use crate::core::{Change, Configuration, MemberInfo};
 use crate::node::inbox::Request;
-use crate::node::proposal::pending::PendingProposal;
+use crate::node::proposal::pending::{PendingProposal, Reply};
 use crate::types::{EntryKind, LogIndex, Micros, NodeId, ReplicaId};
 use crate::wal::{Crash, OpenError, plan_repair, repair};
 
@@ -196,7 +196,7 @@ impl<W: Workload> World<W> {
         let Some((at, process)) = leader else {
             return false;
         };
-        let (reply, _) = oneshot::channel();
+        let reply = Reply::Indexed(oneshot::channel().0);
         let (kind, body) = (EntryKind::Command, payload.clone());
         let proposal = PendingProposal::new(kind, body, reply, Micros::MAX);
         process.shared.inbox.propose(proposal);

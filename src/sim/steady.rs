@@ -26,7 +26,7 @@ const EPOCH: Micros = 1_700_000_000_000_000;
 struct Node<S: StateMachine, M: Medium> {
     node: OneThread<S, M, InProcessNetwork>,
     deadline: Micros,
-    queues: Queues<S::Response>,
+    queues: Queues,
 }
 
 /// Runs a cluster without faults in one thread. The driver, the core, the log and the state machine are those of a
@@ -59,7 +59,7 @@ impl<S: StateMachine, M: Medium> SteadyCluster<S, M> {
             last: 0,
         };
         for id in 1..=nodes {
-            let inbox: Arc<Inbox<S::Response>> = Arc::default();
+            let inbox: Arc<Inbox> = Arc::default();
             let medium = medium(id, log_sink(&inbox));
             let log = LogStorage::open(medium, identity(id), options.clone());
             let log = log.map_err(|error| error.to_string())?;
@@ -127,10 +127,7 @@ impl<S: StateMachine, M: Medium> SteadyCluster<S, M> {
         let last = self.last;
         let done = |node: &Node<S, M>| node.node.shared.applied_index() >= last;
         self.run("does not apply", |cluster| cluster.nodes.iter().all(done))?;
-        let mut digests = self
-            .nodes
-            .iter()
-            .map(|node| node.node.shared.applied().digest);
+        let mut digests = self.nodes.iter().map(|node| node.node.applied().digest);
         let first = digests.next().unwrap_or_default();
         match digests.all(|digest| digest == first) {
             true => Ok(first),
@@ -203,7 +200,7 @@ mod tests {
         }
         let digest = cluster.settle().expect("equal");
         for Node { node, .. } in &cluster.nodes {
-            let applied = node.shared.applied();
+            let applied = node.applied();
             assert_eq!(applied.digest, digest);
             assert_eq!(applied.view.checkpoints.source_offsets.len(), 100);
         }

@@ -284,20 +284,17 @@ pub struct Hooks<C> {
     pub(crate) upgrade: fn(u16) -> Option<C>,
 }
 
-/// An [`OnDisk`] as a node uses it. Other crates cannot name it.
-pub trait Store<C, R> {
+/// The part of [`Store`] that needs no commands. Other crates cannot name it.
+pub trait StoreControl {
     /// Calls [`DiskStateMachine::records`].
     fn records(&mut self) -> Result<Vec<(u64, Vec<u8>)>, StoreError>;
+    /// Makes the `changes` of records in a transaction without commands.
+    fn change_records(&mut self, changes: &dyn Fn() -> Vec<RecordChange>)
+    -> Result<(), StoreError>;
     /// Calls [`DiskStateMachine::is_empty`].
     fn is_empty(&mut self) -> Result<bool, StoreError>;
-    /// Calls `run` once, in a transaction.
-    fn transact(&mut self, run: &mut Run<'_, C, R>) -> Result<(), StoreError>;
     /// Calls [`DiskStateMachine::sync`].
     fn sync(&mut self) -> Result<(), StoreError>;
-    /// Returns the functions that are called while a transaction borrows the store.
-    fn hooks(&self) -> Hooks<C>;
-    /// Calls [`DiskStateMachine::due`].
-    fn due_command(&self, time_us: Micros) -> Result<Option<C>, StoreError>;
     /// The current state.
     fn export(&self) -> Result<Exported, StoreError>;
     /// Replaces the state durably. From its first change on, the store belongs to no replica.
@@ -308,15 +305,17 @@ pub trait Store<C, R> {
     fn drop_last_view(&mut self);
 }
 
+/// An [`OnDisk`] as a node uses it. Other crates cannot name it.
+pub trait Store<C, R>: StoreControl {
+    /// Calls `run` once, in a transaction.
+    fn transact(&mut self, run: &mut Run<'_, C, R>) -> Result<(), StoreError>;
+    /// Returns the functions that are called while a transaction borrows the store.
+    fn hooks(&self) -> Hooks<C>;
+    /// Calls [`DiskStateMachine::due`].
+    fn due_command(&self, time_us: Micros) -> Result<Option<C>, StoreError>;
+}
+
 impl<D: DiskStateMachine> Store<D::Command, D::Response> for OnDisk<D> {
-    fn records(&mut self) -> Result<Vec<(u64, Vec<u8>)>, StoreError> {
-        self.store()?.records()
-    }
-
-    fn is_empty(&mut self) -> Result<bool, StoreError> {
-        self.store()?.is_empty()
-    }
-
     fn transact(&mut self, run: &mut Run<'_, D::Command, D::Response>) -> Result<(), StoreError> {
         let mut complete = false;
         self.store()?
@@ -325,10 +324,6 @@ impl<D: DiskStateMachine> Store<D::Command, D::Response> for OnDisk<D> {
             return Err("its `apply` did not run the batch, or ignored an error".into());
         }
         self.refresh()
-    }
-
-    fn sync(&mut self) -> Result<(), StoreError> {
-        self.store()?.sync()
     }
 
     fn hooks(&self) -> Hooks<D::Command> {
@@ -340,6 +335,27 @@ impl<D: DiskStateMachine> Store<D::Command, D::Response> for OnDisk<D> {
 
     fn due_command(&self, time_us: Micros) -> Result<Option<D::Command>, StoreError> {
         self.store.as_ref().ok_or("it is closed")?.due(time_us)
+    }
+}
+
+impl<D: DiskStateMachine> StoreControl for OnDisk<D> {
+    fn records(&mut self) -> Result<Vec<(u64, Vec<u8>)>, StoreError> {
+        self.store()?.records()
+    }
+
+    fn is_empty(&mut self) -> Result<bool, StoreError> {
+        self.store()?.is_empty()
+    }
+
+    fn change_records(
+        &mut self,
+        changes: &dyn Fn() -> Vec<RecordChange>,
+    ) -> Result<(), StoreError> {
+        self.transact(&mut |_| Ok(changes()))
+    }
+
+    fn sync(&mut self) -> Result<(), StoreError> {
+        self.store()?.sync()
     }
 
     fn export(&self) -> Result<Exported, StoreError> {

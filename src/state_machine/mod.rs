@@ -8,7 +8,7 @@ mod scratch;
 
 pub(crate) use change_feed::packed::PackedChanges;
 pub use change_feed::{Cause, Change, Changes, RecordEncoder};
-pub(crate) use disk::{Apply, ExportParts, Exported, Hooks, PROGRESS, Store};
+pub(crate) use disk::{Apply, ExportParts, Exported, Hooks, PROGRESS, Store, StoreControl};
 pub use disk::{Batch, DiskStateMachine, OnDisk, RecordChange, StoreError};
 #[cfg(feature = "grpc")]
 pub(crate) use in_memory::read_request;

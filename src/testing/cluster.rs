@@ -12,6 +12,7 @@ use crate::config::{Cluster, RaftConfig};
 use crate::core::{Change, RaftRole, digests_conflict};
 use crate::error::{Certainty, ProposeError, StartError};
 use crate::network::InProcessHub;
+use crate::node::untyped::replica::any_replica;
 use crate::node::{Applied, ChangeOptions, NodeBuilder, ProposeOptions, RaftNode};
 use crate::quic::{Credentials, Secret};
 use crate::state_machine::StateMachine;
@@ -329,8 +330,9 @@ impl<S: StateMachine> TestCluster<S> {
             heartbeat_interval_ms: 50,
         });
         let (settings, hub) = (self.settings(id), self.hub.clone());
-        let started = builder.start_in_memory((self.machine)(id), settings, disk, hub);
-        let node = started.await?;
+        let replica = any_replica((self.machine)(id));
+        let started = builder.start_in_memory(replica, settings, disk, hub);
+        let node = started.await?.into_typed();
         self.hosts.set(id, Some(Arc::new(node.clone())));
         Ok(node)
     }

@@ -9,7 +9,7 @@ use super::conformance::{Reference, context, upgraded};
 use super::rules::{Checked, Rule, Violation};
 use crate::state_machine::{
     Apply, Changes, DiskStateMachine, OnDisk, RecordChange, ScratchDir, StateMachine, Store,
-    StoreError,
+    StoreControl, StoreError,
 };
 
 /// The value of a record that is looked for in exports.

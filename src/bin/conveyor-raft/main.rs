@@ -26,8 +26,8 @@ mod watch;
 use std::process::ExitCode;
 
 use clap::{CommandFactory, FromArgMatches, Parser, Subcommand};
-use conveyor_raft::server::program::{ServeArgs, config_check, process, recover, serve};
-use conveyor_raft::server::{ServerBuilder, failure};
+use conveyor_raft::server::failure;
+use conveyor_raft::server::program::{Host, ServeArgs, config_check, process, recover, serve};
 
 use failure::Failure;
 
@@ -95,7 +95,7 @@ async fn run(Cli { command, log }: Cli) -> Result<(), Failure> {
     match command {
         Command::Dev(args) => dev::run(args).await,
         Command::Certs(args) => certs::run(args),
-        Command::Serve(args) => serve::run(ServerBuilder::router(), args, log.log).await,
+        Command::Serve(args) => serve::run(Host::router(), args, log.log).await,
         Command::Propose(args) => propose::run(args).await,
         Command::State(args) => state::run(args).await,
         Command::Watch(args) => watch::run(args).await,
@@ -114,8 +114,8 @@ async fn run(Cli { command, log }: Cli) -> Result<(), Failure> {
         Command::Backup(args) => backup::run(args).await,
         Command::Import(args) => import::run(args).await,
         Command::Wal(args) => wal::run(args),
-        Command::Recover(args) => recover::run(&ServerBuilder::router(), args),
-        Command::Config(args) => config_check::run(&ServerBuilder::router(), args).await,
+        Command::Recover(args) => recover::run(&Host::router(), args),
+        Command::Config(args) => config_check::run(&Host::router(), args).await,
         Command::Completions(args) => completions::completions(&args),
         Command::Man(args) => completions::man(&args),
     }

@@ -73,7 +73,7 @@ impl Command<'_> {
                 checked => checked,
             },
             Self::Other(command) => {
-                node.check_level(command)?;
+                node.check_level(RouterStateMachine::feature_level(command))?;
                 check_names(node, command).await
             }
         }
@@ -100,7 +100,7 @@ pub(super) fn encode_command(
     session: Option<InSession>,
     command: &RouterCommand,
 ) -> (usize, Result<Bytes, ShapeError>) {
-    let allowed = node.check_level(command);
+    let allowed = node.check_level(RouterStateMachine::feature_level(command));
     let payload = allowed.and_then(|()| encode::<RouterStateMachine>(session, command));
     (RouterStateMachine::command_kind(command), payload)
 }

@@ -7,8 +7,10 @@ use tonic::{Code, Request, Response, Status, Streaming};
 
 use crate::grpc::BackupServiceImpl;
 use crate::grpc::status::invalid;
+use crate::node::Untyped;
 use crate::proto::backup_server::Backup;
 use crate::proto::{self as own, SnapshotMetadata};
+use crate::router::RouterStateMachine;
 
 use crate::proto::conveyor_etl::backup::backup_service_server::BackupService;
 use crate::proto::conveyor_etl::backup::{
@@ -19,7 +21,7 @@ use crate::proto::conveyor_etl::backup::{
 };
 
 #[derive(Debug)]
-pub(super) struct Backups(pub(super) BackupServiceImpl);
+pub(super) struct Backups(pub(super) BackupServiceImpl<Untyped>);
 
 #[tonic::async_trait]
 impl BackupService for Backups {
@@ -137,7 +139,7 @@ impl BackupService for Backups {
         &self,
         _: Request<GetStateMetadataRequest>,
     ) -> Result<Response<StateMetadata>, Status> {
-        let summary = self.0.state().await.summary();
+        let summary = self.0.state::<RouterStateMachine>().await.summary();
         let counted = |name| count(summary.counts.get(name).copied().unwrap_or(0));
         Ok(Response::new(StateMetadata {
             commit_index: summary.index,

@@ -25,6 +25,7 @@ use crate::grpc::server::direct::DirectMethods;
 use crate::grpc::server::requests::accepting;
 use crate::grpc::{BackupServiceImpl, EdgeLimits};
 use crate::node::RaftNode;
+use crate::node::Untyped;
 use crate::node::handle::intake::Intake;
 use crate::proto::fleet_server::FleetServer;
 use crate::router::RouterStateMachine;
@@ -137,7 +138,7 @@ impl Services {
     pub(super) fn add_backups(
         &self,
         routes: Routes,
-        service: BackupServiceImpl,
+        service: BackupServiceImpl<Untyped>,
         check: impl Interceptor + Clone + Send + Sync + 'static,
     ) -> Routes {
         add!(

@@ -6,10 +6,9 @@
 
 use std::time::{Duration, Instant};
 
-use crate::node::RaftNode;
+use crate::node::AnyNode;
 use crate::proto::MemberStatus;
 use crate::proto::member_status::Answer;
-use crate::state_machine::StateMachine;
 
 /// The operator's liveness probe begins 30 s after the start, and restarts the pod after three failures.
 const LONGEST: Duration = Duration::from_secs(30);
@@ -31,7 +30,7 @@ impl CatchingUp {
     }
 
     /// Whether the node has not caught up although there is a leader. Asks the peers if it knows of none itself.
-    pub(crate) async fn lags<S: StateMachine>(&mut self, node: &RaftNode<S>) -> bool {
+    pub(crate) async fn lags(&mut self, node: &AnyNode) -> bool {
         let caught_up = || node.standing().caught_up && !node.status().repairing;
         if self.is_over(Instant::now(), caught_up) {
             return false;

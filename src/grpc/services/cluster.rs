@@ -7,7 +7,7 @@ use tokio::sync::Semaphore;
 use tonic::{Code, Request, Response, Status};
 
 use crate::error::{ChangeError, TransferError, UpgradeError, WaitError};
-use crate::node::{ChangeOptions, RaftNode};
+use crate::node::{AnyNode, ChangeOptions};
 use crate::proto::cluster_server::Cluster;
 use crate::proto::upgrade_server::Upgrade;
 use crate::proto::{
@@ -16,7 +16,6 @@ use crate::proto::{
     StatusResponse, TransferLeadershipRequest, TransferLeadershipResponse, TriggerSnapshotRequest,
     TriggerSnapshotResponse, UpgradeStatus,
 };
-use crate::state_machine::StateMachine;
 
 use super::membership;
 use crate::grpc::deadline::Deadline;
@@ -32,15 +31,15 @@ const ASKING: Duration = Duration::from_secs(1);
 /// How long a status waits for the state machine; after that it has no digest.
 const DIGEST_TIMEOUT: Duration = Duration::from_millis(250);
 
-pub(crate) struct ClusterService<S: StateMachine> {
-    pub(crate) node: RaftNode<S>,
+pub(crate) struct ClusterService {
+    pub(crate) node: AnyNode,
     pub(crate) roles: Roles,
     /// Limits how often all members are asked within [`ASKING`].
     pub(crate) questions: Arc<Semaphore>,
 }
 
 #[tonic::async_trait]
-impl<S: StateMachine> Cluster for ClusterService<S> {
+impl Cluster for ClusterService {
     async fn status(
         &self,
         request: Request<StatusRequest>,
@@ -158,7 +157,7 @@ impl<S: StateMachine> Cluster for ClusterService<S> {
 }
 
 #[tonic::async_trait]
-impl<S: StateMachine> Upgrade for ClusterService<S> {
+impl Upgrade for ClusterService {
     async fn finalize(
         &self,
         request: Request<FinalizeRequest>,

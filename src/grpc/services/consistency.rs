@@ -4,7 +4,8 @@ use std::sync::Arc;
 
 use tonic::Status;
 
-use crate::node::{Applied, RaftNode, ReadConsistency, ReadOptions};
+use crate::node::untyped::view::AnyView;
+use crate::node::{AnyNode, Applied, RaftNode, ReadConsistency, ReadOptions};
 use crate::proto::{self, Consistency};
 use crate::state_machine::StateMachine;
 
@@ -19,14 +20,7 @@ pub(crate) async fn read<S: StateMachine>(
     index: u64,
     deadline: Deadline,
 ) -> Result<Arc<Applied<S::View>>, Status> {
-    let consistency = wanted(consistency, index)?;
-    if consistency == ReadConsistency::Local {
-        check_confirmed(node)?;
-    }
-    let options = ReadOptions {
-        consistency,
-        deadline: Some(deadline.left()),
-    };
+    let options = options(node, consistency, index, deadline)?;
     let read = node.read_with(options).await;
     read.map_err(|error| unread(&error, node))
 }
@@ -40,8 +34,36 @@ pub(crate) async fn read_as<S: StateMachine>(
     read(node, asked.consistency(), asked.at_least_index, deadline).await
 }
 
+/// As [`read_as`], for any state machine.
+pub(crate) async fn read_untyped(
+    node: &AnyNode,
+    asked: Option<proto::ReadOptions>,
+    deadline: Deadline,
+) -> Result<Arc<Applied<AnyView>>, Status> {
+    let asked = asked.unwrap_or_default();
+    let options = options(node, asked.consistency(), asked.at_least_index, deadline)?;
+    let read = node.read_untyped(options).await;
+    read.map_err(|error| unread(&error, node))
+}
+
+fn options<S>(
+    node: &RaftNode<S>,
+    consistency: Consistency,
+    index: u64,
+    deadline: Deadline,
+) -> Result<ReadOptions, Status> {
+    let consistency = wanted(consistency, index)?;
+    if consistency == ReadConsistency::Local {
+        check_confirmed(node)?;
+    }
+    Ok(ReadOptions {
+        consistency,
+        deadline: Some(deadline.left()),
+    })
+}
+
 /// After a crash the applied state may lack what this node answered before, until a leader confirms it.
-pub(crate) fn check_confirmed<S: StateMachine>(node: &RaftNode<S>) -> Result<(), Status> {
+pub(crate) fn check_confirmed<S>(node: &RaftNode<S>) -> Result<(), Status> {
     match node.is_confirmed() {
         true => Ok(()),
         false => Err(unconfirmed(node.leader())),

@@ -26,8 +26,8 @@ use super::catching_up::CatchingUp;
 use crate::core::REMOVED;
 use crate::grpc::server::go_away::GoAway;
 use crate::grpc::server::trust::Trust;
+use crate::node::AnyNode;
 use crate::node::{NodeStatus, RaftNode, Stale};
-use crate::state_machine::StateMachine;
 
 /// The metadata key under which a health check that answers `NOT_SERVING` has [the reason](Probe::why_not).
 pub const HEALTH_REASON: &str = "conveyor-raft-reason";
@@ -89,8 +89,8 @@ pub(crate) struct Names {
 }
 
 /// The service, and the task that updates it until the edge closes.
-pub(crate) fn start<S: StateMachine>(
-    node: &RaftNode<S>,
+pub(crate) fn start(
+    node: &AnyNode,
     trust: Option<Arc<Trust>>,
     names: Names,
     go_away: Arc<GoAway>,
@@ -167,8 +167,8 @@ impl Health for HealthService {
 }
 
 /// Updates `health` and sends clients away until the edge closes, which also ends all watches.
-async fn report<S: StateMachine>(
-    node: RaftNode<S>,
+async fn report(
+    node: AnyNode,
     mut probe: Probe,
     mut start: Option<CatchingUp>,
     health: watch::Sender<Verdict>,
@@ -225,7 +225,7 @@ impl Probe {
     /// Whether the node is live, and whether it is ready.
     ///
     /// Never waits, even if the state machine hangs.
-    pub fn look<S: StateMachine>(&mut self, node: &RaftNode<S>, now: Instant) -> (bool, bool) {
+    pub fn look<S>(&mut self, node: &RaftNode<S>, now: Instant) -> (bool, bool) {
         let edge = self.edge.as_ref().and_then(|trust| trust.own_end());
         // In this order, a node that has just found its leader again is seen to catch up.
         let (status, stale, standing) = (node.status(), node.stale(), node.standing());
@@ -247,7 +247,7 @@ impl Probe {
         (self.stale.is_some() || ![NO_LEADER, CATCHING_UP, EXPIRED].contains(&why)).then_some(why)
     }
 
-    fn verdict<S: StateMachine>(&mut self, node: &RaftNode<S>) -> Verdict {
+    fn verdict(&mut self, node: &AnyNode) -> Verdict {
         let (live, _) = self.look(node, Instant::now());
         Verdict {
             live,

@@ -6,10 +6,9 @@ use std::sync::atomic::{AtomicU32, Ordering};
 use tokio::sync::Semaphore;
 use tonic::{Request, Response, Status};
 
-use crate::node::RaftNode;
 use crate::node::handle::intake::{Handling, Intake};
 use crate::node::panics::guarded;
-use crate::node::proposal::envelope::decode_proposed;
+use crate::node::{AnyNode, Untyped};
 use crate::proto::machine_commands_server::MachineCommands;
 use crate::proto::machine_server::Machine;
 use crate::proto::{
@@ -17,37 +16,30 @@ use crate::proto::{
     MachineProposeRequest, MachineProposeResponse, MachineReadRequest, MachineReadResponse,
     MachineSubmitRequest, OpenSessionRequest, OpenSessionResponse,
 };
-use crate::state_machine::StateMachine;
 
 use super::consistency::{self, at};
+use super::handlers::{ClientCommand, Handlers, Refusal};
 use super::sessions;
 use crate::grpc::deadline::Deadline;
 use crate::grpc::identity::Role;
 use crate::grpc::server::authorize::Roles;
-use crate::grpc::server::caller::Caller;
 use crate::grpc::status::invalid;
 
 /// Queries answered at a time; each has a thread.
 pub(crate) const QUERIES: usize = 64;
-const CHECK_PANICKED: &str = "the check of the command panicked; see the log of the node";
 
-pub(crate) type Answer<V> = dyn Fn(&V, &[u8]) -> Result<Vec<u8>, Status> + Send + Sync;
-/// The host's check of a client's command. Its error is the reason for a refusal.
-pub(crate) type Authorize<C> = dyn Fn(&Caller, &C) -> Result<(), String> + Send + Sync;
-
-pub(crate) struct MachineService<S: StateMachine> {
-    pub(crate) node: RaftNode<S>,
-    pub(crate) intake: Arc<Intake<S>>,
+pub(crate) struct MachineService {
+    pub(crate) node: AnyNode,
+    pub(crate) intake: Arc<Intake<Untyped>>,
     pub(crate) roles: Roles,
-    pub(crate) answer: Arc<Answer<S::View>>,
-    pub(crate) authorize: Option<Arc<Authorize<S::Command>>>,
+    pub(crate) handlers: Handlers,
     /// The budget of queries.
     pub(crate) queries: Arc<Semaphore>,
     /// A version that the cluster has reached. Versions never fall, so commands up to it need no check.
     pub(crate) reached: AtomicU32,
 }
 
-impl<S: StateMachine> MachineService<S> {
+impl MachineService {
     async fn replicate(
         &self,
         request: Request<MachineSubmitRequest>,
@@ -64,32 +56,35 @@ impl<S: StateMachine> MachineService<S> {
             self.node.check_reached(version).map_err(failed)?;
             self.reached.fetch_max(request.version, Ordering::Relaxed);
         }
-        // Bytes that cannot be decoded would stop every replica once they are in the log.
-        let command =
-            decode_proposed::<S>(&request.command).map_err(|error| failed(error.into()))?;
-        if let Some(authorize) = &self.authorize {
+        let sent = ClientCommand {
+            caller: &caller,
+            session,
+            bytes: &request.command,
+        };
+        let encoded = match self.handlers.accept(&self.node, sent) {
+            Ok(encoded) => encoded,
+            Err(Refusal::Invalid(error)) => return Err(failed(error.into())),
             // Clients of every release take this code as final, and as proof that nothing was applied.
-            guarded("authorize", || authorize(&caller, &command))
-                .unwrap_or_else(|_| Err(CHECK_PANICKED.to_owned()))
-                .map_err(Status::permission_denied)?;
-        }
+            Err(Refusal::Denied(why)) => return Err(Status::permission_denied(why)),
+        };
         let options = sessions::options(deadline, request.forward);
-        let kind = guarded("command_kind", || S::command_kind(&command)).unwrap_or(0);
-        let encoded = (kind, self.node.encode(session, &command));
-        drop(command);
         let handling = Handling {
             may_refuse: true,
             awaits_local_apply: true,
         };
-        let proposed = self.intake.propose(encoded, options, handling).await;
+        let proposed = self
+            .intake
+            .propose_untyped(encoded, options, handling)
+            .await;
         let (index, response) = proposed.map_err(failed)?;
-        let response = guarded("encode_response", || S::encode_response(&response)).unwrap_or(None);
+        let encode = || (self.handlers.encode_response)(&response);
+        let response = guarded("encode_response", encode).unwrap_or(None);
         Ok(Response::new(MachineProposeResponse { response, index }))
     }
 }
 
 #[tonic::async_trait]
-impl<S: StateMachine> MachineCommands for MachineService<S> {
+impl MachineCommands for MachineService {
     async fn submit(
         &self,
         request: Request<MachineSubmitRequest>,
@@ -123,7 +118,7 @@ impl<S: StateMachine> MachineCommands for MachineService<S> {
 }
 
 #[tonic::async_trait]
-impl<S: StateMachine> Machine for MachineService<S> {
+impl Machine for MachineService {
     async fn propose(
         &self,
         request: Request<MachineProposeRequest>,
@@ -143,17 +138,17 @@ impl<S: StateMachine> Machine for MachineService<S> {
         self.roles.require(&request, Role::Reader)?;
         let deadline = Deadline::of(&request);
         let MachineReadRequest { query, read } = request.into_inner();
-        let state = consistency::read_as(&self.node, read, deadline);
+        let state = consistency::read_untyped(&self.node, read, deadline);
         let permit = Arc::clone(&self.queries).acquire_owned();
         // Where each query has a view of its own, the budget also limits the views that are open.
-        let (state, permit) = match S::SHARES_VIEWS {
+        let (state, permit) = match self.handlers.shares_views {
             true => (state.await?, permit.await),
             false => {
                 let permit = permit.await;
                 (state.await?, permit)
             }
         };
-        let (answer, at) = (Arc::clone(&self.answer), Some(at(&state)));
+        let (answer, at) = (Arc::clone(&self.handlers.answer), Some(at(&state)));
         // A view may read from a disk.
         let answered = tokio::task::spawn_blocking(move || {
             let _permit = permit;

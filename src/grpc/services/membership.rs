@@ -6,20 +6,19 @@ use tonic::{Code, Status};
 
 use crate::core::{Configuration, FEATURES, MemberInfo};
 use crate::error::{ChangeError, LeaderHint, TransferError};
-use crate::node::{Change, RaftNode};
+use crate::node::{AnyNode, Change};
 use crate::proto::member_change::Change as Requested;
 use crate::proto::{
     self, Certainty, ChangeRefused, HandOverRefused, Member, MemberChange, MembershipResponse,
     OutcomeUnknown, Standing,
 };
-use crate::state_machine::StateMachine;
 use crate::types::{LogIndex, NodeId, ReplicaId};
 
 use crate::grpc::details::with_detail;
 use crate::grpc::status::{self, invalid};
 
 /// The members as the node knows them.
-pub(crate) fn membership<S: StateMachine>(node: &RaftNode<S>) -> MembershipResponse {
+pub(crate) fn membership(node: &AnyNode) -> MembershipResponse {
     let leader = node.leader();
     let described = |(index, it): (LogIndex, Arc<Configuration>)| describe(index, &it);
     let waiting = node.waiting_nodes();

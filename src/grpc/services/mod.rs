@@ -1,9 +1,10 @@
 //! The gRPC services that a node has whatever its state machine is, and what they share with Conveyor's.
 
-pub(super) mod backup;
+pub(crate) mod backup;
 mod catching_up;
 pub(super) mod cluster;
 pub(crate) mod consistency;
+pub(crate) mod handlers;
 pub(super) mod health;
 pub(crate) mod machine;
 mod membership;

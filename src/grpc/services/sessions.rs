@@ -11,9 +11,9 @@ use crate::proto::{
     self, CloseSessionRequest, CloseSessionResponse, KeepAliveRequest, KeepAliveResponse,
     OpenSessionRequest, OpenSessionResponse,
 };
-use crate::state_machine::{CommandError, StateMachine};
+use crate::state_machine::CommandError;
 
-pub(crate) async fn open<S: StateMachine>(
+pub(crate) async fn open<S>(
     node: &RaftNode<S>,
     request: Request<OpenSessionRequest>,
 ) -> Result<Response<OpenSessionResponse>, Status> {
@@ -25,7 +25,7 @@ pub(crate) async fn open<S: StateMachine>(
     Ok(Response::new(OpenSessionResponse { session }))
 }
 
-pub(crate) async fn keep_alive<S: StateMachine>(
+pub(crate) async fn keep_alive<S>(
     node: &RaftNode<S>,
     request: Request<KeepAliveRequest>,
 ) -> Result<Response<KeepAliveResponse>, Status> {
@@ -37,7 +37,7 @@ pub(crate) async fn keep_alive<S: StateMachine>(
     Ok(Response::new(KeepAliveResponse { idle_ms }))
 }
 
-pub(crate) async fn close<S: StateMachine>(
+pub(crate) async fn close<S>(
     node: &RaftNode<S>,
     request: Request<CloseSessionRequest>,
 ) -> Result<Response<CloseSessionResponse>, Status> {
@@ -79,10 +79,6 @@ pub(super) fn options(deadline: Deadline, forward: bool) -> ProposeOptions {
     ProposeOptions { deadline, forward }
 }
 
-pub(super) fn failed<S: StateMachine>(
-    node: &RaftNode<S>,
-    error: ProposeError,
-    deadline: Deadline,
-) -> Status {
+pub(super) fn failed<S>(node: &RaftNode<S>, error: ProposeError, deadline: Deadline) -> Status {
     status(failure_at(node, error), deadline.is_missed())
 }

@@ -15,7 +15,7 @@ use super::recovery_point::RecoveryPoint;
 use super::replica_error::{ApplyError, EntryError, LoadError};
 use super::replica_state::{FrozenState, ReplicaState};
 use super::snapshotter::{RestingState, SnapshotEvent};
-use super::state_view::{self, CurrentState};
+use super::state_view::{self, CurrentState, StateView};
 use crate::entry::{EntryRef, FrameError, entries_in};
 use crate::node::context::NodeContext;
 use crate::node::findings::{Check, Finding};
@@ -23,6 +23,8 @@ use crate::node::panics::{guarded, panic_text};
 use crate::node::proposal::pending::{Outcome, PendingProposal};
 use crate::node::proposal::trace::{self, Trace};
 use crate::node::status::Retried;
+use crate::node::untyped::machine::DynMachine;
+use crate::node::untyped::response::AnyResponse;
 use crate::state_machine::{Changes, StateMachine, StoreError};
 use crate::types::{LogId, LogIndex, Micros};
 
@@ -39,13 +41,13 @@ const KEPT_CHANGES: usize = 16 << 20;
 const SLOW_ENTRY: Duration = Duration::from_millis(1);
 
 /// A piece of work for the applier.
-pub(crate) enum ApplyJob<S: StateMachine> {
+pub(crate) enum ApplyJob {
     /// Apply these runs of whole entry frames, up to `last`.
     Entries { runs: Vec<Bytes>, last: LogIndex },
     /// Pass a consistent copy of the state on.
     Freeze(Box<dyn FnOnce(FrozenState) + Send>),
     /// Replace the state by that of a snapshot.
-    Restore(Restoring<S>),
+    Restore(Restoring),
     /// Make the store on disk durable.
     Sync,
     /// Pass a view of the store on disk to the driver, for a peer.
@@ -65,30 +67,42 @@ pub(crate) enum ApplyJob<S: StateMachine> {
 }
 
 /// A snapshot that is about to replace the state.
-pub(crate) struct Restoring<S: StateMachine> {
+pub(crate) struct Restoring {
     /// The last entry that it covers.
     pub(crate) last: LogId,
     /// Log time there, microseconds.
     pub(crate) time_us: Micros,
     /// Replaces the state, as [`ReplicaState::restore`] does.
-    pub(crate) put: Put<S>,
+    pub(crate) put: Put,
     /// Receives the result.
     pub(crate) done: Box<dyn FnOnce(Result<(), LoadError>) + Send>,
 }
 
 /// The function that puts a received snapshot into the state, as in [`Restoring::put`].
-pub(crate) type Put<S> =
-    Box<dyn FnOnce(&mut ReplicaState<S>) -> Result<Result<(), LoadError>, LoadError> + Send>;
+pub(crate) type Put = Box<
+    dyn FnOnce(&mut ReplicaState<dyn DynMachine>) -> Result<Result<(), LoadError>, LoadError>
+        + Send,
+>;
+
+/// Any [`Applier`], which describes the methods.
+pub(crate) trait DynApplier: Send {
+    fn run(&mut self, job: ApplyJob) -> Result<(), ApplyError>;
+    fn close(self: Box<Self>);
+}
+
+/// Makes the applier for the state machine of a node.
+pub(crate) type NewApplier = fn(Arc<NodeContext>) -> Box<dyn DynApplier>;
 
 /// Applies committed entries to the state machine and answers their proposals.
 pub(crate) struct Applier<S: StateMachine> {
-    shared: Arc<NodeContext<S>>,
+    shared: Arc<NodeContext>,
+    view: Arc<StateView<S>>,
     /// The first entry of the batch that a proposer may wait for.
     first_pending: Option<LogIndex>,
     /// Outcomes of the batch; sent once readers can see the state that they are about.
-    outcomes: Vec<(LogId, Outcome<S::Response>)>,
+    outcomes: Vec<(LogId, Outcome)>,
     /// A buffer for the proposals that are being answered, reused to avoid an allocation.
-    answered: VecDeque<PendingProposal<S::Response>>,
+    answered: VecDeque<PendingProposal>,
     skips: BTreeSet<LogIndex>,
     /// The average time per entry above which each batch gets a view ([`SLOW_ENTRY`]). With `None`, nothing depends
     /// on the time that work takes.
@@ -107,10 +121,12 @@ pub(crate) struct Applier<S: StateMachine> {
 }
 
 impl<S: StateMachine> Applier<S> {
-    pub(crate) fn new(shared: Arc<NodeContext<S>>) -> Self {
-        advise_of_ignored_fields(&shared, &shared.view.current().state.machine);
+    pub(crate) fn new(shared: Arc<NodeContext>) -> Self {
+        let view = shared.typed_view_handle::<S>();
+        advise_of_ignored_fields(&shared, &view.current().state.machine);
         Self {
             shared,
+            view,
             first_pending: None,
             outcomes: Vec::new(),
             answered: VecDeque::new(),
@@ -125,9 +141,14 @@ impl<S: StateMachine> Applier<S> {
         }
     }
 
+    /// An applier for a thread that does not know its type.
+    pub(crate) fn boxed(shared: Arc<NodeContext>) -> Box<dyn DynApplier> {
+        Box::new(Self::new(shared))
+    }
+
     /// An applier without readers on other threads, whose work does not depend on the time that it takes.
     #[cfg(any(test, feature = "sim"))]
-    pub(crate) fn alone(shared: Arc<NodeContext<S>>) -> Self {
+    pub(crate) fn alone(shared: Arc<NodeContext>) -> Self {
         Self {
             slow: None,
             ..Self::new(shared)
@@ -139,7 +160,7 @@ impl<S: StateMachine> Applier<S> {
     /// # Errors
     /// If the state machine panicked, or this release cannot read an entry: the replica has to be
     /// quarantined. Later jobs are not done, but their callers are answered.
-    pub(crate) fn run(&mut self, job: ApplyJob<S>) -> Result<(), ApplyError> {
+    pub(crate) fn run(&mut self, job: ApplyJob) -> Result<(), ApplyError> {
         let last = match &job {
             ApplyJob::Entries { last, .. } => Some(*last),
             _ => None,
@@ -160,15 +181,15 @@ impl<S: StateMachine> Applier<S> {
         let done = if stopped || self.shared.is_halted() {
             Ok(())
         } else {
-            let shared = Arc::clone(&self.shared);
-            let mut current = shared.view.current();
+            let view = Arc::clone(&self.view);
+            let mut current = view.current();
             let work = catch_unwind(AssertUnwindSafe(|| self.work(&mut current, job)));
             work.unwrap_or_else(|panic| {
                 current.hidden = true;
                 Err(state_view::failed_after(current.at.index, &panic))
             })
         };
-        self.shared.view.release();
+        self.view.release();
         self.quarantined |= done.is_err();
         if self.quarantined {
             self.outcomes.clear();
@@ -208,7 +229,7 @@ impl<S: StateMachine> Applier<S> {
         }
     }
 
-    fn work(&mut self, current: &mut CurrentState<S>, job: ApplyJob<S>) -> Result<(), ApplyError> {
+    fn work(&mut self, current: &mut CurrentState<S>, job: ApplyJob) -> Result<(), ApplyError> {
         match job {
             ApplyJob::Entries { runs, .. } => {
                 let (begun, before) = (Instant::now(), current.at.index);
@@ -226,7 +247,7 @@ impl<S: StateMachine> Applier<S> {
                 }
                 let (count, took) = (current.at.index - before, begun.elapsed());
                 if self.slow.is_some_and(|slow| took >= slow * count as u32) {
-                    self.shared.view.offer(current);
+                    self.view.offer(current);
                 }
                 self.publish(current);
                 let metrics = &self.shared.metrics;
@@ -248,21 +269,24 @@ impl<S: StateMachine> Applier<S> {
             }
             ApplyJob::Sync => {
                 let begun = Instant::now();
-                current.state.sync_store()?;
+                current.state.untyped().sync_store()?;
                 let took = begun.elapsed().as_secs_f64();
                 self.shared.metrics.snapshots_took.record(took);
                 self.report(SnapshotEvent::Synced(current.at, current.time_us));
             }
             // After a failed import the state is incomplete.
             ApplyJob::Cut if current.hidden => {}
-            ApplyJob::Cut => self.report(SnapshotEvent::Cut(Box::new(current.state.cut()?))),
+            ApplyJob::Cut => {
+                let cut = current.state.untyped().cut()?;
+                self.report(SnapshotEvent::Cut(Box::new(cut)));
+            }
             ApplyJob::Restore(restoring) => self.restore(current, restoring)?,
             ApplyJob::Skip(index) if current.state.progress.skipped.contains(&index) => {}
             ApplyJob::Skip(index) => self.skip(current.at.index, index)?,
             ApplyJob::Show => {
                 current.hidden = false;
                 self.recovery = None;
-                self.shared.view.update(current);
+                self.view.update(current);
                 self.publish(current);
                 self.shared.forwarded.applied(current.at.index, []);
             }
@@ -298,7 +322,7 @@ impl<S: StateMachine> Applier<S> {
             None => Ok(machine.due(time_us)),
         });
         if let Some(command) = due?? {
-            self.shared.propose_due(&command)?;
+            self.shared.propose_due::<S>(&command)?;
         }
         Ok(())
     }
@@ -311,7 +335,7 @@ impl<S: StateMachine> Applier<S> {
 
     /// Shows and answers what is applied so far, in the middle of a job that takes long.
     fn answer_so_far(&mut self, current: &mut CurrentState<S>) {
-        self.shared.view.offer(current);
+        self.view.offer(current);
         self.publish(current);
         if S::TELLS_CHANGES {
             self.changes.record(self.shared.feed.hears_renewals());
@@ -329,8 +353,8 @@ impl<S: StateMachine> Applier<S> {
             return;
         }
         let sync = !self.shared.killed.load(Ordering::Relaxed);
-        let closed = self.shared.view.current().state.close_store(sync);
-        self.shared.view.release();
+        let closed = self.view.current().state.untyped().close_store(sync);
+        self.view.release();
         if let (Err(why), false) = (closed, self.quarantined) {
             tracing::error!(
                 node = self.shared.me.node,
@@ -354,7 +378,7 @@ impl<S: StateMachine> Applier<S> {
     fn restore(
         &mut self,
         current: &mut CurrentState<S>,
-        restoring: Restoring<S>,
+        restoring: Restoring,
     ) -> Result<(), ApplyError> {
         let Restoring {
             last,
@@ -365,7 +389,7 @@ impl<S: StateMachine> Applier<S> {
         let hidden = current.hidden;
         let put = catch_unwind(AssertUnwindSafe(|| {
             if !hidden {
-                self.shared.view.keep(current);
+                self.view.keep(current);
             }
             put(&mut current.state)
         }));
@@ -419,7 +443,7 @@ impl<S: StateMachine> Applier<S> {
                 self.answer_so_far(current);
             }
         }
-        self.shared.view.update(current);
+        self.view.update(current);
         Ok(())
     }
 
@@ -442,7 +466,7 @@ impl<S: StateMachine> Applier<S> {
         let (state, changes) = (&mut current.state, &mut self.changes);
         let done = state.transact(entries, &self.skips, changes, enough, |id, outcome| {
             if self.first_pending.is_some_and(|first| first <= id.index) {
-                self.outcomes.push((id, outcome));
+                self.outcomes.push((id, untyped(outcome)));
             }
         });
         done.map_err(|error| match error {
@@ -491,8 +515,8 @@ impl<S: StateMachine> Applier<S> {
                 self.report_work(self.slice.work());
                 self.answer_so_far(current);
                 self.slice = Slice::begin(Duration::ZERO);
-            } else if self.shared.view.is_wanted() {
-                self.shared.view.update(current);
+            } else if self.view.is_wanted() {
+                self.view.update(current);
             }
         }
         Ok(())
@@ -508,7 +532,7 @@ impl<S: StateMachine> Applier<S> {
             .state
             .apply(entry, current.time_us, &mut self.changes)?;
         if self.first_pending.is_some_and(|first| first <= id.index) {
-            self.outcomes.push((id, outcome));
+            self.outcomes.push((id, untyped(outcome)));
         }
         Ok(())
     }
@@ -560,7 +584,22 @@ impl<S: StateMachine> Applier<S> {
     }
 }
 
-fn advise_of_ignored_fields<S: StateMachine>(shared: &NodeContext<S>, restored: &S) {
+impl<S: StateMachine> DynApplier for Applier<S> {
+    fn run(&mut self, job: ApplyJob) -> Result<(), ApplyError> {
+        Applier::run(self, job)
+    }
+
+    fn close(self: Box<Self>) {
+        Applier::close(*self);
+    }
+}
+
+#[inline]
+fn untyped<R: Send + 'static>(outcome: Outcome<R>) -> Outcome {
+    outcome.map(|response| response.map(AnyResponse::new))
+}
+
+fn advise_of_ignored_fields<S: StateMachine>(shared: &NodeContext, restored: &S) {
     let fields = restored.fields_ignored_by_restore();
     let finding = (!fields.is_empty()).then(|| Finding::Ignored(fields.to_vec()));
     shared.advise(Check::Restore, finding);

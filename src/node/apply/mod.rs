@@ -1,6 +1,6 @@
 //! The replicated state: applying committed entries to it, reading it, and its snapshots.
 
-mod applied_index;
+pub(super) mod applied_index;
 pub(crate) mod applier;
 pub(super) mod apply_time;
 pub(super) mod digests;
@@ -11,7 +11,7 @@ pub(super) mod replica_error;
 pub(crate) mod replica_state;
 pub(crate) mod sessions;
 pub(crate) mod snapshotter;
-pub(super) mod state_view;
+pub(crate) mod state_view;
 pub(super) mod store;
 mod store_records;
 pub(super) mod store_views;

@@ -12,7 +12,9 @@ use crate::node::panics::guarded;
 use crate::node::proposal::envelope;
 use crate::node::proposal::pending::Outcome;
 use crate::node::proposal::system_entry::SystemEntry;
-use crate::node::versions::{check_versions, versions_in};
+use crate::node::untyped::info::MachineInfo;
+use crate::node::untyped::machine::DynMachine;
+use crate::node::versions::versions_in;
 use crate::snapshot::{FileError, SnapshotFile};
 use crate::state_machine::{ApplyContext, Changes, Frozen, StateMachine};
 use crate::types::{EntryKind, LogId, Micros};
@@ -22,13 +24,21 @@ use crate::wal::Files;
 const TOO_MANY_SESSIONS: ProposeError = Budget::SESSIONS.used_up();
 
 /// Holds the state machine and the client sessions, which are applied, hashed and saved together.
-pub(crate) struct ReplicaState<S> {
-    pub(crate) machine: S,
+pub(crate) struct ReplicaState<S: ?Sized> {
     pub(crate) sessions: Sessions,
     /// The version that the state machine has been upgraded to.
     pub(crate) version: u16,
     /// Records how far a state machine on disk has applied the log.
     pub(crate) progress: Progress,
+    /// It comes last, so that a state of any type can be passed as one of a [`DynMachine`].
+    pub(crate) machine: S,
+}
+
+impl<S: DynMachine + ?Sized> ReplicaState<S> {
+    /// The digest of the state machine and the sessions.
+    pub(crate) fn digest(&self) -> u128 {
+        replica_digest(self.machine.info(), self.machine.digest(), &self.sessions)
+    }
 }
 
 impl<S: StateMachine> ReplicaState<S> {
@@ -47,9 +57,9 @@ impl<S: StateMachine> ReplicaState<S> {
         }
     }
 
-    /// The digest of the state machine and the sessions.
-    pub(crate) fn digest(&self) -> u128 {
-        replica_digest::<S>(self.machine.digest(), &self.sessions)
+    /// The state with the methods that need none of its types.
+    pub(crate) fn untyped(&mut self) -> &mut ReplicaState<dyn DynMachine> {
+        self
     }
 
     /// Applies one entry; `before_us` is the log time of the previous one. Records in `changes` what it changed, and
@@ -80,7 +90,9 @@ impl<S: StateMachine> ReplicaState<S> {
             response.map_err(EntryError::Command)
         })
     }
+}
 
+impl ReplicaState<dyn DynMachine> {
     /// Replaces the state by that of a snapshot.
     ///
     /// # Errors
@@ -92,7 +104,8 @@ impl<S: StateMachine> ReplicaState<S> {
     ) -> Result<Result<(), LoadError>, LoadError> {
         let (digest, len) = (file.head.digest, file.head.session_bytes);
         let versions = versions_in(&file.head.configuration.1);
-        if let Err(why) = check_versions::<S>(versions, FEATURES.1) {
+        let info = self.machine.info();
+        if let Err(why) = info.check_versions(versions, FEATURES.1) {
             return Ok(Err(LoadError::Unsupported(why)));
         }
         let mut table = Vec::new();
@@ -117,10 +130,10 @@ impl<S: StateMachine> ReplicaState<S> {
             return Err(LoadError::LeftOver);
         }
         // On disk, digests are optional.
-        if digests_conflict(self.digest(), digest, S::DIGEST_TAG)
-            && !(S::ON_DISK && self.machine.digest() == 0)
+        if digests_conflict(self.digest(), digest, info.digest_tag)
+            && !(info.on_disk && self.machine.digest() == 0)
         {
-            if S::DIGEST_TAG == 0 || self.version == *S::VERSIONS.end() {
+            if info.digest_tag == 0 || self.version == info.newest_version {
                 return Err(LoadError::Digest);
             }
             tracing::warn!(
@@ -143,7 +156,7 @@ pub(super) fn upgrade<S: StateMachine>(
         return Ok(());
     }
     let target = versions_in(entry.payload);
-    check_versions::<S>(target, FEATURES.1)?;
+    MachineInfo::of::<S>().check_versions(target, FEATURES.1)?;
     changes.begin(entry.id.index, entry.time_us);
     let done = (*version..target.machine).try_for_each(|before| step(before + 1, changes));
     changes.end();
@@ -152,8 +165,9 @@ pub(super) fn upgrade<S: StateMachine>(
 }
 
 /// Combines the digest of a state machine with that of its sessions.
-pub(crate) fn replica_digest<S: StateMachine>(machine: u128, sessions: &Sessions) -> u128 {
-    match S::COMPARES_SESSIONS {
+#[inline]
+pub(crate) fn replica_digest(info: &MachineInfo, machine: u128, sessions: &Sessions) -> u128 {
+    match info.compares_sessions {
         true => machine.wrapping_add(sessions.digest()),
         false => machine,
     }

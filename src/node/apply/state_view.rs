@@ -60,7 +60,7 @@ type Views<S> = StoreViews<Applied<<S as StateMachine>::View>>;
 
 /// A view, or the reason why there is none. If a state machine in memory panicked while it made one, the error also
 /// has the previous view.
-pub(crate) type ViewResult<S> = Result<View<S>, (Option<View<S>>, ViewError)>;
+pub(crate) type ViewResult<V> = Result<Arc<Applied<V>>, (Option<Arc<Applied<V>>>, ViewError)>;
 
 /// The state and the entry that it reflects.
 pub(crate) struct CurrentState<S: StateMachine> {
@@ -247,7 +247,7 @@ impl<S: StateMachine> StateView<S> {
     ///
     /// # Errors
     /// See [`ViewResult`].
-    pub(crate) fn applied(&self) -> ViewResult<S> {
+    pub(crate) fn applied(&self) -> ViewResult<S::View> {
         if let Some((views, _)) = &self.store {
             let (reply, answer) = mpsc::channel();
             self.request(views, Reader::Thread(reply));
@@ -273,7 +273,7 @@ impl<S: StateMachine> StateView<S> {
     ///
     /// # Errors
     /// If a store on disk cannot open a view.
-    pub(crate) async fn applied_async(&self) -> ViewResult<S> {
+    pub(crate) async fn applied_async(&self) -> ViewResult<S::View> {
         if let Some((views, _)) = &self.store {
             let (reply, answer) = oneshot::channel();
             self.request(views, Reader::Task(reply));
@@ -311,7 +311,11 @@ impl<S: StateMachine> StateView<S> {
     }
 
     /// A view of entry `wanted` at least; `None` if it has to be made and the applier holds the state.
-    fn try_view(&self, latest: &mut Option<View<S>>, wanted: LogIndex) -> Option<ViewResult<S>> {
+    fn try_view(
+        &self,
+        latest: &mut Option<View<S>>,
+        wanted: LogIndex,
+    ) -> Option<ViewResult<S::View>> {
         let latest = latest.as_mut().expect("a state in memory has a view");
         self.unread.store(false, Ordering::Relaxed);
         if latest.id.index < wanted {

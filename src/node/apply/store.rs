@@ -14,10 +14,11 @@ use crate::entry::EntryRef;
 use crate::node::panics::panic_text;
 use crate::node::proposal::pending::Outcome;
 use crate::node::start::restore_error::ReplicaRestoreError;
+use crate::node::untyped::machine::DynMachine;
 use crate::node::versions::versions_in;
 use crate::snapshot::{SnapshotFile, SnapshotFolder, SnapshotHead};
 use crate::state_machine::{
-    Apply, ApplyContext, Changes, Exported, Hooks, StateMachine, Store, StoreError,
+    Apply, ApplyContext, Changes, Exported, Hooks, StateMachine, StoreControl, StoreError,
 };
 use crate::types::{ClusterId, EntryKind, LogId, LogIndex, ReplicaId};
 use crate::wal::{Files, LogStorage, Medium};
@@ -31,18 +32,18 @@ pub(crate) struct StoreCut {
 }
 
 /// Closes the store if `work` fails: after a failed sync, a later one could report lost data as durable.
-fn with_store<S: StateMachine, T>(
-    machine: &mut S,
-    work: impl FnOnce(&mut dyn Store<S::Command, S::Response>) -> Result<T, StoreError>,
+fn with_store<D: StoreControl + ?Sized, T>(
+    store: Option<&mut D>,
+    work: impl FnOnce(&mut D) -> Result<T, StoreError>,
 ) -> Result<T, StoreFailure> {
-    let store = machine.disk_store().ok_or(StoreFailure::NotOnDisk)?;
+    let store = store.ok_or(StoreFailure::NotOnDisk)?;
     let done = catch_unwind(AssertUnwindSafe(|| work(store)));
     let done = done.unwrap_or_else(|panic| Err(panic_text(&panic).into()));
     done.inspect_err(|_| store.close())
         .map_err(|why| StoreFailure::Failed(why.to_string()))
 }
 
-impl<S: StateMachine> ReplicaState<S> {
+impl ReplicaState<dyn DynMachine> {
     /// Continues from what the store holds, or finishes the installation of a snapshot. Returns where the state is.
     ///
     /// # Errors
@@ -58,7 +59,7 @@ impl<S: StateMachine> ReplicaState<S> {
         };
         // After a kill, the last transactions may be in the page cache only.
         self.sync_store()?;
-        let records = with_store(&mut self.machine, |store| store.records())?;
+        let records = with_store(self.machine.store(), |store| store.records())?;
         let start = log.snapshot();
         self.progress.owner = owner;
         // A log that starts after a snapshot has the whole state, which replaces that of the store.
@@ -66,7 +67,7 @@ impl<S: StateMachine> ReplicaState<S> {
             place: log.files().place(),
         };
         if records.is_empty() {
-            if start.index == 0 && !with_store(&mut self.machine, |store| store.is_empty())? {
+            if start.index == 0 && !with_store(self.machine.store(), |store| store.is_empty())? {
                 return Err(unseeded());
             }
         } else {
@@ -108,20 +109,20 @@ impl<S: StateMachine> ReplicaState<S> {
 
     /// The version that the records of a store name, if it has belonged to a replica.
     pub(in crate::node) fn stored_version(&mut self) -> Result<Option<u16>, StoreFailure> {
-        if !S::ON_DISK {
+        if !self.machine.info().on_disk {
             return Ok(None);
         }
-        let records = with_store(&mut self.machine, |store| store.records())?;
+        let records = with_store(self.machine.store(), |store| store.records())?;
         let found = Progress::decode(records.into_iter().collect(), self.sessions.limits);
         Ok((found.ok().flatten()).map(|(it, _)| versions_in(&it.configuration.1).machine))
     }
 
     /// Continues from the records of a store without a node, if it has belonged to a replica. Returns where the state is.
     pub(in crate::node) fn resume_store(&mut self) -> Result<Option<SnapshotHead>, StoreFailure> {
-        if !S::ON_DISK {
+        if !self.machine.info().on_disk {
             return Ok(None);
         }
-        let records = with_store(&mut self.machine, |store| store.records())?;
+        let records = with_store(self.machine.store(), |store| store.records())?;
         if records.is_empty() {
             return Ok(None);
         }
@@ -146,6 +147,50 @@ impl<S: StateMachine> ReplicaState<S> {
         }
     }
 
+    pub(super) fn sync_store(&mut self) -> Result<(), StoreFailure> {
+        with_store(self.machine.store(), |store| store.sync())
+    }
+
+    /// Drops the store.
+    pub(super) fn close_store(&mut self, sync: bool) -> Result<(), StoreFailure> {
+        with_store(self.machine.store(), |store| {
+            if sync {
+                store.sync()?;
+            }
+            store.close();
+            Ok(())
+        })
+    }
+
+    pub(crate) fn cut(&mut self) -> Result<StoreCut, StoreFailure> {
+        Ok(StoreCut {
+            state: with_store(self.machine.store(), |store| store.export())?,
+            head: self.head(),
+            sessions: self.sessions.clone(),
+        })
+    }
+
+    /// Replaces the state by that of a snapshot, durably. The records come last, when the state is complete and
+    /// checked: a start without them imports the file again.
+    pub(crate) fn import<F: Files>(&mut self, file: &mut SnapshotFile<F>) -> Result<(), LoadError> {
+        self.restore(file)??;
+        self.progress = Progress {
+            owner: self.progress.owner,
+            last: file.head.last,
+            time_us: file.head.time_us,
+            configuration: file.head.configuration.clone(),
+            skipped: Vec::new(),
+        };
+        let none = (&Progress::default(), &Sessions::default());
+        with_store(self.machine.store(), |store| {
+            store.change_records(&|| self.progress.changes(&self.sessions, none))
+        })?;
+        self.sync_store()?;
+        Ok(())
+    }
+}
+
+impl<S: StateMachine> ReplicaState<S> {
     /// Applies `entries` but the `skips` in one transaction, which ends early once `enough` returns true. The outcomes
     /// and the `changes` count only if it succeeds.
     pub(super) fn transact(
@@ -158,7 +203,7 @@ impl<S: StateMachine> ReplicaState<S> {
     ) -> Result<(), ApplyError> {
         let (mut progress, mut sessions) = (self.progress.clone(), self.sessions.clone());
         let mut version = self.version;
-        let stopped = with_store(&mut self.machine, |store| {
+        let stopped = with_store(self.machine.disk_store(), |store| {
             let (mut stopped, hooks) = (None, store.hooks());
             let done = store.transact(&mut |apply| {
                 for entry in entries {
@@ -198,48 +243,6 @@ impl<S: StateMachine> ReplicaState<S> {
         });
         stopped?.map_or(Ok(()), Err)?;
         (self.progress, self.sessions, self.version) = (progress, sessions, version);
-        Ok(())
-    }
-
-    pub(super) fn sync_store(&mut self) -> Result<(), StoreFailure> {
-        with_store(&mut self.machine, |store| store.sync())
-    }
-
-    /// Drops the store.
-    pub(super) fn close_store(&mut self, sync: bool) -> Result<(), StoreFailure> {
-        with_store(&mut self.machine, |store| {
-            if sync {
-                store.sync()?;
-            }
-            store.close();
-            Ok(())
-        })
-    }
-
-    pub(crate) fn cut(&mut self) -> Result<StoreCut, StoreFailure> {
-        Ok(StoreCut {
-            state: with_store(&mut self.machine, |store| store.export())?,
-            head: self.head(),
-            sessions: self.sessions.clone(),
-        })
-    }
-
-    /// Replaces the state by that of a snapshot, durably. The records come last, when the state is complete and
-    /// checked: a start without them imports the file again.
-    pub(crate) fn import<F: Files>(&mut self, file: &mut SnapshotFile<F>) -> Result<(), LoadError> {
-        self.restore(file)??;
-        self.progress = Progress {
-            owner: self.progress.owner,
-            last: file.head.last,
-            time_us: file.head.time_us,
-            configuration: file.head.configuration.clone(),
-            skipped: Vec::new(),
-        };
-        let none = (&Progress::default(), &Sessions::default());
-        with_store(&mut self.machine, |store| {
-            store.transact(&mut |_| Ok(self.progress.changes(&self.sessions, none)))
-        })?;
-        self.sync_store()?;
         Ok(())
     }
 }

@@ -12,7 +12,6 @@ use crate::core::Input;
 use crate::network::RaftNetwork;
 use crate::node::apply::applier::ApplyJob;
 use crate::node::events::NodeEvent;
-use crate::state_machine::StateMachine;
 use crate::types::{LogIndex, Micros};
 use crate::wal::Medium;
 
@@ -51,7 +50,7 @@ impl Skips {
     }
 }
 
-impl<S: StateMachine, M: Medium, N: RaftNetwork> Driver<S, M, N> {
+impl<M: Medium, N: RaftNetwork> Driver<M, N> {
     pub(super) fn committed(&mut self, now: Now, index: LogIndex) {
         self.shared.set_commit(index);
         self.proposals.traces.committed(&self.shared.pending, index);
@@ -74,7 +73,7 @@ impl<S: StateMachine, M: Medium, N: RaftNetwork> Driver<S, M, N> {
         let end = self.core.last_applicable(&self.applying.skips.known);
         // A store is never ahead of the durable log. It gets one job at a time, so that all that is
         // committed meanwhile shares a transaction.
-        let (end, room) = match S::ON_DISK {
+        let (end, room) = match self.shared.machine.on_disk {
             true => (end.min(self.core.durable()), 1),
             false => (end, APPLY_BACKLOG),
         };

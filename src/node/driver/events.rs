@@ -9,11 +9,10 @@ use crate::network::RaftNetwork;
 use crate::node::events::NodeEvent;
 use crate::node::inbox::Request;
 use crate::node::status::PublishedStatus;
-use crate::state_machine::StateMachine;
 use crate::types::{LogIndex, NodeId};
 use crate::wal::Medium;
 
-impl<S: StateMachine, M: Medium, N: RaftNetwork> Driver<S, M, N> {
+impl<M: Medium, N: RaftNetwork> Driver<M, N> {
     /// Logs, counts and sends an event.
     pub(super) fn emit(&self, event: NodeEvent) {
         event.log(self.shared.me.node);

@@ -11,7 +11,6 @@ pub(super) mod room;
 
 use super::{Driver, Now, STATUS_INTERVAL};
 use crate::network::RaftNetwork;
-use crate::state_machine::StateMachine;
 use crate::types::Micros;
 use crate::wal::Medium;
 use disk::StallLog;
@@ -40,7 +39,7 @@ pub(super) struct Health {
     looked_at: Micros,
 }
 
-impl<S: StateMachine, M: Medium, N: RaftNetwork> Driver<S, M, N> {
+impl<M: Medium, N: RaftNetwork> Driver<M, N> {
     /// Looks a few times a second, so that a busy turn pays only for a comparison.
     pub(super) fn check_health(&mut self, now: Now) {
         let elapsed = now.mono.saturating_sub(self.health.looked_at);

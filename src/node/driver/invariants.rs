@@ -9,7 +9,6 @@ use super::{Driver, STATUS_INTERVAL};
 use crate::network::RaftNetwork;
 use crate::node::events::{EventsError, NodeEvent, NodeEvents};
 use crate::node::status::SnapshotCounters;
-use crate::state_machine::StateMachine;
 use crate::types::{LogId, LogIndex, Micros, Term};
 use crate::wal::Medium;
 
@@ -70,9 +69,7 @@ impl Heard {
 
 impl DriverObserver {
     /// Starts the checks. Call it before the driver's first turn.
-    pub(crate) fn new<S: StateMachine, M: Medium, N: RaftNetwork>(
-        driver: &Driver<S, M, N>,
-    ) -> Self {
+    pub(crate) fn new<M: Medium, N: RaftNetwork>(driver: &Driver<M, N>) -> Self {
         Self {
             events: driver.shared.events.listen(),
             heard: Heard {
@@ -88,9 +85,9 @@ impl DriverObserver {
     }
 
     /// Checks the turn at `now`, which returned `deadline`, before anything else has run.
-    pub(crate) fn check<S: StateMachine, M: Medium, N: RaftNetwork>(
+    pub(crate) fn check<M: Medium, N: RaftNetwork>(
         &mut self,
-        driver: &Driver<S, M, N>,
+        driver: &Driver<M, N>,
         now: Micros,
         deadline: Micros,
     ) -> Result<(), String> {
@@ -135,9 +132,9 @@ impl DriverObserver {
         }
     }
 
-    fn wrong_events<S: StateMachine, M: Medium, N: RaftNetwork>(
+    fn wrong_events<M: Medium, N: RaftNetwork>(
         &self,
-        driver: &Driver<S, M, N>,
+        driver: &Driver<M, N>,
     ) -> Option<&'static str> {
         let (heard, core) = (&self.heard, &driver.core);
         let (counters, (last, before)) = (driver.snapshots.counters(), self.before);
@@ -145,7 +142,7 @@ impl DriverObserver {
         let leading = *driver.shared.leading.borrow();
         let configured = core.is_blank() || heard.configured == core.configured_at();
         // A store reports an install once it has imported the snapshot.
-        let imports = S::ON_DISK && driver.snapshots.under_way() > 0;
+        let imports = driver.shared.machine.on_disk && driver.snapshots.under_way() > 0;
         let installed = imports || heard.installed == counters.installed;
         let kept = last.index <= core.log_start().index
             || core.term_at(last.index) == Some(last.term)
@@ -176,7 +173,7 @@ impl DriverObserver {
     }
 }
 
-impl<S: StateMachine, M: Medium, N: RaftNetwork> Driver<S, M, N> {
+impl<M: Medium, N: RaftNetwork> Driver<M, N> {
     /// Whether the driver has something to do once more entries are applied.
     #[cfg(test)]
     pub(crate) fn awaits_applier(&self) -> bool {

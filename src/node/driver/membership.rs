@@ -13,7 +13,6 @@ use crate::node::events::NodeEvent;
 use crate::node::inbox::ChangeReply;
 use crate::node::proposal::forwarded_change;
 use crate::node::status::PeerStatus;
-use crate::state_machine::StateMachine;
 use crate::types::{LogId, LogIndex, Micros, NodeId, ReplicaId, WriteId};
 use crate::wal::Medium;
 use auto_join::AutoJoin;
@@ -141,7 +140,7 @@ impl ChangeCaller {
     }
 }
 
-impl<S: StateMachine, M: Medium, N: RaftNetwork> Driver<S, M, N> {
+impl<M: Medium, N: RaftNetwork> Driver<M, N> {
     /// Sets whether this node adds waiting nodes while it leads.
     #[cfg(test)]
     pub(crate) fn set_auto_join(&mut self, wanted: bool) {

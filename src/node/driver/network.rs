@@ -11,12 +11,10 @@ use crate::entry::EntryBatch;
 use crate::network::{NetworkEvent, RaftNetwork, SendOutcome};
 use crate::node::events::NodeEvent;
 use crate::node::proposal::trace;
-use crate::node::versions::check_versions;
-use crate::state_machine::StateMachine;
 use crate::types::{LogIndex, NodeId, ReplicaId};
 use crate::wal::Medium;
 
-impl<S: StateMachine, M: Medium, N: RaftNetwork> Driver<S, M, N> {
+impl<M: Medium, N: RaftNetwork> Driver<M, N> {
     /// A message that the network does not take is lost; the core sends it again after a timeout.
     pub(super) fn send(&mut self, to: NodeId, message: &Message, body: &[Bytes]) {
         if matches!(message, Message::TimeoutNow(_)) {
@@ -161,9 +159,12 @@ impl<S: StateMachine, M: Medium, N: RaftNetwork> Driver<S, M, N> {
         let known = self.core.knows_level();
         // A leader may repeat entries of a version that a snapshot has replaced here.
         let mut new = (configurations.iter()).filter(|(index, _)| *index > self.core.commit());
-        if let Some(why) =
-            new.find_map(|(_, read)| check_versions::<S>(read.versions(), known).err())
-        {
+        if let Some(why) = new.find_map(|(_, read)| {
+            self.shared
+                .machine
+                .check_versions(read.versions(), known)
+                .err()
+        }) {
             return self.step(
                 now,
                 Input::Fail {

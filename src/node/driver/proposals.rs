@@ -15,7 +15,6 @@ use crate::network::RaftNetwork;
 use crate::node::proposal::ordering::PeerStreams;
 use crate::node::proposal::pending::PendingProposal;
 use crate::node::status::leader_hint;
-use crate::state_machine::StateMachine;
 use crate::types::{LogId, LogIndex, Micros, Term};
 use crate::wal::{Medium, NewEntry};
 use admission::Admission;
@@ -23,16 +22,16 @@ use decoding::Decoding;
 use traces::Traces;
 
 /// The proposals that the driver holds, from the inbox until they are committed.
-pub(super) struct Proposals<R> {
+pub(super) struct Proposals {
     /// Proposals that wait for room in the log, for the state machine, or for the end of a leadership transfer.
-    pub(super) queued: VecDeque<PendingProposal<R>>,
+    pub(super) queued: VecDeque<PendingProposal>,
     /// No deadline of the queued proposals, or of those being decoded, is earlier.
     pub(super) queued_deadline: Micros,
     queue_limit: usize,
     /// The longest queue of proposals since the metrics were updated.
     pub(super) most_queued: usize,
     pub(super) admission: Admission,
-    decoding: Decoding<R>,
+    decoding: Decoding,
     peer_streams: PeerStreams,
     /// The last entry that a leader reported as applied, in its answer to a forwarded proposal.
     leader_applied: LogId,
@@ -50,7 +49,7 @@ pub(super) struct Uncommitted {
     appended: Micros,
 }
 
-impl<R> Proposals<R> {
+impl Proposals {
     pub(super) fn new(queue_limit: usize) -> Self {
         Self {
             queued: VecDeque::new(),
@@ -103,13 +102,13 @@ impl<R> Proposals<R> {
         fits.count()
     }
 
-    fn queue_all(&mut self, proposals: &mut Vec<PendingProposal<R>>) {
+    fn queue_all(&mut self, proposals: &mut Vec<PendingProposal>) {
         for proposal in proposals.drain(..) {
             self.queue(proposal);
         }
     }
 
-    pub(super) fn queue(&mut self, proposal: PendingProposal<R>) {
+    pub(super) fn queue(&mut self, proposal: PendingProposal) {
         if self.queued.len() >= self.queue_limit {
             return proposal.answer(Err(Budget::QUEUE.used_up()));
         }
@@ -149,8 +148,8 @@ impl<R> Proposals<R> {
     }
 }
 
-impl<S: StateMachine, M: Medium, N: RaftNetwork> Driver<S, M, N> {
-    pub(super) fn propose(&mut self, now: Now, proposals: &mut Vec<PendingProposal<S::Response>>) {
+impl<M: Medium, N: RaftNetwork> Driver<M, N> {
+    pub(super) fn propose(&mut self, now: Now, proposals: &mut Vec<PendingProposal>) {
         let applied = self.shared.applied_index();
         let (work, idle) = (self.shared.apply_time.take(), applied >= self.core.commit());
         self.proposals.admission.measure(now.mono, work, idle);
@@ -159,12 +158,7 @@ impl<S: StateMachine, M: Medium, N: RaftNetwork> Driver<S, M, N> {
     }
 
     /// Appends, queues, forwards or refuses each proposal. Returns whether commands wait for the state machine.
-    fn place(
-        &mut self,
-        now: Now,
-        applied: LogIndex,
-        proposals: &mut Vec<PendingProposal<S::Response>>,
-    ) -> bool {
+    fn place(&mut self, now: Now, applied: LogIndex, proposals: &mut Vec<PendingProposal>) -> bool {
         if proposals.is_empty() && self.proposals.queued.is_empty() {
             return false;
         }
@@ -202,7 +196,7 @@ impl<S: StateMachine, M: Medium, N: RaftNetwork> Driver<S, M, N> {
     }
 
     /// Forwards or refuses the proposals of a node that appends nothing.
-    fn pass_on(&mut self, now: Now, proposals: &mut Vec<PendingProposal<S::Response>>) {
+    fn pass_on(&mut self, now: Now, proposals: &mut Vec<PendingProposal>) {
         if self.awaits_successor() {
             return self.proposals.queue_all(proposals);
         }
@@ -237,7 +231,7 @@ impl<S: StateMachine, M: Medium, N: RaftNetwork> Driver<S, M, N> {
         self.log.ready_bytes().min(budget)
     }
 
-    pub(super) fn all_fit(&self, proposals: &[PendingProposal<S::Response>]) -> bool {
+    pub(super) fn all_fit(&self, proposals: &[PendingProposal]) -> bool {
         let bytes: usize = proposals.iter().map(PendingProposal::frame_len).sum();
         bytes <= self.room()
     }
@@ -259,8 +253,8 @@ impl<S: StateMachine, M: Medium, N: RaftNetwork> Driver<S, M, N> {
         }
     }
 
-    pub(super) fn append(&mut self, now: Now, proposals: &mut Vec<PendingProposal<S::Response>>) {
-        let overtaking = |proposal: &mut PendingProposal<_>| !proposal.may_append();
+    pub(super) fn append(&mut self, now: Now, proposals: &mut Vec<PendingProposal>) {
+        let overtaking = |proposal: &mut PendingProposal| !proposal.may_append();
         for proposal in proposals.extract_if(.., overtaking) {
             proposal.answer(Err(ProposeError::Overtaking));
         }
@@ -277,7 +271,7 @@ impl<S: StateMachine, M: Medium, N: RaftNetwork> Driver<S, M, N> {
         first: LogIndex,
         term: Term,
         entries: &mut Vec<NewEntry>,
-        cause: &mut Cause<'_, S::Response>,
+        cause: &mut Cause<'_>,
     ) {
         let Cause::Proposals(proposals) = cause else {
             return;

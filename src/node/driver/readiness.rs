@@ -8,7 +8,6 @@ use crate::core::Input;
 use crate::network::RaftNetwork;
 use crate::node::events::NodeEvent;
 use crate::node::status::Standing;
-use crate::state_machine::StateMachine;
 use crate::types::{LogIndex, Micros, Term};
 use crate::wal::Medium;
 
@@ -50,7 +49,7 @@ impl Readiness {
     }
 }
 
-impl<S: StateMachine, M: Medium, N: RaftNetwork> Driver<S, M, N> {
+impl<M: Medium, N: RaftNetwork> Driver<M, N> {
     /// Whether the applier's progress has to be announced.
     pub(super) fn is_catching_up(&self) -> bool {
         let readiness = &self.readiness;

@@ -7,7 +7,6 @@ use crate::core::{Input, RaftRole};
 use crate::error::ReadError;
 use crate::network::RaftNetwork;
 use crate::node::inbox::ReadWaiter;
-use crate::state_machine::StateMachine;
 use crate::types::{LogIndex, Micros};
 use crate::wal::Medium;
 
@@ -123,7 +122,7 @@ impl Reads {
     }
 }
 
-impl<S: StateMachine, M: Medium, N: RaftNetwork> Driver<S, M, N> {
+impl<M: Medium, N: RaftNetwork> Driver<M, N> {
     /// Queues new callers, and requests one confirmation for all that wait.
     pub(super) fn read(&mut self, now: Now, readers: &mut Vec<ReadWaiter>) {
         if readers.is_empty() && self.reads.next_look == Micros::MAX {

@@ -5,11 +5,10 @@ use std::sync::atomic::Ordering;
 use super::{Cause, Driver, Now};
 use crate::core::Input;
 use crate::network::RaftNetwork;
-use crate::state_machine::StateMachine;
 use crate::types::{LogId, WriteId};
 use crate::wal::Medium;
 
-impl<S: StateMachine, M: Medium, N: RaftNetwork> Driver<S, M, N> {
+impl<M: Medium, N: RaftNetwork> Driver<M, N> {
     pub(super) fn repair(&mut self, now: Now, id: WriteId, floor: Option<LogId>) {
         let written = match floor {
             Some(floor @ LogId::VOTE_LOST) => {

@@ -3,10 +3,9 @@
 use super::Driver;
 use crate::in_use::Used;
 use crate::network::RaftNetwork;
-use crate::state_machine::StateMachine;
 use crate::wal::Medium;
 
-impl<S: StateMachine, M: Medium, N: RaftNetwork> Driver<S, M, N> {
+impl<M: Medium, N: RaftNetwork> Driver<M, N> {
     /// What is in use, by name, with what handles and client edges declared; all 0 on an idle node. The pattern has
     /// no `..`, so that a new field has to be considered here.
     pub(crate) fn in_use(&self) -> Vec<Used> {

@@ -24,7 +24,7 @@ use crate::node::findings::Check;
 use crate::node::metrics::transfers::Transfer;
 use crate::node::status::{Retried, SnapshotCounters};
 use crate::snapshot::{SnapshotHead, SnapshotOptions, StoredSnapshot};
-use crate::state_machine::{StateMachine, Unreadable};
+use crate::state_machine::Unreadable;
 use crate::types::{LogId, LogIndex, Micros};
 use crate::wal::Medium;
 use compaction::Tail;
@@ -170,7 +170,7 @@ impl Snapshots {
     }
 }
 
-impl<S: StateMachine, M: Medium, N: RaftNetwork> Driver<S, M, N> {
+impl<M: Medium, N: RaftNetwork> Driver<M, N> {
     /// Does what is due, at the end of each turn.
     pub(super) fn drive_snapshots(&mut self, now: Now) {
         self.install_when_ready(now);
@@ -182,7 +182,7 @@ impl<S: StateMachine, M: Medium, N: RaftNetwork> Driver<S, M, N> {
             if let Some(passed) = self.snapshots.unused.take_if(|it| it.index <= applied) {
                 self.snapshots.drop_unless_needed(passed);
             }
-            if S::ON_DISK {
+            if self.shared.machine.on_disk {
                 self.drive_export(now);
             }
             self.compact(now);
@@ -232,7 +232,7 @@ impl<S: StateMachine, M: Medium, N: RaftNetwork> Driver<S, M, N> {
             SnapshotEvent::Received { from, stored, head } => {
                 self.received(now, from, stored, &head);
             }
-            SnapshotEvent::Restored { last, result } if S::ON_DISK => {
+            SnapshotEvent::Restored { last, result } if self.shared.machine.on_disk => {
                 self.imported(now, last, result)
             }
             SnapshotEvent::Restored { last, result } => self.restored(now, last, result),
@@ -245,7 +245,7 @@ impl<S: StateMachine, M: Medium, N: RaftNetwork> Driver<S, M, N> {
         }
         match std::mem::replace(&mut self.snapshots.taking, Taking::Cutting) {
             Taking::Not(not_before) if now.mono >= not_before && self.snapshot_is_due() => {
-                if S::ON_DISK {
+                if self.shared.machine.on_disk {
                     // A request that comes during this sync is for the next one.
                     self.snapshots.wanted = false;
                     return (self.apply)(ApplyJob::Sync);
@@ -308,7 +308,7 @@ impl<S: StateMachine, M: Medium, N: RaftNetwork> Driver<S, M, N> {
             genesis: self.core.genesis(),
             last: frozen.id,
             time_us: frozen.time_us,
-            digest: replica_digest::<S>(frozen.digest, &frozen.sessions),
+            digest: replica_digest(self.shared.machine, frozen.digest, &frozen.sessions),
             session_bytes: frozen.sessions.encoded_len(),
             configuration: (*index, configuration.encode()),
         };

@@ -6,7 +6,6 @@ use crate::error::TransferError;
 use crate::network::RaftNetwork;
 use crate::node::events::NodeEvent;
 use crate::node::inbox::TransferReply;
-use crate::state_machine::StateMachine;
 use crate::types::NodeId;
 use crate::wal::Medium;
 
@@ -19,7 +18,7 @@ pub(super) struct Transfer {
     pub(super) begun: bool,
 }
 
-impl<S: StateMachine, M: Medium, N: RaftNetwork> Driver<S, M, N> {
+impl<M: Medium, N: RaftNetwork> Driver<M, N> {
     pub(super) fn start_transfer(&mut self, now: Now, to: Option<NodeId>, reply: TransferReply) {
         // A failed core would not answer.
         let refused = match self.core.failed() {

@@ -8,7 +8,6 @@ use crate::error::ProposeError;
 use crate::network::{Forward, ForwardOutcome, RaftNetwork};
 use crate::node::events::NodeEvent;
 use crate::node::versions::{MemberSupport, versions_in};
-use crate::state_machine::StateMachine;
 use crate::types::{LogIndex, ReplicaId};
 use crate::wal::Medium;
 
@@ -16,11 +15,11 @@ use crate::wal::Medium;
 pub(super) const FINALIZE_QUERY: &[u8] = &[0, 5];
 const QUERY_TIMEOUT: Duration = Duration::from_secs(1);
 
-impl<S: StateMachine, M: Medium, N: RaftNetwork> Driver<S, M, N> {
+impl<M: Medium, N: RaftNetwork> Driver<M, N> {
     /// Whether this program has commands that the cluster cannot apply yet. Only then does the gate cost anything.
     #[inline]
     pub(super) fn is_ahead(&self) -> bool {
-        let newest = *S::VERSIONS.end();
+        let newest = self.shared.machine.newest_version;
         newest > 1 && self.usable_versions().machine < newest
     }
 
@@ -103,7 +102,7 @@ impl<S: StateMachine, M: Medium, N: RaftNetwork> Driver<S, M, N> {
     /// The newest entry up to `covered` that raised the state machine's version, or 0 if the log shows none. Compaction
     /// keeps no tail before it, because a program that has dropped the old version could not join from there.
     pub(super) fn last_upgrade(&self, covered: LogIndex) -> LogIndex {
-        if *S::VERSIONS.end() == 1 {
+        if self.shared.machine.newest_version == 1 {
             return 0;
         }
         // After a start, the core knows no configuration before that of the snapshot.

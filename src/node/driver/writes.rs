@@ -7,17 +7,11 @@ use crate::core::{AppendSource, Input, Message, Persist};
 use crate::entry::EntryBatch;
 use crate::network::RaftNetwork;
 use crate::node::events::NodeEvent;
-use crate::state_machine::StateMachine;
 use crate::types::{EntryKind, HardState, LogIndex, WriteId};
 use crate::wal::{Append, Medium, MediumEvent, NewEntry, Write};
 
-impl<S: StateMachine, M: Medium, N: RaftNetwork> Driver<S, M, N> {
-    pub(super) fn persist(
-        &mut self,
-        now: Now,
-        persist: Persist,
-        cause: &mut Cause<'_, S::Response>,
-    ) {
+impl<M: Medium, N: RaftNetwork> Driver<M, N> {
+    pub(super) fn persist(&mut self, now: Now, persist: Persist, cause: &mut Cause<'_>) {
         let hard = persist.hard_state;
         if hard.is_some_and(|hard| hard.term > self.log.hard_state().term) {
             // Promises of an older term are void.
@@ -101,7 +95,7 @@ impl<S: StateMachine, M: Medium, N: RaftNetwork> Driver<S, M, N> {
         &mut self,
         now: Now,
         persist: &Persist,
-        cause: &mut Cause<'_, S::Response>,
+        cause: &mut Cause<'_>,
         entries: &mut Vec<NewEntry>,
     ) -> Option<LogIndex> {
         let (index, kind, payload) = match &persist.append {

@@ -13,6 +13,7 @@ use super::{DEFAULT_DEADLINE, ProposeOptions, RaftNode};
 use crate::concurrency::lock;
 use crate::error::ProposeError;
 use crate::node::proposal::pending::PendingProposal;
+use crate::node::untyped::response::AnyResponse;
 use crate::state_machine::{CommandError, StateMachine};
 use crate::types::LogIndex;
 
@@ -34,6 +35,9 @@ const FULL_DEADLINE: Duration = Duration::from_secs(1);
 
 /// The budget that a refusal names.
 pub(crate) const BUDGET: &str = "the room for calls in progress";
+
+/// The [kind](StateMachine::command_kind) of a command, and its payload.
+pub(crate) type Encoded = (usize, Result<Bytes, CommandError>);
 
 /// Counts events in the current period and the one before.
 #[derive(Debug)]
@@ -108,21 +112,21 @@ pub(crate) struct Handling {
 }
 
 /// Proposes the commands of one edge's unary calls, in the order of their arrival.
-pub(crate) struct Intake<S: StateMachine> {
+pub(crate) struct Intake<S> {
     pub(crate) node: RaftNode<S>,
     pub(crate) callers: Arc<Callers>,
-    gathered: Mutex<Gathered<S::Response>>,
+    gathered: Mutex<Gathered>,
     backlog: Mutex<Backlog>,
 }
 
-impl<S: StateMachine> std::fmt::Debug for Intake<S> {
+impl<S> std::fmt::Debug for Intake<S> {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         f.debug_struct("Intake").finish_non_exhaustive()
     }
 }
 
-struct Gathered<R> {
-    proposals: Vec<PendingProposal<R>>,
+struct Gathered {
+    proposals: Vec<PendingProposal>,
     /// Whether a task waits to queue them.
     has_timer: bool,
 }
@@ -153,9 +157,9 @@ impl Drop for InProgress<'_> {
 }
 
 /// Queues what was gathered when it is dropped, also if the runtime ends first.
-struct Timer<S: StateMachine>(Arc<Intake<S>>);
+struct Timer<S>(Arc<Intake<S>>);
 
-impl<S: StateMachine> Drop for Timer<S> {
+impl<S> Drop for Timer<S> {
     fn drop(&mut self) {
         let mut gathered = lock(&self.0.gathered);
         gathered.has_timer = false;
@@ -163,7 +167,7 @@ impl<S: StateMachine> Drop for Timer<S> {
     }
 }
 
-impl<S: StateMachine> Intake<S> {
+impl<S: 'static> Intake<S> {
     pub(crate) fn new(node: RaftNode<S>) -> Arc<Self> {
         Arc::new(Self {
             node,
@@ -182,10 +186,24 @@ impl<S: StateMachine> Intake<S> {
     /// Proposes an encoded command of this [kind](StateMachine::command_kind), and returns its index and response.
     pub(crate) async fn propose(
         self: &Arc<Self>,
-        (kind, payload): (usize, Result<Bytes, CommandError>),
+        encoded: Encoded,
         options: ProposeOptions,
         handling: Handling,
-    ) -> Result<(LogIndex, S::Response), ProposeError> {
+    ) -> Result<(LogIndex, S::Response), ProposeError>
+    where
+        S: StateMachine,
+    {
+        let (index, response) = self.propose_untyped(encoded, options, handling).await?;
+        Ok((index, response.into_typed()))
+    }
+
+    /// As [`propose`](Self::propose), for any state machine.
+    pub(crate) async fn propose_untyped(
+        self: &Arc<Self>,
+        (kind, payload): Encoded,
+        options: ProposeOptions,
+        handling: Handling,
+    ) -> Result<(LogIndex, AnyResponse), ProposeError> {
         let (timer, now) = (self.node.shared().time_proposal(kind), Instant::now());
         let deadline = options.deadline.unwrap_or(DEFAULT_DEADLINE);
         let admitted = handling.may_refuse.then(|| self.admit(now, deadline));
@@ -193,7 +211,7 @@ impl<S: StateMachine> Intake<S> {
             budget: BUDGET,
             retry_after_ms: BACKLOG.as_millis() as u64,
         });
-        let queue = |mut proposal: PendingProposal<S::Response>| {
+        let queue = |mut proposal: PendingProposal| {
             proposal.awaits_local_apply = handling.awaits_local_apply;
             refusal.map_or(Ok(()), Err)?;
             self.gather(now, proposal);
@@ -210,7 +228,7 @@ impl<S: StateMachine> Intake<S> {
         })
     }
 
-    fn gather(self: &Arc<Self>, now: Instant, proposal: PendingProposal<S::Response>) {
+    fn gather(self: &Arc<Self>, now: Instant, proposal: PendingProposal) {
         let active = self.callers.active(now);
         let mut gathered = lock(&self.gathered);
         gathered.proposals.push(proposal);

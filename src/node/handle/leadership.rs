@@ -4,7 +4,6 @@ use tokio::sync::watch;
 
 use super::RaftNode;
 use crate::error::WaitError;
-use crate::state_machine::StateMachine;
 use crate::types::{NodeId, Term};
 
 /// A term in which this node leads and has applied all entries of earlier leaders. See
@@ -32,7 +31,7 @@ impl Leadership {
 }
 
 /// # Leadership
-impl<S: StateMachine> RaftNode<S> {
+impl<S> RaftNode<S> {
     /// Waits until this node knows a leader, which may be itself, and returns its ID. There is no deadline: without
     /// a quorum it keeps waiting.
     ///

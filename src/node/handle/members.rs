@@ -13,7 +13,6 @@ use crate::error::ChangeError;
 use crate::network::{Forward, LocalFacts};
 use crate::node::inbox::Request;
 use crate::node::proposal::forwarded_change;
-use crate::state_machine::StateMachine;
 use crate::types::{LogIndex, NodeId, ReplicaId};
 
 /// How often a follower checks whether it knows a change that it forwarded.
@@ -44,7 +43,7 @@ pub(crate) fn member_info(replica: ReplicaId, facts: &LocalFacts) -> MemberInfo 
 }
 
 /// # Members
-impl<S: StateMachine> RaftNode<S> {
+impl<S> RaftNode<S> {
     /// The configuration in force on this node (the newest in its log) and its index; none while
     /// the node belongs to no cluster.
     ///

@@ -26,7 +26,6 @@ use crate::node::context::NodeContext;
 use crate::node::inbox::Request;
 use crate::proto::member_status::Answer;
 use crate::proto::{MemberStatus, StatusResponse};
-use crate::state_machine::StateMachine;
 use crate::types::NodeId;
 
 pub(crate) const STATUS_QUERY: &[u8] = &[0, 1];
@@ -34,7 +33,7 @@ pub(super) const UNPROVEN_QUERY: &[u8] = &[0, 6];
 
 const NO_ANSWER: &str = "it does not answer in time";
 
-impl<S: StateMachine> NodeContext<S> {
+impl NodeContext {
     /// The answer to another member's query.
     pub(crate) fn answer_query(&self, query: &[u8]) -> ForwardOutcome {
         match query {
@@ -59,7 +58,7 @@ impl<S: StateMachine> NodeContext<S> {
 }
 
 /// # The status of other members
-impl<S: StateMachine> RaftNode<S> {
+impl<S> RaftNode<S> {
     /// The status of every member, ordered by ID. The other members are queried at once, over the connections between
     /// nodes; one that has not answered after `timeout` is listed with the reason. No state machine is waited
     /// for, so one that hangs shows here.

@@ -11,7 +11,8 @@ use crate::config::limits::{MAX_FORWARD_BYTES, MAX_FORWARDS_IN_FLIGHT};
 use crate::error::ProposeError;
 use crate::node::proposal::envelope::InSession;
 use crate::node::proposal::ordering::{OrderedStream, StreamPosition};
-use crate::node::proposal::pending::{PendingProposal, PipelineReply, Reply};
+use crate::node::proposal::pending::{PendingProposal, Reply};
+use crate::node::proposal::pipeline_reply::PipelineReply;
 use crate::released::DefaultStateMachine;
 use crate::state_machine::{CommandError, StateMachine};
 use crate::types::EntryKind;
@@ -23,7 +24,7 @@ const FORWARD_GRAIN: usize = MAX_FORWARD_BYTES / MAX_FORWARDS_IN_FLIGHT;
 #[derive(Debug)]
 pub struct Pipeline<S: StateMachine = DefaultStateMachine> {
     node: RaftNode<S>,
-    outcomes: mpsc::UnboundedSender<(u64, Outcome<S>)>,
+    outcomes: Arc<mpsc::UnboundedSender<(u64, Outcome<S>)>>,
     stream: Arc<OrderedStream>,
 }
 
@@ -74,7 +75,7 @@ impl<S: StateMachine> RaftNode<S> {
         let (sender, outcomes) = mpsc::unbounded_channel();
         let pipeline = Pipeline {
             node: self.clone(),
-            outcomes: sender,
+            outcomes: Arc::new(sender),
             stream: Arc::default(),
         };
         (pipeline, Outcomes { outcomes })

@@ -10,7 +10,10 @@ use tokio::sync::oneshot;
 use super::{DEFAULT_DEADLINE, RaftNode, within};
 use crate::error::{ReadError, WaitError};
 use crate::node::apply::state_view::Applied;
+use crate::node::apply::store_views::Opened;
 use crate::node::inbox::ReadWaiter;
+#[cfg(feature = "grpc")]
+use crate::node::untyped::view::AnyView;
 use crate::state_machine::StateMachine;
 use crate::types::LogIndex;
 
@@ -89,6 +92,40 @@ impl<S: StateMachine> RaftNode<S> {
         &self,
         options: ReadOptions,
     ) -> Result<Arc<Applied<S::View>>, ReadError> {
+        let applied = self.shared().applied_async::<S>();
+        self.read_view(options, applied).await
+    }
+}
+
+#[cfg(feature = "grpc")]
+impl<S> RaftNode<S> {
+    /// As [`RaftNode::read_with`].
+    pub(crate) async fn read_untyped(
+        &self,
+        options: ReadOptions,
+    ) -> Result<Arc<Applied<AnyView>>, ReadError> {
+        self.read_view(options, self.shared().applied_untyped())
+            .await
+    }
+
+    /// As [`RaftNode::applied_within`].
+    pub(crate) async fn untyped_within(&self, timeout: Duration) -> Option<Arc<Applied<AnyView>>> {
+        within(timeout, self.shared().applied_untyped()).await?.ok()
+    }
+
+    /// The number of records in a section of `view`.
+    pub(crate) fn count_section(&self, view: &AnyView, section: &str) -> u64 {
+        self.shared().view.count_section(view, section)
+    }
+}
+
+impl<S> RaftNode<S> {
+    /// Awaits `applied` once the state has what the options ask for.
+    async fn read_view<V>(
+        &self,
+        options: ReadOptions,
+        applied: impl Future<Output = Opened<Applied<V>>>,
+    ) -> Result<Arc<Applied<V>>, ReadError> {
         let timeout = options.deadline.unwrap_or(DEFAULT_DEADLINE);
         let shared = self.shared();
         shared.read_metrics.count(options.consistency.metric());
@@ -103,7 +140,7 @@ impl<S: StateMachine> RaftNode<S> {
         };
         if shared.applied_index() >= index {
             // After a panic of the state machine only an older state may be available.
-            let applied = within(left, shared.applied_async()).await;
+            let applied = within(left, applied).await;
             let applied = applied
                 .ok_or(ReadError::Deadline)?
                 .map_err(|why| ReadError::Failed(why.to_string()))?;
@@ -111,7 +148,7 @@ impl<S: StateMachine> RaftNode<S> {
             let applied = Some(applied).filter(|applied| applied.id.index >= index);
             return applied.ok_or_else(failed);
         }
-        let applied = self.wait_applied(index, left).await;
+        let applied = self.wait_for_view(index, left, applied).await;
         applied.map_err(|error| match error {
             WaitError::Deadline { .. } => ReadError::Deadline,
             WaitError::Stopped => ReadError::Stopped,

@@ -9,11 +9,12 @@ use tokio::sync::oneshot;
 use super::{DEFAULT_DEADLINE, FOREVER, ProposeOptions, RaftNode};
 use crate::error::{Certainty, ProposeError, SessionRefusal};
 use crate::node::context::NodeContext;
+use crate::node::proposal::UNANSWERED;
 use crate::node::proposal::envelope::InSession;
-use crate::node::proposal::pending::{PendingProposal, Reply, UNANSWERED};
+use crate::node::proposal::pending::{PendingProposal, Reply};
 use crate::node::proposal::system_entry::SystemEntry;
 use crate::released::DefaultStateMachine;
-use crate::state_machine::StateMachine;
+use crate::state_machine::{ResponseKind, StateMachine};
 use crate::types::{EntryKind, LogIndex, NodeId, Term};
 
 /// Pause between two attempts at one command.
@@ -29,7 +30,7 @@ const FORWARD: ProposeOptions = ProposeOptions {
 };
 
 /// # Sessions
-impl<S: StateMachine> RaftNode<S> {
+impl<S> RaftNode<S> {
     /// Opens a session and returns its ID, which is never used again. It expires after ten idle minutes, not counting
     /// time without a leader.
     ///
@@ -87,7 +88,7 @@ impl<S: StateMachine> RaftNode<S> {
                 Ok(()) => answer.await.unwrap_or(Err(UNANSWERED)),
                 Err(error) => Err(error),
             };
-            metrics.finish(&timer, &result);
+            metrics.finish_as(&timer, &result, |_| ResponseKind::Applied);
             result
         }
     }
@@ -117,7 +118,10 @@ impl<S: StateMachine> RaftNode<S> {
         at: InSession,
         command: S::Command,
         options: ProposeOptions,
-    ) -> Result<S::Response, ProposeError> {
+    ) -> Result<S::Response, ProposeError>
+    where
+        S: StateMachine,
+    {
         let timer = self.shared().time_proposal(S::command_kind(&command));
         let payload = self.encode(Some(at), &command);
         drop(command);
@@ -140,7 +144,10 @@ impl<S: StateMachine> RaftNode<S> {
     ///
     /// # Errors
     /// As [`open_session`](Self::open_session).
-    pub async fn session(&self) -> Result<Session<S>, ProposeError> {
+    pub async fn session(&self) -> Result<Session<S>, ProposeError>
+    where
+        S: StateMachine,
+    {
         let end = Instant::now() + DEFAULT_DEADLINE;
         loop {
             let deadline = Some(end.saturating_duration_since(Instant::now()));
@@ -162,7 +169,10 @@ impl<S: StateMachine> RaftNode<S> {
 
     /// Resumes a session that was opened at any node: the next command gets number `next`. To send a command again
     /// whose outcome is unknown, pass its number ([`SessionError::seq`]).
-    pub fn resume_session(&self, session: LogIndex, next: u64) -> Session<S> {
+    pub fn resume_session(&self, session: LogIndex, next: u64) -> Session<S>
+    where
+        S: StateMachine,
+    {
         Session {
             node: self.clone(),
             id: session,
@@ -176,7 +186,10 @@ impl<S: StateMachine> RaftNode<S> {
         kind: usize,
         payload: &Bytes,
         attempts: &mut Attempts,
-    ) -> Result<S::Response, ProposeError> {
+    ) -> Result<S::Response, ProposeError>
+    where
+        S: StateMachine,
+    {
         loop {
             let timer = self.shared().time_proposal(kind);
             let attempt = self.propose_encoded(timer, Ok(payload.clone()), attempts.options());
@@ -250,10 +263,7 @@ impl<S: StateMachine> RaftNode<S> {
 }
 
 /// Waits until the node knows another leader or term than `known`.
-pub(super) async fn other_leader<S: StateMachine>(
-    shared: &NodeContext<S>,
-    known: (Term, Option<NodeId>),
-) {
+pub(super) async fn other_leader(shared: &NodeContext, known: (Term, Option<NodeId>)) {
     let is_unchanged = || {
         let published = shared.published();
         published.leader.is_none() || (published.term, published.leader) == known

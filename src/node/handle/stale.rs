@@ -2,10 +2,9 @@
 
 use super::RaftNode;
 use crate::node::status::Stale;
-use crate::state_machine::StateMachine;
 
 /// # Staleness
-impl<S: StateMachine> RaftNode<S> {
+impl<S> RaftNode<S> {
     /// Why this node cannot keep its state current at the moment, if that is so. An ordinary election does not count.
     pub fn stale(&self) -> Option<Stale> {
         let stopped = self.shared().stopped.borrow().then_some(Stale::Stopped);

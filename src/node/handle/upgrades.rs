@@ -22,7 +22,7 @@ const POLL: Duration = Duration::from_millis(20);
 const SPREAD: Duration = Duration::from_secs(1);
 
 /// # Upgrades
-impl<S: StateMachine> RaftNode<S> {
+impl<S> RaftNode<S> {
     /// The versions that the cluster is at, those that each member supports, and what an upgrade waits for.
     pub fn upgrade_status(&self) -> UpgradeStatus {
         self.shared().published().upgrade()
@@ -129,9 +129,8 @@ impl<S: StateMachine> RaftNode<S> {
         committed.map_or(0, |it| it.level)
     }
 
-    /// Refuses a command that would stop the members which still run an older release.
-    pub(crate) fn check_level(&self, command: &S::Command) -> Result<(), CommandError> {
-        let needed = S::feature_level(command);
+    /// Refuses a command whose `needed` feature level would stop the members which still run an older release.
+    pub(crate) fn check_level(&self, needed: u32) -> Result<(), CommandError> {
         if needed <= 1 {
             return Ok(());
         }
@@ -168,9 +167,21 @@ impl<S: StateMachine> RaftNode<S> {
         &self,
         session: Option<InSession>,
         command: &S::Command,
+    ) -> Result<Bytes, CommandError>
+    where
+        S: StateMachine,
+    {
+        self.encode_as::<S>(session, command)
+    }
+
+    /// As [`encode`](Self::encode), on any handle. `T` has to be the node's state machine.
+    pub(crate) fn encode_as<T: StateMachine>(
+        &self,
+        session: Option<InSession>,
+        command: &T::Command,
     ) -> Result<Bytes, CommandError> {
-        self.check_level(command)?;
-        needed_by::<S>(command)?;
-        encode::<S>(session, command)
+        self.check_level(T::feature_level(command))?;
+        needed_by::<T>(command)?;
+        encode::<T>(session, command)
     }
 }

@@ -1,7 +1,6 @@
 //! Proposals by command and outcome, and their duration. Counters are found by position, without a lock: a node
 //! counts thousands of proposals a second.
 
-use std::fmt;
 use std::sync::{Arc, OnceLock};
 
 use metrics::{Counter, Histogram, counter, describe_counter, describe_histogram, histogram};
@@ -13,6 +12,8 @@ use crate::node::clock::Clock;
 use crate::node::panics::guarded;
 use crate::node::proposal::system_entry::SystemEntry;
 use crate::node::proposal::trace::{self, Trace};
+use crate::node::untyped::info::MachineInfo;
+use crate::node::untyped::response::AnyResponse;
 use crate::state_machine::ResponseKind;
 use crate::types::Micros;
 
@@ -68,7 +69,7 @@ const SYSTEM: [&str; 3] = ["OpenSession", "CloseSession", "KeepAlive"];
 pub(crate) struct ProposalMetrics {
     node: NodeLabels,
     clock: Clock,
-    commands: &'static [&'static str],
+    machine: &'static MachineInfo,
     /// The counters, indexed by command and then by outcome. A series begins with its first count, since most
     /// combinations never occur.
     counts: Vec<OnceLock<Counter>>,
@@ -76,49 +77,53 @@ pub(crate) struct ProposalMetrics {
 }
 
 impl ProposalMetrics {
-    pub(crate) fn new(
-        node: NodeLabels,
-        clock: Clock,
-        commands: &'static [&'static str],
-    ) -> Arc<Self> {
+    pub(crate) fn new(node: NodeLabels, clock: Clock, machine: &'static MachineInfo) -> Arc<Self> {
         let [total, duration] = PROPOSE_NAMES;
         describe_counter!(total, "tries to propose, by command and outcome");
         describe_histogram!(duration, "seconds until a try to propose was answered");
-        let count = (commands.len() + SYSTEM.len()) * OUTCOMES.len();
+        let count = (machine.commands.len() + SYSTEM.len()) * OUTCOMES.len();
         Arc::new(Self {
             duration: histogram!(duration, &node.with(&[])),
             counts: std::iter::repeat_with(OnceLock::new).take(count).collect(),
-            commands,
+            machine,
             node,
             clock,
         })
     }
 
     /// Starts the timer of a command.
-    pub(crate) fn start<R>(
-        &self,
-        command: usize,
-        kind: fn(&R) -> ResponseKind,
-    ) -> ProposalTimer<R> {
+    pub(crate) fn start(&self, command: usize) -> ProposalTimer {
         ProposalTimer {
             started: self.clock.now(),
             command,
-            kind,
             span: trace::command(self.node.node, || self.name(command)),
         }
     }
 
     /// Starts the timer of an entry of the crate's own.
-    pub(crate) fn start_system<R>(&self, entry: &SystemEntry) -> ProposalTimer<R> {
-        let command = self.commands.len() + usize::from(entry.kind()) - 1;
-        self.start(command, |_| ResponseKind::Applied)
+    pub(crate) fn start_system(&self, entry: &SystemEntry) -> ProposalTimer {
+        let command = self.machine.commands.len() + usize::from(entry.kind()) - 1;
+        self.start(command)
     }
 
-    /// Counts the outcome.
-    pub(crate) fn finish<R>(&self, timer: &ProposalTimer<R>, result: &Result<R, ProposeError>) {
+    /// Counts the outcome of a command.
+    pub(crate) fn finish(&self, timer: &ProposalTimer, result: &Result<AnyResponse, ProposeError>) {
+        self.finish_as(timer, result, self.machine.response_kind);
+    }
+
+    /// Counts an outcome whose response has the given `kind`.
+    pub(crate) fn finish_as<R>(
+        &self,
+        timer: &ProposalTimer,
+        result: &Result<R, ProposeError>,
+        kind: fn(&R) -> ResponseKind,
+    ) {
+        self.record(timer, label(result, kind));
+    }
+
+    fn record(&self, timer: &ProposalTimer, outcome: usize) {
         let took = self.clock.now().saturating_sub(timer.started);
         self.duration.record(took as f64 / 1e6);
-        let outcome = label(result, timer.kind);
         self.count(timer.command, outcome);
         if let Some(span) = &timer.span {
             span.record("outcome", OUTCOMES[outcome]);
@@ -126,7 +131,7 @@ impl ProposalMetrics {
     }
 
     fn name(&self, command: usize) -> &'static str {
-        let mut names = self.commands.iter().chain(&SYSTEM);
+        let mut names = self.machine.commands.iter().chain(&SYSTEM);
         names.nth(command).copied().unwrap_or_default()
     }
 
@@ -147,24 +152,18 @@ impl ProposalMetrics {
 }
 
 /// Measures one proposal.
-pub(crate) struct ProposalTimer<R> {
+#[derive(Debug)]
+pub(crate) struct ProposalTimer {
     started: Micros,
     command: usize,
-    kind: fn(&R) -> ResponseKind,
     /// The proposal's span, if it is traced.
     span: Option<Box<Span>>,
 }
 
-impl<R> ProposalTimer<R> {
+impl ProposalTimer {
     /// The trace that goes along with the proposal, if it is traced.
     pub(crate) fn trace(&self) -> Option<Box<Trace>> {
         self.span.as_deref().map(Trace::begin)
-    }
-}
-
-impl<R> fmt::Debug for ProposalTimer<R> {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("ProposalTimer").finish_non_exhaustive()
     }
 }
 

@@ -16,6 +16,7 @@ use crate::concurrency::lock;
 use crate::config::limits::MAX_FORWARD_RESPONSE_BYTES;
 use crate::error::{ProposeError, SessionRefusal};
 use crate::network::ForwardOutcome;
+use crate::node::untyped::response::AnyResponse;
 use crate::types::{EntryKind, LogId, LogIndex, Micros};
 
 /// Outcomes that are kept at most, if the leader's answers are slow.
@@ -33,42 +34,42 @@ pub(crate) struct Ticket {
 }
 
 /// A forwarded proposal with the leader's answer.
-pub(crate) struct LeaderAnswer<R> {
+pub(crate) struct LeaderAnswer {
     pub(crate) ticket: Ticket,
-    pub(crate) proposal: PendingProposal<R>,
+    pub(crate) proposal: PendingProposal,
     pub(crate) outcome: ForwardOutcome,
 }
 
 /// The driver adds proposals and the leader's answers, the applier its outcomes.
-pub(crate) struct ForwardedProposals<R> {
-    inner: Mutex<Inner<R>>,
+pub(crate) struct ForwardedProposals {
+    inner: Mutex<Inner>,
     /// Whether there are any. Changed with the lock held.
     any: AtomicBool,
 }
 
-struct Inner<R> {
+struct Inner {
     /// The number of proposals without the leader's answer, by [`Ticket::after`].
     sent: BTreeMap<LogIndex, usize>,
     sent_count: usize,
     sent_bytes: usize,
     /// Those that wait for the applier, in the order of the log, each with the leader's response.
-    waiting: VecDeque<(PendingProposal<R>, Bytes)>,
+    waiting: VecDeque<(PendingProposal, Bytes)>,
     /// Bytes of those responses.
     response_bytes: usize,
     /// No deadline of those is earlier.
     next_deadline: Micros,
     /// The outcomes in the order of the log. One that a proposal has taken is `None`.
-    outcomes: VecDeque<(LogIndex, Option<Outcome<R>>)>,
+    outcomes: VecDeque<(LogIndex, Option<Outcome>)>,
     /// Readers see the state up to this entry.
     applied: LogIndex,
     /// This node applies nothing more.
     stopped: bool,
-    decode: fn(&[u8]) -> Option<R>,
+    decode: fn(&[u8]) -> Option<AnyResponse>,
 }
 
-impl<R> ForwardedProposals<R> {
+impl ForwardedProposals {
     /// `decode` reads the leader's responses.
-    pub(crate) fn new(decode: fn(&[u8]) -> Option<R>) -> Self {
+    pub(crate) fn new(decode: fn(&[u8]) -> Option<AnyResponse>) -> Self {
         Self {
             inner: Mutex::new(Inner {
                 sent: BTreeMap::new(),
@@ -91,7 +92,7 @@ impl<R> ForwardedProposals<R> {
     }
 
     /// Makes a change, then answers what can be answered and drops the outcomes that no proposal can claim.
-    fn change<T>(&self, change: impl FnOnce(&mut Inner<R>) -> T) -> T {
+    fn change<T>(&self, change: impl FnOnce(&mut Inner) -> T) -> T {
         let inner = &mut *lock(&self.inner);
         let result = change(inner);
         inner.answer_applied();
@@ -130,7 +131,7 @@ impl<R> ForwardedProposals<R> {
     }
 
     /// Takes the leader's answers. Returns the last entry that they report as applied.
-    pub(crate) fn answered(&self, answers: impl Iterator<Item = LeaderAnswer<R>>) -> Option<LogId> {
+    pub(crate) fn answered(&self, answers: impl Iterator<Item = LeaderAnswer>) -> Option<LogId> {
         self.change(|inner| {
             let applied = answers.filter_map(|answer| inner.take_answer(answer));
             applied.max_by_key(|id| id.index)
@@ -141,7 +142,7 @@ impl<R> ForwardedProposals<R> {
     pub(crate) fn applied(
         &self,
         last: LogIndex,
-        outcomes: impl IntoIterator<Item = (LogId, Outcome<R>)>,
+        outcomes: impl IntoIterator<Item = (LogId, Outcome)>,
     ) {
         self.change(|inner| {
             inner.applied = inner.applied.max(last);
@@ -175,9 +176,9 @@ impl<R> ForwardedProposals<R> {
     }
 }
 
-impl<R> Inner<R> {
+impl Inner {
     /// Answers the proposal or lets it wait for the applier. Returns its entry if the leader has applied it.
-    fn take_answer(&mut self, answer: LeaderAnswer<R>) -> Option<LogId> {
+    fn take_answer(&mut self, answer: LeaderAnswer) -> Option<LogId> {
         let (ticket, mut proposal) = (answer.ticket, answer.proposal);
         match self.sent.get_mut(&ticket.after) {
             Some(count) if *count > 1 => *count -= 1,
@@ -213,13 +214,13 @@ impl<R> Inner<R> {
     }
 
     /// The leader sends no bytes for a response that has no encoding, or for which it has no room.
-    fn read(&self, response: &[u8]) -> Option<R> {
+    fn read(&self, response: &[u8]) -> Option<AnyResponse> {
         let decode = self.decode;
         let response = Some(response).filter(|bytes| !bytes.is_empty())?;
         catch_unwind(|| decode(response)).ok().flatten()
     }
 
-    fn wait(&mut self, proposal: PendingProposal<R>, mut response: Bytes) {
+    fn wait(&mut self, proposal: PendingProposal, mut response: Bytes) {
         if self.response_bytes + response.len() > MAX_FORWARD_RESPONSE_BYTES {
             response = Bytes::new();
         }
@@ -232,7 +233,7 @@ impl<R> Inner<R> {
 
     fn answer_applied(&mut self) {
         let applied = self.applied;
-        let is_applied = |(it, _): &mut (PendingProposal<R>, Bytes)| it.id.index <= applied;
+        let is_applied = |(it, _): &mut (PendingProposal, Bytes)| it.id.index <= applied;
         while let Some((proposal, response)) = self.waiting.pop_front_if(is_applied) {
             self.response_bytes -= response.len();
             let found = (self.outcomes).binary_search_by_key(&proposal.id.index, |(at, _)| *at);
@@ -244,14 +245,14 @@ impl<R> Inner<R> {
 }
 
 #[cfg(test)]
-impl<R> ForwardedProposals<R> {
+impl ForwardedProposals {
     /// The ticket of a proposal that a test pretends to send.
     pub(crate) fn ticket(&self) -> Ticket {
         self.sending(1, None).expect("no limit")
     }
 
     /// As if the leader had named the proposal's entry, without a response.
-    pub(crate) fn named(&self, ticket: Ticket, proposal: PendingProposal<R>) {
+    pub(crate) fn named(&self, ticket: Ticket, proposal: PendingProposal) {
         let outcome = ForwardOutcome::Applied {
             index: proposal.id.index,
             term: proposal.id.term,
@@ -274,13 +275,13 @@ mod tests {
     type Answer = oneshot::Receiver<Result<u64, ProposeError>>;
 
     /// The leader's response is one byte.
-    fn forwarded() -> ForwardedProposals<u64> {
-        ForwardedProposals::new(|bytes| Some(bytes[0].into()))
+    fn forwarded() -> ForwardedProposals {
+        ForwardedProposals::new(|bytes| Some(AnyResponse::new(u64::from(bytes[0]))))
     }
 
     /// The leader says that it has applied the proposal at `index`.
     fn name(
-        all: &ForwardedProposals<u64>,
+        all: &ForwardedProposals,
         ticket: Ticket,
         index: LogIndex,
         response: &'static [u8],
@@ -304,7 +305,7 @@ mod tests {
     #[test]
     fn the_leader_or_the_applier_may_be_first() {
         let all = forwarded();
-        let outcome = |index| (LogId::new(1, index), Ok(Some(index * 10)));
+        let outcome = |index: u64| (LogId::new(1, index), Ok(Some(AnyResponse::new(index * 10))));
         let tickets = [(); 5].map(|()| all.ticket());
         all.applied(2, [1, 2].map(outcome));
         assert_eq!(name(&all, tickets[0], 2, &[]).try_recv(), Ok(Ok(20)));
@@ -329,7 +330,10 @@ mod tests {
         for last in [4, 8] {
             let waiting = [3, 2, 1, 0].map(|back| name(&all, all.ticket(), last - back, &HALF));
             // A snapshot brings all entries but the last.
-            all.applied(last, [(LogId::new(1, last), Ok(Some(7)))]);
+            all.applied(
+                last,
+                [(LogId::new(1, last), Ok(Some(AnyResponse::new(7_u64))))],
+            );
             let told = waiting.map(|mut answer| answer.try_recv().expect("answered"));
             assert_eq!(told, [Ok(0), Ok(0), Err(NO_RESPONSE), Ok(7)]);
         }

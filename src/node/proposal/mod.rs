@@ -5,7 +5,13 @@ pub(super) mod forwarded;
 pub(super) mod forwarded_change;
 pub(super) mod ordering;
 pub(crate) mod pending;
+pub(crate) mod pipeline_reply;
 pub(crate) mod system_entry;
 pub(crate) mod trace;
 
 use crate::concurrency as sync;
+
+use crate::error::ProposeError;
+
+/// The answer if a node goes down without giving one.
+pub(crate) const UNANSWERED: ProposeError = ProposeError::Unknown { index: 0, term: 0 };

@@ -6,30 +6,30 @@
 //! appended.
 
 use std::collections::VecDeque;
-use std::sync::Arc;
 
 use bytes::Bytes;
-use tokio::sync::{OwnedSemaphorePermit, mpsc, oneshot};
+use smallbox::space::S2;
+use smallbox::{SmallBox, smallbox};
+use tokio::sync::oneshot;
 
 use super::ordering::StreamPosition;
+use super::pipeline_reply::PipelineReply;
 use super::sync::{AtomicU64, Mutex, MutexGuard, Ordering, PoisonError};
 use super::trace::Trace;
 use crate::error::ProposeError;
 use crate::network::{ForwardOutcome, ForwardReply};
-use crate::node::metrics::proposals::{ProposalMetrics, ProposalTimer};
+use crate::node::untyped::info::EncodeResponse;
+use crate::node::untyped::response::AnyResponse;
 use crate::types::{EntryKind, LogId, LogIndex, Micros};
 
 /// What became of a proposal. An entry that was applied has a response if it is a command.
-pub(crate) type Outcome<R> = Result<Option<R>, ProposeError>;
+pub(crate) type Outcome<R = AnyResponse> = Result<Option<R>, ProposeError>;
 
 /// The answer to a proposal that another node forwarded, and where it goes.
 pub(crate) type PeerAnswer = (ForwardReply, ForwardOutcome);
 
-/// The answer if a node goes down without giving one.
-pub(crate) const UNANSWERED: ProposeError = ProposeError::Unknown { index: 0, term: 0 };
-
 /// A command, or an entry of the crate's own, from the call to its answer.
-pub(crate) struct PendingProposal<R> {
+pub(crate) struct PendingProposal {
     pub(crate) kind: EntryKind,
     /// The entry's payload; moved into the log when it is appended.
     pub(crate) payload: Bytes,
@@ -45,37 +45,50 @@ pub(crate) struct PendingProposal<R> {
     pub(crate) position: Option<StreamPosition>,
     /// The spans of a traced proposal. Boxed, since few proposals are traced and all are moved.
     pub(crate) trace: Option<Box<Trace>>,
-    pub(crate) reply: Reply<R>,
+    pub(crate) reply: Reply,
 }
 
 /// Where the answer to a proposal goes. A caller may have stopped listening.
-pub(crate) enum Reply<R> {
-    /// The caller waits for a command's response.
-    Command(oneshot::Sender<Result<R, ProposeError>>),
+pub(crate) enum Reply {
+    /// The caller waits for a command's response in the state machine's own type.
+    Command(SmallBox<dyn Caller, S2>),
     /// The caller waits for a command's index and response.
-    Indexed(oneshot::Sender<Result<(LogIndex, R), ProposeError>>),
+    Indexed(oneshot::Sender<Result<(LogIndex, AnyResponse), ProposeError>>),
     /// The caller waits for the index of an entry of the crate's own.
     System(oneshot::Sender<Result<LogIndex, ProposeError>>),
     /// The proposal is one of a pipeline.
-    Pipeline(PipelineReply<R>),
+    Pipeline(PipelineReply),
     /// Another node forwarded the proposal; the function encodes the response for it.
-    Peer(ForwardReply, fn(&R) -> Option<Vec<u8>>),
+    Peer(ForwardReply, EncodeResponse),
     /// No caller waits; this takes the response.
-    Callback(Box<dyn FnOnce(R) + Send>),
+    Callback(Box<dyn FnOnce(AnyResponse) + Send>),
 }
 
-impl<R> From<oneshot::Sender<Result<R, ProposeError>>> for Reply<R> {
-    fn from(sender: oneshot::Sender<Result<R, ProposeError>>) -> Self {
-        Self::Command(sender)
+/// The channel to the caller of one command, for any type of response.
+pub(crate) trait Caller: Send {
+    fn send(&mut self, result: Result<AnyResponse, ProposeError>);
+}
+
+impl<T: Send + 'static> Caller for Option<oneshot::Sender<Result<T, ProposeError>>> {
+    fn send(&mut self, result: Result<AnyResponse, ProposeError>) {
+        if let Some(sender) = self.take() {
+            drop(sender.send(result.map(AnyResponse::into_typed)));
+        }
     }
 }
 
-impl<R> PendingProposal<R> {
+impl<T: Send + 'static> From<oneshot::Sender<Result<T, ProposeError>>> for Reply {
+    fn from(sender: oneshot::Sender<Result<T, ProposeError>>) -> Self {
+        Self::Command(smallbox!(Some(sender)))
+    }
+}
+
+impl PendingProposal {
     /// A proposal that is neither forwarded, ordered nor traced.
     pub(crate) fn new(
         kind: EntryKind,
         payload: Bytes,
-        reply: impl Into<Reply<R>>,
+        reply: impl Into<Reply>,
         deadline: Micros,
     ) -> Self {
         Self {
@@ -110,23 +123,23 @@ impl<R> PendingProposal<R> {
 
     /// Whether its pipeline has waited for room to forward it, so that no other limit applies.
     pub(crate) fn has_room(&self) -> bool {
-        matches!(&self.reply, Reply::Pipeline(reply) if reply.permit.is_some())
+        matches!(&self.reply, Reply::Pipeline(reply) if reply.has_permit())
     }
 
     /// Answers the caller. After one that may not be in the log, none of its stream enters it.
-    pub(crate) fn answer(self, outcome: Outcome<R>) {
+    pub(crate) fn answer(self, outcome: Outcome) {
         self.answer_with(outcome, |(peer, outcome)| peer.answer(Ok(outcome)));
     }
 
     /// Answers the caller. An answer to another node is passed to `to_peer`, which sends it.
-    pub(crate) fn answer_with(self, outcome: Outcome<R>, to_peer: impl FnOnce(PeerAnswer)) {
+    pub(crate) fn answer_with(self, outcome: Outcome, to_peer: impl FnOnce(PeerAnswer)) {
         if let Some(position) = &self.position {
             position.settle(outcome.as_ref().err().is_none_or(ProposeError::keeps_order));
         }
         let id = self.id;
-        let response = |outcome: Outcome<R>| outcome.and_then(|it| it.ok_or_else(|| unknown(id)));
+        let response = |outcome: Outcome| outcome.and_then(|it| it.ok_or_else(|| unknown(id)));
         match (self.reply, outcome) {
-            (Reply::Command(caller), outcome) => drop(caller.send(response(outcome))),
+            (Reply::Command(mut caller), outcome) => caller.send(response(outcome)),
             (Reply::Indexed(caller), outcome) => {
                 drop(caller.send(response(outcome).map(|response| (id.index, response))));
             }
@@ -154,11 +167,7 @@ fn unknown(id: LogId) -> ProposeError {
     }
 }
 
-fn forward_outcome<R>(
-    id: LogId,
-    outcome: Outcome<R>,
-    encode: fn(&R) -> Option<Vec<u8>>,
-) -> ForwardOutcome {
+fn forward_outcome(id: LogId, outcome: Outcome, encode: EncodeResponse) -> ForwardOutcome {
     let response = match outcome {
         Ok(Some(response)) => encode(&response),
         Ok(None) => Some(Vec::new()),
@@ -174,56 +183,14 @@ fn forward_outcome<R>(
     }
 }
 
-/// Delivers the result of one pipelined command. If dropped first, it reports an unknown outcome.
-pub(crate) struct PipelineReply<R> {
-    ticket: u64,
-    outcomes: Option<mpsc::UnboundedSender<(u64, Result<R, ProposeError>)>>,
-    timer: Option<(Arc<ProposalMetrics>, ProposalTimer<R>)>,
-    /// Held while it may be on its way to the leader.
-    permit: Option<OwnedSemaphorePermit>,
-}
-
-impl<R> PipelineReply<R> {
-    pub(crate) fn new(
-        ticket: u64,
-        outcomes: mpsc::UnboundedSender<(u64, Result<R, ProposeError>)>,
-        timer: Option<(Arc<ProposalMetrics>, ProposalTimer<R>)>,
-        permit: Option<OwnedSemaphorePermit>,
-    ) -> Self {
-        Self {
-            ticket,
-            outcomes: Some(outcomes),
-            timer,
-            permit,
-        }
-    }
-
-    fn send(&mut self, outcome: Result<R, ProposeError>) {
-        if let Some(outcomes) = self.outcomes.take() {
-            self.permit = None;
-            if let Some((metrics, timer)) = &self.timer {
-                metrics.finish(timer, &outcome);
-            }
-            // The pipeline's receiver may be gone.
-            let _ = outcomes.send((self.ticket, outcome));
-        }
-    }
-}
-
-impl<R> Drop for PipelineReply<R> {
-    fn drop(&mut self) {
-        self.send(Err(UNANSWERED));
-    }
-}
-
 /// The appended proposals in the order of the log. The driver adds and expires them, the applier answers them.
-pub(crate) struct PendingProposals<R> {
-    proposals: Mutex<VecDeque<PendingProposal<R>>>,
+pub(crate) struct PendingProposals {
+    proposals: Mutex<VecDeque<PendingProposal>>,
     /// No deadline is earlier. Changed with the lock held.
     next_deadline: AtomicU64,
 }
 
-impl<R> Default for PendingProposals<R> {
+impl Default for PendingProposals {
     fn default() -> Self {
         Self {
             proposals: Mutex::default(),
@@ -232,8 +199,8 @@ impl<R> Default for PendingProposals<R> {
     }
 }
 
-impl<R> PendingProposals<R> {
-    fn lock(&self) -> MutexGuard<'_, VecDeque<PendingProposal<R>>> {
+impl PendingProposals {
+    fn lock(&self) -> MutexGuard<'_, VecDeque<PendingProposal>> {
         self.proposals
             .lock()
             .unwrap_or_else(PoisonError::into_inner)
@@ -245,7 +212,7 @@ impl<R> PendingProposals<R> {
     }
 
     /// Adds proposals that were appended behind all others.
-    pub(crate) fn add(&self, appended: impl Iterator<Item = PendingProposal<R>>) {
+    pub(crate) fn add(&self, appended: impl Iterator<Item = PendingProposal>) {
         let mut proposals = self.lock();
         let mut next = self.next_deadline();
         proposals.extend(appended.inspect(|proposal| next = next.min(proposal.deadline)));
@@ -285,7 +252,7 @@ impl<R> PendingProposals<R> {
     }
 
     /// Moves those up to index `last` to the end of `into`.
-    pub(crate) fn take_through(&self, last: LogIndex, into: &mut VecDeque<PendingProposal<R>>) {
+    pub(crate) fn take_through(&self, last: LogIndex, into: &mut VecDeque<PendingProposal>) {
         let mut proposals = self.lock();
         let count = proposals.partition_point(|proposal| proposal.id.index <= last);
         into.extend(proposals.drain(..count));

@@ -9,12 +9,13 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::sync::mpsc::{Receiver, channel};
 
-use super::{RecoverError, Survivor};
+use super::{RecoverError, SurvivingDirectory, Survivor};
 use crate::config::Cluster;
 use crate::core::{Configuration, FEATURES, MemberInfo, Versions};
 use crate::network::can_be_dialled;
 use crate::node::apply::replica_state::{FrozenReplica, ReplicaState};
 use crate::node::start::founding::{RECOVERED, mark};
+use crate::node::untyped::machine::DynMachine;
 use crate::snapshot::{Pace, SnapshotFolder, SnapshotHead};
 use crate::state_machine::StateMachine;
 use crate::types::{ClusterId, HardState, LogId, Micros, NodeId, ReplicaId, Term, WriteId};
@@ -77,16 +78,7 @@ impl<S: StateMachine> Survivor<S> {
     /// # Errors
     /// See [`RecoverError`].
     pub fn check(&self, into: impl AsRef<Path>, new: &NewCluster) -> Result<(), RecoverError> {
-        let into = into.as_ref();
-        new.check(self.plan().cluster, into)?;
-        let real = |path: &Path| {
-            let real = path.canonicalize();
-            real.map_err(RecoverError::io(format!("looking at {}", path.display())))
-        };
-        if real(parent(into))?.starts_with(real(&self.plan().directory)?) {
-            return Err(RecoverError::Within(into.to_owned()));
-        }
-        Ok(())
+        self.directory.check(into.as_ref(), new)
     }
 
     /// Creates `into`, the data directory of a single-node cluster, with the surviving state as a snapshot at
@@ -99,16 +91,41 @@ impl<S: StateMachine> Survivor<S> {
         into: impl AsRef<Path>,
         new: &NewCluster,
     ) -> Result<ReplicaId, RecoverError> {
-        self.check(&into, new)?;
+        self.directory.found(&*self.state, into.as_ref(), new)
+    }
+}
+
+impl SurvivingDirectory {
+    /// See [`Survivor::check`].
+    pub(crate) fn check(&self, into: &Path, new: &NewCluster) -> Result<(), RecoverError> {
+        new.check(self.plan.cluster, into)?;
+        let real = |path: &Path| {
+            let real = path.canonicalize();
+            real.map_err(RecoverError::io(format!("looking at {}", path.display())))
+        };
+        if real(parent(into))?.starts_with(real(&self.plan.directory)?) {
+            return Err(RecoverError::Within(into.to_owned()));
+        }
+        Ok(())
+    }
+
+    /// See [`Survivor::found`].
+    pub(crate) fn found(
+        self,
+        state: &ReplicaState<dyn DynMachine>,
+        into: &Path,
+        new: &NewCluster,
+    ) -> Result<ReplicaId, RecoverError> {
+        self.check(into, new)?;
         let origin = Origin {
-            state: &self.state,
-            term: self.plan().term,
-            last: self.plan().last,
+            state,
+            term: self.plan.term,
+            last: self.plan.last,
             time_us: self.time_us,
             feature_level: self.configuration.feature_level,
             member: self.member().cloned().unwrap_or_default(),
         };
-        origin.make(into.as_ref(), new, &mut |_| Ok(()))
+        origin.make(into, new, &mut |_| Ok(()))
     }
 }
 
@@ -139,25 +156,35 @@ impl<S: StateMachine> SavedState<S> {
         into: impl AsRef<Path>,
         new: &NewCluster,
     ) -> Result<ReplicaId, RecoverError> {
-        self.found_at(into.as_ref(), new, &mut |_| Ok(()))
+        let saved = SavedState {
+            machine: (),
+            cluster: self.cluster,
+            last: self.last,
+            time_us: self.time_us,
+            feature_level: self.feature_level,
+        };
+        let mut state = ReplicaState::new(self.machine);
+        saved.found_at(&mut state, into.as_ref(), new, &mut |_| Ok(()))
     }
+}
 
-    /// [`found`](Self::found) at a rate that `pace` sets; it can also cancel. Its last call, with 0 bytes, comes before
-    /// the directory gets its name.
+impl SavedState<()> {
+    /// [`found`](SavedState::found) for `state`, at a rate that `pace` sets; it can also cancel. Its last call, with 0
+    /// bytes, comes before the directory gets its name.
     pub(crate) fn found_at(
         self,
+        state: &mut ReplicaState<dyn DynMachine>,
         into: &Path,
         new: &NewCluster,
         pace: &mut Pace,
     ) -> Result<ReplicaId, RecoverError> {
         new.check(self.cluster, into)?;
-        let mut state = ReplicaState::new(self.machine);
         let stored = state.stored_version();
         let stored = stored.map_err(|why| RecoverError::State(why.to_string()))?;
         let mut versions = Versions::unpack(self.feature_level);
         versions.machine = stored.unwrap_or(versions.machine);
         let origin = Origin {
-            state: &state,
+            state,
             term: self.last.term,
             last: self.last,
             time_us: self.time_us,
@@ -224,8 +251,8 @@ pub fn seed<S: StateMachine>(machine: S, cluster: &Cluster) -> Result<ReplicaId,
 }
 
 /// The state that a new cluster starts with.
-struct Origin<'a, S> {
-    state: &'a ReplicaState<S>,
+struct Origin<'a> {
+    state: &'a ReplicaState<dyn DynMachine>,
     /// The last known term of the old cluster.
     term: Term,
     last: LogId,
@@ -235,7 +262,7 @@ struct Origin<'a, S> {
     member: MemberInfo,
 }
 
-impl<S: StateMachine> Origin<'_, S> {
+impl Origin<'_> {
     fn make(
         &self,
         into: &Path,

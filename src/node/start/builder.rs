@@ -2,6 +2,7 @@
 
 use std::net::SocketAddr;
 use std::panic::{AssertUnwindSafe, catch_unwind};
+use std::pin::Pin;
 use std::sync::Arc;
 use std::sync::atomic::AtomicBool;
 use std::sync::mpsc;
@@ -14,7 +15,6 @@ use crate::config::{Budgets, Cluster, ConfigError, RaftConfig, limits, validate_
 use crate::core::{BootstrapMembers, RaftCore, Settings, Support};
 use crate::error::StartError;
 use crate::network::{EventSink, InProcessHub, LocalFacts, NetworkEvent, PeerAddress, RaftNetwork};
-use crate::node::apply::replica_state::ReplicaState;
 use crate::node::clock::Clock;
 use crate::node::context::NodeContext;
 use crate::node::driver::{Driver, Parts, SnapshotParts};
@@ -22,10 +22,10 @@ use crate::node::event_loop;
 use crate::node::findings::SerdeChecks;
 #[cfg(feature = "grpc")]
 use crate::node::footprint::Footprint;
-use crate::node::handle::RaftNode;
+use crate::node::handle::{AnyNode, RaftNode};
 use crate::node::inbox::{Inbox, Request};
 use crate::node::panics::panic_text;
-use crate::node::versions::newest;
+use crate::node::untyped::replica::{AnyReplica, any_replica};
 use crate::quic::{
     RaftTransport, TransportError, TransportObserver, TransportOptions, default_threads,
 };
@@ -37,6 +37,9 @@ use crate::wal::{self, LogIdentity, LogOptions, LogStorage, MappedDir, Medium, O
 
 /// A network, its listening address, and the observer of its statistics.
 type Bound<N> = (N, SocketAddr, TransportObserver);
+
+/// A node that is being started.
+pub(crate) type Starting = Pin<Box<dyn Future<Output = Result<AnyNode, StartError>> + Send>>;
 
 /// A node's network, and what handles may ask about its connections.
 pub(super) struct Attached<N> {
@@ -226,14 +229,19 @@ impl NodeBuilder {
         state_machine: S,
         cluster: Cluster,
     ) -> Result<RaftNode<S>, StartError> {
+        let started = self.start_untyped(any_replica(state_machine), cluster);
+        started.await.map(AnyNode::into_typed)
+    }
+
+    /// As [`start`](Self::start), for any state machine.
+    pub(crate) fn start_untyped(self, replica: AnyReplica, cluster: Cluster) -> Starting {
         let congestion = cluster.congestion_control;
         let threads = self.network_threads.unwrap_or_else(default_threads);
-        self.start_over(state_machine, cluster, move |options, sink| {
+        Box::pin(self.start_bound(replica, cluster, move |options, sink| {
             let transport = RaftTransport::bind_on_threads(options, congestion, threads, sink)?;
             let (address, observer) = (transport.local_addr(), transport.observer());
             Ok((transport, address, observer))
-        })
-        .await
+        }))
     }
 
     /// As [`start`](Self::start), with another network, for tests. `bind` gets the options of the node's transport,
@@ -247,6 +255,18 @@ impl NodeBuilder {
         + Send
         + 'static,
     ) -> Result<RaftNode<S>, StartError> {
+        let started = self.start_bound(any_replica(state_machine), cluster, bind);
+        started.await.map(AnyNode::into_typed)
+    }
+
+    async fn start_bound<N: RaftNetwork>(
+        self,
+        replica: AnyReplica,
+        cluster: Cluster,
+        bind: impl FnOnce(TransportOptions, EventSink) -> Result<Bound<N>, TransportError>
+        + Send
+        + 'static,
+    ) -> Result<AnyNode, StartError> {
         let compression = cluster.compression;
         let attach = move |options, sink| {
             let (network, listening, observer) = bind(options, sink)?;
@@ -260,25 +280,25 @@ impl NodeBuilder {
         };
         let dir = cluster.data_dir.clone();
         let open = move |sink, options: &LogOptions| MappedDir::open(&dir, sink, options);
-        self.start_on(state_machine, cluster, open, attach).await
+        self.start_on(replica, cluster, open, attach).await
     }
 
     /// Starts a node with its log on the medium that `open` returns, and on the network that `attach` returns.
-    pub(super) async fn start_on<S: StateMachine, M: Medium, N: RaftNetwork>(
+    pub(super) async fn start_on<M: Medium, N: RaftNetwork>(
         self,
-        state_machine: S,
+        replica: AnyReplica,
         cluster: Cluster,
         open: impl FnOnce(wal::EventSink, &LogOptions) -> Result<M, OpenError> + Send + 'static,
         attach: impl FnOnce(TransportOptions, EventSink) -> Result<Attached<N>, TransportError>
         + Send
         + 'static,
-    ) -> Result<RaftNode<S>, StartError> {
+    ) -> Result<AnyNode, StartError> {
         self.validate()?;
         cluster.validate(self.config.node_id)?;
         let (done, result) = tokio::sync::oneshot::channel();
         let start = move || {
             let _cluster = crate::labels::cluster_span(cluster.credentials.cluster()).entered();
-            let start = || start_blocking(self, state_machine, cluster, open, attach);
+            let start = || start_blocking(self, replica, cluster, open, attach);
             let _ = done.send(
                 catch_unwind(AssertUnwindSafe(start)).unwrap_or_else(|panic| {
                     let why = format!("opening the node failed: {}", panic_text(&panic));
@@ -346,13 +366,13 @@ impl<S: StateMachine> RaftNode<S> {
     }
 }
 
-fn start_blocking<S: StateMachine, M: Medium, N: RaftNetwork>(
+fn start_blocking<M: Medium, N: RaftNetwork>(
     builder: NodeBuilder,
-    machine: S,
+    mut replica: AnyReplica,
     cluster: Cluster,
     open: impl FnOnce(wal::EventSink, &LogOptions) -> Result<M, OpenError>,
     attach: impl FnOnce(TransportOptions, EventSink) -> Result<Attached<N>, TransportError>,
-) -> Result<RaftNode<S>, StartError> {
+) -> Result<AnyNode, StartError> {
     let config = &builder.config;
     let inbox = Arc::new(Inbox::default());
     let options = LogOptions {
@@ -364,12 +384,11 @@ fn start_blocking<S: StateMachine, M: Medium, N: RaftNetwork>(
         node: config.node_id,
     };
     let log = open_log(identity, open, options, Arc::clone(&inbox))?;
-    let mut state = ReplicaState::new(machine);
     let support = Support {
-        newest: newest::<S>(),
+        newest: replica.state().machine.info().newest(),
         holds: builder.hold_upgrades,
     };
-    let restored = restore_replica(&log, &mut state, identity, support.pack());
+    let restored = restore_replica(&log, replica.state(), identity, support.pack());
     let mut restored = restored.map_err(|why| StartError::Storage(why.to_string()))?;
     let me = ReplicaId::new(config.node_id, log.incarnation());
     let transport = TransportOptions {
@@ -400,7 +419,7 @@ fn start_blocking<S: StateMachine, M: Medium, N: RaftNetwork>(
     if let Some(term) = builder.start_above_term {
         raise_term(&cluster, me, &mut restored.recovered, term);
     }
-    launch(builder, &cluster, restored, state, log, network, inbox)
+    launch(builder, &cluster, restored, replica, log, network, inbox)
 }
 
 /// A dead connection is closed after three election timeouts. Elections do not depend on that.
@@ -409,11 +428,11 @@ fn idle_timeout(config: &RaftConfig) -> Duration {
     timeout.clamp(Duration::from_millis(500), Duration::from_secs(10))
 }
 
-fn open_log<R: Send + 'static, M: Medium>(
+fn open_log<M: Medium>(
     identity: LogIdentity,
     open: impl FnOnce(wal::EventSink, &LogOptions) -> Result<M, OpenError>,
     options: LogOptions,
-    inbox: Arc<Inbox<R>>,
+    inbox: Arc<Inbox>,
 ) -> Result<LogStorage<M>, StartError> {
     let storage = |error: OpenError| StartError::Storage(error.to_string());
     let sink = Arc::new(move |event| inbox.put(|queues| queues.log.push(event)));
@@ -422,15 +441,15 @@ fn open_log<R: Send + 'static, M: Medium>(
 }
 
 /// Starts the threads of a node.
-fn launch<S: StateMachine, M: Medium, N: RaftNetwork>(
+fn launch<M: Medium, N: RaftNetwork>(
     builder: NodeBuilder,
     cluster: &Cluster,
     restored: Restored,
-    state: ReplicaState<S>,
+    replica: AnyReplica,
     log: LogStorage<M>,
     attached: Attached<N>,
-    inbox: Arc<Inbox<S::Response>>,
-) -> Result<RaftNode<S>, StartError> {
+    inbox: Arc<Inbox>,
+) -> Result<AnyNode, StartError> {
     let (network, listening) = (attached.network, attached.listening);
     let mut facts = cluster.facts(&log, &restored);
     if facts.peer_address.is_empty() {
@@ -439,13 +458,15 @@ fn launch<S: StateMachine, M: Medium, N: RaftNetwork>(
     let me = ReplicaId::new(builder.config.node_id, log.incarnation());
     let (clock, applied) = (Clock::start(), restored.applied);
     let cluster_id = cluster.credentials.cluster();
-    let mut shared = NodeContext::new(me, cluster_id, listening, clock, inbox, state, applied);
+    let (view, new_applier) = replica.into_view(applied);
+    let mut shared = NodeContext::new(me, cluster_id, listening, clock, inbox, view, applied);
     shared.digests.every = builder.digest_every;
     shared.serde_checks = builder.serde_checks;
     shared.limit(builder.budgets, applied);
     #[cfg(feature = "grpc")]
     {
-        shared.footprint = Footprint::new(cluster, &builder.log, &builder.snapshots, S::ON_DISK);
+        let on_disk = shared.machine.on_disk;
+        shared.footprint = Footprint::new(cluster, &builder.log, &builder.snapshots, on_disk);
     }
     (shared.transport, shared.hub) = (attached.transport, attached.hub);
     // After a crash or a repair the log may not prove all that was committed and answered.
@@ -453,7 +474,7 @@ fn launch<S: StateMachine, M: Medium, N: RaftNetwork>(
     shared.confirmed = AtomicBool::new(complete && log.repairing().is_none());
     let shared = Arc::new(shared);
     let (jobs, queue) = mpsc::channel();
-    start_applier(Arc::clone(&shared), queue).map_err(StartError::Thread)?;
+    start_applier(Arc::clone(&shared), new_applier, queue).map_err(StartError::Thread)?;
     let folder = SnapshotFolder::new(log.files());
     let (snapshot_jobs, snapshotters) =
         start_snapshotters(&folder, &builder.snapshots, &shared).map_err(StartError::Thread)?;
@@ -503,7 +524,7 @@ fn replay_end(core: &RaftCore) -> LogIndex {
 
 /// Waits until everything up to `last` is applied, so that reads reflect what an earlier process answered. Ends early
 /// if the replica fails.
-fn replay<S: StateMachine>(shared: &NodeContext<S>, last: LogIndex) {
+fn replay(shared: &NodeContext, last: LogIndex) {
     let ended = || *shared.stopped.borrow() || shared.published().failure.is_some();
     while shared.applied_index() < last && !ended() {
         std::thread::sleep(REPLAY_POLL);

@@ -2,25 +2,24 @@
 
 use std::sync::atomic::Ordering;
 
-use super::builder::{Attached, NodeBuilder};
+use super::builder::{Attached, NodeBuilder, Starting};
 use crate::config::Cluster;
-use crate::error::StartError;
 use crate::network::InProcessHub;
 use crate::node::handle::RaftNode;
+use crate::node::untyped::replica::AnyReplica;
 use crate::quic::TransportOptions;
-use crate::state_machine::StateMachine;
 use crate::types::ReplicaId;
 use crate::wal::{LogOptions, Memory, MemoryDisk};
 
 impl NodeBuilder {
     /// As [`start`](Self::start), with the log on `disk` and the peers behind `hub`.
-    pub(crate) async fn start_in_memory<S: StateMachine>(
+    pub(crate) fn start_in_memory(
         self,
-        state_machine: S,
+        replica: AnyReplica,
         cluster: Cluster,
         disk: MemoryDisk,
         hub: InProcessHub,
-    ) -> Result<RaftNode<S>, StartError> {
+    ) -> Starting {
         let open = move |sink, _: &LogOptions| Ok(Memory::new(&disk, sink));
         let attach = move |options: TransportOptions, sink| {
             let me = ReplicaId::new(options.credentials.node(), options.incarnation);
@@ -36,11 +35,11 @@ impl NodeBuilder {
             ..LogOptions::default()
         };
         let builder = self.log(smallest);
-        builder.start_on(state_machine, cluster, open, attach).await
+        Box::pin(builder.start_on(replica, cluster, open, attach))
     }
 }
 
-impl<S: StateMachine> RaftNode<S> {
+impl<S> RaftNode<S> {
     /// Makes the node stop at its next turn, without the steps of a clean shutdown.
     pub(crate) fn kill(&self) {
         self.shared().killed.store(true, Ordering::Relaxed);

@@ -12,11 +12,12 @@ use crate::core::BootstrapMembers;
 use crate::network::{EventSink, LocalFacts, PeerAddress, RaftNetwork};
 use crate::node::apply::applier::{Applier, ApplyJob};
 use crate::node::apply::replica_state::ReplicaState;
+use crate::node::apply::state_view::{Applied, StateView};
 use crate::node::clock::Clock;
 use crate::node::context::NodeContext;
 use crate::node::driver::{Driver, Parts, SnapshotParts, SnapshotSink};
 use crate::node::inbox::{Inbox, Request};
-use crate::node::versions::newest;
+use crate::node::untyped::info::MachineInfo;
 use crate::snapshot::SnapshotOptions;
 use crate::state_machine::StateMachine;
 use crate::types::{ClusterId, Micros, NodeId, ReplicaId};
@@ -25,7 +26,7 @@ use crate::wal::{LogIdentity, LogStorage, Medium, MediumEvent};
 /// The cluster of these nodes.
 pub(crate) const CLUSTER: ClusterId = ClusterId([7; 16]);
 
-type Jobs<S> = Arc<Mutex<VecDeque<ApplyJob<S>>>>;
+type Jobs = Arc<Mutex<VecDeque<ApplyJob>>>;
 
 /// The owner of the log of `node`.
 pub(crate) fn identity(node: NodeId) -> LogIdentity {
@@ -36,19 +37,17 @@ pub(crate) fn identity(node: NodeId) -> LogIdentity {
 }
 
 /// Passes the events of a log to the inbox.
-pub(crate) fn log_sink<R: Send + 'static>(
-    inbox: &Arc<Inbox<R>>,
-) -> Arc<dyn Fn(MediumEvent) + Send + Sync> {
+pub(crate) fn log_sink(inbox: &Arc<Inbox>) -> Arc<dyn Fn(MediumEvent) + Send + Sync> {
     let inbox = Arc::clone(inbox);
     Arc::new(move |event| inbox.put(|queues| queues.log.push(event)))
 }
 
 /// A driver, an applier and the jobs between them.
 pub(crate) struct OneThread<S: StateMachine, M: Medium, N: RaftNetwork> {
-    pub(crate) shared: Arc<NodeContext<S>>,
-    pub(crate) driver: Driver<S, M, N>,
+    pub(crate) shared: Arc<NodeContext>,
+    pub(crate) driver: Driver<M, N>,
     applier: Applier<S>,
-    jobs: Jobs<S>,
+    jobs: Jobs,
 }
 
 impl<S: StateMachine, M: Medium, N: RaftNetwork> OneThread<S, M, N> {
@@ -60,14 +59,15 @@ impl<S: StateMachine, M: Medium, N: RaftNetwork> OneThread<S, M, N> {
     pub(crate) fn start(
         log: LogStorage<M>,
         machine: S,
-        inbox: Arc<Inbox<S::Response>>,
+        inbox: Arc<Inbox>,
         (node, nodes, now): (NodeId, NodeId, Micros),
         (options, snapshot_jobs): (SnapshotOptions, SnapshotSink),
         plug_in: impl FnOnce(ReplicaId, &LocalFacts, EventSink) -> N,
     ) -> Result<Self, ReplicaRestoreError> {
         let me = ReplicaId::new(node, log.incarnation());
         let mut state = ReplicaState::new(machine);
-        let restored = restore_replica(&log, &mut state, identity(node), newest::<S>().pack())?;
+        let newest = MachineInfo::of::<S>().newest().pack();
+        let restored = restore_replica(&log, &mut state, identity(node), newest)?;
         let facts = restored.facts(0, address(node), String::new());
         let sink: EventSink = {
             let inbox = Arc::clone(&inbox);
@@ -75,7 +75,8 @@ impl<S: StateMachine, M: Medium, N: RaftNetwork> OneThread<S, M, N> {
         };
         let network = plug_in(me, &facts, sink);
         let (listen, clock) = (([127, 0, 0, 1], 1).into(), Clock::start());
-        let shared = NodeContext::new(me, CLUSTER, listen, clock, inbox, state, restored.applied);
+        let view = Arc::new(StateView::new(state, restored.applied));
+        let shared = NodeContext::new(me, CLUSTER, listen, clock, inbox, view, restored.applied);
         let (shared, jobs) = (Arc::new(shared), Jobs::default());
         let listed = listed(node, nodes);
         let founding = BootstrapMembers {
@@ -116,6 +117,15 @@ impl<S: StateMachine, M: Medium, N: RaftNetwork> OneThread<S, M, N> {
         })
     }
 
+    pub(crate) fn applied(&self) -> Arc<Applied<S::View>> {
+        self.shared.applied::<S>()
+    }
+
+    #[cfg(test)]
+    pub(crate) fn view(&self) -> &StateView<S> {
+        self.shared.typed_view()
+    }
+
     /// Closes the driver and does the jobs that it left, as the threads of a node do.
     ///
     /// # Errors
@@ -149,7 +159,7 @@ impl<S: StateMachine, M: Medium, N: RaftNetwork> OneThread<S, M, N> {
     /// Bytes of entries that wait for the applier.
     #[cfg(test)]
     pub(crate) fn backlog(&self) -> usize {
-        let bytes = |job: &ApplyJob<S>| match job {
+        let bytes = |job: &ApplyJob| match job {
             ApplyJob::Entries { runs, .. } => runs.iter().map(bytes::Bytes::len).sum(),
             _ => 0,
         };

@@ -11,11 +11,11 @@ use crate::core::{
 use crate::network::LocalFacts;
 use crate::node::apply::replica_error::LoadError;
 use crate::node::apply::replica_state::ReplicaState;
-use crate::node::versions::check_versions;
+use crate::node::untyped::info::MachineInfo;
+use crate::node::untyped::machine::DynMachine;
 use crate::snapshot::{
     ChooseError, Intact, Refusal, SnapshotFile, SnapshotFolder, SnapshotHead, StoredSnapshot,
 };
-use crate::state_machine::StateMachine;
 use crate::types::{ClusterId, Incarnation, LogId, LogIndex, Micros, ReplicaId};
 use crate::wal::{Files, LogIdentity, LogStorage, Medium};
 
@@ -41,16 +41,16 @@ pub(crate) struct Restored {
 ///
 /// # Errors
 /// If no usable snapshot covers the entries before the log's start, or this release cannot read a configuration.
-pub(crate) fn restore_replica<S: StateMachine, M: Medium>(
+pub(crate) fn restore_replica<M: Medium>(
     log: &LogStorage<M>,
-    state: &mut ReplicaState<S>,
+    state: &mut ReplicaState<dyn DynMachine>,
     LogIdentity { cluster, node }: LogIdentity,
     knows_level: u32,
 ) -> Result<Restored, ReplicaRestoreError> {
     let folder = SnapshotFolder::new(log.files());
     let fits = |last: LogId| log.term(last.index) == Some(last.term);
-    let owner = (cluster, log.genesis());
-    let (stored, head) = if S::ON_DISK {
+    let (owner, machine) = ((cluster, log.genesis()), state.machine.info());
+    let (stored, head) = if machine.on_disk {
         let me = ReplicaId::new(node, log.incarnation());
         (None, state.open_store(log, (cluster, me))?)
     } else {
@@ -61,7 +61,7 @@ pub(crate) fn restore_replica<S: StateMachine, M: Medium>(
     let mut unused = folder.list().map_err(ChooseError::Io)?;
     unused.retain(|last| stored.is_none_or(|stored| stored.last != *last));
     Ok(Restored {
-        recovered: recovered::<S, M>(log, stored, &head, knows_level)?,
+        recovered: recovered(machine, log, stored, &head, knows_level)?,
         stored,
         unused,
         commit: log.commit(),
@@ -75,8 +75,8 @@ type Take<'a, F> = &'a mut dyn FnMut(SnapshotFile<F>) -> Result<(), Refusal>;
 
 /// Restores `state`, which is new, from the snapshot that `choose` finds, and returns the snapshot and its head.
 /// `owner`: the cluster and its founder.
-pub(crate) fn restore_snapshot<S: StateMachine, F: Files>(
-    state: &mut ReplicaState<S>,
+pub(crate) fn restore_snapshot<F: Files>(
+    state: &mut ReplicaState<dyn DynMachine>,
     owner: (ClusterId, Incarnation),
     place: &str,
     choose: impl FnOnce(Take<'_, F>) -> Result<Option<StoredSnapshot>, ChooseError>,
@@ -121,7 +121,8 @@ fn refusal<F: Files>(why: LoadError, mut file: SnapshotFile<F>) -> Refusal {
     }
 }
 
-fn recovered<S: StateMachine, M: Medium>(
+fn recovered<M: Medium>(
+    machine: &MachineInfo,
     log: &LogStorage<M>,
     stored: Option<StoredSnapshot>,
     head: &SnapshotHead,
@@ -149,7 +150,7 @@ fn recovered<S: StateMachine, M: Medium>(
     }
     let mut known = configurations.iter();
     if let Some(why) =
-        known.find_map(|(_, read)| check_versions::<S>(read.versions(), knows_level).err())
+        known.find_map(|(_, read)| machine.check_versions(read.versions(), knows_level).err())
     {
         return Err(why.into());
     }

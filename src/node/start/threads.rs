@@ -7,14 +7,13 @@ use std::sync::mpsc;
 use std::thread::JoinHandle;
 use std::time::{Duration, Instant};
 
-use crate::node::apply::applier::{Applier, ApplyJob};
+use crate::node::apply::applier::{ApplyJob, NewApplier};
 use crate::node::apply::snapshotter::{SnapshotJob, Snapshotter};
 use crate::node::context::NodeContext;
 use crate::node::driver::SnapshotSink;
 use crate::node::inbox::Request;
 use crate::node::panics::panic_text;
 use crate::snapshot::{Pace, SnapshotFolder, SnapshotOptions};
-use crate::state_machine::StateMachine;
 use crate::wal::Files;
 
 /// Decoding a deep state takes far more stack than writing it, and reading it back must not end the process.
@@ -22,7 +21,7 @@ const SNAPSHOT_STACK: usize = 32 << 20;
 
 /// Fails the replica after a panic that nothing else has caught, as in the `drop` of a response or a view. A thread
 /// that ended instead would leave a node that looks healthy and cannot be shut down.
-fn or_fail<S: StateMachine, T>(shared: &NodeContext<S>, work: impl FnOnce() -> T) -> Option<T> {
+fn or_fail<T>(shared: &NodeContext, work: impl FnOnce() -> T) -> Option<T> {
     let fail = |panic| {
         let why = format!(
             "the state machine or its snapshot failed: {}",
@@ -34,12 +33,13 @@ fn or_fail<S: StateMachine, T>(shared: &NodeContext<S>, work: impl FnOnce() -> T
 }
 
 /// Runs the applier until [`ApplyJob::Stop`], then publishes that the node has stopped.
-pub(crate) fn start_applier<S: StateMachine>(
-    shared: Arc<NodeContext<S>>,
-    jobs: mpsc::Receiver<ApplyJob<S>>,
+pub(crate) fn start_applier(
+    shared: Arc<NodeContext>,
+    new_applier: NewApplier,
+    jobs: mpsc::Receiver<ApplyJob>,
 ) -> std::io::Result<()> {
     let name = format!("raft-{}-apply", shared.me.node);
-    let mut applier = Applier::new(Arc::clone(&shared));
+    let mut applier = new_applier(Arc::clone(&shared));
     // Admission applies from the first command on.
     shared.apply_time.add(Default::default());
     std::thread::Builder::new().name(name).spawn(move || {
@@ -67,10 +67,10 @@ pub(crate) struct Snapshotters {
 }
 
 /// Starts two threads, so that a peer that waits for a chunk does not wait until a whole state is written.
-pub(super) fn start_snapshotters<S: StateMachine, F: Files>(
+pub(super) fn start_snapshotters<F: Files>(
     folder: &SnapshotFolder<F>,
     options: &SnapshotOptions,
-    shared: &Arc<NodeContext<S>>,
+    shared: &Arc<NodeContext>,
 ) -> std::io::Result<(SnapshotSink, Snapshotters)> {
     let stop = Arc::new(AtomicBool::new(false));
     let mut threads = Vec::new();

@@ -10,9 +10,8 @@ use crate::node::apply::state_view::Summary;
 use crate::node::context::NodeContext;
 use crate::proto::{self, StatusResponse};
 use crate::quic::{DialledClass, LinkState, PeerTransport, PeerTransportStats, TransportObserver};
-use crate::state_machine::StateMachine;
 
-impl<S: StateMachine> NodeContext<S> {
+impl NodeContext {
     /// The published status, with the digest of the state if its summary is known.
     pub(crate) fn status_proto(&self, state: Option<Summary>) -> StatusResponse {
         let mut status = self.status();
@@ -29,7 +28,7 @@ impl<S: StateMachine> NodeContext<S> {
 
     pub(crate) fn status(&self) -> NodeStatus {
         // The applied index first, so that it is never above the commit index.
-        let (applied_index, log_time_us) = (self.applied_index(), self.view.reached.time_us());
+        let (applied_index, log_time_us) = (self.applied_index(), self.view.reached().time_us());
         let (commit_index, transport) = (self.commit_index(), self.transport.as_ref());
         let published: PublishedStatus = self.published().clone();
         NodeStatus {

@@ -19,7 +19,7 @@ use crate::types::{EntryKind, LogId, LogIndex, Micros};
 enum Stage {
     Appended,
     /// With its ticket; the leader has not answered.
-    Sent(Ticket, Box<PendingProposal<usize>>),
+    Sent(Ticket, Box<PendingProposal>),
     /// The leader has named its entry.
     Named,
 }
@@ -32,7 +32,7 @@ struct Caller {
 }
 
 struct World {
-    shared: Arc<NodeContext<Journal>>,
+    shared: Arc<NodeContext>,
     applier: Applier<Journal>,
     callers: Vec<Caller>,
     last: LogIndex,

@@ -9,6 +9,7 @@ use super::drivers::Journal;
 use crate::entry::{entries_in, frame};
 use crate::node::apply::applier::{Applier, ApplyJob};
 use crate::node::apply::replica_state::ReplicaState;
+use crate::node::apply::state_view::StateView;
 use crate::node::clock::Clock;
 use crate::node::context::NodeContext;
 use crate::node::proposal::envelope::{InSession, encode};
@@ -118,10 +119,11 @@ fn replica<S: StateMachine>(
         ReplicaState::new(machine),
     );
     let (clock, inbox, start) = (Clock::start(), Arc::default(), Default::default());
-    let mut shared = NodeContext::new(me, CLUSTER, at.into(), clock, inbox, state, start);
+    let view = Arc::new(StateView::new(state, start));
+    let mut shared = NodeContext::new(me, CLUSTER, at.into(), clock, inbox, view, start);
     shared.digests.every = 2;
     let (shared, entries) = (Arc::new(shared), entries());
-    let mut applier = Applier::alone(Arc::clone(&shared));
+    let mut applier = Applier::<S>::alone(Arc::clone(&shared));
     assert_eq!(applier.run(ApplyJob::Skip(4)), Ok(()));
     for runs in entries[..8].chunks(batch).map(<[_]>::to_vec) {
         let last = shared.applied_index() + runs.len() as LogIndex;
@@ -137,7 +139,7 @@ fn replica<S: StateMachine>(
             .expect_err("it panics");
         assert_eq!(shared.stopped_at(), Some(10));
     }
-    let seen = shared.applied();
+    let seen = shared.applied::<S>();
     (shared.digests.take(), (seen.id, seen.time_us, seen.digest))
 }
 
@@ -185,7 +187,9 @@ fn restore<S: StateMachine>(machine: S, state: &'static [u8], digest: u128, tail
     folder.name_written(head.last).expect("named");
     let name = disk.list().expect("its name").remove(0);
     Files::write(&*disk, &name, sum.len, tail).expect("appended");
-    let restored = ReplicaState::new(machine).restore(&mut folder.open(head.last).expect("opens"));
+    let restored = ReplicaState::new(machine)
+        .untyped()
+        .restore(&mut folder.open(head.last).expect("opens"));
     restored.map_or_else(|why| why.to_string(), |taken| format!("{taken:?}"))
 }
 

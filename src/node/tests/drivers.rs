@@ -445,7 +445,7 @@ impl Drivers {
         &self,
         to: NodeId,
         command: &str,
-        reply: impl Into<Reply<usize>>,
+        reply: impl Into<Reply>,
         timeout: Micros,
     ) {
         let payload = encode::<Journal>(None, &command.to_owned()).expect("a command");
@@ -471,8 +471,8 @@ impl Drivers {
         &self,
         kind: EntryKind,
         payload: Bytes,
-        reply: impl Into<Reply<usize>>,
-    ) -> PendingProposal<usize> {
+        reply: impl Into<Reply>,
+    ) -> PendingProposal {
         PendingProposal::new(kind, payload, reply, self.now + TIMEOUT)
     }
 
@@ -482,7 +482,7 @@ impl Drivers {
         to: NodeId,
         kind: EntryKind,
         payload: Bytes,
-        reply: impl Into<Reply<usize>>,
+        reply: impl Into<Reply>,
     ) {
         let mut proposal = self.proposal(kind, payload, reply);
         proposal.forward = true;
@@ -490,7 +490,7 @@ impl Drivers {
     }
 
     pub(super) fn applied(&self, id: NodeId) -> Vec<String> {
-        self.node(id).shared.applied().view.to_vec()
+        self.node(id).applied().view.to_vec()
     }
 }
 
@@ -524,7 +524,7 @@ impl<S: StateMachine> Drivers<S> {
     }
 
     pub(super) fn start(&mut self, id: NodeId) {
-        let inbox: Arc<Inbox<S::Response>> = Arc::default();
+        let inbox: Arc<Inbox> = Arc::default();
         let (log, stepper) = self.open_log(id, &inbox);
         let (sent, told, bulk) = (Sent::default(), Told::default(), Bulk::default());
         let (dialled, alternatives) = (Dialled::default(), Dialled::default());
@@ -579,11 +579,7 @@ impl<S: StateMachine> Drivers<S> {
         id
     }
 
-    fn open_log(
-        &self,
-        id: NodeId,
-        inbox: &Arc<Inbox<S::Response>>,
-    ) -> (LogStorage<Memory>, Stepper) {
+    fn open_log(&self, id: NodeId, inbox: &Arc<Inbox>) -> (LogStorage<Memory>, Stepper) {
         let medium = Memory::stepped(&self.disks[id as usize - 1], log_sink(inbox));
         let stepper = medium.stepper();
         let log = LogStorage::open_checked(medium, identity(id), self.options.clone());
@@ -624,7 +620,7 @@ impl<S: StateMachine> Drivers<S> {
         others.for_each(|node| self.hub.isolate(node, isolated));
     }
 
-    pub(super) fn submit(&self, to: NodeId, proposal: PendingProposal<S::Response>) {
+    pub(super) fn submit(&self, to: NodeId, proposal: PendingProposal) {
         self.node(to).shared.inbox.propose(proposal);
     }
 

@@ -432,7 +432,7 @@ fn an_expired_proposal_is_answered_before_the_next_heartbeat() {
     let large = "x".repeat(1 << 20);
     let (mut appended, mut waited) = (0, 0);
     for nth in 0..24 {
-        let (reply, mut answer) = oneshot::channel();
+        let (reply, mut answer) = oneshot::channel::<Result<usize, _>>();
         // Heartbeats are 50 ms apart.
         let timeout = 1_000 + 700 * nth;
         drivers.propose_with(leader, &large, reply, timeout);

@@ -235,7 +235,7 @@ fn each_leader_proposes_what_is_due_once_a_second() {
         }
         drivers.run(SECOND / 2, |_| false);
         let due = drivers.applied(leader).pop().expect("a command");
-        let log_time = drivers.node(leader).shared.applied().time_us;
+        let log_time = drivers.node(leader).applied().time_us;
         assert_eq!(due, format!("due {log_time}"));
     }
 }
@@ -249,7 +249,7 @@ fn proposals_that_wait_for_a_transfer_are_limited() {
     drivers.transfer(leader, None);
     let most = drivers.node(leader).shared.budgets.queued;
     let ask = |drivers: &Drivers| {
-        let (reply, answer) = oneshot::channel();
+        let (reply, answer) = oneshot::channel::<Result<usize, _>>();
         drivers.propose_with(leader, "", reply, 10 * MILLI);
         answer
     };

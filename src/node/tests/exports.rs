@@ -128,7 +128,7 @@ fn one_export_serves_a_long_transfer_and_the_log_continues_from_it() {
     );
     assert_eq!(transfer.exports_after(1), [false]);
     let state = |node| {
-        let applied = transfer.drivers.node(node).shared.applied();
+        let applied = transfer.drivers.node(node).applied();
         (applied.id, applied.digest)
     };
     assert_eq!(

@@ -14,13 +14,13 @@ use crate::error::ProposeError;
 use crate::node::apply::applier::{Applier, ApplyJob, Put, Restoring};
 use crate::node::apply::replica_error::LoadError;
 use crate::node::apply::replica_state::ReplicaState;
+use crate::node::apply::state_view::StateView;
 use crate::node::clock::Clock;
 use crate::node::context::NodeContext;
 use crate::node::inbox::{Inbox, Queues, ReadWaiter, Request};
 use crate::node::proposal::envelope::encode;
 use crate::node::proposal::pending::PendingProposal;
 use crate::node::start::threads::start_applier;
-use crate::state_machine::StateMachine;
 use crate::types::{ClusterId, EntryKind, Incarnation, LogId, LogIndex, NodeId, ReplicaId};
 use crate::wal::{Crash, LogOptions, SyncFault, SyncPolicy};
 
@@ -193,7 +193,7 @@ fn after_a_crash_before_or_inside_apply_each_command_is_there_once() {
 
 /// A state machine of its own, without a node.
 pub(super) struct Alone {
-    pub(super) shared: Arc<NodeContext<Journal>>,
+    pub(super) shared: Arc<NodeContext>,
     answers: Vec<oneshot::Receiver<Outcome>>,
 }
 
@@ -201,7 +201,7 @@ impl Alone {
     pub(super) fn new() -> Self {
         let me = ReplicaId::new(1, Incarnation([1; 16]));
         let (cluster, address) = (ClusterId([7; 16]), ([127, 0, 0, 1], 1).into());
-        let inbox: Arc<Inbox<usize>> = Arc::default();
+        let inbox: Arc<Inbox> = Arc::default();
         let state = ReplicaState::new(Journal::default());
         let shared = NodeContext::new(
             me,
@@ -209,7 +209,7 @@ impl Alone {
             address,
             Clock::start(),
             inbox,
-            state,
+            Arc::new(StateView::new(state, Default::default())),
             Default::default(),
         );
         Self {
@@ -219,7 +219,7 @@ impl Alone {
     }
 
     /// These commands as entries from `first` on, with a caller for each.
-    fn job(&mut self, first: LogIndex, commands: &[&str]) -> ApplyJob<Journal> {
+    fn job(&mut self, first: LogIndex, commands: &[&str]) -> ApplyJob {
         let (replies, answers): (Vec<_>, Vec<_>) =
             commands.iter().map(|_| oneshot::channel()).unzip();
         self.answers.extend(answers);
@@ -243,12 +243,12 @@ impl Alone {
     }
 
     fn shows(&self) -> (LogIndex, Vec<String>) {
-        let applied = self.shared.applied();
+        let applied = self.shared.applied::<Journal>();
         (applied.id.index, applied.view.to_vec())
     }
 }
 
-fn replay(first: LogIndex, commands: &[&str]) -> ApplyJob<Journal> {
+fn replay(first: LogIndex, commands: &[&str]) -> ApplyJob {
     let run = |(command, index): (&&str, LogIndex)| {
         let payload = encode::<Journal>(None, &(*command).to_owned()).expect("a command");
         frame(LogId::new(1, index), EntryKind::Command, index, &payload)
@@ -262,7 +262,7 @@ fn replay(first: LogIndex, commands: &[&str]) -> ApplyJob<Journal> {
 fn restore(
     last: LogIndex,
     put: Result<(), LoadError>,
-) -> (ApplyJob<Journal>, mpsc::Receiver<Result<(), LoadError>>) {
+) -> (ApplyJob, mpsc::Receiver<Result<(), LoadError>>) {
     let (told, hears) = mpsc::channel();
     let restoring = Restoring {
         last: LogId::new(1, last),
@@ -277,7 +277,7 @@ fn restore(
 #[test]
 fn readers_see_new_entries_after_a_refused_snapshot() {
     let alone = Alone::new();
-    let mut applier = Applier::alone(Arc::clone(&alone.shared));
+    let mut applier = Applier::<Journal>::alone(Arc::clone(&alone.shared));
     let (taken, hears) = restore(5, Ok(()));
     assert_eq!(applier.run(taken), Ok(()));
     assert_eq!(applier.run(ApplyJob::Show), Ok(()));
@@ -293,7 +293,7 @@ fn readers_see_new_entries_after_a_refused_snapshot() {
 #[test]
 fn a_stopped_state_machine_takes_a_snapshot_and_applies_nothing_more() {
     let alone = Alone::new();
-    let mut applier = Applier::new(Arc::clone(&alone.shared));
+    let mut applier = Applier::<Journal>::new(Arc::clone(&alone.shared));
     applier.run(replay(1, &["half"])).expect_err("it panics");
     let (job, hears) = restore(5, Ok(()));
     assert_eq!(applier.run(job), Ok(()));
@@ -306,9 +306,9 @@ fn a_stopped_state_machine_takes_a_snapshot_and_applies_nothing_more() {
 #[test]
 fn a_stopped_state_machine_answers_if_it_cannot_take_a_snapshot() {
     let alone = Alone::new();
-    let mut applier = Applier::new(Arc::clone(&alone.shared));
+    let mut applier = Applier::<Journal>::new(Arc::clone(&alone.shared));
     applier.run(replay(1, &["half"])).expect_err("it panics");
-    let puts: [Put<Journal>; 4] = [
+    let puts: [Put; 4] = [
         Box::new(|state| {
             let part = state.machine.restore(&mut &b"part"[..]);
             part.expect("it is text");
@@ -338,13 +338,13 @@ fn unknown(index: LogIndex) -> Option<Outcome> {
 #[test]
 fn index_and_state_are_shown_together_and_no_entry_is_applied_twice() {
     let mut alone = Alone::new();
-    let mut applier = Applier::new(Arc::clone(&alone.shared));
+    let mut applier = Applier::<Journal>::new(Arc::clone(&alone.shared));
     let job = alone.job(1, &["a", "b"]);
     assert_eq!(applier.run(job), Ok(()));
     assert_eq!(alone.shows(), (2, vec!["a".into(), "b".into()]));
     for (first, commands) in [(1, &["a", "b"][..]), (2, &["b"]), (4, &["d"])] {
         let alone = Alone::new();
-        let mut applier = Applier::new(Arc::clone(&alone.shared));
+        let mut applier = Applier::<Journal>::new(Arc::clone(&alone.shared));
         assert_eq!(applier.run(replay(1, &["a", "b"])), Ok(()));
         let refused = applier.run(replay(first, commands));
         let why = refused.expect_err("out of order").to_string();
@@ -367,7 +367,7 @@ fn index_and_state_are_shown_together_and_no_entry_is_applied_twice() {
 fn a_state_is_made_again_after_more_entries_than_are_kept() {
     let alone = Alone::new();
     // Shows nothing by itself: what is seen was made again.
-    let mut applier = Applier::alone(Arc::clone(&alone.shared));
+    let mut applier = Applier::<Journal>::alone(Arc::clone(&alone.shared));
     let long = "x".repeat(1 << 20);
     assert_eq!(applier.run(replay(1, &[&long[..]; 9])), Ok(()));
     assert_eq!(applier.run(replay(10, &["b"])), Ok(()));
@@ -384,7 +384,7 @@ fn a_state_is_made_again_after_more_entries_than_are_kept() {
 #[test]
 fn a_proposal_never_gets_the_response_of_another_entry() {
     let mut alone = Alone::new();
-    let mut applier = Applier::new(Arc::clone(&alone.shared));
+    let mut applier = Applier::<Journal>::new(Arc::clone(&alone.shared));
     let (reply, answer) = oneshot::channel();
     alone.answers.push(answer);
     // Proposed in term 7; what is committed there is of term 1.
@@ -397,7 +397,7 @@ fn a_proposal_never_gets_the_response_of_another_entry() {
 #[test]
 fn a_skipped_entry_is_not_applied_and_a_replica_that_did_stops() {
     let mut alone = Alone::new();
-    let mut applier = Applier::new(Arc::clone(&alone.shared));
+    let mut applier = Applier::<Journal>::new(Arc::clone(&alone.shared));
     assert_eq!(applier.run(ApplyJob::Skip(2)), Ok(()));
     let job = alone.job(1, &["a", "panic", "c"]);
     assert_eq!(applier.run(job), Ok(()));
@@ -417,7 +417,7 @@ fn a_skipped_entry_is_not_applied_and_a_replica_that_did_stops() {
 #[test]
 fn a_system_entry_of_an_unknown_kind_is_refused_not_skipped() {
     let alone = Alone::new();
-    let mut applier = Applier::new(Arc::clone(&alone.shared));
+    let mut applier = Applier::<Journal>::new(Arc::clone(&alone.shared));
     let unknown = frame(LogId::new(1, 1), EntryKind::System, 1, &[1, 255]);
     let (runs, last) = (vec![unknown], 1);
     let why = applier.run(ApplyJob::Entries { runs, last });
@@ -430,7 +430,7 @@ fn a_system_entry_of_an_unknown_kind_is_refused_not_skipped() {
 /// The request arrives after the driver's last turn.
 #[test]
 fn a_request_during_a_shutdown_is_answered() {
-    let inbox = Inbox::<usize>::default();
+    let inbox = Inbox::default();
     let (reply, mut answer) = oneshot::channel();
     let request = Request::Transfer { to: None, reply };
     inbox.request(request);
@@ -439,7 +439,7 @@ fn a_request_during_a_shutdown_is_answered() {
 }
 
 /// What the thread of the state machine reported to the driver, once it did.
-fn reported(shared: &NodeContext<Journal>) -> Option<String> {
+fn reported(shared: &NodeContext) -> Option<String> {
     let end = Instant::now() + Duration::from_secs(20);
     while Instant::now() < end {
         let mut queues = Queues::default();
@@ -465,7 +465,7 @@ fn a_panic_of_the_state_machine_is_reported_and_all_proposals_are_answered() {
             alone.job(4, &["d", "e"]),
         ];
         let shared = Arc::clone(&alone.shared);
-        start_applier(shared, queue).expect("a thread");
+        start_applier(shared, Applier::<Journal>::boxed, queue).expect("a thread");
         for job in work {
             jobs.send(job).expect("the thread lives");
         }
@@ -489,7 +489,7 @@ fn a_panic_of_the_state_machine_is_reported_and_all_proposals_are_answered() {
 #[test]
 fn a_panic_while_making_a_view_is_reported() {
     let mut alone = Alone::new();
-    let mut applier = Applier::new(Arc::clone(&alone.shared));
+    let mut applier = Applier::<Journal>::new(Arc::clone(&alone.shared));
     let job = alone.job(1, &["a"]);
     assert_eq!(applier.run(job), Ok(()));
     assert_eq!(alone.shows(), (1, vec!["a".into()]));
@@ -498,7 +498,7 @@ fn a_panic_while_making_a_view_is_reported() {
     assert_eq!(alone.outcomes(), [Some(Ok(1)), Some(Ok(2)), Some(Ok(3))]);
     assert_eq!(alone.shows(), (1, vec!["a".into()]), "what was seen before");
     assert!(
-        alone.shared.applied().id.index < 3,
+        alone.shared.applied::<Journal>().id.index < 3,
         "not as if it were newer"
     );
     let why = reported(&alone.shared).expect("it is reported");
@@ -514,15 +514,15 @@ fn reads_beside_a_busy_state_machine_see_acknowledged_entries() {
         .map(|_| {
             let shared = Arc::clone(&alone.shared);
             std::thread::spawn(move || {
-                while shared.applied().id.index < ENTRIES {
+                while shared.applied::<Journal>().id.index < ENTRIES {
                     let answered = shared.applied_index();
-                    let seen = shared.applied().id.index;
+                    let seen = shared.applied::<Journal>().id.index;
                     assert!(seen >= answered, "{seen}, and {answered} was answered");
                 }
             })
         })
         .collect();
-    let mut applier = Applier::new(Arc::clone(&alone.shared));
+    let mut applier = Applier::<Journal>::new(Arc::clone(&alone.shared));
     for index in 1..=ENTRIES {
         assert_eq!(applier.run(replay(index, &["a"])), Ok(()));
     }
@@ -538,7 +538,7 @@ fn reads_beside_a_busy_state_machine_see_acknowledged_entries() {
 fn reads_do_not_wait_for_the_next_slow_command() {
     let alone = Alone::new();
     let (jobs, queue) = mpsc::channel();
-    start_applier(Arc::clone(&alone.shared), queue).expect("a thread");
+    start_applier(Arc::clone(&alone.shared), Applier::<Journal>::boxed, queue).expect("a thread");
     let nap = Duration::from_secs(3);
     let begun = Instant::now();
     jobs.send(replay(1, &["nap 20"])).expect("the thread lives");
@@ -558,7 +558,7 @@ fn reads_during_a_long_batch_see_the_state_between_two_entries() {
     const LAST: LogIndex = 20_000;
     let alone = Alone::new();
     let (jobs, queue) = mpsc::channel();
-    start_applier(Arc::clone(&alone.shared), queue).expect("a thread");
+    start_applier(Arc::clone(&alone.shared), Applier::<Journal>::boxed, queue).expect("a thread");
     jobs.send(replay(1, &["a"])).expect("the thread lives");
     while alone.shared.applied_index() < 1 {
         std::thread::sleep(Duration::from_millis(1));
@@ -568,10 +568,10 @@ fn reads_during_a_long_batch_see_the_state_between_two_entries() {
     long[0] = "nap 1000";
     jobs.send(replay(2, &long)).expect("the thread lives");
     std::thread::sleep(Duration::from_millis(100));
-    let mut seen = alone.shared.applied().id.index;
+    let mut seen = alone.shared.applied::<Journal>().id.index;
     assert!(seen < LAST, "it waited for all of the work");
     while seen < LAST {
-        let applied = alone.shared.applied();
+        let applied = alone.shared.applied::<Journal>();
         let (index, length) = (applied.id.index, applied.view.len() as LogIndex);
         assert_eq!(index, length, "index and state belong together");
         assert!(index >= seen, "{index} after {seen}");
@@ -585,7 +585,7 @@ fn reads_during_a_long_batch_see_the_state_between_two_entries() {
 fn a_read_while_the_state_is_frozen_is_answered_afterwards() {
     let alone = Alone::new();
     let (jobs, queue) = mpsc::channel();
-    start_applier(Arc::clone(&alone.shared), queue).expect("a thread");
+    start_applier(Arc::clone(&alone.shared), Applier::<Journal>::boxed, queue).expect("a thread");
     jobs.send(replay(1, &["a"])).expect("the thread lives");
     let (begin, begun) = mpsc::channel();
     let freeze = ApplyJob::Freeze(Box::new(move |_| {
@@ -596,7 +596,7 @@ fn a_read_while_the_state_is_frozen_is_answered_afterwards() {
     begun.recv().expect("it is being frozen");
     let (tell, told) = mpsc::channel();
     let shared = Arc::clone(&alone.shared);
-    std::thread::spawn(move || tell.send(shared.applied().id.index));
+    std::thread::spawn(move || tell.send(shared.applied::<Journal>().id.index));
     assert_eq!(told.recv_timeout(Duration::from_secs(20)), Ok(1));
     jobs.send(ApplyJob::Stop).expect("the thread lives");
 }
@@ -684,7 +684,7 @@ fn deadlines_hold_while_a_command_is_being_applied() {
     let (jobs, queue) = mpsc::channel();
     let work = alone.job(1, &["a", "held", "b"]);
     let shared = Arc::clone(&alone.shared);
-    start_applier(shared, queue).expect("a thread");
+    start_applier(shared, Applier::<Journal>::boxed, queue).expect("a thread");
     jobs.send(work).expect("the thread lives");
     while !BEGUN.load(Ordering::SeqCst) {
         std::thread::sleep(Duration::from_millis(1));

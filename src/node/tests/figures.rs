@@ -3,7 +3,7 @@
 use std::sync::atomic::AtomicBool;
 use std::sync::{Arc, mpsc};
 
-use super::drivers::{Drivers, Journal, Recording, led};
+use super::drivers::{Drivers, Recording, led};
 use super::failures::Alone;
 use super::members::change;
 use super::watching::{Figures, drain};
@@ -49,7 +49,7 @@ fn a_panic_of_the_driver_sets_the_metric() {
     };
     let (jobs, _applier) = mpsc::channel();
     metrics::with_local_recorder(&figures, || {
-        event_loop::stop::<Journal, Memory, Recording>(None, &alone.shared, snapshotters, &jobs);
+        event_loop::stop::<Memory, Recording>(None, &alone.shared, snapshotters, &jobs);
     });
     assert!(alone.shared.published().failure.is_some());
     assert_eq!(figures.gauge("failed", 1), 1.0);

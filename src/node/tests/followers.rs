@@ -197,7 +197,7 @@ fn a_forwarded_response_arrives_whatever_its_size() {
     let follower = drivers.leader().expect("a leader") % 3 + 1;
     for awaits_local_apply in [true, false] {
         for len in [0, 1, MAX_FRAME_BODY, MAX_FRAME_BODY + 1] {
-            let (reply, mut answer) = oneshot::channel();
+            let (reply, mut answer) = oneshot::channel::<Result<Vec<u8>, _>>();
             let payload = encode::<Filler>(None, &len).expect("a command");
             let deadline = drivers.now + 1_000_000;
             let mut proposal = PendingProposal::new(EntryKind::Command, payload, reply, deadline);

@@ -15,7 +15,8 @@ use crate::node::inbox::Request;
 use crate::node::proposal::envelope::InSession;
 use crate::node::proposal::envelope::encode;
 use crate::node::proposal::ordering::{OrderedStream, StreamPosition};
-use crate::node::proposal::pending::{PendingProposal, PipelineReply, Reply};
+use crate::node::proposal::pending::{PendingProposal, Reply};
+use crate::node::proposal::pipeline_reply::PipelineReply;
 use crate::node::proposal::system_entry::SystemEntry;
 use crate::proto::StatusResponse;
 use crate::types::{EntryKind, LogIndex, NodeId, ReplicaId};
@@ -239,7 +240,7 @@ fn a_forwarded_proposal_takes_the_rest_of_its_deadline_to_the_leader() {
     let (mut drivers, leader, follower) = started();
     drivers.run(SECOND, |_| false);
     let ask = |drivers: &Drivers, command: &str, timeout| {
-        let (reply, answer) = oneshot::channel();
+        let (reply, answer) = oneshot::channel::<Result<usize, _>>();
         let payload = encode::<Journal>(None, &command.to_owned()).expect("a command");
         let mut proposal = drivers.proposal(EntryKind::Command, payload, reply);
         (proposal.forward, proposal.deadline) = (true, drivers.now + timeout);
@@ -337,7 +338,7 @@ fn a_query_waits_neither_for_the_state_machine_nor_for_a_configuration() {
         told_status(drivers.settle(&mut told))
     };
     // A read makes the digest known.
-    let digest = drivers.node(follower).shared.applied().digest;
+    let digest = drivers.node(follower).applied().digest;
     assert_eq!(
         status_of(&mut drivers, follower).digest,
         format!("{digest:032x}")
@@ -389,8 +390,8 @@ impl Lined {
         ticket: u64,
         payload: Bytes,
         ordered: bool,
-    ) -> PendingProposal<usize> {
-        let reply = PipelineReply::new(ticket, self.sender.clone(), None, None);
+    ) -> PendingProposal {
+        let reply = PipelineReply::new(ticket, Arc::new(self.sender.clone()), None, None);
         let mut proposal = drivers.proposal(EntryKind::Command, payload, Reply::Pipeline(reply));
         proposal.forward = true;
         proposal.position = ordered.then(|| StreamPosition::next_of(&self.stream));

@@ -15,6 +15,7 @@ use crate::error::{ReadError, TransferError, WaitError};
 use crate::network::{Forward, ForwardOutcome, NetworkEvent, PeerAddress, RaftNetwork, Unsent};
 use crate::node::apply::applier::{Applier, ApplyJob};
 use crate::node::apply::replica_state::ReplicaState;
+use crate::node::apply::state_view::StateView;
 use crate::node::clock::Clock;
 use crate::node::context::NodeContext;
 use crate::node::handle::members::member_info;
@@ -25,7 +26,7 @@ use crate::node::start::one_thread::CLUSTER;
 use crate::node::{ChangeOptions, PeerStatus, PipelineTicket, ProposeOptions, RaftNode};
 use crate::node::{ReadConsistency, ReadOptions};
 use crate::quic::{RaftTransport, TransportOptions, certs};
-use crate::router::{RouterCommand, RouterResponse, RouterStateMachine as Router};
+use crate::router::{RouterCommand, RouterStateMachine as Router};
 use crate::types::{EntryKind, Incarnation, LogId, NodeId, ReplicaId};
 
 const MINUTE: Duration = Duration::from_secs(60);
@@ -49,11 +50,11 @@ fn bind(certs: &certs::GeneratedCerts, node: NodeId) -> RaftTransport {
 fn undriven_over(transport: &RaftTransport) -> RaftNode {
     let (me, at) = (ReplicaId::new(2, Incarnation([2; 16])), ([127, 0, 0, 1], 0));
     let (clock, inbox, start) = (Clock::start(), Arc::default(), Default::default());
-    let state = ReplicaState::new(Router::new());
-    let mut shared = NodeContext::new(me, CLUSTER, at.into(), clock, inbox, state, start);
+    let view = Arc::new(StateView::new(ReplicaState::new(Router::new()), start));
+    let mut shared = NodeContext::new(me, CLUSTER, at.into(), clock, inbox, view, start);
     shared.budgets.queued = 2;
     shared.transport = Some(transport.observer());
-    RaftNode::from_parts(Arc::new(shared), mpsc::channel().0)
+    RaftNode::from_parts(Arc::new(shared), mpsc::channel().0).into_typed()
 }
 
 fn follow(node: &RaftNode, leader: Option<NodeId>) {
@@ -65,7 +66,7 @@ fn follow(node: &RaftNode, leader: Option<NodeId>) {
     };
 }
 
-fn take(node: &RaftNode) -> Queues<RouterResponse> {
+fn take(node: &RaftNode) -> Queues {
     let mut queues = Queues::default();
     node.shared().inbox.take(&mut queues);
     queues
@@ -234,7 +235,7 @@ async fn a_read_waits_for_the_index_of_its_consistency() {
         });
         read.await.map(|applied| applied.id.index)
     };
-    let mut applier = Applier::alone(node.shared_handle());
+    let mut applier = Applier::<Router>::alone(node.shared_handle());
     for (consistency, lease, asks, last) in [
         (AtLeast(1), None, false, 1),
         (Lease, Some(u64::MAX), false, 2),
@@ -255,10 +256,10 @@ async fn a_read_waits_for_the_index_of_its_consistency() {
         assert_eq!(applier.run(ApplyJob::Entries { runs, last }), Ok(()));
         assert_eq!(take(&node).turn, asks, "a driver that waits is woken");
         // The reader has to wait for the applier's next job too.
-        let busy = shared.view.current();
+        let busy = shared.typed_view::<Router>().current();
         assert_eq!(at_once(&mut call), None);
         drop(busy);
-        shared.view.release();
+        shared.typed_view::<Router>().release();
         assert_eq!(at_once(call), Some(Ok(last)));
     }
     shared.set_apply_is_behind(true, 4);
@@ -340,7 +341,7 @@ async fn a_stop_ends_leadership_and_every_wait() {
 fn a_command_that_is_due_is_proposed_and_its_leases_are_counted() {
     let figures = Figures::default();
     let node = metrics::with_local_recorder(&figures, undriven);
-    let mut applier = Applier::alone(node.shared_handle());
+    let mut applier = Applier::<Router>::alone(node.shared_handle());
     let mut run = |job| assert_eq!(applier.run(job), Ok(()));
     let entry = |last, kind, time_us, payload: &[u8]| {
         let runs = vec![frame(LogId::new(1, last), kind, time_us, payload)];
@@ -409,7 +410,7 @@ async fn a_call_without_options_has_five_seconds() {
     let handle = node.shared_handle();
     let ((held, holds), (end, ends)) = (mpsc::channel(), mpsc::channel::<()>());
     let applier = std::thread::spawn(move || {
-        let _current = handle.view.current();
+        let _current = handle.typed_view::<Router>().current();
         held.send(()).expect("the test waits");
         ends.recv().expect_err("the test ends");
     });
@@ -482,7 +483,7 @@ async fn a_wait_ends_with_what_it_waits_for_or_with_the_node() {
     shared.published().failure = Some("it panicked".into());
     assert_eq!(node.take_snapshot(MINUTE).await, Err(WaitError::Stopped));
     // Only the state before the failure is left.
-    shared.view.current().hidden = true;
+    shared.typed_view::<Router>().current().hidden = true;
     assert_eq!(
         node.wait_applied(6, MINUTE).await.err(),
         Some(WaitError::Stopped)

@@ -153,7 +153,7 @@ fn a_stopped_node_has_answered_committed_commands_too() {
     let large = "x".repeat(1 << 20);
     let mut answers = Vec::new();
     for _ in 0..36 {
-        let (reply, answer) = oneshot::channel();
+        let (reply, answer) = oneshot::channel::<Result<usize, _>>();
         drivers.propose_with(leader, &large, reply, 60 * SECOND);
         answers.push(answer);
         let committed = |drivers: &Drivers| {

@@ -7,12 +7,13 @@ use tokio::sync::oneshot;
 
 use crate::error::ProposeError;
 use crate::node::proposal::pending::{PendingProposal, PendingProposals};
+use crate::node::untyped::response::AnyResponse;
 use crate::types::{EntryKind, LogId, Micros};
 
 type Answer = oneshot::Receiver<Result<u8, ProposeError>>;
 
 /// Proposals with these deadlines, appended from index 10 on in term 3.
-fn pending(deadlines: &[Micros]) -> (PendingProposals<u8>, Vec<Answer>) {
+fn pending(deadlines: &[Micros]) -> (PendingProposals, Vec<Answer>) {
     let pending = PendingProposals::default();
     let (senders, receivers): (Vec<_>, Vec<_>) =
         deadlines.iter().map(|_| oneshot::channel()).unzip();
@@ -36,7 +37,7 @@ fn every_proposal_is_answered() {
     pending.take_through(11, &mut taken);
     assert_eq!(taken.len(), 1, "the other has expired");
     let first = taken.pop_front().expect("one");
-    first.answer(Ok(Some(7)));
+    first.answer(Ok(Some(AnyResponse::new(7_u8))));
     assert_eq!(receivers[0].try_recv(), Ok(Ok(7)));
     pending.abandon_after(12);
     assert_eq!(receivers[3].try_recv(), unknown(13));
@@ -48,10 +49,7 @@ fn every_proposal_is_answered() {
 
 #[test]
 fn the_next_deadline_is_known() {
-    assert_eq!(
-        PendingProposals::<u8>::default().next_deadline(),
-        Micros::MAX
-    );
+    assert_eq!(PendingProposals::default().next_deadline(), Micros::MAX);
     let (pending, mut receivers) = pending(&[50, 20, 90]);
     assert_eq!(pending.next_deadline(), 20);
     pending.expire(19);

@@ -9,7 +9,8 @@ use super::drivers::{Drivers, Journal, led};
 use crate::error::ProposeError;
 use crate::node::proposal::envelope::encode;
 use crate::node::proposal::ordering::{OrderedStream, StreamPosition};
-use crate::node::proposal::pending::{PipelineReply, Reply};
+use crate::node::proposal::pending::Reply;
+use crate::node::proposal::pipeline_reply::PipelineReply;
 use crate::types::{EntryKind, Micros, NodeId};
 use crate::wal::Crash;
 
@@ -47,7 +48,7 @@ impl Commands {
         position: Option<StreamPosition>,
     ) {
         let payload = encode::<Journal>(None, &command.to_owned()).expect("a command");
-        let reply = PipelineReply::new(ticket, self.outcomes.clone(), None, None);
+        let reply = PipelineReply::new(ticket, Arc::new(self.outcomes.clone()), None, None);
         let mut proposal = drivers.proposal(EntryKind::Command, payload, Reply::Pipeline(reply));
         proposal.deadline = drivers.now + timeout;
         proposal.position = position;

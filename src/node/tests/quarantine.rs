@@ -63,9 +63,9 @@ pub(super) fn skip(drivers: &mut Drivers, index: LogIndex) {
 }
 
 pub(super) fn equal(drivers: &Drivers, nodes: &[NodeId], commands: &[&str]) -> bool {
-    let first = drivers.node(nodes[0]).shared.applied();
+    let first = drivers.node(nodes[0]).applied();
     nodes.iter().all(|node| {
-        let shown = drivers.node(*node).shared.applied();
+        let shown = drivers.node(*node).applied();
         *shown.view == commands && (shown.id, shown.digest) == (first.id, first.digest)
     })
 }
@@ -150,7 +150,7 @@ fn a_node_that_was_down_skips_the_entry_too() {
 fn an_entry_that_a_majority_can_apply_is_not_skipped() {
     let (mut drivers, leader) = led();
     commit(&mut drivers, leader, "a");
-    let index = drivers.node(leader).shared.applied().id.index;
+    let index = drivers.node(leader).applied().id.index;
     let refused = change(&mut drivers, leader, Change::Skip(index));
     assert!(
         matches!(refused, Some(Err(ChangeError::Invalid(_)))),

@@ -94,7 +94,10 @@ impl Shops {
         assert!(self.run(10 * SECOND, |drivers| drivers.leader().is_some()));
         self.run(SECOND / 5, |_| false);
         let leader = self.node(self.leader().expect("a leader"));
-        leader.shared.propose_due(&command).expect("valid");
+        leader
+            .shared
+            .propose_due::<InMemory<Shop>>(&command)
+            .expect("valid");
         self.run(SECOND / 5, |_| false);
     }
 
@@ -210,7 +213,7 @@ fn a_pause_compares_the_digest_of_a_state_unless_it_is_hidden() {
     for hidden in [false, true] {
         let mut drivers = Shops::after(3, Command::Digest);
         let odd = drivers.leader().expect("a leader") % 3 + 1;
-        let mut current = drivers.node(odd).shared.view.current();
+        let mut current = drivers.node(odd).view().current();
         (current.state.machine, current.hidden) = (InMemory::default(), hidden);
         drop(current);
         PASSES.set(0);

@@ -158,7 +158,7 @@ fn sessions_go_through_a_snapshot_with_the_state() {
     folder.name_written(last).expect("named");
     let mut other = Replica::new(RouterStateMachine::new());
     let mut file = folder.open(last).expect("whole");
-    assert_eq!(other.state.restore(&mut file), Ok(Ok(())));
+    assert_eq!(other.state.untyped().restore(&mut file), Ok(Ok(())));
     (other.index, other.time_us) = (one.index, one.time_us);
     for replica in [&mut one, &mut other] {
         let again = replica.command(at(session, 1), &service("a"));

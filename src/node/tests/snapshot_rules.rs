@@ -126,7 +126,7 @@ fn a_snapshot_that_cannot_be_written_is_tried_again_each_second() {
         assert!(heard.len() == 3 && heard.iter().all(failed), "{heard:?}");
         drivers.node_mut(node).writing_fails = false;
         drivers.run(3 * SECOND, |_| false);
-        let last = drivers.node(node).shared.applied().id;
+        let last = drivers.node(node).applied().id;
         // The state has that snapshot already.
         drivers.request_snapshot(node);
         assert_eq!(drain(&mut events), [NodeEvent::SnapshotTaken { last }]);

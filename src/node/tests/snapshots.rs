@@ -90,7 +90,7 @@ fn log_time_continues_after_a_snapshot_with_an_empty_log() {
         drivers.run(5 * SECOND, |drivers| drivers.node(1).shared.applied_index()
             > 50)
     );
-    let applied = drivers.node(1).shared.applied();
+    let applied = drivers.node(1).applied();
     assert!(
         applied.time_us > time_us,
         "log time fell to {}",

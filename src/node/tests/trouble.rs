@@ -133,7 +133,7 @@ fn without_a_voter_with_room_the_leader_stays_and_refusals_name_its_disk() {
         (Some(leader), term)
     );
 
-    let (reply, mut answer) = oneshot::channel();
+    let (reply, mut answer) = oneshot::channel::<Result<usize, _>>();
     let payload = encode::<Journal>(None, &"x".repeat(100)).expect("a command");
     drivers.pass_on(others(leader)[0], EntryKind::Command, payload, reply);
     let refusal = drivers
@@ -305,7 +305,7 @@ fn an_idle_digest_is_noted_at_the_index_of_its_state() {
     drivers.command(leader, "first").expect("committed");
     drivers.pass(SECOND / 2);
     let (index, digest) = {
-        let applied = drivers.node(slow).shared.applied();
+        let applied = drivers.node(slow).applied();
         (drivers.node(slow).shared.applied_index(), applied.digest)
     };
     drivers.node_mut(slow).next_work = drivers.now + 2 * SECOND;

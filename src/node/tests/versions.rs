@@ -12,7 +12,7 @@ use crate::error::ProposeError;
 use crate::network::{Forward, ForwardOutcome, NetworkEvent};
 use crate::node::proposal::envelope::encode;
 use crate::node::proposal::pending::PendingProposal;
-use crate::node::versions::newest;
+use crate::node::untyped::info::MachineInfo;
 use crate::state_machine::{ApplyContext, InMemory, SerdeStateMachine, StateMachine};
 use crate::types::{EntryKind, LogId, NodeId, ReplicaId};
 use crate::wal::{Crash, LogOptions, SyncPolicy};
@@ -152,7 +152,12 @@ fn a_leader_checks_the_version_of_a_forwarded_command_itself() {
 fn a_follower_forwards_no_new_command_until_the_rise_is_committed() {
     let (mut drivers, leader) = at_version_1(3);
     let node = leader % 3 + 1;
-    send_uncommitted(&drivers, leader, node, newest::<Ahead>().pack());
+    send_uncommitted(
+        &drivers,
+        leader,
+        node,
+        MachineInfo::of::<Ahead>().newest().pack(),
+    );
     let (reply, mut answer) = oneshot::channel::<Result<(), ProposeError>>();
     let payload = encode::<Ahead>(None, &2).expect("encoded");
     let mut proposal =
@@ -170,7 +175,7 @@ fn a_follower_forwards_no_new_command_until_the_rise_is_committed() {
 #[test]
 fn only_a_member_can_ask_the_leader_to_finalise() {
     let (mut drivers, leader) = at_version_1(1);
-    let (newest, holds) = (newest::<Ahead>(), true);
+    let (newest, holds) = (MachineInfo::of::<Ahead>().newest(), true);
     drivers
         .node_mut(leader)
         .upgrade((1, Support { newest, holds }.pack()));

@@ -72,9 +72,9 @@ impl Drivers {
         match asked {
             Asked::Propose => Box::new(self.propose(leader, "one")),
             Asked::ProposeAtFollower => {
-                let (reply, answer) = oneshot::channel();
+                let (reply, answer) = oneshot::channel::<Result<usize, _>>();
                 let payload = encode::<Journal>(None, &"one".to_owned()).expect("a command");
-                self.pass_on(follower, EntryKind::Command, payload, Reply::Command(reply));
+                self.pass_on(follower, EntryKind::Command, payload, Reply::from(reply));
                 Box::new(answer)
             }
             Asked::Read => read(leader),

@@ -8,7 +8,6 @@ use crate::error::WaitError;
 use crate::node::context::NodeContext;
 use crate::node::handle::RaftNode;
 use crate::node::status::NodeView;
-use crate::state_machine::StateMachine;
 
 /// Reports changes of a node's [`NodeView`]. The newest one is always available; those in between may be skipped.
 /// See [`RaftNode::watch_status`].
@@ -54,7 +53,7 @@ impl NodeWatch {
 }
 
 /// # Watching the status
-impl<S: StateMachine> RaftNode<S> {
+impl<S> RaftNode<S> {
     /// Watches leader, term, commit index, applied index and membership.
     ///
     /// ```
@@ -70,7 +69,7 @@ impl<S: StateMachine> RaftNode<S> {
     }
 }
 
-impl<S: StateMachine> NodeContext<S> {
+impl NodeContext {
     pub(crate) fn watch_status(&self) -> NodeWatch {
         let watch = NodeWatch {
             views: self.views.subscribe(),

@@ -15,11 +15,12 @@ use super::*;
 use crate::entry::frame;
 use crate::node::apply::applier::{Applier, ApplyJob, Restoring};
 use crate::node::apply::replica_state::ReplicaState;
+use crate::node::apply::state_view::StateView;
 use crate::node::clock::Clock;
 use crate::node::context::NodeContext;
 use crate::node::inbox::Inbox;
 use crate::node::proposal::envelope::encode;
-use crate::node::proposal::pending::PendingProposal;
+use crate::node::proposal::pending::{PendingProposal, Reply};
 use crate::router::{RouterCommand, RouterStateMachine};
 use crate::state_machine::{Cause, Changes, RecordEncoder, StateMachine};
 use crate::types::{ClusterId, EntryKind, Incarnation, LogId, LogIndex, ReplicaId};
@@ -27,7 +28,7 @@ use crate::types::{ClusterId, EntryKind, Incarnation, LogId, LogIndex, ReplicaId
 type Router = RouterStateMachine;
 
 struct Alone {
-    shared: Arc<NodeContext<Router>>,
+    shared: Arc<NodeContext>,
     applier: Applier<Router>,
     last: LogIndex,
     /// Watches that were counted as behind.
@@ -42,11 +43,12 @@ impl Alone {
     fn with_limits(history: usize, behind: usize) -> Self {
         let me = ReplicaId::new(1, Incarnation([1; 16]));
         let (cluster, address) = (ClusterId([7; 16]), ([127, 0, 0, 1], 1).into());
-        let inbox: Arc<Inbox<_>> = Arc::default();
+        let inbox: Arc<Inbox> = Arc::default();
         let state = ReplicaState::new(Router::new());
         let begin = (LogId::default(), 0);
         let clock = Clock::start();
-        let mut shared = NodeContext::new(me, cluster, address, clock, inbox, state, begin);
+        let view = Arc::new(StateView::new(state, begin));
+        let mut shared = NodeContext::new(me, cluster, address, clock, inbox, view, begin);
         shared.feed = Feed::with_limits(0, 0, history, behind);
         let behind = Arc::<AtomicU64>::default();
         shared.metrics.watches_behind = metrics::Counter::from_arc(Arc::clone(&behind));
@@ -78,8 +80,8 @@ impl Alone {
     /// Restores a snapshot of the state of `other`, `ahead` entries later.
     fn restore(&mut self, other: &Self, ahead: u64) -> LogIndex {
         let mut bytes = Vec::new();
-        let frozen = other.shared.applied();
-        let current = other.shared.view.current();
+        let frozen = other.shared.applied::<Router>();
+        let current = other.shared.typed_view::<Router>().current();
         current
             .state
             .machine
@@ -91,7 +93,7 @@ impl Alone {
         let restoring = Restoring {
             last,
             time_us: self.last * 1000,
-            put: Box::new(move |state: &mut ReplicaState<Router>| {
+            put: Box::new(move |state| {
                 state.machine.restore(&mut &*bytes).expect("its own bytes");
                 Ok(Ok(()))
             }),
@@ -510,15 +512,16 @@ fn a_watch_joins_the_feed_before_it_reads_the_state() {
     let shared = &Alone::new().shared;
     std::thread::scope(|scope| {
         // A reader now has to wait for the state.
-        let applying = shared.view.current();
-        let _driver_waits = shared.view.reached.raise(1, 1);
-        let joins = scope.spawn(|| StateWatch::new(Arc::clone(shared), &WatchOptions::default()));
-        while !shared.view.is_wanted() && !joins.is_finished() {
+        let applying = shared.typed_view::<Router>().current();
+        let _driver_waits = shared.view.reached().raise(1, 1);
+        let joins =
+            scope.spawn(|| StateWatch::<Router>::new(Arc::clone(shared), &WatchOptions::default()));
+        while !shared.typed_view::<Router>().is_wanted() && !joins.is_finished() {
             std::thread::yield_now();
         }
         let watchers = shared.feed.watchers();
         drop(applying);
-        shared.view.release();
+        shared.typed_view::<Router>().release();
         assert_eq!(watchers, 1);
     });
 }
@@ -668,7 +671,7 @@ type Found = (LogIndex, u64, Option<LogIndex>, LogIndex);
 type Task<'a> = Pin<Box<dyn Future<Output = ()> + 'a>>;
 
 /// Looks at the node at the moment of a wake-up, before the applier's next step.
-struct Witness(Arc<NodeContext<Router>>, mpsc::Sender<Found>);
+struct Witness(Arc<NodeContext>, mpsc::Sender<Found>);
 
 impl Wake for Witness {
     fn wake(self: Arc<Self>) {
@@ -678,12 +681,13 @@ impl Wake for Witness {
             panic!("a new watcher has nothing to take");
         };
         shared.feed.leave(&cursor);
-        let state = match pin!(shared.applied_async()).poll(&mut Context::from_waker(Waker::noop()))
+        let state = match pin!(shared.applied_async::<Router>())
+            .poll(&mut Context::from_waker(Waker::noop()))
         {
             Poll::Ready(state) => Some(state.expect("a view").id.index),
             Poll::Pending => None,
         };
-        let time_us = shared.view.reached.time_us();
+        let time_us = shared.view.reached().time_us();
         let _ = found.send((shared.applied_index(), time_us, state, in_feed));
     }
 }
@@ -698,7 +702,7 @@ async fn each_task_that_the_applier_wakes_finds_what_it_waited_for() {
         let mut status = shared.watch_status();
         status.current();
         let mut tasks: Vec<(_, Task<'_>)> = vec![
-            ("reader", Box::pin(shared.view.reached.reach(last))),
+            ("reader", Box::pin(shared.view.reached().reach(last))),
             ("status", Box::pin(async { drop(status.changed().await) })),
             ("watcher", Box::pin(async { drop(watch.next().await) })),
         ];
@@ -707,6 +711,7 @@ async fn each_task_that_the_applier_wakes_finds_what_it_waited_for() {
                 break;
             }
             let (reply, answer) = oneshot::channel();
+            let reply = Reply::Indexed(reply);
             let mut proposal = PendingProposal::new(EntryKind::Command, Bytes::new(), reply, 1);
             proposal.id = LogId::new(1, index);
             match who {

@@ -20,11 +20,11 @@ use crate::state_machine::{Cause, Change, Changes, StateMachine, StoreError};
 use crate::types::{LogIndex, Micros};
 
 /// The longest time without [`WatchEvent::Progress`] or another event.
-const MARK: Duration = Duration::from_secs(5);
+const PROGRESS_INTERVAL: Duration = Duration::from_secs(5);
 /// Bytes of records in one [`WatchEvent::State`].
 const PART: usize = 256 << 10;
 /// Segments that are searched before other tasks get their turn.
-const AT_ONCE: usize = 64;
+const SEGMENTS_PER_YIELD: usize = 64;
 
 /// Where a watch starts.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -157,7 +157,7 @@ impl ChangedEntry {
 /// It does not keep the node alive. Dropping it ends the watch. Until it has delivered the whole state, it holds a view of
 /// that state, so drop a watch that you no longer read.
 pub struct StateWatch<S: StateMachine = DefaultStateMachine> {
-    shared: Arc<NodeContext<S>>,
+    shared: Arc<NodeContext>,
     stopped: watch::Receiver<bool>,
     filter: Filter,
     cursor: Cursor,
@@ -168,7 +168,7 @@ pub struct StateWatch<S: StateMachine = DefaultStateMachine> {
     seen: LogIndex,
     /// Log time there or later.
     time_us: Micros,
-    mark: Instant,
+    progress_due: Instant,
 }
 
 enum Phase<S: StateMachine> {
@@ -209,7 +209,7 @@ impl<S: StateMachine> Drop for StateWatch<S> {
 }
 
 /// # Watches
-impl<S: StateMachine> RaftNode<S> {
+impl<S> RaftNode<S> {
     /// Watches the records whose keys start with one of `prefixes` (all if empty), on any node. Delivers every change once
     /// and in order, or ends with an error.
     ///
@@ -237,7 +237,10 @@ impl<S: StateMachine> RaftNode<S> {
         &self,
         prefixes: impl IntoIterator<Item = impl Into<String>>,
         from: WatchFrom,
-    ) -> Result<StateWatch<S>, WatchError> {
+    ) -> Result<StateWatch<S>, WatchError>
+    where
+        S: StateMachine,
+    {
         self.watch_with(WatchOptions {
             prefixes: prefixes.into_iter().map(Into::into).collect(),
             from,
@@ -249,7 +252,10 @@ impl<S: StateMachine> RaftNode<S> {
     ///
     /// # Errors
     /// As `watch`.
-    pub fn watch_with(&self, options: WatchOptions) -> Result<StateWatch<S>, WatchError> {
+    pub fn watch_with(&self, options: WatchOptions) -> Result<StateWatch<S>, WatchError>
+    where
+        S: StateMachine,
+    {
         StateWatch::new(self.shared_handle(), &options)
     }
 
@@ -261,7 +267,7 @@ impl<S: StateMachine> RaftNode<S> {
     /// Leaves one watch out of [`watchers`](Self::watchers) until this is dropped, which has to live while the watch
     /// does.
     #[cfg(feature = "conveyor")]
-    pub(crate) fn own_watch(&self) -> OwnWatch<S> {
+    pub(crate) fn own_watch(&self) -> OwnWatch {
         let shared = self.shared_handle();
         shared.feed.count_own(true);
         OwnWatch(shared)
@@ -270,10 +276,10 @@ impl<S: StateMachine> RaftNode<S> {
 
 /// Keeps one of the node's own watches out of the count of watchers while it lives.
 #[cfg(feature = "conveyor")]
-pub(crate) struct OwnWatch<S: StateMachine>(Arc<NodeContext<S>>);
+pub(crate) struct OwnWatch(Arc<NodeContext>);
 
 #[cfg(feature = "conveyor")]
-impl<S: StateMachine> Drop for OwnWatch<S> {
+impl Drop for OwnWatch {
     fn drop(&mut self) {
         self.0.feed.count_own(false);
     }
@@ -281,7 +287,7 @@ impl<S: StateMachine> Drop for OwnWatch<S> {
 
 impl<S: StateMachine> StateWatch<S> {
     pub(crate) fn new(
-        shared: Arc<NodeContext<S>>,
+        shared: Arc<NodeContext>,
         options: &WatchOptions,
     ) -> Result<Self, WatchError> {
         if !S::TELLS_CHANGES {
@@ -299,7 +305,7 @@ impl<S: StateMachine> StateWatch<S> {
             segment: None,
             seen: 0,
             time_us: 0,
-            mark: Instant::now() + MARK,
+            progress_due: Instant::now() + PROGRESS_INTERVAL,
             shared,
         };
         match options.from {
@@ -318,7 +324,7 @@ impl<S: StateMachine> StateWatch<S> {
 
     fn read(&mut self) {
         self.segment = None;
-        match self.shared.try_applied() {
+        match self.shared.try_applied::<S>() {
             Ok(state) => {
                 self.phase = Phase::Reading {
                     state,
@@ -352,13 +358,13 @@ impl<S: StateMachine> StateWatch<S> {
                 }
                 Step::Idle => {}
             }
-            if self.mark <= Instant::now() {
+            if self.progress_due <= Instant::now() {
                 return Ok(self.progress());
             }
             let stopped = tokio::select! {
                 () = news => false,
                 _ = self.stopped.wait_for(|stopped| *stopped) => true,
-                () = sleep_until(self.mark) => false,
+                () = sleep_until(self.progress_due) => false,
             };
             if stopped {
                 let resume_from = self.resume_from();
@@ -387,7 +393,7 @@ impl<S: StateMachine> StateWatch<S> {
     }
 
     fn progress(&mut self) -> WatchEvent {
-        self.mark = Instant::now() + MARK;
+        self.progress_due = Instant::now() + PROGRESS_INTERVAL;
         WatchEvent::Progress {
             index: self.seen,
             time_us: self.time_us,
@@ -395,10 +401,10 @@ impl<S: StateMachine> StateWatch<S> {
     }
 
     fn step(&mut self) -> Result<Step, WatchEnded> {
-        for _ in 0..AT_ONCE {
+        for _ in 0..SEGMENTS_PER_YIELD {
             if let Some(entry) = self.next_entry() {
                 self.seen = entry.index;
-                self.mark = Instant::now() + MARK;
+                self.progress_due = Instant::now() + PROGRESS_INTERVAL;
                 return Ok(Step::Event(WatchEvent::Changes(entry)));
             }
             let feed = &self.shared.feed;
@@ -457,7 +463,7 @@ impl<S: StateMachine> StateWatch<S> {
             return None;
         }
         self.read();
-        self.mark = Instant::now() + MARK;
+        self.progress_due = Instant::now() + PROGRESS_INTERVAL;
         Some(WatchEvent::Reset { index })
     }
 
@@ -540,7 +546,7 @@ impl<S: StateMachine> StateWatch<S> {
             (self.seen, self.time_us) = (index, time_us);
             self.phase = Phase::Following;
         }
-        self.mark = Instant::now() + MARK;
+        self.progress_due = Instant::now() + PROGRESS_INTERVAL;
         Some(WatchEvent::State(StateRecords {
             index,
             time_us,
@@ -572,7 +578,7 @@ impl<S: StateMachine> StateWatch<S> {
 }
 
 #[cfg(feature = "grpc")]
-impl<S: StateMachine> RaftNode<S> {
+impl<S> RaftNode<S> {
     /// Waits until a client that reads nothing meanwhile has to give up its view of the state at `index`. That is when
     /// the changes since then exceed the history, whose size thus limits what all such views cost together.
     pub(crate) async fn until_outdated(&self, index: LogIndex) {

@@ -6,13 +6,13 @@ use clap::Args;
 use serde_json::{Value, json};
 
 use super::output::{self, FormatArgs, count, say};
-use crate::backup::{BackupLimits, Verified, verify_file};
+use crate::backup::{BackupLimits, Job, Verified, verify_file_into};
 use crate::node::recover::NewCluster;
+use crate::node::untyped::replica::AnyReplica;
 use crate::quic::CredentialFiles;
 use crate::quic::Credentials;
-use crate::server::ServerBuilder;
 use crate::server::failure::{Context, Failure};
-use crate::state_machine::StateMachine;
+use crate::server::host::Host;
 
 /// The sections of the router's state whose records are counted.
 const COUNTED: [&str; 4] = ["services", "sidecars", "pipelines", "groups"];
@@ -77,37 +77,40 @@ pub struct RestoreArgs {
     dry_run: bool,
 }
 
-pub fn verify<S: StateMachine>(host: &ServerBuilder<S>, args: &FileArgs) -> Result<(), Failure> {
-    let backup = args.read(host)?;
+pub fn verify(host: &Host, args: &FileArgs) -> Result<(), Failure> {
+    let (backup, _) = args.read(host)?;
     match args.format.json() {
-        true => say!("{}", output::json(&fields(host, &backup))?),
+        true => say!("{}", output::json(&backup.fields())?),
         false => {
-            args.print(host, &backup);
+            args.print(&backup);
             say!("All checks passed.");
         }
     }
     Ok(())
 }
 
-pub fn restore<S: StateMachine>(
-    host: &ServerBuilder<S>,
-    args: &RestoreArgs,
-) -> Result<(), Failure> {
-    let backup = args.file.read(host)?;
+pub fn restore(host: &Host, args: &RestoreArgs) -> Result<(), Failure> {
+    let (backup, mut replica) = args.file.read(host)?;
     let credentials = Credentials::load(&CredentialFiles::in_dir(&args.certs, args.node))?;
     let new = NewCluster {
         peer_address: Some(args.address.clone()),
         client_endpoint: Some(args.client_endpoint.clone()),
         ..NewCluster::new(credentials.cluster(), credentials.node())
     };
-    backup.check(&args.data_dir, &new)?;
-    let mut fields = fields(host, &backup);
+    let info = &backup.verified.info;
+    info.check_restore(&args.data_dir, &new)?;
+    let mut fields = backup.fields();
     if !args.file.format.json() {
-        args.file.print(host, &backup);
+        args.file.print(&backup);
     }
     let me = match args.dry_run {
         true => None,
-        false => Some(backup.found(&args.data_dir, &new)?),
+        false => Some(info.found(
+            replica.state(),
+            &args.data_dir,
+            &new,
+            &Job::at_rate(u64::MAX),
+        )?),
     };
     match me {
         _ if args.file.format.json() => {
@@ -131,17 +134,27 @@ pub fn restore<S: StateMachine>(
 }
 
 impl FileArgs {
-    fn read<S: StateMachine>(&self, host: &ServerBuilder<S>) -> Result<Verified<S>, Failure> {
+    fn read(&self, host: &Host) -> Result<(Backup, AnyReplica), Failure> {
         let limits = BackupLimits {
             max_bytes: self.max_bytes,
             ..BackupLimits::default()
         };
-        let machine = host.machines.temporary(&std::env::temp_dir(), None)?;
-        let backup = verify_file(&self.file, machine, limits);
-        backup.context(self.file.display())
+        let mut replica = host.machines.temporary(&std::env::temp_dir(), None)?;
+        let machine = &mut replica.state().machine;
+        let verified =
+            verify_file_into(&self.file, machine, limits).context(self.file.display())?;
+        let sections = COUNTED.into_iter().filter(|_| host.router.is_some());
+        let counts = sections.map(|it| (it, machine.count_section(it))).collect();
+        Ok((Backup { verified, counts }, replica))
     }
 
-    fn print<S: StateMachine>(&self, host: &ServerBuilder<S>, backup: &Verified<S>) {
+    fn print(
+        &self,
+        Backup {
+            verified: backup,
+            counts,
+        }: &Backup,
+    ) {
         let info = &backup.info;
         say!("{}", self.file.display());
         let size = count(backup.size);
@@ -150,35 +163,35 @@ impl FileArgs {
         say!("  log time    {}", output::time(info.time_us / 1000));
         say!("  digest      {:032x}", info.digest);
         say!("  cluster     {}", info.cluster);
-        for (section, records) in counts(host, backup) {
-            say!("  {section:<11} {}", count(records));
+        for (section, records) in counts {
+            say!("  {section:<11} {}", count(*records));
         }
     }
 }
 
-/// What is printed as JSON.
-fn fields<S: StateMachine>(host: &ServerBuilder<S>, backup: &Verified<S>) -> Value {
-    let info = &backup.info;
-    let mut fields = json!({
-        "size_bytes": backup.size,
-        "compression": backup.compression.to_string(),
-        "commit_index": info.applied.index,
-        "term": info.applied.term,
-        "timestamp": info.time_us / 1000,
-        "digest": format!("{:032x}", info.digest),
-        "cluster_id": info.cluster.to_string(),
-        "feature_level": info.feature_level,
-    });
-    for (section, records) in counts(host, backup) {
-        fields[section] = records.into();
-    }
-    fields
+/// A backup that passed every check, and the number of records in each section of its state.
+struct Backup {
+    verified: Verified<()>,
+    counts: Vec<(&'static str, u64)>,
 }
 
-fn counts<S: StateMachine>(
-    host: &ServerBuilder<S>,
-    backup: &Verified<S>,
-) -> impl Iterator<Item = (&'static str, u64)> {
-    let sections = COUNTED.into_iter().filter(|_| host.router.is_some());
-    sections.map(|it| (it, S::count_records(&backup.machine.view(), it)))
+impl Backup {
+    /// What is printed as JSON.
+    fn fields(&self) -> Value {
+        let (backup, info) = (&self.verified, &self.verified.info);
+        let mut fields = json!({
+            "size_bytes": backup.size,
+            "compression": backup.compression.to_string(),
+            "commit_index": info.applied.index,
+            "term": info.applied.term,
+            "timestamp": info.time_us / 1000,
+            "digest": format!("{:032x}", info.digest),
+            "cluster_id": info.cluster.to_string(),
+            "feature_level": info.feature_level,
+        });
+        for &(section, records) in &self.counts {
+            fields[section] = records.into();
+        }
+        fields
+    }
 }

@@ -5,11 +5,10 @@ use serde_json::json;
 use toml::{Table, Value};
 
 use super::output::{self, FormatArgs, note, say};
-use crate::server::ServerBuilder;
 use crate::server::config::ServeArgs;
 use crate::server::failure::{Context, Failure};
+use crate::server::host::Host;
 use crate::server::start::dry_run;
-use crate::state_machine::StateMachine;
 
 /// Check the settings of a node.
 #[derive(Debug, Args)]
@@ -37,10 +36,7 @@ enum ConfigCommand {
     },
 }
 
-pub async fn run<S: StateMachine>(
-    host: &ServerBuilder<S>,
-    args: ConfigArgs,
-) -> Result<(), Failure> {
+pub async fn run(host: &Host, args: ConfigArgs) -> Result<(), Failure> {
     let ConfigCommand::Check { settings, format } = args.command;
     let (config, origins) = host.load(settings)?;
     let mut all = Table::try_from(&config).context("the settings")?;

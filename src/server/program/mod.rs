@@ -13,3 +13,4 @@ mod yaml;
 
 pub use super::certificates::edge_hosts;
 pub use super::config::{SECRET_VARIABLE, ServeArgs};
+pub use super::host::Host;

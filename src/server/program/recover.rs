@@ -6,12 +6,12 @@ use clap::{ArgGroup, Args};
 use serde_json::{Value, json};
 
 use super::output::{self, FormatArgs, count, say};
-use crate::node::recover::{NewCluster, RecoveryPlan, Survivor};
+use crate::node::recover::{NewCluster, RecoveryPlan, SurvivingDirectory};
+use crate::node::untyped::replica::AnyReplica;
 use crate::quic::CredentialFiles;
 use crate::quic::Credentials;
-use crate::server::ServerBuilder;
 use crate::server::failure::Failure;
-use crate::state_machine::StateMachine;
+use crate::server::host::Host;
 use crate::types::LogId;
 
 const QUESTION: &str = "Is a majority of the old cluster lost for good? Type yes to recover: ";
@@ -73,20 +73,20 @@ pub struct RecoverArgs {
     format: FormatArgs,
 }
 
-pub fn run<S: StateMachine>(host: &ServerBuilder<S>, args: RecoverArgs) -> Result<(), Failure> {
+pub fn run(host: &Host, args: RecoverArgs) -> Result<(), Failure> {
     let copy = || {
         host.machines
             .temporary(&std::env::temp_dir(), Some(&args.dir))
     };
-    let survivor = Survivor::read_with(&args.dir, copy)?;
-    let target = target(&args, survivor.plan())?;
+    let (survivor, mut replica) = SurvivingDirectory::read(&args.dir, copy)?;
+    let target = target(&args, &survivor.plan)?;
     if let Some((into, new)) = &target {
         survivor.check(into, new)?;
     }
     if args.format.json() {
-        return run_for_programs(&args, survivor, target);
+        return run_for_programs(&args, survivor, replica, target);
     }
-    print_plan(survivor.plan());
+    print_plan(&survivor.plan);
     if let Some((into, new)) = &target {
         say!("");
         say!(
@@ -103,7 +103,7 @@ pub fn run<S: StateMachine>(host: &ServerBuilder<S>, args: RecoverArgs) -> Resul
     if !args.yes && !output::confirm(QUESTION)? {
         return Err(Failure::new("not recovered; nothing was changed"));
     }
-    let me = survivor.found(&into, &new)?;
+    let me = survivor.found(replica.state(), &into, &new)?;
     say!(
         "Recovered. The first member of cluster {} is {me}.",
         new.cluster
@@ -118,16 +118,17 @@ pub fn run<S: StateMachine>(host: &ServerBuilder<S>, args: RecoverArgs) -> Resul
 }
 
 /// Prints one JSON object and asks nothing.
-fn run_for_programs<S: StateMachine>(
+fn run_for_programs(
     args: &RecoverArgs,
-    survivor: Survivor<S>,
+    survivor: SurvivingDirectory,
+    mut replica: AnyReplica,
     target: Option<(PathBuf, NewCluster)>,
 ) -> Result<(), Failure> {
     let target = target.filter(|_| !args.dry_run);
-    let plan = plan(survivor.plan());
+    let plan = plan(&survivor.plan);
     let made = match target {
         Some((into, new)) => {
-            let first = survivor.found(&into, &new)?;
+            let first = survivor.found(replica.state(), &into, &new)?;
             Some(json!({
                 "data_dir": into,
                 "cluster_id": new.cluster.to_string(),

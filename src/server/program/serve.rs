@@ -5,15 +5,11 @@ use tokio::signal::unix::{Signal, SignalKind, signal};
 
 use crate::server::config::ServeArgs;
 use crate::server::failure::{Context, Failure};
+use crate::server::host::Host;
 use crate::server::logging;
-use crate::server::{Server, ServerBuilder, metrics};
-use crate::state_machine::StateMachine;
+use crate::server::{Server, metrics};
 
-pub async fn run<S: StateMachine>(
-    mut host: ServerBuilder<S>,
-    args: ServeArgs,
-    filter: Option<String>,
-) -> Result<(), Failure> {
+pub async fn run(mut host: Host, args: ServeArgs, filter: Option<String>) -> Result<(), Failure> {
     let (config, origins) = host.load(args)?;
     let filter = logging::filter(filter.as_deref().unwrap_or(&config.log.filter))?;
     logging::init(filter, config.log.format)?;
@@ -23,7 +19,7 @@ pub async fn run<S: StateMachine>(
     let mut hangup = signal(SignalKind::hangup()).context("cannot wait for SIGHUP")?;
     if host.render.is_none() && config.metrics.listen.is_some() {
         let recorder = metrics::install()?;
-        host = host.metrics(move || recorder.render());
+        host.render = Some(Box::new(move || recorder.render()));
     }
     let server = Server::spawn(host, config, &origins)?;
     let reloading = async {

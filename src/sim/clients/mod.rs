@@ -95,9 +95,9 @@ struct Pending<W: Workload> {
 }
 
 /// A process that clients are connected to.
-struct Connection<W: Workload> {
+struct Connection {
     life: u64,
-    shared: Arc<NodeContext<W::Machine>>,
+    shared: Arc<NodeContext>,
 }
 
 /// All clients.
@@ -105,7 +105,7 @@ pub(crate) struct Clients<W: Workload> {
     pending: Vec<Pending<W>>,
     /// Commands to retry, with their clients.
     retries: Vec<(u64, Command<W>)>,
-    connections: BTreeMap<NodeId, Connection<W>>,
+    connections: BTreeMap<NodeId, Connection>,
     history: History,
     reads: LocalReads,
     pub(crate) readers: Readers,
@@ -147,7 +147,7 @@ impl<W: Workload> Clients<W> {
         &mut self,
         workload: &W,
         invariants: &mut Invariants,
-        shared: &Arc<NodeContext<W::Machine>>,
+        shared: &Arc<NodeContext>,
         life: u64,
         local: Micros,
     ) -> Result<(), String> {
@@ -182,14 +182,14 @@ impl<W: Workload> Clients<W> {
         Ok(())
     }
 
-    fn connect(&mut self, shared: &Arc<NodeContext<W::Machine>>, life: u64) {
+    fn connect(&mut self, shared: &Arc<NodeContext>, life: u64) {
         let shared = Arc::clone(shared);
         self.connections
             .insert(shared.me.node, Connection { life, shared });
     }
 
     /// Starts a linearizable read at a process.
-    pub(crate) fn read(&mut self, shared: &Arc<NodeContext<W::Machine>>, life: u64, local: Micros) {
+    pub(crate) fn read(&mut self, shared: &Arc<NodeContext>, life: u64, local: Micros) {
         self.connect(shared, life);
         self.readers.read(shared, life, local, self.floor);
     }
@@ -320,7 +320,7 @@ impl<W: Workload> Clients<W> {
         let Some(Connection { life, shared }) = self.connections.get(&node) else {
             return Ok(None);
         };
-        let applied = shared.applied();
+        let applied = shared.applied::<W::Machine>();
         let index = applied.id.index;
         invariants.check_applied(shared.me, index, applied.digest)?;
         let position = invariants.position_at(index);

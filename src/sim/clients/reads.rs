@@ -8,7 +8,6 @@ use super::{Request, TIMEOUT};
 use crate::error::ReadError;
 use crate::node::context::NodeContext;
 use crate::node::inbox::ReadWaiter;
-use crate::state_machine::StateMachine;
 use crate::types::random::Random;
 use crate::types::{LogIndex, Micros, NodeId};
 
@@ -57,13 +56,7 @@ impl Readers {
     }
 
     /// Reads at a process: by its lease, if it has one, or else through a quorum.
-    pub(crate) fn read<S: StateMachine>(
-        &mut self,
-        shared: &Arc<NodeContext<S>>,
-        life: u64,
-        local: Micros,
-        floor: u64,
-    ) {
+    pub(crate) fn read(&mut self, shared: &Arc<NodeContext>, life: u64, local: Micros, floor: u64) {
         let by_lease = self.random.chance(700);
         let index = shared.lease_index(|| local).filter(|_| by_lease);
         let deadline = local + TIMEOUT;

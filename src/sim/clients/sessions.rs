@@ -105,7 +105,7 @@ impl<W: Workload> SessionClients<W> {
 
     fn put(
         &mut self,
-        shared: &Arc<NodeContext<W::Machine>>,
+        shared: &Arc<NodeContext>,
         (life, deadline): (u64, Micros),
         (session, seq): (LogIndex, u64),
         payload: Bytes,
@@ -137,7 +137,7 @@ impl<W: Workload> Clients<W> {
         &mut self,
         workload: &W,
         invariants: &mut Invariants,
-        shared: &Arc<NodeContext<W::Machine>>,
+        shared: &Arc<NodeContext>,
         life: u64,
         (now, local): (Micros, Micros),
     ) -> Result<(), String> {
@@ -242,7 +242,7 @@ impl<W: Workload> Clients<W> {
         &mut self,
         nth: usize,
         sent: usize,
-        shared: &Arc<NodeContext<W::Machine>>,
+        shared: &Arc<NodeContext>,
         until: (u64, Micros),
     ) -> Result<(), String> {
         let client = &self.sessions.clients[nth];
@@ -393,8 +393,8 @@ impl<C> Client<C> {
     }
 }
 
-fn put_system<S: StateMachine>(
-    shared: &Arc<NodeContext<S>>,
+fn put_system(
+    shared: &Arc<NodeContext>,
     entry: SystemEntry,
     deadline: Micros,
 ) -> oneshot::Receiver<Result<LogIndex, ProposeError>> {

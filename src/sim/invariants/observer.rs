@@ -341,7 +341,7 @@ impl<W: Workload> World<W> {
 
     pub(crate) fn check_applied(&mut self, at: At) -> Result<(), String> {
         let process = self.live(at);
-        let applied = process.shared.applied();
+        let applied = process.shared.applied::<W::Machine>();
         let (me, index) = (process.me, applied.id.index);
         if index < process.seen.applied || index > process.driver.core().commit() {
             return Err(format!(

@@ -10,8 +10,7 @@ use conveyor_raft::proto::{
     CreateSnapshotRequest, DeleteSnapshotRequest, GetStateMetadataRequest, ListSnapshotsRequest,
     ListSnapshotsResponse, RestoreSnapshotRequest, SnapshotMetadata,
 };
-use conveyor_raft::server::ServerBuilder;
-use conveyor_raft::server::program::backup as local;
+use conveyor_raft::server::program::{Host, backup as local};
 use serde_json::json;
 use tonic::transport::Channel;
 
@@ -145,8 +144,8 @@ pub(crate) async fn run(args: BackupArgs) -> Result<(), Failure> {
         BackupCommand::Describe { client, id } => describe(client, id).await,
         BackupCommand::Fetch(args) => transfer::fetch(args).await,
         BackupCommand::Upload(args) => transfer::upload(args).await,
-        BackupCommand::Verify(args) => local::verify(&ServerBuilder::router(), &args),
-        BackupCommand::Restore(args) => local::restore(&ServerBuilder::router(), &args),
+        BackupCommand::Verify(args) => local::verify(&Host::router(), &args),
+        BackupCommand::Restore(args) => local::restore(&Host::router(), &args),
         BackupCommand::RestoreNode {
             client,
             id,

@@ -29,6 +29,7 @@ use crate::backup::{
 };
 use crate::core::Versions;
 use crate::error::ReadError;
+use crate::node::untyped::replica::AnyReplica;
 use crate::node::{DEFAULT_DEADLINE, FrozenState, RaftNode, ReadConsistency, ReadOptions};
 use crate::proto::backup_server::Backup;
 use crate::proto::{
@@ -38,7 +39,6 @@ use crate::proto::{
     SnapshotMetadata, StateMetadata, StreamSnapshotRequest,
 };
 use crate::released::DefaultStateMachine;
-use crate::state_machine::StateMachine;
 use crate::types::ReplicaId;
 
 use crate::grpc::deadline::{self, Deadline};
@@ -56,6 +56,9 @@ const JOBS: usize = 2;
 /// Backups sent at a time.
 const SENDINGS: usize = 8;
 const RETRY_MS: u64 = 1000;
+
+/// Makes an empty state, in which a backup is checked.
+pub(crate) type MakeReplica = dyn Fn() -> io::Result<AnyReplica> + Send + Sync;
 
 /// Why a backup is made.
 #[derive(Clone, Copy)]
@@ -96,9 +99,9 @@ impl BackupOptions {
 /// The service `conveyor.raft.v1.Backup`: backups of a node's state, one file each in a directory of the node.
 ///
 /// Every call needs the role operator.
-pub struct BackupServiceImpl<S: StateMachine = DefaultStateMachine> {
+pub struct BackupServiceImpl<S = DefaultStateMachine> {
     node: RaftNode<S>,
-    empty: Arc<dyn Fn() -> io::Result<S> + Send + Sync>,
+    empty: Arc<MakeReplica>,
     store: Arc<BackupStore>,
     roles: Roles,
     /// Parent of all jobs, which share its rate limit.
@@ -114,7 +117,7 @@ pub struct BackupServiceImpl<S: StateMachine = DefaultStateMachine> {
 }
 
 // Derived, it would need `S: Clone`.
-impl<S: StateMachine> Clone for BackupServiceImpl<S> {
+impl<S> Clone for BackupServiceImpl<S> {
     fn clone(&self) -> Self {
         Self {
             node: self.node.clone(),
@@ -132,7 +135,7 @@ impl<S: StateMachine> Clone for BackupServiceImpl<S> {
     }
 }
 
-impl<S: StateMachine> std::fmt::Debug for BackupServiceImpl<S> {
+impl<S> std::fmt::Debug for BackupServiceImpl<S> {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         f.debug_struct("BackupServiceImpl")
             .field("store", &self.store)
@@ -140,13 +143,12 @@ impl<S: StateMachine> std::fmt::Debug for BackupServiceImpl<S> {
     }
 }
 
-impl<S: StateMachine> BackupServiceImpl<S> {
-    /// `empty` makes the state machines that backups are checked in.
+impl<S: 'static> BackupServiceImpl<S> {
     pub(crate) fn of_machine(
         node: RaftNode<S>,
         options: BackupOptions,
         roles: Roles,
-        empty: impl Fn() -> io::Result<S> + Send + Sync + 'static,
+        empty: Arc<MakeReplica>,
     ) -> Result<Self, BackupError> {
         let store = Arc::new(BackupStore::open(options.dir, options.limits)?);
         let in_use = node.budgets_in_use();
@@ -158,7 +160,7 @@ impl<S: StateMachine> BackupServiceImpl<S> {
         Ok(Self {
             store,
             roles,
-            empty: Arc::new(empty),
+            empty,
             job: Job::at_rate(options.limits.bytes_per_second),
             jobs: in_use.semaphore("backup jobs", JOBS),
             sendings: in_use.semaphore("backups being sent", SENDINGS),
@@ -172,7 +174,7 @@ impl<S: StateMachine> BackupServiceImpl<S> {
     }
 
     /// An empty state machine. Making one may write to a disk.
-    async fn scratch(&self) -> Result<S, Status> {
+    async fn scratch(&self) -> Result<AnyReplica, Status> {
         let empty = Arc::clone(&self.empty);
         let made = blocking(move || Ok(empty())).await?;
         made.map_err(|error| errors::internal(&error))
@@ -228,7 +230,7 @@ impl<S: StateMachine> BackupServiceImpl<S> {
             consistency: ReadConsistency::Linearizable,
             deadline: left.map(|left| left.min(DEFAULT_DEADLINE)),
         };
-        match self.node.read_with(options).await {
+        match self.node.read_untyped(options).await {
             Ok(_) => Ok(()),
             Err(ReadError::Deadline) => Err(errors::unconfirmed(
                 "it reaches no quorum, or is far behind",
@@ -261,7 +263,7 @@ impl<S: StateMachine> BackupServiceImpl<S> {
         let feature_level = Versions { level, machine }.pack();
         let (disk, empty) = (self.disk(), Arc::clone(&self.empty));
         let (cluster, applied, time_us, digest) = (disk.cluster, cut.id, cut.time_us, cut.digest);
-        let check = move |scratch: S, written: &mut dyn io::Read| {
+        let check = move |scratch, written: &mut dyn io::Read| {
             let counts = read_back(scratch, written, digest)?;
             Ok(BackupInfo {
                 cluster,
@@ -330,8 +332,7 @@ struct Counts {
 }
 
 impl Counts {
-    fn of<S: StateMachine>(view: &S::View) -> Self {
-        let count = |section| S::count_records(view, section);
+    fn of(count: impl Fn(&str) -> u64) -> Self {
         Self {
             sidecars: count("sidecars"),
             groups: count("groups"),
@@ -342,16 +343,17 @@ impl Counts {
 }
 
 /// Restores a written backup and compares its digest.
-fn read_back<S: StateMachine>(
-    mut scratch: S,
+fn read_back(
+    mut scratch: AnyReplica,
     written: &mut dyn io::Read,
     digest: u128,
 ) -> Result<Counts, String> {
-    scratch
+    let machine = &mut scratch.state().machine;
+    machine
         .restore(written)
         .map_err(|error| error.to_string())?;
-    match scratch.digest() == digest {
-        true => Ok(Counts::of::<S>(&scratch.view())),
+    match machine.digest() == digest {
+        true => Ok(Counts::of(|section| machine.count_section(section))),
         false => Err("the written state differs from the frozen one".to_owned()),
     }
 }
@@ -378,7 +380,7 @@ fn acquire(slots: &Arc<Semaphore>, budget: &str) -> Result<OwnedSemaphorePermit,
 }
 
 #[tonic::async_trait]
-impl<S: StateMachine> Backup for BackupServiceImpl<S> {
+impl<S: 'static> Backup for BackupServiceImpl<S> {
     async fn get_state_metadata(
         &self,
         request: Request<GetStateMetadataRequest>,
@@ -386,9 +388,9 @@ impl<S: StateMachine> Backup for BackupServiceImpl<S> {
         self.operator(&request)?;
         // One view has all fields, so that they belong to the same index.
         let left = Deadline::of(&request).left();
-        let now = self.node.applied_within(left).await;
+        let now = self.node.untyped_within(left).await;
         let now = now.ok_or_else(|| unread(&ReadError::Deadline, &self.node))?;
-        let counts = Counts::of::<S>(&now.view);
+        let counts = Counts::of(|section| self.node.count_section(&now.view, section));
         Ok(Response::new(StateMetadata {
             commit_index: now.id.index,
             term: now.id.term,

@@ -10,16 +10,17 @@ use crate::backup::{
     BackupId, BackupInfo, Job, Listed, RestoreError, Verified, Waiting, restored_directory,
 };
 use crate::grpc::server::audit::Origin;
+use crate::node::apply::replica_state::ReplicaState;
 use crate::node::recover::{NewCluster, RecoverError};
+use crate::node::untyped::machine::DynMachine;
 use crate::proto::{RestoreSnapshotRequest, RestoreSnapshotResponse};
-use crate::state_machine::StateMachine;
 use crate::types::ReplicaId;
 
 use super::errors::{ErrorBuilder, explain, full};
 use super::job::JobCall;
 use super::{BackupServiceImpl, Counts, invalid, metadata, parse_id};
 
-impl<S: StateMachine> BackupServiceImpl<S> {
+impl<S: 'static> BackupServiceImpl<S> {
     pub(super) async fn restore(
         &self,
         request: RestoreSnapshotRequest,
@@ -31,16 +32,17 @@ impl<S: StateMachine> BackupServiceImpl<S> {
             true => None,
             false => Some(self.target(&request.target_cluster_id)?),
         };
-        let (store, machine) = (self.store.clone(), self.scratch().await?);
+        let (store, mut replica) = (self.store.clone(), self.scratch().await?);
         let audit = target
             .is_some()
             .then(|| origin.audit("RestoreSnapshot", id.as_str()));
         let restore = move |job: &Job| {
-            let verified = store.verify(&id, job, machine);
+            let state = replica.state();
+            let verified = store.verify_into(&id, job, &mut state.machine);
             let verified = verified.map_err(|error| explain(&error))?;
-            let mut answer = counted(&id, &verified);
+            let mut answer = counted(&id, &verified, &state.machine);
             if let Some(target) = target {
-                let me = target.found(&id, verified, job)?;
+                let me = target.found(&id, &verified.info, state, job)?;
                 answer.restored = true;
                 answer.incarnation = me.incarnation.to_string();
             }
@@ -91,8 +93,12 @@ impl<S: StateMachine> BackupServiceImpl<S> {
 }
 
 /// The response, with the record counts of the restored state.
-fn counted<S: StateMachine>(id: &BackupId, verified: &Verified<S>) -> RestoreSnapshotResponse {
-    let counts = Counts::of::<S>(&verified.machine.view());
+fn counted(
+    id: &BackupId,
+    verified: &Verified<()>,
+    machine: &dyn DynMachine,
+) -> RestoreSnapshotResponse {
+    let counts = Counts::of(|section| machine.count_section(section));
     RestoreSnapshotResponse {
         snapshot: Some(metadata(Listed {
             id: id.clone(),
@@ -121,14 +127,15 @@ struct Target {
 
 impl Target {
     /// Creates the restored directory and makes the node restart with it, even if the caller is gone.
-    fn found<S: StateMachine>(
+    fn found(
         self,
         id: &BackupId,
-        verified: Verified<S>,
+        backup: &BackupInfo,
+        state: &mut ReplicaState<dyn DynMachine>,
         job: &Job,
     ) -> Result<ReplicaId, Status> {
         let into = restored_directory(&self.waiting.data_dir);
-        let made = verified.found_for(&into, &self.cluster, job);
+        let made = backup.found(state, &into, &self.cluster, job);
         let me = made.map_err(|error| match job.go_on() {
             Ok(()) => unfounded(&error),
             Err(_) => explain(&crate::backup::BackupError::Cancelled(id.clone())),

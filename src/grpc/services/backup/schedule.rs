@@ -6,7 +6,6 @@ use metrics::{counter, gauge};
 use tonic::{Code, Status};
 
 use crate::backup::{Automatic, BackupId, Compression};
-use crate::state_machine::StateMachine;
 
 use super::errors::{internal, parse_id};
 use super::{BackupServiceImpl, Trigger, blocking};
@@ -20,7 +19,7 @@ const LAST_SUCCESS: &str = "conveyor_raft_backup_last_success_timestamp_seconds"
 const DUE: &str = "conveyor_raft_backup_due_timestamp_seconds";
 const FAILURES: &str = "conveyor_raft_backup_failures_total";
 
-impl<S: StateMachine> BackupServiceImpl<S> {
+impl<S: 'static> BackupServiceImpl<S> {
     /// Runs the background tasks of the service, for ever.
     pub(in crate::grpc) async fn run(self) {
         tokio::join!(self.forget_uploads(), self.make_by_itself());

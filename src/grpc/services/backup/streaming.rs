@@ -11,7 +11,6 @@ use tonic::{Code, Status, Streaming};
 
 use crate::backup::{BackupError, BackupId, BackupReader, Job, Listed, Sum};
 use crate::proto::SnapshotChunk;
-use crate::state_machine::StateMachine;
 
 use super::errors::{ErrorBuilder, damaged};
 use super::job::silent;
@@ -115,7 +114,7 @@ pub(super) async fn send(
     }
 }
 
-impl<S: StateMachine> BackupServiceImpl<S> {
+impl<S: 'static> BackupServiceImpl<S> {
     /// Receives an upload.
     pub(super) async fn take(
         &self,
@@ -134,15 +133,18 @@ impl<S: StateMachine> BackupServiceImpl<S> {
             sha256,
         };
         tracing::info!(target: "conveyor_raft::audit", caller, snapshot = %id, size = expected.len, "audit: UploadSnapshot");
-        let (from, machine) = (first.offset, self.scratch().await?);
+        let (from, mut replica) = (first.offset, self.scratch().await?);
         let (send, chunks) = mpsc::channel(AHEAD);
         let (disk, job) = (self.disk(), self.job.another());
         let _waits = job.cancel_on_drop();
         let mut work = std::pin::pin!(blocking(move || {
             let mut arriving = Arriving::new(&id, from, chunks);
-            let taken = disk
-                .store
-                .receive(&id, (from, &mut arriving), expected, &job, machine);
+            let machine = &mut replica.state().machine;
+            let taken =
+                disk.store
+                    .receive_into(&id, (from, &mut arriving), expected, &job, machine);
+            // A temporary store takes room, which a report of a full disk must not count.
+            drop(replica);
             // The permit is held until the check has ended, also if the caller is gone.
             drop(permit);
             Ok(match (arriving.wrong, taken) {

@@ -17,15 +17,15 @@ use super::errors::ErrorBuilder;
 use super::streaming::{AHEAD, no_backup};
 use super::{BackupServiceImpl, errors, explain, invalid, parse_id};
 
-impl<S: StateMachine> BackupServiceImpl<S> {
+impl<S: 'static> BackupServiceImpl<S> {
     /// The cluster of this node, 32 hexadecimal digits.
     pub(crate) fn cluster(&self) -> String {
         self.node.status().cluster.to_string()
     }
 
-    /// The state that this node has applied.
-    pub(crate) async fn state(&self) -> Arc<S::View> {
-        self.node.state().await
+    /// The state that this node has applied. `T` has to be its state machine.
+    pub(crate) async fn state<T: StateMachine>(&self) -> Arc<T::View> {
+        self.node.untyped().into_typed::<T>().state().await
     }
 
     /// Receives a backup file in pieces and stores it under a name made of its hash; the same file again is no error.
@@ -36,7 +36,7 @@ impl<S: StateMachine> BackupServiceImpl<S> {
     ) -> Result<Listed, Status> {
         let (store, most) = (self.store.clone(), self.store.limits().max_bytes);
         let (send, mut receive) = mpsc::channel::<Vec<u8>>(AHEAD);
-        let machine = self.scratch().await?;
+        let mut replica = self.scratch().await?;
         let taken = self.call(None)?.run(move |job| {
             let broken = |error: io::Error| errors::internal(&error);
             let mut file = tempfile::tempfile_in(store.dir()).map_err(broken)?;
@@ -62,7 +62,8 @@ impl<S: StateMachine> BackupServiceImpl<S> {
                 return Ok(known);
             }
             let sum = Sum { len, sha256 };
-            let taken = store.receive(&id, (0, &mut file), sum, job, machine);
+            let taken =
+                store.receive_into(&id, (0, &mut file), sum, job, &mut replica.state().machine);
             taken
                 .map(|(listed, _)| listed)
                 .map_err(|error| no_backup(&error))

@@ -4,7 +4,6 @@ use crate::core::Input;
 use crate::network::RaftNetwork;
 use crate::node::driver::{Cause, Driver, Now};
 use crate::node::events::NodeEvent;
-use crate::state_machine::StateMachine;
 use crate::types::Micros;
 use crate::wal::Medium;
 
@@ -33,7 +32,7 @@ impl StallLog {
     }
 }
 
-impl<S: StateMachine, M: Medium, N: RaftNetwork> Driver<S, M, N> {
+impl<M: Medium, N: RaftNetwork> Driver<M, N> {
     /// How long the disk has had writes before it and completed none.
     #[inline]
     pub(in crate::node::driver) fn disk_silent_for(&self, now: Now) -> Micros {

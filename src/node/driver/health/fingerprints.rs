@@ -15,7 +15,6 @@ use crate::node::apply::applier::ApplyJob;
 use crate::node::apply::digests::StateHashes;
 use crate::node::driver::{Driver, Now};
 use crate::node::findings::{Check, Finding};
-use crate::state_machine::StateMachine;
 use crate::types::{LogIndex, Micros, NodeId};
 use crate::wal::Medium;
 
@@ -131,10 +130,10 @@ impl Fingerprints {
     }
 }
 
-impl<S: StateMachine, M: Medium, N: RaftNetwork> Driver<S, M, N> {
+impl<M: Medium, N: RaftNetwork> Driver<M, N> {
     /// Makes the comparisons of a serde state that lead to advice.
     pub(super) fn compare_serde_states(&mut self, now: Now) {
-        if S::DIGEST_TAG == 0 {
+        if self.shared.machine.digest_tag == 0 {
             return;
         }
         let digests = self.core.digests_differ_in_upgrade();

@@ -4,7 +4,6 @@
 use crate::network::RaftNetwork;
 use crate::node::apply::applier::ApplyJob;
 use crate::node::driver::{Driver, Now};
-use crate::state_machine::StateMachine;
 use crate::types::{LogIndex, Micros};
 use crate::wal::Medium;
 
@@ -40,7 +39,7 @@ impl IdleDigest {
     }
 }
 
-impl<S: StateMachine, M: Medium, N: RaftNetwork> Driver<S, M, N> {
+impl<M: Medium, N: RaftNetwork> Driver<M, N> {
     /// Whether a running state machine has applied the whole log, and there are other members to compare it with.
     pub(super) fn rests_among_others(&self, applied: LogIndex) -> bool {
         applied == self.core.last().index

@@ -12,7 +12,6 @@ use bytes::Bytes;
 use crate::network::RaftNetwork;
 use crate::node::driver::{Driver, Now};
 use crate::node::proposal::pending::{PendingProposal, Reply};
-use crate::state_machine::StateMachine;
 use crate::types::{EntryKind, LogIndex, Micros};
 use crate::wal::Medium;
 
@@ -30,7 +29,7 @@ pub(in crate::node::driver) struct Pause {
     blocked_for: Micros,
 }
 
-impl<S: StateMachine, M: Medium, N: RaftNetwork> Driver<S, M, N> {
+impl<M: Medium, N: RaftNetwork> Driver<M, N> {
     pub(super) fn check_pause(&mut self, now: Now, elapsed: Micros) {
         let commit = self.core.commit();
         let advanced = std::mem::replace(&mut self.health.pause.commit, commit) != commit;

@@ -12,7 +12,6 @@ use crate::node::driver::{Cause, Driver, Now};
 use crate::node::handle::peer_status::STATUS_QUERY;
 use crate::node::status::{Retried, Stale};
 use crate::proto::StatusResponse;
-use crate::state_machine::StateMachine;
 use crate::types::{LogIndex, Micros, NodeId};
 use crate::wal::Medium;
 
@@ -132,7 +131,7 @@ impl Progress {
     }
 }
 
-impl<S: StateMachine, M: Medium, N: RaftNetwork> Driver<S, M, N> {
+impl<M: Medium, N: RaftNetwork> Driver<M, N> {
     pub(super) fn check_progress(&mut self, now: Now, elapsed: Micros) {
         self.follow_leader(now, elapsed);
         let is_behind = self.check_lag(now, elapsed);

@@ -14,7 +14,6 @@ use crate::core::RaftCore;
 use crate::network::{Forward, ForwardOutcome, RaftNetwork};
 use crate::node::driver::{Driver, Now};
 use crate::node::inbox::Request;
-use crate::state_machine::StateMachine;
 use crate::types::{Micros, NodeId};
 use crate::wal::{LogStorage, Medium};
 
@@ -62,7 +61,7 @@ impl Room {
     }
 }
 
-impl<S: StateMachine, M: Medium, N: RaftNetwork> Driver<S, M, N> {
+impl<M: Medium, N: RaftNetwork> Driver<M, N> {
     pub(super) fn check_room(&mut self, now: Now, elapsed: Micros) {
         let (room, timeout) = (&mut self.health.room, self.core.stall_limit());
         let exhausted = room.is_exhausted(&self.log, timeout, elapsed);

@@ -16,7 +16,6 @@ use crate::network::{
 use crate::node::driver::{Driver, Now};
 use crate::node::events::NodeEvent;
 use crate::node::inbox::Request;
-use crate::state_machine::StateMachine;
 use crate::types::Micros;
 use crate::wal::Medium;
 
@@ -25,7 +24,7 @@ pub(in crate::node::driver) const ADDRESS_QUERY: &[u8] = &[0, 2];
 /// How long a query may take. Only one is under way.
 const QUERY_TIMEOUT: Micros = 5_000_000;
 
-impl<S: StateMachine, M: Medium, N: RaftNetwork> Driver<S, M, N> {
+impl<M: Medium, N: RaftNetwork> Driver<M, N> {
     /// Dials the members of the configuration, or the listed ones while there is none. Of two incarnations of one node,
     /// the one that is being added. A listed address that differs from the configuration's is an alternative: if all
     /// nodes have moved, no leader can change the configuration.

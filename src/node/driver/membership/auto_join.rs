@@ -10,7 +10,6 @@ use crate::network::{LocalFacts, RaftNetwork, can_be_dialled};
 use crate::node::driver::{Cause, Driver, Now};
 use crate::node::events::NodeEvent;
 use crate::node::handle::members::member_info;
-use crate::state_machine::StateMachine;
 use crate::types::{Micros, ReplicaId};
 use crate::wal::Medium;
 
@@ -47,7 +46,7 @@ enum Fate {
     Nothing,
 }
 
-impl<S: StateMachine, M: Medium, N: RaftNetwork> Driver<S, M, N> {
+impl<M: Medium, N: RaftNetwork> Driver<M, N> {
     /// Continues a held change. While no change is in progress, updates the address of a member that has moved, or adds
     /// a waiting node.
     pub(in crate::node::driver) fn drive_membership(&mut self, now: Now) {

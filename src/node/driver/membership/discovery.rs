@@ -12,7 +12,6 @@ use crate::node::driver::{Driver, Now};
 use crate::node::handle::peer_status::STATUS_QUERY;
 use crate::node::inbox::Request;
 use crate::proto::StatusResponse;
-use crate::state_machine::StateMachine;
 use crate::types::{Micros, NodeId};
 use crate::wal::Medium;
 
@@ -71,7 +70,7 @@ impl Discovery {
     }
 }
 
-impl<S: StateMachine, M: Medium, N: RaftNetwork> Driver<S, M, N> {
+impl<M: Medium, N: RaftNetwork> Driver<M, N> {
     /// Asks one member after the other for its peers, while this node is blank.
     pub(in crate::node::driver) fn discover_members(&mut self, now: Now) {
         let Some(member) = self.membership.discovery.next_to_ask(now, &self.core) else {

@@ -11,7 +11,6 @@ use crate::core::Change;
 use crate::network::{Forward, ForwardOutcome, Forwarded, RaftNetwork};
 use crate::node::driver::health::room::{NO_ROOM, ROOM_QUERY};
 use crate::node::driver::{Driver, Now};
-use crate::state_machine::StateMachine;
 use crate::types::{LogIndex, Micros, NodeId};
 use crate::wal::Medium;
 
@@ -41,7 +40,7 @@ impl RoomReports {
     }
 }
 
-impl<S: StateMachine, M: Medium, N: RaftNetwork> Driver<S, M, N> {
+impl<M: Medium, N: RaftNetwork> Driver<M, N> {
     /// The voters that store nothing, if the quorum would need them after a change that was requested `at` that time.
     /// None while that is not known.
     pub(super) fn needed_failed_disks(

@@ -4,10 +4,9 @@ use crate::core::Input;
 use crate::network::RaftNetwork;
 use crate::node::driver::{Cause, Driver, Now};
 use crate::node::start::founding::{give_way, yields_to_claims};
-use crate::state_machine::StateMachine;
 use crate::wal::Medium;
 
-impl<S: StateMachine, M: Medium, N: RaftNetwork> Driver<S, M, N> {
+impl<M: Medium, N: RaftNetwork> Driver<M, N> {
     /// Fails a lone founder once a peer has shown that its id belongs to another cluster.
     pub(in crate::node::driver) fn check_claims(&mut self, now: Now) {
         let claim = self

@@ -75,17 +75,17 @@ impl Admission {
     }
 
     /// How many of `proposals` may be appended, in their order, behind `unapplied` entries.
-    pub(super) fn admitted<'a, R: 'a>(
+    pub(super) fn admitted<'a>(
         &self,
         now: Micros,
         unapplied: u64,
-        proposals: impl ExactSizeIterator<Item = &'a PendingProposal<R>>,
+        proposals: impl ExactSizeIterator<Item = &'a PendingProposal>,
     ) -> usize {
         let Some(cost) = self.cost else {
             return proposals.len();
         };
         let window = FIRST_WINDOW + GROWTH * (self.recent[0] + self.recent[1]);
-        let passes = |(before, proposal): &(u64, &PendingProposal<R>)| {
+        let passes = |(before, proposal): &(u64, &PendingProposal)| {
             // A quarter of the time is left for the commit and for an estimate that is too low.
             let time = HORIZON.min(proposal.deadline.saturating_sub(now) / 4 * 3);
             let in_time = (before + 1) as f64 * cost <= time as f64;
@@ -108,11 +108,11 @@ impl Admission {
     }
 
     /// Refuses the queued commands that would be applied too late, and moves the entries of sessions to the front.
-    pub(super) fn refuse_late<R>(
+    pub(super) fn refuse_late(
         &mut self,
         now: Micros,
         unapplied: u64,
-        queued: &mut VecDeque<PendingProposal<R>>,
+        queued: &mut VecDeque<PendingProposal>,
     ) {
         let Some(hold) = self.hold.as_mut().filter(|hold| hold.next_check <= now) else {
             return;

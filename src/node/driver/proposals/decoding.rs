@@ -16,8 +16,8 @@ use crate::node::driver::{Driver, Now};
 use crate::node::proposal::envelope;
 use crate::node::proposal::pending::PendingProposal;
 use crate::node::proposal::system_entry::SystemEntry;
-use crate::node::versions::needed_by;
-use crate::state_machine::{CommandError, StateMachine};
+use crate::node::untyped::info::MachineInfo;
+use crate::state_machine::CommandError;
 use crate::types::{EntryKind, Micros, ReplicaId};
 use crate::wal::Medium;
 
@@ -38,15 +38,16 @@ struct Job {
 }
 
 impl Decoder {
-    pub(crate) fn start<S: StateMachine>(shared: &NodeContext<S>) -> std::io::Result<Self> {
+    pub(crate) fn start(shared: &NodeContext) -> std::io::Result<Self> {
         let (jobs, queue) = mpsc::channel::<Weak<Job>>();
         let (inbox, span) = (Arc::clone(&shared.inbox), shared.labels().span());
+        let machine = shared.machine;
         let name = format!("raft-{}-decode", shared.me.node);
         std::thread::Builder::new().name(name).spawn(move || {
             let _cluster = span.entered();
             // The job of a proposal that was refused meanwhile is gone.
             for job in queue.iter().filter_map(|job| job.upgrade()) {
-                (job.verdict).get_or_init(|| check::<S>(EntryKind::Command, &job.payload));
+                (job.verdict).get_or_init(|| check(machine, EntryKind::Command, &job.payload));
                 inbox.request_turn();
             }
         })?;
@@ -54,22 +55,22 @@ impl Decoder {
     }
 }
 
-struct Waiting<R> {
-    proposal: PendingProposal<R>,
+struct Waiting {
+    proposal: PendingProposal,
     /// The node that forwarded it.
     from: Option<ReplicaId>,
     job: Arc<Job>,
 }
 
 /// The proposals that are being decoded, and those behind them.
-pub(super) struct Decoding<R> {
+pub(super) struct Decoding {
     /// A driver in virtual time has none, and decodes everything itself.
     decoder: Option<Decoder>,
-    waiting: VecDeque<Waiting<R>>,
+    waiting: VecDeque<Waiting>,
     bytes: usize,
 }
 
-impl<R> Decoding<R> {
+impl Decoding {
     pub(super) fn new() -> Self {
         Self {
             decoder: None,
@@ -97,7 +98,7 @@ impl<R> Decoding<R> {
         next
     }
 
-    fn pop_decoded(&mut self) -> Option<(Waiting<R>, Verdict)> {
+    fn pop_decoded(&mut self) -> Option<(Waiting, Verdict)> {
         let verdict = self.waiting.front()?.job.verdict.get()?.clone();
         let first = self.waiting.pop_front()?;
         self.bytes -= first.job.payload.len();
@@ -105,7 +106,7 @@ impl<R> Decoding<R> {
     }
 }
 
-impl<S: StateMachine, M: Medium, N: RaftNetwork> Driver<S, M, N> {
+impl<M: Medium, N: RaftNetwork> Driver<M, N> {
     pub(crate) fn set_decoder(&mut self, decoder: Decoder) {
         self.proposals.decoding.decoder = Some(decoder);
     }
@@ -114,7 +115,7 @@ impl<S: StateMachine, M: Medium, N: RaftNetwork> Driver<S, M, N> {
     pub(in crate::node::driver) fn decode_proposals(
         &mut self,
         now: Now,
-        proposals: &mut Vec<PendingProposal<S::Response>>,
+        proposals: &mut Vec<PendingProposal>,
     ) {
         while let Some((decoded, verdict)) = self.proposals.decoding.pop_decoded() {
             if let Some(proposal) = self.accept(decoded.proposal, decoded.from, verdict) {
@@ -137,15 +138,15 @@ impl<S: StateMachine, M: Medium, N: RaftNetwork> Driver<S, M, N> {
     pub(super) fn decode(
         &mut self,
         now: Now,
-        proposal: PendingProposal<S::Response>,
+        proposal: PendingProposal,
         from: Option<ReplicaId>,
-    ) -> Option<PendingProposal<S::Response>> {
+    ) -> Option<PendingProposal> {
         let (decoding, len) = (&mut self.proposals.decoding, proposal.payload.len());
         let decoder = decoding.decoder.as_ref().filter(|_| {
             proposal.kind == EntryKind::Command
                 && (len > SMALL || self.shared.clock.now() > now.mono + EARLY)
         });
-        let check_here = || check::<S>(proposal.kind, &proposal.payload);
+        let check_here = || check(self.shared.machine, proposal.kind, &proposal.payload);
         if decoder.is_none() && decoding.waiting.is_empty() {
             let verdict = check_here();
             return self.accept(proposal, from, verdict);
@@ -177,10 +178,10 @@ impl<S: StateMachine, M: Medium, N: RaftNetwork> Driver<S, M, N> {
     /// Refuses a proposal that is invalid or needs a later version, and returns any other.
     fn accept(
         &self,
-        proposal: PendingProposal<S::Response>,
+        proposal: PendingProposal,
         from: Option<ReplicaId>,
         verdict: Verdict,
-    ) -> Option<PendingProposal<S::Response>> {
+    ) -> Option<PendingProposal> {
         if let (Some(from), Err(CommandError { field, why })) = (from, &verdict) {
             tracing::warn!(%from, field, why, "a forwarded proposal is refused");
         }
@@ -195,7 +196,7 @@ impl<S: StateMachine, M: Medium, N: RaftNetwork> Driver<S, M, N> {
 
 /// Nothing may enter the log that this release cannot apply, since it would stop every replica. A node of
 /// a newer release may have made it.
-fn check<S: StateMachine>(kind: EntryKind, payload: &Bytes) -> Verdict {
+fn check(machine: &MachineInfo, kind: EntryKind, payload: &Bytes) -> Verdict {
     let wrong = |field: &str, why: String| CommandError {
         field: field.to_owned(),
         why,
@@ -208,7 +209,7 @@ fn check<S: StateMachine>(kind: EntryKind, payload: &Bytes) -> Verdict {
                 let why = format!("over {} bytes encoded", limits::MAX_COMMAND);
                 return Err(wrong("command", why));
             }
-            needed_by::<S>(&envelope::decode_proposed::<S>(command)?)
+            (machine.needed_version)(command)
         }
         EntryKind::System => match SystemEntry::decode(payload) {
             Ok(_) => Ok(1),

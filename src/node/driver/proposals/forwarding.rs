@@ -1,11 +1,9 @@
 //! Proposals that are forwarded to the leader, by this node and to it. A node forwards its own callers' proposals only:
 //! one that another node forwarded is refused if this node does not lead.
 
-use std::panic::catch_unwind;
 use std::sync::Arc;
 use std::time::Duration;
 
-use crate::config::limits;
 use crate::error::ProposeError;
 use crate::network::{
     Forward, ForwardOutcome, ForwardReply, RaftNetwork, TAKES_OWN_RESPONSE, Unsent,
@@ -16,21 +14,19 @@ use crate::node::driver::membership::addresses::ADDRESS_QUERY;
 use crate::node::driver::upgrades::FINALIZE_QUERY;
 use crate::node::driver::{Cause, Driver, Now};
 use crate::node::inbox::Queues;
-use crate::node::panics::guarded;
 use crate::node::proposal::forwarded::LeaderAnswer;
 use crate::node::proposal::forwarded_change::CHANGE_QUERY;
 use crate::node::proposal::pending::{PendingProposal, Reply};
 use crate::node::proposal::trace::Trace;
-use crate::state_machine::StateMachine;
 use crate::types::{Micros, NodeId, ReplicaId};
 use crate::wal::Medium;
 
-impl<S: StateMachine, M: Medium, N: RaftNetwork> Driver<S, M, N> {
+impl<M: Medium, N: RaftNetwork> Driver<M, N> {
     /// Forwards the proposals that cannot be appended here, if their callers want that and there is a leader.
     pub(super) fn forward_or_reject(
         &mut self,
         now: Now,
-        proposals: impl Iterator<Item = PendingProposal<S::Response>>,
+        proposals: impl Iterator<Item = PendingProposal>,
     ) {
         let error = Arc::new(self.refusal());
         let leader = match &*error {
@@ -54,7 +50,7 @@ impl<S: StateMachine, M: Medium, N: RaftNetwork> Driver<S, M, N> {
         &self,
         now: Now,
         leader: NodeId,
-        mut proposal: PendingProposal<S::Response>,
+        mut proposal: PendingProposal,
         error: &Arc<ProposeError>,
         batch: &mut Vec<Forward>,
     ) {
@@ -104,11 +100,7 @@ impl<S: StateMachine, M: Medium, N: RaftNetwork> Driver<S, M, N> {
     }
 
     /// Sends the applier's answers to other nodes, and takes those of the leader, which also say what is committed.
-    pub(in crate::node::driver) fn pass_answers(
-        &mut self,
-        now: Now,
-        queues: &mut Queues<S::Response>,
-    ) {
+    pub(in crate::node::driver) fn pass_answers(&mut self, now: Now, queues: &mut Queues) {
         for (peer, outcome) in queues.peer_answers.drain(..) {
             peer.answer(Ok(outcome));
         }
@@ -181,8 +173,8 @@ impl<S: StateMachine, M: Medium, N: RaftNetwork> Driver<S, M, N> {
         let timeout = Micros::try_from(timeout.as_micros()).unwrap_or(Micros::MAX);
         let deadline = now.mono.saturating_add(timeout);
         let reply = match term {
-            TAKES_OWN_RESPONSE => Reply::Peer(reply, compact_response::<S>),
-            _ => Reply::Peer(reply, response_to_earlier_release::<S>),
+            TAKES_OWN_RESPONSE => Reply::Peer(reply, self.shared.machine.compact_response),
+            _ => Reply::Peer(reply, self.shared.machine.response_to_earlier_release),
         };
         let mut proposal = PendingProposal::new(kind, payload, reply, deadline);
         proposal.position = position;
@@ -191,21 +183,4 @@ impl<S: StateMachine, M: Medium, N: RaftNetwork> Driver<S, M, N> {
             self.proposals.queue(proposal);
         }
     }
-}
-
-/// A response that has no encoding, or fits no frame, is sent as no bytes.
-fn compact_response<S: StateMachine>(response: &S::Response) -> Option<Vec<u8>> {
-    let encoded = guarded("response_to_peer", || S::compact_response(response)).unwrap_or(None);
-    let sent = encoded.filter(|bytes| bytes.len() <= limits::MAX_FRAME_BODY);
-    Some(sent.unwrap_or_default())
-}
-
-/// An earlier release decodes whatever arrives, so it gets no bytes only if it cannot take them for a response.
-fn response_to_earlier_release<S: StateMachine>(response: &S::Response) -> Option<Vec<u8>> {
-    let encoded = guarded("response_to_peer", || S::response_to_peer(response)).unwrap_or(None);
-    let sent = encoded.filter(|bytes| bytes.len() <= limits::MAX_FRAME_BODY);
-    sent.or_else(|| {
-        let decoded = catch_unwind(|| S::response_from_peer(&[]));
-        matches!(decoded, Ok(None)).then(Vec::new)
-    })
 }

@@ -30,9 +30,9 @@ impl Traces {
     }
 
     /// The entries from `first` on are in the log, by this write.
-    pub(in crate::node::driver) fn appended<R>(
+    pub(in crate::node::driver) fn appended(
         &mut self,
-        pending: &PendingProposals<R>,
+        pending: &PendingProposals,
         first: LogIndex,
         write: WriteId,
     ) {
@@ -61,9 +61,9 @@ impl Traces {
     }
 
     /// Everything up to `index` is committed.
-    pub(in crate::node::driver) fn committed<R>(
+    pub(in crate::node::driver) fn committed(
         &mut self,
-        pending: &PendingProposals<R>,
+        pending: &PendingProposals,
         index: LogIndex,
     ) {
         let before = std::mem::replace(&mut self.committed, index);

@@ -5,7 +5,6 @@ use std::collections::VecDeque;
 use crate::core::{Input, PeerProgress, SnapshotInput};
 use crate::network::RaftNetwork;
 use crate::node::driver::{Cause, Driver, Now};
-use crate::state_machine::StateMachine;
 use crate::types::{LogId, LogIndex, Micros, NodeId};
 use crate::wal::Medium;
 
@@ -52,7 +51,7 @@ impl Tail {
     }
 }
 
-impl<S: StateMachine, M: Medium, N: RaftNetwork> Driver<S, M, N> {
+impl<M: Medium, N: RaftNetwork> Driver<M, N> {
     /// Raises the log's start. The tail behind the newest snapshot is for peers that lag a little, or have just received a
     /// snapshot.
     pub(super) fn compact(&mut self, now: Now) {

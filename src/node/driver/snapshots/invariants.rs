@@ -3,7 +3,6 @@
 use crate::core::SnapshotMark;
 use crate::network::RaftNetwork;
 use crate::node::driver::Driver;
-use crate::state_machine::StateMachine;
 use crate::types::{LogIndex, Micros, NodeId};
 use crate::wal::Medium;
 
@@ -19,9 +18,9 @@ pub(in crate::node::driver) struct SnapshotObserver {
 
 impl SnapshotObserver {
     /// Returns each subject, and whether the driver is right about it.
-    pub(in crate::node::driver) fn check<S: StateMachine, M: Medium, N: RaftNetwork>(
+    pub(in crate::node::driver) fn check<M: Medium, N: RaftNetwork>(
         &mut self,
-        driver: &Driver<S, M, N>,
+        driver: &Driver<M, N>,
         now: Micros,
     ) -> [(&'static str, bool); 5] {
         let (core, snapshots) = (&driver.core, &driver.snapshots);
@@ -38,7 +37,7 @@ impl SnapshotObserver {
         let offers = self.offered.iter().all(|offer| {
             let last = offer.1.last;
             let recent = last.index >= before.newest || before.offered.contains(offer);
-            snapshots.sending.is_sent(last) && (recent || S::ON_DISK)
+            snapshots.sending.is_sent(last) && (recent || driver.shared.machine.on_disk)
         });
         let begins = before.exported.is_none() && self.exported.is_some();
         let wanted = driver.peers().any(|(node, _)| core.needs_snapshot(node));
@@ -59,7 +58,7 @@ impl SnapshotObserver {
     }
 }
 
-impl<S: StateMachine, M: Medium, N: RaftNetwork> Driver<S, M, N> {
+impl<M: Medium, N: RaftNetwork> Driver<M, N> {
     /// Whether a leader holds an export although all peers can continue from its log.
     pub(crate) fn has_unused_export(&self) -> bool {
         let start = self.core.log_start().index;

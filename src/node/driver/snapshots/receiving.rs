@@ -24,9 +24,9 @@ use crate::node::driver::{Cause, Driver, Now};
 use crate::node::events::NodeEvent;
 use crate::node::metrics::transfers::Transfer;
 use crate::node::status::Retried;
-use crate::node::versions::{check_versions, versions_in};
+use crate::node::untyped::machine::DynMachine;
+use crate::node::versions::versions_in;
 use crate::snapshot::{REPLICA_FORMAT, SnapshotFolder, SnapshotHead, StoredSnapshot};
-use crate::state_machine::StateMachine;
 use crate::types::{LogId, ReplicaId, WriteId};
 use crate::wal::Medium;
 
@@ -45,7 +45,7 @@ pub(super) struct Receiving {
     imports: Vec<(Option<WriteId>, StoredSnapshot)>,
 }
 
-impl<S: StateMachine, M: Medium, N: RaftNetwork> Driver<S, M, N> {
+impl<M: Medium, N: RaftNetwork> Driver<M, N> {
     pub(in crate::node::driver) fn take_offer(
         &mut self,
         now: Now,
@@ -99,7 +99,10 @@ impl<S: StateMachine, M: Medium, N: RaftNetwork> Driver<S, M, N> {
         head: &SnapshotHead,
     ) {
         let (index, payload) = &head.configuration;
-        let supported = check_versions::<S>(versions_in(payload), self.core.knows_level());
+        let supported = self
+            .shared
+            .machine
+            .check_versions(versions_in(payload), self.core.knows_level());
         if let Err(why) = supported {
             self.shared.show_failure(Retried::Restore, &why.to_string());
         }
@@ -131,7 +134,7 @@ impl<S: StateMachine, M: Medium, N: RaftNetwork> Driver<S, M, N> {
         let Some(stored) = whole.filter(|stored| stored.mark() == mark) else {
             return self.refuse(now, mark);
         };
-        match S::ON_DISK {
+        match self.shared.machine.on_disk {
             true => self.snapshots.receiving.restored = true,
             false => self.request_restore(stored),
         }
@@ -143,8 +146,8 @@ impl<S: StateMachine, M: Medium, N: RaftNetwork> Driver<S, M, N> {
         let inbox = Arc::clone(&self.shared.inbox);
         let shared = Arc::clone(&self.shared);
         let open = move || Ok::<_, LoadError>(folder.open(last)?.until(move || shared.is_halted()));
-        let put = move |state: &mut ReplicaState<S>| match open() {
-            file if S::ON_DISK => state.import(&mut file?).map(Ok),
+        let put = move |state: &mut ReplicaState<dyn DynMachine>| match open() {
+            file if state.machine.info().on_disk => state.import(&mut file?).map(Ok),
             Ok(mut file) => state.restore(&mut file),
             Err(why) => Ok(Err(why)),
         };
@@ -215,7 +218,7 @@ impl<S: StateMachine, M: Medium, N: RaftNetwork> Driver<S, M, N> {
         snapshots.counters.installed += 1;
         snapshots.tail.begin_anew();
         let whole = snapshots.receiving.whole;
-        if let Some(whole) = whole.filter(|_| S::ON_DISK) {
+        if let Some(whole) = whole.filter(|_| self.shared.machine.on_disk) {
             snapshots.store.durable = Some((last, whole.time_us));
             snapshots.receiving.imports.push((Some(id), whole));
             // The file is not kept for peers.

@@ -12,7 +12,6 @@ use crate::node::driver::Cause;
 use crate::node::driver::{Driver, Now};
 use crate::node::metrics::transfers::Transfer;
 use crate::snapshot::{ChunkWindow, REPLICA_FORMAT, SnapshotSum, StoredSnapshot};
-use crate::state_machine::StateMachine;
 use crate::types::{LogId, Micros, NodeId};
 use crate::wal::Medium;
 
@@ -47,7 +46,7 @@ impl Sending {
     }
 }
 
-impl<S: StateMachine, M: Medium, N: RaftNetwork> Driver<S, M, N> {
+impl<M: Medium, N: RaftNetwork> Driver<M, N> {
     /// Offers a snapshot. If the bulk connection has to be dialled first, the offer is repeated once it is open.
     pub(in crate::node::driver) fn offer_snapshot(
         &mut self,
@@ -118,7 +117,7 @@ impl<S: StateMachine, M: Medium, N: RaftNetwork> Driver<S, M, N> {
                 continue;
             };
             let export = snapshots.store.export().filter(|it| it.snapshot == stored);
-            if S::ON_DISK && export.is_none() {
+            if self.shared.machine.on_disk && export.is_none() {
                 continue;
             }
             let Some((offset, len)) = window.take() else {
@@ -175,7 +174,7 @@ impl<S: StateMachine, M: Medium, N: RaftNetwork> Driver<S, M, N> {
 
     /// A peer reports that it received damaged data: checks this node's file. An export is checked as it is read.
     pub(in crate::node::driver) fn check_snapshot(&mut self, mark: SnapshotMark) {
-        if !S::ON_DISK {
+        if !self.shared.machine.on_disk {
             (self.snapshots.jobs)(SnapshotJob::Check(mark.last));
         }
     }
@@ -193,7 +192,7 @@ impl<S: StateMachine, M: Medium, N: RaftNetwork> Driver<S, M, N> {
 
     fn release_sent(&mut self, sent: StoredSnapshot) {
         // An export has no file.
-        if !S::ON_DISK {
+        if !self.shared.machine.on_disk {
             self.snapshots.drop_unless_needed(sent.last);
         }
     }

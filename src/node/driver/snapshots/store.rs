@@ -14,7 +14,6 @@ use crate::node::driver::{Cause, Driver, Now};
 use crate::node::events::NodeEvent;
 use crate::node::status::Retried;
 use crate::snapshot::Export;
-use crate::state_machine::StateMachine;
 use crate::types::{LogId, LogIndex, Micros};
 use crate::wal::Medium;
 
@@ -53,11 +52,11 @@ impl StoreSnapshots {
     }
 }
 
-impl<S: StateMachine, M: Medium, N: RaftNetwork> Driver<S, M, N> {
+impl<M: Medium, N: RaftNetwork> Driver<M, N> {
     /// A store is synced when it is opened.
     pub(in crate::node::driver) fn note_opened_store(&mut self) {
         let opened = self.shared.view.latest();
-        if let Some(at) = opened.filter(|at| S::ON_DISK && at.id.index > 0) {
+        if let Some(at) = opened.filter(|at| self.shared.machine.on_disk && at.id.index > 0) {
             self.snapshots.store.durable = Some((at.id, at.time_us));
             self.snapshots.cut_at = at.id.index;
         }

@@ -23,16 +23,16 @@ mod inbox;
 
 use inbox::{Inbox, Queues, Request};
 
-fn request(inbox: &Inbox<u8>, number: u64) {
+fn request(inbox: &Inbox, number: u64) {
     inbox.request(Request::Snapshot(number));
 }
 
-async fn wait(inbox: &Inbox<u8>) {
+async fn wait(inbox: &Inbox) {
     inbox.wait(std::pin::pin!(std::future::pending())).await;
 }
 
 /// Sums up the requests of one turn.
-fn turn(inbox: &Inbox<u8>, queues: &mut Queues<u8>) -> u64 {
+fn turn(inbox: &Inbox, queues: &mut Queues) -> u64 {
     inbox.take(queues);
     let requests = queues.requests.drain(..).map(|request| match request {
         Request::Snapshot(number) => number,
@@ -69,7 +69,7 @@ fn a_request_wakes_a_driver_that_falls_asleep() {
 #[test]
 fn a_turn_requested_during_a_turn_follows_it() {
     check(|| {
-        let inbox = Arc::new(Inbox::<u8>::default());
+        let inbox = Arc::new(Inbox::default());
         let theirs = Arc::clone(&inbox);
         let applier = thread::spawn(move || theirs.request_turn());
         block_on(async {
@@ -91,7 +91,7 @@ fn a_turn_requested_during_a_turn_follows_it() {
 #[test]
 fn callers_of_a_driver_that_stops_are_answered() {
     check(|| {
-        let inbox = Arc::new(Inbox::<u8>::default());
+        let inbox = Arc::new(Inbox::default());
         let theirs = Arc::clone(&inbox);
         let caller = thread::spawn(move || {
             let (reply, response) = oneshot::channel::<Result<u8, ProposeError>>();

@@ -8,7 +8,8 @@ use tokio::sync::oneshot;
 
 use crate::concurrency::modelled as sync;
 use crate::error::ProposeError;
-use crate::node::proposal::{ordering, trace};
+use crate::node::proposal::{ordering, pipeline_reply, trace};
+use crate::node::untyped::response::AnyResponse;
 use crate::types::{EntryKind, LogId, LogIndex, Micros};
 use sync::{check, thread};
 
@@ -26,7 +27,7 @@ use pending::{PendingProposal, PendingProposals};
 type Answer = oneshot::Receiver<Result<u8, ProposeError>>;
 
 /// The driver appends entry `index`.
-fn append(pending: &PendingProposals<u8>, index: LogIndex, deadline: Micros) -> Answer {
+fn append(pending: &PendingProposals, index: LogIndex, deadline: Micros) -> Answer {
     let (reply, answer) = oneshot::channel();
     let (kind, payload) = (EntryKind::Command, Bytes::new());
     let mut proposal = PendingProposal::new(kind, payload, reply, deadline);
@@ -36,11 +37,11 @@ fn append(pending: &PendingProposals<u8>, index: LogIndex, deadline: Micros) -> 
 }
 
 /// The applier applies everything up to entry `last`, and answers with 7.
-fn apply(pending: &PendingProposals<u8>, last: LogIndex) {
+fn apply(pending: &PendingProposals, last: LogIndex) {
     let mut applied = VecDeque::new();
     pending.take_through(last, &mut applied);
     for proposal in applied {
-        proposal.answer(Ok(Some(7)));
+        proposal.answer(Ok(Some(AnyResponse::new(7_u8))));
     }
 }
 

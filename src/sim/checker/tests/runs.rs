@@ -11,10 +11,12 @@ use super::super::search::{Verdict, search};
 use super::super::{STEPS, replay};
 use super::*;
 use crate::node::apply::replica_state::ReplicaState;
+use crate::node::apply::state_view::StateView;
 use crate::node::clock::Clock;
 use crate::node::context::NodeContext;
 use crate::node::inbox::{Inbox, Queues};
 use crate::node::proposal::pending::PendingProposal;
+use crate::node::untyped::response::AnyResponse;
 use crate::sim::clients::Clients;
 use crate::sim::invariants::Invariants;
 use crate::sim::world::World;
@@ -281,14 +283,14 @@ fn a_run_that_is_not_linearizable_fails() {
 struct Rig {
     clients: Clients<RegisterWorkload>,
     invariants: Invariants,
-    shared: Arc<NodeContext<Registers>>,
+    shared: Arc<NodeContext>,
 }
 
 impl Rig {
     fn new() -> Self {
         let me = ReplicaId::new(1, Incarnation::default());
         let address = ([127, 0, 0, 1], 1).into();
-        let (clock, inbox) = (Clock::start(), Arc::<Inbox<Answer>>::default());
+        let (clock, inbox) = (Clock::start(), Arc::<Inbox>::default());
         let cluster = ClusterId([7; 16]);
         let state = ReplicaState::new(Registers::default());
         Self {
@@ -300,13 +302,13 @@ impl Rig {
                 address,
                 clock,
                 inbox,
-                state,
+                Arc::new(StateView::new(state, Default::default())),
                 Default::default(),
             )),
         }
     }
 
-    fn propose(&mut self) -> PendingProposal<Answer> {
+    fn propose(&mut self) -> PendingProposal {
         let (workload, invariants) = (&RegisterWorkload, &mut self.invariants);
         let proposed = self
             .clients
@@ -323,7 +325,7 @@ impl Rig {
     }
 
     /// The command becomes the entry `at` of the committed log.
-    fn commit(&mut self, at: u64, proposal: &PendingProposal<Answer>) {
+    fn commit(&mut self, at: u64, proposal: &PendingProposal) {
         let item = crate::sim::invariants::disk_image::ChainEntry {
             term: 1,
             hash: at,
@@ -340,7 +342,7 @@ impl Rig {
 fn an_answer_before_the_commit_is_found() {
     let mut rig = Rig::new();
     let proposal = rig.propose();
-    proposal.answer(Ok(Some(Answer::Done)));
+    proposal.answer(Ok(Some(AnyResponse::new(Answer::Done))));
     let why = rig.poll().expect_err("nothing is committed");
     assert!(why.contains("was answered and is not committed"), "{why}");
 }
@@ -350,7 +352,7 @@ fn a_node_that_answers_before_it_shows_is_found() {
     let mut rig = Rig::new();
     let proposal = rig.propose();
     rig.commit(1, &proposal);
-    proposal.answer(Ok(Some(Answer::Done)));
+    proposal.answer(Ok(Some(AnyResponse::new(Answer::Done))));
     let why = rig.poll().expect_err("the view is empty");
     assert!(why.contains("shows its state after number 0"), "{why}");
 }

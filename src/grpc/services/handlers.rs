@@ -1,0 +1,109 @@
+//! What the service `Machine` needs of a state machine's types, and of the host.
+
+use std::any::Any;
+use std::sync::Arc;
+
+use tonic::Status;
+
+use crate::grpc::server::caller::Caller;
+use crate::node::handle::intake::Encoded;
+use crate::node::panics::guarded;
+use crate::node::proposal::envelope::decode_proposed;
+use crate::node::untyped::info::EncodeResponse;
+use crate::node::untyped::view::AnyView;
+use crate::node::{AnyNode, InSession};
+use crate::state_machine::{CommandError, StateMachine};
+
+const CHECK_PANICKED: &str = "the check of the command panicked; see the log of the node";
+
+type Answer = dyn Fn(&AnyView, &[u8]) -> Result<Vec<u8>, Status> + Send + Sync;
+/// The host's check of a client's command. Its error is the reason for a refusal.
+type Check = dyn Fn(&Caller, &dyn Any) -> Result<(), String> + Send + Sync;
+
+/// A command as a client has sent it.
+pub(super) struct ClientCommand<'a> {
+    pub(super) caller: &'a Caller,
+    pub(super) session: Option<InSession>,
+    pub(super) bytes: &'a [u8],
+}
+
+/// Why a client's command is not proposed.
+pub(super) enum Refusal {
+    Invalid(CommandError),
+    Denied(String),
+}
+
+/// The typed steps of commands and queries. Every type parameter here has to be the node's state machine.
+#[derive(Clone)]
+pub(crate) struct Handlers {
+    accept: fn(&Self, &AnyNode, ClientCommand<'_>) -> Result<Encoded, Refusal>,
+    pub(super) encode_response: EncodeResponse,
+    pub(super) answer: Arc<Answer>,
+    pub(super) shares_views: bool,
+    pub(crate) checks: Vec<Arc<Check>>,
+}
+
+impl Handlers {
+    /// Handlers that accept every valid command, and answer no query.
+    pub(crate) fn of<S: StateMachine>() -> Self {
+        Self {
+            accept: Self::accept_as::<S>,
+            encode_response: |response| S::encode_response(response.typed()),
+            answer: Arc::new(|_, _| Err(Status::unimplemented("this service answers no queries"))),
+            shares_views: S::SHARES_VIEWS,
+            checks: Vec::new(),
+        }
+    }
+
+    pub(crate) fn answer_with<S: StateMachine>(
+        &mut self,
+        answer: impl Fn(&S::View, &[u8]) -> Result<Vec<u8>, Status> + Send + Sync + 'static,
+    ) {
+        self.answer = Arc::new(move |view, query| answer(view.typed(), query));
+    }
+
+    #[cfg(feature = "server")]
+    pub(crate) fn add_check<S: StateMachine>(
+        &mut self,
+        check: impl Fn(&Caller, &S::Command) -> Result<(), String> + Send + Sync + 'static,
+    ) {
+        self.checks.push(Arc::new(move |caller, command| {
+            check(
+                caller,
+                command
+                    .downcast_ref()
+                    .expect("a node has one type of command"),
+            )
+        }));
+    }
+
+    /// Decodes and checks a client's command, and encodes it for the log.
+    pub(super) fn accept(
+        &self,
+        node: &AnyNode,
+        sent: ClientCommand<'_>,
+    ) -> Result<Encoded, Refusal> {
+        (self.accept)(self, node, sent)
+    }
+
+    fn accept_as<S: StateMachine>(
+        &self,
+        node: &AnyNode,
+        sent: ClientCommand<'_>,
+    ) -> Result<Encoded, Refusal> {
+        // Bytes that cannot be decoded would stop every replica once they are in the log.
+        let command = decode_proposed::<S>(sent.bytes).map_err(Refusal::Invalid)?;
+        self.check(sent.caller, &command).map_err(Refusal::Denied)?;
+        let kind = guarded("command_kind", || S::command_kind(&command)).unwrap_or(0);
+        Ok((kind, node.encode_as::<S>(sent.session, &command)))
+    }
+
+    fn check(&self, caller: &Caller, command: &dyn Any) -> Result<(), String> {
+        let check_all = || {
+            self.checks
+                .iter()
+                .try_for_each(|check| check(caller, command))
+        };
+        guarded("authorize", check_all).unwrap_or_else(|_| Err(CHECK_PANICKED.to_owned()))
+    }
+}

@@ -1,0 +1,102 @@
+//! The constants and the static functions of a state machine.
+
+use std::panic::catch_unwind;
+
+use super::response::AnyResponse;
+use crate::config::limits;
+use crate::core::{FEATURES, Unsupported, Versions};
+use crate::node::panics::guarded;
+use crate::node::proposal::envelope::decode_proposed;
+use crate::node::versions::needed_by;
+use crate::state_machine::{CommandError, ResponseKind, StateMachine};
+
+/// Encodes a response, if it has an encoding.
+pub(crate) type EncodeResponse = fn(&AnyResponse) -> Option<Vec<u8>>;
+
+/// What is known of a state machine without an instance. [`StateMachine`] describes the items of the same names.
+#[derive(Debug)]
+pub(crate) struct MachineInfo {
+    pub(crate) on_disk: bool,
+    pub(crate) compares_sessions: bool,
+    pub(crate) digest_tag: u128,
+    oldest_version: u16,
+    pub(crate) newest_version: u16,
+    pub(crate) commands: &'static [&'static str],
+    pub(crate) leases: &'static [&'static str],
+    /// Decodes a command that is not in the log yet, and returns the version that it needs.
+    pub(crate) needed_version: fn(&[u8]) -> Result<u16, CommandError>,
+    pub(crate) response_kind: fn(&AnyResponse) -> ResponseKind,
+    pub(crate) compact_response: EncodeResponse,
+    pub(crate) response_to_earlier_release: EncodeResponse,
+    pub(crate) response_from_peer: fn(&[u8]) -> Option<AnyResponse>,
+}
+
+impl MachineInfo {
+    #[inline]
+    pub(crate) fn of<S: StateMachine>() -> &'static Self {
+        &const {
+            let (oldest_version, newest_version) = (*S::VERSIONS.start(), *S::VERSIONS.end());
+            assert!(
+                1 <= oldest_version && oldest_version <= newest_version,
+                "`VERSIONS` count from 1, and must not be empty"
+            );
+            Self {
+                on_disk: S::ON_DISK,
+                compares_sessions: S::COMPARES_SESSIONS,
+                digest_tag: S::DIGEST_TAG,
+                oldest_version,
+                newest_version,
+                commands: S::COMMANDS,
+                leases: S::LEASES,
+                needed_version: |command| needed_by::<S>(&decode_proposed::<S>(command)?),
+                response_kind: |response| S::response_kind(response.typed()),
+                compact_response: compact_response::<S>,
+                response_to_earlier_release: response_to_earlier_release::<S>,
+                response_from_peer: |bytes| S::response_from_peer(bytes).map(AnyResponse::new),
+            }
+        }
+    }
+
+    /// The newest versions that this program supports.
+    pub(crate) fn newest(&self) -> Versions {
+        Versions {
+            level: FEATURES.1,
+            machine: self.newest_version,
+        }
+    }
+
+    /// Checks that this program can use a log or a state of these versions. `knows_level` is as in its hello.
+    pub(crate) fn check_versions(
+        &self,
+        found: Versions,
+        knows_level: u32,
+    ) -> Result<(), Unsupported> {
+        found.check(Versions {
+            level: Versions::unpack(knows_level).level,
+            ..self.newest()
+        })?;
+        if found.machine < self.oldest_version {
+            return Err(Unsupported::Older(found.machine, self.oldest_version));
+        }
+        Ok(())
+    }
+}
+
+/// A response that has no encoding, or fits no frame, is sent as no bytes.
+fn compact_response<S: StateMachine>(response: &AnyResponse) -> Option<Vec<u8>> {
+    let encode = || S::compact_response(response.typed());
+    let encoded = guarded("response_to_peer", encode).unwrap_or(None);
+    let sent = encoded.filter(|bytes| bytes.len() <= limits::MAX_FRAME_BODY);
+    Some(sent.unwrap_or_default())
+}
+
+/// An earlier release decodes whatever arrives, so it gets no bytes only if it cannot take them for a response.
+fn response_to_earlier_release<S: StateMachine>(response: &AnyResponse) -> Option<Vec<u8>> {
+    let encode = || S::response_to_peer(response.typed());
+    let encoded = guarded("response_to_peer", encode).unwrap_or(None);
+    let sent = encoded.filter(|bytes| bytes.len() <= limits::MAX_FRAME_BODY);
+    sent.or_else(|| {
+        let decoded = catch_unwind(|| S::response_from_peer(&[]));
+        matches!(decoded, Ok(None)).then(Vec::new)
+    })
+}

@@ -1,0 +1,104 @@
+//! The state of a running node, as its readers see it.
+
+use std::any::Any;
+#[cfg(feature = "grpc")]
+use std::sync::Arc;
+
+#[cfg(feature = "grpc")]
+use futures_util::future::BoxFuture;
+
+use super::info::MachineInfo;
+use crate::node::apply::applied_index::AppliedIndex;
+#[cfg(feature = "grpc")]
+use crate::node::apply::state_view::{Applied, ViewResult};
+use crate::node::apply::state_view::{StateView, Summary};
+use crate::state_machine::StateMachine;
+
+/// A view of any state machine. It holds the whole [`Applied`], which the readers of a store share while one holds it.
+#[cfg(feature = "grpc")]
+pub(crate) struct AnyView(Arc<dyn Any + Send + Sync>);
+
+#[cfg(feature = "grpc")]
+impl AnyView {
+    fn of<V: Send + Sync + 'static>(applied: Arc<Applied<V>>) -> Arc<Applied<Self>> {
+        Arc::new(Applied {
+            id: applied.id,
+            time_us: applied.time_us,
+            digest: applied.digest,
+            state_digest: applied.state_digest,
+            view: Arc::new(Self(applied)),
+        })
+    }
+
+    pub(crate) fn typed<V: 'static>(&self) -> &V {
+        let applied = self.0.downcast_ref::<Applied<V>>();
+        &applied.expect("a node has one type of view").view
+    }
+}
+
+/// Any [`StateView`], which describes the methods of the same names.
+pub(crate) trait DynView: Any + Send + Sync {
+    fn machine(&self) -> &'static MachineInfo;
+    fn reached(&self) -> &AppliedIndex;
+    fn latest(&self) -> Option<Summary>;
+    fn waiting(&self) -> usize;
+    /// The number of open sessions. It waits for the applier.
+    fn count_sessions(&self) -> usize;
+    #[cfg(feature = "grpc")]
+    fn applied_async(&self) -> BoxFuture<'_, ViewResult<AnyView>>;
+    /// The number of records in a section of `view`.
+    #[cfg(feature = "grpc")]
+    fn count_section(&self, view: &AnyView, section: &str) -> u64;
+    /// Closes the views that a closed store has left for readers.
+    #[cfg(feature = "server")]
+    fn release_store(&self);
+}
+
+impl<S: StateMachine> DynView for StateView<S> {
+    fn machine(&self) -> &'static MachineInfo {
+        MachineInfo::of::<S>()
+    }
+
+    fn reached(&self) -> &AppliedIndex {
+        &self.reached
+    }
+
+    fn latest(&self) -> Option<Summary> {
+        StateView::latest(self)
+    }
+
+    fn waiting(&self) -> usize {
+        StateView::waiting(self)
+    }
+
+    fn count_sessions(&self) -> usize {
+        self.current().state.sessions.len()
+    }
+
+    #[cfg(feature = "grpc")]
+    fn applied_async(&self) -> BoxFuture<'_, ViewResult<AnyView>> {
+        Box::pin(async {
+            match StateView::applied_async(self).await {
+                Ok(applied) => Ok(AnyView::of(applied)),
+                Err((older, why)) => Err((older.map(AnyView::of), why)),
+            }
+        })
+    }
+
+    #[cfg(feature = "grpc")]
+    fn count_section(&self, view: &AnyView, section: &str) -> u64 {
+        S::count_records(view.typed(), section)
+    }
+
+    #[cfg(feature = "server")]
+    fn release_store(&self) {
+        let mut current = self.current();
+        if let Some(store) = current.state.machine.disk_store() {
+            store.drop_last_view();
+        }
+        // This also drops the view that was kept for an unfinished import.
+        self.update(&current);
+        drop(current);
+        self.release();
+    }
+}

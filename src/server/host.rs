@@ -1,0 +1,111 @@
+//! [`Host`]: what a `ServerBuilder` has collected, without the types of its state machine.
+
+use std::path::PathBuf;
+use std::sync::Arc;
+
+use super::config::{Config, Origins, Section, ServeArgs};
+use super::failure::Failure;
+use super::machines::Machines;
+#[cfg(feature = "conveyor")]
+use super::machines::Make;
+use super::tasks::{StopSignal, TaskFuture};
+use crate::grpc::services::handlers::Handlers;
+use crate::grpc::{Edge, EdgeBuilder, EdgeError, EdgeListener};
+use crate::node::untyped::view::AnyView;
+use crate::node::{AnyNode, NodeBuilder};
+#[cfg(feature = "conveyor")]
+use crate::router::{RouterState, RouterStateMachine};
+
+type Task = dyn Fn(AnyNode, StopSignal) -> TaskFuture + Send + Sync;
+type Services = dyn Fn(EdgeBuilder, AnyNode) -> EdgeBuilder + Send + Sync;
+/// The number of records in each section of a state.
+type Counts = Vec<(&'static str, u64)>;
+
+/// A program's state machine, and what it adds to the settings. The server is compiled once for all of them.
+pub struct Host {
+    pub(super) machines: Arc<dyn Machines>,
+    pub(super) router: Option<Router>,
+    pub(super) handlers: Handlers,
+    pub(super) services: Vec<Box<Services>>,
+    pub(super) tasks: Vec<Box<Task>>,
+    pub(super) node_options: Vec<Box<dyn Fn(NodeBuilder) -> NodeBuilder + Send + Sync>>,
+    pub(super) file: Option<PathBuf>,
+    pub(super) sections: Vec<Section>,
+    pub(super) label: Option<String>,
+    pub(super) render: Option<Box<dyn Fn() -> String + Send + Sync>>,
+}
+
+/// What the server does for Conveyor's router only.
+pub(super) struct Router {
+    serve: fn(EdgeBuilder, AnyNode, EdgeListener) -> Result<Edge, EdgeError>,
+    pub(super) counts: fn(&AnyView) -> Counts,
+    pub(super) bytes: fn(&AnyView) -> f64,
+}
+
+impl Host {
+    pub(super) fn new(machines: Arc<dyn Machines>, handlers: Handlers) -> Self {
+        Self {
+            machines,
+            router: None,
+            handlers,
+            services: Vec::new(),
+            tasks: Vec::new(),
+            node_options: Vec::new(),
+            file: None,
+            sections: Vec::new(),
+            label: None,
+            render: None,
+        }
+    }
+
+    /// Conveyor's router, with all of its control plane.
+    #[cfg(feature = "conveyor")]
+    pub fn router() -> Self {
+        let router = Router {
+            serve: |edge, node, listener| edge.serve(node.into_typed(), listener),
+            counts: |view| Vec::from_iter(view.typed::<RouterState>().summary().counts),
+            bytes: |view| view.typed::<RouterState>().approximate_bytes() as f64,
+        };
+        let machines = Arc::new(Make(RouterStateMachine::new));
+        Self {
+            router: Some(router),
+            ..Self::new(machines, Handlers::of::<RouterStateMachine>())
+        }
+    }
+
+    pub(super) fn load(&self, args: ServeArgs) -> Result<(Config, Origins), Failure> {
+        let (config, origins) = args.load(self.file.as_deref(), &self.sections)?;
+        if self.router.is_none() && config.backup.plaintext_listen.is_some() {
+            return Err(Failure::new(
+                "[backup] plaintext_listen is for Conveyor's router only: use [edge] operator_socket",
+            ));
+        }
+        if self.router.is_some() && !self.handlers.checks.is_empty() {
+            return Err(Failure::new(
+                "`ServerBuilder::authorize` cannot check the commands of Conveyor's router: use roles",
+            ));
+        }
+        Ok((config, origins))
+    }
+
+    /// Starts the edge, with the host's services.
+    pub(super) fn serve(
+        &self,
+        edge: EdgeBuilder,
+        node: &AnyNode,
+        listener: EdgeListener,
+        config: &Config,
+    ) -> Result<Edge, EdgeError> {
+        let edge = self
+            .services
+            .iter()
+            .fold(edge, |edge, add| add(edge, node.clone()));
+        if let Some(router) = &self.router {
+            return (router.serve)(edge, node.clone(), listener);
+        }
+        let machines = Arc::clone(&self.machines);
+        let parent = config.backup.dir.clone().unwrap_or_else(std::env::temp_dir);
+        let empty = Arc::new(move || machines.temporary(&parent, None));
+        edge.serve_untyped(node.clone(), listener, empty, self.handlers.clone())
+    }
+}
