@@ -9,14 +9,14 @@ use quinn::{Connection, Endpoint, Incoming, RecvStream, SendStream};
 use tokio::sync::OwnedSemaphorePermit;
 
 use super::forward::acceptor::answer;
-use super::handshake::{Opened, in_time, peer_node, read_hello, refuse, send_hello};
 use super::limits::{CONNECTIONS_OVER, CONNECTIONS_PER_PEER, MAX_HANDSHAKES, RETRY_FROM, widen};
 use super::link::Link;
+use super::link::handshake::{Opened, in_time, peer_node, read_hello, refuse, send_hello};
+use super::link::stream::{End, Io};
 use super::metrics::record_handshake;
 use super::refusals::{Reason, Remote};
 use super::registration::Registered;
 use super::state::Shared;
-use super::stream::{End, Io};
 use crate::concurrency::lock;
 use crate::core::Class;
 use crate::types::{NodeId, ReplicaId};

@@ -16,10 +16,11 @@ use quinn::{
 
 use super::backoff::Backoff;
 use super::forward::dialer::forward;
-use super::handshake::{Opened, in_time, peer_node, read_hello, refuse, send_hello};
 use super::identity::{IdentityError, peer_dns_name};
 use super::limits::{HELLO_TIMEOUT, Mtu, STALLS, Side, discover_up_to, transport_config};
 use super::link::Link;
+use super::link::handshake::{Opened, in_time, peer_node, read_hello, refuse, send_hello};
+use super::link::stream::{End, Io};
 use super::metrics::record_handshake;
 use super::names::{LookUp, Name};
 use super::peer::Peer;
@@ -27,7 +28,6 @@ use super::refusals::{Reason, Remote};
 use super::registration::Registered;
 use super::state::Shared;
 use super::stats::LinkState;
-use super::stream::{End, Io};
 use crate::concurrency::lock;
 use crate::core::Class;
 use crate::network::{LinkClass, NetworkEvent, PeerAddress, PeerFacts};

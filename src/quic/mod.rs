@@ -11,42 +11,31 @@ mod backoff;
 pub mod certs;
 mod compression;
 mod congestion;
-mod credit;
-#[cfg(test)]
-mod credit_tests;
 mod dial;
 mod forward;
 #[cfg(any(test, feature = "sim"))]
 #[doc(hidden)]
 pub mod fuzz;
-mod handshake;
 mod identity;
-#[cfg(test)]
-mod interleavings;
 mod limits;
 mod link;
 mod metrics;
 mod names;
 mod options;
 mod peer;
-mod progress;
 #[doc(hidden)]
 pub mod raw;
 mod refusals;
 mod registration;
-mod send_queue;
 mod socket;
 mod state;
 mod stats;
-mod stream;
 mod tasks;
 #[cfg(test)]
 mod tests;
 mod threads;
 pub(crate) mod tls;
 mod transport;
-
-use crate::concurrency as sync;
 
 pub use accept::RaftTransportService;
 pub use certs::credentials::{CredentialFiles, Credentials, check_key_file};

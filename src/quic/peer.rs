@@ -8,8 +8,8 @@ use std::time::Duration;
 use tokio::sync::Notify;
 
 use super::forward::queue::Forwards;
+use super::link::send_queue::SendQueue;
 use super::names::Names;
-use super::send_queue::SendQueue;
 use super::stats::PeerCounters;
 use crate::concurrency::lock;
 use crate::core::Class;

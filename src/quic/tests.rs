@@ -10,8 +10,8 @@ use quinn::Connection;
 use tokio::runtime::Runtime;
 
 use super::certs::{GeneratedCerts, generate};
-use super::handshake::{read_hello, send_hello};
 use super::link::Link;
+use super::link::handshake::{read_hello, send_hello};
 use super::raw::RawEnd;
 use super::registration::Registered;
 use super::state::Shared;

@@ -11,9 +11,9 @@ use rustls_pki_types::UnixTime;
 
 use super::credentials::Credentials;
 use crate::concurrency::lock;
-use crate::quic::handshake::chain_of;
 use crate::quic::limits::{Side, transport_config};
 use crate::quic::link::Link;
+use crate::quic::link::handshake::chain_of;
 use crate::quic::refusals::{Reason, Remote};
 use crate::quic::state::Shared;
 use crate::quic::tls::{TrustError, validity};

@@ -19,9 +19,9 @@ use crate::network::{
 };
 use crate::quic::limits::{FORWARD_BYTES, FORWARDS, FORWARDS_IN_FLIGHT, QUESTIONS, RESPONSE_BYTES};
 use crate::quic::link::Link;
-use crate::quic::send_queue::splice;
+use crate::quic::link::send_queue::splice;
+use crate::quic::link::stream::{End, READ_CHUNKS, read_some, write_all};
 use crate::quic::state::Shared;
-use crate::quic::stream::{End, READ_CHUNKS, read_some, write_all};
 use crate::wire::{
     ForwardAssembler, ForwardFrame, ForwardRequest, FrameLimits, Kind, Malformed, encode_reply,
 };

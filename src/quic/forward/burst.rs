@@ -4,7 +4,7 @@ use bytes::{Bytes, BytesMut};
 
 use crate::network::TAKES_OWN_RESPONSE;
 use crate::quic::limits::COPY_BELOW;
-use crate::quic::send_queue::splice;
+use crate::quic::link::send_queue::splice;
 use crate::types::EntryKind;
 use crate::wire::{Compressor, ForwardBatch, ForwardRequest, mark_compressed};
 

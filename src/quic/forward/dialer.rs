@@ -7,8 +7,8 @@ use quinn::{RecvStream, SendStream};
 
 use super::burst::Burst;
 use crate::quic::link::Link;
+use crate::quic::link::stream::{End, READ_CHUNKS, read_some, write_all};
 use crate::quic::state::Shared;
-use crate::quic::stream::{End, READ_CHUNKS, read_some, write_all};
 use crate::wire::{Extensions, ForwardAssembler, ForwardFrame, FrameLimits, Kind, Malformed};
 
 /// Forwards proposals on a connection's only stream until it ends or is idle.

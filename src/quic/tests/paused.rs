@@ -25,11 +25,11 @@ use crate::quic::backoff::Backoff;
 use crate::quic::certs::reload::server_config;
 use crate::quic::certs::{GeneratedCerts, generate};
 use crate::quic::dial::{Dialer, client_config};
-use crate::quic::handshake::{read_hello, send_hello};
 use crate::quic::limits::{
     CONNECTIONS_OVER, CONNECTIONS_PER_PEER, HELLO_TIMEOUT, MAX_HANDSHAKES, QUICK, RETRY_FROM, STALL,
 };
 use crate::quic::link::close;
+use crate::quic::link::handshake::{read_hello, send_hello};
 use crate::quic::peer::Peer;
 use crate::quic::raw::RawEnd;
 use crate::quic::refusals::Reason;

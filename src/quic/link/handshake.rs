@@ -8,23 +8,23 @@ use std::time::SystemTime;
 use quinn::{Connection, ReadExactError, RecvStream, SendStream, WriteError};
 use rustls_pki_types::CertificateDer;
 
-use super::identity::{Identity, IdentityError};
-use super::limits::HELLO_TIMEOUT;
-use super::link::{Link, close};
-use super::refusals::Reason;
-use super::state::{Claim, Shared};
+use super::{Link, close};
 use crate::concurrency::lock;
 use crate::config::limits::MAX_INFLIGHT;
 use crate::core::{FEATURES, Versions};
 use crate::network::LinkClass;
+use crate::quic::identity::{Identity, IdentityError};
+use crate::quic::limits::HELLO_TIMEOUT;
+use crate::quic::refusals::Reason;
+use crate::quic::state::{Claim, Shared};
 use crate::types::{ClusterId, NodeId, ReplicaId};
 use crate::wire::{CloseCode, Extensions, HELLO_FIXED, Hello, PROTOCOL};
 
 /// An established connection with its first stream, both hellos exchanged.
-pub(super) type Opened = (Arc<Link>, SendStream, RecvStream);
+pub(in crate::quic) type Opened = (Arc<Link>, SendStream, RecvStream);
 
 /// The certificate chain that the peer presented.
-pub(super) fn chain_of(connection: &Connection) -> Vec<CertificateDer<'static>> {
+pub(in crate::quic) fn chain_of(connection: &Connection) -> Vec<CertificateDer<'static>> {
     let chain = connection
         .peer_identity()
         .and_then(|any| any.downcast::<Vec<CertificateDer<'static>>>().ok());
@@ -33,14 +33,17 @@ pub(super) fn chain_of(connection: &Connection) -> Vec<CertificateDer<'static>> 
 
 /// The node that the peer's certificate names. TLS has verified the chain, but rustls' verifier of the
 /// dialer does not know the URI name.
-pub(super) fn peer_node(connection: &Connection, cluster: ClusterId) -> Result<NodeId, Reason> {
+pub(in crate::quic) fn peer_node(
+    connection: &Connection,
+    cluster: ClusterId,
+) -> Result<NodeId, Reason> {
     let chain = chain_of(connection);
     let leaf = chain.first().ok_or(IdentityError::Unreadable)?;
     Ok(Identity::peer_of(leaf, cluster)?)
 }
 
 /// Closes a connection whose handshake failed.
-pub(super) fn refuse(connection: &Connection, reason: &Reason) {
+pub(in crate::quic) fn refuse(connection: &Connection, reason: &Reason) {
     let code = match reason {
         Reason::Ours(code, _) => *code,
         Reason::Certificate(_) => CloseCode::Role,
@@ -50,14 +53,19 @@ pub(super) fn refuse(connection: &Connection, reason: &Reason) {
 }
 
 /// Fails with a timeout after the limit for a handshake with both hellos.
-pub(super) async fn in_time<T>(work: impl Future<Output = Result<T, Reason>>) -> Result<T, Reason> {
+pub(in crate::quic) async fn in_time<T>(
+    work: impl Future<Output = Result<T, Reason>>,
+) -> Result<T, Reason> {
     match tokio::time::timeout(HELLO_TIMEOUT, work).await {
         Ok(result) => result,
         Err(_) => Err(Reason::Timeout),
     }
 }
 
-pub(super) async fn send_hello(send: &mut SendStream, hello: &Hello) -> Result<(), Reason> {
+pub(in crate::quic) async fn send_hello(
+    send: &mut SendStream,
+    hello: &Hello,
+) -> Result<(), Reason> {
     match send.write_chunk(hello.encode()).await {
         Ok(()) => Ok(()),
         Err(WriteError::ConnectionLost(error)) => Err(error.into()),
@@ -65,7 +73,7 @@ pub(super) async fn send_hello(send: &mut SendStream, hello: &Hello) -> Result<(
     }
 }
 
-pub(super) async fn read_hello(recv: &mut RecvStream) -> Result<Hello, Reason> {
+pub(in crate::quic) async fn read_hello(recv: &mut RecvStream) -> Result<Hello, Reason> {
     let mut fixed = [0; HELLO_FIXED];
     read_exact(recv, &mut fixed).await?;
     let mut bytes = fixed.to_vec();
@@ -90,7 +98,7 @@ async fn read_exact(recv: &mut RecvStream, out: &mut [u8]) -> Result<(), Reason>
 
 impl Shared {
     /// This node's current hello.
-    pub(super) fn hello(&self, class: LinkClass, to: ReplicaId, epoch: u64) -> Hello {
+    pub(in crate::quic) fn hello(&self, class: LinkClass, to: ReplicaId, epoch: u64) -> Hello {
         let wall_ms = SystemTime::now().duration_since(SystemTime::UNIX_EPOCH);
         Hello {
             proto_min: PROTOCOL,
@@ -114,12 +122,12 @@ impl Shared {
     }
 
     /// The META counters stated so far, to compare with the hello of a connection that begins now.
-    pub(super) fn stated(&self) -> HashMap<ReplicaId, u64> {
+    pub(in crate::quic) fn stated(&self) -> HashMap<ReplicaId, u64> {
         lock(&self.meta_seqs).clone()
     }
 
     /// Checks a peer's hello. `stated` are the META counters from before the peer could send it.
-    pub(super) fn check_hello(
+    pub(in crate::quic) fn check_hello(
         &self,
         hello: &Hello,
         node: NodeId,
@@ -203,7 +211,7 @@ impl Shared {
     }
 
     /// Warns of settings that differ between the nodes, once for all of their connections.
-    pub(super) fn warn_of_differences(&self, hello: &Hello) {
+    pub(in crate::quic) fn warn_of_differences(&self, hello: &Hello) {
         if hello.class != LinkClass::Control {
             return;
         }

@@ -8,25 +8,25 @@ use quinn::Connection;
 /// but they are few, and each waits for an acknowledgement.
 const STEP: u64 = 16 << 10;
 /// The interval between two checks.
-pub(super) const LOOK: Duration = Duration::from_millis(500);
+pub(in crate::quic) const LOOK: Duration = Duration::from_millis(500);
 
 /// The highest number of bytes delivered so far.
 ///
 /// quinn does not report acknowledged bytes; sent less lost bytes come close. On a dead path the same
 /// datagrams are sent and lost repeatedly, so only a new maximum counts as progress.
-pub(super) struct Progress {
+pub(in crate::quic) struct Progress {
     reached: u64,
 }
 
 impl Progress {
-    pub(super) fn of(connection: &Connection) -> Self {
+    pub(in crate::quic) fn of(connection: &Connection) -> Self {
         Self {
             reached: through(connection),
         }
     }
 
     /// Whether more bytes were delivered since this last returned true.
-    pub(super) fn goes_on(&mut self, connection: &Connection) -> bool {
+    pub(in crate::quic) fn goes_on(&mut self, connection: &Connection) -> bool {
         self.reaches(through(connection))
     }
 

@@ -1,17 +1,28 @@
-//! A live connection to a peer.
+//! A live connection to a peer: its handshake, its streams, and the limits on what it sends and receives.
+
+pub(super) mod credit;
+#[cfg(test)]
+mod credit_tests;
+pub(super) mod handshake;
+#[cfg(test)]
+mod interleavings;
+mod progress;
+pub(super) mod send_queue;
+pub(super) mod stream;
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 
 use quinn::{Connection, VarInt};
 
-use super::credit::Credits;
 use super::limits::{UNREAD_BYTES, UNREAD_FRAMES};
 use super::peer::Peer;
 use super::stats::{LinkId, PeerTransportStats};
+use crate::concurrency as sync;
 use crate::network::{LinkClass, LocalFacts};
 use crate::types::ReplicaId;
 use crate::wire::{CloseCode, Extensions, Hello};
+use credit::Credits;
 
 #[derive(Debug)]
 pub(super) struct Link {

@@ -6,7 +6,7 @@ use super::sync::{Mutex, MutexGuard, Notify, PoisonError};
 
 /// A limit in frames and bytes.
 #[derive(Debug)]
-pub(super) struct Credits {
+pub(in crate::quic) struct Credits {
     frames: usize,
     bytes: usize,
     used: Mutex<Used>,
@@ -22,13 +22,13 @@ struct Used {
 
 /// The share of a frame, returned when dropped.
 #[derive(Debug)]
-pub(super) struct Permit {
+pub(in crate::quic) struct Permit {
     credits: Arc<Credits>,
     bytes: usize,
 }
 
 impl Credits {
-    pub(super) fn new(frames: usize, bytes: usize) -> Arc<Self> {
+    pub(in crate::quic) fn new(frames: usize, bytes: usize) -> Arc<Self> {
         Arc::new(Self {
             frames,
             bytes,
@@ -42,7 +42,7 @@ impl Credits {
     }
 
     /// Takes room for a frame of `bytes`. A single frame always fits.
-    pub(super) fn try_take(self: &Arc<Self>, bytes: usize) -> Option<Permit> {
+    pub(in crate::quic) fn try_take(self: &Arc<Self>, bytes: usize) -> Option<Permit> {
         let mut used = self.used();
         let fits = used.bytes + bytes <= self.bytes && used.frames < self.frames;
         if used.frames > 0 && !fits {
@@ -56,13 +56,13 @@ impl Credits {
     }
 
     /// Frames and bytes held.
-    pub(super) fn held(&self) -> usize {
+    pub(in crate::quic) fn held(&self) -> usize {
         let used = self.used();
         used.frames + used.bytes
     }
 
     /// Waits for room.
-    pub(super) async fn take(self: &Arc<Self>, bytes: usize) -> Permit {
+    pub(in crate::quic) async fn take(self: &Arc<Self>, bytes: usize) -> Permit {
         if let Some(held) = self.try_take(bytes) {
             return held;
         }

@@ -3,7 +3,7 @@
 use std::sync::Arc;
 
 use super::credit::Credits;
-use super::limits::{UNREAD_BYTES, UNREAD_FRAMES};
+use crate::quic::limits::{UNREAD_BYTES, UNREAD_FRAMES};
 
 #[test]
 fn an_only_frame_fits_and_the_bound_holds() {

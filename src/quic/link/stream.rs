@@ -8,22 +8,22 @@ use std::sync::atomic::Ordering;
 use bytes::Bytes;
 use quinn::{Connection, ConnectionError, ReadError, RecvStream, SendStream, WriteError, Written};
 
-use super::limits::{QUICK, STALL};
-use super::link::Link;
+use super::Link;
 use super::progress::{LOOK, Progress};
-use super::refusals::Reason;
 use super::send_queue::{Dequeued, SendQueue, numbers};
-use super::state::Shared;
 use crate::core::{Class, Message};
 use crate::network::{Held, LinkClass, NetworkEvent};
+use crate::quic::limits::{QUICK, STALL};
+use crate::quic::refusals::Reason;
+use crate::quic::state::Shared;
 use crate::wire::{Assembler, CloseCode, Kind, Malformed};
 
 /// Chunks read from quinn at a time.
-pub(super) const READ_CHUNKS: usize = 32;
+pub(in crate::quic) const READ_CHUNKS: usize = 32;
 
 /// Why a stream ended.
 #[derive(Debug)]
-pub(super) enum End {
+pub(in crate::quic) enum End {
     /// The core asked for the next epoch.
     Reopen,
     /// Another stream writes from the send queue.
@@ -41,7 +41,7 @@ pub(super) enum End {
 }
 
 impl End {
-    pub(super) fn reason(&self) -> Reason {
+    pub(in crate::quic) fn reason(&self) -> Reason {
         match self {
             Self::Reopen => Reason::Stream("reopened"),
             Self::Superseded => Reason::Stream("replaced"),
@@ -53,7 +53,7 @@ impl End {
     }
 
     /// The code to close a connection of this class with, if this was its last stream.
-    pub(super) fn code(&self, class: LinkClass) -> CloseCode {
+    pub(in crate::quic) fn code(&self, class: LinkClass) -> CloseCode {
         match self {
             Self::Malformed(malformed) => malformed.code(),
             Self::Superseded => CloseCode::Replaced,
@@ -64,7 +64,7 @@ impl End {
 }
 
 /// The context of a stream.
-pub(super) struct Io<'a> {
+pub(in crate::quic) struct Io<'a> {
     shared: &'a Shared,
     link: &'a Link,
     class: Class,
@@ -73,7 +73,7 @@ pub(super) struct Io<'a> {
 
 impl<'a> Io<'a> {
     /// Creates the state for the current stream of a connection.
-    pub(super) fn new(shared: &'a Shared, link: &'a Link, class: Class) -> Self {
+    pub(in crate::quic) fn new(shared: &'a Shared, link: &'a Link, class: Class) -> Self {
         Self {
             shared,
             link,
@@ -83,7 +83,7 @@ impl<'a> Io<'a> {
     }
 
     /// Reads and writes until either ends.
-    pub(super) async fn run(&self, send: &mut SendStream, recv: &mut RecvStream) -> End {
+    pub(in crate::quic) async fn run(&self, send: &mut SendStream, recv: &mut RecvStream) -> End {
         tokio::select! {
             end = self.write(send) => end,
             end = self.read(recv) => end,
@@ -210,7 +210,7 @@ impl<'a> Io<'a> {
 }
 
 /// Writes and empties a burst. Calls `written` with the number of bytes whenever quinn accepts some.
-pub(super) async fn write_all(
+pub(in crate::quic) async fn write_all(
     link: &Link,
     send: &mut SendStream,
     burst: &mut Vec<Bytes>,
@@ -259,7 +259,7 @@ async fn write_some(
 }
 
 /// Waits for data and returns all available chunks.
-pub(super) async fn read_some<'a>(
+pub(in crate::quic) async fn read_some<'a>(
     recv: &mut RecvStream,
     chunks: &'a mut [Bytes],
 ) -> Result<impl Iterator<Item = Bytes> + use<'a>, End> {

@@ -11,16 +11,16 @@ use std::time::{Duration, Instant};
 use bytes::{Bytes, BytesMut};
 use tokio::sync::Notify;
 
-use super::limits::{
-    CHUNK, COPY_BELOW, QUEUE_BYTES, QUEUE_CONTROL, QUEUE_FRAMES, QUEUE_REPLIES, UNANSWERED,
-};
 use crate::concurrency::lock;
 use crate::core::{Class, Message};
 use crate::network::SendOutcome;
+use crate::quic::limits::{
+    CHUNK, COPY_BELOW, QUEUE_BYTES, QUEUE_CONTROL, QUEUE_FRAMES, QUEUE_REPLIES, UNANSWERED,
+};
 use crate::wire::{Compressor, HEADER, Kind, MAX_FIXED, encode_into, mark_compressed};
 
 #[derive(Debug)]
-pub(super) struct SendQueue {
+pub(in crate::quic) struct SendQueue {
     class: Class,
     replies: bool,
     state: Mutex<State>,
@@ -49,7 +49,7 @@ struct State {
 
 /// The result of a read from the queue.
 #[derive(Debug, PartialEq, Eq)]
-pub(super) enum Dequeued {
+pub(in crate::quic) enum Dequeued {
     /// The number of frames taken.
     Frames(usize),
     /// The epoch has ended: another stream writes from this queue.
@@ -59,7 +59,7 @@ pub(super) enum Dequeued {
 }
 
 /// Epoch and sequence number of an append or heartbeat, or of the one that a reply answers.
-pub(super) fn numbers(message: &Message) -> Option<(u64, u64)> {
+pub(in crate::quic) fn numbers(message: &Message) -> Option<(u64, u64)> {
     match message {
         Message::Append(m) => Some((m.epoch, m.seq)),
         Message::AppendAck(m) => Some((m.epoch, m.seq)),
@@ -70,7 +70,7 @@ pub(super) fn numbers(message: &Message) -> Option<(u64, u64)> {
 }
 
 impl SendQueue {
-    pub(super) fn new(class: Class, replies: bool) -> Self {
+    pub(in crate::quic) fn new(class: Class, replies: bool) -> Self {
         Self {
             class,
             replies,
@@ -80,12 +80,16 @@ impl SendQueue {
     }
 
     /// Begins `epoch` with an empty queue.
-    pub(super) fn open(&self, epoch: u64) {
+    pub(in crate::quic) fn open(&self, epoch: u64) {
         self.open_with(epoch, None);
     }
 
     /// As [`open`](Self::open), for a stream whose bodies may be compressed.
-    pub(super) fn open_with(&self, epoch: u64, compressor: Option<Arc<Mutex<Compressor>>>) {
+    pub(in crate::quic) fn open_with(
+        &self,
+        epoch: u64,
+        compressor: Option<Arc<Mutex<Compressor>>>,
+    ) {
         let mut state = lock(&self.state);
         *state = State {
             epoch: Some(epoch),
@@ -97,7 +101,7 @@ impl SendQueue {
     }
 
     /// Ends `epoch` if it is still current, and drops its frames.
-    pub(super) fn close(&self, epoch: u64) {
+    pub(in crate::quic) fn close(&self, epoch: u64) {
         let mut state = lock(&self.state);
         if state.epoch == Some(epoch) {
             *state = State::default();
@@ -107,7 +111,7 @@ impl SendQueue {
     }
 
     /// Asks the stream's task to end the current epoch and begin the next.
-    pub(super) fn reopen(&self) {
+    pub(in crate::quic) fn reopen(&self) {
         let mut state = lock(&self.state);
         state.reopen = state.epoch.is_some();
         drop(state);
@@ -115,7 +119,7 @@ impl SendQueue {
     }
 
     /// Queues a frame if there is room. Wakes the writer once per burst.
-    pub(super) fn push(&self, message: &Message, body: &[Bytes]) -> SendOutcome {
+    pub(in crate::quic) fn push(&self, message: &Message, body: &[Bytes]) -> SendOutcome {
         let mut state = lock(&self.state);
         let Some(epoch) = state.epoch else {
             return SendOutcome::Down;
@@ -152,7 +156,7 @@ impl SendQueue {
     }
 
     /// Waits for frames and moves all into `burst`.
-    pub(super) async fn take(&self, epoch: u64, burst: &mut Vec<Bytes>) -> Dequeued {
+    pub(in crate::quic) async fn take(&self, epoch: u64, burst: &mut Vec<Bytes>) -> Dequeued {
         loop {
             if let Some(taken) = self.try_take(epoch, burst) {
                 return taken;
@@ -214,7 +218,7 @@ impl SendQueue {
     }
 
     /// Records that quinn took `bytes`. True once there is room again after a refusal.
-    pub(super) fn written(&self, epoch: u64, bytes: usize) -> bool {
+    pub(in crate::quic) fn written(&self, epoch: u64, bytes: usize) -> bool {
         let mut state = lock(&self.state);
         if state.epoch != Some(epoch) {
             return false;
@@ -225,7 +229,7 @@ impl SendQueue {
     }
 
     /// Records a reply, which also answers all earlier requests.
-    pub(super) fn answered(&self, reply: &Message) {
+    pub(in crate::quic) fn answered(&self, reply: &Message) {
         let Some((epoch, seq)) = numbers(reply) else {
             return;
         };
@@ -237,24 +241,24 @@ impl SendQueue {
     }
 
     /// The age of the oldest unanswered append or heartbeat.
-    pub(super) fn unanswered_for(&self) -> Option<Duration> {
+    pub(in crate::quic) fn unanswered_for(&self) -> Option<Duration> {
         let state = lock(&self.state);
         state.unanswered.front().map(|(_, since)| since.elapsed())
     }
 
     /// Queued bytes.
-    pub(super) fn queued(&self) -> usize {
+    pub(in crate::quic) fn queued(&self) -> usize {
         lock(&self.state).bytes
     }
 
     /// Queued bytes and frames, for the check that budgets are returned.
-    pub(super) fn held(&self) -> usize {
+    pub(in crate::quic) fn held(&self) -> usize {
         let state = lock(&self.state);
         state.bytes + state.frames + state.chunks.len() + state.plain.len() + state.slots.len()
     }
 
     /// The number of unanswered appends and heartbeats.
-    pub(super) fn unanswered(&self) -> usize {
+    pub(in crate::quic) fn unanswered(&self) -> usize {
         lock(&self.state).unanswered.len()
     }
 }
@@ -336,7 +340,7 @@ fn encode(
 }
 
 /// Appends `run` behind `chunks` and `tail`: copies a short run and shares a longer one.
-pub(super) fn splice(run: &Bytes, chunks: &mut Vec<Bytes>, tail: &mut BytesMut) {
+pub(in crate::quic) fn splice(run: &Bytes, chunks: &mut Vec<Bytes>, tail: &mut BytesMut) {
     if run.len() < COPY_BELOW {
         tail.extend_from_slice(run);
         return;

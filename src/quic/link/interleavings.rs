@@ -2,8 +2,8 @@
 
 use std::sync::Arc;
 
-use super::limits::{UNREAD_BYTES, UNREAD_FRAMES};
 use crate::concurrency::modelled as sync;
+use crate::quic::limits::{UNREAD_BYTES, UNREAD_FRAMES};
 use sync::{block_on, check, thread};
 
 #[allow(
