@@ -4,14 +4,14 @@
 //! would give votes again, the operator replaces the directory.
 
 use super::faults::FaultKind;
-use super::host::{ELECTION_MAX, Loss, OldCopy};
+use super::host::{ELECTION_MIN, Loss, OldCopy};
 use super::workload::Workload;
 use super::world::{Event, World, process_on};
 use crate::types::{Micros, NodeId};
 use crate::wal::Crash;
 
-/// Shorter than the time after a start in which a replica refuses votes.
-const NOTICE_WITHIN: Micros = ELECTION_MAX * 5 / 6;
+/// Shorter than the time after a start in which a replica gives no vote. Its first may be for itself, at its first timeout.
+const NOTICE_WITHIN: Micros = ELECTION_MIN * 5 / 6;
 
 impl<W: Workload> World<W> {
     /// Copies the directory of a node, to put it back after `long`.
