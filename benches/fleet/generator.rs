@@ -284,9 +284,10 @@ impl Fleet {
 
     fn request(&self, call: Call) -> Request {
         let position = self.start.elapsed().as_micros() as u64;
-        match self.is_etcd {
-            true => call.put(position),
-            false => call.request(position),
+        if self.is_etcd {
+            call.put(position)
+        } else {
+            call.request(position)
         }
     }
 
@@ -301,9 +302,10 @@ impl Fleet {
         let now = self.now();
         let mut wait = Duration::ZERO;
         for _ in 0..BURST {
-            let schedule = match self.liveness.next_due() < self.progress.next_due() {
-                true => &mut self.liveness,
-                false => &mut self.progress,
+            let schedule = if self.liveness.next_due() < self.progress.next_due() {
+                &mut self.liveness
+            } else {
+                &mut self.progress
             };
             let due = schedule.next_due();
             if due > now {

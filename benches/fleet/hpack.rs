@@ -82,9 +82,12 @@ impl StatusReader {
             index => self.entry(index).is_some(),
         };
         let (is_huffman, value) = string(block);
-        is_status.then(|| match is_huffman {
-            true => huffman_number(value),
-            false => value.iter().fold(0, |sum, digit| sum * 10 + (digit - b'0')),
+        is_status.then(|| {
+            if is_huffman {
+                huffman_number(value)
+            } else {
+                value.iter().fold(0, |sum, digit| sum * 10 + (digit - b'0'))
+            }
         })
     }
 }

@@ -122,9 +122,12 @@ pub(crate) fn sweep(side: &Side, options: &Options) -> Sweep {
 
 /// Measures a fleet that offers `rate` calls a second, and then ends that load.
 pub(crate) fn observe(fleet: &mut Fleet, rate: f64, seconds: f64) -> Point {
-    let term = |fleet: &mut Fleet| match fleet.is_etcd {
-        true => 0,
-        false => fleet.metric(0, "term"),
+    let term = |fleet: &mut Fleet| {
+        if fleet.is_etcd {
+            0
+        } else {
+            fleet.metric(0, "term")
+        }
     };
     let read_clocks = |fleet: &Fleet| {
         let own = processor_seconds(std::process::id());

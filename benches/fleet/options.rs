@@ -89,9 +89,10 @@ fn positive<T: FromStr + Default + PartialOrd>(name: &str, text: &str) -> T {
 
 /// Makes a relative path absolute, since the nodes run in another directory. A bare name is left for `PATH`.
 fn locate(program: &str) -> PathBuf {
-    match program.contains('/') {
-        true => std::path::absolute(program).expect("a path"),
-        false => program.into(),
+    if program.contains('/') {
+        std::path::absolute(program).expect("a path")
+    } else {
+        program.into()
     }
 }
 

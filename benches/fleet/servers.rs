@@ -48,18 +48,17 @@ impl Servers {
             let folder = servers.folder.path();
             let mut command = Command::new(&side.program);
             command.current_dir(folder);
-            match side.is_etcd {
-                true => etcd(&mut command, side, node, *listen, peers),
-                false => {
-                    let file = folder.join(format!("node-{node}.toml"));
-                    fs::write(&file, settings(side, node, options.is_test)).expect("a file");
-                    serve(
-                        command.arg("serve").arg("--config").arg(file),
-                        node,
-                        *listen,
-                        peers,
-                    );
-                }
+            if side.is_etcd {
+                etcd(&mut command, side, node, *listen, peers)
+            } else {
+                let file = folder.join(format!("node-{node}.toml"));
+                fs::write(&file, settings(side, node, options.is_test)).expect("a file");
+                serve(
+                    command.arg("serve").arg("--config").arg(file),
+                    node,
+                    *listen,
+                    peers,
+                );
             }
             let log = File::create(servers.log(node)).expect("a file");
             command.stdin(Stdio::null()).stdout(Stdio::null());
@@ -162,20 +161,20 @@ fn client_config(folder: &Path) -> Arc<ClientConfig> {
 }
 
 fn settings(side: &Side, node: usize, is_test: bool) -> String {
-    let edge = match side.has_tls {
-        true => format!(
+    let edge = if side.has_tls {
+        format!(
             "client_ca = 'certs/client-ca.pem'\n\
              cert = 'certs/node-{node}/edge.pem'\n\
              key = 'certs/node-{node}/edge.key'"
-        ),
-        false => "plaintext = 'loopback'".to_owned(),
+        )
+    } else {
+        "plaintext = 'loopback'".to_owned()
     };
     // A test runs unoptimised nodes beside other tests.
-    let of_test = match is_test {
-        true => {
-            "[raft]\nelection_timeout_min_ms = 500\nelection_timeout_max_ms = 1000\n[wal]\nsegment_bytes = 8388608"
-        }
-        false => "",
+    let of_test = if is_test {
+        "[raft]\nelection_timeout_min_ms = 500\nelection_timeout_max_ms = 1000\n[wal]\nsegment_bytes = 8388608"
+    } else {
+        ""
     };
     format!(
         "[peers]\n\

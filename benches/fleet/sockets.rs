@@ -79,9 +79,10 @@ impl<T> Sockets<T> {
         }
         for event in &self.events {
             let ended = self.sockets[event.token().0].take_if(|socket| {
-                let read = match event.is_readable() {
-                    true => socket.read(&mut self.buffer, &mut self.answers),
-                    false => Ok(()),
+                let read = if event.is_readable() {
+                    socket.read(&mut self.buffer, &mut self.answers)
+                } else {
+                    Ok(())
                 };
                 let served = read.and_then(|()| socket.flush());
                 served.is_err() || event.is_read_closed() || socket.http2.is_finished()

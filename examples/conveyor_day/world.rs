@@ -108,9 +108,10 @@ impl World {
             let namespace = NAMESPACES[number % NAMESPACES.len()];
             let extra = number >= 40 * scale;
             let app = word(number % primary);
-            let id = match extra {
-                false => format!("{namespace}/{app}-{number}"),
-                true => format!("{namespace}/{app}-extra-{}", number - 40 * scale),
+            let id = if extra {
+                format!("{namespace}/{app}-extra-{}", number - 40 * scale)
+            } else {
+                format!("{namespace}/{app}-{number}")
             };
             let mut pipelines = vec![number % primary];
             if number < 8 * scale {
@@ -243,14 +244,15 @@ impl World {
         let other = (sidecar + 1) % self.sidecars.len();
         let stage = |nth: usize| StageAssignment {
             stage_id: format!("stage-{nth}"),
-            target: match nth + 1 == stages {
-                false => StageTarget::Local {
-                    endpoint: format!("127.0.0.1:{}", 8080 + nth % 3),
-                },
-                true => StageTarget::Remote {
+            target: if nth + 1 == stages {
+                StageTarget::Remote {
                     sidecar_id: self.sidecars[other].id.clone(),
                     endpoint: format!("{}:50053", Self::address(other)),
-                },
+                }
+            } else {
+                StageTarget::Local {
+                    endpoint: format!("127.0.0.1:{}", 8080 + nth % 3),
+                }
             },
         };
         RouterCommand::assign_pipeline(

@@ -82,10 +82,11 @@ impl Automatic {
             });
         };
         let written = store.written(&newest.id)?;
-        let next = match written <= now {
-            true => written + self.every,
+        let next = if written <= now {
+            written + self.every
+        } else {
             // After the clock was set back, an extra backup is better than none.
-            false => now,
+            now
         };
         Ok(Due {
             newest: Some(written),

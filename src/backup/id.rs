@@ -51,9 +51,10 @@ impl FromStr for BackupId {
         let rest = text
             .bytes()
             .all(|byte| plain(byte) || matches!(byte, b'.' | b'_' | b'-'));
-        match first && rest && text.len() <= MAX_LEN && !text.contains("..") {
-            true => Ok(Self(text.to_owned())),
-            false => Err(BackupIdError),
+        if first && rest && text.len() <= MAX_LEN && !text.contains("..") {
+            Ok(Self(text.to_owned()))
+        } else {
+            Err(BackupIdError)
         }
     }
 }

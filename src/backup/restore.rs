@@ -123,17 +123,19 @@ impl BackupInfo {
 /// The directory that a restore creates to replace the blank `data_dir`: beside it, or within it if it is a mount
 /// point, which cannot be renamed.
 pub fn restored_directory(data_dir: &Path) -> PathBuf {
-    match is_mounted(data_dir) {
-        true => data_dir.join("restored"),
-        false => beside(data_dir, "restored"),
+    if is_mounted(data_dir) {
+        data_dir.join("restored")
+    } else {
+        beside(data_dir, "restored")
     }
 }
 
 /// Where to create the data directory `into`.
 fn new_directory(into: &Path) -> PathBuf {
-    match is_mounted(into) && !into.join(META_FILE).exists() {
-        true => restored_directory(into),
-        false => into.to_owned(),
+    if is_mounted(into) && !into.join(META_FILE).exists() {
+        restored_directory(into)
+    } else {
+        into.to_owned()
     }
 }
 

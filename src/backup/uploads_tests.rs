@@ -62,9 +62,10 @@ fn sent(
 ) -> Result<u128, BackupError> {
     let mut all = piece;
     let mut breaking = Breaking(piece, 1);
-    let input: &mut dyn Read = match from + piece.len() < whole.len() {
-        true => &mut breaking,
-        false => &mut all,
+    let input: &mut dyn Read = if from + piece.len() < whole.len() {
+        &mut breaking
+    } else {
+        &mut all
     };
     let (job, machine) = (job(), RouterStateMachine::new());
     let taken = store.receive(&id(name), (from as u64, input), sum(whole), &job, machine);

@@ -266,12 +266,13 @@ fn pack(
     let reading = job.without_files();
     let mut again = Checked::new(io::sink(), &reading);
     io::copy(&mut decompress(how, packed, unbounded)?, &mut again)?;
-    match (again.len, again.crc.finalize()) == (plain.state_len, plain.crc) {
-        true => Ok(body),
-        false => Err(invalid(format!(
+    if (again.len, again.crc.finalize()) == (plain.state_len, plain.crc) {
+        Ok(body)
+    } else {
+        Err(invalid(format!(
             "the compressed state at index {} does not decompress to the original",
             info.applied.index
-        ))),
+        )))
     }
 }
 

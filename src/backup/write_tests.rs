@@ -12,9 +12,10 @@ fn store() -> (tempfile::TempDir, BackupStore) {
 /// With so many bytes that compress by nothing, or by a lot.
 fn machine(bytes: u32, random: bool) -> RouterStateMachine {
     let mut machine = RouterStateMachine::new();
-    let config = match random {
-        true => Random::new(1).bytes(bytes as usize),
-        false => vec![0; bytes as usize],
+    let config = if random {
+        Random::new(1).bytes(bytes as usize)
+    } else {
+        vec![0; bytes as usize]
     };
     for (index, piece) in config.chunks(1 << 20).enumerate() {
         let context = ApplyContext {

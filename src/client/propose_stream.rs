@@ -270,9 +270,10 @@ impl Shared {
         state.outgoing.clear();
         let handed = state.handed;
         for (id, waiter) in state.waiting.drain() {
-            let _ = waiter.reply.send(match id < handed {
-                true => StreamOutcome::Lost(why.to_owned()),
-                false => StreamOutcome::NotSent(why.to_owned()),
+            let _ = waiter.reply.send(if id < handed {
+                StreamOutcome::Lost(why.to_owned())
+            } else {
+                StreamOutcome::NotSent(why.to_owned())
             });
         }
         drop(state);

@@ -130,9 +130,10 @@ impl Client {
             let why = |status: Status| format!("{:?}: {}", status.code(), status.message());
             let status = asked.map_err(why)?.into_inner();
             // Members on different hosts may use the same path for their sockets.
-            match status.node_id == member.node_id {
-                true => Ok(Box::new(status)),
-                false => Err(format!("node {} answers there", status.node_id)),
+            if status.node_id == member.node_id {
+                Ok(Box::new(status))
+            } else {
+                Err(format!("node {} answers there", status.node_id))
             }
         };
         let asked = tokio::time::timeout(timeout, ask).await;

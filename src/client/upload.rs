@@ -153,9 +153,10 @@ impl Uploading {
             return self.broke_off(&busy, false).await;
         }
         // A finished upload of an earlier call keeps its name: the node then refuses a new one.
-        let from = match same && !ended && known.received <= source.size {
-            true => known.received,
-            false => 0,
+        let from = if same && !ended && known.received <= source.size {
+            known.received
+        } else {
+            0
         };
         if from > self.furthest {
             (self.furthest, self.since) = (from, Instant::now());

@@ -48,9 +48,10 @@ pub(super) fn spread(
             .copied()
             .filter(|own| partitions.contains(own) && !is_revoked(*own));
         let mut kept: Vec<u32> = wanted.take(share + 1).collect();
-        match kept.len() > share && larger > 0 {
-            true => larger -= 1,
-            false => kept.truncate(share),
+        if kept.len() > share && larger > 0 {
+            larger -= 1
+        } else {
+            kept.truncate(share)
         }
         for partition in &kept {
             free.remove(partition);

@@ -30,9 +30,10 @@ impl<'a> Selector<'a> {
     }
 
     pub(super) fn to_service(&self) -> Id {
-        match self.kept.is_empty() {
-            true => self.name.into(),
-            false => format!("{}{KEPT}{})", self.name, self.kept.join(", ")).into(),
+        if self.kept.is_empty() {
+            self.name.into()
+        } else {
+            format!("{}{KEPT}{})", self.name, self.kept.join(", ")).into()
         }
     }
 

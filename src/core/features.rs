@@ -217,9 +217,10 @@ impl RaftCore {
             return None;
         }
         let all = self.proven_support(now)?;
-        match all.holds {
-            true => raise(current, all.newest.lowest(Versions::unpack(LOWEST_HELD))),
-            false => raise(current, all.newest),
+        if all.holds {
+            raise(current, all.newest.lowest(Versions::unpack(LOWEST_HELD)))
+        } else {
+            raise(current, all.newest)
         }
     }
 

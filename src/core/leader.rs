@@ -106,9 +106,12 @@ impl RaftCore {
     /// What is added to timeouts for the time that the fastest quorum takes to store an entry.
     pub(super) fn allowance_for_commit(&self, now: Micros) -> Micros {
         let horizon = now.saturating_sub(self.settings.election_timeout_max);
-        let speed = |peer: &Peer| match peer.last_contact >= horizon {
-            true => Micros::MAX - peer.latency.store_time,
-            false => 0,
+        let speed = |peer: &Peer| {
+            if peer.last_contact >= horizon {
+                Micros::MAX - peer.latency.store_time
+            } else {
+                0
+            }
         };
         match self.quorum_value(Micros::MAX, speed) {
             0 => 0,
@@ -126,9 +129,10 @@ impl RaftCore {
         let horizon = now.saturating_sub(self.settings.election_timeout_max);
         let last = self.log.last().index;
         for peer in self.peers.values_mut() {
-            match peer.last_contact >= horizon {
-                true => peer.latency.time_entries(now, peer.match_index, last),
-                false => peer.latency.skip_entry(),
+            if peer.last_contact >= horizon {
+                peer.latency.time_entries(now, peer.match_index, last)
+            } else {
+                peer.latency.skip_entry()
             }
         }
     }

@@ -754,9 +754,12 @@ impl RaftCore {
     /// The highest value that a quorum has reached, where `own` is that of this replica.
     fn quorum_value(&self, own: u64, reached: impl Fn(&Peer) -> u64) -> u64 {
         self.configuration().map_or(0, |configuration| {
-            configuration.quorum_index(|who| match who == self.me {
-                true => own,
-                false => self.counted_peer(who).map_or(0, &reached),
+            configuration.quorum_index(|who| {
+                if who == self.me {
+                    own
+                } else {
+                    self.counted_peer(who).map_or(0, &reached)
+                }
             })
         })
     }

@@ -97,9 +97,10 @@ impl Settings {
     /// The time to add to a timeout that covers something which last `took` so long. It is 0 if the configured
     /// timeouts leave enough room.
     pub(super) fn allowance(&self, took: Micros) -> Micros {
-        match took > self.election_timeout_min / 2 {
-            true => took.saturating_mul(2).min(MAX_STRETCH),
-            false => 0,
+        if took > self.election_timeout_min / 2 {
+            took.saturating_mul(2).min(MAX_STRETCH)
+        } else {
+            0
         }
     }
 }
@@ -126,9 +127,10 @@ impl RaftCore {
         let (seen, longest) = (&self.stretch, self.settings.election_timeout_max);
         // The voters' disks are taken to be like this one.
         let write = now.saturating_sub(seen.voted_at);
-        let slower = match write > seen.answer_time {
-            true => StretchCause::Disk(write),
-            false => StretchCause::RoundTrip(seen.answer_time),
+        let slower = if write > seen.answer_time {
+            StretchCause::Disk(write)
+        } else {
+            StretchCause::RoundTrip(seen.answer_time)
         };
         let failures = seen.votes - 1;
         let doublings = failures.checked_sub(FREE_FAILURES + 1);
@@ -137,10 +139,11 @@ impl RaftCore {
             .max((seen.late, StretchCause::LateAnswers))
             .max((backoff, StretchCause::Failures(failures)));
         self.stretch.begin_round(now);
-        match write < self.settings.election_timeout_min {
+        if write < self.settings.election_timeout_min {
             // The timeout that was drawn with the vote is still running.
-            true => self.election_deadline += write,
-            false => self.restart_election_timer(now),
+            self.election_deadline += write
+        } else {
+            self.restart_election_timer(now)
         }
         self.stretch_election_timer(by, cause);
         if self.role == RaftRole::Candidate && self.campaign.transfer {

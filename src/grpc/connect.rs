@@ -194,9 +194,10 @@ fn unix_path(endpoint: &str) -> Option<PathBuf> {
 }
 
 fn parse_endpoint(endpoint: &str) -> Result<Uri, ConnectError> {
-    let text = match endpoint.contains("://") {
-        true => endpoint.to_owned(),
-        false => format!("https://{endpoint}"),
+    let text = if endpoint.contains("://") {
+        endpoint.to_owned()
+    } else {
+        format!("https://{endpoint}")
     };
     let refused = || ConnectError::Endpoint {
         endpoint: endpoint.to_owned(),
@@ -204,13 +205,11 @@ fn parse_endpoint(endpoint: &str) -> Result<Uri, ConnectError> {
     let uri: Uri = text.parse().map_err(|_| refused())?;
     let scheme = matches!(uri.scheme_str(), Some("http" | "https"));
     let path = matches!(uri.path(), "" | "/") && uri.query().is_none();
-    match scheme
-        && path
-        && uri.host().is_some_and(|host| !host.is_empty())
-        && uri.port_u16().is_some()
+    if scheme && path && uri.host().is_some_and(|host| !host.is_empty()) && uri.port_u16().is_some()
     {
-        true => Ok(uri),
-        false => Err(refused()),
+        Ok(uri)
+    } else {
+        Err(refused())
     }
 }
 

@@ -70,9 +70,10 @@ pub fn certainty(status: &Status) -> Certainty {
             | Code::Unimplemented
             | Code::InvalidArgument
     );
-    match refused || never_left(status) {
-        true => Certainty::NotApplied,
-        false => Certainty::Unknown,
+    if refused || never_left(status) {
+        Certainty::NotApplied
+    } else {
+        Certainty::Unknown
     }
 }
 

@@ -143,9 +143,10 @@ pub(crate) fn status(outcome: Outcome, late: bool) -> Status {
         Outcome::ReplicaFailed(detail) => {
             // Failures of the node are texts; a full disk has a code of its own.
             let full = ["No space left", "disk full"];
-            let code = match full.iter().any(|text| detail.what_to_do.contains(text)) {
-                true => Code::ResourceExhausted,
-                false => Code::Unavailable,
+            let code = if full.iter().any(|text| detail.what_to_do.contains(text)) {
+                Code::ResourceExhausted
+            } else {
+                Code::Unavailable
             };
             with_detail(code, detail.what_to_do.clone(), &detail)
         }
@@ -226,9 +227,10 @@ pub(crate) fn unconfirmed(hint: LeaderHint) -> Status {
 
 /// The outcome is unknown because the caller's deadline has passed, or because leadership was lost.
 pub(crate) fn unknown(late: bool, detail: &OutcomeUnknown, what: &str) -> Status {
-    let (code, why) = match late {
-        true => (Code::DeadlineExceeded, "the deadline passed"),
-        false => (Code::Unknown, "leadership was lost"),
+    let (code, why) = if late {
+        (Code::DeadlineExceeded, "the deadline passed")
+    } else {
+        (Code::Unknown, "leadership was lost")
     };
     with_detail(code, format!("{why} {what}"), detail)
 }

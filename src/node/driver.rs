@@ -300,9 +300,10 @@ impl<M: Medium, N: RaftNetwork> Driver<M, N> {
         self.shared.events.close();
         drop(self.network);
         // A state that was not confirmed must not look complete at the next start.
-        match self.shared.confirmed.load(Ordering::Relaxed) {
-            true => self.log.close(),
-            false => self.log.close_unmarked(),
+        if self.shared.confirmed.load(Ordering::Relaxed) {
+            self.log.close()
+        } else {
+            self.log.close_unmarked()
         }
     }
 

@@ -91,9 +91,10 @@ pub(super) fn stop<M: Medium, N: RaftNetwork>(
     // Closing the log takes a while; callers must not wait for it.
     shared.inbox.close().refuse();
     snapshotters.stop.store(true, Ordering::Relaxed);
-    shared.halt_after(match shared.killed.load(Ordering::Relaxed) {
-        true => Duration::ZERO,
-        false => APPLY_GRACE,
+    shared.halt_after(if shared.killed.load(Ordering::Relaxed) {
+        Duration::ZERO
+    } else {
+        APPLY_GRACE
     });
     if let Some(Err(error)) = driver.map(Driver::close) {
         tracing::error!(node = shared.me.node, %error, "the log did not close cleanly");
@@ -216,9 +217,10 @@ mod tests {
             let earliest = shared.clock.now() + 1_000_000;
             assert!(node.turn().is_some());
             assert!((earliest..=shared.clock.now() + 1_000_000).contains(&node.stop_at));
-            match answered {
-                true => shared.pending.abandon_after(0),
-                false => node.stop_at = shared.clock.now(),
+            if answered {
+                shared.pending.abandon_after(0)
+            } else {
+                node.stop_at = shared.clock.now()
             }
             assert_eq!(node.turn(), None, "{answered}");
         }

@@ -109,9 +109,10 @@ impl MemberSupport {
 
     /// The error for a command that needs more than the `current` versions.
     pub(crate) fn refusal(&self, needed: Versions, current: Versions) -> CommandError {
-        let (what, needs, at) = match needed.level > current.level {
-            true => ("feature level", needed.level, current.level),
-            false => ("version", needed.machine.into(), current.machine.into()),
+        let (what, needs, at) = if needed.level > current.level {
+            ("feature level", needed.level, current.level)
+        } else {
+            ("version", needed.machine.into(), current.machine.into())
         };
         let why = self.obstacles(needed);
         refusal(format!(

@@ -103,9 +103,10 @@ impl<'a> FieldReader<'a> {
 
     #[inline]
     pub(crate) fn given_number(&mut self, tag: u32) -> Option<Option<u64>> {
-        match self.take_key(tag, VARINT) {
-            true => self.varint().map(Some),
-            false => Some(None),
+        if self.take_key(tag, VARINT) {
+            self.varint().map(Some)
+        } else {
+            Some(None)
         }
     }
 

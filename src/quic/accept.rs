@@ -52,9 +52,10 @@ impl RaftTransportService {
             let limit = CONNECTIONS_PER_PEER * members + CONNECTIONS_OVER;
             let full = pending >= MAX_HANDSHAKES || self.endpoint.open_connections() >= 2 * limit;
             // The address is validated below, so a spoofed one does not get further.
-            let room = match full {
-                false => Some(for_all),
-                true => Some(for_members).filter(|_| self.shared.is_members_address(remote)),
+            let room = if full {
+                Some(for_members).filter(|_| self.shared.is_members_address(remote))
+            } else {
+                Some(for_all)
             };
             let room = room.and_then(|room| Arc::clone(room).try_acquire_owned().ok());
             let Some(room) = room else {

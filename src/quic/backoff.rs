@@ -46,9 +46,10 @@ impl Backoff {
                 doubled(self.malformed + 5, BACKOFF_LONG)
             }
         };
-        match limit.is_zero() {
-            true => limit,
-            false => Duration::from_micros(up_to(limit.as_micros() as u64)),
+        if limit.is_zero() {
+            limit
+        } else {
+            Duration::from_micros(up_to(limit.as_micros() as u64))
         }
     }
 }

@@ -244,9 +244,10 @@ impl ClusterCa {
     /// If it is 0 or longer than a CA's.
     pub fn days(mut self, days: u32) -> Result<Self, CertsError> {
         self.life = DAY.saturating_mul(days);
-        match (DAY..=CA_LIFE).contains(&self.life) {
-            true => Ok(self),
-            false => Err(CertsError::Days(days)),
+        if (DAY..=CA_LIFE).contains(&self.life) {
+            Ok(self)
+        } else {
+            Err(CertsError::Days(days))
         }
     }
 
@@ -472,9 +473,10 @@ fn check_ids(nodes: &[NodeId]) -> Result<(), CertsError> {
     let mut sorted = nodes.to_vec();
     sorted.sort_unstable();
     sorted.dedup();
-    match sorted.len() == nodes.len() && sorted.first().is_some_and(|&node| node > 0) {
-        true => Ok(()),
-        false => Err(CertsError::Nodes(nodes.to_vec())),
+    if sorted.len() == nodes.len() && sorted.first().is_some_and(|&node| node > 0) {
+        Ok(())
+    } else {
+        Err(CertsError::Nodes(nodes.to_vec()))
     }
 }
 

@@ -158,9 +158,10 @@ impl LossTolerant {
             self.delay.reduced(now);
             self.changed = now;
             // A window that is not used up holds nothing back, so there is no effect to wait for.
-            match self.flight >= self.cubic.window() {
-                true => self.trial = Some(self.delay.drained()),
-                false => self.effective = 0,
+            if self.flight >= self.cubic.window() {
+                self.trial = Some(self.delay.drained())
+            } else {
+                self.effective = 0
             }
         } else if isolated && self.delay.queue_is_empty() {
             self.undo(now);

@@ -125,9 +125,10 @@ pub fn trust(bytes: &[u8]) -> Result<(), String> {
         return Ok(());
     };
     let same = credentials.cluster() == files.identity.cluster && credentials.node() == 1;
-    match same {
-        true => Ok(()),
-        false => Err(format!("node {} of another name", credentials.node())),
+    if same {
+        Ok(())
+    } else {
+        Err(format!("node {} of another name", credentials.node()))
     }
 }
 

@@ -158,9 +158,10 @@ impl Shared {
 
     /// Queues count only while the transport runs.
     fn sum_of_peers(&self, used: fn(&Peer) -> usize) -> usize {
-        match lock(&self.endpoint).is_some() {
-            true => lock(&self.peers).values().map(|peer| used(peer)).sum(),
-            false => 0,
+        if lock(&self.endpoint).is_some() {
+            lock(&self.peers).values().map(|peer| used(peer)).sum()
+        } else {
+            0
         }
     }
 

@@ -49,11 +49,12 @@ async fn backup_address(config: &Config) -> Result<Option<SocketAddr>, Failure> 
         return Ok(None);
     };
     let address = resolve("[backup] plaintext_listen", at).await?;
-    match address.ip().is_loopback() {
-        true => Ok(Some(address)),
-        false => Err(Failure::new(format!(
+    if address.ip().is_loopback() {
+        Ok(Some(address))
+    } else {
+        Err(Failure::new(format!(
             "[backup] plaintext_listen: {address} is not a loopback address; use one and a port-forward"
-        ))),
+        )))
     }
 }
 

@@ -232,9 +232,10 @@ impl<'a> MakeWriter<'a> for &'static Queue {
     }
 
     fn make_writer_for(&'a self, event: &Metadata<'_>) -> EventWriter {
-        match *event.level() <= Level::WARN {
-            true => EventWriter(self, Severity::High),
-            false => EventWriter(self, Severity::Low),
+        if *event.level() <= Level::WARN {
+            EventWriter(self, Severity::High)
+        } else {
+            EventWriter(self, Severity::Low)
         }
     }
 }

@@ -13,13 +13,13 @@ use crate::wal::check_writable;
 pub(super) async fn check(config: &Config) -> Result<(), Failure> {
     if let Some(dir) = &config.backup.dir {
         // One that can only be read still serves downloads and restores.
-        let usable = dir
-            .read_dir()
-            .map(drop)
-            .or_else(|error| match dir.exists() {
-                true => Err(error),
-                false => check_writable(dir).map(drop),
-            });
+        let usable = dir.read_dir().map(drop).or_else(|error| {
+            if dir.exists() {
+                Err(error)
+            } else {
+                check_writable(dir).map(drop)
+            }
+        });
         usable.context(format!("[backup] dir: cannot use {}", dir.display()))?;
     }
     let edge = &config.edge;

@@ -229,13 +229,13 @@ impl<S: StateMachine> Host<S> {
         let log = log.map_err(StartFailure::Log)?;
         let mut state = ReplicaState::with_limits(machine, SESSION_LIMITS);
         let restored = restore_replica(&log, &mut state, identity(id), self.knows_level);
-        let restored =
-            restored
-                .map_err(|why| why.to_string())
-                .map_err(|why| match why.contains(TOO_OLD) {
-                    true => StartFailure::TooOld(why),
-                    false => StartFailure::State(why),
-                })?;
+        let restored = restored.map_err(|why| why.to_string()).map_err(|why| {
+            if why.contains(TOO_OLD) {
+                StartFailure::TooOld(why)
+            } else {
+                StartFailure::State(why)
+            }
+        })?;
         self.life = life;
         self.disk_faults = false;
         self.failed_starts = 0;

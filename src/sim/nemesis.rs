@@ -96,9 +96,10 @@ impl<W: Workload> World<W> {
                 Target::In(_) | Target::Installing => self.node_of(strike.target).is_some(),
                 Target::Node(_) | Target::Leader => self.is_joint(),
             };
-            match comes {
-                true => self.schedule.add(self.now, Event::Strike(strike)),
-                false => self.waiting_strikes.push(strike),
+            if comes {
+                self.schedule.add(self.now, Event::Strike(strike))
+            } else {
+                self.waiting_strikes.push(strike)
             }
         }
     }
@@ -238,10 +239,11 @@ impl<W: Workload> World<W> {
         let Some(host) = self.running(node) else {
             return false;
         };
-        match W::Machine::ON_DISK && !lie && draw & 1 << 20 != 0 {
+        if W::Machine::ON_DISK && !lie && draw & 1 << 20 != 0 {
             // A transaction, a sync or a step of an import.
-            true => host.store.fail_after(draw % 8),
-            false => host.disk.fail_sync(draw % 3, fault),
+            host.store.fail_after(draw % 8)
+        } else {
+            host.disk.fail_sync(draw % 3, fault)
         }
         host.disk_faults = true;
         if lie {

@@ -578,8 +578,9 @@ impl RaftNetwork for Endpoint {
 /// Encodes a message and decodes it again, as two transports do.
 fn through_the_codec(message: &Message, body: &[Bytes]) -> Result<Received, String> {
     let received = carry(message, body).map_err(|error| format!("{message:?}: {error}"))?;
-    match received.message == *message {
-        true => Ok(received),
-        false => Err(format!("{message:?} arrived as {:?}", received.message)),
+    if received.message == *message {
+        Ok(received)
+    } else {
+        Err(format!("{message:?} arrived as {:?}", received.message))
     }
 }

@@ -92,9 +92,10 @@ impl<W: Workload> World<W> {
         let mut random = Random::named(strike.draw, "class", 0);
         let classes = [Class::Control, Class::Data, Class::Bulk];
         let class = random.pick(&classes).unwrap_or(Class::Data);
-        let peers = match random.chance(500) {
-            true => vec![other],
-            false => (1..=self.hosts.len() as NodeId).collect(),
+        let peers = if random.chance(500) {
+            vec![other]
+        } else {
+            (1..=self.hosts.len() as NodeId).collect()
         };
         for peer in peers {
             for (from, to) in [(node, peer), (peer, node)] {

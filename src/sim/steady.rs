@@ -129,9 +129,10 @@ impl<S: StateMachine, M: Medium> SteadyCluster<S, M> {
         self.run("does not apply", |cluster| cluster.nodes.iter().all(done))?;
         let mut digests = self.nodes.iter().map(|node| node.node.applied().digest);
         let first = digests.next().unwrap_or_default();
-        match digests.all(|digest| digest == first) {
-            true => Ok(first),
-            false => Err("the nodes' states differ".to_owned()),
+        if digests.all(|digest| digest == first) {
+            Ok(first)
+        } else {
+            Err("the nodes' states differ".to_owned())
         }
     }
 

@@ -69,9 +69,10 @@ fn an_error_that_the_state_ignores_fails_the_snapshot() {
         let mut writes = 0;
         let mut pace = move |_: usize| {
             writes += 1;
-            match writes == failing {
-                true => Err(io::Error::from(io::ErrorKind::StorageFull)),
-                false => Ok(()),
+            if writes == failing {
+                Err(io::Error::from(io::ErrorKind::StorageFull))
+            } else {
+                Ok(())
             }
         };
         let disk = MemoryDisk::new();

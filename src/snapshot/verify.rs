@@ -76,9 +76,10 @@ fn verify_once(files: &Arc<DirReader>) -> Result<Option<LogId>, VerifyError> {
             return Err("it belongs to another cluster".into());
         }
         io::copy(&mut file, &mut io::sink())?;
-        match file.is_read() {
-            true => Ok(()),
-            false => Err("bytes follow its end".into()),
+        if file.is_read() {
+            Ok(())
+        } else {
+            Err("bytes follow its end".into())
         }
     };
     match read() {

@@ -104,9 +104,10 @@ impl Changes {
 
     /// Records from here on, as [`recording`](Self::recording).
     pub(crate) fn record(&mut self, renewals: bool) {
-        self.recording = match renewals {
-            true => Recording::All,
-            false => Recording::WithoutRenewals,
+        self.recording = if renewals {
+            Recording::All
+        } else {
+            Recording::WithoutRenewals
         };
     }
 

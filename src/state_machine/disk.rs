@@ -360,9 +360,10 @@ impl<D: DiskStateMachine> StoreControl for OnDisk<D> {
 
     fn export(&self) -> Result<Exported, StoreError> {
         let view = self.open_view()?;
-        Ok(match D::EXPORTS_STREAM {
-            true => Exported::Stream(Box::new(FrozenView::<D>(Ok(view)))),
-            false => Exported::Parts(Box::new(move |from, out| D::export(&view, from, out))),
+        Ok(if D::EXPORTS_STREAM {
+            Exported::Stream(Box::new(FrozenView::<D>(Ok(view))))
+        } else {
+            Exported::Parts(Box::new(move |from, out| D::export(&view, from, out)))
         })
     }
 

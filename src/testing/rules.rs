@@ -83,9 +83,10 @@ impl Rule {
     }
 
     pub(super) fn equal<T: PartialEq + Debug>(self, what: &str, got: &T, expected: &T) -> Checked {
-        match got == expected {
-            true => Ok(()),
-            false => Err(self.broken(format!("{what} is {got:?} instead of {expected:?}"))),
+        if got == expected {
+            Ok(())
+        } else {
+            Err(self.broken(format!("{what} is {got:?} instead of {expected:?}")))
         }
     }
 

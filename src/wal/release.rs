@@ -41,9 +41,10 @@ impl<M: Medium> LogStorage<M> {
         let (durable, mut to_keep, mut older) = (self.durable_upto, KEPT, Vec::new());
         let newest_first = self.segments.iter_mut().rev();
         for segment in newest_first.filter(|it| it.seq <= durable.segment()) {
-            let in_file = match segment.seq == durable.segment() {
-                true => durable.offset(),
-                false => segment.size,
+            let in_file = if segment.seq == durable.segment() {
+                durable.offset()
+            } else {
+                segment.size
             };
             let end = in_file.saturating_sub(to_keep) / STEP * STEP;
             to_keep = to_keep.saturating_sub(in_file);

@@ -121,10 +121,11 @@ impl Damaged {
         whole.add_pending(files)?;
         let contents = whole.contents;
         let start = meta.start();
-        let last = match contents.terms.term_at(start.index) == Some(start.term) {
-            true => contents.last(),
+        let last = if contents.terms.term_at(start.index) == Some(start.term) {
+            contents.last()
+        } else {
             // The intact part does not reach the log start, so nothing of it is kept.
-            false => start,
+            start
         };
         let losses = Losses::count(files, &meta, &listing, &kept)?;
         let hinted = replayer.hinted_commit();

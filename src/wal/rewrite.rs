@@ -141,9 +141,10 @@ impl<F: Files> Recovery<'_, F> {
         recovered: &mut Recovered,
     ) -> Result<(), OpenError> {
         let batches = std::mem::take(&mut recovered.pending);
-        let proven = match recovered.poisoned || recovered.end < old.size / 2 {
-            true => Lsn::default(),
-            false => recovered.cursor.synced_upto,
+        let proven = if recovered.poisoned || recovered.end < old.size / 2 {
+            Lsn::default()
+        } else {
+            recovered.cursor.synced_upto
         };
         let is_proven = |batch: &&Batch| Lsn::new(old.seq, batch.body().end as u32) <= proven;
         let kept = batches.iter().take_while(is_proven).count();

@@ -400,9 +400,10 @@ fn outcome(head: ReplyHead, body: Bytes) -> Result<ForwardOutcome, Malformed> {
         status::ANSWER_NOT_KEPT => Of::AnswerNotKept,
         _ => Of::Overtaking,
     };
-    match rest.is_empty() {
-        true => Ok(outcome),
-        false => Err(Malformed::Field("more in a reply than its status has")),
+    if rest.is_empty() {
+        Ok(outcome)
+    } else {
+        Err(Malformed::Field("more in a reply than its status has"))
     }
 }
 

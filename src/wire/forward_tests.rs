@@ -241,9 +241,10 @@ fn every_malformed_field_of_a_reply_to_a_forward_is_refused() {
         longer[4] += 1;
         let told = decode(true, longer);
         let open = [0, 1, 3, 7].contains(&nth);
-        match open {
-            true => drop(told.expect("a text or a response may be longer")),
-            false => assert_eq!(told, Err(more), "{outcome:?}"),
+        if open {
+            drop(told.expect("a text or a response may be longer"))
+        } else {
+            assert_eq!(told, Err(more), "{outcome:?}")
         }
         // And every shorter one.
         for less in 1..=good.len() - 40 {

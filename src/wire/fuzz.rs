@@ -78,9 +78,10 @@ pub fn stream(bytes: &[u8], limit: usize) -> Result<(), String> {
     };
     let stream = Bytes::copy_from_slice(stream);
     let whole = read(std::slice::from_ref(&stream))?;
-    let is_same = match extensions.lz4 {
-        true => read(&[whole.again.clone().into()])?.again == whole.again,
-        false => stream.starts_with(&whole.again),
+    let is_same = if extensions.lz4 {
+        read(&[whole.again.clone().into()])?.again == whole.again
+    } else {
+        stream.starts_with(&whole.again)
     };
     if !is_same {
         return Err(format!(
@@ -89,11 +90,12 @@ pub fn stream(bytes: &[u8], limit: usize) -> Result<(), String> {
         ));
     }
     let cut = read(&pieces(&stream, *cuts))?;
-    match cut == whole {
-        true => Ok(()),
-        false => Err(format!(
+    if cut == whole {
+        Ok(())
+    } else {
+        Err(format!(
             "in pieces it is {cut:?}, at once it is {whole:?}: {stream:x?}"
-        )),
+        ))
     }
 }
 
@@ -158,9 +160,10 @@ fn next_message(frames: &mut Assembler, again: &mut Vec<u8>) -> Result<bool, Mal
     again.extend_from_slice(&out);
     again.extend_from_slice(&body);
     // The announced length must match.
-    match ready == Some(body.len()) {
-        true => Ok(true),
-        false => Err(Malformed::Field("another body than was announced")),
+    if ready == Some(body.len()) {
+        Ok(true)
+    } else {
+        Err(Malformed::Field("another body than was announced"))
     }
 }
 

@@ -40,12 +40,11 @@ impl Dir {
         all.extend(args);
         all.extend(["--dir", self.certs.to_str().expect("UTF-8")]);
         let output = run(&all);
-        match output.status.success() {
-            true => Ok(stdout(&output)),
-            false => {
-                assert_eq!(stderr(&output).lines().count(), 1, "{}", stderr(&output));
-                Err(stderr(&output))
-            }
+        if output.status.success() {
+            Ok(stdout(&output))
+        } else {
+            assert_eq!(stderr(&output).lines().count(), 1, "{}", stderr(&output));
+            Err(stderr(&output))
         }
     }
 
@@ -510,9 +509,10 @@ fn init_sets_the_lifetime_of_certificates_and_a_longer_one_of_cas() {
     for line in shown.lines() {
         let one: Value = serde_json::from_str(line).expect("JSON");
         let (file, days) = (one["file"].as_str(), one["days_left"].as_i64());
-        let expected = match file.expect("file").contains("-ca") {
-            true => 3649..=3650,
-            false => 19..=20,
+        let expected = if file.expect("file").contains("-ca") {
+            3649..=3650
+        } else {
+            19..=20
         };
         assert!(expected.contains(&days.expect("days")), "{one}");
     }

@@ -75,10 +75,7 @@ async fn carry(
     let Ok(to) = TcpStream::connect(to).await else {
         return;
     };
-    let (from, to) = match back {
-        true => (to, from),
-        false => (from, to),
-    };
+    let (from, to) = if back { (to, from) } else { (from, to) };
     let ((mut from_read, mut from_write), (mut to_read, mut to_write)) =
         (from.into_split(), to.into_split());
     let other = tokio::spawn(async move { tokio::io::copy(&mut to_read, &mut from_write).await });

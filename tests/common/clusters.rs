@@ -27,9 +27,10 @@ pub(crate) const NETWORK_THREADS: usize = 4;
 /// On the RAM disk where there is one: elections then do not wait for a busy disk.
 pub(crate) fn folder() -> TempDir {
     let ram = Path::new("/dev/shm");
-    let dir = match ram.is_dir() {
-        true => tempfile::tempdir_in(ram),
-        false => tempfile::tempdir(),
+    let dir = if ram.is_dir() {
+        tempfile::tempdir_in(ram)
+    } else {
+        tempfile::tempdir()
     };
     dir.expect("a folder")
 }

@@ -390,15 +390,14 @@ fn persist(world: &mut World, node: NodeId, id: Option<u64>) -> Done {
 
 /// A link, or all links of a node.
 fn cut(world: &mut World, what: &str) -> Done {
-    let ways = match what.contains('>') {
-        true => links(what)?,
-        false => {
-            let node = number(what)?;
-            let others = world.ids().filter(|other| *other != node);
-            others
-                .flat_map(|other| [(node, other), (other, node)])
-                .collect()
-        }
+    let ways = if what.contains('>') {
+        links(what)?
+    } else {
+        let node = number(what)?;
+        let others = world.ids().filter(|other| *other != node);
+        others
+            .flat_map(|other| [(node, other), (other, node)])
+            .collect()
     };
     for (from, to) in ways {
         world.node(from)?;
@@ -415,9 +414,10 @@ fn status(world: &mut World, node: NodeId) -> Done {
         world.say(&format!("{node} down, term {}, vote {vote}", hard.term));
         return Ok(());
     };
-    let role = match core.failed() {
-        true => "failed",
-        false => show::role(core.role()),
+    let role = if core.failed() {
+        "failed"
+    } else {
+        show::role(core.role())
     };
     let (term, last) = (core.term(), core.last());
     let leader = show::node(core.leader().unwrap_or_default());

@@ -33,9 +33,10 @@ impl Block {
 }
 
 fn without_comment(line: &str) -> &str {
-    let end = match line.trim_start().starts_with('#') {
-        true => 0,
-        false => line.find(" #").unwrap_or(line.len()),
+    let end = if line.trim_start().starts_with('#') {
+        0
+    } else {
+        line.find(" #").unwrap_or(line.len())
     };
     line[..end].trim()
 }

@@ -83,9 +83,10 @@ fn check(path: &Path) -> Result<(), String> {
     if std::env::var_os("CONVEYOR_REWRITE").is_some() {
         return std::fs::write(path, ran.rewritten).map_err(|error| format!("{name}: {error}"));
     }
-    match ran.differences.is_empty() {
-        true => Ok(()),
-        false => Err(ran.differences.join("\n")),
+    if ran.differences.is_empty() {
+        Ok(())
+    } else {
+        Err(ran.differences.join("\n"))
     }
 }
 

@@ -53,9 +53,10 @@ pub(crate) fn envelope(envelope: &Envelope) -> String {
     let entries = || listed(&envelope.items, &envelope.configurations);
     let what = match &envelope.message {
         Message::Append(it) => {
-            let entries = match envelope.items.is_empty() {
-                true => "nothing".to_owned(),
-                false => entries(),
+            let entries = if envelope.items.is_empty() {
+                "nothing".to_owned()
+            } else {
+                entries()
             };
             format!(
                 "#{}.{} term {}, after {}: {entries}, commit {}",

@@ -249,9 +249,10 @@ fn scripts() -> Vec<Vec<Step>> {
 
 /// The rule: a command is certainly not applied only if no attempt may have entered a log.
 fn certainty(unknown: bool) -> Certainty {
-    match unknown {
-        true => Certainty::Unknown,
-        false => Certainty::NotApplied,
+    if unknown {
+        Certainty::Unknown
+    } else {
+        Certainty::NotApplied
     }
 }
 

@@ -120,12 +120,13 @@ impl Deployment {
                 };
             }
             let routes = self.routes.iter().map(|(id, own)| (&**id, &**own));
-            match routes.eq(expected.iter().copied()) {
-                true => Ok(Response::new(())),
-                false => Err(Status::unknown(format!(
+            if routes.eq(expected.iter().copied()) {
+                Ok(Response::new(()))
+            } else {
+                Err(Status::unknown(format!(
                     "{:?}, not {expected:?}",
                     self.routes
-                ))),
+                )))
             }
         })
         .await;

@@ -42,9 +42,10 @@ async fn catch_up(one: &One, events: &mut Streaming<ServiceEvent>, copy: &mut BT
         let identity = event.service.and_then(|service| service.identity);
         let id = identity.expect("an identity").service_id;
         assert_ne!(id, "brief", "the watch has not fallen behind");
-        match removed {
-            true => copy.remove(&id),
-            false => copy.insert(id),
+        if removed {
+            copy.remove(&id)
+        } else {
+            copy.insert(id)
         };
     }
 }

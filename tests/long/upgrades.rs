@@ -61,13 +61,14 @@ impl Rollout<'_> {
         let args = format!("{args} -o json {}", (self.reach)(node));
         until(|| {
             let output = run(self.site, BINARY, &args);
-            match output.status.success() {
-                true => Ok(serde_json::from_str(&stdout(&output)).unwrap_or_default()),
-                false => Err(format!(
+            if output.status.success() {
+                Ok(serde_json::from_str(&stdout(&output)).unwrap_or_default())
+            } else {
+                Err(format!(
                     "{args}: {}{}",
                     stderr(&output),
                     self.site.log(node)
-                )),
+                ))
             }
         })
     }
@@ -104,12 +105,13 @@ impl Rollout<'_> {
             self.ask(1, "upgrade finalize"),
         ];
         let index = &self.ask(3, "status")["commit_index"];
-        until(
-            || match self.ask(3, "status")["applied_index"].as_u64() > index.as_u64() {
-                true => Ok(()),
-                false => Err("no more writes".to_owned()),
-            },
-        );
+        until(|| {
+            if self.ask(3, "status")["applied_index"].as_u64() > index.as_u64() {
+                Ok(())
+            } else {
+                Err("no more writes".to_owned())
+            }
+        });
         self.backup("final");
         versions
     }

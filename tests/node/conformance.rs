@@ -64,9 +64,10 @@ impl Frozen for FrozenSum {
 
 impl<const MISTAKE: u8> Sum<MISTAKE> {
     fn copy(&self, shared: bool) -> Arc<AtomicU8> {
-        match shared {
-            true => Arc::clone(&self.0),
-            false => Arc::new(self.0.load(Ordering::Relaxed).into()),
+        if shared {
+            Arc::clone(&self.0)
+        } else {
+            Arc::new(self.0.load(Ordering::Relaxed).into())
         }
     }
 }

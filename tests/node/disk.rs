@@ -226,9 +226,12 @@ async fn an_error_of_the_store_ends_the_replica_and_a_panic_can_be_skipped() {
     let _turn = common::waiting_turn();
     let (places, fails) = (Places::new(1), Arc::new(AtomicBool::new(false)));
     let failing = Arc::clone(&fails);
-    let hook = move |_: &str| match failing.load(SeqCst) {
-        true => Err("no space".into()),
-        false => Ok(()),
+    let hook = move |_: &str| {
+        if failing.load(SeqCst) {
+            Err("no space".into())
+        } else {
+            Ok(())
+        }
     };
     let stops = async |node: &Node, key: &str| {
         retry(async || {

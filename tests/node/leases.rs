@@ -123,9 +123,10 @@ impl SerdeStateMachine for Leases {
 impl Leases {
     fn works(&self, method: &str) -> Result<()> {
         assert_ne!(self.mistake, format!("{method} panics"));
-        match self.mistake == format!("{method} fails") {
-            true => Err(self.mistake.clone().into()),
-            false => Ok(()),
+        if self.mistake == format!("{method} fails") {
+            Err(self.mistake.clone().into())
+        } else {
+            Ok(())
         }
     }
 }

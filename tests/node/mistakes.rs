@@ -37,12 +37,13 @@ impl Faulty {
     }
 
     fn works(&self, method: &str) -> Result<Self, CommandError> {
-        match self.enter(method).0 == format!("{method} fails") {
-            true => Err(CommandError {
+        if self.enter(method).0 == format!("{method} fails") {
+            Err(CommandError {
                 field: "command".into(),
                 why: self.0.clone(),
-            }),
-            false => Ok(self.clone()),
+            })
+        } else {
+            Ok(self.clone())
         }
     }
 }

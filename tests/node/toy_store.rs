@@ -35,9 +35,10 @@ impl Disk {
     }
 
     fn check(&self, what: &str) -> Result<()> {
-        match self.failing.contains(&what) {
-            true => Err(format!("{what} is refused").into()),
-            false => Ok(()),
+        if self.failing.contains(&what) {
+            Err(format!("{what} is refused").into())
+        } else {
+            Ok(())
         }
     }
 }

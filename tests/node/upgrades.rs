@@ -149,9 +149,10 @@ async fn a_new_command_is_refused_on_every_path_until_all_members_support_it() {
     let mut new = old.with_version(notes::<1, 3>);
     new.restart(2).await;
     for leads in [false, true] {
-        match leads {
-            true => drop(new.leader().await),
-            false => drop(old.leader().await),
+        if leads {
+            drop(new.leader().await)
+        } else {
+            drop(old.leader().await)
         }
         let refused = new.propose(2).await.expect_err("refused");
         assert!(matches!(refused, ProposeError::Invalid(_)));

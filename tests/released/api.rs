@@ -378,14 +378,16 @@ impl<'a> Api<'a> {
 
     /// Adds a function that is compiled and never called.
     fn add(&mut self, (params, wheres): Generics, signature: &str, body: &str) {
-        let params = match params.is_empty() {
-            true => params.concat(),
-            false => format!("<{}>", params.join(", ")),
-        };
-        let wheres = match wheres.is_empty() {
-            true => wheres.concat(),
-            false => format!(" where {}", wheres.join(", ")),
-        };
+        let params = if params.is_empty() {
+params.concat()
+} else {
+format!("<{}>", params.join(", "))
+};
+        let wheres = if wheres.is_empty() {
+wheres.concat()
+} else {
+format!(" where {}", wheres.join(", "))
+};
         let line = format!("{params}{signature}{wheres} {{ {body} }}");
         self.lines.insert((body.ends_with(".await"), line));
     }
@@ -648,10 +650,11 @@ fn turbofish(params: &[String], inputs: &[String]) -> String {
     // An associated type does not tell whose it is.
     let inputs = inputs.iter().filter(|input| !input.contains(" as "));
     let mut words = inputs.flat_map(|input| input.split(|c: char| !c.is_alphanumeric()));
-    match names.is_empty() || words.any(|word| names.contains(&word)) {
-        true => String::new(),
-        false => format!("::<{}>", names.join(", ")),
-    }
+    if names.is_empty() || words.any(|word| names.contains(&word)) {
+String::new()
+} else {
+format!("::<{}>", names.join(", "))
+}
 }
 
 /// A type whose references last as long as said, unless they say it themselves.

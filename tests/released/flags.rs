@@ -89,9 +89,10 @@ fn explore(command: &str, found: &mut BTreeSet<String>) {
                     .map(|name| format!("--{}", name.trim_start_matches('-')))
                     .collect();
                 for flag in own.chain(also.iter().map(String::as_str)) {
-                    match head.contains('<') {
-                        true => found.extend(value(&with(flag), "=", entry)),
-                        false => drop(found.insert(with(flag))),
+                    if head.contains('<') {
+                        found.extend(value(&with(flag), "=", entry))
+                    } else {
+                        drop(found.insert(with(flag)))
                     }
                 }
                 found.extend(

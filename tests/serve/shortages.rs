@@ -169,9 +169,10 @@ async fn ordinary_events_are_no_warnings() {
             let portable = !cfg!(target_os = "linux") || option_env!("CONVEYOR_PORTABLE").is_some();
             let expected = usize::from(on_ram || portable);
             assert_eq!(told.len(), expected, "node {node} of {count}: {told:#?}");
-            let why = match portable {
-                true => "this portable build is for development",
-                false => "the log is on a RAM file system",
+            let why = if portable {
+                "this portable build is for development"
+            } else {
+                "the log is on a RAM file system"
             };
             assert!(told.iter().all(|line| line.contains(why)), "{told:#?}");
         }

@@ -56,9 +56,10 @@ fn without_code_blocks(document: &str) -> String {
     let mut out = String::with_capacity(document.len());
     for line in document.split_inclusive('\n') {
         let fence = line.trim_start().starts_with("```");
-        match inside || fence {
-            true => out.extend(line.bytes().map(|b| if b == b'\n' { '\n' } else { ' ' })),
-            false => out.push_str(line),
+        if inside || fence {
+            out.extend(line.bytes().map(|b| if b == b'\n' { '\n' } else { ' ' }))
+        } else {
+            out.push_str(line)
         }
         inside ^= fence;
     }

@@ -64,9 +64,10 @@ fn expand(code: &str, prefix: &[String], leaves: &mut Vec<Import>) -> usize {
     if code[start..].starts_with('{') {
         return expand_group(code, start + 1, prefix, leaves);
     }
-    let segment = match code[start..].starts_with('*') {
-        true => "*",
-        false => word(&code[start..]),
+    let segment = if code[start..].starts_with('*') {
+        "*"
+    } else {
+        word(&code[start..])
     };
     let end = start + segment.len();
     let mut path = prefix.to_vec();

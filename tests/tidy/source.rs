@@ -18,9 +18,10 @@ pub(crate) struct Source {
 impl Source {
     /// A file with these contents; the samples of the checks' own tests are made with it.
     pub(crate) fn new(path: &str, text: &str) -> Self {
-        let code = match path.ends_with(".rs") {
-            true => code_only(text),
-            false => String::new(),
+        let code = if path.ends_with(".rs") {
+            code_only(text)
+        } else {
+            String::new()
         };
         Self {
             path: path.to_owned(),

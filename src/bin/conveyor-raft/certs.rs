@@ -427,12 +427,13 @@ fn revoke(dir: &Path, whom: &Revoke, json: bool) -> Result<(), Failure> {
         let who = who.as_deref().unwrap_or("which is not in this directory");
         say!("revoked: {serial}, {who}");
     }
-    match files.is_empty() {
-        true => say!("The certificates were revoked already; no file was changed."),
-        false => say!(
+    if files.is_empty() {
+        say!("The certificates were revoked already; no file was changed.")
+    } else {
+        say!(
             "Copy {} to every node, which loads them by itself.",
             files.join(", ")
-        ),
+        )
     }
     Ok(())
 }

@@ -83,9 +83,10 @@ impl Client {
             Some(path) => Settings::read(path)?,
             None => Settings::default(),
         };
-        let endpoints = match args.endpoints.is_empty() {
-            true => file.endpoints,
-            false => args.endpoints,
+        let endpoints = if args.endpoints.is_empty() {
+            file.endpoints
+        } else {
+            args.endpoints
         };
         let (ca, cert, key) = (
             args.ca.or(file.ca),
@@ -241,9 +242,10 @@ impl Client {
         answer: &T,
         text: impl FnOnce(&T),
     ) -> Result<(), Failure> {
-        match self.json {
-            true => say!("{}", output::json(answer)?),
-            false => text(answer),
+        if self.json {
+            say!("{}", output::json(answer)?)
+        } else {
+            text(answer)
         }
         Ok(())
     }

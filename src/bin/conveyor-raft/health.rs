@@ -33,9 +33,10 @@ pub(crate) struct HealthArgs {
 
 pub(crate) async fn run(args: HealthArgs) -> Result<(), Failure> {
     let client = Client::new(args.client)?;
-    let (service, word) = match args.live {
-        true => (LIVE, "live"),
-        false => (READY, "ready"),
+    let (service, word) = if args.live {
+        (LIVE, "live")
+    } else {
+        (READY, "ready")
     };
     let request = client.request(HealthCheckRequest {
         service: service.to_owned(),

@@ -86,9 +86,10 @@ pub(crate) async fn leave(args: LeaveArgs) -> Result<(), Failure> {
             break now;
         }
         if Instant::now() > give_up {
-            let what = match leads {
-                true => "leads again",
-                false => "knows no other leader",
+            let what = if leads {
+                "leads again"
+            } else {
+                "knows no other leader"
             };
             let why = format!("node {} {what}", now.node_id);
             return Err(Failure::new(why).with(Exit::Unavailable));

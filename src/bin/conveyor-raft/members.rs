@@ -269,9 +269,10 @@ async fn add(
     let wait = new.wait;
     let member = new_member(&view, node, new)?;
     let awaited = wait.then(|| member.clone());
-    let requested = match learner {
-        true => Change::AddLearner(member),
-        false => Change::AddVoter(member),
+    let requested = if learner {
+        Change::AddLearner(member)
+    } else {
+        Change::AddVoter(member)
     };
     make(&client, requested, change.expected, awaited).await
 }
@@ -541,9 +542,10 @@ async fn show(client: &Client) -> Result<(), Failure> {
 
 fn print(view: &MembershipResponse, current: &Configuration, releases: &Releases) {
     let committed = view.committed.as_ref().map(|it| it.index);
-    let state = match committed == Some(current.index) {
-        true => "committed",
-        false => "not committed yet",
+    let state = if committed == Some(current.index) {
+        "committed"
+    } else {
+        "not committed yet"
     };
     say!("members at index {}, {state}", current.index);
     for member in &current.members {

@@ -34,9 +34,10 @@ pub(crate) fn terminal_width() -> Option<usize> {
 pub(crate) fn printable(text: &str) -> String {
     let mut shown = String::with_capacity(text.len());
     for char in text.chars() {
-        match char.is_control() {
-            true => shown.extend(char.escape_default()),
-            false => shown.push(char),
+        if char.is_control() {
+            shown.extend(char.escape_default())
+        } else {
+            shown.push(char)
         }
     }
     shown

@@ -233,9 +233,10 @@ impl Run<'_> {
             }
             _ => {}
         }
-        let line = match self.client.json {
-            true => Some(output::json(&Line { place, outcome })?),
-            false => outcome.text().map(|text| format!("{place}: {text}")),
+        let line = if self.client.json {
+            Some(output::json(&Line { place, outcome })?)
+        } else {
+            outcome.text().map(|text| format!("{place}: {text}"))
         };
         if let Some(line) = line {
             self.bar.suspend(|| say!("{line}"));

@@ -64,12 +64,11 @@ async fn of_all(client: &Client, links: bool) -> Result<(), Failure> {
             }
         }
     }
-    match silent.is_empty() {
-        true => Ok(()),
-        false => {
-            let silent = silent.join(", ");
-            Err(Failure::new(format!("no status from node {silent}")).with(Exit::Unavailable))
-        }
+    if silent.is_empty() {
+        Ok(())
+    } else {
+        let silent = silent.join(", ");
+        Err(Failure::new(format!("no status from node {silent}")).with(Exit::Unavailable))
     }
 }
 

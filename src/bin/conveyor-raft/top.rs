@@ -254,12 +254,13 @@ impl View {
             .iter()
             .filter(|(at, node)| node.silent.is_some() && given.contains(at));
         let silent: Vec<_> = silent.map(|(endpoint, _)| endpoint.as_str()).collect();
-        match silent.is_empty() {
-            true => Ok(()),
-            false => Err(
+        if silent.is_empty() {
+            Ok(())
+        } else {
+            Err(
                 Failure::new(format!("no answer from {}", silent.join(", ")))
                     .with(Exit::Unavailable),
-            ),
+            )
         }
     }
 }

@@ -143,13 +143,15 @@ fn dump(args: &WalDumpArgs) -> Result<(), Failure> {
     note_use(&files);
     let mut out = std::io::BufWriter::new(std::io::stdout().lock());
     let mut each = |item: Item<'_>| {
-        let line = match args.format.json() {
-            true => json_line(&item, args),
-            false => text_line(&item, args),
+        let line = if args.format.json() {
+            json_line(&item, args)
+        } else {
+            text_line(&item, args)
         };
-        match output::written(writeln!(out, "{line}")) {
-            true => ControlFlow::Continue(()),
-            false => ControlFlow::Break(()),
+        if output::written(writeln!(out, "{line}")) {
+            ControlFlow::Continue(())
+        } else {
+            ControlFlow::Break(())
         }
     };
     inspect(&files, args.from..=args.to, &mut each)?;
@@ -187,9 +189,12 @@ fn command(entry: &EntryItem<'_>) -> Option<RouterCommand> {
 fn command_text(entry: &EntryItem<'_>) -> Option<String> {
     let text = serde_json::to_string(&command(entry)?).ok()?;
     // JSON leaves some control characters as they are, which a terminal would interpret.
-    let escaped = |char: char| match char.is_control() {
-        true => format!("\\u{:04x}", u32::from(char)),
-        false => char.to_string(),
+    let escaped = |char: char| {
+        if char.is_control() {
+            format!("\\u{:04x}", u32::from(char))
+        } else {
+            char.to_string()
+        }
     };
     Some(
         output::shortened(&text, COMMAND_CHARS)
@@ -340,9 +345,10 @@ fn preview(payload: &[u8], form: PayloadForm, limit: usize) -> String {
             text
         }),
     };
-    match payload.len() > limit {
-        true => format!("{text}..."),
-        false => text,
+    if payload.len() > limit {
+        format!("{text}...")
+    } else {
+        text
     }
 }
 
@@ -567,12 +573,13 @@ fn print_plan(plan: &RepairPlan) {
             count(bytes)
         );
     }
-    match plan.loses_committed() {
-        true => say!(
+    if plan.loses_committed() {
+        say!(
             "       COMMITTED ENTRIES ARE AMONG THEM, at least up to {}",
             plan.commit
-        ),
-        false => say!("       none is known to be committed, but any may be"),
+        )
+    } else {
+        say!("       none is known to be committed, but any may be")
     }
     for name in &plan.set_aside {
         say!("moved  {name} to repair-<time>-{name}");

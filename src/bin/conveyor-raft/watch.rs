@@ -66,9 +66,10 @@ pub(crate) async fn run(args: WatchArgs) -> Result<(), Failure> {
         };
         let mut out = io::stdout().lock();
         for event in events(&news)? {
-            let line = match client.json {
-                true => output::json(&event)? + "\n",
-                false => columns(&event)?,
+            let line = if client.json {
+                output::json(&event)? + "\n"
+            } else {
+                columns(&event)?
             };
             if !output::written(out.write_all(line.as_bytes())) {
                 return Ok(());

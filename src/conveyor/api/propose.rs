@@ -197,9 +197,10 @@ pub(super) fn read(command: Option<proto::RouterCommand>) -> Result<RouterComman
 
 /// Only operators may set progress back, delete it, or drain a sidecar.
 pub(super) fn allow(role: Role, needs_operator: bool) -> Result<(), CommandError> {
-    match needs_operator && role < Role::Operator {
-        true => Err(CommandError::Role(role)),
-        false => Ok(()),
+    if needs_operator && role < Role::Operator {
+        Err(CommandError::Role(role))
+    } else {
+        Ok(())
     }
 }
 

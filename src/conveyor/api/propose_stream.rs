@@ -257,9 +257,10 @@ impl ProposalStream {
     }
 
     async fn send(&self, outcomes: OutcomeMessage) -> Result<(), Gone> {
-        match outcomes.0.is_empty() {
-            true => Ok(()),
-            false => self.send.send(Ok(outcomes.0)).await.map_err(|_| Gone),
+        if outcomes.0.is_empty() {
+            Ok(())
+        } else {
+            self.send.send(Ok(outcomes.0)).await.map_err(|_| Gone)
         }
     }
 }

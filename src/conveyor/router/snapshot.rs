@@ -250,9 +250,10 @@ pub(super) fn read(input: &mut dyn Read) -> Result<(RouterState, u128), RestoreE
     }
     if magic != MAGIC {
         let (version, own) = (magic[7], MAGIC[7]);
-        let what = match version > own {
-            true => "upgrade this node",
-            false => "only the release that wrote it does",
+        let what = if version > own {
+            "upgrade this node"
+        } else {
+            "only the release that wrote it does"
         };
         return Err(invalid(format!(
             "it has format version {version}, and this release reads {own}: {what}"

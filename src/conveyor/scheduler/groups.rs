@@ -208,16 +208,17 @@ pub(crate) fn spread_command(
     let is_revoked = |partition| revoked.is_some_and(|all| all.contains_key(&partition));
     let (group_id, generation) = ((&group.group_id).into(), group.generation + 1);
     let assignments = spread(group, partitions, is_revoked);
-    match state.level2.uses_level3 {
-        true => RouterCommand::MovePartitions {
+    if state.level2.uses_level3 {
+        RouterCommand::MovePartitions {
             group_id,
             assignments,
             generation,
-        },
-        false => RouterCommand::SpreadPartitions {
+        }
+    } else {
+        RouterCommand::SpreadPartitions {
             group_id,
             assignments,
             generation,
-        },
+        }
     }
 }

@@ -94,9 +94,10 @@ fn sidecars_of<'a>(state: &'a RouterState, pipeline: &'a str, stage: &Id) -> (Ve
         .clone()
         .filter(|it| it.state.is_routed() && is_same(it));
     let running: Vec<_> = members.chain(routed.map(|it| &it.sidecar_id)).collect();
-    match running.is_empty() && runners.clone().all(is_same) && !placement.stages.is_empty() {
-        true => (runners.map(|it| &it.sidecar_id).collect(), false),
-        false => (running, true),
+    if running.is_empty() && runners.clone().all(is_same) && !placement.stages.is_empty() {
+        (runners.map(|it| &it.sidecar_id).collect(), false)
+    } else {
+        (running, true)
     }
 }
 

@@ -113,12 +113,13 @@ impl<'a> Known<'a> {
         predecessors(&self.placement, sidecar).find(|other| {
             let differs = entry || other.stages != stages;
             let own = self.placement.runner(id);
-            match own.is_some_and(|it| {
+            if own.is_some_and(|it| {
                 it.state != RunnerState::Revoked && it.endpoint == sidecar.endpoint
             }) {
                 // Two sidecars that an earlier release let share an address must not revoke each other in turns.
-                true => differs && other.state == RunnerState::Revoked,
-                false => differs || !self.has_one_version,
+                differs && other.state == RunnerState::Revoked
+            } else {
+                differs || !self.has_one_version
             }
         })
     }

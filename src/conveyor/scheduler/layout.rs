@@ -226,9 +226,10 @@ impl<'a> Layout<'a> {
             let mut replicas = self.replicas(own).peekable();
             let both = [own[0], stage].map(|it| &self.stages[it].stage_id);
             let rests = || self.is_placed && self.known.has_silent_entry(self.fleet, &both);
-            match by_all && replicas.peek().is_some() {
-                true => replicas.all(|id| self.can_run(id, stage)),
-                false => replicas.any(|id| self.can_run(id, stage)) || rests(),
+            if by_all && replicas.peek().is_some() {
+                replicas.all(|id| self.can_run(id, stage))
+            } else {
+                replicas.any(|id| self.can_run(id, stage)) || rests()
             }
         });
         if can {

@@ -153,13 +153,15 @@ pub(super) fn looked_for(stage: &PlacedStage, namespace: &str) -> String {
         .iter()
         .map(|it| format!(" or {it:?}"))
         .collect();
-    let service = match stage.service_type.is_empty() {
-        true => "a single service".to_owned(),
-        false => format!("a {}", stage.service_type),
+    let service = if stage.service_type.is_empty() {
+        "a single service".to_owned()
+    } else {
+        format!("a {}", stage.service_type)
     };
-    let place = match namespace.is_empty() {
-        true => String::new(),
-        false => format!(" in the namespace {namespace:?}{kept}"),
+    let place = if namespace.is_empty() {
+        String::new()
+    } else {
+        format!(" in the namespace {namespace:?}{kept}")
     };
     format!(
         "a live sidecar with a healthy service {name:?}, offered or registered, or with {service} in a pod of the \

@@ -385,9 +385,10 @@ impl Scheduler {
         if next.is_settling {
             self.settling.insert(id.clone());
         }
-        match next.is_retiring {
-            true => self.retiring.insert(id.clone()),
-            false => self.retiring.remove(id),
+        if next.is_retiring {
+            self.retiring.insert(id.clone())
+        } else {
+            self.retiring.remove(id)
         };
         plan.pipelines.push(id.clone());
         if state
@@ -422,9 +423,10 @@ impl Scheduler {
                 self.place(state, id, Some(&from), plan);
                 plan.placed.contains(id)
             });
-            match has_moved {
-                true => moves -= 1,
-                false => stuck = Some(from),
+            if has_moved {
+                moves -= 1
+            } else {
+                stuck = Some(from)
             }
         }
     }

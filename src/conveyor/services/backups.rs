@@ -118,9 +118,10 @@ impl BackupService for Backups {
             .map_err(in_words)?
             .into_inner();
         let of = restored.snapshot.unwrap_or_default();
-        let message = match restored.restored {
-            true => "restored: the node restarts with this state",
-            false => "the snapshot is valid",
+        let message = if restored.restored {
+            "restored: the node restarts with this state"
+        } else {
+            "the snapshot is valid"
         };
         Ok(Response::new(RestoreSnapshotResponse {
             success: true,

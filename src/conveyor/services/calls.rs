@@ -269,9 +269,10 @@ impl Calls {
 
     /// Waits until the local state has all that this node answered before its last start.
     pub(super) async fn confirmed<T>(&self, request: &Request<T>) -> Result<(), Status> {
-        match self.node.is_confirmed() {
-            true => Ok(()),
-            false => self.read(request).await.map(drop),
+        if self.node.is_confirmed() {
+            Ok(())
+        } else {
+            self.read(request).await.map(drop)
         }
     }
 

@@ -220,13 +220,14 @@ impl Checkpoints {
         let wanted = std::mem::take(&mut *lock(&unowned.partitions));
         let all = group.owners.keys().chain(&wanted).copied();
         let all = all.chain([partition]).collect();
-        let assign = match is_level2 {
-            true => spread_command(&state, group, &all),
-            false => RouterCommand::AssignPartitions {
+        let assign = if is_level2 {
+            spread_command(&state, group, &all)
+        } else {
+            RouterCommand::AssignPartitions {
                 group_id: id.into(),
                 assignments: extended(group, &all),
                 generation: group.generation + 1,
-            },
+            }
         };
         drop(state);
         let response = self.calls.respond(assign, deadline).await?;

@@ -110,9 +110,10 @@ pub(super) fn health_status(health: Health) -> HealthStatus {
 /// `HOST:PORT`, with brackets around an IPv6 address.
 pub(super) fn address(endpoint: &Endpoint) -> String {
     let (host, port) = (&endpoint.host, endpoint.port);
-    match host.contains(':') && !host.starts_with('[') {
-        true => format!("[{host}]:{port}"),
-        false => format!("{host}:{port}"),
+    if host.contains(':') && !host.starts_with('[') {
+        format!("[{host}]:{port}")
+    } else {
+        format!("{host}:{port}")
     }
 }
 

@@ -69,9 +69,10 @@ impl FleetService {
         let state = self.node.read_with(options).await;
         let state = state.map_err(|error| unread(&error, &self.node))?;
         let (all, id) = (records(&state.view), request.into_inner().id);
-        let found: Vec<_> = match id.is_empty() {
-            true => all.values().cloned().collect(),
-            false => all.get(id.as_str()).into_iter().cloned().collect(),
+        let found: Vec<_> = if id.is_empty() {
+            all.values().cloned().collect()
+        } else {
+            all.get(id.as_str()).into_iter().cloned().collect()
         };
         let (send, receive) = mpsc::channel(AHEAD);
         let node = self.node.clone();

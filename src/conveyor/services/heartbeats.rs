@@ -185,9 +185,10 @@ impl HeartbeatStream {
             }
         }
         let service_id = id.to_owned();
-        Ok(Some(match calls.level2(deadline).await? {
-            true => RouterCommand::RenewService { service_id, health },
-            false => RouterCommand::RenewLease { service_id },
+        Ok(Some(if calls.level2(deadline).await? {
+            RouterCommand::RenewService { service_id, health }
+        } else {
+            RouterCommand::RenewLease { service_id }
         }))
     }
 

@@ -223,9 +223,10 @@ fn status(state: &RouterState, pipeline: &PipelineState, feature_level: u32) -> 
 }
 
 fn switch(pipeline_id: String, enabled: bool) -> RouterCommand {
-    match enabled {
-        true => RouterCommand::EnablePipeline { pipeline_id },
-        false => RouterCommand::DisablePipeline { pipeline_id },
+    if enabled {
+        RouterCommand::EnablePipeline { pipeline_id }
+    } else {
+        RouterCommand::DisablePipeline { pipeline_id }
     }
 }
 

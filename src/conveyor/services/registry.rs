@@ -223,17 +223,18 @@ impl ServiceRegistry for Registry {
         let (service_id, group_id) = (request.service_id.clone(), request.group_id.clone());
         let stage_id = request.stage_id;
         let is_level2 = self.calls.level3(deadline).await? || self.calls.level2(deadline).await?;
-        let command = match is_level2 {
-            true => RouterCommand::EnterGroup {
+        let command = if is_level2 {
+            RouterCommand::EnterGroup {
                 service_id,
                 group_id,
                 stage_id,
-            },
-            false => RouterCommand::JoinGroup {
+            }
+        } else {
+            RouterCommand::JoinGroup {
                 service_id,
                 group_id,
                 stage_id,
-            },
+            }
         };
         let joined = self.calls.apply(command, deadline).await?;
         let CommandOutput::GroupJoined {
@@ -382,9 +383,10 @@ impl Known {
         }
         let is_more = now.iter().any(|partition| !known.contains(partition));
         *known = now;
-        let happened = match is_more {
-            true => EventType::PartitionsAssigned,
-            false => EventType::PartitionsRevoked,
+        let happened = if is_more {
+            EventType::PartitionsAssigned
+        } else {
+            EventType::PartitionsRevoked
         };
         Some(event(happened, registered(state, service)))
     }

@@ -390,9 +390,10 @@ impl SidecarCoordinator for Sidecars {
             .into_iter()
             .filter(|said| !said.service_name.is_empty());
         let health = named.map(|said| {
-            let now = match said.healthy {
-                true => Health::Healthy,
-                false => Health::Unhealthy,
+            let now = if said.healthy {
+                Health::Healthy
+            } else {
+                Health::Unhealthy
             };
             (said.service_name, now.as_str().to_owned())
         });

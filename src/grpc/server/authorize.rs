@@ -51,9 +51,10 @@ impl Roles {
             }
             Authentication::Refused { why } => return Err(unauthenticated(needed, why)),
         };
-        match has >= needed {
-            true => Ok(has),
-            false => Err(permission_denied(needed, has)),
+        if has >= needed {
+            Ok(has)
+        } else {
+            Err(permission_denied(needed, has))
         }
     }
 }
@@ -89,9 +90,10 @@ mod tests {
         let all = [Role::Reader, Role::Writer, Role::Operator];
         for has in all {
             for needed in all {
-                let expected = match has >= needed {
-                    true => Code::Ok,
-                    false => Code::PermissionDenied,
+                let expected = if has >= needed {
+                    Code::Ok
+                } else {
+                    Code::PermissionDenied
                 };
                 assert_eq!(code(&roles, &client(has), needed), expected);
                 assert_eq!(

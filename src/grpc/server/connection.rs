@@ -109,9 +109,10 @@ impl Server {
                     Some(method) => {
                         self.callers.count(&mut counted);
                         let call = method.call(request, respond, &info, &self.routed);
-                        match single.is_none() {
-                            true => single.set(Some(call)),
-                            false => calls.push(call),
+                        if single.is_none() {
+                            single.set(Some(call))
+                        } else {
+                            calls.push(call)
                         }
                     }
                     None => (self.routed).spawn(request, Bytes::new(), respond, info.clone()),

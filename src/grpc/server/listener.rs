@@ -182,11 +182,12 @@ pub(super) fn is_own_user(stream: &UnixStream) -> Result<(), String> {
 }
 
 fn is_for(peer: u32, own: u32) -> Result<(), String> {
-    match peer == own || peer == 0 {
-        true => Ok(()),
-        false => Err(format!(
+    if peer == own || peer == 0 {
+        Ok(())
+    } else {
+        Err(format!(
             "a program of user {peer} on the unix socket, which is for user {own} only"
-        )),
+        ))
     }
 }
 

@@ -64,9 +64,10 @@ fn options<S>(
 
 /// After a crash the applied state may lack what this node answered before, until a leader confirms it.
 pub(crate) fn check_confirmed<S>(node: &RaftNode<S>) -> Result<(), Status> {
-    match node.is_confirmed() {
-        true => Ok(()),
-        false => Err(unconfirmed(node.leader())),
+    if node.is_confirmed() {
+        Ok(())
+    } else {
+        Err(unconfirmed(node.leader()))
     }
 }
 

@@ -118,9 +118,10 @@ fn serving(service: &str, names: &Names, verdict: Verdict) -> Option<ServingStat
         service if names.further.iter().any(|it| it == service) => ready,
         _ => return None,
     };
-    Some(match healthy {
-        true => ServingStatus::Serving,
-        false => ServingStatus::NotServing,
+    Some(if healthy {
+        ServingStatus::Serving
+    } else {
+        ServingStatus::NotServing
     })
 }
 

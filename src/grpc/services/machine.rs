@@ -141,12 +141,11 @@ impl Machine for MachineService {
         let state = consistency::read_untyped(&self.node, read, deadline);
         let permit = Arc::clone(&self.queries).acquire_owned();
         // Where each query has a view of its own, the budget also limits the views that are open.
-        let (state, permit) = match self.handlers.shares_views {
-            true => (state.await?, permit.await),
-            false => {
-                let permit = permit.await;
-                (state.await?, permit)
-            }
+        let (state, permit) = if self.handlers.shares_views {
+            (state.await?, permit.await)
+        } else {
+            let permit = permit.await;
+            (state.await?, permit)
         };
         let (answer, at) = (Arc::clone(&self.handlers.answer), Some(at(&state)));
         // A view may read from a disk.

@@ -167,9 +167,10 @@ pub(super) fn upgrade<S: StateMachine>(
 /// Combines the digest of a state machine with that of its sessions.
 #[inline]
 pub(crate) fn replica_digest(info: &MachineInfo, machine: u128, sessions: &Sessions) -> u128 {
-    match info.compares_sessions {
-        true => machine.wrapping_add(sessions.digest()),
-        false => machine,
+    if info.compares_sessions {
+        machine.wrapping_add(sessions.digest())
+    } else {
+        machine
     }
 }
 

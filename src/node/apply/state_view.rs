@@ -89,9 +89,10 @@ impl<S: StateMachine> CurrentState<S> {
     /// Opens a view of a store. If that fails, only this reader is refused: a shortage of file descriptors, for
     /// example, must not end the replica.
     fn open_view(&self) -> Opened<Applied<S::View>> {
-        let opened = match self.hidden {
-            true => Ok(Err("its state is incomplete".into())),
-            false => catch_unwind(AssertUnwindSafe(|| self.state.machine.open_view())),
+        let opened = if self.hidden {
+            Ok(Err("its state is incomplete".into()))
+        } else {
+            catch_unwind(AssertUnwindSafe(|| self.state.machine.open_view()))
         };
         match opened.unwrap_or_else(|panic| Err(panic_text(&panic).into())) {
             Ok(view) => Ok(self.with_index(view)),

@@ -88,9 +88,10 @@ impl ReplicaState<dyn DynMachine> {
         let fits = |last: LogId| log.term(last.index) == Some(last.term);
         if last.index < start.index {
             let installed = folder.choose(start, fits, |mut file| {
-                match (file.head.cluster, file.head.genesis) == (cluster, log.genesis()) {
-                    true => Ok(self.import(&mut file)?),
-                    false => Err(LoadError::OtherCluster.into()),
+                if (file.head.cluster, file.head.genesis) == (cluster, log.genesis()) {
+                    Ok(self.import(&mut file)?)
+                } else {
+                    Err(LoadError::OtherCluster.into())
                 }
             });
             let at = last.index;

@@ -73,9 +73,10 @@ impl<M: Medium, N: RaftNetwork> Driver<M, N> {
         let end = self.core.last_applicable(&self.applying.skips.known);
         // A store is never ahead of the durable log. It gets one job at a time, so that all that is
         // committed meanwhile shares a transaction.
-        let (end, room) = match self.shared.machine.on_disk {
-            true => (end.min(self.core.durable()), 1),
-            false => (end, APPLY_BACKLOG),
+        let (end, room) = if self.shared.machine.on_disk {
+            (end.min(self.core.durable()), 1)
+        } else {
+            (end, APPLY_BACKLOG)
         };
         while self.applying.dispatched < end
             && bytes < room

@@ -126,9 +126,10 @@ impl Proposals {
             if proposal.deadline > now {
                 self.queue(proposal);
             } else {
-                proposal.answer(Err(match disk_stalls {
-                    true => Budget::STALLED_DISK.used_up(),
-                    false => ProposeError::Deadline,
+                proposal.answer(Err(if disk_stalls {
+                    Budget::STALLED_DISK.used_up()
+                } else {
+                    ProposeError::Deadline
                 }));
             }
         }

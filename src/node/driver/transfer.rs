@@ -21,13 +21,13 @@ pub(super) struct Transfer {
 impl<M: Medium, N: RaftNetwork> Driver<M, N> {
     pub(super) fn start_transfer(&mut self, now: Now, to: Option<NodeId>, reply: TransferReply) {
         // A failed core would not answer.
-        let refused = match self.core.failed() {
-            true => Some(TransferError::Stopped),
-            false => self
-                .transfer
+        let refused = if self.core.failed() {
+            Some(TransferError::Stopped)
+        } else {
+            self.transfer
                 .caller
                 .is_some()
-                .then_some(TransferError::UnderWay),
+                .then_some(TransferError::UnderWay)
         };
         if let Some(why) = refused {
             let _ = reply.send(Err(why));

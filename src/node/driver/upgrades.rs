@@ -26,9 +26,10 @@ impl<M: Medium, N: RaftNetwork> Driver<M, N> {
     /// A leader appends a command behind its newest configuration. A follower's may be truncated, unless it is the
     /// first, and a leader with an older program would not notice a new field in a forwarded command.
     fn usable_versions(&self) -> Versions {
-        let usable = match self.core.is_leader() || self.core.configured_at() == 1 {
-            true => self.core.configuration(),
-            false => self.core.committed_configuration().map(|(_, it)| it),
+        let usable = if self.core.is_leader() || self.core.configured_at() == 1 {
+            self.core.configuration()
+        } else {
+            self.core.committed_configuration().map(|(_, it)| it)
         };
         Versions::unpack(usable.map_or(0, |it| it.feature_level))
     }

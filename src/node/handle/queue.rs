@@ -139,9 +139,10 @@ impl<S> RaftNode<S> {
             None => ProposeError::NotLeader(published.leader_hint()),
         };
         drop(published);
-        match *self.shared().stopped.borrow() {
-            true => Err(ProposeError::ShuttingDown),
-            false => Err(error),
+        if *self.shared().stopped.borrow() {
+            Err(ProposeError::ShuttingDown)
+        } else {
+            Err(error)
         }
     }
 }

@@ -165,9 +165,10 @@ impl ForwardedProposals {
             if now >= inner.next_deadline {
                 (inner.next_deadline, inner.response_bytes) = (Micros::MAX, 0);
                 for (proposal, response) in std::mem::take(&mut inner.waiting) {
-                    match proposal.deadline > now {
-                        true => inner.wait(proposal, response),
-                        false => proposal.answer(Err(NO_RESPONSE)),
+                    if proposal.deadline > now {
+                        inner.wait(proposal, response)
+                    } else {
+                        proposal.answer(Err(NO_RESPONSE))
                     }
                 }
             }

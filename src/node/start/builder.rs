@@ -486,16 +486,13 @@ fn launch<M: Medium, N: RaftNetwork>(
     let listed = cluster.listed();
     let founding = cluster.founding(&listed, &facts);
     let core = restored.core(me, settings, founding, clock.now());
-    let replayed = replay_end(&core);
+    let (replayed, to_applier) = (replay_end(&core), jobs.clone());
     let parts = Parts {
         core,
         log,
         network,
-        apply: {
-            let jobs = jobs.clone();
-            // The applier outlives the driver.
-            Box::new(move |job| drop(jobs.send(job)))
-        },
+        // The applier outlives the driver.
+        apply: Box::new(move |job| drop(to_applier.send(job))),
         shared: Arc::clone(&shared),
         facts,
         listed,
@@ -568,9 +565,10 @@ impl Cluster {
     fn founding(&self, listed: &[PeerAddress], facts: &LocalFacts) -> BootstrapMembers {
         BootstrapMembers {
             // A node that joins never founds a cluster.
-            others: match self.joins {
-                true => Vec::new(),
-                false => listed.iter().map(|peer| peer.node).collect(),
+            others: if self.joins {
+                Vec::new()
+            } else {
+                listed.iter().map(|peer| peer.node).collect()
             },
             single: self.single,
             peer_address: facts.peer_address.clone(),

@@ -115,9 +115,10 @@ fn refusal<F: Files>(why: LoadError, mut file: SnapshotFile<F>) -> Refusal {
         why,
         LoadError::Machine(_) | LoadError::Digest | LoadError::LeftOver
     );
-    match by_machine && io::copy(&mut file, &mut io::sink()).is_ok() && file.is_read() {
-        true => Intact(why.into()).into(),
-        false => why.into(),
+    if by_machine && io::copy(&mut file, &mut io::sink()).is_ok() && file.is_read() {
+        Intact(why.into()).into()
+    } else {
+        why.into()
     }
 }
 

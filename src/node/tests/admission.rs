@@ -56,9 +56,12 @@ fn outcomes(answers: &mut [Answer]) -> [usize; 3] {
 fn of_three_times_what_fits_the_deadline_the_excess_is_refused_before_it_is_appended() {
     for forwarded in [false, true] {
         let (mut drivers, leader) = measured();
-        let propose = |_| match forwarded {
-            true => drivers.ask(leader % 3 + 1, "slow"),
-            false => drivers.propose(leader, "slow"),
+        let propose = |_| {
+            if forwarded {
+                drivers.ask(leader % 3 + 1, "slow")
+            } else {
+                drivers.propose(leader, "slow")
+            }
         };
         let mut answers: Vec<_> = (0..1500).map(propose).collect();
         work(&mut drivers, leader, 10 * MILLISECOND, 2_000 * MILLISECOND);

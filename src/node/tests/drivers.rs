@@ -182,9 +182,10 @@ impl RaftNetwork for Recording {
 
     fn want_bulk(&mut self, to: NodeId, wanted: bool) {
         let mut bulk = self.bulk.lock().expect("bulk");
-        match wanted {
-            true => bulk.insert(to),
-            false => bulk.remove(&to),
+        if wanted {
+            bulk.insert(to)
+        } else {
+            bulk.remove(&to)
         };
         self.inner.want_bulk(to, wanted);
     }

@@ -172,9 +172,10 @@ impl Feed {
         if let Some(restored) = state.restored_since(cursor) {
             return restored;
         }
-        match state.topics.is_behind(cursor.topic, cursor.at) {
-            true => Next::Behind,
-            false => Next::Nothing(state.index, state.time_us),
+        if state.topics.is_behind(cursor.topic, cursor.at) {
+            Next::Behind
+        } else {
+            Next::Nothing(state.index, state.time_us)
         }
     }
 

@@ -54,9 +54,10 @@ impl Node {
             let news = Arc::clone(&cursor.news);
             let mut news = pin!(news.notified());
             news.as_mut().enable();
-            let found = match replay {
-                true => self.feed.replay(&mut cursor, &mut number, seen),
-                false => self.feed.take(&mut cursor),
+            let found = if replay {
+                self.feed.replay(&mut cursor, &mut number, seen)
+            } else {
+                self.feed.take(&mut cursor)
             };
             match found {
                 Next::Segment(segment) => {

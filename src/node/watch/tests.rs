@@ -601,17 +601,19 @@ fn watchers_of_any_pace_miss_and_repeat_nothing_across_snapshots() {
                     commands.push(offset(source, log.len() as u64));
                 }
                 leader.apply(commands.clone());
-                match random.chance(100) {
-                    true => snapshot = alone.restore(&leader, 0),
-                    false => _ = alone.apply(commands),
+                if random.chance(100) {
+                    snapshot = alone.restore(&leader, 0)
+                } else {
+                    _ = alone.apply(commands)
                 }
             } else if nth >= all.len() {
                 let prefixes = ["/", "/offsets/source/a", "/offsets/source/c/"];
                 let (prefix, reads) = (random.pick(&prefixes).expect("one"), random.chance(300));
                 let after = random.within(&(start..alone.last + 9));
-                let (from, known) = match reads {
-                    true => (WatchFrom::State, alone.last),
-                    false => (WatchFrom::After(after), after),
+                let (from, known) = if reads {
+                    (WatchFrom::State, alone.last)
+                } else {
+                    (WatchFrom::After(after), after)
                 };
                 let watch = alone.watch(&[prefix], from);
                 all.push(Checked {
@@ -731,9 +733,10 @@ async fn each_task_that_the_applier_wakes_finds_what_it_waited_for() {
             );
             woken.push((*who, finds));
         }
-        match restores {
-            true => alone.restore(&other, last),
-            false => alone.apply([offset("s", last), offset("t", last)]),
+        if restores {
+            alone.restore(&other, last)
+        } else {
+            alone.apply([offset("s", last), offset("t", last)])
         };
         for (who, finds) in woken {
             let (applied, time_us, state, in_feed) = finds.try_recv().expect(who);

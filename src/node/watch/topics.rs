@@ -363,9 +363,10 @@ mod tests {
         let mut changes = Changes::recording(true);
         changes.begin(1, 1);
         for key in keys {
-            let cause = match key.starts_with("/r") {
-                true => Cause::Renewal,
-                false => Cause::Command,
+            let cause = if key.starts_with("/r") {
+                Cause::Renewal
+            } else {
+                Cause::Command
             };
             changes.put(cause, key, |out| out.extend([0; 100]));
         }

@@ -220,9 +220,10 @@ impl Credentials {
             checked.map(drop)
         };
         verify_without_dates(leaf, now, verify)?;
-        match strict {
-            true => verify(now).map_err(|error| TrustError::Untrusted(error.to_string())),
-            false => Ok(()),
+        if strict {
+            verify(now).map_err(|error| TrustError::Untrusted(error.to_string()))
+        } else {
+            Ok(())
         }
     }
 
@@ -288,9 +289,10 @@ pub fn check_key_file(path: &Path) -> Result<(), CredentialsError> {
         return Err(CredentialsError::Mode { path, mode });
     }
     let (owner, me) = (metadata.uid(), rustix::process::geteuid().as_raw());
-    match may_use(owner, me) {
-        true => Ok(()),
-        false => Err(CredentialsError::Owner { path, owner, me }),
+    if may_use(owner, me) {
+        Ok(())
+    } else {
+        Err(CredentialsError::Owner { path, owner, me })
     }
 }
 

@@ -164,9 +164,10 @@ pub fn renew(
         let found = all.iter().filter(|info| info.role.as_ref().is_some_and(is));
         let before = meant.len();
         meant.extend(found);
-        match meant.len() > before {
-            true => Ok(()),
-            false => Err(CertsError::Nobody(who)),
+        if meant.len() > before {
+            Ok(())
+        } else {
+            Err(CertsError::Nobody(who))
         }
     };
     for node in nodes {

@@ -132,10 +132,7 @@ fn read(dir: &Path, name: &str, stem: &'static str) -> Result<Vec<CertificateInf
         info.key_mode = mode.ok();
         all.push(info);
     }
-    match all.is_empty() {
-        true => Err(bad()),
-        false => Ok(all),
-    }
+    if all.is_empty() { Err(bad()) } else { Ok(all) }
 }
 
 fn inspect(der: &CertificateDer<'_>, name: &str, stem: &'static str) -> Option<CertificateInfo> {

@@ -181,9 +181,10 @@ impl Shared {
             TrustError::Untrusted(why) => (CloseCode::Rotating, why.as_str()),
         };
         link.close(code);
-        let who = match link.dialled {
-            true => Remote::Dialled(link.peer.node),
-            false => Remote::Node(link.peer.node),
+        let who = if link.dialled {
+            Remote::Dialled(link.peer.node)
+        } else {
+            Remote::Node(link.peer.node)
         };
         let reason = Reason::Ours(code, why.to_owned());
         let at = link.connection.remote_address();

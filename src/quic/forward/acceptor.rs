@@ -109,9 +109,10 @@ impl Answers {
             && budget == Budget::Proposals
             && !response.is_empty()
         {
-            match usage.try_add(Budget::Responses, response.len()) {
-                true => batch.usage.add(Budget::Responses, response.len()),
-                false => *response = Bytes::new(),
+            if usage.try_add(Budget::Responses, response.len()) {
+                batch.usage.add(Budget::Responses, response.len())
+            } else {
+                *response = Bytes::new()
             }
         }
         let body = encode_reply(id, &outcome, &self.limits, &mut batch.tail);

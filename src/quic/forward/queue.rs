@@ -271,9 +271,10 @@ impl State {
     fn queue(&mut self, forward: Forward, now: Instant) {
         let deadline = now + forward.patience;
         self.bytes += forward.payload.len();
-        match forward.is_question() {
-            true => self.waiting.push_front((forward, deadline)),
-            false => self.waiting.push_back((forward, deadline)),
+        if forward.is_question() {
+            self.waiting.push_front((forward, deadline))
+        } else {
+            self.waiting.push_back((forward, deadline))
         }
         (self.used, self.wanted) = (Some(now), true);
         if self.next_deadline.is_none_or(|next| deadline < next) {
@@ -311,13 +312,14 @@ impl State {
             answers.push((reply, Ok(outcome)));
         };
         for (forward, deadline) in std::mem::take(&mut self.waiting) {
-            match deadline <= now {
-                true => late(
+            if deadline <= now {
+                late(
                     forward.reply,
                     forward.payload.len(),
                     ForwardOutcome::Deadline,
-                ),
-                false => self.waiting.push_back((forward, deadline)),
+                )
+            } else {
+                self.waiting.push_back((forward, deadline))
             }
         }
         let overdue = |_: &u64, sent: &mut Sent| sent.deadline <= now;
@@ -340,9 +342,10 @@ impl State {
         let (count, len) = (self.in_flight.len(), forward.payload.len());
         let full =
             count >= FORWARDS_IN_FLIGHT || (count > 0 && self.sent_bytes + len > FORWARD_BYTES);
-        match full && !forward.is_question() {
-            true => None,
-            false => self.waiting.pop_front(),
+        if full && !forward.is_question() {
+            None
+        } else {
+            self.waiting.pop_front()
         }
     }
 

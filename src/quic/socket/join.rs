@@ -130,10 +130,11 @@ impl Joiner {
                 }
                 again |= take(&mut batch.grew) || self.send(batch).is_err();
             }
-            match again {
+            if again {
                 // A connection with more to send does the same, so the two take turns.
-                true => cx.waker().wake_by_ref(),
-                false => state.flusher = Some(cx.waker().clone()),
+                cx.waker().wake_by_ref()
+            } else {
+                state.flusher = Some(cx.waker().clone())
             }
             Poll::Pending
         })

@@ -71,9 +71,10 @@ impl AsyncUdpSocket for Recorder {
         if device.full {
             return Err(io::ErrorKind::WouldBlock.into());
         }
-        match device.lacks_offload && transmit.segment_size.is_some() {
-            true => device.has_refused = true,
-            false => device.calls.push(datagrams(transmit)),
+        if device.lacks_offload && transmit.segment_size.is_some() {
+            device.has_refused = true
+        } else {
+            device.calls.push(datagrams(transmit))
         }
         Ok(())
     }

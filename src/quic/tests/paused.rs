@@ -493,9 +493,10 @@ async fn a_connection_whose_hello_spans_a_reload_is_verified_by_the_new_credenti
         local.accept();
         local.dial(LinkClass::Control, 2);
         let (mut dialled, accepted) = (Call::next(&two).await, connect(&two).await);
-        local.trust(match trusted {
-            true => local.certs.credentials(1).expect("credentials"),
-            false => of_another_ca(),
+        local.trust(if trusted {
+            local.certs.credentials(1).expect("credentials")
+        } else {
+            of_another_ca()
         });
         local.answer(&mut dialled, |_| ()).await;
         let mut streams = accepted.open_bi().await.expect("a stream");

@@ -60,11 +60,12 @@ fn with_port(address: &str) -> String {
 fn path_text(key: &str, path: &Path) -> Result<(), String> {
     let text = path.to_string_lossy();
     let quotes = ['"', '\''];
-    match text.is_empty() || text.starts_with(quotes) || text.ends_with(quotes) {
-        true => Err(format!(
+    if text.is_empty() || text.starts_with(quotes) || text.ends_with(quotes) {
+        Err(format!(
             "{key}: {text:?} is not a path: write it without quotes"
-        )),
-        false => Ok(()),
+        ))
+    } else {
+        Ok(())
     }
 }
 
@@ -76,9 +77,10 @@ fn host_port(key: &str, text: &str, lowest: u16) -> Result<(), String> {
     });
     let expected =
         format!("write HOST:PORT, with a port from {lowest} to 65535 and without a scheme");
-    match valid {
-        true => Ok(()),
-        false => Err(format!("{key}: {text:?} is not an address: {expected}")),
+    if valid {
+        Ok(())
+    } else {
+        Err(format!("{key}: {text:?} is not an address: {expected}"))
     }
 }
 

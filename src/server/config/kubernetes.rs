@@ -161,12 +161,13 @@ impl Pod {
         };
         let label = |name: &str| {
             let value = given(name)?;
-            match is_label(&value) {
-                true => Ok(value),
-                false => Err(format!(
+            if is_label(&value) {
+                Ok(value)
+            } else {
+                Err(format!(
                     "{name} is {value:?}, and must be a DNS label: up to 63 of a-z, 0-9 and '-', not \
                      starting or ending with '-'"
-                )),
+                ))
             }
         };
         let pod = given("POD_NAME")?;

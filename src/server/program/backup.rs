@@ -79,12 +79,11 @@ pub struct RestoreArgs {
 
 pub fn verify(host: &Host, args: &FileArgs) -> Result<(), Failure> {
     let (backup, _) = args.read(host)?;
-    match args.format.json() {
-        true => say!("{}", output::json(&backup.fields())?),
-        false => {
-            args.print(&backup);
-            say!("All checks passed.");
-        }
+    if args.format.json() {
+        say!("{}", output::json(&backup.fields())?)
+    } else {
+        args.print(&backup);
+        say!("All checks passed.");
     }
     Ok(())
 }
@@ -103,14 +102,15 @@ pub fn restore(host: &Host, args: &RestoreArgs) -> Result<(), Failure> {
     if !args.file.format.json() {
         args.file.print(&backup);
     }
-    let me = match args.dry_run {
-        true => None,
-        false => Some(info.found(
+    let me = if args.dry_run {
+        None
+    } else {
+        Some(info.found(
             replica.state(),
             &args.data_dir,
             &new,
             &Job::at_rate(u64::MAX),
-        )?),
+        )?)
     };
     match me {
         _ if args.file.format.json() => {

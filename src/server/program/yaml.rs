@@ -42,9 +42,10 @@ fn string(text: &str) -> String {
     let mut quoted = String::new();
     for char in Value::from(text).to_string().chars() {
         // JSON allows these as they are, but YAML refuses them or takes them for line breaks.
-        match char.is_control() || "\u{2028}\u{2029}\u{feff}\u{fffe}\u{ffff}".contains(char) {
-            true => quoted += &format!("\\u{:04x}", u32::from(char)),
-            false => quoted.push(char),
+        if char.is_control() || "\u{2028}\u{2029}\u{feff}\u{fffe}\u{ffff}".contains(char) {
+            quoted += &format!("\\u{:04x}", u32::from(char))
+        } else {
+            quoted.push(char)
         }
     }
     quoted

@@ -184,9 +184,10 @@ fn says_what_is(core: &RaftCore, facts: &LocalFacts) -> Result<(), String> {
     let blank = core.is_blank() && !repairing;
     let may_be_blank = blank || core.durable() == 0 && !repairing;
     let current = facts.genesis == core.genesis() && facts.needs_level == core.feature_level();
-    let right = match facts.blank {
-        true => may_be_blank,
-        false => !blank && current,
+    let right = if facts.blank {
+        may_be_blank
+    } else {
+        !blank && current
     };
     if right && facts.repairing == repairing {
         return Ok(());
@@ -219,9 +220,10 @@ impl<W: Workload> World<W> {
             // No short cut: each process has to be looked at.
             looked.filter(|rests| !rests).count() == 0
         })?;
-        match rested {
-            true => Ok(()),
-            false => Err(format!("no_leaks: resources are still in use: {nodes:?}")),
+        if rested {
+            Ok(())
+        } else {
+            Err(format!("no_leaks: resources are still in use: {nodes:?}"))
         }
     }
 }

@@ -80,9 +80,10 @@ type Hashed = Result<u64, Error>;
 impl<'a> Hasher<'a> {
     #[inline]
     fn observe(&mut self, hash: u64) -> Hashed {
-        match (self.observer)(hash) {
-            true => Ok(hash),
-            false => Err(Error::custom("cancelled")),
+        if (self.observer)(hash) {
+            Ok(hash)
+        } else {
+            Err(Error::custom("cancelled"))
         }
     }
 

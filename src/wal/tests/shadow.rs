@@ -247,9 +247,10 @@ fn work(dir: &Path, options: LogOptions) -> Vec<Moment> {
         let vote = random.below(9) == 0;
         let term = log.hard_state().term.max(1) + u64::from(vote);
         loop {
-            let append = match list.is_empty() {
-                true => Append::None,
-                false => own(first, term, &list),
+            let append = if list.is_empty() {
+                Append::None
+            } else {
+                own(first, term, &list)
             };
             let write = Write {
                 id,

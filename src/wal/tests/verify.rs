@@ -93,9 +93,10 @@ fn verify_and_opening_agree_on_damaged_and_on_arbitrary_bytes() {
     for round in 0..400 {
         let mut damaged = image.clone();
         let name = damage(&mut damaged, &mut random, 300);
-        match same_as_opening(&damaged, &format!("round {round}, {name}")) {
-            true => opens += 1,
-            false => refused += 1,
+        if same_as_opening(&damaged, &format!("round {round}, {name}")) {
+            opens += 1
+        } else {
+            refused += 1
         }
     }
     assert!(opens > 20 && refused > 100, "{opens} {refused}");

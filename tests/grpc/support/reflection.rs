@@ -379,9 +379,10 @@ impl Learnt {
         let field = message.descriptor().get_field_by_name(name).expect(name);
         if rest.is_empty() {
             let value = self.value(&field, text);
-            let value = match field.is_list() {
-                true => Value::List(vec![value]),
-                false => value,
+            let value = if field.is_list() {
+                Value::List(vec![value])
+            } else {
+                value
             };
             return message.set_field(&field, value);
         }

@@ -37,9 +37,10 @@ impl Disk {
         fs::create_dir_all(&at).expect("a directory");
         // Of a run that was killed.
         while run("umount", &["-l"], &[&at]) {}
-        let kind = match lasting {
-            false => Self::ram(&at),
-            true => Self::image(&at, &image),
+        let kind = if lasting {
+            Self::image(&at, &image)
+        } else {
+            Self::ram(&at)
         };
         let disk = Self { kind, at };
         // A run may have been killed while this disk was full, or held a copy.
@@ -50,9 +51,10 @@ impl Disk {
 
     fn ram(at: &Path) -> Kind {
         let args = ["-t", "tmpfs", "-o", "size=96m", "tmpfs"];
-        match run("mount", &args, &[at]) {
-            true => Kind::Ram,
-            false => Kind::Plain,
+        if run("mount", &args, &[at]) {
+            Kind::Ram
+        } else {
+            Kind::Plain
         }
     }
 
@@ -71,9 +73,10 @@ impl Disk {
             }
             fs::rename(&made, image).expect("renamed");
         }
-        match run("mount", &["-o", "loop"], &[image, at]) {
-            true => Kind::Image,
-            false => Kind::Plain,
+        if run("mount", &["-o", "loop"], &[image, at]) {
+            Kind::Image
+        } else {
+            Kind::Plain
         }
     }
 

@@ -135,9 +135,12 @@ pub(crate) struct World {
 impl World {
     /// Starts the cluster as the last run left it, which may have been in the middle of anything.
     pub(crate) async fn start(processes: Arc<Processes>) -> Self {
-        let there = |node: &u64| match processes.is_founded() {
-            true => processes.disk(*node).data().exists(),
-            false => *node <= FOUNDERS,
+        let there = |node: &u64| {
+            if processes.is_founded() {
+                processes.disk(*node).data().exists()
+            } else {
+                *node <= FOUNDERS
+            }
         };
         let world = Self {
             net: Wires::at(&Vec::from_iter(

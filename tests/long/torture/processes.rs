@@ -189,9 +189,10 @@ impl Processes {
         program.args(["--timeout", "20"]).stdin(Stdio::null());
         let output = tokio::task::spawn_blocking(move || program.output().expect("it runs"));
         let output = output.await.expect("it ended");
-        match output.status.success() {
-            true => Ok(text(&output.stdout)),
-            false => Err(text(&output.stderr)),
+        if output.status.success() {
+            Ok(text(&output.stdout))
+        } else {
+            Err(text(&output.stderr))
         }
     }
 

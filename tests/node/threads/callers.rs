@@ -74,9 +74,10 @@ pub(crate) async fn propose(site: Arc<Site>, mut draw: Draw, mut numbers: Number
         let node = site.leader(&mut draw).await;
         let (number, options) = (numbers.next(), options(&mut draw));
         let call = ends("a proposal", node.propose_with(number, options));
-        let answer = match draw.one_in(6) {
-            true => tokio::time::timeout(draw.time(Duration::from_millis(4)), call).await,
-            false => Ok(call.await),
+        let answer = if draw.one_in(6) {
+            tokio::time::timeout(draw.time(Duration::from_millis(4)), call).await
+        } else {
+            Ok(call.await)
         };
         let fate = answer.as_ref().map_or(Fate::Unknown, Fate::from);
         if let Fate::Applied(index) = fate {
@@ -115,9 +116,10 @@ pub(crate) async fn pipelines(site: Arc<Site>, mut draw: Draw, mut numbers: Numb
                 ticket,
                 ..PipelineTicket::default()
             };
-            match draw.one_in(2) {
-                true => ends("room", pipeline.submit_when_room(place, &ticket, options)).await,
-                false => pipeline.submit(place, &ticket, options),
+            if draw.one_in(2) {
+                ends("room", pipeline.submit_when_room(place, &ticket, options)).await
+            } else {
+                pipeline.submit(place, &ticket, options)
             }
             told.commands.push((ticket, Fate::Unknown));
             draw.pause().await;

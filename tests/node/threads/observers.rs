@@ -26,9 +26,10 @@ pub(crate) async fn read(site: Arc<Site>, mut draw: Draw) {
             deadline,
         };
         let call = ends("a read", node.read_with(options));
-        let answer = match draw.one_in(6) {
-            true => tokio::time::timeout(draw.time(Duration::from_millis(2)), call).await,
-            false => Ok(call.await),
+        let answer = if draw.one_in(6) {
+            tokio::time::timeout(draw.time(Duration::from_millis(2)), call).await
+        } else {
+            Ok(call.await)
         };
         match answer {
             Ok(Ok(applied)) => {

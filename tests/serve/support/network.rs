@@ -157,9 +157,10 @@ impl Wires {
         for link in links {
             let state = self.links.of(*link);
             for (cell, by) in [(&state.lost, lost), (&state.delay_ms, delay_ms)] {
-                match ends {
-                    true => cell.fetch_sub(by, Ordering::Relaxed),
-                    false => cell.fetch_add(by, Ordering::Relaxed),
+                if ends {
+                    cell.fetch_sub(by, Ordering::Relaxed)
+                } else {
+                    cell.fetch_add(by, Ordering::Relaxed)
                 };
             }
         }

@@ -18,11 +18,12 @@ const QUEUE: u32 = 10_000;
 
 fn ip(args: &[&str]) -> io::Result<()> {
     let output = Command::new("ip").args(args).output()?;
-    match output.status.success() {
-        true => Ok(()),
-        false => Err(io::Error::other(
+    if output.status.success() {
+        Ok(())
+    } else {
+        Err(io::Error::other(
             String::from_utf8_lossy(&output.stderr).trim(),
-        )),
+        ))
     }
 }
 

@@ -286,14 +286,15 @@ async fn restore_node(args: ClientArgs, request: RestoreSnapshotRequest) -> Resu
         done.snapshot.iter().for_each(show);
         show_count("services", done.service_count);
         show_count("pipelines", done.pipeline_count);
-        match done.restored {
-            true => say!(
+        if done.restored {
+say!(
                 "Restored. The node restarts as the first member, incarnation {}; then add other nodes \
                  (`members add`).",
                 done.incarnation
-            ),
-            false => say!("All checks passed. Nothing was changed."),
-        }
+            )
+} else {
+say!("All checks passed. Nothing was changed.")
+}
     })
 }
 

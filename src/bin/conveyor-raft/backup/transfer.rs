@@ -148,12 +148,13 @@ impl<'a, W: Write> Fetching<'a, W> {
         }
         self.bar.finish_and_clear();
         let expected = self.whole.unwrap_or_default();
-        match (self.at, self.hash.finish().as_ref()) == (expected.0, expected.1.as_slice()) {
-            true => Ok(self.at),
-            false => Err(Failure::new(format!(
+        if (self.at, self.hash.finish().as_ref()) == (expected.0, expected.1.as_slice()) {
+            Ok(self.at)
+        } else {
+            Err(Failure::new(format!(
                 "{}: the download is not what the node has: remove it and fetch it again",
                 self.id
-            ))),
+            )))
         }
     }
 
@@ -227,9 +228,10 @@ impl<'a, W: Write> Fetching<'a, W> {
         };
         let refused =
             detail::<BackupFailed>(status).is_some_and(|failed| failed.reason != "Silent");
-        match self.whole.is_none() || refused || failure.exit() != Exit::Unavailable {
-            true => Err(failure),
-            false => Ok(failure),
+        if self.whole.is_none() || refused || failure.exit() != Exit::Unavailable {
+            Err(failure)
+        } else {
+            Ok(failure)
         }
     }
 }

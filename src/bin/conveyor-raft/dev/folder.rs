@@ -86,14 +86,15 @@ impl Folder {
 
 fn read_ports(dir: &Path, text: &str, nodes: u64) -> Result<Vec<Ports>, Failure> {
     let file: DevFile = toml::from_str(text).context(dir.join(DEV_FILE).display())?;
-    match file.nodes.len() as u64 == nodes {
-        true => Ok(file.nodes),
-        false => Err(Failure::new(format!(
+    if file.nodes.len() as u64 == nodes {
+        Ok(file.nodes)
+    } else {
+        Err(Failure::new(format!(
             "{} holds a cluster of {} nodes: use --nodes {}, or another directory",
             dir.display(),
             file.nodes.len(),
             file.nodes.len()
-        ))),
+        )))
     }
 }
 

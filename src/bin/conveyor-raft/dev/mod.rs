@@ -99,9 +99,10 @@ async fn work(
     let last = tally.last_index.max(cluster.commit_index());
     let nodes = cluster.agree(last, TIMEOUT).await?;
     let report = Report::new(cluster, tally, &nodes);
-    match args.format.json() {
-        true => say!("{}", output::json(&report)?),
-        false => report.print(args.input.is_some()),
+    if args.format.json() {
+        say!("{}", output::json(&report)?)
+    } else {
+        report.print(args.input.is_some())
     }
     Ok(report)
 }

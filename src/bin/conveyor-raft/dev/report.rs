@@ -63,9 +63,10 @@ impl Report {
         };
         let summary: Option<Summary> = states.first().map(|state| state.view.summary());
         let seconds = tally.elapsed.as_secs_f64();
-        let rate = match seconds > 0.0 {
-            true => tally.commands() as f64 / seconds,
-            false => 0.0,
+        let rate = if seconds > 0.0 {
+            tally.commands() as f64 / seconds
+        } else {
+            0.0
         };
         Self {
             commands: tally.commands(),
@@ -170,9 +171,10 @@ impl Report {
                 self.invalid_lines.total()
             ));
         }
-        match wrong.is_empty() {
-            true => Ok(()),
-            false => Err(Failure::new(wrong.join("; "))),
+        if wrong.is_empty() {
+            Ok(())
+        } else {
+            Err(Failure::new(wrong.join("; ")))
         }
     }
 }

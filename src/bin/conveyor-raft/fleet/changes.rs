@@ -126,9 +126,10 @@ impl Editor {
             step.0.validate().context(step.subject())?;
         }
         let mut made = vec![self.dry_run; steps.len()];
-        let outcome = match self.dry_run {
-            true => Ok(()),
-            false => self.propose(&steps, &mut made).await,
+        let outcome = if self.dry_run {
+            Ok(())
+        } else {
+            self.propose(&steps, &mut made).await
         };
         let steps = steps.into_iter().zip(made);
         let done = steps.filter(|(step, made)| *made || !step.is_needed());

@@ -80,13 +80,17 @@ fn fields(config: &PipelineConfig) -> BTreeMap<String, String> {
         .stages
         .array_windows()
         .map(|[a, b]| (&a.id, &b.id, false));
-    let shown = |(from, to, has_condition)| match has_condition {
-        true => format!("{from} to {to} on a condition"),
-        false => format!("{from} to {to}"),
+    let shown = |(from, to, has_condition)| {
+        if has_condition {
+            format!("{from} to {to} on a condition")
+        } else {
+            format!("{from} to {to}")
+        }
     };
-    match edges.clone().eq(chain) {
-        true => set("edges", "a chain".to_owned()),
-        false => set("edges", Vec::from_iter(edges.map(shown)).join(", ")),
+    if edges.clone().eq(chain) {
+        set("edges", "a chain".to_owned())
+    } else {
+        set("edges", Vec::from_iter(edges.map(shown)).join(", "))
     }
     let labels = config.metadata.iter();
     all.extend(labels.map(|(key, value)| (format!("labels.{key}"), value.clone())));

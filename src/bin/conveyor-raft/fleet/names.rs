@@ -90,9 +90,10 @@ pub(super) fn not_found<'a>(
     similar.sort_by(|a, b| b.0.total_cmp(&a.0));
     let similar = similar.iter().take(SUGGESTED);
     let similar: Vec<_> = similar.map(|(_, id)| format!("{id:?}")).collect();
-    let hint = match similar.is_empty() {
-        true => format!("`{kind}s list` shows all"),
-        false => format!("did you mean {}?", similar.join(" or ")),
+    let hint = if similar.is_empty() {
+        format!("`{kind}s list` shows all")
+    } else {
+        format!("did you mean {}?", similar.join(" or "))
     };
     Failure::new(format!("there is no {kind} {wanted:?}; {hint}"))
 }

@@ -192,9 +192,10 @@ impl Selection {
                 )));
             }
         }
-        match found.is_empty() {
-            true => Err(Failure::new("no record is selected; nothing was changed")),
-            false => Ok(()),
+        if found.is_empty() {
+            Err(Failure::new("no record is selected; nothing was changed"))
+        } else {
+            Ok(())
         }
     }
 }
@@ -260,9 +261,10 @@ async fn of_pipeline(
                 .map(|it| it.service_id),
         );
     }
-    match own.names_ids() {
-        true => Ok(own.read(client).await?.into_values().collect()),
-        false => Ok(Vec::new()),
+    if own.names_ids() {
+        Ok(own.read(client).await?.into_values().collect())
+    } else {
+        Ok(Vec::new())
     }
 }
 

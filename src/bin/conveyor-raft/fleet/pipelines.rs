@@ -445,9 +445,10 @@ async fn change(
 
 fn switch(pipeline: &Pipeline, on: bool) -> Step {
     let pipeline_id = pipeline.id.clone();
-    let (command, action) = match on {
-        true => (RouterCommand::EnablePipeline { pipeline_id }, "enabled"),
-        false => (RouterCommand::DisablePipeline { pipeline_id }, "disabled"),
+    let (command, action) = if on {
+        (RouterCommand::EnablePipeline { pipeline_id }, "enabled")
+    } else {
+        (RouterCommand::DisablePipeline { pipeline_id }, "disabled")
     };
     let needed = on == (pipeline.state == State::Disabled);
     Step::when(

@@ -128,13 +128,12 @@ impl<'a> Reader<'a> {
             let pipeline_id = defined.id.clone();
             let request = GetPipelineRequest { pipeline_id };
             // The old cluster does not serve its pipelines.
-            let config = match self.old {
-                true => Some(defined.clone()),
-                false => {
-                    self.call::<GetPipelineResponse>(PIPELINE, request)
-                        .await?
-                        .config
-                }
+            let config = if self.old {
+                Some(defined.clone())
+            } else {
+                self.call::<GetPipelineResponse>(PIPELINE, request)
+                    .await?
+                    .config
             };
             records.extend(config.map(Record::Pipeline));
         }

@@ -155,22 +155,24 @@ impl Record {
 /// As `RouterAdmin` stores a pipeline: whether it is enabled is not part of its bytes.
 fn pipeline_commands(mut pipeline: PipelineConfig, exists: bool) -> Vec<RouterCommand> {
     let pipeline_id = pipeline.id.clone();
-    let switch = match std::mem::take(&mut pipeline.enabled) {
-        true => RouterCommand::EnablePipeline { pipeline_id },
-        false => RouterCommand::DisablePipeline { pipeline_id },
+    let switch = if std::mem::take(&mut pipeline.enabled) {
+        RouterCommand::EnablePipeline { pipeline_id }
+    } else {
+        RouterCommand::DisablePipeline { pipeline_id }
     };
     let (config, pipeline_id, name) = (pipeline.encode_to_vec(), pipeline.id, pipeline.name);
-    let write = match exists {
-        true => RouterCommand::UpdatePipeline {
+    let write = if exists {
+        RouterCommand::UpdatePipeline {
             pipeline_id,
             config,
             expected_version: None,
-        },
-        false => RouterCommand::CreatePipeline {
+        }
+    } else {
+        RouterCommand::CreatePipeline {
             pipeline_id,
             name,
             config,
-        },
+        }
     };
     vec![write, switch]
 }

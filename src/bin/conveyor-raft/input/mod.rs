@@ -79,9 +79,10 @@ impl Source {
 
     /// Reads what a command has printed with `-o json` or `-o yaml`, from a file or from standard input for `-`.
     pub(crate) fn saved(path: &Path) -> Result<Self, Failure> {
-        let file: Bytes = match path == Path::new("-") {
-            true => Box::new(io::stdin()),
-            false => Box::new(File::open(path)?),
+        let file: Bytes = if path == Path::new("-") {
+            Box::new(io::stdin())
+        } else {
+            Box::new(File::open(path)?)
         };
         let mut bytes = Vec::new();
         text::decode(file)?.read_to_end(&mut bytes)?;

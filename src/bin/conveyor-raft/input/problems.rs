@@ -50,9 +50,10 @@ impl Problems {
     /// The count, and how to see those that are not kept.
     pub(crate) fn total(&self) -> String {
         let total = count(self.count);
-        match self.count > self.kept.len() as u64 {
-            true => format!("{total} (the first {LISTED} are listed, all with -o json)"),
-            false => total,
+        if self.count > self.kept.len() as u64 {
+            format!("{total} (the first {LISTED} are listed, all with -o json)")
+        } else {
+            total
         }
     }
 }

@@ -127,9 +127,10 @@ impl Values {
             return Ok(Some(Ok(self.rest_of_value(&format!("{text}\n"), line)?)));
         }
         let (why, column) = (cause(&error), indent + error.column());
-        let cure = match text.contains(['\u{201c}', '\u{201d}']) {
-            true => ": replace curly quotes by \"",
-            false => "",
+        let cure = if text.contains(['\u{201c}', '\u{201d}']) {
+            ": replace curly quotes by \""
+        } else {
+            ""
         };
         let why = format!("not a JSON object: {why} at column {column}{cure}");
         Ok(Some(Err(why)))

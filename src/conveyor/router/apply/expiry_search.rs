@@ -94,12 +94,13 @@ impl ExpirySearch {
             && self.noted.first().is_some_and(|first| first.0 < active_us)
             && let Some((noted, is_service, id)) = self.noted.pop_first()
         {
-            let deadline = match is_service {
-                true => state.services.get(&id).and_then(|it| it.deadline_us()),
-                false => state
+            let deadline = if is_service {
+                state.services.get(&id).and_then(|it| it.deadline_us())
+            } else {
+                state
                     .sidecars
                     .get(&id)
-                    .and_then(|it| it.lease.deadline_us()),
+                    .and_then(|it| it.lease.deadline_us())
             };
             if deadline == Some(noted) {
                 expired.push((noted, is_service, id));

@@ -40,9 +40,10 @@ fn unchanged(output: CommandOutput) -> Applied {
 }
 
 fn outcome(changed: bool, output: CommandOutput) -> Applied {
-    match changed {
-        true => applied(output),
-        false => unchanged(output),
+    if changed {
+        applied(output)
+    } else {
+        unchanged(output)
     }
 }
 

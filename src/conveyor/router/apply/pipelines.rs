@@ -31,15 +31,17 @@ impl Store<'_> {
 
     fn create_pipeline(&mut self, id: String, name: String, config: Vec<u8>) -> Applied {
         let pipeline_id = Id::from(id);
-        let name = match name.is_empty() {
-            true => pipeline_id.clone(),
-            false => Id::from(name),
+        let name = if name.is_empty() {
+            pipeline_id.clone()
+        } else {
+            Id::from(name)
         };
         if let Some(old) = self.state.pipelines.get(&*pipeline_id) {
             let version = old.version;
-            return match old.name == name && *old.config == *config {
-                true => unchanged(CommandOutput::Pipeline { version }),
-                false => Err(Rejection::AlreadyExists { version }),
+            return if old.name == name && *old.config == *config {
+                unchanged(CommandOutput::Pipeline { version })
+            } else {
+                Err(Rejection::AlreadyExists { version })
             };
         }
         within(

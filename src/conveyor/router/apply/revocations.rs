@@ -22,9 +22,10 @@ impl RouterState {
     /// Whether a revoked partition is free to move, by the rule of the feature level in use.
     #[cfg(feature = "conveyor")]
     pub(crate) fn is_released(&self, group: &GroupState, partition: u32) -> bool {
-        match self.level2.uses_level3 {
-            true => self.is_released_by(Release::OnceTold, group, partition),
-            false => self.is_released_by(Release::AnyRenewal, group, partition),
+        if self.level2.uses_level3 {
+            self.is_released_by(Release::OnceTold, group, partition)
+        } else {
+            self.is_released_by(Release::AnyRenewal, group, partition)
         }
     }
 

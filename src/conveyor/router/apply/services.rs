@@ -40,9 +40,10 @@ impl Store<'_> {
                 let sidecar_id = sidecar_id.map(stored).transpose()?;
                 let service_id = Id::from(service_id);
                 self.register_service(ServiceState {
-                    service_name: match service_name.is_empty() {
-                        true => service_id.clone(),
-                        false => service_name.into(),
+                    service_name: if service_name.is_empty() {
+                        service_id.clone()
+                    } else {
+                        service_name.into()
                     },
                     service_id,
                     service_type: service_type.into(),
@@ -112,9 +113,10 @@ impl Store<'_> {
         } == *old
             && old.lease.lease_ms == again.lease.lease_ms;
         // A new health is a change of the record, a renewed lease is not.
-        let revision = match same && old.health == again.health {
-            true => old.revision,
-            false => again.revision,
+        let revision = if same && old.health == again.health {
+            old.revision
+        } else {
+            again.revision
         };
         let output = CommandOutput::ServiceRegistered {
             lease_ms: again.lease.lease_ms,

@@ -80,9 +80,10 @@ impl Store<'_> {
         }
         let old = self.sidecar(&new.sidecar_id).unwrap_or(old);
         let (assignments, dropped) = keep_assignments(&old, &new.services);
-        let revision = match dropped.is_empty() {
-            true => old.assignments_revision,
-            false => new.revision,
+        let revision = if dropped.is_empty() {
+            old.assignments_revision
+        } else {
+            new.revision
         };
         let new = SidecarState {
             assignments,

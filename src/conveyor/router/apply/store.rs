@@ -41,9 +41,10 @@ impl Store<'_> {
         self.note_lease(new.deadline_us(), true, &id);
         let old = self.state.services.insert(id, Arc::clone(&new));
         let old = old.as_deref();
-        match old.is_none_or(|old| old.revision != new.revision) {
-            true => self.changes.put(&*new),
-            false => self.changes.renew(&*new),
+        if old.is_none_or(|old| old.revision != new.revision) {
+            self.changes.put(&*new)
+        } else {
+            self.changes.renew(&*new)
         }
         let gone = old.map_or(0, |old| self.hasher.service(old));
         let added = self.hasher.service(&new);

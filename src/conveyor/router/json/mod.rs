@@ -139,9 +139,10 @@ pub fn parse(value: Value) -> Result<Line, LineError> {
     if name == "UpdatePipeline" {
         fields.require("config", false);
     }
-    let name = match name == "AdvanceWatermark" && fields.flag("rewind") {
-        true => "ResetWatermark",
-        false => name,
+    let name = if name == "AdvanceWatermark" && fields.flag("rewind") {
+        "ResetWatermark"
+    } else {
+        name
     };
     let command = RouterCommand::from_fields(name, &mut fields);
     fields.finish().map_err(named)?;

@@ -13,9 +13,10 @@ fn host_and_port(endpoint: &str) -> &str {
 /// The form that all spellings of an endpoint share.
 pub(crate) fn address(endpoint: &Id) -> Id {
     let bare = host_and_port(endpoint);
-    match bare.len() == endpoint.len() && !bare.bytes().any(|it| it.is_ascii_uppercase()) {
-        true => endpoint.clone(),
-        false => bare.to_ascii_lowercase().into(),
+    if bare.len() == endpoint.len() && !bare.bytes().any(|it| it.is_ascii_uppercase()) {
+        endpoint.clone()
+    } else {
+        bare.to_ascii_lowercase().into()
     }
 }
 

@@ -127,9 +127,10 @@ pub(crate) struct PairKey<'a>(pub(crate) &'a str, pub(crate) &'a str);
 
 /// Keys of one source or group mostly share the text of its id, so the pointers are compared first.
 fn text(one: &str, other: &Id) -> Ordering {
-    match std::ptr::eq(one, &**other) {
-        true => Ordering::Equal,
-        false => one.cmp(other),
+    if std::ptr::eq(one, &**other) {
+        Ordering::Equal
+    } else {
+        one.cmp(other)
     }
 }
 

@@ -87,9 +87,10 @@ impl Scan<'_> {
     }
 
     fn covers(&self, id: &str) -> bool {
-        match self.whole {
-            true => *id == *self.id,
-            false => id.starts_with(&*self.id),
+        if self.whole {
+            *id == *self.id
+        } else {
+            id.starts_with(&*self.id)
         }
     }
 

@@ -94,22 +94,22 @@ impl Run {
         let told = pod.stream.get_or_insert_default();
         told.set_registration(&pod.id, pod.registration.clone());
         let is_level3 = self.world.state().level2.uses_level3;
-        let is_acknowledged = match is_level3 {
-            true => self.world.apply(told.renewal(&pod.id, None)),
-            false => {
-                let (service_id, health) = (pod.id.clone(), None);
-                told.is_registered(self.world.state(), &pod.id)
-                    && self
-                        .world
-                        .apply(RouterCommand::RenewService { service_id, health })
-            }
+        let is_acknowledged = if is_level3 {
+            self.world.apply(told.renewal(&pod.id, None))
+        } else {
+            let (service_id, health) = (pod.id.clone(), None);
+            told.is_registered(self.world.state(), &pod.id)
+                && self
+                    .world
+                    .apply(RouterCommand::RenewService { service_id, health })
         };
         if is_acknowledged != self.is_registered(&self.pods[nth]) {
             return Err(format!("{:?} got the wrong answer", self.pods[nth]));
         }
-        match is_acknowledged || is_lost {
-            true => self.tell(nth, is_lost),
-            false => drop(self.pods.remove(nth)),
+        if is_acknowledged || is_lost {
+            self.tell(nth, is_lost)
+        } else {
+            drop(self.pods.remove(nth))
         }
         Ok(())
     }
@@ -235,11 +235,10 @@ impl Run {
         let wanted: BTreeSet<u32> = (0..self.parallelism)
             .chain(self.committed.clone())
             .collect();
-        match read == wanted
-            || (!self.world.state().level2.uses_level3 && read.is_superset(&wanted))
-        {
-            true => Ok(()),
-            false => Err(format!("the members read {read:?} in place of {wanted:?}")),
+        if read == wanted || (!self.world.state().level2.uses_level3 && read.is_superset(&wanted)) {
+            Ok(())
+        } else {
+            Err(format!("the members read {read:?} in place of {wanted:?}"))
         }
     }
 }

@@ -364,15 +364,18 @@ fn tables_of_level_1_are_revoked_before_their_sidecars_get_other_roles() {
     let stages = ["read", "mask"];
     for own in stages {
         world.register(own, vec![own.into()]);
-        let table = stages.map(|stage| match stage == own {
-            true => StageAssignment::from(stage),
-            false => StageAssignment {
-                stage_id: stage.into(),
-                target: StageTarget::Remote {
-                    sidecar_id: stage.into(),
-                    endpoint: format!("{stage}:1"),
-                },
-            },
+        let table = stages.map(|stage| {
+            if stage == own {
+                StageAssignment::from(stage)
+            } else {
+                StageAssignment {
+                    stage_id: stage.into(),
+                    target: StageTarget::Remote {
+                        sidecar_id: stage.into(),
+                        endpoint: format!("{stage}:1"),
+                    },
+                }
+            }
         });
         world.apply(RouterCommand::assign_pipeline("p", own, table));
     }

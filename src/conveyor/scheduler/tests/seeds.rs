@@ -272,9 +272,10 @@ impl Run {
             if !is_lost {
                 let mut shown = self.world.shown(&id);
                 shown.retain(|it, _| !is_withheld(self.world.state(), &id, it));
-                match self.world.sidecars[&id].tables == shown {
-                    true => _ = self.unchecked.remove(&id),
-                    false => assert!(self.unchecked.contains(&id), "{id} keeps wrong tables"),
+                if self.world.sidecars[&id].tables == shown {
+                    _ = self.unchecked.remove(&id)
+                } else {
+                    assert!(self.unchecked.contains(&id), "{id} keeps wrong tables")
                 }
             } else if self.below(8) == 0 {
                 self.world.elect();

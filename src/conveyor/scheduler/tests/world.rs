@@ -217,20 +217,19 @@ impl World {
     /// Creates or updates a pipeline, and enables it.
     pub(super) fn put(&mut self, config: &PipelineConfig) {
         let id = || config.id.clone();
-        self.apply(
-            match self.state().pipelines.contains_key(config.id.as_str()) {
-                false => RouterCommand::CreatePipeline {
-                    pipeline_id: id(),
-                    name: String::new(),
-                    config: config.encode_to_vec(),
-                },
-                true => RouterCommand::UpdatePipeline {
-                    pipeline_id: id(),
-                    config: config.encode_to_vec(),
-                    expected_version: None,
-                },
-            },
-        );
+        self.apply(if self.state().pipelines.contains_key(config.id.as_str()) {
+            RouterCommand::UpdatePipeline {
+                pipeline_id: id(),
+                config: config.encode_to_vec(),
+                expected_version: None,
+            }
+        } else {
+            RouterCommand::CreatePipeline {
+                pipeline_id: id(),
+                name: String::new(),
+                config: config.encode_to_vec(),
+            }
+        });
         self.apply(RouterCommand::EnablePipeline { pipeline_id: id() });
     }
 

@@ -352,9 +352,10 @@ fn read_back(
     machine
         .restore(written)
         .map_err(|error| error.to_string())?;
-    match machine.digest() == digest {
-        true => Ok(Counts::of(|section| machine.count_section(section))),
-        false => Err("the written state differs from the frozen one".to_owned()),
+    if machine.digest() == digest {
+        Ok(Counts::of(|section| machine.count_section(section)))
+    } else {
+        Err("the written state differs from the frozen one".to_owned())
     }
 }
 

@@ -28,9 +28,10 @@ impl<S: 'static> BackupServiceImpl<S> {
         call: JobCall,
     ) -> Result<RestoreSnapshotResponse, Status> {
         let id = parse_id(&request.snapshot_id)?;
-        let target = match request.validate_only {
-            true => None,
-            false => Some(self.target(&request.target_cluster_id)?),
+        let target = if request.validate_only {
+            None
+        } else {
+            Some(self.target(&request.target_cluster_id)?)
         };
         let (store, mut replica) = (self.store.clone(), self.scratch().await?);
         let audit = target

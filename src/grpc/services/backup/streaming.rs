@@ -79,9 +79,12 @@ pub(super) async fn send(
             .await
             .unwrap_or_else(|error| Err(io::Error::other(error)));
         // A file that was truncated meanwhile would be an endless stream of empty chunks.
-        let read = read.and_then(|(reader, data)| match data.is_empty() && at < size {
-            true => Err(io::ErrorKind::UnexpectedEof.into()),
-            false => Ok((reader, data)),
+        let read = read.and_then(|(reader, data)| {
+            if data.is_empty() && at < size {
+                Err(io::ErrorKind::UnexpectedEof.into())
+            } else {
+                Ok((reader, data))
+            }
         });
         let (next, data) = match read {
             Ok(read) => read,

@@ -45,9 +45,12 @@ impl<M: Medium, N: RaftNetwork> Driver<M, N> {
     /// Tells the core when the disk stalls, and when it answers again.
     pub(in crate::node::driver) fn check_disk_stall(&mut self, now: Now) {
         let stalls = self.disk_silent_for(now) > self.core.stall_limit();
-        let event = || match stalls {
-            true => NodeEvent::DiskStalls,
-            false => NodeEvent::DiskAnswers,
+        let event = || {
+            if stalls {
+                NodeEvent::DiskStalls
+            } else {
+                NodeEvent::DiskAnswers
+            }
         };
         let node = self.shared.me.node;
         let is_logged = self.health.stall_log.is_due(now.mono, stalls);

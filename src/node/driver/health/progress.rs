@@ -103,9 +103,10 @@ impl Progress {
             let match_index = peer.match_index;
             let advances =
                 match_index != known.match_index || peer.snapshot.is_some() && sends_chunks;
-            let stalled_for = match advances || match_index >= last {
-                true => 0,
-                false => known.stalled_for + elapsed,
+            let stalled_for = if advances || match_index >= last {
+                0
+            } else {
+                known.stalled_for + elapsed
             };
             let seen = Follower {
                 match_index,
@@ -201,9 +202,10 @@ impl<M: Medium, N: RaftNetwork> Driver<M, N> {
             .observe(elapsed, progress.known_commit, applied);
         let (leads, limit) = (self.core.is_leader(), MAX_LAG.max(self.core.stall_limit()));
         let status = progress.leader_status.take_response();
-        let other = match leads {
-            true => self.core.applied_by_followers(now.mono),
-            false => status.and_then(|it| Some(StatusResponse::decode(it).ok()?.applied_index)),
+        let other = if leads {
+            self.core.applied_by_followers(now.mono)
+        } else {
+            status.and_then(|it| Some(StatusResponse::decode(it).ok()?.applied_index))
         };
         if let Some(applied) = other {
             progress.lag.compare_with(applied);

@@ -96,9 +96,10 @@ impl Admission {
 
     /// Notes whether commands are held back until the applier is beyond `applied`.
     pub(super) fn set_hold(&mut self, holds: bool, applied: LogIndex) {
-        match holds {
-            true => self.hold.get_or_insert_default().applied = applied,
-            false => self.hold = None,
+        if holds {
+            self.hold.get_or_insert_default().applied = applied
+        } else {
+            self.hold = None
         }
     }
 

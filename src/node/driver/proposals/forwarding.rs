@@ -122,9 +122,10 @@ impl<M: Medium, N: RaftNetwork> Driver<M, N> {
     /// Sends a query to a member if it is connected. Otherwise dialling it would count as a failed attempt, and delay the
     /// next proposals.
     pub(in crate::node::driver) fn query(&mut self, to: NodeId, query: Forward) {
-        match self.core.peer(to).is_some_and(|peer| peer.connected) {
-            true => self.network.forward(to, query),
-            false => query.reply.answer(Err(Unsent)),
+        if self.core.peer(to).is_some_and(|peer| peer.connected) {
+            self.network.forward(to, query)
+        } else {
+            query.reply.answer(Err(Unsent))
         }
     }
 

@@ -134,9 +134,10 @@ impl<M: Medium, N: RaftNetwork> Driver<M, N> {
         let Some(stored) = whole.filter(|stored| stored.mark() == mark) else {
             return self.refuse(now, mark);
         };
-        match self.shared.machine.on_disk {
-            true => self.snapshots.receiving.restored = true,
-            false => self.request_restore(stored),
+        if self.shared.machine.on_disk {
+            self.snapshots.receiving.restored = true
+        } else {
+            self.request_restore(stored)
         }
     }
 

@@ -39,9 +39,10 @@ impl Sending {
     }
 
     pub(super) fn deadline(&self) -> Micros {
-        match self.waiting.is_empty() {
-            true => Micros::MAX,
-            false => self.next_at,
+        if self.waiting.is_empty() {
+            Micros::MAX
+        } else {
+            self.next_at
         }
     }
 }
@@ -209,9 +210,10 @@ impl<M: Medium, N: RaftNetwork> Driver<M, N> {
         for (to, stored) in ended {
             let has_it = self.core.peer(to);
             let has_it = has_it.is_some_and(|peer| peer.match_index >= stored.last.index);
-            self.metrics.transfers.ended(match has_it {
-                true => Transfer::Sent,
-                false => Transfer::GivenUp,
+            self.metrics.transfers.ended(if has_it {
+                Transfer::Sent
+            } else {
+                Transfer::GivenUp
             });
             self.snapshots.sending.to.remove(&to);
             self.network.want_bulk(to, false);

@@ -246,9 +246,10 @@ fn unseen(character: char) -> Option<&'static str> {
 /// An endpoint may be left out.
 fn address(field: &str, endpoint: &str) -> Check {
     id(field, endpoint)?;
-    match endpoint.is_empty() || is_address(endpoint) {
-        true => Ok(()),
-        false => refused(field, "must be HOST:PORT, a URL or unix:PATH"),
+    if endpoint.is_empty() || is_address(endpoint) {
+        Ok(())
+    } else {
+        refused(field, "must be HOST:PORT, a URL or unix:PATH")
     }
 }
 

@@ -70,12 +70,11 @@ impl Draw {
     }
 
     fn id(&mut self) -> String {
-        match self.rarely(400) {
-            true => {
-                let (longest, longer) = ("x".repeat(MAX_ID), "é".repeat(MAX_ID / 2 + 1));
-                self.of(&["".into(), longer, "a\nb".into(), "\u{85}".into(), longest])
-            }
-            false => self.of(&IDS[..self.ids]).into(),
+        if self.rarely(400) {
+            let (longest, longer) = ("x".repeat(MAX_ID), "é".repeat(MAX_ID / 2 + 1));
+            self.of(&["".into(), longer, "a\nb".into(), "\u{85}".into(), longest])
+        } else {
+            self.of(&IDS[..self.ids]).into()
         }
     }
 
@@ -92,35 +91,39 @@ impl Draw {
     }
 
     fn lease_ms(&mut self) -> u32 {
-        match self.rarely(50) {
-            true => self.of(&[1, 999, MAX_LEASE_MS, MAX_LEASE_MS + 1, u32::MAX]),
-            false => self.of(&[0, 1000, 1000, 1001, 5000]),
+        if self.rarely(50) {
+            self.of(&[1, 999, MAX_LEASE_MS, MAX_LEASE_MS + 1, u32::MAX])
+        } else {
+            self.of(&[0, 1000, 1000, 1001, 5000])
         }
     }
 
     fn word(&mut self) -> String {
-        match self.rarely(50) {
-            true => self.of(&[
+        if self.rarely(50) {
+            self.of(&[
                 "".into(),
                 "Sink".into(),
                 "É".into(),
                 "x".repeat(MAX_TYPE + 1),
-            ]),
-            false => self.of(&["source", "sink", "é"]).into(),
+            ])
+        } else {
+            self.of(&["source", "sink", "é"]).into()
         }
     }
 
     fn health(&mut self) -> String {
-        match self.rarely(50) {
-            true => self.of(&["", "Healthy"]).into(),
-            false => self.of(&HEALTH).into(),
+        if self.rarely(50) {
+            self.of(&["", "Healthy"]).into()
+        } else {
+            self.of(&HEALTH).into()
         }
     }
 
     fn event_time(&mut self) -> Option<EventTime> {
-        let nanos = match self.rarely(50) {
-            true => self.of(&[-1, 1_000_000_000]),
-            false => self.of(&[0, 999_999_999]),
+        let nanos = if self.rarely(50) {
+            self.of(&[-1, 1_000_000_000])
+        } else {
+            self.of(&[0, 999_999_999])
         };
         let seconds = self.of(&[i64::MIN, -1, 0, 1, 2, i64::MAX]);
         (!self.rarely(3)).then_some(EventTime { seconds, nanos })
@@ -147,12 +150,13 @@ impl Draw {
         let endpoint = self.endpoint();
         StageAssignment {
             stage_id: self.id(),
-            target: match self.rarely(2) {
-                true => StageTarget::Local { endpoint },
-                false => StageTarget::Remote {
+            target: if self.rarely(2) {
+                StageTarget::Local { endpoint }
+            } else {
+                StageTarget::Remote {
                     sidecar_id: self.id(),
                     endpoint,
-                },
+                }
             },
         }
     }
@@ -247,16 +251,17 @@ impl Draw {
 
     fn assignment(&mut self) -> RouterCommand {
         let (pipeline_id, sidecar_id) = (self.id(), self.id());
-        match self.rarely(4) {
-            true => RouterCommand::RevokePipeline {
+        if self.rarely(4) {
+            RouterCommand::RevokePipeline {
                 pipeline_id,
                 sidecar_id,
-            },
-            false => RouterCommand::AssignPipeline {
+            }
+        } else {
+            RouterCommand::AssignPipeline {
                 pipeline_id,
                 sidecar_id,
                 stages: self.some(2, Self::stage),
-            },
+            }
         }
     }
 

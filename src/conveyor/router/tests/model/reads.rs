@@ -255,9 +255,10 @@ fn source(model: &Model, state: &RouterState, id: &str) -> Check {
             state.watermark(id, wanted),
             model.own_watermark(id, wanted),
         )?;
-        let range = match model.index.is_multiple_of(2) {
-            true => wanted..=u32::MAX,
-            false => 1..=wanted,
+        let range = if model.index.is_multiple_of(2) {
+            wanted..=u32::MAX
+        } else {
+            1..=wanted
         };
         let inside = offsets
             .iter()

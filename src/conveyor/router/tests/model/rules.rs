@@ -22,9 +22,10 @@ pub(super) type Applied = Result<Outcome, Rejection>;
 
 /// `Applied` if anything changed, else `Unchanged`.
 pub(super) fn outcome(changed: bool, answer: CommandOutput) -> Applied {
-    Ok(match changed {
-        true => Outcome::Applied(answer),
-        false => Outcome::Unchanged(answer),
+    Ok(if changed {
+        Outcome::Applied(answer)
+    } else {
+        Outcome::Unchanged(answer)
     })
 }
 
@@ -371,9 +372,10 @@ impl Model {
         let pipelines = &mut self.records.pipelines;
         if let Some(there) = pipelines.get(id) {
             let version = there.version;
-            return match there.name == name && there.config == config {
-                true => outcome(false, CommandOutput::Pipeline { version }),
-                false => Err(Rejection::AlreadyExists { version }),
+            return if there.name == name && there.config == config {
+                outcome(false, CommandOutput::Pipeline { version })
+            } else {
+                Err(Rejection::AlreadyExists { version })
             };
         }
         let record = proto::PipelineRecord {

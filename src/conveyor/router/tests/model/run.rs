@@ -18,11 +18,12 @@ use crate::types::test_tier::by_tier;
 pub(super) type Check = Result<(), String>;
 
 pub(super) fn same<T: PartialEq + Debug>(what: &str, found: T, expected: T) -> Check {
-    match found == expected {
-        true => Ok(()),
-        false => Err(format!(
+    if found == expected {
+        Ok(())
+    } else {
+        Err(format!(
             "{what}:\n   found {found:?}\nexpected {expected:?}"
-        )),
+        ))
     }
 }
 
