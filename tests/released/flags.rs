@@ -90,9 +90,9 @@ fn explore(command: &str, found: &mut BTreeSet<String>) {
                     .collect();
                 for flag in own.chain(also.iter().map(String::as_str)) {
                     if head.contains('<') {
-                        found.extend(value(&with(flag), "=", entry))
+                        found.extend(value(&with(flag), "=", entry));
                     } else {
-                        drop(found.insert(with(flag)))
+                        found.insert(with(flag));
                     }
                 }
                 found.extend(
