@@ -88,7 +88,7 @@ fn a_follower_that_lags_says_applied_at_the_deadline_unless_the_call_need_not_wa
     let follower = leader % 3 + 1;
     drivers.node_mut(follower).next_work = Micros::MAX;
     let ask = |drivers: &mut Drivers, awaits_local_apply| {
-        let (reply, mut answer) = oneshot::channel();
+        let (reply, mut answer) = oneshot::channel::<Result<usize, _>>();
         let payload = encode::<Journal>(None, &"one".to_owned()).expect("a command");
         let mut proposal = drivers.proposal(EntryKind::Command, payload, reply);
         (proposal.forward, proposal.awaits_local_apply) = (true, awaits_local_apply);

@@ -106,7 +106,8 @@ fn a_leader_commits_while_it_decodes_and_forwarded_commands_keep_their_order() {
     let decoder = Decoder::start(&node.shared).expect("a thread");
     node.driver.set_decoder(decoder);
     let submit = |to, command: &[u8], timeout| {
-        let (mut payload, (reply, answer)) = (Vec::new(), oneshot::channel());
+        let (reply, answer) = oneshot::channel::<Result<usize, _>>();
+        let mut payload = Vec::new();
         seal(None, &mut payload);
         payload.extend_from_slice(command);
         let mut proposal = PendingProposal::new(

@@ -2,13 +2,13 @@
 
 use std::any::Any;
 
-use smallbox::space::S8;
+use smallbox::space::S16;
 use smallbox::{SmallBox, smallbox};
 
 const OTHER_TYPE: &str = "a node has one type of response";
 
-/// A response of any state machine. One of up to 64 bytes needs no allocation, which another thread would have to free.
-pub(crate) struct AnyResponse(SmallBox<dyn Any + Send, S8>);
+/// A response of any state machine. One of up to 128 bytes needs no allocation, which another thread would have to free.
+pub(crate) struct AnyResponse(SmallBox<dyn Any + Send, S16>);
 
 impl AnyResponse {
     #[inline]
@@ -56,6 +56,6 @@ mod tests {
     #[test]
     fn a_response_of_the_router_needs_no_allocation() {
         let size = size_of::<crate::router::RouterResponse>();
-        assert!(size <= size_of::<S8>(), "{size} bytes");
+        assert!(size <= size_of::<S16>(), "{size} bytes");
     }
 }
