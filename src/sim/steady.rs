@@ -40,6 +40,9 @@ pub struct SteadyCluster<S: StateMachine, M: Medium> {
     last: LogIndex,
 }
 
+// Responses without a type are not `Unpin` by themselves. Nothing here is ever pinned.
+impl<S: StateMachine, M: Medium> Unpin for SteadyCluster<S, M> {}
+
 impl<S: StateMachine, M: Medium> SteadyCluster<S, M> {
     /// A new cluster of nodes 1 to `nodes` with a leader.
     ///
