@@ -100,7 +100,7 @@ pub(crate) struct Applier<S: StateMachine> {
     /// The first entry of the batch that a proposer may wait for.
     first_pending: Option<LogIndex>,
     /// Outcomes of the batch; sent once readers can see the state that they are about.
-    outcomes: Vec<(LogId, Outcome)>,
+    outcomes: VecDeque<(LogId, Outcome)>,
     /// A buffer for the proposals that are being answered, reused to avoid an allocation.
     answered: VecDeque<PendingProposal>,
     skips: BTreeSet<LogIndex>,
@@ -128,7 +128,7 @@ impl<S: StateMachine> Applier<S> {
             shared,
             view,
             first_pending: None,
-            outcomes: Vec::new(),
+            outcomes: VecDeque::new(),
             answered: VecDeque::new(),
             skips: BTreeSet::new(),
             slow: Some(SLOW_ENTRY),
@@ -204,14 +204,15 @@ impl<S: StateMachine> Applier<S> {
     fn answer_through(&mut self, last: LogIndex) {
         self.shared.pending.take_through(last, &mut self.answered);
         let (mut others, mut to_peers) = (Vec::new(), Vec::new());
-        let mut outcomes = self.outcomes.drain(..).peekable();
+        // An outcome is large, and `Peekable` would copy each several times.
+        let outcomes = &mut self.outcomes;
         for proposal in self.answered.drain(..) {
             let at = proposal.id;
             // Their proposals have expired, or were forwarded.
-            while let Some(other) = outcomes.next_if(|(id, _)| id.index < at.index) {
+            while let Some(other) = outcomes.pop_front_if(|(id, _)| id.index < at.index) {
                 others.push(other);
             }
-            match outcomes.next_if(|(id, _)| *id == at) {
+            match outcomes.pop_front_if(|(id, _)| *id == at) {
                 Some((_, outcome)) => proposal.answer_with(outcome, |it| to_peers.push(it)),
                 None => proposal.abandon(),
             }
@@ -220,12 +221,12 @@ impl<S: StateMachine> Applier<S> {
             let inbox = &self.shared.inbox;
             inbox.put(|queues| queues.peer_answers.append(&mut to_peers));
         }
-        let forwarded = &self.shared.forwarded;
+        let (forwarded, later) = (&self.shared.forwarded, self.outcomes.drain(..));
         if self.quarantined {
             forwarded.stop();
         } else if forwarded.any() {
             let applied = self.shared.applied_index();
-            forwarded.applied(applied, others.into_iter().chain(outcomes));
+            forwarded.applied(applied, others.into_iter().chain(later));
         }
     }
 
@@ -466,7 +467,7 @@ impl<S: StateMachine> Applier<S> {
         let (state, changes) = (&mut current.state, &mut self.changes);
         let done = state.transact(entries, &self.skips, changes, enough, |id, outcome| {
             if self.first_pending.is_some_and(|first| first <= id.index) {
-                self.outcomes.push((id, untyped(outcome)));
+                self.outcomes.push_back((id, untyped(outcome)));
             }
         });
         done.map_err(|error| match error {
@@ -532,7 +533,7 @@ impl<S: StateMachine> Applier<S> {
             .state
             .apply(entry, current.time_us, &mut self.changes)?;
         if self.first_pending.is_some_and(|first| first <= id.index) {
-            self.outcomes.push((id, untyped(outcome)));
+            self.outcomes.push_back((id, untyped(outcome)));
         }
         Ok(())
     }

@@ -138,18 +138,19 @@ impl PendingProposal {
         }
         let id = self.id;
         let response = |outcome: Outcome| outcome.and_then(|it| it.ok_or_else(|| unknown(id)));
-        match (self.reply, outcome) {
-            (Reply::Command(mut caller), outcome) => caller.send(response(outcome)),
-            (Reply::Indexed(caller), outcome) => {
+        match self.reply {
+            Reply::Command(mut caller) => caller.send(response(outcome)),
+            Reply::Indexed(caller) => {
                 drop(caller.send(response(outcome).map(|response| (id.index, response))));
             }
-            (Reply::System(caller), outcome) => drop(caller.send(outcome.map(|_| id.index))),
-            (Reply::Pipeline(mut pipeline), outcome) => pipeline.send(response(outcome)),
-            (Reply::Peer(peer, encode), outcome) => {
-                to_peer((peer, forward_outcome(id, outcome, encode)));
+            Reply::System(caller) => drop(caller.send(outcome.map(|_| id.index))),
+            Reply::Pipeline(mut pipeline) => pipeline.send(response(outcome)),
+            Reply::Peer(peer, encode) => to_peer((peer, forward_outcome(id, outcome, encode))),
+            Reply::Callback(callback) => {
+                if let Ok(Some(response)) = outcome {
+                    callback(response);
+                }
             }
-            (Reply::Callback(callback), Ok(Some(response))) => callback(response),
-            (Reply::Callback(_), _) => {}
         }
     }
 
