@@ -303,10 +303,7 @@ impl NodeContext {
         };
         let before = self.published().findings.insert(check, text.clone());
         if before.as_ref() != Some(&text) {
-            let event = NodeEvent::Advice(text);
-            event.log(self.me.node);
-            self.metrics.count(&event);
-            self.events.send(event);
+            self.emit(NodeEvent::Advice(text));
         }
     }
 
@@ -406,5 +403,16 @@ impl NodeContext {
 
     pub(crate) fn applied_index(&self) -> LogIndex {
         self.view.reached().get()
+    }
+
+    /// Logs, counts and sends an event.
+    pub(super) fn emit(&self, event: NodeEvent) {
+        event.log(self.me.node);
+        self.emit_unlogged(event);
+    }
+
+    pub(super) fn emit_unlogged(&self, event: NodeEvent) {
+        self.metrics.count(&event);
+        self.events.send(event);
     }
 }

@@ -170,7 +170,7 @@ impl<M: Medium, N: RaftNetwork> Driver<M, N> {
         };
         driver.note_opened_store();
         driver.core.set_digest_tag(driver.shared.machine.digest_tag);
-        driver.restore_skips();
+        driver.applying.skips.restore(&driver.core);
         driver.membership.entry_at_start = driver.own_entry().cloned();
         driver.check_own_address();
         driver.dial();
@@ -234,7 +234,7 @@ impl<M: Medium, N: RaftNetwork> Driver<M, N> {
         // The status is published before any caller hears of it.
         self.publish(now);
         self.publish_readiness();
-        self.complete_transfer();
+        self.transfer.complete(&self.core, &self.shared);
         self.membership.complete_change(&self.core);
         let forwarded = self.shared.forwarded.expire(now.mono);
         self.next_deadline(now.mono).min(forwarded)
@@ -290,7 +290,7 @@ impl<M: Medium, N: RaftNetwork> Driver<M, N> {
     /// Answers everything that waits and closes the log.
     pub(crate) fn close(mut self) -> Result<(), crate::wal::LogFailure> {
         self.reads.refuse(&ReadError::Stopped);
-        self.fail_transfer(TransferError::Stopped);
+        self.transfer.fail(TransferError::Stopped);
         self.membership.fail_change(ChangeError::Stopped);
         for proposal in self.proposals.queued {
             proposal.answer(Err(ProposeError::ShuttingDown));
@@ -347,7 +347,10 @@ impl<M: Medium, N: RaftNetwork> Driver<M, N> {
                 Ok(first) => self.send(to, &message, &first.runs),
                 Err(error) => self.fail(now, error.to_string()),
             },
-            Output::Commit { index } => self.committed(now, index),
+            Output::Commit { index } => {
+                self.shared.set_commit(index);
+                self.proposals.committed(&self.shared, now, index);
+            }
             Output::ReadReady { id, index } => {
                 self.health.progress.note_commit(index);
                 self.readiness.read_ready(id, index);

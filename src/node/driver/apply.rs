@@ -8,7 +8,7 @@ use std::collections::VecDeque;
 use std::sync::atomic::Ordering;
 
 use super::{APPLY_BACKLOG, APPLY_PIECE, Cause, DUE_INTERVAL, Driver, Now};
-use crate::core::Input;
+use crate::core::{Input, RaftCore};
 use crate::network::RaftNetwork;
 use crate::node::apply::applier::ApplyJob;
 use crate::node::events::NodeEvent;
@@ -48,18 +48,24 @@ impl Skips {
     pub(super) fn allow_snapshot(&self, applied: LogIndex) -> bool {
         applied >= self.settled_at
     }
-}
 
-impl<M: Medium, N: RaftNetwork> Driver<M, N> {
-    pub(super) fn committed(&mut self, now: Now, index: LogIndex) {
-        self.shared.set_commit(index);
-        self.proposals.traces.committed(&self.shared.pending, index);
-        while let Some(appended) = self.proposals.pop_committed(index) {
-            let took = now.mono.saturating_sub(appended);
-            self.shared.metrics.commits.record(took as f64 / 1e6);
+    /// Takes over the skips of the snapshot that the state was restored from.
+    pub(super) fn restore(&mut self, core: &RaftCore) {
+        let applied = core.applied();
+        // The newest committed configuration may be later than the snapshot.
+        let mut newest_first = core.configurations().iter().rev();
+        if let Some((_, known)) = newest_first.find(|(index, _)| *index <= applied) {
+            self.known.clone_from(&known.skipped);
         }
     }
 
+    /// Whether the configuration at `applied` lists all entries that a store has skipped, also before this start.
+    pub(super) fn are_listed_at(&self, core: &RaftCore, applied: LogIndex) -> bool {
+        self.allow_snapshot(applied) && applied <= core.last_applicable(&self.known)
+    }
+}
+
+impl<M: Medium, N: RaftNetwork> Driver<M, N> {
     /// Hands committed entries to the applier, within the limit of its backlog.
     pub(super) fn dispatch(&mut self, now: Now) {
         let applied = self.shared.applied_index();
@@ -106,7 +112,8 @@ impl<M: Medium, N: RaftNetwork> Driver<M, N> {
                 }
             }
         }
-        let behind = self.applying.dispatched < self.core.commit() || self.is_catching_up();
+        let behind = self.applying.dispatched < self.core.commit()
+            || self.readiness.is_catching_up(&self.core);
         let held_at = self.proposals.admission.held_at();
         (self.shared).set_apply_is_behind(behind || held_at.is_some(), held_at.unwrap_or(applied));
     }
@@ -123,22 +130,6 @@ impl<M: Medium, N: RaftNetwork> Driver<M, N> {
         (self.apply)(ApplyJob::Due {
             time_us: self.log_time.at(now),
         });
-    }
-
-    /// Takes over the skips of the snapshot that the state was restored from.
-    pub(super) fn restore_skips(&mut self) {
-        let applied = self.core.applied();
-        // The newest committed configuration may be later than the snapshot.
-        let mut newest_first = self.core.configurations().iter().rev();
-        if let Some((_, known)) = newest_first.find(|(index, _)| *index <= applied) {
-            self.applying.skips.known.clone_from(&known.skipped);
-        }
-    }
-
-    /// Whether the configuration at `applied` lists all entries that a store has skipped, also before this start.
-    pub(super) fn skips_are_listed_at(&self, applied: LogIndex) -> bool {
-        self.applying.skips.allow_snapshot(applied)
-            && applied <= self.core.last_applicable(&self.applying.skips.known)
     }
 
     /// Hands newly committed skips to the applier, before any entry.
@@ -171,7 +162,8 @@ impl<M: Medium, N: RaftNetwork> Driver<M, N> {
             return;
         }
         let why = reason.clone();
-        self.emit(NodeEvent::StateMachineStopped { index, why });
+        self.shared
+            .emit(NodeEvent::StateMachineStopped { index, why });
         self.shared.pending.abandon_after(self.applying.dispatched);
         self.applying.backlog.clear();
         let mut text = format!(

@@ -6,6 +6,7 @@ use super::{Cause, DUE_INTERVAL, Driver, Now, STATUS_INTERVAL};
 use crate::core::{ChangeError, Event, Input, RaftRole};
 use crate::error::TransferError;
 use crate::network::RaftNetwork;
+use crate::node::context::NodeContext;
 use crate::node::events::NodeEvent;
 use crate::node::inbox::Request;
 use crate::node::status::PublishedStatus;
@@ -13,32 +14,21 @@ use crate::types::{LogIndex, NodeId};
 use crate::wal::Medium;
 
 impl<M: Medium, N: RaftNetwork> Driver<M, N> {
-    /// Logs, counts and sends an event.
-    pub(super) fn emit(&self, event: NodeEvent) {
-        event.log(self.shared.me.node);
-        self.emit_unlogged(event);
-    }
-
-    pub(super) fn emit_unlogged(&self, event: NodeEvent) {
-        self.shared.metrics.count(&event);
-        self.shared.events.send(event);
-    }
-
     pub(super) fn event(&mut self, now: Now, event: Event) {
         match event {
             Event::BecameLeader { term } => {
                 self.applying.next_due = now.mono + DUE_INTERVAL;
                 self.transfer.begun = false;
                 // The target of a transfer did not take over.
-                self.fail_transfer(TransferError::TimedOut);
+                self.transfer.fail(TransferError::TimedOut);
                 // The former leader does not answer reads any more.
                 self.reads.start_over();
-                self.emit(NodeEvent::BecameLeader { term });
+                self.shared.emit(NodeEvent::BecameLeader { term });
                 // Proposals that were kept for a successor must not mix with those of this term.
                 self.shared.pending.abandon_after(self.core.commit());
             }
             Event::SteppedDown { term, why } => {
-                self.emit(NodeEvent::SteppedDown { term, why });
+                self.shared.emit(NodeEvent::SteppedDown { term, why });
                 // A successor has the whole log, and commits it in a moment.
                 if !self.transfer.begun {
                     self.shared.pending.abandon_after(self.core.commit());
@@ -51,18 +41,18 @@ impl<M: Medium, N: RaftNetwork> Driver<M, N> {
                 self.membership.fail_change(ChangeError::Unknown);
             }
             Event::ChangeRefused { why } => {
-                self.emit(NodeEvent::ChangeRefused { why });
+                self.shared.emit(NodeEvent::ChangeRefused { why });
                 self.membership.fail_change(why);
             }
             Event::HandOverFailed { why } => {
                 self.transfer.begun = false;
-                self.emit(NodeEvent::HandOverFailed { why });
-                self.fail_transfer(why);
+                self.shared.emit(NodeEvent::HandOverFailed { why });
+                self.transfer.fail(why);
             }
             Event::Truncated { from } => {
                 // Another leader's entries replace these, and may be committed in the same step.
                 self.shared.pending.abandon_after(from - 1);
-                self.emit(NodeEvent::Truncated { from });
+                self.shared.emit(NodeEvent::Truncated { from });
             }
             Event::Configured {
                 index,
@@ -73,7 +63,7 @@ impl<M: Medium, N: RaftNetwork> Driver<M, N> {
                 if !self.facts.blank && level != self.facts.needs_level {
                     self.announce_facts();
                 }
-                self.emit(NodeEvent::Configured {
+                self.shared.emit(NodeEvent::Configured {
                     index,
                     configuration,
                 });
@@ -81,41 +71,17 @@ impl<M: Medium, N: RaftNetwork> Driver<M, N> {
                 self.dial();
             }
             Event::Advice(text) => {
-                self.emit(NodeEvent::Advice(text.clone()));
+                self.shared.emit(NodeEvent::Advice(text.clone()));
                 self.health.advice = Some(text);
             }
-            Event::Diverged { index, own, agreed } => self.diverged(index, own, agreed),
-            Event::StatesDiffer { index, digests } => self.states_differ(index, &digests),
+            Event::Diverged { index, own, agreed } => {
+                report_divergence(&self.shared, index, own, agreed)
+            }
+            Event::StatesDiffer { index, digests } => {
+                self.health.advice = Some(report_different_states(&self.shared, index, &digests));
+            }
             Event::Fatal(text) => self.failed(text),
         }
-    }
-
-    fn diverged(&self, index: LogIndex, own: u128, agreed: u128) {
-        self.shared.metrics.digest_mismatches.increment(1);
-        let (own, agreed) = (format!("{own:032x}"), format!("{agreed:032x}"));
-        let node = self.shared.me.node;
-        tracing::error!(
-            node,
-            index,
-            own,
-            agreed,
-            "state digest differs from the quorum's"
-        );
-    }
-
-    /// No automatic repair would be safe: an operator has to find out which state is right.
-    fn states_differ(&mut self, index: LogIndex, digests: &[(NodeId, u128)]) {
-        self.shared.metrics.digest_mismatches.increment(1);
-        let has = |(node, digest): &(NodeId, u128)| format!("node {node} has {digest:032x}");
-        let all: Vec<_> = digests.iter().map(has).collect();
-        let text = format!(
-            "the states of the members differ at index {index} and no majority agrees ({}): start \
-             any voter that is down, and run the same program on all. Only if they still differ then, find out \
-             which is right and `replace` the wrong one",
-            all.join(", ")
-        );
-        tracing::error!(node = self.shared.me.node, "{text}");
-        self.health.advice = Some(text);
     }
 
     /// Takes the replica out of the cluster after a failure. The process continues and reports the reason.
@@ -126,18 +92,18 @@ impl<M: Medium, N: RaftNetwork> Driver<M, N> {
     }
 
     pub(super) fn failed(&mut self, reason: String) {
-        self.emit(NodeEvent::Failed(reason.clone()));
+        self.shared.emit(NodeEvent::Failed(reason.clone()));
         self.deferred.clear();
         self.shared.forwarded.stop();
         self.shared.pending.abandon_after(self.applying.dispatched);
-        self.fail_transfer(TransferError::Stopped);
+        self.transfer.fail(TransferError::Stopped);
         self.failure = Some(reason);
     }
 
     pub(super) fn request(&mut self, now: Now, request: Request) {
         match request {
             Request::Shutdown => self.stop(now),
-            Request::Snapshot(index) => self.want_snapshot(index),
+            Request::Snapshot(index) => self.snapshots.want(index),
             Request::Query(to, query) => self.query(to, query),
             Request::InUse(reply) => drop(reply.send(self.in_use())),
             Request::Change {
@@ -238,4 +204,36 @@ impl<M: Medium, N: RaftNetwork> Driver<M, N> {
             node.failed.set(f64::from(published.failure.is_some()));
         }
     }
+}
+
+fn report_divergence(shared: &NodeContext, index: LogIndex, own: u128, agreed: u128) {
+    shared.metrics.digest_mismatches.increment(1);
+    let (own, agreed) = (format!("{own:032x}"), format!("{agreed:032x}"));
+    let node = shared.me.node;
+    tracing::error!(
+        node,
+        index,
+        own,
+        agreed,
+        "state digest differs from the quorum's"
+    );
+}
+
+/// Returns advice. No automatic repair would be safe: an operator has to find out which state is right.
+fn report_different_states(
+    shared: &NodeContext,
+    index: LogIndex,
+    digests: &[(NodeId, u128)],
+) -> String {
+    shared.metrics.digest_mismatches.increment(1);
+    let has = |(node, digest): &(NodeId, u128)| format!("node {node} has {digest:032x}");
+    let all: Vec<_> = digests.iter().map(has).collect();
+    let text = format!(
+        "the states of the members differ at index {index} and no majority agrees ({}): start \
+         any voter that is down, and run the same program on all. Only if they still differ then, find out \
+         which is right and `replace` the wrong one",
+        all.join(", ")
+    );
+    tracing::error!(node = shared.me.node, "{text}");
+    text
 }

@@ -224,7 +224,7 @@ impl<M: Medium, N: RaftNetwork> Driver<M, N> {
         if let Some(text) = refusal {
             tracing::warn!(node = self.shared.me.node, "{text}");
             let why = ChangeError::Invalid(forwarded_change::keep(text));
-            self.emit_unlogged(NodeEvent::ChangeRefused { why });
+            self.shared.emit_unlogged(NodeEvent::ChangeRefused { why });
             return reply.send(Err(why));
         }
         self.membership.change = Some((LogId::default(), reply));

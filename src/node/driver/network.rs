@@ -132,8 +132,8 @@ impl<M: Medium, N: RaftNetwork> Driver<M, N> {
         // The peer may have come back with another program.
         self.next_status = now.mono;
         match (before, connected(self)) {
-            (false, true) => self.emit(NodeEvent::PeerUp { node }),
-            (true, false) => self.emit(NodeEvent::PeerDown { node }),
+            (false, true) => self.shared.emit(NodeEvent::PeerUp { node }),
+            (true, false) => self.shared.emit(NodeEvent::PeerDown { node }),
             _ => {}
         }
     }

@@ -12,10 +12,11 @@ use crate::core::Input;
 use crate::error::{Budget, ProposeError};
 use crate::in_use::Used;
 use crate::network::RaftNetwork;
+use crate::node::context::NodeContext;
 use crate::node::proposal::ordering::PeerStreams;
 use crate::node::proposal::pending::PendingProposal;
 use crate::node::status::leader_hint;
-use crate::types::{LogId, LogIndex, Micros, Term};
+use crate::types::{LogId, LogIndex, Micros};
 use crate::wal::{Medium, NewEntry};
 use admission::Admission;
 use decoding::Decoding;
@@ -136,7 +137,7 @@ impl Proposals {
     }
 
     /// Removes the oldest batch if it is committed at `commit`, and returns when it was appended.
-    pub(super) fn pop_committed(&mut self, commit: LogIndex) -> Option<Micros> {
+    fn pop_committed(&mut self, commit: LogIndex) -> Option<Micros> {
         let batch = self.uncommitted.pop_front_if(|it| it.last <= commit)?;
         self.uncommitted_bytes -= batch.bytes;
         Some(batch.appended)
@@ -146,6 +147,52 @@ impl Proposals {
     pub(super) fn forget_uncommitted(&mut self) {
         self.uncommitted.clear();
         self.uncommitted_bytes = 0;
+    }
+
+    pub(super) fn committed(&mut self, shared: &NodeContext, now: Now, index: LogIndex) {
+        self.traces.committed(&shared.pending, index);
+        while let Some(appended) = self.pop_committed(index) {
+            let took = now.mono.saturating_sub(appended);
+            shared.metrics.commits.record(took as f64 / 1e6);
+        }
+    }
+
+    /// Moves the payloads of the proposals into `entries`, and the proposals to those that wait for their commit.
+    pub(super) fn take_appended(
+        &mut self,
+        shared: &NodeContext,
+        now: Now,
+        LogId { term, index: first }: LogId,
+        time_us: Micros,
+        proposals: &mut Vec<PendingProposal>,
+        entries: &mut Vec<NewEntry>,
+    ) {
+        let count = proposals.len() as u64;
+        shared.metrics.batches.record(count as f64);
+        let mut bytes = 0;
+        let mut index = first;
+        let traces = &mut self.traces;
+        let appended = proposals.drain(..).map(|mut proposal| {
+            proposal.id = LogId::new(term, index);
+            if let Some(trace) = &mut proposal.trace {
+                traces.appending(trace, term, index);
+            }
+            index += 1;
+            bytes += proposal.frame_len();
+            entries.push(NewEntry {
+                kind: proposal.kind,
+                time_us,
+                payload: std::mem::take(&mut proposal.payload),
+            });
+            proposal
+        });
+        shared.pending.add(appended);
+        self.uncommitted.push_back(Uncommitted {
+            last: first + count - 1,
+            bytes,
+            appended: now.mono,
+        });
+        self.uncommitted_bytes += bytes;
     }
 }
 
@@ -263,46 +310,5 @@ impl<M: Medium, N: RaftNetwork> Driver<M, N> {
             let count = proposals.len() as u32;
             self.step(now, Input::Propose { count }, Cause::Proposals(proposals));
         }
-    }
-
-    /// Moves the payloads of the proposals into `entries`, and the proposals to those that wait for their commit.
-    pub(super) fn take_proposals(
-        &mut self,
-        now: Now,
-        first: LogIndex,
-        term: Term,
-        entries: &mut Vec<NewEntry>,
-        cause: &mut Cause<'_>,
-    ) {
-        let Cause::Proposals(proposals) = cause else {
-            return;
-        };
-        let count = proposals.len() as u64;
-        self.shared.metrics.batches.record(count as f64);
-        let time_us = self.log_time.at(now);
-        let mut bytes = 0;
-        let mut index = first;
-        let traces = &mut self.proposals.traces;
-        let appended = proposals.drain(..).map(|mut proposal| {
-            proposal.id = LogId::new(term, index);
-            if let Some(trace) = &mut proposal.trace {
-                traces.appending(trace, term, index);
-            }
-            index += 1;
-            bytes += proposal.frame_len();
-            entries.push(NewEntry {
-                kind: proposal.kind,
-                time_us,
-                payload: std::mem::take(&mut proposal.payload),
-            });
-            proposal
-        });
-        self.shared.pending.add(appended);
-        self.proposals.uncommitted.push_back(Uncommitted {
-            last: first + count - 1,
-            bytes,
-            appended: now.mono,
-        });
-        self.proposals.uncommitted_bytes += bytes;
     }
 }

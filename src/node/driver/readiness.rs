@@ -4,7 +4,7 @@
 use std::sync::atomic::Ordering;
 
 use super::{Cause, Driver, Now};
-use crate::core::Input;
+use crate::core::{Input, RaftCore};
 use crate::network::RaftNetwork;
 use crate::node::events::NodeEvent;
 use crate::node::status::Standing;
@@ -47,15 +47,18 @@ impl Readiness {
             self.confirmed_at = Some(index);
         }
     }
+
+    /// Whether the applier's progress has to be announced.
+    pub(super) fn is_catching_up(&self, core: &RaftCore) -> bool {
+        self.confirmed_at.is_some() || core.is_leader() && self.leading.is_none()
+    }
+
+    fn note_caught_up(&mut self, standing: &mut Standing) {
+        (self.caught_up, standing.caught_up) = (true, true);
+    }
 }
 
 impl<M: Medium, N: RaftNetwork> Driver<M, N> {
-    /// Whether the applier's progress has to be announced.
-    pub(super) fn is_catching_up(&self) -> bool {
-        let readiness = &self.readiness;
-        readiness.confirmed_at.is_some() || self.core.is_leader() && readiness.leading.is_none()
-    }
-
     /// Asks the leader for the index that confirms the state, until that is known.
     pub(super) fn request_confirmation(&mut self, now: Now) {
         let readiness = &mut self.readiness;
@@ -72,17 +75,13 @@ impl<M: Medium, N: RaftNetwork> Driver<M, N> {
         self.step(now, Input::Read { id }, Cause::Other);
     }
 
-    fn note_caught_up(&mut self) {
-        self.readiness.caught_up = true;
-        self.shared.published().standing.caught_up = true;
-    }
-
     pub(super) fn publish_readiness(&mut self) {
         let applied = self.shared.applied_index();
         let confirmed_at = &mut self.readiness.confirmed_at;
         if confirmed_at.take_if(|index| *index <= applied).is_some() {
             self.shared.confirmed.store(true, Ordering::Relaxed);
-            self.note_caught_up();
+            self.readiness
+                .note_caught_up(&mut self.shared.published().standing);
         }
         let term = Some(self.core.term());
         let leads = self.core.is_leader() && self.failure.is_none() && !self.stopping;
@@ -90,12 +89,13 @@ impl<M: Medium, N: RaftNetwork> Driver<M, N> {
         let leading = term.filter(|_| leads && caught_up());
         if leading != self.readiness.leading {
             if leading.is_some() {
-                self.note_caught_up();
+                self.readiness
+                    .note_caught_up(&mut self.shared.published().standing);
             }
             self.readiness.leading = leading;
             self.shared.leading.send_replace(leading);
             if let Some(term) = leading {
-                self.emit(NodeEvent::Leading { term });
+                self.shared.emit(NodeEvent::Leading { term });
             }
         }
     }

@@ -11,13 +11,15 @@ mod sending;
 mod store;
 mod unreadable;
 
+use super::apply::Skips;
 use super::{Driver, Now};
-use crate::core::{Input, SnapshotInput, SnapshotStatus};
+use crate::core::{Input, RaftCore, SnapshotInput, SnapshotStatus};
 use crate::labels::NodeLabels;
 use crate::network::RaftNetwork;
 use crate::node::apply::applier::ApplyJob;
 use crate::node::apply::replica_state::{FrozenState, replica_digest};
 use crate::node::apply::snapshotter::{SnapshotEvent, SnapshotJob};
+use crate::node::context::NodeContext;
 use crate::node::driver::Cause;
 use crate::node::events::NodeEvent;
 use crate::node::findings::Check;
@@ -168,6 +170,67 @@ impl Snapshots {
     pub(super) fn deadline(&self) -> Micros {
         self.sending.deadline()
     }
+
+    /// A caller wants a snapshot that covers everything up to `index`. While one is being taken this does nothing: the
+    /// caller asks again.
+    pub(super) fn want(&mut self, index: LogIndex) {
+        let newest = self.newest().map_or(0, |last| last.index);
+        if newest < index && matches!(self.taking, Taking::Not(_)) {
+            self.wanted = true;
+            // A command may have removed the value that could not be read, so the caller need not wait out the pause.
+            if self.unreadable.any() && index > self.cut_at {
+                self.taking = Taking::Not(0);
+            }
+        }
+    }
+
+    fn is_due(&self, applied: LogIndex, skips: &Skips) -> bool {
+        let options = &self.options;
+        let new = applied.saturating_sub(self.cut_at);
+        let many = options.every_entries > 0 && new >= options.every_entries
+            || options.every_bytes > 0 && self.bytes_since >= options.every_bytes;
+        let last = self.stored.map_or(0, |stored| stored.sum.len);
+        let worth_it = self.bytes_since >= last.saturating_mul(options.times_last.into());
+        let due = many && worth_it;
+        applied > 0 && skips.allow_snapshot(applied) && (self.wanted || new > 0 && due)
+    }
+
+    fn write(
+        &mut self,
+        core: &RaftCore,
+        shared: &NodeContext,
+        frozen: FrozenState,
+        now: Now,
+    ) -> Taking {
+        let at = frozen.id;
+        let known = core.configurations().iter();
+        let Some((index, configuration)) = known.rev().find(|(index, _)| *index <= at.index) else {
+            // A received snapshot was installed, and the log starts after this state.
+            return Taking::Not(now.mono);
+        };
+        let head = SnapshotHead {
+            cluster: shared.cluster,
+            genesis: core.genesis(),
+            last: frozen.id,
+            time_us: frozen.time_us,
+            digest: replica_digest(shared.machine, frozen.digest, &frozen.sessions),
+            session_bytes: frozen.sessions.encoded_len(),
+            configuration: (*index, configuration.encode()),
+        };
+        self.cut_at = at.index;
+        (self.jobs)(SnapshotJob::Write(Box::new((frozen, head))));
+        Taking::Writing(at, now.mono)
+    }
+
+    /// Removes a snapshot unless it is the newest, or is being written, sent or installed.
+    fn drop_unless_needed(&mut self, last: LogId) {
+        let newest = self.stored.is_some_and(|stored| stored.last == last);
+        let written = matches!(self.taking, Taking::Writing(at, _) if at == last);
+        if !newest && !written && !self.sending.is_sent(last) && !self.receiving.needs(last) {
+            self.removing.push(last);
+            (self.jobs)(SnapshotJob::Remove(last));
+        }
+    }
 }
 
 impl<M: Medium, N: RaftNetwork> Driver<M, N> {
@@ -175,7 +238,8 @@ impl<M: Medium, N: RaftNetwork> Driver<M, N> {
     pub(super) fn drive_snapshots(&mut self, now: Now) {
         self.install_when_ready(now);
         self.take_snapshot(now);
-        self.send_waiting_chunks(now);
+        self.snapshots
+            .send_waiting_chunks(now, self.shared.machine.on_disk);
         if now.mono >= self.next_status {
             self.end_transfers();
             let applied = self.shared.applied_index();
@@ -199,10 +263,14 @@ impl<M: Medium, N: RaftNetwork> Driver<M, N> {
             SnapshotEvent::Fingerprinted(own) => self.health.fingerprints.finish(now.mono, own),
             SnapshotEvent::ReadBack(finding) => self.shared.advise(Check::ReadBack, finding),
             SnapshotEvent::Synced(last, time_us) => self.synced(now, last, time_us),
-            SnapshotEvent::Cut(cut) => self.export(cut),
+            SnapshotEvent::Cut(cut) => self.snapshots.export(&self.core, self.shared.me.node, cut),
             SnapshotEvent::Exported(export) => self.exported(now, export),
             SnapshotEvent::ExportFailed(why) => self.fail_store(now, &why),
-            SnapshotEvent::StreamFailed(why) => self.postpone_export(now, &why),
+            SnapshotEvent::StreamFailed(why) => {
+                self.snapshots
+                    .store
+                    .postpone_export(&self.shared, now, &why)
+            }
             SnapshotEvent::Written(written) => self.written(now, written),
             SnapshotEvent::Removed(last) => self.snapshots.removing.retain(|one| *one != last),
             SnapshotEvent::Read {
@@ -244,7 +312,12 @@ impl<M: Medium, N: RaftNetwork> Driver<M, N> {
             return;
         }
         match std::mem::replace(&mut self.snapshots.taking, Taking::Cutting) {
-            Taking::Not(not_before) if now.mono >= not_before && self.snapshot_is_due() => {
+            Taking::Not(not_before)
+                if now.mono >= not_before
+                    && self
+                        .snapshots
+                        .is_due(self.shared.applied_index(), &self.applying.skips) =>
+            {
                 if self.shared.machine.on_disk {
                     // A request that comes during this sync is for the next one.
                     self.snapshots.wanted = false;
@@ -261,60 +334,10 @@ impl<M: Medium, N: RaftNetwork> Driver<M, N> {
                 if frozen.id.index <= self.core.durable()
                     && !self.snapshots.removing.contains(&frozen.id) =>
             {
-                self.snapshots.taking = self.write_snapshot(frozen, now);
+                self.snapshots.taking = self.snapshots.write(&self.core, &self.shared, frozen, now);
             }
             unchanged => self.snapshots.taking = unchanged,
         }
-    }
-
-    /// A caller wants a snapshot that covers everything up to `index`. While one is being taken this does nothing: the
-    /// caller asks again.
-    pub(super) fn want_snapshot(&mut self, index: LogIndex) {
-        let snapshots = &mut self.snapshots;
-        let newest = snapshots.newest().map_or(0, |last| last.index);
-        if newest < index && matches!(snapshots.taking, Taking::Not(_)) {
-            snapshots.wanted = true;
-            // A command may have removed the value that could not be read, so the caller need not wait out the pause.
-            if snapshots.unreadable.any() && index > snapshots.cut_at {
-                snapshots.taking = Taking::Not(0);
-            }
-        }
-    }
-
-    fn snapshot_is_due(&self) -> bool {
-        let snapshots = &self.snapshots;
-        let options = &snapshots.options;
-        let applied = self.shared.applied_index();
-        let new = applied.saturating_sub(snapshots.cut_at);
-        let many = options.every_entries > 0 && new >= options.every_entries
-            || options.every_bytes > 0 && snapshots.bytes_since >= options.every_bytes;
-        let last = snapshots.stored.map_or(0, |stored| stored.sum.len);
-        let worth_it = snapshots.bytes_since >= last.saturating_mul(options.times_last.into());
-        let due = many && worth_it;
-        applied > 0
-            && self.applying.skips.allow_snapshot(applied)
-            && (snapshots.wanted || new > 0 && due)
-    }
-
-    fn write_snapshot(&mut self, frozen: FrozenState, now: Now) -> Taking {
-        let at = frozen.id;
-        let known = self.core.configurations().iter();
-        let Some((index, configuration)) = known.rev().find(|(index, _)| *index <= at.index) else {
-            // A received snapshot was installed, and the log starts after this state.
-            return Taking::Not(now.mono);
-        };
-        let head = SnapshotHead {
-            cluster: self.shared.cluster,
-            genesis: self.core.genesis(),
-            last: frozen.id,
-            time_us: frozen.time_us,
-            digest: replica_digest(self.shared.machine, frozen.digest, &frozen.sessions),
-            session_bytes: frozen.sessions.encoded_len(),
-            configuration: (*index, configuration.encode()),
-        };
-        self.snapshots.cut_at = at.index;
-        (self.snapshots.jobs)(SnapshotJob::Write(Box::new((frozen, head))));
-        Taking::Writing(at, now.mono)
     }
 
     fn written(&mut self, now: Now, written: io::Result<StoredSnapshot>) {
@@ -333,7 +356,8 @@ impl<M: Medium, N: RaftNetwork> Driver<M, N> {
                     // A newer one was received and installed meanwhile.
                     return self.snapshots.drop_unless_needed(stored.last);
                 }
-                self.emit(NodeEvent::SnapshotTaken { last: stored.last });
+                self.shared
+                    .emit(NodeEvent::SnapshotTaken { last: stored.last });
                 self.snapshots.wanted = false;
                 self.snapshots.counters.taken += 1;
                 self.store(now, stored);
@@ -350,7 +374,7 @@ impl<M: Medium, N: RaftNetwork> Driver<M, N> {
                     None => (error.to_string(), RETRY),
                 };
                 self.shared.show_failure(Retried::Snapshot, &why);
-                self.emit(NodeEvent::SnapshotFailed { why });
+                self.shared.emit(NodeEvent::SnapshotFailed { why });
                 self.snapshots.taking = Taking::Not(now.mono + pause);
                 self.snapshots.wanted = true;
             }
@@ -366,17 +390,5 @@ impl<M: Medium, N: RaftNetwork> Driver<M, N> {
             self.snapshots.drop_unless_needed(before.last);
         }
         self.compact(now);
-    }
-}
-
-impl Snapshots {
-    /// Removes a snapshot unless it is the newest, or is being written, sent or installed.
-    fn drop_unless_needed(&mut self, last: LogId) {
-        let newest = self.stored.is_some_and(|stored| stored.last == last);
-        let written = matches!(self.taking, Taking::Writing(at, _) if at == last);
-        if !newest && !written && !self.sending.is_sent(last) && !self.receiving.needs(last) {
-            self.removing.push(last);
-            (self.jobs)(SnapshotJob::Remove(last));
-        }
     }
 }

@@ -1,9 +1,10 @@
 //! Leadership transfer, on request and on a clean shutdown.
 
 use super::{Cause, Driver, Now};
-use crate::core::Input;
+use crate::core::{Input, RaftCore};
 use crate::error::TransferError;
 use crate::network::RaftNetwork;
+use crate::node::context::NodeContext;
 use crate::node::events::NodeEvent;
 use crate::node::inbox::TransferReply;
 use crate::types::NodeId;
@@ -16,6 +17,34 @@ pub(super) struct Transfer {
     pub(super) caller: Option<TransferReply>,
     /// A leadership transfer has begun, requested or not, and the new leader is not known yet.
     pub(super) begun: bool,
+}
+
+impl Transfer {
+    pub(super) fn fail(&mut self, why: TransferError) {
+        if let Some(reply) = self.caller.take() {
+            let _ = reply.send(Err(why));
+        }
+    }
+
+    /// Answers the caller of a transfer once another node leads.
+    pub(super) fn complete(&mut self, core: &RaftCore, shared: &NodeContext) {
+        let successor = core.leader().filter(|leader| *leader != shared.me.node);
+        self.begun |= core.is_transferring();
+        let Some(to) = successor else {
+            // No leader contacts a removed node, so its callers must not wait for one.
+            if self.begun && !core.is_leader() && is_removed(core, shared.me.node) {
+                self.begun = false;
+                self.fail(TransferError::NotLeader);
+            }
+            return;
+        };
+        if std::mem::take(&mut self.begun) {
+            shared.emit(NodeEvent::HandedOver { to });
+        }
+        if let Some(reply) = self.caller.take() {
+            let _ = reply.send(Ok(to));
+        }
+    }
 }
 
 impl<M: Medium, N: RaftNetwork> Driver<M, N> {
@@ -37,40 +66,6 @@ impl<M: Medium, N: RaftNetwork> Driver<M, N> {
         self.step(now, Input::HandOver { to }, Cause::Other);
     }
 
-    pub(super) fn fail_transfer(&mut self, why: TransferError) {
-        if let Some(reply) = self.transfer.caller.take() {
-            let _ = reply.send(Err(why));
-        }
-    }
-
-    /// Answers the caller of a transfer once another node leads.
-    pub(super) fn complete_transfer(&mut self) {
-        let successor = self
-            .core
-            .leader()
-            .filter(|leader| *leader != self.shared.me.node);
-        self.transfer.begun |= self.core.is_transferring();
-        let Some(to) = successor else {
-            // No leader contacts a removed node, so its callers must not wait for one.
-            if self.transfer.begun && !self.core.is_leader() && self.is_removed() {
-                self.transfer.begun = false;
-                self.fail_transfer(TransferError::NotLeader);
-            }
-            return;
-        };
-        if std::mem::take(&mut self.transfer.begun) {
-            self.emit(NodeEvent::HandedOver { to });
-        }
-        if let Some(reply) = self.transfer.caller.take() {
-            let _ = reply.send(Ok(to));
-        }
-    }
-
-    fn is_removed(&self) -> bool {
-        let members = self.core.configuration();
-        members.is_some_and(|members| members.member(self.shared.me.node).is_none())
-    }
-
     /// Transfers leadership first, so that the others need not wait for their election timeouts.
     pub(super) fn stop(&mut self, now: Now) {
         if !self.stopping {
@@ -86,4 +81,9 @@ impl<M: Medium, N: RaftNetwork> Driver<M, N> {
     pub(crate) fn is_transferring(&self) -> bool {
         self.core.is_transferring()
     }
+}
+
+fn is_removed(core: &RaftCore, node: NodeId) -> bool {
+    let members = core.configuration();
+    members.is_some_and(|members| members.member(node).is_none())
 }

@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use super::{Cause, Driver, Now};
-use crate::core::{Change, ChangeError, Input, Versions};
+use crate::core::{Change, ChangeError, Input, RaftCore, Versions};
 use crate::error::ProposeError;
 use crate::network::{Forward, ForwardOutcome, RaftNetwork};
 use crate::node::events::NodeEvent;
@@ -20,18 +20,7 @@ impl<M: Medium, N: RaftNetwork> Driver<M, N> {
     #[inline]
     pub(super) fn is_ahead(&self) -> bool {
         let newest = self.shared.machine.newest_version;
-        newest > 1 && self.usable_versions().machine < newest
-    }
-
-    /// A leader appends a command behind its newest configuration. A follower's may be truncated, unless it is the
-    /// first, and a leader with an older program would not notice a new field in a forwarded command.
-    fn usable_versions(&self) -> Versions {
-        let usable = if self.core.is_leader() || self.core.configured_at() == 1 {
-            self.core.configuration()
-        } else {
-            self.core.committed_configuration().map(|(_, it)| it)
-        };
-        Versions::unpack(usable.map_or(0, |it| it.feature_level))
+        newest > 1 && usable_versions(&self.core).machine < newest
     }
 
     /// Refuses a command that needs a later version than the cluster has.
@@ -40,7 +29,7 @@ impl<M: Medium, N: RaftNetwork> Driver<M, N> {
         if !self.is_ahead() {
             return Ok(());
         }
-        let current = self.usable_versions();
+        let current = usable_versions(&self.core);
         if machine <= current.machine {
             return Ok(());
         }
@@ -138,8 +127,19 @@ impl<M: Medium, N: RaftNetwork> Driver<M, N> {
         if let Some(why) = transport.and_then(|it| it.take_unsupported()) {
             let text = why.to_string();
             if self.health.advice.replace(text.clone()).as_ref() != Some(&text) {
-                self.emit(NodeEvent::Advice(text));
+                self.shared.emit(NodeEvent::Advice(text));
             }
         }
     }
+}
+
+/// A leader appends a command behind its newest configuration. A follower's may be truncated, unless it is the
+/// first, and a leader with an older program would not notice a new field in a forwarded command.
+fn usable_versions(core: &RaftCore) -> Versions {
+    let usable = if core.is_leader() || core.configured_at() == 1 {
+        core.configuration()
+    } else {
+        core.committed_configuration().map(|(_, it)| it)
+    };
+    Versions::unpack(usable.map_or(0, |it| it.feature_level))
 }

@@ -7,7 +7,7 @@ use crate::core::{AppendSource, Input, Message, Persist};
 use crate::entry::EntryBatch;
 use crate::network::RaftNetwork;
 use crate::node::events::NodeEvent;
-use crate::types::{EntryKind, HardState, LogIndex, WriteId};
+use crate::types::{EntryKind, HardState, LogId, LogIndex, WriteId};
 use crate::wal::{Append, Medium, MediumEvent, NewEntry, Write};
 
 impl<M: Medium, N: RaftNetwork> Driver<M, N> {
@@ -101,7 +101,10 @@ impl<M: Medium, N: RaftNetwork> Driver<M, N> {
         let (index, kind, payload) = match &persist.append {
             AppendSource::None | AppendSource::Message { .. } => return None,
             AppendSource::Proposals { first, .. } => {
-                self.take_proposals(now, *first, persist.term, entries, cause);
+                if let Cause::Proposals(taken) = cause {
+                    let (id, time_us) = (LogId::new(persist.term, *first), self.log_time.at(now));
+                    (self.proposals).take_appended(&self.shared, now, id, time_us, taken, entries);
+                }
                 return Some(*first);
             }
             AppendSource::Noop { index } => (*index, EntryKind::Noop, Bytes::new()),
@@ -119,7 +122,7 @@ impl<M: Medium, N: RaftNetwork> Driver<M, N> {
                 // After a snapshot the log may be empty.
                 let last = self.log.last_time_us().max(self.snapshots.covered_us());
                 if let Some(seconds) = self.log_time.jump(last, now) {
-                    self.emit(NodeEvent::LogTimeJumps { seconds });
+                    self.shared.emit(NodeEvent::LogTimeJumps { seconds });
                 }
                 self.log_time.begin_term(last, now)
             }

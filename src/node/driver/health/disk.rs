@@ -59,7 +59,7 @@ impl<M: Medium, N: RaftNetwork> Driver<M, N> {
         }
         if stalls != self.health.disk_stalls {
             self.health.disk_stalls = stalls;
-            self.emit_unlogged(event());
+            self.shared.emit_unlogged(event());
             self.step(now, Input::DiskStalls(stalls), Cause::Other);
         }
         if is_logged && stalls && self.core.is_leader() {

@@ -87,7 +87,7 @@ impl<M: Medium, N: RaftNetwork> Driver<M, N> {
             self.membership.entry_at_start = None;
         }
         if let Some(advice) = &advice {
-            self.emit(NodeEvent::Advice(advice.clone()));
+            self.shared.emit(NodeEvent::Advice(advice.clone()));
         }
         // What there was concerned joining the cluster.
         self.health.advice = advice;

@@ -90,7 +90,7 @@ impl<M: Medium, N: RaftNetwork> Driver<M, N> {
                 }
                 Fate::LeftOut(why) => {
                     if self.membership.auto_join.left_out.insert(*who, why) != Some(why) {
-                        self.emit(NodeEvent::LeftOut { who: *who, why });
+                        self.shared.emit(NodeEvent::LeftOut { who: *who, why });
                     }
                 }
                 Fate::Nothing => {}
@@ -108,7 +108,7 @@ impl<M: Medium, N: RaftNetwork> Driver<M, N> {
         };
         self.step(now, change, Cause::Other);
         if self.core.configured_at() > before {
-            self.emit(NodeEvent::AddedByItself { who, address });
+            self.shared.emit(NodeEvent::AddedByItself { who, address });
         } else {
             // An event has the reason.
             self.membership.auto_join.next_look = now.mono + AFTER_REFUSAL;

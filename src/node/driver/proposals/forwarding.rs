@@ -8,6 +8,7 @@ use crate::error::ProposeError;
 use crate::network::{
     Forward, ForwardOutcome, ForwardReply, RaftNetwork, TAKES_OWN_RESPONSE, Unsent,
 };
+use crate::node::context::NodeContext;
 use crate::node::driver::health::fingerprints::FINGERPRINT_QUERY;
 use crate::node::driver::health::room::ROOM_QUERY;
 use crate::node::driver::membership::addresses::ADDRESS_QUERY;
@@ -36,67 +37,15 @@ impl<M: Medium, N: RaftNetwork> Driver<M, N> {
         let mut batch = Vec::with_capacity(proposals.size_hint().0);
         for proposal in proposals {
             match leader.filter(|_| proposal.forward) {
-                Some(leader) => self.add_forward(now, leader, proposal, &error, &mut batch),
+                Some(leader) => {
+                    add_forward(&self.shared, now, leader, proposal, &error, &mut batch)
+                }
                 None => proposal.answer(Err(ProposeError::clone(&error))),
             }
         }
         if let Some(leader) = leader.filter(|_| !batch.is_empty()) {
             self.network.forward_all(leader, batch);
         }
-    }
-
-    /// Adds a proposal to the batch for the leader, or refuses it. Its caller gets `error` if it cannot be sent.
-    fn add_forward(
-        &self,
-        now: Now,
-        leader: NodeId,
-        mut proposal: PendingProposal,
-        error: &Arc<ProposeError>,
-        batch: &mut Vec<Forward>,
-    ) {
-        let left = proposal.deadline.saturating_sub(now.mono);
-        if left == 0 {
-            return proposal.answer(Err(ProposeError::Deadline));
-        }
-        let line = match &proposal.position {
-            Some(position) => match position.forward_to(leader) {
-                Some(line) => Some(line),
-                None => return proposal.answer(Err(ProposeError::Overtaking)),
-            },
-            None => None,
-        };
-        // The network keeps it until there is room or its deadline is over, so the limits of a leader apply here too.
-        let budgets = &self.shared.budgets;
-        let limit = (!proposal.has_room()).then_some((budgets.queued, budgets.uncommitted_bytes));
-        let Some(ticket) = self.shared.forwarded.sending(proposal.payload.len(), limit) else {
-            return proposal.answer(Err(ProposeError::Overloaded {
-                budget: "the room for proposals on their way to the leader",
-                retry_after_ms: 10,
-            }));
-        };
-        if let Some(trace) = &mut proposal.trace {
-            trace.forwarding();
-        }
-        let (not_leader, inbox) = (Arc::clone(error), Arc::clone(&self.shared.inbox));
-        let forward = Forward {
-            line,
-            waits: true,
-            term: TAKES_OWN_RESPONSE,
-            kind: proposal.kind,
-            payload: std::mem::take(&mut proposal.payload),
-            patience: Duration::from_micros(left),
-            reply: ForwardReply::new(move |answer| {
-                // The caller may reach the leader where this node does not.
-                let unsent = |Unsent| ProposeError::clone(&not_leader).into();
-                let answer = LeaderAnswer {
-                    ticket,
-                    proposal,
-                    outcome: answer.unwrap_or_else(unsent),
-                };
-                inbox.put(|queues| queues.leader_answers.push(answer));
-            }),
-        };
-        batch.push(forward);
     }
 
     /// Sends the applier's answers to other nodes, and takes those of the leader, which also say what is committed.
@@ -184,4 +133,58 @@ impl<M: Medium, N: RaftNetwork> Driver<M, N> {
             self.proposals.queue(proposal);
         }
     }
+}
+
+/// Adds a proposal to the batch for the leader, or refuses it. Its caller gets `error` if it cannot be sent.
+fn add_forward(
+    shared: &NodeContext,
+    now: Now,
+    leader: NodeId,
+    mut proposal: PendingProposal,
+    error: &Arc<ProposeError>,
+    batch: &mut Vec<Forward>,
+) {
+    let left = proposal.deadline.saturating_sub(now.mono);
+    if left == 0 {
+        return proposal.answer(Err(ProposeError::Deadline));
+    }
+    let line = match &proposal.position {
+        Some(position) => match position.forward_to(leader) {
+            Some(line) => Some(line),
+            None => return proposal.answer(Err(ProposeError::Overtaking)),
+        },
+        None => None,
+    };
+    // The network keeps it until there is room or its deadline is over, so the limits of a leader apply here too.
+    let budgets = &shared.budgets;
+    let limit = (!proposal.has_room()).then_some((budgets.queued, budgets.uncommitted_bytes));
+    let Some(ticket) = shared.forwarded.sending(proposal.payload.len(), limit) else {
+        return proposal.answer(Err(ProposeError::Overloaded {
+            budget: "the room for proposals on their way to the leader",
+            retry_after_ms: 10,
+        }));
+    };
+    if let Some(trace) = &mut proposal.trace {
+        trace.forwarding();
+    }
+    let (not_leader, inbox) = (Arc::clone(error), Arc::clone(&shared.inbox));
+    let forward = Forward {
+        line,
+        waits: true,
+        term: TAKES_OWN_RESPONSE,
+        kind: proposal.kind,
+        payload: std::mem::take(&mut proposal.payload),
+        patience: Duration::from_micros(left),
+        reply: ForwardReply::new(move |answer| {
+            // The caller may reach the leader where this node does not.
+            let unsent = |Unsent| ProposeError::clone(&not_leader).into();
+            let answer = LeaderAnswer {
+                ticket,
+                proposal,
+                outcome: answer.unwrap_or_else(unsent),
+            };
+            inbox.put(|queues| queues.leader_answers.push(answer));
+        }),
+    };
+    batch.push(forward);
 }

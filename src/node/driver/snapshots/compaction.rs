@@ -2,7 +2,7 @@
 
 use std::collections::VecDeque;
 
-use crate::core::{Input, PeerProgress, SnapshotInput};
+use crate::core::{Input, PeerProgress, RaftCore, SnapshotInput};
 use crate::network::RaftNetwork;
 use crate::node::driver::{Cause, Driver, Now};
 use crate::types::{LogId, LogIndex, Micros, NodeId};
@@ -69,7 +69,7 @@ impl<M: Medium, N: RaftNetwork> Driver<M, N> {
             .max(by_bytes);
         let upgrade = self.last_upgrade(newest);
         let wanted = wanted.max(upgrade);
-        let (needed, store) = (self.needed_by_peers(now.mono), &self.snapshots.store);
+        let (needed, store) = (needed_by_peers(&self.core, now.mono), &self.snapshots.store);
         let mut least = newest.saturating_sub(options.keep_for_peers_entries);
         if needed < least && store.export_bytes > 0 {
             // Many entries come while a large store is sent. They are kept until they outgrow it.
@@ -99,31 +99,33 @@ impl<M: Medium, N: RaftNetwork> Driver<M, N> {
         let compacted = SnapshotInput::Compacted(start);
         self.step(now, Input::Snapshot(compacted), Cause::Other);
     }
+}
 
-    /// On the leader, the index after which a live peer still needs entries.
-    fn needed_by_peers(&self, now: Micros) -> LogIndex {
-        if !self.core.is_leader() {
-            return LogIndex::MAX;
-        }
-        let alive = self.live_peers(now);
-        let needs = alive.map(|(_, peer)| peer.snapshot.unwrap_or(peer.match_index));
-        needs.min().unwrap_or(LogIndex::MAX)
+/// On the leader, the index after which a live peer still needs entries.
+fn needed_by_peers(core: &RaftCore, now: Micros) -> LogIndex {
+    if !core.is_leader() {
+        return LogIndex::MAX;
     }
+    let alive = live_peers(core, now);
+    let needs = alive.map(|(_, peer)| peer.snapshot.unwrap_or(peer.match_index));
+    needs.min().unwrap_or(LogIndex::MAX)
+}
 
-    /// The other members.
-    pub(super) fn peers(&self) -> impl Iterator<Item = (NodeId, PeerProgress)> {
-        let members = self.core.configuration().into_iter();
-        let nodes = members
-            .flat_map(|c| c.members())
-            .map(|member| member.replica.node);
-        nodes.filter_map(|node| Some((node, self.core.peer(node)?)))
-    }
+/// The other members.
+pub(super) fn peers(core: &RaftCore) -> impl Iterator<Item = (NodeId, PeerProgress)> {
+    let members = core.configuration().into_iter();
+    let nodes = members
+        .flat_map(|c| c.members())
+        .map(|member| member.replica.node);
+    nodes.filter_map(|node| Some((node, core.peer(node)?)))
+}
 
-    pub(super) fn live_peers(&self, now: Micros) -> impl Iterator<Item = (NodeId, PeerProgress)> {
-        let timeout = SILENCE * self.core.stall_limit();
-        self.peers()
-            .filter(move |(_, peer)| peer.last_contact + timeout > now)
-    }
+pub(super) fn live_peers(
+    core: &RaftCore,
+    now: Micros,
+) -> impl Iterator<Item = (NodeId, PeerProgress)> {
+    let timeout = SILENCE * core.stall_limit();
+    peers(core).filter(move |(_, peer)| peer.last_contact + timeout > now)
 }
 
 #[cfg(test)]

@@ -1,5 +1,6 @@
 //! What has to be true of snapshots after every turn.
 
+use super::compaction::{live_peers, peers};
 use crate::core::SnapshotMark;
 use crate::network::RaftNetwork;
 use crate::node::driver::Driver;
@@ -28,7 +29,7 @@ impl SnapshotObserver {
         let current = Self {
             newest: snapshots.newest().map_or(0, |last| last.index),
             start: core.log_start().index,
-            offered: driver.peers().filter_map(offered).collect(),
+            offered: peers(&driver.core).filter_map(offered).collect(),
             exported: snapshots.store.exporting.as_ref().map(|it| it.after),
         };
         let before = std::mem::replace(self, current);
@@ -40,8 +41,8 @@ impl SnapshotObserver {
             snapshots.sending.is_sent(last) && (recent || driver.shared.machine.on_disk)
         });
         let begins = before.exported.is_none() && self.exported.is_some();
-        let wanted = driver.peers().any(|(node, _)| core.needs_snapshot(node));
-        let receives = driver.live_peers(now).any(|(node, peer)| {
+        let wanted = peers(&driver.core).any(|(node, _)| core.needs_snapshot(node));
+        let receives = live_peers(&driver.core, now).any(|(node, peer)| {
             peer.snapshot.is_some() && core.needs_snapshot(node) && peer.match_index < before.start
         });
         let kept = snapshots.options.keep_for_peers_entries;
@@ -62,7 +63,7 @@ impl<M: Medium, N: RaftNetwork> Driver<M, N> {
     /// Whether a leader holds an export although all peers can continue from its log.
     pub(crate) fn has_unused_export(&self) -> bool {
         let start = self.core.log_start().index;
-        let served = self.peers().all(|(_, peer)| peer.match_index >= start);
+        let served = peers(&self.core).all(|(_, peer)| peer.match_index >= start);
         self.snapshots.store.exporting.is_some() && self.core.is_leader() && served
     }
 }

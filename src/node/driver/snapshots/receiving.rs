@@ -213,7 +213,7 @@ impl<M: Medium, N: RaftNetwork> Driver<M, N> {
         self.shared.pending.abandon_after(self.applying.dispatched);
         self.applying.backlog.clear();
         self.applying.dispatched = last.index;
-        self.restore_skips();
+        self.applying.skips.restore(&self.core);
         let snapshots = &mut self.snapshots;
         (snapshots.cut_at, snapshots.bytes_since) = (last.index, 0);
         snapshots.counters.installed += 1;
@@ -229,7 +229,7 @@ impl<M: Medium, N: RaftNetwork> Driver<M, N> {
             // After a power cut now, the log would continue from the old one.
             snapshots.receiving.old.push((id, before));
         }
-        self.emit(NodeEvent::SnapshotInstalled { last });
+        self.shared.emit(NodeEvent::SnapshotInstalled { last });
         (self.apply)(ApplyJob::Show);
     }
 
@@ -252,7 +252,7 @@ impl<M: Medium, N: RaftNetwork> Driver<M, N> {
         if let Some(nth) = imports.iter().position(|(_, stored)| stored.last == last) {
             let (_, stored) = imports.remove(nth);
             self.snapshots.drop_unless_needed(stored.last);
-            self.emit(NodeEvent::SnapshotInstalled { last });
+            self.shared.emit(NodeEvent::SnapshotInstalled { last });
         }
     }
 

@@ -5,6 +5,7 @@ use std::io;
 
 use bytes::Bytes;
 
+use super::Snapshots;
 use crate::core::{Input, Message, SnapshotChunk, SnapshotInput, SnapshotMark, SnapshotOffer};
 use crate::network::RaftNetwork;
 use crate::node::apply::snapshotter::SnapshotJob;
@@ -47,6 +48,45 @@ impl Sending {
     }
 }
 
+impl Snapshots {
+    pub(super) fn send_waiting_chunks(&mut self, now: Now, on_disk: bool) {
+        let sending = &mut self.sending;
+        while sending.next_at <= now.mono
+            && let Some(to) = sending.waiting.pop_front()
+        {
+            let Some(&mut (stored, ref mut window)) = sending.to.get_mut(&to) else {
+                continue;
+            };
+            let export = self.store.export().filter(|it| it.snapshot == stored);
+            if on_disk && export.is_none() {
+                continue;
+            }
+            let Some((offset, len)) = window.take() else {
+                continue;
+            };
+            if window.is_open() {
+                sending.waiting.push_back(to);
+            }
+            let time = len as u64 * 1_000_000 / self.options.send_bytes_per_second.max(1);
+            sending.next_at = sending.next_at.max(now.mono.saturating_sub(CATCH_UP)) + time;
+            (self.jobs)(SnapshotJob::Read {
+                to,
+                stored,
+                export: export.cloned(),
+                offset,
+                len,
+            });
+        }
+    }
+
+    fn release_sent(&mut self, sent: StoredSnapshot, on_disk: bool) {
+        // An export has no file.
+        if !on_disk {
+            self.drop_unless_needed(sent.last);
+        }
+    }
+}
+
 impl<M: Medium, N: RaftNetwork> Driver<M, N> {
     /// Offers a snapshot. If the bulk connection has to be dialled first, the offer is repeated once it is open.
     pub(in crate::node::driver) fn offer_snapshot(
@@ -65,7 +105,8 @@ impl<M: Medium, N: RaftNetwork> Driver<M, N> {
         let window = ChunkWindow::new(now.mono, stored.sum.len, chunk);
         if let Some((before, _)) = self.snapshots.sending.to.insert(to, (stored, window)) {
             // This offer replaces that of an older one.
-            self.release_sent(before);
+            self.snapshots
+                .release_sent(before, self.shared.machine.on_disk);
         }
         self.network.want_bulk(to, true);
         let offer = SnapshotOffer {
@@ -105,38 +146,8 @@ impl<M: Medium, N: RaftNetwork> Driver<M, N> {
         if window.is_open() && !sending.waiting.contains(&to) {
             sending.waiting.push_back(to);
         }
-        self.send_waiting_chunks(now);
-    }
-
-    pub(super) fn send_waiting_chunks(&mut self, now: Now) {
-        let snapshots = &mut self.snapshots;
-        let sending = &mut snapshots.sending;
-        while sending.next_at <= now.mono
-            && let Some(to) = sending.waiting.pop_front()
-        {
-            let Some(&mut (stored, ref mut window)) = sending.to.get_mut(&to) else {
-                continue;
-            };
-            let export = snapshots.store.export().filter(|it| it.snapshot == stored);
-            if self.shared.machine.on_disk && export.is_none() {
-                continue;
-            }
-            let Some((offset, len)) = window.take() else {
-                continue;
-            };
-            if window.is_open() {
-                sending.waiting.push_back(to);
-            }
-            let time = len as u64 * 1_000_000 / snapshots.options.send_bytes_per_second.max(1);
-            sending.next_at = sending.next_at.max(now.mono.saturating_sub(CATCH_UP)) + time;
-            (snapshots.jobs)(SnapshotJob::Read {
-                to,
-                stored,
-                export: export.cloned(),
-                offset,
-                len,
-            });
-        }
+        self.snapshots
+            .send_waiting_chunks(now, self.shared.machine.on_disk);
     }
 
     /// Sends a chunk that was read.
@@ -191,13 +202,6 @@ impl<M: Medium, N: RaftNetwork> Driver<M, N> {
         }
     }
 
-    fn release_sent(&mut self, sent: StoredSnapshot) {
-        // An export has no file.
-        if !self.shared.machine.on_disk {
-            self.snapshots.drop_unless_needed(sent.last);
-        }
-    }
-
     /// Ends transfers that the core does not want any more.
     pub(super) fn end_transfers(&mut self) {
         let sending = &self.snapshots.sending.to;
@@ -217,7 +221,8 @@ impl<M: Medium, N: RaftNetwork> Driver<M, N> {
             });
             self.snapshots.sending.to.remove(&to);
             self.network.want_bulk(to, false);
-            self.release_sent(stored);
+            self.snapshots
+                .release_sent(stored, self.shared.machine.on_disk);
         }
     }
 }

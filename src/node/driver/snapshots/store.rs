@@ -3,18 +3,20 @@
 
 use std::sync::Arc;
 
-use super::Taking;
-use crate::core::{Input, SnapshotInput};
+use super::compaction::{live_peers, peers};
+use super::{Snapshots, Taking};
+use crate::core::{Input, RaftCore, SnapshotInput};
 use crate::network::RaftNetwork;
 use crate::node::apply::applier::ApplyJob;
 use crate::node::apply::replica_error::StoreFailure;
 use crate::node::apply::snapshotter::SnapshotJob;
 use crate::node::apply::store::StoreCut;
+use crate::node::context::NodeContext;
 use crate::node::driver::{Cause, Driver, Now};
 use crate::node::events::NodeEvent;
 use crate::node::status::Retried;
 use crate::snapshot::Export;
-use crate::types::{LogId, LogIndex, Micros};
+use crate::types::{LogId, LogIndex, Micros, NodeId};
 use crate::wal::Medium;
 
 /// How long an export is kept for a peer that is silent, or while another node leads, so that its transfer can resume.
@@ -50,6 +52,27 @@ impl StoreSnapshots {
     pub(super) fn export(&self) -> Option<&Arc<Export>> {
         self.exporting.as_ref()?.ready.as_ref()
     }
+
+    /// The store itself still works. To fail here would let one joining node stop each leader in turn.
+    pub(super) fn postpone_export(&mut self, shared: &NodeContext, now: Now, why: &str) {
+        shared.show_failure(Retried::Export, why);
+        let node = shared.me.node;
+        tracing::error!(
+            node,
+            why,
+            "the store cannot be exported for a peer; trying again in 10 s"
+        );
+        (self.exporting, self.retry_at) = (None, now.mono + RETRY);
+    }
+}
+
+impl Snapshots {
+    pub(super) fn export(&mut self, core: &RaftCore, node: NodeId, mut cut: Box<StoreCut>) {
+        cut.head.genesis = core.genesis();
+        let last = cut.head.last;
+        tracing::info!(node, %last, "reading the store for a peer that needs a snapshot");
+        (self.jobs)(SnapshotJob::Export(cut));
+    }
 }
 
 impl<M: Medium, N: RaftNetwork> Driver<M, N> {
@@ -70,7 +93,7 @@ impl<M: Medium, N: RaftNetwork> Driver<M, N> {
             (snapshots.cut_at, snapshots.bytes_since) = (last.index, 0);
             snapshots.store.durable = Some((last, time_us));
             snapshots.counters.taken += 1;
-            self.emit(NodeEvent::SnapshotTaken { last });
+            self.shared.emit(NodeEvent::SnapshotTaken { last });
             self.compact(now);
         }
     }
@@ -78,8 +101,10 @@ impl<M: Medium, N: RaftNetwork> Driver<M, N> {
     /// Begins an export when a peer needs one, and ends it when none does.
     pub(super) fn drive_export(&mut self, now: Now) {
         let (applied, start) = (self.shared.applied_index(), self.core.log_start().index);
-        let needed = (self.live_peers(now.mono)).any(|(node, _)| self.core.needs_snapshot(node));
-        let all_served = self.core.is_leader() && self.peers().all(|it| it.1.match_index >= start);
+        let needed =
+            live_peers(&self.core, now.mono).any(|(node, _)| self.core.needs_snapshot(node));
+        let all_served =
+            self.core.is_leader() && peers(&self.core).all(|it| it.1.match_index >= start);
         #[cfg(feature = "grpc")]
         (self.shared.footprint).set_exporting(self.snapshots.store.exporting.is_some());
         let Some(exporting) = &mut self.snapshots.store.exporting else {
@@ -87,7 +112,11 @@ impl<M: Medium, N: RaftNetwork> Driver<M, N> {
                 self.shared.clear_failure(Retried::Export);
             }
             let may_begin = now.mono >= self.snapshots.store.retry_at;
-            if needed && may_begin && applied >= start && self.skips_are_listed_at(applied) {
+            if needed
+                && may_begin
+                && applied >= start
+                && self.applying.skips.are_listed_at(&self.core, applied)
+            {
                 self.snapshots.store.exporting = Some(Exporting {
                     after: applied,
                     bytes_since: 0,
@@ -121,13 +150,6 @@ impl<M: Medium, N: RaftNetwork> Driver<M, N> {
         }
     }
 
-    pub(super) fn export(&mut self, mut cut: Box<StoreCut>) {
-        cut.head.genesis = self.core.genesis();
-        let (node, last) = (self.shared.me.node, cut.head.last);
-        tracing::info!(node, %last, "reading the store for a peer that needs a snapshot");
-        (self.snapshots.jobs)(SnapshotJob::Export(cut));
-    }
-
     pub(super) fn exported(&mut self, now: Now, export: Arc<Export>) {
         self.shared.clear_failure(Retried::Export);
         let store = &mut self.snapshots.store;
@@ -137,19 +159,6 @@ impl<M: Medium, N: RaftNetwork> Driver<M, N> {
             exporting.ready = Some(export);
             self.step(now, Input::Snapshot(mark), Cause::Other);
         }
-    }
-
-    /// The store itself still works. To fail here would let one joining node stop each leader in turn.
-    pub(super) fn postpone_export(&mut self, now: Now, why: &str) {
-        self.shared.show_failure(Retried::Export, why);
-        let node = self.shared.me.node;
-        tracing::error!(
-            node,
-            why,
-            "the store cannot be exported for a peer; trying again in 10 s"
-        );
-        let store = &mut self.snapshots.store;
-        (store.exporting, store.retry_at) = (None, now.mono + RETRY);
     }
 
     pub(super) fn fail_store(&mut self, now: Now, why: &str) {
