@@ -89,6 +89,10 @@
 //!
 //! With `default-features = false`, the crate depends on neither tonic nor clap.
 #![deny(unsafe_code)]
+#![cfg_attr(
+    not(test),
+    warn(clippy::too_many_lines, clippy::unwrap_used, clippy::print_stdout)
+)]
 
 #[cfg(not(unix))]
 compile_error!("conveyor-raft needs Linux, or for development another Unix system");

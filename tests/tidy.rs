@@ -1,5 +1,5 @@
 //! Rules of the house that neither the compiler nor a linter holds: who may use whom, where `unsafe`
-//! may be, how long files and functions get, and that documents name what is there.
+//! may be, how long files get, and that documents name what is there.
 //!
 //! Each check is a function from files to findings; its own tests, beside it, show it a bad sample.
 
@@ -57,7 +57,7 @@ fn errors_of_the_engine_have_types() {
 }
 
 #[test]
-fn files_and_functions_are_short() {
+fn files_are_short() {
     assert_none(sizes::problems);
 }
 

@@ -6,7 +6,7 @@
 //! `UPDATE_PROTO=1 cargo test --no-default-features --test proto_generated`.
 
 #[rustfmt::skip]
-#[allow(missing_docs, unreachable_pub, clippy::all)]
+#[allow(missing_docs, unreachable_pub, clippy::all, clippy::too_many_lines)]
 #[path = "conveyor.raft.v1.rs"]
 mod generated;
 

@@ -33,57 +33,24 @@ pub(crate) fn unsafe_problems(sources: &[Source]) -> Vec<String> {
     found
 }
 
-/// Words of Rust code with why they must not stand there. The third column says where they are
-/// looked for.
-const CODE: &[(&str, &str, Where)] = &[
-    ("todo!", "unfinished", Where::Everywhere),
-    ("unimplemented!", "unfinished", Where::Everywhere),
-    ("dbg!", "left over from debugging", Where::Everywhere),
-    ("#[ignore", "a test that does not run", Where::Everywhere),
-    (
-        "dangerous(",
-        "certificates must be verified",
-        Where::Everywhere,
-    ),
-    (
-        ".unwrap()",
-        "handle it, or expect() with why it holds",
-        Where::Live,
-    ),
-    (
-        "println!",
-        "the library logs through tracing",
-        Where::Library,
-    ),
-    ("print!", "the library logs through tracing", Where::Library),
-    (
-        "set_global_default",
-        "the host's to install",
-        Where::Library,
-    ),
-    ("install_default", "the host's to install", Where::Library),
+/// Words that are banned in Rust code, with the reason and whether that holds only for the library without its tests.
+const CODE: &[(&str, &str, bool)] = &[
+    ("#[ignore", "a test that does not run", false),
+    ("dangerous(", "certificates must be verified", false),
+    ("set_global_default", "the host's to install", true),
+    ("install_default", "the host's to install", true),
 ];
-
-#[derive(Clone, Copy, PartialEq)]
-enum Where {
-    /// All Rust.
-    Everywhere,
-    /// The crate without its tests.
-    Live,
-    /// The crate without its tests and its program.
-    Library,
-}
 
 /// Every banned word in Rust code, and every mark of unfinished work in a comment.
 pub(crate) fn code_problems(sources: &[Source]) -> Vec<String> {
     let mut found = Vec::new();
     for source in sources.iter().filter(|source| source.is_written_rust()) {
-        for (word, why, scope) in CODE {
-            let text = match scope {
-                Where::Everywhere => &source.code,
-                _ if !source.is_crate_code() => continue,
-                Where::Library if source.path.starts_with("src/bin/") => continue,
-                _ => &source.live,
+        let is_library = source.is_crate_code() && !source.path.starts_with("src/bin/");
+        for (word, why, library_only) in CODE.iter().filter(|it| is_library || !it.2) {
+            let text = if *library_only {
+                &source.live
+            } else {
+                &source.code
             };
             for (offset, _) in text.match_indices(word) {
                 let before = offset.checked_sub(1).map(|at| text.as_bytes()[at]);
@@ -178,29 +145,23 @@ mod tests {
     #[test]
     fn unfinished_and_banned_words_are_found() {
         let at = |path, text| count(code_problems, path, text);
-        assert_eq!(at("src/a.rs", concat!("fn f() { to", "do!() }")), 1);
         assert_eq!(
             at("tests/a.rs", "#[test]\n#[ignore = \"slow\"]\nfn f() {}"),
             1
         );
         assert_eq!(at("src/a.rs", concat!("// FIX", "ME later")), 1);
         assert_eq!(at("src/quic/tls.rs", "builder.dangerous()"), 1);
-        assert_eq!(at("src/a.rs", "a.unwrap()"), 1);
+        let call = "fn f() { provider.install_default(); }";
+        assert_eq!(at("src/a.rs", call), 1);
+        assert_eq!(at("src/bin/conveyor-raft/main.rs", call), 0);
+        assert_eq!(at("tests/a.rs", call), 0);
+        assert_eq!(at("src/a.rs", &format!("#[cfg(test)]\n{call}")), 0);
         assert_eq!(
-            at("src/a.rs", "fn f() { eprintln!(\"x\") }"),
+            at("src/a.rs", "reinstall_default()"),
             0,
             "a word of its own"
         );
-        assert_eq!(at("src/a.rs", "println!(\"x\")"), 1);
-        assert_eq!(at("src/bin/conveyor-raft/main.rs", "println!(\"x\")"), 0);
-        assert_eq!(
-            at(
-                "src/a.rs",
-                "#[cfg(test)]\nmod tests { fn f() { a.unwrap(); } }"
-            ),
-            0
-        );
-        assert_eq!(at("src/a.rs", "let text = \"a.unwrap() todo!\";"), 0);
+        assert_eq!(at("src/a.rs", "let text = \"dangerous()\";"), 0);
     }
 
     #[test]

@@ -1,4 +1,5 @@
 //! The `conveyor-raft` program: runs a node or a trial cluster, and talks to either.
+#![cfg_attr(not(test), warn(clippy::too_many_lines, clippy::unwrap_used))]
 
 mod backup;
 mod certs;

@@ -1,4 +1,5 @@
 //! Simulates whole clusters, seed after seed, and prints how to repeat a failing one.
+#![cfg_attr(not(test), warn(clippy::too_many_lines, clippy::unwrap_used))]
 
 mod machine;
 mod totals;
