@@ -61,6 +61,24 @@ pub(crate) fn certs_init(dir: &Path, nodes: &[u64]) {
     assert!(output.status.success(), "{}", stderr(&output));
 }
 
+/// The sections `[peers]`, `[edge]` and `[wal]` of a node with these two ports. `members` is part of the first.
+pub(crate) fn shared_settings(
+    node: u64,
+    certs: &str,
+    (peers, clients): (u16, u16),
+    members: &str,
+) -> String {
+    format!(
+        "[peers]\nlisten = \"127.0.0.1:{peers}\"\n{members}\n\
+         ca = \"{certs}/peer-ca.pem\"\ncrl = \"{certs}/peer-ca.crl\"\n\
+         cert = \"{certs}/node-{node}/peer.pem\"\nkey = \"{certs}/node-{node}/peer.key\"\n\
+         [edge]\nlisten = \"127.0.0.1:{clients}\"\n\
+         client_ca = \"{certs}/client-ca.pem\"\ncrl = \"{certs}/client-ca.crl\"\n\
+         cert = \"{certs}/node-{node}/edge.pem\"\nkey = \"{certs}/node-{node}/edge.key\"\n\
+         [wal]\nsegment_bytes = 8388608\nallow_unsupported_fs = true\n"
+    )
+}
+
 /// A cluster's directory: certificates, settings, data, output of the nodes.
 pub(crate) struct Site {
     pub(crate) dir: tempfile::TempDir,
@@ -146,16 +164,9 @@ impl Site {
             Some(front) => format!("advertise = \"127.0.0.1:{front}\"\n"),
             None => String::new(),
         };
-        let text = format!(
-            "[node]\nid = {node}\ndata_dir = \"data-{node}\"\n\
-             [peers]\nlisten = \"127.0.0.1:{peers}\"\n{advertise}{list}\njoin = {join}\n\
-             ca = \"{certs}/peer-ca.pem\"\ncrl = \"{certs}/peer-ca.crl\"\n\
-             cert = \"{certs}/node-{node}/peer.pem\"\nkey = \"{certs}/node-{node}/peer.key\"\n\
-             [edge]\nlisten = \"127.0.0.1:{clients}\"\n\
-             client_ca = \"{certs}/client-ca.pem\"\ncrl = \"{certs}/client-ca.crl\"\n\
-             cert = \"{certs}/node-{node}/edge.pem\"\nkey = \"{certs}/node-{node}/edge.key\"\n\
-             [wal]\nsegment_bytes = 8388608\nallow_unsupported_fs = true\n"
-        );
+        let members = format!("{advertise}{list}\njoin = {join}");
+        let rest = shared_settings(node, certs, (peers, clients), &members);
+        let text = format!("[node]\nid = {node}\ndata_dir = \"data-{node}\"\n{rest}");
         fs::write(self.config(node), text).expect("settings");
     }
 
@@ -231,17 +242,8 @@ impl Site {
             .expect("log");
         let settings = fs::read_to_string(self.config(node)).unwrap_or_default();
         let patient = self.ports.len() > 1 && !settings.contains("[raft]");
-        let child = command
-            .envs(PATIENT_ELECTIONS.into_iter().filter(|_| patient))
-            .stdin(Stdio::null())
-            .stdout(Stdio::null())
-            .stderr(log)
-            .spawn()
-            .expect("the program runs");
-        Running {
-            node,
-            child: Some(child),
-        }
+        command.envs(PATIENT_ELECTIONS.into_iter().filter(|_| patient));
+        Running::spawn(command, node, log)
     }
 
     /// Runs a node that is expected to end by itself, and returns what it said.
@@ -272,20 +274,25 @@ impl Site {
 /// A node's process; killed when dropped.
 pub(crate) struct Running {
     pub(crate) node: u64,
-    child: Option<Child>,
+    child: Child,
 }
 
 impl Running {
+    /// Runs a command as a node that writes to `log`.
+    pub(crate) fn spawn(command: &mut Command, node: u64, log: File) -> Self {
+        let command = command.stdin(Stdio::null()).stdout(Stdio::null());
+        let child = command.stderr(log).spawn().expect("the program runs");
+        Self { node, child }
+    }
+
     /// Kills the process, so that no handler runs and nothing is closed.
     pub(crate) fn kill(mut self) {
-        if let Some(mut child) = self.child.take() {
-            child.kill().expect("kill");
-            child.wait().expect("wait");
-        }
+        self.child.kill().expect("kill");
+        self.child.wait().expect("wait");
     }
 
     pub(crate) fn pid(&self) -> Pid {
-        Pid::from_child(self.child.as_ref().expect("runs"))
+        Pid::from_child(&self.child)
     }
 
     /// Sends SIGHUP, which reloads the certificates at once.
@@ -303,23 +310,32 @@ impl Running {
         kill_process(self.pid(), Signal::CONT).expect("signal");
     }
 
-    /// A figure of `/proc/PID/status` that is given in kB, such as `VmRSS`; in bytes.
-    pub(crate) fn memory(&self, figure: &str) -> u64 {
+    /// A figure of `/proc/PID/status`, such as `Threads`.
+    pub(crate) fn figure(&self, name: &str) -> u64 {
         let path = format!("/proc/{}/status", self.pid());
         let status = fs::read_to_string(path).expect("it runs");
         let mut lines = status.lines();
-        let line = lines.find_map(|line| line.strip_prefix(figure)?.strip_prefix(':'));
-        let kib = line.and_then(|line| line.trim().strip_suffix(" kB"));
-        kib.expect(figure).parse::<u64>().expect("a number") << 10
+        let line = lines.find_map(|line| line.strip_prefix(name)?.strip_prefix(':'));
+        let number = line.and_then(|line| line.split_whitespace().next());
+        number.expect(name).parse().expect("a number")
+    }
+
+    /// A [figure](Self::figure) that is given in kB, such as `VmRSS`; in bytes.
+    pub(crate) fn memory(&self, name: &str) -> u64 {
+        self.figure(name) << 10
+    }
+
+    /// Sends SIGTERM.
+    pub(crate) fn ask_to_end(&self) {
+        kill_process(self.pid(), Signal::TERM).expect("signal");
     }
 
     /// Sends SIGTERM, and waits for the process to exit.
     pub(crate) fn terminate(mut self) -> ExitStatus {
-        kill_process(self.pid(), Signal::TERM).expect("signal");
-        let mut child = self.child.take().expect("runs");
+        self.ask_to_end();
         let give_up = Instant::now() + TIMEOUT;
         loop {
-            if let Some(status) = child.try_wait().expect("wait") {
+            if let Some(status) = self.exit_status() {
                 return status;
             }
             assert!(
@@ -331,17 +347,19 @@ impl Running {
         }
     }
 
+    pub(crate) fn exit_status(&mut self) -> Option<ExitStatus> {
+        self.child.try_wait().expect("wait")
+    }
+
     pub(crate) fn has_ended(&mut self) -> bool {
-        let child = self.child.as_mut();
-        child.is_some_and(|child| child.try_wait().expect("wait").is_some())
+        self.exit_status().is_some()
     }
 }
 
 impl Drop for Running {
     fn drop(&mut self) {
-        if let Some(mut child) = self.child.take() {
-            let _ = child.kill();
-            let _ = child.wait();
-        }
+        // Neither does anything to a process that has been waited for.
+        let _ = self.child.kill();
+        let _ = self.child.wait();
     }
 }

@@ -266,9 +266,9 @@ impl World {
 
     async fn pause(&self, nodes: &[u64], lasts: Duration) {
         let held = self.running(nodes).await;
-        held.iter().for_each(|node| node.freeze());
+        held.iter().for_each(|node| node.process().freeze());
         tokio::time::sleep(lasts).await;
-        held.iter().for_each(|node| node.thaw());
+        held.iter().for_each(|node| node.process().thaw());
     }
 
     async fn restart(&self, nodes: &[u64]) {
@@ -366,7 +366,7 @@ impl World {
             let processes = Arc::clone(&self.processes);
             let renewed = tokio::task::spawn_blocking(move || processes.renew(id));
             renewed.await.expect("renewed");
-            node.hang_up();
+            node.process().hang_up();
         }
     }
 

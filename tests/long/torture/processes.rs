@@ -5,7 +5,7 @@ use std::io::Write;
 use std::net::{TcpListener, UdpSocket};
 use std::os::unix::process::ExitStatusExt;
 use std::path::{Path, PathBuf};
-use std::process::{Child, Command, ExitStatus, Output, Stdio};
+use std::process::{Command, ExitStatus, Output, Stdio};
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 
@@ -16,11 +16,12 @@ use serde::{Deserialize, Serialize};
 
 use super::disk::Disk;
 use crate::common::clusters::NETWORK_THREADS;
+use crate::common::processes::{BINARY, Running, shared_settings};
 
 /// The program: that of this build, or another one, say of a release.
 fn program() -> Command {
     let other = std::env::var_os("CONVEYOR_TORTURE_PROGRAM");
-    Command::new(other.unwrap_or_else(|| env!("CARGO_BIN_EXE_conveyor-raft").into()))
+    Command::new(other.unwrap_or_else(|| BINARY.into()))
 }
 
 /// Those that found the cluster; the others come and go.
@@ -128,20 +129,14 @@ impl Processes {
             format!("{{ id = {id}, addr = \"127.0.0.1:{front}\" }}")
         });
         let list = list.collect::<Vec<_>>().join(", ");
+        let members = format!("advertise = \"127.0.0.1:{front}\"\nlist = [{list}]\njoin = {join}");
+        let shared = shared_settings(node, "certs", (peers, edge), &members);
         let data = self.disk(node).data();
         let text = format!(
             "[node]\nid = {node}\ndata_dir = {data:?}\nnetwork_threads = {NETWORK_THREADS}\n\
              [raft]\nelection_timeout_min_ms = 400\nelection_timeout_max_ms = 800\n\
              heartbeat_interval_ms = 100\nlease_drift_ppm = 1000\n\
-             [peers]\nlisten = \"127.0.0.1:{peers}\"\nadvertise = \"127.0.0.1:{front}\"\n\
-             list = [{list}]\njoin = {join}\n\
-             ca = \"certs/peer-ca.pem\"\ncrl = \"certs/peer-ca.crl\"\n\
-             cert = \"certs/node-{node}/peer.pem\"\nkey = \"certs/node-{node}/peer.key\"\n\
-             [edge]\nlisten = \"127.0.0.1:{edge}\"\n\
-             client_ca = \"certs/client-ca.pem\"\ncrl = \"certs/client-ca.crl\"\n\
-             cert = \"certs/node-{node}/edge.pem\"\nkey = \"certs/node-{node}/edge.key\"\n\
-             [wal]\nsegment_bytes = 8388608\nallow_unsupported_fs = true\n\
-             [snapshots]\nevery_entries = 500\ntimes_last = 0\n\
+             {shared}[snapshots]\nevery_entries = 500\ntimes_last = 0\n\
              keep_tail_entries = 50\nkeep_for_peers_entries = 125\n"
         );
         fs::write(self.settings(node), text).expect("settings");
@@ -279,7 +274,7 @@ fn end_orphans(dir: &Path) {
 /// A node, running or not.
 pub(crate) struct Node {
     pub(crate) id: u64,
-    child: Option<Child>,
+    process: Option<Running>,
     started: Instant,
 }
 
@@ -312,48 +307,44 @@ impl Node {
     pub(crate) fn new(id: u64) -> Self {
         Self {
             id,
-            child: None,
+            process: None,
             started: Instant::now(),
         }
     }
 
     pub(crate) fn runs(&self) -> bool {
-        self.child.is_some()
+        self.process.is_some()
     }
 
     pub(crate) fn start(&mut self, processes: &Processes) {
-        assert!(self.child.is_none(), "node {} runs", self.id);
+        assert!(self.process.is_none(), "node {} runs", self.id);
         let log = File::options()
             .create(true)
             .append(true)
             .open(processes.log(self.id));
         let mut log = log.expect("a log");
         writeln!(log, "{STARTED}").expect("written");
-        let child = program()
+        let mut serve = program();
+        serve
             .args(["serve", "--config"])
-            .arg(processes.settings(self.id))
-            .stdin(Stdio::null())
-            .stdout(Stdio::null())
-            .stderr(log)
-            .spawn()
-            .expect("the program runs");
-        fs::write(processes.pid_file(self.id), child.id().to_string()).expect("a file");
+            .arg(processes.settings(self.id));
+        let process = Running::spawn(&mut serve, self.id, log);
+        fs::write(processes.pid_file(self.id), process.pid().to_string()).expect("a file");
         processes.lives[self.id as usize - 1].fetch_add(1, Ordering::SeqCst);
-        (self.child, self.started) = (Some(child), Instant::now());
+        (self.process, self.started) = (Some(process), Instant::now());
     }
 
-    fn signal(&self, signal: Signal) {
-        let child = self.child.as_ref().expect("it runs");
-        kill_process(Pid::from_child(child), signal).expect("signal");
+    pub(crate) fn process(&self) -> &Running {
+        self.process.as_ref().expect("it runs")
     }
 
     /// No process ends before it is told to, unless it found no room to start: then another one tries.
     pub(crate) fn supervise(&mut self, processes: &Processes) {
-        let ended = (self.child.as_mut()).and_then(|child| child.try_wait().expect("wait"));
+        let ended = self.process.as_mut().and_then(Running::exit_status);
         if let Some(status) = ended {
             let refused = self.found_no_room(processes, status);
             assert!(refused, "node {} ended by itself: {status}", self.id);
-            self.child = None;
+            self.process = None;
             self.start(processes);
         }
     }
@@ -371,24 +362,20 @@ impl Node {
     /// As a crash: no handler runs, nothing is closed.
     pub(crate) fn kill(&mut self, processes: &Processes) {
         self.supervise(processes);
-        if let Some(mut child) = self.child.take() {
-            child.kill().expect("kill");
-            child.wait().expect("wait");
-        }
+        self.end();
     }
 
     /// As an operator or a supervisor does.
     pub(crate) async fn terminate(&mut self, processes: &Processes) {
         self.supervise(processes);
-        if self.child.is_none() {
+        if self.process.is_none() {
             return;
         }
         let asked = self.started.elapsed();
-        self.signal(Signal::TERM);
+        self.process().ask_to_end();
         let begun = Instant::now();
         loop {
-            let child = self.child.as_mut().expect("it runs");
-            if let Some(status) = child.try_wait().expect("wait") {
+            if let Some(status) = self.process.as_mut().and_then(Running::exit_status) {
                 // Before it has begun to listen to signals, this one ends it at once.
                 let early = asked < LISTENS_WITHIN && status.signal() == Some(15);
                 // Where the machine is too busy it says so, and ends all the same.
@@ -397,7 +384,7 @@ impl Node {
                 let ended =
                     status.success() || early || late || self.found_no_room(processes, status);
                 assert!(ended, "node {} at SIGTERM: {status}", self.id);
-                self.child = None;
+                self.process = None;
                 return;
             }
             let late = begun.elapsed() > ENDS_WITHIN;
@@ -406,48 +393,18 @@ impl Node {
         }
     }
 
-    pub(crate) fn freeze(&self) {
-        self.signal(Signal::STOP);
-    }
-
-    pub(crate) fn thaw(&self) {
-        self.signal(Signal::CONT);
-    }
-
-    /// Has it take up its certificates at once.
-    pub(crate) fn hang_up(&self) {
-        self.signal(Signal::HUP);
-    }
-
     pub(crate) fn usage(&self) -> Usage {
-        let process = format!("/proc/{}", self.child.as_ref().expect("it runs").id());
-        let status = fs::read_to_string(format!("{process}/status")).expect("it runs");
-        let figure = |name: &str| {
-            let line = status.lines().find_map(|line| line.strip_prefix(name));
-            let number = line.and_then(|line| line.split_whitespace().next());
-            number.expect(name).parse::<u64>().expect("a number")
-        };
-        let descriptors = fs::read_dir(format!("{process}/fd")).expect("it runs");
+        let process = self.process();
+        let descriptors = fs::read_dir(format!("/proc/{}/fd", process.pid())).expect("it runs");
         Usage {
-            memory_mib: figure("VmRSS:") >> 10,
+            memory_mib: process.memory("VmRSS") >> 20,
             descriptors: descriptors.count() as u64,
-            threads: figure("Threads:"),
+            threads: process.figure("Threads"),
         }
     }
-}
 
-impl Node {
-    /// However it is.
+    /// Kills the process, if there is one.
     pub(crate) fn end(&mut self) {
-        if let Some(mut child) = self.child.take() {
-            let _ = child.kill();
-            let _ = child.wait();
-        }
-    }
-}
-
-impl Drop for Node {
-    fn drop(&mut self) {
-        self.end();
+        self.process = None;
     }
 }
