@@ -6,7 +6,7 @@
 macro_rules! generated {
     ($($name:ident)*) => {$(
         #[rustfmt::skip]
-        #[allow(missing_docs, unreachable_pub, clippy::all)]
+        #[allow(missing_docs, unreachable_pub, clippy::all, clippy::too_many_lines)]
         pub mod $name;
     )*};
 }
