@@ -242,9 +242,9 @@ fn every_malformed_field_of_a_reply_to_a_forward_is_refused() {
         let told = decode(true, longer);
         let open = [0, 1, 3, 7].contains(&nth);
         if open {
-            drop(told.expect("a text or a response may be longer"))
+            told.expect("a text or a response may be longer");
         } else {
-            assert_eq!(told, Err(more), "{outcome:?}")
+            assert_eq!(told, Err(more), "{outcome:?}");
         }
         // And every shorter one.
         for less in 1..=good.len() - 40 {

@@ -150,9 +150,9 @@ async fn a_new_command_is_refused_on_every_path_until_all_members_support_it() {
     new.restart(2).await;
     for leads in [false, true] {
         if leads {
-            drop(new.leader().await)
+            new.leader().await;
         } else {
-            drop(old.leader().await)
+            old.leader().await;
         }
         let refused = new.propose(2).await.expect_err("refused");
         assert!(matches!(refused, ProposeError::Invalid(_)));

@@ -275,9 +275,9 @@ fn a_node_whose_log_write_fails_acknowledges_nothing_more_until_its_restart() {
         let durable = drivers.node(broken).driver.core().durable();
         drivers.disks[broken as usize - 1].fail_sync(0, SyncFault::Revert);
         if election {
-            drivers.transfer(first, Some((first + 1) % 3 + 1))
+            drivers.transfer(first, Some((first + 1) % 3 + 1));
         } else {
-            drop(drivers.propose(first, "b"))
+            drivers.propose(first, "b");
         }
         drivers.run(2 * SECOND, |_| false);
         let case = format!("leads: {leads}, election: {election}");

@@ -107,9 +107,9 @@ impl Run {
             return Err(format!("{:?} got the wrong answer", self.pods[nth]));
         }
         if is_acknowledged || is_lost {
-            self.tell(nth, is_lost)
+            self.tell(nth, is_lost);
         } else {
-            drop(self.pods.remove(nth))
+            self.pods.remove(nth);
         }
         Ok(())
     }
