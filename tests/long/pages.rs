@@ -82,8 +82,9 @@ fn build(dir: &Path) {
 fn cargo(dir: &Path, args: &[&str]) -> String {
     output_of(
         Command::new(env!("CARGO"))
+            .arg("--offline")
             .args(args)
-            .args(["--offline", "--target-dir", TARGET])
+            .env("CARGO_TARGET_DIR", TARGET)
             .envs([("CARGO_PROFILE_DEV_DEBUG", "0"), ("CARGO_INCREMENTAL", "0")])
             .current_dir(dir),
     )

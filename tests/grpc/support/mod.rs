@@ -18,12 +18,12 @@ use conveyor_raft::quic::ClientRole;
 use conveyor_raft::quic::certs::{GeneratedCerts, PemPair, generate};
 use conveyor_raft::router::LocalService;
 use conveyor_raft::wal::LogOptions;
-use conveyor_raft::{Cluster, RaftConfig, RaftNode, RouterCommand, RouterStateMachine};
+use conveyor_raft::{Cluster, RaftNode, RouterCommand, RouterStateMachine};
 use tokio::net::TcpListener;
 use tonic::Status;
 use tonic::transport::Channel;
 
-use crate::common::clusters::{folder, until};
+use crate::common::clusters::{folder, patient, until};
 use crate::common::rest::{CONNECTIONS, Rest, at_rest};
 
 /// Budgets that vanish with the edge, and a leak with them: they are checked before it closes.
@@ -61,7 +61,8 @@ pub(crate) async fn single_node(certs: &GeneratedCerts, dir: &tempfile::TempDir)
         dir.path().join("data"),
         certs.credentials(1).expect("node 1"),
     );
-    let node = RaftNode::builder(RaftConfig::default())
+    // Even a sole voter steps down if a busy machine holds it up for an election timeout.
+    let node = RaftNode::builder(patient(1))
         .log(log)
         .start(RouterStateMachine::new(), cluster)
         .await
