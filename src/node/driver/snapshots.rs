@@ -311,12 +311,10 @@ impl<M: Medium, N: RaftNetwork> Driver<M, N> {
         if self.failure.is_some() || self.stopping || self.core.is_installing() {
             return;
         }
+        let (applied, skips) = (self.shared.applied_index(), &self.applying.skips);
         match std::mem::replace(&mut self.snapshots.taking, Taking::Cutting) {
             Taking::Not(not_before)
-                if now.mono >= not_before
-                    && self
-                        .snapshots
-                        .is_due(self.shared.applied_index(), &self.applying.skips) =>
+                if now.mono >= not_before && self.snapshots.is_due(applied, skips) =>
             {
                 if self.shared.machine.on_disk {
                     // A request that comes during this sync is for the next one.
