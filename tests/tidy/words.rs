@@ -155,7 +155,8 @@ mod tests {
         assert_eq!(at("src/a.rs", call), 1);
         assert_eq!(at("src/bin/conveyor-raft/main.rs", call), 0);
         assert_eq!(at("tests/a.rs", call), 0);
-        assert_eq!(at("src/a.rs", &format!("#[cfg(test)]\n{call}")), 0);
+        let in_test = "#[cfg(test)]\nfn f() { provider.install_default(); }";
+        assert_eq!(at("src/a.rs", in_test), 0);
         assert_eq!(
             at("src/a.rs", "reinstall_default()"),
             0,
