@@ -337,51 +337,56 @@ async fn the_ninth_concurrent_download_is_refused() {
     one.stop().await;
 }
 
-/// The index, the digest and the counts belong to one state. Every entry here registers one sidecar.
+/// The index, the digest and the counts belong to one state. Not every entry registers a sidecar: once the first ones
+/// are overdue, the leader adds entries of its own.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn state_metadata_is_consistent_under_concurrent_writes() {
     const WRITERS: usize = 32;
     let one = One::start().await;
-    let mut caller = client(&one).await;
+    let (mut caller, mut asker) = (client(&one).await, client(&one).await);
     let mut told = async || {
-        let now = caller.get_state_metadata(GetStateMetadataRequest {}).await;
+        let now = asker.get_state_metadata(GetStateMetadataRequest {}).await;
         now.expect("metadata").into_inner()
     };
-    let before = told().await;
-    let router = one.router(ClientRole::Writer).await;
+    let mut router = one.router(ClientRole::Writer).await;
+    let first = propose(&mut router, lasting(sidecar("shop/first"))).await;
+    let mut registered_at = vec![first.expect("applied").index];
+    let made = caller.create_snapshot(create("a")).await.expect("made");
+    assert_eq!(told().await.digest, made.into_inner().digest);
+
     let stop = Arc::new(AtomicBool::new(false));
     let writers: Vec<_> = (0..WRITERS)
         .map(|writer| {
             let (mut router, stop) = (router.clone(), Arc::clone(&stop));
             tokio::spawn(async move {
-                let mut written = 0;
+                let mut indexes = Vec::new();
                 while !stop.load(Ordering::Relaxed) {
-                    let id = format!("shop/{writer}-{written}");
+                    let id = format!("shop/{writer}-{}", indexes.len());
                     let register = lasting(sidecar(&id));
-                    propose(&mut router, register).await.expect("applied");
-                    written += 1;
+                    indexes.push(propose(&mut router, register).await.expect("applied").index);
                 }
-                written
+                indexes
             })
         })
         .collect();
     let mut seen = std::collections::BTreeMap::new();
     while seen.len() < by_tier(50, 200) {
         let now = told().await;
-        let since = now.commit_index - before.commit_index;
-        assert_eq!(now.sidecar_count, since, "{now:?}");
-        let digest = seen.entry(now.commit_index).or_insert(now.digest.clone());
-        assert_eq!(*digest, now.digest);
+        let state = (now.sidecar_count, now.digest);
+        assert_eq!(
+            *seen.entry(now.commit_index).or_insert(state.clone()),
+            state
+        );
     }
     stop.store(true, Ordering::Relaxed);
-    let mut written = 0;
     for writer in writers {
-        written += writer.await.expect("no panic");
+        registered_at.extend(writer.await.expect("no panic"));
     }
-    let after = told().await;
-    assert_eq!(after.sidecar_count, written);
-    let made = caller.create_snapshot(create("a")).await.expect("made");
-    assert_eq!(after.digest, made.into_inner().digest);
+    for (index, (sidecars, _)) in seen {
+        let registered = registered_at.iter().filter(|at| **at <= index).count();
+        assert_eq!(sidecars, registered as u64, "at index {index}");
+    }
+    assert_eq!(told().await.sidecar_count, registered_at.len() as u64);
     one.stop().await;
 }
 
