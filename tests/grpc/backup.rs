@@ -348,12 +348,7 @@ async fn state_metadata_is_consistent_under_concurrent_writes() {
         let now = asker.get_state_metadata(GetStateMetadataRequest {}).await;
         now.expect("metadata").into_inner()
     };
-    let mut router = one.router(ClientRole::Writer).await;
-    let first = propose(&mut router, lasting(sidecar("shop/first"))).await;
-    let mut registered_at = vec![first.expect("applied").index];
-    let made = caller.create_snapshot(create("a")).await.expect("made");
-    assert_eq!(told().await.digest, made.into_inner().digest);
-
+    let router = one.router(ClientRole::Writer).await;
     let stop = Arc::new(AtomicBool::new(false));
     let writers: Vec<_> = (0..WRITERS)
         .map(|writer| {
@@ -379,6 +374,7 @@ async fn state_metadata_is_consistent_under_concurrent_writes() {
         );
     }
     stop.store(true, Ordering::Relaxed);
+    let mut registered_at = Vec::new();
     for writer in writers {
         registered_at.extend(writer.await.expect("no panic"));
     }
@@ -386,7 +382,17 @@ async fn state_metadata_is_consistent_under_concurrent_writes() {
         let registered = registered_at.iter().filter(|at| **at <= index).count();
         assert_eq!(sidecars, registered as u64, "at index {index}");
     }
-    assert_eq!(told().await.sidecar_count, registered_at.len() as u64);
+    // A backup has the digest of its state, which is known if no entry came while it was made.
+    for attempt in 0.. {
+        let before = told().await;
+        assert_eq!(before.sidecar_count, registered_at.len() as u64);
+        let made = caller.create_snapshot(create(&format!("a{attempt}"))).await;
+        let digest = made.expect("made").into_inner().digest;
+        if told().await.commit_index == before.commit_index {
+            assert_eq!(digest, before.digest);
+            break;
+        }
+    }
     one.stop().await;
 }
 
