@@ -119,7 +119,8 @@ async fn watchers_see_every_change_once_across_elections_snapshots_and_restarts(
 
     // Each is started anew, in turn.
     for node in 1..=3 {
-        assert!(take(&mut nodes, node).terminate().success());
+        let status = take(&mut nodes, node).terminate();
+        assert!(status.success(), "{status}: {}", site.log(node));
         send(&session, &mut load, 50).await;
         nodes.push(site.start(node));
         caller.agree(load.last).await;
