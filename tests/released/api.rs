@@ -276,11 +276,12 @@ impl<'a> Api<'a> {
                     ""
                 };
                 let to = self.ty(&inner["type"])?;
-                let to = if to.contains(" + ") && to.starts_with("dyn ") {
-                    format!("({to})")
-                } else {
-                    to
-                };
+                let to =
+                    if to.contains(" + ") && (to.starts_with("dyn ") || to.starts_with("impl ")) {
+                        format!("({to})")
+                    } else {
+                        to
+                    };
                 format!("&{}{mutable}{to}", lifetime.unwrap_or_default())
             }
             "dyn_trait" => {
@@ -379,15 +380,15 @@ impl<'a> Api<'a> {
     /// Adds a function that is compiled and never called.
     fn add(&mut self, (params, wheres): Generics, signature: &str, body: &str) {
         let params = if params.is_empty() {
-params.concat()
-} else {
-format!("<{}>", params.join(", "))
-};
+            params.concat()
+        } else {
+            format!("<{}>", params.join(", "))
+        };
         let wheres = if wheres.is_empty() {
-wheres.concat()
-} else {
-format!(" where {}", wheres.join(", "))
-};
+            wheres.concat()
+        } else {
+            format!(" where {}", wheres.join(", "))
+        };
         let line = format!("{params}{signature}{wheres} {{ {body} }}");
         self.lines.insert((body.ends_with(".await"), line));
     }
@@ -651,10 +652,10 @@ fn turbofish(params: &[String], inputs: &[String]) -> String {
     let inputs = inputs.iter().filter(|input| !input.contains(" as "));
     let mut words = inputs.flat_map(|input| input.split(|c: char| !c.is_alphanumeric()));
     if names.is_empty() || words.any(|word| names.contains(&word)) {
-String::new()
-} else {
-format!("::<{}>", names.join(", "))
-}
+        String::new()
+    } else {
+        format!("::<{}>", names.join(", "))
+    }
 }
 
 /// A type whose references last as long as said, unless they say it themselves.

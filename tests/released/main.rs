@@ -21,6 +21,8 @@ mod proto;
 mod r007c756;
 #[path = "6d8aa05/mod.rs"]
 mod r6d8aa05;
+#[path = "706efe1/mod.rs"]
+mod r706efe1;
 #[path = "9a610d3/mod.rs"]
 mod r9a610d3;
 mod store;

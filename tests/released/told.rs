@@ -31,7 +31,9 @@ pub(crate) fn promised(name: &str) -> PathBuf {
 }
 
 /// The oldest first.
-const RELEASES: &[&str] = &["a817cce", "c6da588", "9a610d3", "007c756", "6d8aa05"];
+const RELEASES: &[&str] = &[
+    "a817cce", "c6da588", "9a610d3", "007c756", "6d8aa05", "706efe1",
+];
 
 /// The directory of a release.
 pub(crate) struct Release(PathBuf);
