@@ -330,7 +330,8 @@ impl Running {
         kill_process(self.pid(), Signal::TERM).expect("signal");
     }
 
-    /// Sends SIGTERM, and waits for the process to exit.
+    /// Sends SIGTERM, and waits for the process to exit. Wait for an answer of this very process first: one that has
+    /// only just started has no handler yet, and a quorum can serve without it.
     pub(crate) fn terminate(mut self) -> ExitStatus {
         self.ask_to_end();
         let give_up = Instant::now() + TIMEOUT;

@@ -370,6 +370,7 @@ async fn a_fourth_node_joins_automatically_where_allowed() {
     let founders = [1, 2, 3];
     let mut nodes: Vec<_> = (1..=4).map(|node| site.start(node)).collect();
     let caller = Caller::new(&site);
+    caller.reachable().await;
     caller.leader().await;
     let operator = Operator {
         site: &site,
@@ -525,7 +526,7 @@ async fn the_configuration_follows_nodes_that_have_moved() {
     let _turn = common::waiting_turn();
     let mut site = Site::new(3);
     let nodes: Vec<_> = (1..=3).map(|node| site.start(node)).collect();
-    Caller::new(&site).leader().await;
+    Caller::new(&site).agree(1).await;
     for node in nodes {
         assert!(tokio::task::block_in_place(|| node.terminate()).success());
     }

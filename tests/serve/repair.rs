@@ -34,6 +34,7 @@ async fn a_node_with_a_damaged_log_is_repaired_and_catches_up() {
     let mut caller = Caller::new(&site);
     let mut history = History::begin(&mut caller).await;
     history.send_many(&mut caller, 100).await;
+    caller.agree(history.last_index()).await;
     let leads = caller.leader().await;
     let at = nodes.iter().position(|node| node.node != leads);
     let gone = nodes.remove(at.expect("a follower"));

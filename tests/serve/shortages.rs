@@ -154,6 +154,7 @@ async fn ordinary_events_are_no_warnings() {
         }
         let nodes: Vec<_> = (1..=count).map(|node| site.start(node)).collect();
         propose(&site).await;
+        Caller::new(&site).agree(1).await;
         for (_, clients) in &site.ports {
             drop(TcpStream::connect(("127.0.0.1", *clients)).expect("connected"));
         }

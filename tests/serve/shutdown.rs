@@ -90,7 +90,9 @@ async fn a_stopping_leader_does_not_wait_for_peers_that_have_stopped() {
     let site = Site::new(3);
     (1..=3).for_each(|node| site.add_settings(node, STEADY_LEADER));
     let mut nodes = [1, 2, 3].map(|node| site.start(node));
-    let leads = Caller::new(&site).leader().await;
+    let caller = Caller::new(&site);
+    caller.agree(1).await;
+    let leads = caller.leader().await;
     nodes.sort_by_key(|node| node.node == leads);
     for node in nodes {
         assert!(node.terminate().success());
@@ -143,8 +145,9 @@ fn exit_codes_tell_retryable_from_permanent_errors() {
     let (code, said) = exit(&site, &endpoint, &["members", "frobnicate"]);
     assert_eq!(code, 2, "{said}");
     let others = [site.start(2), site.start(3)];
-    metrics::until("a leader", || {
-        (exit(&site, &endpoint, &["health"]).0 == 0).then_some(())
+    metrics::until("all know a leader", || {
+        let healthy = |node| exit(&site, &site.endpoint(node), &["health"]).0 == 0;
+        (1..=3).all(healthy).then_some(())
     });
     for consistency in ["linearizable", "lease", "local"] {
         let args = ["state", "--consistency", consistency, "--full"];

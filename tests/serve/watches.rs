@@ -108,14 +108,22 @@ async fn watchers_see_every_change_once_across_elections_snapshots_and_restarts(
     // One is away for so long that the others no longer have what it lacks.
     let leader = caller.leader().await;
     let away = (1..=3).find(|node| *node != leader).expect("another");
+    // It may be the node that was killed before, whose watcher may have had a reset then.
+    let its_watcher = &pinned[away as usize - 1];
+    until("its watcher has caught up", async || {
+        its_watcher.seen(|seen| seen.index >= load.last)
+    })
+    .await;
+    let earlier = its_watcher.seen(|seen| seen.resets);
     take(&mut nodes, away).kill();
     send(&session, &mut load, 1000).await;
     nodes.push(site.start(away));
     until("a reset where the snapshot came", async || {
-        pinned[away as usize - 1].seen(|seen| seen.resets > 0)
+        its_watcher.seen(|seen| seen.resets > earlier)
     })
     .await;
     send(&session, &mut load, 100).await;
+    caller.agree(load.last).await;
 
     // Each is started anew, in turn.
     for node in 1..=3 {
@@ -157,7 +165,7 @@ async fn watchers_see_every_change_once_across_elections_snapshots_and_restarts(
     for (node, watching) in (1..=3).zip(pinned) {
         let seen = watching.end();
         assert_eq!(seen.mirror, state, "node {node}");
-        assert!(node != away || resets(&seen) >= 1, "node {node}");
+        assert!(node != away || resets(&seen) > earlier, "node {node}");
         seen.agrees_with(&everything, "/");
         println!(
             "node {node}: {} entries, {} resets",

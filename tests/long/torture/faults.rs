@@ -366,7 +366,7 @@ impl World {
             let processes = Arc::clone(&self.processes);
             let renewed = tokio::task::spawn_blocking(move || processes.renew(id));
             renewed.await.expect("renewed");
-            node.process().hang_up();
+            node.reload(&self.processes);
         }
     }
 

@@ -359,6 +359,15 @@ impl Node {
         status.code() == Some(1) && log.rsplit_once(STARTED).is_some_and(refused)
     }
 
+    /// Sends SIGHUP, unless the process is still starting and might die of it. It then finds the new files by itself.
+    pub(crate) fn reload(&self, processes: &Processes) {
+        let log = text(&fs::read(processes.log(self.id)).unwrap_or_default());
+        let starting = |(_, own): (&str, &str)| !own.contains("node is up");
+        if !log.rsplit_once(STARTED).is_some_and(starting) {
+            self.process().hang_up();
+        }
+    }
+
     /// As a crash: no handler runs, nothing is closed.
     pub(crate) fn kill(&mut self, processes: &Processes) {
         self.supervise(processes);
