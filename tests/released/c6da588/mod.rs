@@ -11,9 +11,6 @@ mod embedded;
 #[path = "examples/embedding.rs"]
 mod embedding;
 #[rustfmt::skip]
-#[path = "examples/kv.rs"]
-mod kv;
-#[rustfmt::skip]
 #[path = "examples/readme.rs"]
 mod readme;
 #[rustfmt::skip]
