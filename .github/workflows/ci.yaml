@@ -4,6 +4,9 @@ on:
   push:
     branches: [main]
   pull_request:
+  # Every Sunday, with `--all`, whose long tier includes torture.
+  schedule:
+    - cron: "17 3 * * 0"
   workflow_dispatch:
     inputs:
       all:
@@ -15,7 +18,11 @@ permissions:
 
 jobs:
   ci:
-    runs-on: ubuntu-24.04
+    strategy:
+      fail-fast: false
+      matrix:
+        runner: [ubuntu-24.04, ubuntu-24.04-arm]
+    runs-on: ${{ matrix.runner }}
     timeout-minutes: 180
     steps:
       - uses: actions/checkout@v4
@@ -32,4 +39,4 @@ jobs:
           rustup default "$version"
       # Some tests mount small file systems, which needs root.
       - name: Run the checks
-        run: sudo env "PATH=$PATH" "HOME=$HOME" bash .ci/run ${{ inputs.all && '--all' || '' }}
+        run: sudo env "PATH=$PATH" "HOME=$HOME" bash .ci/run ${{ (inputs.all || github.event_name == 'schedule') && '--all' || '' }}
