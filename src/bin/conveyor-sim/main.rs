@@ -5,7 +5,7 @@ mod machine;
 mod totals;
 
 use std::collections::BTreeMap;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::process::ExitCode;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Mutex, MutexGuard, PoisonError};
@@ -73,7 +73,7 @@ fn main() -> ExitCode {
     }
 }
 
-fn run_script(options: &Options, path: &PathBuf) -> ExitCode {
+fn run_script(options: &Options, path: &Path) -> ExitCode {
     let text = match std::fs::read_to_string(path) {
         Ok(text) => text,
         Err(error) => {
