@@ -25,12 +25,12 @@ use crate::quic::{Identity, Role};
 use crate::types::ClusterId;
 
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
-const KEEPALIVE_INTERVAL: Duration = Duration::from_secs(15);
+pub(crate) const KEEPALIVE_INTERVAL: Duration = Duration::from_secs(15);
 /// A connection with open calls fails after this silence.
 const MAX_SILENCE: Duration = Duration::from_secs(20);
 
 /// Buffer for the server's first frame. Later reads are larger and bypass it.
-const FIRST_WORD: usize = 64;
+const FIRST_FRAME_BUFFER: usize = 64;
 
 /// Why a connection to a node failed.
 #[derive(Debug, thiserror::Error)]
@@ -73,6 +73,9 @@ pub enum ConnectError {
 /// node's cluster; `http://HOST:PORT` for a listener without TLS; or `unix:PATH` for a unix socket. Without a
 /// scheme, `https` is assumed.
 ///
+/// The channel notices a silent node only after 20 s, so give your calls a timeout. A
+/// [`Client`](crate::client::Client) leaves such a node after 2 s.
+///
 /// # Errors
 /// See [`ConnectError`]. With TLS that includes a server that refuses the certificate.
 pub async fn connect(
@@ -92,13 +95,13 @@ pub(crate) async fn connect_with(
     ping_interval: Duration,
     wrap: Wrap,
 ) -> Result<Channel, ConnectError> {
-    let (uri, way) = prepare(endpoint, identity)?;
+    let (uri, transport) = prepare(endpoint, identity)?;
     let settings = Endpoint::from(uri)
         .connect_timeout(CONNECT_TIMEOUT)
         .http2_keep_alive_interval(ping_interval)
         .keep_alive_timeout(MAX_SILENCE - ping_interval);
     let connected = settings
-        .connect_with_connector(Connector { way, wrap })
+        .connect_with_connector(Connector { transport, wrap })
         .await;
     connected.map_err(|error| {
         let endpoint = endpoint.to_owned();
@@ -106,7 +109,7 @@ pub(crate) async fn connect_with(
             Some(why) => ConnectError::Certificate { endpoint, why },
             None => ConnectError::Unreachable {
                 endpoint,
-                why: innermost(&error),
+                why: root_cause(&error),
             },
         }
     })
@@ -134,7 +137,7 @@ fn not_accepted(error: &(dyn Error + 'static)) -> Option<String> {
 }
 
 /// Turns a TLS error about a certificate into [`NotAccepted`].
-fn of_tls(error: io::Error) -> io::Error {
+fn classify_tls_error(error: io::Error) -> io::Error {
     use rustls::AlertDescription as Alert;
     let inner = error.get_ref();
     let why = match inner.and_then(|inner| inner.downcast_ref::<rustls::Error>()) {
@@ -161,25 +164,28 @@ pub(crate) fn check(endpoint: &str, identity: Option<&EdgeIdentity>) -> Result<(
     prepare(endpoint, identity).map(drop)
 }
 
-fn prepare(endpoint: &str, identity: Option<&EdgeIdentity>) -> Result<(Uri, Way), ConnectError> {
+fn prepare(
+    endpoint: &str,
+    identity: Option<&EdgeIdentity>,
+) -> Result<(Uri, Transport), ConnectError> {
     if let Some(path) = unix_path(endpoint) {
         // The URI only provides the host header; the connector uses the path.
-        return Ok((Uri::from_static("http://localhost"), Way::Unix(path)));
+        return Ok((Uri::from_static("http://localhost"), Transport::Unix(path)));
     }
     let uri = parse_endpoint(endpoint)?;
-    let way = match (uri.scheme_str(), identity) {
+    let transport = match (uri.scheme_str(), identity) {
         (Some("https"), None) => {
             return Err(ConnectError::NoIdentity {
                 endpoint: endpoint.to_owned(),
             });
         }
-        (Some("https"), Some(identity)) => Way::Tls(Tls {
+        (Some("https"), Some(identity)) => Transport::Tls(Tls {
             config: identity.client()?,
             cluster: own_cluster(identity)?,
         }),
-        _ => Way::Plain,
+        _ => Transport::Plain,
     };
-    Ok((uri, way))
+    Ok((uri, transport))
 }
 
 /// The path in `unix:PATH` or `unix:///PATH`.
@@ -228,7 +234,7 @@ fn own_cluster(identity: &EdgeIdentity) -> Result<ClusterId, EdgeTlsError> {
 }
 
 /// The last cause of an error; tonic's own text is only "transport error".
-fn innermost(error: &dyn Error) -> String {
+fn root_cause(error: &dyn Error) -> String {
     let mut last = error;
     while let Some(source) = last.source() {
         last = source;
@@ -249,7 +255,7 @@ struct Tls {
 
 /// The transport of a connection.
 #[derive(Clone)]
-enum Way {
+enum Transport {
     Plain,
     Tls(Tls),
     Unix(PathBuf),
@@ -257,7 +263,7 @@ enum Way {
 
 #[derive(Clone)]
 struct Connector {
-    way: Way,
+    transport: Transport,
     wrap: Wrap,
 }
 
@@ -271,16 +277,16 @@ impl Service<Uri> for Connector {
     }
 
     fn call(&mut self, uri: Uri) -> Self::Future {
-        let Self { way, wrap } = self.clone();
-        Box::pin(async move { dial(&uri, way).await.map(|it| TokioIo::new(wrap(it))) })
+        let Self { transport, wrap } = self.clone();
+        Box::pin(async move { dial(&uri, transport).await.map(|it| TokioIo::new(wrap(it))) })
     }
 }
 
-async fn dial(uri: &Uri, way: Way) -> io::Result<Box<dyn Stream>> {
-    let tls = match way {
-        Way::Unix(path) => return Ok(Box::new(UnixStream::connect(path).await?)),
-        Way::Plain => None,
-        Way::Tls(tls) => Some(tls),
+async fn dial(uri: &Uri, transport: Transport) -> io::Result<Box<dyn Stream>> {
+    let tls = match transport {
+        Transport::Unix(path) => return Ok(Box::new(UnixStream::connect(path).await?)),
+        Transport::Plain => None,
+        Transport::Tls(tls) => Some(tls),
     };
     let incomplete = || io::Error::other("the endpoint has no host or port");
     let host = uri.host().ok_or_else(incomplete)?;
@@ -293,12 +299,12 @@ async fn dial(uri: &Uri, way: Way) -> io::Result<Box<dyn Stream>> {
     };
     let name = ServerName::try_from(host.to_owned()).map_err(io::Error::other)?;
     let connected = TlsConnector::from(tls.config).connect(name, stream).await;
-    let stream = connected.map_err(of_tls)?;
+    let stream = connected.map_err(classify_tls_error)?;
     check_server(&stream, tls.cluster)?;
     // In TLS 1.3 the server checks the client certificate last. Its first data, the HTTP/2 settings, shows that it
     // accepted. Sending before that could turn its alert into a connection reset without a reason.
-    let mut stream = BufReader::with_capacity(FIRST_WORD, stream);
-    match stream.fill_buf().await.map_err(of_tls)? {
+    let mut stream = BufReader::with_capacity(FIRST_FRAME_BUFFER, stream);
+    match stream.fill_buf().await.map_err(classify_tls_error)? {
         [] => Err(io::ErrorKind::UnexpectedEof.into()),
         _ => Ok(Box::new(stream)),
     }

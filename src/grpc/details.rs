@@ -11,7 +11,7 @@ use tonic::{Code, Status};
 use crate::proto::{self, Certainty};
 
 #[cfg(feature = "grpc")]
-pub(crate) use making::{RetryDelay, RetryInfo, any, with_detail, with_details};
+pub(crate) use encoding::{RetryDelay, RetryInfo, any, with_detail, with_details};
 
 /// The messages of google.rpc and google.protobuf that carry details.
 #[derive(Clone, PartialEq, Message)]
@@ -19,7 +19,7 @@ pub(crate) struct RpcStatus {
     #[prost(int32, tag = "1")]
     code: i32,
     #[prost(string, tag = "2")]
-    message: String,
+    pub(super) message: String,
     #[prost(message, repeated, tag = "3")]
     pub(crate) details: Vec<Any>,
 }
@@ -44,7 +44,7 @@ pub fn detail<M: Message + Name + Default>(status: &Status) -> Option<M> {
 
 impl Any {
     /// Decodes the message if its type is `M`.
-    fn read<M: Message + Name + Default>(&self) -> Option<M> {
+    pub(super) fn read<M: Message + Name + Default>(&self) -> Option<M> {
         let name = self.type_url.strip_prefix(TYPE_PREFIX)?;
         let is_it = name == M::full_name();
         is_it.then(|| M::decode(self.value.as_slice()).ok())?
@@ -58,10 +58,10 @@ impl Any {
 /// effect.
 pub fn certainty(status: &Status) -> Certainty {
     let details = RpcStatus::decode(status.details()).unwrap_or_default();
-    let mut said = details.details.iter().filter_map(said);
+    let mut stated = details.details.iter().filter_map(stated_certainty);
     // Older releases leave it unset in some details.
-    if let Some(said) = said.find(|said| *said != Certainty::Unspecified) {
-        return said;
+    if let Some(certainty) = stated.find(|it| *it != Certainty::Unspecified) {
+        return certainty;
     }
     let refused = matches!(
         status.code(),
@@ -91,7 +91,7 @@ fn never_left(status: &Status) -> bool {
 macro_rules! details {
     ($($kind:ident)*) => {
         /// The certainty in a detail.
-        fn said(detail: &Any) -> Option<Certainty> {
+        fn stated_certainty(detail: &Any) -> Option<Certainty> {
             None$(.or_else(|| Some(detail.read::<proto::$kind>()?.certainty())))*
         }
     };
@@ -104,7 +104,7 @@ details! {
 
 /// Encoding, for servers.
 #[cfg(feature = "grpc")]
-mod making {
+mod encoding {
     use prost::{Message, Name};
     use tonic::{Code, Status};
 

@@ -24,12 +24,17 @@ mod connect;
 #[cfg(feature = "grpc")]
 pub(crate) mod deadline;
 pub(crate) mod details;
+pub(crate) mod founding;
+#[cfg_attr(not(feature = "grpc"), allow(dead_code, reason = "servers use it"))]
+pub(crate) mod frames;
 #[cfg_attr(not(feature = "grpc"), allow(dead_code, reason = "servers use it"))]
 mod identity;
 #[cfg(feature = "grpc")]
 mod options;
 #[cfg(feature = "grpc")]
 mod queries;
+#[cfg(feature = "grpc")]
+mod refusal_size;
 #[cfg(feature = "grpc")]
 pub(crate) mod serve;
 #[cfg(feature = "grpc")]
@@ -44,7 +49,7 @@ mod tls;
 #[cfg(feature = "grpc")]
 pub use crate::released::grpc::*;
 pub use connect::{ConnectError, connect};
-pub(crate) use connect::{Stream, check, connect_with};
+pub(crate) use connect::{KEEPALIVE_INTERVAL, Stream, check, connect_with};
 pub use details::{certainty, detail};
 pub use identity::{ParseRoleError, Role};
 #[cfg(feature = "grpc")]

@@ -14,6 +14,7 @@ use crate::proto::{
 
 use super::details::{RetryDelay, RetryInfo, any, with_detail, with_details};
 use super::identity::Role;
+use super::refusal_size::shorten_text;
 
 /// Why a follower that lags has no answer to a command.
 pub(crate) const BEHIND: &str = "the command is committed, but this node is behind the leader and did not reach it \
@@ -117,12 +118,12 @@ pub(crate) fn status(outcome: Outcome, late: bool) -> Status {
         Outcome::NotLeader(detail) => not_leader_status(&detail),
         Outcome::Overloaded(detail) => overloaded_status(&detail),
         Outcome::Unknown(detail) => {
-            let place = match detail.index {
+            let progress = match detail.index {
                 0 => "left this node".to_owned(),
                 index => format!("was appended at index {index} in term {}", detail.term),
             };
             let what = format!(
-                "after the command {place}; it may still be applied, so do not send it again outside a session"
+                "after the command {progress}; it may still be applied, so do not send it again outside a session"
             );
             if detail.index == 0 && !late {
                 let text = format!("contact with the leader was lost {what}");
@@ -276,10 +277,12 @@ pub(crate) fn rejected(detail: &Rejected) -> Status {
     with_detail(code, text, detail)
 }
 
-/// Names the item in the outcome of an invalid command.
+/// Names the item in the outcome of an invalid command. Its texts are bounded, since thousands of outcomes share a message.
 pub(crate) fn of_item(item: u32, mut outcome: Outcome) -> Outcome {
     if let Outcome::Invalid(detail) = &mut outcome {
         detail.item = Some(item);
+        shorten_text(&mut detail.field);
+        shorten_text(&mut detail.why);
     }
     outcome
 }

@@ -94,11 +94,11 @@ fn details_are_matched_by_type() {
 fn batch_items_have_the_same_details() {
     let error = ProposeError::Invalid(crate::state_machine::CommandError {
         field: "sidecar_id".into(),
-        why: "is empty".into(),
+        why: "is too long ".repeat(1000),
     });
     let outcome = of_item(4, failure(error, hint));
     assert!(matches!(
         outcome,
-        Outcome::Invalid(Invalid { item: Some(4), .. })
+        Outcome::Invalid(Invalid { item: Some(4), why, .. }) if why.len() == 1024
     ));
 }

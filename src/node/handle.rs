@@ -159,6 +159,12 @@ impl<S> RaftNode<S> {
         &self.shared().in_use
     }
 
+    /// What tells this cluster from one that was founded anew. It is none until the node has joined.
+    #[cfg(feature = "grpc")]
+    pub(crate) fn founding(&self) -> crate::types::Incarnation {
+        self.shared().published().genesis
+    }
+
     #[cfg(feature = "grpc")]
     pub(crate) fn labels(&self) -> crate::labels::NodeLabels {
         self.shared().labels()

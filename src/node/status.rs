@@ -11,7 +11,7 @@ use crate::core::{Configuration, PeerProgress, RaftRole, Versions};
 use crate::error::LeaderHint;
 use crate::proto::UpgradeStatus;
 use crate::quic::PeerTransport;
-use crate::types::{ClusterId, LogId, LogIndex, Micros, NodeId, ReplicaId, Term};
+use crate::types::{ClusterId, Incarnation, LogId, LogIndex, Micros, NodeId, ReplicaId, Term};
 
 /// Another member, as a node sees it.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -172,6 +172,8 @@ pub(crate) struct Standing {
 /// What the driver publishes after each turn. [`NodeStatus`] and [`NodeView`] are made from it on demand.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct PublishedStatus {
+    #[cfg_attr(not(feature = "grpc"), allow(dead_code, reason = "the edge reads it"))]
+    pub(crate) genesis: Incarnation,
     pub(crate) role: RaftRole,
     pub(crate) term: Term,
     pub(crate) leader: Option<NodeId>,

@@ -263,12 +263,13 @@ impl CommandError {
                 format!("needs the role operator, the caller has {has}"),
             ),
         };
-        Item::Invalid(proto::Invalid {
+        let invalid = proto::Invalid {
             field,
             why,
-            item: Some(item),
+            item: None,
             certainty: Certainty::NotApplied as i32,
-        })
+        };
+        of_item(item, Item::Invalid(invalid))
     }
 }
 

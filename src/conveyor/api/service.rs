@@ -33,6 +33,7 @@ use super::reads::{self, List, Single};
 use crate::grpc::EdgeLimits;
 use crate::grpc::Role;
 use crate::grpc::deadline::Deadline;
+use crate::grpc::founding;
 use crate::grpc::server::audit::Origin;
 use crate::grpc::server::authorize::Roles;
 use crate::grpc::services::consistency::{at, check_confirmed, read, read_as};
@@ -138,6 +139,7 @@ impl RouterService {
         request: Request<Streaming<Bytes>>,
     ) -> Result<Response<Encoded>, Status> {
         let role = self.roles.require(&request, Role::Writer)?;
+        sessions::check_founding(&self.node, request.metadata())?;
         let Ok(permit) = Arc::clone(&self.streams).try_acquire_owned() else {
             return Err(overloaded("the count of proposal streams", 1000));
         };
@@ -149,7 +151,10 @@ impl RouterService {
             stream.run(request.into_inner(), closing).await;
             drop(permit);
         });
-        Ok(Response::new(ReceiverStream::new(receive)))
+        // A stream may carry sessions that are opened later, so its client compares their founding with this one.
+        let mut response = Response::new(ReceiverStream::new(receive));
+        founding::write(response.metadata_mut(), self.node.founding());
+        Ok(response)
     }
 
     /// Handles a call of `Watch`.
@@ -263,6 +268,9 @@ impl Router for RouterService {
     ) -> Result<Response<ProposeResponse>, Status> {
         let role = self.roles.require(&request, Role::Writer)?;
         let deadline = Deadline::of(&request);
+        if request.get_ref().session.is_some() {
+            sessions::check_founding(&self.node, request.metadata())?;
+        }
         let (origin, request) = (Origin::of(&request), request.into_inner());
         let at = in_session(request.session).map_err(CommandError::status)?;
         let command = command(&self.node, role, request.command).await;
@@ -283,6 +291,9 @@ impl Router for RouterService {
     ) -> Result<Response<ProposeBatchResponse>, Status> {
         let role = self.roles.require(&request, Role::Writer)?;
         let deadline = Deadline::of(&request);
+        if request.get_ref().session.is_some() {
+            sessions::check_founding(&self.node, request.metadata())?;
+        }
         let (origin, request) = (Origin::of(&request), request.into_inner());
         let count = request.commands.len();
         if count > MAX_BATCH {

@@ -23,6 +23,7 @@ use super::accept::ConnectInfo;
 use super::metrics::{CallMetrics, MethodEntry};
 use super::routed::RoutedCalls;
 use crate::grpc::deadline;
+use crate::grpc::refusal_size::bound_status;
 use crate::node::within;
 
 /// The flag of compression and the length, which come before each message.
@@ -206,7 +207,11 @@ async fn read_message(body: &mut RecvStream, read: &mut Bytes, max: usize) -> bo
 fn send(respond: &mut SendResponse<Bytes>, answer: Result<Bytes, Status>) -> Result<(), h2::Error> {
     let message = match answer {
         Ok(message) => message,
-        Err(status) => return respond.send_response(status.into_http(), true).map(drop),
+        Err(status) => {
+            let mut refusal = status.into_http::<()>();
+            bound_status(refusal.headers_mut());
+            return respond.send_response(refusal, true).map(drop);
+        }
     };
     let mut response = http::Response::new(());
     (response.headers_mut()).insert(CONTENT_TYPE, GRPC_CONTENT_TYPE);

@@ -5,7 +5,7 @@
 
 use std::time::{Duration, Instant};
 
-use super::frames::{Frames, HEAD, Piece};
+use crate::grpc::frames::{Frames, HEAD, Piece};
 
 /// Control frames that a connection may send at once.
 const BURST: u32 = 1000;

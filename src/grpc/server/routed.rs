@@ -19,6 +19,7 @@ use super::accept::ConnectInfo;
 use super::metrics::CallMetrics;
 use super::tonic_errors;
 use crate::grpc::deadline;
+use crate::grpc::refusal_size::bound_status;
 
 #[cfg(test)]
 thread_local! {
@@ -104,7 +105,8 @@ impl http_body::Body for RequestBody {
 
 /// Sends a response as fast as the client reads it, until it ends or the client resets the stream.
 async fn send(mut respond: SendResponse<Bytes>, response: Response<Body>) -> Result<(), h2::Error> {
-    let (head, body) = response.into_parts();
+    let (mut head, body) = response.into_parts();
+    bound_status(&mut head.headers);
     let is_empty = body.is_end_stream();
     let mut stream = respond.send_response(Response::from_parts(head, ()), is_empty)?;
     if is_empty {
@@ -129,7 +131,11 @@ async fn send(mut respond: SendResponse<Bytes>, response: Response<Body>) -> Res
                 wait_for_window(&mut stream).await?;
                 stream.send_data(data, false)?;
             }
-            Err(frame) => return stream.send_trailers(frame.into_trailers().unwrap_or_default()),
+            Err(frame) => {
+                let mut trailers = frame.into_trailers().unwrap_or_default();
+                bound_status(&mut trailers);
+                return stream.send_trailers(trailers);
+            }
         }
     }
 }

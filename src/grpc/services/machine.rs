@@ -47,6 +47,9 @@ impl MachineService {
         let caller = self.roles.caller(&request, Role::Writer)?;
         let deadline = Deadline::of(&request);
         let failed = |error| sessions::failed(&self.node, error, deadline);
+        if request.get_ref().session.is_some() {
+            sessions::check_founding(&self.node, request.metadata())?;
+        }
         let request = request.into_inner();
         let session = sessions::position(request.session).map_err(|error| failed(error.into()))?;
         // This comes before decoding, which an older program would do without the new fields.

@@ -1,11 +1,13 @@
 //! The calls for client sessions, which are the same for every state machine.
 
+use tonic::metadata::MetadataMap;
 use tonic::{Request, Response, Status};
 
 use crate::config::limits;
-use crate::error::ProposeError;
+use crate::error::{ProposeError, SessionRefusal};
 use crate::grpc::deadline::Deadline;
-use crate::grpc::status::{failure_at, status};
+use crate::grpc::founding;
+use crate::grpc::status::{failure_at, not_leader_now, status};
 use crate::node::{InSession, ProposeOptions, RaftNode};
 use crate::proto::{
     self, CloseSessionRequest, CloseSessionResponse, KeepAliveRequest, KeepAliveResponse,
@@ -22,7 +24,12 @@ pub(crate) async fn open<S>(
         .open_session(options(deadline, request.into_inner().forward))
         .await;
     let session = opened.map_err(|error| failed(node, error, deadline))?;
-    Ok(Response::new(OpenSessionResponse { session }))
+    let mut response = Response::new(OpenSessionResponse { session });
+    let own = node.founding();
+    if !own.is_none() {
+        founding::write(response.metadata_mut(), own);
+    }
+    Ok(response)
 }
 
 pub(crate) async fn keep_alive<S>(
@@ -30,6 +37,7 @@ pub(crate) async fn keep_alive<S>(
     request: Request<KeepAliveRequest>,
 ) -> Result<Response<KeepAliveResponse>, Status> {
     let deadline = Deadline::of(&request);
+    check_founding(node, request.metadata())?;
     let KeepAliveRequest { session, forward } = request.into_inner();
     let kept = node.keep_session(session, options(deadline, forward)).await;
     kept.map_err(|error| failed(node, error, deadline))?;
@@ -42,12 +50,30 @@ pub(crate) async fn close<S>(
     request: Request<CloseSessionRequest>,
 ) -> Result<Response<CloseSessionResponse>, Status> {
     let deadline = Deadline::of(&request);
+    check_founding(node, request.metadata())?;
     let CloseSessionRequest { session, forward } = request.into_inner();
     let closed = node
         .close_session(session, options(deadline, forward))
         .await;
     closed.map_err(|error| failed(node, error, deadline))?;
     Ok(Response::new(CloseSessionResponse {}))
+}
+
+/// Refuses a call whose session was opened in another cluster, since its ID may be another client's here.
+pub(crate) fn check_founding<S>(node: &RaftNode<S>, metadata: &MetadataMap) -> Result<(), Status> {
+    if metadata.get(founding::KEY).is_none_or(|it| it.is_empty()) {
+        return Ok(());
+    }
+    let own = node.founding();
+    if own.is_none() {
+        // This node may be about to join the session's cluster.
+        return Err(not_leader_now(node.leader()));
+    }
+    if founding::read(metadata) == Some(own) {
+        return Ok(());
+    }
+    let expired = ProposeError::Session(SessionRefusal::Expired);
+    Err(status(failure_at(node, expired), false))
 }
 
 /// The command's position in its session, if it has one.

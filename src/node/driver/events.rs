@@ -148,6 +148,7 @@ impl<M: Medium, N: RaftNetwork> Driver<M, N> {
                 (self.readiness).note_leader(self.core.term(), &mut published.standing);
             }
         }
+        published.genesis = self.core.genesis();
         published.role = self.core.role();
         published.term = self.core.term();
         published.leader = self.core.leader();
