@@ -66,6 +66,9 @@ pub enum ClientError {
 
 impl ClientError {
     /// Whether the command may have taken effect, considering all attempts of the call.
+    ///
+    /// This is [`proto::Certainty`](Certainty), which has `NoEffect` for a rejected command. It is not the
+    /// [`Certainty`](crate::Certainty) of the crate's root, which the calls of an embedded node return.
     pub fn certainty(&self) -> Certainty {
         match self {
             Self::Rejected(_) => Certainty::NoEffect,

@@ -14,7 +14,8 @@ use super::error::ClientError;
 use super::link::{Link, PATIENCE};
 use super::nodes::Nodes;
 use super::propose_stream::ProposeStream;
-use super::retry::{self, Attempt, Attempted, NO_ANSWER, PendingAttempt};
+use super::retry::{Attempt, Attempted, NO_ANSWER};
+use super::survey::Survey;
 use crate::concurrency::lock;
 use crate::grpc::{certainty, detail};
 use crate::in_use::InUse;
@@ -26,7 +27,7 @@ const PAUSE: Duration = Duration::from_millis(5);
 const DOUBLINGS: u32 = 5;
 /// A search for a node holds the state lock until it succeeds. Calls that give up a connection meanwhile only wait
 /// this long for the lock.
-const BRIEFLY: Duration = Duration::from_millis(10);
+const LOCK_TIMEOUT: Duration = Duration::from_millis(10);
 
 /// The endpoints without sessions that one call has met.
 pub(super) type OlderNodes = Arc<StdMutex<BTreeSet<String>>>;
@@ -34,8 +35,9 @@ pub(super) type OlderNodes = Arc<StdMutex<BTreeSet<String>>>;
 /// A connection to the presumed leader.
 #[derive(Debug)]
 pub(super) struct Connection {
-    endpoint: String,
-    link: Link,
+    pub(super) endpoint: String,
+    pub(super) link: Link,
+    pub(super) survey: Arc<Survey>,
     /// Opened by the first command.
     stream: OnceCell<ProposeStream>,
     /// Set if the connection was given up while a search held the lock.
@@ -57,13 +59,15 @@ impl Connection {
 
     /// Notes that a call begins, unless the connection is of no more use.
     fn begin_call(&self) -> bool {
-        self.is_open() && self.link.begin_call()
+        self.is_open() && !self.link.pings_too_often() && self.link.begin_call()
     }
 }
 
 #[derive(Debug)]
 pub(super) struct Leader {
-    nodes: Arc<Nodes>,
+    pub(super) nodes: Arc<Nodes>,
+    /// The links for surveys.
+    pub(super) surveyed: Arc<Nodes>,
     /// Off if followers forward commands, since the leader may not be reachable.
     follow_hints: bool,
     in_use: InUse,
@@ -73,7 +77,7 @@ pub(super) struct Leader {
     /// Failures in a row.
     failures: AtomicU32,
     /// The last error, reported at the deadline.
-    why: StdMutex<String>,
+    last_error: StdMutex<String>,
 }
 
 #[derive(Debug, Default)]
@@ -86,13 +90,14 @@ struct State {
 impl Leader {
     pub(super) fn new(nodes: Arc<Nodes>, follow_hints: bool, in_use: InUse) -> Self {
         Self {
+            surveyed: nodes.with_own_links(),
             nodes,
             follow_hints,
             in_use,
             state: Mutex::default(),
             needs_detour: AtomicBool::new(false),
             failures: AtomicU32::new(0),
-            why: StdMutex::new("no node answered".to_owned()),
+            last_error: StdMutex::new("no node answered".to_owned()),
         }
     }
 
@@ -104,6 +109,12 @@ impl Leader {
         }
         let found = tokio::time::timeout_at(until, self.find()).await;
         found.unwrap_or_else(|_| Err(self.deadline_error()))
+    }
+
+    /// The link of the current connection, for a client that makes no more calls.
+    pub(super) fn take_link(&mut self) -> Option<Link> {
+        let connection = self.state.get_mut().current.take()?;
+        Some(connection.link.clone())
     }
 
     /// The stream of the current connection, or a new one.
@@ -157,7 +168,7 @@ impl Leader {
                     return Ok(Arc::clone(connection));
                 }
                 self.nodes.forget(&connection.endpoint);
-                self.note("the connection to the leader broke or fell silent");
+                self.note_failure("the connection to the leader broke or fell silent");
                 state.current = None;
             }
             let failures = self.failures.load(Ordering::Relaxed);
@@ -170,6 +181,7 @@ impl Leader {
                     state.current = Some(Arc::new(Connection {
                         endpoint,
                         link,
+                        survey: Arc::default(),
                         stream: OnceCell::new(),
                         left: AtomicBool::new(false),
                         is_detour: self.needs_detour.swap(false, Ordering::Relaxed),
@@ -177,7 +189,7 @@ impl Leader {
                     }));
                 }
                 Err(why) => {
-                    self.note(&why);
+                    self.note_failure(&why);
                     self.nodes.not_accepted().map_or(Ok(()), Err)?;
                 }
             }
@@ -186,7 +198,7 @@ impl Leader {
 
     /// Gives up a connection to a node that does not lead or refuses commands; `hint` may name the leader's endpoint.
     pub(super) async fn leave(&self, connection: &Arc<Connection>, hint: &str, why: &str) {
-        let Ok(mut state) = tokio::time::timeout(BRIEFLY, self.state.lock()).await else {
+        let Ok(mut state) = tokio::time::timeout(LOCK_TIMEOUT, self.state.lock()).await else {
             connection.left.store(true, Ordering::Relaxed);
             return;
         };
@@ -201,7 +213,7 @@ impl Leader {
         state.current = None;
         state.hint =
             Some(hint.to_owned()).filter(|hint| self.follow_hints && self.nodes.may_follow(hint));
-        self.note(why);
+        self.note_failure(why);
     }
 
     /// Evaluates the outcome of a command that entered no log and may be sent again. Returns `None` for any other.
@@ -276,27 +288,6 @@ impl Leader {
         }
     }
 
-    /// Waits for an attempt that is safe to repeat, and leaves its node if it becomes overdue.
-    pub(super) async fn or_overdue<T>(
-        &self,
-        connection: &Arc<Connection>,
-        attempt: PendingAttempt<T>,
-    ) -> Attempted<T> {
-        let attempted = retry::or_overdue(attempt).await;
-        if matches!(attempted, Ok(Attempt::Overdue(_))) {
-            self.leave_overdue(connection).await;
-        }
-        attempted
-    }
-
-    /// Gives up a connection on which an attempt is overdue. If the node is only slow, a follower leads back to it.
-    pub(super) async fn leave_overdue(&self, connection: &Arc<Connection>) {
-        if connection.link.is_silent() {
-            self.nodes.note_silent(&connection.endpoint);
-        }
-        self.leave(connection, "", NO_ANSWER).await;
-    }
-
     /// Gives up a connection to a node without sessions, and adds it to those that the call has `met`. Any newer node
     /// can forward to it.
     ///
@@ -342,12 +333,12 @@ impl Leader {
 
     /// The error when nothing was done before the deadline.
     pub(super) fn deadline_error(&self) -> ClientError {
-        let why = lock(&self.why);
+        let why = lock(&self.last_error);
         ClientError::Deadline { why: why.clone() }
     }
 
-    fn note(&self, why: &str) {
-        let mut noted = lock(&self.why);
+    fn note_failure(&self, why: &str) {
+        let mut noted = lock(&self.last_error);
         why.clone_into(&mut noted);
         self.failures.fetch_add(1, Ordering::Relaxed);
     }
@@ -422,6 +413,7 @@ mod tests {
         Connection {
             endpoint: endpoint.to_owned(),
             link: Link::unused(endpoint),
+            survey: Arc::default(),
             stream: OnceCell::new(),
             left: AtomicBool::new(false),
             is_detour: false,

@@ -2,10 +2,12 @@
 //!
 //! A machine without power closes no connection, and the kernel of a frozen process even accepts new ones. So the node
 //! gets HTTP/2 pings while calls are open. Any bytes from it count as an answer, since that to a ping may be queued
-//! behind a large response.
+//! behind a large response. An endpoint that [limits pings](super::ping_limit) gets them as seldom as on a plain channel,
+//! and its silence then means nothing.
 
 use std::io;
 use std::pin::{Pin, pin};
+use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex};
 use std::task::{Context, Poll};
 use std::time::Duration;
@@ -15,8 +17,9 @@ use tokio::sync::Notify;
 use tokio::time::{Instant, timeout_at};
 use tonic::transport::Channel;
 
+use super::ping_limit::{GoAwayReader, PingLimit};
 use crate::concurrency::lock;
-use crate::grpc::{ConnectError, EdgeIdentity, Stream, connect_with};
+use crate::grpc::{ConnectError, EdgeIdentity, KEEPALIVE_INTERVAL, Stream, connect_with};
 
 /// How long the client waits for one node before it turns to another. This is longer than an election, and leaves time
 /// for another attempt within the default deadline.
@@ -33,6 +36,11 @@ pub(super) struct Link {
 
 #[derive(Debug, Default)]
 struct Activity {
+    ping_limit: PingLimit,
+    /// The limit was known when the link was opened, so the node is not pinged every second.
+    pings_seldom: bool,
+    /// The bytes that the system has taken for sending.
+    written: AtomicU64,
     times: Mutex<Times>,
     /// Ends the wait of a new link for the node's first bytes.
     greeted: Notify,
@@ -44,6 +52,10 @@ struct Times {
     heard: Option<Instant>,
     /// When the first call after that began.
     called: Option<Instant>,
+    /// Since when the connection has been open. A channel replaces a lost connection by itself.
+    opened: Option<Instant>,
+    /// The connection must not be replaced any more.
+    is_last: bool,
 }
 
 impl Link {
@@ -51,14 +63,20 @@ impl Link {
     pub(super) async fn open(
         endpoint: &str,
         identity: Option<&EdgeIdentity>,
+        ping_limit: PingLimit,
     ) -> Result<Self, ConnectError> {
-        let activity = Arc::<Activity>::default();
-        let shared = Arc::clone(&activity);
-        let observe = move |stream: Box<dyn Stream>| -> Box<dyn Stream> {
-            let activity = Arc::clone(&shared);
-            Box::new(ObservedStream { stream, activity })
+        let activity = Arc::new(Activity {
+            pings_seldom: ping_limit.is_known(),
+            ping_limit,
+            ..Activity::default()
+        });
+        let interval = match activity.pings_seldom {
+            true => KEEPALIVE_INTERVAL,
+            false => PING_INTERVAL,
         };
-        let channel = connect_with(endpoint, identity, PING_INTERVAL, Arc::new(observe)).await?;
+        let shared = Arc::clone(&activity);
+        let observe = Arc::new(move |stream| observe(stream, &shared));
+        let channel = connect_with(endpoint, identity, interval, observe).await?;
         activity.greeted.notified().await;
         Ok(Self { channel, activity })
     }
@@ -77,10 +95,29 @@ impl Link {
         self.channel.clone()
     }
 
+    /// Keeps the channel from making calls on another connection than the present one. Returns since when that has been
+    /// open, if it is.
+    pub(super) fn pin_connection(&self) -> Option<Instant> {
+        let mut times = lock(&self.activity.times);
+        times.is_last = true;
+        times.opened
+    }
+
+    /// The bytes that were sent so far, of which the last may still be on their way.
+    pub(super) fn bytes_written(&self) -> u64 {
+        self.activity.written.load(Ordering::Relaxed)
+    }
+
+    /// Whether the endpoint has complained of this link's rate of pings, so that another link has to replace it.
+    pub(super) fn pings_too_often(&self) -> bool {
+        !self.activity.pings_seldom && self.activity.ping_limit.is_known()
+    }
+
     /// Notes that a call begins. Returns false if the node [ignores calls](Self::ignores_calls).
     pub(super) fn begin_call(&self) -> bool {
         let now = Instant::now();
-        now < *lock(&self.activity.times).called.get_or_insert(now) + PATIENCE
+        self.activity.pings_seldom
+            || now < *lock(&self.activity.times).called.get_or_insert(now) + PATIENCE
     }
 
     /// Whether a call began at least [`PATIENCE`] ago, and the node has sent nothing since. This also holds if the
@@ -92,7 +129,11 @@ impl Link {
 
     /// Whether the node has missed a ping. Only a caller whose call has been open for [`PATIENCE`] can tell.
     pub(super) fn is_silent(&self) -> bool {
-        self.heard().is_none_or(|heard| heard.elapsed() >= MAX_GAP)
+        !self.activity.pings_seldom && !self.was_heard_lately()
+    }
+
+    pub(super) fn was_heard_lately(&self) -> bool {
+        self.heard().is_some_and(|heard| heard.elapsed() < MAX_GAP)
     }
 
     /// Awaits a call that has been open `since` then. Returns `None` once the node has been silent for [`PATIENCE`].
@@ -108,6 +149,9 @@ impl Link {
             if let Ok(answer) = timeout_at(begun + PATIENCE, &mut call).await {
                 return Some(answer);
             }
+            if self.activity.pings_seldom {
+                return Some(call.await);
+            }
             if quiet_since() == begun {
                 return None;
             }
@@ -119,14 +163,40 @@ impl Link {
     }
 }
 
-/// A byte stream that notes when it receives something.
+/// Wraps a new connection of a link.
+fn observe(stream: Box<dyn Stream>, activity: &Arc<Activity>) -> Box<dyn Stream> {
+    let mut times = lock(&activity.times);
+    if times.is_last {
+        // This looks like a connection that the node has closed at once.
+        return Box::new(tokio::io::empty());
+    }
+    times.opened = Some(Instant::now());
+    Box::new(ObservedStream {
+        stream,
+        activity: Arc::clone(activity),
+        go_aways: activity.ping_limit.reader(),
+    })
+}
+
+/// A byte stream that notes when it receives something, and how much it sends.
 struct ObservedStream {
     stream: Box<dyn Stream>,
     activity: Arc<Activity>,
+    go_aways: GoAwayReader,
+}
+
+impl ObservedStream {
+    fn count_bytes(&self, written: Poll<io::Result<usize>>) -> Poll<io::Result<usize>> {
+        if let Poll::Ready(Ok(len)) = &written {
+            (self.activity.written).fetch_add(*len as u64, Ordering::Relaxed);
+        }
+        written
+    }
 }
 
 impl Drop for ObservedStream {
     fn drop(&mut self) {
+        lock(&self.activity.times).opened = None;
         // A node that closes the connection at once is not silent: its calls fail without a wait.
         self.activity.greeted.notify_one();
     }
@@ -141,6 +211,7 @@ impl AsyncRead for ObservedStream {
         let before = buffer.filled().len();
         let polled = Pin::new(&mut self.stream).poll_read(context, buffer);
         if buffer.filled().len() > before {
+            self.go_aways.read(&buffer.filled()[before..]);
             let mut times = lock(&self.activity.times);
             times.called = None;
             if times.heard.replace(Instant::now()).is_none() {
@@ -157,7 +228,8 @@ impl AsyncWrite for ObservedStream {
         context: &mut Context<'_>,
         bytes: &[u8],
     ) -> Poll<io::Result<usize>> {
-        Pin::new(&mut self.stream).poll_write(context, bytes)
+        let written = Pin::new(&mut self.stream).poll_write(context, bytes);
+        self.count_bytes(written)
     }
 
     fn poll_write_vectored(
@@ -165,7 +237,8 @@ impl AsyncWrite for ObservedStream {
         context: &mut Context<'_>,
         slices: &[io::IoSlice<'_>],
     ) -> Poll<io::Result<usize>> {
-        Pin::new(&mut self.stream).poll_write_vectored(context, slices)
+        let written = Pin::new(&mut self.stream).poll_write_vectored(context, slices);
+        self.count_bytes(written)
     }
 
     fn is_write_vectored(&self) -> bool {

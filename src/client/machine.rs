@@ -8,7 +8,8 @@ use tonic::{Code, Status};
 
 use super::Client;
 use super::error::ClientError;
-use super::machine_attempts::{Encoded, decode, machine};
+use super::machine_attempts::{EncodedCommand, decode, machine};
+use super::position::Command;
 use super::reads::read_options;
 use super::retry::request;
 use crate::node::ReadConsistency;
@@ -19,7 +20,8 @@ use crate::types::LogIndex;
 impl Client {
     /// Replicates a command of the state machine `S`, whose nodes serve it with `EdgeBuilder::serve_machine`, and
     /// returns its response. The command is applied at most once; [`propose_once_to`](Self::propose_once_to)
-    /// applies it exactly once.
+    /// applies it exactly once. Concurrent calls are applied in any order, so put changes that depend on each other
+    /// into one command.
     ///
     /// # Errors
     /// See [`ClientError`]; its [`certainty`](ClientError::certainty) says whether the command may have taken effect.
@@ -42,9 +44,10 @@ impl Client {
         &self,
         command: &S::Command,
     ) -> Result<(LogIndex, S::Response), ClientError> {
-        let command = Encoded::of::<S>(command)?;
+        let command = EncodedCommand::of::<S>(command)?;
         decode::<S>(
-            self.submit(&command, || None, self.until(), &mut None)
+            command
+                .replicate(self, None, self.until(), &mut None)
                 .await?,
         )
     }
@@ -60,17 +63,15 @@ impl Client {
         command: impl Into<Vec<u8>>,
     ) -> Result<MachineProposeResponse, ClientError> {
         let (bytes, version) = (command.into(), 1);
-        self.submit(
-            &Encoded { bytes, version },
-            || None,
-            self.until(),
-            &mut None,
-        )
-        .await
+        let command = EncodedCommand { bytes, version };
+        command.replicate(self, None, self.until(), &mut None).await
     }
 
     /// Asks any node a query, which the function that was given to `EdgeBuilder::serve_machine` answers. The result
     /// has the index of the state that it reflects.
+    ///
+    /// With [`AtLeast(index + 1)`](ReadConsistency::AtLeast) the call is a long poll: it waits until the log has grown
+    /// beyond the index of your last answer. If it has not by the deadline, the error is [`ClientError::Deadline`].
     ///
     /// # Errors
     /// If no node answered in time. An error of that function is returned as [`ClientError::Refused`], unless its

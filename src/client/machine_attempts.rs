@@ -8,12 +8,14 @@ use std::sync::atomic::Ordering;
 
 use tokio::time::Instant;
 use tonic::transport::Channel;
-use tonic::{Code, Status};
+use tonic::{Code, Request, Status};
 
 use super::Client;
 use super::error::ClientError;
 use super::leader::{Connection, OlderNodes, is_final};
 use super::link::PATIENCE;
+use super::overdue::Holders;
+use super::position::{Command, Position, session_request};
 use super::retry::{
     Attempt, Attempted, NO_ANSWER, answer_by, considering, request, retry, time_left,
 };
@@ -21,7 +23,7 @@ use crate::proto::cluster_client::ClusterClient;
 use crate::proto::machine_client::MachineClient;
 use crate::proto::machine_commands_client::MachineCommandsClient;
 use crate::proto::{
-    InSession, MachineProposeRequest, MachineProposeResponse, MachineSubmitRequest, StatusRequest,
+    MachineProposeRequest, MachineProposeResponse, MachineSubmitRequest, StatusRequest,
 };
 use crate::state_machine::{CommandError, StateMachine};
 use crate::types::LogIndex;
@@ -31,12 +33,12 @@ const MAX_ANSWER: usize = 256 << 20;
 
 /// A command, and the version of the state machine that it needs.
 #[derive(Debug)]
-pub(super) struct Encoded {
+pub(super) struct EncodedCommand {
     pub(super) bytes: Vec<u8>,
     pub(super) version: u16,
 }
 
-impl Encoded {
+impl EncodedCommand {
     pub(super) fn of<S: StateMachine>(command: &S::Command) -> Result<Self, ClientError> {
         let (mut bytes, version) = (Vec::new(), S::command_version(command));
         let invalid = |CommandError { field, why }| ClientError::Invalid { field, why };
@@ -63,34 +65,39 @@ pub(super) fn machine(channel: Channel) -> MachineClient<Channel> {
     MachineClient::new(channel).max_decoding_message_size(MAX_ANSWER)
 }
 
-impl Client {
-    /// Replicates a command. `session` returns its current session fields, with which it is also repeated after an
-    /// unknown outcome, recorded in `unknown`.
-    pub(super) async fn submit(
+impl Command for EncodedCommand {
+    type Response = MachineProposeResponse;
+
+    async fn replicate(
         &self,
-        command: &Encoded,
-        session: impl Fn() -> Option<InSession>,
+        client: &Client,
+        position: Option<&Position<'_>>,
         until: Instant,
         unknown: &mut Option<String>,
     ) -> Result<MachineProposeResponse, ClientError> {
-        let room = self.room(until).await;
+        let room = client.room(until).await;
         let _room = room.map_err(|error| considering(unknown.as_deref(), error))?;
-        let (repeatable, older) = (session().is_some(), OlderNodes::default());
-        let attempt = || self.machine_attempt(command, session(), older.clone(), until);
-        let result = retry(until, repeatable, unknown, attempt).await;
+        let (holders, older) = (Holders::default(), OlderNodes::default());
+        let attempt = || client.machine_attempt(self, position, &holders, older.clone(), until);
+        let result = retry(until, position.is_some(), unknown, attempt).await;
         result.map_err(|error| considering(unknown.as_deref(), error))
     }
+}
 
+impl Client {
     /// Sends a command once.
     async fn machine_attempt(
         &self,
-        command: &Encoded,
-        session: Option<InSession>,
+        command: &EncodedCommand,
+        position: Option<&Position<'_>>,
+        holders: &Holders,
         older: OlderNodes,
         until: Instant,
     ) -> Attempted<MachineProposeResponse> {
         let leader = &self.inner.leader;
         let connection = leader.connection(until).await?;
+        let session = position.map(Position::fields);
+        let founding = position.and_then(|it| it.session.founding);
         let plain = session.is_none() && command.is_safe_at(&connection);
         let (client, to, version) = (self.clone(), Arc::clone(&connection), command.version);
         let message = MachineSubmitRequest {
@@ -101,7 +108,8 @@ impl Client {
         };
         let attempt = Box::pin(async move {
             let leader = &client.inner.leader;
-            match answer_by(until, send(to.channel(), message, plain, until)).await {
+            let request = session_request(message, founding, until);
+            match answer_by(until, send(to.channel(), request, plain)).await {
                 Ok(applied) => {
                     leader.served();
                     Ok(Attempt::Answered(applied))
@@ -117,7 +125,11 @@ impl Client {
             }
         });
         match session {
-            Some(_) => leader.or_overdue(&connection, attempt).await,
+            Some(_) => {
+                leader
+                    .attempt_repeatable(&connection, holders, attempt)
+                    .await
+            }
             None => attempt.await,
         }
     }
@@ -167,18 +179,18 @@ impl Client {
 /// Makes the call. A `plain` command takes the one that every release has.
 async fn send(
     channel: Channel,
-    message: MachineSubmitRequest,
+    request: Request<MachineSubmitRequest>,
     plain: bool,
-    until: Instant,
 ) -> Result<MachineProposeResponse, Status> {
-    let timeout = time_left(until);
     let answer = if plain {
-        let (command, forward) = (message.command, message.forward);
-        let message = MachineProposeRequest { command, forward };
-        machine(channel).propose(request(message, timeout)).await?
+        let request = request.map(|it| MachineProposeRequest {
+            command: it.command,
+            forward: it.forward,
+        });
+        machine(channel).propose(request).await?
     } else {
         let mut service = MachineCommandsClient::new(channel).max_decoding_message_size(MAX_ANSWER);
-        service.submit(request(message, timeout)).await?
+        service.submit(request).await?
     };
     Ok(answer.into_inner())
 }

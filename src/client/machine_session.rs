@@ -3,12 +3,11 @@
 use std::marker::PhantomData;
 
 use super::error::ClientError;
-use super::machine_attempts::{Encoded, decode};
-use super::numbers::Reservation;
+use super::machine_attempts::EncodedCommand;
+use super::numbered::{NumberedCommand, SequencedCommand};
 use super::session::Session;
-use crate::proto::{Certainty, MachineProposeResponse};
+use crate::proto::MachineProposeResponse;
 use crate::state_machine::StateMachine;
-use crate::types::LogIndex;
 
 /// # Your own state machine
 impl Session {
@@ -55,13 +54,8 @@ impl Session {
         &self,
         command: &S::Command,
     ) -> Result<NumberedCommand<'_, S>, ClientError> {
-        Ok(NumberedCommand {
-            session: self,
-            command: Encoded::of::<S>(command)?,
-            reserved: self.reserve(1, self.client.until()).await?,
-            maybe_applied: false,
-            machine: PhantomData,
-        })
+        let command = SequencedCommand::new(self, EncodedCommand::of::<S>(command)?).await?;
+        Ok(NumberedCommand(command, PhantomData))
     }
 
     /// As [`propose_to`](Self::propose_to), for a program without the state machine's types. It takes what
@@ -84,48 +78,7 @@ impl Session {
         version: u16,
     ) -> Result<MachineProposeResponse, ClientError> {
         let bytes = command.into();
-        let reserved = self.reserve(1, self.client.until()).await?;
-        let at = || Some(self.at(reserved.first));
-        self.client
-            .submit(
-                &Encoded { bytes, version },
-                at,
-                self.client.until(),
-                &mut None,
-            )
-            .await
-    }
-}
-
-/// A command of the state machine `S` with a sequence number, from [`Session::number_to`]. Once it is dropped, it is not
-/// sent again.
-#[derive(Debug)]
-pub struct NumberedCommand<'a, S> {
-    session: &'a Session,
-    command: Encoded,
-    reserved: Reservation,
-    /// An earlier call was cancelled, or did not end with the command certainly not applied.
-    maybe_applied: bool,
-    machine: PhantomData<fn() -> S>,
-}
-
-impl<S: StateMachine> NumberedCommand<'_, S> {
-    /// Sends the command until its outcome is known or the deadline passes. Returns its response, and an index at which
-    /// the state reflects it. It can be called again, as [`Session::number_to`] shows: the command is still applied once.
-    ///
-    /// # Errors
-    /// See [`ClientError`].
-    pub async fn send(&mut self) -> Result<(LogIndex, S::Response), ClientError> {
-        // Set before the first await, because a cancelled call may leave its command in flight.
-        let earlier = std::mem::replace(&mut self.maybe_applied, true);
-        let mut unknown =
-            earlier.then(|| "an earlier call may have applied the command".to_owned());
-        let at = || Some(self.session.at(self.reserved.first));
-        let client = &self.session.client;
-        let result = client
-            .submit(&self.command, at, client.until(), &mut unknown)
-            .await;
-        self.maybe_applied = !matches!(&result, Err(it) if it.certainty() == Certainty::NotApplied);
-        decode::<S>(result?)
+        let mut command = SequencedCommand::new(self, EncodedCommand { bytes, version }).await?;
+        command.send().await
     }
 }

@@ -38,8 +38,12 @@
 //! | [watch](Client::watch) | continues at another node |
 //! | upload of a backup ([`upload_backup`]) | continues at the last received offset |
 //!
-//! All attempts end at the deadline of [`ClientOptions`]. If one that is safe to repeat takes 2 s, the next is made beside
-//! it. A node that has not even answered pings in that time is avoided until it answers again.
+//! All attempts end at the deadline of [`ClientOptions`]. A node that has not even answered pings for 2 s is avoided until
+//! it answers again. A read that takes 2 s is also sent to the next node. A command of a session is sent again from then
+//! on only if its node is silent, merely forwards it, or has been replaced as the leader.
+//!
+//! Concurrent commands are applied in any order, and so is a command whose outcome was unknown. Put changes that depend
+//! on each other into one command.
 //!
 //! A [`Client`] is cheap to clone, needs a tokio runtime, and connects with its first call.
 
@@ -52,9 +56,13 @@ mod machine;
 mod machine_attempts;
 mod machine_session;
 mod nodes;
+mod numbered;
 mod numbers;
 mod once;
+mod overdue;
 mod pages;
+mod ping_limit;
+mod position;
 mod propose;
 mod propose_codec;
 mod propose_stream;
@@ -64,6 +72,7 @@ mod retry;
 mod session;
 mod session_calls;
 mod status;
+mod survey;
 mod upload;
 mod watch;
 
@@ -74,11 +83,11 @@ use tokio::sync::Semaphore;
 use tokio::time::Instant;
 
 pub use error::ClientError;
-pub use machine_session::NumberedCommand;
+pub use numbered::{Numbered, NumberedCommand};
 pub use numbers::BATCH;
 pub use pages::{Pages, ReadCall};
 pub use reads::StateAt;
-pub use session::{Numbered, Session};
+pub use session::Session;
 pub use status::{ClusterStatus, MemberStatus};
 pub use upload::{UploadOptions, upload_backup};
 pub use watch::{WatchFailure, WatchNews, Watcher};
@@ -162,7 +171,6 @@ impl Client {
         for endpoint in &options.endpoints {
             check(endpoint, identity)?;
         }
-        let watched = Nodes::new(options.endpoints.clone(), options.identity.clone());
         let nodes = Arc::new(Nodes::new(options.endpoints, options.identity));
         let under_way = options.under_way.clamp(1, Semaphore::MAX_PERMITS);
         let in_use = InUse::default();
@@ -172,8 +180,8 @@ impl Client {
                 keep_sessions: options.keep_sessions,
                 forward: options.forward,
                 leader: Leader::new(Arc::clone(&nodes), !options.forward, in_use.clone()),
+                watched: nodes.with_own_links(),
                 nodes,
-                watched: Arc::new(watched),
                 sessions: Arc::default(),
                 room: in_use.semaphore("commands under way", under_way),
                 in_use,

@@ -9,6 +9,7 @@ use tokio::time::Instant;
 
 use super::error::ClientError;
 use super::link::{Link, PATIENCE};
+use super::ping_limit::PingLimit;
 use crate::concurrency::lock;
 use crate::grpc::{ConnectError, EdgeIdentity};
 
@@ -24,6 +25,7 @@ pub(super) struct Nodes {
     endpoints: Vec<String>,
     identity: Option<EdgeIdentity>,
     links: Mutex<HashMap<String, Link>>,
+    ping_limits: Arc<Mutex<HashMap<String, PingLimit>>>,
     /// The silent nodes, each with the earliest time of its next probe.
     silent: Mutex<HashMap<String, Instant>>,
     /// When a node that answers pings was last overtaken by another. It may be cut off from its cluster.
@@ -39,11 +41,24 @@ impl Nodes {
             endpoints,
             identity,
             links: Mutex::default(),
+            ping_limits: Arc::default(),
             silent: Mutex::default(),
             overtaken: Mutex::default(),
             next: AtomicUsize::new(0),
             not_accepted: Mutex::default(),
         }
+    }
+
+    /// The same nodes with links of their own, for calls that must not share a connection with the others.
+    pub(super) fn with_own_links(&self) -> Arc<Self> {
+        Arc::new(Self {
+            ping_limits: Arc::clone(&self.ping_limits),
+            ..Self::new(self.endpoints.clone(), self.identity.clone())
+        })
+    }
+
+    pub(super) fn endpoints(&self) -> &[String] {
+        &self.endpoints
     }
 
     /// Number of endpoints, at least 1.
@@ -132,7 +147,7 @@ impl Nodes {
     /// The link to `endpoint` for a call that begins now.
     pub(super) async fn link(self: &Arc<Self>, endpoint: &str) -> Result<Link, String> {
         let open = lock(&self.links).get(endpoint).cloned();
-        match open {
+        match open.filter(|link| !link.pings_too_often()) {
             Some(link) if link.begin_call() => {
                 lock(&self.not_accepted).0 = 0;
                 Ok(link)
@@ -150,12 +165,11 @@ impl Nodes {
     }
 
     async fn dial(self: Arc<Self>, endpoint: String) -> Result<Link, String> {
-        let (begun, opening) = (
-            Instant::now(),
-            Link::open(&endpoint, self.identity.as_ref()),
-        );
+        let ping_limit = (lock(&self.ping_limits).entry(endpoint.clone()).or_default()).clone();
+        let opening = Link::open(&endpoint, self.identity.as_ref(), ping_limit);
+        let begun = Instant::now();
         let opened = tokio::time::timeout(PATIENCE, opening).await;
-        self.note(&opened);
+        self.note_dial_result(&opened);
         if matches!(opened, Ok(Ok(_) | Err(ConnectError::Certificate { .. }))) {
             lock(&self.silent).remove(&endpoint);
         } else if begun.elapsed() >= SLOW_FAILURE && !lock(&self.links).contains_key(&endpoint) {
@@ -167,7 +181,7 @@ impl Nodes {
         Ok(link)
     }
 
-    fn note<T, E>(&self, opened: &Result<Result<T, ConnectError>, E>) {
+    fn note_dial_result<T, E>(&self, opened: &Result<Result<T, ConnectError>, E>) {
         let mut noted = lock(&self.not_accepted);
         match opened {
             Ok(Err(error @ ConnectError::Certificate { .. })) => {
@@ -229,7 +243,7 @@ mod tests {
         let endpoint = "http://127.0.0.1:1";
         let nodes = Arc::new(Nodes::new(vec![endpoint.into()], None));
         lock(&nodes.links).insert(endpoint.to_owned(), Link::unused(endpoint));
-        nodes.note(&refused());
+        nodes.note_dial_result(&refused());
         nodes.link(endpoint).await.expect("it is open");
         assert!(nodes.not_accepted().is_none());
     }
@@ -237,15 +251,15 @@ mod tests {
     #[test]
     fn certificate_errors_are_final_once_every_endpoint_has_one() {
         let nodes = Nodes::new(vec!["a:1".into(), "b:1".into()], None);
-        nodes.note(&refused());
+        nodes.note_dial_result(&refused());
         assert!(nodes.not_accepted().is_none(), "the other one may do");
-        nodes.note(&Err::<Result<(), _>, ()>(()));
-        nodes.note(&refused());
+        nodes.note_dial_result(&Err::<Result<(), _>, ()>(()));
+        nodes.note_dial_result(&refused());
         assert!(
             nodes.not_accepted().is_none(),
             "the other one may come back"
         );
-        nodes.note(&refused());
+        nodes.note_dial_result(&refused());
         let error = nodes.not_accepted().expect("both");
         assert!(error.to_string().contains("expired"), "{error}");
     }

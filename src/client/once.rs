@@ -2,27 +2,32 @@
 
 use std::time::Duration;
 
+use tokio::runtime::Handle;
 use tokio::time::{Instant, timeout_at};
 
-use super::Client;
 use super::error::ClientError;
-use super::machine_attempts::{Encoded, decode};
+use super::machine_attempts::{EncodedCommand, decode};
+use super::position::{Command, Position};
 use super::retry::pause;
-use super::session_calls::OnOverload;
+use super::session_calls::{OnOverload, call_either_service};
+use super::{Client, Inner};
 use crate::grpc::detail;
 use crate::node::handle::session_pool::PooledSession;
-use crate::proto::{Certainty, InSession, MachineProposeResponse, Overloaded, ProposeResponse};
+use crate::proto::{
+    Certainty, CloseSessionRequest, CloseSessionResponse, Overloaded, ProposeResponse,
+};
 use crate::router::RouterCommand;
 use crate::state_machine::StateMachine;
 
 /// # Exactly once
 impl Client {
     /// Applies a command of the router exactly once, and returns its response. The call repeats the command through
-    /// elections and lost answers, until the deadline. The [module](super) has an example.
+    /// elections and lost answers, until the deadline. The [module](super) has an example. For your own state machine,
+    /// use [`propose_once_to`](Self::propose_once_to).
     ///
-    /// The client and its clones keep a session for each call in progress, and beyond 1,024 further calls wait. The
-    /// sessions outlast the client by ten minutes, so do not make a client for each command. If you drop the future, the
-    /// command is applied once or not at all.
+    /// The client and its clones keep a session for each call in progress, and beyond 1,024 further calls wait. When
+    /// the last clone is dropped within a runtime, it closes them in the background if it is still connected. Otherwise
+    /// they expire after ten minutes. If you drop the future, the command is applied once or not at all.
     ///
     /// # Errors
     /// See [`ClientError`]. Its [`certainty`](ClientError::certainty) is `Unknown` only if no attempt could tell the
@@ -32,14 +37,11 @@ impl Client {
         &self,
         command: RouterCommand,
     ) -> Result<ProposeResponse, ClientError> {
-        let command = &command;
-        self.in_pooled_session(|at, until| async move {
-            self.settle(command, || Some(at), until, &mut None).await
-        })
-        .await
+        self.in_pooled_session(&command).await
     }
 
-    /// As [`propose_once`](Self::propose_once), for a command of the state machine `S`.
+    /// As [`propose_once`](Self::propose_once), for a command of the state machine `S`. It returns no index; if you need
+    /// one, put [`ApplyContext::index`](crate::ApplyContext::index) into the response.
     ///
     /// ```no_run
     /// # use conveyor_raft::{StateMachine, client::{Client, ClientError}};
@@ -55,30 +57,22 @@ impl Client {
         &self,
         command: &S::Command,
     ) -> Result<S::Response, ClientError> {
-        let command = Encoded::of::<S>(command)?;
-        Ok(decode::<S>(self.submit_once(&command).await?)?.1)
+        let command = EncodedCommand::of::<S>(command)?;
+        Ok(decode::<S>(self.in_pooled_session(&command).await?)?.1)
     }
 
-    async fn submit_once(&self, command: &Encoded) -> Result<MachineProposeResponse, ClientError> {
-        self.in_pooled_session(|at, until| async move {
-            self.submit(command, || Some(at), until, &mut None).await
-        })
-        .await
-    }
-
-    async fn in_pooled_session<T, F: Future<Output = Result<T, ClientError>>>(
-        &self,
-        send: impl Fn(InSession, Instant) -> F,
-    ) -> Result<T, ClientError> {
+    async fn in_pooled_session<C: Command>(&self, command: &C) -> Result<C::Response, ClientError> {
         let until = self.until();
         loop {
             let session = self.pooled_session(until).await?;
-            let at = InSession {
-                session: session.at().session,
+            let position = Position {
+                session: session.id(),
                 seq: session.at().seq,
-                floor: session.at().floor,
+                numbers: None,
             };
-            let result = send(at, until).await;
+            let result = command
+                .replicate(self, Some(&position), until, &mut None)
+                .await;
             match &result {
                 Ok(_) => session.renew(),
                 Err(ClientError::SessionOver { certainty, .. }) => {
@@ -115,6 +109,37 @@ impl Client {
             }
             (Err(_), None) => Err(self.inner.leader.deadline_error()),
             (Ok(taken), _) => taken,
+        }
+    }
+}
+
+/// Closes the idle sessions of the pool, since the cluster's limit is shared with all other clients. This makes one
+/// attempt on the connection that is open, and a session that it misses expires.
+impl Drop for Inner {
+    fn drop(&mut self) {
+        let (Ok(runtime), Some(link)) = (Handle::try_current(), self.leader.take_link()) else {
+            return;
+        };
+        let mut idle = self.sessions.idle_sessions();
+        if idle.is_empty() {
+            return;
+        }
+        let Some(opened) = link.pin_connection() else {
+            return;
+        };
+        // Without a founding, only the connection shows that this is the session's cluster, and the ID not another's.
+        idle.retain(|(id, used)| id.founding.is_some() || *used >= opened);
+        let until = Instant::now() + self.deadline;
+        for (id, _) in idle {
+            // Another node may lead by now.
+            let (session, forward) = (id.index, true);
+            runtime.spawn(call_either_service::<_, CloseSessionResponse>(
+                link.channel(),
+                "CloseSession",
+                CloseSessionRequest { session, forward },
+                id.founding,
+                until,
+            ));
         }
     }
 }

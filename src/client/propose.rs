@@ -11,23 +11,48 @@ use super::Client;
 use super::error::ClientError;
 use super::leader::{Connection, refusal_of_session};
 use super::link::PATIENCE;
+use super::overdue::Holders;
+use super::position::{Command, Position};
 use super::propose_codec::Item;
-use super::propose_stream::StreamOutcome;
+use super::propose_stream::{ProposeStream, StreamOutcome};
 use super::retry::{Attempt, Attempted, GRACE, NO_ANSWER, considering, retry};
-use crate::error::unknown_text;
+use crate::error::{SessionRefusal, unknown_text};
 use crate::proto::propose_outcome::Outcome;
-use crate::proto::{InSession, ProposeResponse};
+use crate::proto::{Certainty, ProposeResponse};
 use crate::router::RouterCommand;
+use crate::types::Incarnation;
+
+impl Command for RouterCommand {
+    type Response = ProposeResponse;
+
+    // Every command in flight keeps this future, so futures that are rarely needed are boxed.
+    async fn replicate(
+        &self,
+        client: &Client,
+        position: Option<&Position<'_>>,
+        until: Instant,
+        unknown: &mut Option<String>,
+    ) -> Result<ProposeResponse, ClientError> {
+        let room = client.room(until).await;
+        let _room = room.map_err(|error| considering(unknown.as_deref(), error))?;
+        let holders = Holders::default();
+        let attempt = || client.stream_attempt(self, position, &holders, until);
+        let result = retry(until, position.is_some(), unknown, attempt).await;
+        result.map_err(|error| considering(unknown.as_deref(), error))
+    }
+}
 
 impl Client {
-    /// Replicates a command and returns its response. The command is applied at most once.
+    /// Replicates a command of the router and returns its response. The command is applied at most once. For your own
+    /// state machine, use [`propose_to`](Self::propose_to).
     ///
     /// # Errors
     /// See [`ClientError`]; its [`certainty`](ClientError::certainty) says whether the command may have taken effect.
     /// Use [`propose_once`](Self::propose_once) to avoid unknown outcomes.
     pub async fn propose(&self, command: RouterCommand) -> Result<ProposeResponse, ClientError> {
         let mut unknown = None;
-        self.settle(&command, || None, self.until(), &mut unknown)
+        command
+            .replicate(self, None, self.until(), &mut unknown)
             .await
     }
 
@@ -84,33 +109,25 @@ impl Client {
         }
     }
 
-    /// Sends a command until its outcome is known. `session` returns its current session fields, with which it is also
-    /// retried after an unknown outcome, recorded in `unknown`. Every command in flight keeps this future, so futures
-    /// that are rarely needed are boxed.
-    pub(super) async fn settle(
-        &self,
-        command: &RouterCommand,
-        session: impl Fn() -> Option<InSession>,
-        until: Instant,
-        unknown: &mut Option<String>,
-    ) -> Result<ProposeResponse, ClientError> {
-        let room = self.room(until).await;
-        let _room = room.map_err(|error| considering(unknown.as_deref(), error))?;
-        let repeatable = session().is_some();
-        let attempt = || self.stream_attempt(command, session(), until);
-        let result = retry(until, repeatable, unknown, attempt).await;
-        result.map_err(|error| considering(unknown.as_deref(), error))
-    }
-
     /// Sends a command once.
     async fn stream_attempt(
         &self,
         command: &RouterCommand,
-        session: Option<InSession>,
+        position: Option<&Position<'_>>,
+        holders: &Holders,
         until: Instant,
     ) -> Attempted<ProposeResponse> {
         let leader = &self.inner.leader;
         let (connection, stream) = leader.stream(until).await?;
+        if let Some(position) = position {
+            if let Some(founding) = other_founding(&stream, position) {
+                return Box::pin(self.leave_other_cluster(&connection, founding)).await;
+            }
+            if holders.include(&connection) {
+                return Ok(Box::pin(leader.skip_holder(&connection)).await);
+            }
+        }
+        let written = connection.link.bytes_written();
         let sent = {
             let now = Instant::now();
             if now >= until {
@@ -119,32 +136,53 @@ impl Client {
             let millis = (until - now).as_millis();
             let item = Item {
                 command,
-                session,
+                session: position.map(Position::fields),
                 timeout_ms: millis.try_into().unwrap_or(u32::MAX).max(1),
                 forward: self.inner.forward,
             };
-            stream.send(item, session.map(|_| now + PATIENCE), until + GRACE)
+            stream.send(item, position.map(|_| now + PATIENCE), until + GRACE)
         };
         let evaluating = match sent.outcome().await {
             StreamOutcome::Applied(response) => {
                 leader.served();
                 return Ok(Attempt::Answered(response));
             }
-            outcome => Box::pin(self.clone().after_stream_attempt(outcome, connection)),
+            outcome => Box::pin(self.after_stream_attempt(outcome, connection, holders, written)),
         };
         evaluating.await
     }
 
+    /// Takes the place of an attempt on a stream that does not belong to the session's cluster.
+    async fn leave_other_cluster(
+        &self,
+        connection: &Arc<Connection>,
+        founding: Incarnation,
+    ) -> Attempted<ProposeResponse> {
+        let why = "the node is not a member of the session's cluster";
+        self.inner.leader.leave(connection, "", why).await;
+        if founding.is_none() {
+            // It may have joined that cluster since it opened the stream.
+            return Ok(Attempt::elsewhere(why));
+        }
+        Err(ClientError::SessionOver {
+            why: SessionRefusal::Expired.to_string(),
+            certainty: Certainty::NotApplied,
+        })
+    }
+
     async fn after_stream_attempt(
-        self,
+        &self,
         outcome: StreamOutcome,
         to: Arc<Connection>,
+        holders: &Holders,
+        written: u64,
     ) -> Attempted<ProposeResponse> {
         if !matches!(outcome, StreamOutcome::Overdue(_)) {
-            return self.evaluate(outcome, to).await;
+            return self.clone().evaluate(outcome, to).await;
         }
-        self.inner.leader.leave_overdue(&to).await;
-        Ok(Attempt::Overdue(Box::pin(self.evaluate(outcome, to))))
+        let attempt = Box::pin(self.clone().evaluate(outcome, Arc::clone(&to)));
+        let leader = &self.inner.leader;
+        leader.await_overdue(&to, holders, written, attempt).await
     }
 
     /// Evaluates the outcome of an attempt, and first waits for it if it is overdue.
@@ -180,6 +218,12 @@ impl Client {
     }
 }
 
+/// The founding of the stream, if it is known to differ from that of the session.
+fn other_founding(stream: &ProposeStream, position: &Position<'_>) -> Option<Incarnation> {
+    let own = position.session.founding?;
+    stream.founding().filter(|theirs| *theirs != own)
+}
+
 /// The result of an attempt by a final outcome.
 pub(super) fn decided(outcome: Outcome) -> Result<ProposeResponse, ClientError> {
     match outcome {
@@ -207,7 +251,7 @@ mod tests {
 
     use super::*;
     use crate::client::ClientOptions;
-    use crate::proto::{Certainty, Invalid, SessionRefused};
+    use crate::proto::{Invalid, SessionRefused};
 
     /// Thousands of callers may each keep such a future.
     #[test]

@@ -6,7 +6,7 @@ use tokio_stream::Stream;
 use tonic::codec::{Codec, EncodeBuf, Encoder};
 use tonic::codegen::http::uri::PathAndQuery;
 use tonic::transport::Channel;
-use tonic::{Request, Status, Streaming};
+use tonic::{Request, Response, Status, Streaming};
 use tonic_prost::{ProstCodec, ProstDecoder};
 
 use crate::grpc::PROPOSE_STREAM;
@@ -85,13 +85,13 @@ impl Items {
 pub(super) async fn open(
     channel: Channel,
     items: impl Stream<Item = Items> + Send + 'static,
-) -> Result<Streaming<ProposeStreamResponse>, Status> {
+) -> Result<Response<Streaming<ProposeStreamResponse>>, Status> {
     let mut connection = tonic::client::Grpc::new(channel);
     let ready = connection.ready().await;
     ready.map_err(|error| Status::unavailable(error.to_string()))?;
     let path = PathAndQuery::from_static(PROPOSE_STREAM);
     let answers = connection.streaming(Request::new(items), path, ItemsCodec);
-    Ok(answers.await?.into_inner())
+    answers.await
 }
 
 /// Sends [`Items`]; responses are decoded by prost.

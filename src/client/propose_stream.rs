@@ -17,12 +17,14 @@ use tonic::{Status, Streaming};
 use super::propose_codec::{Item, Items, open};
 use super::retry::NO_ANSWER;
 use crate::concurrency::lock;
+use crate::grpc::founding;
 use crate::in_use::InUse;
 use crate::proto::propose_outcome::Outcome;
 use crate::proto::{ProposeResponse, ProposeStreamResponse};
+use crate::types::Incarnation;
 
 /// Interval at which deadlines are checked while commands wait for an outcome.
-const LOOK: Duration = Duration::from_millis(50);
+const SWEEP_INTERVAL: Duration = Duration::from_millis(50);
 
 /// The result of sending a command once.
 #[derive(Debug)]
@@ -54,12 +56,15 @@ impl SentCommand {
 pub(super) struct ProposeStream(Arc<Handle>);
 
 #[derive(Debug)]
-struct Handle(Arc<Shared>);
+struct Handle {
+    shared: Arc<Shared>,
+    founding: Option<Incarnation>,
+}
 
 impl Drop for Handle {
     fn drop(&mut self) {
-        self.0.state().closed = true;
-        self.0.wake();
+        self.shared.state().closed = true;
+        self.shared.wake();
     }
 }
 
@@ -70,7 +75,7 @@ struct Shared {
     broken: AtomicBool,
     state: Mutex<State>,
     /// Wakes the task that checks deadlines.
-    waited: Notify,
+    sweeper_wakeup: Notify,
 }
 
 #[derive(Debug, Default)]
@@ -78,9 +83,9 @@ struct State {
     /// Messages that the connection has not taken yet.
     outgoing: VecDeque<Items>,
     /// Number of commands that the connection has taken. Ids start at 0.
-    handed: u64,
+    sent_count: u64,
     /// Size of the last message, used as the capacity of the next one.
-    usual: usize,
+    last_message_len: usize,
     /// The waker of the connection while it waits for a message.
     connection: Option<Waker>,
     /// Whether the connection has waited since its last poll.
@@ -106,16 +111,22 @@ impl ProposeStream {
         let shared = Arc::new(Shared::default());
         in_use.declare("commands without an answer", &shared, Shared::held);
         let answers = open(channel, Outgoing(Arc::clone(&shared))).await?;
-        tokio::spawn(read(answers, Arc::clone(&shared)));
-        tokio::spawn(give_up(Arc::clone(&shared)));
-        Ok(Self(Arc::new(Handle(shared))))
+        let founding = founding::read(answers.metadata());
+        tokio::spawn(read_outcomes(answers.into_inner(), Arc::clone(&shared)));
+        tokio::spawn(sweep_deadlines(Arc::clone(&shared)));
+        Ok(Self(Arc::new(Handle { shared, founding })))
+    }
+
+    /// The founding that the node has named, which is [`Incarnation::NONE`] if it was in no cluster yet.
+    pub(super) fn founding(&self) -> Option<Incarnation> {
+        self.0.founding
     }
 
     pub(super) fn is_open(&self) -> bool {
-        !self.0.0.broken.load(Ordering::Acquire)
+        !self.0.shared.broken.load(Ordering::Acquire)
     }
 
-    /// Sends a command. Its wait ends at the latest [`LOOK`] after `until`, and is interrupted once at `overdue`.
+    /// Sends a command. Its wait ends at the latest [`SWEEP_INTERVAL`] after `until`, and is interrupted once at `overdue`.
     pub(super) fn send(
         &self,
         item: Item<'_>,
@@ -123,7 +134,7 @@ impl ProposeStream {
         until: Instant,
     ) -> SentCommand {
         let (reply, fate) = oneshot::channel();
-        self.0.0.submit(
+        self.0.shared.submit(
             item,
             Waiter {
                 reply,
@@ -141,9 +152,9 @@ impl State {
         let first = match self.outgoing.back_mut() {
             Some(items) if !items.is_full() => return items.push(item),
             Some(items) => items.next(),
-            None => self.handed,
+            None => self.sent_count,
         };
-        let mut items = Items::new(first, self.usual);
+        let mut items = Items::new(first, self.last_message_len);
         let id = items.push(item);
         self.outgoing.push_back(items);
         id
@@ -167,7 +178,7 @@ impl Shared {
         if let Some(connection) = connection {
             connection.wake();
         }
-        self.waited.notify_one();
+        self.sweeper_wakeup.notify_one();
     }
 
     fn submit(&self, item: Item<'_>, waiter: Waiter) {
@@ -186,7 +197,7 @@ impl Shared {
             connection.wake();
         }
         if sweeper {
-            self.waited.notify_one();
+            self.sweeper_wakeup.notify_one();
         }
     }
 
@@ -199,8 +210,8 @@ impl Shared {
             return Poll::Pending;
         }
         if let Some(items) = state.outgoing.pop_front() {
-            state.handed = items.next();
-            state.usual = items.len();
+            state.sent_count = items.next();
+            state.last_message_len = items.len();
             return Poll::Ready(Some(items));
         }
         if state.closed || state.broken.is_some() {
@@ -242,7 +253,7 @@ impl Shared {
                 }
                 state.sweeper_sleeps = true;
             }
-            self.waited.notified().await;
+            self.sweeper_wakeup.notified().await;
         }
     }
 
@@ -268,9 +279,9 @@ impl Shared {
         self.broken.store(true, Ordering::Release);
         state.broken.get_or_insert_with(|| why.to_owned());
         state.outgoing.clear();
-        let handed = state.handed;
+        let sent_count = state.sent_count;
         for (id, waiter) in state.waiting.drain() {
-            let _ = waiter.reply.send(if id < handed {
+            let _ = waiter.reply.send(if id < sent_count {
                 StreamOutcome::Lost(why.to_owned())
             } else {
                 StreamOutcome::NotSent(why.to_owned())
@@ -293,14 +304,14 @@ impl Stream for Outgoing {
 }
 
 /// Checks all deadlines with a single timer.
-async fn give_up(shared: Arc<Shared>) {
+async fn sweep_deadlines(shared: Arc<Shared>) {
     while shared.has_waiting().await {
-        tokio::time::sleep(LOOK).await;
+        tokio::time::sleep(SWEEP_INTERVAL).await;
         shared.sweep(Instant::now());
     }
 }
 
-async fn read(mut answers: Streaming<ProposeStreamResponse>, shared: Arc<Shared>) {
+async fn read_outcomes(mut answers: Streaming<ProposeStreamResponse>, shared: Arc<Shared>) {
     loop {
         match answers.message().await {
             Ok(Some(message)) => shared.deliver(message),
@@ -351,7 +362,8 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn a_wake_up_is_kept_for_the_task_that_checks_deadlines() {
         let shared = Shared::default();
-        let is_woken = async || tokio::time::timeout(LOOK, shared.waited.notified()).await;
+        let is_woken =
+            async || tokio::time::timeout(SWEEP_INTERVAL, shared.sweeper_wakeup.notified()).await;
         shared.state().sweeper_sleeps = true;
         assert!(is_woken().await.is_err());
         let _fate = send(&shared, Instant::now());
@@ -362,7 +374,7 @@ mod tests {
 
     #[tokio::test]
     async fn only_commands_that_were_not_taken_are_certainly_unsent() {
-        let (shared, later) = (Shared::default(), Instant::now() + LOOK);
+        let (shared, later) = (Shared::default(), Instant::now() + SWEEP_INTERVAL);
         let mut taken = send(&shared, later);
         assert_eq!(take(&shared).await, Some(vec![0]));
         let mut queued = send(&shared, later);
@@ -378,26 +390,29 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn commands_to_a_silent_node_end_soon_after_their_deadline() {
         let shared = Arc::new(Shared::default());
-        tokio::spawn(give_up(Arc::clone(&shared)));
+        tokio::spawn(sweep_deadlines(Arc::clone(&shared)));
         let begun = Instant::now();
-        let (mut soon, mut late) = (send(&shared, begun + LOOK), send(&shared, begun + 9 * LOOK));
+        let (mut soon, mut late) = (
+            send(&shared, begun + SWEEP_INTERVAL),
+            send(&shared, begun + 9 * SWEEP_INTERVAL),
+        );
         let fate = (&mut soon).await.expect("an outcome");
         assert!(matches!(fate, StreamOutcome::Lost(why) if why == NO_ANSWER));
         assert!(
-            begun.elapsed() <= 2 * LOOK + LOOK / 2,
+            begun.elapsed() <= 2 * SWEEP_INTERVAL + SWEEP_INTERVAL / 2,
             "{:?}",
             begun.elapsed()
         );
         assert!(now(&mut late).is_none(), "its time is not over");
         let fate = (&mut late).await.expect("an outcome");
         assert!(matches!(fate, StreamOutcome::Lost(_)));
-        assert!(begun.elapsed() >= 9 * LOOK);
+        assert!(begun.elapsed() >= 9 * SWEEP_INTERVAL);
         assert!(shared.state().waiting.is_empty());
     }
 
     #[tokio::test]
     async fn commands_submitted_before_the_next_poll_share_a_message() {
-        let (shared, later) = (Shared::default(), Instant::now() + LOOK);
+        let (shared, later) = (Shared::default(), Instant::now() + SWEEP_INTERVAL);
         let look = || poll_fn(|context| Poll::Ready(shared.take(context)));
         assert!(look().await.is_pending(), "nothing to send");
         let first = send(&shared, later);
@@ -409,7 +424,7 @@ mod tests {
 
     #[tokio::test]
     async fn messages_have_a_limited_number_of_items() {
-        let (shared, later) = (Shared::default(), Instant::now() + LOOK);
+        let (shared, later) = (Shared::default(), Instant::now() + SWEEP_INTERVAL);
         let waiting: Vec<_> = (0..=ITEMS).map(|_| send(&shared, later)).collect();
         assert_eq!(take(&shared).await, Some((0..ITEMS).collect()));
         assert_eq!(take(&shared).await, Some(vec![ITEMS]));

@@ -60,7 +60,7 @@ impl Client {
         .await
     }
 
-    /// The whole state, from any node.
+    /// The whole state of the router, from any node. For your own state machine, use [`typed_query`](Self::typed_query).
     ///
     /// # Errors
     /// If no node answered in time, or one refuses the call.

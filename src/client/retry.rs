@@ -1,6 +1,6 @@
 //! The loop in which commands and reads are repeated.
 //!
-//! Each attempt has all that is left of the call's deadline. If one that is safe to repeat takes too long, the next is
+//! Each attempt has all that is left of the call's deadline. If one that is safe to repeat is overdue, the next is
 //! made beside it: its node may only be slow, but it may also be dead, cut off or stuck.
 
 use std::future::poll_fn;
@@ -34,7 +34,7 @@ pub(super) enum Attempt<T> {
     },
     /// It may have had an effect.
     Unknown(String),
-    /// It has taken [`PATIENCE`], and goes on.
+    /// It has taken at least [`PATIENCE`] and goes on, but another one should be made.
     Overdue(PendingAttempt<T>),
 }
 

@@ -5,23 +5,26 @@ use std::time::Duration;
 
 use tokio::task::AbortHandle;
 use tokio::time::Instant;
-use tonic::Code;
+use tonic::{Code, Response};
 
 use super::Client;
 use super::error::ClientError;
 use super::leader::{Connection, is_final};
 use super::numbers::{BATCH, Reservation, SequenceNumbers};
+use super::overdue::Holders;
+use super::position::{Position, session_request};
 use super::propose::decided;
-use super::retry::{Attempt, Attempted, answer_by, considering, pause, request, retry, time_left};
+use super::retry::{Attempt, Attempted, answer_by, considering, pause, retry};
 use super::session_calls::OnOverload;
 use crate::config::limits;
 use crate::error::unknown_text;
 use crate::grpc::detail;
+use crate::node::handle::session_pool::SessionId;
 use crate::proto::propose_outcome::Outcome;
 use crate::proto::router_client::RouterClient;
 use crate::proto::{
-    self, Certainty, CloseSessionRequest, CloseSessionResponse, InSession, KeepAliveRequest,
-    KeepAliveResponse, ProposeBatchRequest, ProposeResponse, SessionRefused,
+    self, CloseSessionRequest, CloseSessionResponse, KeepAliveRequest, KeepAliveResponse,
+    ProposeBatchRequest, ProposeResponse, SessionRefused,
 };
 use crate::router::RouterCommand;
 
@@ -36,11 +39,12 @@ const MIN_PAUSE: Duration = Duration::from_millis(1);
 ///
 /// It is kept alive until it is dropped, also without commands
 /// ([`ClientOptions::keep_sessions`](super::ClientOptions::keep_sessions)). A session expires after ten minutes
-/// without a command or keep-alive, not counting time without a leader.
+/// without a command or keep-alive, not counting time without a leader. It also ends with its cluster: one that is
+/// restored or founded anew at the same endpoints refuses it as expired.
 #[derive(Debug)]
 pub struct Session {
     pub(super) client: Client,
-    id: u64,
+    id: SessionId,
     numbers: Arc<SequenceNumbers>,
     _keeper: Option<KeepAliveTask>,
 }
@@ -67,7 +71,7 @@ impl Client {
         let open = SequenceNumbers::open;
         (self.inner.in_use).declare("numbers of sessions' commands", &numbers, open);
         let keep_alive = self.inner.keep_sessions.map(|every| {
-            let task = self.clone().keep(id, every, Arc::clone(&numbers));
+            let task = self.clone().keep_alive(id, every, Arc::clone(&numbers));
             KeepAliveTask(tokio::spawn(task).abort_handle())
         });
         Ok(Session {
@@ -79,8 +83,8 @@ impl Client {
     }
 
     /// Sends a keep-alive when the session had no command for `every`, until the session is over.
-    async fn keep(self, session: u64, every: Duration, numbers: Arc<SequenceNumbers>) {
-        let mut next = numbers.next();
+    async fn keep_alive(self, id: SessionId, every: Duration, numbers: Arc<SequenceNumbers>) {
+        let (session, mut next) = (id.index, numbers.next());
         loop {
             tokio::time::sleep(idle_check(every)).await;
             let before = std::mem::replace(&mut next, numbers.next());
@@ -92,6 +96,7 @@ impl Client {
                 .session_call::<_, KeepAliveResponse>(
                     "KeepAlive",
                     keep,
+                    id.founding,
                     self.until(),
                     OnOverload::Wait,
                 )
@@ -113,32 +118,16 @@ fn idle_check(every: Duration) -> Duration {
 impl Session {
     /// Id of the session, which is unique in the cluster.
     pub fn id(&self) -> u64 {
-        self.id
+        self.id.index
     }
 
-    /// Replicates a command exactly once and returns its response.
+    /// Replicates a command of the router exactly once and returns its response.
     ///
     /// # Errors
     /// See [`ClientError`]. After `Unknown` the command is not sent again: it was applied once, or never will be. Use
     /// [`number`](Self::number) to continue until the outcome is known.
     pub async fn propose(&self, command: RouterCommand) -> Result<ProposeResponse, ClientError> {
         self.number(command).await?.send().await
-    }
-
-    /// Assigns a sequence number to a command, which can then be sent until its outcome is known.
-    ///
-    /// # Errors
-    /// If too many commands of the session are in flight until the deadline.
-    pub async fn number(&self, command: RouterCommand) -> Result<Numbered<'_>, ClientError> {
-        let until = self.client.until();
-        let reserved = self.reserve(1, until).await?;
-        Ok(Numbered {
-            session: self,
-            command,
-            reserved,
-            unknown: None,
-            maybe_applied: false,
-        })
     }
 
     /// Replicates up to [`BATCH`] commands in order, each exactly once, and returns their results in the same order.
@@ -182,8 +171,8 @@ impl Session {
         until: Instant,
     ) -> Result<(), ClientError> {
         let (commands, first) = (&batch.commands[open..], reserved.first + open as u64);
-        let mut unknown = None;
-        let attempt = || self.batch_attempt(commands, first, until);
+        let (mut unknown, holders) = (None, Holders::default());
+        let attempt = || self.batch_attempt(commands, first, &holders, until);
         let answered = retry(until, true, &mut unknown, attempt).await;
         if unknown.is_some() {
             batch.unknown[open..].fill(unknown);
@@ -204,19 +193,21 @@ impl Session {
         &self,
         commands: &[proto::RouterCommand],
         first: u64,
+        holders: &Holders,
         until: Instant,
     ) -> Attempted<(Arc<Connection>, Vec<proto::ProposeOutcome>)> {
         let leader = &self.client.inner.leader;
         let connection = leader.connection(until).await?;
         let message = ProposeBatchRequest {
             commands: commands.to_vec(),
-            session: Some(self.at(first)),
+            session: Some(self.position(first).fields()),
             forward: self.client.inner.forward,
         };
         let (client, to) = (self.client.clone(), Arc::clone(&connection));
+        let request = session_request(message, self.id.founding, until);
         let attempt = async move {
             let (leader, mut router) = (&client.inner.leader, RouterClient::new(to.channel()));
-            let call = router.propose_batch(request(message, time_left(until)));
+            let call = router.propose_batch(request);
             let outcomes = match answer_by(until, call).await {
                 Ok(answer) => answer.into_inner().outcomes,
                 Err(status) if is_final(&status) => {
@@ -231,7 +222,9 @@ impl Session {
             }
             Ok(Attempt::Answered((to, outcomes)))
         };
-        leader.or_overdue(&connection, Box::pin(attempt)).await
+        leader
+            .attempt_repeatable(&connection, holders, Box::pin(attempt))
+            .await
     }
 
     /// Closes the session, and discards what the cluster remembers of it.
@@ -239,18 +232,18 @@ impl Session {
     /// # Errors
     /// As [`Client::open_session`]; the session then expires.
     pub async fn close(self) -> Result<(), ClientError> {
-        let session = self.id;
+        let (session, founding) = (self.id.index, self.id.founding);
         let close = |forward| CloseSessionRequest { session, forward };
         let (client, until) = (&self.client, self.client.until());
         match client
-            .session_call("CloseSession", close, until, OnOverload::Wait)
+            .session_call("CloseSession", close, founding, until, OnOverload::Wait)
             .await
         {
             // Closed by an earlier attempt, or expired.
             Err(ClientError::Refused(status)) if detail::<SessionRefused>(&status).is_some() => {
                 Ok(())
             }
-            closed => closed.map(|CloseSessionResponse {}| ()),
+            closed => closed.map(|_: Response<CloseSessionResponse>| ()),
         }
     }
 
@@ -265,51 +258,12 @@ impl Session {
         })
     }
 
-    pub(super) fn at(&self, seq: u64) -> InSession {
-        InSession {
+    pub(super) fn position(&self, seq: u64) -> Position<'_> {
+        Position {
             session: self.id,
             seq,
-            floor: self.numbers.floor(),
+            numbers: Some(&self.numbers),
         }
-    }
-}
-
-/// A command with a sequence number. Once dropped, it is not sent again: if it has not been applied by then, it never
-/// will be.
-#[derive(Debug)]
-pub struct Numbered<'a> {
-    session: &'a Session,
-    command: RouterCommand,
-    reserved: Reservation,
-    /// The error of an earlier attempt that may have been applied.
-    unknown: Option<String>,
-    /// An earlier call was cancelled, or did not end with the command certainly not applied.
-    maybe_applied: bool,
-}
-
-impl Numbered<'_> {
-    /// The sequence number in the session.
-    pub fn seq(&self) -> u64 {
-        self.reserved.first
-    }
-
-    /// Sends the command until its outcome is known or the deadline passes. Can be called again: the command is still
-    /// applied only once, and returns the same response.
-    ///
-    /// # Errors
-    /// See [`ClientError`].
-    pub async fn send(&mut self) -> Result<ProposeResponse, ClientError> {
-        let client = &self.session.client;
-        let at = || Some(self.session.at(self.reserved.first));
-        // Set before the first await, because a cancelled call may leave its command in flight.
-        if std::mem::replace(&mut self.maybe_applied, true) && self.unknown.is_none() {
-            self.unknown = Some("an earlier call may have applied the command".to_owned());
-        }
-        let result = client
-            .settle(&self.command, at, client.until(), &mut self.unknown)
-            .await;
-        self.maybe_applied = !matches!(&result, Err(it) if it.certainty() == Certainty::NotApplied);
-        result
     }
 }
 

@@ -5,15 +5,19 @@ use std::sync::Arc;
 use prost::Message;
 use tokio::time::Instant;
 use tonic::transport::Channel;
-use tonic::{Code, Status};
+use tonic::{Code, Request, Response, Status};
 use tonic_prost::ProstCodec;
 
 use super::Client;
 use super::error::ClientError;
 use super::leader::{OlderNodes, is_final};
-use super::retry::{Attempt, Attempted, answer_by, request, retry, time_left};
-use crate::grpc::detail;
+use super::overdue::Holders;
+use super::position::session_request;
+use super::retry::{Attempt, Attempted, answer_by, retry};
+use crate::grpc::{detail, founding};
+use crate::node::handle::session_pool::SessionId;
 use crate::proto::{OpenSessionRequest, OpenSessionResponse, Overloaded, SessionRefused};
+use crate::types::Incarnation;
 
 /// What a call does if the cluster is overloaded, or has no room for another session.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -23,15 +27,31 @@ pub(super) enum OnOverload {
     Fail,
 }
 
+/// What the attempts of one call have in common.
+struct SessionCall<Q> {
+    method: &'static str,
+    /// The request without and with forwarding.
+    messages: [Q; 2],
+    founding: Option<Incarnation>,
+    until: Instant,
+    on_overload: OnOverload,
+    older: OlderNodes,
+    holders: Holders,
+}
+
 impl Client {
     pub(super) async fn open_session_id(
         &self,
         until: Instant,
         on_overload: OnOverload,
-    ) -> Result<u64, ClientError> {
+    ) -> Result<SessionId, ClientError> {
         let open = |forward| OpenSessionRequest { forward };
-        let opened = self.session_call("OpenSession", open, until, on_overload);
-        opened.await.map(|OpenSessionResponse { session }| session)
+        let opening = self.session_call("OpenSession", open, None, until, on_overload);
+        let opened: Response<OpenSessionResponse> = opening.await?;
+        Ok(SessionId {
+            index: opened.get_ref().session,
+            founding: founding::read(opened.metadata()),
+        })
     }
 
     /// `message` is told whether to ask for forwarding.
@@ -39,45 +59,40 @@ impl Client {
         &self,
         method: &'static str,
         message: impl Fn(bool) -> Q,
+        founding: Option<Incarnation>,
         until: Instant,
         on_overload: OnOverload,
-    ) -> Result<A, ClientError>
+    ) -> Result<Response<A>, ClientError>
     where
         Q: Message + Copy + 'static,
         A: Message + Default + 'static,
     {
-        let (messages, older) = ([message(false), message(true)], OlderNodes::default());
-        let attempt = || self.session_attempt(method, messages, older.clone(), until, on_overload);
-        retry(until, true, &mut None, attempt).await
+        let call = SessionCall {
+            method,
+            messages: [message(false), message(true)],
+            founding,
+            until,
+            on_overload,
+            older: OlderNodes::default(),
+            holders: Holders::default(),
+        };
+        retry(until, true, &mut None, || self.session_attempt(&call)).await
     }
 
-    /// `messages` are the request without and with forwarding.
-    async fn session_attempt<Q, A>(
-        &self,
-        method: &'static str,
-        messages: [Q; 2],
-        older: OlderNodes,
-        until: Instant,
-        on_overload: OnOverload,
-    ) -> Attempted<A>
+    async fn session_attempt<Q, A>(&self, call: &SessionCall<Q>) -> Attempted<Response<A>>
     where
         Q: Message + Copy + 'static,
         A: Message + Default + 'static,
     {
+        let (method, founding, until) = (call.method, call.founding, call.until);
         let connection = self.inner.leader.connection(until).await?;
-        let message = messages[usize::from(self.inner.forward || connection.is_detour)];
+        let message = call.messages[usize::from(self.inner.forward || connection.is_detour)];
         let (client, to) = (self.clone(), Arc::clone(&connection));
+        let (older, on_overload) = (call.older.clone(), call.on_overload);
         let attempt = async move {
-            // A node has one of these two services.
-            let mut answer = unary(to.channel(), "Router", method, message, until).await;
-            if answer
-                .as_ref()
-                .is_err_and(|it| it.code() == Code::Unimplemented)
-            {
-                answer = unary(to.channel(), "MachineCommands", method, message, until).await;
-            }
+            let answer = call_either_service(to.channel(), method, message, founding, until);
             let leader = &client.inner.leader;
-            match answer {
+            match answer_by(until, answer).await {
                 Ok(answer) => {
                     leader.served();
                     Ok(Attempt::Answered(answer))
@@ -92,7 +107,9 @@ impl Client {
             }
         };
         let leader = &self.inner.leader;
-        leader.or_overdue(&connection, Box::pin(attempt)).await
+        leader
+            .attempt_repeatable(&connection, &call.holders, Box::pin(attempt))
+            .await
     }
 }
 
@@ -102,23 +119,39 @@ fn ends_call(status: &Status, on_overload: OnOverload) -> bool {
         || on_overload == OnOverload::Fail && detail::<Overloaded>(status).is_some()
 }
 
+/// Makes one call. A node has one of the two services that offer it.
+pub(super) async fn call_either_service<Q, A>(
+    channel: Channel,
+    method: &'static str,
+    message: Q,
+    founding: Option<Incarnation>,
+    until: Instant,
+) -> Result<Response<A>, Status>
+where
+    Q: Message + Copy + 'static,
+    A: Message + Default + 'static,
+{
+    let request = session_request(message, founding, until);
+    match unary(channel.clone(), "Router", method, request).await {
+        Err(status) if status.code() == Code::Unimplemented => {}
+        answer => return answer,
+    }
+    let request = session_request(message, founding, until);
+    unary(channel, "MachineCommands", method, request).await
+}
+
 async fn unary<Q: Message + 'static, A: Message + Default + 'static>(
     channel: Channel,
     service: &'static str,
     method: &'static str,
-    message: Q,
-    until: Instant,
-) -> Result<A, Status> {
+    request: Request<Q>,
+) -> Result<Response<A>, Status> {
     let path = format!("/conveyor.raft.v1.{service}/{method}");
     let path = path
         .try_into()
         .expect("names of methods are valid in a path");
-    let call = async move {
-        let mut grpc = tonic::client::Grpc::new(channel);
-        let ready = grpc.ready().await;
-        ready.map_err(|error| Status::unavailable(error.to_string()))?;
-        let request = request(message, time_left(until));
-        grpc.unary(request, path, ProstCodec::default()).await
-    };
-    Ok(answer_by(until, call).await?.into_inner())
+    let mut grpc = tonic::client::Grpc::new(channel);
+    let ready = grpc.ready().await;
+    ready.map_err(|error| Status::unavailable(error.to_string()))?;
+    grpc.unary(request, path, ProstCodec::default()).await
 }

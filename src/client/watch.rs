@@ -101,8 +101,11 @@ pub struct Watcher {
 }
 
 impl Client {
-    /// Watches parts of the state, at any node. Connects with the first call of [`Watcher::next`], and continues at another
-    /// node if one is lost. The deadline of [`ClientOptions`](super::ClientOptions) does not apply.
+    /// Watches parts of the router's state, at any node. Connects with the first call of [`Watcher::next`], and continues
+    /// at another node if one is lost. The deadline of [`ClientOptions`](super::ClientOptions) does not apply.
+    ///
+    /// If one command changes a record several times, only the last change arrives. To follow your own state machine,
+    /// use [`query`](Self::query) as a long poll.
     pub fn watch(&self, options: WatchOptions) -> Watcher {
         let seen = match options.from {
             WatchFrom::State => None,

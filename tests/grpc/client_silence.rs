@@ -1,5 +1,7 @@
 //! The Rust client against scripted nodes that are dead, frozen or only slow.
 
+use std::sync::Arc;
+use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
 
 use conveyor_raft::ReadConsistency::Local;
@@ -10,6 +12,8 @@ use conveyor_raft::proto::{
     Certainty, MachineProposeResponse, ProposeBatchResponse, ProposeOutcome,
 };
 use conveyor_raft::{ProposeError, WatchOptions};
+use tokio::io::{AsyncReadExt, AsyncWriteExt, copy};
+use tokio::net::{UnixListener, UnixStream};
 use tokio::time::{Instant, sleep, timeout};
 use tokio::{join, select};
 use tonic::Status;
@@ -221,6 +225,80 @@ async fn a_watch_leaves_a_silent_node_after_two_seconds() {
             .fail(Status::permission_denied("enough"));
     });
     ended.expect_err("refused");
+}
+
+/// Carries a connection to the socket `path`, and ends it at the third ping as gRPC's own servers do.
+async fn limit_pings(mut client: UnixStream, path: String, cuts: Arc<AtomicUsize>) {
+    const PING: &[u8] = b"\0\0\x08\x06\0\0\0\0\0";
+    const GOAWAY: &[u8] = b"\0\0\x16\x07\0\0\0\0\0\x7f\xff\xff\xff\0\0\0\x0btoo_many_pings";
+    let mut node = UnixStream::connect(path).await.expect("it listens");
+    let ((mut from_client, mut to_client), (mut from_node, mut to_node)) =
+        (client.split(), node.split());
+    let three_pings = async {
+        let (mut bytes, mut pings) = ([0; 4096], 0);
+        loop {
+            let len = from_client
+                .read(&mut bytes)
+                .await
+                .ok()
+                .filter(|len| *len > 0)?;
+            pings += usize::from(bytes[..len].starts_with(PING));
+            if pings == 3 {
+                return Some(());
+            }
+            to_node.write_all(&bytes[..len]).await.ok()?;
+        }
+    };
+    let is_abused = select! {
+        abused = three_pings => abused.is_some(),
+        _ = copy(&mut from_node, &mut to_client) => false,
+    };
+    if is_abused {
+        cuts.fetch_add(1, Ordering::Relaxed);
+        client.write_all(GOAWAY).await.expect("the client reads");
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn an_endpoint_that_limits_pings_cuts_a_client_only_once() {
+    let mut nodes = Scripted::start(1);
+    let (path, cuts) = (
+        nodes.dir.path().join("proxy"),
+        Arc::<AtomicUsize>::default(),
+    );
+    let (proxy, counted) = (UnixListener::bind(&path).expect("bound"), Arc::clone(&cuts));
+    let node = nodes.endpoints[0].replace("unix:", "");
+    tokio::spawn(async move {
+        while let Ok((client, _)) = proxy.accept().await {
+            tokio::spawn(limit_pings(client, node.clone(), Arc::clone(&counted)));
+        }
+    });
+    let options = ClientOptions::new([format!("unix:{}", path.display())], None);
+    let client = Client::new(options).expect("a client");
+    // This leaves an idle link for commands, which was opened before the complaint.
+    let _session = session(&mut nodes, &client).await;
+    let mut watcher = client.watch(WatchOptions::default());
+    let (ended, ()) = join!(watcher.next(), async {
+        let mut first = nodes.call("Watch").await;
+        first.accept();
+        let mut second = nodes.call("Watch").await;
+        second.accept();
+        nodes.assert_quiet(ms(14_000)).await;
+        second.fail(Status::permission_denied("enough"));
+    });
+    ended.expect_err("refused");
+    let (slow, mut stream) = join!(client.propose(Noop), async {
+        let mut stream = nodes.call("ProposeStream").await;
+        let id = commands(&mut stream, 1).await[0];
+        sleep(ms(4500)).await;
+        settle(&mut stream, id, applied());
+        stream
+    });
+    slow.expect("applied");
+    sleep(ms(10_000)).await;
+    let (later, ()) = join!(client.propose(Noop), settle_next(&mut stream, applied()));
+    later.expect("applied on the same stream");
+    assert_eq!(cuts.load(Ordering::Relaxed), 1);
 }
 
 #[tokio::test(start_paused = true)]

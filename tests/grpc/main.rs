@@ -6,6 +6,7 @@ mod automatic_backups;
 mod backup;
 mod client;
 mod client_calls;
+mod client_copies;
 mod client_load;
 mod client_retries;
 mod client_silence;
@@ -37,6 +38,8 @@ mod heap;
 mod http2;
 mod lifetime;
 mod limits;
+#[cfg(all(feature = "server", feature = "testing"))]
+mod long_refusals;
 mod lost_quorum;
 #[cfg(feature = "cli")]
 mod machine;

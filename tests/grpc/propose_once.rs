@@ -12,8 +12,8 @@ use conveyor_raft::grpc::{
     Code, Edge, EdgeBuilder, EdgeOptions, EdgeSecurity, Role, Status, UnixSocket, typed_queries,
 };
 use conveyor_raft::proto::{
-    self, MachineProposeResponse, MachineSubmitRequest, OpenSessionResponse, Overloaded,
-    SessionRefused,
+    self, CloseSessionRequest, MachineProposeResponse, MachineSubmitRequest, OpenSessionResponse,
+    Overloaded, SessionRefused,
 };
 use conveyor_raft::testing::TestCluster;
 use conveyor_raft::{
@@ -310,11 +310,10 @@ async fn a_client_keeps_the_sessions_of_cancelled_calls_and_shares_them_at_the_l
         call.cut();
         assert_eq!(answer(&mut nodes).await, first);
         let second = timeout(moment, answer(&mut nodes)).await.expect("at once");
-        let next = [1, 2].map(|nth| (1, cancelled.seq + nth, cancelled.seq + nth));
-        assert_eq!(
-            [first, second].map(|at| (at.session, at.seq, at.floor)),
-            next
-        );
+        assert!(cancelled.seq < first.seq && first.seq < second.seq);
+        for at in [first, second] {
+            assert_eq!((at.session, at.floor), (1, at.seq));
+        }
     });
     first.and(second).expect("applied");
     // A client without any session asks once a second, and names the limit.
@@ -328,6 +327,69 @@ async fn a_client_keeps_the_sessions_of_cancelled_calls_and_shares_them_at_the_l
         matches!(&refused, Err(ClientError::Deadline { why }) if why == "Overloaded"),
         "{refused:?}"
     );
+}
+
+#[tokio::test]
+async fn a_dropped_client_closes_the_sessions_of_its_pool_and_no_others() {
+    let _turn = waiting_turn();
+    let dir = tempfile::tempdir().expect("directory");
+    let cluster = TestCluster::start(1, |_| Machine::default()).await;
+    let node = cluster.leader().await;
+    let edge = serve(node.clone(), dir.path());
+    let client = client(dir.path(), 1);
+    let own = client.open_session().await.expect("opened");
+    let propose = || client.propose_once_to::<Machine>(&1);
+    let (a, b, c) = join!(propose(), propose(), propose());
+    a.and(b).and(c).expect("applied");
+    // The session is a user of the client too.
+    drop(client);
+    own.propose_to::<Machine>(&1).await.expect("applied");
+    assert_eq!(node.sessions(), 4);
+    let id = own.id();
+    drop(own);
+    until("only the caller's own", || node.sessions() == 1).await;
+    let kept = node.keep_session(id, Default::default()).await;
+    kept.expect("it is open");
+    edge.shutdown().await;
+}
+
+/// These nodes name no founding, as those of earlier releases. On a new connection the ID may be another client's.
+#[tokio::test(start_paused = true)]
+async fn a_dropped_client_closes_nothing_on_a_new_connection_or_without_a_runtime() {
+    let mut nodes = Scripted::start(1);
+    for (reconnects, has_runtime) in [(true, true), (false, false), (false, true)] {
+        let client = nodes.client();
+        for is_first in [true, false] {
+            let (once, ()) = join!(client.propose_once_to::<Machine>(&1), async {
+                if is_first {
+                    open(&mut nodes, 7).await;
+                }
+                answer(&mut nodes).await;
+            });
+            once.expect("applied");
+        }
+        if reconnects {
+            let cut = async { nodes.call("Propose").await.cut() };
+            join!(client.propose_bytes([1]), cut).0.expect_err("cut");
+            let answered = async { nodes.call("Propose").await.send(&()) };
+            join!(client.propose_bytes([1]), answered)
+                .0
+                .expect("applied");
+        }
+        if has_runtime {
+            drop(client);
+        } else {
+            std::thread::spawn(|| drop(client))
+                .join()
+                .expect("no panic");
+        }
+        if has_runtime && !reconnects {
+            let mut call = nodes.call("CloseSession").await;
+            assert_eq!(call.read::<CloseSessionRequest>().await.session, 7);
+            call.cut();
+        }
+        nodes.assert_quiet(Duration::from_secs(1)).await;
+    }
 }
 
 #[tokio::test]

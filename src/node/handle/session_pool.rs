@@ -13,13 +13,28 @@ use tokio::time::Instant;
 use crate::concurrency::lock;
 use crate::config::limits::SESSION_IDLE_US;
 use crate::node::proposal::envelope::InSession;
-use crate::types::LogIndex;
+use crate::types::{Incarnation, LogIndex};
 
 /// The sessions of one pool. The cluster's limit is shared by all nodes and clients, so further calls wait.
 const MAX_SESSIONS: usize = 1024;
 /// A session is not used after this idle time. If it expired under a command whose first attempt was lost, the outcome
 /// could not be learnt.
 const MAX_IDLE: Duration = Duration::from_micros(SESSION_IDLE_US / 2);
+
+/// Names a session. A cluster that is founded anew gives out the same indexes again.
+#[derive(Clone, Copy, Debug, Hash)]
+pub(crate) struct SessionId {
+    pub(crate) index: LogIndex,
+    /// The founding of its cluster, if a client was told it. A node never sees another cluster than its own.
+    pub(crate) founding: Option<Incarnation>,
+}
+
+impl From<LogIndex> for SessionId {
+    fn from(index: LogIndex) -> Self {
+        let founding = None;
+        Self { index, founding }
+    }
+}
 
 /// Lends sessions, and opens another one when all are in use. Those that it no longer needs expire in the cluster.
 #[derive(Debug)]
@@ -34,7 +49,7 @@ pub(crate) struct SessionPool {
 
 #[derive(Debug)]
 struct OpenSession {
-    id: LogIndex,
+    id: SessionId,
     /// The number of its current or last command.
     seq: u64,
     /// The cluster has seen the session at this time or later.
@@ -65,14 +80,15 @@ impl Default for SessionPool {
 impl SessionPool {
     /// Lends an idle session, or one that `open` opens. If that fails, `pause_after` says when to try again, and a
     /// session that becomes idle meanwhile is taken instead. The caller limits the time.
-    pub(crate) async fn take<E, F>(
+    pub(crate) async fn take<I, E, F>(
         self: &Arc<Self>,
         open: impl Fn() -> F,
         mut pause_after: impl FnMut(&E) -> Option<Duration>,
     ) -> Result<PooledSession, E>
     where
         E: Send + 'static,
-        F: Future<Output = Result<LogIndex, E>> + Send + 'static,
+        I: Into<SessionId>,
+        F: Future<Output = Result<I, E>> + Send + 'static,
     {
         loop {
             let room = tokio::select! {
@@ -85,7 +101,7 @@ impl SessionPool {
             let opened = tokio::spawn(async move {
                 opening
                     .await
-                    .map(|id| pool.lend(OpenSession::new(id, begun, room)))
+                    .map(|id| pool.lend(OpenSession::new(id.into(), begun, room)))
             });
             let error = match opened.await {
                 Ok(Ok(session)) => return Ok(session),
@@ -116,7 +132,7 @@ impl SessionPool {
         PooledSession {
             pool: Arc::clone(self),
             at: InSession {
-                session: session.id,
+                session: session.id.index,
                 seq: session.seq,
                 floor: session.seq,
             },
@@ -127,7 +143,7 @@ impl SessionPool {
 }
 
 impl OpenSession {
-    fn new(id: LogIndex, renewed: Instant, room: OwnedSemaphorePermit) -> Self {
+    fn new(id: SessionId, renewed: Instant, room: OwnedSemaphorePermit) -> Self {
         Self {
             id,
             // A cluster that was restored or founded anew may give the same ID to another client. With a random start,
@@ -159,6 +175,22 @@ impl PooledSession {
             permit.forget();
             lock(&self.pool.idle).pop();
         }
+    }
+}
+
+#[cfg(feature = "client")]
+impl SessionPool {
+    /// The idle sessions, each with a time at which the cluster had it.
+    pub(crate) fn idle_sessions(&self) -> Vec<(SessionId, Instant)> {
+        let idle = lock(&self.idle);
+        idle.iter().map(|it| (it.id, it.renewed)).collect()
+    }
+}
+
+#[cfg(feature = "client")]
+impl PooledSession {
+    pub(crate) fn id(&self) -> SessionId {
+        self.session.as_ref().expect("discarding consumes it").id
     }
 }
 

@@ -33,7 +33,8 @@ pub(crate) struct Scripted {
     pub(crate) endpoints: Vec<String>,
     pub(crate) dir: tempfile::TempDir,
     calls: mpsc::UnboundedReceiver<Call>,
-    frozen: Vec<watch::Sender<bool>>,
+    /// For each node, how many of its connections are frozen, from the first one on.
+    frozen: Vec<watch::Sender<usize>>,
     _tasks: JoinSet<()>,
 }
 
@@ -57,7 +58,7 @@ impl Scripted {
         let dir = tempfile::tempdir().expect("directory");
         let (send, calls) = mpsc::unbounded_channel();
         let (mut tasks, mut endpoints) = (JoinSet::new(), Vec::new());
-        let frozen: Vec<_> = (0..nodes).map(|_| watch::Sender::new(false)).collect();
+        let frozen: Vec<_> = (0..nodes).map(|_| watch::Sender::new(0)).collect();
         for (node, frozen) in frozen.iter().enumerate() {
             let path = dir.path().join(node.to_string());
             let listener = UnixListener::bind(&path).expect("listener");
@@ -89,7 +90,12 @@ impl Scripted {
 
     /// A frozen node accepts connections, as its kernel would, but reads and writes nothing.
     pub(crate) fn freeze(&self, node: usize, frozen: bool) {
-        self.frozen[node].send_replace(frozen);
+        self.frozen[node].send_replace(if frozen { usize::MAX } else { 0 });
+    }
+
+    /// Freezes only the connections that the node of this call had when it came.
+    pub(crate) fn freeze_connections_of(&self, call: &Call) {
+        self.frozen[call.node].send_replace(call.connections);
     }
 
     /// No call comes for so long.
@@ -100,14 +106,21 @@ impl Scripted {
 
     /// The next call at any node, which must be of `method`.
     pub(crate) async fn call(&mut self, method: &str) -> Call {
-        let call = in_time(method, self.calls.recv()).await;
-        let call = call.expect("the nodes run");
-        assert_eq!(call.path.rsplit('/').next(), Some(method));
+        let call = in_time(method, self.any_call()).await;
+        assert_eq!(call.method(), method);
         call
+    }
+
+    pub(crate) async fn any_call(&mut self) -> Call {
+        self.calls.recv().await.expect("the nodes run")
     }
 }
 
 impl Call {
+    pub(crate) fn method(&self) -> &str {
+        self.path.rsplit('/').next().unwrap_or_default()
+    }
+
     pub(crate) async fn read<M: Message + Default>(&mut self) -> M {
         let message = in_time("a message", self.requests.message()).await;
         M::decode(message.expect("no error").expect("no end")).expect("its type")
@@ -150,14 +163,15 @@ pub(crate) async fn in_time<T>(what: &str, future: impl Future<Output = T>) -> T
     ended.unwrap_or_else(|_| panic!("not in time: {what}"))
 }
 
-/// Carries the bytes of a connection while its node is not frozen.
+/// Carries the bytes of the `nth` connection of a node while that is not frozen.
 async fn carry(
     mut socket: UnixStream,
     mut server: DuplexStream,
-    mut frozen: watch::Receiver<bool>,
+    nth: usize,
+    mut frozen: watch::Receiver<usize>,
 ) {
     let mut copying = std::pin::pin!(tokio::io::copy_bidirectional(&mut socket, &mut server));
-    while frozen.wait_for(|frozen| !frozen).await.is_ok() {
+    while frozen.wait_for(|frozen| *frozen <= nth).await.is_ok() {
         tokio::select! {
             biased;
             changed = frozen.changed() => if changed.is_err() {
@@ -171,15 +185,15 @@ async fn carry(
 async fn serve(
     node: usize,
     listener: UnixListener,
-    frozen: watch::Receiver<bool>,
+    frozen: watch::Receiver<usize>,
     calls: mpsc::UnboundedSender<Call>,
 ) {
     let accepted = Arc::new(AtomicUsize::new(0));
     let counted = Arc::clone(&accepted);
     let incoming = UnixListenerStream::new(listener).map(move |connection| {
-        counted.fetch_add(1, Ordering::Relaxed);
+        let nth = counted.fetch_add(1, Ordering::Relaxed);
         let (near, far) = tokio::io::duplex(1 << 20);
-        tokio::spawn(carry(connection?, near, frozen.clone()));
+        tokio::spawn(carry(connection?, near, nth, frozen.clone()));
         std::io::Result::Ok(far)
     });
     let service = service_fn(move |request: http::Request<Body>| {

@@ -1,0 +1,97 @@
+//! Commands that keep their number in a session from one call to the next.
+
+use std::marker::PhantomData;
+
+use super::error::ClientError;
+use super::machine_attempts::{EncodedCommand, decode};
+use super::numbers::Reservation;
+use super::position::Command;
+use super::session::Session;
+use crate::proto::{Certainty, ProposeResponse};
+use crate::router::RouterCommand;
+use crate::state_machine::StateMachine;
+use crate::types::LogIndex;
+
+/// A command of any state machine, with its number.
+#[derive(Debug)]
+pub(super) struct SequencedCommand<'a, C> {
+    session: &'a Session,
+    command: C,
+    reserved: Reservation,
+    /// An earlier call was cancelled, or did not end with the command certainly not applied.
+    maybe_applied: bool,
+}
+
+impl<'a, C: Command> SequencedCommand<'a, C> {
+    pub(super) async fn new(session: &'a Session, command: C) -> Result<Self, ClientError> {
+        Ok(Self {
+            session,
+            command,
+            reserved: session.reserve(1, session.client.until()).await?,
+            maybe_applied: false,
+        })
+    }
+
+    pub(super) async fn send(&mut self) -> Result<C::Response, ClientError> {
+        // Set before the first await, because a cancelled call may leave its command in flight.
+        let earlier = std::mem::replace(&mut self.maybe_applied, true);
+        let mut unknown =
+            earlier.then(|| "an earlier call may have applied the command".to_owned());
+        let (client, command) = (&self.session.client, &self.command);
+        let position = self.session.position(self.reserved.first);
+        let result = command
+            .replicate(client, Some(&position), client.until(), &mut unknown)
+            .await;
+        self.maybe_applied = !matches!(&result, Err(it) if it.certainty() == Certainty::NotApplied);
+        result
+    }
+}
+
+impl Session {
+    /// Assigns a sequence number to a command of the router, which can then be sent until its outcome is known.
+    ///
+    /// # Errors
+    /// If too many commands of the session are in flight until the deadline.
+    pub async fn number(&self, command: RouterCommand) -> Result<Numbered<'_>, ClientError> {
+        SequencedCommand::new(self, command).await.map(Numbered)
+    }
+}
+
+/// A command of the router with a sequence number, from [`Session::number`]. Once it is dropped, it is not sent again.
+#[derive(Debug)]
+pub struct Numbered<'a>(SequencedCommand<'a, RouterCommand>);
+
+impl Numbered<'_> {
+    /// The sequence number in the session.
+    pub fn seq(&self) -> u64 {
+        self.0.reserved.first
+    }
+
+    /// Sends the command until its outcome is known or the deadline passes. Can be called again: the command is still
+    /// applied only once, and returns the same response.
+    ///
+    /// # Errors
+    /// See [`ClientError`].
+    pub async fn send(&mut self) -> Result<ProposeResponse, ClientError> {
+        self.0.send().await
+    }
+}
+
+/// A command of the state machine `S` with a sequence number, from [`Session::number_to`]. Once it is dropped, it is not
+/// sent again.
+#[derive(Debug)]
+pub struct NumberedCommand<'a, S>(
+    pub(super) SequencedCommand<'a, EncodedCommand>,
+    pub(super) PhantomData<fn() -> S>,
+);
+
+impl<S: StateMachine> NumberedCommand<'_, S> {
+    /// Sends the command until its outcome is known or the deadline passes. Returns its response, and an index at which
+    /// the state reflects it. It can be called again, as [`Session::number_to`] shows: the command is still applied once.
+    ///
+    /// # Errors
+    /// See [`ClientError`].
+    pub async fn send(&mut self) -> Result<(LogIndex, S::Response), ClientError> {
+        decode::<S>(self.0.send().await?)
+    }
+}

@@ -1,0 +1,60 @@
+//! The position of a command in a session, and what the commands of the router and of other state machines share.
+
+use tokio::time::Instant;
+use tonic::Request;
+
+use super::Client;
+use super::error::ClientError;
+use super::numbers::SequenceNumbers;
+use super::retry::{request, time_left};
+use crate::grpc::founding;
+use crate::node::handle::session_pool::SessionId;
+use crate::proto::InSession;
+use crate::types::Incarnation;
+
+#[derive(Debug)]
+pub(super) struct Position<'a> {
+    pub(super) session: SessionId,
+    pub(super) seq: u64,
+    /// The numbers of a session that has several commands in flight.
+    pub(super) numbers: Option<&'a SequenceNumbers>,
+}
+
+impl Position<'_> {
+    /// The session fields of an attempt, with the current floor.
+    pub(super) fn fields(&self) -> InSession {
+        InSession {
+            session: self.session.index,
+            seq: self.seq,
+            floor: self.numbers.map_or(self.seq, SequenceNumbers::floor),
+        }
+    }
+}
+
+/// A command with the calls that carry it.
+pub(super) trait Command {
+    type Response;
+
+    /// Sends the command until its outcome is known. With a `position` it is also repeated after an unknown outcome,
+    /// which is recorded in `unknown`.
+    fn replicate(
+        &self,
+        client: &Client,
+        position: Option<&Position<'_>>,
+        until: Instant,
+        unknown: &mut Option<String>,
+    ) -> impl Future<Output = Result<Self::Response, ClientError>> + Send;
+}
+
+/// A request that only the cluster with this founding accepts.
+pub(super) fn session_request<T>(
+    message: T,
+    founding: Option<Incarnation>,
+    until: Instant,
+) -> Request<T> {
+    let mut request = request(message, time_left(until));
+    if let Some(founding) = founding {
+        founding::write(request.metadata_mut(), founding);
+    }
+    request
+}

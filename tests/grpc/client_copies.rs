@@ -1,0 +1,223 @@
+//! When the Rust client sends another copy of a command whose attempt is still open, and when it does not.
+
+use std::time::Duration;
+
+use conveyor_raft::RouterCommand::Noop;
+use conveyor_raft::client::{Client, ClientError, ClientOptions, Session};
+use conveyor_raft::proto::{MembershipResponse, NotLeader, ProposeBatchResponse, ProposeOutcome};
+use tokio::join;
+use tokio::time::{Instant, sleep, timeout_at};
+use tonic::Code;
+
+use crate::client_retries::{applied, leader_is, session, settle_next};
+use crate::support::scripted::{Call, Scripted, assert_idle, with_detail};
+
+const METHODS: [&str; 4] = ["ProposeStream", "ProposeBatch", "Submit", "OpenSession"];
+/// Shortly before the deadline.
+const END: u64 = 4800;
+
+/// Three nodes, which answer the client's question for the leader. Each has its position plus one as its ID.
+struct Cluster {
+    nodes: Scripted,
+    client: Client,
+    /// The leader that each node names. A node without one leaves the question open.
+    leaders: [Option<u64>; 3],
+    unanswered: Vec<Call>,
+    begun: Instant,
+}
+
+impl Cluster {
+    /// The session is opened at the first node.
+    async fn start(leader: u64, forward: bool) -> (Self, Client, Session) {
+        let mut nodes = Scripted::start(3);
+        let options = ClientOptions {
+            forward,
+            ..nodes.options()
+        };
+        let client = Client::new(options).expect("a client");
+        let session = session(&mut nodes, &client).await;
+        let cluster = Self {
+            nodes,
+            client: client.clone(),
+            leaders: [Some(leader); 3],
+            unanswered: Vec::new(),
+            begun: Instant::now(),
+        };
+        (cluster, client, session)
+    }
+
+    /// The next attempt that comes within `millis` of the start.
+    async fn attempt_by(&mut self, millis: u64) -> Option<Call> {
+        let end = self.begun + Duration::from_millis(millis);
+        loop {
+            let mut call = timeout_at(end, self.nodes.any_call()).await.ok()?;
+            match (call.method(), self.leaders[call.node]) {
+                ("Membership", None) => self.unanswered.push(call),
+                ("Membership", Some(leader_id)) => call.send(&MembershipResponse {
+                    node_id: call.node as u64 + 1,
+                    leader_id,
+                    ..Default::default()
+                }),
+                ("ProposeStream", _) => {
+                    call.accept();
+                    return Some(call);
+                }
+                _ => return Some(call),
+            }
+        }
+    }
+
+    async fn assert_no_attempt_by(&mut self, millis: u64) {
+        let attempt = self.attempt_by(millis).await;
+        let attempt = attempt.map(|it| (it.node, it.method().to_owned()));
+        assert_eq!(attempt, None, "after {:?}", self.begun.elapsed());
+    }
+
+    async fn assert_idle(&self) {
+        sleep(Duration::from_millis(100)).await;
+        assert_idle(&self.client);
+    }
+}
+
+async fn make_call(method: &str, client: &Client, session: &Session) -> Result<(), ClientError> {
+    match method {
+        "ProposeStream" => session.propose(Noop).await.map(drop),
+        "ProposeBatch" => session.propose_batch(vec![Noop]).await?.remove(0).map(drop),
+        "Submit" => session.propose_bytes([1], 1).await.map(drop),
+        _ => client.open_session().await.map(drop),
+    }
+}
+
+async fn answer(mut call: Call) {
+    let outcome = Some(applied());
+    let outcomes = vec![ProposeOutcome { outcome }];
+    match call.method() {
+        "ProposeStream" => settle_next(&mut call, applied()).await,
+        "ProposeBatch" => call.send(&ProposeBatchResponse { outcomes }),
+        _ => call.send(&()),
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn no_copy_is_sent_anywhere_while_the_leader_has_one_and_answers() {
+    for (method, forward) in METHODS.into_iter().flat_map(|it| [(it, false), (it, true)]) {
+        let (mut cluster, client, session) = Cluster::start(1, forward).await;
+        // A follower that is cut off knows of no leader.
+        cluster.leaders[2] = Some(0);
+        let (outcome, ()) = join!(make_call(method, &client, &session), async {
+            let first = cluster.attempt_by(100).await.expect("sent");
+            cluster.assert_no_attempt_by(END).await;
+            answer(first).await;
+        });
+        outcome.expect(method);
+        cluster.assert_idle().await;
+    }
+}
+
+/// The old leader answers pings and still takes itself for the leader, as one whose driver hangs does.
+#[tokio::test(start_paused = true)]
+async fn a_copy_goes_to_a_leader_that_is_elected_while_the_command_waits() {
+    for method in METHODS {
+        let (mut cluster, client, session) = Cluster::start(1, false).await;
+        let (outcome, _first) = join!(make_call(method, &client, &session), async {
+            let first = cluster.attempt_by(100).await.expect("sent");
+            cluster.assert_no_attempt_by(3200).await;
+            cluster.leaders = [1, 2, 2].map(Some);
+            let second = cluster.attempt_by(4000).await.expect("sent again");
+            assert_eq!(second.node, 1);
+            answer(second).await;
+            first
+        });
+        outcome.expect(method);
+        cluster.assert_idle().await;
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_follower_that_lags_is_passed_over() {
+    for method in METHODS {
+        let (mut cluster, client, session) = Cluster::start(3, true).await;
+        let (outcome, _first) = join!(make_call(method, &client, &session), async {
+            let first = cluster.attempt_by(100).await.expect("sent");
+            let second = cluster.attempt_by(2400).await.expect("sent again");
+            assert_eq!((first.node, second.node), (0, 1));
+            answer(second).await;
+            first
+        });
+        outcome.expect(method);
+    }
+}
+
+/// The leader answers only pings, so the client asks the others.
+#[tokio::test(start_paused = true)]
+async fn a_hint_leads_no_copy_back_to_its_holder_until_the_first_attempt_has_ended() {
+    for method in ["ProposeStream", "Submit"] {
+        let (mut cluster, client, session) = Cluster::start(1, false).await;
+        cluster.leaders[0] = None;
+        let (outcome, ()) = join!(make_call(method, &client, &session), async {
+            let first = cluster.attempt_by(100).await.expect("sent");
+            let mut second = cluster.attempt_by(3400).await.expect("sent again");
+            assert_eq!(second.node, 1);
+            let leader_endpoint = cluster.nodes.endpoints[0].clone();
+            let mut stream = None;
+            if method == "ProposeStream" {
+                settle_next(&mut second, leader_is(&leader_endpoint)).await;
+                stream = cluster.attempt_by(3500).await;
+                let stream = stream.as_mut().expect("a stream to the leader");
+                let end = cluster.begun + Duration::from_millis(3800);
+                let item = timeout_at(end, stream.read::<()>()).await;
+                item.expect_err("no command on it");
+            } else {
+                let hint = NotLeader {
+                    leader_endpoint,
+                    ..NotLeader::default()
+                };
+                second.fail(with_detail(Code::Unavailable, &hint));
+            }
+            cluster.assert_no_attempt_by(3800).await;
+            first.cut();
+            let third = match stream {
+                Some(stream) => stream,
+                None => cluster.attempt_by(4000).await.expect("sent again"),
+            };
+            assert_eq!(third.node, 0);
+            answer(third).await;
+        });
+        outcome.expect(method);
+    }
+}
+
+/// Pings queue behind the command, so the connection is silent although its node is well.
+#[tokio::test(start_paused = true)]
+async fn a_large_command_on_a_full_link_is_sent_again_only_if_its_node_is_dead() {
+    for is_dead in [false, true] {
+        let (mut cluster, _client, session) = Cluster::start(1, false).await;
+        let (outcome, _first) = join!(session.propose_bytes(vec![0; 200 << 10], 1), async {
+            let first = cluster.attempt_by(100).await.expect("sent");
+            sleep(Duration::from_millis(100)).await;
+            if is_dead {
+                cluster.nodes.freeze(0, true);
+                answer(cluster.attempt_by(3300).await.expect("sent again")).await;
+                return Some(first);
+            }
+            cluster.nodes.freeze_connections_of(&first);
+            cluster.assert_no_attempt_by(END).await;
+            cluster.nodes.freeze(0, false);
+            answer(first).await;
+            None
+        });
+        outcome.expect("applied");
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_small_command_is_sent_again_if_only_its_connection_is_dead() {
+    let (mut cluster, _client, session) = Cluster::start(1, false).await;
+    let (outcome, _first) = join!(session.propose_bytes([1], 1), async {
+        let first = cluster.attempt_by(100).await.expect("sent");
+        cluster.nodes.freeze_connections_of(&first);
+        answer(cluster.attempt_by(2200).await.expect("sent again")).await;
+        first
+    });
+    outcome.expect("applied");
+}
