@@ -232,12 +232,13 @@ fn command<S: StateMachine>(
         let response = apply(context, command)?;
         return Ok(Ok(Some(response)));
     };
-    match sessions.check(context.time_us, at) {
-        Verdict::Apply => {
-            let response = apply(context, command)?;
-            sessions.remember(at, S::encode_response(&response).as_deref());
-            Ok(Ok(Some(response)))
-        }
+    let mut response = None;
+    let verdict = sessions.apply(context.time_us, at, S::COMPARES_SESSIONS, || {
+        let response = response.insert(apply(context, command)?);
+        Ok::<_, EntryError>(S::encode_response(response))
+    });
+    match verdict? {
+        Verdict::Apply => Ok(Ok(response)),
         Verdict::Repeat(answer) => {
             let response = answer.and_then(|answer| {
                 guarded("decode_response", || S::decode_response(&answer)).ok()?

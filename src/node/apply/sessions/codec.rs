@@ -58,7 +58,7 @@ impl Sessions {
         out.extend_from_slice(&self.leaderless_us.to_le_bytes());
         out.extend_from_slice(&(self.open.len() as u32).to_le_bytes());
         for (session, open) in &self.open {
-            open.client.encode(*session, &mut out);
+            self.client(*session, open).encode(*session, &mut out);
         }
         out
     }
@@ -97,7 +97,7 @@ impl Sessions {
         self.leaderless_us
     }
 
-    /// The changes for a store that has a record for each session of `before`.
+    /// The changes for a store that has a record for each session of `before`. Its table is always compared.
     pub(crate) fn changes_since(&self, before: &Self) -> impl Iterator<Item = RecordChange> {
         before.open.diff(&self.open).map(|change| match change {
             DiffItem::Remove(session, _) => (*session, None),

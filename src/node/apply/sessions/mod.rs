@@ -14,6 +14,8 @@ mod tests;
 use std::sync::Arc;
 
 use bytes::Bytes;
+use hashbrown::HashMap;
+use hashbrown::hash_map::Entry;
 use imbl::{OrdMap, OrdSet};
 use xxhash_rust::xxh3::xxh3_128;
 
@@ -50,7 +52,7 @@ impl Default for SessionLimits {
 /// What to do with a command of a session.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) enum Verdict {
-    /// Apply it and [`remember`](Sessions::remember) its response.
+    /// Apply it and remember its response.
     Apply,
     /// It was applied before, with this response if it was kept.
     Repeat(Option<Bytes>),
@@ -58,7 +60,7 @@ pub(crate) enum Verdict {
     Refuse(SessionRefusal),
 }
 
-/// Remembers which commands of each client session were applied. A clone takes constant time.
+/// Remembers which commands of each client session were applied.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Sessions {
     pub(crate) limits: SessionLimits,
@@ -72,6 +74,9 @@ pub(crate) struct Sessions {
     current: Option<LogIndex>,
     /// The sum of the hashes of all other records, modulo 2^128.
     records: u128,
+    /// The records that commands have changed, if the digest is not compared. They replace those in `open`, whose hashes
+    /// and cheap clones only a compared table needs.
+    unhashed: HashMap<LogIndex, Client>,
     /// Bytes of all records in a snapshot.
     bytes: u64,
 }
@@ -120,10 +125,18 @@ impl Sessions {
         if self.open.is_empty() {
             return 0;
         }
-        let current = self.current.and_then(|it| self.open.get_key_value(&it));
-        let current = current.map_or(0, |(session, open)| open.client.hash(*session));
+        let hash = |(session, open): (&LogIndex, &Open)| self.client(*session, open).hash(*session);
         let clock = codec::hash_clock(self.leaderless_us);
+        if !self.unhashed.is_empty() {
+            return self.open.iter().map(hash).fold(clock, u128::wrapping_add);
+        }
+        let current = self.current.and_then(|it| self.open.get_key_value(&it));
+        let current = current.map_or(0, hash);
         self.records.wrapping_add(current).wrapping_add(clock)
+    }
+
+    fn client<'a>(&'a self, session: LogIndex, open: &'a Open) -> &'a Client {
+        self.unhashed.get(&session).unwrap_or(&open.client)
     }
 
     /// A new leader's first entry came `gap` after the previous entry: there was no leader in between.
@@ -166,43 +179,66 @@ impl Sessions {
     pub(crate) fn keep(&mut self, session: LogIndex, time_us: Micros) -> bool {
         self.expire(time_us);
         let active = self.active(time_us);
-        let kept = self.change(session, |client| client.used_us = active);
+        let kept = self.change(session, true, |client| client.used_us = active);
         kept.is_some()
     }
 
-    /// Decides about a command. Counts as a use of the session in any case.
-    pub(crate) fn check(&mut self, time_us: Micros, at: InSession) -> Verdict {
+    /// Decides about a command, which counts as a use of the session in any case. If it is to take effect, calls `apply`
+    /// and keeps the response that this returns. Records are hashed only if the table's digest `is_compared`.
+    ///
+    /// # Errors
+    /// That of `apply`.
+    #[inline]
+    pub(crate) fn apply<E>(
+        &mut self,
+        time_us: Micros,
+        at: InSession,
+        is_compared: bool,
+        apply: impl FnOnce() -> Result<Option<Vec<u8>>, E>,
+    ) -> Result<Verdict, E> {
         self.expire(time_us);
-        let (active, window) = (self.active(time_us), self.limits.window);
-        let verdict = self.change(at.session, |client| {
+        let (active, limits) = (self.active(time_us), self.limits);
+        let verdict = self.change(at.session, is_compared, |client| {
             client.used_us = active;
-            client.check(at, window)
+            let verdict = client.check(at, limits.window);
+            if verdict == Verdict::Apply {
+                // The response is kept only if there is room.
+                let kept = client.responses.kept_bytes();
+                let answer = apply()?.filter(|it| kept + it.len() <= limits.answer_bytes);
+                client.responses.insert(at.seq, answer.as_deref());
+            }
+            Ok(verdict)
         });
-        verdict.unwrap_or(Verdict::Refuse(SessionRefusal::Expired))
+        verdict.unwrap_or(Ok(Verdict::Refuse(SessionRefusal::Expired)))
     }
 
-    /// Records that a command was applied, with its response.
-    pub(crate) fn remember(&mut self, at: InSession, answer: Option<&[u8]>) {
-        let room = self.limits.answer_bytes;
-        self.change(at.session, |Client { responses, .. }| {
-            // The response is kept only if there is room.
-            let answer = answer.filter(|answer| responses.kept_bytes() + answer.len() <= room);
-            responses.insert(at.seq, answer);
-        });
-    }
-
-    /// Changes a session, which becomes the current one; `None` if it does not exist.
-    fn change<T>(&mut self, session: LogIndex, change: impl FnOnce(&mut Client) -> T) -> Option<T> {
-        if let Some(last) = self.current.take().filter(|last| *last != session)
-            && let Some(open) = self.open.get_mut(&last)
-        {
-            open.hash = open.client.hash(last);
-            self.records = self.records.wrapping_add(open.hash);
-        }
-        let open = self.open.get_mut(&session)?;
-        self.current = Some(session);
-        self.records = self.records.wrapping_sub(std::mem::take(&mut open.hash));
-        let client = Arc::make_mut(&mut open.client);
+    /// Changes a session; `None` if it does not exist.
+    #[inline]
+    fn change<T>(
+        &mut self,
+        session: LogIndex,
+        is_compared: bool,
+        change: impl FnOnce(&mut Client) -> T,
+    ) -> Option<T> {
+        let client = if is_compared && !self.unhashed.contains_key(&session) {
+            if let Some(last) = self.current.take().filter(|last| *last != session)
+                && let Some(open) = self.open.get_mut(&last)
+            {
+                open.hash = open.client.hash(last);
+                self.records = self.records.wrapping_add(open.hash);
+            }
+            let open = self.open.get_mut(&session)?;
+            self.current = Some(session);
+            self.records = self.records.wrapping_sub(std::mem::take(&mut open.hash));
+            Arc::make_mut(&mut open.client)
+        } else {
+            match self.unhashed.entry(session) {
+                Entry::Occupied(client) => client.into_mut(),
+                Entry::Vacant(vacant) => {
+                    vacant.insert(Client::clone(&self.open.get(&session)?.client))
+                }
+            }
+        };
         self.bytes -= client.encoded_len();
         let result = change(client);
         self.bytes += client.encoded_len();
@@ -216,10 +252,12 @@ impl Sessions {
             && is_over(noted_us)
         {
             self.quiet.remove_min();
-            match self.open.get_mut(&session) {
-                Some(open) if !is_over(open.client.used_us) => {
-                    open.noted_us = open.client.used_us;
-                    self.quiet.insert((open.noted_us, session));
+            let open = self.open.get(&session);
+            let used_us = open.map(|open| self.client(session, open).used_us);
+            match (used_us, self.open.get_mut(&session)) {
+                (Some(used_us), Some(open)) if !is_over(used_us) => {
+                    open.noted_us = used_us;
+                    self.quiet.insert((used_us, session));
                 }
                 _ => self.remove(session),
             }
@@ -230,7 +268,8 @@ impl Sessions {
         if let Some(open) = self.open.remove(&session) {
             self.quiet.remove(&(open.noted_us, session));
             self.records = self.records.wrapping_sub(open.hash);
-            self.bytes -= open.client.encoded_len();
+            self.bytes -= self.client(session, &open).encoded_len();
+            self.unhashed.remove(&session);
             self.current.take_if(|current| *current == session);
         }
         if self.open.is_empty() {

@@ -68,7 +68,12 @@ impl Responses {
 
     pub(super) fn remove_below(&mut self, floor: u64) {
         let (kept, count) = self.at_or_above(floor);
-        self.stored.advance(self.stored.len() - kept.len());
+        if count == 0 {
+            // The next response then takes the same place, which is likely to be in a cache.
+            self.stored.clear();
+        } else {
+            self.stored.advance(self.stored.len() - kept.len());
+        }
         self.count = count;
     }
 

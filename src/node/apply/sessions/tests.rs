@@ -19,12 +19,19 @@ fn at(session: LogIndex, seq: u64, floor: u64) -> InSession {
 
 /// Sends a command that is answered with `answer` if it is applied.
 fn send(table: &mut Sessions, time_us: Micros, at: InSession, answer: &'static str) -> Verdict {
-    let verdict = table.check(time_us, at);
-    if verdict == Verdict::Apply {
-        table.remember(at, Some(answer.as_bytes()));
-    }
+    let mut unhashed = table.clone();
+    let verdict = apply(table, time_us, at, Some(answer.as_bytes()));
+    let same = unhashed.apply(time_us, at, false, || Ok::<_, ()>(Some(answer.into())));
+    assert_eq!(same.as_ref(), Ok(&verdict));
+    assert_eq!(unhashed.digest(), table.digest());
+    assert_eq!(unhashed.encode(), table.encode());
     assert_sound(table);
     verdict
+}
+
+fn apply(table: &mut Sessions, time_us: Micros, at: InSession, answer: Option<&[u8]>) -> Verdict {
+    let verdict = table.apply(time_us, at, true, || Ok::<_, ()>(answer.map(Vec::from)));
+    verdict.expect("it is applied")
 }
 
 fn repeat(answer: &'static str) -> Verdict {
@@ -167,15 +174,37 @@ fn a_session_above_the_limit_is_refused() {
 }
 
 #[test]
+fn a_table_that_is_not_compared_stays_the_same_as_one_that_is() {
+    let mut tables = [Sessions::new(LIMITS), Sessions::new(LIMITS)];
+    let mut random = crate::types::random::Random::new(7);
+    for index in 1..2_000 {
+        let (session, seq) = (index - random.below(index.min(12)), 1 + random.below(6));
+        let (step, floor, time_us) = (random.below(8), 1 + random.below(seq), index * 20);
+        let results = [true, false].map(|is_compared| {
+            let table = &mut tables[usize::from(is_compared)];
+            let answer = || Ok::<_, ()>(Some(vec![index as u8; seq as usize]));
+            let done = match step {
+                0..=2 => Ok(table.open(index, time_us)),
+                3 => Ok(table.keep(session, time_us)),
+                4 => Ok(table.close(session, time_us)),
+                _ => Err(table.apply(time_us, at(session, seq, floor), is_compared, answer)),
+            };
+            (done, table.encode(), table.encoded_len(), table.digest())
+        });
+        assert_eq!(results[0], results[1], "{index}");
+    }
+}
+
+#[test]
 fn the_digest_covers_all_of_a_session() {
     let mut one = Sessions::new(LIMITS);
     one.open(1, 10);
     send(&mut one, 11, at(1, 1, 1), "a");
     let base = one.digest();
     let changes: [&dyn Fn(&mut Sessions); 5] = [
-        &|table| drop(table.check(12, at(1, 1, 1))),
-        &|table| drop(table.check(11, at(1, 2, 2))),
-        &|table| table.remember(at(1, 2, 1), None),
+        &|table| drop(apply(table, 12, at(1, 1, 1), None)),
+        &|table| drop(apply(table, 11, at(1, 1, 2), None)),
+        &|table| drop(apply(table, 11, at(1, 2, 1), None)),
         &|table| table.begin_term(1),
         &|table| assert!(table.open(2, 11)),
     ];
@@ -185,8 +214,8 @@ fn the_digest_covers_all_of_a_session() {
         assert_ne!(other.digest(), base);
     }
     let mut kept = one.clone();
-    kept.remember(at(1, 2, 1), Some(&[]));
-    one.remember(at(1, 2, 1), None);
+    apply(&mut kept, 11, at(1, 2, 1), Some(&[]));
+    apply(&mut one, 11, at(1, 2, 1), None);
     assert_ne!(kept.digest(), one.digest(), "an empty answer is an answer");
 }
 
