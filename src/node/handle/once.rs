@@ -6,6 +6,7 @@ use super::session::Attempts;
 use super::session_pool::PooledSession;
 use super::{DEFAULT_DEADLINE, RaftNode};
 use crate::error::{Certainty, ProposeError, SessionRefusal, WaitError};
+use crate::node::proposal::envelope::reseal;
 use crate::node::proposal::system_entry::SystemEntry;
 use crate::state_machine::StateMachine;
 
@@ -52,10 +53,16 @@ impl<S: StateMachine> RaftNode<S> {
         deadline: Duration,
     ) -> Result<S::Response, ProposeError> {
         let mut attempts = Attempts::new(deadline, true);
+        let mut session = match self.inner.sessions.try_take() {
+            Some(session) if session.at().session <= self.applied_index() => session,
+            // Boxed, since the rare way would make the future of every call large.
+            idle => Box::pin(self.pooled_session(idle, &attempts)).await?,
+        };
+        let kind = S::command_kind(&command);
+        let mut payload = self.encode(Some(session.at()), &command)?;
+        // Its memory is freed fastest now, by the thread that has allocated it.
+        drop(command);
         loop {
-            let session = self.pooled_session(&attempts).await?;
-            let payload = self.encode(Some(session.at()), &command)?;
-            let kind = S::command_kind(&command);
             let error = match self.repeat_command(kind, &payload, &mut attempts).await {
                 Ok(response) => {
                     session.renew();
@@ -68,6 +75,8 @@ impl<S: StateMachine> RaftNode<S> {
             {
                 session.discard();
                 if attempts.unknown.is_none() {
+                    session = Box::pin(self.pooled_session(None, &attempts)).await?;
+                    payload = reseal(session.at(), &payload)?;
                     continue;
                 }
             }
@@ -77,7 +86,12 @@ impl<S: StateMachine> RaftNode<S> {
         }
     }
 
-    async fn pooled_session(&self, attempts: &Attempts) -> Result<PooledSession, ProposeError> {
+    /// Takes a session unless there is an `idle` one, and waits until this node has applied its opening.
+    async fn pooled_session(
+        &self,
+        idle: Option<PooledSession>,
+        attempts: &Attempts,
+    ) -> Result<PooledSession, ProposeError> {
         // The command has not been sent, whatever became of an entry that opens a session.
         let mut refusal = ProposeError::Deadline;
         let open = || {
@@ -90,9 +104,14 @@ impl<S: StateMachine> RaftNode<S> {
             }
             self.pause_after(error, true)
         };
-        let taking = self.inner.sessions.take(open, pause_after);
-        let taken = tokio::time::timeout(attempts.left(), taking).await;
-        let session = taken.unwrap_or(Err(refusal))?;
+        let session = match idle {
+            Some(session) => session,
+            None => {
+                let taking = self.inner.sessions.take(open, pause_after);
+                let taken = tokio::time::timeout(attempts.left(), taking).await;
+                taken.unwrap_or(Err(refusal))?
+            }
+        };
         // A follower that has just started may not know yet which commands the cluster's version allows.
         let opened_at = session.at().session;
         if self.applied_index() < opened_at {

@@ -7,7 +7,7 @@ use std::hash::{BuildHasher, RandomState};
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
-use tokio::sync::{OwnedSemaphorePermit, Semaphore};
+use tokio::sync::{OwnedSemaphorePermit, Semaphore, SemaphorePermit};
 use tokio::time::Instant;
 
 use crate::concurrency::lock;
@@ -20,6 +20,9 @@ const MAX_SESSIONS: usize = 1024;
 /// A session is not used after this idle time. If it expired under a command whose first attempt was lost, the outcome
 /// could not be learnt.
 const MAX_IDLE: Duration = Duration::from_micros(SESSION_IDLE_US / 2);
+/// A session's number rises by a random step up to this. A remote writer can send commands of any session. If it could
+/// guess the next number, the pool's command would pass for a repetition of its own.
+const MAX_STEP: u64 = 1 << 32;
 
 /// Names a session. A cluster that is founded anew gives out the same indexes again.
 #[derive(Clone, Copy, Debug, Hash)]
@@ -45,6 +48,8 @@ pub(crate) struct SessionPool {
     idle_permits: Semaphore,
     /// A permit for each session that may still be opened.
     room: Arc<Semaphore>,
+    /// The secret key of the steps.
+    steps: RandomState,
 }
 
 #[derive(Debug)]
@@ -73,6 +78,7 @@ impl Default for SessionPool {
             idle: Mutex::default(),
             idle_permits: Semaphore::new(0),
             room: Arc::new(Semaphore::new(MAX_SESSIONS)),
+            steps: RandomState::new(),
         }
     }
 }
@@ -101,7 +107,7 @@ impl SessionPool {
             let opened = tokio::spawn(async move {
                 opening
                     .await
-                    .map(|id| pool.lend(OpenSession::new(id.into(), begun, room)))
+                    .map(|id| pool.lend(OpenSession::new(id.into(), begun, room), begun))
             });
             let error = match opened.await {
                 Ok(Ok(session)) => return Ok(session),
@@ -116,19 +122,30 @@ impl SessionPool {
         }
     }
 
+    /// Lends an idle session if that needs no wait.
+    pub(crate) fn try_take(self: &Arc<Self>) -> Option<PooledSession> {
+        self.lend_idle(self.idle_permits.try_acquire().ok()?)
+    }
+
     async fn next_idle(self: &Arc<Self>) -> PooledSession {
         loop {
             let permit = self.idle_permits.acquire().await;
-            permit.expect("it is never closed").forget();
-            let session = lock(&self.idle).pop();
-            if let Some(session) = session.filter(|it| it.renewed.elapsed() < MAX_IDLE) {
-                return self.lend(session);
+            if let Some(session) = self.lend_idle(permit.expect("it is never closed")) {
+                return session;
             }
         }
     }
 
-    fn lend(self: &Arc<Self>, mut session: OpenSession) -> PooledSession {
-        session.seq += 1;
+    /// Takes the session that `permit` stands for, and drops it if it is too old or its numbers are used up.
+    fn lend_idle(self: &Arc<Self>, permit: SemaphorePermit<'_>) -> Option<PooledSession> {
+        permit.forget();
+        let (session, now) = (lock(&self.idle).pop()?, Instant::now());
+        let is_usable = now - session.renewed < MAX_IDLE && session.seq < u64::MAX / 2;
+        is_usable.then(|| self.lend(session, now))
+    }
+
+    fn lend(self: &Arc<Self>, mut session: OpenSession, lent: Instant) -> PooledSession {
+        session.seq += 1 + self.steps.hash_one(session.seq) % MAX_STEP;
         PooledSession {
             pool: Arc::clone(self),
             at: InSession {
@@ -137,7 +154,7 @@ impl SessionPool {
                 floor: session.seq,
             },
             session: Some(session),
-            lent: Instant::now(),
+            lent,
         }
     }
 }

@@ -136,6 +136,14 @@ pub(crate) fn encode<S: StateMachine>(
     })
 }
 
+/// The command of `payload` under other numbers or in another session.
+pub(crate) fn reseal(session: InSession, payload: &[u8]) -> Result<Bytes, CommandError> {
+    encode_with(Some(session), |out| {
+        out.extend_from_slice(open(payload)?.1);
+        Ok(())
+    })
+}
+
 /// Builds the payload of an entry from a command that `write` encodes.
 pub(crate) fn encode_with(
     session: Option<InSession>,
