@@ -11,9 +11,11 @@ use std::marker::PhantomData;
 use std::ops::RangeInclusive;
 use std::sync::Arc;
 
+use rmp_serde::config::SerializerConfig;
+use rmp_serde::decode::ReadSlice;
 use rmp_serde::{Deserializer, Serializer, decode, encode};
-use serde::Serialize;
 use serde::de::{DeserializeOwned, DeserializeSeed, IgnoredAny};
+use serde::{Deserialize, Serialize};
 
 use super::{
     ApplyContext, Changes, CommandError, Frozen, RecordVisitor, RestoreError, StateMachine,
@@ -34,8 +36,9 @@ const DIGEST_BITS: u32 = 112;
 /// A state in memory that needs only [`apply`](Self::apply). Start a node with it in an [`InMemory`]. The
 /// [front page](crate) has an example.
 ///
-/// It must be deterministic, as a [`StateMachine`]. Readers get the state itself, and the next command clones it. So
-/// keep data that grows in persistent collections, such as those of the crate `imbl`.
+/// It must be deterministic, as a [`StateMachine`]. Readers get the state itself. A command clones it only while a
+/// snapshot is being written or a reader holds on to it, so std collections will do. If that pause is too long, use
+/// persistent ones, such as those of the crate `imbl`.
 ///
 /// Commands, responses and snapshots are stored as MessagePack, with the names of fields and variants and every bit of
 /// a float. As in JSON, `Some(None)` and `Some(())` are read as `None`, so use an enum in their place.
@@ -168,6 +171,23 @@ impl<T: SerdeStateMachine> StateMachine for InMemory<T> {
         self.state_mut().apply_and_tell(context, command, changes)
     }
 
+    fn apply_payload(
+        &mut self,
+        context: &ApplyContext,
+        payload: &[u8],
+        changes: &mut Changes,
+    ) -> Result<T::Response, CommandError> {
+        // The leader has decoded it, so one pass will do unless it has the markers for too deep a nesting.
+        let begins_level = |byte: &&u8| matches!(byte, 0x80..=0x9f | 0xc7..=0xc9 | 0xd4..=0xdf);
+        let is_flat = payload.iter().filter(begins_level).count() < COMMAND_DEPTH - 1;
+        let command = if is_flat {
+            read(payload, COMMAND_DEPTH)
+        } else {
+            read_request(payload)
+        };
+        Ok(self.apply_and_tell(context, command.map_err(invalid)?, changes))
+    }
+
     fn scan(view: &T, prefix: &str, after: Option<&str>, visit: &mut RecordVisitor<'_>) {
         view.scan(prefix, after, visit);
     }
@@ -283,7 +303,8 @@ impl<T: SerdeStateMachine> SerdeState for FrozenState<T> {
 
 /// Encodes a response, a query or its answer.
 pub(crate) fn to_bytes(value: &impl Serialize) -> io::Result<Vec<u8>> {
-    let mut bytes = Vec::new();
+    // Most values then need one allocation.
+    let mut bytes = Vec::with_capacity(256);
     write(value, &mut bytes).map(|()| bytes)
 }
 
@@ -314,12 +335,9 @@ fn write(value: &impl Serialize, out: impl Write) -> io::Result<()> {
 fn read_state<T: DeserializeOwned>(
     from: &mut dyn Read,
 ) -> Result<(T, Tracker), (io::ErrorKind, Unreadable)> {
-    let mut tracker = Tracker::default();
-    match read_with(
-        tracker.follow(PhantomData),
-        BufReader::new(from),
-        STATE_DEPTH,
-    ) {
+    let (mut tracker, from) = (Tracker::default(), BufReader::new(from));
+    let deserializer = Deserializer::new(from).with_human_readable();
+    match read_with(tracker.follow(PhantomData), deserializer, STATE_DEPTH) {
         Ok(state) => Ok((state, tracker)),
         Err(error) => {
             let why = error.to_string();
@@ -330,17 +348,18 @@ fn read_state<T: DeserializeOwned>(
 }
 
 fn read<V: DeserializeOwned>(from: &[u8], depth: usize) -> io::Result<V> {
-    read_with(PhantomData, from, depth)
+    // Unlike a reader, a slice needs no buffer for its strings.
+    let deserializer = Deserializer::from_read_ref(from).with_human_readable();
+    read_with(PhantomData, deserializer, depth)
 }
 
 /// Reads one value, which must take all of the input.
-fn read_with<V>(
-    seed: impl DeserializeSeed<'static, Value = V>,
-    mut from: impl io::BufRead,
+fn read_with<'de, V>(
+    seed: impl DeserializeSeed<'de, Value = V>,
+    mut deserializer: Deserializer<impl ReadSlice<'de>, impl SerializerConfig>,
     depth: usize,
 ) -> io::Result<V> {
     let malformed = |why: &str| io::Error::new(io::ErrorKind::InvalidData, why);
-    let mut deserializer = Deserializer::new(&mut from).with_human_readable();
     deserializer.set_max_depth(depth);
     let value = seed
         .deserialize(&mut deserializer)
@@ -350,8 +369,14 @@ fn read_with<V>(
             }
             other => malformed(&other.to_string()),
         })?;
-    match from.fill_buf()? {
-        [] => Ok(value),
+    // The decoder does not tell its position, so it has to find that no further value begins.
+    match bool::deserialize(&mut deserializer) {
+        Err(decode::Error::InvalidMarkerRead(end))
+            if end.kind() == io::ErrorKind::UnexpectedEof =>
+        {
+            Ok(value)
+        }
+        Err(decode::Error::InvalidMarkerRead(error)) => Err(error),
         _ => Err(malformed("bytes are left over after its end")),
     }
 }
