@@ -8,9 +8,11 @@ use std::time::Duration;
 
 use tokio::sync::{Notify, Semaphore, watch};
 
+use super::apply::applied::{Applied, Summary};
 use super::apply::apply_time::ApplyTime;
 use super::apply::digests::StateDigests;
-use super::apply::state_view::{Applied, StateView, Summary, ViewResult};
+use super::apply::replica_error::ViewError;
+use super::apply::state_view::StateView;
 use super::apply::store_views::Opened;
 use super::clock::Clock;
 use super::events::{EventSink, NodeEvent};
@@ -341,30 +343,47 @@ impl NodeContext {
         view.downcast().expect(OTHER_MACHINE)
     }
 
-    /// The applied state. See [`StateView::applied`]. Panics if a store on disk opens no view.
+    /// The applied state, or after a failure the newest one that can be had. See [`StateView::applied`]. Panics if
+    /// there is none.
     pub(crate) fn applied<S: StateMachine>(&self) -> Arc<Applied<S::View>> {
-        self.try_applied::<S>()
-            .unwrap_or_else(|why| panic!("{why}"))
+        let view = self.typed_view::<S>();
+        let applied = match self.try_applied::<S>() {
+            // This reader has found the failure, and now waits for the rebuild as all others do.
+            Err(ViewError::Apply(_)) => view.applied(),
+            applied => applied,
+        };
+        let applied = applied.or_else(|why| view.older().ok_or(why));
+        applied.unwrap_or_else(|why| panic!("{why}"))
     }
 
-    /// Returns the applied state, or an error if a store on disk opens no view.
+    /// As [`applied`](Self::applied), without blocking a thread, and with an error in place of the panic.
+    pub(crate) async fn applied_or_older<S: StateMachine>(&self) -> Opened<Applied<S::View>> {
+        let view = self.typed_view::<S>();
+        let applied = match self.applied_async::<S>().await {
+            Err(ViewError::Apply(_)) => view.applied_async().await,
+            applied => applied,
+        };
+        applied.or_else(|why| view.older().ok_or(why))
+    }
+
+    /// Returns the applied state, or an error if there is no view of it.
     pub(super) fn try_applied<S: StateMachine>(&self) -> Opened<Applied<S::View>> {
-        self.or_older(self.typed_view::<S>().applied())
+        self.reported(self.typed_view::<S>().applied())
     }
 
-    /// Returns the applied state without blocking a thread, or an error if a store on disk opens no view.
+    /// As [`try_applied`](Self::try_applied), without blocking a thread.
     pub(crate) async fn applied_async<S: StateMachine>(&self) -> Opened<Applied<S::View>> {
-        self.or_older(self.typed_view::<S>().applied_async().await)
+        self.reported(self.typed_view::<S>().applied_async().await)
     }
 
     /// As [`applied_async`](Self::applied_async), for any state machine.
     #[cfg(feature = "grpc")]
     pub(crate) async fn applied_untyped(&self) -> Opened<Applied<AnyView>> {
-        self.or_older(self.view.applied_async().await)
+        self.reported(self.view.applied_async().await)
     }
 
-    /// The index and digest of the applied state. It opens no view of a store, and so awaits `applied` only for a state
-    /// in memory.
+    /// The index and digest of the applied state, or of the last view if there is none of that. It opens no view of a
+    /// store, and so awaits `applied` only for a state in memory.
     pub(crate) async fn summary<V>(
         &self,
         applied: impl Future<Output = Opened<Applied<V>>>,
@@ -372,20 +391,16 @@ impl NodeContext {
         if let Some(summary) = self.view.latest() {
             return summary;
         }
-        applied
-            .await
-            .expect("a state in memory has a view")
-            .summary()
+        let applied = applied.await;
+        applied.map_or_else(|_| self.view.last_summary(), |it| it.summary())
     }
 
-    fn or_older<V>(&self, view: ViewResult<V>) -> Opened<Applied<V>> {
-        view.or_else(|(older, why)| match older {
-            Some(older) => {
-                self.inbox.request(Request::Fail(why.to_string()));
-                Ok(older)
-            }
-            None => Err(why),
-        })
+    /// Tells the driver if the state machine has panicked in a reader's call.
+    fn reported<T>(&self, view: Opened<T>) -> Opened<T> {
+        if let Err(ViewError::Apply(why)) = &view {
+            self.inbox.request(Request::Fail(why.to_string()));
+        }
+        view
     }
 
     /// Makes the applier give up what it has not finished after `grace`, because the node stops.

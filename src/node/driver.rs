@@ -289,6 +289,11 @@ impl<M: Medium, N: RaftNetwork> Driver<M, N> {
 
     /// Answers everything that waits and closes the log.
     pub(crate) fn close(mut self) -> Result<(), crate::wal::LogFailure> {
+        // The state machine may yet panic in its backlog, or may have done so since the last turn.
+        let is_busy = self.shared.applied_index() < self.applying.dispatched;
+        if !self.shared.machine.on_disk && (is_busy || self.shared.view.is_rebuilding()) {
+            self.request_rebuild();
+        }
         self.reads.refuse(&ReadError::Stopped);
         self.transfer.fail(TransferError::Stopped);
         self.membership.fail_change(ChangeError::Stopped);

@@ -29,9 +29,9 @@ use std::time::Duration;
 use bytes::Bytes;
 use tokio::sync::oneshot;
 
+use super::apply::applied::Applied;
 use super::apply::applier::ApplyJob;
 use super::apply::replica_state::FrozenState;
-use super::apply::state_view::Applied;
 use super::apply::store_views::Opened;
 use super::context::NodeContext;
 use super::events::NodeEvents;
@@ -424,11 +424,15 @@ impl<S: StateMachine> RaftNode<S> {
     ///
     /// It reflects everything that this node has answered, also before a clean
     /// restart, and may be stale without a bound on a node that is cut off. After a crash, the last entries are applied
-    /// once a leader confirms them. Holding the state never delays `apply`.
+    /// once a leader confirms them.
     ///
-    /// Costs an `Arc` clone, and a new view of the state machine if this is the first read since the last
-    /// change. Waits for the one command that is being applied, at most. With a store on disk it waits for the
-    /// running transaction or sync, and opens a view unless it can share that of another reader.
+    /// Drop the result soon. It never changes and cannot block commands, but they must copy what it shares with the state.
+    ///
+    /// Costs an `Arc` clone, and a new view of the state machine if this is the first read since the last change. Waits for
+    /// about 1 ms of commands or for one slow command, and for a copy that another reader causes. With a store on disk it
+    /// waits for the running transaction or sync, and opens a view unless it can share that of another reader.
+    ///
+    /// After a panic of the state machine, this is the newest state that can be had, even if `read` returns an error.
     ///
     /// ```
     /// # #[cfg(feature = "testing")] conveyor_raft::testing::example::on_node(async |node| {
@@ -440,14 +444,14 @@ impl<S: StateMachine> RaftNode<S> {
     /// ```
     ///
     /// # Panics
-    /// If a store on disk cannot open a view. [`read`](Self::read) returns an error instead.
+    /// If there is no view at all, as when a store on disk cannot open one. [`read`](Self::read) returns an error instead.
     pub async fn state(&self) -> Arc<S::View> {
-        let applied = self.shared().applied_async::<S>().await;
+        let applied = self.shared().applied_or_older::<S>().await;
         Arc::clone(&applied.unwrap_or_else(|why| panic!("{why}")).view)
     }
 
-    /// The state with its index, log time and digest. Blocks the thread while the state machine applies one
-    /// command; [`applied_within`](Self::applied_within) does not.
+    /// The state with its index, log time and digest. Blocks the thread where [`state`](Self::state)
+    /// waits; [`applied_within`](Self::applied_within) does not.
     ///
     /// # Panics
     /// As [`state`](Self::state).
@@ -455,10 +459,10 @@ impl<S: StateMachine> RaftNode<S> {
         self.shared().applied::<S>()
     }
 
-    /// [`applied`](Self::applied) without blocking, or `None` if the command that is being applied takes longer than
-    /// `timeout`, or a store on disk cannot open a view.
+    /// [`applied`](Self::applied) without blocking, or `None` if that takes longer than `timeout`, or if there is no
+    /// view.
     pub async fn applied_within(&self, timeout: Duration) -> Option<Arc<Applied<S::View>>> {
-        within(timeout, self.shared().applied_async::<S>())
+        within(timeout, self.shared().applied_or_older::<S>())
             .await?
             .ok()
     }
@@ -501,10 +505,7 @@ impl<S> RaftNode<S> {
                 () = shared.view.reached().reach(index) => {}
                 _ = stopped.wait_for(|stopped| *stopped) => return Err(WaitError::Stopped),
             }
-            // After a panic of the state machine only an older state may be available.
-            let applied = applied.await.ok();
-            let applied = applied.filter(|applied| applied.id.index >= index);
-            applied.ok_or(WaitError::Stopped)
+            applied.await.map_err(|_| WaitError::Stopped)
         };
         tokio::time::timeout(deadline, reached)
             .await

@@ -32,8 +32,8 @@ mod watch;
 use crate::concurrency as sync;
 
 pub use crate::core::{Change, Configuration, MemberInfo, Promotion, RaftRole};
+pub use apply::applied::Applied;
 pub use apply::replica_state::FrozenState;
-pub use apply::state_view::Applied;
 pub use events::{EventsError, NodeEvent, NodeEvents};
 pub use handle::leadership::Leadership;
 pub use handle::members::ChangeOptions;

@@ -185,8 +185,9 @@ pub trait StateMachine: Send + 'static {
 
     /// Returns the current state for readers, who may keep it as long as they like.
     ///
-    /// No command is applied during this call, so it should take constant time. With a persistent map, later commands
-    /// need not copy the whole state while a reader holds a view.
+    /// No command is applied during this call, so it should take constant time. Best keep the state in an `Arc`,
+    /// return a clone of that, and change it through [`Arc::make_mut`]. The node then sees which views are still held,
+    /// and lets short reads end before the next command, which saves the copy.
     fn view(&self) -> Arc<Self::View>;
 
     /// Captures the current state for a snapshot, which is then written on another thread.

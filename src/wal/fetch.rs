@@ -18,6 +18,9 @@ const FETCH_BYTES: u32 = 2 << 20;
 /// How long fetched entries are kept for a reader that does not take them.
 const KEPT_FOR: Micros = 5_000_000;
 
+/// Returns some runs of entries, for which it may wait for the disk.
+type Part = Box<dyn FnOnce() -> Result<Vec<Bytes>, ReadError> + Send>;
+
 impl<M: Medium> LogStorage<M> {
     /// As [`read`](Self::read), for entries that are in memory or were fetched for `reader`, which is any number. Returns
     /// `None` if `first` needs a [`fetch`](Self::fetch).
@@ -94,6 +97,58 @@ impl<M: Medium> LogStorage<M> {
             done();
             MediumEvent(Event::Fetched)
         }));
+    }
+
+    /// Entries `first..=last` in runs, for another thread. Those that are not in memory are read when they are reached,
+    /// which fails if the log has dropped them by then.
+    pub(crate) fn read_later(
+        &self,
+        first: LogIndex,
+        last: LogIndex,
+    ) -> impl Iterator<Item = Result<Bytes, ReadError>> + Send + use<M> {
+        let (mut parts, mut next) = (Vec::<Part>::new(), first);
+        while next <= last {
+            match self.part_from(next, last) {
+                Ok((part, end)) => {
+                    parts.push(part);
+                    next = end + 1;
+                }
+                Err(error) => {
+                    parts.push(Box::new(move || Err(error)));
+                    break;
+                }
+            }
+        }
+        parts.into_iter().flat_map(|part| match part() {
+            Ok(runs) => runs.into_iter().map(Ok).collect(),
+            Err(error) => vec![Err(error)],
+        })
+    }
+
+    /// The first part of [`read_later`](Self::read_later), and its last entry.
+    fn part_from(&self, first: LogIndex, last: LogIndex) -> Result<(Part, LogIndex), ReadError> {
+        self.check_range(first, last)?;
+        let (files, segments) = (Arc::clone(&self.files), &self.segments);
+        let found = read_from(Source::Memory, &*files, segments, first, last, usize::MAX)?;
+        if found.bytes > 0 {
+            return Ok((Box::new(move || Ok(found.runs)), found.last));
+        }
+        let excerpt = self.segment_of(first).map(|it| excerpt(it, first));
+        let end = excerpt.as_ref().and_then(|it| it.index.range());
+        // Without the entry in any segment, the read says so.
+        let last = end.map_or(last, |(_, end)| end.clamp(first, last));
+        let segments = VecDeque::from_iter(excerpt);
+        let part = move || {
+            let (mut runs, mut next) = (Vec::new(), first);
+            // A read ends before a large entry.
+            while next <= last {
+                let found = read(&*files, &segments, next, last, usize::MAX)?;
+                runs.extend(found.runs);
+                next = found.last + 1;
+            }
+            Ok(runs)
+        };
+        Ok((Box::new(part), last))
     }
 
     /// Whether the reader's fetch begins at `first`, and no truncation or snapshot has replaced any of its entries.

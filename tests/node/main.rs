@@ -23,6 +23,7 @@ mod metrics;
 mod mistakes;
 #[cfg(feature = "testing")]
 mod overload;
+mod panics;
 #[cfg(all(feature = "cli", feature = "testing"))]
 mod peers;
 #[cfg(all(feature = "grpc", feature = "testing"))]

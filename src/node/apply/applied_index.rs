@@ -21,10 +21,10 @@ pub(crate) struct AppliedIndex {
 }
 
 /// Counts a waiter while it exists.
-pub(crate) struct Waiting<'a>(&'a AtomicUsize);
+struct Waiting<'a>(&'a AtomicUsize);
 
 impl<'a> Waiting<'a> {
-    pub(super) fn announce(count: &'a AtomicUsize) -> Self {
+    fn announce(count: &'a AtomicUsize) -> Self {
         count.fetch_add(1, Ordering::SeqCst);
         fence(Ordering::SeqCst);
         Self(count)

@@ -11,34 +11,26 @@ use std::time::{Duration, Instant};
 use bytes::Bytes;
 
 use super::apply_time::{Slice, Work};
-use super::recovery_point::RecoveryPoint;
+use super::patience::{Patience, TURN, TakenBack};
+use super::rebuild::{History, rebuild};
 use super::replica_error::{ApplyError, EntryError, LoadError};
-use super::replica_state::{FrozenState, ReplicaState};
+use super::replica_state::{FrozenState, Put, following};
 use super::snapshotter::{RestingState, SnapshotEvent};
 use super::state_view::{self, CurrentState, StateView};
-use crate::entry::{EntryRef, FrameError, entries_in};
+use crate::entry::{EntryRef, entries_in};
 use crate::node::context::NodeContext;
 use crate::node::findings::{Check, Finding};
 use crate::node::panics::{guarded, panic_text};
 use crate::node::proposal::pending::{Outcome, PendingProposal};
 use crate::node::proposal::trace::{self, Trace};
 use crate::node::status::Retried;
-use crate::node::untyped::machine::DynMachine;
 use crate::node::untyped::response::AnyResponse;
-use crate::state_machine::{Changes, StateMachine, StoreError};
-use crate::types::{LogId, LogIndex, Micros};
-
-/// Bytes of entries after which there is a new [`RecoveryPoint`]. Each makes the next changes of the state more
-/// expensive, see [`state_view`].
-const RECOVERY_BYTES: usize = 8 << 20;
+use crate::state_machine::{Changes, Frozen, StateMachine, StoreError};
+use crate::types::{EntryKind, LogId, LogIndex, Micros};
 
 /// Capacity for changes that is kept for the next entries, bytes. It holds a batch of large commands, for each of which
 /// the buffers would otherwise grow again.
 const KEPT_CHANGES: usize = 16 << 20;
-
-/// If an entry takes longer than this on average, a view is offered after each batch, so that readers need not wait
-/// for the next slow command.
-const SLOW_ENTRY: Duration = Duration::from_millis(1);
 
 /// A piece of work for the applier.
 pub(crate) enum ApplyJob {
@@ -60,8 +52,10 @@ pub(crate) enum ApplyJob {
     Due { time_us: Micros },
     /// Note the digest of the state, at whichever index it is.
     Digest,
-    /// Pass a serde state on for its fingerprint. Unlike `Freeze`, this does not make a later command copy the state.
+    /// Pass a serde state on for its fingerprint.
     Fingerprint,
+    /// Rebuild the state for readers, if a panic has made that necessary.
+    Rebuild(History),
     /// End the thread.
     Stop,
 }
@@ -72,17 +66,11 @@ pub(crate) struct Restoring {
     pub(crate) last: LogId,
     /// Log time there, microseconds.
     pub(crate) time_us: Micros,
-    /// Replaces the state, as [`ReplicaState::restore`] does.
+    /// Replaces the state.
     pub(crate) put: Put,
     /// Receives the result.
     pub(crate) done: Box<dyn FnOnce(Result<(), LoadError>) + Send>,
 }
-
-/// The function that puts a received snapshot into the state, as in [`Restoring::put`].
-pub(crate) type Put = Box<
-    dyn FnOnce(&mut ReplicaState<dyn DynMachine>) -> Result<Result<(), LoadError>, LoadError>
-        + Send,
->;
 
 /// Any [`Applier`], which describes the methods.
 pub(crate) trait DynApplier: Send {
@@ -104,9 +92,8 @@ pub(crate) struct Applier<S: StateMachine> {
     /// A buffer for the proposals that are being answered, reused to avoid an allocation.
     answered: VecDeque<PendingProposal>,
     skips: BTreeSet<LogIndex>,
-    /// The average time per entry above which each batch gets a view ([`SLOW_ENTRY`]). With `None`, nothing depends
-    /// on the time that work takes.
-    slow: Option<Duration>,
+    /// With `None` the applier shares its thread with readers, and nothing depends on the time that work takes.
+    patience: Option<Patience>,
     /// The entries since the last answers.
     slice: Slice,
     /// What the last transaction took besides its commands.
@@ -117,12 +104,20 @@ pub(crate) struct Applier<S: StateMachine> {
     changes: Changes,
     /// A snapshot has replaced the state, which was not published yet.
     restored: bool,
-    recovery: Option<RecoveryPoint>,
+    /// The state before the first entry, which a rebuild needs until there is a snapshot.
+    initial: Option<Box<dyn Frozen>>,
 }
 
 impl<S: StateMachine> Applier<S> {
     pub(crate) fn new(shared: Arc<NodeContext>) -> Self {
+        Self::with_patience(shared, Some(Patience::default()))
+    }
+
+    fn with_patience(shared: Arc<NodeContext>, patience: Option<Patience>) -> Self {
         let view = shared.typed_view_handle::<S>();
+        if let Some(turns) = view.turns() {
+            turns.set_has_applier(patience.is_some());
+        }
         advise_of_ignored_fields(&shared, &view.current().state.machine);
         Self {
             shared,
@@ -131,13 +126,13 @@ impl<S: StateMachine> Applier<S> {
             outcomes: VecDeque::new(),
             answered: VecDeque::new(),
             skips: BTreeSet::new(),
-            slow: Some(SLOW_ENTRY),
+            patience,
             slice: Slice::begin(Duration::ZERO),
             overhead: Duration::ZERO,
             quarantined: false,
             changes: Changes::disabled(),
             restored: false,
-            recovery: None,
+            initial: None,
         }
     }
 
@@ -149,10 +144,7 @@ impl<S: StateMachine> Applier<S> {
     /// An applier without readers on other threads, whose work does not depend on the time that it takes.
     #[cfg(any(test, feature = "sim"))]
     pub(crate) fn alone(shared: Arc<NodeContext>) -> Self {
-        Self {
-            slow: None,
-            ..Self::new(shared)
-        }
+        Self::with_patience(shared, None)
     }
 
     /// Does one job. Readers always see the state at an entry together with that entry's index.
@@ -178,18 +170,23 @@ impl<S: StateMachine> Applier<S> {
         // then continues after the entry that stopped the state machine. A store has rolled that entry back, and is
         // sent to peers, which a skip may need.
         let stopped = self.quarantined && !matches!(job, ApplyJob::Restore(_) | ApplyJob::Cut);
-        let done = if stopped || self.shared.is_halted() {
+        let is_rebuild = matches!(job, ApplyJob::Rebuild(_));
+        let done = if !is_rebuild && (stopped || self.shared.is_halted()) {
             Ok(())
         } else {
             let view = Arc::clone(&self.view);
             let mut current = view.current();
             let work = catch_unwind(AssertUnwindSafe(|| self.work(&mut current, job)));
-            work.unwrap_or_else(|panic| {
+            let work = work.unwrap_or_else(|panic| {
                 current.hidden = true;
                 Err(state_view::failed_after(current.at.index, &panic))
-            })
+            });
+            if let (Err(why), true) = (&work, current.hidden) {
+                view.fail(why);
+            }
+            work
         };
-        self.view.release();
+        let unviewed = self.view.release();
         self.quarantined |= done.is_err();
         if self.quarantined {
             self.outcomes.clear();
@@ -197,7 +194,8 @@ impl<S: StateMachine> Applier<S> {
         if let Some(last) = last {
             self.answer_through(last);
         }
-        done
+        self.quarantined |= unviewed.is_some();
+        done.and(unviewed.map_or(Ok(()), Err))
     }
 
     /// Answers the proposals up to entry `last`; "unknown" if their entry was not applied, or is another one.
@@ -237,27 +235,21 @@ impl<S: StateMachine> Applier<S> {
                 if S::TELLS_CHANGES {
                     self.changes.record(self.shared.feed.hears_renewals());
                 }
-                if S::ON_DISK {
+                let waited = if S::ON_DISK {
                     self.apply_to_store(current, &runs)?;
+                    Duration::ZERO
                 } else {
-                    self.prepare_recovery(current);
-                    self.slice = Slice::begin(Duration::ZERO);
-                    runs.into_iter()
-                        .try_for_each(|run| self.apply_run(current, run))?;
-                    self.report_work(self.slice.work());
-                }
-                let (count, took) = (current.at.index - before, begun.elapsed());
-                if self.slow.is_some_and(|slow| took >= slow * count as u32) {
-                    self.view.offer(current);
-                }
+                    self.apply_in_memory(current, &runs)?
+                };
+                let count = current.at.index - before;
+                let took = begun.elapsed().saturating_sub(waited);
                 self.publish(current);
                 let metrics = &self.shared.metrics;
                 metrics.applies_took.record(took.as_secs_f64());
                 metrics.applied_entries.record(count as f64);
             }
             ApplyJob::Freeze(reply) => {
-                // The log keeps all entries after the newest snapshot, and maybe no earlier ones.
-                self.recovery = None;
+                self.note_frozen();
                 let frozen = FrozenState {
                     id: current.at,
                     time_us: current.time_us,
@@ -286,14 +278,17 @@ impl<S: StateMachine> Applier<S> {
             ApplyJob::Skip(index) => self.skip(current.at.index, index)?,
             ApplyJob::Show => {
                 current.hidden = false;
-                self.recovery = None;
                 self.view.update(current);
                 self.publish(current);
                 self.shared.forwarded.applied(current.at.index, []);
             }
             ApplyJob::Due { .. } | ApplyJob::Digest if current.hidden => {}
             ApplyJob::Digest => self.note_digest(current),
-            ApplyJob::Fingerprint => self.report(resting(current)),
+            ApplyJob::Fingerprint => {
+                self.note_frozen();
+                self.report(resting(current));
+            }
+            ApplyJob::Rebuild(history) => self.rebuild(current, history),
             ApplyJob::Due { time_us } => self.run_timers(&mut current.state.machine, time_us),
             ApplyJob::Stop => {}
         }
@@ -303,7 +298,7 @@ impl<S: StateMachine> Applier<S> {
     fn note_digest(&self, current: &CurrentState<S>) {
         let (begun, digests) = (Instant::now(), &self.shared.digests);
         digests.note(current.at.index, current.state.digest());
-        if self.slow.is_some() {
+        if self.patience.is_some() {
             digests.set_took(begun.elapsed());
         }
     }
@@ -329,14 +324,13 @@ impl<S: StateMachine> Applier<S> {
     }
 
     fn report_work(&self, work: Work) {
-        if self.slow.is_some() {
+        if self.patience.is_some() {
             self.shared.apply_time.add(work);
         }
     }
 
     /// Shows and answers what is applied so far, in the middle of a job that takes long.
     fn answer_so_far(&mut self, current: &mut CurrentState<S>) {
-        self.view.offer(current);
         self.publish(current);
         if S::TELLS_CHANGES {
             self.changes.record(self.shared.feed.hears_renewals());
@@ -350,7 +344,11 @@ impl<S: StateMachine> Applier<S> {
 
     /// Syncs and releases a store on disk, so that the next start has nothing to replay.
     pub(crate) fn close(self) {
-        if !S::ON_DISK {
+        if let Some(turns) = self.view.turns() {
+            turns.set_has_applier(false);
+            if turns.is_rebuilding() {
+                self.view.end_rebuild(&self.view.current(), None);
+            }
             return;
         }
         let sync = !self.shared.killed.load(Ordering::Relaxed);
@@ -400,6 +398,10 @@ impl<S: StateMachine> Applier<S> {
             Ok(Ok(())) => {
                 (current.at, current.time_us) = (last, time_us);
                 self.restored = true;
+                if self.view.is_rebuilding() {
+                    // It is whole and committed, and the log is about to lose what a rebuild would need.
+                    self.view.end_rebuild(current, current.try_view().ok());
+                }
                 advise_of_ignored_fields(&self.shared, &current.state.machine);
                 Ok(())
             }
@@ -441,6 +443,7 @@ impl<S: StateMachine> Applier<S> {
             }
             rest = &rest[(current.at.index - before) as usize..];
             if took_long && !rest.is_empty() {
+                self.view.update(current);
                 self.answer_so_far(current);
             }
         }
@@ -455,7 +458,7 @@ impl<S: StateMachine> Applier<S> {
         entries: &[EntryRef<'_>],
     ) -> Result<bool, ApplyError> {
         let (slice, work) = (Slice::begin(self.overhead), Cell::new(Work::default()));
-        let is_over = || self.slow.is_some() && slice.ends_with(work.get());
+        let is_over = || self.patience.is_some() && slice.ends_with(work.get());
         let enough = || {
             let entries = work.get().entries + 1;
             work.set(Work {
@@ -490,35 +493,88 @@ impl<S: StateMachine> Applier<S> {
         ApplyError::Entry { index, why }
     }
 
-    fn apply_run(&mut self, current: &mut CurrentState<S>, run: Bytes) -> Result<(), ApplyError> {
-        if let Some(recovery) = &mut self.recovery {
-            recovery.add(run.clone());
+    /// Applies entries to a state in memory. Returns how long it has waited for readers.
+    fn apply_in_memory(
+        &mut self,
+        current: &mut CurrentState<S>,
+        runs: &[Bytes],
+    ) -> Result<Duration, ApplyError> {
+        self.slice = Slice::begin(Duration::ZERO);
+        let mut waited = self.take_back();
+        self.keep_initial(current);
+        for run in runs {
+            for entry in entries_in(run) {
+                if self.shared.is_halted() {
+                    break;
+                }
+                let patience = self.patience.as_ref();
+                if self.view.is_wanted() && patience.is_none_or(Patience::is_turn_over) {
+                    self.view.update(current);
+                    waited += self.take_back();
+                }
+                self.apply_next(current, following(current.at.index, entry)?)?;
+                if self.slice.count() && self.patience.is_some() {
+                    self.end_slice(current);
+                    self.answer_so_far(current);
+                    self.slice = Slice::begin(Duration::ZERO);
+                }
+            }
         }
-        for entry in entries_in(&run) {
-            if self.shared.is_halted() {
-                break;
+        self.end_slice(current);
+        Ok(waited)
+    }
+
+    /// Ends the readers' turn, and returns how long that was waited for.
+    fn take_back(&mut self) -> Duration {
+        let Some(patience) = &mut self.patience else {
+            return Duration::ZERO;
+        };
+        let before = patience.waited();
+        self.view.take_back(patience);
+        let waited = patience.waited() - before;
+        self.slice.exclude(waited);
+        waited
+    }
+
+    fn end_slice(&mut self, current: &CurrentState<S>) {
+        let Some(patience) = &mut self.patience else {
+            return;
+        };
+        let work = self.slice.work();
+        self.shared.apply_time.add(work);
+        patience.answered();
+        // With this view, readers need not wait for the next slow command.
+        let are_slow = work.entries > 0 && work.took >= TURN * work.entries as u32;
+        if are_slow && patience.is_copy_minor() && self.view.offer(current) {
+            patience.begin_turn(TakenBack::Kept);
+        }
+    }
+
+    #[inline]
+    fn apply_next(
+        &mut self,
+        current: &mut CurrentState<S>,
+        entry: EntryRef<'_>,
+    ) -> Result<(), ApplyError> {
+        let (id, time_us) = (entry.id, entry.time_us);
+        if !self.skips.contains(&id.index) {
+            let reaches_machine = matches!(entry.kind, EntryKind::Command | EntryKind::Noop);
+            let measures =
+                reaches_machine && self.patience.as_ref().is_some_and(Patience::measures_next);
+            let begun = measures.then(Instant::now);
+            let applied = catch_unwind(AssertUnwindSafe(|| self.apply(current, entry)));
+            let applied = applied.unwrap_or_else(|panic| {
+                current.hidden = true;
+                Err(EntryError::Machine(panic_text(&panic)))
+            });
+            applied.map_err(|why| self.stop_at(id.index, why))?;
+            if let (Some(begun), Some(patience)) = (begun, &mut self.patience) {
+                patience.measured(begun.elapsed());
             }
-            let entry = following(current.at.index, entry)?;
-            let (id, time_us) = (entry.id, entry.time_us);
-            if !self.skips.contains(&id.index) {
-                let applied = catch_unwind(AssertUnwindSafe(|| self.apply(current, entry)));
-                let applied = applied.unwrap_or_else(|panic| {
-                    self.rebuild(current);
-                    Err(EntryError::Machine(panic_text(&panic)))
-                });
-                applied.map_err(|why| self.stop_at(id.index, why))?;
-            }
-            (current.at, current.time_us) = (id, time_us);
-            if self.shared.digests.wants(id.index) {
-                self.shared.digests.note(id.index, current.state.digest());
-            }
-            if self.slice.count() && self.slow.is_some() {
-                self.report_work(self.slice.work());
-                self.answer_so_far(current);
-                self.slice = Slice::begin(Duration::ZERO);
-            } else if self.view.is_wanted() {
-                self.view.update(current);
-            }
+        }
+        (current.at, current.time_us) = (id, time_us);
+        if self.shared.digests.wants(id.index) {
+            self.shared.digests.note(id.index, current.state.digest());
         }
         Ok(())
     }
@@ -538,31 +594,34 @@ impl<S: StateMachine> Applier<S> {
         Ok(())
     }
 
-    /// Makes sure that there is a recent recovery point before more is applied.
-    fn prepare_recovery(&mut self, current: &CurrentState<S>) {
-        let recent = |point: &RecoveryPoint| point.bytes() < RECOVERY_BYTES;
-        if !self.recovery.as_ref().is_some_and(recent) {
-            self.recovery = Some(RecoveryPoint::new(current));
+    /// Freezes the state before the first entry, and drops that once a snapshot is durable.
+    fn keep_initial(&mut self, current: &CurrentState<S>) {
+        if current.at.index == 0 {
+            self.initial = Some(current.state.machine.freeze());
+            if let Some(patience) = &mut self.patience {
+                patience.begin_turn(TakenBack::Kept);
+            }
+        } else if self.initial.is_some() && self.shared.published().snapshot.is_some() {
+            self.initial = None;
         }
     }
 
-    /// The state machine panicked within an entry: rebuilds the state that was acknowledged, for readers.
-    fn rebuild(&mut self, current: &mut CurrentState<S>) {
-        current.hidden = true;
-        let Some(recovery) = self.recovery.take() else {
+    fn note_frozen(&mut self) {
+        if let Some(patience) = &mut self.patience {
+            patience.note_frozen();
+        }
+    }
+
+    fn rebuild(&mut self, current: &mut CurrentState<S>, history: History) {
+        if !self.view.is_rebuilding() {
             return;
-        };
-        let (last, skips) = (self.shared.applied_index(), &self.skips);
-        let rebuilt = catch_unwind(AssertUnwindSafe(|| {
-            recovery.rebuild(current, last, |index| skips.contains(&index))
-        }));
-        let why = match rebuilt {
-            Ok(Ok(())) => return current.hidden = false,
-            Ok(Err(why)) => why.to_string(),
-            Err(panic) => panic_text(&panic),
-        };
-        let node = self.shared.me.node;
-        tracing::error!(node, why, "published state lags acknowledged commands");
+        }
+        self.quarantined = true;
+        let (state, initial) = ((&*self.view, current), self.initial.take());
+        if let Err(why) = rebuild(state, history, initial, &self.skips) {
+            let node = self.shared.me.node;
+            tracing::error!(node, %why, "the acknowledged state cannot be rebuilt, so reads fail");
+        }
     }
 
     /// Publishes the index, the changes and the number of sessions. Readers see the state from now on.
@@ -617,21 +676,4 @@ fn resting<S: StateMachine>(current: &CurrentState<S>) -> SnapshotEvent {
         }),
         None => SnapshotEvent::Fingerprinted(None),
     }
-}
-
-/// The entry, if it is intact and the next after `applied`.
-#[inline]
-fn following(
-    applied: LogIndex,
-    entry: Result<EntryRef<'_>, FrameError>,
-) -> Result<EntryRef<'_>, ApplyError> {
-    let entry = entry.map_err(|why| ApplyError::Frame {
-        after: applied,
-        why,
-    })?;
-    if entry.id.index != applied + 1 {
-        let (index, after) = (entry.id.index, applied);
-        return Err(ApplyError::OutOfOrder { index, after });
-    }
-    Ok(entry)
 }

@@ -62,6 +62,11 @@ impl Slice {
         }
     }
 
+    /// Leaves out a time in which the applier waited for readers.
+    pub(crate) fn exclude(&mut self, waited: Duration) {
+        self.begun += waited;
+    }
+
     pub(crate) fn work(&self) -> Work {
         Work {
             entries: self.entries,

@@ -1,12 +1,14 @@
 //! The replicated state: applying committed entries to it, reading it, and its snapshots.
 
+pub(crate) mod applied;
 pub(super) mod applied_index;
 pub(crate) mod applier;
 pub(super) mod apply_time;
 pub(super) mod digests;
 pub(crate) mod memory;
+pub(super) mod patience;
 mod read_back;
-mod recovery_point;
+pub(super) mod rebuild;
 pub(super) mod replica_error;
 pub(crate) mod replica_state;
 pub(crate) mod sessions;
@@ -15,5 +17,6 @@ pub(crate) mod state_view;
 pub(super) mod store;
 mod store_records;
 pub(super) mod store_views;
+mod turns;
 
 use crate::concurrency as sync;

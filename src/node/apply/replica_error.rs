@@ -89,6 +89,9 @@ pub(crate) enum ViewError {
     Store(String),
     #[error("the node has ended")]
     Ended,
+    /// The state machine panicked in this reader's call, which the driver does not know yet.
     #[error(transparent)]
     Apply(#[from] ApplyError),
+    #[error("the newest state is lost: {0}")]
+    Lost(String),
 }

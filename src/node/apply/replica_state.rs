@@ -2,11 +2,11 @@
 
 use std::io::{self, Read, Write};
 
-use super::replica_error::{EntryError, LoadError};
+use super::replica_error::{ApplyError, EntryError, LoadError};
 use super::sessions::{SessionLimits, Sessions, Verdict};
 use super::store_records::Progress;
 use crate::core::{FEATURES, digests_conflict};
-use crate::entry::EntryRef;
+use crate::entry::{EntryRef, FrameError};
 use crate::error::{Budget, ProposeError, SessionRefusal};
 use crate::node::panics::guarded;
 use crate::node::proposal::envelope;
@@ -17,11 +17,17 @@ use crate::node::untyped::machine::DynMachine;
 use crate::node::versions::versions_in;
 use crate::snapshot::{FileError, SnapshotFile};
 use crate::state_machine::{ApplyContext, Changes, Frozen, StateMachine};
-use crate::types::{EntryKind, LogId, Micros};
+use crate::types::{EntryKind, LogId, LogIndex, Micros};
 use crate::wal::Files;
 
 /// The answer if the limit of open sessions is reached; one may expire at any moment.
 const TOO_MANY_SESSIONS: ProposeError = Budget::SESSIONS.used_up();
+
+/// Puts a snapshot into the state, as [`ReplicaState::restore`] does.
+pub(crate) type Put = Box<
+    dyn FnOnce(&mut ReplicaState<dyn DynMachine>) -> Result<Result<(), LoadError>, LoadError>
+        + Send,
+>;
 
 /// Holds the state machine and the client sessions, which are applied, hashed and saved together.
 pub(crate) struct ReplicaState<S: ?Sized> {
@@ -172,6 +178,23 @@ pub(crate) fn replica_digest(info: &MachineInfo, machine: u128, sessions: &Sessi
     } else {
         machine
     }
+}
+
+/// The entry, if it is intact and the next after `applied`.
+#[inline]
+pub(super) fn following(
+    applied: LogIndex,
+    entry: Result<EntryRef<'_>, FrameError>,
+) -> Result<EntryRef<'_>, ApplyError> {
+    let entry = entry.map_err(|why| ApplyError::Frame {
+        after: applied,
+        why,
+    })?;
+    if entry.id.index != applied + 1 {
+        let (index, after) = (entry.id.index, applied);
+        return Err(ApplyError::OutOfOrder { index, after });
+    }
+    Ok(entry)
 }
 
 pub(super) fn context_of(entry: &EntryRef<'_>) -> ApplyContext {

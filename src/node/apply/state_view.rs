@@ -1,66 +1,25 @@
 //! The state as the applier changes it, and as readers see it.
 //!
-//! A view shares its nodes with the state; the applier copies each node that it changes while a view holds it, which
-//! costs more than the change. So views are made on demand and not after every batch. A store on disk has its own
+//! A state in memory and its readers [take turns](super::turns). A store on disk has its own
 //! [reasons and rules](super::store_views).
 
 use std::panic::{AssertUnwindSafe, catch_unwind};
-use std::pin::pin;
-use std::sync::atomic::AtomicBool;
 use std::sync::{Arc, mpsc};
+use std::time::Instant;
 
 use tokio::sync::oneshot;
 
-use super::applied_index::{AppliedIndex, Waiting};
+use super::applied::{Applied, Summary};
+use super::applied_index::AppliedIndex;
+use super::patience::Patience;
 use super::replica_error::{ApplyError, ViewError};
 use super::replica_state::ReplicaState;
 use super::store_views::{Opened, Reader, StoreViews};
-use super::sync::{
-    AtomicUsize, Condvar, Mutex, MutexGuard, Notify, Ordering, PoisonError, TryLockError, fence,
-};
+use super::sync::{Mutex, MutexGuard, PoisonError, TryLockError};
+use super::turns::{Turns, View};
 use crate::node::panics::panic_text;
 use crate::state_machine::StateMachine;
 use crate::types::{LogId, LogIndex, Micros};
-
-/// The state at one applied index. It does not change while it is held.
-#[derive(Debug)]
-pub struct Applied<V> {
-    /// The last entry applied.
-    pub id: LogId,
-    /// The log time of that entry, in microseconds.
-    pub time_us: Micros,
-    /// Digest of the state and the client sessions; equal on all nodes at the same index.
-    pub digest: u128,
-    /// Digest of the state alone, as in a backup.
-    pub state_digest: u128,
-    /// The state.
-    pub view: Arc<V>,
-}
-
-/// Identifies an applied state.
-#[derive(Clone, Copy, Debug)]
-pub(crate) struct Summary {
-    pub(crate) id: LogId,
-    pub(crate) time_us: Micros,
-    pub(crate) digest: u128,
-}
-
-impl<V> Applied<V> {
-    pub(crate) fn summary(&self) -> Summary {
-        Summary {
-            id: self.id,
-            time_us: self.time_us,
-            digest: self.digest,
-        }
-    }
-}
-
-type View<S> = Arc<Applied<<S as StateMachine>::View>>;
-type Views<S> = StoreViews<Applied<<S as StateMachine>::View>>;
-
-/// A view, or the reason why there is none. If a state machine in memory panicked while it made one, the error also
-/// has the previous view.
-pub(crate) type ViewResult<V> = Result<Arc<Applied<V>>, (Option<Arc<Applied<V>>>, ViewError)>;
 
 /// The state and the entry that it reflects.
 pub(crate) struct CurrentState<S: StateMachine> {
@@ -69,7 +28,7 @@ pub(crate) struct CurrentState<S: StateMachine> {
     pub(crate) at: LogId,
     /// The log time of that entry, in microseconds.
     pub(crate) time_us: Micros,
-    /// Readers must not see it: it is incomplete, or the log does not start at it yet.
+    /// Readers must not see it: it may be incomplete, or the log does not start at it yet.
     pub(crate) hidden: bool,
 }
 
@@ -82,8 +41,16 @@ impl<S: StateMachine> CurrentState<S> {
         }
     }
 
-    fn view(&self) -> View<S> {
-        self.with_index(self.state.machine.view())
+    fn view(&self) -> View<S::View> {
+        let begun = Instant::now();
+        let applied = self.with_index(self.state.machine.view());
+        View::new(applied, begun.elapsed())
+    }
+
+    /// Makes a view of a state in memory, unless the state machine panics.
+    pub(super) fn try_view(&self) -> Result<View<S::View>, ApplyError> {
+        let view = catch_unwind(AssertUnwindSafe(|| self.view()));
+        view.map_err(|panic| failed_after(self.at.index, &panic))
     }
 
     /// Opens a view of a store. If that fails, only this reader is refused: a shortage of file descriptors, for
@@ -100,7 +67,7 @@ impl<S: StateMachine> CurrentState<S> {
         }
     }
 
-    fn with_index(&self, view: Arc<S::View>) -> View<S> {
+    fn with_index(&self, view: Arc<S::View>) -> Arc<Applied<S::View>> {
         Arc::new(Applied {
             id: self.at,
             time_us: self.time_us,
@@ -111,22 +78,18 @@ impl<S: StateMachine> CurrentState<S> {
     }
 }
 
+/// The readers of a state.
+enum Readers<V> {
+    Memory(Turns<V>),
+    /// With the summary of the state after the last transaction.
+    Store(StoreViews<Applied<V>>, Mutex<Summary>),
+}
+
 /// Shares the state between the applier and its readers.
 pub(crate) struct StateView<S: StateMachine> {
     /// Locked by the applier during a piece of work.
     current: Mutex<CurrentState<S>>,
-    /// The newest view of a state in memory.
-    latest: Mutex<Option<View<S>>>,
-    /// No reader has come since the last [offer](Self::offer). It is only a hint, and orders nothing.
-    unread: AtomicBool,
-    /// The readers of a store, and the summary of its state after the last transaction.
-    store: Option<(Views<S>, Mutex<Summary>)>,
-    /// There is a newer view, or the state is free to make one.
-    changed: Condvar,
-    /// Wakes readers that are tasks, as `changed` wakes threads.
-    changed_for_tasks: Notify,
-    /// Readers that wait for that.
-    waiting: AtomicUsize,
+    readers: Readers<S::View>,
     /// Readers see this entry at least.
     pub(crate) reached: AppliedIndex,
 }
@@ -144,21 +107,25 @@ impl<S: StateMachine> StateView<S> {
             time_us,
             hidden: false,
         };
-        let store = || {
-            (
-                StoreViews::new(S::SHARES_VIEWS),
-                Mutex::new(current.summary()),
-            )
+        let readers = if S::ON_DISK {
+            let summary = Mutex::new(current.summary());
+            Readers::Store(StoreViews::new(S::SHARES_VIEWS), summary)
+        } else {
+            Readers::Memory(Turns::new(current.view()))
         };
         Self {
-            latest: Mutex::new((!S::ON_DISK).then(|| current.view())),
-            unread: AtomicBool::new(false),
-            store: S::ON_DISK.then(store),
+            readers,
             current: Mutex::new(current),
-            changed: Condvar::new(),
-            changed_for_tasks: Notify::new(),
-            waiting: AtomicUsize::new(0),
             reached: AppliedIndex::new(at.index, time_us),
+        }
+    }
+
+    /// The readers of a state in memory.
+    #[inline]
+    pub(super) fn turns(&self) -> Option<&Turns<S::View>> {
+        match &self.readers {
+            Readers::Memory(turns) => Some(turns),
+            Readers::Store(..) => None,
         }
     }
 
@@ -167,41 +134,53 @@ impl<S: StateMachine> StateView<S> {
         lock(&self.current)
     }
 
+    /// The number of readers that wait for a view.
     pub(crate) fn waiting(&self) -> usize {
-        let for_store = self.store.as_ref().map_or(0, |(views, _)| views.waiting());
-        self.waiting.load(Ordering::Relaxed) + for_store
+        match &self.readers {
+            Readers::Memory(turns) => turns.waiting(),
+            Readers::Store(views, _) => views.waiting(),
+        }
     }
 
-    /// Whether a reader waits for a view, of whichever entry.
+    /// Whether a reader waits for a view of a state in memory.
+    #[inline]
     pub(crate) fn is_wanted(&self) -> bool {
-        self.waiting.load(Ordering::Relaxed) > 0
+        self.turns().is_some_and(Turns::is_wanted)
     }
 
     /// Publishes a view of a state in memory, or opens views of a store for the readers that wait. Panics if a state
     /// machine in memory does.
     pub(crate) fn update(&self, current: &CurrentState<S>) {
-        if let Some((views, summary)) = &self.store {
-            *lock(summary) = current.summary();
-            views.keep(None);
-            return views.serve(|| current.open_view());
-        }
-        *lock(&self.latest) = Some(current.view());
-        if self.is_wanted() {
-            self.wake();
+        match &self.readers {
+            Readers::Memory(_) if current.hidden => {}
+            Readers::Memory(turns) => turns.serve(current.view()),
+            Readers::Store(views, summary) => {
+                *lock(summary) = current.summary();
+                views.keep(None);
+                views.serve(|| current.open_view());
+            }
         }
     }
 
-    /// Makes a view before a reader asks, unless the last such view went unread. The copy that a view forces may be
-    /// all that makes commands slow, and then each view would cause the next.
-    pub(crate) fn offer(&self, current: &CurrentState<S>) {
-        if S::ON_DISK || self.is_wanted() || !self.unread.swap(true, Ordering::Relaxed) {
-            self.update(current);
+    /// Makes a view before a reader asks, unless the last such view went unread. Returns whether it did.
+    pub(crate) fn offer(&self, current: &CurrentState<S>) -> bool {
+        let turns = (self.turns()).filter(|it| !current.hidden && it.is_offer_due());
+        turns
+            .inspect(|it| it.serve(current.view().kept()))
+            .is_some()
+    }
+
+    /// Takes the view of a state in memory back from readers, so that the next commands need not copy the state.
+    pub(crate) fn take_back(&self, patience: &mut Patience) {
+        if let Some(turns) = self.turns() {
+            let view = turns.take_back(self.index(), patience, Patience::wait);
+            patience.begin_turn(view);
         }
     }
 
     /// Makes readers see this state until the next [`update`](Self::update), while a snapshot replaces it.
     pub(crate) fn keep(&self, current: &CurrentState<S>) {
-        let Some((views, _)) = &self.store else {
+        let Readers::Store(views, _) = &self.readers else {
             return self.update(current);
         };
         let opened = current.open_view();
@@ -209,22 +188,50 @@ impl<S: StateMachine> StateView<S> {
         views.serve(|| opened.clone());
     }
 
-    fn wake(&self) {
-        self.changed.notify_all();
-        self.changed_for_tasks.notify_waiters();
+    /// The applier has unlocked the state, and serves the readers that found it locked. Returns the error if a state
+    /// machine in memory panics.
+    pub(crate) fn release(&self) -> Option<ApplyError> {
+        match &self.readers {
+            Readers::Store(views, _) => views.serve(|| self.current().open_view()),
+            Readers::Memory(turns) if turns.waiting() > 0 => {
+                let mut current = self.current();
+                match (!current.hidden).then(|| current.try_view())? {
+                    Ok(view) => turns.serve(view),
+                    Err(why) => {
+                        current.hidden = true;
+                        self.fail(&why);
+                        return Some(why);
+                    }
+                }
+            }
+            Readers::Memory(_) => {}
+        }
+        None
     }
 
-    /// The applier has unlocked the state: a reader that found it locked may make a view.
-    pub(crate) fn release(&self) {
-        if let Some((views, _)) = &self.store {
-            return views.serve(|| self.current().open_view());
+    /// A state in memory is hidden for good, so its readers need a rebuilt one.
+    pub(crate) fn fail(&self, why: &ApplyError) {
+        if let Some(turns) = self.turns() {
+            turns.fail(self.index(), why);
         }
-        // Either this sees the reader, or the reader sees that the state is unlocked.
-        fence(Ordering::SeqCst);
-        if self.is_wanted() {
-            let _latest = lock(&self.latest);
-            self.wake();
+    }
+
+    /// Whether readers wait for [`end_rebuild`](Self::end_rebuild).
+    pub(crate) fn is_rebuilding(&self) -> bool {
+        self.turns().is_some_and(Turns::is_rebuilding)
+    }
+
+    /// Gives readers the `rebuilt` view. If there is no whole state at all, [`older`](Self::older) returns `current` as
+    /// it is.
+    pub(super) fn end_rebuild(&self, current: &CurrentState<S>, rebuilt: Option<View<S::View>>) {
+        if let Some(turns) = self.turns() {
+            turns.end_rebuild(self.index(), rebuilt, || current.try_view().ok());
         }
+    }
+
+    /// The newest view that is left of a state in memory whose reads fail.
+    pub(crate) fn older(&self) -> Option<Arc<Applied<S::View>>> {
+        self.turns()?.older()
     }
 
     /// The lowest index that [`applied`](Self::applied) returns.
@@ -235,71 +242,76 @@ impl<S: StateMachine> StateView<S> {
     /// The summary of the latest view if no entry was applied since. Never waits, not even for a state machine that
     /// hangs.
     pub(crate) fn latest(&self) -> Option<Summary> {
-        if let Some((_, summary)) = &self.store {
-            return Some(*lock(summary));
+        match &self.readers {
+            Readers::Memory(turns) => turns.try_summary(self.index()),
+            Readers::Store(_, summary) => Some(*lock(summary)),
         }
-        let wanted = self.index();
-        let latest = self.latest.try_lock().ok()?.as_ref()?.summary();
-        Some(latest).filter(|latest| latest.id.index >= wanted)
     }
 
-    /// The state at the last entry applied, or a later one. If there is no view of it yet, waits for the command that is
-    /// being applied at most, or for the transaction or sync of a store.
+    /// The summary of the latest view, however old that is.
+    pub(crate) fn last_summary(&self) -> Summary {
+        match &self.readers {
+            Readers::Memory(turns) => turns.summary(),
+            Readers::Store(_, summary) => *lock(summary),
+        }
+    }
+
+    /// The state at the last entry applied, or a later one. If there is no view of it, waits for the readers' turn, or
+    /// for the transaction or sync of a store.
     ///
     /// # Errors
-    /// See [`ViewResult`].
-    pub(crate) fn applied(&self) -> ViewResult<S::View> {
-        if let Some((views, _)) = &self.store {
-            let (reply, answer) = mpsc::channel();
-            self.request(views, Reader::Thread(reply));
-            let opened = answer.recv().unwrap_or_else(|_| Err(ViewError::Ended));
-            return opened.map_err(|why| (None, why));
-        }
-        let wanted = self.index();
-        let mut latest = lock(&self.latest);
-        if let Some(view) = self.try_view(&mut latest, wanted) {
-            return view;
-        }
-        let _waiting = Waiting::announce(&self.waiting);
-        loop {
-            if let Some(view) = self.try_view(&mut latest, wanted) {
-                return view;
-            }
-            let waited = self.changed.wait(latest);
-            latest = waited.unwrap_or_else(PoisonError::into_inner);
-        }
+    /// If a store on disk cannot open a view, or the state machine has panicked and this state cannot be had.
+    pub(crate) fn applied(&self) -> Opened<Applied<S::View>> {
+        let mut answer = None;
+        let at_once = self.request(true, || {
+            let (reply, receiver) = mpsc::channel();
+            answer = Some(receiver);
+            Reader::Thread(reply)
+        });
+        let opened = at_once.or_else(|| answer?.recv().ok());
+        opened.unwrap_or(Err(ViewError::Ended))
     }
 
-    /// Returns the applied state without blocking a thread.
-    ///
-    /// # Errors
-    /// If a store on disk cannot open a view.
-    pub(crate) async fn applied_async(&self) -> ViewResult<S::View> {
-        if let Some((views, _)) = &self.store {
-            let (reply, answer) = oneshot::channel();
-            self.request(views, Reader::Task(reply));
-            let opened = answer.await.unwrap_or_else(|_| Err(ViewError::Ended));
-            return opened.map_err(|why| (None, why));
-        }
-        let wanted = self.index();
-        if let Some(view) = self.try_view(&mut lock(&self.latest), wanted) {
-            return view;
-        }
-        let _waiting = Waiting::announce(&self.waiting);
-        loop {
-            let mut changed = pin!(self.changed_for_tasks.notified());
-            changed.as_mut().enable();
-            if let Some(view) = self.try_view(&mut lock(&self.latest), wanted) {
-                return view;
-            }
-            changed.await;
-        }
+    /// As [`applied`](Self::applied), without blocking a thread.
+    pub(crate) async fn applied_async(&self) -> Opened<Applied<S::View>> {
+        let mut answer = None;
+        let at_once = self.request(false, || {
+            let (reply, receiver) = oneshot::channel();
+            answer = Some(receiver);
+            Reader::Task(reply)
+        });
+        let opened = match answer {
+            Some(answer) => answer.await.ok(),
+            None => at_once,
+        };
+        opened.unwrap_or(Err(ViewError::Ended))
     }
 
-    fn request(&self, views: &Views<S>, reader: Reader<Applied<S::View>>) {
+    /// Returns the view, or has it sent to `reader`.
+    fn request(
+        &self,
+        blocks: bool,
+        reader: impl FnOnce() -> Reader<Applied<S::View>>,
+    ) -> Option<Opened<Applied<S::View>>> {
         let wanted = self.index();
-        let open = || Some(self.try_current()?.open_view());
-        views.request(reader, |view| view.id.index >= wanted, open);
+        let turns = match &self.readers {
+            Readers::Memory(turns) => turns,
+            Readers::Store(views, _) => {
+                let open = || Some(self.try_current()?.open_view());
+                views.request(reader(), |view| view.id.index >= wanted, open);
+                return None;
+            }
+        };
+        let make = || {
+            let mut current = self.try_current()?;
+            if current.hidden {
+                return Some(Err(ViewError::Lost("it is incomplete".into())));
+            }
+            let view = current.try_view();
+            current.hidden = view.is_err();
+            Some(view.map_err(ViewError::Apply))
+        };
+        turns.request((wanted, blocks), make, reader)
     }
 
     /// The state, unless the applier holds it.
@@ -309,30 +321,6 @@ impl<S: StateMachine> StateView<S> {
             Err(TryLockError::Poisoned(current)) => Some(current.into_inner()),
             Err(TryLockError::WouldBlock) => None,
         }
-    }
-
-    /// A view of entry `wanted` at least; `None` if it has to be made and the applier holds the state.
-    fn try_view(
-        &self,
-        latest: &mut Option<View<S>>,
-        wanted: LogIndex,
-    ) -> Option<ViewResult<S::View>> {
-        let latest = latest.as_mut().expect("a state in memory has a view");
-        self.unread.store(false, Ordering::Relaxed);
-        if latest.id.index < wanted {
-            let mut current = self.try_current()?;
-            if !current.hidden {
-                match catch_unwind(AssertUnwindSafe(|| current.view())) {
-                    Ok(view) => *latest = view,
-                    Err(panic) => {
-                        current.hidden = true;
-                        let why = failed_after(current.at.index, &panic);
-                        return Some(Err((Some(Arc::clone(latest)), why.into())));
-                    }
-                }
-            }
-        }
-        Some(Ok(Arc::clone(latest)))
     }
 }
 

@@ -21,11 +21,20 @@ pub(crate) enum Reader<T> {
 }
 
 impl<T> Reader<T> {
-    fn has_left(&self) -> bool {
+    pub(crate) fn has_left(&self) -> bool {
         matches!(self, Self::Task(reply) if reply.is_closed())
     }
 
-    fn answer(self, view: Opened<T>) {
+    /// Adds this reader to those that wait. A state machine that hangs must not make the list grow with readers that have
+    /// given up.
+    pub(crate) fn join(self, waiting: &mut Vec<Self>) {
+        if waiting.len() == waiting.capacity() {
+            waiting.retain(|reader| !reader.has_left());
+        }
+        waiting.push(self);
+    }
+
+    pub(crate) fn answer(self, view: Opened<T>) {
         // A reader that has given up closes the view by this.
         match self {
             Self::Thread(reply) => drop(reply.send(view)),
@@ -75,11 +84,7 @@ impl<T> StoreViews<T> {
         if let Some(opened) = open() {
             return reader.answer(self.share(&mut readers, opened));
         }
-        // A store that hangs must not make the list grow with readers that have given up.
-        if readers.waiting.len() == readers.waiting.capacity() {
-            readers.waiting.retain(|reader| !reader.has_left());
-        }
-        readers.waiting.push(reader);
+        reader.join(&mut readers.waiting);
     }
 
     /// Gives each waiting reader a view that `open` returns.

@@ -120,6 +120,9 @@ impl<M: Medium, N: RaftNetwork> Driver<M, N> {
                     None => self.fail(now, reason),
                 }
                 self.step(now, Input::Tick, Cause::Other);
+                if self.shared.view.is_rebuilding() {
+                    self.request_rebuild();
+                }
             }
         }
     }

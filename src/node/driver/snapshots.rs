@@ -17,6 +17,7 @@ use crate::core::{Input, RaftCore, SnapshotInput, SnapshotStatus};
 use crate::labels::NodeLabels;
 use crate::network::RaftNetwork;
 use crate::node::apply::applier::ApplyJob;
+use crate::node::apply::rebuild::History;
 use crate::node::apply::replica_state::{FrozenState, replica_digest};
 use crate::node::apply::snapshotter::{SnapshotEvent, SnapshotJob};
 use crate::node::context::NodeContext;
@@ -64,6 +65,8 @@ pub(super) struct Snapshots {
     /// The newest snapshot that the start could not use, as after a crash during its install. It stays until the state has
     /// passed it: after a loss of quorum it may be the best copy.
     unused: Option<LogId>,
+    /// The snapshot from which the applier rebuilds its state after a panic. It stays until the next start.
+    rebuilt_from: Option<LogId>,
     taking: Taking,
     unreadable: UnreadableSnapshots,
     /// Snapshots that are being removed. One that was taken and one that was received at the same entry have the same
@@ -108,6 +111,7 @@ impl Snapshots {
             stored,
             store: StoreSnapshots::default(),
             unused: unused.next(),
+            rebuilt_from: None,
             taking: Taking::Not(0),
             unreadable: UnreadableSnapshots::new(labels),
             removing: Vec::new(),
@@ -222,11 +226,12 @@ impl Snapshots {
         Taking::Writing(at, now.mono)
     }
 
-    /// Removes a snapshot unless it is the newest, or is being written, sent or installed.
+    /// Removes a snapshot unless it is the newest, or is being written, read, sent or installed.
     fn drop_unless_needed(&mut self, last: LogId) {
         let newest = self.stored.is_some_and(|stored| stored.last == last);
         let written = matches!(self.taking, Taking::Writing(at, _) if at == last);
-        if !newest && !written && !self.sending.is_sent(last) && !self.receiving.needs(last) {
+        let read = self.rebuilt_from == Some(last) || self.sending.is_sent(last);
+        if !newest && !written && !read && !self.receiving.needs(last) {
             self.removing.push(last);
             (self.jobs)(SnapshotJob::Remove(last));
         }
@@ -251,6 +256,17 @@ impl<M: Medium, N: RaftNetwork> Driver<M, N> {
             }
             self.compact(now);
         }
+    }
+
+    /// Gives the applier the newest snapshot and the entries after it, from which it can rebuild a state in memory.
+    pub(super) fn request_rebuild(&mut self) {
+        let stored = self.snapshots.stored;
+        let first = stored.map_or(0, |stored| stored.last.index) + 1;
+        self.snapshots.rebuilt_from = stored.map(|stored| stored.last);
+        // Readers of a stopped node need the state too, so a shutdown does not cancel this.
+        let snapshot = stored.map(|it| (it.last, it.time_us, self.put_snapshot(it.last, || false)));
+        let runs = Box::new(self.log.read_later(first, self.applying.dispatched));
+        (self.apply)(ApplyJob::Rebuild(History { snapshot, runs }));
     }
 
     pub(super) fn snapshot_event(&mut self, now: Now, event: SnapshotEvent) {

@@ -9,7 +9,7 @@ use tokio::sync::oneshot;
 
 use super::{DEFAULT_DEADLINE, RaftNode, within};
 use crate::error::{ReadError, WaitError};
-use crate::node::apply::state_view::Applied;
+use crate::node::apply::applied::Applied;
 use crate::node::apply::store_views::Opened;
 use crate::node::inbox::ReadWaiter;
 #[cfg(feature = "grpc")]
@@ -139,14 +139,8 @@ impl<S> RaftNode<S> {
             ReadConsistency::Linearizable => self.read_index(timeout).await?,
         };
         if shared.applied_index() >= index {
-            // After a panic of the state machine only an older state may be available.
-            let applied = within(left, applied).await;
-            let applied = applied
-                .ok_or(ReadError::Deadline)?
-                .map_err(|why| ReadError::Failed(why.to_string()))?;
-            let failed = || ReadError::Failed("its state machine panicked".to_owned());
-            let applied = Some(applied).filter(|applied| applied.id.index >= index);
-            return applied.ok_or_else(failed);
+            let applied = within(left, applied).await.ok_or(ReadError::Deadline)?;
+            return applied.map_err(|why| ReadError::Failed(why.to_string()));
         }
         let applied = self.wait_for_view(index, left, applied).await;
         applied.map_err(|error| match error {

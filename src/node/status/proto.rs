@@ -6,7 +6,7 @@ use std::time::{SystemTime, UNIX_EPOCH};
 use super::{NodeStatus, PeerStatus, PublishedStatus};
 use crate::core::RaftRole;
 use crate::network::LinkClass;
-use crate::node::apply::state_view::Summary;
+use crate::node::apply::applied::Summary;
 use crate::node::context::NodeContext;
 use crate::proto::{self, StatusResponse};
 use crate::quic::{DialledClass, LinkState, PeerTransport, PeerTransportStats, TransportObserver};

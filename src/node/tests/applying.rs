@@ -8,6 +8,7 @@ use bytes::Bytes;
 use super::drivers::Journal;
 use crate::entry::{entries_in, frame};
 use crate::node::apply::applier::{Applier, ApplyJob};
+use crate::node::apply::rebuild::History;
 use crate::node::apply::replica_state::ReplicaState;
 use crate::node::apply::state_view::StateView;
 use crate::node::clock::Clock;
@@ -138,6 +139,9 @@ fn replica<S: StateMachine>(
             .run(ApplyJob::Entries { runs, last })
             .expect_err("it panics");
         assert_eq!(shared.stopped_at(), Some(10));
+        let (snapshot, runs) = (None, Box::new(entries.into_iter().map(Ok)));
+        let rebuild = ApplyJob::Rebuild(History { snapshot, runs });
+        assert_eq!(applier.run(rebuild), Ok(()));
     }
     let seen = shared.applied::<S>();
     (shared.digests.take(), (seen.id, seen.time_us, seen.digest))

@@ -11,9 +11,10 @@ use super::drivers::{Answer, BEGUN, Drivers, Journal, LET_GO, arrival, led, with
 use crate::core::{Message, RaftRole, TimeoutNow};
 use crate::entry::{EntryBatch, frame};
 use crate::error::ProposeError;
-use crate::node::apply::applier::{Applier, ApplyJob, Put, Restoring};
+use crate::node::apply::applier::{Applier, ApplyJob, Restoring};
+use crate::node::apply::rebuild::History;
 use crate::node::apply::replica_error::LoadError;
-use crate::node::apply::replica_state::ReplicaState;
+use crate::node::apply::replica_state::{Put, ReplicaState};
 use crate::node::apply::state_view::StateView;
 use crate::node::clock::Clock;
 use crate::node::context::NodeContext;
@@ -258,6 +259,15 @@ fn replay(first: LogIndex, commands: &[&str]) -> ApplyJob {
     ApplyJob::Entries { runs, last }
 }
 
+/// What the driver sends after a panic, if these commands are all of the log.
+fn history(commands: &[&str]) -> ApplyJob {
+    let ApplyJob::Entries { runs, .. } = replay(1, commands) else {
+        unreachable!("they are entries");
+    };
+    let (snapshot, runs) = (None, Box::new(runs.into_iter().map(Ok)));
+    ApplyJob::Rebuild(History { snapshot, runs })
+}
+
 /// A snapshot up to `last` that changes nothing, and takes the state's place or cannot. How it went is told.
 fn restore(
     last: LogIndex,
@@ -300,6 +310,28 @@ fn a_stopped_state_machine_takes_a_snapshot_and_applies_nothing_more() {
     assert_eq!(hears.try_recv(), Ok(Ok(())));
     assert_eq!(applier.run(replay(6, &["a"])), Ok(()));
     assert_eq!(alone.shared.applied_index(), 0);
+}
+
+/// The log is about to start after that snapshot, so there may be nothing to rebuild the state from.
+#[test]
+fn readers_that_wait_for_a_rebuild_get_a_received_snapshot() {
+    let alone = Alone::new();
+    let mut applier = Applier::<Journal>::new(Arc::clone(&alone.shared));
+    assert_eq!(applier.run(replay(1, &["a"])), Ok(()));
+    applier.run(replay(2, &["half"])).expect_err("it panics");
+    let (mut job, _hears) = restore(5, Ok(()));
+    if let ApplyJob::Restore(restoring) = &mut job {
+        restoring.put = Box::new(|state| {
+            state
+                .machine
+                .restore(&mut &b"a\nb"[..])
+                .expect("it is text");
+            Ok(Ok(()))
+        });
+    }
+    assert_eq!(applier.run(job), Ok(()));
+    assert_eq!(applier.run(history(&["a", "half"])), Ok(()));
+    assert_eq!(alone.shows(), (5, vec!["a".into(), "b".into()]));
 }
 
 /// The driver waits for that answer, and its log takes nothing meanwhile.
@@ -354,6 +386,7 @@ fn index_and_state_are_shown_together_and_no_entry_is_applied_twice() {
     let job = alone.job(3, &["c", "half", "e"]);
     let why = applier.run(job).expect_err("it panics").to_string();
     assert!(why.contains("cannot apply entry 4"), "{why}");
+    assert_eq!(applier.run(history(&["a", "b", "c", "half", "e"])), Ok(()));
     assert_eq!(
         alone.shows(),
         (2, vec!["a".into(), "b".into()]),
@@ -361,23 +394,6 @@ fn index_and_state_are_shown_together_and_no_entry_is_applied_twice() {
     );
     let expected = [Some(Ok(1)), Some(Ok(2)), unknown(3), unknown(4), unknown(5)];
     assert_eq!(alone.outcomes(), expected);
-}
-
-#[test]
-fn a_state_is_made_again_after_more_entries_than_are_kept() {
-    let alone = Alone::new();
-    // Shows nothing by itself: what is seen was made again.
-    let mut applier = Applier::<Journal>::alone(Arc::clone(&alone.shared));
-    let long = "x".repeat(1 << 20);
-    assert_eq!(applier.run(replay(1, &[&long[..]; 9])), Ok(()));
-    assert_eq!(applier.run(replay(10, &["b"])), Ok(()));
-    applier.run(replay(11, &["half"])).expect_err("it panics");
-    let (index, state) = alone.shows();
-    let lengths: Vec<usize> = state.iter().map(String::len).collect();
-    assert_eq!(
-        (index, lengths),
-        (10, [vec![long.len(); 9], vec![1]].concat())
-    );
 }
 
 /// After a change of leader, another entry may be applied at the proposal's index.
@@ -471,6 +487,8 @@ fn a_panic_of_the_state_machine_is_reported_and_all_proposals_are_answered() {
         }
         let why = reported(&alone.shared).expect("it is reported");
         assert!(why.starts_with(reason), "{why}");
+        jobs.send(history(&["a", poison]))
+            .expect("the thread lives");
         jobs.send(ApplyJob::Stop).expect("the thread lives");
         let end = Instant::now() + Duration::from_secs(20);
         while !*alone.shared.stopped.borrow() && Instant::now() < end {
@@ -496,11 +514,14 @@ fn a_panic_while_making_a_view_is_reported() {
     let job = alone.job(2, &["blind", "c"]);
     assert_eq!(applier.run(job), Ok(()));
     assert_eq!(alone.outcomes(), [Some(Ok(1)), Some(Ok(2)), Some(Ok(3))]);
+    alone
+        .shared
+        .try_applied::<Journal>()
+        .expect_err("it panics");
+    assert_eq!(applier.run(history(&["a", "blind", "c"])), Ok(()));
     assert_eq!(alone.shows(), (1, vec!["a".into()]), "what was seen before");
-    assert!(
-        alone.shared.applied::<Journal>().id.index < 3,
-        "not as if it were newer"
-    );
+    let read = alone.shared.try_applied::<Journal>();
+    read.expect_err("not as if it were the newest");
     let why = reported(&alone.shared).expect("it is reported");
     let reason = "the state machine failed after entry 3: it panicked: told not to look";
     assert_eq!(why, reason);
@@ -541,13 +562,14 @@ fn reads_do_not_wait_for_the_next_slow_command() {
     start_applier(Arc::clone(&alone.shared), Applier::<Journal>::boxed, queue).expect("a thread");
     let nap = Duration::from_secs(3);
     let begun = Instant::now();
-    jobs.send(replay(1, &["nap 20"])).expect("the thread lives");
-    jobs.send(replay(2, &["nap 3000"]))
-        .expect("the thread lives");
-    while alone.shared.applied_index() < 1 {
+    for (command, index) in ["a", "nap 20", "nap 3000"].into_iter().zip(1..) {
+        jobs.send(replay(index, &[command]))
+            .expect("the thread lives");
+    }
+    while alone.shared.applied_index() < 2 {
         std::thread::sleep(Duration::from_millis(1));
     }
-    assert_eq!(alone.shows(), (1, vec!["nap 20".into()]));
+    assert_eq!(alone.shows(), (2, vec!["a".into(), "nap 20".into()]));
     assert!(begun.elapsed() < nap, "{:?}", begun.elapsed());
     jobs.send(ApplyJob::Stop).expect("the thread lives");
 }

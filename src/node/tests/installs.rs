@@ -25,7 +25,7 @@ impl Drivers {
     }
 
     /// These nodes take a snapshot and drop what it covers.
-    fn compact(&mut self, nodes: &[NodeId]) {
+    pub(super) fn compact(&mut self, nodes: &[NodeId]) {
         for node in nodes {
             let shared = &self.node(*node).shared;
             let request = Request::Snapshot(shared.applied_index());
@@ -102,7 +102,6 @@ fn an_own_snapshot_that_ends_after_an_install_is_dropped() {
     assert!(drivers.run(5 * SECOND, |drivers| equal(drivers, &ALL, &["a", "b"])));
 }
 
-/// The applier keeps an earlier state in case of a panic: not one from before the snapshot.
 #[test]
 fn a_panic_after_a_snapshot_was_installed_leaves_the_acknowledged_state() {
     let (mut drivers, leader) = led();

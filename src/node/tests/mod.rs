@@ -22,6 +22,8 @@ mod ordering;
 mod pending;
 mod pipelines;
 mod quarantine;
+mod readers;
+mod rebuilds;
 mod reporting;
 mod serde_states;
 mod sessions;

@@ -8,10 +8,13 @@ use std::sync::Arc;
 use futures_util::future::BoxFuture;
 
 use super::info::MachineInfo;
-use crate::node::apply::applied_index::AppliedIndex;
 #[cfg(feature = "grpc")]
-use crate::node::apply::state_view::{Applied, ViewResult};
-use crate::node::apply::state_view::{StateView, Summary};
+use crate::node::apply::applied::Applied;
+use crate::node::apply::applied::Summary;
+use crate::node::apply::applied_index::AppliedIndex;
+use crate::node::apply::state_view::StateView;
+#[cfg(feature = "grpc")]
+use crate::node::apply::store_views::Opened;
 use crate::state_machine::StateMachine;
 
 /// A view of any state machine. It holds the whole [`Applied`], which the readers of a store share while one holds it.
@@ -41,11 +44,13 @@ pub(crate) trait DynView: Any + Send + Sync {
     fn machine(&self) -> &'static MachineInfo;
     fn reached(&self) -> &AppliedIndex;
     fn latest(&self) -> Option<Summary>;
+    fn last_summary(&self) -> Summary;
+    fn is_rebuilding(&self) -> bool;
     fn waiting(&self) -> usize;
     /// The number of open sessions. It waits for the applier.
     fn count_sessions(&self) -> usize;
     #[cfg(feature = "grpc")]
-    fn applied_async(&self) -> BoxFuture<'_, ViewResult<AnyView>>;
+    fn applied_async(&self) -> BoxFuture<'_, Opened<Applied<AnyView>>>;
     /// The number of records in a section of `view`.
     #[cfg(feature = "grpc")]
     fn count_section(&self, view: &AnyView, section: &str) -> u64;
@@ -67,6 +72,14 @@ impl<S: StateMachine> DynView for StateView<S> {
         StateView::latest(self)
     }
 
+    fn last_summary(&self) -> Summary {
+        StateView::last_summary(self)
+    }
+
+    fn is_rebuilding(&self) -> bool {
+        StateView::is_rebuilding(self)
+    }
+
     fn waiting(&self) -> usize {
         StateView::waiting(self)
     }
@@ -76,13 +89,8 @@ impl<S: StateMachine> DynView for StateView<S> {
     }
 
     #[cfg(feature = "grpc")]
-    fn applied_async(&self) -> BoxFuture<'_, ViewResult<AnyView>> {
-        Box::pin(async {
-            match StateView::applied_async(self).await {
-                Ok(applied) => Ok(AnyView::of(applied)),
-                Err((older, why)) => Err((older.map(AnyView::of), why)),
-            }
-        })
+    fn applied_async(&self) -> BoxFuture<'_, Opened<Applied<AnyView>>> {
+        Box::pin(async { StateView::applied_async(self).await.map(AnyView::of) })
     }
 
     #[cfg(feature = "grpc")]

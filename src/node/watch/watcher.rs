@@ -11,7 +11,7 @@ use super::feed::{Cursor, Next};
 use super::segment::Segment;
 use super::topics::Filter;
 use crate::config::limits;
-use crate::node::apply::state_view::Applied;
+use crate::node::apply::applied::Applied;
 use crate::node::context::NodeContext;
 use crate::node::handle::RaftNode;
 use crate::node::panics::guarded;

@@ -5,7 +5,7 @@ use std::time::{Duration, Instant};
 
 /// Copies are judged after this time at the earliest.
 const WINDOW: Duration = Duration::from_secs(2);
-/// Fewer copies are not judged, since a snapshot alone causes two or three.
+/// Fewer copies are not judged, since a start and its first snapshot cause two or three.
 const FEWEST: u32 = 5;
 /// Copies that are faster on average are not worth a warning.
 const SLOW: Duration = Duration::from_millis(1);
@@ -29,8 +29,8 @@ impl Copies {
             tracing::warn!(
                 state = std::any::type_name::<T>(),
                 copy_ms = each.as_millis(),
-                "copying the state limits the rate of commands, because the first command after each read clones it: \
-                 keep large collections in persistent ones, such as those of the crate `imbl`"
+                "copying the state limits the rate of commands, because readers hold on to it while commands come: \
+                 drop the result of a read sooner, or keep large collections in persistent ones, such as those of the crate `imbl`"
             );
         }
         state

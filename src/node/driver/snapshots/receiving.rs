@@ -18,13 +18,12 @@ use crate::entry::EntryBatch;
 use crate::network::RaftNetwork;
 use crate::node::apply::applier::{ApplyJob, Restoring};
 use crate::node::apply::replica_error::LoadError;
-use crate::node::apply::replica_state::ReplicaState;
+use crate::node::apply::replica_state::Put;
 use crate::node::apply::snapshotter::{SnapshotEvent, SnapshotJob};
 use crate::node::driver::{Cause, Driver, Now};
 use crate::node::events::NodeEvent;
 use crate::node::metrics::transfers::Transfer;
 use crate::node::status::Retried;
-use crate::node::untyped::machine::DynMachine;
 use crate::node::versions::versions_in;
 use crate::snapshot::{REPLICA_FORMAT, SnapshotFolder, SnapshotHead, StoredSnapshot};
 use crate::types::{LogId, ReplicaId, WriteId};
@@ -141,17 +140,26 @@ impl<M: Medium, N: RaftNetwork> Driver<M, N> {
         }
     }
 
-    fn request_restore(&mut self, stored: StoredSnapshot) {
-        let last = stored.last;
+    /// Puts the snapshot of `last` into a state, unless `cancels` says otherwise while it is read.
+    pub(super) fn put_snapshot(
+        &self,
+        last: LogId,
+        cancels: impl Fn() -> bool + Send + 'static,
+    ) -> Put {
         let folder = SnapshotFolder::new(self.log.files());
-        let inbox = Arc::clone(&self.shared.inbox);
-        let shared = Arc::clone(&self.shared);
-        let open = move || Ok::<_, LoadError>(folder.open(last)?.until(move || shared.is_halted()));
-        let put = move |state: &mut ReplicaState<dyn DynMachine>| match open() {
+        let open = move || Ok::<_, LoadError>(folder.open(last)?.until(cancels));
+        Box::new(move |state| match open() {
             file if state.machine.info().on_disk => state.import(&mut file?).map(Ok),
             Ok(mut file) => state.restore(&mut file),
             Err(why) => Ok(Err(why)),
-        };
+        })
+    }
+
+    fn request_restore(&mut self, stored: StoredSnapshot) {
+        let last = stored.last;
+        let inbox = Arc::clone(&self.shared.inbox);
+        let shared = Arc::clone(&self.shared);
+        let put = self.put_snapshot(last, move || shared.is_halted());
         let done = move |result| {
             let event = SnapshotEvent::Restored { last, result };
             inbox.put(|queues| queues.snapshots.push(event));
@@ -159,7 +167,7 @@ impl<M: Medium, N: RaftNetwork> Driver<M, N> {
         (self.apply)(ApplyJob::Restore(Restoring {
             last,
             time_us: stored.time_us,
-            put: Box::new(put),
+            put,
             done: Box::new(done),
         }));
     }

@@ -1,15 +1,18 @@
 //! Readers come and go while the applier changes the state.
 
 use std::pin::pin;
-use std::sync::Arc;
+use std::sync::{Arc, mpsc};
 use std::task::{Context, Poll, Waker};
+use std::time::Duration;
 
 use crate::concurrency::modelled as sync;
-use crate::node::apply::{replica_error, replica_state, store_views};
-use crate::node::tests::drivers::Journal;
-use crate::state_machine::{ApplyContext, StateMachine};
+use crate::node::apply::{applied, patience, replica_error, replica_state, store_views};
+use crate::state_machine::{ApplyContext, InMemory, SerdeStateMachine, StateMachine};
 use crate::types::{LogId, LogIndex};
+use applied::Applied;
+use patience::{Patience, TakenBack};
 use replica_state::ReplicaState;
+use store_views::{Opened, Reader};
 use sync::{block_on, check, thread};
 
 #[allow(
@@ -23,60 +26,169 @@ mod applied_index;
     clippy::duplicate_mod,
     clippy::module_inception,
     dead_code,
-    unreachable_pub,
     reason = "the node's own, with loom's primitives"
 )]
 #[path = "../../apply/state_view.rs"]
 mod state_view;
+#[allow(
+    clippy::duplicate_mod,
+    dead_code,
+    reason = "the node's own, with loom's primitives"
+)]
+#[path = "../../apply/turns.rs"]
+mod turns;
 
-use state_view::{Applied, StateView};
+use state_view::{CurrentState, StateView};
 
-fn state() -> Arc<StateView<Journal>> {
-    let state = ReplicaState::new(Journal::default());
-    Arc::new(StateView::new(state, (LogId::default(), 0)))
+/// The number of its commands.
+#[derive(Clone, Default, serde::Serialize, serde::Deserialize)]
+struct Count(LogIndex);
+
+impl SerdeStateMachine for Count {
+    type Command = ();
+    type Response = ();
+
+    fn apply(&mut self, _: &ApplyContext, (): ()) {
+        self.0 += 1;
+    }
+}
+
+/// loom takes a thread that is about to try a lock for blocked when another one takes that lock. So the applier does
+/// not lock the state during a reader's request, which loses no case: the request ends the same if the lock comes first.
+struct State {
+    view: StateView<InMemory<Count>>,
+    request: sync::Mutex<()>,
+}
+
+impl std::ops::Deref for State {
+    type Target = StateView<InMemory<Count>>;
+
+    fn deref(&self) -> &Self::Target {
+        &self.view
+    }
+}
+
+impl State {
+    fn current(&self) -> sync::MutexGuard<'_, CurrentState<InMemory<Count>>> {
+        let _no_request = self.request.lock();
+        self.view.current()
+    }
+
+    async fn applied_async(&self) -> Opened<Applied<Count>> {
+        let mut applied = pin!(self.view.applied_async());
+        std::future::poll_fn(|context| {
+            let _request = self.request.lock();
+            applied.as_mut().poll(context)
+        })
+        .await
+    }
+}
+
+fn state() -> Arc<State> {
+    let state = ReplicaState::new(InMemory::default());
+    let (view, request) = (
+        StateView::new(state, Default::default()),
+        sync::Mutex::new(()),
+    );
+    Arc::new(State { view, request })
+}
+
+/// Takes the view back, and looks once more if it is held. Copies seem so costly that no real time matters.
+fn take_back(state: &State, mut meanwhile: impl FnMut()) -> TakenBack {
+    let mut patience = Patience::default();
+    for _ in 0..2 {
+        patience.begin_turn(TakenBack::Held);
+        patience.measured(Duration::from_secs(3600));
+    }
+    let turns = state.turns().expect("it is in memory");
+    turns.take_back(state.index(), &mut patience, |_| {
+        meanwhile();
+        false
+    })
 }
 
 /// Applies one entry for each command, in one piece of work, as the applier does.
-fn apply(state: &StateView<Journal>, entries: std::ops::RangeInclusive<LogIndex>) {
+fn apply(state: &State, entries: std::ops::RangeInclusive<LogIndex>) {
     let mut current = state.current();
+    take_back(state, || ());
     for index in entries {
+        if state.is_wanted() {
+            state.update(&current);
+            take_back(state, || ());
+        }
         let (term, time_us) = (1, index);
         let context = ApplyContext {
             index,
             term,
             time_us,
         };
-        current.state.machine.apply(&context, String::new());
+        current.state.machine.apply(&context, ());
         current.at = LogId::new(term, index);
-        if state.is_wanted() {
-            state.update(&current);
-        }
     }
     let _ = state.reached.raise(current.at.index, current.at.index);
     drop(current);
-    state.release();
+    assert_eq!(state.release(), None);
 }
 
 /// A state of one whole entry, and not older than what was answered before the read.
-fn assert_current(applied: &Applied<Vec<String>>, answered: LogIndex) {
-    assert_eq!(applied.view.len() as LogIndex, applied.id.index);
+fn assert_current(applied: &Applied<Count>, answered: LogIndex) {
+    assert_eq!(applied.view.0, applied.id.index);
     assert!(applied.id.index >= answered, "an old state");
 }
 
 #[test]
-fn a_reader_thread_sees_acknowledged_entries_and_is_woken() {
+fn a_held_view_never_changes_and_blocks_no_command() {
     check(|| {
         let state = state();
         let theirs = Arc::clone(&state);
-        let reader = thread::spawn(move || {
-            let answered = theirs.index();
-            assert_current(&theirs.applied().expect("no panic"), answered);
-        });
+        let reader = thread::spawn(move || block_on(theirs.applied_async()).expect("no panic"));
         apply(&state, 1..=1);
         apply(&state, 2..=2);
-        reader.join().expect("no panic");
-        assert!(!state.is_wanted(), "the applier copies for no reader");
+        assert_current(&reader.join().expect("no panic"), 0);
+        assert!(!state.is_wanted(), "the applier makes a view for no reader");
         assert_current(&state.applied().expect("no panic"), 2);
+    });
+}
+
+/// The task that holds the view may need the thread that the other reader would block.
+#[test]
+fn while_the_applier_waits_only_readers_that_block_get_the_view() {
+    check(|| {
+        let state = state();
+        let (_current, turns) = (state.current(), state.turns().expect("it is in memory"));
+        let (reply, answer) = mpsc::channel();
+        let request =
+            |blocks| turns.request((0, blocks), || None, || Reader::Thread(reply.clone()));
+        let _held = request(false).expect("at once");
+        let taken = take_back(&state, || {
+            assert!(request(true).is_some() && request(false).is_none());
+        });
+        assert_eq!(taken, TakenBack::Held);
+        let answer = answer.try_recv().expect("it shares the copy");
+        assert_current(&answer.expect("no panic"), 0);
+    });
+}
+
+#[test]
+fn a_reader_gets_the_rebuilt_state_and_never_half_a_change() {
+    check(|| {
+        let state = state();
+        state.turns().expect("in memory").set_has_applier(true);
+        apply(&state, 1..=1);
+        let theirs = Arc::clone(&state);
+        let reader = thread::spawn(move || block_on(theirs.applied_async()).expect("rebuilt"));
+        let with = |count| InMemory::new(Count(count));
+        let mut current = state.current();
+        take_back(&state, || ());
+        (current.state.machine, current.hidden) = (with(7), true);
+        state.fail(&replica_error::ApplyError::AppliedSkipped(2));
+        drop(current);
+        assert_eq!(state.release(), None);
+        let mut current = state.current();
+        current.state.machine = with(1);
+        state.end_rebuild(&current, current.try_view().ok());
+        drop(current);
+        assert_current(&reader.join().expect("no panic"), 1);
     });
 }
 
@@ -109,6 +221,6 @@ fn a_reader_that_gives_up_is_not_waited_for() {
         });
         apply(&state, 1..=1);
         reader.join().expect("no panic");
-        assert!(!state.is_wanted());
+        assert_eq!(state.waiting(), 0);
     });
 }
