@@ -1,7 +1,6 @@
 //! A replicated map with settings, TLS, probes, metrics and backups. `docs/embedding.md` shows how to run it.
 use conveyor_raft::{ApplyContext, InMemory, SerdeStateMachine, server::ServerBuilder};
 
-/// A map that grows large has to be cheap to clone, as those of the crate `imbl` are.
 #[derive(Clone, Default, serde::Serialize, serde::Deserialize)]
 pub(crate) struct Map(std::collections::BTreeMap<String, String>);
 

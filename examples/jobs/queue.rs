@@ -11,7 +11,6 @@ use serde::{Deserialize, Serialize};
 pub(crate) type Jobs = InMemory<Queue>;
 pub(crate) type Node = RaftNode<Jobs>;
 
-/// A queue that grows large needs a map that is cheap to clone, as those of the crate `imbl` are.
 #[derive(Clone, Default, Serialize, Deserialize)]
 pub(crate) struct Queue {
     pub(crate) added: u64,

@@ -12,7 +12,7 @@ pub(crate) enum Command {
 
 #[derive(Clone, Default, Serialize, Deserialize)]
 pub(crate) struct Queue {
-    pub(crate) jobs: BTreeMap<i64, String>, // A long queue needs a persistent map.
+    pub(crate) jobs: BTreeMap<i64, String>,
     digest: u64,
 }
 
