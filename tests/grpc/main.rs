@@ -32,6 +32,7 @@ mod conveyor_views;
 mod conveyor_waits;
 #[cfg(feature = "conveyor")]
 mod conveyor_watches;
+mod foundings;
 #[path = "../common/heap.rs"]
 mod heap;
 #[cfg(feature = "testing")]

@@ -1,0 +1,231 @@
+//! Sessions whose cluster is replaced by another one at the same endpoint.
+
+use std::net::UdpSocket;
+use std::path::Path;
+
+use conveyor_raft::RouterCommand::Noop;
+use conveyor_raft::client::{Client, ClientError, ClientOptions, Session};
+use conveyor_raft::grpc::{
+    Edge, EdgeBuilder, EdgeOptions, EdgeSecurity, Role, UnixSocket, connect, detail,
+};
+use conveyor_raft::proto::router_client::RouterClient;
+use conveyor_raft::proto::{
+    CloseSessionRequest, InSession, KeepAliveRequest, NotLeader, OpenSessionRequest,
+    ProposeBatchRequest, ProposeRequest, ProposeStreamRequest, SessionRefused,
+};
+use conveyor_raft::quic::certs::generate;
+use conveyor_raft::wal::LogOptions;
+use conveyor_raft::{Cluster, RaftNode, RouterStateMachine};
+use tonic::{Request, Status};
+
+use crate::common::clusters::{folder, patient};
+use crate::common::rest::watched;
+use crate::common::waiting_turn;
+use crate::support::{certificates, settled, single_node};
+
+const KEY: &str = "conveyor-raft-founding";
+
+/// Which services an edge has.
+#[derive(Clone, Copy, Debug, PartialEq)]
+enum Service {
+    Router,
+    Machine,
+}
+
+struct Served {
+    node: RaftNode,
+    edge: Edge,
+}
+
+impl Served {
+    fn at(socket: &Path, node: RaftNode, service: Service) -> Self {
+        let (node, socket) = (watched(node), UnixSocket::bind(socket).expect("bound"));
+        let security = EdgeSecurity::PlainUnix { role: Role::Writer };
+        let builder = EdgeBuilder::new(EdgeOptions::new(security));
+        let empty = || Ok(RouterStateMachine::new());
+        let edge = match service {
+            Service::Router => builder.serve(node.clone(), socket),
+            Service::Machine => {
+                builder.serve_machine(node.clone(), socket, empty, |_, _| Ok(Vec::new()))
+            }
+        };
+        let edge = edge.expect("it serves");
+        Self { node, edge }
+    }
+
+    fn client(&self) -> Client {
+        let options = ClientOptions::new([self.edge.address().to_string()], None);
+        Client::new(options).expect("a client")
+    }
+
+    /// Makes each call of `session` with this founding.
+    async fn calls(&self, session: u64, founding: &str) -> [Result<(), Status>; 5] {
+        let channel = connect(&self.edge.address().to_string(), None).await;
+        let mut router = RouterClient::new(channel.expect("channel"));
+        let (seq, floor, forward) = (1, 1, false);
+        let at = Some(InSession {
+            session,
+            seq,
+            floor,
+        });
+        let one = ProposeRequest {
+            command: Some(Noop.into()),
+            session: at,
+            ..Default::default()
+        };
+        let batch = ProposeBatchRequest {
+            commands: vec![Noop.into()],
+            session: at,
+            forward,
+        };
+        let stream = tokio_stream::empty::<ProposeStreamRequest>();
+        let keep = KeepAliveRequest { session, forward };
+        let close = CloseSessionRequest { session, forward };
+        [
+            router.propose(with(founding, one)).await.map(drop),
+            router.propose_batch(with(founding, batch)).await.map(drop),
+            router
+                .propose_stream(with(founding, stream))
+                .await
+                .map(drop),
+            router.keep_alive(with(founding, keep)).await.map(drop),
+            router.close_session(with(founding, close)).await.map(drop),
+        ]
+    }
+
+    async fn stop(self) {
+        self.edge.shutdown().await;
+        self.node.shutdown().await;
+    }
+}
+
+fn with<T>(founding: &str, message: T) -> Request<T> {
+    let mut request = Request::new(message);
+    request
+        .metadata_mut()
+        .insert(KEY, founding.parse().expect("ASCII"));
+    request
+}
+
+async fn propose(session: &Session, service: Service) -> Result<(), ClientError> {
+    match service {
+        Service::Router => session.propose(Noop).await.map(drop),
+        Service::Machine => session
+            .propose_to::<RouterStateMachine>(&Noop)
+            .await
+            .map(drop),
+    }
+}
+
+#[tokio::test]
+async fn a_session_outlasts_a_restart_but_is_not_taken_for_one_of_a_new_cluster() {
+    let _turn = waiting_turn();
+    for service in [Service::Router, Service::Machine] {
+        let (certs, first_dir, second_dir) = (certificates(), folder(), folder());
+        let socket = first_dir.path().join("edge");
+        let start = async |dir| {
+            let node = single_node(&certs, dir).await;
+            settled(&node).await;
+            Served::at(&socket, node, service)
+        };
+        let first = start(&first_dir).await;
+        // The session gets an ID that the second cluster has not used at its start.
+        for _ in 0..5 {
+            first.node.propose(Noop).await.expect("applied");
+        }
+        let old = first.client().open_session().await.expect("opened");
+        first.stop().await;
+        let restarted = start(&first_dir).await;
+        propose(&old, service).await.expect("the same cluster");
+        restarted.stop().await;
+
+        let second = start(&second_dir).await;
+        let mut new = second.client().open_session().await.expect("opened");
+        while new.id() < old.id() {
+            new = second.client().open_session().await.expect("opened");
+        }
+        assert_eq!(new.id(), old.id());
+        let mut refusals = vec![propose(&old, service).await];
+        if service == Service::Router {
+            let batch = old.propose_batch(vec![Noop]).await;
+            refusals.push(batch.expect("sent").remove(0).map(drop));
+        }
+        for refusal in refusals {
+            let is_over = matches!(refusal, Err(ClientError::SessionOver { .. }));
+            assert!(is_over, "{service:?}: {refusal:?}");
+        }
+        old.close().await.expect("it is over anyway");
+        assert_eq!(second.node.applied_index(), new.id());
+        propose(&new, service).await.expect("it is untouched");
+        second.stop().await;
+    }
+}
+
+#[tokio::test]
+async fn a_call_is_refused_as_expired_only_if_it_names_another_founding() {
+    let _turn = waiting_turn();
+    let (certs, dir) = (certificates(), folder());
+    let node = single_node(&certs, &dir).await;
+    let served = Served::at(&dir.path().join("edge"), node, Service::Router);
+    let channel = connect(&served.edge.address().to_string(), None).await;
+    let mut router = RouterClient::new(channel.expect("channel"));
+    let other = "7".repeat(32);
+    for names_own in [true, false] {
+        let opened = router.open_session(with(&other, OpenSessionRequest::default()));
+        let (metadata, opened, _) = opened.await.expect("opened").into_parts();
+        for wrong in [&other, "malformed"] {
+            for refusal in served.calls(opened.session, wrong).await {
+                let refusal = detail::<SessionRefused>(&refusal.expect_err("refused"));
+                assert_eq!(refusal.expect("a detail").reason, "Expired");
+            }
+        }
+        let own = metadata.get(KEY).expect("named").to_str().expect("ASCII");
+        let founding = if names_own { own } else { "" };
+        for outcome in served.calls(opened.session, founding).await {
+            outcome.expect("accepted");
+        }
+    }
+    served.stop().await;
+}
+
+#[tokio::test]
+async fn a_node_that_has_yet_to_join_ends_no_session() {
+    let _turn = waiting_turn();
+    let (certs, dir) = (
+        generate("test", &[1, 2], &[]).expect("certificates"),
+        folder(),
+    );
+    let socket = dir.path().join("edge");
+    let member = Served::at(&socket, single_node(&certs, &dir).await, Service::Router);
+    let absent = UdpSocket::bind("127.0.0.1:0").expect("a port");
+    let cluster = Cluster::joining(
+        dir.path().join("blank"),
+        certs.credentials(2).expect("node 2"),
+        "127.0.0.1:0".parse().expect("an address"),
+        [(1, absent.local_addr().expect("bound").to_string())],
+    );
+    let log = LogOptions {
+        segment_bytes: 8 << 20,
+        allow_unsupported_fs: true,
+        ..LogOptions::default()
+    };
+    let blank = RaftNode::builder(patient(2)).log(log);
+    let blank = blank.start(RouterStateMachine::new(), cluster).await;
+    let other = dir.path().join("other");
+    let blank = Served::at(&other, blank.expect("it starts"), Service::Router);
+    for refusal in blank.calls(1, &"7".repeat(32)).await {
+        assert!(detail::<NotLeader>(&refusal.expect_err("refused")).is_some());
+    }
+    // The client tries both endpoints in turn while the member's edge is down.
+    let endpoints = [&member, &blank].map(|it| it.edge.address().to_string());
+    let client = Client::new(ClientOptions::new(endpoints, None)).expect("a client");
+    let session = client.open_session().await.expect("opened");
+    member.edge.shutdown().await;
+    let (outcome, member) = tokio::join!(session.propose(Noop), async {
+        tokio::time::sleep(std::time::Duration::from_millis(300)).await;
+        Served::at(&socket, member.node.clone(), Service::Router)
+    });
+    outcome.expect("applied");
+    blank.stop().await;
+    member.stop().await;
+}
