@@ -77,6 +77,7 @@ mod upload;
 mod watch;
 
 use std::sync::Arc;
+use std::sync::atomic::AtomicBool;
 use std::time::Duration;
 
 use tokio::sync::Semaphore;
@@ -154,6 +155,8 @@ struct Inner {
     watched: Arc<Nodes>,
     leader: Leader,
     sessions: Arc<SessionPool>,
+    /// The pool has been used for another state machine than the router's.
+    has_own_machine: AtomicBool,
     /// A permit for each command in flight.
     room: Arc<Semaphore>,
     in_use: InUse,
@@ -183,6 +186,7 @@ impl Client {
                 watched: nodes.with_own_links(),
                 nodes,
                 sessions: Arc::default(),
+                has_own_machine: AtomicBool::new(false),
                 room: in_use.semaphore("commands under way", under_way),
                 in_use,
             }),

@@ -1,5 +1,6 @@
 //! Exactly once, in sessions that the client keeps.
 
+use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use tokio::runtime::Handle;
@@ -58,6 +59,7 @@ impl Client {
         command: &S::Command,
     ) -> Result<S::Response, ClientError> {
         let command = EncodedCommand::of::<S>(command)?;
+        self.inner.has_own_machine.store(true, Ordering::Relaxed);
         Ok(decode::<S>(self.in_pooled_session(&command).await?)?.1)
     }
 
@@ -135,6 +137,7 @@ impl Drop for Inner {
             let (session, forward) = (id.index, true);
             runtime.spawn(call_either_service::<_, CloseSessionResponse>(
                 link.channel(),
+                self.session_services(),
                 "CloseSession",
                 CloseSessionRequest { session, forward },
                 id.founding,

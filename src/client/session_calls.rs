@@ -1,6 +1,7 @@
 //! The calls that open, renew and close a session, all of which are safe to repeat.
 
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
 
 use prost::Message;
 use tokio::time::Instant;
@@ -8,12 +9,12 @@ use tonic::transport::Channel;
 use tonic::{Code, Request, Response, Status};
 use tonic_prost::ProstCodec;
 
-use super::Client;
 use super::error::ClientError;
 use super::leader::{OlderNodes, is_final};
 use super::overdue::Holders;
 use super::position::session_request;
 use super::retry::{Attempt, Attempted, answer_by, retry};
+use super::{Client, Inner};
 use crate::grpc::{detail, founding};
 use crate::node::handle::session_pool::SessionId;
 use crate::proto::{OpenSessionRequest, OpenSessionResponse, Overloaded, SessionRefused};
@@ -37,6 +38,17 @@ struct SessionCall<Q> {
     on_overload: OnOverload,
     older: OlderNodes,
     holders: Holders,
+}
+
+impl Inner {
+    /// The services with calls for sessions, of which a node has one. The likely one comes first, since a second call
+    /// would queue behind the commands that other callers have sent meanwhile.
+    pub(super) fn session_services(&self) -> [&'static str; 2] {
+        match self.has_own_machine.load(Ordering::Relaxed) {
+            true => ["MachineCommands", "Router"],
+            false => ["Router", "MachineCommands"],
+        }
+    }
 }
 
 impl Client {
@@ -90,7 +102,9 @@ impl Client {
         let (client, to) = (self.clone(), Arc::clone(&connection));
         let (older, on_overload) = (call.older.clone(), call.on_overload);
         let attempt = async move {
-            let answer = call_either_service(to.channel(), method, message, founding, until);
+            let services = client.inner.session_services();
+            let answer =
+                call_either_service(to.channel(), services, method, message, founding, until);
             let leader = &client.inner.leader;
             match answer_by(until, answer).await {
                 Ok(answer) => {
@@ -119,9 +133,10 @@ fn ends_call(status: &Status, on_overload: OnOverload) -> bool {
         || on_overload == OnOverload::Fail && detail::<Overloaded>(status).is_some()
 }
 
-/// Makes one call. A node has one of the two services that offer it.
+/// Makes one call, at the second service if the node lacks the first.
 pub(super) async fn call_either_service<Q, A>(
     channel: Channel,
+    [first, second]: [&'static str; 2],
     method: &'static str,
     message: Q,
     founding: Option<Incarnation>,
@@ -132,12 +147,12 @@ where
     A: Message + Default + 'static,
 {
     let request = session_request(message, founding, until);
-    match unary(channel.clone(), "Router", method, request).await {
+    match unary(channel.clone(), first, method, request).await {
         Err(status) if status.code() == Code::Unimplemented => {}
         answer => return answer,
     }
     let request = session_request(message, founding, until);
-    unary(channel, "MachineCommands", method, request).await
+    unary(channel, second, method, request).await
 }
 
 async fn unary<Q: Message + 'static, A: Message + Default + 'static>(

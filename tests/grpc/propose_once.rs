@@ -311,6 +311,8 @@ async fn a_client_keeps_the_sessions_of_cancelled_calls_and_shares_them_at_the_l
         assert_eq!(answer(&mut nodes).await, first);
         let second = timeout(moment, answer(&mut nodes)).await.expect("at once");
         assert!(cancelled.seq < first.seq && first.seq < second.seq);
+        // Another writer must not be able to use up the next number.
+        assert_ne!(first.seq - cancelled.seq, second.seq - first.seq);
         for at in [first, second] {
             assert_eq!((at.session, at.floor), (1, at.seq));
         }
@@ -385,6 +387,7 @@ async fn a_dropped_client_closes_nothing_on_a_new_connection_or_without_a_runtim
         }
         if has_runtime && !reconnects {
             let mut call = nodes.call("CloseSession").await;
+            assert_eq!(call.path, "/conveyor.raft.v1.MachineCommands/CloseSession");
             assert_eq!(call.read::<CloseSessionRequest>().await.session, 7);
             call.cut();
         }

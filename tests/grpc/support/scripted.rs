@@ -46,7 +46,7 @@ pub(crate) struct Call {
     pub(crate) connections: usize,
     /// The header `grpc-timeout`.
     pub(crate) timeout: Option<http::HeaderValue>,
-    path: String,
+    pub(crate) path: String,
     requests: Streaming<Bytes>,
     /// Until the response has begun.
     refusal: Option<oneshot::Sender<Status>>,
