@@ -8,7 +8,7 @@ use conveyor_raft::grpc::{Edge, EdgeOptions, EdgeSecurity, Role, serve};
 use conveyor_raft::node::Applied;
 use conveyor_raft::router::RouterState;
 use conveyor_raft::wal::{LogIdentity, LogOptions, OpenError, check_directory};
-use conveyor_raft::{Cluster, RaftConfig, RaftNode, RouterStateMachine};
+use conveyor_raft::{Budgets, Cluster, RaftConfig, RaftNode, RouterStateMachine};
 use tokio::net::TcpListener;
 
 use crate::failure::{Context, Failure};
@@ -29,14 +29,14 @@ pub(super) struct DevCluster {
 }
 
 impl DevCluster {
-    pub(super) async fn start(folder: &Folder) -> Result<Self, Failure> {
+    pub(super) async fn start(folder: &Folder, budgets: Budgets) -> Result<Self, Failure> {
         warn_of_file_system(folder)?;
         let mut cluster = Self {
             nodes: Vec::new(),
             edges: Vec::new(),
         };
         for (id, ports) in (1..).zip(&folder.ports) {
-            let started = start_node(folder, id, *ports).await;
+            let started = start_node(folder, id, *ports, budgets).await;
             let (node, edge) = started.context(format!("node {id}"))?;
             cluster.nodes.push(node);
             cluster.edges.push(edge);
@@ -164,7 +164,12 @@ fn warn_of_file_system(folder: &Folder) -> Result<(), Failure> {
     Ok(())
 }
 
-async fn start_node(folder: &Folder, id: u64, ports: Ports) -> Result<(RaftNode, Edge), Failure> {
+async fn start_node(
+    folder: &Folder,
+    id: u64,
+    ports: Ports,
+    budgets: Budgets,
+) -> Result<(RaftNode, Edge), Failure> {
     let credentials = folder.credentials(id)?;
     let listener = TcpListener::bind((Ipv4Addr::LOCALHOST, ports.clients)).await;
     let listener = listener.context(format!("port {} for clients", ports.clients))?;
@@ -191,6 +196,7 @@ async fn start_node(folder: &Folder, id: u64, ports: Ports) -> Result<(RaftNode,
     };
     let node = RaftNode::builder(config)
         .log(log)
+        .budgets(budgets)
         .start(RouterStateMachine::new(), cluster.client_endpoint(endpoint))
         .await?;
     let security = EdgeSecurity::PlainLoopback { role: Role::Writer };

@@ -3,8 +3,8 @@
 use std::collections::VecDeque;
 use std::time::{Duration, Instant};
 
-use conveyor_raft::node::Proposal;
-use conveyor_raft::router::Outcome;
+use conveyor_raft::node::{Outcomes, Pipeline, PipelineTicket};
+use conveyor_raft::router::{Outcome, RouterResponse};
 use conveyor_raft::{Certainty, ProposeError, ProposeOptions, RaftNode, RouterCommand};
 use hdrhistogram::Histogram;
 use indicatif::ProgressBar;
@@ -51,20 +51,35 @@ struct Command {
     command: RouterCommand,
 }
 
+type Answer = Result<RouterResponse, ProposeError>;
+
 struct Pending {
     command: Command,
     since: Instant,
-    proposal: Proposal,
+    /// A refusal may arrive before the answers to earlier commands.
+    answer: Option<Answer>,
+}
+
+/// The way into one leader's log. After a command that the leader refuses, for example because it is too slow, the
+/// pipeline lets no later one in.
+struct Route<'a> {
+    leader: &'a RaftNode,
+    /// A node that lost and regained leadership counts as another leader.
+    term: u64,
+    pipeline: Pipeline,
+    outcomes: Outcomes,
 }
 
 type Input = mpsc::Receiver<Item>;
 
 pub(super) struct Feeder<'a> {
     cluster: &'a DevCluster,
-    /// The leader and its term. A node that lost and regained leadership counts as another leader: commands that it
-    /// refused in between must not be overtaken.
-    leader: Option<(&'a RaftNode, u64)>,
+    route: Option<Route<'a>>,
+    /// The first error on this route. Nothing more is submitted until all commands in flight have outcomes.
+    broken: Option<ProposeError>,
     under_way: VecDeque<Pending>,
+    /// The ticket of the first of `under_way`.
+    first_ticket: u64,
     /// Read from the input and in no log, in order.
     waiting: VecDeque<Command>,
     /// How many of `waiting`, the first, were refused while others were in flight.
@@ -74,7 +89,7 @@ pub(super) struct Feeder<'a> {
     tally: Tally,
     bar: ProgressBar,
     drawn: Instant,
-    /// When a command last had an outcome, or the first one was read.
+    /// When a command last entered the log, or the first one was read.
     progress: Instant,
 }
 
@@ -86,7 +101,9 @@ impl<'a> Feeder<'a> {
         (tally.invalid.keep_all, tally.rejected.keep_all) = (list_all, list_all);
         Self {
             cluster,
-            leader: None,
+            route: None,
+            broken: None,
+            first_ticket: 0,
             under_way: VecDeque::with_capacity(WINDOW),
             waiting: VecDeque::new(),
             refused: 0,
@@ -103,14 +120,17 @@ impl<'a> Feeder<'a> {
         let started = Instant::now();
         loop {
             self.fill(&mut input).await?;
-            match self.under_way.pop_front() {
-                Some(pending) => self.settle(pending).await,
-                None if self.ended && self.waiting.is_empty() => break,
-                None => {}
+            if !self.under_way.is_empty() {
+                self.receive().await;
+            } else if self.ended && self.waiting.is_empty() {
+                break;
             }
-            if self.under_way.is_empty() {
+            if self.under_way.is_empty()
+                && let Some(error) = self.broken.take()
+            {
                 // All earlier commands have outcomes, so the refused ones are next.
-                self.refused = 0;
+                (self.route, self.refused) = (None, 0);
+                self.pause(&error).await?;
             }
         }
         self.tally.elapsed = started.elapsed();
@@ -120,29 +140,25 @@ impl<'a> Feeder<'a> {
 
     /// Submits until the window is full, the input pauses or ends, or the leader refuses.
     async fn fill(&mut self, input: &mut Input) -> Result<(), Failure> {
-        while self.under_way.len() < WINDOW && self.refused == 0 {
+        while self.under_way.len() < WINDOW && self.broken.is_none() {
             let Some(command) = self.next_command(input).await else {
                 return Ok(());
             };
-            let Some(leader) = self.find_leader().await? else {
+            let at = PipelineTicket {
+                ticket: self.first_ticket + self.under_way.len() as u64,
+                ..PipelineTicket::default()
+            };
+            let Some(pipeline) = self.find_leader().await? else {
                 self.waiting.push_front(command);
                 return Ok(());
             };
             let since = Instant::now();
-            match leader.submit(command.command.clone(), ProposeOptions::default()) {
-                Ok(proposal) => self.under_way.push_back(Pending {
-                    command,
-                    since,
-                    proposal,
-                }),
-                Err(ProposeError::Invalid(error)) => {
-                    self.bad_line(command.place, &error.to_string());
-                }
-                Err(error) => {
-                    self.waiting.push_front(command);
-                    return self.hold(&error).await;
-                }
-            }
+            pipeline.submit(at, &command.command, ProposeOptions::default());
+            self.under_way.push_back(Pending {
+                command,
+                since,
+                answer: None,
+            });
         }
         Ok(())
     }
@@ -163,13 +179,12 @@ impl<'a> Feeder<'a> {
                     item
                 }
             }?;
-            // The check of the client edge, which these commands do not pass.
-            let checked = item
-                .value
-                .and_then(|line| match line.command.validate_names() {
-                    Ok(()) => Ok(line),
-                    Err(error) => Err(error.to_string()),
-                });
+            // The first check is that of the client edge, which these commands do not pass. The node repeats the second,
+            // but its refusal would break the pipeline.
+            let checked = item.value.and_then(|line| {
+                let valid = (line.command.validate_names()).and_then(|()| line.command.validate());
+                valid.map(|()| line).map_err(|error| error.to_string())
+            });
             match checked {
                 Ok(line) => self.waiting.push_back(Command {
                     place: item.place,
@@ -181,53 +196,63 @@ impl<'a> Feeder<'a> {
         }
     }
 
-    /// The leader. `None`: commands in flight to the previous leader must have outcomes first.
-    async fn find_leader(&mut self) -> Result<Option<&'a RaftNode>, Failure> {
-        if let Some((leader, term)) = self.leader
-            && leader.current_term() == term
-        {
-            return Ok(Some(leader));
+    /// The pipeline into the leader. `None`: commands in flight to the previous leader must have outcomes first.
+    async fn find_leader(&mut self) -> Result<Option<&Pipeline>, Failure> {
+        let is_current = |route: &Route<'_>| route.leader.current_term() == route.term;
+        if !self.route.as_ref().is_some_and(is_current) {
+            if !self.under_way.is_empty() {
+                return Ok(None);
+            }
+            let leader = self.cluster.wait_for_leader(TIMEOUT).await?;
+            let (pipeline, outcomes) = leader.pipeline();
+            self.route = Some(Route {
+                leader,
+                term: leader.current_term(),
+                pipeline,
+                outcomes,
+            });
         }
-        self.leader = None;
-        if !self.under_way.is_empty() {
-            return Ok(None);
-        }
-        let leader = self.cluster.wait_for_leader(TIMEOUT).await?;
-        self.leader = Some((leader, leader.current_term()));
-        Ok(Some(leader))
+        Ok(self.route.as_ref().map(|route| &route.pipeline))
     }
 
-    /// Waits after a refused submission.
-    async fn hold(&mut self, error: &ProposeError) -> Result<(), Failure> {
-        let pause = match error {
-            ProposeError::Overloaded { retry_after_ms, .. } => *retry_after_ms,
-            _ => {
-                self.leader = None;
-                RETRY_MS
-            }
-        };
-        if !self.under_way.is_empty() {
-            return Ok(());
-        }
+    /// Waits before the commands that were refused are submitted again.
+    async fn pause(&self, error: &ProposeError) -> Result<(), Failure> {
         if self.progress.elapsed() > TIMEOUT {
             return Err(Failure::new(format!(
                 "no command was accepted for {} s: {error}",
                 TIMEOUT.as_secs()
             )));
         }
+        let pause = match error {
+            ProposeError::Overloaded { retry_after_ms, .. } => *retry_after_ms,
+            ProposeError::Invalid(_) => return Ok(()),
+            _ => RETRY_MS,
+        };
         tokio::time::sleep(Duration::from_millis(pause)).await;
         Ok(())
     }
 
-    async fn settle(&mut self, pending: Pending) {
-        let Pending {
-            command,
-            since,
-            proposal,
-        } = pending;
-        let outcome = proposal.await;
-        self.progress = Instant::now();
-        match outcome {
+    /// Waits for answers, and counts them in the order of the input.
+    async fn receive(&mut self) {
+        let (route, mut answers) = (self.route.as_mut(), Vec::new());
+        let route = route.expect("commands in flight have a route");
+        route.outcomes.receive(&mut answers, WINDOW).await;
+        for (ticket, answer) in answers {
+            self.under_way[(ticket - self.first_ticket) as usize].answer = Some(answer);
+        }
+        while let Some(answer) = self.under_way.front_mut().and_then(|it| it.answer.take())
+            && let Some(Pending { command, since, .. }) = self.under_way.pop_front()
+        {
+            self.first_ticket += 1;
+            self.settle(command, since, answer);
+        }
+    }
+
+    fn settle(&mut self, command: Command, since: Instant, answer: Answer) {
+        if let Err(error) = &answer {
+            self.broken.get_or_insert_with(|| error.clone());
+        }
+        match answer {
             Ok(response) => {
                 self.tally.last_index = self.tally.last_index.max(response.index);
                 match response.outcome {
@@ -242,18 +267,16 @@ impl<'a> Feeder<'a> {
                     latency.saturating_record(since.elapsed().as_micros() as u64);
                 }
             }
-            Err(error) if error.certainty() == Certainty::Unknown => {
-                // It may still be applied, so it is not sent again.
-                self.tally.unknown += 1;
-                self.leader = None;
-            }
+            Err(ProposeError::Invalid(error)) => self.bad_line(command.place, &error.to_string()),
+            // It may still be applied, so it is not sent again.
+            Err(error) if error.certainty() == Certainty::Unknown => self.tally.unknown += 1,
             Err(_) => {
-                self.leader = None;
                 self.waiting.insert(self.refused, command);
                 self.refused += 1;
                 return;
             }
         }
+        self.progress = Instant::now();
         self.draw(command.position);
     }
 

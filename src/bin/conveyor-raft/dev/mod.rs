@@ -9,6 +9,7 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 use clap::Args;
+use conveyor_raft::Budgets;
 use tokio::signal::unix::{Signal, SignalKind, signal};
 
 use crate::failure::{Context, Failure};
@@ -66,7 +67,7 @@ pub(crate) async fn run(args: DevArgs) -> Result<(), Failure> {
     // Installed before the temporary directory is made, so that an early Ctrl-C removes it too.
     let mut interrupt = signal(SignalKind::interrupt()).context("cannot wait for Ctrl-C")?;
     let folder = Folder::open(args.dir.as_deref(), args.nodes)?;
-    let cluster = DevCluster::start(&folder).await?;
+    let cluster = DevCluster::start(&folder, Budgets::default()).await?;
     let worked = tokio::select! {
         worked = work(&args, &cluster, source) => worked,
         _ = interrupt.recv() => Err(Failure::new("interrupted")),
