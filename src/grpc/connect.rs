@@ -292,7 +292,8 @@ async fn dial(uri: &Uri, transport: Transport) -> io::Result<Box<dyn Stream>> {
     let host = uri.host().ok_or_else(incomplete)?;
     let host = host.trim_start_matches('[').trim_end_matches(']');
     let port = uri.port_u16().ok_or_else(incomplete)?;
-    let stream = TcpStream::connect((host, port)).await?;
+    let addresses = crate::quic::resolve(&format!("{host}:{port}")).await?;
+    let stream = TcpStream::connect(&*addresses).await?;
     stream.set_nodelay(true)?;
     let Some(tls) = tls else {
         return Ok(Box::new(stream));

@@ -45,6 +45,8 @@ pub use certs::{Secret, SecretError};
 pub use compression::PeerCompression;
 pub use congestion::CongestionControl;
 pub use identity::{ClientRole, Identity, IdentityError, Role};
+#[cfg(feature = "client")]
+pub(crate) use names::resolve;
 pub use options::TransportOptions;
 pub(crate) use state::Claim;
 pub use stats::{DialledClass, FrameCount, LinkState, PeerTransport, PeerTransportStats};

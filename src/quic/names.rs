@@ -4,11 +4,11 @@
 
 use std::collections::HashMap;
 use std::io;
-use std::net::SocketAddr;
+use std::net::{SocketAddr, ToSocketAddrs};
 use std::pin::pin;
 use std::sync::{Arc, Mutex};
 
-use tokio::sync::watch;
+use tokio::sync::{oneshot, watch};
 use tokio::time::{Instant, timeout, timeout_at};
 
 use super::limits::HELLO_TIMEOUT;
@@ -131,13 +131,24 @@ impl Name {
     }
 }
 
-async fn resolve(name: &str) -> io::Result<Vec<SocketAddr>> {
+/// The addresses of a `HOST:PORT`. Tokio's `lookup_host` would panic if no thread can be started, and so end the task
+/// that has to try again.
+pub(crate) async fn resolve(name: &str) -> io::Result<Vec<SocketAddr>> {
+    if let Ok(address) = name.parse() {
+        return Ok(vec![address]);
+    }
+    let thread = std::thread::Builder::new().name("raft-dns".to_owned());
     #[cfg(test)]
     if let Some((delay, address)) = { lock(&RECORDS).get(name).copied() } {
         tokio::time::sleep(delay).await;
         return Ok(vec![address.ok_or(io::ErrorKind::NotFound)?]);
     }
-    Ok(tokio::net::lookup_host(name).await?.collect())
+    #[cfg(test)]
+    let thread = thread.stack_size(tests::STACK_BYTES.get());
+    let (name, (reply, answer)) = (name.to_owned(), oneshot::channel());
+    let started = thread.spawn(move || drop(reply.send(name.to_socket_addrs())));
+    started.map_err(|why| io::Error::other(format!("cannot start a thread: {why}")))?;
+    Ok(answer.await.map_err(io::Error::other)??.collect())
 }
 
 /// The names that tests resolve themselves, each with the delay and the answer.
@@ -148,7 +159,29 @@ pub(super) static RECORDS: Mutex<
 
 #[cfg(test)]
 mod tests {
+    use std::cell::Cell;
+
     use super::*;
+
+    thread_local! {
+        /// The system refuses a thread if this is too large.
+        pub(super) static STACK_BYTES: Cell<usize> = const { Cell::new(2 << 20) };
+    }
+
+    #[tokio::test]
+    async fn a_look_up_that_gets_no_thread_fails_and_the_next_one_works() {
+        let name = Names::default().get("localhost:1");
+        let look_up = async || {
+            let end = Instant::now() + 30 * HELLO_TIMEOUT;
+            name.look_up(|_| ()).until(end).await.expect("it ends")
+        };
+        let usual = STACK_BYTES.replace(usize::MAX / 4);
+        let why = look_up().await.expect_err("no thread").to_string();
+        assert!(why.contains("cannot start a thread"), "{why}");
+        STACK_BYTES.set(usual);
+        let found = look_up().await.expect("found");
+        assert!(found.iter().any(|it| it.ip().is_loopback()), "{found:?}");
+    }
 
     #[tokio::test(start_paused = true)]
     async fn a_slow_look_up_is_shared_and_reported_and_its_late_result_is_kept() {

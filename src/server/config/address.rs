@@ -42,10 +42,10 @@ pub(super) fn check(config: &Config) -> Result<(), String> {
 
 /// The socket address of a listener's `HOST:PORT`.
 pub(crate) async fn resolve(key: &str, address: &str) -> Result<SocketAddr, Failure> {
-    let found = tokio::net::lookup_host(address).await;
-    let mut found = found.context(format!("{key}: cannot resolve {address:?}"))?;
+    let found = crate::quic::resolve(address).await;
+    let found = found.context(format!("{key}: cannot resolve {address:?}"))?;
     let none = || Failure::new(format!("{key}: {address:?} has no address"));
-    found.next().ok_or_else(none)
+    found.first().copied().ok_or_else(none)
 }
 
 /// The address of a URL, which may leave the port to its scheme.
