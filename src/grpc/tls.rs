@@ -12,9 +12,9 @@ use rustls::server::danger::ClientCertVerifier;
 use rustls::server::{ParsedCertificate, WebPkiClientVerifier};
 use rustls::{ClientConfig, RootCertStore, ServerConfig};
 use rustls_pki_types::pem::PemObject;
-use rustls_pki_types::{CertificateDer, CertificateRevocationListDer, PrivateKeyDer, UnixTime};
+use rustls_pki_types::{CertificateDer, CertificateRevocationListDer, PrivateKeyDer};
 
-use crate::quic::tls::{pem_objects, ring_provider};
+use crate::quic::tls::{Clock, pem_objects, ring_provider};
 use crate::quic::{CredentialsError, Identity, Role, check_key_file};
 use crate::types::{ClusterId, NodeId};
 
@@ -192,7 +192,7 @@ impl EdgeIdentity {
         }
         let parsed = ParsedCertificate::try_from(leaf).map_err(mismatch)?;
         let algorithms = provider().signature_verification_algorithms.all;
-        let (roots, now) = (self.roots()?, UnixTime::now());
+        let (roots, now) = (self.roots()?, Clock::system().now());
         verify_server_cert_signed_by_trust_anchor(&parsed, &roots, intermediates, now, algorithms)
             .map_err(mismatch)
     }

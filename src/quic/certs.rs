@@ -18,7 +18,7 @@ mod secret;
 use std::fmt;
 use std::net::IpAddr;
 use std::path::{Path, PathBuf};
-use std::time::{Duration, SystemTime};
+use std::time::Duration;
 
 use rcgen::{
     BasicConstraints, CertificateParams, DnType, ExtendedKeyUsagePurpose, IsCa, Issuer, KeyPair,
@@ -30,9 +30,12 @@ pub use inspect::{CertificateInfo, show};
 use revoke::first_crl;
 pub use revoke::{Revoke, RevokeReport, revoke};
 pub use rotate::{Rotation, RotationStep, rotate, rotation};
+#[cfg(feature = "server")]
+pub(crate) use secret::IssueTime;
 pub use secret::{Secret, SecretError};
 
 use super::identity::{ClientRole, Identity, Role, is_name, peer_dns_name};
+use super::tls::since_epoch;
 use crate::types::{ClusterId, NodeId};
 use credentials::Credentials;
 use credentials_error::CredentialsError;
@@ -393,12 +396,6 @@ fn random_serial() -> Result<SerialNumber, CertsError> {
     // A positive number of exactly 16 bytes (RFC 5280, section 4.1.2.2).
     bytes[0] = bytes[0] & 0x7f | 0x40;
     Ok(SerialNumber::from_slice(&bytes))
-}
-
-fn since_epoch() -> Duration {
-    SystemTime::now()
-        .duration_since(SystemTime::UNIX_EPOCH)
-        .unwrap_or_default()
 }
 
 fn host_name(host: &str) -> Result<SanType, CertsError> {

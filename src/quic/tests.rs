@@ -15,7 +15,8 @@ use super::link::handshake::{read_hello, send_hello};
 use super::raw::RawEnd;
 use super::registration::Registered;
 use super::state::Shared;
-use super::{RaftTransport, TransportOptions};
+use super::tls::{WRONG_CLOCK, since_epoch};
+use super::{Credentials, RaftTransport, Secret, TransportOptions};
 use crate::concurrency::lock;
 use crate::core::{AppendAck, AppendStatus, Class, Message};
 use crate::network::{
@@ -117,6 +118,36 @@ fn packets_grow_to_jumbo_frames_unless_either_end_has_a_limit() {
             assert!(Instant::now() < end, "not {bound}: {:?}", observer.stats());
             std::thread::sleep(Duration::from_millis(5));
         }
+    }
+}
+
+/// Only the thread of the test has the wrong clock, so for the transport that clock has been set since.
+#[test]
+fn a_node_with_a_secret_connects_once_its_clock_is_right() {
+    let (secret, now) = (Secret::generate().expect("random"), since_epoch());
+    let start = |id, clock| {
+        WRONG_CLOCK.set(Some(clock));
+        let credentials = Credentials::from_secret(&secret, "test", id).expect("issued");
+        WRONG_CLOCK.set(None);
+        let (listen, life) = (([127, 0, 0, 1], 0).into(), Incarnation([id as u8; 16]));
+        Node::start(TransportOptions::new(listen, credentials, life))
+    };
+    let days = |days: u64| Duration::from_secs(days * 24 * 60 * 60);
+    for (clock, is_renewed) in [
+        (Duration::from_secs(10), true),
+        (now + days(2), true),
+        (now - days(3640), true),
+        (now - days(2), false),
+        (now + days(1) / 2, false),
+    ] {
+        let (mut one, mut two) = (start(1, clock), start(2, now));
+        one.transport.set_peers(&[two.peer()]);
+        two.transport.set_peers(&[one.peer()]);
+        one.up(vec![2]);
+        two.up(vec![1]);
+        let (_, end) = one.transport.observer().certificate_ends()[0];
+        let issued = end - days(3650).as_secs();
+        assert_eq!(issued != clock.as_secs(), is_renewed, "{clock:?}");
     }
 }
 

@@ -27,13 +27,29 @@ use crate::types::ClusterId;
 /// The application protocol with its version; a peer that offers another is refused.
 pub(crate) const ALPN: &[u8] = b"conveyor-raft/1";
 
+/// The system's time, by which certificates are dated and checked.
+pub(crate) fn since_epoch() -> Duration {
+    #[cfg(test)]
+    if let Some(wrong) = WRONG_CLOCK.get() {
+        return wrong;
+    }
+    let since = SystemTime::now().duration_since(SystemTime::UNIX_EPOCH);
+    since.unwrap_or_default()
+}
+
+#[cfg(test)]
+thread_local! {
+    /// The time that the thread of a test sees in place of the system's.
+    pub(crate) static WRONG_CLOCK: std::cell::Cell<Option<Duration>> = const { std::cell::Cell::new(None) };
+}
+
 /// The clock for the dates of certificates; tests replace the system's.
 #[derive(Clone)]
 pub(crate) struct Clock(pub(crate) Arc<dyn Fn() -> SystemTime + Send + Sync>);
 
 impl Clock {
     pub(crate) fn system() -> Self {
-        Self(Arc::new(SystemTime::now))
+        Self(Arc::new(|| SystemTime::UNIX_EPOCH + since_epoch()))
     }
 
     pub(crate) fn now(&self) -> UnixTime {

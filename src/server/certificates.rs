@@ -89,6 +89,10 @@ impl Certificates {
         }))
     }
 
+    pub(super) fn edge_is_from_secret(&self) -> bool {
+        matches!(self.edge, Some(Source::Secret(..)))
+    }
+
     /// The files that [`peers`](Self::peers) reads.
     pub(super) fn peer_files(&self) -> Vec<&PathBuf> {
         match &self.peers {

@@ -13,6 +13,7 @@ use super::certificates::Certificates;
 use super::failure::Failure;
 use crate::grpc::Edge;
 use crate::node::AnyNode;
+use crate::quic::certs::IssueTime;
 
 /// Interval at which the files are checked.
 const INTERVAL: Duration = Duration::from_secs(2);
@@ -21,8 +22,9 @@ const INTERVAL: Duration = Duration::from_secs(2);
 pub(super) type Request = oneshot::Sender<Result<(), Failure>>;
 
 /// Fingerprints of the files. Contents are compared, as modification times may be misleading; no key is kept.
-#[derive(Clone, PartialEq, Eq)]
+#[derive(Clone)]
 pub(super) struct Seen {
+    at: IssueTime,
     peers: Vec<Content>,
     edge: Vec<Content>,
 }
@@ -34,6 +36,7 @@ impl Seen {
     pub(super) fn now(certificates: &Certificates) -> Self {
         let contents = |files: Vec<&PathBuf>| files.iter().map(|path| content(path)).collect();
         Self {
+            at: IssueTime::now(),
             peers: contents(certificates.peer_files()),
             edge: contents(certificates.edge_files()),
         }
@@ -49,6 +52,8 @@ fn content(path: &Path) -> Content {
 
 /// Checks the files every two seconds. Changed files are loaded once they have been stable for that long, so that a
 /// certificate is not loaded without its key. A request loads all files at once.
+///
+/// It also renews an edge certificate from a secret if its dates do not fit the clock. The transport does so for the peers.
 pub(super) async fn run(
     certificates: &Certificates,
     started_with: Seen,
@@ -56,7 +61,7 @@ pub(super) async fn run(
     node: &AnyNode,
     edge: &Edge,
 ) -> Infallible {
-    let mut before = started_with.clone();
+    let (mut before, mut issued) = (started_with.clone(), started_with.at);
     let mut peers = Watched::new("peers", started_with.peers);
     let mut clients = Watched::new("clients", started_with.edge);
     loop {
@@ -66,13 +71,18 @@ pub(super) async fn run(
         };
         let at_once = request.is_some();
         let now = Seen::now(certificates);
-        let settled = now == before;
+        let settled = now.peers == before.peers && now.edge == before.edge;
         before = now.clone();
         if !at_once && !settled {
             continue;
         }
         let peers = peers.reload(now.peers, at_once, || reload_peers(certificates, node));
-        let clients = clients.reload(now.edge, at_once, || reload_edge(certificates, edge));
+        // A renewal that was refused is tried again anyway, without a further line in the log.
+        let renews =
+            certificates.edge_is_from_secret() && issued.needs_renewal() && !clients.refused;
+        let clients = clients.reload(now.edge, at_once || renews, || {
+            reload_edge(certificates, edge).inspect(|()| issued = now.at)
+        });
         if let Some(request) = request {
             let _ = request.send(peers.and(clients));
         }
@@ -131,6 +141,50 @@ fn reload_edge(certificates: &Certificates, edge: &Edge) -> Result<(), Failure> 
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    /// The server runs on the thread of the test, and so has its clock.
+    #[cfg(feature = "conveyor")]
+    #[tokio::test]
+    async fn clients_can_connect_once_the_clock_of_a_node_with_a_secret_is_right() {
+        use tonic_health::pb::{HealthCheckRequest, health_client::HealthClient};
+
+        use crate::grpc::{EdgeIdentity, connect};
+        use crate::quic::{ClientRole, Secret, certs::ClusterCa, tls::WRONG_CLOCK};
+
+        let (dir, secret) = (tempfile::tempdir().unwrap(), Secret::generate().unwrap());
+        secret.save(dir.path().join("secret")).unwrap();
+        let settings = "node = { id = 1, data_dir = 'data' }
+            peers = { single = true, cluster = 'test', secret_file = 'secret', listen = '127.0.0.1:0' }
+            edge.listen = '127.0.0.1:0'
+            wal = { allow_unsupported_fs = true, segment_bytes = 8388608 }";
+        let file = dir.path().join("node.toml");
+        std::fs::write(&file, settings).unwrap();
+        let ca = ClusterCa::from_secret(&secret, "test").unwrap();
+        let own = ca.issue_client(ClientRole::Reader, "reader").unwrap();
+        let (trusted, crl) = (&ca.client_ca().cert, ca.client_crl());
+        let identity = EdgeIdentity::from_pem(trusted, &own.cert, &own.key, crl).unwrap();
+
+        WRONG_CLOCK.set(Some(Duration::from_secs(10)));
+        let builder = crate::server::ServerBuilder::router().settings_file(file);
+        let server = builder.start().await.unwrap();
+        let node = server.node().await.unwrap();
+        node.wait_until_leading().await.unwrap();
+        let endpoint = node.leader().endpoint;
+        let answers = async || {
+            let channel = connect(&endpoint, Some(&identity)).await.ok()?;
+            let request = HealthCheckRequest::default();
+            HealthClient::new(channel).check(request).await.ok()
+        };
+        assert!(answers().await.is_none(), "its certificate ended in 1979");
+        WRONG_CLOCK.set(None);
+        let answered = async {
+            while answers().await.is_none() {
+                tokio::time::sleep(Duration::from_millis(100)).await;
+            }
+        };
+        tokio::time::timeout(15 * INTERVAL, answered).await.unwrap();
+        server.stop().await.unwrap();
+    }
 
     #[test]
     fn refused_certificates_are_retried_until_they_are_valid() {

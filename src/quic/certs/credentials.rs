@@ -57,7 +57,10 @@ impl CredentialFiles {
 ///
 /// Cheap to clone. Printing it never shows the key.
 #[derive(Clone)]
-pub struct Credentials(Arc<Inner>);
+pub struct Credentials(Arc<Inner>, Option<Arc<Renew>>);
+
+/// Issues new credentials if they are due.
+type Renew = dyn Fn() -> Option<Credentials> + Send + Sync;
 
 struct Inner {
     cluster: ClusterId,
@@ -104,7 +107,7 @@ impl Credentials {
         key: &[u8],
         crl: &[u8],
     ) -> Result<Self, CredentialsError> {
-        Self::from_pem_with_clock(ca, cert, key, crl, Arc::new(SystemTime::now))
+        Self::from_pem_with_clock(ca, cert, key, crl, Clock::system().0)
     }
 
     /// Checks credentials against another clock. This is for tests of expiry only: with a stopped clock nothing
@@ -172,7 +175,7 @@ impl Credentials {
         dialers
             .verify_client_cert(leaf, intermediates, clock.now())
             .map_err(|error| CredentialsError::Untrusted(error.to_string()))?;
-        Ok(Self(Arc::new(Inner {
+        let inner = Inner {
             cluster: identity.cluster,
             node,
             server: server_config(Arc::clone(&key), clock.clone(), Arc::clone(&dialers))?,
@@ -182,7 +185,17 @@ impl Credentials {
             clock,
             ends,
             lists,
-        })))
+        };
+        Ok(Self(Arc::new(inner), None))
+    }
+
+    pub(super) fn renewed_by(self, renew: Arc<Renew>) -> Self {
+        Self(self.0, Some(renew))
+    }
+
+    /// New credentials, if these are from a secret and their dates do not fit the clock.
+    pub(super) fn renewed(&self) -> Option<Self> {
+        self.1.as_ref()?()
     }
 
     /// The cluster that the certificate names.

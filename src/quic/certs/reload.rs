@@ -23,6 +23,11 @@ use crate::wire::CloseCode;
 /// Pause between closing two connections of a retired CA: time for a handshake.
 const RECONNECT_PAUSE: Duration = Duration::from_millis(100);
 
+/// How often the wall clock is read. Nothing reports that it was set.
+const CLOCK_INTERVAL: Duration = Duration::from_secs(1);
+/// A difference between two such readings above this many seconds counts as a step of the clock.
+const CLOCK_STEP_S: u64 = 60;
+
 /// Why a transport refused new credentials; the old ones stay in force.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum ReloadError {
@@ -77,6 +82,15 @@ impl Shared {
     }
 
     pub(crate) fn reload(&self, new: Credentials) -> Result<ReloadReport, ReloadError> {
+        self.replace(new, None)
+    }
+
+    /// Does nothing if `generation` is given and is no longer in force.
+    fn replace(
+        &self,
+        new: Credentials,
+        generation: Option<u64>,
+    ) -> Result<ReloadReport, ReloadError> {
         let (cluster, node, me) = (new.cluster(), new.node(), self.me.node);
         if cluster != self.cluster || node != me {
             return Err(ReloadError::Other { node, cluster, me });
@@ -85,6 +99,9 @@ impl Shared {
         {
             let endpoint = lock(&self.endpoint);
             let endpoint = endpoint.as_ref().ok_or(ReloadError::Stopped)?;
+            if generation.is_some_and(|it| it != self.generation()) {
+                return Ok(report);
+            }
             let transport = transport_config(Side::Accept, self.tuning);
             // In this order, so that a task that reads the new generation also accepts by it.
             endpoint.set_server_config(Some(server_config(&new, transport)));
@@ -94,9 +111,7 @@ impl Shared {
             report.generation = current.number;
         }
         self.reverify_all(&mut report);
-        // A dialer that waits after a refusal may succeed now.
-        let peers: Vec<_> = lock(&self.peers).values().cloned().collect();
-        peers.iter().for_each(|peer| peer.wake());
+        self.wake_dialers();
         self.reloaded.notify_one();
         tracing::info!(
             generation = report.generation,
@@ -106,6 +121,33 @@ impl Shared {
             "reloaded peer credentials"
         );
         Ok(report)
+    }
+
+    /// A dialer that waits after a refusal may succeed now.
+    fn wake_dialers(&self) {
+        let peers: Vec<_> = lock(&self.peers).values().cloned().collect();
+        peers.iter().for_each(|peer| peer.wake());
+    }
+
+    /// Lets a node that has started with a wrong clock connect once that is set. Never returns.
+    pub(crate) async fn follow_clock(&self) {
+        let mut before = None;
+        loop {
+            let (generation, credentials) = {
+                let current = lock(&self.current);
+                (current.number, current.credentials.clone())
+            };
+            let now = credentials.clock().now().as_secs();
+            let step = before.replace(now).map_or(0, |before| now.abs_diff(before));
+            if let Some(renewed) = credentials.renewed() {
+                tracing::info!("the node renews its certificate, whose dates do not fit the clock");
+                // This must not undo a reload with another secret. It fails only if the transport has ended.
+                let _ = self.replace(renewed, Some(generation));
+            } else if step > CLOCK_STEP_S {
+                self.wake_dialers();
+            }
+            tokio::time::sleep(CLOCK_INTERVAL).await;
+        }
     }
 
     fn reverify_all(&self, report: &mut ReloadReport) {

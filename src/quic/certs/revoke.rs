@@ -149,10 +149,11 @@ pub(super) fn first_crl(issuer: &Issuer<'_, KeyPair>) -> Result<String, CertsErr
 }
 
 fn list(number: u64, revoked_certs: Vec<RevokedCertParams>) -> CertificateRevocationListParams {
-    let now = date_time_ymd(1970, 1, 1) + since_epoch();
+    let (epoch, now) = (date_time_ymd(1970, 1, 1), since_epoch());
     CertificateRevocationListParams {
-        this_update: now - BACKDATE,
-        next_update: now + LEAF_LIFE,
+        // A clock that is not set may begin at 1970, and rustls refuses earlier dates.
+        this_update: epoch + now.saturating_sub(BACKDATE),
+        next_update: epoch + now + LEAF_LIFE,
         crl_number: SerialNumber::from(number + 1),
         issuing_distribution_point: None,
         revoked_certs,

@@ -3,6 +3,8 @@
 use std::fmt;
 use std::path::Path;
 use std::str::FromStr;
+use std::sync::Arc;
+use std::time::Duration;
 
 use base64::Engine;
 use base64::engine::general_purpose::URL_SAFE_NO_PAD;
@@ -15,13 +17,36 @@ use super::{Authority, CA_LIFE, CertsError, ClusterCa, DAY};
 use crate::quic::certs::credentials::{Credentials, check_key_file};
 use crate::quic::certs::credentials_error::CredentialsError;
 use crate::quic::identity::is_name;
+use crate::quic::tls::since_epoch;
 use crate::types::{ClusterId, NodeId};
 
 const KEY_LEN: usize = 32;
 /// The start of an Ed25519 key in PKCS #8 (RFC 8410, section 7). Any 32 bytes after it are a valid key.
 const ED25519_PKCS8: &[u8] = b"\x30\x2e\x02\x01\x00\x30\x05\x06\x03\x2b\x65\x70\x04\x22\x04\x20";
 
+/// A node presents its certificate at once, also to peers whose clocks are behind.
+const BACKDATE: Duration = DAY;
+/// How long before their end a node renews its certificates. The warnings begin a day later.
+const RENEW_AHEAD: Duration = DAY.saturating_mul(31);
+
 type Key = [u8; KEY_LEN];
+
+/// When a node has issued itself a certificate from a secret, by a clock that may have been wrong.
+#[derive(Clone, Copy)]
+pub(crate) struct IssueTime(Duration);
+
+impl IssueTime {
+    pub(crate) fn now() -> Self {
+        Self(since_epoch())
+    }
+
+    /// Whether the certificate is not valid yet, or not for much longer. A smaller step of the clock is no reason for a
+    /// new one: if it is the step that is wrong, the peers accept only the old certificate.
+    pub(crate) fn needs_renewal(self) -> bool {
+        let now = since_epoch();
+        now + BACKDATE < self.0 || now + RENEW_AHEAD > self.0 + CA_LIFE
+    }
+}
 
 /// Why a secret cannot be used. The text never contains the secret.
 #[derive(Debug, thiserror::Error)]
@@ -182,8 +207,7 @@ fn derive(secret: &Key, cluster: &str, purpose: &str) -> Result<Authority, Certs
     let mut params = CertificateParams::default();
     params.distinguished_name = DistinguishedName::new();
     Ok(Authority {
-        // A node presents its certificate at once, also to peers whose clocks are behind.
-        backdate: DAY,
+        backdate: BACKDATE,
         ..Authority::self_signed(&name, params, key)?
     })
 }
@@ -222,6 +246,8 @@ impl ClusterCa {
 impl Credentials {
     /// Issues the credentials of `node` in the cluster named `cluster`, with a new random key.
     ///
+    /// They keep the secret, so that a running node can issue them again if its clock was wrong at this call.
+    ///
     /// ```
     /// use conveyor_raft::quic::{Credentials, Secret};
     ///
@@ -235,7 +261,12 @@ impl Credentials {
     /// If `node` is 0, or `cluster` is not 1 to 63 lower-case letters, digits and hyphens.
     pub fn from_secret(secret: &Secret, cluster: &str, node: NodeId) -> Result<Self, SecretError> {
         super::check_ids(&[node])?;
+        let issued = IssueTime::now();
         let ca = ClusterCa::from_secret(secret, cluster)?;
-        Ok(ca.credentials(&ca.issue_peer(node)?)?)
+        let credentials = ca.credentials(&ca.issue_peer(node)?)?;
+        let (secret, cluster) = (secret.clone(), cluster.to_owned());
+        let issue = move || Self::from_secret(&secret, &cluster, node).ok();
+        let renew = move || issued.needs_renewal().then(&issue)?;
+        Ok(credentials.renewed_by(Arc::new(renew)))
     }
 }
