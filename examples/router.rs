@@ -1,24 +1,28 @@
 //! Conveyor's control plane and a gRPC service of the host on one port, and a task that follows the host's own
 //! pipelines. `router serve` takes the settings of `conveyor-raft serve`, and `router help` lists the other commands.
-use conveyor_raft::node::{WatchEnded, WatchError, WatchEvent, WatchFrom};
+use conveyor_raft::node::{ReadConsistency, WatchEnded, WatchError, WatchEvent, WatchFrom};
 use conveyor_raft::{RaftNode, RouterStateMachine, grpc::Role, server::ServerBuilder};
 use tonic::{Request, Response, body::Body, codegen::http, server::Grpc};
-use tower::service_fn;
+use {tonic_prost::ProstCodec, tower::service_fn};
+
+type Answer = http::Response<Body>;
 
 /// Stands in for a server that tonic generates: it answers with the number of a source's partitions.
-async fn partitions(node: RaftNode, call: http::Request<Body>) -> http::Response<Body> {
+async fn partitions<E>(node: RaftNode, call: http::Request<Body>) -> Result<Answer, E> {
     let answer = service_fn(|source: Request<String>| async {
         let (source, state) = (source.into_inner(), node.state().await);
         let count = state.source_offsets(&source, None).count();
         Ok(Response::new(count as u64))
     });
-    let codec = tonic_prost::ProstCodec::default();
-    Grpc::new(codec).unary(answer, call).await
+    Ok(Grpc::new(ProstCodec::default()).unary(answer, call).await)
 }
 
-/// Follows the pipelines with the label `conveyor-raft/run-by: host`, at each node. A real host starts and stops its
-/// workers where this one prints.
+/// Follows the pipelines labelled `conveyor-raft/run-by: host`. A real host starts and stops workers where this prints.
 async fn run_pipelines(node: RaftNode) -> Result<(), WatchError> {
+    // After a restart, the local state may still have pipelines that were deleted meanwhile.
+    while node.read(ReadConsistency::Linearizable).await.is_err() {
+        tokio::time::sleep(std::time::Duration::from_millis(100)).await;
+    }
     let watch_all = || node.watch(["/pipelines/"], WatchFrom::State);
     let (mut watch, mut running) = (watch_all()?, Vec::new());
     loop {
@@ -46,10 +50,7 @@ pub(crate) fn router() -> ServerBuilder<RouterStateMachine> {
     });
     server.services(|edge, node| {
         let node = node.clone();
-        let sources = service_fn(move |call| {
-            let answer = partitions(node.clone(), call);
-            async { Ok(answer.await) }
-        });
+        let sources = service_fn(move |call| partitions(node.clone(), call));
         edge.add_service("example.Sources", Role::Reader, sources)
     })
 }

@@ -6,7 +6,7 @@ mod example;
 
 use std::fs;
 use std::path::Path;
-use std::process::Stdio;
+use std::process::{ExitCode, Stdio};
 use std::time::Duration;
 
 use conveyor_raft::RouterStateMachine;
@@ -26,8 +26,9 @@ use tonic_reflection::pb::v1::{
     ServerReflectionRequest, ServerReflectionResponse, server_reflection_request::MessageRequest,
 };
 
-use crate::common::processes::{BINARY, stderr, stdout};
+use crate::common::processes::{BINARY, Site, stderr, stdout};
 use crate::common::{self, ports};
+use crate::support::metrics::until;
 
 const PATIENCE: Duration = Duration::from_secs(60);
 
@@ -243,6 +244,61 @@ async fn the_hook_of_a_pod_and_a_watch_outlast_a_restart_of_the_server() {
     );
     read_until(&mut watch, "drained").await;
     server.stop().await.expect("stopped");
+}
+
+#[test]
+fn a_restarted_host_does_not_run_a_pipeline_that_was_deleted_meanwhile() {
+    const SETTINGS: &str = "CONVEYOR_TEST_ROUTER_SETTINGS";
+    if let Ok(settings) = std::env::var(SETTINGS) {
+        let code = example::router().run_with(["serve", "--config", &settings]);
+        return assert_eq!(code, ExitCode::SUCCESS);
+    }
+    let _turn = common::waiting_turn();
+    let (site, thread) = (Site::new(3), std::thread::current());
+    let start_example = || {
+        let mut command = std::process::Command::new("sh");
+        command.args(["-c", "exec \"$0\" --exact \"$1\" --nocapture > running"]);
+        command.arg(std::env::current_exe().expect("this program"));
+        command.arg(thread.name().expect("a test"));
+        site.spawn(
+            command.env(SETTINGS, site.config(3)).current_dir(&site.dir),
+            3,
+        )
+    };
+    let pipelines = |args: &str| {
+        let args = format!(
+            "pipelines {args} --timeout 30 --certs certs -e {}",
+            site.endpoint(1)
+        );
+        let mut command = std::process::Command::new(BINARY);
+        let output = command
+            .args(args.split(' '))
+            .current_dir(&site.dir)
+            .output();
+        let output = output.expect("it runs");
+        assert!(output.status.success(), "{args}: {}", stderr(&output));
+    };
+    let create = |name: &str| {
+        let metadata =
+            format!("{{name: {name}, namespace: shop, labels: {{conveyor-raft/run-by: host}}}}");
+        let manifest =
+            format!("kind: Pipeline\nmetadata: {metadata}\nspec: {{source: read, sink: write}}");
+        fs::write(site.path("pipeline.yaml"), manifest).expect("written");
+        pipelines("apply -f pipeline.yaml");
+    };
+    let output_with = |id: &str| {
+        let output = || fs::read_to_string(site.path("running")).ok();
+        until(id, || output().filter(|it| it.contains(id)))
+    };
+    let (_others, host) = ([1, 2].map(|node| site.start(node)), start_example());
+    create("old");
+    output_with("shop/old");
+    assert!(host.terminate().success());
+    pipelines("delete shop/old --force");
+    create("new");
+    let _host = start_example();
+    let output = output_with("shop/new");
+    assert!(!output.contains("shop/old"), "{output}");
 }
 
 #[tokio::test]
