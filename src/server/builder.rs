@@ -4,6 +4,7 @@ use std::fmt;
 use std::marker::PhantomData;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
+use std::time::Duration;
 
 use serde::de::DeserializeOwned;
 
@@ -56,7 +57,7 @@ impl<D: DiskStateMachine> ServerBuilder<OnDisk<D>> {
     /// there. **It must use no other place**, because it also makes the temporary stores in which backups are checked.
     ///
     /// The node's store is the directory `store` within `[node] data_dir`. Temporary stores lie in `[backup] dir`, and
-    /// those of the commands in `TMPDIR`.
+    /// those of the commands in `TMPDIR`. `open` is also called for reads after a [stop](super::Server::stop).
     ///
     /// ```no_run
     /// # use conveyor_raft::{DiskStateMachine, server::ServerBuilder, state_machine::StoreError};
@@ -65,7 +66,7 @@ impl<D: DiskStateMachine> ServerBuilder<OnDisk<D>> {
     /// # }
     /// ```
     pub fn on_disk(open: impl Fn(&Path) -> Result<D, StoreError> + Send + Sync + 'static) -> Self {
-        Self::of(Arc::new(Open(open)))
+        Self::of(Arc::new(Open(Arc::new(open))))
     }
 }
 
@@ -124,8 +125,8 @@ impl<S: StateMachine> ServerBuilder<S> {
     /// server starts, so it runs again after a restore and after a skipped entry. It may end early.
     ///
     /// When the server stops or replaces its node, it first lets the calls at its edge end. It then tells all tasks to
-    /// stop, and gives them 10 s before it cancels them and closes the node. A server that stops has transferred its
-    /// leadership by then, so propose in a way that works at a follower.
+    /// stop, and gives them [10 s](Self::task_stop_timeout) before it cancels them and closes the node. A server that
+    /// stops has transferred its leadership by then, so propose in a way that works at a follower.
     ///
     /// If a task returns an error or panics, the server stops and fails with that error. Once the server is stopping or
     /// replacing its node, the error is only logged. `examples/jobs` is a whole program.
@@ -156,6 +157,21 @@ impl<S: StateMachine> ServerBuilder<S> {
             // A panic before the first `await` must not unwind through the server.
             Box::pin(async move { task(node.into_typed(), stop).await })
         }));
+        self
+    }
+
+    /// Sets how long [tasks](Self::task) may take once they are told to stop, by default 10 s. They are then cancelled.
+    /// If that happens when the server stops, [`run`](Self::run) exits with 1, because their work may be lost.
+    ///
+    /// Let your supervisor wait 15 s longer than this before it kills the process.
+    ///
+    /// ```no_run
+    /// # fn example(builder: conveyor_raft::server::ServerBuilder<conveyor_raft::RouterStateMachine>) {
+    /// let builder = builder.task_stop_timeout(std::time::Duration::from_secs(60));
+    /// # }
+    /// ```
+    pub fn task_stop_timeout(mut self, timeout: Duration) -> Self {
+        self.host.task_stop_timeout = timeout;
         self
     }
 

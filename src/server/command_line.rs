@@ -51,6 +51,10 @@ impl<S: StateMachine> ServerBuilder<S> {
     /// It blocks, and has a runtime of its own. It logs to standard error, unless you have installed a subscriber. `serve`
     /// also raises the limit of open files, stops on SIGTERM and Ctrl-C, and reloads on SIGHUP. To keep these things to
     /// yourself, use [`start`](Self::start).
+    ///
+    /// The runtime of `serve` has a worker for each core, or as many as `TOKIO_WORKER_THREADS` says, but at most a third
+    /// of the threads that the process can start. `serve` exits with 1 if it had to
+    /// [cancel a task](Self::task_stop_timeout) when it stopped.
     pub fn run(self) -> ExitCode {
         self.run_with(std::env::args_os().skip(1))
     }
@@ -93,9 +97,10 @@ impl Host {
             return run();
         }
         // A thread of one runtime cannot run another, and many hosts have an asynchronous `main`.
-        std::thread::spawn(run)
-            .join()
-            .unwrap_or_else(|panic| resume_unwind(panic))
+        match std::thread::Builder::new().spawn(run) {
+            Ok(thread) => thread.join().unwrap_or_else(|panic| resume_unwind(panic)),
+            Err(why) => process::fail(&Failure::new(format!("cannot start a thread: {why}"))),
+        }
     }
 
     async fn execute(self, Cli { command, log }: Cli) -> Result<(), Failure> {

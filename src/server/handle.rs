@@ -14,9 +14,8 @@ use super::failure::Failure;
 use super::host::Host;
 use super::reload;
 use super::start::{node_id, release};
-use super::supervisor::{Phase, Supervisor};
+use super::supervisor::{Closed, Phase, Supervisor};
 use crate::labels::{cluster_span, label_cluster};
-use crate::node::handle::store::ReleaseStore;
 use crate::node::{AnyNode, RaftNode, Untyped};
 use crate::state_machine::StateMachine;
 
@@ -179,14 +178,17 @@ impl<S> Server<S> {
     /// Transfers leadership, lets running calls and then the [tasks](ServerBuilder::task) finish, and closes the node.
     /// Its directory and ports are then free.
     ///
-    /// A store on disk can be opened again, unless you still hold a view of it. A [`RaftNode`] that you have kept can
-    /// therefore no longer read that store, and its `state` panics. A state in memory stays readable.
+    /// A store on disk can be opened again, unless you still hold a view of it. A [`RaftNode`] that you have kept still
+    /// reads its last state. For that it opens the store again, which blocks the thread. Such a read fails, and `state`
+    /// panics, if another node has the directory, or if the store is locked, has changed or is gone.
+    ///
+    /// Tasks that had to be cancelled are only logged.
     ///
     /// # Errors
     /// If the server had failed, or its disk or state machine hangs.
     pub async fn stop(&self) -> Result<(), ServerError> {
         self.stop.send_replace(());
-        release(self.ended().await?).await;
+        release(self.ended().await?.store).await;
         Ok(())
     }
 
@@ -198,7 +200,12 @@ impl<S> Server<S> {
         self.ended().await.map(drop)
     }
 
-    async fn ended(&self) -> Result<Option<ReleaseStore>, ServerError> {
+    /// As [`wait`](Self::wait), but it also fails if tasks were cancelled at the end.
+    pub(super) async fn wait_for_exit(&self) -> Result<(), Failure> {
+        self.ended().await?.cancelled.map_or(Ok(()), Err)
+    }
+
+    async fn ended(&self) -> Result<Closed, ServerError> {
         self.until(|phase| match phase {
             Phase::Ended(ended) => Some(ended.clone().map_err(ServerError)),
             _ => None,

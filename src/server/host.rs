@@ -2,13 +2,14 @@
 
 use std::path::PathBuf;
 use std::sync::Arc;
+use std::time::Duration;
 
 use super::config::{Config, Origins, Section, ServeArgs};
 use super::failure::Failure;
 use super::machines::Machines;
 #[cfg(feature = "conveyor")]
 use super::machines::Make;
-use super::tasks::{StopSignal, TaskFuture};
+use super::tasks::{DEFAULT_STOP_TIMEOUT, StopSignal, TaskFuture};
 use crate::grpc::services::handlers::Handlers;
 use crate::grpc::{Edge, EdgeBuilder, EdgeError, EdgeListener};
 use crate::node::untyped::view::AnyView;
@@ -28,6 +29,7 @@ pub struct Host {
     pub(super) handlers: Handlers,
     pub(super) services: Vec<Box<Services>>,
     pub(super) tasks: Vec<Box<Task>>,
+    pub(super) task_stop_timeout: Duration,
     pub(super) node_options: Vec<Box<dyn Fn(NodeBuilder) -> NodeBuilder + Send + Sync>>,
     pub(super) file: Option<PathBuf>,
     pub(super) sections: Vec<Section>,
@@ -50,6 +52,7 @@ impl Host {
             handlers,
             services: Vec::new(),
             tasks: Vec::new(),
+            task_stop_timeout: DEFAULT_STOP_TIMEOUT,
             node_options: Vec::new(),
             file: None,
             sections: Vec::new(),

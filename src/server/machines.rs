@@ -3,11 +3,13 @@
 use std::fs::{self, DirBuilder, File, Permissions};
 use std::io;
 use std::os::unix::fs::{DirBuilderExt, PermissionsExt};
-use std::path::Path;
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
 
 use crate::node::untyped::replica::{AnyReplica, any_replica};
 use crate::state_machine::{DiskStateMachine, OnDisk, StateMachine, StoreError};
-use crate::wal::{DirReader, OpenError};
+use crate::wal::{DirReader, LOCK_FILE, OpenError};
 
 /// The directory of a store. It lies within the data directory, because a store is of no use without its log.
 const STORE: &str = "store";
@@ -34,17 +36,18 @@ impl<S: StateMachine, F: Fn() -> S + Send + Sync> Machines for Make<F> {
 }
 
 /// A function that opens a store in a directory.
-pub(super) struct Open<F>(pub(super) F);
+pub(super) struct Open<F>(pub(super) Arc<F>);
 
 impl<D, F> Machines for Open<F>
 where
     D: DiskStateMachine,
-    F: Fn(&Path) -> Result<D, StoreError> + Send + Sync,
+    F: Fn(&Path) -> Result<D, StoreError> + Send + Sync + 'static,
 {
     fn of_node(&self, data_dir: &Path) -> io::Result<AnyReplica> {
-        // The log is locked only later, and a store may have no lock of its own.
-        let locked = DirReader::open(data_dir).and_then(|dir| dir.lock().map(drop));
-        if let Err(error @ OpenError::Locked { .. }) = locked {
+        // The log is locked only later, and a store may have no lock of its own. Holding the lock while the store is opened
+        // keeps the readers of a stopped node from opening it first.
+        let locked = DirReader::open(data_dir).and_then(|dir| dir.lock());
+        if let Err(error @ OpenError::Locked { .. }) = &locked {
             return Err(io::Error::other(error.to_string()));
         }
         let dir = data_dir.join(STORE);
@@ -56,7 +59,10 @@ where
             File::open(data_dir)?.sync_all()?;
             OnDisk::new(store)
         };
-        open().map(any_replica).map_err(|why| {
+        let (open_again, closed) = (Arc::clone(&self.0), ClosedStore::new(data_dir));
+        let reopen = Box::new(move || closed.open(&*open_again));
+        let opened = open().map(|store| any_replica(store.reopened_by(reopen)));
+        opened.map_err(|why| {
             io::Error::other(format!("cannot open the store in {}: {why}", dir.display()))
         })
     }
@@ -80,6 +86,49 @@ where
             );
             io::Error::new(why.kind(), text)
         })
+    }
+}
+
+/// The store of a node that has stopped.
+struct ClosedStore {
+    data_dir: PathBuf,
+    /// The last reader has found the directory in use.
+    was_in_use: AtomicBool,
+}
+
+impl ClosedStore {
+    fn new(data_dir: &Path) -> Self {
+        Self {
+            data_dir: data_dir.to_owned(),
+            was_in_use: AtomicBool::new(false),
+        }
+    }
+
+    /// Returns the store, and the lock of the data directory.
+    fn open<D>(
+        &self,
+        open: impl Fn(&Path) -> Result<D, StoreError>,
+    ) -> Result<(D, File), StoreError> {
+        let locked = self.lock();
+        self.was_in_use.store(locked.is_err(), Ordering::Relaxed);
+        let (locked, dir) = (locked?, self.data_dir.join(STORE));
+        // `open` would create a new store.
+        if !fs::read_dir(&dir).is_ok_and(|mut files| files.next().is_some()) {
+            return Err(format!("there is no store in {}", dir.display()).into());
+        }
+        Ok((open(&dir)?, locked))
+    }
+
+    /// A child process that is just being started has the lock for a moment, so a reader waits a little. Those after it
+    /// do not, or each would block its thread for as long as another node runs.
+    fn lock(&self) -> Result<File, StoreError> {
+        if !self.was_in_use.load(Ordering::Relaxed) {
+            return Ok(DirReader::open(&self.data_dir)?.lock()?);
+        }
+        let file = File::open(self.data_dir.join(LOCK_FILE))?;
+        let in_use = |_| format!("{} is in use", self.data_dir.display());
+        file.try_lock().map_err(in_use)?;
+        Ok(file)
     }
 }
 

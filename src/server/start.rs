@@ -118,7 +118,7 @@ pub(super) async fn start(
         Err(error) => {
             // Frees the directory and the port for the host's next attempt.
             let closed = tokio::time::timeout(CLOSE_TIMEOUT, node.shutdown()).await;
-            release(closed.ok().and(node.store_release())).await;
+            release(closed.ok().and(node.store_release(true))).await;
             return Err(error.into());
         }
     };

@@ -32,8 +32,16 @@ pub(super) enum Phase {
     /// The node is open, but is about to serve or to close.
     Changing,
     Running(AnyNode),
+    Ended(Result<Closed, Failure>),
+}
+
+/// What is left of a server that has not failed.
+#[derive(Clone, Default)]
+pub(super) struct Closed {
     /// A node that the host has shut down keeps its store for readers, until the handle stops the server.
-    Ended(Result<Option<ReleaseStore>, Failure>),
+    pub(super) store: Option<ReleaseStore>,
+    /// Tasks were cancelled while the server was ending.
+    pub(super) cancelled: Option<Failure>,
 }
 
 /// Why the node is closed.
@@ -48,6 +56,12 @@ enum End {
     Skipped,
 }
 
+impl End {
+    fn starts_again(&self) -> bool {
+        matches!(self, Self::Restored | Self::Skipped)
+    }
+}
+
 pub(super) struct Supervisor {
     pub(super) host: Arc<Host>,
     pub(super) config: Config,
@@ -60,8 +74,9 @@ pub(super) struct Supervisor {
 
 impl Supervisor {
     /// Runs one node after the other, until the server is stopped or fails.
-    pub(super) async fn run(mut self) -> Result<Option<ReleaseStore>, Failure> {
+    pub(super) async fn run(mut self) -> Result<Closed, Failure> {
         let listener = metrics::listen(&self.config).await?;
+        let mut closed = Closed::default();
         loop {
             self.phase.send_replace(Phase::Starting);
             // Read before use: a change in between is then noticed by the reload.
@@ -70,10 +85,18 @@ impl Supervisor {
             // A stop waits for the start, whose thread would otherwise keep the directory locked.
             let (node, edge) = start(&self.host, &self.config, opened).await?;
             self.phase.send_replace(Phase::Running(node.clone()));
-            match self.serve(&node, edge, seen, listener.as_ref()).await? {
-                End::Stopped => return Ok(None),
+            let (end, cancelled) = self.serve(&node, edge, seen, listener.as_ref()).await?;
+            // A stop may also be requested while the tasks of a replaced node end.
+            if !end.starts_again() || self.stop.has_changed().unwrap_or(true) {
+                closed.cancelled = closed.cancelled.or(cancelled);
+            }
+            match end {
+                End::Stopped => return Ok(closed),
                 End::TaskFailed(failure) => return Err(failure),
-                End::ShutDown => return Ok(node.store_release()),
+                End::ShutDown => {
+                    let store = node.store_release(true);
+                    return Ok(Closed { store, ..closed });
+                }
                 End::Restored => {}
                 End::Skipped => {
                     tracing::info!("restarting without the entry that the cluster skips")
@@ -82,14 +105,14 @@ impl Supervisor {
         }
     }
 
-    /// Returns when the node is closed. Probes are answered until then.
+    /// Returns when the node is closed, with the reason and whether tasks were cancelled. Probes are answered until then.
     async fn serve(
         &mut self,
         node: &AnyNode,
         edge: Edge,
         seen: Seen,
         listener: Option<&TcpListener>,
-    ) -> Result<End, Failure> {
+    ) -> Result<(End, Option<Failure>), Failure> {
         let probes = metrics::serve(listener, Arc::clone(&self.host), node.clone(), edge.probe());
         let mut tasks = Tasks::default();
         for task in &self.host.tasks {
@@ -110,14 +133,16 @@ impl Supervisor {
             }
             // Calls may hand work to the tasks until they end, and both need the node.
             edge.shutdown().await;
-            tasks.finish().await;
+            let cancelled = tasks.finish(self.host.task_stop_timeout).await.err();
             let closed = tokio::time::timeout(CLOSE_TIMEOUT, node.shutdown()).await;
             if closed.is_ok() && !matches!(ended, Ok(End::ShutDown)) {
-                release(node.store_release()).await;
+                // A reader of a replaced node must not take the store before the next node does.
+                let stays_readable = !ended.as_ref().is_ok_and(End::starts_again);
+                release(node.store_release(stays_readable)).await;
             }
             let ended = ended?;
             closed.map_err(|_| Failure::new(CLOSE_TIMED_OUT))?;
-            Ok(ended)
+            Ok((ended, cancelled))
         };
         tokio::select! {
             ended = life => ended,

@@ -11,8 +11,8 @@ use tracing::Instrument;
 
 use super::failure::Failure;
 
-/// How long tasks may take once they are told to stop.
-const FINISH_TIMEOUT: Duration = Duration::from_secs(10);
+/// How long tasks may take once they are told to stop, unless the host sets another time.
+pub(super) const DEFAULT_STOP_TIMEOUT: Duration = Duration::from_secs(10);
 /// How long a cancelled task may take to release what it holds. One that blocks its thread never does.
 const CANCEL_TIMEOUT: Duration = Duration::from_secs(1);
 
@@ -87,22 +87,28 @@ impl Tasks {
         std::future::pending().await
     }
 
-    /// Tells the tasks to stop, and waits until they have ended or were cancelled.
-    pub(super) async fn finish(mut self) {
+    /// Tells the tasks to stop, and waits until they have ended or were cancelled. The error reports the latter.
+    pub(super) async fn finish(mut self, within: Duration) -> Result<(), Failure> {
         self.told.send_replace(true);
         let finished = async {
             while let Some(ended) = self.running.join_next().await {
                 failure_of(ended).inspect(log_late_failure);
             }
         };
-        if timeout(FINISH_TIMEOUT, finished).await.is_err() {
-            tracing::error!(
-                tasks = self.running.len(),
-                "tasks of the host are cancelled, since they did not end within {FINISH_TIMEOUT:?}"
-            );
-            // The tasks of the next node may need their ports.
-            let _ = timeout(CANCEL_TIMEOUT, self.running.shutdown()).await;
+        if timeout(within, finished).await.is_ok() {
+            return Ok(());
         }
+        let tasks = self.running.len();
+        tracing::error!(
+            tasks,
+            "tasks of the host are cancelled, since they did not end within {within:?}"
+        );
+        // The tasks of the next node may need their ports.
+        let _ = timeout(CANCEL_TIMEOUT, self.running.shutdown()).await;
+        Err(Failure::new(format!(
+            "{tasks} of the host's tasks did not end within {within:?}, and the work that was cancelled may be lost; \
+             `ServerBuilder::task_stop_timeout` sets that time"
+        )))
     }
 }
 

@@ -1,16 +1,18 @@
 //! State machines that keep their state in a store on disk.
 
 use std::fmt;
+use std::fs::File;
 use std::io::{self, Read, Write};
 use std::ops::RangeInclusive;
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::path::Path;
-use std::sync::Arc;
+use std::sync::{Arc, Mutex, Weak};
 
 use super::scratch::ScratchDir;
 use super::{
     ApplyContext, Changes, CommandError, Frozen, RecordVisitor, RestoreError, StateMachine,
 };
+use crate::concurrency::lock;
 use crate::types::Micros;
 
 /// A failure of a store. It ends the replica, as a failure of its log does.
@@ -32,7 +34,8 @@ pub trait DiskStateMachine: Sized + Send + 'static {
     type Command: Send + 'static;
     /// The result of a command. A refusal by the state machine is a response, not a [`StoreError`].
     type Response: Send + 'static;
-    /// A read transaction or snapshot of the store: later changes must not show in it.
+    /// A read transaction or snapshot of the store: later changes must not show in it. Readers of a node that has stopped
+    /// use it after the store is dropped, so it should own what it needs, such as an `Arc` of the database.
     type View: Send + Sync + 'static;
 
     /// Whether readers of the same state share one view. Set it to `false` if a view serves one thread at a time, as
@@ -170,6 +173,12 @@ type Run<'a, C, R> = dyn FnMut(&mut Apply<'_, C, R>) -> Result<Vec<RecordChange>
 pub(crate) type ExportParts =
     Box<dyn Fn(&[u8], &mut Vec<u8>) -> Result<Option<Vec<u8>>, StoreError> + Send + Sync>;
 
+/// Opens a closed store again. The file keeps nodes out of its directory.
+pub(crate) type Reopen<D> = Box<dyn Fn() -> Result<(D, File), StoreError> + Send + Sync>;
+
+/// Tells whether the records of a store are those that its node left.
+pub(crate) type IsLast = Box<dyn Fn(Vec<(u64, Vec<u8>)>) -> bool + Send + Sync>;
+
 /// A view of a store, in the form in which the store exports it.
 pub enum Exported {
     /// Parts that can be read in any order.
@@ -217,6 +226,12 @@ pub struct OnDisk<D: DiskStateMachine> {
     store: Option<D>,
     /// The state when the store was closed, for readers of a node that has stopped.
     last: Option<Arc<D::View>>,
+    /// A view of the present state, while a reader holds it. It may keep the store from being opened again.
+    held: Mutex<Weak<D::View>>,
+    /// The wrappers keep the auto traits that this type was released with.
+    reopen: Option<AssertUnwindSafe<Reopen<D>>>,
+    /// Set once readers may open the closed store again.
+    is_last: Option<AssertUnwindSafe<IsLast>>,
     digest: u128,
     /// Last, so that it is removed after the store is closed.
     _scratch: Option<ScratchDir>,
@@ -237,6 +252,9 @@ impl<D: DiskStateMachine> OnDisk<D> {
         store.view()?;
         Ok(Self {
             last: None,
+            held: Mutex::default(),
+            reopen: None,
+            is_last: None,
             digest: store.digest(),
             store: Some(store),
             _scratch: None,
@@ -258,6 +276,29 @@ impl<D: DiskStateMachine> OnDisk<D> {
             _scratch: Some(dir),
             ..opened.map_err(io::Error::other)?
         })
+    }
+
+    /// Lets readers open the store again after it is [released](StoreControl::release).
+    #[cfg(feature = "server")]
+    pub(crate) fn reopened_by(self, reopen: Reopen<D>) -> Self {
+        let reopen = Some(AssertUnwindSafe(reopen));
+        Self { reopen, ..self }
+    }
+
+    /// A view of the closed store. The store is open only during this call, so that the host can open it at any other time.
+    fn late_view(&self) -> Result<Arc<D::View>, StoreError> {
+        if let Some(view) = self.last.clone().or_else(|| lock(&self.held).upgrade()) {
+            return Ok(view);
+        }
+        let (Some(reopen), Some(is_last)) = (&self.reopen, &self.is_last) else {
+            return Err("it is closed".into());
+        };
+        // A tuple drops its fields in order, so the lock outlasts the store.
+        let opened = reopen.0().map_err(|why| format!("it is closed: {why}"))?;
+        if !is_last.0(opened.0.records()?) {
+            return Err("it is closed, and no longer has the last state of this node".into());
+        }
+        opened.0.view().map(Arc::new)
     }
 
     fn store(&mut self) -> Result<&mut D, StoreError> {
@@ -301,8 +342,8 @@ pub trait StoreControl {
     fn import(&mut self, parts: &mut dyn Read) -> Result<(), StoreError>;
     /// Drops the store; later calls fail.
     fn close(&mut self);
-    /// Drops the view that `close` has kept for readers.
-    fn drop_last_view(&mut self);
+    /// Drops the view that `close` has kept for readers. With `is_last`, they open the store again if they can.
+    fn release(&mut self, is_last: Option<IsLast>);
 }
 
 /// An [`OnDisk`] as a node uses it. Other crates cannot name it.
@@ -318,6 +359,7 @@ pub trait Store<C, R>: StoreControl {
 impl<D: DiskStateMachine> Store<D::Command, D::Response> for OnDisk<D> {
     fn transact(&mut self, run: &mut Run<'_, D::Command, D::Response>) -> Result<(), StoreError> {
         let mut complete = false;
+        self.held = Mutex::default();
         self.store()?
             .apply(Batch(&mut |apply| run(apply).inspect(|_| complete = true)))?;
         if !complete {
@@ -386,8 +428,8 @@ impl<D: DiskStateMachine> StoreControl for OnDisk<D> {
         }
     }
 
-    fn drop_last_view(&mut self) {
-        self.last = None;
+    fn release(&mut self, is_last: Option<IsLast>) {
+        (self.last, self.is_last) = (None, is_last.map(AssertUnwindSafe));
     }
 }
 
@@ -487,10 +529,16 @@ impl<D: DiskStateMachine> StateMachine for OnDisk<D> {
     }
 
     fn open_view(&self) -> Result<Arc<D::View>, StoreError> {
-        match &self.store {
-            Some(store) => store.view().map(Arc::new),
-            None => Ok(self.last.clone().ok_or("it is closed")?),
+        let view = match &self.store {
+            Some(store) => Arc::new(store.view()?),
+            None => self.late_view()?,
+        };
+        let mut held = lock(&self.held);
+        // `Arc::get_mut` would fail for a reader that has a view of its own.
+        if (D::SHARES_VIEWS || self.store.is_none()) && held.strong_count() == 0 {
+            *held = Arc::downgrade(&view);
         }
+        Ok(view)
     }
 
     fn freeze(&self) -> Box<dyn Frozen> {

@@ -77,6 +77,8 @@ pub use io::DiskRoom;
 #[doc(hidden)]
 pub use io::{EventSink, Files, Lane, Medium, MediumEvent, Task};
 #[cfg(feature = "backup")]
+#[cfg(feature = "server")]
+pub(crate) use layout::LOCK_FILE;
 pub(crate) use layout::META_FILE;
 pub use log::LogStorage;
 #[doc(hidden)]

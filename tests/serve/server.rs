@@ -7,6 +7,7 @@ mod disk;
 use std::fs;
 use std::path::Path;
 use std::process::ExitCode;
+use std::sync::atomic::{AtomicUsize, Ordering};
 use std::sync::{Arc, Weak};
 
 use conveyor_raft::grpc::{Role, connect};
@@ -146,8 +147,68 @@ async fn a_stop_releases_the_store_although_the_host_keeps_the_node() {
         server.stop().await.expect("stopped");
         assert_eq!(last_view.strong_count(), 0, "a view may hold a lock");
         open().expect("it is free");
-        assert!(kept.applied_within(TIMEOUT).await.is_none());
+        let view = kept.state().await;
+        assert!(view.get(&b"a"[..]).expect("read").is_some());
+        let late_view = Arc::downgrade(&view);
+        drop(view);
+        assert_eq!(late_view.strong_count(), 0, "the node keeps no view");
+        open().expect("a late read leaves it free");
     }
+}
+
+#[tokio::test]
+async fn a_stopped_node_reads_its_last_state_or_nothing() {
+    let _turn = common::waiting_turn();
+    let site = Site::new(1);
+    let (dir, file) = (site.path("data-1/store"), site.path("data-1/store/map"));
+    let opens = Arc::new(AtomicUsize::new(0));
+    let counted = Arc::clone(&opens);
+    let builder = ServerBuilder::on_disk(move |dir| {
+        counted.fetch_add(1, Ordering::SeqCst);
+        disk::Map::open(&dir.join("map"))
+    });
+    let server = builder.settings_file(site.config(1)).start().await;
+    let server = server.expect("started");
+    put(&server, "a").await;
+    let kept = server.node().await.expect("it runs");
+    let held = kept.state().await;
+    server.stop().await.expect("stopped");
+    let read = async || {
+        kept.read(ReadConsistency::Local)
+            .await
+            .map(|it| it.id.index)
+    };
+    let (last, opened) = (Ok(kept.applied_index()), || opens.swap(0, Ordering::SeqCst));
+    assert_eq!((read().await, opened()), (last.clone(), 1), "it is shared");
+    drop(held);
+    let held = kept.state().await;
+    assert_eq!((read().await, opened()), (last.clone(), 1), "it is shared");
+    drop(held);
+
+    let refused = async |why: &str, opens: usize| {
+        let text = read().await.expect_err(why).to_string();
+        assert!(text.contains(why), "{text}");
+        assert_eq!(opened(), opens, "{why}");
+    };
+    let own = disk::Map::open(&file).expect("it is free");
+    refused("it is closed", 1).await;
+    drop(own);
+    fs::rename(&file, site.path("map")).expect("moved");
+    refused("there is no store", 0).await;
+    fs::remove_dir(&dir).expect("nothing was created");
+    refused("there is no store", 0).await;
+    fs::create_dir(&dir).expect("nothing was created");
+    drop(disk::Map::open(&file).expect("an empty store"));
+    refused("no longer has the last state", 1).await;
+    fs::rename(site.path("map"), &file).expect("moved");
+    assert_eq!((read().await, opened()), (last, 1));
+
+    let next = host(&site).start().await.expect("started");
+    refused("data-1", 0).await;
+    refused("is in use", 0).await;
+    put(&next, "b").await;
+    next.stop().await.expect("stopped");
+    assert!(kept.applied_within(TIMEOUT).await.is_none());
 }
 
 #[tokio::test]

@@ -104,6 +104,54 @@ async fn clients_leave_open_files_to_the_log() {
     propose(&site).await;
 }
 
+/// The program as on a machine of 128 cores, where about `threads` can be started. Their stacks fill a limit of memory,
+/// since a limit of processes does not hold for root.
+#[cfg(target_os = "linux")]
+fn on_a_large_host(threads: u64) -> Command {
+    const STACK_KIB: u64 = 512 << 10;
+    let limit = threads * STACK_KIB + STACK_KIB * 3 / 4;
+    let mut command = Command::new("sh");
+    command.args([
+        "-c",
+        &format!("ulimit -v {limit}; exec \"$0\" \"$@\""),
+        BINARY,
+    ]);
+    command.env("RUST_MIN_STACK", (STACK_KIB << 10).to_string());
+    command.envs([("TOKIO_WORKER_THREADS", "128"), ("MALLOC_ARENA_MAX", "1")]);
+    command
+}
+
+#[cfg(target_os = "linux")]
+#[tokio::test]
+async fn a_node_and_its_health_check_take_the_threads_that_there_are() {
+    let _turn = common::waiting_turn();
+    let site = Site::new(1);
+    let mut serve = on_a_large_host(60);
+    let node = site.spawn(serve.args(["serve", "--config"]).arg(site.config(1)), 1);
+    propose(&site).await;
+    assert!(site.log(1).contains("fewer workers"), "{}", site.log(1));
+    assert!((20..50).contains(&node.figure("Threads")));
+    for (threads, code) in [(4, 0), (1, 1)] {
+        let mut health = on_a_large_host(threads);
+        health.args([
+            "health",
+            "--live",
+            "--timeout",
+            "30",
+            "--certs",
+            "certs",
+            "-e",
+        ]);
+        let output = health.arg(site.endpoint(1)).current_dir(&site.dir).output();
+        let output = output.expect("it runs");
+        let said = stderr(&output);
+        assert_eq!(output.status.code(), Some(code), "{said}");
+        assert!(!said.contains("panicked"), "{said}");
+        assert_eq!(said.contains("no more threads"), code == 1, "{said}");
+    }
+    assert!(node.terminate().success());
+}
+
 #[test]
 fn output_that_cannot_be_written_is_a_failure_and_a_closed_pipe_is_not() {
     let site = Site::new(1);

@@ -5,12 +5,14 @@
 pub(crate) mod jobs;
 
 use std::process::{Command, ExitCode};
-use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
 use std::sync::{Arc, mpsc};
 use std::time::Duration;
 
 use conveyor_raft::grpc::{Role, connect};
 use conveyor_raft::server::{ServerBuilder, TaskError};
+use conveyor_raft::{ApplyContext, InMemory, SerdeStateMachine};
+use rustix::process::{Signal, getpid, kill_process};
 use tokio::sync::Notify;
 use tonic::codegen::http::uri::PathAndQuery;
 use tonic::transport::Channel;
@@ -19,7 +21,7 @@ use tonic_prost::ProstCodec;
 use tower::service_fn;
 
 use crate::common::processes::{BINARY, Running, Site, stderr};
-use crate::common::{self, clusters, ports};
+use crate::common::{self, clusters, own_process::in_own_process, ports};
 use crate::support::client::operator;
 use crate::support::metrics::{get, until};
 use jobs::queue::{Command::Add, Jobs};
@@ -159,6 +161,65 @@ async fn a_task_that_does_not_end_is_cancelled_after_ten_seconds() {
     let server = builder.start().await.expect("started");
     server.stop().await.expect("stopped");
     assert_eq!(Arc::into_inner(held).map(AtomicU64::into_inner), Some(9));
+}
+
+/// Stops at the command 13.
+#[derive(Clone, Default, serde::Serialize, serde::Deserialize)]
+struct Unlucky;
+
+impl SerdeStateMachine for Unlucky {
+    type Command = u64;
+    type Response = ();
+
+    fn apply(&mut self, _: &ApplyContext, number: u64) {
+        assert_ne!(number, 13);
+    }
+}
+
+/// Runs `serve` with a task that takes these steps, after each comma with a new node, and has half a second to end.
+fn exit_code(steps: &'static str) -> ExitCode {
+    let (site, nodes) = (Site::new(1), AtomicUsize::new(0));
+    let builder = ServerBuilder::new(InMemory::<Unlucky>::default).task(move |node, stop| {
+        let own = steps.split(", ").nth(nodes.fetch_add(1, Ordering::SeqCst));
+        async move {
+            for step in own.unwrap_or("wait").split(' ') {
+                match step {
+                    "skip" => {
+                        node.wait_until_leading().await?;
+                        node.propose(13).await.expect_err("it stops there");
+                        let stopped_at = || node.status().stopped_at;
+                        clusters::until("it stops", || stopped_at().is_some()).await;
+                        node.skip_entry(stopped_at().expect("an entry")).await?;
+                    }
+                    "shutdown" => node.shutdown().await,
+                    "terminate" => kill_process(getpid(), Signal::TERM)?,
+                    "wait" => stop.requested().await,
+                    _ => tokio::time::sleep(Duration::from_secs(step.parse()?)).await,
+                }
+            }
+            Ok(())
+        }
+    });
+    let builder = builder.task_stop_timeout(Duration::from_millis(500));
+    builder.settings_file(site.config(1)).run_with(["serve"])
+}
+
+#[test]
+fn serve_fails_only_if_a_task_is_cancelled_at_its_end() {
+    if !in_own_process() {
+        return;
+    }
+    let _turn = common::waiting_turn();
+    for (steps, code) in [
+        ("terminate wait", 0),
+        ("terminate wait 5", 1),
+        ("shutdown wait", 0),
+        ("shutdown wait 5", 1),
+        ("skip wait 5, terminate wait", 0),
+        ("skip wait terminate 5", 1),
+    ] {
+        assert_eq!(exit_code(steps), ExitCode::from(code), "{steps:?}");
+    }
 }
 
 /// Runs the example as a node, in a child process of the calling test. Returns the port of its API too.

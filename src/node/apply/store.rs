@@ -163,6 +163,25 @@ impl ReplicaState<dyn DynMachine> {
         })
     }
 
+    /// Drops the last view of a closed store. If it `stays_readable`, each later read opens the store again.
+    #[cfg(feature = "server")]
+    pub(crate) fn release_store(&mut self, stays_readable: bool) {
+        let (left, limits) = (
+            (self.progress.owner, self.progress.last),
+            self.sessions.limits,
+        );
+        let is_last = move |records: Vec<(u64, Vec<u8>)>| {
+            if records.is_empty() {
+                return left.1.index == 0;
+            }
+            let found = Progress::decode(records.into_iter().collect(), limits);
+            matches!(found, Ok(Some((found, _))) if (found.owner, found.last) == left)
+        };
+        if let Some(store) = self.machine.store() {
+            store.release(stays_readable.then_some(Box::new(is_last) as _));
+        }
+    }
+
     pub(crate) fn cut(&mut self) -> Result<StoreCut, StoreFailure> {
         Ok(StoreCut {
             state: with_store(self.machine.store(), |store| store.export())?,

@@ -9,15 +9,16 @@ use super::RaftNode;
 pub(crate) type ReleaseStore = Arc<dyn Fn() + Send + Sync>;
 
 impl<S> RaftNode<S> {
-    /// Returns nothing for a state in memory. Call the result only after [`shutdown`](Self::shutdown).
-    pub(crate) fn store_release(&self) -> Option<ReleaseStore> {
+    /// Returns nothing for a state in memory. Call the result only after [`shutdown`](Self::shutdown). If the
+    /// node `stays_readable`, later reads open the store again.
+    pub(crate) fn store_release(&self, stays_readable: bool) -> Option<ReleaseStore> {
         if !self.shared().machine.on_disk {
             return None;
         }
         let shared = Arc::downgrade(&self.shared_handle());
         Some(Arc::new(move || {
             if let Some(shared) = shared.upgrade() {
-                shared.view.release_store();
+                shared.view.release_store(stays_readable);
             }
         }))
     }

@@ -56,7 +56,7 @@ pub(crate) trait DynView: Any + Send + Sync {
     fn count_section(&self, view: &AnyView, section: &str) -> u64;
     /// Closes the views that a closed store has left for readers.
     #[cfg(feature = "server")]
-    fn release_store(&self);
+    fn release_store(&self, stays_readable: bool);
 }
 
 impl<S: StateMachine> DynView for StateView<S> {
@@ -99,11 +99,9 @@ impl<S: StateMachine> DynView for StateView<S> {
     }
 
     #[cfg(feature = "server")]
-    fn release_store(&self) {
+    fn release_store(&self, stays_readable: bool) {
         let mut current = self.current();
-        if let Some(store) = current.state.machine.disk_store() {
-            store.drop_last_view();
-        }
+        current.state.untyped().release_store(stays_readable);
         // This also drops the view that was kept for an unfinished import.
         self.update(&current);
         drop(current);

@@ -8,6 +8,7 @@ pub mod config_check;
 pub mod output;
 pub mod process;
 pub mod recover;
+mod runtime;
 pub mod serve;
 mod yaml;
 

@@ -4,8 +4,8 @@ use std::process::ExitCode;
 
 use clap::{ArgMatches, Args};
 
-use super::output;
-use crate::server::failure::{Context, Failure};
+use super::{output, runtime};
+use crate::server::failure::Failure;
 use crate::server::logging::{self, Format};
 
 // A doc comment here would become the help of the program.
@@ -23,26 +23,28 @@ pub fn run(matches: &ArgMatches, command: impl Future<Output = Result<(), Failur
     output::choose_format(matches);
     match block_on(matches, command).and_then(|()| output::finish()) {
         Ok(()) => ExitCode::SUCCESS,
-        Err(failure) => {
-            logging::print_error(&failure);
-            ExitCode::from(failure.exit() as u8)
-        }
+        Err(failure) => fail(&failure),
     }
+}
+
+/// Prints the failure, and returns its exit code.
+pub(in crate::server) fn fail(failure: &Failure) -> ExitCode {
+    logging::print_error(failure);
+    ExitCode::from(failure.exit() as u8)
 }
 
 fn block_on(
     matches: &ArgMatches,
     command: impl Future<Output = Result<(), Failure>>,
 ) -> Result<(), Failure> {
+    let serves = matches.subcommand_name() == Some("serve");
     // The settings of `serve` may have the filter and the format.
-    if matches.subcommand_name() != Some("serve") {
+    if !serves {
         let filter = matches.get_one("log").map_or("error", String::as_str);
         logging::init(logging::filter(filter)?, Format::Text)?;
     }
-    let runtime = tokio::runtime::Builder::new_multi_thread()
-        .enable_all()
-        .build()
-        .context("cannot start the runtime")?;
+    // The command itself runs on this thread, so one worker is enough for its connections.
+    let runtime = runtime::start(if serves { runtime::full_size() } else { 1 })?;
     let result = runtime.block_on(command);
     // A host name may still be being resolved, which cannot be cancelled.
     runtime.shutdown_background();

@@ -3,6 +3,7 @@
 use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 use tokio::signal::unix::{Signal, SignalKind, signal};
 
+use super::runtime;
 use crate::server::config::ServeArgs;
 use crate::server::failure::{Context, Failure};
 use crate::server::host::Host;
@@ -13,6 +14,7 @@ pub async fn run(mut host: Host, args: ServeArgs, filter: Option<String>) -> Res
     let (config, origins) = host.load(args)?;
     let filter = logging::filter(filter.as_deref().unwrap_or(&config.log.filter))?;
     logging::init(filter, config.log.format)?;
+    runtime::warn_of_missing_workers();
     raise_open_files();
     // Installed before anything is open, so that an early SIGTERM also closes cleanly.
     let mut terminate = signal(SignalKind::terminate()).context("cannot wait for SIGTERM")?;
@@ -31,7 +33,7 @@ pub async fn run(mut host: Host, args: ServeArgs, filter: Option<String>) -> Res
     };
     let signal = tokio::select! {
         signal = signalled(&mut terminate) => signal?,
-        ended = server.wait() => return Ok(ended?),
+        ended = server.wait_for_exit() => return ended,
         never = reloading => never,
     };
     if server.is_starting() {
@@ -40,7 +42,8 @@ pub async fn run(mut host: Host, args: ServeArgs, filter: Option<String>) -> Res
         return Ok(());
     }
     tracing::info!(signal, "closing");
-    Ok(server.stop().await?)
+    server.stop().await?;
+    server.wait_for_exit().await
 }
 
 /// Waits for a signal that ends the program.

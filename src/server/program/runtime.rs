@@ -1,0 +1,69 @@
+//! The runtime of a command, on a machine that may allow fewer threads than it has cores.
+
+use std::num::NonZero;
+use std::panic::{AssertUnwindSafe, catch_unwind};
+use std::sync::RwLock;
+use std::thread;
+
+use tokio::runtime::{Builder, Handle, Runtime};
+
+use crate::server::failure::{Context, Failure};
+
+/// The workers take one in this many of the threads that can be started. The node needs threads of its own, and so do
+/// blocking work, the host, and a health check in the same container.
+const SHARE: usize = 3;
+const NO_THREADS: &str = "cannot start the runtime, because no more threads can be started: raise the limit of \
+                          processes (the container's pids, `TasksMax` or `ulimit -u`) or of memory";
+
+/// The number of workers that Tokio starts by default.
+pub(super) fn full_size() -> usize {
+    let set = std::env::var("TOKIO_WORKER_THREADS").ok();
+    let set = set.and_then(|text| text.parse().ok());
+    set.or_else(|| thread::available_parallelism().ok())
+        .map_or(1, NonZero::get)
+}
+
+/// Starts a runtime with `wanted` workers, or with fewer if threads are scarce.
+pub(super) fn start(wanted: usize) -> Result<Runtime, Failure> {
+    let workers = free_threads(wanted.saturating_mul(SHARE)) / SHARE;
+    if workers == 0 {
+        return Err(Failure::new(NO_THREADS));
+    }
+    let mut builder = Builder::new_multi_thread();
+    builder.worker_threads(workers).enable_all();
+    // Another process may take the threads first. Tokio then panics, and while it unwinds it waits for ever for the
+    // workers that it has started, unless it is called from within a runtime.
+    let outer = Builder::new_current_thread().build();
+    let built = (outer.context("cannot start the runtime")?)
+        .block_on(async { catch_unwind(AssertUnwindSafe(|| builder.build())) });
+    let built = built.map_err(|_| Failure::new(NO_THREADS))?;
+    built.context("cannot start the runtime")
+}
+
+/// How many threads can be started, up to `most`. Only trying tells, since there are several kinds of limits, and
+/// other processes count against them.
+fn free_threads(most: usize) -> usize {
+    let gate = RwLock::new(());
+    thread::scope(|scope| {
+        let closed = gate.write();
+        let start = |_| {
+            let wait = || drop(gate.read());
+            thread::Builder::new().spawn_scoped(scope, wait).ok()
+        };
+        let started: Vec<_> = (0..most).map_while(start).collect();
+        drop(closed);
+        // The end of the scope would wait only for their functions, and not until the threads are gone.
+        started.into_iter().filter_map(|it| it.join().ok()).count()
+    })
+}
+
+pub(super) fn warn_of_missing_workers() {
+    let (workers, wanted) = (Handle::current().metrics().num_workers(), full_size());
+    if workers < wanted {
+        tracing::warn!(
+            workers,
+            wanted,
+            "the runtime has fewer workers than usual, because this process can start only few threads"
+        );
+    }
+}
