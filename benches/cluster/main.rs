@@ -1,11 +1,13 @@
 //! Committed commands a second of three nodes in one process, with their logs and QUIC.
 //!
-//! Each client is a task with one of the router's commands in flight. On the RAM file system every sync call is issued
-//! but nothing is kept, so those figures show the software alone.
+//! Each client is a task with one command in flight, which is the router's unless the state is a map. On the RAM file
+//! system every sync call is issued but nothing is kept, so those figures show the software alone.
 //!
 //! * `cluster_commit/{ram,disk}/N` has N clients at the leader, with commands of 128 bytes.
 //! * `cluster_payload/{ram,disk}/BYTES` varies the size of a command, with 64 clients, or 8 for 1 MiB.
 //! * `cluster_lz4/{ram,disk}/BYTES` is the same with compression. Both send records of the example day.
+//! * `cluster_state/{btree,imbl,router}` has 300,000 keys, 1,024 clients and a linearizable reader at each node, on
+//!   disk. The maps get `propose_once` and the router `propose`. Each run is long enough to include a snapshot.
 //! * `-- follower` prints the table of `docs/benchmarks.md`, for which the leader and a follower take turns.
 //! * `-- turns MEDIUM CLIENTS BYTES leader|follower` works for half a second for each line of standard input, and prints
 //!   its rate and processor time. `benches/turns` uses this to compare two builds.
@@ -13,6 +15,8 @@
 #[path = "../common/mod.rs"]
 mod common;
 mod load;
+mod map;
+mod states;
 
 use std::time::Duration;
 
@@ -140,6 +144,7 @@ fn main() {
     ] {
         track(&mut criterion, &runtime, name, all, compression);
     }
+    states::track(&mut criterion, &runtime);
     criterion.final_summary();
     if args
         .iter()

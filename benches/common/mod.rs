@@ -11,11 +11,11 @@ use std::time::{Duration, Instant};
 
 use conveyor_raft::quic::certs::{self, GeneratedCerts};
 use conveyor_raft::{
-    Cluster, NodeBuilder, PeerCompression, RaftConfig, RaftNode, RouterStateMachine,
+    Cluster, NodeBuilder, PeerCompression, RaftConfig, RaftNode, RouterStateMachine, StateMachine,
 };
 use tempfile::TempDir;
 
-const TIMEOUT: Duration = Duration::from_secs(30);
+pub(crate) const TIMEOUT: Duration = Duration::from_secs(30);
 
 /// Addresses that were free a moment ago; held until the last is found, so that they differ.
 pub(crate) fn free_addresses(count: usize) -> Vec<SocketAddr> {
@@ -45,15 +45,27 @@ pub(crate) fn write_certs(folder: &Path, made: &GeneratedCerts) -> std::io::Resu
     Ok(())
 }
 
-/// Three nodes with mapped logs, QUIC with mutual TLS, and the router's state machine.
-pub(crate) struct BenchCluster {
-    pub(crate) nodes: Vec<RaftNode>,
+/// Three nodes with mapped logs, and QUIC with mutual TLS.
+pub(crate) struct BenchCluster<S: StateMachine = RouterStateMachine> {
+    pub(crate) nodes: Vec<RaftNode<S>>,
     dir: TempDir,
 }
 
 impl BenchCluster {
-    /// Returns once every node knows the leader.
+    /// With an empty router.
     pub(crate) async fn start(
+        folder: &Path,
+        compression: PeerCompression,
+        configure: fn(NodeBuilder) -> NodeBuilder,
+    ) -> Self {
+        Self::start_with(Default::default(), folder, compression, configure).await
+    }
+}
+
+impl<S: StateMachine> BenchCluster<S> {
+    /// Returns once every node knows the leader.
+    pub(crate) async fn start_with(
+        states: [S; 3],
         folder: &Path,
         compression: PeerCompression,
         configure: fn(NodeBuilder) -> NodeBuilder,
@@ -61,7 +73,7 @@ impl BenchCluster {
         let certificates = certs::generate("bench", &[1, 2, 3], &[]).expect("certificates");
         let dir = tempfile::tempdir_in(folder).expect("a folder");
         let (addresses, mut nodes) = (free_addresses(3), Vec::new());
-        for (node_id, listen) in (1..).zip(&addresses) {
+        for ((node_id, listen), state) in (1..).zip(&addresses).zip(states) {
             let members = (1..).zip(addresses.iter().map(ToString::to_string));
             let credentials = certificates.credentials(node_id).expect("credentials");
             let data = dir.path().join(format!("node-{node_id}"));
@@ -74,7 +86,7 @@ impl BenchCluster {
                 election_timeout_max_ms: 2000,
                 heartbeat_interval_ms: 100,
             });
-            let node = configure(builder).start(RouterStateMachine::new(), cluster);
+            let node = configure(builder).start(state, cluster);
             nodes.push(node.await.expect("the node starts"));
         }
         for node in &nodes {
@@ -83,7 +95,7 @@ impl BenchCluster {
         Self { nodes, dir }
     }
 
-    pub(crate) async fn leader(&self) -> RaftNode {
+    pub(crate) async fn leader(&self) -> RaftNode<S> {
         eventually("a leader", || {
             self.nodes.iter().find(|it| it.is_leader()).cloned()
         })
@@ -108,7 +120,7 @@ impl BenchCluster {
     }
 }
 
-async fn eventually<T>(what: &str, find: impl Fn() -> Option<T>) -> T {
+pub(crate) async fn eventually<T>(what: &str, find: impl Fn() -> Option<T>) -> T {
     let start = Instant::now();
     loop {
         if let Some(found) = find() {

@@ -1,0 +1,123 @@
+//! A large map that is read while it is written. `benches/peers` gives the same load to other libraries.
+
+use std::collections::BTreeMap;
+use std::future::Future;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::time::{Duration, Instant};
+
+use conveyor_raft::{ApplyContext, SerdeStateMachine};
+use serde::{Deserialize, Serialize};
+use tokio::task::JoinSet;
+
+pub(crate) const KEYS: u64 = 300_000;
+pub(crate) const VALUE_BYTES: usize = 128;
+pub(crate) const CLIENTS: usize = 1024;
+/// Each node has one reader.
+pub(crate) const NODES: usize = 3;
+const READ_PAUSE: Duration = Duration::from_millis(10);
+
+/// Values are cut from these, so that they compress as real records do.
+static RECORDS: &str = include_str!("../../examples/conveyor-day.ndjson");
+
+/// Which of the `keys` a command changes. Successive commands are far apart, and every key has its turn.
+pub(crate) fn slot(nth: u64, keys: u64) -> u64 {
+    const PRIME: u64 = 185_401;
+    nth * PRIME % keys
+}
+
+pub(crate) fn key(nth: u64, keys: u64) -> String {
+    format!("key-{}", slot(nth, keys))
+}
+
+/// The key and the value of a command.
+pub(crate) fn pair(nth: u64, keys: u64) -> (String, String) {
+    let start = nth as usize % (RECORDS.len() / VALUE_BYTES) * VALUE_BYTES;
+    (key(nth, keys), RECORDS[start..][..VALUE_BYTES].to_owned())
+}
+
+#[derive(Clone, PartialEq, Serialize, Deserialize)]
+pub(crate) struct Tree(pub(crate) BTreeMap<String, String>);
+
+impl Tree {
+    pub(crate) fn full(keys: u64) -> Self {
+        // Unlike `collect`, inserts leave the tree as loosely packed as commands do.
+        let mut map = BTreeMap::new();
+        map.extend((0..keys).map(|nth| pair(nth, keys)));
+        Self(map)
+    }
+}
+
+impl SerdeStateMachine for Tree {
+    type Command = (String, String);
+    type Response = Option<String>;
+
+    fn apply(&mut self, _: &ApplyContext, (key, value): Self::Command) -> Option<String> {
+        self.0.insert(key, value)
+    }
+}
+
+/// A cluster whose state has all keys. Both calls panic if they fail, or do not find their key.
+pub(crate) trait Keys: Send + Sync + 'static {
+    /// Changes a key at the leader, and returns once that is applied.
+    fn write(&self, nth: u64) -> impl Future<Output = ()> + Send;
+
+    /// Reads a key linearizably at one of the nodes.
+    fn read(&self, node: usize, nth: u64) -> impl Future<Output = ()> + Send;
+}
+
+/// The latencies of a run, and the time until its last write was answered.
+pub(crate) struct Run {
+    pub(crate) writes: Vec<Duration>,
+    pub(crate) reads: Vec<Duration>,
+    pub(crate) time: Duration,
+}
+
+/// Makes `count` writes that are numbered from `first`, each client one at a time, while the readers read.
+pub(crate) async fn run<K: Keys>(cluster: &Arc<K>, first: u64, count: u64) -> Run {
+    let (next, end, start) = (
+        Arc::new(AtomicU64::new(first)),
+        first + count,
+        Instant::now(),
+    );
+    let (mut clients, mut readers) = (JoinSet::new(), JoinSet::new());
+    for node in 0..NODES {
+        let (cluster, next) = (Arc::clone(cluster), Arc::clone(&next));
+        readers.spawn(async move {
+            let mut times = Vec::new();
+            while times.is_empty() || next.load(Ordering::Relaxed) < end {
+                let begun = Instant::now();
+                cluster.read(node, times.len() as u64).await;
+                times.push(begun.elapsed());
+                tokio::time::sleep(READ_PAUSE).await;
+            }
+            times
+        });
+    }
+    for _ in 0..CLIENTS {
+        let (cluster, next) = (Arc::clone(cluster), Arc::clone(&next));
+        clients.spawn(async move {
+            let mut times = Vec::new();
+            loop {
+                let (nth, begun) = (next.fetch_add(1, Ordering::Relaxed), Instant::now());
+                if nth >= end {
+                    return times;
+                }
+                cluster.write(nth).await;
+                times.push(begun.elapsed());
+            }
+        });
+    }
+    let writes = clients.join_all().await;
+    Run {
+        time: start.elapsed(),
+        writes: writes.concat(),
+        reads: readers.join_all().await.concat(),
+    }
+}
+
+/// The 99th percentile.
+pub(crate) fn tail_ms(times: &mut [Duration]) -> f64 {
+    let (_, p99, _) = times.select_nth_unstable(times.len() * 99 / 100);
+    p99.as_secs_f64() * 1e3
+}
