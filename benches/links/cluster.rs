@@ -1,4 +1,4 @@
-//! Counting nodes on any network.
+//! Nodes on any network. They count, unless they are given another state machine.
 
 use std::net::SocketAddr;
 use std::path::Path;
@@ -10,7 +10,9 @@ use conveyor_raft::network::{EventSink, LinkClass};
 use conveyor_raft::quic::certs::{self, GeneratedCerts};
 use conveyor_raft::quic::{PeerTransportStats, RaftTransport, TransportError, TransportOptions};
 use conveyor_raft::snapshot::SnapshotOptions;
-use conveyor_raft::{Cluster, NodeId, PeerCompression, ProposeOptions, RaftConfig, RaftNode};
+use conveyor_raft::{
+    Cluster, NodeId, PeerCompression, ProposeOptions, RaftConfig, RaftNode, StateMachine,
+};
 use tempfile::TempDir;
 
 use crate::clients::Propose;
@@ -27,7 +29,7 @@ pub(crate) struct Setup {
     bind: Arc<dyn Fn(TransportOptions, EventSink) -> Bound + Send + Sync>,
     pub(crate) timing: RaftConfig,
     pub(crate) compression: PeerCompression,
-    snapshots: SnapshotOptions,
+    pub(crate) snapshots: SnapshotOptions,
     padding: u64,
 }
 
@@ -61,19 +63,25 @@ impl Setup {
     }
 }
 
-pub(crate) struct Nodes {
-    nodes: Vec<RaftNode<Counter>>,
+pub(crate) struct Nodes<S: StateMachine = Counter> {
+    pub(crate) nodes: Vec<RaftNode<S>>,
+    initial: Box<dyn Fn() -> S + Send + Sync>,
     setup: Setup,
     certificates: GeneratedCerts,
     answered: Arc<AtomicU64>,
     folder: TempDir,
 }
 
-impl Nodes {
-    pub(crate) async fn start(folder: &Path, setup: Setup) -> Self {
+impl<S: StateMachine> Nodes<S> {
+    pub(crate) async fn start_with(
+        folder: &Path,
+        setup: Setup,
+        initial: impl Fn() -> S + Send + Sync + 'static,
+    ) -> Self {
         let ids: Vec<NodeId> = (1..).take(setup.addresses.len()).collect();
         let mut this = Self {
             nodes: Vec::new(),
+            initial: Box::new(initial),
             setup,
             certificates: certs::generate("bench", &ids, &[]).expect("certificates"),
             answered: Arc::default(),
@@ -88,7 +96,7 @@ impl Nodes {
         this
     }
 
-    async fn start_node(&self, id: NodeId) -> RaftNode<Counter> {
+    async fn start_node(&self, id: NodeId) -> RaftNode<S> {
         let setup = &self.setup;
         let members = (1..).zip(setup.addresses.iter().map(ToString::to_string));
         let credentials = self.certificates.credentials(id).expect("credentials");
@@ -100,9 +108,10 @@ impl Nodes {
             ..setup.timing
         };
         let builder = RaftNode::builder(config).snapshots(setup.snapshots.clone());
-        let (bind, padding) = (Arc::clone(&setup.bind), setup.padding);
-        let counter = Counter { count: 0, padding };
-        let node = builder.start_over(counter, cluster, move |options, sink| {
+        // A node hashes a serde state when writes pause. Here they pause only for the turn of another cluster.
+        let builder = builder.compare_fingerprints(false);
+        let bind = Arc::clone(&setup.bind);
+        let node = builder.start_over((self.initial)(), cluster, move |options, sink| {
             let transport = bind(options, sink)?;
             let (address, observer) = (transport.local_addr(), transport.observer());
             Ok((transport, address, observer))
@@ -110,12 +119,12 @@ impl Nodes {
         node.await.expect("the node starts")
     }
 
-    pub(crate) fn leader(&self) -> &RaftNode<Counter> {
+    pub(crate) fn leader(&self) -> &RaftNode<S> {
         let leader = self.nodes.iter().find(|node| node.is_leader());
         leader.expect("a leader")
     }
 
-    pub(crate) fn follower(&self) -> &RaftNode<Counter> {
+    pub(crate) fn follower(&self) -> &RaftNode<S> {
         &self.nodes[self.leader().id() as usize % self.nodes.len()]
     }
 
@@ -130,6 +139,13 @@ impl Nodes {
     pub(crate) fn progress(&self) -> [u64; 2] {
         let applied = || self.nodes.iter().map(RaftNode::applied_index);
         [applied().min(), applied().max()].map(Option::unwrap_or_default)
+    }
+}
+
+impl Nodes {
+    pub(crate) async fn start(folder: &Path, setup: Setup) -> Self {
+        let padding = setup.padding;
+        Self::start_with(folder, setup, move || Counter { count: 0, padding }).await
     }
 
     pub(crate) fn proposer(&self, node: &RaftNode<Counter>, commands: Commands) -> Arc<Proposer> {

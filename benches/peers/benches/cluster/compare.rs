@@ -1,4 +1,4 @@
-//! Commits a second of several libraries.
+//! Commits a second of several libraries, with a counter as the state machine.
 
 use std::path::Path;
 use std::time::Duration;
@@ -12,9 +12,9 @@ use crate::openraft_cluster::Parts::{Deployed, Minimal};
 use crate::sides::{Library, Side, Turn};
 use crate::slowed::Slowed;
 
-type Named = (&'static str, Library);
+pub(crate) type Named = (&'static str, Library);
 
-const SIDES: [Named; 4] = [
+pub(crate) const SIDES: [Named; 4] = [
     ("conveyor-raft", Library::Ours(PeerCompression::None, None)),
     (
         "conveyor-raft, LZ4",
@@ -50,16 +50,25 @@ const WANDER: Duration = Duration::from_millis(2);
 /// The lead and the span on a lossy link, where congestion control takes long to settle.
 const LASTING: [Duration; 2] = [Duration::from_secs(60), Duration::from_secs(10)];
 
+/// The least, the median and the greatest.
+pub(crate) fn spread(values: impl Iterator<Item = f64>) -> [f64; 3] {
+    let mut values: Vec<_> = values.collect();
+    values.sort_by(f64::total_cmp);
+    [0, values.len() / 2, values.len() - 1].map(|nth| values[nth])
+}
+
+/// The side of each turn, for the rounds of `PEERS_ROUNDS` or else the `usual` ones. Another side begins each round.
+pub(crate) fn order(sides: usize, usual: usize) -> impl Iterator<Item = usize> {
+    let rounds = std::env::var("PEERS_ROUNDS").map_or(usual, |it| it.parse().expect("a number"));
+    (0..rounds.max(1)).flat_map(move |round| (0..sides).map(move |nth| (nth + round) % sides))
+}
+
 /// Prints the medians of a side's turns, and returns its rate.
 fn report(case: Case, (name, library): Named, turns: &[Turn]) -> f64 {
-    let spread = |of: fn(&Turn) -> f64| {
-        let mut values: Vec<_> = turns.iter().map(of).collect();
-        values.sort_by(f64::total_cmp);
-        [0, values.len() / 2, values.len() - 1].map(|nth| values[nth])
-    };
+    let spread = |of: fn(&Turn) -> f64| spread(turns.iter().map(of));
     let [low, rate, high] = spread(|it| it.per_second);
     print!(
-        "{case}: {name}: {rate:.0} commits/s ({low:.0} to {high:.0}), p99 {:.1} ms, {:.1} s behind, {:.1} µs each",
+        "counter, {case}: {name}: {rate:.0} commits/s ({low:.0} to {high:.0}), p99 {:.1} ms, {:.1} s behind, {:.1} µs each",
         spread(|it| it.p99_ms)[1],
         spread(|it| it.lag_secs)[2],
         spread(|it| it.processor_us)[1],
@@ -109,13 +118,9 @@ async fn start(
 
 /// Prints the sides' figures, and returns their median rates.
 async fn take_turns(sides: &mut [(Named, Side)], case: Case, turn: [Duration; 2]) -> Vec<f64> {
-    let rounds = std::env::var("PEERS_ROUNDS").map_or(9, |it| it.parse().expect("a number"));
     let mut turns: Vec<_> = sides.iter().map(|_| Vec::new()).collect();
-    for round in 0..usize::max(rounds, 1) {
-        for nth in 0..sides.len() {
-            let nth = (nth + round) % sides.len();
-            turns[nth].push(sides[nth].1.run(turn).await);
-        }
+    for nth in order(sides.len(), 9) {
+        turns[nth].push(sides[nth].1.run(turn).await);
     }
     let all = sides.iter().zip(&turns);
     all.map(|((named, _), turns)| report(case, *named, turns))

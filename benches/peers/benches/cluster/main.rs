@@ -11,6 +11,8 @@ mod cluster;
 mod commands;
 #[path = "../../../links/counter.rs"]
 mod counter;
+#[path = "../../../cluster/map.rs"]
+mod map;
 #[path = "../../../common/medium.rs"]
 mod medium;
 #[path = "../../../../src/types/random.rs"]
@@ -22,11 +24,13 @@ mod bottleneck;
 mod compare;
 mod followers;
 mod forwarder;
+mod map_row;
 mod namespace;
 mod network;
 mod openraft_cluster;
 mod openraft_durable;
 mod openraft_grpc;
+mod openraft_machine;
 mod openraft_network;
 mod openraft_serve;
 mod openraft_store;
@@ -56,6 +60,7 @@ fn main() {
     disk.print_floor();
     let folder = &disk.folder();
     match args.first().map(String::as_str) {
+        Some("map") => clients.block_on(map_row::measure(&servers, folder, &numbers)),
         Some("network") => clients.block_on(compare::network(&servers, folder, &numbers)),
         Some("slowed") => clients.block_on(compare::slowed(&servers, folder, &numbers)),
         Some("jumbo") => clients.block_on(compare::jumbo(&servers, folder)),
@@ -68,7 +73,7 @@ fn main() {
         }
         _ => {
             eprintln!(
-                "name a part: network, slowed, jumbo, bottleneck, compression, followers or loopback"
+                "name a part: map, network, slowed, jumbo, bottleneck, compression, followers or loopback"
             );
             std::process::exit(2);
         }

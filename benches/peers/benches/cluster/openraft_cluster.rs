@@ -9,36 +9,60 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
 use conveyor_raft::quic::certs::GeneratedCerts;
+use conveyor_raft::snapshot::SnapshotOptions;
 use openraft::impls::EmptyNode;
-use openraft::{Config, Raft};
+use openraft::{Config, Raft, ReadPolicy, SnapshotPolicy};
 use tempfile::TempDir;
 use tokio::net::TcpListener;
+use tokio::sync::Mutex;
 
 use crate::cases::Case;
 use crate::clients::Propose;
 use crate::cluster::until;
 use crate::commands::Commands;
+use crate::map::{self, KEYS, Keys, Tree};
 use crate::namespace::Host;
 use crate::openraft_durable::DurableLog;
 use crate::openraft_grpc::{self, Client};
-use crate::openraft_network::{Node, Peers, Route, socket};
-use crate::openraft_store::{Command, Machine};
+use crate::openraft_machine::{Machine, put};
+use crate::openraft_network::{Node, Peers, Route, linearize, socket};
+use crate::openraft_store::Command;
 use crate::openraft_synced::SyncedLog;
 use crate::openraft_tcp::Link;
 use crate::{openraft_serve, tls};
 
 const TIMEOUT: Option<Duration> = Some(Duration::from_secs(60));
 
+/// What the nodes replicate.
+#[derive(Clone, Copy)]
+pub(crate) enum State {
+    Counter,
+    /// With the entries from one snapshot to the next.
+    Map(u64),
+}
+
+/// A follower's connection for its reads, which is made by the first one.
+enum ToLeader {
+    Minimal(Link),
+    Deployed(Client),
+}
+
+struct Member {
+    node: Node,
+    machine: Machine,
+    to_leader: Mutex<ToLeader>,
+}
+
 pub(crate) struct OpenraftCluster {
     /// The first one leads.
-    nodes: Vec<(Node, Machine)>,
+    members: Vec<Member>,
     commands: Commands,
     answered: AtomicU64,
     _folder: TempDir,
 }
 
-fn config() -> Arc<Config> {
-    let config = Config {
+fn config(state: State) -> Arc<Config> {
+    let mut config = Config {
         // openraft also uses this interval as the timeout of calls, and a full window takes seconds on a lossy link.
         heartbeat_interval: 5_000,
         election_timeout_min: 20_000,
@@ -49,6 +73,11 @@ fn config() -> Arc<Config> {
         broadcast_submitted_on_append: Some(true),
         ..Config::default()
     };
+    if let State::Map(entries) = state {
+        // By default it would encode the whole map every 5,000 entries, and soon send it to a follower that lags.
+        config.snapshot_policy = SnapshotPolicy::LogsSinceLast(entries);
+        config.max_in_snapshot_log_to_keep = SnapshotOptions::default().keep_tail_entries;
+    }
     Arc::new(config.validate().expect("a valid configuration"))
 }
 
@@ -65,35 +94,52 @@ pub(crate) enum Parts {
 async fn start_node(
     (id, listener): (u64, TcpListener),
     route: impl Fn(u64) -> Route + Send + Sync + 'static,
-    (parts, clients): (Parts, usize),
+    (parts, state, clients): (Parts, State, usize),
     folder: &Path,
     certificates: &GeneratedCerts,
-) -> Result<(Node, Machine), Box<dyn Error>> {
-    let machine = Machine::default();
-    let node = match parts {
+) -> Result<Member, Box<dyn Error>> {
+    let machine = match state {
+        State::Counter => Machine::default(),
+        State::Map(_) => {
+            Machine::with_map(Tree::full(KEYS), folder.join(format!("node-{id}.snapshot")))
+        }
+    };
+    let config = config(state);
+    let (node, to_leader) = match parts {
         Parts::Minimal => {
             let (connector, acceptor) = tls::ends(certificates)?;
+            let to_leader = Link::new(route(0), connector.clone());
             let peers = Peers(Box::new(move |to| Link::new(route(to), connector.clone())));
             let log = SyncedLog::create(folder, id)?;
-            let node = Raft::new(id, config(), peers, log, machine.clone()).await?;
+            let node = Raft::new(id, config, peers, log, machine.clone()).await?;
             tokio::spawn(openraft_serve::serve(listener, node.clone(), acceptor));
-            node
+            (node, ToLeader::Minimal(to_leader))
         }
         Parts::Deployed => {
             let (client, server) = tls::for_tonic(certificates);
+            let to_leader = Client::new(route(0), client.clone());
             let peers = Peers(Box::new(move |to| Client::new(route(to), client.clone())));
             let log = DurableLog::open(&folder.join(id.to_string()), clients)?;
-            let node = Raft::new(id, config(), peers, log, machine.clone()).await?;
+            let node = Raft::new(id, config, peers, log, machine.clone()).await?;
             tokio::spawn(openraft_grpc::serve(listener, node.clone(), server));
-            node
+            (node, ToLeader::Deployed(to_leader))
         }
     };
-    Ok((node, machine))
+    Ok(Member {
+        node,
+        machine,
+        to_leader: Mutex::new(to_leader),
+    })
 }
 
 impl OpenraftCluster {
     /// Each node is on its host, or on loopback if there are none.
-    pub(crate) async fn start(case: Case, parts: Parts, folder: TempDir, hosts: Vec<Host>) -> Self {
+    pub(crate) async fn start(
+        case: Case,
+        (parts, state): (Parts, State),
+        folder: TempDir,
+        hosts: Vec<Host>,
+    ) -> Self {
         let (mut listeners, mut addresses) = (Vec::new(), Vec::new());
         for id in 0..usize::from(case.nodes) {
             let ip = hosts.get(id).map_or(Ipv4Addr::LOCALHOST, |it| it.ip);
@@ -102,7 +148,7 @@ impl OpenraftCluster {
             addresses.push(socket.local_addr().expect("its address"));
             listeners.push(socket.listen(128).expect("it listens"));
         }
-        let (mut nodes, certificates) = (Vec::new(), tls::certificates());
+        let (mut members, certificates) = (Vec::new(), tls::certificates());
         for (id, listener) in (0..).zip(listeners) {
             let (from, addresses) = (hosts.get(id as usize).cloned(), addresses.clone());
             let route = move |to| Route {
@@ -112,26 +158,30 @@ impl OpenraftCluster {
             let node = start_node(
                 (id, listener),
                 route,
-                (parts, case.clients),
+                (parts, state, case.clients),
                 folder.path(),
                 &certificates,
             );
-            nodes.push(node.await.expect("the node starts"));
+            members.push(node.await.expect("the node starts"));
         }
-        let members: BTreeMap<u64, EmptyNode> = (0..case.nodes)
+        let voters: BTreeMap<u64, EmptyNode> = (0..case.nodes)
             .map(|id| (id.into(), EmptyNode {}))
             .collect();
-        nodes[0].0.initialize(members).await.expect("a new cluster");
-        for (node, _) in &nodes {
+        members[0]
+            .node
+            .initialize(voters)
+            .await
+            .expect("a new cluster");
+        for Member { node, .. } in &members {
             let led = node.wait(TIMEOUT).current_leader(0, "it leads").await;
             led.expect("the first node leads");
         }
         // It refuses commands until a quorum has answered it.
-        let leader = nodes[0].0.wait(TIMEOUT);
+        let leader = members[0].node.wait(TIMEOUT);
         let applied = leader.applied_index_at_least(Some(1), "it commits").await;
         applied.expect("the leader commits its first entry");
         Self {
-            nodes,
+            members,
             commands: Commands::of(case.bytes),
             answered: AtomicU64::new(0),
             _folder: folder,
@@ -140,15 +190,30 @@ impl OpenraftCluster {
 
     /// The commands that the slowest node and the fastest have applied.
     pub(crate) fn progress(&self) -> [u64; 2] {
-        let applied = || self.nodes.iter().map(|(_, it)| it.commands());
+        let applied = || self.members.iter().map(|it| it.machine.commands());
         [applied().min(), applied().max()].map(Option::unwrap_or_default)
+    }
+
+    /// The snapshots that all nodes have built together.
+    pub(crate) fn snapshots(&self) -> u64 {
+        self.members.iter().map(|it| it.machine.snapshots()).sum()
+    }
+
+    async fn commit(&self, command: Command) -> Option<String> {
+        let answer = self.members[0].node.client_write(command).await;
+        let answer = answer.expect("the leader keeps leading and takes every command");
+        self.answered.fetch_add(1, Ordering::Relaxed);
+        answer.data
     }
 
     /// Fails unless every node has applied every command that was answered.
     pub(crate) async fn finish(&self) {
         let answered = self.answered.load(Ordering::Relaxed);
-        until(|| self.nodes.iter().all(|(_, it)| it.commands() == answered)).await;
-        for (node, _) in &self.nodes {
+        until(|| self.progress() == [answered; 2]).await;
+        for Member { machine, .. } in &self.members[1..] {
+            assert!(machine.has_the_map_of(&self.members[0].machine).await);
+        }
+        for Member { node, .. } in &self.members {
             node.shutdown().await.expect("the node stops");
         }
     }
@@ -156,11 +221,32 @@ impl OpenraftCluster {
 
 impl Propose for OpenraftCluster {
     async fn propose(&self) {
-        let answer = self.nodes[0]
-            .0
-            .client_write(Command(self.commands.next()))
-            .await;
-        answer.expect("the leader keeps leading and takes every command");
-        self.answered.fetch_add(1, Ordering::Relaxed);
+        self.commit(Command(self.commands.next())).await;
+    }
+}
+
+impl Keys for OpenraftCluster {
+    async fn write(&self, nth: u64) {
+        let (key, value) = map::pair(nth, KEYS);
+        assert!(self.commit(put(&key, &value)).await.is_some());
+    }
+
+    async fn read(&self, id: usize, nth: u64) {
+        let Member {
+            node,
+            machine,
+            to_leader,
+        } = &self.members[id];
+        if id == 0 {
+            let confirmed = node.ensure_linearizable(ReadPolicy::ReadIndex).await;
+            confirmed.expect("the leader keeps leading");
+        } else {
+            let ready = match &mut *to_leader.lock().await {
+                ToLeader::Minimal(it) => linearize(node, it).await,
+                ToLeader::Deployed(it) => linearize(node, it).await,
+            };
+            ready.expect("the leader answers");
+        }
+        assert!(machine.has(&map::key(nth, KEYS)).await);
     }
 }

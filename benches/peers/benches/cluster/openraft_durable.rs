@@ -7,8 +7,8 @@ use std::path::Path;
 use std::sync::{Arc, RwLock, RwLockReadGuard, RwLockWriteGuard};
 use std::time::Duration;
 
-use openraft::alias::{EntryOf, LogIdOf, VoteOf};
-use openraft::impls::{EmptyNode, EntryPayload};
+use openraft::alias::{EntryOf, LogIdOf, PayloadOf, VoteOf};
+use openraft::impls::EntryPayload;
 use openraft::storage::{IOFlushed, LogState, RaftLogStorage};
 use openraft::{OptionalSend, RaftLogReader};
 use raft_log::api::raft_log_writer::RaftLogWriter;
@@ -18,7 +18,7 @@ use serde::Serialize;
 use serde::de::DeserializeOwned;
 use tokio::sync::oneshot;
 
-use crate::openraft_store::{Command, Types};
+use crate::openraft_store::Types;
 
 /// A value that is stored with its length.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -57,7 +57,7 @@ struct Records;
 
 impl raft_log::Types for Records {
     type LogId = Stored<LogIdOf<Types>>;
-    type LogPayload = Stored<EntryPayload<Command, u64, EmptyNode>>;
+    type LogPayload = Stored<PayloadOf<Types>>;
     type Vote = Stored<VoteOf<Types>>;
     type Callback = Done;
     type UserData = Stored<()>;

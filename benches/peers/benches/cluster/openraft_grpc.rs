@@ -20,7 +20,9 @@ use tonic::transport::{Channel, ClientTlsConfig, Endpoint, Server, ServerTlsConf
 use tonic::{Request, Response, Status, Streaming};
 use tower::service_fn;
 
-use crate::openraft_network::{Answer, Answers, Ask, Node, Route, Transport, answer, unreachable};
+use crate::openraft_network::{
+    Answer, Answers, Appended, Ask, Node, Route, Transport, answer, unreachable,
+};
 use crate::openraft_store::Types;
 
 const ASK: &str = "/raft.Raft/Ask";
@@ -108,6 +110,7 @@ impl Transport for Client {
             .0
             .streaming(Request::new(row), path, Postcard(PhantomData));
         let answers = answers.await.map_err(io::Error::other)?.into_inner();
+        let answers = answers.map_ok(|it: Appended| it.map_err(Into::into));
         Ok(Box::pin(
             answers.map_err(|it| unreachable(io::Error::other(it)).into()),
         ))
@@ -123,12 +126,16 @@ async fn call(
             let answer = answer(&node, ask.into_inner());
             answer.map_ok(Response::new).map_err(failed)
         });
-        let mut grpc = tonic::server::Grpc::new(Postcard(PhantomData));
+        let mut grpc =
+            tonic::server::Grpc::new(Postcard(PhantomData)).max_decoding_message_size(usize::MAX);
         return Ok(grpc.unary(ask, request).await);
     }
     let append = service_fn(|row: Request<Streaming<AppendEntriesRequest<Types>>>| {
         let row = row.into_inner().filter_map(async |it| it.ok());
-        std::future::ready(Ok(Response::new(node.stream_append(row).map_err(failed))))
+        let answers = node
+            .stream_append(row)
+            .map_ok(|it| -> Appended { it.map_err(Into::into) });
+        std::future::ready(Ok(Response::new(answers.map_err(failed))))
     });
     let mut grpc =
         tonic::server::Grpc::new(Postcard(PhantomData)).max_decoding_message_size(usize::MAX);

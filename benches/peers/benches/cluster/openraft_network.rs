@@ -4,26 +4,31 @@ use std::future::Future;
 use std::io;
 use std::net::SocketAddr;
 
+use bytes::Bytes;
 use futures_util::Stream;
-use openraft::alias::{SnapshotMetaOf, SnapshotOf, VoteOf};
+use openraft::alias::{LogIdOf, SnapshotMetaOf, VoteOf};
 use openraft::base::{BoxFuture, BoxStream};
 use openraft::errors::{RPCError, ReplicationClosed, StreamingError, Unreachable};
 use openraft::impls::EmptyNode;
 use openraft::network::RPCOption;
 use openraft::network::v2::RaftNetworkV2;
+use openraft::raft::linearizable_read::Linearizer;
 use openraft::raft::{
-    AppendEntriesRequest, AppendEntriesResponse, SnapshotResponse, StreamAppendResult, VoteRequest,
+    AppendEntriesRequest, AppendResult, SnapshotResponse, StreamAppendError, VoteRequest,
     VoteResponse,
 };
-use openraft::{Raft, RaftNetworkFactory};
+use openraft::{Raft, RaftNetworkFactory, ReadPolicy};
 use serde::{Deserialize, Serialize};
 use tokio::net::{TcpSocket, TcpStream};
 
 use crate::namespace::Host;
-use crate::openraft_store::{Machine, Types};
+use crate::openraft_machine::{Machine, Snapshot};
+use crate::openraft_store::Types;
 
 pub(crate) type Node = Raft<Types, Machine>;
-pub(crate) type RowAnswer = Result<StreamAppendResult<Types>, RPCError<Types>>;
+/// An [`AppendResult`] as it is sent.
+pub(crate) type Appended = Result<Option<LogIdOf<Types>>, StreamAppendError<Types>>;
+pub(crate) type RowAnswer = Result<AppendResult<Types>, RPCError<Types>>;
 pub(crate) type Answers<'s> = BoxStream<'s, RowAnswer>;
 
 #[derive(Serialize, Deserialize)]
@@ -33,16 +38,25 @@ pub(crate) enum Ask {
     Next(AppendEntriesRequest<Types>),
     End,
     Vote(VoteRequest<Types>),
-    Snapshot(VoteOf<Types>, SnapshotMetaOf<Types>, u64),
+    Snapshot(VoteOf<Types>, SnapshotMetaOf<Types>, Bytes),
+    /// What a follower must have applied before a linearizable read.
+    Read,
 }
 
 #[derive(Serialize, Deserialize)]
 pub(crate) enum Answer {
-    Append(AppendEntriesResponse<Types>),
-    Next(StreamAppendResult<Types>),
+    Append(Appended),
+    Next(Appended),
     End,
     Vote(VoteResponse<Types>),
     Snapshot(SnapshotResponse<Types>),
+    /// The parts of a [`Linearizer`].
+    Read {
+        leader: u64,
+        noop: LogIdOf<Types>,
+        committed: Option<LogIdOf<Types>>,
+        applied: Option<LogIdOf<Types>>,
+    },
 }
 
 /// A socket on a host, or on loopback.
@@ -98,15 +112,15 @@ pub(crate) fn unexpected() -> Unreachable<Types> {
 }
 
 impl<T: Transport> RaftNetworkV2<Types> for Peer<T> {
-    type SnapshotData = u64;
+    type SnapshotData = Bytes;
 
     async fn append_entries(
         &mut self,
         rpc: AppendEntriesRequest<Types>,
         _: RPCOption,
-    ) -> Result<AppendEntriesResponse<Types>, RPCError<Types>> {
+    ) -> RowAnswer {
         match self.0.ask(Ask::Append(rpc)).await.map_err(unreachable)? {
-            Answer::Append(answer) => Ok(answer),
+            Answer::Append(answer) => Ok(answer.map_err(Into::into)),
             _ => Err(unexpected().into()),
         }
     }
@@ -136,7 +150,7 @@ impl<T: Transport> RaftNetworkV2<Types> for Peer<T> {
     async fn full_snapshot(
         &mut self,
         vote: VoteOf<Types>,
-        snapshot: SnapshotOf<Types, u64>,
+        snapshot: Snapshot,
         cancel: impl Future<Output = ReplicationClosed> + Send + 'static,
         _: RPCOption,
     ) -> Result<SnapshotResponse<Types>, StreamingError<Types>> {
@@ -152,16 +166,44 @@ impl<T: Transport> RaftNetworkV2<Types> for Peer<T> {
     }
 }
 
+/// Returns once a follower may be read linearizably, in the way of openraft's guide to reads.
+pub(crate) async fn linearize(follower: &Node, to_leader: &mut impl Transport) -> io::Result<()> {
+    let Answer::Read {
+        leader,
+        noop,
+        committed,
+        applied,
+    } = to_leader.ask(Ask::Read).await?
+    else {
+        return Err(io::ErrorKind::InvalidData.into());
+    };
+    let ready = Linearizer::new(leader, noop, committed, applied).await_ready(follower);
+    ready.await.map(drop).map_err(io::Error::other)
+}
+
 /// Answers a message that is not part of a row.
 pub(crate) async fn answer(node: &Node, ask: Ask) -> io::Result<Answer> {
     let answer = match ask {
         Ask::Next(_) | Ask::End => Ok(Answer::End),
-        Ask::Append(rpc) => node.append_entries(rpc).await.map(Answer::Append),
+        Ask::Append(rpc) => {
+            let answer = node.append_entries(rpc).await;
+            answer.map(|it| Answer::Append(it.map_err(Into::into)))
+        }
         Ask::Vote(rpc) => node.vote(rpc).await.map(Answer::Vote),
         Ask::Snapshot(vote, meta, snapshot) => {
-            let snapshot = SnapshotOf::<Types, u64> { meta, snapshot };
+            let snapshot = Snapshot { meta, snapshot };
             let answer = node.install_full_snapshot(vote, snapshot).await;
             answer.map(Answer::Snapshot).map_err(Into::into)
+        }
+        Ask::Read => {
+            let linearizer = node.get_read_linearizer(ReadPolicy::ReadIndex).await;
+            let it = linearizer.map_err(io::Error::other)?;
+            Ok(Answer::Read {
+                leader: *it.node_id(),
+                noop: *it.noop_log_id(),
+                committed: it.committed().copied(),
+                applied: it.applied().copied(),
+            })
         }
     };
     answer.map_err(io::Error::other)

@@ -64,7 +64,7 @@ async fn serve_row(
     let answering = async {
         while let Some(answer) = answers.next().await {
             let answer = answer.map_err(io::Error::other)?;
-            send(write, &Answer::Next(answer)).await?;
+            send(write, &Answer::Next(answer.map_err(Into::into))).await?;
         }
         Ok(())
     };

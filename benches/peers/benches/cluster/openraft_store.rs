@@ -1,5 +1,4 @@
-//! What openraft keeps: a log and a state machine in memory that do as little as they can, as those
-//! of its own minimal benchmark do.
+//! openraft's types, and a log in memory that does as little as it can, as that of its own minimal benchmark does.
 
 use std::collections::BTreeMap;
 use std::fmt::{self, Debug};
@@ -8,16 +7,14 @@ use std::ops::RangeBounds;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use bytes::Bytes;
-use futures_util::{Stream, TryStreamExt};
-use openraft::alias::{EntryOf, LogIdOf, SnapshotMetaOf, SnapshotOf, StoredMembershipOf, VoteOf};
+use openraft::alias::{EntryOf, LogIdOf, VoteOf};
 use openraft::entry::RaftEntry;
 use openraft::impls::leader_id_adv::LeaderId;
 use openraft::impls::{
-    BoxedErrorSource, EmptyNode, Entry, EntryPayload, InlineBatch, OneshotResponder, Vote,
+    BoxedErrorSource, ChangeMembers, EmptyNode, Entry, EntryPayload, InlineBatch, Membership,
+    OneshotResponder, Vote,
 };
-use openraft::storage::{
-    EntryResponder, IOFlushed, LogState, RaftLogStorage, RaftSnapshotBuilder, RaftStateMachine,
-};
+use openraft::storage::{IOFlushed, LogState, RaftLogStorage};
 use openraft::vote::RaftLeaderId;
 use openraft::{OptionalSend, RaftLogReader, RaftTypeConfig};
 use serde::{Deserialize, Serialize};
@@ -32,19 +29,22 @@ impl fmt::Display for Command {
     }
 }
 
-/// Its types, those of its minimal benchmark.
+/// Those of its minimal benchmark, but for the command and the response.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) struct Types;
 
 impl RaftTypeConfig for Types {
     type D = Command;
-    type R = ();
+    /// The previous value in a map.
+    type R = Option<String>;
     type NodeId = u64;
     type Node = EmptyNode;
     type Term = u64;
     type LeaderId = LeaderId<u64, u64>;
     type Vote = Vote<Self::LeaderId>;
-    type Payload = EntryPayload<Command, u64, EmptyNode>;
+    type Membership = Membership<u64, EmptyNode>;
+    type MembershipEdit = ChangeMembers<u64, EmptyNode>;
+    type Payload = EntryPayload<Command, Self::Membership>;
     type Entry = Entry<<Self::LeaderId as RaftLeaderId>::Committed, Self::Payload>;
     type AsyncRuntime = openraft_rt_tokio::TokioRuntime;
     type Responder<T>
@@ -141,100 +141,5 @@ impl RaftLogStorage<Types> for Log {
         kept.purged = Some(last);
         kept.entries = kept.entries.split_off(&(last.index() + 1));
         Ok(())
-    }
-}
-
-/// The state: how far it is.
-#[derive(Clone, Default)]
-struct State {
-    applied: Option<LogIdOf<Types>>,
-    membership: StoredMembershipOf<Types>,
-    commands: u64,
-}
-
-/// The state machine.
-#[derive(Clone, Default)]
-pub(crate) struct Machine(Arc<Mutex<State>>);
-
-impl Machine {
-    /// Commands applied so far.
-    pub(crate) fn commands(&self) -> u64 {
-        locked(&self.0).commands
-    }
-
-    fn snapshot(&self) -> SnapshotOf<Types, u64> {
-        let state = locked(&self.0);
-        SnapshotOf::<Types, u64> {
-            meta: SnapshotMetaOf::<Types> {
-                last_log_id: state.applied,
-                last_membership: state.membership.clone(),
-            },
-            snapshot: state.commands,
-        }
-    }
-}
-
-impl RaftSnapshotBuilder<Types> for Machine {
-    type SnapshotData = u64;
-
-    async fn build_snapshot(&mut self) -> io::Result<SnapshotOf<Types, u64>> {
-        Ok(self.snapshot())
-    }
-}
-
-impl RaftStateMachine<Types> for Machine {
-    type SnapshotData = u64;
-    type SnapshotBuilder = Self;
-
-    async fn applied_state(
-        &mut self,
-    ) -> io::Result<(Option<LogIdOf<Types>>, StoredMembershipOf<Types>)> {
-        let state = locked(&self.0);
-        Ok((state.applied, state.membership.clone()))
-    }
-
-    async fn apply<S>(&mut self, mut entries: S) -> io::Result<()>
-    where
-        S: Stream<Item = io::Result<EntryResponder<Types>>> + Unpin + OptionalSend,
-    {
-        while let Some((entry, responder)) = entries.try_next().await? {
-            let mut state = locked(&self.0);
-            state.applied = Some(entry.log_id);
-            match entry.payload {
-                EntryPayload::Blank => {}
-                EntryPayload::Normal(_) => state.commands += 1,
-                EntryPayload::Membership(members) => {
-                    state.membership =
-                        StoredMembershipOf::<Types>::new(Some(entry.log_id), members);
-                }
-            }
-            drop(state);
-            if let Some(responder) = responder {
-                responder.send(());
-            }
-        }
-        Ok(())
-    }
-
-    async fn get_snapshot_builder(&mut self) -> Self {
-        self.clone()
-    }
-
-    async fn install_snapshot(
-        &mut self,
-        meta: &SnapshotMetaOf<Types>,
-        commands: u64,
-    ) -> io::Result<()> {
-        *locked(&self.0) = State {
-            applied: meta.last_log_id,
-            membership: meta.last_membership.clone(),
-            commands,
-        };
-        Ok(())
-    }
-
-    async fn get_current_snapshot(&mut self) -> io::Result<Option<SnapshotOf<Types, u64>>> {
-        let any = locked(&self.0).applied.is_some();
-        Ok(any.then(|| self.snapshot()))
     }
 }

@@ -121,7 +121,9 @@ type Row<'s> = Option<(&'s mut Link, ReadHalf, Writer)>;
 async fn next_answer(row: Row<'_>) -> Option<(RowAnswer, Row<'_>)> {
     let (link, mut read, mut writer) = row?;
     match receive(&mut read).await {
-        Ok(Answer::Next(answer)) => Some((Ok(answer), Some((link, read, writer)))),
+        Ok(Answer::Next(answer)) => {
+            Some((Ok(answer.map_err(Into::into)), Some((link, read, writer))))
+        }
         Ok(Answer::End) => {
             if let Ok(Ok(write)) = (&mut writer.0).await {
                 link.connection = Some((read, write));

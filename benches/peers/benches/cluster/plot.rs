@@ -37,7 +37,7 @@ pub(crate) fn draw(
         .x_labels(rows.len())
         .x_label_formatter(&|x| rows[*x as usize].0.to_string())
         .y_label_formatter(&|y| format!("{y:.0}"))
-        .y_desc("commits a second")
+        .y_desc("commits a second of a counter")
         .draw()?;
     let width = 0.8 / names.len() as f64;
     for (nth, (name, colour)) in names.iter().zip(COLOURS).enumerate() {

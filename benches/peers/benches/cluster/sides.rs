@@ -1,4 +1,4 @@
-//! The clusters that are compared.
+//! The clusters that are compared, each with a counter.
 
 use std::collections::VecDeque;
 use std::net::UdpSocket;
@@ -15,8 +15,9 @@ use crate::clients;
 use crate::cluster::{Nodes, Setup};
 use crate::commands::Commands;
 use crate::forwarder::{Link, Totals};
+use crate::namespace::Host;
 use crate::network::{Network, bind};
-use crate::openraft_cluster::{OpenraftCluster, Parts};
+use crate::openraft_cluster::{OpenraftCluster, Parts, State};
 use crate::threads::Threads;
 
 /// How often the progress of the nodes is sampled.
@@ -92,6 +93,27 @@ fn on_loopback(threads: Option<usize>) -> Setup {
     Setup::new(addresses, move |options, sink| bind(options, threads, sink))
 }
 
+/// Starts openraft on the runtime `servers`, with this congestion control on the hosts.
+pub(crate) async fn start_openraft(
+    servers: &Runtime,
+    folder: &Path,
+    kind: (Parts, State),
+    (hosts, tcp): (Vec<Host>, &str),
+    case: Case,
+) -> Arc<OpenraftCluster> {
+    hosts.iter().for_each(|host| host.use_for_tcp(tcp));
+    let folder = tempfile::tempdir_in(folder).expect("a folder");
+    let started = servers.spawn(OpenraftCluster::start(case, kind, folder, hosts));
+    Arc::new(started.await.expect("openraft starts"))
+}
+
+/// The processor time of this process, without the forwarder's.
+pub(crate) fn processor_time(network: Option<&Network>) -> Duration {
+    let forwarded = network.map(|it| it.forwarder.totals().processor);
+    let all = Duration::try_from(clock_gettime(ClockId::ProcessCPUTime));
+    all.expect("not negative") - forwarded.unwrap_or_default()
+}
+
 impl Side {
     pub(crate) async fn start(
         servers: &Runtime,
@@ -114,10 +136,8 @@ impl Side {
             }
             Library::Openraft(parts, tcp) => {
                 let hosts = network.as_ref().map_or(Vec::new(), |it| it.hosts.clone());
-                hosts.iter().for_each(|host| host.use_for_tcp(tcp));
-                let folder = tempfile::tempdir_in(folder).expect("a folder");
-                let started = servers.spawn(OpenraftCluster::start(case, parts, folder, hosts));
-                Cluster::Openraft(Arc::new(started.await.expect("openraft starts")))
+                let kind = (parts, State::Counter);
+                Cluster::Openraft(start_openraft(servers, folder, kind, (hosts, tcp), case).await)
             }
         };
         Self {
@@ -134,10 +154,7 @@ impl Side {
 
     /// The cores that the process and the busiest thread use within the span.
     async fn cores(&self, [lead, span]: [Duration; 2]) -> [f64; 2] {
-        let used = || {
-            let all = Duration::try_from(clock_gettime(ClockId::ProcessCPUTime));
-            all.expect("not negative") - self.forwarded().unwrap_or_default().processor
-        };
+        let used = || processor_time(self.network.as_ref());
         tokio::time::sleep(lead).await;
         let (threads, before, begun) = (Threads::now(), used(), Instant::now());
         tokio::time::sleep(span).await;

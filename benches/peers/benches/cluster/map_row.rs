@@ -1,0 +1,205 @@
+//! Commits a second of several libraries with a large map that is read meanwhile, at a round trip of 1 ms.
+//!
+//! All sides take a snapshot after the same number of entries. A turn has that many commands, with the snapshot in its
+//! middle, so each side pays for exactly one on each node, and none runs on into the turn of another side.
+
+use std::path::Path;
+use std::sync::Arc;
+use std::time::Duration;
+
+use conveyor_raft::{InMemory, ProposeOptions, RaftNode, ReadConsistency};
+use tokio::runtime::Runtime;
+
+use crate::cases::{Case, case};
+use crate::cluster::{Nodes, until};
+use crate::compare::{SIDES, order, spread};
+use crate::forwarder::Link;
+use crate::map::{self, CLIENTS, KEYS, Keys, NODES, Run, Tree, VALUE_BYTES, tail_ms};
+use crate::network::Network;
+use crate::openraft_cluster::{OpenraftCluster, State};
+use crate::sides::{Library, processor_time, start_openraft};
+
+const CASE: Case = case(1, 0, CLIENTS, VALUE_BYTES);
+/// The entries from one snapshot to the next. conveyor-raft's defaults give about as many for this map.
+const INTERVAL: u64 = 1_000_000;
+const TIMEOUT: Duration = Duration::from_secs(60);
+
+struct Ours {
+    cluster: Nodes<InMemory<Tree>>,
+    leader: RaftNode<InMemory<Tree>>,
+}
+
+impl Keys for Ours {
+    async fn write(&self, nth: u64) {
+        let options = ProposeOptions {
+            deadline: Some(TIMEOUT),
+            forward: false,
+        };
+        let previous = self
+            .leader
+            .propose_with(map::pair(nth, KEYS), options)
+            .await;
+        assert!(previous.expect("the leader keeps leading").is_some());
+    }
+
+    async fn read(&self, node: usize, nth: u64) {
+        let applied = self.cluster.nodes[node]
+            .read(ReadConsistency::Linearizable)
+            .await;
+        let map = &applied.expect("the leader answers").view.0;
+        assert!(map.contains_key(&map::key(nth, KEYS)));
+    }
+}
+
+impl Ours {
+    fn snapshots(&self) -> u64 {
+        let nodes = self.cluster.nodes.iter();
+        nodes.map(|it| it.status().snapshots.taken).sum()
+    }
+
+    /// Fails unless all nodes reach the same map.
+    async fn finish(&self) {
+        let expected = self.leader.applied();
+        for node in &self.cluster.nodes {
+            let applied = node.wait_applied(expected.id.index, TIMEOUT).await;
+            assert!(applied.expect("it catches up").view == expected.view);
+        }
+        for node in &self.cluster.nodes {
+            node.shutdown().await;
+        }
+    }
+}
+
+enum Cluster {
+    Ours(Arc<Ours>),
+    Openraft(Arc<OpenraftCluster>),
+}
+
+impl Cluster {
+    /// Also waits for the slowest node, whose work would otherwise slow the next side.
+    async fn run(&self, first: u64, count: u64) -> Run {
+        let run = match self {
+            Self::Ours(it) => map::run(it, first, count).await,
+            Self::Openraft(it) => map::run(it, first, count).await,
+        };
+        until(|| {
+            let [slowest, fastest] = match self {
+                Self::Ours(it) => it.cluster.progress(),
+                Self::Openraft(it) => it.progress(),
+            };
+            slowest == fastest
+        })
+        .await;
+        run
+    }
+
+    /// Those that all nodes have taken together.
+    fn snapshots(&self) -> u64 {
+        match self {
+            Self::Ours(it) => it.snapshots(),
+            Self::Openraft(it) => it.snapshots(),
+        }
+    }
+}
+
+struct Turn {
+    per_second: f64,
+    p99_ms: f64,
+    processor_us: f64,
+    reads_per_second: f64,
+    read_p99_ms: f64,
+}
+
+struct Side {
+    cluster: Cluster,
+    network: Network,
+    /// The number of the next command.
+    next: u64,
+    turns: Vec<Turn>,
+}
+
+impl Side {
+    /// Runs until half an interval after the first snapshot, from which on logs reuse their files or memory.
+    async fn start(servers: &Runtime, folder: &Path, library: Library) -> Self {
+        let network = Network::new(CASE.nodes, Link::of(CASE));
+        let cluster = match library {
+            Library::Ours(compression, threads) => {
+                let mut setup = network.setup_with(threads);
+                setup.compression = compression;
+                setup.snapshots.every_entries = INTERVAL;
+                (setup.snapshots.every_bytes, setup.snapshots.times_last) = (0, 0);
+                let full = || InMemory::new(Tree::full(KEYS));
+                let cluster = Nodes::start_with(folder, setup, full).await;
+                let leader = cluster.leader().clone();
+                Cluster::Ours(Arc::new(Ours { cluster, leader }))
+            }
+            Library::Openraft(parts, tcp) => {
+                let (kind, hosts) = ((parts, State::Map(INTERVAL)), network.hosts.clone());
+                Cluster::Openraft(start_openraft(servers, folder, kind, (hosts, tcp), CASE).await)
+            }
+        };
+        let warm_up = INTERVAL * 3 / 2;
+        cluster.run(KEYS, warm_up).await;
+        Self {
+            cluster,
+            network,
+            next: KEYS + warm_up,
+            turns: Vec::new(),
+        }
+    }
+
+    async fn take_turn(&mut self, name: &str) {
+        let used = || processor_time(Some(&self.network));
+        let (used_before, snapshots_before) = (used(), self.cluster.snapshots());
+        let mut run = self.cluster.run(self.next, INTERVAL).await;
+        let (used, seconds) = (used().saturating_sub(used_before), run.time.as_secs_f64());
+        let snapshots = self.cluster.snapshots() - snapshots_before;
+        if snapshots != NODES as u64 {
+            println!(
+                "{name}: a turn had {snapshots} snapshots instead of {NODES}, so it is not comparable"
+            );
+        }
+        self.next += INTERVAL;
+        self.turns.push(Turn {
+            per_second: INTERVAL as f64 / seconds,
+            p99_ms: tail_ms(&mut run.writes),
+            processor_us: used.as_secs_f64() * 1e6 / INTERVAL as f64,
+            reads_per_second: run.reads.len() as f64 / seconds,
+            read_p99_ms: tail_ms(&mut run.reads),
+        });
+    }
+
+    fn report(&self, name: &str) {
+        let spread = |of: fn(&Turn) -> f64| spread(self.turns.iter().map(of));
+        let [low, rate, high] = spread(|it| it.per_second);
+        println!(
+            "map, {CASE}: {name}: {rate:.0} commits/s ({low:.0} to {high:.0}), p99 {:.1} ms, {:.1} µs each, \
+             {:.0} reads/s with p99 {:.1} ms",
+            spread(|it| it.p99_ms)[1],
+            spread(|it| it.processor_us)[1],
+            spread(|it| it.reads_per_second)[1],
+            spread(|it| it.read_p99_ms)[1],
+        );
+    }
+}
+
+/// Measures these sides, counted from 1 as the table's columns, or all.
+pub(crate) async fn measure(servers: &Runtime, folder: &Path, columns: &[usize]) {
+    let mut sides = Vec::new();
+    for (column, (name, library)) in (1..).zip(SIDES) {
+        if columns.is_empty() || columns.contains(&column) {
+            sides.push((name, Side::start(servers, folder, library).await));
+        }
+    }
+    for nth in order(sides.len(), 5) {
+        let (name, side) = &mut sides[nth];
+        side.take_turn(name).await;
+    }
+    for (name, side) in sides {
+        side.report(name);
+        match &side.cluster {
+            Cluster::Ours(it) => it.finish().await,
+            Cluster::Openraft(it) => it.finish().await,
+        }
+    }
+}
