@@ -48,7 +48,7 @@ impl Footprint {
         let export = if exporting { state } else { 0 };
         let log = self.snapshots.max_log_bytes(snapshot.max(export));
         let peak = log.saturating_add(3 * snapshot + export + 5 * self.segment_bytes);
-        // Padding can take the log beyond that peak, and it must still be able to continue.
+        // Slow snapshots can take the log beyond that peak, and it must still be able to continue.
         let next = snapshot + 2 * self.segment_bytes;
         peak.saturating_sub(used).max(next)
     }

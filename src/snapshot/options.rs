@@ -5,6 +5,8 @@ use crate::config::{ConfigError, limits};
 const MIB: u64 = 1 << 20;
 
 /// Settings of a replica's snapshots. For a state machine on disk, to take one is to sync its store.
+///
+/// The limits in bytes count the log as it is stored, with each sync padded to a whole page.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct SnapshotOptions {
     /// Takes a snapshot after so many applied entries. 0: not by entries. Default 100,000.
@@ -72,8 +74,8 @@ impl SnapshotOptions {
 
     /// The bytes of entries up to which the log may grow for a peer, beside a snapshot of this size.
     ///
-    /// A snapshot may be a whole interval old when its transfer begins. If the peer's link is faster than the writes,
-    /// the entries that arrive during the transfer are smaller than the snapshot. Such a peer therefore catches up.
+    /// A snapshot may be a whole interval old when its transfer begins. If the peer's link is faster than the log
+    /// grows, the entries that arrive during the transfer take less than the snapshot. Such a peer therefore catches up.
     pub(crate) fn max_log_bytes(&self, snapshot_bytes: u64) -> u64 {
         let every_bytes = match self.every_bytes {
             0 => Self::default().every_bytes,

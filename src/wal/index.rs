@@ -97,6 +97,21 @@ impl SegmentIndex {
         Some((batch, Position { index, at }))
     }
 
+    /// The bytes from entry `index` up to the offset `end`, if the entries of each batch shared the space up to the next
+    /// batch evenly. `None` if all entries here are later ones.
+    pub(crate) fn space_from(&self, index: LogIndex, end: u32) -> Option<u32> {
+        if self.batches.first()?.first > index {
+            return None;
+        }
+        let nth = self.batches.partition_point(|batch| batch.first <= index);
+        let batch = self.batches[nth - 1];
+        let until = self.batches.get(nth).map_or(end, |next| next.start);
+        let count = u64::from(batch.count.max(1));
+        let left = count.saturating_sub(index - batch.first);
+        let share = u64::from(until - batch.start) * left / count;
+        Some(end - until + share as u32)
+    }
+
     /// The last known entry of `batch` at or below offset `limit`.
     pub(crate) fn last_mark_below(&self, batch: &BatchSpan, limit: u32) -> Position {
         let first_mark = batch.first.next_multiple_of(STRIDE);

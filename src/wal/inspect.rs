@@ -8,7 +8,9 @@ use serde::Serialize;
 use zerocopy::FromZeros;
 
 use super::io::Files;
-use super::layout::{BatchKind, Lsn, MAX_SEGMENT, META_FILE, MetaSlot, SegmentHeader, parse_name};
+use super::layout::{
+    BatchKind, Lsn, MAX_SEGMENT, META_FILE, MIN_UNIT, MetaSlot, SegmentHeader, parse_name,
+};
 use super::scan::{self, Batch, Cursor, LiveSegment, Reader};
 use super::{OpenError, meta};
 use crate::entry::{entries_in, frame_len};
@@ -246,7 +248,7 @@ impl<F: Files> Dump<'_, '_, F> {
 
     fn segment(&mut self, name: &str, seq: u64) -> Result<(), Ended> {
         let size = self.files.size(name).map_err(OpenError::io(name))?;
-        let header = scan::any_header(self.files, name)?;
+        let header = scan::any_header(self.files, name, seq)?;
         let state = self.state_of(header.as_ref(), seq, size);
         self.put(Item::Segment(SegmentItem {
             file: name.to_owned(),
@@ -268,7 +270,8 @@ impl<F: Files> Dump<'_, '_, F> {
             name: name.to_owned(),
             size: size.min(MAX_SEGMENT) as u32,
             header: header.unwrap_or_else(|| SegmentHeader {
-                unit: self.files.unit().into(),
+                // Its own unit is not known, but is a multiple of this one.
+                unit: MIN_UNIT.into(),
                 ..SegmentHeader::new_zeroed()
             }),
         };
@@ -319,6 +322,12 @@ impl<F: Files> Dump<'_, '_, F> {
             let here = next.filter(|next| next.at == at);
             if here.is_some() {
                 next = scan::next_header(&mut reader, shape, at.saturating_add(unit), secret)?;
+            }
+            let follows = |next: &Batch| next.header.batch_seq.get() == cursor.next_seq;
+            if let Some(next) = next.filter(|next| !has_header && follows(next)) {
+                // This was the padding of a larger unit.
+                at = next.at;
+                continue;
             }
             let claims = here.map(|it| (it.header.first_index.get(), it.header.entry_count.get()));
             self.stop(&live.name, at, what, claims, next.map(|next| next.at))?;

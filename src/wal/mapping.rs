@@ -379,18 +379,19 @@ mod tests {
     /// Populating fails for pages beyond the end of the file, since a store there would raise SIGBUS.
     #[test]
     fn pages_that_would_kill_the_process_are_reported() {
+        let page = rustix::param::page_size();
         let file = tempfile::tempfile().expect("a file");
-        file.set_len(16 << 12).expect("sized");
+        file.set_len(16 * page as u64).expect("sized");
         for map in [Mapping::of_file(&file), Mapping::copy_of_file(&file)] {
             let map = map.expect("mapped");
-            assert!(map.populate(0..16 << 12).is_ok() && map.was_populated(16 << 12));
+            assert!(map.populate(0..16 * page).is_ok() && map.was_populated(16 * page));
         }
         let maps = [Mapping::of_file(&file), Mapping::copy_of_file(&file)];
-        file.set_len(4 << 12).expect("truncated");
+        file.set_len(4 * page as u64).expect("truncated");
         for map in maps {
             let map = map.expect("mapped");
-            assert_eq!(map.populate(0..16 << 12).is_err(), !os::PORTABLE);
-            assert!(map.populate(0..4 << 12).is_ok(), "the rest can be used");
+            assert_eq!(map.populate(0..16 * page).is_err(), !os::PORTABLE);
+            assert!(map.populate(0..4 * page).is_ok(), "the rest can be used");
         }
     }
 }

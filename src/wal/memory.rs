@@ -75,6 +75,8 @@ struct Disk {
     shortage: Option<i32>,
     /// Mappings from now on whose pages cannot be written.
     bad_pages: u32,
+    /// The unit of writing, if it is not the smallest.
+    unit: Option<u32>,
 }
 
 #[derive(Debug, Default)]
@@ -306,6 +308,12 @@ impl MemoryDisk {
         (disk.shortage, disk.bad_pages) = (number, bad_pages);
     }
 
+    /// Moves the disk to a machine with this unit of writing. The log over this disk must have been dropped.
+    #[cfg(test)]
+    pub(crate) fn set_unit(&self, unit: u32) {
+        self.lock().unit = Some(unit);
+    }
+
     /// Makes every change after `operations` more fail, as if the process was killed there.
     pub fn fail_after(&self, operations: u64) {
         let mut disk = self.lock();
@@ -441,6 +449,7 @@ impl Disk {
             boot: self.boot,
             quota: self.quota,
             through: self.through,
+            unit: self.unit,
             ..Self::default()
         }
     }
@@ -507,7 +516,7 @@ impl Files for MemoryDisk {
     }
 
     fn unit(&self) -> u32 {
-        MIN_UNIT
+        self.lock().unit.unwrap_or(MIN_UNIT)
     }
 
     fn boot_id(&self) -> Option<[u8; 16]> {

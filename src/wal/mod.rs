@@ -50,6 +50,7 @@ mod repair;
 mod replay;
 mod rewrite;
 mod scan;
+mod space;
 mod survey;
 mod tail;
 mod trim;

@@ -11,7 +11,7 @@
 
 use super::io::{Files, Medium};
 use super::layout::{
-    BATCH_HEADER, BatchHeader, HINT_FILE, MAX_SEGMENT, META_FILE, MetaSlot, pool_name,
+    BATCH_HEADER, BatchHeader, HINT_FILE, MAX_SEGMENT, META_FILE, MIN_UNIT, MetaSlot, pool_name,
 };
 use super::log::LogStorage;
 use super::replay::Recovered;
@@ -275,7 +275,8 @@ impl Losses {
             .size(name)
             .map_err(io_error(files, name))?
             .min(MAX_SEGMENT) as u32;
-        let unit = files.unit();
+        // The file may have been written in any unit.
+        let unit = MIN_UNIT;
         let mut reader = Reader::new(files, name, size);
         while let Some(batch) = scan::next_header(&mut reader, (seq, unit), at, &meta.secret)? {
             if let Some(body) = reader.bytes(batch.body())? {

@@ -5,7 +5,7 @@
 use std::collections::VecDeque;
 
 use super::io::Files;
-use super::layout::{HintRecord, Lsn, MAX_SEGMENT, MetaSlot, segment_name};
+use super::layout::{HintRecord, Lsn, MAX_SEGMENT, MIN_UNIT, MetaSlot, segment_name};
 use super::log::Segment;
 use super::scan::{
     self, Batch, Cursor, Listing, LiveSegment, LogContents, Lookahead, MissingSegment, Reader,
@@ -392,8 +392,8 @@ impl<'a, F: Files> Replayer<'a, F> {
         let last = chain.last().map_or(0, |live| live.seq);
         for (seq, name) in listing.unused.iter().filter(|unused| unused.0 > last) {
             let size = self.files.size(name).map_err(OpenError::io(name.clone()))?;
-            let unit = self.files.unit();
-            let shape = (*seq, size.min(MAX_SEGMENT) as u32, unit);
+            // Another machine may have written the file, and only its header tells in which unit.
+            let shape = (*seq, size.min(MAX_SEGMENT) as u32, MIN_UNIT);
             let ahead = scan::look_ahead(self.files, name, shape, 0, &self.meta.secret)?;
             let begin = Lsn::new(*seq, 0);
             if ahead.synced_upto > begin || self.reached() > begin {

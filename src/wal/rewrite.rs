@@ -134,31 +134,53 @@ impl<F: Files> Recovery<'_, F> {
     /// the pages has succeeded, and then only the page cache holds them.
     ///
     /// A segment that is less than half full is copied whole too. Otherwise a node that crashes again and again
-    /// would leave an almost empty one behind each time, until its disk is full.
+    /// would leave an almost empty one behind each time, until its disk is full. That does not apply after a move to a
+    /// larger unit, in which the copy could be 16 times as large.
     fn move_unproven(
         &mut self,
         old: &LiveSegment,
         recovered: &mut Recovered,
     ) -> Result<(), OpenError> {
         let batches = std::mem::take(&mut recovered.pending);
-        let proven = if recovered.poisoned || recovered.end < old.size / 2 {
+        let (old_unit, own_unit) = (old.header.unit.get(), self.files.unit());
+        let proven = if recovered.poisoned || recovered.end < old.size / 2 && own_unit <= old_unit {
             Lsn::default()
         } else {
-            recovered.cursor.synced_upto
+            let clean_end = Lsn(self.meta.clean_end.get());
+            recovered.cursor.synced_upto.max(clean_end)
         };
         let is_proven = |batch: &&Batch| Lsn::new(old.seq, batch.body().end as u32) <= proven;
         let kept = batches.iter().take_while(is_proven).count();
         let (kept, moved) = batches.split_at(kept);
         recovered.contents.add_all(self.files, old, kept)?;
-        let unit = self.files.unit();
-        // Room for the copies, a batch and the seal, also if segments were larger before.
-        let copies = moved.iter().map(|batch| {
-            let bytes = BATCH_HEADER + batch.body().len();
-            bytes.next_multiple_of(unit as usize) as u64
-        });
-        let needed = copies.sum::<u64>() + 6 * u64::from(unit);
-        let request = self.next_request(self.options.segment_bytes.max(needed));
-        let header = self.links(&request, old, (kept, moved), recovered);
+        // Copies that a larger unit would pad beyond a segment keep their own.
+        let unit = if !moved.is_empty() && size_for(moved, own_unit) > self.options.segment_bytes {
+            own_unit.min(old_unit)
+        } else {
+            own_unit
+        };
+        let (new, copies) = self.add_segment(old, (kept, moved), unit, recovered)?;
+        if unit != own_unit {
+            // The log appends only in its own unit.
+            self.add_segment(&new, (&copies, &[]), own_unit, recovered)?;
+        }
+        Ok(())
+    }
+
+    /// Continues the chain behind the `kept` batches of `old`, with a segment that holds copies of the `moved` ones.
+    fn add_segment(
+        &mut self,
+        old: &LiveSegment,
+        (kept, moved): (&[Batch], &[Batch]),
+        unit: u32,
+        recovered: &mut Recovered,
+    ) -> Result<(LiveSegment, Vec<Batch>), OpenError> {
+        // Segments may have been larger before.
+        let request = self.next_request(self.options.segment_bytes.max(size_for(moved, unit)));
+        let header = SegmentHeader {
+            unit: unit.into(),
+            ..self.links(&request, old, (kept, moved), recovered)
+        };
         let (new, copies, end) = self.copy(&request, header, old, moved)?;
         if kept.is_empty() {
             recovered.chain.pop();
@@ -166,9 +188,9 @@ impl<F: Files> Recovery<'_, F> {
         }
         recovered.contents.next_segment();
         recovered.contents.add_all(self.files, &new, &copies)?;
-        recovered.chain.push(new);
+        recovered.chain.push(new.clone());
         recovered.end = end;
-        Ok(())
+        Ok((new, copies))
     }
 
     /// The header of the new segment. It links to where the copied range begins, so that the originals are
@@ -199,7 +221,6 @@ impl<F: Files> Recovery<'_, F> {
             };
         }
         SegmentHeader {
-            unit: new.unit,
             segment_seq: new.segment_seq,
             segment_size: new.segment_size,
             ..old.header
@@ -284,4 +305,12 @@ impl<F: Files> Recovery<'_, F> {
         recovered.contents.next_segment();
         Ok(())
     }
+}
+
+/// The size of a segment with room for copies of these batches, one more batch and the seal.
+fn size_for(batches: &[Batch], unit: u32) -> u64 {
+    let unit = u64::from(unit);
+    let padded =
+        |batch: &Batch| ((BATCH_HEADER + batch.body().len()) as u64).next_multiple_of(unit);
+    batches.iter().map(padded).sum::<u64>() + 6 * unit
 }

@@ -80,7 +80,7 @@ pub(crate) fn list<F: Files>(files: &F, log_id: &[u8; 16]) -> Result<Listing, Op
         listing.highest = listing.highest.max(seq);
         let size = files.size(&name).map_err(reading(files, &name))?;
         if is_segment(&name) {
-            let header = any_header(files, &name)?;
+            let header = any_header(files, &name, seq)?;
             listing.add(files, (name, seq, size), header, log_id);
         } else {
             listing.pool.push((name, size));
@@ -138,13 +138,15 @@ impl Listing {
     }
 }
 
-/// The valid header of a segment file, from either copy, of any log and number.
+/// The valid header of a segment file, from either copy, of any log and number. Among second copies, that of number `seq`
+/// is preferred: a file that was used with a smaller unit before still has the copy from then.
 pub(crate) fn any_header<F: Files>(
     files: &F,
     name: &str,
+    seq: u64,
 ) -> Result<Option<SegmentHeader>, OpenError> {
     let size = files.size(name).map_err(reading(files, name))?;
-    let mut copy = 0;
+    let (mut copy, mut other) = (0, None);
     while copy <= MAX_UNIT && u64::from(copy) + 128 <= size {
         let mut bytes = [0; 128];
         files
@@ -152,7 +154,10 @@ pub(crate) fn any_header<F: Files>(
             .map_err(reading(files, name))?;
         match SegmentHeader::parse(&bytes) {
             Record::Valid(header) if copy == 0 || header.unit.get() == copy => {
-                return Ok(Some(header));
+                if copy == 0 || header.segment_seq.get() == seq {
+                    return Ok(Some(header));
+                }
+                other = other.or(Some(header));
             }
             Record::Newer(found) => {
                 return Err(OpenError::Version {
@@ -161,10 +166,11 @@ pub(crate) fn any_header<F: Files>(
                     known: VERSION,
                 });
             }
-            _ => copy = (copy * 2).max(MIN_UNIT),
+            _ => {}
         }
+        copy = (copy * 2).max(MIN_UNIT);
     }
-    Ok(None)
+    Ok(other)
 }
 
 /// Reads a segment front to back through a window.

@@ -100,7 +100,7 @@ impl<M: Medium, N: RaftNetwork> Driver<M, N> {
                     self.applying.dispatched = read.last;
                     self.applying.backlog.push_back((read.last, read.bytes));
                     bytes += read.bytes;
-                    self.snapshots.note_applying(read.last, read.bytes);
+                    self.snapshots.note_applying(read.bytes);
                     (self.apply)(ApplyJob::Entries {
                         runs: read.runs,
                         last: read.last,

@@ -29,8 +29,7 @@ use crate::node::status::{Retried, SnapshotCounters};
 use crate::snapshot::{SnapshotHead, SnapshotOptions, StoredSnapshot};
 use crate::state_machine::Unreadable;
 use crate::types::{LogId, LogIndex, Micros};
-use crate::wal::Medium;
-use compaction::Tail;
+use crate::wal::{LogStorage, Medium};
 #[cfg(any(test, feature = "sim"))]
 pub(super) use invariants::SnapshotObserver;
 use receiving::Receiving;
@@ -74,11 +73,10 @@ pub(super) struct Snapshots {
     removing: Vec<LogId>,
     /// The last entry of the latest snapshot, written or not.
     cut_at: LogIndex,
-    /// Bytes of entries that went to the applier since, approximately.
+    /// Bytes of entries that went to the applier since, approximately and without their padding in the log.
     bytes_since: u64,
     /// A snapshot was requested, regardless of the options.
     wanted: bool,
-    tail: Tail,
     sending: Sending,
     receiving: Receiving,
     counters: SnapshotCounters,
@@ -118,7 +116,6 @@ impl Snapshots {
             cut_at: stored.map_or(0, |stored| stored.last.index),
             bytes_since: 0,
             wanted: false,
-            tail: Tail::default(),
             sending: Sending::default(),
             receiving: Receiving::default(),
             counters: SnapshotCounters::default(),
@@ -127,9 +124,8 @@ impl Snapshots {
         snapshots
     }
 
-    /// Counts `bytes` of entries, up to `last`, that went to the applier.
-    pub(super) fn note_applying(&mut self, last: LogIndex, bytes: usize) {
-        self.tail.add(last, bytes as u64);
+    /// Counts `bytes` of entries that went to the applier.
+    pub(super) fn note_applying(&mut self, bytes: usize) {
         self.bytes_since += bytes as u64;
         if let Some(exporting) = &mut self.store.exporting {
             exporting.bytes_since += bytes as u64;
@@ -188,15 +184,18 @@ impl Snapshots {
         }
     }
 
-    fn is_due(&self, applied: LogIndex, skips: &Skips) -> bool {
+    fn is_due(&self, log: &LogStorage<impl Medium>, applied: LogIndex, skips: &Skips) -> bool {
         let options = &self.options;
         let new = applied.saturating_sub(self.cut_at);
-        let many = options.every_entries > 0 && new >= options.every_entries
-            || options.every_bytes > 0 && self.bytes_since >= options.every_bytes;
-        let last = self.stored.map_or(0, |stored| stored.sum.len);
-        let worth_it = self.bytes_since >= last.saturating_mul(options.times_last.into());
-        let due = many && worth_it;
-        applied > 0 && skips.allow_snapshot(applied) && (self.wanted || new > 0 && due)
+        let due = || {
+            let stored = log.stored_bytes(self.cut_at, applied);
+            let many = options.every_entries > 0 && new >= options.every_entries
+                || options.every_bytes > 0 && stored >= options.every_bytes;
+            let worth = (self.newest_bytes()).saturating_mul(options.times_last.into());
+            // Padding causes a snapshot only once the log has used up its share of the disk.
+            many && (self.bytes_since >= worth || stored >= worth.max(options.every_bytes))
+        };
+        applied > 0 && skips.allow_snapshot(applied) && (self.wanted || new > 0 && due())
     }
 
     fn write(
@@ -330,7 +329,7 @@ impl<M: Medium, N: RaftNetwork> Driver<M, N> {
         let (applied, skips) = (self.shared.applied_index(), &self.applying.skips);
         match std::mem::replace(&mut self.snapshots.taking, Taking::Cutting) {
             Taking::Not(not_before)
-                if now.mono >= not_before && self.snapshots.is_due(applied, skips) =>
+                if now.mono >= not_before && self.snapshots.is_due(&self.log, applied, skips) =>
             {
                 if self.shared.machine.on_disk {
                     // A request that comes during this sync is for the next one.

@@ -181,7 +181,7 @@ fn an_export_is_replaced_once_the_entries_since_outgrow_it_in_number_and_bytes()
 #[test]
 fn an_export_is_replaced_once_few_entries_exceed_the_size_of_the_log() {
     let mut transfer = Transfer::begin_with(1, |it| {
-        (it.every_bytes, it.keep_tail_bytes) = (20_000, 0);
+        (it.every_bytes, it.keep_tail_bytes) = (30_000, 0);
         it.keep_for_peers_entries = 1000;
     });
     transfer.commit(20, LARGE);

@@ -15,7 +15,7 @@ use crate::node::inbox::Request;
 use crate::node::start::one_thread::CLUSTER;
 use crate::snapshot::{REPLICA_FORMAT, SnapshotHead, SnapshotOptions, StoredSnapshot};
 use crate::types::{ClusterId, Incarnation, LogId, LogIndex, Micros, NodeId};
-use crate::wal::{Files, SyncPolicy};
+use crate::wal::{Crash, Files, SyncPolicy};
 
 const MILLI: Micros = 1_000;
 const SECOND: Micros = 1_000_000;
@@ -71,21 +71,23 @@ impl Drivers {
     }
 }
 
-/// Commands of 10,000 bytes are at indexes 3 to 16.
+/// Commands of 10,000 bytes are at indexes 3 to 16. Each takes three pages, and so do the first two entries together with
+/// the mark of an idle log.
 #[test]
 fn snapshots_follow_the_thresholds_and_leave_a_tail() {
     for (entries, bytes, times_last, expected) in [
         (0, 0, 0, &[][..]),
         (5, 0, 0, &[5, 10, 15]),
-        (0, 35_000, 0, &[6, 10, 14]),
-        (3, 35_000, 0, &[3, 6, 9, 12, 15]),
-        (9, 35_000, 0, &[6, 10, 14]),
-        (3, 0, 2, &[3, 6, 15]),
+        (0, 47_000, 0, &[5, 9, 13]),
+        (3, 47_000, 0, &[3, 6, 9, 12, 15]),
+        (9, 47_000, 0, &[5, 9, 13]),
+        (3, 0, 2, &[3, 6, 13]),
     ] {
         let (mut drivers, node) = led_with(&[1], |it| {
             (it.every_entries, it.every_bytes) = (entries, bytes);
             (it.times_last, it.keep_tail_entries) = (times_last, 2);
         });
+        drivers.run(SECOND, |_| false);
         assert_eq!(drivers.snapshots_during(node, 14, 10_000), expected);
         let start = expected.last().map_or(0, |last| last - 2);
         assert_eq!(drivers.log_start(node), start);
@@ -99,6 +101,40 @@ fn snapshots_follow_the_thresholds_and_leave_a_tail() {
     restart(&mut drivers, &[node]);
     let (mut drivers, node) = with_leader(drivers);
     assert_eq!(drivers.snapshots_during(node, 6, 1), [12]);
+}
+
+/// Each sync takes a unit, and so does the mark after an idle second.
+#[test]
+fn small_commands_count_with_the_space_that_they_take() {
+    for (unit, pause, each) in [(4 << 10, 0, 12), (64 << 10, 0, 12), (4 << 10, SECOND, 6)] {
+        let mut drivers = Drivers::new(1, SyncPolicy::Sync);
+        let options = &mut drivers.snapshots;
+        (options.every_bytes, options.times_last) = (unit * 23 / 2, 0);
+        (options.keep_tail_bytes, options.keep_tail_entries) = (4 * unit, 8);
+        drivers.crash(1, Crash::PowerCut);
+        drivers.disks[0].set_unit(unit as u32);
+        drivers.start(1);
+        let (mut drivers, node) = with_leader(drivers);
+        let mut taken = Vec::new();
+        for _ in 0..4 * each {
+            drivers.snapshots_during(node, 1, 1);
+            drivers.run(pause, |_| false);
+            taken.extend(drivers.node(node).shared.published().snapshot);
+        }
+        taken.dedup();
+        let [.., before, last] = taken[..] else {
+            panic!("{taken:?} in units of {unit}");
+        };
+        assert_eq!(last.index - before.index, each);
+        assert_eq!(last.index - drivers.log_start(node), each / 3);
+    }
+}
+
+#[test]
+fn padding_alone_causes_no_snapshot_while_the_log_is_small() {
+    let (mut drivers, node) = led_with(&[1], |it| it.every_entries = 3);
+    assert_eq!(drivers.snapshots_during(node, 1, 1_000), [3]);
+    assert_eq!(drivers.snapshots_during(node, 9, 1), [0; 0]);
 }
 
 /// The bytes of the entries trigger a compaction, however few they are.
@@ -154,7 +190,7 @@ fn only_a_leader_keeps_entries_for_a_silent_peer_and_not_for_long() {
 fn the_entries_for_a_slow_peer_are_limited_in_bytes() {
     const COMMAND: usize = 70_000;
     let (mut drivers, leader) = led_with(&ALL, |it| {
-        (it.every_bytes, it.times_last) = (COMMAND as u64, 1);
+        (it.every_bytes, it.times_last) = (2 * COMMAND as u64, 1);
         (it.keep_tail_bytes, it.keep_for_peers_entries) = (0, 1000);
     });
     let slow = leader % 3 + 1;

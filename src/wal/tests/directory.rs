@@ -6,7 +6,7 @@ use std::sync::Arc;
 use std::sync::mpsc::{Receiver, channel};
 use std::time::Duration;
 
-use super::harness::{self, IDENTITY, small};
+use super::harness::{self, IDENTITY, real_unit, small_for};
 use crate::os;
 use crate::wal::io::{Event, Files};
 use crate::wal::{
@@ -18,7 +18,7 @@ const SECOND: u64 = 1_000_000;
 fn open(dir: &Path) -> Result<(LogStorage<MappedDir>, Receiver<MediumEvent>), OpenError> {
     let (sender, events) = channel();
     let sink = Arc::new(move |event| _ = sender.send(event));
-    let mut options = small();
+    let mut options = small_for(real_unit());
     options.allow_unsupported_fs = true;
     let medium = MappedDir::open(dir, sink, &options)?;
     Ok((LogStorage::open_checked(medium, IDENTITY, options)?, events))

@@ -10,10 +10,11 @@ use crate::types::random::Random;
 use crate::types::{
     ClusterId, Entry, EntryKind, HardState, Incarnation, LogId, LogIndex, ReplicaId, WriteId,
 };
+use crate::wal::layout::MIN_UNIT;
 use crate::wal::memory::Stepper;
 use crate::wal::{
-    Append, Lane, LogFailure, LogIdentity, LogOptions, LogStorage, Medium, MediumEvent, Memory,
-    MemoryDisk, NewEntry, OpenError, Write, WriteError,
+    Append, DirReader, Files, Lane, LogFailure, LogIdentity, LogOptions, LogStorage, Medium,
+    MediumEvent, Memory, MemoryDisk, NewEntry, OpenError, Write, WriteError,
 };
 
 pub(super) type Events = Arc<Mutex<VecDeque<MediumEvent>>>;
@@ -25,12 +26,23 @@ pub(super) const IDENTITY: LogIdentity = LogIdentity {
 
 /// Segments of 128 KiB, so that a few entries rotate them.
 pub(super) fn small() -> LogOptions {
+    small_for(MIN_UNIT)
+}
+
+/// The unit of writing in a temporary directory, which follows this machine's pages.
+pub(super) fn real_unit() -> u32 {
+    let files = DirReader::open(std::env::temp_dir());
+    files.expect("a directory").unit()
+}
+
+/// Segments of 32 such units.
+pub(super) fn small_for(unit: u32) -> LogOptions {
     LogOptions {
-        segment_bytes: 128 << 10,
+        segment_bytes: 32 * u64::from(unit),
         max_entry_bytes: 8 << 10,
-        early_close_bytes: 16 << 10,
-        ready_window_bytes: 64 << 10,
-        hot_bytes: 256 << 10,
+        early_close_bytes: 4 * unit as usize,
+        ready_window_bytes: 16 * unit as usize,
+        hot_bytes: 64 * u64::from(unit),
         ..LogOptions::default()
     }
 }

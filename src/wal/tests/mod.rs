@@ -16,5 +16,6 @@ mod properties;
 mod repair;
 mod shadow;
 mod times;
+mod units;
 mod unsynced;
 mod verify;

@@ -11,7 +11,7 @@ use std::sync::mpsc::{Receiver, channel};
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
-use super::harness::{IDENTITY, entries, own, payload, small, state};
+use super::harness::{IDENTITY, entries, own, payload, real_unit, small_for, state};
 use crate::entry;
 use crate::types::LogIndex;
 use crate::types::random::Random;
@@ -20,6 +20,7 @@ use crate::wal::{
     SyncPolicy, Task, Write, WriteError, WriteMode,
 };
 
+/// Sectors are drawn in groups of this size, whatever the size of a page is.
 const PAGE: usize = 4096;
 const SECTOR: usize = 512;
 
@@ -53,6 +54,11 @@ struct Recorder {
     term: AtomicU64,
 }
 
+/// Files grow with the unit, so one in so many of the moments is kept.
+fn rarity(unit: u32) -> usize {
+    (unit as usize / PAGE).min(8)
+}
+
 impl Recorder {
     fn content(&self, name: &str) -> Bytes {
         Arc::new(std::fs::read(self.path.join(name)).unwrap_or_default())
@@ -67,7 +73,8 @@ impl Recorder {
         );
         let mut shadow = self.shadow.lock().expect("lock");
         let random = shadow.random.get_or_insert(Random::new(5));
-        if random.below(6) > 0 || shadow.taken.len() >= 150 {
+        let rarity = rarity(self.unit());
+        if random.below(6 * rarity as u64) > 0 || shadow.taken.len() >= 150 / rarity {
             return;
         }
         let mut moment = shadow.now.clone();
@@ -202,7 +209,7 @@ fn options(sync: SyncPolicy, write_mode: WriteMode) -> LogOptions {
         // The images are of a machine that was switched off; this one was not.
         distrust_page_cache: true,
         sync,
-        ..small()
+        ..small_for(real_unit())
     }
 }
 
@@ -379,7 +386,10 @@ fn failures(options: LogOptions) -> (usize, Vec<String>) {
 fn what_real_mappings_left_unsynced_in_any_subset_keeps_what_was_acknowledged() {
     for mode in [WriteMode::Mapped, WriteMode::Through] {
         let (count, failed) = failures(options(SyncPolicy::Sync, mode));
-        assert!(count > 60, "{mode:?}: {count} moments");
+        assert!(
+            count > 60 / rarity(real_unit()),
+            "{mode:?}: {count} moments"
+        );
         assert_eq!(failed, [""; 0], "{mode:?}");
     }
 }

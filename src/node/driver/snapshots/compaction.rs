@@ -1,55 +1,15 @@
 //! Log compaction: entries that a snapshot covers are dropped, except for a tail.
 
-use std::collections::VecDeque;
-
 use crate::core::{Input, PeerProgress, RaftCore, SnapshotInput};
 use crate::network::RaftNetwork;
 use crate::node::driver::{Cause, Driver, Now};
 use crate::types::{LogId, LogIndex, Micros, NodeId};
 use crate::wal::Medium;
 
-/// Bytes of entries that are counted together.
-const PIECE: u64 = 64 << 10;
-/// Bytes of entries that are worth a compaction, however few they are. No segment is smaller.
+/// Stored bytes that are worth a compaction, however few entries they hold. No segment is smaller.
 const STEP_BYTES: u64 = 8 << 20;
 /// Election timeouts after which a silent peer does not delay compaction any more.
 const SILENCE: Micros = 10;
-
-/// The approximate size of the latest entries. Entries from before the start of the process are not counted.
-#[derive(Debug, Default)]
-pub(super) struct Tail {
-    pieces: VecDeque<(LogIndex, u64)>,
-}
-
-impl Tail {
-    pub(super) fn add(&mut self, last: LogIndex, bytes: u64) {
-        match self.pieces.back_mut().filter(|piece| piece.1 < PIECE) {
-            Some(piece) => *piece = (last, piece.1 + bytes),
-            None => self.pieces.push_back((last, bytes)),
-        }
-    }
-
-    /// The index after which the entries up to `end` take at most `bytes`.
-    fn begins(&self, end: LogIndex, bytes: u64) -> LogIndex {
-        let mut room = bytes;
-        let older = self.pieces.iter().rev().skip_while(|piece| piece.0 > end);
-        for (last, bytes) in older {
-            if *bytes > room {
-                return *last;
-            }
-            room -= bytes;
-        }
-        0
-    }
-
-    fn forget(&mut self, upto: LogIndex) {
-        while self.pieces.pop_front_if(|piece| piece.0 <= upto).is_some() {}
-    }
-
-    pub(super) fn begin_anew(&mut self) {
-        self.pieces.clear();
-    }
-}
 
 impl<M: Medium, N: RaftNetwork> Driver<M, N> {
     /// Raises the log's start. The tail behind the newest snapshot is for peers that lag a little, or have just received a
@@ -63,7 +23,7 @@ impl<M: Medium, N: RaftNetwork> Driver<M, N> {
         }
         let options = &self.snapshots.options;
         let newest = covered.index;
-        let by_bytes = self.snapshots.tail.begins(newest, options.keep_tail_bytes);
+        let by_bytes = self.log.start_within(newest, options.keep_tail_bytes);
         let wanted = newest
             .saturating_sub(options.keep_tail_entries)
             .max(by_bytes);
@@ -73,19 +33,19 @@ impl<M: Medium, N: RaftNetwork> Driver<M, N> {
         let mut least = newest.saturating_sub(options.keep_for_peers_entries);
         if needed < least && store.export_bytes > 0 {
             // Many entries come while a large store is sent. They are kept until they outgrow it.
-            least = least.min(self.snapshots.tail.begins(newest, store.export_bytes));
+            least = least.min(self.log.start_within(newest, store.export_bytes));
         }
         if needed < wanted {
             // A peer that is slower than the writes must not fill this node's disk.
             let most = options.max_log_bytes(self.snapshots.newest_bytes().max(store.export_bytes));
-            least = least.max(self.snapshots.tail.begins(LogIndex::MAX, most));
+            least = least.max(self.log.start_within(self.log.last().index, most));
         }
         let exported = store.exporting.as_ref().map_or(newest, |it| it.after);
         let wanted = wanted.min(needed.max(least)).min(exported);
         let start = self.core.log_start().index;
         // Each step updates META.
         let are_few = wanted < start + options.keep_tail_entries / 8 && upgrade <= start;
-        if wanted <= start || (are_few && self.snapshots.tail.begins(wanted, STEP_BYTES) <= start) {
+        if wanted <= start || (are_few && self.log.stored_bytes(start, wanted) <= STEP_BYTES) {
             return;
         }
         let Some(term) = self.core.term_at(wanted) else {
@@ -95,7 +55,6 @@ impl<M: Medium, N: RaftNetwork> Driver<M, N> {
         if let Err(error) = self.log.compact(start) {
             return self.fail(now, error.to_string());
         }
-        self.snapshots.tail.forget(wanted);
         let compacted = SnapshotInput::Compacted(start);
         self.step(now, Input::Snapshot(compacted), Cause::Other);
     }
@@ -126,23 +85,4 @@ pub(super) fn live_peers(
 ) -> impl Iterator<Item = (NodeId, PeerProgress)> {
     let timeout = SILENCE * core.stall_limit();
     peers(core).filter(move |(_, peer)| peer.last_contact + timeout > now)
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn bytes_behind_an_index_are_known_by_the_piece() {
-        let mut tail = Tail::default();
-        (1..=10).for_each(|index| tail.add(index * 10, PIECE));
-        assert_eq!(tail.begins(100, 3 * PIECE), 70);
-        assert_eq!(tail.begins(80, PIECE + 1), 70);
-        assert_eq!(tail.begins(100, 100 * PIECE), 0);
-        tail.forget(50);
-        assert_eq!(tail.begins(60, 100 * PIECE), 0, "nothing is known below");
-        tail.add(101, 1);
-        tail.add(102, 1);
-        assert_eq!(tail.begins(102, PIECE + 1), 100, "small ones share a piece");
-    }
 }

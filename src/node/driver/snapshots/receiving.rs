@@ -225,7 +225,6 @@ impl<M: Medium, N: RaftNetwork> Driver<M, N> {
         let snapshots = &mut self.snapshots;
         (snapshots.cut_at, snapshots.bytes_since) = (last.index, 0);
         snapshots.counters.installed += 1;
-        snapshots.tail.begin_anew();
         let whole = snapshots.receiving.whole;
         if let Some(whole) = whole.filter(|_| self.shared.machine.on_disk) {
             snapshots.store.durable = Some((last, whole.time_us));

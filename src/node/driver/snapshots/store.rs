@@ -41,7 +41,7 @@ pub(super) struct StoreSnapshots {
 pub(super) struct Exporting {
     /// The receivers of this snapshot need no entries up to this index.
     pub(super) after: LogIndex,
-    /// Bytes of the entries since.
+    /// Bytes of the entries since, as they are sent: without the padding that they have in the log.
     pub(super) bytes_since: u64,
     /// When a peer last needed it.
     needed: Micros,
@@ -138,7 +138,7 @@ impl<M: Medium, N: RaftNetwork> Driver<M, N> {
         let (options, size) = (&self.snapshots.options, export.snapshot.sum.len);
         let are_many = applied - exporting.after > options.keep_for_peers_entries;
         let outgrown = are_many && exporting.bytes_since > size
-            || exporting.bytes_since > options.max_log_bytes(size);
+            || self.log.stored_bytes(exporting.after, applied) > options.max_log_bytes(size);
         let unneeded = !needed && all_served || now.mono > exporting.needed + LINGER;
         if outgrown || unneeded || exporting.after < start {
             let ended = self.snapshots.store.exporting.take();

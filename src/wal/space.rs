@@ -1,0 +1,44 @@
+//! The space that entries take in their segments.
+//!
+//! That is more than the bytes of their frames. Each sync is padded to a whole unit, and marks, truncated entries and the
+//! unused ends of segments stay on the disk for as long as the entries before them do.
+
+use super::io::Medium;
+use super::log::LogStorage;
+use crate::types::LogIndex;
+
+impl<M: Medium> LogStorage<M> {
+    /// The bytes that the entries after `after`, up to `last`, take on the disk. The entries of a batch share its space
+    /// evenly.
+    pub(crate) fn stored_bytes(&self, after: LogIndex, last: LogIndex) -> u64 {
+        (self.stored_after(after)).saturating_sub(self.stored_after(last))
+    }
+
+    /// The lowest index, from the log start on, after which the entries up to `last` take at most `bytes` on the disk.
+    pub(crate) fn start_within(&self, last: LogIndex, bytes: u64) -> LogIndex {
+        let most = self.stored_after(last).saturating_add(bytes);
+        let (mut low, mut high) = (self.snapshot().index, last);
+        while low < high {
+            let middle = low.midpoint(high);
+            if self.stored_after(middle) <= most {
+                high = middle;
+            } else {
+                low = middle + 1;
+            }
+        }
+        low
+    }
+
+    fn stored_after(&self, index: LogIndex) -> u64 {
+        let mut append_at = self.tails.back().map(|tail| tail.at);
+        let mut bytes = 0;
+        for segment in self.segments.iter().rev() {
+            let end = append_at.take().unwrap_or(segment.size);
+            match segment.index.space_from(index + 1, end) {
+                Some(space) => return bytes + u64::from(space),
+                None => bytes += u64::from(end),
+            }
+        }
+        bytes
+    }
+}
