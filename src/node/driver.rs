@@ -98,6 +98,8 @@ pub(crate) struct Parts<M: Medium, N: RaftNetwork> {
     pub(crate) apply: ApplySink,
     pub(crate) shared: Arc<NodeContext>,
     pub(crate) facts: LocalFacts,
+    /// Whether the settings name the peer address in `facts`. Otherwise the system has chosen it at this start.
+    pub(crate) has_fixed_address: bool,
     /// The first members, dialled until there is a configuration.
     pub(crate) listed: Vec<PeerAddress>,
     pub(crate) snapshots: SnapshotParts,
@@ -133,6 +135,7 @@ impl<M: Medium, N: RaftNetwork> Driver<M, N> {
             apply,
             shared,
             facts,
+            has_fixed_address,
             listed,
             snapshots,
             auto_join,
@@ -157,7 +160,7 @@ impl<M: Medium, N: RaftNetwork> Driver<M, N> {
             entries: Vec::new(),
             proposals,
             applying,
-            membership: Membership::new(listed, auto_join),
+            membership: Membership::new(listed, auto_join, has_fixed_address),
             transfer: Transfer::default(),
             health: Health::default(),
             reads,

@@ -68,6 +68,10 @@ struct Attempt<'a> {
 }
 
 impl Attempt<'_> {
+    fn is_by_ip(&self) -> bool {
+        self.target.address.parse::<SocketAddr>().is_ok()
+    }
+
     /// Resolves when the attempt should restart: the target or this node's credentials changed, or the
     /// peer has dialled in while the attempt has no answer, so its first packet was probably lost.
     async fn outdated(&self, shared: &Shared, peer: &Peer, class: LinkClass) {
@@ -238,15 +242,21 @@ impl Dialer {
     /// Dials the configured address and, if that fails or is slow to answer, the [hint](Self::hint).
     async fn dial_configured(&mut self, attempt: &Attempt<'_>) -> Result<Opened, Reason> {
         let beside = self.clone();
+        let at_source = |(link, ..): &Opened| {
+            link.at_source.store(attempt.is_by_ip(), Ordering::Relaxed);
+        };
         let first = tokio::select! {
             biased;
             dialled = self.dial_name(&attempt.target.address, attempt) => dialled,
             connecting = beside.until_hint_answers(attempt) => {
-                return self.establish(connecting, attempt).await;
+                return self.establish(connecting, attempt).await.inspect(at_source);
             }
         };
         match (first, self.hint(attempt)) {
-            (Err(reason), Some(hint)) => self.dial_address(hint, attempt).await.or(Err(reason)),
+            (Err(reason), Some(hint)) => {
+                let dialled = self.dial_address(hint, attempt).await;
+                dialled.inspect(at_source).or(Err(reason))
+            }
             (first, _) => first,
         }
     }
@@ -256,10 +266,14 @@ impl Dialer {
     ///
     /// A peer that advertises another address than the configured one has moved. It is dialled at that address, which
     /// the leader has to verify before it updates the configuration.
+    ///
+    /// A future voter has to prove its IP address: two nodes at dead addresses never find each other, since neither
+    /// connects to the other. A name may merely be too new for DNS.
     fn hint(&self, attempt: &Attempt<'_>) -> Option<SocketAddr> {
         let configured = &attempt.target.address;
         let stated = lock(&self.peer.stated_address).clone();
-        if stated.is_some_and(|it| it != *configured) {
+        let must_prove = attempt.is_by_ip() && self.peer.is_future_voter.load(Ordering::Relaxed);
+        if must_prove || stated.is_some_and(|it| it != *configured) {
             return None;
         }
         let key = (self.peer.node, LinkClass::Control);
@@ -293,6 +307,7 @@ impl Dialer {
         while link.is_open() {
             let silent = self.is_silent(&configured).await;
             let moved = silent == Some(true) && is_advertised;
+            (link.at_other_address).store(silent.is_some(), Ordering::Relaxed);
             link.moved.store(moved, Ordering::Relaxed);
             if silent.is_none() {
                 return;

@@ -30,6 +30,8 @@ pub(super) struct Peer {
     pub(super) stated_address: Mutex<Option<String>>,
     pub(super) other_addresses: Mutex<Vec<String>>,
     pub(super) names: Names,
+    /// See [`TransportObserver::set_future_voters`](super::TransportObserver::set_future_voters).
+    pub(super) is_future_voter: AtomicBool,
     /// Tells the waiting dialer of each class to look again.
     pub(super) changed: [Notify; LinkClass::ALL.len()],
     /// The source address of the last accepted connection. Peers dial from their listening port, so it
@@ -55,6 +57,7 @@ impl Peer {
             other_addresses: Mutex::default(),
             stated_address: Mutex::default(),
             names: Names::default(),
+            is_future_voter: AtomicBool::new(false),
             changed: Default::default(),
             last_address: Mutex::default(),
             heartbeat_ms: Mutex::default(),

@@ -15,6 +15,8 @@ pub(super) struct Registered<'a> {
 impl<'a> Registered<'a> {
     pub(super) fn new(shared: &'a Shared, link: &'a Arc<Link>) -> Self {
         lock(&shared.links).push(Arc::clone(link));
+        // The peer may have become a future voter during the handshake.
+        link.close_if_unfit_for_voter();
         // A reload verifies registered links only, so a link that registers later is verified here. quinn
         // verifies an accepted connection by the credentials from when its first packet arrived.
         if !link.dialled || link.generation != shared.generation() {

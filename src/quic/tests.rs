@@ -236,7 +236,7 @@ fn a_peer_is_dialled_where_it_last_answered_whatever_dns_says() {
 
 /// As a container whose published port still leads to its old inner address.
 #[test]
-fn a_peer_that_is_listed_by_ip_address_is_dialled_where_it_connects_from() {
+fn a_peer_that_is_listed_by_ip_address_is_dialled_where_it_connects_from_unless_it_is_to_vote() {
     let certs = generate("test", &[1, 2], &[]).expect("certificates");
     let silent = UdpSocket::bind(("127.0.0.1", 0)).expect("bound");
     let published = silent.local_addr().expect("address");
@@ -248,6 +248,23 @@ fn a_peer_that_is_listed_by_ip_address_is_dialled_where_it_connects_from() {
     two.transport.set_peers(&[one.peer()]);
     one.transport.set_peers(&[two.at(published)]);
     one.up(vec![2]);
+    let observer = one.transport.observer();
+    let source = Some(two.transport.local_addr());
+    assert_eq!(observer.reached_elsewhere(2), source);
+
+    // One that is to become a voter has to answer at its address.
+    observer.set_future_voters(&[2]);
+    let is_dialled = || one.transport.stats().iter().any(|link| link.dialled);
+    assert!(!is_dialled(), "its connections end at once");
+    std::thread::sleep(Duration::from_millis(500));
+    assert!(!is_dialled());
+    let again = || observer.reached_elsewhere(2) == source;
+    observer.set_future_voters(&[]);
+    let begun = Instant::now();
+    while !again() {
+        assert!(begun.elapsed() < TIMEOUT, "a voter is found there");
+        std::thread::sleep(Duration::from_millis(20));
+    }
 }
 
 #[test]
@@ -283,6 +300,8 @@ fn moved_peers_are_found_at_listed_and_stated_addresses() {
     };
     // Known once nothing has answered at the old address for the time of a handshake.
     until(&one, &found);
+    let reached = one.transport.observer().reached_elsewhere(2);
+    assert_eq!(reached, Some(two.transport.local_addr()));
 
     // Later another process answers there.
     drop(silent);

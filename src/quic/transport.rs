@@ -429,6 +429,35 @@ impl TransportObserver {
         self.hellos(|link| link.facts.blank)
     }
 
+    /// Names the peers that become voters once they are reached. Those that are listed by IP address are not dialled where
+    /// they connect from, and such connections are closed when this returns.
+    pub(crate) fn set_future_voters(&self, nodes: &[NodeId]) {
+        // The flag has to be there before the first attempt to dial.
+        for node in nodes.iter().filter(|node| **node != self.0.me.node) {
+            self.0.peer(*node);
+        }
+        for peer in lock(&self.0.peers).values() {
+            (peer.is_future_voter).store(nodes.contains(&peer.node), Ordering::Relaxed);
+        }
+        // The lock orders the flags: a connection is either in this list, or sees them when it is registered.
+        let links = lock(&self.0.links).clone();
+        links.iter().for_each(|it| it.close_if_unfit_for_voter());
+    }
+
+    /// Where a peer is reached, if that is not at its configured address.
+    pub(crate) fn reached_elsewhere(&self, node: NodeId) -> Option<SocketAddr> {
+        let is_elsewhere = |link: &&Arc<Link>| {
+            let flags = [&link.at_source, &link.at_other_address];
+            (link.peer.node, link.class) == (node, LinkClass::Control)
+                && flags.iter().any(|flag| flag.load(Ordering::Relaxed))
+                && link.is_open()
+        };
+        let links = lock(&self.0.links).clone();
+        let remote = links.iter().find(is_elsewhere)?.connection.remote_address();
+        // A socket for both versions of IP reports IPv4 addresses in their IPv6 form.
+        Some(SocketAddr::new(remote.ip().to_canonical(), remote.port()))
+    }
+
     /// Why this node has refused a peer of a newer cluster since the last call.
     pub(crate) fn take_unsupported(&self) -> Option<Unsupported> {
         lock(&self.0.unsupported).take()

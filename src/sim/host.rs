@@ -429,6 +429,7 @@ impl NodeParts {
             apply,
             shared: Arc::clone(shared),
             facts: self.facts,
+            has_fixed_address: true,
             listed,
             snapshots: SnapshotParts {
                 options: snapshot_options(rates),

@@ -1,5 +1,7 @@
 //! Adding, replacing and removing members by the command line, under load.
 
+use std::collections::BTreeSet;
+use std::net::UdpSocket;
 use std::time::{Duration, Instant};
 
 use serde_json::Value;
@@ -22,6 +24,10 @@ struct Operator<'a> {
 
 impl Operator<'_> {
     fn program(&self, args: &[&str]) -> std::process::Output {
+        self.program_within(args, "30")
+    }
+
+    fn program_within(&self, args: &[&str], seconds: &str) -> std::process::Output {
         let endpoints: Vec<_> = self
             .nodes
             .iter()
@@ -30,7 +36,7 @@ impl Operator<'_> {
         let certs = self.site.path("certs");
         let mut all = args.to_vec();
         let endpoints = endpoints.join(",");
-        all.extend(["--endpoint", &endpoints, "--timeout", "30"]);
+        all.extend(["--endpoint", &endpoints, "--timeout", seconds]);
         all.extend(["--certs", certs.to_str().expect("UTF-8")]);
         tokio::task::block_in_place(|| processes::run(&all))
     }
@@ -572,6 +578,87 @@ async fn the_configuration_follows_nodes_that_have_moved() {
         moved(&[1, 2, 3]).then_some(())
     });
     drop(nodes);
+}
+
+/// The leader could reach it where it connects from, but another such node could not.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_node_gets_a_vote_only_at_an_address_at_which_it_answers() {
+    let _turn = common::waiting_turn();
+    let site = Site::growing(2, 3);
+    let silent = UdpSocket::bind("127.0.0.1:0").expect("bound");
+    let dead = silent.local_addr().expect("an address");
+    let wrong = format!("advertise = \"{dead}\"\njoin = true");
+    site.reset(3, "join = true", &wrong);
+    let [_one, _two, three] = [1, 2, 3].map(|node| site.start(node));
+    let operator = Operator {
+        site: &site,
+        nodes: vec![1, 2],
+    };
+    operator.wait_for_voters(&[1, 2]);
+    operator.wait_for(3);
+    operator.runs(&["members", "add", "3", "--learner"]);
+    let real = site.ports[2].0;
+    let both = format!("node 3 is listed at {dead}, but this node reaches it at 127.0.0.1:{real}");
+    until("both addresses", || {
+        (operator.runs(&["status"]).matches(&both).count() == 2).then_some(())
+    });
+
+    let cause = format!("cannot reach it at {dead}");
+    until("the cause", || {
+        let args = ["members", "promote", "3", "--wait"];
+        let output = operator.program_within(&args, "3");
+        assert!(!output.status.success(), "it votes");
+        stderr(&output).contains(&cause).then_some(())
+    });
+    assert!(tokio::task::block_in_place(|| three.terminate()).success());
+    site.reset(3, &wrong, "join = true");
+    let _three = site.start(3);
+    operator.wait_for_voters(&[1, 2, 3]);
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn nodes_at_dead_addresses_found_no_cluster() {
+    let _turn = common::waiting_turn();
+    let mut site = Site::new(3);
+    let silent = [(); 2].map(|()| UdpSocket::bind("127.0.0.1:0").expect("bound"));
+    let dead = (silent.iter()).map(|it| it.local_addr().expect("an address").port());
+    site.found_at([site.ports[0].0].into_iter().chain(dead).collect());
+    let _nodes = [1, 2, 3].map(|node| site.start(node));
+    let founder = Operator {
+        site: &site,
+        nodes: vec![1],
+    };
+    [2, 3].into_iter().for_each(|node| founder.wait_for(node));
+    // The source of a peer's connection would be dialled after a tenth of this time.
+    tokio::time::sleep(Duration::from_secs(1)).await;
+    let status = founder.runs(&["status"]);
+    assert_eq!(status.matches("waits for").count(), 2, "{status}");
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn the_leader_of_an_idle_cluster_logs_a_dead_member_once() {
+    let _turn = common::waiting_turn();
+    let site = Site::new(3);
+    let [_one, _two, three] = [1, 2, 3].map(|node| site.start(node));
+    let operator = Operator {
+        site: &site,
+        nodes: vec![1, 2, 3],
+    };
+    operator.wait_for_voters(&[1, 2, 3]);
+    operator.transfer(1);
+    until("all have every entry", || {
+        let status = operator.runs(&["status"]);
+        let durable = status.lines().filter(|line| line.contains("durable"));
+        (durable.collect::<BTreeSet<_>>().len() == 1).then_some(())
+    });
+    three.kill();
+    let warnings = || {
+        let text = "node 3 makes no progress: it does not answer";
+        [1, 2].map(|node| site.log(node).matches(text).count())
+    };
+    until("the warning", || (warnings() != [0, 0]).then_some(()));
+    tokio::time::sleep(Duration::from_secs(1)).await;
+    assert!(warnings().iter().all(|count| *count <= 1));
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

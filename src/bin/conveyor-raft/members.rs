@@ -20,7 +20,7 @@ use tokio::task::JoinSet;
 use crate::client::{Client, ClientArgs, read};
 use crate::failure::{Context, Failure};
 use crate::output::{self, note, say};
-use crate::status::version;
+use crate::status::{version, why_unreached};
 
 /// Interval of requests while a change is in progress.
 const POLL: Duration = Duration::from_millis(100);
@@ -618,22 +618,28 @@ fn replaces(view: &MembershipResponse, member: &Member, old: u64) -> bool {
 /// here, so the other members ask it.
 async fn runs(client: &Client, view: &MembershipResponse, member: &Member) -> bool {
     let leader = Some(&view.leader_endpoint).filter(|it| !client.endpoints().contains(it));
+    let is_it = |it: &StatusResponse| it.incarnation == member.incarnation;
+    find_status(client, leader, is_it).await.is_some()
+}
+
+/// The first `wanted` status of a member that any of the endpoints, or `another`, can get.
+async fn find_status(
+    client: &Client,
+    another: Option<&String>,
+    wanted: impl Fn(&StatusResponse) -> bool,
+) -> Option<StatusResponse> {
     let mut asking = JoinSet::new();
-    for endpoint in client.endpoints().iter().chain(leader) {
+    for endpoint in client.endpoints().iter().chain(another) {
         asking.spawn(statuses(client.clone(), endpoint.clone()));
     }
-    let is_it = |it: &StatusResponse| it.incarnation == member.incarnation;
     let give_up = tokio::time::Instant::now() + STATUS_TIMEOUT;
     while let Ok(Some(answer)) = tokio::time::timeout_at(give_up, asking.join_next()).await {
-        if answer
-            .ok()
-            .flatten()
-            .is_some_and(|all| all.iter().any(is_it))
-        {
-            return true;
+        let all = answer.ok().flatten().unwrap_or_default();
+        if let Some(found) = all.into_iter().find(&wanted) {
+            return Some(found);
         }
     }
-    false
+    None
 }
 
 /// Reports a change that was made before.
@@ -726,14 +732,19 @@ async fn wait_until_it_votes(
     for endpoint in client.endpoints() {
         waiting.spawn(wait_at(client.clone(), endpoint.clone(), new.clone()));
     }
-    let late = |_| {
-        let node = new.node_id;
-        Failure::new(format!(
-            "node {node} does not vote yet: it becomes a voter once it has caught up; see `members show`"
-        ))
-    };
     let waited = tokio::time::timeout_at(give_up.into(), waiting.join_next()).await;
-    waited.map(drop).map_err(late)
+    if waited.is_ok() {
+        return Ok(());
+    }
+    let node = new.node_id;
+    let leader = find_status(client, None, |it| it.node_id == it.leader_id).await;
+    let cause = leader.and_then(|leader| why_unreached(&leader, node));
+    let cause = cause
+        .as_deref()
+        .unwrap_or("it becomes a voter once it has caught up");
+    Err(Failure::new(format!(
+        "node {node} does not vote yet: {cause}; see `members show`"
+    )))
 }
 
 /// Waits until the node at `endpoint`, or the leader that it names, knows that `new` votes.

@@ -80,6 +80,20 @@ pub(crate) fn version(status: &StatusResponse) -> &str {
     }
 }
 
+/// Why a leader cannot send its log to a member, if it has no connection.
+pub(crate) fn why_unreached(leader: &StatusResponse, node: u64) -> Option<String> {
+    // Of two incarnations the new one is the last.
+    let peer = leader.peers.iter().rfind(|peer| peer.node_id == node);
+    let peer = peer.filter(|peer| !peer.connected)?;
+    let failed = peer.links.iter().find(|link| !link.downs.is_empty());
+    let reasons = failed.map_or_else(String::new, |it| format!(" ({})", counted(&it.downs)));
+    Some(format!(
+        "the leader, node {}, cannot reach it at {}{reasons}. Check that it runs and that this UDP port is open, or \
+         restart it with a [peers] advertise that every member can dial",
+        leader.node_id, peer.address
+    ))
+}
+
 fn node_at(id: u64, endpoint: &str) -> String {
     match endpoint {
         "" => format!("node {id}"),

@@ -35,13 +35,15 @@ pub(super) struct Membership {
     auto_join: AutoJoin,
     /// This node in the configuration that it started with; none once that entry has changed.
     pub(super) entry_at_start: Option<MemberInfo>,
+    /// Whether the settings name this node's address, so that it is the same after a restart.
+    has_fixed_address: bool,
     /// The write of this node's first configuration, until it is durable.
     pub(super) founding_write: Option<WriteId>,
     warned_of_single: bool,
 }
 
 impl Membership {
-    pub(super) fn new(listed: Vec<PeerAddress>, auto_join: bool) -> Self {
+    pub(super) fn new(listed: Vec<PeerAddress>, auto_join: bool, has_fixed_address: bool) -> Self {
         Self {
             discovery: Discovery::new(listed.len()),
             listed,
@@ -49,6 +51,7 @@ impl Membership {
             held: None,
             auto_join: AutoJoin::new(auto_join),
             entry_at_start: None,
+            has_fixed_address,
             founding_write: None,
             warned_of_single: false,
         }

@@ -495,6 +495,7 @@ fn launch<M: Medium, N: RaftNetwork>(
         apply: Box::new(move |job| drop(to_applier.send(job))),
         shared: Arc::clone(&shared),
         facts,
+        has_fixed_address: !cluster.advertised().is_empty(),
         listed,
         snapshots: SnapshotParts {
             options: builder.snapshots,

@@ -11,7 +11,7 @@ use crate::config::Cluster;
 use crate::core::{Configuration, RaftCore, Recovered};
 use crate::error::StartError;
 use crate::quic::{Claim, TransportObserver};
-use crate::types::{HardState, Incarnation, NodeId, ReplicaId, Term};
+use crate::types::{HardState, Incarnation, LogId, NodeId, ReplicaId, Term};
 use crate::wal::Files;
 
 /// The file that marks the directory of a node whose id belongs to another cluster.
@@ -43,6 +43,11 @@ pub(super) fn raise_term(cluster: &Cluster, me: ReplicaId, recovered: &mut Recov
             "start_above_term = {seen} has no effect: it is for the first node of a restored, recovered or seeded \
              cluster, before that has other voters"
         );
+    }
+    // Of the seeded nodes of a founding list, the core lets only the lowest lead. It knows them by their first term.
+    let is_seeded = recovered.last == LogId::new(1, 1) && recovered.hard_state.term == 1;
+    if is_seeded && !cluster.joins && cluster.members.iter().any(|it| it.node < me.node) {
+        return;
     }
     if recovered.hard_state.term < seen {
         recovered.hard_state = HardState {
@@ -220,6 +225,37 @@ mod tests {
         assert!(!yields(running(OWN, |it| it
             .tombstones
             .push(member(2).replica))));
+    }
+
+    /// With a raised term the core would take the node for the leader of an established cluster.
+    #[test]
+    fn of_the_seeded_nodes_of_a_founding_list_only_the_lowest_gets_a_higher_term() {
+        let certs = certs::generate("test", &[2], &[]).expect("certificates");
+        let term_at_start = |list: [NodeId; 2], joins, last: LogId| {
+            let credentials = certs.credentials(2).expect("credentials");
+            let (listen, list) = (
+                ([127, 0, 0, 1], 0).into(),
+                list.map(|id| (id, String::new())),
+            );
+            let mut cluster = Cluster::new("unused", credentials, listen, list);
+            cluster.joins = joins;
+            let mut alone = Configuration::default();
+            alone.incoming.push(member(2));
+            let mut recovered = Recovered {
+                genesis: OWN,
+                last,
+                configurations: vec![(1, Arc::new(alone))],
+                ..Recovered::default()
+            };
+            recovered.hard_state.term = last.term;
+            raise_term(&cluster, member(2).replica, &mut recovered, 700);
+            recovered.hard_state.term
+        };
+        let (seeded, restored) = (LogId::new(1, 1), LogId::new(4, 90));
+        assert_eq!(term_at_start([1, 2], false, seeded), 1);
+        assert_eq!(term_at_start([2, 3], false, seeded), 700);
+        assert_eq!(term_at_start([1, 2], true, seeded), 700);
+        assert_eq!(term_at_start([1, 2], false, restored), 700);
     }
 
     #[test]

@@ -101,6 +101,7 @@ impl<S: StateMachine, M: Medium, N: RaftNetwork> OneThread<S, M, N> {
             },
             shared: Arc::clone(&shared),
             facts,
+            has_fixed_address: true,
             listed,
             snapshots: SnapshotParts {
                 options,

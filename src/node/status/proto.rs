@@ -31,6 +31,8 @@ impl NodeContext {
         let (applied_index, log_time_us) = (self.applied_index(), self.view.reached().time_us());
         let (commit_index, transport) = (self.commit_index(), self.transport.as_ref());
         let published: PublishedStatus = self.published().clone();
+        let advice = published.all_advice().into_iter();
+        let advice = advice.chain(self.other_addresses(&published));
         NodeStatus {
             id: self.me,
             cluster: self.cluster,
@@ -60,7 +62,7 @@ impl NodeContext {
                 .map_or(0, |in_force| in_force.versions().level),
             snapshot: published.snapshot,
             snapshots: published.snapshots,
-            advice: published.all_advice(),
+            advice: advice.reduce(|first, next| format!("{first}; {next}")),
             failure: published.failure,
             stopping: published.stopping || *self.stopped.borrow(),
             turns: self.turns(),
@@ -68,6 +70,19 @@ impl NodeContext {
             disk_stalls: published.disk_stalls,
             leaving: self.leaving.load(Ordering::Relaxed),
         }
+    }
+
+    /// A sentence about each member that this node reaches at another address than the configured one.
+    fn other_addresses(&self, published: &PublishedStatus) -> Vec<String> {
+        let members = published.configuration.iter().flat_map(|it| it.members());
+        let sentences = members.filter_map(|member| {
+            let (node, listed) = (member.replica.node, &member.peer_address);
+            let reached = self.transport.as_ref()?.reached_elsewhere(node)?;
+            (reached.to_string() != *listed).then(|| {
+                format!("node {node} is listed at {listed}, but this node reaches it at {reached}")
+            })
+        });
+        sentences.collect()
     }
 
     /// The other members, as the core and the transport see them.

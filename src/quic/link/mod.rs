@@ -32,6 +32,10 @@ pub(super) struct Link {
     pub(super) dialled: bool,
     /// See [`RaftNetwork::moved_peers`](crate::network::RaftNetwork::moved_peers).
     pub(super) moved: AtomicBool,
+    /// The peer is listed by IP address, and was dialled where it connects from instead.
+    pub(super) at_source: AtomicBool,
+    /// The peer was dialled at another of its addresses, and does not answer at the configured one.
+    pub(super) at_other_address: AtomicBool,
     /// The generation of credentials that the handshake began with.
     pub(super) generation: u64,
     pub(super) connection: Connection,
@@ -60,6 +64,8 @@ impl Link {
             class: hello.class,
             dialled,
             moved: AtomicBool::new(false),
+            at_source: AtomicBool::new(false),
+            at_other_address: AtomicBool::new(false),
             generation,
             connection,
             facts: hello.facts.clone(),
@@ -73,6 +79,15 @@ impl Link {
 
     pub(super) fn close(&self, code: CloseCode) {
         close(&self.connection, code);
+    }
+
+    /// Ends a connection on which a future voter would catch up although the other members cannot reach it.
+    pub(super) fn close_if_unfit_for_voter(&self) {
+        if self.at_source.load(Ordering::Relaxed)
+            && self.peer.is_future_voter.load(Ordering::Relaxed)
+        {
+            self.close(CloseCode::Rotating);
+        }
     }
 
     pub(super) fn is_open(&self) -> bool {

@@ -16,7 +16,7 @@ use crate::network::{
 use crate::node::driver::{Driver, Now};
 use crate::node::events::NodeEvent;
 use crate::node::inbox::Request;
-use crate::types::Micros;
+use crate::types::{Micros, NodeId};
 use crate::wal::Medium;
 
 /// Asks a member for the address that it offers; see [`peer_status`](crate::node::handle::peer_status).
@@ -56,9 +56,24 @@ impl<M: Medium, N: RaftNetwork> Driver<M, N> {
                 .collect();
             addresses
         });
+        if let Some(transport) = &self.shared.transport {
+            transport.set_future_voters(&self.future_voters());
+        }
         self.network
             .set_peers(addresses.as_deref().unwrap_or(&self.membership.listed));
         self.network.set_other_addresses(&moved);
+    }
+
+    /// The learners that await promotion, or the listed nodes while they may be about to found the cluster.
+    fn future_voters(&self) -> Vec<NodeId> {
+        match self.core.configuration() {
+            Some(current) => current
+                .promotions
+                .iter()
+                .map(|it| it.learner.node)
+                .collect(),
+            None => self.membership.listed.iter().map(|it| it.node).collect(),
+        }
     }
 
     /// This node as the configuration in force has it.
@@ -74,7 +89,10 @@ impl<M: Medium, N: RaftNetwork> Driver<M, N> {
             return;
         };
         let (advertised, configured) = (&self.facts.peer_address, &mine.peer_address);
-        let differs = advertised != configured && can_be_dialled(advertised);
+        // A port that the system chooses is another one at each start, and nobody dials a cluster of one.
+        let is_alone = (self.core.configuration()).is_some_and(|it| it.members().count() == 1);
+        let matters = self.membership.has_fixed_address || !is_alone;
+        let differs = matters && advertised != configured && can_be_dialled(advertised);
         let advice = differs.then(|| {
             format!(
                 "this node advertises {advertised}, but the cluster's configuration has {configured}: another \
