@@ -104,12 +104,13 @@ groups:
           summary: Node {{ $labels.node }} lags by {{ $value | printf "%.0f" }} s.
           description: Check its link, its disk and its processor. If all nodes lag, the state machine is too slow for the load.
       - alert: ConveyorRaftFollowerStalled
+        # Unlike ConveyorRaftNodeDown, this lasts until the member returns or is removed, also without writes.
         expr: conveyor_raft_peer_stalled_seconds > 60
         labels:
           severity: page
         annotations:
-          summary: Node {{ $labels.peer }} lacks entries and receives none.
-          description: Check its status, its disk and its connections. The cluster tolerates one failure less.
+          summary: Node {{ $labels.peer }} is silent, or lacks entries and receives none.
+          description: Check that it runs, then its disk and its connections. The cluster tolerates one failure less.
       - alert: ConveyorRaftSnapshotsFail
         expr: increase(conveyor_raft_snapshots_failed_total[1h]) > 0
         labels:

@@ -64,8 +64,8 @@ tests:
         exp_alerts:
           - exp_labels: {severity: page, node: "1", peer: "3"}
             exp_annotations:
-              summary: Node 3 lacks entries and receives none.
-              description: Check its status, its disk and its connections. The cluster tolerates one failure less.
+              summary: Node 3 is silent, or lacks entries and receives none.
+              description: Check that it runs, then its disk and its connections. The cluster tolerates one failure less.
   - name: all nodes are down
     interval: 15s
     input_series:

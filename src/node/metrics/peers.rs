@@ -28,7 +28,7 @@ impl PeerMetrics {
         describe_gauge!(contact, "seconds since the leader heard from a member");
         describe_gauge!(
             stalled,
-            "seconds that a member has lacked entries and received none"
+            "seconds that a member has been silent, or has lacked entries and received none"
         );
         let peers = BTreeMap::new();
         Self { node, peers }

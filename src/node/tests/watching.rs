@@ -318,6 +318,24 @@ fn a_leader_shows_how_far_each_peer_is_until_it_leads_no_more() {
     });
 }
 
+/// An alert rests on this figure.
+#[test]
+fn a_dead_member_stays_stalled_without_writes() {
+    let figures = Figures::default();
+    metrics::with_local_recorder(&figures, || {
+        let (mut drivers, leader) = led();
+        let (dead, idle) = (leader % 3 + 1, (leader + 1) % 3 + 1);
+        let stalled = |peer| figures.gauge("peer_stalled_seconds", format!("{leader}/{peer}"));
+        drivers.stop(dead);
+        drivers.run(70 * SECOND, |_| false);
+        assert!(stalled(dead) > 60.0, "{}", stalled(dead));
+        assert_eq!(stalled(idle), 0.0);
+        drivers.start(dead);
+        drivers.run(SECOND, |_| false);
+        assert_eq!(stalled(dead), 0.0);
+    });
+}
+
 #[test]
 fn every_metric_is_documented() {
     let text = include_str!("../../../docs/metrics.md");

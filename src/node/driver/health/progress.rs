@@ -18,7 +18,7 @@ use crate::wal::Medium;
 /// Election timeouts without a leader after which the node is stale, and the shortest such time.
 const LEADERLESS_TIMEOUTS: Micros = 5;
 const MIN_LEADERLESS: Micros = 3_000_000;
-/// Election timeouts after which a member that lacks entries and gets none has stalled, and the shortest such time.
+/// Election timeouts after which a member that is silent, or lacks entries and gets none, has stalled, and the shortest such time.
 const STALL_TIMEOUTS: Micros = 10;
 const MIN_STALL: Micros = 5_000_000;
 /// The [lag](Lag) at which a node is behind, unless an election timeout is longer.
@@ -68,7 +68,7 @@ impl Progress {
         self.heard = true;
     }
 
-    /// Returns how long a follower of this leader has lacked entries and received none.
+    /// Returns how long a follower of this leader has been silent, or has lacked entries and received none.
     pub(in crate::node::driver) fn follower_stalled_for(&self, node: NodeId) -> Micros {
         self.followers.get(&node).map_or(0, |it| it.stalled_for)
     }
@@ -103,7 +103,9 @@ impl Progress {
             let match_index = peer.match_index;
             let advances =
                 match_index != known.match_index || peer.snapshot.is_some() && sends_chunks;
-            let stalled_for = if advances || match_index >= last {
+            // Without writes, a dead member lacks no entry.
+            let answers = now.mono.saturating_sub(peer.last_contact) <= core.stall_limit();
+            let stalled_for = if advances || match_index >= last && answers {
                 0
             } else {
                 known.stalled_for + elapsed
@@ -114,14 +116,20 @@ impl Progress {
             };
             self.followers.insert(follower, seen);
             if stalled_for >= limit {
-                let text = format!(
-                    "node {follower} makes no progress: it has acknowledged entry {match_index} of {last}, \
-                     so check its status, its disk and its connections"
-                );
+                let text = if answers {
+                    format!(
+                        "node {follower} makes no progress: it has acknowledged entry {match_index} of {last}, \
+                         so check its status, its disk and its connections"
+                    )
+                } else {
+                    format!(
+                        "node {follower} makes no progress: it does not answer, so check that it runs and can be reached"
+                    )
+                };
                 if known.stalled_for < limit {
                     tracing::warn!(node, follower, "{text}");
                 }
-                if now.mono.saturating_sub(peer.last_contact) <= core.stall_limit() {
+                if answers {
                     stalls.push(text);
                 }
             } else if known.stalled_for >= limit {
