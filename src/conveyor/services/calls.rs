@@ -143,7 +143,7 @@ impl Calls {
     }
 
     async fn uses_level(&self, needed: u32, deadline: Deadline) -> Result<bool, Status> {
-        let known = self.level_in_use.load(Ordering::Relaxed);
+        let known = self.level_in_use.load(Ordering::Acquire);
         if known >= needed {
             return Ok(true);
         }
@@ -155,7 +155,7 @@ impl Calls {
             };
             Box::pin(self.respond(command, deadline)).await?;
         }
-        self.level_in_use.fetch_max(level, Ordering::Relaxed);
+        self.level_in_use.fetch_max(level, Ordering::Release);
         Ok(level >= needed)
     }
 

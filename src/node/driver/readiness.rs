@@ -79,7 +79,8 @@ impl<M: Medium, N: RaftNetwork> Driver<M, N> {
         let applied = self.shared.applied_index();
         let confirmed_at = &mut self.readiness.confirmed_at;
         if confirmed_at.take_if(|index| *index <= applied).is_some() {
-            self.shared.confirmed.store(true, Ordering::Relaxed);
+            // A reader that sees this must also see the applied index that it rests on.
+            self.shared.confirmed.store(true, Ordering::Release);
             self.readiness
                 .note_caught_up(&mut self.shared.published().standing);
         }

@@ -153,7 +153,7 @@ impl<S> RaftNode<S> {
     /// a leader has to confirm that.
     #[cfg(feature = "grpc")]
     pub(crate) fn is_confirmed(&self) -> bool {
-        self.shared().confirmed.load(Ordering::Relaxed)
+        self.shared().confirmed.load(Ordering::Acquire)
     }
 
     /// The index that a linearizable read has to reflect, and the time that is left by then.
