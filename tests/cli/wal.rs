@@ -9,8 +9,8 @@ use std::time::Duration;
 use conveyor_raft::types::{ClusterId, EntryKind};
 use conveyor_raft::wal::*;
 
-use crate::common::files_of;
 use crate::common::processes::{run, stderr, stdout};
+use crate::common::{files_of, log_unit};
 
 const IDENTITY: LogIdentity = LogIdentity {
     cluster: ClusterId([1; 16]),
@@ -78,7 +78,7 @@ fn first_segment(dir: &Path) -> std::path::PathBuf {
 fn damage(dir: &Path) {
     let path = first_segment(dir);
     let mut bytes = fs::read(&path).expect("readable");
-    bytes[8192 + 2 * 4096 + 100] ^= 4;
+    bytes[4 * log_unit(dir) + 100] ^= 4;
     fs::write(&path, bytes).expect("written");
 }
 
@@ -172,10 +172,10 @@ fn verify_tells_clean_in_use_corrupt_and_foreign_directories_apart() {
     let before = files_of(dir.path());
     let output = wal("verify", dir.path(), &[]);
     assert_eq!(output.status.code(), Some(1));
-    let said = stderr(&output);
+    let (said, unit) = (stderr(&output), log_unit(dir.path()));
     for wanted in [
         "seg-0000000000000001.wal",
-        "offset 16384",
+        &format!("offset {}", 4 * unit),
         "index 5",
         "Evidence",
     ] {
@@ -186,11 +186,11 @@ fn verify_tells_clean_in_use_corrupt_and_foreign_directories_apart() {
     assert_eq!(verdict["verdict"], "corrupt");
     assert_eq!(
         (&verdict["offset"], &verdict["first_index"]),
-        (&16384.into(), &5.into())
+        (&(4 * unit).into(), &5.into())
     );
     let shown = stdout(&wal("dump", dir.path(), &[]));
     assert!(
-        shown.contains("intact batches continue at 20480"),
+        shown.contains(&format!("intact batches continue at {}", 5 * unit)),
         "{shown}"
     );
     assert!(shown.contains("3.10 command"), "{shown}");

@@ -23,6 +23,12 @@ use std::collections::BTreeMap;
 use std::fs::{self, File};
 use std::path::Path;
 
+/// The unit in which a log in this directory is written. It follows the size of this machine's pages.
+pub(crate) fn log_unit(dir: &Path) -> usize {
+    use conveyor_raft::wal::{DirReader, Files};
+    DirReader::open(dir).expect("a directory").unit() as usize
+}
+
 /// Held by a test that runs nodes. At its end the [`watched`](rest::watched) ones are checked.
 #[must_use = "the turn ends when the guard is dropped"]
 pub(crate) struct Turn {

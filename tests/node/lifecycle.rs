@@ -105,7 +105,7 @@ async fn a_node_with_a_repaired_log_does_not_vote() {
     let segment = dir.join("seg-0000000000000001.wal");
     let mut bytes = std::fs::read(&segment).expect("the first segment");
     // Behind two copies of the segment's header, in the first batch.
-    bytes[2 * 4096 + 70] ^= 1;
+    bytes[2 * common::log_unit(&dir) + 70] ^= 1;
     std::fs::write(&segment, bytes).expect("damaged");
     let refused = start(&places).await.expect_err("refused");
     assert!(refused.to_string().contains("wal verify"), "{refused}");

@@ -32,13 +32,14 @@ fn under_repair(dir: &Path) -> Option<LogId> {
 fn damage(dir: &Path) {
     let segment = dir.join("seg-0000000000000001.wal");
     let mut bytes = std::fs::read(&segment).expect("the first segment");
+    let unit = common::log_unit(dir);
     // The few entries lie at its start, and searching all of it takes seconds.
-    let written = bytes[..4 << 20]
+    let written = bytes[..100 * unit]
         .iter()
         .rposition(|byte| *byte != 0)
         .expect("not empty");
     // In a header, where nothing is padding.
-    let at = written / 2 / 4096 * 4096 + 40;
+    let at = written / 2 / unit * unit + 40;
     bytes[at] ^= 1;
     std::fs::write(&segment, bytes).expect("damaged");
 }

@@ -33,7 +33,7 @@ const HEALTHY: Duration = Duration::from_secs(5);
 fn resident() -> usize {
     let statm = std::fs::read_to_string("/proc/self/statm").expect("statm");
     let pages = statm.split(' ').nth(1).expect("the second figure");
-    pages.parse::<usize>().expect("a number") * 4096
+    pages.parse::<usize>().expect("a number") * rustix::param::page_size()
 }
 
 /// Nodes 1 and 3 that are well, and node 2 made by hand.

@@ -15,7 +15,8 @@ fn damage(dir: &Path) {
     let segment = dir.join("seg-0000000000000001.wal");
     let mut bytes = std::fs::read(&segment).expect("the first segment");
     let written = bytes.iter().rposition(|byte| *byte != 0);
-    let at = written.expect("not empty") / 2 / 4096 * 4096 + 40;
+    let unit = common::log_unit(dir);
+    let at = written.expect("not empty") / 2 / unit * unit + 40;
     bytes[at] ^= 1;
     std::fs::write(&segment, bytes).expect("damaged");
 }

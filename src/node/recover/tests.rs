@@ -12,8 +12,8 @@ use crate::quic::certs::{self, GeneratedCerts};
 use crate::snapshot::{SnapshotFolder, SnapshotHead, SnapshotOptions};
 use crate::types::{ClusterId, EntryKind, Incarnation, LogId, LogIndex, NodeId, ReplicaId};
 use crate::wal::{
-    Append, DirReader, EventSink, LogIdentity, LogOptions, LogStorage, MappedDir, NewEntry, Write,
-    verify,
+    Append, DirReader, EventSink, Files, LogIdentity, LogOptions, LogStorage, MappedDir, NewEntry,
+    Write, verify,
 };
 use crate::{Cluster, RaftConfig, RaftNode, RouterCommand, RouterStateMachine, StateMachine};
 
@@ -166,7 +166,8 @@ async fn a_directory_in_use_damaged_or_without_state_is_refused() {
 
     let segment = damaged.join("seg-0000000000000001.wal");
     let mut all = fs::read(&segment).expect("readable");
-    all[8192 + 2 * 4096 + 100] ^= 4;
+    let unit = DirReader::open(&damaged).expect("there").unit();
+    all[4 * unit as usize + 100] ^= 4;
     fs::write(&segment, all).expect("written");
     let before = bytes(&damaged);
     let said = refusal(&damaged);
