@@ -1,12 +1,11 @@
-//! Names of backups, and the status of each failure.
+//! The status of each failure.
 
 use std::io;
 
 use tonic::{Code, Status};
 
-use crate::backup::{BackupError, BackupId, BackupIdError};
+use crate::backup::{BackupError, BackupId};
 use crate::proto::{BackupFailed, Certainty};
-use crate::types::{LogIndex, Micros};
 
 use crate::grpc::details::with_detail;
 use crate::grpc::status::invalid;
@@ -45,28 +44,6 @@ impl ErrorBuilder {
     pub(super) fn status(self, text: impl Into<String>) -> Status {
         with_detail(self.code, text.into(), &self.detail)
     }
-}
-
-/// A name that sorts by age and shows the index.
-pub(super) fn default_name(index: LogIndex, time_us: Micros) -> Result<BackupId, Status> {
-    format!("at-{:015}-index-{index}", time_us / 1000)
-        .parse()
-        .map_err(|error: BackupIdError| internal(&error))
-}
-
-pub(super) fn parse_id(text: &str) -> Result<BackupId, Status> {
-    text.parse()
-        .map_err(|error: BackupIdError| invalid("snapshot_id", error.to_string()))
-}
-
-/// Runs `work` on a blocking thread.
-pub(super) async fn blocking<T: Send + 'static>(
-    work: impl FnOnce() -> Result<T, BackupError> + Send + 'static,
-) -> Result<T, Status> {
-    let span = tracing::Span::current();
-    let done = tokio::task::spawn_blocking(move || span.in_scope(work)).await;
-    done.map_err(|panic| internal(&panic))?
-        .map_err(|error| explain(&error))
 }
 
 /// An unexpected failure.

@@ -1,4 +1,4 @@
-//! Long-running work of a call, on a blocking thread.
+//! The work of a call, on a blocking thread.
 
 use std::time::{Duration, Instant};
 
@@ -6,9 +6,19 @@ use tokio::sync::OwnedSemaphorePermit;
 use tokio::time::timeout_at;
 use tonic::{Code, Status};
 
-use crate::backup::Job;
+use crate::backup::{BackupError, Job};
 
-use super::errors::{ErrorBuilder, internal};
+use super::errors::{ErrorBuilder, explain, internal};
+
+/// Runs `work` on a blocking thread.
+pub(super) async fn blocking<T: Send + 'static>(
+    work: impl FnOnce() -> Result<T, BackupError> + Send + 'static,
+) -> Result<T, Status> {
+    let span = tracing::Span::current();
+    let done = tokio::task::spawn_blocking(move || span.in_scope(work)).await;
+    done.map_err(|panic| internal(&panic))?
+        .map_err(|error| explain(&error))
+}
 
 /// A job with its permit and the deadline of its caller.
 pub(super) struct JobCall {

@@ -6,6 +6,7 @@
 
 mod errors;
 mod job;
+mod names;
 mod restore;
 mod schedule;
 mod space;
@@ -47,8 +48,9 @@ use crate::grpc::server::audit::Origin;
 use crate::grpc::server::authorize::Roles;
 use crate::grpc::status::{invalid, overloaded, unread, wait};
 
-use errors::{blocking, explain, parse_id};
-use job::JobCall;
+use errors::explain;
+use job::{JobCall, blocking};
+use names::{default_name, parse_id};
 use space::Disk;
 
 /// Backups created, received or restored at a time; each holds a state in memory.
@@ -215,7 +217,7 @@ impl<S: 'static> BackupServiceImpl<S> {
         let (call, cut) = (self.call(until)?, self.freeze().await?);
         let id = match id {
             Some(id) => id,
-            None => errors::default_name(cut.id.index, cut.time_us)?,
+            None => default_name(cut.id.index, cut.time_us)?,
         };
         self.write(id, cut, compression, call, Trigger::Call).await
     }

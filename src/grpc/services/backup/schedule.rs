@@ -7,7 +7,8 @@ use tonic::{Code, Status};
 
 use crate::backup::{Automatic, BackupId, Compression};
 
-use super::errors::{internal, parse_id};
+use super::errors::internal;
+use super::names::parse_id;
 use super::{BackupServiceImpl, Trigger, blocking};
 
 /// Longest interval between two checks whether a backup is due.
