@@ -1,16 +1,18 @@
-//! What the metrics say of automatic backups. Edges run on the test's thread, which has its own recorder.
+//! Automatic backups, and what the metrics say of them. Edges run on the test's thread, which has its own recorder.
 
 use std::fs::{self, File};
-use std::time::{Duration, SystemTime, UNIX_EPOCH};
+use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 
 use conveyor_raft::RouterCommand;
 use conveyor_raft::backup::Automatic;
 use conveyor_raft::grpc::{BackupOptions, Edge, EdgeOptions, EdgeSecurity, Role, serve};
+use conveyor_raft::quic::ClientRole;
 use metrics_exporter_prometheus::{PrometheusBuilder, PrometheusRecorder};
 use tokio::net::TcpListener;
 
 use crate::common::clusters::until;
-use crate::support::{One, settled};
+use crate::support::backups::{client, create};
+use crate::support::{One, propose, settled, sidecar};
 
 const LAST_SUCCESS: &str = "conveyor_raft_backup_last_success_timestamp_seconds";
 const DUE: &str = "conveyor_raft_backup_due_timestamp_seconds";
@@ -98,6 +100,47 @@ async fn a_backup_that_is_not_made_is_a_failure_unless_another_member_makes_it()
     assert_eq!(figure(&recorder, FAILURES), Some(2));
     for edge in both {
         edge.shutdown().await;
+    }
+    one.stop().await;
+}
+
+#[tokio::test]
+async fn automatic_backups_are_made_and_old_ones_deleted() {
+    let automatic = Automatic {
+        every: Duration::from_millis(300),
+        keep: 2,
+    };
+    let one = One::start_with(|options| {
+        if let Some(backup) = &mut options.backup {
+            backup.automatic = Some(automatic);
+        }
+    })
+    .await;
+    let mut client = client(&one).await;
+    client
+        .create_snapshot(create("named", ""))
+        .await
+        .expect("made");
+    let mut router = one.router(ClientRole::Writer).await;
+    let give_up = Instant::now() + Duration::from_secs(30);
+    let mut seen = std::collections::BTreeSet::new();
+    for number in 0.. {
+        propose(&mut router, sidecar(&format!("shop/{number}")))
+            .await
+            .expect("applied");
+        let files = one
+            .backups()
+            .into_iter()
+            .filter(|name| name.ends_with(".snapshot"));
+        let files: Vec<_> = files.collect();
+        assert!(files.contains(&"named.snapshot".to_owned()), "{files:?}");
+        assert!(files.len() <= 4, "{files:?}");
+        seen.extend(files);
+        if seen.len() >= 6 {
+            break;
+        }
+        assert!(Instant::now() < give_up, "{seen:?}");
+        tokio::time::sleep(Duration::from_millis(20)).await;
     }
     one.stop().await;
 }

@@ -11,8 +11,8 @@ use conveyor_raft::grpc::detail;
 use conveyor_raft::proto::backup_client::BackupClient;
 use conveyor_raft::proto::{
     BackupFailed, Certainty, CreateSnapshotRequest, DeleteSnapshotRequest, GetStateMetadataRequest,
-    GetUploadRequest, ListSnapshotsRequest, Overloaded, RestoreSnapshotRequest, SnapshotChunk,
-    StreamSnapshotRequest,
+    GetUploadRequest, ListSnapshotsRequest, OpenSessionRequest, Overloaded, RestoreSnapshotRequest,
+    SnapshotChunk, StreamSnapshotRequest,
 };
 use conveyor_raft::quic::ClientRole;
 use conveyor_raft::{RouterCommand, RouterStateMachine, StateMachine};
@@ -24,11 +24,8 @@ use crate::common::clusters::lasting;
 use crate::common::clusters::until;
 use crate::common::small_disk::SmallDisk;
 use crate::common::test_tier::by_tier;
+use crate::support::backups::client;
 use crate::support::{One, propose, sidecar};
-
-async fn client(one: &One) -> BackupClient<Channel> {
-    BackupClient::new(one.channel(ClientRole::Operator).await)
-}
 
 fn create(id: &str) -> CreateSnapshotRequest {
     CreateSnapshotRequest {
@@ -582,5 +579,24 @@ async fn an_unread_download_is_ended_with_an_error() {
         }
     }
     assert!(given_up > 0);
+    one.stop().await;
+}
+
+/// The digest of `GetStateMetadata` equals that of a backup, even while a session is open.
+#[tokio::test]
+async fn sessions_do_not_change_the_content_of_a_backup() {
+    let one = One::start().await;
+    let mut client = client(&one).await;
+    let mut router = one.router(ClientRole::Writer).await;
+    let open = router.open_session(OpenSessionRequest::default()).await;
+    open.expect("a session");
+    let now = client.get_state_metadata(GetStateMetadataRequest {}).await;
+    let now = now.expect("metadata").into_inner();
+    let made = client.create_snapshot(create("a")).await;
+    let made = made.expect("made").into_inner();
+    assert_eq!(
+        (now.commit_index, now.digest),
+        (made.commit_index, made.digest)
+    );
     one.stop().await;
 }

@@ -4,6 +4,7 @@
 #[cfg(feature = "cli")]
 mod automatic_backups;
 mod backup;
+mod backup_limits;
 mod client;
 mod client_calls;
 mod client_copies;
@@ -63,7 +64,9 @@ mod roles;
 mod router;
 mod sessions;
 mod slow_readers;
+mod snapshots;
 mod stale;
 mod stream;
 mod support;
+mod upload_checks;
 mod uploads;

@@ -1,5 +1,6 @@
 //! A cluster of one behind a client edge with TLS, and callers of it.
 
+pub(crate) mod backups;
 pub(crate) mod dynamic;
 pub(crate) mod failing_nodes;
 pub(crate) mod long_calls;
