@@ -60,8 +60,8 @@ impl<R> WithinMemory<R> {
         let copy = now.heap.saturating_sub(self.heap);
         self.largest_step = self.largest_step.max(self.free.saturating_sub(now.free));
         self.free = now.free;
-        // A table that has grown by a step takes four more when it doubles again. Indexes may be built at the end.
-        let to_come = (4 * self.largest_step).clamp(copy / 2, 2 * copy);
+        // A table that has grown by a step takes four more when it doubles again.
+        let to_come = (4 * self.largest_step).min(2 * copy);
         // The copy is no larger than the original, so a table that is as large will not double.
         let peak = (copy + to_come).min(self.heap / 2 * 3).max(copy);
         let (needed, free) = (peak + RESERVE, now.free.saturating_add(copy));
@@ -108,9 +108,11 @@ mod tests {
     }
 
     #[test]
-    fn a_copy_needs_half_its_size_to_spare_or_room_for_its_next_doubling() {
+    fn a_copy_needs_room_for_itself_and_its_next_doubling() {
         let steady = || (1..=20).map(|nth| 10 * nth);
-        assert!(fits(900, 332, steady()) && !fits(900, 331, steady()));
+        assert!(fits(900, 272, steady()) && !fits(900, 271, steady()));
+        // A large copy needs no more to spare than a small one.
+        assert!(fits(400, 400 + 36, 1..=400));
         // The table of 100 MiB has yet to double, and the one of 200 MiB is as large as the original.
         assert!(!fits(200, 331, [25, 50, 100]) && fits(200, 332, [25, 50, 100, 200]));
         // The allocator has kept the memory of an earlier copy.
