@@ -13,7 +13,6 @@ mod format;
 mod id;
 mod job;
 mod listing;
-mod memory;
 mod partial;
 mod restore;
 mod store;

@@ -7,8 +7,9 @@ use std::path::Path;
 use super::compression::{BUFFER, BackupLimits, Compression, decompress, unwrap};
 use super::format::{BackupInfo, HEAD_LEN, Head};
 use super::job::Job;
-use super::memory::WithinMemory;
 use crate::core::{FEATURES, Versions, digests_conflict};
+use crate::node::apply::memory::Memory;
+use crate::node::apply::within_memory::WithinMemory;
 use crate::node::untyped::machine::DynMachine;
 use crate::state_machine::{RestoreError, StateMachine};
 
@@ -101,7 +102,7 @@ fn verify_into(
     limits.allow(body.state_len, body.len)?;
     let mut packed = Hashed::new((&mut *input).take(body.len));
     let mut state = Hashed::new(decompress(body.compression, &mut packed, limits)?);
-    let mut watched = WithinMemory::new(&mut state);
+    let mut watched = WithinMemory::new(&mut state, Memory::now);
     let restored = machine.restore(&mut watched);
     watched.had_enough()?;
     let rest = match &restored {

@@ -14,11 +14,12 @@ use super::format::{BackupInfo, Body, HEAD_LEN, Head};
 use super::id::BackupId;
 use super::job::Job;
 use super::listing::Listed;
-use super::memory::WithinMemory;
 use super::partial::{PACKING, PARTIAL, Partial, create_locked};
 use super::store::{BackupStore, SUFFIX};
 use super::uploads::{Arrived, Sum, UnderWay};
 use super::verify::{Verified, invalid, verify_for};
+use crate::node::apply::memory::Memory;
+use crate::node::apply::within_memory::WithinMemory;
 use crate::node::untyped::machine;
 use crate::state_machine::{Frozen, StateMachine};
 
@@ -230,7 +231,7 @@ fn write_state(
         state_len: out.len,
         crc: out.crc.finalize(),
     };
-    let written = WithinMemory::new(job.watched(body_of(file)?));
+    let written = WithinMemory::new(job.watched(body_of(file)?), Memory::now);
     let mut written = BufReader::with_capacity(BUFFER, written);
     let info = check(&mut written);
     written.get_ref().had_enough()?;

@@ -18,5 +18,6 @@ pub(super) mod store;
 mod store_records;
 pub(super) mod store_views;
 mod turns;
+pub(crate) mod within_memory;
 
 use crate::concurrency as sync;

@@ -1,9 +1,10 @@
 //! Decodes a new snapshot of a serde state, before it may replace the log.
 
 use std::collections::BTreeSet;
-use std::io::{self, Read};
+use std::io::{self, BufReader, Read};
 
 use super::memory::Memory;
+use super::within_memory::WithinMemory;
 use crate::node::findings::Finding;
 use crate::node::panics::guarded;
 use crate::snapshot::Pace;
@@ -11,10 +12,8 @@ use crate::state_machine::{Fingerprint, SerdeState, Unreadable};
 
 /// A generous estimate of the memory for one scalar besides its bytes: its allocation, and its share of a collection.
 const SCALAR_BYTES: u64 = 128;
-/// Reading stops if less memory is free. The estimate may be too low, and other nodes of the machine read back too.
-const RESERVE: u64 = 32 << 20;
-/// Bytes that are read between two looks at the memory.
-const STRIDE: usize = 1 << 20;
+/// Bytes that are read between two looks whether the node stops.
+const BUFFER: usize = 64 << 10;
 
 /// Returns `None` if the node stops, or if `Serialize` fails, which the next snapshot reports.
 pub(super) fn fingerprint(state: &dyn SerdeState, pace: &mut Pace) -> Option<Fingerprint> {
@@ -60,16 +59,15 @@ impl ReadBack {
         let mut input = Input {
             file,
             pace,
-            memory: self.memory,
-            unchecked: 0,
             error: None,
         };
-        let read = guarded("deserialize", || state.read_back(&mut input));
-        match input.error {
-            Some(error) if error.kind() == io::ErrorKind::OutOfMemory => return self.skip(),
-            Some(error) => return Err(error),
-            None => {}
+        let mut watched =
+            BufReader::with_capacity(BUFFER, WithinMemory::new(&mut input, self.memory));
+        let read = guarded("deserialize", || state.read_back(&mut watched));
+        if watched.get_ref().had_enough().is_err() {
+            return self.skip();
         }
+        input.error.map_or(Ok(()), Err)?;
         let read = read.unwrap_or_else(|panic| Err(Unreadable::as_a_whole(panic)));
         self.unreadable = read.as_ref().err().cloned();
         let after = fingerprint(&*read.map_err(io::Error::other)?, pace);
@@ -96,32 +94,17 @@ impl ReadBack {
     }
 }
 
-/// A snapshot's file, which fails if the node stops or memory runs out.
+/// A snapshot's file, which fails if the node stops.
 struct Input<'a> {
     file: &'a mut dyn Read,
     pace: &'a mut Pace,
-    memory: fn() -> Option<Memory>,
-    unchecked: usize,
     /// It is kept here so that it is not taken for an error in decoding.
     error: Option<io::Error>,
 }
 
-impl Input<'_> {
-    fn checked_read(&mut self, out: &mut [u8]) -> io::Result<usize> {
-        if self.unchecked >= STRIDE {
-            self.unchecked = 0;
-            (self.pace)(0)?;
-            if (self.memory)().is_some_and(|it| it.free < RESERVE) {
-                return Err(io::ErrorKind::OutOfMemory.into());
-            }
-        }
-        self.file.read(out).inspect(|len| self.unchecked += len)
-    }
-}
-
 impl Read for Input<'_> {
     fn read(&mut self, out: &mut [u8]) -> io::Result<usize> {
-        let read = self.checked_read(out);
+        let read = (self.pace)(0).and_then(|()| self.file.read(out));
         read.map_err(|error| self.error.insert(error).kind().into())
     }
 }

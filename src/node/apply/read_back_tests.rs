@@ -3,6 +3,7 @@
 use serde::{Deserialize, Deserializer, Serialize};
 
 use super::*;
+use crate::node::apply::within_memory::STRIDE;
 use crate::state_machine::{ApplyContext, InMemory, SerdeStateMachine, StateMachine};
 
 /// Decoding it panics if it is empty.

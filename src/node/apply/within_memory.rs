@@ -1,19 +1,19 @@
-//! Ends the reading of a backup before the copy of its state takes the last of the memory.
+//! Ends the reading of a backup or snapshot before the copy of its state takes the last of the memory.
 //!
 //! A failed allocation ends the process, and no state machine says in advance what it needs. So the copy is watched as
 //! it grows.
 
 use std::io::{self, Read};
 
-use crate::node::apply::memory::Memory;
+use super::memory::Memory;
 
 /// The memory that stays free for the rest of the process.
 const RESERVE: u64 = 32 << 20;
 /// Bytes that are read between two looks at the memory.
-const STRIDE: usize = 1 << 20;
+pub(super) const STRIDE: usize = 1 << 20;
 
 /// An uncompressed state, which fails with `OutOfMemory` when too little memory is free.
-pub(super) struct WithinMemory<R> {
+pub(crate) struct WithinMemory<R> {
     input: R,
     memory: fn() -> Option<Memory>,
     /// The heap of the process before the first byte was read.
@@ -27,11 +27,7 @@ pub(super) struct WithinMemory<R> {
 }
 
 impl<R> WithinMemory<R> {
-    pub(super) fn new(input: R) -> Self {
-        Self::measured_by(input, Memory::now)
-    }
-
-    fn measured_by(input: R, memory: fn() -> Option<Memory>) -> Self {
+    pub(crate) fn new(input: R, memory: fn() -> Option<Memory>) -> Self {
         let (heap, free) = memory().map_or((0, 0), |it| (it.heap, it.free));
         Self {
             input,
@@ -45,12 +41,12 @@ impl<R> WithinMemory<R> {
     }
 
     /// Fails if memory has run out, which a state machine may report as a damaged state.
-    pub(super) fn had_enough(&self) -> io::Result<()> {
+    pub(crate) fn had_enough(&self) -> io::Result<()> {
         let Some((needed, free)) = self.shortage else {
             return Ok(());
         };
         let why = format!(
-            "the copy of the state that checks the backup needs at least {needed} bytes of memory, but {free} are free"
+            "the copy that checks the state needs at least {needed} bytes of memory, but {free} are free"
         );
         Err(io::Error::new(io::ErrorKind::OutOfMemory, why))
     }
@@ -97,7 +93,7 @@ mod tests {
             MEMORY.set(Some(Memory { free, heap }));
         };
         grown(0);
-        let mut input = WithinMemory::measured_by(io::repeat(0), || MEMORY.get());
+        let mut input = WithinMemory::new(io::repeat(0), || MEMORY.get());
         let mut piece = vec![0; STRIDE];
         let read = [0].into_iter().chain(copy).try_for_each(|copy| {
             grown(copy);
