@@ -17,6 +17,7 @@ pub mod fuzz;
 mod fuzz_tests;
 mod header;
 mod hello;
+pub(crate) mod query;
 #[doc(hidden)]
 pub mod raw;
 #[cfg(test)]

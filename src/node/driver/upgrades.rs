@@ -10,9 +10,8 @@ use crate::node::events::NodeEvent;
 use crate::node::versions::{MemberSupport, versions_in};
 use crate::types::{LogIndex, ReplicaId};
 use crate::wal::Medium;
+use crate::wire::query::FINALIZE_QUERY;
 
-/// The first bytes of the query that finalises an upgrade. The packed versions follow.
-pub(super) const FINALIZE_QUERY: &[u8] = &[0, 5];
 const QUERY_TIMEOUT: Duration = Duration::from_secs(1);
 
 impl<M: Medium, N: RaftNetwork> Driver<M, N> {

@@ -2,17 +2,6 @@
 //!
 //! Members query each other on the connection for forwarded proposals. The answer comes from what a node has
 //! published: neither the protocol nor the state machine is involved.
-//!
-//! ```text
-//! off size field
-//!   0    1 0: a query, not an entry
-//!   1    1 1: the node's status; the answer is a `StatusResponse` in protobuf
-//!          2: the address that the node offers; the answer names the configuration that it knows
-//!          3: whether the node's log has room; the answer is one byte: 0 if not, 1 if so, 2 if so but it should not lead
-//!          4: a change of members, which the leader's driver answers; see `forwarded_change`
-//!          5: the leader is to finalise an upgrade; the packed versions follow, u32
-//!          6: whose state machines keep the versions from rising; the answer is a text, empty if there are none
-//! ```
 
 use std::time::Duration;
 
@@ -27,9 +16,7 @@ use crate::node::inbox::Request;
 use crate::proto::member_status::Answer;
 use crate::proto::{MemberStatus, StatusResponse};
 use crate::types::NodeId;
-
-pub(crate) const STATUS_QUERY: &[u8] = &[0, 1];
-pub(super) const UNPROVEN_QUERY: &[u8] = &[0, 6];
+use crate::wire::query::{STATUS_QUERY, UNPROVEN_QUERY};
 
 const NO_ANSWER: &str = "it does not answer in time";
 

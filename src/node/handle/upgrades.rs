@@ -5,7 +5,6 @@ use std::time::Duration;
 use bytes::Bytes;
 use tokio::time::{Instant, sleep, timeout_at};
 
-use super::peer_status::UNPROVEN_QUERY;
 use super::{FOREVER, RaftNode};
 use crate::core::Versions;
 use crate::error::UpgradeError;
@@ -16,6 +15,7 @@ use crate::node::versions::needed_by;
 use crate::proto::member_status::Answer;
 use crate::proto::{MemberStatus, UpgradeStatus};
 use crate::state_machine::{CommandError, StateMachine};
+use crate::wire::query::UNPROVEN_QUERY;
 
 const POLL: Duration = Duration::from_millis(20);
 /// How long the members get to hear of a restart with a new program, and then of the finalised upgrade.

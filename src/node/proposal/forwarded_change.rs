@@ -12,9 +12,7 @@ use crate::concurrency::lock;
 use crate::core::{Change, ChangeError, MemberInfo};
 use crate::network::{ForwardOutcome, Forwarded, Unsent};
 use crate::types::{Incarnation, LogIndex, ReplicaId};
-
-/// The first bytes of the query; a [`ChangeMessage`] follows.
-pub(crate) const CHANGE_QUERY: &[u8] = &[0, 4];
+use crate::wire::query::CHANGE_QUERY;
 
 /// Different reasons of leaders that a process keeps.
 const MAX_REASONS: usize = 256;

@@ -16,6 +16,7 @@ use crate::network::{Forward, ForwardOutcome, ForwardReply, Forwarded, Unsent};
 use crate::quic::limits::{
     FORWARD_BYTES, FORWARD_GRACE, FORWARD_IDLE, FORWARDS, FORWARDS_IN_FLIGHT,
 };
+use crate::wire::query::STATUS_QUERY;
 use crate::wire::{ForwardRequest, Malformed};
 
 /// Suggested delay after a refusal because the queue is full.
@@ -23,8 +24,6 @@ const RETRY_MS: u64 = 10;
 
 /// How long a former leader may be silent, besides three round trips, before its proposals are given up.
 const SILENCE: Duration = Duration::from_millis(500);
-/// The query for a node's status, which it answers without waiting for its disk or its state machine.
-const PROBE: &[u8] = &[0, 1];
 
 /// Proposals for one peer.
 #[derive(Debug, Default)]
@@ -185,7 +184,7 @@ impl Forwards {
                 continue;
             }
             let timeout = SILENCE + 3 * round_trip();
-            self.push([Forward::query(PROBE, timeout, drop)]);
+            self.push([Forward::query(STATUS_QUERY, timeout, drop)]);
             for _ in 0..STEPS {
                 tokio::time::sleep(timeout / STEPS).await;
             }

@@ -17,9 +17,8 @@ use crate::node::driver::{Driver, Now};
 use crate::node::findings::{Check, Finding};
 use crate::types::{LogIndex, Micros, NodeId};
 use crate::wal::Medium;
+use crate::wire::query::FINGERPRINT_QUERY;
 
-/// The first bytes of the query for a fingerprint. The index follows.
-pub(in crate::node::driver) const FINGERPRINT_QUERY: &[u8] = &[0, 7];
 const QUERY_INTERVAL: Micros = 1_000_000;
 const QUERY_TIMEOUT: Duration = Duration::from_secs(5);
 /// How long slower members are still asked after writes have resumed.

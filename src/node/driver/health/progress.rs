@@ -9,11 +9,11 @@ use super::leader_query::LeaderQuery;
 use crate::core::{Input, Message, PeerProgress, RaftCore};
 use crate::network::RaftNetwork;
 use crate::node::driver::{Cause, Driver, Now};
-use crate::node::handle::peer_status::STATUS_QUERY;
 use crate::node::status::{Retried, Stale};
 use crate::proto::StatusResponse;
 use crate::types::{LogIndex, Micros, NodeId};
 use crate::wal::Medium;
+use crate::wire::query::STATUS_QUERY;
 
 /// Election timeouts without a leader after which the node is stale, and the shortest such time.
 const LEADERLESS_TIMEOUTS: Micros = 5;

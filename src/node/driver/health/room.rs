@@ -16,9 +16,8 @@ use crate::node::driver::{Driver, Now};
 use crate::node::inbox::Request;
 use crate::types::{Micros, NodeId};
 use crate::wal::{LogStorage, Medium};
+use crate::wire::query::ROOM_QUERY;
 
-/// Asks a member whether its log has room; see [`peer_status`](crate::node::handle::peer_status).
-pub(in crate::node::driver) const ROOM_QUERY: &[u8] = &[0, 3];
 /// The answers. Before 0.1.5, a node that is unfit to lead answers that it has no room.
 pub(in crate::node::driver) const NO_ROOM: &[u8] = &[0];
 const HAS_ROOM: &[u8] = &[1];

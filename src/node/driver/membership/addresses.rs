@@ -18,9 +18,8 @@ use crate::node::events::NodeEvent;
 use crate::node::inbox::Request;
 use crate::types::{Micros, NodeId};
 use crate::wal::Medium;
+use crate::wire::query::ADDRESS_QUERY;
 
-/// Asks a member for the address that it offers; see [`peer_status`](crate::node::handle::peer_status).
-pub(in crate::node::driver) const ADDRESS_QUERY: &[u8] = &[0, 2];
 /// How long a query may take. Only one is under way.
 const QUERY_TIMEOUT: Micros = 5_000_000;
 

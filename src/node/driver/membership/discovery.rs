@@ -9,11 +9,11 @@ use prost::Message;
 use crate::core::RaftCore;
 use crate::network::{Forward, ForwardOutcome, PeerAddress, RaftNetwork};
 use crate::node::driver::{Driver, Now};
-use crate::node::handle::peer_status::STATUS_QUERY;
 use crate::node::inbox::Request;
 use crate::proto::StatusResponse;
 use crate::types::{Micros, NodeId};
 use crate::wal::Medium;
+use crate::wire::query::STATUS_QUERY;
 
 /// The wait before the first query. A node whose cluster is being founded has its configuration by then.
 const FIRST_QUERY: Micros = 300_000;

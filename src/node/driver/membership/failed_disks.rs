@@ -9,10 +9,11 @@ use tokio::sync::oneshot::{self, error::TryRecvError};
 
 use crate::core::Change;
 use crate::network::{Forward, ForwardOutcome, Forwarded, RaftNetwork};
-use crate::node::driver::health::room::{NO_ROOM, ROOM_QUERY};
+use crate::node::driver::health::room::NO_ROOM;
 use crate::node::driver::{Driver, Now};
 use crate::types::{LogIndex, Micros, NodeId};
 use crate::wal::Medium;
+use crate::wire::query::ROOM_QUERY;
 
 /// What the other voters have said about their room since a change was requested.
 #[derive(Default)]

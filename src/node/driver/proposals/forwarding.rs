@@ -9,18 +9,16 @@ use crate::network::{
     Forward, ForwardOutcome, ForwardReply, RaftNetwork, TAKES_OWN_RESPONSE, Unsent,
 };
 use crate::node::context::NodeContext;
-use crate::node::driver::health::fingerprints::FINGERPRINT_QUERY;
-use crate::node::driver::health::room::ROOM_QUERY;
-use crate::node::driver::membership::addresses::ADDRESS_QUERY;
-use crate::node::driver::upgrades::FINALIZE_QUERY;
 use crate::node::driver::{Cause, Driver, Now};
 use crate::node::inbox::Queues;
 use crate::node::proposal::forwarded::LeaderAnswer;
-use crate::node::proposal::forwarded_change::CHANGE_QUERY;
 use crate::node::proposal::pending::{PendingProposal, Reply};
 use crate::node::proposal::trace::Trace;
 use crate::types::{Micros, NodeId, ReplicaId};
 use crate::wal::Medium;
+use crate::wire::query::{
+    ADDRESS_QUERY, CHANGE_QUERY, FINALIZE_QUERY, FINGERPRINT_QUERY, ROOM_QUERY,
+};
 
 impl<M: Medium, N: RaftNetwork> Driver<M, N> {
     /// Forwards the proposals that cannot be appended here, if their callers want that and there is a leader.

@@ -1,0 +1,18 @@
+//! The first bytes of each query to a peer. `docs/wire-format.md` has what follows them, and the replies.
+//!
+//! A query travels like a forwarded system entry. Its first byte is 0, which that of no entry is.
+
+/// Asks for a node's status, which it answers without waiting for its disk or its state machine.
+pub(crate) const STATUS_QUERY: &[u8] = &[0, 1];
+/// Asks a member for the address that it offers.
+pub(crate) const ADDRESS_QUERY: &[u8] = &[0, 2];
+/// Asks a member whether its log has room.
+pub(crate) const ROOM_QUERY: &[u8] = &[0, 3];
+/// Asks the leader for a change of members, which follows.
+pub(crate) const CHANGE_QUERY: &[u8] = &[0, 4];
+/// Asks the leader to finalise an upgrade. The packed versions follow.
+pub(crate) const FINALIZE_QUERY: &[u8] = &[0, 5];
+/// Asks the leader whose state machines keep the versions from rising.
+pub(crate) const UNPROVEN_QUERY: &[u8] = &[0, 6];
+/// Asks a member for a fingerprint. The index follows.
+pub(crate) const FINGERPRINT_QUERY: &[u8] = &[0, 7];
