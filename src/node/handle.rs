@@ -38,7 +38,9 @@ use super::events::NodeEvents;
 use super::inbox::Request;
 use super::metrics::proposals::{ProposalMetrics, ProposalTimer};
 use super::proposal::UNANSWERED;
+use super::proposal::envelope::{InSession, encode};
 use super::status::NodeStatus;
+use super::versions::needed_by;
 use crate::core::RaftRole;
 use crate::error::{LeaderHint, ProposeError, TransferError, WaitError};
 #[cfg(feature = "grpc")]
@@ -415,6 +417,31 @@ impl<S: StateMachine> RaftNode<S> {
         let queue = |proposal| self.queue(proposal);
         let proposed = self.propose_payload(timer, payload, options, queue).await;
         proposed.map(|(_, response)| response.into_typed())
+    }
+}
+
+impl<S> RaftNode<S> {
+    /// Encodes a command as the payload of an entry. The driver compares its version with the cluster's.
+    pub(crate) fn encode(
+        &self,
+        session: Option<InSession>,
+        command: &S::Command,
+    ) -> Result<Bytes, CommandError>
+    where
+        S: StateMachine,
+    {
+        self.encode_as::<S>(session, command)
+    }
+
+    /// As [`encode`](Self::encode), on any handle. `T` has to be the node's state machine.
+    pub(crate) fn encode_as<T: StateMachine>(
+        &self,
+        session: Option<InSession>,
+        command: &T::Command,
+    ) -> Result<Bytes, CommandError> {
+        self.check_level(T::feature_level(command))?;
+        needed_by::<T>(command)?;
+        encode::<T>(session, command)
     }
 }
 

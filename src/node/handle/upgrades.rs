@@ -2,7 +2,6 @@
 
 use std::time::Duration;
 
-use bytes::Bytes;
 use tokio::time::{Instant, sleep, timeout_at};
 
 use super::{FOREVER, RaftNode};
@@ -10,11 +9,9 @@ use crate::core::Versions;
 use crate::error::UpgradeError;
 use crate::network::ForwardOutcome;
 use crate::node::inbox::Request;
-use crate::node::proposal::envelope::{InSession, encode};
-use crate::node::versions::needed_by;
 use crate::proto::member_status::Answer;
 use crate::proto::{MemberStatus, UpgradeStatus};
-use crate::state_machine::{CommandError, StateMachine};
+use crate::state_machine::CommandError;
 use crate::wire::query::UNPROVEN_QUERY;
 
 const POLL: Duration = Duration::from_millis(20);
@@ -160,28 +157,5 @@ impl<S> RaftNode<S> {
             // This node does not know the cluster's version at the moment, so the client should try again.
             _ => Err(ProposeError::NotLeader(published.leader_hint())),
         }
-    }
-
-    /// Encodes a command as the payload of an entry. The driver compares its version with the cluster's.
-    pub(crate) fn encode(
-        &self,
-        session: Option<InSession>,
-        command: &S::Command,
-    ) -> Result<Bytes, CommandError>
-    where
-        S: StateMachine,
-    {
-        self.encode_as::<S>(session, command)
-    }
-
-    /// As [`encode`](Self::encode), on any handle. `T` has to be the node's state machine.
-    pub(crate) fn encode_as<T: StateMachine>(
-        &self,
-        session: Option<InSession>,
-        command: &T::Command,
-    ) -> Result<Bytes, CommandError> {
-        self.check_level(T::feature_level(command))?;
-        needed_by::<T>(command)?;
-        encode::<T>(session, command)
     }
 }
