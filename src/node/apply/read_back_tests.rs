@@ -61,6 +61,15 @@ fn after_an_unreadable_snapshot_none_passes_unread() {
 }
 
 #[test]
+fn after_an_unreadable_snapshot_none_passes_half_read() {
+    // The memory seems to suffice before each reading, and is found short after the first stride.
+    let mut read_back = ReadBack::new(memory::<1000, 500>);
+    let used = [0, 2 * STRIDE, 1, 2 * STRIDE]
+        .map(|len| check(&mut read_back, len, &mut |_| Ok(())).is_ok());
+    assert_eq!(used, [false, false, true, true]);
+}
+
+#[test]
 fn a_shutdown_ends_the_check_and_does_not_blame_the_type() {
     let mut read_back = ReadBack::new(|| None);
     let ended = check(&mut read_back, 2 * STRIDE, &mut |_| {

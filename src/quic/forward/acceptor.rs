@@ -22,6 +22,7 @@ use crate::quic::link::Link;
 use crate::quic::link::send_queue::splice;
 use crate::quic::link::stream::{End, READ_CHUNKS, read_some, write_all};
 use crate::quic::state::Shared;
+use crate::types::ReplicaId;
 use crate::wire::{
     ForwardAssembler, ForwardFrame, ForwardRequest, FrameLimits, Kind, Malformed, encode_reply,
 };
@@ -193,7 +194,7 @@ async fn take_requests(
             };
             next_id = first.id.saturating_add(requests.len() as u64);
             link.frames_in.fetch_add(1, Ordering::Relaxed);
-            while !admit(link, answers, &mut requests, &mut events) {
+            while !admit(link.replica, answers, &mut requests, &mut events) {
                 // Only answers to what was read before can free the budget.
                 deliver(&mut events);
                 answers.written.notified().await;
@@ -208,7 +209,7 @@ async fn take_requests(
 
 /// Turns requests into events while their budgets have room. Returns whether none is left.
 fn admit(
-    link: &Link,
+    from: ReplicaId,
     answers: &Arc<Answers>,
     requests: &mut VecDeque<(ForwardRequest, Bytes)>,
     events: &mut Vec<NetworkEvent>,
@@ -225,7 +226,6 @@ fn admit(
             return false;
         }
         let forward = forward_of(request, payload, budget, Arc::clone(answers));
-        let from = link.replica;
         events.push(NetworkEvent::Forward { from, forward });
     }
     true
@@ -266,5 +266,45 @@ async fn send_answers(link: &Link, send: &mut SendStream, answers: &Answers) -> 
         answers.written.notify_one();
         link.frames_out.fetch_add(batch.frames, Ordering::Relaxed);
         link.peer.counters.sent(Kind::ForwardReply, batch.frames);
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::types::EntryKind;
+
+    #[test]
+    fn a_command_that_finds_the_budget_full_keeps_its_place_in_its_batch() {
+        let answers = Arc::new(Answers {
+            state: Mutex::default(),
+            limits: FrameLimits::default(),
+            ready: Notify::new(),
+            written: Notify::new(),
+        });
+        // The second and the fourth do not fit beside those before them. The small ones behind them would.
+        let lengths = [FORWARD_BYTES - 9, 10, 1, FORWARD_BYTES - 5, 2, 3];
+        let mut requests = VecDeque::from_iter((0..).zip(lengths).map(|(id, len)| {
+            let request = ForwardRequest {
+                term: TAKES_OWN_RESPONSE,
+                id,
+                kind: EntryKind::Command,
+                deadline_ms: 1000,
+                sequenced: None,
+            };
+            (request, Bytes::from(vec![1; len]))
+        }));
+        let (from, mut events) = (ReplicaId::new(2, Default::default()), Vec::new());
+        let mut waits = Vec::new();
+        while !admit(from, &answers, &mut requests, &mut events) {
+            waits.push(events.len());
+            lock(&answers.state).usage = Usage::default();
+        }
+        let admitted = events.iter().map(|event| match event {
+            NetworkEvent::Forward { forward, .. } => forward.payload.len(),
+            _ => panic!("no forwarded command"),
+        });
+        assert_eq!(Vec::from_iter(admitted), lengths);
+        assert_eq!(waits, [1, 3]);
     }
 }
