@@ -1,13 +1,14 @@
 //! What scripts add to the driver: each step is printed, and a disk is durable at once unless it is manual.
 
-use conveyor_raft::core::{Event, Input, Output};
+use conveyor_raft::core::{Event, Input, Output, RaftCore};
 use conveyor_raft::types::{LogIndex, Micros, NodeId, ReplicaId, WriteId};
 
 use crate::disk::{Deferred, Disk, Envelope, Write};
 use crate::driver::{Checked, Harness, drive, send_deferred};
 use crate::entries::{listed, members, payload};
+use crate::invariants::{Property, became_durable};
 use crate::show;
-use crate::world::{ENTRY_BYTES, MS, World, replica};
+use crate::world::{ENTRY_BYTES, MS, Node, World, replica};
 
 impl World {
     pub(crate) fn feed(&mut self, node: NodeId, input: Input) -> Checked {
@@ -46,19 +47,26 @@ impl World {
     /// These writes and all before them are durable.
     pub(crate) fn complete(&mut self, node: NodeId, id: WriteId) -> Checked {
         let state = self.node_mut(node)?;
+        let before = state.disk.durable.hard;
         state.disk.complete(id);
-        let image = &self.nodes[node as usize - 1].disk.durable;
-        self.check.durable(node, image)?;
-        drive(self, node, Input::Durable { id }, None)?;
+        became_durable(node, before, state.disk.durable.hard)?;
+        self.step(node, Input::Durable { id }, None)?;
         send_deferred(self, node, id)?;
-        drive(self, node, Input::Settle, None)
+        self.step(node, Input::Settle, None)
+    }
+
+    fn step(&mut self, node: NodeId, input: Input, cause: Option<&Envelope>) -> Checked {
+        drive(self, node, input, cause)?;
+        let state = self.node_mut(node)?;
+        let core = state.core.as_ref().expect("it was just stepped");
+        state.last_step.advance(core, &state.disk)
     }
 
     /// One input and what follows from it; with an automatic disk, until all is durable.
     fn burst(&mut self, node: NodeId, input: Input, cause: Option<&Envelope>) -> Checked {
         self.core(node)?;
-        drive(self, node, input, cause)?;
-        drive(self, node, Input::Settle, None)?;
+        self.step(node, input, cause)?;
+        self.step(node, Input::Settle, None)?;
         let newest = |world: &Self| {
             let state = world.node(node).ok().filter(|state| !state.manual)?;
             state.disk.pending.back().map(|it| it.0)
@@ -70,8 +78,12 @@ impl World {
     }
 
     fn commit(&mut self, node: NodeId, to: LogIndex) -> Checked {
+        let state = &self.nodes[node as usize - 1];
+        let core = state.core.as_ref().expect("it just spoke");
+        (self.history).commits(core, &state.disk.live, to, |it| {
+            quorum_has(core, &self.nodes, it)
+        })?;
         let state = &mut self.nodes[node as usize - 1];
-        self.check.commits(node, &state.disk.live, to)?;
         let before = std::mem::replace(&mut state.committed, to);
         let log = &state.disk.live;
         let new = listed(
@@ -84,7 +96,12 @@ impl World {
 
     fn event(&mut self, node: NodeId, event: Event) -> Checked {
         match event {
-            Event::BecameLeader { term } => return self.check.leads(node, term),
+            Event::BecameLeader { .. } => {
+                let state = &self.nodes[node as usize - 1];
+                let core = state.core.as_ref().expect("it just spoke");
+                (self.history)
+                    .elected(core, &state.disk, |it| quorum_has(core, &self.nodes, it))?;
+            }
             Event::SteppedDown { term, why } => {
                 self.say(&format!("{node} no longer leads term {term}: {why}"));
             }
@@ -152,6 +169,15 @@ impl World {
         self.now = end;
         Ok(delivered)
     }
+}
+
+fn quorum_has(leader: &RaftCore, nodes: &[Node], property: Property<'_>) -> bool {
+    let configuration = leader.configuration().expect("a leader has one");
+    configuration.is_quorum(|who| {
+        nodes
+            .iter()
+            .any(|it| it.id == who && property(&it.disk.durable))
+    })
 }
 
 impl Harness for World {

@@ -4,7 +4,6 @@
 //! `docs/testing.md` has an example, [`command`] lists the commands.
 
 mod change;
-mod check;
 mod command;
 mod deliver;
 #[path = "../../src/core/tests/disk.rs"]
@@ -14,6 +13,8 @@ mod driver;
 mod entries;
 mod file;
 mod harness;
+#[path = "../../src/core/tests/invariants.rs"]
+mod invariants;
 mod show;
 mod single_server;
 mod world;

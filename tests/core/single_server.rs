@@ -8,8 +8,8 @@ const FILES: [&str; 3] = [
     "single_server_3.txt",
 ];
 
-/// With joint configurations the scripts lose no entry. The same scripts with single-server changes commit two
-/// different entries at one index, which shows that the check works.
+/// With joint configurations the scripts lose no entry. The same scripts with single-server changes elect a
+/// leader that lacks a committed entry, which shows that the check works.
 #[test]
 fn single_server_changes_lose_no_entry_in_the_three_known_counterexamples() {
     for name in FILES {
@@ -31,7 +31,7 @@ fn single_server_changes_lose_no_entry_in_the_three_known_counterexamples() {
         }
         let error = run(name, &without_joint(&text)).err();
         let error = error.unwrap_or_else(|| panic!("{name}: one at a time should go wrong"));
-        assert!(error.contains("committed_immutable: 1 commits"), "{error}");
+        assert!(error.contains("leader_completeness: 1 leads"), "{error}");
     }
 }
 

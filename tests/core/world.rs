@@ -7,8 +7,8 @@ use conveyor_raft::core::{
 };
 use conveyor_raft::types::{Incarnation, LogIndex, Micros, NodeId, ReplicaId, Term};
 
-use crate::check::Check;
 use crate::disk::{Disk, Envelope, Image};
+use crate::invariants::{History, LastStep};
 use crate::show;
 
 pub(crate) const MS: Micros = 1_000;
@@ -31,6 +31,7 @@ pub(crate) struct Node {
     /// How far it has committed in this life.
     pub(crate) committed: LogIndex,
     pub(crate) face: Face,
+    pub(crate) last_step: LastStep,
     lives: u64,
 }
 
@@ -42,7 +43,7 @@ pub(crate) struct World {
     pub(crate) way: VecDeque<Envelope>,
     /// The payloads of the commands that are being proposed.
     pub(crate) commands: VecDeque<u64>,
-    pub(crate) check: Check,
+    pub(crate) history: History,
     pub(crate) said: Vec<String>,
     /// Lines under the one that says what is delivered.
     pub(crate) indent: usize,
@@ -68,6 +69,7 @@ impl World {
             manual: false,
             committed: 0,
             face: Face::default(),
+            last_step: LastStep::default(),
             lives: 0,
         });
         Self {
@@ -75,7 +77,7 @@ impl World {
             nodes: nodes.collect(),
             way: VecDeque::new(),
             commands: VecDeque::new(),
-            check: Check::default(),
+            history: History::default(),
             said: Vec::new(),
             indent: 0,
             terse: false,
@@ -137,6 +139,7 @@ impl World {
         }
         state.lives += 1;
         state.committed = 0;
+        state.last_step.restart();
         let settings = Settings {
             election_timeout_min: T_MIN,
             election_timeout_max: T_MAX,

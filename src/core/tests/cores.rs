@@ -219,7 +219,8 @@ impl Cores {
         state.core = None;
         state.disk.crash(kept as usize);
         let (id, image) = (state.id, state.disk.durable.clone());
-        self.ghost.became_durable(id, &image);
+        let checked = self.ghost.became_durable(id, &image);
+        self.insist(checked);
         for other in self.ids() {
             self.hang_up(node, other);
         }
@@ -426,7 +427,8 @@ impl Cores {
         state.disk.complete(id);
         let who = state.id;
         let image = &self.nodes[node as usize - 1].disk.durable;
-        self.ghost.became_durable(who, image);
+        let checked = self.ghost.became_durable(who, image);
+        self.insist(checked);
         self.feed(node, Input::Durable { id }, None);
         let sent = send_deferred(self, node, id);
         self.insist(sent);

@@ -31,13 +31,8 @@ impl Cores {
         let state = &self.nodes[node as usize - 1];
         let core = state.core.as_ref().expect("it was just stepped");
         let term = core.term();
-        self.ghost.observe(core, state.life, &state.disk.live);
-        let [durable, live] =
-            [&state.disk.durable, &state.disk.live].map(|image| image.hash_at(core.durable()));
-        assert!(
-            durable.is_some() && durable == live,
-            "node {node} takes too much for durable"
-        );
+        let checked = self.ghost.observe(core, state.life, &state.disk);
+        self.insist(checked);
         let seen = [now, node, term, core.commit(), core.last().index];
         self.trace = seen.into_iter().fold(self.trace, mix);
     }
@@ -46,11 +41,11 @@ impl Cores {
         checked.unwrap_or_else(|why| panic!("seed {}: {why}", self.seed));
     }
 
-    fn commit(&mut self, node: NodeId, index: LogIndex) {
+    fn commit(&mut self, node: NodeId, index: LogIndex) -> Checked {
         let everyone: Vec<_> = self.nodes.iter().map(|one| (one.id, &one.disk)).collect();
         let state = &self.nodes[node as usize - 1];
         let core = state.core.as_ref().expect("it just spoke");
-        self.ghost.commits(core, &state.disk.live, index, &everyone);
+        self.ghost.commits(core, &state.disk.live, index, &everyone)
     }
 
     fn event(&mut self, node: NodeId, event: Event) {
@@ -59,10 +54,8 @@ impl Cores {
                 let everyone: Vec<_> = self.nodes.iter().map(|one| (one.id, &one.disk)).collect();
                 let state = &self.nodes[node as usize - 1];
                 let core = state.core.as_ref().expect("it just spoke");
-                let configuration = core.configuration().expect("a leader has one");
-                let configuration = configuration.clone();
-                self.ghost
-                    .elected(core, &state.disk, &everyone, &configuration);
+                let checked = self.ghost.elected(core, &state.disk, &everyone);
+                self.insist(checked);
             }
             Event::Fatal(reason) => panic!("seed {}: node {node} failed: {reason}", self.seed),
             Event::Advice(text) => self.node_mut(node).advice.push(text),
@@ -177,7 +170,7 @@ impl Harness for Cores {
     ) -> Checked<Option<Input>> {
         let offer = cause.ok_or("only an offer brings a snapshot");
         match output {
-            Output::Commit { index } => self.commit(node, index),
+            Output::Commit { index } => self.commit(node, index)?,
             Output::ReadReady { id, index } => self.node_mut(node).reads.push((id, index)),
             Output::Event(event) => self.event(node, event),
             Output::OfferSnapshot { to, mark } => self.offer_snapshot(node, to, mark)?,

@@ -14,6 +14,7 @@ mod driver;
 mod election;
 mod features;
 mod ghost;
+mod invariants;
 mod learners;
 mod links;
 mod lost_data;

@@ -76,8 +76,8 @@ impl World {
     pub(super) fn is_still(&self, before: &Self) -> bool {
         self.prints == before.prints
             && self.sent.len() == before.sent.len()
-            && self.leaders.len() == before.leaders.len()
-            && self.committed.len() == before.committed.len()
+            && self.history.leaders.len() == before.history.leaders.len()
+            && self.history.committed.len() == before.history.committed.len()
     }
 
     /// What is used up and what the observer remembers.
@@ -87,10 +87,10 @@ impl World {
             let used = &self.used;
             let counts = [used.proposals, used.step_downs, used.resends, used.timeouts];
             counts.iter().for_each(|count| print.put(u64::from(*count)));
-            for (term, leader) in &self.leaders {
-                print.all(&[*term, name[*leader as usize]]);
+            for (term, leader) in &self.history.leaders {
+                print.all(&[*term, name[leader.node as usize]]);
             }
-            for (hash, term) in &self.committed {
+            for (hash, term) in &self.history.committed {
                 print.all(&[*hash, *term]);
             }
             let each = (0..NODES).map(|at| {

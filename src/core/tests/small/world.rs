@@ -5,6 +5,7 @@ use std::rc::Rc;
 use super::super::super::{BootstrapMembers, Class, Input, PeerHello, RaftCore, Settings};
 use super::super::cores::{HEARTBEAT, T_MAX, T_MIN, incarnation};
 use super::super::disk::{Disk, Envelope, Image};
+use super::super::invariants::History;
 use super::super::script::image;
 use super::fingerprint::Prints;
 use crate::types::{Micros, NodeId, ReplicaId, Term};
@@ -101,10 +102,7 @@ pub(super) struct World {
     pub(super) prints: [Prints; NODES],
     /// Every message ever sent: delivered never, once or again.
     pub(super) sent: Vec<Rc<Letter>>,
-    /// First leader of each term.
-    pub(super) leaders: Vec<(Term, NodeId)>,
-    /// By index: the entry's hash and the term in which a leader committed it first.
-    pub(super) committed: Vec<(u64, Term)>,
+    pub(super) history: History,
     pub(super) broken: Option<String>,
     /// Bit set of [`Note`]s of the last step.
     pub(super) notes: u32,
@@ -174,8 +172,7 @@ impl World {
             nodes: std::array::from_fn(node),
             prints: [[0; 6]; NODES],
             sent: Vec::new(),
-            leaders: Vec::new(),
-            committed: Vec::new(),
+            history: History::default(),
             broken: None,
             notes: 0,
         };
@@ -232,11 +229,5 @@ impl World {
         if !holds {
             self.fail(what());
         }
-    }
-
-    /// Whether a majority of the nodes' durable logs satisfy this.
-    pub(super) fn durable_quorum(&self, holds: impl Fn(&Image) -> bool) -> bool {
-        let held = self.nodes.iter().filter(|node| holds(&node.disk.durable));
-        held.count() * 2 > NODES
     }
 }
