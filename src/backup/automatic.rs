@@ -49,7 +49,7 @@ impl Automatic {
         index: LogIndex,
         now: SystemTime,
     ) -> Result<Due, BackupError> {
-        self.due_after(&own(store)?, store, index, now)
+        self.due_after(&automatic_backups(store)?, store, index, now)
     }
 
     /// [`due`](Self::due), counting only backups of this cluster. A restored cluster continues the indexes of the old
@@ -64,7 +64,7 @@ impl Automatic {
         index: LogIndex,
         now: SystemTime,
     ) -> Result<Due, BackupError> {
-        self.due_after(&own_in(store, cluster)?, store, index, now)
+        self.due_after(&automatic_backups_of(store, cluster)?, store, index, now)
     }
 
     fn due_after(
@@ -99,7 +99,7 @@ impl Automatic {
     /// # Errors
     /// If the directory cannot be read, or on an error of the file system.
     pub fn prune(&self, store: &BackupStore) -> Result<Vec<BackupId>, BackupError> {
-        delete(store, outdated(own(store)?, self.keep.max(1)))
+        delete(store, outdated(automatic_backups(store)?, self.keep.max(1)))
     }
 }
 
@@ -111,7 +111,10 @@ impl Automatic {
         store: &BackupStore,
         cluster: ClusterId,
     ) -> Result<Vec<BackupId>, BackupError> {
-        delete(store, outdated(own_in(store, cluster)?, self.keep.max(1)))
+        delete(
+            store,
+            outdated(automatic_backups_of(store, cluster)?, self.keep.max(1)),
+        )
     }
 
     /// Whether an unconfirmed backup of the state at `index` is due.
@@ -149,7 +152,7 @@ impl Automatic {
         store: &BackupStore,
         cluster: ClusterId,
     ) -> Result<Vec<Listed>, BackupError> {
-        Ok(all_but_newest(own_in(store, cluster)?, 1))
+        Ok(all_but_newest(automatic_backups_of(store, cluster)?, 1))
     }
 }
 
@@ -173,14 +176,17 @@ fn delete(store: &BackupStore, ids: Vec<BackupId>) -> Result<Vec<BackupId>, Back
     Ok(deleted)
 }
 
-fn own(store: &BackupStore) -> Result<Vec<Listed>, BackupError> {
+fn automatic_backups(store: &BackupStore) -> Result<Vec<Listed>, BackupError> {
     let mut all = store.list()?.whole;
     all.retain(|one| one.id.as_str().starts_with(PREFIX));
     Ok(all)
 }
 
-fn own_in(store: &BackupStore, cluster: ClusterId) -> Result<Vec<Listed>, BackupError> {
-    let mut own = own(store)?;
+fn automatic_backups_of(
+    store: &BackupStore,
+    cluster: ClusterId,
+) -> Result<Vec<Listed>, BackupError> {
+    let mut own = automatic_backups(store)?;
     own.retain(|one| one.info.cluster == cluster);
     Ok(own)
 }

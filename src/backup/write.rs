@@ -40,20 +40,20 @@ impl BackupStore {
         job: &Job,
         check: impl FnOnce(&mut dyn Read) -> Result<BackupInfo, String>,
     ) -> Result<Listed, BackupError> {
-        let plain = self.begin(id, PARTIAL)?;
+        let plain = self.begin_file(id, PARTIAL)?;
         let limits = self.limits();
         let check = |written: &mut dyn Read| check(written).map_err(invalid);
         let (info, body) = write_state(&plain.file, state, job, limits, check)
             .map_err(|error| self.explain(id, &plain.path, error))?;
         if how == Compression::None {
-            return self.name(id, plain, (info, body), job);
+            return self.seal_and_publish(id, plain, (info, body), job);
         }
-        let packed = self.begin(id, PACKING)?;
+        let packed = self.begin_file(id, PACKING)?;
         let smaller = pack(&plain.file, &packed.file, (&info, &body), how, job)
             .map_err(|error| self.explain(id, &packed.path, error))?;
         match limits.allow(smaller.state_len, smaller.len) {
-            Ok(()) => self.name(id, packed, (info, smaller), job),
-            Err(_) => self.name(id, plain, (info, body), job),
+            Ok(()) => self.seal_and_publish(id, packed, (info, smaller), job),
+            Err(_) => self.seal_and_publish(id, plain, (info, body), job),
         }
     }
 
@@ -116,7 +116,7 @@ impl BackupStore {
         self.forget_old_uploads();
         let under_way = self.uploads.reserve(id, expected)?;
         let arrived = match from {
-            0 => Arrived::new(self.begin(id, PARTIAL)?, expected),
+            0 => Arrived::new(self.begin_file(id, PARTIAL)?, expected),
             _ => self.uploads.resume(id, from, expected)?,
         };
         Ok((arrived, under_way))
@@ -135,7 +135,7 @@ impl BackupStore {
         let (how, plain) = unwrap(rewound(arrived).map_err(explain)?, limits).map_err(explain)?;
         let mut unpacked = None;
         if how != Compression::None {
-            let partial = unpacked.insert(self.begin(id, PACKING)?);
+            let partial = unpacked.insert(self.begin_file(id, PACKING)?);
             copy(plain, &partial.file, job).map_err(explain)?;
         }
         let unpacked = unpacked.as_ref().map(|it| (&it.file, &it.path));
@@ -151,7 +151,7 @@ impl BackupStore {
         Ok((listed, verified))
     }
 
-    fn begin(&self, id: &BackupId, suffix: &str) -> Result<Partial, BackupError> {
+    fn begin_file(&self, id: &BackupId, suffix: &str) -> Result<Partial, BackupError> {
         if self.path(id, SUFFIX).symlink_metadata().is_ok() {
             return Err(BackupError::Exists(id.clone()));
         }
@@ -167,7 +167,7 @@ impl BackupStore {
     }
 
     /// Seals the head and gives the file its name.
-    fn name(
+    fn seal_and_publish(
         &self,
         id: &BackupId,
         partial: Partial,

@@ -96,7 +96,11 @@ impl BackupService for Backups {
             Ok(chunk.data)
         });
         // A file that was cut off fails its own checks: the mark of the last chunk says nothing more.
-        let taken = self.0.take_unannounced(pieces).await.map_err(in_words)?;
+        let taken = self
+            .0
+            .receive_unannounced_upload(pieces)
+            .await
+            .map_err(in_words)?;
         Ok(Response::new(UploadSnapshotResponse {
             success: true,
             snapshot_id: taken.id.to_string(),

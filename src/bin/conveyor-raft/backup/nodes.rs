@@ -64,7 +64,7 @@ pub(super) async fn create(
 
 /// The node that makes `unconfirmed-NAME` would not notice that `NAME` is taken.
 async fn refuse_if_taken(client: &Client, name: &str) -> Result<(), Failure> {
-    let found = named(client, &[name]).await;
+    let found = backups_named(client, &[name]).await;
     let Some(Found { endpoint, .. }) = found.first() else {
         return Ok(());
     };
@@ -76,7 +76,7 @@ async fn refuse_if_taken(client: &Client, name: &str) -> Result<(), Failure> {
 /// Deletes the unconfirmed backups of this name whose commands `made` holds too. The node has done so in its own
 /// directory, unless its release is 0.1.4 or earlier.
 async fn delete_replaced(client: &Client, made: &SnapshotMetadata) {
-    for mut old in named(client, &[&unconfirmed_name(&made.snapshot_id)]).await {
+    for mut old in backups_named(client, &[&unconfirmed_name(&made.snapshot_id)]).await {
         if old.backup.cluster_id != made.cluster_id || old.backup.commit_index > made.commit_index {
             continue;
         }
@@ -187,7 +187,7 @@ struct Found<'a> {
 
 /// The newest backup of this name or of its unconfirmed form. Of two with the same state, it takes the confirmed one.
 async fn newest<'a>(client: &'a Client, name: &str) -> Option<Found<'a>> {
-    let found = named(client, &[name, &unconfirmed_name(name)]).await;
+    let found = backups_named(client, &[name, &unconfirmed_name(name)]).await;
     found.into_iter().rev().max_by_key(|Found { backup, .. }| {
         let is_exact = backup.snapshot_id == name;
         (backup.timestamp, backup.commit_index, is_exact)
@@ -195,7 +195,7 @@ async fn newest<'a>(client: &'a Client, name: &str) -> Option<Found<'a>> {
 }
 
 /// The backups with one of these names at the endpoints that respond, in the order of the endpoints.
-async fn named<'a>(client: &'a Client, names: &[&str]) -> Vec<Found<'a>> {
+async fn backups_named<'a>(client: &'a Client, names: &[&str]) -> Vec<Found<'a>> {
     let list = |endpoint: &'a String| async move {
         let mut node = BackupClient::new(client.channel(endpoint).await.ok()?);
         let request = client.request(ListSnapshotsRequest {});

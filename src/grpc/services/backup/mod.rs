@@ -214,7 +214,7 @@ impl<S: 'static> BackupServiceImpl<S> {
         if !id.as_ref().is_some_and(BackupId::is_unconfirmed) {
             self.confirm(until).await?;
         }
-        let (call, cut) = (self.call(until)?, self.freeze().await?);
+        let (call, cut) = (self.reserve_job(until)?, self.freeze().await?);
         let id = match id {
             Some(id) => id,
             None => default_name(cut.id.index, cut.time_us)?,
@@ -309,7 +309,7 @@ impl<S: 'static> BackupServiceImpl<S> {
     }
 
     /// A job for a call, if there is a permit.
-    fn call(&self, until: Option<Instant>) -> Result<JobCall, Status> {
+    fn reserve_job(&self, until: Option<Instant>) -> Result<JobCall, Status> {
         Ok(JobCall {
             permit: acquire(&self.jobs, "the number of backups at a time")?,
             job: self.job.another(),
@@ -483,7 +483,7 @@ impl<S: 'static> Backup for BackupServiceImpl<S> {
         let (send, receive) = mpsc::channel(streaming::AHEAD);
         let (job, idle_timeout) = (self.job.another(), self.idle_timeout);
         let sending = async move {
-            streaming::send(id, reader, request.offset, job, (send, idle_timeout)).await;
+            streaming::send_file(id, reader, request.offset, job, (send, idle_timeout)).await;
             drop(permit);
         };
         tokio::spawn(sending.in_current_span());
@@ -511,7 +511,9 @@ impl<S: 'static> Backup for BackupServiceImpl<S> {
     ) -> Result<Response<SnapshotMetadata>, Status> {
         let caller = self.operator(&request)?;
         let permit = acquire(&self.jobs, "the number of backups at a time")?;
-        let taken = self.take(request.into_inner(), &caller, permit).await?;
+        let taken = self
+            .receive_upload(request.into_inner(), &caller, permit)
+            .await?;
         Ok(Response::new(metadata(taken)))
     }
 
@@ -539,7 +541,7 @@ impl<S: 'static> Backup for BackupServiceImpl<S> {
     ) -> Result<Response<RestoreSnapshotResponse>, Status> {
         self.operator(&request)?;
         let origin = Origin::of(&request);
-        let call = self.call(deadline::asked(&request))?;
+        let call = self.reserve_job(deadline::asked(&request))?;
         let answer = self.restore(request.into_inner(), &origin, call).await?;
         Ok(Response::new(answer))
     }

@@ -41,7 +41,7 @@ impl<S: 'static> BackupServiceImpl<S> {
             let state = replica.state();
             let verified = store.verify_into(&id, job, &mut state.machine);
             let verified = verified.map_err(|error| explain(&error))?;
-            let mut answer = counted(&id, &verified, &state.machine);
+            let mut answer = response_with_counts(&id, &verified, &state.machine);
             if let Some(target) = target {
                 let me = target.found(&id, &verified.info, state, job)?;
                 answer.restored = true;
@@ -94,7 +94,7 @@ impl<S: 'static> BackupServiceImpl<S> {
 }
 
 /// The response, with the record counts of the restored state.
-fn counted(
+fn response_with_counts(
     id: &BackupId,
     verified: &Verified<()>,
     machine: &dyn DynMachine,
@@ -138,7 +138,7 @@ impl Target {
         let into = restored_directory(&self.waiting.data_dir);
         let made = backup.found(state, &into, &self.cluster, job);
         let me = made.map_err(|error| match job.go_on() {
-            Ok(()) => unfounded(&error),
+            Ok(()) => founding_failure(&error),
             Err(_) => explain(&crate::backup::BackupError::Cancelled(id.clone())),
         })?;
         tracing::info!(snapshot = %id, %me, "restored; the node restarts as the first member");
@@ -157,7 +157,7 @@ fn restoring(text: &str) -> Status {
     failed.for_now().status(text)
 }
 
-fn unfounded(error: &RestoreError) -> Status {
+fn founding_failure(error: &RestoreError) -> Status {
     match error {
         RestoreError::Found(RecoverError::SameCluster(_) | RecoverError::Member(_)) => {
             refused(error.to_string())

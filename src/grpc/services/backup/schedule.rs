@@ -23,7 +23,7 @@ const FAILURES: &str = "conveyor_raft_backup_failures_total";
 impl<S: 'static> BackupServiceImpl<S> {
     /// Runs the background tasks of the service, for ever.
     pub(in crate::grpc) async fn run(self) {
-        tokio::join!(self.forget_uploads(), self.make_by_itself());
+        tokio::join!(self.forget_uploads(), self.make_automatic_backups());
     }
 
     /// Removes interrupted uploads that are too old.
@@ -41,7 +41,7 @@ impl<S: 'static> BackupServiceImpl<S> {
     }
 
     /// Makes automatic backups, if enabled.
-    async fn make_by_itself(&self) {
+    async fn make_automatic_backups(&self) {
         let Some(automatic) = self.automatic else {
             return;
         };
@@ -108,13 +108,13 @@ impl<S: 'static> BackupServiceImpl<S> {
             .next
             .map(|next| next.duration_since(now).unwrap_or_default())
         {
-            Some(wait) if wait.is_zero() => self.make(automatic).await,
+            Some(wait) if wait.is_zero() => self.make_due_backup(automatic).await,
             later => Ok(later),
         }
     }
 
     /// Makes the backup that is due, or an unconfirmed one, after which it stays due.
-    async fn make(&self, automatic: Automatic) -> Result<Option<Duration>, Status> {
+    async fn make_due_backup(&self, automatic: Automatic) -> Result<Option<Duration>, Status> {
         let confirmed = self.confirm(None).await.is_ok();
         let status = self.node.status();
         let (cluster, index) = (status.cluster, status.applied_index);
@@ -124,7 +124,7 @@ impl<S: 'static> BackupServiceImpl<S> {
                 return Ok(None);
             }
         }
-        let (call, cut) = (self.call(None)?, self.freeze().await?);
+        let (call, cut) = (self.reserve_job(None)?, self.freeze().await?);
         // Commands may have been applied since `status`, so only the frozen state can give the name.
         let mut id =
             Automatic::name(cut.id.index, cut.time_us).map_err(|error| internal(&error))?;

@@ -59,7 +59,7 @@ impl Stream for Sending {
 }
 
 /// Sends the file from `offset` on, until its end or until the client is gone.
-pub(super) async fn send(
+pub(super) async fn send_file(
     id: BackupId,
     mut reader: BackupReader,
     offset: u64,
@@ -119,14 +119,14 @@ pub(super) async fn send(
 
 impl<S: 'static> BackupServiceImpl<S> {
     /// Receives an upload.
-    pub(super) async fn take(
+    pub(super) async fn receive_upload(
         &self,
         mut stream: Streaming<SnapshotChunk>,
         caller: &str,
         permit: OwnedSemaphorePermit,
     ) -> Result<Listed, Status> {
         let idle_timeout = self.idle_timeout;
-        let first = next(&mut stream, idle_timeout).await?;
+        let first = next_chunk(&mut stream, idle_timeout).await?;
         let first = first.ok_or_else(|| invalid("chunk", "nothing was sent"))?;
         let id = parse_id(&first.snapshot_id)?;
         let sha256 = <[u8; 32]>::try_from(first.sha256.as_slice());
@@ -167,7 +167,7 @@ impl<S: 'static> BackupServiceImpl<S> {
                 }
                 // A broken stream may also look like a regular end. In both cases the work stops, and the
                 // received part is kept.
-                match next(&mut stream, idle_timeout).await? {
+                match next_chunk(&mut stream, idle_timeout).await? {
                     Some(more) => chunk = more,
                     None => return Err(invalid("chunk", "the stream ended before the last chunk")),
                 }
@@ -199,7 +199,7 @@ pub(super) fn no_backup(error: &BackupError) -> Status {
     }
 }
 
-async fn next(
+async fn next_chunk(
     stream: &mut Streaming<SnapshotChunk>,
     idle_timeout: Duration,
 ) -> Result<Option<SnapshotChunk>, Status> {

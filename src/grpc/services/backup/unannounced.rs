@@ -30,14 +30,14 @@ impl<S: 'static> BackupServiceImpl<S> {
 
     /// Receives a backup file in pieces and stores it under a name made of its hash; the same file again is no error.
     /// The size is not known before the end, so the pieces go to an unnamed file first.
-    pub(crate) async fn take_unannounced(
+    pub(crate) async fn receive_unannounced_upload(
         &self,
         mut pieces: impl Stream<Item = Result<Vec<u8>, Status>> + Send + Unpin,
     ) -> Result<Listed, Status> {
         let (store, most) = (self.store.clone(), self.store.limits().max_bytes);
         let (send, mut receive) = mpsc::channel::<Vec<u8>>(AHEAD);
         let mut replica = self.scratch().await?;
-        let taken = self.call(None)?.run(move |job| {
+        let taken = self.reserve_job(None)?.run(move |job| {
             let broken = |error: io::Error| errors::internal(&error);
             let mut file = tempfile::tempfile_in(store.dir()).map_err(broken)?;
             let (mut hash, mut len) = (Context::new(&SHA256), 0);
