@@ -183,3 +183,20 @@ async fn a_confirmed_backup_replaces_an_unconfirmed_one_and_is_deleted_where_it_
     let missing = call(&site, &[1, 2], "delete b", "30");
     assert_eq!(missing.status.code(), Some(1), "{missing:?}");
 }
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn delete_takes_the_exact_name_at_any_endpoint_before_a_newer_unconfirmed_backup() {
+    let _turn = common::waiting_turn();
+    let (site, _nodes) = start().await;
+    acts_on(&site, &[2], "create a");
+    fs::write(site.path("backups-2/b.snapshot"), "damaged").expect("written");
+    apply_everywhere(&site).await;
+    for name in ["a", "b"] {
+        let (unconfirmed, delete) = (format!("unconfirmed-{name}"), format!("delete {name}"));
+        acts_on(&site, &[1], &format!("create {unconfirmed}"));
+        assert_eq!(acts_on(&site, &[1, 2], &delete), name);
+        assert_eq!(names(&site, 1), [unconfirmed.as_str()]);
+        assert_eq!(acts_on(&site, &[1, 2], &delete), unconfirmed);
+    }
+    assert_eq!(names(&site, 2), [""; 0]);
+}

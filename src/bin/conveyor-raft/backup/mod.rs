@@ -94,7 +94,8 @@ enum BackupCommand {
     },
     /// Delete a backup.
     ///
-    /// If the first endpoint that answers has no backup of this exact name, deletes the one that `fetch` would take.
+    /// If the first endpoint that answers has no backup of this name, deletes the newest at another endpoint. Deletes
+    /// unconfirmed-NAME only if no endpoint that answers has NAME.
     Delete {
         #[command(flatten)]
         client: ClientArgs,

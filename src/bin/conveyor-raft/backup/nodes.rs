@@ -150,15 +150,17 @@ pub(super) async fn find(
     client: &Client,
     name: &str,
 ) -> Result<(BackupClient<Channel>, String), Failure> {
-    let Some(found) = newest(client, name).await else {
+    let all = both_forms(client, name).await.into_iter().rev();
+    // Of two with the same state, it takes the confirmed one.
+    let Some(found) = all.max_by_key(|it| (it.position(), it.backup.snapshot_id == name)) else {
         return Ok((BackupClient::new(client.any().await?), name.to_owned()));
     };
     warn_if_unconfirmed(&found.backup.snapshot_id, found.endpoint);
     Ok((found.node, found.backup.snapshot_id))
 }
 
-/// Deletes the backup of this exact name at the first endpoint that responds, or else the one that [`find`] finds.
-/// Returns the name of the deleted backup.
+/// Deletes the backup of this exact name at the first endpoint that responds, or else the newest at another one. Only if
+/// there is none does it take the unconfirmed form. Returns the name of the deleted backup.
 pub(super) async fn delete(client: &Client, name: &str) -> Result<String, Failure> {
     let request = |name: &str| DeleteSnapshotRequest {
         snapshot_id: name.to_owned(),
@@ -168,7 +170,8 @@ pub(super) async fn delete(client: &Client, name: &str) -> Result<String, Failur
     // A node without a directory for backups answers `UNIMPLEMENTED`.
     if let Err(status) = &deleted
         && matches!(status.code(), Code::NotFound | Code::Unimplemented)
-        && let Some(mut found) = newest(client, name).await
+        && let Some(mut found) = (both_forms(client, name).await.into_iter().rev())
+            .max_by_key(|it| (it.backup.snapshot_id == name, it.position()))
     {
         let name = found.backup.snapshot_id;
         answer(found.node.delete_snapshot(request(&name)).await)?;
@@ -185,13 +188,16 @@ struct Found<'a> {
     node: BackupClient<Channel>,
 }
 
-/// The newest backup of this name or of its unconfirmed form. Of two with the same state, it takes the confirmed one.
-async fn newest<'a>(client: &'a Client, name: &str) -> Option<Found<'a>> {
-    let found = backups_named(client, &[name, &unconfirmed_name(name)]).await;
-    found.into_iter().rev().max_by_key(|Found { backup, .. }| {
-        let is_exact = backup.snapshot_id == name;
-        (backup.timestamp, backup.commit_index, is_exact)
-    })
+impl Found<'_> {
+    /// A newer state has a greater one.
+    fn position(&self) -> (u64, u64) {
+        (self.backup.timestamp, self.backup.commit_index)
+    }
+}
+
+/// The backups of this name and of its unconfirmed form.
+async fn both_forms<'a>(client: &'a Client, name: &str) -> Vec<Found<'a>> {
+    backups_named(client, &[name, &unconfirmed_name(name)]).await
 }
 
 /// The backups with one of these names at the endpoints that respond, in the order of the endpoints.
@@ -200,7 +206,13 @@ async fn backups_named<'a>(client: &'a Client, names: &[&str]) -> Vec<Found<'a>>
         let mut node = BackupClient::new(client.channel(endpoint).await.ok()?);
         let request = client.request(ListSnapshotsRequest {});
         let all = node.list_snapshots(request).await.ok()?.into_inner();
-        let named = (all.snapshots.into_iter()).filter(|it| names.contains(&&*it.snapshot_id));
+        // A damaged file has its name too, and counts as the oldest.
+        let damaged = all.damaged.into_iter().map(|it| SnapshotMetadata {
+            snapshot_id: it.snapshot_id,
+            ..SnapshotMetadata::default()
+        });
+        let named = (all.snapshots.into_iter().chain(damaged))
+            .filter(|it| names.contains(&&*it.snapshot_id));
         Some(Vec::from_iter(named.map(|backup| Found {
             backup,
             endpoint: endpoint.as_str(),
