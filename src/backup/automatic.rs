@@ -82,10 +82,12 @@ impl Automatic {
             });
         };
         let written = store.written(&newest.id)?;
-        let next = if written <= now {
+        // A file server's clock may be a little ahead of this one.
+        let ahead = written.duration_since(now).unwrap_or_default();
+        let next = if ahead <= self.every {
             written + self.every
         } else {
-            // After the clock was set back, an extra backup is better than none.
+            // After the clock was set far back, an extra backup is better than none.
             now
         };
         Ok(Due {
@@ -245,6 +247,7 @@ mod tests {
         assert!(next > now + Duration::from_secs(3000));
         // It stays due, since then, until it is made.
         assert_eq!(due(6, now + Duration::from_secs(4000)), Some(next));
+        assert_eq!(due(6, now - Duration::from_secs(3000)), Some(next));
         let set_back = now - Duration::from_secs(4000);
         assert_eq!(due(6, set_back), Some(set_back));
     }

@@ -144,3 +144,48 @@ async fn automatic_backups_are_made_and_old_ones_deleted() {
     }
     one.stop().await;
 }
+
+#[tokio::test]
+async fn backups_that_are_dated_in_the_future_keep_their_interval() {
+    let one = One::start().await;
+    let recorder = PrometheusBuilder::new().build_recorder();
+    let _recording = metrics::set_default_local_recorder(&recorder);
+    let date_ahead = |seconds| {
+        let newest = one.backups().pop().expect("a backup");
+        let file = File::open(one.dir.path().join("backups").join(newest));
+        let date = SystemTime::now() + Duration::from_secs(seconds);
+        file.expect("file").set_modified(date).expect("set");
+        date.duration_since(UNIX_EPOCH).expect("a clock").as_secs()
+    };
+    let change = async || {
+        one.node
+            .propose(RouterCommand::Noop)
+            .await
+            .expect("applied")
+    };
+    let edge = hourly(&one, |_| {}).await;
+    until("a backup", || figure(&recorder, DUE) == Some(0)).await;
+    edge.shutdown().await;
+
+    let written = date_ahead(120);
+    change().await;
+    let edge = hourly(&one, |_| {}).await;
+    until("the next", || {
+        figure(&recorder, DUE) == Some(written + 3600)
+    })
+    .await;
+    assert_eq!(one.backups().len(), 1);
+    edge.shutdown().await;
+
+    // A date that is far ahead says nothing, so a node goes by its own last backup once it has made one.
+    date_ahead(86_400);
+    let edge = hourly(&one, |_| {}).await;
+    until("another", || figure(&recorder, DUE) == Some(0)).await;
+    let (written, made) = (date_ahead(86_400), one.backups());
+    change().await;
+    let in_an_hour = Some(written - 86_400 + 3000)..Some(written - 86_400 + 3601);
+    until("the next", || in_an_hour.contains(&figure(&recorder, DUE))).await;
+    assert_eq!((made.len(), one.backups()), (2, made));
+    edge.shutdown().await;
+    one.stop().await;
+}

@@ -1,6 +1,6 @@
 //! Automatic backups.
 
-use std::time::{Duration, SystemTime};
+use std::time::{Duration, Instant, SystemTime};
 
 use metrics::{counter, gauge};
 use tonic::{Code, Status};
@@ -19,6 +19,15 @@ const LAST_SUCCESS: &str = "conveyor_raft_backup_last_success_timestamp_seconds"
 /// 0 while the state is confirmed not to have changed since the last backup.
 const DUE: &str = "conveyor_raft_backup_due_timestamp_seconds";
 const FAILURES: &str = "conveyor_raft_backup_failures_total";
+
+/// What the directory does not show.
+#[derive(Default)]
+struct Remembered {
+    /// When a backup became due.
+    since: Option<SystemTime>,
+    /// When this node last made a confirmed one.
+    made: Option<Instant>,
+}
 
 impl<S: 'static> BackupServiceImpl<S> {
     /// Runs the background tasks of the service, for ever.
@@ -49,10 +58,10 @@ impl<S: 'static> BackupServiceImpl<S> {
         let failures = counter!(FAILURES, &self.node.labels().with(&[]));
         failures.increment(0);
         let look = automatic.every.clamp(REST, LOOK);
-        let (mut rest, mut since) = (REST, None);
+        let (mut rest, mut memory) = (REST, Remembered::default());
         loop {
             tokio::time::sleep(rest).await;
-            rest = match self.make_if_due(automatic, &mut since).await {
+            rest = match self.make_if_due(automatic, &mut memory).await {
                 Ok(wait) => wait.unwrap_or(look).clamp(REST, LOOK),
                 Err(status) => {
                     failures.increment(1);
@@ -69,12 +78,11 @@ impl<S: 'static> BackupServiceImpl<S> {
         }
     }
 
-    /// Returns the time until the next backup is due, if that is known. `since` is when a backup became due, while the
-    /// directory does not show that.
+    /// Returns the time until the next backup is due, if that is known.
     async fn make_if_due(
         &self,
         automatic: Automatic,
-        since: &mut Option<SystemTime>,
+        Remembered { since, made }: &mut Remembered,
     ) -> Result<Option<Duration>, Status> {
         let (index, now) = (self.node.applied_index(), SystemTime::now());
         let disk = self.disk();
@@ -85,7 +93,12 @@ impl<S: 'static> BackupServiceImpl<S> {
         });
         let looked = looked.await;
         let mut mark_due = || self.set_timestamp(DUE, *since.get_or_insert(now));
-        let due = looked.inspect_err(|_| mark_due())?;
+        let mut due = looked.inspect_err(|_| mark_due())?;
+        // A file server whose clock is far ahead would make each backup due as soon as the last one is written.
+        if let Some(made) = made.filter(|_| due.newest > Some(now)) {
+            let earliest = now + automatic.every.saturating_sub(made.elapsed());
+            due.next = due.next.map(|next| next.max(earliest));
+        }
         if let Some(newest) = due.newest {
             self.set_timestamp(LAST_SUCCESS, newest);
         }
@@ -108,20 +121,26 @@ impl<S: 'static> BackupServiceImpl<S> {
             .next
             .map(|next| next.duration_since(now).unwrap_or_default())
         {
-            Some(wait) if wait.is_zero() => self.make_due_backup(automatic).await,
+            Some(wait) if wait.is_zero() => {
+                let is_confirmed = self.make_due_backup(automatic).await?;
+                if is_confirmed {
+                    *made = Some(Instant::now());
+                }
+                Ok(is_confirmed.then_some(automatic.every))
+            }
             later => Ok(later),
         }
     }
 
-    /// Makes the backup that is due, or an unconfirmed one, after which it stays due.
-    async fn make_due_backup(&self, automatic: Automatic) -> Result<Option<Duration>, Status> {
+    /// Makes the backup that is due, or an unconfirmed one, after which it stays due. Returns whether it made the former.
+    async fn make_due_backup(&self, automatic: Automatic) -> Result<bool, Status> {
         let confirmed = self.confirm(None).await.is_ok();
         let status = self.node.status();
         let (cluster, index) = (status.cluster, status.applied_index);
         if !confirmed {
             let store = self.store.clone();
             if !blocking(move || automatic.unconfirmed_is_due(&store, cluster, index)).await? {
-                return Ok(None);
+                return Ok(false);
             }
         }
         let (call, cut) = (self.reserve_job(None)?, self.freeze().await?);
@@ -135,7 +154,7 @@ impl<S: 'static> BackupServiceImpl<S> {
         match written.await {
             // Another member that shares the directory is making the same one.
             Err(status) if status.code() == Code::AlreadyExists && !self.store.is_damaged(&id) => {
-                return Ok(None);
+                return Ok(false);
             }
             made => made?,
         };
@@ -153,7 +172,7 @@ impl<S: 'static> BackupServiceImpl<S> {
         for snapshot in blocking(prune).await?.concat() {
             tracing::info!(%snapshot, "an old backup was removed");
         }
-        Ok(confirmed.then_some(automatic.every))
+        Ok(confirmed)
     }
 
     /// Sets a timestamp gauge; the Unix epoch is 0.
