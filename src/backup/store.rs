@@ -38,19 +38,30 @@ impl BackupStore {
     /// # Errors
     /// If it cannot be created or read.
     pub fn open(dir: impl Into<PathBuf>, limits: BackupLimits) -> Result<Self, BackupError> {
-        let store = Self {
-            dir: dir.into(),
+        let store = Self::unprepared(dir.into(), limits);
+        store.prepare()?;
+        Ok(store)
+    }
+
+    /// A store that has not touched its directory yet.
+    pub(crate) fn unprepared(dir: PathBuf, limits: BackupLimits) -> Self {
+        Self {
+            dir,
             limits,
             uploads: Uploads::default(),
-        };
-        fs::create_dir_all(&store.dir).map_err(|error| store.fail(&store.dir, error))?;
-        for name in store.names()? {
+        }
+    }
+
+    /// Creates the directory if it is missing, and removes what a crash left.
+    pub(crate) fn prepare(&self) -> Result<(), BackupError> {
+        fs::create_dir_all(&self.dir).map_err(|error| self.fail(&self.dir, error))?;
+        for name in self.names()? {
             if name.ends_with(PARTIAL) || name.ends_with(PACKING) {
-                let path = store.dir.join(&name);
-                remove_unlocked(&path).map_err(|error| store.fail(&path, error))?;
+                let path = self.dir.join(&name);
+                remove_unlocked(&path).map_err(|error| self.fail(&path, error))?;
             }
         }
-        Ok(store)
+        Ok(())
     }
 
     /// The directory.

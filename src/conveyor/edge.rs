@@ -10,7 +10,7 @@ use tonic_reflection::server::Builder as Reflection;
 
 use super::api::server::RouterWithCodec;
 use super::api::service::RouterService;
-use crate::backup::BackupError;
+use crate::backup::{BackupError, BackupStore};
 #[cfg(feature = "conveyor")]
 use crate::grpc::serve::{Port, Prepared, require};
 use crate::grpc::server::authorize::Roles;
@@ -48,7 +48,13 @@ impl BackupServiceImpl {
     /// # Errors
     /// If the directory cannot be created or read.
     pub fn new(node: RaftNode, options: BackupOptions) -> Result<Self, BackupError> {
-        Self::of_machine(node, options, Roles::default(), empty_router())
+        BackupStore::open(&options.dir, options.limits)?;
+        Ok(Self::of_machine(
+            node,
+            options,
+            Roles::default(),
+            empty_router(),
+        ))
     }
 }
 

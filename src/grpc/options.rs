@@ -110,7 +110,7 @@ pub enum EdgeError {
         "{0} is not a unix socket, which these settings need: choose other settings or another listener"
     )]
     NoUnix(EdgeAddress),
-    /// The backup directory cannot be used.
+    /// The backup directory cannot be used. An edge starts without it and does not return this.
     #[error("the backup directory cannot be used: {0}")]
     Backup(#[from] BackupError),
     /// The listener cannot be used.

@@ -421,7 +421,7 @@ impl EdgeBuilder {
 
         let backup =
             |options| BackupServiceImpl::of_machine(node.clone(), options, roles.clone(), empty);
-        let backup = self.options.backup.clone().map(backup).transpose()?;
+        let backup = self.options.backup.clone().map(backup);
         if let Some(server) = backup.clone().map(BackupServer::new) {
             routes = routes.add_service(accepting!(server, limits.max_message_bytes));
         } else {

@@ -5,23 +5,33 @@ use std::io;
 use std::net::{SocketAddr, UdpSocket};
 use std::os::unix::fs::FileTypeExt;
 use std::path::Path;
+use std::time::Duration;
 
 use super::config::{Config, UNIX, resolve};
 use super::failure::{Context, Failure};
 use crate::wal::check_writable;
 
-pub(super) async fn check(config: &Config) -> Result<(), Failure> {
-    if let Some(dir) = &config.backup.dir {
-        // One that can only be read still serves downloads and restores.
-        let usable = dir.read_dir().map(drop).or_else(|error| {
-            if dir.exists() {
-                Err(error)
-            } else {
-                check_writable(dir).map(drop)
-            }
-        });
-        usable.context(format!("[backup] dir: cannot use {}", dir.display()))?;
+/// A directory of backups that takes longer counts as one that hangs.
+const DIRECTORY_WAIT: Duration = Duration::from_secs(5);
+
+/// Whether backups could be used. `serve` starts even if not.
+pub(super) async fn check_backups(config: &Config) -> Result<(), Failure> {
+    let Some(dir) = config.backup.dir.clone() else {
+        return Ok(());
+    };
+    let what = format!("[backup] dir: cannot use {}", dir.display());
+    // One that can only be read still serves downloads and restores.
+    let look = tokio::task::spawn_blocking(move || match dir.read_dir() {
+        Err(error) if error.kind() == io::ErrorKind::NotFound => check_writable(&dir).map(drop),
+        read => read.map(drop),
+    });
+    match tokio::time::timeout(DIRECTORY_WAIT, look).await {
+        Ok(usable) => usable?.context(what),
+        Err(_) => Err(Failure::new(format!("{what}: it does not answer"))),
     }
+}
+
+pub(super) async fn check(config: &Config) -> Result<(), Failure> {
     let edge = &config.edge;
     let unix = edge.listen.strip_prefix(UNIX).map(Path::new);
     for (key, path) in [

@@ -206,7 +206,9 @@ fn config_check_refuses_what_serve_refuses_and_accepts_a_running_node() {
     );
     let plain = ("EDGE__PLAINTEXT", "loopback");
     both_refuse(&[("NODE__DATA_DIR", &below)], "ot a directory");
-    both_refuse(&[("BACKUP__DIR", &below)], "ot a directory");
+    let warned = run(&["config", "check"], &[("BACKUP__DIR", &below)]);
+    let warns = stderr(&warned).contains("warning: [backup] dir");
+    assert!(warned.status.success() && warns, "{warned:?}");
     both_refuse(&[("EDGE__OPERATOR_SOCKET", &file)], "not a unix socket");
     both_refuse(&[("METRICS__LISTEN", &edge)], "cannot listen");
     both_refuse(&[("EDGE__MAX_CONNECTION_AGE_S", "0")], "at least 1");

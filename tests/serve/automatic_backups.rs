@@ -6,9 +6,10 @@ use std::path::{Path, PathBuf};
 use std::time::SystemTime;
 
 use conveyor_raft::RouterCommand;
+use rustix::fs::{CWD, FileType, Mode, mknodat};
 
 use crate::common;
-use crate::common::processes::{Running, Site};
+use crate::common::processes::{self, Running, Site, stderr};
 use crate::common::small_disk::SmallDisk;
 use crate::support::client::{Caller, Fate};
 use crate::support::metrics::{get, scraped, until, value};
@@ -107,6 +108,23 @@ impl Node {
         assert_eq!(self.figure(DUE), Some(due));
     }
 
+    /// Calls that need the directory fail for this reason, and may be repeated.
+    fn refuses_calls(&self, why: &str) {
+        let (endpoint, certs) = (self.site.endpoint(1), self.site.path("certs"));
+        let client = ["-e", &endpoint, "--certs", certs.to_str().expect("UTF-8")];
+        for call in [
+            "create a",
+            "list",
+            "delete a",
+            "restore-node a --validate-only",
+        ] {
+            let words = ["backup"].into_iter().chain(call.split(' ')).chain(client);
+            let refused = processes::run(&Vec::from_iter(words));
+            assert_eq!(refused.status.code(), Some(3), "{refused:?}");
+            assert!(stderr(&refused).contains(why), "{refused:?}");
+        }
+    }
+
     /// The directory can be used again: one is made, and no more fail.
     async fn is_well(&mut self) {
         let index = self.goes_on().await;
@@ -162,5 +180,33 @@ async fn automatic_backups_recover_from_a_full_or_read_only_disk() {
     assert!(disk.remount("ro"));
     node.fails("Read-only file system").await;
     assert!(disk.remount("rw"));
+    node.is_well().await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_node_starts_although_its_backup_directory_fails() {
+    let _turn = common::waiting_turn();
+    let share = tempfile::tempdir().expect("a directory");
+    fs::write(share.path().join("backups"), "in its place").expect("written");
+    let mut node = Node::start(Some(share.path())).await;
+    node.fails("Not a directory").await;
+    node.refuses_calls("Not a directory");
+    fs::remove_file(&node.dir).expect("removed");
+    fs::create_dir(&node.dir).expect("made");
+    node.is_well().await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_node_starts_although_its_backup_directory_hangs() {
+    let _turn = common::waiting_turn();
+    let share = tempfile::tempdir().expect("a directory");
+    fs::create_dir(share.path().join("backups")).expect("made");
+    // A start opens incomplete backups to remove them, and opening a pipe hangs until it has a reader.
+    let pipe = share.path().join("backups/left.partial");
+    mknodat(CWD, &pipe, FileType::Fifo, Mode::RUSR | Mode::WUSR, 0).expect("a pipe");
+    let mut node = Node::start(Some(share.path())).await;
+    node.fails("has not answered").await;
+    node.refuses_calls("has not answered");
+    let _reader = fs::File::open(&pipe).expect("opened");
     node.is_well().await;
 }

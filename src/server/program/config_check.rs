@@ -8,6 +8,7 @@ use super::output::{self, FormatArgs, note, say};
 use crate::server::config::ServeArgs;
 use crate::server::failure::{Context, Failure};
 use crate::server::host::Host;
+use crate::server::preflight::check_backups;
 use crate::server::start::dry_run;
 
 /// Check the settings of a node.
@@ -57,6 +58,9 @@ pub async fn run(host: &Host, args: ConfigArgs) -> Result<(), Failure> {
     }
     for setting in config.without_effect(&origins) {
         note!("note: {setting}");
+    }
+    if let Err(why) = check_backups(&config).await {
+        note!("warning: {why}; the node would run, but its backups would fail");
     }
     dry_run(&config).await
 }

@@ -7,6 +7,7 @@
 mod errors;
 mod job;
 mod names;
+mod preparation;
 mod restore;
 mod schedule;
 mod space;
@@ -51,6 +52,7 @@ use crate::grpc::status::{invalid, overloaded, unread, wait};
 use errors::explain;
 use job::{JobCall, blocking};
 use names::{default_name, parse_id};
+use preparation::Preparation;
 use space::Disk;
 
 /// Backups created, received or restored at a time; each holds a state in memory.
@@ -73,7 +75,7 @@ enum Trigger {
 /// Settings of the service `Backup`.
 #[derive(Clone, Debug)]
 pub struct BackupOptions {
-    /// Directory of the backups; created if missing.
+    /// Directory of the backups, which a start creates if it is missing. While it cannot be used, only backups fail.
     pub dir: PathBuf,
     /// Limits.
     pub limits: BackupLimits,
@@ -105,6 +107,7 @@ pub struct BackupServiceImpl<S = DefaultStateMachine> {
     node: RaftNode<S>,
     empty: Arc<MakeReplica>,
     store: Arc<BackupStore>,
+    preparation: Preparation,
     roles: Roles,
     /// Parent of all jobs, which share its rate limit.
     job: Job,
@@ -125,6 +128,7 @@ impl<S> Clone for BackupServiceImpl<S> {
             node: self.node.clone(),
             empty: self.empty.clone(),
             store: self.store.clone(),
+            preparation: self.preparation.clone(),
             roles: self.roles.clone(),
             job: self.job.clone(),
             jobs: self.jobs.clone(),
@@ -151,15 +155,16 @@ impl<S: 'static> BackupServiceImpl<S> {
         options: BackupOptions,
         roles: Roles,
         empty: Arc<MakeReplica>,
-    ) -> Result<Self, BackupError> {
-        let store = Arc::new(BackupStore::open(options.dir, options.limits)?);
+    ) -> Self {
+        let store = Arc::new(BackupStore::unprepared(options.dir, options.limits));
         let in_use = node.budgets_in_use();
         in_use.declare(
             "uploads that come in",
             &store,
             BackupStore::uploads_under_way,
         );
-        Ok(Self {
+        Self {
+            preparation: Preparation::start(&store),
             store,
             roles,
             empty,
@@ -172,11 +177,18 @@ impl<S: 'static> BackupServiceImpl<S> {
             automatic: options.automatic,
             waiting: options.waiting,
             restored: watch::Sender::new(None),
-        })
+        }
     }
 
-    /// An empty state machine. Making one may write to a disk.
+    /// The store, for work on its directory.
+    async fn store(&self) -> Result<Arc<BackupStore>, Status> {
+        self.preparation.finished().await?;
+        Ok(Arc::clone(&self.store))
+    }
+
+    /// An empty state machine. Making one may write to the directory.
     async fn scratch(&self) -> Result<AnyReplica, Status> {
+        self.preparation.finished().await?;
         let empty = Arc::clone(&self.empty);
         let made = blocking(move || Ok(empty())).await?;
         made.map_err(|error| errors::internal(&error))
@@ -211,6 +223,7 @@ impl<S: 'static> BackupServiceImpl<S> {
         compression: Compression,
         until: Option<Instant>,
     ) -> Result<Listed, Status> {
+        self.preparation.finished().await?;
         if !id.as_ref().is_some_and(BackupId::is_unconfirmed) {
             self.confirm(until).await?;
         }
@@ -450,7 +463,7 @@ impl<S: 'static> Backup for BackupServiceImpl<S> {
         request: Request<ListSnapshotsRequest>,
     ) -> Result<Response<ListSnapshotsResponse>, Status> {
         self.operator(&request)?;
-        let store = self.store.clone();
+        let store = self.store().await?;
         let list = blocking(move || store.list()).await?;
         let damaged = list.damaged.into_iter().map(|damaged| DamagedSnapshot {
             snapshot_id: damaged.id.to_string(),
@@ -472,7 +485,7 @@ impl<S: 'static> Backup for BackupServiceImpl<S> {
         let request = request.into_inner();
         let id = parse_id(&request.snapshot_id)?;
         let permit = acquire(&self.sendings, "the number of snapshots sent at a time")?;
-        let (store, name) = (self.store.clone(), id.clone());
+        let (store, name) = (self.store().await?, id.clone());
         // The permit moves along, so that it is held until the file has been read even if the caller is gone.
         let (reader, permit) = blocking(move || Ok((store.read(&name)?, permit))).await?;
         if request.offset > reader.size() {
@@ -500,7 +513,7 @@ impl<S: 'static> Backup for BackupServiceImpl<S> {
         self.operator(&request)?;
         let id = parse_id(&request.get_ref().snapshot_id)?;
         let audit = Origin::of(&request).audit("DeleteSnapshot", id.as_str());
-        let store = self.store.clone();
+        let store = self.store().await?;
         audit.end(blocking(move || store.delete(&id)).await)?;
         Ok(Response::new(DeleteSnapshotResponse {}))
     }

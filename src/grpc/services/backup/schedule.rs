@@ -91,7 +91,10 @@ impl<S: 'static> BackupServiceImpl<S> {
             disk.relieve_log();
             automatic.due_in(&disk.store, disk.cluster, index, now)
         });
-        let looked = looked.await;
+        let looked = match self.preparation.finished().await {
+            Ok(()) => looked.await,
+            Err(status) => Err(status),
+        };
         let mut mark_due = || self.set_timestamp(DUE, *since.get_or_insert(now));
         let mut due = looked.inspect_err(|_| mark_due())?;
         // A file server whose clock is far ahead would make each backup due as soon as the last one is written.
