@@ -565,3 +565,15 @@ fn one_command_starts_three_processes_and_stops_them() {
     assert_eq!(script.wait().expect("ended").code(), Some(0));
     assert_eq!(ask(&["health"]).status.code(), Some(3), "no node is left");
 }
+
+#[test]
+fn the_unit_can_write_where_the_manual_puts_backups() {
+    let manual = file("../../docs/operations.md");
+    let (_, section) = manual.split_once("[backup]\n").expect("the section");
+    let dir = Path::new(section.split('"').nth(1).expect("a directory"));
+    let unit = file("conveyor-raft.service");
+    let mut writable = unit
+        .lines()
+        .filter_map(|it| it.strip_prefix("ReadWritePaths=-"));
+    assert!(writable.any(|it| dir.starts_with(it)), "{dir:?}");
+}
