@@ -119,7 +119,11 @@ impl EdgeBuilder {
             .max_message_bytes(limits.max_message_bytes)
             .max_watches(limits.max_watches)
             .pod_ordinals(self.operator_pods);
-        let operator = require(&to.roles, Role::Operator);
+        let roles = to.roles.clone();
+        let operator = move |request: tonic::Request<()>| {
+            let admitted = roles.require_operator(&request, "BackupService");
+            admitted.map(|_| request)
+        };
         if let Some(listener) = self.plaintext_backups {
             let Some(backup) = to.backup.clone() else {
                 let why = "backups without TLS need a directory for backups";

@@ -101,3 +101,65 @@ async fn each_destructive_call_leaves_one_line_and_other_calls_leave_none() {
         assert!(parts.iter().all(|it| line.contains(it)), "{line}");
     }
 }
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_refused_call_leaves_one_line_that_says_so() {
+    let _turn = common::waiting_turn();
+    let site = Site::new(1);
+    site.add_settings(1, "[backup]\ndir = \"backups\"\n");
+    let node = site.start(1);
+    Caller::new(&site).propose(offset(9, false)).await;
+    let (endpoint, certs) = (site.endpoint(1), site.path("certs").display().to_string());
+    let mut expected = Vec::new();
+    let mut call = |args: &str, line: [&'static str; 3]| {
+        let words = args.split(' ').chain(["-e", &endpoint, "--certs", &certs]);
+        let output = run(&Vec::from_iter(words));
+        assert_eq!(output.status.success(), line[2] == "done", "{output:?}");
+        expected.push(line);
+    };
+    call("backup create a", ["CreateSnapshot", "object=a", "done"]);
+    call(
+        "backup create a",
+        ["CreateSnapshot", "object=a", "refused: backup a exists"],
+    );
+    call(
+        "backup delete b\nc",
+        ["DeleteSnapshot", "object=b\\nc", "refused: "],
+    );
+    call(
+        "backup restore-node a --cluster 1",
+        ["RestoreSnapshot", "object=a", "refused: "],
+    );
+    call("members remove 1", ["ChangeMembers", "1", "refused: "]);
+
+    node.terminate();
+    site.reset(1, "[edge]\n", "[edge]\nroles = { operator = \"writer\" }\n");
+    let _node = site.start(1);
+    Caller::new(&site).leader().await;
+    let rewind = serde_json::to_string(&offset(1, true)).expect("JSON");
+    let file = site.path("commands");
+    std::fs::write(&file, &rewind).expect("written");
+    call(
+        "backup delete a",
+        ["DeleteSnapshot", "\"a\"", "role operator"],
+    );
+    call(
+        "snapshot",
+        ["TriggerSnapshot", "refused: ", "role operator"],
+    );
+    for args in [rewind, format!("--file {}", file.display())] {
+        call(
+            &format!("propose {args}"),
+            ["CommitSourceOffset", "offset: 1", "refused: "],
+        );
+    }
+
+    let log = until("the last line", || {
+        Some(site.log(1)).filter(|it| it.matches("audit: CommitSourceOffset").count() == 2)
+    });
+    let lines = Vec::from_iter(log.lines().filter(|it| it.contains("audit: ")));
+    assert_eq!(lines.len(), expected.len(), "{lines:#?}");
+    for (line, parts) in lines.into_iter().zip(expected) {
+        assert!(parts.iter().all(|it| line.contains(it)), "{line}");
+    }
+}

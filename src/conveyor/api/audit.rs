@@ -6,7 +6,9 @@ use rustc_hash::FxHashMap;
 use tonic::Status;
 
 use crate::error::ProposeError;
+use crate::grpc::details::certainty;
 use crate::grpc::server::audit::{Audit, Origin};
+use crate::proto::Certainty;
 use crate::router::{Outcome, RouterCommand, RouterResponse};
 
 /// Begins the line of a command that destroys or redirects something.
@@ -59,6 +61,15 @@ pub(crate) fn settle(audit: Option<&mut Audit>, result: &Result<RouterResponse, 
             audit.changed(format!("done at index {}", it.index));
         }
         Ok(_) => audit.unchanged(),
+        // Thousands of sidecars repeat their commands while there is no leader or no room.
+        Err(status)
+            if matches!(
+                certainty(status),
+                Certainty::NotApplied | Certainty::NoEffect
+            ) =>
+        {
+            audit.unchanged()
+        }
         Err(status) => audit.failed(status),
     }
 }

@@ -182,10 +182,13 @@ pub(crate) async fn check_names(
 pub(super) async fn command(
     node: &RaftNode,
     role: Role,
+    origin: &Origin,
     command: Option<proto::RouterCommand>,
 ) -> Result<RouterCommand, CommandError> {
     let command = read(command)?;
-    allow(role, command.needs_operator())?;
+    allow(role, command.needs_operator(), || {
+        audit::begin(origin, &command)
+    })?;
     check_names(node, &command).await?;
     Ok(command)
 }
@@ -195,9 +198,16 @@ pub(super) fn read(command: Option<proto::RouterCommand>) -> Result<RouterComman
     Ok(RouterCommand::try_from(command)?)
 }
 
-/// Only operators may set progress back, delete it, or drain a sidecar.
-pub(super) fn allow(role: Role, needs_operator: bool) -> Result<(), CommandError> {
+/// Only operators may set progress back, delete it, or drain a sidecar. A refusal enters the command's `audit` line.
+pub(super) fn allow(
+    role: Role,
+    needs_operator: bool,
+    audit: impl FnOnce() -> Option<Box<Audit>>,
+) -> Result<(), CommandError> {
     if needs_operator && role < Role::Operator {
+        if let Some(mut audit) = audit() {
+            audit.refused(CommandError::Role(role).status().message());
+        }
         Err(CommandError::Role(role))
     } else {
         Ok(())

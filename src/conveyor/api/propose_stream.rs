@@ -213,7 +213,9 @@ impl ProposalStream {
         let read = async {
             let session = in_session(item.session)?;
             let command = item.command?;
-            allow(self.role, command.needs_operator())?;
+            allow(self.role, command.needs_operator(), || {
+                command.audit(&self.origin)
+            })?;
             command.check_names(&self.node).await?;
             Ok::<_, CommandError>((session, command))
         };

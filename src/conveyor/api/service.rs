@@ -202,7 +202,7 @@ impl RouterService {
         let (pipeline, mut results) = self.node.pipeline();
         let mut audits = PendingAudits::default();
         for (item, message) in (0u32..).zip(request.commands) {
-            match command(&self.node, role, Some(message)).await {
+            match command(&self.node, role, origin, Some(message)).await {
                 Ok(command) => {
                     let place = PipelineTicket {
                         ticket: item.into(),
@@ -273,7 +273,7 @@ impl Router for RouterService {
         }
         let (origin, request) = (Origin::of(&request), request.into_inner());
         let at = in_session(request.session).map_err(CommandError::status)?;
-        let command = command(&self.node, role, request.command).await;
+        let command = command(&self.node, role, &origin, request.command).await;
         let command = command.map_err(CommandError::status)?;
         let options = options(deadline, request.forward);
         let mut audit = audit::begin(&origin, &command);

@@ -6,6 +6,7 @@ use tokio_stream::{Stream, StreamExt};
 use tonic::{Code, Request, Response, Status, Streaming};
 
 use crate::grpc::BackupServiceImpl;
+use crate::grpc::server::audit::Origin;
 use crate::grpc::status::invalid;
 use crate::node::Untyped;
 use crate::proto::backup_server::Backup;
@@ -83,6 +84,7 @@ impl BackupService for Backups {
         &self,
         request: Request<Streaming<DataChunk>>,
     ) -> Result<Response<UploadSnapshotResponse>, Status> {
+        let mut audit = Origin::of(&request).audit("UploadSnapshot", "");
         let mut at = 0;
         let pieces = request.into_inner().map(|chunk| {
             let chunk = chunk?;
@@ -96,11 +98,9 @@ impl BackupService for Backups {
             Ok(chunk.data)
         });
         // A file that was cut off fails its own checks: the mark of the last chunk says nothing more.
-        let taken = self
-            .0
-            .receive_unannounced_upload(pieces)
-            .await
-            .map_err(in_words)?;
+        let taken = self.0.receive_unannounced_upload(pieces).await;
+        let taken = taken.inspect(|taken| audit.set_object(taken.id.as_str()));
+        let taken = audit.end(taken).map_err(in_words)?;
         Ok(Response::new(UploadSnapshotResponse {
             success: true,
             snapshot_id: taken.id.to_string(),

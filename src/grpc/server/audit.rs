@@ -1,4 +1,4 @@
-//! The audit log: one line for each rare call that destroys or redirects something.
+//! The audit log: one line for each rare call that destroys or redirects something, or was refused.
 
 use std::fmt;
 use std::net::SocketAddr;
@@ -11,7 +11,7 @@ use crate::grpc::details::certainty;
 use crate::grpc::identity::Authentication;
 use crate::proto::Certainty;
 
-/// An object is cut off after this many characters, since a command may list thousands of partitions.
+/// An object or a reason is cut off after this many characters, since a command may list thousands of partitions.
 const OBJECT_CHARS: usize = 1000;
 
 /// Who made a call. Creating it allocates nothing.
@@ -33,16 +33,19 @@ impl Origin {
 
     /// Begins the line of a call. Text of the caller in `object` must be escaped.
     pub(crate) fn audit(&self, action: &str, object: &str) -> Audit {
-        let object = match object.char_indices().nth(OBJECT_CHARS) {
-            Some((end, _)) => format!("{}...", &object[..end]),
-            None => object.to_owned(),
-        };
         Audit {
             caller: self.to_string(),
             action: action.to_owned(),
-            object,
+            object: shortened(object),
             result: Some("unknown: the call was cancelled".to_owned()),
         }
+    }
+}
+
+fn shortened(text: &str) -> String {
+    match text.char_indices().nth(OBJECT_CHARS) {
+        Some((end, _)) => format!("{}...", &text[..end]),
+        None => text.to_owned(),
     }
 }
 
@@ -77,9 +80,18 @@ impl Audit {
         self.result = None;
     }
 
+    /// Names the object once it is known.
+    pub(crate) fn set_object(&mut self, object: &str) {
+        self.object = shortened(object);
+    }
+
+    pub(crate) fn refused(&mut self, why: &str) {
+        self.changed(format!("refused: {}", shortened(why)));
+    }
+
     pub(crate) fn failed(&mut self, status: &Status) {
         match certainty(status) {
-            Certainty::NotApplied | Certainty::NoEffect => self.unchanged(),
+            Certainty::NotApplied | Certainty::NoEffect => self.refused(status.message()),
             Certainty::Applied => self.changed("done"),
             _ => self.changed(format!("unknown: {}", status.message())),
         }

@@ -1,11 +1,13 @@
 //! Authorization of calls by role.
 
 use std::collections::BTreeMap;
+use std::fmt::Debug;
 use std::sync::Arc;
 
-use tonic::{Request, Status};
+use tonic::{Code, Request, Status};
 
 use super::accept::ConnectInfo;
+use super::audit::Origin;
 use super::caller::Caller;
 use crate::grpc::identity::{Authentication, Role};
 use crate::grpc::status::{permission_denied, unauthenticated};
@@ -27,6 +29,25 @@ impl Roles {
     /// If it is below `needed`.
     pub(crate) fn require<T>(&self, request: &Request<T>, needed: Role) -> Result<Role, Status> {
         self.check(&connection(request, needed)?.caller, needed)
+    }
+
+    /// Admits an operator to `action`. The refusal of a known client enters the audit log. That of a stranger does not,
+    /// since anybody could fill the log then.
+    pub(crate) fn require_operator<T: Debug>(
+        &self,
+        request: &Request<T>,
+        action: &str,
+    ) -> Result<Origin, Status> {
+        let origin = Origin::of(request);
+        self.require(request, Role::Operator)
+            .inspect_err(|status| {
+                if status.code() == Code::PermissionDenied {
+                    origin
+                        .audit(action, &format!("{:?}", request.get_ref()))
+                        .failed(status);
+                }
+            })?;
+        Ok(origin)
     }
 
     /// As [`require`](Self::require), and returns all that a host may know of the caller.
@@ -66,8 +87,6 @@ fn connection<T>(request: &Request<T>, needed: Role) -> Result<&ConnectInfo, Sta
 
 #[cfg(test)]
 mod tests {
-    use tonic::Code;
-
     use super::*;
 
     fn client(role: Role) -> Authentication {

@@ -21,7 +21,6 @@ use super::membership;
 use crate::grpc::deadline::Deadline;
 use crate::grpc::details::with_detail;
 use crate::grpc::identity::Role;
-use crate::grpc::server::audit::Origin;
 use crate::grpc::server::authorize::Roles;
 use crate::grpc::status::{deadline_passed, gone, overloaded};
 
@@ -77,8 +76,8 @@ impl Cluster for ClusterService {
         &self,
         request: Request<ChangeMembersRequest>,
     ) -> Result<Response<ChangeMembersResponse>, Status> {
-        self.roles.require(&request, Role::Operator)?;
-        let (origin, deadline) = (Origin::of(&request), Deadline::of(&request));
+        let origin = self.roles.require_operator(&request, "ChangeMembers")?;
+        let deadline = Deadline::of(&request);
         let asked = request.into_inner();
         let changes = membership::changes(asked.changes)?;
         let mut audit = origin.audit("ChangeMembers", &membership::in_words(&changes));
@@ -106,8 +105,10 @@ impl Cluster for ClusterService {
         &self,
         request: Request<TransferLeadershipRequest>,
     ) -> Result<Response<TransferLeadershipResponse>, Status> {
-        self.roles.require(&request, Role::Operator)?;
-        let (origin, deadline) = (Origin::of(&request), Deadline::of(&request));
+        let origin = self
+            .roles
+            .require_operator(&request, "TransferLeadership")?;
+        let deadline = Deadline::of(&request);
         let to = Some(request.into_inner().to).filter(|to| *to != 0);
         let leads = self.node.is_leader();
         if let Some(leader_id) = to.filter(|to| leads && *to == self.node.id()) {
@@ -138,7 +139,7 @@ impl Cluster for ClusterService {
         &self,
         request: Request<TriggerSnapshotRequest>,
     ) -> Result<Response<TriggerSnapshotResponse>, Status> {
-        self.roles.require(&request, Role::Operator)?;
+        self.roles.require_operator(&request, "TriggerSnapshot")?;
         let deadline = Deadline::of(&request);
         tracing::info!("an operator requests a snapshot");
         let taken = self.node.take_snapshot(deadline.left()).await;
@@ -162,8 +163,8 @@ impl Upgrade for ClusterService {
         &self,
         request: Request<FinalizeRequest>,
     ) -> Result<Response<UpgradeStatus>, Status> {
-        self.roles.require(&request, Role::Operator)?;
-        let (origin, deadline) = (Origin::of(&request), Deadline::of(&request));
+        let origin = self.roles.require_operator(&request, "FinalizeUpgrade")?;
+        let deadline = Deadline::of(&request);
         let versions = |it: &UpgradeStatus| {
             format!(
                 "feature level {}, version {}",

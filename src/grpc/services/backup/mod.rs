@@ -1,7 +1,7 @@
 //! The service `Backup`.
 //!
-//! Every call needs the role operator, and calls that change something are logged with the caller's name. The
-//! work runs on blocking threads that share one rate limit, and is cancelled when the caller is gone or its
+//! Every call needs the role operator, and calls that change or copy a backup enter the audit log, refused or not.
+//! The work runs on blocking threads that share one rate limit, and is cancelled when the caller is gone or its
 //! deadline passes.
 
 mod errors;
@@ -20,10 +20,9 @@ use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use tokio::sync::{OwnedSemaphorePermit, Semaphore, mpsc, watch};
+use tokio::sync::{OwnedSemaphorePermit, Semaphore, watch};
 use tonic::metadata::MetadataValue;
 use tonic::{Request, Response, Status, Streaming};
-use tracing::Instrument;
 
 use crate::backup::{
     Automatic, BackupError, BackupId, BackupInfo, BackupLimits, BackupStore, Compression,
@@ -44,8 +43,7 @@ use crate::released::DefaultStateMachine;
 use crate::types::ReplicaId;
 
 use crate::grpc::deadline::{self, Deadline};
-use crate::grpc::identity::Role;
-use crate::grpc::server::audit::Origin;
+use crate::grpc::server::audit::{Audit, Origin};
 use crate::grpc::server::authorize::Roles;
 use crate::grpc::status::{invalid, overloaded, unread, wait};
 
@@ -330,10 +328,23 @@ impl<S: 'static> BackupServiceImpl<S> {
         })
     }
 
-    /// The caller's name, if it is an operator.
-    fn operator<T>(&self, request: &Request<T>) -> Result<String, Status> {
-        self.roles.require(request, Role::Operator)?;
-        Ok(Origin::of(request).to_string())
+    /// Makes the backup that a client asks for.
+    async fn create_requested(
+        &self,
+        request: &CreateSnapshotRequest,
+        until: Option<Instant>,
+    ) -> Result<Listed, Status> {
+        let id = match request.snapshot_id.as_str() {
+            "" => None,
+            text => Some(parse_id(text)?),
+        };
+        let compression = match request.compression.as_str() {
+            "" => Compression::Zstd,
+            text => text
+                .parse()
+                .map_err(|_| invalid("compression", "must be none, gzip or zstd"))?,
+        };
+        self.create_until(id, compression, until).await
     }
 }
 
@@ -390,6 +401,11 @@ fn remove_replaced(store: &BackupStore, made: &Listed) {
     }
 }
 
+/// Begins the line of a call on the backup `name`, which has not been checked yet.
+fn audit(origin: &Origin, action: &str, name: &str) -> Audit {
+    origin.audit(action, &name.escape_debug().to_string())
+}
+
 fn acquire(slots: &Arc<Semaphore>, budget: &str) -> Result<OwnedSemaphorePermit, Status> {
     let slot = Arc::clone(slots).try_acquire_owned();
     slot.map_err(|_| overloaded(budget, RETRY_MS))
@@ -401,7 +417,7 @@ impl<S: 'static> Backup for BackupServiceImpl<S> {
         &self,
         request: Request<GetStateMetadataRequest>,
     ) -> Result<Response<StateMetadata>, Status> {
-        self.operator(&request)?;
+        self.roles.require_operator(&request, "GetStateMetadata")?;
         // One view has all fields, so that they belong to the same index.
         let left = Deadline::of(&request).left();
         let now = self.node.untyped_within(left).await;
@@ -424,26 +440,13 @@ impl<S: 'static> Backup for BackupServiceImpl<S> {
         &self,
         request: Request<CreateSnapshotRequest>,
     ) -> Result<Response<SnapshotMetadata>, Status> {
-        let caller = self.operator(&request)?;
-        let until = deadline::asked(&request);
-        let request = request.into_inner();
-        let id = match request.snapshot_id.as_str() {
-            "" => None,
-            text => Some(parse_id(text)?),
-        };
-        let compression = match request.compression.as_str() {
-            "" => Compression::Zstd,
-            text => text
-                .parse()
-                .map_err(|_| invalid("compression", "must be none, gzip or zstd"))?,
-        };
-        tracing::info!(
-            target: "conveyor_raft::audit",
-            caller,
-            snapshot = request.snapshot_id,
-            "audit: CreateSnapshot"
-        );
-        let made = self.create_until(id, compression, until).await?;
+        let origin = self.roles.require_operator(&request, "CreateSnapshot")?;
+        let mut audit = audit(&origin, "CreateSnapshot", &request.get_ref().snapshot_id);
+        let made = self.create_requested(request.get_ref(), deadline::asked(&request));
+        let made = made
+            .await
+            .inspect(|made| audit.set_object(made.id.as_str()));
+        let made = audit.end(made)?;
         // Earlier releases confirm no backup, which a client can tell by the absence of this header.
         let confirmed = if made.id.is_unconfirmed() {
             "false"
@@ -462,7 +465,7 @@ impl<S: 'static> Backup for BackupServiceImpl<S> {
         &self,
         request: Request<ListSnapshotsRequest>,
     ) -> Result<Response<ListSnapshotsResponse>, Status> {
-        self.operator(&request)?;
+        self.roles.require_operator(&request, "ListSnapshots")?;
         let store = self.store().await?;
         let list = blocking(move || store.list()).await?;
         let damaged = list.damaged.into_iter().map(|damaged| DamagedSnapshot {
@@ -481,40 +484,27 @@ impl<S: 'static> Backup for BackupServiceImpl<S> {
         &self,
         request: Request<StreamSnapshotRequest>,
     ) -> Result<Response<Self::StreamSnapshotStream>, Status> {
-        let caller = self.operator(&request)?;
+        let origin = self.roles.require_operator(&request, "StreamSnapshot")?;
         let request = request.into_inner();
-        let id = parse_id(&request.snapshot_id)?;
-        let permit = acquire(&self.sendings, "the number of snapshots sent at a time")?;
-        let (store, name) = (self.store().await?, id.clone());
-        // The permit moves along, so that it is held until the file has been read even if the caller is gone.
-        let (reader, permit) = blocking(move || Ok((store.read(&name)?, permit))).await?;
-        if request.offset > reader.size() {
-            let why = format!("is beyond the end, the file has {} bytes", reader.size());
-            return Err(invalid("offset", why));
-        }
-        tracing::info!(target: "conveyor_raft::audit", caller, snapshot = %id, offset = request.offset, "audit: StreamSnapshot");
-        let (send, receive) = mpsc::channel(streaming::AHEAD);
-        let (job, idle_timeout) = (self.job.another(), self.idle_timeout);
-        let sending = async move {
-            streaming::send_file(id, reader, request.offset, job, (send, idle_timeout)).await;
-            drop(permit);
-        };
-        tokio::spawn(sending.in_current_span());
-        Ok(Response::new(streaming::Sending::new(
-            receive,
-            idle_timeout,
-        )))
+        let mut audit = audit(&origin, "StreamSnapshot", &request.snapshot_id);
+        let sending = self.begin_download(&request).await;
+        let sending = sending.inspect_err(|status| audit.failed(status))?;
+        audit.changed(format!("begun at offset {}", request.offset));
+        Ok(Response::new(sending))
     }
 
     async fn delete_snapshot(
         &self,
         request: Request<DeleteSnapshotRequest>,
     ) -> Result<Response<DeleteSnapshotResponse>, Status> {
-        self.operator(&request)?;
-        let id = parse_id(&request.get_ref().snapshot_id)?;
-        let audit = Origin::of(&request).audit("DeleteSnapshot", id.as_str());
-        let store = self.store().await?;
-        audit.end(blocking(move || store.delete(&id)).await)?;
+        let origin = self.roles.require_operator(&request, "DeleteSnapshot")?;
+        let name = &request.get_ref().snapshot_id;
+        let audit = audit(&origin, "DeleteSnapshot", name);
+        let delete = async {
+            let (id, store) = (parse_id(name)?, self.store().await?);
+            blocking(move || store.delete(&id)).await
+        };
+        audit.end(delete.await)?;
         Ok(Response::new(DeleteSnapshotResponse {}))
     }
 
@@ -522,19 +512,17 @@ impl<S: 'static> Backup for BackupServiceImpl<S> {
         &self,
         request: Request<Streaming<SnapshotChunk>>,
     ) -> Result<Response<SnapshotMetadata>, Status> {
-        let caller = self.operator(&request)?;
-        let permit = acquire(&self.jobs, "the number of backups at a time")?;
-        let taken = self
-            .receive_upload(request.into_inner(), &caller, permit)
-            .await?;
-        Ok(Response::new(metadata(taken)))
+        let origin = self.roles.require_operator(&request, "UploadSnapshot")?;
+        let mut audit = origin.audit("UploadSnapshot", "");
+        let received = self.receive_upload(request.into_inner(), &mut audit).await;
+        Ok(Response::new(metadata(audit.end(received)?)))
     }
 
     async fn get_upload(
         &self,
         request: Request<GetUploadRequest>,
     ) -> Result<Response<GetUploadResponse>, Status> {
-        self.operator(&request)?;
+        self.roles.require_operator(&request, "GetUpload")?;
         let id = parse_id(&request.into_inner().snapshot_id)?;
         let store = self.store.clone();
         let known = blocking(move || Ok(store.upload(&id))).await?;
@@ -552,11 +540,13 @@ impl<S: 'static> Backup for BackupServiceImpl<S> {
         &self,
         request: Request<RestoreSnapshotRequest>,
     ) -> Result<Response<RestoreSnapshotResponse>, Status> {
-        self.operator(&request)?;
-        let origin = Origin::of(&request);
-        let call = self.reserve_job(deadline::asked(&request))?;
-        let answer = self.restore(request.into_inner(), &origin, call).await?;
-        Ok(Response::new(answer))
+        let origin = self.roles.require_operator(&request, "RestoreSnapshot")?;
+        let (until, request) = (deadline::asked(&request), request.into_inner());
+        if request.validate_only {
+            return self.restore(request, until).await.map(Response::new);
+        }
+        let audit = audit(&origin, "RestoreSnapshot", &request.snapshot_id);
+        audit.end(self.restore(request, until).await.map(Response::new))
     }
 }
 

@@ -2,6 +2,7 @@
 //! cluster.
 
 use std::io;
+use std::time::Instant;
 
 use tokio::sync::{OwnedSemaphorePermit, watch};
 use tonic::{Code, Status};
@@ -9,7 +10,6 @@ use tonic::{Code, Status};
 use crate::backup::{
     BackupId, BackupInfo, Job, Listed, RestoreError, Verified, Waiting, restored_directory,
 };
-use crate::grpc::server::audit::Origin;
 use crate::node::apply::replica_state::ReplicaState;
 use crate::node::recover::{NewCluster, RecoverError};
 use crate::node::untyped::machine::DynMachine;
@@ -17,16 +17,15 @@ use crate::proto::{RestoreSnapshotRequest, RestoreSnapshotResponse};
 use crate::types::ReplicaId;
 
 use super::errors::{ErrorBuilder, explain, full};
-use super::job::JobCall;
 use super::{BackupServiceImpl, Counts, invalid, metadata, parse_id};
 
 impl<S: 'static> BackupServiceImpl<S> {
     pub(super) async fn restore(
         &self,
         request: RestoreSnapshotRequest,
-        origin: &Origin,
-        call: JobCall,
+        until: Option<Instant>,
     ) -> Result<RestoreSnapshotResponse, Status> {
+        let call = self.reserve_job(until)?;
         let id = parse_id(&request.snapshot_id)?;
         let target = if request.validate_only {
             None
@@ -34,9 +33,6 @@ impl<S: 'static> BackupServiceImpl<S> {
             Some(self.target(&request.target_cluster_id)?)
         };
         let (store, mut replica) = (self.store.clone(), self.scratch().await?);
-        let audit = target
-            .is_some()
-            .then(|| origin.audit("RestoreSnapshot", id.as_str()));
         let restore = move |job: &Job| {
             let state = replica.state();
             let verified = store.verify_into(&id, job, &mut state.machine);
@@ -49,11 +45,7 @@ impl<S: 'static> BackupServiceImpl<S> {
             }
             Ok(answer)
         };
-        let result = call.run(restore).await;
-        match audit {
-            Some(audit) => audit.end(result),
-            None => result,
-        }
+        call.run(restore).await
     }
 
     /// Prepares this node to become the first member of the cluster that the caller names.

@@ -5,16 +5,18 @@ use std::pin::Pin;
 use std::task::{Context, Poll, ready};
 use std::time::Duration;
 
-use tokio::sync::{OwnedSemaphorePermit, mpsc};
+use tokio::sync::mpsc;
 use tokio_stream::Stream;
 use tonic::{Code, Status, Streaming};
+use tracing::Instrument;
 
 use crate::backup::{BackupError, BackupId, BackupReader, Job, Listed, Sum};
-use crate::proto::SnapshotChunk;
+use crate::grpc::server::audit::Audit;
+use crate::proto::{SnapshotChunk, StreamSnapshotRequest};
 
 use super::errors::{ErrorBuilder, damaged};
 use super::job::silent;
-use super::{BackupServiceImpl, blocking, invalid, parse_id};
+use super::{BackupServiceImpl, acquire, blocking, invalid, parse_id};
 
 /// Largest chunk of a file in one message, bytes.
 const CHUNK: usize = 256 << 10;
@@ -30,10 +32,7 @@ pub struct Sending {
 }
 
 impl Sending {
-    pub(super) fn new(
-        chunks: mpsc::Receiver<Result<SnapshotChunk, Status>>,
-        idle_timeout: Duration,
-    ) -> Self {
+    fn new(chunks: mpsc::Receiver<Result<SnapshotChunk, Status>>, idle_timeout: Duration) -> Self {
         Self {
             chunks,
             idle_timeout,
@@ -59,7 +58,7 @@ impl Stream for Sending {
 }
 
 /// Sends the file from `offset` on, until its end or until the client is gone.
-pub(super) async fn send_file(
+async fn send_file(
     id: BackupId,
     mut reader: BackupReader,
     offset: u64,
@@ -118,24 +117,49 @@ pub(super) async fn send_file(
 }
 
 impl<S: 'static> BackupServiceImpl<S> {
+    /// Checks a backup's file, and starts the task that sends it.
+    pub(super) async fn begin_download(
+        &self,
+        request: &StreamSnapshotRequest,
+    ) -> Result<Sending, Status> {
+        let id = parse_id(&request.snapshot_id)?;
+        let permit = acquire(&self.sendings, "the number of snapshots sent at a time")?;
+        let (store, name) = (self.store().await?, id.clone());
+        // The permit moves along, so that it is held until the file has been read even if the caller is gone.
+        let (reader, permit) = blocking(move || Ok((store.read(&name)?, permit))).await?;
+        if request.offset > reader.size() {
+            let why = format!("is beyond the end, the file has {} bytes", reader.size());
+            return Err(invalid("offset", why));
+        }
+        let (send, receive) = mpsc::channel(AHEAD);
+        let (job, idle_timeout) = (self.job.another(), self.idle_timeout);
+        let offset = request.offset;
+        let sending = async move {
+            send_file(id, reader, offset, job, (send, idle_timeout)).await;
+            drop(permit);
+        };
+        tokio::spawn(sending.in_current_span());
+        Ok(Sending::new(receive, idle_timeout))
+    }
+
     /// Receives an upload.
     pub(super) async fn receive_upload(
         &self,
         mut stream: Streaming<SnapshotChunk>,
-        caller: &str,
-        permit: OwnedSemaphorePermit,
+        audit: &mut Audit,
     ) -> Result<Listed, Status> {
+        let permit = acquire(&self.jobs, "the number of backups at a time")?;
         let idle_timeout = self.idle_timeout;
         let first = next_chunk(&mut stream, idle_timeout).await?;
         let first = first.ok_or_else(|| invalid("chunk", "nothing was sent"))?;
         let id = parse_id(&first.snapshot_id)?;
+        audit.set_object(id.as_str());
         let sha256 = <[u8; 32]>::try_from(first.sha256.as_slice());
         let sha256 = sha256.map_err(|_| invalid("sha256", "the first chunk needs all 32 bytes"))?;
         let expected = Sum {
             len: first.total_size,
             sha256,
         };
-        tracing::info!(target: "conveyor_raft::audit", caller, snapshot = %id, size = expected.len, "audit: UploadSnapshot");
         let (from, mut replica) = (first.offset, self.scratch().await?);
         let (send, chunks) = mpsc::channel(AHEAD);
         let (disk, job) = (self.disk(), self.job.another());
