@@ -1,4 +1,4 @@
-//! A fleet's frequent calls take no view of the state, since the applier would then copy whatever it changes.
+//! A fleet's frequent calls hold no view of the state, since the applier would then copy whatever it changes.
 
 use std::sync::Arc;
 
@@ -15,15 +15,13 @@ use tokio_stream::wrappers::ReceiverStream;
 use crate::conveyor::{join, pipeline, register};
 use crate::support::One;
 
-/// Whether a call that changes the state takes a view every time. The scheduler takes one now and then.
-async fn takes_views(node: &RaftNode, mut call: impl AsyncFnMut()) -> bool {
+/// Whether a call makes the applier copy the state every time. The scheduler causes a copy now and then.
+async fn causes_copies(node: &RaftNode, mut call: impl AsyncFnMut()) -> bool {
+    let address = || Arc::as_ptr(&node.applied().view).addr();
     for _ in 0..50 {
-        let view = node.applied();
-        // Before its command, only the second call would need a newer view.
+        let before = address();
         call().await;
-        call().await;
-        // The node holds only its newest view.
-        if Arc::strong_count(&view) > 1 {
+        if address() == before {
             return false;
         }
     }
@@ -31,7 +29,7 @@ async fn takes_views(node: &RaftNode, mut call: impl AsyncFnMut()) -> bool {
 }
 
 #[tokio::test]
-async fn group_offsets_and_renewals_take_no_view() {
+async fn group_offsets_and_renewals_hold_no_view() {
     let one = One::start().await;
     let channel = one.channel(ClientRole::Writer).await;
     let mut registry = ServiceRegistryClient::new(channel.clone());
@@ -52,12 +50,12 @@ async fn group_offsets_and_renewals_take_no_view() {
         let done = checkpoints.commit_group_offset(request.clone()).await;
         assert!(done.expect("committed").get_ref().success);
     };
-    assert!(!takes_views(&one.node, &mut commit).await);
-    let commit_and_read = async || {
+    assert!(!causes_copies(&one.node, &mut commit).await);
+    let hold_and_commit = async || {
+        let _held = one.node.state().await;
         commit().await;
-        one.node.state().await;
     };
-    assert!(takes_views(&one.node, commit_and_read).await);
+    assert!(causes_copies(&one.node, hold_and_commit).await);
 
     let (beats, stream) = mpsc::channel(1);
     let answers = registry.heartbeat(ReceiverStream::new(stream)).await;
@@ -71,7 +69,7 @@ async fn group_offsets_and_renewals_take_no_view() {
         let answer = answers.message().await.expect("an answer");
         assert!(answer.expect("one").acknowledged);
     };
-    assert!(!takes_views(&one.node, renew).await);
+    assert!(!causes_copies(&one.node, renew).await);
     drop((beats, answers));
     one.stop().await;
 }

@@ -68,7 +68,7 @@ mod calls {
     }
 
     /// Starts a cluster from the first directory that was made for it, and has a second node join.
-    async fn grown(name: &str) -> Result<imbl::OrdMap<String, String>, Box<dyn Error>> {
+    async fn grown(name: &str) -> Result<std::collections::BTreeMap<String, String>, Box<dyn Error>> {
         serve_until(&settings(name, 1)?, async {}).await?;
         let start = |file| ServerBuilder::new(Shop::default).settings_file(file).start();
         let servers = [start(settings(name, 1)?).await?, start(settings(name, 2)?).await?];
@@ -92,7 +92,7 @@ mod calls {
         for name in ["copy", "rescued"] {
             assert_eq!(grown(name).await?["node-1"], "hello");
         }
-        seed(Map(imbl::OrdMap::unit("a".into(), "b".into())), "seeded")?;
+        seed(Map([("a".into(), "b".into())].into()), "seeded")?;
         assert_eq!(grown("seeded").await?["a"], "b");
         Ok(())
     }
