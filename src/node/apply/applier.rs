@@ -545,7 +545,7 @@ impl<S: StateMachine> Applier<S> {
         patience.answered();
         // With this view, readers need not wait for the next slow command.
         let are_slow = work.entries > 0 && work.took >= TURN * work.entries as u32;
-        if are_slow && patience.is_copy_minor() && self.view.offer(current) {
+        if are_slow && self.view.offer(current, patience) {
             patience.begin_turn(TakenBack::Kept);
         }
     }

@@ -162,9 +162,9 @@ impl<S: StateMachine> StateView<S> {
         }
     }
 
-    /// Makes a view before a reader asks, unless the last such view went unread. Returns whether it did.
-    pub(crate) fn offer(&self, current: &CurrentState<S>) -> bool {
-        let turns = (self.turns()).filter(|it| !current.hidden && it.is_offer_due());
+    /// Makes a view before a reader asks, if that is [due](Turns::is_offer_due). Returns whether it did.
+    pub(crate) fn offer(&self, current: &CurrentState<S>, patience: &Patience) -> bool {
+        let turns = (self.turns()).filter(|it| !current.hidden && it.is_offer_due(patience));
         turns
             .inspect(|it| it.serve(current.view().kept()))
             .is_some()

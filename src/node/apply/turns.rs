@@ -32,14 +32,19 @@ impl<V> View<V> {
             applied,
             owners,
             took,
-            // The state machine has built it, so its count does not tell what a command would copy.
-            kept: owners == 1,
+            kept: false,
         }
     }
 
     /// Keeps the view for readers that may come during the next commands.
     pub(crate) fn kept(self) -> Self {
         Self { kept: true, ..self }
+    }
+
+    /// Whether the state machine has built it, so that its count does not tell what a command would copy. Such a view
+    /// stays until the next one, which the state machine may fail to build.
+    fn is_built(&self) -> bool {
+        self.owners == 1
     }
 
     fn index(&self) -> LogIndex {
@@ -195,9 +200,12 @@ impl<V> Turns<V> {
         }
     }
 
-    /// Whether to make a view before a reader asks, which is so unless the last such view went unread.
-    pub(crate) fn is_offer_due(&self) -> bool {
-        !std::mem::replace(&mut self.readers().unread, true)
+    /// Whether to make a view before a reader asks: not if the last such view went unread, or if it would cause a costly
+    /// copy that taking turns avoids.
+    pub(crate) fn is_offer_due(&self, patience: &Patience) -> bool {
+        let mut readers = self.readers();
+        let is_built = readers.newest.as_ref().is_some_and(View::is_built);
+        (is_built || patience.is_copy_minor()) && !std::mem::replace(&mut readers.unread, true)
     }
 
     /// Drops the view before the next command, unless readers of entry `index` are better off with it. While readers hold
@@ -210,11 +218,11 @@ impl<V> Turns<V> {
     ) -> TakenBack {
         let mut readers = self.readers();
         let Some(view) = readers.at_least(index) else {
-            let _outdated = readers.newest.take();
+            let _outdated = readers.newest.take_if(|view| !view.is_built());
             drop(readers);
             return TakenBack::Nothing;
         };
-        if view.kept || patience.is_worth_keeping(view.took) {
+        if view.kept || view.is_built() || patience.is_worth_keeping(view.took) {
             return TakenBack::Kept;
         }
         let is_held = |readers: &Readers<V>| readers.newest.as_ref().is_some_and(View::is_held);

@@ -554,6 +554,19 @@ fn reads_beside_a_busy_state_machine_see_acknowledged_entries() {
     }
 }
 
+#[test]
+fn a_view_that_the_state_machine_has_built_outlasts_a_failed_rebuild() {
+    let alone = Alone::new();
+    let mut applier = Applier::<Journal>::new(Arc::clone(&alone.shared));
+    assert_eq!(applier.run(replay(1, &["a"])), Ok(()));
+    assert_eq!(alone.shows(), (1, vec!["a".into()]));
+    assert_eq!(applier.run(replay(2, &["b"])), Ok(()));
+    applier.run(replay(3, &["half"])).expect_err("it panics");
+    applier.close();
+    let (index, state) = alone.shows();
+    assert!(index >= 1 && state.len() as u64 == index, "{state:?}");
+}
+
 /// What a slow state machine has answered is seen at once, whatever it is doing now.
 #[test]
 fn reads_do_not_wait_for_the_next_slow_command() {
@@ -562,14 +575,14 @@ fn reads_do_not_wait_for_the_next_slow_command() {
     start_applier(Arc::clone(&alone.shared), Applier::<Journal>::boxed, queue).expect("a thread");
     let nap = Duration::from_secs(3);
     let begun = Instant::now();
-    for (command, index) in ["a", "nap 20", "nap 3000"].into_iter().zip(1..) {
+    for (command, index) in ["nap 20", "nap 3000"].into_iter().zip(1..) {
         jobs.send(replay(index, &[command]))
             .expect("the thread lives");
     }
-    while alone.shared.applied_index() < 2 {
+    while alone.shared.applied_index() < 1 {
         std::thread::sleep(Duration::from_millis(1));
     }
-    assert_eq!(alone.shows(), (2, vec!["a".into(), "nap 20".into()]));
+    assert_eq!(alone.shows(), (1, vec!["nap 20".into()]));
     assert!(begun.elapsed() < nap, "{:?}", begun.elapsed());
     jobs.send(ApplyJob::Stop).expect("the thread lives");
 }
