@@ -89,7 +89,7 @@ enum Taking {
     Cutting,
     /// The frozen state has entries that are not durable on this node. After a power cut the log would not continue from
     /// its snapshot.
-    WaitsForTheLog(FrozenState),
+    WaitsForTheLog(Box<FrozenState>),
     /// The snapshotter writes it, since this time.
     Writing(LogId, Micros),
 }
@@ -272,7 +272,7 @@ impl<M: Medium, N: RaftNetwork> Driver<M, N> {
         match event {
             SnapshotEvent::Frozen(frozen) => {
                 self.snapshots.bytes_since = 0;
-                self.snapshots.taking = Taking::WaitsForTheLog(frozen);
+                self.snapshots.taking = Taking::WaitsForTheLog(Box::new(frozen));
             }
             SnapshotEvent::Resting(state) => (self.snapshots.jobs)(SnapshotJob::Fingerprint(state)),
             SnapshotEvent::Fingerprinted(own) => self.health.fingerprints.finish(now.mono, own),
@@ -347,7 +347,7 @@ impl<M: Medium, N: RaftNetwork> Driver<M, N> {
                 if frozen.id.index <= self.core.durable()
                     && !self.snapshots.removing.contains(&frozen.id) =>
             {
-                self.snapshots.taking = self.snapshots.write(&self.core, &self.shared, frozen, now);
+                self.snapshots.taking = self.snapshots.write(&self.core, &self.shared, *frozen, now);
             }
             unchanged => self.snapshots.taking = unchanged,
         }
