@@ -157,6 +157,10 @@ async fn without_a_quorum_a_name_means_the_backup_that_was_made_last() {
     assert_eq!(acts_on(&site, &[1], "describe last"), "unconfirmed-last");
     assert_eq!(acts_on(&site, &[1], "delete last"), "last");
     assert_eq!(names(&site, 1), ["unconfirmed-last"]);
+
+    fs::write(site.path("backups-1/torn.snapshot"), "damaged").expect("written");
+    let made = create_alone(&site, "create torn");
+    assert!(made.status.success(), "{made:?}");
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

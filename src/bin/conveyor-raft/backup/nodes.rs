@@ -65,7 +65,9 @@ pub(super) async fn create(
 /// The node that makes `unconfirmed-NAME` would not notice that `NAME` is taken.
 async fn refuse_if_taken(client: &Client, name: &str) -> Result<(), Failure> {
     let found = backups_named(client, &[name]).await;
-    let Some(Found { endpoint, .. }) = found.first() else {
+    // A damaged file names no cluster. It must not prevent what may be the last copy of the state.
+    let whole = found.iter().find(|it| !it.backup.cluster_id.is_empty());
+    let Some(Found { endpoint, .. }) = whole else {
         return Ok(());
     };
     Err(Failure::new(format!(
