@@ -155,6 +155,9 @@ pub enum ResponseKind {
 /// # Speed
 ///
 /// [`apply_payload`](Self::apply_payload) applies a command straight from the bytes of the log, without an owned copy.
+#[diagnostic::on_unimplemented(
+    note = "wrap a `SerdeStateMachine` in `InMemory`, and a `DiskStateMachine` in `OnDisk`"
+)]
 pub trait StateMachine: Send + 'static {
     /// A request to change the state.
     type Command: Send + 'static;
