@@ -347,7 +347,8 @@ impl<M: Medium, N: RaftNetwork> Driver<M, N> {
                 if frozen.id.index <= self.core.durable()
                     && !self.snapshots.removing.contains(&frozen.id) =>
             {
-                self.snapshots.taking = self.snapshots.write(&self.core, &self.shared, *frozen, now);
+                self.snapshots.taking =
+                    self.snapshots.write(&self.core, &self.shared, *frozen, now);
             }
             unchanged => self.snapshots.taking = unchanged,
         }
