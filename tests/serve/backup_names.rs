@@ -204,3 +204,20 @@ async fn delete_takes_the_exact_name_at_any_endpoint_before_a_newer_unconfirmed_
     }
     assert_eq!(names(&site, 2), [""; 0]);
 }
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn create_and_delete_pass_over_an_endpoint_whose_directory_fails() {
+    let _turn = common::waiting_turn();
+    let (site, _nodes) = start().await;
+    acts_on(&site, &[2], "create unconfirmed-b");
+    fs::remove_dir_all(site.path("backups-1")).expect("removed");
+    fs::write(site.path("backups-1"), "in its place").expect("written");
+    assert_eq!(acts_on(&site, &[1, 2], "create a"), "a");
+    assert_eq!(acts_on(&site, &[1, 2], "delete a"), "a");
+    // The failed directory may hold `b` itself.
+    for (nodes, args) in [(&[1][..], "create c"), (&[1, 2], "delete b")] {
+        let why = stderr(&call(&site, nodes, args, "30"));
+        assert!(why.contains("Not a directory"), "{why}");
+    }
+    assert_eq!(names(&site, 2), ["unconfirmed-b"]);
+}

@@ -355,7 +355,7 @@ pub(crate) fn unread(status: &Status) -> Failure {
 }
 
 /// The failure of a call, including the leader's endpoint if the status has it.
-fn failure_of(status: &Status) -> Failure {
+pub(crate) fn failure_of(status: &Status) -> Failure {
     let text = match status.message() {
         "" => status.code().description().to_owned(),
         // The error of a plain connection to a port with TLS.

@@ -9,10 +9,10 @@ use conveyor_raft::proto::{
     GetStateMetadataRequest, ListSnapshotsRequest, SnapshotMetadata, StateMetadata, SummaryRequest,
 };
 use futures_util::future::join_all;
-use tonic::Code;
 use tonic::transport::Channel;
+use tonic::{Code, Status};
 
-use crate::client::{Client, answer, read};
+use crate::client::{Client, answer, failure_of, read};
 use crate::failure::{Exit, Failure};
 use crate::output::note;
 
@@ -34,15 +34,25 @@ pub(super) async fn create(
                 continue;
             }
         };
-        if state.commit_index > 0
-            && !request.snapshot_id.starts_with(BackupId::UNCONFIRMED)
-            && let Some(made) = create_confirmed(client, node.clone(), &request).await?
-        {
-            if nth > 0 {
-                note!("note: the backup is at {endpoint}");
+        if state.commit_index > 0 && !request.snapshot_id.starts_with(BackupId::UNCONFIRMED) {
+            match create_confirmed(client, node.clone(), &request).await {
+                Ok(Some(made)) => {
+                    if nth > 0 {
+                        note!("note: the backup is at {endpoint}");
+                    }
+                    delete_replaced(client, &made).await;
+                    return Ok(made);
+                }
+                Ok(None) => {}
+                Err(status) if has_reason(&status, "Directory") => {
+                    last = failure_of(&status);
+                    if nth + 1 < client.endpoints().len() {
+                        note!("warning: {endpoint} cannot use its directory of backups");
+                    }
+                    continue;
+                }
+                Err(status) => return Err(failure_of(&status)),
             }
-            delete_replaced(client, &made).await;
-            return Ok(made);
         }
         unconfirmed.push((endpoint, node, state));
     }
@@ -114,7 +124,7 @@ async fn create_confirmed(
     client: &Client,
     node: Channel,
     request: &CreateSnapshotRequest,
-) -> Result<Option<SnapshotMetadata>, Failure> {
+) -> Result<Option<SnapshotMetadata>, Status> {
     // Releases up to 0.1.3 do not confirm a backup themselves.
     let summary = client.request(SummaryRequest {
         consistency: Consistency::Linearizable as i32,
@@ -131,11 +141,7 @@ async fn create_confirmed(
         .create_snapshot(request.clone())
         .await;
     match &made {
-        Err(status)
-            if detail::<BackupFailed>(status).is_some_and(|it| it.reason == "Unconfirmed") =>
-        {
-            return Ok(None);
-        }
+        Err(status) if has_reason(status, "Unconfirmed") => return Ok(None),
         Ok(made) if !has_read && !made.metadata().contains_key("conveyor-raft-confirmed") => {
             note!(
                 "warning: the node's release does not confirm backups, so this one may lack acknowledged commands"
@@ -143,7 +149,11 @@ async fn create_confirmed(
         }
         _ => {}
     }
-    answer(made).map(Some)
+    made.map(|made| Some(made.into_inner()))
+}
+
+fn has_reason(status: &Status, reason: &str) -> bool {
+    detail::<BackupFailed>(status).is_some_and(|it| it.reason == reason)
 }
 
 /// Finds the backup that a name means, and returns its node and its name there. If there is none, it returns the first
@@ -169,10 +179,12 @@ pub(super) async fn delete(client: &Client, name: &str) -> Result<String, Failur
     };
     let mut first = BackupClient::new(client.any().await?);
     let deleted = first.delete_snapshot(request(name)).await;
-    // A node without a directory for backups answers `UNIMPLEMENTED`.
+    // A node without a directory for backups answers `UNIMPLEMENTED`. One whose directory fails may have the exact name.
     if let Err(status) = &deleted
-        && matches!(status.code(), Code::NotFound | Code::Unimplemented)
+        && let is_absent = matches!(status.code(), Code::NotFound | Code::Unimplemented)
+        && (is_absent || has_reason(status, "Directory"))
         && let Some(mut found) = (both_forms(client, name).await.into_iter().rev())
+            .filter(|it| is_absent || it.backup.snapshot_id == name)
             .max_by_key(|it| (it.backup.snapshot_id == name, it.position()))
     {
         let name = found.backup.snapshot_id;
