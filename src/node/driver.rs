@@ -174,7 +174,6 @@ impl<M: Medium, N: RaftNetwork> Driver<M, N> {
         driver.note_opened_store();
         driver.core.set_digest_tag(driver.shared.machine.digest_tag);
         driver.applying.skips.restore(&driver.core);
-        driver.membership.entry_at_start = driver.own_entry().cloned();
         driver.check_own_address();
         driver.dial();
         driver.announce_facts();

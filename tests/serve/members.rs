@@ -617,6 +617,31 @@ async fn a_node_gets_a_vote_only_at_an_address_at_which_it_answers() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn an_address_that_is_corrected_before_the_node_has_joined_enters_the_configuration() {
+    let _turn = common::waiting_turn();
+    let site = Site::growing(2, 3);
+    let silent = UdpSocket::bind("127.0.0.1:0").expect("bound");
+    let dead = silent.local_addr().expect("an address").to_string();
+    let wrong = format!("advertise = \"{dead}\"\njoin = true");
+    site.reset(3, "join = true", &wrong);
+    let [_one, _two, three] = [1, 2, 3].map(|node| site.start(node));
+    let operator = Operator {
+        site: &site,
+        nodes: vec![1, 2],
+    };
+    operator.wait_for_voters(&[1, 2]);
+    operator.wait_for(3);
+    operator.runs(&["members", "add", "3"]);
+    let is_listed_dead = || operator.runs(&["members", "list"]).contains(&dead);
+    until("it is listed", || is_listed_dead().then_some(()));
+    three.kill();
+    site.reset(3, &wrong, "join = true");
+    let _three = site.start(3);
+    operator.wait_for_voters(&[1, 2, 3]);
+    until("the right address", || (!is_listed_dead()).then_some(()));
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn nodes_at_dead_addresses_found_no_cluster() {
     let _turn = common::waiting_turn();
     let mut site = Site::new(3);

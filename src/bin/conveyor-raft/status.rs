@@ -88,8 +88,9 @@ pub(crate) fn why_unreached(leader: &StatusResponse, node: u64) -> Option<String
     let failed = peer.links.iter().find(|link| !link.downs.is_empty());
     let reasons = failed.map_or_else(String::new, |it| format!(" ({})", counted(&it.downs)));
     Some(format!(
-        "the leader, node {}, cannot reach it at {}{reasons}. Check that it runs and that this UDP port is open, or \
-         restart it with a [peers] advertise that every member can dial",
+        "the leader, node {}, cannot reach it at {}{reasons}. Check that it runs and that this UDP port is open. \
+         If the address is wrong, run `conveyor-raft members update {node} --address HOST:PORT` and correct its \
+         [peers] advertise",
         leader.node_id, peer.address
     ))
 }

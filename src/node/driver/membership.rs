@@ -34,7 +34,8 @@ pub(super) struct Membership {
     held: Option<ChangeRequest>,
     auto_join: AutoJoin,
     /// This node in the configuration that it started with; none once that entry has changed.
-    pub(super) entry_at_start: Option<MemberInfo>,
+    entry_at_start: Option<MemberInfo>,
+    has_seen_own_entry: bool,
     /// Whether the settings name this node's address, so that it is the same after a restart.
     has_fixed_address: bool,
     /// The write of this node's first configuration, until it is durable.
@@ -51,6 +52,7 @@ impl Membership {
             held: None,
             auto_join: AutoJoin::new(auto_join),
             entry_at_start: None,
+            has_seen_own_entry: false,
             has_fixed_address,
             founding_write: None,
             warned_of_single: false,

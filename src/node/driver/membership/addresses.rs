@@ -100,9 +100,13 @@ impl<M: Medium, N: RaftNetwork> Driver<M, N> {
                 mine.replica.node
             )
         });
-        if self.membership.entry_at_start.as_ref() != Some(mine) {
+        // A node that joins has no entry at its start, and its first one may have an address from an earlier start.
+        if !self.membership.has_seen_own_entry {
+            self.membership.entry_at_start = Some(mine.clone());
+        } else if self.membership.entry_at_start.as_ref() != Some(mine) {
             self.membership.entry_at_start = None;
         }
+        self.membership.has_seen_own_entry = true;
         if let Some(advice) = &advice {
             self.shared.emit(NodeEvent::Advice(advice.clone()));
         }
