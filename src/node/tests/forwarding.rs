@@ -293,7 +293,7 @@ fn a_query_is_answered_by_its_receiver_and_enters_no_log() {
         assert_eq!((leads, told.peers.len()), (node == leader, 2));
     }
     // As a release that knows no question at all answers this one.
-    let newer = Bytes::from_static(&[0, 2]);
+    let newer = Bytes::from_static(&[0, 255]);
     let mut told = drivers.hand_in(follower, EntryKind::System, newer);
     let told = drivers.settle(&mut told);
     assert!(
