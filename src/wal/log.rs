@@ -256,6 +256,7 @@ pub struct LogStorage<M: Medium> {
     pub(super) idle_marked: bool,
     pub(super) told_timeout_ms: u32,
     pub(super) closed_cleanly: bool,
+    pub(super) is_new: bool,
     /// The last attempt to make a segment met a shortage, and the next one is due.
     pub(super) shortage: bool,
     pub(super) disk_full: bool,
@@ -292,6 +293,11 @@ impl<M: Medium> LogStorage<M> {
     /// older copy.
     pub fn meta_seq(&self) -> u64 {
         self.meta.seq.get()
+    }
+
+    /// Whether the log is open for the first time.
+    pub(crate) fn is_new(&self) -> bool {
+        self.is_new
     }
 
     /// Term and vote as last written, durable or not.

@@ -37,6 +37,8 @@ impl<M: Medium> LogStorage<M> {
         let files = Arc::clone(medium.files());
         let meta = open_meta(&*files, identity)?;
         let closed_cleanly = meta.clean_end.get() != 0;
+        // META is created with this count, and each open raises it.
+        let is_new = meta.seq.get() == 1;
         let replayer = Replayer::new(&*files, meta, options.distrust_page_cache);
         let listing = scan::list(&*files, &meta.log_id)?;
         let mut recovered = replayer.replay(&listing)?;
@@ -65,6 +67,7 @@ impl<M: Medium> LogStorage<M> {
         log.pool = pool.into_iter().map(FreeSegment::unmapped).collect();
         log.told_timeout_ms = told;
         log.closed_cleanly = closed_cleanly;
+        log.is_new = is_new;
         log.order_segment(Duration::ZERO);
         log.order_pages();
         Ok(log)
@@ -120,6 +123,7 @@ impl<M: Medium> LogStorage<M> {
             idle_marked: true,
             told_timeout_ms: 0,
             closed_cleanly: false,
+            is_new: false,
             shortage: false,
             disk_full: false,
             disk: Disk::default(),

@@ -310,6 +310,30 @@ fn a_later_update_by_an_operator_stands() {
     assert_eq!(entry(&drivers, leader, member).peer_address, "planned:1");
 }
 
+#[test]
+fn a_joiner_offers_its_address_only_if_an_earlier_start_may_have_had_another() {
+    for (has_restarted, expected) in [(false, "proxy:1"), (true, "node-4:1")] {
+        let (mut drivers, leader) = led();
+        let joiner = drivers.start_another();
+        if has_restarted {
+            drivers.crash(joiner, Crash::PowerCut);
+            drivers.start(joiner);
+        }
+        drivers.run(SECOND, |_| false);
+        let member = MemberInfo {
+            replica: drivers.node(joiner).shared.me,
+            peer_address: "proxy:1".to_owned(),
+            ..entry(&drivers, leader, leader)
+        };
+        let added = change(&mut drivers, leader, Change::AddLearner(member));
+        assert!(matches!(added, Some(Ok(_))), "{added:?}");
+        drivers.run(SECOND, |_| false);
+        find_moved(&drivers, joiner);
+        drivers.run(20 * SECOND, |_| false);
+        assert_eq!(entry(&drivers, leader, joiner).peer_address, expected);
+    }
+}
+
 /// Both are found again and again, and the first offers nothing.
 #[test]
 fn a_member_that_stays_does_not_keep_another_from_moving() {

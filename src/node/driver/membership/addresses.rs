@@ -88,7 +88,7 @@ impl<M: Medium, N: RaftNetwork> Driver<M, N> {
             return;
         };
         let (advertised, configured) = (&self.facts.peer_address, &mine.peer_address);
-        // A port that the system chooses is another one at each start, and nobody dials a cluster of one.
+        // A port that the system chooses is another one at each start, and no peer dials a cluster of one.
         let is_alone = (self.core.configuration()).is_some_and(|it| it.members().count() == 1);
         let matters = self.membership.has_fixed_address || !is_alone;
         let differs = matters && advertised != configured && can_be_dialled(advertised);
@@ -100,8 +100,9 @@ impl<M: Medium, N: RaftNetwork> Driver<M, N> {
                 mine.replica.node
             )
         });
-        // A node that joins has no entry at its start, and its first one may have an address from an earlier start.
-        if !self.membership.has_seen_own_entry {
+        // The first entry of a node that joins may have the address of an earlier start. Without such a start, an
+        // address that differs is the operator's choice.
+        if !self.membership.has_seen_own_entry && !self.log.is_new() {
             self.membership.entry_at_start = Some(mine.clone());
         } else if self.membership.entry_at_start.as_ref() != Some(mine) {
             self.membership.entry_at_start = None;
