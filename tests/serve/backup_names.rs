@@ -206,16 +206,30 @@ async fn delete_takes_the_exact_name_at_any_endpoint_before_a_newer_unconfirmed_
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn create_and_delete_pass_over_an_endpoint_whose_directory_fails() {
+async fn commands_pass_over_an_endpoint_whose_directory_fails() {
     let _turn = common::waiting_turn();
     let (site, _nodes) = start().await;
     acts_on(&site, &[2], "create unconfirmed-b");
     fs::remove_dir_all(site.path("backups-1")).expect("removed");
     fs::write(site.path("backups-1"), "in its place").expect("written");
-    assert_eq!(acts_on(&site, &[1, 2], "create a"), "a");
-    assert_eq!(acts_on(&site, &[1, 2], "delete a"), "a");
+    let file = site.path("backups-2/a.snapshot");
+    for (args, name) in [
+        ("list", "unconfirmed-b"),
+        ("create unconfirmed-c", "unconfirmed-c"),
+        ("delete unconfirmed-c", "unconfirmed-c"),
+        ("create a", "a"),
+        (&format!("upload {} --id a2", file.display()), "a2"),
+        ("cleanup --keep 1", "a"),
+        ("delete a2", "a2"),
+    ] {
+        assert_eq!(acts_on(&site, &[1, 2], args), name, "{args}");
+    }
     // The failed directory may hold `b` itself.
-    for (nodes, args) in [(&[1][..], "create c"), (&[1, 2], "delete b")] {
+    for (nodes, args) in [
+        (&[1][..], "create c"),
+        (&[1], "list"),
+        (&[1, 2], "delete b"),
+    ] {
         let why = stderr(&call(&site, nodes, args, "30"));
         assert!(why.contains("Not a directory"), "{why}");
     }

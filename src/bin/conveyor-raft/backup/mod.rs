@@ -22,8 +22,8 @@ use crate::output::{self, count, note, say};
 ///
 /// A backup is one checksummed file on the node that is asked. The node needs [backup] dir; a follower can be used.
 /// Fetch the file and keep it elsewhere. create, fetch, describe and delete choose among the endpoints, and the other
-/// commands use the first that answers. Needs an operator certificate, except for verify and restore, which work on
-/// local files. --timeout does not apply to the transfer or creation of a backup.
+/// commands use the first that answers and can read its directory. Needs an operator certificate, except for verify and
+/// restore, which work on local files. --timeout does not apply to the transfer or creation of a backup.
 #[derive(Debug, Args)]
 pub(crate) struct BackupArgs {
     #[command(subcommand)]
@@ -176,7 +176,7 @@ pub(crate) async fn run(args: BackupArgs) -> Result<(), Failure> {
 
 async fn open(args: ClientArgs) -> Result<(Client, BackupClient<Channel>), Failure> {
     let client = Client::new(args)?;
-    let backup = BackupClient::new(client.any().await?);
+    let backup = BackupClient::new(nodes::first_usable(&client).await?);
     Ok((client, backup))
 }
 

@@ -1,5 +1,7 @@
 //! Chooses the node at which a backup is created, and finds that node again.
 
+use std::cmp::Reverse;
+
 use conveyor_raft::backup::BackupId;
 use conveyor_raft::grpc::detail;
 use conveyor_raft::proto::backup_client::BackupClient;
@@ -46,9 +48,7 @@ pub(super) async fn create(
                 Ok(None) => {}
                 Err(status) if has_reason(&status, "Directory") => {
                     last = failure_of(&status);
-                    if nth + 1 < client.endpoints().len() {
-                        note!("warning: {endpoint} cannot use its directory of backups");
-                    }
+                    warn_of_directory(client, endpoint);
                     continue;
                 }
                 Err(status) => return Err(failure_of(&status)),
@@ -56,20 +56,59 @@ pub(super) async fn create(
         }
         unconfirmed.push((endpoint, node, state));
     }
-    let newest = unconfirmed
-        .into_iter()
-        .rev()
-        .max_by_key(|it| it.2.commit_index);
-    let (endpoint, node, state) = newest.ok_or(last)?;
-    if request.snapshot_id.is_empty() {
-        request.snapshot_id = format!("at-{:015}-index-{}", state.timestamp, state.commit_index);
-    } else if !request.snapshot_id.starts_with(BackupId::UNCONFIRMED) {
-        refuse_if_taken(client, &request.snapshot_id).await?;
+    let name = request.snapshot_id.clone();
+    if !unconfirmed.is_empty() && !name.is_empty() && !name.starts_with(BackupId::UNCONFIRMED) {
+        refuse_if_taken(client, &name).await?;
     }
-    request.snapshot_id = unconfirmed_name(&request.snapshot_id);
-    let made = answer(BackupClient::new(node).create_snapshot(request).await)?;
-    warn_if_unconfirmed(&made.snapshot_id, endpoint);
-    Ok(made)
+    unconfirmed.sort_by_key(|it| Reverse(it.2.commit_index));
+    for (endpoint, node, state) in unconfirmed {
+        let dated = format!("at-{:015}-index-{}", state.timestamp, state.commit_index);
+        request.snapshot_id = unconfirmed_name(if name.is_empty() { &dated } else { &name });
+        match BackupClient::new(node)
+            .create_snapshot(request.clone())
+            .await
+        {
+            Err(status) if has_reason(&status, "Directory") => {
+                last = failure_of(&status);
+                warn_of_directory(client, endpoint);
+            }
+            made => {
+                return answer(made).inspect(|it| warn_if_unconfirmed(&it.snapshot_id, endpoint));
+            }
+        }
+    }
+    Err(last)
+}
+
+/// The first node that responds and can read its directory of backups. If there is none, it returns the first that
+/// responds, which can tell why.
+pub(super) async fn first_usable(client: &Client) -> Result<Channel, Failure> {
+    if client.endpoints().len() < 2 {
+        return client.any().await;
+    }
+    let mut first = Err(Failure::new("no endpoint given"));
+    for endpoint in client.endpoints() {
+        let reached = client.channel(endpoint).await;
+        if let Ok(node) = &reached {
+            let request = client.request(ListSnapshotsRequest {});
+            let listed = BackupClient::new(node.clone())
+                .list_snapshots(request)
+                .await;
+            if !listed.is_err_and(|status| has_reason(&status, "Directory")) {
+                return reached;
+            }
+            warn_of_directory(client, endpoint);
+        }
+        first = first.or(reached);
+    }
+    first
+}
+
+/// With a single endpoint, the command's error says as much.
+fn warn_of_directory(client: &Client, endpoint: &str) {
+    if client.endpoints().len() > 1 {
+        note!("warning: {endpoint} cannot use its directory of backups");
+    }
 }
 
 /// The node that makes `unconfirmed-NAME` would not notice that `NAME` is taken.
