@@ -139,7 +139,10 @@ impl RaftLogStorage<Types> for Log {
     async fn purge(&mut self, last: LogIdOf<Types>) -> io::Result<()> {
         let mut kept = locked(&self.0);
         kept.purged = Some(last);
-        kept.entries = kept.entries.split_off(&(last.index() + 1));
+        let rest = kept.entries.split_off(&(last.index() + 1));
+        let purged = std::mem::replace(&mut kept.entries, rest);
+        // openraft's core waits for this call, and a million entries take long to free.
+        tokio::task::spawn_blocking(move || drop(purged));
         Ok(())
     }
 }
