@@ -271,6 +271,8 @@ fn no_change_before_an_entry_of_the_term_is_committed() {
     one.append(3, 2, LogId::new(2, 2), &[], 2);
     assert_eq!(one.core.commit(), 2, "the members are settled");
     one.lead_connected();
+    // A change is also refused as busy until the voters that it needs have answered.
+    one.tell(2, Message::HeartbeatReply(beat_reply(2, 3, 7)));
     one.change(vec![Change::Remove(3)]);
     assert_eq!(one.refusals(), [ChangeError::Busy]);
     assert_eq!(one.core.last(), LogId::new(3, 3), "nothing was appended");
