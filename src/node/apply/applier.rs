@@ -200,6 +200,8 @@ impl<S: StateMachine> Applier<S> {
 
     /// Answers the proposals up to entry `last`; "unknown" if their entry was not applied, or is another one.
     fn answer_through(&mut self, last: LogIndex) {
+        let turns = self.patience.as_ref().and(self.view.turns());
+        let _freed_after_the_answers = turns.and_then(|it| it.retire(self.view.index()));
         self.shared.pending.take_through(last, &mut self.answered);
         let (mut others, mut to_peers) = (Vec::new(), Vec::new());
         // An outcome is large, and `Peekable` would copy each several times.
@@ -531,6 +533,9 @@ impl<S: StateMachine> Applier<S> {
         };
         let before = patience.waited();
         self.view.take_back(patience);
+        if patience.expects_copy() {
+            merge_freed_blocks();
+        }
         let waited = patience.waited() - before;
         self.slice.exclude(waited);
         waited
@@ -652,6 +657,12 @@ impl<S: StateMachine> DynApplier for Applier<S> {
     fn close(self: Box<Self>) {
         Applier::close(*self);
     }
+}
+
+/// glibc merges small freed blocks only when it is asked for a large one. Otherwise each copy of a tree fills the holes
+/// that the last one has left, ever more scattered, and takes twice as long to make and to free.
+fn merge_freed_blocks() {
+    drop(std::hint::black_box(Vec::<u8>::with_capacity(4096)));
 }
 
 #[inline]

@@ -75,6 +75,11 @@ impl Patience {
         self.copy() <= self.usual.get().max(SHORTEST_WAIT)
     }
 
+    /// Whether a view makes the next command copy much.
+    pub(crate) fn expects_copy(&self) -> bool {
+        self.is_shared && !self.is_copy_minor()
+    }
+
     /// Whether a view that took this long to make costs more than the copy that it forces.
     pub(crate) fn is_worth_keeping(&self, took: Duration) -> bool {
         took > self.copy().max(SHORTEST_WAIT)
@@ -200,6 +205,17 @@ mod tests {
         let mut patience = Patience::default();
         job(&mut patience, TakenBack::Held, [9 * MS; 2]);
         assert!(!patience.wait());
+    }
+
+    #[test]
+    fn a_copy_is_expected_only_of_a_large_state_whose_view_is_held() {
+        let expects = |mut patience: Patience, view| {
+            patience.begin_turn(view);
+            patience.expects_copy()
+        };
+        assert!(expects(taught(), TakenBack::Held));
+        assert!(!expects(taught(), TakenBack::Returned));
+        assert!(!expects(Patience::default(), TakenBack::Held));
     }
 
     #[test]

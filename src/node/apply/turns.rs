@@ -55,6 +55,11 @@ impl<V> View<V> {
     fn is_held(&self) -> bool {
         Arc::strong_count(&self.applied) > 1 || Arc::strong_count(&self.applied.view) > self.owners
     }
+
+    /// Whether neither a reader nor the state machine shares it.
+    fn is_last(&self) -> bool {
+        Arc::strong_count(&self.applied) == 1 && Arc::strong_count(&self.applied.view) == 1
+    }
 }
 
 /// Hands views of type `V` to readers, and takes them back.
@@ -99,6 +104,12 @@ impl<V> Failure<V> {
 impl<V> Readers<V> {
     fn at_least(&self, index: LogIndex) -> Option<&View<V>> {
         self.newest.as_ref().filter(|view| view.index() >= index)
+    }
+
+    /// Takes a view that is older than entry `index`, unless it may be all that is left after a failure.
+    fn take_outdated(&mut self, index: LogIndex) -> Option<View<V>> {
+        let is_sound = self.failure.is_none();
+        (self.newest).take_if(|view| is_sound && view.index() < index && !view.is_built())
     }
 
     /// Returns the previous view. It may be the last of a large state, so drop it without the lock.
@@ -218,7 +229,7 @@ impl<V> Turns<V> {
     ) -> TakenBack {
         let mut readers = self.readers();
         let Some(view) = readers.at_least(index) else {
-            let _outdated = readers.newest.take_if(|view| !view.is_built());
+            let _outdated = readers.take_outdated(index);
             drop(readers);
             return TakenBack::Nothing;
         };
@@ -249,6 +260,13 @@ impl<V> Turns<V> {
             }
         }
         taken
+    }
+
+    /// Gives up a view that is older than entry `index`, so that its copy of the state ends with its last reader. If it
+    /// has none, it is returned, since dropping it may take long.
+    pub(crate) fn retire(&self, index: LogIndex) -> Option<View<V>> {
+        let outdated = self.readers().take_outdated(index);
+        outdated.filter(View::is_last)
     }
 
     /// The summary of the last view. It waits for a reader that makes a view.

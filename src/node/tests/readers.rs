@@ -21,6 +21,8 @@ thread_local! {
     static COPIES: Cell<u32> = const { Cell::new(0) };
     /// How long a copy seems to take.
     static COST: Cell<Duration> = const { Cell::new(Duration::ZERO) };
+    /// A view that is dropped during the next copy.
+    static HELD_UNTIL_COPY: Cell<Option<Arc<Count>>> = const { Cell::new(None) };
 }
 
 #[derive(Default, serde::Serialize, serde::Deserialize)]
@@ -29,6 +31,7 @@ struct Count(u64);
 impl Clone for Count {
     fn clone(&self) -> Self {
         COPIES.set(COPIES.get() + 1);
+        HELD_UNTIL_COPY.take();
         std::thread::sleep(COST.get());
         Self(self.0)
     }
@@ -124,6 +127,24 @@ fn a_view_that_is_held_stays_as_it_was_and_costs_one_copy() {
     (0..3).for_each(|_| fixture.apply(10));
     assert_eq!((held.view.0, fixture.read().view.0), (1, 31));
     assert_eq!(COPIES.get(), 1);
+}
+
+#[test]
+fn the_copy_for_a_held_view_ends_with_its_reader() {
+    let mut fixture = Fixture::taught(Duration::from_millis(50));
+    let held = Arc::clone(&fixture.read().view);
+    fixture.apply(1);
+    assert_eq!(Arc::strong_count(&held), 1);
+}
+
+#[test]
+fn a_copy_whose_reader_has_left_meanwhile_is_freed_without_another_read() {
+    let mut fixture = Fixture::taught(Duration::from_millis(50));
+    let held = Arc::clone(&fixture.read().view);
+    let copy = Arc::downgrade(&held);
+    HELD_UNTIL_COPY.set(Some(held));
+    fixture.apply(1);
+    assert_eq!((COPIES.get(), copy.strong_count()), (1, 0));
 }
 
 #[test]

@@ -128,6 +128,7 @@ fn apply(state: &State, entries: std::ops::RangeInclusive<LogIndex>) {
     let _ = state.reached.raise(current.at.index, current.at.index);
     drop(current);
     assert_eq!(state.release(), None);
+    state.turns().expect("in memory").retire(state.index());
 }
 
 /// A state of one whole entry, and not older than what was answered before the read.
