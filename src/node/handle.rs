@@ -23,7 +23,7 @@ use std::pin::{Pin, pin};
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::sync::mpsc::{self, RecvTimeoutError};
-use std::task::{Context, Poll};
+use std::task::{Context, Poll, ready};
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -407,16 +407,26 @@ impl<S: StateMachine> RaftNode<S> {
         }
     }
 
-    /// Proposes a command that was encoded, and waits for its response.
-    pub(super) async fn propose_encoded(
+    /// Queues a command that was encoded, and returns its response as a future. An `async fn` would keep its arguments,
+    /// and thousands of callers wait at once.
+    pub(super) fn propose_encoded(
         &self,
         timer: ProposalTimer,
         payload: Result<Bytes, CommandError>,
         options: ProposeOptions,
-    ) -> Result<S::Response, ProposeError> {
-        let queue = |proposal| self.queue(proposal);
-        let proposed = self.propose_payload(timer, payload, options, queue).await;
-        proposed.map(|(_, response)| response.into_typed())
+    ) -> impl Future<Output = Result<S::Response, ProposeError>> {
+        let mut queued = self
+            .queue_command(&timer, payload, options)
+            .map_err(Box::new);
+        std::future::poll_fn(move |context| {
+            let result = match &mut queued {
+                Ok(answer) => ready!(Pin::new(answer).poll(context)).unwrap_or(Err(UNANSWERED)),
+                Err(refusal) => Err(ProposeError::clone(refusal)),
+            };
+            let metrics = &self.shared().proposal_metrics;
+            metrics.finish_as(&timer, &result, S::response_kind);
+            Poll::Ready(result)
+        })
     }
 }
 

@@ -95,8 +95,9 @@ impl<S: StateMachine> RaftNode<S> {
         // The command has not been sent, whatever became of an entry that opens a session.
         let mut refusal = ProposeError::Deadline;
         let open = || {
+            let known = self.term_and_leader();
             let opened = self.submit_system(SystemEntry::OpenSession, attempts.options());
-            self.unless_leader_is_replaced(opened)
+            self.unless_leader_is_replaced(known, opened)
         };
         let pause_after = |error: &ProposeError| {
             if error.certainty() == Certainty::NotApplied {

@@ -191,9 +191,9 @@ impl<S> RaftNode<S> {
         S: StateMachine,
     {
         loop {
-            let timer = self.shared().time_proposal(kind);
+            let (known, timer) = (self.term_and_leader(), self.shared().time_proposal(kind));
             let attempt = self.propose_encoded(timer, Ok(payload.clone()), attempts.options());
-            let error = match self.unless_leader_is_replaced(attempt).await {
+            let error = match self.unless_leader_is_replaced(known, attempt).await {
                 Ok(response) => return Ok(response),
                 Err(error) => error,
             };
@@ -202,22 +202,22 @@ impl<S> RaftNode<S> {
             }
             let pause = self.pause_after(&error, attempts.forward);
             match pause.filter(|pause| *pause < attempts.left()) {
-                Some(pause) => tokio::time::sleep(pause).await,
+                Some(pause) => rare_sleep(pause).await,
                 None => return Err(error),
             }
         }
     }
 
-    /// Gives up a forwarded attempt soon after another leader is known. The connection to a dead leader may take
-    /// longer to fail than the caller waits.
+    /// Gives up a forwarded attempt soon after the leader that was `known` before it is replaced. The connection to a
+    /// dead leader may take longer to fail than the caller waits.
     pub(super) fn unless_leader_is_replaced<T, F>(
         &self,
+        known: (Term, Option<NodeId>),
         attempt: F,
     ) -> impl Future<Output = Result<T, ProposeError>> + use<S, T, F>
     where
         F: Future<Output = Result<T, ProposeError>>,
     {
-        let known = self.term_and_leader();
         let follower = (known.1 != Some(self.id())).then(|| self.shared_handle());
         async move {
             let Some(shared) = follower else {
@@ -225,7 +225,7 @@ impl<S> RaftNode<S> {
             };
             let replaced = async {
                 other_leader(&shared, known).await;
-                tokio::time::sleep(FORMER_LEADER_GRACE).await;
+                rare_sleep(FORMER_LEADER_GRACE).await;
             };
             tokio::select! {
                 biased;
@@ -260,6 +260,11 @@ impl<S> RaftNode<S> {
         let published = self.shared().published();
         !stopped && !published.stopping && published.failure.is_none()
     }
+}
+
+/// A timer is large, so this one takes no room in the future of a call that never sleeps.
+fn rare_sleep(duration: Duration) -> impl Future<Output = ()> {
+    Box::pin(tokio::time::sleep(duration))
 }
 
 /// Waits until the node knows another leader or term than `known`.
