@@ -178,9 +178,7 @@ impl<T: SerdeStateMachine> StateMachine for InMemory<T> {
         changes: &mut Changes,
     ) -> Result<T::Response, CommandError> {
         // The leader has decoded it, so one pass will do unless it has the markers for too deep a nesting.
-        let begins_level = |byte: &&u8| matches!(byte, 0x80..=0x9f | 0xc7..=0xc9 | 0xd4..=0xdf);
-        let is_flat = payload.iter().filter(begins_level).count() < COMMAND_DEPTH - 1;
-        let command = if is_flat {
+        let command = if most_levels(payload) < COMMAND_DEPTH - 1 {
             read(payload, COMMAND_DEPTH)
         } else {
             read_request(payload)
@@ -313,6 +311,17 @@ pub(crate) fn read_request<V: DeserializeOwned>(bytes: &[u8]) -> io::Result<V> {
     // The decoder counts the levels of enums only when it skips them.
     read::<IgnoredAny>(bytes, COMMAND_DEPTH)?;
     read(bytes, COMMAND_DEPTH)
+}
+
+/// Counts the bytes that could begin a map, an array or an extension, and so a level of nesting.
+fn most_levels(bytes: &[u8]) -> usize {
+    // Without branches and with sums of one byte, the compiler uses vector instructions.
+    let begins_level = |byte: &u8| {
+        let within = |markers: RangeInclusive<u8>| u8::from(markers.contains(byte));
+        within(0x80..=0x9f) + within(0xc7..=0xc9) + within(0xd4..=0xdf)
+    };
+    let count = |chunk: &[u8]| usize::from(chunk.iter().map(begins_level).sum::<u8>());
+    bytes.chunks(128).map(count).sum()
 }
 
 /// Decodes a response, or the answer to a query.

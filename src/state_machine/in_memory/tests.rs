@@ -255,3 +255,14 @@ fn copies_get_one_warning_if_they_are_slow_and_take_much_of_the_time() {
     assert_eq!(warnings(3, 1_000_000, 1_000_000), 0);
     assert_eq!(warnings(10_000, 500, 400), 0);
 }
+
+#[test]
+fn every_marker_of_a_level_is_counted_at_any_length() {
+    for byte in 0..=u8::MAX {
+        let begins_level = matches!(byte, 0x80..=0x9f | 0xc7..=0xc9 | 0xd4..=0xdf);
+        for len in [0, 1, 127, 128, 256, 1000] {
+            let expected = if begins_level { len } else { 0 };
+            assert_eq!(most_levels(&vec![byte; len]), expected, "{byte:#x}");
+        }
+    }
+}
