@@ -229,6 +229,7 @@ async fn commands_pass_over_an_endpoint_whose_directory_fails() {
         (&[1][..], "create c"),
         (&[1], "list"),
         (&[1, 2], "delete b"),
+        (&[2, 1], "delete b"),
     ] {
         let why = stderr(&call(&site, nodes, args, "30"));
         assert!(why.contains("Not a directory"), "{why}");

@@ -90,11 +90,7 @@ pub(super) async fn first_usable(client: &Client) -> Result<Channel, Failure> {
     for endpoint in client.endpoints() {
         let reached = client.channel(endpoint).await;
         if let Ok(node) = &reached {
-            let request = client.request(ListSnapshotsRequest {});
-            let listed = BackupClient::new(node.clone())
-                .list_snapshots(request)
-                .await;
-            if !listed.is_err_and(|status| has_reason(&status, "Directory")) {
+            if directory_error(client, node.clone()).await.is_none() {
                 return reached;
             }
             warn_of_directory(client, endpoint);
@@ -102,6 +98,13 @@ pub(super) async fn first_usable(client: &Client) -> Result<Channel, Failure> {
         first = first.or(reached);
     }
     first
+}
+
+/// Why a node cannot read its directory of backups, if it says so.
+async fn directory_error(client: &Client, node: Channel) -> Option<Status> {
+    let request = client.request(ListSnapshotsRequest {});
+    let listed = BackupClient::new(node).list_snapshots(request).await;
+    listed.err().filter(|it| has_reason(it, "Directory"))
 }
 
 /// With a single endpoint, the command's error says as much.
@@ -218,20 +221,34 @@ pub(super) async fn delete(client: &Client, name: &str) -> Result<String, Failur
     };
     let mut first = BackupClient::new(client.any().await?);
     let deleted = first.delete_snapshot(request(name)).await;
-    // A node without a directory for backups answers `UNIMPLEMENTED`. One whose directory fails may have the exact name.
+    // A node without a directory for backups answers `UNIMPLEMENTED`.
     if let Err(status) = &deleted
-        && let is_absent = matches!(status.code(), Code::NotFound | Code::Unimplemented)
-        && (is_absent || has_reason(status, "Directory"))
+        && (matches!(status.code(), Code::NotFound | Code::Unimplemented)
+            || has_reason(status, "Directory"))
         && let Some(mut found) = (both_forms(client, name).await.into_iter().rev())
-            .filter(|it| is_absent || it.backup.snapshot_id == name)
             .max_by_key(|it| (it.backup.snapshot_id == name, it.position()))
     {
+        if found.backup.snapshot_id != name {
+            refuse_if_unlisted(client, name).await?;
+        }
         let name = found.backup.snapshot_id;
         answer(found.node.delete_snapshot(request(&name)).await)?;
         note!("note: the backup was {name} at {}", found.endpoint);
         return Ok(name);
     }
     answer(deleted).map(|_| name.to_owned())
+}
+
+/// A directory that fails may hold the exact name, so its unconfirmed form must not be deleted in its place.
+async fn refuse_if_unlisted(client: &Client, name: &str) -> Result<(), Failure> {
+    let refusals = client.endpoints().iter().map(async |endpoint| {
+        let status = directory_error(client, client.channel(endpoint).await.ok()?).await?;
+        let unconfirmed = unconfirmed_name(name);
+        note!("note: {endpoint} may have {name}; to delete {unconfirmed}, give that name");
+        Some(failure_of(&status))
+    });
+    let mut refusals = join_all(refusals).await.into_iter().flatten();
+    refusals.next().map_or(Ok(()), Err)
 }
 
 /// A backup, and the node that has it.
