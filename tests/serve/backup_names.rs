@@ -210,29 +210,54 @@ async fn commands_pass_over_an_endpoint_whose_directory_fails() {
     let _turn = common::waiting_turn();
     let (site, _nodes) = start().await;
     acts_on(&site, &[2], "create unconfirmed-b");
+    // Node 1 lists this name and cannot delete it, so that of node 2 must stay.
+    fs::create_dir(site.path("backups-1/unconfirmed-b.snapshot")).expect("created");
+    let kept = call(&site, &[1, 2], "delete unconfirmed-b", "30");
+    assert_eq!(kept.status.code(), Some(3), "{}", stderr(&kept));
     fs::remove_dir_all(site.path("backups-1")).expect("removed");
     fs::write(site.path("backups-1"), "in its place").expect("written");
-    let file = site.path("backups-2/a.snapshot");
     for (args, name) in [
         ("list", "unconfirmed-b"),
         ("create unconfirmed-c", "unconfirmed-c"),
         ("delete unconfirmed-c", "unconfirmed-c"),
         ("create a", "a"),
-        (&format!("upload {} --id a2", file.display()), "a2"),
+        ("create a2", "a2"),
         ("cleanup --keep 1", "a"),
         ("delete a2", "a2"),
     ] {
         assert_eq!(acts_on(&site, &[1, 2], args), name, "{args}");
     }
-    // The failed directory may hold `b` itself.
+    let validated = call(
+        &site,
+        &[1, 2],
+        "restore-node unconfirmed-b --validate-only",
+        "30",
+    );
+    assert!(validated.status.success(), "{}", stderr(&validated));
+    // The failed directory may hold `b` itself, or `d`.
     for (nodes, args) in [
         (&[1][..], "create c"),
         (&[1], "list"),
         (&[1, 2], "delete b"),
         (&[2, 1], "delete b"),
+        (&[2, 1], "delete d"),
+        (&[2, 1], "describe d"),
     ] {
         let why = stderr(&call(&site, nodes, args, "30"));
-        assert!(why.contains("Not a directory"), "{why}");
+        assert!(why.contains("Not a directory"), "{args}: {why}");
+    }
+    // A restore stays at the first node, or its repetition could found a second cluster.
+    let file = site.path("backups-2/unconfirmed-b.snapshot");
+    for args in [
+        format!("upload {} --id e", file.display()),
+        format!("restore-node unconfirmed-b --cluster {:032x}", 1),
+    ] {
+        let output = call(&site, &[1, 2], &args, "2");
+        let why = stderr(&output);
+        assert!(
+            !output.status.success() && !why.contains("warning"),
+            "{why}"
+        );
     }
     assert_eq!(names(&site, 2), ["unconfirmed-b"]);
 }

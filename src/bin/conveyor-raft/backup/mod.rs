@@ -21,9 +21,10 @@ use crate::output::{self, count, note, say};
 /// Create, list, fetch, verify and restore backups of the state.
 ///
 /// A backup is one checksummed file on the node that is asked. The node needs [backup] dir; a follower can be used.
-/// Fetch the file and keep it elsewhere. create, fetch, describe and delete choose among the endpoints, and the other
-/// commands use the first that answers and can read its directory. Needs an operator certificate, except for verify and
-/// restore, which work on local files. --timeout does not apply to the transfer or creation of a backup.
+/// Fetch the file and keep it elsewhere. create, fetch, describe and delete choose among the endpoints. The other
+/// commands use the first that answers, but list, cleanup and --validate-only pass over one that cannot read its
+/// directory. Needs an operator certificate, except for verify and restore, which work on local files.
+/// --timeout does not apply to the transfer or creation of a backup.
 #[derive(Debug, Args)]
 pub(crate) struct BackupArgs {
     #[command(subcommand)]
@@ -95,7 +96,7 @@ enum BackupCommand {
     /// Delete a backup.
     ///
     /// If the first endpoint that answers has no backup of this name, deletes the newest at another endpoint. Deletes
-    /// unconfirmed-NAME only if no endpoint that answers has NAME.
+    /// unconfirmed-NAME only if no endpoint that answers has NAME or an unreadable directory.
     Delete {
         #[command(flatten)]
         client: ClientArgs,
@@ -280,7 +281,13 @@ async fn describe(args: ClientArgs, id: Option<String>) -> Result<(), Failure> {
 }
 
 async fn restore_node(args: ClientArgs, request: RestoreSnapshotRequest) -> Result<(), Failure> {
-    let (client, mut backup) = open(args).await?;
+    let client = Client::new(args)?;
+    // If a restore went on to the next node, its repetition could found the cluster a second time.
+    let mut backup = BackupClient::new(if request.validate_only {
+        nodes::first_usable(&client).await?
+    } else {
+        client.any().await?
+    });
     // No timeout, since the duration depends on the size of the state.
     let done = answer(backup.restore_snapshot(request).await)?;
     client.print(&done, |done| {

@@ -90,7 +90,8 @@ pub(super) async fn first_usable(client: &Client) -> Result<Channel, Failure> {
     for endpoint in client.endpoints() {
         let reached = client.channel(endpoint).await;
         if let Ok(node) = &reached {
-            if directory_error(client, node.clone()).await.is_none() {
+            let listed = list(client, &mut BackupClient::new(node.clone())).await;
+            if !listed.is_err_and(|status| has_reason(&status, "Directory")) {
                 return reached;
             }
             warn_of_directory(client, endpoint);
@@ -98,13 +99,6 @@ pub(super) async fn first_usable(client: &Client) -> Result<Channel, Failure> {
         first = first.or(reached);
     }
     first
-}
-
-/// Why a node cannot read its directory of backups, if it says so.
-async fn directory_error(client: &Client, node: Channel) -> Option<Status> {
-    let request = client.request(ListSnapshotsRequest {});
-    let listed = BackupClient::new(node).list_snapshots(request).await;
-    listed.err().filter(|it| has_reason(it, "Directory"))
 }
 
 /// With a single endpoint, the command's error says as much.
@@ -116,7 +110,7 @@ fn warn_of_directory(client: &Client, endpoint: &str) {
 
 /// The node that makes `unconfirmed-NAME` would not notice that `NAME` is taken.
 async fn refuse_if_taken(client: &Client, name: &str) -> Result<(), Failure> {
-    let found = backups_named(client, &[name]).await;
+    let found = backups_named(client, &[name]).await.found;
     // A damaged file names no cluster. It must not prevent what may be the last copy of the state.
     let whole = found.iter().find(|it| !it.backup.cluster_id.is_empty());
     let Some(Found { endpoint, .. }) = whole else {
@@ -130,7 +124,8 @@ async fn refuse_if_taken(client: &Client, name: &str) -> Result<(), Failure> {
 /// Deletes the unconfirmed backups of this name whose commands `made` holds too. The node has done so in its own
 /// directory, unless its release is 0.1.4 or earlier.
 async fn delete_replaced(client: &Client, made: &SnapshotMetadata) {
-    for mut old in backups_named(client, &[&unconfirmed_name(&made.snapshot_id)]).await {
+    let search = backups_named(client, &[&unconfirmed_name(&made.snapshot_id)]).await;
+    for mut old in search.found {
         if old.backup.cluster_id != made.cluster_id || old.backup.commit_index > made.commit_index {
             continue;
         }
@@ -204,9 +199,11 @@ pub(super) async fn find(
     client: &Client,
     name: &str,
 ) -> Result<(BackupClient<Channel>, String), Failure> {
-    let all = both_forms(client, name).await.into_iter().rev();
+    let Search { found, unread } = both_forms(client, name).await;
+    let all = found.into_iter().rev();
     // Of two with the same state, it takes the confirmed one.
     let Some(found) = all.max_by_key(|it| (it.position(), it.backup.snapshot_id == name)) else {
+        refuse_if_unread(client, &unread)?;
         return Ok((BackupClient::new(client.any().await?), name.to_owned()));
     };
     warn_if_unconfirmed(&found.backup.snapshot_id, found.endpoint);
@@ -221,34 +218,48 @@ pub(super) async fn delete(client: &Client, name: &str) -> Result<String, Failur
     };
     let mut first = BackupClient::new(client.any().await?);
     let deleted = first.delete_snapshot(request(name)).await;
-    // A node without a directory for backups answers `UNIMPLEMENTED`.
-    if let Err(status) = &deleted
-        && (matches!(status.code(), Code::NotFound | Code::Unimplemented)
-            || has_reason(status, "Directory"))
-        && let Some(mut found) = (both_forms(client, name).await.into_iter().rev())
-            .max_by_key(|it| (it.backup.snapshot_id == name, it.position()))
-    {
-        if found.backup.snapshot_id != name {
-            refuse_if_unlisted(client, name).await?;
-        }
-        let name = found.backup.snapshot_id;
-        answer(found.node.delete_snapshot(request(&name)).await)?;
-        note!("note: the backup was {name} at {}", found.endpoint);
-        return Ok(name);
+    let Err(status) = &deleted else {
+        return Ok(name.to_owned());
+    };
+    let is_elsewhere = if has_reason(status, "Directory") {
+        // A read-only directory fails whether or not it has the backup.
+        let listed = list(client, &mut first).await.unwrap_or_default();
+        listed.iter().all(|it| it.snapshot_id != name)
+    } else {
+        // A node without a directory for backups answers `UNIMPLEMENTED`.
+        matches!(status.code(), Code::NotFound | Code::Unimplemented)
+    };
+    if !is_elsewhere {
+        return Err(failure_of(status));
     }
-    answer(deleted).map(|_| name.to_owned())
+    let Search { found, unread } = both_forms(client, name).await;
+    let is_exact = |it: &Found<'_>| it.backup.snapshot_id == name;
+    if !found.iter().any(is_exact) {
+        refuse_if_unread(client, &unread)?;
+    }
+    let newest = (found.into_iter().rev()).max_by_key(|it| (is_exact(it), it.position()));
+    let mut found = newest.ok_or_else(|| failure_of(status))?;
+    let name = found.backup.snapshot_id;
+    answer(found.node.delete_snapshot(request(&name)).await)?;
+    note!("note: the backup was {name} at {}", found.endpoint);
+    Ok(name)
 }
 
-/// A directory that fails may hold the exact name, so its unconfirmed form must not be deleted in its place.
-async fn refuse_if_unlisted(client: &Client, name: &str) -> Result<(), Failure> {
-    let refusals = client.endpoints().iter().map(async |endpoint| {
-        let status = directory_error(client, client.channel(endpoint).await.ok()?).await?;
-        let unconfirmed = unconfirmed_name(name);
-        note!("note: {endpoint} may have {name}; to delete {unconfirmed}, give that name");
-        Some(failure_of(&status))
-    });
-    let mut refusals = join_all(refusals).await.into_iter().flatten();
-    refusals.next().map_or(Ok(()), Err)
+/// A backup that was not found may lie in a directory that cannot be read.
+fn refuse_if_unread(client: &Client, unread: &[(&str, Status)]) -> Result<(), Failure> {
+    let Some((endpoint, status)) = unread.first() else {
+        return Ok(());
+    };
+    warn_of_directory(client, endpoint);
+    Err(failure_of(status))
+}
+
+/// What the endpoints that respond have of some names, in the order of the endpoints.
+#[derive(Default)]
+struct Search<'a> {
+    found: Vec<Found<'a>>,
+    /// The endpoints that cannot read their directory, and why.
+    unread: Vec<(&'a str, Status)>,
 }
 
 /// A backup, and the node that has it.
@@ -266,31 +277,48 @@ impl Found<'_> {
 }
 
 /// The backups of this name and of its unconfirmed form.
-async fn both_forms<'a>(client: &'a Client, name: &str) -> Vec<Found<'a>> {
+async fn both_forms<'a>(client: &'a Client, name: &str) -> Search<'a> {
     backups_named(client, &[name, &unconfirmed_name(name)]).await
 }
 
-/// The backups with one of these names at the endpoints that respond, in the order of the endpoints.
-async fn backups_named<'a>(client: &'a Client, names: &[&str]) -> Vec<Found<'a>> {
-    let list = |endpoint: &'a String| async move {
+async fn backups_named<'a>(client: &'a Client, names: &[&str]) -> Search<'a> {
+    let ask = |endpoint: &'a String| async move {
         let mut node = BackupClient::new(client.channel(endpoint).await.ok()?);
-        let request = client.request(ListSnapshotsRequest {});
-        let all = node.list_snapshots(request).await.ok()?.into_inner();
-        // A damaged file has its name too, and counts as the oldest.
-        let damaged = all.damaged.into_iter().map(|it| SnapshotMetadata {
-            snapshot_id: it.snapshot_id,
-            ..SnapshotMetadata::default()
-        });
-        let named = (all.snapshots.into_iter().chain(damaged))
-            .filter(|it| names.contains(&&*it.snapshot_id));
-        Some(Vec::from_iter(named.map(|backup| Found {
-            backup,
-            endpoint: endpoint.as_str(),
-            node: node.clone(),
-        })))
+        Some((endpoint.as_str(), list(client, &mut node).await, node))
     };
-    let lists = join_all(client.endpoints().iter().map(list)).await;
-    lists.into_iter().flatten().flatten().collect()
+    let answers = join_all(client.endpoints().iter().map(ask)).await;
+    let mut search = Search::default();
+    for (endpoint, listed, node) in answers.into_iter().flatten() {
+        match listed {
+            Ok(mut all) => {
+                all.retain(|it| names.contains(&&*it.snapshot_id));
+                search.found.extend(all.into_iter().map(|backup| Found {
+                    backup,
+                    endpoint,
+                    node: node.clone(),
+                }));
+            }
+            Err(status) if has_reason(&status, "Directory") => {
+                search.unread.push((endpoint, status))
+            }
+            Err(_) => {}
+        }
+    }
+    search
+}
+
+/// The backups of a node. A damaged file has its name too, and counts as the oldest.
+async fn list(
+    client: &Client,
+    node: &mut BackupClient<Channel>,
+) -> Result<Vec<SnapshotMetadata>, Status> {
+    let request = client.request(ListSnapshotsRequest {});
+    let all = node.list_snapshots(request).await?.into_inner();
+    let damaged = all.damaged.into_iter().map(|it| SnapshotMetadata {
+        snapshot_id: it.snapshot_id,
+        ..SnapshotMetadata::default()
+    });
+    Ok(all.snapshots.into_iter().chain(damaged).collect())
 }
 
 fn unconfirmed_name(name: &str) -> String {

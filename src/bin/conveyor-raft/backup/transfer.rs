@@ -263,7 +263,7 @@ pub(super) struct UploadArgs {
 
 pub(super) async fn upload(args: UploadArgs) -> Result<(), Failure> {
     let client = Client::new(args.client)?;
-    let node = nodes::first_usable(&client).await?;
+    let node = client.any().await?;
     let bar = output::progress_bar(Some(0), BAR);
     let shown = bar.clone();
     let options = UploadOptions {
