@@ -223,17 +223,11 @@ async fn commands_pass_over_an_endpoint_whose_directory_fails() {
         ("create a", "a"),
         ("create a2", "a2"),
         ("cleanup --keep 1", "a"),
-        ("delete a2", "a2"),
     ] {
         assert_eq!(acts_on(&site, &[1, 2], args), name, "{args}");
     }
-    let validated = call(
-        &site,
-        &[1, 2],
-        "restore-node unconfirmed-b --validate-only",
-        "30",
-    );
-    assert!(validated.status.success(), "{}", stderr(&validated));
+    let deleted = stderr(&call(&site, &[1, 2], "delete a2", "30"));
+    assert!(deleted.contains("cannot use its directory"), "{deleted}");
     // The failed directory may hold `b` itself, or `d`.
     for (nodes, args) in [
         (&[1][..], "create c"),

@@ -22,9 +22,9 @@ use crate::output::{self, count, note, say};
 ///
 /// A backup is one checksummed file on the node that is asked. The node needs [backup] dir; a follower can be used.
 /// Fetch the file and keep it elsewhere. create, fetch, describe and delete choose among the endpoints. The other
-/// commands use the first that answers, but list, cleanup and --validate-only pass over one that cannot read its
-/// directory. Needs an operator certificate, except for verify and restore, which work on local files.
-/// --timeout does not apply to the transfer or creation of a backup.
+/// commands use the first that answers, but list and cleanup pass over one that cannot read its directory. Needs an
+/// operator certificate, except for verify and restore, which work on local files. --timeout does not apply to the
+/// transfer or creation of a backup.
 #[derive(Debug, Args)]
 pub(crate) struct BackupArgs {
     #[command(subcommand)]
@@ -71,6 +71,7 @@ enum BackupCommand {
     ///
     /// The node must run with an empty directory, join = true and the certificates of the new cluster; send the
     /// backup to it with `upload`. It restarts by itself. A node that belongs to a cluster refuses.
+    /// Give that node as the only endpoint, or a repeated command may found the cluster again at another.
     /// --validate-only works on any node: it restores into a temporary state and prints the record counts.
     #[command(after_help = "Examples:\n  \
             conveyor-raft backup restore-node nightly-1 --validate-only \
@@ -95,8 +96,8 @@ enum BackupCommand {
     },
     /// Delete a backup.
     ///
-    /// If the first endpoint that answers has no backup of this name, deletes the newest at another endpoint. Deletes
-    /// unconfirmed-NAME only if no endpoint that answers has NAME or an unreadable directory.
+    /// If the first endpoint that answers has no backup of this name or cannot read its directory, deletes the newest at
+    /// another endpoint. Deletes unconfirmed-NAME only if no endpoint that answers has NAME or an unreadable directory.
     Delete {
         #[command(flatten)]
         client: ClientArgs,
@@ -282,12 +283,8 @@ async fn describe(args: ClientArgs, id: Option<String>) -> Result<(), Failure> {
 
 async fn restore_node(args: ClientArgs, request: RestoreSnapshotRequest) -> Result<(), Failure> {
     let client = Client::new(args)?;
-    // If a restore went on to the next node, its repetition could found the cluster a second time.
-    let mut backup = BackupClient::new(if request.validate_only {
-        nodes::first_usable(&client).await?
-    } else {
-        client.any().await?
-    });
+    // A failed directory is not passed over, since a repetition after its repair would found the cluster again.
+    let mut backup = BackupClient::new(client.any().await?);
     // No timeout, since the duration depends on the size of the state.
     let done = answer(backup.restore_snapshot(request).await)?;
     client.print(&done, |done| {

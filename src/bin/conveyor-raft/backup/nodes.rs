@@ -222,9 +222,12 @@ pub(super) async fn delete(client: &Client, name: &str) -> Result<String, Failur
         return Ok(name.to_owned());
     };
     let is_elsewhere = if has_reason(status, "Directory") {
-        // A read-only directory fails whether or not it has the backup.
-        let listed = list(client, &mut first).await.unwrap_or_default();
-        listed.iter().all(|it| it.snapshot_id != name)
+        match list(client, &mut first).await {
+            // A read-only directory fails whether or not it has the backup.
+            Ok(all) => all.iter().all(|it| it.snapshot_id != name),
+            // `create` passes over this node as over one that is down, and a script must be able to delete what it made.
+            Err(status) => has_reason(&status, "Directory"),
+        }
     } else {
         // A node without a directory for backups answers `UNIMPLEMENTED`.
         matches!(status.code(), Code::NotFound | Code::Unimplemented)
@@ -236,6 +239,9 @@ pub(super) async fn delete(client: &Client, name: &str) -> Result<String, Failur
     let is_exact = |it: &Found<'_>| it.backup.snapshot_id == name;
     if !found.iter().any(is_exact) {
         refuse_if_unread(client, &unread)?;
+    }
+    for (endpoint, _) in unread {
+        warn_of_directory(client, endpoint);
     }
     let newest = (found.into_iter().rev()).max_by_key(|it| (is_exact(it), it.position()));
     let mut found = newest.ok_or_else(|| failure_of(status))?;
