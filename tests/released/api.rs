@@ -1,5 +1,6 @@
 //! Writes the public API of a release as a program that uses every item of it, from the JSON of rustdoc. What is
-//! gone, takes other arguments or returns another type does not compile any more.
+//! gone, takes other arguments or returns another type does not compile any more. Nor does an async function whose
+//! future is no longer `Send`.
 //!
 //! `make` builds this as an example of that release.
 
@@ -400,13 +401,18 @@ impl<'a> Api<'a> {
         let mut params = [&outer.0[..], &own.0].concat();
         params.sort_by_key(|param| !param.starts_with('\''));
         let wheres = [&outer.1[..], &own.1].concat();
-        let wheres = wheres.iter().map(|one| replace_self(one, me)).collect();
+        let wheres: Vec<_> = wheres.iter().map(|one| replace_self(one, me)).collect();
         let inputs = list(&function["sig"]["inputs"]).enumerate();
         let inputs = inputs.map(|(nth, one)| Some(format!("a{nth}: {}", self.ty(&one[1])?)));
         let inputs = inputs.collect::<Option<Vec<_>>>()?;
         let names = joined((0..inputs.len()).map(|nth| format!("a{nth}")), ", ");
         let types = turbofish(&own.0, &inputs);
         let wait = if function["header"]["is_async"] == true {
+            self.future_is_send(
+                (params.clone(), wheres.clone()),
+                &replace_self(&inputs.join(", "), me),
+                &format!("{callee}{types}({names})"),
+            );
             ".await"
         } else {
             ""
@@ -433,6 +439,24 @@ impl<'a> Api<'a> {
             &format!("{callee}{types}({names}){end}{wait}"),
         );
         Some(())
+    }
+
+    /// Requires the future of `call` to be `Send`, so that a task can await it. A future holds its arguments, so the
+    /// types that a caller chooses are taken to be `Send` and `Sync`. A state machine gets no such bounds.
+    fn future_is_send(&mut self, generics: Generics, inputs: &str, call: &str) {
+        let (params, mut wheres) = generics;
+        for (name, bounds) in params.iter().filter_map(|param| param.split_once(':')) {
+            let command = format!("<{name} as c::StateMachine>::Command");
+            if inputs.contains(&format!("&{command}")) {
+                wheres.push(format!("{command}: Sync"));
+            }
+            if !bounds.contains("c::StateMachine") {
+                wheres.push(format!("{name}: Send + Sync"));
+            }
+        }
+        let inputs = inputs.replace("impl ", "impl Send + Sync + ");
+        let body = format!("let _: &dyn Send = &{call};");
+        self.add((params, wheres), &format!("({inputs})"), &body);
     }
 
     /// Constructs a struct or variant, or uses its public fields if it is `open` or has others. Returns a pattern.

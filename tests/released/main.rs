@@ -5,6 +5,7 @@
 #![allow(deprecated, reason = "the names are those of the release")]
 
 mod a817cce;
+mod ae951b5;
 mod apply;
 mod c6da588;
 #[path = "../common/mod.rs"]
