@@ -13,16 +13,16 @@ use tonic::{Code, Status};
 use super::error::ClientError;
 use super::link::{Link, PATIENCE};
 use super::nodes::Nodes;
+use super::probe::Prober;
 use super::propose_stream::ProposeStream;
 use super::retry::{Attempt, Attempted, NO_ANSWER};
-use super::survey::Survey;
 use crate::concurrency::lock;
 use crate::grpc::{certainty, detail};
 use crate::in_use::InUse;
 use crate::proto::propose_outcome::Outcome;
 use crate::proto::{Certainty, Invalid, NotLeader, Overloaded, ReplicaFailed, SessionRefused};
 
-/// First pause after a failure; doubled by each further failure in a row.
+/// After `n` failures in a row, the search pauses for `PAUSE * 2^min(n - 1, DOUBLINGS)`.
 const PAUSE: Duration = Duration::from_millis(5);
 const DOUBLINGS: u32 = 5;
 /// A search for a node holds the state lock until it succeeds. Calls that give up a connection meanwhile only wait
@@ -37,7 +37,7 @@ pub(super) type OlderNodes = Arc<StdMutex<BTreeSet<String>>>;
 pub(super) struct Connection {
     pub(super) endpoint: String,
     pub(super) link: Link,
-    pub(super) survey: Arc<Survey>,
+    pub(super) prober: Arc<Prober>,
     /// Opened by the first command.
     stream: OnceCell<ProposeStream>,
     /// Set if the connection was given up while a search held the lock.
@@ -58,16 +58,16 @@ impl Connection {
     }
 
     /// Notes that a call begins, unless the connection is of no more use.
-    fn begin_call(&self) -> bool {
-        self.is_open() && !self.link.pings_too_often() && self.link.begin_call()
+    fn begin_call(&self, nodes: &Nodes) -> bool {
+        self.is_open() && nodes.may_use(&self.endpoint, &self.link) && self.link.begin_call()
     }
 }
 
 #[derive(Debug)]
 pub(super) struct Leader {
     pub(super) nodes: Arc<Nodes>,
-    /// The links for surveys.
-    pub(super) surveyed: Arc<Nodes>,
+    /// The links for probes, which must not queue behind commands.
+    pub(super) probed: Arc<Nodes>,
     /// Off if followers forward commands, since the leader may not be reachable.
     follow_hints: bool,
     in_use: InUse,
@@ -90,7 +90,7 @@ struct State {
 impl Leader {
     pub(super) fn new(nodes: Arc<Nodes>, follow_hints: bool, in_use: InUse) -> Self {
         Self {
-            surveyed: nodes.with_own_links(),
+            probed: nodes.with_own_links(),
             nodes,
             follow_hints,
             in_use,
@@ -154,7 +154,8 @@ impl Leader {
     /// The open stream, without a timer: this is the path of nearly every command.
     fn open_stream(&self) -> Option<(Arc<Connection>, ProposeStream)> {
         let state = self.state.try_lock().ok()?;
-        let connection = state.current.as_ref().filter(|it| it.begin_call())?;
+        let current = state.current.as_ref();
+        let connection = current.filter(|connection| connection.begin_call(&self.nodes))?;
         let stream = connection.stream.get()?;
         Some((Arc::clone(connection), stream.clone()))
     }
@@ -164,7 +165,7 @@ impl Leader {
         let mut state = self.state.lock().await;
         loop {
             if let Some(connection) = &state.current {
-                if connection.begin_call() {
+                if connection.begin_call(&self.nodes) {
                     return Ok(Arc::clone(connection));
                 }
                 self.nodes.forget(&connection.endpoint);
@@ -181,7 +182,7 @@ impl Leader {
                     state.current = Some(Arc::new(Connection {
                         endpoint,
                         link,
-                        survey: Arc::default(),
+                        prober: Arc::default(),
                         stream: OnceCell::new(),
                         left: AtomicBool::new(false),
                         is_detour: self.needs_detour.swap(false, Ordering::Relaxed),
@@ -213,6 +214,10 @@ impl Leader {
         state.current = None;
         state.hint =
             Some(hint.to_owned()).filter(|hint| self.follow_hints && self.nodes.may_follow(hint));
+        if state.hint.is_none() {
+            // Another member may know the leader, or be able to forward.
+            self.nodes.members.note_failure();
+        }
         self.note_failure(why);
     }
 
@@ -413,7 +418,7 @@ mod tests {
         Connection {
             endpoint: endpoint.to_owned(),
             link: Link::unused(endpoint),
-            survey: Arc::default(),
+            prober: Arc::default(),
             stream: OnceCell::new(),
             left: AtomicBool::new(false),
             is_detour: false,
@@ -451,7 +456,9 @@ mod tests {
     fn only_refusals_of_the_caller_or_the_request_are_final() {
         use Code::{InvalidArgument, PermissionDenied, Unauthenticated, Unimplemented};
         let codes = (0..=16).map(Code::from_i32);
-        let found: Vec<_> = codes.filter(|it| is_final(&Status::new(*it, ""))).collect();
+        let found: Vec<_> = codes
+            .filter(|code| is_final(&Status::new(*code, "")))
+            .collect();
         assert_eq!(
             found,
             [

@@ -7,7 +7,7 @@
 
 use std::io;
 use std::pin::{Pin, pin};
-use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, Mutex};
 use std::task::{Context, Poll};
 use std::time::Duration;
@@ -15,11 +15,15 @@ use std::time::Duration;
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 use tokio::sync::Notify;
 use tokio::time::{Instant, timeout_at};
+use tonic::Status;
 use tonic::transport::Channel;
 
 use super::ping_limit::{GoAwayReader, PingLimit};
 use crate::concurrency::lock;
 use crate::grpc::{ConnectError, EdgeIdentity, KEEPALIVE_INTERVAL, Stream, connect_with};
+use crate::proto::cluster_client::ClusterClient;
+use crate::proto::{MembershipRequest, MembershipResponse};
+use crate::types::NodeId;
 
 /// How long the client waits for one node before it turns to another. This is longer than an election, and leaves time
 /// for another attempt within the default deadline.
@@ -41,6 +45,12 @@ struct Activity {
     pings_seldom: bool,
     /// The bytes that the system has taken for sending.
     written: AtomicU64,
+    /// The bytes that are known to have arrived, since a call behind them was answered. At most `written`.
+    delivered: AtomicU64,
+    /// The node that last answered a probe of this link's endpoint, or 0.
+    last_node: AtomicU64,
+    /// Different nodes have answered there.
+    is_balanced: AtomicBool,
     times: Mutex<Times>,
     /// Ends the wait of a new link for the node's first bytes.
     greeted: Notify,
@@ -56,6 +66,8 @@ struct Times {
     opened: Option<Instant>,
     /// The connection must not be replaced any more.
     is_last: bool,
+    /// The node has announced that the open connection takes no new calls.
+    is_going_away: bool,
 }
 
 impl Link {
@@ -101,6 +113,42 @@ impl Link {
         let mut times = lock(&self.activity.times);
         times.is_last = true;
         times.opened
+    }
+
+    /// Whether the link is [pinned](Self::pin_connection) to a connection that still takes calls.
+    pub(super) fn is_pinned_and_open(&self) -> bool {
+        let times = lock(&self.activity.times);
+        times.is_last && times.opened.is_some() && !times.is_going_away
+    }
+
+    /// Asks the node for its ID, its leader and the members.
+    pub(super) async fn membership(&self) -> Result<MembershipResponse, Status> {
+        let written = self.bytes_written();
+        let mut cluster = ClusterClient::new(self.channel());
+        let answer = cluster.membership(MembershipRequest {}).await?.into_inner();
+        // A connection delivers its bytes in order.
+        (self.activity.delivered).fetch_max(written, Ordering::Relaxed);
+        self.note_node(answer.node_id);
+        Ok(answer)
+    }
+
+    /// Notes which node has answered at this link's endpoint.
+    pub(super) fn note_node(&self, node: NodeId) {
+        let last = self.activity.last_node.swap(node, Ordering::Relaxed);
+        if last != 0 && last != node {
+            self.activity.is_balanced.store(true, Ordering::Relaxed);
+        }
+    }
+
+    /// Whether the endpoint is known to be a balancer, which gives its calls to several nodes.
+    pub(super) fn is_balanced(&self) -> bool {
+        self.activity.is_balanced.load(Ordering::Relaxed)
+    }
+
+    /// The bytes after the first `offset` ones that were sent, and are not known to have arrived.
+    pub(super) fn bytes_in_transit(&self, offset: u64) -> u64 {
+        let delivered = self.activity.delivered.load(Ordering::Relaxed);
+        self.bytes_written().saturating_sub(offset.max(delivered))
     }
 
     /// The bytes that were sent so far, of which the last may still be on their way.
@@ -171,6 +219,7 @@ fn observe(stream: Box<dyn Stream>, activity: &Arc<Activity>) -> Box<dyn Stream>
         return Box::new(tokio::io::empty());
     }
     times.opened = Some(Instant::now());
+    times.is_going_away = false;
     Box::new(ObservedStream {
         stream,
         activity: Arc::clone(activity),
@@ -214,6 +263,7 @@ impl AsyncRead for ObservedStream {
             self.go_aways.read(&buffer.filled()[before..]);
             let mut times = lock(&self.activity.times);
             times.called = None;
+            times.is_going_away |= self.go_aways.has_seen_any;
             if times.heard.replace(Instant::now()).is_none() {
                 self.activity.greeted.notify_one();
             }

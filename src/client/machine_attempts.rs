@@ -12,9 +12,9 @@ use tonic::{Code, Request, Status};
 
 use super::Client;
 use super::error::ClientError;
+use super::hedge::OpenAttempts;
 use super::leader::{Connection, OlderNodes, is_final};
 use super::link::PATIENCE;
-use super::overdue::Holders;
 use super::position::{Command, Position, session_request};
 use super::retry::{
     Attempt, Attempted, NO_ANSWER, answer_by, considering, request, retry, time_left,
@@ -40,11 +40,11 @@ pub(super) struct EncodedCommand {
 
 impl EncodedCommand {
     pub(super) fn of<S: StateMachine>(command: &S::Command) -> Result<Self, ClientError> {
-        let (mut bytes, version) = (Vec::new(), S::command_version(command));
+        let mut bytes = Vec::new();
         let invalid = |CommandError { field, why }| ClientError::Invalid { field, why };
         S::encode(command, &mut bytes).map_err(invalid)?;
         // A program that has dropped a version no longer tells which commands that one would misread.
-        let version = version.max(*S::VERSIONS.start());
+        let version = S::command_version(command).max(*S::VERSIONS.start());
         Ok(Self { bytes, version })
     }
 
@@ -57,7 +57,9 @@ impl EncodedCommand {
 pub(super) fn decode<S: StateMachine>(
     applied: MachineProposeResponse,
 ) -> Result<(LogIndex, S::Response), ClientError> {
-    let response = applied.response.and_then(|it| S::decode_response(&it));
+    let response = applied
+        .response
+        .and_then(|bytes| S::decode_response(&bytes));
     Ok((applied.index, response.ok_or(ClientError::AnswerNotKept)?))
 }
 
@@ -77,8 +79,10 @@ impl Command for EncodedCommand {
     ) -> Result<MachineProposeResponse, ClientError> {
         let room = client.room(until).await;
         let _room = room.map_err(|error| considering(unknown.as_deref(), error))?;
-        let (holders, older) = (Holders::default(), OlderNodes::default());
-        let attempt = || client.machine_attempt(self, position, &holders, older.clone(), until);
+        let open_attempts = OpenAttempts::default();
+        let older = OlderNodes::default();
+        let attempt =
+            || client.machine_attempt(self, position, &open_attempts, older.clone(), until);
         let result = retry(until, position.is_some(), unknown, attempt).await;
         result.map_err(|error| considering(unknown.as_deref(), error))
     }
@@ -90,16 +94,18 @@ impl Client {
         &self,
         command: &EncodedCommand,
         position: Option<&Position<'_>>,
-        holders: &Holders,
+        open_attempts: &OpenAttempts,
         older: OlderNodes,
         until: Instant,
     ) -> Attempted<MachineProposeResponse> {
         let leader = &self.inner.leader;
         let connection = leader.connection(until).await?;
         let session = position.map(Position::fields);
-        let founding = position.and_then(|it| it.session.founding);
+        let founding = position.and_then(|position| position.session.founding);
         let plain = session.is_none() && command.is_safe_at(&connection);
-        let (client, to, version) = (self.clone(), Arc::clone(&connection), command.version);
+        let client = self.clone();
+        let to = Arc::clone(&connection);
+        let version = command.version;
         let message = MachineSubmitRequest {
             command: command.bytes.clone(),
             forward: self.inner.forward || connection.is_detour,
@@ -127,7 +133,7 @@ impl Client {
         match session {
             Some(_) => {
                 leader
-                    .attempt_repeatable(&connection, holders, attempt)
+                    .attempt_repeatable(&connection, open_attempts, attempt)
                     .await
             }
             None => attempt.await,
@@ -145,7 +151,8 @@ impl Client {
         needed: u16,
         until: Instant,
     ) -> Result<(), ClientError> {
-        let (leader, until) = (&self.inner.leader, until.min(Instant::now() + PATIENCE));
+        let leader = &self.inner.leader;
+        let until = until.min(Instant::now() + PATIENCE);
         let mut cluster = ClusterClient::new(at.channel());
         let call = cluster.status(request(StatusRequest {}, time_left(until)));
         let status = match answer_by(until, call).await {
@@ -159,7 +166,7 @@ impl Client {
             }
         };
         // Releases before 0.1.3 report no version, and know only the first.
-        let version = status.upgrade.map_or(1, |it| it.machine_version);
+        let version = status.upgrade.map_or(1, |upgrade| upgrade.machine_version);
         at.reported_version.store(version, Ordering::Relaxed);
         if version >= u32::from(needed) {
             return Ok(());
@@ -183,9 +190,9 @@ async fn send(
     plain: bool,
 ) -> Result<MachineProposeResponse, Status> {
     let answer = if plain {
-        let request = request.map(|it| MachineProposeRequest {
-            command: it.command,
-            forward: it.forward,
+        let request = request.map(|submit| MachineProposeRequest {
+            command: submit.command,
+            forward: submit.forward,
         });
         machine(channel).propose(request).await?
     } else {

@@ -39,8 +39,19 @@
 //! | upload of a backup ([`upload_backup`]) | continues at the last received offset |
 //!
 //! All attempts end at the deadline of [`ClientOptions`]. A node that has not even answered pings for 2 s is avoided until
-//! it answers again. A read that takes 2 s is also sent to the next node. A command of a session is sent again from then
-//! on only if its node is silent, merely forwards it, or has been replaced as the leader.
+//! it answers again.
+//!
+//! An attempt that is safe to repeat is *overdue* after 2 s. It stays open, and the client may send a *hedged request*
+//! beside it; the first answer counts. An overdue read is hedged at the next endpoint, and runs once at each. For an overdue
+//! command, the client first *probes* the nodes with small calls:
+//!
+//! | the command's endpoint | hedged request |
+//! |---|---|
+//! | is the leader, and answers | none, since it would only add load |
+//! | is silent, or does not answer the probe | at the next endpoint |
+//! | has been replaced as the leader | at the next endpoint |
+//! | is a follower that forwards it | at the next endpoint, unless the link is still busy sending |
+//! | is a balancer before several nodes | at the next or the same endpoint, unless the link is still busy sending |
 //!
 //! Concurrent commands are applied in any order, and so is a command whose outcome was unknown. Put changes that depend
 //! on each other into one command.
@@ -48,6 +59,8 @@
 //! A [`Client`] is cheap to clone, needs a tokio runtime, and connects with its first call.
 
 mod error;
+mod follow;
+mod hedge;
 #[cfg(test)]
 mod interleavings;
 mod leader;
@@ -55,14 +68,15 @@ mod link;
 mod machine;
 mod machine_attempts;
 mod machine_session;
+mod members;
 mod nodes;
 mod numbered;
 mod numbers;
 mod once;
-mod overdue;
 mod pages;
 mod ping_limit;
 mod position;
+mod probe;
 mod propose;
 mod propose_codec;
 mod propose_stream;
@@ -72,15 +86,15 @@ mod retry;
 mod session;
 mod session_calls;
 mod status;
-mod survey;
 mod upload;
 mod watch;
 
-use std::sync::Arc;
 use std::sync::atomic::AtomicBool;
+use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use tokio::sync::Semaphore;
+use tokio::task::JoinSet;
 use tokio::time::Instant;
 
 pub use error::ClientError;
@@ -107,7 +121,8 @@ const MAX_DEADLINE: Duration = Duration::from_secs(365 * 24 * 3600);
 #[derive(Clone, Debug)]
 pub struct ClientOptions {
     /// Endpoints of nodes: `https://HOST:PORT`, or `http://HOST:PORT` and `unix:PATH` for listeners without TLS. One is
-    /// enough to find the leader, as long as that node is reachable.
+    /// enough to find the leader, as long as that node is reachable. To outlive these nodes, call
+    /// [`Client::follow_members`].
     pub endpoints: Vec<String>,
     /// The client's certificate, for `https`.
     pub identity: Option<EdgeIdentity>,
@@ -154,6 +169,8 @@ struct Inner {
     /// Connections for watches, so that a slow watcher does not block commands.
     watched: Arc<Nodes>,
     leader: Leader,
+    /// The task of [`Client::follow_members`], which ends when this is dropped.
+    poller: OnceLock<JoinSet<()>>,
     sessions: Arc<SessionPool>,
     /// The pool has been used for another state machine than the router's.
     has_own_machine: AtomicBool,
@@ -168,9 +185,11 @@ impl Client {
     /// # Errors
     /// If there is no endpoint, one is invalid, or the certificate cannot be used.
     pub fn new(options: ClientOptions) -> Result<Self, ConnectError> {
-        let (identity, none) = (options.identity.as_ref(), String::new());
-        let first = options.endpoints.first().unwrap_or(&none);
-        check(first, identity)?;
+        let identity = options.identity.as_ref();
+        if options.endpoints.is_empty() {
+            let endpoint = String::new();
+            return Err(ConnectError::Endpoint { endpoint });
+        }
         for endpoint in &options.endpoints {
             check(endpoint, identity)?;
         }
@@ -185,6 +204,7 @@ impl Client {
                 leader: Leader::new(Arc::clone(&nodes), !options.forward, in_use.clone()),
                 watched: nodes.with_own_links(),
                 nodes,
+                poller: OnceLock::new(),
                 sessions: Arc::default(),
                 has_own_machine: AtomicBool::new(false),
                 room: in_use.semaphore("commands under way", under_way),

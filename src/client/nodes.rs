@@ -1,32 +1,36 @@
 //! The known nodes, the links to them, and which of them to avoid.
 
+use std::borrow::Cow;
 use std::collections::{BTreeSet, HashMap};
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
-use tokio::time::Instant;
+use tokio::time::{Instant, timeout_at};
 
 use super::error::ClientError;
 use super::link::{Link, PATIENCE};
+use super::members::Members;
 use super::ping_limit::PingLimit;
 use crate::concurrency::lock;
 use crate::grpc::{ConnectError, EdgeIdentity};
+use crate::proto::MembershipResponse;
 
 /// While calls pass over a silent node, it is dialled this often in the background.
-const PROBE_INTERVAL: Duration = Duration::from_secs(1);
+const REDIAL_INTERVAL: Duration = Duration::from_secs(1);
 /// A dial that takes this long to fail counts as silence. A router reports a dead machine only after a while.
 const SLOW_FAILURE: Duration = Duration::from_millis(500);
 /// For so long, no read begins at a node that another has overtaken.
 const OVERTAKEN_FOR: Duration = Duration::from_secs(10);
+const NO_MEMBER: &str = "it is no member of this client's cluster";
 
 #[derive(Debug)]
 pub(super) struct Nodes {
-    endpoints: Vec<String>,
+    pub(super) members: Arc<Members>,
     identity: Option<EdgeIdentity>,
     links: Mutex<HashMap<String, Link>>,
     ping_limits: Arc<Mutex<HashMap<String, PingLimit>>>,
-    /// The silent nodes, each with the earliest time of its next probe.
+    /// The silent nodes, each with the earliest time of its next dial.
     silent: Mutex<HashMap<String, Instant>>,
     /// When a node that answers pings was last overtaken by another. It may be cut off from its cluster.
     overtaken: Mutex<HashMap<String, Instant>>,
@@ -38,7 +42,7 @@ pub(super) struct Nodes {
 impl Nodes {
     pub(super) fn new(endpoints: Vec<String>, identity: Option<EdgeIdentity>) -> Self {
         Self {
-            endpoints,
+            members: Arc::new(Members::new(endpoints)),
             identity,
             links: Mutex::default(),
             ping_limits: Arc::default(),
@@ -52,25 +56,35 @@ impl Nodes {
     /// The same nodes with links of their own, for calls that must not share a connection with the others.
     pub(super) fn with_own_links(&self) -> Arc<Self> {
         Arc::new(Self {
+            members: Arc::clone(&self.members),
             ping_limits: Arc::clone(&self.ping_limits),
-            ..Self::new(self.endpoints.clone(), self.identity.clone())
+            ..Self::new(Vec::new(), self.identity.clone())
         })
     }
 
-    pub(super) fn endpoints(&self) -> &[String] {
-        &self.endpoints
+    /// Links of their own that may lead to any cluster, and whose failures do not affect the client's calls.
+    pub(super) fn unchecked(&self) -> Arc<Self> {
+        Arc::new(Self {
+            ping_limits: Arc::clone(&self.ping_limits),
+            ..Self::new(Vec::new(), self.identity.clone())
+        })
+    }
+
+    /// The endpoints for a call that begins now. They change if the client follows the members.
+    pub(super) fn endpoints(&self) -> Cow<'_, [String]> {
+        self.members.for_calls()
     }
 
     /// Number of endpoints, at least 1.
     pub(super) fn count(&self) -> u32 {
-        u32::try_from(self.endpoints.len())
+        u32::try_from(self.endpoints().len())
             .unwrap_or(u32::MAX)
             .max(1)
     }
 
     /// Whether `some` includes every endpoint.
     pub(super) fn are_among(&self, some: &BTreeSet<String>) -> bool {
-        self.endpoints.iter().all(|it| some.contains(it))
+        (self.endpoints().iter()).all(|endpoint| some.contains(endpoint))
     }
 
     /// The next endpoint, round-robin.
@@ -83,42 +97,44 @@ impl Nodes {
         self.next.fetch_add(1, Ordering::Relaxed)
     }
 
-    /// An endpoint, counted round and round. Silent ones count only if there is no other.
+    /// The endpoint at `nth` modulo their number. Silent ones count only if there is no other.
     pub(super) fn nth(self: &Arc<Self>, nth: usize) -> String {
         let endpoint = self.nth_best(nth, |endpoint| Some(self.avoids(endpoint)));
         endpoint.unwrap_or_default()
     }
 
-    /// The next endpoint for a read that `is_first` tried now, or that still waits at the endpoints in `busy`.
+    /// The endpoint for the next attempt of a read, which is still open at the endpoints in `busy`.
     pub(super) fn next_for_read(self: &Arc<Self>, is_first: bool, busy: &[&str]) -> Option<String> {
         self.nth_best(self.turn(), |endpoint| {
             let overtaken = lock(&self.overtaken).get(endpoint).copied();
-            let is_behind = is_first && overtaken.is_some_and(|it| it.elapsed() < OVERTAKEN_FOR);
+            let is_behind =
+                is_first && overtaken.is_some_and(|time| time.elapsed() < OVERTAKEN_FOR);
             (!busy.contains(&endpoint)).then(|| (self.avoids(endpoint), is_behind))
         })
     }
 
-    /// Counts round and round among the endpoints with the lowest rank. Those without a rank are left out.
+    /// Chooses round-robin among the endpoints with the lowest rank. Those without a rank are left out.
     fn nth_best<R: Ord + Copy>(
         &self,
         nth: usize,
         rank: impl Fn(&str) -> Option<R>,
     ) -> Option<String> {
-        let ranked = self.endpoints.iter().filter_map(|it| Some((rank(it)?, it)));
+        let endpoints = self.endpoints();
+        let ranked = (endpoints.iter()).filter_map(|endpoint| Some((rank(endpoint)?, endpoint)));
         let mut ranked: Vec<_> = ranked.collect();
         let best = ranked.iter().map(|(rank, _)| *rank).min()?;
         ranked.retain(|(rank, _)| *rank == best);
         Some(ranked[nth % ranked.len()].1.clone())
     }
 
-    /// Whether the node is silent. If so, it is probed in the background, so that no call has to find out when it is back.
+    /// Whether the node is silent. If so, it is dialled in the background, so that no call has to find out when it is back.
     pub(super) fn avoids(self: &Arc<Self>, endpoint: &str) -> bool {
         let mut silent = lock(&self.silent);
-        let Some(next_probe) = silent.get_mut(endpoint) else {
+        let Some(next_dial) = silent.get_mut(endpoint) else {
             return false;
         };
-        if *next_probe <= Instant::now() {
-            *next_probe = Instant::now() + PROBE_INTERVAL;
+        if *next_dial <= Instant::now() {
+            *next_dial = Instant::now() + REDIAL_INTERVAL;
             tokio::spawn(Arc::clone(self).dial(endpoint.to_owned()));
         }
         true
@@ -126,6 +142,7 @@ impl Nodes {
 
     /// Drops the link to a silent node, and avoids that node.
     pub(super) fn note_silent(&self, endpoint: &str) {
+        self.members.note_failure();
         lock(&self.links).remove(endpoint);
         let mut silent = lock(&self.silent);
         silent
@@ -144,10 +161,20 @@ impl Nodes {
         !endpoint.is_empty() && (self.identity.is_none() || !is_plain(endpoint))
     }
 
+    /// Whether new calls may go to `endpoint` on this link.
+    pub(super) fn may_use(&self, endpoint: &str, link: &Link) -> bool {
+        !link.pings_too_often()
+            && !self.members.excludes(endpoint)
+            && (!self.members.needs_check(endpoint) || link.is_pinned_and_open())
+    }
+
     /// The link to `endpoint` for a call that begins now.
     pub(super) async fn link(self: &Arc<Self>, endpoint: &str) -> Result<Link, String> {
+        if self.members.excludes(endpoint) {
+            return Err(format!("cannot use {endpoint}: {NO_MEMBER}"));
+        }
         let open = lock(&self.links).get(endpoint).cloned();
-        match open.filter(|link| !link.pings_too_often()) {
+        match open.filter(|link| self.may_use(endpoint, link)) {
             Some(link) if link.begin_call() => {
                 lock(&self.not_accepted).0 = 0;
                 Ok(link)
@@ -164,12 +191,48 @@ impl Nodes {
         }
     }
 
+    /// Asks the node at `endpoint` for its ID, its leader and the members.
+    pub(super) async fn membership(
+        self: &Arc<Self>,
+        endpoint: &str,
+        until: Instant,
+    ) -> Option<MembershipResponse> {
+        let call = async { self.link(endpoint).await.ok()?.membership().await.ok() };
+        let answer = timeout_at(until, call).await.ok().flatten();
+        if answer.is_none() {
+            self.forget(endpoint);
+        }
+        answer
+    }
+
+    /// Connects, and checks the cluster of an endpoint that a client which follows the members was not given.
+    async fn open_link(&self, endpoint: &str) -> Result<Link, ConnectError> {
+        let ping_limit = (lock(&self.ping_limits)
+            .entry(endpoint.to_owned())
+            .or_default())
+        .clone();
+        let link = Link::open(endpoint, self.identity.as_ref(), ping_limit).await?;
+        if !self.members.needs_check(endpoint) {
+            return Ok(link);
+        }
+        // The channel would reconnect by itself, perhaps to another cluster that has taken over the address.
+        link.pin_connection();
+        let why = match link.membership().await {
+            Ok(answer) if self.members.recognises(&answer) => return Ok(link),
+            Ok(_) => NO_MEMBER.to_owned(),
+            Err(status) => status.message().to_owned(),
+        };
+        let endpoint = endpoint.to_owned();
+        Err(ConnectError::Unreachable { endpoint, why })
+    }
+
     async fn dial(self: Arc<Self>, endpoint: String) -> Result<Link, String> {
-        let ping_limit = (lock(&self.ping_limits).entry(endpoint.clone()).or_default()).clone();
-        let opening = Link::open(&endpoint, self.identity.as_ref(), ping_limit);
         let begun = Instant::now();
-        let opened = tokio::time::timeout(PATIENCE, opening).await;
+        let opened = tokio::time::timeout(PATIENCE, self.open_link(&endpoint)).await;
         self.note_dial_result(&opened);
+        if !matches!(opened, Ok(Ok(_))) {
+            self.members.note_failure();
+        }
         if matches!(opened, Ok(Ok(_) | Err(ConnectError::Certificate { .. }))) {
             lock(&self.silent).remove(&endpoint);
         } else if begun.elapsed() >= SLOW_FAILURE && !lock(&self.links).contains_key(&endpoint) {
@@ -193,8 +256,12 @@ impl Nodes {
 
     /// The error once every endpoint has failed because of a certificate, so that retrying does not help.
     pub(super) fn not_accepted(&self) -> Option<ClientError> {
+        let endpoints = self.endpoints();
+        // A silent endpoint is passed over, so it has no part in the count.
+        let is_silent = |endpoint: &String| lock(&self.silent).contains_key(endpoint);
+        let has_silent = endpoints.iter().any(is_silent);
         let noted = lock(&self.not_accepted);
-        let all = noted.0 >= self.count() && lock(&self.silent).is_empty();
+        let all = noted.0 >= self.count() && !has_silent;
         all.then(|| ClientError::Certificate {
             why: noted.1.clone(),
         })
@@ -202,10 +269,16 @@ impl Nodes {
 
     /// Drops the link to `endpoint` after a failure.
     pub(super) fn forget(&self, endpoint: &str) {
+        self.members.note_failure();
         let link = lock(&self.links).remove(endpoint);
         if link.is_some_and(|link| link.ignores_calls()) {
             self.note_silent(endpoint);
         }
+    }
+
+    /// Drops the links to all other endpoints.
+    pub(super) fn keep_links_to(&self, endpoints: &[String]) {
+        lock(&self.links).retain(|endpoint, _| endpoints.contains(endpoint));
     }
 }
 

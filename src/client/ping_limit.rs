@@ -27,6 +27,7 @@ impl PingLimit {
             limit: self.clone(),
             frames: Frames::default(),
             payload: Vec::new(),
+            has_seen_any: false,
         }
     }
 }
@@ -37,6 +38,8 @@ pub(super) struct GoAwayReader {
     frames: Frames,
     /// The beginning of the GOAWAY that is being received.
     payload: Vec<u8>,
+    /// A GOAWAY has come, for whatever reason, so the connection takes no new calls.
+    pub(super) has_seen_any: bool,
 }
 
 impl GoAwayReader {
@@ -51,6 +54,7 @@ impl GoAwayReader {
             else {
                 continue;
             };
+            self.has_seen_any = true;
             self.payload.extend_from_slice(&bytes[at]);
             self.payload.truncate(STREAM_ID + TOO_MANY_PINGS.len());
             if ends && std::mem::take(&mut self.payload).get(STREAM_ID..) == Some(TOO_MANY_PINGS) {

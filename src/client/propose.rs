@@ -9,9 +9,9 @@ use tonic::transport::Channel;
 
 use super::Client;
 use super::error::ClientError;
+use super::hedge::OpenAttempts;
 use super::leader::{Connection, refusal_of_session};
 use super::link::PATIENCE;
-use super::overdue::Holders;
 use super::position::{Command, Position};
 use super::propose_codec::Item;
 use super::propose_stream::{ProposeStream, StreamOutcome};
@@ -35,8 +35,8 @@ impl Command for RouterCommand {
     ) -> Result<ProposeResponse, ClientError> {
         let room = client.room(until).await;
         let _room = room.map_err(|error| considering(unknown.as_deref(), error))?;
-        let holders = Holders::default();
-        let attempt = || client.stream_attempt(self, position, &holders, until);
+        let open_attempts = OpenAttempts::default();
+        let attempt = || client.stream_attempt(self, position, &open_attempts, until);
         let result = retry(until, position.is_some(), unknown, attempt).await;
         result.map_err(|error| considering(unknown.as_deref(), error))
     }
@@ -114,7 +114,7 @@ impl Client {
         &self,
         command: &RouterCommand,
         position: Option<&Position<'_>>,
-        holders: &Holders,
+        open_attempts: &OpenAttempts,
         until: Instant,
     ) -> Attempted<ProposeResponse> {
         let leader = &self.inner.leader;
@@ -123,8 +123,8 @@ impl Client {
             if let Some(founding) = other_founding(&stream, position) {
                 return Box::pin(self.leave_other_cluster(&connection, founding)).await;
             }
-            if holders.include(&connection) {
-                return Ok(Box::pin(leader.skip_holder(&connection)).await);
+            if open_attempts.block_hedge_at(&connection) {
+                return Ok(Box::pin(leader.skip_attempt(&connection)).await);
             }
         }
         let written = connection.link.bytes_written();
@@ -147,7 +147,9 @@ impl Client {
                 leader.served();
                 return Ok(Attempt::Answered(response));
             }
-            outcome => Box::pin(self.after_stream_attempt(outcome, connection, holders, written)),
+            outcome => {
+                Box::pin(self.after_stream_attempt(outcome, connection, open_attempts, written))
+            }
         };
         evaluating.await
     }
@@ -174,7 +176,7 @@ impl Client {
         &self,
         outcome: StreamOutcome,
         to: Arc<Connection>,
-        holders: &Holders,
+        open_attempts: &OpenAttempts,
         written: u64,
     ) -> Attempted<ProposeResponse> {
         if !matches!(outcome, StreamOutcome::Overdue(_)) {
@@ -182,7 +184,9 @@ impl Client {
         }
         let attempt = Box::pin(self.clone().evaluate(outcome, Arc::clone(&to)));
         let leader = &self.inner.leader;
-        leader.await_overdue(&to, holders, written, attempt).await
+        leader
+            .await_overdue(&to, open_attempts, written, attempt)
+            .await
     }
 
     /// Evaluates the outcome of an attempt, and first waits for it if it is overdue.

@@ -1,7 +1,7 @@
 //! The loop in which commands and reads are repeated.
 //!
-//! Each attempt has all that is left of the call's deadline. If one that is safe to repeat is overdue, the next is
-//! made beside it: its node may only be slow, but it may also be dead, cut off or stuck.
+//! The [module](super#retries) states the policy. Each attempt has all that is left of the call's deadline, and an
+//! overdue one stays open beside its hedged request, since its node may only be slow.
 
 use std::future::poll_fn;
 use std::pin::Pin;
@@ -34,21 +34,25 @@ pub(super) enum Attempt<T> {
     },
     /// It may have had an effect.
     Unknown(String),
-    /// It has taken at least [`PATIENCE`] and goes on, but another one should be made.
+    /// It has taken at least [`PATIENCE`] and goes on, but a hedged request is due.
     Overdue(PendingAttempt<T>),
 }
 
 impl<T> Attempt<T> {
     /// Try again after `millis`, or after the shortest pause.
     pub(super) fn again(why: impl Into<String>, millis: u64) -> Self {
-        let (why, pause) = (why.into(), Duration::from_millis(millis).max(PAUSE));
-        Self::Again { why, pause }
+        Self::Again {
+            why: why.into(),
+            pause: Duration::from_millis(millis).max(PAUSE),
+        }
     }
 
     /// The node was left. The search for the leader has pauses of its own.
     pub(super) fn elsewhere(why: impl Into<String>) -> Self {
-        let (why, pause) = (why.into(), Duration::ZERO);
-        Self::Again { why, pause }
+        Self::Again {
+            why: why.into(),
+            pause: Duration::ZERO,
+        }
     }
 }
 
@@ -82,6 +86,7 @@ async fn repeat<T, F: Future<Output = Attempted<T>>>(
             Attempt::Unknown(why) if !repeatable => return Err(ClientError::Unknown { why }),
             Attempt::Unknown(why) => (unknown.insert(why).clone(), PAUSE),
             Attempt::Overdue(pending) => {
+                // The call may end before this attempt does, and its command may be applied even then.
                 overdue.push(pending);
                 (unknown.insert(NO_ANSWER.to_owned()).clone(), Duration::ZERO)
             }
@@ -96,6 +101,7 @@ async fn repeat<T, F: Future<Output = Attempted<T>>>(
             attempt().await
         };
         let ended = tokio::select! {
+            // An answer that has already arrived makes the next attempt needless.
             biased;
             ended = first_result(&mut overdue) => ended,
             ended = next => ended,

@@ -9,9 +9,9 @@ use tonic::{Code, Response};
 
 use super::Client;
 use super::error::ClientError;
+use super::hedge::OpenAttempts;
 use super::leader::{Connection, is_final};
 use super::numbers::{BATCH, Reservation, SequenceNumbers};
-use super::overdue::Holders;
 use super::position::{Position, session_request};
 use super::propose::decided;
 use super::retry::{Attempt, Attempted, answer_by, considering, pause, retry};
@@ -171,8 +171,8 @@ impl Session {
         until: Instant,
     ) -> Result<(), ClientError> {
         let (commands, first) = (&batch.commands[open..], reserved.first + open as u64);
-        let (mut unknown, holders) = (None, Holders::default());
-        let attempt = || self.batch_attempt(commands, first, &holders, until);
+        let (mut unknown, open_attempts) = (None, OpenAttempts::default());
+        let attempt = || self.batch_attempt(commands, first, &open_attempts, until);
         let answered = retry(until, true, &mut unknown, attempt).await;
         if unknown.is_some() {
             batch.unknown[open..].fill(unknown);
@@ -193,7 +193,7 @@ impl Session {
         &self,
         commands: &[proto::RouterCommand],
         first: u64,
-        holders: &Holders,
+        open_attempts: &OpenAttempts,
         until: Instant,
     ) -> Attempted<(Arc<Connection>, Vec<proto::ProposeOutcome>)> {
         let leader = &self.client.inner.leader;
@@ -223,7 +223,7 @@ impl Session {
             Ok(Attempt::Answered((to, outcomes)))
         };
         leader
-            .attempt_repeatable(&connection, holders, Box::pin(attempt))
+            .attempt_repeatable(&connection, open_attempts, Box::pin(attempt))
             .await
     }
 

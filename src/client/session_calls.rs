@@ -10,8 +10,8 @@ use tonic::{Code, Request, Response, Status};
 use tonic_prost::ProstCodec;
 
 use super::error::ClientError;
+use super::hedge::OpenAttempts;
 use super::leader::{OlderNodes, is_final};
-use super::overdue::Holders;
 use super::position::session_request;
 use super::retry::{Attempt, Attempted, answer_by, retry};
 use super::{Client, Inner};
@@ -37,7 +37,7 @@ struct SessionCall<Q> {
     until: Instant,
     on_overload: OnOverload,
     older: OlderNodes,
-    holders: Holders,
+    open_attempts: OpenAttempts,
 }
 
 impl Inner {
@@ -86,7 +86,7 @@ impl Client {
             until,
             on_overload,
             older: OlderNodes::default(),
-            holders: Holders::default(),
+            open_attempts: OpenAttempts::default(),
         };
         retry(until, true, &mut None, || self.session_attempt(&call)).await
     }
@@ -122,7 +122,7 @@ impl Client {
         };
         let leader = &self.inner.leader;
         leader
-            .attempt_repeatable(&connection, &call.holders, Box::pin(attempt))
+            .attempt_repeatable(&connection, &call.open_attempts, Box::pin(attempt))
             .await
     }
 }

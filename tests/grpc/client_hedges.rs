@@ -1,4 +1,4 @@
-//! When the Rust client sends another copy of a command whose attempt is still open, and when it does not.
+//! When the Rust client sends a hedged request for a command whose attempt is still open, and when it does not.
 
 use std::time::Duration;
 
@@ -6,7 +6,7 @@ use conveyor_raft::RouterCommand::Noop;
 use conveyor_raft::client::{Client, ClientError, ClientOptions, Session};
 use conveyor_raft::proto::{MembershipResponse, NotLeader, ProposeBatchResponse, ProposeOutcome};
 use tokio::join;
-use tokio::time::{Instant, sleep, timeout_at};
+use tokio::time::{Instant, sleep, timeout, timeout_at};
 use tonic::Code;
 
 use crate::client_retries::{applied, leader_is, session, settle_next};
@@ -69,7 +69,7 @@ impl Cluster {
 
     async fn assert_no_attempt_by(&mut self, millis: u64) {
         let attempt = self.attempt_by(millis).await;
-        let attempt = attempt.map(|it| (it.node, it.method().to_owned()));
+        let attempt = attempt.map(|call| (call.node, call.method().to_owned()));
         assert_eq!(attempt, None, "after {:?}", self.begun.elapsed());
     }
 
@@ -99,8 +99,11 @@ async fn answer(mut call: Call) {
 }
 
 #[tokio::test(start_paused = true)]
-async fn no_copy_is_sent_anywhere_while_the_leader_has_one_and_answers() {
-    for (method, forward) in METHODS.into_iter().flat_map(|it| [(it, false), (it, true)]) {
+async fn no_hedged_request_is_sent_while_the_leader_has_the_command_and_answers() {
+    for (method, forward) in METHODS
+        .into_iter()
+        .flat_map(|method| [(method, false), (method, true)])
+    {
         let (mut cluster, client, session) = Cluster::start(1, forward).await;
         // A follower that is cut off knows of no leader.
         cluster.leaders[2] = Some(0);
@@ -116,7 +119,7 @@ async fn no_copy_is_sent_anywhere_while_the_leader_has_one_and_answers() {
 
 /// The old leader answers pings and still takes itself for the leader, as one whose driver hangs does.
 #[tokio::test(start_paused = true)]
-async fn a_copy_goes_to_a_leader_that_is_elected_while_the_command_waits() {
+async fn a_hedged_request_goes_to_a_leader_that_is_elected_while_the_command_waits() {
     for method in METHODS {
         let (mut cluster, client, session) = Cluster::start(1, false).await;
         let (outcome, _first) = join!(make_call(method, &client, &session), async {
@@ -150,7 +153,7 @@ async fn a_follower_that_lags_is_passed_over() {
 
 /// The leader answers only pings, so the client asks the others.
 #[tokio::test(start_paused = true)]
-async fn a_hint_leads_no_copy_back_to_its_holder_until_the_first_attempt_has_ended() {
+async fn a_hint_leads_no_hedged_request_back_to_a_node_until_its_attempt_has_ended() {
     for method in ["ProposeStream", "Submit"] {
         let (mut cluster, client, session) = Cluster::start(1, false).await;
         cluster.leaders[0] = None;
@@ -220,4 +223,72 @@ async fn a_small_command_is_sent_again_if_only_its_connection_is_dead() {
         first
     });
     outcome.expect("applied");
+}
+
+/// One endpoint gives each call to the next of three nodes. The command goes to the first, which is frozen.
+#[tokio::test(start_paused = true)]
+async fn a_hedged_request_passes_a_balancer_whichever_node_leads() {
+    // A link that has carried a large command is free again once a call behind it is answered.
+    for (leader_id, bytes) in [(2, 1), (3, 1), (2, 512 << 10), (3, 512 << 10)] {
+        let mut balancer = Scripted::start(1);
+        let client = balancer.client();
+        let session = session(&mut balancer, &client).await;
+        let balance = async {
+            let mut frozen = Vec::new();
+            for node_id in (1..=3).cycle() {
+                let mut call = balancer.any_call().await;
+                if call.method() == "Submit" {
+                    call.read::<()>().await;
+                }
+                match (node_id, call.method()) {
+                    (1, _) => frozen.push(call),
+                    (_, "Membership") => call.send(&MembershipResponse {
+                        node_id,
+                        leader_id,
+                        ..Default::default()
+                    }),
+                    _ => call.send(&()),
+                }
+            }
+        };
+        let commands = async {
+            for _ in 0..6 {
+                let outcome = session.propose_bytes(vec![0; bytes], 1).await;
+                outcome.unwrap_or_else(|error| panic!("{leader_id}, {bytes} bytes: {error}"));
+            }
+        };
+        tokio::select! {
+            () = balance => unreachable!("it goes on for ever"),
+            () = commands => {}
+        }
+    }
+}
+
+/// Only the connection of the probes gets through, and it shows the balancer.
+#[tokio::test(start_paused = true)]
+async fn no_hedged_request_is_sent_on_a_full_link_to_a_balancer() {
+    let mut balancer = Scripted::start(1);
+    let client = balancer.client();
+    let session = session(&mut balancer, &client).await;
+    let (outcome, ()) = join!(session.propose_bytes(vec![0; 512 << 10], 1), async {
+        let end = Instant::now() + Duration::from_millis(END);
+        let mut first = balancer.call("Submit").await;
+        first.read::<()>().await;
+        balancer.freeze_connections_of(&first);
+        let mut node_ids = (1..=3).cycle();
+        while let Ok(mut call) = timeout_at(end, balancer.any_call()).await {
+            assert_eq!(call.method(), "Membership");
+            call.send(&MembershipResponse {
+                node_id: node_ids.next().expect("endless"),
+                leader_id: 1,
+                ..Default::default()
+            });
+        }
+        balancer.freeze(0, false);
+        first.send(&());
+    });
+    outcome.expect("applied");
+    while let Ok(call) = timeout(Duration::from_secs(1), balancer.any_call()).await {
+        assert_eq!(call.method(), "Membership", "nothing else was queued");
+    }
 }
