@@ -13,9 +13,11 @@ mod input;
 mod leadership;
 mod manifest;
 mod members;
+mod msgpack;
 mod output;
 mod pace;
 mod propose;
+mod query;
 mod snapshot;
 mod state;
 mod status;
@@ -62,6 +64,7 @@ enum Command {
     Certs(certs::CertsArgs),
     Serve(ServeArgs),
     Propose(propose::ProposeArgs),
+    Query(query::QueryArgs),
     State(state::StateArgs),
     Watch(watch::WatchArgs),
     Pipelines(fleet::pipelines::PipelinesArgs),
@@ -98,6 +101,7 @@ async fn run(Cli { command, log }: Cli) -> Result<(), Failure> {
         Command::Certs(args) => certs::run(args),
         Command::Serve(args) => serve::run(Host::router(), args, log.log).await,
         Command::Propose(args) => propose::run(args).await,
+        Command::Query(args) => query::run(args).await,
         Command::State(args) => state::run(args).await,
         Command::Watch(args) => watch::run(args).await,
         Command::Pipelines(args) => fleet::pipelines::run(args).await,

@@ -43,6 +43,19 @@ pub(crate) fn printable(text: &str) -> String {
     shown
 }
 
+/// Escapes the control characters that JSON leaves as they are, which a terminal would interpret.
+pub(crate) fn printable_json(json: &str) -> String {
+    let mut shown = String::with_capacity(json.len());
+    for char in json.chars() {
+        if char.is_control() {
+            shown += &format!("\\u{:04x}", u32::from(char));
+        } else {
+            shown.push(char);
+        }
+    }
+    shown
+}
+
 /// The spaces between two columns.
 const GAP: usize = 2;
 /// No column is shortened below this width.

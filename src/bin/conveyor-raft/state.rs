@@ -41,7 +41,7 @@ pub(crate) struct StateArgs {
 
 /// Read consistency.
 #[derive(Clone, Copy, Debug, ValueEnum)]
-enum Consistency {
+pub(crate) enum Consistency {
     Local,
     Lease,
     Linearizable,

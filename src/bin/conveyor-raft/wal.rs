@@ -16,6 +16,7 @@ use conveyor_raft::{LogId, RouterCommand, RouterStateMachine};
 use jiff::Timestamp;
 
 use crate::failure::Failure;
+use crate::msgpack;
 use crate::output::{self, FormatArgs, count, note, say};
 
 /// Characters of a command in a line of text.
@@ -41,8 +42,9 @@ enum WalCommand {
 /// Print the contents of the log files, as far as they can be read.
 ///
 /// Prints term, vote and log start (never the directory's secrets), HINT, each segment header, and each batch with
-/// its entries. Commands are shown as `propose` takes them; long ones in full with -o json only. Damage is reported,
-/// and reading continues with the next intact batch. Use `verify` to find out whether the log would open.
+/// its entries. Commands of the router and of serde states are shown as `propose` takes them; long ones in full with
+/// -o json only. For another encoding, use --payloads. Damage is reported, and reading continues with the next intact
+/// batch. Use `verify` to find out whether the log would open.
 #[derive(Debug, Args)]
 #[command(after_help = "Examples:\n  \
         conveyor-raft wal dump /var/lib/conveyor-raft\n  \
@@ -175,6 +177,8 @@ fn json_line(item: &Item<'_>, args: &WalDumpArgs) -> String {
         }
         if let Some(command) = command(entry) {
             value["command"] = serde_json::to_value(command).unwrap_or_default();
+        } else if let Some(command) = serde_command(entry) {
+            value["command"] = command;
         }
     }
     output::document(value).to_string()
@@ -186,22 +190,17 @@ fn command(entry: &EntryItem<'_>) -> Option<RouterCommand> {
     decode_command::<RouterStateMachine>(payload).ok()
 }
 
+fn serde_command(entry: &EntryItem<'_>) -> Option<serde_json::Value> {
+    msgpack::entry_to_json((entry.kind == "command").then_some(entry.payload)?)
+}
+
 fn command_text(entry: &EntryItem<'_>) -> Option<String> {
-    let text = serde_json::to_string(&command(entry)?).ok()?;
-    // JSON leaves some control characters as they are, which a terminal would interpret.
-    let escaped = |char: char| {
-        if char.is_control() {
-            format!("\\u{:04x}", u32::from(char))
-        } else {
-            char.to_string()
-        }
+    let text = match command(entry) {
+        Some(command) => serde_json::to_string(&command).ok()?,
+        None => serde_command(entry)?.to_string(),
     };
-    Some(
-        output::shortened(&text, COMMAND_CHARS)
-            .chars()
-            .map(escaped)
-            .collect(),
-    )
+    let text = output::shortened(&text, COMMAND_CHARS);
+    Some(output::printable_json(&text))
 }
 
 fn text_line(item: &Item<'_>, args: &WalDumpArgs) -> String {

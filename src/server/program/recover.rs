@@ -6,7 +6,7 @@ use clap::{ArgGroup, Args};
 use serde_json::{Value, json};
 
 use super::output::{self, FormatArgs, count, say};
-use crate::node::recover::{NewCluster, RecoveryPlan, SurvivingDirectory};
+use crate::node::recover::{NewCluster, RecoverError, RecoveryPlan, SurvivingDirectory};
 use crate::node::untyped::replica::AnyReplica;
 use crate::quic::CredentialFiles;
 use crate::quic::Credentials;
@@ -78,7 +78,15 @@ pub fn run(host: &Host, args: RecoverArgs) -> Result<(), Failure> {
         host.machines
             .temporary(&std::env::temp_dir(), Some(&args.dir))
     };
-    let (survivor, mut replica) = SurvivingDirectory::read(&args.dir, copy)?;
+    let read = SurvivingDirectory::read(&args.dir, copy);
+    let (survivor, mut replica) = read.map_err(|error| match error {
+        // A directory does not name its state machine, so another one shows only as an unreadable state.
+        RecoverError::State(why) if host.router.is_some() => Failure::new(format!(
+            "{why}. This program recovers only Conveyor's router: if the directory belongs to a service with a state \
+             machine of its own, run `recover` with that service's program"
+        )),
+        error => error.into(),
+    })?;
     let target = target(&args, &survivor.plan)?;
     if let Some((into, new)) = &target {
         survivor.check(into, new)?;
