@@ -15,6 +15,7 @@ impl SerdeStateMachine for Map {
 
 fn main() -> std::process::ExitCode {
     ServerBuilder::new(InMemory::<Map>::default)
+        .deny_unknown_fields()
         .queries(|map, key| {
             let value = map.0.get(&*String::from_utf8_lossy(key));
             Ok(value.cloned().unwrap_or_default().into_bytes())

@@ -28,7 +28,7 @@ use crate::proto::machine_commands_server::{self, MachineCommands, MachineComman
 use crate::proto::machine_server::{self, Machine, MachineServer};
 use crate::proto::upgrade_server::{self, UpgradeServer};
 use crate::proto::{FILE_DESCRIPTOR_SET, MACHINE_DESCRIPTOR_SET};
-use crate::state_machine::StateMachine;
+use crate::state_machine::{SerdeStateMachine, StateMachine, deny_unknown_fields};
 use crate::types::ReplicaId;
 
 use super::identity::Role;
@@ -48,7 +48,7 @@ use super::server::tonic_errors;
 use super::server::trust::Trust;
 use super::services::backup::{BackupServiceImpl, MakeReplica};
 use super::services::cluster::ClusterService;
-use super::services::handlers::Handlers;
+use super::services::handlers::{FieldCheck, Handlers};
 use super::services::health::{self, Probe};
 use super::services::machine::{MachineService, QUERIES};
 use super::tls::{EdgeIdentity, EdgeReload, EdgeTlsError};
@@ -231,6 +231,7 @@ pub struct EdgeBuilder {
     pub(crate) operator_pods: bool,
     operator_socket: Option<UnixSocket>,
     pub(crate) hosted: Hosted,
+    field_check: Option<FieldCheck>,
     /// The services that the state machine adds to those of every edge, for health checks.
     pub(crate) further_services: Vec<String>,
     #[cfg(feature = "conveyor")]
@@ -265,6 +266,7 @@ impl EdgeBuilder {
             operator_pods: false,
             operator_socket: None,
             hosted: Hosted::default(),
+            field_check: None,
             further_services: Vec::new(),
             #[cfg(feature = "conveyor")]
             plaintext_backups: None,
@@ -340,6 +342,13 @@ impl EdgeBuilder {
         self
     }
 
+    /// Has [`serve_machine`](Self::serve_machine) refuse a client's command as invalid if it has a field that the
+    /// commands of `T` do not know. `T` must be the node's state. Entries of the log are still read leniently.
+    pub fn deny_unknown_fields<T: SerdeStateMachine>(mut self) -> Self {
+        self.field_check = Some(deny_unknown_fields::<T::Command>);
+        self
+    }
+
     /// Serves a node of any state machine: `Cluster`, `Backup` and health, which the program's commands for operators
     /// call, and `Machine` and `MachineCommands` with commands and queries as bytes. Needs a tokio runtime.
     ///
@@ -367,8 +376,9 @@ impl EdgeBuilder {
         node: AnyNode,
         listener: EdgeListener,
         empty: Arc<MakeReplica>,
-        handlers: Handlers,
+        mut handlers: Handlers,
     ) -> Result<Edge, EdgeError> {
+        handlers.field_check = self.field_check;
         // By name, since the descriptors have `Router` too.
         let reflection = (self.hosted.listed())
             .register_encoded_file_descriptor_set(MACHINE_DESCRIPTOR_SET)

@@ -17,7 +17,7 @@ use crate::grpc::{Caller, EdgeBuilder, Status};
 use crate::node::{NodeBuilder, RaftNode};
 #[cfg(feature = "conveyor")]
 use crate::router::RouterStateMachine;
-use crate::state_machine::{DiskStateMachine, OnDisk, StateMachine, StoreError};
+use crate::state_machine::{DiskStateMachine, InMemory, OnDisk, SerdeStateMachine, StateMachine, StoreError};
 
 /// Describes a server: its state machine, and what your program adds to it. [`run`](Self::run) or
 /// [`start`](Self::start) then reads the settings. The [module](super) has a whole program.
@@ -67,6 +67,24 @@ impl<D: DiskStateMachine> ServerBuilder<OnDisk<D>> {
     /// ```
     pub fn on_disk(open: impl Fn(&Path) -> Result<D, StoreError> + Send + Sync + 'static) -> Self {
         Self::of(Arc::new(Open(Arc::new(open))))
+    }
+}
+
+impl<T: SerdeStateMachine> ServerBuilder<InMemory<T>> {
+    /// Refuses a client's command as invalid if it has a field that the command's type does not know, and names the
+    /// field. Without this, a misspelt optional field is dropped, and the command is applied without it.
+    ///
+    /// Unlike serde's attribute of the same name, it leaves entries of the log lenient, so an older program still reads
+    /// what a newer one has written. Commands that your own services and tasks propose are not checked.
+    ///
+    /// ```no_run
+    /// # use conveyor_raft::{InMemory, SerdeStateMachine, server::ServerBuilder};
+    /// # fn example<Store: SerdeStateMachine + Default>() {
+    /// ServerBuilder::new(InMemory::<Store>::default).deny_unknown_fields().run();
+    /// # }
+    /// ```
+    pub fn deny_unknown_fields(self) -> Self {
+        self.services(|edge, _| edge.deny_unknown_fields::<T>())
     }
 }
 

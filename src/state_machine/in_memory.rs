@@ -5,6 +5,8 @@ mod fields;
 mod fingerprint;
 #[cfg(test)]
 mod tests;
+#[cfg(feature = "grpc")]
+mod unknown_fields;
 
 use std::io::{self, BufReader, BufWriter, Read, Write};
 use std::marker::PhantomData;
@@ -25,6 +27,8 @@ use copies::Copies;
 use fields::Tracker;
 pub(crate) use fingerprint::Fingerprint;
 use fingerprint::Observer;
+#[cfg(feature = "grpc")]
+pub(crate) use unknown_fields::deny_unknown_fields;
 
 /// The nesting at which a command is refused, so that decoding it cannot overflow the stack.
 const COMMAND_DEPTH: usize = 128;

@@ -19,6 +19,8 @@ const CHECK_PANICKED: &str = "the check of the command panicked; see the log of 
 type Answer = dyn Fn(&AnyView, &[u8]) -> Result<Vec<u8>, Status> + Send + Sync;
 /// The host's check of a client's command. Its error is the reason for a refusal.
 type Check = dyn Fn(&Caller, &dyn Any) -> Result<(), String> + Send + Sync;
+/// Refuses an encoded command that has an unknown field.
+pub(crate) type FieldCheck = fn(&[u8]) -> Result<(), CommandError>;
 
 /// A command as a client has sent it.
 pub(super) struct ClientCommand<'a> {
@@ -41,6 +43,7 @@ pub(crate) struct Handlers {
     pub(super) answer: Arc<Answer>,
     pub(super) shares_views: bool,
     pub(crate) checks: Vec<Arc<Check>>,
+    pub(crate) field_check: Option<FieldCheck>,
 }
 
 impl Handlers {
@@ -52,6 +55,7 @@ impl Handlers {
             answer: Arc::new(|_, _| Err(Status::unimplemented("this service answers no queries"))),
             shares_views: S::SHARES_VIEWS,
             checks: Vec::new(),
+            field_check: None,
         }
     }
 
@@ -83,6 +87,11 @@ impl Handlers {
         node: &AnyNode,
         sent: ClientCommand<'_>,
     ) -> Result<Encoded, Refusal> {
+        if let Some(check) = self.field_check {
+            // After a panic of the type's own code, the decoding below refuses the command.
+            let checked = guarded("decode", || check(sent.bytes)).unwrap_or(Ok(()));
+            checked.map_err(Refusal::Invalid)?;
+        }
         (self.accept)(self, node, sent)
     }
 

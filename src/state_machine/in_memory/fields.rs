@@ -1,4 +1,4 @@
-//! Follows the decoding of a state, to name the field at which it fails and the stored fields that it ignores.
+//! Follows the decoding of a state or a command, to name the field at which it fails and the fields that it ignores.
 //!
 //! The crate `serde_ignored` cannot do this: it refuses maps with keys such as tuples, and does not show the values.
 
@@ -44,6 +44,8 @@ pub(super) struct Tracker {
     ignored: BTreeMap<String, bool>,
     /// The path and a sample of each buffered field, by the hash of its name.
     buffered: BTreeMap<u64, (String, u64)>,
+    /// Whether a value was buffered or too deep to follow, so that `ignored` may lack fields.
+    pub(super) is_incomplete: bool,
 }
 
 impl Tracker {
@@ -60,6 +62,12 @@ impl Tracker {
         let missing = message.strip_prefix("missing field `").unwrap_or_default();
         let path = format!("{}.{}", self.path, missing.trim_end_matches('`'));
         path.trim_matches('.').to_owned()
+    }
+
+    /// The path of a field that was ignored, whatever its value.
+    #[cfg(feature = "grpc")]
+    pub(super) fn first_ignored(&self) -> Option<&str> {
+        self.ignored.keys().next().map(String::as_str)
     }
 
     /// The stored fields that `state` has ignored, and whether each held more than empty values.
@@ -87,6 +95,7 @@ impl Tracker {
     fn begin(&mut self, request: Request) {
         let is_name = take(&mut self.at_key) && request == Request::Any;
         self.request = if is_name { Request::Name } else { request };
+        self.is_incomplete |= self.request == Request::Any;
     }
 
     fn scalar(&mut self, hash: impl FnOnce() -> u64) {
@@ -202,6 +211,7 @@ macro_rules! descents {
     ($($method:ident($access:ident))*) => {$(
         fn $method<A: $access<'de>>(self, access: A) -> Result<X::Value, A::Error> {
             if self.tracker.depth == DEPTH {
+                self.tracker.is_incomplete = true;
                 return self.inner.$method(access);
             }
             self.tracker.depth += 1;
