@@ -29,10 +29,10 @@ use crate::state_machine::{CommandError, StateMachine};
 use crate::types::LogIndex;
 
 /// The largest response or answer that the client reads.
-const MAX_ANSWER: usize = 256 << 20;
+pub(super) const MAX_ANSWER: usize = 256 << 20;
 
 /// A command, and the version of the state machine that it needs.
-#[derive(Debug)]
+#[derive(Clone, Debug)]
 pub(super) struct EncodedCommand {
     pub(super) bytes: Vec<u8>,
     pub(super) version: u16,

@@ -58,6 +58,7 @@
 //!
 //! A [`Client`] is cheap to clone, needs a tokio runtime, and connects with its first call.
 
+mod batch;
 mod error;
 mod follow;
 mod hedge;

@@ -17,7 +17,9 @@ use crate::grpc::{Caller, EdgeBuilder, Status};
 use crate::node::{NodeBuilder, RaftNode};
 #[cfg(feature = "conveyor")]
 use crate::router::RouterStateMachine;
-use crate::state_machine::{DiskStateMachine, InMemory, OnDisk, SerdeStateMachine, StateMachine, StoreError};
+use crate::state_machine::{
+    DiskStateMachine, InMemory, OnDisk, SerdeStateMachine, StateMachine, StoreError,
+};
 
 /// Describes a server: its state machine, and what your program adds to it. [`run`](Self::run) or
 /// [`start`](Self::start) then reads the settings. The [module](super) has a whole program.

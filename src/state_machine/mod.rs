@@ -10,10 +10,10 @@ pub(crate) use change_feed::packed::PackedChanges;
 pub use change_feed::{Cause, Change, Changes, RecordEncoder};
 pub(crate) use disk::{Apply, ExportParts, Exported, Hooks, PROGRESS, Store, StoreControl};
 pub use disk::{Batch, DiskStateMachine, OnDisk, RecordChange, StoreError};
-#[cfg(feature = "grpc")]
-pub(crate) use in_memory::{deny_unknown_fields, read_request};
 pub(crate) use in_memory::{Fingerprint, SerdeState, Unreadable};
 pub use in_memory::{InMemory, SerdeStateMachine};
+#[cfg(feature = "grpc")]
+pub(crate) use in_memory::{deny_unknown_fields, read_request};
 #[cfg(feature = "client")]
 pub(crate) use in_memory::{read_response, to_bytes};
 #[cfg(feature = "testing")]

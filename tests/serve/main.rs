@@ -22,6 +22,7 @@ mod refusals;
 mod repair;
 mod rolling_restart;
 mod server;
+mod shell;
 mod shortages;
 mod shutdown;
 mod silent_source;

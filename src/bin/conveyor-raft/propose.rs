@@ -4,17 +4,21 @@ use std::path::PathBuf;
 use std::time::{Duration, Instant};
 
 use clap::Args;
-use conveyor_raft::RouterCommand;
 use conveyor_raft::client::{BATCH, ClientError, Session};
-use conveyor_raft::proto::{self, Certainty, ProposeResponse, Rejected};
+use conveyor_raft::config::limits::MAX_COMMAND;
+use conveyor_raft::proto::{self, Certainty, MachineProposeResponse, ProposeResponse, Rejected};
+use conveyor_raft::router::json;
 use indicatif::ProgressBar;
 use prost::Message;
 use serde::Serialize;
+use serde_json::Value;
 use tokio::sync::mpsc;
+use tonic::Code;
 
 use crate::client::{Client, ClientArgs, failure};
 use crate::failure::{Exit, Failure};
-use crate::input::{Item, Place, Problems, Source};
+use crate::input::{self, Item, Place, Problems, Shape, Source};
+use crate::msgpack;
 use crate::output::{self, note, say};
 use crate::pace::Pace;
 
@@ -28,14 +32,17 @@ const BATCH_BYTES: usize = 1 << 20;
 /// whose outcome was lost is sent again until the outcome is known, and applied exactly once. The outcome of each
 /// command is printed, and at the end the first ten that the state machine rejected; these have no effect.
 ///
+/// The commands are those of Conveyor's router, unless you give --serde.
+///
 /// The exit code is 1 if a line is not a command or was rejected, 3 if no leader accepted a command within the timeout,
-/// and 5 if an outcome is still unknown after the timeout.
+/// 4 if a command is not allowed, and 5 if an outcome is still unknown after the timeout.
 #[derive(Debug, Args)]
 #[command(after_help = "Examples:\n  \
         conveyor-raft propose --endpoint http://127.0.0.1:50051 \
         '{\"RegisterSidecar\":{\"sidecar_id\":\"shop/a\",\"endpoint\":\"10.0.0.1:50053\"}}'\n  \
         conveyor-raft propose --endpoint https://10.0.0.1:50051 --certs certs --file day.ndjson\n  \
-        conveyor-raft propose --endpoint https://10.0.0.1:50051 --certs certs --file day.ndjson --pace=60")]
+        conveyor-raft propose --endpoint https://10.0.0.1:50051 --certs certs --file day.ndjson --pace=60\n  \
+        conveyor-raft propose --endpoint unix:1.sock --serde '{\"Set\":{\"key\":\"colour\",\"value\":\"red\"}}'")]
 pub(crate) struct ProposeArgs {
     #[command(flatten)]
     client: ClientArgs,
@@ -44,7 +51,8 @@ pub(crate) struct ProposeArgs {
     #[arg(
         value_name = "COMMAND",
         conflicts_with = "input",
-        required_unless_present = "input"
+        required_unless_present = "input",
+        allow_negative_numbers = true
     )]
     commands: Vec<String>,
 
@@ -52,6 +60,11 @@ pub(crate) struct ProposeArgs {
     /// standard input
     #[arg(long, visible_alias = "file", value_name = "FILE|-")]
     input: Option<PathBuf>,
+
+    /// The cluster runs a serde state of its own. Commands are any JSON that serde would write for their type, and
+    /// responses are printed as JSON. docs/shell.md has the forms for bytes, large integers and other keys than strings
+    #[arg(long, conflicts_with = "pace")]
+    serde: bool,
 
     /// Send each command at its recorded time: as long after the first one as the `at_ms` fields say. Optional
     /// speed-up factor: --pace=60 replays an hour in a minute
@@ -71,18 +84,114 @@ pub(crate) struct ProposeArgs {
     forward: bool,
 }
 
-struct Command {
-    place: Place,
-    position: u64,
-    command: RouterCommand,
+/// A command of the router, or of a serde state.
+trait Command: Sized + Send + 'static {
+    const SHAPE: Shape;
+
+    fn parse(value: Value) -> Result<Self, String>;
+
+    fn encoded_len(&self) -> usize;
+
+    /// The time at which it was recorded.
+    fn at_ms(&self) -> Option<u64> {
+        None
+    }
+
+    /// Proposes the commands in order, and returns their results in that order.
+    async fn propose(session: &Session, commands: Vec<Self>) -> Result<Results, ClientError>;
 }
 
-type Input = mpsc::Receiver<Item>;
+type Results = Vec<Result<CommandOutcome, ClientError>>;
+
+impl Command for json::Line {
+    const SHAPE: Shape = Shape::Object;
+
+    fn parse(value: Value) -> Result<Self, String> {
+        input::router_command(value)
+    }
+
+    fn encoded_len(&self) -> usize {
+        proto::RouterCommand::from(self.command.clone()).encoded_len()
+    }
+
+    fn at_ms(&self) -> Option<u64> {
+        self.at_ms
+    }
+
+    async fn propose(session: &Session, lines: Vec<Self>) -> Result<Results, ClientError> {
+        let commands = lines.into_iter().map(|line| line.command).collect();
+        let results = session.propose_batch(commands).await?.into_iter();
+        Ok(results
+            .map(|result| result.map(CommandOutcome::of_router))
+            .collect())
+    }
+}
+
+/// A command of a serde state.
+struct SerdeCommand {
+    bytes: Vec<u8>,
+    /// It is an array, which may have been meant as a list of commands.
+    is_array: bool,
+}
+
+impl Command for SerdeCommand {
+    const SHAPE: Shape = Shape::Any;
+
+    fn parse(value: Value) -> Result<Self, String> {
+        let is_array = value.is_array();
+        let bytes = msgpack::from_json(value)?;
+        // A node would refuse a much larger one together with its batch.
+        if bytes.len() > MAX_COMMAND {
+            return Err(format!(
+                "command: {} bytes encoded; at most {MAX_COMMAND}",
+                bytes.len()
+            ));
+        }
+        Ok(Self { bytes, is_array })
+    }
+
+    fn encoded_len(&self) -> usize {
+        self.bytes.len()
+    }
+
+    async fn propose(session: &Session, commands: Vec<Self>) -> Result<Results, ClientError> {
+        let arrays: Vec<_> = commands.iter().map(|command| command.is_array).collect();
+        let commands = commands.into_iter().map(|command| command.bytes).collect();
+        let mut results = session.propose_batch_of_bytes(commands).await?;
+        for (result, is_array) in results.iter_mut().zip(arrays) {
+            if is_array && let Err(ClientError::Invalid { why, .. }) = result {
+                why.push_str("; the array was taken as one command, so write a list of commands one per line");
+            }
+        }
+        Ok(results
+            .into_iter()
+            .map(CommandOutcome::of_serde_state)
+            .collect())
+    }
+}
+
+/// Commands that are sent together, and where each stands in the input.
+struct Batch<C> {
+    commands: Vec<C>,
+    places: Vec<Place>,
+    /// Bytes of the file that were read up to the last command.
+    position: u64,
+}
+
+type Input<C> = mpsc::Receiver<Item<C>>;
 
 pub(crate) async fn run(args: ProposeArgs) -> Result<(), Failure> {
+    if args.serde {
+        propose_all::<SerdeCommand>(args).await
+    } else {
+        propose_all::<json::Line>(args).await
+    }
+}
+
+async fn propose_all<C: Command>(args: ProposeArgs) -> Result<(), Failure> {
     let source = match args.input {
-        Some(path) => Source::open(&path)?,
-        None => Source::of_arguments(args.commands),
+        Some(path) => Source::open_as(&path, C::SHAPE)?,
+        None => Source::of_arguments(args.commands, C::SHAPE),
     };
     let bar = output::progress_bar(source.size, "{bar:30} {percent}%  {elapsed}, {eta} left");
     let client = Client::forwarding(args.client, args.forward)?;
@@ -93,10 +202,11 @@ pub(crate) async fn run(args: ProposeArgs) -> Result<(), Failure> {
         pace: args.pace.map(Pace::new),
         invalid: Problems::default(),
         rejected: Problems::default(),
+        denied: 0,
         unknown: 0,
         bar,
     };
-    let result = run.all(source.spawn()?).await;
+    let result = run.all(source.spawn(C::parse)?).await;
     run.bar.finish_and_clear();
     if run.rejected.count > 0 && !client.json {
         note!("rejected: {}", run.rejected);
@@ -105,11 +215,14 @@ pub(crate) async fn run(args: ProposeArgs) -> Result<(), Failure> {
     if let Some((session, _)) = run.session.take() {
         // It would expire anyway.
         let _ = session.close().await;
+    } else if run.invalid.count > 0 && !args.serde {
+        note!("note: for a service with a serde state of its own, give --serde");
     }
     let wrong = [
         (run.invalid.count > 0).then(|| format!("not proposed: {}", run.invalid.total())),
         (run.rejected.count > 0)
             .then(|| format!("rejected: {}", output::count(run.rejected.count))),
+        (run.denied > 0).then(|| format!("not allowed: {}", output::count(run.denied))),
         (run.unknown > 0).then(|| format!("outcome unknown: {}", run.unknown)),
     ];
     let wrong: Vec<_> = wrong.into_iter().flatten().collect();
@@ -117,6 +230,7 @@ pub(crate) async fn run(args: ProposeArgs) -> Result<(), Failure> {
         return Ok(());
     }
     Err(Failure::new(wrong.join("; ")).with(match run.unknown {
+        0 if run.denied > 0 => Exit::Denied,
         0 => Exit::Failed,
         _ => Exit::Unknown,
     }))
@@ -132,24 +246,25 @@ fn cut_short(failure: Failure, unknown: u64) -> Failure {
     }
 }
 
-struct Run<'a> {
+struct Run<'a, C> {
     client: &'a Client,
     /// The session, and when it was last used.
     session: Option<(Session, Instant)>,
     /// Read, and left for the next batch.
-    next: Option<Item>,
+    next: Option<Item<C>>,
     pace: Option<Pace>,
     invalid: Problems,
     rejected: Problems,
+    denied: u64,
     unknown: u64,
     bar: ProgressBar,
 }
 
-impl Run<'_> {
-    async fn all(&mut self, mut input: Input) -> Result<(), Failure> {
+impl<C: Command> Run<'_, C> {
+    async fn all(&mut self, mut input: Input<C>) -> Result<(), Failure> {
         loop {
             let batch = self.next_batch(&mut input).await?;
-            if batch.is_empty() {
+            if batch.commands.is_empty() {
                 return Ok(());
             }
             self.send(batch).await?;
@@ -157,24 +272,29 @@ impl Run<'_> {
     }
 
     /// The available commands, at most a batch; none at the end. Waits for the first one only.
-    async fn next_batch(&mut self, input: &mut Input) -> Result<Vec<Command>, Failure> {
-        let (mut batch, mut bytes) = (Vec::new(), 0);
-        while batch.len() < BATCH {
+    async fn next_batch(&mut self, input: &mut Input<C>) -> Result<Batch<C>, Failure> {
+        let mut batch = Batch {
+            commands: Vec::new(),
+            places: Vec::new(),
+            position: 0,
+        };
+        let mut bytes = 0;
+        while batch.commands.len() < BATCH {
             let item = match self.next.take() {
-                None if batch.is_empty() => input.recv().await,
+                None if batch.commands.is_empty() => input.recv().await,
                 next => next.or_else(|| input.try_recv().ok()),
             };
             let Some(item) = item else { break };
             let mut wait = Duration::ZERO;
-            if let Ok(line) = &item.value {
-                bytes += encoded_len(&line.command);
+            if let Ok(command) = &item.value {
+                bytes += command.encoded_len();
                 if let Some(pace) = &mut self.pace {
-                    wait = pace.wait(line.at_ms, Instant::now());
+                    wait = pace.wait(command.at_ms(), Instant::now());
                 }
             }
             // An invalid line also ends the batch, so that outcomes are printed in order.
             let fits = item.value.is_ok() && wait.is_zero() && bytes <= BATCH_BYTES;
-            if !fits && !batch.is_empty() {
+            if !fits && !batch.commands.is_empty() {
                 self.next = Some(item);
                 break;
             }
@@ -182,11 +302,11 @@ impl Run<'_> {
                 tokio::time::sleep(wait).await;
             }
             match item.value {
-                Ok(line) => batch.push(Command {
-                    place: item.place,
-                    position: item.position,
-                    command: line.command,
-                }),
+                Ok(command) => {
+                    batch.commands.push(command);
+                    batch.places.push(item.place);
+                    batch.position = item.position;
+                }
                 Err(why) => self.print(item.place, &CommandOutcome::Invalid { why })?,
             }
         }
@@ -194,17 +314,13 @@ impl Run<'_> {
     }
 
     /// Sends a batch in order, and retries until the outcomes are known.
-    async fn send(&mut self, batch: Vec<Command>) -> Result<(), Failure> {
+    async fn send(&mut self, batch: Batch<C>) -> Result<(), Failure> {
         let session = self.session().await?;
-        let each = batch.into_iter();
-        let (places, commands): (Vec<_>, Vec<_>) =
-            each.map(|it| ((it.place, it.position), it.command)).unzip();
-        let results = session.propose_batch(commands).await;
-        let results = results.map_err(failure)?;
-        for ((place, position), result) in places.into_iter().zip(results) {
+        let results = C::propose(session, batch.commands).await;
+        for (place, result) in batch.places.into_iter().zip(results.map_err(failure)?) {
             self.print(place, &CommandOutcome::of(result)?)?;
-            self.bar.set_position(position);
         }
+        self.bar.set_position(batch.position);
         Ok(())
     }
 
@@ -222,6 +338,7 @@ impl Run<'_> {
     fn print(&mut self, place: Place, outcome: &CommandOutcome) -> Result<(), Failure> {
         match outcome {
             CommandOutcome::Unknown { .. } => self.unknown += 1,
+            CommandOutcome::Denied { .. } => self.denied += 1,
             CommandOutcome::Rejected(it) => {
                 self.rejected
                     .add(place, format_args!("{}: {}", it.reason, it.message));
@@ -234,7 +351,7 @@ impl Run<'_> {
             _ => {}
         }
         let line = if self.client.json {
-            Some(output::json(&Line { place, outcome })?)
+            Some(json_line(place, outcome)?)
         } else {
             outcome.text().map(|text| format!("{place}: {text}"))
         };
@@ -245,8 +362,17 @@ impl Run<'_> {
     }
 }
 
-fn encoded_len(command: &RouterCommand) -> usize {
-    proto::RouterCommand::from(command.clone()).encoded_len()
+fn json_line(place: Place, outcome: &CommandOutcome) -> Result<String, Failure> {
+    let line = Line { place, outcome };
+    let CommandOutcome::Responded { response, .. } = outcome else {
+        return output::json(&line);
+    };
+    let mut line = output::prune(serde_json::to_value(line)?);
+    match response {
+        Ok(response) => line["response"] = response.clone(),
+        Err(why) => line["why"] = format!("its response cannot be shown: {why}").into(),
+    }
+    Ok(output::document(line).to_string())
 }
 
 #[derive(Serialize)]
@@ -263,10 +389,21 @@ struct Line<'a> {
 enum CommandOutcome {
     Applied(Box<ProposeResponse>),
     Unchanged(Box<ProposeResponse>),
+    /// Applied by a serde state. Its response is added to the line as it is, with nulls and empty lists.
+    #[serde(rename = "applied")]
+    Responded {
+        index: u64,
+        #[serde(skip)]
+        response: Result<Value, String>,
+    },
     /// Applied by an earlier attempt whose response is gone.
     #[serde(rename = "applied")]
     AppliedBefore {},
     Rejected(Rejected),
+    /// Refused by a rule of the host, which later commands may pass.
+    Denied {
+        why: String,
+    },
     Unknown {
         why: String,
     },
@@ -276,12 +413,46 @@ enum CommandOutcome {
 }
 
 impl CommandOutcome {
+    fn of_router(response: ProposeResponse) -> Self {
+        if response.unchanged {
+            Self::Unchanged(response.into())
+        } else {
+            Self::Applied(response.into())
+        }
+    }
+
+    fn of_serde_state(
+        result: Result<MachineProposeResponse, ClientError>,
+    ) -> Result<Self, ClientError> {
+        match result {
+            Ok(applied) => {
+                let bytes = applied
+                    .response
+                    .ok_or("the node could not encode it".to_owned());
+                Ok(Self::Responded {
+                    index: applied.index,
+                    response: bytes.and_then(|bytes| msgpack::to_json(&bytes)),
+                })
+            }
+            Err(ClientError::Refused(status)) if status.code() == Code::PermissionDenied => {
+                let why = status.message().to_owned();
+                Ok(Self::Denied { why })
+            }
+            Err(ClientError::Refused(status)) if status.code() == Code::Unimplemented => {
+                let why = "the cluster takes no commands of a serde state: if it runs Conveyor's router, leave out --serde";
+                Err(ClientError::Refused(
+                    tonic::Status::unimplemented(why).into(),
+                ))
+            }
+            Err(error) => Err(error),
+        }
+    }
+
     /// # Errors
     /// If the command was certainly not applied: sending later ones would break the order.
-    fn of(result: Result<ProposeResponse, ClientError>) -> Result<Self, Failure> {
+    fn of(result: Result<Self, ClientError>) -> Result<Self, Failure> {
         let error = match result {
-            Ok(response) if response.unchanged => return Ok(Self::Unchanged(response.into())),
-            Ok(response) => return Ok(Self::Applied(response.into())),
+            Ok(outcome) => return Ok(outcome),
             Err(error) => error,
         };
         match (error.certainty(), error) {
@@ -305,6 +476,16 @@ impl CommandOutcome {
             Self::Unchanged(response) => {
                 format!("unchanged, at index {}", response.index)
             }
+            Self::Responded { index, response } => match response {
+                Ok(response) => {
+                    let response = output::printable_json(&response.to_string());
+                    format!("applied at index {index}: {response}")
+                }
+                Err(why) => {
+                    format!("applied at index {index}; its response cannot be shown: {why}")
+                }
+            },
+            Self::Denied { why } => format!("not allowed: {}", output::printable(why)),
             Self::AppliedBefore {} => "applied; its answer was not kept".to_owned(),
             Self::Rejected(refusal) => format!(
                 "rejected at index {}: {}: {}",

@@ -148,7 +148,8 @@ pub fn json(value: &impl Serialize) -> Result<String, Failure> {
     Ok(document(prune(serde_json::to_value(value)?)).to_string())
 }
 
-fn prune(value: Value) -> Value {
+/// Removes null and empty fields.
+pub fn prune(value: Value) -> Value {
     let is_set = |value: &Value| match value {
         Value::Null => false,
         Value::Array(items) => !items.is_empty(),

@@ -13,7 +13,7 @@ use conveyor_raft::Budgets;
 use tokio::signal::unix::{Signal, SignalKind, signal};
 
 use crate::failure::{Context, Failure};
-use crate::input::Source;
+use crate::input::{Source, router_command};
 use crate::output::{self, FormatArgs, note, say};
 
 use cluster::DevCluster;
@@ -92,7 +92,7 @@ async fn work(
         Some(source) => {
             let size = source.size;
             Feeder::new(cluster, size, args.format.json())
-                .run(source.spawn()?)
+                .run(source.spawn(router_command)?)
                 .await?
         }
         None => Tally::default(),

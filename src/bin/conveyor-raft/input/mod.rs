@@ -23,6 +23,7 @@ use crate::output::note;
 pub(crate) use problems::Problems;
 use text::{Bytes, MAX_VALUE, NOT_UTF8, unreadable};
 pub(crate) use text::{parse_toml, pasted_character, read_standard_input, read_text};
+pub(crate) use values::Shape;
 use values::Values;
 
 /// Commands parsed ahead.
@@ -69,11 +70,17 @@ impl Source {
     /// Opens a file, or standard input for `-`. A regular file is read through first, so that nothing of an unreadable
     /// one is applied; a pipe is taken as it comes.
     pub(crate) fn open(path: &Path) -> Result<Self, Failure> {
+        Self::open_as(path, Shape::Object)
+    }
+
+    /// As [`open`](Self::open), for values of any shape.
+    pub(crate) fn open_as(path: &Path, shape: Shape) -> Result<Self, Failure> {
+        let of_file = |file| Self::of_file(file, shape);
         if path == Path::new("-") {
             let file = io::stdin().as_fd().try_clone_to_owned().map(File::from);
-            return (file.and_then(Self::of_file)).context("cannot read standard input");
+            return (file.and_then(of_file)).context("cannot read standard input");
         }
-        let opened = File::open(path).and_then(Self::of_file);
+        let opened = File::open(path).and_then(of_file);
         opened.context(format!("cannot read {}", path.display()))
     }
 
@@ -92,36 +99,38 @@ impl Source {
             bytes = serde_json::to_vec(&serde_yaml_ng::from_slice::<Value>(&bytes)?)?;
         }
         Ok(Self {
-            items: Box::new(items(Box::new(io::Cursor::new(bytes)))),
+            items: Box::new(items(Box::new(io::Cursor::new(bytes)), Shape::Object)),
             size: None,
         })
     }
 
-    fn of_file(mut file: File) -> io::Result<Self> {
+    fn of_file(mut file: File, shape: Shape) -> io::Result<Self> {
         let metadata = file.metadata()?;
         if metadata.is_dir() {
             return Err(io::ErrorKind::IsADirectory.into());
         }
         if metadata.is_file() {
             let start = file.stream_position()?;
-            check(Box::new(file.try_clone()?))?;
+            check(Box::new(file.try_clone()?), shape)?;
             file.seek(SeekFrom::Start(start))?;
         }
         Ok(Self {
-            items: Box::new(items(Box::new(file))),
+            items: Box::new(items(Box::new(file), shape)),
             size: metadata.is_file().then_some(metadata.len()),
         })
     }
 
     /// Commands from the command line; each argument counts as a line.
-    pub(crate) fn of_arguments(arguments: Vec<String>) -> Self {
-        let each = (1..).zip(arguments).flat_map(|(line, text)| {
-            items(Box::new(io::Cursor::new(text.replace(['\n', '\r'], " ")))).map(
-                move |mut item| {
-                    item.place.line = line;
-                    item
-                },
+    pub(crate) fn of_arguments(arguments: Vec<String>, shape: Shape) -> Self {
+        let each = (1..).zip(arguments).flat_map(move |(line, text)| {
+            items(
+                Box::new(io::Cursor::new(text.replace(['\n', '\r'], " "))),
+                shape,
             )
+            .map(move |mut item| {
+                item.place.line = line;
+                item
+            })
         });
         Self {
             items: Box::new(each),
@@ -130,12 +139,15 @@ impl Source {
     }
 
     /// Reads commands on a separate thread, since a pipe may block for ever.
-    pub(crate) fn spawn(self) -> Result<mpsc::Receiver<Item>, Failure> {
+    pub(crate) fn spawn<T: Send + 'static>(
+        self,
+        parse: fn(Value) -> Result<T, String>,
+    ) -> Result<mpsc::Receiver<Item<T>>, Failure> {
         let (send, receive) = mpsc::channel(AHEAD);
-        let mut commands = self.items.map(|item| Item {
+        let mut commands = self.items.map(move |item| Item {
             place: item.place,
             position: item.position,
-            value: item.value.and_then(command),
+            value: item.value.and_then(parse),
         });
         std::thread::Builder::new()
             .name("input".to_owned())
@@ -145,13 +157,13 @@ impl Source {
     }
 }
 
-fn command(value: Value) -> Result<Line, String> {
+pub(crate) fn router_command(value: Value) -> Result<Line, String> {
     json::parse(value).map_err(|error| error.to_string())
 }
 
 /// Finds what is wrong with a file as a whole, rather than with one of its lines.
-fn check(bytes: Bytes) -> io::Result<()> {
-    let mut values = Values::new(text::decode(bytes)?);
+fn check(bytes: Bytes, shape: Shape) -> io::Result<()> {
+    let mut values = Values::new(text::decode(bytes)?, shape);
     let (mut first_error, mut has_json) = (None, false);
     loop {
         match values.next_value() {
@@ -177,7 +189,7 @@ fn check(bytes: Bytes) -> io::Result<()> {
 }
 
 /// Reads nothing before it is asked. An error that ends the input is its last item.
-fn items(bytes: Bytes) -> impl Iterator<Item = Item<Value>> + Send {
+fn items(bytes: Bytes, shape: Shape) -> impl Iterator<Item = Item<Value>> + Send {
     let position = Arc::new(AtomicU64::new(0));
     let counted = Box::new(Counted(bytes, Arc::clone(&position)));
     let last = |line, error| {
@@ -185,7 +197,7 @@ fn items(bytes: Bytes) -> impl Iterator<Item = Item<Value>> + Send {
         (Place::line(line), Err(why))
     };
     let parsed = iter::once_with(|| text::decode(counted)).flat_map(move |text| {
-        let mut rest = Some(text.map(Values::new));
+        let mut rest = Some(text.map(|text| Values::new(text, shape)));
         iter::from_fn(move || match rest.take()? {
             Err(error) => Some(last(1, error)),
             Ok(mut values) => match values.next_value() {

@@ -46,7 +46,7 @@ fn file(bytes: &[u8]) -> tempfile::NamedTempFile {
 }
 
 fn lines(bytes: &[u8]) -> Vec<(u64, bool)> {
-    let items = items(Box::new(Cursor::new(bytes.to_vec())));
+    let items = items(Box::new(Cursor::new(bytes.to_vec())), Shape::Object);
     items.map(|it| (it.place.line, it.value.is_ok())).collect()
 }
 
@@ -72,7 +72,7 @@ fn every_form_gives_the_same_values_from_files_and_without_delay_from_pipes() {
             let source = Source::open(file(&bytes).path()).expect(&text);
             let all: Vec<_> = source.items.map(found).collect();
             assert_eq!(all, expected, "{text}");
-            let piped = items(Box::new(Pipe(Cursor::new(bytes)))).take(2);
+            let piped = items(Box::new(Pipe(Cursor::new(bytes))), Shape::Object).take(2);
             assert_eq!(piped.map(found).collect::<Vec<_>>(), expected, "{text}");
         }
     }
@@ -147,14 +147,18 @@ fn a_very_long_line_takes_bounded_memory() {
 #[test]
 fn an_argument_counts_as_a_line() {
     let arguments = vec!["{\"Noop\":\n{}}".into(), "[\"Noop\", \"Noop\"]".into()];
-    let items = Source::of_arguments(arguments).items;
+    let items = Source::of_arguments(arguments, Shape::Object).items;
     let places: Vec<_> = items.map(|it| it.place.to_string()).collect();
     assert_eq!(places, ["line 1", "line 2, item 1", "line 2, item 2"]);
 }
 
 #[test]
 fn a_whole_number_may_have_a_point_unless_it_may_be_rounded() {
-    let read = |number: f64| command(json!({ "Noop": {}, "at_ms": number })).ok()?.at_ms;
+    let read = |number: f64| {
+        router_command(json!({ "Noop": {}, "at_ms": number }))
+            .ok()?
+            .at_ms
+    };
     assert_eq!(
         [88120.0, 1.5, -1.0, 1e15].map(read),
         [Some(88120), None, None, None]

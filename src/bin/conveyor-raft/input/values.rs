@@ -15,7 +15,18 @@ use super::{MAX_VALUE, Place, unreadable};
 /// A value, or why its line has none.
 type Parsed = Result<Value, String>;
 
+/// What a value of the input looks like.
+#[derive(Clone, Copy, PartialEq)]
+pub(crate) enum Shape {
+    /// An object or a string, so an array is always a list of values.
+    Object,
+    /// Any JSON value, since serde writes a tuple as an array. An array is a list of values only if it is empty or
+    /// begins with an object or another array, and no value stands outside of a list before it.
+    Any,
+}
+
 pub(super) struct Values {
+    shape: Shape,
     text: BufReader<Bytes>,
     /// The line of the next byte.
     pub(super) line: u64,
@@ -23,13 +34,14 @@ pub(super) struct Values {
     indent: usize,
     /// Inside an array: its items so far.
     items: Option<u64>,
-    /// Whether there was a value outside of arrays. From then on `[` begins an invalid line, as of a log message.
+    /// Whether there was a value outside of arrays. From then on `[` begins no list: it may be a log message.
     has_lines: bool,
 }
 
 impl Values {
-    pub(super) fn new(text: Bytes) -> Self {
+    pub(super) fn new(text: Bytes, shape: Shape) -> Self {
         Self {
+            shape,
             text: BufReader::new(text),
             line: 1,
             indent: 0,
@@ -52,17 +64,25 @@ impl Values {
                 (None, Some(_)) => {
                     return Err(unreadable("the array lacks its ]: is the file cut off?"));
                 }
-                (Some(b'['), None) if !self.has_lines => self.items = Some(0),
+                (Some(b'['), None) if !self.has_lines => match self.begin_array()? {
+                    Some(parsed) => {
+                        self.has_lines |= parsed.is_ok();
+                        return Ok(Some((place, parsed)));
+                    }
+                    None => continue,
+                },
                 (Some(b']'), Some(_)) => self.items = None,
                 (Some(b','), _) => {}
-                (Some(b'{' | b'"'), Some(_)) => {
+                (Some(first @ (b'{' | b'"' | b'[')), Some(_))
+                    if first != b'[' || self.shape == Shape::Any =>
+                {
                     self.items = item;
                     return Ok(Some((place, Ok(self.rest_of_value("", line)?))));
                 }
                 (Some(_), Some(_)) => {
                     return Err(unreadable("expected a JSON object or ] in the array"));
                 }
-                (Some(_), None) => match self.next_line()? {
+                (Some(_), None) => match self.next_line("")? {
                     Some(parsed) => {
                         self.has_lines |= parsed.is_ok();
                         return Ok(Some((place, parsed)));
@@ -72,6 +92,22 @@ impl Values {
             }
             self.text.consume(1);
         }
+    }
+
+    /// Takes a `[`. Returns the value that it begins, unless it begins a list of values.
+    fn begin_array(&mut self) -> io::Result<Option<Parsed>> {
+        let line = self.line;
+        self.text.consume(1);
+        if self.shape == Shape::Object
+            || matches!(self.skip_blanks()?, None | Some(b'{' | b'[' | b']'))
+        {
+            self.items = Some(0);
+            return Ok(None);
+        }
+        if self.line == line {
+            return self.next_line("[");
+        }
+        Ok(Some(Ok(self.rest_of_value("[", line)?)))
     }
 
     /// Skips white space and comments, and shows the byte behind them.
@@ -91,9 +127,9 @@ impl Values {
         }
     }
 
-    /// The value that begins in this line, if any.
-    fn next_line(&mut self) -> io::Result<Option<Parsed>> {
-        let mut bytes = Vec::new();
+    /// The value that begins in this line, if any. `start` has been taken from the line already.
+    fn next_line(&mut self, start: &str) -> io::Result<Option<Parsed>> {
+        let mut bytes = Vec::from(start);
         let mut limited = self.text.by_ref().take(MAX_VALUE);
         let read = limited.read_until(b'\n', &mut bytes)? as u64;
         let (line, indent) = (self.line, self.indent);
@@ -111,18 +147,27 @@ impl Values {
         if text.is_empty() || ["#", "//", "```"].iter().any(|it| text.starts_with(it)) {
             return Ok(None);
         }
-        let error = match serde_json::from_str(text.trim_end_matches(',')) {
-            Ok(Outermost(value)) => return Ok(Some(Ok(value))),
+        let is_object = self.shape == Shape::Object || text.starts_with('{');
+        let parsed = if is_object {
+            serde_json::from_str(text.trim_end_matches(',')).map(|Outermost(value)| value)
+        } else {
+            serde_json::from_str(text.trim_end_matches(','))
+        };
+        let error = match parsed {
+            Ok(value) => return Ok(Some(Ok(value))),
             Err(error) if error.is_data() && text.starts_with('{') => {
                 return Ok(Some(Err(cause(&error))));
             }
             Err(error) => error,
         };
-        // Unlike a line that was cut off, an object that continues does so further in, or after a brace alone.
+        // Unlike a line that was cut off, a value that continues does so further in, or after a bracket alone.
         if error.is_eof()
-            && text.starts_with('{')
+            && text.starts_with(if is_object { '{' } else { '[' })
             && let Some(next) = self.skip_blanks()?
-            && (self.indent > indent || next == b'}' || (text == "{" && next == b'"'))
+            && (self.indent > indent
+                || next == b'}'
+                || (text == "{" && next == b'"')
+                || (!is_object && (next == b']' || text == "[")))
         {
             return Ok(Some(Ok(self.rest_of_value(&format!("{text}\n"), line)?)));
         }
@@ -132,15 +177,25 @@ impl Values {
         } else {
             ""
         };
-        let why = format!("not a JSON object: {why} at column {column}{cure}");
+        let expected = if is_object { "a JSON object" } else { "JSON" };
+        let why = format!("not {expected}: {why} at column {column}{cure}");
         Ok(Some(Err(why)))
     }
 
-    /// Reads the object or string that begins with `start` in line `first`, and nothing behind it.
+    /// Reads the object, array or string that begins with `start` in line `first`, and nothing behind it.
     fn rest_of_value(&mut self, start: &str, first: u64) -> io::Result<Value> {
+        let is_array = match start {
+            "" => self.text.fill_buf()?.starts_with(b"["),
+            start => start.starts_with('['),
+        };
         let mut text = start.as_bytes().chain(self).take(MAX_VALUE);
-        let value = Outermost::deserialize(&mut serde_json::Deserializer::from_reader(&mut text));
-        value.map(|it| it.0).map_err(|error| {
+        let mut parser = serde_json::Deserializer::from_reader(&mut text);
+        let value = if is_array {
+            Value::deserialize(&mut parser)
+        } else {
+            Outermost::deserialize(&mut parser).map(|Outermost(value)| value)
+        };
+        value.map_err(|error| {
             let value = format!("the JSON value that begins in line {first}");
             unreadable(match cause(&error).as_str() {
                 _ if error.is_io() => return error.into(),

@@ -1,0 +1,343 @@
+//! Sends the commands of a session in order, several at a time.
+
+use std::sync::Arc;
+
+use tokio::time::Instant;
+use tonic::transport::Channel;
+use tonic::{Code, Request, Status};
+
+use super::error::ClientError;
+use super::hedge::OpenAttempts;
+use super::leader::{Connection, is_final};
+use super::machine_attempts::{EncodedCommand, MAX_ANSWER};
+use super::numbers::BATCH;
+use super::position::{Command, session_request};
+use super::propose::decided;
+use super::retry::{Attempt, Attempted, answer_by, considering, pause, retry, time_left};
+use super::session::Session;
+use crate::error::unknown_text;
+use crate::grpc::detail;
+use crate::proto::propose_outcome::Outcome;
+use crate::proto::router_client::RouterClient;
+use crate::proto::{self, InSession, MachineProposeResponse, ProposeBatchRequest, ProposeResponse};
+use crate::router::RouterCommand;
+
+/// What a node has replied to one command of a batch.
+enum Reply<R> {
+    Final(Result<R, ClientError>),
+    /// The command entered no log, and may be sent again.
+    Transient(Outcome),
+    /// The command may have been applied.
+    Unknown(String),
+}
+
+/// The commands of one attempt.
+struct Sending<C> {
+    commands: Vec<C>,
+    /// The place of the first command. The others have consecutive numbers.
+    first: InSession,
+    forward: bool,
+    until: Instant,
+}
+
+/// A command with the call that carries several in order.
+trait Batched: Clone + Send + Sync + 'static {
+    type Response: Send + 'static;
+
+    /// Returns a reply for each command, in their order.
+    fn send(
+        channel: Channel,
+        request: Request<Sending<Self>>,
+    ) -> impl Future<Output = Result<Vec<Reply<Self::Response>>, Status>> + Send;
+}
+
+impl Session {
+    /// Replicates up to [`BATCH`] commands in order, each exactly once, and returns their results in the same order.
+    /// Faster than single calls; unlike concurrent calls, no command overtakes another, even during leader changes.
+    ///
+    /// # Errors
+    /// If there are too many commands, or as [`number`](Self::number), before anything was sent.
+    pub async fn propose_batch(
+        &self,
+        commands: Vec<RouterCommand>,
+    ) -> Result<Vec<Result<ProposeResponse, ClientError>>, ClientError> {
+        let until = self.client.until();
+        let mut batch = Batch::<proto::RouterCommand>::new(commands.into_iter().map(Into::into))?;
+        let reserved = self.reserve(batch.commands.len() as u64, until).await?;
+        if let Err(error) = self.send_batch(&mut batch, reserved.first, until).await {
+            batch.give_up(&error);
+        }
+        Ok(batch.results.into_iter().flatten().collect())
+    }
+
+    /// As [`propose_batch`](Self::propose_batch), with the commands of [`propose_bytes`](Self::propose_bytes). It is
+    /// public for the `conveyor-raft` program, and is no part of the API.
+    #[doc(hidden)]
+    pub async fn propose_batch_of_bytes(
+        &self,
+        commands: Vec<Vec<u8>>,
+    ) -> Result<Vec<Result<MachineProposeResponse, ClientError>>, ClientError> {
+        let until = self.client.until();
+        let encoded = |bytes| EncodedCommand { bytes, version: 1 };
+        let mut batch = Batch::new(commands.into_iter().map(encoded))?;
+        let reserved = self.reserve(batch.commands.len() as u64, until).await?;
+        match self.send_batch(&mut batch, reserved.first, until).await {
+            // Nodes before 0.1.7 have no call that keeps the order.
+            Err(ClientError::Refused(status)) if status.code() == Code::Unimplemented => {
+                self.send_singly(&mut batch, reserved.first).await;
+            }
+            Err(error) => batch.give_up(&error),
+            Ok(()) => {}
+        }
+        Ok(batch.results.into_iter().flatten().collect())
+    }
+
+    /// Sends all commands from the first one without a result, until each has one. Commands that were applied before
+    /// return the same response again.
+    async fn send_batch<C: Batched>(
+        &self,
+        batch: &mut Batch<C>,
+        first: u64,
+        until: Instant,
+    ) -> Result<(), ClientError> {
+        let leader = &self.client.inner.leader;
+        while let Some(open) = batch.first_open() {
+            let commands = &batch.commands[open..];
+            let open_attempts = OpenAttempts::default();
+            let attempt =
+                || self.batch_attempt(commands, first + open as u64, &open_attempts, until);
+            let mut unknown = None;
+            let answered = retry(until, true, &mut unknown, attempt).await;
+            if unknown.is_some() {
+                batch.unknown[open..].fill(unknown);
+            }
+            let (connection, replies) = answered?;
+            let refusal = batch.settle(open, replies);
+            if batch.first_open().is_none() {
+                leader.served();
+                break;
+            }
+            if let Some(refusal) = refusal {
+                leader.after_refusal::<()>(&connection, &refusal).await;
+            }
+            pause(until).await;
+        }
+        Ok(())
+    }
+
+    /// Sends commands once, numbered from `first`. Returns their replies, unless the node has taken none of them.
+    async fn batch_attempt<C: Batched>(
+        &self,
+        commands: &[C],
+        first: u64,
+        open_attempts: &OpenAttempts,
+        until: Instant,
+    ) -> Attempted<(Arc<Connection>, Vec<Reply<C::Response>>)> {
+        let leader = &self.client.inner.leader;
+        let connection = leader.connection(until).await?;
+        let position = self.position(first);
+        let sending = Sending {
+            commands: commands.to_vec(),
+            first: position.fields(),
+            forward: self.client.inner.forward,
+            until,
+        };
+        let request = session_request(sending, position.session.founding, until);
+        let client = self.client.clone();
+        let to = Arc::clone(&connection);
+        let attempt = async move {
+            let leader = &client.inner.leader;
+            let replies = match answer_by(until, C::send(to.channel(), request)).await {
+                Ok(replies) => replies,
+                Err(status) if is_final(&status) => {
+                    return Err(ClientError::Refused(Box::new(status)));
+                }
+                Err(status) => return leader.after_failure(&to, status).await,
+            };
+            if let Some(refusal) = refusal_of_all(&replies)
+                && let Some(again) = leader.after_refusal(&to, refusal).await
+            {
+                return Ok(again);
+            }
+            Ok(Attempt::Answered((to, replies)))
+        };
+        leader
+            .attempt_repeatable(&connection, open_attempts, Box::pin(attempt))
+            .await
+    }
+
+    /// Sends each command without a result once the one before has its result. Each has a deadline of its own.
+    async fn send_singly(&self, batch: &mut Batch<EncodedCommand>, first: u64) {
+        while let Some(open) = batch.first_open() {
+            let position = self.position(first + open as u64);
+            let unknown = &mut batch.unknown[open];
+            let until = self.client.until();
+            let sent =
+                batch.commands[open].replicate(&self.client, Some(&position), until, unknown);
+            let result = sent.await;
+            let is_settled = match &result {
+                Ok(_) | Err(ClientError::Invalid { .. } | ClientError::AnswerNotKept) => true,
+                Err(ClientError::Refused(status)) => status.code() == Code::PermissionDenied,
+                Err(_) => false,
+            };
+            batch.results[open] = Some(result);
+            // A later command could overtake this one, or leave a gap in its place.
+            if !is_settled {
+                let why = "an earlier command of the batch has failed".to_owned();
+                batch.give_up(&ClientError::Deadline { why });
+            }
+        }
+    }
+}
+
+impl Batched for proto::RouterCommand {
+    type Response = ProposeResponse;
+
+    async fn send(
+        channel: Channel,
+        request: Request<Sending<Self>>,
+    ) -> Result<Vec<Reply<ProposeResponse>>, Status> {
+        let request = request.map(|sending| ProposeBatchRequest {
+            commands: sending.commands,
+            session: Some(sending.first),
+            forward: sending.forward,
+        });
+        let answer = RouterClient::new(channel).propose_batch(request).await?;
+        let outcomes = answer.into_inner().outcomes.into_iter();
+        let reply = |outcome: proto::ProposeOutcome| match outcome.outcome {
+            Some(Outcome::Response(response)) => Reply::Final(Ok(response)),
+            outcome => Reply::of_failure(outcome),
+        };
+        Ok(outcomes.map(reply).collect())
+    }
+}
+
+impl Batched for EncodedCommand {
+    type Response = MachineProposeResponse;
+
+    async fn send(
+        _: Channel,
+        _: Request<Sending<Self>>,
+    ) -> Result<Vec<Reply<MachineProposeResponse>>, Status> {
+        Err(Status::unimplemented("commands are sent one at a time"))
+    }
+}
+
+impl<R> Reply<R> {
+    /// The reply for any outcome but a response. `None` is a kind of outcome that this release does not know.
+    fn of_failure(outcome: Option<Outcome>) -> Self {
+        match outcome {
+            Some(Outcome::Unknown(entry)) => Self::Unknown(unknown_text(entry.index, entry.term)),
+            Some(
+                refusal @ (Outcome::NotLeader(_)
+                | Outcome::Overloaded(_)
+                | Outcome::NotAppended(_)
+                | Outcome::ReplicaFailed(_)),
+            ) => Self::Transient(refusal),
+            outcome => match outcome.map(decided) {
+                Some(Err(error)) => Self::Final(Err(error)),
+                _ => Self::Unknown("the node returned no outcome".to_owned()),
+            },
+        }
+    }
+}
+
+/// The first outcome of a batch, if all of them are transient.
+fn refusal_of_all<R>(replies: &[Reply<R>]) -> Option<&Outcome> {
+    let is_transient = |reply| matches!(reply, &Reply::Transient(_));
+    match replies.first() {
+        Some(Reply::Transient(first)) if replies.iter().all(is_transient) => Some(first),
+        _ => None,
+    }
+}
+
+/// A batch and the results so far. The three vectors have the same length.
+struct Batch<C: Batched> {
+    commands: Vec<C>,
+    results: Vec<Option<Result<C::Response, ClientError>>>,
+    /// Why an attempt may have applied the command.
+    unknown: Vec<Option<String>>,
+}
+
+impl<C: Batched> Batch<C> {
+    fn new(commands: impl ExactSizeIterator<Item = C>) -> Result<Self, ClientError> {
+        let count = commands.len();
+        if count > BATCH {
+            return Err(ClientError::Invalid {
+                field: "commands".to_owned(),
+                why: format!("are {count}, but a batch has at most {BATCH}"),
+            });
+        }
+        Ok(Self {
+            commands: commands.collect(),
+            results: (0..count).map(|_| None).collect(),
+            unknown: vec![None; count],
+        })
+    }
+
+    fn first_open(&self) -> Option<usize> {
+        self.results.iter().position(Option::is_none)
+    }
+
+    /// Stores the replies from command `open` on. Returns the first reply that is not final, if it is a refusal.
+    fn settle(&mut self, open: usize, replies: Vec<Reply<C::Response>>) -> Option<Outcome> {
+        let mut first_not_final = None;
+        for (at, reply) in (open..self.results.len()).zip(replies) {
+            match reply {
+                Reply::Unknown(why) => {
+                    self.unknown[at] = Some(why);
+                    first_not_final.get_or_insert(None);
+                }
+                Reply::Transient(refusal) => {
+                    first_not_final.get_or_insert(Some(refusal));
+                }
+                // One node may accept a command that another has refused, as during an upgrade.
+                Reply::Final(Ok(response)) if matches!(self.results[at], Some(Err(_))) => {
+                    self.results[at] = Some(Ok(response));
+                }
+                Reply::Final(result) if self.results[at].is_none() => {
+                    let unknown = self.unknown[at].as_deref();
+                    self.results[at] = Some(result.map_err(|error| considering(unknown, error)));
+                }
+                Reply::Final(_) => {}
+            }
+        }
+        first_not_final.flatten()
+    }
+
+    /// Ends all commands without a result.
+    fn give_up(&mut self, error: &ClientError) {
+        for (result, unknown) in self.results.iter_mut().zip(&self.unknown) {
+            result.get_or_insert_with(|| Err(considering(unknown.as_deref(), error.clone())));
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_batch_continues_from_its_first_open_command() {
+        let response = |index| {
+            Reply::Final(Ok(ProposeResponse {
+                index,
+                ..ProposeResponse::default()
+            }))
+        };
+        let unknown = || Reply::of_failure(Some(Outcome::Unknown(Default::default())));
+        let lost = || Reply::of_failure(Some(Outcome::NotLeader(Default::default())));
+        let commands = vec![proto::RouterCommand::default(); 4];
+        let mut batch = Batch::new(commands.into_iter()).expect("a small batch");
+        let refusal = batch.settle(0, vec![response(5), unknown(), response(7), lost()]);
+        assert!(refusal.is_none());
+        assert_eq!(batch.first_open(), Some(1));
+        let refusal = batch.settle(1, vec![response(6), response(9), lost()]);
+        assert!(matches!(refusal, Some(Outcome::NotLeader(_))));
+        assert_eq!(batch.first_open(), Some(3));
+        let applied = batch.results[..3].iter().flatten().flatten();
+        let indexes: Vec<_> = applied.map(|response| response.index).collect();
+        assert_eq!(indexes, [5, 6, 7]);
+        assert!(batch.unknown[1].is_some() && batch.unknown[3].is_none());
+    }
+}
