@@ -154,6 +154,14 @@ groups:
         annotations:
           summary: The certificate {{ $labels.cert }} expires within two weeks.
           description: Renew it with `conveyor-raft certs renew`.
+      - alert: ConveyorRaftStateNearLimit
+        expr: max by (job, namespace, cluster, section) (conveyor_raft_state_limit_used_ratio) >= 0.8
+        for: 5m
+        labels:
+          severity: warn
+        annotations:
+          summary: The state is close to its limit of {{ $labels.section }}.
+          description: Commands beyond the limit are rejected. Delete records that are no longer used.
       - alert: ConveyorRaftAdvice
         expr: increase(conveyor_raft_advice_total[10m]) > 0
         labels:

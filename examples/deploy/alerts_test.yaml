@@ -119,6 +119,19 @@ tests:
         exp_alerts:
           - exp_labels: {severity: warn, method: Router/Propose}
             exp_annotations: {summary: Calls of Router/Propose fail with an internal error.}
+  - name: checkpoints grow towards their limit
+    interval: 1m
+    input_series:
+      - {series: 'conveyor_raft_state_limit_used_ratio{node="1",section="service_checkpoints"}', values: 0.7x9 0.85x10}
+    alert_rule_test:
+      - {eval_time: 9m, alertname: ConveyorRaftStateNearLimit}
+      - eval_time: 17m
+        alertname: ConveyorRaftStateNearLimit
+        exp_alerts:
+          - exp_labels: {severity: warn, section: service_checkpoints}
+            exp_annotations:
+              summary: The state is close to its limit of service_checkpoints.
+              description: Commands beyond the limit are rejected. Delete records that are no longer used.
   - name: a pipeline is unplaced and another outdated, across an election
     interval: 1m
     input_series:

@@ -8,6 +8,7 @@ use std::sync::Arc;
 use tonic::service::Routes;
 use tonic_reflection::server::Builder as Reflection;
 
+use super::api::long_lists::EncodeLongLists;
 use super::api::server::RouterWithCodec;
 use super::api::service::RouterService;
 use crate::backup::{BackupError, BackupStore};
@@ -103,7 +104,7 @@ impl EdgeBuilder {
         let path = format!("/{}/Propose", router_server::SERVICE_NAME);
         (prepared.direct).add(path, &router, |it, request| it.propose(request));
         let router = RouterWithCodec::new(router, limits.max_message_bytes);
-        prepared.routes = prepared.routes.add_service(router);
+        prepared.routes = prepared.routes.add_service(EncodeLongLists(router));
         Ok(prepared.start())
     }
 

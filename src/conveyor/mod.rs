@@ -32,6 +32,8 @@ mod admission;
 mod answers;
 mod api;
 #[cfg(feature = "conveyor")]
+mod capacity;
+#[cfg(feature = "conveyor")]
 mod delivery;
 #[cfg(feature = "conveyor")]
 mod description;

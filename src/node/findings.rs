@@ -1,4 +1,4 @@
-//! Advice from the checks of a state that serde encodes. None of these findings stops a replica.
+//! Advice from the checks of a state, most of them for one that serde encodes. None of these findings stops a replica.
 
 use crate::types::{LogIndex, NodeId};
 
@@ -26,6 +26,8 @@ pub(crate) enum Check {
     ReadBack,
     Digests,
     Fingerprints,
+    #[cfg(feature = "conveyor")]
+    Limits,
 }
 
 /// What a check has found. The texts have no semicolon, which separates the parts of a status's advice.
@@ -67,6 +69,10 @@ pub(crate) enum Finding {
         others: Vec<NodeId>,
         since: LogIndex,
     },
+    /// The router's state is close to one or more of its limits.
+    #[cfg(feature = "conveyor")]
+    #[error("{0}")]
+    NearLimits(String),
 }
 
 fn fields(names: &[String]) -> String {

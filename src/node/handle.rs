@@ -172,6 +172,13 @@ impl<S> RaftNode<S> {
         self.shared().labels()
     }
 
+    /// Shows in the status that the state is close to its limits, or ends that advice.
+    #[cfg(feature = "conveyor")]
+    pub(crate) fn advise_of_limits(&self, advice: Option<String>) {
+        use super::findings::{Check, Finding};
+        (self.shared()).advise(Check::Limits, advice.map(Finding::NearLimits));
+    }
+
     pub(super) fn transport(&self) -> Option<&TransportObserver> {
         self.shared().transport.as_ref()
     }

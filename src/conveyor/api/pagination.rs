@@ -16,6 +16,7 @@ use crate::proto::{Certainty, Compacted, ListRequest, PageRequest};
 use crate::router::RouterState;
 use crate::types::LogIndex;
 
+use super::long_lists::Effort;
 use crate::grpc::details::with_detail;
 use crate::grpc::status::invalid;
 
@@ -96,7 +97,8 @@ pub(super) fn token<Q: ListRequest>(request: &mut Q) -> Result<Option<Token>, St
 }
 
 /// A page that is being filled.
-pub(super) struct Page {
+pub(super) struct Page<'e> {
+    pub(super) effort: &'e Effort,
     after: Option<Position>,
     last: Option<Position>,
     /// Remaining records.
@@ -106,13 +108,18 @@ pub(super) struct Page {
     more: bool,
 }
 
-impl Page {
-    pub(super) fn new(request: Option<PageRequest>, token: Option<&Token>) -> Self {
+impl<'e> Page<'e> {
+    pub(super) fn new(
+        request: Option<&PageRequest>,
+        token: Option<&Token>,
+        effort: &'e Effort,
+    ) -> Self {
         let left = match request.map_or(0, |page| page.size) {
             0 => DEFAULT_SIZE,
             size => size.min(MAX_SIZE),
         };
         Self {
+            effort,
             after: token.and_then(|token| token.after.clone()),
             last: None,
             left,
@@ -146,8 +153,12 @@ impl Page {
                 self.more = true;
                 break;
             }
+            let bytes = record.encoded_len();
+            if !self.effort.copy(bytes) {
+                break;
+            }
             self.left = self.left.saturating_sub(1);
-            self.bytes += record.encoded_len();
+            self.bytes += bytes;
             self.last = Some(place);
             filled.push(record);
         }
@@ -320,7 +331,8 @@ mod tests {
                 size,
                 token: String::new(),
             };
-            let mut page = Page::new(Some(request), None);
+            let effort = Effort::unlimited();
+            let mut page = Page::new(Some(&request), None, &effort);
             let filled = page.fill(records(count, source)).len();
             (filled, page.more)
         };
@@ -334,7 +346,8 @@ mod tests {
 
     #[test]
     fn a_token_is_valid_for_one_request_only() {
-        let mut page = Page::new(None, None);
+        let effort = Effort::unlimited();
+        let mut page = Page::new(None, None, &effort);
         (page.last, page.more) = (Some(Position::id("a")), true);
         let mut request = ListServicesRequest {
             service_name: Some("n".to_owned()),

@@ -22,7 +22,7 @@ pub(super) trait Single: ReadRequest {
 /// A request for a list, page by page.
 pub(super) trait List: ListRequest {
     /// The page without its position in the log and the next token.
-    fn answer(self, state: &RouterState, page: &mut Page) -> Self::Answer;
+    fn answer(self, state: &RouterState, page: &mut Page<'_>) -> Self::Answer;
 }
 
 /// Bytes of records in one part of a state.
@@ -179,7 +179,7 @@ impl Single for proto::GetServiceCheckpointRequest {
 }
 
 impl List for proto::ListServicesRequest {
-    fn answer(self, state: &RouterState, page: &mut Page) -> Self::Answer {
+    fn answer(self, state: &RouterState, page: &mut Page<'_>) -> Self::Answer {
         let filter = ServiceFilter {
             after: page.after_id(self.after.as_deref()).map(str::to_owned),
             name: self.service_name,
@@ -188,7 +188,8 @@ impl List for proto::ListServicesRequest {
             labels: self.labels,
             healthy_only: self.healthy_only,
         };
-        let found = state.list_services(&filter);
+        let candidates = page.effort.visit(state.service_candidates(&filter));
+        let found = candidates.filter(|service| filter.matches(service));
         let found = found.map(|it| (Position::id(&it.service_id), service(state, it)));
         proto::ListServicesResponse {
             services: page.fill(found),
@@ -198,12 +199,13 @@ impl List for proto::ListServicesRequest {
 }
 
 impl List for proto::ListPipelinesRequest {
-    fn answer(self, state: &RouterState, page: &mut Page) -> Self::Answer {
+    fn answer(self, state: &RouterState, page: &mut Page<'_>) -> Self::Answer {
         let filter = PipelineFilter {
             after: page.after_id(self.after.as_deref()).map(str::to_owned),
-            enabled_only: self.enabled_only,
+            enabled_only: false,
         };
-        let found = state.list_pipelines(&filter);
+        let all = page.effort.visit(state.list_pipelines(&filter));
+        let found = all.filter(|pipeline| pipeline.enabled || !self.enabled_only);
         let found = found.map(|it| (Position::id(&it.pipeline_id), it.as_ref().into()));
         proto::ListPipelinesResponse {
             pipelines: page.fill(found),
@@ -213,12 +215,14 @@ impl List for proto::ListPipelinesRequest {
 }
 
 impl List for proto::ListSidecarsRequest {
-    fn answer(self, state: &RouterState, page: &mut Page) -> Self::Answer {
+    fn answer(self, state: &RouterState, page: &mut Page<'_>) -> Self::Answer {
         let filter = SidecarFilter {
             after: page.after_id(self.after.as_deref()).map(str::to_owned),
-            namespace: self.namespace,
+            namespace: None,
         };
-        let found = state.list_sidecars(&filter);
+        let all = page.effort.visit(state.list_sidecars(&filter));
+        let namespace = self.namespace.as_deref();
+        let found = all.filter(|one| namespace.is_none_or(|wanted| *one.namespace == *wanted));
         let found = found.map(|it| (Position::id(&it.sidecar_id), sidecar(it)));
         proto::ListSidecarsResponse {
             sidecars: page.fill(found),
@@ -228,7 +232,7 @@ impl List for proto::ListSidecarsRequest {
 }
 
 impl List for proto::GetAssignmentsRequest {
-    fn answer(self, state: &RouterState, page: &mut Page) -> Self::Answer {
+    fn answer(self, state: &RouterState, page: &mut Page<'_>) -> Self::Answer {
         let sidecar = state.sidecars.get(self.sidecar_id.as_str());
         let after = page.after_id(None).map(str::to_owned);
         let found = state.assignments_after(&self.sidecar_id, after.as_deref());
@@ -242,7 +246,7 @@ impl List for proto::GetAssignmentsRequest {
 }
 
 impl List for proto::LocateServiceRequest {
-    fn answer(self, state: &RouterState, page: &mut Page) -> Self::Answer {
+    fn answer(self, state: &RouterState, page: &mut Page<'_>) -> Self::Answer {
         let after = page.after().map(|place| match place.section {
             0 => LocationKey::Sidecar(place.id.as_str().into()),
             _ => LocationKey::Service(place.id.as_str().into()),
@@ -267,7 +271,7 @@ impl List for proto::LocateServiceRequest {
 }
 
 impl List for proto::ListGroupsRequest {
-    fn answer(self, state: &RouterState, page: &mut Page) -> Self::Answer {
+    fn answer(self, state: &RouterState, page: &mut Page<'_>) -> Self::Answer {
         let after = page.after_id(self.after.as_deref()).map(str::to_owned);
         let found = state.list_groups(after.as_deref());
         let found = found.map(|it| (Position::id(&it.group_id), it.as_ref().into()));
@@ -279,7 +283,7 @@ impl List for proto::ListGroupsRequest {
 }
 
 /// The partitions of a page: after its position, and only `wanted` if given.
-fn range(page: &Page, wanted: Option<u32>) -> std::ops::RangeInclusive<u32> {
+fn range(page: &Page<'_>, wanted: Option<u32>) -> std::ops::RangeInclusive<u32> {
     let first = match page.after() {
         // Nothing follows the largest number; a page that ends with it is the last one.
         Some(place) => place.number.saturating_add(1),
@@ -289,7 +293,7 @@ fn range(page: &Page, wanted: Option<u32>) -> std::ops::RangeInclusive<u32> {
 }
 
 impl List for proto::GetSourceOffsetsRequest {
-    fn answer(self, state: &RouterState, page: &mut Page) -> Self::Answer {
+    fn answer(self, state: &RouterState, page: &mut Page<'_>) -> Self::Answer {
         let found = state.source_offsets_in(&self.source_id, range(page, self.partition));
         let found = found.map(|it| (Position::number("", it.0.partition), it.into()));
         proto::GetSourceOffsetsResponse {
@@ -300,7 +304,7 @@ impl List for proto::GetSourceOffsetsRequest {
 }
 
 impl List for proto::GetWatermarksRequest {
-    fn answer(self, state: &RouterState, page: &mut Page) -> Self::Answer {
+    fn answer(self, state: &RouterState, page: &mut Page<'_>) -> Self::Answer {
         let source = &self.source_id;
         let found = state.watermarks_in(source, range(page, self.partition));
         let found = found.map(|it| (Position::number("", it.0.partition), it.into()));
@@ -317,7 +321,7 @@ impl List for proto::GetWatermarksRequest {
 }
 
 impl List for proto::GetGroupOffsetsRequest {
-    fn answer(self, state: &RouterState, page: &mut Page) -> Self::Answer {
+    fn answer(self, state: &RouterState, page: &mut Page<'_>) -> Self::Answer {
         let after = page.after().cloned();
         let after = after
             .as_ref()
@@ -332,7 +336,10 @@ impl List for proto::GetGroupOffsetsRequest {
 }
 
 impl List for proto::GetPipelineCheckpointsRequest {
-    fn answer(self, state: &RouterState, page: &mut Page) -> Self::Answer {
+    fn answer(self, state: &RouterState, page: &mut Page<'_>) -> Self::Answer {
+        if !page.effort.covers(state.sidecars_of(&self.pipeline_id)) {
+            return Self::Answer::default();
+        }
         let found = state.pipeline_checkpoints(&self.pipeline_id);
         let after = page.after().cloned();
         let is_behind = |place: &Position| after.as_ref().is_none_or(|after| place > after);
@@ -340,14 +347,17 @@ impl List for proto::GetPipelineCheckpointsRequest {
             section,
             ..Position::number(&key.source_id, key.partition)
         };
-        let checkpoints = found.checkpoints.iter();
-        let checkpoints = checkpoints.map(|it| (Position::id(&it.service_id), it.as_ref().into()));
-        let offsets = found.offsets().map(|it| (in_section(1, it.0), it.into()));
-        let watermarks = found
-            .watermarks()
-            .map(|it| (in_section(2, it.0), it.into()));
+        // The data of earlier pages' checkpoints is not copied.
+        let checkpoints = (page.effort.visit(found.checkpoints.iter()))
+            .map(|checkpoint| (Position::id(&checkpoint.service_id), checkpoint))
+            .filter(|(place, _)| is_behind(place))
+            .map(|(place, checkpoint)| (place, checkpoint.as_ref().into()));
+        let offsets =
+            (page.effort.visit(found.offsets())).map(|it| (in_section(1, it.0), it.into()));
+        let watermarks =
+            (page.effort.visit(found.watermarks())).map(|it| (in_section(2, it.0), it.into()));
         proto::GetPipelineCheckpointsResponse {
-            checkpoints: page.fill(checkpoints.filter(|(place, _)| is_behind(place))),
+            checkpoints: page.fill(checkpoints),
             source_offsets: page.fill(offsets.filter(|(place, _)| is_behind(place))),
             watermarks: page.fill(watermarks.filter(|(place, _)| is_behind(place))),
             ..Self::Answer::default()

@@ -24,6 +24,7 @@ use crate::proto::{
 use crate::router::RouterStateMachine;
 
 use super::audit::{self, PendingAudits};
+use super::long_lists::Lists;
 use super::pagination::{self, AppliedState, Page, PinnedStates};
 use super::propose::{
     self, CommandError, MAX_BATCH, answer, awaits_local_apply, command, in_session,
@@ -61,6 +62,7 @@ pub(crate) struct RouterService {
     states: Arc<Semaphore>,
     /// Room that proposal streams did not give back.
     leaked_room: LeakedRoom,
+    lists: Lists,
     /// States that are kept for lists in progress.
     pinned: Arc<PinnedStates>,
     /// Whether the edge is closing.
@@ -82,6 +84,7 @@ impl RouterService {
             streams: in_use.semaphore("streams of proposals", streams),
             watches: in_use.semaphore("watches of clients", watches),
             states: in_use.semaphore("states being sent", STATES),
+            lists: Lists::new(in_use),
             leaked_room: LeakedRoom::declared(in_use),
             node,
             intake,
@@ -123,14 +126,20 @@ impl RouterService {
                 self.pinned.state(token.index, newest)?
             }
         };
-        let mut page = Page::new(request.page().take(), token.as_ref());
-        let mut answer = request.clone().answer(&state.view, &mut page);
-        *answer.at() = Some(at(&state));
-        if let Some(next) = page.next(&request, state.id.index) {
-            *answer.next_page_token() = next;
+        let wanted = request.page().take();
+        let listed = Arc::clone(&state);
+        let answered = self.lists.answer(move |effort| {
+            let mut page = Page::new(wanted.as_ref(), token.as_ref(), effort);
+            let mut answer = request.clone().answer(&listed.view, &mut page);
+            *answer.at() = Some(at(&listed));
+            *answer.next_page_token() = page.next(&request, listed.id.index).unwrap_or_default();
+            answer
+        });
+        let mut response = answered.await?;
+        if !response.get_mut().next_page_token().is_empty() {
             self.pinned.keep(state);
         }
-        Ok(Response::new(answer))
+        Ok(response)
     }
 
     /// Handles a call of `ProposeStream`.

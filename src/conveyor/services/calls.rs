@@ -5,12 +5,14 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU32, Ordering};
 use std::time::Duration;
 
+use prost::Message;
 use tokio::sync::{Semaphore, mpsc, watch};
 use tokio::task::AbortHandle;
 use tokio_stream::wrappers::ReceiverStream;
-use tonic::{Code, Request, Status};
+use tonic::{Code, Request, Response, Status};
 
 use crate::conveyor::api::audit;
+use crate::conveyor::api::long_lists::{Effort, Lists};
 use crate::conveyor::api::propose::{check_names, is_heartbeat, is_position, propose_one};
 use crate::error::{Certainty, ProposeError};
 use crate::grpc::deadline::Deadline;
@@ -52,6 +54,7 @@ pub(super) struct Calls {
     pub(super) closing: Option<watch::Receiver<bool>>,
     /// The budget of watches.
     pub(super) watches: Arc<Semaphore>,
+    pub(super) lists: Lists,
     /// The feature level whose records the state is known to keep.
     pub(super) level_in_use: Arc<AtomicU32>,
     pub(super) _background: Arc<Background>,
@@ -250,6 +253,18 @@ impl Calls {
     ) -> Result<Arc<Applied<RouterState>>, Status> {
         self.read_as(ReadConsistency::Linearizable, Deadline::of(request))
             .await
+    }
+
+    /// Answers a linearizable read whose answer may be a long list. `build` may run twice.
+    pub(super) async fn list<Q: Send + Sync + 'static, A: Message + 'static>(
+        &self,
+        request: Request<Q>,
+        build: fn(&RouterState, &Q, &Effort) -> A,
+    ) -> Result<Response<A>, Status> {
+        let state = self.read(&request).await?;
+        let request = request.into_inner();
+        let build = move |effort: &Effort| build(&state.view, &request, effort);
+        self.lists.answer(build).await
     }
 
     /// The state with a command that was answered. Followers apply it later than the leader, and after a crash a node

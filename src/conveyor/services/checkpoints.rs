@@ -6,6 +6,7 @@ use std::sync::{Arc, Mutex};
 use tonic::{Request, Response, Status};
 
 use crate::concurrency::lock;
+use crate::conveyor::api::long_lists::Effort;
 use crate::conveyor::description::{self, namespace_of};
 use crate::conveyor::pods::{belongs_to, cut_workload};
 use crate::conveyor::scheduler::{placed_stages, spread_command};
@@ -107,6 +108,88 @@ fn unregistered<'a>(state: &'a RouterState, namespace: &str, name: &str) -> Vec<
         }));
     }
     found
+}
+
+fn source_offsets(
+    state: &RouterState,
+    request: &GetOffsetRequest,
+    effort: &Effort,
+) -> GetOffsetResponse {
+    let offsets = effort.visit(state.source_offsets(&request.source_id, request.partition));
+    GetOffsetResponse {
+        offsets: offsets
+            .map(|(partition, offset)| (partition, offset.offset))
+            .collect(),
+        timestamps: BTreeMap::new(),
+    }
+}
+
+fn watermarks(
+    state: &RouterState,
+    request: &GetWatermarkRequest,
+    effort: &Effort,
+) -> GetWatermarkResponse {
+    let source = request.source_id.as_str();
+    let all = state.watermarks(source, request.partition);
+    let global = state.global_watermark(source);
+    GetWatermarkResponse {
+        watermarks: effort.collect(all.map(|one| watermark(source, one))),
+        global_watermark: global.map(|slowest| watermark(source, slowest)),
+    }
+}
+
+fn group_offsets(
+    state: &RouterState,
+    request: &GetGroupOffsetsRequest,
+    effort: &Effort,
+) -> GetGroupOffsetsResponse {
+    let mut offsets = BTreeMap::<String, ByPartition>::new();
+    let found = state.group_offsets(&request.group_id, request.source_id.as_deref());
+    for (source, partition, offset) in effort.visit(found) {
+        let own = offsets.entry(source.into()).or_default();
+        own.insert(partition, offset.offset);
+    }
+    GetGroupOffsetsResponse {
+        source_offsets: to_proto(offsets),
+    }
+}
+
+fn pipeline_checkpoints(
+    state: &RouterState,
+    request: &GetPipelineCheckpointsRequest,
+    effort: &Effort,
+) -> GetPipelineCheckpointsResponse {
+    let id = &request.pipeline_id;
+    if !effort.covers(state.sidecars_of(id)) {
+        return GetPipelineCheckpointsResponse::default();
+    }
+    let stages = all_stages(state, id);
+    let names = names_of(&stages, namespace_of(id));
+    let pods = names.iter().flat_map(|&(name, namespace)| {
+        let pods = unregistered(state, namespace, name).into_iter();
+        pods.map(move |pod| (pod, namespace))
+    });
+    let found = state.checkpoints_of(id, names.iter().copied().chain(effort.visit(pods)));
+    let mut offsets = BTreeMap::<String, ByPartition>::new();
+    for (key, offset) in effort.visit(found.offsets()) {
+        let own = offsets.entry((&key.source_id).into()).or_default();
+        own.insert(key.partition, offset.offset);
+    }
+    let watermarks = effort.visit(found.sources.iter()).flat_map(|source| {
+        let all = state.watermarks(source, None);
+        all.map(|one| watermark(source, one))
+    });
+    let checkpoints = (found.checkpoints.iter()).map(|checkpoint| ServiceCheckpoint {
+        service_id: (&checkpoint.service_id).into(),
+        checkpoint_id: (&checkpoint.checkpoint_id).into(),
+        data: checkpoint.data.clone(),
+        created_at: Some(timestamp(checkpoint.created_at_ms)),
+    });
+    GetPipelineCheckpointsResponse {
+        service_checkpoints: effort.collect(checkpoints),
+        source_offsets: to_proto(offsets),
+        watermarks: effort.collect(watermarks),
+    }
 }
 
 impl Checkpoints {
@@ -266,17 +349,7 @@ impl CheckpointService for Checkpoints {
         &self,
         request: Request<GetOffsetRequest>,
     ) -> Result<Response<GetOffsetResponse>, Status> {
-        let state = self.calls.read(&request).await?;
-        let request = request.into_inner();
-        let offsets = state
-            .view
-            .source_offsets(&request.source_id, request.partition);
-        Ok(Response::new(GetOffsetResponse {
-            offsets: offsets
-                .map(|(partition, offset)| (partition, offset.offset))
-                .collect(),
-            timestamps: BTreeMap::new(),
-        }))
+        self.calls.list(request, source_offsets).await
     }
 
     async fn report_watermark(
@@ -313,17 +386,7 @@ impl CheckpointService for Checkpoints {
         &self,
         request: Request<GetWatermarkRequest>,
     ) -> Result<Response<GetWatermarkResponse>, Status> {
-        let state = self.calls.read(&request).await?;
-        let request = request.into_inner();
-        let source = request.source_id.as_str();
-        let all = state.view.watermarks(source, request.partition);
-        Ok(Response::new(GetWatermarkResponse {
-            watermarks: all.map(|it| watermark(source, it)).collect(),
-            global_watermark: state
-                .view
-                .global_watermark(source)
-                .map(|it| watermark(source, it)),
-        }))
+        self.calls.list(request, watermarks).await
     }
 
     async fn save_checkpoint(
@@ -371,17 +434,7 @@ impl CheckpointService for Checkpoints {
         &self,
         request: Request<GetGroupOffsetsRequest>,
     ) -> Result<Response<GetGroupOffsetsResponse>, Status> {
-        let state = self.calls.read(&request).await?;
-        let request = request.into_inner();
-        let mut offsets = BTreeMap::<String, ByPartition>::new();
-        let source = request.source_id.as_deref();
-        for (source, partition, offset) in state.view.group_offsets(&request.group_id, source) {
-            let own = offsets.entry(source.into()).or_default();
-            own.insert(partition, offset.offset);
-        }
-        Ok(Response::new(GetGroupOffsetsResponse {
-            source_offsets: to_proto(offsets),
-        }))
+        self.calls.list(request, group_offsets).await
     }
 
     async fn commit_group_offset(
@@ -397,38 +450,6 @@ impl CheckpointService for Checkpoints {
         &self,
         request: Request<GetPipelineCheckpointsRequest>,
     ) -> Result<Response<GetPipelineCheckpointsResponse>, Status> {
-        let state = self.calls.read(&request).await?;
-        let id = &request.get_ref().pipeline_id;
-        let stages = all_stages(&state.view, id);
-        let names = names_of(&stages, namespace_of(id));
-        let pods = names.iter().flat_map(|&(name, namespace)| {
-            unregistered(&state.view, namespace, name)
-                .into_iter()
-                .map(move |it| (it, namespace))
-        });
-        let found = (state.view).checkpoints_of(id, names.iter().copied().chain(pods));
-        let mut offsets = BTreeMap::<String, ByPartition>::new();
-        for (key, offset) in found.offsets() {
-            let own = offsets.entry((&key.source_id).into()).or_default();
-            own.insert(key.partition, offset.offset);
-        }
-        let watermarks = found.sources.iter().flat_map(|source| {
-            let all = state.view.watermarks(source, None);
-            all.map(|it| watermark(source, it))
-        });
-        let checkpoints = found
-            .checkpoints
-            .iter()
-            .map(|checkpoint| ServiceCheckpoint {
-                service_id: (&checkpoint.service_id).into(),
-                checkpoint_id: (&checkpoint.checkpoint_id).into(),
-                data: checkpoint.data.clone(),
-                created_at: Some(timestamp(checkpoint.created_at_ms)),
-            });
-        Ok(Response::new(GetPipelineCheckpointsResponse {
-            service_checkpoints: checkpoints.collect(),
-            source_offsets: to_proto(offsets),
-            watermarks: watermarks.collect(),
-        }))
+        self.calls.list(request, pipeline_checkpoints).await
     }
 }

@@ -20,7 +20,8 @@ use tonic::service::interceptor::InterceptedService;
 use tonic::service::{Interceptor, Routes};
 use tracing::Instrument;
 
-use super::leader;
+use super::api::long_lists::{EncodeLongLists, Lists};
+use super::{capacity, leader};
 use crate::grpc::server::direct::DirectMethods;
 use crate::grpc::server::requests::accepting;
 use crate::grpc::{BackupServiceImpl, EdgeLimits};
@@ -63,7 +64,7 @@ pub struct Services {
 /// Adds a server under both of its names.
 macro_rules! add {
     ($routes:expr, $server:expr, $max:expr, $check:expr) => {{
-        let server = accepting!($server, $max);
+        let server = EncodeLongLists(accepting!($server, $max));
         let checked = InterceptedService::new(server, $check.clone());
         let routes = $routes.add_service(EarlierName(checked.clone()));
         routes.add_service(checked)
@@ -172,10 +173,16 @@ impl Services {
         let listeners = Arc::<Listeners>::default();
         let woken = heartbeats::wake_owners(self.node.clone(), Arc::clone(&listeners));
         let planner = planner.instrument(self.node.labels().span());
-        let background = [tokio::spawn(planner), tokio::spawn(woken)];
+        let limits = capacity::watch_limits(self.node.clone());
+        let background = [
+            tokio::spawn(planner),
+            tokio::spawn(woken),
+            tokio::spawn(limits),
+        ];
         let in_use = self.node.budgets_in_use();
         let calls = Calls {
             watches: in_use.semaphore("watches of Conveyor's programs", self.max_watches),
+            lists: Lists::new(in_use),
             node: self.node,
             intake,
             closing,

@@ -12,14 +12,13 @@ use crate::grpc::server::audit::Origin;
 use crate::grpc::status::invalid;
 use crate::proto::member_status::Answer;
 use crate::proto::{MemberStatus, Role, StatusResponse};
-use crate::router::{
-    CommandOutput, PipelineFilter, PipelineState, Rejection, RouterCommand, RouterState, limits,
-};
+use crate::router::{CommandOutput, PipelineState, Rejection, RouterCommand, RouterState, limits};
 use crate::types::NodeId;
 
 use super::calls::Calls;
 use super::convert::timestamp;
 use super::fleet::describe_pipeline;
+use crate::conveyor::api::long_lists::Effort;
 use crate::conveyor::description::service_of;
 use crate::node::ReadConsistency;
 use crate::proto::conveyor_etl::router::router_admin_server::RouterAdmin;
@@ -60,6 +59,18 @@ fn config(pipeline: &PipelineState) -> PipelineConfig {
         ..PipelineConfig::default()
     };
     pipeline.description().unwrap_or_else(other)
+}
+
+fn pipelines(
+    state: &RouterState,
+    request: &ListPipelinesRequest,
+    effort: &Effort,
+) -> ListPipelinesResponse {
+    let all = effort.visit(state.pipelines.values());
+    let found = all.filter(|pipeline| pipeline.enabled || request.include_disabled);
+    ListPipelinesResponse {
+        pipelines: effort.collect(found.map(|pipeline| config(pipeline))),
+    }
 }
 
 /// Refuses stages that could not be assigned, as `CreatePipeline` and `UpdatePipeline` do.
@@ -323,15 +334,7 @@ impl RouterAdmin for Pipelines {
         &self,
         request: Request<ListPipelinesRequest>,
     ) -> Result<Response<ListPipelinesResponse>, Status> {
-        let state = self.calls.read(&request).await?;
-        let filter = PipelineFilter {
-            enabled_only: !request.get_ref().include_disabled,
-            after: None,
-        };
-        let pipelines = state.view.list_pipelines(&filter);
-        Ok(Response::new(ListPipelinesResponse {
-            pipelines: pipelines.map(|pipeline| config(pipeline)).collect(),
-        }))
+        self.calls.list(request, pipelines).await
     }
 
     async fn enable_pipeline(

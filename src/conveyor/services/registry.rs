@@ -12,6 +12,7 @@ use super::convert::{
     weight,
 };
 use super::heartbeats::{HeartbeatStream, Listeners};
+use crate::conveyor::api::long_lists::Effort;
 use crate::conveyor::description::SIDECAR_LABEL;
 use crate::conveyor::partitions::{held, is_ours};
 use crate::conveyor::told::is_any_registration;
@@ -60,6 +61,49 @@ fn filter(
 fn named(service_type: ServiceType) -> Option<String> {
     let wanted = (service_type != ServiceType::Unspecified).then(|| type_word(service_type));
     wanted.map(str::to_owned)
+}
+
+fn services(
+    state: &RouterState,
+    request: &ListServicesRequest,
+    effort: &Effort,
+) -> ListServicesResponse {
+    let filter = filter(request.type_filter(), request.label_selector.clone());
+    let found = effort
+        .visit(state.service_candidates(&filter))
+        .filter(|service| filter.matches(service))
+        .filter(|service| request.include_unhealthy || service.health != Health::Unhealthy);
+    ListServicesResponse {
+        services: effort.collect(found.map(|service| registered(state, service))),
+    }
+}
+
+fn endpoints(
+    state: &RouterState,
+    request: &GetServiceEndpointsRequest,
+    effort: &Effort,
+) -> GetServiceEndpointsResponse {
+    let filter = ServiceFilter {
+        name: Some(request.service_name.clone()),
+        service_type: named(request.service_type()),
+        group_id: Some(request.group_id.clone()).filter(|id| !id.is_empty()),
+        ..ServiceFilter::default()
+    };
+    let candidates = effort.visit(state.service_candidates(&filter));
+    let found = candidates.filter(|service| filter.matches(service));
+    let found = found.map(|service| {
+        let shown = registered(state, service);
+        EndpointInfo {
+            service_id: (&service.service_id).into(),
+            endpoint: shown.endpoint,
+            weight: weight(service),
+            health: health_status(service.health) as i32,
+            assigned_partitions: shown.assigned_partitions,
+        }
+    });
+    GetServiceEndpointsResponse {
+        endpoints: effort.collect(found),
+    }
 }
 
 #[tonic::async_trait]
@@ -157,17 +201,7 @@ impl ServiceRegistry for Registry {
         &self,
         request: Request<ListServicesRequest>,
     ) -> Result<Response<ListServicesResponse>, Status> {
-        let state = self.calls.read(&request).await?;
-        let request = request.into_inner();
-        let unhealthy = request.include_unhealthy;
-        let filter = filter(request.type_filter(), request.label_selector);
-        let found = state.view.list_services(&filter);
-        let found = found.filter(|it| unhealthy || it.health != Health::Unhealthy);
-        Ok(Response::new(ListServicesResponse {
-            services: found
-                .map(|service| registered(&state.view, service))
-                .collect(),
-        }))
+        self.calls.list(request, services).await
     }
 
     type WatchServicesStream = ReceiverStream<Result<ServiceEvent, Status>>;
@@ -191,27 +225,7 @@ impl ServiceRegistry for Registry {
         &self,
         request: Request<GetServiceEndpointsRequest>,
     ) -> Result<Response<GetServiceEndpointsResponse>, Status> {
-        let state = self.calls.read(&request).await?;
-        let request = request.into_inner();
-        let filter = ServiceFilter {
-            name: Some(request.service_name.clone()),
-            service_type: named(request.service_type()),
-            group_id: Some(request.group_id).filter(|id| !id.is_empty()),
-            ..ServiceFilter::default()
-        };
-        let found = state.view.list_services(&filter).map(|service| {
-            let shown = registered(&state.view, service);
-            EndpointInfo {
-                service_id: (&service.service_id).into(),
-                endpoint: shown.endpoint,
-                weight: weight(service),
-                health: health_status(service.health) as i32,
-                assigned_partitions: shown.assigned_partitions,
-            }
-        });
-        Ok(Response::new(GetServiceEndpointsResponse {
-            endpoints: found.collect(),
-        }))
+        self.calls.list(request, endpoints).await
     }
 
     async fn join_group(

@@ -57,6 +57,23 @@ impl Pairs {
             .take_while(move |(one, _)| ***one == *first)
             .map(|(_, other)| other)
     }
+
+    /// The same for a key that the iterator has to own.
+    pub(crate) fn after_owned<'a>(
+        &'a self,
+        first: Id,
+        after: Option<&str>,
+    ) -> impl Iterator<Item = &'a Id> + use<'a> {
+        let start = match after {
+            Some(after) => Bound::Excluded((first.clone(), Id::from(after))),
+            None => Bound::Included((first.clone(), Id::from(""))),
+        };
+        self.0
+            .range((start, Bound::Unbounded))
+            .map(|((one, other), _)| (one, other))
+            .take_while(move |(one, _)| **one == first)
+            .map(|(_, other)| other)
+    }
 }
 
 /// All secondary indexes.

@@ -198,6 +198,15 @@ impl RouterState {
         &'a self,
         filter: &'a ServiceFilter,
     ) -> Box<dyn Iterator<Item = &'a Arc<ServiceState>> + 'a> {
+        let candidates = self.service_candidates(filter);
+        Box::new(candidates.filter(|service| filter.matches(service)))
+    }
+
+    /// The services that the best index finds for `filter`. They may fail its other conditions.
+    pub(crate) fn service_candidates<'a>(
+        &'a self,
+        filter: &'a ServiceFilter,
+    ) -> impl Iterator<Item = &'a Arc<ServiceState>> {
         let (indexes, after) = (&self.indexes, filter.after.as_deref());
         let label = filter.labels.iter().next();
         let ids: Box<dyn Iterator<Item = &Id>> = if let Some(name) = &filter.name {
@@ -206,15 +215,13 @@ impl RouterState {
             Box::new(indexes.services_by_group.after(group, after))
         } else if let Some((key, value)) = label {
             let key = label_key(key, value);
-            let ids: Vec<&Id> = indexes.services_by_label.after(&key, after).collect();
-            Box::new(ids.into_iter())
+            Box::new(indexes.services_by_label.after_owned(key, after))
         } else if let Some(kind) = &filter.service_type {
             Box::new(indexes.services_by_type.after(kind, after))
         } else {
             Box::new(entries_after(&self.services, after).map(|(id, _)| id))
         };
-        let services = ids.filter_map(|id| self.services.get(&**id));
-        Box::new(services.filter(|service| filter.matches(service)))
+        ids.filter_map(|id| self.services.get(&**id))
     }
 
     /// The assignments of a sidecar in the order of the pipelines.
