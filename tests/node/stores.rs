@@ -278,3 +278,41 @@ async fn a_shutdown_leaves_a_backlog_of_commands_to_the_next_start() {
     cluster.restart(follower).await;
     assert_eq!(cluster.assert_converged_by(|it| it.notes.len()).await, 100);
 }
+
+/// Starts a node, compacts its log, stops it, and removes its snapshot. Returns whether `wal verify` accepts the rest.
+#[cfg(feature = "cli")]
+async fn verifies_without_a_snapshot(machine: impl conveyor_raft::StateMachine) -> bool {
+    let places = Places::new(1);
+    let builder = clusters::builder(patient(1)).snapshots(without_tail());
+    let node = builder.start(machine, places.cluster(1)).await;
+    let node = watched(node.expect("starts"));
+    let last = node.take_snapshot(TIMEOUT).await.expect("a snapshot");
+    until("compaction", || node.status().log_start.index >= last.index).await;
+    node.shutdown().await;
+    let dir = places.dir(1);
+    let names = common::files_of(&dir).into_keys();
+    for name in names.filter(|name| name.starts_with("snap-")) {
+        std::fs::remove_file(dir.join(name)).expect("removed");
+    }
+    let verified = common::processes::run(&["wal", "verify", dir.to_str().expect("UTF-8")]);
+    verified.status.success()
+}
+
+#[cfg(feature = "cli")]
+#[tokio::test]
+async fn wal_verify_misses_the_snapshot_of_a_serde_state_and_not_that_of_a_store() {
+    #[derive(Clone, serde::Serialize, serde::Deserialize)]
+    struct Empty;
+
+    impl conveyor_raft::SerdeStateMachine for Empty {
+        type Command = ();
+        type Response = ();
+
+        fn apply(&mut self, _: &conveyor_raft::ApplyContext, (): ()) {}
+    }
+
+    let _turn = common::waiting_turn();
+    assert!(!verifies_without_a_snapshot(conveyor_raft::InMemory::new(Empty)).await);
+    let disks = Disks::default();
+    assert!(verifies_without_a_snapshot(disks.opener::<true>()(1)).await);
+}

@@ -385,6 +385,9 @@ fn check(args: &WalVerifyArgs) -> Result<(), Failure> {
     Ok(())
 }
 
+/// The file by which a node marks that its state is in memory, and so depends on the snapshot.
+const IN_MEMORY: &str = "IN-MEMORY";
+
 /// Returns the last entry of the snapshot that the node would start from.
 fn check_snapshot(dir: &Path, files: &DirReader, log: &Verified) -> Result<Option<LogId>, Failure> {
     let start = log.start.index;
@@ -399,7 +402,7 @@ fn check_snapshot(dir: &Path, files: &DirReader, log: &Verified) -> Result<Optio
         Ok(None) if start > 0 => {
             let missing =
                 format!("the log begins after entry {start}, and no snapshot covers that entry");
-            if is_of_router(files) {
+            if dir.join(IN_MEMORY).exists() || is_of_router(files) {
                 return Err(Failure::new(format!("{missing}; {advice}")));
             }
             note!(
@@ -411,7 +414,7 @@ fn check_snapshot(dir: &Path, files: &DirReader, log: &Verified) -> Result<Optio
     }
 }
 
-/// Whether the log has commands, and only the router's. Nothing else in a directory tells its state machine.
+/// Whether the log has commands, and only the router's. Releases before 0.1.7 leave no mark of their kind of state.
 fn is_of_router(files: &DirReader) -> bool {
     let mut is_router = false;
     let read = inspect(files, 0..=u64::MAX, &mut |item| {

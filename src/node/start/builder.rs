@@ -9,7 +9,7 @@ use std::sync::mpsc;
 use std::time::Duration;
 
 use super::founding::{check_start, raise_term};
-use super::restore::{Restored, restore_replica};
+use super::restore::{Restored, mark_state_in_memory, restore_replica};
 use super::threads::{start_applier, start_snapshotters};
 use crate::config::{Budgets, Cluster, ConfigError, RaftConfig, limits, validate_network_threads};
 use crate::core::{BootstrapMembers, RaftCore, Settings, Support};
@@ -416,6 +416,7 @@ fn start_blocking<M: Medium, N: RaftNetwork>(
         transport.on_failure(move |why| inbox.request(Request::Fail(why)));
     }
     check_start(&cluster, me, &restored.recovered, files, transport)?;
+    mark_state_in_memory(files, !replica.state().machine.info().on_disk);
     if let Some(term) = builder.start_above_term {
         raise_term(&cluster, me, &mut restored.recovered, term);
     }

@@ -70,6 +70,27 @@ pub(crate) fn restore_replica<M: Medium>(
     })
 }
 
+/// Records whether the state depends on the directory's snapshot. Nothing else tells `wal verify` whether a missing snapshot
+/// is lost, or is replaced by a store on disk.
+///
+/// The mark is not synced here, since a snapshot syncs the directory before the log is first compacted.
+pub(super) fn mark_state_in_memory(files: &impl Files, is_in_memory: bool) {
+    const MARK: &str = "IN-MEMORY";
+    let changed = match (files.size(MARK).is_ok(), is_in_memory) {
+        (false, true) => files.write(
+            MARK,
+            0,
+            b"The state is rebuilt from the snapshot and the log.\n",
+        ),
+        (true, false) => files.remove(MARK),
+        _ => Ok(()),
+    };
+    // The node does not need the mark, so a full disk must not prevent its start.
+    if let Err(error) = changed {
+        tracing::warn!(%error, "cannot update the file {MARK}, so `wal verify` may misjudge a missing snapshot");
+    }
+}
+
 /// Restores the state from a snapshot.
 type Take<'a, F> = &'a mut dyn FnMut(SnapshotFile<F>) -> Result<(), Refusal>;
 
