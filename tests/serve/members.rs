@@ -188,7 +188,7 @@ async fn three_processes_grow_to_five_and_shrink_to_three_others_under_load() {
             &["add", "9"][..],
             "node 9 does not wait at any of the endpoints",
         ),
-        (&["remove", "9"], "node 9: changes: there is no such member"),
+        (&["remove", "9"], "node 9: there is no such member"),
         (
             &["update", "9", "--address", "a:1"],
             "node 9 is not a member",

@@ -7,14 +7,21 @@ use clap::Args;
 use conveyor_raft::client::{ClientError, ClientOptions};
 use conveyor_raft::grpc::{ConnectError, EdgeFiles, EdgeIdentity, certainty, connect, detail};
 use conveyor_raft::proto::cluster_client::ClusterClient;
-use conveyor_raft::proto::{BackupFailed, Certainty, NotLeader, StatusRequest, StatusResponse};
+use conveyor_raft::proto::{
+    BackupFailed, Certainty, MembershipRequest, MembershipResponse, NotLeader, StatusOfAllRequest,
+    StatusOfAllResponse, StatusRequest, StatusResponse,
+};
 use serde::{Deserialize, Serialize};
+use tokio::time::timeout;
 use tonic::transport::Channel;
 use tonic::{Code, Request, Response, Status};
 
 use crate::failure::{Context, Exit, Failure};
 use crate::input::{parse_toml, read_text};
 use crate::output::{self, FormatArgs, note, say};
+
+/// How long each step may take that looks for the cause of a failure.
+const DIAGNOSIS_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// Endpoints and credentials.
 #[derive(Debug, Args)]
@@ -70,6 +77,13 @@ pub(crate) struct Client {
     /// Finds and follows the leader.
     pub(crate) cluster: conveyor_raft::client::Client,
     pub(crate) json: bool,
+}
+
+/// A connection to a node, and the members as that node knows them.
+pub(crate) struct Reached {
+    pub(crate) endpoint: String,
+    pub(crate) channel: Channel,
+    pub(crate) view: MembershipResponse,
 }
 
 impl Client {
@@ -141,7 +155,7 @@ impl Client {
         identity: Option<&EdgeIdentity>,
     ) -> Result<Channel, Failure> {
         let connecting = connect(endpoint, identity);
-        let connected = tokio::time::timeout(self.timeout, connecting).await;
+        let connected = timeout(self.timeout, connecting).await;
         let connected = connected.map_err(|_| {
             let why = format!("cannot reach {endpoint}: it does not answer in time");
             Failure::new(why).with(Exit::Unavailable)
@@ -153,6 +167,31 @@ impl Client {
                 _ => Exit::Failed,
             };
             Failure::from(error).with(exit)
+        })
+    }
+
+    /// Connects to an endpoint, and asks it for the members.
+    pub(crate) async fn reach(&self, endpoint: &str) -> Result<Reached, Failure> {
+        self.reach_over(endpoint, self.channel(endpoint).await?)
+            .await
+    }
+
+    /// The same over a connection that is open already.
+    pub(crate) async fn reach_over(
+        &self,
+        endpoint: &str,
+        channel: Channel,
+    ) -> Result<Reached, Failure> {
+        let request = self.request(MembershipRequest {});
+        let view = read(
+            ClusterClient::new(channel.clone())
+                .membership(request)
+                .await,
+        )?;
+        Ok(Reached {
+            endpoint: endpoint.to_owned(),
+            channel,
+            view,
         })
     }
 
@@ -191,7 +230,11 @@ impl Client {
     /// The failure of a call that followed a hint to the leader. The role that a unix socket gives ends at its node, so
     /// a refusal by the leader would otherwise look like one by that socket.
     pub(crate) async fn failure_at_leader(&self, error: ClientError) -> Failure {
+        let found_no_leader = matches!(error, ClientError::Deadline { .. });
         let failed = failure(error);
+        if found_no_leader && let Some(why) = self.why_leader_is_out_of_reach().await {
+            return Failure::new(why).with(Exit::Unavailable);
+        }
         if failed.exit() == Exit::Denied
             && self.endpoints.iter().all(|it| it.starts_with("unix:"))
             && let Ok(status) = self.at_any(async |node| self.status(node).await).await
@@ -205,6 +248,32 @@ impl Client {
             return Failure::new(why).with(Exit::Denied);
         }
         failed
+    }
+
+    /// Explains a cluster that has a leader whose address is of no use from here, as behind a port-forward.
+    pub(crate) async fn why_leader_is_out_of_reach(&self) -> Option<String> {
+        let asked = self.at_any(async |node| self.status(node).await);
+        let status = timeout(DIAGNOSIS_TIMEOUT, asked).await.ok()?.ok()?;
+        let leader = (status.peers.iter()).find(|peer| peer.node_id == status.leader_id)?;
+        // A follower also names a leader that has just died.
+        if !leader.connected {
+            return None;
+        }
+        let address = &status.leader_endpoint;
+        let why = if address.is_empty() {
+            "has no address for clients".to_owned()
+        } else {
+            let answer = timeout(DIAGNOSIS_TIMEOUT, self.reach(address)).await;
+            if matches!(answer, Ok(Ok(node)) if node.view.node_id == leader.node_id) {
+                return None;
+            }
+            format!("cannot be reached from here at {address}")
+        };
+        let node = leader.node_id;
+        Some(format!(
+            "this call needs the leader, node {node}, which {why}: forward a port to node {node}, or run the command \
+             on its machine"
+        ))
     }
 
     /// Calls every endpoint and prints each response, as JSON or by `text`.
@@ -253,6 +322,15 @@ impl Client {
     pub(crate) async fn status(&self, node: Channel) -> Result<StatusResponse, Failure> {
         let request = self.request(StatusRequest {});
         read(ClusterClient::new(node).status(request).await)
+    }
+
+    /// Has a node ask all members for their status.
+    pub(crate) async fn status_of_all(
+        &self,
+        node: Channel,
+    ) -> Result<StatusOfAllResponse, Failure> {
+        let request = self.request(StatusOfAllRequest {});
+        read(ClusterClient::new(node).status_of_all(request).await)
     }
 
     pub(crate) fn timeout(&self) -> Duration {

@@ -2,6 +2,7 @@
 #![cfg_attr(not(test), warn(clippy::too_many_lines, clippy::unwrap_used))]
 
 mod backup;
+mod balancer;
 mod certs;
 mod client;
 mod completions;
@@ -19,6 +20,7 @@ mod pace;
 mod propose;
 mod query;
 mod snapshot;
+mod split;
 mod state;
 mod status;
 mod top;
@@ -28,7 +30,7 @@ mod watch;
 
 use std::process::ExitCode;
 
-use clap::{CommandFactory, FromArgMatches, Parser, Subcommand};
+use clap::{ArgMatches, CommandFactory, FromArgMatches, Parser, Subcommand};
 use conveyor_raft::server::failure;
 use conveyor_raft::server::program::{Host, ServeArgs, config_check, process, recover, serve};
 
@@ -92,10 +94,10 @@ enum Command {
 fn main() -> ExitCode {
     let matches = Cli::command().get_matches();
     let cli = Cli::from_arg_matches(&matches).unwrap_or_else(|error| error.exit());
-    process::run(&matches, run(cli))
+    process::run(&matches, run(cli, &matches))
 }
 
-async fn run(Cli { command, log }: Cli) -> Result<(), Failure> {
+async fn run(Cli { command, log }: Cli, matches: &ArgMatches) -> Result<(), Failure> {
     match command {
         Command::Dev(args) => dev::run(args).await,
         Command::Certs(args) => certs::run(args),
@@ -114,7 +116,7 @@ async fn run(Cli { command, log }: Cli) -> Result<(), Failure> {
         Command::TransferLeadership(args) => leadership::transfer(args).await,
         Command::Health(args) => health::run(args).await,
         Command::Leave(args) => leadership::leave(args).await,
-        Command::Snapshot(args) => snapshot::run(args).await,
+        Command::Snapshot(args) => snapshot::run(args, matches).await,
         Command::Upgrade(args) => upgrade::run(args).await,
         Command::Backup(args) => backup::run(args).await,
         Command::Import(args) => import::run(args).await,

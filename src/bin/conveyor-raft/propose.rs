@@ -324,13 +324,27 @@ impl<C: Command> Run<'_, C> {
         Ok(())
     }
 
+    async fn open_session(&self) -> Result<Session, Failure> {
+        let error = match self.client.cluster.open_session().await {
+            Ok(session) => return Ok(session),
+            Err(error) => error,
+        };
+        if matches!(error, ClientError::Deadline { .. })
+            && let Some(why) = self.client.why_leader_is_out_of_reach().await
+        {
+            let why = format!("{why}; or use --forward, with which any node takes commands");
+            return Err(Failure::new(why).with(Exit::Unavailable));
+        }
+        Err(failure(error))
+    }
+
     /// The session of all commands, or a new one if it may have expired.
     async fn session(&mut self) -> Result<&Session, Failure> {
         let now = Instant::now();
         let used = self.session.take().filter(|(_, used)| now - *used < RESTED);
         let session = match used {
             Some((session, _)) => session,
-            None => self.client.cluster.open_session().await.map_err(failure)?,
+            None => self.open_session().await?,
         };
         Ok(&self.session.insert((session, now)).0)
     }

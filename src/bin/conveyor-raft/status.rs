@@ -3,11 +3,14 @@
 use std::fmt::Write as _;
 
 use clap::Args;
+use conveyor_raft::client::MemberStatus;
+use conveyor_raft::proto::member_status::Answer;
 use conveyor_raft::proto::{LinkState, PeerLink, PeerStatus, ReasonCount, StatusResponse};
 
 use crate::client::{Client, ClientArgs, failure};
 use crate::failure::{Exit, Failure};
 use crate::output::{count, note, say, table};
+use crate::split;
 use crate::upgrade::in_use;
 
 /// Show the status of nodes.
@@ -25,7 +28,8 @@ pub(crate) struct StatusArgs {
     #[arg(long)]
     links: bool,
 
-    /// Ask every member instead of the endpoints; one of the endpoints supplies the member list
+    /// Ask every member instead of the endpoints; one of the endpoints supplies the member list. Through a
+    /// port-forward or a load balancer, the node that answers there asks the others
     #[arg(long)]
     all: bool,
 }
@@ -33,7 +37,9 @@ pub(crate) struct StatusArgs {
 pub(crate) async fn run(args: StatusArgs) -> Result<(), Failure> {
     let client = Client::new(args.client)?;
     if args.all {
-        return of_all(&client, args.links).await;
+        let (shown, split) =
+            tokio::join!(of_all(&client, args.links), split::check_endpoints(&client));
+        return split.and(shown);
     }
     of_endpoints(&client, args.links).await
 }
@@ -46,11 +52,14 @@ async fn of_endpoints(client: &Client, links: bool) -> Result<(), Failure> {
 
 /// The status of every member. Members without an answer are reported last.
 async fn of_all(client: &Client, links: bool) -> Result<(), Failure> {
-    let all = client.cluster.status_of_all().await.map_err(failure)?;
+    let mut all = client.cluster.status_of_all().await.map_err(failure)?;
     if all.nodes.is_empty() {
         let node = all.membership.node_id;
         note!("node {node} has no members yet; this is the status of the endpoints:");
         return of_endpoints(client, links).await;
+    }
+    if are_out_of_reach(client.endpoints(), &all.nodes) {
+        relay(client, &mut all.nodes).await;
     }
     let mut silent = Vec::new();
     for member in &all.nodes {
@@ -69,6 +78,49 @@ async fn of_all(client: &Client, links: bool) -> Result<(), Failure> {
     } else {
         let silent = silent.join(", ");
         Err(Failure::new(format!("no status from node {silent}")).with(Exit::Unavailable))
+    }
+}
+
+/// Whether the members' own addresses are of no use from here: at most one answers, and that one was given as an endpoint.
+///
+/// If others answer, a silent client port is a fault of its member, which a relayed status would hide.
+fn are_out_of_reach(given: &[String], members: &[MemberStatus]) -> bool {
+    // The client has relayed the statuses without an endpoint already.
+    let mut answering =
+        (members.iter()).filter(|member| member.status.is_ok() && !member.endpoint.is_empty());
+    match (answering.next(), answering.next()) {
+        (None, _) => true,
+        (Some(only), None) => given.contains(&only.endpoint),
+        (Some(_), Some(_)) => false,
+    }
+}
+
+/// Has an endpoint ask the members that did not answer. If that fails too, they keep their errors.
+async fn relay(client: &Client, members: &mut [MemberStatus]) {
+    // With several endpoints, the operator expects each of those to answer by itself.
+    let is_expected = |member: &MemberStatus| {
+        client.endpoints().len() > 1 && client.endpoints().contains(&member.endpoint)
+    };
+    let is_missing = |member: &MemberStatus| member.status.is_err() && !is_expected(member);
+    if !members.iter().any(is_missing) {
+        return;
+    }
+    let asked = client.at_any(async |node| client.status_of_all(node).await);
+    let Ok(relayed) = asked.await else {
+        return;
+    };
+    for member in members.iter_mut().filter(|member| is_missing(member)) {
+        let found = relayed
+            .nodes
+            .iter()
+            .find(|one| one.node_id == member.node_id);
+        if let Some(Answer::Status(status)) = found.and_then(|one| one.answer.clone()) {
+            note!(
+                "note: {} cannot be reached from here, so the endpoint has relayed its status",
+                node_at(member.node_id, &member.endpoint)
+            );
+            member.status = Ok(Box::new(status));
+        }
     }
 }
 

@@ -7,6 +7,7 @@ use std::time::{Duration, Instant};
 
 use clap::Args;
 use conveyor_raft::proto::{Role, StatusResponse};
+use futures_util::future::join_all;
 use serde::Serialize;
 use tokio::sync::watch;
 use tokio::task::JoinSet;
@@ -15,7 +16,8 @@ use tonic::transport::Channel;
 use crate::client::{Client, ClientArgs};
 use crate::failure::{Exit, Failure};
 use crate::fleet::pipelines;
-use crate::output::{self, CLEAR, say};
+use crate::output::{self, CLEAR, note, say};
+use crate::split;
 
 const COLUMNS: usize = 80;
 
@@ -24,7 +26,7 @@ const COLUMNS: usize = 80;
 /// One line per member, found through the endpoints: role, term, applied index, committed entries that it has not
 /// applied, entries applied per second, and time since the leader last heard from it. A terminal is redrawn; other
 /// outputs get one table after another or, with -o json, one array per line. With --once the exit code is 3 if one of
-/// the given endpoints did not answer. A line below the table counts Conveyor's pipelines by state.
+/// the given endpoints did not answer, and 1 if they are split into separate clusters. A line below the table counts Conveyor's pipelines by state.
 #[derive(Debug, Args)]
 #[command(after_help = "Examples:\n  \
         conveyor-raft top --endpoint http://127.0.0.1:50051\n  \
@@ -76,6 +78,9 @@ pub(crate) async fn run(args: TopArgs) -> Result<(), Failure> {
             if args.once {
                 return view.complete(client.endpoints());
             }
+            if let Some(split) = view.split.as_ref().filter(|_| client.json) {
+                note!("warning: {split}");
+            }
         }
     };
     tokio::select! {
@@ -124,7 +129,11 @@ struct Node {
 
 /// The given endpoints, and those of the other members.
 #[derive(Default)]
-struct View(BTreeMap<String, Node>);
+struct View {
+    nodes: BTreeMap<String, Node>,
+    /// Set while the endpoints belong to separate clusters with one id.
+    split: Option<Failure>,
+}
 
 /// A line of the table.
 #[derive(Debug, Default, Serialize)]
@@ -153,19 +162,41 @@ impl View {
     /// Asks all known endpoints, then those of members that are new.
     async fn look(&mut self, client: &Client) {
         let given = client.endpoints();
-        let known = given.iter().chain(self.0.keys()).cloned().collect();
+        let known = given.iter().chain(self.nodes.keys()).cloned().collect();
         self.ask_all(client, known).await;
         if let Some(mut others) = self.other_members(given) {
-            self.0
+            self.nodes
                 .retain(|endpoint, _| others.remove(endpoint) || given.contains(endpoint));
             self.ask_all(client, others).await;
         }
+        if given.len() > 1 {
+            self.split = self.check_split(client).await.err();
+        }
+    }
+
+    /// Whether the only node that answers has contact with other members, although none of them answers at its own address.
+    fn are_others_hidden(&self) -> bool {
+        let mut answers = self.nodes.values().filter_map(|node| node.now.as_ref());
+        match (answers.next(), answers.next()) {
+            (Some(only), None) => only.status.peers.iter().any(|peer| peer.connected),
+            _ => false,
+        }
+    }
+
+    async fn check_split(&self, client: &Client) -> Result<(), Failure> {
+        // The address of another member may have passed to a node of another cluster, so only those given count.
+        let open = client.endpoints().iter().filter_map(|endpoint| {
+            let channel = self.nodes.get(endpoint)?.channel.clone()?;
+            Some(client.reach_over(endpoint, channel))
+        });
+        let nodes: Vec<_> = join_all(open).await.into_iter().flatten().collect();
+        split::check(client, &nodes).await
     }
 
     /// The endpoints of the members that answer at none of those `given`, by the node with the newest log.
     fn other_members(&self, given: &[String]) -> Option<BTreeSet<String>> {
         let answers = self
-            .0
+            .nodes
             .iter()
             .filter_map(|(at, node)| Some((at, &node.now.as_ref()?.status)));
         let (at, newest) = answers
@@ -188,11 +219,14 @@ impl View {
     async fn ask_all(&mut self, client: &Client, endpoints: BTreeSet<String>) {
         let mut asking = JoinSet::new();
         for endpoint in &endpoints {
-            let channel = self.0.get(endpoint).and_then(|node| node.channel.clone());
+            let channel = self
+                .nodes
+                .get(endpoint)
+                .and_then(|node| node.channel.clone());
             asking.spawn(ask(client.clone(), endpoint.clone(), channel));
         }
         for (endpoint, answer) in asking.join_all().await {
-            let node = self.0.entry(endpoint).or_default();
+            let node = self.nodes.entry(endpoint).or_default();
             match answer {
                 Ok((channel, status)) => {
                     let at = Instant::now();
@@ -212,7 +246,7 @@ impl View {
 
     /// The leader with the highest term.
     fn leader(&self) -> Option<&StatusResponse> {
-        let seen = self.0.values().filter_map(|node| node.now.as_ref());
+        let seen = self.nodes.values().filter_map(|node| node.now.as_ref());
         let leaders = seen.filter(|seen| seen.status.role() == Role::Leader);
         let newest = leaders.max_by_key(|seen| seen.status.term);
         newest.map(|seen| &seen.status)
@@ -221,7 +255,7 @@ impl View {
     /// Sorted by node id; nodes that did not answer come first.
     fn rows(&self) -> Vec<Row> {
         let leader = self.leader();
-        let nodes = self.0.iter();
+        let nodes = self.nodes.iter();
         let rows = nodes.map(|(endpoint, node)| row(endpoint, node, leader));
         let mut rows: Vec<_> = rows.collect();
         rows.sort_by_key(|row| row.node);
@@ -229,12 +263,13 @@ impl View {
     }
 
     fn table(&self, wide: bool) -> String {
-        let mut text = match self.leader() {
-            Some(leader) => format!(
+        let mut text = match (&self.split, self.leader()) {
+            (Some(split), _) => wrapped(&split.to_string()) + "\n",
+            (None, Some(leader)) => format!(
                 "cluster {}, node {} leads in term {}\n\n",
                 leader.cluster_id, leader.node_id, leader.term
             ),
-            None => "none of these nodes is the leader\n\n".to_owned(),
+            (None, None) => "none of these nodes is the leader\n\n".to_owned(),
         };
         let rows = self.rows();
         text += &table(&rows, wide);
@@ -244,13 +279,22 @@ impl View {
                 text += &wrapped(&format!("{}: {note}", row.endpoint));
             }
         }
+        if self.are_others_hidden() {
+            text += &wrapped(
+                "The other members cannot be reached from here, as behind a port-forward or a load balancer. Use \
+                 `status --all`, which has the endpoint ask them.",
+            );
+        }
         text
     }
 
-    /// Fails if a given endpoint did not answer. Other members may be out of this client's reach.
+    /// Fails if the cluster is split, or if a given endpoint did not answer. Other members may be out of this client's reach.
     fn complete(&self, given: &[String]) -> Result<(), Failure> {
+        if let Some(split) = &self.split {
+            return Err(split.clone());
+        }
         let silent = self
-            .0
+            .nodes
             .iter()
             .filter(|(at, node)| node.silent.is_some() && given.contains(at));
         let silent: Vec<_> = silent.map(|(endpoint, _)| endpoint.as_str()).collect();

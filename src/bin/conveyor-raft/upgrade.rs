@@ -1,13 +1,12 @@
 //! `conveyor-raft upgrade`.
 
 use clap::{Args, Subcommand};
-use conveyor_raft::proto::cluster_client::ClusterClient;
 use conveyor_raft::proto::member_status::Answer;
 use conveyor_raft::proto::upgrade_client::UpgradeClient;
-use conveyor_raft::proto::{FinalizeRequest, MemberStatus, StatusOfAllRequest, UpgradeStatus};
+use conveyor_raft::proto::{FinalizeRequest, MemberStatus, UpgradeStatus};
 use serde::Serialize;
 
-use crate::client::{Client, ClientArgs, answer, read};
+use crate::client::{Client, ClientArgs, answer};
 use crate::failure::{Exit, Failure};
 use crate::output::{note, printable, say, table};
 
@@ -64,12 +63,7 @@ pub(crate) async fn run(args: UpgradeArgs) -> Result<(), Failure> {
             .upgrade
             .ok_or_else(too_old)?;
         // This comes first, because finalising ends the advice about a held upgrade.
-        let request = client.request(StatusOfAllRequest {});
-        let all = read(
-            ClusterClient::new(node.clone())
-                .status_of_all(request)
-                .await,
-        );
+        let all = client.status_of_all(node.clone()).await;
         let all = all.inspect_err(|why| note!("the members' advice is not known: {why}"));
         let members = all.unwrap_or_default().nodes;
         let advice: Vec<_> = members.iter().flat_map(advice_of).collect();

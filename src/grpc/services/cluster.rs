@@ -1,7 +1,7 @@
 //! The services `Cluster` and `Upgrade`.
 
 use std::sync::Arc;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use tokio::sync::Semaphore;
 use tonic::{Code, Request, Response, Status};
@@ -18,7 +18,7 @@ use crate::proto::{
 };
 
 use super::membership;
-use crate::grpc::deadline::Deadline;
+use crate::grpc::deadline::{self, Deadline};
 use crate::grpc::details::with_detail;
 use crate::grpc::identity::Role;
 use crate::grpc::server::authorize::Roles;
@@ -140,9 +140,12 @@ impl Cluster for ClusterService {
         request: Request<TriggerSnapshotRequest>,
     ) -> Result<Response<TriggerSnapshotResponse>, Status> {
         self.roles.require_operator(&request, "TriggerSnapshot")?;
-        let deadline = Deadline::of(&request);
+        // A large state may take longer than the limit of other calls.
+        let timeout = deadline::asked(&request).map_or(deadline::DEFAULT, |end| {
+            end.saturating_duration_since(Instant::now())
+        });
         tracing::info!("an operator requests a snapshot");
-        let taken = self.node.take_snapshot(deadline.left()).await;
+        let taken = self.node.take_snapshot(timeout).await;
         let last = taken.map_err(|error| match error {
             WaitError::Deadline { .. } => deadline_passed(
                 "the snapshot was not written in time; it may still be: see the node's status",

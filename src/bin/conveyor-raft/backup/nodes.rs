@@ -14,6 +14,7 @@ use futures_util::future::join_all;
 use tonic::transport::Channel;
 use tonic::{Code, Status};
 
+use crate::balancer::connect_to_all;
 use crate::client::{Client, answer, failure_of, read};
 use crate::failure::{Exit, Failure};
 use crate::output::note;
@@ -80,9 +81,16 @@ pub(super) async fn create(
     Err(last)
 }
 
-/// The first node that responds and can read its directory of backups. If there is none, it returns the first that
+/// What a command does with a node's directory of backups.
+#[derive(Clone, Copy, PartialEq)]
+pub(super) enum Access {
+    Read,
+    Write,
+}
+
+/// The first node that responds and can use its directory of backups. If there is none, it returns the first that
 /// responds, which can tell why.
-pub(super) async fn first_usable(client: &Client) -> Result<Channel, Failure> {
+pub(super) async fn first_usable(client: &Client, access: Access) -> Result<Channel, Failure> {
     if client.endpoints().len() < 2 {
         return client.any().await;
     }
@@ -90,8 +98,18 @@ pub(super) async fn first_usable(client: &Client) -> Result<Channel, Failure> {
     for endpoint in client.endpoints() {
         let reached = client.channel(endpoint).await;
         if let Ok(node) = &reached {
-            let listed = list(client, &mut BackupClient::new(node.clone())).await;
-            if !listed.is_err_and(|status| has_reason(&status, "Directory")) {
+            let request = client.request(ListSnapshotsRequest {});
+            let is_usable = match BackupClient::new(node.clone())
+                .list_snapshots(request)
+                .await
+            {
+                Ok(listed) => {
+                    access == Access::Read
+                        || !listed.metadata().contains_key("conveyor-raft-read-only")
+                }
+                Err(status) => !has_reason(&status, "Directory"),
+            };
+            if is_usable {
                 return reached;
             }
             warn_of_directory(client, endpoint);
@@ -199,6 +217,8 @@ pub(super) async fn find(
     client: &Client,
     name: &str,
 ) -> Result<(BackupClient<Channel>, String), Failure> {
+    // Otherwise a directory that cannot be read would make a wrong name look like a passing failure.
+    name.parse::<BackupId>()?;
     let Search { found, unread } = both_forms(client, name).await;
     let all = found.into_iter().rev();
     // Of two with the same state, it takes the confirmed one.
@@ -213,6 +233,7 @@ pub(super) async fn find(
 /// Deletes the backup of this exact name at the first endpoint that responds, or else the newest at another one. Only if
 /// there is none does it take the unconfirmed form. Returns the name of the deleted backup.
 pub(super) async fn delete(client: &Client, name: &str) -> Result<String, Failure> {
+    name.parse::<BackupId>()?;
     let request = |name: &str| DeleteSnapshotRequest {
         snapshot_id: name.to_owned(),
     };
@@ -288,13 +309,13 @@ async fn both_forms<'a>(client: &'a Client, name: &str) -> Search<'a> {
 }
 
 async fn backups_named<'a>(client: &'a Client, names: &[&str]) -> Search<'a> {
-    let ask = |endpoint: &'a String| async move {
-        let mut node = BackupClient::new(client.channel(endpoint).await.ok()?);
-        Some((endpoint.as_str(), list(client, &mut node).await, node))
+    let ask = |(endpoint, channel)| async move {
+        let mut node = BackupClient::new(channel);
+        (endpoint, list(client, &mut node).await, node)
     };
-    let answers = join_all(client.endpoints().iter().map(ask)).await;
+    let nodes = connect_to_all(client).await;
     let mut search = Search::default();
-    for (endpoint, listed, node) in answers.into_iter().flatten() {
+    for (endpoint, listed, node) in join_all(nodes.into_iter().map(ask)).await {
         match listed {
             Ok(mut all) => {
                 all.retain(|it| names.contains(&&*it.snapshot_id));

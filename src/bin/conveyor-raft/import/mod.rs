@@ -78,8 +78,12 @@ pub(crate) async fn run(args: ImportArgs) -> Result<(), Failure> {
         Ok::<_, Failure>((old, to.records(&mut list.clone()).await?))
     };
     // Opened first, since it waits for a leader.
+    let session = match client.cluster.open_session().await {
+        Ok(session) => session,
+        Err(error) => return Err(client.failure_at_leader(error).await),
+    };
     let mut writer = Writer {
-        session: client.cluster.open_session().await.map_err(failure)?,
+        session,
         refused: BTreeMap::new(),
     };
     let (mut old, new) = both().await?;

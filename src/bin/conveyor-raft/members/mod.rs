@@ -1,6 +1,7 @@
 //! `conveyor-raft members`.
 
-use std::collections::BTreeMap;
+mod view;
+
 use std::net::SocketAddr;
 use std::time::{Duration, Instant};
 
@@ -9,18 +10,17 @@ use conveyor_raft::client::ClientError;
 use conveyor_raft::grpc::detail;
 use conveyor_raft::proto::cluster_client::ClusterClient;
 use conveyor_raft::proto::member_change::Change;
-use conveyor_raft::proto::member_status::Answer;
 use conveyor_raft::proto::{
-    ChangeMembersRequest, ChangeRefused, Configuration, Member, MemberChange, MembershipRequest,
-    MembershipResponse, ReplaceMember, Standing, StatusOfAllRequest, StatusResponse,
+    ChangeMembersRequest, ChangeRefused, Invalid, Member, MemberChange, MembershipResponse,
+    ReplaceMember, Standing, StatusResponse,
 };
-use serde::Serialize;
 use tokio::task::JoinSet;
 
-use crate::client::{Client, ClientArgs, read};
+use crate::client::{Client, ClientArgs};
 use crate::failure::{Context, Failure};
 use crate::output::{self, note, say};
-use crate::status::{version, why_unreached};
+use crate::status::why_unreached;
+use view::{look, show, statuses};
 
 /// Interval of requests while a change is in progress.
 const POLL: Duration = Duration::from_millis(100);
@@ -333,48 +333,6 @@ async fn update(args: MembersUpdateArgs) -> Result<(), Failure> {
 
 // ---- reading ----
 
-async fn ask(client: Client, endpoint: String) -> Result<MembershipResponse, Failure> {
-    let node = client.channel(&endpoint).await?;
-    let request = client.request(MembershipRequest {});
-    read(ClusterClient::new(node).membership(request).await)
-}
-
-/// The members as the leader knows them, or else the first node that answers; and the nodes that wait at any endpoint.
-async fn look(client: &Client) -> Result<MembershipResponse, Failure> {
-    // All at once, since a lost machine delays its answer up to the timeout.
-    let mut asking = JoinSet::new();
-    for endpoint in client.endpoints() {
-        asking.spawn(ask(client.clone(), endpoint.clone()));
-    }
-    let mut failure = Failure::new("no endpoint given");
-    let mut answers: Vec<MembershipResponse> = Vec::new();
-    for answer in asking.join_all().await {
-        match answer {
-            Ok(answer) => answers.push(answer),
-            Err(why) => failure = why,
-        }
-    }
-    let leads = |answer: &MembershipResponse| answer.leader_id == answer.node_id;
-    if !answers.iter().any(leads)
-        && let Some(hint) = answers.iter().find(|it| !it.leader_endpoint.is_empty())
-        && let Ok(answer) = ask(client.clone(), hint.leader_endpoint.clone()).await
-    {
-        answers.push(answer);
-    }
-    let at = answers.iter().position(leads).unwrap_or_default();
-    if answers.is_empty() {
-        return Err(failure);
-    }
-    let mut view = answers.swap_remove(at);
-    for waiting in answers.into_iter().flat_map(|answer| answer.waiting) {
-        if !is_listed(&view, &waiting) {
-            view.waiting.push(waiting);
-        }
-    }
-    view.waiting.sort_by_key(|waiting| waiting.node_id);
-    Ok(view)
-}
-
 /// The members, and the new one if an earlier call has `added` it. With `--wait`, gives the node time to appear.
 async fn look_for(
     client: &Client,
@@ -397,13 +355,6 @@ async fn look_for(
         }
         tokio::time::sleep(POLL).await;
     }
-}
-
-/// Whether the replica is listed as a member or as waiting.
-fn is_listed(view: &MembershipResponse, member: &Member) -> bool {
-    let members = view.in_force.iter().flat_map(|it| &it.members);
-    let mut all = members.chain(&view.waiting);
-    all.any(|one| (one.node_id, &one.incarnation) == (member.node_id, &member.incarnation))
 }
 
 /// The member with this id; of two incarnations the new one.
@@ -478,116 +429,6 @@ fn loopback_advice(view: &MembershipResponse) -> Option<String> {
              {node_id} --address HOST:PORT`"
         )
     })
-}
-
-/// The releases of the members, by node id.
-type Releases = BTreeMap<u64, String>;
-
-#[derive(Serialize)]
-struct Shown<'a> {
-    #[serde(flatten)]
-    view: &'a MembershipResponse,
-    versions: &'a Releases,
-}
-
-/// Has the node at `endpoint` ask the members for their status. Those that do not answer are left out.
-async fn statuses(client: Client, endpoint: String) -> Option<Vec<StatusResponse>> {
-    let mut node = ClusterClient::new(client.channel(&endpoint).await.ok()?);
-    let all = node.status_of_all(client.request(StatusOfAllRequest {}));
-    let all = all.await.ok()?.into_inner().nodes.into_iter();
-    let answered = all.filter_map(|member| match member.answer? {
-        Answer::Status(status) => Some(status),
-        Answer::Unreachable(_) => None,
-    });
-    Some(answered.collect())
-}
-
-async fn releases(client: &Client) -> Releases {
-    let mut asking = JoinSet::new();
-    for endpoint in client.endpoints() {
-        asking.spawn(statuses(client.clone(), endpoint.clone()));
-    }
-    let mut releases = Releases::new();
-    // A node that is cut off, or waits to be added, knows only its own.
-    while releases.len() < 2
-        && let Some(answer) = asking.join_next().await
-    {
-        for status in answer.ok().flatten().unwrap_or_default() {
-            releases.insert(status.node_id, version(&status).to_owned());
-        }
-    }
-    releases
-}
-
-async fn show(client: &Client) -> Result<(), Failure> {
-    let view = look(client).await?;
-    let releases = releases(client).await;
-    if client.json {
-        let (view, versions) = (&view, &releases);
-        say!("{}", output::json(&Shown { view, versions })?);
-        return Ok(());
-    }
-    match &view.in_force {
-        Some(current) => print(&view, current, &releases),
-        None => say!("node {} has no members yet", view.node_id),
-    }
-    if !view.waiting.is_empty() {
-        say!("waits to be added");
-    }
-    for waiting in &view.waiting {
-        print_member(waiting, None, "");
-    }
-    Ok(())
-}
-
-fn print(view: &MembershipResponse, current: &Configuration, releases: &Releases) {
-    let committed = view.committed.as_ref().map(|it| it.index);
-    let state = if committed == Some(current.index) {
-        "committed"
-    } else {
-        "not committed yet"
-    };
-    say!("members at index {}, {state}", current.index);
-    for member in &current.members {
-        let leads = if member.node_id == view.leader_id {
-            "leads"
-        } else {
-            ""
-        };
-        print_member(member, releases.get(&member.node_id), leads);
-    }
-    let removed: Vec<_> = current
-        .old_voters
-        .iter()
-        .map(|old| old.node_id.to_string())
-        .collect();
-    if !removed.is_empty() {
-        let old = removed.join(", ");
-        say!("a change is in progress; until it is committed, the old voters also decide: {old}");
-    }
-    if !current.skipped.is_empty() {
-        say!(
-            "entries that no state machine applies: {:?}",
-            current.skipped
-        );
-    }
-}
-
-fn print_member(member: &Member, release: Option<&String>, note: &str) {
-    let release = release.map_or_else(String::new, |it| format!("version {it} "));
-    let standing = match member.replaces {
-        0 => member.standing().word().to_owned(),
-        old => format!("joining for {old}"),
-    };
-    let priority = match member.priority {
-        0 => String::new(),
-        priority => format!("priority {priority} "),
-    };
-    let line = format!(
-        "  node {:<4} {standing:<13} {} {} {} {release}{priority}{note}",
-        member.node_id, member.incarnation, member.address, member.client_endpoint
-    );
-    say!("{}", line.trim_end());
 }
 
 // ---- changing ----
@@ -710,10 +551,17 @@ async fn propose(
             Ok(answer) => return Ok(answer.into_inner().index),
             Err(error) => error,
         };
-        let busy = match &error {
-            ClientError::Refused(status) => detail::<ChangeRefused>(status),
+        let refusal = match &error {
+            ClientError::Refused(status) => Some(&**status),
             _ => None,
         };
+        // That field of the request is none of the command's arguments, so its name would only confuse.
+        if let Some(invalid) = refusal.and_then(detail::<Invalid>)
+            && invalid.field == "changes"
+        {
+            return Err(Failure::new(invalid.why));
+        }
+        let busy = refusal.and_then(detail::<ChangeRefused>);
         if busy.is_some_and(|it| it.reason == "Busy") && Instant::now() < give_up {
             tokio::time::sleep(POLL).await;
         } else {
@@ -730,7 +578,10 @@ async fn wait_until_it_votes(
     // Each endpoint by itself: the answer of a lost machine takes as long as there is time.
     let mut waiting = JoinSet::new();
     for endpoint in client.endpoints() {
-        waiting.spawn(wait_at(client.clone(), endpoint.clone(), new.clone()));
+        // The leader's address may be out of reach, and a node that was removed may not hear of the change.
+        for ask in [Ask::Endpoint, Ask::ItsLeader] {
+            waiting.spawn(wait_at(client.clone(), endpoint.clone(), ask, new.clone()));
+        }
     }
     let waited = tokio::time::timeout_at(give_up.into(), waiting.join_next()).await;
     if waited.is_ok() {
@@ -747,17 +598,25 @@ async fn wait_until_it_votes(
     )))
 }
 
+/// Which node is asked whether a member votes.
+#[derive(Clone, Copy, PartialEq)]
+enum Ask {
+    Endpoint,
+    ItsLeader,
+}
+
 /// Waits until the node at `endpoint`, or the leader that it names, knows that `new` votes.
-async fn wait_at(client: Client, endpoint: String, new: Member) {
+async fn wait_at(client: Client, endpoint: String, ask: Ask, new: Member) {
     let mut at = endpoint.clone();
     loop {
-        match ask(client.clone(), at).await {
+        at = match client.reach(&at).await.map(|node| node.view) {
             Ok(view) if votes(&view, &new) => return,
-            // A node that was removed may not hear of it.
-            Ok(view) if !view.leader_endpoint.is_empty() => at = view.leader_endpoint,
+            Ok(view) if ask == Ask::ItsLeader && !view.leader_endpoint.is_empty() => {
+                view.leader_endpoint
+            }
             // Errors may be temporary.
-            _ => at = endpoint.clone(),
-        }
+            _ => endpoint.clone(),
+        };
         tokio::time::sleep(POLL).await;
     }
 }
