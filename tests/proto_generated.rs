@@ -66,7 +66,7 @@ fn generate(descriptors: FileDescriptorSet, builder: Builder) -> BTreeMap<String
     for mut file in descriptors.file {
         file.source_code_info = None;
         let set = match file.name().rsplit('/').next() {
-            Some("machine.proto") => "machine.bin",
+            Some("machine.proto" | "streams.proto") => "machine.bin",
             Some("fleet.proto") => "fleet.bin",
             _ => "descriptors.bin",
         };

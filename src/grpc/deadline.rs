@@ -48,8 +48,13 @@ impl Default for Deadline {
 impl Deadline {
     /// From the header `grpc-timeout`: 5 s without one, 60 s at most.
     pub(crate) fn of<T>(request: &Request<T>) -> Self {
+        Self::after(Instant::now(), header(request))
+    }
+
+    /// The deadline of a call that came at `arrival` with this timeout.
+    pub(crate) fn after(arrival: Instant, timeout: Option<Duration>) -> Self {
         Self {
-            at: Instant::now() + budget(header(request)),
+            at: arrival + budget(timeout),
         }
     }
 
@@ -68,6 +73,11 @@ impl Deadline {
     }
 }
 
+/// The timeout of an item in a stream, as its unary call would have it in the header.
+pub(crate) fn of_item(timeout_ms: u32) -> Option<Duration> {
+    (timeout_ms > 0).then(|| Duration::from_millis(timeout_ms.into()))
+}
+
 fn budget(asked: Option<Duration>) -> Duration {
     match asked {
         None => DEFAULT,
@@ -80,7 +90,12 @@ fn budget(asked: Option<Duration>) -> Duration {
 
 /// Returns the status of a call whose handler has outlasted the header `grpc-timeout`, when that time is over.
 pub(super) fn expiry(headers: &HeaderMap) -> impl Future<Output = Status> + use<> {
-    let end = timeout(headers).and_then(|it| tokio::time::Instant::now().checked_add(it));
+    expiry_after(timeout(headers))
+}
+
+/// As [`expiry`], for a timeout that begins now.
+pub(super) fn expiry_after(timeout: Option<Duration>) -> impl Future<Output = Status> {
+    let end = timeout.and_then(|timeout| tokio::time::Instant::now().checked_add(timeout));
     async move {
         match end {
             Some(end) => tokio::time::sleep_until(end).await,

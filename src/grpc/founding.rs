@@ -2,7 +2,8 @@
 //!
 //! A session's ID is an index of the log, so a cluster that is founded anew at the same endpoints gives it out again.
 //! The edge names its founding when it opens a session or a stream of proposals, and clients repeat it in the calls of
-//! that session. Releases before 0.1.6 neither name nor check it.
+//! that session. Releases before 0.1.6 neither name nor check it. Since 0.1.7, the responses that have an index name it
+//! too, and clients repeat it in a read that waits for such an index.
 
 use tonic::metadata::MetadataMap;
 
@@ -13,6 +14,22 @@ pub(crate) const KEY: &str = "conveyor-raft-founding";
 /// The founding that the metadata names, if it names a valid one.
 pub(crate) fn read(metadata: &MetadataMap) -> Option<Incarnation> {
     metadata.get(KEY)?.to_str().ok()?.parse().ok()
+}
+
+/// The founding that a field of a stream's item names, if it names a valid one.
+#[cfg(feature = "grpc")]
+pub(crate) fn from_bytes(field: &[u8]) -> Option<Incarnation> {
+    field.try_into().ok().map(Incarnation)
+}
+
+/// A response that names the founding of the node's cluster, unless the node has not joined one yet.
+#[cfg(feature = "grpc")]
+pub(crate) fn response<T>(message: T, own: Incarnation) -> tonic::Response<T> {
+    let mut response = tonic::Response::new(message);
+    if !own.is_none() {
+        write(response.metadata_mut(), own);
+    }
+    response
 }
 
 pub(crate) fn write(metadata: &mut MetadataMap, founding: Incarnation) {

@@ -6,6 +6,7 @@
 //! | | reads, lists, watches | reader |
 //! | `conveyor.raft.v1.Machine` | in its place [for other state machines](EdgeBuilder::serve_machine): commands and queries as bytes | writer, reader |
 //! | `conveyor.raft.v1.MachineCommands` | beside `Machine`: commands with a session or a version | writer |
+//! | `conveyor.raft.v1.MachineStreams` | beside `Machine`: many commands or queries on one stream | writer, reader |
 //! | `conveyor.raft.v1.Cluster` | status, members | reader |
 //! | | membership changes, leadership transfer, snapshots | operator |
 //! | `conveyor.raft.v1.Upgrade` | finalising a held upgrade | operator |
@@ -20,6 +21,7 @@
 //!
 //! The feature `client` alone includes only what clients need.
 
+mod call_failure;
 mod connect;
 #[cfg(feature = "grpc")]
 pub(crate) mod deadline;
@@ -70,5 +72,9 @@ pub use tls::{EdgeFiles, EdgeIdentity, EdgeReload, EdgeTlsError};
 /// tonic's error of a call and its code, so that a program needs no dependency on tonic to return or to read one.
 pub use tonic::{Code, Status};
 
-/// The method that client and server encode without prost.
+// The methods that client and server encode without prost.
 pub(crate) const PROPOSE_STREAM: &str = "/conveyor.raft.v1.Router/ProposeStream";
+pub(crate) const SUBMIT_STREAM: &str = "/conveyor.raft.v1.MachineStreams/Submit";
+pub(crate) const READ_STREAM: &str = "/conveyor.raft.v1.MachineStreams/Read";
+/// The most items in a message of a stream. With so many in flight, a node reads no further message.
+pub(crate) const MAX_STREAM_ITEMS: usize = 4096;

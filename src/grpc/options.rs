@@ -44,7 +44,7 @@ pub struct EdgeLimits {
     pub max_connections: usize,
     /// Concurrent calls on one connection. Default 1,024.
     pub max_streams: u32,
-    /// Concurrent proposal streams on all connections. Default 4,096.
+    /// Concurrent streams of commands or queries on all connections. Default 4,096.
     pub max_propose_streams: usize,
     /// Concurrent watches on all connections. Default 20,000.
     pub max_watches: usize,

@@ -26,6 +26,7 @@ use crate::proto::backup_server::{self, BackupServer};
 use crate::proto::cluster_server::{self, ClusterServer};
 use crate::proto::machine_commands_server::{self, MachineCommands, MachineCommandsServer};
 use crate::proto::machine_server::{self, Machine, MachineServer};
+use crate::proto::machine_streams_server;
 use crate::proto::upgrade_server::{self, UpgradeServer};
 use crate::proto::{FILE_DESCRIPTOR_SET, MACHINE_DESCRIPTOR_SET};
 use crate::state_machine::{SerdeStateMachine, StateMachine, deny_unknown_fields};
@@ -50,7 +51,8 @@ use super::services::backup::{BackupServiceImpl, MakeReplica};
 use super::services::cluster::ClusterService;
 use super::services::handlers::{FieldCheck, Handlers};
 use super::services::health::{self, Probe};
-use super::services::machine::{MachineService, QUERIES};
+use super::services::machine::{MachineService, PROPOSE, READ, SUBMIT};
+use super::services::machine_streams::MachineStreams;
 use super::tls::{EdgeIdentity, EdgeReload, EdgeTlsError};
 
 /// Name of the budget in [`RaftNode::budgets_in_use`].
@@ -350,7 +352,7 @@ impl EdgeBuilder {
     }
 
     /// Serves a node of any state machine: `Cluster`, `Backup` and health, which the program's commands for operators
-    /// call, and `Machine` and `MachineCommands` with commands and queries as bytes. Needs a tokio runtime.
+    /// call, and `Machine`, `MachineCommands` and `MachineStreams` with commands and queries as bytes. Needs a tokio runtime.
     ///
     /// `empty` makes a new state machine that shares nothing with the node's: each backup is checked by restoring it
     /// into one. For a store on disk, use [`OnDisk::scratch`](crate::OnDisk::scratch). `answer` answers the query of a `Read`. Both may block.
@@ -384,24 +386,31 @@ impl EdgeBuilder {
             .register_encoded_file_descriptor_set(MACHINE_DESCRIPTOR_SET)
             .with_service_name(machine_server::SERVICE_NAME)
             .with_service_name(machine_commands_server::SERVICE_NAME)
+            .with_service_name(machine_streams_server::SERVICE_NAME)
             .with_service_name(cluster_server::SERVICE_NAME)
             .with_service_name(upgrade_server::SERVICE_NAME)
             .with_service_name(backup_server::SERVICE_NAME)
             .with_service_name(tonic_health::pb::health_server::SERVICE_NAME);
         let intake = Intake::new(node.clone());
         let mut prepared = self.prepare(&node, &intake.callers, listener, reflection, empty)?;
-        let machine = Arc::new(MachineService {
-            queries: node.budgets_in_use().semaphore("queries", QUERIES),
-            node,
-            intake,
-            roles: prepared.roles.clone(),
-            handlers,
-            reached: 1_u32.into(),
+        let roles = prepared.roles.clone();
+        let machine = Arc::new(MachineService::new(intake, roles, handlers));
+        let direct = &mut prepared.direct;
+        direct.add(PROPOSE.to_owned(), &machine, |service, request| {
+            service.propose(request)
         });
-        let path = format!("/{}/Propose", machine_server::SERVICE_NAME);
-        (prepared.direct).add(path, &machine, |it, request| it.propose(request));
-        let path = format!("/{}/Submit", machine_commands_server::SERVICE_NAME);
-        (prepared.direct).add(path, &machine, |it, request| it.submit(request));
+        direct.add(SUBMIT.to_owned(), &machine, |service, request| {
+            service.submit(request)
+        });
+        direct.add_for(
+            Role::Reader,
+            READ.to_owned(),
+            &machine,
+            |service, request| service.read(request),
+        );
+        let closing = prepared.edge.closing.subscribe();
+        let streams = MachineStreams::new(Arc::clone(&machine), prepared.limits, closing);
+        prepared.routes = prepared.routes.add_service(streams);
         let commands = MachineCommandsServer::from_arc(Arc::clone(&machine));
         let commands = accepting!(commands, prepared.limits.max_message_bytes);
         let machine = accepting!(

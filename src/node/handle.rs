@@ -31,8 +31,8 @@ use tokio::sync::oneshot;
 
 use super::apply::applied::Applied;
 use super::apply::applier::ApplyJob;
+use super::apply::replica_error::ViewError;
 use super::apply::replica_state::FrozenState;
-use super::apply::store_views::Opened;
 use super::context::NodeContext;
 use super::events::NodeEvents;
 use super::inbox::Request;
@@ -150,7 +150,6 @@ impl<S> RaftNode<S> {
         Self { inner, machine }
     }
 
-    #[cfg(feature = "grpc")]
     pub(crate) fn untyped(&self) -> AnyNode {
         RaftNode::of(Arc::clone(&self.inner))
     }
@@ -539,8 +538,8 @@ impl<S> RaftNode<S> {
         &self,
         index: LogIndex,
         deadline: Duration,
-        applied: impl Future<Output = Opened<Applied<V>>>,
-    ) -> Result<Arc<Applied<V>>, WaitError> {
+        applied: impl Future<Output = Result<V, ViewError>>,
+    ) -> Result<V, WaitError> {
         let shared = self.shared();
         let mut stopped = shared.stopped.subscribe();
         let reached = async {

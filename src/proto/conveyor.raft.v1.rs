@@ -10874,3 +10874,600 @@ pub mod machine_commands_server {
         const NAME: &'static str = SERVICE_NAME;
     }
 }
+#[derive(serde::Serialize)]
+#[non_exhaustive]
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct SubmitItems {
+    /// At most 4,096.
+    #[prost(message, repeated, tag = "1")]
+    pub items: ::prost::alloc::vec::Vec<SubmitItem>,
+}
+impl ::prost::Name for SubmitItems {
+    const NAME: &'static str = "SubmitItems";
+    const PACKAGE: &'static str = "conveyor.raft.v1";
+    fn full_name() -> ::prost::alloc::string::String {
+        "conveyor.raft.v1.SubmitItems".into()
+    }
+    fn type_url() -> ::prost::alloc::string::String {
+        "/conveyor.raft.v1.SubmitItems".into()
+    }
+}
+/// One command of a stream.
+#[derive(serde::Serialize)]
+#[non_exhaustive]
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct SubmitItem {
+    /// Chosen by the caller, and returned with the outcome.
+    #[prost(uint64, tag = "1")]
+    pub id: u64,
+    /// What StateMachine::decode reads.
+    #[prost(bytes = "vec", tag = "2")]
+    pub command: ::prost::alloc::vec::Vec<u8>,
+    /// Outside of sessions if absent.
+    #[prost(message, optional, tag = "3")]
+    pub session: ::core::option::Option<InSession>,
+    /// Deadline of the outcome. 0: 5 s. At most 60 s.
+    #[prost(uint32, tag = "4")]
+    pub timeout_ms: u32,
+    /// Whether it may be appended although an earlier command of this stream was not. Without it, no command
+    /// of the stream is appended after one that was not, and the caller must open another stream.
+    #[prost(bool, tag = "5")]
+    pub unordered: bool,
+    /// Whether a node that does not lead forwards it to the leader, once and in order. After a command with an
+    /// unknown outcome, and after a change of leader with commands in progress, no command of the stream is
+    /// appended, as above.
+    #[prost(bool, tag = "6")]
+    pub forward: bool,
+    /// As in MachineSubmitRequest.
+    #[prost(uint32, tag = "7")]
+    pub version: u32,
+    /// The founding of the session's cluster, as 16 bytes. Another cluster refuses the session as expired. If all
+    /// sessions of a stream are of one cluster, the metadata conveyor-raft-founding does the same.
+    #[prost(bytes = "vec", tag = "8")]
+    pub founding: ::prost::alloc::vec::Vec<u8>,
+}
+impl ::prost::Name for SubmitItem {
+    const NAME: &'static str = "SubmitItem";
+    const PACKAGE: &'static str = "conveyor.raft.v1";
+    fn full_name() -> ::prost::alloc::string::String {
+        "conveyor.raft.v1.SubmitItem".into()
+    }
+    fn type_url() -> ::prost::alloc::string::String {
+        "/conveyor.raft.v1.SubmitItem".into()
+    }
+}
+#[derive(serde::Serialize)]
+#[non_exhaustive]
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct ReadItems {
+    /// At most 4,096.
+    #[prost(message, repeated, tag = "1")]
+    pub items: ::prost::alloc::vec::Vec<ReadItem>,
+}
+impl ::prost::Name for ReadItems {
+    const NAME: &'static str = "ReadItems";
+    const PACKAGE: &'static str = "conveyor.raft.v1";
+    fn full_name() -> ::prost::alloc::string::String {
+        "conveyor.raft.v1.ReadItems".into()
+    }
+    fn type_url() -> ::prost::alloc::string::String {
+        "/conveyor.raft.v1.ReadItems".into()
+    }
+}
+/// One query of a stream.
+#[derive(serde::Serialize)]
+#[non_exhaustive]
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct ReadItem {
+    /// Chosen by the caller, and returned with the outcome.
+    #[prost(uint64, tag = "1")]
+    pub id: u64,
+    /// As in MachineReadRequest.
+    #[prost(bytes = "vec", tag = "2")]
+    pub query: ::prost::alloc::vec::Vec<u8>,
+    #[prost(message, optional, tag = "3")]
+    pub read: ::core::option::Option<ReadOptions>,
+    /// As the header grpc-timeout of a unary call. 0: none.
+    #[prost(uint32, tag = "4")]
+    pub timeout_ms: u32,
+    /// The founding of the cluster that at_least_index is from, as 16 bytes. Another cluster refuses an index that it
+    /// has not reached, with OUT_OF_RANGE and the detail Compacted.
+    #[prost(bytes = "vec", tag = "5")]
+    pub founding: ::prost::alloc::vec::Vec<u8>,
+}
+impl ::prost::Name for ReadItem {
+    const NAME: &'static str = "ReadItem";
+    const PACKAGE: &'static str = "conveyor.raft.v1";
+    fn full_name() -> ::prost::alloc::string::String {
+        "conveyor.raft.v1.ReadItem".into()
+    }
+    fn type_url() -> ::prost::alloc::string::String {
+        "/conveyor.raft.v1.ReadItem".into()
+    }
+}
+#[derive(serde::Serialize)]
+#[non_exhaustive]
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct CallOutcomes {
+    /// In any order.
+    #[prost(message, repeated, tag = "1")]
+    pub outcomes: ::prost::alloc::vec::Vec<CallOutcome>,
+}
+impl ::prost::Name for CallOutcomes {
+    const NAME: &'static str = "CallOutcomes";
+    const PACKAGE: &'static str = "conveyor.raft.v1";
+    fn full_name() -> ::prost::alloc::string::String {
+        "conveyor.raft.v1.CallOutcomes".into()
+    }
+    fn type_url() -> ::prost::alloc::string::String {
+        "/conveyor.raft.v1.CallOutcomes".into()
+    }
+}
+/// The outcome of one item, or a part of it.
+#[derive(serde::Serialize)]
+#[non_exhaustive]
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct CallOutcome {
+    /// As in its item.
+    #[prost(uint64, tag = "1")]
+    pub id: u64,
+    /// The response to a command, which is absent if the machine encodes no responses, or the answer to a query.
+    #[prost(bytes = "vec", optional, tag = "2")]
+    pub data: ::core::option::Option<::prost::alloc::vec::Vec<u8>>,
+    /// Data of more than 256 KiB comes in parts, so that it does not hold up other outcomes. If this is set, the next
+    /// outcome with this id continues the data. Only the last part has the fields below.
+    #[prost(bool, tag = "3")]
+    pub more: bool,
+    /// The entry that the answer to a query reflects. For a command only the index is set, which is its own.
+    #[prost(message, optional, tag = "4")]
+    pub at: ::core::option::Option<ReadAt>,
+    /// Set if the call has failed.
+    #[prost(message, optional, tag = "5")]
+    pub failure: ::core::option::Option<CallFailure>,
+}
+impl ::prost::Name for CallOutcome {
+    const NAME: &'static str = "CallOutcome";
+    const PACKAGE: &'static str = "conveyor.raft.v1";
+    fn full_name() -> ::prost::alloc::string::String {
+        "conveyor.raft.v1.CallOutcome".into()
+    }
+    fn type_url() -> ::prost::alloc::string::String {
+        "/conveyor.raft.v1.CallOutcome".into()
+    }
+}
+/// The status with which the unary call would have failed.
+#[derive(serde::Serialize)]
+#[non_exhaustive]
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct CallFailure {
+    /// The gRPC code.
+    #[prost(int32, tag = "1")]
+    pub code: i32,
+    #[prost(string, tag = "2")]
+    pub message: ::prost::alloc::string::String,
+    /// As in grpc-status-details-bin: an encoded google.rpc.Status, or nothing.
+    #[prost(bytes = "vec", tag = "3")]
+    pub details: ::prost::alloc::vec::Vec<u8>,
+    /// The other trailers.
+    #[prost(message, repeated, tag = "4")]
+    pub trailers: ::prost::alloc::vec::Vec<CallTrailer>,
+}
+impl ::prost::Name for CallFailure {
+    const NAME: &'static str = "CallFailure";
+    const PACKAGE: &'static str = "conveyor.raft.v1";
+    fn full_name() -> ::prost::alloc::string::String {
+        "conveyor.raft.v1.CallFailure".into()
+    }
+    fn type_url() -> ::prost::alloc::string::String {
+        "/conveyor.raft.v1.CallFailure".into()
+    }
+}
+#[derive(serde::Serialize)]
+#[non_exhaustive]
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct CallTrailer {
+    #[prost(string, tag = "1")]
+    pub name: ::prost::alloc::string::String,
+    /// As in HTTP/2, so in Base64 if the name ends with -bin.
+    #[prost(bytes = "vec", tag = "2")]
+    pub value: ::prost::alloc::vec::Vec<u8>,
+}
+impl ::prost::Name for CallTrailer {
+    const NAME: &'static str = "CallTrailer";
+    const PACKAGE: &'static str = "conveyor.raft.v1";
+    fn full_name() -> ::prost::alloc::string::String {
+        "conveyor.raft.v1.CallTrailer".into()
+    }
+    fn type_url() -> ::prost::alloc::string::String {
+        "/conveyor.raft.v1.CallTrailer".into()
+    }
+}
+/// Generated client implementations.
+#[cfg(feature = "client")]
+pub mod machine_streams_client {
+    #![allow(
+        unused_variables,
+        dead_code,
+        missing_docs,
+        clippy::wildcard_imports,
+        clippy::let_unit_value,
+    )]
+    use tonic::codegen::*;
+    use tonic::codegen::http::Uri;
+    /// Each item of a stream is a call of its own, with the checks, deadline and errors of the unary call. Outcomes are sent
+    /// as soon as they are known, in any order. With 4,096 items or 8 MiB in progress, or while the caller does not receive
+    /// its outcomes, no further message is read. Once the caller closes its side, the stream ends after the last outcome.
+    ///
+    /// If a stream ends with an error that has a detail, the node has started no item that is still without an outcome.
+    /// The response has the metadata conveyor-raft-founding. A node of a release before 0.1.7 answers UNIMPLEMENTED.
+    #[derive(Debug, Clone)]
+    pub struct MachineStreamsClient<T> {
+        inner: tonic::client::Grpc<T>,
+    }
+    impl<T> MachineStreamsClient<T>
+    where
+        T: tonic::client::GrpcService<tonic::body::Body>,
+        T::Error: Into<StdError>,
+        T::ResponseBody: Body<Data = Bytes> + std::marker::Send + 'static,
+        <T::ResponseBody as Body>::Error: Into<StdError> + std::marker::Send,
+    {
+        pub fn new(inner: T) -> Self {
+            let inner = tonic::client::Grpc::new(inner);
+            Self { inner }
+        }
+        pub fn with_origin(inner: T, origin: Uri) -> Self {
+            let inner = tonic::client::Grpc::with_origin(inner, origin);
+            Self { inner }
+        }
+        pub fn with_interceptor<F>(
+            inner: T,
+            interceptor: F,
+        ) -> MachineStreamsClient<InterceptedService<T, F>>
+        where
+            F: tonic::service::Interceptor,
+            T::ResponseBody: Default,
+            T: tonic::codegen::Service<
+                http::Request<tonic::body::Body>,
+                Response = http::Response<
+                    <T as tonic::client::GrpcService<tonic::body::Body>>::ResponseBody,
+                >,
+            >,
+            <T as tonic::codegen::Service<
+                http::Request<tonic::body::Body>,
+            >>::Error: Into<StdError> + std::marker::Send + std::marker::Sync,
+        {
+            MachineStreamsClient::new(InterceptedService::new(inner, interceptor))
+        }
+        /// Compress requests with the given encoding.
+        ///
+        /// This requires the server to support it otherwise it might respond with an
+        /// error.
+        #[must_use]
+        pub fn send_compressed(mut self, encoding: CompressionEncoding) -> Self {
+            self.inner = self.inner.send_compressed(encoding);
+            self
+        }
+        /// Enable decompressing responses.
+        #[must_use]
+        pub fn accept_compressed(mut self, encoding: CompressionEncoding) -> Self {
+            self.inner = self.inner.accept_compressed(encoding);
+            self
+        }
+        /// Limits the maximum size of a decoded message.
+        ///
+        /// Default: `4MB`
+        #[must_use]
+        pub fn max_decoding_message_size(mut self, limit: usize) -> Self {
+            self.inner = self.inner.max_decoding_message_size(limit);
+            self
+        }
+        /// Limits the maximum size of an encoded message.
+        ///
+        /// Default: `usize::MAX`
+        #[must_use]
+        pub fn max_encoding_message_size(mut self, limit: usize) -> Self {
+            self.inner = self.inner.max_encoding_message_size(limit);
+            self
+        }
+        /// Many calls of MachineCommands.Submit, which enter the log in the order of the stream. Needs the role writer.
+        pub async fn submit(
+            &mut self,
+            request: impl tonic::IntoStreamingRequest<Message = super::SubmitItems>,
+        ) -> std::result::Result<
+            tonic::Response<tonic::codec::Streaming<super::CallOutcomes>>,
+            tonic::Status,
+        > {
+            self.inner
+                .ready()
+                .await
+                .map_err(|e| {
+                    tonic::Status::unknown(
+                        format!("Service was not ready: {}", e.into()),
+                    )
+                })?;
+            let codec = tonic_prost::ProstCodec::default();
+            let path = http::uri::PathAndQuery::from_static(
+                "/conveyor.raft.v1.MachineStreams/Submit",
+            );
+            let mut req = request.into_streaming_request();
+            req.extensions_mut()
+                .insert(GrpcMethod::new("conveyor.raft.v1.MachineStreams", "Submit"));
+            self.inner.streaming(req, path, codec).await
+        }
+        /// Many calls of Machine.Read, which do not wait for each other. Needs the role reader.
+        pub async fn read(
+            &mut self,
+            request: impl tonic::IntoStreamingRequest<Message = super::ReadItems>,
+        ) -> std::result::Result<
+            tonic::Response<tonic::codec::Streaming<super::CallOutcomes>>,
+            tonic::Status,
+        > {
+            self.inner
+                .ready()
+                .await
+                .map_err(|e| {
+                    tonic::Status::unknown(
+                        format!("Service was not ready: {}", e.into()),
+                    )
+                })?;
+            let codec = tonic_prost::ProstCodec::default();
+            let path = http::uri::PathAndQuery::from_static(
+                "/conveyor.raft.v1.MachineStreams/Read",
+            );
+            let mut req = request.into_streaming_request();
+            req.extensions_mut()
+                .insert(GrpcMethod::new("conveyor.raft.v1.MachineStreams", "Read"));
+            self.inner.streaming(req, path, codec).await
+        }
+    }
+}
+/// Generated server implementations.
+#[cfg(feature = "grpc")]
+pub mod machine_streams_server {
+    #![allow(
+        unused_variables,
+        dead_code,
+        missing_docs,
+        clippy::wildcard_imports,
+        clippy::let_unit_value,
+    )]
+    use tonic::codegen::*;
+    /// Generated trait containing gRPC methods that should be implemented for use with MachineStreamsServer.
+    #[async_trait]
+    pub trait MachineStreams: std::marker::Send + std::marker::Sync + 'static {
+        /// Server streaming response type for the Submit method.
+        type SubmitStream: tonic::codegen::tokio_stream::Stream<
+                Item = std::result::Result<super::CallOutcomes, tonic::Status>,
+            >
+            + std::marker::Send
+            + 'static;
+        /// Many calls of MachineCommands.Submit, which enter the log in the order of the stream. Needs the role writer.
+        async fn submit(
+            &self,
+            request: tonic::Request<tonic::Streaming<super::SubmitItems>>,
+        ) -> std::result::Result<tonic::Response<Self::SubmitStream>, tonic::Status>;
+        /// Server streaming response type for the Read method.
+        type ReadStream: tonic::codegen::tokio_stream::Stream<
+                Item = std::result::Result<super::CallOutcomes, tonic::Status>,
+            >
+            + std::marker::Send
+            + 'static;
+        /// Many calls of Machine.Read, which do not wait for each other. Needs the role reader.
+        async fn read(
+            &self,
+            request: tonic::Request<tonic::Streaming<super::ReadItems>>,
+        ) -> std::result::Result<tonic::Response<Self::ReadStream>, tonic::Status>;
+    }
+    /// Each item of a stream is a call of its own, with the checks, deadline and errors of the unary call. Outcomes are sent
+    /// as soon as they are known, in any order. With 4,096 items or 8 MiB in progress, or while the caller does not receive
+    /// its outcomes, no further message is read. Once the caller closes its side, the stream ends after the last outcome.
+    ///
+    /// If a stream ends with an error that has a detail, the node has started no item that is still without an outcome.
+    /// The response has the metadata conveyor-raft-founding. A node of a release before 0.1.7 answers UNIMPLEMENTED.
+    #[derive(Debug)]
+    pub struct MachineStreamsServer<T> {
+        inner: Arc<T>,
+        accept_compression_encodings: EnabledCompressionEncodings,
+        send_compression_encodings: EnabledCompressionEncodings,
+        max_decoding_message_size: Option<usize>,
+        max_encoding_message_size: Option<usize>,
+    }
+    impl<T> MachineStreamsServer<T> {
+        pub fn new(inner: T) -> Self {
+            Self::from_arc(Arc::new(inner))
+        }
+        pub fn from_arc(inner: Arc<T>) -> Self {
+            Self {
+                inner,
+                accept_compression_encodings: Default::default(),
+                send_compression_encodings: Default::default(),
+                max_decoding_message_size: None,
+                max_encoding_message_size: None,
+            }
+        }
+        pub fn with_interceptor<F>(
+            inner: T,
+            interceptor: F,
+        ) -> InterceptedService<Self, F>
+        where
+            F: tonic::service::Interceptor,
+        {
+            InterceptedService::new(Self::new(inner), interceptor)
+        }
+        /// Enable decompressing requests with the given encoding.
+        #[must_use]
+        pub fn accept_compressed(mut self, encoding: CompressionEncoding) -> Self {
+            self.accept_compression_encodings.enable(encoding);
+            self
+        }
+        /// Compress responses with the given encoding, if the client supports it.
+        #[must_use]
+        pub fn send_compressed(mut self, encoding: CompressionEncoding) -> Self {
+            self.send_compression_encodings.enable(encoding);
+            self
+        }
+        /// Limits the maximum size of a decoded message.
+        ///
+        /// Default: `4MB`
+        #[must_use]
+        pub fn max_decoding_message_size(mut self, limit: usize) -> Self {
+            self.max_decoding_message_size = Some(limit);
+            self
+        }
+        /// Limits the maximum size of an encoded message.
+        ///
+        /// Default: `usize::MAX`
+        #[must_use]
+        pub fn max_encoding_message_size(mut self, limit: usize) -> Self {
+            self.max_encoding_message_size = Some(limit);
+            self
+        }
+    }
+    impl<T, B> tonic::codegen::Service<http::Request<B>> for MachineStreamsServer<T>
+    where
+        T: MachineStreams,
+        B: Body + std::marker::Send + 'static,
+        B::Error: Into<StdError> + std::marker::Send + 'static,
+    {
+        type Response = http::Response<tonic::body::Body>;
+        type Error = std::convert::Infallible;
+        type Future = BoxFuture<Self::Response, Self::Error>;
+        fn poll_ready(
+            &mut self,
+            _cx: &mut Context<'_>,
+        ) -> Poll<std::result::Result<(), Self::Error>> {
+            Poll::Ready(Ok(()))
+        }
+        fn call(&mut self, req: http::Request<B>) -> Self::Future {
+            match req.uri().path() {
+                "/conveyor.raft.v1.MachineStreams/Submit" => {
+                    #[allow(non_camel_case_types)]
+                    struct SubmitSvc<T: MachineStreams>(pub Arc<T>);
+                    impl<
+                        T: MachineStreams,
+                    > tonic::server::StreamingService<super::SubmitItems>
+                    for SubmitSvc<T> {
+                        type Response = super::CallOutcomes;
+                        type ResponseStream = T::SubmitStream;
+                        type Future = BoxFuture<
+                            tonic::Response<Self::ResponseStream>,
+                            tonic::Status,
+                        >;
+                        fn call(
+                            &mut self,
+                            request: tonic::Request<tonic::Streaming<super::SubmitItems>>,
+                        ) -> Self::Future {
+                            let inner = Arc::clone(&self.0);
+                            let fut = async move {
+                                <T as MachineStreams>::submit(&inner, request).await
+                            };
+                            Box::pin(fut)
+                        }
+                    }
+                    let accept_compression_encodings = self.accept_compression_encodings;
+                    let send_compression_encodings = self.send_compression_encodings;
+                    let max_decoding_message_size = self.max_decoding_message_size;
+                    let max_encoding_message_size = self.max_encoding_message_size;
+                    let inner = self.inner.clone();
+                    let fut = async move {
+                        let method = SubmitSvc(inner);
+                        let codec = tonic_prost::ProstCodec::default();
+                        let mut grpc = tonic::server::Grpc::new(codec)
+                            .apply_compression_config(
+                                accept_compression_encodings,
+                                send_compression_encodings,
+                            )
+                            .apply_max_message_size_config(
+                                max_decoding_message_size,
+                                max_encoding_message_size,
+                            );
+                        let res = grpc.streaming(method, req).await;
+                        Ok(res)
+                    };
+                    Box::pin(fut)
+                }
+                "/conveyor.raft.v1.MachineStreams/Read" => {
+                    #[allow(non_camel_case_types)]
+                    struct ReadSvc<T: MachineStreams>(pub Arc<T>);
+                    impl<
+                        T: MachineStreams,
+                    > tonic::server::StreamingService<super::ReadItems> for ReadSvc<T> {
+                        type Response = super::CallOutcomes;
+                        type ResponseStream = T::ReadStream;
+                        type Future = BoxFuture<
+                            tonic::Response<Self::ResponseStream>,
+                            tonic::Status,
+                        >;
+                        fn call(
+                            &mut self,
+                            request: tonic::Request<tonic::Streaming<super::ReadItems>>,
+                        ) -> Self::Future {
+                            let inner = Arc::clone(&self.0);
+                            let fut = async move {
+                                <T as MachineStreams>::read(&inner, request).await
+                            };
+                            Box::pin(fut)
+                        }
+                    }
+                    let accept_compression_encodings = self.accept_compression_encodings;
+                    let send_compression_encodings = self.send_compression_encodings;
+                    let max_decoding_message_size = self.max_decoding_message_size;
+                    let max_encoding_message_size = self.max_encoding_message_size;
+                    let inner = self.inner.clone();
+                    let fut = async move {
+                        let method = ReadSvc(inner);
+                        let codec = tonic_prost::ProstCodec::default();
+                        let mut grpc = tonic::server::Grpc::new(codec)
+                            .apply_compression_config(
+                                accept_compression_encodings,
+                                send_compression_encodings,
+                            )
+                            .apply_max_message_size_config(
+                                max_decoding_message_size,
+                                max_encoding_message_size,
+                            );
+                        let res = grpc.streaming(method, req).await;
+                        Ok(res)
+                    };
+                    Box::pin(fut)
+                }
+                _ => {
+                    Box::pin(async move {
+                        let mut response = http::Response::new(
+                            tonic::body::Body::default(),
+                        );
+                        let headers = response.headers_mut();
+                        headers
+                            .insert(
+                                tonic::Status::GRPC_STATUS,
+                                (tonic::Code::Unimplemented as i32).into(),
+                            );
+                        headers
+                            .insert(
+                                http::header::CONTENT_TYPE,
+                                tonic::metadata::GRPC_CONTENT_TYPE,
+                            );
+                        Ok(response)
+                    })
+                }
+            }
+        }
+    }
+    impl<T> Clone for MachineStreamsServer<T> {
+        fn clone(&self) -> Self {
+            let inner = self.inner.clone();
+            Self {
+                inner,
+                accept_compression_encodings: self.accept_compression_encodings,
+                send_compression_encodings: self.send_compression_encodings,
+                max_decoding_message_size: self.max_decoding_message_size,
+                max_encoding_message_size: self.max_encoding_message_size,
+            }
+        }
+    }
+    /// Generated gRPC service name
+    pub const SERVICE_NAME: &str = "conveyor.raft.v1.MachineStreams";
+    impl<T> tonic::server::NamedService for MachineStreamsServer<T> {
+        const NAME: &'static str = SERVICE_NAME;
+    }
+}

@@ -35,6 +35,17 @@ impl FieldWriter<'_> {
         self
     }
 
+    #[cfg(feature = "client")]
+    #[inline]
+    pub(crate) fn bytes(&mut self, tag: u32, bytes: &[u8]) -> &mut Self {
+        if !bytes.is_empty() {
+            self.key(tag, LEN);
+            varint(self.0, bytes.len() as u64);
+            self.0.extend_from_slice(bytes);
+        }
+        self
+    }
+
     /// A number with explicit presence.
     #[inline]
     pub(crate) fn given_number(&mut self, tag: u32, number: Option<u64>) -> &mut Self {
@@ -154,6 +165,30 @@ impl<'a> FieldReader<'a> {
             _ => decode_varint(&mut self.0).ok(),
         }
     }
+}
+
+/// Splits a message into the encoded messages of its repeated field `tag`, and skips other fields as prost does. Stops
+/// after `limit` + 1 entries, since an empty one takes two bytes in the message and hundreds once it is decoded.
+#[cfg(feature = "grpc")]
+pub(crate) fn split_entries(
+    mut message: &[u8],
+    tag: u32,
+    limit: usize,
+) -> Result<Vec<&[u8]>, prost::DecodeError> {
+    use prost::encoding::{DecodeContext, WireType, check_wire_type, decode_key, skip_field};
+    let mut entries = Vec::new();
+    while !message.is_empty() && entries.len() <= limit {
+        let (found, wire_type) = decode_key(&mut message)?;
+        let mut field = message;
+        // This also checks the field's length.
+        skip_field(wire_type, found, &mut message, DecodeContext::default())?;
+        if found == tag {
+            check_wire_type(WireType::LengthDelimited, wire_type)?;
+            decode_varint(&mut field)?;
+            entries.push(&field[..field.len() - message.len()]);
+        }
+    }
+    Ok(entries)
 }
 
 /// Protobuf's wire types.

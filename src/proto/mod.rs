@@ -111,11 +111,11 @@ impl Standing {
     }
 }
 
-/// The compiled descriptors of all protos but `machine.proto` and `fleet.proto`, for reflection.
+/// The compiled descriptors of all protos but `machine.proto`, `streams.proto` and `fleet.proto`, for reflection.
 #[cfg(feature = "grpc")]
 pub const FILE_DESCRIPTOR_SET: &[u8] = include_bytes!("descriptors.bin");
 
-/// The compiled descriptor of `machine.proto`.
+/// The compiled descriptors of `machine.proto` and `streams.proto`.
 #[cfg(feature = "grpc")]
 pub(crate) const MACHINE_DESCRIPTOR_SET: &[u8] = include_bytes!("machine.bin");
 

@@ -74,7 +74,7 @@ pub(crate) fn settle(audit: Option<&mut Audit>, result: &Result<RouterResponse, 
     }
 }
 
-/// The lines of a batch or stream that wait for their results, by ticket.
+/// The lines of a batch that wait for their results, by ticket.
 #[derive(Default)]
 pub(super) struct PendingAudits(FxHashMap<u64, Box<Audit>>);
 

@@ -22,7 +22,7 @@ use crate::grpc::server::audit::{Audit, Origin};
 use crate::grpc::services::sessions;
 use crate::grpc::status::{failure_at, invalid, of_item};
 
-/// Most commands in a batch, or in a message of a stream.
+/// Most commands in a batch.
 pub(super) const MAX_BATCH: usize = 4096;
 
 /// A command that a caller proposes. A frequent one is borrowed from the message.

@@ -8,13 +8,10 @@ use prost::{DecodeError, Message};
 use crate::error::ProposeError;
 use crate::node::RaftNode;
 use crate::proto::fields::{FieldReader, FieldWriter};
-use crate::proto::{InSession, ItemOutcome, ProposeItem, ProposeOutcome, ProposeStreamRequest};
+use crate::proto::{InSession, ItemOutcome, ProposeItem, ProposeOutcome};
 use crate::router::{CommandOutput, FrequentCommand, Outcome, RouterResponse};
 
 use super::propose::{self, Command, CommandError};
-
-/// Tag of the only field of both messages: items, or outcomes.
-const ENTRIES: u32 = 1;
 
 /// A [`ProposeItem`] with its decoded command.
 #[derive(Debug)]
@@ -29,29 +26,15 @@ pub(super) struct Item<'a> {
     pub(super) bytes: usize,
 }
 
-/// Decodes the items of a [`ProposeStreamRequest`]. Stops after `limit` + 1 items, since an empty item takes two
-/// bytes in the message and hundreds in memory.
-pub(super) fn read(message: &[u8], limit: usize) -> Result<Vec<Item<'_>>, DecodeError> {
-    let mut rest = FieldReader(message);
-    let mut items = Vec::new();
-    while let Some(Some(item)) = rest.message(ENTRIES) {
-        if items.len() > limit {
-            return Ok(items);
-        }
-        let message = item.0;
-        items.push(match Item::read(item) {
-            Some(item) => item,
-            None => ProposeItem::decode(message)?.into(),
-        });
-    }
-    if rest.end(()).is_some() {
-        return Ok(items);
-    }
-    let message = ProposeStreamRequest::decode(message)?;
-    Ok(message.items.into_iter().map(Into::into).collect())
-}
-
 impl<'a> Item<'a> {
+    /// Decodes a [`ProposeItem`].
+    pub(super) fn decode(item: &'a [u8]) -> Result<Self, DecodeError> {
+        match Self::read(FieldReader(item)) {
+            Some(item) => Ok(item),
+            None => Ok(ProposeItem::decode(item)?.into()),
+        }
+    }
+
     /// Decodes an item with a frequent command.
     fn read(mut fields: FieldReader<'a>) -> Option<Self> {
         let bytes = fields.0.len();
@@ -96,57 +79,53 @@ impl From<ProposeItem> for Item<'_> {
     }
 }
 
-/// An encoded [`ProposeStreamResponse`](crate::proto::ProposeStreamResponse).
-#[derive(Debug, Default)]
-pub(super) struct Outcomes(pub(super) Vec<u8>);
-
-impl Outcomes {
-    /// Adds the outcome of a command that was proposed at this node.
-    pub(super) fn push_result(
-        &mut self,
-        node: &RaftNode,
-        id: u64,
-        result: Result<RouterResponse, ProposeError>,
-    ) {
-        if let Ok(response) = &result
-            && let Outcome::Applied(answer) | Outcome::Unchanged(answer) = &response.outcome
-        {
-            return self.applied(id, response, answer);
-        }
-        self.push(id, propose::outcome(node, 0, result));
+/// Writes the [`ItemOutcome`] of a command that was proposed at this node.
+pub(super) fn write_result(
+    item: &mut FieldWriter<'_>,
+    node: &RaftNode,
+    id: u64,
+    result: Result<RouterResponse, ProposeError>,
+) {
+    if let Ok(response) = &result
+        && let Outcome::Applied(answer) | Outcome::Unchanged(answer) = &response.outcome
+    {
+        return write_applied(item, id, response, answer);
     }
+    write_outcome(item, id, propose::outcome(node, 0, result));
+}
 
-    fn applied(&mut self, id: u64, at: &RouterResponse, of: &CommandOutput) {
-        let unchanged = matches!(at.outcome, Outcome::Unchanged(_));
-        FieldWriter(&mut self.0).message(ENTRIES, |item| {
-            item.number(1, id).message(2, |outcome| {
-                outcome.message(1, |response| {
-                    response.number(1, at.index).number(2, at.term);
-                    response
-                        .number(3, at.time_ms)
-                        .number(4, at.duplicate.into());
-                    response.number(5, unchanged.into());
-                    response.message(6, |answer| of.write(answer.0));
-                });
-            });
+fn write_applied(item: &mut FieldWriter<'_>, id: u64, at: &RouterResponse, of: &CommandOutput) {
+    let unchanged = matches!(at.outcome, Outcome::Unchanged(_));
+    item.number(1, id).message(2, |outcome| {
+        outcome.message(1, |response| {
+            response.number(1, at.index).number(2, at.term);
+            response
+                .number(3, at.time_ms)
+                .number(4, at.duplicate.into());
+            response.number(5, unchanged.into());
+            response.message(6, |answer| of.write(answer.0));
         });
-    }
+    });
+}
 
-    pub(super) fn push(&mut self, id: u64, outcome: ProposeOutcome) {
-        let outcome = ItemOutcome {
-            id,
-            outcome: Some(outcome),
-        };
-        FieldWriter(&mut self.0).message(ENTRIES, |item| outcome.encode_raw(item.0));
-    }
+pub(super) fn write_outcome(item: &mut FieldWriter<'_>, id: u64, outcome: ProposeOutcome) {
+    let outcome = Some(outcome);
+    ItemOutcome { id, outcome }.encode_raw(item.0);
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::proto::ProposeStreamResponse;
+    use crate::grpc::server::call_stream::ENTRIES;
+    use crate::proto::fields::split_entries;
     use crate::proto::propose_outcome::Outcome as Detail;
+    use crate::proto::{ProposeStreamRequest, ProposeStreamResponse};
     use crate::router::RouterCommand;
+
+    fn read(message: &[u8], limit: usize) -> Result<Vec<Item<'_>>, DecodeError> {
+        let items = split_entries(message, ENTRIES, limit)?;
+        items.into_iter().map(Item::decode).collect()
+    }
 
     fn item(id: u64, command: RouterCommand) -> ProposeItem {
         ProposeItem {
@@ -243,7 +222,7 @@ mod tests {
     #[test]
     fn outcomes_are_decoded_by_prost() {
         let answer = CommandOutput::Offset { current: 1 << 40 };
-        let mut answers = Outcomes::default();
+        let mut answers = Vec::new();
         let mut expected = Vec::new();
         for (id, outcome) in [
             (1 << 20, Outcome::Unchanged(answer.clone())),
@@ -256,7 +235,8 @@ mod tests {
                 duplicate: id == 3,
                 outcome,
             };
-            answers.applied(id, &response, &answer);
+            FieldWriter(&mut answers)
+                .message(ENTRIES, |item| write_applied(item, id, &response, &answer));
             let applied = propose::answer(response).expect("it is one");
             let outcome = Some(Detail::Response(applied));
             expected.push((id, ProposeOutcome { outcome }));
@@ -268,8 +248,8 @@ mod tests {
         let refused = ProposeOutcome {
             outcome: Some(overloaded),
         };
-        answers.push(7, refused.clone());
-        let read = ProposeStreamResponse::decode(&answers.0[..]).expect("prost reads it");
+        FieldWriter(&mut answers).message(ENTRIES, |item| write_outcome(item, 7, refused.clone()));
+        let read = ProposeStreamResponse::decode(&answers[..]).expect("prost reads it");
         expected.push((7, refused));
         let expected = expected.into_iter().map(|(id, outcome)| ItemOutcome {
             id,

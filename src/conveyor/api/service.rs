@@ -18,8 +18,8 @@ use crate::proto::{
     self, CloseSessionRequest, CloseSessionResponse, GetStateRequest, KeepAliveRequest,
     KeepAliveResponse, ListAnswer, OpenSessionRequest, OpenSessionResponse, ProposeBatchRequest,
     ProposeBatchResponse, ProposeOutcome, ProposeRequest, ProposeResponse, ProposeStreamRequest,
-    ProposeStreamResponse, ReadAnswer, ReadRequest, StatePart, SummaryRequest, SummaryResponse,
-    WatchRequest, WatchResponse,
+    ProposeStreamResponse, ReadAnswer, ReadOptions, ReadRequest, StatePart, SummaryRequest,
+    SummaryResponse, WatchRequest, WatchResponse,
 };
 use crate::router::RouterStateMachine;
 
@@ -29,7 +29,7 @@ use super::pagination::{self, AppliedState, Page, PinnedStates};
 use super::propose::{
     self, CommandError, MAX_BATCH, answer, awaits_local_apply, command, in_session,
 };
-use super::propose_stream::{AHEAD, LeakedRoom, ProposalStream};
+use super::propose_stream::ProposalStream;
 use super::reads::{self, List, Single};
 use crate::grpc::EdgeLimits;
 use crate::grpc::Role;
@@ -37,13 +37,12 @@ use crate::grpc::deadline::Deadline;
 use crate::grpc::founding;
 use crate::grpc::server::audit::Origin;
 use crate::grpc::server::authorize::Roles;
-use crate::grpc::services::consistency::{at, check_confirmed, read, read_as};
+use crate::grpc::server::call_stream::CallStreams;
+use crate::grpc::server::encoded::{AHEAD, Encoded};
+use crate::grpc::services::consistency::{Wanted, at, check_confirmed};
 use crate::grpc::services::sessions;
 use crate::grpc::services::watch as watching;
 use crate::grpc::status::{failure_at, invalid, overloaded, rejected, status, unread};
-
-/// A stream of encoded messages.
-pub(super) type Encoded = ReceiverStream<Result<Vec<u8>, Status>>;
 
 type ReadResult<Q> = Result<Response<<Q as ReadRequest>::Answer>, Status>;
 
@@ -54,14 +53,11 @@ pub(crate) struct RouterService {
     node: RaftNode,
     intake: Arc<Intake<RouterStateMachine>>,
     roles: Roles,
-    /// The budget of proposal streams.
-    streams: Arc<Semaphore>,
+    streams: CallStreams,
     /// The budget of watches.
     watches: Arc<Semaphore>,
     /// The budget of states being sent.
     states: Arc<Semaphore>,
-    /// Room that proposal streams did not give back.
-    leaked_room: LeakedRoom,
     lists: Lists,
     /// States that are kept for lists in progress.
     pinned: Arc<PinnedStates>,
@@ -76,16 +72,14 @@ impl RouterService {
         limits: EdgeLimits,
         closing: watch::Receiver<bool>,
     ) -> Self {
-        let streams = limits.max_propose_streams.min(Semaphore::MAX_PERMITS);
         let watches = limits.max_watches.min(Semaphore::MAX_PERMITS);
         let node = intake.node.clone();
         let in_use = node.budgets_in_use();
         Self {
-            streams: in_use.semaphore("streams of proposals", streams),
+            streams: CallStreams::new(node.untyped(), limits, closing.clone()),
             watches: in_use.semaphore("watches of clients", watches),
             states: in_use.semaphore("states being sent", STATES),
             lists: Lists::new(in_use),
-            leaked_room: LeakedRoom::declared(in_use),
             node,
             intake,
             roles,
@@ -104,32 +98,34 @@ impl RouterService {
         newest.ok_or_else(|| unread(&ReadError::Deadline, &self.node))
     }
 
-    async fn single<Q: Single>(&self, request: Request<Q>) -> ReadResult<Q> {
+    async fn single<Q: Single>(&self, mut request: Request<Q>) -> ReadResult<Q> {
         self.roles.require(&request, Role::Reader)?;
-        let deadline = Deadline::of(&request);
-        let mut request = request.into_inner();
-        let state = read_as(&self.node, *request.read(), deadline).await?;
+        let options = *request.get_mut().read();
+        let wanted = Wanted::of(&request, options);
+        let request = request.into_inner();
+        let state = wanted.read(&self.node).await?;
         let mut answer = request.answer(&state.view);
         *answer.at() = Some(at(&state));
-        Ok(Response::new(answer))
+        Ok(founding::response(answer, self.node.founding()))
     }
 
-    async fn list<Q: List>(&self, request: Request<Q>) -> ReadResult<Q> {
+    async fn list<Q: List>(&self, mut request: Request<Q>) -> ReadResult<Q> {
         self.roles.require(&request, Role::Reader)?;
-        let deadline = Deadline::of(&request);
+        let options = *request.get_mut().read();
+        let read = Wanted::of(&request, options);
         let mut request = request.into_inner();
         let token = pagination::token(&mut request)?;
         let state = match &token {
-            None => read_as(&self.node, *request.read(), deadline).await?,
+            None => read.read(&self.node).await?,
             Some(token) => {
-                let newest = self.newest(deadline).await?;
+                let newest = self.newest(read.deadline).await?;
                 self.pinned.state(token.index, newest)?
             }
         };
-        let wanted = request.page().take();
+        let wanted_page = request.page().take();
         let listed = Arc::clone(&state);
         let answered = self.lists.answer(move |effort| {
-            let mut page = Page::new(wanted.as_ref(), token.as_ref(), effort);
+            let mut page = Page::new(wanted_page.as_ref(), token.as_ref(), effort);
             let mut answer = request.clone().answer(&listed.view, &mut page);
             *answer.at() = Some(at(&listed));
             *answer.next_page_token() = page.next(&request, listed.id.index).unwrap_or_default();
@@ -139,6 +135,7 @@ impl RouterService {
         if !response.get_mut().next_page_token().is_empty() {
             self.pinned.keep(state);
         }
+        founding::write(response.metadata_mut(), self.node.founding());
         Ok(response)
     }
 
@@ -149,21 +146,8 @@ impl RouterService {
     ) -> Result<Response<Encoded>, Status> {
         let role = self.roles.require(&request, Role::Writer)?;
         sessions::check_founding(&self.node, request.metadata())?;
-        let Ok(permit) = Arc::clone(&self.streams).try_acquire_owned() else {
-            return Err(overloaded("the count of proposal streams", 1000));
-        };
-        let (send, receive) = mpsc::channel(AHEAD);
-        let (origin, leaked) = (Origin::of(&request), self.leaked_room.clone());
-        let stream = ProposalStream::new(self.node.clone(), role, origin, send, leaked);
-        let closing = self.closing.clone();
-        tokio::spawn(async move {
-            stream.run(request.into_inner(), closing).await;
-            drop(permit);
-        });
-        // A stream may carry sessions that are opened later, so its client compares their founding with this one.
-        let mut response = Response::new(ReceiverStream::new(receive));
-        founding::write(response.metadata_mut(), self.node.founding());
-        Ok(response)
+        let commands = ProposalStream::new(self.node.clone(), role, Origin::of(&request));
+        self.streams.open(commands, request.into_inner())
     }
 
     /// Handles a call of `Watch`.
@@ -355,13 +339,15 @@ impl Router for RouterService {
         request: Request<GetStateRequest>,
     ) -> Result<Response<Self::GetStateStream>, Status> {
         self.roles.require(&request, Role::Reader)?;
-        let deadline = Deadline::of(&request);
-        let request = request.into_inner();
-        let (consistency, index) = (request.consistency(), request.at_least_index);
+        let options = ReadOptions {
+            at_least_index: request.get_ref().at_least_index,
+            consistency: request.get_ref().consistency,
+        };
+        let wanted = Wanted::of(&request, Some(options));
         let Ok(permit) = Arc::clone(&self.states).try_acquire_owned() else {
             return Err(overloaded("the count of states being sent", 1000));
         };
-        let state = read(&self.node, consistency, index, deadline).await?;
+        let state = wanted.read(&self.node).await?;
         let (send, receive) = mpsc::channel(AHEAD);
         let (node, runtime) = (self.node.clone(), tokio::runtime::Handle::current());
         // Converting a large state would block other calls.
@@ -377,7 +363,10 @@ impl Router for RouterService {
             });
             drop(permit);
         });
-        Ok(Response::new(ReceiverStream::new(receive)))
+        Ok(founding::response(
+            ReceiverStream::new(receive),
+            self.node.founding(),
+        ))
     }
 
     async fn summary(
@@ -385,11 +374,16 @@ impl Router for RouterService {
         request: Request<SummaryRequest>,
     ) -> Result<Response<SummaryResponse>, Status> {
         self.roles.require(&request, Role::Reader)?;
-        let deadline = Deadline::of(&request);
-        let request = request.into_inner();
-        let (consistency, index) = (request.consistency(), request.at_least_index);
-        let state = read(&self.node, consistency, index, deadline).await?;
-        Ok(Response::new(reads::summary(&state)))
+        let options = ReadOptions {
+            at_least_index: request.get_ref().at_least_index,
+            consistency: request.get_ref().consistency,
+        };
+        let wanted = Wanted::of(&request, Some(options));
+        let state = wanted.read(&self.node).await?;
+        Ok(founding::response(
+            reads::summary(&state),
+            self.node.founding(),
+        ))
     }
 
     type WatchStream = Empty<Result<WatchResponse, Status>>;

@@ -69,8 +69,8 @@ impl Server {
             Err(error) => return tracing::debug!(%error, "a client did not begin HTTP/2"),
         };
         let mut keep_alive = KeepAlive::new(connection.ping_pong(), last_read);
-        // All direct calls are writes. Tonic's services refuse the calls of other clients.
-        let may_write = has_role(Role::Writer);
+        // Tonic's services refuse the calls for which the client's role is too low.
+        let role = self.roles.check(&info.caller, Role::Reader).ok();
         let (mut calls, mut counted) = (FuturesUnordered::new(), Counted::default());
         // Most connections have one call at a time. `calls` would allocate for it, and wake the task once more.
         let mut single = pin!(None);
@@ -105,9 +105,13 @@ impl Server {
                     let _ = respond.send_response(refusal, true);
                     continue;
                 }
-                match self.direct.find(&request).filter(|_| may_write) {
+                let method = self.direct.find(&request);
+                match method.filter(|method| role >= Some(method.role)) {
                     Some(method) => {
-                        self.callers.count(&mut counted);
+                        // Commands wait for those of other callers, and a caller that only reads sends none.
+                        if method.role == Role::Writer {
+                            self.callers.count(&mut counted);
+                        }
                         let call = method.call(request, respond, &info, &self.routed);
                         if single.is_none() {
                             single.set(Some(call))

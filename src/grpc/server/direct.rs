@@ -23,6 +23,7 @@ use super::accept::ConnectInfo;
 use super::metrics::{CallMetrics, MethodEntry};
 use super::routed::RoutedCalls;
 use crate::grpc::deadline;
+use crate::grpc::identity::Role;
 use crate::grpc::refusal_size::bound_status;
 use crate::node::within;
 
@@ -40,8 +41,8 @@ static GRPC_STATUS: HeaderName = HeaderName::from_static("grpc-status");
 pub(crate) type Handled<'a, A> =
     Pin<Box<dyn Future<Output = Result<Response<A>, Status>> + Send + 'a>>;
 
-/// The encoded response of a call, with its prefix.
-type Answer<'a> = Pin<Box<dyn Future<Output = Result<Bytes, Status>> + Send + 'a>>;
+/// The response of a call, whose message is encoded with its prefix.
+type Answer<'a> = Handled<'a, Bytes>;
 
 /// A method of a service, without the types of its messages.
 trait Handler: Send + Sync {
@@ -70,7 +71,11 @@ impl<S: Send + Sync, Q: Message + Default, A: Message> Handler for Unary<S, Q, A
         *request.metadata_mut() = MetadataMap::from_headers(std::mem::take(headers));
         request.extensions_mut().insert(info.clone());
         let handled = (self.method)(&self.service, request);
-        Some(Box::pin(async { encode(handled.await?.get_ref()) }))
+        Some(Box::pin(async {
+            let response = handled.await?;
+            let encoded = encode(response.get_ref())?;
+            Ok(response.map(|_| encoded))
+        }))
     }
 }
 
@@ -84,12 +89,19 @@ fn encode(message: &impl Message) -> Result<Bytes, Status> {
     Ok(encoded.into())
 }
 
-/// The methods that take the fast path, with their paths. Each needs the role writer.
+/// The methods that take the fast path.
 #[derive(Clone, Default)]
-pub(crate) struct DirectMethods(Vec<(String, Arc<dyn Handler>)>);
+pub(crate) struct DirectMethods(Vec<Registered>);
+
+#[derive(Clone)]
+struct Registered {
+    path: String,
+    role: Role,
+    handler: Arc<dyn Handler>,
+}
 
 impl DirectMethods {
-    /// Adds a unary method of `service`. Tonic must serve the same path.
+    /// Adds a unary method of `service` that needs the role writer. Tonic must serve the same path.
     pub(crate) fn add<S, Q, A>(
         &mut self,
         path: String,
@@ -100,14 +112,39 @@ impl DirectMethods {
         Q: Message + Default + 'static,
         A: Message + 'static,
     {
+        self.add_for(Role::Writer, path, service, method);
+    }
+
+    /// As [`add`](Self::add), for a method that needs `role`.
+    pub(crate) fn add_for<S, Q, A>(
+        &mut self,
+        role: Role,
+        path: String,
+        service: &Arc<S>,
+        method: fn(&S, Request<Q>) -> Handled<'_, A>,
+    ) where
+        S: Send + Sync + 'static,
+        Q: Message + Default + 'static,
+        A: Message + 'static,
+    {
         let service = Arc::clone(service);
-        self.0.push((path, Arc::new(Unary { service, method })));
+        let handler = Arc::new(Unary { service, method });
+        self.0.push(Registered {
+            path,
+            role,
+            handler,
+        });
     }
 
     /// Also serves each method under the path that `rename` returns for it.
     #[cfg(feature = "conveyor")]
     pub(crate) fn add_aliases(&mut self, rename: impl Fn(&str) -> Option<String>) {
-        let alias = |(path, handler): &(String, _)| Some((rename(path)?, Arc::clone(handler)));
+        let alias = |method: &Registered| {
+            Some(Registered {
+                path: rename(&method.path)?,
+                ..method.clone()
+            })
+        };
         let aliases: Vec<_> = self.0.iter().filter_map(alias).collect();
         self.0.extend(aliases);
     }
@@ -117,6 +154,8 @@ impl DirectMethods {
 pub(crate) struct DirectCalls(FxHashMap<String, Method>);
 
 pub(super) struct Method {
+    /// The role that a caller needs.
+    pub(super) role: Role,
     handler: Arc<dyn Handler>,
     metrics: Arc<MethodEntry>,
     max_message: usize,
@@ -125,13 +164,14 @@ pub(super) struct Method {
 impl DirectCalls {
     /// `max_message` is the edge's limit for a request, in bytes.
     pub(crate) fn new(methods: DirectMethods, metrics: &CallMetrics, max_message: usize) -> Self {
-        let methods = methods.0.into_iter().map(|(path, handler)| {
+        let methods = methods.0.into_iter().map(|registered| {
             let method = Method {
-                handler,
-                metrics: Arc::clone(metrics.of(&path)),
+                role: registered.role,
+                handler: registered.handler,
+                metrics: Arc::clone(metrics.of(&registered.path)),
                 max_message: max_message.min(MAX_MESSAGE),
             };
-            (path, method)
+            (registered.path, method)
         });
         Self(methods.collect())
     }
@@ -204,9 +244,12 @@ async fn read_message(body: &mut RecvStream, read: &mut Bytes, max: usize) -> bo
     read.len() == expected
 }
 
-fn send(respond: &mut SendResponse<Bytes>, answer: Result<Bytes, Status>) -> Result<(), h2::Error> {
-    let message = match answer {
-        Ok(message) => message,
+fn send(
+    respond: &mut SendResponse<Bytes>,
+    answer: Result<Response<Bytes>, Status>,
+) -> Result<(), h2::Error> {
+    let (metadata, message, _) = match answer {
+        Ok(response) => response.into_parts(),
         Err(status) => {
             let mut refusal = status.into_http::<()>();
             bound_status(refusal.headers_mut());
@@ -214,6 +257,7 @@ fn send(respond: &mut SendResponse<Bytes>, answer: Result<Bytes, Status>) -> Res
         }
     };
     let mut response = http::Response::new(());
+    *response.headers_mut() = metadata.into_headers();
     (response.headers_mut()).insert(CONTENT_TYPE, GRPC_CONTENT_TYPE);
     let mut stream = respond.send_response(response, false)?;
     stream.send_data(message, false)?;

@@ -141,7 +141,7 @@ impl MethodMetrics {
 }
 
 /// A method that may be called. Its series are registered when they are first needed.
-pub(super) struct MethodEntry {
+pub(crate) struct MethodEntry {
     node: NodeLabels,
     name: String,
     metrics: OnceLock<Arc<MethodMetrics>>,
@@ -156,12 +156,17 @@ impl MethodEntry {
         })
     }
 
+    /// The series under which every listener counts the calls to `path`.
+    pub(crate) fn of_path(node: NodeLabels, path: &str) -> Arc<Self> {
+        Self::new(node, label(path))
+    }
+
     fn metrics(&self) -> &Arc<MethodMetrics> {
         let register = || Arc::new(MethodMetrics::new(self.node, self.name.clone()));
         self.metrics.get_or_init(register)
     }
 
-    pub(super) fn begin(&self) -> Call {
+    pub(crate) fn begin(&self) -> Call {
         Call {
             method: Arc::clone(self.metrics()),
             begun: Instant::now(),
@@ -203,14 +208,14 @@ impl CallMetrics {
 }
 
 /// A call in progress. Dropped before its end, it counts as cancelled.
-pub(super) struct Call {
+pub(crate) struct Call {
     method: Arc<MethodMetrics>,
     begun: Instant,
     ended: bool,
 }
 
 impl Call {
-    pub(super) fn began_to_answer(&self) {
+    pub(crate) fn began_to_answer(&self) {
         let took = self.begun.elapsed();
         self.method.duration.record(took.as_secs_f64());
     }

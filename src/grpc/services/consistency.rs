@@ -2,48 +2,88 @@
 
 use std::sync::Arc;
 
-use tonic::Status;
+use tonic::{Code, Request, Status};
 
-use crate::node::untyped::view::AnyView;
-use crate::node::{AnyNode, Applied, RaftNode, ReadConsistency, ReadOptions};
+use crate::node::{Applied, RaftNode, ReadConsistency, ReadOptions};
 use crate::proto::{self, Consistency};
 use crate::state_machine::StateMachine;
+use crate::types::Incarnation;
 
 use crate::proto::ReadAt;
 
 use crate::grpc::deadline::Deadline;
+use crate::grpc::details::with_detail;
+use crate::grpc::founding;
 use crate::grpc::status::{invalid, unconfirmed, unread};
 
-pub(crate) async fn read<S: StateMachine>(
-    node: &RaftNode<S>,
-    consistency: Consistency,
-    index: u64,
-    deadline: Deadline,
-) -> Result<Arc<Applied<S::View>>, Status> {
-    let options = options(node, consistency, index, deadline)?;
-    let read = node.read_with(options).await;
-    read.map_err(|error| unread(&error, node))
+/// What a caller wants its read to reflect.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct Wanted {
+    pub(crate) options: proto::ReadOptions,
+    /// The founding of the cluster in which the caller has learnt its index.
+    pub(crate) founding: Option<Incarnation>,
+    pub(crate) deadline: Deadline,
 }
 
-pub(crate) async fn read_as<S: StateMachine>(
-    node: &RaftNode<S>,
-    options: Option<proto::ReadOptions>,
-    deadline: Deadline,
-) -> Result<Arc<Applied<S::View>>, Status> {
-    let asked = options.unwrap_or_default();
-    read(node, asked.consistency(), asked.at_least_index, deadline).await
-}
+impl Wanted {
+    pub(crate) fn of<T>(request: &Request<T>, options: Option<proto::ReadOptions>) -> Self {
+        Self {
+            options: options.unwrap_or_default(),
+            founding: founding::read(request.metadata()),
+            deadline: Deadline::of(request),
+        }
+    }
 
-/// As [`read_as`], for any state machine.
-pub(crate) async fn read_untyped(
-    node: &AnyNode,
-    asked: Option<proto::ReadOptions>,
-    deadline: Deadline,
-) -> Result<Arc<Applied<AnyView>>, Status> {
-    let asked = asked.unwrap_or_default();
-    let options = options(node, asked.consistency(), asked.at_least_index, deadline)?;
-    let read = node.read_untyped(options).await;
-    read.map_err(|error| unread(&error, node))
+    /// The state, once it has what the read has to reflect.
+    pub(crate) async fn read<S: StateMachine>(
+        &self,
+        node: &RaftNode<S>,
+    ) -> Result<Arc<Applied<S::View>>, Status> {
+        let read = node.read_with(self.check(node).await?).await;
+        read.map_err(|error| unread(&error, node))
+    }
+
+    /// Waits until the node has applied what the read has to reflect. It opens no view.
+    pub(crate) async fn reach<S>(&self, node: &RaftNode<S>) -> Result<(), Status> {
+        let reached = node.reach(self.check(node).await?).await;
+        reached.map_err(|error| unread(&error, node))
+    }
+
+    async fn check<S>(&self, node: &RaftNode<S>) -> Result<ReadOptions, Status> {
+        let index = self.options.at_least_index;
+        let mut options = options(node, self.options.consistency(), index, self.deadline)?;
+        let is_foreign = |named| index > node.applied_index() && named != node.founding();
+        if self.founding.is_some_and(is_foreign) {
+            Box::pin(self.refuse_unreached(node)).await?;
+            options.deadline = Some(self.deadline.left());
+        }
+        Ok(options)
+    }
+
+    /// Refuses an index of another founding that this cluster has not reached, since its caller would hear nothing of
+    /// the changes up to there. This node may only lag, so the leader is asked.
+    async fn refuse_unreached<S>(&self, node: &RaftNode<S>) -> Result<(), Status> {
+        let newest = node.reach(ReadOptions {
+            consistency: ReadConsistency::Linearizable,
+            deadline: Some(self.deadline.left()),
+        });
+        newest.await.map_err(|error| unread(&error, node))?;
+        let wanted = self.options.at_least_index;
+        let reached = node.applied_index();
+        // A node that was in no cluster may have joined the caller's meanwhile.
+        if wanted <= reached || self.founding == Some(node.founding()) {
+            return Ok(());
+        }
+        let why = format!(
+            "index {wanted} is from before the cluster was restored or founded anew, and it is now at index {reached}: \
+             read again without that index"
+        );
+        let detail = proto::Compacted {
+            oldest: reached,
+            certainty: proto::Certainty::NotApplied as i32,
+        };
+        Err(with_detail(Code::OutOfRange, why, &detail))
+    }
 }
 
 fn options<S>(

@@ -3,12 +3,12 @@
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU32, Ordering};
 
-use tokio::sync::Semaphore;
 use tonic::{Request, Response, Status};
 
-use crate::node::handle::intake::{Handling, Intake};
+use crate::node::handle::intake::{Encoded, Handling, Intake};
+use crate::node::handle::pipeline::IndexedOutcome;
 use crate::node::panics::guarded;
-use crate::node::{AnyNode, Untyped};
+use crate::node::{AnyNode, InSession, Untyped};
 use crate::proto::machine_commands_server::MachineCommands;
 use crate::proto::machine_server::Machine;
 use crate::proto::{
@@ -17,40 +17,53 @@ use crate::proto::{
     MachineSubmitRequest, OpenSessionRequest, OpenSessionResponse,
 };
 
-use super::consistency::{self, at};
+use super::consistency::Wanted;
 use super::handlers::{ClientCommand, Handlers, Refusal};
+use super::queries::Queries;
 use super::sessions;
 use crate::grpc::deadline::Deadline;
+use crate::grpc::founding;
 use crate::grpc::identity::Role;
 use crate::grpc::server::authorize::Roles;
+use crate::grpc::server::caller::Caller;
 use crate::grpc::status::invalid;
 
-/// Queries answered at a time; each has a thread.
-pub(crate) const QUERIES: usize = 64;
+// The paths of the unary calls that take the fast path.
+pub(crate) const PROPOSE: &str = "/conveyor.raft.v1.Machine/Propose";
+pub(crate) const READ: &str = "/conveyor.raft.v1.Machine/Read";
+pub(crate) const SUBMIT: &str = "/conveyor.raft.v1.MachineCommands/Submit";
 
 pub(crate) struct MachineService {
-    pub(crate) node: AnyNode,
-    pub(crate) intake: Arc<Intake<Untyped>>,
-    pub(crate) roles: Roles,
-    pub(crate) handlers: Handlers,
-    /// The budget of queries.
-    pub(crate) queries: Arc<Semaphore>,
+    pub(super) node: AnyNode,
+    intake: Arc<Intake<Untyped>>,
+    pub(super) roles: Roles,
+    pub(super) handlers: Handlers,
+    pub(super) queries: Arc<Queries>,
     /// A version that the cluster has reached. Versions never fall, so commands up to it need no check.
-    pub(crate) reached: AtomicU32,
+    reached: AtomicU32,
 }
 
 impl MachineService {
-    async fn replicate(
-        &self,
-        request: Request<MachineSubmitRequest>,
-    ) -> Result<Response<MachineProposeResponse>, Status> {
-        let caller = self.roles.caller(&request, Role::Writer)?;
-        let deadline = Deadline::of(&request);
-        let failed = |error| sessions::failed(&self.node, error, deadline);
-        if request.get_ref().session.is_some() {
-            sessions::check_founding(&self.node, request.metadata())?;
+    pub(crate) fn new(intake: Arc<Intake<Untyped>>, roles: Roles, handlers: Handlers) -> Self {
+        let node = intake.node.clone();
+        Self {
+            queries: Queries::new(node.clone(), handlers.clone()),
+            node,
+            intake,
+            roles,
+            handlers,
+            reached: AtomicU32::new(1),
         }
-        let request = request.into_inner();
+    }
+
+    /// Checks a client's command. Returns its position in its session, and its encoding for the log.
+    pub(super) fn accept(
+        &self,
+        caller: &Caller,
+        request: &MachineSubmitRequest,
+        deadline: Deadline,
+    ) -> Result<(Option<InSession>, Encoded), Status> {
+        let failed = |error| sessions::failed(&self.node, error, deadline);
         let session = sessions::position(request.session).map_err(|error| failed(error.into()))?;
         // This comes before decoding, which an older program would do without the new fields.
         if request.version > self.reached.load(Ordering::Relaxed) {
@@ -60,29 +73,50 @@ impl MachineService {
             self.reached.fetch_max(request.version, Ordering::Relaxed);
         }
         let sent = ClientCommand {
-            caller: &caller,
+            caller,
             session,
             bytes: &request.command,
         };
-        let encoded = match self.handlers.accept(&self.node, sent) {
-            Ok(encoded) => encoded,
-            Err(Refusal::Invalid(error)) => return Err(failed(error.into())),
+        match self.handlers.accept(&self.node, sent) {
+            Ok(encoded) => Ok((session, encoded)),
+            Err(Refusal::Invalid(error)) => Err(failed(error.into())),
             // Clients of every release take this code as final, and as proof that nothing was applied.
-            Err(Refusal::Denied(why)) => return Err(Status::permission_denied(why)),
-        };
+            Err(Refusal::Denied(why)) => Err(Status::permission_denied(why)),
+        }
+    }
+
+    /// What the caller of a command gets for its outcome.
+    pub(super) fn respond(
+        &self,
+        outcome: IndexedOutcome,
+        deadline: Deadline,
+    ) -> Result<MachineProposeResponse, Status> {
+        let failed = |error| sessions::failed(&self.node, error, deadline);
+        let (index, response) = outcome.map_err(failed)?;
+        let encode = || (self.handlers.encode_response)(&response);
+        let response = guarded("encode_response", encode).unwrap_or(None);
+        Ok(MachineProposeResponse { response, index })
+    }
+
+    async fn replicate(
+        &self,
+        request: Request<MachineSubmitRequest>,
+    ) -> Result<Response<MachineProposeResponse>, Status> {
+        let caller = self.roles.caller(&request, Role::Writer)?;
+        let deadline = Deadline::of(&request);
+        if request.get_ref().session.is_some() {
+            sessions::check_founding(&self.node, request.metadata())?;
+        }
+        let request = request.into_inner();
+        let (_, encoded) = self.accept(&caller, &request, deadline)?;
         let options = sessions::options(deadline, request.forward);
         let handling = Handling {
             may_refuse: true,
             awaits_local_apply: true,
         };
-        let proposed = self
-            .intake
-            .propose_untyped(encoded, options, handling)
-            .await;
-        let (index, response) = proposed.map_err(failed)?;
-        let encode = || (self.handlers.encode_response)(&response);
-        let response = guarded("encode_response", encode).unwrap_or(None);
-        Ok(Response::new(MachineProposeResponse { response, index }))
+        let proposed = self.intake.propose_untyped(encoded, options, handling);
+        let response = self.respond(proposed.await, deadline)?;
+        Ok(founding::response(response, self.node.founding()))
     }
 }
 
@@ -139,25 +173,10 @@ impl Machine for MachineService {
         request: Request<MachineReadRequest>,
     ) -> Result<Response<MachineReadResponse>, Status> {
         self.roles.require(&request, Role::Reader)?;
-        let deadline = Deadline::of(&request);
-        let MachineReadRequest { query, read } = request.into_inner();
-        let state = consistency::read_untyped(&self.node, read, deadline);
-        let permit = Arc::clone(&self.queries).acquire_owned();
-        // Where each query has a view of its own, the budget also limits the views that are open.
-        let (state, permit) = if self.handlers.shares_views {
-            (state.await?, permit.await)
-        } else {
-            let permit = permit.await;
-            (state.await?, permit)
-        };
-        let (answer, at) = (Arc::clone(&self.handlers.answer), Some(at(&state)));
-        // A view may read from a disk.
-        let answered = tokio::task::spawn_blocking(move || {
-            let _permit = permit;
-            answer(&state.view, &query)
-        });
-        let panicked = |_| Status::internal("the query panicked; see the log of the node");
-        let answer = answered.await.map_err(panicked)??;
-        Ok(Response::new(MachineReadResponse { answer, at }))
+        let wanted = Wanted::of(&request, request.get_ref().read);
+        let query = request.into_inner().query;
+        wanted.reach(&self.node).await?;
+        let response = self.queries.answer(query, wanted.deadline).await?;
+        Ok(founding::response(response, self.node.founding()))
     }
 }

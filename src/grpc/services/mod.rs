@@ -7,6 +7,8 @@ pub(crate) mod consistency;
 pub(crate) mod handlers;
 pub(super) mod health;
 pub(crate) mod machine;
+pub(crate) mod machine_streams;
 mod membership;
+mod queries;
 pub(crate) mod sessions;
 pub(crate) mod watch;

@@ -14,6 +14,7 @@ use crate::proto::{
     OpenSessionRequest, OpenSessionResponse,
 };
 use crate::state_machine::CommandError;
+use crate::types::Incarnation;
 
 pub(crate) async fn open<S>(
     node: &RaftNode<S>,
@@ -24,12 +25,10 @@ pub(crate) async fn open<S>(
         .open_session(options(deadline, request.into_inner().forward))
         .await;
     let session = opened.map_err(|error| failed(node, error, deadline))?;
-    let mut response = Response::new(OpenSessionResponse { session });
-    let own = node.founding();
-    if !own.is_none() {
-        founding::write(response.metadata_mut(), own);
-    }
-    Ok(response)
+    Ok(founding::response(
+        OpenSessionResponse { session },
+        node.founding(),
+    ))
 }
 
 pub(crate) async fn keep_alive<S>(
@@ -64,12 +63,20 @@ pub(crate) fn check_founding<S>(node: &RaftNode<S>, metadata: &MetadataMap) -> R
     if metadata.get(founding::KEY).is_none_or(|it| it.is_empty()) {
         return Ok(());
     }
-    let own = node.founding();
+    compare_foundings(node, node.founding(), founding::read(metadata))
+}
+
+/// Refuses a call unless the founding that it has `named` is the node's `own`.
+pub(super) fn compare_foundings<S>(
+    node: &RaftNode<S>,
+    own: Incarnation,
+    named: Option<Incarnation>,
+) -> Result<(), Status> {
     if own.is_none() {
         // This node may be about to join the session's cluster.
         return Err(not_leader_now(node.leader()));
     }
-    if founding::read(metadata) == Some(own) {
+    if named == Some(own) {
         return Ok(());
     }
     let expired = ProposeError::Session(SessionRefusal::Expired);

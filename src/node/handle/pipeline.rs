@@ -6,16 +6,20 @@ use bytes::Bytes;
 use tokio::sync::{OwnedSemaphorePermit, mpsc};
 use tokio::time::Instant;
 
-use super::{DEFAULT_DEADLINE, FOREVER, ProposeOptions, RaftNode};
+use super::{AnyNode, DEFAULT_DEADLINE, FOREVER, ProposeOptions, RaftNode};
 use crate::config::limits::{MAX_FORWARD_BYTES, MAX_FORWARDS_IN_FLIGHT};
 use crate::error::ProposeError;
 use crate::node::proposal::envelope::InSession;
 use crate::node::proposal::ordering::{OrderedStream, StreamPosition};
 use crate::node::proposal::pending::{PendingProposal, Reply};
-use crate::node::proposal::pipeline_reply::PipelineReply;
+use crate::node::proposal::pipeline_reply::{OutcomeSink, PipelineReply};
+#[cfg(feature = "grpc")]
+use crate::node::untyped::response::AnyResponse;
 use crate::released::DefaultStateMachine;
 use crate::state_machine::{CommandError, StateMachine};
 use crate::types::EntryKind;
+#[cfg(feature = "grpc")]
+use crate::types::LogIndex;
 
 /// Payload bytes for each permit of `NodeContext::forward_room`, so that the permits limit both number and bytes.
 const FORWARD_GRAIN: usize = MAX_FORWARD_BYTES / MAX_FORWARDS_IN_FLIGHT;
@@ -24,8 +28,39 @@ const FORWARD_GRAIN: usize = MAX_FORWARD_BYTES / MAX_FORWARDS_IN_FLIGHT;
 #[derive(Debug)]
 pub struct Pipeline<S: StateMachine = DefaultStateMachine> {
     node: RaftNode<S>,
-    outcomes: Arc<mpsc::UnboundedSender<(u64, Outcome<S>)>>,
+    untyped: UntypedPipeline,
+}
+
+/// A [`Pipeline`] for the encoded commands of any state machine.
+pub(crate) struct UntypedPipeline {
+    node: AnyNode,
+    outcomes: Arc<dyn OutcomeSink>,
     stream: Arc<OrderedStream>,
+}
+
+impl std::fmt::Debug for UntypedPipeline {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        self.stream.fmt(f)
+    }
+}
+
+/// The index and response of a command of any state machine.
+#[cfg(feature = "grpc")]
+pub(crate) type IndexedOutcome = Result<(LogIndex, AnyResponse), ProposeError>;
+/// Receives such outcomes, each with its ticket.
+#[cfg(feature = "grpc")]
+pub(crate) type IndexedOutcomes = mpsc::UnboundedReceiver<(u64, IndexedOutcome)>;
+
+#[cfg(feature = "grpc")]
+struct IndexedSink(mpsc::UnboundedSender<(u64, IndexedOutcome)>);
+
+#[cfg(feature = "grpc")]
+impl OutcomeSink for IndexedSink {
+    fn deliver(&self, ticket: u64, index: LogIndex, outcome: Result<AnyResponse, ProposeError>) {
+        let outcome = outcome.map(|response| (index, response));
+        // The pipeline's receiver may be gone.
+        let _ = self.0.send((ticket, outcome));
+    }
 }
 
 type Outcome<S> = Result<<S as StateMachine>::Response, ProposeError>;
@@ -72,11 +107,10 @@ impl<S: StateMachine> RaftNode<S> {
     /// # Ok(()) });
     /// ```
     pub fn pipeline(&self) -> (Pipeline<S>, Outcomes<S>) {
-        let (sender, outcomes) = mpsc::unbounded_channel();
+        let (sender, outcomes) = mpsc::unbounded_channel::<(u64, Outcome<S>)>();
         let pipeline = Pipeline {
             node: self.clone(),
-            outcomes: Arc::new(sender),
-            stream: Arc::default(),
+            untyped: UntypedPipeline::new(self.untyped(), Arc::new(sender)),
         };
         (pipeline, Outcomes { outcomes })
     }
@@ -90,7 +124,8 @@ impl<S: StateMachine> Pipeline<S> {
     /// way to the old leader, later ones are refused.
     pub fn submit(&self, at: PipelineTicket, command: &S::Command, options: ProposeOptions) {
         let payload = self.node.encode(at.session, command);
-        self.propose(at, S::command_kind(command), payload, options, None, true);
+        let kind = S::command_kind(command);
+        self.untyped.propose(at, kind, payload, options, None, true);
     }
 
     /// As [`submit`](Self::submit), but if the command is to be forwarded and too much is on its way to the leader
@@ -109,6 +144,43 @@ impl<S: StateMachine> Pipeline<S> {
     /// The same for the payload of a command of this [kind](StateMachine::command_kind). Without
     /// `awaits_local_apply`, a follower passes on the leader's response at once, and its own state may lack the command.
     pub(crate) async fn submit_encoded(
+        &self,
+        at: PipelineTicket,
+        kind: usize,
+        payload: Result<Bytes, CommandError>,
+        options: ProposeOptions,
+        awaits_local_apply: bool,
+    ) {
+        (self.untyped)
+            .submit(at, kind, payload, options, awaits_local_apply)
+            .await;
+    }
+
+    /// Refuses everything that is submitted from here on, except for unordered commands: for a caller that could not
+    /// submit one of its commands.
+    pub fn break_off(&self) {
+        self.untyped.break_off();
+    }
+}
+
+impl UntypedPipeline {
+    fn new(node: AnyNode, outcomes: Arc<dyn OutcomeSink>) -> Self {
+        Self {
+            node,
+            outcomes,
+            stream: Arc::default(),
+        }
+    }
+
+    /// Opens a pipeline whose outcomes have the indexes of their commands.
+    #[cfg(feature = "grpc")]
+    pub(crate) fn indexed(node: AnyNode) -> (Self, IndexedOutcomes) {
+        let (sender, outcomes) = mpsc::unbounded_channel();
+        (Self::new(node, Arc::new(IndexedSink(sender))), outcomes)
+    }
+
+    /// As [`Pipeline::submit_encoded`].
+    pub(crate) async fn submit(
         &self,
         at: PipelineTicket,
         kind: usize,
@@ -154,7 +226,8 @@ impl<S: StateMachine> Pipeline<S> {
         let shared = self.node.shared();
         let timer = shared.time_proposal(kind);
         let trace = timer.trace();
-        let (outcomes, metrics) = (self.outcomes.clone(), Arc::clone(&shared.proposal_metrics));
+        let outcomes = Arc::clone(&self.outcomes);
+        let metrics = Arc::clone(&shared.proposal_metrics);
         let reply = PipelineReply::new(at.ticket, outcomes, Some((metrics, timer)), permit);
         let deadline = self.node.deadline(options);
         let (kind, reply) = (EntryKind::Command, Reply::Pipeline(reply));
@@ -174,9 +247,8 @@ impl<S: StateMachine> Pipeline<S> {
         }
     }
 
-    /// Refuses everything that is submitted from here on, except for unordered commands: for a caller that could not
-    /// submit one of its commands.
-    pub fn break_off(&self) {
+    /// As [`Pipeline::break_off`].
+    pub(crate) fn break_off(&self) {
         self.stream.break_off();
     }
 }

@@ -10,7 +10,7 @@ use tokio::sync::oneshot;
 use super::{DEFAULT_DEADLINE, RaftNode, within};
 use crate::error::{ReadError, WaitError};
 use crate::node::apply::applied::Applied;
-use crate::node::apply::store_views::Opened;
+use crate::node::apply::replica_error::ViewError;
 use crate::node::inbox::ReadWaiter;
 #[cfg(feature = "grpc")]
 use crate::node::untyped::view::AnyView;
@@ -99,13 +99,19 @@ impl<S: StateMachine> RaftNode<S> {
 
 #[cfg(feature = "grpc")]
 impl<S> RaftNode<S> {
-    /// As [`RaftNode::read_with`].
-    pub(crate) async fn read_untyped(
+    /// Waits as [`RaftNode::read_with`] does, but opens no view.
+    pub(crate) async fn reach(&self, options: ReadOptions) -> Result<(), ReadError> {
+        self.read_view(options, std::future::ready(Ok(()))).await
+    }
+
+    /// The applied state, for a read that has [reached](Self::reach) its index.
+    pub(crate) async fn open_view(
         &self,
-        options: ReadOptions,
+        timeout: Duration,
     ) -> Result<Arc<Applied<AnyView>>, ReadError> {
-        self.read_view(options, self.shared().applied_untyped())
-            .await
+        let opened = within(timeout, self.shared().applied_untyped()).await;
+        let opened = opened.ok_or(ReadError::Deadline)?;
+        opened.map_err(|why| ReadError::Failed(why.to_string()))
     }
 
     /// As [`RaftNode::applied_within`].
@@ -124,8 +130,8 @@ impl<S> RaftNode<S> {
     async fn read_view<V>(
         &self,
         options: ReadOptions,
-        applied: impl Future<Output = Opened<Applied<V>>>,
-    ) -> Result<Arc<Applied<V>>, ReadError> {
+        applied: impl Future<Output = Result<V, ViewError>>,
+    ) -> Result<V, ReadError> {
         let timeout = options.deadline.unwrap_or(DEFAULT_DEADLINE);
         let shared = self.shared();
         shared.read_metrics.count(options.consistency.metric());

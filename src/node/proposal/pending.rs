@@ -144,7 +144,7 @@ impl PendingProposal {
                 drop(caller.send(response(outcome).map(|response| (id.index, response))));
             }
             Reply::System(caller) => drop(caller.send(outcome.map(|_| id.index))),
-            Reply::Pipeline(mut pipeline) => pipeline.send(response(outcome)),
+            Reply::Pipeline(mut pipeline) => pipeline.send(id.index, response(outcome)),
             Reply::Peer(peer, encode) => to_peer((peer, forward_outcome(id, outcome, encode))),
             Reply::Callback(callback) => {
                 if let Ok(Some(response)) = outcome {

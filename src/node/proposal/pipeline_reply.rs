@@ -8,14 +8,16 @@ use super::UNANSWERED;
 use crate::error::ProposeError;
 use crate::node::metrics::proposals::{ProposalMetrics, ProposalTimer};
 use crate::node::untyped::response::AnyResponse;
+use crate::types::LogIndex;
 
 /// The channel for the outcomes of a pipeline, for any type of response.
 pub(crate) trait OutcomeSink: Send + Sync {
-    fn deliver(&self, ticket: u64, outcome: Result<AnyResponse, ProposeError>);
+    /// `index` is that of the command's entry, if it was applied.
+    fn deliver(&self, ticket: u64, index: LogIndex, outcome: Result<AnyResponse, ProposeError>);
 }
 
 impl<R: Send + 'static> OutcomeSink for mpsc::UnboundedSender<(u64, Result<R, ProposeError>)> {
-    fn deliver(&self, ticket: u64, outcome: Result<AnyResponse, ProposeError>) {
+    fn deliver(&self, ticket: u64, _: LogIndex, outcome: Result<AnyResponse, ProposeError>) {
         // The pipeline's receiver may be gone.
         let _ = self.send((ticket, outcome.map(AnyResponse::into_typed)));
     }
@@ -49,19 +51,19 @@ impl PipelineReply {
         self.permit.is_some()
     }
 
-    pub(crate) fn send(&mut self, outcome: Result<AnyResponse, ProposeError>) {
+    pub(crate) fn send(&mut self, index: LogIndex, outcome: Result<AnyResponse, ProposeError>) {
         if let Some(outcomes) = self.outcomes.take() {
             self.permit = None;
             if let Some((metrics, timer)) = &self.timer {
                 metrics.finish(timer, &outcome);
             }
-            outcomes.deliver(self.ticket, outcome);
+            outcomes.deliver(self.ticket, index, outcome);
         }
     }
 }
 
 impl Drop for PipelineReply {
     fn drop(&mut self) {
-        self.send(Err(UNANSWERED));
+        self.send(0, Err(UNANSWERED));
     }
 }

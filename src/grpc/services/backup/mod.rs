@@ -243,8 +243,8 @@ impl<S: 'static> BackupServiceImpl<S> {
             consistency: ReadConsistency::Linearizable,
             deadline: left.map(|left| left.min(DEFAULT_DEADLINE)),
         };
-        match self.node.read_untyped(options).await {
-            Ok(_) => Ok(()),
+        match self.node.reach(options).await {
+            Ok(()) => Ok(()),
             Err(ReadError::Deadline) => Err(errors::unconfirmed(
                 "it reaches no quorum, or is far behind",
             )),

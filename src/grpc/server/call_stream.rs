@@ -1,0 +1,289 @@
+//! The server side of a stream of calls: reads items, and sends their outcomes as they become known.
+//!
+//! A stream reads nothing while too many calls are in flight, or while its caller does not receive their outcomes. The
+//! caller's sends then wait, and its stream takes bounded memory.
+
+use std::collections::VecDeque;
+use std::sync::Arc;
+
+use bytes::Bytes;
+use tokio::sync::{Semaphore, mpsc, watch};
+use tokio_stream::wrappers::ReceiverStream;
+use tonic::{Response, Status, Streaming};
+use tracing::Instrument;
+
+use super::encoded::{AHEAD, Encoded};
+use super::tonic_errors::with_details;
+use crate::grpc::options::EdgeLimits;
+use crate::grpc::status::{invalid, overloaded, stopping};
+use crate::grpc::{MAX_STREAM_ITEMS, founding};
+use crate::node::AnyNode;
+use crate::proto::fields::{FieldWriter, split_entries};
+
+/// The most bytes of the items in flight.
+const MAX_BYTES: usize = 8 << 20;
+/// A message of outcomes takes no further one once it has so many bytes.
+pub(crate) const MESSAGE_BYTES: usize = 256 << 10;
+/// The most outcomes that are sent in parts at a time. Further ones hold up all calls of their stream.
+const MAX_LARGE: usize = 16;
+/// The tag of the only field of every message of a stream: its items, or its outcomes.
+pub(crate) const ENTRIES: u32 = 1;
+
+/// The calls of one stream.
+pub(crate) trait Calls: Send + 'static {
+    /// Whether calls in flight are dropped when their caller is gone.
+    const IS_CANCELLABLE: bool;
+
+    /// Starts the calls of one message. Those that are refused get their outcomes at once.
+    ///
+    /// # Errors
+    /// The status with which the stream ends. No call of this message was started then.
+    fn start(
+        &mut self,
+        items: &[&[u8]],
+        outbox: &mut Outbox,
+    ) -> impl Future<Output = Result<(), Status>> + Send;
+
+    /// Waits until calls have ended, and adds their outcomes. It must be cancel safe.
+    fn finish(&mut self, outbox: &mut Outbox) -> impl Future<Output = ()> + Send;
+
+    fn in_flight(&self) -> InFlight;
+}
+
+/// The calls that have no outcome yet.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct InFlight {
+    pub(crate) count: usize,
+    /// The sum of their items' lengths.
+    pub(crate) bytes: usize,
+}
+
+impl InFlight {
+    fn has_room(self) -> bool {
+        self.count < MAX_STREAM_ITEMS && self.bytes < MAX_BYTES
+    }
+}
+
+/// An outcome that is too large for one message. Each call appends its next part, and returns whether more follow.
+type LargeOutcome = Box<dyn FnMut(&mut FieldWriter<'_>) -> bool + Send>;
+
+/// The outcomes that the connection has not taken yet.
+#[derive(Default)]
+pub(crate) struct Outbox {
+    messages: VecDeque<Vec<u8>>,
+    large: VecDeque<LargeOutcome>,
+}
+
+impl Outbox {
+    /// Adds an outcome, whose fields `write` writes.
+    pub(crate) fn push(&mut self, write: impl FnOnce(&mut FieldWriter<'_>)) {
+        let is_full = |message: &Vec<u8>| message.len() >= MESSAGE_BYTES;
+        if self.messages.back().is_none_or(is_full) {
+            self.messages.push_back(Vec::new());
+        }
+        let message = self.messages.back_mut().expect("there is one with room");
+        FieldWriter(message).message(ENTRIES, write);
+    }
+
+    /// Adds an outcome that is sent in parts. `write_part` returns whether more follow.
+    pub(crate) fn push_large(
+        &mut self,
+        write_part: impl FnMut(&mut FieldWriter<'_>) -> bool + Send + 'static,
+    ) {
+        self.large.push_back(Box::new(write_part));
+    }
+
+    fn is_empty(&self) -> bool {
+        self.messages.is_empty() && self.large.is_empty()
+    }
+
+    /// Whether the caller keeps up, so that more outcomes may be made.
+    fn has_room(&self) -> bool {
+        self.messages.is_empty() && self.large.len() < MAX_LARGE
+    }
+
+    /// Whether a batch of outcomes should end here, since a message is full or there are too many large ones.
+    pub(crate) fn is_crowded(&self) -> bool {
+        self.messages.len() > 1 || self.large.len() >= MAX_LARGE
+    }
+
+    /// The next message. It also has a part of a large outcome, so that neither kind can starve the other.
+    fn take_message(&mut self) -> Vec<u8> {
+        let mut message = self.messages.pop_front().unwrap_or_default();
+        if let Some(mut write_part) = self.large.pop_front() {
+            let mut has_more = false;
+            FieldWriter(&mut message).message(ENTRIES, |part| has_more = write_part(part));
+            if has_more {
+                self.large.push_back(write_part);
+            }
+        }
+        message
+    }
+}
+
+/// Opens the streams of one edge, up to its limit.
+pub(crate) struct CallStreams {
+    node: AnyNode,
+    permits: Arc<Semaphore>,
+    /// Whether the edge is closing.
+    closing: watch::Receiver<bool>,
+}
+
+impl CallStreams {
+    pub(crate) fn new(node: AnyNode, limits: EdgeLimits, closing: watch::Receiver<bool>) -> Self {
+        let limit = limits.max_propose_streams.min(Semaphore::MAX_PERMITS);
+        Self {
+            permits: (node.budgets_in_use()).semaphore("streams of proposals", limit),
+            node,
+            closing,
+        }
+    }
+
+    /// Serves a stream in a task of its own.
+    pub(crate) fn open(
+        &self,
+        calls: impl Calls,
+        incoming: Streaming<Bytes>,
+    ) -> Result<Response<Encoded>, Status> {
+        let Ok(permit) = Arc::clone(&self.permits).try_acquire_owned() else {
+            return Err(overloaded("the count of proposal streams", 1000));
+        };
+        let (send, receive) = mpsc::channel(AHEAD);
+        let serving = serve(
+            calls,
+            incoming,
+            send,
+            self.node.clone(),
+            self.closing.clone(),
+        );
+        let serving = async move {
+            serving.await;
+            drop(permit);
+        };
+        tokio::spawn(serving.in_current_span());
+        // A stream may carry sessions that are opened later, so its client can compare their founding with this one.
+        let mut response = Response::new(ReceiverStream::new(receive));
+        founding::write(response.metadata_mut(), self.node.founding());
+        Ok(response)
+    }
+}
+
+/// Runs until the caller is gone, or until every call has its outcome after the last message or the edge's closing.
+async fn serve<C: Calls>(
+    mut calls: C,
+    mut incoming: Streaming<Bytes>,
+    send: mpsc::Sender<Result<Vec<u8>, Status>>,
+    node: AnyNode,
+    mut closing: watch::Receiver<bool>,
+) {
+    let mut outbox = Outbox::default();
+    // Set once the stream accepts no more items. It is sent after the last outcome, which tells the caller that the
+    // items without one were never started.
+    let mut end: Option<Result<(), Status>> = None;
+    loop {
+        let in_flight = calls.in_flight();
+        let is_idle = in_flight.count == 0;
+        debug_assert!(!is_idle || in_flight.bytes == 0, "{in_flight:?}");
+        if end.is_some() && is_idle && outbox.is_empty() {
+            break;
+        }
+        let may_read = end.is_none() && in_flight.has_room() && outbox.has_room();
+        tokio::select! {
+            // Outcomes come first, since they make room.
+            biased;
+            permit = send.reserve(), if !outbox.is_empty() => match permit {
+                Ok(permit) => permit.send(Ok(outbox.take_message())),
+                Err(_) => return,
+            },
+            () = send.closed(), if C::IS_CANCELLABLE => return,
+            () = calls.finish(&mut outbox), if !is_idle && outbox.has_room() => {}
+            () = closed(&mut closing), if end.is_none() => end = Some(Err(stopping(node.leader()))),
+            message = incoming.message(), if may_read => end = match message {
+                Ok(Some(message)) => start(&mut calls, &message, &mut outbox).await.err().map(Err),
+                Ok(None) => Some(Ok(())),
+                Err(status) => Some(Err(with_details(status))),
+            },
+        }
+    }
+    if let Some(Err(status)) = end {
+        // An error means that the caller is gone.
+        let _ = send.send(Err(status)).await;
+    }
+}
+
+async fn start(calls: &mut impl Calls, message: &[u8], outbox: &mut Outbox) -> Result<(), Status> {
+    let items = split_entries(message, ENTRIES, MAX_STREAM_ITEMS);
+    let items = items.map_err(|error| invalid("message", error.to_string()))?;
+    if items.len() > MAX_STREAM_ITEMS {
+        let why = format!("are more than the {MAX_STREAM_ITEMS} that fit in a message");
+        return Err(invalid("items", why));
+    }
+    calls.start(&items, outbox).await
+}
+
+async fn closed(closing: &mut watch::Receiver<bool>) {
+    // An error means that the edge was dropped.
+    let _ = closing.wait_for(|closing| *closing).await;
+}
+
+#[cfg(test)]
+mod tests {
+    use prost::Message;
+
+    use super::*;
+    use crate::proto::{CallOutcome, CallOutcomes};
+
+    fn take_ids(outbox: &mut Outbox) -> Vec<u64> {
+        let message = outbox.take_message();
+        assert!(message.len() < MESSAGE_BYTES + 30_000, "{}", message.len());
+        let message = CallOutcomes::decode(&*message).expect("outcomes");
+        message.outcomes.iter().map(|outcome| outcome.id).collect()
+    }
+
+    #[test]
+    fn calls_in_flight_are_bounded_in_number_and_bytes() {
+        let has_room = |count, bytes| InFlight { count, bytes }.has_room();
+        assert!(has_room(MAX_STREAM_ITEMS - 1, MAX_BYTES - 1));
+        assert!(!has_room(MAX_STREAM_ITEMS, 0));
+        assert!(!has_room(1, MAX_BYTES));
+    }
+
+    #[test]
+    fn outcomes_are_sent_once_each_in_messages_of_a_limited_size() {
+        let mut outbox = Outbox::default();
+        for id in 0..100 {
+            let outcome = CallOutcome {
+                id,
+                data: Some(vec![7; 10_000]),
+                ..Default::default()
+            };
+            outbox.push(|fields| outcome.encode_raw(fields.0));
+        }
+        let mut ids = Vec::new();
+        while !outbox.is_empty() {
+            assert!(!outbox.has_room());
+            ids.extend(take_ids(&mut outbox));
+        }
+        assert_eq!(ids, Vec::from_iter(0..100));
+    }
+
+    #[test]
+    fn large_outcomes_alternate_and_let_small_ones_pass() {
+        let mut outbox = Outbox::default();
+        for id in [1, 2] {
+            let mut parts_left = 2;
+            outbox.push_large(move |part| {
+                part.number(1, id);
+                parts_left -= 1;
+                parts_left > 0
+            });
+        }
+        assert_eq!(take_ids(&mut outbox), [1]);
+        assert!(outbox.has_room());
+        outbox.push(|fields| _ = fields.number(1, 3));
+        assert_eq!(take_ids(&mut outbox), [3, 2]);
+        assert_eq!(take_ids(&mut outbox), [1]);
+        assert_eq!(take_ids(&mut outbox), [2]);
+        assert!(outbox.is_empty());
+    }
+}
