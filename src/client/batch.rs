@@ -9,7 +9,7 @@ use tonic::{Code, Request, Status};
 use super::error::ClientError;
 use super::hedge::OpenAttempts;
 use super::leader::{Connection, is_final};
-use super::machine_attempts::{EncodedCommand, MAX_ANSWER};
+use super::machine_attempts::EncodedCommand;
 use super::numbers::BATCH;
 use super::position::{Command, session_request};
 use super::propose::decided;

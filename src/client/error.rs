@@ -5,6 +5,8 @@ use tonic::Status;
 use crate::grpc::certainty;
 use crate::proto::{Certainty, Rejected};
 
+pub(super) const NO_ANSWER: &str = "the node does not answer";
+
 /// Why a call failed. [`certainty`](Self::certainty) says whether a command may have taken effect.
 #[derive(Clone, Debug, thiserror::Error)]
 pub enum ClientError {

@@ -10,14 +10,15 @@ use tokio::time::Instant;
 use tonic::transport::Channel;
 use tonic::{Code, Status};
 
+use super::call_stream::CallStream;
 use super::error::ClientError;
 use super::link::{Link, PATIENCE};
 use super::nodes::Nodes;
 use super::probe::Prober;
-use super::propose_stream::ProposeStream;
 use super::retry::{Attempt, Attempted, NO_ANSWER};
+use super::stream_items::RouterOutcomes;
 use crate::concurrency::lock;
-use crate::grpc::{certainty, detail};
+use crate::grpc::{PROPOSE_STREAM, certainty, detail};
 use crate::in_use::InUse;
 use crate::proto::propose_outcome::Outcome;
 use crate::proto::{Certainty, Invalid, NotLeader, Overloaded, ReplicaFailed, SessionRefused};
@@ -31,6 +32,9 @@ const LOCK_TIMEOUT: Duration = Duration::from_millis(10);
 
 /// The endpoints without sessions that one call has met.
 pub(super) type OlderNodes = Arc<StdMutex<BTreeSet<String>>>;
+
+/// A stream of the router's commands.
+pub(super) type ProposeStream = CallStream<Option<Outcome>>;
 
 /// A connection to the presumed leader.
 #[derive(Debug)]
@@ -136,7 +140,7 @@ impl Leader {
             let connection = self.connection(until).await?;
             let open = connection
                 .stream
-                .get_or_try_init(|| ProposeStream::open(connection.channel(), &self.in_use));
+                .get_or_try_init(|| self.open_propose_stream(connection.channel()));
             match tokio::time::timeout_at(until.min(Instant::now() + PATIENCE), open).await {
                 Ok(Ok(stream)) => {
                     let stream = stream.clone();
@@ -149,6 +153,12 @@ impl Leader {
                 Err(_) => self.lost(&connection, NO_ANSWER).await,
             }
         }
+    }
+
+    async fn open_propose_stream(&self, channel: Channel) -> Result<ProposeStream, Status> {
+        let (stream, refusal) =
+            CallStream::open(channel, PROPOSE_STREAM, RouterOutcomes, &self.in_use);
+        refusal.await.ok().map_or(Ok(stream), Err)
     }
 
     /// The open stream, without a timer: this is the path of nearly every command.

@@ -18,6 +18,7 @@ use tokio::time::{Instant, timeout_at};
 use tonic::Status;
 use tonic::transport::Channel;
 
+use super::machine_streams::MachineStreams;
 use super::ping_limit::{GoAwayReader, PingLimit};
 use crate::concurrency::lock;
 use crate::grpc::{ConnectError, EdgeIdentity, KEEPALIVE_INTERVAL, Stream, connect_with};
@@ -34,8 +35,9 @@ const MAX_GAP: Duration = Duration::from_millis(1500);
 
 #[derive(Clone, Debug)]
 pub(super) struct Link {
-    channel: Channel,
+    pub(super) channel: Channel,
     activity: Arc<Activity>,
+    pub(super) streams: MachineStreams,
 }
 
 #[derive(Debug, Default)]
@@ -90,7 +92,11 @@ impl Link {
         let observe = Arc::new(move |stream| observe(stream, &shared));
         let channel = connect_with(endpoint, identity, interval, observe).await?;
         activity.greeted.notified().await;
-        Ok(Self { channel, activity })
+        Ok(Self {
+            channel,
+            activity,
+            streams: MachineStreams::default(),
+        })
     }
 
     /// A link that is never made.
@@ -100,6 +106,7 @@ impl Link {
         Self {
             channel: lazy.expect("a URL").connect_lazy(),
             activity: Arc::default(),
+            streams: MachineStreams::default(),
         }
     }
 

@@ -1,19 +1,25 @@
 //! Commands and queries for a cluster of your own state machine, through the service `Machine`.
 
 use std::error::Error as _;
+use std::sync::Arc;
 
 use serde::Serialize;
 use serde::de::DeserializeOwned;
-use tonic::{Code, Status};
+use tokio::time::Instant;
+use tonic::transport::Channel;
+use tonic::{Code, Request, Status};
 
 use super::Client;
+use super::call_stream::StreamOutcome;
 use super::error::ClientError;
 use super::machine_attempts::{EncodedCommand, decode, machine};
-use super::position::Command;
-use super::reads::read_options;
-use super::retry::request;
+use super::machine_streams::{NewCall, Replied, Route};
+use super::position::{Command, session_request};
+use super::reads::{ReadAttempt, read_options};
+use super::stream_items::{Reply, timeout_ms, write_query};
+use crate::grpc::founding;
 use crate::node::ReadConsistency;
-use crate::proto::{MachineProposeResponse, MachineReadRequest, MachineReadResponse};
+use crate::proto::{MachineProposeResponse, MachineReadRequest, MachineReadResponse, ReadOptions};
 use crate::state_machine::{StateMachine, read_response, to_bytes};
 use crate::types::LogIndex;
 
@@ -72,6 +78,8 @@ impl Client {
     ///
     /// With [`AtLeast(index + 1)`](ReadConsistency::AtLeast) the call is a long poll: it waits until the log has grown
     /// beyond the index of your last answer. If it has not by the deadline, the error is [`ClientError::Deadline`].
+    /// If the cluster has been restored since that answer and has not reached the index, the error is
+    /// [`ClientError::Refused`] with the code `OutOfRange`.
     ///
     /// # Errors
     /// If no node answered in time. An error of that function is returned as [`ClientError::Refused`], unless its
@@ -81,21 +89,76 @@ impl Client {
         query: impl Into<Vec<u8>>,
         consistency: ReadConsistency,
     ) -> Result<MachineReadResponse, ClientError> {
-        let message = MachineReadRequest {
-            query: query.into(),
-            read: Some(read_options(consistency)),
-        };
-        let answered = self.at_any(move |channel, timeout| {
-            let request = request(message.clone(), timeout);
+        let query = Arc::new(query.into());
+        let options = read_options(consistency);
+        let answered = self.at_one_of(self.until(), options.at_least_index, |attempt| {
+            let replied = self.send_query(&attempt, &query, options);
             async move {
-                match machine(channel).read(request).await {
+                match replied.await {
                     Err(status) if is_about_the_query(&status) => Ok(Err(status)),
-                    answer => answer.map(|answer| Ok(answer.into_inner())),
+                    replied => replied.map(Ok),
                 }
             }
         });
-        let refused = |status| ClientError::Refused(Box::new(status));
-        answered.await?.map_err(refused)
+        let (replied, _) = answered.await?;
+        let reply = replied.map_err(|status| ClientError::Refused(Box::new(status)))?;
+        self.inner.foundings.note(reply.founding, reply.at.index);
+        Ok(MachineReadResponse {
+            answer: reply.data.unwrap_or_default(),
+            at: Some(reply.at),
+        })
+    }
+
+    /// Sends a query to one node. Only its first attempt may share a stream, so that a balancer gives each later one to
+    /// another node.
+    fn send_query(
+        &self,
+        attempt: &ReadAttempt<'_>,
+        query: &Arc<Vec<u8>>,
+        options: ReadOptions,
+    ) -> impl Future<Output = Replied> + use<> {
+        let ReadAttempt {
+            link,
+            founding,
+            until,
+            ..
+        } = *attempt;
+        let route = attempt.is_first.then(|| {
+            let call = NewCall {
+                channel: &link.channel,
+                in_use: &self.inner.in_use,
+                payload: query.len(),
+                overdue: None,
+                until,
+            };
+            let timeout_ms = timeout_ms(Instant::now(), until);
+            (link.streams.queries).route(call, |item| {
+                write_query(item, query, options, timeout_ms, founding)
+            })
+        });
+        let channel = link.channel();
+        let query = Arc::clone(query);
+        async move {
+            let _in_progress = match route {
+                Some(Route::Stream(sent)) => match sent.outcome().await {
+                    StreamOutcome::Answered(replied) => return replied,
+                    StreamOutcome::Lost(why) => return Err(lost_query(why, until)),
+                    StreamOutcome::NotStarted(_) | StreamOutcome::Overdue(_) => None,
+                },
+                Some(Route::Unary(in_progress)) => Some(in_progress),
+                None => None,
+            };
+            let message = MachineReadRequest {
+                query: query.to_vec(),
+                read: Some(options),
+            };
+            // Boxed, since the queries on a stream would otherwise each keep room for it.
+            Box::pin(unary_query(
+                channel,
+                session_request(message, founding, until),
+            ))
+            .await
+        }
     }
 
     /// As [`query`](Self::query), for a server with `ServerBuilder::typed_queries`. Serde encodes the query and decodes
@@ -124,6 +187,23 @@ impl Client {
         let read = self.query(query, consistency).await?;
         let answer = read_response(&read.answer).map_err(|error| invalid("answer", error))?;
         Ok((read.at.unwrap_or_default().index, answer))
+    }
+}
+
+async fn unary_query(channel: Channel, request: Request<MachineReadRequest>) -> Replied {
+    let (metadata, response, _) = machine(channel).read(request).await?.into_parts();
+    Ok(Reply {
+        data: Some(response.answer),
+        at: response.at.unwrap_or_default(),
+        founding: founding::read(&metadata),
+    })
+}
+
+/// The status of a query that has got no outcome from its stream.
+fn lost_query(why: String, until: Instant) -> Status {
+    match Instant::now() >= until {
+        true => Status::deadline_exceeded(why),
+        false => Status::unavailable(why),
     }
 }
 

@@ -4,32 +4,33 @@
 //! of a session never takes another way. For any other command, the client checks the version in place of such a node.
 
 use std::sync::Arc;
-use std::sync::atomic::Ordering;
+use std::sync::atomic::{AtomicBool, Ordering};
 
 use tokio::time::Instant;
 use tonic::transport::Channel;
-use tonic::{Code, Request, Status};
+use tonic::{Code, Request};
 
 use super::Client;
+use super::call_stream::StreamOutcome;
 use super::error::ClientError;
 use super::hedge::OpenAttempts;
 use super::leader::{Connection, OlderNodes, is_final};
 use super::link::PATIENCE;
+use super::machine_streams::{NewCall, Replied, Route};
 use super::position::{Command, Position, session_request};
 use super::retry::{
     Attempt, Attempted, NO_ANSWER, answer_by, considering, request, retry, time_left,
 };
+use super::stream_items::{CommandFields, MAX_ANSWER, Reply, timeout_ms};
+use crate::grpc::founding;
 use crate::proto::cluster_client::ClusterClient;
 use crate::proto::machine_client::MachineClient;
 use crate::proto::machine_commands_client::MachineCommandsClient;
 use crate::proto::{
-    MachineProposeRequest, MachineProposeResponse, MachineSubmitRequest, StatusRequest,
+    MachineProposeRequest, MachineProposeResponse, MachineSubmitRequest, ReadAt, StatusRequest,
 };
 use crate::state_machine::{CommandError, StateMachine};
 use crate::types::LogIndex;
-
-/// The largest response or answer that the client reads.
-pub(super) const MAX_ANSWER: usize = 256 << 20;
 
 /// A command, and the version of the state machine that it needs.
 #[derive(Clone, Debug)]
@@ -79,36 +80,109 @@ impl Command for EncodedCommand {
     ) -> Result<MachineProposeResponse, ClientError> {
         let room = client.room(until).await;
         let _room = room.map_err(|error| considering(unknown.as_deref(), error))?;
-        let open_attempts = OpenAttempts::default();
-        let older = OlderNodes::default();
-        let attempt =
-            || client.machine_attempt(self, position, &open_attempts, older.clone(), until);
-        let result = retry(until, position.is_some(), unknown, attempt).await;
+        let attempts = CommandAttempts {
+            client,
+            command: self,
+            position,
+            until,
+            is_first: AtomicBool::new(true),
+            open: OpenAttempts::default(),
+            older: OlderNodes::default(),
+        };
+        let result = retry(until, position.is_some(), unknown, || attempts.attempt()).await;
         result.map_err(|error| considering(unknown.as_deref(), error))
     }
 }
 
-impl Client {
-    /// Sends a command once.
-    async fn machine_attempt(
+/// What the attempts of one command have in common.
+struct CommandAttempts<'a> {
+    client: &'a Client,
+    command: &'a EncodedCommand,
+    position: Option<&'a Position<'a>>,
+    until: Instant,
+    /// Only the first attempt may share a stream. A balancer gives each later one to another node, as a unary call.
+    is_first: AtomicBool,
+    open: OpenAttempts,
+    older: OlderNodes,
+}
+
+impl CommandAttempts<'_> {
+    /// Sends the command once. Every command in flight keeps this future, so those that a stream rarely needs are boxed.
+    async fn attempt(&self) -> Attempted<MachineProposeResponse> {
+        let connection = self.client.inner.leader.connection(self.until).await?;
+        if !self.is_first.swap(false, Ordering::Relaxed) {
+            return Box::pin(self.unary_attempt(connection)).await;
+        }
+        let written = connection.link.bytes_written();
+        let sent = match self.route(&connection) {
+            Route::Stream(sent) => sent,
+            Route::Unary(_in_progress) => return Box::pin(self.unary_attempt(connection)).await,
+        };
+        let evaluating = match sent.outcome().await {
+            StreamOutcome::Answered(Ok(reply)) => return Ok(self.client.applied(reply)),
+            outcome => Box::pin(self.after_stream(outcome, connection, written)),
+        };
+        evaluating.await
+    }
+
+    fn route(&self, connection: &Connection) -> Route {
+        let now = Instant::now();
+        let call = NewCall {
+            channel: &connection.link.channel,
+            in_use: &self.client.inner.in_use,
+            payload: self.command.bytes.len(),
+            overdue: self.position.map(|_| now + PATIENCE),
+            until: self.until,
+        };
+        let fields = CommandFields {
+            session: self.position.map(Position::fields),
+            timeout_ms: timeout_ms(now, self.until),
+            forward: self.client.inner.forward || connection.is_detour,
+        };
+        let founding = self.position.and_then(|position| position.session.founding);
+        let EncodedCommand { bytes, version } = self.command;
+        let lane = &connection.link.streams.commands;
+        lane.route(call, |item| {
+            fields.write_machine(item, bytes, *version, founding)
+        })
+    }
+
+    /// `written` is the link's count of bytes before the attempt.
+    async fn after_stream(
         &self,
-        command: &EncodedCommand,
-        position: Option<&Position<'_>>,
-        open_attempts: &OpenAttempts,
-        older: OlderNodes,
-        until: Instant,
+        outcome: StreamOutcome<Replied>,
+        connection: Arc<Connection>,
+        written: u64,
     ) -> Attempted<MachineProposeResponse> {
-        let leader = &self.inner.leader;
-        let connection = leader.connection(until).await?;
-        let session = position.map(Position::fields);
-        let founding = position.and_then(|position| position.session.founding);
-        let plain = session.is_none() && command.is_safe_at(&connection);
-        let client = self.clone();
+        if matches!(outcome, StreamOutcome::NotStarted(_)) {
+            return self.unary_attempt(connection).await;
+        }
+        let is_overdue = matches!(outcome, StreamOutcome::Overdue(_));
+        let attempt = (self.client.clone()).evaluate_streamed(outcome, Arc::clone(&connection));
+        if !is_overdue {
+            return attempt.await;
+        }
+        let leader = &self.client.inner.leader;
+        leader
+            .await_overdue(&connection, &self.open, written, Box::pin(attempt))
+            .await
+    }
+
+    async fn unary_attempt(
+        &self,
+        connection: Arc<Connection>,
+    ) -> Attempted<MachineProposeResponse> {
+        let session = self.position.map(Position::fields);
+        let founding = self.position.and_then(|position| position.session.founding);
+        let plain = session.is_none() && self.command.is_safe_at(&connection);
+        let client = self.client.clone();
         let to = Arc::clone(&connection);
-        let version = command.version;
+        let older = Arc::clone(&self.older);
+        let version = self.command.version;
+        let until = self.until;
         let message = MachineSubmitRequest {
-            command: command.bytes.clone(),
-            forward: self.inner.forward || connection.is_detour,
+            command: self.command.bytes.clone(),
+            forward: client.inner.forward || connection.is_detour,
             session,
             version: version.into(),
         };
@@ -116,10 +190,7 @@ impl Client {
             let leader = &client.inner.leader;
             let request = session_request(message, founding, until);
             match answer_by(until, send(to.channel(), request, plain)).await {
-                Ok(applied) => {
-                    leader.served();
-                    Ok(Attempt::Answered(applied))
-                }
+                Ok(reply) => Ok(client.applied(reply)),
                 Err(status) if status.code() != Code::Unimplemented || plain => {
                     leader.after_failure(&to, status).await
                 }
@@ -130,13 +201,48 @@ impl Client {
                 }
             }
         });
+        let leader = &self.client.inner.leader;
         match session {
             Some(_) => {
                 leader
-                    .attempt_repeatable(&connection, open_attempts, attempt)
+                    .attempt_repeatable(&connection, &self.open, attempt)
                     .await
             }
             None => attempt.await,
+        }
+    }
+}
+
+impl Client {
+    fn applied(&self, reply: Reply) -> Attempt<MachineProposeResponse> {
+        self.inner.leader.served();
+        self.inner.foundings.note(reply.founding, reply.at.index);
+        Attempt::Answered(MachineProposeResponse {
+            response: reply.data,
+            index: reply.at.index,
+        })
+    }
+
+    /// Evaluates the outcome of an attempt on a stream, and first waits for it if it is overdue.
+    async fn evaluate_streamed(
+        self,
+        mut outcome: StreamOutcome<Replied>,
+        to: Arc<Connection>,
+    ) -> Attempted<MachineProposeResponse> {
+        let leader = &self.inner.leader;
+        loop {
+            match outcome {
+                StreamOutcome::Overdue(later) => outcome = later.outcome().await,
+                StreamOutcome::Answered(Ok(reply)) => return Ok(self.applied(reply)),
+                StreamOutcome::Answered(Err(status)) => {
+                    return leader.after_failure(&to, status).await;
+                }
+                StreamOutcome::NotStarted(why) => return Ok(Attempt::again(why, 0)),
+                StreamOutcome::Lost(why) => {
+                    leader.lost(&to, &why).await;
+                    return Ok(Attempt::Unknown(why));
+                }
+            }
         }
     }
 
@@ -184,11 +290,7 @@ impl Client {
 }
 
 /// Makes the call. A `plain` command takes the one that every release has.
-async fn send(
-    channel: Channel,
-    request: Request<MachineSubmitRequest>,
-    plain: bool,
-) -> Result<MachineProposeResponse, Status> {
+async fn send(channel: Channel, request: Request<MachineSubmitRequest>, plain: bool) -> Replied {
     let answer = if plain {
         let request = request.map(|submit| MachineProposeRequest {
             command: submit.command,
@@ -199,5 +301,13 @@ async fn send(
         let mut service = MachineCommandsClient::new(channel).max_decoding_message_size(MAX_ANSWER);
         service.submit(request).await?
     };
-    Ok(answer.into_inner())
+    let (metadata, applied, _) = answer.into_parts();
+    Ok(Reply {
+        data: applied.response,
+        at: ReadAt {
+            index: applied.index,
+            ..Default::default()
+        },
+        founding: founding::read(&metadata),
+    })
 }

@@ -59,8 +59,10 @@
 //! A [`Client`] is cheap to clone, needs a tokio runtime, and connects with its first call.
 
 mod batch;
+mod call_stream;
 mod error;
 mod follow;
+mod foundings;
 mod hedge;
 #[cfg(test)]
 mod interleavings;
@@ -69,6 +71,7 @@ mod link;
 mod machine;
 mod machine_attempts;
 mod machine_session;
+mod machine_streams;
 mod members;
 mod nodes;
 mod numbered;
@@ -79,14 +82,14 @@ mod ping_limit;
 mod position;
 mod probe;
 mod propose;
-mod propose_codec;
-mod propose_stream;
 mod reads;
 mod records;
 mod retry;
 mod session;
 mod session_calls;
 mod status;
+mod stream_codec;
+mod stream_items;
 mod upload;
 mod watch;
 
@@ -112,6 +115,7 @@ use crate::concurrency as sync;
 use crate::grpc::{ConnectError, EdgeIdentity, check};
 use crate::in_use::InUse;
 use crate::node::handle::session_pool::SessionPool;
+use foundings::Foundings;
 use leader::Leader;
 use nodes::Nodes;
 
@@ -173,6 +177,7 @@ struct Inner {
     /// The task of [`Client::follow_members`], which ends when this is dropped.
     poller: OnceLock<JoinSet<()>>,
     sessions: Arc<SessionPool>,
+    foundings: Foundings,
     /// The pool has been used for another state machine than the router's.
     has_own_machine: AtomicBool,
     /// A permit for each command in flight.
@@ -207,6 +212,7 @@ impl Client {
                 nodes,
                 poller: OnceLock::new(),
                 sessions: Arc::default(),
+                foundings: Foundings::default(),
                 has_own_machine: AtomicBool::new(false),
                 room: in_use.semaphore("commands under way", under_way),
                 in_use,

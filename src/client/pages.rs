@@ -13,7 +13,7 @@ use super::reads::read_options;
 use super::retry::{NO_ANSWER, answer_by, pause, request, time_left};
 use crate::node::ReadConsistency;
 use crate::proto::router_client::RouterClient;
-use crate::proto::{self, ListAnswer, ListRequest, PageRequest, ReadRequest};
+use crate::proto::{self, ListAnswer, ListRequest, PageRequest, ReadAnswer, ReadRequest};
 
 /// A read request with its method. Only implemented by this crate.
 pub trait ReadCall: ReadRequest {
@@ -73,14 +73,19 @@ impl Client {
         question: &Q,
         until: Instant,
     ) -> Result<(Q::Answer, String), ClientError> {
-        self.at_one_of(until, |channel, timeout| {
-            let asked = request(question.clone(), timeout);
-            async move {
-                let mut router = RouterClient::new(channel);
-                Ok(Q::call(&mut router, asked).await?.into_inner())
-            }
-        })
-        .await
+        let at_least = question
+            .clone()
+            .read()
+            .map_or(0, |options| options.at_least_index);
+        let answered = self.at_one_of(until, at_least, |attempt| {
+            let request = attempt.request(question.clone());
+            let mut router = RouterClient::new(attempt.link.channel());
+            async move { Q::call(&mut router, request).await }
+        });
+        let (response, endpoint) = answered.await?;
+        let (metadata, mut answer, _) = response.into_parts();
+        self.note_index(&metadata, answer.at().unwrap_or_default().index);
+        Ok((answer, endpoint))
     }
 }
 

@@ -46,7 +46,7 @@ pub(super) trait Command {
     ) -> impl Future<Output = Result<Self::Response, ClientError>> + Send;
 }
 
-/// A request that only the cluster with this founding accepts.
+/// A request that names the founding of the cluster which its session or index is from.
 pub(super) fn session_request<T>(
     message: T,
     founding: Option<Incarnation>,

@@ -8,14 +8,14 @@ use tonic::Status;
 use tonic::transport::Channel;
 
 use super::Client;
+use super::call_stream::StreamOutcome;
 use super::error::ClientError;
 use super::hedge::OpenAttempts;
-use super::leader::{Connection, refusal_of_session};
+use super::leader::{Connection, ProposeStream, refusal_of_session};
 use super::link::PATIENCE;
 use super::position::{Command, Position};
-use super::propose_codec::Item;
-use super::propose_stream::{ProposeStream, StreamOutcome};
 use super::retry::{Attempt, Attempted, GRACE, NO_ANSWER, considering, retry};
+use super::stream_items::{CommandFields, timeout_ms};
 use crate::error::{SessionRefusal, unknown_text};
 use crate::proto::propose_outcome::Outcome;
 use crate::proto::{Certainty, ProposeResponse};
@@ -133,18 +133,22 @@ impl Client {
             if now >= until {
                 return Err(leader.deadline_error());
             }
-            let millis = (until - now).as_millis();
-            let item = Item {
-                command,
+            let fields = CommandFields {
                 session: position.map(Position::fields),
-                timeout_ms: millis.try_into().unwrap_or(u32::MAX).max(1),
+                timeout_ms: timeout_ms(now, until),
                 forward: self.inner.forward,
             };
-            stream.send(item, position.map(|_| now + PATIENCE), until + GRACE)
+            let overdue = position.map(|_| now + PATIENCE);
+            stream.send(
+                |item| fields.write_router(item, command),
+                overdue,
+                until + GRACE,
+            )
         };
         let evaluating = match sent.outcome().await {
-            StreamOutcome::Applied(response) => {
+            StreamOutcome::Answered(Some(Outcome::Response(response))) => {
                 leader.served();
+                self.inner.foundings.note(stream.founding(), response.index);
                 return Ok(Attempt::Answered(response));
             }
             outcome => {
@@ -174,7 +178,7 @@ impl Client {
 
     async fn after_stream_attempt(
         &self,
-        outcome: StreamOutcome,
+        outcome: StreamOutcome<Option<Outcome>>,
         to: Arc<Connection>,
         open_attempts: &OpenAttempts,
         written: u64,
@@ -192,16 +196,18 @@ impl Client {
     /// Evaluates the outcome of an attempt, and first waits for it if it is overdue.
     async fn evaluate(
         self,
-        mut outcome: StreamOutcome,
+        mut outcome: StreamOutcome<Option<Outcome>>,
         to: Arc<Connection>,
     ) -> Attempted<ProposeResponse> {
         let leader = &self.inner.leader;
         let outcome = loop {
             match outcome {
                 StreamOutcome::Overdue(later) => outcome = later.outcome().await,
-                StreamOutcome::Applied(response) => break Outcome::Response(response),
-                StreamOutcome::Other(outcome) => break *outcome,
-                StreamOutcome::NotSent(why) => {
+                StreamOutcome::Answered(Some(outcome)) => break outcome,
+                StreamOutcome::Answered(None) => {
+                    outcome = StreamOutcome::Lost("the node returned no outcome".to_owned());
+                }
+                StreamOutcome::NotStarted(why) => {
                     leader.lost(&to, &why).await;
                     return Ok(Attempt::elsewhere(why));
                 }

@@ -4,21 +4,25 @@ use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use tokio::time::Instant;
-use tonic::Status;
-use tonic::transport::Channel;
+use tonic::metadata::MetadataMap;
+use tonic::{Code, Request, Status};
 
 use super::Client;
 use super::error::ClientError;
 use super::leader::is_final;
 use super::link::Link;
 use super::nodes::{Nodes, no_answer};
-use super::retry::{Attempt, Attempted, answer_by, or_overdue, request, retry, time_left};
+use super::position::session_request;
+use super::retry::{Attempt, Attempted, GRACE, answer_by, or_overdue, retry, time_left};
 use crate::concurrency::lock;
+use crate::grpc::{detail, founding};
 use crate::node::ReadConsistency;
 use crate::proto::router_client::RouterClient;
 use crate::proto::{
-    Consistency, GetStateRequest, ReadOptions, StateRecord, SummaryRequest, SummaryResponse,
+    Compacted, Consistency, GetStateRequest, ReadOptions, StateRecord, SummaryRequest,
+    SummaryResponse,
 };
+use crate::types::{Incarnation, LogIndex};
 
 /// The whole state at one index.
 #[derive(Clone, Debug, Default, PartialEq)]
@@ -48,16 +52,18 @@ impl Client {
         consistency: ReadConsistency,
     ) -> Result<SummaryResponse, ClientError> {
         let (consistency, at_least_index) = consistency_to_proto(consistency);
-        self.at_any(|channel, timeout| async move {
-            let message = SummaryRequest {
-                at_least_index,
-                consistency: consistency as i32,
-            };
-            let mut router = RouterClient::new(channel);
-            let answer = router.summary(request(message, timeout)).await?;
-            Ok(answer.into_inner())
-        })
-        .await
+        let message = SummaryRequest {
+            at_least_index,
+            consistency: consistency as i32,
+        };
+        let answered = self.at_one_of(self.until(), at_least_index, |attempt| {
+            let request = attempt.request(message);
+            let mut router = RouterClient::new(attempt.link.channel());
+            async move { router.summary(request).await }
+        });
+        let (response, _) = answered.await?;
+        self.note_index(response.metadata(), response.get_ref().index);
+        Ok(response.into_inner())
     }
 
     /// The whole state of the router, from any node. For your own state machine, use [`typed_query`](Self::typed_query).
@@ -66,41 +72,43 @@ impl Client {
     /// If no node answered in time, or one refuses the call.
     pub async fn state(&self, consistency: ReadConsistency) -> Result<StateAt, ClientError> {
         let (consistency, at_least_index) = consistency_to_proto(consistency);
-        self.at_any(|channel, timeout| async move {
-            let message = GetStateRequest {
-                at_least_index,
-                consistency: consistency as i32,
-            };
-            let mut router = RouterClient::new(channel).max_decoding_message_size(MAX_PART);
-            let parts = router.get_state(request(message, timeout)).await?;
-            let (mut parts, mut state) = (parts.into_inner(), StateAt::default());
-            while let Some(mut part) = parts.message().await? {
-                (state.index, state.term, state.time_ms) = (part.index, part.term, part.time_ms);
-                state.records.append(&mut part.records);
+        let message = GetStateRequest {
+            at_least_index,
+            consistency: consistency as i32,
+        };
+        let answered = self.at_one_of(self.until(), at_least_index, |attempt| {
+            let request = attempt.request(message);
+            let mut router =
+                RouterClient::new(attempt.link.channel()).max_decoding_message_size(MAX_PART);
+            async move {
+                let (metadata, mut parts, _) = router.get_state(request).await?.into_parts();
+                let mut state = StateAt::default();
+                while let Some(mut part) = parts.message().await? {
+                    state.index = part.index;
+                    state.term = part.term;
+                    state.time_ms = part.time_ms;
+                    state.records.append(&mut part.records);
+                }
+                Ok((metadata, state))
             }
-            Ok(state)
-        })
-        .await
+        });
+        let ((metadata, state), _) = answered.await?;
+        self.note_index(&metadata, state.index);
+        Ok(state)
     }
 
-    /// Calls one node after the other until one answers.
-    pub(super) async fn at_any<T, F>(
-        &self,
-        call: impl Fn(Channel, Duration) -> F,
-    ) -> Result<T, ClientError>
-    where
-        T: Send + 'static,
-        F: Future<Output = Result<T, Status>> + Send + 'static,
-    {
-        let answered = self.at_one_of(self.until(), call).await;
-        answered.map(|(answer, _)| answer)
+    /// Notes the index of a response with this metadata.
+    pub(super) fn note_index(&self, metadata: &MetadataMap, index: LogIndex) {
+        self.inner.foundings.note(founding::read(metadata), index);
     }
 
-    /// Calls one node after the other until one answers, and also returns its endpoint.
+    /// Calls one node after the other until one answers, and also returns its endpoint. `at_least` is the index that
+    /// the read asks for, or 0.
     pub(super) async fn at_one_of<T, F>(
         &self,
         until: Instant,
-        call: impl Fn(Channel, Duration) -> F,
+        at_least: LogIndex,
+        call: impl Fn(ReadAttempt<'_>) -> F,
     ) -> Result<(T, String), ClientError>
     where
         T: Send + 'static,
@@ -109,6 +117,8 @@ impl Client {
         let read = Arc::new(ReadAttempts {
             nodes: Arc::clone(&self.inner.nodes),
             until,
+            waits_for_index: at_least > 0,
+            founding: self.inner.foundings.of_index(at_least),
             overdue: Mutex::default(),
         });
         let attempt = || Arc::clone(&read).attempt(&call);
@@ -116,10 +126,29 @@ impl Client {
     }
 }
 
+/// What a read needs to ask one node.
+pub(super) struct ReadAttempt<'a> {
+    pub(super) link: &'a Link,
+    /// No attempt of this read came before.
+    pub(super) is_first: bool,
+    /// The founding of the cluster whose index the read asks for.
+    pub(super) founding: Option<Incarnation>,
+    pub(super) until: Instant,
+}
+
+impl ReadAttempt<'_> {
+    pub(super) fn request<T>(&self, message: T) -> Request<T> {
+        session_request(message, self.founding, self.until)
+    }
+}
+
 /// What the attempts of one read have in common.
 struct ReadAttempts {
     nodes: Arc<Nodes>,
     until: Instant,
+    /// The read asks for an index, so it may be a long poll.
+    waits_for_index: bool,
+    founding: Option<Incarnation>,
     /// The nodes that still work on it, in the order in which they were asked; `None` before the first attempt. They are
     /// not asked again, so a slow query runs once at each node at most.
     overdue: Mutex<Option<Vec<(String, Link)>>>,
@@ -128,13 +157,14 @@ struct ReadAttempts {
 impl ReadAttempts {
     async fn attempt<T, F>(
         self: Arc<Self>,
-        call: &impl Fn(Channel, Duration) -> F,
+        call: &impl Fn(ReadAttempt<'_>) -> F,
     ) -> Attempted<(T, String)>
     where
         T: Send + 'static,
         F: Future<Output = Result<T, Status>> + Send + 'static,
     {
-        let Some(endpoint) = self.next_endpoint() else {
+        let is_first = lock(&self.overdue).is_none();
+        let Some(endpoint) = self.next_endpoint(is_first) else {
             return Ok(Attempt::again("no node has answered yet", RECHECK_MS));
         };
         let link = match tokio::time::timeout_at(self.until, self.nodes.link(&endpoint)).await {
@@ -145,18 +175,21 @@ impl ReadAttempts {
             }
             Err(_) => return Ok(Attempt::again(no_answer(&endpoint), 0)),
         };
-        let called = call(link.channel(), time_left(self.until));
-        let (read, at) = (Arc::clone(&self), endpoint.clone());
+        let called = call(ReadAttempt {
+            link: &link,
+            is_first,
+            founding: self.founding,
+            until: self.until,
+        });
+        let read = Arc::clone(&self);
+        let at = endpoint.clone();
+        let polled_link = self.waits_for_index.then(|| link.clone());
         let attempted = or_overdue(Box::pin(async move {
             let answer = answer_by(read.until, called).await;
             read.end_attempt(&at, answer.is_ok());
             match answer {
                 Ok(answer) => Ok(Attempt::Answered((answer, at))),
-                Err(status) if is_final(&status) => Err(ClientError::Refused(Box::new(status))),
-                Err(status) => {
-                    read.nodes.forget(&at);
-                    Ok(Attempt::again(status.message(), 0))
-                }
+                Err(status) => read.after_failure(status, &at, polled_link),
             }
         }))
         .await;
@@ -168,9 +201,32 @@ impl ReadAttempts {
         attempted
     }
 
-    fn next_endpoint(&self) -> Option<String> {
+    /// `polled_link` is the link of an attempt that has waited for an index.
+    fn after_failure<T>(
+        &self,
+        status: Status,
+        endpoint: &str,
+        polled_link: Option<Link>,
+    ) -> Attempted<T> {
+        let is_of_earlier_founding = self.waits_for_index && detail::<Compacted>(&status).is_some();
+        if is_final(&status) || is_of_earlier_founding {
+            return Err(ClientError::Refused(Box::new(status)));
+        }
+        // Tonic reports its own timeout as a cancellation.
+        let is_timeout = matches!(status.code(), Code::DeadlineExceeded | Code::Cancelled);
+        if is_timeout && polled_link.is_some_and(|link| !link.ignores_calls()) {
+            // A long poll has ended without news, which is no fault of the connection. A node answers a little before
+            // the deadline, and that time is too short for another attempt.
+            let left = time_left(self.until);
+            let pause = if left <= GRACE { GRACE } else { Duration::ZERO };
+            return Ok(Attempt::again(status.message(), pause.as_millis() as u64));
+        }
+        self.nodes.forget(endpoint);
+        Ok(Attempt::again(status.message(), 0))
+    }
+
+    fn next_endpoint(&self, is_first: bool) -> Option<String> {
         let mut overdue = lock(&self.overdue);
-        let is_first = overdue.is_none();
         let overdue = overdue.get_or_insert_default();
         for (endpoint, _) in overdue.extract_if(.., |(_, link)| link.is_silent()) {
             self.nodes.note_silent(&endpoint);
@@ -186,11 +242,11 @@ impl ReadAttempts {
         let mut overdue = lock(&self.overdue);
         let overdue = overdue.get_or_insert_default();
         if is_answered {
-            for (earlier, _) in overdue.iter().take_while(|(it, _)| it != endpoint) {
+            for (earlier, _) in overdue.iter().take_while(|(other, _)| other != endpoint) {
                 self.nodes.note_overtaken(earlier);
             }
         }
-        overdue.retain(|(it, _)| it != endpoint);
+        overdue.retain(|(other, _)| other != endpoint);
     }
 }
 

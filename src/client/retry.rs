@@ -12,6 +12,7 @@ use tokio::time::{Instant, sleep_until, timeout, timeout_at};
 use tonic::{Request, Status};
 
 use super::error::ClientError;
+pub(super) use super::error::NO_ANSWER;
 use super::link::PATIENCE;
 use crate::proto::Certainty;
 
@@ -19,7 +20,6 @@ use crate::proto::Certainty;
 pub(super) const GRACE: Duration = Duration::from_millis(250);
 /// The shortest pause before a call is repeated at the same node.
 const PAUSE: Duration = Duration::from_millis(5);
-pub(super) const NO_ANSWER: &str = "the node does not answer";
 
 /// What became of an attempt. An error ends the call.
 pub(super) type Attempted<T> = Result<Attempt<T>, ClientError>;

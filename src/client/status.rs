@@ -46,10 +46,10 @@ impl Client {
     /// If no [endpoint](super::ClientOptions::endpoints) returns the members.
     pub async fn status_of_all(&self) -> Result<ClusterStatus, ClientError> {
         let until = self.until();
-        let asked = self.at_one_of(until, |channel, timeout| async move {
-            let mut cluster = ClusterClient::new(channel);
-            let members = cluster.membership(request(MembershipRequest {}, timeout));
-            Ok(members.await?.into_inner())
+        let asked = self.at_one_of(until, 0, |attempt| {
+            let request = attempt.request(MembershipRequest {});
+            let mut cluster = ClusterClient::new(attempt.link.channel());
+            async move { Ok(cluster.membership(request).await?.into_inner()) }
         });
         let (membership, first) = asked.await?;
         let left = until.saturating_duration_since(Instant::now());

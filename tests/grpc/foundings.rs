@@ -1,12 +1,13 @@
-//! Sessions whose cluster is replaced by another one at the same endpoint.
+//! Sessions and long polls whose cluster is replaced by another one at the same endpoint.
 
 use std::net::UdpSocket;
 use std::path::Path;
 
+use conveyor_raft::ReadConsistency::AtLeast;
 use conveyor_raft::RouterCommand::Noop;
 use conveyor_raft::client::{Client, ClientError, ClientOptions, Session};
 use conveyor_raft::grpc::{
-    Edge, EdgeBuilder, EdgeOptions, EdgeSecurity, Role, UnixSocket, connect, detail,
+    Code, Edge, EdgeBuilder, EdgeOptions, EdgeSecurity, Role, UnixSocket, connect, detail,
 };
 use conveyor_raft::proto::router_client::RouterClient;
 use conveyor_raft::proto::{
@@ -157,6 +158,63 @@ async fn a_session_outlasts_a_restart_but_is_not_taken_for_one_of_a_new_cluster(
         old.close().await.expect("it is over anyway");
         assert_eq!(second.node.applied_index(), new.id());
         propose(&new, service).await.expect("it is untouched");
+        second.stop().await;
+    }
+}
+
+/// Reads at `index` at least, and returns the index of the answer.
+async fn poll(client: &Client, service: Service, index: u64) -> Result<u64, ClientError> {
+    let at = match service {
+        Service::Router => client.get_service("a", AtLeast(index)).await?.at,
+        Service::Machine => client.query("", AtLeast(index)).await?.at,
+    };
+    Ok(at.expect("an index").index)
+}
+
+#[tokio::test]
+async fn a_long_poll_outlasts_a_restart_and_is_refused_by_a_new_cluster_that_lacks_its_index() {
+    let _turn = waiting_turn();
+    for service in [Service::Router, Service::Machine] {
+        let certs = certificates();
+        let first_dir = folder();
+        let second_dir = folder();
+        let socket = first_dir.path().join("edge");
+        let start = async |dir| {
+            let node = single_node(&certs, dir).await;
+            settled(&node).await;
+            Served::at(&socket, node, service)
+        };
+        let hears_news = async |client: &Client, served: &Served| {
+            let next = served.node.applied_index() + 1;
+            let news = async {
+                tokio::time::sleep(std::time::Duration::from_millis(100)).await;
+                served.node.propose(Noop).await.expect("applied");
+            };
+            let (polled, ()) = tokio::join!(poll(client, service, next), news);
+            polled.expect("it waits for the news")
+        };
+        let first = start(&first_dir).await;
+        for _ in 0..20 {
+            first.node.propose(Noop).await.expect("applied");
+        }
+        let client = first.client();
+        poll(&client, service, 1).await.expect("read");
+        first.stop().await;
+        let restarted = start(&first_dir).await;
+        let seen = hears_news(&client, &restarted).await;
+        restarted.stop().await;
+
+        let second = start(&second_dir).await;
+        // The second time stands for another caller of the same client, after the first has started again.
+        for _ in 0..2 {
+            let refused = poll(&client, service, seen + 1).await;
+            assert!(
+                matches!(&refused, Err(ClientError::Refused(status)) if status.code() == Code::OutOfRange),
+                "{service:?}: {refused:?}"
+            );
+            assert!(poll(&client, service, 1).await.expect("read") < seen);
+            hears_news(&client, &second).await;
+        }
         second.stop().await;
     }
 }

@@ -48,6 +48,8 @@ mod lost_quorum;
 mod machine;
 #[cfg(feature = "testing")]
 mod machine_commands;
+#[cfg(feature = "testing")]
+mod machine_streams;
 mod names;
 mod ordinary_clients;
 mod permissions;

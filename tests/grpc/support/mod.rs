@@ -1,6 +1,8 @@
 //! A cluster of one behind a client edge with TLS, and callers of it.
 
 pub(crate) mod backups;
+#[cfg(feature = "testing")]
+pub(crate) mod counting;
 pub(crate) mod dynamic;
 pub(crate) mod failing_nodes;
 pub(crate) mod long_calls;
@@ -28,10 +30,7 @@ use crate::common::clusters::{folder, patient, until};
 use crate::common::rest::{CONNECTIONS, Rest, at_rest};
 
 /// Budgets that vanish with the edge, and a leak with them: they are checked before it closes.
-const OF_THE_EDGE: [&str; 2] = [
-    "room that answered proposals take up",
-    "uploads that come in",
-];
+const OF_THE_EDGE: [&str; 1] = ["uploads that come in"];
 
 pub(crate) struct One {
     _rest: Rest,

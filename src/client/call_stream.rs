@@ -1,0 +1,541 @@
+//! A stream of calls to one node, whose outcomes arrive in any order.
+
+use std::collections::VecDeque;
+use std::pin::{Pin, pin};
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::{Arc, Mutex, MutexGuard, OnceLock};
+use std::task::{Context, Poll, Waker};
+use std::time::Duration;
+
+use rustc_hash::FxHashMap;
+use tokio::sync::{Notify, oneshot};
+use tokio::time::Instant;
+use tokio_stream::Stream;
+use tonic::Status;
+use tonic::transport::Channel;
+
+use super::error::NO_ANSWER;
+use super::stream_codec::{Items, open};
+use crate::concurrency::lock;
+use crate::grpc::{certainty, founding};
+use crate::in_use::InUse;
+use crate::proto::Certainty;
+use crate::proto::fields::FieldWriter;
+use crate::types::Incarnation;
+
+/// How long a stream whose calls all have their outcomes waits for the node to end it.
+const END_TIMEOUT: Duration = Duration::from_secs(2);
+/// Interval at which deadlines are checked while calls wait for an outcome.
+const SWEEP_INTERVAL: Duration = Duration::from_millis(50);
+
+/// Reads the messages that a node sends on a stream.
+pub(super) trait OutcomeReader: Send + 'static {
+    type Message: prost::Message + Default + 'static;
+    type Outcome: Send + 'static;
+
+    /// The outcomes that this message completes, with the ids of their calls.
+    fn read(
+        &mut self,
+        message: Self::Message,
+        founding: Option<Incarnation>,
+    ) -> impl Iterator<Item = (u64, Self::Outcome)>;
+}
+
+/// The result of sending a call once.
+#[derive(Debug)]
+pub(super) enum StreamOutcome<T> {
+    /// What the node has reported.
+    Answered(T),
+    /// The stream broke, or the deadline passed, after the call may have been started.
+    Lost(String),
+    /// The stream ended, and the node has certainly not started the call.
+    NotStarted(String),
+    /// There is no outcome yet, and the caller has asked to be told so by now.
+    Overdue(SentCall<T>),
+}
+
+/// A call that waits for its outcome.
+#[derive(Debug)]
+pub(super) struct SentCall<T>(oneshot::Receiver<StreamOutcome<T>>);
+
+impl<T> SentCall<T> {
+    pub(super) async fn outcome(self) -> StreamOutcome<T> {
+        let gone = |_| StreamOutcome::Lost("the stream has ended".to_owned());
+        self.0.await.unwrap_or_else(gone)
+    }
+}
+
+/// A handle to a stream. When the last clone is dropped, the stream takes no more calls and ends with its last outcome.
+#[derive(Debug)]
+pub(super) struct CallStream<T>(Arc<Handle<T>>);
+
+impl<T> Clone for CallStream<T> {
+    fn clone(&self) -> Self {
+        Self(Arc::clone(&self.0))
+    }
+}
+
+#[derive(Debug)]
+struct Handle<T>(Arc<Shared<T>>);
+
+impl<T> Drop for Handle<T> {
+    fn drop(&mut self) {
+        self.0.state().closed = true;
+        self.0.wake();
+    }
+}
+
+/// State shared by the handles, the connection and the stream's task. It is locked once per sent call and once per
+/// received message.
+#[derive(Debug)]
+struct Shared<T> {
+    /// Mirrors `State::broken`, so that it can be read without the lock.
+    broken: AtomicBool,
+    /// Set when the node accepts the stream, to the founding that it names.
+    accepted: OnceLock<Option<Incarnation>>,
+    state: Mutex<State<T>>,
+    /// Wakes the task that checks deadlines.
+    sweeper_wakeup: Notify,
+}
+
+#[derive(Debug)]
+struct State<T> {
+    /// Messages that the connection has not taken yet.
+    outgoing: VecDeque<Items>,
+    /// The number of calls that the connection has taken. Ids start at 0, so those from here on are unsent.
+    sent_count: u64,
+    /// The number of outcomes that have arrived, including those for which no caller waited any more.
+    answered_count: u64,
+    /// Size of the last message, used as the capacity of the next one.
+    last_message_len: usize,
+    /// The waker of the connection while it waits for a message.
+    connection: Option<Waker>,
+    /// Whether the connection has waited since its last poll.
+    slept: bool,
+    /// Calls that wait for their outcome, by id.
+    waiting: FxHashMap<u64, Waiter<T>>,
+    sweeper_sleeps: bool,
+    /// No handle is left.
+    closed: bool,
+    /// Why the stream broke.
+    broken: Option<String>,
+}
+
+#[derive(Debug)]
+struct Waiter<T> {
+    reply: oneshot::Sender<StreamOutcome<T>>,
+    overdue: Option<Instant>,
+    until: Instant,
+}
+
+impl<T: Send + 'static> CallStream<T> {
+    /// Begins to open a stream to the method at `path`. It takes calls at once. The receiver gets the error if the node
+    /// does not accept the stream, and is closed if it does.
+    pub(super) fn open(
+        channel: Channel,
+        path: &'static str,
+        reader: impl OutcomeReader<Outcome = T>,
+        in_use: &InUse,
+    ) -> (Self, oneshot::Receiver<Status>) {
+        let shared = Arc::new(Shared::new());
+        in_use.declare("calls without an answer", &shared, Shared::held);
+        let (refuse, refusal) = oneshot::channel();
+        let stream = Self(Arc::new(Handle(Arc::clone(&shared))));
+        tokio::spawn(async move {
+            let mut reading = pin!(read_outcomes(&shared, channel, path, reader, refuse));
+            tokio::select! {
+                () = &mut reading => {}
+                // If callers have left without their outcomes, dropping the stream cancels their calls.
+                () = sweep_deadlines(&shared) => if shared.is_answered() {
+                    let _ = tokio::time::timeout(END_TIMEOUT, reading).await;
+                }
+            }
+            shared.break_off("the stream has ended", Certainty::Unknown);
+        });
+        (stream, refusal)
+    }
+
+    fn shared(&self) -> &Shared<T> {
+        &self.0.0
+    }
+
+    pub(super) fn is_accepted(&self) -> bool {
+        self.shared().accepted.get().is_some()
+    }
+
+    /// The founding that the node has named, which is [`Incarnation::NONE`] if it was in no cluster yet.
+    pub(super) fn founding(&self) -> Option<Incarnation> {
+        *self.shared().accepted.get()?
+    }
+
+    pub(super) fn is_open(&self) -> bool {
+        !self.shared().broken.load(Ordering::Acquire)
+    }
+
+    /// Sends a call, whose fields after the id `write` writes. Its wait ends at the latest [`SWEEP_INTERVAL`] after
+    /// `until`, and is interrupted once at `overdue`.
+    pub(super) fn send(
+        &self,
+        write: impl FnOnce(&mut FieldWriter<'_>),
+        overdue: Option<Instant>,
+        until: Instant,
+    ) -> SentCall<T> {
+        let (reply, outcome) = oneshot::channel();
+        let waiter = Waiter {
+            reply,
+            overdue,
+            until,
+        };
+        self.shared().submit(write, waiter);
+        SentCall(outcome)
+    }
+}
+
+impl<T> State<T> {
+    /// Adds an item to the last message with room, and returns its id.
+    fn write(&mut self, write: impl FnOnce(&mut FieldWriter<'_>)) -> u64 {
+        let first = match self.outgoing.back_mut() {
+            Some(items) if !items.is_full() => return items.push(write),
+            Some(items) => items.next(),
+            None => self.sent_count,
+        };
+        let mut items = Items::new(first, self.last_message_len);
+        let id = items.push(write);
+        self.outgoing.push_back(items);
+        id
+    }
+}
+
+impl<T> Shared<T> {
+    fn new() -> Self {
+        let state = State {
+            outgoing: VecDeque::new(),
+            sent_count: 0,
+            answered_count: 0,
+            last_message_len: 0,
+            connection: None,
+            slept: false,
+            waiting: FxHashMap::default(),
+            sweeper_sleeps: false,
+            closed: false,
+            broken: None,
+        };
+        Self {
+            broken: AtomicBool::new(false),
+            accepted: OnceLock::new(),
+            state: Mutex::new(state),
+            sweeper_wakeup: Notify::new(),
+        }
+    }
+
+    /// Whether the node has answered every call.
+    fn is_answered(&self) -> bool {
+        let state = self.state();
+        state.outgoing.is_empty() && state.answered_count >= state.sent_count
+    }
+
+    fn state(&self) -> MutexGuard<'_, State<T>> {
+        lock(&self.state)
+    }
+
+    /// Number of unsent messages and waiting calls.
+    fn held(&self) -> usize {
+        let state = self.state();
+        state.outgoing.len() + state.waiting.len()
+    }
+
+    /// Wakes the connection and the task that checks deadlines.
+    fn wake(&self) {
+        let connection = self.state().connection.take();
+        if let Some(connection) = connection {
+            connection.wake();
+        }
+        self.sweeper_wakeup.notify_one();
+    }
+
+    fn submit(&self, write: impl FnOnce(&mut FieldWriter<'_>), waiter: Waiter<T>) {
+        let mut state = self.state();
+        if let Some(why) = &state.broken {
+            // An error means that the caller has given up, here and below.
+            let _ = waiter.reply.send(StreamOutcome::NotStarted(why.clone()));
+            return;
+        }
+        let id = state.write(write);
+        state.waiting.insert(id, waiter);
+        let connection = state.connection.take();
+        let sweeper = std::mem::take(&mut state.sweeper_sleeps);
+        drop(state);
+        if let Some(connection) = connection {
+            connection.wake();
+        }
+        if sweeper {
+            self.sweeper_wakeup.notify_one();
+        }
+    }
+
+    /// The next message; its items count as sent. `None` once the stream is closed or broken.
+    fn take(&self, context: &Context<'_>) -> Poll<Option<Items>> {
+        let mut state = self.state();
+        if std::mem::take(&mut state.slept) && !state.outgoing.is_empty() {
+            // Tasks that run before the next poll may add more calls to the message.
+            context.waker().wake_by_ref();
+            return Poll::Pending;
+        }
+        if let Some(items) = state.outgoing.pop_front() {
+            state.sent_count = items.next();
+            state.last_message_len = items.len();
+            return Poll::Ready(Some(items));
+        }
+        if state.closed || state.broken.is_some() {
+            return Poll::Ready(None);
+        }
+        state.connection = Some(context.waker().clone());
+        state.slept = true;
+        Poll::Pending
+    }
+
+    fn deliver(&self, outcomes: impl Iterator<Item = (u64, T)>) {
+        // Reading a part of a large outcome may copy much, so that is done before the lock is taken.
+        let outcomes: Vec<_> = outcomes.collect();
+        let mut state = self.state();
+        state.answered_count += outcomes.len() as u64;
+        let waiters = outcomes.iter().map(|(id, _)| state.waiting.remove(id));
+        let waiters: Vec<_> = waiters.collect();
+        // A woken caller may submit again at once, from another thread.
+        drop(state);
+        for (waiter, (_, outcome)) in waiters.into_iter().zip(outcomes) {
+            if let Some(waiter) = waiter {
+                let _ = waiter.reply.send(StreamOutcome::Answered(outcome));
+            }
+        }
+    }
+
+    /// Waits until a call waits for an outcome. Returns false once the stream has ended.
+    async fn has_waiting(&self) -> bool {
+        loop {
+            {
+                let mut state = self.state();
+                if !state.waiting.is_empty() {
+                    return true;
+                }
+                if state.closed || state.broken.is_some() {
+                    return false;
+                }
+                state.sweeper_sleeps = true;
+            }
+            self.sweeper_wakeup.notified().await;
+        }
+    }
+
+    /// Ends the wait of calls whose deadline has passed or whose caller has left, and reports those that are overdue.
+    fn sweep(&self, now: Instant) {
+        let mut state = self.state();
+        let is_over = |waiter: &Waiter<T>| waiter.until <= now || waiter.reply.is_closed();
+        let late = state.waiting.extract_if(|_, waiter| is_over(waiter));
+        for (_, waiter) in late {
+            let _ = waiter.reply.send(StreamOutcome::Lost(NO_ANSWER.to_owned()));
+        }
+        for waiter in state.waiting.values_mut() {
+            if waiter.overdue.take_if(|overdue| *overdue <= now).is_some() {
+                let (reply, outcome) = oneshot::channel();
+                let first = std::mem::replace(&mut waiter.reply, reply);
+                let _ = first.send(StreamOutcome::Overdue(SentCall(outcome)));
+            }
+        }
+    }
+
+    /// Ends all waits. `sent` is the certainty of the calls that were sent and have no outcome.
+    fn break_off(&self, why: &str, sent: Certainty) {
+        let mut state = self.state();
+        self.broken.store(true, Ordering::Release);
+        state.broken.get_or_insert_with(|| why.to_owned());
+        state.outgoing.clear();
+        let sent_count = state.sent_count;
+        for (id, waiter) in state.waiting.drain() {
+            let _ = waiter
+                .reply
+                .send(if id < sent_count && sent != Certainty::NotApplied {
+                    StreamOutcome::Lost(why.to_owned())
+                } else {
+                    StreamOutcome::NotStarted(why.to_owned())
+                });
+        }
+        drop(state);
+        self.wake();
+    }
+}
+
+/// The stream of messages for the connection, each with all calls that are available.
+struct Outgoing<T>(Arc<Shared<T>>);
+
+impl<T> Stream for Outgoing<T> {
+    type Item = Items;
+
+    fn poll_next(self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<Option<Items>> {
+        self.0.take(context)
+    }
+}
+
+/// Checks all deadlines with a single timer, until the stream has ended and no call waits.
+async fn sweep_deadlines<T>(shared: &Shared<T>) {
+    while shared.has_waiting().await {
+        tokio::time::sleep(SWEEP_INTERVAL).await;
+        shared.sweep(Instant::now());
+    }
+}
+
+async fn read_outcomes<R: OutcomeReader>(
+    shared: &Arc<Shared<R::Outcome>>,
+    channel: Channel,
+    path: &'static str,
+    mut reader: R,
+    refuse: oneshot::Sender<Status>,
+) {
+    let response = match open(channel, path, Outgoing(Arc::clone(shared))).await {
+        Ok(response) => response,
+        Err(status) => {
+            shared.break_off(status.message(), certainty(&status));
+            // An error means that the caller does not wait for this.
+            let _ = refuse.send(status);
+            return;
+        }
+    };
+    let founding = founding::read(response.metadata());
+    shared.accepted.get_or_init(|| founding);
+    drop(refuse);
+    let mut messages = response.into_inner();
+    let status = loop {
+        match messages.message().await {
+            Ok(Some(message)) => shared.deliver(reader.read(message, founding)),
+            Ok(None) => return shared.break_off("the node ended the stream", Certainty::Unknown),
+            Err(status) => break status,
+        }
+    };
+    // Only the node adds details, and it first answers every call that it has started. A bare code may be a proxy's.
+    let sent = match status.details() {
+        [] => Certainty::Unknown,
+        _ => certainty(&status),
+    };
+    shared.break_off(status.message(), sent);
+}
+
+#[cfg(test)]
+mod tests {
+    use std::future::poll_fn;
+
+    use super::super::stream_codec::{BYTES, ITEMS};
+    use super::*;
+
+    type Shared = super::Shared<()>;
+    type StreamOutcome = super::StreamOutcome<()>;
+
+    fn send(shared: &Shared, until: Instant) -> oneshot::Receiver<StreamOutcome> {
+        let (reply, outcome) = oneshot::channel();
+        shared.submit(
+            |_| {},
+            Waiter {
+                reply,
+                overdue: None,
+                until,
+            },
+        );
+        outcome
+    }
+
+    fn now(outcome: &mut oneshot::Receiver<StreamOutcome>) -> Option<StreamOutcome> {
+        outcome.try_recv().ok()
+    }
+
+    /// The ids of the items in the next message.
+    async fn take(shared: &Shared) -> Option<Vec<u64>> {
+        let items = poll_fn(|context| shared.take(context)).await?;
+        Some(items.ids())
+    }
+
+    /// On another thread, the task for deadlines has found nothing and does not wait yet.
+    #[tokio::test(start_paused = true)]
+    async fn a_wake_up_is_kept_for_the_task_that_checks_deadlines() {
+        let shared = Shared::new();
+        let is_woken =
+            async || tokio::time::timeout(SWEEP_INTERVAL, shared.sweeper_wakeup.notified()).await;
+        shared.state().sweeper_sleeps = true;
+        assert!(is_woken().await.is_err());
+        let _outcome = send(&shared, Instant::now());
+        assert!(is_woken().await.is_ok());
+        shared.break_off("cut", Certainty::Unknown);
+        assert!(is_woken().await.is_ok());
+    }
+
+    #[tokio::test]
+    async fn only_commands_that_were_not_taken_are_certainly_unsent() {
+        let (shared, later) = (Shared::new(), Instant::now() + SWEEP_INTERVAL);
+        let mut taken = send(&shared, later);
+        assert_eq!(take(&shared).await, Some(vec![0]));
+        let mut queued = send(&shared, later);
+        shared.break_off("cut", Certainty::Unknown);
+        assert!(matches!(now(&mut taken), Some(StreamOutcome::Lost(why)) if why == "cut"));
+        assert!(matches!(now(&mut queued), Some(StreamOutcome::NotStarted(why)) if why == "cut"));
+        let mut after = send(&shared, later);
+        assert!(matches!(now(&mut after), Some(StreamOutcome::NotStarted(why)) if why == "cut"));
+        assert_eq!(take(&shared).await, None);
+        assert!(!shared.has_waiting().await);
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn commands_to_a_silent_node_end_soon_after_their_deadline() {
+        let shared = Arc::new(Shared::new());
+        let swept = Arc::clone(&shared);
+        tokio::spawn(async move { sweep_deadlines(&swept).await });
+        let begun = Instant::now();
+        let (mut soon, mut late) = (
+            send(&shared, begun + SWEEP_INTERVAL),
+            send(&shared, begun + 9 * SWEEP_INTERVAL),
+        );
+        let outcome = (&mut soon).await.expect("an outcome");
+        assert!(matches!(outcome, StreamOutcome::Lost(why) if why == NO_ANSWER));
+        assert!(
+            begun.elapsed() <= 2 * SWEEP_INTERVAL + SWEEP_INTERVAL / 2,
+            "{:?}",
+            begun.elapsed()
+        );
+        assert!(now(&mut late).is_none(), "its time is not over");
+        let outcome = (&mut late).await.expect("an outcome");
+        assert!(matches!(outcome, StreamOutcome::Lost(_)));
+        assert!(begun.elapsed() >= 9 * SWEEP_INTERVAL);
+        assert!(shared.state().waiting.is_empty());
+    }
+
+    #[tokio::test]
+    async fn commands_submitted_before_the_next_poll_share_a_message() {
+        let (shared, later) = (Shared::new(), Instant::now() + SWEEP_INTERVAL);
+        let look = || poll_fn(|context| Poll::Ready(shared.take(context)));
+        assert!(look().await.is_pending(), "nothing to send");
+        let first = send(&shared, later);
+        assert!(look().await.is_pending(), "others may have more");
+        let second = send(&shared, later);
+        assert!(matches!(look().await, Poll::Ready(Some(items)) if items.ids() == [0, 1]));
+        drop((first, second));
+    }
+
+    #[tokio::test]
+    async fn messages_have_a_limited_number_of_items() {
+        let (shared, later) = (Shared::new(), Instant::now() + SWEEP_INTERVAL);
+        let waiting: Vec<_> = (0..=ITEMS).map(|_| send(&shared, later)).collect();
+        assert_eq!(take(&shared).await, Some((0..ITEMS).collect()));
+        assert_eq!(take(&shared).await, Some(vec![ITEMS]));
+        drop(waiting);
+    }
+
+    /// Nodes refuse larger messages, which would break the stream.
+    #[tokio::test]
+    async fn a_message_takes_no_more_items_once_it_is_large() {
+        let shared = Shared::new();
+        let text = "a".repeat(BYTES / 4);
+        for id in 0..9 {
+            assert_eq!(shared.state().write(|item| _ = item.text(2, &text)), id);
+        }
+        for ids in [0..4, 4..8, 8..9] {
+            assert_eq!(take(&shared).await, Some(ids.collect()));
+        }
+    }
+}

@@ -1,0 +1,80 @@
+//! Tells from which founding of the cluster an index of the log is.
+//!
+//! A cluster that is restored or founded anew gives out the same indexes again. A read that waits for an index of the
+//! earlier one would miss every change up to there, so it names that founding, and the new cluster refuses it.
+
+use std::sync::Mutex;
+
+use crate::concurrency::lock;
+use crate::types::{Incarnation, LogIndex};
+
+#[derive(Debug, Default)]
+pub(super) struct Foundings(Mutex<Known>);
+
+#[derive(Debug, Default)]
+struct Known {
+    /// The founding of the latest answer.
+    current: Option<Seen>,
+    /// Of the others, the one with the highest index. Other callers of this client may still hold its indexes.
+    earlier: Option<Seen>,
+}
+
+#[derive(Clone, Copy, Debug)]
+struct Seen {
+    founding: Incarnation,
+    /// The highest index in an answer from it.
+    index: LogIndex,
+}
+
+impl Foundings {
+    /// Notes the index in an answer. A node of an older release names no founding.
+    pub(super) fn note(&self, founding: Option<Incarnation>, index: LogIndex) {
+        let Some(founding) = founding.filter(|founding| !founding.is_none()) else {
+            return;
+        };
+        let mut known = lock(&self.0);
+        match &mut known.current {
+            Some(current) if current.founding == founding => {
+                current.index = current.index.max(index);
+            }
+            current => {
+                let replaced = current.replace(Seen { founding, index });
+                let others = [replaced, known.earlier].into_iter().flatten();
+                known.earlier = others.max_by_key(|seen| seen.index);
+            }
+        }
+    }
+
+    /// The founding to name in a read that has to reflect `index`.
+    pub(super) fn of_index(&self, index: LogIndex) -> Option<Incarnation> {
+        if index == 0 {
+            return None;
+        }
+        let known = lock(&self.0);
+        // A long poll asks for the index after the last one that it has seen.
+        let explains = |seen: &Seen| index - 1 <= seen.index;
+        let mut seen = [known.current, known.earlier].into_iter().flatten();
+        Some(seen.find(explains).or(known.current)?.founding)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn an_index_belongs_to_the_newest_founding_that_can_have_given_it_out() {
+        let [old, new] = [1, 2].map(|byte| Some(Incarnation([byte; 16])));
+        let foundings = Foundings::default();
+        assert_eq!(foundings.of_index(5), None);
+        foundings.note(old, 50);
+        foundings.note(None, 70);
+        assert_eq!(foundings.of_index(0), None);
+        assert_eq!(foundings.of_index(99), old);
+        foundings.note(new, 10);
+        let named = [11, 12, 51, 52].map(|index| foundings.of_index(index));
+        assert_eq!(named, [new, old, old, new]);
+        foundings.note(new, 50);
+        assert_eq!(foundings.of_index(51), new);
+    }
+}

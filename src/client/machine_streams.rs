@@ -1,0 +1,186 @@
+//! Decides whether a command or query of any state machine shares a stream with others, or is a unary call.
+//!
+//! A lone call is unary. One that finds another in progress opens a stream, which takes all calls for a short while and
+//! then ends with its last outcome. So an idle link has no stream, a balancer spreads the calls anew, and a connection
+//! that was asked to go away does so.
+//!
+//! No call waits for a stream to open. Until the endpoint has accepted one, calls stay unary. From then on they are sent
+//! with the request of the next stream. If that is refused, each is made again as a unary call.
+
+use std::sync::{Arc, Mutex};
+use std::time::Duration;
+
+use tokio::time::Instant;
+use tonic::Status;
+use tonic::transport::Channel;
+
+use super::call_stream::{CallStream, SentCall};
+use super::stream_items::{MachineOutcomes, Reply};
+use crate::concurrency::lock;
+use crate::grpc::{MAX_STREAM_ITEMS, READ_STREAM, SUBMIT_STREAM};
+use crate::in_use::InUse;
+use crate::proto::fields::FieldWriter;
+
+/// How long a stream takes calls. After a refusal, this is also the time until the next try.
+const LIFETIME: Duration = Duration::from_secs(1);
+/// The most bytes that are sent on one stream. By default nginx cuts off a request that has more.
+const MAX_BYTES: usize = 1 << 20;
+/// An upper bound on what a call adds to a stream beside its command or query.
+const ITEM_OVERHEAD: usize = 128;
+/// A larger command or query gains nothing from a stream, and would hold up the calls behind it.
+const MAX_PAYLOAD: usize = 64 << 10;
+
+pub(super) type Replied = Result<Reply, Status>;
+
+/// The streams of one link.
+#[derive(Clone, Debug)]
+pub(super) struct MachineStreams {
+    pub(super) commands: Arc<Lane>,
+    pub(super) queries: Arc<Lane>,
+}
+
+impl Default for MachineStreams {
+    fn default() -> Self {
+        Self {
+            commands: Lane::new(SUBMIT_STREAM),
+            queries: Lane::new(READ_STREAM),
+        }
+    }
+}
+
+/// The successive streams of one method.
+#[derive(Debug)]
+pub(super) struct Lane {
+    path: &'static str,
+    state: Mutex<State>,
+}
+
+#[derive(Debug, Default)]
+struct State {
+    current: Option<Current>,
+    /// The number of streams that were opened so far.
+    opened: u64,
+    /// The last stream that reached the end of its lifetime was accepted, and did not break.
+    is_supported: bool,
+    /// The unary calls in progress.
+    unary: usize,
+}
+
+#[derive(Debug)]
+struct Current {
+    stream: CallStream<Replied>,
+    calls: usize,
+    bytes: usize,
+}
+
+impl Current {
+    /// A node reads on while fewer than [`MAX_STREAM_ITEMS`] calls are in flight, so no call waits behind long polls.
+    fn has_room(&self, bytes: usize) -> bool {
+        self.calls < MAX_STREAM_ITEMS && self.bytes + bytes <= MAX_BYTES
+    }
+}
+
+/// The first attempt of a call.
+pub(super) struct NewCall<'a> {
+    pub(super) channel: &'a Channel,
+    pub(super) in_use: &'a InUse,
+    /// The length of its command or query.
+    pub(super) payload: usize,
+    /// As for [`CallStream::send`].
+    pub(super) overdue: Option<Instant>,
+    pub(super) until: Instant,
+}
+
+pub(super) enum Route {
+    Stream(SentCall<Replied>),
+    /// Nothing was sent. The caller makes a unary call, and keeps this until that ends.
+    Unary(UnaryCall),
+}
+
+/// Counts a unary call as in progress.
+pub(super) struct UnaryCall(Arc<Lane>);
+
+impl Drop for UnaryCall {
+    fn drop(&mut self) {
+        lock(&self.0.state).unary -= 1;
+    }
+}
+
+impl Lane {
+    fn new(path: &'static str) -> Arc<Self> {
+        let state = Mutex::default();
+        Arc::new(Self { path, state })
+    }
+
+    /// Sends a call on a stream if there should be one. `write` writes its item.
+    pub(super) fn route(
+        self: &Arc<Self>,
+        call: NewCall<'_>,
+        write: impl FnOnce(&mut FieldWriter<'_>),
+    ) -> Route {
+        let mut state = lock(&self.state);
+        if let Some(stream) = self.stream_for(&mut state, &call) {
+            return Route::Stream(stream.send(write, call.overdue, call.until));
+        }
+        state.unary += 1;
+        Route::Unary(UnaryCall(Arc::clone(self)))
+    }
+
+    fn stream_for<'s>(
+        self: &Arc<Self>,
+        state: &'s mut State,
+        call: &NewCall<'_>,
+    ) -> Option<&'s CallStream<Replied>> {
+        if call.payload > MAX_PAYLOAD {
+            return None;
+        }
+        let bytes = call.payload + ITEM_OVERHEAD;
+        match &state.current {
+            None if state.unary == 0 => return None,
+            // A stream that was refused or broke stays for its lifetime, which keeps the tries apart.
+            Some(current) if !current.stream.is_open() => return None,
+            Some(current) if current.has_room(bytes) => {}
+            Some(full) => {
+                state.is_supported |= full.stream.is_accepted();
+                self.open_stream(state, call);
+            }
+            None => self.open_stream(state, call),
+        }
+        let current = state.current.as_mut()?;
+        if !state.is_supported && !current.stream.is_accepted() {
+            return None;
+        }
+        current.calls += 1;
+        current.bytes += bytes;
+        Some(&current.stream)
+    }
+
+    fn open_stream(self: &Arc<Self>, state: &mut State, call: &NewCall<'_>) {
+        let reader = MachineOutcomes::default();
+        let (stream, _) = CallStream::open(call.channel.clone(), self.path, reader, call.in_use);
+        state.current = Some(Current {
+            stream,
+            calls: 0,
+            bytes: 0,
+        });
+        state.opened += 1;
+        let number = state.opened;
+        // The timer must not keep the stream of a link that was dropped.
+        let lane = Arc::downgrade(self);
+        tokio::spawn(async move {
+            tokio::time::sleep(LIFETIME).await;
+            if let Some(lane) = lane.upgrade() {
+                lane.end_lifetime(number);
+            }
+        });
+    }
+
+    fn end_lifetime(&self, number: u64) {
+        let mut state = lock(&self.state);
+        if state.opened == number
+            && let Some(Current { stream, .. }) = state.current.take()
+        {
+            state.is_supported = stream.is_accepted() && stream.is_open();
+        }
+    }
+}

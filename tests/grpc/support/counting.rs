@@ -1,0 +1,183 @@
+//! A service that counts its commands, and whose queries can block, fail, panic or return much.
+
+use std::io::{self, Read, Write};
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
+use std::time::Duration;
+
+use conveyor_raft::client::{Client, ClientError, ClientOptions};
+use conveyor_raft::grpc::{Edge, EdgeBuilder, EdgeOptions, EdgeSecurity, Role, Status};
+use conveyor_raft::state_machine::{ApplyContext, CommandError, Frozen, RestoreError};
+use conveyor_raft::{RaftNode, ReadConsistency, StateMachine};
+use tokio::net::TcpListener;
+use tokio::task::JoinSet;
+
+pub(crate) const TIMEOUT: Duration = Duration::from_secs(30);
+/// The answer to the query "large" takes several parts, and is more than gRPC's default limit.
+pub(crate) const LARGE: usize = 5 << 20;
+
+/// A command is any bytes but none. Its response is the count so far.
+#[derive(Clone, Copy, Default)]
+pub(crate) struct Count<const SHARES_VIEWS: bool = true>(u64);
+
+impl<const SHARES_VIEWS: bool> StateMachine for Count<SHARES_VIEWS> {
+    type Command = Vec<u8>;
+    type Response = u64;
+    type View = u64;
+
+    const SHARES_VIEWS: bool = SHARES_VIEWS;
+
+    fn encode(command: &Vec<u8>, out: &mut Vec<u8>) -> Result<(), CommandError> {
+        out.extend(command);
+        Ok(())
+    }
+
+    fn decode(payload: &[u8]) -> Result<Vec<u8>, CommandError> {
+        match payload {
+            [] => Err(CommandError {
+                field: "command".into(),
+                why: "is empty".into(),
+            }),
+            _ => Ok(payload.to_vec()),
+        }
+    }
+
+    fn apply(&mut self, _: &ApplyContext, _: Vec<u8>) -> u64 {
+        self.0 += 1;
+        self.0
+    }
+
+    fn encode_response(count: &u64) -> Option<Vec<u8>> {
+        Some(count.to_le_bytes().into())
+    }
+
+    fn decode_response(bytes: &[u8]) -> Option<u64> {
+        bytes.try_into().ok().map(u64::from_le_bytes)
+    }
+
+    fn view(&self) -> Arc<u64> {
+        Arc::new(self.0)
+    }
+
+    fn freeze(&self) -> Box<dyn Frozen> {
+        Box::new(*self)
+    }
+
+    fn restore(&mut self, reader: &mut dyn Read) -> Result<(), RestoreError> {
+        let mut bytes = [0; 8];
+        reader.read_exact(&mut bytes)?;
+        self.0 = u64::from_le_bytes(bytes);
+        Ok(())
+    }
+
+    fn digest(&self) -> u128 {
+        self.0.into()
+    }
+}
+
+impl<const SHARES_VIEWS: bool> Frozen for Count<SHARES_VIEWS> {
+    fn write(self: Box<Self>, out: &mut dyn Write) -> io::Result<()> {
+        out.write_all(&self.0.to_le_bytes())
+    }
+}
+
+/// What the queries of an edge have done.
+#[derive(Default)]
+struct Host {
+    /// The queries "block" and "large" that have begun.
+    begun: AtomicUsize,
+    is_released: AtomicBool,
+}
+
+impl Host {
+    fn answer(&self, count: u64, query: &[u8]) -> Result<Vec<u8>, Status> {
+        match query {
+            b"count" => {}
+            b"block" => {
+                self.begun.fetch_add(1, Ordering::Relaxed);
+                while !self.is_released.load(Ordering::Relaxed) {
+                    std::thread::sleep(Duration::from_millis(10));
+                }
+            }
+            b"large" => {
+                self.begun.fetch_add(1, Ordering::Relaxed);
+                return Ok(b"12345".repeat(LARGE / 5));
+            }
+            b"panic" => panic!("as asked"),
+            _ => {
+                let mut status = Status::not_found("unknown query");
+                let hint = "count".parse().expect("ASCII");
+                status.metadata_mut().insert("try", hint);
+                return Err(status);
+            }
+        }
+        Ok(count.to_le_bytes().into())
+    }
+}
+
+/// An edge without TLS. Dropping it releases the queries that block, or the runtime could not end.
+pub(crate) struct Served {
+    pub(crate) edge: Edge,
+    host: Arc<Host>,
+}
+
+impl Served {
+    pub(crate) async fn start<const S: bool>(
+        node: RaftNode<Count<S>>,
+        change: impl FnOnce(&mut EdgeOptions),
+    ) -> Self {
+        let listener = TcpListener::bind("127.0.0.1:0").await.expect("a port");
+        let mut options = EdgeOptions::new(EdgeSecurity::PlainLoopback { role: Role::Writer });
+        change(&mut options);
+        let host = Arc::new(Host::default());
+        let asked = Arc::clone(&host);
+        let answer = move |count: &u64, query: &[u8]| asked.answer(*count, query);
+        let empty = || Ok(Count::default());
+        let edge = EdgeBuilder::new(options).serve_machine(node, listener, empty, answer);
+        let edge = edge.expect("it serves");
+        Self { edge, host }
+    }
+
+    pub(crate) fn endpoint(&self) -> String {
+        format!("http://{}", self.edge.address())
+    }
+
+    pub(crate) fn begun(&self) -> usize {
+        self.host.begun.load(Ordering::Relaxed)
+    }
+
+    pub(crate) fn release(&self) {
+        self.host.is_released.store(true, Ordering::Relaxed);
+    }
+}
+
+impl Drop for Served {
+    fn drop(&mut self) {
+        self.release();
+    }
+}
+
+pub(crate) fn client(endpoints: impl IntoIterator<Item = String>, deadline: Duration) -> Client {
+    let mut options = ClientOptions::new(endpoints, None);
+    options.forward = true;
+    options.deadline = deadline;
+    Client::new(options).expect("a client")
+}
+
+pub(crate) async fn add(client: &Client) -> Result<u64, ClientError> {
+    client.propose_once_to::<Count>(&vec![1]).await
+}
+
+pub(crate) async fn count(client: &Client, read: ReadConsistency) -> Result<u64, ClientError> {
+    let answer = client.query("count", read).await?.answer;
+    Ok(u64::from_le_bytes(answer.try_into().expect("a count")))
+}
+
+/// Starts so many calls, each in a task of its own.
+pub(crate) fn spawn<T: Send + 'static, F: Future<Output = T> + Send + 'static>(
+    client: &Client,
+    calls: usize,
+    call: impl Fn(Client) -> F,
+) -> JoinSet<T> {
+    (0..calls).map(|_| call(client.clone())).collect()
+}
