@@ -347,9 +347,9 @@ impl NodeContext {
     /// there is none.
     pub(crate) fn applied<S: StateMachine>(&self) -> Arc<Applied<S::View>> {
         let view = self.typed_view::<S>();
-        let applied = match self.try_applied::<S>() {
+        let applied = match self.reported(view.applied_on_shared_thread()) {
             // This reader has found the failure, and now waits for the rebuild as all others do.
-            Err(ViewError::Apply(_)) => view.applied(),
+            Err(ViewError::Apply(_)) => self.try_applied::<S>(),
             applied => applied,
         };
         let applied = applied.or_else(|why| view.older().ok_or(why));
@@ -366,7 +366,8 @@ impl NodeContext {
         applied.or_else(|why| view.older().ok_or(why))
     }
 
-    /// Returns the applied state, or an error if there is no view of it.
+    /// Returns the applied state, or an error if there is no view of it. It may block the thread for as long as the
+    /// applier waits for other readers, so never call it on a runtime's worker.
     pub(super) fn try_applied<S: StateMachine>(&self) -> Opened<Applied<S::View>> {
         self.reported(self.typed_view::<S>().applied())
     }
@@ -396,7 +397,7 @@ impl NodeContext {
     }
 
     /// Tells the driver if the state machine has panicked in a reader's call.
-    fn reported<T>(&self, view: Opened<T>) -> Opened<T> {
+    pub(super) fn reported<T>(&self, view: Opened<T>) -> Opened<T> {
         if let Err(ViewError::Apply(why)) = &view {
             self.inbox.request(Request::Fail(why.to_string()));
         }

@@ -471,11 +471,13 @@ impl<S: StateMachine> RaftNode<S> {
     ///
     /// Drop the result soon. It never changes and cannot block commands, but they must copy what it shares with the state.
     ///
-    /// Costs an `Arc` clone, and a new view of the state machine if this is the first read since the last change. Waits for
-    /// about 1 ms of commands or for one slow command, and for a copy that another reader causes. With a store on disk it
-    /// waits for the running transaction or sync, and opens a view unless it can share that of another reader.
+    /// Costs an `Arc` clone, and a new view of the state machine if this is the first read since the last change. If the
+    /// node has no current view, it waits for about 1 ms of commands or for one slow command, and for a copy that another
+    /// reader causes. With a store on disk it waits for the running transaction or sync, and opens a view unless it can
+    /// share that of another reader.
     ///
-    /// After a panic of the state machine, this is the newest state that can be had, even if `read` returns an error.
+    /// After a panic of the state machine, this is never older than a state that was returned before. If `read` returns
+    /// an error, it may include a part of the failed command.
     ///
     /// ```
     /// # #[cfg(feature = "testing")] conveyor_raft::testing::example::on_node(async |node| {

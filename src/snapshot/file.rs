@@ -409,6 +409,11 @@ impl<F: Files> SnapshotFile<F> {
         self
     }
 
+    /// The length of the whole file, in bytes.
+    pub(crate) fn size(&self) -> u64 {
+        self.len
+    }
+
     /// Whether all of it was read, and no bytes follow.
     pub(crate) fn is_read(&self) -> bool {
         self.ended && !self.failed && self.at == self.len && self.given == self.body.len()

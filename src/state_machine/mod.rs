@@ -10,7 +10,7 @@ pub(crate) use change_feed::packed::PackedChanges;
 pub use change_feed::{Cause, Change, Changes, RecordEncoder};
 pub(crate) use disk::{Apply, ExportParts, Exported, Hooks, PROGRESS, Store, StoreControl};
 pub use disk::{Batch, DiskStateMachine, OnDisk, RecordChange, StoreError};
-pub(crate) use in_memory::{Fingerprint, SerdeState, Unreadable};
+pub(crate) use in_memory::{Fingerprint, SerdeState, Unreadable, take_clone_time};
 pub use in_memory::{InMemory, SerdeStateMachine};
 #[cfg(feature = "grpc")]
 pub(crate) use in_memory::{deny_unknown_fields, read_request};
@@ -183,7 +183,11 @@ pub trait StateMachine: Send + 'static {
     ///
     /// It must be deterministic: take the time and random seeds from `context`. To refuse a command, return a response
     /// that says so. A panic stops the state machine of every node at this entry, until the program is mended or an
-    /// operator [skips](crate::RaftNode::skip_entry) the entry.
+    /// operator [skips](crate::RaftNode::skip_entry) the entry. To rebuild the state for readers, the node may then call
+    /// `apply` again for earlier commands.
+    ///
+    /// Do not wait here for a task that reads the state. That read waits for this command unless the node has kept a
+    /// view, which it does only if the state is cheap to copy and commands are not queueing.
     fn apply(&mut self, context: &ApplyContext, command: Self::Command) -> Self::Response;
 
     /// Returns the current state for readers, who may keep it as long as they like.

@@ -1,5 +1,6 @@
 //! A fleet's frequent calls hold no view of the state, since the applier would then copy whatever it changes.
 
+use std::pin::pin;
 use std::sync::Arc;
 
 use conveyor_raft::RaftNode;
@@ -15,17 +16,25 @@ use tokio_stream::wrappers::ReceiverStream;
 use crate::conveyor::{join, pipeline, register};
 use crate::support::One;
 
-/// Whether a call makes the applier copy the state every time. The scheduler causes a copy now and then.
-async fn causes_copies(node: &RaftNode, mut call: impl AsyncFnMut()) -> bool {
-    let address = || Arc::as_ptr(&node.applied().view).addr();
+/// Whether a call mostly holds a view while it waits. The scheduler holds one now and then.
+async fn holds_a_view(node: &RaftNode, mut call: impl AsyncFnMut()) -> bool {
+    let mut holding_calls = 0;
     for _ in 0..50 {
-        let before = address();
-        call().await;
-        if address() == before {
-            return false;
+        // The call would get this view too. The node and this test hold it, and so does the state machine.
+        let ours = node.applied();
+        let mut is_held = false;
+        let mut running = pin!(call());
+        loop {
+            tokio::select! {
+                biased;
+                () = &mut running => break,
+                () = tokio::task::yield_now() => {}
+            }
+            is_held |= Arc::strong_count(&ours) > 2 || Arc::strong_count(&ours.view) > 2;
         }
+        holding_calls += u32::from(is_held);
     }
-    true
+    holding_calls > 25
 }
 
 #[tokio::test]
@@ -50,12 +59,12 @@ async fn group_offsets_and_renewals_hold_no_view() {
         let done = checkpoints.commit_group_offset(request.clone()).await;
         assert!(done.expect("committed").get_ref().success);
     };
-    assert!(!causes_copies(&one.node, &mut commit).await);
+    assert!(!holds_a_view(&one.node, &mut commit).await);
     let hold_and_commit = async || {
-        let _held = one.node.state().await;
+        let _held = one.node.applied();
         commit().await;
     };
-    assert!(causes_copies(&one.node, hold_and_commit).await);
+    assert!(holds_a_view(&one.node, hold_and_commit).await);
 
     let (beats, stream) = mpsc::channel(1);
     let answers = registry.heartbeat(ReceiverStream::new(stream)).await;
@@ -69,7 +78,7 @@ async fn group_offsets_and_renewals_hold_no_view() {
         let answer = answers.message().await.expect("an answer");
         assert!(answer.expect("one").acknowledged);
     };
-    assert!(!causes_copies(&one.node, renew).await);
+    assert!(!holds_a_view(&one.node, renew).await);
     drop((beats, answers));
     one.stop().await;
 }

@@ -4,14 +4,15 @@
 use std::cell::Cell;
 use std::collections::{BTreeSet, VecDeque};
 use std::panic::{AssertUnwindSafe, catch_unwind};
-use std::sync::Arc;
-use std::sync::atomic::Ordering;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::{Arc, Weak};
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
 
 use super::apply_time::{Slice, Work};
-use super::patience::{Patience, TURN, TakenBack};
+use super::copy_policy::{CopyPolicy, pause};
+use super::memory_views::View;
 use super::rebuild::{History, rebuild};
 use super::replica_error::{ApplyError, EntryError, LoadError};
 use super::replica_state::{FrozenState, Put, following};
@@ -93,7 +94,11 @@ pub(crate) struct Applier<S: StateMachine> {
     answered: VecDeque<PendingProposal>,
     skips: BTreeSet<LogIndex>,
     /// With `None` the applier shares its thread with readers, and nothing depends on the time that work takes.
-    patience: Option<Patience>,
+    policy: Option<CopyPolicy>,
+    /// A view from before the entries that were just applied. Freeing it may take long, so that waits for their answers.
+    outdated: Option<View<S::View>>,
+    /// Cancels the fingerprint that shares the state, and is alive as long as it does.
+    fingerprint: Weak<AtomicBool>,
     /// The entries since the last answers.
     slice: Slice,
     /// What the last transaction took besides its commands.
@@ -110,14 +115,15 @@ pub(crate) struct Applier<S: StateMachine> {
 
 impl<S: StateMachine> Applier<S> {
     pub(crate) fn new(shared: Arc<NodeContext>) -> Self {
-        Self::with_patience(shared, Some(Patience::default()))
+        Self::with_thread(shared, true)
     }
 
-    fn with_patience(shared: Arc<NodeContext>, patience: Option<Patience>) -> Self {
+    fn with_thread(shared: Arc<NodeContext>, has_own_thread: bool) -> Self {
         let view = shared.typed_view_handle::<S>();
-        if let Some(turns) = view.turns() {
-            turns.set_has_applier(patience.is_some());
+        if let Some(views) = view.memory_views() {
+            views.set_has_applier(has_own_thread);
         }
+        let policy = has_own_thread.then(|| new_policy(&view.current()));
         advise_of_ignored_fields(&shared, &view.current().state.machine);
         Self {
             shared,
@@ -126,7 +132,9 @@ impl<S: StateMachine> Applier<S> {
             outcomes: VecDeque::new(),
             answered: VecDeque::new(),
             skips: BTreeSet::new(),
-            patience,
+            policy,
+            outdated: None,
+            fingerprint: Weak::new(),
             slice: Slice::begin(Duration::ZERO),
             overhead: Duration::ZERO,
             quarantined: false,
@@ -144,7 +152,7 @@ impl<S: StateMachine> Applier<S> {
     /// An applier without readers on other threads, whose work does not depend on the time that it takes.
     #[cfg(any(test, feature = "sim"))]
     pub(crate) fn alone(shared: Arc<NodeContext>) -> Self {
-        Self::with_patience(shared, None)
+        Self::with_thread(shared, false)
     }
 
     /// Does one job. Readers always see the state at an entry together with that entry's index.
@@ -193,6 +201,7 @@ impl<S: StateMachine> Applier<S> {
         }
         if let Some(last) = last {
             self.answer_through(last);
+            self.free_outdated();
         }
         self.quarantined |= unviewed.is_some();
         done.and(unviewed.map_or(Ok(()), Err))
@@ -200,10 +209,9 @@ impl<S: StateMachine> Applier<S> {
 
     /// Answers the proposals up to entry `last`; "unknown" if their entry was not applied, or is another one.
     fn answer_through(&mut self, last: LogIndex) {
-        let turns = self.patience.as_ref().and(self.view.turns());
-        let _freed_after_the_answers = turns.and_then(|it| it.retire(self.view.index()));
         self.shared.pending.take_through(last, &mut self.answered);
-        let (mut others, mut to_peers) = (Vec::new(), Vec::new());
+        let mut others = Vec::new();
+        let mut to_peers = Vec::new();
         // An outcome is large, and `Peekable` would copy each several times.
         let outcomes = &mut self.outcomes;
         for proposal in self.answered.drain(..) {
@@ -213,7 +221,7 @@ impl<S: StateMachine> Applier<S> {
                 others.push(other);
             }
             match outcomes.pop_front_if(|(id, _)| *id == at) {
-                Some((_, outcome)) => proposal.answer_with(outcome, |it| to_peers.push(it)),
+                Some((_, outcome)) => proposal.answer_with(outcome, |answer| to_peers.push(answer)),
                 None => proposal.abandon(),
             }
         }
@@ -221,7 +229,8 @@ impl<S: StateMachine> Applier<S> {
             let inbox = &self.shared.inbox;
             inbox.put(|queues| queues.peer_answers.append(&mut to_peers));
         }
-        let (forwarded, later) = (&self.shared.forwarded, self.outcomes.drain(..));
+        let forwarded = &self.shared.forwarded;
+        let later = self.outcomes.drain(..);
         if self.quarantined {
             forwarded.stop();
         } else if forwarded.any() {
@@ -233,7 +242,8 @@ impl<S: StateMachine> Applier<S> {
     fn work(&mut self, current: &mut CurrentState<S>, job: ApplyJob) -> Result<(), ApplyError> {
         match job {
             ApplyJob::Entries { runs, .. } => {
-                let (begun, before) = (Instant::now(), current.at.index);
+                let begun = Instant::now();
+                let before = current.at.index;
                 if S::TELLS_CHANGES {
                     self.changes.record(self.shared.feed.hears_renewals());
                 }
@@ -251,7 +261,7 @@ impl<S: StateMachine> Applier<S> {
                 metrics.applied_entries.record(count as f64);
             }
             ApplyJob::Freeze(reply) => {
-                self.note_frozen();
+                self.note_snapshot();
                 let frozen = FrozenState {
                     id: current.at,
                     time_us: current.time_us,
@@ -287,8 +297,9 @@ impl<S: StateMachine> Applier<S> {
             ApplyJob::Due { .. } | ApplyJob::Digest if current.hidden => {}
             ApplyJob::Digest => self.note_digest(current),
             ApplyJob::Fingerprint => {
-                self.note_frozen();
-                self.report(resting(current));
+                let cancelled = Arc::default();
+                self.fingerprint = Arc::downgrade(&cancelled);
+                self.report(resting(current, cancelled));
             }
             ApplyJob::Rebuild(history) => self.rebuild(current, history),
             ApplyJob::Due { time_us } => self.run_timers(&mut current.state.machine, time_us),
@@ -298,9 +309,10 @@ impl<S: StateMachine> Applier<S> {
     }
 
     fn note_digest(&self, current: &CurrentState<S>) {
-        let (begun, digests) = (Instant::now(), &self.shared.digests);
+        let begun = Instant::now();
+        let digests = &self.shared.digests;
         digests.note(current.at.index, current.state.digest());
-        if self.patience.is_some() {
+        if self.policy.is_some() {
             digests.set_took(begun.elapsed());
         }
     }
@@ -326,7 +338,7 @@ impl<S: StateMachine> Applier<S> {
     }
 
     fn report_work(&self, work: Work) {
-        if self.patience.is_some() {
+        if self.policy.is_some() {
             self.shared.apply_time.add(work);
         }
     }
@@ -338,6 +350,7 @@ impl<S: StateMachine> Applier<S> {
             self.changes.record(self.shared.feed.hears_renewals());
         }
         self.answer_through(current.at.index);
+        self.free_outdated();
     }
 
     fn report(&self, event: SnapshotEvent) {
@@ -346,10 +359,11 @@ impl<S: StateMachine> Applier<S> {
 
     /// Syncs and releases a store on disk, so that the next start has nothing to replay.
     pub(crate) fn close(self) {
-        if let Some(turns) = self.view.turns() {
-            turns.set_has_applier(false);
-            if turns.is_rebuilding() {
-                self.view.end_rebuild(&self.view.current(), None);
+        if let Some(views) = self.view.memory_views() {
+            views.set_has_applier(false);
+            if views.is_rebuilding() {
+                self.view
+                    .end_rebuild(None, self.view.current().try_view().ok());
             }
             return;
         }
@@ -398,11 +412,15 @@ impl<S: StateMachine> Applier<S> {
         let put = put.unwrap_or_else(|panic| Err(LoadError::Machine(panic_text(&panic))));
         let restored = match &put {
             Ok(Ok(())) => {
-                (current.at, current.time_us) = (last, time_us);
+                current.at = last;
+                current.time_us = time_us;
+                if let Some(policy) = &mut self.policy {
+                    *policy = new_policy(current);
+                }
                 self.restored = true;
                 if self.view.is_rebuilding() {
                     // It is whole and committed, and the log is about to lose what a rebuild would need.
-                    self.view.end_rebuild(current, current.try_view().ok());
+                    self.view.end_rebuild(current.try_view().ok(), None);
                 }
                 advise_of_ignored_fields(&self.shared, &current.state.machine);
                 Ok(())
@@ -429,12 +447,13 @@ impl<S: StateMachine> Applier<S> {
         let entries = runs.iter().flat_map(|run| entries_in(run));
         let entries = (current.at.index..)
             .zip(entries)
-            .map(|(at, it)| following(at, it));
+            .map(|(at, entry)| following(at, entry));
         let entries = entries.collect::<Result<Vec<_>, _>>()?;
         let shared = Arc::clone(&self.shared);
         let digests = &shared.digests;
         let mut rest = &entries[..];
-        while let Some(batch) = (rest.split_inclusive(|it| digests.wants(it.id.index))).next() {
+        while let Some(batch) = (rest.split_inclusive(|entry| digests.wants(entry.id.index))).next()
+        {
             let before = current.at.index;
             let took_long = self.transact(current, batch)?;
             if digests.wants(current.at.index) {
@@ -459,8 +478,9 @@ impl<S: StateMachine> Applier<S> {
         current: &mut CurrentState<S>,
         entries: &[EntryRef<'_>],
     ) -> Result<bool, ApplyError> {
-        let (slice, work) = (Slice::begin(self.overhead), Cell::new(Work::default()));
-        let is_over = || self.patience.is_some() && slice.ends_with(work.get());
+        let slice = Slice::begin(self.overhead);
+        let work = Cell::new(Work::default());
+        let is_over = || self.policy.is_some() && slice.ends_with(work.get());
         let enough = || {
             let entries = work.get().entries + 1;
             work.set(Work {
@@ -469,7 +489,8 @@ impl<S: StateMachine> Applier<S> {
             });
             is_over() || self.shared.is_halted()
         };
-        let (state, changes) = (&mut current.state, &mut self.changes);
+        let state = &mut current.state;
+        let changes = &mut self.changes;
         let done = state.transact(entries, &self.skips, changes, enough, |id, outcome| {
             if self.first_pending.is_some_and(|first| first <= id.index) {
                 self.outcomes.push_back((id, untyped(outcome)));
@@ -480,7 +501,8 @@ impl<S: StateMachine> Applier<S> {
             other => other,
         })?;
         let progress = &current.state.progress;
-        (current.at, current.time_us) = (progress.last, progress.time_us);
+        current.at = progress.last;
+        current.time_us = progress.time_us;
         // The commit does not count: its cost is shared by more entries the more are admitted.
         self.overhead = slice.work().took.saturating_sub(work.get().took);
         self.report_work(work.get());
@@ -502,56 +524,99 @@ impl<S: StateMachine> Applier<S> {
         runs: &[Bytes],
     ) -> Result<Duration, ApplyError> {
         self.slice = Slice::begin(Duration::ZERO);
-        let mut waited = self.take_back();
         self.keep_initial(current);
-        for run in runs {
-            for entry in entries_in(run) {
-                if self.shared.is_halted() {
-                    break;
-                }
-                let patience = self.patience.as_ref();
-                if self.view.is_wanted() && patience.is_none_or(Patience::is_turn_over) {
-                    self.view.update(current);
-                    waited += self.take_back();
-                }
-                self.apply_next(current, following(current.at.index, entry)?)?;
-                if self.slice.count() && self.patience.is_some() {
-                    self.end_slice(current);
-                    self.answer_so_far(current);
-                    self.slice = Slice::begin(Duration::ZERO);
-                }
+        let mut waited = self.cancel_fingerprint();
+        waited += self.withdraw_view(Duration::ZERO);
+        for entry in runs.iter().flat_map(|run| entries_in(run)) {
+            if self.shared.is_halted() {
+                break;
+            }
+            waited += self.attend_to_readers(current);
+            self.apply_next(current, following(current.at.index, entry)?)?;
+            if self.slice.count() && self.policy.is_some() {
+                self.end_slice(current);
+                self.answer_so_far(current);
+                self.slice = Slice::begin(Duration::ZERO);
+                // The slice may have ended with an offer, which is wrong if its copy has turned out to be costly.
+                waited += self.withdraw_view(Duration::ZERO);
             }
         }
         self.end_slice(current);
         Ok(waited)
     }
 
-    /// Ends the readers' turn, and returns how long that was waited for.
-    fn take_back(&mut self) -> Duration {
-        let Some(patience) = &mut self.patience else {
+    /// Serves the readers that wait and drops a view that slows a queue down, between two entries. Returns how long it
+    /// has waited for readers.
+    #[inline]
+    fn attend_to_readers(&mut self, current: &CurrentState<S>) -> Duration {
+        let finds_queue = (self.policy.as_mut())
+            .is_some_and(|policy| policy.finds_queue(self.slice.entries(), || self.slice.work()));
+        if self.view.is_wanted() && self.policy.as_ref().is_none_or(CopyPolicy::is_view_due) {
+            let begun = Instant::now();
+            self.view.update(current);
+            self.withdraw_view(begun.elapsed())
+        } else if finds_queue {
+            self.withdraw_view(Duration::ZERO)
+        } else {
+            Duration::ZERO
+        }
+    }
+
+    /// Treats the view, which took `making` to make, as the policy says. Returns how long it has waited for readers.
+    fn withdraw_view(&mut self, making: Duration) -> Duration {
+        let (Some(policy), Some(views)) = (&mut self.policy, self.view.memory_views()) else {
             return Duration::ZERO;
         };
-        let before = patience.waited();
-        self.view.take_back(patience);
-        if patience.expects_copy() {
+        let before = policy.waited();
+        let withdrawal = views.withdraw(policy.treatment(), || policy.wait_for_readers());
+        policy.note_withdrawal(withdrawal, making);
+        if policy.expects_copy() && !policy.is_copy_cheap() {
             merge_freed_blocks();
         }
-        let waited = patience.waited() - before;
+        let waited = policy.waited() - before;
+        self.slice.exclude(waited);
+        waited
+    }
+
+    /// Ends a fingerprint for which the next command would make a costly copy. Returns how long that took.
+    fn cancel_fingerprint(&mut self) -> Duration {
+        let mut waited = Duration::ZERO;
+        let Some(limit) = self.policy.as_ref().and_then(CopyPolicy::fingerprint_wait) else {
+            return waited;
+        };
+        // Only one command waits for it, even if `Serialize` hangs.
+        let fingerprint = std::mem::take(&mut self.fingerprint);
+        if let Some(cancelled) = fingerprint.upgrade() {
+            cancelled.store(true, Ordering::Relaxed);
+        }
+        while fingerprint.strong_count() > 0
+            && let Some(slept) = pause(waited, limit.saturating_sub(waited))
+        {
+            waited += slept;
+        }
         self.slice.exclude(waited);
         waited
     }
 
     fn end_slice(&mut self, current: &CurrentState<S>) {
-        let Some(patience) = &mut self.patience else {
+        let (Some(policy), Some(views)) = (&mut self.policy, self.view.memory_views()) else {
             return;
         };
         let work = self.slice.work();
         self.shared.apply_time.add(work);
-        patience.answered();
-        // With this view, readers need not wait for the next slow command.
-        let are_slow = work.entries > 0 && work.took >= TURN * work.entries as u32;
-        if are_slow && self.view.offer(current, patience) {
-            patience.begin_turn(TakenBack::Kept);
+        policy.end_slice(work);
+        let offers = CopyPolicy::is_slow(work)
+            && !current.hidden
+            && views.is_offer_due(policy.is_copy_cheap());
+        if offers {
+            self.outdated = views.serve(current.view());
+        }
+    }
+
+    fn free_outdated(&mut self) {
+        let freeing = self.outdated.take().and_then(View::free);
+        if let Some(policy) = &mut self.policy {
+            policy.note_freed(freeing);
         }
     }
 
@@ -561,23 +626,24 @@ impl<S: StateMachine> Applier<S> {
         current: &mut CurrentState<S>,
         entry: EntryRef<'_>,
     ) -> Result<(), ApplyError> {
-        let (id, time_us) = (entry.id, entry.time_us);
+        let id = entry.id;
+        let time_us = entry.time_us;
         if !self.skips.contains(&id.index) {
-            let reaches_machine = matches!(entry.kind, EntryKind::Command | EntryKind::Noop);
-            let measures =
-                reaches_machine && self.patience.as_ref().is_some_and(Patience::measures_next);
-            let begun = measures.then(Instant::now);
+            let copies = entry.kind == EntryKind::Command
+                && self.policy.as_ref().is_some_and(CopyPolicy::expects_copy);
+            let begun = copies.then(Instant::now);
             let applied = catch_unwind(AssertUnwindSafe(|| self.apply(current, entry)));
             let applied = applied.unwrap_or_else(|panic| {
                 current.hidden = true;
                 Err(EntryError::Machine(panic_text(&panic)))
             });
             applied.map_err(|why| self.stop_at(id.index, why))?;
-            if let (Some(begun), Some(patience)) = (begun, &mut self.patience) {
-                patience.measured(begun.elapsed());
+            if let (Some(begun), Some(policy)) = (begun, &mut self.policy) {
+                policy.note_command(begun.elapsed());
             }
         }
-        (current.at, current.time_us) = (id, time_us);
+        current.at = id;
+        current.time_us = time_us;
         if self.shared.digests.wants(id.index) {
             self.shared.digests.note(id.index, current.state.digest());
         }
@@ -603,17 +669,15 @@ impl<S: StateMachine> Applier<S> {
     fn keep_initial(&mut self, current: &CurrentState<S>) {
         if current.at.index == 0 {
             self.initial = Some(current.state.machine.freeze());
-            if let Some(patience) = &mut self.patience {
-                patience.begin_turn(TakenBack::Kept);
-            }
+            self.note_snapshot();
         } else if self.initial.is_some() && self.shared.published().snapshot.is_some() {
             self.initial = None;
         }
     }
 
-    fn note_frozen(&mut self) {
-        if let Some(patience) = &mut self.patience {
-            patience.note_frozen();
+    fn note_snapshot(&mut self) {
+        if let Some(policy) = &mut self.policy {
+            policy.note_snapshot();
         }
     }
 
@@ -622,8 +686,16 @@ impl<S: StateMachine> Applier<S> {
             return;
         }
         self.quarantined = true;
-        let (state, initial) = ((&*self.view, current), self.initial.take());
-        if let Err(why) = rebuild(state, history, initial, &self.skips) {
+        let initial = self.initial.take();
+        let is_cancelled = || self.shared.is_halted();
+        if let Err(why) = rebuild(
+            &self.view,
+            current,
+            history,
+            initial,
+            &self.skips,
+            is_cancelled,
+        ) {
             let node = self.shared.me.node;
             tracing::error!(node, %why, "the acknowledged state cannot be rebuilt, so reads fail");
         }
@@ -631,9 +703,16 @@ impl<S: StateMachine> Applier<S> {
 
     /// Publishes the index, the changes and the number of sessions. Readers see the state from now on.
     fn publish(&mut self, current: &CurrentState<S>) {
-        let (index, time_us) = (current.at.index, current.time_us);
+        let index = current.at.index;
+        let time_us = current.time_us;
         self.shared.set_sessions(current.state.sessions.len());
         self.shared.publish_applied(index, time_us);
+        // While the state is locked, no reader can replace the old view and so be the one that frees it.
+        if let (Some(_), Some(views)) = (&self.policy, self.view.memory_views())
+            && let Some(outdated) = views.retire(index)
+        {
+            self.outdated = Some(outdated);
+        }
         let restored = std::mem::take(&mut self.restored);
         if S::TELLS_CHANGES {
             let feed = &self.shared.feed;
@@ -659,6 +738,11 @@ impl<S: StateMachine> DynApplier for Applier<S> {
     }
 }
 
+fn new_policy<S: StateMachine>(current: &CurrentState<S>) -> CopyPolicy {
+    // Only an `InMemory` tags its digests.
+    CopyPolicy::new(S::DIGEST_TAG != 0, current.state.restored_bytes)
+}
+
 /// glibc merges small freed blocks only when it is asked for a large one. Otherwise each copy of a tree fills the holes
 /// that the last one has left, ever more scattered, and takes twice as long to make and to free.
 fn merge_freed_blocks() {
@@ -677,13 +761,17 @@ fn advise_of_ignored_fields<S: StateMachine>(shared: &NodeContext, restored: &S)
 }
 
 /// The answer to [`ApplyJob::Fingerprint`].
-fn resting<S: StateMachine>(current: &CurrentState<S>) -> SnapshotEvent {
+fn resting<S: StateMachine>(
+    current: &CurrentState<S>,
+    cancelled: Arc<AtomicBool>,
+) -> SnapshotEvent {
     let frozen = (!current.hidden).then(|| current.state.machine.freeze());
-    match frozen.and_then(|it| it.as_serde_state()) {
+    match frozen.and_then(|frozen| frozen.as_serde_state()) {
         Some(state) => SnapshotEvent::Resting(RestingState {
             index: current.at.index,
             digest: current.state.digest(),
             state,
+            cancelled,
         }),
         None => SnapshotEvent::Fingerprinted(None),
     }

@@ -23,6 +23,11 @@ impl Work {
         self.took += other.took;
     }
 
+    /// The mean time of an entry.
+    pub(crate) fn mean(self) -> Duration {
+        self.took.div_f64(self.entries.max(1) as f64)
+    }
+
     /// Microseconds for one entry.
     pub(crate) fn cost(self) -> f64 {
         self.took.as_secs_f64() * 1e6 / self.entries.max(1) as f64
@@ -65,6 +70,10 @@ impl Slice {
     /// Leaves out a time in which the applier waited for readers.
     pub(crate) fn exclude(&mut self, waited: Duration) {
         self.begun += waited;
+    }
+
+    pub(crate) fn entries(&self) -> u64 {
+        self.entries
     }
 
     pub(crate) fn work(&self) -> Work {

@@ -15,12 +15,16 @@ const SCALAR_BYTES: u64 = 128;
 /// Bytes that are read between two looks whether the node stops.
 const BUFFER: usize = 64 << 10;
 
-/// Returns `None` if the node stops, or if `Serialize` fails, which the next snapshot reports.
-pub(super) fn fingerprint(state: &dyn SerdeState, pace: &mut Pace) -> Option<Fingerprint> {
+/// Returns `None` if the node stops, if it `is_cancelled`, or if `Serialize` fails, which the next snapshot reports.
+pub(super) fn fingerprint(
+    state: &dyn SerdeState,
+    pace: &mut Pace,
+    is_cancelled: impl Fn() -> bool,
+) -> Option<Fingerprint> {
     let mut seen = 0_u16;
     let mut goes_on = |_| {
         seen = seen.wrapping_add(1);
-        seen != 0 || pace(0).is_ok()
+        !is_cancelled() && (seen != 0 || pace(0).is_ok())
     };
     guarded("serialize", || state.fingerprint(&mut goes_on)).ok()?
 }
@@ -50,7 +54,7 @@ impl ReadBack {
         (file, len): (&mut dyn Read, u64),
         pace: &mut Pace,
     ) -> io::Result<Option<Finding>> {
-        let before = fingerprint(&*state, pace);
+        let before = fingerprint(&*state, pace, || false);
         let needed = len + before.as_ref().map_or(0, |it| it.scalars) * SCALAR_BYTES;
         // A collection that grows holds its old and its new table for a moment.
         if (self.memory)().is_some_and(|it| it.free < needed.min(it.heap) / 2 * 3) {
@@ -70,7 +74,7 @@ impl ReadBack {
         input.error.map_or(Ok(()), Err)?;
         let read = read.unwrap_or_else(|panic| Err(Unreadable::as_a_whole(panic)));
         self.unreadable = read.as_ref().err().cloned();
-        let after = fingerprint(&*read.map_err(io::Error::other)?, pace);
+        let after = fingerprint(&*read.map_err(io::Error::other)?, pace, || false);
         let changed = before
             .zip(after)
             .filter(|(before, after)| before.hash != after.hash);

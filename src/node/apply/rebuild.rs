@@ -41,56 +41,71 @@ pub(super) enum RebuildError {
     Frame(#[from] ApplyError),
     #[error(transparent)]
     Entry(#[from] EntryError),
+    #[error("the log ends at entry {0}")]
+    LogEnds(LogIndex),
+    #[error("the node stops")]
+    Cancelled,
     #[error("{0}")]
     Panicked(String),
 }
 
-/// Gives readers the state that callers have seen, or the newest one that can be had. `initial` is the state before the
-/// first entry.
+/// Gives readers the state that callers have seen. `initial` is the state before the first entry.
 ///
 /// # Errors
-/// If it could not get that far.
+/// If it could not get that far, or `is_cancelled`. Readers are then left with the last view, or else with the state as
+/// the panic has left it, but never with an earlier state.
 pub(super) fn rebuild<S: StateMachine>(
-    (view, current): (&StateView<S>, &mut CurrentState<S>),
+    view: &StateView<S>,
+    current: &mut CurrentState<S>,
     history: History,
     initial: Option<Box<dyn Frozen>>,
     skips: &BTreeSet<LogIndex>,
+    is_cancelled: impl Fn() -> bool,
 ) -> Result<(), RebuildError> {
     // A reader may have seen entries that were not answered yet.
-    let seen = view.last_summary().id.index;
-    let last = view.index().max(seen);
-    let mut newest = None;
+    let served = view.last_summary().id.index;
+    let last = view.index().max(served);
+    // The replay overwrites this state, and may fail before it has caught up with it.
+    let last_resort = current.try_view().ok();
+    let mut rebuilt = None;
     let replay = || {
+        if is_cancelled() {
+            return Err(RebuildError::Cancelled);
+        }
         restore(current, history.snapshot, initial)?;
-        // The views on the way are all that is left if `view` or `apply` panics further on.
-        newest = current.try_view().ok();
-        let mut runs = history.runs;
-        let mut apply_all = || {
-            while current.at.index < last
-                && let Some(run) = runs.next()
-            {
-                for entry in entries_in(&run?).take((last - current.at.index) as usize) {
-                    let entry = following(current.at.index, entry)?;
-                    if !skips.contains(&entry.id.index) {
-                        // Watchers have had these changes.
-                        let changes = &mut Changes::disabled();
-                        let _ = current.state.apply(entry, current.time_us, changes)?;
-                    }
-                    (current.at, current.time_us) = (entry.id, entry.time_us);
-                    if entry.id.index == seen && seen < last {
-                        newest = current.try_view().ok().or(newest.take());
-                    }
-                }
+        // If `view` itself panics, it may do so again at the end. The first state that may be served then has to do.
+        let fallback = last_resort.is_none().then(|| served.max(current.at.index));
+        let mut note_view = |current: &CurrentState<S>| {
+            if current.at.index >= last || fallback == Some(current.at.index) {
+                rebuilt = current.try_view().ok().or(rebuilt.take());
             }
-            Ok(())
         };
-        let applied = apply_all();
-        newest = current.try_view().ok().or(newest.take());
-        applied
+        note_view(current);
+        let mut runs = history.runs;
+        while current.at.index < last {
+            let run = runs
+                .next()
+                .ok_or(RebuildError::LogEnds(current.at.index))??;
+            for entry in entries_in(&run).take((last - current.at.index) as usize) {
+                if is_cancelled() {
+                    return Err(RebuildError::Cancelled);
+                }
+                let entry = following(current.at.index, entry)?;
+                if !skips.contains(&entry.id.index) {
+                    // Watchers have had these changes.
+                    let changes = &mut Changes::disabled();
+                    let _ = current.state.apply(entry, current.time_us, changes)?;
+                }
+                current.at = entry.id;
+                current.time_us = entry.time_us;
+                note_view(current);
+            }
+        }
+        Ok(())
     };
-    let rebuilt = catch_unwind(AssertUnwindSafe(replay));
-    view.end_rebuild(current, newest);
-    rebuilt.unwrap_or_else(|panic| Err(RebuildError::Panicked(panic_text(&panic))))
+    let replayed = catch_unwind(AssertUnwindSafe(replay));
+    view.end_rebuild(rebuilt, last_resort);
+    replayed.unwrap_or_else(|panic| Err(RebuildError::Panicked(panic_text(&panic))))
 }
 
 fn restore<S: StateMachine>(
@@ -99,15 +114,18 @@ fn restore<S: StateMachine>(
     initial: Option<Box<dyn Frozen>>,
 ) -> Result<(), RebuildError> {
     let state = &mut current.state;
-    (current.at, current.time_us) = if let Some((last, time_us, put)) = snapshot {
+    if let Some((last, time_us, put)) = snapshot {
         put(state)??;
-        (last, time_us)
+        current.at = last;
+        current.time_us = time_us;
     } else {
         let mut bytes = Vec::new();
         initial.ok_or(RebuildError::NoBase)?.write(&mut bytes)?;
         state.machine.restore(&mut &bytes[..])?;
-        (state.sessions, state.version) = (Sessions::new(state.sessions.limits), 1);
-        Default::default()
-    };
+        state.sessions = Sessions::new(state.sessions.limits);
+        state.version = 1;
+        current.at = LogId::default();
+        current.time_us = 0;
+    }
     Ok(())
 }

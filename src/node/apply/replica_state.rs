@@ -36,6 +36,8 @@ pub(crate) struct ReplicaState<S: ?Sized> {
     pub(crate) version: u16,
     /// Records how far a state machine on disk has applied the log.
     pub(crate) progress: Progress,
+    /// The size of the snapshot from which the state was last restored, or 0.
+    pub(crate) restored_bytes: u64,
     /// It comes last, so that a state of any type can be passed as one of a [`DynMachine`].
     pub(crate) machine: S,
 }
@@ -60,6 +62,7 @@ impl<S: StateMachine> ReplicaState<S> {
             sessions: Sessions::new(limits),
             version: 1,
             progress: Progress::default(),
+            restored_bytes: 0,
         }
     }
 
@@ -108,7 +111,8 @@ impl ReplicaState<dyn DynMachine> {
         &mut self,
         file: &mut SnapshotFile<F>,
     ) -> Result<Result<(), LoadError>, LoadError> {
-        let (digest, len) = (file.head.digest, file.head.session_bytes);
+        let digest = file.head.digest;
+        let len = file.head.session_bytes;
         let versions = versions_in(&file.head.configuration.1);
         let info = self.machine.info();
         if let Err(why) = info.check_versions(versions, FEATURES.1) {
@@ -130,7 +134,9 @@ impl ReplicaState<dyn DynMachine> {
         if let Err(error) = self.machine.restore(file) {
             return Ok(Err(LoadError::Machine(error.to_string())));
         }
-        (self.sessions, self.version) = (table, versions.machine);
+        self.sessions = table;
+        self.version = versions.machine;
+        self.restored_bytes = file.size().saturating_sub(len);
         let rest = io::copy(file, &mut io::sink()).map_err(FileError::from)?;
         if rest > 0 || !file.is_read() {
             return Err(LoadError::LeftOver);
@@ -191,8 +197,10 @@ pub(super) fn following(
         why,
     })?;
     if entry.id.index != applied + 1 {
-        let (index, after) = (entry.id.index, applied);
-        return Err(ApplyError::OutOfOrder { index, after });
+        return Err(ApplyError::OutOfOrder {
+            index: entry.id.index,
+            after: applied,
+        });
     }
     Ok(entry)
 }

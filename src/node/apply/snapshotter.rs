@@ -5,6 +5,7 @@
 use std::collections::VecDeque;
 use std::io::{self, Read};
 use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
 
 use bytes::Bytes;
 
@@ -29,6 +30,14 @@ pub(crate) struct RestingState {
     pub(super) index: LogIndex,
     pub(super) digest: u128,
     pub(super) state: Box<dyn SerdeState>,
+    /// A command sets this, and waits until it is dropped. It comes after `state`, so that it is dropped later.
+    pub(super) cancelled: Arc<AtomicBool>,
+}
+
+impl RestingState {
+    pub(crate) fn is_cancelled(&self) -> bool {
+        self.cancelled.load(Ordering::Relaxed)
+    }
 }
 
 /// A job of the [`Snapshotter`].
@@ -317,7 +326,7 @@ impl<F: Files> Snapshotter<F> {
     }
 
     fn fingerprint(&mut self, resting: RestingState) -> SnapshotEvent {
-        let found = fingerprint(&*resting.state, &mut self.pace);
+        let found = fingerprint(&*resting.state, &mut self.pace, || resting.is_cancelled());
         SnapshotEvent::Fingerprinted(found.map(|found| StateHashes {
             index: resting.index,
             digest: resting.digest,

@@ -1,22 +1,19 @@
 //! The state as the applier changes it, and as readers see it.
 //!
-//! A state in memory and its readers [take turns](super::turns). A store on disk has its own
-//! [reasons and rules](super::store_views).
+//! Views of a [state in memory](super::memory_views) and of a [store on disk](super::store_views) follow different rules.
 
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::sync::{Arc, mpsc};
-use std::time::Instant;
 
 use tokio::sync::oneshot;
 
 use super::applied::{Applied, Summary};
 use super::applied_index::AppliedIndex;
-use super::patience::Patience;
+use super::memory_views::{IfClosed, MemoryViews, View};
 use super::replica_error::{ApplyError, ViewError};
 use super::replica_state::ReplicaState;
 use super::store_views::{Opened, Reader, StoreViews};
 use super::sync::{Mutex, MutexGuard, PoisonError, TryLockError};
-use super::turns::{Turns, View};
 use crate::node::panics::panic_text;
 use crate::state_machine::StateMachine;
 use crate::types::{LogId, LogIndex, Micros};
@@ -41,10 +38,9 @@ impl<S: StateMachine> CurrentState<S> {
         }
     }
 
-    fn view(&self) -> View<S::View> {
-        let begun = Instant::now();
-        let applied = self.with_index(self.state.machine.view());
-        View::new(applied, begun.elapsed())
+    /// Makes a view of a state in memory. Panics if the state machine does.
+    pub(super) fn view(&self) -> View<S::View> {
+        View::new(self.with_index(self.state.machine.view()))
     }
 
     /// Makes a view of a state in memory, unless the state machine panics.
@@ -80,7 +76,7 @@ impl<S: StateMachine> CurrentState<S> {
 
 /// The readers of a state.
 enum Readers<V> {
-    Memory(Turns<V>),
+    Memory(MemoryViews<V>),
     /// With the summary of the state after the last transaction.
     Store(StoreViews<Applied<V>>, Mutex<Summary>),
 }
@@ -111,7 +107,7 @@ impl<S: StateMachine> StateView<S> {
             let summary = Mutex::new(current.summary());
             Readers::Store(StoreViews::new(S::SHARES_VIEWS), summary)
         } else {
-            Readers::Memory(Turns::new(current.view()))
+            Readers::Memory(MemoryViews::new(current.view()))
         };
         Self {
             readers,
@@ -122,9 +118,9 @@ impl<S: StateMachine> StateView<S> {
 
     /// The readers of a state in memory.
     #[inline]
-    pub(super) fn turns(&self) -> Option<&Turns<S::View>> {
+    pub(super) fn memory_views(&self) -> Option<&MemoryViews<S::View>> {
         match &self.readers {
-            Readers::Memory(turns) => Some(turns),
+            Readers::Memory(views) => Some(views),
             Readers::Store(..) => None,
         }
     }
@@ -137,7 +133,7 @@ impl<S: StateMachine> StateView<S> {
     /// The number of readers that wait for a view.
     pub(crate) fn waiting(&self) -> usize {
         match &self.readers {
-            Readers::Memory(turns) => turns.waiting(),
+            Readers::Memory(views) => views.waiting(),
             Readers::Store(views, _) => views.waiting(),
         }
     }
@@ -145,7 +141,7 @@ impl<S: StateMachine> StateView<S> {
     /// Whether a reader waits for a view of a state in memory.
     #[inline]
     pub(crate) fn is_wanted(&self) -> bool {
-        self.turns().is_some_and(Turns::is_wanted)
+        self.memory_views().is_some_and(MemoryViews::is_wanted)
     }
 
     /// Publishes a view of a state in memory, or opens views of a store for the readers that wait. Panics if a state
@@ -153,28 +149,12 @@ impl<S: StateMachine> StateView<S> {
     pub(crate) fn update(&self, current: &CurrentState<S>) {
         match &self.readers {
             Readers::Memory(_) if current.hidden => {}
-            Readers::Memory(turns) => turns.serve(current.view()),
+            Readers::Memory(views) => drop(views.serve(current.view())),
             Readers::Store(views, summary) => {
                 *lock(summary) = current.summary();
                 views.keep(None);
                 views.serve(|| current.open_view());
             }
-        }
-    }
-
-    /// Makes a view before a reader asks, if that is [due](Turns::is_offer_due). Returns whether it did.
-    pub(crate) fn offer(&self, current: &CurrentState<S>, patience: &Patience) -> bool {
-        let turns = (self.turns()).filter(|it| !current.hidden && it.is_offer_due(patience));
-        turns
-            .inspect(|it| it.serve(current.view().kept()))
-            .is_some()
-    }
-
-    /// Takes the view of a state in memory back from readers, so that the next commands need not copy the state.
-    pub(crate) fn take_back(&self, patience: &mut Patience) {
-        if let Some(turns) = self.turns() {
-            let view = turns.take_back(self.index(), patience, Patience::wait);
-            patience.begin_turn(view);
         }
     }
 
@@ -193,10 +173,10 @@ impl<S: StateMachine> StateView<S> {
     pub(crate) fn release(&self) -> Option<ApplyError> {
         match &self.readers {
             Readers::Store(views, _) => views.serve(|| self.current().open_view()),
-            Readers::Memory(turns) if turns.waiting() > 0 => {
+            Readers::Memory(views) if views.waiting() > 0 => {
                 let mut current = self.current();
                 match (!current.hidden).then(|| current.try_view())? {
-                    Ok(view) => turns.serve(view),
+                    Ok(view) => drop(views.serve(view)),
                     Err(why) => {
                         current.hidden = true;
                         self.fail(&why);
@@ -211,27 +191,30 @@ impl<S: StateMachine> StateView<S> {
 
     /// A state in memory is hidden for good, so its readers need a rebuilt one.
     pub(crate) fn fail(&self, why: &ApplyError) {
-        if let Some(turns) = self.turns() {
-            turns.fail(self.index(), why);
+        if let Some(views) = self.memory_views() {
+            views.fail(self.index(), why);
         }
     }
 
     /// Whether readers wait for [`end_rebuild`](Self::end_rebuild).
     pub(crate) fn is_rebuilding(&self) -> bool {
-        self.turns().is_some_and(Turns::is_rebuilding)
+        self.memory_views().is_some_and(MemoryViews::is_rebuilding)
     }
 
-    /// Gives readers the `rebuilt` view. If there is no whole state at all, [`older`](Self::older) returns `current` as
-    /// it is.
-    pub(super) fn end_rebuild(&self, current: &CurrentState<S>, rebuilt: Option<View<S::View>>) {
-        if let Some(turns) = self.turns() {
-            turns.end_rebuild(self.index(), rebuilt, || current.try_view().ok());
+    /// Gives readers the `rebuilt` view. If no whole state is left, [`older`](Self::older) returns the `last_resort`.
+    pub(super) fn end_rebuild(
+        &self,
+        rebuilt: Option<View<S::View>>,
+        last_resort: Option<View<S::View>>,
+    ) {
+        if let Some(views) = self.memory_views() {
+            views.end_rebuild(self.index(), rebuilt, last_resort);
         }
     }
 
     /// The newest view that is left of a state in memory whose reads fail.
     pub(crate) fn older(&self) -> Option<Arc<Applied<S::View>>> {
-        self.turns()?.older()
+        self.memory_views()?.older()
     }
 
     /// The lowest index that [`applied`](Self::applied) returns.
@@ -243,7 +226,7 @@ impl<S: StateMachine> StateView<S> {
     /// hangs.
     pub(crate) fn latest(&self) -> Option<Summary> {
         match &self.readers {
-            Readers::Memory(turns) => turns.try_summary(self.index()),
+            Readers::Memory(views) => views.try_summary(self.index()),
             Readers::Store(_, summary) => Some(*lock(summary)),
         }
     }
@@ -251,19 +234,29 @@ impl<S: StateMachine> StateView<S> {
     /// The summary of the latest view, however old that is.
     pub(crate) fn last_summary(&self) -> Summary {
         match &self.readers {
-            Readers::Memory(turns) => turns.summary(),
+            Readers::Memory(views) => views.summary(),
             Readers::Store(_, summary) => *lock(summary),
         }
     }
 
-    /// The state at the last entry applied, or a later one. If there is no view of it, waits for the readers' turn, or
+    /// The state at the last entry applied, or a later one. If there is no view of it, waits for the next view, or
     /// for the transaction or sync of a store.
     ///
     /// # Errors
     /// If a store on disk cannot open a view, or the state machine has panicked and this state cannot be had.
     pub(crate) fn applied(&self) -> Opened<Applied<S::View>> {
+        self.block_for_view(IfClosed::Wait)
+    }
+
+    /// As [`applied`](Self::applied), on a thread that other readers may need in order to drop their views, such as a
+    /// runtime's worker. It does not wait while the applier waits for those.
+    pub(crate) fn applied_on_shared_thread(&self) -> Opened<Applied<S::View>> {
+        self.block_for_view(IfClosed::Take)
+    }
+
+    fn block_for_view(&self, if_closed: IfClosed) -> Opened<Applied<S::View>> {
         let mut answer = None;
-        let at_once = self.request(true, || {
+        let at_once = self.request(if_closed, || {
             let (reply, receiver) = mpsc::channel();
             answer = Some(receiver);
             Reader::Thread(reply)
@@ -275,7 +268,7 @@ impl<S: StateMachine> StateView<S> {
     /// As [`applied`](Self::applied), without blocking a thread.
     pub(crate) async fn applied_async(&self) -> Opened<Applied<S::View>> {
         let mut answer = None;
-        let at_once = self.request(false, || {
+        let at_once = self.request(IfClosed::Wait, || {
             let (reply, receiver) = oneshot::channel();
             answer = Some(receiver);
             Reader::Task(reply)
@@ -287,15 +280,26 @@ impl<S: StateMachine> StateView<S> {
         opened.unwrap_or(Err(ViewError::Ended))
     }
 
+    /// Asks for what [`applied`](Self::applied) returns, and leaves the wait to the caller.
+    pub(crate) fn applied_later(&self) -> oneshot::Receiver<Opened<Applied<S::View>>> {
+        let (reply, answer) = oneshot::channel();
+        let mut reply = Some(Reader::Task(reply));
+        let mut reader = || reply.take().expect("a request is answered in one way");
+        if let Some(opened) = self.request(IfClosed::Wait, &mut reader) {
+            reader().answer(opened);
+        }
+        answer
+    }
+
     /// Returns the view, or has it sent to `reader`.
     fn request(
         &self,
-        blocks: bool,
+        if_closed: IfClosed,
         reader: impl FnOnce() -> Reader<Applied<S::View>>,
     ) -> Option<Opened<Applied<S::View>>> {
         let wanted = self.index();
-        let turns = match &self.readers {
-            Readers::Memory(turns) => turns,
+        let views = match &self.readers {
+            Readers::Memory(views) => views,
             Readers::Store(views, _) => {
                 let open = || Some(self.try_current()?.open_view());
                 views.request(reader(), |view| view.id.index >= wanted, open);
@@ -311,7 +315,7 @@ impl<S: StateMachine> StateView<S> {
             current.hidden = view.is_err();
             Some(view.map_err(ViewError::Apply))
         };
-        turns.request((wanted, blocks), make, reader)
+        views.request(wanted, if_closed, make, reader)
     }
 
     /// The state, unless the applier holds it.

@@ -2,6 +2,7 @@
 //! everything that waits for a disk.
 
 use std::io;
+use std::sync::Arc;
 
 mod compaction;
 #[cfg(any(test, feature = "sim"))]
@@ -262,8 +263,11 @@ impl<M: Medium, N: RaftNetwork> Driver<M, N> {
         let stored = self.snapshots.stored;
         let first = stored.map_or(0, |stored| stored.last.index) + 1;
         self.snapshots.rebuilt_from = stored.map(|stored| stored.last);
-        // Readers of a stopped node need the state too, so a shutdown does not cancel this.
-        let snapshot = stored.map(|it| (it.last, it.time_us, self.put_snapshot(it.last, || false)));
+        let snapshot = stored.map(|stored| {
+            let shared = Arc::clone(&self.shared);
+            let put = self.put_snapshot(stored.last, move || shared.is_halted());
+            (stored.last, stored.time_us, put)
+        });
         let runs = Box::new(self.log.read_later(first, self.applying.dispatched));
         (self.apply)(ApplyJob::Rebuild(History { snapshot, runs }));
     }

@@ -1,20 +1,27 @@
-//! The applier copies the state only for a reader that holds on to it.
+//! The applier copies a costly state only for a reader that holds on to it, and leaves readers the view of a cheap one.
 
 use std::cell::Cell;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use bytes::Bytes;
+
 use crate::entry::frame;
 use crate::node::apply::applied::Applied;
 use crate::node::apply::applier::{Applier, ApplyJob};
+use crate::node::apply::rebuild::History;
 use crate::node::apply::replica_state::ReplicaState;
+use crate::node::apply::snapshotter::{SnapshotEvent, SnapshotJob, Snapshotter};
 use crate::node::apply::state_view::StateView;
 use crate::node::clock::Clock;
 use crate::node::context::NodeContext;
+use crate::node::inbox::Queues;
 use crate::node::proposal::envelope::encode;
 use crate::node::start::one_thread::CLUSTER;
+use crate::snapshot::SnapshotFolder;
 use crate::state_machine::{ApplyContext, InMemory, SerdeStateMachine};
 use crate::types::{EntryKind, LogId, ReplicaId};
+use crate::wal::MemoryDisk;
 
 thread_local! {
     /// The copies that the applier of this test has made.
@@ -23,6 +30,8 @@ thread_local! {
     static COST: Cell<Duration> = const { Cell::new(Duration::ZERO) };
     /// A view that is dropped during the next copy.
     static HELD_UNTIL_COPY: Cell<Option<Arc<Count>>> = const { Cell::new(None) };
+    /// What the next command does besides counting.
+    static DURING_APPLY: Cell<Option<Box<dyn FnOnce()>>> = const { Cell::new(None) };
 }
 
 #[derive(Default, serde::Serialize, serde::Deserialize)]
@@ -43,10 +52,19 @@ impl SerdeStateMachine for Count {
 
     fn apply(&mut self, _: &ApplyContext, (): ()) {
         self.0 += 1;
+        if let Some(work) = DURING_APPLY.take() {
+            work();
+        }
     }
 }
 
 type Machine = InMemory<Count>;
+
+fn commands(first: u64, last: u64) -> Vec<Bytes> {
+    let payload = encode::<Machine>(None, &()).expect("a command");
+    let run = |index| frame(LogId::new(1, index), EntryKind::Command, index, &payload);
+    (first..=last).map(run).collect()
+}
 
 /// An applier on the test's thread.
 struct Fixture {
@@ -58,12 +76,20 @@ impl Fixture {
     /// It has seen that a copy takes `cost`, from the one that keeps its initial state.
     fn taught(cost: Duration) -> Self {
         COST.set(cost);
-        let (me, at, start) = (
-            ReplicaId::default(),
-            ([127, 0, 0, 1], 1),
-            Default::default(),
-        );
-        let view = Arc::new(StateView::new(ReplicaState::new(Machine::default()), start));
+        let mut fixture = Self::restored(0, 0);
+        fixture.apply(1);
+        assert_eq!(COPIES.take(), 1);
+        fixture
+    }
+
+    /// It starts from a snapshot of `bytes` at entry `index`, and has timed no copy.
+    fn restored(index: u64, bytes: u64) -> Self {
+        let me = ReplicaId::default();
+        let at = ([127, 0, 0, 1], 1);
+        let start = (LogId::new(index.min(1), index), 0);
+        let mut state = ReplicaState::new(InMemory::new(Count(index)));
+        state.restored_bytes = bytes;
+        let view = Arc::new(StateView::new(state, start));
         let (clock, inbox) = (Clock::start(), Arc::default());
         let shared = Arc::new(NodeContext::new(
             me,
@@ -75,18 +101,13 @@ impl Fixture {
             start,
         ));
         let applier = Applier::new(Arc::clone(&shared));
-        let mut fixture = Self { shared, applier };
-        fixture.apply(1);
-        assert_eq!(COPIES.take(), 1);
-        fixture
+        Self { shared, applier }
     }
 
     fn apply(&mut self, count: u64) {
-        let payload = encode::<Machine>(None, &()).expect("a command");
         let before = self.shared.applied_index();
-        let run = |index| frame(LogId::new(1, index), EntryKind::Command, index, &payload);
         let last = before + count;
-        let runs = (before + 1..=last).map(run).collect();
+        let runs = commands(before + 1, last);
         assert_eq!(self.applier.run(ApplyJob::Entries { runs, last }), Ok(()));
     }
 
@@ -122,7 +143,7 @@ fn a_short_read_is_waited_for_and_that_is_no_apply_time() {
 
 #[test]
 fn a_view_that_is_held_stays_as_it_was_and_costs_one_copy() {
-    let mut fixture = Fixture::taught(Duration::from_millis(5));
+    let mut fixture = Fixture::taught(Duration::from_millis(50));
     let held = fixture.read();
     (0..3).for_each(|_| fixture.apply(10));
     assert_eq!((held.view.0, fixture.read().view.0), (1, 31));
@@ -160,4 +181,100 @@ fn no_reader_is_waited_for_if_a_snapshot_shares_the_state() {
     let begun = Instant::now();
     fixture.apply(1);
     assert!(begun.elapsed() < cost / 2, "{:?}", begun.elapsed());
+}
+
+#[test]
+fn a_cheap_state_is_read_during_a_command_also_after_a_restart() {
+    for mut fixture in [Fixture::taught(Duration::ZERO), Fixture::restored(1, 1000)] {
+        fixture.read();
+        let shared = Arc::clone(&fixture.shared);
+        DURING_APPLY.set(Some(Box::new(move || {
+            let mut answer = shared.typed_view::<Machine>().applied_later();
+            let read = answer.try_recv().expect("it does not wait for the command");
+            assert_eq!(read.expect("no panic").view.0, 1);
+        })));
+        fixture.apply(1);
+    }
+}
+
+#[test]
+fn a_large_state_is_not_copied_after_a_restart_for_readers_that_overlap() {
+    let mut fixture = Fixture::restored(1, 1 << 30);
+    let readers = [(); 4].map(|()| {
+        let shared = Arc::clone(&fixture.shared);
+        std::thread::spawn(move || {
+            while let Ok(held) = shared.try_applied::<Machine>()
+                && held.view.0 < 20
+            {
+                std::thread::sleep(Duration::from_millis(1));
+            }
+        })
+    });
+    for _ in 0..20 {
+        std::thread::sleep(Duration::from_millis(1));
+        fixture.apply(1);
+    }
+    for reader in readers {
+        reader.join().expect("no panic");
+    }
+    assert_eq!(COPIES.get(), 0);
+}
+
+#[test]
+fn a_command_cancels_the_fingerprint_of_a_costly_state_instead_of_copying_it() {
+    let mut fixture = Fixture::restored(1, 1 << 40);
+    assert_eq!(fixture.applier.run(ApplyJob::Fingerprint), Ok(()));
+    let mut queues = Queues::default();
+    fixture.shared.inbox.take(&mut queues);
+    let Some(SnapshotEvent::Resting(resting)) = queues.snapshots.pop() else {
+        panic!("the applier has passed no state on");
+    };
+    let fingerprint = std::thread::spawn(move || {
+        let folder = SnapshotFolder::new(&Arc::new(MemoryDisk::new()));
+        let mut snapshotter = Snapshotter::new(folder, Box::new(|_| Ok(())));
+        let begun = Instant::now();
+        while !resting.is_cancelled() && begun.elapsed() < Duration::from_secs(20) {
+            std::thread::sleep(Duration::from_millis(1));
+        }
+        snapshotter.push(SnapshotJob::Fingerprint(resting));
+        matches!(snapshotter.step(), Some(SnapshotEvent::Fingerprinted(None)))
+    });
+    fixture.apply(1);
+    assert!(
+        fingerprint.join().expect("no panic"),
+        "it was not cancelled"
+    );
+    assert_eq!(COPIES.get(), 0);
+}
+
+/// Panics halfway through entry 201, and does `during_replay` in the first command of the rebuild. Returns what `read`
+/// and `state` show.
+fn after_a_rebuild(during_replay: fn(&NodeContext)) -> (Option<u64>, u64) {
+    let mut fixture = Fixture::taught(Duration::from_millis(50));
+    fixture.apply(199);
+    assert_eq!(fixture.read().view.0, 200);
+    DURING_APPLY.set(Some(Box::new(|| panic!("told to"))));
+    let runs = commands(201, 201);
+    let failed = fixture.applier.run(ApplyJob::Entries { runs, last: 201 });
+    failed.expect_err("it panics");
+    let shared = Arc::clone(&fixture.shared);
+    DURING_APPLY.set(Some(Box::new(move || during_replay(&shared))));
+    let history = History {
+        snapshot: None,
+        runs: Box::new(commands(1, 201).into_iter().map(Ok)),
+    };
+    assert_eq!(fixture.applier.run(ApplyJob::Rebuild(history)), Ok(()));
+    let read = fixture.shared.try_applied::<Machine>().ok();
+    (read.map(|read| read.view.0), fixture.read().view.0)
+}
+
+#[test]
+fn the_state_never_goes_back_if_its_rebuild_panics_or_a_stop_cancels_it() {
+    assert_eq!(after_a_rebuild(|_| ()), (Some(200), 200));
+    assert_eq!(after_a_rebuild(|_| panic!("again")), (None, 201));
+    let stop = |shared: &NodeContext| {
+        shared.halt_after(Duration::ZERO);
+        while !shared.is_halted() {}
+    };
+    assert_eq!(after_a_rebuild(stop), (None, 201));
 }

@@ -508,22 +508,19 @@ async fn a_watcher_sleeps_until_a_change_or_the_next_progress_report() {
 
 /// An entry that is applied between the two would be in neither the state nor the changes.
 #[test]
-fn a_watch_joins_the_feed_before_it_reads_the_state() {
+fn a_watch_joins_the_feed_and_does_not_block_while_it_waits_for_the_state() {
     let shared = &Alone::new().shared;
-    std::thread::scope(|scope| {
-        // A reader now has to wait for the state.
-        let applying = shared.typed_view::<Router>().current();
-        let _driver_waits = shared.view.reached().raise(1, 1);
-        let joins =
-            scope.spawn(|| StateWatch::<Router>::new(Arc::clone(shared), &WatchOptions::default()));
-        while !shared.typed_view::<Router>().is_wanted() && !joins.is_finished() {
-            std::thread::yield_now();
-        }
-        let watchers = shared.feed.watchers();
-        drop(applying);
-        shared.typed_view::<Router>().release();
-        assert_eq!(watchers, 1);
-    });
+    // A reader now has to wait for the state.
+    let applying = shared.typed_view::<Router>().current();
+    let _driver_waits = shared.view.reached().raise(1, 1);
+    let watch = StateWatch::<Router>::new(Arc::clone(shared), &WatchOptions::default());
+    let mut watch = watch.expect("it begins");
+    assert_eq!(shared.feed.watchers(), 1);
+    assert!(matches!(watch.try_next(), Ok(None)));
+    assert_eq!(watch.resume_from(), None);
+    drop(applying);
+    shared.typed_view::<Router>().release();
+    assert!(matches!(watch.try_next(), Ok(Some(WatchEvent::State(_)))));
 }
 
 /// A watcher, and the index up to which it has everything, or is about to read the state.

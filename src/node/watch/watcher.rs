@@ -4,7 +4,8 @@ use std::pin::pin;
 use std::sync::Arc;
 use std::time::Duration;
 
-use tokio::sync::watch;
+use tokio::sync::oneshot::error::TryRecvError;
+use tokio::sync::{oneshot, watch};
 use tokio::time::{Instant, sleep_until};
 
 use super::feed::{Cursor, Next};
@@ -12,6 +13,8 @@ use super::segment::Segment;
 use super::topics::Filter;
 use crate::config::limits;
 use crate::node::apply::applied::Applied;
+use crate::node::apply::replica_error::ViewError;
+use crate::node::apply::store_views::Opened;
 use crate::node::context::NodeContext;
 use crate::node::handle::RaftNode;
 use crate::node::panics::guarded;
@@ -172,6 +175,8 @@ pub struct StateWatch<S: StateMachine = DefaultStateMachine> {
 }
 
 enum Phase<S: StateMachine> {
+    /// Waits for a view of the state, since the applier was busy.
+    Opening(oneshot::Receiver<Opened<Applied<S::View>>>),
     /// Reads the state: the records of this prefix, after this key.
     Reading {
         state: Arc<Applied<S::View>>,
@@ -322,9 +327,27 @@ impl<S: StateMachine> StateWatch<S> {
         Ok(watch)
     }
 
+    /// Asks for a view of the state. It never waits, since the caller may be a runtime's worker.
     fn read(&mut self) {
         self.segment = None;
-        match self.shared.try_applied::<S>() {
+        self.phase = Phase::Opening(self.shared.typed_view::<S>().applied_later());
+        self.take_view();
+    }
+
+    /// Begins to read the view that was asked for, if it has arrived.
+    fn take_view(&mut self) {
+        let Phase::Opening(answer) = &mut self.phase else {
+            return;
+        };
+        match answer.try_recv() {
+            Ok(opened) => self.begin_reading(opened),
+            Err(TryRecvError::Closed) => self.begin_reading(Err(ViewError::Ended)),
+            Err(TryRecvError::Empty) => {}
+        }
+    }
+
+    fn begin_reading(&mut self, opened: Opened<Applied<S::View>>) {
+        match self.shared.reported(opened) {
             Ok(state) => {
                 self.phase = Phase::Reading {
                     state,
@@ -358,6 +381,12 @@ impl<S: StateMachine> StateWatch<S> {
                 }
                 Step::Idle => {}
             }
+            // There is no progress to report before the state.
+            if let Phase::Opening(answer) = &mut self.phase {
+                let opened = answer.await.unwrap_or(Err(ViewError::Ended));
+                self.begin_reading(opened);
+                continue;
+            }
             if self.progress_due <= Instant::now() {
                 return Ok(self.progress());
             }
@@ -387,7 +416,7 @@ impl<S: StateMachine> StateWatch<S> {
     /// The index to resume from; none before the whole state was delivered.
     pub fn resume_from(&self) -> Option<LogIndex> {
         match self.phase {
-            Phase::Reading { .. } | Phase::Failed => None,
+            Phase::Opening(_) | Phase::Reading { .. } | Phase::Failed => None,
             Phase::Replaying(_) | Phase::Following => Some(self.seen),
         }
     }
@@ -401,6 +430,7 @@ impl<S: StateMachine> StateWatch<S> {
     }
 
     fn step(&mut self) -> Result<Step, WatchEnded> {
+        self.take_view();
         for _ in 0..SEGMENTS_PER_YIELD {
             if let Some(entry) = self.next_entry() {
                 self.seen = entry.index;
@@ -409,6 +439,7 @@ impl<S: StateMachine> StateWatch<S> {
             }
             let feed = &self.shared.feed;
             let next = match &mut self.phase {
+                Phase::Opening(_) => return Ok(Step::Idle),
                 Phase::Reading { .. } => feed.check(&mut self.cursor),
                 Phase::Replaying(number) => feed.replay(&mut self.cursor, number, self.seen),
                 Phase::Following => feed.take(&mut self.cursor),
@@ -436,7 +467,7 @@ impl<S: StateMachine> StateWatch<S> {
     fn nothing(&mut self, index: LogIndex, time_us: Micros) -> Step {
         match self.phase {
             Phase::Reading { .. } => self.read_some().map_or(Step::Again, Step::Event),
-            Phase::Failed => Step::Again,
+            Phase::Opening(_) | Phase::Failed => Step::Again,
             Phase::Replaying(_) => {
                 (self.seen, self.time_us) = (self.seen.max(index), time_us);
                 self.phase = Phase::Following;
@@ -453,7 +484,7 @@ impl<S: StateMachine> StateWatch<S> {
     fn restored(&mut self, index: LogIndex) -> Option<WatchEvent> {
         let known = match &self.phase {
             Phase::Reading { state, .. } => state.id.index,
-            Phase::Replaying(_) | Phase::Following | Phase::Failed => self.seen,
+            Phase::Opening(_) | Phase::Replaying(_) | Phase::Following | Phase::Failed => self.seen,
         };
         if known >= index {
             // These changes were delivered or read: none is missing.
@@ -566,10 +597,16 @@ impl<S: StateMachine> StateWatch<S> {
     /// changes do not wake stalled watchers.
     pub(crate) async fn until_stalled(&self) {
         let feed = &self.shared.feed;
+        // A view that has yet to be taken is of about this entry.
+        let asked_at = self.shared.applied_index();
         loop {
             tokio::time::sleep(STALL).await;
             // The view also holds the records that are not watched, so changes of any key make it cost memory.
-            let is_outdated = matches!(&self.phase, Phase::Reading { state, .. } if state.id.index < feed.start());
+            let is_outdated = match &self.phase {
+                Phase::Opening(answer) => !answer.is_empty() && asked_at < feed.start(),
+                Phase::Reading { state, .. } => state.id.index < feed.start(),
+                _ => false,
+            };
             if is_outdated || feed.is_behind(&self.cursor) {
                 return self.shared.metrics.watches_behind.increment(1);
             }

@@ -1,7 +1,7 @@
 //! Compares the fingerprints of serde states when writes pause.
 //!
-//! A fingerprint takes a pass over the whole state, so a large state gets one only in some pauses. The member whose
-//! turn comes first asks the voters for theirs, and that makes them choose the same pause. A fingerprint travels only
+//! A fingerprint takes a pass over the whole state, so a large state gets one only in some pauses. The member that
+//! begins first asks the voters for theirs, and that makes them choose the same pause. A fingerprint travels only
 //! in the answer, so no release gets one that does not know it.
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -58,10 +58,13 @@ impl Fingerprints {
             return false;
         }
         let asked = self.asked == applied && now >= self.begun_at + ASKED_SPACING * self.took;
-        // The time counts twice, because a command that arrives meanwhile has to copy the state.
+        // With twice the spacing of digests, fingerprints take 1 % of the time. One that a command has cancelled counts
+        // with the time that it ran.
         if self.idle.is_due(now, applied, 2 * self.took) || asked {
             self.idle.note_request(now);
-            (self.index, self.begun_at, self.next_query) = (applied, now, now);
+            self.index = applied;
+            self.begun_at = now;
+            self.next_query = now;
             self.settled.clear();
             self.running = true;
         }
@@ -69,7 +72,8 @@ impl Fingerprints {
     }
 
     pub(in crate::node::driver) fn finish(&mut self, now: Micros, own: Option<StateHashes>) {
-        (self.running, self.took) = (false, now.saturating_sub(self.begun_at));
+        self.running = false;
+        self.took = now.saturating_sub(self.begun_at);
         self.own = own.filter(|it| it.index >= self.version_since);
         self.next_query = now;
     }

@@ -3,14 +3,13 @@
 use std::pin::pin;
 use std::sync::{Arc, mpsc};
 use std::task::{Context, Poll, Waker};
-use std::time::Duration;
 
 use crate::concurrency::modelled as sync;
-use crate::node::apply::{applied, patience, replica_error, replica_state, store_views};
+use crate::node::apply::{applied, copy_policy, replica_error, replica_state, store_views};
 use crate::state_machine::{ApplyContext, InMemory, SerdeStateMachine, StateMachine};
 use crate::types::{LogId, LogIndex};
 use applied::Applied;
-use patience::{Patience, TakenBack};
+use copy_policy::{Treatment, Withdrawal};
 use replica_state::ReplicaState;
 use store_views::{Opened, Reader};
 use sync::{block_on, check, thread};
@@ -24,20 +23,21 @@ use sync::{block_on, check, thread};
 mod applied_index;
 #[allow(
     clippy::duplicate_mod,
+    dead_code,
+    reason = "the node's own, with loom's primitives"
+)]
+#[path = "../../apply/memory_views.rs"]
+mod memory_views;
+#[allow(
+    clippy::duplicate_mod,
     clippy::module_inception,
     dead_code,
     reason = "the node's own, with loom's primitives"
 )]
 #[path = "../../apply/state_view.rs"]
 mod state_view;
-#[allow(
-    clippy::duplicate_mod,
-    dead_code,
-    reason = "the node's own, with loom's primitives"
-)]
-#[path = "../../apply/turns.rs"]
-mod turns;
 
+use memory_views::IfClosed;
 use state_view::{CurrentState, StateView};
 
 /// The number of its commands.
@@ -93,15 +93,10 @@ fn state() -> Arc<State> {
     Arc::new(State { view, request })
 }
 
-/// Takes the view back, and looks once more if it is held. Copies seem so costly that no real time matters.
-fn take_back(state: &State, mut meanwhile: impl FnMut()) -> TakenBack {
-    let mut patience = Patience::default();
-    for _ in 0..2 {
-        patience.begin_turn(TakenBack::Held);
-        patience.measured(Duration::from_secs(3600));
-    }
-    let turns = state.turns().expect("it is in memory");
-    turns.take_back(state.index(), &mut patience, |_| {
+/// Withdraws the view of a costly state, and looks once more if it is held.
+fn withdraw(state: &State, mut meanwhile: impl FnMut()) -> Withdrawal {
+    let views = state.memory_views().expect("it is in memory");
+    views.withdraw(Treatment::Await, || {
         meanwhile();
         false
     })
@@ -110,11 +105,11 @@ fn take_back(state: &State, mut meanwhile: impl FnMut()) -> TakenBack {
 /// Applies one entry for each command, in one piece of work, as the applier does.
 fn apply(state: &State, entries: std::ops::RangeInclusive<LogIndex>) {
     let mut current = state.current();
-    take_back(state, || ());
+    withdraw(state, || ());
     for index in entries {
         if state.is_wanted() {
             state.update(&current);
-            take_back(state, || ());
+            withdraw(state, || ());
         }
         let (term, time_us) = (1, index);
         let context = ApplyContext {
@@ -126,9 +121,12 @@ fn apply(state: &State, entries: std::ops::RangeInclusive<LogIndex>) {
         current.at = LogId::new(term, index);
     }
     let _ = state.reached.raise(current.at.index, current.at.index);
+    state
+        .memory_views()
+        .expect("in memory")
+        .retire(state.index());
     drop(current);
     assert_eq!(state.release(), None);
-    state.turns().expect("in memory").retire(state.index());
 }
 
 /// A state of one whole entry, and not older than what was answered before the read.
@@ -153,18 +151,19 @@ fn a_held_view_never_changes_and_blocks_no_command() {
 
 /// The task that holds the view may need the thread that the other reader would block.
 #[test]
-fn while_the_applier_waits_only_readers_that_block_get_the_view() {
+fn while_the_applier_waits_only_readers_on_shared_threads_get_the_view() {
     check(|| {
         let state = state();
-        let (_current, turns) = (state.current(), state.turns().expect("it is in memory"));
+        let _current = state.current();
+        let views = state.memory_views().expect("it is in memory");
         let (reply, answer) = mpsc::channel();
         let request =
-            |blocks| turns.request((0, blocks), || None, || Reader::Thread(reply.clone()));
-        let _held = request(false).expect("at once");
-        let taken = take_back(&state, || {
-            assert!(request(true).is_some() && request(false).is_none());
+            |if_closed| views.request(0, if_closed, || None, || Reader::Thread(reply.clone()));
+        let _held = request(IfClosed::Wait).expect("at once");
+        let taken = withdraw(&state, || {
+            assert!(request(IfClosed::Take).is_some() && request(IfClosed::Wait).is_none());
         });
-        assert_eq!(taken, TakenBack::Held);
+        assert_eq!(taken, Withdrawal::Held);
         let answer = answer.try_recv().expect("it shares the copy");
         assert_current(&answer.expect("no panic"), 0);
     });
@@ -174,20 +173,23 @@ fn while_the_applier_waits_only_readers_that_block_get_the_view() {
 fn a_reader_gets_the_rebuilt_state_and_never_half_a_change() {
     check(|| {
         let state = state();
-        state.turns().expect("in memory").set_has_applier(true);
+        state
+            .memory_views()
+            .expect("in memory")
+            .set_has_applier(true);
         apply(&state, 1..=1);
         let theirs = Arc::clone(&state);
         let reader = thread::spawn(move || block_on(theirs.applied_async()).expect("rebuilt"));
         let with = |count| InMemory::new(Count(count));
         let mut current = state.current();
-        take_back(&state, || ());
+        withdraw(&state, || ());
         (current.state.machine, current.hidden) = (with(7), true);
         state.fail(&replica_error::ApplyError::AppliedSkipped(2));
         drop(current);
         assert_eq!(state.release(), None);
         let mut current = state.current();
         current.state.machine = with(1);
-        state.end_rebuild(&current, current.try_view().ok());
+        state.end_rebuild(current.try_view().ok(), None);
         drop(current);
         assert_current(&reader.join().expect("no panic"), 1);
     });

@@ -1,82 +1,88 @@
-//! Commands and readers take turns at a state in memory.
+//! Views of a state in memory, which are made on demand and withdrawn before commands would have to copy the state.
 //!
-//! A command must copy whatever a view still shares with the state, which for a std collection is all of it. So views are
-//! made on demand, and the applier takes the view back before it goes on. [`Patience`](super::patience::Patience) decides
-//! how long it waits for that.
+//! The node holds at most one view. The [policy](super::copy_policy) decides what the applier does with it.
+//!
+//! | the node's view is | a new reader | until |
+//! |---|---|---|
+//! | absent | makes one if the applier is idle, and otherwise waits | a reader or the applier makes one |
+//! | current | gets it | the applier withdraws it, or answers later entries |
+//! | closed | waits, so that the applier gets it back | its readers are done (absent), or the wait is in vain (current) |
+//! | outdated | as if it were absent | the applier retires it, or a newer view replaces a detached one |
+//!
+//! After a panic of the state machine, a reader gets a view that is still current. Otherwise it waits for the
+//! [rebuild](super::rebuild).
 
 use std::sync::Arc;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use super::applied::{Applied, Summary};
-use super::patience::{Patience, TakenBack};
+use super::copy_policy::{Treatment, Withdrawal};
 use super::replica_error::{ApplyError, ViewError};
 use super::store_views::{Opened, Reader};
 use super::sync::{AtomicBool, Mutex, MutexGuard, Ordering, PoisonError};
 use crate::types::LogIndex;
 
-/// A view that the state machine has just made.
+/// A view as the node holds it.
 pub(crate) struct View<V> {
     applied: Arc<Applied<V>>,
-    /// The references to the state machine's `Arc` that are no reader's.
-    owners: usize,
-    /// How long it took to make.
-    took: Duration,
-    /// It stays until it is out of date.
-    kept: bool,
+    /// The state machine has built it and keeps no reference, so its count does not tell what a command would copy. Such
+    /// a view stays until the next one, which the state machine may fail to build.
+    is_detached: bool,
 }
 
 impl<V> View<V> {
-    pub(crate) fn new(applied: Arc<Applied<V>>, took: Duration) -> Self {
-        let owners = Arc::strong_count(&applied.view);
+    /// Takes a view that the state machine has just made.
+    pub(crate) fn new(applied: Arc<Applied<V>>) -> Self {
+        let is_detached = Arc::strong_count(&applied.view) == 1;
         Self {
             applied,
-            owners,
-            took,
-            kept: false,
+            is_detached,
         }
-    }
-
-    /// Keeps the view for readers that may come during the next commands.
-    pub(crate) fn kept(self) -> Self {
-        Self { kept: true, ..self }
-    }
-
-    /// Whether the state machine has built it, so that its count does not tell what a command would copy. Such a view
-    /// stays until the next one, which the state machine may fail to build.
-    fn is_built(&self) -> bool {
-        self.owners == 1
     }
 
     fn index(&self) -> LogIndex {
         self.applied.id.index
     }
 
-    /// This is only a hint. A wrong answer costs a copy or a wait, and changes no view.
+    /// Whether more than the node and the state machine refer to it. This is only a hint: a wrong answer costs a copy
+    /// or a wait, and changes no view.
     fn is_held(&self) -> bool {
-        Arc::strong_count(&self.applied) > 1 || Arc::strong_count(&self.applied.view) > self.owners
+        Arc::strong_count(&self.applied) > 1 || Arc::strong_count(&self.applied.view) > 2
     }
 
-    /// Whether neither a reader nor the state machine shares it.
-    fn is_last(&self) -> bool {
-        Arc::strong_count(&self.applied) == 1 && Arc::strong_count(&self.applied.view) == 1
+    /// Drops the view. Returns how long that took if it has freed a copy of the state.
+    pub(crate) fn free(self) -> Option<Duration> {
+        let state = Arc::into_inner(Arc::into_inner(self.applied)?.view)?;
+        let begun = Instant::now();
+        drop(state);
+        Some(begun.elapsed())
     }
 }
 
-/// Hands views of type `V` to readers, and takes them back.
-pub(crate) struct Turns<V> {
+/// What a reader does about a view that is closed.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum IfClosed {
+    /// It waits for the next view. Readers that overlap would otherwise never leave the state to the applier.
+    Wait,
+    /// It takes the view all the same, because it would block a thread that the view's holder may need.
+    Take,
+}
+
+/// Hands views of type `V` to readers, and withdraws them.
+pub(crate) struct MemoryViews<V> {
     readers: Mutex<Readers<V>>,
-    /// A reader waits. The applier looks at this before each entry, so it is outside the lock.
+    /// Whether `Readers::waiting` has a reader. The applier looks at this before each entry, so it is outside the lock.
     wanted: AtomicBool,
 }
 
 struct Readers<V> {
     newest: Option<View<V>>,
-    /// The summary of the last view, which outlasts it.
+    /// The summary of the last view, which outlasts it. Its index never falls.
     summary: Summary,
     waiting: Vec<Reader<Applied<V>>>,
-    /// The applier waits for the view. New readers wait for their turn, or it might never get the view back.
+    /// The applier waits for the readers of `newest`.
     closed: bool,
-    /// No reader has come since the last [offer](Turns::is_offer_due).
+    /// No reader has come since the last [offer](MemoryViews::is_offer_due).
     unread: bool,
     /// The applier has a thread of its own, so that a reader can wait for a rebuild.
     has_applier: bool,
@@ -106,27 +112,23 @@ impl<V> Readers<V> {
         self.newest.as_ref().filter(|view| view.index() >= index)
     }
 
-    /// Takes a view that is older than entry `index`, unless it may be all that is left after a failure.
-    fn take_outdated(&mut self, index: LogIndex) -> Option<View<V>> {
-        let is_sound = self.failure.is_none();
-        (self.newest).take_if(|view| is_sound && view.index() < index && !view.is_built())
-    }
-
     /// Returns the previous view. It may be the last of a large state, so drop it without the lock.
     fn replace(&mut self, view: View<V>) -> Option<View<V>> {
+        debug_assert!(view.index() >= self.summary.id.index, "views never go back");
         self.summary = view.applied.summary();
         self.newest.replace(view)
     }
 }
 
-impl<V> Turns<V> {
+impl<V> MemoryViews<V> {
     pub(crate) fn new(view: View<V>) -> Self {
         let readers = Readers {
             summary: view.applied.summary(),
+            // An offer may cost a copy, which is wasted on a node that has no readers.
+            unread: !view.is_detached,
             newest: Some(view),
             waiting: Vec::new(),
             closed: false,
-            unread: false,
             has_applier: false,
             failure: None,
         };
@@ -143,18 +145,18 @@ impl<V> Turns<V> {
     /// Returns a view of entry `index` at least, or lets `reader` wait for one.
     ///
     /// `make` returns `None` while the applier holds the state. It runs under the lock that [`serve`](Self::serve) takes,
-    /// so the applier cannot miss the reader. A reader that `blocks` its thread does not wait while the applier does,
-    /// since the task that holds the view may need that thread.
+    /// so the applier cannot miss the reader.
     pub(crate) fn request(
         &self,
-        (index, blocks): (LogIndex, bool),
+        index: LogIndex,
+        if_closed: IfClosed,
         make: impl FnOnce() -> Option<Result<View<V>, ViewError>>,
         reader: impl FnOnce() -> Reader<Applied<V>>,
     ) -> Option<Opened<Applied<V>>> {
         let mut readers = self.readers();
         readers.unread = false;
         match (readers.at_least(index), &readers.failure) {
-            (Some(view), _) if blocks || !readers.closed => {
+            (Some(view), _) if if_closed == IfClosed::Take || !readers.closed => {
                 return Some(Ok(Arc::clone(&view.applied)));
             }
             (None, Some(failure)) if !failure.is_rebuilding || !readers.has_applier => {
@@ -175,6 +177,7 @@ impl<V> Turns<V> {
                 }
                 None => {}
             },
+            // The view is closed, or the state is being rebuilt.
             _ => {}
         }
         reader().join(&mut readers.waiting);
@@ -191,15 +194,17 @@ impl<V> Turns<V> {
     /// The number of readers that wait, exactly.
     pub(crate) fn waiting(&self) -> usize {
         let readers = self.readers();
-        readers.waiting.iter().filter(|it| !it.has_left()).count()
+        let waiting = readers.waiting.iter();
+        waiting.filter(|reader| !reader.has_left()).count()
     }
 
-    /// Gives the view to the readers that wait, and to later ones.
-    pub(crate) fn serve(&self, view: View<V>) {
+    /// Gives the view to the readers that wait, and to later ones. Returns the previous view.
+    pub(crate) fn serve(&self, view: View<V>) -> Option<View<V>> {
         let answer = Ok(Arc::clone(&view.applied));
         let mut readers = self.readers();
-        let _older = readers.replace(view);
+        let older = readers.replace(view);
         self.answer(readers, &answer);
+        older
     }
 
     fn answer(&self, mut readers: MutexGuard<'_, Readers<V>>, answer: &Opened<Applied<V>>) {
@@ -212,61 +217,54 @@ impl<V> Turns<V> {
     }
 
     /// Whether to make a view before a reader asks: not if the last such view went unread, or if it would cause a costly
-    /// copy that taking turns avoids.
-    pub(crate) fn is_offer_due(&self, patience: &Patience) -> bool {
+    /// copy.
+    pub(crate) fn is_offer_due(&self, is_copy_cheap: bool) -> bool {
         let mut readers = self.readers();
-        let is_built = readers.newest.as_ref().is_some_and(View::is_built);
-        (is_built || patience.is_copy_minor()) && !std::mem::replace(&mut readers.unread, true)
+        let is_detached = readers.newest.as_ref().is_some_and(|view| view.is_detached);
+        (is_detached || is_copy_cheap) && !std::mem::replace(&mut readers.unread, true)
     }
 
-    /// Drops the view before the next command, unless readers of entry `index` are better off with it. While readers hold
-    /// it, `wait` is called until it returns `false`.
-    pub(crate) fn take_back(
+    /// Gives the view its `treatment` before the next command. To await readers, it calls `wait` until they are done or
+    /// that returns `false`.
+    pub(crate) fn withdraw(
         &self,
-        index: LogIndex,
-        patience: &mut Patience,
-        mut wait: impl FnMut(&mut Patience) -> bool,
-    ) -> TakenBack {
+        treatment: Treatment,
+        mut wait: impl FnMut() -> bool,
+    ) -> Withdrawal {
         let mut readers = self.readers();
-        let Some(view) = readers.at_least(index) else {
-            let _outdated = readers.take_outdated(index);
-            drop(readers);
-            return TakenBack::Nothing;
-        };
-        if view.kept || view.is_built() || patience.is_worth_keeping(view.took) {
-            return TakenBack::Kept;
+        if readers.newest.as_ref().is_none_or(|view| view.is_detached) {
+            return Withdrawal::NotNeeded;
         }
-        let is_held = |readers: &Readers<V>| readers.newest.as_ref().is_some_and(View::is_held);
-        let mut goes_on = true;
-        while goes_on && is_held(&readers) {
+        if treatment == Treatment::Keep {
+            return Withdrawal::Kept;
+        }
+        let mut waits = treatment == Treatment::Await;
+        while waits && readers.newest.as_ref().is_some_and(View::is_held) {
             readers.closed = true;
             drop(readers);
-            goes_on = wait(patience);
+            waits = wait();
             readers = self.readers();
         }
         readers.closed = false;
         let held = readers.newest.as_ref().filter(|view| view.is_held());
-        let taken = held.map_or(TakenBack::Returned, |_| TakenBack::Held);
-        match held.filter(|_| !patience.is_copy_minor()) {
+        let withdrawal = held.map_or(Withdrawal::Returned, |_| Withdrawal::Held);
+        if let (Some(view), Treatment::Await) = (held, treatment) {
             // The copy cannot be avoided, so it serves all readers until the next commands are answered.
-            Some(view) => {
-                let answer = Ok(Arc::clone(&view.applied));
-                self.answer(readers, &answer);
-            }
-            // A persistent collection stops copying when the last reader is done.
-            None => {
-                let _view = readers.newest.take();
-                drop(readers);
-            }
+            let answer = Ok(Arc::clone(&view.applied));
+            self.answer(readers, &answer);
+        } else {
+            let _dropped_without_the_lock = readers.newest.take();
+            drop(readers);
         }
-        taken
+        withdrawal
     }
 
-    /// Gives up a view that is older than entry `index`, so that its copy of the state ends with its last reader. If it
-    /// has none, it is returned, since dropping it may take long.
+    /// Takes a view that is older than entry `index`, so that its copy of the state ends with its last reader.
     pub(crate) fn retire(&self, index: LogIndex) -> Option<View<V>> {
-        let outdated = self.readers().take_outdated(index);
-        outdated.filter(View::is_last)
+        let mut readers = self.readers();
+        // After a failure, the view may be all that is left.
+        let is_sound = readers.failure.is_none();
+        (readers.newest).take_if(|view| is_sound && view.index() < index && !view.is_detached)
     }
 
     /// The summary of the last view. It waits for a reader that makes a view.
@@ -299,16 +297,17 @@ impl<V> Turns<V> {
         (self.readers().failure.as_ref()).is_some_and(|failure| failure.is_rebuilding)
     }
 
-    /// Answers the readers of entry `index` with the `rebuilt` view, or with an error if that is older. `last_resort` is
-    /// called if there is no view at all.
+    /// Answers the readers of entry `index` with the `rebuilt` view, or with an error if that is older. A view that is
+    /// older than the last one is never served. `last_resort` is used if no other view is left.
     pub(crate) fn end_rebuild(
         &self,
         index: LogIndex,
         rebuilt: Option<View<V>>,
-        last_resort: impl FnOnce() -> Option<View<V>>,
+        last_resort: Option<View<V>>,
     ) {
         let mut readers = self.readers();
-        if let Some(view) = rebuilt.filter(|view| readers.at_least(view.index()).is_none()) {
+        let served = readers.summary.id.index;
+        if let Some(view) = rebuilt.filter(|view| view.index() >= served) {
             readers.replace(view);
         }
         let is_lost = readers.newest.is_none();
@@ -317,7 +316,9 @@ impl<V> Turns<V> {
             return;
         };
         failure.is_rebuilding = false;
-        failure.last_resort = is_lost.then(last_resort).flatten().map(|it| it.applied);
+        if is_lost {
+            failure.last_resort = last_resort.map(|view| view.applied);
+        }
         let answer = current.ok_or_else(|| failure.why.clone());
         self.answer(readers, &answer);
     }
@@ -325,7 +326,10 @@ impl<V> Turns<V> {
     /// The newest view that is left after a failure.
     pub(crate) fn older(&self) -> Option<Arc<Applied<V>>> {
         let readers = self.readers();
-        let newest = readers.newest.as_ref().map(|it| Arc::clone(&it.applied));
+        let newest = readers
+            .newest
+            .as_ref()
+            .map(|view| Arc::clone(&view.applied));
         newest.or_else(|| readers.failure.as_ref()?.last_resort.clone())
     }
 }

@@ -1,0 +1,453 @@
+//! Decides whether readers keep their view of a state in memory while commands change that state.
+//!
+//! A command must copy whatever a view shares with the state, which for a std collection is all of it. A copy is *cheap*
+//! if it takes at most [`CHEAP_COPY`]. Before it applies commands, the applier treats the current view as follows:
+//!
+//! | a copy is | commands | the view is | the applier waits for its readers |
+//! |---|---|---|---|
+//! | cheap | are few or slow | kept | not at all |
+//! | cheap | are queueing | dropped | not at all |
+//! | costly | follow a snapshot, which forces the copy | dropped unless it is held | not at all |
+//! | costly | otherwise | dropped unless it is held | within the [`ReaderWaitBudget`] |
+//!
+//! No copy is made in order to time it. [`CostSource`] lists where the cost comes from.
+
+use std::time::{Duration, Instant};
+
+use super::apply_time::Work;
+use crate::state_machine::take_clone_time;
+
+/// A copy that takes no longer costs about as much as a sleep of the applier does.
+const CHEAP_COPY: Duration = Duration::from_micros(200);
+/// Commands are queueing once a slice has applied this many, at less than [`FAST_COMMAND`] each.
+const QUEUE_LENGTH: u64 = 4;
+/// Slower commands gain little if they need not copy the changed parts of a persistent collection.
+const FAST_COMMAND: Duration = Duration::from_micros(50);
+/// After commands that take this long each, a view is made before a reader asks.
+const SLOW_COMMAND: Duration = Duration::from_millis(1);
+/// How long commands go on after a view was withdrawn, before waiting readers get the next one.
+const VIEW_INTERVAL: Duration = Duration::from_millis(1);
+/// A busy machine can keep a thread from running for this long, so a shorter delay says nothing about its work.
+const SCHEDULING_DELAY: Duration = Duration::from_millis(20);
+/// The longest wait for a reader while the cost of a copy is only guessed from the state's size.
+const LONGEST_GUESSED_WAIT: Duration = Duration::from_millis(500);
+
+/// What the applier does with the current view before it applies commands.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Treatment {
+    /// Readers go on getting it.
+    Keep,
+    /// The node drops it at once. A persistent collection then stops copying when the last reader is done.
+    Drop,
+    /// The node waits until no reader holds it, and keeps it if that wait is in vain.
+    Await,
+}
+
+/// What became of the current view.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Withdrawal {
+    /// There was none, or the state machine has built it apart from its state.
+    NotNeeded,
+    /// The node has kept it, as it was told to.
+    Kept,
+    /// No reader held it any more, and the node has dropped it.
+    Returned,
+    /// A reader still holds it.
+    Held,
+}
+
+/// Where the cost of a copy comes from.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum CostSource {
+    /// Nothing was timed yet, and the guess is 1 ns for each byte of the restored snapshot.
+    Size,
+    /// The time of a serde state's `clone`.
+    Clone,
+    /// Other state machines copy within `apply`, so the time of a command after a view is an upper bound.
+    Command,
+}
+
+/// What shares the state with the next command.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum SharedWith {
+    Nothing,
+    View,
+    Snapshot,
+}
+
+/// The lower of the last two measurements, since the thread may have lost its processor during one.
+#[derive(Debug)]
+struct MinOfLastTwo([Duration; 2]);
+
+impl MinOfLastTwo {
+    fn add(&mut self, took: Duration) {
+        self.0 = [self.0[1], took];
+    }
+
+    fn get(&self) -> Duration {
+        self.0[0].min(self.0[1])
+    }
+}
+
+/// Limits the waits for readers. All waits of a slice share one budget, since one copy would have ended them all.
+///
+/// The budget is `cost / 2^halvings`. While the cost is guessed from the size, it is that guess, but between
+/// [`SCHEDULING_DELAY`] and [`LONGEST_GUESSED_WAIT`].
+#[derive(Debug, Default)]
+struct ReaderWaitBudget {
+    /// The waits of this slice.
+    spent: Duration,
+    /// The long waits of the slices just before, which count only while no `clone` has been timed. Otherwise a wrong
+    /// guess could make each command wait for a slow reader, without ever being corrected.
+    carried: Duration,
+    /// Whether a wait of this slice was in vain, or `None` if there was no view to wait for.
+    was_in_vain: Option<bool>,
+    /// Rises by 2 after a slice with a wait in vain, and falls by 1 after one without. Callers that hold a view across
+    /// their own command never return it in time. At most [`Self::MOST_HALVINGS`].
+    halvings: u32,
+}
+
+impl ReaderWaitBudget {
+    const MOST_HALVINGS: u32 = 5;
+
+    fn left(&self, cost: Duration, source: CostSource) -> Duration {
+        let budget = match source {
+            CostSource::Size => cost.clamp(SCHEDULING_DELAY, LONGEST_GUESSED_WAIT),
+            CostSource::Clone | CostSource::Command => cost / (1 << self.halvings),
+        };
+        budget.saturating_sub(self.spent + self.carried)
+    }
+
+    fn end_slice(&mut self, source: CostSource) {
+        let spent = std::mem::take(&mut self.spent);
+        let was_in_vain = self.was_in_vain.take();
+        let carries =
+            source != CostSource::Clone && spent >= SCHEDULING_DELAY && was_in_vain == Some(false);
+        self.carried = if carries {
+            self.carried + spent
+        } else {
+            Duration::ZERO
+        };
+        self.halvings = match was_in_vain {
+            Some(true) => (self.halvings + 2).min(Self::MOST_HALVINGS),
+            Some(false) => self.halvings.saturating_sub(1),
+            None => self.halvings,
+        };
+    }
+}
+
+/// The applier's side of the table above. It lives on the applier's thread.
+#[derive(Debug)]
+pub(crate) struct CopyPolicy {
+    /// Whether the state is an [`InMemory`](crate::InMemory), which times its own `clone`.
+    times_clones: bool,
+    cost: MinOfLastTwo,
+    source: CostSource,
+    /// The time of the commands since a `clone` was timed. The state cannot have grown by more work than that.
+    applied_since_clone: Duration,
+    shared_with: SharedWith,
+    /// The time of the first command after a view, until [`note_freed`](Self::note_freed). Only without `times_clones`.
+    command_after_view: Option<Duration>,
+    /// It holds until the end of the slice.
+    is_queueing: bool,
+    /// When waiting readers get their next view, if they have to leave commands some time first.
+    next_view_at: Option<Instant>,
+    budget: ReaderWaitBudget,
+}
+
+impl CopyPolicy {
+    /// The policy for a state that was restored from a snapshot of `restored_bytes`, which are 0 for a new state.
+    pub(crate) fn new(times_clones: bool, restored_bytes: u64) -> Self {
+        Self {
+            times_clones,
+            cost: MinOfLastTwo([Duration::from_nanos(restored_bytes); 2]),
+            source: CostSource::Size,
+            applied_since_clone: Duration::ZERO,
+            shared_with: SharedWith::Nothing,
+            command_after_view: None,
+            is_queueing: false,
+            next_view_at: None,
+            budget: ReaderWaitBudget::default(),
+        }
+    }
+
+    pub(crate) fn is_copy_cheap(&self) -> bool {
+        self.cost.get() <= CHEAP_COPY
+    }
+
+    /// Whether the cost may be far from the truth, because the state may have grown much since it was timed.
+    fn is_cost_stale(&self) -> bool {
+        self.source == CostSource::Size || self.applied_since_clone > SCHEDULING_DELAY
+    }
+
+    pub(crate) fn treatment(&self) -> Treatment {
+        match (self.is_copy_cheap(), self.is_queueing) {
+            (true, false) => Treatment::Keep,
+            (true, true) => Treatment::Drop,
+            (false, _) => Treatment::Await,
+        }
+    }
+
+    /// Returns whether the `work` of this slice has just shown that commands are queueing for a cheap state.
+    pub(crate) fn finds_queue(&mut self, entries: u64, work: impl FnOnce() -> Work) -> bool {
+        // Reading the clock takes as long as a fast command, so few entries do it.
+        let looks = entries >= QUEUE_LENGTH && entries.is_power_of_two();
+        if !looks || self.treatment() != Treatment::Keep {
+            return false;
+        }
+        self.is_queueing = work().mean() < FAST_COMMAND;
+        self.is_queueing
+    }
+
+    /// Whether readers should get a view after the `work` of a slice, so that they need not wait for a next slow command.
+    pub(crate) fn is_slow(work: Work) -> bool {
+        work.entries > 0 && work.mean() >= SLOW_COMMAND
+    }
+
+    /// Sleeps for a moment and returns `true`, unless the budget is used up.
+    pub(crate) fn wait_for_readers(&mut self) -> bool {
+        if self.shared_with == SharedWith::Snapshot {
+            return false;
+        }
+        let left = self.budget.left(self.cost.get(), self.source);
+        let slept = pause(self.budget.spent, left);
+        self.budget.spent += slept.unwrap_or_default();
+        slept.is_some()
+    }
+
+    /// The time that was spent waiting for readers in this slice.
+    pub(crate) fn waited(&self) -> Duration {
+        self.budget.spent
+    }
+
+    /// How long a command waits for the fingerprint that it cancels, or `None` if it lets the fingerprint go on.
+    pub(crate) fn fingerprint_wait(&self) -> Option<Duration> {
+        let cancels = !self.is_copy_cheap() || self.is_cost_stale();
+        cancels.then(|| self.cost.get().max(LONGEST_GUESSED_WAIT))
+    }
+
+    /// Notes what became of the view, which took `making` to make.
+    pub(crate) fn note_withdrawal(&mut self, withdrawal: Withdrawal, making: Duration) {
+        let is_withdrawn = match withdrawal {
+            Withdrawal::NotNeeded => return,
+            Withdrawal::Kept => false,
+            Withdrawal::Returned | Withdrawal::Held => true,
+        };
+        // Commands get most of the time even if `view` or `digest` is slow.
+        self.next_view_at = is_withdrawn.then(|| Instant::now() + VIEW_INTERVAL.max(4 * making));
+        if self.shared_with == SharedWith::Snapshot {
+            return;
+        }
+        self.shared_with = match withdrawal {
+            Withdrawal::Returned => SharedWith::Nothing,
+            _ => SharedWith::View,
+        };
+        if self.treatment() == Treatment::Await {
+            *self.budget.was_in_vain.get_or_insert(false) |= withdrawal == Withdrawal::Held;
+        }
+    }
+
+    /// Whether the readers that wait get a view before the next command.
+    pub(crate) fn is_view_due(&self) -> bool {
+        self.treatment() == Treatment::Keep
+            || self.next_view_at.is_none_or(|due| Instant::now() >= due)
+    }
+
+    /// Notes that the state was frozen, so that the next command copies it whatever readers do.
+    pub(crate) fn note_snapshot(&mut self) {
+        self.shared_with = SharedWith::Snapshot;
+    }
+
+    /// Whether the next command copies the state, and must be passed to [`note_command`](Self::note_command).
+    #[inline]
+    pub(crate) fn expects_copy(&self) -> bool {
+        self.shared_with != SharedWith::Nothing
+    }
+
+    pub(crate) fn note_command(&mut self, took: Duration) {
+        // A snapshot may have been written by now, so the command after it says nothing about a copy.
+        if self.shared_with == SharedWith::View && !self.times_clones {
+            self.command_after_view = Some(took);
+        }
+        self.shared_with = SharedWith::Nothing;
+    }
+
+    /// Ends a slice, whose callers are answered next.
+    pub(crate) fn end_slice(&mut self, work: Work) {
+        let clone = take_clone_time().filter(|_| self.times_clones);
+        if let Some(took) = clone {
+            self.note_clone(took);
+        }
+        self.applied_since_clone += work.took.saturating_sub(clone.unwrap_or_default());
+        self.is_queueing = false;
+        self.budget.end_slice(self.source);
+    }
+
+    fn note_clone(&mut self, took: Duration) {
+        // A state that has grown large must not be copied a second time only to confirm that.
+        if self.is_cost_stale() && took > SCHEDULING_DELAY {
+            self.cost.add(took);
+        }
+        self.cost.add(took);
+        self.source = CostSource::Clone;
+        self.applied_since_clone = Duration::ZERO;
+    }
+
+    /// Notes how long it took to free the state from before the slice, or `None` if the applier did not free it.
+    pub(crate) fn note_freed(&mut self, freeing: Option<Duration>) {
+        let Some(command) = self.command_after_view.take() else {
+            return;
+        };
+        // A large copy is slow to free too, which tells it from a command that is slow by itself.
+        self.cost.add(command.min(freeing.unwrap_or(command)));
+        self.source = CostSource::Command;
+    }
+}
+
+/// Sleeps for a part of the time that is `left`, and returns for how long. Returns `None` if too little is left.
+///
+/// An `Arc` does not report that it is dropped, so the applier has to poll. It does so less often the longer it has
+/// `waited`.
+pub(super) fn pause(waited: Duration, left: Duration) -> Option<Duration> {
+    // A thread that sleeps for less takes about this long all the same.
+    const SHORTEST_SLEEP: Duration = Duration::from_micros(100);
+    if left < SHORTEST_SLEEP {
+        return None;
+    }
+    let begun = Instant::now();
+    let pause = (waited / 8).clamp(SHORTEST_SLEEP / 4, VIEW_INTERVAL);
+    std::thread::sleep(pause.min(left / 2));
+    Some(begun.elapsed())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const MS: Duration = Duration::from_millis(1);
+    const MICRO: Duration = Duration::from_micros(1);
+
+    fn work(entries: u64, took: Duration) -> Work {
+        Work { entries, took }
+    }
+
+    fn left(policy: &CopyPolicy) -> Duration {
+        policy.budget.left(policy.cost.get(), policy.source)
+    }
+
+    /// The policy of a serde state whose `clone` took this long.
+    fn timed(clone: Duration) -> CopyPolicy {
+        let mut policy = CopyPolicy::new(true, 0);
+        policy.note_clone(clone);
+        policy
+    }
+
+    /// A slice of one command, which first `waited` for readers.
+    fn slice(policy: &mut CopyPolicy, waited: Duration, view: Withdrawal, command: Duration) {
+        policy.budget.spent += waited;
+        policy.note_withdrawal(view, Duration::ZERO);
+        policy.note_command(command);
+        policy.end_slice(work(1, command));
+    }
+
+    #[test]
+    fn a_cheap_view_is_kept_unless_fast_commands_are_queueing() {
+        let treatment = |entries, each: Duration| {
+            let mut policy = timed(MICRO);
+            policy.finds_queue(entries, || work(entries, each * entries as u32));
+            let during = policy.treatment();
+            policy.end_slice(Work::default());
+            assert_eq!(policy.treatment(), Treatment::Keep);
+            during
+        };
+        assert_eq!(treatment(2, MICRO), Treatment::Keep);
+        assert_eq!(treatment(64, MS), Treatment::Keep);
+        assert_eq!(treatment(4, MICRO), Treatment::Drop);
+    }
+
+    #[test]
+    fn neither_slow_commands_nor_one_delayed_clone_make_a_serde_state_costly() {
+        let mut policy = timed(MICRO);
+        policy.note_clone(64 * MS);
+        assert!(policy.is_copy_cheap());
+        for _ in 0..3 {
+            slice(&mut policy, Duration::ZERO, Withdrawal::Kept, 500 * MS);
+            policy.note_freed(None);
+        }
+        assert!(policy.is_copy_cheap());
+    }
+
+    #[test]
+    fn a_state_that_may_have_grown_cancels_fingerprints_and_is_known_by_one_clone() {
+        let mut policy = timed(MICRO);
+        assert_eq!(policy.fingerprint_wait(), None);
+        policy.end_slice(work(1000, 500 * MS));
+        assert!(policy.fingerprint_wait().is_some());
+        policy.note_clone(64 * MS);
+        assert_eq!(left(&policy), 64 * MS);
+    }
+
+    #[test]
+    fn another_state_is_costly_only_if_its_copy_is_also_slow_to_free() {
+        for (freeing, is_cheap) in [(MICRO, true), (30 * MS, false)] {
+            let mut policy = CopyPolicy::new(false, 0);
+            for _ in 0..2 {
+                slice(&mut policy, Duration::ZERO, Withdrawal::Kept, 64 * MS);
+                policy.note_freed(Some(freeing));
+            }
+            assert_eq!(policy.is_copy_cheap(), is_cheap);
+        }
+    }
+
+    #[test]
+    fn a_restored_state_is_judged_by_its_size_and_gets_a_short_wait() {
+        assert!(CopyPolicy::new(true, 100_000).is_copy_cheap());
+        let sizes = [1_000_000, 100_000_000, 10_000_000_000];
+        let waits = sizes.map(|bytes| left(&CopyPolicy::new(true, bytes)));
+        assert_eq!(waits, [20 * MS, 100 * MS, 500 * MS]);
+    }
+
+    #[test]
+    fn only_long_waits_add_up_and_only_until_a_clone_is_timed() {
+        let left_after_waits = |mut policy: CopyPolicy, waited| {
+            for _ in 0..3 {
+                slice(&mut policy, waited, Withdrawal::Returned, MICRO);
+            }
+            left(&policy)
+        };
+        let guessed = || CopyPolicy::new(true, 100_000_000);
+        assert_eq!(left_after_waits(guessed(), 30 * MS), 10 * MS);
+        assert_eq!(left_after_waits(guessed(), 10 * MS), 100 * MS);
+        assert_eq!(left_after_waits(timed(100 * MS), 30 * MS), 100 * MS);
+    }
+
+    #[test]
+    fn the_waits_of_a_slice_share_one_budget() {
+        let mut policy = timed(64 * MS);
+        policy.budget.spent += 60 * MS;
+        policy.note_withdrawal(Withdrawal::Returned, Duration::ZERO);
+        assert_eq!(left(&policy), 4 * MS);
+        policy.end_slice(Work::default());
+        assert_eq!(left(&policy), 64 * MS);
+    }
+
+    #[test]
+    fn the_budget_shrinks_after_a_wait_in_vain_until_views_come_back() {
+        use Withdrawal::{Held, NotNeeded, Returned};
+        let mut policy = timed(64 * MS);
+        let budgets = [Held, Held, Held, Held, NotNeeded, Returned, Returned].map(|view| {
+            slice(&mut policy, Duration::ZERO, view, MICRO);
+            left(&policy).as_millis()
+        });
+        assert_eq!(budgets, [16, 4, 2, 2, 2, 4, 8]);
+    }
+
+    #[test]
+    fn a_snapshot_is_not_waited_for_and_leaves_the_budget_alone() {
+        let mut policy = timed(64 * MS);
+        policy.note_snapshot();
+        assert!(!policy.wait_for_readers());
+        slice(&mut policy, Duration::ZERO, Withdrawal::Held, 64 * MS);
+        assert_eq!(left(&policy), 64 * MS);
+    }
+}
