@@ -88,6 +88,8 @@
 //! | `sim` | no | the deterministic simulator |
 //!
 //! With `default-features = false`, the crate depends on neither tonic nor clap.
+// On docs.rs, which has a nightly compiler, each item shows the feature that it needs.
+#![cfg_attr(docsrs, feature(doc_cfg))]
 #![deny(unsafe_code)]
 #![cfg_attr(
     not(test),

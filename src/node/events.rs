@@ -198,6 +198,8 @@ pub struct NodeEvents(broadcast::Receiver<NodeEvent>);
 impl NodeEvents {
     /// Waits for the next event.
     ///
+    /// It is cancel safe: if the future is dropped, as in `tokio::select!`, no event is lost.
+    ///
     /// # Errors
     /// See [`EventsError`].
     pub async fn next(&mut self) -> Result<NodeEvent, EventsError> {

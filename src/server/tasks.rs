@@ -45,6 +45,8 @@ impl StopSignal {
 
     /// Runs `work` until the task is told to stop. Returns `None` then, also if `work` is ready.
     ///
+    /// It drops `work` at the stop, so it is cancel safe only if `work` is.
+    ///
     /// ```no_run
     /// # async fn example(stop: conveyor_raft::server::StopSignal, listener: tokio::net::TcpListener) {
     /// while let Some(Ok((_, from))) = stop.until_requested(listener.accept()).await {

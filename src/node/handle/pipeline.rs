@@ -130,6 +130,8 @@ impl<S: StateMachine> Pipeline<S> {
 
     /// As [`submit`](Self::submit), but if the command is to be forwarded and too much is on its way to the leader
     /// (4 MiB of all pipelines of this node, in units of 256 bytes), it waits for room until its deadline.
+    ///
+    /// If the future is dropped while it waits, the command is not submitted and gets no outcome.
     pub async fn submit_when_room(
         &self,
         at: PipelineTicket,
@@ -256,6 +258,8 @@ impl UntypedPipeline {
 impl<S: StateMachine> Outcomes<S> {
     /// Waits for outcomes and appends up to `limit` of them to `into`. Returns their number; 0 once the pipeline is
     /// dropped and every command has its outcome.
+    ///
+    /// It is cancel safe: if the future is dropped, as in `tokio::select!`, no outcome has been taken.
     pub async fn receive(&mut self, into: &mut Vec<(u64, Outcome<S>)>, limit: usize) -> usize {
         self.outcomes.recv_many(into, limit).await
     }

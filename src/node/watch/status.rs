@@ -25,6 +25,8 @@ impl NodeWatch {
 
     /// Waits for a view that was not seen yet.
     ///
+    /// It is cancel safe: if the future is dropped, as in `tokio::select!`, no view is marked as seen.
+    ///
     /// # Errors
     /// Once the node has stopped and its last view was seen.
     pub async fn changed(&mut self) -> Result<NodeView, WaitError> {
@@ -37,6 +39,8 @@ impl NodeWatch {
     }
 
     /// Waits for a view that matches `wanted`.
+    ///
+    /// It is cancel safe, since each call begins with the newest view. The views that it has examined count as seen.
     ///
     /// # Errors
     /// If the node stops first.
