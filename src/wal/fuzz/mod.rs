@@ -16,7 +16,7 @@ pub fn model(bytes: &[u8]) -> Result<(), String> {
     model::run(bytes, SyncPolicy::Sync, false)
 }
 
-/// Runs [`model`] over mappings that are copies of their files, which the log writes through.
+/// Runs `model` over mappings that are copies of their files, which the log writes through.
 ///
 /// # Errors
 /// A promise of the log that was broken.
@@ -24,7 +24,7 @@ pub fn model_written_through(bytes: &[u8]) -> Result<(), String> {
     model::run(bytes, SyncPolicy::Sync, true)
 }
 
-/// Runs [`model`] with syncs turned off. It must fail, or the model shows nothing.
+/// Runs `model` with syncs turned off. It must fail, or the model shows nothing.
 ///
 /// # Errors
 /// A promise of the log that was broken.
