@@ -27,7 +27,8 @@
 //! # }
 //! ```
 //!
-//! For a cluster of your own state machine, use [`Client::propose_once_to`] and [`Client::typed_query`].
+//! For a cluster of your own state machine, use [`Client::propose_once_to`], [`Client::typed_query`] and
+//! [`Client::watch_machine`].
 //!
 //! # Retries
 //! | call | retried |
@@ -85,6 +86,7 @@ mod propose;
 mod reads;
 mod records;
 mod retry;
+mod router_watch;
 mod session;
 mod session_calls;
 mod status;
@@ -106,10 +108,11 @@ pub use numbered::{Numbered, NumberedCommand};
 pub use numbers::BATCH;
 pub use pages::{Pages, ReadCall};
 pub use reads::StateAt;
+pub use router_watch::{WatchNews, Watcher};
 pub use session::Session;
 pub use status::{ClusterStatus, MemberStatus};
 pub use upload::{UploadOptions, upload_backup};
-pub use watch::{WatchFailure, WatchNews, Watcher};
+pub use watch::{MachineNews, MachineWatcher, WatchFailure};
 
 use crate::concurrency as sync;
 use crate::grpc::{ConnectError, EdgeIdentity, check};

@@ -5,7 +5,11 @@ use std::time::Duration;
 
 use tokio::task::JoinSet;
 use tokio::time::Instant;
-use tonic::{Code, Status, Streaming};
+use tonic::client::Grpc;
+use tonic::codegen::http::uri::PathAndQuery;
+use tonic::transport::Channel;
+use tonic::{Code, Request, Response, Status, Streaming};
+use tonic_prost::ProstCodec;
 
 use super::Client;
 use super::error::ClientError;
@@ -13,13 +17,11 @@ use super::leader::is_final;
 use super::link::Link;
 use super::nodes::Nodes;
 use super::retry::NO_ANSWER;
-use crate::grpc::detail;
+use crate::grpc::{WATCH_STREAM, detail, founding};
 use crate::node::{WatchFrom, WatchOptions};
-use crate::proto::router_client::RouterClient;
-use crate::proto::watch_response::Told;
-use crate::proto::{
-    Compacted, WatchChanges, WatchRequest, WatchResponse, WatchState, WatchedEntry, WatchedRecord,
-};
+use crate::proto::machine_watch_response::Event;
+use crate::proto::{Compacted, MachineEntry, MachineRecords, MachineWatchResponse, WatchRequest};
+use crate::types::Incarnation;
 
 /// Longest wait for a message from a node that answers pings. It reports its progress every 5 s.
 const MAX_WAIT: Duration = Duration::from_secs(15);
@@ -29,34 +31,33 @@ const DOUBLINGS: u32 = 6;
 /// Largest message: the changes of one entry are never split.
 const MAX_MESSAGE: usize = 64 << 20;
 
-/// The messages of a watch, and the link on which they arrive.
-type WatchStream = (Streaming<WatchResponse>, Link);
+/// A watch at one node.
+#[derive(Debug)]
+struct WatchStream {
+    messages: Streaming<MachineWatchResponse>,
+    link: Link,
+    /// The founding of the node's cluster. A node of a release before 0.1.7 names none.
+    founding: Option<Incarnation>,
+}
 
-/// An event of a watch.
+/// An event of a [`MachineWatcher`]. [`decode_value`](crate::state_machine::decode_value) reads the values of a serde
+/// state.
 #[derive(Clone, Debug, PartialEq)]
-pub enum WatchNews {
-    /// A part of the state at one index.
-    State {
-        /// The index.
-        index: u64,
-        /// The log time at that index, in milliseconds since the Unix epoch.
-        time_ms: u64,
-        /// Records in no particular order.
-        records: Vec<WatchedRecord>,
-        /// Whether this was the last part; changes after `index` follow.
-        complete: bool,
-    },
+#[non_exhaustive]
+pub enum MachineNews {
+    /// A part of the state at one index. After the part that is `complete`, the changes behind that index follow.
+    State(MachineRecords),
     /// All watched changes of one log entry.
-    Changes(WatchedEntry),
+    Changes(MachineEntry),
     /// All changes up to this index have been returned.
     Progress {
         /// The index.
         index: u64,
     },
-    /// Changes up to at least this index are missing, because the node installed a snapshot or was lost while it sent the
-    /// state. The current state follows and replaces everything before.
+    /// Discard everything that was returned so far; the current state follows. Changes are no longer available, the node
+    /// was lost while it sent the state, or the cluster was founded anew, as by a restore.
     Reset {
-        /// The index; 0 if it is not known.
+        /// Changes up to at least this index are missing; 0 if it is not known.
         index: u64,
     },
 }
@@ -75,11 +76,15 @@ pub enum WatchFailure {
     Refused(ClientError),
 }
 
-/// Returns changes of the state, each once and in order, across nodes. See [`Client::watch`].
+/// Returns changes of the state, each once and in order, across nodes. See [`Client::watch_machine`].
 #[derive(Debug)]
-pub struct Watcher {
+pub struct MachineWatcher {
     client: Client,
+    /// The path of the gRPC method.
+    method: &'static str,
     options: WatchOptions,
+    /// Begins again with the state if no node has the next changes. The router's `Watcher` was released without this.
+    resets_if_compacted: bool,
     stream: Option<WatchStream>,
     endpoint: String,
     /// The next node to ask. Its own count, so that it asks each one whatever other watchers do.
@@ -89,68 +94,114 @@ pub struct Watcher {
     attempt: JoinSet<Result<WatchStream, Status>>,
     waits_since: Option<Instant>,
     /// Received changes that were not returned yet, in reverse order.
-    received: Vec<WatchedEntry>,
+    received: Vec<MachineEntry>,
     /// The index up to which everything was returned; none before the first complete state.
     seen: Option<u64>,
-    /// A state was received in part.
-    incomplete_state: bool,
+    /// The founding of the cluster whose log `seen` counts, once a node has named it.
+    founding: Option<Incarnation>,
+    /// What was returned so far is void, as a state that was received in part is. The next stream begins with a `Reset`.
+    needs_reset: bool,
     /// Failures in a row.
     failures: u32,
     /// Number of nodes that lack changes, and the lowest index that they can continue from.
     compacted: Option<(u32, u64)>,
+    /// Refusals by nodes that do not serve this watch, since the last message.
+    unsupported: u32,
+    /// A node has served this watch before.
+    was_served: bool,
 }
 
 impl Client {
-    /// Watches parts of the router's state, at any node. Connects with the first call of [`Watcher::next`], and continues
-    /// at another node if one is lost. The deadline of [`ClientOptions`](super::ClientOptions) does not apply.
+    /// Watches the records of your own state machine, at any node. Its host has to call `serve_watches` on its
+    /// `ServerBuilder` or `EdgeBuilder`.
     ///
-    /// If one command changes a record several times, only the last change arrives. To follow your own state machine,
-    /// use [`query`](Self::query) as a long poll.
-    pub fn watch(&self, options: WatchOptions) -> Watcher {
-        let seen = match options.from {
-            WatchFrom::State => None,
-            WatchFrom::After(index) => Some(index),
-        };
-        Watcher {
-            client: self.clone(),
-            options,
-            stream: None,
-            endpoint: String::new(),
-            turn: self.inner.watched.turn(),
-            attempt: JoinSet::new(),
-            waits_since: None,
-            received: Vec::new(),
-            seen,
-            incomplete_state: false,
-            failures: 0,
-            compacted: None,
+    /// The watcher connects with the first call of [`MachineWatcher::next`], and continues at another node if one is lost.
+    /// The deadline of [`ClientOptions`](super::ClientOptions) does not apply. If one command changes a record several
+    /// times, only the last change arrives.
+    ///
+    /// If no node has the next changes any more, a watch that began with the state gets a [`MachineNews::Reset`] and the
+    /// state again. One that began after an index fails with [`WatchFailure::Compacted`].
+    ///
+    /// ```no_run
+    /// use conveyor_raft::client::{Client, MachineNews};
+    /// use conveyor_raft::{WatchOptions, state_machine::decode_value};
+    ///
+    /// # async fn run(client: Client) -> Result<(), Box<dyn std::error::Error>> {
+    /// let prefixes = vec!["/stock/".into()];
+    /// let mut watcher = client.watch_machine(WatchOptions { prefixes, ..Default::default() });
+    /// loop {
+    ///     if let MachineNews::Changes(entry) = watcher.next().await? {
+    ///         for change in entry.changes {
+    ///             let count: Option<u64> = change.value.as_deref().map(decode_value).transpose()?;
+    ///             println!("{} is now {count:?}", change.key);
+    ///         }
+    ///     }
+    /// }
+    /// # }
+    /// ```
+    pub fn watch_machine(&self, options: WatchOptions) -> MachineWatcher {
+        MachineWatcher {
+            resets_if_compacted: options.from == WatchFrom::State,
+            ..MachineWatcher::new(self, WATCH_STREAM, options)
         }
     }
 }
 
-impl Watcher {
+impl MachineWatcher {
+    /// A watcher that calls `method`, whose messages must have the encoding of [`MachineWatchResponse`].
+    pub(super) fn new(client: &Client, method: &'static str, options: WatchOptions) -> Self {
+        let seen = match options.from {
+            WatchFrom::State => None,
+            WatchFrom::After(index) => Some(index),
+        };
+        Self {
+            client: client.clone(),
+            method,
+            options,
+            resets_if_compacted: false,
+            stream: None,
+            endpoint: String::new(),
+            turn: client.inner.watched.turn(),
+            attempt: JoinSet::new(),
+            waits_since: None,
+            received: Vec::new(),
+            seen,
+            founding: None,
+            needs_reset: false,
+            failures: 0,
+            compacted: None,
+            unsupported: 0,
+            was_served: false,
+        }
+    }
+
     /// Waits for the next event. Cancel safe.
     ///
     /// # Errors
     /// See [`WatchFailure`]. Another call tries the nodes again.
-    pub async fn next(&mut self) -> Result<WatchNews, WatchFailure> {
+    pub async fn next(&mut self) -> Result<MachineNews, WatchFailure> {
         loop {
             if let Some(news) = self.pop_news() {
                 return Ok(news);
             }
-            let Some((stream, link)) = &mut self.stream else {
+            let Some(stream) = &mut self.stream else {
                 if let Some(news) = self.open().await? {
                     return Ok(news);
                 }
                 continue;
             };
             let since = *self.waits_since.get_or_insert_with(Instant::now);
-            let (nodes, endpoint) = (&self.client.inner.watched, &self.endpoint);
-            let message = await_node(nodes, endpoint, link, since, stream.message()).await;
+            let nodes = &self.client.inner.watched;
+            let message = stream.messages.message();
+            let message = await_node(nodes, &self.endpoint, &stream.link, since, message).await;
+            let founding = stream.founding;
             self.waits_since = None;
             match message {
                 Ok(Some(message)) => {
-                    if let Some(news) = self.take(message) {
+                    let seen_before = self.seen.unwrap_or(0);
+                    let news = self.take(message);
+                    self.adopt_founding(founding, self.seen > Some(seen_before));
+                    if let Some(news) = news {
                         return Ok(news);
                     }
                 }
@@ -174,40 +225,48 @@ impl Watcher {
         &self.client.inner.watched
     }
 
-    fn pop_news(&mut self) -> Option<WatchNews> {
+    fn pop_news(&mut self) -> Option<MachineNews> {
         let entry = self.received.pop()?;
         self.seen = self.seen.max(Some(entry.index));
-        Some(WatchNews::Changes(entry))
+        Some(MachineNews::Changes(entry))
     }
 
     /// Starts to connect to the next node, after a pause if all have failed.
     fn start_attempt(&mut self) {
-        let (failures, count) = (self.failures, self.watched().count());
+        let failures = self.failures;
+        let count = self.watched().count();
         let pause = (failures > 0 && failures.is_multiple_of(count))
             .then(|| PAUSE * (1 << (failures / count - 1).min(DOUBLINGS)));
         self.endpoint = self.watched().nth(self.turn);
         self.turn = self.turn.wrapping_add(1);
-        let request = WatchRequest {
+        let mut request = Request::new(WatchRequest {
             prefixes: self.options.prefixes.clone(),
             from: self.seen,
             renewals: self.options.renewals,
-        };
-        let (nodes, endpoint) = (Arc::clone(self.watched()), self.endpoint.clone());
+        });
+        if let Some(founding) = self.founding {
+            founding::write(request.metadata_mut(), founding);
+        }
+        let nodes = Arc::clone(self.watched());
+        let endpoint = self.endpoint.clone();
+        let method = self.method;
         self.attempt.spawn(async move {
             if let Some(pause) = pause {
                 tokio::time::sleep(pause).await;
             }
             let link = nodes.link(&endpoint).await.map_err(Status::unavailable)?;
-            let mut router =
-                RouterClient::new(link.channel()).max_decoding_message_size(MAX_MESSAGE);
-            let call = router.watch(request);
-            let stream = await_node(&nodes, &endpoint, &link, Instant::now(), call).await?;
-            Ok((stream.into_inner(), link))
+            let call = call_watch(link.channel(), method, request);
+            let response = await_node(&nodes, &endpoint, &link, Instant::now(), call).await?;
+            Ok(WatchStream {
+                founding: founding::read(response.metadata()),
+                messages: response.into_inner(),
+                link,
+            })
         });
     }
 
     /// Connects to the next node. Returns an event if earlier events are void.
-    async fn open(&mut self) -> Result<Option<WatchNews>, WatchFailure> {
+    async fn open(&mut self) -> Result<Option<MachineNews>, WatchFailure> {
         let asked = loop {
             match self.attempt.join_next().await {
                 Some(Ok(asked)) => break asked,
@@ -219,8 +278,8 @@ impl Watcher {
             Ok(stream) => self.stream = Some(stream),
             Err(status) => self.lost(&status)?,
         }
-        let restarted = self.stream.is_some() && std::mem::take(&mut self.incomplete_state);
-        Ok(restarted.then_some(WatchNews::Reset { index: 0 }))
+        let restarted = self.stream.is_some() && std::mem::take(&mut self.needs_reset);
+        Ok(restarted.then_some(MachineNews::Reset { index: 0 }))
     }
 
     /// Handles a failed stream. Returns an error if other nodes would not help.
@@ -229,15 +288,32 @@ impl Watcher {
         self.failures += 1;
         if let Some(Compacted { oldest, .. }) = compacted(status) {
             let (count, lowest) = self.compacted.unwrap_or((0, u64::MAX));
-            let (count, lowest) = (count + 1, lowest.min(oldest));
+            let count = count + 1;
+            let lowest = lowest.min(oldest);
             self.compacted = Some((count, lowest));
             if count >= self.watched().count() {
                 self.compacted = None;
-                return Err(WatchFailure::Compacted { oldest: lowest });
+                if !self.resets_if_compacted {
+                    return Err(WatchFailure::Compacted { oldest: lowest });
+                }
+                self.seen = None;
+                self.needs_reset = true;
             }
             return Ok(());
         }
-        if is_final(status) {
+        if status.code() == Code::Unimplemented {
+            // During an upgrade, only some nodes serve watches.
+            self.unsupported += 1;
+            if self.unsupported < self.watched().count() {
+                return Ok(());
+            }
+            self.unsupported = 0;
+        } else if self.was_served {
+            // This may be the one node that serves them, and it may only be restarting.
+            self.unsupported = 0;
+        }
+        // Without the detail `Compacted`, this code means a message above the limit, which every node would send.
+        if is_final(status) || status.code() == Code::OutOfRange {
             let refused = ClientError::Refused(Box::new(status.clone()));
             return Err(WatchFailure::Refused(refused));
         }
@@ -248,45 +324,64 @@ impl Watcher {
         Ok(())
     }
 
-    fn take(&mut self, message: WatchResponse) -> Option<WatchNews> {
-        (self.failures, self.compacted) = (0, None);
-        match message.told? {
-            Told::State(WatchState {
-                index,
-                time_ms,
-                records,
-                complete,
-            }) => {
-                self.incomplete_state = !complete;
-                self.seen = complete.then_some(index);
-                Some(WatchNews::State {
-                    index,
-                    time_ms,
-                    records,
-                    complete,
-                })
+    /// Notes the founding of the node that has sent a message. The headers of its stream would be too early: if the
+    /// stream broke before the `Reset` arrived, the old index would pass for one of the new cluster.
+    fn adopt_founding(&mut self, named: Option<Incarnation>, has_advanced: bool) {
+        let Some(named) = named else { return };
+        if !named.is_none() {
+            self.founding = Some(named);
+        } else if has_advanced {
+            // The node has joined a cluster since the watch began. A new stream names that.
+            self.stream = None;
+        }
+    }
+
+    fn take(&mut self, message: MachineWatchResponse) -> Option<MachineNews> {
+        self.failures = 0;
+        self.compacted = None;
+        self.unsupported = 0;
+        self.was_served = true;
+        match message.event? {
+            Event::State(part) => {
+                self.needs_reset = !part.complete;
+                self.seen = part.complete.then_some(part.index);
+                Some(MachineNews::State(part))
             }
-            Told::Changes(WatchChanges { mut entries }) => {
-                entries.reverse();
-                self.received = entries;
+            Event::Changes(changes) => {
+                self.received = changes.entries;
+                self.received.reverse();
                 self.pop_news()
             }
-            Told::Progress(progress) => {
+            Event::Progress(progress) => {
                 self.seen = self.seen.max(Some(progress.index));
                 let index = progress.index;
-                Some(WatchNews::Progress { index })
+                Some(MachineNews::Progress { index })
             }
-            Told::Reset(reset) => {
-                (self.seen, self.incomplete_state) = (None, true);
-                Some(WatchNews::Reset { index: reset.index })
+            Event::Reset(reset) => {
+                self.seen = None;
+                self.needs_reset = true;
+                Some(MachineNews::Reset { index: reset.index })
             }
             // The stream ends next, and is resumed at another node.
-            Told::End(_) => {
+            Event::End(_) => {
                 self.stream = None;
                 None
             }
         }
     }
+}
+
+async fn call_watch(
+    channel: Channel,
+    method: &'static str,
+    request: Request<WatchRequest>,
+) -> Result<Response<Streaming<MachineWatchResponse>>, Status> {
+    let mut grpc = Grpc::new(channel).max_decoding_message_size(MAX_MESSAGE);
+    let ready = grpc.ready().await;
+    ready.map_err(|error| Status::unavailable(error.to_string()))?;
+    let path = PathAndQuery::from_static(method);
+    grpc.server_streaming(request, path, ProstCodec::default())
+        .await
 }
 
 /// Awaits what has been expected from a node `since` then, unless the node falls silent or takes too long.

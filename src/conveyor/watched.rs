@@ -42,7 +42,7 @@ impl Watched {
 
     /// See [`StateWatch::until_stalled`].
     pub(super) async fn until_stalled(&self) {
-        self.watch.until_stalled().await;
+        self.watch.until_stalled(true).await;
     }
 
     fn take(

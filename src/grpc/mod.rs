@@ -7,6 +7,7 @@
 //! | `conveyor.raft.v1.Machine` | in its place [for other state machines](EdgeBuilder::serve_machine): commands and queries as bytes | writer, reader |
 //! | `conveyor.raft.v1.MachineCommands` | beside `Machine`: commands with a session or a version | writer |
 //! | `conveyor.raft.v1.MachineStreams` | beside `Machine`: many commands or queries on one stream | writer, reader |
+//! | | watches, if the host [serves them](EdgeBuilder::serve_watches) | reader |
 //! | `conveyor.raft.v1.Cluster` | status, members | reader |
 //! | | membership changes, leadership transfer, snapshots | operator |
 //! | `conveyor.raft.v1.Upgrade` | finalising a held upgrade | operator |
@@ -78,3 +79,5 @@ pub(crate) const SUBMIT_STREAM: &str = "/conveyor.raft.v1.MachineStreams/Submit"
 pub(crate) const READ_STREAM: &str = "/conveyor.raft.v1.MachineStreams/Read";
 /// The most items in a message of a stream. With so many in flight, a node reads no further message.
 pub(crate) const MAX_STREAM_ITEMS: usize = 4096;
+/// The method for watches of any state machine but the router.
+pub(crate) const WATCH_STREAM: &str = "/conveyor.raft.v1.MachineStreams/Watch";

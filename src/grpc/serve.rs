@@ -53,6 +53,7 @@ use super::services::handlers::{FieldCheck, Handlers};
 use super::services::health::{self, Probe};
 use super::services::machine::{MachineService, PROPOSE, READ, SUBMIT};
 use super::services::machine_streams::MachineStreams;
+use super::services::watch::Watches;
 use super::tls::{EdgeIdentity, EdgeReload, EdgeTlsError};
 
 /// Name of the budget in [`RaftNode::budgets_in_use`].
@@ -232,6 +233,7 @@ pub struct EdgeBuilder {
     max_connection_age: Option<Duration>,
     pub(crate) operator_pods: bool,
     operator_socket: Option<UnixSocket>,
+    serves_watches: bool,
     pub(crate) hosted: Hosted,
     field_check: Option<FieldCheck>,
     /// The services that the state machine adds to those of every edge, for health checks.
@@ -267,6 +269,7 @@ impl EdgeBuilder {
             max_connection_age: None,
             operator_pods: false,
             operator_socket: None,
+            serves_watches: false,
             hosted: Hosted::default(),
             field_check: None,
             further_services: Vec::new(),
@@ -313,6 +316,14 @@ impl EdgeBuilder {
     #[cfg(feature = "conveyor")]
     pub fn plaintext_backups(mut self, listener: Option<tokio::net::TcpListener>) -> Self {
         self.plaintext_backups = listener.map(Into::into);
+        self
+    }
+
+    /// Has [`serve_machine`](Self::serve_machine) serve [watches](crate::client::Client::watch_machine). The state
+    /// machine has to [report its changes](StateMachine#watches). **Every reader can then see all records**, also those
+    /// that your queries hide, so this is off by default. The router always serves watches.
+    pub fn serve_watches(mut self) -> Self {
+        self.serves_watches = true;
         self
     }
 
@@ -381,6 +392,9 @@ impl EdgeBuilder {
         mut handlers: Handlers,
     ) -> Result<Edge, EdgeError> {
         handlers.field_check = self.field_check;
+        if !self.serves_watches {
+            handlers.open_watch = Watches::not_served;
+        }
         // By name, since the descriptors have `Router` too.
         let reflection = (self.hosted.listed())
             .register_encoded_file_descriptor_set(MACHINE_DESCRIPTOR_SET)

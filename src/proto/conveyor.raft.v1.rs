@@ -8373,6 +8373,9 @@ pub mod router_client {
         /// changes after an index. All changes of one index come together and in order, and none is lost. If the
         /// node no longer has the changes, the call fails with OUT_OF_RANGE and the detail Compacted, or ends with
         /// a WatchEnd if the caller falls behind. Role reader.
+        ///
+        /// The response has the metadata conveyor-raft-founding. Repeat it when you resume: a cluster that was founded anew
+        /// then sends a WatchReset and its state, since the index means nothing there.
         pub async fn watch(
             &mut self,
             request: impl tonic::IntoRequest<super::WatchRequest>,
@@ -8611,6 +8614,9 @@ pub mod router_server {
         /// changes after an index. All changes of one index come together and in order, and none is lost. If the
         /// node no longer has the changes, the call fails with OUT_OF_RANGE and the detail Compacted, or ends with
         /// a WatchEnd if the caller falls behind. Role reader.
+        ///
+        /// The response has the metadata conveyor-raft-founding. Repeat it when you resume: a cluster that was founded anew
+        /// then sends a WatchReset and its state, since the index means nothing there.
         async fn watch(
             &self,
             request: tonic::Request<super::WatchRequest>,
@@ -11082,6 +11088,150 @@ impl ::prost::Name for CallTrailer {
         "/conveyor.raft.v1.CallTrailer".into()
     }
 }
+/// One message of a watch. It has the encoding of WatchResponse, with values as bytes.
+#[derive(serde::Serialize)]
+#[non_exhaustive]
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct MachineWatchResponse {
+    #[prost(oneof = "machine_watch_response::Event", tags = "1, 2, 3, 4, 5")]
+    pub event: ::core::option::Option<machine_watch_response::Event>,
+}
+/// Nested message and enum types in `MachineWatchResponse`.
+pub mod machine_watch_response {
+    #[derive(serde::Serialize)]
+    #[non_exhaustive]
+    #[derive(Clone, PartialEq, ::prost::Oneof)]
+    pub enum Event {
+        #[prost(message, tag = "1")]
+        State(super::MachineRecords),
+        #[prost(message, tag = "2")]
+        Changes(super::MachineEntries),
+        #[prost(message, tag = "3")]
+        Progress(super::WatchProgress),
+        #[prost(message, tag = "4")]
+        Reset(super::WatchReset),
+        #[prost(message, tag = "5")]
+        End(super::WatchEnd),
+    }
+}
+impl ::prost::Name for MachineWatchResponse {
+    const NAME: &'static str = "MachineWatchResponse";
+    const PACKAGE: &'static str = "conveyor.raft.v1";
+    fn full_name() -> ::prost::alloc::string::String {
+        "conveyor.raft.v1.MachineWatchResponse".into()
+    }
+    fn type_url() -> ::prost::alloc::string::String {
+        "/conveyor.raft.v1.MachineWatchResponse".into()
+    }
+}
+/// A part of the records at one index. Sent first if the request has no index, and after a WatchReset.
+#[derive(serde::Serialize)]
+#[non_exhaustive]
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct MachineRecords {
+    #[prost(uint64, tag = "1")]
+    pub index: u64,
+    /// Log time of that entry, milliseconds since the Unix epoch.
+    #[prost(uint64, tag = "2")]
+    pub time_ms: u64,
+    #[prost(message, repeated, tag = "3")]
+    pub records: ::prost::alloc::vec::Vec<MachineRecord>,
+    /// Whether this is the last part; changes after `index` follow.
+    #[prost(bool, tag = "4")]
+    pub complete: bool,
+}
+impl ::prost::Name for MachineRecords {
+    const NAME: &'static str = "MachineRecords";
+    const PACKAGE: &'static str = "conveyor.raft.v1";
+    fn full_name() -> ::prost::alloc::string::String {
+        "conveyor.raft.v1.MachineRecords".into()
+    }
+    fn type_url() -> ::prost::alloc::string::String {
+        "/conveyor.raft.v1.MachineRecords".into()
+    }
+}
+#[derive(serde::Serialize)]
+#[non_exhaustive]
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct MachineRecord {
+    #[prost(string, tag = "1")]
+    pub key: ::prost::alloc::string::String,
+    /// What the state machine reports. Typed values are MessagePack with named fields.
+    #[prost(bytes = "vec", tag = "2")]
+    pub value: ::prost::alloc::vec::Vec<u8>,
+}
+impl ::prost::Name for MachineRecord {
+    const NAME: &'static str = "MachineRecord";
+    const PACKAGE: &'static str = "conveyor.raft.v1";
+    fn full_name() -> ::prost::alloc::string::String {
+        "conveyor.raft.v1.MachineRecord".into()
+    }
+    fn type_url() -> ::prost::alloc::string::String {
+        "/conveyor.raft.v1.MachineRecord".into()
+    }
+}
+/// Changes in log order.
+#[derive(serde::Serialize)]
+#[non_exhaustive]
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct MachineEntries {
+    #[prost(message, repeated, tag = "1")]
+    pub entries: ::prost::alloc::vec::Vec<MachineEntry>,
+}
+impl ::prost::Name for MachineEntries {
+    const NAME: &'static str = "MachineEntries";
+    const PACKAGE: &'static str = "conveyor.raft.v1";
+    fn full_name() -> ::prost::alloc::string::String {
+        "conveyor.raft.v1.MachineEntries".into()
+    }
+    fn type_url() -> ::prost::alloc::string::String {
+        "/conveyor.raft.v1.MachineEntries".into()
+    }
+}
+/// All watched changes of one log entry.
+#[derive(serde::Serialize)]
+#[non_exhaustive]
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct MachineEntry {
+    #[prost(uint64, tag = "1")]
+    pub index: u64,
+    #[prost(uint64, tag = "2")]
+    pub time_ms: u64,
+    #[prost(message, repeated, tag = "3")]
+    pub changes: ::prost::alloc::vec::Vec<MachineChange>,
+}
+impl ::prost::Name for MachineEntry {
+    const NAME: &'static str = "MachineEntry";
+    const PACKAGE: &'static str = "conveyor.raft.v1";
+    fn full_name() -> ::prost::alloc::string::String {
+        "conveyor.raft.v1.MachineEntry".into()
+    }
+    fn type_url() -> ::prost::alloc::string::String {
+        "/conveyor.raft.v1.MachineEntry".into()
+    }
+}
+#[derive(serde::Serialize)]
+#[non_exhaustive]
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct MachineChange {
+    #[prost(string, tag = "1")]
+    pub key: ::prost::alloc::string::String,
+    #[prost(enumeration = "WatchCause", tag = "2")]
+    pub cause: i32,
+    /// The record's value after the change; absent if the record was deleted.
+    #[prost(bytes = "vec", optional, tag = "3")]
+    pub value: ::core::option::Option<::prost::alloc::vec::Vec<u8>>,
+}
+impl ::prost::Name for MachineChange {
+    const NAME: &'static str = "MachineChange";
+    const PACKAGE: &'static str = "conveyor.raft.v1";
+    fn full_name() -> ::prost::alloc::string::String {
+        "conveyor.raft.v1.MachineChange".into()
+    }
+    fn type_url() -> ::prost::alloc::string::String {
+        "/conveyor.raft.v1.MachineChange".into()
+    }
+}
 /// Generated client implementations.
 #[cfg(feature = "client")]
 pub mod machine_streams_client {
@@ -11219,6 +11369,32 @@ pub mod machine_streams_client {
                 .insert(GrpcMethod::new("conveyor.raft.v1.MachineStreams", "Read"));
             self.inner.streaming(req, path, codec).await
         }
+        /// As Router.Watch, for the keys and values that the state machine reports. This is one call, and has no items.
+        /// Needs the role reader. A node answers UNIMPLEMENTED unless its program serves watches.
+        pub async fn watch(
+            &mut self,
+            request: impl tonic::IntoRequest<super::WatchRequest>,
+        ) -> std::result::Result<
+            tonic::Response<tonic::codec::Streaming<super::MachineWatchResponse>>,
+            tonic::Status,
+        > {
+            self.inner
+                .ready()
+                .await
+                .map_err(|e| {
+                    tonic::Status::unknown(
+                        format!("Service was not ready: {}", e.into()),
+                    )
+                })?;
+            let codec = tonic_prost::ProstCodec::default();
+            let path = http::uri::PathAndQuery::from_static(
+                "/conveyor.raft.v1.MachineStreams/Watch",
+            );
+            let mut req = request.into_request();
+            req.extensions_mut()
+                .insert(GrpcMethod::new("conveyor.raft.v1.MachineStreams", "Watch"));
+            self.inner.server_streaming(req, path, codec).await
+        }
     }
 }
 /// Generated server implementations.
@@ -11257,6 +11433,18 @@ pub mod machine_streams_server {
             &self,
             request: tonic::Request<tonic::Streaming<super::ReadItems>>,
         ) -> std::result::Result<tonic::Response<Self::ReadStream>, tonic::Status>;
+        /// Server streaming response type for the Watch method.
+        type WatchStream: tonic::codegen::tokio_stream::Stream<
+                Item = std::result::Result<super::MachineWatchResponse, tonic::Status>,
+            >
+            + std::marker::Send
+            + 'static;
+        /// As Router.Watch, for the keys and values that the state machine reports. This is one call, and has no items.
+        /// Needs the role reader. A node answers UNIMPLEMENTED unless its program serves watches.
+        async fn watch(
+            &self,
+            request: tonic::Request<super::WatchRequest>,
+        ) -> std::result::Result<tonic::Response<Self::WatchStream>, tonic::Status>;
     }
     /// Each item of a stream is a call of its own, with the checks, deadline and errors of the unary call. Outcomes are sent
     /// as soon as they are known, in any order. With 4,096 items or 8 MiB in progress, or while the caller does not receive
@@ -11427,6 +11615,52 @@ pub mod machine_streams_server {
                                 max_encoding_message_size,
                             );
                         let res = grpc.streaming(method, req).await;
+                        Ok(res)
+                    };
+                    Box::pin(fut)
+                }
+                "/conveyor.raft.v1.MachineStreams/Watch" => {
+                    #[allow(non_camel_case_types)]
+                    struct WatchSvc<T: MachineStreams>(pub Arc<T>);
+                    impl<
+                        T: MachineStreams,
+                    > tonic::server::ServerStreamingService<super::WatchRequest>
+                    for WatchSvc<T> {
+                        type Response = super::MachineWatchResponse;
+                        type ResponseStream = T::WatchStream;
+                        type Future = BoxFuture<
+                            tonic::Response<Self::ResponseStream>,
+                            tonic::Status,
+                        >;
+                        fn call(
+                            &mut self,
+                            request: tonic::Request<super::WatchRequest>,
+                        ) -> Self::Future {
+                            let inner = Arc::clone(&self.0);
+                            let fut = async move {
+                                <T as MachineStreams>::watch(&inner, request).await
+                            };
+                            Box::pin(fut)
+                        }
+                    }
+                    let accept_compression_encodings = self.accept_compression_encodings;
+                    let send_compression_encodings = self.send_compression_encodings;
+                    let max_decoding_message_size = self.max_decoding_message_size;
+                    let max_encoding_message_size = self.max_encoding_message_size;
+                    let inner = self.inner.clone();
+                    let fut = async move {
+                        let method = WatchSvc(inner);
+                        let codec = tonic_prost::ProstCodec::default();
+                        let mut grpc = tonic::server::Grpc::new(codec)
+                            .apply_compression_config(
+                                accept_compression_encodings,
+                                send_compression_encodings,
+                            )
+                            .apply_max_message_size_config(
+                                max_decoding_message_size,
+                                max_encoding_message_size,
+                            );
+                        let res = grpc.server_streaming(method, req).await;
                         Ok(res)
                     };
                     Box::pin(fut)

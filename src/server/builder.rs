@@ -115,6 +115,20 @@ impl<S: StateMachine> ServerBuilder<S> {
         self
     }
 
+    /// Lets clients [watch](crate::client::Client::watch_machine) the records of the state machine, which has to
+    /// [report its changes](StateMachine#watches). **Every reader can then see all records**, also those that your
+    /// queries hide, so this is off by default. The router always serves watches.
+    ///
+    /// ```no_run
+    /// # fn example(builder: conveyor_raft::server::ServerBuilder<conveyor_raft::RouterStateMachine>) {
+    /// let builder = builder.serve_watches();
+    /// # }
+    /// ```
+    pub fn serve_watches(self) -> Self {
+        const { assert!(S::TELLS_CHANGES, "watches need `TELLS_CHANGES`") };
+        self.services(|edge, _| edge.serve_watches())
+    }
+
     /// Checks each command that a client sends to this node, before it reaches the log. If `check` returns an error, the
     /// client gets `PERMISSION_DENIED` with that text. A panic refuses the command too. If you add several checks, all
     /// must pass.

@@ -335,7 +335,7 @@ pub(crate) fn read_response<V: DeserializeOwned>(bytes: &[u8]) -> io::Result<V> 
 }
 
 /// Types such as addresses take their readable form, the only one that serde reads within `flatten` and `tag`.
-fn write(value: &impl Serialize, out: impl Write) -> io::Result<()> {
+pub(super) fn write(value: &impl Serialize, out: impl Write) -> io::Result<()> {
     let mut serializer = Serializer::new(out).with_struct_map().with_human_readable();
     value
         .serialize(&mut serializer)

@@ -4,6 +4,7 @@
 mod change_feed;
 mod disk;
 mod in_memory;
+mod record_values;
 mod scratch;
 
 pub(crate) use change_feed::packed::PackedChanges;
@@ -16,6 +17,7 @@ pub use in_memory::{InMemory, SerdeStateMachine};
 pub(crate) use in_memory::{deny_unknown_fields, read_request};
 #[cfg(feature = "client")]
 pub(crate) use in_memory::{read_response, to_bytes};
+pub use record_values::{decode_value, encode_value};
 #[cfg(feature = "testing")]
 pub(crate) use scratch::ScratchDir;
 

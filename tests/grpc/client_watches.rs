@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use conveyor_raft::client::{WatchFailure, WatchNews, Watcher};
+use conveyor_raft::client::{MachineNews, WatchFailure, WatchNews, Watcher};
 use conveyor_raft::node::{ReadConsistency, WatchFrom, WatchOptions};
 use conveyor_raft::proto::watch_response::Told;
 use conveyor_raft::proto::{
@@ -256,4 +256,76 @@ async fn a_watch_leaves_a_node_that_never_begins_to_answer_and_states_may_have_l
         nodes.call("GetState").await.send(&large);
     });
     state.expect("a state");
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_watch_is_refused_as_unsupported_only_when_no_node_serves_it() {
+    let mut nodes = Scripted::start(2);
+    let mut watcher = nodes.client().watch(after(3));
+    let unsupported = || Status::unimplemented("an older release");
+    // A node that is down does not hide that the other one has never served the watch.
+    let (failed, ()) = tokio::join!(in_time("a failure", watcher.next()), async {
+        nodes.call("Watch").await.fail(unsupported());
+        nodes.call("Watch").await.cut();
+        nodes.call("Watch").await.fail(unsupported());
+    });
+    assert!(
+        matches!(failed, Err(WatchFailure::Refused(_))),
+        "{failed:?}"
+    );
+
+    // Once a node has served it, the watcher waits while that node restarts.
+    for restart_rounds in [0, 3] {
+        tokio::join!(news(&mut watcher), async {
+            for _ in 0..restart_rounds {
+                nodes.call("Watch").await.fail(unsupported());
+                nodes.call("Watch").await.cut();
+            }
+            nodes.call("Watch").await.fail(unsupported());
+            tell(&mut nodes.call("Watch").await, progress(LAST));
+        });
+    }
+    let (failed, ()) = tokio::join!(in_time("a failure", watcher.next()), async {
+        nodes.call("Watch").await.fail(unsupported());
+        nodes.call("Watch").await.fail(unsupported());
+    });
+    assert!(
+        matches!(failed, Err(WatchFailure::Refused(_))),
+        "{failed:?}"
+    );
+}
+
+#[tokio::test(start_paused = true)]
+async fn only_a_watch_of_a_machine_that_began_with_the_state_is_reset_when_its_changes_are_gone() {
+    let mut nodes = Scripted::start(1);
+    let mut watcher = nodes.client().watch_machine(WatchOptions::default());
+    let events = async {
+        let mut events = Vec::new();
+        for _ in 0..3 {
+            events.push(
+                in_time("an event", watcher.next())
+                    .await
+                    .expect("it goes on"),
+            );
+        }
+        events
+    };
+    let (events, ()) = tokio::join!(events, async {
+        tell(&mut nodes.call("Watch").await, state(5, true));
+        nodes.call("Watch").await.fail(compacted(7));
+        let mut again = nodes.call("Watch").await;
+        assert_eq!(again.read::<WatchRequest>().await.from, None);
+        tell(&mut again, state(8, true));
+    });
+    assert!(matches!(events[1], MachineNews::Reset { .. }), "{events:?}");
+    assert_eq!(watcher.resume_from(), Some(8));
+
+    let mut watcher = nodes.client().watch_machine(after(3));
+    let (failed, ()) = tokio::join!(in_time("a failure", watcher.next()), async {
+        nodes.call("Watch").await.fail(compacted(7));
+    });
+    assert!(
+        matches!(failed, Err(WatchFailure::Compacted { oldest: 7 })),
+        "{failed:?}"
+    );
 }

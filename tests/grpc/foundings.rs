@@ -1,11 +1,11 @@
-//! Sessions and long polls whose cluster is replaced by another one at the same endpoint.
+//! Sessions, long polls and watches whose cluster is replaced by another one at the same endpoint.
 
 use std::net::UdpSocket;
 use std::path::Path;
 
 use conveyor_raft::ReadConsistency::AtLeast;
 use conveyor_raft::RouterCommand::Noop;
-use conveyor_raft::client::{Client, ClientError, ClientOptions, Session};
+use conveyor_raft::client::{Client, ClientError, ClientOptions, Session, WatchNews, Watcher};
 use conveyor_raft::grpc::{
     Code, Edge, EdgeBuilder, EdgeOptions, EdgeSecurity, Role, UnixSocket, connect, detail,
 };
@@ -16,12 +16,13 @@ use conveyor_raft::proto::{
 };
 use conveyor_raft::quic::certs::generate;
 use conveyor_raft::wal::LogOptions;
-use conveyor_raft::{Cluster, RaftNode, RouterStateMachine};
+use conveyor_raft::{Cluster, RaftNode, RouterCommand, RouterStateMachine, WatchOptions};
 use tonic::{Request, Status};
 
 use crate::common::clusters::{folder, patient};
 use crate::common::rest::watched;
 use crate::common::waiting_turn;
+use crate::support::scripted::in_time;
 use crate::support::{certificates, settled, single_node};
 
 const KEY: &str = "conveyor-raft-founding";
@@ -286,4 +287,52 @@ async fn a_node_that_has_yet_to_join_ends_no_session() {
     outcome.expect("applied");
     blank.stop().await;
     member.stop().await;
+}
+
+/// The next event other than progress, in words.
+async fn watched_event(watcher: &mut Watcher) -> String {
+    loop {
+        match in_time("an event", watcher.next())
+            .await
+            .expect("it goes on")
+        {
+            WatchNews::State { records, .. } => return format!("{} records", records.len()),
+            WatchNews::Changes(entry) => return entry.changes[0].key.clone(),
+            WatchNews::Reset { .. } => return "reset".to_owned(),
+            WatchNews::Progress { .. } => {}
+        }
+    }
+}
+
+#[tokio::test]
+async fn a_watch_of_the_router_outlasts_a_restart_and_is_reset_by_a_new_cluster() {
+    let _turn = waiting_turn();
+    let certs = certificates();
+    let [first_dir, second_dir] = [folder(), folder()];
+    let socket = first_dir.path().join("edge");
+    let start_and_create = async |dir, pipelines: &[&str]| {
+        let node = single_node(&certs, dir).await;
+        for id in pipelines {
+            let create = RouterCommand::CreatePipeline {
+                pipeline_id: (*id).to_owned(),
+                name: String::new(),
+                config: Vec::new(),
+            };
+            node.propose(create).await.expect("applied");
+        }
+        Served::at(&socket, node, Service::Router)
+    };
+    let first = start_and_create(&first_dir, &["a"]).await;
+    let mut watcher = first.client().watch(WatchOptions::default());
+    assert_eq!(watched_event(&mut watcher).await, "1 records");
+    first.stop().await;
+
+    let restarted = start_and_create(&first_dir, &["b"]).await;
+    assert_eq!(watched_event(&mut watcher).await, "/pipelines/b");
+    restarted.stop().await;
+
+    let second = start_and_create(&second_dir, &["c", "d", "e", "f", "g", "h"]).await;
+    assert_eq!(watched_event(&mut watcher).await, "reset");
+    assert_eq!(watched_event(&mut watcher).await, "6 records");
+    second.stop().await;
 }

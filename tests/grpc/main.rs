@@ -50,6 +50,7 @@ mod machine;
 mod machine_commands;
 #[cfg(feature = "testing")]
 mod machine_streams;
+mod machine_watches;
 mod names;
 mod ordinary_clients;
 mod permissions;

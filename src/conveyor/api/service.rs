@@ -4,7 +4,6 @@ use std::pin::Pin;
 use std::sync::Arc;
 
 use bytes::Bytes;
-use prost::Message;
 use tokio::sync::{Semaphore, mpsc, watch};
 use tokio_stream::Empty;
 use tokio_stream::wrappers::ReceiverStream;
@@ -12,7 +11,7 @@ use tonic::{Request, Response, Status, Streaming};
 
 use crate::error::{ProposeError, ReadError};
 use crate::node::handle::intake::Intake;
-use crate::node::{PipelineTicket, ProposeOptions, RaftNode, Stale, WatchFrom};
+use crate::node::{PipelineTicket, ProposeOptions, RaftNode};
 use crate::proto::router_server::Router;
 use crate::proto::{
     self, CloseSessionRequest, CloseSessionResponse, GetStateRequest, KeepAliveRequest,
@@ -39,9 +38,9 @@ use crate::grpc::server::audit::Origin;
 use crate::grpc::server::authorize::Roles;
 use crate::grpc::server::call_stream::CallStreams;
 use crate::grpc::server::encoded::{AHEAD, Encoded};
-use crate::grpc::services::consistency::{Wanted, at, check_confirmed};
+use crate::grpc::services::consistency::{Wanted, at};
 use crate::grpc::services::sessions;
-use crate::grpc::services::watch as watching;
+use crate::grpc::services::watch::{self as watching, Watches};
 use crate::grpc::status::{failure_at, invalid, overloaded, rejected, status, unread};
 
 type ReadResult<Q> = Result<Response<<Q as ReadRequest>::Answer>, Status>;
@@ -54,15 +53,12 @@ pub(crate) struct RouterService {
     intake: Arc<Intake<RouterStateMachine>>,
     roles: Roles,
     streams: CallStreams,
-    /// The budget of watches.
-    watches: Arc<Semaphore>,
+    watches: Watches,
     /// The budget of states being sent.
     states: Arc<Semaphore>,
     lists: Lists,
     /// States that are kept for lists in progress.
     pinned: Arc<PinnedStates>,
-    /// Whether the edge is closing.
-    closing: watch::Receiver<bool>,
 }
 
 impl RouterService {
@@ -72,19 +68,17 @@ impl RouterService {
         limits: EdgeLimits,
         closing: watch::Receiver<bool>,
     ) -> Self {
-        let watches = limits.max_watches.min(Semaphore::MAX_PERMITS);
         let node = intake.node.clone();
         let in_use = node.budgets_in_use();
         Self {
             streams: CallStreams::new(node.untyped(), limits, closing.clone()),
-            watches: in_use.semaphore("watches of clients", watches),
+            watches: Watches::new(&node, roles.clone(), limits, closing).with_cheap_views(),
             states: in_use.semaphore("states being sent", STATES),
             lists: Lists::new(in_use),
             node,
             intake,
             roles,
             pinned: Arc::default(),
-            closing,
         }
     }
 
@@ -155,30 +149,7 @@ impl RouterService {
         &self,
         request: Request<Bytes>,
     ) -> Result<Response<Encoded>, Status> {
-        self.roles.require(&request, Role::Reader)?;
-        let Ok(permit) = Arc::clone(&self.watches).try_acquire_owned() else {
-            return Err(overloaded("the count of watches", 1000));
-        };
-        // The watch begins with the current state, so that must be available.
-        self.newest(Deadline::of(&request)).await?;
-        let request = WatchRequest::decode(request.into_inner());
-        let request = request.map_err(|error| invalid("message", error.to_string()))?;
-        let options = watching::options(request);
-        match self.node.stale() {
-            // A replica that has failed still shows its last state. The watch ends after it.
-            Some(Stale::Failed) if options.from == WatchFrom::State => {}
-            Some(Stale::Stopped) | None => {}
-            Some(stale) => return Err(stale.into()),
-        }
-        if options.from == WatchFrom::State {
-            check_confirmed(&self.node)?;
-        }
-        let watch = self.node.watch_with(options);
-        let watch = watch.map_err(|error| watching::refused(&error))?;
-        let (send, receive) = mpsc::channel(AHEAD);
-        let (closing, stale) = (self.closing.clone(), self.node.until_stale());
-        tokio::spawn(watching::send_events(watch, send, closing, stale, permit));
-        Ok(Response::new(ReceiverStream::new(receive)))
+        self.watches.open(&self.node, request).await
     }
 
     /// Proposes commands in order, none after one that was not appended, and waits for all outcomes.

@@ -5,6 +5,7 @@ use std::sync::Arc;
 
 use tonic::Status;
 
+use super::watch::{OpenWatch, Watches};
 use crate::grpc::server::caller::Caller;
 use crate::node::handle::intake::Encoded;
 use crate::node::panics::guarded;
@@ -42,6 +43,7 @@ pub(crate) struct Handlers {
     pub(super) encode_response: EncodeResponse,
     pub(super) answer: Arc<Answer>,
     pub(super) shares_views: bool,
+    pub(crate) open_watch: OpenWatch,
     pub(crate) checks: Vec<Arc<Check>>,
     pub(crate) field_check: Option<FieldCheck>,
 }
@@ -54,6 +56,7 @@ impl Handlers {
             encode_response: |response| S::encode_response(response.typed()),
             answer: Arc::new(|_, _| Err(Status::unimplemented("this service answers no queries"))),
             shares_views: S::SHARES_VIEWS,
+            open_watch: Watches::opener::<S>(),
             checks: Vec::new(),
             field_check: None,
         }

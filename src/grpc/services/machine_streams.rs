@@ -22,6 +22,7 @@ use super::consistency::Wanted;
 use super::machine::{MachineService, PROPOSE, READ, SUBMIT};
 use super::queries::WORKERS;
 use super::sessions;
+use super::watch::Watches;
 use crate::grpc::deadline::{self, Deadline};
 use crate::grpc::identity::Role;
 use crate::grpc::options::EdgeLimits;
@@ -32,7 +33,7 @@ use crate::grpc::server::metrics::{Call, MethodEntry};
 use crate::grpc::server::proposals::{Proposal, Proposals};
 use crate::grpc::server::requests::accepting;
 use crate::grpc::status::invalid;
-use crate::grpc::{READ_STREAM, SUBMIT_STREAM, call_failure, founding};
+use crate::grpc::{READ_STREAM, SUBMIT_STREAM, WATCH_STREAM, call_failure, founding};
 use crate::proto::fields::FieldReader;
 use crate::proto::{
     CallOutcome, MachineSubmitRequest, ReadAt, ReadItem, SubmitItem, machine_streams_server,
@@ -48,6 +49,7 @@ pub(crate) struct MachineStreams(Arc<Shared>);
 struct Shared {
     machine: Arc<MachineService>,
     streams: CallStreams,
+    watches: Watches,
     max_message: usize,
     /// An item is counted as the unary call that it stands for.
     propose_metrics: Arc<MethodEntry>,
@@ -63,6 +65,12 @@ impl MachineStreams {
     ) -> Self {
         let labels = machine.node.labels();
         Self(Arc::new(Shared {
+            watches: Watches::new(
+                &machine.node,
+                machine.roles.clone(),
+                limits,
+                closing.clone(),
+            ),
             streams: CallStreams::new(machine.node.clone(), limits, closing),
             machine,
             max_message: limits.max_message_bytes,
@@ -96,6 +104,11 @@ impl MachineStreams {
         };
         self.0.streams.open(queries, request.into_inner())
     }
+
+    async fn watch(self, request: Request<Bytes>) -> Result<Response<Encoded>, Status> {
+        let machine = &self.0.machine;
+        (machine.handlers.open_watch)(&self.0.watches, machine.node.clone(), request).await
+    }
 }
 
 impl NamedService for MachineStreams {
@@ -118,6 +131,10 @@ impl Service<http::Request<Body>> for MachineStreams {
         let open = match request.uri().path() {
             SUBMIT_STREAM => Self::submit,
             READ_STREAM => Self::read,
+            WATCH_STREAM => {
+                let method = service_fn(move |request| service.clone().watch(request));
+                return Box::pin(async move { Ok(grpc.server_streaming(method, request).await) });
+            }
             _ => return Box::pin(ready(Ok(Status::unimplemented("").into_http()))),
         };
         let method = service_fn(move |request| ready(open(&service, request)));

@@ -2,16 +2,25 @@
 //!
 //! A task per caller takes from the node's change feed only what the caller reads. A watch ends when its caller falls
 //! behind, even if that caller never reads again.
+//!
+//! `Router.Watch` and `MachineStreams.Watch` send the same bytes. Their messages differ only in the declared type of a
+//! value, which the state machine has encoded and which is copied here.
 
 use std::pin::pin;
+use std::sync::Arc;
 
+use bytes::Bytes;
+use futures_util::future::BoxFuture;
 use prost::Message;
-use tokio::sync::{OwnedSemaphorePermit, mpsc, watch};
-use tonic::{Code, Status};
+use tokio::sync::{OwnedSemaphorePermit, Semaphore, mpsc, watch};
+use tokio_stream::wrappers::ReceiverStream;
+use tonic::metadata::MetadataMap;
+use tonic::{Code, Request, Response, Status};
 
+use crate::error::ReadError;
 use crate::node::{
-    ChangedEntry, Stale, StateRecords, StateWatch, WatchEnded, WatchError, WatchEvent, WatchFrom,
-    WatchOptions,
+    AnyNode, ChangedEntry, RaftNode, Stale, StateRecords, StateWatch, WatchEnded, WatchError,
+    WatchEvent, WatchFrom, WatchOptions,
 };
 use crate::proto::fields::FieldWriter;
 use crate::proto::watch_response::Told;
@@ -19,23 +28,187 @@ use crate::proto::{
     Certainty, Compacted, WatchCause, WatchEnd, WatchEndReason, WatchProgress, WatchRequest,
     WatchReset, WatchResponse,
 };
-use crate::state_machine::Cause;
+use crate::state_machine::{Cause, StateMachine};
+use crate::types::Incarnation;
 
+use super::consistency::check_confirmed;
+use crate::grpc::deadline::Deadline;
 use crate::grpc::details::with_detail;
-use crate::grpc::status::{invalid, overloaded, unsupported};
+use crate::grpc::founding;
+use crate::grpc::identity::Role;
+use crate::grpc::options::EdgeLimits;
+use crate::grpc::server::authorize::Roles;
+use crate::grpc::server::encoded::{AHEAD, Encoded};
+use crate::grpc::status::{invalid, not_leader_now, overloaded, unread, unsupported};
 
 /// Bytes of changes after which a message is sent.
 const MESSAGE: usize = 256 << 10;
+/// Watches that begin at a time, if each opens a view of its own. Such a view may cost an open file.
+const OWN_VIEWS: usize = 64;
+const NOT_SERVED: &str = "this service does not serve watches: its program has to call \
+    `ServerBuilder::serve_watches` or `EdgeBuilder::serve_watches`";
 
 /// Receives encoded messages.
 type Sender = mpsc::Sender<Result<Vec<u8>, Status>>;
+/// The answer to a call of `Watch`.
+type Opened = Result<Response<Encoded>, Status>;
+/// [`Watches::open`] for the state machine that the node has.
+pub(crate) type OpenWatch =
+    for<'a> fn(&'a Watches, AnyNode, Request<Bytes>) -> BoxFuture<'a, Opened>;
 
-/// The options of a request.
-pub(crate) fn options(request: WatchRequest) -> WatchOptions {
-    WatchOptions {
+/// The watches of one edge.
+pub(crate) struct Watches {
+    roles: Roles,
+    /// The budget of watches.
+    permits: Arc<Semaphore>,
+    /// The budget of views that a store does not share.
+    own_views: Arc<Semaphore>,
+    /// Whether the edge is closing.
+    closing: watch::Receiver<bool>,
+    /// See [`StateWatch::until_stalled`]. This is known only of the router.
+    views_are_cheap: bool,
+}
+
+/// What a watch holds of the budgets.
+struct Permits {
+    _watch: OwnedSemaphorePermit,
+    /// Held until the first state is sent.
+    own_view: Option<OwnedSemaphorePermit>,
+}
+
+impl Watches {
+    pub(crate) fn new<S>(
+        node: &RaftNode<S>,
+        roles: Roles,
+        limits: EdgeLimits,
+        closing: watch::Receiver<bool>,
+    ) -> Self {
+        let most = limits.max_watches.min(Semaphore::MAX_PERMITS);
+        Self {
+            roles,
+            permits: node.budgets_in_use().semaphore("watches of clients", most),
+            own_views: Arc::new(Semaphore::new(OWN_VIEWS)),
+            closing,
+            views_are_cheap: false,
+        }
+    }
+
+    /// Lets a caller that pauses keep its view for longer, since the state's versions share their records.
+    #[cfg(feature = "conveyor")]
+    pub(crate) fn with_cheap_views(mut self) -> Self {
+        self.views_are_cheap = true;
+        self
+    }
+
+    /// The function that opens watches of `S`.
+    pub(crate) fn opener<S: StateMachine>() -> OpenWatch {
+        // The condition is constant, so no watch is compiled for a state machine that cannot have one.
+        if S::TELLS_CHANGES {
+            |watches, node, request| {
+                Box::pin(async move { watches.open(&node.into_typed::<S>(), request).await })
+            }
+        } else {
+            |watches, _, request| watches.refuse(&request, refused(&WatchError::NotTold))
+        }
+    }
+
+    /// Stands in for the [`opener`](Self::opener) unless the host serves watches.
+    pub(crate) fn not_served(&self, _: AnyNode, request: Request<Bytes>) -> BoxFuture<'_, Opened> {
+        self.refuse(&request, unsupported(NOT_SERVED))
+    }
+
+    fn refuse(&self, request: &Request<Bytes>, why: Status) -> BoxFuture<'static, Opened> {
+        let allowed = self.roles.require(request, Role::Reader);
+        Box::pin(std::future::ready(allowed.and(Err(why))))
+    }
+
+    /// Handles a call of `Watch`.
+    pub(crate) async fn open<S: StateMachine>(
+        &self,
+        node: &RaftNode<S>,
+        request: Request<Bytes>,
+    ) -> Opened {
+        self.roles.require(&request, Role::Reader)?;
+        let deadline = Deadline::of(&request);
+        let permits = self.admit(S::SHARES_VIEWS, deadline).await?;
+        // The watch begins with the current state, so that must be available.
+        if node.applied_within(deadline.left()).await.is_none() {
+            return Err(unread(&ReadError::Deadline, node));
+        }
+        let (metadata, _, message) = request.into_parts();
+        let mut options = options(message)?;
+        let own_founding = node.founding();
+        let is_reset = options.from != WatchFrom::State
+            && names_other_founding(node, own_founding, &metadata)?;
+        if is_reset {
+            options.from = WatchFrom::State;
+        }
+        match node.stale() {
+            // A replica that has failed still shows its last state. The watch ends after it.
+            Some(Stale::Failed) if options.from == WatchFrom::State => {}
+            Some(Stale::Stopped) | None => {}
+            Some(stale) => return Err(stale.into()),
+        }
+        if options.from == WatchFrom::State {
+            check_confirmed(node)?;
+        }
+        let watch = node.watch_with(options).map_err(|error| refused(&error))?;
+        let (send, receive) = mpsc::channel(AHEAD);
+        if is_reset {
+            // This has to be the first message, since a client adopts the new founding with that.
+            let reset = encode(Told::Reset(WatchReset { index: 0 }));
+            send.try_send(Ok(reset)).expect("the queue is empty");
+        }
+        let closing = self.closing.clone();
+        let stale = node.until_stale();
+        let cheap = self.views_are_cheap;
+        tokio::spawn(send_events(watch, send, closing, stale, permits, cheap));
+        let mut response = Response::new(ReceiverStream::new(receive));
+        founding::write(response.metadata_mut(), own_founding);
+        Ok(response)
+    }
+
+    async fn admit(&self, shares_views: bool, deadline: Deadline) -> Result<Permits, Status> {
+        let Ok(watch) = Arc::clone(&self.permits).try_acquire_owned() else {
+            return Err(overloaded("the count of watches", 1000));
+        };
+        let mut own_view = None;
+        if !shares_views {
+            let acquire = Arc::clone(&self.own_views).acquire_owned();
+            let Ok(Ok(permit)) = tokio::time::timeout(deadline.left(), acquire).await else {
+                return Err(overloaded("the count of states being sent", 1000));
+            };
+            own_view = Some(permit);
+        }
+        Ok(Permits {
+            _watch: watch,
+            own_view,
+        })
+    }
+}
+
+/// The options of an encoded request.
+fn options(message: Bytes) -> Result<WatchOptions, Status> {
+    let request = WatchRequest::decode(message);
+    let request = request.map_err(|error| invalid("message", error.to_string()))?;
+    Ok(WatchOptions {
         prefixes: request.prefixes,
         from: request.from.map_or(WatchFrom::State, WatchFrom::After),
         renewals: request.renewals,
+    })
+}
+
+/// Whether the caller's index belongs to the log of another cluster, so that it means nothing here.
+fn names_other_founding<S>(
+    node: &RaftNode<S>,
+    own: Incarnation,
+    metadata: &MetadataMap,
+) -> Result<bool, Status> {
+    match founding::read(metadata).filter(|named| !named.is_none()) {
+        None => Ok(false),
+        // This node may be about to join the caller's cluster.
+        Some(_) if own.is_none() => Err(not_leader_now(node.leader())),
+        Some(named) => Ok(named != own),
     }
 }
 
@@ -77,24 +250,44 @@ pub(crate) fn end_stalled<T: Send + 'static>(send: &mpsc::Sender<Result<T, Statu
 }
 
 /// Sends changes until the caller is gone or falls behind, the edge closes, or the node turns stale.
-pub(crate) async fn send_events(
-    mut watch: StateWatch,
+async fn send_events<S: StateMachine>(
+    mut watch: StateWatch<S>,
     send: Sender,
     mut closing: watch::Receiver<bool>,
     until_stale: impl Future<Output = Stale>,
-    permit: OwnedSemaphorePermit,
+    mut permits: Permits,
+    views_are_cheap: bool,
 ) {
     let mut until_stale = pin!(until_stale);
-    let (mut next, mut stale) = (None, None);
+    // An event that was taken from the watch and is not sent yet.
+    let mut next = None;
+    let mut stale = None;
     loop {
-        let Some(slot) = reserve(&send, watch.until_stalled()).await else {
+        let reads_state = watch.resume_from().is_none();
+        if !reads_state {
+            permits.own_view = None;
+        }
+        let Some(slot) = reserve(&send, watch.until_stalled(views_are_cheap)).await else {
             let resume_from = watch.resume_from();
-            drop((watch, permit));
+            drop((watch, permits));
             let behind = encode(Told::End(end(WatchEnded::Behind { resume_from })));
             // An error means that the caller is gone.
             let _ = send.send(Ok(behind)).await;
             return;
         };
+        if S::ON_DISK && reads_state && next.is_none() && !*closing.borrow() {
+            tokio::select! {
+                () = watch.wait_for_view() => {}
+                () = send.closed() => return,
+            }
+            // A scan of a store may wait for the disk, which must not block other calls.
+            let scan = tokio::task::spawn_blocking(move || (watch.try_next(), watch));
+            let Ok((event, returned)) = scan.await else {
+                return;
+            };
+            watch = returned;
+            next = event.transpose();
+        }
         let told = match next.take() {
             Some(told) => told,
             None => tokio::select! {
@@ -129,7 +322,7 @@ pub(crate) async fn send_events(
             break;
         }
     }
-    drop((watch, permit));
+    drop((watch, permits));
     if let Some(stale) = stale {
         // An error means that the caller is gone.
         let _ = send.send(Err(stale.into())).await;
@@ -143,9 +336,9 @@ fn encode(told: Told) -> Vec<u8> {
 /// Collects available changes into one [`WatchResponse`]. Any other event after them goes to `next`.
 ///
 /// Records are encoded once for all watchers, so they are copied into the message.
-fn changes(
+fn changes<S: StateMachine>(
     first: ChangedEntry,
-    watch: &mut StateWatch,
+    watch: &mut StateWatch<S>,
     next: &mut Option<Result<WatchEvent, WatchEnded>>,
 ) -> Vec<u8> {
     let mut message = Vec::new();

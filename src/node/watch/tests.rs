@@ -770,8 +770,10 @@ async fn a_stalled_watch_ends_once_it_is_behind_or_holds_an_outdated_state() {
             node.apply([offset("orders", number)]);
         }
         for (watch, ends) in [&all, &unread, &read].into_iter().zip(expected) {
-            let ended =
-                tokio::time::timeout(std::time::Duration::from_secs(60), watch.until_stalled());
+            let ended = tokio::time::timeout(
+                std::time::Duration::from_secs(60),
+                watch.until_stalled(true),
+            );
             assert_eq!(ended.await.is_ok(), ends, "{watch:?}");
         }
     }

@@ -346,6 +346,14 @@ impl<S: StateMachine> StateWatch<S> {
         }
     }
 
+    /// Waits for the view that was asked for, if one was. Cancel safe.
+    pub(crate) async fn wait_for_view(&mut self) {
+        if let Phase::Opening(answer) = &mut self.phase {
+            let opened = answer.await.unwrap_or(Err(ViewError::Ended));
+            self.begin_reading(opened);
+        }
+    }
+
     fn begin_reading(&mut self, opened: Opened<Applied<S::View>>) {
         match self.shared.reported(opened) {
             Ok(state) => {
@@ -382,9 +390,8 @@ impl<S: StateMachine> StateWatch<S> {
                 Step::Idle => {}
             }
             // There is no progress to report before the state.
-            if let Phase::Opening(answer) = &mut self.phase {
-                let opened = answer.await.unwrap_or(Err(ViewError::Ended));
-                self.begin_reading(opened);
+            if matches!(self.phase, Phase::Opening(_)) {
+                self.wait_for_view().await;
                 continue;
             }
             if self.progress_due <= Instant::now() {
@@ -595,19 +602,23 @@ const STALL: Duration = Duration::from_secs(10);
 impl<S: StateMachine> StateWatch<S> {
     /// Waits until a watch from which nothing is taken meanwhile has to end, and counts it as behind. It polls, so that
     /// changes do not wake stalled watchers.
-    pub(crate) async fn until_stalled(&self) {
+    ///
+    /// `views_are_cheap` says that an old view costs only as much memory as the changes since then. Otherwise it may be
+    /// a whole copy of the state or an open transaction, which a stalled watch gives up at once.
+    pub(crate) async fn until_stalled(&self, views_are_cheap: bool) {
         let feed = &self.shared.feed;
         // A view that has yet to be taken is of about this entry.
         let asked_at = self.shared.applied_index();
         loop {
             tokio::time::sleep(STALL).await;
             // The view also holds the records that are not watched, so changes of any key make it cost memory.
-            let is_outdated = match &self.phase {
-                Phase::Opening(answer) => !answer.is_empty() && asked_at < feed.start(),
-                Phase::Reading { state, .. } => state.id.index < feed.start(),
+            let is_costly = |index: LogIndex| !views_are_cheap || index < feed.start();
+            let holds_costly_view = match &self.phase {
+                Phase::Opening(answer) => !answer.is_empty() && is_costly(asked_at),
+                Phase::Reading { state, .. } => is_costly(state.id.index),
                 _ => false,
             };
-            if is_outdated || feed.is_behind(&self.cursor) {
+            if holds_costly_view || feed.is_behind(&self.cursor) {
                 return self.shared.metrics.watches_behind.increment(1);
             }
         }
