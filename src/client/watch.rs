@@ -28,6 +28,8 @@ const MAX_WAIT: Duration = Duration::from_secs(15);
 /// First pause after all nodes have failed; doubled by each further round.
 const PAUSE: Duration = Duration::from_millis(10);
 const DOUBLINGS: u32 = 6;
+/// How long a client that follows the members has for finding one, once all nodes that it has reached were removed.
+const SEARCH_FOR_MEMBERS: Duration = Duration::from_secs(15);
 /// Largest message: the changes of one entry are never split.
 const MAX_MESSAGE: usize = 64 << 20;
 
@@ -71,7 +73,8 @@ pub enum WatchFailure {
         /// The lowest index that a node can continue from.
         oldest: u64,
     },
-    /// A node refuses the call itself.
+    /// A node refuses the call itself. Or the client [follows the members](Client::follow_members), all nodes that it
+    /// has reached were removed, and it reaches no other.
     #[error(transparent)]
     Refused(ClientError),
 }
@@ -109,6 +112,8 @@ pub struct MachineWatcher {
     unsupported: u32,
     /// A node has served this watch before.
     was_served: bool,
+    /// Since when every usable endpoint has been that of a removed node.
+    stranded_since: Option<Instant>,
 }
 
 impl Client {
@@ -172,6 +177,7 @@ impl MachineWatcher {
             compacted: None,
             unsupported: 0,
             was_served: false,
+            stranded_since: None,
         }
     }
 
@@ -321,7 +327,24 @@ impl MachineWatcher {
             return Err(WatchFailure::Refused(error));
         }
         self.watched().forget(&self.endpoint);
-        Ok(())
+        self.check_not_stranded()
+    }
+
+    /// Fails if the client follows the members and has lost them. A node that is only down is still a member.
+    fn check_not_stranded(&mut self) -> Result<(), WatchFailure> {
+        let nodes = self.watched();
+        let is_removed = |endpoint: &String| nodes.members.excludes(endpoint);
+        if !nodes.endpoints().iter().all(is_removed) {
+            self.stranded_since = None;
+            return Ok(());
+        }
+        let since = self.stranded_since.get_or_insert_with(Instant::now);
+        if since.elapsed() < SEARCH_FOR_MEMBERS {
+            return Ok(());
+        }
+        self.stranded_since = None;
+        let why = "the known nodes were removed, and no member answers at the endpoint that it advertises".to_owned();
+        Err(WatchFailure::Refused(ClientError::Deadline { why }))
     }
 
     /// Notes the founding of the node that has sent a message. The headers of its stream would be too early: if the
@@ -341,6 +364,7 @@ impl MachineWatcher {
         self.compacted = None;
         self.unsupported = 0;
         self.was_served = true;
+        self.stranded_since = None;
         match message.event? {
             Event::State(part) => {
                 self.needs_reset = !part.complete;

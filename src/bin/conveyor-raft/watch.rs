@@ -1,24 +1,40 @@
 //! `conveyor-raft watch`.
 
 use std::io::{self, Write};
+use std::time::Duration;
 
+use base64::prelude::{BASE64_STANDARD, Engine as _};
 use clap::Args;
-use conveyor_raft::client::{WatchFailure, WatchNews};
+use conveyor_raft::client::{
+    ClientError, MachineNews, MachineWatcher, WatchFailure, WatchNews, Watcher,
+};
 use conveyor_raft::node::{WatchFrom, WatchOptions};
 use conveyor_raft::proto::{WatchCause, WatchedValue};
 use serde_json::{Value, json};
+use tonic::Code;
 
 use crate::client::{Client, ClientArgs, failure};
-use crate::failure::Failure;
-use crate::output;
+use crate::failure::{Exit, Failure};
+use crate::msgpack;
+use crate::output::{self, note};
+
+/// A node reports progress every 5 s, so after this time no node serves the watch.
+const SILENCE: Duration = Duration::from_secs(20);
+/// The watch ends after so many times [`SILENCE`]. Nodes that restart look like nodes that are gone, so this is long.
+const MAX_SILENCES: u32 = 30;
 
 /// Show changes of the replicated state as they happen.
 ///
 /// Without --from, prints the current state first, then each change. If the node becomes unavailable, the watch
-/// continues at another one without missing a change. Runs until Ctrl-C. The exit code is 1 if no node still has all
-/// changes after --from; start again without it.
+/// continues at another one without missing a change, also at members that were added later. Runs until Ctrl-C.
 ///
-/// Keys are /sidecars/ID, /services/ID, /pipelines/ID, /assignments/SIDECAR/PIPELINE, /locations/NAME/SIDECAR,
+/// The exit code is 1 if no node still has the next changes; start again without --from. It is 3 if all known nodes
+/// were removed and no member can be reached, or if no node has served the watch for ten minutes.
+///
+/// A service with a state machine of its own must call `serve_watches`. Its values are converted from MessagePack to
+/// JSON, unless you give --raw.
+///
+/// The router's keys are /sidecars/ID, /services/ID, /pipelines/ID, /assignments/SIDECAR/PIPELINE, /locations/NAME/SIDECAR,
 /// /groups/ID, /offsets/source/SOURCE/PARTITION, /offsets/group/GROUP/SOURCE/PARTITION, /watermarks/SOURCE/PARTITION
 /// and /checkpoints/SERVICE; in an id, / is written %2F and % is written %25.
 #[derive(Debug, Args)]
@@ -45,40 +61,95 @@ pub(crate) struct WatchArgs {
     /// Exit once everything up to the current index has been shown
     #[arg(long)]
     once: bool,
+
+    /// For a service whose values are not MessagePack: show them as text, or as {"$bytes":"BASE64"}
+    #[arg(long)]
+    raw: bool,
+}
+
+/// The watcher for the kind of state machine that the cluster has.
+enum Source {
+    Router(Watcher),
+    Machine(MachineWatcher),
+}
+
+/// The JSON objects for one event of a watcher.
+struct Shown {
+    events: Vec<Value>,
+    /// Everything up to the node's current index has been received.
+    is_up_to_date: bool,
 }
 
 pub(crate) async fn run(args: WatchArgs) -> Result<(), Failure> {
     let client = Client::new(args.client)?;
-    let mut watcher = client.cluster.watch(WatchOptions {
+    client.cluster.follow_members();
+    let options = WatchOptions {
         prefixes: args.prefixes,
         from: args.from.map_or(WatchFrom::State, WatchFrom::After),
         renewals: args.renewals,
-    });
+    };
+    let mut source = Source::Router(client.cluster.watch(options.clone()));
+    let mut has_shown = false;
     loop {
-        let news = tokio::select! {
-            news = watcher.next() => news.map_err(over)?,
-            _ = tokio::signal::ctrl_c() => return Ok(()),
+        let shown = match &mut source {
+            Source::Router(watcher) => match wait_for(watcher.next()).await? {
+                None => return Ok(()),
+                // The nodes of other state machines do not have the router's service.
+                Some(Err(failed)) if !has_shown && is_unimplemented(&failed) => {
+                    source = Source::Machine(client.cluster.watch_machine(options.clone()));
+                    continue;
+                }
+                Some(news) => router_events(news.map_err(over)?)?,
+            },
+            Source::Machine(watcher) => match wait_for(watcher.next()).await? {
+                None => return Ok(()),
+                Some(news) => machine_events(news.map_err(over)?, args.raw)?,
+            },
         };
-        let up_to_date = match &news {
-            WatchNews::State { complete, .. } => *complete,
-            WatchNews::Progress { .. } => true,
-            WatchNews::Changes(_) | WatchNews::Reset { .. } => false,
-        };
+        has_shown = true;
         let mut out = io::stdout().lock();
-        for event in events(&news)? {
+        for event in shown.events {
             let line = if client.json {
-                output::json(&event)? + "\n"
+                output::document(event).to_string() + "\n"
             } else {
-                columns(&event)?
+                columns(&event)
             };
             if !output::written(out.write_all(line.as_bytes())) {
                 return Ok(());
             }
         }
-        if !output::written(out.flush()) || (args.once && up_to_date) {
+        if !output::written(out.flush()) || (args.once && shown.is_up_to_date) {
             return Ok(());
         }
     }
+}
+
+/// Awaits the next event. Returns `None` after Ctrl-C.
+async fn wait_for<T>(event: impl Future<Output = T>) -> Result<Option<T>, Failure> {
+    tokio::select! {
+        event = event => Ok(Some(event)),
+        _ = tokio::signal::ctrl_c() => Ok(None),
+        failure = give_up() => Err(failure),
+    }
+}
+
+/// Counts periods of silence, so that the time for which this process was suspended counts as one at most.
+async fn give_up() -> Failure {
+    for silences in 0..MAX_SILENCES {
+        tokio::time::sleep(SILENCE).await;
+        if silences == 0 {
+            note!("no node serves the watch; still trying");
+        }
+    }
+    let minutes = (SILENCE * MAX_SILENCES).as_secs() / 60;
+    let why = format!(
+        "no node has served the watch for {minutes} minutes: if the nodes were replaced, give the new endpoints"
+    );
+    Failure::new(why).with(Exit::Unavailable)
+}
+
+fn is_unimplemented(failed: &WatchFailure) -> bool {
+    matches!(failed, WatchFailure::Refused(ClientError::Refused(status)) if status.code() == Code::Unimplemented)
 }
 
 fn over(failed: WatchFailure) -> Failure {
@@ -99,19 +170,35 @@ fn word(cause: WatchCause) -> &'static str {
     }
 }
 
-/// The record without its kind, which is part of the key.
-fn record(value: &WatchedValue) -> Result<Value, Failure> {
-    let kinds = serde_json::to_value(&value.value)?;
-    Ok(match kinds {
-        Value::Object(kinds) => kinds.into_iter().next().map_or(Value::Null, |(_, it)| it),
+/// A record of the router without its kind, which is part of the key.
+fn router_value(value: &WatchedValue) -> Result<Value, Failure> {
+    Ok(match serde_json::to_value(&value.value)? {
+        Value::Object(kinds) => kinds
+            .into_iter()
+            .next()
+            .map_or(Value::Null, |(_, record)| record),
         other => other,
     })
 }
 
-/// A JSON object for each record and change.
-fn events(news: &WatchNews) -> Result<Vec<Value>, Failure> {
-    let value = |value: &Option<WatchedValue>| value.as_ref().map(record).transpose();
-    let progress = |index: &u64| json!({ "index": index, "event": "progress" });
+/// A value of another state machine. Its null and empty fields are data, and stay.
+fn machine_value(key: &str, bytes: &[u8], raw: bool) -> Result<Value, Failure> {
+    if raw {
+        return Ok(match str::from_utf8(bytes) {
+            Ok(text) => text.into(),
+            Err(_) => json!({ "$bytes": BASE64_STANDARD.encode(bytes) }),
+        });
+    }
+    msgpack::to_json(bytes).map_err(|why| {
+        Failure::new(format!(
+            "the value of {key:?} cannot be shown as JSON: {why}; --raw shows it as it is"
+        ))
+    })
+}
+
+fn router_events(news: WatchNews) -> Result<Shown, Failure> {
+    let value = |value: &Option<WatchedValue>| value.as_ref().map(router_value).transpose();
+    let mut events = Vec::new();
     Ok(match news {
         WatchNews::State {
             index,
@@ -119,45 +206,163 @@ fn events(news: &WatchNews) -> Result<Vec<Value>, Failure> {
             complete,
             ..
         } => {
-            let records = records.iter().map(|each| {
-                let value = value(&each.value)?;
-                Ok(json!({ "index": index, "event": "state", "key": each.key, "value": value }))
-            });
-            let mut events = records.collect::<Result<Vec<_>, Failure>>()?;
-            events.extend(complete.then(|| progress(index)));
-            events
+            for record in records {
+                let value = value(&record.value)?.unwrap_or_default();
+                events.push(output::prune(state_event(index, &record.key, value)));
+            }
+            Shown::state(events, index, complete)
         }
         WatchNews::Changes(entry) => {
-            let changes = entry.changes.iter().map(|change| {
-                Ok(json!({
-                    "index": entry.index,
-                    "time_ms": entry.time_ms,
-                    "event": change.value.as_ref().map_or("delete", |_| "put"),
-                    "cause": word(change.cause()),
-                    "key": change.key,
-                    "value": value(&change.value)?,
-                }))
-            });
-            changes.collect::<Result<_, Failure>>()?
+            for change in entry.changes {
+                let value = value(&change.value)?;
+                let event = change_event(
+                    entry.index,
+                    entry.time_ms,
+                    change.cause(),
+                    &change.key,
+                    value,
+                );
+                events.push(output::prune(event));
+            }
+            Shown::changes(events)
         }
-        WatchNews::Progress { index } => vec![progress(index)],
-        WatchNews::Reset { index } => vec![json!({ "index": index, "event": "reset" })],
+        WatchNews::Progress { index } => Shown::progress(index),
+        WatchNews::Reset { index } => Shown::reset(index),
     })
 }
 
+fn machine_events(news: MachineNews, raw: bool) -> Result<Shown, Failure> {
+    let mut events = Vec::new();
+    Ok(match news {
+        MachineNews::State(part) => {
+            for record in part.records {
+                let value = machine_value(&record.key, &record.value, raw)?;
+                events.push(state_event(part.index, &record.key, value));
+            }
+            Shown::state(events, part.index, part.complete)
+        }
+        MachineNews::Changes(entry) => {
+            for change in entry.changes {
+                let bytes = change.value.as_deref();
+                let value = bytes
+                    .map(|bytes| machine_value(&change.key, bytes, raw))
+                    .transpose()?;
+                events.push(change_event(
+                    entry.index,
+                    entry.time_ms,
+                    change.cause(),
+                    &change.key,
+                    value,
+                ));
+            }
+            Shown::changes(events)
+        }
+        MachineNews::Progress { index } => Shown::progress(index),
+        MachineNews::Reset { index } => Shown::reset(index),
+        _ => Shown::changes(events),
+    })
+}
+
+fn state_event(index: u64, key: &str, value: Value) -> Value {
+    json!({ "index": index, "event": "state", "key": key, "value": value })
+}
+
+/// Without a value, the record was deleted.
+fn change_event(
+    index: u64,
+    time_ms: u64,
+    cause: WatchCause,
+    key: &str,
+    value: Option<Value>,
+) -> Value {
+    let mut event = json!({
+        "index": index,
+        "time_ms": time_ms,
+        "event": if value.is_some() { "put" } else { "delete" },
+        "cause": word(cause),
+        "key": key,
+    });
+    if let Some(value) = value {
+        event["value"] = value;
+    }
+    event
+}
+
+impl Shown {
+    fn state(mut records: Vec<Value>, index: u64, complete: bool) -> Self {
+        if complete {
+            records.extend(Self::progress(index).events);
+        }
+        Self {
+            events: records,
+            is_up_to_date: complete,
+        }
+    }
+
+    fn changes(events: Vec<Value>) -> Self {
+        Self {
+            events,
+            is_up_to_date: false,
+        }
+    }
+
+    fn progress(index: u64) -> Self {
+        Self {
+            events: vec![json!({ "index": index, "event": "progress" })],
+            is_up_to_date: true,
+        }
+    }
+
+    fn reset(index: u64) -> Self {
+        Self::changes(vec![json!({ "index": index, "event": "reset" })])
+    }
+}
+
 /// An event in columns: index, event, cause, key, record. Progress is not shown.
-fn columns(event: &Value) -> Result<String, Failure> {
+fn columns(event: &Value) -> String {
     let text = |field: &str| event[field].as_str().unwrap_or_default();
-    let (what, cause) = (text("event"), text("cause"));
+    let what = text("event");
+    let cause = text("cause");
     let key = match what {
-        "progress" => return Ok(String::new()),
+        "progress" => return String::new(),
         "reset" => "some changes are missing; the current state follows",
-        _ => text("key"),
+        _ => &output::printable(text("key")),
     };
-    let record = match &event["value"] {
-        Value::Null => String::new(),
-        value => output::json(value)?,
-    };
+    let record = event.get("value").map(Value::to_string).unwrap_or_default();
+    let record = output::printable_json(&record);
     let index = event["index"].as_u64().unwrap_or_default();
-    Ok(format!("{index:>9} {what:<7} {cause:<8} {key} {record}\n"))
+    format!("{index:>9} {what:<7} {cause:<8} {key} {record}\n")
+}
+
+#[cfg(test)]
+mod tests {
+    use conveyor_raft::state_machine::encode_value;
+
+    use super::*;
+
+    #[test]
+    fn a_value_keeps_its_empty_fields_and_another_encoding_needs_raw() {
+        let value = json!({ "owner": null, "tags": [] });
+        let mut bytes = Vec::new();
+        encode_value(&value)(&mut bytes);
+        assert_eq!(machine_value("/a", &bytes, false).ok(), Some(value));
+
+        let refused = machine_value("/a", b"text", false).expect_err("no MessagePack");
+        let refused = refused.to_string();
+        assert!(
+            refused.contains("/a") && refused.contains("--raw"),
+            "{refused}"
+        );
+        assert_eq!(machine_value("/a", b"text", true).ok(), Some(json!("text")));
+        let binary = machine_value("/a", &[0, 255], true).ok();
+        assert_eq!(binary, Some(json!({ "$bytes": "AP8=" })));
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_watch_outlasts_a_slow_restart_but_not_a_silence_without_end() {
+        let restart = tokio::time::sleep(Duration::from_secs(300));
+        assert!(matches!(wait_for(restart).await, Ok(Some(()))));
+        let failure = wait_for(std::future::pending::<()>()).await;
+        assert!(failure.is_err_and(|failure| failure.exit() == Exit::Unavailable));
+    }
 }
