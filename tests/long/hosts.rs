@@ -38,7 +38,7 @@ fn succeeded(output: std::io::Result<Output>) -> String {
 }
 
 /// Builds an example, and returns its path.
-fn example(name: &str) -> String {
+pub(crate) fn example(name: &str) -> String {
     let built = succeeded(
         cargo("build --message-format json --example")
             .arg(name)
@@ -67,15 +67,22 @@ fn the_programs_tests_of_pods_reload_shutdown_and_restore_pass_with_the_router_e
 }
 
 /// The clusters of one example, which follow each other at the same addresses.
-struct Service {
-    site: Site,
+pub(crate) struct Service {
+    pub(crate) site: Site,
     program: String,
 }
 
 impl Service {
     fn new(name: &str) -> Self {
-        let (program, site) = (example(name), Site::new(3));
-        Self { site, program }
+        Self::with_nodes(name, 3)
+    }
+
+    /// The first three nodes found the clusters.
+    pub(crate) fn with_nodes(name: &str, nodes: u64) -> Self {
+        Self {
+            program: example(name),
+            site: Site::new(nodes),
+        }
     }
 
     fn command(&self, program: &str, args: &str) -> Command {
@@ -84,12 +91,12 @@ impl Service {
         command
     }
 
-    fn own(&self, args: &str) -> String {
+    pub(crate) fn own(&self, args: &str) -> String {
         succeeded(self.command(&self.program, args).output())
     }
 
     /// Repeats a command of `conveyor-raft` until it succeeds.
-    fn operate(&self, args: &str) {
+    pub(crate) fn operate(&self, args: &str) {
         until(args, || {
             let output = self.command(BINARY, args).output().expect("it starts");
             eprint!("{}", stderr(&output));
@@ -97,31 +104,44 @@ impl Service {
         });
     }
 
-    fn address(&self, node: u64) -> String {
+    pub(crate) fn address(&self, node: u64) -> String {
         format!("127.0.0.1:{}", self.site.ports[node as usize - 1].0)
     }
 
-    fn endpoint(&self, node: u64) -> String {
+    pub(crate) fn endpoint(&self, node: u64) -> String {
         format!("unix:{}/{node}.sock", self.site.dir.path().display())
     }
 
-    /// Starts three nodes. With `join`, the first has a directory already, and adds the others.
-    fn start(&self, cluster: &str, join: bool) -> [Running; 3] {
+    /// Waits until `node` knows a leader.
+    pub(crate) fn leader(&self, node: u64) -> u64 {
+        until("a leader", || {
+            let args = format!("status -o json -e unix:{node}.sock");
+            let output = self.command(BINARY, &args).output().expect("it starts");
+            let status: serde_json::Value = serde_json::from_slice(&output.stdout).ok()?;
+            status["leader_id"].as_u64().filter(|leader| *leader != 0)
+        })
+    }
+
+    pub(crate) fn start_node(&self, cluster: &str, node: u64, join: bool) -> Running {
         let list = [1, 2, 3].map(|id| format!("{{ id = {id}, addr = '{}' }}", self.address(id)));
-        let nodes = [1, 2, 3].map(|node| {
-            let (list, listen) = (list.join(", "), self.address(node));
-            let settings = format!(
-                "node = {{ id = {node}, data_dir = '{cluster}-{node}' }}
-                 peers = {{ cluster = '{cluster}', secret_file = 'secret', listen = '{listen}', list = [{list}], join = {join} }}
-                 edge = {{ listen = 'unix:{node}.sock', plaintext = 'unix', plaintext_role = 'operator' }}
-                 wal = {{ segment_bytes = 8388608, allow_unsupported_fs = true }}
-                 backup.dir = 'backups-{node}'"
-            );
-            fs::write(self.site.config(node), settings).expect("written");
-            self.own(&format!("config check -c node-{node}.toml"));
-            let mut serve = self.command(&self.program, &format!("serve -c node-{node}.toml"));
-            self.site.spawn(&mut serve, node)
-        });
+        let list = list.join(", ");
+        let listen = self.address(node);
+        let settings = format!(
+            "node = {{ id = {node}, data_dir = '{cluster}-{node}' }}
+             peers = {{ cluster = '{cluster}', secret_file = 'secret', listen = '{listen}', list = [{list}], join = {join} }}
+             edge = {{ listen = 'unix:{node}.sock', plaintext = 'unix', plaintext_role = 'operator' }}
+             wal = {{ segment_bytes = 8388608, allow_unsupported_fs = true }}
+             backup.dir = 'backups-{node}'"
+        );
+        fs::write(self.site.config(node), settings).expect("written");
+        self.own(&format!("config check -c node-{node}.toml"));
+        let mut serve = self.command(&self.program, &format!("serve -c node-{node}.toml"));
+        self.site.spawn(&mut serve, node)
+    }
+
+    /// Starts three nodes. With `join`, the first has a directory already, and adds the others.
+    pub(crate) fn start(&self, cluster: &str, join: bool) -> [Running; 3] {
+        let nodes = [1, 2, 3].map(|node| self.start_node(cluster, node, join));
         for node in 1..=3 {
             if join && node > 1 {
                 self.operate(&format!("members add {node} --wait -e unix:1.sock"));

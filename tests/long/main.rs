@@ -3,6 +3,7 @@
 mod backups;
 #[path = "../common/mod.rs"]
 mod common;
+mod config_store;
 mod hosts;
 mod pages;
 mod resources;

@@ -26,14 +26,14 @@ const PAGES: [&str; 6] = [
 const IMPL: &str = "impl SerdeStateMachine for Map";
 
 /// The fenced blocks of a language, as a reader sees them.
-fn blocks<'a>(page: &'a str, language: &str) -> Vec<&'a str> {
+pub(crate) fn blocks<'a>(page: &'a str, language: &str) -> Vec<&'a str> {
     let fenced = page.split("```").skip(1).step_by(2);
     let texts = fenced.filter_map(|block| block.strip_prefix(language)?.split_once('\n'));
     texts.map(|(_, text)| text).collect()
 }
 
 /// Moves the pages' fixed ports to a loopback address that only this process uses.
-fn at_own_address(text: &str) -> String {
+pub(crate) fn at_own_address(text: &str) -> String {
     let [low, high, ..] = std::process::id().to_le_bytes();
     text.replace("127.0.0.1", &format!("127.{high}.{low}.2"))
 }
@@ -90,7 +90,7 @@ fn cargo(dir: &Path, args: &[&str]) -> String {
     )
 }
 
-struct KilledOnDrop(Child);
+pub(crate) struct KilledOnDrop(pub(crate) Child);
 
 impl Drop for KilledOnDrop {
     fn drop(&mut self) {
