@@ -105,7 +105,9 @@ async fn snapshot_outlasts_the_default_timeout_and_keeps_one_that_is_given() {
         name: String::new(),
         config: noise(nth, 1 << 20),
     };
-    apply_all(&site, (1..=8).map(create)).await;
+    for nth in 1..=8 {
+        apply_all(&site, std::iter::once(create(nth))).await;
+    }
     let endpoint = site.endpoint(1);
     let certs = site.path("certs").display().to_string();
     let args = ["snapshot", "-e", &endpoint, "--certs", &certs];

@@ -196,7 +196,7 @@ async fn three_processes_grow_to_five_and_shrink_to_three_others_under_load() {
         (&["promote", "9"], "node 9 is not a member"),
         (
             &["skip", "1"],
-            "error: changes: the leader's state machine has not stopped at that entry",
+            "error: the leader's state machine has not stopped at that entry",
         ),
         (
             &["demote", "3", "--expected", "77"],

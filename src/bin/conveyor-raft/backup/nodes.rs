@@ -142,7 +142,12 @@ async fn refuse_if_taken(client: &Client, name: &str) -> Result<(), Failure> {
 /// Deletes the unconfirmed backups of this name whose commands `made` holds too. The node has done so in its own
 /// directory, unless its release is 0.1.4 or earlier.
 async fn delete_replaced(client: &Client, made: &SnapshotMetadata) {
-    let search = backups_named(client, &[&unconfirmed_name(&made.snapshot_id)]).await;
+    // A search behind a balancer would slow every `create`. A backup that it misses is older, so `fetch` passes over it.
+    let connections = (client.endpoints().iter()).map(|endpoint| async move {
+        Some((endpoint.as_str(), client.channel(endpoint).await.ok()?))
+    });
+    let nodes = join_all(connections).await.into_iter().flatten().collect();
+    let search = backups_at(client, nodes, &[&unconfirmed_name(&made.snapshot_id)]).await;
     for mut old in search.found {
         if old.backup.cluster_id != made.cluster_id || old.backup.commit_index > made.commit_index {
             continue;
@@ -233,7 +238,6 @@ pub(super) async fn find(
 /// Deletes the backup of this exact name at the first endpoint that responds, or else the newest at another one. Only if
 /// there is none does it take the unconfirmed form. Returns the name of the deleted backup.
 pub(super) async fn delete(client: &Client, name: &str) -> Result<String, Failure> {
-    name.parse::<BackupId>()?;
     let request = |name: &str| DeleteSnapshotRequest {
         snapshot_id: name.to_owned(),
     };
@@ -309,11 +313,18 @@ async fn both_forms<'a>(client: &'a Client, name: &str) -> Search<'a> {
 }
 
 async fn backups_named<'a>(client: &'a Client, names: &[&str]) -> Search<'a> {
+    backups_at(client, connect_to_all(client).await, names).await
+}
+
+async fn backups_at<'a>(
+    client: &Client,
+    nodes: Vec<(&'a str, Channel)>,
+    names: &[&str],
+) -> Search<'a> {
     let ask = |(endpoint, channel)| async move {
         let mut node = BackupClient::new(channel);
         (endpoint, list(client, &mut node).await, node)
     };
-    let nodes = connect_to_all(client).await;
     let mut search = Search::default();
     for (endpoint, listed, node) in join_all(nodes.into_iter().map(ask)).await {
         match listed {
