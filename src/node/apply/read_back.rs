@@ -55,9 +55,9 @@ impl ReadBack {
         pace: &mut Pace,
     ) -> io::Result<Option<Finding>> {
         let before = fingerprint(&*state, pace, || false);
-        let needed = len + before.as_ref().map_or(0, |it| it.scalars) * SCALAR_BYTES;
+        let needed = len + before.as_ref().map_or(0, |found| found.scalars) * SCALAR_BYTES;
         // A collection that grows holds its old and its new table for a moment.
-        if (self.memory)().is_some_and(|it| it.free < needed.min(it.heap) / 2 * 3) {
+        if (self.memory)().is_some_and(|memory| memory.free < needed.min(memory.heap) / 2 * 3) {
             return self.skip();
         }
         let mut input = Input {
@@ -79,10 +79,10 @@ impl ReadBack {
             .zip(after)
             .filter(|(before, after)| before.hash != after.hash);
         Ok(changed.map(|(before, after)| {
-            let [before, after] = [before, after].map(|it| BTreeSet::from_iter(it.fields));
+            let [before, after] = [before, after].map(|found| BTreeSet::from_iter(found.fields));
             let mut names: Vec<_> = (&before ^ &after)
                 .iter()
-                .map(|it| it.0.to_owned())
+                .map(|field| field.0.to_owned())
                 .collect();
             names.dedup();
             Finding::ReadsBackChanged(names)

@@ -240,7 +240,10 @@ impl<F: Files> Snapshotter<F> {
 
     fn job(&mut self, job: SnapshotJob) -> Option<SnapshotEvent> {
         match job {
-            SnapshotJob::Write(work) => self.write(*work),
+            SnapshotJob::Write(work) => {
+                let (frozen, head) = *work;
+                self.write(frozen, head)
+            }
             SnapshotJob::Fingerprint(resting) => Some(self.fingerprint(resting)),
             SnapshotJob::Export(cut) => Some(self.export(*cut)),
             SnapshotJob::Discard(export) => {
@@ -307,7 +310,9 @@ impl<F: Files> Snapshotter<F> {
     }
 
     fn export(&mut self, cut: StoreCut) -> SnapshotEvent {
-        let (head, sessions, pace) = (&cut.head, cut.sessions, &mut self.pace);
+        let head = &cut.head;
+        let sessions = cut.sessions;
+        let pace = &mut self.pace;
         let export = match cut.state {
             Exported::Parts(parts) => Export::new(head, &sessions.encode(), parts, pace),
             Exported::Stream(machine) => {
@@ -334,7 +339,7 @@ impl<F: Files> Snapshotter<F> {
         }))
     }
 
-    fn write(&mut self, (frozen, head): (FrozenState, SnapshotHead)) -> Option<SnapshotEvent> {
+    fn write(&mut self, frozen: FrozenState, head: SnapshotHead) -> Option<SnapshotEvent> {
         let check = self.read_back.as_mut().zip(frozen.frozen.as_serde_state());
         let state = Box::new(FrozenReplica {
             sessions: frozen.sessions,
@@ -355,8 +360,11 @@ impl<F: Files> Snapshotter<F> {
             });
         match written {
             Ok((sum, event)) => {
-                let (last, time_us) = (head.last, head.time_us);
-                let stored = StoredSnapshot { last, time_us, sum };
+                let stored = StoredSnapshot {
+                    last: head.last,
+                    time_us: head.time_us,
+                    sum,
+                };
                 self.steps.push_front(Step::SyncWritten(stored));
                 event
             }

@@ -114,7 +114,11 @@ impl<T> StoreViews<T> {
     /// The number of readers that wait.
     pub(crate) fn waiting(&self) -> usize {
         let readers = lock(&self.readers);
-        readers.waiting.iter().filter(|it| !it.has_left()).count()
+        readers
+            .waiting
+            .iter()
+            .filter(|reader| !reader.has_left())
+            .count()
     }
 
     fn share(&self, readers: &mut Readers<T>, opened: Opened<T>) -> Opened<T> {

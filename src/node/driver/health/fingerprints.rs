@@ -74,7 +74,7 @@ impl Fingerprints {
     pub(in crate::node::driver) fn finish(&mut self, now: Micros, own: Option<StateHashes>) {
         self.running = false;
         self.took = now.saturating_sub(self.begun_at);
-        self.own = own.filter(|it| it.index >= self.version_since);
+        self.own = own.filter(|own| own.index >= self.version_since);
         self.next_query = now;
     }
 
@@ -151,12 +151,14 @@ impl<M: Medium, N: RaftNetwork> Driver<M, N> {
         let Some(members) = self.core.configuration().cloned() else {
             return;
         };
-        let (applied, version) = (self.shared.applied_index(), members.versions().machine);
+        let applied = self.shared.applied_index();
+        let version = members.versions().machine;
         // Behind a snapshot, a fingerprint would hold one more copy of the state while it waits.
         let rests = self.rests_among_others(applied) && !self.snapshots.is_taking();
         let others = members.members().map(|member| member.replica);
-        let voters = others.filter(|it| it.node != self.shared.me.node && members.is_voter(*it));
-        let mut voters: Vec<_> = voters.map(|it| it.node).collect();
+        let voters = others
+            .filter(|replica| replica.node != self.shared.me.node && members.is_voter(*replica));
+        let mut voters: Vec<_> = voters.map(|replica| replica.node).collect();
         let prints = &mut self.health.fingerprints;
         if std::mem::replace(&mut prints.version, version) != version {
             // `upgrade` may fill in the fields that differed.

@@ -24,7 +24,8 @@ impl IdleDigest {
     /// Whether to request a digest now, given the time that the last one took.
     pub(super) fn is_due(&mut self, now: Micros, applied: LogIndex, took: Micros) -> bool {
         if applied != self.applied {
-            (self.applied, self.since) = (applied, Some(now));
+            self.applied = applied;
+            self.since = Some(now);
         }
         let due = self.since.is_some_and(|since| now >= since + PAUSE)
             && now >= self.requested_at + SPACING * took;
@@ -35,7 +36,8 @@ impl IdleDigest {
     }
 
     pub(super) fn note_request(&mut self, now: Micros) {
-        (self.since, self.requested_at) = (None, now);
+        self.since = None;
+        self.requested_at = now;
     }
 }
 
@@ -44,11 +46,13 @@ impl<M: Medium, N: RaftNetwork> Driver<M, N> {
     pub(super) fn rests_among_others(&self, applied: LogIndex) -> bool {
         applied == self.core.last().index
             && self.failure.is_none()
-            && (self.core.configuration()).is_some_and(|it| it.members().nth(1).is_some())
+            && (self.core.configuration())
+                .is_some_and(|configuration| configuration.members().nth(1).is_some())
     }
 
     pub(super) fn request_idle_digest(&mut self, now: Now) {
-        let (applied, took) = (self.shared.applied_index(), self.shared.digests.took());
+        let applied = self.shared.applied_index();
+        let took = self.shared.digests.took();
         if self.rests_among_others(applied)
             && self.health.idle_digest.is_due(now.mono, applied, took)
         {
