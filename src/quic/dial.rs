@@ -248,11 +248,14 @@ impl Dialer {
         let first = tokio::select! {
             biased;
             dialled = self.dial_name(&attempt.target.address, attempt) => dialled,
-            connecting = beside.until_hint_answers(attempt) => {
-                return self.establish(connecting, attempt).await.inspect(at_source);
+            (connecting, is_proven) = beside.until_hint_answers(attempt) => {
+                let dialled = self.establish(connecting, attempt).await.inspect(at_source)?;
+                dialled.0.is_address_proven.store(is_proven, Ordering::Relaxed);
+                return Ok(dialled);
             }
         };
-        match (first, self.hint(attempt)) {
+        let hint = self.hint(attempt).filter(|_| !self.must_prove(attempt));
+        match (first, hint) {
             (Err(reason), Some(hint)) => {
                 let dialled = self.dial_address(hint, attempt).await;
                 dialled.inspect(at_source).or(Err(reason))
@@ -266,14 +269,10 @@ impl Dialer {
     ///
     /// A peer that advertises another address than the configured one has moved. It is dialled at that address, which
     /// the leader has to verify before it updates the configuration.
-    ///
-    /// A future voter has to prove its IP address: two nodes at dead addresses never find each other, since neither
-    /// connects to the other. A name may merely be too new for DNS.
     fn hint(&self, attempt: &Attempt<'_>) -> Option<SocketAddr> {
         let configured = &attempt.target.address;
         let stated = lock(&self.peer.stated_address).clone();
-        let must_prove = attempt.is_by_ip() && self.peer.is_future_voter.load(Ordering::Relaxed);
-        if must_prove || stated.is_some_and(|it| it != *configured) {
+        if stated.is_some_and(|it| it != *configured) {
             return None;
         }
         let key = (self.peer.node, LinkClass::Control);
@@ -282,20 +281,53 @@ impl Dialer {
         (link.is_open() && *lock(&attempt.dialled) != Some(source)).then_some(source)
     }
 
+    /// A future voter has to prove its IP address: two nodes at dead addresses never find each other, since neither
+    /// connects to the other. A name may merely be too new for DNS.
+    fn must_prove(&self, attempt: &Attempt<'_>) -> bool {
+        attempt.is_by_ip() && self.peer.is_future_voter.load(Ordering::Relaxed)
+    }
+
     /// Resolves if the hint answers before any other address. No hello has been sent by then, so the peer never has to
-    /// choose between two connections.
-    async fn until_hint_answers(&self, attempt: &Attempt<'_>) -> Connecting {
+    /// choose between two connections. Also returns whether the peer has proven its configured address.
+    async fn until_hint_answers(&self, attempt: &Attempt<'_>) -> (Connecting, bool) {
         let is_open = || !attempt.answered.load(Ordering::Relaxed);
+        let mut is_proven = false;
         loop {
             tokio::time::sleep(RETRY_AFTER).await;
-            if let Some(hint) = self.hint(attempt).filter(|_| is_open())
-                && let Ok(mut connecting) = self.connect(hint)
+            let Some(hint) = self.hint(attempt).filter(|_| is_open()) else {
+                continue;
+            };
+            if !is_proven && self.must_prove(attempt) {
+                is_proven = self.answers_new_flow(&attempt.target.address).await;
+                if !is_proven {
+                    continue;
+                }
+            }
+            if let Ok(mut connecting) = self.connect(hint)
                 && (in_time(async { Ok(connecting.handshake_data().await?) }).await).is_ok()
                 && is_open()
             {
-                return connecting;
+                return (connecting, is_proven);
             }
         }
+    }
+
+    /// Whether the peer completes a handshake at an IP address when it is dialled from another port.
+    ///
+    /// A host that publishes a container's port forwards a known flow to the previous container for as long as packets
+    /// keep coming. A new flow reaches the present one, whereas a dead address answers neither.
+    async fn answers_new_flow(&self, address: &str) -> bool {
+        let (Ok(address), Ok(mut local)) = (address.parse(), self.endpoint.local_addr()) else {
+            return false;
+        };
+        local.set_port(0);
+        let Ok(endpoint) = Endpoint::client(local) else {
+            return false;
+        };
+        let Ok(connecting) = self.connect_from(&endpoint, address) else {
+            return false;
+        };
+        in_time(async { Ok(connecting.await?) }).await.is_ok()
     }
 
     /// Notes whether the peer has moved while it is connected at another address than the configured one: a
@@ -392,8 +424,12 @@ impl Dialer {
         None
     }
 
-    /// Begins a handshake in which only this peer can answer.
     fn connect(&self, address: SocketAddr) -> Result<Connecting, Reason> {
+        self.connect_from(&self.endpoint, address)
+    }
+
+    /// Begins a handshake in which only this peer can answer.
+    fn connect_from(&self, endpoint: &Endpoint, address: SocketAddr) -> Result<Connecting, Reason> {
         let shared = &self.shared;
         let client = lock(&shared.current).credentials.client();
         // Of both ends' idle timeouts the shorter one applies, and the peer's follows from its heartbeats. An
@@ -412,7 +448,7 @@ impl Dialer {
         }
         let name = peer_dns_name(shared.cluster, self.peer.node);
         let config = client_config(client, transport);
-        let connecting = self.endpoint.connect_with(config, address, &name);
+        let connecting = endpoint.connect_with(config, address, &name);
         connecting.map_err(|error| Reason::Address(address.to_string(), error.to_string()))
     }
 

@@ -1,5 +1,6 @@
 //! Tests of transports with access to their parts; `tests/` has those of the public API.
 
+use std::collections::hash_map::{Entry, HashMap};
 use std::net::{SocketAddr, UdpSocket};
 use std::sync::mpsc::{Receiver, channel};
 use std::sync::{Arc, Mutex};
@@ -265,6 +266,55 @@ fn a_peer_that_is_listed_by_ip_address_is_dialled_where_it_connects_from_unless_
         assert!(begun.elapsed() < TIMEOUT, "a voter is found there");
         std::thread::sleep(Duration::from_millis(20));
     }
+}
+
+/// A published port that loses the packets of one flow, and forwards every other flow to the container.
+async fn publish(port: UdpSocket, container: SocketAddr, stale: SocketAddr) -> std::io::Result<()> {
+    port.set_nonblocking(true)?;
+    let port = Arc::new(tokio::net::UdpSocket::from_std(port)?);
+    let mut flows = HashMap::new();
+    let mut packet = vec![0; 1 << 16];
+    loop {
+        let (len, from) = port.recv_from(&mut packet).await?;
+        if from == stale {
+            continue;
+        }
+        if let Entry::Vacant(new) = flows.entry(from) {
+            let inner = Arc::new(tokio::net::UdpSocket::bind(("127.0.0.1", 0)).await?);
+            new.insert(Arc::clone(&inner));
+            let port = Arc::clone(&port);
+            tokio::spawn(async move {
+                let mut answer = vec![0; 1 << 16];
+                while let Ok(len) = inner.recv(&mut answer).await {
+                    let _ = port.send_to(&answer[..len], from).await;
+                }
+            });
+        }
+        flows[&from].send_to(&packet[..len], container).await?;
+    }
+}
+
+#[test]
+fn a_future_voter_proves_its_published_port_although_an_old_flow_leads_elsewhere() {
+    let certs = generate("test", &[1, 2], &[]).expect("certificates");
+    let port = UdpSocket::bind(("127.0.0.1", 0)).expect("bound");
+    let published = port.local_addr().expect("address");
+    let [mut one, mut two] = [1, 2].map(|id| Node::start(options(&certs, id)));
+    let container = two.transport.local_addr();
+    let host = Runtime::new().expect("a runtime");
+    host.spawn(publish(port, container, one.transport.local_addr()));
+    two.transport.set_local(&LocalFacts {
+        peer_address: published.to_string(),
+        ..LocalFacts::default()
+    });
+    let observer = one.transport.observer();
+    observer.set_future_voters(&[2]);
+    two.transport.set_peers(&[one.peer()]);
+    one.transport.set_peers(&[two.at(published)]);
+    one.up(vec![2]);
+    // Each change of the configuration names the future voters again, which must not end this connection.
+    observer.set_future_voters(&[2]);
+    assert_eq!(observer.reached_elsewhere(2), Some(container));
 }
 
 #[test]

@@ -429,8 +429,8 @@ impl TransportObserver {
         self.hellos(|link| link.facts.blank)
     }
 
-    /// Names the peers that become voters once they are reached. Those that are listed by IP address are not dialled where
-    /// they connect from, and such connections are closed when this returns.
+    /// Names the peers that become voters once they are reached. Those that are listed by IP address are dialled where
+    /// they connect from only if they have proven that address. Other such connections are closed when this returns.
     pub(crate) fn set_future_voters(&self, nodes: &[NodeId]) {
         // The flag has to be there before the first attempt to dial.
         for node in nodes.iter().filter(|node| **node != self.0.me.node) {

@@ -34,6 +34,8 @@ pub(super) struct Link {
     pub(super) moved: AtomicBool,
     /// The peer is listed by IP address, and was dialled where it connects from instead.
     pub(super) at_source: AtomicBool,
+    /// Before that, it answered at its listed address when it was dialled from another port.
+    pub(super) is_address_proven: AtomicBool,
     /// The peer was dialled at another of its addresses, and does not answer at the configured one.
     pub(super) at_other_address: AtomicBool,
     /// The generation of credentials that the handshake began with.
@@ -65,6 +67,7 @@ impl Link {
             dialled,
             moved: AtomicBool::new(false),
             at_source: AtomicBool::new(false),
+            is_address_proven: AtomicBool::new(false),
             at_other_address: AtomicBool::new(false),
             generation,
             connection,
@@ -84,6 +87,7 @@ impl Link {
     /// Ends a connection on which a future voter would catch up although the other members cannot reach it.
     pub(super) fn close_if_unfit_for_voter(&self) {
         if self.at_source.load(Ordering::Relaxed)
+            && !self.is_address_proven.load(Ordering::Relaxed)
             && self.peer.is_future_voter.load(Ordering::Relaxed)
         {
             self.close(CloseCode::Rotating);
