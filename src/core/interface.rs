@@ -175,7 +175,7 @@ pub enum Input {
         /// Number of the request, never used before, not even by an earlier process.
         id: u64,
     },
-    /// Transfers leadership to this member, or to the one with the longest log.
+    /// Transfers leadership to this member, or to the voter that is furthest along.
     HandOver {
         /// The target.
         to: Option<NodeId>,

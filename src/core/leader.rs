@@ -12,7 +12,7 @@ impl RaftCore {
     pub(super) fn become_leader(&mut self, now: Micros, out: &mut Vec<Output>) {
         self.role = RaftRole::Leader;
         self.leader = Some(self.me.node);
-        self.transfer = Transfer::default();
+        self.transfer = Transfer::new(self.commit);
         self.digests.begin_term();
         let index = self.log.last().index + 1;
         for member in self.others().iter() {
@@ -163,6 +163,7 @@ impl RaftCore {
             }
         }
         self.send_timeout_now(now, out);
+        self.transfer.note_heartbeats(self.commit);
         self.report_disagreement(now, out);
         self.transfer_to_healthy_voter(now, out);
     }

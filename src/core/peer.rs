@@ -39,7 +39,9 @@ pub(super) struct Peer {
     /// Numbers of the next append and heartbeat in their epochs.
     pub(super) data_seq: u64,
     pub(super) control_seq: u64,
+    /// Up to here its log durably equals the leader's. It is 0 until the peer has acknowledged an append in this term.
     pub(super) match_index: LogIndex,
+    /// The first entry of the next append. While appends are pipelined, it is above `match_index`.
     pub(super) next: LogIndex,
     pub(super) progress: Progress,
     pub(super) window: Window,
@@ -254,6 +256,11 @@ impl Peer {
         }
         self.match_index = self.match_index.max(index);
         self.next = self.next.max(self.match_index + 1);
+    }
+
+    /// What it has reported as applied in this term, or 0.
+    pub(super) fn applied_index(&self) -> LogIndex {
+        self.applied.map_or(0, |(index, _)| index)
     }
 
     /// The snapshot that is being sent to it.

@@ -10,7 +10,7 @@ use std::collections::BTreeMap;
 
 use super::peer::Peer;
 use super::{Output, RaftCore};
-use crate::types::{Micros, NodeId, ReplicaId, Term};
+use crate::types::{LogIndex, Micros, NodeId, ReplicaId, Term};
 
 /// Election timeouts for which a voter must have been ready.
 const SETTLE_TIMEOUTS: Micros = 10;
@@ -52,7 +52,7 @@ impl RaftCore {
     /// The voter of the highest priority above this node's that answers and could win in time,
     /// if no transfer or change of members is in progress.
     fn preferred_leader(&self, now: Micros) -> Option<ReplicaId> {
-        let ready = |peer: &&Peer| self.can_win_in_time(now, peer);
+        let ready = |peer: &&Peer| self.can_win_in_time(now, peer) && self.has_caught_up(peer);
         let ready = self.preferred_voters().filter_map(|(priority, who)| {
             let peer = self.active_peer(now, who).filter(ready)?;
             Some((priority, peer.match_index, who))
@@ -73,8 +73,15 @@ impl RaftCore {
 
     /// Whether a peer could store its vote, which takes two syncs, within the time of a transfer. It need not hold all
     /// committed entries: while commands flow, only the fastest quorum does.
-    fn can_win_in_time(&self, now: Micros, peer: &Peer) -> bool {
+    pub(super) fn can_win_in_time(&self, now: Micros, peer: &Peer) -> bool {
         peer.data.is_some() && 2 * peer.latency.lag(now) < self.time_for_transfer(now, peer)
+    }
+
+    /// Whether a peer has applied the log that it found when it connected, as far as this node has. The goal is fixed,
+    /// so that a distant peer reaches it while commands flow.
+    fn has_caught_up(&self, peer: &Peer) -> bool {
+        let goal = peer.must_apply.unwrap_or(LogIndex::MAX);
+        peer.applied_index() >= goal.min(self.applied)
     }
 
     /// Counts an attempt to transfer leadership to `target`. Returns whether that is a preferred voter.

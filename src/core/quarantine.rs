@@ -40,16 +40,10 @@ impl RaftCore {
         if self.quarantined.is_none() || self.is_transferring() {
             return;
         }
-        let Some(configuration) = self.configuration() else {
-            return;
-        };
-        let healthy = self.others.iter().find(|who| {
-            let peer = self.active_peer(now, **who);
-            configuration.is_voter(**who)
-                && peer.is_some_and(|peer| peer.state == Some(ReplicaState::Member))
-        });
-        if let Some(successor) = healthy.map(|who| who.node) {
-            self.begin_transfer(now, Some(successor), out);
+        if let Some((successor, peer)) = self.transfer_target(now, None)
+            && peer.state == Some(ReplicaState::Member)
+        {
+            self.begin_transfer(now, Some(successor.node), out);
         }
     }
 

@@ -1,11 +1,11 @@
 //! Leadership transfer to a voter that holds the whole log (thesis, section 3.10).
 
 use super::interface::TransferError;
-use super::message::{Message, TimeoutNow, TimeoutNowReply};
+use super::message::{Message, ReplicaState, TimeoutNow, TimeoutNowReply};
 use super::peer::Peer;
 use super::stretch::MAX_STRETCH;
 use super::{Event, Output, RaftCore, RaftRole};
-use crate::types::{Micros, NodeId, ReplicaId};
+use crate::types::{LogIndex, Micros, NodeId, ReplicaId};
 
 /// The transfers of a leader in one term.
 #[derive(Debug, Default)]
@@ -17,6 +17,24 @@ pub(super) struct Transfer {
     pub(super) attempted: bool,
     /// The voter of a higher priority that is to lead next, and since when it has been ready.
     pub(super) preferred: Option<(ReplicaId, Micros)>,
+    /// The commit index at each of the last rounds of heartbeats, oldest first. A peer that keeps up reports the index
+    /// of one round as applied in the next, and that report has arrived by the round after it.
+    recent_commits: [LogIndex; 3],
+}
+
+impl Transfer {
+    /// The state of a new leader.
+    pub(super) fn new(commit: LogIndex) -> Self {
+        Self {
+            recent_commits: [commit; 3],
+            ..Self::default()
+        }
+    }
+
+    pub(super) fn note_heartbeats(&mut self, commit: LogIndex) {
+        let [_, older, newer] = self.recent_commits;
+        self.recent_commits = [older, newer, commit];
+    }
 }
 
 #[derive(Clone, Copy, Debug)]
@@ -29,7 +47,7 @@ struct Attempt {
 }
 
 impl RaftCore {
-    /// Begins a transfer to `to`, or to the reachable voter with the longest log.
+    /// Begins a transfer to `to`, or to the [best voter](Self::transfer_target).
     pub(super) fn begin_transfer(
         &mut self,
         now: Micros,
@@ -64,7 +82,12 @@ impl RaftCore {
         self.settings.election_timeout_max + stretch.min(MAX_STRETCH)
     }
 
-    fn transfer_target(&self, now: Micros, to: Option<NodeId>) -> Option<(ReplicaId, &Peer)> {
+    /// The voter `to` if it answers, or else the voter that could answer commands soonest.
+    pub(super) fn transfer_target(
+        &self,
+        now: Micros,
+        to: Option<NodeId>,
+    ) -> Option<(ReplicaId, &Peer)> {
         let configuration = self.configuration()?;
         let voters = self
             .others
@@ -72,7 +95,22 @@ impl RaftCore {
             .filter(|who| configuration.is_voter(**who));
         let wanted = voters.filter(|who| to.is_none_or(|to| to == who.node));
         let active = wanted.filter_map(|who| Some((*who, self.active_peer(now, *who)?)));
-        active.max_by_key(|(_, peer)| peer.match_index)
+        let [recent_commit, ..] = self.transfer.recent_commits;
+        active.max_by_key(|(_, peer)| {
+            let works = peer.state == Some(ReplicaState::Member);
+            let can_win = self.can_win_in_time(now, peer);
+            let applied = peer.applied_index();
+            // Reports beyond the recent commit differ only by their age, so the longest log decides among those.
+            let progress = applied.min(recent_commit);
+            (works, can_win, progress, peer.match_index, applied)
+        })
+    }
+
+    /// Whether a peer has applied what was committed a moment ago, or at least as much as this node.
+    pub(crate) fn keeps_up_applying(&self, node: NodeId) -> bool {
+        let [recent_commit, ..] = self.transfer.recent_commits;
+        let applied = self.peers.get(&node).map_or(0, Peer::applied_index);
+        applied >= recent_commit.min(self.applied)
     }
 
     /// Whether leadership is being transferred. New commands should wait: they would delay it.

@@ -635,7 +635,7 @@ impl<S> RaftNode<S> {
         self.shared().events.listen()
     }
 
-    /// Transfers leadership to member `to`, or to the voter with the longest log, and returns the new leader. New
+    /// Transfers leadership to member `to`, or to the voter that is furthest along, and returns the new leader. New
     /// commands wait meanwhile; they are then refused with the new leader's ID, and none of them entered the log.
     ///
     /// ```

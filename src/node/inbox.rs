@@ -48,7 +48,7 @@ pub(crate) enum Request {
         changes: Vec<Change>,
         reply: ChangeReply,
     },
-    /// Transfer leadership to this member, or to the voter with the longest log.
+    /// Transfer leadership to this member, or to the voter that is furthest along.
     Transfer {
         to: Option<NodeId>,
         reply: TransferReply,

@@ -24,7 +24,7 @@ pub(crate) struct TransferArgs {
     #[command(flatten)]
     client: ClientArgs,
 
-    /// Id of the new leader; by default the voter with the longest log
+    /// Id of the new leader; by default a voter that has applied the log
     #[arg(value_parser = clap::value_parser!(u64).range(1..), conflicts_with = "to")]
     node: Option<u64>,
 

@@ -2,7 +2,9 @@
 
 use std::sync::Arc;
 
-use super::super::{Change, Class, Configuration, Event, Input, Message, ReplicaState, TimeoutNow};
+use super::super::{
+    Change, Class, Configuration, Event, HeartbeatReply, Input, Message, ReplicaState, TimeoutNow,
+};
 use super::cores::{Cores, HEARTBEAT, MS, T_MAX};
 use super::election::led;
 use super::script::{Script, beat_reply, image, matched, request, voters};
@@ -70,6 +72,24 @@ fn leadership_moves_to_the_highest_priority_that_has_been_ready_for_some_time() 
     go_on(&mut one, T_MAX + T_MAX / 2, &[2, 3]);
     assert_eq!(urged(&one).first(), Some(&3));
     assert!(!urged(&one).contains(&2));
+}
+
+#[test]
+fn a_preferred_voter_leads_only_once_it_has_applied_the_log() {
+    let mut one = leading([0, 0, 1]);
+    one.feed(Input::Applied { index: 3 });
+    go_on(&mut one, 30 * T_MAX, &[2, 3]);
+    assert_eq!(urged(&one), NONE, "it has applied nothing");
+    let end = one.now + 11 * T_MAX;
+    while one.now < end {
+        let reply = HeartbeatReply {
+            applied: 3,
+            ..beat_reply(3, 3, 7)
+        };
+        one.tell(3, Message::HeartbeatReply(reply));
+        one.time_out();
+    }
+    assert_eq!(urged(&one).first(), Some(&3));
 }
 
 #[test]

@@ -1,6 +1,9 @@
 //! Leadership transfer.
 
-use super::super::{Event, Input, Message, RaftRole, TimeoutNow, TimeoutNowReply, VoteReason};
+use super::super::{
+    Event, HeartbeatReply, Input, Message, RaftRole, ReplicaState, TimeoutNow, TimeoutNowReply,
+    VoteReason,
+};
 use super::cores::{Cores, HEARTBEAT, MS, T_MAX, incarnation};
 use super::script::{Script, beat_reply, heartbeat, replica, request};
 use super::seeds::leader;
@@ -234,4 +237,74 @@ fn a_target_that_was_slow_to_get_the_log_has_a_whole_timeout_for_its_vote() {
     assert_eq!(failures(&one), []);
     run(&mut one, HEARTBEAT);
     assert_eq!(failures(&one), [TransferError::TimedOut]);
+}
+
+/// Lets the heartbeats of some rounds go out. Nodes 2 and 3 answer that they have applied so much.
+fn report_applied(one: &mut Script, rounds: u64, applied: [u64; 2]) {
+    for _ in 0..rounds {
+        one.now += HEARTBEAT;
+        one.feed(Input::Tick);
+        for (node, applied) in [2, 3].into_iter().zip(applied) {
+            let reply = HeartbeatReply {
+                applied,
+                ..beat_reply(node, 3, 7)
+            };
+            one.tell(node, Message::HeartbeatReply(reply));
+        }
+    }
+}
+
+/// Hands leadership to any voter, and returns the one that is told to campaign at once.
+fn successor(one: &mut Script) -> Option<NodeId> {
+    one.feed(Input::HandOver { to: None });
+    urged(one).first().map(|(to, _)| *to)
+}
+
+#[test]
+fn without_a_target_a_voter_that_has_applied_takes_over() {
+    for (applied, expected) in [([3, 0], 2), ([0, 3], 3), ([2, 1], 2)] {
+        let mut one = leading();
+        one.acked(3);
+        report_applied(&mut one, 3, applied);
+        assert_eq!(successor(&mut one), Some(expected), "{applied:?}");
+    }
+}
+
+#[test]
+fn a_voter_that_has_applied_is_waited_for_although_another_has_the_longer_log() {
+    let mut one = leading();
+    report_applied(&mut one, 3, [0, 2]);
+    assert_eq!(successor(&mut one), None, "node 3 lacks the no-op");
+    acked_anew(&mut one, 3);
+    assert_eq!(urged(&one).first().map(|(to, _)| *to), Some(3));
+}
+
+#[test]
+fn among_voters_that_keep_up_the_longest_log_decides_and_not_the_newest_report() {
+    let mut one = leading();
+    report_applied(&mut one, 1, [1, 2]);
+    assert_eq!(successor(&mut one), Some(2));
+}
+
+#[test]
+fn a_voter_whose_state_machine_has_stopped_is_the_last_choice() {
+    let mut one = leading();
+    one.acked(3);
+    report_applied(&mut one, 3, [1, 2]);
+    let stopped = HeartbeatReply {
+        applied: 2,
+        state: ReplicaState::Quarantined,
+        ..beat_reply(3, 3, 7)
+    };
+    one.tell(3, Message::HeartbeatReply(stopped));
+    assert_eq!(successor(&mut one), Some(2));
+}
+
+#[test]
+fn a_peer_keeps_up_if_it_has_applied_as_much_as_the_leader() {
+    let mut one = leading();
+    one.feed(Input::Applied { index: 2 });
+    report_applied(&mut one, 3, [2, 1]);
+    let keep_up = [2, 3].map(|node| one.core.keeps_up_applying(node));
+    assert_eq!(keep_up, [true, false]);
 }

@@ -136,13 +136,13 @@ impl<M: Medium, N: RaftNetwork> Driver<M, N> {
     }
 }
 
-/// The other voters that hold all committed entries.
+/// The other voters that hold all committed entries, and have no backlog to apply.
 fn possible_successors(core: &RaftCore) -> Vec<NodeId> {
     let voters = core.configuration().into_iter();
     let voters = voters.flat_map(|it| &it.incoming).map(|it| it.replica.node);
     let current = |node: &NodeId| {
         let peer = core.peer(*node);
-        peer.is_some_and(|peer| peer.match_index >= core.commit())
+        peer.is_some_and(|peer| peer.match_index >= core.commit()) && core.keeps_up_applying(*node)
     };
     voters.filter(current).collect()
 }
