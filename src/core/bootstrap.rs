@@ -20,6 +20,12 @@ use crate::types::{HardState, LogId, Micros, NodeId, ReplicaId};
 /// The advice of a node that knows that it was removed.
 pub(crate) const REMOVED: &str = "this node was removed from its cluster: stop it; to add it again, start it with an empty data directory";
 
+/// Part of the advice of a blank node that waits to be added.
+pub(crate) const LEFT_OUT: &str = "this node's data directory is empty";
+
+/// Election timeouts after a leader's heartbeat for which a blank node counts as added. They outlast an election.
+const ADDED_TIMEOUTS: Micros = 5;
+
 /// The term of entry 1. The founder's first campaign is for the next term.
 const BOOTSTRAP_TERM: u64 = 1;
 
@@ -31,6 +37,8 @@ pub(super) struct Bootstrap {
     stored: BTreeSet<ReplicaId>,
     /// The last advice, so that it is not repeated at every tick.
     last_advice: String,
+    /// Until then this blank node knows that it is a member, which waits for its first entries or snapshot.
+    added_until: Micros,
 }
 
 impl Bootstrap {
@@ -39,13 +47,14 @@ impl Bootstrap {
             members,
             stored: BTreeSet::new(),
             last_advice: String::new(),
+            added_until: 0,
         }
     }
 }
 
 impl RaftCore {
     /// Only entry 1 exists and no leader was elected: some members may not have the entry yet.
-    pub(super) fn bootstrap_is_incomplete(&self) -> bool {
+    pub(crate) fn bootstrap_is_incomplete(&self) -> bool {
         !self.is_blank()
             && self.log.last() == LogId::new(BOOTSTRAP_TERM, 1)
             && self.hard.term == BOOTSTRAP_TERM
@@ -98,7 +107,7 @@ impl RaftCore {
         self.heartbeat_due = now + self.settings.heartbeat_interval;
         if self.is_blank() {
             if !self.no_room {
-                self.create_first_entry(out);
+                self.create_first_entry(now, out);
             }
         } else {
             self.offer_first_entry_to_all(now, out);
@@ -117,8 +126,8 @@ impl RaftCore {
     }
 
     /// Step 1: once every first member is connected and blank.
-    fn create_first_entry(&mut self, out: &mut Vec<Output>) {
-        let Some(mut members) = self.blank_members(out) else {
+    fn create_first_entry(&mut self, now: Micros, out: &mut Vec<Output>) {
+        let Some(mut members) = self.blank_members(now, out) else {
             return;
         };
         if self.hard.term > BOOTSTRAP_TERM {
@@ -174,19 +183,31 @@ impl RaftCore {
     }
 
     /// A blank node whose peers belong to a cluster: most likely its directory was wiped.
-    pub(super) fn advise_if_left_out(&mut self, out: &mut Vec<Output>) {
+    pub(super) fn advise_if_left_out(&mut self, now: Micros, out: &mut Vec<Output>) {
         let belongs = |peer: &&Peer| peer.control.is_some() && !peer.hello.blank;
         let member = self.peers.values().find(belongs);
         if self.is_blank()
             && let Some(member) = member.and_then(|peer| peer.answered)
         {
-            self.advise_left_out(member.node, out);
+            self.advise_left_out(now, member.node, out);
         }
     }
 
-    fn advise_left_out(&mut self, member: NodeId, out: &mut Vec<Output>) {
+    /// A heartbeat has reached this blank node. A leader sends those only to its members.
+    pub(super) fn note_added(&mut self, now: Micros) {
+        self.bootstrap.added_until = now + ADDED_TIMEOUTS * self.settings.election_timeout_max;
+        // The advice is due again if the node is removed while it is still blank.
+        if self.bootstrap.last_advice.contains(LEFT_OUT) {
+            self.bootstrap.last_advice.clear();
+        }
+    }
+
+    fn advise_left_out(&mut self, now: Micros, member: NodeId, out: &mut Vec<Output>) {
+        if now < self.bootstrap.added_until {
+            return;
+        }
         let text = format!(
-            "node {member} belongs to a cluster and this node's data directory is empty: add this node as \
+            "node {member} belongs to a cluster and {LEFT_OUT}: add this node as \
              a member, use `replace` if it was one with another directory, or restore that directory; \
              wait if the cluster is being created right now"
         );
@@ -213,7 +234,7 @@ impl RaftCore {
         }
     }
 
-    fn blank_members(&mut self, out: &mut Vec<Output>) -> Option<Vec<MemberInfo>> {
+    fn blank_members(&mut self, now: Micros, out: &mut Vec<Output>) -> Option<Vec<MemberInfo>> {
         let mut members = Vec::new();
         let lowest = self.features.0;
         for node in &self.bootstrap.members.others {
@@ -221,7 +242,7 @@ impl RaftCore {
             let replica = peer.answered?;
             if !peer.hello.blank {
                 let node = *node;
-                self.advise_left_out(node, out);
+                self.advise_left_out(now, node, out);
                 return None;
             }
             members.push(MemberInfo {

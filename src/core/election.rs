@@ -49,7 +49,7 @@ impl RaftCore {
             self.advise_repair(out);
         } else {
             self.advise_if_seeded_twice(out);
-            self.advise_if_left_out(out);
+            self.advise_if_left_out(now, out);
             if self.was_removed(self.me) {
                 self.advise_removed(out);
             }

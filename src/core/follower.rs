@@ -186,6 +186,9 @@ impl RaftCore {
         if self.failed {
             return;
         }
+        if self.is_blank() {
+            self.note_added(now);
+        }
         let (digest_index, digest) = self.digests.own();
         let reply = HeartbeatReply {
             term: self.hard.term,

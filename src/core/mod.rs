@@ -128,7 +128,7 @@ use crate::types::{
 };
 use bootstrap::Bootstrap;
 #[cfg(feature = "grpc")]
-pub(crate) use bootstrap::REMOVED;
+pub(crate) use bootstrap::{LEFT_OUT, REMOVED};
 pub(crate) use configuration::FEATURES;
 use digests::Digests;
 pub(crate) use digests::digests_conflict;

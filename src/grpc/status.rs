@@ -218,10 +218,14 @@ pub(crate) fn not_leader_now(hint: LeaderHint) -> Status {
 }
 
 /// A local read after a crash, before a leader has confirmed the state.
-pub(crate) fn unconfirmed(hint: LeaderHint) -> Status {
+pub(crate) fn unconfirmed(hint: LeaderHint, began_empty: bool) -> Status {
+    let cause = if began_empty {
+        "began with an empty data directory"
+    } else {
+        "was not shut down cleanly"
+    };
     not_leader_status(&NotLeader {
-        why: "this node was not shut down cleanly and waits for a leader to confirm its state"
-            .to_owned(),
+        why: format!("this node {cause} and waits for a leader to confirm its state"),
         ..not_leader(hint)
     })
 }

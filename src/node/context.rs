@@ -82,8 +82,12 @@ pub(crate) struct NodeContext {
     halt_at: AtomicU64,
     /// A test has killed the node: it stops at once, and leaves log and store as a crash does.
     pub(super) killed: AtomicBool,
-    /// The state has everything that this node answered before its last start.
+    /// The state has everything that this node answered before its last start, even with a directory that it has lost.
     pub(super) confirmed: AtomicBool,
+    /// The log was empty at the start.
+    pub(super) began_empty: bool,
+    /// The node began empty, and may be about to found its cluster, which would confirm its empty state.
+    pub(super) may_found: watch::Sender<bool>,
     /// No other leader can have been elected before, by `clock`; 0: there is no lease.
     lease: AtomicU64,
     /// The entry at which the state machine stopped; 0 while it runs.
@@ -152,6 +156,8 @@ impl NodeContext {
             halt_at: AtomicU64::new(0),
             killed: AtomicBool::new(false),
             confirmed: AtomicBool::new(true),
+            began_empty: false,
+            may_found: watch::Sender::new(false),
             lease: AtomicU64::new(0),
             stopped_at: AtomicU64::new(0),
             stopped_unread: AtomicBool::new(false),

@@ -146,6 +146,7 @@ impl<M: Medium, N: RaftNetwork> Driver<M, N> {
         let applying = Applying::after(core.applied());
         let reads = Reads::new(log.meta_seq(), core.heartbeat_interval());
         let snapshots = Snapshots::new(snapshots, shared.labels());
+        let readiness = Readiness::new(shared.began_empty);
         let mut driver = Self {
             core,
             log,
@@ -164,7 +165,7 @@ impl<M: Medium, N: RaftNetwork> Driver<M, N> {
             transfer: Transfer::default(),
             health: Health::default(),
             reads,
-            readiness: Readiness::default(),
+            readiness,
             snapshots,
             log_time: LogTime::default(),
             next_status: 0,
@@ -306,8 +307,8 @@ impl<M: Medium, N: RaftNetwork> Driver<M, N> {
         self.shared.publish_stop();
         self.shared.events.close();
         drop(self.network);
-        // A state that was not confirmed must not look complete at the next start.
-        if self.shared.confirmed.load(Ordering::Relaxed) {
+        // A state that was not confirmed must not look complete at the next start. An empty log never does.
+        if self.shared.confirmed.load(Ordering::Relaxed) || self.readiness.is_still_empty {
             self.log.close()
         } else {
             self.log.close_unmarked()

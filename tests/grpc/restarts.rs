@@ -1,6 +1,7 @@
 //! Reads of what a node has applied, after it restarts without a quorum.
 
 use std::path::Path;
+use std::time::{Duration, Instant};
 
 use conveyor_raft::grpc::detail;
 use conveyor_raft::proto::cluster_client::ClusterClient;
@@ -10,14 +11,14 @@ use conveyor_raft::proto::{
     SummaryRequest, WatchRequest,
 };
 use conveyor_raft::quic::ClientRole;
-use conveyor_raft::{RaftNode, RouterStateMachine};
+use conveyor_raft::{Change, RaftNode, RouterStateMachine};
 use tonic::transport::Channel;
 use tonic::{Code, Status};
 use tonic_health::pb::HealthCheckRequest;
 use tonic_health::pb::health_client::HealthClient;
 
 use crate::common;
-use crate::common::clusters::config;
+use crate::common::clusters::{Places, config, until};
 use crate::common::rest::watched;
 use crate::common::three::{Three, cluster, edge_of};
 use crate::support::sidecar;
@@ -45,7 +46,7 @@ async fn refuses_watches_of_services(channel: &Channel) {
     use conveyor_raft::proto::conveyor_etl::registry::WatchServicesRequest;
     use conveyor_raft::proto::conveyor_etl::registry::service_registry_client::ServiceRegistryClient;
     let mut request = tonic::Request::new(WatchServicesRequest::default());
-    request.set_timeout(std::time::Duration::from_millis(300));
+    request.set_timeout(Duration::from_millis(300));
     let mut registry = ServiceRegistryClient::new(channel.clone());
     assert!(registry.watch_services(request).await.is_err());
 }
@@ -64,7 +65,7 @@ async fn after_a_crash_local_reads_wait_for_a_leader() {
     let three = Three::start_with(common::clusters::patient(1)).await;
     let leader = three.settle().await;
     let response = leader.propose(sidecar("shop/a")).await.expect("applied");
-    let deadline = std::time::Duration::from_secs(20);
+    let deadline = Duration::from_secs(20);
     let applied = three.nodes[0].wait_applied(response.index, deadline).await;
     applied.expect("in time");
     three.stop().await;
@@ -121,15 +122,93 @@ async fn after_a_crash_local_reads_wait_for_a_leader() {
     }
 
     let second = start(2).await;
-    let begun = std::time::Instant::now();
+    let begun = Instant::now();
     while local(&channel).await.iter().any(Result::is_err) {
         assert!(begun.elapsed() < deadline, "{:?}", node.status());
-        tokio::time::sleep(std::time::Duration::from_millis(10)).await;
+        tokio::time::sleep(Duration::from_millis(10)).await;
     }
     for read in local(&channel).await {
         assert!(read.expect("confirmed"));
     }
     edge.shutdown().await;
     node.shutdown().await;
+    second.shutdown().await;
+}
+
+#[tokio::test]
+async fn a_member_that_lost_its_directory_refuses_local_reads_until_it_has_the_state() {
+    let _turn = common::waiting_turn();
+    let three = Three::start_with(common::clusters::patient(1)).await;
+    let leader = three.settle().await;
+    leader.propose(sidecar("shop/a")).await.expect("applied");
+    let lost = three.followers().await[0];
+    let id = lost.id();
+    lost.shutdown().await;
+    let places = &three.places;
+    std::fs::remove_dir_all(places.dir(id)).expect("removed");
+
+    // Its settings still list it as a first member. A clean restart confirms nothing.
+    let start = async || {
+        let node = RaftNode::new(config(id), RouterStateMachine::new(), cluster(places, id));
+        let node = watched(node.await.expect("starts"));
+        let (edge, channel) = edge_of(&places.certs, &node, ClientRole::Operator).await;
+        for read in local(&channel).await {
+            let refused = read.expect_err("it has never had the state");
+            assert_eq!(refused.code(), Code::Unavailable, "{refused:?}");
+        }
+        (node, edge, channel)
+    };
+    let (node, edge, _) = start().await;
+    edge.shutdown().await;
+    node.shutdown().await;
+    let (node, edge, channel) = start().await;
+
+    until("it waits", || !leader.waiting_nodes().is_empty()).await;
+    let new = leader.waiting_nodes().remove(0);
+    let replace = vec![Change::Replace { old: id, new }];
+    let replaced = leader.change_members(replace, Default::default()).await;
+    replaced.expect("replaced");
+    let begun = Instant::now();
+    loop {
+        let reads = local(&channel).await;
+        let shows_empty = reads.iter().any(|read| matches!(read, Ok(false)));
+        assert!(!shows_empty, "it showed a state without the record");
+        if reads.iter().all(Result::is_ok) {
+            break;
+        }
+        assert!(begun.elapsed() < Duration::from_secs(20), "{reads:?}");
+        tokio::time::sleep(Duration::from_millis(10)).await;
+    }
+    edge.shutdown().await;
+    node.shutdown().await;
+    three.stop().await;
+}
+
+#[tokio::test]
+async fn a_local_read_waits_for_a_cluster_that_is_being_founded() {
+    let _turn = common::waiting_turn();
+    let places = Places::new(2);
+    let start = async |id| {
+        let node = RaftNode::new(config(id), RouterStateMachine::new(), cluster(&places, id));
+        watched(node.await.expect("starts"))
+    };
+    let second = start(2).await;
+    let (edge, channel) = edge_of(&places.certs, &second, ClientRole::Operator).await;
+    let mut router = RouterClient::new(channel);
+    let mut hasty = tonic::Request::new(SummaryRequest::default());
+    hasty.set_timeout(Duration::from_secs(1));
+    let refused = router.summary(hasty).await;
+    refused.expect_err("the other node may have a state");
+
+    let begun = Instant::now();
+    let (read, founder) = tokio::join!(router.summary(SummaryRequest::default()), start(1));
+    // A busy machine may need more time for the founding than a read waits.
+    let has_waited = begun.elapsed() >= Duration::from_secs(2);
+    assert!(read.is_ok() || has_waited, "{read:?}");
+    second.wait_for_leader().await.expect("founded");
+    let read = router.summary(SummaryRequest::default()).await;
+    read.expect("the founding has confirmed its state");
+    edge.shutdown().await;
+    founder.shutdown().await;
     second.shutdown().await;
 }

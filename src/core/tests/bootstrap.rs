@@ -9,7 +9,9 @@ use super::super::{
 use super::cores::{Cores, HEARTBEAT, MS, T_MAX, incarnation};
 use super::disk::mix;
 use super::election::led;
-use super::script::{Script, beat_reply, grant, image, replica, request, summary, voters};
+use super::script::{
+    Script, beat_reply, grant, heartbeat, image, replica, request, summary, voters,
+};
 use super::seeds::{Named, converged, heal, leader, recovers};
 use crate::types::test_tier::by_tier;
 use crate::types::{LogId, NodeId, ReplicaId};
@@ -585,5 +587,29 @@ fn a_seeded_node_leads_unless_its_founding_list_has_a_lower_id() {
         assert_eq!(two.core.is_leader(), leads);
         let advises = |it: &Event| matches!(it, Event::Advice(text) if text.contains("seeded"));
         assert_eq!(two.events().iter().any(advises), !leads);
+    }
+}
+
+/// Node 1 would found a cluster, and node 3 would wait for that.
+#[test]
+fn a_blank_node_asks_to_be_added_only_while_no_leader_sends_it_heartbeats() {
+    for node in [1, 3] {
+        let mut new = blank(node);
+        greet(&mut new, replica(2), false);
+        let mut asks = |is_member: bool| {
+            let end = new.now + 10 * T_MAX;
+            while new.now < end {
+                if is_member {
+                    new.tell(2, Message::Heartbeat(heartbeat(3, 0)));
+                }
+                new.time_out();
+            }
+            let has_asked = advised(&new);
+            new.out.clear();
+            has_asked
+        };
+        assert!(asks(false), "node {node} was not added yet");
+        assert!(!asks(true), "node {node} waits for its first snapshot");
+        assert!(asks(false), "node {node} was removed again");
     }
 }

@@ -1,6 +1,7 @@
 //! The state of a node at the consistency that a caller asks for.
 
 use std::sync::Arc;
+use std::time::Duration;
 
 use tonic::{Code, Request, Status};
 
@@ -15,6 +16,9 @@ use crate::grpc::deadline::Deadline;
 use crate::grpc::details::with_detail;
 use crate::grpc::founding;
 use crate::grpc::status::{invalid, unconfirmed, unread};
+
+/// How long a local read waits for a cluster that is being founded.
+const FOUNDING_WAIT: Duration = Duration::from_secs(2);
 
 /// What a caller wants its read to reflect.
 #[derive(Clone, Copy, Debug)]
@@ -51,7 +55,7 @@ impl Wanted {
 
     async fn check<S>(&self, node: &RaftNode<S>) -> Result<ReadOptions, Status> {
         let index = self.options.at_least_index;
-        let mut options = options(node, self.options.consistency(), index, self.deadline)?;
+        let mut options = options(node, self.options.consistency(), index, self.deadline).await?;
         let is_foreign = |named| index > node.applied_index() && named != node.founding();
         if self.founding.is_some_and(is_foreign) {
             Box::pin(self.refuse_unreached(node)).await?;
@@ -86,15 +90,18 @@ impl Wanted {
     }
 }
 
-fn options<S>(
+async fn options<S>(
     node: &RaftNode<S>,
     consistency: Consistency,
     index: u64,
     deadline: Deadline,
 ) -> Result<ReadOptions, Status> {
     let consistency = wanted(consistency, index)?;
-    if consistency == ReadConsistency::Local {
-        check_confirmed(node)?;
+    if matches!(
+        consistency,
+        ReadConsistency::Local | ReadConsistency::AtLeast(0)
+    ) {
+        check_confirmed(node, deadline).await?;
     }
     Ok(ReadOptions {
         consistency,
@@ -102,12 +109,21 @@ fn options<S>(
     })
 }
 
-/// After a crash the applied state may lack what this node answered before, until a leader confirms it.
-pub(crate) fn check_confirmed<S>(node: &RaftNode<S>) -> Result<(), Status> {
+/// After a crash or the loss of its directory, the applied state may lack what this node answered before, until a
+/// leader confirms it.
+pub(crate) async fn check_confirmed<S>(
+    node: &RaftNode<S>,
+    deadline: Deadline,
+) -> Result<(), Status> {
+    if !node.is_confirmed() {
+        // A script may read as soon as it has started the nodes. The other half of its time is left for another node.
+        let timeout = FOUNDING_WAIT.min(deadline.left() / 2);
+        Box::pin(node.wait_for_founding(timeout)).await;
+    }
     if node.is_confirmed() {
         Ok(())
     } else {
-        Err(unconfirmed(node.leader()))
+        Err(unconfirmed(node.leader(), node.began_empty()))
     }
 }
 

@@ -6,7 +6,9 @@ use bytes::Bytes;
 
 use super::{Cause, Driver, Now};
 use crate::config::limits;
-use crate::core::{AppendEntries, Class, Configuration, EntrySummary, Input, Message, PeerHello};
+use crate::core::{
+    AppendEntries, Class, Configuration, EntrySummary, Input, LEFT_OUT, Message, PeerHello,
+};
 use crate::entry::EntryBatch;
 use crate::network::{NetworkEvent, RaftNetwork, SendOutcome};
 use crate::node::events::NodeEvent;
@@ -197,6 +199,11 @@ impl<M: Medium, N: RaftNetwork> Driver<M, N> {
             self.health.progress.note_message(&message);
         }
         if let Message::Heartbeat(_) = message {
+            if self.core.is_blank() {
+                // The node was added, although its first snapshot may take long to arrive.
+                let advice = &mut self.health.advice;
+                advice.take_if(|text| text.contains(LEFT_OUT));
+            }
             self.resume_early_offer(now);
         }
     }

@@ -1,5 +1,6 @@
 //! When the state has caught up: a new leader's with earlier terms, and that of a node that starts or returns with the
 //! leader's commit index. After a crash, that also confirms that the state has all that the node answered before.
+//! A node that begins with an empty log needs the same confirmation, unless it takes part in founding its cluster.
 
 use std::sync::atomic::Ordering;
 
@@ -25,9 +26,18 @@ pub(super) struct Readiness {
     caught_up: bool,
     /// The last term in which a leader was known.
     led_term: Term,
+    /// The node began with an empty log, and has no configuration yet.
+    pub(super) is_still_empty: bool,
 }
 
 impl Readiness {
+    pub(super) fn new(began_empty: bool) -> Self {
+        Self {
+            is_still_empty: began_empty,
+            ..Self::default()
+        }
+    }
+
     /// The cluster may have gone on without this node, which has to catch up as it does after a start.
     pub(super) fn start_over(&mut self, standing: &mut Standing) {
         (self.first_read, self.confirmed_at) = (None, None);
@@ -76,6 +86,14 @@ impl<M: Medium, N: RaftNetwork> Driver<M, N> {
     }
 
     pub(super) fn publish_readiness(&mut self) {
+        if self.readiness.is_still_empty && !self.core.is_blank() {
+            self.readiness.is_still_empty = false;
+            // No leader is elected before this node has stored entry 1, so the empty state is the cluster's.
+            if self.core.bootstrap_is_incomplete() {
+                self.shared.confirmed.store(true, Ordering::Release);
+            }
+            self.shared.may_found.send_replace(false);
+        }
         let applied = self.shared.applied_index();
         let confirmed_at = &mut self.readiness.confirmed_at;
         if confirmed_at.take_if(|index| *index <= applied).is_some() {

@@ -162,6 +162,20 @@ impl<S> RaftNode<S> {
         self.shared().confirmed.load(Ordering::Acquire)
     }
 
+    /// Whether this node's log was empty at its start.
+    #[cfg(feature = "grpc")]
+    pub(crate) fn began_empty(&self) -> bool {
+        self.shared().began_empty
+    }
+
+    /// Waits at most `timeout` while this node may be about to found its cluster.
+    #[cfg(feature = "grpc")]
+    pub(crate) async fn wait_for_founding(&self, timeout: Duration) {
+        let mut may_found = self.shared().may_found.subscribe();
+        let ended = async { may_found.wait_for(|may_found| !may_found).await.is_ok() };
+        within(timeout, ended).await;
+    }
+
     /// The index that a linearizable read has to reflect, and the time that is left by then.
     async fn read_index(&self, timeout: Duration) -> Result<(LogIndex, Duration), ReadError> {
         let clock = self.shared().clock;

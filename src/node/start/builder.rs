@@ -110,8 +110,7 @@ impl NodeBuilder {
     /// Decodes each new snapshot of a [`SerdeStateMachine`](crate::SerdeStateMachine) before it replaces the log. On by
     /// default. If decoding fails, the log stays and the status names the field.
     ///
-    /// This needs a second copy of the state, whose memory stays resident afterwards. If memory lacks the room, the check
-    /// is skipped with advice.
+    /// This needs a second copy of the state for a moment. If memory lacks the room, the check is skipped with advice.
     ///
     /// ```
     /// # use conveyor_raft::{RaftConfig, RaftNode};
@@ -470,9 +469,14 @@ fn launch<M: Medium, N: RaftNetwork>(
         shared.footprint = Footprint::new(cluster, &builder.log, &builder.snapshots, on_disk);
     }
     (shared.transport, shared.hub) = (attached.transport, attached.hub);
-    // After a crash or a repair the log may not prove all that was committed and answered.
-    let complete = log.closed_cleanly() || log.last().index == 0;
-    shared.confirmed = AtomicBool::new(complete && log.repairing().is_none());
+    // After a crash or a repair the log may not prove all that was committed and answered. An empty log may be that of
+    // a member that has lost its volume.
+    let is_intact = log.repairing().is_none();
+    shared.began_empty = is_intact && log.last().index == 0;
+    shared.confirmed = AtomicBool::new(is_intact && log.closed_cleanly() && !shared.began_empty);
+    shared
+        .may_found
+        .send_replace(shared.began_empty && !cluster.joins);
     let shared = Arc::new(shared);
     let (jobs, queue) = mpsc::channel();
     start_applier(Arc::clone(&shared), new_applier, queue).map_err(StartError::Thread)?;

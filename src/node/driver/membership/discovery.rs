@@ -76,6 +76,8 @@ impl<M: Medium, N: RaftNetwork> Driver<M, N> {
         let Some(member) = self.membership.discovery.next_to_ask(now, &self.core) else {
             return;
         };
+        // The cluster of that member was founded without this node.
+        self.shared.may_found.send_replace(false);
         let inbox = Arc::clone(&self.shared.inbox);
         let report = move |answer| {
             if let Ok(ForwardOutcome::Applied { response, .. }) = answer
