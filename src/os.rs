@@ -3,6 +3,8 @@
 //! The portable form is for development: it lacks the checks of the file system and the evidence that recovery takes
 //! from the kernel. Syncs need no form of their own, since the standard library uses `F_FULLFSYNC` where that exists.
 
+pub(crate) mod heap;
+
 use std::fs::{File, Metadata};
 use std::io;
 use std::net::SocketAddr;

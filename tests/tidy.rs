@@ -67,7 +67,7 @@ fn tests_that_start_nodes_see_that_nothing_stays_in_use() {
 }
 
 #[test]
-fn unsafe_is_in_one_file() {
+fn unsafe_is_in_two_files() {
     assert_none(words::unsafe_problems);
 }
 

@@ -1,4 +1,4 @@
-//! Memory that one writer fills while others read what it published. The only file with `unsafe`.
+//! Memory that one writer fills while others read what it published.
 //!
 //! It is sound by these rules, which are enforced here at run time:
 //! * a mapping has at most one [`Writer`] in its life, whose methods take `&mut self`;

@@ -1,23 +1,23 @@
-//! What must not be written anywhere: `unsafe` outside its one file, unfinished work, secrets,
+//! What must not be written anywhere: `unsafe` outside its two files, unfinished work, secrets,
 //! places of one machine.
 
 use super::source::{Source, is_word, words};
 
-/// The only file that may say `unsafe`: it owns the mapping.
-const UNSAFE_FILE: &str = "src/wal/mapping.rs";
+/// The only files that may say `unsafe`: one owns the mapping, and the other declares `malloc_trim`.
+const UNSAFE_FILES: [&str; 2] = ["src/wal/mapping.rs", "src/os/heap.rs"];
 
-/// Every `unsafe` outside its file, and every part that no longer forbids it.
+/// Every `unsafe` outside its files, and every part that no longer forbids it.
 pub(crate) fn unsafe_problems(sources: &[Source]) -> Vec<String> {
     let mut found = Vec::new();
     for source in sources.iter().filter(|source| source.is_written_rust()) {
-        if source.path == UNSAFE_FILE {
+        if UNSAFE_FILES.contains(&source.path.as_str()) {
             continue;
         }
         let allowed = source.code.match_indices("allow(unsafe_code");
         let allowed = allowed.map(|(offset, _)| offset);
         for offset in words(&source.code, "unsafe").chain(allowed) {
             found.push(format!(
-                "{}: unsafe outside {UNSAFE_FILE}",
+                "{}: unsafe outside {UNSAFE_FILES:?}",
                 source.at(offset)
             ));
         }
@@ -128,12 +128,12 @@ mod tests {
     }
 
     #[test]
-    fn unsafe_is_found_outside_its_file_only() {
+    fn unsafe_is_found_outside_its_files_only() {
         let at = |path, text| count(unsafe_problems, path, text);
         assert_eq!(at("src/wal/log.rs", "let x = unsafe { *p };"), 1);
         assert_eq!(at("tests/a.rs", "unsafe fn f() {}"), 1);
         assert_eq!(at("src/wal/mod.rs", "#[allow(unsafe_code)]\nmod x;"), 1);
-        assert_eq!(at(UNSAFE_FILE, "let x = unsafe { *p };"), 0);
+        assert_eq!(at(UNSAFE_FILES[0], "let x = unsafe { *p };"), 0);
         assert_eq!(
             at("src/a.rs", "// unsafe\n#![deny(unsafe_op_in_unsafe_fn)]"),
             0

@@ -9,3 +9,4 @@ pub(crate) mod one_thread;
 pub(crate) mod restore;
 pub(super) mod restore_error;
 pub(super) mod threads;
+mod trimming;

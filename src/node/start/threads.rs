@@ -3,16 +3,18 @@
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::mpsc;
+use std::sync::mpsc::{self, RecvTimeoutError};
 use std::thread::JoinHandle;
 use std::time::{Duration, Instant};
 
+use super::trimming;
 use crate::node::apply::applier::{ApplyJob, NewApplier};
 use crate::node::apply::snapshotter::{SnapshotJob, Snapshotter};
 use crate::node::context::NodeContext;
 use crate::node::driver::SnapshotSink;
 use crate::node::inbox::Request;
 use crate::node::panics::panic_text;
+use crate::os::heap;
 use crate::snapshot::{Pace, SnapshotFolder, SnapshotOptions};
 use crate::wal::Files;
 
@@ -74,7 +76,7 @@ pub(super) fn start_snapshotters<F: Files>(
 ) -> std::io::Result<(SnapshotSink, Snapshotters)> {
     let stop = Arc::new(AtomicBool::new(false));
     let mut threads = Vec::new();
-    let mut start = |what: &str, pace: Box<Pace>| {
+    let mut start = |what: &str, pace: Box<Pace>, trims: bool| {
         let (jobs, queue) = mpsc::channel();
         let shared = Arc::clone(shared);
         let mut snapshotter =
@@ -82,7 +84,7 @@ pub(super) fn start_snapshotters<F: Files>(
         let name = format!("raft-{}-{what}", shared.me.node);
         let run = move || {
             let _cluster = shared.labels().span().entered();
-            for job in queue {
+            while let Some(job) = next_job(&queue, trims) {
                 snapshotter.push(job);
                 while !snapshotter.is_idle() {
                     if let Some(Some(event)) = or_fail(&shared, || snapshotter.step()) {
@@ -95,8 +97,9 @@ pub(super) fn start_snapshotters<F: Files>(
         threads.push(thread.name(name).spawn(run)?);
         Ok::<_, std::io::Error>(jobs)
     };
-    let writing = start("snapshot", pace(options.write_bytes_per_second, &stop))?;
-    let transfer = start("transfer", pace(u64::MAX, &stop))?;
+    let writing_pace = pace(options.write_bytes_per_second, &stop);
+    let writing = start("snapshot", writing_pace, heap::CAN_TRIM)?;
+    let transfer = start("transfer", pace(u64::MAX, &stop), false)?;
     let sink = Box::new(move |job: SnapshotJob| {
         let to = if job.is_transfer() {
             &transfer
@@ -106,6 +109,20 @@ pub(super) fn start_snapshotters<F: Files>(
         drop(to.send(job));
     });
     Ok((sink, Snapshotters { threads, stop }))
+}
+
+/// Waits for a job, until the driver is gone. A thread that `trims` returns freed memory meanwhile.
+fn next_job(queue: &mpsc::Receiver<SnapshotJob>, trims: bool) -> Option<SnapshotJob> {
+    if !trims {
+        return queue.recv().ok();
+    }
+    loop {
+        trimming::trim_if_due();
+        match queue.recv_timeout(trimming::INTERVAL) {
+            Err(RecvTimeoutError::Timeout) => {}
+            received => return received.ok(),
+        }
+    }
 }
 
 /// Limits the rate of a writer, so that the log can use the disk, and cancels it on shutdown.
