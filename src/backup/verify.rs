@@ -11,7 +11,8 @@ use crate::core::{FEATURES, Versions, digests_conflict};
 use crate::node::apply::memory::Memory;
 use crate::node::apply::within_memory::WithinMemory;
 use crate::node::untyped::machine::DynMachine;
-use crate::state_machine::{RestoreError, StateMachine};
+use crate::os::heap;
+use crate::state_machine::{RestoreError, StateMachine, with_second_pass};
 
 /// A backup that passed every check.
 #[derive(Debug)]
@@ -57,8 +58,10 @@ pub(crate) fn verify_file_into(
     machine: &mut dyn DynMachine,
     limits: BackupLimits,
 ) -> io::Result<Verified<()>> {
-    let (_, mut plain) = unwrap(File::open(path)?, limits)?;
-    verify_into(&mut plain, machine, limits)
+    with_second_pass(|_| {
+        let (_, mut plain) = unwrap(File::open(path)?, limits)?;
+        verify_into(&mut plain, machine, limits)
+    })
 }
 
 /// [`verify`] for a job, of a whole file.
@@ -68,14 +71,20 @@ pub(super) fn verify_for(
     machine: &mut dyn DynMachine,
     limits: BackupLimits,
 ) -> io::Result<Verified<()>> {
-    file.seek(SeekFrom::Start(0))?;
-    let mut input = BufReader::with_capacity(BUFFER, job.watched(file));
-    let verified = verify_into(&mut input, machine, limits);
+    let verified = with_second_pass(|_| {
+        file.seek(SeekFrom::Start(0))?;
+        // Freed memory must not count as used.
+        heap::trim();
+        let mut input = BufReader::with_capacity(BUFFER, job.watched(file));
+        verify_into(&mut input, machine, limits)
+    });
     // A cancelled job looks like a file that ends too early.
     job.go_on().and(verified)
 }
 
 /// Restores a backup into `machine`, which is new.
+///
+/// A large serde state that borrows strings from its input has to be read twice, which only [`verify_file`] can do.
 ///
 /// # Errors
 /// Those of [`verify_file`].

@@ -21,7 +21,8 @@ use super::verify::{Verified, invalid, verify_for};
 use crate::node::apply::memory::Memory;
 use crate::node::apply::within_memory::WithinMemory;
 use crate::node::untyped::machine;
-use crate::state_machine::{Frozen, StateMachine};
+use crate::os::heap;
+use crate::state_machine::{Frozen, StateMachine, with_second_pass};
 
 impl BackupStore {
     /// Writes a backup. It is durable when this returns.
@@ -40,9 +41,28 @@ impl BackupStore {
         job: &Job,
         check: impl FnOnce(&mut dyn Read) -> Result<BackupInfo, String>,
     ) -> Result<Listed, BackupError> {
+        // This `check` can run only once, so a second pass gets the error of the first.
+        let mut check = Some(check);
+        let mut result = Err(String::new());
+        self.create_rereading(id, state, how, job, |written| {
+            if let Some(check) = check.take() {
+                result = check(written);
+            }
+            result.clone().map_err(invalid)
+        })
+    }
+
+    /// As [`create`](Self::create), but calls `check` again if a serde state asks for a second pass.
+    pub(crate) fn create_rereading(
+        &self,
+        id: &BackupId,
+        state: Box<dyn Frozen>,
+        how: Compression,
+        job: &Job,
+        check: impl FnMut(&mut dyn Read) -> io::Result<BackupInfo>,
+    ) -> Result<Listed, BackupError> {
         let plain = self.begin_file(id, PARTIAL)?;
         let limits = self.limits();
-        let check = |written: &mut dyn Read| check(written).map_err(invalid);
         let (info, body) = write_state(&plain.file, state, job, limits, check)
             .map_err(|error| self.explain(id, &plain.path, error))?;
         if how == Compression::None {
@@ -217,7 +237,7 @@ fn write_state(
     state: Box<dyn Frozen>,
     job: &Job,
     limits: BackupLimits,
-    check: impl FnOnce(&mut dyn Read) -> io::Result<BackupInfo>,
+    mut check: impl FnMut(&mut dyn Read) -> io::Result<BackupInfo>,
 ) -> io::Result<(BackupInfo, Body)> {
     file.write_all(&[0; HEAD_LEN])?;
     let mut out = Checked::new(BufWriter::with_capacity(BUFFER, file), job);
@@ -231,10 +251,14 @@ fn write_state(
         state_len: out.len,
         crc: out.crc.finalize(),
     };
-    let written = WithinMemory::new(job.watched(body_of(file)?), Memory::now);
-    let mut written = BufReader::with_capacity(BUFFER, written);
-    let info = check(&mut written);
-    written.get_ref().had_enough()?;
+    let info = with_second_pass(|_| {
+        // Freed memory must not count as used.
+        heap::trim();
+        let written = WithinMemory::new(job.watched(body_of(file)?), Memory::now);
+        let mut written = BufReader::with_capacity(BUFFER, written);
+        let info = check(&mut written);
+        written.get_ref().had_enough().and(info)
+    });
     // A cancelled job looks like a file that ends too early.
     Ok((job.go_on().and(info)?, body))
 }

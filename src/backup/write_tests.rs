@@ -2,7 +2,7 @@ use super::super::compression;
 use super::super::tests::{LIMITS, files, id, info, job, sum};
 use super::*;
 use crate::router::{RouterCommand, RouterStateMachine};
-use crate::state_machine::ApplyContext;
+use crate::state_machine::{ApplyContext, InMemory, SerdeStateMachine};
 use crate::types::random::Random;
 
 fn store() -> (tempfile::TempDir, BackupStore) {
@@ -188,4 +188,44 @@ fn a_newer_cluster_s_state_is_refused() {
     let refused = store.verify(&id("a"), &job(), RouterStateMachine::new());
     let why = refused.expect_err("refused").to_string();
     assert!(why.contains("feature level 999"), "{why}");
+}
+
+/// It asks for a borrowed string behind much other data.
+#[derive(Clone, Default, serde::Serialize, serde::Deserialize)]
+struct Borrowing {
+    padding: String,
+    #[serde(deserialize_with = "borrowed")]
+    name: String,
+}
+
+fn borrowed<'de, D: serde::Deserializer<'de>>(from: D) -> Result<String, D::Error> {
+    <&str as serde::Deserialize>::deserialize(from).map(str::to_owned)
+}
+
+impl SerdeStateMachine for Borrowing {
+    type Command = ();
+    type Response = ();
+
+    fn apply(&mut self, _: &ApplyContext, (): ()) {}
+}
+
+#[test]
+fn a_state_that_borrows_strings_is_checked_and_verified() {
+    let (_dir, store) = store();
+    let empty = InMemory::<Borrowing>::default;
+    let state = InMemory::new(Borrowing {
+        padding: "a".repeat(2 << 20),
+        name: "ann".to_owned(),
+    });
+    let mut scratch = empty();
+    let check = |written: &mut dyn Read| {
+        let restored = scratch.restore(written).map_err(io::Error::other);
+        restored.map(|()| info(9, scratch.digest()))
+    };
+    let made = store.create_rereading(&id("a"), state.freeze(), Compression::None, &job(), check);
+    made.expect("made");
+    let verified = store.verify(&id("a"), &job(), empty());
+    assert_eq!(verified.expect("verified").machine.view().name, "ann");
+    let verified = crate::backup::verify_file(&store.path(&id("a"), SUFFIX), empty(), LIMITS);
+    assert_eq!(verified.expect("verified").machine.view().name, "ann");
 }

@@ -414,6 +414,15 @@ impl<F: Files> SnapshotFile<F> {
         self.len
     }
 
+    /// Continues at the first byte of the state machine's state, which follows the sessions.
+    pub(crate) fn seek_to_state(&mut self) -> io::Result<()> {
+        let reopened = Self::open(&self.files, &self.name).map_err(io::Error::other)?;
+        let before = std::mem::replace(self, reopened);
+        self.cancelled = before.cancelled;
+        let session_bytes = self.head.session_bytes;
+        io::copy(&mut self.take(session_bytes), &mut io::sink()).map(drop)
+    }
+
     /// Whether all of it was read, and no bytes follow.
     pub(crate) fn is_read(&self) -> bool {
         self.ended && !self.failed && self.at == self.len && self.given == self.body.len()

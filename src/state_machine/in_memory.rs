@@ -3,12 +3,13 @@
 mod copies;
 mod fields;
 mod fingerprint;
+mod snapshot_reader;
 #[cfg(test)]
 mod tests;
 #[cfg(feature = "grpc")]
 mod unknown_fields;
 
-use std::io::{self, BufReader, BufWriter, Read, Write};
+use std::io::{self, BufWriter, Read, Write};
 use std::marker::PhantomData;
 use std::ops::RangeInclusive;
 use std::sync::Arc;
@@ -25,9 +26,10 @@ use super::{
 use crate::types::Micros;
 use copies::Copies;
 pub(crate) use copies::take_clone_time;
-use fields::Tracker;
 pub(crate) use fingerprint::Fingerprint;
 use fingerprint::Observer;
+pub(crate) use snapshot_reader::with_second_pass;
+use snapshot_reader::{Pass, SECOND_PASS, read_state};
 #[cfg(feature = "grpc")]
 pub(crate) use unknown_fields::deny_unknown_fields;
 
@@ -110,6 +112,8 @@ pub struct InMemory<T> {
     state: Arc<T>,
     /// The stored fields with values that the last restore ignored.
     ignored: Vec<String>,
+    /// How the next restore reads its snapshot.
+    next_pass: Pass,
     copies: Copies,
 }
 
@@ -119,6 +123,7 @@ impl<T: SerdeStateMachine> InMemory<T> {
         Self {
             state: Arc::new(state),
             ignored: Vec::new(),
+            next_pass: Pass::default(),
             copies: Copies::default(),
         }
     }
@@ -216,8 +221,14 @@ impl<T: SerdeStateMachine> StateMachine for InMemory<T> {
     }
 
     fn restore(&mut self, reader: &mut dyn Read) -> Result<(), RestoreError> {
-        let (state, tracker) =
-            read_state::<T>(reader).map_err(|(kind, why)| io::Error::new(kind, why))?;
+        let pass = std::mem::take(&mut self.next_pass);
+        let (state, tracker) = read_state::<T>(reader, pass).map_err(|(kind, why)| {
+            if why.needs_second_pass {
+                self.next_pass = Pass::Whole;
+                return io::Error::new(kind, format!("{why}; {SECOND_PASS}"));
+            }
+            io::Error::new(kind, why)
+        })?;
         let mut ignored = tracker.ignored_by(&state);
         if ignored.values().any(|had_values| *had_values) {
             // The restore of a backup has no status that could say so.
@@ -245,12 +256,14 @@ pub trait SerdeState: Send {
     /// Returns `None` if `Serialize` fails or the observer cancels.
     fn fingerprint(&self, observer: Observer<'_>) -> Option<Fingerprint>;
 
-    /// Returns the state that a restore would make of what this one has written.
-    ///
-    /// # Errors
-    /// If a restore would fail.
-    fn read_back(self: Box<Self>, from: &mut dyn Read) -> Result<Box<dyn SerdeState>, Unreadable>;
+    /// Returns a decoder for what this state has written. It does not hold the state, because commands may have copied
+    /// that by now, and a third copy is not needed.
+    fn into_decoder(self: Box<Self>) -> StateDecoder;
 }
+
+/// Returns the state that a restore would make of a snapshot, or why a restore would fail.
+pub(crate) type StateDecoder =
+    Box<dyn FnMut(&mut dyn Read) -> Result<Box<dyn SerdeState>, Unreadable>>;
 
 /// Why a snapshot cannot be restored as the state's type.
 #[derive(Clone, Debug, thiserror::Error)]
@@ -259,13 +272,20 @@ pub struct Unreadable {
     /// The path of the field, or nothing for the state as a whole.
     pub(crate) field: String,
     why: String,
+    /// Decoding the same snapshot once more may succeed, because that reads it into memory first.
+    pub(crate) needs_second_pass: bool,
 }
 
 impl Unreadable {
     pub(crate) fn as_a_whole(why: impl ToString) -> Self {
+        Self::at_field(String::new(), why.to_string())
+    }
+
+    fn at_field(field: String, why: String) -> Self {
         Self {
-            field: String::new(),
-            why: why.to_string(),
+            field,
+            why,
+            needs_second_pass: false,
         }
     }
 }
@@ -290,17 +310,19 @@ impl<T: SerdeStateMachine> SerdeState for FrozenState<T> {
         fingerprint::of(&*self.0, observer)
     }
 
-    fn read_back(self: Box<Self>, from: &mut dyn Read) -> Result<Box<dyn SerdeState>, Unreadable> {
+    fn into_decoder(self: Box<Self>) -> StateDecoder {
         let digest = self.0.digest();
-        // Commands may have copied the state by now, and a third copy is not needed.
-        drop(self);
-        let (state, _) = read_state::<T>(from).map_err(|(_, why)| why)?;
-        if state.digest() != digest {
-            return Err(Unreadable::as_a_whole(
-                "`digest` depends on a field that is skipped or changes when it is stored",
-            ));
-        }
-        Ok(Box::new(Self(Arc::new(state))))
+        let mut next_pass = Pass::Streamed;
+        Box::new(move |from| {
+            let pass = std::mem::replace(&mut next_pass, Pass::Whole);
+            let (state, _) = read_state::<T>(from, pass).map_err(|(_, why)| why)?;
+            if state.digest() != digest {
+                return Err(Unreadable::as_a_whole(
+                    "`digest` depends on a field that is skipped or changes when it is stored",
+                ));
+            }
+            Ok(Box::new(Self(Arc::new(state))))
+        })
     }
 }
 
@@ -344,21 +366,6 @@ pub(super) fn write(value: &impl Serialize, out: impl Write) -> io::Result<()> {
             encode::Error::InvalidValueWrite(error) => error.into(),
             other => io::Error::other(other),
         })
-}
-
-fn read_state<T: DeserializeOwned>(
-    from: &mut dyn Read,
-) -> Result<(T, Tracker), (io::ErrorKind, Unreadable)> {
-    let (mut tracker, from) = (Tracker::default(), BufReader::new(from));
-    let deserializer = Deserializer::new(from).with_human_readable();
-    match read_with(tracker.follow(PhantomData), deserializer, STATE_DEPTH) {
-        Ok(state) => Ok((state, tracker)),
-        Err(error) => {
-            let why = error.to_string();
-            let field = tracker.failed_field(&why).escape_debug().to_string();
-            Err((error.kind(), Unreadable { field, why }))
-        }
-    }
 }
 
 fn read<V: DeserializeOwned>(from: &[u8], depth: usize) -> io::Result<V> {

@@ -7,7 +7,7 @@ use std::time::Duration;
 use super::rules::{Checked, Rule, Violation};
 use super::watched::Watched;
 use crate::config::limits::MAX_COMMAND;
-use crate::state_machine::{ApplyContext, Changes, StateMachine};
+use crate::state_machine::{ApplyContext, Changes, StateMachine, with_second_pass};
 
 /// Views and snapshots are checked at about this many places among the commands.
 const PLACES: usize = 6;
@@ -245,7 +245,8 @@ where
         let (mut watched, mut restored) = (Watched::new(self.after(count)?)?, (self.new)()?);
         let mut bytes = Vec::new();
         Rule::Snapshot.works("write", watched.machine.freeze().write(&mut bytes))?;
-        Rule::Snapshot.works("restore", restored.restore(&mut bytes.as_slice()))?;
+        let result = with_second_pass(|_| restored.restore(&mut bytes.as_slice()));
+        Rule::Snapshot.works("restore", result)?;
         let mut at = ApplyContext {
             term: 2,
             ..context(count)
@@ -348,7 +349,11 @@ where
             (machine, "restored over a later state"),
         ] {
             let mut unread = bytes.as_slice();
-            Rule::Snapshot.works("restore", machine.restore(&mut unread))?;
+            let result = with_second_pass(|_| {
+                unread = bytes.as_slice();
+                machine.restore(&mut unread)
+            });
+            Rule::Snapshot.works("restore", result)?;
             Rule::Snapshot.require(unread.is_empty(), "`restore` left bytes unread")?;
             self.replay(&mut machine, count, Rule::Snapshot, when)?;
         }

@@ -217,6 +217,85 @@ async fn an_intact_snapshot_that_was_not_read_back_needs_only_a_corrected_type()
     drop(Rest::of(&lenient.node(1)));
 }
 
+/// It asks its decoder for a borrowed string.
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
+#[serde(try_from = "&str")]
+struct Name(String);
+
+impl From<&str> for Name {
+    fn from(text: &str) -> Self {
+        Self(text.to_owned())
+    }
+}
+
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
+#[serde(tag = "kind")]
+enum Record {
+    Padding { text: String },
+    Named { name: Name },
+}
+
+/// The borrowed string is met at once, or only behind the part of a snapshot that a restore keeps.
+fn records_that_borrow(padding: usize) -> Vec<Record> {
+    let text = "a".repeat(padding);
+    vec![
+        Record::Padding { text },
+        Record::Named { name: "ann".into() },
+    ]
+}
+
+#[test]
+fn a_small_state_that_borrows_strings_is_restored_by_one_call() {
+    let names = vec![Name::from("ann")];
+    let mut bytes = Vec::new();
+    let frozen = InMemory::new(List(names.clone())).freeze();
+    frozen.write(&mut bytes).expect("written");
+    let mut machine = empty::<Name>();
+    machine.restore(&mut &*bytes).expect("restored");
+    assert_eq!(machine.view().0, names);
+}
+
+#[tokio::test]
+async fn a_state_that_borrows_strings_is_read_back_installed_and_loaded() {
+    for padding in [0, 3 << 19] {
+        let builder = |config| crate::common::clusters::threaded(config).snapshots(no_tail());
+        let mut cluster = TestCluster::start_with(3, builder, |_| empty::<Record>()).await;
+        let absent = cluster.leader().await.id() % 3 + 1;
+        cluster.kill(absent).await;
+        let records = records_that_borrow(padding);
+        for record in &records {
+            cluster.propose(record.clone()).await.expect("applied");
+        }
+        let leader = cluster.leader().await;
+        compact(leader.clone()).await;
+        cluster.restart(absent).await;
+        cluster.restart(leader.id()).await;
+        assert!(cluster.assert_converged_by(|list| list.0.clone()).await == records);
+    }
+}
+
+#[cfg(all(target_os = "linux", target_env = "gnu"))]
+#[tokio::test]
+async fn freed_memory_goes_back_to_the_system() {
+    if !crate::common::own_process::in_own_process() {
+        return;
+    }
+    let resident_mib = || {
+        let status = std::fs::read_to_string("/proc/self/status").expect("its status");
+        let (_, rest) = status.split_once("RssAnon:").expect("its memory");
+        let kib = rest.split_whitespace().next().expect("a number");
+        kib.parse::<u64>().expect("a number") >> 10
+    };
+    let _cluster = TestCluster::start(1, |_| empty::<u8>()).await;
+    // The blocks that stay keep the allocator from shrinking its heap.
+    let blocks: Vec<_> = (0..2048).map(|_| vec![1_u8; 64 << 10]).collect();
+    let before = resident_mib();
+    let kept: Vec<_> = blocks.into_iter().step_by(32).collect();
+    let growth = vec![1_u8; 40 << 20];
+    until("a trim", || resident_mib() < before - 40).await;
+    std::hint::black_box((kept, growth));
+}
+
 fn no_tail() -> SnapshotOptions {
     SnapshotOptions {
         keep_tail_entries: 0,

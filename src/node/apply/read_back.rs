@@ -44,14 +44,16 @@ impl ReadBack {
         }
     }
 
-    /// Reads what `state` has written to `file`, which has about `len` bytes.
+    /// Reads what `state` has written to `file`, which has about `len` bytes. `seek_to_state` goes to their start.
     ///
     /// # Errors
     /// If the snapshot must not be used. The error holds an [`Unreadable`] if the state's type is the cause.
-    pub(super) fn check(
+    pub(super) fn check<R: Read>(
         &mut self,
         state: Box<dyn SerdeState>,
-        (file, len): (&mut dyn Read, u64),
+        file: &mut R,
+        seek_to_state: fn(&mut R) -> io::Result<()>,
+        len: u64,
         pace: &mut Pace,
     ) -> io::Result<Option<Finding>> {
         let before = fingerprint(&*state, pace, || false);
@@ -60,20 +62,31 @@ impl ReadBack {
         if (self.memory)().is_some_and(|memory| memory.free < needed.min(memory.heap) / 2 * 3) {
             return self.skip();
         }
-        let mut input = Input {
-            file,
-            pace,
-            error: None,
+        let mut decoder = match guarded("digest", || state.into_decoder()) {
+            Ok(decoder) => decoder,
+            Err(panic) => return Err(io::Error::other(Unreadable::as_a_whole(panic))),
         };
-        let mut watched =
-            BufReader::with_capacity(BUFFER, WithinMemory::new(&mut input, self.memory));
-        let read = guarded("deserialize", || state.read_back(&mut watched));
-        if watched.get_ref().had_enough().is_err() {
-            return self.skip();
-        }
-        input.error.map_or(Ok(()), Err)?;
-        let read = read.unwrap_or_else(|panic| Err(Unreadable::as_a_whole(panic)));
-        self.unreadable = read.as_ref().err().cloned();
+        let read = loop {
+            seek_to_state(file)?;
+            let mut input = Input {
+                file,
+                pace,
+                error: None,
+            };
+            let mut watched =
+                BufReader::with_capacity(BUFFER, WithinMemory::new(&mut input, self.memory));
+            let read = guarded("deserialize", || decoder(&mut watched));
+            if watched.get_ref().had_enough().is_err() {
+                return self.skip();
+            }
+            input.error.map_or(Ok(()), Err)?;
+            let read = read.unwrap_or_else(|panic| Err(Unreadable::as_a_whole(panic)));
+            self.unreadable = read.as_ref().err().cloned();
+            // Only the first pass asks for another one.
+            if !read.as_ref().is_err_and(|why| why.needs_second_pass) {
+                break read;
+            }
+        };
         let after = fingerprint(&*read.map_err(io::Error::other)?, pace, || false);
         let changed = before
             .zip(after)

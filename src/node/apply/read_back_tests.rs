@@ -36,7 +36,7 @@ fn check(read_back: &mut ReadBack, len: usize, pace: &mut Pace) -> io::Result<Op
     let (frozen, mut bytes) = (InMemory::new(Text("a".repeat(len))).freeze(), Vec::new());
     let state = frozen.as_serde_state().expect("a serde state");
     frozen.write(&mut bytes)?;
-    read_back.check(state, (&mut &*bytes, len as u64), pace)
+    read_back.check(state, &mut &*bytes, |_| Ok(()), len as u64, pace)
 }
 
 #[test]

@@ -16,7 +16,7 @@ use crate::node::untyped::info::MachineInfo;
 use crate::node::untyped::machine::DynMachine;
 use crate::node::versions::versions_in;
 use crate::snapshot::{FileError, SnapshotFile};
-use crate::state_machine::{ApplyContext, Changes, Frozen, StateMachine};
+use crate::state_machine::{ApplyContext, Changes, Frozen, StateMachine, with_second_pass};
 use crate::types::{EntryKind, LogId, LogIndex, Micros};
 use crate::wal::Files;
 
@@ -131,7 +131,13 @@ impl ReplicaState<dyn DynMachine> {
             Ok(table) => table,
             Err(why) => return Ok(Err(why)),
         };
-        if let Err(error) = self.machine.restore(file) {
+        let restored = with_second_pass(|rewinds| {
+            if rewinds {
+                file.seek_to_state()?;
+            }
+            self.machine.restore(file)
+        });
+        if let Err(error) = restored {
             return Ok(Err(LoadError::Machine(error.to_string())));
         }
         self.sessions = table;

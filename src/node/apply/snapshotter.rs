@@ -3,7 +3,7 @@
 //! A job is done in steps, so that a simulation can put a crash or anything else between any two.
 
 use std::collections::VecDeque;
-use std::io::{self, Read};
+use std::io;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 
@@ -18,8 +18,8 @@ use super::store::StoreCut;
 use crate::core::{SnapshotChunk, SnapshotOffer, SnapshotStatus};
 use crate::node::findings::Finding;
 use crate::snapshot::{
-    Export, Offered, Pace, Receiver, SnapshotFolder, SnapshotHead, SnapshotSum, StoredSnapshot,
-    Taken,
+    Export, Offered, Pace, Receiver, SnapshotFile, SnapshotFolder, SnapshotHead, SnapshotSum,
+    StoredSnapshot, Taken,
 };
 use crate::state_machine::{Exported, SerdeState};
 use crate::types::{LogId, LogIndex, Micros, NodeId, ReplicaId};
@@ -353,8 +353,8 @@ impl<F: Files> Snapshotter<F> {
                     return Ok((sum, None));
                 };
                 let finding = self.folder.check_written(|file| {
-                    io::copy(&mut file.take(head.session_bytes), &mut io::sink())?;
-                    read_back.check(state, (file, sum.len), &mut self.pace)
+                    let seek = SnapshotFile::seek_to_state;
+                    read_back.check(state, file, seek, sum.len, &mut self.pace)
                 })?;
                 Ok((sum, Some(SnapshotEvent::ReadBack(finding))))
             });

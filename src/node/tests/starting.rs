@@ -43,8 +43,10 @@ async fn a_node_that_a_repair_left_without_entries_is_neither_blank_nor_confirme
         (node, said, facts.genesis)
     };
     let (node, said, _) = start().await;
-    assert_eq!(said, [true, false, true]);
+    assert_eq!(said[..2], [true, false]);
     node.wait_until_leading().await.expect("it leads");
+    let is_confirmed = node.shared().confirmed.load(Ordering::Relaxed);
+    assert!(is_confirmed, "the founding confirms the state");
     node.shutdown().await;
     let founder = node.shared().me.incarnation;
 

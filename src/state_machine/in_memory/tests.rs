@@ -237,7 +237,7 @@ fn a_snapshot_does_not_read_back_if_its_digest_changes() {
         let (frozen, mut bytes) = (InMemory::new(Forgetful { term }).freeze(), Vec::new());
         let state = frozen.as_serde_state().expect("a serde state");
         frozen.write(&mut bytes).expect("written");
-        assert_eq!(state.read_back(&mut &*bytes).is_ok(), reads_back);
+        assert_eq!(state.into_decoder()(&mut &*bytes).is_ok(), reads_back);
     }
 }
 

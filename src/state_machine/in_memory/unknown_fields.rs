@@ -37,7 +37,7 @@ pub(crate) fn deny_unknown_fields<C: Serialize + DeserializeOwned>(
     let command = decoded.map_err(|error| {
         let why = error.to_string();
         let field = tracker.failed_field(&why).escape_debug().to_string();
-        refusal(Unreadable { field, why }.to_string())
+        refusal(Unreadable::at_field(field, why).to_string())
     })?;
     let unknown = match tracker.first_ignored() {
         Some(path) => Some(path.to_owned()),

@@ -276,8 +276,9 @@ impl<S: 'static> BackupServiceImpl<S> {
         let feature_level = Versions { level, machine }.pack();
         let (disk, empty) = (self.disk(), Arc::clone(&self.empty));
         let (cluster, applied, time_us, digest) = (disk.cluster, cut.id, cut.time_us, cut.digest);
-        let check = move |scratch, written: &mut dyn io::Read| {
-            let counts = read_back(scratch, written, digest)?;
+        let check = move |scratch: &mut AnyReplica, written: &mut dyn io::Read| {
+            let counts = read_back(scratch, written, digest)
+                .map_err(|why| io::Error::new(io::ErrorKind::InvalidData, why))?;
             Ok(BackupInfo {
                 cluster,
                 applied,
@@ -293,9 +294,11 @@ impl<S: 'static> BackupServiceImpl<S> {
                 Trigger::Call => job.within(|_| true),
                 Trigger::Schedule => disk.sparing_the_log(job, &id),
             };
-            let scratch = empty().map_err(|it| disk.explain(errors::internal(&it), &job, false))?;
-            let check = |written: &mut dyn io::Read| check(scratch, written);
-            let made = disk.store.create(&id, cut.frozen, compression, &job, check);
+            let failed = |why| disk.explain(errors::internal(&why), &job, false);
+            let mut scratch = empty().map_err(failed)?;
+            let check = move |written: &mut dyn io::Read| check(&mut scratch, written);
+            let store = &disk.store;
+            let made = store.create_rereading(&id, cut.frozen, compression, &job, check);
             let made = made.map_err(|error| {
                 let lacks_space = matches!(error, BackupError::Full { .. });
                 disk.explain(explain(&error), &job, lacks_space)
@@ -370,7 +373,7 @@ impl Counts {
 
 /// Restores a written backup and compares its digest.
 fn read_back(
-    mut scratch: AnyReplica,
+    scratch: &mut AnyReplica,
     written: &mut dyn io::Read,
     digest: u128,
 ) -> Result<Counts, String> {

@@ -1,0 +1,94 @@
+//! Decodes a snapshot as a stream, or from memory if the state's type borrows from its input.
+//!
+//! A type that asks for a `&str` or a `&[u8]`, as with `serde(try_from = "&str")`, needs all of its input in a slice.
+//! Other types must not pay for that memory, and only a failure tells which kind a type is. So every snapshot is
+//! streamed first. After a failure in its head, which is kept, the rest is appended and decoding begins again. After a
+//! later failure the caller has to supply the snapshot again: see [`with_second_pass`].
+
+use std::fmt::Display;
+use std::io::{self, BufReader, Read};
+use std::marker::PhantomData;
+
+use rmp_serde::Deserializer;
+use rmp_serde::config::SerializerConfig;
+use rmp_serde::decode::ReadSlice;
+use serde::de::DeserializeOwned;
+
+use super::fields::Tracker;
+use super::{STATE_DEPTH, Unreadable, read_with};
+
+/// The bytes that are kept while a snapshot is streamed. They serve callers that cannot rewind their input.
+const HEAD: u64 = 1 << 20;
+
+/// Ends the error that asks for a second pass. It is a text, because a host's own state machine that wraps an
+/// `InMemory` may pass on nothing else.
+pub(super) const SECOND_PASS: &str =
+    "if the state's type borrows from its input, call `restore` again with the same snapshot";
+
+/// How a snapshot is read.
+#[derive(Clone, Copy, Debug, Default)]
+pub(super) enum Pass {
+    #[default]
+    Streamed,
+    /// Into memory first.
+    Whole,
+}
+
+type Decoded<T> = Result<(T, Tracker), (io::ErrorKind, Unreadable)>;
+
+/// Calls `restore`, and once more if a serde state asks for that. Its argument says whether it has to rewind its input.
+/// Both calls must restore the same state machine.
+pub(crate) fn with_second_pass<T, E: Display>(
+    mut restore: impl FnMut(bool) -> Result<T, E>,
+) -> Result<T, E> {
+    match restore(false) {
+        Err(error) if error.to_string().contains(SECOND_PASS) => restore(true),
+        result => result,
+    }
+}
+
+pub(super) fn read_state<T: DeserializeOwned>(from: &mut dyn Read, pass: Pass) -> Decoded<T> {
+    let unread = |error: io::Error| (error.kind(), Unreadable::as_a_whole(error));
+    let mut bytes = Vec::new();
+    if matches!(pass, Pass::Streamed) {
+        from.take(HEAD).read_to_end(&mut bytes).map_err(unread)?;
+        // The limit only counts what is read behind the head.
+        let mut rest = from.take(u64::MAX);
+        let stream = BufReader::new(bytes.as_slice().chain(&mut rest));
+        let (kind, mut why) = match decode(Deserializer::new(stream)) {
+            Err((kind, why)) if may_borrow(kind, &why) => (kind, why),
+            decoded => return decoded,
+        };
+        if rest.limit() != u64::MAX {
+            why.needs_second_pass = true;
+            return Err((kind, why));
+        }
+    }
+    from.read_to_end(&mut bytes).map_err(unread)?;
+    decode(Deserializer::from_read_ref(&bytes))
+}
+
+/// Whether the same bytes might decode from a slice. `untagged` and a type's own errors hide what it has asked for, so
+/// this only rules out the usual results of a changed type.
+fn may_borrow(kind: io::ErrorKind, error: &Unreadable) -> bool {
+    let other_causes = ["missing field", "unknown field", "unknown variant"];
+    let has_other_cause = other_causes
+        .iter()
+        .any(|cause| error.why.starts_with(cause));
+    kind == io::ErrorKind::InvalidData && !has_other_cause
+}
+
+fn decode<'de, T: DeserializeOwned>(
+    deserializer: Deserializer<impl ReadSlice<'de>, impl SerializerConfig>,
+) -> Decoded<T> {
+    let mut tracker = Tracker::default();
+    let deserializer = deserializer.with_human_readable();
+    match read_with(tracker.follow(PhantomData), deserializer, STATE_DEPTH) {
+        Ok(state) => Ok((state, tracker)),
+        Err(error) => {
+            let why = error.to_string();
+            let field = tracker.failed_field(&why).escape_debug().to_string();
+            Err((error.kind(), Unreadable::at_field(field, why)))
+        }
+    }
+}
