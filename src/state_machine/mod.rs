@@ -11,7 +11,9 @@ pub(crate) use change_feed::packed::PackedChanges;
 pub use change_feed::{Cause, Change, Changes, RecordEncoder};
 pub(crate) use disk::{Apply, ExportParts, Exported, Hooks, PROGRESS, Store, StoreControl};
 pub use disk::{Batch, DiskStateMachine, OnDisk, RecordChange, StoreError};
-pub(crate) use in_memory::{Fingerprint, SerdeState, Unreadable, take_clone_time, with_second_pass};
+pub(crate) use in_memory::{
+    Fingerprint, SerdeState, Unreadable, take_clone_time, with_second_pass,
+};
 pub use in_memory::{InMemory, SerdeStateMachine};
 #[cfg(feature = "grpc")]
 pub(crate) use in_memory::{deny_unknown_fields, read_request};

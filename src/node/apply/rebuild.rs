@@ -12,7 +12,7 @@ use super::sessions::Sessions;
 use super::state_view::{CurrentState, StateView};
 use crate::entry::entries_in;
 use crate::node::panics::panic_text;
-use crate::state_machine::{Changes, Frozen, RestoreError, StateMachine};
+use crate::state_machine::{Changes, Frozen, RestoreError, StateMachine, with_second_pass};
 use crate::types::{LogId, LogIndex, Micros};
 use crate::wal::ReadError;
 
@@ -121,7 +121,7 @@ fn restore<S: StateMachine>(
     } else {
         let mut bytes = Vec::new();
         initial.ok_or(RebuildError::NoBase)?.write(&mut bytes)?;
-        state.machine.restore(&mut &bytes[..])?;
+        with_second_pass(|_| state.machine.restore(&mut &bytes[..]))?;
         state.sessions = Sessions::new(state.sessions.limits);
         state.version = 1;
         current.at = LogId::default();
