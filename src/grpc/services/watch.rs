@@ -150,7 +150,7 @@ impl Watches {
             Some(stale) => return Err(stale.into()),
         }
         if options.from == WatchFrom::State {
-            check_confirmed(node)?;
+            check_confirmed(node, deadline).await?;
         }
         let watch = node.watch_with(options).map_err(|error| refused(&error))?;
         let (send, receive) = mpsc::channel(AHEAD);
@@ -164,7 +164,8 @@ impl Watches {
         let cheap = self.views_are_cheap;
         tokio::spawn(send_events(watch, send, closing, stale, permits, cheap));
         let mut response = Response::new(ReceiverStream::new(receive));
-        founding::write(response.metadata_mut(), own_founding);
+        // The cluster may have been founded while this call waited.
+        founding::write(response.metadata_mut(), node.founding());
         Ok(response)
     }
 
