@@ -127,8 +127,9 @@ use crate::types::{
     HardState, Incarnation, LogId, LogIndex, Micros, NodeId, ReplicaId, Term, TermRuns, WriteId,
 };
 use bootstrap::Bootstrap;
+pub(crate) use bootstrap::LEFT_OUT;
 #[cfg(feature = "grpc")]
-pub(crate) use bootstrap::{LEFT_OUT, REMOVED};
+pub(crate) use bootstrap::REMOVED;
 pub(crate) use configuration::FEATURES;
 use digests::Digests;
 pub(crate) use digests::digests_conflict;
