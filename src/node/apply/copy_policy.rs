@@ -7,7 +7,7 @@
 //! |---|---|---|---|
 //! | cheap | are few or slow | kept | not at all |
 //! | cheap | are queueing | dropped | not at all |
-//! | costly | follow a snapshot, which forces the copy | dropped unless it is held | not at all |
+//! | costly | follow a snapshot, which may force the copy | dropped unless it is held | at most 20 ms |
 //! | costly | otherwise | dropped unless it is held | within the [`ReaderWaitBudget`] |
 //!
 //! No copy is made in order to time it. [`CostSource`] lists where the cost comes from.
@@ -21,6 +21,8 @@ use crate::state_machine::take_clone_time;
 const CHEAP_COPY: Duration = Duration::from_micros(200);
 /// Commands are queueing once a slice has applied this many, at less than [`FAST_COMMAND`] each.
 const QUEUE_LENGTH: u64 = 4;
+/// From this many on, they need only be faster than [`SLOW_COMMAND`], since copying large values may be what slows them.
+const LONG_QUEUE_LENGTH: u64 = 64;
 /// Slower commands gain little if they need not copy the changed parts of a persistent collection.
 const FAST_COMMAND: Duration = Duration::from_micros(50);
 /// After commands that take this long each, a view is made before a reader asks.
@@ -100,6 +102,8 @@ struct ReaderWaitBudget {
     /// The long waits of the slices just before, which count only while no `clone` has been timed. Otherwise a wrong
     /// guess could make each command wait for a slow reader, without ever being corrected.
     carried: Duration,
+    /// Carried waits have led to a copy, which has checked the guess. None are carried until the state is cheap again.
+    is_checked: bool,
     /// Whether a wait of this slice was in vain, or `None` if there was no view to wait for.
     was_in_vain: Option<bool>,
     /// Rises by 2 after a slice with a wait in vain, and falls by 1 after one without. Callers that hold a view across
@@ -121,8 +125,9 @@ impl ReaderWaitBudget {
     fn end_slice(&mut self, source: CostSource) {
         let spent = std::mem::take(&mut self.spent);
         let was_in_vain = self.was_in_vain.take();
-        let carries =
-            source != CostSource::Clone && spent >= SCHEDULING_DELAY && was_in_vain == Some(false);
+        self.is_checked |= was_in_vain == Some(true) && !self.carried.is_zero();
+        let is_guess = source != CostSource::Clone && !self.is_checked;
+        let carries = is_guess && spent >= SCHEDULING_DELAY && was_in_vain == Some(false);
         self.carried = if carries {
             self.carried + spent
         } else {
@@ -195,7 +200,12 @@ impl CopyPolicy {
         if !looks || self.treatment() != Treatment::Keep {
             return false;
         }
-        self.is_queueing = work().mean() < FAST_COMMAND;
+        let limit = if entries >= LONG_QUEUE_LENGTH {
+            SLOW_COMMAND
+        } else {
+            FAST_COMMAND
+        };
+        self.is_queueing = work().mean() < limit;
         self.is_queueing
     }
 
@@ -206,10 +216,11 @@ impl CopyPolicy {
 
     /// Sleeps for a moment and returns `true`, unless the budget is used up.
     pub(crate) fn wait_for_readers(&mut self) -> bool {
+        let mut left = self.budget.left(self.cost.get(), self.source);
+        // A snapshot that is being written forces the copy anyway, but it may have ended by now.
         if self.shared_with == SharedWith::Snapshot {
-            return false;
+            left = left.min(SCHEDULING_DELAY.saturating_sub(self.budget.spent));
         }
-        let left = self.budget.left(self.cost.get(), self.source);
         let slept = pause(self.budget.spent, left);
         self.budget.spent += slept.unwrap_or_default();
         slept.is_some()
@@ -253,7 +264,7 @@ impl CopyPolicy {
             || self.next_view_at.is_none_or(|due| Instant::now() >= due)
     }
 
-    /// Notes that the state was frozen, so that the next command copies it whatever readers do.
+    /// Notes that the state was frozen, so that the next command may copy it whatever readers do.
     pub(crate) fn note_snapshot(&mut self) {
         self.shared_with = SharedWith::Snapshot;
     }
@@ -301,6 +312,9 @@ impl CopyPolicy {
         // A large copy is slow to free too, which tells it from a command that is slow by itself.
         self.cost.add(command.min(freeing.unwrap_or(command)));
         self.source = CostSource::Command;
+        if self.is_copy_cheap() {
+            self.budget.is_checked = false;
+        }
     }
 }
 
@@ -361,7 +375,9 @@ mod tests {
             during
         };
         assert_eq!(treatment(2, MICRO), Treatment::Keep);
-        assert_eq!(treatment(64, MS), Treatment::Keep);
+        assert_eq!(treatment(32, MS / 2), Treatment::Keep);
+        assert_eq!(treatment(64, MS / 2), Treatment::Drop);
+        assert_eq!(treatment(64, 2 * MS), Treatment::Keep);
         assert_eq!(treatment(4, MICRO), Treatment::Drop);
     }
 
@@ -443,9 +459,11 @@ mod tests {
     }
 
     #[test]
-    fn a_snapshot_is_not_waited_for_and_leaves_the_budget_alone() {
+    fn a_snapshot_is_waited_for_briefly_and_leaves_the_budget_alone() {
         let mut policy = timed(64 * MS);
         policy.note_snapshot();
+        assert!(policy.wait_for_readers());
+        policy.budget.spent = SCHEDULING_DELAY;
         assert!(!policy.wait_for_readers());
         slice(&mut policy, Duration::ZERO, Withdrawal::Held, 64 * MS);
         assert_eq!(left(&policy), 64 * MS);

@@ -169,7 +169,7 @@ fn a_copy_whose_reader_has_left_meanwhile_is_freed_without_another_read() {
 }
 
 #[test]
-fn no_reader_is_waited_for_if_a_snapshot_shares_the_state() {
+fn a_reader_is_waited_for_only_briefly_if_a_snapshot_shares_the_state() {
     let cost = Duration::from_millis(400);
     let mut fixture = Fixture::taught(cost);
     COST.take();
