@@ -17,10 +17,10 @@ use tonic::transport::Channel;
 use super::error::NO_ANSWER;
 use super::stream_codec::{Items, open};
 use crate::concurrency::lock;
-use crate::grpc::{certainty, founding};
+use crate::grpc::{certainty, detail, founding};
 use crate::in_use::InUse;
-use crate::proto::Certainty;
 use crate::proto::fields::FieldWriter;
+use crate::proto::{Certainty, ReplicaFailed};
 use crate::types::Incarnation;
 
 /// How long a stream whose calls all have their outcomes waits for the node to end it.
@@ -63,6 +63,13 @@ impl<T> SentCall<T> {
         let gone = |_| StreamOutcome::Lost("the stream has ended".to_owned());
         self.0.await.unwrap_or_else(gone)
     }
+
+    /// As [`outcome`](Self::outcome), with a timer of its own. The stream's timer is coarse, and runs on the runtime of
+    /// the caller that has opened it, which may have ended.
+    pub(super) async fn outcome_by(self, until: Instant) -> StreamOutcome<T> {
+        let outcome = tokio::time::timeout_at(until, self.outcome()).await;
+        outcome.unwrap_or_else(|_| StreamOutcome::Lost(NO_ANSWER.to_owned()))
+    }
 }
 
 /// A handle to a stream. When the last clone is dropped, the stream takes no more calls and ends with its last outcome.
@@ -91,8 +98,8 @@ impl<T> Drop for Handle<T> {
 struct Shared<T> {
     /// Mirrors `State::broken`, so that it can be read without the lock.
     broken: AtomicBool,
-    /// Set when the node accepts the stream, to the founding that it names.
-    accepted: OnceLock<Option<Incarnation>>,
+    /// Set when the node accepts the stream, unless its release names no founding.
+    founding: OnceLock<Incarnation>,
     state: Mutex<State<T>>,
     /// Wakes the task that checks deadlines.
     sweeper_wakeup: Notify,
@@ -159,13 +166,15 @@ impl<T: Send + 'static> CallStream<T> {
         &self.0.0
     }
 
+    /// Whether a node has accepted the stream. Only the founding shows that, since tonic also takes a proxy's page of
+    /// error for the start of a response.
     pub(super) fn is_accepted(&self) -> bool {
-        self.shared().accepted.get().is_some()
+        self.founding().is_some()
     }
 
     /// The founding that the node has named, which is [`Incarnation::NONE`] if it was in no cluster yet.
     pub(super) fn founding(&self) -> Option<Incarnation> {
-        *self.shared().accepted.get()?
+        self.shared().founding.get().copied()
     }
 
     pub(super) fn is_open(&self) -> bool {
@@ -222,7 +231,7 @@ impl<T> Shared<T> {
         };
         Self {
             broken: AtomicBool::new(false),
-            accepted: OnceLock::new(),
+            founding: OnceLock::new(),
             state: Mutex::new(state),
             sweeper_wakeup: Notify::new(),
         }
@@ -401,7 +410,9 @@ async fn read_outcomes<R: OutcomeReader>(
         }
     };
     let founding = founding::read(response.metadata());
-    shared.accepted.get_or_init(|| founding);
+    if let Some(founding) = founding {
+        shared.founding.get_or_init(|| founding);
+    }
     drop(refuse);
     let mut messages = response.into_inner();
     let status = loop {
@@ -411,10 +422,10 @@ async fn read_outcomes<R: OutcomeReader>(
             Err(status) => break status,
         }
     };
-    // Only the node adds details, and it first answers every call that it has started. A bare code may be a proxy's.
-    let sent = match status.details() {
-        [] => Certainty::Unknown,
-        _ => certainty(&status),
+    // A node that stops first answers every call that it has started.
+    let sent = match detail::<ReplicaFailed>(&status) {
+        Some(stopping) => stopping.certainty(),
+        None => Certainty::Unknown,
     };
     shared.break_off(status.message(), sent);
 }

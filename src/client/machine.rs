@@ -140,7 +140,7 @@ impl Client {
         let query = Arc::clone(query);
         async move {
             let _in_progress = match route {
-                Some(Route::Stream(sent)) => match sent.outcome().await {
+                Some(Route::Stream(sent)) => match sent.outcome_by(until).await {
                     StreamOutcome::Answered(replied) => return replied,
                     StreamOutcome::Lost(why) => return Err(lost_query(why, until)),
                     StreamOutcome::NotStarted(_) | StreamOutcome::Overdue(_) => None,

@@ -118,7 +118,7 @@ impl CommandAttempts<'_> {
             Route::Stream(sent) => sent,
             Route::Unary(_in_progress) => return Box::pin(self.unary_attempt(connection)).await,
         };
-        let evaluating = match sent.outcome().await {
+        let evaluating = match sent.outcome_by(self.until).await {
             StreamOutcome::Answered(Ok(reply)) => return Ok(self.client.applied(reply)),
             outcome => Box::pin(self.after_stream(outcome, connection, written)),
         };
@@ -154,11 +154,12 @@ impl CommandAttempts<'_> {
         connection: Arc<Connection>,
         written: u64,
     ) -> Attempted<MachineProposeResponse> {
-        if matches!(outcome, StreamOutcome::NotStarted(_)) {
+        if matches!(outcome, StreamOutcome::NotStarted(_)) && Instant::now() < self.until {
             return self.unary_attempt(connection).await;
         }
         let is_overdue = matches!(outcome, StreamOutcome::Overdue(_));
-        let attempt = (self.client.clone()).evaluate_streamed(outcome, Arc::clone(&connection));
+        let attempt =
+            (self.client.clone()).evaluate_streamed(outcome, Arc::clone(&connection), self.until);
         if !is_overdue {
             return attempt.await;
         }
@@ -228,11 +229,12 @@ impl Client {
         self,
         mut outcome: StreamOutcome<Replied>,
         to: Arc<Connection>,
+        until: Instant,
     ) -> Attempted<MachineProposeResponse> {
         let leader = &self.inner.leader;
         loop {
             match outcome {
-                StreamOutcome::Overdue(later) => outcome = later.outcome().await,
+                StreamOutcome::Overdue(later) => outcome = later.outcome_by(until).await,
                 StreamOutcome::Answered(Ok(reply)) => return Ok(self.applied(reply)),
                 StreamOutcome::Answered(Err(status)) => {
                     return leader.after_failure(&to, status).await;

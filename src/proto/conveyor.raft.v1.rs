@@ -10912,7 +10912,8 @@ pub struct SubmitItem {
     /// Outside of sessions if absent.
     #[prost(message, optional, tag = "3")]
     pub session: ::core::option::Option<InSession>,
-    /// Deadline of the outcome. 0: 5 s. At most 60 s.
+    /// Deadline of the outcome. 0: 5 s. At most 60 s. A command that the node is already applying is answered when
+    /// that has ended, so keep a timer of your own too.
     #[prost(uint32, tag = "4")]
     pub timeout_ms: u32,
     /// Whether it may be appended although an earlier command of this stream was not. Without it, no command

@@ -10,12 +10,13 @@ use conveyor_raft::grpc::{Code, EdgeSecurity, Role, Status, connect, detail};
 use conveyor_raft::proto::machine_streams_client::MachineStreamsClient;
 use conveyor_raft::proto::{
     CallOutcome, CallOutcomes, DeadlinePassed, InSession, Invalid, NotAppended, ReadItem,
-    ReadItems, ReadOptions, SessionRefused, SubmitItem, SubmitItems,
+    ReadItems, ReadOptions, ReplicaFailed, SessionRefused, SubmitItem, SubmitItems,
 };
 use conveyor_raft::testing::TestCluster;
 use conveyor_raft::{RaftNode, StateMachine};
 use prost::Message;
 use tokio::task::JoinSet;
+use tokio_stream::wrappers::ReceiverStream;
 use tonic::Streaming;
 use tonic::transport::Channel;
 
@@ -141,8 +142,8 @@ async fn a_call_that_fails_waits_or_is_large_leaves_the_others_alone() {
 }
 
 #[tokio::test]
-async fn calls_are_unary_and_applied_once_where_a_stream_is_refused() {
-    // The second limit ends a stream in the middle, at the first message with several commands.
+async fn commands_are_applied_once_where_streams_are_refused_or_requests_are_small() {
+    // Each command fits the second limit, but two together do not.
     for (streams, message_bytes) in [(0, 4 << 20), (10, 3000)] {
         let cluster = TestCluster::start(1, |_| Count::default()).await;
         let node = cluster.leader().await;
@@ -213,6 +214,34 @@ async fn callers_of_one_client_see_every_acknowledged_command_through_lost_leade
     let mut responses = callers.join_all().await.concat();
     responses.sort_unstable();
     assert!(responses.iter().copied().eq(1..=responses.len() as u64));
+}
+
+#[tokio::test]
+async fn a_stopping_node_refuses_new_queries_at_once_and_finishes_a_slow_one() {
+    let cluster = TestCluster::start(1, |_| Count::default()).await;
+    let served = Served::start::<true>(cluster.leader().await, |_| {}).await;
+    let mut service = MachineStreamsClient::new(channel(&served).await);
+    let (send, receive) = tokio::sync::mpsc::channel(1);
+    let response = service.read(ReceiverStream::new(receive)).await;
+    let mut stream = response.expect("accepted").into_inner();
+    send.send(queries(1, "block", |_| {})).await.expect("open");
+    until("it blocks", || served.begun() == 1).await;
+    let Served { edge, host } = served;
+    let mut stopping = std::pin::pin!(edge.shutdown());
+    // The first poll marks the edge as closing.
+    assert!(
+        tokio::time::timeout(Duration::ZERO, &mut stopping)
+            .await
+            .is_err()
+    );
+    let late = queries(1, "count", |item| item.id = 7);
+    send.send(late).await.expect("open");
+    let refused = stream.message().await.expect("open").expect("an outcome");
+    assert_eq!(refused.outcomes[0].id, 7);
+    assert!(detail::<ReplicaFailed>(&failure(&refused.outcomes[0])).is_some());
+    drop(host);
+    let finished = stream.message().await.expect("open").expect("an outcome");
+    assert_eq!(finished.outcomes[0].data(), [0; 8]);
 }
 
 async fn channel(served: &Served) -> Channel {

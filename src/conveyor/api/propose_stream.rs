@@ -70,7 +70,7 @@ impl ProposalStream {
 
 impl Calls for ProposalStream {
     /// The audit log needs the outcomes, even if the caller does not.
-    const IS_CANCELLABLE: bool = false;
+    const ACTS_AS_UNARY: bool = false;
 
     async fn start(&mut self, items: &[&[u8]], outbox: &mut Outbox) -> Result<(), Status> {
         let mut decoded = Vec::with_capacity(items.len());

@@ -16,6 +16,7 @@ use crate::proto::router_server::RouterServer;
 
 use super::service::RouterService;
 use crate::grpc::PROPOSE_STREAM;
+use crate::grpc::server::call_stream::OutcomeMessages;
 use crate::grpc::server::encoded::{Encoded, RawCodec};
 use crate::grpc::server::requests::accepting;
 
@@ -74,8 +75,8 @@ struct ProposeStream(Arc<RouterService>);
 
 impl StreamingService<Bytes> for ProposeStream {
     type Response = Vec<u8>;
-    type ResponseStream = Encoded;
-    type Future = Ready<Result<Response<Encoded>, Status>>;
+    type ResponseStream = OutcomeMessages;
+    type Future = Ready<Result<Response<OutcomeMessages>, Status>>;
 
     fn call(&mut self, request: Request<Streaming<Bytes>>) -> Self::Future {
         ready(self.0.proposals(request))

@@ -36,7 +36,7 @@ use crate::grpc::deadline::Deadline;
 use crate::grpc::founding;
 use crate::grpc::server::audit::Origin;
 use crate::grpc::server::authorize::Roles;
-use crate::grpc::server::call_stream::CallStreams;
+use crate::grpc::server::call_stream::{CallStreams, OutcomeMessages};
 use crate::grpc::server::encoded::{AHEAD, Encoded};
 use crate::grpc::services::consistency::{Wanted, at};
 use crate::grpc::services::sessions;
@@ -137,7 +137,7 @@ impl RouterService {
     pub(crate) fn proposals(
         &self,
         request: Request<Streaming<Bytes>>,
-    ) -> Result<Response<Encoded>, Status> {
+    ) -> Result<Response<OutcomeMessages>, Status> {
         let role = self.roles.require(&request, Role::Writer)?;
         sessions::check_founding(&self.node, request.metadata())?;
         let commands = ProposalStream::new(self.node.clone(), role, Origin::of(&request));

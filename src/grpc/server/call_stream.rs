@@ -4,15 +4,18 @@
 //! caller's sends then wait, and its stream takes bounded memory.
 
 use std::collections::VecDeque;
+use std::future::ready;
 use std::sync::Arc;
 
 use bytes::Bytes;
+use futures_util::FutureExt;
+use futures_util::stream::{BoxStream, StreamExt, select};
 use tokio::sync::{Semaphore, mpsc, watch};
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::{Response, Status, Streaming};
 use tracing::Instrument;
 
-use super::encoded::{AHEAD, Encoded};
+use super::encoded::AHEAD;
 use super::tonic_errors::with_details;
 use crate::grpc::options::EdgeLimits;
 use crate::grpc::status::{invalid, overloaded, stopping};
@@ -29,10 +32,17 @@ const MAX_LARGE: usize = 16;
 /// The tag of the only field of every message of a stream: its items, or its outcomes.
 pub(crate) const ENTRIES: u32 = 1;
 
+/// The encoded messages with which a stream answers.
+pub(crate) type OutcomeMessages = BoxStream<'static, Result<Vec<u8>, Status>>;
+
 /// The calls of one stream.
 pub(crate) trait Calls: Send + 'static {
-    /// Whether calls in flight are dropped when their caller is gone.
-    const IS_CANCELLABLE: bool;
+    /// Whether the client may have meant each item as a call of its own. Such a stream behaves as unary calls would:
+    ///
+    /// * It is dropped with its response, and starts nothing once its cancellation has arrived.
+    /// * While the edge closes it is still read, and [`start`](Self::start) has to refuse the items. They would otherwise
+    ///   wait for the slowest call in flight.
+    const ACTS_AS_UNARY: bool;
 
     /// Starts the calls of one message. Those that are refused get their outcomes at once.
     ///
@@ -139,12 +149,18 @@ impl CallStreams {
         }
     }
 
-    /// Serves a stream in a task of its own.
-    pub(crate) fn open(
+    /// The refusal of a new call, if the edge is closing.
+    pub(crate) fn refusal(&self) -> Option<Status> {
+        let is_closing = *self.closing.borrow();
+        is_closing.then(|| stopping(self.node.leader()))
+    }
+
+    /// Serves a stream.
+    pub(crate) fn open<C: Calls>(
         &self,
-        calls: impl Calls,
+        calls: C,
         incoming: Streaming<Bytes>,
-    ) -> Result<Response<Encoded>, Status> {
+    ) -> Result<Response<OutcomeMessages>, Status> {
         let Ok(permit) = Arc::clone(&self.permits).try_acquire_owned() else {
             return Err(overloaded("the count of proposal streams", 1000));
         };
@@ -160,9 +176,17 @@ impl CallStreams {
             serving.await;
             drop(permit);
         };
-        tokio::spawn(serving.in_current_span());
+        let messages = ReceiverStream::new(receive);
+        let messages = if C::ACTS_AS_UNARY {
+            // The task of the response looks for a cancellation before each poll.
+            let serving = serving.into_stream().filter_map(|()| ready(None));
+            select(serving, messages).boxed()
+        } else {
+            tokio::spawn(serving.in_current_span());
+            messages.boxed()
+        };
         // A stream may carry sessions that are opened later, so its client can compare their founding with this one.
-        let mut response = Response::new(ReceiverStream::new(receive));
+        let mut response = Response::new(messages);
         founding::write(response.metadata_mut(), self.node.founding());
         Ok(response)
     }
@@ -188,6 +212,7 @@ async fn serve<C: Calls>(
             break;
         }
         let may_read = end.is_none() && in_flight.has_room() && outbox.has_room();
+        let may_close = end.is_none() && (is_idle || !C::ACTS_AS_UNARY);
         tokio::select! {
             // Outcomes come first, since they make room.
             biased;
@@ -195,9 +220,8 @@ async fn serve<C: Calls>(
                 Ok(permit) => permit.send(Ok(outbox.take_message())),
                 Err(_) => return,
             },
-            () = send.closed(), if C::IS_CANCELLABLE => return,
             () = calls.finish(&mut outbox), if !is_idle && outbox.has_room() => {}
-            () = closed(&mut closing), if end.is_none() => end = Some(Err(stopping(node.leader()))),
+            () = closed(&mut closing), if may_close => end = Some(Err(stopping(node.leader()))),
             message = incoming.message(), if may_read => end = match message {
                 Ok(Some(message)) => start(&mut calls, &message, &mut outbox).await.err().map(Err),
                 Ok(None) => Some(Ok(())),

@@ -26,7 +26,9 @@ use super::watch::Watches;
 use crate::grpc::deadline::{self, Deadline};
 use crate::grpc::identity::Role;
 use crate::grpc::options::EdgeLimits;
-use crate::grpc::server::call_stream::{CallStreams, Calls, InFlight, MESSAGE_BYTES, Outbox};
+use crate::grpc::server::call_stream::{
+    CallStreams, Calls, InFlight, MESSAGE_BYTES, Outbox, OutcomeMessages,
+};
 use crate::grpc::server::caller::Caller;
 use crate::grpc::server::encoded::{Encoded, RawCodec};
 use crate::grpc::server::metrics::{Call, MethodEntry};
@@ -50,6 +52,8 @@ struct Shared {
     machine: Arc<MachineService>,
     streams: CallStreams,
     watches: Watches,
+    /// The edge's limit for a request, which holds for each item. A message may always have [`MESSAGE_BYTES`], since
+    /// clients do not know the limit when they gather their calls.
     max_message: usize,
     /// An item is counted as the unary call that it stands for.
     propose_metrics: Arc<MethodEntry>,
@@ -80,7 +84,10 @@ impl MachineStreams {
         }))
     }
 
-    fn submit(&self, request: Request<Streaming<Bytes>>) -> Result<Response<Encoded>, Status> {
+    fn submit(
+        &self,
+        request: Request<Streaming<Bytes>>,
+    ) -> Result<Response<OutcomeMessages>, Status> {
         let machine = &self.0.machine;
         let caller = machine.roles.caller(&request, Role::Writer)?;
         sessions::check_founding(&machine.node, request.metadata())?;
@@ -92,7 +99,10 @@ impl MachineStreams {
         self.0.streams.open(commands, request.into_inner())
     }
 
-    fn read(&self, request: Request<Streaming<Bytes>>) -> Result<Response<Encoded>, Status> {
+    fn read(
+        &self,
+        request: Request<Streaming<Bytes>>,
+    ) -> Result<Response<OutcomeMessages>, Status> {
         self.0.machine.roles.require(&request, Role::Reader)?;
         let queries = QueryStream {
             context: Arc::new(QueryContext {
@@ -127,7 +137,7 @@ impl Service<http::Request<Body>> for MachineStreams {
 
     fn call(&mut self, request: http::Request<Body>) -> Self::Future {
         let service = self.clone();
-        let mut grpc = accepting!(Grpc::new(RawCodec), self.0.max_message);
+        let mut grpc = accepting!(Grpc::new(RawCodec), self.0.max_message.max(MESSAGE_BYTES));
         let open = match request.uri().path() {
             SUBMIT_STREAM => Self::submit,
             READ_STREAM => Self::read,
@@ -190,20 +200,38 @@ impl OpenCall {
     }
 }
 
-/// Decodes an item. One that is malformed is refused alone, under the id with which it begins.
-fn decode_item<I: Message + Default>(
-    encoded: &[u8],
-    method: &MethodEntry,
-    outbox: &mut Outbox,
-) -> Option<I> {
-    let refuse = |error: &prost::DecodeError| {
+impl Shared {
+    /// Decodes an item, unless it has to be refused. It is then refused alone, under the id with which it begins.
+    fn admit<I: Message + Default>(
+        &self,
+        encoded: &[u8],
+        method: &MethodEntry,
+        outbox: &mut Outbox,
+    ) -> Option<I> {
+        let limit = self.max_message;
+        let refusal = if let Some(closing) = self.streams.refusal() {
+            closing
+        } else if encoded.len() > limit {
+            invalid(
+                "message",
+                format!(
+                    "the item has {} bytes, and the limit is {limit}",
+                    encoded.len()
+                ),
+            )
+        } else {
+            match I::decode(encoded) {
+                Ok(item) => return Some(item),
+                Err(error) => invalid("message", error.to_string()),
+            }
+        };
         let call = OpenCall {
             id: FieldReader(encoded).number(1).unwrap_or_default(),
             metrics: method.begin(),
         };
-        call.answer(Err(invalid("message", error.to_string())), outbox);
-    };
-    I::decode(encoded).inspect_err(refuse).ok()
+        call.answer(Err(refusal), outbox);
+        None
+    }
 }
 
 struct CommandStream {
@@ -245,7 +273,7 @@ impl CommandStream {
 }
 
 impl Calls for CommandStream {
-    const IS_CANCELLABLE: bool = true;
+    const ACTS_AS_UNARY: bool = true;
 
     async fn start(&mut self, items: &[&[u8]], outbox: &mut Outbox) -> Result<(), Status> {
         let own_founding = self.shared.machine.node.founding();
@@ -253,7 +281,7 @@ impl Calls for CommandStream {
         let arrival = std::time::Instant::now();
         for encoded in items {
             let shared = &self.shared;
-            let Some(item) = decode_item::<SubmitItem>(encoded, &shared.submit_metrics, outbox)
+            let Some(item) = shared.admit::<SubmitItem>(encoded, &shared.submit_metrics, outbox)
             else {
                 // It may have been an ordered one.
                 self.proposals.note_refusal(false);
@@ -351,12 +379,13 @@ impl QueryContext {
 }
 
 impl Calls for QueryStream {
-    const IS_CANCELLABLE: bool = true;
+    const ACTS_AS_UNARY: bool = true;
 
     async fn start(&mut self, items: &[&[u8]], outbox: &mut Outbox) -> Result<(), Status> {
-        let method = &self.context.shared.read_metrics;
+        let shared = &self.context.shared;
+        let method = &shared.read_metrics;
         for encoded in items {
-            let Some(item) = decode_item::<ReadItem>(encoded, method, outbox) else {
+            let Some(item) = shared.admit::<ReadItem>(encoded, method, outbox) else {
                 continue;
             };
             let call = OpenCall {

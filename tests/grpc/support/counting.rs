@@ -115,10 +115,19 @@ impl Host {
     }
 }
 
-/// An edge without TLS. Dropping it releases the queries that block, or the runtime could not end.
+/// Releases the queries that block when it is dropped, or the runtime could not end.
+pub(crate) struct HostGuard(Arc<Host>);
+
+impl Drop for HostGuard {
+    fn drop(&mut self) {
+        self.0.is_released.store(true, Ordering::Relaxed);
+    }
+}
+
+/// An edge without TLS.
 pub(crate) struct Served {
     pub(crate) edge: Edge,
-    host: Arc<Host>,
+    pub(crate) host: HostGuard,
 }
 
 impl Served {
@@ -135,6 +144,7 @@ impl Served {
         let empty = || Ok(Count::default());
         let edge = EdgeBuilder::new(options).serve_machine(node, listener, empty, answer);
         let edge = edge.expect("it serves");
+        let host = HostGuard(host);
         Self { edge, host }
     }
 
@@ -143,17 +153,11 @@ impl Served {
     }
 
     pub(crate) fn begun(&self) -> usize {
-        self.host.begun.load(Ordering::Relaxed)
+        self.host.0.begun.load(Ordering::Relaxed)
     }
 
     pub(crate) fn release(&self) {
-        self.host.is_released.store(true, Ordering::Relaxed);
-    }
-}
-
-impl Drop for Served {
-    fn drop(&mut self) {
-        self.release();
+        self.host.0.is_released.store(true, Ordering::Relaxed);
     }
 }
 
