@@ -4,22 +4,20 @@
 //!    list ends here.
 //! 2. Otherwise the list waits for one of a few threads, and is built there.
 //! 3. Tonic would encode it on the worker. So [`EncodeLongLists`] wraps the service, and does that on the thread too.
-//! 4. The thread's permit is held until the encoded list fits into the budget of unsent bytes. A task then sends it as
-//!    fast as the caller reads.
+//! 4. The thread's permit is released before the list is sent, so a caller that stops reading holds up no other.
 
 use std::cell::Cell;
 use std::convert::Infallible;
 use std::future::poll_fn;
 use std::pin::Pin;
 use std::sync::Arc;
-use std::task::{Context, Poll, ready};
-use std::time::Duration;
+use std::task::{Context, Poll};
 
 use bytes::Bytes;
 use http_body::{Body as _, Frame};
 use prost::Message;
 use tokio::runtime::Handle;
-use tokio::sync::{OwnedSemaphorePermit, Semaphore, mpsc};
+use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 use tokio::task::{JoinError, spawn_blocking};
 use tonic::body::Body;
 use tonic::codegen::{Service, http};
@@ -34,13 +32,6 @@ const SHORT_STEPS: usize = 1024;
 const STEP_BYTES: usize = 256;
 /// Long lists that are built or encoded at a time.
 const THREADS: usize = 2;
-/// Bytes of encoded lists that wait for their callers.
-const UNSENT_BYTES: usize = 128 << 20;
-/// The most that one list takes of that budget, so that a single slow caller holds up no other.
-const MAX_SHARE: usize = UNSENT_BYTES / 4;
-const CHUNK_BYTES: usize = 64 << 10;
-/// A caller that takes no chunk for so long loses its list.
-const STALL_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// The steps that an attempt at a list may still take. Visiting a record is one step.
 ///
@@ -87,25 +78,22 @@ impl Effort {
     }
 }
 
-/// The budgets of long lists.
+/// The threads of long lists.
 #[derive(Clone, Debug)]
 pub(crate) struct Lists {
     threads: Arc<Semaphore>,
-    unsent_bytes: Arc<Semaphore>,
 }
 
 /// The extension that marks a response as a long list. It passes the thread's permit on to [`EncodeLongLists`].
 #[derive(Clone)]
 struct LongList {
     _thread: Arc<OwnedSemaphorePermit>,
-    unsent_bytes: Arc<Semaphore>,
 }
 
 impl Lists {
     pub(crate) fn new(in_use: &InUse) -> Self {
         Self {
             threads: in_use.semaphore("threads of long lists", THREADS),
-            unsent_bytes: in_use.semaphore("unsent bytes of long lists", UNSENT_BYTES),
         }
     }
 
@@ -120,7 +108,6 @@ impl Lists {
         let thread = Arc::clone(&self.threads).acquire_owned().await;
         let long = LongList {
             _thread: Arc::new(thread.expect("the semaphore is never closed")),
-            unsent_bytes: Arc::clone(&self.unsent_bytes),
         };
         // The thread holds the permit, because it goes on if the call is cancelled.
         let built = spawn_blocking(move || {
@@ -187,65 +174,25 @@ async fn encode(mut body: Body, long: LongList) -> Result<Body, Status> {
         while let Some(frame) = runtime.block_on(poll_fn(|cx| Pin::new(&mut body).poll_frame(cx))) {
             frames.push(frame?);
         }
-        Ok::<_, Status>((frames, long))
+        drop(long);
+        Ok::<_, Status>(frames)
     });
-    let (frames, long) = encoding.await.map_err(thread_failed)??;
-    let data = frames.iter().filter_map(Frame::data_ref);
-    let share = data.map(Bytes::len).sum::<usize>().min(MAX_SHARE);
-    let room = Arc::clone(&long.unsent_bytes).acquire_many_owned(share as u32);
-    let room = room.await.expect("the semaphore is never closed");
-    // Only now may the next list be built, or encoded lists would pile up here.
-    drop(long);
-    let (send, receive) = mpsc::channel(1);
-    tokio::spawn(async move {
-        send_chunks(frames, &send).await;
-        drop(room);
-    });
-    Ok(Body::new(Chunks {
-        receive,
-        is_complete: false,
-    }))
-}
-
-/// Returns `None` if the caller is gone or has stalled.
-async fn send_chunks(frames: Vec<Frame<Bytes>>, send: &mpsc::Sender<Frame<Bytes>>) -> Option<()> {
-    for frame in frames {
-        let data = match frame.into_data() {
-            Ok(data) => data,
-            Err(trailers) => return send.send_timeout(trailers, STALL_TIMEOUT).await.ok(),
-        };
-        for chunk in data.chunks(CHUNK_BYTES) {
-            // A slice would keep the whole list in memory for as long as the connection holds it.
-            let chunk = Frame::data(Bytes::copy_from_slice(chunk));
-            send.send_timeout(chunk, STALL_TIMEOUT).await.ok()?;
-        }
-    }
-    Some(())
+    let frames = encoding.await.map_err(thread_failed)??;
+    Ok(Body::new(Encoded(frames.into_iter())))
 }
 
 /// The body of a long list.
-struct Chunks {
-    receive: mpsc::Receiver<Frame<Bytes>>,
-    /// Whether the trailers have passed, which are the last frame.
-    is_complete: bool,
-}
+struct Encoded(std::vec::IntoIter<Frame<Bytes>>);
 
-impl http_body::Body for Chunks {
+impl http_body::Body for Encoded {
     type Data = Bytes;
     type Error = Status;
 
     fn poll_frame(
         mut self: Pin<&mut Self>,
-        context: &mut Context<'_>,
+        _: &mut Context<'_>,
     ) -> Poll<Option<Result<Frame<Bytes>, Status>>> {
-        Poll::Ready(match ready!(self.receive.poll_recv(context)) {
-            Some(frame) => {
-                self.is_complete = frame.is_trailers();
-                Some(Ok(frame))
-            }
-            None if self.is_complete => None,
-            None => Some(Err(Status::unavailable("the list was read too slowly"))),
-        })
+        Poll::Ready(self.0.next().map(Ok))
     }
 }
 
@@ -293,19 +240,12 @@ mod tests {
         assert_eq!(lists.threads.available_permits(), THREADS);
     }
 
-    #[tokio::test(start_paused = true)]
-    async fn a_list_waits_for_room_which_a_stalled_caller_loses() {
+    #[tokio::test]
+    async fn a_list_that_is_not_read_holds_no_thread() {
         const BYTES: usize = 1 << 20;
-        let lists = Lists {
-            threads: Arc::new(Semaphore::new(THREADS)),
-            unsent_bytes: Arc::new(Semaphore::new(BYTES * 3 / 2)),
-        };
-        let begun = tokio::time::Instant::now();
-        let stalled = long_body(&lists, BYTES).await;
-        let next = long_body(&lists, BYTES).await;
-        assert!(begun.elapsed() >= STALL_TIMEOUT);
-        assert!(count_bytes(next).await.expect("a whole list") > BYTES);
-        count_bytes(stalled).await.expect_err("it was cut off");
+        let lists = Lists::new(&InUse::default());
+        let unread = long_body(&lists, BYTES).await;
         assert_eq!(lists.threads.available_permits(), THREADS);
+        assert!(count_bytes(unread).await.expect("a whole list") > BYTES);
     }
 }
