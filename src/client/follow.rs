@@ -67,6 +67,12 @@ async fn poll(members: Arc<Members>, nodes: Arc<Nodes>) {
             answers.extend(ended.ok().flatten());
         }
         members.update(&answers);
+        for (endpoint, _) in &answers {
+            // The endpoint may be a balancer, which leads a new connection to a member.
+            if members.excludes(endpoint) {
+                nodes.forget(endpoint);
+            }
+        }
         sleep_until(until).await;
     }
 }

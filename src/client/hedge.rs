@@ -17,6 +17,8 @@ use crate::concurrency::lock;
 const RECHECK_MS: u64 = 100;
 /// The slowest link that the client can tell from a dead one, in bytes a second.
 const SLOWEST_LINK: u64 = 64 << 10;
+/// The open attempts of one call at one endpoint. If all of them are overdue, the leader is slow, and more would add load.
+const MAX_OPEN: usize = 3;
 
 /// The overdue attempts of one call that are still open. Each entry lives as long as its attempt.
 #[derive(Debug, Default)]
@@ -45,14 +47,14 @@ impl OverdueAttempt {
 }
 
 impl OpenAttempts {
-    /// Whether a hedged request on this connection would only queue behind an open attempt of the same call.
+    /// Whether a hedged request on this connection would only queue behind open attempts of the same call.
     pub(super) fn block_hedge_at(&self, connection: &Connection) -> bool {
         let attempts = lock(&self.0);
-        attempts.iter().filter_map(Weak::upgrade).any(|open| {
-            open.connection.endpoint == connection.endpoint
-                && !open.connection.link.is_silent()
-                && !open.can_be_rerouted()
-        })
+        let open: Vec<_> = (attempts.iter().filter_map(Weak::upgrade))
+            .filter(|open| open.connection.endpoint == connection.endpoint)
+            .filter(|open| !open.connection.link.is_silent())
+            .collect();
+        open.len() >= MAX_OPEN || open.iter().any(|open| !open.can_be_rerouted())
     }
 
     /// Lists `overdue` until `attempt` ends or is dropped.

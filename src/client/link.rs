@@ -24,7 +24,6 @@ use crate::concurrency::lock;
 use crate::grpc::{ConnectError, EdgeIdentity, KEEPALIVE_INTERVAL, Stream, connect_with};
 use crate::proto::cluster_client::ClusterClient;
 use crate::proto::{MembershipRequest, MembershipResponse};
-use crate::types::NodeId;
 
 /// How long the client waits for one node before it turns to another. This is longer than an election, and leaves time
 /// for another attempt within the default deadline.
@@ -49,9 +48,10 @@ struct Activity {
     written: AtomicU64,
     /// The bytes that are known to have arrived, since a call behind them was answered. At most `written`.
     delivered: AtomicU64,
-    /// The node that last answered a probe of this link's endpoint, or 0.
+    /// The node that last answered a probe on the open connection, or 0.
     last_node: AtomicU64,
-    /// Different nodes have answered there.
+    /// Different nodes have answered on one connection. Other connections do not count, since a balancer of connections
+    /// gives all calls of this one to the same node.
     is_balanced: AtomicBool,
     times: Mutex<Times>,
     /// Ends the wait of a new link for the node's first bytes.
@@ -135,19 +135,14 @@ impl Link {
         let answer = cluster.membership(MembershipRequest {}).await?.into_inner();
         // A connection delivers its bytes in order.
         (self.activity.delivered).fetch_max(written, Ordering::Relaxed);
-        self.note_node(answer.node_id);
+        let last = (self.activity.last_node).swap(answer.node_id, Ordering::Relaxed);
+        if last != 0 && last != answer.node_id {
+            self.activity.is_balanced.store(true, Ordering::Relaxed);
+        }
         Ok(answer)
     }
 
-    /// Notes which node has answered at this link's endpoint.
-    pub(super) fn note_node(&self, node: NodeId) {
-        let last = self.activity.last_node.swap(node, Ordering::Relaxed);
-        if last != 0 && last != node {
-            self.activity.is_balanced.store(true, Ordering::Relaxed);
-        }
-    }
-
-    /// Whether the endpoint is known to be a balancer, which gives its calls to several nodes.
+    /// Whether the endpoint is known to be a balancer, which gives this link's calls to several nodes.
     pub(super) fn is_balanced(&self) -> bool {
         self.activity.is_balanced.load(Ordering::Relaxed)
     }
@@ -227,6 +222,7 @@ fn observe(stream: Box<dyn Stream>, activity: &Arc<Activity>) -> Box<dyn Stream>
     }
     times.opened = Some(Instant::now());
     times.is_going_away = false;
+    activity.last_node.store(0, Ordering::Relaxed);
     Box::new(ObservedStream {
         stream,
         activity: Arc::clone(activity),

@@ -4,6 +4,7 @@
 //! of its present and removed members, which are random and which nodes of every release report.
 
 use std::borrow::Cow;
+use std::cmp::Reverse;
 use std::collections::{BTreeSet, HashMap};
 use std::sync::{Mutex, MutexGuard, OnceLock};
 use std::time::Duration;
@@ -16,6 +17,8 @@ use crate::types::LogIndex;
 
 /// For so long after a failure, calls also go to the learned endpoints.
 const FALLBACK_FOR: Duration = Duration::from_secs(10);
+/// After so many polls without a leader, the client's cluster counts as gone.
+const GONE_AFTER_POLLS: u32 = 5;
 
 #[derive(Debug)]
 pub(super) struct Members {
@@ -31,6 +34,12 @@ struct Learned {
     /// The incarnation that last answered at an endpoint, or `None` for a node that was no member. An entry stays while
     /// its endpoint is silent. Every key is a given endpoint or one of `roster`.
     last_seen: HashMap<String, Option<String>>,
+    /// The member that last answered at a given endpoint, whatever has answered there since.
+    last_member: HashMap<String, String>,
+    /// Whether any poll has found a leader in the client's cluster.
+    has_had_leader: bool,
+    /// The polls in a row that have found none.
+    polls_without_leader: u32,
     /// The endpoints at which a member answered the last poll.
     answering: BTreeSet<String>,
     last_failure: Option<Instant>,
@@ -96,6 +105,37 @@ impl Learned {
             (Some(None), _) => true,
             _ => false,
         }
+    }
+
+    /// Whether another cluster at this given endpoint may take the place of the client's, which has no leader.
+    fn may_succeed_at(&self, endpoint: &str) -> bool {
+        if !self.excludes(endpoint) {
+            return true;
+        }
+        let is_unrelated = match (self.last_member.get(endpoint), &self.roster) {
+            // A restored cluster may have taken a member's address. That of a removed member is free for any other use.
+            (Some(incarnation), Some(roster)) => !roster.has_member(incarnation),
+            // Without a leader at any time, the client may have chosen what is left of a recovered cluster.
+            _ => self.has_had_leader,
+        };
+        !is_unrelated && self.polls_without_leader >= GONE_AFTER_POLLS
+    }
+
+    /// The other cluster that most of the `given` endpoints report. Of equals, it is the first.
+    fn successor(&self, given: &[String], reports: &[(&String, Roster)]) -> Option<Roster> {
+        let candidates: Vec<&Roster> = given
+            .iter()
+            .filter(|given| self.may_succeed_at(given))
+            .filter_map(|given| reports.iter().find(|(endpoint, _)| *endpoint == given))
+            .map(|(_, roster)| roster)
+            .filter(|roster| !self.is_own(roster))
+            .collect();
+        let votes = |roster: &Roster| {
+            let same = (candidates.iter()).filter(|other| other.is_same_cluster(roster));
+            same.count()
+        };
+        let chosen = (candidates.iter().copied()).min_by_key(|roster| Reverse(votes(roster)));
+        chosen.cloned()
     }
 
     /// The `given` endpoints, followed by the members' other ones, each once.
@@ -202,14 +242,18 @@ impl Members {
         // The given endpoints say which cluster is meant: at the start, and again after a restore. They cannot take the
         // client away from a cluster that works, and neither can an address that this cluster has given up.
         let works = (reports.iter()).any(|(_, roster)| roster.has_leader && learned.is_own(roster));
-        let successor = reports
-            .iter()
-            .filter(|(endpoint, _)| !works && self.is_given(endpoint))
-            .filter(|(endpoint, roster)| !learned.excludes(endpoint) && !learned.is_own(roster))
-            .max_by_key(|(_, roster)| roster.has_leader);
-        if let Some((_, roster)) = successor {
-            learned.roster = Some(roster.clone());
-            learned.last_seen.clear();
+        if works {
+            learned.has_had_leader = true;
+            learned.polls_without_leader = 0;
+        } else if let Some(roster) = learned.successor(&self.given, &reports) {
+            *learned = Learned {
+                has_had_leader: roster.has_leader,
+                roster: Some(roster),
+                last_failure: learned.last_failure,
+                ..Learned::default()
+            };
+        } else {
+            learned.polls_without_leader = learned.polls_without_leader.saturating_add(1);
         }
 
         for (_, reported) in &reports {
@@ -226,6 +270,9 @@ impl Members {
         for (endpoint, reported) in reports {
             let is_own = learned.is_own(&reported);
             let member = reported.reporter.filter(|_| is_own);
+            if let Some(member) = member.as_ref().filter(|_| self.is_given(endpoint)) {
+                learned.last_member.insert(endpoint.clone(), member.clone());
+            }
             learned.last_seen.insert(endpoint.clone(), member);
             if !learned.excludes(endpoint) && endpoints.contains(endpoint) {
                 learned.answering.insert(endpoint.clone());

@@ -52,7 +52,7 @@
 //! | is silent, or does not answer the probe | at the next endpoint |
 //! | has been replaced as the leader | at the next endpoint |
 //! | is a follower that forwards it | at the next endpoint, unless the link is still busy sending |
-//! | is a balancer before several nodes | at the next or the same endpoint, unless the link is still busy sending |
+//! | gives the calls of one connection to several nodes | at the next or the same endpoint, up to three open attempts at each, unless the link is still busy sending |
 //!
 //! Concurrent commands are applied in any order, and so is a command whose outcome was unknown. Put changes that depend
 //! on each other into one command.

@@ -16,9 +16,8 @@ use crate::concurrency::lock;
 const INTERVAL: Duration = Duration::from_millis(500);
 /// With the default deadline, a hedged request still has `5 s - PATIENCE - TIMEOUT = 2 s`.
 const TIMEOUT: Duration = Duration::from_secs(1);
-/// The calls of a probe on the link of the commands. With the call on its own link they are three, so a balancer that
-/// takes turns shows two nodes even if one is frozen.
-const CALLS_BESIDE_COMMANDS: usize = 2;
+/// The calls of a probe on the link of the commands. A balancer that takes turns shows two nodes even if one is frozen.
+const CALLS_BESIDE_COMMANDS: usize = 3;
 
 /// Why a node may be the wrong one to wait for.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -56,20 +55,19 @@ impl Prober {
                 tokio::spawn(async move { timeout(TIMEOUT, link.membership()).await.is_ok() });
             }
             let prober = Arc::clone(self);
-            tokio::spawn(prober.ask_nodes(Arc::clone(nodes), endpoint.to_owned(), link.clone()));
+            tokio::spawn(prober.ask_nodes(Arc::clone(nodes), endpoint.to_owned()));
         }
         let (result, time) = (*lock(&self.last_result))?;
         (time.elapsed() < INTERVAL).then_some(result)
     }
 
-    async fn ask_nodes(self: Arc<Self>, nodes: Arc<Nodes>, endpoint: String, link: Link) {
+    async fn ask_nodes(self: Arc<Self>, nodes: Arc<Nodes>, endpoint: String) {
         let until = Instant::now() + TIMEOUT;
         let Some(own) = nodes.membership(&endpoint, until).await else {
             // A proxy may refuse the call at once, which must not make hedged requests follow each other faster.
             sleep_until(until).await;
             return self.record(ProbeResult::Unreachable);
         };
-        link.note_node(own.node_id);
         if own.leader_id != own.node_id {
             self.record(ProbeResult::Follower);
         }

@@ -264,7 +264,39 @@ async fn a_hedged_request_passes_a_balancer_whichever_node_leads() {
     }
 }
 
-/// Only the connection of the probes gets through, and it shows the balancer.
+/// Every node answers probes, and none answers the command.
+#[tokio::test(start_paused = true)]
+async fn a_slow_leader_gets_three_attempts_at_most_through_a_balancer() {
+    let mut balancer = Scripted::start(1);
+    let options = ClientOptions {
+        deadline: Duration::from_secs(12),
+        ..balancer.options()
+    };
+    let client = Client::new(options).expect("a client");
+    let session = session(&mut balancer, &client).await;
+    let mut attempts = Vec::new();
+    let balance = async {
+        for node_id in (1..=3).cycle() {
+            let mut call = balancer.any_call().await;
+            if call.method() == "Membership" {
+                call.send(&MembershipResponse {
+                    node_id,
+                    leader_id: 1,
+                    ..Default::default()
+                });
+            } else {
+                attempts.push(call);
+            }
+        }
+    };
+    tokio::select! {
+        () = balance => unreachable!("it goes on for ever"),
+        outcome = session.propose_bytes([1], 1) => assert!(outcome.is_err()),
+    }
+    assert_eq!(attempts.len(), 3);
+}
+
+/// Only the connection of the probes gets through.
 #[tokio::test(start_paused = true)]
 async fn no_hedged_request_is_sent_on_a_full_link_to_a_balancer() {
     let mut balancer = Scripted::start(1);

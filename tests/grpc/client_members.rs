@@ -258,6 +258,58 @@ async fn another_cluster_at_a_given_endpoint_is_followed_only_if_the_first_is_go
     }
 }
 
+#[tokio::test(start_paused = true)]
+async fn a_cluster_that_was_restored_beside_the_first_is_followed_once_that_is_gone() {
+    let mut site = Site::start();
+    site.configure(5, &[0, 1]);
+    site.configure(1, &[2, 3]);
+    let client = site.following_client().await;
+    site.close(0).await;
+    site.route(0, 2);
+    sleep(TWO_POLLS).await;
+    site.close(1).await;
+    sleep(TWO_POLLS * 4).await;
+    assert_eq!(site.call(&client).await, (true, vec![2]));
+}
+
+/// The first address is a balancer, and the client has no route to the second member's own.
+#[tokio::test(start_paused = true)]
+async fn a_balancer_is_used_again_after_the_node_that_was_polled_there_is_removed() {
+    let mut site = Site::start();
+    site.configure(1, &[0, 1]);
+    site.close(1).await;
+    let client = site.following_client().await;
+    // Open connections stay at the first node.
+    std::fs::remove_file(site.path(0)).expect("it was open");
+    site.route(0, 1);
+    site.configure(2, &[1]);
+    {
+        let mut script = site.script.lock().expect("no panic");
+        script.reports[0] = script.reports[1].clone();
+        script.reports[0].node_id = 1;
+    }
+    sleep(TWO_POLLS * 2).await;
+    assert_eq!(site.call(&client).await, (true, vec![1]));
+}
+
+#[tokio::test(start_paused = true)]
+async fn the_cluster_of_most_given_endpoints_is_chosen_and_kept_while_it_is_down() {
+    for given in [&[0, 1, 3][..], &[3, 0, 1], &[0, 3]] {
+        let mut site = Site::start();
+        site.configure(1, &[0, 1]);
+        site.configure(9, &[3]);
+        let endpoints = given.iter().map(|&address| site.endpoint(address));
+        let client = Client::new(ClientOptions::new(endpoints, None)).expect("a client");
+        client.follow_members();
+        sleep(TWO_POLLS).await;
+        let (is_answered, called) = site.call(&client).await;
+        assert!(is_answered && !called.contains(&3), "{given:?}: {called:?}");
+        site.close(0).await;
+        site.close(1).await;
+        assert_eq!(site.call(&client).await, (false, vec![]), "{given:?}");
+    }
+}
+
 #[tokio::test]
 async fn a_client_with_a_certificate_does_not_even_poll_a_plain_endpoint() {
     let _turn = waiting_turn();
