@@ -69,14 +69,6 @@ impl BackupStore {
         &self.dir
     }
 
-    /// Whether the file system or the permissions forbid changes to the directory.
-    #[cfg(feature = "grpc")]
-    pub(crate) fn is_read_only(&self) -> bool {
-        use rustix::io::Errno;
-        let access = rustix::fs::access(&self.dir, rustix::fs::Access::WRITE_OK);
-        matches!(access, Err(Errno::ROFS | Errno::ACCESS))
-    }
-
     /// The limits that it was opened with.
     pub fn limits(&self) -> BackupLimits {
         self.limits

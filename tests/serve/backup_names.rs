@@ -15,7 +15,6 @@ use tonic::transport::Channel;
 
 use crate::common;
 use crate::common::processes::{self, Running, Site, stderr, stdout};
-use crate::common::small_disk::SmallDisk;
 use crate::support::client::{Caller, Fate, operator};
 use crate::support::metrics::until;
 
@@ -259,26 +258,4 @@ async fn commands_pass_over_an_endpoint_whose_directory_fails() {
         );
     }
     assert_eq!(names(&site, 2), ["unconfirmed-b"]);
-}
-
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn cleanup_goes_on_where_create_does_if_a_directory_is_read_only() {
-    let disk = SmallDisk::tmpfs();
-    if !common::needs("root, to mount a small file system", disk.is_some()) {
-        return;
-    }
-    let disk = disk.expect("there is one");
-    let _turn = common::waiting_turn();
-    let site = Site::new(2);
-    for (node, dir) in [(1, disk.path()), (2, &site.path("backups-2"))] {
-        site.add_settings(node, &format!("[backup]\ndir = \"{}\"\n", dir.display()));
-    }
-    let _nodes = [1, 2].map(|node| site.start(node));
-    apply_everywhere(&site).await;
-    assert!(disk.remount("ro"));
-    for name in ["a", "b"] {
-        acts_on(&site, &[1, 2], &format!("create {name}"));
-    }
-    assert_eq!(acts_on(&site, &[1, 2], "cleanup --keep 1"), "a");
-    assert_eq!(names(&site, 2), ["b"]);
 }

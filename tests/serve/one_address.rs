@@ -50,7 +50,7 @@ fn json(output: &Output) -> Value {
 }
 
 /// Starts a balancer that gives each connection to the next node.
-async fn balancer(site: &Site) -> String {
+pub(crate) async fn balancer(site: &Site) -> String {
     let listener = TcpListener::bind("127.0.0.1:0").await.expect("a port");
     let endpoint = format!("https://{}", listener.local_addr().expect("bound"));
     let ports: Vec<u16> = site.ports.iter().map(|ports| ports.1).collect();
@@ -97,13 +97,13 @@ async fn through_a_port_forward_status_shows_all_and_a_call_for_the_leader_says_
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn status_of_all_fails_for_the_one_member_whose_client_port_is_closed() {
+async fn status_of_all_fails_for_closed_client_ports_if_any_member_answers_at_its_own() {
     let _turn = common::waiting_turn();
-    let (site, _nodes) = start(&[3]);
+    let (site, _nodes) = start(&[2, 3]);
     let output = call(&site, &site.endpoint(1), "status --all --timeout 30");
     assert_eq!(output.status.code(), Some(3), "{output:?}");
     assert!(
-        stderr(&output).contains("no status from node 3"),
+        stderr(&output).contains("no status from node 2, 3"),
         "{output:?}"
     );
 }
@@ -111,7 +111,7 @@ async fn status_of_all_fails_for_the_one_member_whose_client_port_is_closed() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn through_a_balancer_a_name_means_the_newest_backup_of_any_node() {
     let _turn = common::waiting_turn();
-    let (site, _nodes) = start(&[]);
+    let (site, mut nodes) = start(&[]);
     let balancer = balancer(&site).await;
     let mut caller = Caller::new(&site);
     for node in [2, 3, 1] {
@@ -130,4 +130,10 @@ async fn through_a_balancer_a_name_means_the_newest_backup_of_any_node() {
     };
     assert!(warns(&balancer));
     assert!(!warns(&site.endpoint(1).replace("127.0.0.1", "localhost")));
+
+    // The first connection of a new balancer goes to the dead node.
+    nodes.remove(0).kill();
+    let fresh = self::balancer(&site).await;
+    let described = call(&site, &fresh, "backup describe nightly --timeout 30");
+    assert!(described.status.success(), "{described:?}");
 }

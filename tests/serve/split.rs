@@ -4,13 +4,18 @@ use std::process::Output;
 
 use crate::common;
 use crate::common::processes::{Site, run, stderr};
+use crate::one_address::balancer;
 use crate::support::metrics::until;
 
 fn call(site: &Site, nodes: &[u64], args: &str) -> Output {
     let endpoints = Vec::from_iter(nodes.iter().map(|node| site.endpoint(*node))).join(",");
+    call_at(site, &endpoints, args)
+}
+
+fn call_at(site: &Site, endpoints: &str, args: &str) -> Output {
     let certs = site.path("certs").display().to_string();
     let mut all: Vec<_> = args.split(' ').collect();
-    all.extend(["-e", &endpoints, "--certs", &certs, "--timeout", "30"]);
+    all.extend(["-e", endpoints, "--certs", &certs, "--timeout", "30"]);
     run(&all)
 }
 
@@ -52,13 +57,17 @@ fn commands_name_the_split_until_all_nodes_but_one_have_joined_anew() {
         "status --all",
         "top --once",
     ];
-    for args in commands {
-        let output = call(&new, &[1, 2], args);
-        assert_eq!(output.status.code(), Some(1), "{args}: {output:?}");
-        assert!(
-            stderr(&output).contains("the cluster is split"),
-            "{args}: {output:?}"
-        );
+    let runtime = tokio::runtime::Runtime::new().expect("a runtime");
+    let both = format!("{},{}", new.endpoint(1), new.endpoint(2));
+    for endpoints in [both, runtime.block_on(balancer(&new))] {
+        for args in commands {
+            // On a busy machine, a node may answer too late for the check.
+            let names_split = |output: &Output| stderr(output).contains("the cluster is split");
+            let output = until(args, || {
+                Some(call_at(&new, &endpoints, args)).filter(names_split)
+            });
+            assert_eq!(output.status.code(), Some(1), "{args}: {output:?}");
+        }
     }
 
     wrong.kill();

@@ -21,13 +21,15 @@ const AT_ONCE: usize = 8;
 /// A connection to each node that the endpoints lead to, with its endpoint and in their order.
 pub(crate) async fn connect_to_all(client: &Client) -> Vec<(&str, Channel)> {
     let endpoints = client.endpoints();
-    let first = join_all(endpoints.iter().map(|endpoint| client.reach(endpoint))).await;
+    let first = join_all(endpoints.iter().map(|endpoint| reach_any(client, endpoint))).await;
     let answered = first.iter().flatten();
     let known: BTreeSet<u64> = answered.map(|node| node.view.node_id).collect();
     let known = &known;
     let searches = endpoints.iter().zip(first);
     let searches = searches.map(|(endpoint, first)| async move {
-        let Ok(first) = first else { return Vec::new() };
+        let Some(first) = first else {
+            return Vec::new();
+        };
         let others = others_behind(client, &first, known).await;
         let nodes = [first].into_iter().chain(others);
         Vec::from_iter(nodes.map(|node| (endpoint.as_str(), node.channel)))
@@ -41,7 +43,7 @@ pub(crate) async fn warn_of_balancers(client: &Client) {
     let [endpoint] = client.endpoints() else {
         return;
     };
-    let Ok(first) = client.reach(endpoint).await else {
+    let Some(first) = reach_any(client, endpoint).await else {
         return;
     };
     let known = BTreeSet::from([first.view.node_id]);
@@ -51,6 +53,18 @@ pub(crate) async fn warn_of_balancers(client: &Client) {
              node, at its own address or through a port-forward to it"
         );
     }
+}
+
+/// Any node at the endpoint. A connection that fails is repeated, since a balancer may have given it to a dead node.
+async fn reach_any(client: &Client, endpoint: &str) -> Option<Reached> {
+    let give_up = Instant::now() + client.timeout();
+    for _ in 0..PROBES_PER_NODE {
+        let node = client.reach(endpoint).await.ok();
+        if node.is_some() || Instant::now() >= give_up {
+            return node;
+        }
+    }
+    None
 }
 
 /// The other nodes that answer at the endpoint of `first`. The search ends early once every member is found or `known`.

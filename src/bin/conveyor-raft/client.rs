@@ -7,6 +7,7 @@ use clap::Args;
 use conveyor_raft::client::{ClientError, ClientOptions};
 use conveyor_raft::grpc::{ConnectError, EdgeFiles, EdgeIdentity, certainty, connect, detail};
 use conveyor_raft::proto::cluster_client::ClusterClient;
+use conveyor_raft::proto::member_status::Answer;
 use conveyor_raft::proto::{
     BackupFailed, Certainty, MembershipRequest, MembershipResponse, NotLeader, StatusOfAllRequest,
     StatusOfAllResponse, StatusRequest, StatusResponse,
@@ -76,6 +77,8 @@ pub(crate) struct Client {
     timeout: Duration,
     /// Finds and follows the leader.
     pub(crate) cluster: conveyor_raft::client::Client,
+    /// Whether followers forward commands, so that the leader's address is not needed.
+    pub(crate) forward: bool,
     pub(crate) json: bool,
 }
 
@@ -137,6 +140,7 @@ impl Client {
             endpoints,
             identity,
             timeout,
+            forward,
             json: args.format.json(),
         })
     }
@@ -255,8 +259,11 @@ impl Client {
         let asked = self.at_any(async |node| self.status(node).await);
         let status = timeout(DIAGNOSIS_TIMEOUT, asked).await.ok()?.ok()?;
         let leader = (status.peers.iter()).find(|peer| peer.node_id == status.leader_id)?;
-        // A follower also names a leader that has just died.
-        if !leader.connected {
+        // A follower also names a leader that has just died or is frozen.
+        let asked = self.at_any(async |node| self.status_of_all(node).await);
+        let all = timeout(DIAGNOSIS_TIMEOUT, asked).await.ok()?.ok()?;
+        let relayed = (all.nodes.iter()).find(|member| member.node_id == leader.node_id)?;
+        if !matches!(relayed.answer, Some(Answer::Status(_))) {
             return None;
         }
         let address = &status.leader_endpoint;

@@ -330,6 +330,7 @@ impl<C: Command> Run<'_, C> {
             Err(error) => error,
         };
         if matches!(error, ClientError::Deadline { .. })
+            && !self.client.forward
             && let Some(why) = self.client.why_leader_is_out_of_reach().await
         {
             let why = format!("{why}; or use --forward, with which any node takes commands");

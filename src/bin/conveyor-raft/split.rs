@@ -15,15 +15,31 @@ use crate::failure::Failure;
 
 /// How long the check waits for an endpoint that the command itself does not need.
 const TIMEOUT: Duration = Duration::from_secs(2);
+/// Connections to a single endpoint. A balancer that picks one of three nodes at random hides a split once in 2,000 times.
+const CONNECTIONS: usize = 8;
 
 /// Fails if the endpoints that answer belong to separate clusters with one id.
 pub(crate) async fn check_endpoints(client: &Client) -> Result<(), Failure> {
     if client.endpoints().len() < 2 {
-        return Ok(());
+        return check_single_endpoint(client).await;
     }
-    let timeout = TIMEOUT.max(client.timeout() / 2);
-    let endpoints = client.endpoints().iter();
-    let asked = endpoints.map(|endpoint| tokio::time::timeout(timeout, client.reach(endpoint)));
+    check_at(client, client.endpoints()).await
+}
+
+/// Fails if the only endpoint is a balancer before separate clusters with one id. Does nothing if there are several.
+pub(crate) async fn check_single_endpoint(client: &Client) -> Result<(), Failure> {
+    match client.endpoints() {
+        [only] if !only.starts_with("unix:") => {
+            check_at(client, &vec![only.clone(); CONNECTIONS]).await
+        }
+        _ => Ok(()),
+    }
+}
+
+/// Checks the nodes that answer on a new connection to each of `endpoints`.
+async fn check_at(client: &Client, endpoints: &[String]) -> Result<(), Failure> {
+    let endpoints = endpoints.iter();
+    let asked = endpoints.map(|endpoint| tokio::time::timeout(TIMEOUT, client.reach(endpoint)));
     let answers = join_all(asked).await.into_iter().flatten().flatten();
     check(client, &answers.collect::<Vec<_>>()).await
 }

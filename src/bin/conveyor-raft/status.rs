@@ -58,7 +58,7 @@ async fn of_all(client: &Client, links: bool) -> Result<(), Failure> {
         note!("node {node} has no members yet; this is the status of the endpoints:");
         return of_endpoints(client, links).await;
     }
-    if are_out_of_reach(client.endpoints(), &all.nodes) {
+    if are_out_of_reach(&all.nodes) {
         relay(client, &mut all.nodes).await;
     }
     let mut silent = Vec::new();
@@ -81,18 +81,17 @@ async fn of_all(client: &Client, links: bool) -> Result<(), Failure> {
     }
 }
 
-/// Whether the members' own addresses are of no use from here: at most one answers, and that one was given as an endpoint.
+/// Whether no member answers at an address of its own. One that several members publish is a balancer's.
 ///
-/// If others answer, a silent client port is a fault of its member, which a relayed status would hide.
-fn are_out_of_reach(given: &[String], members: &[MemberStatus]) -> bool {
+/// If any member does, a silent client port is a fault of its member, which a relayed status would hide.
+fn are_out_of_reach(members: &[MemberStatus]) -> bool {
+    let is_shared = |member: &MemberStatus| {
+        (members.iter())
+            .any(|other| other.node_id != member.node_id && other.endpoint == member.endpoint)
+    };
     // The client has relayed the statuses without an endpoint already.
-    let mut answering =
-        (members.iter()).filter(|member| member.status.is_ok() && !member.endpoint.is_empty());
-    match (answering.next(), answering.next()) {
-        (None, _) => true,
-        (Some(only), None) => given.contains(&only.endpoint),
-        (Some(_), Some(_)) => false,
-    }
+    (members.iter())
+        .all(|member| member.status.is_err() || member.endpoint.is_empty() || is_shared(member))
 }
 
 /// Has an endpoint ask the members that did not answer. If that fails too, they keep their errors.

@@ -162,6 +162,7 @@ impl View {
     /// Asks all known endpoints, then those of members that are new.
     async fn look(&mut self, client: &Client) {
         let given = client.endpoints();
+        let is_first = self.nodes.is_empty();
         let known = given.iter().chain(self.nodes.keys()).cloned().collect();
         self.ask_all(client, known).await;
         if let Some(mut others) = self.other_members(given) {
@@ -171,6 +172,9 @@ impl View {
         }
         if given.len() > 1 {
             self.split = self.check_split(client).await.err();
+        } else if is_first || self.split.is_some() {
+            // This takes several new connections, which is too much for every refresh.
+            self.split = split::check_single_endpoint(client).await.err();
         }
     }
 

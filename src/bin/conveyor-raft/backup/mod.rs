@@ -18,15 +18,14 @@ use crate::balancer::warn_of_balancers;
 use crate::client::{Client, ClientArgs, answer, read};
 use crate::failure::Failure;
 use crate::output::{self, count, note, say};
-use nodes::Access;
 
 /// Create, list, fetch, verify and restore backups of the state.
 ///
 /// A backup is one checksummed file on the node that is asked. The node needs [backup] dir; a follower can be used.
 /// Fetch the file and keep it elsewhere. create, fetch, describe and delete choose among the endpoints. The other
-/// commands use the first that answers, but list and cleanup pass over one that cannot read its directory, and
-/// cleanup also over one that cannot write it. Needs an operator certificate, except for verify and restore, which work on
-/// local files. --timeout does not apply to the transfer or creation of a backup.
+/// commands use the first that answers, but list and cleanup pass over one that cannot read its directory. Needs an
+/// operator certificate, except for verify and restore, which work on local files. --timeout does not apply to the
+/// transfer or creation of a backup.
 #[derive(Debug, Args)]
 pub(crate) struct BackupArgs {
     #[command(subcommand)]
@@ -178,12 +177,9 @@ pub(crate) async fn run(args: BackupArgs) -> Result<(), Failure> {
     }
 }
 
-async fn open(
-    args: ClientArgs,
-    access: Access,
-) -> Result<(Client, BackupClient<Channel>), Failure> {
+async fn open(args: ClientArgs) -> Result<(Client, BackupClient<Channel>), Failure> {
     let client = Client::new(args)?;
-    let backup = BackupClient::new(nodes::first_usable(&client, access).await?);
+    let backup = BackupClient::new(nodes::first_usable(&client).await?);
     warn_of_balancers(&client).await;
     Ok((client, backup))
 }
@@ -222,7 +218,7 @@ fn show_count(records: &str, number: u64) {
 }
 
 async fn list(args: ClientArgs) -> Result<(), Failure> {
-    let (client, mut backup) = open(args, Access::Read).await?;
+    let (client, mut backup) = open(args).await?;
     let list = backups(&mut backup).await?;
     if client.json {
         for snapshot in &list.snapshots {
@@ -322,7 +318,7 @@ fn print_deleted(client: &Client, id: &str, deleted: bool) {
 }
 
 async fn cleanup(args: ClientArgs, keep: u64, prefix: &str, dry_run: bool) -> Result<(), Failure> {
-    let (client, mut backup) = open(args, Access::Write).await?;
+    let (client, mut backup) = open(args).await?;
     let (mut confirmed, mut unconfirmed) = (Vec::new(), Vec::new());
     for one in backups(&mut backup).await?.snapshots {
         let matches = one.snapshot_id.starts_with(prefix);

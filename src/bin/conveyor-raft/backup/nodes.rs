@@ -81,16 +81,9 @@ pub(super) async fn create(
     Err(last)
 }
 
-/// What a command does with a node's directory of backups.
-#[derive(Clone, Copy, PartialEq)]
-pub(super) enum Access {
-    Read,
-    Write,
-}
-
-/// The first node that responds and can use its directory of backups. If there is none, it returns the first that
+/// The first node that responds and can read its directory of backups. If there is none, it returns the first that
 /// responds, which can tell why.
-pub(super) async fn first_usable(client: &Client, access: Access) -> Result<Channel, Failure> {
+pub(super) async fn first_usable(client: &Client) -> Result<Channel, Failure> {
     if client.endpoints().len() < 2 {
         return client.any().await;
     }
@@ -98,18 +91,8 @@ pub(super) async fn first_usable(client: &Client, access: Access) -> Result<Chan
     for endpoint in client.endpoints() {
         let reached = client.channel(endpoint).await;
         if let Ok(node) = &reached {
-            let request = client.request(ListSnapshotsRequest {});
-            let is_usable = match BackupClient::new(node.clone())
-                .list_snapshots(request)
-                .await
-            {
-                Ok(listed) => {
-                    access == Access::Read
-                        || !listed.metadata().contains_key("conveyor-raft-read-only")
-                }
-                Err(status) => !has_reason(&status, "Directory"),
-            };
-            if is_usable {
+            let listed = list(client, &mut BackupClient::new(node.clone())).await;
+            if !listed.is_err_and(|status| has_reason(&status, "Directory")) {
                 return reached;
             }
             warn_of_directory(client, endpoint);

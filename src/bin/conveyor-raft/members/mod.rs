@@ -20,7 +20,7 @@ use crate::client::{Client, ClientArgs};
 use crate::failure::{Context, Failure};
 use crate::output::{self, note, say};
 use crate::status::why_unreached;
-use view::{look, show, statuses};
+use view::{look, look_again, show, statuses};
 
 /// Interval of requests while a change is in progress.
 const POLL: Duration = Duration::from_millis(100);
@@ -342,8 +342,8 @@ async fn look_for(
 ) -> Result<(MembershipResponse, Option<Member>), Failure> {
     let give_up = Instant::now() + client.timeout();
     let mut said = false;
+    let mut view = look(client).await?;
     loop {
-        let view = look(client).await?;
         let added = added(&view).await;
         let waits = view.waiting.iter().any(|it| it.node_id == node);
         let found = waits || added.is_some() || new.incarnation.is_some();
@@ -354,6 +354,7 @@ async fn look_for(
             note!("waiting for node {node} to connect");
         }
         tokio::time::sleep(POLL).await;
+        view = look_again(client).await?;
     }
 }
 

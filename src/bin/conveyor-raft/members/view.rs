@@ -23,6 +23,12 @@ const LEADER_TIMEOUT: Duration = Duration::from_secs(5);
 /// # Errors
 /// If no endpoint answers, or if they belong to separate clusters.
 pub(super) async fn look(client: &Client) -> Result<MembershipResponse, Failure> {
+    let (split, view) = tokio::join!(split::check_single_endpoint(client), look_again(client));
+    split.and(view)
+}
+
+/// The same without the search for a split behind a single endpoint, which takes too many connections for a poll.
+pub(super) async fn look_again(client: &Client) -> Result<MembershipResponse, Failure> {
     // All at once, since a lost machine delays its answer up to the timeout.
     let mut asking = JoinSet::new();
     for endpoint in client.endpoints() {

@@ -470,21 +470,15 @@ impl<S: 'static> Backup for BackupServiceImpl<S> {
     ) -> Result<Response<ListSnapshotsResponse>, Status> {
         self.roles.require_operator(&request, "ListSnapshots")?;
         let store = self.store().await?;
-        let (list, is_read_only) =
-            blocking(move || Ok((store.list()?, store.is_read_only()))).await?;
+        let list = blocking(move || store.list()).await?;
         let damaged = list.damaged.into_iter().map(|damaged| DamagedSnapshot {
             snapshot_id: damaged.id.to_string(),
             why: damaged.why,
         });
-        let mut response = Response::new(ListSnapshotsResponse {
+        Ok(Response::new(ListSnapshotsResponse {
             snapshots: list.whole.into_iter().map(metadata).collect(),
             damaged: damaged.collect(),
-        });
-        if is_read_only {
-            let yes = MetadataValue::from_static("true");
-            (response.metadata_mut()).insert("conveyor-raft-read-only", yes);
-        }
-        Ok(response)
+        }))
     }
 
     type StreamSnapshotStream = streaming::Sending;
