@@ -6,6 +6,7 @@ use tokio::time::Instant;
 use tonic::transport::Channel;
 use tonic::{Code, Request, Status};
 
+use super::call_stream::OutcomeReader;
 use super::error::ClientError;
 use super::hedge::OpenAttempts;
 use super::leader::{Connection, is_final};
@@ -13,13 +14,18 @@ use super::machine_attempts::EncodedCommand;
 use super::numbers::BATCH;
 use super::position::{Command, session_request};
 use super::propose::decided;
-use super::retry::{Attempt, Attempted, answer_by, considering, pause, retry, time_left};
+use super::retry::{Attempt, Attempted, answer_by, considering, pause, retry};
 use super::session::Session;
+use super::stream_items::{MAX_ANSWER, MachineOutcomes, timeout_ms};
 use crate::error::unknown_text;
 use crate::grpc::detail;
+use crate::proto::machine_streams_client::MachineStreamsClient;
 use crate::proto::propose_outcome::Outcome;
 use crate::proto::router_client::RouterClient;
-use crate::proto::{self, InSession, MachineProposeResponse, ProposeBatchRequest, ProposeResponse};
+use crate::proto::{
+    self, InSession, MachineProposeResponse, ProposeBatchRequest, ProposeResponse, SubmitItem,
+    SubmitItems,
+};
 use crate::router::RouterCommand;
 
 /// What a node has replied to one command of a batch.
@@ -43,6 +49,9 @@ struct Sending<C> {
 /// A command with the call that carries several in order.
 trait Batched: Clone + Send + Sync + 'static {
     type Response: Send + 'static;
+
+    /// Whether a node appends no command after an invalid one, so that a batch may need an attempt for each.
+    const STOPS_AT_INVALID: bool = false;
 
     /// Returns a reply for each command, in their order.
     fn send(
@@ -78,7 +87,7 @@ impl Session {
         commands: Vec<Vec<u8>>,
     ) -> Result<Vec<Result<MachineProposeResponse, ClientError>>, ClientError> {
         let until = self.client.until();
-        let encoded = |bytes| EncodedCommand { bytes, version: 1 };
+        let encoded = |bytes| EncodedCommand::untyped(bytes, 1);
         let mut batch = Batch::new(commands.into_iter().map(encoded))?;
         let reserved = self.reserve(batch.commands.len() as u64, until).await?;
         match self.send_batch(&mut batch, reserved.first, until).await {
@@ -98,7 +107,7 @@ impl Session {
         &self,
         batch: &mut Batch<C>,
         first: u64,
-        until: Instant,
+        mut until: Instant,
     ) -> Result<(), ClientError> {
         let leader = &self.client.inner.leader;
         while let Some(open) = batch.first_open() {
@@ -120,7 +129,12 @@ impl Session {
             if let Some(refusal) = refusal {
                 leader.after_refusal::<()>(&connection, &refusal).await;
             }
-            pause(until).await;
+            if C::STOPS_AT_INVALID && batch.first_open() > Some(open) {
+                // Invalid commands must not use up the time of the others.
+                until = self.client.until();
+            } else {
+                pause(until).await;
+            }
         }
         Ok(())
     }
@@ -215,15 +229,85 @@ impl Batched for proto::RouterCommand {
 impl Batched for EncodedCommand {
     type Response = MachineProposeResponse;
 
+    const STOPS_AT_INVALID: bool = true;
+
+    /// Each attempt has a stream of its own, since a stream appends nothing after a command that has failed.
     async fn send(
-        _: Channel,
-        _: Request<Sending<Self>>,
+        channel: Channel,
+        request: Request<Sending<Self>>,
     ) -> Result<Vec<Reply<MachineProposeResponse>>, Status> {
-        Err(Status::unimplemented("commands are sent one at a time"))
+        let mut replies: Vec<_> = request.get_ref().commands.iter().map(|_| None).collect();
+        let request = request.map(|sending| tokio_stream::once(sending.into_items()));
+        let mut service = MachineStreamsClient::new(channel).max_decoding_message_size(MAX_ANSWER);
+        let mut incoming = service.submit(request).await?.into_inner();
+        let mut reader = MachineOutcomes::default();
+        let why = loop {
+            let message = match incoming.message().await {
+                Ok(Some(message)) => message,
+                Ok(None) => break "the node returned no outcome".to_owned(),
+                // The status says nothing about the commands that have an outcome.
+                Err(status) if replies.iter().any(Option::is_some) => {
+                    break status.message().to_owned();
+                }
+                Err(status) => return Err(status),
+            };
+            for (id, outcome) in reader.read(message, None) {
+                let at = usize::try_from(id).ok();
+                let Some(reply) = at.and_then(|at| replies.get_mut(at)) else {
+                    continue;
+                };
+                *reply = Some(match outcome {
+                    Ok(applied) => Reply::Final(Ok(MachineProposeResponse {
+                        response: applied.data,
+                        index: applied.at.index,
+                    })),
+                    Err(status) => Reply::of_status(status),
+                });
+            }
+        };
+        let or_unknown = |reply: Option<_>| reply.unwrap_or_else(|| Reply::Unknown(why.clone()));
+        Ok(replies.into_iter().map(or_unknown).collect())
+    }
+}
+
+impl Sending<EncodedCommand> {
+    /// The id of each item is its position.
+    fn into_items(self) -> SubmitItems {
+        let timeout_ms = timeout_ms(Instant::now(), self.until);
+        let items = (0..).zip(self.commands).map(|(id, command)| SubmitItem {
+            id,
+            command: command.bytes,
+            session: Some(InSession {
+                seq: self.first.seq + id,
+                ..self.first
+            }),
+            timeout_ms,
+            forward: self.forward,
+            version: command.version.into(),
+            ..SubmitItem::default()
+        });
+        SubmitItems {
+            items: items.collect(),
+        }
     }
 }
 
 impl<R> Reply<R> {
+    /// The reply for the status of a single call, whose detail is its outcome.
+    fn of_status(status: Status) -> Self {
+        let outcome = (detail(&status).map(Outcome::NotAppended))
+            .or_else(|| detail(&status).map(Outcome::NotLeader))
+            .or_else(|| detail(&status).map(Outcome::Overloaded))
+            .or_else(|| detail(&status).map(Outcome::ReplicaFailed))
+            .or_else(|| detail(&status).map(Outcome::Invalid))
+            .or_else(|| detail(&status).map(Outcome::SessionRefused));
+        match outcome {
+            Some(_) => Self::of_failure(outcome),
+            None if is_final(&status) => Self::Final(Err(ClientError::Refused(Box::new(status)))),
+            None => Self::Unknown(status.message().to_owned()),
+        }
+    }
+
     /// The reply for any outcome but a response. `None` is a kind of outcome that this release does not know.
     fn of_failure(outcome: Option<Outcome>) -> Self {
         match outcome {

@@ -68,8 +68,7 @@ impl Client {
         &self,
         command: impl Into<Vec<u8>>,
     ) -> Result<MachineProposeResponse, ClientError> {
-        let (bytes, version) = (command.into(), 1);
-        let command = EncodedCommand { bytes, version };
+        let command = EncodedCommand::untyped(command.into(), 1);
         command.replicate(self, None, self.until(), &mut None).await
     }
 

@@ -22,7 +22,7 @@ use super::retry::{
     Attempt, Attempted, NO_ANSWER, answer_by, considering, request, retry, time_left,
 };
 use super::stream_items::{CommandFields, MAX_ANSWER, Reply, timeout_ms};
-use crate::grpc::founding;
+use crate::grpc::{PROGRAM_VERSION, founding};
 use crate::proto::cluster_client::ClusterClient;
 use crate::proto::machine_client::MachineClient;
 use crate::proto::machine_commands_client::MachineCommandsClient;
@@ -37,6 +37,8 @@ use crate::types::LogIndex;
 pub(super) struct EncodedCommand {
     pub(super) bytes: Vec<u8>,
     pub(super) version: u16,
+    /// The newest version of the program whose types have encoded it, or 0 if the caller has given bytes.
+    program_version: u16,
 }
 
 impl EncodedCommand {
@@ -46,7 +48,24 @@ impl EncodedCommand {
         S::encode(command, &mut bytes).map_err(invalid)?;
         // A program that has dropped a version no longer tells which commands that one would misread.
         let version = S::command_version(command).max(*S::VERSIONS.start());
-        Ok(Self { bytes, version })
+        Ok(Self {
+            bytes,
+            version,
+            program_version: *S::VERSIONS.end(),
+        })
+    }
+
+    pub(super) fn untyped(bytes: Vec<u8>, version: u16) -> Self {
+        Self {
+            bytes,
+            version,
+            program_version: 0,
+        }
+    }
+
+    /// Whether it may have fields of a later version than it needs. They have their defaults, so a node may drop them.
+    fn may_have_newer_fields(&self) -> bool {
+        self.program_version > self.version
     }
 
     /// Whether the node need not check the version.
@@ -140,7 +159,7 @@ impl CommandAttempts<'_> {
             forward: self.client.inner.forward || connection.is_detour,
         };
         let founding = self.position.and_then(|position| position.session.founding);
-        let EncodedCommand { bytes, version } = self.command;
+        let EncodedCommand { bytes, version, .. } = self.command;
         let lane = &connection.link.streams.commands;
         lane.route(call, |item| {
             fields.write_machine(item, bytes, *version, founding)
@@ -155,6 +174,12 @@ impl CommandAttempts<'_> {
         written: u64,
     ) -> Attempted<MachineProposeResponse> {
         if matches!(outcome, StreamOutcome::NotStarted(_)) && Instant::now() < self.until {
+            return self.unary_attempt(connection).await;
+        }
+        // A node that denies unknown fields accepts newer ones only if it is told the program, as a unary call does.
+        if self.command.may_have_newer_fields()
+            && matches!(&outcome, StreamOutcome::Answered(Err(status)) if status.code() == Code::InvalidArgument)
+        {
             return self.unary_attempt(connection).await;
         }
         let is_overdue = matches!(outcome, StreamOutcome::Overdue(_));
@@ -180,6 +205,10 @@ impl CommandAttempts<'_> {
         let to = Arc::clone(&connection);
         let older = Arc::clone(&self.older);
         let version = self.command.version;
+        let program_version = self
+            .command
+            .may_have_newer_fields()
+            .then_some(self.command.program_version);
         let until = self.until;
         let message = MachineSubmitRequest {
             command: self.command.bytes.clone(),
@@ -189,7 +218,12 @@ impl CommandAttempts<'_> {
         };
         let attempt = Box::pin(async move {
             let leader = &client.inner.leader;
-            let request = session_request(message, founding, until);
+            let mut request = session_request(message, founding, until);
+            if let Some(version) = program_version {
+                request
+                    .metadata_mut()
+                    .insert(PROGRAM_VERSION, version.into());
+            }
             match answer_by(until, send(to.channel(), request, plain)).await {
                 Ok(reply) => Ok(client.applied(reply)),
                 Err(status) if status.code() != Code::Unimplemented || plain => {

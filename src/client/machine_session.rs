@@ -77,8 +77,8 @@ impl Session {
         command: impl Into<Vec<u8>>,
         version: u16,
     ) -> Result<MachineProposeResponse, ClientError> {
-        let bytes = command.into();
-        let mut command = SequencedCommand::new(self, EncodedCommand { bytes, version }).await?;
+        let command = EncodedCommand::untyped(command.into(), version);
+        let mut command = SequencedCommand::new(self, command).await?;
         command.send().await
     }
 }

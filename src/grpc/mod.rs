@@ -81,3 +81,5 @@ pub(crate) const READ_STREAM: &str = "/conveyor.raft.v1.MachineStreams/Read";
 pub(crate) const MAX_STREAM_ITEMS: usize = 4096;
 /// The method for watches of any state machine but the router.
 pub(crate) const WATCH_STREAM: &str = "/conveyor.raft.v1.MachineStreams/Watch";
+/// The metadata in which a typed client names the newest version of its state machine.
+pub(crate) const PROGRAM_VERSION: &str = "conveyor-raft-program-version";

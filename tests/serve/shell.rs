@@ -3,22 +3,26 @@
 #[path = "../../examples/service.rs"]
 #[allow(dead_code, reason = "only its state is used")]
 mod example;
+#[path = "../../examples/upgrade/v1.rs"]
+mod v1;
+#[path = "../../examples/upgrade/v2.rs"]
+mod v2;
 
 use std::collections::{BTreeMap, HashMap};
 use std::ffi::CString;
 use std::fs::{self, File};
 use std::process::{Command, ExitCode, Output};
 
-use conveyor_raft::client::ClientError;
+use conveyor_raft::client::{Client, ClientError, ClientOptions};
 use conveyor_raft::server::ServerBuilder;
-use conveyor_raft::{ApplyContext, InMemory, SerdeStateMachine, StateMachine};
+use conveyor_raft::{ApplyContext, InMemory, ReadConsistency, SerdeStateMachine, StateMachine};
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 
 use crate::common;
 use crate::common::processes::{BINARY, Running, Site, TIMEOUT, run, stderr, stdout};
 use crate::common::test_tier::by_tier;
-use crate::support::client::{Caller, library};
+use crate::support::client::{Caller, library, operator};
 use crate::support::metrics::until;
 
 #[derive(Clone, Default, Serialize, Deserialize)]
@@ -238,6 +242,17 @@ fn values_that_json_lacks_survive_in_both_directions() {
     assert_eq!(commands, [&json!({ "Echo": shown }); 2]);
     assert!(stdout(&run(&["wal", "dump", &data])).contains(r#"  {"Echo":{"#));
 
+    // A response of this size comes in parts.
+    let name = "long".repeat(100_000);
+    expected["by_name"] = json!({ &name: [] });
+    fs::write(site.path("input"), echo(&expected)).expect("written");
+    let (_, lines) = propose(&site, &["--file", "input"]);
+    assert!(
+        lines[0]["response"]
+            .as_str()
+            .is_some_and(|text| text.contains(&name))
+    );
+
     let deep = format!("{{\"Several\":{}{}}}", "[".repeat(200), "]".repeat(200));
     for (command, why) in [
         (
@@ -303,6 +318,9 @@ fn refused_commands_cost_no_others_and_set_the_exit_code() {
         ["applied", "invalid", "applied", "denied", "applied"]
     );
     assert_eq!((code, &lines[4]["response"]), (Some(4), &json!(3)));
+    let many = [&[r#""Unheard""#; 150][..], &[r#"{"Several":[]}"#]].concat();
+    let (code, last) = propose(&site, &many);
+    assert_eq!((code, &last[150]["response"]), (Some(1), &json!(3)));
     let index = lines[4]["index"].to_string();
     let read = call(&site, &["query", "\"all\"", "--at-least", &index, "--json"]);
     assert_eq!(json_lines(&stdout(&read))[0]["answer"], json!([1, 2, 3]));
@@ -437,6 +455,55 @@ async fn a_host_can_refuse_unknown_fields_whatever_their_value() {
     assert_eq!(query(&site, "all"), json!([2]));
     // Entries of the log are decoded without the check.
     InMemory::<Store>::decode(misspelt).expect("lenient");
+}
+
+#[tokio::test]
+async fn refusing_unknown_fields_does_not_disturb_a_held_upgrade() {
+    let _turn = common::waiting_turn();
+    let site = Site::new(3);
+    let old = |node| {
+        let builder = ServerBuilder::new(InMemory::<v1::Queue>::default).deny_unknown_fields();
+        builder.settings_file(site.config(node)).start()
+    };
+    let new = ServerBuilder::new(InMemory::<v2::Queue>::default).deny_unknown_fields();
+    let new = new.node_options(|node| node.hold_upgrades(true));
+    let started = tokio::try_join!(old(1), old(2), new.settings_file(site.config(3)).start());
+    let (first, second, third) = started.expect("started");
+    let [at_old, at_new] = [1, 3].map(|node| {
+        let mut options = ClientOptions::new([site.endpoint(node)], Some(operator(&site)));
+        options.deadline = TIMEOUT;
+        options.forward = true;
+        Client::new(options).expect("a client")
+    });
+    let push = async |client: &Client, urgent| {
+        let job = "job".to_owned();
+        let command = v2::Command::Push { job, urgent };
+        client
+            .propose_once_to::<InMemory<v2::Queue>>(&command)
+            .await
+    };
+    // The new node writes the new field into the log, which the old ones apply.
+    push(&at_new, false).await.expect("applied");
+    // Concurrent commands share a stream.
+    for _ in 0..3 {
+        let pushes = (0..10).map(|_| push(&at_old, false));
+        futures_util::future::try_join_all(pushes)
+            .await
+            .expect("applied");
+    }
+    let early = push(&at_old, true).await.expect_err("it needs version 2");
+    assert!(early.to_string().contains("version 2"), "{early}");
+    for client in [&at_old, &at_new] {
+        let misspelt = client
+            .propose_bytes(*b"\x81\xa4Push\x82\xa3job\xa1a\xa5urgnt\xc2")
+            .await;
+        let refusal = misspelt.expect_err("misspelt").to_string();
+        assert!(refusal.contains("`Push.urgnt`"), "{refusal}");
+    }
+    let node = first.node().await.expect("it runs");
+    let state = node.read(ReadConsistency::Linearizable).await;
+    assert_eq!(state.expect("read").view.jobs.len(), 31);
+    tokio::try_join!(first.stop(), second.stop(), third.stop()).expect("stopped");
 }
 
 #[tokio::test]

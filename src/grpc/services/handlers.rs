@@ -28,6 +28,8 @@ pub(super) struct ClientCommand<'a> {
     pub(super) caller: &'a Caller,
     pub(super) session: Option<InSession>,
     pub(super) bytes: &'a [u8],
+    /// The newest version of the client's state machine, or 0 if it has named none.
+    pub(super) program_version: u16,
 }
 
 /// Why a client's command is not proposed.
@@ -46,6 +48,7 @@ pub(crate) struct Handlers {
     pub(crate) open_watch: OpenWatch,
     pub(crate) checks: Vec<Arc<Check>>,
     pub(crate) field_check: Option<FieldCheck>,
+    newest_version: u16,
 }
 
 impl Handlers {
@@ -59,6 +62,7 @@ impl Handlers {
             open_watch: Watches::opener::<S>(),
             checks: Vec::new(),
             field_check: None,
+            newest_version: *S::VERSIONS.end(),
         }
     }
 
@@ -90,7 +94,10 @@ impl Handlers {
         node: &AnyNode,
         sent: ClientCommand<'_>,
     ) -> Result<Encoded, Refusal> {
-        if let Some(check) = self.field_check {
+        // A newer program's types write its new fields too. The version of the command says that they may be dropped.
+        if let Some(check) = self.field_check
+            && sent.program_version <= self.newest_version
+        {
             // After a panic of the type's own code, the decoding below refuses the command.
             let checked = guarded("decode", || check(sent.bytes)).unwrap_or(Ok(()));
             checked.map_err(Refusal::Invalid)?;

@@ -22,11 +22,11 @@ use super::handlers::{ClientCommand, Handlers, Refusal};
 use super::queries::Queries;
 use super::sessions;
 use crate::grpc::deadline::Deadline;
-use crate::grpc::founding;
 use crate::grpc::identity::Role;
 use crate::grpc::server::authorize::Roles;
 use crate::grpc::server::caller::Caller;
 use crate::grpc::status::invalid;
+use crate::grpc::{PROGRAM_VERSION, founding};
 
 // The paths of the unary calls that take the fast path.
 pub(crate) const PROPOSE: &str = "/conveyor.raft.v1.Machine/Propose";
@@ -61,6 +61,7 @@ impl MachineService {
         &self,
         caller: &Caller,
         request: &MachineSubmitRequest,
+        program_version: u16,
         deadline: Deadline,
     ) -> Result<(Option<InSession>, Encoded), Status> {
         let failed = |error| sessions::failed(&self.node, error, deadline);
@@ -76,6 +77,7 @@ impl MachineService {
             caller,
             session,
             bytes: &request.command,
+            program_version,
         };
         match self.handlers.accept(&self.node, sent) {
             Ok(encoded) => Ok((session, encoded)),
@@ -107,8 +109,11 @@ impl MachineService {
         if request.get_ref().session.is_some() {
             sessions::check_founding(&self.node, request.metadata())?;
         }
+        let named = request.metadata().get(PROGRAM_VERSION);
+        let program_version = named.and_then(|named| named.to_str().ok()?.parse().ok());
         let request = request.into_inner();
-        let (_, encoded) = self.accept(&caller, &request, deadline)?;
+        let (_, encoded) =
+            self.accept(&caller, &request, program_version.unwrap_or(0), deadline)?;
         let options = sessions::options(deadline, request.forward);
         let handling = Handling {
             may_refuse: true,

@@ -260,7 +260,7 @@ impl CommandStream {
             session: item.session,
             version: item.version,
         };
-        let (session, encoded) = machine.accept(&self.caller, &request, deadline)?;
+        let (session, encoded) = machine.accept(&self.caller, &request, 0, deadline)?;
         Ok(Proposal {
             encoded,
             session,
