@@ -1,6 +1,7 @@
 //! A replicated map in redb: the state may be larger than memory, and a restart continues from the store.
 use std::io::{BufRead, BufReader, Read};
 use std::path::Path;
+use std::sync::Arc;
 
 use conveyor_raft::state_machine::{Batch, CommandError, StoreError};
 use conveyor_raft::wal::LogOptions;
@@ -16,11 +17,28 @@ type Result<T, E = StoreError> = std::result::Result<T, E>;
 /// The command: sets a key to a value.
 pub(crate) struct Put(pub(crate) Vec<u8>, pub(crate) Vec<u8>);
 
-pub(crate) struct Map(Database);
+pub(crate) struct Map(Arc<Database>);
+
+/// The pairs at one index.
+pub(crate) struct View {
+    pairs: ReadOnlyTable<&'static [u8], &'static [u8]>,
+    /// A view can outlive the map, and redb fails the reads of a database that has been dropped. Fields are dropped in
+    /// their order, so the transaction ends before the database closes.
+    _database: Arc<Database>,
+}
+
+impl std::ops::Deref for View {
+    type Target = ReadOnlyTable<&'static [u8], &'static [u8]>;
+
+    fn deref(&self) -> &Self::Target {
+        &self.pairs
+    }
+}
 
 impl Map {
     pub(crate) fn open(file: &Path) -> Result<Self> {
-        let map = Self(Database::builder().set_cache_size(128 << 20).create(file)?);
+        let database = Database::builder().set_cache_size(128 << 20).create(file)?;
+        let map = Self(Arc::new(database));
         // The name of a new file has to be durable too.
         let file = file.canonicalize()?;
         std::fs::File::open(file.parent().ok_or("no directory")?)?.sync_all()?;
@@ -42,7 +60,7 @@ impl Map {
 impl DiskStateMachine for Map {
     type Command = Put;
     type Response = bool; // Whether the key is new.
-    type View = ReadOnlyTable<&'static [u8], &'static [u8]>;
+    type View = View;
 
     fn encode(Put(key, value): &Put, out: &mut Vec<u8>) -> Result<(), CommandError> {
         write_pair(key, value, out);
@@ -100,7 +118,10 @@ impl DiskStateMachine for Map {
     }
 
     fn view(&self) -> Result<Self::View> {
-        Ok(self.0.begin_read()?.open_table(PAIRS)?)
+        Ok(View {
+            pairs: self.0.begin_read()?.open_table(PAIRS)?,
+            _database: Arc::clone(&self.0),
+        })
     }
 
     fn export(view: &Self::View, from: &[u8], out: &mut Vec<u8>) -> Result<Option<Vec<u8>>> {

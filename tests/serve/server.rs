@@ -156,6 +156,26 @@ async fn a_stop_releases_the_store_although_the_host_keeps_the_node() {
     }
 }
 
+/// A read after a stop opens the store, and drops it again while the view lives on.
+#[test]
+fn a_view_of_the_example_outlives_its_map() {
+    use conveyor_raft::DiskStateMachine;
+    let dir = tempfile::tempdir().expect("a directory");
+    let mut map = disk::Map::open(&dir.path().join("map")).expect("opened");
+    // More than the table's root page, which redb would still have in memory.
+    let mut pairs = Vec::new();
+    for key in 0..20_u8 {
+        disk::Map::encode(&disk::Put(vec![key], vec![key; 1000]), &mut pairs).expect("encoded");
+    }
+    map.import(&mut pairs.as_slice()).expect("imported");
+    let view = map.view().expect("a view");
+    drop(map);
+    for key in 0..20_u8 {
+        let value = view.get(&[key][..]).expect("the database is open");
+        assert_eq!(value.expect("the key exists").value(), [key; 1000]);
+    }
+}
+
 #[tokio::test]
 async fn a_stopped_node_reads_its_last_state_or_nothing() {
     let _turn = common::waiting_turn();
