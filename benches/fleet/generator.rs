@@ -92,7 +92,12 @@ pub(crate) struct Fleet {
 impl Fleet {
     /// Starts a cluster and opens all connections.
     pub(crate) fn start(side: &Side, options: &Options) -> Self {
-        let servers = Servers::start(side, options);
+        let certs_program = if side.is_etcd {
+            &options.program
+        } else {
+            &side.program
+        };
+        let servers = Servers::start(side, certs_program, options.is_test);
         let (nodes, tls) = (servers.addresses.clone(), servers.tls.clone());
         let count = options.connections.max(NODES);
         let mut fleet = Self {

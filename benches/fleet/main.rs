@@ -38,6 +38,7 @@ mod outcomes;
 mod overload;
 mod placement;
 mod report;
+#[path = "../common/servers.rs"]
 mod servers;
 mod shipped;
 mod sockets;

@@ -1,18 +1,12 @@
 //! What a run measures, from its arguments and the environment. `main.rs` lists both.
 
 use std::path::{Path, PathBuf};
-use std::process::Command;
 use std::str::FromStr;
 
-const RATES: &str = "2000,3000,4500,6000,7500,9000,12000,15000,18000,21000,24000,28000,32000,36000";
+pub(crate) use crate::servers::Side;
+use crate::servers::{etcd_version, locate};
 
-/// A program, and how clients connect to it.
-pub(crate) struct Side {
-    pub(crate) name: String,
-    pub(crate) program: PathBuf,
-    pub(crate) is_etcd: bool,
-    pub(crate) has_tls: bool,
-}
+const RATES: &str = "2000,3000,4500,6000,7500,9000,12000,15000,18000,21000,24000,28000,32000,36000";
 
 pub(crate) struct Options {
     pub(crate) is_test: bool,
@@ -87,15 +81,6 @@ fn positive<T: FromStr + Default + PartialOrd>(name: &str, text: &str) -> T {
     number.unwrap_or_else(|| panic!("CONVEYOR_FLEET_{name}: {text:?} is not a positive number"))
 }
 
-/// Makes a relative path absolute, since the nodes run in another directory. A bare name is left for `PATH`.
-fn locate(program: &str) -> PathBuf {
-    if program.contains('/') {
-        std::path::absolute(program).expect("a path")
-    } else {
-        program.into()
-    }
-}
-
 /// Returns the side of that name if its program is there.
 fn side(name: &str, ours: &Path) -> Option<Side> {
     let (base, has_tls) = (name.trim_end_matches("-tls"), name.ends_with("-tls"));
@@ -127,11 +112,4 @@ fn side(name: &str, ours: &Path) -> Option<Side> {
         is_etcd: base == "etcd",
         has_tls,
     })
-}
-
-fn etcd_version(program: &Path) -> Option<String> {
-    let output = Command::new(program).arg("--version").output().ok()?;
-    let text = String::from_utf8_lossy(&output.stdout);
-    let version = text.lines().find_map(|it| it.strip_prefix("etcd Version:"));
-    version.map(|it| it.trim().to_owned())
 }

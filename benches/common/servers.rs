@@ -1,4 +1,7 @@
 //! Three server processes on this machine, with their data on the disk of the target directory.
+//!
+//! It is no part of `common/mod.rs`, which packages without rustls include too.
+#![allow(dead_code, reason = "each bench uses a part of it")]
 
 use std::fs::{self, File};
 use std::net::{Ipv4Addr, SocketAddr, TcpListener, UdpSocket};
@@ -6,15 +9,22 @@ use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Stdio};
 use std::sync::Arc;
 
+use conveyor_raft::grpc::EdgeFiles;
 use rustls::client::Resumption;
 use rustls::{ClientConfig, RootCertStore};
 use rustls_pki_types::pem::PemObject;
 use rustls_pki_types::{CertificateDer, PrivateKeyDer};
 use tempfile::TempDir;
 
-use crate::options::{Options, Side};
-
 pub(crate) const NODES: usize = 3;
+
+/// A program, and how clients connect to it.
+pub(crate) struct Side {
+    pub(crate) name: String,
+    pub(crate) program: PathBuf,
+    pub(crate) is_etcd: bool,
+    pub(crate) has_tls: bool,
+}
 
 pub(crate) struct Servers {
     /// Where clients connect.
@@ -25,19 +35,15 @@ pub(crate) struct Servers {
 }
 
 impl Servers {
-    pub(crate) fn start(side: &Side, options: &Options) -> Self {
+    /// `certs_program` is a `conveyor-raft` that makes the certificates. The nodes may not listen yet when this returns.
+    pub(crate) fn start(side: &Side, certs_program: &Path, is_test: bool) -> Self {
         let folder = tempfile::tempdir_in(env!("CARGO_TARGET_TMPDIR")).expect("a directory");
         // On a loopback address of this process, no other program takes a port before its node has started.
         let [_, a, b, c] = std::process::id().to_be_bytes();
         let host = Ipv4Addr::new(127, a + 1, b, c);
         let free = free_addresses(host, 2 * NODES);
         let (clients, peers) = free.split_at(NODES);
-        let maker = if side.is_etcd {
-            &options.program
-        } else {
-            &side.program
-        };
-        make_certificates(maker, folder.path(), host);
+        make_certificates(certs_program, folder.path(), host);
         let mut servers = Self {
             addresses: clients.to_vec(),
             tls: side.has_tls.then(|| client_config(folder.path())),
@@ -52,7 +58,7 @@ impl Servers {
                 etcd(&mut command, side, node, *listen, peers)
             } else {
                 let file = folder.join(format!("node-{node}.toml"));
-                fs::write(&file, settings(side, node, options.is_test)).expect("a file");
+                fs::write(&file, settings(side, node, is_test)).expect("a file");
                 serve(
                     command.arg("serve").arg("--config").arg(file),
                     node,
@@ -66,6 +72,17 @@ impl Servers {
             servers.processes.push(process);
         }
         servers
+    }
+
+    /// The files of a client that may write.
+    pub(crate) fn client_files(&self) -> EdgeFiles {
+        let certs = self.folder.path().join("certs");
+        EdgeFiles {
+            ca: certs.join("client-ca.pem"),
+            cert: certs.join("clients/fleet.pem"),
+            key: certs.join("clients/fleet.key"),
+            crl: None,
+        }
     }
 
     /// The user and system time of each node so far, in seconds.
@@ -119,6 +136,23 @@ pub(crate) fn processor_seconds(process: u32) -> f64 {
     let ticks = fields.split(' ').skip(11).take(2);
     let ticks: f64 = ticks.map(|it| it.parse::<f64>().expect("a number")).sum();
     ticks / rustix::param::clock_ticks_per_second() as f64
+}
+
+/// Makes a relative path absolute, since the nodes run in another directory. A bare name is left for `PATH`.
+pub(crate) fn locate(program: &str) -> PathBuf {
+    if program.contains('/') {
+        std::path::absolute(program).expect("a path")
+    } else {
+        program.into()
+    }
+}
+
+/// Returns `None` if the program is not installed.
+pub(crate) fn etcd_version(program: &Path) -> Option<String> {
+    let output = Command::new(program).arg("--version").output().ok()?;
+    let text = String::from_utf8_lossy(&output.stdout);
+    let version = text.lines().find_map(|it| it.strip_prefix("etcd Version:"));
+    version.map(|it| it.trim().to_owned())
 }
 
 /// Addresses that are free for both TCP and UDP.

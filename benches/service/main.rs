@@ -1,0 +1,165 @@
+//! A map as a service of three processes with their default settings, called by the Rust client, and beside etcd.
+//!
+//! `cargo bench --bench service` prints the table of `docs/benchmarks.md`. Each side runs with and without TLS for its
+//! clients. In each round, every side gets a new cluster, which is filled and then measured under each load. The nodes
+//! are this program, started with the command `serve`.
+//!
+//! The variables below start with `CONVEYOR_SERVICE_`.
+//!
+//! | variable | meaning | default |
+//! |---|---|---|
+//! | `CALLERS` | the calls in flight | 1,024 |
+//! | `KEYS` | the keys of the map | 300,000 |
+//! | `SECONDS` | the time for which a load is measured | 5 |
+//! | `ROUNDS` | the runs of each side, of which the median counts | 3 |
+//! | `ETCD` | the program of etcd | `etcd`, if installed |
+
+mod etcd;
+mod load;
+mod map;
+#[path = "../common/servers.rs"]
+mod servers;
+
+use std::num::NonZeroU64;
+use std::path::Path;
+use std::process::ExitCode;
+use std::time::Duration;
+
+use conveyor_raft::grpc::EdgeIdentity;
+
+use load::{Figures, LOADS, Sizes, Store};
+use servers::{Servers, Side};
+
+fn main() -> ExitCode {
+    let arguments: Vec<String> = std::env::args().skip(1).collect();
+    if arguments.first().is_some_and(|first| first == "serve") {
+        return map::serve();
+    }
+    let has = |word: &str| arguments.iter().any(|argument| argument == word);
+    // Cargo passes a filter that is meant for another bench to this one too.
+    let is_filtered = arguments.iter().any(|argument| !argument.starts_with('-'));
+    // Without `--bench`, `cargo test --benches` only checks that the bench builds.
+    if has("--bench") && (!is_filtered || has("service")) {
+        compare(has("--test"));
+    }
+    ExitCode::SUCCESS
+}
+
+fn compare(is_test: bool) {
+    let number = |name: &str, usual: u64, in_test: u64| match variable(name) {
+        Some(text) => match text.trim().parse::<NonZeroU64>() {
+            Ok(number) => number.get(),
+            Err(_) => panic!("CONVEYOR_SERVICE_{name}: {text:?} is not a positive number"),
+        },
+        None if is_test => in_test,
+        None => usual,
+    };
+    let sizes = Sizes {
+        callers: number("CALLERS", 1024, 16),
+        keys: number("KEYS", 300_000, 200),
+        duration: Duration::from_secs(number("SECONDS", 5, 0)),
+    };
+    let rounds = number("ROUNDS", 3, 1);
+
+    let sides = sides();
+    let mut runs = vec![Vec::new(); sides.len()];
+    // The sides alternate, because the speed of a shared machine drifts.
+    for round in 1..=rounds {
+        for (side, runs) in sides.iter().zip(&mut runs) {
+            println!("round {round} of {rounds}: {}", side.name);
+            runs.push(run_side(side, sizes, is_test));
+        }
+    }
+    print_table(&sides, &runs);
+}
+
+fn variable(name: &str) -> Option<String> {
+    let value = std::env::var(format!("CONVEYOR_SERVICE_{name}")).ok();
+    value.filter(|value| !value.is_empty())
+}
+
+fn sides() -> Vec<Side> {
+    let mut sides = Vec::new();
+    let mut add = |name: &str, program: &Path, is_etcd: bool| {
+        for (suffix, has_tls) in [("", false), (", TLS", true)] {
+            sides.push(Side {
+                name: format!("{name}{suffix}"),
+                program: program.to_owned(),
+                is_etcd,
+                has_tls,
+            });
+        }
+    };
+    let this_program = std::env::current_exe().expect("the path of this program");
+    add("conveyor-raft", &this_program, false);
+    let etcd = servers::locate(variable("ETCD").as_deref().unwrap_or("etcd"));
+    match servers::etcd_version(&etcd) {
+        Some(version) => add(&format!("etcd {version}"), &etcd, true),
+        None => println!("etcd is left out: install it, or name it in CONVEYOR_SERVICE_ETCD"),
+    }
+    sides
+}
+
+/// Starts a cluster of `side`, and returns its figures in the order of [`LOADS`].
+fn run_side(side: &Side, sizes: Sizes, is_test: bool) -> Vec<Figures> {
+    let certs_program = Path::new(env!("CARGO_BIN_EXE_conveyor-raft"));
+    let mut servers = Servers::start(side, certs_program, is_test);
+    let scheme = if side.has_tls { "https" } else { "http" };
+    let addresses = servers.addresses.iter();
+    let endpoints: Vec<_> = addresses
+        .map(|address| format!("{scheme}://{address}"))
+        .collect();
+    let load_identity = || EdgeIdentity::load(&servers.client_files()).expect("a certificate");
+    let identity = side.has_tls.then(load_identity);
+
+    // One thread, so that the callers leave the other cores to the nodes.
+    let mut runtime = tokio::runtime::Builder::new_current_thread();
+    let runtime = runtime.enable_all().build().expect("a runtime");
+    let figures = runtime.block_on(async {
+        if side.is_etcd {
+            let store = etcd::Etcd::connect(&endpoints, identity.as_ref()).await;
+            run_loads(store, &servers, sizes).await
+        } else {
+            run_loads(map::MapClient::new(endpoints, identity), &servers, sizes).await
+        }
+    });
+    servers.assert_running();
+    figures
+}
+
+async fn run_loads(store: impl Store, servers: &Servers, sizes: Sizes) -> Vec<Figures> {
+    load::fill(&store, sizes.keys).await;
+    let mut figures = Vec::new();
+    for load in LOADS {
+        figures.push(load.measure(&store, servers, sizes).await);
+    }
+    figures
+}
+
+/// Prints the median of each figure, and the sum of the failed calls. `runs` is indexed by side, round and load.
+fn print_table(sides: &[Side], runs: &[Vec<Vec<Figures>>]) {
+    println!(
+        "\n| load | side | calls a second | p99, ms | processor time a call at the nodes, µs | at the client, µs | \
+         failed calls |\n|---|---|---|---|---|---|---|"
+    );
+    for (position, load) in LOADS.iter().enumerate() {
+        for (side, runs) in sides.iter().zip(runs) {
+            let rounds = || runs.iter().map(|run| &run[position]);
+            let median = |figure: fn(&Figures) -> f64| {
+                let mut values: Vec<f64> = rounds().map(figure).collect();
+                values.sort_by(f64::total_cmp);
+                values[values.len() / 2]
+            };
+            println!(
+                "| {} | {} | {:.0} | {:.1} | {:.1} | {:.1} | {} |",
+                load.name,
+                side.name,
+                median(|figures| figures.calls_per_second),
+                median(|figures| figures.p99.as_secs_f64() * 1e3),
+                median(|figures| figures.node_seconds_per_call * 1e6),
+                median(|figures| figures.client_seconds_per_call * 1e6),
+                rounds().map(|figures| figures.failed).sum::<usize>(),
+            );
+        }
+    }
+}
