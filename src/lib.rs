@@ -129,6 +129,8 @@ pub mod server;
 pub mod sim;
 pub mod snapshot;
 pub mod state_machine;
+#[cfg(test)]
+mod test_recorder;
 #[cfg(feature = "testing")]
 pub mod testing;
 pub mod types;

@@ -15,19 +15,11 @@ mod commands;
 mod counter;
 #[path = "../common/medium.rs"]
 mod medium;
-#[allow(dead_code, reason = "the tests use the rest")]
-#[path = "../../tests/quic/support/memnet.rs"]
+#[path = "../../src/quic/tests/memnet.rs"]
 mod memnet;
 #[path = "../../src/types/random.rs"]
 mod random;
 mod threads;
-
-/// Where `memnet` finds its generator.
-mod common {
-    pub(crate) mod random {
-        pub(crate) use crate::random::Random;
-    }
-}
 
 use std::net::{SocketAddr, UdpSocket};
 use std::time::Duration;
@@ -38,6 +30,7 @@ use commands::Commands;
 use conveyor_raft::RaftTransport;
 use criterion::{Criterion, SamplingMode, Throughput, criterion_group, criterion_main};
 use memnet::{Link, MemNet};
+use random::Random;
 use threads::Threads;
 use tokio::runtime::Runtime;
 

@@ -23,9 +23,11 @@ use crate::core::{AppendAck, AppendStatus, Class, Message};
 use crate::network::{
     EventSink, LinkClass, LocalFacts, NetworkEvent, PeerAddress, RaftNetwork, SendOutcome,
 };
+use crate::types::random::Random;
 use crate::types::{Incarnation, LogId, NodeId, ReplicaId};
 use crate::wire::Hello;
 
+mod memnet;
 mod paused;
 
 /// Enough for a loaded machine.

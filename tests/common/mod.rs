@@ -1,6 +1,7 @@
 //! What the integration test programs share: turns of real-time tests, skipped tests, and clusters.
 #![allow(dead_code, reason = "each test program uses a part of it")]
 
+pub(crate) mod any_bytes;
 pub(crate) mod breaking_proxy;
 pub(crate) mod certs;
 pub(crate) mod clusters;
@@ -14,6 +15,8 @@ pub(crate) mod processes;
 pub(crate) mod random;
 pub(crate) mod rest;
 pub(crate) mod small_disk;
+#[path = "../../src/test_recorder.rs"]
+pub(crate) mod test_recorder;
 #[path = "../../src/types/test_tier.rs"]
 pub(crate) mod test_tier;
 #[cfg(feature = "grpc")]

@@ -105,6 +105,37 @@ async fn plain(one: &One, max_streams: u32) -> Edge {
     edge.expect("edge")
 }
 
+/// Starts a node with a [`plain`] edge, and connects to that by hand.
+async fn start_plain(max_streams: u32) -> (One, Edge, Rude) {
+    let one = One::start().await;
+    let edge = plain(&one, max_streams).await;
+    let client = Rude::connect(&edge).await;
+    (one, edge, client)
+}
+
+/// Closes the client first, since the edge would wait for its open calls.
+async fn stop_plain(one: One, edge: Edge, client: Rude) {
+    drop(client);
+    edge.shutdown().await;
+    one.stop().await;
+}
+
+async fn assert_others_are_served(one: &One) {
+    let other = one.channel(ClientRole::Reader).await;
+    summary(&other).await.expect("others go on");
+}
+
+/// The gRPC message of a request that registers a sidecar.
+fn registration(sidecar_id: &str) -> Vec<u8> {
+    let request = ProposeRequest {
+        command: Some(sidecar(sidecar_id).into()),
+        ..ProposeRequest::default()
+    };
+    let mut message = vec![0, 0, 0, 0, request.encoded_len() as u8];
+    message.extend(request.encode_to_vec());
+    message
+}
+
 const DATA: u8 = 0;
 const HEADERS: u8 = 1;
 const RST_STREAM: u8 = 3;
@@ -115,6 +146,7 @@ const CONTINUATION: u8 = 9;
 const END_STREAM: u8 = 1;
 const END_HEADERS: u8 = 4;
 const REFUSED_STREAM: u32 = 7;
+const CANCEL: [u8; 4] = 8_u32.to_be_bytes();
 const ENHANCE_YOUR_CALM: u32 = 11;
 
 /// One end of an HTTP/2 connection that keeps to no limit.
@@ -210,9 +242,7 @@ fn headers(method: &str) -> Vec<u8> {
 #[tokio::test]
 async fn streams_over_the_offered_limit_are_refused() {
     const OFFERED: u32 = 3;
-    let one = One::start().await;
-    let edge = plain(&one, OFFERED).await;
-    let mut rude = Rude::connect(&edge).await;
+    let (one, edge, mut rude) = start_plain(OFFERED).await;
     let opened: Vec<_> = (0..2 * OFFERED).map(|nth| 2 * nth + 1).collect();
     for stream in &opened {
         let block = headers("ProposeStream");
@@ -235,12 +265,8 @@ async fn streams_over_the_offered_limit_are_refused() {
     answered.sort_unstable();
     let (first, others) = opened.split_at(OFFERED as usize);
     assert_eq!((answered.as_slice(), refused.as_slice()), (first, others));
-    summary(&one.channel(ClientRole::Reader).await)
-        .await
-        .expect("others go on");
-    drop(rude);
-    edge.shutdown().await;
-    one.stop().await;
+    assert_others_are_served(&one).await;
+    stop_plain(one, edge, rude).await;
 }
 
 /// A request in one piece takes the fast path. The others go to tonic, with what was read of them.
@@ -258,12 +284,7 @@ async fn a_proposal_is_applied_once_however_its_request_is_cut_or_delayed() {
         (usize::MAX, 60),
     ];
     for (nth, (cut, pause_ms)) in cuts.into_iter().enumerate() {
-        let request = ProposeRequest {
-            command: Some(sidecar(&format!("s{nth}")).into()),
-            ..ProposeRequest::default()
-        };
-        let mut message = vec![0, 0, 0, 0, request.encoded_len() as u8];
-        message.extend(request.encode_to_vec());
+        let message = registration(&format!("s{nth}"));
         let (first, second) = message.split_at(cut.min(message.len()));
         let mut client = Rude::connect(&edge).await;
         let mut start = frame(HEADERS, END_HEADERS, 1, &headers("Propose"));
@@ -292,32 +313,22 @@ async fn a_proposal_is_applied_once_however_its_request_is_cut_or_delayed() {
 /// A node that has stalled reads a call and its cancellation together.
 #[tokio::test]
 async fn a_call_that_is_already_cancelled_is_not_started() {
-    const CANCEL: u32 = 8;
-    let one = One::start().await;
-    let edge = plain(&one, 8).await;
-    let mut client = Rude::connect(&edge).await;
+    let (one, edge, mut client) = start_plain(8).await;
     // A message in one piece takes the fast path, and one in two pieces goes to tonic.
     for (stream, cut, is_cancelled) in [(1, 0, true), (3, 9, true), (5, 9, false)] {
-        let request = ProposeRequest {
-            command: Some(sidecar(&format!("s{stream}")).into()),
-            ..ProposeRequest::default()
-        };
-        let mut message = vec![0, 0, 0, 0, request.encoded_len() as u8];
-        message.extend(request.encode_to_vec());
+        let message = registration(&format!("s{stream}"));
         let mut call = frame(HEADERS, END_HEADERS, stream, &headers("Propose"));
         call.extend(frame(DATA, 0, stream, &message[..cut]));
         call.extend(frame(DATA, END_STREAM, stream, &message[cut..]));
         if is_cancelled {
-            call.extend(frame(RST_STREAM, 0, stream, &CANCEL.to_be_bytes()));
+            call.extend(frame(RST_STREAM, 0, stream, &CANCEL));
         }
         client.0.write_all(&call).await.expect("sent");
     }
     while client.receive().await.expect("an answer").kind != DATA {}
     let state = one.node.state().await;
     assert!(state.sidecars.keys().map(String::from).eq(["s5"]));
-    drop(client);
-    edge.shutdown().await;
-    one.stop().await;
+    stop_plain(one, edge, client).await;
 }
 
 /// A compressed request goes to tonic, and a plain one takes the fast path.
@@ -392,19 +403,14 @@ async fn a_deadline_ends_a_call_on_both_ways_while_the_node_hangs() {
         assert!(begun.elapsed() >= Duration::from_millis(50));
     }
     held.let_go();
-    drop(client);
-    edge.shutdown().await;
-    one.stop().await;
+    stop_plain(one, edge, client).await;
 }
 
 /// The edge runs on this thread, so it finds all frames at once, as a node does after a stall.
 #[tokio::test]
 async fn small_messages_and_calls_that_time_out_during_a_stall_leave_the_connection_open() {
-    const CANCEL: [u8; 4] = 8_u32.to_be_bytes();
     const EMPTY_MESSAGE: [u8; 5] = [0; 5];
-    let one = One::start().await;
-    let edge = plain(&one, EdgeLimits::default().max_streams).await;
-    let mut client = Rude::connect(&edge).await;
+    let (one, edge, mut client) = start_plain(EdgeLimits::default().max_streams).await;
     client.ping().await;
     let mut all = frame(HEADERS, END_HEADERS, 1, &headers("ProposeStream"));
     all.extend(frame(DATA, 0, 1, &EMPTY_MESSAGE).repeat(5_000));
@@ -414,17 +420,12 @@ async fn small_messages_and_calls_that_time_out_during_a_stall_leave_the_connect
     }
     client.0.write_all(&all).await.expect("sent");
     client.ping().await;
-    drop(client);
-    edge.shutdown().await;
-    one.stop().await;
+    stop_plain(one, edge, client).await;
 }
 
 #[tokio::test]
 async fn a_rapid_reset_attack_closes_the_connection() {
-    const CANCEL: [u8; 4] = 8_u32.to_be_bytes();
-    let one = One::start().await;
-    let edge = plain(&one, 8).await;
-    let mut rude = Rude::connect(&edge).await;
+    let (one, edge, mut rude) = start_plain(8).await;
     // In one write, so that all are there before the first is taken; it may end in the middle of that.
     let mut all = Vec::new();
     for stream in (1..2000).step_by(2) {
@@ -449,12 +450,8 @@ async fn a_rapid_reset_attack_closes_the_connection() {
         "{ended:?}"
     );
     println!("cut off with {ended:?}");
-    summary(&one.channel(ClientRole::Reader).await)
-        .await
-        .expect("others go on");
-    drop(rude);
-    edge.shutdown().await;
-    one.stop().await;
+    assert_others_are_served(&one).await;
+    stop_plain(one, edge, rude).await;
 }
 
 #[tokio::test]
@@ -478,9 +475,7 @@ async fn too_large_headers_are_refused_and_the_connection_stays() {
 
 #[tokio::test]
 async fn endless_headers_close_the_connection() {
-    let one = One::start().await;
-    let edge = plain(&one, 8).await;
-    let mut rude = Rude::connect(&edge).await;
+    let (one, edge, mut rude) = start_plain(8).await;
     rude.send(HEADERS, 0, 1, &headers("Summary"))
         .await
         .expect("sent");
@@ -501,12 +496,8 @@ async fn endless_headers_close_the_connection() {
     }
     println!("cut off after {sent} bytes, with {ended:?}");
     assert!(sent < 32 << 20, "{sent} bytes");
-    summary(&one.channel(ClientRole::Reader).await)
-        .await
-        .expect("others go on");
-    drop(rude);
-    edge.shutdown().await;
-    one.stop().await;
+    assert_others_are_served(&one).await;
+    stop_plain(one, edge, rude).await;
 }
 
 /// Sends `frame` until the connection ends, 100,000 times at most, and reads what is answered meanwhile.
@@ -548,9 +539,7 @@ async fn floods_of_pings_and_settings_close_only_their_connection() {
 
 #[tokio::test]
 async fn occasional_pings_are_answered() {
-    let one = One::start().await;
-    let edge = plain(&one, 8).await;
-    let mut rude = Rude::connect(&edge).await;
+    let (one, edge, mut rude) = start_plain(8).await;
     for nth in 0..100_u64 {
         let payload = nth.to_be_bytes();
         rude.send(PING, 0, 0, &payload).await.expect("sent");
@@ -562,17 +551,13 @@ async fn occasional_pings_are_answered() {
         };
         assert_eq!(answer.body, payload);
     }
-    drop(rude);
-    edge.shutdown().await;
-    one.stop().await;
+    stop_plain(one, edge, rude).await;
 }
 
 /// Clients that measure the bandwidth do so.
 #[tokio::test]
 async fn a_ping_for_each_response_is_no_flood() {
-    let one = One::start().await;
-    let edge = plain(&one, 8).await;
-    let mut rude = Rude::connect(&edge).await;
+    let (one, edge, mut rude) = start_plain(8).await;
     // Most of what a connection may send at once.
     for _ in 0..950 {
         rude.ping().await;
@@ -584,9 +569,7 @@ async fn a_ping_for_each_response_is_no_flood() {
         while rude.receive().await.expect("it goes on").kind != HEADERS {}
         rude.ping().await;
     }
-    drop(rude);
-    edge.shutdown().await;
-    one.stop().await;
+    stop_plain(one, edge, rude).await;
 }
 
 /// Lets time pass at once for the edges, which run on the test's runtime.
@@ -636,9 +619,7 @@ async fn a_client_that_falls_silent_at_any_step_is_disconnected() {
 
 #[tokio::test]
 async fn a_shutdown_waits_3_s_for_a_call_that_does_not_end() {
-    let one = One::start().await;
-    let edge = plain(&one, 8).await;
-    let mut rude = Rude::connect(&edge).await;
+    let (one, edge, mut rude) = start_plain(8).await;
     let sent = rude
         .send(HEADERS, END_HEADERS, 1, &headers("Summary"))
         .await;

@@ -1,8 +1,5 @@
 //! Metrics of peers and connections.
 
-use std::collections::BTreeMap;
-use std::sync::atomic::{AtomicU64, Ordering};
-use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
 use conveyor_raft::core::Class;
@@ -11,44 +8,41 @@ use conveyor_raft::quic::{
     Credentials, DialledClass, LinkState, PeerTransport, PeerTransportStats,
 };
 use conveyor_raft::types::{Incarnation, LogId};
-use metrics::{
-    Counter, Gauge, Histogram, HistogramFn, Key, KeyName, Metadata, Recorder, SharedString, Unit,
-    set_global_recorder,
-};
 
 use crate::common::certs::{ca_of, crl};
+use crate::common::counters::counters;
 use crate::common::own_process::in_own_process;
+use crate::common::test_recorder::Figures;
 use crate::support::{Node, append, certs, mesh, options, run_of, until};
 
-/// Figures by name and labels, as `name{label=value,...}` without the prefix.
-#[derive(Clone, Default)]
-struct Seen(Arc<Mutex<BTreeMap<String, Arc<AtomicU64>>>>);
+/// Finds series by the parts of their text, which is `name{label=value,...}`.
+struct Seen(&'static Figures);
 
 impl Seen {
-    fn cell(&self, key: &Key) -> Arc<AtomicU64> {
-        let name = key.name().trim_start_matches("conveyor_raft_transport_");
-        let mut labels: Vec<_> = key
-            .labels()
-            .map(|label| format!("{}={}", label.key(), label.value()))
-            .collect();
-        labels.sort();
-        let name = format!("{name}{{{}}}", labels.join(","));
-        let mut seen = self.0.lock().expect("lock");
-        Arc::clone(seen.entry(name).or_default())
+    /// The values of the series whose text has all these parts.
+    fn values(&self, parts: &[&str]) -> Vec<u64> {
+        let mut values = Vec::new();
+        for (series, value) in self.0.all() {
+            let labels = series.labels.iter();
+            let mut labels: Vec<_> = labels
+                .map(|(name, value)| format!("{name}={value}"))
+                .collect();
+            labels.sort();
+            let text = format!("{}{{{}}}", series.name, labels.join(","));
+            if parts.iter().all(|part| text.contains(part)) {
+                values.push(value);
+            }
+        }
+        values
     }
 
-    /// The sum of those counters whose text has all these parts.
     fn sum(&self, parts: &[&str]) -> u64 {
-        let seen = self.0.lock().expect("lock");
-        let fits = |name: &str| parts.iter().all(|part| name.contains(part));
-        let fitting = seen.iter().filter(|(name, _)| fits(name));
-        fitting.map(|(_, cell)| cell.load(Ordering::Relaxed)).sum()
+        self.values(parts).iter().sum()
     }
 
-    /// How many figures have this in their text.
+    /// How many series have this in their text.
     fn names(&self, part: &str) -> usize {
-        let seen = self.0.lock().expect("lock");
-        seen.keys().filter(|name| name.contains(part)).count()
+        self.values(&[part]).len()
     }
 
     fn gauge(&self, parts: &[&str]) -> f64 {
@@ -62,41 +56,10 @@ impl Seen {
             if sum >= least {
                 return sum;
             }
-            let seen = self
-                .0
-                .lock()
-                .expect("lock")
-                .keys()
-                .cloned()
-                .collect::<Vec<_>>();
+            let seen = self.0.series();
             assert!(Instant::now() < end, "{parts:?} is {sum}: {seen:#?}");
             std::thread::sleep(Duration::from_millis(20));
         }
-    }
-}
-
-/// A histogram of which only the number of records counts.
-struct Records(Arc<AtomicU64>);
-
-impl HistogramFn for Records {
-    fn record(&self, value: f64) {
-        assert!(value > 0.0 && value < 60.0, "seconds: {value}");
-        self.0.fetch_add(1, Ordering::Relaxed);
-    }
-}
-
-impl Recorder for Seen {
-    fn describe_counter(&self, _: KeyName, _: Option<Unit>, _: SharedString) {}
-    fn describe_gauge(&self, _: KeyName, _: Option<Unit>, _: SharedString) {}
-    fn describe_histogram(&self, _: KeyName, _: Option<Unit>, _: SharedString) {}
-    fn register_counter(&self, key: &Key, _: &Metadata<'_>) -> Counter {
-        Counter::from_arc(self.cell(key))
-    }
-    fn register_gauge(&self, key: &Key, _: &Metadata<'_>) -> Gauge {
-        Gauge::from_arc(self.cell(key))
-    }
-    fn register_histogram(&self, key: &Key, _: &Metadata<'_>) -> Histogram {
-        Histogram::from_arc(Arc::new(Records(self.cell(key))))
     }
 }
 
@@ -105,8 +68,7 @@ fn metrics_of_peers_and_connections_are_recorded() {
     if !in_own_process() {
         return;
     }
-    let seen = Seen::default();
-    set_global_recorder(seen.clone()).expect("the only one");
+    let seen = Seen(counters());
     let certs = certs(&[1, 2]);
     let mut nodes = mesh(&certs, &[1, 2]);
     let two = nodes.pop().expect("two");
@@ -139,6 +101,12 @@ fn metrics_of_peers_and_connections_are_recorded() {
     for side in ["side=dialled", "side=accepted"] {
         assert_eq!(seen.wait(&with(&[hands, "class=data", side]), 1), 1);
     }
+    let handshakes = counters().last_records("transport_handshake_seconds");
+    let is_in_seconds = |value: &f64| *value > 0.0 && *value < 60.0;
+    assert!(
+        !handshakes.is_empty() && handshakes.iter().all(is_in_seconds),
+        "{handshakes:?}"
+    );
     let state = with(&["state{", "class=data"]);
     assert_eq!(seen.gauge(&state), 3.0, "up");
     assert_eq!(
@@ -225,8 +193,7 @@ fn ended_connections_stay_in_the_counters_and_leave_the_gauges() {
     if !in_own_process() {
         return;
     }
-    let seen = Seen::default();
-    set_global_recorder(seen.clone()).expect("the only one");
+    let seen = Seen(counters());
     let certs = certs(&[1, 2]);
     let [mut one, two] = [1, 2].map(|id| Node::patient(&certs, id));
     let (prev, mut sent) = (LogId::new(1, 0), 0);
@@ -252,8 +219,7 @@ fn refusals_queues_and_the_dates_of_reloaded_credentials_are_exported() {
     if !in_own_process() {
         return;
     }
-    let seen = Seen::default();
-    set_global_recorder(seen.clone()).expect("the only one");
+    let seen = Seen(counters());
     let certs = certs(&[1, 2]);
     let [mut one, two] = [1, 2].map(|id| Node::patient(&certs, id));
     let (ca, own) = (certs.ca.peer_ca(), &certs.nodes[0].peer);

@@ -6,7 +6,7 @@ use std::sync::{Arc, mpsc};
 use super::drivers::{Drivers, Recording, led};
 use super::failures::Alone;
 use super::members::change;
-use super::watching::{Figures, drain};
+use super::watching::drain;
 use crate::core::Change;
 use crate::error::ChangeError;
 use crate::labels::NodeLabels;
@@ -14,6 +14,7 @@ use crate::node::event_loop;
 use crate::node::events::NodeEvent;
 use crate::node::metrics::leases::LeaseMetrics;
 use crate::node::start::threads::Snapshotters;
+use crate::test_recorder::Figures;
 use crate::types::NodeId;
 use crate::wal::Memory;
 

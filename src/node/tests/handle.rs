@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use tokio::time::{Instant, sleep};
 
-use super::watching::{Figures, at_once};
+use super::watching::at_once;
 use crate::config::limits;
 use crate::core::{Configuration, RaftRole};
 use crate::entry::frame;
@@ -27,6 +27,7 @@ use crate::node::{ChangeOptions, PeerStatus, PipelineTicket, ProposeOptions, Raf
 use crate::node::{ReadConsistency, ReadOptions};
 use crate::quic::{RaftTransport, TransportOptions, certs};
 use crate::router::{RouterCommand, RouterStateMachine as Router};
+use crate::test_recorder::Figures;
 use crate::types::{EntryKind, Incarnation, LogId, NodeId, ReplicaId};
 
 const MINUTE: Duration = Duration::from_secs(60);

@@ -4,13 +4,13 @@ use std::sync::Arc;
 
 use super::drivers::Drivers;
 use super::failures::Alone;
-use super::watching::Figures;
 use crate::config::Budgets;
 use crate::error::{ChangeError, TransferError};
 use crate::node::metrics::DriverMetrics;
 use crate::node::metrics::transfers::Transfer;
 use crate::node::status::PublishedStatus;
 use crate::node::{NodeEvent, SnapshotCounters};
+use crate::test_recorder::Figures;
 use crate::types::LogId;
 use crate::wal::{DiskRoom, SyncPolicy};
 

@@ -3,7 +3,7 @@
 use super::drivers::{Drivers, arrival, led, with_leader};
 use super::quarantine::{commit, equal, restart};
 use super::snapshots::receive;
-use super::watching::{Figures, drain};
+use super::watching::drain;
 use crate::core::{
     Class, Configuration, FEATURES, Heartbeat, Message, SnapshotOffer, SnapshotStatus,
 };
@@ -14,6 +14,7 @@ use crate::node::events::NodeEvent;
 use crate::node::inbox::Request;
 use crate::node::start::one_thread::CLUSTER;
 use crate::snapshot::{REPLICA_FORMAT, SnapshotHead, SnapshotOptions, StoredSnapshot};
+use crate::test_recorder::Figures;
 use crate::types::{ClusterId, Incarnation, LogId, LogIndex, Micros, NodeId};
 use crate::wal::{Crash, Files, SyncPolicy};
 

@@ -1,12 +1,7 @@
 //! Watches, events and metrics of a node.
 
-use std::collections::BTreeMap;
 use std::pin::pin;
-use std::sync::atomic::{AtomicU64, Ordering};
-use std::sync::{Arc, Mutex};
 use std::task::{Context, Poll, Waker};
-
-use metrics::{Counter, Gauge, Histogram, Key, KeyName, Metadata, SharedString, Unit};
 
 use super::drivers::{Drivers, led};
 use crate::core::RaftRole;
@@ -17,6 +12,7 @@ use crate::node::metrics::proposals::PROPOSE_NAMES;
 use crate::node::metrics::transfers::TRANSFERS_NAME;
 use crate::node::metrics::{NodeMetrics, READS_NAME, ROOM_NAMES};
 use crate::node::{NodeView, NodeWatch};
+use crate::test_recorder::Figures;
 
 const SECOND: u64 = 1_000_000;
 
@@ -164,57 +160,6 @@ fn drain_to_end(events: &mut NodeEvents) -> usize {
         heard += 1;
     }
     heard
-}
-
-/// Keeps every figure by name and labels, the node's number first: `1` or `1/sent`. Of a histogram,
-/// how often something was recorded.
-#[derive(Default)]
-pub(super) struct Figures(Mutex<BTreeMap<(String, String), Arc<AtomicU64>>>);
-
-impl Figures {
-    fn cell(&self, key: &Key) -> Arc<AtomicU64> {
-        let labels: Vec<_> = key.labels().map(|label| label.value()).collect();
-        let mut all = self.0.lock().expect("figures");
-        let key = (key.name().to_owned(), labels.join("/"));
-        Arc::clone(all.entry(key).or_default())
-    }
-
-    pub(super) fn of(&self, name: &str, labels: impl ToString) -> u64 {
-        let all = self.0.lock().expect("figures");
-        let key = (format!("conveyor_raft_{name}"), labels.to_string());
-        all.get(&key).expect(name).load(Ordering::Relaxed)
-    }
-
-    pub(super) fn gauge(&self, name: &str, labels: impl ToString) -> f64 {
-        f64::from_bits(self.of(name, labels))
-    }
-}
-
-/// How often something was recorded.
-struct Times(Arc<AtomicU64>);
-
-impl metrics::HistogramFn for Times {
-    fn record(&self, _: f64) {
-        self.0.fetch_add(1, Ordering::Relaxed);
-    }
-}
-
-impl metrics::Recorder for Figures {
-    fn describe_counter(&self, _: KeyName, _: Option<Unit>, _: SharedString) {}
-    fn describe_gauge(&self, _: KeyName, _: Option<Unit>, _: SharedString) {}
-    fn describe_histogram(&self, _: KeyName, _: Option<Unit>, _: SharedString) {}
-
-    fn register_counter(&self, key: &Key, _: &Metadata<'_>) -> Counter {
-        Counter::from_arc(self.cell(key))
-    }
-
-    fn register_gauge(&self, key: &Key, _: &Metadata<'_>) -> Gauge {
-        Gauge::from_arc(self.cell(key))
-    }
-
-    fn register_histogram(&self, key: &Key, _: &Metadata<'_>) -> Histogram {
-        Histogram::from_arc(Arc::new(Times(self.cell(key))))
-    }
 }
 
 #[test]

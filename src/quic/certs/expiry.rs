@@ -159,12 +159,8 @@ fn expiry_level(until: u64, now: u64) -> ExpiryLevel {
 
 #[cfg(test)]
 mod tests {
-    use std::sync::atomic::{AtomicU64, Ordering};
-    use std::sync::{Arc, Mutex};
-
-    use metrics::{Key, KeyName, Metadata, Recorder, SharedString, Unit};
-
     use super::*;
+    use crate::test_recorder::Figures;
 
     fn at(days: u64) -> UnixTime {
         UnixTime::since_unix_epoch(Duration::from_secs(days * DAY))
@@ -193,51 +189,19 @@ mod tests {
         assert_eq!(said, wanted);
     }
 
-    /// Gauges with the label `node` = 7: by their other label.
-    #[derive(Default)]
-    struct Gauges(Mutex<BTreeMap<String, Arc<AtomicU64>>>);
-
-    impl Recorder for Gauges {
-        fn describe_counter(&self, _: KeyName, _: Option<Unit>, _: SharedString) {}
-        fn describe_gauge(&self, _: KeyName, _: Option<Unit>, _: SharedString) {}
-        fn describe_histogram(&self, _: KeyName, _: Option<Unit>, _: SharedString) {}
-        fn register_counter(&self, _: &Key, _: &Metadata<'_>) -> metrics::Counter {
-            metrics::Counter::noop()
+    /// Returns the gauges that have a value, in days and by their `label`. All must be gauges of `name` at node 7.
+    fn shown_days(figures: &Figures, name: &str, label: &str) -> Vec<(String, u64)> {
+        let mut shown = Vec::new();
+        for (series, bits) in figures.all() {
+            assert_eq!(format!("conveyor_raft_{}", series.name), name);
+            let labels = BTreeMap::from_iter(series.labels);
+            assert_eq!(labels["node"], "7");
+            let seconds = f64::from_bits(bits);
+            if !seconds.is_nan() {
+                shown.push((labels[label].clone(), seconds as u64 / DAY));
+            }
         }
-        fn register_gauge(&self, key: &Key, _: &Metadata<'_>) -> metrics::Gauge {
-            let other = match key.name() {
-                GAUGE => "cert",
-                AGE => "crl",
-                name => panic!("{name}"),
-            };
-            let label = |name: &str| {
-                let mut labels = key.labels();
-                let label = labels.find(|label| label.key() == name);
-                label.expect("label").value().to_owned()
-            };
-            assert_eq!(label("node"), "7");
-            let mut gauges = self.0.lock().expect("lock");
-            let gauge = gauges.entry(label(other)).or_default();
-            metrics::Gauge::from_arc(Arc::clone(gauge))
-        }
-        fn register_histogram(&self, _: &Key, _: &Metadata<'_>) -> metrics::Histogram {
-            metrics::Histogram::noop()
-        }
-    }
-
-    impl Gauges {
-        /// Returns the gauges that have a value, in days.
-        fn days(&self) -> Vec<(String, u64)> {
-            let gauges = self.0.lock().expect("lock");
-            let values = gauges.iter().map(|(name, value)| {
-                let value = f64::from_bits(value.load(Ordering::Relaxed));
-                (name.clone(), value)
-            });
-            let numbers = values.filter(|(_, value)| !value.is_nan());
-            numbers
-                .map(|(name, value)| (name, value as u64 / DAY))
-                .collect()
-        }
+        shown
     }
 
     fn days(all: &[(&str, u64)]) -> Vec<(String, u64)> {
@@ -253,7 +217,8 @@ mod tests {
     /// A CA is rotated twice, each time with two in the bundle for a while.
     #[test]
     fn each_certificate_in_force_has_a_gauge_of_its_end_and_no_other() {
-        let (gauges, mut expiry) = (Gauges::default(), ExpiryMonitor::default());
+        let gauges = Figures::default();
+        let mut expiry = ExpiryMonitor::default();
         for round in 0..2 {
             let (old, new) = (100 + round, 101 + round);
             for ends in [
@@ -264,14 +229,15 @@ mod tests {
                 let look =
                     || expiry.look(NodeLabels::new(Default::default(), 7), &dates(ends), at(1));
                 metrics::with_local_recorder(&gauges, look);
-                assert_eq!(gauges.days(), days(ends));
+                assert_eq!(shown_days(&gauges, GAUGE, "cert"), days(ends));
             }
         }
     }
 
     #[test]
     fn each_revocation_list_in_force_has_a_gauge_of_its_age_and_no_other() {
-        let (gauges, mut expiry) = (Gauges::default(), ExpiryMonitor::default());
+        let gauges = Figures::default();
+        let mut expiry = ExpiryMonitor::default();
         for today in [5, 7] {
             for (issued, ages) in [
                 // A list from the future has age 0.
@@ -289,7 +255,7 @@ mod tests {
                     )
                 };
                 metrics::with_local_recorder(&gauges, look);
-                assert_eq!(gauges.days(), days(ages));
+                assert_eq!(shown_days(&gauges, AGE, "crl"), days(ages));
             }
         }
     }

@@ -1,22 +1,19 @@
 //! The dialer and the acceptor of node 1 against a scripted node 2, over sockets in memory and under a paused clock.
 
-use std::collections::{HashMap, HashSet};
-use std::io::{self, IoSliceMut};
+use std::collections::HashSet;
 use std::net::SocketAddr;
-use std::pin::Pin;
-use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
-use std::sync::{Arc, Mutex};
-use std::task::{Context, Poll, ready};
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, SystemTime};
 
 use bytes::Bytes;
 use quinn::crypto::rustls::HandshakeData;
-use quinn::udp::{RecvMeta, Transmit};
-use quinn::{AsyncUdpSocket, Connection, Endpoint, RecvStream, SendStream, UdpPoller};
+use quinn::{Connection, Endpoint, RecvStream, SendStream};
 use rustls::pki_types::UnixTime;
-use tokio::sync::mpsc::{UnboundedReceiver, UnboundedSender, unbounded_channel};
+use tokio::sync::mpsc::{UnboundedReceiver, unbounded_channel};
 use tokio::time::{Instant, sleep, timeout};
 
+use super::memnet::MemNet;
 use super::{hello, options};
 use crate::concurrency::lock;
 use crate::core::{Class, Message, SnapshotChunk};
@@ -43,72 +40,14 @@ use crate::wire::{CloseCode, Hello, SLOW_RETRY};
 const MOMENT: Duration = Duration::from_millis(40);
 const MINUTE: Duration = Duration::from_secs(60);
 
-type Datagram = (SocketAddr, Vec<u8>);
-
-#[derive(Debug, Default)]
-struct Net {
-    inboxes: Mutex<HashMap<SocketAddr, UnboundedSender<Datagram>>>,
-    /// QUIC's Retry packets, by which an acceptor validates an address.
-    retries: AtomicUsize,
-}
-
-#[derive(Debug)]
-struct Socket(Arc<Net>, SocketAddr, Mutex<UnboundedReceiver<Datagram>>);
-
 fn at(port: u16) -> SocketAddr {
     SocketAddr::from(([127, 0, 0, 1], port))
-}
-
-fn socket(net: &Arc<Net>, port: u16) -> Arc<Socket> {
-    let (sender, inbox) = unbounded_channel();
-    lock(&net.inboxes).insert(at(port), sender);
-    Arc::new(Socket(Arc::clone(net), at(port), Mutex::new(inbox)))
-}
-
-#[derive(Debug)]
-struct Writable;
-
-impl UdpPoller for Writable {
-    fn poll_writable(self: Pin<&mut Self>, _: &mut Context<'_>) -> Poll<io::Result<()>> {
-        Poll::Ready(Ok(()))
-    }
-}
-
-impl AsyncUdpSocket for Socket {
-    fn create_io_poller(self: Arc<Self>) -> Pin<Box<dyn UdpPoller>> {
-        Box::pin(Writable)
-    }
-
-    fn try_send(&self, transmit: &Transmit<'_>) -> io::Result<()> {
-        let is_retry = transmit.contents[0] & 0xb0 == 0xb0;
-        self.0.retries.fetch_add(is_retry.into(), Ordering::Relaxed);
-        if let Some(inbox) = lock(&self.0.inboxes).get(&transmit.destination) {
-            let _ = inbox.send((self.1, transmit.contents.to_vec()));
-        }
-        Ok(())
-    }
-
-    fn poll_recv(
-        &self,
-        cx: &mut Context<'_>,
-        bufs: &mut [IoSliceMut<'_>],
-        meta: &mut [RecvMeta],
-    ) -> Poll<io::Result<usize>> {
-        let (from, bytes) = ready!(lock(&self.2).poll_recv(cx)).ok_or(io::ErrorKind::BrokenPipe)?;
-        bufs[0][..bytes.len()].copy_from_slice(&bytes);
-        (meta[0].addr, meta[0].len, meta[0].stride) = (from, bytes.len(), bytes.len());
-        Poll::Ready(Ok(1))
-    }
-
-    fn local_addr(&self) -> io::Result<SocketAddr> {
-        Ok(self.1)
-    }
 }
 
 /// Node 1, at port 1.
 struct LocalNode {
     certs: GeneratedCerts,
-    net: Arc<Net>,
+    net: MemNet,
     shared: Arc<Shared>,
     endpoint: Endpoint,
     peer: Arc<Peer>,
@@ -125,7 +64,8 @@ struct Call {
 impl LocalNode {
     fn new() -> Self {
         let certs = generate("test", &[1, 2], &[]).expect("certificates");
-        let (net, mut options) = (Arc::default(), options(&certs, 1));
+        let net = MemNet::default();
+        let mut options = options(&certs, 1);
         options.facts.genesis = Incarnation([7; 16]);
         options.strict_expiry = true;
         let (sender, events) = unbounded_channel();
@@ -133,8 +73,8 @@ impl LocalNode {
             batch.drain(..).for_each(|it| drop(sender.send(it)))
         };
         let shared = Shared::new(&options, Default::default(), Arc::new(sink));
-        let endpoint =
-            new_endpoint(&options, Default::default(), socket(&net, 1), None).expect("an endpoint");
+        let endpoint = new_endpoint(&options, Default::default(), net.socket(at(1)), None)
+            .expect("an endpoint");
         let peer = shared.peer(2);
         Self {
             certs,
@@ -148,7 +88,7 @@ impl LocalNode {
 
     /// Node 2, with a window that a frame of 64 KiB fills.
     fn listen(&self, port: u16) -> RawEnd {
-        let end = RawEnd::over(options(&self.certs, 2), socket(&self.net, port));
+        let end = RawEnd::over(options(&self.certs, 2), self.net.socket(at(port)));
         end.expect("an endpoint").adjusted(|config| {
             config.stream_receive_window(16_384_u32.into());
         })
@@ -432,7 +372,7 @@ async fn a_busy_acceptor_validates_addresses_and_a_full_one_admits_only_members(
         let room = local.shared.handshakes[0].try_acquire_many(pending as u32);
         let _taken = room.expect("every handshake has returned its permit");
         let dialled = from.dial(at(1), 1, LinkClass::Control).await;
-        let retried = local.net.retries.swap(0, Ordering::Relaxed);
+        let retried = local.net.take_retries();
         assert_eq!((dialled.is_ok(), retried), (admitted, retries), "{pending}");
         sleep(HELLO_TIMEOUT + MOMENT).await;
     }
@@ -474,7 +414,7 @@ async fn with_too_many_connections_only_a_member_is_admitted_until_its_certifica
         (&member, true, 1),
     ] {
         let dialled = from.dial(at(1), 1, LinkClass::Control).await;
-        let retried = local.net.retries.swap(0, Ordering::Relaxed);
+        let retried = local.net.take_retries();
         assert_eq!((dialled.is_ok(), retried), (admitted, retries));
         open.push(dialled);
     }

@@ -1,7 +1,6 @@
 //! Nodes that refuse calls: with an unreadable entry, or a driver that is held up or panics.
 
 use std::future::Future;
-use std::io::{Read, Write};
 use std::pin::Pin;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Condvar, Mutex};
@@ -13,11 +12,11 @@ use conveyor_raft::network::{LocalFacts, PeerAddress, RaftNetwork, SendOutcome};
 use conveyor_raft::node::ReadConsistency;
 use conveyor_raft::quic::RaftTransport;
 use conveyor_raft::quic::certs::GeneratedCerts;
-use conveyor_raft::state_machine::{ApplyContext, CommandError, Frozen, RestoreError};
 use conveyor_raft::types::{NodeId, ReplicaId};
-use conveyor_raft::{Cluster, RaftConfig, RaftNode, RouterStateMachine, StateMachine};
+use conveyor_raft::{Cluster, RaftConfig, RaftNode, RouterStateMachine};
 use tokio::runtime::Handle;
 
+use crate::common::any_bytes::AnyBytes;
 use crate::common::clusters::until;
 
 fn cluster(certs: &GeneratedCerts, dir: &tempfile::TempDir) -> Cluster {
@@ -25,55 +24,13 @@ fn cluster(certs: &GeneratedCerts, dir: &tempfile::TempDir) -> Cluster {
     Cluster::single(dir.path().join("data"), credentials)
 }
 
-/// A state machine whose commands are no router's.
-struct Foreign;
-
-impl StateMachine for Foreign {
-    type Command = ();
-    type Response = ();
-    type View = ();
-
-    fn encode((): &(), out: &mut Vec<u8>) -> Result<(), CommandError> {
-        out.extend([0xff; 9]);
-        Ok(())
-    }
-
-    fn decode(_: &[u8]) -> Result<(), CommandError> {
-        Ok(())
-    }
-
-    fn apply(&mut self, _: &ApplyContext, (): ()) {}
-
-    fn view(&self) -> Arc<()> {
-        Arc::new(())
-    }
-
-    fn freeze(&self) -> Box<dyn Frozen> {
-        Box::new(Self)
-    }
-
-    fn restore(&mut self, _: &mut dyn Read) -> Result<(), RestoreError> {
-        Ok(())
-    }
-
-    fn digest(&self) -> u128 {
-        0
-    }
-}
-
-impl Frozen for Foreign {
-    fn write(self: Box<Self>, _: &mut dyn Write) -> std::io::Result<()> {
-        Ok(())
-    }
-}
-
 /// A node with a committed entry that its state machine cannot read.
 pub(crate) async fn quarantined(certs: &GeneratedCerts, dir: &tempfile::TempDir) -> RaftNode {
     let config = RaftConfig::default;
-    let foreign = RaftNode::new(config(), Foreign, cluster(certs, dir)).await;
+    let foreign = RaftNode::new(config(), AnyBytes, cluster(certs, dir)).await;
     let foreign = foreign.expect("starts");
     until("a leader", || foreign.is_leader()).await;
-    foreign.propose(()).await.expect("applied");
+    foreign.propose(vec![0xff; 9]).await.expect("applied");
     foreign.shutdown().await;
     drop(foreign);
     let node = RaftNode::new(config(), RouterStateMachine::new(), cluster(certs, dir)).await;

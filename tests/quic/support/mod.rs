@@ -16,11 +16,13 @@ use conveyor_raft::types::{EntryKind, Incarnation, LogId, NodeId};
 use quinn::AsyncUdpSocket;
 
 use crate::common::clusters;
+use crate::common::random::Random;
 use crate::common::rest::Rest;
 
 pub(crate) mod cluster;
 pub(crate) mod forwards;
 pub(crate) mod logs;
+#[path = "../../../src/quic/tests/memnet.rs"]
 pub(crate) mod memnet;
 pub(crate) mod messages;
 pub(crate) mod raw;

@@ -1,71 +1,15 @@
 //! A cluster with an entry that its state machine cannot decode.
 
-use std::io::{Read, Write};
-use std::sync::Arc;
 use std::time::Duration;
 
 use conveyor_raft::quic::CredentialFiles;
-use conveyor_raft::state_machine::{ApplyContext, CommandError, Frozen, RestoreError};
 use conveyor_raft::wal::LogOptions;
-use conveyor_raft::{
-    Certainty, Cluster, Credentials, ProposeOptions, RaftConfig, RaftNode, StateMachine,
-};
+use conveyor_raft::{Certainty, Cluster, Credentials, ProposeOptions, RaftConfig, RaftNode};
 
+use crate::common::any_bytes::AnyBytes;
 use crate::common::processes::Site;
 
-/// Takes any bytes for a command, and has no state. Answers with the entry's index.
-struct Anything;
-
-impl StateMachine for Anything {
-    type Command = Vec<u8>;
-    type Response = u64;
-    type View = ();
-
-    fn encode(command: &Vec<u8>, out: &mut Vec<u8>) -> Result<(), CommandError> {
-        out.extend_from_slice(command);
-        Ok(())
-    }
-
-    fn decode(payload: &[u8]) -> Result<Vec<u8>, CommandError> {
-        Ok(payload.to_vec())
-    }
-
-    fn apply(&mut self, context: &ApplyContext, _: Vec<u8>) -> u64 {
-        context.index
-    }
-
-    fn encode_response(index: &u64) -> Option<Vec<u8>> {
-        Some(index.to_le_bytes().into())
-    }
-
-    fn decode_response(bytes: &[u8]) -> Option<u64> {
-        bytes.try_into().ok().map(u64::from_le_bytes)
-    }
-
-    fn view(&self) -> Arc<()> {
-        Arc::new(())
-    }
-
-    fn freeze(&self) -> Box<dyn Frozen> {
-        Box::new(Self)
-    }
-
-    fn restore(&mut self, _: &mut dyn Read) -> Result<(), RestoreError> {
-        Ok(())
-    }
-
-    fn digest(&self) -> u128 {
-        0
-    }
-}
-
-impl Frozen for Anything {
-    fn write(self: Box<Self>, _: &mut dyn Write) -> std::io::Result<()> {
-        Ok(())
-    }
-}
-
-async fn start(site: &Site, id: u64) -> RaftNode<Anything> {
+async fn start(site: &Site, id: u64) -> RaftNode<AnyBytes> {
     let certs = site.path("certs");
     let credentials = Credentials::load(&CredentialFiles {
         ca: certs.join("peer-ca.pem"),
@@ -90,7 +34,7 @@ async fn start(site: &Site, id: u64) -> RaftNode<Anything> {
     };
     let node = RaftNode::builder(config).log(log);
     let cluster = cluster.client_endpoint(site.endpoint(id));
-    node.start(Anything, cluster).await.expect("starts")
+    node.start(AnyBytes, cluster).await.expect("starts")
 }
 
 /// Founds the cluster of `site`, commits such an entry on all nodes, and stops them. Its index.

@@ -1,5 +1,8 @@
 //! A network in memory under quinn: loss, delay, reordering, duplicates, bandwidth, MTU and cuts, seeded and set
 //! for each direction of each link.
+//!
+//! The integration tests and a bench include this file by its path. Its parent module must import `Random`.
+#![allow(dead_code, reason = "each program uses a part of it")]
 
 use std::collections::{BTreeMap, HashMap};
 use std::future::Future;
@@ -14,7 +17,7 @@ use quinn::udp::{RecvMeta, Transmit};
 use quinn::{AsyncUdpSocket, UdpPoller};
 use tokio::time::{Instant, Sleep};
 
-use crate::common::random::Random;
+use super::Random;
 
 /// What becomes of datagrams on the way from one address to another.
 #[derive(Clone, Copy, Debug)]
@@ -73,10 +76,14 @@ struct State {
     random: Random,
     placed: u64,
     lost: u64,
+    retries: usize,
 }
 
 impl State {
     fn carry(&mut self, from: SocketAddr, to: SocketAddr, bytes: &[u8]) {
+        // A long header of type 3. The bit between them may be greased.
+        let is_retry = bytes.first().is_some_and(|first| first & 0xb0 == 0xb0);
+        self.retries += usize::from(is_retry);
         let link = *self.links.get(&(from, to)).unwrap_or(&self.all);
         if link.cut || bytes.len() > link.mtu || self.random.below(1_000_000) < link.lost_ppm {
             self.lost += 1;
@@ -140,6 +147,11 @@ impl MemNet {
     /// Datagrams that it lost.
     pub(crate) fn lost(&self) -> u64 {
         self.lock().lost
+    }
+
+    /// The number of QUIC's Retry packets since the last call. An acceptor sends them to validate an address.
+    pub(crate) fn take_retries(&self) -> usize {
+        std::mem::take(&mut self.lock().retries)
     }
 
     pub(crate) fn socket(&self, local: SocketAddr) -> Arc<dyn AsyncUdpSocket> {
