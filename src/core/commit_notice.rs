@@ -15,7 +15,7 @@ const LINGER: Micros = 500;
 
 impl Peer {
     /// A message was sent that lets the peer commit up to `index`.
-    pub(super) fn told(&mut self, index: LogIndex) {
+    pub(super) fn note_commit_sent(&mut self, index: LogIndex) {
         self.told_commit = self.told_commit.max(index);
         self.notice_at = None;
     }

@@ -142,7 +142,7 @@ impl Configuration {
 
 impl RaftCore {
     /// The packed [`Support`] of this node.
-    pub(crate) fn knows_level(&self) -> u32 {
+    pub(crate) fn packed_support(&self) -> u32 {
         self.features.1
     }
 

@@ -186,7 +186,7 @@ impl RaftCore {
             digest,
         };
         peer.control_seq += 1;
-        peer.told(heartbeat.commit);
+        peer.note_commit_sent(heartbeat.commit);
         self.send(node, Message::Heartbeat(heartbeat), None, out);
     }
 
@@ -389,7 +389,7 @@ impl RaftCore {
             return;
         };
         peer.data_seq += 1;
-        peer.told(self.commit.min(last));
+        peer.note_commit_sent(self.commit.min(last));
         peer.sent(
             Inflight {
                 seq,

@@ -39,9 +39,12 @@ pub(super) struct Peer {
     /// Numbers of the next append and heartbeat in their epochs.
     pub(super) data_seq: u64,
     pub(super) control_seq: u64,
-    /// Up to here its log durably equals the leader's. It is 0 until the peer has acknowledged an append in this term.
+    /// The peer has durably stored the leader's log up to this index, so it counts towards the commit of those entries.
+    /// Only acknowledgements raise it. It returns to 0 with a new term, another incarnation or a repair of the peer's
+    /// log, and never falls otherwise.
     pub(super) match_index: LogIndex,
-    /// The first entry of the next append. While appends are pipelined, it is above `match_index`.
+    /// The first entry of the next append; at least 1. While the leader probes, it is a guess that conflicts lower. In
+    /// `Replicate` it is above `match_index`, and the entries between the two are in flight.
     pub(super) next: LogIndex,
     pub(super) progress: Progress,
     pub(super) window: Window,
@@ -230,7 +233,10 @@ impl Peer {
     ) {
         match &mut self.progress {
             Progress::Probe { outstanding } => *outstanding = Some((append.seq, retry_at)),
-            Progress::Replicate => self.next = last + 1,
+            Progress::Replicate => {
+                debug_assert!(self.next > self.match_index);
+                self.next = last + 1;
+            }
             Progress::Snapshot { .. } => {}
         }
         self.window.sent(append, last < end);

@@ -140,7 +140,7 @@ impl<M: Medium, N: RaftNetwork> Driver<M, N> {
             snapshots,
             auto_join,
         } = parts;
-        shared.declare();
+        shared.declare_budgets();
         shared.set_commit(core.commit());
         let proposals = Proposals::new(shared.budgets.queued);
         let applying = Applying::after(core.applied());

@@ -79,10 +79,18 @@ pub(super) fn tuning(options: &TransportOptions, congestion: CongestionControl) 
     }
 }
 
+/// A node accepts so many bytes more than it sends. On loopback, that makes 65,527, the largest payload that QUIC allows.
+const RECEIVE_HEADROOM: u16 = 27;
+/// Ethernet's MTU of 1500 less the headers of IPv4 and UDP. Any peer may send that much.
+const MIN_RECEIVED_PAYLOAD: u16 = 1472;
+
 /// The largest datagram that can be received.
 pub(super) fn payload(options: &TransportOptions) -> u16 {
     match options.mtu() {
         Mtu::Route => JUMBO_MTU,
-        other => other.bound().saturating_add(27).max(1472),
+        other => other
+            .bound()
+            .saturating_add(RECEIVE_HEADROOM)
+            .max(MIN_RECEIVED_PAYLOAD),
     }
 }

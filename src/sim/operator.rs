@@ -290,7 +290,7 @@ impl<W: Workload> World<W> {
     pub(crate) fn all_know(&self, configuration: &Configuration, level: u32) -> bool {
         let knows = |host: &Host<W::Machine>| {
             let core = host.process.as_deref().map(|process| process.driver.core());
-            core.is_some_and(|core| core.knows_level() >= level)
+            core.is_some_and(|core| core.packed_support() >= level)
         };
         configuration.members().all(|member| {
             let mut hosts = self.hosts.iter();

@@ -231,7 +231,7 @@ pub(crate) fn write<F: Files>(
         all: crc32fast::Hasher::new(),
         failed: false,
     };
-    out.put(&head.encode())?;
+    out.write_bytes(&head.encode())?;
     state.write(&mut out)?;
     out.finish()
 }
@@ -250,7 +250,7 @@ struct ChunkWriter<'a, F> {
 }
 
 impl<F: Files> ChunkWriter<'_, F> {
-    fn put(&mut self, bytes: &[u8]) -> io::Result<()> {
+    fn write_bytes(&mut self, bytes: &[u8]) -> io::Result<()> {
         if std::mem::replace(&mut self.failed, true) {
             return Err(io::Error::other("an earlier write failed"));
         }
@@ -267,7 +267,7 @@ impl<F: Files> ChunkWriter<'_, F> {
         let (head, body) = chunk.split_at_mut(CHUNK_HEAD);
         self.all.update(body);
         head.copy_from_slice(&chunk_head(body));
-        let result = self.put(&chunk);
+        let result = self.write_bytes(&chunk);
         chunk.truncate(CHUNK_HEAD);
         self.chunk = chunk;
         result
@@ -278,7 +278,7 @@ impl<F: Files> ChunkWriter<'_, F> {
             self.put_chunk()?;
         }
         let all = std::mem::take(&mut self.all).finalize();
-        self.put(&end_mark(all))?;
+        self.write_bytes(&end_mark(all))?;
         Ok(SnapshotSum {
             len: self.at,
             hash: finished(self.whole),

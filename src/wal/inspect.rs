@@ -215,7 +215,7 @@ impl<F: Files> Dump<'_, '_, F> {
         Ok(())
     }
 
-    fn put(&mut self, item: Item<'_>) -> Result<(), Ended> {
+    fn emit_item(&mut self, item: Item<'_>) -> Result<(), Ended> {
         match (self.each)(item) {
             ControlFlow::Continue(()) => Ok(()),
             ControlFlow::Break(()) => Err(Ended::ByCaller),
@@ -235,11 +235,11 @@ impl<F: Files> Dump<'_, '_, F> {
         };
         self.meta = Some(slot);
         let trouble = Some(found.trouble).filter(|trouble| !trouble.is_empty());
-        self.put(Item::Meta(meta_item(&slot, trouble)))?;
+        self.emit_item(Item::Meta(meta_item(&slot, trouble)))?;
         let Some(hint) = meta::read_hint(self.files, &slot.log_id) else {
             return Ok(());
         };
-        self.put(Item::Hint(HintItem {
+        self.emit_item(Item::Hint(HintItem {
             durable: Lsn(hint.durable.get()).to_string(),
             commit: hint.commit.get(),
             failed: hint.poisoned.get() != 0,
@@ -250,7 +250,7 @@ impl<F: Files> Dump<'_, '_, F> {
         let size = self.files.size(name).map_err(OpenError::io(name))?;
         let header = scan::any_header(self.files, name, seq)?;
         let state = self.state_of(header.as_ref(), seq, size);
-        self.put(Item::Segment(SegmentItem {
+        self.emit_item(Item::Segment(SegmentItem {
             file: name.to_owned(),
             size,
             state,
@@ -347,7 +347,7 @@ impl<F: Files> Dump<'_, '_, F> {
         if !all && (last < *self.indexes.start() || first > *self.indexes.end() || count == 0) {
             return Ok(());
         }
-        self.put(Item::Batch(BatchItem {
+        self.emit_item(Item::Batch(BatchItem {
             offset: batch.at,
             batch: header.batch_seq.get(),
             kind: match header.kind() {
@@ -367,7 +367,7 @@ impl<F: Files> Dump<'_, '_, F> {
         let mut at = batch.body().start;
         for entry in entries_in(body).flatten() {
             if self.indexes.contains(&entry.id.index) {
-                self.put(Item::Entry(EntryItem {
+                self.emit_item(Item::Entry(EntryItem {
                     index: entry.id.index,
                     term: entry.id.term,
                     kind: kind_word(entry.kind),
@@ -390,7 +390,7 @@ impl<F: Files> Dump<'_, '_, F> {
         claims: Option<(LogIndex, u32)>,
         next: Option<u32>,
     ) -> Result<(), Ended> {
-        self.put(Item::Stop(StopItem {
+        self.emit_item(Item::Stop(StopItem {
             file: file.to_owned(),
             offset,
             what,

@@ -549,7 +549,7 @@ mod tests {
             message: "lower".into(),
         });
         let line = output::json(&Line {
-            place: Place::line(3),
+            place: Place::at_line(3),
             outcome: &outcome,
         });
         let line: serde_json::Value = serde_json::from_str(&line.expect("json")).expect("json");

@@ -221,7 +221,7 @@ impl Scheduler {
     /// Adds the next pipeline that has changed to a plan. Returns whether there was one.
     pub(super) fn consider(&mut self, state: &RouterState, plan: &mut Plan) -> bool {
         let next = self.dirty.pop_first();
-        next.inspect(|id| self.place(state, id, None, plan))
+        next.inspect(|id| self.place_pipeline(state, id, None, plan))
             .is_some()
     }
 
@@ -352,7 +352,13 @@ impl Scheduler {
     }
 
     /// Plans a pipeline's next step. With `relieved`, only if that moves a part away from this sidecar.
-    fn place(&mut self, state: &RouterState, id: &Id, relieved: Option<&Rank>, plan: &mut Plan) {
+    fn place_pipeline(
+        &mut self,
+        state: &RouterState,
+        id: &Id,
+        relieved: Option<&Rank>,
+        plan: &mut Plan,
+    ) {
         let mut known = Known::new(state, id);
         if self.unadopted.remove(id) {
             kept::adopt(&mut known);
@@ -420,7 +426,7 @@ impl Scheduler {
                     self.uneven.insert(offer.clone());
                     return false;
                 }
-                self.place(state, id, Some(&from), plan);
+                self.place_pipeline(state, id, Some(&from), plan);
                 plan.placed.contains(id)
             });
             if has_moved {

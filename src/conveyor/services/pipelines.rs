@@ -144,7 +144,7 @@ impl Pipelines {
     }
 
     /// Creates or replaces a pipeline, and returns its version.
-    async fn put(
+    async fn put_pipeline(
         &self,
         origin: &Origin,
         config: PipelineConfig,
@@ -251,7 +251,7 @@ impl RouterAdmin for Pipelines {
         let config = request.into_inner().config;
         let config = config.ok_or_else(|| invalid("config", "is missing"))?;
         let pipeline_id = config.id.clone();
-        let done = self.put(&origin, config, deadline).await?;
+        let done = self.put_pipeline(&origin, config, deadline).await?;
         Ok(Response::new(CreatePipelineResponse {
             success: done.is_ok(),
             pipeline_id,
@@ -273,7 +273,7 @@ impl RouterAdmin for Pipelines {
             id: pipeline_id,
             ..config
         };
-        let done = self.put(&origin, config, deadline).await?;
+        let done = self.put_pipeline(&origin, config, deadline).await?;
         Ok(Response::new(UpdatePipelineResponse {
             success: done.is_ok(),
             version: *done.as_ref().unwrap_or(&0),

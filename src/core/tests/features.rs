@@ -91,7 +91,7 @@ fn the_level_rises_once_every_member_knows_it() {
 fn the_level_follows_the_latest_hello_of_each_member() {
     let mut one = newer();
     one.core.set_features((1, 3));
-    assert_eq!(one.core.knows_level(), 3, "what its own hello says");
+    assert_eq!(one.core.packed_support(), 3, "what its own hello says");
     one.knows(2, 2);
     one.knows(3, 3);
     assert_eq!(one.levels(), [2]);

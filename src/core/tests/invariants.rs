@@ -1,6 +1,6 @@
 //! Raft's invariants, for the seeded runs, the exhaustive search and the scripts alike.
 //!
-//! Their names are those of the simulator, which `docs/testing.md` lists.
+//! Their names are those of the simulator, which `src/sim/invariants/mod.rs` lists.
 
 use super::disk::{Disk, Image};
 use super::driver::Checked;

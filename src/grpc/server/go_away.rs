@@ -124,7 +124,8 @@ impl GoAway {
     pub(crate) fn sweep(&self, trouble: Option<&str>, now: Instant) {
         let mut table = lock(&self.table);
         if let Some(why) = trouble {
-            self.sent_unavailable.increment(table.shed(why, now));
+            self.sent_unavailable
+                .increment(table.shed_clients(why, now));
         }
         if let Some(max_age) = self.max_age {
             // Connections that were opened together drift apart.
@@ -139,7 +140,7 @@ impl GoAway {
 
 impl Table {
     /// Returns how many clients were sent away.
-    fn shed(&mut self, why: &str, now: Instant) -> u64 {
+    fn shed_clients(&mut self, why: &str, now: Instant) -> u64 {
         self.outage.take_if(|it| now - it.latest >= CALM);
         let outage = self.outage.get_or_insert_with(|| {
             tracing::info!(why, "clients are asked to connect to another node");

@@ -158,7 +158,7 @@ impl<M: Medium, N: RaftNetwork> Driver<M, N> {
                 return;
             }
         };
-        let known = self.core.knows_level();
+        let known = self.core.packed_support();
         // A leader may repeat entries of a version that a snapshot has replaced here.
         let mut new = (configurations.iter()).filter(|(index, _)| *index > self.core.commit());
         if let Some(why) = new.find_map(|(_, read)| {
@@ -212,7 +212,7 @@ impl<M: Medium, N: RaftNetwork> Driver<M, N> {
         self.facts.repairing = self.core.announces_repair();
         self.facts.blank = self.core.is_blank() && !self.facts.repairing;
         self.facts.genesis = self.core.genesis();
-        self.facts.knows_level = self.core.knows_level();
+        self.facts.knows_level = self.core.packed_support();
         self.facts.needs_level = self.core.feature_level();
         self.facts.meta_seq = self.log.meta_seq();
         self.network.set_local(&self.facts);

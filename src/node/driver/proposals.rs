@@ -201,12 +201,17 @@ impl<M: Medium, N: RaftNetwork> Driver<M, N> {
         let applied = self.shared.applied_index();
         let (work, idle) = (self.shared.apply_time.take(), applied >= self.core.commit());
         self.proposals.admission.measure(now.mono, work, idle);
-        let holds = self.place(now, applied, proposals);
+        let holds = self.route_proposals(now, applied, proposals);
         self.proposals.admission.set_hold(holds, applied);
     }
 
     /// Appends, queues, forwards or refuses each proposal. Returns whether commands wait for the state machine.
-    fn place(&mut self, now: Now, applied: LogIndex, proposals: &mut Vec<PendingProposal>) -> bool {
+    fn route_proposals(
+        &mut self,
+        now: Now,
+        applied: LogIndex,
+        proposals: &mut Vec<PendingProposal>,
+    ) -> bool {
         if proposals.is_empty() && self.proposals.queued.is_empty() {
             return false;
         }
@@ -238,7 +243,7 @@ impl<M: Medium, N: RaftNetwork> Driver<M, N> {
         proposals.extend(self.proposals.queued.drain(..admitted.min(fitting)));
         self.append(now, proposals);
         if fitting <= admitted {
-            self.shed();
+            self.shed_proposals();
         }
         fitting > admitted
     }
@@ -286,7 +291,7 @@ impl<M: Medium, N: RaftNetwork> Driver<M, N> {
 
     /// Proposals that do not fit wait until the log has prepared more room. If the disk is full or too much is
     /// uncommitted they are refused instead, so that they do not pile up in memory.
-    pub(super) fn shed(&mut self) {
+    pub(super) fn shed_proposals(&mut self) {
         let much = self.proposals.uncommitted_bytes >= self.shared.budgets.uncommitted_bytes / 2;
         let budget = match (self.log.disk_full(), self.health.disk_stalls) {
             (true, _) => Budget::DISK,

@@ -15,15 +15,27 @@ fn at(number: u64, sequence_number: u64) -> InLine {
 #[test]
 fn a_stream_at_the_leader_takes_positions_in_sequence() {
     let mut streams = PeerStreams::default();
-    assert!(streams.enter(1, at(7, 1)).is_none(), "its first is missing");
+    assert!(
+        streams.enter(1, at(7, 1)).is_none(),
+        "a stream must begin at position 0"
+    );
     let first = streams.enter(1, at(7, 0)).expect("the first");
-    assert!(streams.enter(1, at(7, 0)).is_none(), "once");
-    assert!(streams.enter(1, at(7, 2)).is_none(), "one was lost");
+    assert!(
+        streams.enter(1, at(7, 0)).is_none(),
+        "a position must be accepted only once"
+    );
+    assert!(
+        streams.enter(1, at(7, 2)).is_none(),
+        "a position after a gap must be refused"
+    );
     let second = streams.enter(1, at(7, 1)).expect("the second");
     assert!(!second.is_overtaking());
     first.settle(false);
     assert!(second.is_overtaking() && !first.is_overtaking());
-    assert!(streams.enter(2, at(7, 1)).is_none(), "of another node");
+    assert!(
+        streams.enter(2, at(7, 1)).is_none(),
+        "another node's stream of that number must begin at position 0"
+    );
     let other = streams.enter(2, at(7, 0)).expect("another sequence");
     assert!(!other.is_overtaking());
 }
@@ -38,7 +50,10 @@ fn idle_streams_are_forgotten() {
     }
     drop(held);
     let next = streams.enter(1, at(1, 1));
-    assert!(next.is_some(), "a proposal waits in this one");
+    assert!(
+        next.is_some(),
+        "a stream with a waiting proposal must be remembered"
+    );
 }
 
 #[test]
@@ -58,15 +73,25 @@ fn a_stream_changes_its_route_only_between_answers() {
     let here = next_position();
     assert!(here.may_append());
     let fifth = next_position();
-    assert!(fifth.may_append(), "the way is the same");
+    assert!(
+        fifth.may_append(),
+        "a proposal may be appended while earlier ones wait in the same log"
+    );
     let sixth = next_position();
-    assert_eq!(sixth.forward_to(2), None, "two are under way here");
+    assert_eq!(
+        sixth.forward_to(2),
+        None,
+        "nothing may be forwarded while proposals wait in the local log"
+    );
     assert!(next_position().is_overtaking());
     let stream = Arc::default();
     let there = StreamPosition::next_of(&stream);
     assert!(there.forward_to(2).is_some());
     let next = StreamPosition::next_of(&stream);
-    assert!(!next.may_append(), "one is under way there");
+    assert!(
+        !next.may_append(),
+        "nothing may be appended while a forwarded proposal is unanswered"
+    );
     assert_eq!(StreamPosition::next_of(&stream).forward_to(2), None);
 }
 
@@ -109,6 +134,6 @@ fn a_position_that_arrives_late_is_refused() {
     assert_eq!(late.forward_to(2), None);
     assert!(
         second.is_overtaking(),
-        "the stream is broken at the late one"
+        "the positions after the late one must be refused"
     );
 }

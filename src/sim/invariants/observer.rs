@@ -182,7 +182,7 @@ impl<W: Workload> World<W> {
         let (core, me) = (process.driver.core(), process.me);
         let (term, commit, last) = (core.term(), core.commit(), process.chain.last());
         let (role, leading) = (core.role(), core.is_leader());
-        let (level, knows) = (core.feature_level(), core.knows_level());
+        let (level, knows) = (core.feature_level(), core.packed_support());
         let (configurations, durable) = (core.configurations().to_vec(), core.durable());
         let seen = process.seen;
         process.seen.term = term;

@@ -10,7 +10,7 @@ const COMMANDS: u64 = 3000;
 /// Offsets must rise: a command out of order would be rejected, and a repeated one would change nothing.
 fn item(number: u64) -> Item {
     Item {
-        place: Place::line(number),
+        place: Place::at_line(number),
         position: number,
         value: Ok(Line {
             at_ms: None,

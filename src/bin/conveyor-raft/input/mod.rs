@@ -38,7 +38,7 @@ pub(crate) struct Place {
 }
 
 impl Place {
-    pub(crate) fn line(line: u64) -> Self {
+    pub(crate) fn at_line(line: u64) -> Self {
         Self { line, item: None }
     }
 }
@@ -194,7 +194,7 @@ fn items(bytes: Bytes, shape: Shape) -> impl Iterator<Item = Item<Value>> + Send
     let counted = Box::new(Counted(bytes, Arc::clone(&position)));
     let last = |line, error| {
         let why = format!("{error} (the rest of the input is not read)");
-        (Place::line(line), Err(why))
+        (Place::at_line(line), Err(why))
     };
     let parsed = iter::once_with(|| text::decode(counted)).flat_map(move |text| {
         let mut rest = Some(text.map(|text| Values::new(text, shape)));

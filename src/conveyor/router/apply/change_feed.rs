@@ -24,7 +24,7 @@ impl<'a> ChangeReporter<'a> {
         std::mem::replace(&mut self.cause, cause)
     }
 
-    pub(super) fn put(&mut self, record: &impl WatchedRecord) {
+    pub(super) fn put_record(&mut self, record: &impl WatchedRecord) {
         self.changes
             .put(self.cause, record.key(), |out| record.write(out));
     }

@@ -16,7 +16,7 @@ impl Store<'_> {
                 pipeline_id,
                 placement,
                 revision,
-            } => self.place(&pipeline_id.into(), *placement, revision),
+            } => self.place_pipeline(&pipeline_id.into(), *placement, revision),
             RouterCommand::UpdatePool {
                 pool_id,
                 joined,
@@ -48,7 +48,7 @@ impl Store<'_> {
         }
     }
 
-    fn place(&mut self, pipeline: &Id, placement: Placement, revision: u64) -> Applied {
+    fn place_pipeline(&mut self, pipeline: &Id, placement: Placement, revision: u64) -> Applied {
         let placements = &self.state.level2.placements;
         let old = placements.get(pipeline);
         let current = old.map_or(0, |old| old.revision);

@@ -42,7 +42,7 @@ impl Store<'_> {
         let old = self.state.services.insert(id, Arc::clone(&new));
         let old = old.as_deref();
         if old.is_none_or(|old| old.revision != new.revision) {
-            self.changes.put(&*new)
+            self.changes.put_record(&*new)
         } else {
             self.changes.renew(&*new)
         }
@@ -163,7 +163,7 @@ impl Store<'_> {
         let revision = |sidecar: Option<&SidecarState>| sidecar.map(|sidecar| sidecar.revision);
         let changed = revision(old) != revision(new);
         match new {
-            Some(new) if changed => self.changes.put(new),
+            Some(new) if changed => self.changes.put_record(new),
             Some(_) => {}
             None => self.changes.delete(StateKey::Sidecar((&**id).into())),
         }
@@ -224,7 +224,7 @@ impl Store<'_> {
         if let Some(new) = new {
             let added = self.hasher.assignment(id, new);
             self.exchange(0, added);
-            self.changes.put(&(id, new));
+            self.changes.put_record(&(id, new));
         } else {
             let key = StateKey::Assignment((&**id).into(), (&**pipeline).into());
             self.changes.delete(key);
@@ -273,14 +273,14 @@ impl Store<'_> {
         for name in after.difference(&before) {
             let new = self.hasher.location(name, id);
             self.exchange(0, new);
-            self.changes.put(&(name, id));
+            self.changes.put_record(&(name, id));
             add_location(&mut self.state.service_locations, name, id);
         }
     }
 
     pub(super) fn put_pipeline(&mut self, pipeline: PipelineState) {
         let new = self.hasher.pipeline(&pipeline);
-        self.changes.put(&pipeline);
+        self.changes.put_record(&pipeline);
         let id = pipeline.pipeline_id.clone();
         let old = self.state.pipelines.insert(id, Arc::new(pipeline));
         let gone = old.map_or(0, |old| self.hasher.pipeline(&old));
@@ -298,7 +298,7 @@ impl Store<'_> {
     pub(super) fn put_group(&mut self, group: GroupState) {
         let id = group.group_id.clone();
         let new = Arc::new(group);
-        self.changes.put(&*new);
+        self.changes.put_record(&*new);
         self.hash_indexes.put_group(&new);
         let old = self.state.groups.insert(id.clone(), new.clone());
         let gone = old.as_ref().map_or(0, |old| self.hasher.group(old));
@@ -323,7 +323,7 @@ impl Store<'_> {
 
     pub(super) fn put_checkpoint(&mut self, checkpoint: ServiceCheckpoint) {
         let new = self.hasher.checkpoint(&checkpoint);
-        self.changes.put(&checkpoint);
+        self.changes.put_record(&checkpoint);
         self.state.checkpoint_bytes += checkpoint.size();
         let newest = &mut self.state.checkpoints.service_checkpoints;
         let id = checkpoint.service_id.clone();

@@ -22,7 +22,7 @@ impl Checked {
         checked
     }
 
-    fn line(&mut self, line: &str) -> Outcome {
+    fn apply_line(&mut self, line: &str) -> Outcome {
         let command = json::parse_line(line).expect(line).expect("one").command;
         let printed = serde_json::to_string(&command).expect("prints");
         assert_eq!(
@@ -66,7 +66,7 @@ impl Checked {
     }
 
     fn changes(&mut self, line: &str) {
-        let outcome = self.line(line);
+        let outcome = self.apply_line(line);
         assert!(
             matches!(outcome, Outcome::Applied(_)),
             "{line}: {outcome:?}"
@@ -74,7 +74,7 @@ impl Checked {
     }
 
     fn rejects(&mut self, line: &str) -> &'static str {
-        match self.line(line) {
+        match self.apply_line(line) {
             Outcome::Rejected(rejection) => rejection.reason(),
             other => panic!("{line}: {other:?}"),
         }
@@ -112,7 +112,7 @@ fn one_command_of_each_kind_is_applied_and_only_then_snapshots_are_at_level_2() 
     let mut checked = Checked::after(BEFORE);
     assert_eq!(checked.snapshot_level(), 1);
     for line in SAMPLES.lines() {
-        let outcome = checked.line(line);
+        let outcome = checked.apply_line(line);
         let is_applied = matches!(outcome, Outcome::Applied(_));
         assert_eq!(is_applied, !line.contains("Unused"), "{line}: {outcome:?}");
         assert_eq!(checked.snapshot_level(), 2);
@@ -154,7 +154,7 @@ fn only_a_renewal_of_the_owners_registration_that_names_the_revocation_releases_
             (r#""m1","registration_id":"6""#, last, Some("m1")),
             (r#""m1","registration_id":"7""#, last, next_owner),
         ] {
-            checked.line(&format!(
+            checked.apply_line(&format!(
                 r#"{{"RenewRegistration":{{"service_id":{caller},"told":{{"g":{{"1":{told}}}}}}}}}"#
             ));
             assign(&mut checked, wanted);
@@ -194,7 +194,7 @@ fn a_renewal_sets_the_health_and_reports_each_change_of_the_groups() {
         let renewal = r#"{"RenewService":{"service_id":"m1","health":"degraded"}}"#;
         let Outcome::Applied(CommandOutput::ServiceRenewed {
             groups, revision, ..
-        }) = checked.line(renewal)
+        }) = checked.apply_line(renewal)
         else {
             panic!("not renewed");
         };
@@ -332,7 +332,7 @@ fn unused_groups_make_room_for_a_new_one() {
 #[test]
 fn only_the_current_registration_is_ended() {
     let mut checked = Checked::after(BEFORE);
-    checked.line(r#"{"EndRegistration":{"service_id":"m1","registration_id":"6"}}"#);
+    checked.apply_line(r#"{"EndRegistration":{"service_id":"m1","registration_id":"6"}}"#);
     assert!(checked.state().services.contains_key("m1"));
     checked.changes(r#"{"EndRegistration":{"service_id":"m1","registration_id":"7"}}"#);
     assert!(!checked.state().services.contains_key("m1"));
@@ -362,7 +362,7 @@ fn progress_is_set_back_deleted_and_made_again_in_any_order() {
         let nth = draw(0, lines.len() as u64) as usize;
         let line = lines[nth].replace('@', &draw(1, 2).to_string());
         let line = line.replace('#', &draw(2, 3).to_string());
-        let outcome = checked.line(&line.replace('%', &draw(3, 9).to_string()));
+        let outcome = checked.apply_line(&line.replace('%', &draw(3, 9).to_string()));
         applied[nth] += usize::from(matches!(outcome, Outcome::Applied(_)));
     }
     assert!(applied.iter().all(|count| *count > 5), "{applied:?}");

@@ -101,7 +101,7 @@ impl<M: Medium, N: RaftNetwork> Driver<M, N> {
         let supported = self
             .shared
             .machine
-            .check_versions(versions_in(payload), self.core.knows_level());
+            .check_versions(versions_in(payload), self.core.packed_support());
         if let Err(why) = supported {
             self.shared.show_failure(Retried::Restore, &why.to_string());
         }
