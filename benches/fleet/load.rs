@@ -71,7 +71,7 @@ impl Sweep {
     }
 }
 
-/// Measures the sides in turns, and returns for each the round with the median result.
+/// Measures the sides alternately, and returns for each the round with the median result.
 pub(crate) fn run(options: &Options) -> Vec<Sweep> {
     let mut sides: Vec<Vec<Sweep>> = options.sides.iter().map(|_| Vec::new()).collect();
     for _ in 0..options.rounds {

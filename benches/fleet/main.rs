@@ -23,8 +23,8 @@
 //! | `RATES` | a list of calls a second | 2,000 to 36,000 |
 //! | `CONNECTIONS` | connections to all nodes together | 10,000 |
 //! | `SECONDS` | the time for which a rate is measured | 5 |
-//! | `ROUNDS` | turns of each side, of which the median counts | 1 |
-//! | `CAPACITY` | the capacity for `overload`, in calls a second | measured |
+//! | `ROUNDS` | runs of each side, of which the median counts | 1 |
+//! | `BASE_RATE` | the base rate for `overload`, in calls a second | measured |
 //! | `OVERLOAD_SECONDS` | the duration of the overload | 35 |
 //! | `PIPELINES` | pipelines for `placement` | 2,000 |
 
@@ -97,11 +97,11 @@ fn main() {
             add("shipped", shipped::run(side, &options));
         }
         if overload {
-            let capacity = options.capacity.unwrap_or_else(|| match sweeps.get(at) {
+            let base_rate = options.base_rate.unwrap_or_else(|| match sweeps.get(at) {
                 Some(sweep) => sweep.peak(),
                 None => load::sweep(side, &options).peak(),
             });
-            add("overload", overload::run(side, capacity, &options));
+            add("overload", overload::run(side, base_rate, &options));
         }
         if placement {
             add("placement", placement::run(side, &options));

@@ -16,7 +16,7 @@ pub(crate) struct Options {
     pub(crate) connections: usize,
     pub(crate) seconds: f64,
     pub(crate) rounds: usize,
-    pub(crate) capacity: Option<f64>,
+    pub(crate) base_rate: Option<f64>,
     pub(crate) overload_seconds: f64,
     pub(crate) pipelines: u32,
 }
@@ -51,8 +51,8 @@ impl Options {
             seconds: number("SECONDS", "5", "0.25"),
             rounds: count("ROUNDS", "1", "1"),
             // On busy cores, the short sweep of a test may see no answer at all.
-            capacity: variable("CAPACITY")
-                .map(|it| positive("CAPACITY", &it))
+            base_rate: variable("BASE_RATE")
+                .map(|it| positive("BASE_RATE", &it))
                 .or(is_test.then_some(28.0)),
             // A lease lasts 30 s.
             overload_seconds: number("OVERLOAD_SECONDS", "35", "0.5"),

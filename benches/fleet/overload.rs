@@ -9,7 +9,7 @@ use crate::outcomes::{LATENCY_LIMIT, Outcome, Summary};
 use crate::report::{Table, thousands};
 use crate::servers::NODES;
 
-/// The rates during the overload, and before and after it, as multiples of the capacity.
+/// The rates during the overload, and before and after it, as multiples of the base rate.
 const OVERLOAD: f64 = 1.5;
 const USUAL: f64 = 0.5;
 /// A sidecar is lost after these seconds without a heartbeat.
@@ -17,13 +17,13 @@ const LEASE: f64 = 30.0;
 /// The time after the overload is judged in this many steps.
 const STEPS: u32 = 20;
 
-/// `capacity` is the most calls a second that this side has answered.
-pub(crate) fn run(side: &Side, capacity: f64, options: &Options) -> Table {
+/// `base_rate` is the most calls a second that this side has answered under rising load.
+pub(crate) fn run(side: &Side, base_rate: f64, options: &Options) -> Table {
     let mut fleet = Fleet::start(side, options);
     // During the overload the fleet makes its usual mixture. Before and after it, it commits less often.
-    fleet.grow_to(OVERLOAD * capacity);
+    fleet.grow_to(OVERLOAD * base_rate);
     let (services, term) = (fleet.metric(0, "services"), fleet.metric(0, "term"));
-    fleet.offer(USUAL * capacity);
+    fleet.offer(USUAL * base_rate);
     fleet.run_for(options.warm_up());
     let phases = [
         (USUAL, options.seconds),
@@ -32,7 +32,7 @@ pub(crate) fn run(side: &Side, capacity: f64, options: &Options) -> Table {
     ];
     let [(before, usual_memory), (during, peak), (after, late_peak)] =
         phases.map(|(load, seconds)| {
-            fleet.offer(load * capacity);
+            fleet.offer(load * base_rate);
             let (start, mut memory) = (fleet.now(), 0.0);
             while fleet.now() < start + seconds {
                 fleet.run_for(0.1);
@@ -65,11 +65,11 @@ pub(crate) fn run(side: &Side, capacity: f64, options: &Options) -> Table {
         let [p50, p99] = [50, 99].map(|it| calls.percentile(it) * 1e3);
         format!("{p50:.1} ms, {p99:.1} ms")
     };
-    let share = overloaded.answered / capacity * 100.0;
-    let offered = thousands(OVERLOAD * capacity);
+    let share = overloaded.answered / base_rate * 100.0;
+    let offered = thousands(OVERLOAD * base_rate);
     let reasons = Some(overloaded.reasons()).filter(|it| !it.is_empty());
     let rows = [
-        ("capacity, calls a second", thousands(capacity)),
+        ("base rate, calls a second", thousands(base_rate)),
         (
             "offered, calls a second",
             format!("{offered} for {} s", options.overload_seconds),
@@ -77,7 +77,7 @@ pub(crate) fn run(side: &Side, capacity: f64, options: &Options) -> Table {
         (
             "answered, calls a second",
             format!(
-                "{} ({share:.0} % of capacity)",
+                "{} ({share:.0} % of the base rate)",
                 thousands(overloaded.answered)
             ),
         ),
@@ -85,7 +85,7 @@ pub(crate) fn run(side: &Side, capacity: f64, options: &Options) -> Table {
             "refused calls",
             reasons.unwrap_or_else(|| "none".to_owned()),
         ),
-        ("p50 and p99 before, at half of capacity", latency(&usual)),
+        ("p50 and p99 before, at half of the base rate", latency(&usual)),
         ("p50 and p99 of the answered calls", latency(&overloaded)),
         (
             "expired leases of services",
