@@ -85,7 +85,10 @@ pub(crate) fn run(side: &Side, base_rate: f64, options: &Options) -> Table {
             "refused calls",
             reasons.unwrap_or_else(|| "none".to_owned()),
         ),
-        ("p50 and p99 before, at half of the base rate", latency(&usual)),
+        (
+            "p50 and p99 before, at half of the base rate",
+            latency(&usual),
+        ),
         ("p50 and p99 of the answered calls", latency(&overloaded)),
         (
             "expired leases of services",

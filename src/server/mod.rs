@@ -51,6 +51,8 @@ mod supervisor;
 mod tasks;
 #[doc(hidden)]
 pub mod text;
+#[doc(hidden)]
+pub mod units;
 
 pub use builder::ServerBuilder;
 pub use handle::{Server, ServerError};

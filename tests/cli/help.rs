@@ -106,7 +106,14 @@ fn silent_nodes_delay_a_command_by_its_timeout_only() {
     });
     let ask = |args: &[&str], endpoints: &[String]| {
         let endpoints = endpoints.join(",");
-        let more = ["--endpoint", &endpoints, "--certs", certs, "--timeout", "1"];
+        let more = [
+            "--endpoint",
+            &endpoints,
+            "--certs",
+            certs,
+            "--timeout",
+            "1s",
+        ];
         let output = run(&[args, &more].concat());
         assert_eq!(output.status.code(), Some(3), "{}", stderr(&output));
         stderr(&output)

@@ -10,6 +10,7 @@ use conveyor_raft::quic::certs::{
     RotationStep,
 };
 use conveyor_raft::server::program::{SECRET_VARIABLE, edge_hosts};
+use conveyor_raft::server::units::Unit;
 use serde_json::json;
 
 use crate::failure::{Context, Failure};
@@ -197,7 +198,7 @@ struct FromSecret {
 #[derive(Debug, Args)]
 struct Validity {
     /// Validity of the certificates in days, at most 3650
-    #[arg(long, default_value_t = LEAF_DAYS)]
+    #[arg(long, default_value_t = LEAF_DAYS, value_parser = Unit::Days.any::<u32>())]
     days: u32,
 }
 

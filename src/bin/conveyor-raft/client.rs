@@ -12,6 +12,7 @@ use conveyor_raft::proto::{
     BackupFailed, Certainty, MembershipRequest, MembershipResponse, NotLeader, StatusOfAllRequest,
     StatusOfAllResponse, StatusRequest, StatusResponse,
 };
+use conveyor_raft::server::units::Unit;
 use serde::{Deserialize, Serialize};
 use tokio::time::timeout;
 use tonic::transport::Channel;
@@ -60,9 +61,9 @@ pub(crate) struct ClientArgs {
     #[arg(short, long, value_name = "FILE", env = "CONVEYOR_RAFT_CLIENT_CONFIG")]
     config: Option<PathBuf>,
 
-    /// Timeout of a call in seconds
+    /// Timeout of a call, in seconds or with a unit as in 30s
     #[arg(long, value_name = "SECONDS", default_value_t = 5,
-          value_parser = clap::value_parser!(u64).range(1..=60))]
+          value_parser = Unit::Seconds.within(1..=60))]
     timeout: u64,
 
     #[command(flatten)]

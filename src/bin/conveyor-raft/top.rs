@@ -7,6 +7,7 @@ use std::time::{Duration, Instant};
 
 use clap::Args;
 use conveyor_raft::proto::{Role, StatusResponse};
+use conveyor_raft::server::units::Unit;
 use futures_util::future::join_all;
 use serde::Serialize;
 use tokio::sync::watch;
@@ -35,9 +36,9 @@ pub(crate) struct TopArgs {
     #[command(flatten)]
     client: ClientArgs,
 
-    /// Refresh interval in seconds
+    /// Refresh interval, in seconds or with a unit as in 5s
     #[arg(long, value_name = "SECONDS", default_value_t = 1,
-          value_parser = clap::value_parser!(u64).range(1..=3600))]
+          value_parser = Unit::Seconds.within(1..=3600))]
     every: u64,
 
     /// Sample twice to measure rates, print once and exit

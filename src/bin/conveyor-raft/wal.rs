@@ -7,6 +7,7 @@ use std::sync::Arc;
 
 use clap::{ArgGroup, Args, Subcommand, ValueEnum};
 use conveyor_raft::node::decode_command;
+use conveyor_raft::server::units::Unit;
 use conveyor_raft::snapshot::{self, VerifyError};
 use conveyor_raft::wal::{
     BatchItem, DirReader, EntryItem, HeaderItem, Item, LogEnd, LogOptions, MappedDir, Medium,
@@ -71,7 +72,7 @@ struct WalDumpArgs {
     payloads: Option<PayloadForm>,
 
     /// Number of payload bytes to show
-    #[arg(long, value_name = "BYTES", default_value_t = 64)]
+    #[arg(long, value_name = "BYTES", default_value_t = 64, value_parser = Unit::Bytes.any::<usize>())]
     preview: usize,
 
     #[command(flatten)]

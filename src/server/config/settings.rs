@@ -6,6 +6,7 @@ use toml::{Table, Value};
 
 use super::origins::Origins;
 use crate::quic::Secret;
+use crate::server::units::Unit;
 
 pub(super) const PREFIX: &str = "CONVEYOR_RAFT__";
 
@@ -71,6 +72,24 @@ impl Settings {
                 keys.remove("advertise");
             }
         }
+    }
+
+    /// Replaces each text such as `"64MiB"` by a number in the unit that its key names.
+    pub(super) fn convert_units(&mut self) -> Result<(), String> {
+        for (section, keys) in &mut self.table {
+            for (key, value) in keys.as_table_mut().into_iter().flatten() {
+                let (Some(unit), Some(text)) = (Unit::of_key(key), value.as_str()) else {
+                    continue;
+                };
+                let number: i64 = unit.any()(text).map_err(|why| {
+                    let origin = self.origins.get(&(section.clone(), key.clone()));
+                    let origin = origin.map_or("the settings", String::as_str);
+                    format!("{origin}: [{section}] {key} = {text:?}: {why}")
+                })?;
+                *value = number.into();
+            }
+        }
+        Ok(())
     }
 
     pub(super) fn is_true(&self, section: &str, key: &str) -> bool {

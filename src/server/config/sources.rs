@@ -66,6 +66,8 @@ pub(super) fn load(
     for section in sections {
         section.take(&mut settings, &source)?;
     }
+    // The host's sections are gone by now, and the names of their keys imply no unit.
+    settings.convert_units().map_err(Failure::new)?;
     settings.drop_empty_addresses();
     kubernetes::fill(&mut settings, &pod, file.is_some()).map_err(Failure::new)?;
     if settings.is_true("peers", "single") && settings.get("peers", "advertise").is_none() {

@@ -55,6 +55,29 @@ fn defaults_fill_what_the_file_leaves_out_and_paths_follow_the_file() {
 }
 
 #[test]
+fn durations_and_sizes_may_have_units() {
+    let file = format!(
+        "{FILE}[wal]\nsegment_bytes = '16MiB'\n[backup]\nevery_s = '6h'\nbytes_per_second = '8MiB/s'\n"
+    );
+    let env = [
+        ("CONVEYOR_RAFT__RAFT__ELECTION_TIMEOUT_MAX_MS", "2s"),
+        ("CONVEYOR_RAFT__EDGE__MAX_MESSAGE_BYTES", "8 MiB"),
+    ];
+    let config = from(&file, &env, vec![]).expect("config");
+    assert_eq!(config.wal.segment_bytes, Some(16 << 20));
+    assert_eq!(config.backup.every_s, Some(6 * 3600));
+    assert_eq!(config.backup.bytes_per_second, 8 << 20);
+    assert_eq!(config.raft.election_timeout_max_ms, 2000);
+    assert_eq!(config.edge.max_message_bytes, 8 << 20);
+
+    let name = "CONVEYOR_RAFT__BACKUP__EVERY_S";
+    let error = from(&file, &[(name, "500ms")], vec![]).expect_err("refused");
+    let expected =
+        format!("{name}: [backup] every_s = \"500ms\": expected a whole number of seconds");
+    assert!(error.starts_with(&expected), "{error}");
+}
+
+#[test]
 fn the_environment_and_flags_win_over_the_file() {
     let env = [
         ("CONVEYOR_RAFT__RAFT__HEARTBEAT_INTERVAL_MS", "40"),

@@ -13,6 +13,7 @@ use crate::quic::CredentialFiles;
 use crate::quic::Credentials;
 use crate::server::failure::{Context, Failure};
 use crate::server::host::Host;
+use crate::server::units::Unit;
 
 /// The sections of the router's state whose records are counted.
 const COUNTED: [&str; 4] = ["services", "sidecars", "pipelines", "groups"];
@@ -26,8 +27,8 @@ pub struct FileArgs {
     /// Backup file
     file: PathBuf,
 
-    /// Refuse files larger than this many bytes, compressed or uncompressed
-    #[arg(long, value_name = "BYTES", default_value_t = 4 << 30)]
+    /// Refuse files larger than this, compressed or uncompressed; in bytes or with a unit as in 8GiB
+    #[arg(long, value_name = "BYTES", default_value_t = 4 << 30, value_parser = Unit::Bytes.any::<u64>())]
     max_bytes: u64,
 
     #[command(flatten)]

@@ -5,6 +5,7 @@ use std::time::Duration;
 use clap::{Args, Subcommand, ValueEnum};
 use conveyor_raft::RouterCommand;
 use conveyor_raft::proto::{SidecarDescription, SidecarService};
+use conveyor_raft::server::units::Unit;
 use serde::Serialize;
 use tokio::time::Instant;
 
@@ -97,9 +98,9 @@ struct DrainArgs {
     #[arg(long)]
     undo: bool,
 
-    /// Wait until the sidecars have no pipelines, and fail after this many seconds
+    /// Wait until the sidecars have no pipelines, and fail after this time, in seconds or with a unit as in 5m
     #[arg(long, value_name = "SECONDS", num_args = 0..=1, require_equals = true, default_missing_value = "120",
-          conflicts_with = "undo")]
+          value_parser = Unit::Seconds.any::<u32>(), conflicts_with = "undo")]
     wait: Option<u32>,
 
     #[command(flatten)]
