@@ -63,7 +63,7 @@ spec:
             failureThreshold: 120
       containers:
         - name: drain
-          image: conveyor-raft:0.1.6
+          image: conveyor-raft:0.1.7
           command: [sleep, infinity]
           env:
             - name: CONVEYOR_RAFT_ENDPOINT
