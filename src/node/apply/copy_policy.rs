@@ -19,6 +19,9 @@ use crate::state_machine::take_clone_time;
 
 /// A copy that takes no longer costs about as much as a sleep of the applier does.
 const CHEAP_COPY: Duration = Duration::from_micros(200);
+/// A restored state counts as cheap up to this guess. If it is a std collection, that costs one short copy. If a
+/// persistent one counted as costly, its readers would wait for slow commands until the next snapshot.
+const CHEAP_GUESS: Duration = Duration::from_millis(4);
 /// Commands are queueing once a slice has applied this many, at less than [`FAST_COMMAND`] each.
 const QUEUE_LENGTH: u64 = 4;
 /// From this many on, they need only be faster than [`SLOW_COMMAND`], since copying large values may be what slows them.
@@ -177,7 +180,11 @@ impl CopyPolicy {
     }
 
     pub(crate) fn is_copy_cheap(&self) -> bool {
-        self.cost.get() <= CHEAP_COPY
+        let limit = match self.source {
+            CostSource::Size => CHEAP_GUESS,
+            CostSource::Clone | CostSource::Command => CHEAP_COPY,
+        };
+        self.cost.get() <= limit
     }
 
     /// Whether the cost may be far from the truth, because the state may have grown much since it was timed.
@@ -417,8 +424,12 @@ mod tests {
 
     #[test]
     fn a_restored_state_is_judged_by_its_size_and_gets_a_short_wait() {
-        assert!(CopyPolicy::new(true, 100_000).is_copy_cheap());
-        let sizes = [1_000_000, 100_000_000, 10_000_000_000];
+        let mut small = CopyPolicy::new(true, 3_000_000);
+        assert!(small.is_copy_cheap());
+        small.note_clone(10 * MS);
+        assert!(!small.is_copy_cheap(), "one copy corrects the guess");
+        assert!(!CopyPolicy::new(true, 5_000_000).is_copy_cheap());
+        let sizes = [5_000_000, 100_000_000, 10_000_000_000];
         let waits = sizes.map(|bytes| left(&CopyPolicy::new(true, bytes)));
         assert_eq!(waits, [20 * MS, 100 * MS, 500 * MS]);
     }
