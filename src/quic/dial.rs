@@ -13,6 +13,7 @@ use quinn::{
     ClientConfig, Connecting, Connection, Endpoint, NoneTokenStore, RecvStream, SendStream,
     TransportConfig, VarInt,
 };
+use tokio::runtime::Handle;
 
 use super::backoff::Backoff;
 use super::forward::dialer::forward;
@@ -90,6 +91,8 @@ impl Attempt<'_> {
 pub(super) struct Dialer {
     shared: Arc<Shared>,
     endpoint: Endpoint,
+    /// The transport's only runtime that can poll a socket. The dialer may run on another one.
+    socket_runtime: Handle,
     peer: Arc<Peer>,
     class: LinkClass,
     /// Epoch of the next stream.
@@ -101,6 +104,7 @@ impl Dialer {
     pub(super) fn new(
         shared: Arc<Shared>,
         endpoint: Endpoint,
+        socket_runtime: Handle,
         peer: Arc<Peer>,
         class: LinkClass,
         epoch: u64,
@@ -108,6 +112,7 @@ impl Dialer {
         Self {
             shared,
             endpoint,
+            socket_runtime,
             peer,
             class,
             epoch,
@@ -321,7 +326,11 @@ impl Dialer {
             return false;
         };
         local.set_port(0);
-        let Ok(endpoint) = Endpoint::client(local) else {
+        let bound = {
+            let _inside = self.socket_runtime.enter();
+            Endpoint::client(local)
+        };
+        let Ok(endpoint) = bound else {
             return false;
         };
         let Ok(connecting) = self.connect_from(&endpoint, address) else {

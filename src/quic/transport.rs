@@ -229,7 +229,8 @@ impl RaftTransport {
                 Arc::clone(peer),
                 self.epochs.next(),
             );
-            let dialer = Dialer::new(shared, endpoint.clone(), peer, class, epoch);
+            let first = self.threads.first().clone();
+            let dialer = Dialer::new(shared, endpoint.clone(), first, peer, class, epoch);
             let runtime = match class {
                 LinkClass::Control => self.threads.first(),
                 _ => &sender,

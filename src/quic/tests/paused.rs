@@ -107,7 +107,8 @@ impl LocalNode {
         self.configure(port);
         self.peer.bulk.store(true, Ordering::Relaxed);
         let (shared, peer) = (Arc::clone(&self.shared), Arc::clone(&self.peer));
-        tokio::spawn(Dialer::new(shared, self.endpoint.clone(), peer, class, 100).run());
+        let runtime = tokio::runtime::Handle::current();
+        tokio::spawn(Dialer::new(shared, self.endpoint.clone(), runtime, peer, class, 100).run());
     }
 
     async fn answer(&self, call: &mut Call, change: impl Fn(&mut Hello)) {
