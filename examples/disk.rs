@@ -19,16 +19,18 @@ pub(crate) struct Put(pub(crate) Vec<u8>, pub(crate) Vec<u8>);
 
 pub(crate) struct Map(Arc<Database>);
 
+pub(crate) type Pairs = ReadOnlyTable<&'static [u8], &'static [u8]>;
+
 /// The pairs at one index.
 pub(crate) struct View {
-    pairs: ReadOnlyTable<&'static [u8], &'static [u8]>,
+    pub(crate) pairs: Pairs,
     /// A view can outlive the map, and redb fails the reads of a database that has been dropped. Fields are dropped in
     /// their order, so the transaction ends before the database closes.
     _database: Arc<Database>,
 }
 
 impl std::ops::Deref for View {
-    type Target = ReadOnlyTable<&'static [u8], &'static [u8]>;
+    type Target = Pairs;
 
     fn deref(&self) -> &Self::Target {
         &self.pairs
@@ -125,14 +127,7 @@ impl DiskStateMachine for Map {
     }
 
     fn export(view: &Self::View, from: &[u8], out: &mut Vec<u8>) -> Result<Option<Vec<u8>>> {
-        for pair in view.range(from..)? {
-            let (key, value) = pair?;
-            if out.len() >= 256 << 10 {
-                return Ok(Some(key.value().to_vec()));
-            }
-            write_pair(key.value(), value.value(), out);
-        }
-        Ok(None)
+        export_pairs(view, from, out)
     }
 
     fn import(&mut self, parts: &mut dyn Read) -> Result<()> {
@@ -156,6 +151,22 @@ impl DiskStateMachine for Map {
         }
         Ok(())
     }
+}
+
+/// Writes the pairs from the key `from` on, and returns the key at which the next part begins.
+pub(crate) fn export_pairs(
+    pairs: &Pairs,
+    from: &[u8],
+    out: &mut Vec<u8>,
+) -> Result<Option<Vec<u8>>> {
+    for pair in pairs.range(from..)? {
+        let (key, value) = pair?;
+        if out.len() >= 256 << 10 {
+            return Ok(Some(key.value().to_vec()));
+        }
+        write_pair(key.value(), value.value(), out);
+    }
+    Ok(None)
 }
 
 fn write_pair(key: &[u8], value: &[u8], out: &mut Vec<u8>) {
@@ -200,6 +211,7 @@ async fn main() -> Result<()> {
         let state = node.read(ReadConsistency::Linearizable).await?;
         let value = state.view.get(b"colour".as_slice())?.ok_or("no colour")?;
         println!("{} at {}", value.value().escape_ascii(), state.id);
+        // The database closes with the last view, which the node keeps until its last handle is dropped.
         node.shutdown().await;
     }
     Ok(())

@@ -46,7 +46,8 @@ struct Hooked(Map, Hook);
 impl DiskStateMachine for Hooked {
     type Command = Put;
     type Response = bool;
-    type View = <Map as DiskStateMachine>::View;
+    /// It does not own the database, so that a test can open the store again while it has a handle of the stopped node.
+    type View = example::Pairs;
 
     fn encode(command: &Put, out: &mut Vec<u8>) -> Result<(), CommandError> {
         Map::encode(command, out)
@@ -81,11 +82,11 @@ impl DiskStateMachine for Hooked {
     }
 
     fn view(&self) -> Result<Self::View> {
-        self.0.view()
+        Ok(self.0.view()?.pairs)
     }
 
     fn export(view: &Self::View, from: &[u8], out: &mut Vec<u8>) -> Result<Option<Vec<u8>>> {
-        Map::export(view, from, out)
+        example::export_pairs(view, from, out)
     }
 
     /// As a store that cannot do it atomically.
