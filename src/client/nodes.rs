@@ -6,6 +6,7 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
+use tokio::sync::watch;
 use tokio::time::{Instant, timeout_at};
 
 use super::error::ClientError;
@@ -24,11 +25,16 @@ const SLOW_FAILURE: Duration = Duration::from_millis(500);
 const OVERTAKEN_FOR: Duration = Duration::from_secs(10);
 const NO_MEMBER: &str = "it is no member of this client's cluster";
 
+/// Receives the result of a dial.
+type Dial = watch::Receiver<Option<Result<Link, String>>>;
+
 #[derive(Debug)]
 pub(super) struct Nodes {
     pub(super) members: Arc<Members>,
     identity: Option<EdgeIdentity>,
     links: Mutex<HashMap<String, Link>>,
+    /// The dials that calls wait for.
+    dials: Mutex<HashMap<String, Dial>>,
     ping_limits: Arc<Mutex<HashMap<String, PingLimit>>>,
     /// The silent nodes, each with the earliest time of its next dial.
     silent: Mutex<HashMap<String, Instant>>,
@@ -45,6 +51,7 @@ impl Nodes {
             members: Arc::new(Members::new(endpoints)),
             identity,
             links: Mutex::default(),
+            dials: Mutex::default(),
             ping_limits: Arc::default(),
             silent: Mutex::default(),
             overtaken: Mutex::default(),
@@ -183,12 +190,38 @@ impl Nodes {
                 self.note_silent(endpoint);
                 Err(no_answer(endpoint))
             }
-            // In a task, so that silence is also noticed if the caller gives up sooner.
             None => {
-                let dialled = tokio::spawn(Arc::clone(self).dial(endpoint.to_owned())).await;
-                dialled.unwrap_or_else(|error| Err(error.to_string()))
+                let mut dial = self.join_dial(endpoint);
+                let dialled = dial.wait_for(Option::is_some).await.ok();
+                let dialled = dialled.and_then(|result| result.clone());
+                dialled.unwrap_or_else(|| Err(format!("the dial of {endpoint} was cancelled")))
             }
         }
+    }
+
+    /// Returns the dial in progress, or begins one. A connection for each of many concurrent reads would exhaust a proxy,
+    /// and each failure would start them all again.
+    fn join_dial(self: &Arc<Self>, endpoint: &str) -> Dial {
+        let mut dials = lock(&self.dials);
+        // A dial has lost its sender if its runtime has ended.
+        if let Some(dial) = dials
+            .get(endpoint)
+            .filter(|dial| dial.has_changed().is_ok())
+        {
+            return dial.clone();
+        }
+        let (done, dial) = watch::channel(None);
+        dials.insert(endpoint.to_owned(), dial.clone());
+        drop(dials);
+        let nodes = Arc::clone(self);
+        let endpoint = endpoint.to_owned();
+        // In a task, so that silence is also noticed if the callers give up sooner.
+        tokio::spawn(async move {
+            let dialled = Arc::clone(&nodes).dial(endpoint.clone()).await;
+            lock(&nodes.dials).remove(&endpoint);
+            done.send_replace(Some(dialled));
+        });
+        dial
     }
 
     /// Asks the node at `endpoint` for its ID, its leader and the members.

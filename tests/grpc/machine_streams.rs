@@ -444,3 +444,17 @@ async fn a_long_poll_without_news_keeps_its_connection() {
     }
     assert_eq!(proxy.connections(), connections);
 }
+
+#[tokio::test]
+async fn the_first_queries_of_many_callers_share_a_connection() {
+    let cluster = TestCluster::start(1, |_| Count::default()).await;
+    let served = Served::start::<true>(cluster.leader().await, |_| {}).await;
+    let proxy = Cutting::before(served.edge.local_addr().expect("TCP"), Vec::new()).await;
+    let client = client([format!("http://{}", proxy.at)], TIMEOUT);
+    let reads = spawn(&client, 100, async |client| count(&client, Local).await);
+    for read in reads.join_all().await {
+        assert_eq!(read.expect("read"), 0);
+    }
+    // A busy machine can make the client take a connection for silent, and replace it.
+    assert!(proxy.connections() < 10, "{}", proxy.connections());
+}
