@@ -34,7 +34,8 @@ const MAX_GAP: Duration = Duration::from_millis(1500);
 
 #[derive(Clone, Debug)]
 pub(super) struct Link {
-    pub(super) channel: Channel,
+    /// Every call clones its link, and a clone of the channel itself costs more.
+    pub(super) channel: Arc<Channel>,
     activity: Arc<Activity>,
     pub(super) streams: MachineStreams,
 }
@@ -93,7 +94,7 @@ impl Link {
         let channel = connect_with(endpoint, identity, interval, observe).await?;
         activity.greeted.notified().await;
         Ok(Self {
-            channel,
+            channel: Arc::new(channel),
             activity,
             streams: MachineStreams::default(),
         })
@@ -104,14 +105,14 @@ impl Link {
     pub(super) fn unused(endpoint: &str) -> Self {
         let lazy = tonic::transport::Endpoint::from_shared(endpoint.to_owned());
         Self {
-            channel: lazy.expect("a URL").connect_lazy(),
+            channel: Arc::new(lazy.expect("a URL").connect_lazy()),
             activity: Arc::default(),
             streams: MachineStreams::default(),
         }
     }
 
     pub(super) fn channel(&self) -> Channel {
-        self.channel.clone()
+        Channel::clone(&self.channel)
     }
 
     /// Keeps the channel from making calls on another connection than the present one. Returns since when that has been

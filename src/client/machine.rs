@@ -135,11 +135,11 @@ impl Client {
                 write_query(item, query, options, timeout_ms, founding)
             })
         });
-        let channel = link.channel();
+        let channel = Arc::clone(&link.channel);
         let query = Arc::clone(query);
         async move {
             let _in_progress = match route {
-                Some(Route::Stream(sent)) => match sent.outcome_by(until).await {
+                Some(Route::Stream(sent)) => match sent.outcome().await {
                     StreamOutcome::Answered(replied) => return replied,
                     StreamOutcome::Lost(why) => return Err(lost_query(why, until)),
                     StreamOutcome::NotStarted(_) | StreamOutcome::Overdue(_) => None,
@@ -153,7 +153,7 @@ impl Client {
             };
             // Boxed, since the queries on a stream would otherwise each keep room for it.
             Box::pin(unary_query(
-                channel,
+                Channel::clone(&channel),
                 session_request(message, founding, until),
             ))
             .await

@@ -175,28 +175,37 @@ impl Nodes {
             && (!self.members.needs_check(endpoint) || link.is_pinned_and_open())
     }
 
-    /// The link to `endpoint` for a call that begins now.
+    /// The link to `endpoint` for a call that begins now, if it is open and its node answers.
+    pub(super) fn usable_link(&self, endpoint: &str) -> Option<Link> {
+        let link = self.current_link(endpoint).filter(Link::begin_call)?;
+        lock(&self.not_accepted).0 = 0;
+        Some(link)
+    }
+
+    fn current_link(&self, endpoint: &str) -> Option<Link> {
+        let open = lock(&self.links).get(endpoint).cloned();
+        open.filter(|link| self.may_use(endpoint, link))
+    }
+
+    /// As [`usable_link`](Self::usable_link), and dials if there is no link.
     pub(super) async fn link(self: &Arc<Self>, endpoint: &str) -> Result<Link, String> {
         if self.members.excludes(endpoint) {
             return Err(format!("cannot use {endpoint}: {NO_MEMBER}"));
         }
-        let open = lock(&self.links).get(endpoint).cloned();
-        match open.filter(|link| self.may_use(endpoint, link)) {
-            Some(link) if link.begin_call() => {
-                lock(&self.not_accepted).0 = 0;
-                Ok(link)
-            }
-            Some(_) => {
-                self.note_silent(endpoint);
-                Err(no_answer(endpoint))
-            }
-            None => {
-                let mut dial = self.join_dial(endpoint);
-                let dialled = dial.wait_for(Option::is_some).await.ok();
-                let dialled = dialled.and_then(|result| result.clone());
-                dialled.unwrap_or_else(|| Err(format!("the dial of {endpoint} was cancelled")))
-            }
+        if let Some(link) = self.usable_link(endpoint) {
+            return Ok(link);
         }
+        if self
+            .current_link(endpoint)
+            .is_some_and(|link| link.ignores_calls())
+        {
+            self.note_silent(endpoint);
+            return Err(no_answer(endpoint));
+        }
+        let mut dial = self.join_dial(endpoint);
+        let dialled = dial.wait_for(Option::is_some).await.ok();
+        let dialled = dialled.and_then(|result| result.clone());
+        dialled.unwrap_or_else(|| Err(format!("the dial of {endpoint} was cancelled")))
     }
 
     /// Returns the dial in progress, or begins one. A connection for each of many concurrent reads would exhaust a proxy,

@@ -3,17 +3,17 @@
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
-use tokio::time::Instant;
+use tokio::time::{Instant, timeout_at};
 use tonic::metadata::MetadataMap;
 use tonic::{Code, Request, Status};
 
 use super::Client;
 use super::error::ClientError;
 use super::leader::is_final;
-use super::link::Link;
+use super::link::{Link, PATIENCE};
 use super::nodes::{Nodes, no_answer};
 use super::position::session_request;
-use super::retry::{Attempt, Attempted, GRACE, answer_by, or_overdue, retry, time_left};
+use super::retry::{Attempt, Attempted, GRACE, NO_ANSWER, answer_by, retry, time_left};
 use crate::concurrency::lock;
 use crate::grpc::{detail, founding};
 use crate::node::ReadConsistency;
@@ -167,7 +167,12 @@ impl ReadAttempts {
         let Some(endpoint) = self.next_endpoint(is_first) else {
             return Ok(Attempt::again("no node has answered yet", RECHECK_MS));
         };
-        let link = match tokio::time::timeout_at(self.until, self.nodes.link(&endpoint)).await {
+        let dialled = match self.nodes.usable_link(&endpoint) {
+            Some(link) => Ok(Ok(link)),
+            // Boxed, since every read in flight keeps this future and few have to dial.
+            None => Box::pin(timeout_at(self.until, self.nodes.link(&endpoint))).await,
+        };
+        let link = match dialled {
             Ok(Ok(link)) => link,
             Ok(Err(why)) => {
                 self.nodes.not_accepted().map_or(Ok(()), Err)?;
@@ -175,53 +180,55 @@ impl ReadAttempts {
             }
             Err(_) => return Ok(Attempt::again(no_answer(&endpoint), 0)),
         };
-        let called = call(ReadAttempt {
+        let mut called = Box::pin(call(ReadAttempt {
             link: &link,
             is_first,
             founding: self.founding,
             until: self.until,
-        });
-        let read = Arc::clone(&self);
-        let at = endpoint.clone();
-        let polled_link = self.waits_for_index.then(|| link.clone());
-        let attempted = or_overdue(Box::pin(async move {
-            let answer = answer_by(read.until, called).await;
-            read.end_attempt(&at, answer.is_ok());
-            match answer {
-                Ok(answer) => Ok(Attempt::Answered((answer, at))),
-                Err(status) => read.after_failure(status, &at, polled_link),
+        }));
+        // One timer serves both limits until the attempt is overdue.
+        let overdue_at = Instant::now() + PATIENCE;
+        let end = self.until + GRACE;
+        let answer = match timeout_at(overdue_at.min(end), &mut called).await {
+            Ok(answer) => answer,
+            Err(_) if end <= overdue_at => Err(Status::deadline_exceeded(NO_ANSWER)),
+            Err(_) => {
+                let overdue = (endpoint.clone(), link.clone());
+                lock(&self.overdue).get_or_insert_default().push(overdue);
+                return Ok(Attempt::Overdue(Box::pin(async move {
+                    let answer = answer_by(self.until, called).await;
+                    self.evaluate(answer, endpoint, &link)
+                })));
             }
-        }))
-        .await;
-        if matches!(attempted, Ok(Attempt::Overdue(_))) {
-            lock(&self.overdue)
-                .get_or_insert_default()
-                .push((endpoint, link));
-        }
-        attempted
+        };
+        self.evaluate(answer, endpoint, &link)
     }
 
-    /// `polled_link` is the link of an attempt that has waited for an index.
-    fn after_failure<T>(
+    fn evaluate<T>(
         &self,
-        status: Status,
-        endpoint: &str,
-        polled_link: Option<Link>,
-    ) -> Attempted<T> {
+        answer: Result<T, Status>,
+        endpoint: String,
+        link: &Link,
+    ) -> Attempted<(T, String)> {
+        self.end_attempt(&endpoint, answer.is_ok());
+        let status = match answer {
+            Ok(answer) => return Ok(Attempt::Answered((answer, endpoint))),
+            Err(status) => status,
+        };
         let is_of_earlier_founding = self.waits_for_index && detail::<Compacted>(&status).is_some();
         if is_final(&status) || is_of_earlier_founding {
             return Err(ClientError::Refused(Box::new(status)));
         }
         // Tonic reports its own timeout as a cancellation.
         let is_timeout = matches!(status.code(), Code::DeadlineExceeded | Code::Cancelled);
-        if is_timeout && polled_link.is_some_and(|link| !link.ignores_calls()) {
+        if is_timeout && self.waits_for_index && !link.ignores_calls() {
             // A long poll has ended without news, which is no fault of the connection. A node answers a little before
             // the deadline, and that time is too short for another attempt.
             let left = time_left(self.until);
             let pause = if left <= GRACE { GRACE } else { Duration::ZERO };
             return Ok(Attempt::again(status.message(), pause.as_millis() as u64));
         }
-        self.nodes.forget(endpoint);
+        self.nodes.forget(&endpoint);
         Ok(Attempt::again(status.message(), 0))
     }
 

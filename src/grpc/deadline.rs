@@ -31,7 +31,7 @@ pub(crate) fn asked<T>(request: &Request<T>) -> Option<Instant> {
 }
 
 /// The deadline of one call.
-#[derive(Clone, Copy, Debug)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) struct Deadline {
     at: Instant,
 }
@@ -90,22 +90,22 @@ fn budget(asked: Option<Duration>) -> Duration {
 
 /// Returns the status of a call whose handler has outlasted the header `grpc-timeout`, when that time is over.
 pub(super) fn expiry(headers: &HeaderMap) -> impl Future<Output = Status> + use<> {
-    expiry_after(timeout(headers))
-}
-
-/// As [`expiry`], for a timeout that begins now.
-pub(super) fn expiry_after(timeout: Option<Duration>) -> impl Future<Output = Status> {
-    let end = timeout.and_then(|timeout| tokio::time::Instant::now().checked_add(timeout));
+    let end = timeout(headers).and_then(|timeout| tokio::time::Instant::now().checked_add(timeout));
     async move {
         match end {
             Some(end) => tokio::time::sleep_until(end).await,
             None => std::future::pending().await,
         }
-        deadline_passed(
-            "the deadline passed before the call was answered",
-            Certainty::Unknown,
-        )
+        expired()
     }
+}
+
+/// The status of a call that has outlasted its timeout.
+pub(super) fn expired() -> Status {
+    deadline_passed(
+        "the deadline passed before the call was answered",
+        Certainty::Unknown,
+    )
 }
 
 fn timeout(headers: &HeaderMap) -> Option<Duration> {

@@ -48,9 +48,18 @@ impl Wanted {
     }
 
     /// Waits until the node has applied what the read has to reflect. It opens no view.
-    pub(crate) async fn reach<S>(&self, node: &RaftNode<S>) -> Result<(), Status> {
-        let reached = node.reach(self.check(node).await?).await;
-        reached.map_err(|error| unread(&error, node))
+    /// `reads` is the number of reads that share this wait, for the metrics.
+    pub(crate) async fn reach_for<S>(
+        &self,
+        node: &RaftNode<S>,
+        reads: usize,
+    ) -> Result<(), Status> {
+        let options = self.check(node).await?;
+        let reached = node.reach(options).await;
+        reached.map_err(|error| unread(&error, node))?;
+        // The node has counted the first. After a failure, the others wait again and are counted then.
+        node.count_reads(options.consistency, reads - 1);
+        Ok(())
     }
 
     async fn check<S>(&self, node: &RaftNode<S>) -> Result<ReadOptions, Status> {

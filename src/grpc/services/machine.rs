@@ -180,7 +180,7 @@ impl Machine for MachineService {
         self.roles.require(&request, Role::Reader)?;
         let wanted = Wanted::of(&request, request.get_ref().read);
         let query = request.into_inner().query;
-        wanted.reach(&self.node).await?;
+        wanted.reach_for(&self.node, 1).await?;
         let response = self.queries.answer(query, wanted.deadline).await?;
         Ok(founding::response(response, self.node.founding()))
     }

@@ -1,27 +1,23 @@
 //! The service `MachineStreams`: many commands or queries of any state machine on one stream.
 
 use std::convert::Infallible;
-use std::future::{poll_fn, ready};
-use std::pin::Pin;
+use std::future::ready;
 use std::sync::Arc;
 use std::task::{Context, Poll};
 
 use bytes::Bytes;
 use futures_util::future::BoxFuture;
-use futures_util::stream::{FuturesUnordered, Stream};
-use prost::Message;
-use tokio::sync::{Semaphore, watch};
-use tokio::task::coop::unconstrained;
+use tokio::sync::watch;
 use tonic::body::Body;
 use tonic::codegen::{Service, http};
 use tonic::server::{Grpc, NamedService};
-use tonic::{Code, Request, Response, Status, Streaming};
+use tonic::{Request, Response, Status, Streaming};
 use tower::service_fn;
 
-use super::consistency::Wanted;
 use super::machine::{MachineService, PROPOSE, READ, SUBMIT};
-use super::queries::WORKERS;
+use super::query_stream::QueryStream;
 use super::sessions;
+use super::stream_items::{OpenCall, Reply, Shared};
 use super::watch::Watches;
 use crate::grpc::deadline::{self, Deadline};
 use crate::grpc::identity::Role;
@@ -31,35 +27,15 @@ use crate::grpc::server::call_stream::{
 };
 use crate::grpc::server::caller::Caller;
 use crate::grpc::server::encoded::{Encoded, RawCodec};
-use crate::grpc::server::metrics::{Call, MethodEntry};
+use crate::grpc::server::metrics::MethodEntry;
 use crate::grpc::server::proposals::{Proposal, Proposals};
 use crate::grpc::server::requests::accepting;
-use crate::grpc::status::invalid;
-use crate::grpc::{READ_STREAM, SUBMIT_STREAM, WATCH_STREAM, call_failure, founding};
-use crate::proto::fields::FieldReader;
-use crate::proto::{
-    CallOutcome, MachineSubmitRequest, ReadAt, ReadItem, SubmitItem, machine_streams_server,
-};
+use crate::grpc::{READ_STREAM, SUBMIT_STREAM, WATCH_STREAM, founding};
+use crate::proto::{MachineSubmitRequest, ReadAt, SubmitItem, machine_streams_server};
 use crate::types::Incarnation;
-
-/// The most outcomes of queries that are collected at once.
-const RECEIVE_BATCH: usize = 1024;
 
 #[derive(Clone)]
 pub(crate) struct MachineStreams(Arc<Shared>);
-
-struct Shared {
-    machine: Arc<MachineService>,
-    streams: CallStreams,
-    watches: Watches,
-    /// The edge's limit for a request, which holds for each item. A message may always have [`MESSAGE_BYTES`], since
-    /// clients do not know the limit when they gather their calls.
-    max_message: usize,
-    /// An item is counted as the unary call that it stands for.
-    propose_metrics: Arc<MethodEntry>,
-    submit_metrics: Arc<MethodEntry>,
-    read_metrics: Arc<MethodEntry>,
-}
 
 impl MachineStreams {
     pub(crate) fn new(
@@ -104,14 +80,7 @@ impl MachineStreams {
         request: Request<Streaming<Bytes>>,
     ) -> Result<Response<OutcomeMessages>, Status> {
         self.0.machine.roles.require(&request, Role::Reader)?;
-        let queries = QueryStream {
-            context: Arc::new(QueryContext {
-                shared: Arc::clone(&self.0),
-                running: Semaphore::new(WORKERS),
-            }),
-            pending: FuturesUnordered::new(),
-            bytes: 0,
-        };
+        let queries = QueryStream::new(Arc::clone(&self.0));
         self.0.streams.open(queries, request.into_inner())
     }
 
@@ -149,88 +118,6 @@ impl Service<http::Request<Body>> for MachineStreams {
         };
         let method = service_fn(move |request| ready(open(&service, request)));
         Box::pin(async move { Ok(grpc.streaming(method, request).await) })
-    }
-}
-
-/// An item that has no outcome yet.
-struct OpenCall {
-    /// Chosen by the caller.
-    id: u64,
-    metrics: Call,
-}
-
-/// What a call that succeeds returns.
-struct Reply {
-    data: Option<Vec<u8>>,
-    at: Option<ReadAt>,
-}
-
-impl OpenCall {
-    fn answer(mut self, reply: Result<Reply, Status>, outbox: &mut Outbox) {
-        self.metrics.began_to_answer();
-        (self.metrics).end(reply.as_ref().err().map_or(Code::Ok, Status::code));
-        let mut outcome = CallOutcome {
-            id: self.id,
-            ..Default::default()
-        };
-        match reply {
-            Ok(Reply { data, at }) => {
-                outcome.data = data;
-                outcome.at = at;
-            }
-            Err(status) => outcome.failure = Some(call_failure::of_status(&status)),
-        }
-        let Some(data) = outcome.data.take_if(|data| data.len() > MESSAGE_BYTES) else {
-            return outbox.push(|fields| outcome.encode_raw(fields.0));
-        };
-        let mut rest = Bytes::from(data);
-        outbox.push_large(move |fields| {
-            let part = rest.split_to(rest.len().min(MESSAGE_BYTES));
-            let more = !rest.is_empty();
-            let part = CallOutcome {
-                id: outcome.id,
-                data: Some(part.into()),
-                more,
-                at: outcome.at.filter(|_| !more),
-                failure: None,
-            };
-            part.encode_raw(fields.0);
-            more
-        });
-    }
-}
-
-impl Shared {
-    /// Decodes an item, unless it has to be refused. It is then refused alone, under the id with which it begins.
-    fn admit<I: Message + Default>(
-        &self,
-        encoded: &[u8],
-        method: &MethodEntry,
-        outbox: &mut Outbox,
-    ) -> Option<I> {
-        let limit = self.max_message;
-        let refusal = if let Some(closing) = self.streams.refusal() {
-            closing
-        } else if encoded.len() > limit {
-            invalid(
-                "message",
-                format!(
-                    "the item has {} bytes, and the limit is {limit}",
-                    encoded.len()
-                ),
-            )
-        } else {
-            match I::decode(encoded) {
-                Ok(item) => return Some(item),
-                Err(error) => invalid("message", error.to_string()),
-            }
-        };
-        let call = OpenCall {
-            id: FieldReader(encoded).number(1).unwrap_or_default(),
-            metrics: method.begin(),
-        };
-        call.answer(Err(refusal), outbox);
-        None
     }
 }
 
@@ -325,111 +212,5 @@ impl Calls for CommandStream {
 
     fn in_flight(&self) -> InFlight {
         self.proposals.in_flight()
-    }
-}
-
-struct QueryStream {
-    context: Arc<QueryContext>,
-    pending: FuturesUnordered<BoxFuture<'static, EndedQuery>>,
-    /// The sum of the lengths of the pending items.
-    bytes: usize,
-}
-
-/// What the queries of one stream share.
-struct QueryContext {
-    shared: Arc<Shared>,
-    /// A permit for each query that is with the workers. They return only while the stream polls its queries, so this
-    /// bounds the answers that pile up for a caller that does not read them.
-    running: Semaphore,
-}
-
-struct EndedQuery {
-    call: OpenCall,
-    /// The length of its item.
-    bytes: usize,
-    reply: Result<Reply, Status>,
-}
-
-impl QueryContext {
-    async fn answer(&self, item: ReadItem) -> Result<Reply, Status> {
-        let machine = &self.shared.machine;
-        let timeout = deadline::of_item(item.timeout_ms);
-        let deadline = Deadline::after(std::time::Instant::now(), timeout);
-        let wanted = Wanted {
-            options: item.read.unwrap_or_default(),
-            founding: founding::from_bytes(&item.founding),
-            deadline,
-        };
-        let answering = async {
-            wanted.reach(&machine.node).await?;
-            // The semaphore is never closed.
-            let _running = self.running.acquire().await;
-            machine.queries.answer(item.query, deadline).await
-        };
-        let response = tokio::select! {
-            biased;
-            response = answering => response?,
-            status = deadline::expiry_after(timeout) => return Err(status),
-        };
-        Ok(Reply {
-            data: Some(response.answer),
-            at: response.at,
-        })
-    }
-}
-
-impl Calls for QueryStream {
-    const ACTS_AS_UNARY: bool = true;
-
-    async fn start(&mut self, items: &[&[u8]], outbox: &mut Outbox) -> Result<(), Status> {
-        let shared = &self.context.shared;
-        let method = &shared.read_metrics;
-        for encoded in items {
-            let Some(item) = shared.admit::<ReadItem>(encoded, method, outbox) else {
-                continue;
-            };
-            let call = OpenCall {
-                id: item.id,
-                metrics: method.begin(),
-            };
-            let bytes = encoded.len();
-            self.bytes += bytes;
-            let context = Arc::clone(&self.context);
-            // The task's budget would end in the middle of a batch, and the rest would be polled in vain. `finish`
-            // limits the work of one poll instead.
-            self.pending.push(Box::pin(unconstrained(async move {
-                let reply = context.answer(item).await;
-                EndedQuery { call, bytes, reply }
-            })));
-        }
-        Ok(())
-    }
-
-    async fn finish(&mut self, outbox: &mut Outbox) {
-        let mut ended = 0;
-        let collecting = poll_fn(|context| {
-            while ended < RECEIVE_BATCH
-                && let Poll::Ready(Some(query)) = Pin::new(&mut self.pending).poll_next(context)
-            {
-                ended += 1;
-                self.bytes -= query.bytes;
-                query.call.answer(query.reply, outbox);
-                if outbox.is_crowded() {
-                    break;
-                }
-            }
-            match ended {
-                0 => Poll::Pending,
-                _ => Poll::Ready(()),
-            }
-        });
-        collecting.await;
-    }
-
-    fn in_flight(&self) -> InFlight {
-        InFlight {
-            count: self.pending.len(),
-            bytes: self.bytes,
-        }
     }
 }

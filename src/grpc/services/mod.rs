@@ -10,5 +10,7 @@ pub(crate) mod machine;
 pub(crate) mod machine_streams;
 mod membership;
 mod queries;
+mod query_stream;
 pub(crate) mod sessions;
+mod stream_items;
 pub(crate) mod watch;

@@ -7,7 +7,7 @@ use std::collections::VecDeque;
 use std::sync::{Arc, Mutex, MutexGuard};
 
 use tokio::runtime::Handle;
-use tokio::sync::oneshot;
+use tokio::sync::{mpsc, oneshot};
 use tonic::Status;
 
 use super::consistency::at;
@@ -25,7 +25,37 @@ use crate::types::LogIndex;
 /// The most queries that are answered at a time. Each has a thread and at most one view.
 pub(super) const WORKERS: usize = 64;
 
-type Answered = Result<MachineReadResponse, Status>;
+pub(super) type Answered = Result<MachineReadResponse, Status>;
+
+/// A query whose index the node has applied.
+pub(super) struct Query {
+    pub(super) bytes: Vec<u8>,
+    pub(super) deadline: Deadline,
+    pub(super) reply_to: ReplyTo,
+}
+
+pub(super) enum ReplyTo {
+    Call(oneshot::Sender<Answered>),
+    /// With the number by which the stream knows the query.
+    Stream(mpsc::UnboundedSender<(u64, Answered)>, u64),
+}
+
+impl ReplyTo {
+    fn has_left(&self) -> bool {
+        match self {
+            Self::Call(caller) => caller.is_closed(),
+            Self::Stream(stream, _) => stream.is_closed(),
+        }
+    }
+
+    /// Sending fails only if the caller has given up.
+    fn send(self, answered: Answered) {
+        match self {
+            Self::Call(caller) => drop(caller.send(answered)),
+            Self::Stream(stream, ticket) => drop(stream.send((ticket, answered))),
+        }
+    }
+}
 
 pub(super) struct Queries {
     node: AnyNode,
@@ -49,11 +79,9 @@ struct Queue {
 struct Job {
     /// Counts the jobs in the order of their arrival.
     number: u64,
-    query: Vec<u8>,
     /// The answer has to reflect this entry.
     index: LogIndex,
-    deadline: Deadline,
-    reply: oneshot::Sender<Answered>,
+    query: Query,
 }
 
 /// A view that a worker keeps for the jobs that waited when it was opened. Later jobs do not get it, or a steady load of
@@ -82,36 +110,36 @@ impl Queries {
     }
 
     /// Answers a query from the state that the node has applied by now, or from a later one.
-    pub(super) async fn answer(self: &Arc<Self>, query: Vec<u8>, deadline: Deadline) -> Answered {
+    pub(super) async fn answer(self: &Arc<Self>, bytes: Vec<u8>, deadline: Deadline) -> Answered {
         let (reply, answered) = oneshot::channel();
-        self.add_job(query, deadline, reply);
+        self.add([Query {
+            bytes,
+            deadline,
+            reply_to: ReplyTo::Call(reply),
+        }]);
         // The job is dropped only if the runtime shuts down.
         answered.await.unwrap_or_else(|_| Err(gone(&self.node)))
     }
 
-    fn add_job(
-        self: &Arc<Self>,
-        query: Vec<u8>,
-        deadline: Deadline,
-        reply: oneshot::Sender<Answered>,
-    ) {
+    /// As [`answer`](Self::answer), for queries that say where their answers go.
+    pub(super) fn add(self: &Arc<Self>, queries: impl IntoIterator<Item = Query>) {
         let index = self.node.applied_index();
         let mut queue = lock(&self.queue);
-        if queue.jobs.len() == queue.jobs.capacity() {
-            // Queries that block for good must not make the queue grow with callers that have given up.
-            queue.jobs.retain(|job| !job.reply.is_closed());
-            let waiting = queue.jobs.len();
-            queue.jobs.reserve(waiting);
+        for query in queries {
+            if queue.jobs.len() == queue.jobs.capacity() {
+                // Queries that block for good must not make the queue grow with callers that have given up.
+                queue.jobs.retain(|job| !job.query.reply_to.has_left());
+                let waiting = queue.jobs.len();
+                queue.jobs.reserve(waiting);
+            }
+            let number = queue.next_number;
+            queue.next_number += 1;
+            queue.jobs.push_back(Job {
+                number,
+                index,
+                query,
+            });
         }
-        let number = queue.next_number;
-        queue.next_number += 1;
-        queue.jobs.push_back(Job {
-            number,
-            query,
-            index,
-            deadline,
-            reply,
-        });
         self.start_worker(queue);
     }
 
@@ -135,22 +163,21 @@ impl Queries {
             // An older view has to be given back before the wait for the next one.
             shared.take_if(|view| job.number >= view.before || job.index > view.state.id.index);
             let answered = if let Some(view) = &shared {
-                self.call_host(&view.state, &job.query)
+                self.call_host(&view.state, &job.query.bytes)
             } else if self.handlers.shares_views {
                 // Further workers would only wait for the same view, so the next one starts once it is here.
-                let opened = self.open_view(job.deadline);
+                let opened = self.open_view(job.query.deadline);
                 let before = self.begin_query(&mut is_starting);
                 opened.and_then(|state| {
                     let view = shared.insert(SharedView { state, before });
-                    self.call_host(&view.state, &job.query)
+                    self.call_host(&view.state, &job.query.bytes)
                 })
             } else {
                 self.begin_query(&mut is_starting);
-                let opened = self.open_view(job.deadline);
-                opened.and_then(|state| self.call_host(&state, &job.query))
+                let opened = self.open_view(job.query.deadline);
+                opened.and_then(|state| self.call_host(&state, &job.query.bytes))
             };
-            // An error means that the caller has given up.
-            let _ = job.reply.send(answered);
+            job.query.reply_to.send(answered);
         }
         // The view counts against the limit for as long as it is open.
         drop(shared);
@@ -163,7 +190,7 @@ impl Queries {
     fn next_job(&self, is_starting: bool) -> Option<Job> {
         let mut queue = lock(&self.queue);
         let mut jobs = std::iter::from_fn(|| queue.jobs.pop_front());
-        let job = jobs.find(|job| !job.reply.is_closed());
+        let job = jobs.find(|job| !job.query.reply_to.has_left());
         if job.is_none() && is_starting {
             queue.is_starting = false;
         }

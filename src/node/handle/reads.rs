@@ -104,6 +104,11 @@ impl<S> RaftNode<S> {
         self.read_view(options, std::future::ready(Ok(()))).await
     }
 
+    /// Counts reads that have shared the wait of another.
+    pub(crate) fn count_reads(&self, consistency: ReadConsistency, reads: usize) {
+        (self.shared().read_metrics).count(consistency.metric(), reads as u64);
+    }
+
     /// The applied state, for a read that has [reached](Self::reach) its index.
     pub(crate) async fn open_view(
         &self,
@@ -134,7 +139,7 @@ impl<S> RaftNode<S> {
     ) -> Result<V, ReadError> {
         let timeout = options.deadline.unwrap_or(DEFAULT_DEADLINE);
         let shared = self.shared();
-        shared.read_metrics.count(options.consistency.metric());
+        shared.read_metrics.count(options.consistency.metric(), 1);
         let (index, left) = match options.consistency {
             ReadConsistency::Local => (0, timeout),
             ReadConsistency::AtLeast(index) => (index, timeout),

@@ -159,10 +159,10 @@ impl ReadMetrics {
         Self(READ_CONSISTENCIES.map(make))
     }
 
-    /// Counts a read. `consistency` is a position in [`READ_CONSISTENCIES`].
-    pub(crate) fn count(&self, consistency: usize) {
+    /// Counts reads. `consistency` is a position in [`READ_CONSISTENCIES`].
+    pub(crate) fn count(&self, consistency: usize, reads: u64) {
         if let Some(counter) = self.0.get(consistency) {
-            counter.increment(1);
+            counter.increment(reads);
         }
     }
 }

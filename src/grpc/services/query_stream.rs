@@ -1,0 +1,245 @@
+//! The queries of one stream of `MachineStreams.Read`.
+//!
+//! A query waits for its index, then for its turn with the [workers](super::queries), and then for its answer. The
+//! queries of one message that ask for the same consistency wait for their index together. That wait begins after all of
+//! them have arrived, so they may share a read index. One timer serves all deadlines.
+
+use std::collections::VecDeque;
+use std::future::poll_fn;
+use std::pin::Pin;
+use std::sync::Arc;
+use std::task::{Context, Poll};
+
+use futures_util::future::BoxFuture;
+use futures_util::stream::{FuturesUnordered, StreamExt};
+use rustc_hash::FxHashMap;
+use tokio::sync::mpsc;
+use tokio::task::coop::unconstrained;
+use tokio::time::{Instant, Sleep, sleep_until};
+use tonic::Status;
+
+use super::consistency::Wanted;
+use super::queries::{Answered, Query, ReplyTo, WORKERS};
+use super::stream_items::{OpenCall, Reply, Shared};
+use crate::grpc::deadline::{self, Deadline};
+use crate::grpc::founding;
+use crate::grpc::server::call_stream::{Calls, InFlight, Outbox};
+use crate::proto::ReadItem;
+
+/// Names a query within its stream, since the caller's ids may repeat.
+type Ticket = u64;
+
+pub(super) struct QueryStream {
+    shared: Arc<Shared>,
+    /// The queries without an outcome. A ticket anywhere else is ignored unless it is here too.
+    open: FxHashMap<Ticket, OpenQuery>,
+    /// The sum of the lengths of their items.
+    bytes: usize,
+    last_ticket: Ticket,
+    index_waits: FuturesUnordered<BoxFuture<'static, IndexWait>>,
+    /// The queries that have their index, in that order.
+    ready: VecDeque<Ticket>,
+    /// The queries that are with the workers: at most [`WORKERS`]. Others take their place only while the stream is
+    /// polled, which bounds the answers that pile up for a caller that does not read them.
+    running: usize,
+    reply_to: mpsc::UnboundedSender<(Ticket, Answered)>,
+    answers: mpsc::UnboundedReceiver<(Ticket, Answered)>,
+    /// Ends no later than the first expiry of an open query.
+    timer: Option<Pin<Box<Sleep>>>,
+}
+
+struct OpenQuery {
+    call: OpenCall,
+    /// The length of its item.
+    bytes: usize,
+    /// The workers take it.
+    query: Vec<u8>,
+    wanted: Wanted,
+    /// When the caller gives up. The node's waits end a little earlier, at the deadline in `wanted`.
+    expiry: Option<Instant>,
+}
+
+/// A wait for an index that has ended.
+struct IndexWait {
+    /// The first one has the earliest deadline, with which the wait was made.
+    tickets: Vec<Ticket>,
+    reached: Result<(), Status>,
+}
+
+impl QueryStream {
+    pub(super) fn new(shared: Arc<Shared>) -> Self {
+        let (reply_to, answers) = mpsc::unbounded_channel();
+        Self {
+            shared,
+            open: FxHashMap::default(),
+            bytes: 0,
+            last_ticket: 0,
+            index_waits: FuturesUnordered::new(),
+            ready: VecDeque::new(),
+            running: 0,
+            reply_to,
+            answers,
+            timer: None,
+        }
+    }
+
+    fn wait_for_index(&self, wanted: Wanted, tickets: Vec<Ticket>) {
+        let shared = Arc::clone(&self.shared);
+        // The task's budget would end in the middle of many waits, and the rest would be polled in vain.
+        self.index_waits.push(Box::pin(unconstrained(async move {
+            let reached = wanted.reach_for(&shared.machine.node, tickets.len()).await;
+            IndexWait { tickets, reached }
+        })));
+    }
+
+    fn end_index_wait(&mut self, wait: IndexWait, outbox: &mut Outbox) {
+        let Err(status) = wait.reached else {
+            return self.ready.extend(wait.tickets);
+        };
+        self.answer(wait.tickets[0], Err(status), outbox);
+        // The others may have more time, so each waits by itself.
+        for &ticket in &wait.tickets[1..] {
+            if let Some(query) = self.open.get(&ticket) {
+                self.wait_for_index(query.wanted, vec![ticket]);
+            }
+        }
+    }
+
+    /// Passes as many ready queries to the workers as this stream may.
+    fn run_ready(&mut self) {
+        let mut queries = Vec::new();
+        while self.running < WORKERS
+            && let Some(ticket) = self.ready.pop_front()
+        {
+            if let Some(open) = self.open.get_mut(&ticket) {
+                self.running += 1;
+                queries.push(Query {
+                    bytes: std::mem::take(&mut open.query),
+                    deadline: open.wanted.deadline,
+                    reply_to: ReplyTo::Stream(self.reply_to.clone(), ticket),
+                });
+            }
+        }
+        if !queries.is_empty() {
+            self.shared.machine.queries.add(queries);
+        }
+    }
+
+    fn answer(&mut self, ticket: Ticket, answered: Answered, outbox: &mut Outbox) {
+        let Some(query) = self.open.remove(&ticket) else {
+            return;
+        };
+        self.bytes -= query.bytes;
+        let reply = answered.map(|response| Reply {
+            data: Some(response.answer),
+            at: response.at,
+        });
+        query.call.answer(reply, outbox);
+    }
+
+    /// Fails the queries whose callers have given up, and sets the timer for the next one.
+    fn expire(&mut self, outbox: &mut Outbox) {
+        let now = Instant::now();
+        let is_late = |query: &OpenQuery| query.expiry.is_some_and(|expiry| expiry <= now);
+        let late = self.open.iter().filter(|(_, query)| is_late(query));
+        let late: Vec<_> = late.map(|(ticket, _)| *ticket).collect();
+        for ticket in late {
+            self.answer(ticket, Err(deadline::expired()), outbox);
+        }
+        // Workers that block for good must not make this grow.
+        self.ready.retain(|ticket| self.open.contains_key(ticket));
+        let next = self.open.values().filter_map(|query| query.expiry).min();
+        self.timer = next.map(|expiry| Box::pin(sleep_until(expiry)));
+    }
+
+    /// Moves every query on as far as it can. Is ready once one has got its outcome.
+    fn poll_queries(&mut self, context: &mut Context<'_>, outbox: &mut Outbox) -> Poll<()> {
+        let before = self.open.len();
+        while let Poll::Ready(Some(wait)) = self.index_waits.poll_next_unpin(context) {
+            self.end_index_wait(wait, outbox);
+        }
+        while !outbox.is_crowded()
+            && let Poll::Ready(Some((ticket, answered))) = self.answers.poll_recv(context)
+        {
+            self.running -= 1;
+            self.answer(ticket, answered, outbox);
+        }
+        while let Some(timer) = &mut self.timer
+            && timer.as_mut().poll(context).is_ready()
+        {
+            self.expire(outbox);
+        }
+        self.run_ready();
+        match self.open.len() < before {
+            true => Poll::Ready(()),
+            false => Poll::Pending,
+        }
+    }
+}
+
+impl Calls for QueryStream {
+    const ACTS_AS_UNARY: bool = true;
+
+    async fn start(&mut self, items: &[&[u8]], outbox: &mut Outbox) -> Result<(), Status> {
+        let arrival = std::time::Instant::now();
+        let now = Instant::now();
+        let method = &self.shared.read_metrics;
+        let mut groups = FxHashMap::<_, (Wanted, Vec<Ticket>)>::default();
+        let mut first_expiry = None;
+        for encoded in items {
+            let Some(item) = self.shared.admit::<ReadItem>(encoded, method, outbox) else {
+                continue;
+            };
+            let timeout = deadline::of_item(item.timeout_ms);
+            let wanted = Wanted {
+                options: item.read.unwrap_or_default(),
+                founding: founding::from_bytes(&item.founding),
+                deadline: Deadline::after(arrival, timeout),
+            };
+            self.last_ticket += 1;
+            let group = groups.entry((wanted.options, wanted.founding));
+            let (earliest, tickets) = group.or_insert_with(|| (wanted, Vec::new()));
+            tickets.push(self.last_ticket);
+            if wanted.deadline < earliest.deadline {
+                *earliest = wanted;
+                let last = tickets.len() - 1;
+                tickets.swap(0, last);
+            }
+            let expiry = timeout.map(|timeout| now + timeout);
+            first_expiry = first_expiry.into_iter().chain(expiry).min();
+            let call = OpenCall {
+                id: item.id,
+                metrics: method.begin(),
+            };
+            let query = OpenQuery {
+                call,
+                bytes: encoded.len(),
+                query: item.query,
+                wanted,
+                expiry,
+            };
+            self.bytes += query.bytes;
+            self.open.insert(self.last_ticket, query);
+        }
+        for (wanted, tickets) in groups.into_values() {
+            self.wait_for_index(wanted, tickets);
+        }
+        if let Some(expiry) = first_expiry
+            && (self.timer.as_ref()).is_none_or(|timer| expiry < timer.deadline())
+        {
+            self.timer = Some(Box::pin(sleep_until(expiry)));
+        }
+        Ok(())
+    }
+
+    async fn finish(&mut self, outbox: &mut Outbox) {
+        poll_fn(|context| self.poll_queries(context, outbox)).await;
+    }
+
+    fn in_flight(&self) -> InFlight {
+        InFlight {
+            count: self.open.len(),
+            bytes: self.bytes,
+        }
+    }
+}

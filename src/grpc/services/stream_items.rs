@@ -1,0 +1,112 @@
+//! What the commands and the queries of `MachineStreams` share: the admission of an item, and its outcome.
+
+use std::sync::Arc;
+
+use bytes::Bytes;
+use prost::Message;
+use tonic::{Code, Status};
+
+use super::machine::MachineService;
+use super::watch::Watches;
+use crate::grpc::call_failure;
+use crate::grpc::server::call_stream::{CallStreams, MESSAGE_BYTES, Outbox};
+use crate::grpc::server::metrics::{Call, MethodEntry};
+use crate::grpc::status::invalid;
+use crate::proto::fields::FieldReader;
+use crate::proto::{CallOutcome, ReadAt};
+
+/// What all streams of the service share.
+pub(super) struct Shared {
+    pub(super) machine: Arc<MachineService>,
+    pub(super) streams: CallStreams,
+    pub(super) watches: Watches,
+    /// The edge's limit for a request, which holds for each item. A message may always have [`MESSAGE_BYTES`], since
+    /// clients do not know the limit when they gather their calls.
+    pub(super) max_message: usize,
+    /// An item is counted as the unary call that it stands for.
+    pub(super) propose_metrics: Arc<MethodEntry>,
+    pub(super) submit_metrics: Arc<MethodEntry>,
+    pub(super) read_metrics: Arc<MethodEntry>,
+}
+
+/// An item that has no outcome yet.
+pub(super) struct OpenCall {
+    /// Chosen by the caller.
+    pub(super) id: u64,
+    pub(super) metrics: Call,
+}
+
+/// What a call that succeeds returns.
+pub(super) struct Reply {
+    pub(super) data: Option<Vec<u8>>,
+    pub(super) at: Option<ReadAt>,
+}
+
+impl OpenCall {
+    pub(super) fn answer(mut self, reply: Result<Reply, Status>, outbox: &mut Outbox) {
+        self.metrics.began_to_answer();
+        (self.metrics).end(reply.as_ref().err().map_or(Code::Ok, Status::code));
+        let mut outcome = CallOutcome {
+            id: self.id,
+            ..Default::default()
+        };
+        match reply {
+            Ok(Reply { data, at }) => {
+                outcome.data = data;
+                outcome.at = at;
+            }
+            Err(status) => outcome.failure = Some(call_failure::of_status(&status)),
+        }
+        let Some(data) = outcome.data.take_if(|data| data.len() > MESSAGE_BYTES) else {
+            return outbox.push(|fields| outcome.encode_raw(fields.0));
+        };
+        let mut rest = Bytes::from(data);
+        outbox.push_large(move |fields| {
+            let part = rest.split_to(rest.len().min(MESSAGE_BYTES));
+            let more = !rest.is_empty();
+            let part = CallOutcome {
+                id: outcome.id,
+                data: Some(part.into()),
+                more,
+                at: outcome.at.filter(|_| !more),
+                failure: None,
+            };
+            part.encode_raw(fields.0);
+            more
+        });
+    }
+}
+
+impl Shared {
+    /// Decodes an item, unless it has to be refused. It is then refused alone, under the id with which it begins.
+    pub(super) fn admit<I: Message + Default>(
+        &self,
+        encoded: &[u8],
+        method: &MethodEntry,
+        outbox: &mut Outbox,
+    ) -> Option<I> {
+        let limit = self.max_message;
+        let refusal = if let Some(closing) = self.streams.refusal() {
+            closing
+        } else if encoded.len() > limit {
+            invalid(
+                "message",
+                format!(
+                    "the item has {} bytes, and the limit is {limit}",
+                    encoded.len()
+                ),
+            )
+        } else {
+            match I::decode(encoded) {
+                Ok(item) => return Some(item),
+                Err(error) => invalid("message", error.to_string()),
+            }
+        };
+        let call = OpenCall {
+            id: FieldReader(encoded).number(1).unwrap_or_default(),
+            metrics: method.begin(),
+        };
+        call.answer(Err(refusal), outbox);
+        None
+    }
+}
