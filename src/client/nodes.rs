@@ -203,9 +203,13 @@ impl Nodes {
             return Err(no_answer(endpoint));
         }
         let mut dial = self.join_dial(endpoint);
-        let dialled = dial.wait_for(Option::is_some).await.ok();
-        let dialled = dialled.and_then(|result| result.clone());
-        dialled.unwrap_or_else(|| Err(format!("the dial of {endpoint} was cancelled")))
+        // A dial ends by itself before this, unless it runs on another caller's runtime that is idle.
+        let ended = tokio::time::timeout(PATIENCE + SLOW_FAILURE, dial.changed());
+        if ended.await.is_err() {
+            lock(&self.dials).retain(|_, other| !other.same_channel(&dial));
+        }
+        let dialled = dial.borrow().clone();
+        dialled.unwrap_or_else(|| Err(no_answer(endpoint)))
     }
 
     /// Returns the dial in progress, or begins one. A connection for each of many concurrent reads would exhaust a proxy,
