@@ -276,6 +276,7 @@ fn values_that_json_lacks_survive_in_both_directions() {
             "\"$map\" needs an array of pairs",
         ),
         (r#"["Clear",{"Append":1}]"#, "taken as one command"),
+        (r#"{"Append":{"a":1,"a":2}}"#, "in one object twice"),
         (&deep, "recursion limit"),
     ] {
         let (code, lines) = propose(&site, &[command]);

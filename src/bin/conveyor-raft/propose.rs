@@ -160,7 +160,10 @@ impl Command for SerdeCommand {
         let mut results = session.propose_batch_of_bytes(commands).await?;
         for (result, is_array) in results.iter_mut().zip(arrays) {
             if is_array && let Err(ClientError::Invalid { why, .. }) = result {
-                why.push_str("; the array was taken as one command, so write a list of commands one per line");
+                why.push_str(
+                    "; this array was taken as one command, whereas an outer array of arrays or objects is taken as \
+                     a list of commands",
+);
             }
         }
         Ok(results

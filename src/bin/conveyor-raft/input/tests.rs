@@ -170,3 +170,16 @@ fn a_no_break_space_in_settings_is_named() {
     let refused = parse_toml::<toml::Table>("[node]\nid =\u{a0}1\n").expect_err("no space");
     assert!(refused.to_string().contains("U+00A0"), "{refused}");
 }
+
+#[test]
+fn no_part_of_a_serde_command_passes_for_a_command() {
+    for text in [
+        "{\"All\": [\n{\"Set\":1},\n{\"Set\":2}\n]}\n",
+        "{\"Unless\":\n{\"Set\":1}\n}\n",
+    ] {
+        let read: Vec<_> = items(Box::new(Cursor::new(text)), Shape::Any).collect();
+        assert_eq!(read.len(), 1, "{read:?}");
+        let why = read[0].value.as_ref().expect_err("refused");
+        assert!(why.contains("not indented"), "{why}");
+    }
+}

@@ -6,7 +6,7 @@
 use std::fmt;
 use std::io::{self, BufRead, BufReader, Read};
 
-use serde::de::{self, Deserialize, Deserializer, MapAccess, Visitor};
+use serde::de::{self, Deserialize, Deserializer, MapAccess, SeqAccess, Visitor};
 use serde_json::{Map, Value};
 
 use super::text::{Bytes, NOT_UTF8, as_text};
@@ -148,10 +148,10 @@ impl Values {
             return Ok(None);
         }
         let is_object = self.shape == Shape::Object || text.starts_with('{');
-        let parsed = if is_object {
-            serde_json::from_str(text.trim_end_matches(',')).map(|Outermost(value)| value)
-        } else {
-            serde_json::from_str(text.trim_end_matches(','))
+        let whole = text.trim_end_matches(',');
+        let parsed = match self.shape {
+            Shape::Object => serde_json::from_str(whole).map(|Outermost(value)| value),
+            Shape::Any => serde_json::from_str(whole).map(|AnyValue(value)| value),
         };
         let error = match parsed {
             Ok(value) => return Ok(Some(Ok(value))),
@@ -171,7 +171,16 @@ impl Values {
         {
             return Ok(Some(Ok(self.rest_of_value(&format!("{text}\n"), line)?)));
         }
-        let (why, column) = (cause(&error), indent + error.column());
+        let why = cause(&error);
+        // A serde command can contain others, and the lines that follow would be applied without it.
+        let opens_more =
+            text.ends_with(':') || text.matches('[').count() > text.matches(']').count();
+        if self.shape == Shape::Any && opens_more {
+            return Err(unreadable(format!(
+                "the JSON value that begins in line {line} is invalid, cut off or not indented: {why}"
+            )));
+        }
+        let column = indent + error.column();
         let cure = if text.contains(['\u{201c}', '\u{201d}']) {
             ": replace curly quotes by \""
         } else {
@@ -184,16 +193,12 @@ impl Values {
 
     /// Reads the object, array or string that begins with `start` in line `first`, and nothing behind it.
     fn rest_of_value(&mut self, start: &str, first: u64) -> io::Result<Value> {
-        let is_array = match start {
-            "" => self.text.fill_buf()?.starts_with(b"["),
-            start => start.starts_with('['),
-        };
+        let shape = self.shape;
         let mut text = start.as_bytes().chain(self).take(MAX_VALUE);
         let mut parser = serde_json::Deserializer::from_reader(&mut text);
-        let value = if is_array {
-            Value::deserialize(&mut parser)
-        } else {
-            Outermost::deserialize(&mut parser).map(|Outermost(value)| value)
+        let value = match shape {
+            Shape::Object => Outermost::deserialize(&mut parser).map(|Outermost(value)| value),
+            Shape::Any => AnyValue::deserialize(&mut parser).map(|AnyValue(value)| value),
         };
         value.map_err(|error| {
             let value = format!("the JSON value that begins in line {first}");
@@ -241,16 +246,79 @@ impl<'de> Visitor<'de> for UniqueKeys {
         Ok(text.into())
     }
 
-    fn visit_map<A: MapAccess<'de>>(self, mut entries: A) -> Result<Value, A::Error> {
-        let mut object = Map::new();
-        while let Some(key) = entries.next_key::<String>()? {
-            if object.contains_key(&key) {
-                return Err(de::Error::custom(format!("{key:?} is in one object twice")));
-            }
-            object.insert(key, entries.next_value()?);
-        }
-        Ok(object.into())
+    fn visit_map<A: MapAccess<'de>>(self, entries: A) -> Result<Value, A::Error> {
+        unique_entries(entries, |value: Value| value)
     }
+}
+
+/// Any value without a repeated key at any depth. The last of two fields would win, even over a condition in the first.
+struct AnyValue(Value);
+
+impl<'de> Deserialize<'de> for AnyValue {
+    fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
+        deserializer.deserialize_any(UniqueNestedKeys).map(Self)
+    }
+}
+
+struct UniqueNestedKeys;
+
+impl<'de> Visitor<'de> for UniqueNestedKeys {
+    type Value = Value;
+
+    fn expecting(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str("JSON")
+    }
+
+    fn visit_unit<E>(self) -> Result<Value, E> {
+        Ok(Value::Null)
+    }
+
+    fn visit_bool<E>(self, value: bool) -> Result<Value, E> {
+        Ok(value.into())
+    }
+
+    fn visit_i64<E>(self, number: i64) -> Result<Value, E> {
+        Ok(number.into())
+    }
+
+    fn visit_u64<E>(self, number: u64) -> Result<Value, E> {
+        Ok(number.into())
+    }
+
+    fn visit_f64<E>(self, number: f64) -> Result<Value, E> {
+        Ok(number.into())
+    }
+
+    fn visit_str<E>(self, text: &str) -> Result<Value, E> {
+        Ok(text.into())
+    }
+
+    fn visit_seq<A: SeqAccess<'de>>(self, mut items: A) -> Result<Value, A::Error> {
+        let mut array = Vec::new();
+        while let Some(AnyValue(item)) = items.next_element()? {
+            array.push(item);
+        }
+        Ok(array.into())
+    }
+
+    fn visit_map<A: MapAccess<'de>>(self, entries: A) -> Result<Value, A::Error> {
+        unique_entries(entries, |AnyValue(value)| value)
+    }
+}
+
+/// Reads an object whose values are read as `V`, and refuses a repeated key.
+fn unique_entries<'de, A: MapAccess<'de>, V: Deserialize<'de>>(
+    mut entries: A,
+    into_value: fn(V) -> Value,
+) -> Result<Value, A::Error> {
+    let mut object = Map::new();
+    while let Some(key) = entries.next_key::<String>()? {
+        if object.contains_key(&key) {
+            return Err(de::Error::custom(format!("{key:?} is in one object twice")));
+        }
+        object.insert(key, into_value(entries.next_value()?));
+    }
+    Ok(object.into())
 }
 
 /// The parser's error without its position, which counts from the value's start.
