@@ -37,6 +37,16 @@ fn config(node_id: NodeId) -> RaftConfig {
     }
 }
 
+/// A full queue can lose heartbeats and their retransmissions for more than a second. An entry of the test still takes
+/// several of these timeouts.
+fn patient(node_id: NodeId) -> RaftConfig {
+    RaftConfig {
+        election_timeout_min_ms: 2500,
+        election_timeout_max_ms: 3000,
+        ..config(node_id)
+    }
+}
+
 /// The streams that carry its appends, by epoch: another number is another stream.
 fn streams(node: &RaftNode) -> Vec<(NodeId, u64)> {
     let links = node.transport_stats().into_iter();
@@ -56,7 +66,13 @@ fn update(caller: usize, bytes: usize) -> RouterCommand {
 
 /// So many commands of so many bytes, all under way at once over links of `rate` bytes a second for `time`,
 /// which then are as fast as before. At least so many are applied until then.
-async fn carry(rate: u64, bytes: usize, commands: usize, (time, least): (Duration, u64)) {
+async fn carry(
+    config: fn(NodeId) -> RaftConfig,
+    rate: u64,
+    bytes: usize,
+    commands: usize,
+    (time, least): (Duration, u64),
+) {
     let _turn = common::waiting_turn();
     let dir = common::clusters::folder();
     let net = MemNet::new(7, FAST);
@@ -121,6 +137,7 @@ async fn carry(rate: u64, bytes: usize, commands: usize, (time, least): (Duratio
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn an_entry_in_transit_for_longer_than_the_election_timeout_is_committed() {
     carry(
+        patient,
         64 * KIB,
         by_tier(1 << 18, 1 << 20),
         1,
@@ -133,5 +150,12 @@ async fn an_entry_in_transit_for_longer_than_the_election_timeout_is_committed()
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_slow_peer_is_not_treated_as_stalled() {
     let (secs, least) = by_tier((8, 0), (15, 1));
-    carry(128 * KIB, 1 << 20, 6, (Duration::from_secs(secs), least)).await;
+    carry(
+        config,
+        128 * KIB,
+        1 << 20,
+        6,
+        (Duration::from_secs(secs), least),
+    )
+    .await;
 }
