@@ -94,7 +94,6 @@ impl Watches {
     }
 
     /// Lets a caller that pauses keep its view for longer, since the state's versions share their records.
-    #[cfg(feature = "conveyor")]
     pub(crate) fn with_cheap_views(mut self) -> Self {
         self.views_are_cheap = true;
         self
