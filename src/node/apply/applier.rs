@@ -241,7 +241,7 @@ impl<S: StateMachine> Applier<S> {
 
     fn work(&mut self, current: &mut CurrentState<S>, job: ApplyJob) -> Result<(), ApplyError> {
         match job {
-            ApplyJob::Entries { runs, .. } => {
+            ApplyJob::Entries { runs, last } => {
                 let begun = Instant::now();
                 let before = current.at.index;
                 if S::TELLS_CHANGES {
@@ -251,7 +251,7 @@ impl<S: StateMachine> Applier<S> {
                     self.apply_to_store(current, &runs)?;
                     Duration::ZERO
                 } else {
-                    self.apply_in_memory(current, &runs)?
+                    self.apply_in_memory(current, &runs, last)?
                 };
                 let count = current.at.index - before;
                 let took = begun.elapsed().saturating_sub(waited);
@@ -517,13 +517,14 @@ impl<S: StateMachine> Applier<S> {
         ApplyError::Entry { index, why }
     }
 
-    /// Applies entries to a state in memory. Returns how long it has waited for readers.
+    /// Applies the entries up to `last` to a state in memory. Returns how long it has waited for readers.
     fn apply_in_memory(
         &mut self,
         current: &mut CurrentState<S>,
         runs: &[Bytes],
+        last: LogIndex,
     ) -> Result<Duration, ApplyError> {
-        self.slice = Slice::begin(Duration::ZERO);
+        self.begin_slice(last.saturating_sub(current.at.index));
         self.keep_initial(current);
         let mut waited = self.cancel_fingerprint();
         waited += self.withdraw_view(Duration::ZERO);
@@ -536,7 +537,7 @@ impl<S: StateMachine> Applier<S> {
             if self.slice.count() && self.policy.is_some() {
                 self.end_slice(current);
                 self.answer_so_far(current);
-                self.slice = Slice::begin(Duration::ZERO);
+                self.begin_slice(last.saturating_sub(current.at.index));
                 // The slice may have ended with an offer, which is wrong if its copy has turned out to be costly.
                 waited += self.withdraw_view(Duration::ZERO);
             }
@@ -545,18 +546,20 @@ impl<S: StateMachine> Applier<S> {
         Ok(waited)
     }
 
-    /// Serves the readers that wait and drops a view that slows a queue down, between two entries. Returns how long it
-    /// has waited for readers.
+    fn begin_slice(&mut self, queued: u64) {
+        self.slice = Slice::begin(Duration::ZERO);
+        if let Some(policy) = &mut self.policy {
+            policy.begin_slice(queued);
+        }
+    }
+
+    /// Serves the readers that wait, between two entries. Returns how long it has waited for readers.
     #[inline]
     fn attend_to_readers(&mut self, current: &CurrentState<S>) -> Duration {
-        let finds_queue = (self.policy.as_mut())
-            .is_some_and(|policy| policy.finds_queue(self.slice.entries(), || self.slice.work()));
         if self.view.is_wanted() && self.policy.as_ref().is_none_or(CopyPolicy::is_view_due) {
             let begun = Instant::now();
             self.view.update(current);
             self.withdraw_view(begun.elapsed())
-        } else if finds_queue {
-            self.withdraw_view(Duration::ZERO)
         } else {
             Duration::ZERO
         }

@@ -72,10 +72,6 @@ impl Slice {
         self.begun += waited;
     }
 
-    pub(crate) fn entries(&self) -> u64 {
-        self.entries
-    }
-
     pub(crate) fn work(&self) -> Work {
         Work {
             entries: self.entries,

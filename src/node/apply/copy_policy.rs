@@ -5,8 +5,8 @@
 //!
 //! | a copy is | commands | the view is | the applier waits for its readers |
 //! |---|---|---|---|
-//! | cheap | are few or slow | kept | not at all |
-//! | cheap | are queueing | dropped | not at all |
+//! | cheap | are queueing, and the [`KeptViewBudget`] is used up | dropped | not at all |
+//! | cheap | otherwise | kept | not at all |
 //! | costly | follow a snapshot, which may force the copy | dropped unless it is held | at most 20 ms |
 //! | costly | otherwise | dropped unless it is held | within the [`ReaderWaitBudget`] |
 //!
@@ -22,12 +22,8 @@ const CHEAP_COPY: Duration = Duration::from_micros(200);
 /// A restored state counts as cheap up to this guess. If it is a std collection, that costs one short copy. If a
 /// persistent one counted as costly, its readers would wait for slow commands until the next snapshot.
 const CHEAP_GUESS: Duration = Duration::from_millis(4);
-/// Commands are queueing once a slice has applied this many, at less than [`FAST_COMMAND`] each.
+/// Commands are queueing if this many wait for the applier at once.
 const QUEUE_LENGTH: u64 = 4;
-/// From this many on, they need only be faster than [`SLOW_COMMAND`], since copying large values may be what slows them.
-const LONG_QUEUE_LENGTH: u64 = 64;
-/// Slower commands gain little if they need not copy the changed parts of a persistent collection.
-const FAST_COMMAND: Duration = Duration::from_micros(50);
 /// After commands that take this long each, a view is made before a reader asks.
 const SLOW_COMMAND: Duration = Duration::from_millis(1);
 /// How long commands go on after a view was withdrawn, before waiting readers get the next one.
@@ -94,6 +90,31 @@ impl MinOfLastTwo {
     }
 }
 
+/// Limits the time that queues of commands spend on views which the node has kept.
+///
+/// Even if `clone` is cheap, commands copy each part of a persistent collection that they change. Freeing the view frees
+/// as many parts, so its time is the measure. It may be `1 / TIME_DIVISOR` of all time, and `BURST` beyond that.
+#[derive(Debug)]
+struct KeptViewBudget {
+    /// The time from which the whole burst is available again.
+    refilled_at: Instant,
+}
+
+impl KeptViewBudget {
+    const TIME_DIVISOR: u32 = 200;
+    const BURST: Duration = Duration::from_millis(50);
+
+    fn spend(&mut self, now: Instant, freeing: Duration) {
+        // A thread that has lost its processor once must not use up the burst.
+        let freeing = freeing.min(SCHEDULING_DELAY);
+        self.refilled_at = self.refilled_at.max(now) + freeing * Self::TIME_DIVISOR;
+    }
+
+    fn is_used_up(&self, now: Instant) -> bool {
+        self.refilled_at > now + Self::BURST * Self::TIME_DIVISOR
+    }
+}
+
 /// Limits the waits for readers. All waits of a slice share one budget, since one copy would have ended them all.
 ///
 /// The budget is `cost / 2^halvings`. While the cost is guessed from the size, it is that guess, but between
@@ -156,8 +177,11 @@ pub(crate) struct CopyPolicy {
     shared_with: SharedWith,
     /// The time of the first command after a view, until [`note_freed`](Self::note_freed). Only without `times_clones`.
     command_after_view: Option<Duration>,
-    /// It holds until the end of the slice.
-    is_queueing: bool,
+    /// Whether this slice drops the view of a cheap state.
+    drops_view: bool,
+    /// Whether the last slice was a queue of fast commands. Others gain little without a view, so they cost no budget.
+    was_fast_queue: bool,
+    kept_views: KeptViewBudget,
     /// When waiting readers get their next view, if they have to leave commands some time first.
     next_view_at: Option<Instant>,
     budget: ReaderWaitBudget,
@@ -173,7 +197,11 @@ impl CopyPolicy {
             applied_since_clone: Duration::ZERO,
             shared_with: SharedWith::Nothing,
             command_after_view: None,
-            is_queueing: false,
+            drops_view: false,
+            was_fast_queue: false,
+            kept_views: KeptViewBudget {
+                refilled_at: Instant::now(),
+            },
             next_view_at: None,
             budget: ReaderWaitBudget::default(),
         }
@@ -193,27 +221,16 @@ impl CopyPolicy {
     }
 
     pub(crate) fn treatment(&self) -> Treatment {
-        match (self.is_copy_cheap(), self.is_queueing) {
+        match (self.is_copy_cheap(), self.drops_view) {
             (true, false) => Treatment::Keep,
             (true, true) => Treatment::Drop,
             (false, _) => Treatment::Await,
         }
     }
 
-    /// Returns whether the `work` of this slice has just shown that commands are queueing for a cheap state.
-    pub(crate) fn finds_queue(&mut self, entries: u64, work: impl FnOnce() -> Work) -> bool {
-        // Reading the clock takes as long as a fast command, so few entries do it.
-        let looks = entries >= QUEUE_LENGTH && entries.is_power_of_two();
-        if !looks || self.treatment() != Treatment::Keep {
-            return false;
-        }
-        let limit = if entries >= LONG_QUEUE_LENGTH {
-            SLOW_COMMAND
-        } else {
-            FAST_COMMAND
-        };
-        self.is_queueing = work().mean() < limit;
-        self.is_queueing
+    /// Begins a slice, for which `queued` entries wait.
+    pub(crate) fn begin_slice(&mut self, queued: u64) {
+        self.drops_view = queued >= QUEUE_LENGTH && self.kept_views.is_used_up(Instant::now());
     }
 
     /// Whether readers should get a view after the `work` of a slice, so that they need not wait for a next slow command.
@@ -297,7 +314,7 @@ impl CopyPolicy {
             self.note_clone(took);
         }
         self.applied_since_clone += work.took.saturating_sub(clone.unwrap_or_default());
-        self.is_queueing = false;
+        self.was_fast_queue = work.entries >= QUEUE_LENGTH && !Self::is_slow(work);
         self.budget.end_slice(self.source);
     }
 
@@ -313,6 +330,9 @@ impl CopyPolicy {
 
     /// Notes how long it took to free the state from before the slice, or `None` if the applier did not free it.
     pub(crate) fn note_freed(&mut self, freeing: Option<Duration>) {
+        if let Some(freeing) = freeing.filter(|_| self.was_fast_queue) {
+            self.kept_views.spend(Instant::now(), freeing);
+        }
         let Some(command) = self.command_after_view.take() else {
             return;
         };
@@ -372,20 +392,38 @@ mod tests {
     }
 
     #[test]
-    fn a_cheap_view_is_kept_unless_fast_commands_are_queueing() {
-        let treatment = |entries, each: Duration| {
+    fn a_cheap_view_is_dropped_only_for_a_queue_after_queues_have_paid_for_views() {
+        let treatment = |earlier: Work, freeing, queued| {
             let mut policy = timed(MICRO);
-            policy.finds_queue(entries, || work(entries, each * entries as u32));
-            let during = policy.treatment();
-            policy.end_slice(Work::default());
-            assert_eq!(policy.treatment(), Treatment::Keep);
-            during
+            for _ in 0..100 {
+                policy.end_slice(earlier);
+                policy.note_freed(Some(freeing));
+            }
+            policy.begin_slice(queued);
+            policy.treatment()
         };
-        assert_eq!(treatment(2, MICRO), Treatment::Keep);
-        assert_eq!(treatment(32, MS / 2), Treatment::Keep);
-        assert_eq!(treatment(64, MS / 2), Treatment::Drop);
-        assert_eq!(treatment(64, 2 * MS), Treatment::Keep);
-        assert_eq!(treatment(4, MICRO), Treatment::Drop);
+        assert_eq!(treatment(work(100, MS), 10 * MS, 4), Treatment::Drop);
+        assert_eq!(treatment(work(100, MS), 10 * MS, 3), Treatment::Keep);
+        assert_eq!(treatment(work(100, MS), 100 * MICRO, 4), Treatment::Keep);
+        assert_eq!(treatment(work(3, MS), 10 * MS, 4), Treatment::Keep);
+        assert_eq!(treatment(work(10, 50 * MS), 10 * MS, 4), Treatment::Keep);
+    }
+
+    #[test]
+    fn kept_views_get_a_burst_and_then_a_share_of_the_time() {
+        let start = Instant::now();
+        let mut budget = KeptViewBudget { refilled_at: start };
+        budget.spend(start, 5000 * MS);
+        assert!(!budget.is_used_up(start), "one delay is forgiven");
+        let mut kept = 0;
+        for now in (0..10_000).map(|millis| start + millis * MS) {
+            if !budget.is_used_up(now) {
+                budget.spend(now, MS);
+                kept += 1;
+            }
+        }
+        // 30 ms are left of the burst, and 10 s add 50 ms.
+        assert_eq!(kept, 80);
     }
 
     #[test]

@@ -32,6 +32,8 @@ thread_local! {
     static HELD_UNTIL_COPY: Cell<Option<Arc<Count>>> = const { Cell::new(None) };
     /// What the next command does besides counting.
     static DURING_APPLY: Cell<Option<Box<dyn FnOnce()>>> = const { Cell::new(None) };
+    /// The count that commands have to reach before that.
+    static FROM_COUNT: Cell<u64> = const { Cell::new(0) };
 }
 
 #[derive(Default, serde::Serialize, serde::Deserialize)]
@@ -52,7 +54,9 @@ impl SerdeStateMachine for Count {
 
     fn apply(&mut self, _: &ApplyContext, (): ()) {
         self.0 += 1;
-        if let Some(work) = DURING_APPLY.take() {
+        if self.0 >= FROM_COUNT.get()
+            && let Some(work) = DURING_APPLY.take()
+        {
             work();
         }
     }
@@ -184,16 +188,20 @@ fn a_reader_is_waited_for_only_briefly_if_a_snapshot_shares_the_state() {
 }
 
 #[test]
-fn a_cheap_state_is_read_during_a_command_also_after_a_restart() {
-    for mut fixture in [Fixture::taught(Duration::ZERO), Fixture::restored(1, 1000)] {
+fn a_cheap_state_is_read_during_a_command_also_in_a_burst_or_after_a_restart() {
+    let fixtures = || [Fixture::taught(Duration::ZERO), Fixture::restored(1, 1000)];
+    let cases = [1, 200].map(|burst| fixtures().map(|fixture| (fixture, burst)));
+    for (mut fixture, burst) in cases.into_iter().flatten() {
         fixture.read();
+        FROM_COUNT.set(1 + burst);
         let shared = Arc::clone(&fixture.shared);
         DURING_APPLY.set(Some(Box::new(move || {
             let mut answer = shared.typed_view::<Machine>().applied_later();
             let read = answer.try_recv().expect("it does not wait for the command");
-            assert_eq!(read.expect("no panic").view.0, 1);
+            assert!(read.expect("no panic").view.0 <= burst);
         })));
-        fixture.apply(1);
+        fixture.apply(burst);
+        assert!(DURING_APPLY.take().is_none(), "the last command has read");
     }
 }
 
