@@ -64,8 +64,8 @@ impl<T> SentCall<T> {
         self.0.await.unwrap_or_else(gone)
     }
 
-    /// As [`outcome`](Self::outcome), with a timer of its own. The stream's timer is coarse, and runs on the runtime of
-    /// the caller that has opened it, which may have ended.
+    /// As [`outcome`](Self::outcome), with a timer of its own. The stream's timer is coarse, and runs on a runtime that
+    /// may be idle.
     pub(super) async fn outcome_by(self, until: Instant) -> StreamOutcome<T> {
         let outcome = tokio::time::timeout_at(until, self.outcome()).await;
         outcome.unwrap_or_else(|_| StreamOutcome::Lost(NO_ANSWER.to_owned()))
@@ -89,6 +89,15 @@ impl<T> Drop for Handle<T> {
     fn drop(&mut self) {
         self.0.state().closed = true;
         self.0.wake();
+    }
+}
+
+/// Ends all waits when the stream's task ends, also if its runtime drops it.
+struct BreakOnDrop<T>(Arc<Shared<T>>);
+
+impl<T> Drop for BreakOnDrop<T> {
+    fn drop(&mut self) {
+        self.0.break_off("the stream has ended", Certainty::Unknown);
     }
 }
 
@@ -148,7 +157,9 @@ impl<T: Send + 'static> CallStream<T> {
         in_use.declare("calls without an answer", &shared, Shared::held);
         let (refuse, refusal) = oneshot::channel();
         let stream = Self(Arc::new(Handle(Arc::clone(&shared))));
+        let ends_waits = BreakOnDrop(Arc::clone(&shared));
         tokio::spawn(async move {
+            let _ends_waits = ends_waits;
             let mut reading = pin!(read_outcomes(&shared, channel, path, reader, refuse));
             tokio::select! {
                 () = &mut reading => {}
@@ -157,7 +168,6 @@ impl<T: Send + 'static> CallStream<T> {
                     let _ = tokio::time::timeout(END_TIMEOUT, reading).await;
                 }
             }
-            shared.break_off("the stream has ended", Certainty::Unknown);
         });
         (stream, refusal)
     }
@@ -479,7 +489,8 @@ mod tests {
 
     #[tokio::test]
     async fn only_commands_that_were_not_taken_are_certainly_unsent() {
-        let (shared, later) = (Shared::new(), Instant::now() + SWEEP_INTERVAL);
+        let shared = Shared::new();
+        let later = Instant::now() + SWEEP_INTERVAL;
         let mut taken = send(&shared, later);
         assert_eq!(take(&shared).await, Some(vec![0]));
         let mut queued = send(&shared, later);
@@ -498,10 +509,8 @@ mod tests {
         let swept = Arc::clone(&shared);
         tokio::spawn(async move { sweep_deadlines(&swept).await });
         let begun = Instant::now();
-        let (mut soon, mut late) = (
-            send(&shared, begun + SWEEP_INTERVAL),
-            send(&shared, begun + 9 * SWEEP_INTERVAL),
-        );
+        let mut soon = send(&shared, begun + SWEEP_INTERVAL);
+        let mut late = send(&shared, begun + 9 * SWEEP_INTERVAL);
         let outcome = (&mut soon).await.expect("an outcome");
         assert!(matches!(outcome, StreamOutcome::Lost(why) if why == NO_ANSWER));
         assert!(
@@ -518,7 +527,8 @@ mod tests {
 
     #[tokio::test]
     async fn commands_submitted_before_the_next_poll_share_a_message() {
-        let (shared, later) = (Shared::new(), Instant::now() + SWEEP_INTERVAL);
+        let shared = Shared::new();
+        let later = Instant::now() + SWEEP_INTERVAL;
         let look = || poll_fn(|context| Poll::Ready(shared.take(context)));
         assert!(look().await.is_pending(), "nothing to send");
         let first = send(&shared, later);
@@ -530,7 +540,8 @@ mod tests {
 
     #[tokio::test]
     async fn messages_have_a_limited_number_of_items() {
-        let (shared, later) = (Shared::new(), Instant::now() + SWEEP_INTERVAL);
+        let shared = Shared::new();
+        let later = Instant::now() + SWEEP_INTERVAL;
         let waiting: Vec<_> = (0..=ITEMS).map(|_| send(&shared, later)).collect();
         assert_eq!(take(&shared).await, Some((0..ITEMS).collect()));
         assert_eq!(take(&shared).await, Some(vec![ITEMS]));

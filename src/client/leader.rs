@@ -10,7 +10,7 @@ use tokio::time::Instant;
 use tonic::transport::Channel;
 use tonic::{Code, Status};
 
-use super::call_stream::CallStream;
+use super::call_stream::{CallStream, StreamOutcome};
 use super::error::ClientError;
 use super::link::{Link, PATIENCE};
 use super::nodes::Nodes;
@@ -111,7 +111,11 @@ impl Leader {
         if Instant::now() >= until {
             return Err(self.deadline_error());
         }
-        let found = tokio::time::timeout_at(until, self.find()).await;
+        if let Some(connection) = self.open_connection() {
+            return Ok(connection);
+        }
+        // Boxed, since every command in flight keeps this future and few have to search.
+        let found = Box::pin(tokio::time::timeout_at(until, self.find())).await;
         found.unwrap_or_else(|_| Err(self.deadline_error()))
     }
 
@@ -161,13 +165,19 @@ impl Leader {
         refusal.await.ok().map_or(Ok(stream), Err)
     }
 
-    /// The open stream, without a timer: this is the path of nearly every command.
-    fn open_stream(&self) -> Option<(Arc<Connection>, ProposeStream)> {
+    /// The open connection, without a timer: this is the path of nearly every command.
+    fn open_connection(&self) -> Option<Arc<Connection>> {
         let state = self.state.try_lock().ok()?;
         let current = state.current.as_ref();
-        let connection = current.filter(|connection| connection.begin_call(&self.nodes))?;
-        let stream = connection.stream.get()?;
-        Some((Arc::clone(connection), stream.clone()))
+        current
+            .filter(|connection| connection.begin_call(&self.nodes))
+            .cloned()
+    }
+
+    fn open_stream(&self) -> Option<(Arc<Connection>, ProposeStream)> {
+        let connection = self.open_connection()?;
+        let stream = connection.stream.get()?.clone();
+        Some((connection, stream))
     }
 
     async fn find(&self) -> Result<Arc<Connection>, ClientError> {
@@ -337,6 +347,32 @@ impl Leader {
     pub(super) async fn lost(&self, connection: &Arc<Connection>, why: &str) {
         self.nodes.forget(&connection.endpoint);
         self.leave(connection, "", why).await;
+    }
+
+    /// The node's answer to an attempt on a stream, for which it waits if that is overdue.
+    ///
+    /// # Errors
+    /// How the attempt has ended without an answer. The connection is given up then.
+    pub(super) async fn streamed_answer<A, T>(
+        &self,
+        mut outcome: StreamOutcome<A>,
+        to: &Arc<Connection>,
+        until: Instant,
+    ) -> Result<A, Attempt<T>> {
+        loop {
+            match outcome {
+                StreamOutcome::Overdue(later) => outcome = later.outcome_by(until).await,
+                StreamOutcome::Answered(answer) => return Ok(answer),
+                StreamOutcome::NotStarted(why) => {
+                    self.lost(to, &why).await;
+                    return Err(Attempt::elsewhere(why));
+                }
+                StreamOutcome::Lost(why) => {
+                    self.lost(to, &why).await;
+                    return Err(Attempt::Unknown(why));
+                }
+            }
+        }
     }
 
     /// Resets the backoff after a success.

@@ -96,7 +96,7 @@ impl Link {
         Ok(Self {
             channel: Arc::new(channel),
             activity,
-            streams: MachineStreams::default(),
+            streams: MachineStreams::new(),
         })
     }
 
@@ -107,7 +107,7 @@ impl Link {
         Self {
             channel: Arc::new(lazy.expect("a URL").connect_lazy()),
             activity: Arc::default(),
-            streams: MachineStreams::default(),
+            streams: MachineStreams::new(),
         }
     }
 

@@ -176,15 +176,13 @@ impl CommandAttempts<'_> {
         if matches!(outcome, StreamOutcome::NotStarted(_)) && Instant::now() < self.until {
             return self.unary_attempt(connection).await;
         }
-        // A node that denies unknown fields accepts newer ones only if it is told the program, as a unary call does.
-        if self.command.may_have_newer_fields()
-            && matches!(&outcome, StreamOutcome::Answered(Err(status)) if status.code() == Code::InvalidArgument)
-        {
-            return self.unary_attempt(connection).await;
-        }
         let is_overdue = matches!(outcome, StreamOutcome::Overdue(_));
-        let attempt =
-            (self.client.clone()).evaluate_streamed(outcome, Arc::clone(&connection), self.until);
+        let attempt = self.client.clone().evaluate_streamed(
+            outcome,
+            Arc::clone(&connection),
+            self.command.may_have_newer_fields(),
+            self.until,
+        );
         if !is_overdue {
             return attempt.await;
         }
@@ -261,24 +259,21 @@ impl Client {
     /// Evaluates the outcome of an attempt on a stream, and first waits for it if it is overdue.
     async fn evaluate_streamed(
         self,
-        mut outcome: StreamOutcome<Replied>,
+        outcome: StreamOutcome<Replied>,
         to: Arc<Connection>,
+        may_have_newer_fields: bool,
         until: Instant,
     ) -> Attempted<MachineProposeResponse> {
         let leader = &self.inner.leader;
-        loop {
-            match outcome {
-                StreamOutcome::Overdue(later) => outcome = later.outcome_by(until).await,
-                StreamOutcome::Answered(Ok(reply)) => return Ok(self.applied(reply)),
-                StreamOutcome::Answered(Err(status)) => {
-                    return leader.after_failure(&to, status).await;
-                }
-                StreamOutcome::NotStarted(why) => return Ok(Attempt::again(why, 0)),
-                StreamOutcome::Lost(why) => {
-                    leader.lost(&to, &why).await;
-                    return Ok(Attempt::Unknown(why));
-                }
+        match leader.streamed_answer(outcome, &to, until).await {
+            Ok(Ok(reply)) => Ok(self.applied(reply)),
+            // A node that denies unknown fields accepts newer ones only if it is told the program. The next attempt is
+            // unary, and does that.
+            Ok(Err(status)) if may_have_newer_fields && status.code() == Code::InvalidArgument => {
+                Ok(Attempt::again(status.message(), 0))
             }
+            Ok(Err(status)) => leader.after_failure(&to, status).await,
+            Err(attempt) => Ok(attempt),
         }
     }
 

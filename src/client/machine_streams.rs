@@ -10,6 +10,7 @@
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
+use tokio::runtime::Handle;
 use tokio::time::Instant;
 use tonic::Status;
 use tonic::transport::Channel;
@@ -39,8 +40,9 @@ pub(super) struct MachineStreams {
     pub(super) queries: Arc<Lane>,
 }
 
-impl Default for MachineStreams {
-    fn default() -> Self {
+impl MachineStreams {
+    /// Call it on the runtime that serves the link's connection.
+    pub(super) fn new() -> Self {
         Self {
             commands: Lane::new(SUBMIT_STREAM),
             queries: Lane::new(READ_STREAM),
@@ -52,6 +54,8 @@ impl Default for MachineStreams {
 #[derive(Debug)]
 pub(super) struct Lane {
     path: &'static str,
+    /// The streams run here, since the runtime of the caller that opens one may end while others still use it.
+    runtime: Handle,
     state: Mutex<State>,
 }
 
@@ -108,8 +112,11 @@ impl Drop for UnaryCall {
 
 impl Lane {
     fn new(path: &'static str) -> Arc<Self> {
-        let state = Mutex::default();
-        Arc::new(Self { path, state })
+        Arc::new(Self {
+            path,
+            runtime: Handle::current(),
+            state: Mutex::default(),
+        })
     }
 
     /// Sends a call on a stream if there should be one. `write` writes its item.
@@ -156,6 +163,7 @@ impl Lane {
     }
 
     fn open_stream(self: &Arc<Self>, state: &mut State, call: &NewCall<'_>) {
+        let _on_the_links_runtime = self.runtime.enter();
         let reader = MachineOutcomes::default();
         let (stream, _) = CallStream::open(call.channel.clone(), self.path, reader, call.in_use);
         state.current = Some(Current {

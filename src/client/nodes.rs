@@ -6,6 +6,7 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
+use rustc_hash::FxHashMap;
 use tokio::sync::watch;
 use tokio::time::{Instant, timeout_at};
 
@@ -21,6 +22,8 @@ use crate::proto::MembershipResponse;
 const REDIAL_INTERVAL: Duration = Duration::from_secs(1);
 /// A dial that takes this long to fail counts as silence. A router reports a dead machine only after a while.
 const SLOW_FAILURE: Duration = Duration::from_millis(500);
+/// A dial ends by itself before this, unless it runs on a runtime that is idle.
+const DIAL_LIMIT: Duration = PATIENCE.saturating_add(SLOW_FAILURE);
 /// For so long, no read begins at a node that another has overtaken.
 const OVERTAKEN_FOR: Duration = Duration::from_secs(10);
 const NO_MEMBER: &str = "it is no member of this client's cluster";
@@ -32,9 +35,9 @@ type Dial = watch::Receiver<Option<Result<Link, String>>>;
 pub(super) struct Nodes {
     pub(super) members: Arc<Members>,
     identity: Option<EdgeIdentity>,
-    links: Mutex<HashMap<String, Link>>,
-    /// The dials that calls wait for.
-    dials: Mutex<HashMap<String, Dial>>,
+    links: Mutex<FxHashMap<String, Link>>,
+    /// The dials that calls wait for, and when each has begun.
+    dials: Mutex<HashMap<String, (Dial, Instant)>>,
     ping_limits: Arc<Mutex<HashMap<String, PingLimit>>>,
     /// The silent nodes, each with the earliest time of its next dial.
     silent: Mutex<HashMap<String, Instant>>,
@@ -112,12 +115,23 @@ impl Nodes {
 
     /// The endpoint for the next attempt of a read, which is still open at the endpoints in `busy`.
     pub(super) fn next_for_read(self: &Arc<Self>, is_first: bool, busy: &[&str]) -> Option<String> {
+        // Nearly every read finds all endpoints equal, and need not rank them.
+        if busy.is_empty() && self.avoids_none() {
+            let endpoints = self.endpoints();
+            return endpoints.get(self.turn() % endpoints.len().max(1)).cloned();
+        }
         self.nth_best(self.turn(), |endpoint| {
             let overtaken = lock(&self.overtaken).get(endpoint).copied();
             let is_behind =
                 is_first && overtaken.is_some_and(|time| time.elapsed() < OVERTAKEN_FOR);
             (!busy.contains(&endpoint)).then(|| (self.avoids(endpoint), is_behind))
         })
+    }
+
+    fn avoids_none(&self) -> bool {
+        let is_past = |overtaken: &Instant| overtaken.elapsed() >= OVERTAKEN_FOR;
+        let has_silent = !lock(&self.silent).is_empty();
+        !has_silent && lock(&self.overtaken).values().all(is_past)
     }
 
     /// Chooses round-robin among the endpoints with the lowest rank. Those without a rank are left out.
@@ -203,11 +217,8 @@ impl Nodes {
             return Err(no_answer(endpoint));
         }
         let mut dial = self.join_dial(endpoint);
-        // A dial ends by itself before this, unless it runs on another caller's runtime that is idle.
-        let ended = tokio::time::timeout(PATIENCE + SLOW_FAILURE, dial.changed());
-        if ended.await.is_err() {
-            lock(&self.dials).retain(|_, other| !other.same_channel(&dial));
-        }
+        // After a timeout or the end of its runtime, the dial has no result.
+        let _ = tokio::time::timeout(DIAL_LIMIT, dial.changed()).await;
         let dialled = dial.borrow().clone();
         dialled.unwrap_or_else(|| Err(no_answer(endpoint)))
     }
@@ -217,14 +228,14 @@ impl Nodes {
     fn join_dial(self: &Arc<Self>, endpoint: &str) -> Dial {
         let mut dials = lock(&self.dials);
         // A dial has lost its sender if its runtime has ended.
-        if let Some(dial) = dials
-            .get(endpoint)
-            .filter(|dial| dial.has_changed().is_ok())
+        if let Some((dial, begun)) = dials.get(endpoint)
+            && dial.has_changed().is_ok()
+            && begun.elapsed() < DIAL_LIMIT
         {
             return dial.clone();
         }
         let (done, dial) = watch::channel(None);
-        dials.insert(endpoint.to_owned(), dial.clone());
+        dials.insert(endpoint.to_owned(), (dial.clone(), Instant::now()));
         drop(dials);
         let nodes = Arc::clone(self);
         let endpoint = endpoint.to_owned();
@@ -348,6 +359,18 @@ mod tests {
         let asked: Vec<_> = (0..3).map(|_| nodes.next()).collect();
         assert_eq!(asked, ["a:1", "b:1", "a:1"]);
         assert_eq!(Arc::new(Nodes::new(Vec::new(), None)).next(), "");
+    }
+
+    /// Its callers had short deadlines, so none of them has waited long enough to see that it is stuck.
+    #[tokio::test(start_paused = true)]
+    async fn a_dial_that_is_stuck_on_an_idle_runtime_is_replaced() {
+        let endpoint = "unix:/nonexistent";
+        let nodes = Arc::new(Nodes::new(vec![endpoint.into()], None));
+        let (_never_done, stuck) = watch::channel(None);
+        lock(&nodes.dials).insert(endpoint.to_owned(), (stuck.clone(), Instant::now()));
+        assert!(nodes.join_dial(endpoint).same_channel(&stuck));
+        tokio::time::advance(DIAL_LIMIT).await;
+        assert!(!nodes.join_dial(endpoint).same_channel(&stuck));
     }
 
     fn refused() -> Result<Result<(), ConnectError>, ()> {

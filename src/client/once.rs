@@ -66,7 +66,11 @@ impl Client {
     async fn in_pooled_session<C: Command>(&self, command: &C) -> Result<C::Response, ClientError> {
         let until = self.until();
         loop {
-            let session = self.pooled_session(until).await?;
+            let session = match self.inner.sessions.try_take() {
+                Some(idle) => idle,
+                // Only a call that has to wait needs a timer.
+                None => Box::pin(self.pooled_session(until)).await?,
+            };
             let position = Position {
                 session: session.id(),
                 seq: session.at().seq,

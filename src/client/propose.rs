@@ -151,9 +151,13 @@ impl Client {
                 self.inner.foundings.note(stream.founding(), response.index);
                 return Ok(Attempt::Answered(response));
             }
-            outcome => {
-                Box::pin(self.after_stream_attempt(outcome, connection, open_attempts, written))
-            }
+            outcome => Box::pin(self.after_stream_attempt(
+                outcome,
+                connection,
+                open_attempts,
+                written,
+                until,
+            )),
         };
         evaluating.await
     }
@@ -182,11 +186,12 @@ impl Client {
         to: Arc<Connection>,
         open_attempts: &OpenAttempts,
         written: u64,
+        until: Instant,
     ) -> Attempted<ProposeResponse> {
         if !matches!(outcome, StreamOutcome::Overdue(_)) {
-            return self.clone().evaluate(outcome, to).await;
+            return self.clone().evaluate(outcome, to, until).await;
         }
-        let attempt = Box::pin(self.clone().evaluate(outcome, Arc::clone(&to)));
+        let attempt = Box::pin(self.clone().evaluate(outcome, Arc::clone(&to), until));
         let leader = &self.inner.leader;
         leader
             .await_overdue(&to, open_attempts, written, attempt)
@@ -196,26 +201,19 @@ impl Client {
     /// Evaluates the outcome of an attempt, and first waits for it if it is overdue.
     async fn evaluate(
         self,
-        mut outcome: StreamOutcome<Option<Outcome>>,
+        outcome: StreamOutcome<Option<Outcome>>,
         to: Arc<Connection>,
+        until: Instant,
     ) -> Attempted<ProposeResponse> {
         let leader = &self.inner.leader;
-        let outcome = loop {
-            match outcome {
-                StreamOutcome::Overdue(later) => outcome = later.outcome().await,
-                StreamOutcome::Answered(Some(outcome)) => break outcome,
-                StreamOutcome::Answered(None) => {
-                    outcome = StreamOutcome::Lost("the node returned no outcome".to_owned());
-                }
-                StreamOutcome::NotStarted(why) => {
-                    leader.lost(&to, &why).await;
-                    return Ok(Attempt::elsewhere(why));
-                }
-                StreamOutcome::Lost(why) => {
-                    leader.lost(&to, &why).await;
-                    return Ok(Attempt::Unknown(why));
-                }
+        let outcome = match leader.streamed_answer(outcome, &to, until + GRACE).await {
+            Ok(Some(outcome)) => outcome,
+            Ok(None) => {
+                let why = "the node returned no outcome";
+                leader.lost(&to, why).await;
+                return Ok(Attempt::Unknown(why.to_owned()));
             }
+            Err(attempt) => return Ok(attempt),
         };
         if let Some(again) = leader.after_refusal(&to, &outcome).await {
             return Ok(again);

@@ -89,6 +89,25 @@ async fn concurrent_calls_share_streams_that_close_and_each_call_is_counted() {
 }
 
 #[tokio::test]
+async fn streams_outlast_the_runtime_of_the_callers_that_opened_them() {
+    let cluster = TestCluster::start(1, |_| Count::default()).await;
+    let node = cluster.leader().await;
+    let served = Served::start(node.clone(), |_| {}).await;
+    let client = client([served.endpoint()], TIMEOUT);
+    add(&client).await.expect("applied");
+    let other = client.clone();
+    let on_another_runtime = tokio::task::spawn_blocking(move || {
+        let mut builder = tokio::runtime::Builder::new_current_thread();
+        let runtime = builder.enable_all().build().expect("a runtime");
+        runtime.block_on(warm_up(&other, &node))
+    });
+    let made = 1 + on_another_runtime.await.expect("no panic");
+    // Without a session, a command that entered a dead stream would not be repeated.
+    let added = client.propose_to::<Count>(&vec![1]).await;
+    assert_eq!(added.expect("applied"), made + 1);
+}
+
+#[tokio::test]
 async fn a_call_that_fails_waits_or_is_large_leaves_the_others_alone() {
     let cluster = TestCluster::start(1, |_| Count::default()).await;
     let node = cluster.leader().await;
