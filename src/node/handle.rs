@@ -38,7 +38,7 @@ use super::events::NodeEvents;
 use super::inbox::Request;
 use super::metrics::proposals::{ProposalMetrics, ProposalTimer};
 use super::proposal::UNANSWERED;
-use super::proposal::envelope::{InSession, encode};
+use super::proposal::envelope::{InSession, encode_again};
 use super::status::NodeStatus;
 use super::versions::needed_by;
 use crate::core::RaftRole;
@@ -446,18 +446,20 @@ impl<S> RaftNode<S> {
     where
         S: StateMachine,
     {
-        self.encode_as::<S>(session, command)
+        self.encode_as::<S>(session, command, None)
     }
 
-    /// As [`encode`](Self::encode), on any handle. `T` has to be the node's state machine.
+    /// As [`encode`](Self::encode), on any handle. `T` has to be the node's state machine. A client's command
+    /// comes with the bytes that it was `decoded_from`.
     pub(crate) fn encode_as<T: StateMachine>(
         &self,
         session: Option<InSession>,
         command: &T::Command,
+        decoded_from: Option<&[u8]>,
     ) -> Result<Bytes, CommandError> {
         self.check_level(T::feature_level(command))?;
         needed_by::<T>(command)?;
-        encode::<T>(session, command)
+        encode_again::<T>(session, command, decoded_from)
     }
 }
 

@@ -114,7 +114,8 @@ impl Handlers {
         let command = decode_proposed::<S>(sent.bytes).map_err(Refusal::Invalid)?;
         self.check(sent.caller, &command).map_err(Refusal::Denied)?;
         let kind = guarded("command_kind", || S::command_kind(&command)).unwrap_or(0);
-        Ok((kind, node.encode_as::<S>(sent.session, &command)))
+        let payload = node.encode_as::<S>(sent.session, &command, Some(sent.bytes));
+        Ok((kind, payload))
     }
 
     fn check(&self, caller: &Caller, command: &dyn Any) -> Result<(), String> {

@@ -112,6 +112,15 @@ pub(crate) fn encode<S: StateMachine>(
     session: Option<InSession>,
     command: &S::Command,
 ) -> Result<Bytes, CommandError> {
+    encode_again::<S>(session, command, None)
+}
+
+/// As [`encode`], for a command that may have been `decoded_from` these bytes. They need not be decoded a second time.
+pub(crate) fn encode_again<S: StateMachine>(
+    session: Option<InSession>,
+    command: &S::Command,
+    decoded_from: Option<&[u8]>,
+) -> Result<Bytes, CommandError> {
     if S::ALWAYS_DECODES {
         return encode_with(session, |payload| S::encode(command, payload));
     }
@@ -127,6 +136,9 @@ pub(crate) fn encode<S: StateMachine>(
                 });
             }
         };
+        if decoded_from == Some(encoded) {
+            return Ok(());
+        }
         decode_proposed::<S>(encoded)
             .map(drop)
             .map_err(|error| CommandError {
