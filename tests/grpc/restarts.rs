@@ -156,6 +156,15 @@ async fn a_member_that_lost_its_directory_refuses_local_reads_until_it_has_the_s
             let refused = read.expect_err("it has never had the state");
             assert_eq!(refused.code(), Code::Unavailable, "{refused:?}");
         }
+        let resumed = WatchRequest {
+            from: Some(1),
+            ..WatchRequest::default()
+        };
+        let watch = RouterClient::new(channel.clone()).watch(resumed).await;
+        let refused = watch
+            .map(drop)
+            .expect_err("it does not know what has changed");
+        assert_eq!(refused.code(), Code::Unavailable, "{refused:?}");
         (node, edge, channel)
     };
     let (node, edge, _) = start().await;

@@ -148,7 +148,8 @@ impl Watches {
             Some(Stale::Stopped) | None => {}
             Some(stale) => return Err(stale.into()),
         }
-        if options.from == WatchFrom::State {
+        // A member that has lost its volume would tell a watcher that resumes that it has missed nothing.
+        if options.from == WatchFrom::State || node.began_empty() {
             check_confirmed(node, deadline).await?;
         }
         let watch = node.watch_with(options).map_err(|error| refused(&error))?;
