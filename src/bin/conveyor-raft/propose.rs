@@ -163,7 +163,7 @@ impl Command for SerdeCommand {
                 why.push_str(
                     "; this array was taken as one command, whereas an outer array of arrays or objects is taken as \
                      a list of commands",
-);
+                );
             }
         }
         Ok(results

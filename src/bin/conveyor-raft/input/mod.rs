@@ -1,6 +1,7 @@
 //! The one reader of what people hand to the program: commands, lists for `import`, manifests, settings.
 
 mod problems;
+mod unique_keys;
 mod values;
 
 use std::fs::File;

@@ -176,6 +176,9 @@ fn no_part_of_a_serde_command_passes_for_a_command() {
     for text in [
         "{\"All\": [\n{\"Set\":1},\n{\"Set\":2}\n]}\n",
         "{\"Unless\":\n{\"Set\":1}\n}\n",
+        "{\"All\":{\"if\":1,\"if\":2,\"then\":[\n  {\"Set\":1}\n]}}\n",
+        "{\"Unless\": // locked\n  {\"Set\":1}\n}\n",
+        "{\"All\":{\"if\":\"a]\",\"then\":[\n{\"Set\":1}\n]}}\n",
     ] {
         let read: Vec<_> = items(Box::new(Cursor::new(text)), Shape::Any).collect();
         assert_eq!(read.len(), 1, "{read:?}");

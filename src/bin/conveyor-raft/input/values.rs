@@ -3,13 +3,13 @@
 //! A syntax error in a value of one line costs that line. Elsewhere it ends the input: the start of the next value
 //! would be a guess, and a part of a command could be taken for a command.
 
-use std::fmt;
 use std::io::{self, BufRead, BufReader, Read};
 
-use serde::de::{self, Deserialize, Deserializer, MapAccess, SeqAccess, Visitor};
-use serde_json::{Map, Value};
+use serde::Deserialize;
+use serde_json::Value;
 
 use super::text::{Bytes, NOT_UTF8, as_text};
+use super::unique_keys::{AnyValue, Outermost};
 use super::{MAX_VALUE, Place, unreadable};
 
 /// A value, or why its line has none.
@@ -155,11 +155,13 @@ impl Values {
         };
         let error = match parsed {
             Ok(value) => return Ok(Some(Ok(value))),
-            Err(error) if error.is_data() && text.starts_with('{') => {
-                return Ok(Some(Err(cause(&error))));
-            }
             Err(error) => error,
         };
+        // A serde command can contain others, and the lines that follow would be applied without it.
+        let opens_more = self.shape == Shape::Any && opens_value(text);
+        if error.is_data() && text.starts_with('{') && !opens_more {
+            return Ok(Some(Err(cause(&error))));
+        }
         // Unlike a line that was cut off, a value that continues does so further in, or after a bracket alone.
         if error.is_eof()
             && text.starts_with(if is_object { '{' } else { '[' })
@@ -172,10 +174,7 @@ impl Values {
             return Ok(Some(Ok(self.rest_of_value(&format!("{text}\n"), line)?)));
         }
         let why = cause(&error);
-        // A serde command can contain others, and the lines that follow would be applied without it.
-        let opens_more =
-            text.ends_with(':') || text.matches('[').count() > text.matches(']').count();
-        if self.shape == Shape::Any && opens_more {
+        if opens_more {
             return Err(unreadable(format!(
                 "the JSON value that begins in line {line} is invalid, cut off or not indented: {why}"
             )));
@@ -224,101 +223,30 @@ impl Read for Values {
     }
 }
 
-/// An object or a string. A plain [`Value`] would keep only the last of two commands with one name.
-struct Outermost(Value);
-
-impl<'de> Deserialize<'de> for Outermost {
-    fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
-        deserializer.deserialize_any(UniqueKeys).map(Self)
-    }
-}
-
-struct UniqueKeys;
-
-impl<'de> Visitor<'de> for UniqueKeys {
-    type Value = Value;
-
-    fn expecting(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str("`{`")
-    }
-
-    fn visit_str<E>(self, text: &str) -> Result<Value, E> {
-        Ok(text.into())
-    }
-
-    fn visit_map<A: MapAccess<'de>>(self, entries: A) -> Result<Value, A::Error> {
-        unique_entries(entries, |value: Value| value)
-    }
-}
-
-/// Any value without a repeated key at any depth. The last of two fields would win, even over a condition in the first.
-struct AnyValue(Value);
-
-impl<'de> Deserialize<'de> for AnyValue {
-    fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
-        deserializer.deserialize_any(UniqueNestedKeys).map(Self)
-    }
-}
-
-struct UniqueNestedKeys;
-
-impl<'de> Visitor<'de> for UniqueNestedKeys {
-    type Value = Value;
-
-    fn expecting(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str("JSON")
-    }
-
-    fn visit_unit<E>(self) -> Result<Value, E> {
-        Ok(Value::Null)
-    }
-
-    fn visit_bool<E>(self, value: bool) -> Result<Value, E> {
-        Ok(value.into())
-    }
-
-    fn visit_i64<E>(self, number: i64) -> Result<Value, E> {
-        Ok(number.into())
-    }
-
-    fn visit_u64<E>(self, number: u64) -> Result<Value, E> {
-        Ok(number.into())
-    }
-
-    fn visit_f64<E>(self, number: f64) -> Result<Value, E> {
-        Ok(number.into())
-    }
-
-    fn visit_str<E>(self, text: &str) -> Result<Value, E> {
-        Ok(text.into())
-    }
-
-    fn visit_seq<A: SeqAccess<'de>>(self, mut items: A) -> Result<Value, A::Error> {
-        let mut array = Vec::new();
-        while let Some(AnyValue(item)) = items.next_element()? {
-            array.push(item);
+/// Whether the next line could be a value inside the one that `text` begins.
+fn opens_value(text: &str) -> bool {
+    let mut is_in_string = false;
+    let mut is_escaped = false;
+    let mut open_arrays = 0;
+    let mut last = ' ';
+    for character in text.chars() {
+        match character {
+            _ if is_escaped => is_escaped = false,
+            '\\' if is_in_string => is_escaped = true,
+            '"' => is_in_string = !is_in_string,
+            _ if is_in_string => {}
+            // The rest is a comment.
+            '#' | '/' => break,
+            '[' => open_arrays += 1,
+            ']' => open_arrays -= 1,
+            _ => {}
         }
-        Ok(array.into())
-    }
-
-    fn visit_map<A: MapAccess<'de>>(self, entries: A) -> Result<Value, A::Error> {
-        unique_entries(entries, |AnyValue(value)| value)
-    }
-}
-
-/// Reads an object whose values are read as `V`, and refuses a repeated key.
-fn unique_entries<'de, A: MapAccess<'de>, V: Deserialize<'de>>(
-    mut entries: A,
-    into_value: fn(V) -> Value,
-) -> Result<Value, A::Error> {
-    let mut object = Map::new();
-    while let Some(key) = entries.next_key::<String>()? {
-        if object.contains_key(&key) {
-            return Err(de::Error::custom(format!("{key:?} is in one object twice")));
+        if !character.is_whitespace() {
+            last = character;
         }
-        object.insert(key, into_value(entries.next_value()?));
     }
-    Ok(object.into())
+    // A missing quote hides the rest of the line from the loop.
+    open_arrays > 0 || last == ':' || text.ends_with([':', '['])
 }
 
 /// The parser's error without its position, which counts from the value's start.

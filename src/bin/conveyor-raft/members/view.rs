@@ -118,8 +118,11 @@ pub(super) async fn show(client: &Client) -> Result<(), Failure> {
     let view = look(client).await?;
     let releases = releases(client).await;
     if client.json {
-        let (view, versions) = (&view, &releases);
-        say!("{}", output::json(&Shown { view, versions })?);
+        let shown = Shown {
+            view: &view,
+            versions: &releases,
+        };
+        say!("{}", output::json(&shown)?);
         return Ok(());
     }
     match &view.in_force {
