@@ -30,6 +30,8 @@ impl BackupStore {
     /// `check` restores what was written, so that a backup which cannot be restored is reported now, and returns its
     /// contents. The state stays uncompressed if its compression exceeds the limits for reading.
     ///
+    /// `check` gets one pass over the state, which is too few for a large serde state that borrows strings from its input.
+    ///
     /// # Errors
     /// If the name is taken, on an error of the disk or of `check`, if `check` runs short of memory, or if the job is
     /// cancelled. Nothing is left behind then.
