@@ -1,7 +1,7 @@
 //! A registry of everything that is acquired and released: permits, windows, queues, subscriptions.
 //!
 //! On an idle node nothing is in use. Tests check that after each run (`tests/common/rest.rs`), and the simulator after
-//! each seed, which finds leaks. A semaphore is registered by `InUse::semaphore`, anything else by `InUse::declare`.
+//! each seed, which finds leaks. A semaphore is registered by `InUse::semaphore`, anything else by `InUse::declare_budget`.
 //! `Driver::in_use` covers the driver's own fields, and does not compile until a new field is considered there.
 
 use std::any::Any;
@@ -39,7 +39,7 @@ impl InUse {
     }
 
     /// Registers a budget of `owner`. `used` returns the amount in use, which is 0 when idle.
-    pub(crate) fn declare<T: Send + Sync + 'static>(
+    pub(crate) fn declare_budget<T: Send + Sync + 'static>(
         &self,
         what: &'static str,
         owner: &Arc<T>,
@@ -60,7 +60,7 @@ impl InUse {
     /// Creates a semaphore and registers it. A permit that is released twice counts as in use.
     pub(crate) fn semaphore(&self, what: &'static str, permits: usize) -> Arc<Semaphore> {
         let semaphore = Arc::new(Semaphore::new(permits));
-        self.declare(what, &semaphore, move |it| {
+        self.declare_budget(what, &semaphore, move |it| {
             permits.abs_diff(it.available_permits())
         });
         semaphore
@@ -116,8 +116,8 @@ mod tests {
         let in_use = InUse::default();
         let count = |it: &AtomicUsize| it.load(Ordering::Relaxed);
         let (one, other) = (Arc::new(AtomicUsize::new(2)), Arc::new(AtomicUsize::new(3)));
-        in_use.declare("places", &one, count);
-        in_use.declare("places", &other, count);
+        in_use.declare_budget("places", &one, count);
+        in_use.declare_budget("places", &other, count);
         let permits = in_use.semaphore("permits", 4);
         assert_eq!(in_use.all(), [("permits", 0), ("places", 5)]);
         drop(other);
@@ -131,7 +131,7 @@ mod tests {
             "one too many was given back"
         );
         drop(one);
-        in_use.declare("places", &permits, |_| 0);
+        in_use.declare_budget("places", &permits, |_| 0);
         assert_eq!(in_use.budgets().len(), 2, "what is gone is forgotten");
     }
 

@@ -154,7 +154,7 @@ impl<T: Send + 'static> CallStream<T> {
         in_use: &InUse,
     ) -> (Self, oneshot::Receiver<Status>) {
         let shared = Arc::new(Shared::new());
-        in_use.declare("calls without an answer", &shared, Shared::held);
+        in_use.declare_budget("calls without an answer", &shared, Shared::held);
         let (refuse, refusal) = oneshot::channel();
         let stream = Self(Arc::new(Handle(Arc::clone(&shared))));
         let ends_waits = BreakOnDrop(Arc::clone(&shared));

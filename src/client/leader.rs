@@ -12,7 +12,7 @@ use tonic::{Code, Status};
 
 use super::call_stream::{CallStream, StreamOutcome};
 use super::error::ClientError;
-use super::link::{Link, PATIENCE};
+use super::link::{Link, NODE_TIMEOUT};
 use super::nodes::Nodes;
 use super::probe::Prober;
 use super::retry::{Attempt, Attempted, NO_ANSWER};
@@ -145,7 +145,7 @@ impl Leader {
             let open = connection
                 .stream
                 .get_or_try_init(|| self.open_propose_stream(connection.channel()));
-            match tokio::time::timeout_at(until.min(Instant::now() + PATIENCE), open).await {
+            match tokio::time::timeout_at(until.min(Instant::now() + NODE_TIMEOUT), open).await {
                 Ok(Ok(stream)) => {
                     let stream = stream.clone();
                     return Ok((connection, stream));

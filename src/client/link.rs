@@ -27,7 +27,7 @@ use crate::proto::{MembershipRequest, MembershipResponse};
 
 /// How long the client waits for one node before it turns to another. This is longer than an election, and leaves time
 /// for another attempt within the default deadline.
-pub(super) const PATIENCE: Duration = Duration::from_secs(2);
+pub(super) const NODE_TIMEOUT: Duration = Duration::from_secs(2);
 const PING_INTERVAL: Duration = Duration::from_secs(1);
 /// A node that answers pings is heard from within this time while a call is open.
 const MAX_GAP: Duration = Duration::from_millis(1500);
@@ -168,17 +168,17 @@ impl Link {
     pub(super) fn begin_call(&self) -> bool {
         let now = Instant::now();
         self.activity.pings_seldom
-            || now < *lock(&self.activity.times).called.get_or_insert(now) + PATIENCE
+            || now < *lock(&self.activity.times).called.get_or_insert(now) + NODE_TIMEOUT
     }
 
-    /// Whether a call began at least [`PATIENCE`] ago, and the node has sent nothing since. This also holds if the
+    /// Whether a call began at least [`NODE_TIMEOUT`] ago, and the node has sent nothing since. This also holds if the
     /// callers have given up sooner.
     pub(super) fn ignores_calls(&self) -> bool {
         let called = lock(&self.activity.times).called;
-        called.is_some_and(|called| called.elapsed() >= PATIENCE)
+        called.is_some_and(|called| called.elapsed() >= NODE_TIMEOUT)
     }
 
-    /// Whether the node has missed a ping. Only a caller whose call has been open for [`PATIENCE`] can tell.
+    /// Whether the node has missed a ping. Only a caller whose call has been open for [`NODE_TIMEOUT`] can tell.
     pub(super) fn is_silent(&self) -> bool {
         !self.activity.pings_seldom && !self.was_heard_lately()
     }
@@ -187,7 +187,7 @@ impl Link {
         self.heard().is_some_and(|heard| heard.elapsed() < MAX_GAP)
     }
 
-    /// Awaits a call that has been open `since` then. Returns `None` once the node has been silent for [`PATIENCE`].
+    /// Awaits a call that has been open `since` then. Returns `None` once the node has been silent for [`NODE_TIMEOUT`].
     pub(super) async fn unless_silent<T>(
         &self,
         since: Instant,
@@ -197,7 +197,7 @@ impl Link {
         let quiet_since = || self.heard().map_or(since, |heard| heard.max(since));
         loop {
             let begun = quiet_since();
-            if let Ok(answer) = timeout_at(begun + PATIENCE, &mut call).await {
+            if let Ok(answer) = timeout_at(begun + NODE_TIMEOUT, &mut call).await {
                 return Some(answer);
             }
             if self.activity.pings_seldom {

@@ -15,7 +15,7 @@ use super::call_stream::StreamOutcome;
 use super::error::ClientError;
 use super::hedge::OpenAttempts;
 use super::leader::{Connection, OlderNodes, is_final};
-use super::link::PATIENCE;
+use super::link::NODE_TIMEOUT;
 use super::machine_streams::{NewCall, Replied, Route};
 use super::position::{Command, Position, session_request};
 use super::retry::{
@@ -150,7 +150,7 @@ impl CommandAttempts<'_> {
             channel: &connection.link.channel,
             in_use: &self.client.inner.in_use,
             payload: self.command.bytes.len(),
-            overdue: self.position.map(|_| now + PATIENCE),
+            overdue: self.position.map(|_| now + NODE_TIMEOUT),
             until: self.until,
         };
         let fields = CommandFields {
@@ -289,7 +289,7 @@ impl Client {
         until: Instant,
     ) -> Result<(), ClientError> {
         let leader = &self.inner.leader;
-        let until = until.min(Instant::now() + PATIENCE);
+        let until = until.min(Instant::now() + NODE_TIMEOUT);
         let mut cluster = ClusterClient::new(at.channel());
         let call = cluster.status(request(StatusRequest {}, time_left(until)));
         let status = match answer_by(until, call).await {

@@ -11,7 +11,7 @@ use tokio::sync::watch;
 use tokio::time::{Instant, timeout_at};
 
 use super::error::ClientError;
-use super::link::{Link, PATIENCE};
+use super::link::{Link, NODE_TIMEOUT};
 use super::members::Members;
 use super::ping_limit::PingLimit;
 use crate::concurrency::lock;
@@ -23,7 +23,7 @@ const REDIAL_INTERVAL: Duration = Duration::from_secs(1);
 /// A dial that takes this long to fail counts as silence. A router reports a dead machine only after a while.
 const SLOW_FAILURE: Duration = Duration::from_millis(500);
 /// A dial ends by itself before this, unless it runs on a runtime that is idle.
-const DIAL_LIMIT: Duration = PATIENCE.saturating_add(SLOW_FAILURE);
+const DIAL_LIMIT: Duration = NODE_TIMEOUT.saturating_add(SLOW_FAILURE);
 /// For so long, no read begins at a node that another has overtaken.
 const OVERTAKEN_FOR: Duration = Duration::from_secs(10);
 const NO_MEMBER: &str = "it is no member of this client's cluster";
@@ -285,7 +285,7 @@ impl Nodes {
 
     async fn dial(self: Arc<Self>, endpoint: String) -> Result<Link, String> {
         let begun = Instant::now();
-        let opened = tokio::time::timeout(PATIENCE, self.open_link(&endpoint)).await;
+        let opened = tokio::time::timeout(NODE_TIMEOUT, self.open_link(&endpoint)).await;
         self.note_dial_result(&opened);
         if !matches!(opened, Ok(Ok(_))) {
             self.members.note_failure();

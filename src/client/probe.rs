@@ -14,7 +14,7 @@ use crate::concurrency::lock;
 
 /// The time between two probes, and for which a result holds.
 const INTERVAL: Duration = Duration::from_millis(500);
-/// With the default deadline, a hedged request still has `5 s - PATIENCE - TIMEOUT = 2 s`.
+/// With the default deadline, a hedged request still has `5 s - NODE_TIMEOUT - TIMEOUT = 2 s`.
 const TIMEOUT: Duration = Duration::from_secs(1);
 /// The calls of a probe on the link of the commands. A balancer that takes turns shows two nodes even if one is frozen.
 const CALLS_BESIDE_COMMANDS: usize = 3;

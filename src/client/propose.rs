@@ -12,7 +12,7 @@ use super::call_stream::StreamOutcome;
 use super::error::ClientError;
 use super::hedge::OpenAttempts;
 use super::leader::{Connection, ProposeStream, refusal_of_session};
-use super::link::PATIENCE;
+use super::link::NODE_TIMEOUT;
 use super::position::{Command, Position};
 use super::retry::{Attempt, Attempted, GRACE, NO_ANSWER, considering, retry};
 use super::stream_items::{CommandFields, timeout_ms};
@@ -138,7 +138,7 @@ impl Client {
                 timeout_ms: timeout_ms(now, until),
                 forward: self.inner.forward,
             };
-            let overdue = position.map(|_| now + PATIENCE);
+            let overdue = position.map(|_| now + NODE_TIMEOUT);
             stream.send(
                 |item| fields.write_router(item, command),
                 overdue,

@@ -10,7 +10,7 @@ use tonic::{Code, Request, Status};
 use super::Client;
 use super::error::ClientError;
 use super::leader::is_final;
-use super::link::{Link, PATIENCE};
+use super::link::{Link, NODE_TIMEOUT};
 use super::nodes::{Nodes, no_answer};
 use super::position::session_request;
 use super::retry::{Attempt, Attempted, GRACE, NO_ANSWER, answer_by, retry, time_left};
@@ -187,7 +187,7 @@ impl ReadAttempts {
             until: self.until,
         }));
         // One timer serves both limits until the attempt is overdue.
-        let overdue_at = Instant::now() + PATIENCE;
+        let overdue_at = Instant::now() + NODE_TIMEOUT;
         let end = self.until + GRACE;
         let answer = match timeout_at(overdue_at.min(end), &mut called).await {
             Ok(answer) => answer,

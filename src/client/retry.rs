@@ -13,7 +13,7 @@ use tonic::{Request, Status};
 
 use super::error::ClientError;
 pub(super) use super::error::NO_ANSWER;
-use super::link::PATIENCE;
+use super::link::NODE_TIMEOUT;
 use crate::proto::Certainty;
 
 /// Time for the response of a node to arrive after its own timeout.
@@ -34,7 +34,7 @@ pub(super) enum Attempt<T> {
     },
     /// It may have had an effect.
     Unknown(String),
-    /// It has taken at least [`PATIENCE`] and goes on, but a hedged request is due.
+    /// It has taken at least [`NODE_TIMEOUT`] and goes on, but a hedged request is due.
     Overdue(PendingAttempt<T>),
 }
 
@@ -109,7 +109,7 @@ async fn repeat<T, F: Future<Output = Attempted<T>>>(
         last = match ended {
             // The attempt that was applied has the response, and may still deliver it.
             Err(ClientError::AnswerNotKept) if !overdue.is_empty() => {
-                let end = until.min(Instant::now() + PATIENCE);
+                let end = until.min(Instant::now() + NODE_TIMEOUT);
                 match timeout_at(end, first_result(&mut overdue)).await {
                     Ok(Ok(answered)) => answered,
                     _ => return Err(ClientError::AnswerNotKept),
@@ -139,9 +139,9 @@ async fn first_result<T>(attempts: &mut Vec<PendingAttempt<T>>) -> Attempted<T> 
     .await
 }
 
-/// Waits [`PATIENCE`] for an attempt that is safe to repeat.
+/// Waits [`NODE_TIMEOUT`] for an attempt that is safe to repeat.
 pub(super) async fn or_overdue<T>(mut attempt: PendingAttempt<T>) -> Attempted<T> {
-    let ended = timeout(PATIENCE, &mut attempt).await;
+    let ended = timeout(NODE_TIMEOUT, &mut attempt).await;
     ended.unwrap_or(Ok(Attempt::Overdue(attempt)))
 }
 

@@ -62,7 +62,7 @@ impl Client {
         let id = self.open_session_id(self.until(), OnOverload::Wait).await?;
         let numbers: Arc<SequenceNumbers> = Arc::default();
         let open = SequenceNumbers::open;
-        (self.inner.in_use).declare("numbers of sessions' commands", &numbers, open);
+        (self.inner.in_use).declare_budget("numbers of sessions' commands", &numbers, open);
         let keep_alive = self.inner.keep_sessions.map(|every| {
             let task = self.clone().keep_alive(id, every, Arc::clone(&numbers));
             KeepAliveTask(tokio::spawn(task).abort_handle())

@@ -555,7 +555,7 @@ fn connection_permits(
     connections: &Arc<Connections>,
 ) -> Arc<Semaphore> {
     let in_use = node.budgets_in_use();
-    in_use.declare(CONNECTIONS, connections, Connections::len);
+    in_use.declare_budget(CONNECTIONS, connections, Connections::len);
     let open_files = getrlimit(Resource::Nofile).current;
     let allowed = affordable(limits.max_connections, open_files);
     if allowed < limits.max_connections {

@@ -187,7 +187,7 @@ impl NodeContext {
 
     /// Declares the budgets that are kept here, for tests of what is given back.
     pub(super) fn declare_budgets(self: &Arc<Self>) {
-        let declare = |what, used: fn(&Self) -> usize| self.in_use.declare(what, self, used);
+        let declare = |what, used: fn(&Self) -> usize| self.in_use.declare_budget(what, self, used);
         declare("what waits for the driver", |it| it.inbox.len());
         declare("proposals that wait to be applied", |it| it.pending.len());
         declare("forwarded proposals", |it| it.forwarded.any().into());

@@ -149,9 +149,9 @@ impl Inbox {
     }
 
     /// Adds to the queues and wakes the driver if it sleeps. Once the driver has stopped, what was added is refused.
-    pub(crate) fn put<T>(&self, put: impl FnOnce(&mut Queues) -> T) -> T {
+    pub(crate) fn enqueue<T>(&self, add: impl FnOnce(&mut Queues) -> T) -> T {
         let mut queues = self.queues();
-        let result = put(&mut queues);
+        let result = add(&mut queues);
         let late = queues.closed.then(|| queues.take_all());
         drop(queues);
         if let Some(late) = late {
@@ -162,21 +162,21 @@ impl Inbox {
     }
 
     pub(crate) fn propose(&self, proposal: PendingProposal) {
-        self.put(|queues| queues.proposals.push(proposal));
+        self.enqueue(|queues| queues.proposals.push(proposal));
     }
 
     pub(crate) fn request(&self, request: Request) {
-        self.put(|queues| queues.requests.push(request));
+        self.enqueue(|queues| queues.requests.push(request));
     }
 
     /// Adds what the network has received.
     pub(crate) fn deliver(&self, events: &mut Vec<NetworkEvent>) {
-        self.put(|queues| queues.network.append(events));
+        self.enqueue(|queues| queues.network.append(events));
     }
 
     /// Has the driver take a turn after the present one.
     pub(crate) fn request_turn(&self) {
-        self.put(|queues| queues.turn = true);
+        self.enqueue(|queues| queues.turn = true);
     }
 
     fn wake(&self) {

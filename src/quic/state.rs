@@ -133,7 +133,7 @@ impl Shared {
     }
 
     fn declare_in_use(self: &Arc<Self>) {
-        let declare = |what, used: fn(&Self) -> usize| self.in_use.declare(what, self, used);
+        let declare = |what, used: fn(&Self) -> usize| self.in_use.declare_budget(what, self, used);
         declare("connections that have ended", |it| {
             let accepted: Vec<_> = lock(&it.accepted).values().cloned().collect();
             let links = lock(&it.links);

@@ -494,7 +494,9 @@ impl<S: StateMachine> Process<S> {
             Task::Apply => self.apply(),
             Task::Snapshot(nth) => {
                 if let Some(event) = self.snapshotters[nth].step() {
-                    self.shared.inbox.put(|queues| queues.snapshots.push(event));
+                    self.shared
+                        .inbox
+                        .enqueue(|queues| queues.snapshots.push(event));
                 }
             }
         }

@@ -474,7 +474,7 @@ impl<W: Workload> World<W> {
             process
                 .shared
                 .inbox
-                .put(|queues| queues.network.push(event));
+                .enqueue(|queues| queues.network.push(event));
             self.schedule_driver(at, 0);
         }
     }

@@ -15,7 +15,7 @@ use crate::failure::{Exit, Failure};
 use crate::output::{note, say};
 
 /// How long a snapshot may take without `--timeout`.
-const PATIENCE: Duration = Duration::from_secs(600);
+const DEFAULT_TIMEOUT: Duration = Duration::from_secs(600);
 /// The advice of a node whose last attempt at a snapshot has failed.
 const FAILED: &str = "no snapshot can be written";
 
@@ -38,7 +38,7 @@ pub(crate) async fn run(args: SnapshotArgs, matches: &ArgMatches) -> Result<(), 
     let client = Client::new(args.client)?;
     let source = (matches.subcommand()).and_then(|(_, own)| own.value_source("timeout"));
     let timeout = match source {
-        Some(ValueSource::DefaultValue) => PATIENCE,
+        Some(ValueSource::DefaultValue) => DEFAULT_TIMEOUT,
         _ => client.timeout(),
     };
     let ask = async |node: Channel| {

@@ -105,7 +105,7 @@ impl Queries {
             let queue = lock(&queries.queue);
             queue.workers + queue.jobs.len()
         };
-        (queries.node.budgets_in_use()).declare("queries", &queries, in_use);
+        (queries.node.budgets_in_use()).declare_budget("queries", &queries, in_use);
         queries
     }
 

@@ -227,7 +227,7 @@ impl<S: StateMachine> Applier<S> {
         }
         if !to_peers.is_empty() {
             let inbox = &self.shared.inbox;
-            inbox.put(|queues| queues.peer_answers.append(&mut to_peers));
+            inbox.enqueue(|queues| queues.peer_answers.append(&mut to_peers));
         }
         let forwarded = &self.shared.forwarded;
         let later = self.outcomes.drain(..);
@@ -354,7 +354,9 @@ impl<S: StateMachine> Applier<S> {
     }
 
     fn report(&self, event: SnapshotEvent) {
-        self.shared.inbox.put(|queues| queues.snapshots.push(event));
+        self.shared
+            .inbox
+            .enqueue(|queues| queues.snapshots.push(event));
     }
 
     /// Syncs and releases a store on disk, so that the next start has nothing to replay.

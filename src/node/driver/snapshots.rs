@@ -343,7 +343,7 @@ impl<M: Medium, N: RaftNetwork> Driver<M, N> {
                 let inbox = std::sync::Arc::clone(&self.shared.inbox);
                 let cut = move |frozen| {
                     let event = SnapshotEvent::Frozen(frozen);
-                    inbox.put(|queues| queues.snapshots.push(event));
+                    inbox.enqueue(|queues| queues.snapshots.push(event));
                 };
                 (self.apply)(ApplyJob::Freeze(Box::new(cut)));
             }

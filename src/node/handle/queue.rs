@@ -93,7 +93,7 @@ impl<S> RaftNode<S> {
         let leads = self.check_leader(proposal.forward);
         let mut proposal = Some(proposal);
         let queued = leads.and_then(|()| {
-            shared.inbox.put(|queues| {
+            shared.inbox.enqueue(|queues| {
                 if queues.proposals.len() >= shared.budgets.queued {
                     return Err(Budget::QUEUE.used_up());
                 }
@@ -115,7 +115,7 @@ impl<S> RaftNode<S> {
         }
         let shared = self.shared();
         if (self.check_leader(proposals.iter().all(|it| it.forward))).is_ok() {
-            shared.inbox.put(|queues| {
+            shared.inbox.enqueue(|queues| {
                 if queues.proposals.len() + proposals.len() <= shared.budgets.queued {
                     queues.proposals.append(proposals);
                 }

@@ -186,7 +186,7 @@ impl<S> RaftNode<S> {
         let clock = self.shared().clock;
         let deadline = clock.after(timeout);
         let (reply, answer) = oneshot::channel();
-        let queued = self.shared().inbox.put(|queues| {
+        let queued = self.shared().inbox.enqueue(|queues| {
             let room = queues.reads.len() < self.shared().budgets.queued;
             if room {
                 queues.reads.push(ReadWaiter { reply, deadline });

@@ -435,7 +435,7 @@ fn open_log<M: Medium>(
     inbox: Arc<Inbox>,
 ) -> Result<LogStorage<M>, StartError> {
     let storage = |error: OpenError| StartError::Storage(error.to_string());
-    let sink = Arc::new(move |event| inbox.put(|queues| queues.log.push(event)));
+    let sink = Arc::new(move |event| inbox.enqueue(|queues| queues.log.push(event)));
     let medium = open(sink, &options).map_err(storage)?;
     LogStorage::open(medium, identity, options).map_err(storage)
 }

@@ -40,7 +40,7 @@ pub(crate) fn identity(node: NodeId) -> LogIdentity {
 /// Passes the events of a log to the inbox.
 pub(crate) fn log_sink(inbox: &Arc<Inbox>) -> Arc<dyn Fn(MediumEvent) + Send + Sync> {
     let inbox = Arc::clone(inbox);
-    Arc::new(move |event| inbox.put(|queues| queues.log.push(event)))
+    Arc::new(move |event| inbox.enqueue(|queues| queues.log.push(event)))
 }
 
 /// A driver, an applier and the jobs between them.

@@ -88,7 +88,7 @@ pub(super) fn start_snapshotters<F: Files>(
                 snapshotter.push(job);
                 while !snapshotter.is_idle() {
                     if let Some(Some(event)) = or_fail(&shared, || snapshotter.step()) {
-                        shared.inbox.put(|queues| queues.snapshots.push(event));
+                        shared.inbox.enqueue(|queues| queues.snapshots.push(event));
                     }
                 }
             }

@@ -289,7 +289,9 @@ impl<S: StateMachine> Node<S> {
             match job {
                 SnapshotJob::Write(_) if self.writing_fails => {
                     let event = SnapshotEvent::Written(Err(std::io::Error::other("told to")));
-                    self.shared.inbox.put(|queues| queues.snapshots.push(event));
+                    self.shared
+                        .inbox
+                        .enqueue(|queues| queues.snapshots.push(event));
                 }
                 SnapshotJob::Write(_) => self.stalled = Some(job),
                 _ => self.snapshotter.push(job),
@@ -306,7 +308,7 @@ impl<S: StateMachine> Node<S> {
                     self.exports.push(Arc::downgrade(export));
                 }
                 let inbox = &self.shared.inbox;
-                inbox.put(|queues| queues.snapshots.push(event));
+                inbox.enqueue(|queues| queues.snapshots.push(event));
             }
         }
     }
@@ -322,7 +324,7 @@ impl<S: StateMachine> Node<S> {
             }
         }
         if self.shared.applied_index() > before && self.driver.awaits_applier() {
-            let woken = self.shared.inbox.put(|queues| queues.turn);
+            let woken = self.shared.inbox.enqueue(|queues| queues.turn);
             assert!(woken, "the driver waits for the applier and sleeps on");
         }
         busy
@@ -629,7 +631,7 @@ impl<S: StateMachine> Drivers<S> {
     pub(super) fn transfer(&self, leader: NodeId, to: Option<NodeId>) {
         let (reply, _) = oneshot::channel();
         let inbox = &self.node(leader).shared.inbox;
-        inbox.put(|queues| queues.requests.push(Request::Transfer { to, reply }));
+        inbox.enqueue(|queues| queues.requests.push(Request::Transfer { to, reply }));
     }
 
     /// Runs until `done`, at most `limit` of virtual time. Whether it was done.

@@ -119,13 +119,13 @@ fn a_late_answer_to_a_read_counts() {
     let hears = |drivers: &mut Drivers, message| {
         let event = arrival(from, message, EntryBatch::default());
         let inbox = &drivers.node(node).shared.inbox;
-        inbox.put(|queues| queues.network.push(event));
+        inbox.enqueue(|queues| queues.network.push(event));
         drivers.run(25_000, |_| false);
     };
     let (reply, mut answer) = oneshot::channel();
     let deadline = drivers.now + 5 * SECOND;
     let inbox = &drivers.node(node).shared.inbox;
-    inbox.put(|queues| queues.reads.push(ReadWaiter { reply, deadline }));
+    inbox.enqueue(|queues| queues.reads.push(ReadWaiter { reply, deadline }));
     for seq in 0..16 {
         let heartbeat = Heartbeat {
             term,
@@ -174,7 +174,7 @@ fn waiting_reads_are_limited() {
         let inbox = &drivers.node(1).shared.inbox;
         for _ in 0..AT_ONCE {
             let (reply, answer) = oneshot::channel();
-            inbox.put(|queues| queues.reads.push(ReadWaiter { reply, deadline }));
+            inbox.enqueue(|queues| queues.reads.push(ReadWaiter { reply, deadline }));
             answers.push(answer);
         }
         drivers.run(1_000, |_| false);
@@ -214,7 +214,7 @@ fn promises_of_an_older_term_are_void() {
         EntryBatch::default(),
     );
     let inbox = &drivers.node(node).shared.inbox;
-    inbox.put(|queues| queues.network.push(event));
+    inbox.enqueue(|queues| queues.network.push(event));
     let follows = |drivers: &Drivers| drivers.node(node).shared.published().term == term;
     assert!(drivers.run(1_000, follows));
     drivers.node(node).sent.lock().expect("sent").clear();

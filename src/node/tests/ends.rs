@@ -44,7 +44,7 @@ impl Drivers {
         let (reply, answer) = oneshot::channel();
         let deadline = self.now + timeout;
         let inbox = &self.node(at).shared.inbox;
-        inbox.put(|queues| queues.reads.push(ReadWaiter { reply, deadline }));
+        inbox.enqueue(|queues| queues.reads.push(ReadWaiter { reply, deadline }));
         answer
     }
 

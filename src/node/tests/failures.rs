@@ -140,7 +140,7 @@ fn a_new_leader_answers_reads_that_waited_there() {
         let (reply, answer) = oneshot::channel();
         let deadline = drivers.now + 5 * SECOND;
         let inbox = &drivers.node(next).shared.inbox;
-        inbox.put(|queues| queues.reads.push(ReadWaiter { reply, deadline }));
+        inbox.enqueue(|queues| queues.reads.push(ReadWaiter { reply, deadline }));
         drivers.run(1_000, |_| false);
         answer
     };
@@ -158,7 +158,7 @@ fn a_new_leader_answers_reads_that_waited_there() {
         EntryBatch::default(),
     );
     let inbox = &drivers.node(next).shared.inbox;
-    inbox.put(|queues| queues.network.push(event));
+    inbox.enqueue(|queues| queues.network.push(event));
     assert!(drivers.run(SECOND / 20, |drivers| drivers.leader() == Some(next)));
     answers.push(read(&mut drivers));
     drivers.run(SECOND, |_| false);

@@ -123,7 +123,7 @@ fn thousands_of_forwarded_commands_share_an_append_and_one_turn_answers_them() {
     assert_eq!(counts.collect::<Vec<_>>(), [3000]);
     while drivers.node_mut(leader).work() {}
     let inbox = &drivers.node(leader).shared.inbox;
-    assert_eq!(inbox.put(|queues| queues.peer_answers.len()), 3000);
+    assert_eq!(inbox.enqueue(|queues| queues.peer_answers.len()), 3000);
     for (count, answer) in (1..).zip(&mut answers) {
         assert_eq!(drivers.settle(answer), Ok(count));
     }

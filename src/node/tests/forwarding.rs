@@ -63,7 +63,7 @@ impl Drivers {
         let from = ReplicaId::new(9, Default::default());
         let event = NetworkEvent::Forward { from, forward };
         let inbox = &self.node(to).shared.inbox;
-        inbox.put(|queues| queues.network.push(event));
+        inbox.enqueue(|queues| queues.network.push(event));
         answer
     }
 
@@ -319,7 +319,7 @@ fn a_query_is_sent_to_connected_members_only() {
             reply: ForwardReply::new(move |answer| drop(told.send(answer))),
         };
         let inbox = &drivers.node(leader).shared.inbox;
-        inbox.put(|queues| queues.requests.push(Request::Query(follower, question)));
+        inbox.enqueue(|queues| queues.requests.push(Request::Query(follower, question)));
         answer
     };
     let mut answer = ask(&drivers);

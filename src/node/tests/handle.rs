@@ -310,7 +310,7 @@ async fn a_stop_ends_leadership_and_every_wait() {
         [(); 2].map(|()| node.submit(NOOP, for_a_minute(true)).expect("queued"));
     let third = node.submit(NOOP, for_a_minute(true)).err();
     assert!(matches!(third, Some(ProposeError::Overloaded { .. })));
-    let mut named = shared.inbox.put(|queues| queues.proposals.remove(0));
+    let mut named = shared.inbox.enqueue(|queues| queues.proposals.remove(0));
     named.id = LogId::new(1, 5);
     (shared.forwarded).named(shared.forwarded.ticket(), named);
     let [query, forward] = [heard.clone(), heard]

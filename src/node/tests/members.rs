@@ -100,7 +100,7 @@ fn a_change_that_the_next_leader_drops_does_not_succeed() {
         entries.expect("an entry"),
     );
     let inbox = &drivers.node(leader).shared.inbox;
-    inbox.put(|queues| queues.network.push(event));
+    inbox.enqueue(|queues| queues.network.push(event));
     drivers.run(1_000, |_| false);
     assert_eq!(answer.try_recv(), Ok(Err(ChangeError::Unknown)));
 }

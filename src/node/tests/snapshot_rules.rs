@@ -419,7 +419,7 @@ fn a_received_snapshot_that_is_not_installed_is_answered_and_removed() {
         assert!(case != "file" || disk.rot(&drivers.snapshot_file(node), 0, 1));
         let stored = StoredSnapshot { last, time_us, sum };
         let event = SnapshotEvent::Received { from, stored, head };
-        (drivers.node(node).shared.inbox).put(|queues| queues.snapshots.push(event));
+        (drivers.node(node).shared.inbox).enqueue(|queues| queues.snapshots.push(event));
         drivers.run(MILLI, |_| false);
         let sent = std::mem::take(&mut *drivers.node(node).sent.lock().expect("sent"));
         let answer = sent.iter().rev().find_map(|(_, message)| match message {

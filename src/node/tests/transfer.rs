@@ -16,7 +16,7 @@ impl Drivers {
     ) -> oneshot::Receiver<Result<NodeId, TransferError>> {
         let (reply, answer) = oneshot::channel();
         let inbox = &self.node(leader).shared.inbox;
-        inbox.put(|queues| queues.requests.push(Request::Transfer { to: None, reply }));
+        inbox.enqueue(|queues| queues.requests.push(Request::Transfer { to: None, reply }));
         self.run(MILLI, |_| false);
         answer
     }
@@ -28,7 +28,7 @@ fn a_failed_replica_refuses_a_transfer_at_once() {
     drivers.isolate_others(leader, true);
     let mut first = drivers.transfer_soon(leader);
     let inbox = &drivers.node(leader).shared.inbox;
-    inbox.put(|queues| queues.requests.push(Request::Fail("told to".to_owned())));
+    inbox.enqueue(|queues| queues.requests.push(Request::Fail("told to".to_owned())));
     let mut second = drivers.transfer_soon(leader);
     for asked in [&mut first, &mut second] {
         assert_eq!(asked.try_recv(), Ok(Err(TransferError::Stopped)));

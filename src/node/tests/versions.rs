@@ -76,7 +76,7 @@ fn send_uncommitted<S: StateMachine>(
         EntryBatch::verify(vec![bytes], prev, 1, 1 << 20).expect("an entry"),
     );
     let inbox = &drivers.node(node).shared.inbox;
-    inbox.put(|queues| queues.network.push(event));
+    inbox.enqueue(|queues| queues.network.push(event));
 }
 
 #[test]
@@ -127,7 +127,7 @@ fn at_version_1(nodes: usize) -> (Drivers<Ahead>, NodeId) {
 
 fn deliver(drivers: &mut Drivers<Ahead>, from: ReplicaId, to: NodeId, forward: Forward) {
     let event = NetworkEvent::Forward { from, forward };
-    (drivers.node(to).shared.inbox).put(|queues| queues.network.push(event));
+    (drivers.node(to).shared.inbox).enqueue(|queues| queues.network.push(event));
     drivers.run(SECOND, |_| false);
 }
 

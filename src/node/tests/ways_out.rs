@@ -66,7 +66,7 @@ impl Drivers {
             let (reply, answer) = oneshot::channel();
             let deadline = self.now + 3 * SECOND;
             let inbox = &self.node(at).shared.inbox;
-            inbox.put(|queues| queues.reads.push(ReadWaiter { reply, deadline }));
+            inbox.enqueue(|queues| queues.reads.push(ReadWaiter { reply, deadline }));
             Box::new(answer)
         };
         match asked {

@@ -140,13 +140,13 @@ pub(crate) async fn answer(
         written: Notify::new(),
     });
     let in_use = &shared.in_use;
-    in_use.declare("proposals that peers passed on", &answers, |it| {
+    in_use.declare_budget("proposals that peers passed on", &answers, |it| {
         it.held(Budget::Proposals) + it.held(Budget::OfEarlierRelease)
     });
-    in_use.declare("questions of peers", &answers, |it| {
+    in_use.declare_budget("questions of peers", &answers, |it| {
         it.held(Budget::Queries)
     });
-    in_use.declare("responses that peers have not read", &answers, |it| {
+    in_use.declare_budget("responses that peers have not read", &answers, |it| {
         it.held(Budget::Responses)
     });
     tokio::select! {

@@ -63,7 +63,7 @@ impl Readers {
         let (reply, answer) = oneshot::channel();
         let waiter = ReadWaiter { reply, deadline };
         if index.is_none() {
-            shared.inbox.put(|queues| queues.reads.push(waiter));
+            shared.inbox.enqueue(|queues| queues.reads.push(waiter));
         }
         self.pending.push(PendingRead {
             request: Request {

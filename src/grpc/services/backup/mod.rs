@@ -156,7 +156,7 @@ impl<S: 'static> BackupServiceImpl<S> {
     ) -> Self {
         let store = Arc::new(BackupStore::unprepared(options.dir, options.limits));
         let in_use = node.budgets_in_use();
-        in_use.declare(
+        in_use.declare_budget(
             "uploads that come in",
             &store,
             BackupStore::uploads_under_way,

@@ -85,7 +85,7 @@ impl Sessions {
             if table.open.contains_key(&session) {
                 return Err(SessionsError::Duplicate);
             }
-            table.put(session, client);
+            table.insert_session(session, client);
         }
         if !rest.is_empty() {
             return Err(SessionsError::LeftOver);
@@ -123,7 +123,7 @@ impl Sessions {
         table.leaderless_us = leaderless_us;
         for (session, record) in records {
             let mut after_id = record.get(size_of::<LogIndex>()..)?;
-            table.put(session, Client::decode(&mut after_id)?);
+            table.insert_session(session, Client::decode(&mut after_id)?);
         }
         Some(table)
     }

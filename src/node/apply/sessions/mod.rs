@@ -163,7 +163,7 @@ impl Sessions {
             floor: 1,
             ..Client::default()
         };
-        self.put(index, client);
+        self.insert_session(index, client);
         true
     }
 
@@ -279,7 +279,7 @@ impl Sessions {
     }
 
     /// Adds a session.
-    fn put(&mut self, session: LogIndex, client: Client) {
+    fn insert_session(&mut self, session: LogIndex, client: Client) {
         let open = Open {
             hash: client.hash(session),
             noted_us: client.used_us,

@@ -181,7 +181,7 @@ fn add_forward(
                 proposal,
                 outcome: answer.unwrap_or_else(unsent),
             };
-            inbox.put(|queues| queues.leader_answers.push(answer));
+            inbox.enqueue(|queues| queues.leader_answers.push(answer));
         }),
     };
     batch.push(forward);

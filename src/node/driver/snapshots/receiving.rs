@@ -162,7 +162,7 @@ impl<M: Medium, N: RaftNetwork> Driver<M, N> {
         let put = self.put_snapshot(last, move || shared.is_halted());
         let done = move |result| {
             let event = SnapshotEvent::Restored { last, result };
-            inbox.put(|queues| queues.snapshots.push(event));
+            inbox.enqueue(|queues| queues.snapshots.push(event));
         };
         (self.apply)(ApplyJob::Restore(Restoring {
             last,
