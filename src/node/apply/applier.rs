@@ -11,7 +11,7 @@ use std::time::{Duration, Instant};
 use bytes::Bytes;
 
 use super::apply_time::{Slice, Work};
-use super::copy_policy::{CopyPolicy, pause};
+use super::copy_policy::{CopyPolicy, Treatment, pause};
 use super::memory_views::View;
 use super::rebuild::{History, rebuild};
 use super::replica_error::{ApplyError, EntryError, LoadError};
@@ -537,14 +537,14 @@ impl<S: StateMachine> Applier<S> {
             waited += self.attend_to_readers(current);
             self.apply_next(current, following(current.at.index, entry)?)?;
             if self.slice.count() && self.policy.is_some() {
-                self.end_slice(current);
+                self.end_slice(current, true);
                 self.answer_so_far(current);
                 self.begin_slice(last.saturating_sub(current.at.index));
                 // The slice may have ended with an offer, which is wrong if its copy has turned out to be costly.
                 waited += self.withdraw_view(Duration::ZERO);
             }
         }
-        self.end_slice(current);
+        self.end_slice(current, false);
         Ok(waited)
     }
 
@@ -603,14 +603,16 @@ impl<S: StateMachine> Applier<S> {
         waited
     }
 
-    fn end_slice(&mut self, current: &CurrentState<S>) {
+    fn end_slice(&mut self, current: &CurrentState<S>, job_goes_on: bool) {
         let (Some(policy), Some(views)) = (&mut self.policy, self.view.memory_views()) else {
             return;
         };
         let work = self.slice.work();
         self.shared.apply_time.add(work);
         policy.end_slice(work);
-        let offers = CopyPolicy::is_slow(work)
+        // The answers outdate a kept view, and readers have no pause in which to make the next one.
+        let renews_view = job_goes_on && policy.treatment() == Treatment::Keep;
+        let offers = (renews_view || CopyPolicy::is_slow(work))
             && !current.hidden
             && views.is_offer_due(policy.is_copy_cheap());
         if offers {

@@ -187,22 +187,44 @@ fn a_reader_is_waited_for_only_briefly_if_a_snapshot_shares_the_state() {
     assert!(begun.elapsed() < cost / 2, "{:?}", begun.elapsed());
 }
 
+/// Lets the command that reaches `count` check that a read would not wait for it.
+fn read_during_command(shared: Arc<NodeContext>, count: u64) {
+    FROM_COUNT.set(count);
+    DURING_APPLY.set(Some(Box::new(move || {
+        let mut answer = shared.typed_view::<Machine>().applied_later();
+        let read = answer.try_recv().expect("it does not wait for the command");
+        assert!(read.expect("no panic").view.0 < count);
+    })));
+}
+
 #[test]
-fn a_cheap_state_is_read_during_a_command_also_in_a_burst_or_after_a_restart() {
-    let fixtures = || [Fixture::taught(Duration::ZERO), Fixture::restored(1, 1000)];
-    let cases = [1, 200].map(|burst| fixtures().map(|fixture| (fixture, burst)));
-    for (mut fixture, burst) in cases.into_iter().flatten() {
+fn a_cheap_state_is_read_during_a_command_also_after_a_restart() {
+    for mut fixture in [Fixture::taught(Duration::ZERO), Fixture::restored(1, 1000)] {
         fixture.read();
-        FROM_COUNT.set(1 + burst);
-        let shared = Arc::clone(&fixture.shared);
-        DURING_APPLY.set(Some(Box::new(move || {
-            let mut answer = shared.typed_view::<Machine>().applied_later();
-            let read = answer.try_recv().expect("it does not wait for the command");
-            assert!(read.expect("no panic").view.0 <= burst);
-        })));
-        fixture.apply(burst);
-        assert!(DURING_APPLY.take().is_none(), "the last command has read");
+        read_during_command(Arc::clone(&fixture.shared), 2);
+        fixture.apply(1);
+        assert!(DURING_APPLY.take().is_none(), "the command has read");
     }
+}
+
+#[test]
+fn a_cheap_state_is_read_during_a_burst_that_outlasts_a_slice() {
+    let mut fixture = Fixture::restored(1, 1000);
+    fixture.read();
+    let shared = Arc::clone(&fixture.shared);
+    FROM_COUNT.set(120);
+    DURING_APPLY.set(Some(Box::new(move || {
+        // This ends the slice, whose commands are still fast on average.
+        std::thread::sleep(Duration::from_millis(55));
+        let mut answer = shared.typed_view::<Machine>().applied_later();
+        answer
+            .try_recv()
+            .expect("the view is kept")
+            .expect("no panic");
+        read_during_command(shared, 140);
+    })));
+    fixture.apply(150);
+    assert!(DURING_APPLY.take().is_none(), "a later command has read");
 }
 
 #[test]
