@@ -5,6 +5,7 @@
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
+use std::time::Duration;
 
 use tokio::time::Instant;
 use tonic::transport::Channel;
@@ -268,9 +269,12 @@ impl Client {
         match leader.streamed_answer(outcome, &to, until).await {
             Ok(Ok(reply)) => Ok(self.applied(reply)),
             // A node that denies unknown fields accepts newer ones only if it is told the program. The next attempt is
-            // unary, and does that.
+            // unary and does that, so it needs no pause.
             Ok(Err(status)) if may_have_newer_fields && status.code() == Code::InvalidArgument => {
-                Ok(Attempt::again(status.message(), 0))
+                Ok(Attempt::Again {
+                    why: status.message().to_owned(),
+                    pause: Duration::ZERO,
+                })
             }
             Ok(Err(status)) => leader.after_failure(&to, status).await,
             Err(attempt) => Ok(attempt),
