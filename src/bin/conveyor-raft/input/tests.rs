@@ -172,10 +172,21 @@ fn a_no_break_space_in_settings_is_named() {
 }
 
 #[test]
+fn a_bad_line_with_a_url_costs_only_that_line() {
+    for line in ["{'Set':'http://x'}", "connecting to https://x"] {
+        let text = format!("{line}\n{{\"Set\":1}}\n");
+        let read = items(Box::new(Cursor::new(text)), Shape::Any);
+        let are_valid: Vec<_> = read.map(|item| item.value.is_ok()).collect();
+        assert_eq!(are_valid, [false, true], "{line}");
+    }
+}
+
+#[test]
 fn no_part_of_a_serde_command_passes_for_a_command() {
     for text in [
         "{\"All\": [\n{\"Set\":1},\n{\"Set\":2}\n]}\n",
         "{\"Unless\":\n{\"Set\":1}\n}\n",
+        "{\"All: [{\"Set\":1},\n{\"Set\":2}\n]}\n",
         "{\"All\":{\"if\":1,\"if\":2,\"then\":[\n  {\"Set\":1}\n]}}\n",
         "{\"Unless\": // locked\n  {\"Set\":1}\n}\n",
         "{\"All\":{\"if\":\"a]\",\"then\":[\n{\"Set\":1}\n]}}\n",

@@ -245,8 +245,13 @@ fn opens_value(text: &str) -> bool {
             last = character;
         }
     }
-    // A missing quote hides the rest of the line from the loop.
-    open_arrays > 0 || last == ':' || text.ends_with([':', '['])
+    // In a line that is not JSON, the loop may have missed brackets behind a missing quote, or taken a URL for a comment.
+    let is_unclosed =
+        |open: char, close: char| text.matches(open).count() > text.matches(close).count();
+    let is_cut_off = is_in_string || is_unclosed('{', '}');
+    open_arrays > 0
+        || text.ends_with([':', '['])
+        || (is_cut_off && (last == ':' || is_unclosed('[', ']')))
 }
 
 /// The parser's error without its position, which counts from the value's start.
