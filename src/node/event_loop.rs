@@ -67,7 +67,7 @@ pub(super) fn start<M: Medium, N: RaftNetwork>(
             None => runtime.block_on(task),
         };
         // The panic hook has reported a panic.
-        stop(ended.ok(), &shared, snapshotters, &jobs);
+        stop(ended.ok(), shared, snapshotters, &jobs);
     })?;
     Ok(())
 }
@@ -75,7 +75,7 @@ pub(super) fn start<M: Medium, N: RaftNetwork>(
 /// Answers everything that waits, closes the log and ends the other threads. `driver` is `None` if it panicked.
 pub(super) fn stop<M: Medium, N: RaftNetwork>(
     driver: Option<Driver<M, N>>,
-    shared: &NodeContext,
+    shared: Arc<NodeContext>,
     snapshotters: Snapshotters,
     jobs: &mpsc::Sender<ApplyJob>,
 ) {
@@ -105,6 +105,8 @@ pub(super) fn stop<M: Medium, N: RaftNetwork>(
     }
     // Events that arrived meanwhile may hold files, and handles keep the inbox.
     drop(shared.inbox.close());
+    // Once the applier reports the stop, only handles may keep the context and its last view.
+    drop(shared);
     let _ = jobs.send(ApplyJob::Stop);
 }
 

@@ -56,7 +56,11 @@ pub(crate) fn start_applier(
         }
         // It may hold parts of the log.
         or_fail(&shared, || applier.close());
-        shared.stopped.send_replace(true);
+        // The context holds the last view, which may keep a store open. A caller that drops its handles after a
+        // shutdown must be able to open that store again at once.
+        let stopped = shared.stopped.clone();
+        drop(shared);
+        stopped.send_replace(true);
     })?;
     Ok(())
 }

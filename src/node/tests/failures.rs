@@ -1,7 +1,8 @@
 //! A failure stops the replica at once, is reported, and leaves no caller waiting.
 
 use std::sync::atomic::Ordering;
-use std::sync::{Arc, mpsc};
+use std::sync::{Arc, Weak, mpsc};
+use std::task::{Context, Wake, Waker};
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
@@ -585,6 +586,34 @@ fn reads_do_not_wait_for_the_next_slow_command() {
     assert_eq!(alone.shows(), (1, vec!["nap 20".into()]));
     assert!(begun.elapsed() < nap, "{:?}", begun.elapsed());
     jobs.send(ApplyJob::Stop).expect("the thread lives");
+}
+
+/// Otherwise the last view could keep a store open after the caller has dropped its last handle.
+#[test]
+fn the_applier_has_dropped_the_context_when_it_reports_the_stop() {
+    /// Counts the references on the thread that wakes it.
+    struct Count(Weak<NodeContext>, mpsc::Sender<usize>);
+    impl Wake for Count {
+        fn wake(self: Arc<Self>) {
+            self.1.send(self.0.strong_count()).expect("the test waits");
+        }
+    }
+    let alone = Alone::new();
+    let before = Arc::strong_count(&alone.shared);
+    let (counts, counted) = mpsc::channel();
+    let waker = Waker::from(Arc::new(Count(Arc::downgrade(&alone.shared), counts)));
+    let mut stopped = alone.shared.stopped.subscribe();
+    let mut changed = std::pin::pin!(stopped.changed());
+    assert!(
+        changed
+            .as_mut()
+            .poll(&mut Context::from_waker(&waker))
+            .is_pending()
+    );
+    let (jobs, queue) = mpsc::channel();
+    start_applier(Arc::clone(&alone.shared), Applier::<Journal>::boxed, queue).expect("a thread");
+    jobs.send(ApplyJob::Stop).expect("the thread lives");
+    assert_eq!(counted.recv(), Ok(before));
 }
 
 /// Readers take what is there between two entries of a long piece of work.

@@ -50,7 +50,7 @@ fn a_panic_of_the_driver_sets_the_metric() {
     };
     let (jobs, _applier) = mpsc::channel();
     metrics::with_local_recorder(&figures, || {
-        event_loop::stop::<Memory, Recording>(None, &alone.shared, snapshotters, &jobs);
+        event_loop::stop::<Memory, Recording>(None, Arc::clone(&alone.shared), snapshotters, &jobs);
     });
     assert!(alone.shared.published().failure.is_some());
     assert_eq!(figures.gauge("failed", 1), 1.0);
