@@ -6,6 +6,8 @@ use serde::de::{self, Deserialize, Deserializer, MapAccess, SeqAccess, Visitor};
 use serde_json::{Map, Value};
 
 /// An object or a string. A plain [`Value`] would keep only the last of two commands with one name.
+///
+/// Unlike [`AnyValue`], it accepts a repeated key further in, since files of the router's commands may rely on that.
 pub(super) struct Outermost(pub(super) Value);
 
 impl<'de> Deserialize<'de> for Outermost {

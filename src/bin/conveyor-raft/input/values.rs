@@ -223,35 +223,41 @@ impl Read for Values {
     }
 }
 
-/// Whether the next line could be a value inside the one that `text` begins.
+/// Whether the next line could be a value inside the one that `text` begins. The line is not valid JSON, so its strings
+/// and its comment are guesses: a quote may be missing, and a URL looks like a comment.
 fn opens_value(text: &str) -> bool {
+    let (syntax, ends_in_string) = without_strings_and_comment(text);
+    if is_unclosed(&syntax, '[', ']') || text.ends_with([':', '[']) {
+        return true;
+    }
+    // Weaker signs count only if the line has not closed what it has opened.
+    let is_cut_off = ends_in_string || is_unclosed(text, '{', '}');
+    is_cut_off && (syntax.trim_end().ends_with(':') || is_unclosed(text, '[', ']'))
+}
+
+fn is_unclosed(text: &str, open: char, close: char) -> bool {
+    text.matches(open).count() > text.matches(close).count()
+}
+
+/// Returns a line with its strings emptied and its comment removed, and whether it ends inside a string.
+fn without_strings_and_comment(text: &str) -> (String, bool) {
+    let mut syntax = String::new();
     let mut is_in_string = false;
     let mut is_escaped = false;
-    let mut open_arrays = 0;
-    let mut last = ' ';
     for character in text.chars() {
         match character {
             _ if is_escaped => is_escaped = false,
             '\\' if is_in_string => is_escaped = true,
-            '"' => is_in_string = !is_in_string,
+            '"' => {
+                is_in_string = !is_in_string;
+                syntax.push(character);
+            }
             _ if is_in_string => {}
-            // The rest is a comment.
             '#' | '/' => break,
-            '[' => open_arrays += 1,
-            ']' => open_arrays -= 1,
-            _ => {}
-        }
-        if !character.is_whitespace() {
-            last = character;
+            _ => syntax.push(character),
         }
     }
-    // In a line that is not JSON, the loop may have missed brackets behind a missing quote, or taken a URL for a comment.
-    let is_unclosed =
-        |open: char, close: char| text.matches(open).count() > text.matches(close).count();
-    let is_cut_off = is_in_string || is_unclosed('{', '}');
-    open_arrays > 0
-        || text.ends_with([':', '['])
-        || (is_cut_off && (last == ':' || is_unclosed('[', ']')))
+    (syntax, is_in_string)
 }
 
 /// The parser's error without its position, which counts from the value's start.
