@@ -29,7 +29,8 @@ const MAX_SILENCES: u32 = 30;
 /// continues at another one without missing a change, also at members that were added later. Runs until Ctrl-C.
 ///
 /// The exit code is 1 if no node still has the next changes; start again without --from. It is 3 if all known nodes
-/// were removed and no member can be reached, or if no node has served the watch for ten minutes.
+/// were removed and no member can be reached, or if no node has served the watch for ten minutes. --timeout does not
+/// shorten that wait, even with --once.
 ///
 /// A service with a state machine of its own must call `serve_watches`. Its values are converted from MessagePack to
 /// JSON, unless you give --raw.
