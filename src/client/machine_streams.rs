@@ -192,3 +192,51 @@ impl Lane {
         }
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use tokio::runtime::{Builder, Runtime};
+
+    use super::super::link::Link;
+    use super::*;
+
+    /// It never runs, so nothing is dialled.
+    fn idle_runtime() -> Runtime {
+        let built = Builder::new_current_thread().enable_all().build();
+        built.expect("a runtime")
+    }
+
+    #[test]
+    fn a_stream_ends_with_the_runtime_of_its_link_and_not_with_that_of_a_caller() {
+        let of_link = idle_runtime();
+        let link = {
+            let _entered = of_link.enter();
+            Link::unused("http://127.0.0.1:1")
+        };
+        let lane = &link.streams.commands;
+        let in_use = InUse::default();
+        let route = || {
+            let call = NewCall {
+                channel: &link.channel,
+                in_use: &in_use,
+                payload: 1,
+                overdue: None,
+                until: Instant::now() + LIFETIME,
+            };
+            lane.route(call, |_| {})
+        };
+        let is_open = || {
+            let state = lock(&lane.state);
+            state.current.as_ref().expect("a stream").stream.is_open()
+        };
+
+        let of_caller = idle_runtime();
+        // The second call opens a stream, since the first is in progress.
+        let _calls = of_caller.block_on(async { [route(), route()] });
+        drop(of_caller);
+        assert!(is_open());
+
+        drop(of_link);
+        assert!(!is_open(), "calls would enter a stream that nothing serves");
+    }
+}
