@@ -126,6 +126,8 @@ impl<Q: ReadCall + ListRequest> Pages<Q> {
 
     /// The next page; `None` after the last. The first may be empty.
     ///
+    /// It is cancel safe: if the future is dropped, the next call asks for the same page.
+    ///
     /// # Errors
     /// [`ClientError::PagesGone`] after the first page; otherwise if no node answers in time, or one refuses the
     /// call.

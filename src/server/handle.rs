@@ -192,7 +192,7 @@ impl<S> Server<S> {
         Ok(())
     }
 
-    /// Waits until the server has failed or was stopped.
+    /// Waits until the server has failed or was stopped. It is cancel safe.
     ///
     /// # Errors
     /// The failure. End the process then, or start a new server.

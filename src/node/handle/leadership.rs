@@ -22,7 +22,7 @@ impl Leadership {
     }
 
     /// Waits until this node steps down, fails or stops. A node that is paused or cut off notices that late, when
-    /// another one may lead already.
+    /// another one may lead already. It is cancel safe.
     pub async fn ended(&self) {
         let mut leading = self.leading.clone();
         // An error says that the node is gone.
@@ -33,7 +33,7 @@ impl Leadership {
 /// # Leadership
 impl<S> RaftNode<S> {
     /// Waits until this node knows a leader, which may be itself, and returns its ID. There is no deadline: without
-    /// a quorum it keeps waiting.
+    /// a quorum it keeps waiting. It is cancel safe.
     ///
     /// ```
     /// # #[cfg(feature = "testing")] conveyor_raft::testing::example::on_node(async |node| {
@@ -51,7 +51,7 @@ impl<S> RaftNode<S> {
     }
 
     /// Waits until this node leads and has applied the first entry of its term, so that its state has everything
-    /// that earlier leaders committed. [`is_leader`](Self::is_leader) is true before that.
+    /// that earlier leaders committed. [`is_leader`](Self::is_leader) is true before that. It is cancel safe.
     ///
     /// ```no_run
     /// # async fn schedule(_: &conveyor_raft::RaftNode, _term: u64) {}
