@@ -268,7 +268,7 @@ impl Writer {
     /// # Panics
     /// If the place is published or outside: the check is what makes this sound.
     #[inline]
-    pub(crate) fn put(&mut self, at: usize, bytes: &[u8]) {
+    pub(crate) fn put_bytes(&mut self, at: usize, bytes: &[u8]) {
         assert!(at >= self.readable, "store over published bytes");
         self.map.store(at, bytes);
     }
@@ -326,7 +326,7 @@ impl Writer {
     /// told from a closed one after the process was killed.
     pub(crate) fn open_header(&mut self, at: usize) {
         assert!(at.is_multiple_of(8), "batch header not aligned");
-        self.put(at, &[0; 8]);
+        self.put_bytes(at, &[0; 8]);
         let end = at + BATCH_HEADER;
         assert!(end <= self.map.len(), "batch header outside");
         self.map.marks.open(at);

@@ -246,10 +246,10 @@ impl<M: Medium> LogStorage<M> {
             let body = header.frame_len() - FRAME_HEADER;
             self.reserve_frame(header.frame_len());
             self.put_frame(&header, |writer, at| {
-                writer.put(at, header.as_bytes());
+                writer.put_bytes(at, header.as_bytes());
                 let mut at = at + FRAME_HEADER;
                 source.take(body, |piece| {
-                    writer.put(at, piece);
+                    writer.put_bytes(at, piece);
                     at += piece.len();
                 });
             });

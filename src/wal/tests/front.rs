@@ -139,7 +139,7 @@ fn a_segment_in_a_kept_mapping_shows_nothing_of_its_old_life() {
 fn a_kept_mapping_shows_nothing_of_its_old_life_and_is_kept_only_by_its_sole_holder() {
     let map = Mapping::anonymous(3 * 4096).expect("memory");
     let mut writer = map.writer(0, 0).expect("the first");
-    writer.put(0, &[7; 8192]);
+    writer.put_bytes(0, &[7; 8192]);
     writer.publish(8192);
     let held = map.run(0..4096).expect("published");
     assert!(Arc::clone(&map).renew().is_err(), "a writer is left");
@@ -151,14 +151,14 @@ fn a_kept_mapping_shows_nothing_of_its_old_life_and_is_kept_only_by_its_sole_hol
 
     let map = Mapping::anonymous(3 * 4096).expect("memory");
     let mut writer = map.writer(0, 0).expect("the first");
-    writer.put(0, &[7; 8192]);
+    writer.put_bytes(0, &[7; 8192]);
     writer.publish(8192);
     drop(writer);
     let map = map.renew().expect("it has no other holder");
     assert!(map.bytes(0..1).is_none(), "shown before it has a writer");
     let mut writer = map.writer(4096, 4096).expect("one of its own");
     assert!(map.bytes(4096..4097).is_none(), "shown before it is stored");
-    writer.put(4096, &[8; 16]);
+    writer.put_bytes(4096, &[8; 16]);
     writer.publish(4112);
     assert_eq!(map.bytes(4096..4112), Some(&[8; 16][..]));
     assert!(map.bytes(4096..4113).is_none() && map.bytes(0..16).is_none());
