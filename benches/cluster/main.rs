@@ -31,7 +31,7 @@ use tokio::runtime::Runtime;
 const CLIENTS: [(usize, usize); 4] = [(1, 128), (64, 128), (1024, 128), (4096, 128)];
 const PAYLOADS: [(usize, usize); 3] = [(64, 1 << 10), (64, 16 << 10), (8, 1 << 20)];
 const ROUNDS: usize = 7;
-const TURN: Duration = Duration::from_millis(500);
+const SAMPLE_TIME: Duration = Duration::from_millis(500);
 
 /// Each case starts a cluster, so a run that only shows that the bench works takes one.
 fn cases<T: Copy>(all: &[T]) -> impl Iterator<Item = T> {
@@ -84,8 +84,8 @@ async fn compare_roles(disk: &Medium) {
         let mut load = Load::start(disk, clients, bytes, PeerCompression::None).await;
         let mut rounds = Vec::new();
         for _ in 0..if short() { 1 } else { ROUNDS } {
-            let at_leader = load.run_for(Role::Leader, TURN).await;
-            rounds.push((at_leader, load.run_for(Role::Follower, TURN).await));
+            let at_leader = load.run_for(Role::Leader, SAMPLE_TIME).await;
+            rounds.push((at_leader, load.run_for(Role::Follower, SAMPLE_TIME).await));
         }
         load.finish().await;
         let median = |figure: fn(&(Sample, Sample)) -> f64| {
@@ -123,7 +123,7 @@ async fn take_turns(medium: &str, clients: &str, bytes: &str, role: &str) {
     .await;
     for line in std::io::stdin().lines() {
         line.expect("standard input");
-        let Sample { rate, processor_us } = load.run_for(role, TURN).await;
+        let Sample { rate, processor_us } = load.run_for(role, SAMPLE_TIME).await;
         println!("rate {rate:.0} {processor_us:.2}");
     }
     load.finish().await;

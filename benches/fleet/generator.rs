@@ -220,7 +220,7 @@ impl Fleet {
     pub(crate) fn run_for(&mut self, seconds: f64) {
         let end = self.now() + seconds;
         while self.now() < end {
-            self.turn();
+            self.exchange();
         }
         self.servers.assert_running();
     }
@@ -230,13 +230,13 @@ impl Fleet {
         let end = self.now();
         // A generator that is behind still owes the calls that were due.
         while self.liveness.next_due().min(self.progress.next_due()) < end {
-            self.turn();
+            self.exchange();
         }
         self.progress = Schedule::default();
         let timeout = self.now() + ANSWER_TIMEOUT;
         for at in 0..self.outcomes.len() {
             while self.outcomes[at].code.is_none() && self.now() < timeout {
-                self.turn();
+                self.exchange();
             }
         }
         self.earlier += self.outcomes.len();
@@ -271,7 +271,7 @@ impl Fleet {
                 sent += 1;
             }
             assert!(now < timeout, "no answer to {}", requests[0].1.path);
-            for (at, result) in self.turn() {
+            for (at, result) in self.exchange() {
                 sent -= 1;
                 match result {
                     Ok(response) => responses[at] = response,
@@ -303,7 +303,7 @@ impl Fleet {
 
     /// Sends the calls that are due and records the answers that arrive within a millisecond. Returns those of the
     /// set-up.
-    fn turn(&mut self) -> Vec<(usize, Result<Vec<u8>, Code>)> {
+    fn exchange(&mut self) -> Vec<(usize, Result<Vec<u8>, Code>)> {
         let now = self.now();
         let mut wait = Duration::ZERO;
         for _ in 0..BURST {

@@ -108,7 +108,7 @@ impl<S: StateMachine> Nodes<S> {
             ..setup.timing
         };
         let builder = RaftNode::builder(config).snapshots(setup.snapshots.clone());
-        // A node hashes a serde state when writes pause. Here they pause only for the turn of another cluster.
+        // A node hashes a serde state when writes pause. Here they pause only while another cluster is measured.
         let builder = builder.compare_fingerprints(false);
         let bind = Arc::clone(&setup.bind);
         let node = builder.start_over((self.initial)(), cluster, move |options, sink| {

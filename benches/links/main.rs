@@ -35,7 +35,7 @@ use threads::Threads;
 use tokio::runtime::Runtime;
 
 /// The lead and the span of a sample.
-const TURN: [Duration; 2] = [Duration::from_millis(200), Duration::from_millis(800)];
+const TIMING: [Duration; 2] = [Duration::from_millis(200), Duration::from_millis(800)];
 
 /// The bytes of UDP in a frame of Ethernet.
 const ETHERNET_PAYLOAD: u16 = 1452;
@@ -111,8 +111,8 @@ fn commits(criterion: &mut Criterion) {
             };
             let clients = if short() { 4 } else { case.clients };
             let proposer = nodes.proposer(node, Commands::of(case.bytes));
-            let answers = clients::run(&proposer, clients, TURN).await;
-            TURN[1] / answers.len().max(1) as u32
+            let answers = clients::run(&proposer, clients, TIMING).await;
+            TIMING[1] / answers.len().max(1) as u32
         };
         bench(
             criterion,
@@ -136,7 +136,7 @@ fn busiest_thread(criterion: &mut Criterion) {
             let clients = if short() { 4 } else { case.clients };
             let proposer = nodes.proposer(nodes.leader(), Commands::of(case.bytes));
             let (threads, first) = (Threads::now(), nodes.leader().applied_index());
-            clients::run(&proposer, clients, TURN).await;
+            clients::run(&proposer, clients, TIMING).await;
             let commands = nodes.leader().applied_index() - first;
             threads.busiest_since() / commands.max(1) as u32
         };

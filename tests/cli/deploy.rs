@@ -531,7 +531,7 @@ fn free_ports() -> u16 {
 /// What the README has a newcomer do.
 #[test]
 fn one_command_starts_three_processes_and_stops_them() {
-    let _turn = common::waiting_turn();
+    let _guard = common::waiting_guard();
     let dir = tempfile::tempdir().expect("directory");
     let port = free_ports();
     let mut script = Command::new("bash")

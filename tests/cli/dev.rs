@@ -48,7 +48,7 @@ fn fed(mut command: Command, input: &str) -> Output {
 
 #[test]
 fn log_lines_show_the_stages_of_a_command() {
-    let _turn = common::waiting_turn();
+    let _guard = common::waiting_guard();
     let line = r#"{"RegisterSidecar":{"sidecar_id":"shop/a","endpoint":"10.0.0.1:50053"}}"#;
     let said = |log: &[&str]| {
         let mut command = Command::new(BINARY);
@@ -76,7 +76,7 @@ fn digests(report: &Value) -> Vec<String> {
 
 #[test]
 fn invalid_input_lines_are_reported_and_the_others_applied() {
-    let _turn = common::waiting_turn();
+    let _guard = common::waiting_guard();
     let (report, said, code) = dev(None, INPUT);
     assert_eq!(code, Some(1), "{said}");
     assert!(
@@ -97,7 +97,7 @@ fn invalid_input_lines_are_reported_and_the_others_applied() {
 
 #[test]
 fn a_second_run_in_the_same_directory_keeps_its_state() {
-    let _turn = common::waiting_turn();
+    let _guard = common::waiting_guard();
     let dir = tempfile::tempdir().expect("directory");
     let dir = dir.path().join("demo");
     let register = |id: &str| {
@@ -128,7 +128,7 @@ fn interrupt(child: &Child) {
 
 #[test]
 fn it_prints_how_to_connect_and_cleans_up_on_ctrl_c() {
-    let _turn = common::waiting_turn();
+    let _guard = common::waiting_guard();
     let temporary = tempfile::tempdir().expect("directory");
     let mut child = Command::new(BINARY)
         .args(["dev", "--nodes", "1"])
@@ -176,7 +176,7 @@ fn it_prints_how_to_connect_and_cleans_up_on_ctrl_c() {
 
 #[test]
 fn an_early_interrupt_leaves_no_directory() {
-    let _turn = common::waiting_turn();
+    let _guard = common::waiting_guard();
     let temporary = tempfile::tempdir().expect("directory");
     let made = || fs::read_dir(temporary.path()).expect("list").count();
     let mut child = Command::new(BINARY)

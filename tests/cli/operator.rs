@@ -9,7 +9,7 @@ use crate::node::{command, exits, json, patient, single, until};
 
 #[test]
 fn a_default_cluster_of_one_says_what_it_needs_to_grow() {
-    let _turn = crate::common::waiting_turn();
+    let _guard = crate::common::waiting_guard();
     let site = Site::growing(1, 2);
     let address = format!("127.0.0.1:{}", site.ports[0].0);
     site.reset(1, &format!("listen = {address:?}"), "");
@@ -34,7 +34,7 @@ fn a_default_cluster_of_one_says_what_it_needs_to_grow() {
 
 #[test]
 fn a_cluster_of_one_grows_to_three_by_members_add_alone() {
-    let _turn = crate::common::waiting_turn();
+    let _guard = crate::common::waiting_guard();
     let site = patient(Site::growing(1, 3));
     let port = site.ports[0].0;
     let list = format!("list = [{{ id = 1, addr = \"127.0.0.1:{port}\" }}]");

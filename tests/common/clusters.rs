@@ -135,7 +135,7 @@ impl Places {
         }
     }
 
-    /// Starts a node of the router, [watched] until the test's turn ends.
+    /// Starts a node of the router, [watched] until the test's guard is dropped.
     pub(crate) async fn start(&self, config: RaftConfig) -> Result<RaftNode, StartError> {
         let cluster = self.cluster(config.node_id);
         let node = builder(config).start(RouterStateMachine::new(), cluster);

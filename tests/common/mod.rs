@@ -1,4 +1,4 @@
-//! What the integration test programs share: turns of real-time tests, skipped tests, and clusters.
+//! What the integration test programs share: the lock of real-time tests, skipped tests, and clusters.
 #![allow(dead_code, reason = "each test program uses a part of it")]
 
 pub(crate) mod any_bytes;
@@ -33,36 +33,36 @@ pub(crate) fn log_unit(dir: &Path) -> usize {
 }
 
 /// Held by a test that runs nodes. At its end the [`watched`](rest::watched) ones are checked.
-#[must_use = "the turn ends when the guard is dropped"]
-pub(crate) struct Turn {
-    // Dropped in this order: the next turn begins when the nodes of this one are at rest.
+#[must_use = "the test must keep the guard until its end"]
+pub(crate) struct TestGuard {
+    // Dropped in this order: the next test gets the lock when the nodes of this one are at rest.
     _watched: rest::Watched,
     _lock: Option<File>,
 }
 
-/// Waits for the turn of a test that asserts a short time or keeps processors busy. At most one such test runs at
+/// Takes the lock for a test that asserts a short time or keeps processors busy. At most one such test runs at
 /// a time on this target directory, in all threads and processes of all test runners.
 ///
 /// The lock belongs to the open file: threads of one process exclude each other as well, and the kernel
 /// releases it when a test is killed.
-pub(crate) fn real_time_turn() -> Turn {
-    turn_at(Path::new(env!("CARGO_TARGET_TMPDIR")))
+pub(crate) fn real_time_guard() -> TestGuard {
+    guard_at(Path::new(env!("CARGO_TARGET_TMPDIR")))
 }
 
 /// For a test that mostly waits, with timeouts that a busy machine keeps: it runs beside any others.
-pub(crate) fn waiting_turn() -> Turn {
-    Turn {
+pub(crate) fn waiting_guard() -> TestGuard {
+    TestGuard {
         _watched: rest::Watched::begin(),
         _lock: None,
     }
 }
 
-/// The same as [`real_time_turn`] with a lock in `dir`.
-pub(crate) fn turn_at(dir: &Path) -> Turn {
+/// The same as [`real_time_guard`] with a lock in `dir`.
+pub(crate) fn guard_at(dir: &Path) -> TestGuard {
     fs::create_dir_all(dir).expect("the target directory can be written");
-    let lock = File::create(dir.join("real-time-turn.lock")).expect("the lock file can be made");
+    let lock = File::create(dir.join("real-time.lock")).expect("the lock file can be made");
     lock.lock().expect("the lock file can be locked");
-    Turn {
+    TestGuard {
         _watched: rest::Watched::begin(),
         _lock: Some(lock),
     }

@@ -66,7 +66,7 @@ impl Drop for Rest {
 }
 
 thread_local! {
-    /// The nodes of the test that this thread runs, while it has its [turn](super::Turn). The test
+    /// The nodes of the test that this thread runs, while it has its [guard](super::TestGuard). The test
     /// runner gives each test a thread of its own.
     static WATCHED: RefCell<Option<Vec<Rest>>> = const { RefCell::new(None) };
 }
@@ -87,11 +87,11 @@ impl Drop for Watched {
     }
 }
 
-/// Has the node checked when the test's turn ends, after everything else of the test is dropped.
+/// Has the node checked when the test's guard is dropped, after everything else of the test is dropped.
 pub(crate) fn watched<S: StateMachine>(node: RaftNode<S>) -> RaftNode<S> {
     WATCHED.with_borrow_mut(|watched| {
         let watched = watched.as_mut();
-        let watched = watched.expect("only the thread that has the turn can watch a node");
+        let watched = watched.expect("only the thread that has the guard can watch a node");
         watched.push(Rest::of(&node));
     });
     node

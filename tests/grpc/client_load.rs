@@ -35,7 +35,7 @@ async fn appended(node: &RaftNode, last: u64) {
 #[tokio::test]
 async fn a_command_waits_while_the_limit_of_pending_commands_is_reached() {
     const ROOM: u64 = 3;
-    let _turn = common::waiting_turn();
+    let _guard = common::waiting_guard();
     // Long timeouts: the leader does not notice for seconds that it is alone.
     let patient = RaftConfig {
         election_timeout_min_ms: 8_000,
@@ -87,7 +87,7 @@ async fn a_command_waits_while_the_limit_of_pending_commands_is_reached() {
 
 #[tokio::test]
 async fn a_command_that_was_never_sent_is_reported_as_not_applied() {
-    let _turn = common::waiting_turn();
+    let _guard = common::waiting_guard();
     let certs = certificates();
     // A listener that never answers.
     let silent = TcpListener::bind("127.0.0.1:0").await.expect("a port");

@@ -18,7 +18,7 @@ use tokio::time::sleep;
 
 use crate::common::clusters::{Places, builder, folder, leader, patient, until};
 use crate::common::rest::{CONNECTIONS, watched};
-use crate::common::waiting_turn;
+use crate::common::waiting_guard;
 use crate::support::scripted::{Scripted, in_time};
 use crate::support::{One, identity, settled, sidecar};
 
@@ -312,7 +312,7 @@ async fn the_cluster_of_most_given_endpoints_is_chosen_and_kept_while_it_is_down
 
 #[tokio::test]
 async fn a_client_with_a_certificate_does_not_even_poll_a_plain_endpoint() {
-    let _turn = waiting_turn();
+    let _guard = waiting_guard();
     let one = One::start().await;
     let path = one.dir.path().join("plain");
     let plain = UnixListener::bind(&path).expect("listener");
@@ -341,7 +341,7 @@ async fn a_client_with_a_certificate_does_not_even_poll_a_plain_endpoint() {
 
 #[tokio::test]
 async fn calls_sessions_and_watches_of_an_idle_client_outlive_every_node() {
-    let _turn = waiting_turn();
+    let _guard = waiting_guard();
     let places = Places::growing(2, 4);
     let sockets = folder();
     let path = |id: u64| sockets.path().join(id.to_string());

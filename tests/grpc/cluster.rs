@@ -79,7 +79,7 @@ fn names_the_leader(call: &str, status: &Status, leader: &RaftNode) {
 
 #[tokio::test]
 async fn a_follower_forwards_membership_changes_and_answers_transfers_with_the_leader() {
-    let _turn = common::waiting_turn();
+    let _guard = common::waiting_guard();
     let three = Three::start_with(clusters::patient(1)).await;
     let (leader, follower) = (three.settle().await, three.followers().await[0]);
     let (edge, channel) = three.edge_of(follower, ClientRole::Operator).await;
@@ -133,7 +133,7 @@ async fn one_transfer_at_a_time(cluster: &ClusterClient<Channel>, to: u64) {
 
 #[tokio::test]
 async fn a_pending_change_or_transfer_blocks_the_next_one() {
-    let _turn = common::waiting_turn();
+    let _guard = common::waiting_guard();
     // Long timeouts: the leader does not notice for seconds that it is alone.
     let patient = RaftConfig {
         election_timeout_min_ms: 5_000,
@@ -245,7 +245,7 @@ async fn channel_to(edge: &Edge, certs: &GeneratedCerts) -> Channel {
 
 #[tokio::test]
 async fn a_slow_snapshot_ends_the_call_at_its_deadline() {
-    let _turn = common::waiting_turn();
+    let _guard = common::waiting_guard();
     let (dir, certs) = (tempfile::tempdir().expect("a folder"), certificates());
     // Ten MiB at one MiB a second.
     let slow = SnapshotOptions {
@@ -304,7 +304,7 @@ async fn membership_changes_are_refused_while_the_disk_is_full() {
     if !common::needs("root, to mount a small file system", disk.is_some()) {
         return;
     }
-    let _turn = common::waiting_turn();
+    let _guard = common::waiting_guard();
     let (disk, certs) = (disk.expect("mounted"), certificates());
     let node = single_on(disk.path(), &certs, SnapshotOptions::default()).await;
     let (edge, mut cluster) = operator_of(&node, &certs).await;
@@ -406,7 +406,7 @@ async fn proposals_of_every_kind_are_refused_while_the_disk_is_full() {
     if !common::needs("root, to mount a small file system", disk.is_some()) {
         return;
     }
-    let _turn = common::waiting_turn();
+    let _guard = common::waiting_guard();
     let (disk, certs) = (disk.expect("mounted"), certificates());
     let node = single_on(disk.path(), &certs, SnapshotOptions::default()).await;
     let (edge, _) = operator_of(&node, &certs).await;
@@ -580,7 +580,7 @@ impl Mixed {
 
 #[tokio::test]
 async fn status_of_all_includes_a_hanging_and_a_stopped_node() {
-    let _turn = common::waiting_turn();
+    let _guard = common::waiting_guard();
     let mut mixed = Mixed::start().await;
     let leader = mixed.leader().await;
 

@@ -21,7 +21,7 @@ use tonic::{Status, Streaming};
 
 use crate::common::clusters::{patient, until};
 use crate::common::three::Three;
-use crate::common::waiting_turn;
+use crate::common::waiting_guard;
 use crate::support::dynamic::{self, TIMEOUT};
 use crate::support::{One, certificates, single_node};
 
@@ -189,7 +189,7 @@ async fn partitions_can_be_left_to_an_assigner_of_ones_own() {
 /// Only one node has an edge. What it changes as a follower is assigned once it leads.
 #[tokio::test]
 async fn a_node_assigns_each_time_that_it_leads_and_only_then() {
-    let _turn = waiting_turn();
+    let _guard = waiting_guard();
     let three = Three::start_with(patient(1)).await;
     let (node, other) = (three.followers().await[0], three.settle().await);
     let (edge, channel) = three.edge_of(node, ClientRole::Writer).await;

@@ -25,7 +25,7 @@ use tonic::Code;
 use crate::common::clusters::{Places, config, until};
 use crate::common::rest::watched;
 use crate::common::three::cluster;
-use crate::common::waiting_turn;
+use crate::common::waiting_guard;
 use crate::conveyor::{heartbeat, pipeline, register, sidecar};
 use crate::support::One;
 
@@ -280,7 +280,7 @@ async fn a_sidecar_is_displaced_until_its_heartbeat_finds_the_endpoint_vacant() 
 
 #[tokio::test]
 async fn a_command_of_level_2_is_refused_until_that_level_is_committed() {
-    let _turn = waiting_turn();
+    let _guard = waiting_guard();
     let places = Places::new(3);
     let node = RaftNode::new(config(1), RouterStateMachine::new(), cluster(&places, 1)).await;
     let node = watched(node.expect("starts"));

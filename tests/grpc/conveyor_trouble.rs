@@ -21,7 +21,7 @@ use tonic::{Code, Request};
 use crate::common::clusters::{self, Places, patient, until};
 use crate::common::rest::watched;
 use crate::common::three::{Three, cluster};
-use crate::common::waiting_turn;
+use crate::common::waiting_guard;
 use crate::conveyor::{join, pipeline, register, sidecar};
 
 /// Keeps the events that a node is not to see, while its connections stay up.
@@ -88,7 +88,7 @@ async fn start() -> (Three, Faults) {
 
 #[tokio::test]
 async fn a_join_that_a_silent_leader_holds_is_repeated_at_the_next_one() {
-    let _turn = waiting_turn();
+    let _guard = waiting_guard();
     let (three, faults) = start().await;
     let followers = three.followers().await;
     let (edge, channel) = three.edge_of(followers[0], ClientRole::Writer).await;
@@ -108,7 +108,7 @@ async fn a_join_that_a_silent_leader_holds_is_repeated_at_the_next_one() {
 
 #[tokio::test]
 async fn a_follower_without_entries_passes_heartbeats_on_and_says_why_it_has_no_tables() {
-    let _turn = waiting_turn();
+    let _guard = waiting_guard();
     let (three, faults) = start().await;
     let follower = three.followers().await[0];
     let (edge, channel) = three.edge_of(follower, ClientRole::Writer).await;
@@ -143,7 +143,7 @@ async fn a_follower_without_entries_passes_heartbeats_on_and_says_why_it_has_no_
 
 #[tokio::test]
 async fn heartbeats_that_a_follower_cannot_answer_do_not_confirm_a_table() {
-    let _turn = waiting_turn();
+    let _guard = waiting_guard();
     let (three, faults) = start().await;
     let (leader, follower) = (three.settle().await, three.followers().await[0]);
     let (edge, channel) = three.edge_of(follower, ClientRole::Writer).await;
@@ -179,7 +179,7 @@ async fn heartbeats_that_a_follower_cannot_answer_do_not_confirm_a_table() {
 /// already waiting says nothing of that answer, and so releases nothing.
 #[tokio::test]
 async fn a_follower_that_lags_tells_of_a_revocation_and_only_a_later_heartbeat_releases_it() {
-    let _turn = waiting_turn();
+    let _guard = waiting_guard();
     let (three, faults) = start().await;
     let (leader, follower) = (three.settle().await, three.followers().await[0]);
     let (first, at_leader) = three.edge_of(leader, ClientRole::Writer).await;

@@ -13,7 +13,7 @@ use tonic::{Request, Status};
 use crate::common::clusters::{Places, config};
 use crate::common::rest::watched;
 use crate::common::three::{cluster, edge_of};
-use crate::common::waiting_turn;
+use crate::common::waiting_guard;
 use crate::conveyor::{pipeline, sidecar};
 use crate::support::One;
 
@@ -32,7 +32,7 @@ async fn refused(channel: &Channel, has_a_minute: bool) -> Status {
 
 #[tokio::test]
 async fn a_command_waits_for_a_leader_until_its_deadline_or_a_shutdown() {
-    let _turn = waiting_turn();
+    let _guard = waiting_guard();
     let places = Places::new(3);
     let node = RaftNode::new(config(1), RouterStateMachine::new(), cluster(&places, 1)).await;
     let node = watched(node.expect("starts"));

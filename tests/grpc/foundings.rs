@@ -21,7 +21,7 @@ use tonic::{Request, Status};
 
 use crate::common::clusters::{folder, patient};
 use crate::common::rest::watched;
-use crate::common::waiting_turn;
+use crate::common::waiting_guard;
 use crate::support::scripted::in_time;
 use crate::support::{certificates, settled, single_node};
 
@@ -121,7 +121,7 @@ async fn propose(session: &Session, service: Service) -> Result<(), ClientError>
 
 #[tokio::test]
 async fn a_session_outlasts_a_restart_but_is_not_taken_for_one_of_a_new_cluster() {
-    let _turn = waiting_turn();
+    let _guard = waiting_guard();
     for service in [Service::Router, Service::Machine] {
         let (certs, first_dir, second_dir) = (certificates(), folder(), folder());
         let socket = first_dir.path().join("edge");
@@ -174,7 +174,7 @@ async fn poll(client: &Client, service: Service, index: u64) -> Result<u64, Clie
 
 #[tokio::test]
 async fn a_long_poll_outlasts_a_restart_and_is_refused_by_a_new_cluster_that_lacks_its_index() {
-    let _turn = waiting_turn();
+    let _guard = waiting_guard();
     for service in [Service::Router, Service::Machine] {
         let certs = certificates();
         let first_dir = folder();
@@ -222,7 +222,7 @@ async fn a_long_poll_outlasts_a_restart_and_is_refused_by_a_new_cluster_that_lac
 
 #[tokio::test]
 async fn a_call_is_refused_as_expired_only_if_it_names_another_founding() {
-    let _turn = waiting_turn();
+    let _guard = waiting_guard();
     let (certs, dir) = (certificates(), folder());
     let node = single_node(&certs, &dir).await;
     let served = Served::at(&dir.path().join("edge"), node, Service::Router);
@@ -249,7 +249,7 @@ async fn a_call_is_refused_as_expired_only_if_it_names_another_founding() {
 
 #[tokio::test]
 async fn a_node_that_has_yet_to_join_ends_no_session() {
-    let _turn = waiting_turn();
+    let _guard = waiting_guard();
     let (certs, dir) = (
         generate("test", &[1, 2], &[]).expect("certificates"),
         folder(),
@@ -306,7 +306,7 @@ async fn watched_event(watcher: &mut Watcher) -> String {
 
 #[tokio::test]
 async fn a_watch_of_the_router_outlasts_a_restart_and_is_reset_by_a_new_cluster() {
-    let _turn = waiting_turn();
+    let _guard = waiting_guard();
     let certs = certificates();
     let [first_dir, second_dir] = [folder(), folder()];
     let socket = first_dir.path().join("edge");

@@ -16,7 +16,7 @@ use serde::{Deserialize, Serialize};
 use tonic::body::Body;
 use tonic::codegen::http::{HeaderMap, Request, Response};
 
-use crate::common::waiting_turn;
+use crate::common::waiting_guard;
 use crate::support::dynamic;
 
 fn long_text() -> String {
@@ -58,7 +58,7 @@ fn assert_cut(text: &str) {
 
 #[tokio::test]
 async fn commands_queries_and_streams_of_the_host_keep_the_reason_of_a_long_refusal() {
-    let _turn = waiting_turn();
+    let _guard = waiting_guard();
     let dir = tempfile::tempdir().expect("directory");
     let cluster = TestCluster::start(1, |_| InMemory::<Count>::default()).await;
     let ends_badly = tower::service_fn(|_: Request<Body>| {

@@ -148,7 +148,7 @@ fn unknown_at(status: &Status, code: Code) -> OutcomeUnknown {
 
 #[tokio::test]
 async fn commands_appended_before_the_majority_is_lost_have_an_unknown_outcome() {
-    let _turn = common::waiting_turn();
+    let _guard = common::waiting_guard();
     let three = patient().await;
     let leader = three.settle().await;
     let (edge, channel) = three.edge_of(leader, ClientRole::Operator).await;
@@ -203,7 +203,7 @@ async fn commands_appended_before_the_majority_is_lost_have_an_unknown_outcome()
 /// outcome.
 #[tokio::test]
 async fn proposals_during_a_transfer_end_at_their_deadline_as_not_appended() {
-    let _turn = common::waiting_turn();
+    let _guard = common::waiting_guard();
     let three = patient().await;
     let leader = three.settle().await;
     let (edge, channel) = three.edge_of(leader, ClientRole::Operator).await;
@@ -310,7 +310,7 @@ fn is_overload(outcome: &Outcome) -> bool {
 
 #[tokio::test]
 async fn an_overloaded_leader_refuses_every_call_with_a_retry_delay() {
-    let _turn = common::waiting_turn();
+    let _guard = common::waiting_guard();
     let three = patient().await;
     let leader = three.settle().await;
     let (edge, channel) = three.edge_of(leader, ClientRole::Writer).await;
@@ -343,7 +343,7 @@ async fn an_overloaded_leader_refuses_every_call_with_a_retry_delay() {
 
 #[tokio::test]
 async fn a_follower_answers_proposals_and_session_calls_with_the_leader() {
-    let _turn = common::waiting_turn();
+    let _guard = common::waiting_guard();
     let three = Three::start_with(common::clusters::patient(1)).await;
     let (leader, follower) = (three.settle().await, three.followers().await[0]);
     let (edge, channel) = three.edge_of(follower, ClientRole::Writer).await;

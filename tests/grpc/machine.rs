@@ -20,7 +20,7 @@ use tokio::net::TcpListener;
 use crate::common::clusters::{Places, config, leader, patient};
 use crate::common::processes::{BINARY, TIMEOUT, stderr, stdout};
 use crate::common::rest::watched;
-use crate::common::waiting_turn;
+use crate::common::waiting_guard;
 use crate::support::reflection::{learnt, services};
 use crate::support::{identity, tls_client};
 
@@ -116,7 +116,7 @@ fn query(text: &str) -> MachineReadRequest {
 #[tokio::test]
 async fn writers_propose_bytes_and_readers_query() {
     use conveyor_raft::quic::ClientRole::{Reader, Writer};
-    let _turn = waiting_turn();
+    let _guard = waiting_guard();
     let places = Places::new(1);
     let node = RaftNode::new(config(1), Highest(0), places.cluster(1)).await;
     let (node, certs) = (
@@ -225,7 +225,7 @@ async fn program(edge: &Edge, args: &[&str], words: &str) {
 
 #[tokio::test]
 async fn the_commands_for_operators_work_against_any_state_machine() {
-    let _turn = waiting_turn();
+    let _guard = waiting_guard();
     let (places, dir) = (Places::new(3), tempfile::tempdir().expect("directory"));
     let (mut nodes, mut edges) = (Vec::new(), Vec::new());
     for id in 1..=3 {
@@ -273,7 +273,7 @@ async fn the_commands_for_operators_work_against_any_state_machine() {
 
 #[tokio::test]
 async fn the_rust_client_finds_the_leader_and_returns_the_errors_of_the_machine() {
-    let _turn = waiting_turn();
+    let _guard = waiting_guard();
     let (places, dir) = (Places::new(3), tempfile::tempdir().expect("directory"));
     let (mut nodes, mut edges) = (Vec::new(), Vec::new());
     for id in 1..=3 {

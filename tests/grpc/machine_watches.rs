@@ -27,7 +27,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::common::clusters::{Places, builder, folder, leader, patient, until};
 use crate::common::rest::watched;
-use crate::common::waiting_turn;
+use crate::common::waiting_guard;
 use crate::support::scripted::in_time;
 
 /// Sets the text of a key, or deletes the key.
@@ -272,19 +272,19 @@ async fn a_mirror_follows<S: StateMachine<Command = Set>>(machine: S) {
 
 #[tokio::test]
 async fn a_remote_mirror_follows_a_serde_state() {
-    let _turn = waiting_turn();
+    let _guard = waiting_guard();
     a_mirror_follows(InMemory::<Notes>::default()).await;
 }
 
 #[tokio::test]
 async fn a_remote_mirror_follows_a_store() {
-    let _turn = waiting_turn();
+    let _guard = waiting_guard();
     a_mirror_follows(OnDisk::new(StoredNotes::default()).expect("a store")).await;
 }
 
 #[tokio::test]
 async fn a_remote_mirror_outlasts_a_restart_and_is_reset_by_a_new_cluster() {
-    let _turn = waiting_turn();
+    let _guard = waiting_guard();
     let dir = folder();
     let socket = dir.path().join("edge");
     let start_and_set = async |places, keys: &[&str]| {
@@ -318,7 +318,7 @@ async fn a_remote_mirror_outlasts_a_restart_and_is_reset_by_a_new_cluster() {
 
 #[tokio::test]
 async fn watches_are_refused_with_the_name_of_the_call_until_a_host_serves_them() {
-    let _turn = waiting_turn();
+    let _guard = waiting_guard();
     let places = Places::new(1);
     let node = start(&places, InMemory::<Notes>::default()).await;
     set(&node, "/a", Some("")).await;
@@ -342,7 +342,7 @@ async fn watches_are_refused_with_the_name_of_the_call_until_a_host_serves_them(
 
 #[tokio::test]
 async fn watches_of_a_machine_are_limited_and_end_with_their_index_at_a_stop() {
-    let _turn = waiting_turn();
+    let _guard = waiting_guard();
     let places = Places::new(1);
     let node = start(&places, InMemory::<Notes>::default()).await;
     set(&node, "/a", Some("")).await;
@@ -382,7 +382,7 @@ async fn watches_of_a_machine_are_limited_and_end_with_their_index_at_a_stop() {
 /// The view of a std collection is a whole copy once a command has followed it.
 #[tokio::test]
 async fn a_watcher_that_stops_reading_gives_up_its_copy_of_the_state() {
-    let _turn = waiting_turn();
+    let _guard = waiting_guard();
     let places = Places::new(1);
     let node = start(&places, InMemory::<Notes>::default()).await;
     // This is more than the connection and the queue hold.

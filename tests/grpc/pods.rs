@@ -13,7 +13,7 @@ use tonic_health::pb::health_check_response::ServingStatus;
 use tonic_health::pb::health_client::HealthClient;
 
 use crate::common::clusters::{Places, patient};
-use crate::common::waiting_turn;
+use crate::common::waiting_guard;
 use crate::support::{certificates, dynamic, single_node};
 
 fn plain() -> EdgeOptions {
@@ -26,7 +26,7 @@ async fn loopback() -> TcpListener {
 
 #[tokio::test]
 async fn the_first_pod_passes_its_probe_without_a_quorum() {
-    let _turn = waiting_turn();
+    let _guard = waiting_guard();
     let places = Places::new(3);
     let node = places.start(patient(1)).await.expect("starts");
     for (in_pod, probed, id) in [

@@ -28,7 +28,7 @@ use crate::client_retries::{applied, settle_next};
 use crate::common::clusters::until;
 use crate::common::rest::watched;
 use crate::common::test_tier::by_tier;
-use crate::common::waiting_turn;
+use crate::common::waiting_guard;
 use crate::support::scripted::{Call, Scripted, with_detail};
 
 const TIMEOUT: Duration = Duration::from_secs(30);
@@ -117,7 +117,7 @@ impl Load {
 
 #[tokio::test]
 async fn workers_at_a_node_get_each_response_while_leaders_are_killed() {
-    let _turn = waiting_turn();
+    let _guard = waiting_guard();
     let mut cluster = TestCluster::start(3, |_| Machine::default()).await;
     let (load, mut workers) = (Arc::<Load>::default(), JoinSet::new());
     let home = watched(cluster.leader().await);
@@ -150,7 +150,7 @@ async fn workers_at_a_node_get_each_response_while_leaders_are_killed() {
 
 #[tokio::test]
 async fn workers_of_a_client_get_each_response_while_leaders_are_killed() {
-    let _turn = waiting_turn();
+    let _guard = waiting_guard();
     let dir = tempfile::tempdir().expect("directory");
     let mut cluster = TestCluster::start(3, |_| Machine::default()).await;
     let edges = (1..=3).map(|id| (id, serve(cluster.node(id), dir.path())));
@@ -183,7 +183,7 @@ async fn workers_of_a_client_get_each_response_while_leaders_are_killed() {
 
 #[tokio::test]
 async fn a_node_reuses_the_sessions_of_cancelled_calls_and_replaces_expired_ones() {
-    let _turn = waiting_turn();
+    let _guard = waiting_guard();
     let cluster = TestCluster::start(1, |_| Machine::default()).await;
     let node = watched(cluster.leader().await);
     // The first call is cancelled while its session opens, the others while their commands are in flight.
@@ -209,7 +209,7 @@ async fn a_node_reuses_the_sessions_of_cancelled_calls_and_replaces_expired_ones
 
 #[tokio::test]
 async fn a_shutdown_ends_the_calls_of_a_node_with_their_true_certainty() {
-    let _turn = waiting_turn();
+    let _guard = waiting_guard();
     let cluster = TestCluster::start(3, |_| Machine::default()).await;
     let node = cluster.leader().await;
     node.propose_once_within(1, TIMEOUT).await.expect("applied");
@@ -333,7 +333,7 @@ async fn a_client_keeps_the_sessions_of_cancelled_calls_and_shares_them_at_the_l
 
 #[tokio::test]
 async fn a_dropped_client_closes_the_sessions_of_its_pool_and_no_others() {
-    let _turn = waiting_turn();
+    let _guard = waiting_guard();
     let dir = tempfile::tempdir().expect("directory");
     let cluster = TestCluster::start(1, |_| Machine::default()).await;
     let node = cluster.leader().await;
@@ -397,7 +397,7 @@ async fn a_dropped_client_closes_nothing_on_a_new_connection_or_without_a_runtim
 
 #[tokio::test]
 async fn typed_queries_need_no_codec_and_a_wrong_type_is_named() {
-    let _turn = waiting_turn();
+    let _guard = waiting_guard();
     let dir = tempfile::tempdir().expect("directory");
     let cluster = TestCluster::start(1, |_| Machine::default()).await;
     let edge = serve(cluster.leader().await, dir.path());

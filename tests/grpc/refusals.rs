@@ -276,7 +276,7 @@ async fn a_node_with_a_stopped_state_machine_refuses_every_call_that_needs_it() 
 
 #[tokio::test]
 async fn a_node_with_a_panicked_driver_refuses_every_call_that_needs_it() {
-    let _turn = common::waiting_turn();
+    let _guard = common::waiting_guard();
     let (certs, dir) = (certificates(), common::clusters::folder());
     let (node, held) = failing_nodes::held_up(&certs, &dir).await;
     let one = One::over(node, certs, dir, |_| {}).await;
@@ -297,7 +297,7 @@ fn reads(name: &str) -> bool {
 
 #[tokio::test]
 async fn reads_are_refused_while_the_queue_is_full() {
-    let _turn = common::waiting_turn();
+    let _guard = common::waiting_guard();
     let (certs, dir) = (certificates(), common::clusters::folder());
     let (node, held) = failing_nodes::held_up(&certs, &dir).await;
     let one = One::over(node, certs, dir, |_| {}).await;

@@ -61,7 +61,7 @@ fn copy(from: &Path, to: &Path) {
 
 #[tokio::test]
 async fn after_a_crash_local_reads_wait_for_a_leader() {
-    let _turn = common::waiting_turn();
+    let _guard = common::waiting_guard();
     let three = Three::start_with(common::clusters::patient(1)).await;
     let leader = three.settle().await;
     let response = leader.propose(sidecar("shop/a")).await.expect("applied");
@@ -137,7 +137,7 @@ async fn after_a_crash_local_reads_wait_for_a_leader() {
 
 #[tokio::test]
 async fn a_member_that_lost_its_directory_refuses_local_reads_until_it_has_the_state() {
-    let _turn = common::waiting_turn();
+    let _guard = common::waiting_guard();
     let three = Three::start_with(common::clusters::patient(1)).await;
     let leader = three.settle().await;
     leader.propose(sidecar("shop/a")).await.expect("applied");
@@ -195,7 +195,7 @@ async fn a_member_that_lost_its_directory_refuses_local_reads_until_it_has_the_s
 
 #[tokio::test]
 async fn a_local_read_waits_for_a_cluster_that_is_being_founded() {
-    let _turn = common::waiting_turn();
+    let _guard = common::waiting_guard();
     let places = Places::new(2);
     let start = async |id| {
         let node = RaftNode::new(config(id), RouterStateMachine::new(), cluster(&places, id));

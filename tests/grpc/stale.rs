@@ -14,7 +14,7 @@ use crate::common::three::Three;
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_watch_outlasts_an_election_and_ends_with_its_resume_point_without_a_leader() {
-    let _turn = common::real_time_turn();
+    let _guard = common::real_time_guard();
     let three = Three::start().await;
     let first = three.settle().await.clone();
     let followers = three.followers().await;
@@ -71,7 +71,7 @@ async fn the_streams_of_conveyors_programs_end_without_a_leader() {
     use conveyor_raft::proto::conveyor_etl::sidecar::WatchAssignmentsRequest;
     use conveyor_raft::proto::conveyor_etl::sidecar::sidecar_coordinator_client::SidecarCoordinatorClient;
 
-    let _turn = common::waiting_turn();
+    let _guard = common::waiting_guard();
     let three = Three::start().await;
     let leader = three.settle().await.clone();
     let followers = three.followers().await;

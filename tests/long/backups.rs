@@ -52,7 +52,7 @@ fn figure(port: u16, name: &str) -> Option<f64> {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_node_without_a_quorum_makes_only_unconfirmed_backups() {
-    let _turn = common::waiting_turn();
+    let _guard = common::waiting_guard();
     let site = Site::new(3);
     let (port, dir) = (scraped(&site, 1), site.path("backups-1"));
     for node in 1..=3 {
@@ -128,7 +128,7 @@ async fn automatic_backups_leave_the_log_its_space() {
     if !common::needs("root, to mount a small file system", disk.is_some()) {
         return;
     }
-    let (disk, _turn) = (disk.expect("there is one"), common::waiting_turn());
+    let (disk, _guard) = (disk.expect("there is one"), common::waiting_guard());
     assert!(disk.remount("size=50m"));
     let site = Site::new(1);
     let (port, dir) = (scraped(&site, 1), disk.path().join("backups"));

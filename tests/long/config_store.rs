@@ -50,7 +50,7 @@ fn the_readme_writes_reads_and_watches_from_a_shell_and_from_python() {
         return;
     }
     let program = example("config_store");
-    let _turn = common::real_time_turn();
+    let _guard = common::real_time_guard();
     let folder = common::clusters::folder();
     let dir = folder.path();
     fs::write(dir.join("client.py"), blocks(README, "python")[0]).expect("written");
@@ -191,7 +191,7 @@ async fn write_round(client: &Client, round: u64) -> BTreeMap<String, Setting> {
 fn remote_mirrors_equal_the_state_after_killed_leaders_a_restore_and_the_replacement_of_every_node()
 {
     let service = Service::with_nodes("config_store", 6);
-    let _turn = common::real_time_turn();
+    let _guard = common::real_time_guard();
     let runtime = Runtime::new().expect("a runtime");
     let _inside = runtime.enter();
     service.operate("certs secret --out secret");

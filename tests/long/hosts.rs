@@ -193,7 +193,7 @@ impl Service {
 #[test]
 fn a_serde_service_is_backed_up_restored_and_recovered_by_commands() {
     let service = Service::new("service");
-    let _turn = common::real_time_turn();
+    let _guard = common::real_time_guard();
     let runtime = tokio::runtime::Runtime::new().expect("a runtime");
     let _inside = runtime.enter();
     let client =
@@ -214,7 +214,7 @@ fn a_serde_service_is_backed_up_restored_and_recovered_by_commands() {
 #[test]
 fn a_store_on_disk_is_backed_up_restored_and_recovered_by_commands() {
     let service = Service::new("sqlite");
-    let _turn = common::real_time_turn();
+    let _guard = common::real_time_guard();
     let sql = |args: &str, sql: &str| {
         succeeded(service.command(&service.program, args).arg(sql).output())
     };

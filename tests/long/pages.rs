@@ -141,7 +141,7 @@ fn type_commands(dir: &Path, text: &str) -> Vec<KilledOnDrop> {
 
 #[test]
 fn the_pasted_blocks_run_a_node_and_then_a_cluster() {
-    let _turn = common::real_time_turn();
+    let _guard = common::real_time_guard();
     let folder = common::clusters::folder();
     let dir = folder.path();
     build(dir);

@@ -113,7 +113,7 @@ fn of(nodes: &[Running], id: u64) -> &Running {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_stopped_follower_costs_its_leader_no_memory_and_no_commits() {
-    let _turn = common::real_time_turn();
+    let _guard = common::real_time_guard();
     let site = Site::new(3);
     let nodes: Vec<_> = (1..=3).map(|node| site.start(node)).collect();
     let caller = Caller::new(&site);
@@ -176,7 +176,7 @@ fn taken(dir: &Path) -> u64 {
 /// The sum of docs/operations.md, with small figures in place of the defaults.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn the_disk_use_of_a_node_stays_within_its_sizing() {
-    let _turn = common::real_time_turn();
+    let _guard = common::real_time_guard();
     let site = Site::new(1);
     let (every, tail, segment) = (8 * MIB, MIB, 8 * MIB);
     let snapshots = format!("[snapshots]\nevery_bytes = {every}\nkeep_tail_bytes = {tail}\n");

@@ -47,7 +47,7 @@ async fn last<T>(mut stream: Streaming<T>) -> Result<Option<T>, Code> {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn every_stream_that_holds_a_state_ends_if_its_client_stops_reading() {
-    let _turn = common::waiting_turn();
+    let _guard = common::waiting_guard();
     let site = Site::new(1);
     let port = scraped(&site, 1);
     site.add_settings(1, "[limits]\nwatch_history_bytes = 8388608\n");

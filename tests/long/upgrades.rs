@@ -142,7 +142,7 @@ impl Rollout<'_> {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn the_program_goes_back_to_the_previous_release_until_it_is_finalised() {
-    let _turn = common::waiting_turn();
+    let _guard = common::waiting_guard();
     let site = &Site::new(3);
     let before = std::env::var("CONVEYOR_ROLL_FROM").unwrap_or(BINARY.to_owned());
     (1..=3)
@@ -243,7 +243,7 @@ async fn push(client: Client, stopped: watch::Receiver<bool>) -> Vec<String> {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_service_goes_back_to_version_1_until_it_is_finalised() {
-    let _turn = common::waiting_turn();
+    let _guard = common::waiting_guard();
     let numbers = std::env::var(NODE).unwrap_or_default();
     match Vec::from_iter(numbers.split(' ').flat_map(str::parse::<u64>))[..] {
         [1, id, ref peers @ ..] => return serve::<v1::Queue>(id, peers).await,

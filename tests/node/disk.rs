@@ -169,7 +169,7 @@ pub(crate) fn has_file(dir: &Path, prefix: &str) -> bool {
 
 #[tokio::test]
 async fn a_restart_continues_from_the_store_with_its_sessions() {
-    let _turn = common::waiting_turn();
+    let _guard = common::waiting_guard();
     let places = Places::new(1);
     let mut session = None;
     for value in ["first", "repeated"] {
@@ -193,7 +193,7 @@ async fn a_restart_continues_from_the_store_with_its_sessions() {
 
 #[tokio::test]
 async fn a_store_that_does_not_belong_to_the_log_is_refused() {
-    let _turn = common::waiting_turn();
+    let _guard = common::waiting_guard();
     let places = Places::new(1);
     let (dir, old) = (places.dir(1), places.dir(2));
     let refusal = async |store: &Path, log: &Path| {
@@ -224,7 +224,7 @@ async fn a_store_that_does_not_belong_to_the_log_is_refused() {
 
 #[tokio::test]
 async fn an_error_of_the_store_ends_the_replica_and_a_panic_can_be_skipped() {
-    let _turn = common::waiting_turn();
+    let _guard = common::waiting_guard();
     let (places, fails) = (Places::new(1), Arc::new(AtomicBool::new(false)));
     let failing = Arc::clone(&fails);
     let hook = move |_: &str| {
@@ -270,7 +270,7 @@ async fn an_error_of_the_store_ends_the_replica_and_a_panic_can_be_skipped() {
 
 #[tokio::test]
 async fn a_cluster_is_seeded_from_an_exported_state() {
-    let _turn = common::waiting_turn();
+    let _guard = common::waiting_guard();
     let places = Places::new(1);
     let map = Map::open(&store_of(&places.dir(2))).expect("opens");
     let mut machine = OnDisk::new(map).expect("a view");
@@ -306,7 +306,7 @@ async fn a_cluster_is_seeded_from_an_exported_state() {
 #[tokio::test]
 async fn a_store_is_synced_while_it_is_sent() {
     const EVERY: u64 = 20;
-    let _turn = common::waiting_turn();
+    let _guard = common::waiting_guard();
     let places = Places::growing(1, 2);
     let (hold, holds) = std::sync::mpsc::channel::<std::sync::mpsc::Receiver<()>>();
     let syncs = Arc::new(AtomicBool::new(false));
@@ -441,7 +441,7 @@ async fn a_member_is_killed_at_each_step_of_installing() {
         let (step, place) = task.split_once(' ').expect("a task");
         return be_killed(step.parse().expect("a step"), place).await;
     }
-    let _turn = common::waiting_turn();
+    let _guard = common::waiting_guard();
     let places = Places::growing(1, 2);
     write_credentials(&places);
     let leader = single(&places, no_hook()).await.expect("starts");

@@ -92,7 +92,7 @@ async fn a_driver_works_on_the_network_thread_and_on_its_own() {
     if !common::own_process::in_own_process() {
         return;
     }
-    let _turn = common::waiting_turn();
+    let _guard = common::waiting_guard();
     until("no driver's thread", || driver_threads() == 0).await;
     let places = Places::new(1);
     for (nth, separate) in [false, true, false].into_iter().enumerate() {
@@ -111,7 +111,7 @@ async fn a_driver_works_on_the_network_thread_and_on_its_own() {
 
 #[tokio::test]
 async fn a_panicking_driver_answers_all_callers_and_frees_its_directory() {
-    let _turn = common::waiting_turn();
+    let _guard = common::waiting_guard();
     let places = Places::new(1);
     let mut kept = 0;
     for (nth, separate) in [false, true].into_iter().enumerate() {
@@ -150,7 +150,7 @@ async fn a_panicking_driver_answers_all_callers_and_frees_its_directory() {
 /// Node 1 would otherwise answer heartbeats and never send an entry to node 2.
 #[tokio::test]
 async fn a_panic_on_a_network_thread_fails_the_node() {
-    let _turn = common::waiting_turn();
+    let _guard = common::waiting_guard();
     let places = Places::new(2);
     let other = places.start(config(2)).await.expect("starts");
     let bind = |options, sink: EventSink| {

@@ -53,7 +53,7 @@ async fn change(node: &RaftNode, change: Change) -> Result<u64, ChangeError> {
 
 #[tokio::test]
 async fn a_follower_shows_what_it_answered_and_takes_sessions_and_bursts() {
-    let _turn = common::waiting_turn();
+    let _guard = common::waiting_guard();
     let places = Places::new(3);
     let nodes = three(&places).await;
     let (follower, other) = (&nodes[1], &nodes[2]);
@@ -81,7 +81,7 @@ async fn a_follower_shows_what_it_answered_and_takes_sessions_and_bursts() {
 
 #[tokio::test]
 async fn a_node_joins_by_the_address_of_a_follower_which_changes_the_members() {
-    let _turn = common::waiting_turn();
+    let _guard = common::waiting_guard();
     let places = Places::growing(3, 4);
     let nodes = three(&places).await;
     let (leader, follower) = (&nodes[0], &nodes[1]);

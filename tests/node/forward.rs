@@ -45,7 +45,7 @@ fn taken(id: &str) -> RouterCommand {
 
 #[tokio::test]
 async fn a_follower_forwards_proposals_on_request() {
-    let _turn = common::waiting_turn();
+    let _guard = common::waiting_guard();
     let three = Three::start_with(common::clusters::patient(1)).await;
     let followers = three.followers().await;
     let leader = three.settle().await;
@@ -97,7 +97,7 @@ async fn a_follower_forwards_proposals_on_request() {
 
 #[tokio::test]
 async fn a_session_continues_at_any_node() {
-    let _turn = common::waiting_turn();
+    let _guard = common::waiting_guard();
     let three = Three::start_with(common::clusters::patient(1)).await;
     let followers = three.followers().await;
     let id = followers[0].open_session(PASS_ON).await.expect("opened");
@@ -129,7 +129,7 @@ async fn a_session_continues_at_any_node() {
 /// Both followers forward commands while leadership moves repeatedly, and finally the leader stops.
 #[tokio::test]
 async fn forwarded_commands_are_applied_once_across_leader_changes() {
-    let _turn = common::waiting_turn();
+    let _guard = common::waiting_guard();
     let three = Three::start_with(common::clusters::patient(1)).await;
     let (mut sure, mut unknown, mut refused) = (BTreeSet::new(), BTreeSet::new(), BTreeSet::new());
     let begun = Instant::now();
@@ -209,7 +209,7 @@ async fn forwarded_commands_are_applied_once_across_leader_changes() {
 
 #[tokio::test]
 async fn a_client_call_at_a_follower_is_forwarded_to_the_leader() {
-    let _turn = common::waiting_turn();
+    let _guard = common::waiting_guard();
     let three = Three::start_with(common::clusters::patient(1)).await;
     let follower = three.followers().await[0];
     let (edge, channel) = three.edge_of(follower, ClientRole::Writer).await;
@@ -269,7 +269,7 @@ fn item(id: u64, command: RouterCommand) -> ProposeItem {
 #[tokio::test]
 async fn a_stream_to_a_follower_is_forwarded_in_order_and_once() {
     const ITEMS: u64 = 3000;
-    let _turn = common::waiting_turn();
+    let _guard = common::waiting_guard();
     let three = Three::start_with(common::clusters::patient(1)).await;
     let follower = three.followers().await[0];
     let (edge, channel) = three.edge_of(follower, ClientRole::Writer).await;
@@ -335,7 +335,7 @@ async fn a_stream_to_a_follower_is_forwarded_in_order_and_once() {
 
 #[tokio::test]
 async fn batches_and_the_client_work_through_a_follower() {
-    let _turn = common::waiting_turn();
+    let _guard = common::waiting_guard();
     let three = Three::start_with(common::clusters::patient(1)).await;
     let follower = three.followers().await[0];
     let (edge, channel) = three.edge_of(follower, ClientRole::Writer).await;

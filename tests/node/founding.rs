@@ -10,7 +10,7 @@ use conveyor_raft::{Cluster, RaftNode, RouterCommand, RouterStateMachine, StartE
 
 use crate::common::clusters::{Places, leader, patient, until};
 use crate::common::rest::watched;
-use crate::common::waiting_turn;
+use crate::common::waiting_guard;
 
 const CURE: &str = "members replace 1";
 
@@ -49,7 +49,7 @@ async fn assert_refused(cluster: Cluster) {
 
 #[tokio::test]
 async fn a_founder_with_an_empty_directory_does_not_found_again_and_may_join() {
-    let _turn = waiting_turn();
+    let _guard = waiting_guard();
     let places = Places::growing(1, 3);
     let member = other_member(&places);
     assert_refused(reachable(&places)).await;
@@ -64,7 +64,7 @@ async fn a_founder_with_an_empty_directory_does_not_found_again_and_may_join() {
 
 #[tokio::test]
 async fn a_founder_that_learns_of_its_cluster_later_fails_and_keeps_its_data() {
-    let _turn = waiting_turn();
+    let _guard = waiting_guard();
     let places = Places::growing(1, 3);
     let node = start(places.cluster(1)).await.expect("no peer reaches it");
     node.wait_until_leading().await.expect("it leads");
@@ -105,7 +105,7 @@ async fn assert_undisturbed(places: &Places, nodes: &[RaftNode]) {
 
 #[tokio::test]
 async fn old_members_do_not_stop_a_cluster_made_from_saved_state() {
-    let _turn = waiting_turn();
+    let _guard = waiting_guard();
     let places = Places::growing(1, 3);
     seed(RouterStateMachine::new(), &reachable(&places)).expect("seeded");
     let node = start(reachable(&places)).await.expect("starts");
@@ -114,7 +114,7 @@ async fn old_members_do_not_stop_a_cluster_made_from_saved_state() {
 
 #[tokio::test]
 async fn a_seeded_node_leads_with_the_settings_of_a_node_that_joins() {
-    let _turn = waiting_turn();
+    let _guard = waiting_guard();
     let places = Places::growing(1, 3);
     seed(RouterStateMachine::new(), &reachable(&places)).expect("seeded");
     let credentials = places.certs.credentials(1).expect("credentials");
@@ -128,7 +128,7 @@ async fn a_seeded_node_leads_with_the_settings_of_a_node_that_joins() {
 
 #[tokio::test]
 async fn a_stray_does_not_stop_the_founder_of_a_cluster_of_several() {
-    let _turn = waiting_turn();
+    let _guard = waiting_guard();
     let places = Places::growing(2, 3);
     let mut nodes = Vec::new();
     for id in [1, 2] {

@@ -74,7 +74,7 @@ async fn a_cluster_with_full_disks_refuses_writes_and_still_elects_and_reads() {
     if !common::needs("root, to mount a small file system", disks.len() == 3) {
         return;
     }
-    let _turn = common::waiting_turn();
+    let _guard = common::waiting_guard();
     let places = Places::new(3);
     let mut nodes = Vec::new();
     for (id, disk) in (1..).zip(&disks) {

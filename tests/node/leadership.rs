@@ -82,7 +82,7 @@ async fn pair(places: &Places, machine: &Echo) -> [RaftNode<Echo>; 2] {
 
 #[tokio::test]
 async fn leadership_begins_once_the_term_is_applied_and_ends_without_a_quorum() {
-    let _turn = common::waiting_turn();
+    let _guard = common::waiting_guard();
     let (places, machine) = (Places::new(2), Echo::default());
     machine.held.store(true, Ordering::Relaxed);
     let nodes = pair(&places, &machine).await;
@@ -114,7 +114,7 @@ async fn leadership_begins_once_the_term_is_applied_and_ends_without_a_quorum() 
 
 #[tokio::test]
 async fn a_forwarded_command_gets_its_response_if_the_leader_cannot_send_it() {
-    let _turn = common::waiting_turn();
+    let _guard = common::waiting_guard();
     let places = Places::new(2);
     let nodes = pair(&places, &Echo::default()).await;
     let options = ProposeOptions {

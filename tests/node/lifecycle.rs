@@ -27,7 +27,7 @@ fn service(id: &str) -> RouterCommand {
 /// A proposal is answered only once its effect can be read, and a node that is shut down does not claim to lead.
 #[tokio::test]
 async fn a_stopped_node_refuses_calls_and_restarts_with_its_state() {
-    let _turn = common::waiting_turn();
+    let _guard = common::waiting_guard();
     let places = Places::new(1);
     let node = start_leader(&places).await;
     let response = node.propose(service("mask-0")).await.expect("applied");
@@ -55,7 +55,7 @@ async fn a_stopped_node_refuses_calls_and_restarts_with_its_state() {
 /// Probes detect a hanging driver by its turns, so an idle driver takes one each second and a stopped one takes none.
 #[tokio::test]
 async fn an_idle_driver_counts_its_turns_until_it_stops() {
-    let _turn = common::waiting_turn();
+    let _guard = common::waiting_guard();
     let places = Places::new(1);
     let node = start_leader(&places).await;
     for _ in 0..2 {
@@ -75,7 +75,7 @@ async fn an_idle_driver_counts_its_turns_until_it_stops() {
 
 #[tokio::test]
 async fn a_directory_is_locked_while_its_node_runs() {
-    let _turn = common::waiting_turn();
+    let _guard = common::waiting_guard();
     let places = Places::new(1);
     let node = start_leader(&places).await;
     let second = start(&places).await;
@@ -95,7 +95,7 @@ async fn a_directory_is_locked_while_its_node_runs() {
 
 #[tokio::test]
 async fn a_node_with_a_repaired_log_does_not_vote() {
-    let _turn = common::waiting_turn();
+    let _guard = common::waiting_guard();
     let places = Places::new(1);
     let node = start_leader(&places).await;
     node.propose(service("mask-0")).await.expect("applied");
@@ -130,7 +130,7 @@ async fn a_node_with_a_repaired_log_does_not_vote() {
 
 #[tokio::test]
 async fn proposals_over_the_queue_limit_are_refused_as_overload() {
-    let _turn = common::waiting_turn();
+    let _guard = common::waiting_guard();
     let places = Places::new(1);
     let begin = async |queued: usize| {
         let budgets = Budgets {
@@ -161,7 +161,7 @@ async fn proposals_over_the_queue_limit_are_refused_as_overload() {
 /// With election timeouts of minutes a leader does not notice that it is alone, and gives no command up.
 #[tokio::test]
 async fn a_leader_without_a_majority_does_not_wait_for_its_commands_to_shut_down() {
-    let _turn = common::waiting_turn();
+    let _guard = common::waiting_guard();
     let places = Places::new(3);
     let mut nodes = Vec::new();
     for id in 1..=3 {

@@ -30,6 +30,7 @@ mod peers;
 mod probes;
 #[cfg(feature = "testing")]
 mod reads;
+mod real_time_lock;
 mod repair;
 #[cfg(feature = "testing")]
 mod sessions;
@@ -45,6 +46,5 @@ mod threads;
 mod toy_store;
 #[cfg(feature = "grpc")]
 mod traces;
-mod turns;
 #[cfg(all(feature = "backup", feature = "testing"))]
 mod upgrades;

@@ -13,7 +13,7 @@ async fn every_series_of_a_labelled_cluster_has_its_name() {
     if !in_own_process() {
         return;
     }
-    let (_turn, counters) = (common::waiting_turn(), counters());
+    let (_guard, counters) = (common::waiting_guard(), counters());
     let clusters = [("north", 1), ("south", 2)];
     for (name, commands) in clusters {
         let places = Places::new(2);

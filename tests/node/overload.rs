@@ -61,7 +61,7 @@ impl DiskStateMachine for Slow {
 /// The bounds hold on a busy machine; the library's tests in virtual time have the exact counts.
 #[tokio::test]
 async fn the_excess_is_refused_and_the_rest_is_applied_in_short_transactions() {
-    let _turn = common::real_time_turn();
+    let _guard = common::real_time_guard();
     let builder = |_| RaftNode::builder(patient(1));
     let cluster = TestCluster::start_with(1, builder, |_| OnDisk::new(Slow).expect("a view")).await;
     let node = watched(cluster.leader().await);

@@ -7,7 +7,7 @@ use conveyor_raft::node::recover::seed;
 use conveyor_raft::{ApplyContext, InMemory, RaftNode, ReadConsistency, SerdeStateMachine};
 
 use crate::common::clusters::{Places, builder, leader, patient, until};
-use crate::common::waiting_turn;
+use crate::common::waiting_guard;
 
 const SEEDED: u32 = 20_000;
 const POISON: u32 = u32::MAX;
@@ -38,7 +38,7 @@ async fn seeded(places: &Places) -> RaftNode<InMemory<Numbers>> {
 
 #[tokio::test]
 async fn a_seeded_state_is_rebuilt_and_outlasts_the_node() {
-    let _turn = waiting_turn();
+    let _guard = waiting_guard();
     let places = Places::growing(1, 3);
     let node = seeded(&places).await;
     node.propose(POISON).await.expect_err("it panics");
@@ -50,7 +50,7 @@ async fn a_seeded_state_is_rebuilt_and_outlasts_the_node() {
 
 #[tokio::test]
 async fn without_the_snapshot_reads_fail_and_the_status_and_the_state_answer() {
-    let _turn = waiting_turn();
+    let _guard = waiting_guard();
     let places = Places::growing(1, 3);
     let node = seeded(&places).await;
     for file in std::fs::read_dir(places.dir(1)).expect("listed") {

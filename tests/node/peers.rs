@@ -6,7 +6,7 @@ use conveyor_raft::{NodeEvent, NodeEvents, RaftNode};
 use crate::common::clusters::{Places, folder, leader, patient, until};
 use crate::common::processes::{BINARY, TIMEOUT, stderr, stdout};
 use crate::common::rest::watched;
-use crate::common::waiting_turn;
+use crate::common::waiting_guard;
 use crate::test_cluster::example::Map;
 
 async fn expect(events: &mut NodeEvents, wanted: NodeEvent) {
@@ -19,7 +19,7 @@ async fn expect(events: &mut NodeEvents, wanted: NodeEvent) {
 
 #[tokio::test]
 async fn events_and_the_status_at_a_unix_socket_show_a_peer_that_goes_and_returns() {
-    let _turn = waiting_turn();
+    let _guard = waiting_guard();
     let (places, dir) = (Places::new(3), folder());
     let path = dir.path().join("edge.sock");
     let endpoint = format!("unix:{}", path.display());
@@ -85,7 +85,7 @@ async fn events_and_the_status_at_a_unix_socket_show_a_peer_that_goes_and_return
 
 #[tokio::test]
 async fn a_transfer_at_the_operator_socket_of_a_follower_names_the_socket_that_works() {
-    let _turn = waiting_turn();
+    let _guard = waiting_guard();
     let places = Places::new(2);
     let socket = |id| places.dir(id).with_extension("sock");
     let (mut nodes, mut edges) = (Vec::new(), Vec::new());

@@ -112,7 +112,7 @@ async fn start() -> (TestCluster<Hanging>, RaftNode<Hanging>, Arc<AtomicBool>) {
 /// block all.
 #[tokio::test]
 async fn a_hanging_state_machine_blocks_no_other_call() {
-    let _turn = common::waiting_turn();
+    let _guard = common::waiting_guard();
     let (_cluster, node, hangs) = start().await;
     let looks = Looks::at(node.clone());
     looks.until((true, true));
@@ -153,7 +153,7 @@ async fn a_hanging_state_machine_blocks_no_other_call() {
 /// Probes do not wait for the command in progress, so `/ready` changes its answer while the state machine hangs.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_hanging_state_machine_makes_a_node_unready_but_live() {
-    let _turn = common::waiting_turn();
+    let _guard = common::waiting_guard();
     let (_cluster, node, hangs) = start().await;
     let looks = Looks::at(node.clone());
     looks.until((true, true));

@@ -32,7 +32,7 @@ fn service(number: u32) -> RouterCommand {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn reads_on_every_node_reflect_acknowledged_commands() {
-    let _turn = common::waiting_turn();
+    let _guard = common::waiting_guard();
     let (cluster, nodes) = start(config).await;
     for number in 0..50 {
         let response = cluster.propose(service(number)).await.expect("applied");
@@ -56,7 +56,7 @@ async fn reads_on_every_node_reflect_acknowledged_commands() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn without_a_quorum_consistent_reads_time_out_and_local_ones_succeed() {
-    let _turn = common::waiting_turn();
+    let _guard = common::waiting_guard();
     let (_cluster, nodes) = start(config).await;
     for node in &nodes[1..] {
         node.shutdown().await;
@@ -105,7 +105,7 @@ async fn transfer(nodes: &[RaftNode]) -> (NodeId, Duration, Result<NodeId, Trans
 /// `transfer_leadership` returns only after the node has ceased to show itself as the leader.
 #[tokio::test(flavor = "multi_thread")]
 async fn leadership_is_transferred_on_request_and_at_shutdown() {
-    let _turn = common::real_time_turn();
+    let _guard = common::real_time_guard();
     let (cluster, nodes) = start(patient).await;
     let first = leader(&nodes).await;
     first.propose(service(0)).await.expect("applied");

@@ -54,7 +54,7 @@ fn mend(dir: &Path) {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_member_with_a_repaired_log_catches_up_and_votes_again() {
-    let _turn = common::waiting_turn();
+    let _guard = common::waiting_guard();
     let places = Places::new(3);
     let mut nodes = Vec::new();
     for id in 1..=3 {

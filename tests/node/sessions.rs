@@ -17,7 +17,7 @@ fn service(id: &str) -> RouterCommand {
 
 #[tokio::test]
 async fn a_session_goes_on_after_a_restart_and_repeats_the_first_answer() {
-    let _turn = common::waiting_turn();
+    let _guard = common::waiting_guard();
     let mut cluster = TestCluster::start(1, |_| RouterStateMachine::new()).await;
     let node = watched(cluster.leader().await);
     let plain = node.digest().await;

@@ -115,7 +115,7 @@ async fn a_lagging_follower_installs_a_snapshot_and_restarts_from_it() {
     if !in_own_process() {
         return;
     }
-    let _turn = common::waiting_turn();
+    let _guard = common::waiting_guard();
     let of = |result| counters().sum("snapshot_transfers_total/", result);
     let count = || ["/sent", "/received", "/given_up", "/damaged", "/refused"].map(of);
     let before = count();
@@ -182,7 +182,7 @@ async fn a_lagging_follower_installs_a_snapshot_and_restarts_from_it() {
 /// A peer that does not answer is offered the newest snapshot next, and the former one is of no use.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_pending_snapshot_is_deleted_when_a_newer_one_is_offered() {
-    let _turn = common::waiting_turn();
+    let _guard = common::waiting_guard();
     let (places, loses) = (Places::growing(3, 4), Arc::new(AtomicBool::new(true)));
     let mut nodes = Vec::new();
     for id in 1..=3 {
@@ -211,7 +211,7 @@ async fn a_pending_snapshot_is_deleted_when_a_newer_one_is_offered() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_new_member_joins_by_a_snapshot_under_load() {
-    let _turn = common::waiting_turn();
+    let _guard = common::waiting_guard();
     let places = Places::growing(3, 4);
     let mut nodes = Vec::new();
     for id in 1..=3 {
@@ -261,7 +261,7 @@ async fn a_new_member_joins_by_a_snapshot_under_load() {
 /// There is no snapshot of index 0, so a node that has applied nothing waits for its first entry.
 #[tokio::test]
 async fn a_snapshot_requested_before_the_first_entry_is_taken_after_it() {
-    let _turn = common::waiting_turn();
+    let _guard = common::waiting_guard();
     let places = Places::new(1);
     let node = places.start(patient(1)).await.expect("starts");
     // The request usually arrives before the node leads.
@@ -276,7 +276,7 @@ async fn applied(node: &RaftNode, command: RouterCommand) {
 
 #[tokio::test]
 async fn a_large_state_is_snapshotted_again_only_after_the_log_outgrows_it() {
-    let _turn = common::waiting_turn();
+    let _guard = common::waiting_guard();
     let places = Places::new(1);
     let often = SnapshotOptions {
         times_last: 4,

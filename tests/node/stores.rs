@@ -203,7 +203,7 @@ async fn a_failed_commit_ends_the_replica_and_cannot_be_skipped() {
 
 #[tokio::test]
 async fn a_store_with_data_is_refused_until_it_has_seeded_a_cluster_that_others_join() {
-    let _turn = common::waiting_turn();
+    let _guard = common::waiting_guard();
     let (places, disks) = (Places::growing(1, 2), Disks::default());
     let start = async |id, cluster| {
         let builder = clusters::builder(patient(id)).auto_join(true);
@@ -311,7 +311,7 @@ async fn wal_verify_misses_the_snapshot_of_a_serde_state_and_not_that_of_a_store
         fn apply(&mut self, _: &conveyor_raft::ApplyContext, (): ()) {}
     }
 
-    let _turn = common::waiting_turn();
+    let _guard = common::waiting_guard();
     assert!(!verifies_without_a_snapshot(conveyor_raft::InMemory::new(Empty)).await);
     let disks = Disks::default();
     assert!(verifies_without_a_snapshot(disks.opener::<true>()(1)).await);

@@ -172,7 +172,7 @@ async fn spans_cover_a_command_from_proposal_to_response() {
     if !in_own_process() {
         return;
     }
-    let _turn = common::waiting_turn();
+    let _guard = common::waiting_guard();
     let keep = Keep::default();
     let subscriber = tracing_subscriber::registry().with(keep.clone());
     tracing::subscriber::set_global_default(subscriber).expect("the first");

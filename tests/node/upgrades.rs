@@ -267,7 +267,7 @@ async fn timers_wait_for_their_version_and_a_start_needs_that_of_the_data() {
 
 #[tokio::test]
 async fn a_store_is_upgraded_once_across_restarts_imports_and_a_recovery() {
-    let _turn = common::waiting_turn();
+    let _guard = common::waiting_guard();
     let disks = Disks::default();
     let mut old = TestCluster::start_with(1, held, disks.opener::<false>()).await;
     let open = move |id| OnDisk::new(Toy::<false, 2>(disks.of(id))).expect("a view");
@@ -319,7 +319,7 @@ async fn a_store_is_upgraded_once_across_restarts_imports_and_a_recovery() {
 
 #[tokio::test]
 async fn a_new_cluster_has_the_newest_version_and_an_older_node_says_why_it_does_not_join() {
-    let _turn = common::waiting_turn();
+    let _guard = common::waiting_guard();
     let places = Places::growing(2, 3);
     let start = async |id| {
         let node = held(config(id)).start(notes::<1, 2>(id), places.cluster(id));

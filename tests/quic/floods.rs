@@ -313,7 +313,7 @@ fn a_flood_of_handshakes_uses_bounded_memory() {
     if !in_own_process() {
         return;
     }
-    let _turn = crate::common::real_time_turn();
+    let _guard = crate::common::real_time_guard();
     let mut flooded = Flooded::new();
     // The healthy link is there before.
     flooded.meanwhile(0, || true);
@@ -342,7 +342,7 @@ fn a_restarted_member_connects_during_a_flood_of_handshakes() {
     if !in_own_process() {
         return;
     }
-    let _turn = crate::common::real_time_turn();
+    let _guard = crate::common::real_time_guard();
     let mut flooded = Flooded::new();
     flooded.meanwhile(0, || true);
     // Each place is taken until the node gives up on it, and then by the next of many.

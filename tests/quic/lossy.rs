@@ -129,7 +129,7 @@ async fn runs(runs: &[(u64, usize)]) {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn loss_and_delay_cause_no_election() {
-    let _turn = common::real_time_turn();
+    let _guard = common::real_time_guard();
     runs(&[(10, 128), (50, 128)]).await;
 }
 
@@ -137,6 +137,6 @@ async fn loss_and_delay_cause_no_election() {
 /// not be sent again behind themselves.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn commands_slower_than_every_timeout_are_committed() {
-    let _turn = common::waiting_turn();
+    let _guard = common::waiting_guard();
     runs(&[(50, 4096)]).await;
 }

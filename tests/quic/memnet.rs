@@ -255,7 +255,7 @@ fn is_chunk(event: &NetworkEvent) -> bool {
 /// costs control a bounded time. A healthy machine needs a hundredth of the bound.
 #[test]
 fn a_stopped_bulk_reader_does_not_delay_the_control_class() {
-    let _turn = crate::common::real_time_turn();
+    let _guard = crate::common::real_time_guard();
     const BOUND: Duration = Duration::from_millis(500);
     let net = MemNet::new(1, Link::default());
     let (mut one, mut two) = pair(&net, 1452);

@@ -280,7 +280,7 @@ fn every_new_connection_of_a_class_is_guarded_like_the_first() {
 /// Handshakes without a hello: as many as may be, one over, and once they are gone the same again.
 #[test]
 fn the_number_of_concurrent_handshakes_is_bounded() {
-    let _turn = crate::common::real_time_turn();
+    let _guard = crate::common::real_time_guard();
     const MOST: usize = 32;
     let ends = WithRawPeer::new();
     let dial = || {

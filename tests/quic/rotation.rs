@@ -116,7 +116,7 @@ async fn retire(node: &RaftNode, credentials: Credentials) {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn certificates_keys_cas_and_crls_are_rotated_under_load() {
-    let _turn = common::waiting_turn();
+    let _guard = common::waiting_guard();
     let rotation = Rotation::new();
     let mut nodes = Vec::new();
     for id in 1..=3 {

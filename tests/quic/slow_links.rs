@@ -73,7 +73,7 @@ async fn carry(
     commands: usize,
     (time, least): (Duration, u64),
 ) {
-    let _turn = common::waiting_turn();
+    let _guard = common::waiting_guard();
     let dir = common::clusters::folder();
     let net = MemNet::new(7, FAST);
     let nodes = start(dir.path(), &net, config, &SnapshotOptions::default()).await;

@@ -155,7 +155,7 @@ async fn cut_again_and_again(net: &MemNet, leads: &RaftNode, behind: &RaftNode, 
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_snapshot_transfer_resumes_after_disconnections_under_load() {
-    let _turn = common::real_time_turn();
+    let _guard = common::real_time_guard();
     let dir = common::clusters::folder();
     let net = MemNet::new(1, Link::default());
     let nodes = start(dir.path(), &net, config, &options()).await;

@@ -109,7 +109,7 @@ fn the_program_reads_released_directories_and_backups() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_killed_leader_goes_on_with_its_state_and_sessions() {
-    let _turn = common::real_time_turn();
+    let _guard = common::real_time_guard();
     for release in releases() {
         go_on(&release).await;
     }
@@ -153,7 +153,7 @@ async fn go_on(release: &Release) {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn another_cluster_begins_with_a_released_backup() {
-    let _turn = common::real_time_turn();
+    let _guard = common::real_time_guard();
     for release in releases() {
         begin_with_backups(&release).await;
     }

@@ -39,7 +39,7 @@ fn figures(text: &str) -> String {
 
 #[test]
 fn a_cluster_answers_every_command_as_released() {
-    let _turn = common::real_time_turn();
+    let _guard = common::real_time_guard();
     // The fourth is to be added.
     let site = Site::growing(3, 4);
     fs::copy(promised("orders.yaml"), site.path("orders.yaml")).expect("copied");

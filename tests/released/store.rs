@@ -19,7 +19,7 @@ fn a_secret_gives_the_released_cluster_id_and_cas() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_released_store_goes_on_with_its_state_and_sessions() {
-    let _turn = common::real_time_turn();
+    let _guard = common::real_time_guard();
     for release in releases().filter(|release| release.has("store.tar.gz")) {
         let dir = extracted(&release.kept("store.tar.gz"));
         let session = fs::read_to_string(dir.path().join("session")).expect("it is there");
@@ -43,7 +43,7 @@ async fn a_released_store_goes_on_with_its_state_and_sessions() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_released_serde_state_goes_on_and_is_encoded_as_before() {
-    let _turn = common::waiting_turn();
+    let _guard = common::waiting_guard();
     for release in releases().filter(|release| release.has("serde.tar.gz")) {
         let dir = extracted(&release.kept("serde.tar.gz"));
         let session = fs::read_to_string(dir.path().join("session")).expect("it is there");

@@ -35,7 +35,7 @@ fn program(site: &Site, args: &[&str]) {
 /// Every call is made twice, and the repeat changes nothing.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn each_destructive_call_leaves_one_line_and_other_calls_leave_none() {
-    let _turn = common::waiting_turn();
+    let _guard = common::waiting_guard();
     let site = Site::new(1);
     let _node = site.start(1);
     let mut caller = Caller::new(&site);
@@ -104,7 +104,7 @@ async fn each_destructive_call_leaves_one_line_and_other_calls_leave_none() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_refused_call_leaves_one_line_that_says_so() {
-    let _turn = common::waiting_turn();
+    let _guard = common::waiting_guard();
     let site = Site::new(1);
     site.add_settings(1, "[backup]\ndir = \"backups\"\n");
     let node = site.start(1);

@@ -144,7 +144,7 @@ impl Node {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_missing_backup_directory_is_reported_and_not_created() {
-    let _turn = common::waiting_turn();
+    let _guard = common::waiting_guard();
     let mut node = Node::start(None).await;
     node.is_well().await;
     assert_eq!(node.failures(), 0.0);
@@ -164,7 +164,7 @@ async fn automatic_backups_recover_from_a_full_or_read_only_disk() {
         return;
     }
     let disk = disk.expect("there is one");
-    let _turn = common::waiting_turn();
+    let _guard = common::waiting_guard();
     let mut node = Node::start(Some(disk.path())).await;
     node.is_well().await;
     let ballast = disk.path().join("ballast");
@@ -185,7 +185,7 @@ async fn automatic_backups_recover_from_a_full_or_read_only_disk() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_node_starts_although_its_backup_directory_fails() {
-    let _turn = common::waiting_turn();
+    let _guard = common::waiting_guard();
     let share = tempfile::tempdir().expect("a directory");
     fs::write(share.path().join("backups"), "in its place").expect("written");
     let mut node = Node::start(Some(share.path())).await;
@@ -198,7 +198,7 @@ async fn a_node_starts_although_its_backup_directory_fails() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_node_starts_although_its_backup_directory_hangs() {
-    let _turn = common::waiting_turn();
+    let _guard = common::waiting_guard();
     let share = tempfile::tempdir().expect("a directory");
     fs::create_dir(share.path().join("backups")).expect("made");
     // A start opens incomplete backups to remove them, and opening a pipe hangs until it has a reader.

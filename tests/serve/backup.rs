@@ -114,7 +114,7 @@ fn text(path: &Path) -> &str {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_backup_of_a_follower_restores_as_a_second_cluster() {
-    let _turn = common::waiting_turn();
+    let _guard = common::waiting_guard();
     let old = Site::new(3);
     with_backups(&old);
     let _nodes: Vec<_> = (1..=3).map(|node| old.start(node)).collect();
@@ -241,7 +241,7 @@ async fn each_refuses_the_other(old: &Site, new: &Site) {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_waiting_node_restores_a_backup_and_restarts_as_first_member() {
-    let _turn = common::waiting_turn();
+    let _guard = common::waiting_guard();
     let old = Site::new(1);
     with_backups(&old);
     let _old = old.start(1);
@@ -302,7 +302,7 @@ async fn same_digest_after_a_restart(new: &Site, before: &Value) {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn an_interrupted_download_resumes_and_overwrites_no_file() {
-    let _turn = common::waiting_turn();
+    let _guard = common::waiting_guard();
     let site = Site::new(1);
     with_backups(&site);
     let _node = site.start(1);
@@ -366,7 +366,7 @@ async fn an_interrupted_download_resumes_and_overwrites_no_file() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn the_leave_command_makes_a_leader_a_follower() {
-    let _turn = common::waiting_turn();
+    let _guard = common::waiting_guard();
     let site = Site::new(3);
     let _nodes: Vec<_> = (1..=3).map(|node| site.start(node)).collect();
     let leader = wait_for(&site, 1, knows_a_leader).await["leader_id"].as_u64();
@@ -408,7 +408,7 @@ fn pipeline(nth: usize) -> RouterCommand {
 /// The connection of an upload breaks twice, and in a third try the program is killed.
 #[tokio::test(flavor = "multi_thread")]
 async fn an_upload_resumes_over_broken_connections_and_in_another_run() {
-    let _turn = common::waiting_turn();
+    let _guard = common::waiting_guard();
     let site = Site::new(1);
     with_backups(&site);
     let _node = site.start(1);
@@ -476,7 +476,7 @@ async fn with_a_large_backup(site: &Site) -> Value {
 /// What is cut off is never taken for whole.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_download_resumes_over_broken_connections() {
-    let _turn = common::waiting_turn();
+    let _guard = common::waiting_guard();
     let site = Site::new(1);
     with_backups(&site);
     let _node = site.start(1);
@@ -504,7 +504,7 @@ async fn a_terminal_shows_the_progress_of_a_backup() {
     if !common::needs("script, of util-linux", common::has_program("script")) {
         return;
     }
-    let _turn = common::waiting_turn();
+    let _guard = common::waiting_guard();
     let site = Site::new(1);
     with_backups(&site);
     let _node = site.start(1);
@@ -533,7 +533,7 @@ async fn a_terminal_shows_the_progress_of_a_backup() {
 /// The exit code says what a script can do: later, or not at all.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_failed_write_of_a_backup_is_retryable() {
-    let _turn = common::waiting_turn();
+    let _guard = common::waiting_guard();
     let site = Site::new(1);
     with_backups(&site);
     let _node = site.start(1);

@@ -95,7 +95,7 @@ fn named(name: &str) -> CreateSnapshotRequest {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn without_a_quorum_a_node_makes_only_backups_whose_names_say_so() {
-    let _turn = common::waiting_turn();
+    let _guard = common::waiting_guard();
     let (site, [_first, second]) = start().await;
     second.kill();
     let channel = channel(&site).await;
@@ -131,7 +131,7 @@ async fn without_a_quorum_a_node_makes_only_backups_whose_names_say_so() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn without_a_quorum_a_name_means_the_backup_that_was_made_last() {
-    let _turn = common::waiting_turn();
+    let _guard = common::waiting_guard();
     let (site, [_first, second]) = start().await;
     assert_eq!(acts_on(&site, &[1], "create last"), "last");
     apply_everywhere(&site).await;
@@ -165,7 +165,7 @@ async fn without_a_quorum_a_name_means_the_backup_that_was_made_last() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_confirmed_backup_replaces_an_unconfirmed_one_and_is_deleted_where_it_is() {
-    let _turn = common::waiting_turn();
+    let _guard = common::waiting_guard();
     let (site, _nodes) = start().await;
     for node in [1, 2] {
         acts_on(&site, &[node], "create unconfirmed-a");
@@ -190,7 +190,7 @@ async fn a_confirmed_backup_replaces_an_unconfirmed_one_and_is_deleted_where_it_
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn delete_takes_the_exact_name_at_any_endpoint_before_a_newer_unconfirmed_backup() {
-    let _turn = common::waiting_turn();
+    let _guard = common::waiting_guard();
     let (site, _nodes) = start().await;
     acts_on(&site, &[2], "create a");
     fs::write(site.path("backups-2/b.snapshot"), "damaged").expect("written");
@@ -207,7 +207,7 @@ async fn delete_takes_the_exact_name_at_any_endpoint_before_a_newer_unconfirmed_
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn commands_pass_over_an_endpoint_whose_directory_fails() {
-    let _turn = common::waiting_turn();
+    let _guard = common::waiting_guard();
     let (site, _nodes) = start().await;
     acts_on(&site, &[2], "create unconfirmed-b");
     // Node 1 lists this name and cannot delete it, so that of node 2 must stay.

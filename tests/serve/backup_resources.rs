@@ -118,7 +118,7 @@ async fn backups_give_way_to_the_log_only_if_that_wins_it_a_segment() {
     if !common::needs("root, to mount a small file system", disk.is_some()) {
         return;
     }
-    let (disk, _turn) = (disk.expect("there is one"), common::waiting_turn());
+    let (disk, _guard) = (disk.expect("there is one"), common::waiting_guard());
     assert!(disk.remount("size=200m"));
     let (site, dir) = (Site::new(1), disk.path().join("backups"));
     leave_foreign_backups(&dir);
@@ -158,7 +158,7 @@ async fn backups_give_way_to_the_log_only_if_that_wins_it_a_segment() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_backup_that_lacks_memory_fails_and_the_node_goes_on() {
-    let _turn = common::waiting_turn();
+    let _guard = common::waiting_guard();
     let site = Site::new(1);
     site.add_settings(1, "[backup]\ndir = \"backups\"\n");
     let node = site.start(1);

@@ -18,7 +18,7 @@ use crate::tasks::{call, host};
 
 #[tokio::test]
 async fn a_service_of_the_host_knows_the_name_role_and_address_of_its_caller() {
-    let _turn = common::waiting_turn();
+    let _guard = common::waiting_guard();
     let site = Site::new(1);
     site.reset(
         1,
@@ -62,7 +62,7 @@ async fn a_service_of_the_host_knows_the_name_role_and_address_of_its_caller() {
 
 #[tokio::test]
 async fn a_command_that_the_host_refuses_enters_no_log() {
-    let _turn = common::waiting_turn();
+    let _guard = common::waiting_guard();
     let site = Site::new(1);
     let (seen, callers) = mpsc::channel();
     let builder = host(&site).authorize(queue::authorize);

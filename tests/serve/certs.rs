@@ -89,7 +89,7 @@ async fn roll(site: &Site, nodes: &[Running], copy: impl Fn(&Site, u64), times: 
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_ca_is_rotated_across_three_processes_under_load() {
-    let _turn = common::waiting_turn();
+    let _guard = common::waiting_guard();
     let site = Arc::new(Site::new(3));
     for node in 1..=3 {
         copy_bundles(&site, node);
@@ -157,7 +157,7 @@ async fn a_ca_is_rotated_across_three_processes_under_load() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn invalid_files_are_ignored_and_a_revoked_client_is_refused() {
-    let _turn = common::waiting_turn();
+    let _guard = common::waiting_guard();
     let site = Site::new(1);
     certs(&site, &["client", "guest", "--role", "reader"]);
     let node = site.start(1);
@@ -224,7 +224,7 @@ async fn invalid_files_are_ignored_and_a_revoked_client_is_refused() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_secret_is_rotated_without_a_restart_and_the_old_one_is_refused() {
-    let _turn = common::waiting_turn();
+    let _guard = common::waiting_guard();
     // With two nodes, a command needs both.
     let site = Site::new(2);
     let path = |name: &str| site.path(name).display().to_string();

@@ -248,7 +248,7 @@ async fn versions(client: &Client) -> (u64, [u64; 3]) {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn commands_of_a_session_are_applied_once_under_kills_transfers_partitions_and_snapshots() {
-    let _turn = common::real_time_turn();
+    let _guard = common::real_time_guard();
     let mut site = Site::new(3);
     let wires = Wires::between(&mut site).await;
     site.snapshots_every(by_tier(250, 1000));
@@ -332,7 +332,7 @@ async fn commands_of_a_session_are_applied_once_under_kills_transfers_partitions
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn the_client_finds_the_leader_or_reports_that_there_is_none() {
-    let _turn = common::waiting_turn();
+    let _guard = common::waiting_guard();
     let site = Site::new(3);
     let mut nodes: Vec<_> = (1..=3).map(|node| site.start(node)).collect();
     let caller = Caller::new(&site);

@@ -23,7 +23,7 @@ fn take(nodes: &mut Vec<Running>, id: u64) -> Running {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn killing_leaders_loses_and_repeats_no_command() {
-    let _turn = common::real_time_turn();
+    let _guard = common::real_time_guard();
     let site = Site::new(3);
     let longest = ELECTION_TIMEOUT_MAX.as_millis();
     let raft =
@@ -141,7 +141,7 @@ fn assert_top_shows_all(site: &Site, all: &str, leader: u64, index: u64) {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_follower_names_the_leader_and_the_program_follows() {
-    let _turn = common::waiting_turn();
+    let _guard = common::waiting_guard();
     let site = Site::new(3);
     let nodes: Vec<_> = (1..=3).map(|node| site.start(node)).collect();
     let caller = Caller::new(&site);
@@ -231,7 +231,7 @@ async fn a_follower_names_the_leader_and_the_program_follows() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn the_program_repeats_no_command_when_the_leader_is_lost() {
-    let _turn = common::waiting_turn();
+    let _guard = common::waiting_guard();
     let site = Site::new(3);
     let mut nodes: Vec<_> = (1..=3).map(|node| site.start(node)).collect();
     let caller = Caller::new(&site);

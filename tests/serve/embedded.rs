@@ -166,7 +166,7 @@ fn for_writers() -> EdgeBuilder {
 
 #[tokio::test]
 async fn the_commands_and_the_hosts_service_share_a_port() {
-    let _turn = common::waiting_turn();
+    let _guard = common::waiting_guard();
     assert!(include_str!("../../examples/router.rs").lines().count() <= 60);
     let (host, server) = Host::start().await;
     let commit =
@@ -210,7 +210,7 @@ async fn the_commands_and_the_hosts_service_share_a_port() {
 
 #[tokio::test]
 async fn the_hook_of_a_pod_and_a_watch_outlast_a_restart_of_the_server() {
-    let _turn = common::waiting_turn();
+    let _guard = common::waiting_guard();
     let deployment = include_str!("../../examples/deploy/stage.yaml");
     let deployment: Value = serde_yaml_ng::from_str(deployment).expect("YAML");
     let pod = &deployment["spec"]["template"]["spec"];
@@ -253,7 +253,7 @@ fn a_restarted_host_does_not_run_a_pipeline_that_was_deleted_meanwhile() {
         let code = example::router().run_with(["serve", "--config", &settings]);
         return assert_eq!(code, ExitCode::SUCCESS);
     }
-    let _turn = common::waiting_turn();
+    let _guard = common::waiting_guard();
     let (site, thread) = (Site::new(3), std::thread::current());
     let start_example = || {
         let mut command = std::process::Command::new("sh");
@@ -303,7 +303,7 @@ fn a_restarted_host_does_not_run_a_pipeline_that_was_deleted_meanwhile() {
 
 #[tokio::test]
 async fn a_hosts_services_have_roles_and_keep_their_errors() {
-    let _turn = common::waiting_turn();
+    let _guard = common::waiting_guard();
     let (_host, server) = Host::start().await;
     let node = server.node().await.expect("it runs");
     let service = tower::service_fn(|_| async {

@@ -26,7 +26,7 @@ async fn apply_all(site: &Site, commands: impl Iterator<Item = RouterCommand>) {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn long_lists_and_long_searches_are_complete() {
     const SERVICES: usize = 2500;
-    let _turn = common::waiting_turn();
+    let _guard = common::waiting_guard();
     let site = Site::new(1);
     let _node = site.start(1);
     let id = |nth| format!("service-{nth:04}");
@@ -74,7 +74,7 @@ async fn long_lists_and_long_searches_are_complete() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_node_warns_before_the_state_reaches_a_limit() {
-    let _turn = common::waiting_turn();
+    let _guard = common::waiting_guard();
     let site = Site::new(1);
     let port = scraped(&site, 1);
     let _node = site.start(1);
@@ -95,7 +95,7 @@ async fn a_node_warns_before_the_state_reaches_a_limit() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn snapshot_outlasts_the_default_timeout_and_keeps_one_that_is_given() {
-    let _turn = common::waiting_turn();
+    let _guard = common::waiting_guard();
     let site = Site::new(1);
     site.add_settings(1, "[snapshots]\nwrite_bytes_per_second = 1048576\n");
     let _node = site.start(1);

@@ -135,7 +135,7 @@ fn recover(site: &Site) {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_lost_quorum_is_recovered_as_a_new_cluster() {
-    let _turn = common::waiting_turn();
+    let _guard = common::waiting_guard();
     let site = Site::new(3);
     let mut history = lose_the_majority(&site).await;
     recover(&site);

@@ -171,7 +171,7 @@ fn stop(nodes: &mut Vec<Running>, id: u64, site: &Site) {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn three_processes_grow_to_five_and_shrink_to_three_others_under_load() {
-    let _turn = common::waiting_turn();
+    let _guard = common::waiting_guard();
     let site = Site::growing(3, 6);
     let mut nodes: Vec<_> = (1..=3).map(|node| site.start(node)).collect();
     Caller::new(&site).leader().await;
@@ -265,7 +265,7 @@ async fn three_processes_grow_to_five_and_shrink_to_three_others_under_load() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn joining_nodes_bootstrap_no_cluster() {
-    let _turn = common::waiting_turn();
+    let _guard = common::waiting_guard();
     let site = Site::waiting(2);
     let nodes: Vec<_> = (1..=2).map(|node| site.start(node)).collect();
     Caller::new(&site).reachable().await;
@@ -318,7 +318,7 @@ fn stays_outside(site: &Site, lost: u64) {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_node_that_lost_its_directory_is_replaced_and_votes_again() {
-    let _turn = common::waiting_turn();
+    let _guard = common::waiting_guard();
     let site = Site::new(3);
     let mut nodes: Vec<_> = (1..=3).map(|node| site.start(node)).collect();
     let mut caller = Caller::new(&site);
@@ -371,7 +371,7 @@ const NOTHING_HAPPENS: Duration = Duration::from_millis(2200);
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_fourth_node_joins_automatically_where_allowed() {
-    let _turn = common::waiting_turn();
+    let _guard = common::waiting_guard();
     let site = Site::growing(3, 4);
     let founders = [1, 2, 3];
     let mut nodes: Vec<_> = (1..=4).map(|node| site.start(node)).collect();
@@ -433,7 +433,7 @@ async fn a_fourth_node_joins_automatically_where_allowed() {
 /// they can agree to skip it.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn an_entry_that_no_node_can_apply_is_skipped_on_request() {
-    let _turn = common::waiting_turn();
+    let _guard = common::waiting_guard();
     let site = Site::new(3);
     let index = unreadable_entry::commit(&site).await;
     let ports = [1, 2, 3].map(|node| scraped(&site, node));
@@ -492,7 +492,7 @@ async fn an_entry_that_no_node_can_apply_is_skipped_on_request() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn concurrent_member_updates_do_not_undo_each_other() {
-    let _turn = common::waiting_turn();
+    let _guard = common::waiting_guard();
     let site = Site::new(3);
     let nodes: Vec<_> = (1..=3).map(|node| site.start(node)).collect();
     Caller::new(&site).leader().await;
@@ -529,7 +529,7 @@ async fn concurrent_member_updates_do_not_undo_each_other() {
 /// Every node comes back at other addresses, which are in the settings of all.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn the_configuration_follows_nodes_that_have_moved() {
-    let _turn = common::waiting_turn();
+    let _guard = common::waiting_guard();
     let mut site = Site::new(3);
     let nodes: Vec<_> = (1..=3).map(|node| site.start(node)).collect();
     Caller::new(&site).agree(1).await;
@@ -583,7 +583,7 @@ async fn the_configuration_follows_nodes_that_have_moved() {
 /// The leader could reach it where it connects from, but another such node could not.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_node_gets_a_vote_only_at_an_address_at_which_it_answers() {
-    let _turn = common::waiting_turn();
+    let _guard = common::waiting_guard();
     let site = Site::growing(2, 3);
     let silent = UdpSocket::bind("127.0.0.1:0").expect("bound");
     let dead = silent.local_addr().expect("an address");
@@ -618,7 +618,7 @@ async fn a_node_gets_a_vote_only_at_an_address_at_which_it_answers() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn an_address_that_is_corrected_before_the_node_has_joined_enters_the_configuration() {
-    let _turn = common::waiting_turn();
+    let _guard = common::waiting_guard();
     let site = Site::growing(2, 3);
     let silent = UdpSocket::bind("127.0.0.1:0").expect("bound");
     let dead = silent.local_addr().expect("an address").to_string();
@@ -643,7 +643,7 @@ async fn an_address_that_is_corrected_before_the_node_has_joined_enters_the_conf
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn nodes_at_dead_addresses_found_no_cluster() {
-    let _turn = common::waiting_turn();
+    let _guard = common::waiting_guard();
     let mut site = Site::new(3);
     let silent = [(); 2].map(|()| UdpSocket::bind("127.0.0.1:0").expect("bound"));
     let dead = (silent.iter()).map(|it| it.local_addr().expect("an address").port());
@@ -662,7 +662,7 @@ async fn nodes_at_dead_addresses_found_no_cluster() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn the_leader_of_an_idle_cluster_logs_a_dead_member_once() {
-    let _turn = common::waiting_turn();
+    let _guard = common::waiting_guard();
     let site = Site::new(3);
     let [_one, _two, three] = [1, 2, 3].map(|node| site.start(node));
     let operator = Operator {
@@ -688,7 +688,7 @@ async fn the_leader_of_an_idle_cluster_logs_a_dead_member_once() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_removed_node_says_so_and_its_series_go() {
-    let _turn = common::waiting_turn();
+    let _guard = common::waiting_guard();
     let site = Site::new(2);
     let port = scraped(&site, 1);
     let _nodes = [1, 2].map(|node| site.start(node));

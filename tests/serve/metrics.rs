@@ -60,7 +60,7 @@ fn assert_proposals_are_counted(port: u16) {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn every_metric_of_a_process_is_documented() {
-    let _turn = common::waiting_turn();
+    let _guard = common::waiting_guard();
     let site = Site::new(1);
     let port = scraped(&site, 1);
     let node = site.start(1);
@@ -226,7 +226,7 @@ async fn every_metric_of_a_process_is_documented() {
 
 #[test]
 fn a_node_without_a_quorum_is_live_and_not_ready() {
-    let _turn = common::waiting_turn();
+    let _guard = common::waiting_guard();
     let site = Site::new(3);
     let port = scraped(&site, 1);
     let node = site.start(1);
@@ -330,7 +330,7 @@ impl Hanging {
 /// still answers `/metrics` and SIGTERM.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_hanging_disk_or_state_machine_makes_a_node_unready_and_a_hanging_driver_not_live() {
-    let _turn = common::waiting_turn();
+    let _guard = common::waiting_guard();
     let disk = SmallDisk::ext4();
     if !common::needs("root and mkfs.ext4, for a disk that hangs", disk.is_some()) {
         return;

@@ -68,7 +68,7 @@ pub(crate) async fn balancer(site: &Site) -> String {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn through_a_port_forward_status_shows_all_and_a_call_for_the_leader_says_why_it_fails() {
-    let _turn = common::waiting_turn();
+    let _guard = common::waiting_guard();
     let (site, mut nodes) = start(&[1, 2, 3]);
     let forward = site.endpoint(1);
     let all = succeeds(&site, &forward, "status --all --json");
@@ -98,7 +98,7 @@ async fn through_a_port_forward_status_shows_all_and_a_call_for_the_leader_says_
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn status_of_all_fails_for_closed_client_ports_if_any_member_answers_at_its_own() {
-    let _turn = common::waiting_turn();
+    let _guard = common::waiting_guard();
     let (site, _nodes) = start(&[2, 3]);
     let output = call(&site, &site.endpoint(1), "status --all --timeout 30");
     assert_eq!(output.status.code(), Some(3), "{output:?}");
@@ -110,7 +110,7 @@ async fn status_of_all_fails_for_closed_client_ports_if_any_member_answers_at_it
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn through_a_balancer_a_name_means_the_newest_backup_of_any_node() {
-    let _turn = common::waiting_turn();
+    let _guard = common::waiting_guard();
     let (site, mut nodes) = start(&[]);
     let balancer = balancer(&site).await;
     let mut caller = Caller::new(&site);

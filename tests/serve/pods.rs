@@ -179,7 +179,7 @@ async fn pods_that_wait_for_each_other_form_a_cluster_and_stay_live_without_a_qu
     if !common::own_process::in_own_process() {
         return;
     }
-    let _turn = common::waiting_turn();
+    let _guard = common::waiting_guard();
     let mut set = StatefulSet::new();
     if !set.can_run().await {
         return;
@@ -230,7 +230,7 @@ async fn pods_that_restart_at_new_addresses_are_found_before_dns_has_them() {
     if !common::own_process::in_own_process() {
         return;
     }
-    let _turn = common::waiting_turn();
+    let _guard = common::waiting_guard();
     let mut set = StatefulSet::new();
     if !set.can_run().await {
         return;

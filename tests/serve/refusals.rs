@@ -33,7 +33,7 @@ async fn noop(caller: &mut Caller) -> u64 {
 
 #[tokio::test]
 async fn errors_name_ports_and_directories_in_use() {
-    let _turn = common::waiting_turn();
+    let _guard = common::waiting_guard();
     let site = Site::new(1);
     let (peers, clients) = site.ports[0];
     let held = TcpListener::bind(("127.0.0.1", clients)).expect("port");
@@ -73,7 +73,7 @@ async fn errors_name_ports_and_directories_in_use() {
 
 #[test]
 fn errors_name_missing_readable_and_foreign_certificates() {
-    let _turn = common::waiting_turn();
+    let _guard = common::waiting_guard();
     let site = Site::new(3);
     for name in ["peer", "edge"] {
         let key = site.path(&format!("certs/node-1/{name}.key"));
@@ -104,7 +104,7 @@ fn errors_name_missing_readable_and_foreign_certificates() {
 
 #[tokio::test]
 async fn directories_of_another_node_or_cluster_or_damaged_are_refused() {
-    let _turn = common::waiting_turn();
+    let _guard = common::waiting_guard();
     let site = Site::new(1);
     let node = site.start(1);
     let mut caller = Caller::new(&site);
@@ -178,7 +178,7 @@ fn the_directory_of_conveyors_former_node_is_refused_and_unchanged() {
 
 #[test]
 fn an_error_names_a_full_disk() {
-    let _turn = common::waiting_turn();
+    let _guard = common::waiting_guard();
     let site = Site::new(1);
     let data = site.path("data-1");
     fs::create_dir(&data).expect("directory");
@@ -207,7 +207,7 @@ fn an_error_names_a_full_disk() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_wiped_directory_does_not_vote_or_count() {
-    let _turn = common::waiting_turn();
+    let _guard = common::waiting_guard();
     let site = Site::new(3);
     let mut nodes: Vec<_> = (1..=3).map(|node| site.start(node)).collect();
     let mut caller = Caller::new(&site);
@@ -255,7 +255,7 @@ async fn a_wiped_directory_does_not_vote_or_count() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_node_of_another_ca_is_refused_with_a_log_line() {
-    let _turn = common::waiting_turn();
+    let _guard = common::waiting_guard();
     let site = Site::new(3);
     let mut nodes: Vec<_> = (1..=3).map(|node| site.start(node)).collect();
     let mut caller = Caller::new(&site);
@@ -319,7 +319,7 @@ fn without_tls(site: &Site, edge: &str) {
 
 #[tokio::test]
 async fn a_node_serves_a_unix_socket_and_removes_it() {
-    let _turn = common::waiting_turn();
+    let _guard = common::waiting_guard();
     let site = Site::new(1);
     let path = site.path("edge.sock");
     // Relative to the settings file, not to the working directory.
@@ -356,7 +356,7 @@ async fn a_node_serves_a_unix_socket_and_removes_it() {
 
 #[tokio::test]
 async fn plain_text_on_a_reachable_address_is_refused_with_advice() {
-    let _turn = common::waiting_turn();
+    let _guard = common::waiting_guard();
     let site = Site::new(1);
     for (edge, words) in [
         ("listen = \"unix:edge.sock\"", "plaintext = \"unix\""),

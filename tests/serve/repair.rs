@@ -29,7 +29,7 @@ fn wal(command: &str, dir: &Path, more: &[&str]) -> Output {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_node_with_a_damaged_log_is_repaired_and_catches_up() {
-    let _turn = common::waiting_turn();
+    let _guard = common::waiting_guard();
     let site = Site::new(3);
     let mut nodes: Vec<_> = (1..=3).map(|node| site.start(node)).collect();
     let mut caller = Caller::new(&site);
@@ -81,7 +81,7 @@ async fn a_node_with_a_damaged_log_is_repaired_and_catches_up() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn verify_refuses_a_directory_whose_snapshot_is_damaged_or_missing() {
-    let _turn = common::waiting_turn();
+    let _guard = common::waiting_guard();
     let site = Site::new(1);
     site.snapshots_every(10);
     let (node, dir) = (site.start(1), site.path("data-1"));

@@ -46,7 +46,7 @@ async fn until(site: &Site, node: u64, args: &[&str]) {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_rolling_restart_loses_and_repeats_no_command() {
-    let _turn = common::waiting_turn();
+    let _guard = common::waiting_guard();
     let site = Site::new(3);
     let before = std::env::var("CONVEYOR_ROLL_FROM");
     let before = before.as_deref().unwrap_or(BINARY);

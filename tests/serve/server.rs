@@ -54,7 +54,7 @@ async fn operate(site: &Site, args: &str) {
 
 #[tokio::test]
 async fn the_handle_gives_the_new_node_after_a_restore() {
-    let _turn = common::waiting_turn();
+    let _guard = common::waiting_guard();
     let (old, new) = (Site::new(1), Site::waiting(2));
     let backups = format!("[backup]\ndir = {:?}\n", old.path("backups"));
     old.add_settings(1, &backups);
@@ -94,7 +94,7 @@ async fn recovery_applies_the_entries_that_a_store_had_lost() {
     if !in_own_process() {
         return;
     }
-    let _turn = common::waiting_turn();
+    let _guard = common::waiting_guard();
     let (old, new) = (Site::new(1), Site::new(1));
     let (store, mut copies) = (old.path("data-1/store/map"), Vec::new());
     for key in ["a", "b"] {
@@ -128,7 +128,7 @@ async fn recovery_applies_the_entries_that_a_store_had_lost() {
 
 #[tokio::test]
 async fn a_stop_releases_the_store_although_the_host_keeps_the_node() {
-    let _turn = common::waiting_turn();
+    let _guard = common::waiting_guard();
     let site = Site::new(1);
     let open = || disk::Map::open(&site.path("data-1/store/map")).map(drop);
     for is_shut_down in [false, true] {
@@ -178,7 +178,7 @@ fn a_view_of_the_example_outlives_its_map() {
 
 #[tokio::test]
 async fn a_stopped_node_reads_its_last_state_or_nothing() {
-    let _turn = common::waiting_turn();
+    let _guard = common::waiting_guard();
     let site = Site::new(1);
     let (dir, file) = (site.path("data-1/store"), site.path("data-1/store/map"));
     let opens = Arc::new(AtomicUsize::new(0));
@@ -233,7 +233,7 @@ async fn a_stopped_node_reads_its_last_state_or_nothing() {
 
 #[tokio::test]
 async fn data_dir_does_not_lead_away_from_a_log() {
-    let _turn = common::waiting_turn();
+    let _guard = common::waiting_guard();
     let site = Site::new(1);
     let (own, other) = (site.path("data-1"), site.path("other"));
     let run = async |args: &[&str], data_dir: &Path| {
@@ -269,7 +269,7 @@ async fn data_dir_does_not_lead_away_from_a_log() {
 
 #[tokio::test]
 async fn health_answers_for_every_service_that_is_served() {
-    let _turn = common::waiting_turn();
+    let _guard = common::waiting_guard();
     let site = Site::new(1);
     site.add_settings(1, "[backup]\ndir = 'backups'\n");
     let builder = ServerBuilder::router().settings_file(site.config(1));
@@ -313,7 +313,7 @@ async fn a_recorder_of_the_host_with_our_buckets_exports_only_histograms() {
     if !in_own_process() {
         return;
     }
-    let _turn = common::waiting_turn();
+    let _guard = common::waiting_guard();
     let mut recorder = PrometheusBuilder::new();
     for (name, buckets) in conveyor_raft::histogram_buckets() {
         let matcher = Matcher::Full(name.into());
@@ -344,7 +344,7 @@ async fn a_started_server_leaves_the_process_to_its_host() {
     if !in_own_process() {
         return;
     }
-    let _turn = common::waiting_turn();
+    let _guard = common::waiting_guard();
     let site = Site::new(1);
     let port = scraped(&site, 1);
     let mut limit = getrlimit(Resource::Nofile);
@@ -390,7 +390,7 @@ async fn log_lines_and_metrics_name_their_cluster() {
     if !in_own_process() {
         return;
     }
-    let _turn = common::waiting_turn();
+    let _guard = common::waiting_guard();
     let sites = [("east", Site::new(1)), ("west", Site::new(1))];
     let log = tempfile::NamedTempFile::new().expect("a file");
     let subscriber = tracing_subscriber::fmt().with_writer(log.reopen().expect("a file"));

@@ -203,7 +203,7 @@ fn propose(site: &Site, args: &[&str]) -> (Option<i32>, Vec<Value>) {
 
 #[test]
 fn values_that_json_lacks_survive_in_both_directions() {
-    let _turn = common::waiting_turn();
+    let _guard = common::waiting_guard();
     let Some((site, _nodes)) = start(1, lenient) else {
         return;
     };
@@ -301,7 +301,7 @@ fn values_that_json_lacks_survive_in_both_directions() {
 
 #[test]
 fn refused_commands_cost_no_others_and_set_the_exit_code() {
-    let _turn = common::waiting_turn();
+    let _guard = common::waiting_guard();
     let Some((site, mut nodes)) = start(1, lenient) else {
         return;
     };
@@ -347,7 +347,7 @@ fn refused_commands_cost_no_others_and_set_the_exit_code() {
 
 #[test]
 fn tuples_are_commands_however_the_file_is_laid_out() {
-    let _turn = common::waiting_turn();
+    let _guard = common::waiting_guard();
     let host = || ServerBuilder::new(InMemory::<example::Map>::default);
     let Some((site, _nodes)) = start(1, host) else {
         return;
@@ -377,7 +377,7 @@ fn tuples_are_commands_however_the_file_is_laid_out() {
 
 #[tokio::test]
 async fn a_host_can_refuse_unknown_fields_whatever_their_value() {
-    let _turn = common::waiting_turn();
+    let _guard = common::waiting_guard();
     let Some((site, _nodes)) = start(1, || lenient().deny_unknown_fields()) else {
         return;
     };
@@ -460,7 +460,7 @@ async fn a_host_can_refuse_unknown_fields_whatever_their_value() {
 
 #[tokio::test]
 async fn refusing_unknown_fields_does_not_disturb_a_held_upgrade() {
-    let _turn = common::waiting_turn();
+    let _guard = common::waiting_guard();
     let site = Site::new(3);
     let old = |node| {
         let builder = ServerBuilder::new(InMemory::<v1::Queue>::default).deny_unknown_fields();
@@ -509,7 +509,7 @@ async fn refusing_unknown_fields_does_not_disturb_a_held_upgrade() {
 
 #[tokio::test]
 async fn commands_from_a_file_arrive_once_and_in_order_through_a_killed_leader() {
-    let _turn = common::waiting_turn();
+    let _guard = common::waiting_guard();
     let Some((site, mut nodes)) = start(3, || lenient().deny_unknown_fields()) else {
         return;
     };

@@ -41,7 +41,7 @@ async fn propose(site: &Site) {
 
 #[tokio::test]
 async fn a_node_works_while_the_reader_of_its_log_hangs_and_after_it_ended() {
-    let _turn = common::waiting_turn();
+    let _guard = common::waiting_guard();
     for hangs in [true, false] {
         let site = Site::new(1);
         let mut node = serve(&site, "trace");
@@ -78,7 +78,7 @@ async fn a_node_works_while_the_reader_of_its_log_hangs_and_after_it_ended() {
 #[tokio::test]
 async fn clients_leave_open_files_to_the_log() {
     const LIMIT: usize = 128;
-    let _turn = common::waiting_turn();
+    let _guard = common::waiting_guard();
     let site = Site::new(1);
     let log = fs::File::create(site.path("log-1")).expect("a file");
     let mut command = Command::new("sh");
@@ -124,7 +124,7 @@ fn on_a_large_host(threads: u64) -> Command {
 #[cfg(target_os = "linux")]
 #[tokio::test]
 async fn a_node_and_its_health_check_take_the_threads_that_there_are() {
-    let _turn = common::waiting_turn();
+    let _guard = common::waiting_guard();
     let site = Site::new(1);
     let mut serve = on_a_large_host(60);
     let node = site.spawn(serve.args(["serve", "--config"]).arg(site.config(1)), 1);
@@ -191,7 +191,7 @@ fn output_that_cannot_be_written_is_a_failure_and_a_closed_pipe_is_not() {
 /// Load balancers connect and say nothing; nodes are started and stopped every day.
 #[tokio::test]
 async fn ordinary_events_are_no_warnings() {
-    let _turn = common::waiting_turn();
+    let _guard = common::waiting_guard();
     for count in [1, 3] {
         let site = Site::new(count);
         for node in 1..=count {

@@ -35,7 +35,7 @@ async fn propose(client: Client, worker: u64, count: Arc<AtomicU64>, stop: watch
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_stopping_leader_transfers_leadership_and_no_command_fails() {
-    let _turn = common::waiting_turn();
+    let _guard = common::waiting_guard();
     let site = Site::new(3);
     let ports: Vec<u16> = (1..=3).map(|node| scraped(&site, node)).collect();
     (1..=3).for_each(|node| site.add_settings(node, STEADY_LEADER));
@@ -86,7 +86,7 @@ async fn a_stopping_leader_transfers_leadership_and_no_command_fails() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_stopping_leader_does_not_wait_for_peers_that_have_stopped() {
-    let _turn = common::waiting_turn();
+    let _guard = common::waiting_guard();
     let site = Site::new(3);
     (1..=3).for_each(|node| site.add_settings(node, STEADY_LEADER));
     let mut nodes = [1, 2, 3].map(|node| site.start(node));
@@ -113,7 +113,7 @@ fn exit(site: &Site, endpoint: &str, args: &[&str]) -> (i32, String) {
 
 #[test]
 fn exit_codes_tell_retryable_from_permanent_errors() {
-    let _turn = common::waiting_turn();
+    let _guard = common::waiting_guard();
     let site = Site::new(3);
     let other = Site::new(1);
     let endpoint = site.endpoint(1);

@@ -26,7 +26,7 @@ fn wait_until_ready(site: &Site, node: u64) {
 
 #[test]
 fn commands_name_the_split_until_all_nodes_but_one_have_joined_anew() {
-    let _turn = common::waiting_turn();
+    let _guard = common::waiting_guard();
     let old = Site::new(1);
     old.add_settings(1, "[backup]\ndir = \"backups\"\n");
     let first = old.start(1);

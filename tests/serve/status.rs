@@ -57,7 +57,7 @@ fn is_up(status: &Value, node: u64, class: &str, dialled: bool) -> bool {
 
 #[test]
 fn status_shows_the_state_of_each_connection_between_nodes() {
-    let _turn = common::waiting_turn();
+    let _guard = common::waiting_guard();
     let site = Site::new(3);
     // Another cluster's authority, with the same numbers.
     certs_init(&site.path("other"), &[1, 2, 3]);
@@ -159,7 +159,7 @@ async fn status_of_all_keeps_its_deadline(site: &Site, silent: u64) {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn one_response_has_the_status_of_every_member() {
-    let _turn = common::waiting_turn();
+    let _guard = common::waiting_guard();
     let site = Site::new(3);
     let mut nodes: Vec<_> = (1..=3).map(|node| site.start(node)).collect();
     let leads = Caller::new(&site).leader().await;
@@ -221,7 +221,7 @@ async fn one_response_has_the_status_of_every_member() {
 /// docs/operations.md suggests.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn the_timeouts_for_zones_keep_a_leader_over_long_round_trips() {
-    let _turn = common::waiting_turn();
+    let _guard = common::waiting_guard();
     let mut site = Site::new(3);
     let wires = Wires::between(&mut site).await;
     wires.delay(Duration::from_millis(200));

@@ -139,7 +139,7 @@ fn block(language: &str) -> &'static str {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_pipeline_is_applied_placed_moved_and_deleted() {
-    let _turn = common::waiting_turn();
+    let _guard = common::waiting_guard();
     let cluster = Cluster::start();
     apply_and_place(&cluster).await;
     drain_and_remove(&cluster).await;
@@ -320,7 +320,7 @@ async fn drain_and_remove(cluster: &Cluster) {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_replay_sets_every_record_back_and_can_be_undone() {
-    let _turn = common::waiting_turn();
+    let _guard = common::waiting_guard();
     let cluster = Cluster::start();
     let commands = [
         json!({ "RegisterService": { "service_id": "mask-0", "service_type": "transform", "endpoint": "a:1", "lease_ms": 0 } }),

@@ -44,7 +44,7 @@ pub(crate) async fn call(channel: Channel, path: &'static str) -> Result<String,
 
 #[tokio::test]
 async fn a_stop_ends_running_calls_then_tasks_and_then_closes_the_node() {
-    let _turn = common::waiting_turn();
+    let _guard = common::waiting_guard();
     let site = Site::new(1);
     let (entered, buffered) = (Arc::new(Notify::new()), Arc::new(AtomicU64::new(0)));
     let shared = (Arc::clone(&entered), Arc::clone(&buffered));
@@ -99,7 +99,7 @@ async fn a_stop_ends_running_calls_then_tasks_and_then_closes_the_node() {
 
 #[tokio::test]
 async fn a_failed_task_fails_the_server_unless_that_is_stopping() {
-    let _turn = common::waiting_turn();
+    let _guard = common::waiting_guard();
     let site = Site::new(1);
     let failures: [fn() -> Result<(), TaskError>; 2] =
         [|| Err("out of ink".into()), || panic!("out of ink")];
@@ -142,7 +142,7 @@ async fn a_failed_task_fails_the_server_unless_that_is_stopping() {
 
 #[tokio::test]
 async fn a_task_that_does_not_end_is_cancelled_after_ten_seconds() {
-    let _turn = common::waiting_turn();
+    let _guard = common::waiting_guard();
     let site = Site::new(1);
     let held = Arc::new(AtomicU64::new(0));
     let weak = Arc::downgrade(&held);
@@ -209,7 +209,7 @@ fn serve_fails_only_if_a_task_is_cancelled_at_its_end() {
     if !in_own_process() {
         return;
     }
-    let _turn = common::waiting_turn();
+    let _guard = common::waiting_guard();
     for (steps, code) in [
         ("terminate wait", 0),
         ("terminate wait 5", 1),
@@ -259,7 +259,7 @@ fn the_job_queue_answers_each_applied_call_at_sigterm_and_serves_after_a_restore
         let code = jobs::server().run_with(["serve", "--config", &settings]);
         return assert_eq!(code, ExitCode::SUCCESS);
     }
-    let _turn = common::waiting_turn();
+    let _guard = common::waiting_guard();
     let (old, new) = (Site::new(3), Site::waiting(2));
     let backups = format!("[backup]\ndir = {:?}\n", old.path("backups"));
     new.add_settings(1, &backups);

@@ -66,7 +66,7 @@ async fn until(what: &str, mut done: impl AsyncFnMut() -> bool) {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn watchers_see_every_change_once_across_elections_snapshots_and_restarts() {
-    let _turn = common::waiting_turn();
+    let _guard = common::waiting_guard();
     let site = site();
     let mut nodes: Vec<_> = (1..=3).map(|node| site.start(node)).collect();
     let caller = Caller::new(&site);
@@ -178,7 +178,7 @@ async fn watchers_see_every_change_once_across_elections_snapshots_and_restarts(
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn the_watch_command_continues_at_another_node() {
-    let _turn = common::waiting_turn();
+    let _guard = common::waiting_guard();
     let site = site();
     let mut nodes: Vec<_> = (1..=3).map(|node| site.start(node)).collect();
     let caller = Caller::new(&site);

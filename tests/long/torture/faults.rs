@@ -9,7 +9,7 @@ use conveyor_raft::client::Client;
 use conveyor_raft::grpc::connect;
 use conveyor_raft::proto::cluster_client::ClusterClient;
 use conveyor_raft::proto::{Standing, TransferLeadershipRequest, TriggerSnapshotRequest};
-use tokio::sync::{Mutex as Turn, MutexGuard};
+use tokio::sync::{Mutex as AsyncMutex, MutexGuard};
 use tokio::task::JoinSet;
 use tonic::Request;
 
@@ -123,12 +123,12 @@ impl Strike {
 /// The cluster, and what can be done to it.
 pub(crate) struct World {
     /// A strike at a process has it for itself. They end before their disks go.
-    nodes: Vec<Turn<Node>>,
+    nodes: Vec<AsyncMutex<Node>>,
     pub(crate) processes: Arc<Processes>,
     net: Wires,
     pub(crate) members: Mutex<Vec<u64>>,
     /// A member is replaced or removed, never both at once.
-    leaving: Turn<()>,
+    leaving: AsyncMutex<()>,
     pub(crate) struck: Mutex<BTreeMap<String, u64>>,
 }
 
@@ -147,9 +147,11 @@ impl World {
                 processes.ports.iter().map(|it| (it.peers, it.front)),
             ))
             .await,
-            nodes: (1..=NODES).map(|id| Turn::new(Node::new(id))).collect(),
+            nodes: (1..=NODES)
+                .map(|id| AsyncMutex::new(Node::new(id)))
+                .collect(),
             members: Mutex::new((1..=NODES).filter(there).collect()),
-            leaving: Turn::new(()),
+            leaving: AsyncMutex::new(()),
             struck: Mutex::default(),
             processes,
         };
@@ -371,7 +373,7 @@ impl World {
     }
 
     async fn replace(&self, id: u64) {
-        let _turn = self.leaving.lock().await;
+        let _guard = self.leaving.lock().await;
         if !self.members().contains(&id) {
             return;
         }
@@ -432,7 +434,7 @@ impl World {
         self.count("shrink");
         for id in FOUNDERS + 1..=NODES {
             let number = id.to_string();
-            let _turn = self.leaving.lock().await;
+            let _guard = self.leaving.lock().await;
             self.members
                 .lock()
                 .expect("no panic")

@@ -186,7 +186,7 @@ async fn a_cluster_keeps_its_guarantees_under_many_simultaneous_faults() {
 
 /// One piece with a fixed seed, in memory where that can be.
 async fn short() {
-    let _turn = common::real_time_turn();
+    let _guard = common::real_time_guard();
     let dir = common::clusters::folder();
     let mut run = Run::open(dir.path(), SHORT, false).await;
     common::needs("root, to mount small file systems", run.world.fills());

@@ -135,11 +135,11 @@ async fn strike(world: &Arc<World>, plan: &Plan, round: u64) {
         let world = Arc::clone(world);
         strikes.spawn(async move { world.strike(strike).await });
     }
-    let turn = Arc::clone(world);
+    let resized = Arc::clone(world);
     let grown = world.members().len() as u64 == NODES;
     match (plan.number % 4, round) {
-        (1, 1) if !grown => drop(strikes.spawn(async move { turn.grow().await })),
-        (2, 2) if grown => drop(strikes.spawn(async move { turn.shrink().await })),
+        (1, 1) if !grown => drop(strikes.spawn(async move { resized.grow().await })),
+        (2, 2) if grown => drop(strikes.spawn(async move { resized.shrink().await })),
         _ => {}
     }
     tokio::select! {

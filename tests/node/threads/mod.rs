@@ -38,7 +38,7 @@ fn racing_threads_lose_no_command_and_leak_no_resources() {
     if !in_own_process() {
         return;
     }
-    let _turn = common::real_time_turn();
+    let _guard = common::real_time_guard();
     let budget = Duration::from_secs(setting("CONVEYOR_THREADS_SECS").unwrap_or(0));
     let first = setting("CONVEYOR_THREADS_SEED").unwrap_or(1);
     let begun = Instant::now();

@@ -21,7 +21,7 @@ async fn grpcio_is_served_over_tls_and_on_a_unix_socket() {
     ) {
         return;
     }
-    let _turn = common::waiting_turn();
+    let _guard = common::waiting_guard();
     let site = Site::new(1);
     site.reset(
         1,

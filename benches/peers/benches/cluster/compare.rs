@@ -9,7 +9,7 @@ use tokio::runtime::Runtime;
 use crate::cases::{CASES, Case, ENOUGH_THREADS, case};
 use crate::forwarder::{JUMBO_MTU, Link};
 use crate::openraft_cluster::Parts::{Deployed, Minimal};
-use crate::sides::{Library, Side, Turn};
+use crate::sides::{Library, Sample, Side};
 use crate::slowed::Slowed;
 
 pub(crate) type Named = (&'static str, Library);
@@ -57,15 +57,15 @@ pub(crate) fn spread(values: impl Iterator<Item = f64>) -> [f64; 3] {
     [0, values.len() / 2, values.len() - 1].map(|nth| values[nth])
 }
 
-/// The side of each turn, for the rounds of `PEERS_ROUNDS` or else the `usual` ones. Another side begins each round.
+/// The side of each sample, for the rounds of `PEERS_ROUNDS` or else the `usual` ones. Another side begins each round.
 pub(crate) fn order(sides: usize, usual: usize) -> impl Iterator<Item = usize> {
     let rounds = std::env::var("PEERS_ROUNDS").map_or(usual, |it| it.parse().expect("a number"));
     (0..rounds.max(1)).flat_map(move |round| (0..sides).map(move |nth| (nth + round) % sides))
 }
 
-/// Prints the medians of a side's turns, and returns its rate.
-fn report(case: Case, (name, library): Named, turns: &[Turn]) -> f64 {
-    let spread = |of: fn(&Turn) -> f64| spread(turns.iter().map(of));
+/// Prints the medians of a side's samples, and returns its rate.
+fn report(case: Case, (name, library): Named, samples: &[Sample]) -> f64 {
+    let spread = |of: fn(&Sample) -> f64| spread(samples.iter().map(of));
     let [low, rate, high] = spread(|it| it.per_second);
     print!(
         "counter, {case}: {name}: {rate:.0} commits/s ({low:.0} to {high:.0}), p99 {:.1} ms, {:.1} s behind, {:.1} µs each",
@@ -81,49 +81,49 @@ fn report(case: Case, (name, library): Named, turns: &[Turn]) -> f64 {
     rate
 }
 
-/// The sides take short turns, so that all meet the same disturbances. Returns their median rates.
-async fn in_turns(
+/// The sides alternate, so that all meet the same disturbances. Returns their median rates.
+async fn compare_sides(
     servers: &Runtime,
     folder: &Path,
     libraries: &[(Named, Link)],
     case: Case,
 ) -> Vec<f64> {
-    let turn = match case.round_trip_ms {
+    let timing = match case.round_trip_ms {
         0 | 1 => [150, 500],
         _ => [400, 800],
     };
-    let turn = turn.map(Duration::from_millis);
-    let mut sides = start(servers, folder, libraries, case, turn).await;
-    let rates = take_turns(&mut sides, case, turn).await;
+    let timing = timing.map(Duration::from_millis);
+    let mut sides = start(servers, folder, libraries, case, timing).await;
+    let rates = take_samples(&mut sides, case, timing).await;
     finish(sides).await;
     rates
 }
 
-/// Starts the sides, and warms each up with a turn.
+/// Starts the sides, and warms each up with a sample.
 async fn start(
     servers: &Runtime,
     folder: &Path,
     libraries: &[(Named, Link)],
     case: Case,
-    turn: [Duration; 2],
+    timing: [Duration; 2],
 ) -> Vec<(Named, Side)> {
     let mut sides = Vec::new();
     for (named, link) in libraries {
         let mut side = Side::start(servers, folder, named.1, case, *link).await;
-        side.run(turn).await;
+        side.run(timing).await;
         sides.push((*named, side));
     }
     sides
 }
 
 /// Prints the sides' figures, and returns their median rates.
-async fn take_turns(sides: &mut [(Named, Side)], case: Case, turn: [Duration; 2]) -> Vec<f64> {
-    let mut turns: Vec<_> = sides.iter().map(|_| Vec::new()).collect();
+async fn take_samples(sides: &mut [(Named, Side)], case: Case, timing: [Duration; 2]) -> Vec<f64> {
+    let mut samples: Vec<_> = sides.iter().map(|_| Vec::new()).collect();
     for nth in order(sides.len(), 9) {
-        turns[nth].push(sides[nth].1.run(turn).await);
+        samples[nth].push(sides[nth].1.run(timing).await);
     }
-    let all = sides.iter().zip(&turns);
-    all.map(|((named, _), turns)| report(case, *named, turns))
+    let all = sides.iter().zip(&samples);
+    all.map(|((named, _), samples)| report(case, *named, samples))
         .collect()
 }
 
@@ -133,7 +133,7 @@ async fn finish(sides: Vec<(Named, Side)>) {
     }
 }
 
-/// Each side has one long turn. Returns their rates at its end.
+/// Each side has one long sample. Returns their rates at its end.
 async fn lasting(
     servers: &Runtime,
     folder: &Path,
@@ -166,12 +166,12 @@ pub(crate) async fn network(servers: &Runtime, folder: &Path, rows: &[usize]) {
                 )
             });
             let rates = match case.lost_ppm {
-                0 => in_turns(servers, folder, &sides, case).await,
+                0 => compare_sides(servers, folder, &sides, case).await,
                 _ => lasting(servers, folder, &sides, case).await,
             };
             distant.push((case, rates));
         } else {
-            in_turns(servers, folder, &SIDES.map(|it| (it, link)), case).await;
+            compare_sides(servers, folder, &SIDES.map(|it| (it, link)), case).await;
         }
     }
     if distant.len() == CASES.into_iter().filter(is_distant).count() {
@@ -192,13 +192,13 @@ pub(crate) async fn slowed(servers: &Runtime, folder: &Path, rows: &[usize]) {
     for (_, mut case) in (1..).zip(CASES).filter(chosen) {
         case.clients *= SLOWED_CLIENTS;
         let libraries = THREAD_SIDES.map(|it| (it, Link::of(case)));
-        let turn = [150, 500].map(Duration::from_millis);
-        let mut sides = start(servers, folder, &libraries, case, turn).await;
+        let timing = [150, 500].map(Duration::from_millis);
+        let mut sides = start(servers, folder, &libraries, case, timing).await;
         println!("at full speed:");
-        take_turns(&mut sides, case, turn).await;
+        take_samples(&mut sides, case, timing).await;
         println!("with a tenth of a core for each thread:");
         let slowed = Slowed::start();
-        take_turns(&mut sides, case, [700, 1500].map(Duration::from_millis)).await;
+        take_samples(&mut sides, case, [700, 1500].map(Duration::from_millis)).await;
         drop(slowed);
         finish(sides).await;
     }
@@ -218,7 +218,7 @@ pub(crate) async fn jumbo(servers: &Runtime, folder: &Path) {
                 ..link
             },
         );
-        in_turns(
+        compare_sides(
             servers,
             folder,
             &[(SIDES[0], link), (SIDES[1], link), jumbo],
@@ -231,6 +231,6 @@ pub(crate) async fn jumbo(servers: &Runtime, folder: &Path) {
 pub(crate) async fn loopback(servers: &Runtime, folder: &Path) {
     for case in [1, 64, 1024].map(|clients| case(0, 0, clients, 128)) {
         let sides = [0, 2, 3].map(|nth| (SIDES[nth], Link::of(case)));
-        in_turns(servers, folder, &sides, case).await;
+        compare_sides(servers, folder, &sides, case).await;
     }
 }

@@ -10,7 +10,7 @@ use crate::commands::Commands;
 use crate::forwarder::Link;
 use crate::network::Network;
 
-const TURN: [Duration; 2] = [Duration::from_secs(1), Duration::from_secs(3)];
+const TIMING: [Duration; 2] = [Duration::from_secs(1), Duration::from_secs(3)];
 const AWAY: Duration = Duration::from_secs(3);
 /// How long the load lasts after the follower is back.
 const BACK: Duration = Duration::from_secs(5);
@@ -26,8 +26,8 @@ pub(crate) async fn measure(folder: &Path) {
         let mut nodes = Nodes::start(folder, setup()).await;
         nodes.warm_up().await;
         let follower = nodes.proposer(nodes.follower(), Commands::of(case.bytes));
-        let answers = clients::run(&follower, case.clients, TURN).await.len();
-        let rate = answers as f64 / TURN[1].as_secs_f64();
+        let answers = clients::run(&follower, case.clients, TIMING).await.len();
+        let rate = answers as f64 / TIMING[1].as_secs_f64();
         println!("{case}: {rate:.0} commits/s through a follower");
         catch_up(&mut nodes, case).await;
         nodes.finish().await;

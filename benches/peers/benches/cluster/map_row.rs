@@ -1,7 +1,7 @@
 //! Commits a second of several libraries with a large map that is read meanwhile, at a round trip of 1 ms.
 //!
-//! All sides take a snapshot after the same number of entries. A turn has that many commands, with the snapshot in its
-//! middle, so each side pays for exactly one on each node, and none runs on into the turn of another side.
+//! All sides take a snapshot after the same number of entries. A sample has that many commands, with the snapshot in its
+//! middle, so each side pays for exactly one on each node, and none runs on into the sample of another side.
 
 use std::path::Path;
 use std::sync::Arc;
@@ -102,7 +102,7 @@ impl Cluster {
     }
 }
 
-struct Turn {
+struct Sample {
     per_second: f64,
     p99_ms: f64,
     processor_us: f64,
@@ -115,7 +115,7 @@ struct Side {
     network: Network,
     /// The number of the next command.
     next: u64,
-    turns: Vec<Turn>,
+    samples: Vec<Sample>,
 }
 
 impl Side {
@@ -144,11 +144,11 @@ impl Side {
             cluster,
             network,
             next: KEYS + warm_up,
-            turns: Vec::new(),
+            samples: Vec::new(),
         }
     }
 
-    async fn take_turn(&mut self, name: &str) {
+    async fn take_sample(&mut self, name: &str) {
         let used = || processor_time(Some(&self.network));
         let (used_before, snapshots_before) = (used(), self.cluster.snapshots());
         let mut run = self.cluster.run(self.next, INTERVAL).await;
@@ -156,11 +156,11 @@ impl Side {
         let snapshots = self.cluster.snapshots() - snapshots_before;
         if snapshots != NODES as u64 {
             println!(
-                "{name}: a turn had {snapshots} snapshots instead of {NODES}, so it is not comparable"
+                "{name}: a sample had {snapshots} snapshots instead of {NODES}, so it is not comparable"
             );
         }
         self.next += INTERVAL;
-        self.turns.push(Turn {
+        self.samples.push(Sample {
             per_second: INTERVAL as f64 / seconds,
             p99_ms: tail_ms(&mut run.writes),
             processor_us: used.as_secs_f64() * 1e6 / INTERVAL as f64,
@@ -170,7 +170,7 @@ impl Side {
     }
 
     fn report(&self, name: &str) {
-        let spread = |of: fn(&Turn) -> f64| spread(self.turns.iter().map(of));
+        let spread = |of: fn(&Sample) -> f64| spread(self.samples.iter().map(of));
         let [low, rate, high] = spread(|it| it.per_second);
         println!(
             "map, {CASE}: {name}: {rate:.0} commits/s ({low:.0} to {high:.0}), p99 {:.1} ms, {:.1} µs each, \
@@ -193,7 +193,7 @@ pub(crate) async fn measure(servers: &Runtime, folder: &Path, columns: &[usize])
     }
     for nth in order(sides.len(), 5) {
         let (name, side) = &mut sides[nth];
-        side.take_turn(name).await;
+        side.take_sample(name).await;
     }
     for (name, side) in sides {
         side.report(name);

@@ -56,19 +56,19 @@ impl Cluster {
     }
 
     /// The latencies of the commands that were answered within the span.
-    async fn load(&self, case: Case, turn: [Duration; 2]) -> Vec<Duration> {
+    async fn load(&self, case: Case, timing: [Duration; 2]) -> Vec<Duration> {
         match self {
             Self::Ours(nodes) => {
                 let leader = nodes.proposer(nodes.leader(), Commands::of(case.bytes));
-                clients::run(&leader, case.clients, turn).await
+                clients::run(&leader, case.clients, timing).await
             }
-            Self::Openraft(it) => clients::run(it, case.clients, turn).await,
+            Self::Openraft(it) => clients::run(it, case.clients, timing).await,
         }
     }
 }
 
-/// The result of one turn.
-pub(crate) struct Turn {
+/// The result of one sample.
+pub(crate) struct Sample {
     pub(crate) per_second: f64,
     pub(crate) p99_ms: f64,
     /// The processor time of this process for a commit, without the forwarder's.
@@ -162,18 +162,18 @@ impl Side {
         [process, threads.busiest_since()].map(|it| it.div_duration_f64(elapsed))
     }
 
-    /// Takes a turn with this lead and span.
-    pub(crate) async fn run(&mut self, turn: [Duration; 2]) -> Turn {
+    /// Takes a sample with this lead and span.
+    pub(crate) async fn run(&mut self, timing: [Duration; 2]) -> Sample {
         let (mut times, lag, [process, busiest]) = tokio::join!(
-            self.cluster.load(self.case, turn),
-            self.cluster.lag(turn),
-            self.cores(turn)
+            self.cluster.load(self.case, timing),
+            self.cluster.lag(timing),
+            self.cores(timing)
         );
         times.sort_unstable();
         self.commits += times.len();
-        let per_second = times.len() as f64 / turn[1].as_secs_f64();
-        let p99 = times.get(times.len() * 99 / 100).unwrap_or(&turn[1]);
-        Turn {
+        let per_second = times.len() as f64 / timing[1].as_secs_f64();
+        let p99 = times.get(times.len() * 99 / 100).unwrap_or(&timing[1]);
+        Sample {
             per_second,
             p99_ms: p99.as_secs_f64() * 1e3,
             processor_us: process * 1e6 / per_second,

@@ -1,4 +1,4 @@
-//! The turns of real-time tests in `tests/common`.
+//! The lock of real-time tests in `tests/common`.
 
 use std::path::Path;
 use std::sync::atomic::{AtomicU32, Ordering};
@@ -7,14 +7,14 @@ use std::time::Duration;
 use crate::common;
 
 #[test]
-fn turns_of_threads_do_not_overlap() {
+fn only_one_thread_holds_the_lock() {
     // A folder of its own: this must not wait behind the real tests.
-    let dir = Path::new(env!("CARGO_TARGET_TMPDIR")).join("turns_of_threads");
+    let dir = Path::new(env!("CARGO_TARGET_TMPDIR")).join("lock_of_threads");
     let (inside, most) = (AtomicU32::new(0), AtomicU32::new(0));
     std::thread::scope(|scope| {
         for _ in 0..4 {
             scope.spawn(|| {
-                let _turn = common::turn_at(&dir);
+                let _guard = common::guard_at(&dir);
                 let now = inside.fetch_add(1, Ordering::SeqCst) + 1;
                 most.fetch_max(now, Ordering::SeqCst);
                 std::thread::sleep(Duration::from_millis(5));
@@ -26,9 +26,9 @@ fn turns_of_threads_do_not_overlap() {
 }
 
 #[test]
-fn a_turn_can_be_taken_again() {
-    drop(common::real_time_turn());
-    drop(common::real_time_turn());
+fn the_lock_can_be_taken_again() {
+    drop(common::real_time_guard());
+    drop(common::real_time_guard());
 }
 
 #[test]
