@@ -93,8 +93,8 @@ enum PayloadForm {
 /// Runs the checks of a starting node without changing anything. The exit code is 0 if the log would open, 1 if it
 /// would be refused or if its snapshot is damaged or missing. The store of a state machine on disk is not checked.
 ///
-/// Releases before 0.1.7 did not record whether the state is in memory or on disk. If one of them started the directory
-/// last, a missing snapshot gives only a warning, unless the log is the router's.
+/// Releases before 0.1.7 did not record whether the state is in memory or on disk. If only such releases have started the
+/// directory, a missing snapshot gives only a warning, unless the log is the router's.
 ///
 /// The log of a running node may change during the check; a write in progress is not reported as damage. Such a log
 /// is reported as unclean, because it has not been closed.
