@@ -232,8 +232,10 @@ async fn push(client: Client, stopped: watch::Receiver<bool>) -> Vec<String> {
         let command = v2::Command::Push { job, urgent };
         match session.propose_to::<InMemory<v2::Queue>>(&command).await {
             Ok(()) | Err(ClientError::AnswerNotKept) => acknowledged.push(nth.to_string()),
-            // A refusal after a lost answer leaves the outcome unknown.
-            Err(ClientError::Invalid { .. } | ClientError::Unknown { .. }) if urgent => {}
+            Err(ClientError::Invalid { .. }) if urgent => {}
+            // The same refusal after a lost answer, which leaves the outcome unknown.
+            Err(ClientError::SessionOver { why, .. })
+                if urgent && why.contains("needs version 2") => {}
             Err(error) => panic!("{error}"),
         }
         tokio::time::sleep(Duration::from_millis(5)).await;
