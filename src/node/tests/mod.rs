@@ -6,6 +6,7 @@ mod applying;
 mod auto_join;
 mod drivers;
 mod durability;
+mod encoding;
 mod ends;
 mod exports;
 mod failed_disks;
