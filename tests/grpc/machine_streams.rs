@@ -412,6 +412,70 @@ async fn few_answers_are_made_for_a_caller_that_does_not_read() {
     until("the stream ends", || open_streams(&node) == 0).await;
 }
 
+/// Sends 500 small queries, and behind them so many that block.
+async fn answer_before_blocking(blocking: u64) {
+    let cluster = TestCluster::start(1, |_| Count::default()).await;
+    let node = cluster.leader().await;
+    // With a single thread for queries, no other worker can pass on the answers.
+    let mut builder = tokio::runtime::Builder::new_multi_thread();
+    builder.worker_threads(1).max_blocking_threads(1);
+    let runtime = builder.enable_all().build().expect("a runtime");
+    let serving = runtime.spawn(Served::start::<true>(node, |_| {}));
+    let served = serving.await.expect("no panic");
+    let mut service = MachineStreamsClient::new(channel(&served).await);
+    let message = queries(500 + blocking, "count", |item| {
+        item.timeout_ms = 60_000;
+        if item.id >= 500 {
+            item.query = "block".into();
+        }
+    });
+    let response = service.read(tokio_stream::once(message)).await;
+    let mut stream = response.expect("accepted").into_inner();
+    let mut answered = 0;
+    while answered < 500 {
+        let message = stream.message().await.expect("open").expect("outcomes");
+        for outcome in message.outcomes {
+            assert_eq!(outcome.data(), [0; 8], "{outcome:?}");
+            answered += 1;
+        }
+    }
+    served.release();
+    assert_eq!(outcomes(stream).await.len() as u64, blocking);
+    drop(served);
+    runtime.shutdown_background();
+}
+
+#[tokio::test]
+async fn answers_leave_while_the_queries_behind_them_block() {
+    answer_before_blocking(1).await;
+    answer_before_blocking(100).await;
+}
+
+#[tokio::test]
+async fn a_query_whose_deadline_has_passed_in_the_queue_never_runs() {
+    let cluster = TestCluster::start(1, |_| Count::default()).await;
+    let served = Served::start::<true>(cluster.leader().await, |_| {}).await;
+    let mut service = MachineStreamsClient::new(channel(&served).await);
+    let blocking = queries(64, "block", |item| item.timeout_ms = 60_000);
+    let blocked = service.read(tokio_stream::once(blocking)).await;
+    until("all workers block", || served.begun() == 64).await;
+
+    let (send, messages) = tokio::sync::mpsc::channel(1);
+    let hasty = queries(1, "block", |item| item.timeout_ms = 50);
+    send.send(hasty).await.expect("open");
+    let response = service.read(ReceiverStream::new(messages)).await;
+    let mut stream = response.expect("accepted").into_inner();
+    let late = stream.message().await.expect("open").expect("an outcome");
+    assert!(detail::<DeadlinePassed>(&failure(&late.outcomes[0])).is_some());
+
+    served.release();
+    send.send(queries(1, "count", |_| {})).await.expect("open");
+    drop(send);
+    assert_eq!(outcomes(stream).await[0].data(), [0; 8]);
+    outcomes(blocked.expect("accepted").into_inner()).await;
+    assert_eq!(served.begun(), 64);
+}
+
 async fn block_64_queries_beside_long_polls<const SHARES_VIEWS: bool>() {
     let cluster = TestCluster::start(1, |_| Count::<SHARES_VIEWS>::default()).await;
     let served = Served::start(cluster.leader().await, |_| {}).await;

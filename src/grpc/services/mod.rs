@@ -1,5 +1,6 @@
 //! The gRPC services that a node has whatever its state machine is, and what they share with Conveyor's.
 
+mod backlog;
 pub(crate) mod backup;
 mod catching_up;
 pub(super) mod cluster;

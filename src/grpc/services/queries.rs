@@ -4,12 +4,15 @@
 //! block, so before a worker begins one while others wait, it makes sure that another worker is starting.
 
 use std::collections::VecDeque;
-use std::sync::{Arc, Mutex, MutexGuard};
+use std::sync::{Arc, Mutex, MutexGuard, Weak};
+use std::task::Waker;
 
 use tokio::runtime::Handle;
-use tokio::sync::{mpsc, oneshot};
+use tokio::sync::oneshot;
+use tokio::time::Instant;
 use tonic::Status;
 
+use super::backlog::{Answered, Backlog, Query, StreamedQuery, Ticket};
 use super::consistency::at;
 use super::handlers::Handlers;
 use crate::concurrency::lock;
@@ -20,39 +23,40 @@ use crate::node::panics::guarded;
 use crate::node::untyped::view::AnyView;
 use crate::node::{AnyNode, Applied};
 use crate::proto::MachineReadResponse;
-use crate::types::LogIndex;
 
 /// The most queries that are answered at a time. Each has a thread and at most one view.
-pub(super) const WORKERS: usize = 64;
+const WORKERS: usize = 64;
 
-pub(super) type Answered = Result<MachineReadResponse, Status>;
-
-/// A query whose index the node has applied.
-pub(super) struct Query {
-    pub(super) bytes: Vec<u8>,
-    pub(super) deadline: Deadline,
-    pub(super) reply_to: ReplyTo,
+/// An entry of the queue. A stream goes to the end after each of its queries, so it cannot crowd out other callers.
+enum Waiting {
+    Call(Query, oneshot::Sender<Answered>),
+    Stream(Weak<Backlog>),
 }
 
-pub(super) enum ReplyTo {
+impl Waiting {
+    fn has_left(&self) -> bool {
+        match self {
+            Self::Call(_, caller) => caller.is_closed(),
+            Self::Stream(backlog) => backlog.strong_count() == 0,
+        }
+    }
+}
+
+enum ReplyTo {
     Call(oneshot::Sender<Answered>),
-    /// With the number by which the stream knows the query.
-    Stream(mpsc::UnboundedSender<(u64, Answered)>, u64),
+    Stream(Weak<Backlog>, Ticket),
 }
 
 impl ReplyTo {
-    fn has_left(&self) -> bool {
-        match self {
-            Self::Call(caller) => caller.is_closed(),
-            Self::Stream(stream, _) => stream.is_closed(),
-        }
-    }
-
-    /// Sending fails only if the caller has given up.
+    /// The answer is dropped if the caller has given up.
     fn send(self, answered: Answered) {
         match self {
             Self::Call(caller) => drop(caller.send(answered)),
-            Self::Stream(stream, ticket) => drop(stream.send((ticket, answered))),
+            Self::Stream(backlog, ticket) => {
+                if let Some(backlog) = backlog.upgrade() {
+                    backlog.answer(ticket, answered);
+                }
+            }
         }
     }
 }
@@ -61,35 +65,42 @@ pub(super) struct Queries {
     node: AnyNode,
     handlers: Handlers,
     runtime: Handle,
+    /// Locked before any [`Backlog`].
     queue: Mutex<Queue>,
 }
 
-/// While a job waits, a worker is starting or there are [`WORKERS`] of them.
+/// Unless `waiting` is empty, a worker is starting or there are [`WORKERS`] of them.
 #[derive(Default)]
 struct Queue {
-    jobs: VecDeque<Job>,
-    /// The number that the next job gets.
-    next_number: u64,
+    waiting: VecDeque<Waiting>,
     /// This includes the one that is starting.
     workers: usize,
     /// A worker has been requested, and has not begun a query yet.
     is_starting: bool,
 }
 
-struct Job {
-    /// Counts the jobs in the order of their arrival.
-    number: u64,
-    /// The answer has to reflect this entry.
-    index: LogIndex,
-    query: Query,
-}
-
-/// A view that a worker keeps for the jobs that waited when it was opened. Later jobs do not get it, or a steady load of
-/// queries would never let the applier have it back.
-struct SharedView {
-    state: Arc<Applied<AnyView>>,
-    /// The number of the first job that came later.
-    before: u64,
+impl Queue {
+    /// The next query whose caller still waits. It adds the streams that have to be woken to `due`.
+    fn next_query(&mut self, now: Instant, due: &mut Vec<Waker>) -> Option<(Query, ReplyTo)> {
+        loop {
+            let stream = match self.waiting.pop_front()? {
+                Waiting::Call(_, caller) if caller.is_closed() => continue,
+                Waiting::Call(query, caller) => return Some((query, ReplyTo::Call(caller))),
+                Waiting::Stream(stream) => stream,
+            };
+            let Some(backlog) = stream.upgrade() else {
+                continue;
+            };
+            let taken = backlog.take_query(now);
+            due.extend(taken.stream);
+            if taken.has_more {
+                self.waiting.push_back(Waiting::Stream(stream.clone()));
+            }
+            if let Some(StreamedQuery { ticket, query, .. }) = taken.query {
+                return Some((query, ReplyTo::Stream(stream, ticket)));
+            }
+        }
+    }
 }
 
 impl Queries {
@@ -103,7 +114,7 @@ impl Queries {
         });
         let in_use = |queries: &Self| {
             let queue = lock(&queries.queue);
-            queue.workers + queue.jobs.len()
+            queue.workers + queue.waiting.len()
         };
         (queries.node.budgets_in_use()).declare_budget("queries", &queries, in_use);
         queries
@@ -112,40 +123,33 @@ impl Queries {
     /// Answers a query from the state that the node has applied by now, or from a later one.
     pub(super) async fn answer(self: &Arc<Self>, bytes: Vec<u8>, deadline: Deadline) -> Answered {
         let (reply, answered) = oneshot::channel();
-        self.add([Query {
-            bytes,
-            deadline,
-            reply_to: ReplyTo::Call(reply),
-        }]);
-        // The job is dropped only if the runtime shuts down.
+        self.enqueue(Waiting::Call(Query { bytes, deadline }, reply));
+        // The query is dropped only if the runtime shuts down.
         answered.await.unwrap_or_else(|_| Err(gone(&self.node)))
     }
 
-    /// As [`answer`](Self::answer), for queries that say where their answers go.
-    pub(super) fn add(self: &Arc<Self>, queries: impl IntoIterator<Item = Query>) {
-        let index = self.node.applied_index();
-        let mut queue = lock(&self.queue);
-        for query in queries {
-            if queue.jobs.len() == queue.jobs.capacity() {
-                // Queries that block for good must not make the queue grow with callers that have given up.
-                queue.jobs.retain(|job| !job.query.reply_to.has_left());
-                let waiting = queue.jobs.len();
-                queue.jobs.reserve(waiting);
-            }
-            let number = queue.next_number;
-            queue.next_number += 1;
-            queue.jobs.push_back(Job {
-                number,
-                index,
-                query,
-            });
+    /// Queues a stream's backlog if it has work. Call it after adding queries, and after taking answers.
+    pub(super) fn serve(self: &Arc<Self>, backlog: &Arc<Backlog>) {
+        if backlog.enter_queue() {
+            self.enqueue(Waiting::Stream(Arc::downgrade(backlog)));
         }
+    }
+
+    fn enqueue(self: &Arc<Self>, waiting: Waiting) {
+        let mut queue = lock(&self.queue);
+        if queue.waiting.len() == queue.waiting.capacity() {
+            // Queries that block for good must not make the queue grow with callers that have given up.
+            queue.waiting.retain(|waiting| !waiting.has_left());
+            let remaining = queue.waiting.len();
+            queue.waiting.reserve(remaining);
+        }
+        queue.waiting.push_back(waiting);
         self.start_worker(queue);
     }
 
     /// Restores the invariant of the queue.
     fn start_worker(self: &Arc<Self>, mut queue: MutexGuard<'_, Queue>) {
-        if queue.jobs.is_empty() || queue.is_starting || queue.workers == WORKERS {
+        if queue.waiting.is_empty() || queue.is_starting || queue.workers == WORKERS {
             return;
         }
         queue.is_starting = true;
@@ -155,57 +159,55 @@ impl Queries {
         self.runtime.spawn_blocking(move || queries.work());
     }
 
-    /// Answers jobs until none waits.
+    /// Answers queries until none waits.
     fn work(self: Arc<Self>) {
         let mut is_starting = true;
-        let mut shared: Option<SharedView> = None;
-        while let Some(job) = self.next_job(is_starting) {
-            // An older view has to be given back before the wait for the next one.
-            shared.take_if(|view| job.number >= view.before || job.index > view.state.id.index);
-            let answered = if let Some(view) = &shared {
-                self.call_host(&view.state, &job.query.bytes)
+        let mut kept: Option<Arc<Applied<AnyView>>> = None;
+        while let Some((query, reply_to)) = self.next_query(is_starting) {
+            // The applier may be waiting for the view, so it has to be given back before the wait for the next one.
+            kept.take_if(|state| !self.node.is_current(&state.view));
+            let answered = if let Some(state) = &kept {
+                self.call_host(state, &query.bytes)
             } else if self.handlers.shares_views {
                 // Further workers would only wait for the same view, so the next one starts once it is here.
-                let opened = self.open_view(job.query.deadline);
-                let before = self.begin_query(&mut is_starting);
-                opened.and_then(|state| {
-                    let view = shared.insert(SharedView { state, before });
-                    self.call_host(&view.state, &job.query.bytes)
-                })
+                let opened = self.open_view(query.deadline);
+                self.begin_query(&mut is_starting);
+                opened.and_then(|state| self.call_host(kept.insert(state), &query.bytes))
             } else {
                 self.begin_query(&mut is_starting);
-                let opened = self.open_view(job.query.deadline);
-                opened.and_then(|state| self.call_host(&state, &job.query.bytes))
+                let opened = self.open_view(query.deadline);
+                opened.and_then(|state| self.call_host(&state, &query.bytes))
             };
-            job.query.reply_to.send(answered);
+            reply_to.send(answered);
         }
         // The view counts against the limit for as long as it is open.
-        drop(shared);
+        drop(kept);
         let mut queue = lock(&self.queue);
         queue.workers -= 1;
         self.start_worker(queue);
     }
 
-    /// The next job whose caller still waits. Without one, the worker ends, and so is no longer starting.
-    fn next_job(&self, is_starting: bool) -> Option<Job> {
+    /// Takes a worker's next query. Without one, the worker ends, and so is no longer starting.
+    fn next_query(&self, is_starting: bool) -> Option<(Query, ReplyTo)> {
+        let now = Instant::now();
+        let mut due = Vec::new();
         let mut queue = lock(&self.queue);
-        let mut jobs = std::iter::from_fn(|| queue.jobs.pop_front());
-        let job = jobs.find(|job| !job.query.reply_to.has_left());
-        if job.is_none() && is_starting {
+        let next = queue.next_query(now, &mut due);
+        if next.is_none() && is_starting {
             queue.is_starting = false;
         }
-        job
+        drop(queue);
+        due.into_iter().for_each(Waker::wake);
+        next
     }
 
-    /// Lets another worker take the jobs that wait behind this one. Returns the number of the next job to come.
-    fn begin_query(self: &Arc<Self>, is_starting: &mut bool) -> u64 {
+    /// Lets another worker take the queries that wait behind this one.
+    fn begin_query(self: &Arc<Self>, is_starting: &mut bool) {
         let mut queue = lock(&self.queue);
         if std::mem::take(is_starting) {
             queue.is_starting = false;
         }
-        let next_number = queue.next_number;
         self.start_worker(queue);
-        next_number
     }
 
     /// Waits as a task does. A reader that blocks would be served while the applier waits for its view, and overlapping
@@ -224,5 +226,36 @@ impl Queries {
             answer: answer.map_err(panicked)?.map_err(with_details)?,
             at: Some(at(state)),
         })
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_call_waits_for_one_query_of_each_stream_that_is_still_there() {
+        let mut queue = Queue::default();
+        let mut stream = |tickets| {
+            let backlog = Arc::new(Backlog::with(tickets, None));
+            let waiting = Waiting::Stream(Arc::downgrade(&backlog));
+            queue.waiting.push_back(waiting);
+            backlog
+        };
+        let _long = stream(10..14);
+        drop(stream(20..24));
+        let _short = stream(30..32);
+        let query = Query {
+            bytes: Vec::new(),
+            deadline: Deadline::default(),
+        };
+        let (reply, _answered) = oneshot::channel();
+        queue.waiting.push_back(Waiting::Call(query, reply));
+        let next = || match queue.next_query(Instant::now(), &mut Vec::new())?.1 {
+            ReplyTo::Call(_) => Some(0),
+            ReplyTo::Stream(_, ticket) => Some(ticket),
+        };
+        let order: Vec<_> = std::iter::from_fn(next).collect();
+        assert_eq!(order, [10, 30, 0, 11, 31, 12, 13]);
     }
 }

@@ -4,30 +4,29 @@
 //! queries of one message that ask for the same consistency wait for their index together. That wait begins after all of
 //! them have arrived, so they may share a read index. One timer serves all deadlines.
 
-use std::collections::VecDeque;
 use std::future::poll_fn;
 use std::pin::Pin;
 use std::sync::Arc;
 use std::task::{Context, Poll};
+use std::time::Duration;
 
 use futures_util::future::BoxFuture;
 use futures_util::stream::{FuturesUnordered, StreamExt};
 use rustc_hash::FxHashMap;
-use tokio::sync::mpsc;
 use tokio::task::coop::unconstrained;
-use tokio::time::{Instant, Sleep, sleep_until};
+use tokio::time::{Instant, Sleep, sleep, sleep_until};
 use tonic::Status;
 
+use super::backlog::{Answered, Backlog, Query, StreamedQuery, Ticket};
 use super::consistency::Wanted;
-use super::queries::{Answered, Query, ReplyTo, WORKERS};
 use super::stream_items::{OpenCall, Reply, Shared};
 use crate::grpc::deadline::{self, Deadline};
 use crate::grpc::founding;
 use crate::grpc::server::call_stream::{Calls, InFlight, Outbox};
 use crate::proto::ReadItem;
 
-/// Names a query within its stream, since the caller's ids may repeat.
-type Ticket = u64;
+/// How long a stream [gathers](super::backlog) answers at a time.
+const GATHERING: Duration = Duration::from_millis(1);
 
 pub(super) struct QueryStream {
     shared: Arc<Shared>,
@@ -37,13 +36,10 @@ pub(super) struct QueryStream {
     bytes: usize,
     last_ticket: Ticket,
     index_waits: FuturesUnordered<BoxFuture<'static, IndexWait>>,
-    /// The queries that have their index, in that order.
-    ready: VecDeque<Ticket>,
-    /// The queries that are with the workers: at most [`WORKERS`]. Others take their place only while the stream is
-    /// polled, which bounds the answers that pile up for a caller that does not read them.
-    running: usize,
-    reply_to: mpsc::UnboundedSender<(Ticket, Answered)>,
-    answers: mpsc::UnboundedReceiver<(Ticket, Answered)>,
+    /// The queries that have their index, and their answers.
+    backlog: Arc<Backlog>,
+    /// Set exactly while the backlog gathers.
+    gathering: Option<Pin<Box<Sleep>>>,
     /// Ends no later than the first expiry of an open query.
     timer: Option<Pin<Box<Sleep>>>,
 }
@@ -68,17 +64,14 @@ struct IndexWait {
 
 impl QueryStream {
     pub(super) fn new(shared: Arc<Shared>) -> Self {
-        let (reply_to, answers) = mpsc::unbounded_channel();
         Self {
             shared,
             open: FxHashMap::default(),
             bytes: 0,
             last_ticket: 0,
             index_waits: FuturesUnordered::new(),
-            ready: VecDeque::new(),
-            running: 0,
-            reply_to,
-            answers,
+            backlog: Arc::default(),
+            gathering: None,
             timer: None,
         }
     }
@@ -94,7 +87,7 @@ impl QueryStream {
 
     fn end_index_wait(&mut self, wait: IndexWait, outbox: &mut Outbox) {
         let Err(status) = wait.reached else {
-            return self.ready.extend(wait.tickets);
+            return self.pass_to_workers(wait.tickets);
         };
         self.answer(wait.tickets[0], Err(status), outbox);
         // The others may have more time, so each waits by itself.
@@ -105,24 +98,20 @@ impl QueryStream {
         }
     }
 
-    /// Passes as many ready queries to the workers as this stream may.
-    fn run_ready(&mut self) {
-        let mut queries = Vec::new();
-        while self.running < WORKERS
-            && let Some(ticket) = self.ready.pop_front()
-        {
-            if let Some(open) = self.open.get_mut(&ticket) {
-                self.running += 1;
-                queries.push(Query {
-                    bytes: std::mem::take(&mut open.query),
-                    deadline: open.wanted.deadline,
-                    reply_to: ReplyTo::Stream(self.reply_to.clone(), ticket),
-                });
-            }
-        }
-        if !queries.is_empty() {
-            self.shared.machine.queries.add(queries);
-        }
+    /// Adds the queries that have their index to the backlog.
+    fn pass_to_workers(&mut self, tickets: Vec<Ticket>) {
+        self.backlog.add(tickets.into_iter().filter_map(|ticket| {
+            let open = self.open.get_mut(&ticket)?;
+            let query = Query {
+                bytes: std::mem::take(&mut open.query),
+                deadline: open.wanted.deadline,
+            };
+            Some(StreamedQuery {
+                ticket,
+                query,
+                expiry: open.expiry,
+            })
+        }));
     }
 
     fn answer(&mut self, ticket: Ticket, answered: Answered, outbox: &mut Outbox) {
@@ -146,22 +135,37 @@ impl QueryStream {
         for ticket in late {
             self.answer(ticket, Err(deadline::expired()), outbox);
         }
-        // Workers that block for good must not make this grow.
-        self.ready.retain(|ticket| self.open.contains_key(ticket));
+        self.backlog.drop_expired(now);
         let next = self.open.values().filter_map(|query| query.expiry).min();
         self.timer = next.map(|expiry| Box::pin(sleep_until(expiry)));
+    }
+
+    /// Begins, renews or ends the gathering of answers, with its timer.
+    fn gather(&mut self, context: &mut Context<'_>, has_new_queries: bool) {
+        (self.gathering).take_if(|timer| timer.as_mut().poll(context).is_ready());
+        let expects_answers = has_new_queries || self.gathering.is_some();
+        if !self.backlog.gather(expects_answers) {
+            self.gathering = None;
+        } else if self.gathering.is_none() {
+            let timer = self.gathering.insert(Box::pin(sleep(GATHERING)));
+            if timer.as_mut().poll(context).is_ready() {
+                context.waker().wake_by_ref();
+            }
+        }
     }
 
     /// Moves every query on as far as it can. Is ready once one has got its outcome.
     fn poll_queries(&mut self, context: &mut Context<'_>, outbox: &mut Outbox) -> Poll<()> {
         let before = self.open.len();
+        let mut has_new_queries = false;
         while let Poll::Ready(Some(wait)) = self.index_waits.poll_next_unpin(context) {
+            has_new_queries = true;
             self.end_index_wait(wait, outbox);
         }
+        self.gather(context, has_new_queries);
         while !outbox.is_crowded()
-            && let Poll::Ready(Some((ticket, answered))) = self.answers.poll_recv(context)
+            && let Poll::Ready((ticket, answered)) = self.backlog.poll_answer(context)
         {
-            self.running -= 1;
             self.answer(ticket, answered, outbox);
         }
         while let Some(timer) = &mut self.timer
@@ -169,7 +173,7 @@ impl QueryStream {
         {
             self.expire(outbox);
         }
-        self.run_ready();
+        self.shared.machine.queries.serve(&self.backlog);
         match self.open.len() < before {
             true => Poll::Ready(()),
             false => Poll::Pending,

@@ -185,6 +185,14 @@ impl<V> MemoryViews<V> {
         None
     }
 
+    /// Whether a [`request`](Self::request) for entry `index` would get this view at once.
+    #[cfg(feature = "grpc")]
+    pub(crate) fn is_current(&self, index: LogIndex, view: &Applied<V>) -> bool {
+        let readers = self.readers();
+        let is_same = |newest: &View<V>| std::ptr::eq(&*newest.applied, view);
+        !readers.closed && readers.at_least(index).is_some_and(is_same)
+    }
+
     /// Whether a reader waits. One that has just come may be missed.
     #[inline]
     pub(crate) fn is_wanted(&self) -> bool {

@@ -291,6 +291,16 @@ impl<S: StateMachine> StateView<S> {
         answer
     }
 
+    /// Whether the holder of this view may use it for a new read, since no later view is due or was handed out.
+    #[cfg(feature = "grpc")]
+    pub(crate) fn is_current(&self, view: &Applied<S::View>) -> bool {
+        let wanted = self.index();
+        match &self.readers {
+            Readers::Memory(views) => views.is_current(wanted, view),
+            Readers::Store(views, _) => view.id.index >= wanted && views.is_shared(view),
+        }
+    }
+
     /// Returns the view, or has it sent to `reader`.
     fn request(
         &self,

@@ -87,6 +87,12 @@ impl<T> StoreViews<T> {
         reader.join(&mut readers.waiting);
     }
 
+    /// Whether this is the view that readers share.
+    #[cfg(feature = "grpc")]
+    pub(crate) fn is_shared(&self, view: &T) -> bool {
+        std::ptr::eq(lock(&self.readers).shared.as_ptr(), view)
+    }
+
     /// Gives each waiting reader a view that `open` returns.
     pub(crate) fn serve(&self, open: impl Fn() -> Opened<T>) {
         let mut readers = lock(&self.readers);

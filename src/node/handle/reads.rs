@@ -119,6 +119,11 @@ impl<S> RaftNode<S> {
         opened.map_err(|why| ReadError::Failed(why.to_string()))
     }
 
+    /// Whether the holder of `view` may use it in place of one that it would [open](Self::open_view) now.
+    pub(crate) fn is_current(&self, view: &AnyView) -> bool {
+        self.shared().view.is_current(view)
+    }
+
     /// As [`RaftNode::applied_within`].
     pub(crate) async fn untyped_within(&self, timeout: Duration) -> Option<Arc<Applied<AnyView>>> {
         within(timeout, self.shared().applied_untyped()).await?.ok()

@@ -34,8 +34,12 @@ impl AnyView {
     }
 
     pub(crate) fn typed<V: 'static>(&self) -> &V {
-        let applied = self.0.downcast_ref::<Applied<V>>();
-        &applied.expect("a node has one type of view").view
+        &self.applied::<V>().view
+    }
+
+    fn applied<V: 'static>(&self) -> &Applied<V> {
+        let applied = self.0.downcast_ref();
+        applied.expect("a node has one type of view")
     }
 }
 
@@ -51,6 +55,8 @@ pub(crate) trait DynView: Any + Send + Sync {
     fn count_sessions(&self) -> usize;
     #[cfg(feature = "grpc")]
     fn applied_async(&self) -> BoxFuture<'_, Opened<Applied<AnyView>>>;
+    #[cfg(feature = "grpc")]
+    fn is_current(&self, view: &AnyView) -> bool;
     /// The number of records in a section of `view`.
     #[cfg(feature = "grpc")]
     fn count_section(&self, view: &AnyView, section: &str) -> u64;
@@ -91,6 +97,11 @@ impl<S: StateMachine> DynView for StateView<S> {
     #[cfg(feature = "grpc")]
     fn applied_async(&self) -> BoxFuture<'_, Opened<Applied<AnyView>>> {
         Box::pin(async { StateView::applied_async(self).await.map(AnyView::of) })
+    }
+
+    #[cfg(feature = "grpc")]
+    fn is_current(&self, view: &AnyView) -> bool {
+        StateView::is_current(self, view.applied())
     }
 
     #[cfg(feature = "grpc")]
