@@ -15,6 +15,7 @@ use conveyor_raft::proto::{
 use conveyor_raft::testing::TestCluster;
 use conveyor_raft::{RaftNode, StateMachine};
 use prost::Message;
+use tokio::runtime::Runtime;
 use tokio::task::JoinSet;
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::Streaming;
@@ -412,16 +413,38 @@ async fn few_answers_are_made_for_a_caller_that_does_not_read() {
     until("the stream ends", || open_streams(&node) == 0).await;
 }
 
-/// Sends 500 small queries, and behind them so many that block.
-async fn answer_before_blocking(blocking: u64) {
-    let cluster = TestCluster::start(1, |_| Count::default()).await;
-    let node = cluster.leader().await;
-    // With a single thread for queries, no other worker can pass on the answers.
+/// An edge whose runtime has a single thread for queries.
+async fn served_by_one_worker(node: RaftNode<Count>) -> (Served, Runtime) {
     let mut builder = tokio::runtime::Builder::new_multi_thread();
     builder.worker_threads(1).max_blocking_threads(1);
     let runtime = builder.enable_all().build().expect("a runtime");
-    let serving = runtime.spawn(Served::start::<true>(node, |_| {}));
-    let served = serving.await.expect("no panic");
+    let serving = runtime.spawn(Served::start(node, |_| {}));
+    (serving.await.expect("no panic"), runtime)
+}
+
+#[tokio::test]
+async fn a_worker_keeps_no_view_from_before_a_command() {
+    let cluster = TestCluster::start(1, |_| Count::default()).await;
+    let node = cluster.leader().await;
+    let (served, runtime) = served_by_one_worker(node.clone()).await;
+    let mut service = MachineStreamsClient::new(channel(&served).await);
+    let mut message = queries(2, "count", |item| item.timeout_ms = 60_000);
+    message.items[0].query = "block".into();
+    let response = service.read(tokio_stream::once(message)).await;
+    until("the first query blocks", || served.begun() == 1).await;
+    node.propose(vec![1]).await.expect("applied");
+    served.release();
+    let outcomes = outcomes(response.expect("accepted").into_inner()).await;
+    assert_eq!(outcomes[0].data(), 0_u64.to_le_bytes());
+    assert_eq!(outcomes[1].data(), 1_u64.to_le_bytes());
+    drop(served);
+    runtime.shutdown_background();
+}
+
+/// Sends 500 small queries, and behind them so many that block. No other worker can pass on the answers.
+async fn answer_before_blocking(blocking: u64) {
+    let cluster = TestCluster::start(1, |_| Count::default()).await;
+    let (served, runtime) = served_by_one_worker(cluster.leader().await).await;
     let mut service = MachineStreamsClient::new(channel(&served).await);
     let message = queries(500 + blocking, "count", |item| {
         item.timeout_ms = 60_000;

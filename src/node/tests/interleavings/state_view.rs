@@ -135,6 +135,21 @@ fn assert_current(applied: &Applied<Count>, answered: LogIndex) {
     assert!(applied.id.index >= answered, "an old state");
 }
 
+#[cfg(feature = "grpc")]
+#[test]
+fn a_held_view_is_not_current_while_the_applier_waits_for_it_or_after_a_command() {
+    check(|| {
+        let state = state();
+        let held = state.applied().expect("no panic");
+        assert!(state.is_current(&held));
+        let withdrawal = withdraw(&state, || assert!(!state.is_current(&held)));
+        assert_eq!(withdrawal, Withdrawal::Held);
+        assert!(state.is_current(&held), "the wait was in vain");
+        apply(&state, 1..=1);
+        assert!(!state.is_current(&held));
+    });
+}
+
 #[test]
 fn a_held_view_never_changes_and_blocks_no_command() {
     check(|| {
