@@ -163,7 +163,7 @@ fn scripts_of_bugs_that_were_found_break_no_invariant() {
         let path = file.expect("a file").path();
         let text = std::fs::read_to_string(&path).expect("readable");
         let plan: Plan = text.parse().expect("a script");
-        // The quick tier runs the scripts with few commands. CI runs all of them.
+        // The quick tier runs only the scripts with few commands.
         if plan.rates.proposals.start < by_tier(50_000, 0) {
             continue;
         }
