@@ -405,10 +405,17 @@ async fn few_answers_are_made_for_a_caller_that_does_not_read() {
     let unread = service.read(tokio_stream::once(message)).await;
     let unread = unread.expect("accepted");
     let is_resting = || node.in_use()().contains(&("queries", 0));
-    until("the workers rest", || served.begun() >= 16 && is_resting()).await;
     let other = client([served.endpoint()], TIMEOUT);
-    assert_eq!(count(&other, Linearizable).await.expect("read"), 0);
-    assert!(served.begun() <= 16 + 64 + 8, "{}", served.begun());
+    // How many answers are made before the connection is full depends on how many workers have started by then.
+    loop {
+        until("the workers rest", || served.begun() > 0 && is_resting()).await;
+        let begun = served.begun();
+        assert!(begun <= 16 + 64 + 8, "{begun}");
+        assert_eq!(count(&other, Linearizable).await.expect("read"), 0);
+        if served.begun() == begun {
+            break;
+        }
+    }
     drop(unread);
     until("the stream ends", || open_streams(&node) == 0).await;
 }
