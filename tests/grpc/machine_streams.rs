@@ -13,7 +13,7 @@ use conveyor_raft::proto::{
     ReadItems, ReadOptions, ReplicaFailed, SessionRefused, SubmitItem, SubmitItems,
 };
 use conveyor_raft::testing::TestCluster;
-use conveyor_raft::{RaftNode, StateMachine};
+use conveyor_raft::{RaftConfig, RaftNode, StateMachine};
 use prost::Message;
 use tokio::runtime::Runtime;
 use tokio::task::JoinSet;
@@ -22,7 +22,7 @@ use tonic::Streaming;
 use tonic::transport::Channel;
 
 use crate::common::breaking_proxy::Cutting;
-use crate::common::clusters::until;
+use crate::common::clusters::{self, patient, until};
 use crate::common::counters::counters;
 use crate::common::own_process::in_own_process;
 use crate::support::counting::{Count, LARGE, Served, TIMEOUT, add, client, count, spawn};
@@ -304,7 +304,9 @@ fn queries(count: u64, query: &str, change: impl Fn(&mut ReadItem)) -> ReadItems
 
 #[tokio::test]
 async fn other_clients_get_the_routers_order_and_the_checks_of_a_unary_call() {
-    let cluster = TestCluster::start(3, |_| Count::default()).await;
+    // An election could fail the commands that have no session.
+    let builder = |config: RaftConfig| clusters::builder(patient(config.node_id));
+    let cluster = TestCluster::start_with(3, builder, |_| Count::default()).await;
     let follower = cluster.node(cluster.leader().await.id() % 3 + 1);
     until("it knows the leader", || follower.leader_id().is_some()).await;
     let served = Served::start::<true>(follower.clone(), |_| {}).await;
@@ -404,13 +406,16 @@ async fn few_answers_are_made_for_a_caller_that_does_not_read() {
     let message = queries(1000, "large", |item| item.timeout_ms = 60_000);
     let unread = service.read(tokio_stream::once(message)).await;
     let unread = unread.expect("accepted");
-    let is_resting = || node.in_use()().contains(&("queries", 0));
+    let is_resting = || {
+        let begun = served.begun();
+        assert!(begun <= 16 + 64 + 8, "{begun} answers");
+        begun > 0 && node.in_use()().contains(&("queries", 0))
+    };
     let other = client([served.endpoint()], TIMEOUT);
     // How many answers are made before the connection is full depends on how many workers have started by then.
     loop {
-        until("the workers rest", || served.begun() > 0 && is_resting()).await;
+        until("the workers rest", is_resting).await;
         let begun = served.begun();
-        assert!(begun <= 16 + 64 + 8, "{begun}");
         assert_eq!(count(&other, Linearizable).await.expect("read"), 0);
         if served.begun() == begun {
             break;

@@ -94,6 +94,57 @@ async fn readers_of_a_busy_store_get_whole_transactions_with_their_index() {
     assert_eq!(disks.with(1, |disk| disk.open_views()), 0);
 }
 
+/// One worker answers all queries of the stream, and the second one waits for a command.
+#[cfg(feature = "grpc")]
+#[tokio::test]
+async fn a_streamed_query_gets_no_view_from_before_a_command_and_leaves_none_open() {
+    use conveyor_raft::grpc::{EdgeBuilder, EdgeOptions, EdgeSecurity, Role, connect};
+    use conveyor_raft::proto::machine_streams_client::MachineStreamsClient;
+    use conveyor_raft::proto::{ReadItem, ReadItems};
+
+    let (cluster, disks) = start::<false>(1).await;
+    let (node, handle) = (cluster.leader().await, tokio::runtime::Handle::current());
+    let writer = node.clone();
+    let answer = move |view: &crate::toy_store::View, query: &[u8]| {
+        if query == b"write" {
+            let written = handle.block_on(writer.propose_with("a".into(), PATIENT));
+            written.expect("applied");
+        }
+        Ok(format!("{:?}", view.notes).into_bytes())
+    };
+    let mut builder = tokio::runtime::Builder::new_multi_thread();
+    builder.worker_threads(1).max_blocking_threads(1);
+    let runtime = builder.enable_all().build().expect("a runtime");
+    let serving = runtime.spawn(async move {
+        let listener = tokio::net::TcpListener::bind("127.0.0.1:0").await;
+        let options = EdgeOptions::new(EdgeSecurity::PlainLoopback { role: Role::Reader });
+        let empty = || Ok(Disks::default().opener::<false>()(1));
+        EdgeBuilder::new(options).serve_machine(node, listener.expect("a port"), empty, answer)
+    });
+    let edge = serving.await.expect("no panic").expect("it serves");
+
+    let mut message = ReadItems::default();
+    for query in ["read", "write", "read"] {
+        let mut item = ReadItem::default();
+        item.query = query.into();
+        item.timeout_ms = 60_000;
+        message.items.push(item);
+    }
+    let channel = connect(&format!("http://{}", edge.address()), None).await;
+    let mut service = MachineStreamsClient::new(channel.expect("a channel"));
+    let response = service.read(tokio_stream::once(message)).await;
+    let (mut stream, mut seen) = (response.expect("accepted").into_inner(), Vec::new());
+    while let Some(message) = stream.message().await.expect("the stream ends well") {
+        let answers = message.outcomes.iter().map(|outcome| outcome.data());
+        seen.extend(answers.map(|answer| String::from_utf8_lossy(answer).into_owned()));
+    }
+    assert_eq!(seen, ["[]", "[]", r#"["a"]"#]);
+    let is_closed = || disks.with(1, |disk| disk.open_views()) == 0;
+    until("the worker closes its view", is_closed).await;
+    drop(edge);
+    runtime.shutdown_background();
+}
+
 #[tokio::test]
 async fn a_view_that_cannot_be_opened_fails_only_its_read() {
     let (cluster, disks) = start::<true>(1).await;

@@ -292,6 +292,18 @@ mod tests {
     }
 
     #[test]
+    fn only_few_large_outcomes_are_sent_at_a_time() {
+        let mut outbox = Outbox::default();
+        for _ in 0..16 {
+            assert!(outbox.has_room() && !outbox.is_crowded());
+            outbox.push_large(|_| false);
+        }
+        assert!(!outbox.has_room() && outbox.is_crowded());
+        outbox.take_message();
+        assert!(outbox.has_room() && !outbox.is_crowded());
+    }
+
+    #[test]
     fn large_outcomes_alternate_and_let_small_ones_pass() {
         let mut outbox = Outbox::default();
         for id in [1, 2] {
