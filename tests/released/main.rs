@@ -24,8 +24,11 @@ mod r007c756;
 mod r6d8aa05;
 #[path = "706efe1/mod.rs"]
 mod r706efe1;
+#[path = "981c330/mod.rs"]
+mod r981c330;
 #[path = "9a610d3/mod.rs"]
 mod r9a610d3;
+mod service;
 mod store;
 mod told;
 #[allow(dead_code, reason = "a program of its own, run by `make`")]

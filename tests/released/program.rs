@@ -133,6 +133,7 @@ fn settings_are_taken_as_released() {
     let fill = &str::to_owned;
     fs::copy(promised("settings.toml"), site.path("every.toml")).expect("copied");
     fs::copy(promised("secret.toml"), site.path("secret.toml")).expect("copied");
+    fs::copy(promised("units.toml"), site.path("units.toml")).expect("copied");
     follow(
         &promised("settings.txt"),
         site.dir.path(),

@@ -32,7 +32,7 @@ pub(crate) fn promised(name: &str) -> PathBuf {
 
 /// The oldest first.
 const RELEASES: &[&str] = &[
-    "a817cce", "c6da588", "9a610d3", "007c756", "6d8aa05", "706efe1", "ae951b5",
+    "a817cce", "c6da588", "9a610d3", "007c756", "6d8aa05", "706efe1", "ae951b5", "981c330",
 ];
 
 /// The directory of a release.
