@@ -2,6 +2,7 @@
 
 use std::fs::File;
 use std::io::{self, BufReader, Read, Seek, SeekFrom};
+use std::os::unix::fs::FileExt;
 use std::path::Path;
 
 use super::compression::{BUFFER, BackupLimits, Compression, decompress, unwrap};
@@ -74,12 +75,22 @@ pub(super) fn verify_for(
     let verified = with_second_pass(|_| {
         file.seek(SeekFrom::Start(0))?;
         // Freed memory must not count as used.
-        heap::trim();
+        if heap::may_trim(state_bytes(file)) {
+            heap::trim();
+        }
         let mut input = BufReader::with_capacity(BUFFER, job.watched(file));
         verify_into(&mut input, machine, limits)
     });
     // A cancelled job looks like a file that ends too early.
     job.go_on().and(verified)
+}
+
+/// The bytes of a file's state without compression; 0 if its head is damaged, which the verification reports.
+fn state_bytes(file: &File) -> u64 {
+    let mut head = [0; HEAD_LEN];
+    let read = file.read_exact_at(&mut head, 0).ok();
+    let head = read.and_then(|()| Head::open(&head).ok());
+    head.map_or(0, |head| head.body().state_len)
 }
 
 /// Restores a backup into `machine`, which is new.

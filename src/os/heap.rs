@@ -5,6 +5,31 @@
 
 #![allow(unsafe_code)]
 
+use std::sync::atomic::{AtomicBool, Ordering};
+
+/// A state is large if it is encoded in at least this many bytes.
+const LARGE_STATE: u64 = 16 << 20;
+/// It must also be one part in this many of the heap. Two copies in memory can take 20 times their encoding.
+const STATE_DIVISOR: u64 = 32;
+
+static IS_OWN: AtomicBool = AtomicBool::new(false);
+
+/// Declares that the process has no host, whose threads a trim would hold up. Its nodes then trim with any state.
+#[cfg(feature = "server")]
+pub fn own_heap() {
+    IS_OWN.store(true, Ordering::Relaxed);
+}
+
+/// Whether a node may trim for a state that is encoded in `state_bytes`. A trim covers the whole heap, so a host has to
+/// bear it only if much of that heap is the node's.
+pub(crate) fn may_trim(state_bytes: u64) -> bool {
+    IS_OWN.load(Ordering::Relaxed) || is_large(state_bytes, resident_bytes)
+}
+
+fn is_large(state_bytes: u64, resident: impl FnOnce() -> Option<u64>) -> bool {
+    state_bytes >= LARGE_STATE && state_bytes >= resident().unwrap_or(0) / STATE_DIVISOR
+}
+
 /// Whether [`trim`] does anything on this system.
 pub(crate) const CAN_TRIM: bool = cfg!(all(target_os = "linux", target_env = "gnu"));
 
@@ -28,4 +53,12 @@ pub(crate) fn resident_bytes() -> Option<u64> {
     let resident = pages.next()?.ok()?;
     let shared = pages.next()?.ok()?;
     Some(resident.saturating_sub(shared) * rustix::param::page_size() as u64)
+}
+
+#[cfg(test)]
+#[test]
+fn a_state_is_large_by_itself_and_beside_the_heap_of_its_host() {
+    let large = |state: u64, heap: u64| is_large(state << 20, || Some(heap << 20));
+    assert!(large(16, 512) && large(100, 2048));
+    assert!(!large(15, 20) && !large(20, 2048));
 }

@@ -276,7 +276,7 @@ async fn a_state_that_borrows_strings_is_read_back_installed_and_loaded() {
 
 #[cfg(all(target_os = "linux", target_env = "gnu"))]
 #[tokio::test]
-async fn freed_memory_goes_back_to_the_system() {
+async fn freed_memory_goes_back_to_the_system_only_if_the_state_is_large() {
     if !crate::common::own_process::in_own_process() {
         return;
     }
@@ -286,14 +286,23 @@ async fn freed_memory_goes_back_to_the_system() {
         let kib = rest.split_whitespace().next().expect("a number");
         kib.parse::<u64>().expect("a number") >> 10
     };
-    let _cluster = TestCluster::start(1, |_| empty::<u8>()).await;
+    let cluster = TestCluster::start(1, |_| empty::<String>()).await;
     // The blocks that stay keep the allocator from shrinking its heap.
-    let blocks: Vec<_> = (0..2048).map(|_| vec![1_u8; 64 << 10]).collect();
+    let blocks: Vec<_> = (0..4096).map(|_| vec![1_u8; 64 << 10]).collect();
     let before = resident_mib();
     let kept: Vec<_> = blocks.into_iter().step_by(32).collect();
-    let growth = vec![1_u8; 40 << 20];
+    // A node looks at the memory ten times a second.
+    tokio::time::sleep(Duration::from_millis(500)).await;
+    assert!(resident_mib() > before - 40, "a small state trims nothing");
+
+    for _ in 0..40 {
+        let text = "x".repeat(512 << 10);
+        cluster.propose(text).await.expect("applied");
+    }
+    let leader = cluster.leader().await;
+    leader.take_snapshot(TIMEOUT).await.expect("taken");
     until("a trim", || resident_mib() < before - 40).await;
-    std::hint::black_box((kept, growth));
+    std::hint::black_box(kept);
 }
 
 fn no_tail() -> SnapshotOptions {

@@ -92,6 +92,7 @@ enum Command {
 }
 
 fn main() -> ExitCode {
+    conveyor_raft::server::program::own_heap();
     let matches = Cli::command().get_matches();
     let cli = Cli::from_arg_matches(&matches).unwrap_or_else(|error| error.exit());
     process::run(&matches, run(cli, &matches))

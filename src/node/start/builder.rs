@@ -481,8 +481,10 @@ fn launch<M: Medium, N: RaftNetwork>(
     let (jobs, queue) = mpsc::channel();
     start_applier(Arc::clone(&shared), new_applier, queue).map_err(StartError::Thread)?;
     let folder = SnapshotFolder::new(log.files());
+    let snapshot_bytes = restored.stored.map_or(0, |stored| stored.sum.len);
     let (snapshot_jobs, snapshotters) =
-        start_snapshotters(&folder, &builder.snapshots, &shared).map_err(StartError::Thread)?;
+        start_snapshotters(&folder, &builder.snapshots, snapshot_bytes, &shared)
+            .map_err(StartError::Thread)?;
     let runtime = network.runtime().filter(|_| !builder.separate_driver);
     let settings = Settings {
         lease_drift_ppm: builder.lease_drift_ppm,

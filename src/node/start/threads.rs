@@ -2,14 +2,14 @@
 
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::mpsc::{self, RecvTimeoutError};
 use std::thread::JoinHandle;
 use std::time::{Duration, Instant};
 
 use super::trimming;
 use crate::node::apply::applier::{ApplyJob, NewApplier};
-use crate::node::apply::snapshotter::{SnapshotJob, Snapshotter};
+use crate::node::apply::snapshotter::{SnapshotEvent, SnapshotJob, Snapshotter};
 use crate::node::context::NodeContext;
 use crate::node::driver::SnapshotSink;
 use crate::node::inbox::Request;
@@ -73,25 +73,33 @@ pub(crate) struct Snapshotters {
 }
 
 /// Starts two threads, so that a peer that waits for a chunk does not wait until a whole state is written.
+/// `snapshot_bytes` is the size of the snapshot that the node has started from.
 pub(super) fn start_snapshotters<F: Files>(
     folder: &SnapshotFolder<F>,
     options: &SnapshotOptions,
+    snapshot_bytes: u64,
     shared: &Arc<NodeContext>,
 ) -> std::io::Result<(SnapshotSink, Snapshotters)> {
     let stop = Arc::new(AtomicBool::new(false));
+    let state_bytes = Arc::new(AtomicU64::new(snapshot_bytes));
     let mut threads = Vec::new();
     let mut start = |what: &str, pace: Box<Pace>, trims: bool| {
         let (jobs, queue) = mpsc::channel();
         let shared = Arc::clone(shared);
+        let state_bytes = Arc::clone(&state_bytes);
         let mut snapshotter =
             Snapshotter::new(folder.clone(), pace).reading_back(shared.serde_checks.read_back);
         let name = format!("raft-{}-{what}", shared.me.node);
         let run = move || {
             let _cluster = shared.labels().span().entered();
-            while let Some(job) = next_job(&queue, trims) {
+            while let Some(job) = next_job(&queue, trims.then_some(&*state_bytes)) {
                 snapshotter.push(job);
                 while !snapshotter.is_idle() {
                     if let Some(Some(event)) = or_fail(&shared, || snapshotter.step()) {
+                        // A store on disk is not on the heap.
+                        if let Some(bytes) = new_size(&event).filter(|_| !shared.machine.on_disk) {
+                            state_bytes.store(bytes, Ordering::Relaxed);
+                        }
                         shared.inbox.enqueue(|queues| queues.snapshots.push(event));
                     }
                 }
@@ -115,13 +123,26 @@ pub(super) fn start_snapshotters<F: Files>(
     Ok((sink, Snapshotters { threads, stop }))
 }
 
-/// Waits for a job, until the driver is gone. A thread that `trims` returns freed memory meanwhile.
-fn next_job(queue: &mpsc::Receiver<SnapshotJob>, trims: bool) -> Option<SnapshotJob> {
-    if !trims {
-        return queue.recv().ok();
+/// The size of the snapshot that an event reports as written or received.
+fn new_size(event: &SnapshotEvent) -> Option<u64> {
+    match event {
+        SnapshotEvent::Written(Ok(stored)) | SnapshotEvent::Received { stored, .. } => {
+            Some(stored.sum.len)
+        }
+        _ => None,
     }
+}
+
+/// Waits for a job, until the driver is gone. The thread that is given `state_bytes` returns freed memory meanwhile.
+fn next_job(
+    queue: &mpsc::Receiver<SnapshotJob>,
+    state_bytes: Option<&AtomicU64>,
+) -> Option<SnapshotJob> {
+    let Some(state_bytes) = state_bytes else {
+        return queue.recv().ok();
+    };
     loop {
-        trimming::trim_if_due();
+        trimming::trim_if_due(state_bytes.load(Ordering::Relaxed));
         match queue.recv_timeout(trimming::INTERVAL) {
             Err(RecvTimeoutError::Timeout) => {}
             received => return received.ok(),

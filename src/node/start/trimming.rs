@@ -22,8 +22,11 @@ const REST_FACTOR: u32 = 50;
 /// All nodes of a process share its heap.
 static SCHEDULE: Mutex<Schedule> = Mutex::new(Schedule::new());
 
-/// Trims the heap if that is due.
-pub(super) fn trim_if_due() {
+/// Trims the heap if that is due, and if a node whose newest snapshot has `state_bytes` may do so.
+pub(super) fn trim_if_due(state_bytes: u64) {
+    if !heap::may_trim(state_bytes) {
+        return;
+    }
     // If it is locked, another node is doing this.
     let Ok(mut schedule) = SCHEDULE.try_lock() else {
         return;
