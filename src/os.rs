@@ -4,6 +4,9 @@
 //! from the kernel. Syncs need no form of their own, since the standard library uses `F_FULLFSYNC` where that exists.
 
 pub(crate) mod heap;
+pub(crate) mod lease;
+pub(crate) mod removal;
+pub(crate) mod steps;
 
 use std::fs::{File, Metadata};
 use std::io;
@@ -17,6 +20,10 @@ use rustix::time::{ClockId, Timespec, clock_gettime};
 /// Whether the portable form is in use. To test it on Linux, build with the variable `CONVEYOR_PORTABLE` set.
 pub(crate) const PORTABLE: bool =
     !cfg!(target_os = "linux") || option_env!("CONVEYOR_PORTABLE").is_some();
+
+/// Magic numbers that [`file_system`] returns.
+pub(crate) const EXT4: u64 = 0xef53;
+pub(crate) const XFS: u64 = 0x5846_5342;
 
 /// Evaluates the Linux form, which other systems do not compile, or the portable one.
 macro_rules! either {

@@ -466,6 +466,36 @@ fn pinned_bytes_do_not_change_when_their_segment_is_recycled() {
 
 /// A node must not acknowledge commands in a directory that has been deleted.
 #[test]
+fn a_segment_with_another_name_or_a_reader_is_not_reused() {
+    let dir = tempfile::tempdir_in(env!("CARGO_TARGET_TMPDIR")).expect("a folder");
+    let mut node = open(dir.path());
+    let batch = vec![command(50_000, 1); 20];
+    let fill = |node: &mut Node, mebibytes| {
+        for _ in 0..mebibytes {
+            let id = node.append(1, &batch);
+            node.wait(id);
+        }
+    };
+    fill(&mut node, 28);
+    let segment = |number: u64| dir.path().join(format!("seg-{number:016x}.wal"));
+    let link = dir.path().join("link");
+    std::fs::hard_link(segment(1), &link).expect("linked");
+    let reader = std::fs::File::open(segment(2)).expect("opened");
+    let before = [1, 2].map(|number| std::fs::read(segment(number)).expect("read"));
+
+    node.log.compact(node.log.last()).expect("compacted");
+    fill(&mut node, 28);
+    assert!(!segment(1).exists() && !segment(2).exists());
+    assert!(std::fs::read(link).expect("read") == before[0]);
+    // Only Linux tells of readers.
+    if cfg!(target_os = "linux") && option_env!("CONVEYOR_PORTABLE").is_none() {
+        let mut after = Vec::new();
+        std::io::Read::read_to_end(&mut &reader, &mut after).expect("read");
+        assert!(after == before[1]);
+    }
+}
+
+#[test]
 fn a_log_fails_once_its_directory_or_an_open_file_is_gone() {
     use std::fs::{remove_dir_all, remove_file, rename};
     for case in 0..6 {

@@ -1,12 +1,14 @@
 //! Files that are still being written. A lock tells them from those that a crashed process left behind.
 
-use std::fs::{self, File, OpenOptions};
-use std::io;
+use std::fs::{File, OpenOptions};
+use std::io::{self, Write};
 use std::os::unix::fs::{MetadataExt, OpenOptionsExt};
 use std::path::{Path, PathBuf};
 
 use rustix::fs::{FlockOperation, flock};
 
+use crate::os::removal::{Unlinked, unlink};
+use crate::os::steps::SyncSteps;
 use crate::wal::leads_to;
 
 pub(super) const PARTIAL: &str = ".partial";
@@ -23,7 +25,11 @@ pub(super) fn remove_unlocked(path: &Path) -> io::Result<()> {
     match flock(&file, FlockOperation::NonBlockingLockExclusive) {
         // Another node may have removed it before it was locked, and now write a new one of this name.
         Ok(()) if !leads_to(path, &file)? => Ok(()),
-        Ok(()) => fs::remove_file(path),
+        Ok(()) => {
+            let unlinked = unlink(path);
+            drop(file);
+            unlinked.map(drop)
+        }
         Err(error) => {
             tracing::info!(path = %path.display(), %error, "left an incomplete backup that is in use");
             Ok(())
@@ -62,11 +68,66 @@ pub(super) fn create_locked(path: &Path) -> io::Result<File> {
 pub(super) struct Partial {
     pub(super) file: File,
     pub(super) path: PathBuf,
+    /// The name must go while `file` holds the lock, and the blocks only after `file` is closed. So this comes last.
+    unlinked: Option<Unlinked>,
+}
+
+impl Partial {
+    pub(super) fn new(file: File, path: PathBuf) -> Self {
+        Self {
+            file,
+            path,
+            unlinked: None,
+        }
+    }
 }
 
 impl Drop for Partial {
     fn drop(&mut self) {
         // If this fails, the next open of the directory removes the file.
-        let _ = fs::remove_file(&self.path);
+        self.unlinked = unlink(&self.path).ok();
     }
+}
+
+/// Appends to a file, and syncs it in steps. After a failed sync, every write and flush fails.
+pub(super) struct SteppedWriter<'a> {
+    file: &'a File,
+    steps: SyncSteps,
+}
+
+impl<'a> SteppedWriter<'a> {
+    pub(super) fn new(file: &'a File) -> Self {
+        let steps = SyncSteps::timed();
+        Self { file, steps }
+    }
+}
+
+impl Write for SteppedWriter<'_> {
+    fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
+        self.steps.check()?;
+        let written = self.file.write(bytes)?;
+        self.steps.wrote(written, || self.file.sync_data())?;
+        Ok(written)
+    }
+
+    fn flush(&mut self) -> io::Result<()> {
+        self.steps.check()
+    }
+}
+
+#[cfg(all(test, target_os = "linux"))]
+#[test]
+fn a_writer_that_ignores_a_failed_sync_cannot_finish_the_file() {
+    use crate::os::steps::MIN_STEP;
+
+    // This device takes every write, and refuses every sync.
+    let file = File::options().write(true).open("/dev/null");
+    let file = file.expect("opened");
+    let mut writer = SteppedWriter::new(&file);
+    let half = vec![0; MIN_STEP as usize / 2];
+    writer.write_all(&half).expect("less than a step");
+    writer.flush().expect("nothing was synced");
+    writer.write_all(&half).expect_err("the sync fails");
+    writer.write_all(b"more").expect_err("that is final");
+    writer.flush().expect_err("that is final");
 }

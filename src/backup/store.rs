@@ -19,6 +19,7 @@ use super::partial::{PACKING, PARTIAL, remove_unlocked};
 use super::uploads::{Upload, Uploads};
 use super::verify::{Verified, verify_for};
 use crate::node::untyped::machine::DynMachine;
+use crate::os::removal::unlink;
 use crate::state_machine::StateMachine;
 
 pub(super) const SUFFIX: &str = ".snapshot";
@@ -182,7 +183,7 @@ impl BackupStore {
     pub fn delete(&self, id: &BackupId) -> Result<(), BackupError> {
         let path = self.path(id, SUFFIX);
         let kept = self.uploads.forget(id);
-        match fs::remove_file(&path) {
+        match unlink(&path).map(drop) {
             Ok(()) => {
                 // If a power failure undoes this, the backup can be deleted again.
                 let _ = self.sync_dir();

@@ -15,7 +15,7 @@ use super::error::BackupError;
 use super::id::BackupId;
 use super::job::Job;
 use super::listing::Listed;
-use super::partial::Partial;
+use super::partial::{Partial, SteppedWriter};
 use super::verify::invalid;
 use crate::concurrency::lock;
 
@@ -93,6 +93,7 @@ impl Arrived {
     /// Receives the rest of the announced file.
     pub(super) fn take(&mut self, input: &mut dyn Read, job: &Job) -> io::Result<()> {
         let mut buffer = vec![0; BUFFER];
+        let mut out = SteppedWriter::new(&self.partial.file);
         loop {
             let got = input.read(&mut buffer)?;
             let piece = buffer.get(..got).unwrap_or_default();
@@ -102,7 +103,7 @@ impl Arrived {
             if self.len + got as u64 > self.expected.len {
                 return Err(invalid("it is longer than announced"));
             }
-            (&self.partial.file).write_all(piece)?;
+            out.write_all(piece)?;
             self.hash.0.update(piece);
             self.len += got as u64;
             job.step(got)?;

@@ -14,7 +14,7 @@ use super::format::{BackupInfo, Body, HEAD_LEN, Head};
 use super::id::BackupId;
 use super::job::Job;
 use super::listing::Listed;
-use super::partial::{PACKING, PARTIAL, Partial, create_locked};
+use super::partial::{PACKING, PARTIAL, Partial, SteppedWriter, create_locked};
 use super::store::{BackupStore, SUFFIX};
 use super::uploads::{Arrived, Sum, UnderWay};
 use super::verify::{Verified, invalid, verify_for};
@@ -183,7 +183,7 @@ impl BackupStore {
         }
         let path = self.path(id, suffix);
         match create_locked(&path) {
-            Ok(file) => Ok(Partial { file, path }),
+            Ok(file) => Ok(Partial::new(file, path)),
             Err(error) => Err(self.explain(id, &path, error)),
         }
     }
@@ -234,6 +234,10 @@ fn body_of(mut file: &File) -> io::Result<&File> {
     Ok(file)
 }
 
+fn buffered(file: &File) -> BufWriter<SteppedWriter<'_>> {
+    BufWriter::with_capacity(BUFFER, SteppedWriter::new(file))
+}
+
 fn write_state(
     mut file: &File,
     state: Box<dyn Frozen>,
@@ -242,7 +246,7 @@ fn write_state(
     mut check: impl FnMut(&mut dyn Read) -> io::Result<BackupInfo>,
 ) -> io::Result<(BackupInfo, Body)> {
     file.write_all(&[0; HEAD_LEN])?;
-    let mut out = Checked::new(BufWriter::with_capacity(BUFFER, file), job);
+    let mut out = Checked::new(buffered(file), job);
     let written = state.write(&mut out).and_then(|()| out.flush());
     // A serializer may hide why the job has ended.
     job.go_on().and(written)?;
@@ -255,7 +259,9 @@ fn write_state(
     };
     let info = with_second_pass(|_| {
         // Freed memory must not count as used.
-        heap::trim();
+        if heap::may_trim(body.state_len) {
+            heap::trim();
+        }
         let written = WithinMemory::new(job.watched(body_of(file)?), Memory::now);
         let mut written = BufReader::with_capacity(BUFFER, written);
         let info = check(&mut written);
@@ -274,7 +280,7 @@ fn pack(
     job: &Job,
 ) -> io::Result<Body> {
     into.write_all(&[0; HEAD_LEN])?;
-    let mut out = Checked::new(BufWriter::with_capacity(BUFFER, into), job);
+    let mut out = Checked::new(buffered(into), job);
     let mut state = BufReader::with_capacity(BUFFER, body_of(from)?);
     compress(how, &mut state, &mut out)?;
     out.flush()?;
@@ -304,7 +310,7 @@ fn pack(
 }
 
 fn copy(mut from: impl Read, file: &File, job: &Job) -> io::Result<()> {
-    let mut out = Checked::new(BufWriter::with_capacity(BUFFER, file), job);
+    let mut out = Checked::new(buffered(file), job);
     io::copy(&mut from, &mut out)?;
     out.flush()?;
     file.sync_all()

@@ -28,6 +28,7 @@ use ring::digest::{Context, SHA256};
 use zerocopy::byteorder::little_endian::{U32, U64, U128};
 use zerocopy::{FromBytes, Immutable, IntoBytes, KnownLayout, Unaligned};
 
+use crate::os::steps::SyncSteps;
 use crate::state_machine::Frozen;
 use crate::types::{ClusterId, Incarnation, LogId, LogIndex, Micros};
 use crate::wal::Files;
@@ -210,7 +211,7 @@ impl SnapshotSum {
 /// Called with the length of each piece written. It may block to limit the rate, or stop the writer by an error.
 pub(crate) type Pace = dyn FnMut(usize) -> io::Result<()> + Send;
 
-/// Writes head and state to the new file `name`. Nothing is synced.
+/// Writes head and state to the new file `name`. A large file is synced in steps, but its end is not synced.
 ///
 /// # Errors
 /// Those of the files, of the state and of `pace`.
@@ -225,6 +226,12 @@ pub(crate) fn write<F: Files>(
         files,
         name,
         pace,
+        // A simulation must not depend on the time that a sync takes.
+        steps: if F::TELLS_ROOM {
+            SyncSteps::timed()
+        } else {
+            SyncSteps::fixed()
+        },
         at: 0,
         whole: Context::new(&SHA256),
         chunk: vec![0; CHUNK_HEAD],
@@ -240,12 +247,13 @@ struct ChunkWriter<'a, F> {
     files: &'a F,
     name: &'a str,
     pace: &'a mut Pace,
+    steps: SyncSteps,
     at: u64,
     whole: Context,
     /// The next chunk, with room for its head.
     chunk: Vec<u8>,
     all: crc32fast::Hasher,
-    /// A write failed, which the state may have ignored.
+    /// A write or a sync failed, which the state may have ignored.
     failed: bool,
 }
 
@@ -255,6 +263,8 @@ impl<F: Files> ChunkWriter<'_, F> {
             return Err(io::Error::other("an earlier write failed"));
         }
         self.files.write(self.name, self.at, bytes)?;
+        let sync = || self.files.sync(self.name);
+        self.steps.wrote(bytes.len(), sync)?;
         self.whole.update(bytes);
         self.at += bytes.len() as u64;
         (self.pace)(bytes.len())?;

@@ -114,7 +114,7 @@ impl<F: Files> SnapshotFolder<F> {
         }
     }
 
-    /// Removes the exports of an earlier process. They were never synced.
+    /// Removes the exports of an earlier process. They may be incomplete.
     pub(crate) fn sweep_exports(&self) -> io::Result<()> {
         let names = self.files.list()?;
         let mut exports = names.iter().filter(|name| name.starts_with(EXPORTED));

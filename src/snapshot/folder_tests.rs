@@ -1,7 +1,9 @@
 use std::io::{Read, Write};
 
 use super::*;
-use crate::wal::{Crash, MemoryDisk};
+use crate::os::steps::MIN_STEP;
+use crate::snapshot::Export;
+use crate::wal::{Crash, MemoryDisk, SyncFault};
 
 struct Text(&'static str);
 
@@ -157,5 +159,63 @@ fn a_snapshot_under_another_name_is_not_used() {
         disk.rename(&name_of(last), &name).expect("renamed");
         let error = chosen(&disk, last, 30).expect_err("refused");
         assert!(error.contains(why), "{error}");
+    }
+}
+
+/// A state of two steps and a half, which ignores the errors of its writes.
+struct Careless;
+
+impl Frozen for Careless {
+    fn write(self: Box<Self>, out: &mut dyn Write) -> io::Result<()> {
+        let piece = vec![b'x'; MIN_STEP as usize / 2];
+        for _ in 0..5 {
+            let _ = out.write_all(&piece);
+        }
+        Ok(())
+    }
+}
+
+fn write_large(disk: &MemoryDisk) -> io::Result<SnapshotSum> {
+    folder(disk).write(
+        &SnapshotHead::default(),
+        Box::new(Careless),
+        &mut |_| Ok(()),
+    )
+}
+
+#[test]
+fn large_snapshots_and_exports_are_synced_in_steps_and_dropped_if_one_fails() {
+    for failing in [Some(0), Some(1), None] {
+        for is_export in [false, true] {
+            let disk = MemoryDisk::new();
+            if let Some(nth) = failing {
+                disk.fail_sync(nth, SyncFault::Keep);
+            }
+            let is_written = if is_export {
+                let file = (&Arc::new(disk.clone()), 1);
+                let head = SnapshotHead::default();
+                Export::of_stream(&head, Box::new(Careless), file, &mut |_| Ok(())).is_ok()
+            } else {
+                write_large(&disk).is_ok()
+            };
+            assert_eq!(is_written, failing.is_none());
+            assert_eq!(disk.syncs(), failing.map_or(2, |nth| nth + 1));
+            assert!(is_written || disk.list().expect("names").is_empty());
+        }
+    }
+}
+
+#[test]
+fn a_crash_between_the_syncs_of_a_large_snapshot_leaves_the_one_before() {
+    // A step takes 32 writes.
+    for operations in [20, 34, 35, 50, 70] {
+        let disk = MemoryDisk::seeded(operations);
+        let old = LogId::new(1, 10);
+        take(&disk, old, "old", 4);
+        disk.fail_after(operations);
+        write_large(&disk).expect_err("cut off");
+        disk.crash(Crash::Subset(operations));
+        assert_eq!(chosen(&disk, old, 30), Ok(Some("old".to_owned())));
+        assert_eq!(disk.list().expect("names"), [name_of(old)]);
     }
 }

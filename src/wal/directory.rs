@@ -174,9 +174,17 @@ impl Files for DirFiles {
 
     fn remove(&self, name: &str) -> io::Result<()> {
         // The name goes first, or a read could open the file again and keep its space.
-        let removed = fs::remove_file(self.path(name));
-        let _closed_without_the_lock = lock(&self.open).remove(name);
-        removed
+        let unlinked = os::removal::unlink(&self.path(name));
+        let closed_without_the_lock = lock(&self.open).remove(name);
+        drop(closed_without_the_lock);
+        unlinked.map(drop)
+    }
+
+    fn is_used_elsewhere(&self, name: &str) -> bool {
+        self.file(name, false).is_ok_and(|file| {
+            let is_linked = file.metadata().is_ok_and(|metadata| metadata.nlink() > 1);
+            is_linked || os::lease::is_open_elsewhere(&file) == Some(true)
+        })
     }
 
     fn sync_dir(&self) -> io::Result<()> {

@@ -1,9 +1,8 @@
 //! The file systems that may hold a log.
 
 use super::{LogOptions, OpenError};
+use crate::os::{EXT4, XFS};
 
-const EXT4: u64 = 0xef53;
-const XFS: u64 = 0x5846_5342;
 pub(super) const TMPFS: u64 = 0x0102_1994;
 
 /// Refuses a file system on which a write to allocated blocks may need more room. `kind` is its type from `statfs`.

@@ -37,6 +37,10 @@ pub trait Files: Send + Sync + 'static {
     fn rename(&self, from: &str, to: &str) -> io::Result<()>;
     /// Removes a file.
     fn remove(&self, name: &str) -> io::Result<()>;
+    /// Whether a file is known to have another name or to be open elsewhere, so that it must not be overwritten.
+    fn is_used_elsewhere(&self, _name: &str) -> bool {
+        false
+    }
     /// Makes names durable (`fsync` of the directory). Until then a crash can undo the creation, renaming or removal
     /// of a file, even if its content was synced.
     fn sync_dir(&self) -> io::Result<()>;
@@ -141,6 +145,7 @@ pub(super) enum Event {
         /// See [`Files::replaced`].
         replaced: Option<String>,
     },
+    /// Memory or free files were given back.
     Unmapped,
     Fetched,
 }

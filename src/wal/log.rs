@@ -208,6 +208,22 @@ pub(super) struct Activity {
     pub(super) busy_until: Micros,
 }
 
+impl Activity {
+    /// Whether the log was busy when its rate was last measured.
+    pub(super) fn is_busy(&self) -> bool {
+        self.measured_at < self.busy_until
+    }
+}
+
+/// The disk space within which a busy log keeps more free files than `pool_segments`.
+#[derive(Debug, Default)]
+pub(super) struct SpaceBudget {
+    /// The size that the log may reach between two snapshots.
+    pub(super) log_bytes: u64,
+    /// The space that must stay free on the disk.
+    pub(super) free_bytes: u64,
+}
+
 /// The log of one replica: entries, term, vote and log start.
 ///
 /// It is synchronous and has one owner. Only [`open`](Self::open), [`close`](Self::close) and reads of
@@ -231,6 +247,7 @@ pub struct LogStorage<M: Medium> {
     pub(super) preparing: Option<PrepareRequest>,
     /// Free segment files of the right size.
     pub(super) pool: Vec<FreeSegment>,
+    pub(super) budget: SpaceBudget,
     pub(super) trim: Trim,
     /// Number of the last closed batch.
     pub(super) batch_seq: u64,

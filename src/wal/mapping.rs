@@ -73,7 +73,7 @@ impl Mapping {
     /// Those of `mmap`.
     pub fn copy_of_file(file: &File) -> io::Result<Arc<Self>> {
         // SAFETY: only this process writes to the file (see the directory's lock file), only bytes that were
-        // stored here before, and the file is never truncated.
+        // stored here before, and the file is never truncated while it is mapped.
         let copy = unsafe { MmapOptions::new().map_copy(file)? };
         Ok(Self::new(MmapRaw::from(copy), true, 0))
     }

@@ -40,6 +40,7 @@ mod memory;
 mod meta;
 mod offline;
 mod options;
+mod pool;
 mod preflight;
 mod prepare;
 mod published;

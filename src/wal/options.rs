@@ -74,7 +74,8 @@ pub struct LogOptions {
     /// The newest bytes that stay mapped while the log grows by 16 MiB a second or more. A quieter log keeps about
     /// 4 MiB. Older entries are read with `pread`. Default 128 MiB.
     pub hot_bytes: u64,
-    /// Segment files kept for reuse. Default 2.
+    /// Segment files kept for reuse. Default 2. With the default, a node's busy log keeps as many more as it will fill
+    /// before the next snapshot, while the disk has room. Any other value is a fixed limit.
     pub pool_segments: usize,
     /// The election timeout that this node announces to peers, milliseconds. META keeps the largest one ever
     /// announced. Default 0: none.

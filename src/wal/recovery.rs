@@ -9,7 +9,7 @@ use std::time::Duration;
 
 use super::io::{Files, FreeSegment, Medium};
 use super::layout::{HINT_FILE, HintRecord, MetaSlot, pool_name};
-use super::log::{Activity, Disk, LogStorage, Segment, Tail, Trim};
+use super::log::{Activity, Disk, LogStorage, Segment, SpaceBudget, Tail, Trim};
 use super::options::{LogIdentity, LogOptions};
 use super::replay::{Recovered, Replayer};
 use super::rewrite::Recovery;
@@ -104,6 +104,7 @@ impl<M: Medium> LogStorage<M> {
             next: None,
             preparing: None,
             pool: Vec::new(),
+            budget: SpaceBudget::default(),
             trim: Trim::default(),
             batch_seq: recovered.cursor.next_seq - 1,
             durable_upto: tail.end_of_log(),

@@ -21,7 +21,8 @@ const KEPT: u32 = 4 << 20;
 const STEP: u32 = 1 << 20;
 
 impl<M: Medium> LogStorage<M> {
-    pub(super) fn release_if_quiet(&mut self, now: Micros) {
+    /// Measures the rate of writing, and gives back the free files and the memory that it does not justify.
+    pub(super) fn release_unneeded(&mut self, now: Micros) {
         let activity = &mut self.activity;
         let elapsed = now.saturating_sub(activity.measured_at);
         if elapsed < INTERVAL {
@@ -32,7 +33,11 @@ impl<M: Medium> LogStorage<M> {
             activity.busy_until = now + BUSY_FOR;
         }
         (activity.measured_at, activity.written) = (now, written);
-        if now >= activity.busy_until && self.poison.is_none() {
+        if self.poison.is_some() {
+            return;
+        }
+        self.shrink_pool();
+        if !self.activity.is_busy() {
             self.release();
         }
     }

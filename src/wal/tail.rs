@@ -216,7 +216,7 @@ impl<M: Medium> LogStorage<M> {
     /// a crash. That costs one sync and takes effect with the next [`pump`](Self::pump).
     pub fn tick(&mut self, now: Micros) {
         self.look_at_disk(now);
-        self.release_if_quiet(now);
+        self.release_unneeded(now);
         self.drop_unused_fetches(now);
         let idle = now.saturating_sub(self.last_write_at) >= IDLE;
         if !idle || self.idle_marked || self.poison.is_some() || self.unsynced() {

@@ -16,13 +16,17 @@ use crate::types::{LogId, Micros, TermRuns, WriteId};
 fn discard<F: Files>(
     files: &F,
     reuse: Vec<FreeSegment>,
-    remove: Vec<FreeSegment>,
+    mut remove: Vec<FreeSegment>,
 ) -> io::Result<Vec<FreeSegment>> {
     let mut pooled = Vec::new();
     for free in reuse {
         let Some(seq) = parse_name(&free.name, "seg-") else {
             continue;
         };
+        if files.is_used_elsewhere(&free.name) {
+            remove.push(free);
+            continue;
+        }
         let name = pool_name(seq);
         files.rename(&free.name, &name)?;
         // A kept mapping saves a fault for each page.
@@ -30,9 +34,9 @@ fn discard<F: Files>(
         pooled.push(FreeSegment { name, map });
     }
     for free in remove {
-        files.remove(&free.name)?;
-        // Unmapped on this thread, since it takes a while.
+        // Unmapped on this thread, since it takes a while, and first, since a mapped file cannot be freed in steps.
         drop(free.map);
+        files.remove(&free.name)?;
     }
     files.sync_dir()?;
     Ok(pooled)
@@ -160,6 +164,7 @@ impl<M: Medium> LogStorage<M> {
             return;
         }
         let (mut reuse, mut remove) = (Vec::new(), Vec::new());
+        let limit = self.pool_limit();
         for segment in self.trim.waiting.drain(..) {
             let Segment {
                 name,
@@ -170,7 +175,7 @@ impl<M: Medium> LogStorage<M> {
             } = segment;
             // A file whose bytes are still read is removed, which leaves those bytes as they are.
             let sole = pinned.upgrade().is_none_or(|map| !map.is_read());
-            let room = self.pool.len() + reuse.len() < self.options.pool_segments;
+            let room = self.pool.len() + reuse.len() < limit;
             if sole && room && u64::from(size) == self.options.segment_bytes {
                 reuse.push(FreeSegment { name, map });
             } else {

@@ -4,7 +4,7 @@ use std::time::{Duration, Instant};
 
 use conveyor_raft::wal::LogOptions;
 use conveyor_raft::{
-    Certainty, ProposeError, ProposeOptions, RaftNode, RouterCommand, RouterStateMachine,
+    Certainty, NodeEvent, ProposeError, ProposeOptions, RaftNode, RouterCommand, RouterStateMachine,
 };
 
 use crate::common;
@@ -130,4 +130,43 @@ async fn a_cluster_with_full_disks_refuses_writes_and_still_elects_and_reads() {
         assert!(!node.status().disk_full, "{} has room", node.id());
         node.shutdown().await;
     }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_snapshot_that_fills_the_disk_after_some_steps_is_written_once_there_is_room() {
+    let disk = SmallDisk::tmpfs();
+    if !common::needs("root, to mount a small file system", disk.is_some()) {
+        return;
+    }
+    let disk = disk.expect("there is one");
+    let _guard = common::waiting_guard();
+    // Two segments leave less than 5 MiB, and the state takes 6.
+    assert!(disk.remount("size=21m"));
+    let places = Places::new(1);
+    let node = start(&places, 1, &disk).await;
+    leader(std::slice::from_ref(&node)).await;
+    let all = Vec::from_iter(0..160);
+    for nth in &all {
+        node.propose(pipeline(*nth)).await.expect("applied");
+    }
+    let mut events = node.events();
+    let _ = node.take_snapshot(Duration::from_millis(50)).await;
+    let failed =
+        async { while !matches!(events.next().await, Ok(NodeEvent::SnapshotFailed { .. })) {} };
+    let patience = Duration::from_secs(30);
+    tokio::time::timeout(patience, failed)
+        .await
+        .expect("it fails");
+    assert_eq!(node.status().snapshot, None);
+    node.propose(RouterCommand::Noop)
+        .await
+        .expect("the log goes on");
+
+    disk.grow();
+    node.take_snapshot(patience).await.expect("taken");
+    node.shutdown().await;
+    drop(node);
+    let node = start(&places, 1, &disk).await;
+    assert_has(&node, &all).await;
+    node.shutdown().await;
 }

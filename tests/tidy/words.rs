@@ -1,10 +1,10 @@
-//! What must not be written anywhere: `unsafe` outside its two files, unfinished work, secrets,
+//! What must not be written anywhere: `unsafe` outside its three files, unfinished work, secrets,
 //! places of one machine.
 
 use super::source::{Source, is_word, words};
 
-/// The only files that may say `unsafe`: one owns the mapping, and the other declares `malloc_trim`.
-const UNSAFE_FILES: [&str; 2] = ["src/wal/mapping.rs", "src/os/heap.rs"];
+/// The only files that may say `unsafe`: one owns the mapping, and the others declare `malloc_trim` and `fcntl`.
+const UNSAFE_FILES: [&str; 3] = ["src/wal/mapping.rs", "src/os/heap.rs", "src/os/lease.rs"];
 
 /// Every `unsafe` outside its files, and every part that no longer forbids it.
 pub(crate) fn unsafe_problems(sources: &[Source]) -> Vec<String> {

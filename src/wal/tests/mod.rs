@@ -12,6 +12,7 @@ mod golden;
 mod harness;
 mod inspect;
 mod interleavings;
+mod pool;
 mod properties;
 mod repair;
 mod shadow;

@@ -18,6 +18,9 @@ impl<M: Medium, N: RaftNetwork> Driver<M, N> {
         let Some(covered) = self.snapshots.newest() else {
             return;
         };
+        let snapshot_bytes = self.snapshots.newest_bytes();
+        let log_bytes = self.snapshots.options.max_log_bytes(snapshot_bytes);
+        self.log.set_space_budget(log_bytes, snapshot_bytes);
         if self.failure.is_some() || self.core.is_installing() {
             return;
         }
@@ -37,7 +40,7 @@ impl<M: Medium, N: RaftNetwork> Driver<M, N> {
         }
         if needed < wanted {
             // A peer that is slower than the writes must not fill this node's disk.
-            let most = options.max_log_bytes(self.snapshots.newest_bytes().max(store.export_bytes));
+            let most = options.max_log_bytes(snapshot_bytes.max(store.export_bytes));
             least = least.max(self.log.start_within(self.log.last().index, most));
         }
         let exported = store.exporting.as_ref().map_or(newest, |it| it.after);

@@ -1,0 +1,162 @@
+//! Frees the blocks of a large file in small steps.
+//!
+//! The last close of a removed file frees all its blocks at once. On a file system that is mounted with `discard`, the
+//! log's syncs wait until the disk has dropped them.
+
+use std::fs::{self, File};
+use std::io;
+use std::os::unix::fs::{MetadataExt, OpenOptionsExt};
+use std::path::Path;
+use std::time::{Duration, Instant};
+
+use rustix::fs::OFlags;
+
+use super::lease::is_open_elsewhere;
+use super::{EXT4, XFS, file_system};
+
+/// The bytes that are freed at once, unless that would take more than `MAX_STEPS`.
+const STEP: u64 = 4 << 20;
+const MAX_STEPS: u64 = 128;
+/// The average time that a step may spend on its sync. On a slower disk, several steps share one.
+const SYNC_TIME: Duration = Duration::from_millis(10);
+/// A file up to this size is freed at once.
+const SMALL: u64 = 4 * STEP;
+/// The time for an `open` that has found the name just before its removal. The kernel counts it only when it ends.
+const GRACE: Duration = Duration::from_millis(10);
+
+/// A file without its name, whose blocks are freed when this is dropped. Close its other descriptors before that.
+#[derive(Debug)]
+pub(crate) struct Unlinked(Option<File>);
+
+impl Drop for Unlinked {
+    fn drop(&mut self) {
+        if let Some(file) = &self.0 {
+            // After an error, the close frees the rest.
+            let _ = shrink(file);
+        }
+    }
+}
+
+/// Removes a name, as [`fs::remove_file`] does. A file that is open or mapped anywhere, or has another name, stays whole.
+pub(crate) fn unlink(path: &Path) -> io::Result<Unlinked> {
+    // With a descriptor of its own, the other descriptors and mappings of this process count as open elsewhere.
+    let file = open_if_large(path);
+    fs::remove_file(path)?;
+    Ok(Unlinked(file))
+}
+
+fn open_if_large(path: &Path) -> Option<File> {
+    let metadata = fs::symlink_metadata(path).ok()?;
+    if !metadata.is_file() || metadata.len() <= SMALL {
+        return None;
+    }
+    // The open must not wait for the lease of another process.
+    let flags = (OFlags::NOFOLLOW | OFlags::NONBLOCK).bits() as i32;
+    let opened = File::options().write(true).custom_flags(flags).open(path);
+    // On a network file system, the kernel knows nothing of readers on other machines.
+    let is_local = |file: &File| matches!(file_system(file), Ok(Some(EXT4 | XFS)));
+    opened.ok().filter(is_local)
+}
+
+fn shrink(file: &File) -> io::Result<()> {
+    let metadata = file.metadata()?;
+    if metadata.nlink() > 0 {
+        return Ok(());
+    }
+    std::thread::sleep(GRACE);
+    if is_open_elsewhere(file) != Some(false) {
+        return Ok(());
+    }
+    let mut len = metadata.len();
+    let step = STEP.max(len / MAX_STEPS);
+    let mut allowed = Duration::ZERO;
+    let mut spent = Duration::ZERO;
+    while len > 0 {
+        len = len.saturating_sub(step);
+        file.set_len(len)?;
+        allowed += SYNC_TIME;
+        if spent < allowed {
+            // A journal would otherwise collect the steps, and discard all their blocks at its next commit.
+            let began = Instant::now();
+            file.sync_data()?;
+            spent += began.elapsed();
+        }
+    }
+    Ok(())
+}
+
+#[cfg(test)]
+mod tests {
+    use std::path::PathBuf;
+    use std::process::{Command, Stdio};
+
+    use super::*;
+
+    const LEN: u64 = SMALL + STEP + 1;
+
+    fn large_file(dir: &Path) -> PathBuf {
+        let path = dir.join("large");
+        let file = File::create(&path).expect("created");
+        file.set_len(LEN).expect("sized");
+        path
+    }
+
+    /// Removes the file, and returns the length that it is left with. `None` if this system frees files at once.
+    fn len_after_removal(path: &Path) -> Option<u64> {
+        let unlinked = unlink(path).expect("removed");
+        assert!(!path.exists());
+        let same = unlinked.0.as_ref()?.try_clone().expect("a duplicate");
+        is_open_elsewhere(&same)?;
+        drop(unlinked);
+        Some(same.metadata().expect("its length").len())
+    }
+
+    #[test]
+    fn only_a_file_that_nothing_else_uses_is_shrunk() {
+        let dir = tempfile::tempdir().expect("a directory");
+        let new_file = || large_file(dir.path());
+        // A process that another test is starting holds this one's descriptors for a moment.
+        let lens: Option<Vec<_>> = (0..5).map(|_| len_after_removal(&new_file())).collect();
+        let Some(lens) = lens else {
+            return;
+        };
+        assert!(lens.contains(&0), "{lens:?}");
+
+        let path = new_file();
+        let reader = File::open(&path).expect("opened");
+        assert_eq!(len_after_removal(&path), Some(LEN), "it is open");
+        drop(reader);
+
+        let path = new_file();
+        let mapped =
+            memmap2::MmapOptions::new().map_raw_read_only(&File::open(&path).expect("opened"));
+        let mapped = mapped.expect("mapped");
+        assert_eq!(len_after_removal(&path), Some(LEN), "it is mapped");
+        drop(mapped);
+
+        let path = new_file();
+        fs::hard_link(&path, dir.path().join("link")).expect("linked");
+        assert_eq!(len_after_removal(&path), Some(LEN), "it has another name");
+
+        let path = new_file();
+        let mut copier = Command::new("cat");
+        copier.stdin(File::open(&path).expect("opened"));
+        let child = copier.stdout(Stdio::piped()).spawn().expect("started");
+        drop(copier);
+        assert_eq!(len_after_removal(&path), Some(LEN), "a process reads it");
+        let copy = child.wait_with_output().expect("its output").stdout;
+        assert_eq!(copy.len() as u64, LEN);
+    }
+
+    #[test]
+    fn the_target_of_a_symbolic_link_stays_whole() {
+        let dir = tempfile::tempdir().expect("a directory");
+        let target = large_file(dir.path());
+        let link = dir.path().join("link");
+        std::os::unix::fs::symlink(&target, &link).expect("linked");
+        drop(unlink(&link).expect("removed"));
+        assert_eq!(target.metadata().expect("it exists").len(), LEN);
+        let again = unlink(&link).expect_err("it is gone");
+        assert_eq!(again.kind(), io::ErrorKind::NotFound);
+    }
+}
