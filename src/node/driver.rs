@@ -145,7 +145,7 @@ impl<M: Medium, N: RaftNetwork> Driver<M, N> {
         let proposals = Proposals::new(shared.budgets.queued);
         let applying = Applying::after(core.applied());
         let reads = Reads::new(log.meta_seq(), core.heartbeat_interval());
-        let snapshots = Snapshots::new(snapshots, shared.labels());
+        let snapshots = Snapshots::new(snapshots, shared.me.node, shared.labels());
         let readiness = Readiness::new(shared.began_empty);
         let mut driver = Self {
             core,

@@ -1,8 +1,14 @@
 //! Settings of snapshots: when they are taken, and their rates.
 
 use crate::config::{ConfigError, limits};
+use crate::types::random::Random;
+use crate::types::{LogIndex, NodeId};
 
 const MIB: u64 = 1 << 20;
+/// Nodes take snapshots of this size or more at different times.
+const LARGE: u64 = 8 * MIB;
+/// The wait after such a snapshot is shorter by up to one part in this many.
+const STAGGER_DIVISOR: u64 = 5;
 
 /// Settings of a replica's snapshots. For a state machine on disk, to take one is to sync its store.
 ///
@@ -15,6 +21,9 @@ pub struct SnapshotOptions {
     pub every_bytes: u64,
     /// Delays a snapshot until the entries since the last one take so many times the bytes of its file, so that a large
     /// state is not written too often. The log grows accordingly. 0: no delay. Default 4.
+    ///
+    /// After a snapshot of 8 MiB or more, each node shortens this delay by up to a fifth, so that the nodes do not write
+    /// their snapshots at the same time.
     pub times_last: u32,
     /// Entries that the log keeps before the newest snapshot, for peers that are a little behind. Default 10,000.
     pub keep_tail_entries: u64,
@@ -72,6 +81,17 @@ impl SnapshotOptions {
         Ok(())
     }
 
+    /// The bytes of entries for which `node` waits after its snapshot at `index`, which has `snapshot_bytes`.
+    ///
+    /// All nodes apply the same entries. With equal waits they would all be slow at once, and no quorum could hide that.
+    pub(crate) fn wait_bytes(&self, snapshot_bytes: u64, node: NodeId, index: LogIndex) -> u64 {
+        let longest = snapshot_bytes.saturating_mul(self.times_last.into());
+        if snapshot_bytes < LARGE {
+            return longest;
+        }
+        longest - Random::named(node, "snapshot", index).below(longest / STAGGER_DIVISOR)
+    }
+
     /// The bytes of entries up to which the log may grow for a peer, beside a snapshot of this size.
     ///
     /// A snapshot may be a whole interval old when its transfer begins. If the peer's link is faster than the log
@@ -89,6 +109,24 @@ impl SnapshotOptions {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn only_the_wait_after_a_large_snapshot_differs_and_it_is_never_longer() {
+        let mut options = SnapshotOptions::default();
+        let mut waits = std::collections::BTreeSet::new();
+        for node in 1..=5 {
+            for index in 1000..1020 {
+                assert_eq!(options.wait_bytes(LARGE - 1, node, index), 4 * (LARGE - 1));
+                let wait = options.wait_bytes(100 * MIB, node, index);
+                assert!((320 * MIB..=400 * MIB).contains(&wait), "{wait}");
+                assert_eq!(wait, options.wait_bytes(100 * MIB, node, index));
+                waits.insert(wait / MIB);
+            }
+        }
+        assert!(waits.len() > 40, "{waits:?}");
+        options.times_last = 0;
+        assert_eq!(options.wait_bytes(100 * MIB, 1, 1000), 0);
+    }
 
     #[test]
     fn defaults_are_valid_and_contradictions_are_named() {

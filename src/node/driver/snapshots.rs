@@ -29,7 +29,7 @@ use crate::node::metrics::transfers::Transfer;
 use crate::node::status::{Retried, SnapshotCounters};
 use crate::snapshot::{SnapshotHead, SnapshotOptions, StoredSnapshot};
 use crate::state_machine::Unreadable;
-use crate::types::{LogId, LogIndex, Micros};
+use crate::types::{LogId, LogIndex, Micros, NodeId};
 use crate::wal::{LogStorage, Medium};
 #[cfg(any(test, feature = "sim"))]
 pub(super) use invariants::SnapshotObserver;
@@ -56,6 +56,7 @@ pub(crate) struct SnapshotParts {
 
 /// Tracks the snapshots that this node takes, keeps, sends and receives.
 pub(super) struct Snapshots {
+    node: NodeId,
     options: SnapshotOptions,
     jobs: SnapshotSink,
     /// The newest durable snapshot.
@@ -96,7 +97,7 @@ enum Taking {
 }
 
 impl Snapshots {
-    pub(super) fn new(parts: SnapshotParts, labels: NodeLabels) -> Self {
+    pub(super) fn new(parts: SnapshotParts, node: NodeId, labels: NodeLabels) -> Self {
         let SnapshotParts {
             options,
             stored,
@@ -105,6 +106,7 @@ impl Snapshots {
         } = parts;
         let mut unused = unused.into_iter();
         let mut snapshots = Self {
+            node,
             options,
             jobs,
             stored,
@@ -192,7 +194,7 @@ impl Snapshots {
             let stored = log.stored_bytes(self.cut_at, applied);
             let many = options.every_entries > 0 && new >= options.every_entries
                 || options.every_bytes > 0 && stored >= options.every_bytes;
-            let worth = (self.newest_bytes()).saturating_mul(options.times_last.into());
+            let worth = options.wait_bytes(self.newest_bytes(), self.node, self.cut_at);
             // Padding causes a snapshot only once the log has used up its share of the disk.
             many && (self.bytes_since >= worth || stored >= worth.max(options.every_bytes))
         };

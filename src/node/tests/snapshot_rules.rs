@@ -104,6 +104,54 @@ fn snapshots_follow_the_thresholds_and_leave_a_tail() {
     assert_eq!(drivers.snapshots_during(node, 6, 1), [12]);
 }
 
+#[test]
+fn nodes_take_large_snapshots_at_different_entries_but_a_requested_one_at_once() {
+    const COMMAND: usize = 128 << 10;
+    let (mut drivers, leader) = led_with(&ALL, |it| (it.every_entries, it.times_last) = (0, 1));
+    let newest = |drivers: &Drivers| ALL.map(|node| drivers.node(node).shared.published().snapshot);
+    for _ in 0..8 {
+        commit(&mut drivers, leader, &"x".repeat(8 * COMMAND));
+    }
+    drivers.run(SECOND, |_| false);
+    for node in ALL {
+        drivers.request_snapshot(node);
+    }
+    let requested = drivers.node(leader).shared.applied_index();
+    let indexes = |drivers: &Drivers| newest(drivers).map(|last| last.expect("taken").index);
+    assert_eq!(indexes(&drivers), [requested; 3]);
+
+    drivers.snapshots.every_entries = 1;
+    restart(&mut drivers, &ALL);
+    let (mut drivers, leader) = with_leader(drivers);
+    drivers.snapshots_during(leader, 65, COMMAND);
+    let waits = indexes(&drivers).map(|index| index - requested);
+    assert!(
+        waits.iter().all(|wait| (49..=66).contains(wait)),
+        "{waits:?}"
+    );
+    assert!(waits.iter().any(|wait| *wait != waits[0]), "{waits:?}");
+}
+
+#[test]
+fn the_files_that_a_snapshot_frees_stay_until_the_log_is_quiet() {
+    let (mut drivers, node) = led_with(&[1], |it| it.keep_tail_entries = 0);
+    let free_files = |drivers: &Drivers| {
+        let names = drivers.disks[0].list().expect("names");
+        names
+            .iter()
+            .filter(|name| name.starts_with("pool-"))
+            .count()
+    };
+    for _ in 0..36 {
+        commit(&mut drivers, node, &"x".repeat(1 << 20));
+    }
+    drivers.run(SECOND, |_| false);
+    drivers.request_snapshot(node);
+    assert_eq!(free_files(&drivers), 5, "a segment holds seven commands");
+    drivers.run(32 * SECOND, |_| false);
+    assert_eq!(free_files(&drivers), 2);
+}
+
 /// Each sync takes a unit, and so does the mark after an idle second.
 #[test]
 fn small_commands_count_with_the_space_that_they_take() {
