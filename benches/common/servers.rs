@@ -37,6 +37,16 @@ pub(crate) struct Servers {
 impl Servers {
     /// `certs_program` is a `conveyor-raft` that makes the certificates. The nodes may not listen yet when this returns.
     pub(crate) fn start(side: &Side, certs_program: &Path, is_test: bool) -> Self {
+        Self::start_with(side, certs_program, is_test, &[])
+    }
+
+    /// As [`start`](Self::start), with further variables in the environment of the nodes.
+    pub(crate) fn start_with(
+        side: &Side,
+        certs_program: &Path,
+        is_test: bool,
+        variables: &[(&str, &str)],
+    ) -> Self {
         let folder = tempfile::tempdir_in(env!("CARGO_TARGET_TMPDIR")).expect("a directory");
         // On a loopback address of this process, no other program takes a port before its node has started.
         let [_, a, b, c] = std::process::id().to_be_bytes();
@@ -53,7 +63,7 @@ impl Servers {
         for (node, listen) in (1..).zip(clients) {
             let folder = servers.folder.path();
             let mut command = Command::new(&side.program);
-            command.current_dir(folder);
+            command.current_dir(folder).envs(variables.iter().copied());
             if side.is_etcd {
                 etcd(&mut command, side, node, *listen, peers)
             } else {
@@ -98,6 +108,18 @@ impl Servers {
             let line = status.lines().find_map(|it| it.strip_prefix("VmRSS:"));
             let kib = line.and_then(|it| it.trim_end_matches("kB").trim().parse::<f64>().ok());
             kib.expect("the node runs") * 1024.0
+        })
+    }
+
+    /// The file name of each node's newest snapshot. Names sort by index.
+    pub(crate) fn newest_snapshots(&self) -> [Option<String>; NODES] {
+        std::array::from_fn(|node| {
+            let dir = self.folder.path().join(format!("data-{}", node + 1));
+            let entries = fs::read_dir(dir).ok()?;
+            let names = entries.filter_map(|entry| entry.ok()?.file_name().into_string().ok());
+            let is_snapshot =
+                |name: &String| name.starts_with("snap-") && !name.ends_with(".partial");
+            names.filter(is_snapshot).max()
         })
     }
 

@@ -1,15 +1,20 @@
 //! The loads, which are the same for every side.
 
 use std::ops::Range;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 
 use tokio::task::JoinSet;
 use xxhash_rust::xxh3::xxh3_64_with_seed;
 
-use crate::servers::{Servers, processor_seconds};
+use crate::servers::{NODES, Servers, processor_seconds};
 
 /// The deadline of a call, and the time within which a cluster must start.
 pub(crate) const TIMEOUT: Duration = Duration::from_secs(60);
+/// The time within which the snapshots of one load must come.
+const SNAPSHOTS_TIMEOUT: Duration = Duration::from_secs(600);
+const SNAPSHOTS_POLL: Duration = Duration::from_millis(50);
 const VALUE_BYTES: usize = 128;
 /// By default, etcd refuses a transaction with more operations.
 const KEYS_PER_FILL: u64 = 128;
@@ -41,6 +46,8 @@ pub(crate) struct Sizes {
     pub(crate) callers: u64,
     pub(crate) keys: u64,
     pub(crate) duration: Duration,
+    /// A load of only commands goes on until every node has taken so many snapshots.
+    pub(crate) snapshots: usize,
 }
 
 #[derive(Clone, Copy)]
@@ -70,6 +77,7 @@ pub(crate) const LOADS: [Load; 3] = [
 pub(crate) struct Figures {
     pub(crate) calls_per_second: f64,
     pub(crate) p99: Duration,
+    pub(crate) longest: Duration,
     pub(crate) node_seconds_per_call: f64,
     pub(crate) client_seconds_per_call: f64,
     pub(crate) failed: usize,
@@ -88,6 +96,26 @@ pub(crate) async fn fill(store: &impl Store, keys: u64) {
     }
 }
 
+/// Waits until every node has completed `count` more snapshots.
+async fn wait_for_snapshots(servers: &Servers, count: usize) {
+    let began = Instant::now();
+    let mut before = servers.newest_snapshots();
+    let mut taken = [0; NODES];
+    while taken.iter().any(|taken| *taken < count) {
+        assert!(
+            began.elapsed() < SNAPSHOTS_TIMEOUT,
+            "too few snapshots: {taken:?}"
+        );
+        tokio::time::sleep(SNAPSHOTS_POLL).await;
+        for (node, newest) in servers.newest_snapshots().into_iter().enumerate() {
+            if newest > before[node] {
+                before[node] = newest;
+                taken[node] += 1;
+            }
+        }
+    }
+}
+
 impl Load {
     pub(crate) async fn measure(
         self,
@@ -98,16 +126,17 @@ impl Load {
         // This opens the connections, streams and sessions.
         let warm_up = Sizes {
             duration: sizes.duration / 4,
+            snapshots: 0,
             ..sizes
         };
-        self.run(store, warm_up).await;
+        self.run(store, servers, warm_up).await;
 
         let node_seconds = || servers.processor_seconds().iter().sum::<f64>();
         let client_seconds = || processor_seconds(std::process::id());
         let nodes_before = node_seconds();
         let client_before = client_seconds();
         let began = Instant::now();
-        let mut outcomes = self.run(store, sizes).await;
+        let mut outcomes = self.run(store, servers, sizes).await;
         let elapsed = began.elapsed();
         let nodes_used = node_seconds() - nodes_before;
         let client_used = client_seconds() - client_before;
@@ -121,6 +150,7 @@ impl Load {
         Figures {
             calls_per_second: calls as f64 / elapsed.as_secs_f64(),
             p99: outcomes.latencies[calls * 99 / 100],
+            longest: outcomes.latencies[calls - 1],
             node_seconds_per_call: nodes_used / calls as f64,
             client_seconds_per_call: client_used / calls as f64,
             failed: outcomes.errors.len(),
@@ -128,12 +158,20 @@ impl Load {
     }
 
     /// Returns once every call has ended, so that the slowest calls count too.
-    async fn run(self, store: &impl Store, sizes: Sizes) -> Outcomes {
-        let end = Instant::now() + sizes.duration;
+    async fn run(self, store: &impl Store, servers: &Servers, sizes: Sizes) -> Outcomes {
+        let ended = Arc::new(AtomicBool::new(false));
         let mut callers = JoinSet::new();
         for caller in 0..sizes.callers {
-            callers.spawn(self.call_until(end, store.clone(), caller, sizes.keys));
+            let ended = Arc::clone(&ended);
+            callers.spawn(self.call_until(ended, store.clone(), caller, sizes.keys));
         }
+        let end = tokio::time::Instant::now() + sizes.duration;
+        if self.commands_in_ten == 10 {
+            wait_for_snapshots(servers, sizes.snapshots).await;
+        }
+        tokio::time::sleep_until(end).await;
+        ended.store(true, Ordering::Relaxed);
+
         let mut all = Outcomes::default();
         for outcomes in callers.join_all().await {
             all.latencies.extend(outcomes.latencies);
@@ -143,7 +181,13 @@ impl Load {
     }
 
     /// Makes one call at a time, and at least one in all.
-    async fn call_until(self, end: Instant, store: impl Store, caller: u64, keys: u64) -> Outcomes {
+    async fn call_until(
+        self,
+        ended: Arc<AtomicBool>,
+        store: impl Store,
+        caller: u64,
+        keys: u64,
+    ) -> Outcomes {
         let mut outcomes = Outcomes::default();
         for call in 0_u64.. {
             let draw = xxh3_64_with_seed(&call.to_le_bytes(), caller);
@@ -163,7 +207,7 @@ impl Load {
                     tokio::time::sleep(Duration::from_millis(10)).await;
                 }
             }
-            if Instant::now() >= end {
+            if ended.load(Ordering::Relaxed) {
                 break;
             }
         }

@@ -1,8 +1,9 @@
 //! A map as a service of three processes with their default settings, called by the Rust client, and beside etcd.
 //!
 //! `cargo bench --bench service` prints the table of `docs/benchmarks.md`. Each side runs with and without TLS for its
-//! clients. In each round, every side gets a new cluster, which is filled and then measured under each load. The nodes
-//! are this program, started with the command `serve`.
+//! clients. In each round, every side gets a new cluster, which is filled and then measured under each load. Commands
+//! go on until each of our nodes has taken three snapshots, and are also measured with a persistent map. The nodes are
+//! this program, started with the command `serve`.
 //!
 //! The variables below start with `CONVEYOR_SERVICE_`.
 //!
@@ -10,8 +11,8 @@
 //! |---|---|---|
 //! | `CALLERS` | the calls in flight | 1,024 |
 //! | `KEYS` | the keys of the map | 300,000 |
-//! | `SECONDS` | the time for which a load is measured | 5 |
-//! | `ROUNDS` | the runs of each side, of which the median counts | 3 |
+//! | `SECONDS` | the least time for which a load is measured | 5 |
+//! | `ROUNDS` | the runs of each side, of which the median counts | 1 |
 //! | `ETCD` | the program of etcd | `etcd`, if installed |
 
 mod etcd;
@@ -27,8 +28,31 @@ use std::time::Duration;
 
 use conveyor_raft::grpc::EdgeIdentity;
 
-use load::{Figures, LOADS, Sizes, Store};
+use load::{Figures, LOADS, Load, Sizes, Store};
 use servers::{Servers, Side};
+
+/// The few commands of a test must cause snapshots too.
+const TEST_SETTINGS: [(&str, &str); 2] = [
+    ("CONVEYOR_RAFT__SNAPSHOTS__EVERY_ENTRIES", "50"),
+    ("CONVEYOR_RAFT__SNAPSHOTS__TIMES_LAST", "0"),
+];
+
+/// A side, and the map that it serves.
+struct Service {
+    side: Side,
+    is_persistent: bool,
+}
+
+impl Service {
+    /// The kind of map matters for snapshots, so the persistent one gets only commands.
+    fn loads(&self) -> &'static [Load] {
+        if self.is_persistent {
+            &LOADS[..1]
+        } else {
+            &LOADS
+        }
+    }
+}
 
 fn main() -> ExitCode {
     let arguments: Vec<String> = std::env::args().skip(1).collect();
@@ -58,19 +82,20 @@ fn compare(is_test: bool) {
         callers: number("CALLERS", 1024, 16),
         keys: number("KEYS", 300_000, 200),
         duration: Duration::from_secs(number("SECONDS", 5, 0)),
+        snapshots: 3,
     };
-    let rounds = number("ROUNDS", 3, 1);
+    let rounds = number("ROUNDS", 1, 1);
 
-    let sides = sides();
-    let mut runs = vec![Vec::new(); sides.len()];
+    let services = services();
+    let mut runs = vec![Vec::new(); services.len()];
     // The sides alternate, because the speed of a shared machine drifts.
     for round in 1..=rounds {
-        for (side, runs) in sides.iter().zip(&mut runs) {
-            println!("round {round} of {rounds}: {}", side.name);
-            runs.push(run_side(side, sizes, is_test));
+        for (service, runs) in services.iter().zip(&mut runs) {
+            println!("round {round} of {rounds}: {}", service.side.name);
+            runs.push(run_service(service, sizes, is_test));
         }
     }
-    print_table(&sides, &runs);
+    print_table(&services, &runs);
 }
 
 fn variable(name: &str) -> Option<String> {
@@ -78,16 +103,22 @@ fn variable(name: &str) -> Option<String> {
     value.filter(|value| !value.is_empty())
 }
 
-fn sides() -> Vec<Side> {
-    let mut sides = Vec::new();
+fn services() -> Vec<Service> {
+    let mut services = Vec::new();
     let mut add = |name: &str, program: &Path, is_etcd: bool| {
-        for (suffix, has_tls) in [("", false), (", TLS", true)] {
-            sides.push(Side {
+        let service = |suffix: &str, has_tls, is_persistent| Service {
+            side: Side {
                 name: format!("{name}{suffix}"),
                 program: program.to_owned(),
                 is_etcd,
                 has_tls,
-            });
+            },
+            is_persistent,
+        };
+        services.push(service("", false, false));
+        services.push(service(", TLS", true, false));
+        if !is_etcd {
+            services.push(service(", persistent map", false, true));
         }
     };
     let this_program = std::env::current_exe().expect("the path of this program");
@@ -97,13 +128,21 @@ fn sides() -> Vec<Side> {
         Some(version) => add(&format!("etcd {version}"), &etcd, true),
         None => println!("etcd is left out: install it, or name it in CONVEYOR_SERVICE_ETCD"),
     }
-    sides
+    services
 }
 
-/// Starts a cluster of `side`, and returns its figures in the order of [`LOADS`].
-fn run_side(side: &Side, sizes: Sizes, is_test: bool) -> Vec<Figures> {
+/// Starts a cluster of `service`, and returns its figures in the order of [`LOADS`].
+fn run_service(service: &Service, sizes: Sizes, is_test: bool) -> Vec<Figures> {
+    let side = &service.side;
+    let mut variables = Vec::new();
+    if service.is_persistent {
+        variables.push((map::PERSISTENT, "1"));
+    }
+    if is_test {
+        variables.extend(TEST_SETTINGS);
+    }
     let certs_program = Path::new(env!("CARGO_BIN_EXE_conveyor-raft"));
-    let mut servers = Servers::start(side, certs_program, is_test);
+    let mut servers = Servers::start_with(side, certs_program, is_test, &variables);
     let scheme = if side.has_tls { "https" } else { "http" };
     let addresses = servers.addresses.iter();
     let endpoints: Vec<_> = addresses
@@ -118,32 +157,46 @@ fn run_side(side: &Side, sizes: Sizes, is_test: bool) -> Vec<Figures> {
     let figures = runtime.block_on(async {
         if side.is_etcd {
             let store = etcd::Etcd::connect(&endpoints, identity.as_ref()).await;
-            run_loads(store, &servers, sizes).await
+            // It has its state on disk, and writes no copy of it.
+            let sizes = Sizes {
+                snapshots: 0,
+                ..sizes
+            };
+            run_loads(store, &servers, service.loads(), sizes).await
         } else {
-            run_loads(map::MapClient::new(endpoints, identity), &servers, sizes).await
+            let store = map::MapClient::new(endpoints, identity);
+            run_loads(store, &servers, service.loads(), sizes).await
         }
     });
     servers.assert_running();
     figures
 }
 
-async fn run_loads(store: impl Store, servers: &Servers, sizes: Sizes) -> Vec<Figures> {
+async fn run_loads(
+    store: impl Store,
+    servers: &Servers,
+    loads: &[Load],
+    sizes: Sizes,
+) -> Vec<Figures> {
     load::fill(&store, sizes.keys).await;
     let mut figures = Vec::new();
-    for load in LOADS {
+    for load in loads {
         figures.push(load.measure(&store, servers, sizes).await);
     }
     figures
 }
 
-/// Prints the median of each figure, and the sum of the failed calls. `runs` is indexed by side, round and load.
-fn print_table(sides: &[Side], runs: &[Vec<Vec<Figures>>]) {
+/// Prints the median of each figure, and the sum of the failed calls. `runs` is indexed by service, round and load.
+fn print_table(services: &[Service], runs: &[Vec<Vec<Figures>>]) {
     println!(
-        "\n| load | side | calls a second | p99, ms | processor time a call at the nodes, µs | at the client, µs | \
-         failed calls |\n|---|---|---|---|---|---|---|"
+        "\n| load | side | calls a second | p99, ms | longest call, ms | processor time a call at the nodes, µs | \
+         at the client, µs | failed calls |\n|---|---|---|---|---|---|---|---|"
     );
     for (position, load) in LOADS.iter().enumerate() {
-        for (side, runs) in sides.iter().zip(runs) {
+        for (service, runs) in services.iter().zip(runs) {
+            if position >= service.loads().len() {
+                continue;
+            }
             let rounds = || runs.iter().map(|run| &run[position]);
             let median = |figure: fn(&Figures) -> f64| {
                 let mut values: Vec<f64> = rounds().map(figure).collect();
@@ -151,11 +204,12 @@ fn print_table(sides: &[Side], runs: &[Vec<Vec<Figures>>]) {
                 values[values.len() / 2]
             };
             println!(
-                "| {} | {} | {:.0} | {:.1} | {:.1} | {:.1} | {} |",
+                "| {} | {} | {:.0} | {:.1} | {:.0} | {:.1} | {:.1} | {} |",
                 load.name,
-                side.name,
+                service.side.name,
                 median(|figures| figures.calls_per_second),
                 median(|figures| figures.p99.as_secs_f64() * 1e3),
+                median(|figures| figures.longest.as_secs_f64() * 1e3),
                 median(|figures| figures.node_seconds_per_call * 1e6),
                 median(|figures| figures.client_seconds_per_call * 1e6),
                 rounds().map(|figures| figures.failed).sum::<usize>(),

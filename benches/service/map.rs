@@ -8,10 +8,14 @@ use conveyor_raft::client::{Client, ClientOptions};
 use conveyor_raft::grpc::EdgeIdentity;
 use conveyor_raft::server::ServerBuilder;
 use conveyor_raft::{ApplyContext, InMemory, ReadConsistency, SerdeStateMachine};
+use serde::{Deserialize, Deserializer, Serialize, Serializer};
 
 use crate::load::{Error, Store, TIMEOUT, key_text, value_text};
 
-#[derive(Clone, Default, serde::Serialize, serde::Deserialize)]
+/// If this variable is set, a node serves the persistent map.
+pub(crate) const PERSISTENT: &str = "CONVEYOR_SERVICE_NODE_IS_PERSISTENT";
+
+#[derive(Clone, Default, Serialize, Deserialize)]
 struct Map(BTreeMap<String, String>);
 
 impl SerdeStateMachine for Map {
@@ -23,8 +27,38 @@ impl SerdeStateMachine for Map {
     }
 }
 
+/// A snapshot shares this map's nodes instead of copying them. Its commands are those of [`Map`].
+#[derive(Clone, Default)]
+struct PersistentMap(imbl::OrdMap<String, String>);
+
+// The crate builds `imbl` without its feature `serde`.
+impl Serialize for PersistentMap {
+    fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
+        serializer.collect_seq(&self.0)
+    }
+}
+
+impl<'de> Deserialize<'de> for PersistentMap {
+    fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
+        let pairs = Vec::<(String, String)>::deserialize(deserializer)?;
+        Ok(Self(pairs.into_iter().collect()))
+    }
+}
+
+impl SerdeStateMachine for PersistentMap {
+    type Command = Vec<(String, String)>;
+    type Response = ();
+
+    fn apply(&mut self, _: &ApplyContext, pairs: Self::Command) {
+        self.0.extend(pairs);
+    }
+}
+
 /// Runs a node with the arguments of this process.
 pub(crate) fn serve() -> ExitCode {
+    if std::env::var_os(PERSISTENT).is_some() {
+        return ServerBuilder::new(InMemory::<PersistentMap>::default).run();
+    }
     ServerBuilder::new(InMemory::<Map>::default)
         .typed_queries(|map, key: String| Ok(map.0.get(&key).cloned()))
         .run()
