@@ -35,11 +35,14 @@ impl Unit {
     /// Converts a text such as `90`, `1m 30s` or `64MiB` to this unit.
     ///
     /// # Errors
-    /// If it is no such quantity, or if a duration would have to be rounded.
+    /// If it is no such quantity, if a comma in it is ambiguous, or if a duration would have to be rounded.
     pub(super) fn parse(self, text: &str) -> Result<u64, String> {
         let text = text.trim().to_ascii_lowercase();
         if let Ok(number) = text.parse() {
             return Ok(number);
+        }
+        if has_ambiguous_comma(&text) {
+            return Err("a comma before three digits is ambiguous: write 1500 without it, or a fraction as 1.5".to_owned());
         }
         let in_steps_of = |step: Duration| {
             let nanos = duration(&text)?.as_nanos();
@@ -103,6 +106,12 @@ impl Unit {
     }
 }
 
+/// Whether a comma may separate thousands. The parser of durations would take it for a decimal sign.
+fn has_ambiguous_comma(text: &str) -> bool {
+    let digits = |part: &str| part.bytes().take_while(u8::is_ascii_digit).count();
+    text.split(',').skip(1).any(|part| digits(part) == 3)
+}
+
 /// Refuses negative durations, and months and years, whose length varies.
 fn duration(text: &str) -> Option<Duration> {
     let span: Span = text.parse().ok()?;
@@ -137,6 +146,10 @@ mod tests {
             (Seconds, "0s", 0),
             (Milliseconds, "150", 150),
             (Milliseconds, "1.5s", 1500),
+            (Milliseconds, "1,5s", 1500),
+            (Milliseconds, "1,2500s", 1250),
+            (Milliseconds, "1.250s", 1250),
+            (Milliseconds, "1s, 250ms", 1250),
             (Days, "2 weeks", 14),
             (Bytes, "18446744073709551615", u64::MAX),
             (Bytes, "64MiB", 64 << 20),
@@ -168,6 +181,22 @@ mod tests {
                 let error = unit.parse(text).expect_err(text);
                 assert!(error.contains(unit.name()), "{error}");
             }
+        }
+    }
+
+    #[test]
+    fn a_comma_before_three_digits_is_ambiguous() {
+        for (unit, text) in [
+            (Milliseconds, "1,000ms"),
+            (Milliseconds, "1,500 s"),
+            (Milliseconds, "1,000"),
+            (Seconds, "1m 1,000s"),
+            (Seconds, "PT1,000S"),
+            (Bytes, "1,024KiB"),
+            (BytesPerSecond, "1,000,000 B/s"),
+        ] {
+            let error = unit.parse(text).expect_err(text);
+            assert!(error.contains("ambiguous"), "{error}");
         }
     }
 
