@@ -2,6 +2,8 @@
 
 use std::collections::{BTreeMap, HashSet};
 use std::net::IpAddr;
+use std::ops::Range;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
 
@@ -177,6 +179,45 @@ async fn a_state_without_readers_is_not_copied_for_each_command() {
         }
         assert!(COPIES.load(Ordering::Relaxed) <= 2, "{COPIES:?}");
     }
+}
+
+static TABLE_COPIES: AtomicUsize = AtomicUsize::new(0);
+
+#[derive(Default, Serialize, Deserialize)]
+struct Table(BTreeMap<u32, String>);
+
+impl Clone for Table {
+    fn clone(&self) -> Self {
+        TABLE_COPIES.fetch_add(1, Ordering::Relaxed);
+        Self(self.0.clone())
+    }
+}
+
+/// Its `clone` is cheap, and leaves the copy to `apply`.
+#[derive(Clone, Default, Serialize, Deserialize)]
+struct SharedTable(Arc<Table>);
+
+impl SerdeStateMachine for SharedTable {
+    type Command = Range<u32>;
+    type Response = ();
+
+    fn apply(&mut self, _: &ApplyContext, keys: Range<u32>) {
+        let records = keys.map(|key| (key, key.to_string()));
+        Arc::make_mut(&mut self.0).0.extend(records);
+    }
+}
+
+#[tokio::test]
+async fn finished_reads_soon_cause_no_copies_of_a_map_within_an_arc() {
+    let cluster = TestCluster::start(1, |_| InMemory::<SharedTable>::default()).await;
+    cluster.propose(0..100_000).await.expect("applied");
+    TABLE_COPIES.store(0, Ordering::Relaxed);
+    for key in 0..100 {
+        cluster.propose(key..key + 1).await.expect("applied");
+        drop(cluster.node(1).state().await);
+    }
+    let copies = TABLE_COPIES.load(Ordering::Relaxed);
+    assert!(copies < 20, "{copies}");
 }
 
 /// It cannot be decoded if the list is empty.

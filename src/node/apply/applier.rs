@@ -526,7 +526,11 @@ impl<S: StateMachine> Applier<S> {
         runs: &[Bytes],
         last: LogIndex,
     ) -> Result<Duration, ApplyError> {
-        self.begin_slice(last.saturating_sub(current.at.index));
+        let queued = last.saturating_sub(current.at.index);
+        if let Some(policy) = &mut self.policy {
+            policy.begin_job(queued, runs.iter().map(|run| run.len() as u64).sum());
+        }
+        self.begin_slice(queued);
         self.keep_initial(current);
         let mut waited = self.cancel_fingerprint();
         waited += self.withdraw_view(Duration::ZERO);
@@ -621,9 +625,9 @@ impl<S: StateMachine> Applier<S> {
     }
 
     fn free_outdated(&mut self) {
-        let freeing = self.outdated.take().and_then(View::free);
+        let outdated = self.outdated.take();
         if let Some(policy) = &mut self.policy {
-            policy.note_freed(freeing);
+            policy.free_view(|| outdated.and_then(View::free));
         }
     }
 

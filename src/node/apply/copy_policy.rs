@@ -10,11 +10,13 @@
 //! | costly | follow a snapshot, which may force the copy | dropped unless it is held | at most 20 ms |
 //! | costly | otherwise | dropped unless it is held | within the [`ReaderWaitBudget`] |
 //!
-//! No copy is made in order to time it. [`CostSource`] lists where the cost comes from.
+//! No copy is made in order to time it. [`CostSource`] lists where the cost comes from. [`HiddenCopies`] raises it if
+//! `apply` copies what `clone` has left shared.
 
 use std::time::{Duration, Instant};
 
 use super::apply_time::Work;
+use super::hidden_copies::{HiddenCopies, processor_time};
 use crate::state_machine::take_clone_time;
 
 /// A copy that takes no longer costs about as much as a sleep of the applier does.
@@ -172,6 +174,7 @@ pub(crate) struct CopyPolicy {
     times_clones: bool,
     cost: MinOfLastTwo,
     source: CostSource,
+    hidden: HiddenCopies,
     /// The time of the commands since a `clone` was timed. The state cannot have grown by more work than that.
     applied_since_clone: Duration,
     shared_with: SharedWith,
@@ -194,6 +197,7 @@ impl CopyPolicy {
             times_clones,
             cost: MinOfLastTwo([Duration::from_nanos(restored_bytes); 2]),
             source: CostSource::Size,
+            hidden: HiddenCopies::default(),
             applied_since_clone: Duration::ZERO,
             shared_with: SharedWith::Nothing,
             command_after_view: None,
@@ -208,11 +212,19 @@ impl CopyPolicy {
     }
 
     pub(crate) fn is_copy_cheap(&self) -> bool {
+        self.is_timed_cost_low() && self.hidden.cost().is_none()
+    }
+
+    fn is_timed_cost_low(&self) -> bool {
         let limit = match self.source {
             CostSource::Size => CHEAP_GUESS,
             CostSource::Clone | CostSource::Command => CHEAP_COPY,
         };
         self.cost.get() <= limit
+    }
+
+    fn copy_cost(&self) -> Duration {
+        self.cost.get().max(self.hidden.cost().unwrap_or_default())
     }
 
     /// Whether the cost may be far from the truth, because the state may have grown much since it was timed.
@@ -228,6 +240,11 @@ impl CopyPolicy {
         }
     }
 
+    /// Begins a job of one or more slices, whose `entries` have so many `bytes`.
+    pub(crate) fn begin_job(&mut self, entries: u64, bytes: u64) {
+        self.hidden.begin_job(entries, bytes);
+    }
+
     /// Begins a slice, for which `queued` entries wait.
     pub(crate) fn begin_slice(&mut self, queued: u64) {
         self.drops_view = queued >= QUEUE_LENGTH && self.kept_views.is_used_up(Instant::now());
@@ -240,7 +257,7 @@ impl CopyPolicy {
 
     /// Sleeps for a moment and returns `true`, unless the budget is used up.
     pub(crate) fn wait_for_readers(&mut self) -> bool {
-        let mut left = self.budget.left(self.cost.get(), self.source);
+        let mut left = self.budget.left(self.copy_cost(), self.source);
         // A snapshot that is being written forces the copy anyway, but it may have ended by now.
         if self.shared_with == SharedWith::Snapshot {
             left = left.min(SCHEDULING_DELAY.saturating_sub(self.budget.spent));
@@ -258,7 +275,7 @@ impl CopyPolicy {
     /// How long a command waits for the fingerprint that it cancels, or `None` if it lets the fingerprint go on.
     pub(crate) fn fingerprint_wait(&self) -> Option<Duration> {
         let cancels = !self.is_copy_cheap() || self.is_cost_stale();
-        cancels.then(|| self.cost.get().max(LONGEST_GUESSED_WAIT))
+        cancels.then(|| self.copy_cost().max(LONGEST_GUESSED_WAIT))
     }
 
     /// Notes what became of the view, which took `making` to make.
@@ -277,8 +294,12 @@ impl CopyPolicy {
             Withdrawal::Returned => SharedWith::Nothing,
             _ => SharedWith::View,
         };
+        if self.shared_with == SharedWith::View {
+            self.hidden.note_sharing(processor_time);
+        }
         if self.treatment() == Treatment::Await {
             *self.budget.was_in_vain.get_or_insert(false) |= withdrawal == Withdrawal::Held;
+            self.hidden.note_withdrawal();
         }
     }
 
@@ -328,8 +349,17 @@ impl CopyPolicy {
         self.applied_since_clone = Duration::ZERO;
     }
 
-    /// Notes how long it took to free the state from before the slice, or `None` if the applier did not free it.
-    pub(crate) fn note_freed(&mut self, freeing: Option<Duration>) {
+    /// Runs `free`, which returns how long it took to free the state from before the slice, or `None` if it did not.
+    pub(crate) fn free_view(&mut self, free: impl FnOnce() -> Option<Duration>) {
+        let freeing = if self.times_clones && self.is_timed_cost_low() {
+            self.hidden.free_view(free, processor_time)
+        } else {
+            free()
+        };
+        self.note_freed(freeing);
+    }
+
+    fn note_freed(&mut self, freeing: Option<Duration>) {
         if let Some(freeing) = freeing.filter(|_| self.was_fast_queue) {
             self.kept_views.spend(Instant::now(), freeing);
         }
@@ -373,7 +403,7 @@ mod tests {
     }
 
     fn left(policy: &CopyPolicy) -> Duration {
-        policy.budget.left(policy.cost.get(), policy.source)
+        policy.budget.left(policy.copy_cost(), policy.source)
     }
 
     /// The policy of a serde state whose `clone` took this long.
@@ -436,6 +466,17 @@ mod tests {
             policy.note_freed(None);
         }
         assert!(policy.is_copy_cheap());
+    }
+
+    #[test]
+    fn a_thread_that_loses_its_processor_while_it_frees_keeps_the_state_cheap() {
+        let mut policy = timed(MICRO);
+        for _ in 0..4 {
+            policy.begin_job(1, 100);
+            slice(&mut policy, Duration::ZERO, Withdrawal::Kept, 10 * MS);
+            policy.free_view(|| Some(10 * MS));
+        }
+        assert_eq!(policy.treatment(), Treatment::Keep);
     }
 
     #[test]

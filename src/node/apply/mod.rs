@@ -6,6 +6,7 @@ pub(crate) mod applier;
 pub(super) mod apply_time;
 pub(super) mod copy_policy;
 pub(super) mod digests;
+mod hidden_copies;
 pub(crate) mod memory;
 mod memory_views;
 mod read_back;
