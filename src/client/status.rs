@@ -11,8 +11,8 @@ use super::{Client, ClientError};
 use crate::proto::cluster_client::ClusterClient;
 use crate::proto::member_status::Answer;
 use crate::proto::{
-    Member, MembershipRequest, MembershipResponse, StatusOfAllRequest, StatusRequest,
-    StatusResponse,
+    Member, MembershipRequest, MembershipResponse, StatusOfAllRequest, StatusOfAllResponse,
+    StatusRequest, StatusResponse,
 };
 
 /// The status of a cluster.
@@ -33,6 +33,24 @@ pub struct MemberStatus {
     pub endpoint: String,
     /// The status, or why there is none.
     pub status: Result<Box<StatusResponse>, String>,
+}
+
+impl MemberStatus {
+    /// Takes what another node has found out about this member, and returns whether that is a status. It is public for
+    /// the `conveyor-raft` program, and is no part of the API.
+    #[doc(hidden)]
+    pub fn take_relayed(&mut self, relayed: &StatusOfAllResponse) -> bool {
+        let found = relayed
+            .nodes
+            .iter()
+            .find(|node| node.node_id == self.node_id);
+        match found.and_then(|node| node.answer.clone()) {
+            Some(Answer::Status(status)) => self.status = Ok(Box::new(status)),
+            Some(Answer::Unreachable(why)) => self.status = Err(why),
+            None => return false,
+        }
+        self.status.is_ok()
+    }
 }
 
 impl Client {
@@ -93,17 +111,10 @@ impl Client {
         let relayed = tokio::time::timeout_at(until, ask)
             .await
             .ok()??
-            .into_inner()
-            .nodes;
+            .into_inner();
         for member in members.iter_mut().filter(|member| is_missing(member)) {
-            let found = relayed.iter().find(|it| it.node_id == member.node_id);
-            match found.and_then(|it| it.answer.clone()) {
-                Some(Answer::Status(status)) => {
-                    member.endpoint.clear();
-                    member.status = Ok(Box::new(status));
-                }
-                Some(Answer::Unreachable(why)) => member.status = Err(why),
-                None => {}
+            if member.take_relayed(&relayed) {
+                member.endpoint.clear();
             }
         }
         Some(())

@@ -43,6 +43,10 @@ pub use handle::session::{Session, SessionError};
 pub use handle::{DEFAULT_DEADLINE, Proposal, ProposeOptions, RaftNode};
 pub use proposal::envelope::{InSession, decode_command};
 pub use start::builder::NodeBuilder;
+#[doc(hidden)]
+pub use start::restore::IN_MEMORY_FILE;
+#[doc(hidden)]
+pub use status::NO_SNAPSHOT_ADVICE;
 pub use status::{NodeStatus, NodeView, PeerStatus, SnapshotCounters, Stale};
 pub use watch::{
     ChangedEntry, NodeWatch, StateRecords, StateWatch, WatchEnded, WatchError, WatchEvent,

@@ -146,12 +146,16 @@ pub struct SnapshotCounters {
     pub chunks_sent: u64,
 }
 
+/// The advice of a node whose last attempt at a snapshot has failed. It is public for the `conveyor-raft` program, and is no
+/// part of the API.
+pub const NO_SNAPSHOT_ADVICE: &str = "no snapshot can be written, so the log grows";
+
 /// Work that the node repeats if it fails. No caller sees the error, so the status shows it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, thiserror::Error)]
 pub(crate) enum Retried {
     #[error("the state machine's timers do not run")]
     Timers,
-    #[error("no snapshot can be written, so the log grows")]
+    #[error("{NO_SNAPSHOT_ADVICE}")]
     Snapshot,
     #[error("the store could not be exported for a peer")]
     Export,

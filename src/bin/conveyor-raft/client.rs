@@ -61,7 +61,7 @@ pub(crate) struct ClientArgs {
     #[arg(short, long, value_name = "FILE", env = "CONVEYOR_RAFT_CLIENT_CONFIG")]
     config: Option<PathBuf>,
 
-    /// Timeout of a call, in seconds or with a unit as in 30s
+    /// Timeout of a call, in seconds or with a unit as in 30s; at most 60 s
     #[arg(long, value_name = "SECONDS", default_value_t = 5,
           value_parser = Unit::Seconds.within(1..=60))]
     timeout: u64,

@@ -43,6 +43,25 @@ pub(crate) fn printable(text: &str) -> String {
     shown
 }
 
+/// Breaks `text` between words. Its first line begins with `first`, and the others with `rest`.
+pub(crate) fn wrapped(first: &str, rest: &str, text: &str, width: Option<usize>) -> String {
+    let mut lines = String::new();
+    let mut line = first.to_owned();
+    let mut is_empty = true;
+    for word in printable(text).split(' ') {
+        let needed = width_of(&line) + 1 + width_of(word);
+        if !is_empty && width.is_some_and(|width| needed > width) {
+            lines += &std::mem::replace(&mut line, rest.to_owned());
+            lines.push('\n');
+        } else if !is_empty {
+            line.push(' ');
+        }
+        line += word;
+        is_empty = false;
+    }
+    lines + &line
+}
+
 /// Escapes the control characters that JSON leaves as they are, which a terminal would interpret.
 pub(crate) fn printable_json(json: &str) -> String {
     let mut shown = String::with_capacity(json.len());
@@ -179,6 +198,16 @@ mod tests {
             "shop/m...x2x9z  18446744073709551615  源源...源源  -"
         );
         assert_eq!(printable("a\u{1b}[2J\n"), "a\\u{1b}[2J\\n");
+    }
+
+    #[test]
+    fn long_text_is_broken_between_words() {
+        let text = "one two a-word-that-is-too-long end";
+        assert_eq!(
+            wrapped("> ", "  ", text, Some(9)),
+            "> one two\n  a-word-that-is-too-long\n  end"
+        );
+        assert_eq!(wrapped("> ", "  ", text, None), format!("> {text}"));
     }
 
     #[test]

@@ -4,6 +4,7 @@ use std::time::Duration;
 
 use clap::parser::ValueSource;
 use clap::{ArgMatches, Args};
+use conveyor_raft::node::NO_SNAPSHOT_ADVICE;
 use conveyor_raft::proto::cluster_client::ClusterClient;
 use conveyor_raft::proto::{TriggerSnapshotRequest, TriggerSnapshotResponse};
 use tonic::Request;
@@ -16,8 +17,6 @@ use crate::output::{note, say};
 
 /// How long a snapshot may take without `--timeout`.
 const DEFAULT_TIMEOUT: Duration = Duration::from_secs(600);
-/// The advice of a node whose last attempt at a snapshot has failed.
-const FAILED: &str = "no snapshot can be written";
 
 /// Make a node take a snapshot of its state now.
 ///
@@ -25,7 +24,8 @@ const FAILED: &str = "no snapshot can be written";
 /// that should be quick. Every endpoint is asked. To get a copy for safekeeping, use `backup`. Needs an operator
 /// certificate.
 ///
-/// A large state takes its time, so the command waits up to ten minutes for each node, unless you give --timeout.
+/// A large state takes its time, so the command waits up to ten minutes for each node. Since --timeout takes at
+/// most 60 s, it can only shorten that wait.
 #[derive(Debug, Args)]
 #[command(after_help = "Example:\n  \
         conveyor-raft snapshot --endpoint https://10.0.0.1:50051 --certs certs")]
@@ -72,7 +72,10 @@ async fn until_hopeless(client: &Client, node: Channel) -> Failure {
             Ok(status) => status,
             Err(failure) => break format!("the node no longer answers: {failure}"),
         };
-        if let Some(advice) = status.advice.filter(|advice| advice.contains(FAILED)) {
+        if let Some(advice) = status
+            .advice
+            .filter(|advice| advice.contains(NO_SNAPSHOT_ADVICE))
+        {
             break advice;
         }
         if status.applied_index == 0 {

@@ -4,7 +4,6 @@ use std::fmt::Write as _;
 
 use clap::Args;
 use conveyor_raft::client::MemberStatus;
-use conveyor_raft::proto::member_status::Answer;
 use conveyor_raft::proto::{LinkState, PeerLink, PeerStatus, ReasonCount, StatusResponse};
 
 use crate::client::{Client, ClientArgs, failure};
@@ -94,7 +93,7 @@ fn are_out_of_reach(members: &[MemberStatus]) -> bool {
         .all(|member| member.status.is_err() || member.endpoint.is_empty() || is_shared(member))
 }
 
-/// Has an endpoint ask the members that did not answer. If that fails too, they keep their errors.
+/// Has an endpoint ask the members that did not answer. If it cannot be asked, they keep their errors.
 async fn relay(client: &Client, members: &mut [MemberStatus]) {
     // With several endpoints, the operator expects each of those to answer by itself.
     let is_expected = |member: &MemberStatus| {
@@ -109,16 +108,11 @@ async fn relay(client: &Client, members: &mut [MemberStatus]) {
         return;
     };
     for member in members.iter_mut().filter(|member| is_missing(member)) {
-        let found = relayed
-            .nodes
-            .iter()
-            .find(|one| one.node_id == member.node_id);
-        if let Some(Answer::Status(status)) = found.and_then(|one| one.answer.clone()) {
+        if member.take_relayed(&relayed) {
             note!(
                 "note: {} cannot be reached from here, so the endpoint has relayed its status",
                 node_at(member.node_id, &member.endpoint)
             );
-            member.status = Ok(Box::new(status));
         }
     }
 }

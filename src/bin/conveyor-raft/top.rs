@@ -101,7 +101,7 @@ async fn count_pipelines(
         let (text, pause) = match pipelines::summary(client).await {
             // A large fleet is counted less often, so that `top` does not keep a node busy.
             Ok(text) => (
-                format!("\n{}", wrapped(&text)),
+                format!("\n{}", note_lines(&text)),
                 (10 * began.elapsed()).clamp(every, 10 * every),
             ),
             // The table shows a missing leader, and other state machines have no pipelines.
@@ -269,7 +269,7 @@ impl View {
 
     fn table(&self, wide: bool) -> String {
         let mut text = match (&self.split, self.leader()) {
-            (Some(split), _) => wrapped(&split.to_string()) + "\n",
+            (Some(split), _) => note_lines(&split.to_string()) + "\n",
             (None, Some(leader)) => format!(
                 "cluster {}, node {} leads in term {}\n\n",
                 leader.cluster_id, leader.node_id, leader.term
@@ -281,11 +281,11 @@ impl View {
         text += &versions(&rows);
         for row in &rows {
             if let Some(note) = &row.note {
-                text += &wrapped(&format!("{}: {note}", row.endpoint));
+                text += &note_lines(&format!("{}: {note}", row.endpoint));
             }
         }
         if self.are_others_hidden() {
-            text += &wrapped(
+            text += &note_lines(
                 "The other members cannot be reached from here, as behind a port-forward or a load balancer. Use \
                  `status --all`, which has the endpoint ask them.",
             );
@@ -356,21 +356,14 @@ fn versions(rows: &[Row]) -> String {
         }
     }
     (nodes.iter())
-        .map(|(version, nodes)| wrapped(&format!("version {version}: {}", nodes.join(", "))))
+        .map(|(version, nodes)| note_lines(&format!("version {version}: {}", nodes.join(", "))))
         .collect()
 }
 
-/// Breaks a note into lines between its words.
-fn wrapped(note: &str) -> String {
-    let mut lines: Vec<String> = Vec::new();
-    for word in note.split_whitespace() {
-        match lines.last_mut() {
-            Some(line) if line.len() + word.len() < COLUMNS => *line += &format!(" {word}"),
-            Some(_) => lines.push(format!("  {word}")),
-            None => lines.push(word.to_owned()),
-        }
-    }
-    lines.join("\n") + "\n"
+/// The lines of a note below or above the table.
+fn note_lines(note: &str) -> String {
+    let words: Vec<_> = note.split_whitespace().collect();
+    output::wrapped("", "  ", &words.join(" "), Some(COLUMNS)) + "\n"
 }
 
 async fn ask(
@@ -472,7 +465,7 @@ fn large_figures_and_long_names_fit_the_columns() {
         endpoint: endpoint.to_owned(),
         ..Row::default()
     }];
-    let text = table(&rows, false) + &wrapped(&format!("{endpoint}: cannot reach {endpoint}"));
+    let text = table(&rows, false) + &note_lines(&format!("{endpoint}: cannot reach {endpoint}"));
     assert!(text.lines().all(|line| line.len() <= COLUMNS), "{text}");
     assert!(text.contains("123,456,789,012") && text.contains("165,000"));
     assert!(table(&rows, true).contains(endpoint));

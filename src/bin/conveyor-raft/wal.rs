@@ -6,7 +6,7 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use clap::{ArgGroup, Args, Subcommand, ValueEnum};
-use conveyor_raft::node::decode_command;
+use conveyor_raft::node::{IN_MEMORY_FILE, decode_command};
 use conveyor_raft::server::units::Unit;
 use conveyor_raft::snapshot::{self, VerifyError};
 use conveyor_raft::wal::{
@@ -389,9 +389,6 @@ fn check(args: &WalVerifyArgs) -> Result<(), Failure> {
     Ok(())
 }
 
-/// The file by which a node marks that its state is in memory, and so depends on the snapshot.
-const IN_MEMORY: &str = "IN-MEMORY";
-
 /// Returns the last entry of the snapshot that the node would start from.
 fn check_snapshot(dir: &Path, files: &DirReader, log: &Verified) -> Result<Option<LogId>, Failure> {
     let start = log.start.index;
@@ -406,7 +403,7 @@ fn check_snapshot(dir: &Path, files: &DirReader, log: &Verified) -> Result<Optio
         Ok(None) if start > 0 => {
             let missing =
                 format!("the log begins after entry {start}, and no snapshot covers that entry");
-            if dir.join(IN_MEMORY).exists() || is_of_router(files) {
+            if dir.join(IN_MEMORY_FILE).exists() || is_of_router(files) {
                 return Err(Failure::new(format!("{missing}; {advice}")));
             }
             note!(

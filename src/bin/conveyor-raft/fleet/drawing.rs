@@ -3,7 +3,7 @@
 use conveyor_raft::proto::StageSidecar;
 use serde::Serialize;
 
-use super::view::wrapped;
+use crate::output::wrapped;
 
 /// The most sidecars that are drawn for a stage when the width is limited. A source may have thousands.
 const DRAWN: usize = 8;

@@ -12,7 +12,7 @@ use serde_json::Value;
 
 use crate::client::{Client, ClientArgs};
 use crate::failure::{Exit, Failure};
-use crate::output::{self, note, say};
+use crate::output::{self, note, say, wrapped};
 
 /// The width of the labels of a description.
 const LABEL: usize = 13;
@@ -193,23 +193,6 @@ fn fitted<const N: usize>(
     output::fitted_table(titles, rows, width)
 }
 
-/// Breaks `text` between words. Its first line begins with `first`, and the others with `rest`.
-pub(super) fn wrapped(first: &str, rest: &str, text: &str, width: Option<usize>) -> String {
-    let (mut lines, mut line, mut is_empty) = (String::new(), first.to_owned(), true);
-    for word in output::printable(text).split(' ') {
-        let needed = output::width_of(&line) + 1 + output::width_of(word);
-        if !is_empty && width.is_some_and(|width| needed > width) {
-            lines += &std::mem::replace(&mut line, rest.to_owned());
-            lines.push('\n');
-        } else if !is_empty {
-            line.push(' ');
-        }
-        line += word;
-        is_empty = false;
-    }
-    lines + &line
-}
-
 /// The name of a value on the command line.
 pub(super) fn word(value: &impl ValueEnum) -> String {
     let value = value.to_possible_value();
@@ -249,16 +232,6 @@ pub(super) fn ranges(partitions: &[u32]) -> String {
 #[cfg(test)]
 mod tests {
     use super::*;
-
-    #[test]
-    fn long_text_is_broken_between_words() {
-        let text = "one two a-word-that-is-too-long end";
-        assert_eq!(
-            wrapped("> ", "  ", text, Some(9)),
-            "> one two\n  a-word-that-is-too-long\n  end"
-        );
-        assert_eq!(wrapped("> ", "  ", text, None), format!("> {text}"));
-    }
 
     #[test]
     fn a_narrow_table_shows_ages() {

@@ -51,8 +51,8 @@ enum MembersCommand {
     /// Add a node to the cluster.
     ///
     /// The node must run with an empty directory, join = true and a member in its list; it then waits, and its
-    /// incarnation and addresses are taken from it. It receives the log first and becomes a voter as soon as it
-    /// has caught up; with --learner it stays a learner until `members promote`.
+    /// incarnation and addresses are taken from it. It becomes a voter once it has stored the leader's log, which
+    /// it may then still be applying. With --learner it stays a learner until `members promote`.
     #[command(after_help = "Examples:\n  \
             conveyor-raft members add 4 --endpoint https://10.0.0.1:50051 --certs certs --wait\n  \
             conveyor-raft members add 5 --learner --endpoint https://10.0.0.1:50051 --certs certs")]
@@ -85,8 +85,8 @@ enum MembersCommand {
     },
     /// Replace a voter with a new node.
     ///
-    /// For a voter whose machine or data directory is lost. The new node receives the log first, and replaces the
-    /// old one in a single step as soon as it has caught up; until then the old one keeps its vote. The new node
+    /// For a voter whose machine or data directory is lost. The new node replaces the old one in a single step
+    /// once it has stored the leader's log; until then the old one keeps its vote. The new node
     /// must run and wait as for `members add`.
     #[command(after_help = "Examples:\n  \
             conveyor-raft members replace 3 --endpoint https://10.0.0.1:50051 --certs certs --wait\n  \
@@ -105,7 +105,7 @@ enum MembersCommand {
         #[command(flatten)]
         change: ChangeArgs,
     },
-    /// Make a learner a voter as soon as it has caught up.
+    /// Make a learner a voter once it has stored the leader's log.
     #[command(after_help = "Example:\n  \
         conveyor-raft members promote 5 --endpoint https://10.0.0.1:50051 --certs certs --wait")]
     Promote {
@@ -142,8 +142,8 @@ enum MembersCommand {
     /// Skip a committed command that no program can apply. This may undo an acknowledged command.
     ///
     /// For an entry at which the state machines of a majority, including the leader's, have stopped: `status`
-    /// shows it as "stopped at". The entry stays in the log and never has an effect on any node. Restart the
-    /// nodes that stopped there afterwards.
+    /// shows it as "stopped at". The entry stays in the log and never has an effect on any node. Servers that
+    /// stopped there restart themselves. A program that embeds a node without a server must restart that node.
     ///
     /// It is the last resort. If another version of the program can apply the entry, start the nodes with that one.
     #[command(after_help = "Example:\n  \
@@ -593,7 +593,7 @@ async fn wait_until_it_votes(
     let cause = leader.and_then(|leader| why_unreached(&leader, node));
     let cause = cause
         .as_deref()
-        .unwrap_or("it becomes a voter once it has caught up");
+        .unwrap_or("it becomes a voter once it has stored the leader's log");
     Err(Failure::new(format!(
         "node {node} does not vote yet: {cause}; see `members show`"
     )))
