@@ -10,7 +10,7 @@ use super::call_stream::OutcomeReader;
 use super::error::ClientError;
 use super::hedge::OpenAttempts;
 use super::leader::{Connection, is_final};
-use super::machine_attempts::EncodedCommand;
+use super::machine_attempts::{EncodedCommand, marked};
 use super::numbers::BATCH;
 use super::position::{Command, session_request};
 use super::propose::decided;
@@ -79,7 +79,7 @@ impl Session {
         Ok(batch.results.into_iter().flatten().collect())
     }
 
-    /// As [`propose_batch`](Self::propose_batch), with the commands of [`propose_bytes`](Self::propose_bytes). It is
+    /// As [`propose_batch`](Self::propose_batch), with commands of a serde state that were converted from JSON. It is
     /// public for the `conveyor-raft` program, and is no part of the API.
     #[doc(hidden)]
     pub async fn propose_batch_of_bytes(
@@ -87,8 +87,7 @@ impl Session {
         commands: Vec<Vec<u8>>,
     ) -> Result<Vec<Result<MachineProposeResponse, ClientError>>, ClientError> {
         let until = self.client.until();
-        let encoded = |bytes| EncodedCommand::untyped(bytes, 1);
-        let mut batch = Batch::new(commands.into_iter().map(encoded))?;
+        let mut batch = Batch::new(commands.into_iter().map(EncodedCommand::from_json))?;
         let reserved = self.reserve(batch.commands.len() as u64, until).await?;
         match self.send_batch(&mut batch, reserved.first, until).await {
             // Nodes before 0.1.7 have no call that keeps the order.
@@ -237,6 +236,9 @@ impl Batched for EncodedCommand {
         request: Request<Sending<Self>>,
     ) -> Result<Vec<Reply<MachineProposeResponse>>, Status> {
         let mut replies: Vec<_> = request.get_ref().commands.iter().map(|_| None).collect();
+        let first = request.get_ref().commands.first();
+        let is_from_json = first.is_some_and(|command| command.is_from_json);
+        let request = marked(request, is_from_json);
         let request = request.map(|sending| tokio_stream::once(sending.into_items()));
         let mut service = MachineStreamsClient::new(channel).max_decoding_message_size(MAX_ANSWER);
         let mut incoming = service.submit(request).await?.into_inner();

@@ -12,7 +12,7 @@ use tonic::{Code, Request, Status};
 use super::Client;
 use super::call_stream::StreamOutcome;
 use super::error::ClientError;
-use super::machine_attempts::{EncodedCommand, decode, machine};
+use super::machine_attempts::{EncodedCommand, decode, machine, marked};
 use super::machine_streams::{NewCall, Replied, Route};
 use super::position::{Command, session_request};
 use super::reads::{ReadAttempt, read_options};
@@ -88,10 +88,30 @@ impl Client {
         query: impl Into<Vec<u8>>,
         consistency: ReadConsistency,
     ) -> Result<MachineReadResponse, ClientError> {
-        let query = Arc::new(query.into());
+        self.query_any_node(query.into(), consistency, false).await
+    }
+
+    /// As [`query`](Self::query), with a query that was converted from JSON. It is public for the `conveyor-raft` program,
+    /// and is no part of the API.
+    #[doc(hidden)]
+    pub async fn query_from_json(
+        &self,
+        query: Vec<u8>,
+        consistency: ReadConsistency,
+    ) -> Result<MachineReadResponse, ClientError> {
+        self.query_any_node(query, consistency, true).await
+    }
+
+    async fn query_any_node(
+        &self,
+        query: Vec<u8>,
+        consistency: ReadConsistency,
+        is_from_json: bool,
+    ) -> Result<MachineReadResponse, ClientError> {
+        let query = Arc::new(query);
         let options = read_options(consistency);
         let answered = self.at_one_of(self.until(), options.at_least_index, |attempt| {
-            let replied = self.send_query(&attempt, &query, options);
+            let replied = self.send_query(&attempt, &query, options, is_from_json);
             async move {
                 match replied.await {
                     Err(status) if is_about_the_query(&status) => Ok(Err(status)),
@@ -115,6 +135,7 @@ impl Client {
         attempt: &ReadAttempt<'_>,
         query: &Arc<Vec<u8>>,
         options: ReadOptions,
+        is_from_json: bool,
     ) -> impl Future<Output = Replied> + use<> {
         let ReadAttempt {
             link,
@@ -122,7 +143,7 @@ impl Client {
             until,
             ..
         } = *attempt;
-        let route = attempt.is_first.then(|| {
+        let route = (attempt.is_first && !is_from_json).then(|| {
             let call = NewCall {
                 channel: &link.channel,
                 in_use: &self.inner.in_use,
@@ -154,7 +175,7 @@ impl Client {
             // Boxed, since the queries on a stream would otherwise each keep room for it.
             Box::pin(unary_query(
                 Channel::clone(&channel),
-                session_request(message, founding, until),
+                marked(session_request(message, founding, until), is_from_json),
             ))
             .await
         }

@@ -23,7 +23,7 @@ use super::retry::{
     Attempt, Attempted, NO_ANSWER, answer_by, considering, request, retry, time_left,
 };
 use super::stream_items::{CommandFields, MAX_ANSWER, Reply, timeout_ms};
-use crate::grpc::{PROGRAM_VERSION, founding};
+use crate::grpc::{FROM_JSON, PROGRAM_VERSION, founding};
 use crate::proto::cluster_client::ClusterClient;
 use crate::proto::machine_client::MachineClient;
 use crate::proto::machine_commands_client::MachineCommandsClient;
@@ -40,6 +40,8 @@ pub(super) struct EncodedCommand {
     pub(super) version: u16,
     /// The newest version of the program whose types have encoded it, or 0 if the caller has given bytes.
     program_version: u16,
+    /// It was converted from JSON. A shared stream has no room for this mark.
+    pub(super) is_from_json: bool,
 }
 
 impl EncodedCommand {
@@ -53,6 +55,7 @@ impl EncodedCommand {
             bytes,
             version,
             program_version: *S::VERSIONS.end(),
+            is_from_json: false,
         })
     }
 
@@ -61,6 +64,14 @@ impl EncodedCommand {
             bytes,
             version,
             program_version: 0,
+            is_from_json: false,
+        }
+    }
+
+    pub(super) fn from_json(bytes: Vec<u8>) -> Self {
+        Self {
+            is_from_json: true,
+            ..Self::untyped(bytes, 1)
         }
     }
 
@@ -82,6 +93,14 @@ pub(super) fn decode<S: StateMachine>(
         .response
         .and_then(|bytes| S::decode_response(&bytes));
     Ok((applied.index, response.ok_or(ClientError::AnswerNotKept)?))
+}
+
+/// Asks the node to hold what was converted from JSON to the rules of JSON. Nodes before 0.1.8 ignore that.
+pub(super) fn marked<T>(mut request: Request<T>, is_from_json: bool) -> Request<T> {
+    if is_from_json {
+        request.metadata_mut().insert(FROM_JSON, 1_u16.into());
+    }
+    request
 }
 
 pub(super) fn machine(channel: Channel) -> MachineClient<Channel> {
@@ -130,7 +149,7 @@ impl CommandAttempts<'_> {
     /// Sends the command once. Every command in flight keeps this future, so those that a stream rarely needs are boxed.
     async fn attempt(&self) -> Attempted<MachineProposeResponse> {
         let connection = self.client.inner.leader.connection(self.until).await?;
-        if !self.is_first.swap(false, Ordering::Relaxed) {
+        if !self.is_first.swap(false, Ordering::Relaxed) || self.command.is_from_json {
             return Box::pin(self.unary_attempt(connection)).await;
         }
         let written = connection.link.bytes_written();
@@ -208,6 +227,7 @@ impl CommandAttempts<'_> {
             .command
             .may_have_newer_fields()
             .then_some(self.command.program_version);
+        let is_from_json = self.command.is_from_json;
         let until = self.until;
         let message = MachineSubmitRequest {
             command: self.command.bytes.clone(),
@@ -223,6 +243,7 @@ impl CommandAttempts<'_> {
                     .metadata_mut()
                     .insert(PROGRAM_VERSION, version.into());
             }
+            let request = marked(request, is_from_json);
             match answer_by(until, send(to.channel(), request, plain)).await {
                 Ok(reply) => Ok(client.applied(reply)),
                 Err(status) if status.code() != Code::Unimplemented || plain => {

@@ -83,3 +83,5 @@ pub(crate) const MAX_STREAM_ITEMS: usize = 4096;
 pub(crate) const WATCH_STREAM: &str = "/conveyor.raft.v1.MachineStreams/Watch";
 /// The metadata in which a typed client names the newest version of its state machine.
 pub(crate) const PROGRAM_VERSION: &str = "conveyor-raft-program-version";
+/// The metadata by which a client says that it has converted its commands or its query from JSON.
+pub(crate) const FROM_JSON: &str = "conveyor-raft-from-json";

@@ -3,6 +3,9 @@
 mod copies;
 mod fields;
 mod fingerprint;
+#[cfg(feature = "grpc")]
+mod places;
+mod requests;
 mod snapshot_reader;
 #[cfg(test)]
 mod tests;
@@ -17,7 +20,7 @@ use std::sync::Arc;
 use rmp_serde::config::SerializerConfig;
 use rmp_serde::decode::ReadSlice;
 use rmp_serde::{Deserializer, Serializer, decode, encode};
-use serde::de::{DeserializeOwned, DeserializeSeed, IgnoredAny};
+use serde::de::{DeserializeOwned, DeserializeSeed};
 use serde::{Deserialize, Serialize};
 
 use super::{
@@ -28,6 +31,9 @@ use copies::Copies;
 pub(crate) use copies::take_clone_time;
 pub(crate) use fingerprint::Fingerprint;
 use fingerprint::Observer;
+pub(crate) use requests::read_request;
+#[cfg(feature = "grpc")]
+pub(crate) use requests::with_json_rules;
 pub(crate) use snapshot_reader::with_second_pass;
 use snapshot_reader::{Pass, SECOND_PASS, read_state};
 #[cfg(feature = "grpc")]
@@ -331,13 +337,6 @@ pub(crate) fn to_bytes(value: &impl Serialize) -> io::Result<Vec<u8>> {
     // Most values then need one allocation.
     let mut bytes = Vec::with_capacity(256);
     write(value, &mut bytes).map(|()| bytes)
-}
-
-/// Decodes a command or a query, which any client may have sent.
-pub(crate) fn read_request<V: DeserializeOwned>(bytes: &[u8]) -> io::Result<V> {
-    // The decoder counts the levels of enums only when it skips them.
-    read::<IgnoredAny>(bytes, COMMAND_DEPTH)?;
-    read(bytes, COMMAND_DEPTH)
 }
 
 /// Counts the bytes that could begin a map, an array or an extension, and so a level of nesting.

@@ -16,7 +16,7 @@ pub(crate) use in_memory::{
 };
 pub use in_memory::{InMemory, SerdeStateMachine};
 #[cfg(feature = "grpc")]
-pub(crate) use in_memory::{deny_unknown_fields, read_request};
+pub(crate) use in_memory::{deny_unknown_fields, read_request, with_json_rules};
 #[cfg(feature = "client")]
 pub(crate) use in_memory::{read_response, to_bytes};
 pub use record_values::{decode_value, encode_value};

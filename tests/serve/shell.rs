@@ -345,6 +345,61 @@ fn refused_commands_cost_no_others_and_set_the_exit_code() {
     );
 }
 
+#[tokio::test]
+async fn what_is_applied_or_asked_is_what_was_typed() {
+    #[derive(Deserialize)]
+    enum Question {
+        Count,
+        Double { amount: u128 },
+    }
+    let _guard = common::waiting_guard();
+    let host = || {
+        lenient().typed_queries(|store, question| match question {
+            Question::Count => Ok(store.numbers.len().to_string()),
+            Question::Double { amount } => Ok(amount.wrapping_mul(2).to_string()),
+        })
+    };
+    let Some((site, _nodes)) = start(1, host) else {
+        return;
+    };
+    let mut negative = json!({ "bytes": "", "widest": 0, "by_pair": {}, "by_name": {} });
+    negative["floats"] = json!([0, 0, 0]);
+    negative["wide"] = json!([-1, 0, 0]);
+    let negative = json!({ "Echo": negative }).to_string();
+    let refused = [
+        ("2", "expected variant"),
+        (r#"{"Several":["Clear",2]}"#, "expected variant"),
+        (&negative, "`-1`, expected u128 (at `Echo.wide`)"),
+        (r#"{"Append":"1"}"#, r#"string "1", expected u64"#),
+        ("{\"Append\":\"\n\"Clear\"\n\"}", "line end"),
+        ("", "no command"),
+    ];
+    let mut commands = vec!["# the first\n{\"Append\":1}"];
+    commands.extend(refused.map(|(command, _)| command));
+    let (code, lines) = propose(&site, &commands);
+    assert_eq!((code, lines.len()), (Some(1), commands.len()));
+    for (line, (_, cause)) in lines[1..].iter().zip(refused) {
+        let why = line["why"].as_str();
+        assert!(why.is_some_and(|why| why.contains(cause)), "{line}");
+    }
+    assert_eq!(query(&site, "Count"), "1");
+    for (question, cause) in [
+        ("0", "expected variant"),
+        (r#"{"Double":{"amount":-1}}"#, "expected u128"),
+        (r#"{"Double":{"amount":1,"amount":2}}"#, "twice"),
+    ] {
+        let output = call(&site, &["query", question]);
+        assert_eq!(output.status.code(), Some(1));
+        assert!(stderr(&output).contains(cause), "{}", stderr(&output));
+    }
+
+    // Other clients may still name a variant by its number.
+    let client = library(&site, TIMEOUT);
+    client.propose_bytes([2]).await.expect("it is `Clear`");
+    let count = client.typed_query::<String>(&0, ReadConsistency::Linearizable);
+    assert_eq!(count.await.expect("it is `Count`").1, "0");
+}
+
 #[test]
 fn tuples_are_commands_however_the_file_is_laid_out() {
     let _guard = common::waiting_guard();

@@ -8,6 +8,7 @@ use tonic::Code;
 
 use crate::client::{Client, ClientArgs, failure, unread};
 use crate::failure::Failure;
+use crate::input;
 use crate::msgpack;
 use crate::output::{self, say};
 use crate::state::Consistency;
@@ -40,7 +41,10 @@ pub(crate) struct QueryArgs {
 }
 
 pub(crate) async fn run(args: QueryArgs) -> Result<(), Failure> {
-    let query = serde_json::from_str(&args.query).map_err(|error| {
+    let query = input::single_value(&args.query).map_err(|error| {
+        if error.is_data() {
+            return Failure::new(format!("the query is ambiguous: {error}"));
+        }
         Failure::new(format!(
             "the query is not JSON: {error}; a string needs its quotes, as in '\"colour\"'"
         ))
@@ -53,7 +57,7 @@ pub(crate) async fn run(args: QueryArgs) -> Result<(), Failure> {
         (_, Consistency::Linearizable) => ReadConsistency::Linearizable,
     };
     let client = Client::new(args.client)?;
-    let read = client.cluster.query(query, consistency).await;
+    let read = client.cluster.query_from_json(query, consistency).await;
     let read = read.map_err(unanswered)?;
     let answer = msgpack::to_json(&read.answer).map_err(|why| {
         Failure::new(format!(

@@ -29,6 +29,7 @@ pub(super) type Answered = Result<MachineReadResponse, Status>;
 pub(super) struct Query {
     pub(super) bytes: Vec<u8>,
     pub(super) deadline: Deadline,
+    pub(super) is_from_json: bool,
 }
 
 pub(super) struct StreamedQuery {
@@ -168,6 +169,7 @@ impl Backlog {
             query: Query {
                 bytes: Vec::new(),
                 deadline: Deadline::default(),
+                is_from_json: false,
             },
             expiry,
         }));

@@ -4,16 +4,18 @@ use std::any::Any;
 use std::sync::Arc;
 
 use tonic::Status;
+use tonic::metadata::MetadataMap;
 
 use super::watch::{OpenWatch, Watches};
 use crate::grpc::server::caller::Caller;
+use crate::grpc::{FROM_JSON, PROGRAM_VERSION};
 use crate::node::handle::intake::Encoded;
 use crate::node::panics::guarded;
 use crate::node::proposal::envelope::decode_proposed;
 use crate::node::untyped::info::EncodeResponse;
 use crate::node::untyped::view::AnyView;
 use crate::node::{AnyNode, InSession};
-use crate::state_machine::{CommandError, StateMachine};
+use crate::state_machine::{CommandError, StateMachine, with_json_rules};
 
 const CHECK_PANICKED: &str = "the check of the command panicked; see the log of the node";
 
@@ -28,8 +30,26 @@ pub(super) struct ClientCommand<'a> {
     pub(super) caller: &'a Caller,
     pub(super) session: Option<InSession>,
     pub(super) bytes: &'a [u8],
+    pub(super) origin: Origin,
+}
+
+/// What a call's metadata says about how its commands or its query were encoded.
+#[derive(Clone, Copy)]
+pub(super) struct Origin {
     /// The newest version of the client's state machine, or 0 if it has named none.
-    pub(super) program_version: u16,
+    program_version: u16,
+    pub(super) is_json: bool,
+}
+
+impl Origin {
+    pub(super) fn of(metadata: &MetadataMap) -> Self {
+        let named = metadata.get(PROGRAM_VERSION);
+        let program_version = named.and_then(|named| named.to_str().ok()?.parse().ok());
+        Self {
+            program_version: program_version.unwrap_or(0),
+            is_json: metadata.contains_key(FROM_JSON),
+        }
+    }
 }
 
 /// Why a client's command is not proposed.
@@ -96,7 +116,7 @@ impl Handlers {
     ) -> Result<Encoded, Refusal> {
         // A newer program's types write its new fields too. The version of the command says that they may be dropped.
         if let Some(check) = self.field_check
-            && sent.program_version <= self.newest_version
+            && sent.origin.program_version <= self.newest_version
         {
             // After a panic of the type's own code, the decoding below refuses the command.
             let checked = guarded("decode", || check(sent.bytes)).unwrap_or(Ok(()));
@@ -111,7 +131,8 @@ impl Handlers {
         sent: ClientCommand<'_>,
     ) -> Result<Encoded, Refusal> {
         // Bytes that cannot be decoded would stop every replica once they are in the log.
-        let command = decode_proposed::<S>(sent.bytes).map_err(Refusal::Invalid)?;
+        let decoded = with_json_rules(sent.origin.is_json, || decode_proposed::<S>(sent.bytes));
+        let command = decoded.map_err(Refusal::Invalid)?;
         self.check(sent.caller, &command).map_err(Refusal::Denied)?;
         let kind = guarded("command_kind", || S::command_kind(&command)).unwrap_or(0);
         let payload = node.encode_as::<S>(sent.session, &command, Some(sent.bytes));

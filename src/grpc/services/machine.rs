@@ -17,16 +17,17 @@ use crate::proto::{
     MachineSubmitRequest, OpenSessionRequest, OpenSessionResponse,
 };
 
+use super::backlog::Query;
 use super::consistency::Wanted;
-use super::handlers::{ClientCommand, Handlers, Refusal};
+use super::handlers::{ClientCommand, Handlers, Origin, Refusal};
 use super::queries::Queries;
 use super::sessions;
 use crate::grpc::deadline::Deadline;
+use crate::grpc::founding;
 use crate::grpc::identity::Role;
 use crate::grpc::server::authorize::Roles;
 use crate::grpc::server::caller::Caller;
 use crate::grpc::status::invalid;
-use crate::grpc::{PROGRAM_VERSION, founding};
 
 // The paths of the unary calls that take the fast path.
 pub(crate) const PROPOSE: &str = "/conveyor.raft.v1.Machine/Propose";
@@ -61,7 +62,7 @@ impl MachineService {
         &self,
         caller: &Caller,
         request: &MachineSubmitRequest,
-        program_version: u16,
+        origin: Origin,
         deadline: Deadline,
     ) -> Result<(Option<InSession>, Encoded), Status> {
         let failed = |error| sessions::failed(&self.node, error, deadline);
@@ -77,7 +78,7 @@ impl MachineService {
             caller,
             session,
             bytes: &request.command,
-            program_version,
+            origin,
         };
         match self.handlers.accept(&self.node, sent) {
             Ok(encoded) => Ok((session, encoded)),
@@ -109,11 +110,9 @@ impl MachineService {
         if request.get_ref().session.is_some() {
             sessions::check_founding(&self.node, request.metadata())?;
         }
-        let named = request.metadata().get(PROGRAM_VERSION);
-        let program_version = named.and_then(|named| named.to_str().ok()?.parse().ok());
+        let origin = Origin::of(request.metadata());
         let request = request.into_inner();
-        let (_, encoded) =
-            self.accept(&caller, &request, program_version.unwrap_or(0), deadline)?;
+        let (_, encoded) = self.accept(&caller, &request, origin, deadline)?;
         let options = sessions::options(deadline, request.forward);
         let handling = Handling {
             may_refuse: true,
@@ -179,9 +178,13 @@ impl Machine for MachineService {
     ) -> Result<Response<MachineReadResponse>, Status> {
         self.roles.require(&request, Role::Reader)?;
         let wanted = Wanted::of(&request, request.get_ref().read);
-        let query = request.into_inner().query;
+        let query = Query {
+            is_from_json: Origin::of(request.metadata()).is_json,
+            bytes: request.into_inner().query,
+            deadline: wanted.deadline,
+        };
         wanted.reach_for(&self.node, 1).await?;
-        let response = self.queries.answer(query, wanted.deadline).await?;
+        let response = self.queries.answer(query).await?;
         Ok(founding::response(response, self.node.founding()))
     }
 }

@@ -14,6 +14,7 @@ use tonic::server::{Grpc, NamedService};
 use tonic::{Request, Response, Status, Streaming};
 use tower::service_fn;
 
+use super::handlers::Origin;
 use super::machine::{MachineService, PROPOSE, READ, SUBMIT};
 use super::query_stream::QueryStream;
 use super::sessions;
@@ -70,6 +71,7 @@ impl MachineStreams {
         let commands = CommandStream {
             shared: Arc::clone(&self.0),
             caller,
+            origin: Origin::of(request.metadata()),
             proposals: Proposals::new(machine.node.clone()),
         };
         self.0.streams.open(commands, request.into_inner())
@@ -124,6 +126,7 @@ impl Service<http::Request<Body>> for MachineStreams {
 struct CommandStream {
     shared: Arc<Shared>,
     caller: Caller,
+    origin: Origin,
     proposals: Proposals<(OpenCall, Deadline)>,
 }
 
@@ -147,7 +150,7 @@ impl CommandStream {
             session: item.session,
             version: item.version,
         };
-        let (session, encoded) = machine.accept(&self.caller, &request, 0, deadline)?;
+        let (session, encoded) = machine.accept(&self.caller, &request, self.origin, deadline)?;
         Ok(Proposal {
             encoded,
             session,

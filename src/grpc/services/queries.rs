@@ -23,6 +23,7 @@ use crate::node::panics::guarded;
 use crate::node::untyped::view::AnyView;
 use crate::node::{AnyNode, Applied};
 use crate::proto::MachineReadResponse;
+use crate::state_machine::with_json_rules;
 
 /// The most queries that are answered at a time. Each has a thread and at most one view.
 const WORKERS: usize = 64;
@@ -121,9 +122,9 @@ impl Queries {
     }
 
     /// Answers a query from the state that the node has applied by now, or from a later one.
-    pub(super) async fn answer(self: &Arc<Self>, bytes: Vec<u8>, deadline: Deadline) -> Answered {
+    pub(super) async fn answer(self: &Arc<Self>, query: Query) -> Answered {
         let (reply, answered) = oneshot::channel();
-        self.enqueue(Waiting::Call(Query { bytes, deadline }, reply));
+        self.enqueue(Waiting::Call(query, reply));
         // The query is dropped only if the runtime shuts down.
         answered.await.unwrap_or_else(|_| Err(gone(&self.node)))
     }
@@ -167,16 +168,16 @@ impl Queries {
             // The applier may be waiting for the view, so it has to be given back before the wait for the next one.
             kept.take_if(|state| !self.node.is_current(&state.view));
             let answered = if let Some(state) = &kept {
-                self.call_host(state, &query.bytes)
+                self.call_host(state, &query)
             } else if self.handlers.shares_views {
                 // Further workers would only wait for the same view, so the next one starts once it is here.
                 let opened = self.open_view(query.deadline);
                 self.begin_query(&mut is_starting);
-                opened.and_then(|state| self.call_host(kept.insert(state), &query.bytes))
+                opened.and_then(|state| self.call_host(kept.insert(state), &query))
             } else {
                 self.begin_query(&mut is_starting);
                 let opened = self.open_view(query.deadline);
-                opened.and_then(|state| self.call_host(&state, &query.bytes))
+                opened.and_then(|state| self.call_host(&state, &query))
             };
             reply_to.send(answered);
         }
@@ -219,8 +220,9 @@ impl Queries {
         opened.map_err(|error| unread(&error, &self.node))
     }
 
-    fn call_host(&self, state: &Applied<AnyView>, query: &[u8]) -> Answered {
-        let answer = guarded("query", || (self.handlers.answer)(&state.view, query));
+    fn call_host(&self, state: &Applied<AnyView>, query: &Query) -> Answered {
+        let ask = || (self.handlers.answer)(&state.view, &query.bytes);
+        let answer = with_json_rules(query.is_from_json, || guarded("query", ask));
         let panicked = |_| Status::internal("the query panicked; see the log of the node");
         Ok(MachineReadResponse {
             answer: answer.map_err(panicked)?.map_err(with_details)?,
@@ -248,6 +250,7 @@ mod tests {
         let query = Query {
             bytes: Vec::new(),
             deadline: Deadline::default(),
+            is_from_json: false,
         };
         let (reply, _answered) = oneshot::channel();
         queue.waiting.push_back(Waiting::Call(query, reply));

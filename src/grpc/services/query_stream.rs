@@ -105,6 +105,7 @@ impl QueryStream {
             let query = Query {
                 bytes: std::mem::take(&mut open.query),
                 deadline: open.wanted.deadline,
+                is_from_json: false,
             };
             Some(StreamedQuery {
                 ticket,

@@ -8,15 +8,30 @@ use std::mem::{replace, take};
 
 use serde::Serialize;
 use serde::de::{
-    DeserializeSeed, Deserializer, EnumAccess, MapAccess, SeqAccess, VariantAccess, Visitor,
+    DeserializeSeed, Deserializer, EnumAccess, Error, MapAccess, SeqAccess, Unexpected,
+    VariantAccess, Visitor,
 };
 
 use super::fingerprint::{self, of_bytes, of_float, of_integer};
 
-/// Deeper values are not followed, so that a deep state needs hardly more stack than without a tracker.
+/// Deeper values of a state are not followed, so that a deep state needs hardly more stack than without a tracker.
 const DEPTH: usize = 32;
 /// The most fields that are remembered. Within `flatten`, the keys of a map look like fields.
 const FIELDS: usize = 1024;
+
+/// How a tracker changes the decoding. A value that was decoded in any mode but `Plain` is not to be used.
+#[derive(Clone, Copy, Default, PartialEq, PartialOrd)]
+pub(super) enum Mode {
+    /// It changes nothing.
+    #[default]
+    Plain,
+    /// An error says what was found and what was expected, at any depth.
+    Explaining,
+    /// It also refuses a number in place of a name, and a negative number for a `u128`.
+    Json,
+    /// It also makes serde refuse a number in place of a name when it reads from its buffer.
+    JsonInBuffers,
+}
 
 /// What the type asks the decoder for.
 #[derive(Clone, Copy, Default, PartialEq)]
@@ -25,6 +40,8 @@ enum Request {
     Typed,
     /// The name of a field or a variant.
     Name,
+    /// Whatever is stored as the key of a map, which may be the name of a field.
+    Key,
     /// Whatever is stored. serde reads so into its buffer for `flatten`, `tag` and `untagged`.
     Any,
 }
@@ -32,11 +49,14 @@ enum Request {
 /// What has been seen of a state so far.
 #[derive(Default)]
 pub(super) struct Tracker {
+    mode: Mode,
     /// The fields and variants around the current value, each after a dot. An error leaves it as it is.
     path: String,
     depth: usize,
     request: Request,
     at_key: bool,
+    /// An enum has been requested, and the decoder has not come to its variant.
+    awaits_variant: bool,
     ignoring: bool,
     /// The hash of a scalar that is not empty in the current value, if that is ignored or buffered. Otherwise 0.
     sample: u64,
@@ -49,6 +69,13 @@ pub(super) struct Tracker {
 }
 
 impl Tracker {
+    pub(super) fn new(mode: Mode) -> Self {
+        Self {
+            mode,
+            ..Self::default()
+        }
+    }
+
     pub(super) fn follow<X>(&mut self, inner: X) -> Tracked<'_, X> {
         Tracked {
             inner,
@@ -64,10 +91,10 @@ impl Tracker {
         path.trim_matches('.').to_owned()
     }
 
-    /// The path of a field that was ignored, whatever its value.
+    /// The paths of the fields that were ignored, whatever their values.
     #[cfg(feature = "grpc")]
-    pub(super) fn first_ignored(&self) -> Option<&str> {
-        self.ignored.keys().next().map(String::as_str)
+    pub(super) fn ignored_paths(&self) -> impl Iterator<Item = &str> {
+        self.ignored.keys().map(String::as_str)
     }
 
     /// The stored fields that `state` has ignored, and whether each held more than empty values.
@@ -93,9 +120,20 @@ impl Tracker {
 
     #[inline]
     fn begin(&mut self, request: Request) {
-        let is_name = take(&mut self.at_key) && request == Request::Any;
-        self.request = if is_name { Request::Name } else { request };
+        let is_key = take(&mut self.at_key) && request == Request::Any;
+        self.request = if is_key { Request::Key } else { request };
         self.is_incomplete |= self.request == Request::Any;
+    }
+
+    /// Whether to pass an unsigned number on as a signed one. A derived `Deserialize` takes only the former for a name,
+    /// and either for a number.
+    #[inline]
+    fn signs_numbers(&self) -> bool {
+        match self.request {
+            Request::Name => self.mode >= Mode::Json,
+            Request::Any => self.mode == Mode::JsonInBuffers,
+            Request::Typed | Request::Key => false,
+        }
     }
 
     fn scalar(&mut self, hash: impl FnOnce() -> u64) {
@@ -107,7 +145,7 @@ impl Tracker {
     #[inline]
     fn text(&mut self, text: &str) {
         match self.request {
-            Request::Name => self.path.extend([".", text]),
+            Request::Name | Request::Key => self.path.extend([".", text]),
             _ => self.scalar(|| of_bytes(text)),
         }
     }
@@ -161,23 +199,110 @@ macro_rules! requests {
     )*};
 }
 
+/// If these find another type, the decoder names only its marker. Asked for any value, it lets the visitor object.
+macro_rules! numbers {
+    ($($method:ident)*) => {$(
+        fn $method<V: Visitor<'de>>(self, visitor: V) -> Result<V::Value, Self::Error> {
+            self.tracker.begin(Request::Typed);
+            match self.tracker.mode {
+                Mode::Plain => self.inner.$method(self.tracker.follow(visitor)),
+                _ => self.inner.deserialize_any(visitor),
+            }
+        }
+    )*};
+}
+
+/// Reads the bits of a 128-bit integer, which is stored as a shorter one or as 16 bytes.
+struct Wide {
+    name: &'static str,
+    may_be_negative: bool,
+}
+
+impl Visitor<'_> for Wide {
+    type Value = i128;
+
+    fn expecting(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str(self.name)
+    }
+
+    fn visit_u64<E>(self, number: u64) -> Result<i128, E> {
+        Ok(number.into())
+    }
+
+    fn visit_i64<E: Error>(self, number: i64) -> Result<i128, E> {
+        if number < 0 && !self.may_be_negative {
+            return Err(E::invalid_value(Unexpected::Signed(number), &self));
+        }
+        Ok(number.into())
+    }
+
+    fn visit_bytes<E: Error>(self, bytes: &[u8]) -> Result<i128, E> {
+        let number = bytes.try_into().map(i128::from_be_bytes);
+        number.map_err(|_| E::invalid_length(bytes.len(), &"16 bytes"))
+    }
+}
+
 impl<'de, X: Deserializer<'de>> Deserializer<'de> for Tracked<'_, X> {
     type Error = X::Error;
 
     requests! { Any: deserialize_any() }
     requests! { Name: deserialize_identifier() }
+    numbers! {
+        deserialize_i8 deserialize_i16 deserialize_i32 deserialize_i64
+        deserialize_u8 deserialize_u16 deserialize_u32 deserialize_u64
+        deserialize_bool deserialize_f32 deserialize_f64
+    }
     requests! { Typed:
-        deserialize_i8() deserialize_i16() deserialize_i32() deserialize_i64() deserialize_i128()
-        deserialize_u8() deserialize_u16() deserialize_u32() deserialize_u64() deserialize_u128()
-        deserialize_bool() deserialize_f32() deserialize_f64() deserialize_char()
-        deserialize_str() deserialize_string() deserialize_bytes() deserialize_byte_buf()
+        deserialize_char() deserialize_str() deserialize_string() deserialize_bytes() deserialize_byte_buf()
         deserialize_option() deserialize_unit() deserialize_seq() deserialize_map()
         deserialize_unit_struct(name: &'static str)
         deserialize_newtype_struct(name: &'static str)
         deserialize_tuple(len: usize)
         deserialize_tuple_struct(name: &'static str, len: usize)
         deserialize_struct(name: &'static str, fields: &'static [&'static str])
-        deserialize_enum(name: &'static str, variants: &'static [&'static str])
+    }
+
+    fn deserialize_i128<V: Visitor<'de>>(self, visitor: V) -> Result<V::Value, X::Error> {
+        self.tracker.begin(Request::Typed);
+        if self.tracker.mode == Mode::Plain {
+            return self.inner.deserialize_i128(self.tracker.follow(visitor));
+        }
+        visitor.visit_i128(self.inner.deserialize_any(Wide {
+            name: "i128",
+            may_be_negative: true,
+        })?)
+    }
+
+    fn deserialize_u128<V: Visitor<'de>>(self, visitor: V) -> Result<V::Value, X::Error> {
+        self.tracker.begin(Request::Typed);
+        if self.tracker.mode == Mode::Plain {
+            return self.inner.deserialize_u128(self.tracker.follow(visitor));
+        }
+        let bits = self.inner.deserialize_any(Wide {
+            name: "u128",
+            may_be_negative: self.tracker.mode < Mode::Json,
+        })?;
+        visitor.visit_u128(bits.cast_unsigned())
+    }
+
+    fn deserialize_enum<V: Visitor<'de>>(
+        self,
+        name: &'static str,
+        variants: &'static [&'static str],
+        visitor: V,
+    ) -> Result<V::Value, X::Error> {
+        let Self { inner, tracker, .. } = self;
+        tracker.begin(Request::Typed);
+        tracker.awaits_variant = tracker.mode != Mode::Plain;
+        let value = inner.deserialize_enum(name, variants, tracker.follow(visitor));
+        tracker.request = Request::Typed;
+        if take(&mut tracker.awaits_variant) && value.is_err() {
+            // The decoder would speak of the length of an array.
+            return Err(Error::custom(format_args!(
+                "expected a map with a single key, which names a variant of `{name}`"
+            )));
+        }
+        value
     }
 
     fn deserialize_ignored_any<V: Visitor<'de>>(self, visitor: V) -> Result<V::Value, X::Error> {
@@ -199,7 +324,7 @@ impl<'de, X: Deserializer<'de>> Deserializer<'de> for Tracked<'_, X> {
 
 macro_rules! visits {
     (|$tracker:ident, $value:ident| $note:expr; $($method:ident($type:ty))*) => {$(
-        fn $method<E: serde::de::Error>(self, $value: $type) -> Result<X::Value, E> {
+        fn $method<E: Error>(self, $value: $type) -> Result<X::Value, E> {
             let $tracker = self.tracker;
             $note;
             self.inner.$method($value)
@@ -207,10 +332,22 @@ macro_rules! visits {
     )*};
 }
 
+macro_rules! unsigned_visits {
+    ($($method:ident($type:ty))*) => {$(
+        fn $method<E: Error>(self, value: $type) -> Result<X::Value, E> {
+            self.tracker.scalar(|| of_integer(value));
+            match i64::try_from(i128::from(value)) {
+                Ok(signed) if self.tracker.signs_numbers() => self.inner.visit_i64(signed),
+                _ => self.inner.$method(value),
+            }
+        }
+    )*};
+}
+
 macro_rules! descents {
     ($($method:ident($access:ident))*) => {$(
         fn $method<A: $access<'de>>(self, access: A) -> Result<X::Value, A::Error> {
-            if self.tracker.depth == DEPTH {
+            if self.tracker.depth == DEPTH && self.tracker.mode == Mode::Plain {
                 self.tracker.is_incomplete = true;
                 return self.inner.$method(access);
             }
@@ -233,9 +370,9 @@ impl<'de, X: Visitor<'de>> Visitor<'de> for Tracked<'_, X> {
     }
 
     visits! { |tracker, value| tracker.scalar(|| of_integer(value));
-        visit_i8(i8) visit_i16(i16) visit_i32(i32) visit_i64(i64) visit_i128(i128)
-        visit_u8(u8) visit_u16(u16) visit_u32(u32) visit_u64(u64) visit_bool(bool)
+        visit_i8(i8) visit_i16(i16) visit_i32(i32) visit_i64(i64) visit_i128(i128) visit_bool(bool)
     }
+    unsigned_visits! { visit_u8(u8) visit_u16(u16) visit_u32(u32) visit_u64(u64) }
     visits! { |tracker, value| tracker.scalar(|| of_integer(value.cast_signed())); visit_u128(u128) }
     visits! { |tracker, value| tracker.scalar(|| of_float(value)); visit_f32(f32) visit_f64(f64) }
     visits! { |tracker, value| tracker.text(value.encode_utf8(&mut [0; 4])); visit_char(char) }
@@ -249,11 +386,11 @@ impl<'de, X: Visitor<'de>> Visitor<'de> for Tracked<'_, X> {
         visit_seq(SeqAccess) visit_map(MapAccess) visit_enum(EnumAccess)
     }
 
-    fn visit_none<E: serde::de::Error>(self) -> Result<X::Value, E> {
+    fn visit_none<E: Error>(self) -> Result<X::Value, E> {
         self.inner.visit_none()
     }
 
-    fn visit_unit<E: serde::de::Error>(self) -> Result<X::Value, E> {
+    fn visit_unit<E: Error>(self) -> Result<X::Value, E> {
         self.inner.visit_unit()
     }
 }
@@ -322,6 +459,7 @@ impl<'de, 't, X: EnumAccess<'de>> EnumAccess<'de> for Tracked<'t, X> {
         self,
         seed: S,
     ) -> Result<(S::Value, Self::Variant), X::Error> {
+        self.tracker.awaits_variant = false;
         let (name, variant) = self.inner.variant_seed(self.tracker.follow(seed))?;
         Ok((name, self.tracker.follow(variant)))
     }
@@ -333,7 +471,12 @@ impl<'de, X: VariantAccess<'de>> VariantAccess<'de> for Tracked<'_, X> {
     requests! { Typed: tuple_variant(len: usize) struct_variant(fields: &'static [&'static str]) }
 
     fn unit_variant(self) -> Result<(), X::Error> {
-        self.inner.unit_variant()
+        match self.inner.unit_variant() {
+            Err(_) if self.tracker.mode != Mode::Plain => {
+                Err(Error::custom("this variant takes no value"))
+            }
+            read => read,
+        }
     }
 
     fn newtype_variant_seed<S: DeserializeSeed<'de>>(self, seed: S) -> Result<S::Value, X::Error> {

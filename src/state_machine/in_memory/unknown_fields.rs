@@ -1,19 +1,21 @@
-//! Finds a field of a client's command that the command's type would ignore.
+//! Finds a field of a client's command that the command's type would ignore, and does not write itself.
 //!
-//! A [`Tracker`] sees such a field unless serde first reads it into a buffer, as for `flatten`, `tag` and `untagged`.
+//! A type writes some fields that it never reads: the `tag` of a struct, and those with `skip_deserializing`. Encoding
+//! the decoded command again shows which these are.
+//!
+//! A [`Tracker`] sees an ignored field unless serde first reads it into a buffer, as for `flatten`, `tag` and `untagged`.
 //! In that case a field is suspect if it is missing once the command is encoded again. That also happens to known
-//! fields, by `alias` and `skip_serializing_if`. So a suspect gets another value, and is unknown if that changes nothing.
+//! fields, as by `alias`. So a suspect gets another value, and is unknown if that changes nothing.
 
 use std::collections::HashSet;
-use std::marker::PhantomData;
 
-use rmp_serde::Deserializer;
+use serde::Serialize;
 use serde::de::{DeserializeOwned, IgnoredAny};
-use serde::{Deserialize, Serialize};
-use xxhash_rust::xxh3::xxh3_64_with_seed;
 
 use super::fields::Tracker;
-use super::{COMMAND_DEPTH, Unreadable, fingerprint, invalid, read, read_with, to_bytes};
+use super::places::{each_field, skip_value, skipped_fields};
+use super::requests::{explained, follow};
+use super::{COMMAND_DEPTH, fingerprint, invalid, read, to_bytes};
 use crate::state_machine::CommandError;
 
 /// The most suspects of one command that are tested, since each test decodes the whole command.
@@ -21,123 +23,203 @@ const SUSPECTS: usize = 16;
 /// Bytes that are not UTF-8, which few types accept and hardly any command contains.
 const OTHER_VALUE: &[u8] = b"\xc4\x08\xff\xfe\x00probe";
 
-/// Refuses a command with a field that `C` ignores. If it is no `C` at all, the error names the field at fault.
+/// Refuses a command with a field that `C` does not know. If it is no `C` at all, the error names the field at fault.
 pub(crate) fn deny_unknown_fields<C: Serialize + DeserializeOwned>(
-    bytes: &[u8],
+    sent: &[u8],
 ) -> Result<(), CommandError> {
-    let refusal = |why| CommandError {
-        field: "command".to_owned(),
-        why,
-    };
     // This bounds the nesting for all that follows.
-    read::<IgnoredAny>(bytes, COMMAND_DEPTH).map_err(invalid)?;
+    read::<IgnoredAny>(sent, COMMAND_DEPTH).map_err(invalid)?;
     let mut tracker = Tracker::default();
-    let decoder = Deserializer::from_read_ref(bytes).with_human_readable();
-    let decoded = read_with(tracker.follow(PhantomData::<C>), decoder, COMMAND_DEPTH);
-    let command = decoded.map_err(|error| {
-        let why = error.to_string();
-        let field = tracker.failed_field(&why).escape_debug().to_string();
-        refusal(Unreadable::at_field(field, why).to_string())
-    })?;
-    let unknown = match tracker.first_ignored() {
-        Some(path) => Some(path.to_owned()),
-        None if tracker.is_incomplete => dropped_from_buffer(bytes, &command),
-        None => None,
-    };
-    match unknown {
-        Some(path) => Err(refusal(format!("unknown field `{}`", path.escape_debug()))),
+    let decoded = follow::<C>(sent, &mut tracker);
+    let command = decoded.map_err(|error| invalid(explained::<C>(sent, error)))?;
+    match first_unknown(sent, &command, &tracker) {
+        Some(path) => Err(CommandError {
+            field: "command".to_owned(),
+            why: format!("unknown field `{}`", path.escape_debug()),
+        }),
         None => Ok(()),
     }
 }
 
-/// The path of the first field in `sent` whose value has no effect on the `command` that was decoded from it.
+/// The path of an unknown field in `sent`, from which the `tracker` has seen `command` being decoded.
+fn first_unknown<C: Serialize + DeserializeOwned>(
+    sent: &[u8],
+    command: &C,
+    tracker: &Tracker,
+) -> Option<String> {
+    if tracker.ignored_paths().next().is_none() && !tracker.is_incomplete {
+        return None;
+    }
+    // A command that cannot be encoded is refused later, for that reason.
+    let encoded = to_bytes(command).ok().filter(|encoded| encoded != sent)?;
+    let own = OwnFields::of(command, &encoded)?;
+    let mut unread = Tracker::default();
+    if tracker.ignored_paths().next().is_some() {
+        follow::<C>(&encoded, &mut unread).ok()?;
+    }
+    let is_own = |path: &&str| {
+        unread.ignored_paths().any(|unread| unread == *path) || own.are_skipped(sent, path)
+    };
+    match tracker.ignored_paths().find(|path| !is_own(path)) {
+        Some(path) => Some(path.to_owned()),
+        None if tracker.is_incomplete => dropped_from_buffer(sent, command, &own),
+        None => None,
+    }
+}
+
+/// The places of the fields that a command has when its type encodes it.
+struct OwnFields {
+    written: HashSet<u64>,
+    /// These would be written if they had another value.
+    skipped: HashSet<u64>,
+}
+
+impl OwnFields {
+    fn of(command: &impl Serialize, encoded: &[u8]) -> Option<Self> {
+        let mut written = HashSet::new();
+        each_field(encoded, |field| {
+            written.insert(field.place);
+        });
+        let skipped = skipped_fields(command)?;
+        Some(Self { written, skipped })
+    }
+
+    fn contains(&self, place: u64) -> bool {
+        self.written.contains(&place) || self.skipped.contains(&place)
+    }
+
+    /// Whether the ignored fields at `path` are such as the type only leaves out. A path does not tell the items of a list
+    /// apart, so no field of that name may be foreign.
+    fn are_skipped(&self, sent: &[u8], path: &str) -> bool {
+        let mut places = Vec::new();
+        each_field(sent, |field| {
+            let before = field.path.last().and_then(|name| path.strip_suffix(name));
+            if before.is_some_and(|before| before.is_empty() || before.ends_with('.')) {
+                places.push(field.place);
+            }
+        });
+        places.iter().any(|place| self.skipped.contains(place))
+            && places.iter().all(|place| self.contains(*place))
+    }
+}
+
+/// The path of the first foreign field in `sent` whose value has no effect on the `command` that was decoded from it.
 fn dropped_from_buffer<C: Serialize + DeserializeOwned>(
     sent: &[u8],
     command: &C,
+    own: &OwnFields,
 ) -> Option<String> {
-    let encoded = to_bytes(command).ok().filter(|encoded| encoded != sent)?;
-    let mut kept = HashSet::new();
-    each_field(&mut &encoded[..], 0, &mut Vec::new(), &mut |field| {
-        kept.insert(field.place);
-    });
     // Unlike the encoding, the hash does not depend on the order of a hash map.
     let hash = |command: &C| fingerprint::of(command, &mut |_| true).map(|found| found.hash);
     let original = hash(command)?;
-    let mut tested = HashSet::new();
-    let mut unknown = None;
-    each_field(&mut &sent[..], 0, &mut Vec::new(), &mut |field| {
-        let is_suspect = unknown.is_none() && !kept.contains(&field.place);
-        // The items of a long list have the same suspects, which would use up the tests.
-        let kind = (field.path.len(), field.path.last().copied());
-        if !is_suspect || tested.len() == SUSPECTS || !tested.insert(kind) {
-            return;
-        }
-        let before = &sent[..sent.len() - field.from_value.len()];
-        let mut after = field.from_value;
+    let is_ignored = |from_value: &[u8]| {
+        let before = &sent[..sent.len() - from_value.len()];
+        let mut after = from_value;
         skip_value(&mut after);
         let changed = read::<C>(&[before, OTHER_VALUE, after].concat(), COMMAND_DEPTH);
-        if changed.is_ok_and(|changed| hash(&changed) == Some(original)) {
+        changed.is_ok_and(|changed| hash(&changed) == Some(original))
+    };
+    // For each name of the current path: the field's value, if the field is one of the type's own.
+    let mut around: Vec<Option<&[u8]>> = Vec::new();
+    let mut tested = HashSet::new();
+    let mut unknown = None;
+    each_field(sent, |field| {
+        let is_own = own.contains(field.place);
+        around.truncate(field.path.len() - 1);
+        around.push(is_own.then_some(field.from_value));
+        // The items of a long list have the same suspects, which would use up the tests.
+        let kind = (field.path.len(), field.path.last().copied());
+        if is_own || unknown.is_some() || tested.len() == SUSPECTS || !tested.insert(kind) {
+            return;
+        }
+        // If the type writes a field that it never reads, anything may be in it.
+        let parent = around.iter().rev().find_map(|value| *value);
+        if is_ignored(field.from_value) && !parent.is_some_and(is_ignored) {
             unknown = Some(field.path.join("."));
         }
     });
     unknown
 }
 
-/// An entry of a map whose key is a string.
-struct Field<'a, 'p> {
-    /// The names around the field, and its own.
-    path: &'p [&'a str],
-    /// A hash of the keys and positions that lead to the field.
-    place: u64,
-    /// The input from the start of the field's value on.
-    from_value: &'a [u8],
-}
+#[cfg(test)]
+mod tests {
+    use serde::Deserialize;
+    use serde_json::{Value, json};
 
-/// Visits the fields in the first value of `rest`, outer ones first, and moves `rest` behind that value.
-fn each_field<'a>(
-    rest: &mut &'a [u8],
-    place: u64,
-    path: &mut Vec<&'a str>,
-    visit: &mut dyn FnMut(Field<'a, '_>),
-) -> Option<()> {
-    let (&marker, body) = rest.split_first()?;
-    // The markers of maps and arrays, which are followed by a length of 0, 2 or 4 bytes.
-    let (length, items) = match marker {
-        0x80..=0x9f => (&[marker & 0x0f][..], body),
-        0xdc | 0xde => body.split_at_checked(2)?,
-        0xdd | 0xdf => body.split_at_checked(4)?,
-        _ => return skip_value(rest),
-    };
-    let length = (length.iter()).fold(0, |sum, byte| sum << 8 | u32::from(*byte));
-    let is_array = matches!(marker, 0x90..=0x9f | 0xdc | 0xdd);
-    *rest = items;
-    for position in 0..length {
-        if is_array {
-            let place = xxh3_64_with_seed(&position.to_le_bytes(), place);
-            each_field(rest, place, path, visit)?;
-            continue;
-        }
-        let from_key = *rest;
-        skip_value(rest)?;
-        let key = &from_key[..from_key.len() - rest.len()];
-        let place = xxh3_64_with_seed(key, place);
-        let outer = path.len();
-        if let Ok(name) = rmp_serde::from_slice(key) {
-            path.push(name);
-            let from_value = *rest;
-            visit(Field {
-                path,
-                place,
-                from_value,
-            });
-        }
-        each_field(rest, place, path, visit)?;
-        path.truncate(outer);
+    use super::*;
+
+    #[derive(Default, Serialize, Deserialize)]
+    #[serde(tag = "kind")]
+    struct Set {
+        to: u8,
+        #[serde(skip_deserializing)]
+        notes: Vec<Note>,
+        #[serde(skip_deserializing, skip_serializing_if = "Option::is_none")]
+        trace: Option<Note>,
+        #[serde(skip_serializing_if = "Option::is_none")]
+        only_if: Option<u8>,
     }
-    Some(())
-}
 
-fn skip_value(rest: &mut &[u8]) -> Option<()> {
-    let skipped = IgnoredAny::deserialize(&mut Deserializer::new(rest));
-    skipped.ok().map(drop)
+    #[derive(Serialize, Deserialize)]
+    struct Note {
+        text: String,
+    }
+
+    #[derive(Serialize, Deserialize)]
+    #[serde(tag = "type")]
+    enum Buffered {
+        Set(Set),
+    }
+
+    #[derive(Serialize, Deserialize)]
+    enum Command {
+        Pair(Set, Note),
+        Buffered(Vec<Buffered>),
+    }
+
+    fn note() -> Note {
+        Note { text: "a".into() }
+    }
+
+    fn full() -> Set {
+        Set {
+            to: 1,
+            notes: vec![note()],
+            trace: Some(note()),
+            only_if: None,
+        }
+    }
+
+    fn check(command: &impl Serialize) -> Result<(), String> {
+        let bytes = to_bytes(command).expect("encoded");
+        deny_unknown_fields::<Command>(&bytes).map_err(|error| error.why)
+    }
+
+    #[test]
+    fn fields_that_a_type_writes_and_never_reads_are_accepted() {
+        for set in [Set::default, full] {
+            let list = vec![Buffered::Set(Set::default()), Buffered::Set(set())];
+            for command in [Command::Pair(set(), note()), Command::Buffered(list)] {
+                assert_eq!(check(&command), Ok(()));
+                // JSON has the fields in another order.
+                assert_eq!(check(&json!(command)), Ok(()));
+            }
+        }
+    }
+
+    #[test]
+    fn a_misspelt_or_misplaced_field_beside_them_is_refused() {
+        let pair = json!(Command::Pair(full(), note()));
+        let list = json!(Command::Buffered(vec![Buffered::Set(full())]));
+        for (command, object, name, path) in [
+            (&pair, "/Pair/0", "onlyIf", "Pair.onlyIf"),
+            (&pair, "/Pair/1", "only_if", "Pair.only_if"),
+            (&pair, "/Pair/1", "trace", "Pair.trace"),
+            (&list, "/Buffered/0", "onlyIf", "Buffered.onlyIf"),
+        ] {
+            let mut command = command.clone();
+            command.pointer_mut(object).expect(object)[name] = Value::from(0);
+            assert_eq!(check(&command), Err(format!("unknown field `{path}`")));
+        }
+    }
 }

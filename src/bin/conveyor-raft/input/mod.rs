@@ -15,6 +15,7 @@ use std::{fmt, iter};
 use conveyor_raft::router::json::{self, Line};
 use conveyor_raft::server::text;
 use serde::Serialize;
+use serde::de::IgnoredAny;
 use serde_json::Value;
 use tokio::sync::mpsc;
 
@@ -24,6 +25,7 @@ use crate::output::note;
 pub(crate) use problems::Problems;
 use text::{Bytes, MAX_VALUE, NOT_UTF8, unreadable};
 pub(crate) use text::{parse_toml, pasted_character, read_standard_input, read_text};
+use unique_keys::AnyValue;
 pub(crate) use values::Shape;
 use values::Values;
 
@@ -124,14 +126,12 @@ impl Source {
     /// Commands from the command line; each argument counts as a line.
     pub(crate) fn of_arguments(arguments: Vec<String>, shape: Shape) -> Self {
         let each = (1..).zip(arguments).flat_map(move |(line, text)| {
-            items(
-                Box::new(io::Cursor::new(text.replace(['\n', '\r'], " "))),
-                shape,
-            )
-            .map(move |mut item| {
-                item.place.line = line;
-                item
-            })
+            items_of_argument(&text, shape)
+                .into_iter()
+                .map(move |mut item| {
+                    item.place.line = line;
+                    item
+                })
         });
         Self {
             items: Box::new(each),
@@ -160,6 +160,36 @@ impl Source {
 
 pub(crate) fn router_command(value: Value) -> Result<Line, String> {
     json::parse(value).map_err(|error| error.to_string())
+}
+
+/// Parses a single value, such as a query, in which no key may be repeated.
+pub(crate) fn single_value(text: &str) -> serde_json::Result<Value> {
+    serde_json::from_str(text).map(|AnyValue(value)| value)
+}
+
+/// Reads an argument as a file would be read. It gives at least one item.
+fn items_of_argument(text: &str, shape: Shape) -> Vec<Item<Value>> {
+    const LINE_ENDS: [char; 2] = ['\n', '\r'];
+    let invalid = |why| Item {
+        place: Place::at_line(1),
+        position: 0,
+        value: Err(why),
+    };
+    // Valid JSON has no line end within a string. On a single line, it needs no indentation.
+    let text = match serde_json::from_str::<IgnoredAny>(text.trim().trim_end_matches(',')) {
+        Ok(_) => text.replace(LINE_ENDS, " "),
+        Err(_) => text.to_owned(),
+    };
+    let has_lines = text.trim().contains(LINE_ENDS);
+    let all: Vec<_> = items(Box::new(io::Cursor::new(text)), shape).collect();
+    match all.iter().find_map(|item| item.value.as_ref().err()) {
+        None if all.is_empty() => vec![invalid("the argument has no command".to_owned())],
+        // The other lines may be a text that was pasted into a string, and must not pass for commands.
+        Some(why) if has_lines => vec![invalid(format!(
+            "{why}; nothing of this argument is proposed (within a string, write a line end as \\n)"
+        ))],
+        _ => all,
+    }
 }
 
 /// Finds what is wrong with a file as a whole, rather than with one of its lines.

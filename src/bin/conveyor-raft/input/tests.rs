@@ -152,6 +152,47 @@ fn an_argument_counts_as_a_line() {
     assert_eq!(places, ["line 1", "line 2, item 1", "line 2, item 2"]);
 }
 
+fn of_argument(text: &str) -> Vec<Result<Value, String>> {
+    let items = Source::of_arguments(vec![text.to_owned()], Shape::Any).items;
+    items.map(|item| item.value).collect()
+}
+
+#[test]
+fn an_argument_may_have_several_lines_and_comments() {
+    let command = || Ok(json!({ "All": ["a\nb"] }));
+    for end in ["\n", "\r\n", "\r"] {
+        for (text, count) in [
+            ("{\"All\": [\n\"a\\nb\"\n]},\n", 1),
+            ("# saved\n{\"All\":[\"a\\nb\"]}", 1),
+            ("{\"All\":[\"a\\nb\"]}\n\n{\"All\":[\"a\\nb\"]}\n# two", 2),
+        ] {
+            let text = text.replace('\n', end);
+            assert_eq!(of_argument(&text), vec![command(); count], "{text}");
+        }
+    }
+}
+
+#[test]
+fn an_argument_without_a_command_or_with_a_line_end_in_a_string_is_refused_whole() {
+    for (text, cause) in [
+        ("", "no command"),
+        (" \n", "no command"),
+        ("# nothing", "no command"),
+        ("[]", "no command"),
+        ("{\"Set\":\"one\ntwo\"}", "write a line end as \\n"),
+        ("{\"Set\":\"one\rtwo\"}", "write a line end as \\n"),
+        ("[\"key\",\"one\ntwo\"]", "write a line end as \\n"),
+        (
+            "{\"Set\":\"one\n\"Clear\"\n2\n\"}",
+            "nothing of this argument",
+        ),
+    ] {
+        let read = of_argument(text);
+        let is_refused = matches!(&read[..], [Err(why)] if why.contains(cause));
+        assert!(is_refused, "{text:?}: {read:?}");
+    }
+}
+
 #[test]
 fn a_whole_number_may_have_a_point_unless_it_may_be_rounded() {
     let read = |number: f64| {

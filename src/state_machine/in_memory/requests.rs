@@ -1,0 +1,201 @@
+//! Decodes commands and queries, and says what is wrong with those that do not fit their type.
+//!
+//! MessagePack's decoder takes a number for the variant at that position, and a negative number for a large `u128`.
+//! Clients and entries of the log may rely on that. In JSON both are mistakes, so a call can ask for JSON's rules.
+
+use std::cell::Cell;
+use std::io;
+use std::marker::PhantomData;
+
+use rmp_serde::Deserializer;
+use serde::de::{DeserializeOwned, IgnoredAny};
+
+use super::fields::{Mode, Tracker};
+use super::{COMMAND_DEPTH, Unreadable, read, read_with};
+
+/// What a derived `Deserialize` says it expects in place of a variant's name.
+const EXPECTED_VARIANT: &str = "expected variant identifier";
+
+thread_local! {
+    /// Neither `StateMachine::decode` nor the host's function for queries has a parameter for this.
+    static HAS_JSON_RULES: Cell<bool> = const { Cell::new(false) };
+}
+
+/// Runs `decode`, which must not unwind. If `is_from_json`, the first request that it reads is held to JSON's rules.
+#[cfg(feature = "grpc")]
+pub(crate) fn with_json_rules<T>(is_from_json: bool, decode: impl FnOnce() -> T) -> T {
+    HAS_JSON_RULES.set(is_from_json);
+    let decoded = decode();
+    HAS_JSON_RULES.set(false);
+    decoded
+}
+
+/// Decodes a command or a query, which any client may have sent.
+pub(crate) fn read_request<V: DeserializeOwned>(bytes: &[u8]) -> io::Result<V> {
+    // The decoder counts the levels of enums only when it skips them.
+    read::<IgnoredAny>(bytes, COMMAND_DEPTH)?;
+    if HAS_JSON_RULES.take() {
+        check_json_rules::<V>(bytes)?;
+    }
+    read(bytes, COMMAND_DEPTH).map_err(|error| explained::<V>(bytes, error))
+}
+
+fn check_json_rules<V: DeserializeOwned>(bytes: &[u8]) -> io::Result<()> {
+    let mut tracker = Tracker::new(Mode::Json);
+    let mut checked = follow::<V>(bytes, &mut tracker).map(drop);
+    if checked.is_ok() && tracker.is_incomplete {
+        // Other errors of this pass come from types that take only unsigned numbers, and are not the caller's fault.
+        checked = match follow::<V>(bytes, &mut Tracker::new(Mode::JsonInBuffers)) {
+            Err(error) if error.to_string().contains(EXPECTED_VARIANT) => Err(error),
+            _ => Ok(()),
+        };
+    }
+    checked
+}
+
+/// Improves on the `error` of the plain decoder, which names neither the field nor what it has expected.
+pub(super) fn explained<V: DeserializeOwned>(bytes: &[u8], error: io::Error) -> io::Error {
+    let again = follow::<V>(bytes, &mut Tracker::new(Mode::Explaining));
+    again.err().unwrap_or(error)
+}
+
+/// Decodes a request whose nesting is known to be bounded. An error names the field at fault.
+pub(super) fn follow<V: DeserializeOwned>(bytes: &[u8], tracker: &mut Tracker) -> io::Result<V> {
+    let decoder = Deserializer::from_read_ref(bytes).with_human_readable();
+    let decoded = read_with(tracker.follow(PhantomData::<V>), decoder, COMMAND_DEPTH);
+    decoded.map_err(|error| {
+        let why = error.to_string();
+        let field = tracker.failed_field(&why).escape_debug().to_string();
+        io::Error::new(error.kind(), Unreadable::at_field(field, why))
+    })
+}
+
+#[cfg(feature = "grpc")]
+#[cfg(test)]
+mod tests {
+    use std::collections::BTreeMap;
+
+    use serde::{Deserialize, Deserializer, Serialize};
+    use serde_json::json;
+
+    use super::super::to_bytes;
+    use super::*;
+
+    #[derive(Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+    enum Colour {
+        Red,
+        Green,
+    }
+
+    #[derive(Debug, PartialEq, Serialize, Deserialize)]
+    #[serde(tag = "type")]
+    enum Tagged {
+        Stop,
+        Wrap { inner: Box<Tagged> },
+        Name { id: Unsigned },
+    }
+
+    /// Like many visitors that are written by hand, its own takes no signed number.
+    #[derive(Debug, PartialEq, Serialize)]
+    struct Unsigned(u64);
+
+    impl<'de> Deserialize<'de> for Unsigned {
+        fn deserialize<D: Deserializer<'de>>(decoder: D) -> Result<Self, D::Error> {
+            struct Visitor;
+            impl serde::de::Visitor<'_> for Visitor {
+                type Value = Unsigned;
+
+                fn expecting(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+                    f.write_str("an id")
+                }
+
+                fn visit_u64<E>(self, id: u64) -> Result<Unsigned, E> {
+                    Ok(Unsigned(id))
+                }
+            }
+            decoder.deserialize_u64(Visitor)
+        }
+    }
+
+    #[derive(Debug, PartialEq, Serialize, Deserialize)]
+    enum Command {
+        Clear,
+        Paint(Option<Colour>),
+        Mix(BTreeMap<Colour, u8>),
+        Count(BTreeMap<u128, i128>),
+        Add { amount: u128 },
+        Pay(i128, Unsigned, bool),
+        Tagged(Tagged),
+        Then(Box<Command>),
+    }
+
+    fn decode(sent: &impl Serialize, is_from_json: bool) -> Result<Command, String> {
+        let bytes = to_bytes(sent).expect("encoded");
+        with_json_rules(is_from_json, || read_request(&bytes)).map_err(|error| error.to_string())
+    }
+
+    fn assert_only_json_refuses(sent: &impl Serialize, cause: &str) {
+        let why = decode(sent, true).expect_err(cause);
+        assert!(why.contains(cause), "{why}");
+        decode(sent, false).expect("as in the log");
+    }
+
+    #[test]
+    fn json_has_no_variant_by_number_and_no_negative_unsigned_integer() {
+        for sent in [
+            json!(0),
+            json!({ "Paint": 1 }),
+            json!({ "Tagged": { "type": 0 } }),
+            json!({ "Tagged": [0] }),
+            json!({ "Tagged": { "type": "Wrap", "inner": { "type": 0 } } }),
+            (0..120).fold(json!(0), |inner, _| json!({ "Then": inner })),
+        ] {
+            assert_only_json_refuses(&sent, EXPECTED_VARIANT);
+        }
+        let with_key = |variant, key: i8| BTreeMap::from([(variant, BTreeMap::from([(key, 1)]))]);
+        assert_only_json_refuses(&with_key("Mix", 1), EXPECTED_VARIANT);
+        assert_only_json_refuses(&with_key("Count", -1), "`-1`, expected u128");
+        let negative = json!({ "Add": { "amount": -1 } });
+        assert_only_json_refuses(&negative, "expected u128 (at `Add.amount`)");
+    }
+
+    #[test]
+    fn json_rules_accept_what_the_type_encodes_and_short_integers() {
+        let inner = Box::new(Tagged::Name { id: Unsigned(1) });
+        for command in [
+            Command::Clear,
+            Command::Paint(None),
+            Command::Mix([(Colour::Red, 1), (Colour::Green, 0)].into()),
+            Command::Count([(u128::MAX, i128::MIN), (0, -1)].into()),
+            Command::Tagged(Tagged::Wrap { inner }),
+        ] {
+            assert_eq!(decode(&command, true), Ok(command));
+        }
+        let paid = decode(&json!({ "Pay": [-1, 2, true] }), true);
+        assert_eq!(paid, Ok(Command::Pay(-1, Unsigned(2), true)));
+        let added = decode(&json!({ "Add": { "amount": u64::MAX } }), true);
+        let amount = u64::MAX.into();
+        assert_eq!(added, Ok(Command::Add { amount }));
+    }
+
+    #[test]
+    fn a_wrong_type_is_named_with_its_field_and_the_expected_one() {
+        for (sent, cause) in [
+            (
+                json!({ "Add": { "amount": "9" } }),
+                "string \"9\", expected u128 (at `Add.amount`)",
+            ),
+            (json!({ "Pay": [1.5, 2, true] }), "`1.5`, expected i128"),
+            (json!({ "Pay": [1, [], true] }), "sequence, expected an id"),
+            (json!({ "Pay": [1, 2, "yes"] }), "expected a boolean"),
+            (json!({ "Clear": 1 }), "takes no value (at `Clear`)"),
+            (json!({ "Paint": {} }), "a variant of `Colour` (at `Paint`)"),
+            (json!({ "key": 1, "value": 2 }), "a variant of `Command`"),
+        ] {
+            for is_from_json in [false, true] {
+                let why = decode(&sent, is_from_json).expect_err(cause);
+                assert!(why.contains(cause), "{why}");
+            }
+        }
+    }
+}
